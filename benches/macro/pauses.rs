@@ -1,13 +1,13 @@
-//! For how long reads and writes of a shard wait while it does each kind of work that touches many series at once.
+//! Measures how long each kind of bulk operation on a shard stalls its reads and writes.
 //!
-//! One thread reads a series and another writes samples to it in a loop while the work runs; the longest
-//! latency of each is printed. Scheduling delays count too, so the first line, with no work at all, shows the
-//! machine's share.
+//! While the operation runs, one thread reads a series in a loop and another writes samples to it.
+//! The highest latency of each is printed. Scheduling delays count too, so the first row, which has
+//! no operation, shows the machine's own noise.
 //!
 //! `cargo bench -p benches --bench pauses [-- SERIES]`
 
-#![allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
-#![allow(clippy::disallowed_methods, reason = "it tries again and again, with pauses")]
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
+#![allow(clippy::disallowed_methods, reason = "the probes sleep between requests")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,25 +22,24 @@ use storage::{PlannedBatch, Shard, Store, StoreConfig};
 
 const MINUTE: i64 = 60_000;
 const DAY: i64 = 24 * 60 * MINUTE;
-/// New series of one entry: as many as its bound lets in.
-const BATCH: usize = 20_000;
-/// Series of a target.
-const TARGET: usize = 1000;
-/// How often reads and writes are tried.
-const PACE: Duration = Duration::from_millis(1);
+/// The number of new series per log entry, which is as many as the entry limit allows.
+const SERIES_PER_ENTRY: usize = 20_000;
+const SERIES_PER_TARGET: usize = 1000;
+/// The delay between two reads or two writes of the probe series.
+const PROBE_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A shard with its log.
-struct World {
+/// A shard with a simulated log position and simulated time.
+struct Fixture {
     store: Arc<Store>,
     shard: Arc<Shard>,
-    /// The next index; held while an entry is planned and applied.
-    next: Mutex<u64>,
-    now: AtomicU64,
+    /// The next log index. The lock is held while an entry is planned and applied.
+    next_index: Mutex<u64>,
+    now_ms: AtomicU64,
     clock: SystemClock,
 }
 
-fn labels(i: usize) -> Labels {
-    let (target, series) = (i / TARGET, i % TARGET);
+fn series_labels(i: usize) -> Labels {
+    let (target, series) = (i / SERIES_PER_TARGET, i % SERIES_PER_TARGET);
     Labels::from_pairs([
         ("__name__", format!("http_request_duration_seconds_bucket_{}", series / 10)),
         ("instance", format!("10.0.{}.{}:9100", target / 250, target % 250)),
@@ -48,41 +47,41 @@ fn labels(i: usize) -> Labels {
         ("le", (series % 10).to_string()),
         ("path", format!("/api/v1/thing/{i}")),
     ])
-    .expect("good labels")
+    .expect("the labels are valid")
 }
 
-impl World {
+impl Fixture {
     fn now(&self) -> i64 {
-        self.now.load(Ordering::Relaxed) as i64
+        self.now_ms.load(Ordering::Relaxed) as i64
     }
 
-    fn pass(&self, ms: i64) {
-        self.now.fetch_add(ms as u64, Ordering::Relaxed);
+    fn advance_time(&self, ms: i64) {
+        self.now_ms.fetch_add(ms as u64, Ordering::Relaxed);
     }
 
-    fn request(&self, matchers: Vec<Matcher>, range: TimeRange) -> SelectRequest {
+    fn select_request(&self, matchers: Vec<Matcher>, range: TimeRange) -> SelectRequest {
         SelectRequest { tenant: TenantId::anonymous(), matchers, range, budget: QueryBudget::unlimited() }
     }
 
-    /// Plans and applies an entry; gives how long it took.
-    fn commit(&self, plan: impl FnOnce(&Shard) -> Result<Vec<u8>>) -> Result<bool> {
-        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Plans and applies a log entry. Returns `false` if the plan was empty.
+    fn commit_entry(&self, plan: impl FnOnce(&Shard) -> Result<Vec<u8>>) -> Result<bool> {
+        let mut next_index = self.next_index.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = plan(&self.shard)?;
         if !entry.is_empty() {
-            self.shard.apply(LogIndex(*next), &entry, b"mark")?;
-            *next += 1;
+            self.shard.apply(LogIndex(*next_index), &entry, b"mark")?;
+            *next_index += 1;
         }
         Ok(!entry.is_empty())
     }
 
-    /// Writes a value to series.
-    fn write(&self, series: std::ops::Range<usize>, value: f64) -> Result<()> {
+    /// Writes one sample with `value` to each series in the range.
+    fn write_samples(&self, series: std::ops::Range<usize>, value: f64) -> Result<()> {
         let timestamp = self.now();
         let batch = ShardBatch {
             tenant: Some(TenantId::anonymous()),
             series: series
                 .clone()
-                .map(|i| ShardSeries::New { labels: labels(i), key: (i / TARGET) as u64 })
+                .map(|i| ShardSeries::New { labels: series_labels(i), key: (i / SERIES_PER_TARGET) as u64 })
                 .collect(),
             ends: (1..=series.len() as u32).map(|end| (end, 0)).collect(),
             samples: vec![Sample { timestamp, value }; series.len()],
@@ -90,63 +89,69 @@ impl World {
             max_timestamp: i64::MAX,
             ..ShardBatch::default()
         };
+
         let batch = Arc::new(batch);
-        self.commit(|shard| {
+        self.commit_entry(|shard| {
             let plan = shard.plan(&[Arc::clone(&batch)], timestamp);
-            ensure!(!matches!(plan.verdicts[..], [PlannedBatch::Refused(_)]), "the write is refused");
+            ensure!(!matches!(plan.verdicts[..], [PlannedBatch::Rejected(_)]), "the write was rejected");
             Ok(plan.entry)
         })?;
         Ok(())
     }
 
-    fn read(&self, matcher: Matcher) -> Result<usize> {
+    fn count_samples(&self, matcher: Matcher) -> Result<usize> {
         let reader = self.shard.reader();
-        let mut series = reader.select(&self.request(vec![matcher], TimeRange::ALL))?;
+        let mut series = reader.select(&self.select_request(vec![matcher], TimeRange::ALL))?;
         let (mut data, mut samples) = (SeriesData::default(), 0);
         while series.next_series(&mut data)? {
-            samples += data.stamps.len();
+            samples += data.timestamps.len();
         }
         Ok(samples)
     }
 
-    /// Does `work`, and prints how long it took and the longest that a read and a write took meanwhile.
-    fn measure(&self, what: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        let over = AtomicBool::new(false);
-        let probe = |once: &(dyn Fn(u64) -> Result<()> + Sync)| -> Result<Duration> {
+    /// Runs `work`, and prints its duration and the highest read and write latency during it.
+    fn measure_stalls(&self, title: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let is_finished = AtomicBool::new(false);
+        let probe = |operation: &(dyn Fn(u64) -> Result<()> + Sync)| -> Result<Duration> {
             let mut longest = Duration::ZERO;
             for n in 0.. {
-                let started = self.clock.monotonic();
-                once(n)?;
-                longest = longest.max(self.clock.monotonic().saturating_sub(started));
-                if over.load(Ordering::Relaxed) {
+                let started = self.clock.monotonic_time();
+                operation(n)?;
+                longest = longest.max(self.clock.monotonic_time().saturating_sub(started));
+                if is_finished.load(Ordering::Relaxed) {
                     break;
                 }
-                std::thread::sleep(PACE);
+                std::thread::sleep(PROBE_INTERVAL);
             }
             Ok(longest)
         };
-        let started = self.clock.monotonic();
+
+        let started = self.clock.monotonic_time();
         let (reads, writes) = std::thread::scope(|scope| -> Result<(Duration, Duration)> {
-            let reads = scope.spawn(|| probe(&|_| self.read(Matcher::equal("path", "/probe")).map(|_| ())));
+            let reads =
+                scope.spawn(|| probe(&|_| self.count_samples(Matcher::equal("path", "/probe")).map(|_| ())));
             let writes = scope.spawn(|| {
                 probe(&|n| {
-                    self.pass(1);
+                    self.advance_time(1);
                     self.write_probe(n as f64)
                 })
             });
-            let done = work();
-            over.store(true, Ordering::Relaxed);
-            let joined = |thread: std::thread::ScopedJoinHandle<'_, Result<Duration>>| {
+
+            let work_result = work();
+            is_finished.store(true, Ordering::Relaxed);
+
+            let join_probe = |thread: std::thread::ScopedJoinHandle<'_, Result<Duration>>| {
                 thread.join().ok().context("a probe panicked")?
             };
-            let times = (joined(reads)?, joined(writes)?);
-            done?;
-            Ok(times)
+            let latencies = (join_probe(reads)?, join_probe(writes)?);
+            work_result?;
+            Ok(latencies)
         })?;
-        let took = self.clock.monotonic().saturating_sub(started).as_secs_f64();
+
+        let elapsed_s = self.clock.monotonic_time().saturating_sub(started).as_secs_f64();
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
-        let mib = self.shard.memory() >> 20;
-        println!("| {what} | {took:.2} | {:.0} | {:.0} | {mib} |", ms(reads), ms(writes));
+        let mib = self.shard.memory_bytes() >> 20;
+        println!("| {title} | {elapsed_s:.2} | {:.0} | {:.0} | {mib} |", ms(reads), ms(writes));
         Ok(())
     }
 
@@ -162,123 +167,140 @@ impl World {
             max_timestamp: i64::MAX,
             ..ShardBatch::default()
         });
-        self.commit(|shard| Ok(shard.plan(&[Arc::clone(&batch)], timestamp).entry))?;
+        self.commit_entry(|shard| Ok(shard.plan(&[Arc::clone(&batch)], timestamp).entry))?;
         Ok(())
     }
 
-    /// Background work until there is none.
-    fn background(&self) -> Result<()> {
-        while self.shard.merge_step(4 << 20)?.more {}
+    /// Runs compaction steps until no work is left.
+    fn compact_fully(&self) -> Result<()> {
+        while self.shard.run_maintenance_step(4 << 20)?.has_more {}
         Ok(())
     }
 }
 
-fn run(series: usize) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let store = Store::open(&folder.path().join("db"), StoreConfig::default(), &mut Registry::default())?;
+fn run_benchmark(series: usize) -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let store = Store::open(&dir.path().join("db"), StoreConfig::default(), &mut Registry::default())?;
     let shard = store.shard(ShardId(1), ReplicaId(1))?;
     shard.begin_term(1);
+
     let clock = SystemClock::new();
-    // Two hours into a day, so that the day before is over.
+    // Start two hours into a day, so that the previous day is over.
     let start = clock.now_ms() / DAY * DAY + 2 * 60 * MINUTE;
-    let world = World { store, shard, next: Mutex::new(0), now: AtomicU64::new(start as u64), clock };
-    let all = |value: f64| -> Result<()> {
-        for first in (0..series).step_by(BATCH) {
-            world.write(first..(first + BATCH).min(series), value)?;
+    let fixture =
+        Fixture { store, shard, next_index: Mutex::new(0), now_ms: AtomicU64::new(start as u64), clock };
+
+    let write_all_series = |value: f64| -> Result<()> {
+        for first in (0..series).step_by(SERIES_PER_ENTRY) {
+            fixture.write_samples(first..(first + SERIES_PER_ENTRY).min(series), value)?;
         }
         Ok(())
     };
+
     println!("{series} series in one shard\n");
     println!(
         "| work | s | longest read, ms | longest write, ms | memory then, MiB |\n|---|---:|---:|---:|---:|"
     );
-    world.measure("none", || {
+    fixture.measure_stalls("none", || {
         std::thread::sleep(Duration::from_secs(1));
         Ok(())
     })?;
-    world.measure("new series", || all(1.0))?;
-    world.measure("flush of new series", || Ok(world.shard.flush().map(|_| ())?))?;
-    world.pass(MINUTE);
-    world.measure("a sample to each", || all(2.0))?;
-    world.pass(61 * MINUTE);
-    world.measure("tiles of an hour ago are closed", || all(3.0))?;
-    world.measure("flush", || Ok(world.shard.flush().map(|_| ())?))?;
-    world.measure("query of all", || {
+
+    fixture.measure_stalls("new series", || write_all_series(1.0))?;
+    fixture.measure_stalls("flush of new series", || Ok(fixture.shard.flush().map(|_| ())?))?;
+    fixture.advance_time(MINUTE);
+    fixture.measure_stalls("a sample to each", || write_all_series(2.0))?;
+    fixture.advance_time(61 * MINUTE);
+    fixture.measure_stalls("tiles of an hour ago are closed", || write_all_series(3.0))?;
+    fixture.measure_stalls("flush", || Ok(fixture.shard.flush().map(|_| ())?))?;
+
+    fixture.measure_stalls("query of all", || {
         let job = Matcher::new("job", model::MatchOp::NotEqual, "probe")?;
-        ensure!(world.read(job)? == 3 * series, "every sample is there");
+        ensure!(fixture.count_samples(job)? == 3 * series, "the query must return every sample");
         Ok(())
     })?;
-    world.measure("query that tries an expression on each value", || {
+    fixture.measure_stalls("query that tries an expression on each value", || {
         ensure!(
-            world.read(Matcher::new("path", model::MatchOp::Regex, "/api/.*/thing/.*7.*7")?)? > 0,
-            "some match"
+            fixture.count_samples(Matcher::new("path", model::MatchOp::Regex, "/api/.*/thing/.*7.*7")?)? > 0,
+            "the regex must match some series"
         );
         Ok(())
     })?;
-    world.measure("values of a label of all, in an hour", || {
-        let range = TimeRange { after: world.now() - 60 * MINUTE, until: world.now() };
-        let found = world.shard.reader().label_values(&world.request(Vec::new(), range), "path", 0)?;
+
+    fixture.measure_stalls("values of a label of all, in an hour", || {
+        let range = TimeRange { after: fixture.now() - 60 * MINUTE, until: fixture.now() };
+        let found =
+            fixture.shard.reader().label_values(&fixture.select_request(Vec::new(), range), "path", 0)?;
         ensure!(found.len() == series + 1, "{} values", found.len());
         Ok(())
     })?;
-    world.measure("status", || {
-        ensure!(world.store.status(&TenantId::anonymous(), 10)?.series as usize > series, "series");
+
+    fixture.measure_stalls("status", || {
+        ensure!(fixture.store.status(&TenantId::anonymous(), 10)?.series as usize > series, "series");
         Ok(())
     })?;
-    world.measure("snapshot", || Ok(world.store.checkpoint(&folder.path().join("copy"))?))?;
-    // A third of the targets end, and are deleted.
-    let ended = series / 3 / TARGET * TARGET;
-    world.pass(MINUTE);
-    world.measure("a third ends", || {
-        for first in (0..ended).step_by(BATCH) {
-            world.write(first..(first + BATCH).min(ended), f64::from_bits(STALE_NAN_BITS))?;
+    fixture.measure_stalls("snapshot", || Ok(fixture.store.checkpoint(&dir.path().join("copy"))?))?;
+
+    // A third of the targets go stale and are then deleted.
+    let stale_series = series / 3 / SERIES_PER_TARGET * SERIES_PER_TARGET;
+    fixture.advance_time(MINUTE);
+    fixture.measure_stalls("a third ends", || {
+        for first in (0..stale_series).step_by(SERIES_PER_ENTRY) {
+            fixture.write_samples(
+                first..(first + SERIES_PER_ENTRY).min(stale_series),
+                f64::from_bits(STALE_NAN_BITS),
+            )?;
         }
         Ok(())
     })?;
-    let targets = (0..ended / TARGET).map(|t| format!("10.0.{}.{}:9100", t / 250, t % 250));
+
+    let targets = (0..stale_series / SERIES_PER_TARGET).map(|t| format!("10.0.{}.{}:9100", t / 250, t % 250));
     let selectors: Vec<Vec<Matcher>> =
         targets.map(|target| vec![Matcher::equal("instance", target)]).collect();
-    world.measure("they are deleted", || {
+    fixture.measure_stalls("they are deleted", || {
         let delete = |shard: &Shard| {
-            Ok(shard.plan_delete(&TenantId::anonymous(), &selectors, TimeRange::ALL, world.now())?)
+            Ok(shard.plan_delete(&TenantId::anonymous(), &selectors, TimeRange::ALL, fixture.now())?)
         };
-        ensure!(world.commit(delete)?, "something is deleted");
+        ensure!(fixture.commit_entry(delete)?, "the deletion must match some series");
         Ok(())
     })?;
-    world.measure("they leave the disk", || {
-        world.shard.flush()?;
-        world.shard.clean_deleted()?;
+    fixture.measure_stalls("they leave the disk", || {
+        fixture.shard.flush()?;
+        fixture.shard.clean_deleted()?;
         Ok(())
     })?;
-    world.pass(61 * MINUTE);
-    for first in (ended..series).step_by(BATCH) {
-        world.write(first..(first + BATCH).min(series), 4.0)?;
+
+    fixture.advance_time(61 * MINUTE);
+    for first in (stale_series..series).step_by(SERIES_PER_ENTRY) {
+        fixture.write_samples(first..(first + SERIES_PER_ENTRY).min(series), 4.0)?;
     }
+
     let evict = || {
-        let idle = world.now() - 30 * MINUTE;
-        while world.commit(|shard| Ok(shard.plan_evict(idle, 10_000, world.now())))? {}
+        let idle_cutoff = fixture.now() - 30 * MINUTE;
+        while fixture.commit_entry(|shard| Ok(shard.plan_evict(idle_cutoff, 10_000, fixture.now())))? {}
         Ok(())
     };
-    world.measure("they are evicted", evict)?;
-    world.pass(MINUTE);
-    world.measure("they leave memory", || {
+    fixture.measure_stalls("they are evicted", evict)?;
+    fixture.advance_time(MINUTE);
+    fixture.measure_stalls("they leave memory", || {
         evict()?;
-        world.shard.flush()?;
-        world.background()?;
-        let left = world.store.status(&TenantId::anonymous(), 10)?.series as usize;
-        ensure!(left == series - ended + 1, "{left} series are in memory");
+        fixture.shard.flush()?;
+        fixture.compact_fully()?;
+        let remaining = fixture.store.status(&TenantId::anonymous(), 10)?.series as usize;
+        ensure!(remaining == series - stale_series + 1, "{remaining} series are in memory");
         Ok(())
     })?;
-    world.pass(DAY + 3 * 60 * MINUTE);
-    world.measure("the day is sealed", || {
-        world.write_probe(0.0)?;
-        world.background()?;
-        world.shard.flush()?;
-        world.background()
+
+    fixture.advance_time(DAY + 3 * 60 * MINUTE);
+    fixture.measure_stalls("the day is sealed", || {
+        fixture.write_probe(0.0)?;
+        fixture.compact_fully()?;
+        fixture.shard.flush()?;
+        fixture.compact_fully()
     })?;
     Ok(())
 }
 
 fn main() -> Result<()> {
-    run(std::env::args().skip(1).find_map(|argument| argument.parse().ok()).unwrap_or(1_000_000))
+    run_benchmark(std::env::args().skip(1).find_map(|argument| argument.parse().ok()).unwrap_or(1_000_000))
 }

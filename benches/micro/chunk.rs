@@ -1,6 +1,7 @@
-//! Columns and pages: encode, decode, seal a page, read a series from it, merge pages. Values are generated from a
-//! fixed seed in the characters that exporters have; `columns/*` counts samples, so criterion prints them a second.
-#![allow(clippy::print_stdout, reason = "sizes are figures of a benchmark too")]
+//! Benchmarks encoding and decoding columns, and reading and compacting pages. The values come from
+//! a fixed seed and follow patterns that are typical of exporters. The throughput of `columns/*` is
+//! in samples per second.
+#![allow(clippy::print_stdout, reason = "the benchmark also prints encoded sizes")]
 
 use std::hint::black_box;
 
@@ -8,12 +9,12 @@ use chunk::{Encoder, decode_values};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use model::seam::SeriesData;
 use model::{LogIndex, TimeRange};
-use storage::page::{MergeInput, PageBuilder, PageMeta, PageReader, PageScratch, SeriesInput, merge};
+use storage::page::{MergeInput, PageBuilder, PageMeta, PageReader, PageScratch, SeriesInput, compact_pages};
 
-/// A small generator of numbers (splitmix64), so that every run sees the same.
-struct Numbers(u64);
+/// A deterministic random number generator (splitmix64), so that every run gets the same values.
+struct SplitMix64(u64);
 
-impl Numbers {
+impl SplitMix64 {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -22,34 +23,34 @@ impl Numbers {
         z ^ (z >> 31)
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
+    fn next_below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
 }
 
-/// Columns of one character, `rows` long.
-fn column(kind: &str, rows: usize, numbers: &mut Numbers) -> Vec<f64> {
-    let mut sum = numbers.below(100_000) as f64;
+/// Generates a column of `rows` values that follow the pattern `kind`.
+fn generate_column(kind: &str, rows: usize, rng: &mut SplitMix64) -> Vec<f64> {
+    let mut sum = rng.next_below(100_000) as f64;
     (0..rows)
         .map(|_| match kind {
             "constant" => 42.0,
             "counter" => {
-                sum += numbers.below(40) as f64;
+                sum += rng.next_below(40) as f64;
                 sum
             }
             "rare counter" => {
-                sum += f64::from(numbers.below(20) == 0);
+                sum += f64::from(rng.next_below(20) == 0);
                 sum
             }
             "bytes" => {
-                sum += 4096.0 * (numbers.below(64) as f64 - 31.0);
+                sum += 4096.0 * (rng.next_below(64) as f64 - 31.0);
                 sum
             }
             "seconds" => {
-                sum += numbers.below(300) as f64 * 0.01;
+                sum += rng.next_below(300) as f64 * 0.01;
                 sum
             }
-            "ratio" => numbers.next() as f64 / u64::MAX as f64,
+            "ratio" => rng.next() as f64 / u64::MAX as f64,
             _ => unreachable!("no such kind"),
         })
         .collect()
@@ -57,29 +58,31 @@ fn column(kind: &str, rows: usize, numbers: &mut Numbers) -> Vec<f64> {
 
 const KINDS: [&str; 6] = ["constant", "counter", "rare counter", "bytes", "seconds", "ratio"];
 
-fn columns(c: &mut Criterion) {
+fn bench_columns(c: &mut Criterion) {
     let mut group = c.benchmark_group("columns");
     for rows in [32, 480] {
         for kind in KINDS {
-            let mut numbers = Numbers(1);
-            let values: Vec<Vec<f64>> = (0..64).map(|_| column(kind, rows, &mut numbers)).collect();
+            let mut rng = SplitMix64(1);
+            let values: Vec<Vec<f64>> = (0..64).map(|_| generate_column(kind, rows, &mut rng)).collect();
             group.throughput(Throughput::Elements(64 * rows as u64));
+
             let mut encoder = Encoder::new();
             let mut bytes = Vec::new();
             group.bench_function(format!("encode {kind} {rows}"), |b| {
                 b.iter(|| {
                     bytes.clear();
                     for values in &values {
-                        encoder.values(black_box(values), &mut bytes);
+                        encoder.encode_values(black_box(values), &mut bytes);
                     }
                 });
             });
             println!("{kind} {rows}: {:.3} bytes a sample", bytes.len() as f64 / (64 * rows) as f64);
+
             let encoded: Vec<Vec<u8>> = values
                 .iter()
                 .map(|values| {
                     let mut bytes = Vec::new();
-                    encoder.values(values, &mut bytes);
+                    encoder.encode_values(values, &mut bytes);
                     bytes
                 })
                 .collect();
@@ -88,7 +91,7 @@ fn columns(c: &mut Criterion) {
                 b.iter(|| {
                     for bytes in &encoded {
                         out.clear();
-                        decode_values(black_box(bytes), rows, &mut out).expect("a column just encoded");
+                        decode_values(black_box(bytes), rows, &mut out).expect("an encoded column decodes");
                     }
                 });
             });
@@ -97,27 +100,35 @@ fn columns(c: &mut Criterion) {
     group.finish();
 }
 
-/// A page of 64 series of mixed character from row `from` on.
-fn page(from: i64, rows: usize, builder: &mut PageBuilder) -> Vec<u8> {
-    let mut numbers = Numbers(from.unsigned_abs());
-    let stamps: Vec<i64> =
-        (from..).take(rows).map(|row| 1_700_000_000_000 + 15_000 * row + row % 7).collect();
-    builder.begin(PageMeta::in_order(LogIndex(from.unsigned_abs())));
+/// Builds a page of 64 series with mixed value patterns, starting at row `first_row`.
+fn build_page(first_row: i64, rows: usize, builder: &mut PageBuilder) -> Vec<u8> {
+    let mut rng = SplitMix64(first_row.unsigned_abs());
+    let timestamps: Vec<i64> =
+        (first_row..).take(rows).map(|row| 1_700_000_000_000 + 15_000 * row + row % 7).collect();
+
+    builder.begin_page(PageMeta::in_order(LogIndex(first_row.unsigned_abs())));
     for slot in 0..64 {
-        let values = column(KINDS[slot as usize % KINDS.len()], rows, &mut numbers);
+        let values = generate_column(KINDS[slot as usize % KINDS.len()], rows, &mut rng);
         builder
-            .add(&SeriesInput { slot, stamps: &stamps, values: &values, ..SeriesInput::default() })
-            .expect("a good series");
+            .add_series(&SeriesInput {
+                slot,
+                timestamps: &timestamps,
+                values: &values,
+                ..SeriesInput::default()
+            })
+            .expect("the series is valid");
     }
+
     let mut bytes = Vec::new();
     builder.finish(&mut bytes).expect("a page with series");
     bytes
 }
 
-fn pages(c: &mut Criterion) {
+fn bench_pages(c: &mut Criterion) {
     let mut group = c.benchmark_group("pages");
     let mut builder = PageBuilder::new();
-    let bytes = page(0, 480, &mut builder);
+    let bytes = build_page(0, 480, &mut builder);
+
     group.throughput(Throughput::Elements(480 * 64));
     let (mut scratch, mut out) = (PageScratch::new(), SeriesData::default());
     group.bench_function("read 64 series of 480", |b| {
@@ -130,6 +141,7 @@ fn pages(c: &mut Criterion) {
             }
         });
     });
+
     group.throughput(Throughput::Elements(480));
     group.bench_function("read 1 series of 480", |b| {
         b.iter(|| {
@@ -139,12 +151,13 @@ fn pages(c: &mut Criterion) {
             reader.read(31, TimeRange::ALL, &mut scratch, &mut out).expect("a page just built")
         });
     });
+
     group.throughput(Throughput::Elements(480 * 64));
-    let small: Vec<Vec<u8>> = (0..15).map(|n| page(32 * n, 32, &mut builder)).collect();
+    let small_pages: Vec<Vec<u8>> = (0..15).map(|n| build_page(32 * n, 32, &mut builder)).collect();
     group.bench_function("merge 15 pages of 32 rows", |b| {
         b.iter_batched(
             || {
-                small
+                small_pages
                     .iter()
                     .map(|bytes| PageReader::open(bytes).expect("a page just built"))
                     .collect::<Vec<_>>()
@@ -152,7 +165,7 @@ fn pages(c: &mut Criterion) {
             |readers| {
                 let inputs: Vec<_> = readers.iter().map(|page| MergeInput { page, masks: &[] }).collect();
                 let mut size = 0;
-                merge(&inputs, 480, |bytes, _| size += bytes.len()).expect("pages just built");
+                compact_pages(&inputs, 480, |bytes, _| size += bytes.len()).expect("pages just built");
                 size
             },
             BatchSize::SmallInput,
@@ -161,5 +174,5 @@ fn pages(c: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, columns, pages);
+criterion_group!(benches, bench_columns, bench_pages);
 criterion_main!(benches);

@@ -1,5 +1,6 @@
-//! Evaluation of PromQL over series in memory: the cost of a query apart from reading its samples. 2,000
-//! series, 6 hours at 15 s, a step a minute; `element` is one series at one step.
+//! Benchmarks PromQL evaluation over in-memory series, which excludes the cost of reading samples
+//! from storage. The data is 2,000 series over 6 hours at 15 s, and the query step is one minute.
+//! An `element` is one series at one step.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -13,27 +14,27 @@ use promql::{ParseOptions, parse};
 const SERIES: usize = 2000;
 const SAMPLES: i64 = 6 * 240;
 
-/// Series that are copied out as fast as memory gives them.
-struct Held(Vec<SeriesData>);
+/// A series source that only copies samples out of memory. It ignores matchers.
+struct InMemorySource(Vec<SeriesData>);
 
-struct Rest<'a>(std::slice::Iter<'a, SeriesData>, TimeRange);
+struct InMemoryIter<'a>(std::slice::Iter<'a, SeriesData>, TimeRange);
 
-impl SeriesIter for Rest<'_> {
+impl SeriesIter for InMemoryIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         out.clear();
         let Some(data) = self.0.next() else { return Ok(false) };
-        let from = data.stamps.partition_point(|t| *t <= self.1.after);
-        let to = data.stamps.partition_point(|t| *t <= self.1.until);
+        let from = data.timestamps.partition_point(|t| *t <= self.1.after);
+        let to = data.timestamps.partition_point(|t| *t <= self.1.until);
         out.labels = data.labels.clone();
-        out.stamps.extend_from_slice(&data.stamps[from..to]);
+        out.timestamps.extend_from_slice(&data.timestamps[from..to]);
         out.values.extend_from_slice(&data.values[from..to]);
         Ok(true)
     }
 }
 
-impl SeriesSource for Held {
+impl SeriesSource for InMemorySource {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        Ok(Box::new(Rest(self.0.iter(), request.range)))
+        Ok(Box::new(InMemoryIter(self.0.iter(), request.range)))
     }
 
     fn series(&self, _: &SelectRequest, _: usize) -> Result<Vec<Labels>, Failure> {
@@ -57,39 +58,42 @@ impl SeriesSource for Held {
     }
 }
 
-/// Counters of ten instances a job, with a fixed seed.
-fn held() -> Held {
+/// Generates counters from a fixed seed, ten per instance.
+fn generate_source() -> InMemorySource {
     let mut state = 7u64;
-    let mut next = move || {
+    let mut next_random = move || {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
         state
     };
+
     let bounds = ["0.1", "0.5", "1", "2.5", "5", "10", "30", "60", "120", "+Inf"];
-    let one = |at: usize| {
+    let generate_series = |i: usize| {
         let pairs = [
             ("__name__", "requests_total".to_owned()),
-            ("job", format!("job{}", at % 5)),
-            ("instance", format!("host-{}", at / 10)),
-            ("path", format!("/api/v{}", at % 7)),
-            ("le", bounds[at % 10].to_owned()),
+            ("job", format!("job{}", i % 5)),
+            ("instance", format!("host-{}", i / 10)),
+            ("path", format!("/api/v{}", i % 7)),
+            ("le", bounds[i % 10].to_owned()),
         ];
+
         let mut data =
             SeriesData { labels: Labels::from_pairs(pairs).expect("valid labels"), ..SeriesData::default() };
         let mut value = 0.0;
         for sample in 0..SAMPLES {
-            value += (next() % 1000) as f64 * 0.25;
-            data.stamps.push(sample * 15_000 + (at as i64 % 15) * 1000);
+            value += (next_random() % 1000) as f64 * 0.25;
+            data.timestamps.push(sample * 15_000 + (i as i64 % 15) * 1000);
             data.values.push(value);
         }
         data
     };
-    Held((0..SERIES).map(one).collect())
+
+    InMemorySource((0..SERIES).map(generate_series).collect())
 }
 
-fn eval(c: &mut Criterion) {
-    let source = held();
+fn bench_evaluation(c: &mut Criterion) {
+    let source = generate_source();
     let range = StepGrid::range(600_000, (SAMPLES - 1) * 15_000, 60_000);
     let instant = StepGrid::instant((SAMPLES - 1) * 15_000);
     let queries = [
@@ -104,6 +108,7 @@ fn eval(c: &mut Criterion) {
         "requests_total / requests_total",
         "max_over_time(rate(requests_total[5m])[1h:1m])",
     ];
+
     for (kind, grid) in [("range", range), ("instant", instant)] {
         let mut group = c.benchmark_group(format!("eval/{kind}"));
         group.sample_size(10).measurement_time(Duration::from_secs(2));
@@ -117,7 +122,7 @@ fn eval(c: &mut Criterion) {
                         is_instant: kind == "instant",
                         ..EvalContext::range(TenantId::anonymous(), grid.end(), budget)
                     };
-                    black_box(evaluate(&expr, grid, &source, &ctx).expect("it evaluates"))
+                    black_box(evaluate(&expr, grid, &source, &ctx).expect("the query evaluates"))
                 });
             });
         }
@@ -125,16 +130,19 @@ fn eval(c: &mut Criterion) {
     }
 }
 
-/// The same over four places of a quarter of the series each, through the bytes that travel between nodes: what
-/// spreading a query costs in computing, all places and the root together.
-fn by_parts(c: &mut Criterion) {
-    let all = held();
-    let places: Vec<Held> =
-        (0..4).map(|place| Held(all.0.iter().skip(place).step_by(4).cloned().collect())).collect();
+/// Benchmarks distributed evaluation over four nodes with a quarter of the series each, including
+/// the encoding of partial results. Measures the combined CPU cost of all nodes and the
+/// coordinating node.
+fn bench_distributed_evaluation(c: &mut Criterion) {
+    let source = generate_source();
+    let nodes: Vec<InMemorySource> =
+        (0..4).map(|node| InMemorySource(source.0.iter().skip(node).step_by(4).cloned().collect())).collect();
     let grid = StepGrid::range(600_000, (SAMPLES - 1) * 15_000, 60_000);
+
     let mut group = c.benchmark_group("eval/parts");
     group.sample_size(10).measurement_time(Duration::from_secs(2));
     group.throughput(Throughput::Elements((SERIES * grid.count) as u64));
+
     for query in [
         "requests_total",
         "sum by (job) (rate(requests_total[5m]))",
@@ -143,22 +151,23 @@ fn by_parts(c: &mut Criterion) {
     ] {
         let expr = parse(query, &ParseOptions::ALL).expect("a valid query");
         let ctx = EvalContext::range(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
+
         group.bench_function(query, |b| {
             b.iter(|| {
                 let plan =
                     distribute::plan(&expr, grid, &ctx, distribute::Pushdown::Everything).expect("a plan");
-                let mut joined = plan.nothing(&ctx.budget);
-                for place in &places {
-                    let bytes = distribute::run(plan.parts(), place, &ctx, 0).expect("a partial").encode();
+                let mut merged = plan.empty_partial(&ctx.budget);
+                for node in &nodes {
+                    let bytes = distribute::run(plan.parts(), node, &ctx, 0).expect("a partial").encode();
                     let partial = distribute::Partial::decode(&bytes, plan.parts(), &ctx.budget);
-                    joined.absorb(partial.expect("the same partial")).expect("it joins");
+                    merged.merge(partial.expect("the partial decodes")).expect("it merges");
                 }
-                black_box(plan.finish(joined, &ctx).expect("it evaluates"))
+                black_box(plan.finish(merged, &ctx).expect("the query evaluates"))
             });
         });
     }
     group.finish();
 }
 
-criterion_group!(benches, eval, by_parts);
+criterion_group!(benches, bench_evaluation, bench_distributed_evaluation);
 criterion_main!(benches);

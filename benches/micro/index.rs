@@ -1,6 +1,7 @@
-//! The label index at 100,000 series with ten labels: insert, select in the usual shapes, label values, seal, and
-//! the same look-ups in the sealed form. Ordinals are in the order (target, metric), as shards give them.
-#![allow(clippy::print_stdout, reason = "sizes are figures of a benchmark too")]
+//! Benchmarks the label index with 100,000 series of ten labels: inserts, typical selectors, label
+//! values, sealing, and the same lookups in the sealed index. Ordinals are ordered by (target,
+//! metric), as shards assign them.
+#![allow(clippy::print_stdout, reason = "the benchmark also prints index sizes")]
 
 use std::hint::black_box;
 
@@ -10,11 +11,10 @@ use model::{Labels, MatchOp, Matcher};
 use storage::index::{MemIndex, SealedIndex, SeriesIndex};
 
 const SERIES: u32 = 100_000;
-/// Series of a target.
-const TARGET: u32 = 500;
+const SERIES_PER_TARGET: u32 = 500;
 
-fn labels(ordinal: u32) -> Labels {
-    let (target, series) = (ordinal / TARGET, ordinal % TARGET);
+fn series_labels(ordinal: u32) -> Labels {
+    let (target, series) = (ordinal / SERIES_PER_TARGET, ordinal % SERIES_PER_TARGET);
     Labels::from_pairs([
         ("__name__", format!("http_request_duration_seconds_bucket_{}", series / 5)),
         ("cluster", "production-1".to_owned()),
@@ -27,79 +27,89 @@ fn labels(ordinal: u32) -> Labels {
         ("pod", format!("pod-{target}-abcdef")),
         ("region", "eu-west-1".to_owned()),
     ])
-    .expect("good labels")
+    .expect("the labels are valid")
 }
 
-fn matcher(name: &str, op: MatchOp, value: &str) -> Matcher {
-    Matcher::new(name, op, value).expect("a good expression")
+fn new_matcher(name: &str, op: MatchOp, value: &str) -> Matcher {
+    Matcher::new(name, op, value).expect("the matcher is valid")
 }
 
-fn build(all: &[Labels]) -> MemIndex {
+fn build_index(label_sets: &[Labels]) -> MemIndex {
     let mut index = MemIndex::new();
-    for (ordinal, labels) in (0..).zip(all) {
+    for (ordinal, labels) in (0..).zip(label_sets) {
         index.insert(ordinal, labels);
     }
     index
 }
 
-fn benches_of(c: &mut Criterion, name: &str, index: &dyn SeriesIndex) {
+fn bench_lookups(c: &mut Criterion, name: &str, index: &dyn SeriesIndex) {
     let mut group = c.benchmark_group(name);
-    let metric = || matcher("__name__", MatchOp::Equal, "http_request_duration_seconds_bucket_7");
-    let shapes = [
+    let metric = || new_matcher("__name__", MatchOp::Equal, "http_request_duration_seconds_bucket_7");
+    let selectors = [
         ("name", vec![metric()]),
-        ("name and job", vec![metric(), matcher("job", MatchOp::Equal, "job-3")]),
-        ("name and instance", vec![metric(), matcher("instance", MatchOp::Equal, "10.0.0.77:9100")]),
-        ("name and prefix of pod", vec![metric(), matcher("pod", MatchOp::Regex, "pod-1.*")]),
-        ("name and part of pod", vec![metric(), matcher("pod", MatchOp::Regex, ".*7-abc.*")]),
-        ("name and not job", vec![metric(), matcher("job", MatchOp::NotEqual, "job-3")]),
+        ("name and job", vec![metric(), new_matcher("job", MatchOp::Equal, "job-3")]),
+        ("name and instance", vec![metric(), new_matcher("instance", MatchOp::Equal, "10.0.0.77:9100")]),
+        ("name and prefix of pod", vec![metric(), new_matcher("pod", MatchOp::Regex, "pod-1.*")]),
+        ("name and part of pod", vec![metric(), new_matcher("pod", MatchOp::Regex, ".*7-abc.*")]),
+        ("name and not job", vec![metric(), new_matcher("job", MatchOp::NotEqual, "job-3")]),
     ];
-    for (shape, matchers) in &shapes {
-        group.bench_function(format!("select {shape}"), |b| {
-            b.iter(|| index.select(black_box(matchers)).expect("a good index"));
+
+    for (selector_name, matchers) in &selectors {
+        group.bench_function(format!("select {selector_name}"), |b| {
+            b.iter(|| index.select(black_box(matchers)).expect("the index is valid"));
         });
     }
-    let within = index.select(&shapes[0].1).expect("a good index");
+
+    let metric_series = index.select(&selectors[0].1).expect("the index is valid");
     group.bench_function("values of pod", |b| {
-        b.iter(|| index.witnesses(Terms::ValuesOf("pod"), None, &|_| true))
+        b.iter(|| index.find_witnesses(Terms::ValuesOf("pod"), None, &|_| true))
     });
     group.bench_function("values of pod of one metric", |b| {
-        b.iter(|| index.witnesses(Terms::ValuesOf("pod"), Some(&within), &|_| true))
+        b.iter(|| index.find_witnesses(Terms::ValuesOf("pod"), Some(&metric_series), &|_| true))
     });
     group.bench_function("names of one metric", |b| {
-        b.iter(|| index.witnesses(Terms::Names, Some(&within), &|_| true))
+        b.iter(|| index.find_witnesses(Terms::Names, Some(&metric_series), &|_| true))
     });
-    group.throughput(Throughput::Elements(within.len()));
+
+    group.throughput(Throughput::Elements(metric_series.len()));
     group.bench_function("labels of one metric", |b| {
-        b.iter(|| index.visit_labels(&within, &mut |_, labels| black_box(labels).as_bytes().len() < 10_000));
+        b.iter(|| {
+            index.visit_labels(&metric_series, &mut |_, labels| black_box(labels).as_bytes().len() < 10_000)
+        });
     });
     group.finish();
 }
 
-fn index(c: &mut Criterion) {
-    let all: Vec<Labels> = (0..SERIES).map(labels).collect();
+fn bench_index(c: &mut Criterion) {
+    let label_sets: Vec<Labels> = (0..SERIES).map(series_labels).collect();
     let mut group = c.benchmark_group("index");
     group.sample_size(10).throughput(Throughput::Elements(u64::from(SERIES)));
-    group.bench_function("insert", |b| b.iter_batched(|| (), |()| build(&all), BatchSize::PerIteration));
-    let mut memory = build(&all);
-    memory.optimize();
+    group.bench_function("insert", |b| {
+        b.iter_batched(|| (), |()| build_index(&label_sets), BatchSize::PerIteration)
+    });
+
+    let mut mem_index = build_index(&label_sets);
+    mem_index.optimize();
     let mut block = Vec::new();
     group.bench_function("seal", |b| {
         b.iter(|| {
             block.clear();
-            memory.seal(&mut block).expect("a small index");
+            mem_index.seal_into(&mut block).expect("a small index");
         });
     });
     group.finish();
+
     let per_series = |bytes: usize| bytes as f64 / f64::from(SERIES);
     println!(
         "{:.1} bytes a series in memory, {:.1} sealed",
-        per_series(memory.memory()),
+        per_series(mem_index.memory()),
         per_series(block.len())
     );
-    benches_of(c, "index in memory", &memory);
+
+    bench_lookups(c, "index in memory", &mem_index);
     let sealed = SealedIndex::open(&block).expect("a block just sealed");
-    benches_of(c, "index sealed", &sealed);
+    bench_lookups(c, "index sealed", &sealed);
 }
 
-criterion_group!(benches, index);
+criterion_group!(benches, bench_index);
 criterion_main!(benches);

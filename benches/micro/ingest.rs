@@ -1,5 +1,5 @@
-//! Decoded batches through the router to shards that store nothing: the cost of finding out where each sample goes
-//! when all series are known, and when none is. Throughput is in samples.
+//! Benchmarks the routing of decoded batches to shards that store nothing, once with all series
+//! cached and once with only new series. Throughput is in samples.
 
 use std::sync::Arc;
 
@@ -18,10 +18,10 @@ use topology::ShardMap;
 
 const START: i64 = 1_700_000_000_000;
 
-/// Takes everything at once, and gives every new series a ref.
-struct Sink;
+/// A shard writer that accepts every batch immediately and assigns a ref to each new series.
+struct DiscardingWriter;
 
-impl ShardWriter for Sink {
+impl ShardWriter for DiscardingWriter {
     fn write(
         &self,
         _: ShardId,
@@ -41,10 +41,10 @@ impl ShardWriter for Sink {
     }
 }
 
-fn router() -> Ingest {
+fn new_router() -> Ingest {
     let map = Arc::new(ArcSwap::from_pointee(ShardMap::initial(8)));
     Ingest::new(
-        Arc::new(Sink),
+        Arc::new(DiscardingWriter),
         map,
         Limits::default(),
         Arc::new(ManualClock::new(START)),
@@ -52,10 +52,11 @@ fn router() -> Ingest {
     )
 }
 
-fn ingest(c: &mut Criterion) {
+fn bench_routing(c: &mut Criterion) {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build() else { return };
     for series in [10_000, 100_000] {
-        let shape = Shape { series, steps: 1, interval_ms: 15_000, start_ms: START, batch: 2_000, seed: 7 };
+        let shape =
+            Shape { series, steps: 1, interval_ms: 15_000, start_ms: START, batch_size: 2_000, seed: 7 };
         let requests = Generator::new(&shape).next_step().unwrap_or_default();
         let bodies: Vec<Vec<u8>> =
             requests.iter().map(|r| formats::snappy::decompress(&r.body, 0).unwrap_or_default()).collect();
@@ -65,38 +66,43 @@ fn ingest(c: &mut Criterion) {
                 .filter_map(|body| decode_v1(body.clone(), TenantId::anonymous()).ok())
                 .collect::<Vec<_>>()
         };
+
         let mut group = c.benchmark_group(format!("ingest_{series}"));
         group.throughput(Throughput::Elements(requests.iter().map(|r| r.samples).sum()));
         group.sample_size(20);
-        let known = router();
+
+        let warm_router = new_router();
         for batch in decode() {
-            let _ = runtime.block_on(known.write(batch));
+            let _ = runtime.block_on(warm_router.write(batch));
         }
+
         group.bench_function("known", |b| {
             b.iter_batched(
                 decode,
                 |batches| {
                     for batch in batches {
-                        let _ = runtime.block_on(known.write(batch));
+                        let _ = runtime.block_on(warm_router.write(batch));
                     }
                 },
                 BatchSize::LargeInput,
             );
         });
+
         group.bench_function("decompress_decode_known", |b| {
             b.iter(|| {
                 for request in &requests {
                     let body = formats::snappy::decompress(&request.body, 32 << 20);
                     let batch = body.and_then(|body| decode_v1(body, TenantId::anonymous()));
                     if let Ok(batch) = batch {
-                        let _ = runtime.block_on(known.write(batch));
+                        let _ = runtime.block_on(warm_router.write(batch));
                     }
                 }
             });
         });
+
         group.bench_function("new", |b| {
             b.iter_batched(
-                || (router(), decode()),
+                || (new_router(), decode()),
                 |(router, batches)| {
                     for batch in batches {
                         let _ = runtime.block_on(router.write(batch));
@@ -109,5 +115,5 @@ fn ingest(c: &mut Criterion) {
     }
 }
 
-criterion_group!(benches, ingest);
+criterion_group!(benches, bench_routing);
 criterion_main!(benches);

@@ -1,6 +1,7 @@
-//! Parsing of PromQL: time and memory are linear in the text (`docs/internals/benchmarks.md`). The limits of
-//! a query are off here, so that texts far beyond them show it; `element` is a byte of text. The memory use
-//! of a tree is printed first.
+//! Shows that the time and memory of PromQL parsing are linear in the query length
+//! (`docs/internals/benchmarks.md`). Query limits are disabled so that much longer queries can be
+//! measured. An `element` is one byte of query text. The memory use of each syntax tree is printed
+//! first.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints what it measures")]
 
@@ -11,19 +12,21 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use model::seam::{Clock as _, SystemClock};
 use promql::{Limits, ParseOptions, parse};
 
-/// A tree of a chain is as high as it is long, and is checked and dropped by recursion.
-const STACK: usize = 4 << 30;
+/// The stack size in bytes. The syntax tree of an operator chain is as deep as the chain is long,
+/// and it is checked and dropped recursively.
+const STACK_BYTES: usize = 4 << 30;
 
-/// Trees held at once, so that the pages they take are told from noise.
-const HELD: usize = 8;
+/// The number of syntax trees kept alive at once, so that their memory pages stand out from the
+/// noise.
+const RETAINED_TREES: usize = 8;
 
 const UNLIMITED: ParseOptions = ParseOptions {
     limits: Limits { max_length: usize::MAX, max_depth: usize::MAX, max_operators: usize::MAX },
     ..ParseOptions::ALL
 };
 
-/// Texts by what repeats in them: operators, matchers, labels of a grouping, arguments.
-fn texts(terms: usize) -> [(&'static str, String); 4] {
+/// Returns named queries with `terms` operands, matchers, grouping labels or arguments.
+fn generate_queries(terms: usize) -> [(&'static str, String); 4] {
     let names = (0..terms).map(|i| format!("l{i}")).collect::<Vec<_>>();
     [
         ("operators", format!("x{}", " + x".repeat(terms - 1))),
@@ -42,53 +45,56 @@ fn texts(terms: usize) -> [(&'static str, String); 4] {
     ]
 }
 
-/// Resident memory of this process, bytes.
-fn resident() -> usize {
+/// Returns the resident memory of this process in bytes.
+fn resident_bytes() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
     statm.split_whitespace().nth(1).and_then(|pages| pages.parse::<usize>().ok()).unwrap_or(0) * 4096
 }
 
-fn on_a_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+fn run_on_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().stack_size(STACK).spawn_scoped(scope, work);
-        thread.expect("a thread with a large stack").join().expect("the work ends")
+        let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work);
+        thread.expect("a thread with a large stack").join().expect("the thread does not panic")
     })
 }
 
-fn memory() {
+fn report_tree_memory() {
     for terms in [1_000, 10_000, 100_000] {
-        for (what, text) in texts(terms) {
-            let bytes = on_a_large_stack(|| {
-                // Once before, so that the stack's own pages are there.
+        for (kind, text) in generate_queries(terms) {
+            let bytes = run_on_large_stack(|| {
+                // Parse once beforehand, so that the stack's pages are already resident.
                 black_box(parse(&text, &UNLIMITED).expect("a valid query"));
-                let before = resident();
+
+                let before = resident_bytes();
                 let trees: Vec<_> =
-                    (0..HELD).map(|_| parse(&text, &UNLIMITED).expect("a valid query")).collect();
-                let taken = resident().saturating_sub(before) / HELD;
+                    (0..RETAINED_TREES).map(|_| parse(&text, &UNLIMITED).expect("a valid query")).collect();
+                let bytes_per_tree = resident_bytes().saturating_sub(before) / RETAINED_TREES;
                 black_box(trees);
-                taken
+                bytes_per_tree
             });
-            println!("parse/{what}/{terms}: {} bytes of text, a tree takes {bytes} bytes", text.len());
+            println!("parse/{kind}/{terms}: {} bytes of text, a tree takes {bytes} bytes", text.len());
         }
     }
 }
 
-fn time(c: &mut Criterion) {
-    memory();
+fn bench_parsing(c: &mut Criterion) {
+    report_tree_memory();
+
     let mut group = c.benchmark_group("parse");
     group.sample_size(10).measurement_time(Duration::from_secs(2)).warm_up_time(Duration::from_millis(500));
+
     for terms in [1_000, 10_000, 100_000] {
-        for (what, text) in texts(terms) {
+        for (kind, text) in generate_queries(terms) {
             group.throughput(Throughput::Bytes(text.len() as u64));
-            group.bench_with_input(BenchmarkId::new(what, terms), &text, |b, text| {
-                b.iter_custom(|times| {
-                    on_a_large_stack(|| {
+            group.bench_with_input(BenchmarkId::new(kind, terms), &text, |b, text| {
+                b.iter_custom(|iterations| {
+                    run_on_large_stack(|| {
                         let clock = SystemClock::new();
-                        let started = clock.monotonic();
-                        for _ in 0..times {
+                        let started = clock.monotonic_time();
+                        for _ in 0..iterations {
                             black_box(parse(text, &UNLIMITED).expect("a valid query"));
                         }
-                        clock.monotonic() - started
+                        clock.monotonic_time() - started
                     })
                 });
             });
@@ -97,5 +103,5 @@ fn time(c: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, time);
+criterion_group!(benches, bench_parsing);
 criterion_main!(benches);

@@ -9,17 +9,19 @@ use serde_json::{Value, json};
 use crate::generate::{Generator, Shape};
 use crate::process::Server;
 use crate::queries;
-use crate::send::{Sent, send_paced};
+use crate::send::{SendStats, send_steps_paced};
 
-/// What senders that keep a pace send.
+/// The total rate of the paced senders.
 const PACED_SAMPLES_PER_S: f64 = 250_000.0;
 
-/// Keys and titles of the senders: those that keep a pace, and those that wait for answers only.
-pub const SENDERS: [(&str, &str); 2] = [("paced", "250,000 samples/s"), ("busy", "senders without a pause")];
+/// The keys and titles of the sender modes: at a fixed rate, or as fast as the server responds.
+pub const SENDER_MODES: [(&str, &str); 2] =
+    [("paced", "250,000 samples/s"), ("busy", "senders without a pause")];
 
-/// Keys and titles of what writes have beside them. Twice nothing, which shows what differences chance makes; and loops that
-/// show what the machine does to writes whenever its cores are busy.
-pub const LOADS: [(&str, &str); 6] = [
+/// The keys and titles of the background loads under which writes are measured. The unloaded case
+/// appears twice, to show the random variation. The busy loops show how any CPU load on the machine
+/// affects writes.
+pub const BACKGROUND_LOADS: [(&str, &str); 6] = [
     ("alone", "alone"),
     ("beside_queries", "beside queries that compute"),
     ("beside_answers", "beside large answers"),
@@ -28,73 +30,88 @@ pub const LOADS: [(&str, &str); 6] = [
     ("beside_loops", "beside empty loops of another program"),
 ];
 
-/// Latencies of further writes to the first series of `shape`, by senders and load. Each of the `turns` has all loads for a moment,
-/// since a machine's speed drifts, and begins with another one, since flushes come at regular intervals.
-pub fn writes(server: &Server, shape: &Shape, turns: usize) -> Result<Value> {
+/// Measures the latency of further writes to the first series of `shape`, for each sender mode and
+/// background load.
+///
+/// Each round runs every load briefly, because a machine's speed drifts. Each round starts with a
+/// different load, because flushes happen at regular intervals.
+pub fn measure_write_latency(server: &Server, shape: &Shape, rounds: usize) -> Result<Value> {
     let start_ms = shape.start_ms + shape.steps as i64 * shape.interval_ms;
-    let more =
-        Shape { series: 4 * shape.batch, steps: usize::MAX, interval_ms: 10, start_ms, ..shape.clone() };
-    let mut generator = Generator::new(&more);
-    let [heavy, large, series] = queries::loads(shape);
-    let mut of_senders = |pace, load_steps: usize| -> Result<Value> {
-        let mut all = <[(Sent, u64, f64); LOADS.len()]>::default();
-        for turn in 0..turns {
-            let steps: Vec<_> =
-                std::iter::from_fn(|| generator.next_step()).take(LOADS.len() * load_steps).collect();
-            for (at, steps) in (turn..).map(|at| at % LOADS.len()).zip(steps.chunks(load_steps)) {
-                let write = || send_paced(&server.address, "/api/v1/write", steps, 4, pace);
-                let stolen = stolen_seconds()?;
-                let (sent, answers) = match LOADS[at].0 {
-                    "beside_queries" => heavy.beside(server, write)?,
-                    "beside_answers" => large.beside(server, write)?,
-                    "beside_series" => series.beside(server, write)?,
-                    "beside_loops" => (beside_loops(write)?, 0),
+    let write_shape =
+        Shape { series: 4 * shape.batch_size, steps: usize::MAX, interval_ms: 10, start_ms, ..shape.clone() };
+    let mut generator = Generator::new(&write_shape);
+    let [heavy, large, series] = queries::build_background_loads(shape);
+
+    let mut measure_mode = |pace, load_steps: usize| -> Result<Value> {
+        let mut totals = <[(SendStats, u64, f64); BACKGROUND_LOADS.len()]>::default();
+        for round in 0..rounds {
+            let steps: Vec<_> = std::iter::from_fn(|| generator.next_step())
+                .take(BACKGROUND_LOADS.len() * load_steps)
+                .collect();
+            for (load, steps) in
+                (round..).map(|load| load % BACKGROUND_LOADS.len()).zip(steps.chunks(load_steps))
+            {
+                let write = || send_steps_paced(&server.address, "/api/v1/write", steps, 4, pace);
+                let steal_s = read_steal_seconds()?;
+                let (sent, query_count) = match BACKGROUND_LOADS[load].0 {
+                    "beside_queries" => heavy.run_as_background_load(server, write)?,
+                    "beside_answers" => large.run_as_background_load(server, write)?,
+                    "beside_series" => series.run_as_background_load(server, write)?,
+                    "beside_loops" => (run_with_busy_loops(write)?, 0),
                     _ => (write()?, 0),
                 };
-                all[at].0.add(sent);
-                all[at].1 += answers;
-                all[at].2 += stolen_seconds()? - stolen;
+
+                totals[load].0.merge(sent);
+                totals[load].1 += query_count;
+                totals[load].2 += read_steal_seconds()? - steal_s;
             }
         }
-        let mut alone = all[0].0.clone();
-        alone.add(all[3].0.clone());
-        let figures = |(sent, answers, stolen): &(Sent, u64, f64)| {
-            json!({"requests": sent.latencies_ms.len(), "p50_ms": sent.latency(0.5), "p99_ms": sent.latency(0.99),
-                "max_ms": sent.latency(1.0), "p99_rise_percent": (sent.latency(0.99) / alone.latency(0.99) - 1.0) * 100.0,
-                "queries_per_s": *answers as f64 / sent.seconds, "steal_percent": stolen / sent.seconds * 100.0})
+
+        let mut baseline = totals[0].0.clone();
+        baseline.merge(totals[3].0.clone());
+        let to_stats = |(sent, query_count, steal_s): &(SendStats, u64, f64)| {
+            json!({"requests": sent.latencies_ms.len(), "p50_ms": sent.latency_quantile(0.5), "p99_ms": sent.latency_quantile(0.99),
+                "max_ms": sent.latency_quantile(1.0), "p99_rise_percent": (sent.latency_quantile(0.99) / baseline.latency_quantile(0.99) - 1.0) * 100.0,
+                "queries_per_s": *query_count as f64 / sent.seconds, "steal_percent": steal_s / sent.seconds * 100.0})
         };
-        Ok(LOADS.iter().map(|(key, _)| *key).zip(all.iter().map(figures)).collect())
+        Ok(BACKGROUND_LOADS.iter().map(|(key, _)| *key).zip(totals.iter().map(to_stats)).collect())
     };
-    let pace = Duration::from_secs_f64(shape.batch as f64 / PACED_SAMPLES_PER_S);
-    Ok(json!({SENDERS[0].0: of_senders(pace, 25)?, SENDERS[1].0: of_senders(Duration::ZERO, 50)?}))
+
+    let pace = Duration::from_secs_f64(shape.batch_size as f64 / PACED_SAMPLES_PER_S);
+    Ok(
+        json!({SENDER_MODES[0].0: measure_mode(pace, 25)?, SENDER_MODES[1].0: measure_mode(Duration::ZERO, 50)?}),
+    )
 }
 
-/// For how long a virtual machine's host has kept its cores waiting so far, summed over them.
-fn stolen_seconds() -> Result<f64> {
+/// Returns the cumulative steal time in seconds, summed over all cores: how long the hypervisor has
+/// kept this virtual machine waiting.
+fn read_steal_seconds() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/stat")?;
     let hundredths: f64 = stat.split_whitespace().nth(8).context("/proc/stat has no steal time")?.parse()?;
     Ok(hundredths / 100.0)
 }
 
-/// Does `work` while each core has two threads that are as nice as Isobar's queries, give way as often, and touch no memory.
-#[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
-fn beside_loops(work: impl FnOnce() -> Result<Sent>) -> Result<Sent> {
+/// Runs `work` alongside two busy threads per core. These have the same niceness as Isobar's query
+/// threads, yield as often, and touch no memory.
+#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+fn run_with_busy_loops(work: impl FnOnce() -> Result<SendStats>) -> Result<SendStats> {
     let (threads, done) = (2 * std::thread::available_parallelism()?.get(), AtomicBool::new(false));
     let spin = || -> Result<()> {
         rustix::process::nice(10)?;
         while !done.load(Ordering::Relaxed) {
-            let begun = std::time::Instant::now();
-            while begun.elapsed() < Duration::from_micros(200) {}
+            let started = std::time::Instant::now();
+            while started.elapsed() < Duration::from_micros(200) {}
             std::thread::yield_now();
         }
         Ok(())
     };
+
     std::thread::scope(|scope| {
         let loops: Vec<_> = (0..threads).map(|_| scope.spawn(spin)).collect();
         let sent = work();
         done.store(true, Ordering::Relaxed);
-        for one in loops {
-            one.join().map_err(|_| anyhow!("a loop panicked"))??;
+        for handle in loops {
+            handle.join().map_err(|_| anyhow!("a loop panicked"))??;
         }
         sent
     })

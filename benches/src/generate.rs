@@ -1,49 +1,51 @@
-//! Remote-write 1.0 bodies of an estate of targets, from a fixed seed: the same arguments give the same bytes.
+//! Generates remote-write 1.0 bodies for a fleet of targets from a fixed seed. The same arguments
+//! produce the same bytes.
 //!
-//! Every target has counters, gauges and classic histograms under 9 to 10 labels; nearly every counter moves at every
-//! scrape, so sizes say little beside production data: compare servers with each other only.
+//! Every target has counters, gauges and classic histograms with 9 to 10 labels. Nearly every
+//! counter changes at every scrape, so the resulting sizes are not representative of production
+//! data. Use them only to compare servers with each other.
 
 mod history;
 
 pub use history::HistoryGenerator;
 
-/// What to generate.
+/// The parameters of a generated workload.
 #[derive(Clone, Debug)]
 pub struct Shape {
     /// Number of series, rounded down to whole targets.
     pub series: usize,
-    /// Scrapes of every series.
+    /// The number of scrapes of each series.
     pub steps: usize,
-    /// Distance of scrapes, ms.
+    /// The scrape interval in ms.
     pub interval_ms: i64,
-    /// Time of the first scrape, ms.
+    /// The time of the first scrape in ms.
     pub start_ms: i64,
-    /// Samples a request.
-    pub batch: usize,
-    /// Seed of all randomness.
+    /// The number of samples per request.
+    pub batch_size: usize,
+    /// The seed of the random number generator.
     pub seed: u64,
 }
 
-/// Series of one target.
+/// The number of series that each generated target exposes.
 pub const SERIES_PER_TARGET: usize = 100;
 
-/// What a sender writes where a series ends.
-const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
+/// The Prometheus staleness marker.
+const STALE_NAN: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
 
-/// One request: the body, and what is in it.
+/// A generated remote write request.
 #[derive(Clone, Debug)]
 pub struct Request {
     /// Snappy-compressed protobuf.
     pub body: Vec<u8>,
-    /// Samples in it.
+    /// The number of samples in the body.
     pub samples: u64,
 }
 
-/// Repeatable noise (xorshift).
+/// A deterministic random number generator (xorshift).
 #[derive(Clone, Debug)]
-struct Noise(u64);
+struct Xorshift(u64);
 
-impl Noise {
+impl Xorshift {
     fn next(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -51,12 +53,12 @@ impl Noise {
         self.0
     }
 
-    fn unit(&mut self) -> f64 {
+    fn next_fraction(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1u64 << 53) as f64
     }
 }
 
-/// One series: its labels as coded on the wire, and how its value moves.
+/// A generated series: its protobuf-encoded labels, how its value changes, and its current value.
 struct Series {
     labels: Vec<u8>,
     kind: Kind,
@@ -67,107 +69,112 @@ struct Series {
 enum Kind {
     Counter { rate: f64 },
     Seconds { rate: f64 },
-    Gauge { around: f64 },
+    Gauge { mean: f64 },
     Bucket { share: f64 },
 }
 
-/// Generates step by step; every step gives its requests, in target order.
+/// Generates the requests of a workload one scrape step at a time, in target order.
 pub struct Generator {
     shape: Shape,
     series: Vec<Series>,
-    noise: Noise,
+    rng: Xorshift,
     step: usize,
 }
 
 impl Generator {
-    /// A generator at its first step.
+    /// Creates a generator positioned at the first step.
     pub fn new(shape: &Shape) -> Self {
-        Self::with_labels(shape, &[])
+        Self::with_external_labels(shape, &[])
     }
 
-    /// The same, with these `external` labels on every series.
-    pub fn with_labels(shape: &Shape, external: &[(&str, &str)]) -> Self {
-        let mut noise = Noise(shape.seed | 1);
+    /// Creates a generator that adds the `external` labels to every series.
+    pub fn with_external_labels(shape: &Shape, external: &[(&str, &str)]) -> Self {
+        let mut rng = Xorshift(shape.seed | 1);
         let targets = (shape.series / SERIES_PER_TARGET).max(1);
         let mut series = Vec::with_capacity(targets * SERIES_PER_TARGET);
         for target in 0..targets {
             for number in 0..SERIES_PER_TARGET {
-                series.push(make_series(target, number, None, external, &mut noise));
+                series.push(make_series(target, number, None, external, &mut rng));
             }
         }
-        Self { shape: shape.clone(), series, noise, step: 0 }
+        Self { shape: shape.clone(), series, rng, step: 0 }
     }
 
-    /// The requests of the next step, or `None` after the last.
+    /// Returns the requests of the next step, or `None` after the last step.
     pub fn next_step(&mut self) -> Option<Vec<Request>> {
-        (self.step < self.shape.steps).then(|| self.requests(None))
+        (self.step < self.shape.steps).then(|| self.encode_step(None))
     }
 
-    /// The requests of one more step, at which every series ends.
-    pub fn end(&mut self) -> Vec<Request> {
-        self.requests(Some(STALE))
+    /// Returns the requests of an extra step that marks every series as stale.
+    pub fn next_stale_step(&mut self) -> Vec<Request> {
+        self.encode_step(Some(STALE_NAN))
     }
 
-    /// The requests of a step, with `value` for each sample or else what its series has come to.
-    fn requests(&mut self, value: Option<f64>) -> Vec<Request> {
+    /// Advances all series by one step and encodes the samples. `value_override`, if set, replaces
+    /// every sample value.
+    fn encode_step(&mut self, value_override: Option<f64>) -> Vec<Request> {
         let step_ms = self.shape.start_ms + self.step as i64 * self.shape.interval_ms;
         let load = 1.0 + 0.5 * (self.step as f64 / 40.0).sin();
         let mut requests = Vec::new();
-        let mut raw = Vec::with_capacity(self.shape.batch * 320);
+        let mut raw = Vec::with_capacity(self.shape.batch_size * 320);
         let mut samples = 0u64;
         let mut encoder = snap::raw::Encoder::new();
         let n_series = self.series.len();
-        for (at, series) in self.series.iter_mut().enumerate() {
-            let target = (at / SERIES_PER_TARGET) as i64;
+
+        for (i, series) in self.series.iter_mut().enumerate() {
+            let target = (i / SERIES_PER_TARGET) as i64;
             // Half of the targets scrape exactly on time, the others up to 3 ms off.
             let jitter = if target % 2 == 0 { 0 } else { (target * 7 + self.step as i64 * 3) % 7 - 3 };
             let timestamp = step_ms + target % 1000 * 10 + jitter;
-            series.advance(load, &mut self.noise);
-            put_series(&mut raw, &series.labels, value.unwrap_or(series.value), timestamp);
+
+            series.advance(load, &mut self.rng);
+            put_series(&mut raw, &series.labels, value_override.unwrap_or(series.value), timestamp);
             samples += 1;
-            if samples as usize >= self.shape.batch || at + 1 == n_series {
+
+            if samples as usize >= self.shape.batch_size || i + 1 == n_series {
                 let body = encoder.compress_vec(&raw).expect("a body is far below snappy's 4 GiB");
                 requests.push(Request { body, samples });
                 raw.clear();
                 samples = 0;
             }
         }
+
         self.step += 1;
         requests
     }
 }
 
 impl Series {
-    fn advance(&mut self, load: f64, noise: &mut Noise) {
+    fn advance(&mut self, load: f64, rng: &mut Xorshift) {
         match self.kind {
-            Kind::Counter { rate } => self.value += (rate * load * (0.5 + noise.unit())).round(),
+            Kind::Counter { rate } => self.value += (rate * load * (0.5 + rng.next_fraction())).round(),
             Kind::Seconds { rate } => {
-                self.value = ((self.value + rate * load * noise.unit()) * 1000.0).round() / 1000.0;
+                self.value = ((self.value + rate * load * rng.next_fraction()) * 1000.0).round() / 1000.0;
             }
-            Kind::Gauge { around } => {
-                let drift = (noise.unit() - 0.5) * around * 0.1;
-                self.value = (self.value * 0.95 + around * 0.05 + drift).round();
+            Kind::Gauge { mean } => {
+                let drift = (rng.next_fraction() - 0.5) * mean * 0.1;
+                self.value = (self.value * 0.95 + mean * 0.05 + drift).round();
             }
             Kind::Bucket { share } => {
-                self.value += (40.0 * load * share * (0.8 + 0.4 * noise.unit())).round()
+                self.value += (40.0 * load * share * (0.8 + 0.4 * rng.next_fraction())).round()
             }
         }
     }
 }
 
-/// `rename` replaces the metric name.
+/// Creates series `number` of `target`. `name_override`, if set, replaces the metric name.
 fn make_series(
     target: usize,
     number: usize,
-    rename: Option<&str>,
+    name_override: Option<&str>,
     external: &[(&str, &str)],
-    noise: &mut Noise,
+    rng: &mut Xorshift,
 ) -> Series {
     let (name, extra, kind) = match number {
         0..20 => {
             let method = ["GET", "POST", "PUT", "DELETE"][number % 4];
             let status = ["200", "201", "400", "404", "500"][number / 4];
-            let rate = 60.0 * noise.unit();
+            let rate = 60.0 * rng.next_fraction();
             (
                 "http_requests_total",
                 vec![("method", method.to_owned()), ("status", status.to_owned())],
@@ -184,12 +191,8 @@ fn make_series(
             )
         }
         40..70 => {
-            let around = 10f64.powf(2.0 + 6.0 * noise.unit()).round();
-            (
-                "container_memory_bytes",
-                vec![("container", format!("c{}", number - 40))],
-                Kind::Gauge { around },
-            )
+            let mean = 10f64.powf(2.0 + 6.0 * rng.next_fraction()).round();
+            ("container_memory_bytes", vec![("container", format!("c{}", number - 40))], Kind::Gauge { mean })
         }
         _ => {
             let bucket = (number - 70) % 10;
@@ -203,10 +206,11 @@ fn make_series(
             )
         }
     };
+
     let namespace =
         if target.is_multiple_of(20) { "payments".to_owned() } else { format!("shop-{}", target % 13) };
     let mut pairs: Vec<(&str, String)> = vec![
-        ("__name__", rename.unwrap_or(name).to_owned()),
+        ("__name__", name_override.unwrap_or(name).to_owned()),
         ("cluster", "bench".to_owned()),
         ("instance", format!("10.{}.{}.{}:8080", target / 65536, target / 256 % 256, target % 256)),
         ("job", format!("service-{}", target % 15)),
@@ -225,6 +229,7 @@ fn make_series(
     pairs.extend(extra);
     pairs.extend(external.iter().map(|(name, value)| (*name, (*value).to_owned())));
     pairs.sort();
+
     let mut labels = Vec::new();
     for (name, value) in &pairs {
         let length = name.len() + value.len() + 4;
@@ -233,7 +238,8 @@ fn make_series(
         labels.extend_from_slice(&[0x12, value.len() as u8]);
         labels.extend_from_slice(value.as_bytes());
     }
-    Series { labels, kind, value: (1000.0 * noise.unit()).round() }
+
+    Series { labels, kind, value: (1000.0 * rng.next_fraction()).round() }
 }
 
 fn put_varint(out: &mut Vec<u8>, mut value: u64) {
@@ -249,6 +255,7 @@ fn put_series(out: &mut Vec<u8>, labels: &[u8], value: f64, timestamp: i64) {
     sample.extend_from_slice(&value.to_le_bytes());
     sample.push(0x10);
     put_varint(&mut sample, timestamp as u64);
+
     out.push(0x0a);
     put_varint(out, (labels.len() + 2 + sample.len()) as u64);
     out.extend_from_slice(labels);
@@ -261,17 +268,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_gives_the_same_bytes_and_all_samples_are_there() {
-        let shape = Shape { series: 1000, steps: 3, interval_ms: 15_000, start_ms: 0, batch: 300, seed: 7 };
-        let run = || {
+    fn generator_is_deterministic_and_emits_all_samples() {
+        let shape =
+            Shape { series: 1000, steps: 3, interval_ms: 15_000, start_ms: 0, batch_size: 300, seed: 7 };
+        let generate = || {
             let mut generator = Generator::new(&shape);
-            let mut all = Vec::new();
+            let mut all_requests = Vec::new();
             while let Some(requests) = generator.next_step() {
-                all.extend(requests);
+                all_requests.extend(requests);
             }
-            all
+            all_requests
         };
-        let (a, b) = (run(), run());
+
+        let (a, b) = (generate(), generate());
         assert_eq!(a.iter().map(|r| r.samples).sum::<u64>(), 3000);
         assert!(a.iter().zip(&b).all(|(x, y)| x.body == y.body));
     }

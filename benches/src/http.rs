@@ -7,46 +7,47 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 
-/// A connection to `host:port`, opened at the first request and again after an error.
+/// A client with one connection to `host:port`, which is opened at the first request and reopened
+/// after an error.
 #[derive(Debug)]
 pub struct Client {
     address: String,
-    patience: Duration,
+    read_timeout: Duration,
     stream: Option<BufReader<TcpStream>>,
 }
 
-/// An answer with its headers.
+/// An HTTP response.
 #[derive(Clone, Debug)]
-pub struct Answer {
-    /// The code.
+pub struct HttpResponse {
+    /// The HTTP status code.
     pub status: u16,
     /// Header lines, in lower case.
     pub headers: Vec<String>,
-    /// The body.
+    /// The body, without chunked transfer encoding.
     pub body: Vec<u8>,
 }
 
-impl Answer {
-    /// The value of header `name` (in lower case), in lower case.
+impl HttpResponse {
+    /// Returns the lowercased value of a header. `name` must be in lower case.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
     }
 }
 
 impl Client {
-    /// A client of `address` (`host:port`).
+    /// Creates a client for `address` (`host:port`).
     pub fn new(address: &str) -> Self {
-        Self { address: address.to_owned(), patience: Duration::from_secs(120), stream: None }
+        Self { address: address.to_owned(), read_timeout: Duration::from_secs(120), stream: None }
     }
 
-    /// With so long to wait for more of an answer; 120 s without this.
+    /// Sets the timeout of each read of a response. The default is 120 s.
     #[must_use]
-    pub fn with_patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn with_read_timeout(mut self, timeout: Duration) -> Self {
+        self.read_timeout = timeout;
         self
     }
 
-    /// Sends a request and gives status and body.
+    /// Sends a request and returns the status and body of the response.
     pub fn request(
         &mut self,
         method: &str,
@@ -54,28 +55,29 @@ impl Client {
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> Result<(u16, Vec<u8>)> {
-        self.exchange(method, path, headers, body).map(|answer| (answer.status, answer.body))
+        self.send_request(method, path, headers, body).map(|response| (response.status, response.body))
     }
 
-    /// Sends a request and gives the answer with its headers.
-    pub fn exchange(
+    /// Sends a request and returns the full response, including its headers.
+    pub fn send_request(
         &mut self,
         method: &str,
         path: &str,
         headers: &[(&str, &str)],
         body: &[u8],
-    ) -> Result<Answer> {
-        let kept = self.stream.is_some();
-        let mut answer = self.try_request(method, path, headers, body);
-        if kept && answer.as_ref().is_err_and(is_gone) {
-            // The server had hung up after the answer before, which shows only now.
+    ) -> Result<HttpResponse> {
+        let is_reused = self.stream.is_some();
+        let mut response = self.try_request(method, path, headers, body);
+        if is_reused && response.as_ref().is_err_and(is_connection_closed) {
+            // The server closed the connection after the previous response, which is only detected
+            // now.
             self.stream = None;
-            answer = self.try_request(method, path, headers, body);
+            response = self.try_request(method, path, headers, body);
         }
-        if !answer.as_ref().is_ok_and(|answer| answer.header("connection") != Some("close")) {
+        if !response.as_ref().is_ok_and(|response| response.header("connection") != Some("close")) {
             self.stream = None;
         }
-        answer
+        response
     }
 
     fn try_request(
@@ -84,17 +86,18 @@ impl Client {
         path: &str,
         headers: &[(&str, &str)],
         body: &[u8],
-    ) -> Result<Answer> {
+    ) -> Result<HttpResponse> {
         let reader = match &mut self.stream {
             Some(reader) => reader,
             empty => {
                 let stream = TcpStream::connect(&self.address)
                     .with_context(|| format!("connecting to {}", self.address))?;
                 stream.set_nodelay(true)?;
-                stream.set_read_timeout(Some(self.patience))?;
+                stream.set_read_timeout(Some(self.read_timeout))?;
                 empty.insert(BufReader::with_capacity(1 << 16, stream))
             }
         };
+
         let mut head = format!(
             "{method} {path} HTTP/1.1\r\nHost: {}\r\nContent-Length: {}\r\n",
             self.address,
@@ -104,20 +107,21 @@ impl Client {
             head.push_str(&format!("{name}: {value}\r\n"));
         }
         head.push_str("\r\n");
-        let sent =
+        let send_result =
             reader.get_mut().write_all(head.as_bytes()).and_then(|()| reader.get_mut().write_all(body));
 
-        // A server may answer and hang up before it has read a body that it refuses.
+        // A server may respond and hang up before it has read a body that it rejects.
         let mut line = String::new();
-        match (reader.read_line(&mut line), sent) {
+        match (reader.read_line(&mut line), send_result) {
             (Ok(length), Ok(())) if length > 0 => {}
             (Ok(length), Err(_)) if length > 0 => {}
             (_, Err(error)) | (Err(error), _) => return Err(error.into()),
-            (Ok(_), Ok(())) => bail!("the connection was closed without an answer"),
+            (Ok(_), Ok(())) => bail!("the connection was closed without a response"),
         }
         let status: u16 =
-            line.split(' ').nth(1).and_then(|s| s.parse().ok()).context("the answer has no status line")?;
-        let (mut length, mut chunked) = (0usize, false);
+            line.split(' ').nth(1).and_then(|s| s.parse().ok()).context("the response has no status line")?;
+
+        let (mut length, mut is_chunked) = (0usize, false);
         let mut headers = Vec::new();
         loop {
             line.clear();
@@ -129,18 +133,19 @@ impl Client {
             if let Some(value) = header.strip_prefix("content-length:") {
                 length = value.trim().parse()?;
             }
-            chunked |= header.starts_with("transfer-encoding:") && header.contains("chunked");
+            is_chunked |= header.starts_with("transfer-encoding:") && header.contains("chunked");
             headers.push(header);
         }
-        let mut answer = vec![0; length];
-        if chunked {
+
+        let mut response_body = vec![0; length];
+        if is_chunked {
             loop {
                 line.clear();
                 reader.read_line(&mut line)?;
                 let size = usize::from_str_radix(line.trim_end(), 16).context("a chunk has no size")?;
-                let start = answer.len();
-                answer.resize(start + size, 0);
-                reader.read_exact(&mut answer[start..])?;
+                let start = response_body.len();
+                response_body.resize(start + size, 0);
+                reader.read_exact(&mut response_body[start..])?;
                 line.clear();
                 reader.read_line(&mut line)?;
                 if size == 0 {
@@ -148,12 +153,12 @@ impl Client {
                 }
             }
         } else {
-            reader.read_exact(&mut answer)?;
+            reader.read_exact(&mut response_body)?;
         }
-        Ok(Answer { status, headers, body: answer })
+        Ok(HttpResponse { status, headers, body: response_body })
     }
 
-    /// GET of `path`; an error unless the answer is 200.
+    /// Sends a GET request and returns the body. Fails unless the status is 200.
     pub fn get(&mut self, path: &str) -> Result<Vec<u8>> {
         match self.request("GET", path, &[], &[])? {
             (200, body) => Ok(body),
@@ -164,15 +169,15 @@ impl Client {
     }
 }
 
-/// Whether the other end of a connection had gone away.
-fn is_gone(error: &anyhow::Error) -> bool {
+/// Returns whether `error` means that the peer closed the connection.
+fn is_connection_closed(error: &anyhow::Error) -> bool {
     use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
     let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
     matches!(kind, Some(BrokenPipe | ConnectionAborted | ConnectionReset))
 }
 
-/// `text` with everything but letters, digits and `-_.` percent-encoded.
-pub fn encoded(text: &str) -> String {
+/// Percent-encodes all bytes of `text` except ASCII letters, digits and `-_.`.
+pub fn percent_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len() * 2);
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) {

@@ -1,8 +1,9 @@
-//! Benchmarks: the parts that the macro run is made of. Micro benchmarks stand in `micro/`.
+//! Shared code of the macro benchmarks. The micro benchmarks are in `micro/`.
 //!
-//! `generate` makes remote-write bodies from a fixed seed, `send` replays them, `beside` does so beside
-//! queries, `process` starts servers and reads their CPU time and memory, `http` is the small client of all
-//! of them, `options` has their command line options. Nothing here is part of the product.
+//! `generate` builds remote-write bodies from a fixed seed, `send` replays them, and `beside`
+//! replays them under query load. `process` starts servers and reads their CPU time and memory,
+//! `http` is a small HTTP client, and `options` parses the common command line options. Nothing
+//! here is part of the product.
 
 pub mod beside;
 pub mod generate;

@@ -19,61 +19,57 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts `program args` with its output in `log`, and waits until `ready_path` answers 200.
+    /// Starts `binary` with its output redirected to `log`, and waits until `ready_path` returns
+    /// 200.
     #[allow(
         clippy::disallowed_methods,
-        reason = "a measuring program needs the machine's clock and waits for a process"
+        reason = "a benchmark needs the system clock and waits for a process"
     )]
-    pub fn start(
-        program: &str,
-        args: &[String],
-        address: &str,
-        ready_path: &str,
-        log: &Path,
-    ) -> Result<Self> {
+    pub fn start(binary: &str, args: &[String], address: &str, ready_path: &str, log: &Path) -> Result<Self> {
         let output = std::fs::File::create(log).with_context(|| format!("creating {}", log.display()))?;
-        let child = Command::new(program)
+        let child = Command::new(binary)
             .args(args)
             .stdout(output.try_clone()?)
             .stderr(output)
             .stdin(Stdio::null())
             .spawn()
-            .with_context(|| format!("starting {program}"))?;
+            .with_context(|| format!("starting {binary}"))?;
         let mut server =
-            Self { child, address: address.to_owned(), command: format!("{program} {}", args.join(" ")) };
-        let begun = Instant::now();
-        while begun.elapsed() < Duration::from_secs(60) {
+            Self { child, address: address.to_owned(), command: format!("{binary} {}", args.join(" ")) };
+
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_secs(60) {
             if Client::new(address).get(ready_path).is_ok() {
                 return Ok(server);
             }
             if let Some(status) = server.child.try_wait()? {
-                bail!("{program} ended with {status}; its output is in {}", log.display());
+                bail!("{binary} ended with {status}; its output is in {}", log.display());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        bail!("{program} was not ready within 60 s; its output is in {}", log.display())
+        bail!("{binary} was not ready within 60 s; its output is in {}", log.display())
     }
 
-    /// CPU seconds (user and system) used so far.
+    /// Returns the CPU seconds (user and system) that the process has used so far.
     pub fn cpu_seconds(&self) -> Result<f64> {
-        let (user, system) = self.ticks()?;
+        let (user, system) = self.cpu_ticks()?;
         Ok((user + system) as f64 / 100.0)
     }
 
-    /// CPU seconds that the kernel used for it so far.
+    /// Returns the system CPU seconds that the process has used so far.
     pub fn system_seconds(&self) -> Result<f64> {
-        Ok(self.ticks()?.1 as f64 / 100.0)
+        Ok(self.cpu_ticks()?.1 as f64 / 100.0)
     }
 
-    /// User's and system's hundredths of a second.
-    fn ticks(&self) -> Result<(u64, u64)> {
+    /// Returns the user and system CPU time in hundredths of a second.
+    fn cpu_ticks(&self) -> Result<(u64, u64)> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
         Ok((fields[11].parse()?, fields[12].parse()?))
     }
 
-    /// Context switches of the threads that it has now, so far.
-    pub fn switches(&self) -> Result<u64> {
+    /// Returns the total number of context switches of the process's current threads.
+    pub fn context_switches(&self) -> Result<u64> {
         let mut switches = 0;
         for thread in std::fs::read_dir(format!("/proc/{}/task", self.child.id()))? {
             // A thread may end meanwhile.
@@ -84,8 +80,9 @@ impl Server {
         Ok(switches)
     }
 
-    /// A field of `/proc/PID/status` in bytes: `VmRSS`, `VmHWM`, `RssAnon`.
-    pub fn memory(&self, field: &str) -> Result<u64> {
+    /// Returns a memory field of `/proc/PID/status` in bytes, such as `VmRSS`, `VmHWM` or
+    /// `RssAnon`.
+    pub fn memory_bytes(&self, field: &str) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
         let line =
             status.lines().find(|l| l.starts_with(field)).with_context(|| format!("no {field} in status"))?;
@@ -93,8 +90,8 @@ impl Server {
         Ok(kib * 1024)
     }
 
-    /// Bytes that the disk has read for it so far.
-    pub fn read_bytes(&self) -> Result<u64> {
+    /// Returns the number of bytes that the process has read from disk so far.
+    pub fn disk_bytes_read(&self) -> Result<u64> {
         let io = std::fs::read_to_string(format!("/proc/{}/io", self.child.id()))?;
         Ok(io
             .lines()
@@ -103,29 +100,30 @@ impl Server {
             .parse()?)
     }
 
-    /// Waits until the process has used less than 2 % of a core for `seconds`, at most two minutes.
-    #[allow(clippy::disallowed_methods, reason = "a measuring program waits for a process to settle")]
-    pub fn settle(&self, seconds: f64) -> Result<()> {
-        let begun = Instant::now();
-        let mut quiet = 0.0;
+    /// Waits until the process has used less than 2 % of a core for `seconds`, or until two minutes
+    /// have passed.
+    #[allow(clippy::disallowed_methods, reason = "a benchmark waits for a process to become idle")]
+    pub fn wait_until_idle(&self, seconds: f64) -> Result<()> {
+        let started = Instant::now();
+        let mut idle_s = 0.0;
         let mut before = self.cpu_seconds()?;
-        while quiet < seconds && begun.elapsed() < Duration::from_secs(120) {
+        while idle_s < seconds && started.elapsed() < Duration::from_secs(120) {
             std::thread::sleep(Duration::from_millis(500));
             let now = self.cpu_seconds()?;
-            quiet = if now - before <= 0.01 { quiet + 0.5 } else { 0.0 };
+            idle_s = if now - before <= 0.01 { idle_s + 0.5 } else { 0.0 };
             before = now;
         }
         Ok(())
     }
 
-    /// Asks the process to end (SIGTERM) and waits.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn stop(mut self) -> Result<()> {
         Command::new("kill").arg(self.child.id().to_string()).status()?;
         self.child.wait()?;
         Ok(())
     }
 
-    /// Ends the process at once (SIGKILL) and waits.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(mut self) -> Result<()> {
         self.child.kill()?;
         self.child.wait()?;
@@ -135,30 +133,30 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Already ended is fine: this only makes sure that nothing is left behind.
+        // Errors are ignored because the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Bytes of all files below `folder`.
-pub fn disk_bytes(folder: &Path) -> Result<u64> {
+/// Returns the disk space in bytes allocated to all files below `dir`.
+pub fn disk_usage_bytes(dir: &Path) -> Result<u64> {
     use std::os::unix::fs::MetadataExt as _;
     let mut total = 0;
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
-        total += if metadata.is_dir() { disk_bytes(&entry.path())? } else { metadata.blocks() * 512 };
+        total += if metadata.is_dir() { disk_usage_bytes(&entry.path())? } else { metadata.blocks() * 512 };
     }
     Ok(total)
 }
 
-/// Evicts all files below `dir` from the OS page cache, except for what is mapped.
-pub fn uncache(dir: &Path) -> Result<()> {
+/// Evicts all files below `dir` from the OS page cache, except for memory-mapped pages.
+pub fn evict_from_page_cache(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            uncache(&path)?;
+            evict_from_page_cache(&path)?;
         } else if let Ok(file) = std::fs::File::open(&path) {
             rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
         }

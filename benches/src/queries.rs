@@ -1,4 +1,4 @@
-//! Twenty queries over the generated samples, and how long a server takes for them.
+//! Twenty queries over the generated samples, and the measurement of their latency.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -7,27 +7,28 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use serde_json::{Value, json};
 
 use crate::generate::Shape;
-use crate::http::{Client, encoded};
+use crate::http::{Client, percent_encode};
 use crate::process::Server;
 
-/// Turns in which each server is asked a query, and for how long in each.
-const TURNS: usize = 10;
-const TURN_MS: f64 = 100.0;
+/// The number of rounds in which a query is timed on each server, for `ROUND_MS` each.
+const ROUNDS: usize = 10;
+const ROUND_MS: f64 = 100.0;
 
-/// One that computes for long, one whose answer is megabytes of JSON, and one that reads labels.
-const HEAVY: (&str, &str) = ("range, rate of 20 %", "sum by (job) (rate(http_requests_total[5m]))");
-const LARGE: (&str, &str) =
+/// The queries used as background load: one is CPU-heavy, one returns megabytes of JSON, and one
+/// reads labels.
+const HEAVY_QUERY: (&str, &str) = ("range, rate of 20 %", "sum by (job) (rate(http_requests_total[5m]))");
+const LARGE_RESPONSE_QUERY: (&str, &str) =
     ("range, 1 % unaggregated", "rate(http_requests_total{namespace=\"payments\"}[5m])");
-const SERIES: (&str, &str) = ("series, 10 %", "http_requests_total{region=\"eu-west-1\"}");
+const SERIES_QUERY: (&str, &str) = ("series, 10 %", "http_requests_total{region=\"eu-west-1\"}");
 
-/// Names and expressions; the first word says how one is asked.
+/// The names and expressions of the queries. The first word of a name selects the API endpoint.
 const QUERIES: &[(&str, &str)] = &[
     ("instant, count of every series", "count({__name__=~\".+\"})"),
     ("instant, last value of 20 %", "sum by (namespace) (http_requests_total)"),
     ("instant, rate of 20 %", "sum by (job) (rate(http_requests_total[5m]))"),
     ("instant, one series", "http_requests_total{instance=\"10.0.0.7:8080\",method=\"GET\",status=\"200\"}"),
     ("range, rate of 1 %", "sum by (status) (rate(http_requests_total{namespace=\"payments\"}[5m]))"),
-    HEAVY,
+    HEAVY_QUERY,
     (
         "range, histogram_quantile of 30 %",
         "histogram_quantile(0.95, sum by (le) (rate(http_request_duration_seconds_bucket[5m])))",
@@ -56,34 +57,35 @@ const QUERIES: &[(&str, &str)] = &[
     ("range, rate of 10 %", "sum by (job) (rate(http_requests_total{region=\"eu-west-1\"}[5m]))"),
     ("values of pod, all", ""),
     ("values of pod, of 10 %", "http_requests_total{region=\"eu-west-1\"}"),
-    SERIES,
+    SERIES_QUERY,
 ];
 
-/// One question.
+/// A query request that is ready to be sent.
 #[derive(Debug)]
 pub struct Query {
-    /// What it is called in tables.
+    /// The name shown in reports.
     pub name: &'static str,
     path: String,
     headers: &'static [(&'static str, &'static str)],
 }
 
-/// All questions, about the last steps of `shape`.
-pub fn all(shape: &Shape) -> Vec<Query> {
-    QUERIES.iter().map(|query| about(shape, query)).collect()
+/// Builds all benchmark queries, over the last steps of `shape`.
+pub fn build_all(shape: &Shape) -> Vec<Query> {
+    QUERIES.iter().map(|query| build_query(shape, query)).collect()
 }
 
-/// Three that keep all cores busy: by computing, and by large answers that are compressed, as Grafana asks for them.
-pub fn loads(shape: &Shape) -> [Query; 3] {
-    let compressed = |query| Query { headers: &[("Accept-Encoding", "gzip")], ..about(shape, query) };
-    [about(shape, &HEAVY), compressed(&LARGE), compressed(&SERIES)]
+/// Builds three queries that keep all cores busy: one by computation, and two by large responses,
+/// which are compressed as Grafana requests them.
+pub fn build_background_loads(shape: &Shape) -> [Query; 3] {
+    let compressed = |query| Query { headers: &[("Accept-Encoding", "gzip")], ..build_query(shape, query) };
+    [build_query(shape, &HEAVY_QUERY), compressed(&LARGE_RESPONSE_QUERY), compressed(&SERIES_QUERY)]
 }
 
-fn about(shape: &Shape, &(name, expression): &(&'static str, &str)) -> Query {
-    // Behind the last sample of the last target.
+fn build_query(shape: &Shape, &(name, expression): &(&'static str, &str)) -> Query {
+    // The range ends after the last sample of the last target.
     let end = (shape.start_ms + shape.steps as i64 * shape.interval_ms) / 1000 - 1;
     let start = end - (shape.steps as i64 - 20).max(4) * shape.interval_ms / 1000;
-    let (text, range) = (encoded(expression), format!("start={start}&end={end}"));
+    let (text, range) = (percent_encode(expression), format!("start={start}&end={end}"));
     let path = match name.split([',', ' ']).next() {
         Some("instant") => format!("query?query={text}&time={end}"),
         Some("range") => format!("query_range?query={text}&{range}&step=15"),
@@ -95,71 +97,82 @@ fn about(shape: &Shape, &(name, expression): &(&'static str, &str)) -> Query {
 }
 
 impl Query {
-    /// Asks once; how long it took, ms.
-    #[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
-    pub fn time(&self, client: &mut Client) -> Result<f64> {
-        let begun = Instant::now();
+    /// Sends the query once and returns its latency in ms.
+    #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+    pub fn measure_once(&self, client: &mut Client) -> Result<f64> {
+        let started = Instant::now();
         let (status, body) = client.request("GET", &self.path, self.headers, &[]).context(self.name)?;
         ensure!(status == 200, "{}: {status} {}", self.name, String::from_utf8_lossy(&body));
-        Ok(begun.elapsed().as_secs_f64() * 1e3)
+        Ok(started.elapsed().as_secs_f64() * 1e3)
     }
 
-    /// The figures of each of the `servers`, after a warm-up. They are asked in turns, since a machine's speed drifts by more than
-    /// the smallest queries differ. Fails where an answer is empty.
-    pub fn warm(&self, servers: &[Server]) -> Result<Vec<Value>> {
-        let mut all = Vec::new();
+    /// Measures the query on each of the `servers` after a warm-up. Fails if a result is empty.
+    ///
+    /// The servers are queried in rotation, because a machine's speed drifts by more than the
+    /// differences between the fastest queries.
+    pub fn measure_warm(&self, servers: &[Server]) -> Result<Vec<Value>> {
+        let mut measurements = Vec::new();
         for server in servers {
             let mut client = Client::new(&server.address);
-            let answer = client.get(&format!("{}&stats=true", self.path)).context(self.name)?;
-            let data = &serde_json::from_slice::<Value>(&answer)?["data"];
+            let response = client.get(&format!("{}&stats=true", self.path)).context(self.name)?;
+            let data = &serde_json::from_slice::<Value>(&response)?["data"];
             let series = data.as_array().or(data["result"].as_array()).map_or(0, Vec::len);
-            ensure!(series > 0, "{}: the answer is empty", self.name);
-            let figures = json!({"query": self.name, "path": self.path, "series": series,
+            ensure!(series > 0, "{}: the result is empty", self.name);
+            let stats = json!({"query": self.name, "path": self.path, "series": series,
                 "peak_bytes": data["stats"]["isobar"]["peakBytes"]});
-            all.push((client, figures, server.cpu_seconds()?, Vec::new()));
+            measurements.push((client, stats, server.cpu_seconds()?, Vec::new()));
         }
-        for _ in 0..TURNS {
-            for (client, _, _, times) in &mut all {
-                let mut left_ms = TURN_MS;
-                while left_ms > 0.0 {
-                    let time = self.time(client)?;
-                    left_ms -= time;
-                    times.push(time);
+
+        for _ in 0..ROUNDS {
+            for (client, _, _, latencies) in &mut measurements {
+                let mut remaining_ms = ROUND_MS;
+                while remaining_ms > 0.0 {
+                    let latency = self.measure_once(client)?;
+                    remaining_ms -= latency;
+                    latencies.push(latency);
                 }
             }
         }
-        let figures = |(server, (_, mut figures, cpu, mut times)): (&Server, (_, Value, f64, Vec<f64>))| {
-            times.sort_by(f64::total_cmp);
-            figures["median_ms"] = times[times.len() / 2].into();
-            figures["max_ms"] = times[times.len() - 1].into();
-            figures["cpu_ms"] = ((server.cpu_seconds()? - cpu) * 1e3 / times.len() as f64).into();
-            figures["repetitions"] = times.len().into();
-            Ok(figures)
+
+        let stats = |(server, (_, mut stats, cpu, mut latencies)): (&Server, (_, Value, f64, Vec<f64>))| {
+            latencies.sort_by(f64::total_cmp);
+            stats["median_ms"] = latencies[latencies.len() / 2].into();
+            stats["max_ms"] = latencies[latencies.len() - 1].into();
+            stats["cpu_ms"] = ((server.cpu_seconds()? - cpu) * 1e3 / latencies.len() as f64).into();
+            stats["repetitions"] = latencies.len().into();
+            Ok(stats)
         };
-        servers.iter().zip(all).map(figures).collect()
+        servers.iter().zip(measurements).map(stats).collect()
     }
 
-    /// Does `work` while two clients for each core ask without a pause; also says how many answers they got.
-    pub fn beside<T>(&self, server: &Server, work: impl FnOnce() -> Result<T>) -> Result<(T, u64)> {
+    /// Runs `work` while two clients per core send this query back to back. Also returns the number
+    /// of completed queries.
+    pub fn run_as_background_load<T>(
+        &self,
+        server: &Server,
+        work: impl FnOnce() -> Result<T>,
+    ) -> Result<(T, u64)> {
         let clients = 2 * std::thread::available_parallelism()?.get();
         let done = AtomicBool::new(false);
-        let ask = || -> Result<u64> {
-            let (mut client, mut answers) = (Client::new(&server.address), 0);
+        let query_until_done = || -> Result<u64> {
+            let (mut client, mut completed) = (Client::new(&server.address), 0);
             while !done.load(Ordering::Relaxed) {
-                self.time(&mut client)?;
-                answers += 1;
+                self.measure_once(&mut client)?;
+                completed += 1;
             }
-            Ok(answers)
+            Ok(completed)
         };
+
         std::thread::scope(|scope| {
-            let asking: Vec<_> = (0..clients).map(|_| scope.spawn(ask)).collect();
+            let handles: Vec<_> = (0..clients).map(|_| scope.spawn(query_until_done)).collect();
             let result = work();
             done.store(true, Ordering::Relaxed);
-            let mut answers = 0;
-            for client in asking {
-                answers += client.join().map_err(|_| anyhow!("a client panicked"))??;
+
+            let mut completed = 0;
+            for client in handles {
+                completed += client.join().map_err(|_| anyhow!("a client panicked"))??;
             }
-            Ok((result?, answers))
+            Ok((result?, completed))
         })
     }
 }

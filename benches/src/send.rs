@@ -1,4 +1,4 @@
-//! Replays generated bodies over several keep-alive connections and measures.
+//! Replays generated requests over several keep-alive connections and measures their latency.
 
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -8,103 +8,117 @@ use anyhow::{Result, bail};
 use crate::generate::Request;
 use crate::http::Client;
 
-/// What a send took.
+/// The statistics of a series of write requests.
 #[derive(Clone, Debug, Default)]
-pub struct Sent {
-    /// Samples acknowledged.
+pub struct SendStats {
+    /// The number of acknowledged samples.
     pub samples: u64,
-    /// Wall time.
+    /// The elapsed wall-clock time.
     pub seconds: f64,
-    /// Latency of every request, ms, ascending.
+    /// The latency of every request in ms, ascending.
     pub latencies_ms: Vec<f64>,
-    /// Requests answered 429 or 5xx and sent again.
+    /// The number of requests that were retried after a 429 or 5xx response.
     pub retries: u64,
 }
 
-impl Sent {
-    /// Counts `more` in.
-    pub fn add(&mut self, more: Self) {
-        self.samples += more.samples;
-        self.seconds += more.seconds;
-        self.retries += more.retries;
-        self.latencies_ms.extend(more.latencies_ms);
+impl SendStats {
+    /// Adds the statistics of `other` to these.
+    pub fn merge(&mut self, other: Self) {
+        self.samples += other.samples;
+        self.seconds += other.seconds;
+        self.retries += other.retries;
+        self.latencies_ms.extend(other.latencies_ms);
         self.latencies_ms.sort_by(f64::total_cmp);
     }
 
-    /// The `quantile` (0 to 1) of the latencies, ms.
-    pub fn latency(&self, quantile: f64) -> f64 {
+    /// Returns the `quantile` (0 to 1) of the latencies in ms.
+    pub fn latency_quantile(&self, quantile: f64) -> f64 {
         let last = self.latencies_ms.len().saturating_sub(1);
         self.latencies_ms.get((last as f64 * quantile) as usize).copied().unwrap_or(0.0)
     }
 }
 
-/// Sends `steps` (each a list of requests) to `path` of `address`. A request group keeps to one connection, so that
-/// every series arrives in order.
-pub fn send(address: &str, path: &str, steps: &[Vec<Request>], connections: usize) -> Result<Sent> {
-    send_paced(address, path, steps, connections, Duration::ZERO)
+/// Sends `steps`, each a list of requests, to `path` at `address`. Requests at the same position in
+/// their steps use the same connection, so that the samples of each series arrive in order.
+pub fn send_steps(
+    address: &str,
+    path: &str,
+    steps: &[Vec<Request>],
+    connections: usize,
+) -> Result<SendStats> {
+    send_steps_paced(address, path, steps, connections, Duration::ZERO)
 }
 
-/// The same with one request due each `pace`, on the connections in turn. One that is late goes at once.
-#[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
-pub fn send_paced(
+/// Like `send_steps`, but schedules one request every `pace`, rotating over the connections. An
+/// overdue request is sent immediately.
+#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+pub fn send_steps_paced(
     address: &str,
     path: &str,
     steps: &[Vec<Request>],
     connections: usize,
     pace: Duration,
-) -> Result<Sent> {
-    let begun = Instant::now();
+) -> Result<SendStats> {
+    let started = Instant::now();
     let (sender, receiver) = mpsc::channel();
+
     std::thread::scope(|scope| {
         for connection in 0..connections {
             let sender = sender.clone();
             scope.spawn(move || {
-                let mine = steps.iter().flat_map(|step| step.iter().skip(connection).step_by(connections));
-                let due = (connection as u32..).step_by(connections).map(|turn| begun + pace * turn);
-                let mine = mine.zip(due).map(|(request, due)| {
+                let requests =
+                    steps.iter().flat_map(|step| step.iter().skip(connection).step_by(connections));
+                let due_times = (connection as u32..).step_by(connections).map(|turn| started + pace * turn);
+                let requests = requests.zip(due_times).map(|(request, due)| {
                     std::thread::sleep(due.saturating_duration_since(Instant::now()));
                     request
                 });
                 // The receiver outlives this thread.
-                let _ = sender.send(send_some(address, path, mine));
+                let _ = sender.send(send_on_one_connection(address, path, requests));
             });
         }
     });
     drop(sender);
-    let mut all = Sent::default();
+
+    let mut total = SendStats::default();
     for part in receiver {
-        all.add(part?);
+        total.merge(part?);
     }
-    all.seconds = begun.elapsed().as_secs_f64();
-    Ok(all)
+    total.seconds = started.elapsed().as_secs_f64();
+    Ok(total)
 }
 
-#[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
-fn send_some<'a>(address: &str, path: &str, requests: impl Iterator<Item = &'a Request>) -> Result<Sent> {
+#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+fn send_on_one_connection<'a>(
+    address: &str,
+    path: &str,
+    requests: impl Iterator<Item = &'a Request>,
+) -> Result<SendStats> {
     let headers = [
         ("Content-Type", "application/x-protobuf"),
         ("Content-Encoding", "snappy"),
         ("X-Prometheus-Remote-Write-Version", "0.1.0"),
     ];
     let mut client = Client::new(address);
-    let mut sent = Sent::default();
+    let mut stats = SendStats::default();
+
     for request in requests {
-        let mut tries = 0;
+        let mut retries = 0;
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             let (status, body) = client.request("POST", path, &headers, &request.body)?;
-            sent.latencies_ms.push(begun.elapsed().as_secs_f64() * 1e3);
+            stats.latencies_ms.push(started.elapsed().as_secs_f64() * 1e3);
             match status {
                 200..300 => break,
-                429 | 500.. if tries < 100 => {
-                    tries += 1;
-                    sent.retries += 1;
+                429 | 500.. if retries < 100 => {
+                    retries += 1;
+                    stats.retries += 1;
                     std::thread::sleep(Duration::from_millis(100));
                 }
                 _ => bail!("{path}: {status} {}", String::from_utf8_lossy(&body[..body.len().min(300)])),
             }
         }
-        sent.samples += request.samples;
+        stats.samples += request.samples;
     }
-    Ok(sent)
+    Ok(stats)
 }

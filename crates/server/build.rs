@@ -5,26 +5,26 @@ use std::path::Path;
 
 const DOCS: &str = "../../docs/";
 
-fn entries(directory: &str) -> io::Result<Vec<String>> {
-    let mut all = Vec::new();
+fn manual_entries(directory: &str) -> io::Result<Vec<String>> {
+    let mut entries = Vec::new();
     for entry in std::fs::read_dir(format!("{DOCS}{directory}"))? {
         let entry = entry?;
         let page = format!("{directory}{}", entry.file_name().display());
         if entry.file_type()?.is_dir() {
-            all.extend(entries(&format!("{page}/"))?);
+            entries.extend(manual_entries(&format!("{page}/"))?);
         } else if page.ends_with(".md") {
-            all.push(format!(
+            entries.push(format!(
                 r#"({page:?}, include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/{DOCS}", {page:?})))"#
             ));
         }
     }
-    all.sort();
-    Ok(all)
+    entries.sort();
+    Ok(entries)
 }
 
 #[allow(clippy::disallowed_methods, reason = "cargo passes the directory in the environment")]
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed={DOCS}");
     let out = std::env::var("OUT_DIR").map_err(io::Error::other)?;
-    std::fs::write(Path::new(&out).join("manual.rs"), format!("&[{}]", entries("")?.join(",\n")))
+    std::fs::write(Path::new(&out).join("manual.rs"), format!("&[{}]", manual_entries("")?.join(",\n")))
 }

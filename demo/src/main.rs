@@ -4,8 +4,9 @@
 //! of time and a fixed seed: slow waves, noise, and at the gateway a burst of errors in every fifth minute. Used by `make demo` and by
 //! the end-to-end test; nothing here is part of the product.
 //!
-//! Usage: `example-services [PORT [PORT [PORT]]]`; port 0 takes a free one. The addresses are printed, one a line.
-//! `example-services --history` prints a remote write request with their last three days.
+//! Usage: `example-services [PORT [PORT [PORT]]]`. Port 0 picks a free port. The addresses are
+//! printed, one per line. `example-services --history` prints a remote write request with the last
+//! three days of samples.
 
 mod history;
 
@@ -34,7 +35,7 @@ impl Histogram {
         self.sum += value;
     }
 
-    fn write(&self, out: &mut String, name: &str, labels: &str) {
+    fn write_exposition(&self, out: &mut String, name: &str, labels: &str) {
         let comma = if labels.is_empty() { "" } else { "," };
         for (count, bound) in self.buckets.iter().zip(BUCKETS) {
             let _ = writeln!(out, "{name}_bucket{{{labels}{comma}le=\"{bound}\"}} {count}");
@@ -45,11 +46,11 @@ impl Histogram {
     }
 }
 
-/// The state of one service: work done per endpoint, and gauges.
+/// The simulated state of one service: requests per endpoint, and gauges.
 #[derive(Default)]
 struct State {
-    done_until: f64,
-    random: u64,
+    simulated_until: f64,
+    rng_state: u64,
     requests: Vec<[u64; 2]>,
     latency: Vec<Histogram>,
     cache_hits: u64,
@@ -58,13 +59,13 @@ struct State {
     in_flight: f64,
 }
 
-/// What tells one service from another.
+/// The parameters of an example service.
 struct Service {
     job: &'static str,
     endpoints: [&'static str; 3],
     requests_per_second: f64,
     base_latency: f64,
-    /// When its errors begin, in seconds from the start of the process.
+    /// The time at which the service's error rate rises, in seconds since the process started.
     fails_from: f64,
 }
 
@@ -95,7 +96,7 @@ const SERVICES: [Service; 3] = [
 impl State {
     fn new(number: usize) -> Self {
         Self {
-            random: 0x9e37_79b9_7f4a_7c15 ^ (number as u64 + 1),
+            rng_state: 0x9e37_79b9_7f4a_7c15 ^ (number as u64 + 1),
             requests: vec![[0; 2]; 3],
             latency: (0..3).map(|_| Histogram::default()).collect(),
             queue: 20.0,
@@ -103,57 +104,68 @@ impl State {
         }
     }
 
-    /// A number in 0..1 (xorshift: the demo needs repeatable noise, not good randomness).
-    fn random(&mut self) -> f64 {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        (self.random >> 11) as f64 / (1u64 << 53) as f64
+    /// Returns a number in 0..1. Xorshift is enough: the demo needs repeatable noise, not good
+    /// randomness.
+    fn next_random(&mut self) -> f64 {
+        self.rng_state ^= self.rng_state << 13;
+        self.rng_state ^= self.rng_state >> 7;
+        self.rng_state ^= self.rng_state << 17;
+        (self.rng_state >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// Does the work of the time up to `now` seconds, in steps of a tenth of a second.
-    fn catch_up(&mut self, service: &Service, now: f64) {
-        while self.done_until + 0.1 <= now {
-            self.done_until += 0.1;
-            let wave = 1.0 + 0.3 * (self.done_until / 400.0 + service.requests_per_second).sin();
-            let error_ratio = match self.done_until.rem_euclid(300.0) {
-                _ if self.done_until < service.fails_from => 0.0002,
+    /// Simulates the service's traffic up to `now` seconds, in steps of a tenth of a second.
+    fn simulate_until(&mut self, service: &Service, now: f64) {
+        while self.simulated_until + 0.1 <= now {
+            self.simulated_until += 0.1;
+            let wave = 1.0 + 0.3 * (self.simulated_until / 400.0 + service.requests_per_second).sin();
+            let error_ratio = match self.simulated_until.rem_euclid(300.0) {
+                _ if self.simulated_until < service.fails_from => 0.0002,
                 60.0..120.0 => 0.2,
                 _ => 0.02,
             };
+
             self.in_flight *= 0.99;
-            let mut wanted = service.requests_per_second * wave / 10.0;
-            while wanted > 0.0 && self.random() < wanted {
-                wanted -= 1.0;
-                let endpoint = (self.random() * 3.0) as usize % 3;
-                let error = self.random() < error_ratio;
-                self.requests[endpoint][usize::from(error)] += 1;
-                let seconds = service.base_latency * wave * (0.3 - (1.0 - self.random()).ln());
+            let mut pending_requests = service.requests_per_second * wave / 10.0;
+            while pending_requests > 0.0 && self.next_random() < pending_requests {
+                pending_requests -= 1.0;
+                let endpoint = (self.next_random() * 3.0) as usize % 3;
+                let is_error = self.next_random() < error_ratio;
+                self.requests[endpoint][usize::from(is_error)] += 1;
+                let seconds = service.base_latency * wave * (0.3 - (1.0 - self.next_random()).ln());
                 self.latency[endpoint].observe(seconds);
                 self.in_flight += seconds / 10.0;
-                if self.random() < 0.85 { self.cache_hits += 1 } else { self.cache_misses += 1 }
+                if self.next_random() < 0.85 { self.cache_hits += 1 } else { self.cache_misses += 1 }
             }
-            self.queue = (self.queue + (self.random() - 0.48) * 4.0 * wave).clamp(0.0, 500.0);
+
+            self.queue = (self.queue + (self.next_random() - 0.48) * 4.0 * wave).clamp(0.0, 500.0);
         }
     }
 
-    fn metrics(&self, service: &Service) -> String {
+    fn render_metrics(&self, service: &Service) -> String {
         let mut out = String::with_capacity(8 << 10);
         out.push_str("# HELP http_requests_total Requests by endpoint and status.\n# TYPE http_requests_total counter\n");
         for (endpoint, [ok, errors]) in service.endpoints.iter().zip(&self.requests) {
             let _ = writeln!(out, "http_requests_total{{endpoint=\"{endpoint}\",status=\"200\"}} {ok}");
             let _ = writeln!(out, "http_requests_total{{endpoint=\"{endpoint}\",status=\"500\"}} {errors}");
         }
+
         out.push_str("# HELP http_request_duration_seconds Time to answer.\n# TYPE http_request_duration_seconds histogram\n");
         for (endpoint, histogram) in service.endpoints.iter().zip(&self.latency) {
-            histogram.write(&mut out, "http_request_duration_seconds", &format!("endpoint=\"{endpoint}\""));
+            histogram.write_exposition(
+                &mut out,
+                "http_request_duration_seconds",
+                &format!("endpoint=\"{endpoint}\""),
+            );
         }
+
         out.push_str("# HELP http_requests_in_flight Concurrent requests, averaged over ten seconds.\n# TYPE http_requests_in_flight gauge\n");
         let _ = writeln!(out, "http_requests_in_flight {}", self.in_flight);
+
         let ratio = self.cache_hits as f64 / (self.cache_hits + self.cache_misses).max(1) as f64;
         let _ =
             writeln!(out, "# HELP rabbitmq_queue_size Messages waiting.\n# TYPE rabbitmq_queue_size gauge");
         let _ = writeln!(out, "rabbitmq_queue_size{{queue=\"{}\"}} {}", service.job, self.queue.round());
+
         let _ =
             writeln!(out, "# HELP cache_hit_ratio Share of look-ups that hit.\n# TYPE cache_hit_ratio gauge");
         let _ = writeln!(out, "cache_hit_ratio {ratio}");
@@ -164,11 +176,12 @@ impl State {
             "# HELP cache_misses_total Look-ups that missed.\n# TYPE cache_misses_total counter"
         );
         let _ = writeln!(out, "cache_misses_total {}", self.cache_misses);
+
         out
     }
 }
 
-fn answer(stream: &TcpStream, body: &str) -> std::io::Result<()> {
+fn serve_request(stream: &TcpStream, body: &str) -> std::io::Result<()> {
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
     let mut lines = BufReader::new(stream).lines();
     let request = lines.next().transpose()?.unwrap_or_default();
@@ -177,11 +190,13 @@ fn answer(stream: &TcpStream, body: &str) -> std::io::Result<()> {
             break;
         }
     }
+
     let (status, body) = if request.starts_with("GET /metrics") {
         ("200 OK", body)
     } else {
         ("404 Not Found", "see /metrics\n")
     };
+
     let mut stream = stream;
     write!(
         stream,
@@ -199,12 +214,14 @@ fn answer(stream: &TcpStream, body: &str) -> std::io::Result<()> {
 fn main() -> std::io::Result<()> {
     if std::env::args().any(|argument| argument == "--history") {
         let now = std::time::UNIX_EPOCH.elapsed().map_err(std::io::Error::other)?;
-        return std::io::stdout().write_all(&history::request(now.as_secs())?);
+        return std::io::stdout().write_all(&history::build_write_request(now.as_secs())?);
     }
+
     let mut ports: Vec<u16> = std::env::args().skip(1).filter_map(|a| a.parse().ok()).collect();
     for default in [8000, 8001, 8002].into_iter().skip(ports.len()) {
         ports.push(default);
     }
+
     let started = Instant::now();
     let mut threads = Vec::new();
     for (number, (service, port)) in SERVICES.iter().zip(ports).enumerate() {
@@ -214,16 +231,17 @@ fn main() -> std::io::Result<()> {
         threads.push(std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let body = {
-                    let mut state = state.lock().expect("no holder of this lock panics");
-                    state.catch_up(service, started.elapsed().as_secs_f64());
-                    state.metrics(service)
+                    let mut state = state.lock().expect("the lock is not poisoned");
+                    state.simulate_until(service, started.elapsed().as_secs_f64());
+                    state.render_metrics(service)
                 };
-                if let Err(error) = answer(&stream, &body) {
+                if let Err(error) = serve_request(&stream, &body) {
                     eprintln!("{}: a request failed: {error}", service.job);
                 }
             }
         }));
     }
+
     for thread in threads {
         let _ = thread.join();
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use model::time::parse_rfc3339;
 use serde_json::Value;
@@ -16,117 +16,121 @@ use tempfile::TempDir;
 
 use crate::receivers::{Received, Receivers};
 
-/// Each in a group of its own, so that every node evaluates some.
-const ALERTS: i64 = 6;
-/// Between two slots, ms.
-const INTERVAL: i64 = 5_000;
-/// Each alert comes once in so long, ms.
-const PERIOD: i64 = 60_000;
-/// It holds for so long, ms.
-const HOLDS: i64 = 45_000;
-/// Its `for`, ms.
-const FOR: i64 = 15_000;
+/// The number of alerts. Each has its own rule group, so that every node evaluates some.
+const ALERT_COUNT: i64 = 6;
+/// The evaluation interval of the rule groups.
+const INTERVAL_MS: i64 = 5_000;
+/// Each alert becomes active once per period.
+const PERIOD_MS: i64 = 60_000;
+/// How long the expression of an alert is true in each period.
+const ACTIVE_MS: i64 = 45_000;
+/// The `for` duration of the alerts.
+const FOR_MS: i64 = 15_000;
 /// Alerts may be late by two intervals (I23).
-const LATE: i64 = 2 * INTERVAL;
-/// What became of a notification is written down within this time, ms, on machines that are busy, too.
-const LOGGED: i64 = 3_000;
-/// Where people are told.
+const MAX_DELAY_MS: i64 = 2 * INTERVAL_MS;
+/// The time within which the outcome of a notification is recorded, even on a busy machine.
+const LOG_DELAY_MS: i64 = 3_000;
+/// The path of the webhook that receives the notifications.
 pub const PATH: &str = "/team";
 
-/// The alerts of a cluster.
+/// The scheduled test alerts of a cluster, with their configuration files and their receiver.
 pub struct Alerts {
-    /// Who is told.
+    /// The mock receiver that records the notifications.
     pub receivers: Receivers,
-    folder: TempDir,
-    /// Since when there are any, ms since 1970.
-    since: i64,
-    /// Times in which no node was there, ms since 1970: what lies in them was not seen, and the time of `for` stood still.
-    off: Vec<(i64, i64)>,
-    /// Times in which something was done to nodes: what they had sent just before may come once more.
-    struck: Vec<(i64, i64)>,
+    dir: TempDir,
+    /// When the rules were created, in Unix milliseconds.
+    created_ms: i64,
+    /// Periods in which the cluster was unavailable, in Unix milliseconds. No rules were evaluated
+    /// then, and `for` durations were paused.
+    outages: Vec<(i64, i64)>,
+    /// Periods in which faults affected nodes. A notification sent just before one may be repeated.
+    node_faults: Vec<(i64, i64)>,
 }
 
-/// What was judged.
+/// Statistics of the notifications that were checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Judged {
-    /// Alerts that began or ended, and of which people were told.
-    pub told: u64,
-    /// Those that they were told twice, with the same key.
-    pub twice: u64,
-    /// The longest time from the slot at which it was so until they were told, ms.
-    pub longest: i64,
+pub struct NotificationStats {
+    /// The number of firing and resolved transitions that were notified.
+    pub notified: u64,
+    /// The number of transitions that were notified more than once, with the same idempotency key.
+    pub repeated: u64,
+    /// The longest time from the evaluation that caused a transition to its notification.
+    pub max_delay_ms: i64,
 }
 
-/// An alert that began.
+/// One period of an alert, from the time at which it becomes active.
 #[derive(Clone, Copy, Debug)]
 struct Episode {
     alert: i64,
-    /// When it began to hold, ms since 1970.
+    /// When the alert's expression became true, in Unix milliseconds.
     begin: i64,
 }
 
 impl Episode {
-    /// The episode of `alert` in which `time` lies, or after which it does.
-    fn at(alert: i64, time: i64) -> Self {
-        Self { alert, begin: time - (time + alert * PERIOD / ALERTS).rem_euclid(PERIOD) }
+    /// Returns the last episode of `alert` that began at or before `time`.
+    fn containing(alert: i64, time: i64) -> Self {
+        Self { alert, begin: time - (time + alert * PERIOD_MS / ALERT_COUNT).rem_euclid(PERIOD_MS) }
     }
 
     fn next(self) -> Self {
-        Self { begin: self.begin + PERIOD, ..self }
+        Self { begin: self.begin + PERIOD_MS, ..self }
     }
 }
 
 impl Alerts {
-    /// Writes the files, and starts who is told.
+    /// Writes the rule file and the Alertmanager configuration, and starts the mock receiver.
     ///
     /// # Errors
     /// No port is free, or the files cannot be written.
     pub fn new() -> Result<Self> {
         let alerts = Self {
             receivers: Receivers::start()?,
-            folder: tempfile::tempdir()?,
-            since: SystemClock::new().now_ms(),
-            off: Vec::new(),
-            struck: Vec::new(),
+            dir: tempfile::tempdir()?,
+            created_ms: SystemClock::new().now_ms(),
+            outages: Vec::new(),
+            node_faults: Vec::new(),
         };
+
         let mut rules = String::from("groups:\n");
-        for n in 0..ALERTS {
-            // The alert reads what the rule before it has stored.
+        for n in 0..ALERT_COUNT {
+            // The alert reads the output of the recording rule before it.
             write!(
                 rules,
                 "- name: plan{n}
-  interval: {INTERVAL}ms
+  interval: {INTERVAL_MS}ms
   rules:
   - {{record: plan, expr: 'vector((time() + {}) % {})', labels: {{n: '{n}'}}}}
-  - {{alert: Plan{n}, expr: 'plan{{n=\"{n}\"}} < {}', for: {FOR}ms}}
+  - {{alert: Plan{n}, expr: 'plan{{n=\"{n}\"}} < {}', for: {FOR_MS}ms}}
 ",
-                n * PERIOD / ALERTS / 1000,
-                PERIOD / 1000,
-                HOLDS / 1000,
+                n * PERIOD_MS / ALERT_COUNT / 1000,
+                PERIOD_MS / 1000,
+                ACTIVE_MS / 1000,
             )?;
         }
-        std::fs::write(alerts.folder.path().join("rules.yml"), rules)?;
-        alerts.tell_by("http")?;
+
+        std::fs::write(alerts.dir.path().join("rules.yml"), rules)?;
+        alerts.set_webhook_scheme("http")?;
         Ok(alerts)
     }
 
-    /// From the next reload on people are told by this scheme; they understand `http` only.
+    /// Writes the Alertmanager configuration with `scheme` in the webhook URL, for the next reload.
+    /// The mock receiver only supports `http`.
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn tell_by(&self, scheme: &str) -> Result<()> {
+    pub fn set_webhook_scheme(&self, scheme: &str) -> Result<()> {
         let text = format!(
             "route: {{receiver: team, group_by: [alertname], group_wait: 0s, group_interval: 1s}}
 receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
 ",
             self.receivers.address
         );
-        Ok(std::fs::write(self.folder.path().join("alertmanager.yml"), text)?)
+        Ok(std::fs::write(self.dir.path().join("alertmanager.yml"), text)?)
     }
 
-    /// What the configuration of each node says of them.
+    /// Returns the part of a node's configuration file that loads these alerts.
     pub fn config(&self) -> String {
-        let file = |name: &str| self.folder.path().join(name).display().to_string();
+        let file = |name: &str| self.dir.path().join(name).display().to_string();
         format!(
             "rule_files: ['{}']\nisobar: {{alertmanager_file: '{}'}}\n",
             file("rules.yml"),
@@ -140,10 +144,11 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
     /// # Errors
     /// Its files cannot be written.
     pub fn changed_config(&self) -> Result<String> {
-        let file = |name: &str| self.folder.path().join(name);
+        let file = |name: &str| self.dir.path().join(name);
         let receivers = std::fs::read_to_string(file("alertmanager.yml"))?;
         std::fs::write(file("changed.yml"), receivers.replace("receivers: [", "receivers: [{name: new}, "))?;
         std::fs::write(file("more.yml"), "groups: [{name: more, rules: [{record: more, expr: vector(1)}]}]")?;
+
         let [rules, more, changed] =
             ["./rules.yml", "more.yml", "changed.yml"].map(|name| file(name).display().to_string());
         Ok(format!(
@@ -151,170 +156,203 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
         ))
     }
 
-    /// From when on each alert has fired once that was seen from its beginning, and some alert since the last outage, ms since 1970.
-    pub fn ripe(&self) -> i64 {
-        let after_outages = self.off.iter().map(|(_, end)| end + INTERVAL + PERIOD / ALERTS);
-        after_outages.fold(self.since + PERIOD, i64::max) + FOR + 2 * LATE
+    /// Returns the time, in Unix milliseconds, by which every alert has fired in an episode that
+    /// was observed from its start, and some alert has fired since the last outage.
+    pub fn checkable_after_ms(&self) -> i64 {
+        let after_outages = self.outages.iter().map(|(_, end)| end + INTERVAL_MS + PERIOD_MS / ALERT_COUNT);
+        after_outages.fold(self.created_ms + PERIOD_MS, i64::max) + FOR_MS + 2 * MAX_DELAY_MS
     }
 
-    /// Something was done to nodes from `from` to `to`, ms since 1970; with `off` none was there for some of it.
-    pub fn strike(&mut self, from: i64, to: i64, off: bool) {
-        self.struck.push((from, to));
-        if off {
-            self.off.push((from, to));
+    /// Records that a fault affected nodes from `from` to `to`, in Unix milliseconds. `is_outage`
+    /// means that the cluster was unavailable for part of that time.
+    pub fn record_fault(&mut self, from: i64, to: i64, is_outage: bool) {
+        self.node_faults.push((from, to));
+        if is_outage {
+            self.outages.push((from, to));
         }
     }
 
-    /// Judges what a node shows, and what people were told, of everything up to `until`, ms since 1970.
+    /// Checks the rule results on the node at `address` and the received notifications, up to
+    /// `until` in Unix milliseconds.
     ///
     /// # Errors
-    /// The promise that was broken, or is not kept yet.
-    pub fn judge(&self, address: &str, until: i64) -> Result<Judged> {
-        let got = self.receivers.got(PATH);
-        let mut judged = Judged::default();
-        for alert in 0..ALERTS {
-            let slots = samples(address, &format!("plan{{n=\"{alert}\"}}"), until)?;
-            let since = slots.first().context("I22: a group was never evaluated")?.0;
-            self.judge_slots(alert, &slots)?;
-            let firing = samples(
+    /// An invariant is violated, or an expected result has not arrived yet.
+    pub fn check(&self, address: &str, until: i64) -> Result<NotificationStats> {
+        let received = self.receivers.received(PATH);
+        let mut stats = NotificationStats::default();
+
+        for alert in 0..ALERT_COUNT {
+            let evaluations = query_samples(address, &format!("plan{{n=\"{alert}\"}}"), until)?;
+            let first_eval_time = evaluations.first().context("I22: a group was never evaluated")?.0;
+            self.check_evaluations(alert, &evaluations)?;
+
+            let firing = query_samples(
                 address,
                 &format!("ALERTS{{alertname=\"Plan{alert}\",alertstate=\"firing\"}}"),
                 until,
             )?;
-            let firing: BTreeSet<i64> = firing.into_iter().map(|(at, _)| at).collect();
-            let told: Vec<&Received> = got
+            let firing: BTreeSet<i64> = firing.into_iter().map(|(time, _)| time).collect();
+            let notifications: Vec<&Received> = received
                 .iter()
-                .filter(|got| got.body["groupLabels"]["alertname"] == format!("Plan{alert}"))
+                .filter(|notification| {
+                    notification.body["groupLabels"]["alertname"] == format!("Plan{alert}")
+                })
                 .collect();
-            // Those before were not seen from their beginning.
-            let mut episode = Episode::at(alert, since).next();
+
+            // Earlier episodes were not observed from their start.
+            let mut episode = Episode::containing(alert, first_eval_time).next();
             while episode.begin < until {
-                if !self.was_off(episode.begin - INTERVAL, episode.begin + PERIOD) {
-                    judge_states(episode, &slots, &firing)?;
-                    self.judge_told(episode, &told, until, &mut judged)?;
+                if !self.overlaps_outage(episode.begin - INTERVAL_MS, episode.begin + PERIOD_MS) {
+                    check_firing_states(episode, &evaluations, &firing)?;
+                    self.check_notifications(episode, &notifications, until, &mut stats)?;
                 }
                 episode = episode.next();
             }
         }
-        Ok(judged)
+
+        Ok(stats)
     }
 
-    fn was_off(&self, from: i64, to: i64) -> bool {
-        self.off.iter().any(|(begin, end)| *begin <= to && from <= *end)
+    fn overlaps_outage(&self, from: i64, to: i64) -> bool {
+        self.outages.iter().any(|(begin, end)| *begin <= to && from <= *end)
     }
 
-    /// Each slot has its sample, with the right value.
-    fn judge_slots(&self, alert: i64, slots: &[(i64, f64)]) -> Result<()> {
-        for (at, value) in slots {
-            let right = (at - Episode::at(alert, *at).begin) as f64 / 1000.0;
-            ensure!((value - right).abs() < 1e-6, "I22: group {alert} gave {value} at {at}, not {right}");
+    /// Checks that the recording rule stored the correct value at every evaluation time, except
+    /// during outages.
+    fn check_evaluations(&self, alert: i64, evaluations: &[(i64, f64)]) -> Result<()> {
+        for (time, value) in evaluations {
+            let expected = (time - Episode::containing(alert, *time).begin) as f64 / 1000.0;
+            ensure!(
+                (value - expected).abs() < 1e-6,
+                "I22: group {alert} gave {value} at {time}, not {expected}"
+            );
         }
-        for pair in slots.windows(2) {
+
+        for pair in evaluations.windows(2) {
             let (from, to) = (pair[0].0, pair[1].0);
             ensure!(
-                to - from == INTERVAL || self.was_off(from, to),
+                to - from == INTERVAL_MS || self.overlaps_outage(from, to),
                 "I22: group {alert} was evaluated at {from} and then at {to}"
             );
         }
         Ok(())
     }
 
-    /// People were told of the beginning and of the end, once each.
-    fn judge_told(
+    /// Checks that the firing and the resolution of an episode were each notified once.
+    fn check_notifications(
         &self,
         episode: Episode,
-        told: &[&Received],
+        notifications: &[&Received],
         until: i64,
-        judged: &mut Judged,
+        stats: &mut NotificationStats,
     ) -> Result<()> {
         let Episode { alert, begin } = episode;
-        for (status, field, due) in
-            [("firing", "startsAt", begin + FOR), ("resolved", "endsAt", begin + HOLDS)]
+        for (status, field, expected_ms) in
+            [("firing", "startsAt", begin + FOR_MS), ("resolved", "endsAt", begin + ACTIVE_MS)]
         {
-            if due + LATE > until {
+            if expected_ms + MAX_DELAY_MS > until {
                 continue;
             }
-            let mut keys: BTreeMap<&str, Vec<&Received>> = BTreeMap::new();
-            for got in told.iter().copied().filter(|got| got.body["status"] == status && got.status == 200) {
-                let at = moment(&got.body["alerts"][0][field])?;
-                if (due..=due + LATE).contains(&at) {
-                    judged.longest = judged.longest.max(got.at - at);
-                    keys.entry(got.headers["idempotency-key"].as_str()).or_default().push(got);
+
+            let mut by_key: BTreeMap<&str, Vec<&Received>> = BTreeMap::new();
+            for notification in notifications
+                .iter()
+                .copied()
+                .filter(|notification| notification.body["status"] == status && notification.status == 200)
+            {
+                let changed_ms = parse_time_ms(&notification.body["alerts"][0][field])?;
+                if (expected_ms..=expected_ms + MAX_DELAY_MS).contains(&changed_ms) {
+                    stats.max_delay_ms = stats.max_delay_ms.max(notification.received_ms - changed_ms);
+                    by_key
+                        .entry(notification.headers["idempotency-key"].as_str())
+                        .or_default()
+                        .push(notification);
                 }
             }
-            let moments = || {
-                let all = told.iter().map(|got| {
+
+            let notification_log = || {
+                let lines = notifications.iter().map(|notification| {
                     format!(
                         "{} {} {} {}",
-                        got.at, got.status, got.body["status"], got.body["alerts"][0][field]
+                        notification.received_ms,
+                        notification.status,
+                        notification.body["status"],
+                        notification.body["alerts"][0][field]
                     )
                 });
-                all.collect::<Vec<_>>().join("\n")
+                lines.collect::<Vec<_>>().join("\n")
             };
             ensure!(
-                !keys.is_empty(),
-                "I23, I24: nobody was told that alert {alert} is {status} since {due} or soon after; what was told:\n{}",
-                moments()
+                !by_key.is_empty(),
+                "I23, I24: no notification that alert {alert} is {status} since {expected_ms} or soon after; received:\n{}",
+                notification_log()
             );
             ensure!(
-                keys.len() == 1,
-                "I24: people were told with {} keys that alert {alert} is {status} since {due}:\n{}",
-                keys.len(),
-                moments()
+                by_key.len() == 1,
+                "I24: notifications with {} keys reported that alert {alert} is {status} since {expected_ms}:\n{}",
+                by_key.len(),
+                notification_log()
             );
-            let times = keys.into_values().next().unwrap_or_default();
-            let unclear = |first: &Received| {
-                self.struck.iter().any(|(from, to)| *from <= first.at + LOGGED && first.at <= *to)
+
+            let deliveries = by_key.into_values().next().unwrap_or_default();
+            let may_be_repeated = |first: &Received| {
+                self.node_faults
+                    .iter()
+                    .any(|(from, to)| *from <= first.received_ms + LOG_DELAY_MS && first.received_ms <= *to)
             };
             ensure!(
-                times.windows(2).all(|pair| unclear(pair[0])),
-                "I24: people were told again that alert {alert} is {status} since {due}, though it was known that they knew:\n{}",
-                moments()
+                deliveries.windows(2).all(|pair| may_be_repeated(pair[0])),
+                "I24: a repeated notification that alert {alert} is {status} since {expected_ms}, although the first delivery had been recorded:\n{}",
+                notification_log()
             );
-            judged.told += 1;
-            judged.twice += u64::from(times.len() > 1);
+
+            stats.notified += 1;
+            stats.repeated += u64::from(deliveries.len() > 1);
         }
         Ok(())
     }
 }
 
-/// `ALERTS` says that it fires from its time on until it ends, and not before or after.
-fn judge_states(episode: Episode, slots: &[(i64, f64)], firing: &BTreeSet<i64>) -> Result<()> {
+/// Checks that the `ALERTS` series shows the alert as firing from the end of its `for` duration
+/// until it resolves, and at no other time.
+fn check_firing_states(episode: Episode, evaluations: &[(i64, f64)], firing: &BTreeSet<i64>) -> Result<()> {
     let Episode { alert, begin } = episode;
-    for (at, _) in slots {
-        let since = at - begin;
-        let fires = firing.contains(at);
-        let must = (FOR + LATE..HOLDS).contains(&since);
-        let may = (FOR..HOLDS).contains(&since);
+    for (time, _) in evaluations {
+        let elapsed_ms = time - begin;
+        let is_firing = firing.contains(time);
+        let must_fire = (FOR_MS + MAX_DELAY_MS..ACTIVE_MS).contains(&elapsed_ms);
+        let may_fire = (FOR_MS..ACTIVE_MS).contains(&elapsed_ms);
+
         ensure!(
-            !(0..PERIOD).contains(&since) || fires || !must,
-            "I23: alert {alert} does not fire {since} ms after it began"
+            !(0..PERIOD_MS).contains(&elapsed_ms) || is_firing || !must_fire,
+            "I23: alert {alert} does not fire {elapsed_ms} ms after it began"
         );
         ensure!(
-            !(0..PERIOD).contains(&since) || may || !fires,
-            "I23: alert {alert} fires {since} ms after it began"
+            !(0..PERIOD_MS).contains(&elapsed_ms) || may_fire || !is_firing,
+            "I23: alert {alert} fires {elapsed_ms} ms after it began"
         );
     }
     Ok(())
 }
 
-/// A time in a message, ms since 1970.
-fn moment(text: &Value) -> Result<i64> {
+/// Parses an RFC 3339 time of a notification into Unix milliseconds.
+fn parse_time_ms(text: &Value) -> Result<i64> {
     text.as_str().and_then(parse_rfc3339).with_context(|| format!("a time: {text}"))
 }
 
-/// The samples of a series up to `until`, with their times in ms.
-fn samples(address: &str, series: &str, until: i64) -> Result<Vec<(i64, f64)>> {
+/// Queries the samples of a series in the hour before `until`. Timestamps are in milliseconds.
+fn query_samples(address: &str, series: &str, until: i64) -> Result<Vec<(i64, f64)>> {
     let query = format!("{series}[1h]");
-    let path = format!("/api/v1/query?query={}&time={}", encoded(&query), until as f64 / 1000.0);
-    let answer: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
-    ensure!(answer["status"] == "success", "{query}: {answer}");
-    let Some(values) = answer["data"]["result"][0]["values"].as_array() else { return Ok(Vec::new()) };
-    let one = |pair: &Value| {
-        let at = (pair[0].as_f64().context("a time")? * 1000.0).round() as i64;
-        Ok((at, pair[1].as_str().context("a value")?.parse()?))
+    let path = format!("/api/v1/query?query={}&time={}", percent_encode(&query), until as f64 / 1000.0);
+    let response: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
+    ensure!(response["status"] == "success", "{query}: {response}");
+
+    let Some(values) = response["data"]["result"][0]["values"].as_array() else { return Ok(Vec::new()) };
+    let parse_sample = |pair: &Value| {
+        let timestamp = (pair[0].as_f64().context("a time")? * 1000.0).round() as i64;
+        Ok((timestamp, pair[1].as_str().context("a value")?.parse()?))
     };
-    values.iter().map(one).collect()
+    values.iter().map(parse_sample).collect()
 }
 
 #[cfg(test)]
@@ -322,27 +360,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn episodes_come_once_a_minute_at_different_times() {
-        let times: BTreeSet<i64> = (0..ALERTS).map(|n| Episode::at(n, 600_000).begin).collect();
-        assert_eq!(times.len(), ALERTS as usize);
-        for n in 0..ALERTS {
-            let episode = Episode::at(n, 600_000);
+    fn episodes_recur_every_minute_at_different_offsets() {
+        let times: BTreeSet<i64> = (0..ALERT_COUNT).map(|n| Episode::containing(n, 600_000).begin).collect();
+        assert_eq!(times.len(), ALERT_COUNT as usize);
+        for n in 0..ALERT_COUNT {
+            let episode = Episode::containing(n, 600_000);
             assert!((540_001..=600_000).contains(&episode.begin));
-            assert_eq!(Episode::at(n, episode.next().begin - 1).begin, episode.begin);
+            assert_eq!(Episode::containing(n, episode.next().begin - 1).begin, episode.begin);
         }
     }
 
     #[test]
-    fn states_are_judged_by_the_time_alone() {
+    fn expected_firing_state_depends_only_on_time() {
         let episode = Episode { alert: 1, begin: 100_500 };
-        let slots: Vec<(i64, f64)> = (0..30).map(|n| (101_000 + n * INTERVAL, 0.0)).collect();
-        let fires = |from: i64, to: i64| {
-            let firing = slots.iter().map(|(at, _)| *at).filter(|at| (from..to).contains(&(at - 100_500)));
-            judge_states(episode, &slots, &firing.collect())
+        let evaluations: Vec<(i64, f64)> = (0..30).map(|n| (101_000 + n * INTERVAL_MS, 0.0)).collect();
+        let check_firing_between = |from: i64, to: i64| {
+            let firing = evaluations
+                .iter()
+                .map(|(time, _)| *time)
+                .filter(|time| (from..to).contains(&(time - 100_500)));
+            check_firing_states(episode, &evaluations, &firing.collect())
         };
-        assert!(fires(FOR, HOLDS).is_ok() && fires(FOR + INTERVAL, HOLDS).is_ok());
-        for (from, to) in [(FOR + 3 * INTERVAL, HOLDS), (FOR, HOLDS - INTERVAL), (0, HOLDS), (FOR, PERIOD)] {
-            assert!(fires(from, to).is_err(), "{from} {to}");
+
+        assert!(
+            check_firing_between(FOR_MS, ACTIVE_MS).is_ok()
+                && check_firing_between(FOR_MS + INTERVAL_MS, ACTIVE_MS).is_ok()
+        );
+        for (from, to) in [
+            (FOR_MS + 3 * INTERVAL_MS, ACTIVE_MS),
+            (FOR_MS, ACTIVE_MS - INTERVAL_MS),
+            (0, ACTIVE_MS),
+            (FOR_MS, PERIOD_MS),
+        ] {
+            assert!(check_firing_between(from, to).is_err(), "{from} {to}");
         }
     }
 }

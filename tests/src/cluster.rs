@@ -1,5 +1,4 @@
-//! A cluster of real processes on loopback, behind the relay of [`crate::proxy`], with operations on its
-//! nodes.
+//! A cluster of real processes on loopback, behind [`crate::proxy`], with operations on its nodes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,23 +13,23 @@ use tempfile::TempDir;
 
 use crate::alerts::Alerts;
 use crate::clock::Clocks;
-use crate::node::{Launch, Node, binary, free_address};
-use crate::packets::Packets;
+use crate::node::{LaunchOptions, Node, binary_path, free_address};
+use crate::packets::PacketNetwork;
 use crate::power::Disk;
-use crate::proxy::{End, Proxy};
+use crate::proxy::{LinkEnd, Proxy};
 use crate::tls::Security;
 
-/// Longest wait for a cluster to be as it should.
-pub const PATIENCE: Duration = Duration::from_secs(120);
-/// Shards of the clusters here.
+/// The longest wait for a cluster to reach an expected state.
+pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(120);
+/// The default number of shards of a test cluster.
 pub const SHARDS: u32 = 3;
-/// How long a node may take to tell what it sees of the cluster.
-const STATUS_PATIENCE: Duration = Duration::from_secs(5);
-/// Names of nodes, by number.
+/// The timeout of a cluster status request.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The node names, by node index.
 const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-/// The flags of a node of a cluster of `expect` nodes.
-pub fn flags(name: &str, expect: usize, more: &[String]) -> Vec<String> {
+/// Returns the flags for a node of a cluster that bootstraps with `expect` nodes.
+pub fn node_flags(name: &str, expect: usize, extra_flags: &[String]) -> Vec<String> {
     let mut flags = vec![
         "--config.file=/dev/null".to_owned(),
         "--cluster.name=eu".to_owned(),
@@ -39,39 +38,42 @@ pub fn flags(name: &str, expect: usize, more: &[String]) -> Vec<String> {
         "--web.enable-admin-api".to_owned(),
         format!("--node.name={name}"),
     ];
-    flags.extend_from_slice(more);
+    flags.extend_from_slice(extra_flags);
     flags
 }
 
-/// Starts a node with its data in `data`; gives it, not ready yet, and the address on which it listens for peers.
+/// Starts a node on the data directory `data`. Returns the node, which is not ready yet, and its
+/// peer address.
 pub fn spawn(data: &Path, flags: &[String]) -> Result<(Node, String)> {
-    launch(data, flags, &Launch::default())
+    spawn_with_options(data, flags, &LaunchOptions::default())
 }
 
-/// The same as `how` says.
-fn launch(data: &Path, flags: &[String], how: &Launch) -> Result<(Node, String)> {
+/// Like [`spawn`], with the given launch options.
+fn spawn_with_options(data: &Path, flags: &[String], options: &LaunchOptions) -> Result<(Node, String)> {
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let mut node = Node::launch(data, &flags, how)?;
-    let line = node.wait_for("listening for other nodes")?;
+    let mut node = Node::spawn_with_options(data, &flags, options)?;
+    let line = node.wait_for_log("listening for other nodes")?;
     let address = line.split("address=").nth(1).context("the line names no address")?;
     let address = address.split_whitespace().next().unwrap_or(address).trim_matches('"').to_owned();
     Ok((node, address))
 }
 
-/// What a node says of its cluster.
-pub fn status(node: &Node) -> Result<Value> {
-    node.api("/api/v1/cluster/status")
+/// Fetches the cluster status from a node.
+pub fn fetch_status(node: &Node) -> Result<Value> {
+    node.get_api_data("/api/v1/cluster/status")
 }
 
-/// The leaders of all shards as a node sees them, by node id; `None` while one has none.
-pub fn leaders(node: &Node) -> Result<Option<Vec<String>>> {
-    let status = status(node)?;
+/// Returns the node id of each shard's leader as seen by `node`, or `None` if a shard has no
+/// leader.
+pub fn shard_leaders(node: &Node) -> Result<Option<Vec<String>>> {
+    let status = fetch_status(node)?;
     let shards = status["shards"].as_array().context("shards")?;
     Ok(shards.iter().map(|shard| shard["leader"].as_str().map(str::to_owned)).collect())
 }
 
-/// Whether a status shows `nodes` nodes that all answer, and shards with leaders and all their copies.
-pub fn shows_whole(status: &Value, nodes: usize) -> bool {
+/// Whether a cluster status shows `nodes` reachable members, and a leader and all replicas for
+/// every shard.
+pub fn is_healthy_status(status: &Value, nodes: usize) -> bool {
     status["shardsWithoutLeader"] == 0
         && status["underReplicatedShards"] == 0
         && status["members"]
@@ -79,14 +81,15 @@ pub fn shows_whole(status: &Value, nodes: usize) -> bool {
             .is_some_and(|members| members.len() == nodes && members.iter().all(|m| m["answers"] == true))
 }
 
-/// `Some` once a node sees three nodes that are well.
-pub fn is_whole(node: &Node) -> Result<Option<()>> {
-    Ok(shows_whole(&status(node)?, 3).then_some(()))
+/// Returns `Some` if `node` sees a healthy cluster of three nodes.
+pub fn poll_healthy(node: &Node) -> Result<Option<()>> {
+    Ok(is_healthy_status(&fetch_status(node)?, 3).then_some(()))
 }
 
-/// `isobar cluster` asking a node; its output, or what it complains of.
-pub fn command(node: &Node, args: &[&str]) -> Result<String> {
-    let output = Command::new(binary())
+/// Runs `isobar cluster` against a node. Returns its standard output, or fails with its standard
+/// error.
+pub fn run_cluster_command(node: &Node, args: &[&str]) -> Result<String> {
+    let output = Command::new(binary_path())
         .arg("cluster")
         .args(args)
         .arg(format!("--server=http://{}", node.address))
@@ -96,10 +99,10 @@ pub fn command(node: &Node, args: &[&str]) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// What a cluster is made of.
+/// The setup of a test cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Nodes: 3 to 6.
+    /// The number of nodes, from 3 to 6.
     pub nodes: usize,
     /// Number of zones, to which the nodes are assigned in turn.
     pub zones: Option<usize>,
@@ -109,25 +112,28 @@ pub struct Options {
     pub security: Option<Arc<Security>>,
     /// The initial configuration file of every node.
     pub config: String,
-    /// Where jitter comes from.
+    /// The seed of the proxy's jitter.
     pub seed: u64,
-    /// Megabytes of the disk that each node gets for itself (needs root); `None` = folders on a common one.
+    /// The size of each node's own disk (needs root). With `None`, the data directories share one
+    /// disk.
     pub disk_megabytes: Option<u64>,
     /// Whether each node gets a wall clock of its own, which can be made wrong (needs libfaketime).
     pub clocks: bool,
-    /// Whether each node gets a network namespace of its own (needs root, `ip` and `nft`); then clients and nodes talk
-    /// without the relay.
+    /// Whether each node gets its own network namespace (needs root, `ip` and `nft`). Traffic then
+    /// bypasses the proxy.
     pub namespaces: bool,
-    /// Whether there are alerts that begin and end by plan, and somebody who is told of them.
+    /// Whether the cluster has alerts that fire and resolve on schedule, and a receiver for their
+    /// notifications.
     pub alerts: bool,
-    /// Whether faults assert their latency bounds ([`Cluster::bound`]). Only for tests that run alone.
+    /// Whether faults assert their latency bounds ([`Cluster::latency_bound`]). Only for tests that
+    /// run alone.
     pub timed: bool,
-    /// More flags of all nodes.
+    /// Additional flags for all nodes.
     pub flags: Vec<String>,
 }
 
 impl Options {
-    /// Three nodes on one disk.
+    /// Returns the options for three nodes that share one disk.
     pub fn new(seed: u64) -> Self {
         Self {
             nodes: 3,
@@ -146,11 +152,12 @@ impl Options {
     }
 }
 
-/// A cluster whose nodes and clients talk over the relay. Nodes are numbers from 0.
+/// A cluster whose peer and client traffic passes through the proxy. Nodes are identified by their
+/// index, from 0.
 pub struct Cluster {
-    /// The network between everybody.
+    /// The proxy between the nodes, and between clients and nodes.
     pub proxy: Proxy,
-    /// Where clients reach the nodes, whoever runs there just now.
+    /// The client address of each node, which stays the same across restarts.
     pub addresses: Vec<String>,
     /// The nodes' HTTPS addresses, with [`Options::security`]; `addresses` are then gateways to these.
     pub https_addresses: Vec<String>,
@@ -159,28 +166,29 @@ pub struct Cluster {
     /// The nodes' wall clocks, if they have their own.
     pub clocks: Option<Clocks>,
     /// The nodes' network namespaces, if they have their own.
-    pub packets: Option<Packets>,
-    /// The alerts, if there are any.
+    pub packets: Option<PacketNetwork>,
+    /// The scheduled alerts, with [`Options::alerts`].
     pub alerts: Option<Alerts>,
-    folder: TempDir,
+    dir: TempDir,
     options: Options,
-    advertised: Vec<String>,
+    advertised_addresses: Vec<String>,
     nodes: Vec<Option<Node>>,
     ids: Vec<String>,
-    /// Logs of processes that have ended, with the node's number.
-    ended: Vec<(usize, Vec<String>)>,
+    /// The logs of processes that have exited, with the node's index.
+    exited_logs: Vec<(usize, Vec<String>)>,
 }
 
 impl Cluster {
-    /// Starts the nodes, and waits until they have formed a cluster and see each other whole.
+    /// Starts the nodes, and waits until they have bootstrapped and all report a healthy cluster.
     pub fn start(options: Options) -> Result<Self> {
         ensure!((3..=NAMES.len()).contains(&options.nodes), "{} nodes", options.nodes);
         let proxy = Proxy::new(options.seed)?;
         let count = options.nodes;
-        let packets = options.namespaces.then(|| Packets::new(count)).transpose()?;
+        let packets = options.namespaces.then(|| PacketNetwork::new(count)).transpose()?;
+
         let mut https_addresses = Vec::new();
         let (addresses, advertised) = match (&packets, &options.security) {
-            (Some(packets), _) => (0..count).map(|at| packets.addresses(at)).unzip(),
+            (Some(packets), _) => (0..count).map(|index| packets.addresses(index)).unzip(),
             (None, Some(security)) => {
                 let free_addresses = || (0..count).map(|_| free_address()).collect::<Result<Vec<_>>>();
                 https_addresses = free_addresses()?;
@@ -188,15 +196,16 @@ impl Cluster {
                 (gateways.collect::<Result<_>>()?, free_addresses()?)
             }
             (None, None) => {
-                let clients = (0..count).map(|at| proxy.client_address(at));
-                let peers = (0..count).map(|at| proxy.peer_address(at));
+                let clients = (0..count).map(|index| proxy.listen_for_clients(index));
+                let peers = (0..count).map(|index| proxy.listen_for_peers(index));
                 (clients.collect::<Result<_>>()?, peers.collect::<Result<_>>()?)
             }
         };
+
         let mut cluster = Self {
             addresses,
             https_addresses,
-            advertised,
+            advertised_addresses: advertised,
             clocks: options.clocks.then(|| Clocks::new(count)).transpose()?,
             packets,
             alerts: options.alerts.then(Alerts::new).transpose()?,
@@ -204,116 +213,117 @@ impl Cluster {
                 Some(megabytes) => (0..count).map(|_| Disk::new(megabytes)).collect::<Result<_>>()?,
                 None => Vec::new(),
             },
-            folder: tempfile::tempdir()?,
+            dir: tempfile::tempdir()?,
             proxy,
             nodes: (0..count).map(|_| None).collect(),
             ids: vec![String::new(); count],
-            ended: Vec::new(),
+            exited_logs: Vec::new(),
             options,
         };
-        for at in 0..count {
-            cluster.spawn(at)?;
+
+        for index in 0..count {
+            cluster.spawn_node(index)?;
         }
         cluster.wait_until_ready()?;
-        for at in 0..count {
-            cluster.record_id(at)?;
+        for index in 0..count {
+            cluster.record_id(index)?;
         }
-        cluster.wait_whole(PATIENCE)?;
+        cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
         Ok(cluster)
     }
 
-    fn record_id(&mut self, at: usize) -> Result<()> {
-        let id = status(self.node(at)?)?["node"].as_str().context("a node id")?.to_owned();
-        self.proxy.name(u64::from_str_radix(&id, 16).context("a node id in hex")?, at);
-        self.ids[at] = id;
+    fn record_id(&mut self, index: usize) -> Result<()> {
+        let id = fetch_status(self.node(index)?)?["node"].as_str().context("a node id")?.to_owned();
+        self.proxy.register_node(u64::from_str_radix(&id, 16).context("a node id in hex")?, index);
+        self.ids[index] = id;
         Ok(())
     }
 
-    /// The name of a node.
-    pub fn name(&self, at: usize) -> &'static str {
-        NAMES[at]
+    /// Returns the `--node.name` of a node.
+    pub fn name(&self, index: usize) -> &'static str {
+        NAMES[index]
     }
 
     /// The zone of a node, if the cluster has zones.
-    pub fn zone(&self, at: usize) -> Option<usize> {
-        self.options.zones.map(|zones| at % zones)
+    pub fn zone(&self, index: usize) -> Option<usize> {
+        self.options.zones.map(|zones| index % zones)
     }
 
     /// Deletes the data of a stopped node, starts its replacement and waits until that is ready.
-    pub fn replace(&mut self, at: usize) -> Result<()> {
-        ensure!(self.nodes[at].is_none(), "node {} is still running", NAMES[at]);
-        std::fs::remove_dir_all(self.data(at))?;
+    pub fn replace(&mut self, index: usize) -> Result<()> {
+        ensure!(self.nodes[index].is_none(), "node {} is still running", NAMES[index]);
+        std::fs::remove_dir_all(self.data_dir(index))?;
 
         self.options.flags.push("--cluster.replace".to_owned());
-        let spawned = self.spawn(at);
+        let spawned = self.spawn_node(index);
         self.options.flags.pop();
         spawned?;
 
         self.wait_until_ready()?;
-        self.record_id(at)
+        self.record_id(index)
     }
 
     /// The time allowed for something that is promised within `limit`: that limit if [`Options::timed`] is set, otherwise a
     /// timeout that only detects a hang.
-    pub fn bound(&self, limit: Duration) -> Duration {
-        if self.options.timed { limit } else { PATIENCE }
+    pub fn latency_bound(&self, limit: Duration) -> Duration {
+        if self.options.timed { limit } else { CLUSTER_TIMEOUT }
     }
 
-    /// How many nodes it has.
+    /// Returns the number of nodes, running or not.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Never: it has three nodes at least.
+    /// Always false, because a cluster has at least three nodes.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// Where a node keeps its data.
-    pub fn data(&self, at: usize) -> PathBuf {
-        match self.disks.get(at) {
-            Some(disk) => disk.root().join("data"),
-            None => self.folder.path().join(NAMES[at]),
+    /// Returns the data directory of a node.
+    pub fn data_dir(&self, index: usize) -> PathBuf {
+        match self.disks.get(index) {
+            Some(disk) => disk.mount_point().join("data"),
+            None => self.dir.path().join(NAMES[index]),
         }
     }
 
-    /// A node that runs.
-    pub fn node(&self, at: usize) -> Result<&Node> {
-        self.nodes[at].as_ref().with_context(|| format!("node {} runs", NAMES[at]))
+    /// Returns the node with this index. Fails if it is not running.
+    pub fn node(&self, index: usize) -> Result<&Node> {
+        self.nodes[index].as_ref().with_context(|| format!("node {} is not running", NAMES[index]))
     }
 
-    /// The nodes that run.
-    pub fn running(&self) -> Vec<usize> {
-        (0..self.len()).filter(|at| self.nodes[*at].is_some()).collect()
+    /// Returns the indexes of the running nodes.
+    pub fn running_nodes(&self) -> Vec<usize> {
+        (0..self.len()).filter(|index| self.nodes[*index].is_some()).collect()
     }
 
-    fn spawn(&mut self, at: usize) -> Result<()> {
-        let how = match (&self.clocks, &self.packets) {
-            (Some(clocks), _) => clocks.launch(at),
-            (_, Some(packets)) => packets.launch(at),
-            (None, None) => Launch::default(),
+    fn spawn_node(&mut self, index: usize) -> Result<()> {
+        let launch = match (&self.clocks, &self.packets) {
+            (Some(clocks), _) => clocks.launch_options(index),
+            (_, Some(packets)) => packets.launch_options(index),
+            (None, None) => LaunchOptions::default(),
         };
-        self.spawn_as(at, &how)
+        self.spawn_node_with(index, &launch)
     }
 
-    /// The configuration file of a node.
-    fn config(&self, at: usize) -> PathBuf {
-        self.folder.path().join(format!("{}.yml", NAMES[at]))
+    fn config_path(&self, index: usize) -> PathBuf {
+        self.dir.path().join(format!("{}.yml", NAMES[index]))
     }
 
-    /// What stands in the configuration file of every node.
-    fn common(&self) -> String {
+    /// Returns the configuration that every node's file starts with.
+    fn common_config(&self) -> String {
         self.alerts.as_ref().map(Alerts::config).unwrap_or_default()
     }
 
-    /// Gives a node another configuration file, which it reads now and at its next starts; what all have is in each.
+    /// Writes a node's configuration file, as the common configuration followed by `text`, and
+    /// makes the node reload it. Later starts use it too.
     ///
     /// # Errors
-    /// The node does not run, or does not take the file.
-    pub fn configure(&self, at: usize, text: &str) -> Result<()> {
-        std::fs::write(self.config(at), self.common() + text)?;
-        let (status, answer) = self.node(at)?.client().request("POST", "/-/reload", &[], &[])?;
-        ensure!(status == 200, "{text}: {status} {}", String::from_utf8_lossy(&answer));
+    /// The node is not running, or rejects the file.
+    pub fn configure(&self, index: usize, text: &str) -> Result<()> {
+        std::fs::write(self.config_path(index), self.common_config() + text)?;
+        let (status, body) = self.node(index)?.client().request("POST", "/-/reload", &[], &[])?;
+        ensure!(status == 200, "{text}: {status} {}", String::from_utf8_lossy(&body));
         Ok(())
     }
 
@@ -321,39 +331,44 @@ impl Cluster {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn replace_config(&self, at: usize, text: &str) -> Result<()> {
-        Ok(std::fs::write(self.config(at), text)?)
+    pub fn replace_config(&self, index: usize, text: &str) -> Result<()> {
+        Ok(std::fs::write(self.config_path(index), text)?)
     }
 
-    /// Starts a node that does not run, as `how` says; returns once it answers HTTP, ready or not.
+    /// Starts a stopped node with the given launch options. Returns once it serves HTTP, even if it
+    /// is not ready.
     ///
     /// # Errors
-    /// It does not come so far.
-    pub fn spawn_as(&mut self, at: usize, how: &Launch) -> Result<()> {
-        let mut more = vec![
-            format!("--cluster.advertise-address={}", self.advertised[at]),
-            format!("--cluster.join={}", self.advertised.join(",")),
+    /// The node exits or times out before it serves HTTP.
+    pub fn spawn_node_with(&mut self, index: usize, launch: &LaunchOptions) -> Result<()> {
+        let mut extra_flags = vec![
+            format!("--cluster.advertise-address={}", self.advertised_addresses[index]),
+            format!("--cluster.join={}", self.advertised_addresses.join(",")),
             "--web.enable-lifecycle".to_owned(),
         ];
         if let Some(packets) = &self.packets {
-            more.extend(packets.flags());
+            extra_flags.extend(packets.flags());
         }
         if self.alerts.is_some() {
-            // Faults strike at lines of the log.
-            more.push("--log.level=debug".to_owned());
+            // Some faults are triggered by debug log lines.
+            extra_flags.push("--log.level=debug".to_owned());
         }
-        more.extend(self.zone(at).map(|zone| format!("--node.zone=zone-{zone}")));
-        let mut how = how.clone();
+        extra_flags.extend(self.zone(index).map(|zone| format!("--node.zone=zone-{zone}")));
+
+        let mut launch = launch.clone();
         if let Some(security) = &self.options.security {
-            more.extend(security.flags());
-            how.listen = Some((self.https_addresses[at].clone(), self.advertised[at].clone()));
+            extra_flags.extend(security.flags());
+            launch.listen =
+                Some((self.https_addresses[index].clone(), self.advertised_addresses[index].clone()));
         }
-        more.extend_from_slice(&self.options.flags);
-        let mut flags = flags(NAMES[at], self.len(), &more);
-        let config = self.config(at);
+        extra_flags.extend_from_slice(&self.options.flags);
+
+        let mut flags = node_flags(NAMES[index], self.len(), &extra_flags);
+        let config = self.config_path(index);
         if !config.try_exists()? {
-            std::fs::write(&config, self.common() + &self.options.config)?;
+            std::fs::write(&config, self.common_config() + &self.options.config)?;
         }
+
         for flag in flags.iter_mut().filter(|flag| *flag == "--config.file=/dev/null") {
             *flag = format!("--config.file={}", config.display());
         }
@@ -361,38 +376,38 @@ impl Cluster {
             *flag = format!("--cluster.shards={}", self.options.shards);
         }
 
-        let (mut node, peer) = launch(&self.data(at), &flags, &how)?;
+        let (mut node, peer_address) = spawn_with_options(&self.data_dir(index), &flags, &launch)?;
         node.wait_for_http()?;
         if self.options.security.is_some() {
-            node.address.clone_from(&self.addresses[at]);
+            node.address.clone_from(&self.addresses[index]);
         } else if self.packets.is_none() {
-            self.proxy.set_upstream(at, &peer, &node.address)?;
+            self.proxy.set_upstream(index, &peer_address, &node.address)?;
         }
-        self.nodes[at] = Some(node);
+        self.nodes[index] = Some(node);
         Ok(())
     }
 
-    /// Starts nodes that do not run, all before any is waited for; returns once they are ready to serve.
-    pub fn restart(&mut self) -> Result<()> {
-        for at in 0..self.len() {
-            if self.nodes[at].is_none() {
-                self.spawn(at)?;
+    /// Starts all stopped nodes before waiting for any, and returns once all nodes are ready.
+    pub fn restart_stopped(&mut self) -> Result<()> {
+        for index in 0..self.len() {
+            if self.nodes[index].is_none() {
+                self.spawn_node(index)?;
             }
         }
         self.wait_until_ready()
     }
 
-    /// Starts nodes that do not run; returns once they answer HTTP, ready or not.
+    /// Starts the given stopped nodes. Returns once they serve HTTP, even if they are not ready.
     ///
     /// # Errors
-    /// One does not come so far.
-    pub fn start_again(&mut self, which: &[usize]) -> Result<()> {
-        which.iter().try_for_each(|&at| self.spawn(at))
+    /// A node exits or times out before it serves HTTP.
+    pub fn spawn_nodes(&mut self, indexes: &[usize]) -> Result<()> {
+        indexes.iter().try_for_each(|&index| self.spawn_node(index))
     }
 
     fn wait_until_ready(&mut self) -> Result<()> {
         for node in self.nodes.iter_mut().flatten() {
-            node.eventually(PATIENCE, "it is ready", |node| {
+            node.eventually(CLUSTER_TIMEOUT, "the node is ready", |node| {
                 let (code, _) = node.get("/-/ready")?;
                 Ok((code == 200).then_some(()))
             })?;
@@ -400,166 +415,184 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends a node by SIGKILL.
-    pub fn kill(&mut self, at: usize) -> Result<()> {
-        let node = self.nodes[at].take().context("the node runs")?;
-        self.ended.push((at, node.end()?));
+    /// Kills a node with SIGKILL and keeps its log.
+    pub fn kill(&mut self, index: usize) -> Result<()> {
+        let node = self.nodes[index].take().context("the node is not running")?;
+        self.exited_logs.push((index, node.kill_and_take_log()?));
         Ok(())
     }
 
-    /// Forgets a node that has ended by itself, or was ended by others.
-    pub fn bury(&mut self, at: usize) -> Result<()> {
-        self.kill(at)
+    /// Marks a node as stopped after its process has exited or was killed externally.
+    pub fn reap_node(&mut self, index: usize) -> Result<()> {
+        self.kill(index)
     }
 
-    /// Whether a node's process still runs.
-    pub fn runs(&mut self, at: usize) -> Result<bool> {
-        self.nodes[at].as_mut().context("the node was started")?.runs()
+    /// Whether a node's process is still running.
+    pub fn is_running(&mut self, index: usize) -> Result<bool> {
+        self.nodes[index].as_mut().context("the node was not started")?.is_running()
     }
 
-    /// Ends several nodes by SIGKILL, all before any is waited for.
-    pub fn kill_together(&mut self, which: &[usize]) -> Result<()> {
-        for &at in which {
-            self.node(at)?.signal("KILL")?;
+    /// Sends SIGKILL to all given nodes before waiting for any of them to exit.
+    pub fn kill_together(&mut self, indexes: &[usize]) -> Result<()> {
+        for &index in indexes {
+            self.node(index)?.signal("KILL")?;
         }
-        which.iter().try_for_each(|&at| self.kill(at))
+        indexes.iter().try_for_each(|&index| self.kill(index))
     }
 
-    /// Ends a node by SIGTERM; fails when it does not end well.
-    pub fn stop(&mut self, at: usize) -> Result<()> {
-        let node = self.nodes[at].take().context("the node runs")?;
-        let (ended, log) = node.stop()?;
+    /// Stops a node with SIGTERM. Fails if it does not exit successfully.
+    pub fn stop(&mut self, index: usize) -> Result<()> {
+        let node = self.nodes[index].take().context("the node is not running")?;
+        let (exit_status, log) = node.stop()?;
         let text = log.join("\n");
-        self.ended.push((at, log));
-        ensure!(ended.success(), "node {} ended with {ended} on SIGTERM:\n{text}", NAMES[at]);
+        self.exited_logs.push((index, log));
+        ensure!(exit_status.success(), "node {} ended with {exit_status} on SIGTERM:\n{text}", NAMES[index]);
         Ok(())
     }
 
-    /// Cuts the power of nodes with disks of their own: all are frozen first, so that it happens at one moment. The disks
-    /// are as they were then; the nodes do not run any more.
-    pub fn cut_power(&mut self, which: &[usize]) -> Result<()> {
-        for &at in which {
-            self.node(at)?.signal("STOP")?;
+    /// Cuts the power of nodes that have their own disks. All are frozen first, so that the cuts
+    /// are simultaneous. Afterwards the nodes are stopped, and their disks hold only the data that
+    /// was durable.
+    pub fn cut_power(&mut self, indexes: &[usize]) -> Result<()> {
+        for &index in indexes {
+            self.node(index)?.signal("STOP")?;
         }
-        for &at in which {
-            let pid = self.node(at)?.pid();
-            self.disks.get(at).context("a disk of its own")?.cut(pid)?;
+        for &index in indexes {
+            let pid = self.node(index)?.pid();
+            self.disks.get(index).context("the node has no disk of its own")?.cut_power(pid)?;
         }
-        for &at in which {
-            self.kill(at)?;
-            self.disks[at].restore()?;
+        for &index in indexes {
+            self.kill(index)?;
+            self.disks[index].remount()?;
         }
         Ok(())
     }
 
-    /// Asks a node for its status, over the relay, as clients do.
-    pub fn status(&self, at: usize) -> Result<Value> {
-        let mut client = Client::new(&self.addresses[at]).with_patience(STATUS_PATIENCE);
-        let answer: Value = serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;
-        Ok(answer["data"].clone())
+    /// Fetches the cluster status from a node through the proxy, as clients do.
+    pub fn status(&self, index: usize) -> Result<Value> {
+        let mut client = Client::new(&self.addresses[index]).with_read_timeout(STATUS_TIMEOUT);
+        let response: Value = serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;
+        Ok(response["data"].clone())
     }
 
-    /// The nodes that lead the shards, by shard, as node `at` sees it. Waits for a shard that has none, because
-    /// leaderships are transferred for balance at any time.
+    /// Returns the leader of each shard as seen by node `index`. Waits if a shard has no leader,
+    /// because leadership can be transferred for balance at any time.
     #[allow(clippy::disallowed_methods, reason = "it polls a real process")]
-    pub fn leaders(&self, at: usize) -> Result<Vec<usize>> {
-        let (clock, mut status) = (SystemClock::new(), self.status(at)?);
-        while status["shards"].as_array().is_some_and(|all| all.iter().any(|shard| shard["leader"].is_null()))
-            && clock.monotonic() < Duration::from_secs(10)
+    pub fn shard_leaders(&self, index: usize) -> Result<Vec<usize>> {
+        let (clock, mut status) = (SystemClock::new(), self.status(index)?);
+        while status["shards"]
+            .as_array()
+            .is_some_and(|shards| shards.iter().any(|shard| shard["leader"].is_null()))
+            && clock.monotonic_time() < Duration::from_secs(10)
         {
             std::thread::sleep(Duration::from_millis(50));
-            status = self.status(at)?;
+            status = self.status(index)?;
         }
+
         let shards = status["shards"].as_array().context("shards")?;
         shards
             .iter()
             .map(|shard| {
                 let id = shard["leader"].as_str().context("a shard has no leader")?;
-                self.ids.iter().position(|known| known == id).context("a known node")
+                self.ids.iter().position(|node_id| node_id == id).context("the leader is an unknown node")
             })
             .collect()
     }
 
-    /// A node that leads something, and one that leads less than it. The latter may lead too.
-    pub fn leader_and_other(&self) -> Result<(usize, usize)> {
-        let leaders = self.leaders(*self.running().first().context("a node runs")?)?;
-        let leads = |at: &usize| leaders.iter().filter(|leader| *leader == at).count();
-        let most = (0..self.len()).max_by_key(leads).context("nodes")?;
-        let least = (0..self.len()).filter(|at| *at != most).min_by_key(leads).context("nodes")?;
-        Ok((most, least))
+    /// Returns the node that leads the most shards, and the one among the others that leads the
+    /// fewest, which may still lead some.
+    pub fn most_and_least_leading_nodes(&self) -> Result<(usize, usize)> {
+        let leaders = self.shard_leaders(*self.running_nodes().first().context("no node is running")?)?;
+        let led_shards = |index: &usize| leaders.iter().filter(|leader| *leader == index).count();
+        let most_leading = (0..self.len()).max_by_key(led_shards).context("nodes")?;
+        let least_leading =
+            (0..self.len()).filter(|index| *index != most_leading).min_by_key(led_shards).context("nodes")?;
+        Ok((most_leading, least_leading))
     }
 
-    /// Waits until every running node shows all nodes and all copies well; fails after `limit`. Gives how long it took.
-    pub fn wait_whole(&mut self, limit: Duration) -> Result<Duration> {
+    /// Waits until every running node reports all nodes and replicas as healthy, and returns the
+    /// time that took. Fails after `timeout`.
+    pub fn wait_until_healthy(&mut self, timeout: Duration) -> Result<Duration> {
         let clock = SystemClock::new();
         let count = self.len();
-        for at in self.running() {
-            let left = limit.saturating_sub(clock.monotonic());
-            let (address, Some(node)) = (self.addresses[at].clone(), &mut self.nodes[at]) else { continue };
-            node.eventually(left, "the cluster is whole", |_| {
-                let mut client = Client::new(&address).with_patience(STATUS_PATIENCE);
-                let answer: Value = serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;
-                if shows_whole(&answer["data"], count) {
+        for index in self.running_nodes() {
+            let remaining = timeout.saturating_sub(clock.monotonic_time());
+            let (address, Some(node)) = (self.addresses[index].clone(), &mut self.nodes[index]) else {
+                continue;
+            };
+            node.eventually(remaining, "the cluster is healthy", |_| {
+                let mut client = Client::new(&address).with_read_timeout(STATUS_TIMEOUT);
+                let response: Value = serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;
+                if is_healthy_status(&response["data"], count) {
                     return Ok(Some(()));
                 }
-                bail!("{}", answer["data"]["shards"])
+                bail!("{}", response["data"]["shards"])
             })?;
         }
-        Ok(clock.monotonic())
+        Ok(clock.monotonic_time())
     }
 
-    /// The links from one node to all others, and back.
-    pub fn links(&self, at: usize) -> Vec<(End, End)> {
-        let others = (0..self.len()).filter(|other| *other != at);
+    /// Returns the links between one node and all others, in both directions.
+    pub fn peer_links(&self, index: usize) -> Vec<(LinkEnd, LinkEnd)> {
+        let others = (0..self.len()).filter(|other| *other != index);
         others
-            .flat_map(|other| [(End::Node(at), End::Node(other)), (End::Node(other), End::Node(at))])
+            .flat_map(|other| {
+                [(LinkEnd::Node(index), LinkEnd::Node(other)), (LinkEnd::Node(other), LinkEnd::Node(index))]
+            })
             .collect()
     }
 
-    /// Lines in the logs, of running and ended processes, that hold `text`, with the node's number.
-    fn lines_with(&mut self, text: &str) -> Vec<(usize, String)> {
+    /// Returns the log lines of running and exited processes that contain `text`, with the node's
+    /// index.
+    fn log_lines_containing(&mut self, text: &str) -> Vec<(usize, String)> {
         let running = self.nodes.iter_mut().enumerate();
         let running: Vec<(usize, Vec<String>)> =
-            running.filter_map(|(at, node)| Some((at, node.as_mut()?.log().to_vec()))).collect();
-        let all = self.ended.iter().chain(&running);
-        let lines = all.flat_map(|(at, log)| log.iter().map(move |line| (*at, line)));
-        lines.filter(|(_, line)| line.contains(text)).map(|(at, line)| (at, line.clone())).collect()
+            running.filter_map(|(index, node)| Some((index, node.as_mut()?.log().to_vec()))).collect();
+        let logs = self.exited_logs.iter().chain(&running);
+        let lines = logs.flat_map(|(index, log)| log.iter().map(move |line| (*index, line)));
+        lines.filter(|(_, line)| line.contains(text)).map(|(index, line)| (index, line.clone())).collect()
     }
 
-    /// How many lines each node's process has logged so far, for [`Cluster::next_line`].
-    pub fn marks(&mut self) -> Vec<usize> {
+    /// Returns the number of lines that each node's process has logged so far, for
+    /// [`Cluster::find_log_line_after`].
+    pub fn log_positions(&mut self) -> Vec<usize> {
         self.nodes.iter_mut().map(|node| node.as_mut().map_or(0, |node| node.log().len())).collect()
     }
 
-    /// The first line after `marks`, of a process that runs, of which `wanted` holds, with the node's number.
-    pub fn next_line(&mut self, marks: &[usize], wanted: impl Fn(&str) -> bool) -> Option<(usize, String)> {
-        self.nodes.iter_mut().enumerate().find_map(|(at, node)| {
+    /// Returns the first log line of a running process after `positions` that satisfies
+    /// `predicate`, with the node's index.
+    pub fn find_log_line_after(
+        &mut self,
+        positions: &[usize],
+        predicate: impl Fn(&str) -> bool,
+    ) -> Option<(usize, String)> {
+        self.nodes.iter_mut().enumerate().find_map(|(index, node)| {
             let log = node.as_mut()?.log();
-            let line = log.get(marks[at]..)?.iter().find(|line| wanted(line))?;
-            Some((at, line.clone()))
+            let line = log.get(positions[index]..)?.iter().find(|line| predicate(line))?;
+            Some((index, line.clone()))
         })
     }
 
-    /// Lines that tell of a panic.
-    pub fn panics(&mut self) -> Vec<String> {
-        let lines = self.lines_with("panicked at").into_iter();
-        lines.map(|(at, line)| format!("{}: {line}", NAMES[at])).collect()
+    /// Returns the log lines that report a panic, prefixed with the node's name.
+    pub fn logged_panics(&mut self) -> Vec<String> {
+        let lines = self.log_lines_containing("panicked at").into_iter();
+        lines.map(|(index, line)| format!("{}: {line}", NAMES[index])).collect()
     }
 
-    /// How many lines a node has logged that hold `text`, in all of its lives.
-    pub fn says(&mut self, at: usize, text: &str) -> u64 {
-        self.lines_with(text).iter().filter(|(node, _)| *node == at).count() as u64
+    /// Counts the log lines of a node that contain `text`, across all its restarts.
+    pub fn count_log_lines(&mut self, index: usize, text: &str) -> u64 {
+        self.log_lines_containing(text).iter().filter(|(node, _)| *node == index).count() as u64
     }
 
-    /// The logs of all processes so far, for people who look for the reason of a failure.
+    /// Returns the logs of all running and exited processes, for diagnosing a failure.
     pub fn logs(&mut self) -> String {
         let mut text = String::new();
-        for (at, log) in &self.ended {
-            text.push_str(&format!("---- node {} (ended)\n{}\n", NAMES[*at], log.join("\n")));
+        for (index, log) in &self.exited_logs {
+            text.push_str(&format!("---- node {} (exited)\n{}\n", NAMES[*index], log.join("\n")));
         }
-        for (at, node) in self.nodes.iter_mut().enumerate() {
+        for (index, node) in self.nodes.iter_mut().enumerate() {
             if let Some(node) = node {
-                text.push_str(&format!("---- node {} (runs)\n{}\n", NAMES[at], node.log().join("\n")));
+                text.push_str(&format!("---- node {} (running)\n{}\n", NAMES[index], node.log().join("\n")));
             }
         }
         text

@@ -1,11 +1,14 @@
 //! The faults: how each is injected, the evidence that it occurred, and the service that must continue
 //! meanwhile.
 //!
-//! Each fault is over when it returns: processes run again, links are healthy, disks have space. It returns
-//! evidence that it occurred, never 0 when it did. This file has the faults of processes. Submodules have the
-//! list (`kinds`) and the faults of links, disks, directories, clocks, memory and CPU, packet networks,
-//! clients, and the path from rules to receivers (`alerting`). Some can persist while others are injected:
-//! [`Standing`].
+//! Each fault is over when its function returns: processes run again, links are healthy and disks
+//! have space. The function returns an evidence count, such as killed processes or held bytes,
+//! which is never 0 if the fault occurred.
+//!
+//! This file has the process faults. Submodules have the list of faults (`kinds`) and the faults of
+//! links, disks, directories, clocks, memory and CPU, packet networks, clients, and the path from
+//! rules to receivers (`alerting`). Some faults can persist while others are injected: see
+//! [`BackgroundFault`].
 
 mod alerting;
 mod clocks;
@@ -26,353 +29,387 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use crate::oracle::Reader;
-use crate::proxy::{Condition, End};
-use crate::receivers::Manner;
-use crate::scenario::{HEAL, Scenario};
-use crate::trace::Traced;
+use crate::proxy::{LinkCondition, LinkEnd};
+use crate::receivers::ReceiverBehavior;
+use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
+use crate::trace::SyscallInjector;
 
 use alerting::Step;
-pub use kinds::{Fault, Need};
+pub use kinds::{Fault, Requirement};
 
-/// Within which time writes must go on although one node is gone. Far more than what is promised (I12: 3 s, 5 s), which
-/// is measured apart: here machines may be busy and programs not optimised.
-const RESUME: Duration = Duration::from_secs(20);
-/// Rounds of each writer that must be acknowledged while a fault is on that writes must survive.
-const ROUNDS: u64 = 5;
-/// Within which time a node without a majority must have refused a write (I13): 2 s, and half of one for machines that
-/// are busy.
-const REFUSAL: Duration = Duration::from_millis(2_500);
+/// The time within which writes must resume after the loss of one node. It is far above the
+/// guarantee (I12: 3 s, 5 s), which is measured separately, because these tests may run unoptimised
+/// binaries on busy machines.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
+/// The rounds of each writer that must be acknowledged during a fault that writes have to survive.
+const REQUIRED_ROUNDS: u64 = 5;
+/// The time within which a node without a quorum must reject a write (I13): 2 s, plus 0.5 s for
+/// busy machines.
+const REJECTION_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// The documented time within which a node exits after SIGTERM, even without a quorum.
-const STOP: Duration = Duration::from_secs(30);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What strace does for a disk whose every fsync takes 300 ms longer.
+/// The strace injection that delays every fsync by 300 ms.
 const SLOW_FSYNC: &str = "fdatasync:delay_enter=300000";
 
-/// Carries `fault` out and ends it; gives how much of it was seen to have happened.
-pub(crate) fn inflict(s: &mut Scenario, fault: Fault) -> Result<u64> {
-    s.cluster.wait_whole(HEAL).context("before the fault")?;
-    let (leader, other) = leader_and_other(s)?;
-    let all: Vec<usize> = (0..s.cluster.len()).collect();
+/// Injects `fault` and ends it. Returns the evidence count, which shows that the fault took effect.
+pub(crate) fn inject(s: &mut Scenario, fault: Fault) -> Result<u64> {
+    s.cluster.wait_until_healthy(RECOVERY_TIMEOUT).context("before the fault")?;
+    let (leader, other) = pick_leader_and_other(s)?;
+    let all_nodes: Vec<usize> = (0..s.cluster.len()).collect();
+
     match fault {
-        Fault::KillLeader => kill_one(s, leader),
-        Fault::KillFollower => kill_one(s, other),
-        Fault::KillTwo => kill_two(s, leader, other),
+        Fault::KillLeader => kill_and_restart_node(s, leader),
+        Fault::KillFollower => kill_and_restart_node(s, other),
+        Fault::KillTwo => kill_two_nodes(s, leader, other),
         Fault::KillAll => {
-            pause(s, 0, 300);
-            s.cluster.kill_together(&all)?;
-            s.cluster.restart()?;
-            resumes(s)?;
-            Ok(all.len() as u64)
+            run_load_for(s, 0, 300);
+            s.cluster.kill_together(&all_nodes)?;
+            s.cluster.restart_stopped()?;
+            wait_for_progress(s)?;
+            Ok(all_nodes.len() as u64)
         }
-        Fault::PowerCutLeader => power_cut(s, &[leader]),
-        Fault::PowerCutAll => power_cut(s, &all),
+        Fault::PowerCutLeader => cut_power_and_restart(s, &[leader]),
+        Fault::PowerCutAll => cut_power_and_restart(s, &all_nodes),
         Fault::PowerCutSlowDisks => {
-            let traced = all.iter().map(|at| Traced::inject(s.cluster.node(*at)?.pid(), SLOW_FSYNC));
-            let traced = traced.collect::<Result<Vec<Traced>>>()?;
+            let traced =
+                all_nodes.iter().map(|at| SyscallInjector::inject(s.cluster.node(*at)?.pid(), SLOW_FSYNC));
+            let traced = traced.collect::<Result<Vec<SyscallInjector>>>()?;
             for traced in &traced {
-                until_injected(s, traced, 2)?;
+                wait_for_injections(s, traced, 2)?;
             }
-            resumes(s)?;
-            power_cut(s, &all)
+            wait_for_progress(s)?;
+            cut_power_and_restart(s, &all_nodes)
         }
-        Fault::FreezeLeader => freeze(s, leader),
-        Fault::IsolateLeader => links::partition(s, leader, &s.cluster.links(leader)),
+        Fault::FreezeLeader => freeze_leader(s, leader),
+        Fault::IsolateLeader => links::partition_node(s, leader, &s.cluster.peer_links(leader)),
         Fault::DeafLeader => {
-            let mut links = s.cluster.links(leader);
-            links.retain(|(_, to)| *to == End::Node(leader));
-            links::partition(s, leader, &links)
+            let mut links = s.cluster.peer_links(leader);
+            links.retain(|(_, to)| *to == LinkEnd::Node(leader));
+            links::partition_node(s, leader, &links)
         }
         Fault::MuteLeader => {
-            let mut links = s.cluster.links(leader);
-            links.retain(|(from, _)| *from == End::Node(leader));
-            links::partition(s, leader, &links)
+            let mut links = s.cluster.peer_links(leader);
+            links.retain(|(from, _)| *from == LinkEnd::Node(leader));
+            links::partition_node(s, leader, &links)
         }
-        Fault::Flapping => links::flap(s),
-        Fault::BrokenLink => links::broken_link(s, leader, other),
+        Fault::Flapping => links::isolate_random_nodes(s),
+        Fault::BrokenLink => links::break_link(s, leader, other),
         Fault::SlowNetwork => {
-            let condition = Condition::slow(Duration::from_millis(75), Duration::from_millis(50));
-            let links: Vec<(End, End)> = all.iter().flat_map(|at| s.cluster.links(*at)).collect();
-            links::under(s, &links, &condition, |counters| counters.delayed)
+            let condition = LinkCondition::delayed(Duration::from_millis(75), Duration::from_millis(50));
+            let links: Vec<(LinkEnd, LinkEnd)> =
+                all_nodes.iter().flat_map(|at| s.cluster.peer_links(*at)).collect();
+            links::degrade_links(s, &links, &condition, |counters| counters.delayed)
         }
         Fault::NarrowLinks => {
-            let slow = Condition::slow(Duration::from_millis(300), Duration::ZERO);
-            let condition = Condition { bytes_per_second: Some(125_000), ..slow };
-            let links = s.cluster.links(other);
-            links::under(s, &links, &condition, |counters| counters.limited)
+            let slow = LinkCondition::delayed(Duration::from_millis(300), Duration::ZERO);
+            let condition = LinkCondition { bytes_per_second: Some(125_000), ..slow };
+            let links = s.cluster.peer_links(other);
+            links::degrade_links(s, &links, &condition, |counters| counters.limited)
         }
-        Fault::Resets => links::resets(s),
-        Fault::CutBodies => links::cut_bodies(s),
-        Fault::FullDiskLeader => disks::full_disks(s, &[leader]),
-        Fault::FullDiskMajority => disks::full_disks(s, &[leader, other]),
-        Fault::FullDiskAll => disks::all_disks_full(s, &all),
-        Fault::FsyncFails => disks::fsync_fails(s, leader, "fdatasync:error=EIO"),
-        Fault::FsyncFailsOnce => disks::fsync_fails(s, leader, "fdatasync:error=EIO:when=1"),
-        Fault::ReadsFail => disks::reads_fail(s, leader),
-        Fault::RenamesFail => disks::renames_fail(s, other),
-        Fault::ReadOnlyDisk => disks::read_only(s, leader),
-        Fault::OldFolder => folders::put_back(s, leader, other),
+        Fault::Resets => links::reset_peer_connections(s),
+        Fault::CutBodies => links::cut_client_connections(s),
+        Fault::FullDiskLeader => disks::fill_some_disks(s, &[leader]),
+        Fault::FullDiskMajority => disks::fill_some_disks(s, &[leader, other]),
+        Fault::FullDiskAll => disks::fill_all_disks(s, &all_nodes),
+        Fault::FsyncFails => disks::fail_fsyncs(s, leader, "fdatasync:error=EIO"),
+        Fault::FsyncFailsOnce => disks::fail_fsyncs(s, leader, "fdatasync:error=EIO:when=1"),
+        Fault::ReadsFail => disks::fail_reads(s, leader),
+        Fault::RenamesFail => disks::fail_renames(s, other),
+        Fault::ReadOnlyDisk => disks::make_disk_read_only(s, leader),
+        Fault::OldFolder => folders::roll_back_data_dir(s, leader, other),
         Fault::SlowFsync => {
-            let traced = Traced::inject(s.cluster.node(leader)?.pid(), SLOW_FSYNC)?;
-            until_injected(s, &traced, 3)?;
-            resumes(s)?;
-            Ok(traced.injected()? as u64)
+            let traced = SyscallInjector::inject(s.cluster.node(leader)?.pid(), SLOW_FSYNC)?;
+            wait_for_injections(s, &traced, 3)?;
+            wait_for_progress(s)?;
+            Ok(traced.injected_calls()? as u64)
         }
         Fault::ClockAhead
         | Fault::ClockBehind
         | Fault::ClockFrozen
         | Fault::ClockSteps
-        | Fault::ClockFast => clocks::wrong(s, fault, &[leader, other]),
-        Fault::ClockAheadAtStart => clocks::ahead_at_start(s, leader),
-        Fault::WriteStorm => overload::writes(s),
-        Fault::QueryStorm => overload::queries(s),
-        Fault::SlowClients => overload::slow_clients(s),
-        Fault::IdleClients => overload::idle_clients(s),
-        Fault::Reconnects => overload::reconnects(s),
-        Fault::GiantScrape => giants::scrape(s, other),
-        Fault::GiantWrites => giants::write(s),
-        Fault::MassDelete => deletions::many(s),
-        Fault::StarvedLeader => starve(s, leader),
-        Fault::CpuQuota => limits::little_cpu(s, leader),
-        Fault::OutOfMemory => limits::out_of_memory(s, leader),
-        Fault::PacketLoss => packets::lossy(s),
-        Fault::PacketPartition => packets::partition(s, leader),
+        | Fault::ClockFast => clocks::skew_each_clock(s, fault, &[leader, other]),
+        Fault::ClockAheadAtStart => clocks::start_with_clocks_ahead(s, leader),
+        Fault::WriteStorm => overload::run_write_storm(s),
+        Fault::QueryStorm => overload::run_query_storm(s),
+        Fault::SlowClients => overload::run_slow_clients(s),
+        Fault::IdleClients => overload::run_idle_clients(s),
+        Fault::Reconnects => overload::run_reconnect_storm(s),
+        Fault::GiantScrape => giants::scrape_giant_target(s, other),
+        Fault::GiantWrites => giants::send_giant_writes(s),
+        Fault::MassDelete => deletions::delete_many_series(s),
+        Fault::StarvedLeader => starve_node(s, leader),
+        Fault::CpuQuota => limits::throttle_cpu(s, leader),
+        Fault::OutOfMemory => limits::force_oom_kills(s, leader),
+        Fault::PacketLoss => packets::inject_packet_loss(s),
+        Fault::PacketPartition => packets::partition_node(s, leader),
         Fault::Terminate => {
-            pause(s, 0, 300);
+            run_load_for(s, 0, 300);
             s.cluster.stop(leader)?;
-            resumes(s)?;
-            s.cluster.restart()?;
+            wait_for_progress(s)?;
+            s.cluster.restart_stopped()?;
             Ok(1)
         }
-        Fault::TerminateStuck => terminate_stuck(s, leader),
+        Fault::TerminateStuck => terminate_with_frozen_peers(s, leader),
         Fault::KillRulerAtEvaluation => alerting::kill_ruler(s, Step::Evaluate),
         Fault::KillRulerAtStore => alerting::kill_ruler(s, Step::Store),
-        Fault::KillRulerAtNote => alerting::kill_ruler(s, Step::Note),
+        Fault::KillRulerAtNote => alerting::kill_ruler(s, Step::RecordCompletion),
         Fault::FreezeRuler => alerting::freeze_ruler(s),
         Fault::KillNotifierBefore => alerting::kill_notifier(s, false),
         Fault::KillNotifierAfter => alerting::kill_notifier(s, true),
         Fault::FreezeNotifier => alerting::freeze_notifier(s),
-        Fault::WrongClockNotifier => alerting::wrong_clock(s),
-        Fault::SlowReceiver => alerting::receiver(s, Manner::Late(Duration::from_secs(3))),
-        Fault::FailingReceiver => alerting::receiver(s, Manner::Status(500)),
-        Fault::BusyReceiver => alerting::receiver(s, Manner::Busy(3)),
-        Fault::CuttingReceiver => alerting::receiver(s, Manner::Cut),
-        Fault::BrokenTlsReceiver => alerting::broken_tls(s),
-        Fault::QuorumLossWithAlerts => quorum::lose(s),
-        Fault::RollingConfiguration => rollout::roll(s),
+        Fault::WrongClockNotifier => alerting::skew_notifier_clock(s),
+        Fault::SlowReceiver => {
+            alerting::degrade_receiver(s, ReceiverBehavior::Delayed(Duration::from_secs(3)))
+        }
+        Fault::FailingReceiver => alerting::degrade_receiver(s, ReceiverBehavior::Status(500)),
+        Fault::BusyReceiver => alerting::degrade_receiver(s, ReceiverBehavior::Busy(3)),
+        Fault::CuttingReceiver => alerting::degrade_receiver(s, ReceiverBehavior::Cut),
+        Fault::BrokenTlsReceiver => alerting::break_receiver_tls(s),
+        Fault::QuorumLossWithAlerts => quorum::lose_quorum_while_firing(s),
+        Fault::RollingConfiguration => rollout::roll_out_and_revert(s),
     }
 }
 
-/// A node that leads something and one that leads less; leaderships may just be changing hands.
-fn leader_and_other(s: &Scenario) -> Result<(usize, usize)> {
-    let deadline = s.clock.monotonic() + HEAL;
+/// Returns the nodes that lead the most and the fewest shards. Retries, because leadership may be
+/// in transfer.
+fn pick_leader_and_other(s: &Scenario) -> Result<(usize, usize)> {
+    let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
     loop {
-        match s.cluster.leader_and_other() {
+        match s.cluster.most_and_least_leading_nodes() {
             Ok(both) => return Ok(both),
-            Err(error) if s.clock.monotonic() > deadline => return Err(error),
+            Err(error) if s.clock.monotonic_time() > deadline => return Err(error),
             Err(_) => s.load.run_for(Duration::from_millis(100)),
         }
     }
 }
 
-/// Lets the load go on for `least_ms`, and up to `more_ms` longer, as the seed decides.
-fn pause(s: &mut Scenario, least_ms: u64, more_ms: usize) {
-    let more = s.random.below(more_ms) as u64;
-    s.load.run_for(Duration::from_millis(least_ms + more));
+/// Lets the load run for `min_ms` plus a seeded random time below `jitter_ms`.
+fn run_load_for(s: &mut Scenario, min_ms: u64, jitter_ms: usize) {
+    let extra_ms = s.random.below(jitter_ms) as u64;
+    s.load.run_for(Duration::from_millis(min_ms + extra_ms));
 }
 
-/// Writes and reads go on, whatever is the matter.
-fn resumes(s: &Scenario) -> Result<()> {
-    s.load.wait(&s.load.mark(), ROUNDS, 2, RESUME)
+/// Waits until every writer has more rounds acknowledged and more reads have succeeded, which must
+/// happen despite the current fault.
+fn wait_for_progress(s: &Scenario) -> Result<()> {
+    s.load.wait_for_progress(&s.load.progress(), REQUIRED_ROUNDS, 2, RESUME_TIMEOUT)
 }
 
-fn kill_one(s: &mut Scenario, at: usize) -> Result<u64> {
-    pause(s, 0, 300);
-    s.cluster.kill(at)?;
-    resumes(s)?;
-    s.cluster.restart()?;
+fn kill_and_restart_node(s: &mut Scenario, node: usize) -> Result<u64> {
+    run_load_for(s, 0, 300);
+    s.cluster.kill(node)?;
+    wait_for_progress(s)?;
+    s.cluster.restart_stopped()?;
     Ok(1)
 }
 
-/// A write to node `at`, which has no majority: it must be refused within the limit, with the word to come again.
-fn is_refused(s: &mut Scenario, at: usize) -> Result<()> {
-    let mut probe = s.probe(None)?;
-    let begun = s.clock.monotonic();
-    let reply = probe.send(&s.cluster.addresses[at]).context("a node without a majority answers")?;
-    let took = s.clock.monotonic() - begun;
+/// Checks that `node`, which has no quorum, rejects a write in time and with `Retry-After`.
+fn check_write_rejected(s: &mut Scenario, node: usize) -> Result<()> {
+    let mut probe = s.new_probe_writer(None)?;
+    let started = s.clock.monotonic_time();
+    let reply = probe.send(&s.cluster.addresses[node]).context("a node without a quorum must respond")?;
+    let elapsed = s.clock.monotonic_time() - started;
+
     ensure!(
         reply.status == 503 && reply.headers.contains("retry-after:") && reply.body.contains("shard "),
-        "I13: a write without a majority must be refused with 503 and Retry-After, naming the shard: {reply:?}"
+        "I13: a write without a quorum must be rejected with 503 and Retry-After, naming the shard: {reply:?}"
     );
-    ensure!(took < s.cluster.bound(REFUSAL), "I13: it was refused after {took:?}");
+    ensure!(
+        elapsed < s.cluster.latency_bound(REJECTION_TIMEOUT),
+        "I13: the write was rejected after {elapsed:?}"
+    );
     Ok(())
 }
 
-fn kill_two(s: &mut Scenario, one: usize, two: usize) -> Result<u64> {
-    pause(s, 0, 300);
-    s.cluster.kill_together(&[one, two])?;
-    let left = s.cluster.running();
-    ensure!(left.len() == 1, "one of three nodes is left, not {left:?}");
-    // Answers that were on their way are there by then.
-    pause(s, 1_000, 1);
-    let mark = s.load.mark();
-    is_refused(s, left[0])?;
-    ensure!(s.load.acked_since(&mark) == 0, "rounds were acknowledged without a majority");
-    s.cluster.restart()?;
-    resumes(s)?;
+fn kill_two_nodes(s: &mut Scenario, first: usize, second: usize) -> Result<u64> {
+    run_load_for(s, 0, 300);
+    s.cluster.kill_together(&[first, second])?;
+    let survivors = s.cluster.running_nodes();
+    ensure!(survivors.len() == 1, "one of three nodes is left, not {survivors:?}");
+
+    // Let responses that were in flight arrive.
+    run_load_for(s, 1_000, 1);
+    let mark = s.load.progress();
+    check_write_rejected(s, survivors[0])?;
+    ensure!(s.load.acked_since(&mark) == 0, "rounds were acknowledged without a quorum");
+
+    s.cluster.restart_stopped()?;
+    wait_for_progress(s)?;
     Ok(2)
 }
 
-fn power_cut(s: &mut Scenario, which: &[usize]) -> Result<u64> {
-    pause(s, 0, 300);
-    s.cluster.cut_power(which)?;
-    if which.len() < s.cluster.len() {
-        resumes(s)?;
+fn cut_power_and_restart(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
+    run_load_for(s, 0, 300);
+    s.cluster.cut_power(nodes)?;
+    if nodes.len() < s.cluster.len() {
+        wait_for_progress(s)?;
     }
-    s.cluster.restart()?;
-    resumes(s)?;
-    Ok(which.len() as u64)
+    s.cluster.restart_stopped()?;
+    wait_for_progress(s)?;
+    Ok(nodes.len() as u64)
 }
 
-/// Freezes a leader until others lead, with reads waiting in front of it, and wakes it up: they and those that follow
-/// must see everything that was acknowledged before they were asked.
-fn freeze(s: &mut Scenario, at: usize) -> Result<u64> {
-    let shapes = s.load.shapes();
-    let address = s.cluster.addresses[at].clone();
-    pause(s, 0, 300);
-    s.cluster.node(at)?.signal("STOP")?;
-    let frozen = resumes(s);
-    let waiting: Vec<_> = shapes
+/// Freezes a leader until other nodes take over, queues reads at it, and resumes it. These reads
+/// and later ones must see everything that was acknowledged before they were sent.
+fn freeze_leader(s: &mut Scenario, node: usize) -> Result<u64> {
+    let shapes = s.load.writer_specs();
+    let address = s.cluster.addresses[node].clone();
+
+    run_load_for(s, 0, 300);
+    s.cluster.node(node)?.signal("STOP")?;
+    let failover_result = wait_for_progress(s);
+
+    let reader_threads: Vec<_> = shapes
         .iter()
         .enumerate()
         .map(|(number, shape)| {
-            let mut reader = Reader::new(100 + number, s.clock.clone()).with_patience(HEAL);
+            let mut reader = Reader::new(100 + number, s.clock.clone()).with_timeout(RECOVERY_TIMEOUT);
             let (shape, address) = (*shape, address.clone());
             std::thread::spawn(move || {
-                // No answer is no wrong one; how many there were is counted below.
+                // A failed read violates nothing. The successful reads are counted below.
                 for _ in 0..5 {
-                    let _ = reader.samples(shape, at, &address);
+                    let _ = reader.read_samples(shape, node, &address);
                 }
                 reader
             })
         })
         .collect();
-    // Until the questions are in front of it: more is acknowledged meanwhile, which they need not see.
-    let asked = frozen.and_then(|()| resumes(s));
-    s.cluster.node(at)?.signal("CONT")?;
-    let mut answered = 0;
-    for thread in waiting {
+
+    // Let the queries reach the frozen node. They need not see the writes that are acknowledged
+    // meanwhile.
+    let progress_result = failover_result.and_then(|()| wait_for_progress(s));
+    s.cluster.node(node)?.signal("CONT")?;
+
+    let mut successful_reads = 0;
+    for thread in reader_threads {
         let reader = thread.join().map_err(|_| anyhow::anyhow!("a reader panicked"))?;
-        answered += reader.reads.len() as u64;
+        successful_reads += reader.reads.len() as u64;
         s.reads.extend(reader.reads);
     }
-    asked?;
-    ensure!(answered > 0, "no read was answered by the node that woke up");
-    Ok(answered)
+
+    progress_result?;
+    ensure!(successful_reads > 0, "the resumed node served no read");
+    Ok(successful_reads)
 }
 
-/// Gives a node a fifth of the CPU for six seconds at least, and until writes have gone on.
-fn starve(s: &mut Scenario, at: usize) -> Result<u64> {
-    let mark = s.load.mark();
-    let deadline = s.clock.monotonic() + RESUME;
-    let mut frozen = 0;
+/// Limits a node to a fifth of the CPU time by freezing it repeatedly, for at least six seconds and
+/// until writes have progressed.
+fn starve_node(s: &mut Scenario, node: usize) -> Result<u64> {
+    let mark = s.load.progress();
+    let deadline = s.clock.monotonic_time() + RESUME_TIMEOUT;
+    let mut freezes = 0;
+
     loop {
-        s.cluster.node(at)?.signal("STOP")?;
-        pause(s, 80, 1);
-        s.cluster.node(at)?.signal("CONT")?;
-        frozen += 1;
-        pause(s, 20, 1);
-        let gone_on = s.load.wait(&mark, ROUNDS, 2, Duration::ZERO);
-        if frozen >= 60 && gone_on.is_ok() {
-            return Ok(frozen);
+        s.cluster.node(node)?.signal("STOP")?;
+        run_load_for(s, 80, 1);
+        s.cluster.node(node)?.signal("CONT")?;
+        freezes += 1;
+        run_load_for(s, 20, 1);
+
+        let progress = s.load.wait_for_progress(&mark, REQUIRED_ROUNDS, 2, Duration::ZERO);
+        if freezes >= 60 && progress.is_ok() {
+            return Ok(freezes);
         }
-        ensure!(s.clock.monotonic() < deadline, "{gone_on:?}");
+        ensure!(s.clock.monotonic_time() < deadline, "{progress:?}");
     }
 }
 
-/// Ends a leader whose writes, leaderships and housekeeping nobody answers.
-fn terminate_stuck(s: &mut Scenario, at: usize) -> Result<u64> {
-    let others: Vec<usize> = s.cluster.running().into_iter().filter(|other| *other != at).collect();
+/// Sends SIGTERM to a leader while all other nodes are frozen, so that its writes, leadership
+/// transfers and maintenance cannot complete.
+fn terminate_with_frozen_peers(s: &mut Scenario, node: usize) -> Result<u64> {
+    let others: Vec<usize> = s.cluster.running_nodes().into_iter().filter(|other| *other != node).collect();
     others.iter().try_for_each(|other| s.cluster.node(*other)?.signal("STOP"))?;
-    pause(s, 500, 500);
-    let begun = s.clock.monotonic();
-    let stopped = s.cluster.stop(at);
-    let took = s.clock.monotonic() - begun;
+    run_load_for(s, 500, 500);
+
+    let started = s.clock.monotonic_time();
+    let stopped = s.cluster.stop(node);
+    let elapsed = s.clock.monotonic_time() - started;
     others.iter().try_for_each(|other| s.cluster.node(*other)?.signal("CONT"))?;
     stopped?;
-    ensure!(took < s.cluster.bound(STOP), "I11: a node that nobody answers ended {took:?} after SIGTERM");
-    s.cluster.restart()?;
-    resumes(s)?;
+    ensure!(
+        elapsed < s.cluster.latency_bound(SHUTDOWN_TIMEOUT),
+        "I11: a node with frozen peers exited {elapsed:?} after SIGTERM"
+    );
+
+    s.cluster.restart_stopped()?;
+    wait_for_progress(s)?;
     Ok(1)
 }
 
-/// What a node's metric without labels says.
-fn number(s: &Scenario, at: usize, metric: &str) -> Result<u64> {
-    let (_, text) = s.cluster.node(at)?.get("/metrics")?;
+/// Returns the value of one of a node's own metrics, which must have no labels.
+fn read_metric(s: &Scenario, node: usize, metric: &str) -> Result<u64> {
+    let (_, text) = s.cluster.node(node)?.get("/metrics")?;
     let value = text.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
-    Ok(value.with_context(|| format!("{metric} is there"))?.trim().parse::<f64>()? as u64)
+    Ok(value.with_context(|| format!("{metric} is missing"))?.trim().parse::<f64>()? as u64)
 }
 
-/// Lets the load go on until `look` is true.
-fn until(s: &Scenario, what: &str, mut look: impl FnMut(&Scenario) -> Result<bool>) -> Result<()> {
-    let deadline = s.clock.monotonic() + HEAL;
-    while !look(s)? {
-        ensure!(s.clock.monotonic() < deadline, "not within {HEAL:?}: {what}");
+/// Lets the load run until `condition` is true. Fails with `description` on timeout.
+fn run_load_until(
+    s: &Scenario,
+    description: &str,
+    mut condition: impl FnMut(&Scenario) -> Result<bool>,
+) -> Result<()> {
+    let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
+    while !condition(s)? {
+        ensure!(s.clock.monotonic_time() < deadline, "not within {RECOVERY_TIMEOUT:?}: {description}");
         s.load.run_for(Duration::from_millis(50));
     }
     Ok(())
 }
 
-/// Returns once `count` calls were touched: attaching takes a moment, and writes go on meanwhile.
-fn until_injected(s: &Scenario, traced: &Traced, count: usize) -> Result<()> {
-    until(s, "calls are touched", |_| Ok(traced.injected()? >= count))
+/// Waits until strace has affected `count` system calls. Attaching takes a moment, during which
+/// writes continue.
+fn wait_for_injections(s: &Scenario, traced: &SyscallInjector, count: usize) -> Result<()> {
+    run_load_until(s, "strace affects system calls", |_| Ok(traced.injected_calls()? >= count))
 }
 
-/// A fault that goes on while others are made.
-pub(crate) struct Standing {
+/// A fault that stays active while other faults are injected.
+pub(crate) struct BackgroundFault {
     fault: Fault,
-    traced: Vec<Traced>,
-    delayed: u64,
+    traced: Vec<SyscallInjector>,
+    delayed_bytes_at_start: u64,
 }
 
-impl Standing {
-    /// Begins one of `SlowNetwork` (as there, on all links between nodes), `SlowFsync` (30 ms more, on all nodes),
-    /// `ClockSteps` (all clocks are wrong, each in another way).
+impl BackgroundFault {
+    /// Starts `SlowNetwork` (on all links between nodes), `SlowFsync` (30 ms longer, on all nodes)
+    /// or `ClockSteps` (all clocks are wrong, in different ways).
     ///
     /// # Errors
-    /// It is another one, or cannot be made.
+    /// `fault` is none of these, or cannot be injected.
     pub(crate) fn begin(s: &Scenario, fault: Fault) -> Result<Self> {
-        let mut standing = Self { fault, traced: Vec::new(), delayed: 0 };
+        let mut background = Self { fault, traced: Vec::new(), delayed_bytes_at_start: 0 };
         match fault {
             Fault::SlowNetwork => {
-                standing.delayed = s.cluster.proxy.counters().delayed;
-                let slow = Condition::slow(Duration::from_millis(40), Duration::from_millis(30));
-                s.cluster.proxy.set_standing(&slow);
+                background.delayed_bytes_at_start = s.cluster.proxy.counters().delayed;
+                let slow = LinkCondition::delayed(Duration::from_millis(40), Duration::from_millis(30));
+                s.cluster.proxy.set_baseline(&slow);
             }
             Fault::SlowFsync => {
-                for at in 0..s.cluster.len() {
-                    let pid = s.cluster.node(at)?.pid();
-                    standing.traced.push(Traced::inject(pid, "fdatasync:delay_enter=30000")?);
+                for node in 0..s.cluster.len() {
+                    let pid = s.cluster.node(node)?.pid();
+                    background.traced.push(SyscallInjector::inject(pid, "fdatasync:delay_enter=30000")?);
                 }
-                standing.traced.iter().try_for_each(|traced| until_injected(s, traced, 1))?;
+                background.traced.iter().try_for_each(|traced| wait_for_injections(s, traced, 1))?;
             }
-            Fault::ClockSteps => clocks::all_wrong(s)?,
-            other => anyhow::bail!("{other:?} cannot go on beside others"),
+            Fault::ClockSteps => clocks::skew_all_clocks(s)?,
+            other => anyhow::bail!("{other:?} cannot be a background fault"),
         }
-        Ok(standing)
+        Ok(background)
     }
 
-    /// Ends it; gives which one it was and how much was seen of it.
+    /// Ends the fault, and returns its kind and its evidence count.
     pub(crate) fn end(self, s: &Scenario) -> Result<(Fault, u64)> {
-        let seen = match self.fault {
+        let evidence = match self.fault {
             Fault::SlowNetwork => {
-                s.cluster.proxy.set_standing(&Condition::default());
-                s.cluster.proxy.counters().delayed - self.delayed
+                s.cluster.proxy.set_baseline(&LinkCondition::default());
+                s.cluster.proxy.counters().delayed - self.delayed_bytes_at_start
             }
-            Fault::ClockSteps => clocks::right(s)?,
-            _ => self.traced.iter().map(|traced| Ok(traced.injected()? as u64)).sum::<Result<u64>>()?,
+            Fault::ClockSteps => clocks::correct_all_clocks(s)?,
+            _ => self.traced.iter().map(|traced| Ok(traced.injected_calls()? as u64)).sum::<Result<u64>>()?,
         };
-        ensure!(seen > 0, "{:?} was never seen to have happened", self.fault);
-        Ok((self.fault, seen))
+        ensure!(evidence > 0, "{:?} had no observable effect", self.fault);
+        Ok((self.fault, evidence))
     }
 }

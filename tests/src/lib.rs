@@ -1,20 +1,24 @@
-//! The harness of the scenario tests: real processes of the binary, their input, and the data that must
-//! survive.
+//! The harness of the scenario tests. It runs real processes of the binary, sends them input, and
+//! checks that acknowledged data survives.
 //!
-//! `receivers` receives notifications, `alerts` has alerts with known notifications, `stubs` has scrape
-//! targets, and `pods` is an API server that lists them. `node` starts and ends processes, `three` a cluster
-//! of them, `cluster` several behind `proxy`, the network that can be made bad. `peer` starts other programs.
-//! `oracle` sends samples (`native` the histograms among them) and reads them back, `load` does so all the
-//! time, `history` checks the reads; `faults` injects faults into a cluster, `scenario` a whole run to the
-//! verdict. `power` is a disk whose power can be cut, `clock` wall clocks that are wrong, `packets` networks
-//! that lose them, `limits` how much memory and CPU a process may have, `trace` system calls that fail.
-//! `promqltest` runs PromQL scripts. `remote_write` makes and sends requests of both versions, `sink` takes
-//! them, `wire` has bodies that clients of another make send. `spread` evaluates queries by parts,
-//! `random_query` makes queries and series, `naive` evaluates slowly what it can. Tests that need root or a
-//! tool say so through [`tier`]: they print why they are skipped, and fail instead where `REQUIRE_TIERS`
-//! names the tier.
+//! - Processes: `node` starts and stops one node, `three` a plain cluster of three, and `cluster` a
+//!   cluster behind the fault-injecting `proxy`. `peer` starts third-party binaries.
+//! - Mocks: `receivers` records notifications, `stubs` serves scrape targets, `pods` is a
+//!   Kubernetes API server that lists them, and `sink` is a remote write endpoint.
+//! - Workloads: `oracle` writes samples and reads them back (`native` builds the histograms among
+//!   them), `load` does so continuously, and `history` checks the reads. `alerts` defines alerts
+//!   whose notifications are predictable.
+//! - Faults: `faults` injects faults into a cluster, and `scenario` drives a whole run and verifies
+//!   it. They use `power` (power cuts), `clock` (wrong wall clocks), `packets` (packet loss),
+//!   `limits` (memory and CPU limits) and `trace` (failing system calls).
+//! - PromQL: `promqltest` runs test scripts, `spread` evaluates queries by parts, `random_query`
+//!   generates queries and series, and `naive` is a slow reference evaluator.
+//! - Protocols: `remote_write` encodes and sends requests of both versions, and `wire` encodes
+//!   bodies as third-party clients do.
+//! - `production` runs six nodes with all features enabled, secured by `tls`.
 //!
-//! `production` runs six nodes with all features enabled, which `tls` secures.
+//! Tests that need root or a tool declare it through [`tier`]. They print why they are skipped, or
+//! fail if `REQUIRE_TIERS` names their tier.
 
 pub mod alerts;
 pub mod clock;
@@ -64,14 +68,14 @@ pub fn tier(tier: &str, missing: Option<String>) -> bool {
     false
 }
 
-/// Fails unless the page `page` of `docs/` has each of `lines`.
+/// Checks that the file `page` in `docs/` contains each of `lines`.
 ///
 /// # Errors
-/// Those that it lacks.
-pub fn documented(page: &str, lines: impl Iterator<Item = String>) -> anyhow::Result<()> {
+/// The file cannot be read, or lacks some of the lines, which the error lists.
+pub fn check_documented(page: &str, lines: impl Iterator<Item = String>) -> anyhow::Result<()> {
     let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page);
     let text = std::fs::read_to_string(file)?;
-    let missing: Vec<String> = lines.filter(|line| !text.lines().any(|known| known == line)).collect();
+    let missing: Vec<String> = lines.filter(|line| !text.lines().any(|present| present == line)).collect();
     anyhow::ensure!(missing.is_empty(), "docs/{page} lacks:\n{}", missing.join("\n"));
     Ok(())
 }

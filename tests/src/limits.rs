@@ -1,4 +1,4 @@
-//! How much memory and CPU a process may have: control groups of version 1, which need root.
+//! Memory and CPU limits for processes, through cgroup v1. Needs root.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -6,116 +6,120 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-use crate::node::Launch;
+use crate::node::LaunchOptions;
 
-/// Where the groups of memory and CPU are.
+/// The mount points of the memory and CPU controllers.
 const ROOTS: [&str; 2] = ["/sys/fs/cgroup/memory", "/sys/fs/cgroup/cpu"];
-/// In microseconds: within each of these a process may run for its share.
-const PERIOD: u64 = 100_000;
+/// The scheduler period to which a CPU quota applies.
+const PERIOD_MICROS: u64 = 100_000;
 
-/// What this machine lacks for it; `None` = nothing.
-pub fn missing() -> Option<String> {
+/// Returns the prerequisite for control groups that this machine lacks, if any.
+pub fn missing_prerequisite() -> Option<String> {
     let memory = Path::new(ROOTS[0]).join("memory.limit_in_bytes").is_file();
     let cpu = Path::new(ROOTS[1]).join("cpu.cfs_quota_us").is_file();
     if !memory || !cpu {
         return Some("it needs control groups of version 1 for memory and CPU".to_owned());
     }
-    Group::new(0).err().map(|error| format!("it needs to make control groups: {error:#}"))
+    Cgroup::new(0).err().map(|error| format!("it needs to make control groups: {error:#}"))
 }
 
-/// A control group; processes that are still in it go back to where all are when it is dropped.
+/// A control group. Dropping it moves its remaining processes back to the root group.
 #[derive(Debug)]
-pub struct Group {
-    folder: PathBuf,
+pub struct Cgroup {
+    dir: PathBuf,
     root: &'static str,
 }
 
-impl Group {
-    fn new(which: usize) -> Result<Self> {
+impl Cgroup {
+    fn new(controller: usize) -> Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let root = ROOTS[which];
-        let folder = Path::new(root).join(format!("isobar-test-{}-{number}", std::process::id()));
-        std::fs::create_dir(&folder).with_context(|| format!("making {}", folder.display()))?;
-        Ok(Self { folder, root })
+        let root = ROOTS[controller];
+        let dir = Path::new(root).join(format!("isobar-test-{}-{number}", std::process::id()));
+        std::fs::create_dir(&dir).with_context(|| format!("making {}", dir.display()))?;
+        Ok(Self { dir, root })
     }
 
-    /// Processes in it get no more memory than that: who needs more is killed.
-    pub fn memory(bytes: u64) -> Result<Self> {
+    /// Creates a group whose processes are OOM-killed if they need more than `bytes` of memory.
+    pub fn with_memory_limit(bytes: u64) -> Result<Self> {
         let group = Self::new(0)?;
-        group.write("memory.limit_in_bytes", bytes)?;
+        group.write_control_file("memory.limit_in_bytes", bytes)?;
         Ok(group)
     }
 
-    /// Processes in it run together for that share of the time of one core, in percent.
-    pub fn cpu(percent: u64) -> Result<Self> {
+    /// Creates a group whose processes share `percent` percent of one core.
+    pub fn with_cpu_limit(percent: u64) -> Result<Self> {
         let group = Self::new(1)?;
-        group.write("cpu.cfs_period_us", PERIOD)?;
-        group.set_cpu(percent)?;
+        group.write_control_file("cpu.cfs_period_us", PERIOD_MICROS)?;
+        group.set_cpu_limit(percent)?;
         Ok(group)
     }
 
-    /// Gives processes in a group that was made by [`Group::cpu`] another share, at least 1 percent.
-    pub fn set_cpu(&self, percent: u64) -> Result<()> {
-        self.write("cpu.cfs_quota_us", PERIOD * percent / 100)
+    /// Changes the quota of a group from [`Cgroup::with_cpu_limit`]. `percent` must be at least 1.
+    pub fn set_cpu_limit(&self, percent: u64) -> Result<()> {
+        self.write_control_file("cpu.cfs_quota_us", PERIOD_MICROS * percent / 100)
     }
 
-    fn write(&self, file: &str, value: impl std::fmt::Display) -> Result<()> {
-        let path = self.folder.join(file);
+    fn write_control_file(&self, file: &str, value: impl std::fmt::Display) -> Result<()> {
+        let path = self.dir.join(file);
         std::fs::write(&path, value.to_string())
             .with_context(|| format!("writing {value} to {}", path.display()))
     }
 
-    /// Moves a process that runs into it, with all its threads.
-    pub fn take(&self, pid: u32) -> Result<()> {
-        self.write("cgroup.procs", pid)
+    /// Moves a running process, with all its threads, into the group.
+    pub fn add_process(&self, pid: u32) -> Result<()> {
+        self.write_control_file("cgroup.procs", pid)
     }
 
-    /// How a process is started in it.
-    pub fn launch(&self) -> Launch {
-        let script = format!("echo $$ > {}/cgroup.procs && exec \"$@\"", self.folder.display());
-        Launch { under: ["sh", "-c", &script, "sh"].map(str::to_owned).to_vec(), ..Launch::default() }
+    /// Returns the launch options that start a process in the group.
+    pub fn launch_options(&self) -> LaunchOptions {
+        let script = format!("echo $$ > {}/cgroup.procs && exec \"$@\"", self.dir.display());
+        LaunchOptions {
+            wrapper: ["sh", "-c", &script, "sh"].map(str::to_owned).to_vec(),
+            ..LaunchOptions::default()
+        }
     }
 
-    /// How often processes in it were killed for want of memory.
-    pub fn killed(&self) -> Result<u64> {
-        self.count("memory.oom_control", "oom_kill ")
+    /// Returns the number of OOM kills in the group.
+    pub fn oom_kills(&self) -> Result<u64> {
+        self.read_counter("memory.oom_control", "oom_kill ")
     }
 
-    /// In how many periods processes in it had to wait.
-    pub fn throttled(&self) -> Result<u64> {
-        self.count("cpu.stat", "nr_throttled ")
+    /// Returns the number of scheduler periods in which the group was throttled.
+    pub fn throttled_periods(&self) -> Result<u64> {
+        self.read_counter("cpu.stat", "nr_throttled ")
     }
 
-    fn count(&self, file: &str, name: &str) -> Result<u64> {
-        let text = std::fs::read_to_string(self.folder.join(file))?;
+    fn read_counter(&self, file: &str, name: &str) -> Result<u64> {
+        let text = std::fs::read_to_string(self.dir.join(file))?;
         let line = text.lines().find_map(|line| line.strip_prefix(name));
         Ok(line.with_context(|| format!("{file} has {name}"))?.trim().parse()?)
     }
 }
 
-impl Drop for Group {
+impl Drop for Cgroup {
     fn drop(&mut self) {
-        let all = std::fs::read_to_string(self.folder.join("cgroup.procs")).unwrap_or_default();
-        for pid in all.lines() {
-            // One that has ended meanwhile is gone anyway.
+        let pids = std::fs::read_to_string(self.dir.join("cgroup.procs")).unwrap_or_default();
+        for pid in pids.lines() {
+            // The write fails if the process has exited meanwhile, which is fine.
             let _ = std::fs::write(Path::new(self.root).join("cgroup.procs"), pid);
         }
-        let _ = std::fs::remove_dir(&self.folder);
+        let _ = std::fs::remove_dir(&self.dir);
     }
 }
 
 /// The CPU time that a process has used so far, with all its threads, to a hundredth of a second.
-pub fn cpu_of(pid: u32) -> Result<Duration> {
+pub fn process_cpu_time(pid: u32) -> Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).context("the process is gone")?;
-    // Behind the name, which may have spaces: the state and ten more fields, then the ticks in user and kernel mode.
+    // The process name may contain spaces. It is followed by the state, ten more fields, and the
+    // ticks in user and kernel mode.
     let (_, fields) = stat.rsplit_once(')').context("a name in parentheses")?;
     let ticks: Result<Vec<u64>, _> = fields.split_whitespace().skip(11).take(2).map(str::parse).collect();
     Ok(Duration::from_millis(ticks?.iter().sum::<u64>() * 10))
 }
 
-/// The memory that a process has now, bytes, that is not from files.
-pub fn memory_of(pid: u32) -> Result<u64> {
+/// Returns the anonymous resident memory of a process in bytes.
+pub fn process_memory_bytes(pid: u32) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).context("the process is gone")?;
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("RssAnon")?;
     Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)

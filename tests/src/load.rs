@@ -14,37 +14,37 @@ use model::seam::Clock;
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
 
-use crate::history::Shape;
+use crate::history::WriterSpec;
 use crate::oracle::{Reader, Writer};
 use crate::random_query::Random;
 
-/// Series of a writer.
-const SERIES: u64 = 14;
-/// Between two rounds of a writer.
-const PACE: Duration = Duration::from_millis(20);
-/// Between two reads of a reader.
-const READ_PACE: Duration = Duration::from_millis(150);
-/// Between two looks at who leads.
-const LOOK: Duration = Duration::from_millis(250);
-/// How long a writer waits for an answer.
-const CLIENT_PATIENCE: Duration = Duration::from_secs(4);
-/// The same for a reader: longer than a node looks for a leader, so that its failures are heard.
-const READ_PATIENCE: Duration = Duration::from_secs(8);
+const SERIES_PER_WRITER: u64 = 14;
+/// The delay between two rounds of a writer.
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
+/// The delay between two reads of a reader.
+const READ_INTERVAL: Duration = Duration::from_millis(150);
+/// The delay between two polls of the shard leaders.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a writer waits for a response.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a reader waits for a response: longer than a node searches for a leader, so that the
+/// reader receives the node's errors.
+const READ_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Default)]
 struct Progress {
-    stop: bool,
-    /// Rounds acknowledged, by writer.
+    should_stop: bool,
+    /// The number of acknowledged rounds of each writer.
     acked: Vec<u64>,
-    /// Writes that were not acknowledged at once.
-    failed: u64,
-    /// Reads answered.
+    /// The number of write attempts that were not acknowledged.
+    failed_writes: u64,
+    /// The number of successful reads.
     reads: u64,
-    /// Leaders that were replaced, as the node that saw most of it counts.
+    /// The number of leader changes, as counted on the node that observed the most.
     leader_changes: u64,
 }
 
-/// How much load there is.
+/// The number and the speed of the clients.
 #[derive(Clone, Copy, Debug)]
 pub struct Intensity {
     /// Number of writers, at most one for each node.
@@ -58,60 +58,60 @@ pub struct Intensity {
 struct Shared {
     slowdown: u32,
     clock: Arc<dyn Clock>,
-    /// Where clients reach the nodes.
+    /// The client addresses of the nodes.
     addresses: Vec<String>,
     progress: Mutex<Progress>,
     changed: Condvar,
 }
 
 impl Shared {
-    /// Waits for `pace`; true when it is time to stop.
-    fn pause(&self, pace: Duration) -> bool {
-        let deadline = self.clock.monotonic() + pace;
+    /// Sleeps for `duration`, or until the load is stopped. Returns true if it was stopped.
+    fn sleep_unless_stopped(&self, duration: Duration) -> bool {
+        let deadline = self.clock.monotonic_time() + duration;
         let mut progress = self.progress.lock();
-        while !progress.stop {
-            let left = deadline.saturating_sub(self.clock.monotonic());
-            if left.is_zero() {
+        while !progress.should_stop {
+            let remaining = deadline.saturating_sub(self.clock.monotonic_time());
+            if remaining.is_zero() {
                 return false;
             }
-            self.changed.wait_for(&mut progress, left);
+            self.changed.wait_for(&mut progress, remaining);
         }
         true
     }
 }
 
-/// How far the load is.
+/// A snapshot of the load's progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mark {
-    /// Rounds acknowledged, by writer.
+pub struct ProgressMark {
+    /// The number of acknowledged rounds of each writer.
     pub acked: Vec<u64>,
-    /// Reads answered.
+    /// The number of successful reads.
     pub reads: u64,
 }
 
-/// Running clients.
+/// The running writer and reader threads, and a thread that counts leader changes.
 pub struct Load {
     shared: Arc<Shared>,
-    shapes: Vec<Shape>,
+    specs: Vec<WriterSpec>,
     writers: Vec<JoinHandle<Writer>>,
     readers: Vec<JoinHandle<Reader>>,
     watcher: JoinHandle<()>,
 }
 
-/// What clients did and saw.
-pub struct Done {
-    /// The writers.
+/// The clients of a stopped load, with their histories.
+pub struct FinishedLoad {
+    /// The writers, with their logs.
     pub writers: Vec<Writer>,
-    /// The readers.
+    /// The readers, with their reads.
     pub readers: Vec<Reader>,
-    /// Writes that were not acknowledged at once.
+    /// The number of write attempts that were not acknowledged.
     pub failed_writes: u64,
-    /// Leaders that were replaced meanwhile.
+    /// The number of leader changes while the load ran.
     pub leader_changes: u64,
 }
 
 impl Load {
-    /// Starts writers with ids from `first_id` on, one a node, and `readers` readers, at the nodes' client `addresses`.
+    /// Starts one writer per client address, with ids from `first_id` on, and `readers` readers.
     pub fn start(
         addresses: &[String],
         clock: &Arc<dyn Clock>,
@@ -120,11 +120,11 @@ impl Load {
         readers: usize,
     ) -> Result<Self> {
         let intensity = Intensity { writers: addresses.len(), readers, slowdown: 1 };
-        Self::start_with(addresses, clock, seed, first_id, intensity)
+        Self::start_with_intensity(addresses, clock, seed, first_id, intensity)
     }
 
     /// Like [`Load::start`], with the given intensity.
-    pub fn start_with(
+    pub fn start_with_intensity(
         addresses: &[String],
         clock: &Arc<dyn Clock>,
         seed: u64,
@@ -139,163 +139,185 @@ impl Load {
             progress: Mutex::new(Progress { acked: vec![0; count], ..Progress::default() }),
             changed: Condvar::new(),
         });
-        let instances: Vec<String> = (0..SERIES).map(|n| format!("host-{n}")).collect();
+
+        let instances: Vec<String> = (0..SERIES_PER_WRITER).map(|n| format!("host-{n}")).collect();
         let mut writers = Vec::new();
-        let mut shapes = Vec::new();
-        for at in 0..count {
-            let id = first_id + at as u64;
-            let writer = Writer::with(id, SERIES, instances.clone(), Arc::clone(clock));
-            let writer = writer.with_patience(CLIENT_PATIENCE).with_histograms();
-            shapes.push(writer.shape());
+        let mut specs = Vec::new();
+        for index in 0..count {
+            let id = first_id + index as u64;
+            let writer = Writer::with_instances(id, SERIES_PER_WRITER, instances.clone(), Arc::clone(clock));
+            let writer = writer.with_timeout(WRITE_TIMEOUT).with_histograms();
+            specs.push(writer.spec());
             let shared = Arc::clone(&shared);
-            writers.push(std::thread::Builder::new().spawn(move || write(&shared, writer, at))?);
+            writers.push(std::thread::Builder::new().spawn(move || run_writer(&shared, writer, index))?);
         }
+
         let readers = (0..readers).map(|number| {
-            let reader = Reader::new(number, Arc::clone(clock)).with_patience(READ_PATIENCE);
-            let (shared, shapes) = (Arc::clone(&shared), shapes.clone());
+            let reader = Reader::new(number, Arc::clone(clock)).with_timeout(READ_TIMEOUT);
+            let (shared, specs) = (Arc::clone(&shared), specs.clone());
             let random = Random::new(seed ^ 0xbeef ^ (number as u64) << 20);
-            std::thread::Builder::new().spawn(move || read(&shared, reader, &shapes, random))
+            std::thread::Builder::new().spawn(move || run_reader(&shared, reader, &specs, random))
         });
         let readers = readers.collect::<std::io::Result<_>>()?;
+
         let watching = Arc::clone(&shared);
-        let watcher = std::thread::Builder::new().spawn(move || watch(&watching))?;
-        Ok(Self { shared, shapes, writers, readers, watcher })
+        let watcher = std::thread::Builder::new().spawn(move || watch_leaders(&watching))?;
+        Ok(Self { shared, specs, writers, readers, watcher })
     }
 
-    /// The writers.
-    pub fn shapes(&self) -> Vec<Shape> {
-        self.shapes.clone()
+    /// Returns the parameters of the writers.
+    pub fn writer_specs(&self) -> Vec<WriterSpec> {
+        self.specs.clone()
     }
 
-    /// How far it is.
-    pub fn mark(&self) -> Mark {
+    /// Returns the current progress.
+    pub fn progress(&self) -> ProgressMark {
         let progress = self.shared.progress.lock();
-        Mark { acked: progress.acked.clone(), reads: progress.reads }
+        ProgressMark { acked: progress.acked.clone(), reads: progress.reads }
     }
 
-    /// Rounds acknowledged since `mark`.
-    pub fn acked_since(&self, mark: &Mark) -> u64 {
-        self.mark().acked.iter().sum::<u64>() - mark.acked.iter().sum::<u64>()
+    /// Returns the number of rounds that all writers together had acknowledged since `mark`.
+    pub fn acked_since(&self, mark: &ProgressMark) -> u64 {
+        self.progress().acked.iter().sum::<u64>() - mark.acked.iter().sum::<u64>()
     }
 
-    /// Leaders that were replaced so far.
+    /// Returns the number of leader changes so far.
     pub fn leader_changes(&self) -> u64 {
         self.shared.progress.lock().leader_changes
     }
 
-    /// Waits until every writer had `rounds` more acknowledged than at `mark`, and `reads` more reads were answered; fails
-    /// after `limit`.
-    pub fn wait(&self, mark: &Mark, rounds: u64, reads: u64, limit: Duration) -> Result<()> {
-        let deadline = self.shared.clock.monotonic() + limit;
+    /// Waits until, since `mark`, every writer has had `rounds` rounds acknowledged and `reads`
+    /// reads have succeeded. Fails after `timeout`.
+    pub fn wait_for_progress(
+        &self,
+        mark: &ProgressMark,
+        rounds: u64,
+        reads: u64,
+        timeout: Duration,
+    ) -> Result<()> {
+        let deadline = self.shared.clock.monotonic_time() + timeout;
         let mut progress = self.shared.progress.lock();
         loop {
             let written = progress.acked.iter().zip(&mark.acked).all(|(now, then)| *now >= then + rounds);
             if written && progress.reads >= mark.reads + reads {
                 return Ok(());
             }
-            let left = deadline.saturating_sub(self.shared.clock.monotonic());
+
+            let remaining = deadline.saturating_sub(self.shared.clock.monotonic_time());
             ensure!(
-                !left.is_zero(),
-                "within {limit:?} every writer should have had {rounds} more rounds acknowledged, and {reads} reads \
-                 answered; before: {mark:?}, now: {progress:?}"
+                !remaining.is_zero(),
+                "within {timeout:?} every writer should have had {rounds} more rounds acknowledged, and {reads} reads \
+                 completed; before: {mark:?}, now: {progress:?}"
             );
-            self.shared.changed.wait_for(&mut progress, left);
+            self.shared.changed.wait_for(&mut progress, remaining);
         }
     }
 
-    /// Lets the clients go on for `pause`.
-    pub fn run_for(&self, pause: Duration) {
-        self.shared.pause(pause);
+    /// Blocks for `duration` while the clients keep running.
+    pub fn run_for(&self, duration: Duration) {
+        self.shared.sleep_unless_stopped(duration);
     }
 
-    /// Stops the clients and gives what they did and saw.
-    pub fn finish(self) -> Result<Done> {
-        self.shared.progress.lock().stop = true;
+    /// Stops the clients and returns them with their histories.
+    pub fn finish(self) -> Result<FinishedLoad> {
+        self.shared.progress.lock().should_stop = true;
         self.shared.changed.notify_all();
+
         let panicked = |_| anyhow::anyhow!("a client panicked");
         let writers = self.writers.into_iter().map(|thread| thread.join().map_err(panicked));
         let writers = writers.collect::<Result<_>>()?;
         let readers = self.readers.into_iter().map(|thread| thread.join().map_err(panicked));
         let readers = readers.collect::<Result<_>>()?;
         self.watcher.join().map_err(panicked)?;
+
         let progress = self.shared.progress.lock();
-        let (failed_writes, leader_changes) = (progress.failed, progress.leader_changes);
+        let (failed_writes, leader_changes) = (progress.failed_writes, progress.leader_changes);
         drop(progress);
-        Ok(Done { writers, readers, failed_writes, leader_changes })
+        Ok(FinishedLoad { writers, readers, failed_writes, leader_changes })
     }
 }
 
-fn write(shared: &Shared, mut writer: Writer, at: usize) -> Writer {
-    let mut node = at;
+fn run_writer(shared: &Shared, mut writer: Writer, index: usize) -> Writer {
+    let mut node = index;
     loop {
-        // An error is remembered by the writer as unknown or as a refusal, which the check reports.
+        // The writer records an error as an unknown outcome or as a rejection, which the history
+        // check reports.
         let acked = writer.send_or_retry(&shared.addresses[node]).is_ok_and(|reply| reply.status < 300);
+
         let mut progress = shared.progress.lock();
         if acked {
-            progress.acked[at] += 1;
+            progress.acked[index] += 1;
         } else {
-            progress.failed += 1;
+            progress.failed_writes += 1;
             node = (node + 1) % shared.addresses.len();
         }
         drop(progress);
         shared.changed.notify_all();
-        let full = writer.log().rounds.len() as u64 >= crate::history::MOST_ROUNDS;
-        if !writer.log().refused.is_empty() || full || shared.pause(PACE * shared.slowdown) {
+
+        let is_exhausted = writer.log().rounds.len() as u64 >= crate::history::MAX_ROUNDS;
+        if !writer.log().rejections.is_empty()
+            || is_exhausted
+            || shared.sleep_unless_stopped(WRITE_INTERVAL * shared.slowdown)
+        {
             return writer;
         }
     }
 }
 
-fn read(shared: &Shared, mut reader: Reader, shapes: &[Shape], mut random: Random) -> Reader {
+fn run_reader(shared: &Shared, mut reader: Reader, specs: &[WriterSpec], mut random: Random) -> Reader {
     let mut node = 0;
     let mut failed = false;
     loop {
-        // As a writer does: who was not answered asks another one.
+        // Like a writer, move on to the next node after a failure.
         node =
             if failed { (node + 1) % shared.addresses.len() } else { random.below(shared.addresses.len()) };
-        let shape = shapes[random.below(shapes.len())];
+
+        let spec = specs[random.below(specs.len())];
         let address = &shared.addresses[node];
-        let answer = if random.once_in(3) {
-            reader.sums(shape, node, address)
+        let result = if random.once_in(3) {
+            reader.read_sums(spec, node, address)
         } else {
-            reader.samples(shape, node, address)
+            reader.read_samples(spec, node, address)
         };
-        failed = answer.is_err();
+
+        failed = result.is_err();
         if !failed {
             shared.progress.lock().reads += 1;
             shared.changed.notify_all();
         }
-        if shared.pause(READ_PACE * shared.slowdown) {
+        if shared.sleep_unless_stopped(READ_INTERVAL * shared.slowdown) {
             return reader;
         }
     }
 }
 
-/// Looks at who leads, at one node after the other.
-fn watch(shared: &Shared) {
-    let mut known: BTreeMap<(usize, u64), String> = BTreeMap::new();
+/// Polls the shard leaders on each node in turn, and counts the changes.
+fn watch_leaders(shared: &Shared) {
+    let mut last_leaders: BTreeMap<(usize, u64), String> = BTreeMap::new();
     let mut changes = vec![0; shared.addresses.len()];
     let mut node = 0;
-    while !shared.pause(LOOK * shared.slowdown) {
+
+    while !shared.sleep_unless_stopped(LEADER_POLL_INTERVAL * shared.slowdown) {
         node = (node + 1) % shared.addresses.len();
-        // A node that does not answer just now is asked again later.
-        let Ok(leaders) = leaders_at(&shared.addresses[node]) else { continue };
+        // A node that does not respond is polled again in the next cycle.
+        let Ok(leaders) = fetch_leaders(&shared.addresses[node]) else { continue };
         for (shard, leader) in leaders {
-            let before = known.insert((node, shard), leader.clone());
-            if before.is_some_and(|before| before != leader) {
+            let previous = last_leaders.insert((node, shard), leader.clone());
+            if previous.is_some_and(|previous| previous != leader) {
                 changes[node] += 1;
             }
         }
-        let most = changes.iter().copied().max().unwrap_or(0);
+
+        let max_changes = changes.iter().copied().max().unwrap_or(0);
         let mut progress = shared.progress.lock();
-        progress.leader_changes = most;
+        progress.leader_changes = max_changes;
         drop(progress);
         shared.changed.notify_all();
     }
 }
 
-fn leaders_at(address: &str) -> Result<Vec<(u64, String)>> {
-    let mut client = Client::new(address).with_patience(Duration::from_secs(2));
+fn fetch_leaders(address: &str) -> Result<Vec<(u64, String)>> {
+    let mut client = Client::new(address).with_read_timeout(Duration::from_secs(2));
     let status: Value = serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;
     let shards = status["data"]["shards"].as_array().cloned().unwrap_or_default();
     Ok(shards

@@ -1,10 +1,11 @@
-//! A slow evaluator of a part of the language, for floats: every step by itself, every series looked up by reading all,
-//! label sets as maps. Written from the description of the language, not from the engine, to be compared with it.
+//! A slow reference evaluator for a subset of PromQL on floats. It evaluates each step separately,
+//! scans all series for every selector, and keeps label sets as maps. It is written from the
+//! language's description, not from the engine, so that the two can be compared.
 //!
-//! It knows selectors with `offset` and `@`, subqueries, functions of a window of floats (`naive/window.rs`)
-//! and some of single floats, aggregations, arithmetic, comparison, set operators and matching. Names are
-//! dropped at once. It does not know histograms, labels made by functions, or functions that read several
-//! steps.
+//! It supports selectors with `offset` and `@`, subqueries, range functions (`naive/window.rs`),
+//! some instant functions, aggregations, arithmetic, comparisons, set operators and vector
+//! matching. Metric names are dropped immediately. It does not support histograms, functions that
+//! create labels, or functions that read several steps.
 
 mod window;
 
@@ -18,9 +19,9 @@ use promql::ast::{
     VectorMatching,
 };
 
-use window::{of_window, quantile};
+use window::{eval_range_function, quantile};
 
-/// Labels by name.
+/// Label values by label name.
 pub type LabelMap = BTreeMap<String, String>;
 
 /// The value of an expression at one time.
@@ -33,74 +34,76 @@ enum Value {
 /// A series and its samples.
 type Samples = (LabelMap, Vec<(i64, f64)>);
 
-/// The step of subqueries that name none, ms.
-const SUBQUERY_STEP: i64 = 60_000;
+/// The step of subqueries that specify none.
+const DEFAULT_SUBQUERY_STEP_MS: i64 = 60_000;
 
-/// All series, as they are.
+/// The reference evaluator, with a copy of all series.
 #[derive(Debug)]
-pub struct Naive {
+pub struct NaiveEvaluator {
     series: Vec<Samples>,
     lookback_ms: i64,
 }
 
-impl Naive {
-    /// The float series of `source`.
-    pub fn of(source: &MemorySource, lookback_ms: i64) -> Self {
+impl NaiveEvaluator {
+    /// Creates an evaluator over the float series of `source`.
+    pub fn from_source(source: &MemorySource, lookback_ms: i64) -> Self {
         let request = SelectRequest {
             tenant: TenantId::anonymous(),
             matchers: Vec::new(),
             range: TimeRange::ALL,
             budget: QueryBudget::unlimited(),
         };
+
         let mut iter = source.select(&request).expect("memory can be read");
         let (mut series, mut data) = (Vec::new(), SeriesData::default());
         while iter.next_series(&mut data).expect("memory can be read") {
             let labels = data.labels.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect();
-            series.push((labels, data.stamps.iter().copied().zip(data.values.iter().copied()).collect()));
+            series.push((labels, data.timestamps.iter().copied().zip(data.values.iter().copied()).collect()));
         }
         Self { series, lookback_ms }
     }
 
-    /// The series of `expr` at `times`, with their points. An error says only that there is one.
+    /// Evaluates `expr` at each of `times`, and returns the points of each resulting series.
     ///
     /// # Errors
-    /// In few words, why there is no value.
+    /// The query fails or is not supported. The message is brief and does not match the engine's.
     pub fn evaluate(
         &self,
         expr: &Expr,
         times: impl Iterator<Item = i64>,
     ) -> Result<BTreeMap<LabelMap, Vec<(i64, f64)>>, String> {
-        let mut all: BTreeMap<LabelMap, Vec<(i64, f64)>> = BTreeMap::new();
+        let mut result: BTreeMap<LabelMap, Vec<(i64, f64)>> = BTreeMap::new();
         for time in times {
-            let vector = match self.at(expr, time)? {
+            let vector = match self.eval_at(expr, time)? {
                 Value::Scalar(value) => vec![(LabelMap::new(), value)],
                 Value::Vector(vector) => vector,
             };
-            for (labels, value) in unique(vector)? {
-                all.entry(labels).or_default().push((time, value));
+            for (labels, value) in ensure_unique_labels(vector)? {
+                result.entry(labels).or_default().push((time, value));
             }
         }
-        Ok(all)
+        Ok(result)
     }
 
-    fn at(&self, expr: &Expr, time: i64) -> Result<Value, String> {
+    fn eval_at(&self, expr: &Expr, time: i64) -> Result<Value, String> {
         Ok(match &expr.kind {
             ExprKind::Number { value, .. } => Value::Scalar(*value),
-            ExprKind::Paren(inner) | ExprKind::Unary(false, inner) => self.at(inner, time)?,
-            ExprKind::Unary(true, inner) => match self.at(inner, time)? {
+            ExprKind::Paren(inner) | ExprKind::Unary(false, inner) => self.eval_at(inner, time)?,
+            ExprKind::Unary(true, inner) => match self.eval_at(inner, time)? {
                 Value::Scalar(value) => Value::Scalar(-value),
                 Value::Vector(vector) => {
-                    let negated = vector.into_iter().map(|(labels, v)| (nameless(&labels), -v)).collect();
-                    Value::Vector(unique(negated)?)
+                    let negated =
+                        vector.into_iter().map(|(labels, v)| (drop_metric_name(&labels), -v)).collect();
+                    Value::Vector(ensure_unique_labels(negated)?)
                 }
             },
             ExprKind::Selector(selector) => {
-                let at = moved(&selector.modifiers, time);
+                let eval_time = apply_time_modifiers(&selector.modifiers, time);
                 let mut vector = Vec::new();
-                for (labels, samples) in self.matching(selector) {
-                    let last = samples.iter().rfind(|(t, _)| *t <= at);
+                for (labels, samples) in self.matching_series(selector) {
+                    let last = samples.iter().rfind(|(t, _)| *t <= eval_time);
                     match last {
-                        Some((t, v)) if *t > at - self.lookback_ms && !is_stale(*v) => {
+                        Some((t, v)) if *t > eval_time - self.lookback_ms && !is_stale(*v) => {
                             vector.push((labels.clone(), *v));
                         }
                         _ => {}
@@ -108,51 +111,53 @@ impl Naive {
                 }
                 Value::Vector(vector)
             }
-            ExprKind::Call(call) => Value::Vector(unique(self.call(call, time)?)?),
+            ExprKind::Call(call) => Value::Vector(ensure_unique_labels(self.eval_call(call, time)?)?),
             ExprKind::Aggregate(aggregate) => {
-                let Value::Vector(vector) = self.at(&aggregate.expr, time)? else {
+                let Value::Vector(vector) = self.eval_at(&aggregate.expr, time)? else {
                     return Err("no vector".into());
                 };
                 let param = match &aggregate.param {
-                    Some(param) => self.scalar(param, time)?,
+                    Some(param) => self.eval_scalar(param, time)?,
                     None => 0.0,
                 };
-                Value::Vector(aggregated(aggregate, param, vector))
+                Value::Vector(eval_aggregation(aggregate, param, vector))
             }
             ExprKind::Binary(binary) => {
-                let (lhs, rhs) = (self.at(&binary.lhs, time)?, self.at(&binary.rhs, time)?);
-                combined(binary, lhs, rhs)?
+                let (lhs, rhs) = (self.eval_at(&binary.lhs, time)?, self.eval_at(&binary.rhs, time)?);
+                eval_binary(binary, lhs, rhs)?
             }
-            _ => return Err("not known here".into()),
+            _ => return Err("unsupported expression".into()),
         })
     }
 
-    fn scalar(&self, expr: &Expr, time: i64) -> Result<f64, String> {
-        match self.at(expr, time)? {
+    fn eval_scalar(&self, expr: &Expr, time: i64) -> Result<f64, String> {
+        match self.eval_at(expr, time)? {
             Value::Scalar(value) => Ok(value),
             Value::Vector(_) => Err("no scalar".into()),
         }
     }
 
-    fn call(&self, call: &Call, time: i64) -> Result<Vec<(LabelMap, f64)>, String> {
+    fn eval_call(&self, call: &Call, time: i64) -> Result<Vec<(LabelMap, f64)>, String> {
         let name = call.function.name;
         let is_range = |arg: &&Expr| matches!(arg.kind, ExprKind::Matrix(_) | ExprKind::Subquery(_));
         let mut params = Vec::new();
         for arg in call.args.iter().filter(|arg| matches!(arg.kind, ExprKind::Number { .. })) {
-            params.push(self.scalar(arg, time)?);
+            params.push(self.eval_scalar(arg, time)?);
         }
+
         let mut vector = Vec::new();
         if let Some(arg) = call.args.iter().find(is_range) {
-            let (start, end, windows) = self.windows(arg, time)?;
-            let keeps = matches!(name, "last_over_time" | "first_over_time");
+            let (start, end, windows) = self.eval_windows(arg, time)?;
+            let keeps_name = matches!(name, "last_over_time" | "first_over_time");
             for (labels, window) in windows {
-                if let Some(value) = of_window(name, &params, &window, start, end)? {
-                    vector.push((if keeps { labels } else { nameless(&labels) }, value));
+                if let Some(value) = eval_range_function(name, &params, &window, start, end)? {
+                    vector.push((if keeps_name { labels } else { drop_metric_name(&labels) }, value));
                 }
             }
             return Ok(vector);
         }
-        let Value::Vector(inner) = self.at(&call.args[0], time)? else { return Err("no vector".into()) };
+
+        let Value::Vector(inner) = self.eval_at(&call.args[0], time)? else { return Err("no vector".into()) };
         for (labels, value) in inner {
             let value = match name {
                 "abs" => value.abs(),
@@ -162,55 +167,61 @@ impl Naive {
                 "round" => (value * 2.0 + 0.5).floor() / 2.0,
                 "sgn" if value != 0.0 && !value.is_nan() => value.signum(),
                 "sgn" => value,
-                _ => return Err(format!("{name} is not known here")),
+                _ => return Err(format!("{name} is not supported")),
             };
-            vector.push((nameless(&labels), value));
+            vector.push((drop_metric_name(&labels), value));
         }
         Ok(vector)
     }
 
-    /// The samples of each series in the window of a range selector or subquery, and the window's ends.
-    fn windows(&self, arg: &Expr, time: i64) -> Result<(i64, i64, Vec<Samples>), String> {
+    /// Returns the start and the end of the window of a range selector or subquery, and each
+    /// series' samples in it.
+    fn eval_windows(&self, arg: &Expr, time: i64) -> Result<(i64, i64, Vec<Samples>), String> {
         match &arg.kind {
             ExprKind::Matrix(matrix) => {
-                let end = moved(&matrix.selector.modifiers, time);
+                let end = apply_time_modifiers(&matrix.selector.modifiers, time);
                 let start = end - matrix.range_ms;
-                let inside = |samples: &[(i64, f64)]| -> Vec<(i64, f64)> {
+                let samples_in_window = |samples: &[(i64, f64)]| -> Vec<(i64, f64)> {
                     let window = samples.iter().filter(|(t, v)| *t > start && *t <= end && !is_stale(*v));
                     window.copied().collect()
                 };
-                let all = self.matching(&matrix.selector);
-                Ok((start, end, all.map(|(labels, samples)| (labels.clone(), inside(samples))).collect()))
+                let series = self.matching_series(&matrix.selector);
+                Ok((
+                    start,
+                    end,
+                    series.map(|(labels, samples)| (labels.clone(), samples_in_window(samples))).collect(),
+                ))
             }
             ExprKind::Subquery(subquery) => {
-                let end = moved(&subquery.modifiers, time);
+                let end = apply_time_modifiers(&subquery.modifiers, time);
                 let start = end - subquery.range_ms;
-                let step = if subquery.step_ms == 0 { SUBQUERY_STEP } else { subquery.step_ms };
+                let step = if subquery.step_ms == 0 { DEFAULT_SUBQUERY_STEP_MS } else { subquery.step_ms };
                 let first = (start.div_euclid(step) + 1) * step;
                 let times = (0..).map(|n| first + n * step).take_while(|t| *t <= end);
-                let mut all: BTreeMap<LabelMap, Vec<(i64, f64)>> = BTreeMap::new();
-                for at in times {
-                    let Value::Vector(vector) = self.at(&subquery.expr, at)? else {
+
+                let mut series: BTreeMap<LabelMap, Vec<(i64, f64)>> = BTreeMap::new();
+                for step_time in times {
+                    let Value::Vector(vector) = self.eval_at(&subquery.expr, step_time)? else {
                         return Err("no vector".into());
                     };
-                    for (labels, value) in unique(vector)? {
-                        all.entry(labels).or_default().push((at, value));
+                    for (labels, value) in ensure_unique_labels(vector)? {
+                        series.entry(labels).or_default().push((step_time, value));
                     }
                 }
-                Ok((start, end, all.into_iter().collect()))
+                Ok((start, end, series.into_iter().collect()))
             }
             _ => Err("no range".into()),
         }
     }
 
-    fn matching<'s>(&'s self, selector: &'s Selector) -> impl Iterator<Item = &'s Samples> {
+    fn matching_series<'s>(&'s self, selector: &'s Selector) -> impl Iterator<Item = &'s Samples> {
         self.series.iter().filter(|(labels, _)| {
             selector.matchers.iter().all(|m| m.matches(labels.get(m.name()).map_or("", String::as_str)))
         })
     }
 }
 
-fn moved(modifiers: &Modifiers, time: i64) -> i64 {
+fn apply_time_modifiers(modifiers: &Modifiers, time: i64) -> i64 {
     let base = match modifiers.at {
         Some(At::Time(at)) => at,
         _ => time,
@@ -218,13 +229,13 @@ fn moved(modifiers: &Modifiers, time: i64) -> i64 {
     base - modifiers.offset_ms
 }
 
-fn nameless(labels: &LabelMap) -> LabelMap {
+fn drop_metric_name(labels: &LabelMap) -> LabelMap {
     let mut labels = labels.clone();
     ["__name__", "__type__", "__unit__"].into_iter().for_each(|name| drop(labels.remove(name)));
     labels
 }
 
-fn unique(vector: Vec<(LabelMap, f64)>) -> Result<Vec<(LabelMap, f64)>, String> {
+fn ensure_unique_labels(vector: Vec<(LabelMap, f64)>) -> Result<Vec<(LabelMap, f64)>, String> {
     let mut seen = BTreeSet::new();
     if vector.iter().all(|(labels, _)| seen.insert(labels.clone())) {
         return Ok(vector);
@@ -232,21 +243,22 @@ fn unique(vector: Vec<(LabelMap, f64)>) -> Result<Vec<(LabelMap, f64)>, String> 
     Err("two series with the same labels".into())
 }
 
-fn aggregated(aggregate: &Aggregate, param: f64, vector: Vec<(LabelMap, f64)>) -> Vec<(LabelMap, f64)> {
+fn eval_aggregation(aggregate: &Aggregate, param: f64, vector: Vec<(LabelMap, f64)>) -> Vec<(LabelMap, f64)> {
     let mut groups: BTreeMap<LabelMap, Vec<(LabelMap, f64)>> = BTreeMap::new();
     for (labels, value) in vector {
-        let listed = |name: &String| aggregate.grouping.contains(name);
+        let is_listed = |name: &String| aggregate.grouping.contains(name);
         let key = if aggregate.without {
-            nameless(&labels).into_iter().filter(|(name, _)| !listed(name)).collect()
+            drop_metric_name(&labels).into_iter().filter(|(name, _)| !is_listed(name)).collect()
         } else {
-            labels.clone().into_iter().filter(|(name, _)| listed(name)).collect()
+            labels.clone().into_iter().filter(|(name, _)| is_listed(name)).collect()
         };
         groups.entry(key).or_default().push((labels, value));
     }
+
     if let AggregateOp::Topk | AggregateOp::Bottomk = aggregate.op {
         let mut picked = Vec::new();
         for mut group in groups.into_values() {
-            // NaN comes last in both; equal values are told apart by labels.
+            // NaN sorts last for both operators. Ties are broken by labels.
             group.sort_by(|(a_labels, a), (b_labels, b)| {
                 let order =
                     if aggregate.op == AggregateOp::Topk { b.partial_cmp(a) } else { a.partial_cmp(b) };
@@ -258,15 +270,16 @@ fn aggregated(aggregate: &Aggregate, param: f64, vector: Vec<(LabelMap, f64)>) -
         }
         return picked;
     }
-    let of = |group: Vec<(LabelMap, f64)>| {
+
+    let reduce = |group: Vec<(LabelMap, f64)>| {
         let values: Vec<f64> = group.into_iter().map(|(_, value)| value).collect();
         let count = values.len() as f64;
-        let mean = window::sum(values.iter().copied()) / count;
+        let mean = window::compensated_sum(values.iter().copied()) / count;
         match aggregate.op {
-            AggregateOp::Sum => window::sum(values.iter().copied()),
+            AggregateOp::Sum => window::compensated_sum(values.iter().copied()),
             AggregateOp::Avg => mean,
-            AggregateOp::Min => window::extreme(values.iter().copied(), |v, best| v < best),
-            AggregateOp::Max => window::extreme(values.iter().copied(), |v, best| v > best),
+            AggregateOp::Min => window::extreme_value(values.iter().copied(), |v, best| v < best),
+            AggregateOp::Max => window::extreme_value(values.iter().copied(), |v, best| v > best),
             AggregateOp::Count => count,
             AggregateOp::Stddev => window::variance(&values).sqrt(),
             AggregateOp::Stdvar => window::variance(&values),
@@ -274,11 +287,12 @@ fn aggregated(aggregate: &Aggregate, param: f64, vector: Vec<(LabelMap, f64)>) -
             _ => 1.0,
         }
     };
-    groups.into_iter().map(|(labels, values)| (labels, of(values))).collect()
+    groups.into_iter().map(|(labels, values)| (labels, reduce(values))).collect()
 }
 
-/// The value of an operator, and whether a comparison holds.
-fn operate(op: BinaryOp, l: f64, r: f64) -> (f64, bool) {
+/// Applies a binary operator. Returns the value and whether the comparison holds, which is always
+/// true for arithmetic.
+fn apply_operator(op: BinaryOp, l: f64, r: f64) -> (f64, bool) {
     match op {
         BinaryOp::Add => (l + r, true),
         BinaryOp::Sub => (l - r, true),
@@ -296,67 +310,75 @@ fn operate(op: BinaryOp, l: f64, r: f64) -> (f64, bool) {
     }
 }
 
-fn combined(binary: &Binary, lhs: Value, rhs: Value) -> Result<Value, String> {
-    let truth = |holds: bool| f64::from(u8::from(holds));
+fn eval_binary(binary: &Binary, lhs: Value, rhs: Value) -> Result<Value, String> {
+    let bool_to_float = |holds: bool| f64::from(u8::from(holds));
     let with_scalar = |vector: Vec<(LabelMap, f64)>, f: &dyn Fn(f64) -> (f64, bool)| {
         let mut out = Vec::new();
         for (labels, value) in vector {
-            let (made, holds) = f(value);
+            let (result, holds) = f(value);
             if binary.return_bool {
-                out.push((nameless(&labels), truth(holds)));
+                out.push((drop_metric_name(&labels), bool_to_float(holds)));
             } else if binary.op.is_comparison() && holds {
                 out.push((labels, value));
             } else if !binary.op.is_comparison() {
-                out.push((nameless(&labels), made));
+                out.push((drop_metric_name(&labels), result));
             }
         }
-        unique(out).map(Value::Vector)
+        ensure_unique_labels(out).map(Value::Vector)
     };
+
     match (lhs, rhs) {
         (Value::Scalar(l), Value::Scalar(r)) => {
-            let (made, holds) = operate(binary.op, l, r);
-            Ok(Value::Scalar(if binary.op.is_comparison() { truth(holds) } else { made }))
+            let (result, holds) = apply_operator(binary.op, l, r);
+            Ok(Value::Scalar(if binary.op.is_comparison() { bool_to_float(holds) } else { result }))
         }
-        (Value::Vector(vector), Value::Scalar(r)) => with_scalar(vector, &|l| operate(binary.op, l, r)),
-        (Value::Scalar(l), Value::Vector(vector)) => with_scalar(vector, &|r| operate(binary.op, l, r)),
+        (Value::Vector(vector), Value::Scalar(r)) => {
+            with_scalar(vector, &|l| apply_operator(binary.op, l, r))
+        }
+        (Value::Scalar(l), Value::Vector(vector)) => {
+            with_scalar(vector, &|r| apply_operator(binary.op, l, r))
+        }
         (Value::Vector(lhs), Value::Vector(rhs)) => {
             let matching = binary.matching.as_ref().ok_or("no matching")?;
-            if binary.op.is_set() {
-                return Ok(Value::Vector(set_operation(binary.op, matching, lhs, rhs)));
+            if binary.op.is_set_operator() {
+                return Ok(Value::Vector(eval_set_operation(binary.op, matching, lhs, rhs)));
             }
-            matched(binary, matching, lhs, rhs).map(Value::Vector)
+            eval_vector_binary(binary, matching, lhs, rhs).map(Value::Vector)
         }
     }
 }
 
-fn signature(labels: &LabelMap, matching: &VectorMatching) -> LabelMap {
-    let listed = |name: &String| matching.labels.contains(name);
+fn matching_signature(labels: &LabelMap, matching: &VectorMatching) -> LabelMap {
+    let is_listed = |name: &String| matching.labels.contains(name);
     if matching.on {
-        labels.clone().into_iter().filter(|(name, _)| listed(name)).collect()
+        labels.clone().into_iter().filter(|(name, _)| is_listed(name)).collect()
     } else {
-        nameless(labels).into_iter().filter(|(name, _)| !listed(name)).collect()
+        drop_metric_name(labels).into_iter().filter(|(name, _)| !is_listed(name)).collect()
     }
 }
 
-fn set_operation(
+fn eval_set_operation(
     op: BinaryOp,
     matching: &VectorMatching,
     lhs: Vec<(LabelMap, f64)>,
     rhs: Vec<(LabelMap, f64)>,
 ) -> Vec<(LabelMap, f64)> {
     let signatures = |vector: &[(LabelMap, f64)]| -> BTreeSet<LabelMap> {
-        vector.iter().map(|(labels, _)| signature(labels, matching)).collect()
+        vector.iter().map(|(labels, _)| matching_signature(labels, matching)).collect()
     };
     let (left, right) = (signatures(&lhs), signatures(&rhs));
     if op == BinaryOp::Or {
-        let more = rhs.into_iter().filter(|(labels, _)| !left.contains(&signature(labels, matching)));
-        return lhs.into_iter().chain(more).collect();
+        let right_only =
+            rhs.into_iter().filter(|(labels, _)| !left.contains(&matching_signature(labels, matching)));
+        return lhs.into_iter().chain(right_only).collect();
     }
-    let wanted = op == BinaryOp::And;
-    lhs.into_iter().filter(|(labels, _)| right.contains(&signature(labels, matching)) == wanted).collect()
+    let keep_matches = op == BinaryOp::And;
+    lhs.into_iter()
+        .filter(|(labels, _)| right.contains(&matching_signature(labels, matching)) == keep_matches)
+        .collect()
 }
 
-fn matched(
+fn eval_vector_binary(
     binary: &Binary,
     matching: &VectorMatching,
     lhs: Vec<(LabelMap, f64)>,
@@ -365,44 +387,49 @@ fn matched(
     if lhs.is_empty() || rhs.is_empty() {
         return Ok(Vec::new());
     }
+
     let swapped = matching.cardinality == Cardinality::OneToMany;
     let (many, one) = if swapped { (rhs, lhs) } else { (lhs, rhs) };
-    let mut ones = BTreeMap::new();
+    let mut one_side = BTreeMap::new();
     for (labels, value) in one {
-        if ones.insert(signature(&labels, matching), (labels, value)).is_some() {
+        if one_side.insert(matching_signature(&labels, matching), (labels, value)).is_some() {
             return Err("duplicate series on the one side".into());
         }
     }
-    let (mut used, mut made, mut out) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+
+    let (mut matched_signatures, mut output_labels, mut out) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
     for (labels, value) in many {
-        let key = signature(&labels, matching);
-        let Some((other, other_value)) = ones.get(&key) else { continue };
+        let key = matching_signature(&labels, matching);
+        let Some((other, other_value)) = one_side.get(&key) else { continue };
         let (l, r) = if swapped { (*other_value, value) } else { (value, *other_value) };
-        let (result, holds) = operate(binary.op, l, r);
-        let mut named = labels.clone();
+        let (result, holds) = apply_operator(binary.op, l, r);
+
+        let mut result_labels = labels.clone();
         if !binary.op.is_comparison() || binary.return_bool {
-            named = nameless(&named);
+            result_labels = drop_metric_name(&result_labels);
         }
         if matching.cardinality == Cardinality::OneToOne {
-            named.retain(|name, _| matching.labels.contains(name) == matching.on);
-            if !used.insert(key) {
+            result_labels.retain(|name, _| matching.labels.contains(name) == matching.on);
+            if !matched_signatures.insert(key) {
                 return Err("many to one".into());
             }
         }
+
         for name in &matching.include {
             match other.get(name) {
-                Some(value) => drop(named.insert(name.clone(), value.clone())),
-                None => drop(named.remove(name)),
+                Some(value) => drop(result_labels.insert(name.clone(), value.clone())),
+                None => drop(result_labels.remove(name)),
             }
         }
-        if matching.cardinality != Cardinality::OneToOne && !made.insert(named.clone()) {
+        if matching.cardinality != Cardinality::OneToOne && !output_labels.insert(result_labels.clone()) {
             return Err("grouping labels are not unique".into());
         }
+
         if binary.return_bool {
-            out.push((named, f64::from(u8::from(holds))));
+            out.push((result_labels, f64::from(u8::from(holds))));
         } else if holds {
-            out.push((named, result));
+            out.push((result_labels, result));
         }
     }
-    unique(out)
+    ensure_unique_labels(out)
 }

@@ -1,10 +1,11 @@
-//! The native histograms of writers: each sample has one of its own, and a node's response for it is compared
-//! bit for bit.
+//! The native histograms that test writers send. Each sample has a unique histogram, which is
+//! compared bit for bit with a node's response.
 //!
-//! A histogram identifies writer, round and series by its sum, as a float does by its value. Its buckets grow
-//! from round to round as those of a counter do, reset occasionally, and change their layout; by writer and
-//! series they are exponential with integer counts, exponential with fractional counts below and above zero,
-//! or custom. All bounds are powers of two or given, so that the expected response is known without its
+//! The sum of a histogram identifies its writer, round and series, as the value of a float sample
+//! does. The bucket counts grow from round to round like a counter and reset occasionally, and the
+//! bucket layout changes. Depending on writer and series, the buckets are exponential with integer
+//! counts, exponential with fractional counts on both sides of zero, or custom. All bounds are
+//! powers of two or explicit, so that the expected response does not depend on the node's
 //! arithmetic.
 
 use std::sync::Arc;
@@ -14,122 +15,134 @@ use model::Histogram;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span};
 use serde_json::Value;
 
-use crate::history::Shape;
+use crate::history::WriterSpec;
 
-/// Bounds of custom buckets.
-const CUSTOM: [f64; 4] = [0.25, 0.5, 1.0, 10.0];
-/// Width of the zero bucket.
-const ZERO: f64 = 1.0 / 1024.0;
-/// Rounds after which counts begin anew.
-const RESET: u64 = 40;
-/// Rounds after which the layout of the buckets changes.
-const LAYOUT: u64 = 16;
+const CUSTOM_BOUNDS: [f64; 4] = [0.25, 0.5, 1.0, 10.0];
+const ZERO_THRESHOLD: f64 = 1.0 / 1024.0;
+/// The number of rounds after which the bucket counts reset.
+const ROUNDS_PER_RESET: u64 = 40;
+/// The number of rounds after which the bucket layout changes.
+const ROUNDS_PER_LAYOUT: u64 = 16;
 
-/// Whether series number `series` of a writer that sends histograms carries them.
-pub fn carries(series: u64) -> bool {
+/// Whether the series with this number carries histograms, if its writer sends any.
+pub fn is_histogram_series(series: u64) -> bool {
     series % 7 == 2
 }
 
-/// The histogram of a sample.
-pub fn histogram(shape: &Shape, round: u64, series: u64) -> Histogram {
-    let counts = |from: u64, step: f64| (0..4).map(|n| (round % RESET + from + n) as f64 + step).collect();
-    // The first bucket, and how many are left out behind the second.
-    let shift = (round / LAYOUT % 3) as i32;
+/// Builds the histogram that a writer sends for a round and series.
+pub fn build_histogram(spec: &WriterSpec, round: u64, series: u64) -> Histogram {
+    let counts =
+        |from: u64, step: f64| (0..4).map(|n| (round % ROUNDS_PER_RESET + from + n) as f64 + step).collect();
+    // `shift` moves the first bucket, and varies the gap after the second.
+    let shift = (round / ROUNDS_PER_LAYOUT % 3) as i32;
     let spans = |first: i32| {
         vec![Span { offset: first + shift, length: 2 }, Span { offset: 1 + shift % 2, length: 2 }]
     };
-    let mut made = Histogram { sum: shape.value(round, series), ..Histogram::default() };
-    match (shape.id + series) % 3 {
+
+    let mut histogram = Histogram { sum: spec.value(round, series), ..Histogram::default() };
+    match (spec.id + series) % 3 {
         0 => {
-            made.integer = true;
-            made.zero_threshold = ZERO;
-            made.zero_count = (round % RESET) as f64;
-            (made.positive_spans, made.positive_buckets) = (spans(-2), counts(1, 0.0));
+            histogram.integer = true;
+            histogram.zero_threshold = ZERO_THRESHOLD;
+            histogram.zero_count = (round % ROUNDS_PER_RESET) as f64;
+            (histogram.positive_spans, histogram.positive_buckets) = (spans(-2), counts(1, 0.0));
         }
         1 => {
-            made.schema = -1;
-            made.zero_threshold = ZERO;
-            made.zero_count = (round % RESET) as f64 + 0.5;
-            (made.positive_spans, made.positive_buckets) = (spans(0), counts(1, 0.25));
-            (made.negative_spans, made.negative_buckets) = (spans(-1), counts(2, 0.125));
+            histogram.schema = -1;
+            histogram.zero_threshold = ZERO_THRESHOLD;
+            histogram.zero_count = (round % ROUNDS_PER_RESET) as f64 + 0.5;
+            (histogram.positive_spans, histogram.positive_buckets) = (spans(0), counts(1, 0.25));
+            (histogram.negative_spans, histogram.negative_buckets) = (spans(-1), counts(2, 0.125));
         }
         _ => {
-            made.integer = true;
-            made.schema = CUSTOM_BUCKETS_SCHEMA;
-            made.custom_values = Some(Arc::new(CUSTOM));
-            let first = (round / LAYOUT % 2) as i32;
-            (made.positive_spans, made.positive_buckets) =
+            histogram.integer = true;
+            histogram.schema = CUSTOM_BUCKETS_SCHEMA;
+            histogram.custom_values = Some(Arc::new(CUSTOM_BOUNDS));
+            let first = (round / ROUNDS_PER_LAYOUT % 2) as i32;
+            (histogram.positive_spans, histogram.positive_buckets) =
                 (vec![Span { offset: first, length: 4 }], counts(1, 0.0));
         }
     }
-    made.count = made.zero_count
-        + made.positive_buckets.iter().sum::<f64>()
-        + made.negative_buckets.iter().sum::<f64>();
-    made
+
+    histogram.count = histogram.zero_count
+        + histogram.positive_buckets.iter().sum::<f64>()
+        + histogram.negative_buckets.iter().sum::<f64>();
+    histogram
 }
 
-/// A bucket as the API says it: which of its bounds belong to it (0 the upper, 1 the lower, 3 both), the bounds, the count;
-/// floats as bits.
+/// A bucket in the API's format: the boundary rule (0 includes the upper bound, 1 the lower, 3
+/// both), the lower and upper bound, and the count. Floats are stored as bits.
 type Bucket = (u64, u64, u64, u64);
 
-/// The buckets that are not empty, ascending.
-fn buckets(h: &Histogram) -> Vec<Bucket> {
+/// Returns the populated buckets of `h` in the API's format, in ascending order.
+fn api_buckets(h: &Histogram) -> Vec<Bucket> {
     let bound = |index: i32| match &h.custom_values {
         Some(bounds) => match usize::try_from(index) {
-            Ok(at) => bounds.get(at).copied().unwrap_or(f64::INFINITY),
+            Ok(position) => bounds.get(position).copied().unwrap_or(f64::INFINITY),
             Err(_) => f64::NEG_INFINITY,
         },
         // 2^(2^-schema): 2 for schema 0, 4 for schema -1.
         None => 2f64.powi(index << -h.schema),
     };
-    let side = |spans: &[Span], counts: &[f64]| {
+
+    let expand_spans = |spans: &[Span], counts: &[f64]| {
         let mut index = 0;
-        let mut all = Vec::new();
+        let mut buckets = Vec::new();
         let mut counts = counts.iter();
         for span in spans {
             index += span.offset;
             for count in counts.by_ref().take(span.length as usize) {
-                all.push((index, bound(index - 1), bound(index), *count));
+                buckets.push((index, bound(index - 1), bound(index), *count));
                 index += 1;
             }
         }
-        all
+        buckets
     };
-    let mut all = Vec::new();
-    for (_, low, high, count) in side(&h.negative_spans, &h.negative_buckets).into_iter().rev() {
-        all.push((1, -high, -low, count));
+
+    let mut buckets = Vec::new();
+    for (_, low, high, count) in expand_spans(&h.negative_spans, &h.negative_buckets).into_iter().rev() {
+        buckets.push((1, -high, -low, count));
     }
     if h.zero_count > 0.0 {
-        all.push((3, -h.zero_threshold, h.zero_threshold, h.zero_count));
+        buckets.push((3, -h.zero_threshold, h.zero_threshold, h.zero_count));
     }
-    for (index, low, high, count) in side(&h.positive_spans, &h.positive_buckets) {
-        let lowest = h.custom_values.is_some() && index == 0;
-        all.push((if lowest { 3 } else { 0 }, low, high, count));
+    for (index, low, high, count) in expand_spans(&h.positive_spans, &h.positive_buckets) {
+        let is_lowest_custom = h.custom_values.is_some() && index == 0;
+        buckets.push((if is_lowest_custom { 3 } else { 0 }, low, high, count));
     }
+
     let bits = |(rule, low, high, count): (u64, f64, f64, f64)| {
         (rule, low.to_bits(), high.to_bits(), count.to_bits())
     };
-    all.into_iter().map(bits).collect()
+    buckets.into_iter().map(bits).collect()
 }
 
-/// Whether `shown`, a histogram of an answer, is `sent`: sum, count, and each bucket with its bounds and count.
+/// Whether `returned`, a histogram in an API response, equals `sent` in its sum, its count, and the
+/// bounds and count of each bucket.
 ///
 /// # Errors
-/// It is not written as the API writes histograms.
-pub fn shows(sent: &Histogram, shown: &Value) -> Result<bool> {
-    let number = |value: &Value| -> Result<u64> {
+/// `returned` is not in the API's histogram format.
+pub fn matches_response(sent: &Histogram, returned: &Value) -> Result<bool> {
+    let parse_bits = |value: &Value| -> Result<u64> {
         let text = value.as_str().context("a number in quotes")?;
         Ok(text.parse::<f64>().with_context(|| format!("not a number: {text}"))?.to_bits())
     };
-    let mut seen = Vec::new();
-    for bucket in shown["buckets"].as_array().into_iter().flatten() {
-        let rule = bucket[0].as_u64().context("which bounds belong to a bucket")?;
+
+    let mut returned_buckets = Vec::new();
+    for bucket in returned["buckets"].as_array().into_iter().flatten() {
+        let rule = bucket[0].as_u64().context("a boundary rule")?;
         ensure!(bucket.as_array().is_some_and(|parts| parts.len() == 4), "a bucket of four parts: {bucket}");
-        seen.push((rule, number(&bucket[1])?, number(&bucket[2])?, number(&bucket[3])?));
+        returned_buckets.push((
+            rule,
+            parse_bits(&bucket[1])?,
+            parse_bits(&bucket[2])?,
+            parse_bits(&bucket[3])?,
+        ));
     }
-    let same =
-        number(&shown["sum"])? == sent.sum.to_bits() && number(&shown["count"])? == sent.count.to_bits();
-    Ok(same && seen == buckets(sent))
+
+    let totals_match = parse_bits(&returned["sum"])? == sent.sum.to_bits()
+        && parse_bits(&returned["count"])? == sent.count.to_bits();
+    Ok(totals_match && returned_buckets == api_buckets(sent))
 }
 
 #[cfg(test)]
@@ -138,46 +151,53 @@ mod tests {
 
     use super::*;
 
-    fn shape() -> Shape {
-        Shape { id: 1, series: 14, start_ms: 10_000, histograms: true }
+    fn writer_spec() -> WriterSpec {
+        WriterSpec { id: 1, series: 14, start_ms: 10_000, histograms: true }
     }
 
     #[test]
-    fn a_histogram_is_known_by_what_the_api_says() -> Result<()> {
-        let shape = shape();
-        assert_eq!(shape.natives(), 2);
+    fn histogram_matches_only_its_own_api_response() -> Result<()> {
+        let spec = writer_spec();
+        assert_eq!(spec.histogram_series_count(), 2);
+
         // Writer 1: series 2 is exponential, with integers; series 9 has fractions.
-        let sum = shape.value(1, 2).to_string();
-        let shown = json!({"count": "15", "sum": sum, "buckets": [
+        let sum = spec.value(1, 2).to_string();
+        let returned = json!({"count": "15", "sum": sum, "buckets": [
             [3, "-0.0009765625", "0.0009765625", "1"],
             [0, "0.125", "0.25", "2"], [0, "0.25", "0.5", "3"], [0, "1", "2", "4"], [0, "2", "4", "5"]]});
-        assert!(shows(&histogram(&shape, 1, 2), &shown)?);
-        assert!(!shows(&histogram(&shape, 2, 2), &shown)?, "of another round");
+        assert!(matches_response(&build_histogram(&spec, 1, 2), &returned)?);
+        assert!(
+            !matches_response(&build_histogram(&spec, 2, 2), &returned)?,
+            "the histogram of another round must not match"
+        );
+
         for (pointer, value) in
             [("/count", "14"), ("/sum", "1"), ("/buckets/4/3", "6"), ("/buckets/4/2", "5")]
         {
-            let mut other = shown.clone();
-            *other.pointer_mut(pointer).context("a place")? = json!(value);
-            assert!(!shows(&histogram(&shape, 1, 2), &other)?, "{pointer} {value}");
+            let mut other = returned.clone();
+            *other.pointer_mut(pointer).context("no such field")? = json!(value);
+            assert!(!matches_response(&build_histogram(&spec, 1, 2), &other)?, "{pointer} {value}");
         }
-        let custom = Shape { id: 3, ..shape };
-        let shown = json!({"count": "10", "sum": custom.value(0, 2).to_string(), "buckets": [
+
+        let custom = WriterSpec { id: 3, ..spec };
+        let returned = json!({"count": "10", "sum": custom.value(0, 2).to_string(), "buckets": [
             [3, "-Inf", "0.25", "1"], [0, "0.25", "0.5", "2"], [0, "0.5", "1", "3"], [0, "1", "10", "4"]]});
-        assert!(shows(&histogram(&custom, 0, 2), &shown)?);
+        assert!(matches_response(&build_histogram(&custom, 0, 2), &returned)?);
         Ok(())
     }
 
     #[test]
     fn every_kind_and_layout_is_sent() {
-        let kinds = (1..4).flat_map(|id| (0..14).filter(|n| carries(*n)).map(move |n| (id + n) % 3));
+        let kinds =
+            (1..4).flat_map(|id| (0..14).filter(|n| is_histogram_series(*n)).map(move |n| (id + n) % 3));
         assert_eq!(kinds.collect::<std::collections::BTreeSet<_>>().len(), 3);
         for id in 1..4 {
-            let shape = Shape { id, ..shape() };
+            let spec = WriterSpec { id, ..writer_spec() };
             let layout = |round| {
-                let made = histogram(&shape, round, 2);
-                (made.positive_spans, made.negative_spans)
+                let histogram = build_histogram(&spec, round, 2);
+                (histogram.positive_spans, histogram.negative_spans)
             };
-            assert_ne!(layout(0), layout(LAYOUT));
+            assert_ne!(layout(0), layout(ROUNDS_PER_LAYOUT));
         }
     }
 }

@@ -1,6 +1,6 @@
-//! One process of the binary on a free loopback port: started, queried, and stopped in several ways.
+//! Starts, queries and stops one process of the binary on a free loopback port.
 //!
-//! Waiting is done on the process's own log lines, never on time alone.
+//! Waits are based on the process's log lines, never on time alone.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -13,18 +13,19 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 
-/// Longest wait for a log line of a starting or ending process.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// The longest wait for a log line of a starting or exiting process.
+const LOG_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The program under test: `ISOBAR_BIN`, or the one that cargo built beside this test.
+/// Returns the path of the binary under test: `ISOBAR_BIN`, or the one that cargo built next to
+/// this test.
 #[allow(clippy::disallowed_methods, reason = "tests find the program through the environment")]
-pub fn binary() -> PathBuf {
-    if let Ok(named) = std::env::var("ISOBAR_BIN") {
-        return named.into();
+pub fn binary_path() -> PathBuf {
+    if let Ok(path) = std::env::var("ISOBAR_BIN") {
+        return path.into();
     }
     let mut path = std::env::current_exe().expect("a running program has a path");
     path.pop();
@@ -34,20 +35,21 @@ pub fn binary() -> PathBuf {
     path.join("isobar")
 }
 
-/// Ports that belong to this program of tests for as long as it runs, none of those that the system gives to others meanwhile.
-struct Ports {
+/// A block of ports that this test process reserves until it exits. They lie outside the range that
+/// the system assigns to other sockets.
+struct PortBlock {
     first: u32,
     next: AtomicU32,
     _lock: File,
 }
 
-impl Ports {
+impl PortBlock {
     const COUNT: u32 = 200;
 
-    fn take() -> Result<Self> {
+    fn reserve() -> Result<Self> {
         for block in 0..60 {
             let path = std::env::temp_dir().join(format!("isobar-tests-ports-{block}"));
-            // A file that another user's run has left can be locked, but not written.
+            // A file left by another user's run can be locked, but not written.
             let lock = File::open(&path).or_else(|_| File::create(&path))?;
             if lock.try_lock().is_ok() {
                 return Ok(Self {
@@ -57,19 +59,19 @@ impl Ports {
                 });
             }
         }
-        bail!("sixty programs of tests run already")
+        bail!("sixty test processes are already running")
     }
 }
 
-/// An address on loopback for a process that is started later.
+/// Returns a free loopback address for a process that is started later.
 ///
 /// # Errors
 /// No port is free.
 pub fn free_address() -> Result<String> {
-    static PORTS: LazyLock<Result<Ports>> = LazyLock::new(Ports::take);
+    static PORTS: LazyLock<Result<PortBlock>> = LazyLock::new(PortBlock::reserve);
     let ports = PORTS.as_ref().map_err(|e| anyhow!("{e:#}"))?;
-    for _ in 0..Ports::COUNT {
-        let port = ports.first + ports.next.fetch_add(1, Ordering::Relaxed) % Ports::COUNT;
+    for _ in 0..PortBlock::COUNT {
+        let port = ports.first + ports.next.fetch_add(1, Ordering::Relaxed) % PortBlock::COUNT;
         let address = format!("127.0.0.1:{port}");
         if TcpListener::bind(&address).is_ok() {
             return Ok(address);
@@ -78,14 +80,14 @@ pub fn free_address() -> Result<String> {
     bail!("none of the ports from {} is free", ports.first)
 }
 
-/// How a process is started, beside its flags.
+/// Options for starting a process, other than its flags.
 #[derive(Clone, Debug, Default)]
-pub struct Launch {
-    /// A command that becomes the process, before the program's path: `ip netns exec NAME`.
-    pub under: Vec<String>,
-    /// Further variables of its environment.
+pub struct LaunchOptions {
+    /// A wrapper command that executes the binary in its own process, such as `ip netns exec NAME`.
+    pub wrapper: Vec<String>,
+    /// Additional environment variables.
     pub environment: Vec<(String, String)>,
-    /// Where it listens for clients and for other nodes; at free ports of loopback when `None`.
+    /// The listen addresses for clients and for peers. With `None`, free loopback ports are used.
     pub listen: Option<(String, String)>,
 }
 
@@ -94,55 +96,58 @@ pub struct Launch {
 pub struct Node {
     child: Child,
     lines: Receiver<String>,
-    /// Its log so far, as far as it was read.
+    /// The log lines that have been read so far.
     pub log: Vec<String>,
-    /// `127.0.0.1:PORT`.
+    /// The HTTP address, usually `127.0.0.1:PORT`.
     pub address: String,
 }
 
 impl Node {
-    /// Starts the program with its data in `data` and the further `flags`, and waits until it serves.
+    /// Starts the binary on the data directory `data` with additional `flags`, and waits until it
+    /// is ready.
     pub fn start(data: &Path, flags: &[&str]) -> Result<Self> {
         let mut node = Self::spawn(data, flags)?;
         node.wait_until_ready()?;
         Ok(node)
     }
 
-    /// Waits until it serves.
+    /// Waits until the node logs that it is ready to serve.
     pub fn wait_until_ready(&mut self) -> Result<()> {
         self.wait_for_address("ready to serve")
     }
 
-    /// Waits until it answers HTTP, ready or not.
+    /// Waits until the node serves HTTP, even if it is not ready.
     pub fn wait_for_http(&mut self) -> Result<()> {
         self.wait_for_address("serving HTTP")
     }
 
     fn wait_for_address(&mut self, text: &str) -> Result<()> {
-        let line = self.wait_for(text)?;
+        let line = self.wait_for_log(text)?;
         let address = line.split("address=").nth(1).context("the line names no address")?;
         self.address = address.split_whitespace().next().unwrap_or(address).trim_matches('"').to_owned();
         Ok(())
     }
 
-    /// Starts the program and does not wait.
+    /// Starts the binary without waiting for it.
     pub fn spawn(data: &Path, flags: &[&str]) -> Result<Self> {
-        Self::launch(data, flags, &Launch::default())
+        Self::spawn_with_options(data, flags, &LaunchOptions::default())
     }
 
-    /// The same as `how` says.
-    pub fn launch(data: &Path, flags: &[&str], how: &Launch) -> Result<Self> {
-        let binary = binary();
-        let anywhere = || ("127.0.0.1:0".to_owned(), "127.0.0.1:0".to_owned());
-        let (clients, peers) = how.listen.clone().unwrap_or_else(anywhere);
-        let mut words = how.under.iter().map(std::ffi::OsString::from).chain([binary.clone().into()]);
-        let program = words.next().context("a program")?;
+    /// Like [`Node::spawn`], with the given launch options.
+    pub fn spawn_with_options(data: &Path, flags: &[&str], options: &LaunchOptions) -> Result<Self> {
+        let binary = binary_path();
+        let free_ports = || ("127.0.0.1:0".to_owned(), "127.0.0.1:0".to_owned());
+        let (client_address, peer_address) = options.listen.clone().unwrap_or_else(free_ports);
+        let mut command_line =
+            options.wrapper.iter().map(std::ffi::OsString::from).chain([binary.clone().into()]);
+        let program = command_line.next().context("a program")?;
+
         let mut child = Command::new(program)
-            .args(words)
-            .envs(how.environment.iter().map(|(name, value)| (name, value)))
+            .args(command_line)
+            .envs(options.environment.iter().map(|(name, value)| (name, value)))
             .arg(format!("--storage.tsdb.path={}", data.display()))
-            .arg(format!("--web.listen-address={clients}"))
-            .arg(format!("--cluster.listen-address={peers}"))
+            .arg(format!("--web.listen-address={client_address}"))
+            .arg(format!("--cluster.listen-address={peer_address}"))
             .args(flags)
             .current_dir(data.parent().unwrap_or(data))
             .stdin(Stdio::null())
@@ -150,6 +155,7 @@ impl Node {
             .stderr(Stdio::piped())
             .spawn()
             .with_context(|| format!("starting {} (built by `cargo build -p isobar`)", binary.display()))?;
+
         let stderr = child.stderr.take().context("standard error is piped")?;
         let (sender, lines) = channel();
         std::thread::spawn(move || {
@@ -162,11 +168,12 @@ impl Node {
         Ok(Self { child, lines, log: Vec::new(), address: String::new() })
     }
 
-    /// Waits until a log line holds `text`, and gives that line. Fails when the process ends before, with its log.
-    pub fn wait_for(&mut self, text: &str) -> Result<String> {
-        let rest = patience();
+    /// Waits for a log line that contains `text`, and returns it. Fails with the log if the process
+    /// exits first.
+    pub fn wait_for_log(&mut self, text: &str) -> Result<String> {
+        let time_left = start_timeout();
         loop {
-            match self.lines.recv_timeout(rest()) {
+            match self.lines.recv_timeout(time_left()) {
                 Ok(line) => {
                     self.log.push(line.clone());
                     if line.contains(text) {
@@ -178,8 +185,8 @@ impl Node {
         }
     }
 
-    /// Whether it has not ended yet.
-    pub fn runs(&mut self) -> Result<bool> {
+    /// Whether the process is still running.
+    pub fn is_running(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_none())
     }
 
@@ -188,94 +195,98 @@ impl Node {
         self.child.id()
     }
 
-    /// A figure of its `/proc/PID/status` in kB, such as `VmRSS`.
+    /// Returns a memory field of `/proc/PID/status` in kB, such as `VmRSS`.
     ///
     /// # Errors
-    /// The process has ended, or there is no such figure.
+    /// The process has exited, or the field does not exist.
     pub fn memory_kb(&self, name: &str) -> Result<u64> {
         let text = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        let figure = line.and_then(|line| line.split_whitespace().next());
-        Ok(figure.with_context(|| format!("no {name}"))?.parse()?)
+        let value = line.and_then(|line| line.split_whitespace().next());
+        Ok(value.with_context(|| format!("no {name}"))?.parse()?)
     }
 
-    /// From here on its highest memory (`VmHWM`) is that of what follows.
+    /// Resets the peak memory of the process (`VmHWM`) to its current usage.
     ///
     /// # Errors
-    /// The process has ended.
-    pub fn reset_highest_memory(&self) -> Result<()> {
+    /// The process has exited.
+    pub fn reset_peak_memory(&self) -> Result<()> {
         Ok(std::fs::write(format!("/proc/{}/clear_refs", self.pid()), "5")?)
     }
 
-    /// A client of its HTTP interface.
+    /// Returns a new HTTP client for the node.
     pub fn client(&self) -> Client {
         Client::new(&self.address)
     }
 
-    /// GET of `path`: status and body.
+    /// Sends a GET request for `path`, and returns the status and the body.
     pub fn get(&self, path: &str) -> Result<(u16, String)> {
         let (status, body) = self.client().request("GET", path, &[], &[])?;
         Ok((status, String::from_utf8_lossy(&body).into_owned()))
     }
 
-    /// The `data` of a successful answer of the HTTP API.
-    pub fn api(&self, path: &str) -> Result<Value> {
+    /// Sends a GET request to the HTTP API, and returns the `data` of the response. Fails unless
+    /// the response reports success.
+    pub fn get_api_data(&self, path: &str) -> Result<Value> {
         let (status, body) = self.get(path)?;
-        let answer: Value =
+        let response: Value =
             serde_json::from_str(&body).with_context(|| format!("{path}: {status} {body}"))?;
-        if status != 200 || answer["status"] != "success" {
+        if status != 200 || response["status"] != "success" {
             bail!("{path}: {status} {body}");
         }
-        Ok(answer["data"].clone())
+        Ok(response["data"].clone())
     }
 
-    /// The result of an instant query (at `time` seconds, or now).
+    /// Returns the result of an instant query at `time` in seconds, or at the current time.
     pub fn query(&self, expression: &str, time: Option<f64>) -> Result<Value> {
         let time = time.map_or(String::new(), |t| format!("&time={t}"));
-        Ok(self.api(&format!("/api/v1/query?query={}{time}", encoded(expression)))?["result"].clone())
+        Ok(self.get_api_data(&format!("/api/v1/query?query={}{time}", percent_encode(expression)))?["result"]
+            .clone())
     }
 
-    /// The value of an instant query that gives one sample, or `None` when it gives nothing.
-    pub fn value(&self, expression: &str, time: Option<f64>) -> Result<Option<f64>> {
+    /// Returns the value of an instant query with one sample, or `None` if the result is empty.
+    pub fn query_value(&self, expression: &str, time: Option<f64>) -> Result<Option<f64>> {
         let result = self.query(expression, time)?;
         let list = result.as_array().context("a vector")?;
         if list.len() > 1 {
-            bail!("{expression} gives {} series", list.len());
+            bail!("{expression} returns {} series", list.len());
         }
         list.first()
             .map(|s| s["value"][1].as_str().context("a value")?.parse().context("a number"))
             .transpose()
     }
 
-    /// Tries `attempt` until it gives something, at most for `limit`; between tries it reads the log. An error of the
-    /// last try, or "not yet", is in the failure.
+    /// Retries `attempt` until it returns `Some`, and reads the log between attempts. After
+    /// `timeout`, fails with the error of the last attempt, or with "not yet".
     pub fn eventually<T>(
         &mut self,
-        limit: Duration,
-        what: &str,
+        timeout: Duration,
+        description: &str,
         mut attempt: impl FnMut(&Self) -> Result<Option<T>>,
     ) -> Result<T> {
-        const PACE: Duration = Duration::from_millis(50);
-        let mut last = None;
-        for _ in 0..=limit.as_millis() / PACE.as_millis() {
+        const POLL_INTERVAL: Duration = Duration::from_millis(50);
+        let mut last_error = None;
+        for _ in 0..=timeout.as_millis() / POLL_INTERVAL.as_millis() {
             match attempt(self) {
                 Ok(Some(found)) => return Ok(found),
-                Ok(None) => last = None,
-                Err(error) => last = Some(error),
+                Ok(None) => last_error = None,
+                Err(error) => last_error = Some(error),
             }
-            match self.lines.recv_timeout(PACE) {
+
+            match self.lines.recv_timeout(POLL_INTERVAL) {
                 Ok(line) => self.log.push(line),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => {
-                    bail!("{what}: the process ended; the log:\n{}", self.log.join("\n"))
+                    bail!("{description}: the process ended; the log:\n{}", self.log.join("\n"))
                 }
             }
             while let Ok(line) = self.lines.try_recv() {
                 self.log.push(line);
             }
         }
-        let last = last.map_or("not yet".to_owned(), |e| format!("{e:#}"));
-        bail!("{what}: {last} after {limit:?}; the log:\n{}", self.log.join("\n"))
+
+        let last_error = last_error.map_or("not yet".to_owned(), |e| format!("{e:#}"));
+        bail!("{description}: {last_error} after {timeout:?}; the log:\n{}", self.log.join("\n"))
     }
 
     /// Sends a signal by its name (`TERM`, `STOP`, `CONT`, `HUP`).
@@ -287,26 +298,26 @@ impl Node {
         Ok(())
     }
 
-    /// SIGKILL, and waits.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(self) -> Result<()> {
-        self.end().map(|_| ())
+        self.kill_and_take_log().map(|_| ())
     }
 
-    /// SIGKILL, and waits; gives the whole log.
-    pub fn end(mut self) -> Result<Vec<String>> {
+    /// Sends SIGKILL, waits for the process to exit, and returns its complete log.
+    pub fn kill_and_take_log(mut self) -> Result<Vec<String>> {
         self.child.kill()?;
         self.child.wait()?;
-        // Its pipe is closed by its death, so this ends.
-        while let Ok(line) = self.lines.recv_timeout(PATIENCE) {
+        // The pipe closed when the process exited, so this loop ends.
+        while let Ok(line) = self.lines.recv_timeout(LOG_TIMEOUT) {
             self.log.push(line);
         }
         Ok(std::mem::take(&mut self.log))
     }
 
-    /// SIGTERM, and waits for the end; gives the status and the whole log.
+    /// Sends SIGTERM, waits for the process to exit, and returns its exit status and complete log.
     pub fn stop(mut self) -> Result<(ExitStatus, Vec<String>)> {
         self.signal("TERM")?;
-        self.wait()
+        self.wait_for_exit()
     }
 
     /// The log so far, read without waiting.
@@ -317,30 +328,33 @@ impl Node {
         &self.log
     }
 
-    /// Waits for the end; gives the status and the whole log. Fails when it goes on for too long.
-    pub fn wait(&mut self) -> Result<(ExitStatus, Vec<String>)> {
-        let rest = patience();
+    /// Waits for the process to exit, and returns its exit status and complete log. Fails on
+    /// timeout.
+    pub fn wait_for_exit(&mut self) -> Result<(ExitStatus, Vec<String>)> {
+        let time_left = start_timeout();
         loop {
-            match self.lines.recv_timeout(rest()) {
+            match self.lines.recv_timeout(time_left()) {
                 Ok(line) => self.log.push(line),
                 Err(RecvTimeoutError::Disconnected) => break,
-                Err(RecvTimeoutError::Timeout) => bail!("it does not end; the log:\n{}", self.log.join("\n")),
+                Err(RecvTimeoutError::Timeout) => {
+                    bail!("the process does not exit; the log:\n{}", self.log.join("\n"))
+                }
             }
         }
         Ok((self.child.wait()?, std::mem::take(&mut self.log)))
     }
 }
 
-/// What is left of [`PATIENCE`] from now on.
-fn patience() -> impl Fn() -> Duration {
+/// Returns a function that reports how much of [`LOG_TIMEOUT`], counted from now, remains.
+fn start_timeout() -> impl Fn() -> Duration {
     let clock = SystemClock::new();
-    let until = clock.monotonic() + PATIENCE;
-    move || until.saturating_sub(clock.monotonic())
+    let deadline = clock.monotonic_time() + LOG_TIMEOUT;
+    move || deadline.saturating_sub(clock.monotonic_time())
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // Ended already is fine: nothing may be left behind.
+        // No process may outlive the test. An error means that it has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,9 +1,10 @@
 //! A remote-write sender that records its responses, a reader that records its results, and the comparison.
 //!
-//! Each sample has a value of its own (writer × 2^32 + round × 1000 + series), is sent at most once as a new
-//! one, and is in one of three states: acknowledged, permanently rejected, unknown (5xx, broken connection).
-//! Acknowledged samples must be there, each once and with its value; nothing may be there that was not sent;
-//! unknown ones may. The rules are implemented in [`crate::history`].
+//! Each sample has a unique value (writer × 2^32 + round × 1000 + series), is sent as a new sample
+//! at most once, and is acknowledged, permanently rejected, or of unknown outcome (5xx, broken
+//! connection). Acknowledged samples must be stored exactly once with their value, samples of
+//! unknown outcome may be stored, and samples that were not sent must not be. The rules are
+//! implemented in [`crate::history`].
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -12,38 +13,39 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use model::Labels;
 use model::seam::{Clock, SystemClock};
 use serde_json::Value;
 
-use crate::history::{self, MOST_ROUNDS, MOST_SERIES, Read, Round, Seen, Shape, WriterLog};
+use crate::history::{self, MAX_ROUNDS, MAX_SERIES, Read, ReadResult, Round, WriterLog, WriterSpec};
 use crate::native;
 use crate::node::Node;
-use crate::remote_write::{Series, Version, body_v1, body_v2};
+use crate::remote_write::{Series, Version, encode_v1, encode_v2};
 
-/// The metric of series that carry floats, and of those that carry histograms.
-const FLOATS: &str = "oracle";
-const NATIVE: &str = "oracle_native";
+/// The metric names of the float series and of the histogram series.
+const FLOAT_METRIC: &str = "oracle";
+const HISTOGRAM_METRIC: &str = "oracle_native";
 
-/// What a server answered.
+/// The HTTP response to a write request.
 #[derive(Clone, Debug)]
 pub struct Reply {
-    /// The status.
+    /// The HTTP status code.
     pub status: u16,
     /// Header lines, in lower case.
     pub headers: String,
-    /// The body.
+    /// The response body, as text.
     pub body: String,
 }
 
-/// One writer: some series, one sample each a round.
+/// A remote write client that sends one sample for each of its series per round, and records the
+/// outcomes.
 pub struct Writer {
     log: WriterLog,
     instances: Vec<String>,
-    unknown: BTreeSet<u64>,
+    unknown_rounds: BTreeSet<u64>,
     clock: Arc<dyn Clock>,
-    patience: Duration,
+    timeout: Duration,
     connection: Option<(String, BufReader<TcpStream>)>,
 }
 
@@ -53,15 +55,15 @@ impl std::fmt::Debug for Writer {
         write!(
             f,
             "Writer({}: {rounds} rounds, {} acked, unknown {:?})",
-            self.log.shape.id,
-            self.acked(),
-            self.unknown
+            self.log.spec.id,
+            self.acked_rounds(),
+            self.unknown_rounds
         )
     }
 }
 
 /// Appends a protobuf varint.
-fn varint(out: &mut Vec<u8>, mut number: u64) {
+fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -69,175 +71,190 @@ fn varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-fn field(out: &mut Vec<u8>, number: u64, bytes: &[u8]) {
-    varint(out, number << 3 | 2);
-    varint(out, bytes.len() as u64);
+fn put_bytes_field(out: &mut Vec<u8>, number: u64, bytes: &[u8]) {
+    put_varint(out, number << 3 | 2);
+    put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
 impl Writer {
-    /// A writer of `series` series, told apart from others by `id`. Samples lie 1 s apart, the first two and a half hours
-    /// ago: none is ahead of a node whose clock is an hour late.
+    /// Creates a writer of `series` series with a unique `id`. Its samples are 1 s apart and start
+    /// two and a half hours ago, so that none is in the future for a node whose clock is an hour
+    /// behind.
     pub fn new(id: u64, series: u64) -> Self {
         let instances = (0..7).map(|n| format!("host-{n}")).collect();
-        Self::with(id, series, instances, Arc::new(SystemClock::new()))
+        Self::with_instances(id, series, instances, Arc::new(SystemClock::new()))
     }
 
-    /// The same whose series are those of `instances`, by turns, and whose history is told in the time of `clock`.
-    pub fn with(id: u64, series: u64, instances: Vec<String>, clock: Arc<dyn Clock>) -> Self {
-        assert!(series <= MOST_SERIES && !instances.is_empty(), "a writer of {series} series");
-        let shape = Shape { id, series, start_ms: clock.now_ms() - 9_000_000, histograms: false };
+    /// Like [`Writer::new`], but assigns the series to `instances` in turn, and records its history
+    /// with `clock`.
+    pub fn with_instances(id: u64, series: u64, instances: Vec<String>, clock: Arc<dyn Clock>) -> Self {
+        assert!(series <= MAX_SERIES && !instances.is_empty(), "a writer of {series} series");
+        let spec = WriterSpec { id, series, start_ms: clock.now_ms() - 9_000_000, histograms: false };
         Self {
-            log: WriterLog { shape, rounds: Vec::new(), refused: Vec::new() },
+            log: WriterLog { spec, rounds: Vec::new(), rejections: Vec::new() },
             instances,
-            unknown: BTreeSet::new(),
+            unknown_rounds: BTreeSet::new(),
             clock,
-            patience: Duration::from_secs(60),
+            timeout: Duration::from_secs(60),
             connection: None,
         }
     }
 
-    /// With native histograms in part of its series ([`native::carries`]), sent by remote write 2.0 and 1.0 by turns.
+    /// Makes some series carry native histograms ([`native::is_histogram_series`]). Rounds then
+    /// alternate between remote write 2.0 and 1.0.
     #[must_use]
     pub fn with_histograms(mut self) -> Self {
-        self.log.shape.histograms = true;
+        self.log.spec.histograms = true;
         self
     }
 
-    /// With so long to wait for an answer; 60 s without this. What comes later is unknown.
+    /// Sets the response timeout, which is 60 s by default. The outcome of a round that times out
+    /// is unknown.
     #[must_use]
-    pub fn with_patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
-    /// Who it is.
-    pub fn shape(&self) -> Shape {
-        self.log.shape
+    /// Returns the parameters that determine the writer's samples.
+    pub fn spec(&self) -> WriterSpec {
+        self.log.spec
     }
 
-    /// What it did so far.
+    /// Returns the writer's history so far.
     pub fn log(&self) -> &WriterLog {
         &self.log
     }
 
-    /// The labels of its series number `n`, sorted.
-    fn labels(&self, n: u64) -> Vec<(&'static str, String)> {
-        let name = if self.log.shape.is_native(n) { NATIVE } else { FLOATS };
+    /// Returns the sorted labels of series number `n`.
+    fn series_labels(&self, n: u64) -> Vec<(&'static str, String)> {
+        let name = if self.log.spec.is_native(n) { HISTOGRAM_METRIC } else { FLOAT_METRIC };
         vec![
             ("__name__", name.to_owned()),
             ("instance", self.instances[n as usize % self.instances.len()].clone()),
             ("job", "oracle".to_owned()),
             ("n", n.to_string()),
-            ("writer", self.log.shape.id.to_string()),
+            ("writer", self.log.spec.id.to_string()),
         ]
     }
 
-    /// The body of a round's request, and its version.
-    fn body(&self, round: u64) -> Result<(Version, Vec<u8>)> {
-        let shape = self.log.shape;
-        let stamp = shape.stamp(round);
-        if !shape.histograms {
-            let series = (0..shape.series).map(|n| (self.labels(n), vec![(stamp, shape.value(round, n))]));
-            return Ok((Version::V1, write_body(series)));
+    /// Returns the protocol version and the compressed body of a round's request.
+    fn encode_round(&self, round: u64) -> Result<(Version, Vec<u8>)> {
+        let spec = self.log.spec;
+        let timestamp = spec.timestamp(round);
+        if !spec.histograms {
+            let series =
+                (0..spec.series).map(|n| (self.series_labels(n), vec![(timestamp, spec.value(round, n))]));
+            return Ok((Version::V1, encode_write_request(series)));
         }
+
         let series = |n: u64| -> Result<Series> {
-            let labels = Labels::from_pairs(self.labels(n))?;
+            let labels = Labels::from_pairs(self.series_labels(n))?;
             let series = Series { labels, ..Series::default() };
-            Ok(if shape.is_native(n) {
-                series.histogram(stamp, native::histogram(&shape, round, n))
+            Ok(if spec.is_native(n) {
+                series.with_histogram(timestamp, native::build_histogram(&spec, round, n))
             } else {
-                series.float(stamp, shape.value(round, n))
+                series.with_float(timestamp, spec.value(round, n))
             })
         };
-        let all: Vec<Series> = (0..shape.series).map(series).collect::<Result<_>>()?;
+
+        let all_series: Vec<Series> = (0..spec.series).map(series).collect::<Result<_>>()?;
         let (version, body) = match round % 2 {
-            0 => (Version::V2, body_v2(&all)),
-            _ => (Version::V1, body_v1(&all)),
+            0 => (Version::V2, encode_v2(&all_series)),
+            _ => (Version::V1, encode_v1(&all_series)),
         };
-        Ok((version, snap(&body)))
+        Ok((version, snappy_uncompressed(&body)))
     }
 
-    /// Sends the next round to `address`; gives the answer, or an error when the connection broke. Both are remembered.
+    /// Sends the next round to `address` and records the outcome. Fails if the connection breaks or
+    /// the round is rejected permanently.
     pub fn send(&mut self, address: &str) -> Result<Reply> {
         let round = self.log.rounds.len() as u64;
-        ensure!(round < MOST_ROUNDS, "writer {} has sent all it can", self.log.shape.id);
-        self.log.rounds.push(Round { invoked: self.clock.monotonic(), acked: None, tries: 0 });
+        ensure!(round < MAX_ROUNDS, "writer {} has reached its round limit", self.log.spec.id);
+        self.log.rounds.push(Round { invoked: self.clock.monotonic_time(), acked: None, attempts: 0 });
         self.send_round(address, round)
     }
 
-    /// Sends all rounds whose fate is unknown once more, as a sender's retry would.
+    /// Resends all rounds with an unknown outcome, as a real sender would.
     pub fn retry_unknown(&mut self, address: &str) -> Result<()> {
-        for round in self.unknown.clone() {
+        for round in self.unknown_rounds.clone() {
             self.send_round(address, round)?;
         }
         Ok(())
     }
 
-    /// Sends the first round whose fate is unknown once more, else the next one.
+    /// Resends the oldest round with an unknown outcome, or sends the next round if there is none.
     pub fn send_or_retry(&mut self, address: &str) -> Result<Reply> {
-        match self.unknown.first().copied() {
+        match self.unknown_rounds.first().copied() {
             Some(round) => self.send_round(address, round),
             None => self.send(address),
         }
     }
 
     fn send_round(&mut self, address: &str, round: u64) -> Result<Reply> {
-        self.unknown.insert(round);
-        self.log.rounds[round as usize].tries += 1;
-        let (version, body) = self.body(round)?;
-        let reply = match self.post(address, version, &body) {
+        self.unknown_rounds.insert(round);
+        self.log.rounds[round as usize].attempts += 1;
+
+        let (version, body) = self.encode_round(round)?;
+        let reply = match self.post_write_request(address, version, &body) {
             Ok(reply) => reply,
             Err(error) => {
                 self.connection = None;
                 return Err(error);
             }
         };
+
         if (200..300).contains(&reply.status) {
-            self.unknown.remove(&round);
-            self.log.rounds[round as usize].acked = Some(self.clock.monotonic());
-            self.told_all(round, version, &reply);
+            self.unknown_rounds.remove(&round);
+            self.log.rounds[round as usize].acked = Some(self.clock.monotonic_time());
+            self.check_written_headers(round, version, &reply);
         } else if (400..500).contains(&reply.status) {
-            let answer = format!("round {round}: {} {}", reply.status, reply.body);
-            self.log.refused.push(answer);
-            bail!("a valid request was refused for good: {} {}", reply.status, reply.body);
+            let rejection = format!("round {round}: {} {}", reply.status, reply.body);
+            self.log.rejections.push(rejection);
+            bail!("a valid request was rejected permanently: {} {}", reply.status, reply.body);
         }
         Ok(reply)
     }
 
-    /// An acknowledgement by 2.0 says how much was stored: all, also of what was there before.
-    fn told_all(&mut self, round: u64, version: Version, reply: &Reply) {
-        let shape = self.log.shape;
-        let told = |kind: &str, count: u64| {
+    /// Records a rejection unless a remote write 2.0 acknowledgement reports all samples as
+    /// written, including those that were already stored.
+    fn check_written_headers(&mut self, round: u64, version: Version, reply: &Reply) {
+        let spec = self.log.spec;
+        let reports_count = |kind: &str, count: u64| {
             reply.headers.contains(&format!("x-prometheus-remote-write-{kind}-written: {count}\r\n"))
         };
-        let all = told("samples", shape.series - shape.natives()) && told("histograms", shape.natives());
-        if version == Version::V2 && !all {
-            let answer = format!("round {round} was acknowledged, but not all of it: {}", reply.headers);
-            self.log.refused.push(answer);
+        let is_complete = reports_count("samples", spec.series - spec.histogram_series_count())
+            && reports_count("histograms", spec.histogram_series_count());
+        if version == Version::V2 && !is_complete {
+            let rejection = format!("round {round} was acknowledged, but not all of it: {}", reply.headers);
+            self.log.rejections.push(rejection);
         }
     }
 
-    fn post(&mut self, address: &str, version: Version, body: &[u8]) -> Result<Reply> {
+    fn post_write_request(&mut self, address: &str, version: Version, body: &[u8]) -> Result<Reply> {
         if self.connection.as_ref().is_none_or(|(to, _)| to != address) {
             let stream = TcpStream::connect(address).with_context(|| format!("connecting to {address}"))?;
             stream.set_nodelay(true)?;
-            stream.set_read_timeout(Some(self.patience))?;
+            stream.set_read_timeout(Some(self.timeout))?;
             self.connection = Some((address.to_owned(), BufReader::new(stream)));
         }
         let Some((_, reader)) = &mut self.connection else { bail!("no connection") };
-        let (content_type, number) = version.headers();
+
+        let (content_type, version_header) = version.headers();
         let head = format!(
             "POST /api/v1/write HTTP/1.1\r\nHost: {address}\r\nContent-Type: {content_type}\r\n\
-             Content-Encoding: snappy\r\nX-Prometheus-Remote-Write-Version: {number}\r\nContent-Length: {}\r\n\r\n",
+             Content-Encoding: snappy\r\nX-Prometheus-Remote-Write-Version: {version_header}\r\nContent-Length: {}\r\n\r\n",
             body.len()
         );
         reader.get_mut().write_all(head.as_bytes())?;
         reader.get_mut().write_all(body)?;
+
         let mut line = String::new();
         reader.read_line(&mut line)?;
         let status =
-            line.split(' ').nth(1).and_then(|s| s.parse().ok()).context("the answer has no status line")?;
+            line.split(' ').nth(1).and_then(|s| s.parse().ok()).context("the response has no status line")?;
+
         let mut headers = String::new();
         let mut length = 0;
         loop {
@@ -251,90 +268,96 @@ impl Writer {
             }
             headers.push_str(&header);
         }
+
         let mut body = vec![0; length];
         reader.read_exact(&mut body)?;
         Ok(Reply { status, headers, body: String::from_utf8_lossy(&body).into_owned() })
     }
 
-    /// Rounds acknowledged so far.
-    pub fn acked(&self) -> usize {
+    /// Returns the number of acknowledged rounds.
+    pub fn acked_rounds(&self) -> usize {
         self.log.rounds.iter().filter(|round| round.acked.is_some()).count()
     }
 
-    /// Rounds whose fate is unknown.
-    pub fn unknown(&self) -> usize {
-        self.unknown.len()
+    /// Returns the number of rounds with an unknown outcome.
+    pub fn unknown_round_count(&self) -> usize {
+        self.unknown_rounds.len()
     }
 
-    /// The timestamp of the newest round, seconds.
-    pub fn last_seconds(&self) -> f64 {
+    /// Returns the timestamp of the newest round in seconds.
+    pub fn last_timestamp_seconds(&self) -> f64 {
         let last = self.log.rounds.len().saturating_sub(1);
-        self.log.shape.stamp(last as u64) as f64 / 1000.0
+        self.log.spec.timestamp(last as u64) as f64 / 1000.0
     }
 
-    /// Reads everything of this writer back and compares. Gives how many samples there are.
-    pub fn check(&self, node: &Node) -> Result<usize> {
+    /// Reads all samples of this writer from `node` and checks them against its history. Returns
+    /// the number of stored samples.
+    pub fn check_stored_samples(&self, node: &Node) -> Result<usize> {
         let mut reader = Reader::new(0, Arc::clone(&self.clock));
-        reader.samples(self.log.shape, 0, &node.address)?;
-        let wrong = history::check(&self.log, &reader.reads);
-        if !wrong.is_empty() {
-            let first: Vec<String> = wrong.iter().take(5).map(ToString::to_string).collect();
-            bail!("writer {}: {} wrong samples, the first: {first:#?}", self.log.shape.id, wrong.len());
+        reader.read_samples(self.log.spec, 0, &node.address)?;
+        let violations = history::check(&self.log, &reader.reads);
+        if !violations.is_empty() {
+            let first: Vec<String> = violations.iter().take(5).map(ToString::to_string).collect();
+            bail!("writer {}: {} wrong samples, the first: {first:#?}", self.log.spec.id, violations.len());
         }
-        let Some(Seen::Samples(bits)) = reader.reads.first().map(|read| &read.seen) else { bail!("no read") };
+
+        let Some(ReadResult::Samples(bits)) = reader.reads.first().map(|read| &read.result) else {
+            bail!("no read")
+        };
         Ok(bits.iter().map(|round| round.count_ones() as usize).sum())
     }
 }
 
-/// A client that reads, and remembers what it saw.
+/// A client that queries the samples of writers and records the results.
 pub struct Reader {
     number: usize,
     clock: Arc<dyn Clock>,
-    patience: Duration,
-    /// What it was told so far.
+    timeout: Duration,
+    /// The successful reads so far.
     pub reads: Vec<Read>,
-    /// Reads that were not answered, or with an error.
+    /// The number of reads that got an error or no response.
     pub failed: u64,
     client: Option<(String, Client)>,
 }
 
 impl Reader {
-    /// A reader of that number, whose history is told in the time of `clock`.
+    /// Creates the reader with this number, which records its history with `clock`.
     pub fn new(number: usize, clock: Arc<dyn Clock>) -> Self {
-        let patience = Duration::from_secs(60);
-        Self { number, clock, patience, reads: Vec::new(), failed: 0, client: None }
+        let timeout = Duration::from_secs(60);
+        Self { number, clock, timeout, reads: Vec::new(), failed: 0, client: None }
     }
 
-    /// With so long to wait for an answer; 60 s without this.
+    /// Sets the response timeout, which is 60 s by default.
     #[must_use]
-    pub fn with_patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
-    fn ask(&mut self, address: &str, expression: &str, at_ms: i64) -> Result<Value> {
+    fn instant_query(&mut self, address: &str, expression: &str, time_ms: i64) -> Result<Value> {
         if self.client.as_ref().is_none_or(|(to, _)| to != address) {
-            self.client = Some((address.to_owned(), Client::new(address).with_patience(self.patience)));
+            self.client = Some((address.to_owned(), Client::new(address).with_read_timeout(self.timeout)));
         }
         let Some((_, client)) = &mut self.client else { bail!("no client") };
-        let time = at_ms as f64 / 1000.0;
-        let path = format!("/api/v1/query?query={}&time={time}", encoded(expression));
-        let answer: Value = serde_json::from_slice(&client.get(&path)?)?;
-        ensure!(answer["status"] == "success", "{expression}: {answer}");
-        Ok(answer["data"]["result"].clone())
+
+        let time = time_ms as f64 / 1000.0;
+        let path = format!("/api/v1/query?query={}&time={time}", percent_encode(expression));
+        let response: Value = serde_json::from_slice(&client.get(&path)?)?;
+        ensure!(response["status"] == "success", "{expression}: {response}");
+        Ok(response["data"]["result"].clone())
     }
 
-    fn read(
+    fn record_read(
         &mut self,
-        shape: Shape,
+        spec: WriterSpec,
         node: usize,
-        ask: impl FnOnce(&mut Self) -> Result<(Seen, Vec<history::Violation>)>,
+        query: impl FnOnce(&mut Self) -> Result<(ReadResult, Vec<history::Violation>)>,
     ) -> Result<()> {
-        let invoked = self.clock.monotonic();
-        match ask(self) {
-            Ok((seen, wrong)) => {
-                let (reader, writer, completed) = (self.number, shape.id, self.clock.monotonic());
-                self.reads.push(Read { reader, node, writer, invoked, completed, seen, wrong });
+        let invoked = self.clock.monotonic_time();
+        match query(self) {
+            Ok((result, violations)) => {
+                let (reader, writer, completed) = (self.number, spec.id, self.clock.monotonic_time());
+                self.reads.push(Read { reader, node, writer, invoked, completed, result, violations });
                 Ok(())
             }
             Err(error) => {
@@ -344,44 +367,50 @@ impl Reader {
         }
     }
 
-    /// Reads every sample of a writer from node `node` at `address`. An error is no answer, which is no wrong one.
-    pub fn samples(&mut self, shape: Shape, node: usize, address: &str) -> Result<()> {
-        self.read(shape, node, |this| {
-            let expression = format!("{{__name__=~\"{FLOATS}|{NATIVE}\",writer=\"{}\"}}[3h]", shape.id);
-            let result = this.ask(address, &expression, shape.start_ms + 2 * 3_600_000)?;
-            let (bits, wrong) = history::samples_of(shape, &result)?;
-            Ok((Seen::Samples(bits), wrong))
+    /// Reads all samples of a writer from node `node` at `address`, and records the result. A
+    /// failed read violates no invariant.
+    pub fn read_samples(&mut self, spec: WriterSpec, node: usize, address: &str) -> Result<()> {
+        self.record_read(spec, node, |this| {
+            let expression =
+                format!("{{__name__=~\"{FLOAT_METRIC}|{HISTOGRAM_METRIC}\",writer=\"{}\"}}[3h]", spec.id);
+            let result = this.instant_query(address, &expression, spec.start_ms + 2 * 3_600_000)?;
+            let (bits, violations) = history::parse_samples(spec, &result)?;
+            Ok((ReadResult::Samples(bits), violations))
         })
     }
 
-    /// Counts and sums the samples of a writer, as [`Reader::samples`] reads them.
-    pub fn sums(&mut self, shape: Shape, node: usize, address: &str) -> Result<()> {
-        self.read(shape, node, |this| {
-            let writer = format!("writer=\"{}\"", shape.id);
-            let named =
-                |is: &str, what: String| format!("label_replace({what}, \"is\", \"{is}\", \"\", \"\")");
-            // Histograms of several kinds have no sum together.
-            let all = [
-                named(
+    /// Like [`Reader::read_samples`], but queries only the count and the sum of the samples.
+    pub fn read_sums(&mut self, spec: WriterSpec, node: usize, address: &str) -> Result<()> {
+        self.record_read(spec, node, |this| {
+            let writer = format!("writer=\"{}\"", spec.id);
+            let with_label =
+                |label: &str, expression: String| format!("label_replace({expression}, \"is\", \"{label}\", \"\", \"\")");
+
+            // Histograms with different bucket kinds cannot be added, so take the sum of each
+            // series first.
+            let expressions = [
+                with_label(
                     "count",
-                    format!("sum(count_over_time({{__name__=~\"{FLOATS}|{NATIVE}\",{writer}}}[3h]))"),
+                    format!("sum(count_over_time({{__name__=~\"{FLOAT_METRIC}|{HISTOGRAM_METRIC}\",{writer}}}[3h]))"),
                 ),
-                named("sum", format!("sum(sum_over_time({FLOATS}{{{writer}}}[3h]))")),
-                named(
+                with_label("sum", format!("sum(sum_over_time({FLOAT_METRIC}{{{writer}}}[3h]))")),
+                with_label(
                     "natives",
-                    format!("sum(histogram_sum(sum by (n) (sum_over_time({NATIVE}{{{writer}}}[3h]))))"),
+                    format!("sum(histogram_sum(sum by (n) (sum_over_time({HISTOGRAM_METRIC}{{{writer}}}[3h]))))"),
                 ),
             ];
-            let result = this.ask(address, &all.join(" or "), shape.start_ms + 2 * 3_600_000)?;
-            let value = |is: &str| -> Result<f64> {
-                let all = result.as_array().context("a vector")?;
-                match all.iter().find(|series| series["metric"]["is"] == is) {
+
+            let result = this.instant_query(address, &expressions.join(" or "), spec.start_ms + 2 * 3_600_000)?;
+            let value = |label: &str| -> Result<f64> {
+                let vector = result.as_array().context("a vector")?;
+                match vector.iter().find(|series| series["metric"]["is"] == label) {
                     None => Ok(0.0),
                     Some(series) => Ok(series["value"][1].as_str().context("a value")?.parse()?),
                 }
             };
+
             let sum = value("sum")? + value("natives")?;
-            Ok((Seen::Sums { count: value("count")?, sum }, Vec::new()))
+            Ok((ReadResult::Sums { count: value("count")?, sum }, Vec::new()))
         })
     }
 }
@@ -389,33 +418,35 @@ impl Reader {
 /// A series to send: sorted labels, and samples ascending in time.
 pub type SeriesToSend = (Vec<(&'static str, String)>, Vec<(i64, f64)>);
 
-/// A remote-write 1.0 body of `series`.
-pub fn write_body(series: impl IntoIterator<Item = SeriesToSend>) -> Vec<u8> {
+/// Encodes `series` as a compressed remote write 1.0 body.
+pub fn encode_write_request(series: impl IntoIterator<Item = SeriesToSend>) -> Vec<u8> {
     let mut message = Vec::new();
     for (labels, samples) in series {
-        let mut one = Vec::new();
+        let mut time_series = Vec::new();
         for (name, value) in labels {
             let mut label = Vec::new();
-            field(&mut label, 1, name.as_bytes());
-            field(&mut label, 2, value.as_bytes());
-            field(&mut one, 1, &label);
+            put_bytes_field(&mut label, 1, name.as_bytes());
+            put_bytes_field(&mut label, 2, value.as_bytes());
+            put_bytes_field(&mut time_series, 1, &label);
         }
-        for (stamp, value) in samples {
+
+        for (timestamp, value) in samples {
             let mut sample = vec![1 << 3 | 1];
             sample.extend_from_slice(&value.to_le_bytes());
             sample.push(2 << 3);
-            varint(&mut sample, stamp as u64);
-            field(&mut one, 2, &sample);
+            put_varint(&mut sample, timestamp as u64);
+            put_bytes_field(&mut time_series, 2, &sample);
         }
-        field(&mut message, 1, &one);
+        put_bytes_field(&mut message, 1, &time_series);
     }
-    snap(&message)
+    snappy_uncompressed(&message)
 }
 
-/// Snappy's block format with literals only: no compression is needed here.
-fn snap(bytes: &[u8]) -> Vec<u8> {
+/// Encodes `bytes` in Snappy's block format with literals only, because no actual compression is
+/// needed.
+fn snappy_uncompressed(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + bytes.len() / 1000 + 16);
-    varint(&mut out, bytes.len() as u64);
+    put_varint(&mut out, bytes.len() as u64);
     for part in bytes.chunks(1 << 16) {
         let last = part.len() - 1;
         out.extend_from_slice(&[61 << 2, last as u8, (last >> 8) as u8]);

@@ -1,5 +1,6 @@
-//! A network of packets: each node in a namespace of its own on a bridge, with rules that drop some or all
-//! packets from other nodes. Needs root, `ip` and `nft`. Clients come from outside and are not touched.
+//! A network for packet-level faults: each node has its own namespace on a bridge, with rules that
+//! drop some or all packets from other nodes. Needs root, `ip` and `nft`. Clients connect from
+//! outside and are not affected.
 
 use std::io::Write as _;
 use std::net::Ipv4Addr;
@@ -9,35 +10,37 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context as _, Result, ensure};
 use tempfile::TempDir;
 
-use crate::node::Launch;
+use crate::node::LaunchOptions;
 
-/// Ports of a node in its namespace: for clients, for other nodes.
+/// The client port and the peer port of a node in its namespace.
 const PORTS: (u16, u16) = (9090, 9095);
 /// The last byte of the first node's address; the bridge has 1.
-const FIRST: u8 = 10;
+const FIRST_NODE_OCTET: u8 = 10;
 
-/// What this machine lacks for it; `None` = nothing.
-pub fn missing() -> Option<String> {
-    if let Some(tool) = ["ip", "nft"].iter().find(|tool| run(&[tool, "-V"], None).is_err()) {
+/// Returns the prerequisite for network namespaces that this machine lacks, if any.
+pub fn missing_prerequisite() -> Option<String> {
+    if let Some(tool) = ["ip", "nft"].iter().find(|tool| run_command(&[tool, "-V"], None).is_err()) {
         return Some(format!("it needs {tool}"));
     }
-    let tried = Packets::new(1).and_then(|packets| packets.drop_some(0, 50));
+    let tried = PacketNetwork::new(1).and_then(|packets| packets.set_packet_loss(0, 50));
     tried.err().map(|error| format!("it needs network namespaces with nftables: {error:#}"))
 }
 
-/// The namespaces of a cluster's nodes and the bridge between them; gone when dropped.
+/// The network namespaces of a cluster's nodes and the bridge between them. They are removed on
+/// drop.
 #[derive(Debug)]
-pub struct Packets {
-    /// What names begin with: interfaces have 15 bytes at most.
+pub struct PacketNetwork {
+    /// The name of the bridge, and the prefix of all other names. Interface names have at most 15
+    /// bytes.
     name: String,
-    net: [u8; 3],
+    subnet: [u8; 3],
     nodes: usize,
-    /// Holds the secret that nodes show each other.
-    folder: TempDir,
+    /// Holds the file with the cluster secret.
+    dir: TempDir,
 }
 
-fn run(words: &[&str], input: Option<&str>) -> Result<String> {
-    let (program, arguments) = words.split_first().context("a program")?;
+fn run_command(command_line: &[&str], input: Option<&str>) -> Result<String> {
+    let (program, arguments) = command_line.split_first().context("a program")?;
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::piped())
@@ -48,127 +51,141 @@ fn run(words: &[&str], input: Option<&str>) -> Result<String> {
     if let (Some(input), Some(mut stdin)) = (input, child.stdin.take()) {
         stdin.write_all(input.as_bytes())?;
     }
+
     let output = child.wait_with_output()?;
     ensure!(
         output.status.success(),
         "{}: {}",
-        words.join(" "),
+        command_line.join(" "),
         String::from_utf8_lossy(&output.stderr).trim()
     );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-impl Packets {
-    /// Namespaces for so many nodes, which all reach each other and this one.
+impl PacketNetwork {
+    /// Creates namespaces for `nodes` nodes, which can reach each other and the test's own
+    /// namespace.
     pub fn new(nodes: usize) -> Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let pid = std::process::id();
-        // A network of its own for each: others may test here at the same time.
-        let place = (pid.wrapping_mul(31) + number) % (1 << 14);
-        let packets = Self {
+
+        // Use a separate subnet, because other tests may run on this machine at the same time.
+        let subnet_index = (pid.wrapping_mul(31) + number) % (1 << 14);
+        let network = Self {
             name: format!("ib{pid:x}{number}"),
-            net: [10, 64 | (place >> 8) as u8, place as u8],
+            subnet: [10, 64 | (subnet_index >> 8) as u8, subnet_index as u8],
             nodes,
-            folder: tempfile::tempdir()?,
+            dir: tempfile::tempdir()?,
         };
-        std::fs::write(packets.folder.path().join("secret"), "a secret of the tests, long enough")?;
-        let bridge = &packets.name;
-        let ip = |line: &str| run(&["ip"].into_iter().chain(line.split(' ')).collect::<Vec<_>>(), None);
+        std::fs::write(network.dir.path().join("secret"), "a secret of the tests, long enough")?;
+
+        let bridge = &network.name;
+        let ip =
+            |line: &str| run_command(&["ip"].into_iter().chain(line.split(' ')).collect::<Vec<_>>(), None);
         ip(&format!("link add {bridge} type bridge"))?;
-        ip(&format!("addr add {}/24 dev {bridge}", packets.address(1)))?;
+        ip(&format!("addr add {}/24 dev {bridge}", network.host_address(1)))?;
         ip(&format!("link set {bridge} up"))?;
-        for at in 0..nodes {
-            let (namespace, link) = (packets.namespace(at), format!("{bridge}{}", (b'a' + at as u8) as char));
+
+        for index in 0..nodes {
+            let (namespace, link) =
+                (network.namespace(index), format!("{bridge}{}", (b'a' + index as u8) as char));
             ip(&format!("netns add {namespace}"))?;
             ip(&format!("link add {link} type veth peer name eth0 netns {namespace}"))?;
             ip(&format!("link set {link} master {bridge} up"))?;
-            ip(&format!("-n {namespace} addr add {}/24 dev eth0", packets.node(at)))?;
+            ip(&format!("-n {namespace} addr add {}/24 dev eth0", network.node_ip(index)))?;
             ip(&format!("-n {namespace} link set eth0 up"))?;
             ip(&format!("-n {namespace} link set lo up"))?;
         }
-        Ok(packets)
+        Ok(network)
     }
 
-    fn address(&self, last: u8) -> Ipv4Addr {
-        let [a, b, c] = self.net;
-        Ipv4Addr::new(a, b, c, last)
+    fn host_address(&self, last_octet: u8) -> Ipv4Addr {
+        let [a, b, c] = self.subnet;
+        Ipv4Addr::new(a, b, c, last_octet)
     }
 
-    fn node(&self, at: usize) -> Ipv4Addr {
-        self.address(FIRST + at as u8)
+    fn node_ip(&self, index: usize) -> Ipv4Addr {
+        self.host_address(FIRST_NODE_OCTET + index as u8)
     }
 
-    fn namespace(&self, at: usize) -> String {
-        format!("{}n{at}", self.name)
+    fn namespace(&self, index: usize) -> String {
+        format!("{}n{index}", self.name)
     }
 
-    /// Where clients and where other nodes reach a node.
-    pub fn addresses(&self, at: usize) -> (String, String) {
-        let node = self.node(at);
+    /// Returns the client address and the peer address of a node.
+    pub fn addresses(&self, index: usize) -> (String, String) {
+        let node = self.node_ip(index);
         (format!("{node}:{}", PORTS.0), format!("{node}:{}", PORTS.1))
     }
 
-    /// The flags of nodes that listen on other addresses than loopback.
+    /// Returns the flags that nodes need to listen on non-loopback addresses.
     pub(crate) fn flags(&self) -> Vec<String> {
-        let secret = self.folder.path().join("secret");
+        let secret = self.dir.path().join("secret");
         vec!["--cluster.insecure".to_owned(), format!("--cluster.secret-file={}", secret.display())]
     }
 
-    /// How a node is started in its namespace.
-    pub fn launch(&self, at: usize) -> Launch {
-        let under = ["ip", "netns", "exec", &self.namespace(at)].map(str::to_owned).to_vec();
-        Launch { under, listen: Some(self.addresses(at)), ..Launch::default() }
+    /// Returns the launch options that start a node in its namespace.
+    pub fn launch_options(&self, index: usize) -> LaunchOptions {
+        let wrapper = ["ip", "netns", "exec", &self.namespace(index)].map(str::to_owned).to_vec();
+        LaunchOptions { wrapper, listen: Some(self.addresses(index)), ..LaunchOptions::default() }
     }
 
-    /// From now on a node loses `percent` of the packets that come from other nodes.
-    pub fn drop_some(&self, at: usize, percent: u8) -> Result<()> {
-        self.rule(at, &format!("ip saddr {} numgen random mod 100 < {percent}", self.others()), "")
+    /// Makes a node drop `percent` percent of the packets from other nodes.
+    pub fn set_packet_loss(&self, index: usize, percent: u8) -> Result<()> {
+        self.install_rules(
+            index,
+            &format!("ip saddr {} numgen random mod 100 < {percent}", self.node_address_range()),
+            "",
+        )
     }
 
-    /// From now on nothing passes between a node and the others.
-    pub fn isolate(&self, at: usize) -> Result<()> {
-        let others = self.others();
-        self.rule(at, &format!("ip saddr {others}"), &format!("ip daddr {others} drop;"))
+    /// Drops all packets between a node and the others, in both directions.
+    pub fn isolate(&self, index: usize) -> Result<()> {
+        let others = self.node_address_range();
+        self.install_rules(index, &format!("ip saddr {others}"), &format!("ip daddr {others} drop;"))
     }
 
-    /// The addresses of all nodes.
-    fn others(&self) -> String {
-        format!("{}-{}", self.node(0), self.node(self.nodes.max(2) - 1))
+    /// Returns the address range of all nodes, in nftables syntax.
+    fn node_address_range(&self) -> String {
+        format!("{}-{}", self.node_ip(0), self.node_ip(self.nodes.max(2) - 1))
     }
 
-    fn rule(&self, at: usize, arriving: &str, leaving: &str) -> Result<()> {
+    fn install_rules(&self, index: usize, input_match: &str, output_rule: &str) -> Result<()> {
         let rules = format!(
             "table inet faults {{\n\
-             chain arriving {{ type filter hook input priority 0; iif \"eth0\" {arriving} counter drop; }}\n\
-             chain leaving {{ type filter hook output priority 0; {leaving} }}\n}}\n"
+             chain arriving {{ type filter hook input priority 0; iif \"eth0\" {input_match} counter drop; }}\n\
+             chain leaving {{ type filter hook output priority 0; {output_rule} }}\n}}\n"
         );
-        run(&["ip", "netns", "exec", &self.namespace(at), "nft", "-f", "-"], Some(&rules)).map(|_| ())
+        run_command(&["ip", "netns", "exec", &self.namespace(index), "nft", "-f", "-"], Some(&rules))
+            .map(|_| ())
     }
 
-    /// How many packets a node has lost by that.
-    pub fn dropped(&self, at: usize) -> Result<u64> {
-        let text = run(
-            &["ip", "netns", "exec", &self.namespace(at), "nft", "list", "table", "inet", "faults"],
+    /// Returns the number of incoming packets that a node's rules have dropped.
+    pub fn dropped_packets(&self, index: usize) -> Result<u64> {
+        let text = run_command(
+            &["ip", "netns", "exec", &self.namespace(index), "nft", "list", "table", "inet", "faults"],
             None,
         )?;
         let count = text.split("counter packets ").nth(1).and_then(|rest| rest.split(' ').next());
         Ok(count.context("a rule that counts")?.parse()?)
     }
 
-    /// The node loses nothing any more.
-    pub fn heal(&self, at: usize) -> Result<()> {
-        let line = ["ip", "netns", "exec", &self.namespace(at), "nft", "delete", "table", "inet", "faults"];
-        run(&line, None).map(|_| ())
+    /// Removes the rules that drop a node's packets.
+    pub fn heal(&self, index: usize) -> Result<()> {
+        let line =
+            ["ip", "netns", "exec", &self.namespace(index), "nft", "delete", "table", "inet", "faults"];
+        run_command(&line, None).map(|_| ())
     }
 }
 
-impl Drop for Packets {
+impl Drop for PacketNetwork {
     fn drop(&mut self) {
-        // What was not made cannot be removed; links between namespaces go with these.
-        for at in 0..self.nodes {
-            let _ = run(&["ip", "netns", "del", &self.namespace(at)], None);
+        // Errors are ignored because setup may have been incomplete. Deleting a namespace also
+        // deletes its links.
+        for index in 0..self.nodes {
+            let _ = run_command(&["ip", "netns", "del", &self.namespace(index)], None);
         }
-        let _ = run(&["ip", "link", "del", &self.name], None);
+        let _ = run_command(&["ip", "link", "del", &self.name], None);
     }
 }

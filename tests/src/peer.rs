@@ -1,4 +1,5 @@
-//! Other programs that scenarios need beside ours: found, started, and ended with the test.
+//! Finds and starts the third-party binaries that scenarios need, and stops them when the test
+//! ends.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -7,51 +8,55 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 
-/// A process that is ended with the test.
+/// A child process that is killed on drop.
 #[derive(Debug)]
-pub struct Helper(pub Child);
+pub struct ChildGuard(pub Child);
 
-impl Drop for Helper {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // Ended already is fine: nothing may be left behind.
+        // No process may outlive the test. An error means that it has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
 /// The path of one of the repository's scripts.
-pub fn script(name: &str) -> PathBuf {
+pub fn script_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace").join("scripts").join(name)
 }
 
-/// Debian's Prometheus, unpacked; `Err` says why there is none.
-pub fn prometheus() -> Result<String, String> {
-    of_prometheus("prometheus")
+/// Returns the path of Debian's Prometheus, unpacked, or the reason why it is unavailable.
+pub fn debian_prometheus() -> Result<String, String> {
+    debian_prometheus_binary("prometheus")
 }
 
-/// A program of Debian's package `prometheus`, unpacked; `Err` says why there is none.
-pub fn of_prometheus(program: &str) -> Result<String, String> {
-    of_package("prometheus", program)
+/// Returns the path of a binary from Debian's package `prometheus`, unpacked, or the reason why it
+/// is unavailable.
+pub fn debian_prometheus_binary(binary: &str) -> Result<String, String> {
+    debian_package_binary("prometheus", binary)
 }
 
-/// A program of a package of Debian's, unpacked; `Err` says why there is none.
-pub fn of_package(package: &str, program: &str) -> Result<String, String> {
-    path_from("peers.sh", &[package, program])
+/// Returns the path of a binary from a Debian package, unpacked, or the reason why it is
+/// unavailable.
+pub fn debian_package_binary(package: &str, binary: &str) -> Result<String, String> {
+    path_from_script("peers.sh", &[package, binary])
 }
 
-/// The binary `prometheus` or `promtool` of Prometheus 3, built on first use; `Err` says why there is none (tier `peers`).
-pub fn of_prometheus3(binary: &str) -> Result<String, String> {
-    path_from("prometheus3.sh", &[binary])
+/// Returns the path of `prometheus` or `promtool` from Prometheus 3, built on first use, or the
+/// reason why it is unavailable (tier `peers`).
+pub fn prometheus3_binary(binary: &str) -> Result<String, String> {
+    path_from_script("prometheus3.sh", &[binary])
 }
 
-/// The binary of SeaweedFS, installed on first use; `Err` says why there is none (tier `peers`).
-pub fn seaweedfs() -> Result<String, String> {
-    path_from("seaweedfs.sh", &[])
+/// Returns the path of SeaweedFS, installed on first use, or the reason why it is unavailable (tier
+/// `peers`).
+pub fn seaweedfs_binary() -> Result<String, String> {
+    path_from_script("seaweedfs.sh", &[])
 }
 
 /// The path that one of the repository's scripts prints, or its error message.
-fn path_from(name: &str, arguments: &[&str]) -> Result<String, String> {
-    let output = Command::new(script(name)).args(arguments).output();
+fn path_from_script(name: &str, arguments: &[&str]) -> Result<String, String> {
+    let output = Command::new(script_path(name)).args(arguments).output();
     let output = output.map_err(|e| e.to_string())?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
@@ -59,27 +64,29 @@ fn path_from(name: &str, arguments: &[&str]) -> Result<String, String> {
     Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
 }
 
-/// Starts the Prometheus at `program`, without anything to scrape and with an empty store in `folder`, and waits until it
-/// takes remote writes; gives it and its address.
+/// Starts the Prometheus at `binary` without scrape targets and with empty storage in `dir`, and
+/// waits until it accepts remote writes. Returns the process and its address.
 ///
 /// # Errors
-/// When it does not say within a minute that it is ready.
-pub fn start_prometheus(program: &str, folder: &Path, features: &str) -> Result<(Helper, String)> {
-    std::fs::create_dir_all(folder)?;
-    let config = folder.join("prometheus.yml");
+/// Prometheus does not log within a minute that it is ready.
+pub fn start_prometheus(binary: &str, dir: &Path, features: &str) -> Result<(ChildGuard, String)> {
+    std::fs::create_dir_all(dir)?;
+    let config = dir.join("prometheus.yml");
     std::fs::write(&config, "scrape_configs: []\n")?;
-    let mut child = Command::new(program)
+
+    let mut child = Command::new(binary)
         .arg(format!("--config.file={}", config.display()))
-        .arg(format!("--storage.tsdb.path={}", folder.join("data").display()))
+        .arg(format!("--storage.tsdb.path={}", dir.join("data").display()))
         .args(["--web.listen-address=127.0.0.1:0", "--web.enable-remote-write-receiver", features])
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()?;
     let log = BufReader::new(child.stderr.take().context("standard error is piped")?);
-    let child = Helper(child);
+    let child = ChildGuard(child);
+
     let (sender, address) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        // The two come in either order.
+        // The address and the readiness are logged in either order.
         let (mut listening, mut ready) = (None, false);
         for line in log.lines().map_while(Result::ok) {
             if line.contains("msg=\"Listening on\"") {
@@ -92,6 +99,7 @@ pub fn start_prometheus(program: &str, folder: &Path, features: &str) -> Result<
             }
         }
     });
+
     let address = address.recv_timeout(Duration::from_secs(60));
-    Ok((child, address.context("Prometheus says that it is ready")?))
+    Ok((child, address.context("Prometheus did not become ready")?))
 }

@@ -1,4 +1,5 @@
-//! A Kubernetes API server that stores the objects it is given, mostly pods, and records its clients.
+//! A mock Kubernetes API server that serves the objects a test adds, mostly pods, and records its
+//! requests.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -11,30 +12,30 @@ use model::seam::{Clock as _, SystemClock};
 use parking_lot::{Condvar, Mutex};
 use serde_json::{Value, json};
 
-/// How often a watch writes an empty line: so it ends soon after its client.
-const SIGN: Duration = Duration::from_secs(1);
+/// How often a watch writes an empty line, so that it ends soon after its client disconnects.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A request.
+/// A request that the mock API server received.
 #[derive(Clone, Copy, Debug)]
-pub struct Asked {
-    /// When it came, ms since 1970.
+pub struct RecordedRequest {
+    /// The arrival time in Unix milliseconds.
     pub at_ms: i64,
-    /// The process that asked, see [`crate::stubs::HEADERS`].
+    /// The process that sent the request, see [`crate::stubs::PID_HEADER_CONFIG`].
     pub process: u32,
 }
 
-/// Objects of a kind: all changes, in their order.
+/// All watch events for the objects of one kind, in order.
 type Changes = Vec<(&'static str, Value)>;
 
 #[derive(Default)]
 struct State {
-    /// By group, version and plural: `v1/pods`.
+    /// The changes by group, version and plural name, such as `v1/pods`.
     kinds: BTreeMap<String, Changes>,
-    asked: Vec<Asked>,
+    requests: Vec<RecordedRequest>,
 }
 
-/// The objects that are left after all changes.
-fn current(changes: &[(&str, Value)]) -> Vec<Value> {
+/// Returns the objects that exist after all `changes`.
+fn current_objects(changes: &[(&str, Value)]) -> Vec<Value> {
     let key = |object: &Value| {
         let metadata = &object["metadata"];
         format!("{}/{}", metadata["namespace"], metadata["name"])
@@ -49,28 +50,29 @@ fn current(changes: &[(&str, Value)]) -> Vec<Value> {
     objects.into_values().collect()
 }
 
-/// The server.
+/// A mock Kubernetes API server.
 #[derive(Clone)]
-pub struct Pods {
-    /// `127.0.0.2:PORT`: the same server for every node, and on no node's own loopback.
+pub struct MockKubernetes {
+    /// `127.0.0.2:PORT`, which is the same server for every node and is not a node's own loopback
+    /// address.
     pub address: String,
     state: Arc<(Mutex<State>, Condvar)>,
 }
 
-impl Pods {
-    /// Starts it, without pods.
+impl MockKubernetes {
+    /// Starts the server without any objects.
     ///
     /// # Errors
     /// No port is free.
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.2:0")?;
         let server = Self { address: listener.local_addr()?.to_string(), state: Arc::default() };
-        let of = server.clone();
+        let handle = server.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                let of = of.clone();
-                // A client that goes away ends it.
-                std::thread::spawn(move || of.answer(stream));
+                let handle = handle.clone();
+                // The thread ends when the client disconnects.
+                std::thread::spawn(move || handle.serve_connection(stream));
             }
         });
         Ok(server)
@@ -80,7 +82,7 @@ impl Pods {
     ///
     /// # Errors
     /// The address has no port.
-    pub fn add(&self, name: &str, address: &str) -> Result<()> {
+    pub fn add_pod(&self, name: &str, address: &str) -> Result<()> {
         let (ip, port) = address.rsplit_once(':').context("a port")?;
         let port: u16 = port.parse()?;
         self.put(
@@ -94,17 +96,18 @@ impl Pods {
         Ok(())
     }
 
-    /// Adds an object of a kind (`group/version/plural`), or changes the one of its name.
+    /// Adds an object of a kind (`group/version/plural`), or replaces the object with the same
+    /// name.
     pub fn put(&self, kind: &str, object: Value) {
-        self.change(kind, "MODIFIED", object);
+        self.record_change(kind, "MODIFIED", object);
     }
 
     /// Deletes an object.
     pub fn delete(&self, kind: &str, namespace: &str, name: &str) {
-        self.change(kind, "DELETED", json!({"metadata": {"namespace": namespace, "name": name}}));
+        self.record_change(kind, "DELETED", json!({"metadata": {"namespace": namespace, "name": name}}));
     }
 
-    fn change(&self, kind: &str, change: &'static str, mut object: Value) {
+    fn record_change(&self, kind: &str, change: &'static str, mut object: Value) {
         let mut state = self.state.0.lock();
         let changes = state.kinds.entry(kind.to_owned()).or_default();
         object["metadata"]["resourceVersion"] = (changes.len() + 1).to_string().into();
@@ -112,23 +115,24 @@ impl Pods {
         self.state.1.notify_all();
     }
 
-    /// The objects of a kind.
+    /// Returns the current objects of a kind.
     pub fn objects(&self, kind: &str) -> Vec<Value> {
-        self.state.0.lock().kinds.get(kind).map(|changes| current(changes)).unwrap_or_default()
+        self.state.0.lock().kinds.get(kind).map(|changes| current_objects(changes)).unwrap_or_default()
     }
 
     /// All requests so far.
-    pub fn asked(&self) -> Vec<Asked> {
-        self.state.0.lock().asked.clone()
+    pub fn requests(&self) -> Vec<RecordedRequest> {
+        self.state.0.lock().requests.clone()
     }
 
-    fn answer(&self, mut stream: TcpStream) -> Result<()> {
+    fn serve_connection(&self, mut stream: TcpStream) -> Result<()> {
         let mut reader = BufReader::new(stream.try_clone()?);
         loop {
             let mut line = String::new();
             if reader.read_line(&mut line)? == 0 {
                 return Ok(());
             }
+
             let (mut process, mut length) = (0, 0);
             loop {
                 let mut header = String::new();
@@ -140,14 +144,20 @@ impl Pods {
                     length = value.trim().parse()?;
                 }
             }
-            self.state.0.lock().asked.push(Asked { at_ms: SystemClock::new().now_ms(), process });
+            self.state
+                .0
+                .lock()
+                .requests
+                .push(RecordedRequest { at_ms: SystemClock::new().now_ms(), process });
+
             let path = line.split([' ', '?']).nth(1).context("a path")?;
             let mut parts: Vec<&str> = path.split('/').skip(2).collect();
             if parts.contains(&"namespaces") {
                 // `v1/namespaces/NAMESPACE/secrets/NAME`
-                let at = parts.iter().position(|part| *part == "namespaces").context("a namespace")?;
-                parts.drain(at..at + 2);
+                let position = parts.iter().position(|part| *part == "namespaces").context("a namespace")?;
+                parts.drain(position..position + 2);
             }
+
             if line.starts_with("POST ") {
                 let object: Value = serde_json::from_reader((&mut reader).take(length))?;
                 let kind = parts.join("/");
@@ -165,55 +175,65 @@ impl Pods {
                 )?;
                 continue;
             }
+
             if line.contains("watch=true") {
-                let since = line.split_once("resourceVersion=").context("a version")?.1;
-                let since = since.split(['&', ' ']).next().context("a version")?.parse()?;
-                return self.watch(&mut stream, &parts.join("/"), since);
+                let resource_version = line.split_once("resourceVersion=").context("a version")?.1;
+                let resource_version =
+                    resource_version.split(['&', ' ']).next().context("a version")?.parse()?;
+                return self.serve_watch(&mut stream, &parts.join("/"), resource_version);
             }
-            let Some(answer) = self.found(&parts) else {
+
+            let Some(resource) = self.find_resource(&parts) else {
                 write!(stream, "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n")?;
                 continue;
             };
-            let list = answer.to_string();
+            let body = resource.to_string();
             write!(
                 stream,
-                "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{list}",
-                list.len()
+                "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
+                body.len()
             )?;
         }
     }
 
-    /// A list of objects, one of them, or the kinds of a group.
-    fn found(&self, parts: &[&str]) -> Option<Value> {
+    /// Returns the resource at a path: a list of objects, a single object, or the kinds of an API
+    /// group.
+    fn find_resource(&self, parts: &[&str]) -> Option<Value> {
         let state = self.state.0.lock();
         let path = parts.join("/");
-        let all = |kind: &str| state.kinds.get(kind).map(|changes| (current(changes), changes.len()));
-        if let Some((items, version)) = all(&path).or_else(|| (path == "v1/pods").then(Default::default)) {
+        let list_kind =
+            |kind: &str| state.kinds.get(kind).map(|changes| (current_objects(changes), changes.len()));
+        if let Some((items, version)) =
+            list_kind(&path).or_else(|| (path == "v1/pods").then(Default::default))
+        {
             return Some(json!({"metadata": {"resourceVersion": version.to_string()}, "items": items}));
         }
+
         let names = state.kinds.keys().filter_map(|kind| kind.strip_prefix(&path)?.strip_prefix('/'));
         let names: Vec<Value> = names.map(|name| json!({"name": name})).collect();
         if !names.is_empty() {
             return Some(json!({"resources": names}));
         }
+
         let (name, kind) = parts.split_last()?;
-        all(&kind.join("/"))?.0.into_iter().find(|object| object["metadata"]["name"] == *name)
+        list_kind(&kind.join("/"))?.0.into_iter().find(|object| object["metadata"]["name"] == *name)
     }
 
-    /// Tells of changes that came after the first `known`, until the client is gone.
-    fn watch(&self, stream: &mut TcpStream, kind: &str, mut known: usize) -> Result<()> {
+    /// Streams the changes of a kind after the first `sent`, until the client disconnects.
+    fn serve_watch(&self, stream: &mut TcpStream, kind: &str, mut sent: usize) -> Result<()> {
         write!(stream, "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n")?;
         loop {
-            let new = {
+            let new_changes = {
                 let mut state = self.state.0.lock();
                 let count = |state: &State| state.kinds.get(kind).map_or(0, Vec::len);
-                if count(&state) == known {
-                    self.state.1.wait_for(&mut state, SIGN);
+                if count(&state) == sent {
+                    self.state.1.wait_for(&mut state, HEARTBEAT_INTERVAL);
                 }
-                state.kinds.get(kind).map(|changes| changes[known..].to_vec()).unwrap_or_default()
+                state.kinds.get(kind).map(|changes| changes[sent..].to_vec()).unwrap_or_default()
             };
-            known += new.len();
-            for (change, object) in new {
+
+            sent += new_changes.len();
+            for (change, object) in new_changes {
                 writeln!(stream, "{}", json!({"type": change, "object": object}))?;
             }
             writeln!(stream)?;

@@ -41,11 +41,11 @@ const SHARDS: u32 = 6;
 /// Longer than a restarted node takes to seal its days.
 const SEALING_GRACE_MS: i64 = 10_000;
 
-/// What a run does.
+/// The parameters of one run of the production scenario.
 pub struct Plan {
     /// Determines the order of the actions and the nodes that they affect.
     pub seed: u64,
-    /// Each runs at least once, after the initial rolling restart.
+    /// The actions to run. Each runs at least once, after the initial rolling restart.
     pub actions: Vec<Action>,
     /// The actions are repeated until this time has passed.
     pub duration: Duration,
@@ -69,7 +69,7 @@ pub fn run(plan: &Plan) -> Result<()> {
     let mut production = Production::start(plan).context("starting the cluster")?;
     let Err(error) = production.run_schedule(plan) else { return Ok(()) };
 
-    let logs = crate::scenario::keep("production", plan.seed, &production.cluster.logs())?;
+    let logs = crate::scenario::save_logs("production", plan.seed, &production.cluster.logs())?;
     Err(error.context(format!("production with seed {}; the logs are in {}", plan.seed, logs.display())))
 }
 
@@ -77,7 +77,7 @@ impl Production {
     fn start(plan: &Plan) -> Result<Self> {
         let clock = SystemClock::new();
         let security = Arc::new(Security::new()?);
-        let workloads = workloads::all(plan, &security)?;
+        let workloads = workloads::create_all(plan, &security)?;
 
         let mut config = Config::new()?;
         backups::configure(&mut config);
@@ -107,7 +107,7 @@ impl Production {
     }
 
     fn run_schedule(&mut self, plan: &Plan) -> Result<()> {
-        self.report(&format!("starting the workloads with seed {}", plan.seed));
+        self.print_progress(&format!("starting the workloads with seed {}", plan.seed));
         self.size_limit.relax(&self.cluster)?;
         for workload in &mut self.workloads {
             workload.start(&self.cluster)?;
@@ -117,7 +117,7 @@ impl Production {
 
         let mut remaining = Vec::new();
         let mut completed = 0;
-        while completed < plan.actions.len() || self.clock.monotonic() < plan.duration {
+        while completed < plan.actions.len() || self.clock.monotonic_time() < plan.duration {
             if remaining.is_empty() {
                 ensure!(!plan.actions.is_empty(), "no action is selected");
                 remaining.clone_from(&plan.actions);
@@ -128,18 +128,18 @@ impl Production {
         }
 
         self.finish()?;
-        self.report(&format!("passed {} actions", completed + 1));
+        self.print_progress(&format!("passed {} actions", completed + 1));
         Ok(())
     }
 
     fn run_action(&mut self, action: Action) -> Result<()> {
-        self.report(action.name);
+        self.print_progress(action.name);
         (action.run)(self).with_context(|| format!("during {}", action.name))?;
         self.check_recovery().with_context(|| format!("after {}", action.name))
     }
 
     fn check_recovery(&mut self) -> Result<()> {
-        placement::wait_until_balanced(&self.api())?;
+        placement::wait_until_balanced(&self.random_api())?;
         self.seal_history()?;
         self.size_limit.tighten(&self.cluster)?;
 
@@ -157,15 +157,15 @@ impl Production {
             std::thread::park_timeout(POLL_INTERVAL);
         }
 
-        self.report("restarting the nodes to seal the history of new replicas");
+        self.print_progress("restarting the nodes to seal the history of new replicas");
         (actions::ROLLING_RESTART.run)(self)?;
-        placement::wait_until_balanced(&self.api())?;
+        placement::wait_until_balanced(&self.random_api())?;
         wait_for("the history is sealed", || workloads::history::check_sealed(&self.cluster))
     }
 
     /// Requires that all workloads make progress and that their results are correct. Actions call this during their fault.
     fn checkpoint(&mut self) -> Result<()> {
-        let api = self.api();
+        let api = self.random_api();
         for workload in &mut self.workloads {
             workload.advance(&api)?;
         }
@@ -173,33 +173,33 @@ impl Production {
     }
 
     fn check_workloads(&mut self, api: &Api, as_of_ms: i64) -> Result<()> {
-        let panics = self.cluster.panics();
+        let panics = self.cluster.logged_panics();
         ensure!(panics.is_empty(), "panics: {panics:#?}");
         self.workloads.iter().try_for_each(|workload| workload.check(api, as_of_ms))
     }
 
     fn finish(&mut self) -> Result<()> {
-        let api = self.api();
+        let api = self.random_api();
         for index in 0..self.workloads.len() {
             let summary = self.workloads[index].finish(&api)?;
-            self.report(&summary);
+            self.print_progress(&summary);
         }
 
         for node in 0..NODES {
-            self.check_workloads(&Api::of(&self.cluster, node), now_ms())
+            self.check_workloads(&Api::for_node(&self.cluster, node), now_ms())
                 .with_context(|| format!("in the final check of node {}", self.cluster.name(node)))?;
         }
         Ok(())
     }
 
-    /// The API of a random running node.
-    fn api(&mut self) -> Api {
-        let running = self.cluster.running();
-        Api::of(&self.cluster, running[self.random.below(running.len())])
+    /// Returns the API of a random running node.
+    fn random_api(&mut self) -> Api {
+        let running = self.cluster.running_nodes();
+        Api::for_node(&self.cluster, running[self.random.below(running.len())])
     }
 
     #[allow(clippy::print_stdout, reason = "a long run shows its progress")]
-    fn report(&self, text: &str) {
-        println!("{:>5} s  {text}", self.clock.monotonic().as_secs());
+    fn print_progress(&self, text: &str) {
+        println!("{:>5} s  {text}", self.clock.monotonic_time().as_secs());
     }
 }

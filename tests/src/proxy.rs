@@ -1,15 +1,17 @@
-//! A TCP relay on loopback that stands between nodes, and between clients and nodes, and makes the network bad.
+//! A TCP proxy on loopback that injects network faults between nodes, and between clients and
+//! nodes.
 //!
-//! Every node advertises an address of the relay, and clients use one too. The caller of a connection between
-//! nodes is known by the first message of the handshake, which names it; so each direction between two nodes
-//! is a *link* of its own, and a link's [`Condition`] holds for all connections between the two, whichever
-//! node opened them: bytes from `a` to `b` are calls that `a` makes and responses that it returns. That needs
-//! peers without TLS.
+//! Every node advertises an address of the proxy, and clients use one too. The first handshake
+//! message of a peer connection identifies the calling node, so each direction between two nodes is
+//! a separate *link*. A link's [`LinkCondition`] applies to all connections between the two nodes,
+//! whichever opened them: the bytes from `a` to `b` are the requests and the responses that `a`
+//! sends. This requires peer connections without TLS.
 //!
-//! A *hole* holds back the bytes sent, as a network that drops packets does: TCP sends them again, so after
-//! healing they arrive late. A *cut* passes a number of bytes and then resets the connection. Every fault
-//! counts the traffic it affected ([`Counters`]), so that a test can verify that it happened. Datagrams lost,
-//! doubled or reordered are not made: TCP hides them from both ends.
+//! A *blocked* link holds back the bytes sent, like a network that drops packets: TCP retransmits
+//! them, so they arrive late after healing. A *cut* passes a number of bytes and then resets the
+//! connection. Every fault counts the traffic it affected ([`Counters`]), so that a test can verify
+//! that it happened. Lost, duplicated or reordered packets are not simulated, because TCP hides
+//! them from both ends.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -26,68 +28,71 @@ use tokio::time::Instant;
 
 use crate::random_query::Random;
 
-/// Bytes that are relayed at once.
-const PIECE: usize = 16 << 10;
-/// Pieces under way in one direction of a connection; more makes the sender wait.
-const PIECES: usize = 64;
-/// The longest first message of a handshake between nodes.
-const LONGEST_HELLO: usize = 1024;
-/// Where the caller's node id stands in that message: behind magic, version, lane and cluster id.
-const NODE_ID: std::ops::Range<usize> = 19..27;
+/// The maximum number of bytes that are read and forwarded at once.
+const CHUNK_BYTES: usize = 16 << 10;
+/// The maximum number of chunks in flight in one direction of a connection. Beyond that, the sender
+/// waits.
+const MAX_QUEUED_CHUNKS: usize = 64;
+/// The maximum size of the first handshake message between nodes.
+const MAX_HELLO_BYTES: usize = 1024;
+/// The position of the caller's node id in the first handshake message, after magic, version, lane
+/// and cluster id.
+const NODE_ID_RANGE: std::ops::Range<usize> = 19..27;
 
 /// One end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum End {
-    /// Whoever uses a node's client address.
+pub enum LinkEnd {
+    /// Any client that connects to a node's client address.
     Client,
-    /// The node of that number.
+    /// The node with this index.
     Node(usize),
-    /// A node that was not named yet ([`Proxy::name`]), or a caller that is none.
-    Stranger,
+    /// A node that is not registered yet ([`Proxy::register_node`]), or a caller that is not a
+    /// node.
+    Unknown,
 }
 
-/// How a link is.
+/// The faults that apply to a link.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Condition {
-    /// Nothing arrives until this is lifted.
-    pub hole: bool,
-    /// Every byte is under way for so long…
+pub struct LinkCondition {
+    /// Whether all bytes are held back until the condition is lifted.
+    pub is_blocked: bool,
+    /// The minimum delay of every byte.
     pub delay: Duration,
-    /// …and up to this much longer, at random.
+    /// The maximum random delay on top of `delay`.
     pub jitter: Duration,
-    /// Bytes a second; `None` = no limit.
+    /// The bandwidth limit, if any.
     pub bytes_per_second: Option<u64>,
 }
 
-impl Condition {
-    /// Nothing arrives.
-    pub fn hole() -> Self {
-        Self { hole: true, ..Self::default() }
+impl LinkCondition {
+    /// Returns a condition that holds back all bytes.
+    pub fn blocked() -> Self {
+        Self { is_blocked: true, ..Self::default() }
     }
 
-    /// Slow: `delay` ± `jitter`.
-    pub fn slow(delay: Duration, jitter: Duration) -> Self {
+    /// Returns a condition that delays all bytes by `delay` ± `jitter`.
+    pub fn delayed(delay: Duration, jitter: Duration) -> Self {
         Self { delay: delay.saturating_sub(jitter), jitter: jitter * 2, ..Self::default() }
     }
 
-    /// So many bytes a second.
-    pub fn narrow(bytes_per_second: u64) -> Self {
+    /// Returns a condition that limits the bandwidth.
+    pub fn rate_limited(bytes_per_second: u64) -> Self {
         Self { bytes_per_second: Some(bytes_per_second), ..Self::default() }
     }
 }
 
-/// What faults have touched so far.
+/// The traffic that the proxy has forwarded, and that faults have affected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Bytes relayed, whatever the condition.
     pub passed: u64,
-    /// Bytes that met a hole.
+    /// Bytes that a blocked link held back.
     pub held: u64,
     /// Bytes that were delayed.
     pub delayed: u64,
-    /// Bytes that waited for a limited link.
+    /// Bytes that were subject to a bandwidth limit.
     pub limited: u64,
-    /// Connections reset by [`Proxy::reset`].
+    /// Connections reset by [`Proxy::reset_connections`].
     pub resets: u64,
     /// Connections reset in the middle of a message by [`Proxy::cut_after`].
     pub cuts: u64,
@@ -97,19 +102,19 @@ pub struct Counters {
 
 #[derive(Debug, Default)]
 struct Link {
-    condition: Condition,
+    condition: LinkCondition,
     /// Bytes that still pass before the connection that carries them is reset.
     cut_after: Option<u64>,
-    /// When a limited link is free again.
+    /// When a rate-limited link can carry the next byte.
     free_at: Option<Instant>,
     counters: Counters,
 }
 
-/// Who opened a connection.
+/// The side that opened a connection.
 #[derive(Clone, Copy, Debug)]
 enum Caller {
     Client,
-    /// By its node id, which may be named later.
+    /// A node, by its id, which may be registered later.
     Node(u64),
 }
 
@@ -117,20 +122,20 @@ enum Caller {
 struct Connection {
     caller: Caller,
     to: usize,
-    /// Set to end it by a reset.
+    /// Set to true to reset the connection.
     reset: watch::Sender<bool>,
 }
 
 #[derive(Debug)]
 struct State {
-    links: HashMap<(End, End), Link>,
+    links: HashMap<(LinkEnd, LinkEnd), Link>,
     names: HashMap<u64, usize>,
     peers: HashMap<usize, SocketAddr>,
     clients: HashMap<usize, SocketAddr>,
     connections: Vec<Weak<Connection>>,
     random: Random,
-    /// How links are when nothing else was said.
-    standing: Condition,
+    /// The condition to which links between nodes return when they are healed.
+    standing: LinkCondition,
 }
 
 #[derive(Debug)]
@@ -139,31 +144,32 @@ struct Shared {
     changed: watch::Sender<u64>,
 }
 
-/// The relay. Its addresses stay the same while nodes come and go behind them.
+/// The fault-injecting proxy. Its addresses stay the same while the nodes behind them restart.
 #[derive(Debug)]
 pub struct Proxy {
     shared: Arc<Shared>,
     runtime: Runtime,
 }
 
-/// What becomes of a piece that was read.
-struct Fate {
-    due: Instant,
-    /// How much of it goes on.
-    pass: usize,
-    /// The connection ends behind that.
+/// When and how much of a chunk is forwarded.
+struct Delivery {
+    deliver_at: Instant,
+    /// The number of bytes to forward.
+    forward_len: usize,
+    /// Whether the connection is reset after those bytes.
     cut: bool,
 }
 
 impl Proxy {
-    /// A relay whose jitter follows from `seed`.
+    /// Creates a proxy whose jitter is determined by `seed`.
     pub fn new(seed: u64) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("proxy")
             .enable_all()
             .build()
-            .context("the runtime of the relay")?;
+            .context("the runtime of the proxy")?;
+
         let state = State {
             links: HashMap::new(),
             names: HashMap::new(),
@@ -171,49 +177,49 @@ impl Proxy {
             clients: HashMap::new(),
             connections: Vec::new(),
             random: Random::new(seed),
-            standing: Condition::default(),
+            standing: LinkCondition::default(),
         };
         let shared = Arc::new(Shared { state: Mutex::new(state), changed: watch::channel(0).0 });
         Ok(Self { shared, runtime })
     }
 
-    /// Opens the address at which other nodes reach node `to`.
-    pub fn peer_address(&self, to: usize) -> Result<String> {
-        self.listen(to, true)
+    /// Opens and returns the address at which other nodes reach `node`.
+    pub fn listen_for_peers(&self, node: usize) -> Result<String> {
+        self.listen(node, true)
     }
 
-    /// Opens the address at which clients reach node `to`.
-    pub fn client_address(&self, to: usize) -> Result<String> {
-        self.listen(to, false)
+    /// Opens and returns the address at which clients reach `node`.
+    pub fn listen_for_clients(&self, node: usize) -> Result<String> {
+        self.listen(node, false)
     }
 
-    fn listen(&self, to: usize, peers: bool) -> Result<String> {
+    fn listen(&self, to: usize, is_peer_port: bool) -> Result<String> {
         let listener = self.runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
         let address = listener.local_addr()?;
         let shared = Arc::clone(&self.shared);
         self.runtime.spawn(async move {
-            while let Ok((near, _)) = listener.accept().await {
-                tokio::spawn(serve(Arc::clone(&shared), near, to, peers));
+            while let Ok((downstream, _)) = listener.accept().await {
+                tokio::spawn(proxy_connection(Arc::clone(&shared), downstream, to, is_peer_port));
             }
         });
         Ok(address.to_string())
     }
 
-    /// Where node `to` really is: its port for peers and its port for clients. Connections to it are refused before.
-    pub fn set_upstream(&self, to: usize, peers: &str, clients: &str) -> Result<()> {
+    /// Sets the real peer and client addresses of `node`. Until then, connections to it are reset.
+    pub fn set_upstream(&self, node: usize, peers: &str, clients: &str) -> Result<()> {
         let mut state = self.shared.state.lock();
-        state.peers.insert(to, peers.parse().with_context(|| format!("an address: {peers:?}"))?);
-        state.clients.insert(to, clients.parse().with_context(|| format!("an address: {clients:?}"))?);
+        state.peers.insert(node, peers.parse().with_context(|| format!("an address: {peers:?}"))?);
+        state.clients.insert(node, clients.parse().with_context(|| format!("an address: {clients:?}"))?);
         Ok(())
     }
 
-    /// From now on the node with id `id` is node `number`, on connections that are open already too.
-    pub fn name(&self, id: u64, number: usize) {
-        self.shared.state.lock().names.insert(id, number);
+    /// Maps the node id `id` to the node index `index`, also for connections that are already open.
+    pub fn register_node(&self, id: u64, index: usize) {
+        self.shared.state.lock().names.insert(id, index);
     }
 
-    /// Sets how the link from one end to another is.
-    pub fn set(&self, from: End, to: End, condition: Condition) {
+    /// Sets the condition of the link from one end to another.
+    pub fn set_condition(&self, from: LinkEnd, to: LinkEnd, condition: LinkCondition) {
         let mut state = self.shared.state.lock();
         let link = state.links.entry((from, to)).or_default();
         link.condition = condition;
@@ -222,25 +228,27 @@ impl Proxy {
         self.shared.changed.send_modify(|version| *version += 1);
     }
 
-    /// Sets how all links between nodes are that were used so far, and are again after [`Proxy::heal`].
-    pub fn set_standing(&self, condition: &Condition) {
+    /// Sets the condition of all links between nodes that have been used so far. [`Proxy::heal`]
+    /// returns them to this condition.
+    pub fn set_baseline(&self, condition: &LinkCondition) {
         self.shared.state.lock().standing = condition.clone();
         self.heal();
     }
 
-    /// Sets how the links between two ends are, both ways.
-    pub fn set_both(&self, a: End, b: End, condition: &Condition) {
-        self.set(a, b, condition.clone());
-        self.set(b, a, condition.clone());
+    /// Sets the condition of the links between two ends, in both directions.
+    pub fn set_both_directions(&self, a: LinkEnd, b: LinkEnd, condition: &LinkCondition) {
+        self.set_condition(a, b, condition.clone());
+        self.set_condition(b, a, condition.clone());
     }
 
-    /// All links are well again (or as they are anyway: [`Proxy::set_standing`]), and no cut is due any more.
+    /// Clears the faults of all links, except the baseline ([`Proxy::set_baseline`]), and cancels
+    /// pending cuts.
     pub fn heal(&self) {
         let mut state = self.shared.state.lock();
         let standing = state.standing.clone();
         for ((from, to), link) in &mut state.links {
-            let clients = [*from, *to].contains(&End::Client);
-            link.condition = if clients { Condition::default() } else { standing.clone() };
+            let is_client_link = [*from, *to].contains(&LinkEnd::Client);
+            link.condition = if is_client_link { LinkCondition::default() } else { standing.clone() };
             link.free_at = None;
             link.cut_after = None;
         }
@@ -249,18 +257,19 @@ impl Proxy {
     }
 
     /// Resets the connection that carries the byte after the next `bytes` from one end to the other.
-    pub fn cut_after(&self, from: End, to: End, bytes: u64) {
+    pub fn cut_after(&self, from: LinkEnd, to: LinkEnd, bytes: u64) {
         self.shared.state.lock().links.entry((from, to)).or_default().cut_after = Some(bytes);
     }
 
-    /// Resets all connections between two ends, whoever opened them. Gives how many.
-    pub fn reset(&self, a: End, b: End) -> u64 {
+    /// Resets all connections between two ends, whichever opened them. Returns their number.
+    pub fn reset_connections(&self, a: LinkEnd, b: LinkEnd) -> u64 {
         let mut state = self.shared.state.lock();
         let open: Vec<Arc<Connection>> = state.connections.iter().filter_map(Weak::upgrade).collect();
         let mut count = 0;
+
         for connection in open {
-            let from = state.end(connection.caller);
-            let to = End::Node(connection.to);
+            let from = state.resolve_caller(connection.caller);
+            let to = LinkEnd::Node(connection.to);
             if (from, to) == (a, b) || (from, to) == (b, a) {
                 connection.reset.send_replace(true);
                 state.links.entry((from, to)).or_default().counters.resets += 1;
@@ -270,91 +279,95 @@ impl Proxy {
         count
     }
 
-    /// What was touched on the link from one end to another.
-    pub fn link(&self, from: End, to: End) -> Counters {
+    /// Returns the counters of the link from one end to another.
+    pub fn link_counters(&self, from: LinkEnd, to: LinkEnd) -> Counters {
         self.shared.state.lock().links.get(&(from, to)).map(|link| link.counters).unwrap_or_default()
     }
 
-    /// What was touched on all links together.
+    /// Returns the sum of the counters of all links.
     pub fn counters(&self) -> Counters {
         let state = self.shared.state.lock();
         state.links.values().fold(Counters::default(), |sum, link| {
-            let one = link.counters;
+            let counters = link.counters;
             Counters {
-                passed: sum.passed + one.passed,
-                held: sum.held + one.held,
-                delayed: sum.delayed + one.delayed,
-                limited: sum.limited + one.limited,
-                resets: sum.resets + one.resets,
-                cuts: sum.cuts + one.cuts,
-                connections: sum.connections + one.connections,
+                passed: sum.passed + counters.passed,
+                held: sum.held + counters.held,
+                delayed: sum.delayed + counters.delayed,
+                limited: sum.limited + counters.limited,
+                resets: sum.resets + counters.resets,
+                cuts: sum.cuts + counters.cuts,
+                connections: sum.connections + counters.connections,
             }
         })
     }
 }
 
 impl State {
-    fn end(&self, caller: Caller) -> End {
+    fn resolve_caller(&self, caller: Caller) -> LinkEnd {
         match caller {
-            Caller::Client => End::Client,
-            Caller::Node(id) => self.names.get(&id).map_or(End::Stranger, |number| End::Node(*number)),
+            Caller::Client => LinkEnd::Client,
+            Caller::Node(id) => self.names.get(&id).map_or(LinkEnd::Unknown, |index| LinkEnd::Node(*index)),
         }
     }
 }
 
 impl Shared {
-    /// The link of a direction; `back` is from the one who was called.
-    fn ends(state: &State, connection: &Connection, back: bool) -> (End, End) {
-        let (caller, called) = (state.end(connection.caller), End::Node(connection.to));
-        if back { (called, caller) } else { (caller, called) }
+    /// Returns the link for one direction of a connection. `is_reverse` selects the direction from
+    /// the callee to the caller.
+    fn link_ends(state: &State, connection: &Connection, is_reverse: bool) -> (LinkEnd, LinkEnd) {
+        let (caller, callee) = (state.resolve_caller(connection.caller), LinkEnd::Node(connection.to));
+        if is_reverse { (callee, caller) } else { (caller, callee) }
     }
 
-    /// Decides about `len` bytes that were just read.
-    fn decide(&self, connection: &Connection, back: bool, len: usize) -> Fate {
+    /// Applies the link's condition to `len` bytes that were just read, and updates its counters.
+    fn plan_delivery(&self, connection: &Connection, is_reverse: bool, len: usize) -> Delivery {
         let mut state = self.state.lock();
-        let ends = Self::ends(&state, connection, back);
-        let jitter = state.random.next();
+        let ends = Self::link_ends(&state, connection, is_reverse);
+        let random = state.random.next();
         let link = state.links.entry(ends).or_default();
+
         let now = Instant::now();
         let bytes = len as u64;
-        let mut due = now;
+        let mut deliver_at = now;
         if let Some(rate) = link.condition.bytes_per_second {
             let free = link.free_at.map_or(now, |at| at.max(now));
-            due = free + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
-            link.free_at = Some(due);
+            deliver_at = free + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
+            link.free_at = Some(deliver_at);
             link.counters.limited += bytes;
         }
-        let Condition { delay, jitter: spread, .. } = link.condition;
-        if !delay.is_zero() || !spread.is_zero() {
-            due += delay + spread.mul_f64((jitter % 1000) as f64 / 1000.0);
+
+        let LinkCondition { delay, jitter, .. } = link.condition;
+        if !delay.is_zero() || !jitter.is_zero() {
+            deliver_at += delay + jitter.mul_f64((random % 1000) as f64 / 1000.0);
             link.counters.delayed += bytes;
         }
+
         link.counters.passed += bytes;
         match &mut link.cut_after {
-            Some(left) if *left < bytes => {
-                let pass = *left as usize;
+            Some(remaining) if *remaining < bytes => {
+                let forward_len = *remaining as usize;
                 link.cut_after = None;
                 link.counters.cuts += 1;
-                Fate { due, pass, cut: true }
+                Delivery { deliver_at, forward_len, cut: true }
             }
-            Some(left) => {
-                *left -= bytes;
-                Fate { due, pass: len, cut: false }
+            Some(remaining) => {
+                *remaining -= bytes;
+                Delivery { deliver_at, forward_len: len, cut: false }
             }
-            None => Fate { due, pass: len, cut: false },
+            None => Delivery { deliver_at, forward_len: len, cut: false },
         }
     }
 
-    /// Returns once the link is no hole; `bytes` count as held if it was one.
-    async fn wait_out_hole(&self, connection: &Connection, back: bool, bytes: usize) {
+    /// Waits until the link is not blocked. If it was, `bytes` are counted as held.
+    async fn wait_until_unblocked(&self, connection: &Connection, is_reverse: bool, bytes: usize) {
         let mut changed = self.changed.subscribe();
         let mut counted = false;
         loop {
             {
                 let mut state = self.state.lock();
-                let ends = Self::ends(&state, connection, back);
+                let ends = Self::link_ends(&state, connection, is_reverse);
                 let link = state.links.entry(ends).or_default();
-                if !link.condition.hole {
+                if !link.condition.is_blocked {
                     return;
                 }
                 if !std::mem::replace(&mut counted, true) {
@@ -368,90 +381,99 @@ impl Shared {
     }
 }
 
-/// Closes by a reset instead of an orderly end.
-fn reset(stream: &TcpStream) {
+/// Makes the socket close with a TCP reset instead of an orderly shutdown.
+fn reset_on_close(stream: &TcpStream) {
     // A socket that is gone already needs no reset.
     let _ = stream.set_zero_linger();
 }
 
-async fn serve(shared: Arc<Shared>, mut near: TcpStream, to: usize, peers: bool) {
-    let mut first = Vec::new();
-    let caller = if peers {
-        match hello(&mut near, &mut first).await {
+async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, to: usize, is_peer_port: bool) {
+    let mut hello_bytes = Vec::new();
+    let caller = if is_peer_port {
+        match read_hello(&mut downstream, &mut hello_bytes).await {
             Some(id) => Caller::Node(id),
-            None => return reset(&near),
+            None => return reset_on_close(&downstream),
         }
     } else {
         Caller::Client
     };
-    let upstream = {
+
+    let upstream_address = {
         let state = shared.state.lock();
-        if peers { state.peers.get(&to).copied() } else { state.clients.get(&to).copied() }
+        if is_peer_port { state.peers.get(&to).copied() } else { state.clients.get(&to).copied() }
     };
-    let Some(upstream) = upstream else { return reset(&near) };
-    let Ok(mut far) = TcpStream::connect(upstream).await else { return reset(&near) };
+    let Some(upstream_address) = upstream_address else { return reset_on_close(&downstream) };
+    let Ok(mut upstream) = TcpStream::connect(upstream_address).await else {
+        return reset_on_close(&downstream);
+    };
     // Without this every small message would wait for the acknowledgement of the one before.
-    let (_, _) = (near.set_nodelay(true), far.set_nodelay(true));
+    let (_, _) = (downstream.set_nodelay(true), upstream.set_nodelay(true));
+
     let (sender, mut resets) = watch::channel(false);
     let connection = Arc::new(Connection { caller, to, reset: sender });
     {
         let mut state = shared.state.lock();
         state.connections.retain(|weak| weak.strong_count() > 0);
         state.connections.push(Arc::downgrade(&connection));
-        let ends = Shared::ends(&state, &connection, false);
+        let ends = Shared::link_ends(&state, &connection, false);
         state.links.entry(ends).or_default().counters.connections += 1;
     }
-    let ended = {
-        let (near_read, near_write) = near.split();
-        let (far_read, far_write) = far.split();
-        let there = pump(&shared, &connection, false, near_read, far_write, first);
-        let back = pump(&shared, &connection, true, far_read, near_write, Vec::new());
+
+    let closed_cleanly = {
+        let (downstream_read, downstream_write) = downstream.split();
+        let (upstream_read, upstream_write) = upstream.split();
+        let forward =
+            forward_stream(&shared, &connection, false, downstream_read, upstream_write, hello_bytes);
+        let reverse = forward_stream(&shared, &connection, true, upstream_read, downstream_write, Vec::new());
         tokio::select! {
-            both = async { tokio::try_join!(there, back) } => both.is_ok(),
+            both = async { tokio::try_join!(forward, reverse) } => both.is_ok(),
             _ = resets.wait_for(|reset| *reset) => false,
         }
     };
-    if !ended {
-        reset(&near);
-        reset(&far);
+    if !closed_cleanly {
+        reset_on_close(&downstream);
+        reset_on_close(&upstream);
     }
 }
 
-/// The first message of a caller, kept in `bytes`; gives the node id in it.
-async fn hello(near: &mut TcpStream, bytes: &mut Vec<u8>) -> Option<u64> {
+/// Reads a caller's first handshake message into `bytes`, and returns the node id in it.
+async fn read_hello(stream: &mut TcpStream, bytes: &mut Vec<u8>) -> Option<u64> {
     let mut len = [0; 2];
-    near.read_exact(&mut len).await.ok()?;
+    stream.read_exact(&mut len).await.ok()?;
     let size = usize::from(u16::from_be_bytes(len));
-    if size > LONGEST_HELLO {
+    if size > MAX_HELLO_BYTES {
         return None;
     }
+
     bytes.extend_from_slice(&len);
     bytes.resize(2 + size, 0);
-    near.read_exact(&mut bytes[2..]).await.ok()?;
-    let id = bytes[2..].get(NODE_ID)?;
+    stream.read_exact(&mut bytes[2..]).await.ok()?;
+    let id = bytes[2..].get(NODE_ID_RANGE)?;
     Some(u64::from_be_bytes(id.try_into().ok()?))
 }
 
-/// Relays one direction, `first` before everything, until its end, which is passed on; an error is a broken connection.
-async fn pump<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+/// Forwards one direction of a connection, starting with `initial_bytes`, and passes on the end of
+/// the stream. An error means that the connection broke.
+async fn forward_stream<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     shared: &Shared,
     connection: &Connection,
-    back: bool,
+    is_reverse: bool,
     mut from: R,
     mut to: W,
-    first: Vec<u8>,
+    initial_bytes: Vec<u8>,
 ) -> std::io::Result<()> {
-    let (sender, mut pieces) = mpsc::channel::<(Fate, Vec<u8>)>(PIECES);
+    let (sender, mut chunks) = mpsc::channel::<(Delivery, Vec<u8>)>(MAX_QUEUED_CHUNKS);
     let read = async move {
-        let mut bytes = first;
+        let mut bytes = initial_bytes;
         loop {
             if !bytes.is_empty() {
-                let fate = shared.decide(connection, back, bytes.len());
-                if sender.send((fate, std::mem::take(&mut bytes))).await.is_err() {
+                let delivery = shared.plan_delivery(connection, is_reverse, bytes.len());
+                if sender.send((delivery, std::mem::take(&mut bytes))).await.is_err() {
                     return Ok(());
                 }
             }
-            bytes.resize(PIECE, 0);
+
+            bytes.resize(CHUNK_BYTES, 0);
             let len = from.read(&mut bytes).await?;
             bytes.truncate(len);
             if len == 0 {
@@ -459,21 +481,23 @@ async fn pump<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
             }
         }
     };
+
     let write = async move {
         let mut last = Instant::now();
-        while let Some((Fate { due, pass, cut }, bytes)) = pieces.recv().await {
+        while let Some((Delivery { deliver_at, forward_len, cut }, bytes)) = chunks.recv().await {
             // Jitter does not reorder a stream.
-            last = last.max(due);
+            last = last.max(deliver_at);
             tokio::time::sleep_until(last).await;
-            shared.wait_out_hole(connection, back, bytes.len()).await;
-            to.write_all(&bytes[..pass]).await?;
+            shared.wait_until_unblocked(connection, is_reverse, bytes.len()).await;
+            to.write_all(&bytes[..forward_len]).await?;
             if cut {
                 return Err(std::io::ErrorKind::ConnectionReset.into());
             }
         }
-        shared.wait_out_hole(connection, back, 0).await;
+        shared.wait_until_unblocked(connection, is_reverse, 0).await;
         to.shutdown().await
     };
+
     tokio::try_join!(read, write).map(|((), ())| ())
 }
 
@@ -485,8 +509,8 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(20);
 
-    /// A server that sends back what it gets; gives its address.
-    fn echo() -> SocketAddr {
+    /// Starts an echo server and returns its address.
+    fn start_echo_server() -> SocketAddr {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
@@ -505,100 +529,110 @@ mod tests {
         address
     }
 
-    fn hello_of(id: u64) -> Vec<u8> {
+    fn hello_message(id: u64) -> Vec<u8> {
         let mut bytes = vec![0, 40];
         bytes.resize(2 + 40, 7);
-        bytes[2 + NODE_ID.start..2 + NODE_ID.end].copy_from_slice(&id.to_be_bytes());
+        bytes[2 + NODE_ID_RANGE.start..2 + NODE_ID_RANGE.end].copy_from_slice(&id.to_be_bytes());
         bytes
     }
 
-    fn proxy() -> (Proxy, std::net::TcpStream) {
+    fn connect_through_proxy() -> (Proxy, std::net::TcpStream) {
         let proxy = Proxy::new(1).unwrap();
-        let (peers, clients) = (proxy.peer_address(1).unwrap(), proxy.client_address(1).unwrap());
+        let (peers, clients) = (proxy.listen_for_peers(1).unwrap(), proxy.listen_for_clients(1).unwrap());
         assert_ne!(peers, clients);
-        let echo = echo().to_string();
+        let echo = start_echo_server().to_string();
         proxy.set_upstream(1, &echo, &echo).unwrap();
         let stream = std::net::TcpStream::connect(peers).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
         (proxy, stream)
     }
 
-    fn exchange(stream: &mut std::net::TcpStream, bytes: &[u8]) -> Vec<u8> {
+    fn send_and_read_echo(stream: &mut std::net::TcpStream, bytes: &[u8]) -> Vec<u8> {
         stream.write_all(bytes).unwrap();
-        let mut back = vec![0; bytes.len()];
-        stream.read_exact(&mut back).unwrap();
-        back
+        let mut echoed = vec![0; bytes.len()];
+        stream.read_exact(&mut echoed).unwrap();
+        echoed
     }
 
     #[test]
-    fn the_caller_is_known_by_its_handshake() {
-        let (proxy, mut stream) = proxy();
-        proxy.name(0xabcd, 0);
-        let hello = hello_of(0xabcd);
-        assert_eq!(exchange(&mut stream, &hello), hello);
-        let link = proxy.link(End::Node(0), End::Node(1));
+    fn caller_is_identified_by_its_handshake() {
+        let (proxy, mut stream) = connect_through_proxy();
+        proxy.register_node(0xabcd, 0);
+        let hello = hello_message(0xabcd);
+        assert_eq!(send_and_read_echo(&mut stream, &hello), hello);
+        let link = proxy.link_counters(LinkEnd::Node(0), LinkEnd::Node(1));
         assert_eq!((link.passed, link.connections), (42, 1));
-        assert_eq!(proxy.link(End::Node(1), End::Node(0)).passed, 42);
-        assert_eq!(proxy.link(End::Stranger, End::Node(1)), Counters::default());
+        assert_eq!(proxy.link_counters(LinkEnd::Node(1), LinkEnd::Node(0)).passed, 42);
+        assert_eq!(proxy.link_counters(LinkEnd::Unknown, LinkEnd::Node(1)), Counters::default());
     }
 
     #[test]
-    fn a_hole_is_one_way_and_what_it_kept_arrives_late() {
-        let (proxy, mut stream) = proxy();
-        exchange(&mut stream, &hello_of(5));
-        proxy.name(5, 0);
-        proxy.set(End::Node(1), End::Node(0), Condition::hole());
+    fn blocked_link_is_one_way_and_delivers_held_bytes_after_healing() {
+        let (proxy, mut stream) = connect_through_proxy();
+        send_and_read_echo(&mut stream, &hello_message(5));
+        proxy.register_node(5, 0);
+
+        proxy.set_condition(LinkEnd::Node(1), LinkEnd::Node(0), LinkCondition::blocked());
         stream.write_all(b"ping").unwrap();
         stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
-        let mut back = [0; 4];
-        assert!(stream.read_exact(&mut back).is_err(), "nothing comes back");
-        assert_eq!(proxy.link(End::Node(1), End::Node(0)).held, 4);
-        assert_eq!(proxy.link(End::Node(0), End::Node(1)).held, 0, "the other direction is open");
+        let mut echoed = [0; 4];
+        assert!(stream.read_exact(&mut echoed).is_err(), "nothing comes back");
+        assert_eq!(proxy.link_counters(LinkEnd::Node(1), LinkEnd::Node(0)).held, 4);
+        assert_eq!(
+            proxy.link_counters(LinkEnd::Node(0), LinkEnd::Node(1)).held,
+            0,
+            "the other direction is open"
+        );
+
         proxy.heal();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
-        stream.read_exact(&mut back).unwrap();
-        assert_eq!(&back, b"ping");
+        stream.read_exact(&mut echoed).unwrap();
+        assert_eq!(&echoed, b"ping");
     }
 
     #[test]
-    fn slow_and_narrow_links_take_their_time() {
-        let (proxy, mut stream) = proxy();
-        exchange(&mut stream, &hello_of(5));
-        proxy.name(5, 0);
-        proxy.set(
-            End::Node(0),
-            End::Node(1),
-            Condition::slow(Duration::from_millis(80), Duration::from_millis(30)),
+    fn delay_and_bandwidth_limit_slow_down_a_link() {
+        let (proxy, mut stream) = connect_through_proxy();
+        send_and_read_echo(&mut stream, &hello_message(5));
+        proxy.register_node(5, 0);
+
+        proxy.set_condition(
+            LinkEnd::Node(0),
+            LinkEnd::Node(1),
+            LinkCondition::delayed(Duration::from_millis(80), Duration::from_millis(30)),
         );
-        let before = Instant::now();
-        exchange(&mut stream, b"ping");
-        assert!(before.elapsed() >= Duration::from_millis(50));
-        proxy.set(End::Node(0), End::Node(1), Condition::narrow(100_000));
-        let before = Instant::now();
-        exchange(&mut stream, &vec![1; 20_000]);
-        assert!(before.elapsed() >= Duration::from_millis(190), "{:?}", before.elapsed());
+        let started = Instant::now();
+        send_and_read_echo(&mut stream, b"ping");
+        assert!(started.elapsed() >= Duration::from_millis(50));
+
+        proxy.set_condition(LinkEnd::Node(0), LinkEnd::Node(1), LinkCondition::rate_limited(100_000));
+        let started = Instant::now();
+        send_and_read_echo(&mut stream, &vec![1; 20_000]);
+        assert!(started.elapsed() >= Duration::from_millis(190), "{:?}", started.elapsed());
+
         let link = proxy.counters();
         assert_eq!((link.delayed, link.limited), (4, 20_000));
     }
 
     #[test]
-    fn connections_are_reset_and_cut_where_asked() {
-        let (proxy, mut stream) = proxy();
-        exchange(&mut stream, &hello_of(5));
-        proxy.name(5, 0);
-        proxy.cut_after(End::Node(0), End::Node(1), 6);
-        assert_eq!(exchange(&mut stream, b"ping"), b"ping");
+    fn connections_are_reset_and_cut_on_request() {
+        let (proxy, mut stream) = connect_through_proxy();
+        send_and_read_echo(&mut stream, &hello_message(5));
+        proxy.register_node(5, 0);
+
+        proxy.cut_after(LinkEnd::Node(0), LinkEnd::Node(1), 6);
+        assert_eq!(send_and_read_echo(&mut stream, b"ping"), b"ping");
         stream.write_all(b"pong").unwrap();
         let mut rest = Vec::new();
-        let ended = stream.read_to_end(&mut rest);
-        assert!(ended.is_err() && rest.len() <= 2, "{ended:?} {rest:?}");
+        let result = stream.read_to_end(&mut rest);
+        assert!(result.is_err() && rest.len() <= 2, "{result:?} {rest:?}");
         assert_eq!(proxy.counters().cuts, 1);
 
-        let clients = proxy.client_address(1).unwrap();
+        let clients = proxy.listen_for_clients(1).unwrap();
         let mut stream = std::net::TcpStream::connect(clients).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
-        exchange(&mut stream, b"ping");
-        assert_eq!(proxy.reset(End::Client, End::Node(1)), 1);
+        send_and_read_echo(&mut stream, b"ping");
+        assert_eq!(proxy.reset_connections(LinkEnd::Client, LinkEnd::Node(1)), 1);
         assert!(stream.read_to_end(&mut rest).is_err());
         assert_eq!(proxy.counters().resets, 1);
     }

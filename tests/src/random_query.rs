@@ -1,9 +1,9 @@
-//! Random series and random queries over them, the same for the same seed.
+//! Generates random series and random queries over them, deterministically from a seed.
 //!
-//! The series have gaps, counter resets, staleness markers, NaN and infinities, both kinds of native
-//! histograms of several layouts, classic histograms, and series that are now floats and now histograms. The
-//! queries come from a grammar of the whole language; they are well typed, but may well fail on the data,
-//! which is tested too.
+//! The series have gaps, counter resets, staleness markers, NaN and infinities, both kinds of
+//! native histograms in several layouts, classic histograms, and series that alternate between
+//! floats and histograms. The queries come from a grammar of the whole language. They are well
+//! typed, but may fail on the data, which is tested too.
 
 use std::sync::Arc;
 
@@ -16,13 +16,13 @@ use model::{Histogram, Labels, stale_nan};
 pub struct Random(u64);
 
 impl Random {
-    /// The numbers of `seed`.
+    /// Creates a generator whose sequence is determined by `seed`.
     pub fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
-    /// The next number.
-    #[allow(clippy::should_implement_trait, reason = "noise has no end and is no iterator")]
+    /// Returns the next random number, which has 53 bits.
+    #[allow(clippy::should_implement_trait, reason = "the generator is endless and not an iterator")]
     pub fn next(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -30,26 +30,26 @@ impl Random {
         self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 11
     }
 
-    /// A number below `limit`.
+    /// Returns a random number in `0..limit`.
     pub fn below(&mut self, limit: usize) -> usize {
         (self.next() % limit as u64) as usize
     }
 
-    /// True once in `n` times.
+    /// Returns true with a probability of 1 in `n`.
     pub fn once_in(&mut self, n: usize) -> bool {
         self.below(n) == 0
     }
 
-    /// One of `all`.
-    pub fn pick<'a, T: ?Sized>(&mut self, all: &[&'a T]) -> &'a T {
-        all[self.below(all.len())]
+    /// Returns a random element of `choices`.
+    pub fn pick<'a, T: ?Sized>(&mut self, choices: &[&'a T]) -> &'a T {
+        choices[self.below(choices.len())]
     }
 }
 
-/// The first and last timestamp of the series, ms.
-pub const TIMES: (i64, i64) = (0, 1_200_000);
+/// The first and the last timestamp of the generated series, in milliseconds.
+pub const TIME_RANGE_MS: (i64, i64) = (0, 1_200_000);
 
-fn float(random: &mut Random) -> f64 {
+fn random_float(random: &mut Random) -> f64 {
     match random.below(40) {
         0 => f64::NAN,
         1 => f64::INFINITY,
@@ -61,7 +61,7 @@ fn float(random: &mut Random) -> f64 {
     }
 }
 
-fn exponential(random: &mut Random, level: f64) -> Histogram {
+fn random_exponential_histogram(random: &mut Random, level: f64) -> Histogram {
     let schema = [0, 0, 1, 3][random.below(4)];
     let zero_threshold = [0.0, 0.001, 0.001, 1.5][random.below(4)];
     let first = if zero_threshold > 1.0 { 9 } else { random.below(3) as i32 - 1 };
@@ -71,19 +71,21 @@ fn exponential(random: &mut Random, level: f64) -> Histogram {
     let negative: Vec<f64> = if random.once_in(3) { vec![level.floor() + 1.0] } else { Vec::new() };
     let zero_count = random.below(4) as f64;
     let count = zero_count + buckets.iter().chain(&negative).sum::<f64>();
+
     let reset_hint = match random.below(8) {
         0 => ResetHint::Reset,
         1 => ResetHint::NotReset,
         2 => ResetHint::Gauge,
         _ => ResetHint::Unknown,
     };
+
     Histogram {
         reset_hint,
         schema,
         zero_threshold,
         zero_count,
         count,
-        sum: float(random),
+        sum: random_float(random),
         positive_spans: spans,
         positive_buckets: buckets,
         negative_spans: vec![Span { offset: 20, length: negative.len() as u32 }],
@@ -92,7 +94,7 @@ fn exponential(random: &mut Random, level: f64) -> Histogram {
     }
 }
 
-fn custom(random: &mut Random, level: f64) -> Histogram {
+fn random_custom_histogram(random: &mut Random, level: f64) -> Histogram {
     let bounds: &[f64] =
         random.pick(&[&[1.0, 2.0, 5.0][..], &[1.0, 2.0, 5.0], &[1.0, 5.0], &[2.0, 5.0, 10.0]]);
     let buckets: Vec<f64> = (0..=bounds.len()).map(|_| (random.below(4) as f64 + level).floor()).collect();
@@ -107,7 +109,7 @@ fn custom(random: &mut Random, level: f64) -> Histogram {
     }
 }
 
-/// What a series is made of.
+/// The kind of samples in a generated series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Counter,
@@ -118,43 +120,47 @@ enum Kind {
     Info,
 }
 
-fn fill(source: &mut MemorySource, labels: &Labels, kind: Kind, random: &mut Random) {
-    let mut time = TIMES.0 + random.below(30_000) as i64;
+fn add_random_samples(source: &mut MemorySource, labels: &Labels, kind: Kind, random: &mut Random) {
+    let mut time = TIME_RANGE_MS.0 + random.below(30_000) as i64;
     let (mut level, started) = (random.below(50) as f64, time);
     let with_starts = random.once_in(3);
-    let ends = if random.once_in(5) { TIMES.1 / 2 } else { TIMES.1 };
+    let end_time = if random.once_in(5) { TIME_RANGE_MS.1 / 2 } else { TIME_RANGE_MS.1 };
     let mut start = started;
-    while time < ends {
-        let histogram = match kind {
+
+    while time < end_time {
+        let is_histogram = match kind {
             Kind::Native => true,
             Kind::Custom => true,
             Kind::Mixed => random.once_in(2),
             Kind::Counter | Kind::Gauge | Kind::Info => false,
         };
+
         if random.once_in(25) {
             (level, start) = (random.below(3) as f64, time);
         } else {
             level += random.below(9) as f64;
         }
+
         let start = if with_starts { start } else { 0 };
         if random.once_in(30) {
-            source.push_any(labels, time, stale_nan(), None, start);
-        } else if histogram {
-            let mix = random.once_in(20);
-            let h = if (kind == Kind::Custom) == mix {
-                exponential(random, level)
+            source.push_with_start(labels, time, stale_nan(), None, start);
+        } else if is_histogram {
+            let swap_kind = random.once_in(20);
+            let h = if (kind == Kind::Custom) == swap_kind {
+                random_exponential_histogram(random, level)
             } else {
-                custom(random, level)
+                random_custom_histogram(random, level)
             };
-            source.push_any(labels, time, 0.0, Some(Arc::new(h)), start);
+            source.push_with_start(labels, time, 0.0, Some(Arc::new(h)), start);
         } else {
             let value = match kind {
                 Kind::Counter => level,
                 Kind::Info => 1.0,
-                _ => float(random),
+                _ => random_float(random),
             };
-            source.push_any(labels, time, value, None, start);
+            source.push_with_start(labels, time, value, None, start);
         }
+
         time += 15_000 + random.below(200) as i64;
         if random.once_in(20) {
             time += 60_000 * (1 + random.below(7) as i64);
@@ -162,8 +168,8 @@ fn fill(source: &mut MemorySource, labels: &Labels, kind: Kind, random: &mut Ran
     }
 }
 
-/// Random series.
-pub fn series(random: &mut Random) -> MemorySource {
+/// Generates the series that the random queries select.
+pub fn random_series(random: &mut Random) -> MemorySource {
     let mut source = MemorySource::new();
     let names = [
         ("c_total", Kind::Counter),
@@ -174,13 +180,15 @@ pub fn series(random: &mut Random) -> MemorySource {
         ("u", Kind::Custom),
         ("m", Kind::Mixed),
     ];
+
     for instance in 0..5 {
         let job = format!("j{}", instance % 2);
         let instance = if instance == 4 { String::new() } else { format!("i{instance}") };
-        let base = |name: &str, extra: &[(&str, &str)]| {
-            let all = [("__name__", name), ("job", job.as_str()), ("instance", instance.as_str())];
-            Labels::from_pairs(all.iter().chain(extra).copied()).expect("labels that form a set")
+        let build_labels = |name: &str, extra: &[(&str, &str)]| {
+            let common = [("__name__", name), ("job", job.as_str()), ("instance", instance.as_str())];
+            Labels::from_pairs(common.iter().chain(extra).copied()).expect("labels that form a set")
         };
+
         for (name, kind) in names {
             for code in ["200", "500"] {
                 if random.once_in(5) {
@@ -188,24 +196,26 @@ pub fn series(random: &mut Random) -> MemorySource {
                 }
                 let zone = ["", "z0", "z1"][random.below(3)];
                 let typed = if random.once_in(6) { "counter" } else { "" };
-                let labels = base(name, &[("code", code), ("zone", zone), ("__type__", typed)]);
-                fill(&mut source, &labels, kind, random);
+                let labels = build_labels(name, &[("code", code), ("zone", zone), ("__type__", typed)]);
+                add_random_samples(&mut source, &labels, kind, random);
             }
         }
+
         let mut classic = random.clone();
         for le in ["1", "5", "+Inf"] {
             if random.once_in(15) {
                 continue;
             }
-            // The same randomness, so that buckets are sampled together.
-            let labels = base("b_bucket", &[("le", le), ("code", "200")]);
-            fill(&mut source, &labels, Kind::Counter, &mut classic.clone());
+            // All buckets use the same random sequence, so that they have the same timestamps.
+            let labels = build_labels("b_bucket", &[("le", le), ("code", "200")]);
+            add_random_samples(&mut source, &labels, Kind::Counter, &mut classic.clone());
         }
         classic.next();
         *random = classic;
-        fill(
+
+        add_random_samples(
             &mut source,
-            &base("target_info", &[("version", ["1", "2"][random.below(2)])]),
+            &build_labels("target_info", &[("version", ["1", "2"][random.below(2)])]),
             Kind::Info,
             random,
         );
@@ -213,26 +223,28 @@ pub fn series(random: &mut Random) -> MemorySource {
     source
 }
 
-/// Makes queries.
+/// A generator of random PromQL queries.
 #[derive(Debug)]
-pub struct Queries {
+pub struct QueryGenerator {
     random: Random,
-    /// Also what only differs in how it is spread, not in what it computes: leave it out for other evaluators.
+    /// Whether to use all of PromQL, instead of the subset that can be compared with the naive
+    /// evaluator.
     whole_language: bool,
 }
 
-impl Queries {
-    /// The queries of `seed`, of the whole language or of what the naive evaluator knows.
+impl QueryGenerator {
+    /// Creates a generator from `seed`, for all of PromQL or for the subset that the naive
+    /// evaluator supports.
     pub fn new(seed: u64, whole_language: bool) -> Self {
         Self { random: Random::new(seed), whole_language }
     }
 
-    /// The next query.
-    pub fn query(&mut self) -> String {
-        if self.random.once_in(20) { self.scalar(2) } else { self.vector(4) }
+    /// Generates the next query.
+    pub fn next_query(&mut self) -> String {
+        if self.random.once_in(20) { self.random_scalar(2) } else { self.random_vector_expr(4) }
     }
 
-    fn name(&mut self) -> &'static str {
+    fn random_metric_name(&mut self) -> &'static str {
         if self.whole_language {
             self.random.pick(&["c_total", "d_total", "g", "k", "h", "u", "m", "b_bucket", "c_total", "g"])
         } else {
@@ -240,7 +252,7 @@ impl Queries {
         }
     }
 
-    fn matchers(&mut self) -> String {
+    fn random_matchers(&mut self) -> String {
         match self.random.below(8) {
             0 => r#"{job="j0"}"#.into(),
             1 => r#"{instance=~"i[0-2]"}"#.into(),
@@ -250,39 +262,39 @@ impl Queries {
         }
     }
 
-    fn modifiers(&mut self) -> String {
+    fn random_modifiers(&mut self) -> String {
         if self.random.once_in(6) {
-            let all: &[&str] = if self.whole_language {
+            let choices: &[&str] = if self.whole_language {
                 &[" offset 1m", " offset -30s", " @ 600", " @ end()", " @ start() offset 15s"]
             } else {
                 &[" offset 1m", " offset -30s", " @ 600"]
             };
-            return self.random.pick(all).to_owned();
+            return self.random.pick(choices).to_owned();
         }
         String::new()
     }
 
-    fn selector(&mut self) -> String {
+    fn random_selector(&mut self) -> String {
         if self.whole_language && self.random.once_in(15) {
-            let all =
+            let choices =
                 [r#"{__name__=~"g|k",code="200"}"#, r#"{__name__=~"c_total|d_total"}"#, "c_total smoothed"];
-            return self.random.pick(&all).to_owned();
+            return self.random.pick(&choices).to_owned();
         }
-        format!("{}{}{}", self.name(), self.matchers(), self.modifiers())
+        format!("{}{}{}", self.random_metric_name(), self.random_matchers(), self.random_modifiers())
     }
 
-    fn range(&mut self, depth: usize) -> String {
+    fn random_range_vector(&mut self, depth: usize) -> String {
         let range = self.random.pick(&["1m", "2m", "5m", "90s"]);
         if depth > 1 && self.random.once_in(if self.whole_language { 5 } else { 8 }) {
-            let inner = self.vector(depth - 2);
+            let inner = self.random_vector_expr(depth - 2);
             let step = self.random.pick(&["30s", "", "1m"]);
-            return format!("({inner})[{range}:{step}]{}", self.modifiers());
+            return format!("({inner})[{range}:{step}]{}", self.random_modifiers());
         }
-        let (name, matchers) = (self.name(), self.matchers());
-        format!("{name}{matchers}[{range}]{}", self.modifiers())
+        let (name, matchers) = (self.random_metric_name(), self.random_matchers());
+        format!("{name}{matchers}[{range}]{}", self.random_modifiers())
     }
 
-    fn scalar(&mut self, depth: usize) -> String {
+    fn random_scalar(&mut self, depth: usize) -> String {
         let n = if self.whole_language { 8 } else { 3 };
         match self.random.below(n) {
             0 => "2".into(),
@@ -290,13 +302,13 @@ impl Queries {
             2 => "-3".into(),
             3 => "time()".into(),
             4 => "(1 + step() * 2)".into(),
-            5 if depth > 0 => format!("scalar({})", self.vector(depth - 1)),
+            5 if depth > 0 => format!("scalar({})", self.random_vector_expr(depth - 1)),
             6 => "max_of(pi(), 7)".into(),
             _ => "NaN".into(),
         }
     }
 
-    fn grouping(&mut self) -> String {
+    fn random_grouping(&mut self) -> String {
         self.random
             .pick(&[
                 "",
@@ -310,16 +322,18 @@ impl Queries {
             .to_owned()
     }
 
-    fn aggregation(&mut self, depth: usize) -> String {
-        let (grouping, inner) = (self.grouping(), self.vector(depth - 1));
+    fn random_aggregation(&mut self, depth: usize) -> String {
+        let (grouping, inner) = (self.random_grouping(), self.random_vector_expr(depth - 1));
         let n = if self.whole_language { 20 } else { 11 };
         let plain = ["sum", "avg", "count", "min", "max", "group", "stddev", "stdvar"];
+
         match self.random.below(n) {
-            at @ 0..=7 => format!("{}{grouping} ({inner})", plain[at]),
-            // Of samples as they are: what is rounded may be equal here and not there.
-            at @ (8 | 9) if !self.whole_language => {
-                let op = ["topk", "bottomk"][at - 8];
-                format!("{op}{grouping} ({}, {})", 1 + self.random.below(3), self.selector())
+            choice @ 0..=7 => format!("{}{grouping} ({inner})", plain[choice]),
+            // Rank only raw samples: computed values may tie in one evaluator but not in the other,
+            // due to rounding.
+            choice @ (8 | 9) if !self.whole_language => {
+                let op = ["topk", "bottomk"][choice - 8];
+                format!("{op}{grouping} ({}, {})", 1 + self.random.below(3), self.random_selector())
             }
             10 if !self.whole_language => {
                 format!("quantile{grouping} ({}, {inner})", self.random.pick(&["0.3", "0.9", "1.2"]))
@@ -332,13 +346,13 @@ impl Queries {
             14 => format!("count_values{grouping} (\"v\", {inner})"),
             15 => format!("limitk{grouping} ({}, {inner})", 1 + self.random.below(3)),
             16 => format!("limit_ratio{grouping} ({}, {inner})", self.random.pick(&["0.5", "-0.4", "1.3"])),
-            17 => format!("topk{grouping} ({}, {inner})", self.scalar(depth - 1)),
+            17 => format!("topk{grouping} ({}, {inner})", self.random_scalar(depth - 1)),
             _ => format!("sum{grouping} ({inner})"),
         }
     }
 
-    fn matching(&mut self, set: bool) -> String {
-        let n = if set { 5 } else { 10 };
+    fn random_vector_matching(&mut self, is_set_operator: bool) -> String {
+        let n = if is_set_operator { 5 } else { 10 };
         match self.random.below(n) {
             0 => " on (job, instance, code, zone)".into(),
             1 => " ignoring (le)".into(),
@@ -352,16 +366,18 @@ impl Queries {
         }
     }
 
-    fn binary(&mut self, depth: usize) -> String {
-        // `%` makes a large difference of a small one, so that only equal bits can be compared.
+    fn random_binary_expr(&mut self, depth: usize) -> String {
+        // `%` amplifies rounding differences, so it is only used where the results must be
+        // bit-identical.
         let modulo = if self.whole_language { "%" } else { "*" };
         let arithmetic = ["+", "-", "*", "/", modulo, "^", "atan2"];
         let comparison = ["==", "!=", ">", "<", ">=", "<="];
         let sets = ["and", "or", "unless"];
-        let (lhs, rhs) = (self.vector(depth - 1), self.vector(depth - 1));
+
+        let (lhs, rhs) = (self.random_vector_expr(depth - 1), self.random_vector_expr(depth - 1));
         match self.random.below(6) {
             0 => {
-                let (op, scalar) = (self.random.pick(&arithmetic), self.scalar(depth - 1));
+                let (op, scalar) = (self.random.pick(&arithmetic), self.random_scalar(depth - 1));
                 if self.random.once_in(2) {
                     format!("({lhs}) {op} {scalar}")
                 } else {
@@ -369,28 +385,28 @@ impl Queries {
                 }
             }
             1 => {
-                let (op, scalar) = (self.random.pick(&comparison), self.scalar(depth - 1));
-                let truth = if self.random.once_in(3) { " bool" } else { "" };
-                format!("({lhs}) {op}{truth} {scalar}")
+                let (op, scalar) = (self.random.pick(&comparison), self.random_scalar(depth - 1));
+                let bool_modifier = if self.random.once_in(3) { " bool" } else { "" };
+                format!("({lhs}) {op}{bool_modifier} {scalar}")
             }
             2 => {
                 let op = self.random.pick(&sets);
-                format!("({lhs}) {op}{} ({rhs})", self.matching(true))
+                format!("({lhs}) {op}{} ({rhs})", self.random_vector_matching(true))
             }
             3 => {
                 let op = self.random.pick(&comparison);
-                let truth = if self.random.once_in(3) { " bool" } else { "" };
-                format!("({lhs}) {op}{truth}{} ({rhs})", self.matching(false))
+                let bool_modifier = if self.random.once_in(3) { " bool" } else { "" };
+                format!("({lhs}) {op}{bool_modifier}{} ({rhs})", self.random_vector_matching(false))
             }
             _ => {
                 let op = self.random.pick(&arithmetic);
-                format!("({lhs}) {op}{} ({rhs})", self.matching(false))
+                format!("({lhs}) {op}{} ({rhs})", self.random_vector_matching(false))
             }
         }
     }
 
-    fn range_function(&mut self, depth: usize) -> String {
-        let range = self.range(depth);
+    fn random_range_function(&mut self, depth: usize) -> String {
+        let range = self.random_range_vector(depth);
         let simple = [
             "rate",
             "increase",
@@ -413,6 +429,7 @@ impl Queries {
             "mad_over_time",
             "ts_of_max_over_time",
         ];
+
         let n = if self.whole_language { 26 } else { 21 };
         match self.random.below(n) {
             19 if !self.whole_language => format!("last_over_time({range})"),
@@ -420,33 +437,36 @@ impl Queries {
             21 => format!("predict_linear({range}, 60)"),
             22 => format!("absent_over_time({range})"),
             23 => format!("double_exponential_smoothing({range}, 0.4, 0.6)"),
-            24 => format!("quantile_over_time({}, {range})", self.scalar(depth)),
+            24 => format!("quantile_over_time({}, {range})", self.random_scalar(depth)),
             25 => "rate(c_total[2m] anchored)".into(),
-            at => format!("{}({range})", simple[at]),
+            choice => format!("{}({range})", simple[choice]),
         }
     }
 
-    fn function(&mut self, depth: usize) -> String {
-        let inner = self.vector(depth - 1);
+    fn random_instant_function(&mut self, depth: usize) -> String {
+        let inner = self.random_vector_expr(depth - 1);
         match self.random.below(20) {
             0 => format!("abs({inner})"),
-            1 => format!("clamp_max({inner}, {})", self.scalar(depth - 1)),
+            1 => format!("clamp_max({inner}, {})", self.random_scalar(depth - 1)),
             2 => format!("round({inner}, 0.5)"),
             3 => format!("histogram_quantile({}, {inner})", self.random.pick(&["0.5", "0.9", "2"])),
             4 => format!("histogram_count({inner})"),
             5 => format!("histogram_sum({inner})"),
             6 => format!("histogram_fraction(0, 2, {inner})"),
-            7 => format!("timestamp({})", self.selector()),
+            7 => format!("timestamp({})", self.random_selector()),
             8 => format!("label_replace({inner}, \"new\", \"$1\", \"job\", \"(.*)\")"),
             9 => format!("label_join({inner}, \"code\", \"-\", \"job\", \"zone\")"),
             10 => format!("absent({inner})"),
             11 => format!("sort_desc({inner})"),
             12 => format!("sort_by_label({inner}, \"code\")"),
-            13 => format!("vector({})", self.scalar(depth - 1)),
+            13 => format!("vector({})", self.random_scalar(depth - 1)),
             14 => format!("hour({inner})"),
             15 => format!("info({inner})"),
             16 => {
-                format!("histogram_quantile(0.8, sum by (le, job) (rate(b_bucket{}[5m])))", self.matchers())
+                format!(
+                    "histogram_quantile(0.8, sum by (le, job) (rate(b_bucket{}[5m])))",
+                    self.random_matchers()
+                )
             }
             17 => format!("histogram_quantiles({inner}, \"q\", 0.5, 0.9)"),
             18 => format!("sqrt({inner})"),
@@ -454,29 +474,30 @@ impl Queries {
         }
     }
 
-    fn vector(&mut self, depth: usize) -> String {
+    fn random_vector_expr(&mut self, depth: usize) -> String {
         if depth == 0 {
-            return self.selector();
+            return self.random_selector();
         }
+
         match self.random.below(if self.whole_language { 13 } else { 11 }) {
-            0 => self.selector(),
-            1..=3 => self.range_function(depth),
-            4 | 5 => self.aggregation(depth),
-            6 | 7 => self.binary(depth),
-            8 => format!("-({})", self.vector(depth - 1)),
-            9 => self.aggregation(depth),
+            0 => self.random_selector(),
+            1..=3 => self.random_range_function(depth),
+            4 | 5 => self.random_aggregation(depth),
+            6 | 7 => self.random_binary_expr(depth),
+            8 => format!("-({})", self.random_vector_expr(depth - 1)),
+            9 => self.random_aggregation(depth),
             _ if !self.whole_language => {
-                let inner = self.vector(depth - 1);
+                let inner = self.random_vector_expr(depth - 1);
                 match self.random.below(5) {
                     0 => format!("abs({inner})"),
                     1 => format!("clamp_max({inner}, 30)"),
-                    // Of samples as they are: these make much of a rounding error.
-                    2 => format!("round({}, 0.5)", self.selector()),
-                    3 => format!("sgn({})", self.selector()),
+                    // `round` and `sgn` amplify rounding errors, so apply them only to raw samples.
+                    2 => format!("round({}, 0.5)", self.random_selector()),
+                    3 => format!("sgn({})", self.random_selector()),
                     _ => format!("sqrt({inner})"),
                 }
             }
-            _ => self.function(depth),
+            _ => self.random_instant_function(depth),
         }
     }
 }

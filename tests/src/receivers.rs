@@ -11,114 +11,118 @@ use model::seam::{Clock as _, SystemClock};
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
 
-/// What came.
+/// A notification that the mock receiver got.
 #[derive(Clone, Debug, Default)]
 pub struct Received {
-    /// The path.
+    /// The URL path of the request.
     pub path: String,
     /// Headers, their names in lower case.
     pub headers: BTreeMap<String, String>,
     /// The body, which is JSON.
     pub body: Value,
-    /// When it was there, ms since 1970.
-    pub at: i64,
-    /// The status that it was answered with; 0 = not answered yet, or never.
+    /// The arrival time in Unix milliseconds.
+    pub received_ms: i64,
+    /// The status of the response, or 0 if none has been sent.
     pub status: u16,
 }
 
-/// How a path answers.
+/// How the mock receiver responds to requests for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Manner {
-    /// With this status.
+pub enum ReceiverBehavior {
+    /// Responds with this status.
     Status(u16),
-    /// With 429, and the wish to be left alone for so many seconds.
+    /// Responds with 429 and this `Retry-After` in seconds.
     Busy(u32),
-    /// With 422 when the body contains this word.
+    /// Responds with 422 if the body contains this word.
     Rejects(&'static str),
-    /// With 200, after so long.
-    Late(Duration),
-    /// With 200, and the connection ends before the body.
+    /// Responds with 200 after this delay.
+    Delayed(Duration),
+    /// Responds with 200, but closes the connection before the body.
     Cut,
-    /// Not before it has another manner.
+    /// Holds the request until another behavior is set.
     Held,
 }
 
 #[derive(Default)]
-struct Seen {
-    got: Vec<Received>,
-    /// By path, where it is not a status of 200.
-    manners: BTreeMap<String, Manner>,
-    /// Connections that began with a TLS handshake, which nobody here knows.
+struct State {
+    received: Vec<Received>,
+    /// The behavior of each path. The default is status 200.
+    behaviors: BTreeMap<String, ReceiverBehavior>,
+    /// The number of connections that began with a TLS handshake, which this server does not
+    /// support.
     handshakes: u64,
 }
 
-type Shared = (Mutex<Seen>, Condvar);
+type Shared = (Mutex<State>, Condvar);
 
-/// Receivers by path. `/hang…` never answers, `/endless…` answers with an error without an end, others say `ok`.
+/// A mock webhook server with one receiver per path. `/hang…` never responds, `/endless…` responds
+/// with an error whose body never ends, and other paths respond `ok` by default.
 #[derive(Clone)]
 pub struct Receivers {
     /// `127.0.0.1:PORT`.
     pub address: String,
-    seen: Arc<Shared>,
+    state: Arc<Shared>,
 }
 
 impl Receivers {
-    /// Starts it.
+    /// Starts the server on a free loopback port.
     ///
     /// # Errors
     /// No port is free.
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let receivers = Self { address: listener.local_addr()?.to_string(), seen: Arc::default() };
-        let seen = Arc::clone(&receivers.seen);
+        let receivers = Self { address: listener.local_addr()?.to_string(), state: Arc::default() };
+        let state = Arc::clone(&receivers.state);
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                let seen = Arc::clone(&seen);
-                // A sender that gives up ends it.
-                std::thread::spawn(move || answer(stream, &seen));
+                let state = Arc::clone(&state);
+                // The thread ends when the sender disconnects.
+                std::thread::spawn(move || serve_connection(stream, &state));
             }
         });
         Ok(receivers)
     }
 
-    /// From now on `path` answers with `status`.
-    pub fn refuse(&self, path: &str, status: u16) {
-        self.set(path, Manner::Status(status));
+    /// Makes `path` respond with `status`.
+    pub fn set_status(&self, path: &str, status: u16) {
+        self.set_behavior(path, ReceiverBehavior::Status(status));
     }
 
-    /// From now on `path` answers so; those that are held, too.
-    pub fn set(&self, path: &str, manner: Manner) {
-        self.seen.0.lock().manners.insert(path.to_owned(), manner);
-        self.seen.1.notify_all();
+    /// Sets the behavior of `path`, also for requests that are being held.
+    pub fn set_behavior(&self, path: &str, behavior: ReceiverBehavior) {
+        self.state.0.lock().behaviors.insert(path.to_owned(), behavior);
+        self.state.1.notify_all();
     }
 
-    /// How often somebody wanted to talk TLS.
-    pub fn handshakes(&self) -> u64 {
-        self.seen.0.lock().handshakes
+    /// Returns the number of attempted TLS handshakes.
+    pub fn tls_handshakes(&self) -> u64 {
+        self.state.0.lock().handshakes
     }
 
-    /// What `path` got so far.
-    pub fn got(&self, path: &str) -> Vec<Received> {
-        self.seen.0.lock().got.iter().filter(|received| received.path == path).cloned().collect()
+    /// Returns the notifications that `path` has received, in arrival order.
+    pub fn received(&self, path: &str) -> Vec<Received> {
+        self.state.0.lock().received.iter().filter(|received| received.path == path).cloned().collect()
     }
 
-    /// The first body that `path` got of which `wanted` holds.
-    pub fn find(&self, path: &str, wanted: impl Fn(&Value) -> bool) -> Option<Value> {
-        self.got(path).into_iter().map(|received| received.body).find(|body| wanted(body))
+    /// Returns the first body received at `path` that satisfies `predicate`.
+    pub fn find_body(&self, path: &str, predicate: impl Fn(&Value) -> bool) -> Option<Value> {
+        self.received(path).into_iter().map(|received| received.body).find(|body| predicate(body))
     }
 }
 
-fn answer(mut stream: TcpStream, (seen, changed): &Shared) -> Result<()> {
+fn serve_connection(mut stream: TcpStream, (state, changed): &Shared) -> Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     if reader.fill_buf()?.first() == Some(&0x16) {
-        seen.lock().handshakes += 1;
+        state.lock().handshakes += 1;
         return Ok(stream.write_all(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\n")?);
     }
+
     loop {
         let mut line = String::new();
         if reader.read_line(&mut line)? == 0 {
             return Ok(());
         }
+
         let path = line.split(' ').nth(1).context("a path")?.to_owned();
         let mut received = Received { path: path.clone(), ..Received::default() };
         loop {
@@ -127,21 +131,24 @@ fn answer(mut stream: TcpStream, (seen, changed): &Shared) -> Result<()> {
             let Some((name, value)) = header.trim().split_once(':') else { break };
             received.headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
         }
+
         let length = received.headers.get("content-length").map_or(Ok(0), |length| length.parse())?;
         let mut body = vec![0; length];
         reader.read_exact(&mut body)?;
         received.body = serde_json::from_slice(&body)?;
-        received.at = SystemClock::new().now_ms();
-        let (number, manner) = {
-            let mut seen = seen.lock();
-            let number = seen.got.len();
-            seen.got.push(received);
-            let is_held = |seen: &mut Seen| seen.manners.get(&path) == Some(&Manner::Held);
-            changed.wait_while(&mut seen, is_held);
-            (number, seen.manners.get(&path).copied().unwrap_or(Manner::Status(200)))
+        received.received_ms = SystemClock::new().now_ms();
+
+        let (index, behavior) = {
+            let mut state = state.lock();
+            let index = state.received.len();
+            state.received.push(received);
+            let is_held = |state: &mut State| state.behaviors.get(&path) == Some(&ReceiverBehavior::Held);
+            changed.wait_while(&mut state, is_held);
+            (index, state.behaviors.get(&path).copied().unwrap_or(ReceiverBehavior::Status(200)))
         };
+
         if path.starts_with("/hang") {
-            // Until the sender gives up.
+            // Block until the sender disconnects.
             reader.read_to_end(&mut Vec::new())?;
             return Ok(());
         }
@@ -151,32 +158,39 @@ fn answer(mut stream: TcpStream, (seen, changed): &Shared) -> Result<()> {
                 stream.write_all(&[b'x'; 65536])?;
             }
         }
-        let (status, more) = match manner {
-            Manner::Status(status) => (status, String::new()),
-            Manner::Busy(seconds) => (429, format!("retry-after: {seconds}\r\n")),
-            Manner::Late(pause) => {
-                // Until then, or until the sender gives up.
-                stream.set_read_timeout(Some(pause))?;
+
+        let (status, extra_headers) = match behavior {
+            ReceiverBehavior::Status(status) => (status, String::new()),
+            ReceiverBehavior::Busy(seconds) => (429, format!("retry-after: {seconds}\r\n")),
+            ReceiverBehavior::Delayed(delay) => {
+                // Wait for the delay, unless the sender disconnects first.
+                stream.set_read_timeout(Some(delay))?;
                 if reader.fill_buf().is_ok_and(<[u8]>::is_empty) {
                     return Ok(());
                 }
                 stream.set_read_timeout(None)?;
                 (200, String::new())
             }
-            Manner::Rejects(word) if String::from_utf8_lossy(&body).contains(word) => (422, String::new()),
-            Manner::Cut | Manner::Held | Manner::Rejects(_) => (200, String::new()),
+            ReceiverBehavior::Rejects(word) if String::from_utf8_lossy(&body).contains(word) => {
+                (422, String::new())
+            }
+            ReceiverBehavior::Cut | ReceiverBehavior::Held | ReceiverBehavior::Rejects(_) => {
+                (200, String::new())
+            }
         };
-        seen.lock().got[number].status = status;
-        let head = format!("HTTP/1.1 {status} As Told\r\n{more}content-length: 2\r\n\r\n");
-        if manner == Manner::Cut {
+
+        state.lock().received[index].status = status;
+        let head = format!("HTTP/1.1 {status} As Told\r\n{extra_headers}content-length: 2\r\n\r\n");
+        if behavior == ReceiverBehavior::Cut {
             return Ok(stream.write_all(head.as_bytes())?);
         }
         stream.write_all(format!("{head}ok").as_bytes())?;
     }
 }
 
-/// The alert `High` holds while `answer`, which is 42, is above `limit`.
-pub fn rules(limit: u32) -> String {
+/// Returns a rule file whose alert `High` fires while the recorded series `answer`, which is 42, is
+/// above `limit`.
+pub fn threshold_rules(limit: u32) -> String {
     format!(
         "groups:
 - name: first

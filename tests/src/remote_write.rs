@@ -1,4 +1,4 @@
-//! Remote write from the sender's side: series to the bodies of 2.0 and 1.0 requests, and their sending.
+//! The sender's side of remote write: encodes series as 2.0 and 1.0 request bodies, and sends them.
 //! Invalid bodies (symbols out of range, contradictions) are built by the tests themselves.
 
 use std::collections::HashMap;
@@ -11,84 +11,85 @@ use model::seam::fake::MemorySource;
 use model::seam::{QueryBudget, SelectRequest, SeriesData, SeriesSource as _};
 use model::{Exemplar, Histogram, Labels, MetricKind, TenantId, TimeRange};
 
-/// What is sent of one series.
+/// The data of one series in a write request.
 #[derive(Clone, Debug, Default)]
 pub struct Series {
-    /// Its labels.
+    /// The labels of the series, including the metric name.
     pub labels: Labels,
     /// Floats: timestamp, value, start timestamp (0 = none).
     pub samples: Vec<(i64, f64, i64)>,
     /// Histograms: timestamp, histogram, start timestamp (0 = none).
     pub histograms: Vec<(i64, Arc<Histogram>, i64)>,
-    /// Exemplars.
+    /// The exemplars attached to the series.
     pub exemplars: Vec<Exemplar>,
-    /// Kind, help and unit; only 2.0 has them here.
+    /// The metric type, help and unit. They are only encoded for 2.0.
     pub metadata: Option<(MetricKind, String, String)>,
 }
 
 impl Series {
-    /// A series without samples. Panics on labels that are no label set.
-    pub fn of(pairs: &[(&str, &str)]) -> Self {
+    /// Creates a series without samples. Panics if `pairs` is not a valid label set.
+    pub fn from_labels(pairs: &[(&str, &str)]) -> Self {
         let labels = Labels::from_pairs(pairs.iter().copied()).expect("a test names valid labels");
         Self { labels, ..Self::default() }
     }
 
-    /// With a float.
+    /// Appends a float sample.
     #[must_use]
-    pub fn float(mut self, timestamp: i64, value: f64) -> Self {
+    pub fn with_float(mut self, timestamp: i64, value: f64) -> Self {
         self.samples.push((timestamp, value, 0));
         self
     }
 
-    /// With a histogram.
+    /// Appends a histogram sample.
     #[must_use]
-    pub fn histogram(mut self, timestamp: i64, histogram: Histogram) -> Self {
+    pub fn with_histogram(mut self, timestamp: i64, histogram: Histogram) -> Self {
         self.histograms.push((timestamp, Arc::new(histogram), 0));
         self
     }
 
-    /// With an exemplar.
+    /// Appends an exemplar.
     #[must_use]
-    pub fn exemplar(mut self, timestamp: i64, value: f64, labels: &[(&str, &str)]) -> Self {
+    pub fn with_exemplar(mut self, timestamp: i64, value: f64, labels: &[(&str, &str)]) -> Self {
         let labels = Labels::from_pairs(labels.iter().copied()).expect("a test names valid labels");
         self.exemplars.push(Exemplar { labels, value, timestamp });
         self
     }
 }
 
-/// What is to be sent so that a receiver has all of `source`.
+/// Converts all series of `source` into series to send.
 ///
 /// # Errors
 /// When `source` cannot be read.
-pub fn series_of(source: &MemorySource) -> Result<Vec<Series>> {
+pub fn series_from_source(source: &MemorySource) -> Result<Vec<Series>> {
     let request = SelectRequest {
         tenant: TenantId::anonymous(),
         matchers: Vec::new(),
         range: TimeRange::ALL,
         budget: QueryBudget::unlimited(),
     };
-    let (mut iter, mut data, mut all) = (source.select(&request)?, SeriesData::default(), Vec::new());
+
+    let (mut iter, mut data, mut all_series) = (source.select(&request)?, SeriesData::default(), Vec::new());
     while iter.next_series(&mut data)? {
         let mut series = Series { labels: data.labels.clone(), ..Series::default() };
         let mut histograms = data.histograms.iter().peekable();
-        for (row, stamp) in data.stamps.iter().enumerate() {
+        for (row, timestamp) in data.timestamps.iter().enumerate() {
             let start = data.starts.get(row).copied().unwrap_or(0);
-            match histograms.next_if(|(at, _)| *at as usize == row) {
-                Some((_, histogram)) => series.histograms.push((*stamp, Arc::clone(histogram), start)),
-                None => series.samples.push((*stamp, data.values[row], start)),
+            match histograms.next_if(|(histogram_row, _)| *histogram_row as usize == row) {
+                Some((_, histogram)) => series.histograms.push((*timestamp, Arc::clone(histogram), start)),
+                None => series.samples.push((*timestamp, data.values[row], start)),
             }
         }
-        all.push(series);
+        all_series.push(series);
     }
-    Ok(all)
+    Ok(all_series)
 }
 
 /// Writes protobuf fields.
 #[derive(Clone, Debug, Default)]
-pub struct Fields(pub Vec<u8>);
+pub struct ProtoWriter(pub Vec<u8>);
 
-impl Fields {
-    fn raw(&mut self, mut value: u64) {
+impl ProtoWriter {
+    fn put_raw_varint(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.0.push(value as u8 | 0x80);
             value >>= 7;
@@ -96,164 +97,175 @@ impl Fields {
         self.0.push(value as u8);
     }
 
-    /// A varint.
+    /// Appends a varint as field `number`.
     pub fn varint(&mut self, number: u64, value: u64) -> &mut Self {
-        self.raw(number << 3);
-        self.raw(value);
+        self.put_raw_varint(number << 3);
+        self.put_raw_varint(value);
         self
     }
 
-    /// A zigzag varint.
-    pub fn signed(&mut self, number: u64, value: i64) -> &mut Self {
+    /// Appends a zigzag-encoded varint as field `number`.
+    pub fn signed_varint(&mut self, number: u64, value: i64) -> &mut Self {
         self.varint(number, ((value << 1) ^ (value >> 63)) as u64)
     }
 
-    /// A double.
+    /// Appends a double as field `number`.
     pub fn double(&mut self, number: u64, value: f64) -> &mut Self {
-        self.raw(number << 3 | 1);
+        self.put_raw_varint(number << 3 | 1);
         self.0.extend_from_slice(&value.to_bits().to_le_bytes());
         self
     }
 
-    /// Bytes, a string or a message.
+    /// Appends bytes, a string or an embedded message as field `number`.
     pub fn bytes(&mut self, number: u64, bytes: &[u8]) -> &mut Self {
-        self.raw(number << 3 | 2);
-        self.raw(bytes.len() as u64);
+        self.put_raw_varint(number << 3 | 2);
+        self.put_raw_varint(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
         self
     }
 
-    /// Packed varints.
-    pub fn packed(&mut self, number: u64, values: impl IntoIterator<Item = u64>) -> &mut Self {
+    /// Appends packed varints as field `number`.
+    pub fn packed_varints(&mut self, number: u64, values: impl IntoIterator<Item = u64>) -> &mut Self {
         let mut inner = Self::default();
-        values.into_iter().for_each(|value| inner.raw(value));
+        values.into_iter().for_each(|value| inner.put_raw_varint(value));
         self.bytes(number, &inner.0)
     }
 }
 
-/// Symbols by their numbers; number 0 is the empty one.
+/// The symbol table of a 2.0 request. Symbol 0 is the empty string.
 #[derive(Debug)]
 struct Symbols {
-    all: Vec<String>,
-    numbers: HashMap<String, u64>,
+    strings: Vec<String>,
+    indexes: HashMap<String, u64>,
 }
 
 impl Symbols {
-    fn number(&mut self, text: &str) -> u64 {
-        if let Some(number) = self.numbers.get(text) {
-            return *number;
+    fn intern(&mut self, text: &str) -> u64 {
+        if let Some(index) = self.indexes.get(text) {
+            return *index;
         }
-        let number = self.all.len() as u64;
-        self.all.push(text.to_owned());
-        self.numbers.insert(text.to_owned(), number);
-        number
+        let index = self.strings.len() as u64;
+        self.strings.push(text.to_owned());
+        self.indexes.insert(text.to_owned(), index);
+        index
     }
 
-    fn refs(&mut self, labels: &Labels) -> Vec<u64> {
+    fn label_refs(&mut self, labels: &Labels) -> Vec<u64> {
         let mut refs = Vec::new();
         for (name, value) in labels {
-            refs.push(self.number(name));
-            refs.push(self.number(value));
+            refs.push(self.intern(name));
+            refs.push(self.intern(value));
         }
         refs
     }
 }
 
-/// An `io.prometheus.write.v2.Request`.
-pub fn body_v2(all: &[Series]) -> Vec<u8> {
-    let mut symbols = Symbols { all: vec![String::new()], numbers: HashMap::from([(String::new(), 0)]) };
-    let mut written = Fields::default();
-    for series in all {
-        let mut out = Fields::default();
-        out.packed(1, symbols.refs(&series.labels));
+/// Encodes series as an uncompressed `io.prometheus.write.v2.Request`.
+pub fn encode_v2(all_series: &[Series]) -> Vec<u8> {
+    let mut symbols = Symbols { strings: vec![String::new()], indexes: HashMap::from([(String::new(), 0)]) };
+    let mut encoded_series = ProtoWriter::default();
+
+    for series in all_series {
+        let mut out = ProtoWriter::default();
+        out.packed_varints(1, symbols.label_refs(&series.labels));
         for (timestamp, value, start) in &series.samples {
-            let mut sample = Fields::default();
+            let mut sample = ProtoWriter::default();
             sample.double(1, *value).varint(2, *timestamp as u64);
             if *start != 0 {
                 sample.varint(3, *start as u64);
             }
             out.bytes(2, &sample.0);
         }
+
         for (timestamp, histogram, start) in &series.histograms {
-            out.bytes(3, &histogram_fields(histogram, *timestamp, *start).0);
+            out.bytes(3, &encode_histogram(histogram, *timestamp, *start).0);
         }
+
         for exemplar in &series.exemplars {
-            let mut one = Fields::default();
-            one.packed(1, symbols.refs(&exemplar.labels));
-            one.double(2, exemplar.value).varint(3, exemplar.timestamp as u64);
-            out.bytes(4, &one.0);
+            let mut message = ProtoWriter::default();
+            message.packed_varints(1, symbols.label_refs(&exemplar.labels));
+            message.double(2, exemplar.value).varint(3, exemplar.timestamp as u64);
+            out.bytes(4, &message.0);
         }
+
         if let Some((kind, help, unit)) = &series.metadata {
-            let (help, unit) = (symbols.number(help), symbols.number(unit));
-            out.bytes(5, &Fields::default().varint(1, *kind as u64).varint(3, help).varint(4, unit).0);
+            let (help, unit) = (symbols.intern(help), symbols.intern(unit));
+            out.bytes(5, &ProtoWriter::default().varint(1, *kind as u64).varint(3, help).varint(4, unit).0);
         }
-        written.bytes(5, &out.0);
+        encoded_series.bytes(5, &out.0);
     }
-    let mut request = Fields::default();
-    for symbol in &symbols.all {
+
+    let mut request = ProtoWriter::default();
+    for symbol in &symbols.strings {
         request.bytes(4, symbol.as_bytes());
     }
-    request.0.extend_from_slice(&written.0);
+    request.0.extend_from_slice(&encoded_series.0);
     request.0
 }
 
-/// A `prometheus.WriteRequest`.
-pub fn body_v1(all: &[Series]) -> Vec<u8> {
-    let labels = |out: &mut Fields, labels: &Labels| {
-        for (name, value) in labels {
-            out.bytes(1, &Fields::default().bytes(1, name.as_bytes()).bytes(2, value.as_bytes()).0);
+/// Encodes series as an uncompressed `prometheus.WriteRequest`.
+pub fn encode_v1(all_series: &[Series]) -> Vec<u8> {
+    let put_labels = |out: &mut ProtoWriter, put_labels: &Labels| {
+        for (name, value) in put_labels {
+            out.bytes(1, &ProtoWriter::default().bytes(1, name.as_bytes()).bytes(2, value.as_bytes()).0);
         }
     };
-    let mut request = Fields::default();
-    for series in all {
-        let mut out = Fields::default();
-        labels(&mut out, &series.labels);
+
+    let mut request = ProtoWriter::default();
+    for series in all_series {
+        let mut out = ProtoWriter::default();
+        put_labels(&mut out, &series.labels);
         for (timestamp, value, _) in &series.samples {
-            out.bytes(2, &Fields::default().double(1, *value).varint(2, *timestamp as u64).0);
+            out.bytes(2, &ProtoWriter::default().double(1, *value).varint(2, *timestamp as u64).0);
         }
+
         for exemplar in &series.exemplars {
-            let mut one = Fields::default();
-            labels(&mut one, &exemplar.labels);
-            one.double(2, exemplar.value).varint(3, exemplar.timestamp as u64);
-            out.bytes(3, &one.0);
+            let mut message = ProtoWriter::default();
+            put_labels(&mut message, &exemplar.labels);
+            message.double(2, exemplar.value).varint(3, exemplar.timestamp as u64);
+            out.bytes(3, &message.0);
         }
+
         for (timestamp, histogram, _) in &series.histograms {
-            out.bytes(4, &histogram_fields(histogram, *timestamp, 0).0);
+            out.bytes(4, &encode_histogram(histogram, *timestamp, 0).0);
         }
         request.bytes(1, &out.0);
     }
     request.0
 }
 
-/// The fields of a histogram, which both versions number alike.
-pub fn histogram_fields(h: &Histogram, timestamp: i64, start: i64) -> Fields {
-    let mut out = Fields::default();
+/// Encodes a histogram message, whose field numbers are the same in both versions.
+pub fn encode_histogram(h: &Histogram, timestamp: i64, start: i64) -> ProtoWriter {
+    let mut out = ProtoWriter::default();
     if h.integer {
         out.varint(1, h.count as u64).varint(6, h.zero_count as u64);
     } else {
         out.double(2, h.count).double(7, h.zero_count);
     }
-    out.double(3, h.sum).signed(4, i64::from(h.schema)).double(5, h.zero_threshold);
-    for (first, spans, buckets) in
+    out.double(3, h.sum).signed_varint(4, i64::from(h.schema)).double(5, h.zero_threshold);
+
+    for (spans_field, spans, buckets) in
         [(8, &h.negative_spans, &h.negative_buckets), (11, &h.positive_spans, &h.positive_buckets)]
     {
         for Span { offset, length } in spans {
-            let mut span = Fields::default();
-            span.signed(1, i64::from(*offset)).varint(2, u64::from(*length));
-            out.bytes(first, &span.0);
+            let mut span = ProtoWriter::default();
+            span.signed_varint(1, i64::from(*offset)).varint(2, u64::from(*length));
+            out.bytes(spans_field, &span.0);
         }
+
         if h.integer {
             let mut last = 0;
             let deltas = buckets.iter().map(|count| {
                 let delta = *count as i64 - std::mem::replace(&mut last, *count as i64);
                 ((delta << 1) ^ (delta >> 63)) as u64
             });
-            out.packed(first + 1, deltas.collect::<Vec<_>>());
+            out.packed_varints(spans_field + 1, deltas.collect::<Vec<_>>());
         } else {
             let counts: Vec<u8> = buckets.iter().flat_map(|count| count.to_bits().to_le_bytes()).collect();
-            out.bytes(first + 2, &counts);
+            out.bytes(spans_field + 2, &counts);
         }
     }
+
     out.varint(14, h.reset_hint as u64).varint(15, timestamp as u64);
     if let Some(bounds) = &h.custom_values {
         let bytes: Vec<u8> = bounds.iter().flat_map(|bound| bound.to_bits().to_le_bytes()).collect();
@@ -265,17 +277,17 @@ pub fn histogram_fields(h: &Histogram, timestamp: i64, start: i64) -> Fields {
     out
 }
 
-/// Which version a body is of.
+/// A version of the remote write protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
-    /// 1.0.
+    /// Remote write 1.0.
     V1,
-    /// 2.0.
+    /// Remote write 2.0.
     V2,
 }
 
 impl Version {
-    /// What a request says of itself: the content type, and the number.
+    /// Returns the values of the `Content-Type` and `X-Prometheus-Remote-Write-Version` headers.
     pub fn headers(self) -> (&'static str, &'static str) {
         match self {
             Self::V1 => ("application/x-protobuf", "0.1.0"),
@@ -284,39 +296,47 @@ impl Version {
     }
 }
 
-/// The answer to a request.
+/// The response to a write request.
 #[derive(Clone, Debug)]
-pub struct Answer {
-    /// The code.
+pub struct WriteResponse {
+    /// The HTTP status code.
     pub status: u16,
-    /// The text.
+    /// The response body, without trailing whitespace.
     pub text: String,
-    /// Samples, histograms and exemplars that the headers say are stored.
+    /// The numbers of samples, histograms and exemplars that the response headers report as
+    /// written.
     pub written: Option<[u64; 3]>,
 }
 
-/// Sends a body (not compressed yet) as `tenant`, if one is named.
-pub fn send(client: &mut Client, version: Version, tenant: Option<&str>, body: &[u8]) -> Result<Answer> {
-    let packed = snap::raw::Encoder::new().compress_vec(body).context("compressing")?;
-    let (content_type, number) = version.headers();
+/// Compresses `body` and sends it as a write request, for `tenant` if one is set.
+pub fn send(
+    client: &mut Client,
+    version: Version,
+    tenant: Option<&str>,
+    body: &[u8],
+) -> Result<WriteResponse> {
+    let compressed = snap::raw::Encoder::new().compress_vec(body).context("compressing")?;
+    let (content_type, version_header) = version.headers();
     let mut headers = vec![
         ("Content-Type", content_type),
         ("Content-Encoding", "snappy"),
-        ("X-Prometheus-Remote-Write-Version", number),
+        ("X-Prometheus-Remote-Write-Version", version_header),
     ];
     headers.extend(tenant.map(|tenant| ("X-Scope-OrgID", tenant)));
-    let answer = client.exchange("POST", "/api/v1/write", &headers, &packed)?;
+
+    let response = client.send_request("POST", "/api/v1/write", &headers, &compressed)?;
     let count = |kind: &str| {
         let name = format!("x-prometheus-remote-write-{kind}-written");
-        answer.header(&name).and_then(|value| value.parse().ok())
+        response.header(&name).and_then(|value| value.parse().ok())
     };
     let written = match (count("samples"), count("histograms"), count("exemplars")) {
         (Some(samples), Some(histograms), Some(exemplars)) => Some([samples, histograms, exemplars]),
         _ => None,
     };
-    Ok(Answer {
-        status: answer.status,
-        text: String::from_utf8_lossy(&answer.body).trim_end().to_owned(),
+
+    Ok(WriteResponse {
+        status: response.status,
+        text: String::from_utf8_lossy(&response.body).trim_end().to_owned(),
         written,
     })
 }

@@ -1,11 +1,11 @@
-//! One run of a cluster under load through some faults, to the verdict: all reads were correct, every fault
-//! really happened, and after healing everything is whole again.
+//! Runs a cluster under load through a list of faults, and checks that all reads were correct, that
+//! every fault really happened, and that the cluster recovers fully after healing.
 //!
-//! The order is that of [`run`]: bootstrap, load, faults one after the other (each waits until writes resume
-//! where they must, or are rejected where they may not), heal, retry writes with an unknown outcome, fresh
-//! writes on each shard, read everything back from each node, stop all, start all, read everything back
-//! again, check the histories. Targets and moments follow from the seed; threads and sockets do not, so a
-//! seed fixes the faults, not their outcome.
+//! The steps of [`run_scenario`] are: bootstrap, start the load, inject the faults in sequence
+//! (each waits until writes resume, or are rejected if they must be), heal, retry writes with an
+//! unknown outcome, write to each shard, read everything back from each node, restart all nodes,
+//! read everything back again, check the histories. The seed determines the targets and timing of
+//! the faults but not thread or socket scheduling, so it does not determine their outcome.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,75 +17,77 @@ use model::seam::{Clock, SystemClock};
 use model::{Labels, ShardId, TenantId};
 use topology::{ShardMap, placement_key};
 
-use crate::alerts::Judged;
+use crate::alerts::NotificationStats;
 use crate::cluster::{Cluster, Options, SHARDS};
-use crate::faults::{Fault, Standing};
-use crate::history::{self, Read, Shape};
+use crate::faults::{BackgroundFault, Fault};
+use crate::history::{self, Read, WriterSpec};
 use crate::load::Load;
 use crate::oracle::{Reader, Writer};
 use crate::random_query::Random;
 
-/// Within which time a healed cluster is whole again.
-pub const HEAL: Duration = Duration::from_secs(30);
-/// Readers of the load.
+/// The time within which a cluster must recover fully after healing.
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of readers in the background load.
 const READERS: usize = 2;
-/// Rounds of each writer before the first fault.
-const WARM_UP: u64 = 5;
-/// Number of the reader that reads everything back.
-const LAST_READER: usize = 1_000;
-/// Rounds that must have been acknowledged while faults were on.
-const ENOUGH_DURING: u64 = 10;
+/// The number of rounds that each writer sends before the first fault.
+const WARM_UP_ROUNDS: u64 = 5;
+/// The ID of the reader that reads everything back at the end.
+const FINAL_READER_ID: usize = 1_000;
+/// The minimum number of rounds that must be acknowledged while faults are active.
+const MIN_ACKED_DURING_FAULTS: u64 = 10;
 
-/// A run that is under way.
+/// A running fault scenario.
 pub struct Scenario {
-    /// Its name, for messages and files.
+    /// The name of the scenario, used in messages and file names.
     pub name: String,
-    /// Where targets and moments come from.
+    /// The random generator that chooses the targets and timing of faults.
     pub random: Random,
-    /// The cluster.
+    /// The cluster under test.
     pub cluster: Cluster,
-    /// The time in which histories are told.
+    /// The clock that timestamps the client histories.
     pub clock: Arc<dyn Clock>,
-    /// The clients.
+    /// The background writers and readers.
     pub load: Load,
-    /// What was seen to have happened of each fault: bytes held, connections reset, processes ended, calls that failed.
-    pub seen: BTreeMap<Fault, u64>,
-    /// Reads beside those of the load.
+    /// The observed effects of each fault, as a count of held bytes, reset connections, ended
+    /// processes or failed calls.
+    pub fault_effects: BTreeMap<Fault, u64>,
+    /// Reads made in addition to those of the background load.
     pub reads: Vec<Read>,
-    /// When a fault began, when it was over, and which it was.
-    windows: Vec<(Duration, Duration, Fault)>,
-    /// When the fault under way struck nodes, ms since 1970, where that is a smaller part of it.
-    pub(crate) struck: Option<(i64, i64)>,
-    next_id: u64,
+    /// The start, end and kind of each injected fault.
+    fault_windows: Vec<(Duration, Duration, Fault)>,
+    /// The interval in which the current fault disrupted nodes (Unix ms), if that is only a part of
+    /// its duration.
+    pub(crate) disruption_window: Option<(i64, i64)>,
+    next_writer_id: u64,
 }
 
-/// Figures of a run that ended well.
+/// Statistics of a successful scenario.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// What was seen of each fault.
-    pub seen: BTreeMap<Fault, u64>,
-    /// Rounds acknowledged.
+    /// The number of observed effects of each fault.
+    pub fault_effects: BTreeMap<Fault, u64>,
+    /// The number of acknowledged rounds.
     pub acked: u64,
-    /// Those that were acknowledged while a fault was on.
-    pub acked_during: u64,
-    /// Samples of acknowledged rounds.
+    /// The number of rounds acknowledged while a fault was active.
+    pub acked_during_faults: u64,
+    /// The number of samples in acknowledged rounds.
     pub samples: u64,
-    /// Those of them that are native histograms.
+    /// The number of acknowledged samples that are native histograms.
     pub histograms: u64,
-    /// Reads that were checked.
+    /// The number of checked reads.
     pub reads: u64,
-    /// Writes that had to be sent again.
+    /// The number of writes that had to be retried.
     pub failed_writes: u64,
-    /// Reads that were not answered.
+    /// The number of reads that returned no result.
     pub failed_reads: u64,
-    /// Leaders that were replaced.
+    /// The number of leader changes.
     pub leader_changes: u64,
-    /// For each fault the longest time in it that a writer had nothing acknowledged.
-    pub pauses: BTreeMap<Fault, Duration>,
-    /// How long the cluster took to be whole after healing.
-    pub healed_after: Duration,
-    /// What people were told, if there were alerts.
-    pub alerts: Option<Judged>,
+    /// For each fault, the longest gap between two acknowledgements of one writer.
+    pub longest_write_gaps: BTreeMap<Fault, Duration>,
+    /// The time that the cluster took to recover fully after healing.
+    pub recovery_time: Duration,
+    /// Notification statistics, if the scenario had alerts.
+    pub alerts: Option<NotificationStats>,
 }
 
 impl std::fmt::Display for Report {
@@ -97,132 +99,151 @@ impl std::fmt::Display for Report {
             self.acked,
             self.samples,
             self.histograms,
-            self.acked_during,
+            self.acked_during_faults,
             self.failed_writes,
             self.reads,
             self.failed_reads,
             self.leader_changes,
-            self.healed_after
+            self.recovery_time
         )?;
-        if let Some(Judged { told, twice, longest }) = self.alerts {
+
+        if let Some(NotificationStats { notified: told, repeated: twice, max_delay_ms: longest }) =
+            self.alerts
+        {
             write!(
                 f,
                 "\n  {told} beginnings and ends of alerts told, {twice} of them twice with the same key, the last after {:.1} s",
                 longest as f64 / 1000.0
             )?;
         }
-        for (fault, seen) in &self.seen {
-            let pause = self.pauses.get(fault).copied().unwrap_or_default();
-            write!(f, "\n  {fault:?}: seen {seen}, longest pause of a writer {pause:.1?}")?;
+
+        for (fault, effects) in &self.fault_effects {
+            let pause = self.longest_write_gaps.get(fault).copied().unwrap_or_default();
+            write!(f, "\n  {fault:?}: seen {effects}, longest pause of a writer {pause:.1?}")?;
         }
         Ok(())
     }
 }
 
-/// A cluster of `options` through `faults`, one after the other, to the verdict. On failure the message has the seed, and
-/// the logs of all nodes are in the file that it names.
-pub fn run(name: &str, options: Options, faults: &[Fault]) -> Result<Report> {
+/// Starts a cluster with `options`, injects `faults` in sequence and checks the outcome. On
+/// failure, the error includes the seed and the path of a file with the logs of all nodes.
+pub fn run_scenario(name: &str, options: Options, faults: &[Fault]) -> Result<Report> {
     let seed = options.seed;
     let cluster = Cluster::start(options).with_context(|| format!("{name}: forming"))?;
-    go_on(name, seed, cluster, 1, faults).map(|(report, _)| report)
+    run_on_cluster(name, seed, cluster, 1, faults).map(|(report, _)| report)
 }
 
-/// The same while `standing` faults go on: those that [`Standing`] knows.
-pub fn run_beside(name: &str, options: Options, standing: &[Fault], faults: &[Fault]) -> Result<Report> {
+/// Like [`run_scenario`], but with `background` faults active throughout. [`BackgroundFault`] must support
+/// each of them.
+pub fn run_with_background_faults(
+    name: &str,
+    options: Options,
+    background: &[Fault],
+    faults: &[Fault],
+) -> Result<Report> {
     let seed = options.seed;
     let cluster = Cluster::start(options).with_context(|| format!("{name}: forming"))?;
-    go_on_beside(name, seed, cluster, 1, standing, faults).map(|(report, _)| report)
+    run_on_cluster_with_background_faults(name, seed, cluster, 1, background, faults)
+        .map(|(report, _)| report)
 }
 
-/// The same with a cluster that is there already, and writers with ids from `first_id` on; gives the cluster back.
-pub fn go_on(
+/// Like [`run_scenario`], but uses an existing cluster and returns it. Writer IDs start at
+/// `first_id`.
+pub fn run_on_cluster(
     name: &str,
     seed: u64,
     cluster: Cluster,
     first_id: u64,
     faults: &[Fault],
 ) -> Result<(Report, Cluster)> {
-    go_on_beside(name, seed, cluster, first_id, &[], faults)
+    run_on_cluster_with_background_faults(name, seed, cluster, first_id, &[], faults)
 }
 
-/// The same while `standing` faults go on.
-pub fn go_on_beside(
+/// Like [`run_on_cluster`], but with `background` faults active throughout.
+pub fn run_on_cluster_with_background_faults(
     name: &str,
     seed: u64,
     cluster: Cluster,
     first_id: u64,
-    standing: &[Fault],
+    background: &[Fault],
     faults: &[Fault],
 ) -> Result<(Report, Cluster)> {
     let mut scenario = Scenario::start(name, seed, cluster, first_id)?;
-    let inflicted = scenario.inflict_all(standing, faults);
-    let Scenario { mut cluster, load, reads, seen, windows, next_id, clock, name, .. } = scenario;
-    let outcome = match inflicted {
+    let injected = scenario.inject_faults(background, faults);
+
+    let Scenario {
+        mut cluster, load, reads, fault_effects, fault_windows, next_writer_id, clock, name, ..
+    } = scenario;
+    let outcome = match injected {
         Ok(()) => {
-            let ended = Ended { name: &name, reads, seen, windows, next_id, clock };
-            ended.finish(&mut cluster, load, faults)
+            let checks =
+                FinalChecks { name: &name, reads, fault_effects, fault_windows, next_writer_id, clock };
+            checks.heal_and_verify(&mut cluster, load, faults)
         }
-        Err(error) => Err(with_broken_promises(error, load, reads)),
+        Err(error) => Err(add_violations_to_error(error, load, reads)),
     };
+
     match outcome {
         Ok(report) => Ok((report, cluster)),
         Err(error) => {
-            let place = keep(&name, seed, &cluster.logs())?;
-            Err(error.context(format!("{name} with seed {seed}; the logs are in {}", place.display())))
+            let log_path = save_logs(&name, seed, &cluster.logs())?;
+            Err(error.context(format!("{name} with seed {seed}; the logs are in {}", log_path.display())))
         }
     }
 }
 
-/// An error that ended a run early, with what is wrong with what clients had seen by then.
-fn with_broken_promises(error: anyhow::Error, load: Load, mut reads: Vec<Read>) -> anyhow::Error {
+/// Adds the consistency violations that clients have observed so far to an error that ended a
+/// scenario early.
+fn add_violations_to_error(error: anyhow::Error, load: Load, mut reads: Vec<Read>) -> anyhow::Error {
     let done = match load.finish() {
         Ok(done) => done,
-        Err(second) => return error.context(second),
+        Err(load_error) => return error.context(load_error),
     };
     reads.extend(done.readers.into_iter().flat_map(|reader| reader.reads));
-    match broken_promises(&done.writers, &reads) {
+    match check_histories(&done.writers, &reads) {
         Ok(()) => error,
-        Err(broken) => error.context(broken),
+        Err(violations) => error.context(violations),
     }
 }
 
-/// Fails with the first promises that were broken.
-pub(crate) fn broken_promises(writers: &[Writer], reads: &[Read]) -> Result<()> {
-    let wrong: Vec<String> = writers
+/// Checks `reads` against the writers' histories. The error lists the first ten violations.
+pub(crate) fn check_histories(writers: &[Writer], reads: &[Read]) -> Result<()> {
+    let violations: Vec<String> = writers
         .iter()
         .flat_map(|writer| history::check(writer.log(), reads))
         .map(|violation| violation.to_string())
         .collect();
-    let first: Vec<&String> = wrong.iter().take(10).collect();
-    ensure!(wrong.is_empty(), "{} promises were broken, the first: {first:#?}", wrong.len());
+    let first: Vec<&String> = violations.iter().take(10).collect();
+    ensure!(violations.is_empty(), "{} consistency violations, starting with: {first:#?}", violations.len());
     Ok(())
 }
 
-/// Keeps the logs of a run that failed.
-pub(crate) fn keep(name: &str, seed: u64, logs: &str) -> Result<PathBuf> {
-    let place = std::env::temp_dir().join(format!("isobar-{name}-{seed}.log"));
-    std::fs::write(&place, logs).with_context(|| format!("writing {}", place.display()))?;
-    Ok(place)
+/// Saves the logs of a failed scenario to a temporary file and returns its path.
+pub(crate) fn save_logs(name: &str, seed: u64, logs: &str) -> Result<PathBuf> {
+    let path = std::env::temp_dir().join(format!("isobar-{name}-{seed}.log"));
+    std::fs::write(&path, logs).with_context(|| format!("writing {}", path.display()))?;
+    Ok(path)
 }
 
-/// The shard of the series of `instance` that a [`Writer`] sends.
-pub fn shard_of(instance: &str) -> Result<ShardId> {
+/// Returns the shard of the series that a [`Writer`] sends for `instance`.
+pub fn shard_of_instance(instance: &str) -> Result<ShardId> {
     let labels = Labels::from_pairs([("__name__", "oracle"), ("instance", instance), ("job", "oracle")])?;
     Ok(ShardMap::initial(SHARDS).route(placement_key(&TenantId::anonymous(), &labels), 0))
 }
 
-/// An instance whose series all lie in `shard`, and are not those of the load.
-pub fn instance_in(shard: ShardId) -> Result<String> {
+/// Returns an instance whose series all belong to `shard` and are distinct from those of the
+/// background load.
+pub fn find_instance_in_shard(shard: ShardId) -> Result<String> {
     for n in 0..1_000 {
         let instance = format!("probe-{n}");
-        if shard_of(&instance)? == shard {
+        if shard_of_instance(&instance)? == shard {
             return Ok(instance);
         }
     }
-    bail!("no instance lies in shard {shard}")
+    bail!("no instance belongs to shard {shard}")
 }
 
-/// All shards.
+/// Returns the IDs of all shards of a test cluster.
 pub fn all_shards() -> Vec<ShardId> {
     ShardMap::initial(SHARDS).all_shards()
 }
@@ -231,220 +252,241 @@ impl Scenario {
     fn start(name: &str, seed: u64, cluster: Cluster, first_id: u64) -> Result<Self> {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
         let load = Load::start(&cluster.addresses, &clock, seed, first_id, READERS)?;
-        let next_id = first_id + cluster.len() as u64;
+        let next_writer_id = first_id + cluster.len() as u64;
+
         let scenario = Self {
             name: name.to_owned(),
             random: Random::new(seed),
             cluster,
             clock,
             load,
-            seen: BTreeMap::new(),
+            fault_effects: BTreeMap::new(),
             reads: Vec::new(),
-            windows: Vec::new(),
-            struck: None,
-            next_id,
+            fault_windows: Vec::new(),
+            disruption_window: None,
+            next_writer_id,
         };
-        scenario.load.wait(&scenario.load.mark(), WARM_UP, 1, HEAL)?;
+        scenario.load.wait_for_progress(&scenario.load.progress(), WARM_UP_ROUNDS, 1, RECOVERY_TIMEOUT)?;
         Ok(scenario)
     }
 
-    /// A writer of its own beside the load, for instances in `shard`, or anywhere.
-    pub fn probe(&mut self, shard: Option<ShardId>) -> Result<Writer> {
-        let id = self.next_id;
-        self.next_id += 1;
-        probe(id, shard, &self.clock)
+    /// Creates a writer separate from the background load. If `shard` is set, all its series belong
+    /// to that shard.
+    pub fn new_probe_writer(&mut self, shard: Option<ShardId>) -> Result<Writer> {
+        let id = self.next_writer_id;
+        self.next_writer_id += 1;
+        create_probe_writer(id, shard, &self.clock)
     }
 
-    /// Carries out all faults one after the other while the standing ones go on.
-    fn inflict_all(&mut self, standing: &[Fault], faults: &[Fault]) -> Result<()> {
+    /// Injects `faults` in sequence while the `background` faults stay active.
+    fn inject_faults(&mut self, background: &[Fault], faults: &[Fault]) -> Result<()> {
         let from = self.clock.now_ms();
-        let begun = standing.iter().map(|fault| Standing::begin(self, *fault)).collect::<Result<Vec<_>>>()?;
+        let active_faults = background
+            .iter()
+            .map(|fault| BackgroundFault::begin(self, *fault))
+            .collect::<Result<Vec<_>>>()?;
+
         for fault in faults {
-            self.inflict(*fault).with_context(|| format!("{fault:?} ({})", fault.invariants()))?;
+            self.inject_fault(*fault).with_context(|| format!("{fault:?} ({})", fault.invariants()))?;
         }
-        for standing in begun {
-            let (fault, seen) = standing.end(self)?;
-            *self.seen.entry(fault).or_default() += seen;
+
+        for active in active_faults {
+            let (fault, effects) = active.end(self)?;
+            *self.fault_effects.entry(fault).or_default() += effects;
             if let Some(alerts) = &mut self.cluster.alerts {
-                alerts.strike(from, self.clock.now_ms(), false);
+                alerts.record_fault(from, self.clock.now_ms(), false);
             }
         }
         Ok(())
     }
 
-    /// Carries out a fault and notes when it was on.
-    fn inflict(&mut self, fault: Fault) -> Result<()> {
-        let (begun, from) = (self.clock.monotonic(), self.clock.now_ms());
-        let seen = crate::faults::inflict(self, fault)?;
-        let (from, to) = self.struck.take().unwrap_or((from, self.clock.now_ms()));
+    /// Injects a fault and records when it was active.
+    fn inject_fault(&mut self, fault: Fault) -> Result<()> {
+        let (started_at, from) = (self.clock.monotonic_time(), self.clock.now_ms());
+        let effects = crate::faults::inject(self, fault)?;
+
+        let (from, to) = self.disruption_window.take().unwrap_or((from, self.clock.now_ms()));
         if let Some(alerts) = &mut self.cluster.alerts
-            && fault.strikes_nodes()
+            && fault.affects_nodes()
         {
-            alerts.strike(from, to, fault.ends_all());
+            alerts.record_fault(from, to, fault.causes_outage());
         }
-        self.windows.push((begun, self.clock.monotonic(), fault));
-        *self.seen.entry(fault).or_default() += seen;
+        self.fault_windows.push((started_at, self.clock.monotonic_time(), fault));
+        *self.fault_effects.entry(fault).or_default() += effects;
         Ok(())
     }
 }
 
-fn probe(id: u64, shard: Option<ShardId>, clock: &Arc<dyn Clock>) -> Result<Writer> {
+fn create_probe_writer(id: u64, shard: Option<ShardId>, clock: &Arc<dyn Clock>) -> Result<Writer> {
     let instance = match shard {
-        Some(shard) => instance_in(shard)?,
+        Some(shard) => find_instance_in_shard(shard)?,
         None => "probe".to_owned(),
     };
-    let writer = Writer::with(id, 3, vec![instance], Arc::clone(clock));
-    Ok(writer.with_patience(HEAL).with_histograms())
+    let writer = Writer::with_instances(id, 3, vec![instance], Arc::clone(clock));
+    Ok(writer.with_timeout(RECOVERY_TIMEOUT).with_histograms())
 }
 
-/// What is left of a scenario once its faults are over.
-struct Ended<'a> {
+/// The state of a scenario after its faults have ended.
+struct FinalChecks<'a> {
     name: &'a str,
     reads: Vec<Read>,
-    seen: BTreeMap<Fault, u64>,
-    windows: Vec<(Duration, Duration, Fault)>,
-    next_id: u64,
+    fault_effects: BTreeMap<Fault, u64>,
+    fault_windows: Vec<(Duration, Duration, Fault)>,
+    next_writer_id: u64,
     clock: Arc<dyn Clock>,
 }
 
-impl Ended<'_> {
-    /// Heals, reads back, restarts, reads back, checks.
-    fn finish(mut self, cluster: &mut Cluster, load: Load, faults: &[Fault]) -> Result<Report> {
+impl FinalChecks<'_> {
+    /// Heals the cluster, reads all data back before and after a full restart, and checks the
+    /// histories.
+    fn heal_and_verify(mut self, cluster: &mut Cluster, load: Load, faults: &[Fault]) -> Result<Report> {
         cluster.proxy.heal();
-        cluster.restart()?;
-        let healed_after = cluster.wait_whole(HEAL).context("after healing")?;
-        let alerts = judge_alerts(cluster, &load, &*self.clock)?;
+        cluster.restart_stopped()?;
+        let recovery_time = cluster.wait_until_healthy(RECOVERY_TIMEOUT).context("after healing")?;
+        let alerts = check_alerts(cluster, &load, &*self.clock)?;
+
         let done = load.finish()?;
         let mut writers = done.writers;
         for writer in &mut writers {
-            self.settle(writer, cluster)?;
+            self.retry_unknown_rounds(writer, cluster)?;
         }
-        for (at, shard) in all_shards().into_iter().enumerate() {
-            let mut writer = probe(self.next_id + at as u64, Some(shard), &self.clock)?;
+
+        for (i, shard) in all_shards().into_iter().enumerate() {
+            let mut writer = create_probe_writer(self.next_writer_id + i as u64, Some(shard), &self.clock)?;
             for address in &cluster.addresses {
                 let reply = writer.send(address)?;
                 ensure!(reply.status < 300, "a fresh write to shard {shard} after healing: {reply:?}");
             }
             writers.push(writer);
         }
-        let shapes: Vec<Shape> = writers.iter().map(Writer::shape).collect();
-        let mut last = Reader::new(LAST_READER, Arc::clone(&self.clock)).with_patience(HEAL);
-        read_back(&mut last, &shapes, cluster)?;
+
+        let shapes: Vec<WriterSpec> = writers.iter().map(Writer::spec).collect();
+        let mut final_reader =
+            Reader::new(FINAL_READER_ID, Arc::clone(&self.clock)).with_timeout(RECOVERY_TIMEOUT);
+        read_back(&mut final_reader, &shapes, cluster)?;
+
         let from = self.clock.now_ms();
-        for at in cluster.running() {
-            cluster.stop(at)?;
+        for node in cluster.running_nodes() {
+            cluster.stop(node)?;
         }
-        cluster.restart()?;
+        cluster.restart_stopped()?;
         if let Some(alerts) = &mut cluster.alerts {
-            alerts.strike(from, self.clock.now_ms(), true);
+            alerts.record_fault(from, self.clock.now_ms(), true);
         }
-        read_back(&mut last, &shapes, cluster)?;
+        read_back(&mut final_reader, &shapes, cluster)?;
 
         let failed_reads = done.readers.iter().map(|reader| reader.failed).sum();
         self.reads.extend(done.readers.into_iter().flat_map(|reader| reader.reads));
-        self.reads.append(&mut last.reads);
-        broken_promises(&writers, &self.reads)?;
-        let panics = cluster.panics();
+        self.reads.append(&mut final_reader.reads);
+        check_histories(&writers, &self.reads)?;
+        let panics = cluster.logged_panics();
         ensure!(panics.is_empty(), "panics: {panics:#?}");
+
         let mut report =
-            self.report(&writers, failed_reads, done.failed_writes, done.leader_changes, healed_after);
+            self.into_report(&writers, failed_reads, done.failed_writes, done.leader_changes, recovery_time);
         report.alerts = alerts;
+
         for fault in faults {
-            let seen = report.seen.get(fault).copied().unwrap_or(0);
-            ensure!(seen > 0, "{fault:?} was never seen to have happened");
+            let seen = report.fault_effects.get(fault).copied().unwrap_or(0);
+            ensure!(seen > 0, "{fault:?} had no observed effect");
         }
         let needs_leaders = faults.iter().any(|fault| fault.replaces_leaders());
         ensure!(!needs_leaders || report.leader_changes > 0, "no leader was ever replaced");
         ensure!(report.histograms > 0, "no histogram was acknowledged");
         ensure!(
-            faults.is_empty() || report.acked_during >= ENOUGH_DURING,
-            "{} rounds were acknowledged while faults were on",
-            report.acked_during
+            faults.is_empty() || report.acked_during_faults >= MIN_ACKED_DURING_FAULTS,
+            "{} rounds were acknowledged while faults were active",
+            report.acked_during_faults
         );
         Ok(report)
     }
 
-    /// Sends what is of unknown fate again until everything is acknowledged.
-    fn settle(&self, writer: &mut Writer, cluster: &Cluster) -> Result<()> {
-        let deadline = self.clock.monotonic() + HEAL;
-        while writer.unknown() > 0 && writer.log().refused.is_empty() {
+    /// Retries rounds with an unknown outcome until all are acknowledged.
+    fn retry_unknown_rounds(&self, writer: &mut Writer, cluster: &Cluster) -> Result<()> {
+        let deadline = self.clock.monotonic_time() + RECOVERY_TIMEOUT;
+        while writer.unknown_round_count() > 0 && writer.log().rejections.is_empty() {
             // An error leaves the round unknown, and the loop goes on until the deadline.
             let _ = writer.retry_unknown(&cluster.addresses[0]);
             ensure!(
-                self.clock.monotonic() < deadline,
-                "{}: {writer:?} could not be settled within {HEAL:?} after healing",
+                self.clock.monotonic_time() < deadline,
+                "{}: {writer:?} still has unacknowledged rounds {RECOVERY_TIMEOUT:?} after healing",
                 self.name
             );
         }
         Ok(())
     }
 
-    fn report(
+    fn into_report(
         self,
         writers: &[Writer],
         failed_reads: u64,
         failed_writes: u64,
         leader_changes: u64,
-        healed_after: Duration,
+        recovery_time: Duration,
     ) -> Report {
         let mut report = Report {
-            seen: self.seen,
+            fault_effects: self.fault_effects,
             reads: self.reads.len() as u64,
             failed_writes,
             failed_reads,
             leader_changes,
-            healed_after,
+            recovery_time,
             ..Report::default()
         };
+
         for writer in writers {
             let log = writer.log();
             let mut acked: Vec<Duration> = log.rounds.iter().filter_map(|round| round.acked).collect();
             acked.sort_unstable();
             report.acked += acked.len() as u64;
-            report.samples += acked.len() as u64 * log.shape.series;
-            report.histograms += acked.len() as u64 * log.shape.natives();
-            let within = |at: &&Duration| self.windows.iter().any(|(from, to, _)| (from..=to).contains(at));
-            report.acked_during += acked.iter().filter(within).count() as u64;
-            for (from, to, fault) in &self.windows {
+            report.samples += acked.len() as u64 * log.spec.series;
+            report.histograms += acked.len() as u64 * log.spec.histogram_series_count();
+
+            let is_during_fault =
+                |at: &&Duration| self.fault_windows.iter().any(|(from, to, _)| (from..=to).contains(at));
+            report.acked_during_faults += acked.iter().filter(is_during_fault).count() as u64;
+
+            for (from, to, fault) in &self.fault_windows {
                 let pairs = acked.windows(2).filter(|pair| pair[1] > *from && pair[0] < *to);
                 let longest = pairs.map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
-                let pause = report.pauses.entry(*fault).or_default();
-                *pause = (*pause).max(longest);
+                let gap = report.longest_write_gaps.entry(*fault).or_default();
+                *gap = (*gap).max(longest);
             }
         }
         report
     }
 }
 
-/// Waits until everything that alerts are to be judged by is there, and until people were told of all of it; fails with what was
-/// broken, or did not come.
-fn judge_alerts(cluster: &Cluster, load: &Load, clock: &dyn Clock) -> Result<Option<Judged>> {
+/// Waits until the alerts have run long enough to be checked and all expected notifications have
+/// arrived. Fails if an invariant is violated or a notification is missing.
+fn check_alerts(cluster: &Cluster, load: &Load, clock: &dyn Clock) -> Result<Option<NotificationStats>> {
     let Some(alerts) = &cluster.alerts else { return Ok(None) };
-    while clock.now_ms() < alerts.ripe() {
+    while clock.now_ms() < alerts.checkable_after_ms() {
         load.run_for(Duration::from_millis(200));
     }
-    let (until, deadline) = (clock.now_ms(), clock.monotonic() + HEAL);
+
+    let (until, deadline) = (clock.now_ms(), clock.monotonic_time() + RECOVERY_TIMEOUT);
     loop {
-        match alerts.judge(&cluster.addresses[0], until) {
+        match alerts.check(&cluster.addresses[0], until) {
             Ok(judged) => {
-                ensure!(judged.told > 0, "no alert was judged");
+                ensure!(judged.notified > 0, "no alert was checked");
                 return Ok(Some(judged));
             }
-            Err(error) if clock.monotonic() > deadline => return Err(error),
-            // People may still be told.
+            Err(error) if clock.monotonic_time() > deadline => return Err(error),
+            // Missing notifications may still arrive.
             Err(_) => load.run_for(Duration::from_millis(500)),
         }
     }
 }
 
 /// Reads every writer's samples and sums from every node.
-fn read_back(reader: &mut Reader, shapes: &[Shape], cluster: &Cluster) -> Result<()> {
+fn read_back(reader: &mut Reader, shapes: &[WriterSpec], cluster: &Cluster) -> Result<()> {
     for (node, address) in cluster.addresses.iter().enumerate() {
         for shape in shapes {
             reader
-                .samples(*shape, node, address)
+                .read_samples(*shape, node, address)
                 .with_context(|| format!("reading back from node {node}"))?;
-            reader.sums(*shape, node, address).with_context(|| format!("summing up on node {node}"))?;
+            reader.read_sums(*shape, node, address).with_context(|| format!("summing up on node {node}"))?;
         }
     }
     Ok(())
@@ -457,10 +499,11 @@ mod tests {
     #[test]
     fn every_shard_has_an_instance_and_the_load_reaches_all() -> Result<()> {
         for shard in all_shards() {
-            assert_eq!(shard_of(&instance_in(shard)?)?, shard);
+            assert_eq!(shard_of_instance(&find_instance_in_shard(shard)?)?, shard);
         }
+
         let reached = (0..14)
-            .map(|n| shard_of(&format!("host-{n}")))
+            .map(|n| shard_of_instance(&format!("host-{n}")))
             .collect::<Result<std::collections::BTreeSet<_>>>()?;
         assert_eq!(reached.len(), SHARDS as usize);
         Ok(())

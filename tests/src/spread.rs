@@ -1,5 +1,6 @@
-//! A query over series spread over shards and places, as a cluster does it but in one process and through the same
-//! bytes; and the comparison with an evaluation over all series at once.
+//! Evaluates a query over series spread across shards and nodes as a cluster does, with the same
+//! wire encoding but in one process. The result can be compared with a local evaluation over all
+//! series.
 
 use engine::distribute::{Fragment, Partial, Plan, Pushdown, plan, run};
 use engine::{Annotation, EvalContext, EvalResult, SampleValue, Value, evaluate};
@@ -11,96 +12,107 @@ use model::seam::{
 use model::{Epoch, Failure, Histogram, Labels, MetricMetadata, ShardId, StepGrid, TenantId, TimeRange};
 use promql::ast::Expr;
 
-/// Series in shards, and shards in places.
+/// Series distributed over the shards and nodes of a simulated cluster.
 #[derive(Debug)]
-pub struct Spread {
-    /// The shards of each place.
-    places: Vec<Vec<MemorySource>>,
+pub struct SimulatedCluster {
+    /// The shards of each node.
+    nodes: Vec<Vec<MemorySource>>,
 }
 
-/// What came of a query: the answer or the text of its error.
+/// The result of a query, or its error message.
 pub type Outcome = Result<EvalResult, String>;
 
-impl Spread {
-    /// The series of `source` in `shards` shards, by their placement keys, on `places` places in turn.
-    pub fn of(source: &MemorySource, shards: usize, places: usize) -> Self {
-        let mut all = vec![MemorySource::new(); shards];
+impl SimulatedCluster {
+    /// Distributes the series of `source` over `shards` shards by placement key, and the shards
+    /// round-robin over `nodes` nodes.
+    pub fn from_source(source: &MemorySource, shards: usize, nodes: usize) -> Self {
+        let mut shard_sources = vec![MemorySource::new(); shards];
         let request = SelectRequest {
             tenant: TenantId::anonymous(),
             matchers: Vec::new(),
             range: TimeRange::ALL,
             budget: QueryBudget::unlimited(),
         };
+
         let mut iter = source.select(&request).expect("memory can be read");
         let mut data = SeriesData::default();
         while iter.next_series(&mut data).expect("memory can be read") {
             let key = topology::placement_key(&request.tenant, &data.labels);
             let shard = ((u128::from(key) * shards as u128) >> 64) as usize;
-            for (at, stamp) in data.stamps.iter().enumerate() {
-                let histogram = data.histograms.iter().find(|(position, _)| *position as usize == at);
+            for (i, timestamp) in data.timestamps.iter().enumerate() {
+                let histogram = data.histograms.iter().find(|(position, _)| *position as usize == i);
                 let histogram = histogram.map(|(_, h)| h.clone());
-                let start = data.starts.get(at).copied().unwrap_or(0);
-                all[shard].push_any(&data.labels, *stamp, data.values[at], histogram, start);
+                let start = data.starts.get(i).copied().unwrap_or(0);
+                shard_sources[shard].push_with_start(
+                    &data.labels,
+                    *timestamp,
+                    data.values[i],
+                    histogram,
+                    start,
+                );
             }
         }
-        let mut spread = vec![Vec::new(); places];
-        for (at, shard) in all.into_iter().enumerate() {
-            spread[at % places].push(shard);
+
+        let mut shards_by_node = vec![Vec::new(); nodes];
+        for (i, shard) in shard_sources.into_iter().enumerate() {
+            shards_by_node[i % nodes].push(shard);
         }
-        Self { places: spread }
+        Self { nodes: shards_by_node }
     }
 
-    /// How it is spread, in words.
-    pub fn shape(&self) -> String {
-        let shards: usize = self.places.iter().map(Vec::len).sum();
-        format!("{shards} shards in {} places", self.places.len())
+    /// Describes the number of shards and nodes, for messages.
+    pub fn describe_layout(&self) -> String {
+        let shards: usize = self.nodes.iter().map(Vec::len).sum();
+        format!("{shards} shards in {} nodes", self.nodes.len())
     }
 
-    /// The series of the first place as one source, in another order than they were in.
-    pub fn as_one(&self) -> impl SeriesSource + '_ {
-        Several(&self.places[0])
+    /// Returns the series of the first node as one source, in a different order than in the
+    /// original source.
+    pub fn first_node_source(&self) -> impl SeriesSource + '_ {
+        MultiShardSource(&self.nodes[0])
     }
 
-    /// The answer of `expr` by parts.
+    /// Evaluates `expr` distributed over the nodes, with as much pushdown as possible.
     ///
     /// # Errors
-    /// The text of the error of evaluation.
+    /// Returns the message of the evaluation error.
     pub fn evaluate(&self, expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<EvalResult, String> {
-        // With three places as between regions, else as between nodes.
-        let pushes = [Pushdown::Joins, Pushdown::Everything, Pushdown::Nothing];
-        for push in pushes.into_iter().skip(usize::from(self.places.len() != 3)) {
-            if let Some(answer) = self.by_parts(expr, grid, ctx, push)? {
-                return Ok(answer);
+        // Three nodes simulate regions, which also push down joins. Any other number simulates the
+        // nodes of one cluster.
+        let pushdowns = [Pushdown::Joins, Pushdown::Everything, Pushdown::Nothing];
+        for pushdown in pushdowns.into_iter().skip(usize::from(self.nodes.len() != 3)) {
+            if let Some(result) = self.evaluate_with_pushdown(expr, grid, ctx, pushdown)? {
+                return Ok(result);
             }
         }
         Err("raw series cannot fail to be evaluated".into())
     }
 
-    /// The bytes of fragments and of partials for `expr`.
+    /// Returns the total encoded sizes of the fragments and of the partials for `expr`, in bytes.
     ///
     /// # Errors
-    /// As [`Spread::evaluate`].
-    pub fn bytes(
+    /// As for [`SimulatedCluster::evaluate`].
+    pub fn transferred_bytes(
         &self,
         expr: &Expr,
         grid: StepGrid,
         ctx: &EvalContext,
-        push: Pushdown,
+        pushdown: Pushdown,
     ) -> Result<(usize, usize), String> {
-        let plan = plan(expr, grid, ctx, push).map_err(|e| e.to_string())?;
+        let plan = plan(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
         let mut bytes = (0, 0);
-        for at in 0..self.places.len() {
-            let fragment = self.fragment(at, plan.parts(), ctx);
+        for node in 0..self.nodes.len() {
+            let fragment = self.encode_fragment(node, plan.parts(), ctx);
             bytes.0 += fragment.len();
-            bytes.1 += self.answer(at, &fragment)?.len();
+            bytes.1 += self.run_fragment(node, &fragment)?.len();
         }
         Ok(bytes)
     }
 
-    fn fragment(&self, at: usize, parts: &[engine::distribute::Part], ctx: &EvalContext) -> Vec<u8> {
+    fn encode_fragment(&self, node: usize, parts: &[engine::distribute::Part], ctx: &EvalContext) -> Vec<u8> {
         Fragment {
             tenant: ctx.tenant.clone(),
-            shards: vec![ShardId(at as u32)],
+            shards: vec![ShardId(node as u32)],
             epoch: Epoch(1),
             read_level: ReadLevel::Linearizable,
             deadline: std::time::Duration::from_secs(10),
@@ -108,92 +120,99 @@ impl Spread {
             is_rule: false,
             lookback_ms: ctx.lookback_ms,
             features: ctx.features,
-            steps: None,
+            step_count_grid: None,
             parts: parts.to_vec(),
-            label: None,
+            extra_label: None,
         }
         .encode()
     }
 
-    fn answer(&self, at: usize, fragment: &[u8]) -> Result<Vec<u8>, String> {
+    fn run_fragment(&self, node: usize, fragment: &[u8]) -> Result<Vec<u8>, String> {
         let fragment = Fragment::decode(fragment).map_err(|e| e.to_string())?;
-        let ctx = fragment.context(QueryBudget::unlimited());
-        let partial = run(&fragment.parts, &Several(&self.places[at]), &ctx, at as u32);
+        let ctx = fragment.eval_context(QueryBudget::unlimited());
+        let partial = run(&fragment.parts, &MultiShardSource(&self.nodes[node]), &ctx, node as u32);
         Ok(partial.map_err(|e| e.to_string())?.encode())
     }
 
-    /// The answer when so much is pushed; nothing when less must be.
+    /// Evaluates `expr` with the given pushdown. Returns `None` if the query must be retried with
+    /// less pushdown.
     ///
     /// # Errors
-    /// As [`Spread::evaluate`].
-    pub fn by_parts(
+    /// As for [`SimulatedCluster::evaluate`].
+    pub fn evaluate_with_pushdown(
         &self,
         expr: &Expr,
         grid: StepGrid,
         ctx: &EvalContext,
-        push: Pushdown,
+        pushdown: Pushdown,
     ) -> Result<Option<EvalResult>, String> {
-        let mut plan = plan(expr, grid, ctx, push).map_err(|e| e.to_string())?;
-        let sides: Vec<_> = plan.inputs().map(|side| self.gathered(expr, side, ctx)).collect();
+        let mut plan = plan(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
+        let sides: Vec<_> = plan.inputs().map(|side| self.gather_partials(expr, side, ctx)).collect();
         for side in sides {
-            if !plan.give_input(side?, ctx).map_err(|e| e.to_string())? {
+            if !plan.provide_input(side?, ctx).map_err(|e| e.to_string())? {
                 return Ok(None);
             }
         }
-        let all = self.gathered(expr, &plan, ctx)?;
-        if all.error().is_some() && push != Pushdown::Nothing {
+
+        let merged = self.gather_partials(expr, &plan, ctx)?;
+        if merged.error().is_some() && pushdown != Pushdown::Nothing {
             return Ok(None);
         }
-        plan.finish(all, ctx).map(Some).map_err(|e| e.to_string())
+        plan.finish(merged, ctx).map(Some).map_err(|e| e.to_string())
     }
 
-    /// What all places give for the parts of `plan`.
-    fn gathered(&self, expr: &Expr, plan: &Plan, ctx: &EvalContext) -> Result<Partial, String> {
+    /// Runs the parts of `plan` on all nodes and merges the partials.
+    fn gather_partials(&self, expr: &Expr, plan: &Plan, ctx: &EvalContext) -> Result<Partial, String> {
         let mut partials = Vec::new();
-        for at in 0..self.places.len() {
-            let bytes = self.answer(at, &self.fragment(at, plan.parts(), ctx))?;
+        for node in 0..self.nodes.len() {
+            let bytes = self.run_fragment(node, &self.encode_fragment(node, plan.parts(), ctx))?;
             let partial = Partial::decode(&bytes, plan.parts(), &ctx.budget).map_err(|e| e.to_string())?;
             if partial.encode() != bytes {
-                return Err(format!("a partial of {expr} is not written again as it was read"));
+                return Err(format!("a partial of {expr} changes in an encoding round trip"));
             }
             partials.push(partial);
         }
-        let read =
+
+        let decode =
             |bytes: &[u8]| Partial::decode(bytes, plan.parts(), &ctx.budget).map_err(|e| e.to_string());
         let bytes: Vec<Vec<u8>> = partials.iter().map(Partial::encode).collect();
-        // Forwards one by one, and backwards in pairs: the same bytes.
-        let mut forwards = plan.nothing(&ctx.budget);
+
+        // Merging one by one in order and in pairs in reverse order must produce the same bytes.
+        let mut forwards = plan.empty_partial(&ctx.budget);
         for partial in partials {
-            forwards.absorb(partial).map_err(|e| e.to_string())?;
+            forwards.merge(partial).map_err(|e| e.to_string())?;
         }
-        let mut backwards = plan.nothing(&ctx.budget);
+
+        let mut backwards = plan.empty_partial(&ctx.budget);
         for pair in bytes.rchunks(2) {
-            let mut joined = read(&pair[pair.len() - 1])?;
-            for one in &pair[..pair.len() - 1] {
-                joined.absorb(read(one)?).map_err(|e| e.to_string())?;
+            let mut merged = decode(&pair[pair.len() - 1])?;
+            for encoded in &pair[..pair.len() - 1] {
+                merged.merge(decode(encoded)?).map_err(|e| e.to_string())?;
             }
-            backwards.absorb(joined).map_err(|e| e.to_string())?;
+            backwards.merge(merged).map_err(|e| e.to_string())?;
         }
+
         if forwards.encode() != backwards.encode() {
-            return Err(format!("the partials of {expr} depend on the order in which they are joined"));
+            return Err(format!("the partials of {expr} depend on the order in which they are merged"));
         }
         Ok(backwards)
     }
 }
 
-/// Whether two answers are the same, bit by bit (NaNs are all one), with their annotations.
+/// Checks that two outcomes are bit-identical, including their annotations. All NaNs are considered
+/// equal.
 ///
 /// # Errors
-/// What differs.
-pub fn same(local: &Outcome, spread: &Outcome, text: &str) -> Result<(), String> {
-    match (local, spread) {
+/// Describes the difference.
+pub fn check_same_outcome(local: &Outcome, distributed: &Outcome, query: &str) -> Result<(), String> {
+    match (local, distributed) {
         (Err(a), Err(b)) if a == b => Ok(()),
         (Ok(a), Ok(b)) => {
-            same_value(&a.value, &b.value)?;
-            let notes = |answer: &EvalResult| {
-                answer.annotations.iter().map(|n: &Annotation| (n.kind, n.render(text))).collect::<Vec<_>>()
+            check_values_equal(&a.value, &b.value)?;
+            let render_annotations = |result: &EvalResult| {
+                result.annotations.iter().map(|n: &Annotation| (n.kind, n.render(query))).collect::<Vec<_>>()
             };
-            let (a, b) = (notes(a), notes(b));
+            let (a, b) = (render_annotations(a), render_annotations(b));
             if a == b { Ok(()) } else { Err(format!("annotations differ:\n  {a:?}\n  {b:?}")) }
         }
         (a, b) => {
@@ -203,20 +222,26 @@ pub fn same(local: &Outcome, spread: &Outcome, text: &str) -> Result<(), String>
     }
 }
 
-/// Whether two outcomes have the same value bit by bit, or both none; positions in errors and annotations aside.
+/// Checks that two outcomes have bit-identical values or are both errors. Ignores annotations and
+/// error messages.
 ///
 /// # Errors
-/// What differs.
-pub fn same_values(a: &Outcome, b: &Outcome) -> Result<(), String> {
+/// Describes the difference.
+pub fn check_same_values(a: &Outcome, b: &Outcome) -> Result<(), String> {
     match (a, b) {
         (Err(_), Err(_)) => Ok(()),
-        (Ok(a), Ok(b)) => same_value(&a.value, &b.value),
-        (a, b) => Err(format!("one fails: {:?}, {:?}", a.as_ref().err(), b.as_ref().err())),
+        (Ok(a), Ok(b)) => check_values_equal(&a.value, &b.value),
+        (a, b) => Err(format!("only one query fails: {:?}, {:?}", a.as_ref().err(), b.as_ref().err())),
     }
 }
 
-/// The local answer.
-pub fn local(expr: &Expr, grid: StepGrid, source: &dyn SeriesSource, ctx: &EvalContext) -> Outcome {
+/// Evaluates `expr` over all series of `source`, without distribution.
+pub fn evaluate_locally(
+    expr: &Expr,
+    grid: StepGrid,
+    source: &dyn SeriesSource,
+    ctx: &EvalContext,
+) -> Outcome {
     evaluate(expr, grid, source, ctx).map_err(|e| e.to_string())
 }
 
@@ -225,7 +250,7 @@ fn same_float(a: f64, b: f64) -> bool {
 }
 
 fn same_histogram(a: &Histogram, b: &Histogram) -> bool {
-    let tidy = |h: &Histogram| {
+    let normalize_nans = |h: &Histogram| {
         let mut h = h.clone();
         for value in [&mut h.sum, &mut h.count, &mut h.zero_count]
             .into_iter()
@@ -237,10 +262,10 @@ fn same_histogram(a: &Histogram, b: &Histogram) -> bool {
         }
         h
     };
-    tidy(a).same_bits(&tidy(b))
+    normalize_nans(a).is_bitwise_equal(&normalize_nans(b))
 }
 
-fn same_value(a: &Value, b: &Value) -> Result<(), String> {
+fn check_values_equal(a: &Value, b: &Value) -> Result<(), String> {
     let equal = match (a, b) {
         (Value::Scalar(a), Value::Scalar(b)) => a.timestamp == b.timestamp && same_float(a.value, b.value),
         (Value::String(a, at), Value::String(b, bt)) => a == b && at == bt,
@@ -273,36 +298,39 @@ fn same_value(a: &Value, b: &Value) -> Result<(), String> {
         }
         _ => false,
     };
+
     if equal { Ok(()) } else { Err(format!("values differ:\n  {a:?}\n  {b:?}")) }
 }
 
-/// Several shards as one source, the last one first. It gives no more than a projection asks for, and has a thread for each shard.
-struct Several<'s>(&'s [MemorySource]);
+/// Several shards as one source, read in reverse order. It returns only the data that a projection
+/// requests, and runs per-shard work on one thread per shard.
+struct MultiShardSource<'s>(&'s [MemorySource]);
 
-struct SeveralIter<'s> {
-    rest: std::iter::Rev<std::slice::Iter<'s, MemorySource>>,
+struct MultiShardIter<'s> {
+    remaining_shards: std::iter::Rev<std::slice::Iter<'s, MemorySource>>,
     current: Option<Box<dyn SeriesIter + 's>>,
     request: SelectRequest,
     projection: Projection,
 }
 
-impl SeriesIter for SeveralIter<'_> {
+impl SeriesIter for MultiShardIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         loop {
             if let Some(current) = &mut self.current
                 && current.next_series(out)?
             {
                 if let Some(names) = &self.projection.labels {
-                    out.labels = out.labels.filtered(|name| names.iter().any(|wanted| wanted == name));
+                    out.labels = out.labels.filter_by_name(|name| names.iter().any(|wanted| wanted == name));
                 }
                 if self.projection.newest && out.histograms.is_empty() && out.starts.is_empty() {
-                    let older = out.stamps.len().saturating_sub(1);
-                    out.stamps.drain(..older);
+                    let older = out.timestamps.len().saturating_sub(1);
+                    out.timestamps.drain(..older);
                     out.values.drain(..older);
                 }
                 return Ok(true);
             }
-            match self.rest.next() {
+
+            match self.remaining_shards.next() {
                 None => return Ok(false),
                 Some(shard) => self.current = Some(shard.select(&self.request)?),
             }
@@ -310,15 +338,15 @@ impl SeriesIter for SeveralIter<'_> {
     }
 }
 
-impl SeriesSource for Several<'_> {
+impl SeriesSource for MultiShardSource<'_> {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         self.select_projected(request, &Projection::default())
     }
 
-    fn each_shard(&self, work: &ShardWork<'_>) -> bool {
+    fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
         std::thread::scope(|scope| {
             for shard in self.0.chunks(1) {
-                scope.spawn(move || work(&Several(shard), &|| ()));
+                scope.spawn(move || work(&MultiShardSource(shard), &|| ()));
             }
         });
         true
@@ -329,9 +357,9 @@ impl SeriesSource for Several<'_> {
         request: &SelectRequest,
         projection: &Projection,
     ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        let rest = self.0.iter().rev();
-        Ok(Box::new(SeveralIter {
-            rest,
+        let remaining_shards = self.0.iter().rev();
+        Ok(Box::new(MultiShardIter {
+            remaining_shards,
             current: None,
             request: request.clone(),
             projection: projection.clone(),
@@ -347,18 +375,18 @@ impl SeriesSource for Several<'_> {
     }
 
     fn label_names(&self, _: &SelectRequest, _: usize) -> Result<Vec<String>, Failure> {
-        Err(Failure::internal("no evaluation asks for label names"))
+        Err(Failure::internal("evaluation never requests label names"))
     }
 
     fn label_values(&self, _: &SelectRequest, _: &str, _: usize) -> Result<Vec<String>, Failure> {
-        Err(Failure::internal("no evaluation asks for label values"))
+        Err(Failure::internal("evaluation never requests label values"))
     }
 
     fn exemplars(&self, _: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        Err(Failure::internal("no evaluation asks for exemplars"))
+        Err(Failure::internal("evaluation never requests exemplars"))
     }
 
     fn metadata(&self, _: &TenantId, _: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        Err(Failure::internal("no evaluation asks for metadata"))
+        Err(Failure::internal("evaluation never requests metadata"))
     }
 }

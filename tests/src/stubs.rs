@@ -9,57 +9,60 @@ use anyhow::{Context as _, Result};
 use model::seam::{Clock as _, SystemClock};
 use parking_lot::Mutex;
 
-/// The metric of all stubs.
+/// The name of the only metric that stub targets expose.
 pub const METRIC: &str = "stub_scrape";
 
-/// What a job needs so that stubs know which process scrapes them: the file begins with its id.
-pub const HEADERS: &str = "http_headers: {X-Process: {files: [/proc/self/stat]}}";
+/// The job setting that identifies the scraping process to the stubs: `/proc/self/stat` begins with
+/// the PID.
+pub const PID_HEADER_CONFIG: &str = "http_headers: {X-Process: {files: [/proc/self/stat]}}";
 
-/// A scrape of a stub; its number is its place in the list.
+/// A scrape of a stub target. Its number is its index in [`Stubs::scrapes`].
 #[derive(Clone, Debug)]
 pub struct Scrape {
-    /// When it came, ms since 1970.
+    /// The time at which the request arrived, in Unix ms.
     pub at_ms: i64,
-    /// The path: which target.
+    /// The request path, which identifies the target.
     pub path: String,
-    /// The id of the process that scraped, 0 when it did not say.
-    pub process: u32,
+    /// The PID of the scraper, or 0 if the request did not include it.
+    pub pid: u32,
 }
 
-/// Any number of targets at one address, told apart by their paths.
+/// Any number of scrape targets that share one address and differ in their paths.
 #[derive(Clone)]
 pub struct Stubs {
-    /// `127.0.0.2:PORT`: on this machine, and no address that a node takes for its own.
+    /// The listen address, `127.0.0.2:PORT`. It is on this machine, but no node considers it its
+    /// own address.
     pub address: String,
     scrapes: Arc<Mutex<Vec<Scrape>>>,
 }
 
 impl Stubs {
-    /// Starts them.
+    /// Starts the server for the stub targets.
     ///
     /// # Errors
     /// No port is free.
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.2:0")?;
         let stubs = Self { address: listener.local_addr()?.to_string(), scrapes: Arc::default() };
+
         let scrapes = Arc::clone(&stubs.scrapes);
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
                 let scrapes = Arc::clone(&scrapes);
-                // A scraper that goes away ends it.
-                std::thread::spawn(move || answer(stream, &scrapes));
+                // The thread ends when the scraper disconnects.
+                std::thread::spawn(move || serve_connection(stream, &scrapes));
             }
         });
         Ok(stubs)
     }
 
-    /// All scrapes so far, by number.
+    /// Returns all scrapes so far, indexed by scrape number.
     pub fn scrapes(&self) -> Vec<Scrape> {
         self.scrapes.lock().clone()
     }
 }
 
-fn answer(mut stream: TcpStream, scrapes: &Mutex<Vec<Scrape>>) -> Result<()> {
+fn serve_connection(mut stream: TcpStream, scrapes: &Mutex<Vec<Scrape>>) -> Result<()> {
     let clock = SystemClock::new();
     let mut reader = BufReader::new(stream.try_clone()?);
     loop {
@@ -68,18 +71,20 @@ fn answer(mut stream: TcpStream, scrapes: &Mutex<Vec<Scrape>>) -> Result<()> {
             return Ok(());
         }
         let path = line.split(' ').nth(1).context("a path")?.to_owned();
-        let mut process = 0;
+
+        let mut pid = 0;
         loop {
             let mut header = String::new();
             reader.read_line(&mut header)?;
             let Some((name, value)) = header.trim().split_once(':') else { break };
             if name.eq_ignore_ascii_case("x-process") {
-                process = value.split_whitespace().next().context("an id")?.parse()?;
+                pid = value.split_whitespace().next().context("an id")?.parse()?;
             }
         }
+
         let number = {
             let mut scrapes = scrapes.lock();
-            scrapes.push(Scrape { at_ms: clock.now_ms(), path, process });
+            scrapes.push(Scrape { at_ms: clock.now_ms(), path, pid });
             scrapes.len() - 1
         };
         let body = format!("{METRIC} {number}\n");

@@ -1,45 +1,49 @@
-//! Three processes on loopback that form one cluster, with nothing between them.
+//! A cluster of three processes on loopback, connected directly without a proxy.
 
 use std::path::Path;
 
 use anyhow::Result;
 
-use crate::cluster::{self, PATIENCE, is_whole};
+use crate::cluster::{self, CLUSTER_TIMEOUT, poll_healthy};
 use crate::node::Node;
 
-/// Starts node `name` of three with its data under `folder`, and the further `flags`; `join` is the peer address of one
-/// that runs. Gives the node, not ready yet, and its own peer address.
+/// Starts node `name` of a three-node cluster, with its data under `dir` and the additional
+/// `flags`. `join` is the peer address of a running node. Returns the node, which is not ready yet,
+/// and its peer address.
 ///
 /// # Errors
-/// It does not start; the error has its log.
-pub fn spawn(folder: &Path, name: &str, join: Option<&str>, flags: &[&str]) -> Result<(Node, String)> {
-    let mut all = vec![
+/// Fails if the node does not start. The error includes its log.
+pub fn spawn(dir: &Path, name: &str, join: Option<&str>, flags: &[&str]) -> Result<(Node, String)> {
+    let mut args = vec![
         "--cluster.name=eu".to_owned(),
         "--cluster.bootstrap-expect=3".to_owned(),
         format!("--node.name={name}"),
     ];
     if !flags.iter().any(|flag| flag.starts_with("--config.file=")) {
-        all.push("--config.file=/dev/null".to_owned());
+        args.push("--config.file=/dev/null".to_owned());
     }
-    all.extend(join.map(|address| format!("--cluster.join={address}")));
-    all.extend(flags.iter().map(|flag| (*flag).to_owned()));
-    cluster::spawn(&folder.join(name), &all)
+    args.extend(join.map(|address| format!("--cluster.join={address}")));
+    args.extend(flags.iter().map(|flag| (*flag).to_owned()));
+    cluster::spawn(&dir.join(name), &args)
 }
 
-/// Starts `a`, `b` and `c` with `flags` and waits until they are one cluster: all ready, all shards with leaders and all
-/// their copies. `b` and `c` know `a`'s address alone, which is given, too.
+/// Starts nodes `a`, `b` and `c` with `flags`, and waits until all are ready and every shard has a
+/// leader and all its replicas. Returns the nodes and the peer address of `a`, the only address
+/// that `b` and `c` are started with.
 ///
 /// # Errors
-/// A node does not start, or the cluster is not whole in time; the error has the node's log.
-pub fn start(folder: &Path, flags: &[&str]) -> Result<(Vec<Node>, String)> {
-    let (first, address) = spawn(folder, "a", None, flags)?;
+/// Fails if a node does not start or the cluster does not become healthy in time. The error
+/// includes the node's log.
+pub fn start(dir: &Path, flags: &[&str]) -> Result<(Vec<Node>, String)> {
+    let (first, address) = spawn(dir, "a", None, flags)?;
     let mut nodes = vec![first];
     for name in ["b", "c"] {
-        nodes.push(spawn(folder, name, Some(&address), flags)?.0);
+        nodes.push(spawn(dir, name, Some(&address), flags)?.0);
     }
+
     for node in &mut nodes {
         node.wait_until_ready()?;
     }
-    nodes[0].eventually(PATIENCE, "the cluster is whole", is_whole)?;
+    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
     Ok((nodes, address))
 }

@@ -12,7 +12,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::cluster::PATIENCE;
+use crate::cluster::CLUSTER_TIMEOUT;
 
 /// The password of all users.
 pub const PASSWORD: &str = "test";
@@ -86,12 +86,12 @@ impl Security {
         Ok(Self { directory, client: Arc::new(client) })
     }
 
-    /// The certificate of the CA.
+    /// Returns the path of the CA certificate.
     pub fn ca_file(&self) -> PathBuf {
         self.directory.path().join("ca.pem")
     }
 
-    /// The flags with which a node uses the files.
+    /// Returns the flags that make a node use these certificates, secret and users.
     pub fn flags(&self) -> Vec<String> {
         let files = [
             ("web.config.file", "web.yml"),
@@ -126,7 +126,7 @@ impl Security {
 fn forward_requests(client: TcpStream, upstream: &str, config: Arc<ClientConfig>) -> Result<()> {
     let socket = TcpStream::connect(upstream)?;
     socket.set_nodelay(true)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(CLUSTER_TIMEOUT))?;
     client.set_nodelay(true)?;
 
     let connection = ClientConnection::new(config, ServerName::try_from("127.0.0.1")?)?;

@@ -1,4 +1,4 @@
-//! Faults of system calls: strace attached to a process that runs, which makes calls of it fail or take long.
+//! System call fault injection: attaches strace to a running process to fail or delay its calls.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -6,56 +6,57 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context as _, Result};
 use tempfile::TempDir;
 
-/// What this machine lacks for it; `None` = nothing.
-pub fn missing() -> Option<String> {
+/// Returns the reason why this machine cannot inject system call faults, or `None` if it can.
+pub fn missing_prerequisite() -> Option<String> {
     let found = ["/usr/bin/strace", "/bin/strace"].iter().any(|path| Path::new(path).is_file());
     (!found).then(|| "it needs strace".to_owned())
 }
 
-/// strace on a process; it lets go of it when dropped.
+/// An strace process that injects faults into another process. It detaches when dropped.
 #[derive(Debug)]
-pub struct Traced {
+pub struct SyscallInjector {
     child: Child,
-    folder: TempDir,
+    dir: TempDir,
 }
 
-impl Traced {
-    /// From now on calls of process `pid` that `inject` describes (`fdatasync:error=EIO`, `fdatasync:delay_enter=500000`)
-    /// fail or wait.
+impl SyscallInjector {
+    /// Starts failing or delaying system calls of process `pid` as `inject` specifies, such as
+    /// `fdatasync:error=EIO` or `fdatasync:delay_enter=500000`.
     pub fn inject(pid: u32, inject: &str) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let call = inject.split(':').next().unwrap_or(inject);
+        let dir = tempfile::tempdir()?;
+        let syscall = inject.split(':').next().unwrap_or(inject);
+
         let child = Command::new("strace")
             .args([
                 "-f",
                 "-qq",
                 "--seccomp-bpf",
                 "-e",
-                &format!("trace={call}"),
+                &format!("trace={syscall}"),
                 "-e",
                 &format!("inject={inject}"),
                 "-o",
             ])
-            .arg(Self::file(&folder))
+            .arg(Self::trace_file(&dir))
             .args(["-p", &pid.to_string()])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
             .context("starting strace")?;
-        Ok(Self { child, folder })
+        Ok(Self { child, dir })
     }
 
-    fn file(folder: &TempDir) -> PathBuf {
-        folder.path().join("trace")
+    fn trace_file(dir: &TempDir) -> PathBuf {
+        dir.path().join("trace")
     }
 
-    /// How many calls it has touched.
-    pub fn injected(&self) -> Result<usize> {
-        lines_touched(&Self::file(&self.folder))
+    /// Returns the number of system calls that were failed or delayed so far.
+    pub fn injected_calls(&self) -> Result<usize> {
+        count_injected_calls(&Self::trace_file(&self.dir))
     }
 }
 
-impl Drop for Traced {
+impl Drop for SyscallInjector {
     fn drop(&mut self) {
         // SIGTERM lets strace detach; a process that stays traced would stay faulty.
         let _ = Command::new("kill").arg(self.child.id().to_string()).status();
@@ -63,8 +64,8 @@ impl Drop for Traced {
     }
 }
 
-/// How many calls strace has touched, as what it wrote to `file` tells.
-pub fn lines_touched(file: &Path) -> Result<usize> {
+/// Counts the failed or delayed system calls in the strace output `file`.
+pub fn count_injected_calls(file: &Path) -> Result<usize> {
     let trace = match std::fs::read_to_string(file) {
         Ok(trace) => trace,
         // Not attached yet.

@@ -1,61 +1,64 @@
-//! Bodies of remote write 1.0 and remote read as a client of another make would send them, compressed.
+//! Builds compressed request bodies for remote write 1.0 and remote read, as a third-party client
+//! would send them.
 
-use super::remote_write::{Fields, Series, body_v1};
+use super::remote_write::{ProtoWriter, Series, encode_v1};
 
-/// A request of remote write 1.0 that grows.
+/// A builder for a remote write 1.0 request.
 #[derive(Debug, Default)]
 pub struct WriteRequest(Vec<u8>);
 
 impl WriteRequest {
-    /// Adds a series with samples of (timestamp in ms, value), and an exemplar with these labels at each sample, if any.
-    pub fn series(
+    /// Adds a series with samples of (timestamp in ms, value). If `exemplar` is set, each sample
+    /// gets an exemplar with those labels.
+    pub fn with_series(
         mut self,
         pairs: &[(&str, &str)],
         samples: &[(i64, f64)],
         exemplar: Option<&[(&str, &str)]>,
     ) -> Self {
-        let mut series = Series::of(pairs);
+        let mut series = Series::from_labels(pairs);
         for (timestamp, value) in samples {
-            series = series.float(*timestamp, *value);
+            series = series.with_float(*timestamp, *value);
             if let Some(labels) = exemplar {
-                series = series.exemplar(*timestamp, *value, labels);
+                series = series.with_exemplar(*timestamp, *value, labels);
             }
         }
-        self.0.extend(body_v1(&[series]));
+        self.0.extend(encode_v1(&[series]));
         self
     }
 
     /// Adds metadata of a gauge.
-    pub fn metadata(mut self, family: &str, help: &str) -> Self {
-        let mut entry = Fields::default();
+    pub fn with_metadata(mut self, family: &str, help: &str) -> Self {
+        let mut entry = ProtoWriter::default();
         entry.varint(1, 2).bytes(2, family.as_bytes()).bytes(4, help.as_bytes());
-        let mut request = Fields(self.0);
+        let mut request = ProtoWriter(self.0);
         request.bytes(3, &entry.0);
         self.0 = request.0;
         self
     }
 
-    /// The body, as a snappy block.
+    /// Returns the request body as a snappy block.
     pub fn body(&self) -> Vec<u8> {
-        snappy(&self.0)
+        compress_snappy(&self.0)
     }
 }
 
-/// The body of a remote read of one query: series whose `name` matches the expression `value`.
-pub fn read_request(start: i64, end: i64, name: &str, value: &str, streamed: bool) -> Vec<u8> {
-    let mut matcher = Fields::default();
+/// Returns the body of a remote read request for the series whose label `name` matches the regular
+/// expression `value`.
+pub fn encode_read_request(start: i64, end: i64, name: &str, value: &str, streamed: bool) -> Vec<u8> {
+    let mut matcher = ProtoWriter::default();
     matcher.varint(1, 2).bytes(2, name.as_bytes()).bytes(3, value.as_bytes());
-    let mut query = Fields::default();
+    let mut query = ProtoWriter::default();
     query.varint(1, start as u64).varint(2, end as u64).bytes(3, &matcher.0);
-    let mut request = Fields::default();
+    let mut request = ProtoWriter::default();
     request.bytes(1, &query.0);
     if streamed {
         request.varint(2, 1);
     }
-    snappy(&request.0)
+    compress_snappy(&request.0)
 }
 
-/// `bytes` as a snappy block. Panics on more than 4 GiB.
-pub fn snappy(bytes: &[u8]) -> Vec<u8> {
+/// Compresses `bytes` into a snappy block. Panics on more than 4 GiB.
+pub fn compress_snappy(bytes: &[u8]) -> Vec<u8> {
     snap::raw::Encoder::new().compress_vec(bytes).expect("a block of less than 4 GiB")
 }

@@ -1,5 +1,5 @@
-//! Alerting of a running node: from a rule file over the route to receivers, which are a server of this test; and Alertmanager's
-//! API with the tools that people have.
+//! Alerting on a running node, from a rule file through the routing tree to mock receivers, and the
+//! Alertmanager API with existing tools.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,10 +10,10 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tests::node::Node;
 use tests::peer;
-use tests::receivers::{Receivers, rules};
+use tests::receivers::{Receivers, threshold_rules};
 use tests::three;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONFIG: &str = "\
 global: {evaluation_interval: 1s, external_labels: {region: eu}}
@@ -21,40 +21,41 @@ rule_files: [rules.yml]
 isobar: {alertmanager_file: alertmanager.yml}
 ";
 
-fn write_files(folder: &Path, rules: &str, alertmanager: &str) -> Result<()> {
-    std::fs::write(folder.join("prometheus.yml"), CONFIG)?;
-    std::fs::write(folder.join("rules.yml"), rules)?;
-    Ok(std::fs::write(folder.join("alertmanager.yml"), alertmanager)?)
+fn write_config_files(dir: &Path, rules: &str, alertmanager: &str) -> Result<()> {
+    std::fs::write(dir.join("prometheus.yml"), CONFIG)?;
+    std::fs::write(dir.join("rules.yml"), rules)?;
+    Ok(std::fs::write(dir.join("alertmanager.yml"), alertmanager)?)
 }
 
-/// A node with these files.
-fn node(folder: &Path, rules: &str, alertmanager: &str) -> Result<Node> {
-    write_files(folder, rules, alertmanager)?;
+/// Starts a node with the given rule file and Alertmanager configuration.
+fn start_node(dir: &Path, rules: &str, alertmanager: &str) -> Result<Node> {
+    write_config_files(dir, rules, alertmanager)?;
     let flags = [
-        format!("--config.file={}", folder.join("prometheus.yml").display()),
+        format!("--config.file={}", dir.join("prometheus.yml").display()),
         "--web.external-url=http://isobar.example:9090/".to_owned(),
     ];
-    Node::start(&folder.join("data"), &flags.each_ref().map(String::as_str))
+    Node::start(&dir.join("data"), &flags.each_ref().map(String::as_str))
 }
 
 #[test]
-fn an_alert_is_told_to_a_webhook_and_to_slack_and_so_is_its_end() -> Result<()> {
+fn firing_and_resolved_alerts_are_sent_to_a_webhook_and_slack() -> Result<()> {
     let receivers = Receivers::start()?;
-    let folder = tempfile::tempdir()?;
-    let to = &receivers.address;
+    let dir = tempfile::tempdir()?;
+    let address = &receivers.address;
     let alertmanager = format!(
         "
-global: {{slack_api_url: 'http://{to}/slack/canary'}}
+global: {{slack_api_url: 'http://{address}/slack/canary'}}
 route: {{receiver: all, group_by: [alertname], group_wait: 0s, group_interval: 1s}}
 receivers:
 - name: all
-  webhook_configs: [{{url: 'http://{to}/hook'}}]
+  webhook_configs: [{{url: 'http://{address}/hook'}}]
   slack_configs: [{{channel: '#ops', text: '{{{{ range .Alerts }}}}{{{{ .Annotations.summary }}}}{{{{ end }}}}'}}]
 "
     );
-    let mut node = node(folder.path(), &rules(41), &alertmanager)?;
-    let hook = node.eventually(PATIENCE, "the webhook", |_| {
-        Ok(receivers.find("/hook", |body| body["status"] == "firing"))
+    let mut node = start_node(dir.path(), &threshold_rules(41), &alertmanager)?;
+
+    let hook = node.eventually(TIMEOUT, "the webhook", |_| {
+        Ok(receivers.find_body("/hook", |body| body["status"] == "firing"))
     })?;
     let alert = &hook["alerts"][0];
     ensure!(
@@ -68,66 +69,76 @@ receivers:
         "{hook}"
     );
     ensure!(hook["version"] == "4" && hook["groupKey"] == "{}:{alertname=\"High\"}", "{hook}");
-    let slack = node.eventually(PATIENCE, "slack", |_| Ok(receivers.find("/slack/canary", |_| true)))?;
-    // What an alert says calls no channel.
+
+    let slack = node.eventually(TIMEOUT, "slack", |_| Ok(receivers.find_body("/slack/canary", |_| true)))?;
+    // Text from an alert is escaped, so it cannot mention a Slack channel.
     ensure!(
         slack["channel"] == "#ops" && slack["attachments"][0]["text"] == "answer of deep is 42 &lt;!channel>",
         "{slack}"
     );
-    node.eventually(PATIENCE, "ALERTS", |node| {
+
+    node.eventually(TIMEOUT, "ALERTS", |node| {
         Ok(node
-            .value("ALERTS{alertname=\"High\", alertstate=\"firing\", job=\"deep\"}", None)?
+            .query_value("ALERTS{alertname=\"High\", alertstate=\"firing\", job=\"deep\"}", None)?
             .filter(|value| *value == 1.0))
     })?;
 
-    std::fs::write(folder.path().join("rules.yml"), rules(50))?;
+    std::fs::write(dir.path().join("rules.yml"), threshold_rules(50))?;
     node.signal("HUP")?;
-    node.eventually(PATIENCE, "the end", |_| {
-        Ok(receivers.find("/hook", |body| body["status"] == "resolved"))
+    node.eventually(TIMEOUT, "the resolved notification", |_| {
+        Ok(receivers.find_body("/hook", |body| body["status"] == "resolved"))
     })?;
-    node.eventually(PATIENCE, "no ALERTS", |node| Ok(node.value("ALERTS", None)?.is_none().then_some(())))?;
-    // A broken file changes nothing.
-    std::fs::write(folder.path().join("rules.yml"), "groups: [{name: a, rules: [{record: a}]}]")?;
+    node.eventually(TIMEOUT, "no ALERTS", |node| {
+        Ok(node.query_value("ALERTS", None)?.is_none().then_some(()))
+    })?;
+
+    // Reloading an invalid rule file keeps the previous rules.
+    std::fs::write(dir.path().join("rules.yml"), "groups: [{name: a, rules: [{record: a}]}]")?;
     node.signal("HUP")?;
-    node.wait_for("rule 1, \\\"a\\\": field 'expr' must be set in rule")?;
-    ensure!(node.value("answer", None)? == Some(42.0));
+    node.wait_for_log("rule 1, \\\"a\\\": field 'expr' must be set in rule")?;
+    ensure!(node.query_value("answer", None)? == Some(42.0));
+
     let (status, log) = node.stop()?;
     ensure!(status.success() && !log.join("\n").contains("canary"), "{log:?}");
     Ok(())
 }
 
 #[test]
-fn a_receiver_that_does_not_answer_holds_nobody_up() -> Result<()> {
+fn an_unresponsive_receiver_does_not_block_others() -> Result<()> {
     let receivers = Receivers::start()?;
-    let folder = tempfile::tempdir()?;
-    let to = &receivers.address;
+    let dir = tempfile::tempdir()?;
+    let address = &receivers.address;
     let alertmanager = format!(
         "
 route: {{receiver: all, group_wait: 0s, group_interval: 1s}}
 receivers:
 - name: all
   webhook_configs:
-  - {{url: 'http://{to}/hang/canary', timeout: 1s}}
-  - {{url: 'http://{to}/endless/canary'}}
-  - {{url: 'http://{to}/hook'}}
+  - {{url: 'http://{address}/hang/canary', timeout: 1s}}
+  - {{url: 'http://{address}/endless/canary'}}
+  - {{url: 'http://{address}/hook'}}
 "
     );
-    let mut node = node(folder.path(), &rules(41), &alertmanager)?;
-    node.eventually(PATIENCE, "the webhook", |_| Ok(receivers.find("/hook", |_| true)))?;
-    // Both are tried again.
-    let tries = |path: &str| receivers.got(path).len();
-    node.eventually(PATIENCE, "more tries", |_| {
-        Ok((tries("/hang/canary") > 1 && tries("/endless/canary") > 1).then_some(()))
+
+    let mut node = start_node(dir.path(), &threshold_rules(41), &alertmanager)?;
+    node.eventually(TIMEOUT, "the webhook", |_| Ok(receivers.find_body("/hook", |_| true)))?;
+
+    // The hanging and the endless webhook are both retried.
+    let attempts = |path: &str| receivers.received(path).len();
+    node.eventually(TIMEOUT, "retries", |_| {
+        Ok((attempts("/hang/canary") > 1 && attempts("/endless/canary") > 1).then_some(()))
     })?;
-    ensure!(tries("/hook") == 1, "told again without a reason");
+    ensure!(attempts("/hook") == 1, "the notification was repeated without a reason");
+
     let (status, log) = node.stop()?;
     ensure!(status.success());
     ensure!(log.iter().all(|line| line.len() < 1000 && !line.contains("canary")), "{log:?}");
     Ok(())
 }
 
-/// A route to a webhook and one to another, quickly.
-fn two_webhooks(to: &str) -> String {
+/// Returns an Alertmanager configuration with short intervals that routes critical alerts to
+/// `pager` and all others to `team`.
+fn two_webhooks_config(address: &str) -> String {
     format!(
         "
 route:
@@ -140,9 +151,9 @@ route:
     receiver: pager
 receivers:
 - name: team
-  webhook_configs: [{{url: 'http://{to}/team'}}]
+  webhook_configs: [{{url: 'http://{address}/team'}}]
 - name: pager
-  webhook_configs: [{{url: 'http://{to}/pager'}}]
+  webhook_configs: [{{url: 'http://{address}/pager'}}]
 "
     )
 }
@@ -160,90 +171,113 @@ const UNUSED_RECEIVERS: &str = "\
 
 const NO_RULES: &str = "groups: []";
 
-/// Sends JSON; the answer must be 200.
-fn post(node: &Node, path: &str, body: &Value) -> Result<Value> {
+/// Posts JSON and returns the response body. Fails unless the status is 200.
+fn post_json(node: &Node, path: &str, body: &Value) -> Result<Value> {
     let headers = [("content-type", "application/json")];
-    let (status, answer) = node.client().request("POST", path, &headers, body.to_string().as_bytes())?;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    ensure!(status == 200, "{path}: {status} {answer}");
-    Ok(serde_json::from_str(&answer).unwrap_or_default())
+    let (status, response) = node.client().request("POST", path, &headers, body.to_string().as_bytes())?;
+    let response = String::from_utf8_lossy(&response).into_owned();
+    ensure!(status == 200, "{path}: {status} {response}");
+    Ok(serde_json::from_str(&response).unwrap_or_default())
 }
 
 #[test]
-fn a_malformed_alert_keeps_no_other_out() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = node(folder.path(), NO_RULES, "route: {receiver: a}\nreceivers: [{name: a}]")?;
-    node.eventually(PATIENCE, "it takes alerts", |node| post(node, "/api/v2/alerts", &json!([])).map(Some))?;
+fn a_malformed_alert_does_not_block_valid_ones() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut node = start_node(dir.path(), NO_RULES, "route: {receiver: a}\nreceivers: [{name: a}]")?;
+    node.eventually(TIMEOUT, "the node accepts alerts", |node| {
+        post_json(node, "/api/v2/alerts", &json!([])).map(Some)
+    })?;
+
     let alerts = json!([{"labels": {"alertname": "Bad"}, "generatorURL": "no-scheme"}, {"labels": {"alertname": "Good"}}]);
-    let error = post(&node, "/api/v2/alerts", &alerts).err().context("an error")?.to_string();
+    let error = post_json(&node, "/api/v2/alerts", &alerts).err().context("an error")?.to_string();
     ensure!(error.contains("422") && error.contains("0.generatorURL"), "{error}");
+
     let listed = node.get("/api/v2/alerts")?.1;
     ensure!(listed.contains("Good") && !listed.contains("Bad"), "{listed}");
-    node.wait_for("alerts were dropped").map(drop)
+    node.wait_for_log("alerts were dropped").map(drop)
 }
 
 #[test]
-fn a_crash_makes_nobody_hear_of_it_twice_and_ends_no_silence() -> Result<()> {
+fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     let receivers = Receivers::start()?;
-    let folder = tempfile::tempdir()?;
-    let alertmanager = two_webhooks(&receivers.address);
-    let mut before = node(folder.path(), NO_RULES, &alertmanager)?;
-    let alert = |name: &str, more: Value| {
+    let dir = tempfile::tempdir()?;
+    let alertmanager = two_webhooks_config(&receivers.address);
+    let mut node = start_node(dir.path(), NO_RULES, &alertmanager)?;
+    let alert = |name: &str, extra_fields: Value| {
         let mut alert = json!({"labels": {"alertname": name, "severity": "critical"}});
-        alert.as_object_mut().context("an object")?.extend(more.as_object().cloned().unwrap_or_default());
+        alert
+            .as_object_mut()
+            .context("an object")?
+            .extend(extra_fields.as_object().cloned().unwrap_or_default());
         Ok::<_, anyhow::Error>(json!([alert]))
     };
-    post(&before, "/api/v2/alerts", &alert("Known", json!({}))?)?;
-    before.eventually(PATIENCE, "the first alert", |_| Ok(receivers.got("/pager").pop()))?;
+
+    post_json(&node, "/api/v2/alerts", &alert("Known", json!({}))?)?;
+    node.eventually(TIMEOUT, "the first alert", |_| Ok(receivers.received("/pager").pop()))?;
+
     let silence = json!({
         "matchers": [{"name": "alertname", "value": "Known|Quiet", "isRegex": true}],
         "startsAt": "2020-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z", "createdBy": "me", "comment": "work",
     });
-    let id = post(&before, "/api/v2/silences", &silence)?["silenceID"].as_str().context("an id")?.to_owned();
-    // The journal is written after the outcome.
-    before.eventually(PATIENCE, "the journal", |node| {
-        Ok(node.api("/api/v1/notification_log")?.as_array().filter(|all| !all.is_empty()).map(|_| ()))
-    })?;
-    before.kill()?;
+    let id =
+        post_json(&node, "/api/v2/silences", &silence)?["silenceID"].as_str().context("an id")?.to_owned();
 
-    let mut after = node(folder.path(), NO_RULES, &alertmanager)?;
-    let known = after.eventually(PATIENCE, "the alert", |node| {
+    // The notification log entry is written only after the delivery has finished.
+    node.eventually(TIMEOUT, "the notification log entry", |node| {
+        Ok(node
+            .get_api_data("/api/v1/notification_log")?
+            .as_array()
+            .filter(|all| !all.is_empty())
+            .map(|_| ()))
+    })?;
+    node.kill()?;
+
+    let mut restarted = start_node(dir.path(), NO_RULES, &alertmanager)?;
+    let known = restarted.eventually(TIMEOUT, "the alert", |node| {
         let (status, body) = node.get("/api/v2/alerts")?;
         ensure!(status == 200, "{body}");
         Ok(serde_json::from_str::<Value>(&body)?.as_array().and_then(|all| all.first().cloned()))
     })?;
     ensure!(known["status"]["silencedBy"] == json!([id]), "{known}");
-    ensure!(after.api("/api/v1/notification_log")?[0]["receiver"] == "pager");
-    post(&after, "/api/v2/alerts", &alert("Quiet", json!({}))?)?;
-    post(&after, "/api/v2/alerts", &alert("New", json!({}))?)?;
-    after.eventually(PATIENCE, "the new alert", |_| {
-        Ok(receivers.find("/pager", |body| body["groupLabels"]["alertname"] == "New"))
+    ensure!(restarted.get_api_data("/api/v1/notification_log")?[0]["receiver"] == "pager");
+
+    post_json(&restarted, "/api/v2/alerts", &alert("Quiet", json!({}))?)?;
+    post_json(&restarted, "/api/v2/alerts", &alert("New", json!({}))?)?;
+    restarted.eventually(TIMEOUT, "the new alert", |_| {
+        Ok(receivers.find_body("/pager", |body| body["groupLabels"]["alertname"] == "New"))
     })?;
-    let (status, _) = after.client().request("DELETE", &format!("/api/v2/silence/{id}"), &[], &[])?;
+
+    let (status, _) = restarted.client().request("DELETE", &format!("/api/v2/silence/{id}"), &[], &[])?;
     ensure!(status == 200);
-    post(
-        &after,
+    post_json(
+        &restarted,
         "/api/v2/alerts",
         &alert("Known", json!({"endsAt": "2020-01-01T00:00:00Z", "startsAt": "2020-01-01T00:00:00Z"}))?,
     )?;
-    after.eventually(PATIENCE, "the end of the first", |_| {
-        Ok(receivers.find("/pager", |body| {
+    restarted.eventually(TIMEOUT, "the first alert is resolved", |_| {
+        Ok(receivers.find_body("/pager", |body| {
             body["status"] == "resolved" && body["groupLabels"]["alertname"] == "Known"
         }))
     })?;
-    let told = |name: &str| {
-        let got = receivers.got("/pager");
-        got.iter()
+
+    let firing_notifications = |name: &str| {
+        let requests = receivers.received("/pager");
+        requests
+            .iter()
             .filter(|got| got.body["groupLabels"]["alertname"] == name && got.body["status"] == "firing")
             .count()
     };
-    ensure!((told("Known"), told("New")) == (1, 1), "{:?}", receivers.got("/pager"));
-    after.stop()?;
+    ensure!(
+        (firing_notifications("Known"), firing_notifications("New")) == (1, 1),
+        "{:?}",
+        receivers.received("/pager")
+    );
+    restarted.stop()?;
     Ok(())
 }
 
-/// Runs a command against a node; its standard output.
-fn run(mut command: Command, address: &str, args: &[&str]) -> Result<String> {
+/// Runs `command` against the Alertmanager API at `address` and returns its standard output.
+fn run_alert_cli(mut command: Command, address: &str, args: &[&str]) -> Result<String> {
     let url = format!("--alertmanager.url=http://{address}");
     let output = command.arg(url).args(args).env("HOME", "/nonexistent").output()?;
     if !output.status.success() {
@@ -252,20 +286,23 @@ fn run(mut command: Command, address: &str, args: &[&str]) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// What people do with amtool.
-fn works(run: impl Fn(&[&str]) -> Result<String>) -> Result<()> {
+/// Runs the common amtool commands through `run` and checks their output.
+fn check_amtool_commands(run: impl Fn(&[&str]) -> Result<String>) -> Result<()> {
     run(&["alert", "add", "Full", "disk=sda", "severity=critical", "--annotation=summary=it is full"])?;
     let alerts = run(&["alert", "query", "disk=sda"])?;
     ensure!(alerts.contains("Full") && alerts.contains("it is full"), "{alerts}");
+
     let id = run(&["silence", "add", "disk=~sd.", "alertname!=Other", "--comment=new disk", "--author=me"])?;
     let silences = run(&["silence", "query", "-o", "extended"])?;
     ensure!(silences.contains(id.trim()) && silences.contains("new disk"), "{silences}");
-    ensure!(!run(&["alert", "query"])?.contains("Full"), "it is silenced");
+    ensure!(!run(&["alert", "query"])?.contains("Full"), "the alert is silenced");
     ensure!(run(&["alert", "query", "--silenced"])?.contains("Full"));
+
     run(&["silence", "update", "--duration=3h", id.trim()])?;
     run(&["silence", "expire", id.trim()])?;
     ensure!(run(&["silence", "query", "--expired"])?.contains("new disk"));
     ensure!(run(&["alert", "query"])?.contains("Full"));
+
     let config = run(&["config", "show"])?;
     ensure!(config.contains("group_interval"), "{config}");
     let routes = run(&["config", "routes", "show"])?;
@@ -276,60 +313,70 @@ fn works(run: impl Fn(&[&str]) -> Result<String>) -> Result<()> {
 
 #[test]
 fn amtool_works_unchanged() -> Result<()> {
-    let found = peer::of_package("prometheus-alertmanager", "amtool");
+    let found = peer::debian_package_binary("prometheus-alertmanager", "amtool");
     if !tests::tier("peers", found.clone().err()) {
         return Ok(());
     }
-    let program = found.map_err(anyhow::Error::msg)?;
+
+    let amtool = found.map_err(anyhow::Error::msg)?;
     let receivers = Receivers::start()?;
-    let folder = tempfile::tempdir()?;
-    let mut node = node(folder.path(), NO_RULES, &(two_webhooks(&receivers.address) + UNUSED_RECEIVERS))?;
+    let dir = tempfile::tempdir()?;
+    let mut node =
+        start_node(dir.path(), NO_RULES, &(two_webhooks_config(&receivers.address) + UNUSED_RECEIVERS))?;
+
     for prefix in ["", "/alertmanager"] {
         let address = format!("{}{prefix}", node.address);
-        works(|args| run(Command::new(&program), &address, args))?;
-        run(Command::new(&program), &address, &["cluster", "show"])?;
+        check_amtool_commands(|args| run_alert_cli(Command::new(&amtool), &address, args))?;
+        run_alert_cli(Command::new(&amtool), &address, &["cluster", "show"])?;
     }
-    node.eventually(PATIENCE, "the alert", |_| {
-        Ok(receivers.find("/pager", |body| body["commonAnnotations"]["summary"] == "it is full"))
+
+    node.eventually(TIMEOUT, "the alert", |_| {
+        Ok(receivers.find_body("/pager", |body| body["commonAnnotations"]["summary"] == "it is full"))
     })?;
     node.stop()?;
     Ok(())
 }
 
 #[test]
-fn isobar_alert_does_what_amtool_does_and_more() -> Result<()> {
+fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
     let receivers = Receivers::start()?;
-    let folder = tempfile::tempdir()?;
-    let mut node = node(folder.path(), NO_RULES, &two_webhooks(&receivers.address))?;
+    let dir = tempfile::tempdir()?;
+    let mut node = start_node(dir.path(), NO_RULES, &two_webhooks_config(&receivers.address))?;
     let address = node.address.clone();
     let isobar = |args: &[&str]| {
         let args = if args[0] == "alert" { &args[1..] } else { args };
-        let mut command = Command::new(tests::node::binary());
+        let mut command = Command::new(tests::node::binary_path());
         command.arg("alert");
-        run(command, &address, args)
+        run_alert_cli(command, &address, args)
     };
-    works(isobar)?;
-    node.eventually(PATIENCE, "the journal", |_| {
+
+    check_amtool_commands(isobar)?;
+    node.eventually(TIMEOUT, "the notification log entry", |_| {
         Ok(isobar(&["log", "pager"])?.contains("Full").then_some(()))
     })?;
     ensure!(!isobar(&["log", "--failed"])?.contains("Full"));
-    // All hours of all days.
+
+    // A recurring silence that covers all hours of every day.
     let id = isobar(&["silence", "add", "-c", "night", "-d", "52w", "--times", "00:00-24:00", "disk=sda"])?;
-    ensure!(!isobar(&["query"])?.contains("Full"), "it is silenced");
+    ensure!(!isobar(&["query"])?.contains("Full"), "the alert is silenced");
     let (_, silence) = node.get(&format!("/api/v2/silence/{}", id.trim()))?;
     let silence: Value = serde_json::from_str(&silence)?;
     let hours = json!([{"times": [{"start_time": "00:00", "end_time": "24:00"}]}]);
     ensure!(silence["timeIntervals"] == hours, "{silence}");
+
     let weekly = ["--times=02:00-04:00", "--weekdays=sunday", "--location=Europe/Berlin", "disk=sdb"];
     isobar(&[["silence", "add", "-c", "backup", "-d", "52w"].as_slice(), &weekly].concat())?;
     let shown = isobar(&["silence", "query", "disk=sdb"])?;
     ensure!(shown.contains("backup (only sunday 02:00-04:00 Europe/Berlin)"), "{shown}");
-    // A bare name is that of an alert; a wrong matcher is none.
+
+    // A bare name matches `alertname`. An invalid matcher is rejected instead of being treated as a
+    // name.
     isobar(&["silence", "add", "-c", "by name", "Full"])?;
     ensure!(isobar(&["silence", "query", "Full"])?.contains("alertname=\"Full\""));
-    let wrong = isobar(&["silence", "add", "-c", "x", "disk=~("]).map_err(|error| error.to_string());
-    ensure!(wrong.as_ref().is_err_and(|error| error.contains("disk=~(")), "{wrong:?}");
-    let file = folder.path().join("alertmanager.yml").display().to_string();
+    let invalid = isobar(&["silence", "add", "-c", "x", "disk=~("]).map_err(|error| error.to_string());
+    ensure!(invalid.as_ref().is_err_and(|error| error.contains("disk=~(")), "{invalid:?}");
+
+    let file = dir.path().join("alertmanager.yml").display().to_string();
     ensure!(isobar(&["check-config", &file])?.contains("SUCCESS"));
     isobar(&["routes", "test", "--config.file", &file, "--verify.receivers=team", "severity=warning"])?;
     ensure!(isobar(&["routes", "test", "--verify.receivers=team", "severity=critical"]).is_err());
@@ -338,7 +385,7 @@ fn isobar_alert_does_what_amtool_does_and_more() -> Result<()> {
 }
 
 #[test]
-fn what_isobar_alerts_about_itself_is_explained() -> Result<()> {
+fn self_monitoring_alerts_have_runbooks_and_use_documented_metrics() -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |path: &str| std::fs::read_to_string(root.join(path)).with_context(|| path.to_owned());
     let (rules, runbooks, metrics) = (
@@ -346,27 +393,33 @@ fn what_isobar_alerts_about_itself_is_explained() -> Result<()> {
         read("docs/operate/runbooks.md")?,
         read("docs/reference/metrics.md")?,
     );
+
     let mut alerts = 0;
     for line in rules.lines() {
         if let Some(name) = line.strip_prefix("  - alert: ") {
             alerts += 1;
             ensure!(
                 runbooks.contains(&format!("\n## {name}\n")),
-                "docs/operate/runbooks.md says nothing about {name}"
+                "docs/operate/runbooks.md has no section for {name}"
             );
             let link = format!("docs/operate/runbooks.md#{}\n", name.to_lowercase());
             ensure!(rules.contains(&link), "{name} has no link");
         }
+
         let Some(expr) = line.trim().strip_prefix("expr: ") else { continue };
         for word in expr.split(|c: char| !c.is_ascii_alphanumeric() && c != '_') {
             let name = word.trim_end_matches("_bucket");
-            let ours =
+            let is_isobar_metric =
                 ["isobar_", "prometheus_", "alertmanager_"].iter().any(|prefix| name.starts_with(prefix));
-            ensure!(!ours || metrics.contains(&format!("| `{name}` |")), "there is no metric {name}");
+            ensure!(
+                !is_isobar_metric || metrics.contains(&format!("| `{name}` |")),
+                "there is no metric {name}"
+            );
         }
     }
     ensure!(alerts > 10);
-    let output = Command::new(tests::node::binary())
+
+    let output = Command::new(tests::node::binary_path())
         .args(["test", "rules", "deploy/rules/isobar_test.yml"])
         .current_dir(&root)
         .output()?;
@@ -374,7 +427,7 @@ fn what_isobar_alerts_about_itself_is_explained() -> Result<()> {
     Ok(())
 }
 
-/// Groups that begin in each round of the test below.
+/// The number of alert groups that [`alert_burst`] creates in each round.
 const GROUPS: usize = 20;
 
 /// Sends the requests of karma and of its proxy, and checks the fields that it reads.
@@ -382,12 +435,14 @@ const GROUPS: usize = 20;
 fn karma_works_through_a_node_without_the_lease() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let alertmanager = "route: {receiver: z, group_by: [alertname]}\nreceivers: [{name: z}, {name: a}]";
-    write_files(directory.path(), NO_RULES, alertmanager)?;
+    write_config_files(directory.path(), NO_RULES, alertmanager)?;
     let config = format!("--config.file={}", directory.path().join("prometheus.yml").display());
     let (nodes, _) = three::start(directory.path(), &[&config])?;
-    let node = &nodes[(until("a node holds the lease", || holder(&nodes))? + 1) % nodes.len()];
+    let node =
+        &nodes[(wait_until("a node holds the lease", || find_lease_holder(&nodes))? + 1) % nodes.len()];
+
     let get = |path: &str| -> Result<Value> { Ok(serde_json::from_slice(&node.client().get(path)?)?) };
-    let change = |method: &str, path: &str, body: &Value| -> Result<Value> {
+    let send_as_karma = |method: &str, path: &str, body: &Value| -> Result<Value> {
         let headers = [
             ("content-type", "application/json"),
             ("origin", "http://karma.example"),
@@ -398,15 +453,25 @@ fn karma_works_through_a_node_without_the_lease() -> Result<()> {
         ensure!(status == 200, "{method} {path}: {status} {}", String::from_utf8_lossy(&response));
         Ok(serde_json::from_slice(&response).unwrap_or_default())
     };
-    // It requires 0.22.0 or later.
+
+    // karma requires Alertmanager 0.22.0 or later.
     ensure!(node.get("/metrics")?.1.contains("\nalertmanager_build_info{version=\"0.35.0\"} 1\n"));
     ensure!(get("/api/v2/receivers")?[0]["name"] == "z", "receivers are in the order of the file");
-    post(node, "/api/v2/alerts", &json!([{"Labels": {"alertname": "A"}, "annotations": {"log": null}}]))?;
+
+    post_json(
+        node,
+        "/api/v2/alerts",
+        &json!([{"Labels": {"alertname": "A"}, "annotations": {"log": null}}]),
+    )?;
     let mut silence = json!({
         "matchers": [{"name": "alertname", "value": "(A|B)", "isRegex": true, "isEqual": true}],
         "startsAt": "2020-01-01T00:00:00.000Z", "endsAt": "2100-01-01T00:00:00.000Z", "createdBy": "me", "comment": "ACK!",
     });
-    let id = until("a silence is created", || change("POST", "/api/v2/silences", &silence).map(Some))?["silenceID"].clone();
+    let id =
+        wait_until("a silence is created", || send_as_karma("POST", "/api/v2/silences", &silence).map(Some))?
+            ["silenceID"]
+            .clone();
+
     let group = &get("/api/v2/alerts/groups")?[0];
     let alert = &group["alerts"][0];
     ensure!(group["receiver"]["name"] == "z" && group["labels"] == json!({"alertname": "A"}), "{group}");
@@ -415,86 +480,98 @@ fn karma_works_through_a_node_without_the_lease() -> Result<()> {
         alert["status"]
             == json!({"state": "suppressed", "silencedBy": [id], "inhibitedBy": [], "mutedBy": []})
     );
+
     let listed = &get("/api/v2/silences")?[0];
     ensure!(listed["id"] == id && listed["matchers"] == silence["matchers"], "{listed}");
     (silence["id"], silence["startsAt"], silence["comment"]) =
         (id.clone(), listed["startsAt"].clone(), "edited".into());
-    ensure!(change("POST", "/api/v2/silences", &silence)?["silenceID"] == id, "an edit keeps the ID");
-    change("DELETE", &format!("/api/v2/silence/{}", id.as_str().context("an ID")?), &Value::Null)?;
-    until("the alert is active", || {
+    ensure!(send_as_karma("POST", "/api/v2/silences", &silence)?["silenceID"] == id, "an edit keeps the ID");
+
+    send_as_karma("DELETE", &format!("/api/v2/silence/{}", id.as_str().context("an ID")?), &Value::Null)?;
+    wait_until("the alert is active", || {
         Ok((get("/api/v2/alerts/groups")?[0]["alerts"][0]["status"]["state"] == "active").then_some(()))
     })
 }
 
-/// Ten alerts in each group of a round.
-fn burst(round: usize) -> Value {
-    let alert = |at: usize| json!({"labels": {"alertname": format!("Burst{round}x{}", at % GROUPS), "i": at.to_string(), "severity": "critical"}});
+/// Returns the alerts of one round, ten for each group.
+fn alert_burst(round: usize) -> Value {
+    let alert = |i: usize| json!({"labels": {"alertname": format!("Burst{round}x{}", i % GROUPS), "i": i.to_string(), "severity": "critical"}});
     (0..10 * GROUPS).map(alert).collect()
 }
 
-/// Which node does the alerting.
-fn holder(nodes: &[Node]) -> Result<Option<usize>> {
-    for (at, node) in nodes.iter().enumerate() {
+/// Returns the index of the node that holds the alerting lease.
+fn find_lease_holder(nodes: &[Node]) -> Result<Option<usize>> {
+    for (i, node) in nodes.iter().enumerate() {
         if node.get("/metrics")?.1.lines().any(|line| line == "isobar_alerting_here 1") {
-            return Ok(Some(at));
+            return Ok(Some(i));
         }
     }
     Ok(None)
 }
 
-/// Waits until `found` gives something.
-fn until<T>(what: &str, mut found: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+/// Polls `poll` until it returns a value. Errors are retried until the timeout.
+fn wait_until<T>(description: &str, mut poll: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let clock = SystemClock::new();
-    let deadline = clock.monotonic() + PATIENCE;
+    let deadline = clock.monotonic_time() + TIMEOUT;
     loop {
-        match found() {
+        match poll() {
             Ok(Some(value)) => return Ok(value),
-            other if clock.monotonic() > deadline => bail!("{what}: {:?}", other.err()),
+            other if clock.monotonic_time() > deadline => bail!("{description}: {:?}", other.err()),
             _ => std::thread::park_timeout(Duration::from_millis(100)),
         }
     }
 }
 
 #[test]
-fn each_node_may_die_while_alerts_come_in() -> Result<()> {
+fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Result<()> {
     let receivers = Receivers::start()?;
-    let folder = tempfile::tempdir()?;
-    write_files(folder.path(), NO_RULES, &two_webhooks(&receivers.address))?;
-    let config = format!("--config.file={}", folder.path().join("prometheus.yml").display());
-    let (mut nodes, address) = three::start(folder.path(), &[&config])?;
+    let dir = tempfile::tempdir()?;
+    write_config_files(dir.path(), NO_RULES, &two_webhooks_config(&receivers.address))?;
+    let config = format!("--config.file={}", dir.path().join("prometheus.yml").display());
+    let (mut nodes, address) = three::start(dir.path(), &[&config])?;
+
     let mut names = vec!["a", "b", "c"];
     for round in 0..3 {
-        let holds = until("a node does the alerting", || holder(&nodes))?;
-        // Every node takes alerts, whoever does the alerting.
-        let other = (holds + 1) % 3;
-        post(&nodes[other], "/api/v2/alerts", &burst(round))?;
-        // Some are told of, others wait or are under way.
-        until("the first of the round", || {
-            Ok(receivers.find("/pager", |body| alert_name(body).starts_with(&format!("Burst{round}x"))))
+        let holder = wait_until("a node holds the alerting lease", || find_lease_holder(&nodes))?;
+        // Every node accepts alerts, whether or not it holds the lease.
+        let other = (holder + 1) % 3;
+        post_json(&nodes[other], "/api/v2/alerts", &alert_burst(round))?;
+        // After the first notification, the others are still queued or in flight.
+        wait_until("the first notification of the round", || {
+            Ok(receivers.find_body("/pager", |body| alert_name(body).starts_with(&format!("Burst{round}x"))))
         })?;
-        let (name, dead) = (names.remove(holds), nodes.remove(holds));
+
+        let (name, dead) = (names.remove(holder), nodes.remove(holder));
         dead.kill()?;
-        // As Prometheus: the same once more. It waits until another node does the alerting.
-        post(&nodes[0], "/api/v2/alerts", &burst(round))?;
+        // Resend the alerts, as Prometheus does. The request blocks until another node holds the
+        // lease.
+        post_json(&nodes[0], "/api/v2/alerts", &alert_burst(round))?;
         let silences = nodes[1].get("/api/v2/silences")?;
         ensure!(silences.0 == 200, "{silences:?}");
-        let (mut again, _) = three::spawn(folder.path(), name, Some(&address), &[&config])?;
-        again.wait_until_ready()?;
+
+        let (mut restarted, _) = three::spawn(dir.path(), name, Some(&address), &[&config])?;
+        restarted.wait_until_ready()?;
         names.push(name);
-        nodes.push(again);
+        nodes.push(restarted);
     }
-    let told = |name: &str| {
-        let got = receivers.got("/pager").into_iter().filter(|got| alert_name(&got.body) == name);
-        got.map(|got| got.headers["idempotency-key"].clone()).collect::<Vec<String>>()
+
+    let idempotency_keys = |name: &str| {
+        let requests =
+            receivers.received("/pager").into_iter().filter(|requests| alert_name(&requests.body) == name);
+        requests.map(|got| got.headers["idempotency-key"].clone()).collect::<Vec<String>>()
     };
+
     let mut repeats = 0;
     for name in (0..3).flat_map(|round| (0..GROUPS).map(move |group| format!("Burst{round}x{group}"))) {
-        let mut keys = until(&name, || Ok(Some(told(&name)).filter(|keys| !keys.is_empty())))?;
+        let mut keys =
+            wait_until(&name, || Ok(Some(idempotency_keys(&name)).filter(|keys| !keys.is_empty())))?;
         repeats += keys.len() - 1;
         keys.dedup();
-        ensure!(keys.len() == 1, "{name} was told in different words: {keys:?}");
+        ensure!(keys.len() == 1, "{name} was notified with different keys: {keys:?}");
     }
-    // Only what was under way when a node died may come once more, and the receiver can tell.
+
+    // Only notifications in flight when a node died may be repeated, and their key lets the
+    // receiver detect that.
     ensure!(repeats <= 3 * GROUPS, "{repeats} repeats");
     println!("{repeats} of {} notifications came twice, with the same key", 3 * GROUPS);
     for node in nodes {
@@ -507,8 +584,8 @@ fn alert_name(body: &Value) -> String {
     body["groupLabels"]["alertname"].as_str().unwrap_or_default().to_owned()
 }
 
-/// A configuration with much in it, for both programs.
-fn much(to: &str) -> String {
+/// Returns a configuration that uses many routing features, for both Isobar and Alertmanager.
+fn complex_config(address: &str) -> String {
     format!(
         "
 route:
@@ -531,11 +608,11 @@ route:
     mute_time_intervals: [always]
 receivers:
 - name: rest
-  webhook_configs: [{{url: 'http://{to}/rest', max_alerts: 2}}]
+  webhook_configs: [{{url: 'http://{address}/rest', max_alerts: 2}}]
 - name: pager
-  webhook_configs: [{{url: 'http://{to}/pager', send_resolved: false}}]
+  webhook_configs: [{{url: 'http://{address}/pager', send_resolved: false}}]
 - name: db
-  webhook_configs: [{{url: 'http://{to}/db'}}]
+  webhook_configs: [{{url: 'http://{address}/db'}}]
 - name: nobody
 inhibit_rules:
 - source_matchers: [alertname=Outage]
@@ -548,60 +625,66 @@ time_intervals:
     )
 }
 
-/// What a receiver was told, without what differs between two programs: addresses, and fields that the older one lacks.
-fn told_of(receivers: &Receivers) -> Vec<String> {
-    let mut told = Vec::new();
+/// Returns the sorted notifications without the fields that differ between Isobar and Alertmanager:
+/// URLs, and fields that the older Alertmanager lacks.
+fn normalized_notifications(receivers: &Receivers) -> Vec<String> {
+    let mut notifications = Vec::new();
     for path in ["/rest", "/pager", "/db"] {
-        for mut body in receivers.got(path).into_iter().map(|got| got.body) {
+        for mut body in receivers.received(path).into_iter().map(|got| got.body) {
             if let Some(fields) = body.as_object_mut() {
                 for name in ["externalURL", "notification_reason", "routeLabels"] {
                     fields.remove(name);
                 }
             }
-            // JSON of this crate sorts by key.
-            told.push(format!("{path} {body}"));
+            // `serde_json` writes object keys in sorted order.
+            notifications.push(format!("{path} {body}"));
         }
     }
-    told.sort();
-    told
+    notifications.sort();
+    notifications
 }
 
 #[test]
-fn the_same_is_told_as_by_debians_alertmanager() -> Result<()> {
-    let found = peer::of_package("prometheus-alertmanager", "prometheus-alertmanager");
+fn notifications_match_debians_alertmanager() -> Result<()> {
+    let found = peer::debian_package_binary("prometheus-alertmanager", "prometheus-alertmanager");
     if !tests::tier("peers", found.clone().err()) {
         return Ok(());
     }
-    let program = found.map_err(anyhow::Error::msg)?;
+
+    let binary = found.map_err(anyhow::Error::msg)?;
     let (ours, theirs) = (Receivers::start()?, Receivers::start()?);
-    let folder = tempfile::tempdir()?;
-    let node = node(folder.path(), NO_RULES, &much(&ours.address))?;
-    let config = folder.path().join("theirs.yml");
-    std::fs::write(&config, much(&theirs.address))?;
+    let dir = tempfile::tempdir()?;
+    let node = start_node(dir.path(), NO_RULES, &complex_config(&ours.address))?;
+
+    let config = dir.path().join("theirs.yml");
+    std::fs::write(&config, complex_config(&theirs.address))?;
     let address = tests::node::free_address()?;
-    // Debian's looks for its texts below /usr/share: there it sees those of its package, wherever that was unpacked.
-    let share = Path::new(&program).parent().context("a folder")?.with_file_name("share");
-    let _peer = peer::Helper(
+    // Debian's Alertmanager loads its templates from /usr/share, so mount the unpacked package's
+    // directory there.
+    let share = Path::new(&binary).parent().context("a directory")?.with_file_name("share");
+    let _peer = peer::ChildGuard(
         Command::new("unshare")
             .args(["--mount", "sh", "-c", "mount --bind \"$0\" /usr/share && exec \"$@\""])
-            .args([share.as_os_str(), program.as_ref()])
+            .args([share.as_os_str(), binary.as_ref()])
             .arg(format!("--config.file={}", config.display()))
-            .arg(format!("--storage.path={}", folder.path().join("theirs").display()))
+            .arg(format!("--storage.path={}", dir.path().join("theirs").display()))
             .arg(format!("--web.listen-address={address}"))
             .arg("--cluster.listen-address=")
             .stderr(std::process::Stdio::null())
             .spawn()?,
     );
-    let both = |path: &str, body: &Value| -> Result<()> {
+
+    let post_to_both = |path: &str, body: &Value| -> Result<()> {
         for address in [&node.address, &address] {
             let mut client = benches::http::Client::new(address);
             let headers = [("content-type", "application/json")];
-            let (status, answer) = client.request("POST", path, &headers, body.to_string().as_bytes())?;
-            ensure!(status == 200, "{address}{path}: {status} {}", String::from_utf8_lossy(&answer));
+            let (status, response) = client.request("POST", path, &headers, body.to_string().as_bytes())?;
+            ensure!(status == 200, "{address}{path}: {status} {}", String::from_utf8_lossy(&response));
         }
         Ok(())
     };
-    until("Debian's Alertmanager answers", || {
+
+    wait_until("Debian's Alertmanager is ready", || {
         let ready = benches::http::Client::new(&address).request("GET", "/-/ready", &[], &[]);
         Ok(ready.ok().filter(|(status, _)| *status == 200))
     })?;
@@ -609,7 +692,8 @@ fn the_same_is_told_as_by_debians_alertmanager() -> Result<()> {
         "matchers": [{"name": "instance", "value": "quiet.*", "isRegex": true}],
         "startsAt": "2020-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z", "createdBy": "me", "comment": "work",
     });
-    both("/api/v2/silences", &silence)?;
+    post_to_both("/api/v2/silences", &silence)?;
+
     let now = || model::time::format_rfc3339(SystemClock::new().now_ms());
     let alert = |labels: &str, starts: &str, ends: &str| {
         let pairs = labels.split(' ').filter_map(|pair| pair.split_once('='));
@@ -618,7 +702,8 @@ fn the_same_is_told_as_by_debians_alertmanager() -> Result<()> {
         json!({"labels": labels, "annotations": {"summary": "<b>it \"is\"</b>"}, "startsAt": starts,
             "endsAt": ends, "generatorURL": "http://prom/graph?g0.expr=up"})
     };
-    let all = [
+
+    let label_sets = [
         "alertname=A cluster=x severity=critical instance=1",
         "alertname=A cluster=x severity=critical instance=2",
         "alertname=A cluster=x severity=critical instance=quiet1",
@@ -631,33 +716,55 @@ fn the_same_is_told_as_by_debians_alertmanager() -> Result<()> {
         "alertname=Slow cluster=x service=db-2 severity=info",
         "alertname=C severity=night",
     ];
-    let far = "2100-01-01T00:00:00Z";
-    // First what holds others back: Debian's looks at that a moment later than at the rest.
-    let outage = |labels: &&&str| labels.contains("Outage");
-    both(
+    let far_future = "2100-01-01T00:00:00Z";
+
+    // Send the inhibiting alert first, because Debian's Alertmanager updates inhibitions slightly
+    // later than it processes other alerts.
+    let is_outage = |labels: &&&str| labels.contains("Outage");
+    post_to_both(
         "/api/v2/alerts",
-        &all.iter().filter(outage).map(|labels| alert(labels, "2026-01-02T03:04:05.678Z", far)).collect(),
+        &label_sets
+            .iter()
+            .filter(is_outage)
+            .map(|labels| alert(labels, "2026-01-02T03:04:05.678Z", far_future))
+            .collect(),
     )?;
-    until("the outage is told", || {
-        Ok((!told_of(&ours).is_empty() && !told_of(&theirs).is_empty()).then_some(()))
+    wait_until("the outage notification arrives", || {
+        Ok((!normalized_notifications(&ours).is_empty() && !normalized_notifications(&theirs).is_empty())
+            .then_some(()))
     })?;
+
     // Older alerts skip `group_wait`, and Alertmanager may then notify in the middle of the batch.
     let starts = now();
-    both("/api/v2/alerts", &all.iter().map(|labels| alert(labels, &starts, far)).collect())?;
-    let same = |what: &str, count: usize| -> Result<()> {
-        until(what, || Ok((told_of(&ours).len() >= count && told_of(&theirs).len() >= count).then_some(())))?;
-        let (ours, theirs) = (told_of(&ours), told_of(&theirs));
-        ensure!(ours == theirs, "{what}: ours\n{}\ntheirs\n{}", ours.join("\n"), theirs.join("\n"));
+    post_to_both(
+        "/api/v2/alerts",
+        &label_sets.iter().map(|labels| alert(labels, &starts, far_future)).collect(),
+    )?;
+
+    let check_same_notifications = |description: &str, count: usize| -> Result<()> {
+        wait_until(description, || {
+            Ok((normalized_notifications(&ours).len() >= count
+                && normalized_notifications(&theirs).len() >= count)
+                .then_some(()))
+        })?;
+        let (ours, theirs) = (normalized_notifications(&ours), normalized_notifications(&theirs));
+        ensure!(ours == theirs, "{description}: ours\n{}\ntheirs\n{}", ours.join("\n"), theirs.join("\n"));
         Ok(())
     };
-    // The groups A, B of cluster y, Outage; A for the pager; the database.
-    same("the first notifications", 5)?;
-    let over = now();
-    both(
+
+    // Expect groups A, B (cluster y) and Outage for `rest`, group A for `pager`, and one group for
+    // `db`.
+    check_same_notifications("the first notifications", 5)?;
+
+    let ends = now();
+    post_to_both(
         "/api/v2/alerts",
-        &[all[3], all[6], all[8]].iter().map(|labels| alert(labels, &starts, &over)).collect(),
+        &[label_sets[3], label_sets[6], label_sets[8]]
+            .iter()
+            .map(|labels| alert(labels, &starts, &ends))
+            .collect(),
     )?;
-    // A and B of `rest`, the database.
-    same("the ends", 8)?;
+    // Expect three more notifications: groups A and B for `rest`, and the group for `db`.
+    check_same_notifications("the resolved notifications", 8)?;
     Ok(())
 }

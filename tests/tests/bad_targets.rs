@@ -1,32 +1,34 @@
-//! Hostile targets: each costs only its own scrapes, which fail with a reason. `docs/internals/bad-input.md` has these rows; a test
-//! compares them.
+//! Hostile scrape targets: only their own scrapes fail, each with a reason. A test checks that
+//! `docs/internals/bad-input.md` lists every case.
 
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use tests::node::Node;
-use tests::remote_write::Fields;
+use tests::remote_write::ProtoWriter;
 
-/// Memory that all of them together may take at their highest: the limit of a body here times their number, and room.
+/// The maximum growth of peak memory for all targets together: the body size limit times their
+/// number, plus headroom.
 const MAX_GROWTH_KB: u64 = 128 << 10;
 
-/// What a target answers, and what its page says of it.
+/// A mock target's response, and the error that the targets API must report for it.
 struct Target {
     name: &'static str,
-    head: &'static str,
-    /// The body, and how often it comes; for ever when 0.
+    headers: &'static str,
+    /// The response body. It is sent `repetitions` times, or endlessly if that is 0.
     body: Vec<u8>,
-    times: usize,
-    /// Part of the error of its scrape.
+    repetitions: usize,
+    /// A substring of the expected scrape error.
     error: &'static str,
 }
 
-fn targets() -> Vec<Target> {
+fn hostile_targets() -> Vec<Target> {
     const TEXT: &str = "content-type: text/plain; version=0.0.4\r\n";
-    const OPEN: &str = "content-type: application/openmetrics-text; version=1.0.0\r\n";
+    const OPEN_METRICS: &str = "content-type: application/openmetrics-text; version=1.0.0\r\n";
     const PROTOBUF: &str = "content-type: application/vnd.google.protobuf; \
                             proto=io.prometheus.client.MetricFamily; encoding=delimited\r\n";
+
     let gzip = {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
         for _ in 0..64 {
@@ -35,39 +37,50 @@ fn targets() -> Vec<Target> {
         }
         encoder.finish().unwrap_or_default()
     };
-    let text = |name, body: &[u8], error| Target { name, head: TEXT, body: body.to_vec(), times: 1, error };
-    let mut bad_histogram = Fields::default();
+    let text =
+        |name, body: &[u8], error| Target { name, headers: TEXT, body: body.to_vec(), repetitions: 1, error };
+
+    let mut bad_histogram = ProtoWriter::default();
     // A span that is longer than its buckets.
-    let span = Fields::default().signed(1, 0).varint(2, 9).clone();
-    let histogram =
-        Fields::default().varint(1, 3).double(2, 1.0).signed(5, 3).bytes(12, &span.0).signed(13, 3).clone();
-    bad_histogram.bytes(1, b"bad").varint(3, 4).bytes(4, &Fields::default().bytes(7, &histogram.0).0);
-    let delimited = Fields::default().bytes(0, &bad_histogram.0).0[1..].to_vec();
+    let span = ProtoWriter::default().signed_varint(1, 0).varint(2, 9).clone();
+    let histogram = ProtoWriter::default()
+        .varint(1, 3)
+        .double(2, 1.0)
+        .signed_varint(5, 3)
+        .bytes(12, &span.0)
+        .signed_varint(13, 3)
+        .clone();
+    bad_histogram.bytes(1, b"bad").varint(3, 4).bytes(4, &ProtoWriter::default().bytes(7, &histogram.0).0);
+    let delimited = ProtoWriter::default().bytes(0, &bad_histogram.0).0[1..].to_vec();
+
     vec![
         Target {
-            times: 0,
+            repetitions: 0,
             ..text("scrape: an endless body", &b"bad 1\n".repeat(10_000), "body size limit exceeded")
         },
-        Target { times: 0, ..text("scrape: an endless line", &[b'a'; 65_536], "body size limit exceeded") },
+        Target {
+            repetitions: 0,
+            ..text("scrape: an endless line", &[b'a'; 65_536], "body size limit exceeded")
+        },
         Target {
             name: "scrape: gzip that becomes 64 MiB",
-            head: "content-type: text/plain; version=0.0.4\r\ncontent-encoding: gzip\r\n",
+            headers: "content-type: text/plain; version=0.0.4\r\ncontent-encoding: gzip\r\n",
             body: gzip,
-            times: 1,
+            repetitions: 1,
             error: "body size limit exceeded",
         },
         text("scrape: braces without a name", b"bad 1\n{} 1\n", "line 2"),
         text("scrape: a label without a value", b"bad 1\nbad{a} 2\n", "line 2"),
         text("scrape: a value that is not a number", b"bad 1\nbad x\n", "line 2"),
         text("scrape: text that is not UTF-8", b"bad{a=\"\xff\"} 1\n", "line 1"),
-        Target { head: OPEN, ..text("scrape: OpenMetrics without an end", b"bad 1\n", "# EOF") },
+        Target { headers: OPEN_METRICS, ..text("scrape: OpenMetrics without an end", b"bad 1\n", "# EOF") },
         Target {
-            head: "content-type: text/html\r\n",
+            headers: "content-type: text/html\r\n",
             ..text("scrape: an HTML page", b"<html></html>", "unsupported Content-Type")
         },
-        Target { head: PROTOBUF, ..text("scrape: invalid protobuf", &[0xff; 40], "protobuf") },
+        Target { headers: PROTOBUF, ..text("scrape: invalid protobuf", &[0xff; 40], "protobuf") },
         Target {
-            head: PROTOBUF,
+            headers: PROTOBUF,
             body: delimited,
             ..text("scrape: a native histogram that contradicts itself", b"", "histogram")
         },
@@ -77,27 +90,30 @@ fn targets() -> Vec<Target> {
             "label_limit exceeded",
         ),
         Target {
-            times: 200,
+            repetitions: 200,
             ..text("scrape: more samples than the limit", b"bad 1\n", "sample limit exceeded")
         },
     ]
 }
 
-/// Answers every request with `head` and the bodies, closing the connection at the end; gives the address.
-fn serve(target: &Target) -> Result<String> {
+/// Starts a server that sends the response of `target` and then closes the connection. Returns its
+/// address.
+fn start_target(target: &Target) -> Result<String> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?.to_string();
-    let head = format!("HTTP/1.1 200 OK\r\n{}connection: close\r\n\r\n", target.head);
-    let (body, times, numbered) = (target.body.clone(), target.times, target.times > 1);
+    let head = format!("HTTP/1.1 200 OK\r\n{}connection: close\r\n\r\n", target.headers);
+    let (body, repetitions, is_numbered) = (target.body.clone(), target.repetitions, target.repetitions > 1);
+
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let mut request = [0; 4096];
             let _ = stream.read(&mut request);
-            // A scraper that hangs up on such an answer is what is wanted.
+            // Write errors are expected, because the scraper should hang up on such a response.
             let _ = stream.write_all(head.as_bytes());
+
             let mut sent = 0;
-            while times == 0 || sent < times {
-                let written = if numbered {
+            while repetitions == 0 || sent < repetitions {
+                let written = if is_numbered {
                     stream.write_all(format!("bad{{n=\"{sent}\"}} 1\n").as_bytes())
                 } else {
                     stream.write_all(&body)
@@ -113,75 +129,84 @@ fn serve(target: &Target) -> Result<String> {
 }
 
 #[test]
-fn hostile_targets_cost_only_their_own_scrapes() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+fn hostile_targets_fail_only_their_own_scrapes() -> Result<()> {
+    let dir = tempfile::tempdir()?;
     let good = Target {
         name: "good",
-        head: "content-type: text/plain; version=0.0.4\r\n",
+        headers: "content-type: text/plain; version=0.0.4\r\n",
         body: b"good 1\n".to_vec(),
-        times: 1,
+        repetitions: 1,
         error: "",
     };
-    let all = targets();
+
+    let hostile = hostile_targets();
     let mut config = "global: {scrape_interval: 1s, scrape_timeout: 1s, body_size_limit: 4MB, label_limit: 8, sample_limit: 100, scrape_native_histograms: true}\n\
                       scrape_configs:\n"
         .to_owned();
-    for (number, target) in std::iter::once(&good).chain(&all).enumerate() {
-        let address = serve(target)?;
+    for (number, target) in std::iter::once(&good).chain(&hostile).enumerate() {
+        let address = start_target(target)?;
         config.push_str(&format!(
             "  - job_name: j{number}\n    static_configs: [{{targets: ['{address}'], labels: {{instance: i}}}}]\n"
         ));
     }
-    let file = folder.path().join("prometheus.yml");
+
+    let file = dir.path().join("prometheus.yml");
     std::fs::write(&file, config)?;
     let flag = format!("--config.file={}", file.display());
-    let mut node = Node::start(&folder.path().join("data"), &[&flag])?;
+    let mut node = Node::start(&dir.path().join("data"), &[&flag])?;
+
     let before = node.memory_kb("VmRSS")?;
-    let patience = Duration::from_secs(60);
-    // Each was scraped some times: the memory that it costs would show by now.
-    let counted = format!("count(count_over_time(up[1m]) >= 5) == {}", all.len() + 1);
-    node.eventually(patience, "five scrapes of each", |n| n.value(&counted, None))?;
-    let grown = node.memory_kb("VmHWM")?.saturating_sub(before);
-    ensure!(grown < MAX_GROWTH_KB, "{grown} kB more memory with {} hostile targets", all.len());
+    let timeout = Duration::from_secs(60);
+    // After five scrapes of each target, any memory growth would be visible.
+    let all_scraped_query = format!("count(count_over_time(up[1m]) >= 5) == {}", hostile.len() + 1);
+    node.eventually(timeout, "five scrapes of each", |n| n.query_value(&all_scraped_query, None))?;
+    let growth_kb = node.memory_kb("VmHWM")?.saturating_sub(before);
+    ensure!(growth_kb < MAX_GROWTH_KB, "{growth_kb} kB more memory with {} hostile targets", hostile.len());
     ensure!(
-        node.value("good", None)? == Some(1.0)
-            && node.value("count_over_time(good[1m]) >= 5", None)?.is_some()
+        node.query_value("good", None)? == Some(1.0)
+            && node.query_value("count_over_time(good[1m]) >= 5", None)?.is_some()
     );
-    let shown = node.api("/api/v1/targets?state=active")?;
-    let mut wrong = Vec::new();
-    for (number, target) in std::iter::once(&good).chain(&all).enumerate() {
+
+    let response = node.get_api_data("/api/v1/targets?state=active")?;
+    let mut failures = Vec::new();
+    for (number, target) in std::iter::once(&good).chain(&hostile).enumerate() {
         let pool = format!("j{number}");
-        let of_pool =
-            shown["activeTargets"].as_array().into_iter().flatten().find(|t| t["scrapePool"] == *pool);
-        let of_pool = of_pool.with_context(|| format!("no target of {pool}"))?;
-        let (error, health) = (of_pool["lastError"].as_str().unwrap_or(""), of_pool["health"].as_str());
-        let right = if target.error.is_empty() { error.is_empty() } else { error.contains(target.error) };
-        if !right || health != Some(if target.error.is_empty() { "up" } else { "down" }) {
-            wrong.push(format!("{}: {health:?} {error}", target.name));
+        let active_target =
+            response["activeTargets"].as_array().into_iter().flatten().find(|t| t["scrapePool"] == *pool);
+        let active_target = active_target.with_context(|| format!("no target of {pool}"))?;
+        let (error, health) =
+            (active_target["lastError"].as_str().unwrap_or(""), active_target["health"].as_str());
+        let is_expected =
+            if target.error.is_empty() { error.is_empty() } else { error.contains(target.error) };
+        if !is_expected || health != Some(if target.error.is_empty() { "up" } else { "down" }) {
+            failures.push(format!("{}: {health:?} {error}", target.name));
         }
     }
-    ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+
     ensure!(
-        node.value("count({__name__=~\"bad.*|a+\"})", None)?.is_none(),
-        "something of a bad scrape was stored"
+        node.query_value("count({__name__=~\"bad.*|a+\"})", None)?.is_none(),
+        "a sample of a failed scrape was stored"
     );
     node.stop()?;
     Ok(())
 }
 
-/// Keeps connections open but answers one request on each: the next one finds it closed.
-fn serve_once_a_connection(body: &str) -> Result<String> {
+/// Starts a target that keeps each connection open after its response, but closes it when a second
+/// request arrives. Returns its address.
+fn serve_one_request_per_connection(body: &str) -> Result<String> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?.to_string();
     let head = "HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4\r\n";
-    let answer = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
+    let response = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
+
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let answer = answer.clone();
+            let response = response.clone();
             std::thread::spawn(move || {
                 let mut request = [0; 4096];
                 if stream.read(&mut request).is_ok_and(|read| read > 0) {
-                    let _ = stream.write_all(answer.as_bytes());
+                    let _ = stream.write_all(response.as_bytes());
                     let _ = stream.read(&mut request);
                 }
             });
@@ -191,15 +216,16 @@ fn serve_once_a_connection(body: &str) -> Result<String> {
 }
 
 #[test]
-fn what_ordinary_targets_do_is_no_failure() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+fn common_quirks_of_targets_do_not_fail_scrapes() -> Result<()> {
+    let dir = tempfile::tempdir()?;
     let labels: String = (0..80).map(|i| format!("label_{i}=\"x\",")).collect();
     let long = "v".repeat(20_000);
     let body = format!(
         "kube_node_labels{{{labels}annotation=\"{long}\"}} 1\ntwice 1\ntwice 2\n# TYPE typed counter\ntyped 3\n"
     );
-    let address = serve_once_a_connection(&body)?;
-    let file = folder.path().join("prometheus.yml");
+    let address = serve_one_request_per_connection(&body)?;
+
+    let file = dir.path().join("prometheus.yml");
     let targets = format!("static_configs: [{{targets: ['{address}']}}]");
     std::fs::write(
         &file,
@@ -210,27 +236,45 @@ fn what_ordinary_targets_do_is_no_failure() -> Result<()> {
     )?;
     let flag = format!("--config.file={}", file.display());
     let flags = [&flag, "--enable-feature=type-and-unit-labels"];
-    let mut node = Node::start(&folder.path().join("data"), &flags)?;
-    let patience = Duration::from_secs(60);
+    let mut node = Node::start(&dir.path().join("data"), &flags)?;
+
+    let timeout = Duration::from_secs(60);
     let scraped = "count_over_time(up{job=\"good\"}[1m]) >= 5";
-    node.eventually(patience, "five scrapes", |n| n.value(scraped, None))?;
-    ensure!(node.value("min_over_time(up{job=\"good\"}[1m])", None)? == Some(1.0), "each scrape succeeds");
-    ensure!(node.value("kube_node_labels{label_79=\"x\"}", None)? == Some(1.0), "82 labels and a long value");
-    ensure!(node.value("typed{__type__=\"counter\"}", None)? == Some(3.0), "types are labels");
-    ensure!(node.value("up{job=\"broken\"}", None)? == Some(0.0), "one job's mistake fails its scrapes only");
-    let shown = node.api("/api/v1/targets?state=active")?;
-    let of = |pool: &str, field: &str| {
-        let mut all = shown["activeTargets"].as_array().into_iter().flatten();
-        all.find(|t| t["scrapePool"] == *pool).and_then(|t| t[field].as_str()).unwrap_or("").to_owned()
+    node.eventually(timeout, "five scrapes", |n| n.query_value(scraped, None))?;
+    ensure!(
+        node.query_value("min_over_time(up{job=\"good\"}[1m])", None)? == Some(1.0),
+        "each scrape succeeds"
+    );
+    ensure!(
+        node.query_value("kube_node_labels{label_79=\"x\"}", None)? == Some(1.0),
+        "82 labels and a long value"
+    );
+    ensure!(node.query_value("typed{__type__=\"counter\"}", None)? == Some(3.0), "types are labels");
+    ensure!(
+        node.query_value("up{job=\"broken\"}", None)? == Some(0.0),
+        "a misconfigured job fails only its own scrapes"
+    );
+
+    let response = node.get_api_data("/api/v1/targets?state=active")?;
+    let target_field = |pool: &str, field: &str| {
+        let mut active_targets = response["activeTargets"].as_array().into_iter().flatten();
+        active_targets
+            .find(|t| t["scrapePool"] == *pool)
+            .and_then(|t| t[field].as_str())
+            .unwrap_or("")
+            .to_owned()
     };
-    ensure!(of("broken", "lastError").contains("missing.pem"), "{shown}");
-    ensure!(of("good", "health") == "up" && of("good", "lastError").is_empty(), "{shown}");
+    ensure!(target_field("broken", "lastError").contains("missing.pem"), "{response}");
+    ensure!(
+        target_field("good", "health") == "up" && target_field("good", "lastError").is_empty(),
+        "{response}"
+    );
     node.stop()?;
     Ok(())
 }
 
 #[test]
-fn the_documentation_has_every_row() -> Result<()> {
+fn the_documentation_lists_every_case() -> Result<()> {
     let line = |target: &Target| format!("| {} | `up` 0 | `{}` |", target.name, target.error);
-    tests::documented("internals/bad-input.md", targets().iter().map(line))
+    tests::check_documented("internals/bad-input.md", hostile_targets().iter().map(line))
 }

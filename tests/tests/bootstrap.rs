@@ -8,7 +8,7 @@ use tests::cluster;
 use tests::node::Node;
 
 /// Connects each client of `listener` to `target` after `delay`.
-fn relay(listener: &TcpListener, target: &str, delay: Duration) -> Result<()> {
+fn relay_with_delay(listener: &TcpListener, target: &str, delay: Duration) -> Result<()> {
     for client in listener.incoming() {
         #[allow(clippy::disallowed_methods, reason = "the delay is the fault")]
         std::thread::sleep(delay);
@@ -24,9 +24,10 @@ fn relay(listener: &TcpListener, target: &str, delay: Duration) -> Result<()> {
 fn a_node_that_has_agreed_to_bootstrap_does_not_also_join() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut nodes: Vec<Node> = Vec::new();
-    // Several pairs, because the race depends on the phases of their exchanges.
+    // Start several pairs of nodes, because the race depends on the timing of their hello
+    // exchanges.
     for delay in [400, 500, 600, 700] {
-        // Their addresses sort last, so the delayed response is the one that counts.
+        // The relays' addresses sort last, so the delayed response is the decisive one.
         let relays = [TcpListener::bind("127.0.0.2:0")?, TcpListener::bind("127.0.0.2:0")?];
         let joins = [relays[1].local_addr()?, relays[0].local_addr()?];
         for ((listener, join), own_delay) in relays.into_iter().zip(joins).zip([delay, 800]) {
@@ -38,10 +39,13 @@ fn a_node_that_has_agreed_to_bootstrap_does_not_also_join() -> Result<()> {
             ];
             let (node, address) =
                 cluster::spawn(&dir.path().join(nodes.len().to_string()), &flags.map(String::from))?;
-            std::thread::spawn(move || relay(&listener, &address, Duration::from_millis(own_delay)));
+            std::thread::spawn(move || {
+                relay_with_delay(&listener, &address, Duration::from_millis(own_delay))
+            });
             nodes.push(node);
         }
     }
+
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     for node in &mut nodes {
         ensure!(!node.log().iter().any(|line| line.contains("a node is joining")), "{:#?}", node.log());

@@ -5,94 +5,108 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
-use tests::cluster::{PATIENCE, command, is_whole, leaders, status};
+use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command, shard_leaders};
 use tests::oracle::Writer;
 use tests::three;
 
 const FLAGS: &[&str] = &["--cluster.shards=3", "--web.enable-admin-api"];
 
-/// Sends rounds until `count` more are acknowledged; what failed is sent again. Gives the longest time without an
-/// acknowledgement.
-fn send(writer: &mut Writer, address: &str, count: usize) -> Result<Duration> {
-    let enough = writer.acked() + count;
+/// Sends rounds until `count` more are acknowledged, retrying failed ones. Returns the longest time
+/// without an acknowledgement.
+fn send_rounds(writer: &mut Writer, address: &str, count: usize) -> Result<Duration> {
+    let target = writer.acked_rounds() + count;
     let clock = SystemClock::new();
-    let (mut last, mut longest) = (Duration::ZERO, Duration::ZERO);
-    while writer.acked() < enough {
-        let before = writer.acked();
-        if writer.unknown() > 0 {
+    let (mut last_ack, mut longest_gap) = (Duration::ZERO, Duration::ZERO);
+
+    while writer.acked_rounds() < target {
+        let before = writer.acked_rounds();
+        if writer.unknown_round_count() > 0 {
             writer.retry_unknown(address)?;
         } else {
-            // A refusal or a broken connection is remembered by the writer as unknown, and sent again above.
+            // After a rejection or a broken connection, the writer records the round as unknown,
+            // and the branch above retries it.
             let _ = writer.send(address);
         }
-        if writer.acked() > before {
-            longest = longest.max(clock.monotonic() - last);
-            last = clock.monotonic();
+        if writer.acked_rounds() > before {
+            longest_gap = longest_gap.max(clock.monotonic_time() - last_ack);
+            last_ack = clock.monotonic_time();
         }
-        ensure!(clock.monotonic() < PATIENCE, "{} of {enough} rounds acknowledged", writer.acked());
+        ensure!(
+            clock.monotonic_time() < CLUSTER_TIMEOUT,
+            "{} of {target} rounds acknowledged",
+            writer.acked_rounds()
+        );
     }
-    Ok(longest)
+    Ok(longest_gap)
 }
 
 #[test]
-fn a_leader_killed_under_load_loses_and_doubles_nothing() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let (mut nodes, _) = three::start(folder.path(), FLAGS)?;
+fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (mut nodes, _) = three::start(dir.path(), FLAGS)?;
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 60)).collect();
     for (writer, node) in writers.iter_mut().zip(&nodes) {
-        send(writer, &node.address, 5)?;
+        send_rounds(writer, &node.address, 5)?;
     }
     for (writer, node) in writers.iter().zip(nodes.iter().rev()) {
-        writer.check(node)?;
+        writer.check_stored_samples(node)?;
     }
-    // A node that leads and that no writer of what follows talks to.
-    let leading = leaders(&nodes[0])?.context("all shards have leaders")?;
+
+    // Choose a node that leads a shard. The writers below connect only to the other two.
+    let leader_ids = shard_leaders(&nodes[0])?.context("all shards have leaders")?;
     let ids: Vec<String> = nodes
         .iter()
-        .map(|node| Ok(status(node)?["node"].as_str().context("a node id")?.to_owned()))
+        .map(|node| Ok(fetch_status(node)?["node"].as_str().context("a node id")?.to_owned()))
         .collect::<Result<_>>()?;
-    let victim = (0..3).find(|at| leading.contains(&ids[*at])).context("somebody leads")?;
+    let victim = (0..3).find(|i| leader_ids.contains(&ids[*i])).context("a node leads a shard")?;
+
     let killed = nodes.remove(victim);
     let addresses: Vec<String> = nodes.iter().map(|node| node.address.clone()).collect();
-    let pauses: Vec<Duration> = std::thread::scope(|scope| {
+    let write_gaps: Vec<Duration> = std::thread::scope(|scope| {
         let sending: Vec<_> = writers
             .iter_mut()
             .enumerate()
-            .map(|(at, writer)| {
-                let address = &addresses[at % 2];
-                scope.spawn(move || send(writer, address, 40))
+            .map(|(i, writer)| {
+                let address = &addresses[i % 2];
+                scope.spawn(move || send_rounds(writer, address, 40))
             })
             .collect();
         killed.kill()?;
         sending.into_iter().map(|thread| thread.join().expect("a writer ends")).collect::<Result<_>>()
     })?;
-    println!("longest pauses of the writers after the kill: {pauses:?}");
+    println!("longest pauses of the writers after the kill: {write_gaps:?}");
+
     for writer in &writers {
-        ensure!(writer.unknown() == 0, "a round is still unknown: {writer:?}");
+        ensure!(writer.unknown_round_count() == 0, "a round is still unknown: {writer:?}");
         for node in &nodes {
-            writer.check(node)?;
+            writer.check_stored_samples(node)?;
         }
     }
-    let now = status(&nodes[0])?;
-    ensure!(now["underReplicatedShards"] == 3, "the lost copies are shown: {now}");
+
+    let cluster_status = fetch_status(&nodes[0])?;
+    ensure!(cluster_status["underReplicatedShards"] == 3, "the lost replicas are shown: {cluster_status}");
     let name = ["a", "b", "c"][victim];
     let mut lags = Vec::new();
-    for shard in now["shards"].as_array().context("shards")? {
-        let copies = shard["replicas"].as_array().context("copies")?;
-        let lag =
-            copies.iter().find(|copy| copy["node"] == *ids[victim]).and_then(|copy| copy["lag"].as_u64());
-        let most = copies.iter().filter_map(|copy| copy["applied"].as_u64()).max();
-        ensure!(lag < most, "a copy that was there lacks some of the log, not all of it: {shard}");
+    for shard in cluster_status["shards"].as_array().context("shards")? {
+        let replicas = shard["replicas"].as_array().context("copies")?;
+        let lag = replicas
+            .iter()
+            .find(|replica| replica["node"] == *ids[victim])
+            .and_then(|replica| replica["lag"].as_u64());
+        let max_applied = replicas.iter().filter_map(|replica| replica["applied"].as_u64()).max();
+        ensure!(lag < max_applied, "the killed replica lacks only a part of the log: {shard}");
         lags.extend(lag);
     }
-    ensure!(lags.iter().any(|lag| *lag > 0), "what the dead copies lack: {lags:?}");
-    let drawn = command(&nodes[1], &["status"])?;
+    ensure!(lags.iter().any(|lag| *lag > 0), "the lag of the killed replicas: {lags:?}");
+
+    let output = run_cluster_command(&nodes[1], &["status"])?;
     ensure!(
-        drawn.contains("NOT HEALTHY") && drawn.contains("1 unreachable") && drawn.contains(name),
-        "{drawn}"
+        output.contains("NOT HEALTHY") && output.contains("1 unreachable") && output.contains(name),
+        "{output}"
     );
-    // It comes back at another address and catches up.
-    let peer = now["members"]
+
+    // The killed node restarts at another address and catches up.
+    let peer = cluster_status["members"]
         .as_array()
         .context("members")?
         .iter()
@@ -100,41 +114,44 @@ fn a_leader_killed_under_load_loses_and_doubles_nothing() -> Result<()> {
         .and_then(|member| member["address"].as_str())
         .context("a member's address")?
         .to_owned();
-    let (mut back, _) = three::spawn(folder.path(), name, Some(&peer), FLAGS)?;
-    back.wait_until_ready()?;
-    nodes[0].eventually(PATIENCE, "the cluster is whole again", is_whole)?;
-    back.eventually(PATIENCE, "the restarted node sees a healthy cluster", |node| {
-        Ok(command(node, &["status"])?.contains("(healthy): 3 nodes").then_some(()))
+    let (mut restarted, _) = three::spawn(dir.path(), name, Some(&peer), FLAGS)?;
+    restarted.wait_until_ready()?;
+    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
+    restarted.eventually(CLUSTER_TIMEOUT, "the restarted node sees a healthy cluster", |node| {
+        Ok(run_cluster_command(node, &["status"])?.contains("(healthy): 3 nodes").then_some(()))
     })?;
-    // A leadership is moved to it by hand, and a setting that cannot be is refused.
-    command(&nodes[0], &["transfer-leader", "1", name])?;
-    let refused = command(&nodes[0], &["settings", "shards=9"]);
+
+    // Transfer a leadership to the restarted node manually. Changing an immutable setting is
+    // rejected.
+    run_cluster_command(&nodes[0], &["transfer-leader", "1", name])?;
+    let result = run_cluster_command(&nodes[0], &["settings", "shards=9"]);
     ensure!(
-        refused.is_err_and(|e| e.to_string().contains("fixed when the cluster is bootstrapped")),
+        result.is_err_and(|e| e.to_string().contains("fixed when the cluster is bootstrapped")),
         "shards are fixed"
     );
+
     for writer in &writers {
-        writer.check(&back)?;
+        writer.check_stored_samples(&restarted)?;
     }
     for node in nodes {
-        let (ended, log) = node.stop()?;
-        ensure!(ended.success(), "{ended}: {}", log.join("\n"));
+        let (exit_status, log) = node.stop()?;
+        ensure!(exit_status.success(), "{exit_status}: {}", log.join("\n"));
     }
-    back.kill()
+    restarted.kill()
 }
 
 #[test]
-fn a_node_alone_of_three_waits_and_says_so() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let (mut node, _) = three::spawn(folder.path(), "a", None, FLAGS)?;
+fn one_node_of_three_reports_that_it_waits_for_the_others() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (mut node, _) = three::spawn(dir.path(), "a", None, FLAGS)?;
     node.wait_for_http()?;
-    node.eventually(PATIENCE, "it says what it waits for", |node| {
-        let status = status(node)?;
+    node.eventually(CLUSTER_TIMEOUT, "the status reports the missing nodes", |node| {
+        let status = fetch_status(node)?;
         Ok(status["waitsFor"].as_str().is_some_and(|text| text.contains("1 of 3 nodes")).then_some(()))
     })?;
     let (ready, _) = node.get("/-/ready")?;
     ensure!(ready == 503, "ready: {ready}");
-    let (ended, log) = node.stop()?;
-    ensure!(ended.success(), "{ended}: {}", log.join("\n"));
+    let (exit_status, log) = node.stop()?;
+    ensure!(exit_status.success(), "{exit_status}: {}", log.join("\n"));
     Ok(())
 }

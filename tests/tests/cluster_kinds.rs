@@ -1,33 +1,34 @@
-//! Every kind of sample sent to one node of three is read the same from each: floats, native histograms of both kinds,
-//! exemplars, metadata and start timestamps, by remote write 2.0 and OTLP; through every path that reads.
+//! Every kind of sample written to one node of three reads the same from each node, through every
+//! read API. Covers floats, integer and float native histograms, exemplars, metadata and start
+//! timestamps, sent by remote write 2.0 and OTLP.
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::encoded;
+use benches::http::percent_encode;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::{Histogram, MetricKind};
 use serde_json::Value;
 use tests::node::Node;
-use tests::remote_write::{Series, Version, body_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send};
 use tests::three;
-use tests::wire::read_request;
+use tests::wire::encode_read_request;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn three(folder: &Path) -> Result<Vec<Node>> {
-    let config = folder.join("prometheus.yml");
+fn start_cluster(dir: &Path) -> Result<Vec<Node>> {
+    let config = dir.join("prometheus.yml");
     std::fs::write(&config, "otlp: {promote_resource_attributes: [zone]}\n")?;
     let flags = [
         &*format!("--config.file={}", config.display()),
         "--cluster.shards=4",
         "--enable-feature=use-start-timestamps,promql-experimental-functions",
     ];
-    Ok(three::start(folder, &flags)?.0)
+    Ok(three::start(dir, &flags)?.0)
 }
 
-fn exponential(step: u32) -> Histogram {
+fn exponential_histogram(step: u32) -> Histogram {
     let first = f64::from(step);
     Histogram {
         integer: true,
@@ -44,7 +45,7 @@ fn exponential(step: u32) -> Histogram {
     }
 }
 
-fn custom(step: u32) -> Histogram {
+fn custom_bucket_histogram(step: u32) -> Histogram {
     let first = f64::from(step);
     Histogram {
         integer: true,
@@ -58,7 +59,7 @@ fn custom(step: u32) -> Histogram {
     }
 }
 
-fn gauge(step: u32) -> Histogram {
+fn gauge_histogram(step: u32) -> Histogram {
     let first = f64::from(step) + 0.25;
     Histogram {
         integer: false,
@@ -71,102 +72,114 @@ fn gauge(step: u32) -> Histogram {
     }
 }
 
-/// Four steps of 15 s that end at `base`, of each kind for several targets, so that all shards get some.
-fn series(base: i64) -> Vec<Series> {
-    let mut all = Vec::new();
+/// Returns series of each kind with four samples 15 s apart that end at `base`. There are several
+/// targets, so that every shard gets some.
+fn series_of_every_kind(base: i64) -> Vec<Series> {
+    let mut series = Vec::new();
     for target in 0..6 {
         let instance = format!("host-{target}:9100");
-        let of = |name: &str| Series::of(&[("__name__", name), ("job", "kinds"), ("instance", &instance)]);
+        let new_series = |name: &str| {
+            Series::from_labels(&[("__name__", name), ("job", "kinds"), ("instance", &instance)])
+        };
         let times = || (0..4u32).map(|step| (step, base - 45_000 + i64::from(step) * 15_000));
         let start = base - 3_600_000;
-        let mut floats = of("requests_total");
+
+        let mut floats = new_series("requests_total");
         floats.metadata = Some((MetricKind::Counter, "Requests.".into(), "requests".into()));
-        for (step, at) in times() {
-            floats.samples.push((at, f64::from(step) * 1.5 + f64::from(target), start));
-            floats = floats.exemplar(at, 0.25, &[("trace_id", &format!("t{target}-{step}"))]);
+        for (step, timestamp) in times() {
+            floats.samples.push((timestamp, f64::from(step) * 1.5 + f64::from(target), start));
+            floats = floats.with_exemplar(timestamp, 0.25, &[("trace_id", &format!("t{target}-{step}"))]);
         }
-        all.push(floats);
+        series.push(floats);
+
         for (name, make) in [
-            ("exponential_seconds", exponential as fn(u32) -> Histogram),
-            ("custom_seconds", custom),
-            ("gauge_seconds", gauge),
+            ("exponential_seconds", exponential_histogram as fn(u32) -> Histogram),
+            ("custom_seconds", custom_bucket_histogram),
+            ("gauge_seconds", gauge_histogram),
         ] {
-            let mut one = of(name);
-            one.metadata = Some((MetricKind::Histogram, format!("Of {name}."), "seconds".into()));
-            for (step, at) in times() {
-                one.histograms.push((at, make(step + target).into(), start));
+            let mut histogram_series = new_series(name);
+            histogram_series.metadata =
+                Some((MetricKind::Histogram, format!("Of {name}."), "seconds".into()));
+            for (step, timestamp) in times() {
+                histogram_series.histograms.push((timestamp, make(step + target).into(), start));
             }
-            all.push(one);
+            series.push(histogram_series);
         }
-        all.push(of("ended").float(base - 15_000, 1.0).float(base, model::stale_nan()));
+
+        series.push(new_series("ended").with_float(base - 15_000, 1.0).with_float(base, model::stale_nan()));
     }
-    all
+    series
 }
 
-/// A gauge, a sum with a start, and a histogram with an exemplar, of OTLP in JSON.
-fn otlp(base: i64) -> String {
-    let at = base * 1_000_000;
+/// Returns an OTLP request in JSON with a gauge, a sum with a start time, and a histogram with an
+/// exemplar.
+fn otlp_request(base: i64) -> String {
+    let time = base * 1_000_000;
     let start = (base - 600_000) * 1_000_000;
     format!(
         r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{{"key":"service.name","value":{{"stringValue":"checkout"}}}},
         {{"key":"service.instance.id","value":{{"stringValue":"i-1"}}}},{{"key":"zone","value":{{"stringValue":"z"}}}}]}},
         "scopeMetrics":[{{"metrics":[
-        {{"name":"room.temp","unit":"Cel","description":"Warmth.","gauge":{{"dataPoints":[{{"timeUnixNano":"{at}","asDouble":21.5}}]}}}},
-        {{"name":"orders","sum":{{"aggregationTemporality":2,"isMonotonic":true,"dataPoints":[{{"startTimeUnixNano":"{start}","timeUnixNano":"{at}","asInt":"7"}}]}}}},
-        {{"name":"latency","unit":"s","exponentialHistogram":{{"aggregationTemporality":2,"dataPoints":[{{"startTimeUnixNano":"{start}","timeUnixNano":"{at}",
+        {{"name":"room.temp","unit":"Cel","description":"Warmth.","gauge":{{"dataPoints":[{{"timeUnixNano":"{time}","asDouble":21.5}}]}}}},
+        {{"name":"orders","sum":{{"aggregationTemporality":2,"isMonotonic":true,"dataPoints":[{{"startTimeUnixNano":"{start}","timeUnixNano":"{time}","asInt":"7"}}]}}}},
+        {{"name":"latency","unit":"s","exponentialHistogram":{{"aggregationTemporality":2,"dataPoints":[{{"startTimeUnixNano":"{start}","timeUnixNano":"{time}",
         "count":"6","sum":9.5,"scale":3,"zeroCount":"1","positive":{{"offset":2,"bucketCounts":["2","3"]}},
-        "exemplars":[{{"timeUnixNano":"{at}","asDouble":1.5,"traceId":"0af7651916cd43dd8448eb211c80319c","spanId":"b7ad6b7169203331"}}]}}]}}}}
+        "exemplars":[{{"timeUnixNano":"{time}","asDouble":1.5,"traceId":"0af7651916cd43dd8448eb211c80319c","spanId":"b7ad6b7169203331"}}]}}]}}}}
         ]}}]}}]}}"#
     )
 }
 
-/// An answer with its lists in one order: series come in no particular one.
-fn sorted(mut answer: Value) -> Value {
-    fn order(value: &mut Value) {
+/// Sorts all lists of objects in a response, because series are returned in no particular order.
+fn sort_response(mut response: Value) -> Value {
+    fn sort_lists(value: &mut Value) {
         match value {
             Value::Array(list) => {
-                list.iter_mut().for_each(order);
+                list.iter_mut().for_each(sort_lists);
                 if list.iter().all(Value::is_object) {
                     list.sort_by_key(ToString::to_string);
                 }
             }
-            Value::Object(map) => map.values_mut().for_each(order),
+            Value::Object(map) => map.values_mut().for_each(sort_lists),
             _ => {}
         }
     }
-    order(&mut answer);
-    answer
+    sort_lists(&mut response);
+    response
 }
 
 #[test]
 fn every_kind_reads_the_same_from_every_node() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let nodes = three(folder.path())?;
-    let now = nodes[0].api("/api/v1/query?query=time()")?["result"][0].as_f64().context("a time")?;
+    let dir = tempfile::tempdir()?;
+    let nodes = start_cluster(dir.path())?;
+    let now = nodes[0].get_api_data("/api/v1/query?query=time()")?["result"][0].as_f64().context("a time")?;
     let base = (now * 1e3) as i64 / 15_000 * 15_000;
-    let answer = send(&mut nodes[0].client(), Version::V2, None, &body_v2(&series(base)))?;
-    ensure!(answer.status == 204 && answer.written == Some([36, 72, 24]), "{answer:?}");
+
+    let response = send(&mut nodes[0].client(), Version::V2, None, &encode_v2(&series_of_every_kind(base)))?;
+    ensure!(response.status == 204 && response.written == Some([36, 72, 24]), "{response:?}");
     let json = [("Content-Type", "application/json")];
     let (status, text) =
-        nodes[0].client().request("POST", "/api/v1/otlp/v1/metrics", &json, otlp(base).as_bytes())?;
+        nodes[0].client().request("POST", "/api/v1/otlp/v1/metrics", &json, otlp_request(base).as_bytes())?;
     ensure!((status, &*text) == (200, b"{}"), "{status} {}", String::from_utf8_lossy(&text));
 
-    let (from, at) = ((base - 60_000) / 1_000, base / 1_000);
-    let (span, all) = (format!("start={from}&end={at}"), encoded("{__name__=~\".+\"}"));
-    let kinds = encoded("{job=\"kinds\"}");
-    // Path, and how many items must be in its answer at least, at which pointer.
-    let mut asked: Vec<(String, &str, usize)> = vec![
-        (format!("/api/v1/query?query={all}&time={at}"), "/result", 6 * 4 + 4),
-        (format!("/api/v1/query?query={kinds}%5B50s%5D&time={at}"), "/result", 6 * 5),
+    let (from, end) = ((base - 60_000) / 1_000, base / 1_000);
+    let (span, all_series) = (format!("start={from}&end={end}"), percent_encode("{__name__=~\".+\"}"));
+    let kinds = percent_encode("{job=\"kinds\"}");
+
+    // Each entry has a path, a JSON pointer into the response, and the minimum number of items
+    // there.
+    let mut requests: Vec<(String, &str, usize)> = vec![
+        (format!("/api/v1/query?query={all_series}&time={end}"), "/result", 6 * 4 + 4),
+        (format!("/api/v1/query?query={kinds}%5B50s%5D&time={end}"), "/result", 6 * 5),
         (format!("/api/v1/query_range?query={kinds}&{span}&step=15"), "/result", 6 * 5),
-        (format!("/api/v1/query_exemplars?query={all}&{span}"), "", 7),
+        (format!("/api/v1/query_exemplars?query={all_series}&{span}"), "", 7),
         ("/api/v1/metadata".to_owned(), "", 6),
-        (format!("/api/v1/series?match[]={all}&{span}"), "", 6 * 5 + 4),
+        (format!("/api/v1/series?match[]={all_series}&{span}"), "", 6 * 5 + 4),
         (format!("/api/v1/labels?{span}"), "", 4),
         (format!("/api/v1/label/instance/values?{span}"), "", 7),
         (format!("/api/v1/label/__name__/values?{span}"), "", 9),
     ];
-    for (expression, least) in [
+
+    for (expression, min_items) in [
         ("start_timestamp(requests_total)", 6),
         ("start_timestamp(orders_total)", 1),
         ("sum(histogram_count(exponential_seconds))", 1),
@@ -179,37 +192,46 @@ fn every_kind_reads_the_same_from_every_node() -> Result<()> {
         ("topk(3, requests_total)", 3),
         ("target_info", 1),
     ] {
-        asked.push((format!("/api/v1/query?query={}&time={at}", encoded(expression)), "/result", least));
+        requests.push((
+            format!("/api/v1/query?query={}&time={end}", percent_encode(expression)),
+            "/result",
+            min_items,
+        ));
     }
-    for (path, pointer, least) in asked {
-        let answers = nodes
+
+    for (path, pointer, min_items) in requests {
+        let responses = nodes
             .iter()
-            .map(|node| Ok(sorted(node.api(&path)?)))
+            .map(|node| Ok(sort_response(node.get_api_data(&path)?)))
             .collect::<Result<Vec<Value>>>()
             .context(path.clone())?;
-        let found = answers[0].pointer(pointer).context("the place of items")?;
+        let found = responses[0].pointer(pointer).context("the list of items")?;
         let items = found.as_array().map(Vec::len).or_else(|| found.as_object().map(serde_json::Map::len));
-        ensure!(items >= Some(least), "{path}: {items:?} items: {found}");
-        for (name, answer) in ["b", "c"].iter().zip(&answers[1..]) {
-            ensure!(*answer == answers[0], "{path} of {name}:\n{answer}\nof a:\n{}", answers[0]);
+        ensure!(items >= Some(min_items), "{path}: {items:?} items: {found}");
+        for (name, response) in ["b", "c"].iter().zip(&responses[1..]) {
+            ensure!(*response == responses[0], "{path} of {name}:\n{response}\nof a:\n{}", responses[0]);
         }
     }
-    let exemplars = nodes[2].api(&format!("/api/v1/query_exemplars?query=latency_seconds&{span}"))?;
+
+    let exemplars =
+        nodes[2].get_api_data(&format!("/api/v1/query_exemplars?query=latency_seconds&{span}"))?;
     ensure!(
         exemplars[0]["exemplars"][0]["labels"]["trace_id"] == "0af7651916cd43dd8448eb211c80319c",
         "{exemplars}"
     );
     ensure!(
-        nodes[1].value("start_timestamp(orders_total)", Some(at as f64))?
+        nodes[1].query_value("start_timestamp(orders_total)", Some(end as f64))?
             == Some((base - 600_000) as f64 / 1e3)
     );
-    ensure!(nodes[2].query("ended", Some(at as f64))?.as_array().is_some_and(Vec::is_empty), "stale");
+    ensure!(nodes[2].query("ended", Some(end as f64))?.as_array().is_some_and(Vec::is_empty), "stale");
 
-    // Samples by step: of windows of 30 s, four samples of six series.
-    let query = encoded("sum(rate(requests_total[30s]))");
+    // Check the sample statistics per step, for 30 s windows over six series with four samples
+    // each.
+    let query = percent_encode("sum(rate(requests_total[30s]))");
     for node in &nodes {
-        let answer = node.api(&format!("/api/v1/query_range?query={query}&{span}&step=15&stats=all"))?;
-        let samples = &answer["stats"]["samples"];
+        let response =
+            node.get_api_data(&format!("/api/v1/query_range?query={query}&{span}&step=15&stats=all"))?;
+        let samples = &response["stats"]["samples"];
         let steps = |counts: [u64; 5]| {
             let pairs =
                 (from..).step_by(15).zip(counts).map(|(time, count)| serde_json::json!([time, count]));
@@ -218,12 +240,13 @@ fn every_kind_reads_the_same_from_every_node() -> Result<()> {
         ensure!(samples["totalQueryableSamplesPerStep"] == steps([0, 6, 12, 12, 12]), "{samples}");
         ensure!(samples["samplesReadPerStep"] == steps([0, 6, 6, 6, 6]), "{samples}");
         ensure!(samples["totalQueryableSamples"] == 42 && samples["samplesRead"] == 24, "{samples}");
-        let answer = node.api(&format!("/api/v1/query?query=requests_total&time={at}&stats=all"))?;
-        let samples = &answer["stats"]["samples"];
-        ensure!(samples["totalQueryableSamplesPerStep"] == serde_json::json!([[at, 6]]), "{samples}");
+        let response =
+            node.get_api_data(&format!("/api/v1/query?query=requests_total&time={end}&stats=all"))?;
+        let samples = &response["stats"]["samples"];
+        ensure!(samples["totalQueryableSamplesPerStep"] == serde_json::json!([[end, 6]]), "{samples}");
     }
 
-    // Federation: lines of each node, whatever their order.
+    // Federation returns the same lines from each node, in any order.
     let federated = nodes
         .iter()
         .map(|node| {
@@ -238,18 +261,27 @@ fn every_kind_reads_the_same_from_every_node() -> Result<()> {
     ensure!(federated[1] == federated[0] && federated[2] == federated[0], "{federated:?}");
 
     for streamed in [false, true] {
-        let body = read_request(base - 60_000, base, "job", "kinds|checkout", streamed);
-        let answers = nodes
+        let body = encode_read_request(base - 60_000, base, "job", "kinds|checkout", streamed);
+        let responses = nodes
             .iter()
             .map(|node| node.client().request("POST", "/api/v1/read", &[], &body))
             .collect::<Result<Vec<_>>>()?;
-        ensure!(answers[0].0 == 200 && answers[0].1.len() > 1_000, "{} {}", answers[0].0, answers[0].1.len());
-        ensure!(answers[1] == answers[0] && answers[2] == answers[0], "remote read, streamed: {streamed}");
+        ensure!(
+            responses[0].0 == 200 && responses[0].1.len() > 1_000,
+            "{} {}",
+            responses[0].0,
+            responses[0].1.len()
+        );
+        ensure!(
+            responses[1] == responses[0] && responses[2] == responses[0],
+            "remote read, streamed: {streamed}"
+        );
     }
+
     let mut nodes = nodes;
     for node in &mut nodes {
-        node.eventually(PATIENCE, "no shard without leader", |n| {
-            Ok((n.api("/api/v1/cluster/status")?["shardsWithoutLeader"] == 0).then_some(()))
+        node.eventually(TIMEOUT, "no shard without leader", |n| {
+            Ok((n.get_api_data("/api/v1/cluster/status")?["shardsWithoutLeader"] == 0).then_some(()))
         })?;
     }
     for node in nodes {

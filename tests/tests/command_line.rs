@@ -4,23 +4,24 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use tests::node::{Node, binary};
+use tests::node::{Node, binary_path};
 
-/// The exit code, standard output and standard error.
-fn run(args: &[&str]) -> Result<(Option<i32>, String, String)> {
-    let output = Command::new(binary()).args(args).output()?;
+/// Runs `isobar` with `args` and returns the exit code, standard output and standard error.
+fn run_isobar(args: &[&str]) -> Result<(Option<i32>, String, String)> {
+    let output = Command::new(binary_path()).args(args).output()?;
     Ok((output.status.code(), String::from_utf8(output.stdout)?, String::from_utf8(output.stderr)?))
 }
 
 #[test]
 fn every_command_prints_help() -> Result<()> {
-    let named = "serve,query,alert,cluster,federation,check,check config,check metrics,check rules,check web-config,test,test rules,\
+    let top_commands = "serve,query,alert,cluster,federation,check,check config,check metrics,check rules,check web-config,test,test rules,\
                  backfill,backfill rules,tsdb,tsdb dump,tsdb salvage,version";
-    let mut pending: Vec<String> = named.split(',').map(str::to_owned).collect();
-    let mut seen = 0;
+    let mut pending: Vec<String> = top_commands.split(',').map(str::to_owned).collect();
+    let mut checked = 0;
+
     while let Some(command) = pending.pop() {
         let args: Vec<&str> = command.split(' ').chain(["--help"]).collect();
-        let (code, help, error) = run(&args)?;
+        let (code, help, error) = run_isobar(&args)?;
         ensure!(code == Some(0) && error.is_empty(), "{command}: {code:?} {error}");
         ensure!(help.contains(&format!("isobar {}", args[0])), "{command}: {help}");
         ensure!(help.contains("--server") == help.contains("--http.config.file"), "{command}: {help}");
@@ -28,14 +29,14 @@ fn every_command_prints_help() -> Result<()> {
         let names =
             listed.take_while(|line| !line.is_empty()).filter_map(|line| line.split_whitespace().next());
         pending.extend(names.filter(|name| *name != "help").map(|name| format!("{command} {name}")));
-        seen += 1;
+        checked += 1;
     }
-    ensure!(seen > 40, "only {seen} commands were found");
+    ensure!(checked > 40, "only {checked} commands were found");
     Ok(())
 }
 
 #[test]
-fn every_command_reaches_a_node_with_a_password_by_the_same_flags_and_by_its_old_ones() -> Result<()> {
+fn every_command_authenticates_with_the_common_flags_and_its_legacy_flags() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let write = |name: &str, text: &str| {
         let path = dir.path().join(name);
@@ -44,6 +45,7 @@ fn every_command_reaches_a_node_with_a_password_by_the_same_flags_and_by_its_old
     let web = write("web.yml", &format!("basic_auth_users: {{alice: \"{}\"}}", bcrypt::hash("secret", 4)?))?;
     let client = write("client.yml", "basic_auth: {username: alice, password: secret}")?;
     let rules = write("rules.yml", "groups: [{name: g, rules: [{record: r, expr: up}]}]")?;
+
     let flags = ["--config.file=/dev/null", "--web.enable-admin-api", "--web.config.file", &web];
     let mut node = Node::start(&dir.path().join("data"), &flags)?;
     let started =
@@ -66,10 +68,10 @@ fn every_command_reaches_a_node_with_a_password_by_the_same_flags_and_by_its_old
         let filled: Vec<String> =
             command.split(' ').map(|word| word.replace("URL", &url).replace("RULES", &rules)).collect();
         let mut args: Vec<&str> = filled.iter().map(String::as_str).collect();
-        let (code, _, error) = run(&args)?;
+        let (code, _, error) = run_isobar(&args)?;
         ensure!(code == Some(1), "{command} without a password: {code:?} {error}");
         args.extend(["--http.config.file", &client]);
-        let (code, _, error) = run(&args)?;
+        let (code, _, error) = run_isobar(&args)?;
         ensure!(code == Some(0), "{command}: {code:?} {error}");
     }
     Ok(())
@@ -81,6 +83,7 @@ fn a_node_logs_its_settings_and_takes_flags_from_the_configuration_file() -> Res
     let (file, data) = (dir.path().join("prometheus.yml"), dir.path().join("data"));
     std::fs::write(&file, "isobar: {cluster: {shards: 3}, query: {max_text_bytes: 20, timeout: 7s}}")?;
     let mut node = Node::start(&data, &["--query.timeout=9s"])?;
+
     let data_dir = format!("data_dir={}", data.display());
     for parts in [
         &["starting Isobar", "version=", "config_file=prometheus.yml", &data_dir, "url=http://127.0.0.1:"][..],
@@ -90,15 +93,16 @@ fn a_node_logs_its_settings_and_takes_flags_from_the_configuration_file() -> Res
         let log = node.log();
         ensure!(log.iter().any(|line| parts.iter().all(|part| line.contains(part))), "{parts:?}: {log:#?}");
     }
-    let flags = node.api("/api/v1/status/flags")?;
+
+    let flags = node.get_api_data("/api/v1/status/flags")?;
     ensure!(flags["cluster.shards"] == "3" && flags["query.timeout"] == "9s", "{flags}");
-    ensure!(node.value("vector(1)", None)? == Some(1.0));
-    ensure!(node.value("vector(1)+vector(1)+vector(1)", None).is_err(), "max_text_bytes has no effect");
+    ensure!(node.query_value("vector(1)", None)? == Some(1.0));
+    ensure!(node.query_value("vector(1)+vector(1)+vector(1)", None).is_err(), "max_text_bytes has no effect");
 
     std::fs::write(&file, "isobar: {cluster: {shards: 4}}")?;
     node.signal("HUP")?;
-    node.wait_for("take effect only after a restart")?;
-    node.eventually(tests::cluster::PATIENCE, "the change is listed as not active", |node| {
+    node.wait_for_log("take effect only after a restart")?;
+    node.eventually(tests::cluster::CLUSTER_TIMEOUT, "the change is listed as not active", |node| {
         Ok(node.get("/api/v1/status/not_active")?.1.contains("--cluster.shards").then_some(()))
     })?;
     Ok(())

@@ -9,187 +9,204 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
-use tests::cluster::command;
-use tests::node::{Node, binary};
+use tests::cluster::run_cluster_command;
+use tests::node::{Node, binary_path};
 use tests::oracle::Writer;
-use tests::remote_write::{Series, Version, body_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send};
 
-const QUIET: &[&str] = &["--config.file=/dev/null"];
+const NO_CONFIG: &[&str] = &["--config.file=/dev/null"];
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
+fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     let status = Command::new("cp").arg("-a").arg("--sparse=always").arg(from).arg(to).status()?;
     ensure!(status.success(), "cp failed");
     Ok(())
 }
 
-/// The newest file in `folder` whose name satisfies `pick`, with the most bytes that are not zero among its like.
-fn file(folder: &Path, pick: impl Fn(&str) -> bool) -> Result<PathBuf> {
+/// Returns the largest file in `dir` whose name satisfies `is_match`. Among files of equal size,
+/// the last name wins.
+fn largest_file(dir: &Path, is_match: impl Fn(&str) -> bool) -> Result<PathBuf> {
     let mut found: Vec<(u64, PathBuf)> = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        if pick(&entry.file_name().to_string_lossy()) {
+        if is_match(&entry.file_name().to_string_lossy()) {
             found.push((entry.metadata()?.len(), entry.path()));
         }
     }
     found.sort();
-    Ok(found.pop().with_context(|| format!("no such file in {}", folder.display()))?.1)
+    Ok(found.pop().with_context(|| format!("no such file in {}", dir.display()))?.1)
 }
 
-fn flip(path: &Path, at: impl Fn(&[u8]) -> usize) -> Result<usize> {
+fn flip_bit(path: &Path, choose_offset: impl Fn(&[u8]) -> usize) -> Result<usize> {
     let mut bytes = std::fs::read(path)?;
-    let at = at(&bytes);
-    bytes[at] ^= 0x10;
+    let offset = choose_offset(&bytes);
+    bytes[offset] ^= 0x10;
     std::fs::write(path, bytes)?;
-    Ok(at)
+    Ok(offset)
 }
 
-fn used(bytes: &[u8]) -> usize {
+fn used_len(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|&b| b != 0).map_or(0, |at| at + 1)
 }
 
-/// A folder with data in the database and, above it, in the log; the node was killed.
-fn folder_with_data(folder: &Path, writer: &mut Writer) -> Result<PathBuf> {
-    let data = folder.join("data");
-    let node = Node::start(&data, QUIET)?;
+/// Creates the data directory of a killed node, with samples in the database and newer ones only in
+/// the WAL.
+fn create_data_dir(dir: &Path, writer: &mut Writer) -> Result<PathBuf> {
+    let data = dir.join("data");
+    let node = Node::start(&data, NO_CONFIG)?;
     for _ in 0..60 {
         ensure!(writer.send(&node.address)?.status < 300, "writes work");
     }
     let (status, log) = node.stop()?;
     ensure!(status.success(), "{}", log.join("\n"));
-    let node = Node::start(&data, QUIET)?;
+
+    let node = Node::start(&data, NO_CONFIG)?;
     for _ in 0..60 {
         ensure!(writer.send(&node.address)?.status < 300, "writes work");
     }
-    writer.check(&node)?;
+    writer.check_stored_samples(&node)?;
     node.kill()?;
     Ok(data)
 }
 
-/// What a start on a damaged folder led to.
+/// The outcome of starting a node on a corrupt data directory.
 #[derive(Debug, PartialEq)]
-enum Outcome {
-    /// Everything acknowledged is served.
-    Whole,
-    /// The start was refused, with this line.
-    Refused(String),
-    /// It runs, and answers reads of the damaged part with an error.
-    Withheld(String),
+enum StartOutcome {
+    /// All acknowledged samples are served.
+    Intact,
+    /// The node failed to start, with this log.
+    StartFailed(String),
+    /// The node runs, but reads of the corrupt data fail with this error.
+    ReadsFail(String),
 }
 
-fn outcome(data: &Path, writer: &Writer) -> Result<Outcome> {
-    let mut node = Node::spawn(data, QUIET)?;
-    let served = node.wait_for("ready to serve");
+fn start_and_verify(data: &Path, writer: &Writer) -> Result<StartOutcome> {
+    let mut node = Node::spawn(data, NO_CONFIG)?;
+    let served = node.wait_for_log("ready to serve");
     let Ok(served) = served else {
-        let (status, _) = node.wait()?;
+        let (status, _) = node.wait_for_exit()?;
         let log = node.log.join("\n");
-        ensure!(!status.success(), "it ended well without serving: {log}");
+        ensure!(!status.success(), "the node exited successfully without serving: {log}");
         ensure!(!log.contains("panicked"), "a panic: {log}");
-        return Ok(Outcome::Refused(log));
+        return Ok(StartOutcome::StartFailed(log));
     };
-    node.address = address(&served)?;
-    let checked = writer.check(&node);
+
+    node.address = parse_logged_address(&served)?;
+    let checked = writer.check_stored_samples(&node);
     let outcome = match checked {
-        Ok(_) => Outcome::Whole,
+        Ok(_) => StartOutcome::Intact,
         Err(error) => {
             let text = format!("{error:#}");
             ensure!(
                 !text.contains("wrong samples") && !text.contains("two samples"),
                 "served damage: {text}"
             );
-            Outcome::Withheld(text)
+            StartOutcome::ReadsFail(text)
         }
     };
+
     let (_, log) = node.stop()?;
     let log = log.join("\n");
     ensure!(!log.contains("panicked"), "a panic: {log}");
     Ok(outcome)
 }
 
-fn address(line: &str) -> Result<String> {
+fn parse_logged_address(line: &str) -> Result<String> {
     let address = line.split("address=").nth(1).context("the line names no address")?;
     Ok(address.split_whitespace().next().unwrap_or(address).trim_matches('"').to_owned())
 }
 
-/// Runs `isobar tsdb salvage`; gives its exit code and what it wrote.
-fn salvage(what: impl AsRef<OsStr>) -> Result<(Option<i32>, String)> {
-    let output = Command::new(binary()).args(["tsdb", "salvage"]).arg(what).output()?;
-    let told = [output.stdout, output.stderr].concat();
-    Ok((output.status.code(), String::from_utf8_lossy(&told).into_owned()))
+/// Runs `isobar tsdb salvage` and returns its exit code and output.
+fn run_salvage(argument: impl AsRef<OsStr>) -> Result<(Option<i32>, String)> {
+    let output = Command::new(binary_path()).args(["tsdb", "salvage"]).arg(argument).output()?;
+    let text = [output.stdout, output.stderr].concat();
+    Ok((output.status.code(), String::from_utf8_lossy(&text).into_owned()))
 }
 
 #[test]
 fn one_flipped_bit_in_each_kind_of_file_is_never_served() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let mut writer = Writer::new(1, 30);
-    let data = folder.path().join("whole");
-    std::fs::rename(folder_with_data(folder.path(), &mut writer)?, &data)?;
-    let middle = |bytes: &[u8]| used(bytes) / 2;
-    let mut seen = Vec::new();
-    for (kind, part, prefix, suffix) in [
+    let data = dir.path().join("whole");
+    std::fs::rename(create_data_dir(dir.path(), &mut writer)?, &data)?;
+
+    let middle = |bytes: &[u8]| used_len(bytes) / 2;
+    let mut outcomes = Vec::new();
+    for (kind, subdir, prefix, suffix) in [
         ("identity", "", "NODE", ""),
         ("log", "log", "", ".log"),
         ("table", "db", "", ".sst"),
         ("manifest", "db", "MANIFEST", ""),
         ("current", "db", "CURRENT", ""),
     ] {
-        let copied = folder.path().join(kind);
-        copy(&data, &copied)?;
-        let path = file(&copied.join(part), |name| name.starts_with(prefix) && name.ends_with(suffix))?;
-        let at = flip(&path, middle)?;
-        let outcome = outcome(&copied, &writer).with_context(|| format!("{} byte {at}", path.display()))?;
-        seen.push((kind, outcome));
+        let copied = dir.path().join(kind);
+        copy_dir(&data, &copied)?;
+        let path =
+            largest_file(&copied.join(subdir), |name| name.starts_with(prefix) && name.ends_with(suffix))?;
+        let offset = flip_bit(&path, middle)?;
+        let outcome = start_and_verify(&copied, &writer)
+            .with_context(|| format!("{} byte {offset}", path.display()))?;
+        outcomes.push((kind, outcome));
         std::fs::remove_dir_all(&copied)?;
     }
-    for (kind, outcome) in &seen {
+
+    for (kind, outcome) in &outcomes {
         println!("{kind}: {outcome:?}");
     }
-    let refused = seen.iter().filter(|(_, outcome)| *outcome != Outcome::Whole).count();
-    assert!(refused >= 3, "the damage was noticed: {seen:?}");
+    let detected = outcomes.iter().filter(|(_, outcome)| *outcome != StartOutcome::Intact).count();
+    assert!(detected >= 3, "the corruption is detected: {outcomes:?}");
     Ok(())
 }
 
 #[test]
-fn a_torn_last_record_is_cut_quietly() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+fn a_torn_last_record_is_truncated_without_an_error() -> Result<()> {
+    let dir = tempfile::tempdir()?;
     let mut writer = Writer::new(1, 30);
-    let data = folder_with_data(folder.path(), &mut writer)?;
-    // What a write that did not finish leaves: half a record that nobody was told of.
-    let path = file(&data.join("log"), |name| name.ends_with(".log"))?;
+    let data = create_data_dir(dir.path(), &mut writer)?;
+
+    // Simulate an unfinished write: half a record that was never acknowledged.
+    let path = largest_file(&data.join("log"), |name| name.ends_with(".log"))?;
     let mut bytes = std::fs::read(&path)?;
-    let end = used(&bytes).next_multiple_of(8);
+    let end = used_len(&bytes).next_multiple_of(8);
     let record = bytes.windows(4).rposition(|w| w == b"iREC").context("a record")?;
     let half: Vec<u8> = bytes[record..record + 60].to_vec();
     bytes[end..end + 60].copy_from_slice(&half);
     std::fs::write(&path, bytes)?;
-    assert_eq!(outcome(&data, &writer)?, Outcome::Whole);
+
+    assert_eq!(start_and_verify(&data, &writer)?, StartOutcome::Intact);
     Ok(())
 }
 
 #[test]
-fn salvage_gives_up_what_is_damaged_and_tells() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+fn salvage_gives_up_corrupt_entries_and_reports_them() -> Result<()> {
+    let dir = tempfile::tempdir()?;
     let mut writer = Writer::new(1, 30);
-    let data = folder_with_data(folder.path(), &mut writer)?;
-    let path = file(&data.join("log"), |name| name.ends_with(".log"))?;
-    // A body in the last third: of an entry that the database does not have.
-    flip(&path, |bytes| {
-        let from = used(bytes) * 3 / 4;
+    let data = create_data_dir(dir.path(), &mut writer)?;
+    let path = largest_file(&data.join("log"), |name| name.ends_with(".log"))?;
+
+    // Corrupt a record body near the end of the WAL, so that the entry is not in the database yet.
+    flip_bit(&path, |bytes| {
+        let from = used_len(bytes) * 3 / 4;
         let record = bytes[from..].windows(4).position(|w| w == b"iREC").unwrap_or(0) + from;
-        // Past the header of 72 bytes, in the body of whichever record has one.
+        // Find the next record with a body, and flip a bit after its 72-byte header.
         let mut at = record;
         while u32::from_le_bytes([bytes[at + 8], bytes[at + 9], bytes[at + 10], bytes[at + 11]]) < 64 {
             at += bytes[at + 4..].windows(4).position(|w| w == b"iREC").unwrap_or(8) + 4;
         }
         at + 90
     })?;
-    let before = outcome(&data, &writer)?;
-    assert!(matches!(&before, Outcome::Withheld(text) if text.contains("salvage")), "{before:?}");
-    let (code, told) = salvage(&data)?;
-    ensure!(code == Some(0), "{told}");
-    assert!(told.contains("shard") && told.contains("discarded"), "{told}");
-    assert!(data.join("log/quarantine").read_dir()?.next().is_some(), "the damaged file is kept");
-    let node = Node::start(&data, QUIET)?;
-    let lost = writer.check(&node).map(|_| String::new()).unwrap_or_else(|error| format!("{error:#}"));
+
+    let before = start_and_verify(&data, &writer)?;
+    assert!(matches!(&before, StartOutcome::ReadsFail(text) if text.contains("salvage")), "{before:?}");
+    let (code, output) = run_salvage(&data)?;
+    ensure!(code == Some(0), "{output}");
+    assert!(output.contains("shard") && output.contains("discarded"), "{output}");
+    assert!(data.join("log/quarantine").read_dir()?.next().is_some(), "the corrupt file is kept");
+
+    let node = Node::start(&data, NO_CONFIG)?;
+    let lost = writer
+        .check_stored_samples(&node)
+        .map(|_| String::new())
+        .unwrap_or_else(|error| format!("{error:#}"));
     assert!(lost.contains("I1 lost") && !lost.contains("I3 phantom"), "{lost}");
     let reply = writer.send(&node.address)?;
     assert!(reply.status < 300, "{reply:?}");
@@ -197,107 +214,113 @@ fn salvage_gives_up_what_is_damaged_and_tells() -> Result<()> {
 }
 
 #[test]
-fn salvage_leaves_what_is_sound_and_makes_no_folder() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+fn salvage_leaves_intact_data_alone_and_creates_no_directory() -> Result<()> {
+    let dir = tempfile::tempdir()?;
     let mut writer = Writer::new(1, 30);
-    let data = folder_with_data(folder.path(), &mut writer)?;
-    let (code, told) = salvage(&data)?;
-    ensure!(code == Some(0) && told == "no corruption found\n", "{code:?} {told}");
+    let data = create_data_dir(dir.path(), &mut writer)?;
+    let (code, output) = run_salvage(&data)?;
+    ensure!(code == Some(0) && output == "no corruption found\n", "{code:?} {output}");
     ensure!(!data.join("log/quarantine").try_exists()?);
-    ensure!(outcome(&data, &writer)? == Outcome::Whole);
+    ensure!(start_and_verify(&data, &writer)? == StartOutcome::Intact);
 
-    let missing = folder.path().join("missing");
-    let (code, told) = salvage(&missing)?;
-    ensure!(code == Some(1) && told.contains("is not a data directory"), "{code:?} {told}");
-    ensure!(!missing.try_exists()?, "a folder was made");
-    let (code, told) = salvage("--help")?;
-    ensure!(code == Some(0) && told.starts_with("Usage: isobar tsdb salvage DIR"), "{code:?} {told}");
-    ensure!(salvage("--force")?.0 == Some(2));
+    let missing = dir.path().join("missing");
+    let (code, output) = run_salvage(&missing)?;
+    ensure!(code == Some(1) && output.contains("is not a data directory"), "{code:?} {output}");
+    ensure!(!missing.try_exists()?, "a directory was created");
+    let (code, output) = run_salvage("--help")?;
+    ensure!(code == Some(0) && output.starts_with("Usage: isobar tsdb salvage DIR"), "{code:?} {output}");
+    ensure!(run_salvage("--force")?.0 == Some(2));
     Ok(())
 }
 
-/// Samples of 250 series whose values do not compress, so that the database has many blocks: 200 each, up to `now`.
-fn noise(name: &str, now: i64) -> Vec<u8> {
+/// Returns a write request for 250 series with 200 samples each up to `now`. The values are
+/// incompressible, so that the database has many blocks.
+fn incompressible_request(name: &str, now: i64) -> Vec<u8> {
     let mut state = 7u64;
-    let mut all = Vec::new();
+    let mut batch = Vec::new();
     for instance in 0..250 {
-        let mut series = Series::of(&[("__name__", name), ("job", "j"), ("instance", &instance.to_string())]);
+        let mut series =
+            Series::from_labels(&[("__name__", name), ("job", "j"), ("instance", &instance.to_string())]);
         for step in 0..200 {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            series = series.float(now - 3_000_000 + step * 15_000, (state >> 11) as f64);
+            series = series.with_float(now - 3_000_000 + step * 15_000, (state >> 11) as f64);
         }
-        all.push(series);
+        batch.push(series);
     }
-    body_v2(&all)
+    encode_v2(&batch)
 }
 
 #[test]
-fn a_database_that_meets_damage_takes_nothing_more_and_says_so() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let data = folder.path().join("data");
+fn a_database_that_detects_corruption_rejects_writes_and_reports_it() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let data = dir.path().join("data");
     let now = SystemClock::new().now_ms();
-    let node = Node::start(&data, QUIET)?;
-    ensure!(send(&mut node.client(), Version::V2, None, &noise("m", now))?.status == 204);
+    let node = Node::start(&data, NO_CONFIG)?;
+    ensure!(send(&mut node.client(), Version::V2, None, &incompressible_request("m", now))?.status == 204);
     ensure!(node.stop()?.0.success());
-    flip(&file(&data.join("db"), |name| name.ends_with(".sst"))?, |bytes| bytes.len() / 2)?;
+    flip_bit(&largest_file(&data.join("db"), |name| name.ends_with(".sst"))?, |bytes| bytes.len() / 2)?;
 
-    // Files pile up until they are merged, with the damaged one.
-    let mut node = Node::start(&data, &[QUIET, &["--web.enable-admin-api"]].concat())?;
+    // Keep adding files until a compaction includes the corrupt one.
+    let mut node = Node::start(&data, &[NO_CONFIG, &["--web.enable-admin-api"]].concat())?;
     let mut rounds = 0;
-    let why = node.eventually(Duration::from_secs(60), "the node is not ready", |node| {
+    let reason = node.eventually(Duration::from_secs(60), "the node is not ready", |node| {
         rounds += 1;
-        let body = noise(&format!("m{rounds}"), now);
-        let wrote = send(&mut node.client(), Version::V2, None, &body)?.status;
+        let body = incompressible_request(&format!("m{rounds}"), now);
+        let write_status = send(&mut node.client(), Version::V2, None, &body)?.status;
         node.client().request("POST", "/api/v1/admin/tsdb/clean_tombstones", &[], &[])?;
-        let (status, why) = node.get("/-/ready")?;
-        ensure!(wrote == 204 || status == 503, "{wrote} of a node that is ready");
-        Ok((status == 503).then_some(why))
+        let (status, reason) = node.get("/-/ready")?;
+        ensure!(write_status == 204 || status == 503, "{write_status} from a node that is ready");
+        Ok((status == 503).then_some(reason))
     })?;
-    ensure!(why.contains("database") && why.contains("LOG"), "{why}");
-    let refused = send(&mut node.client(), Version::V2, None, &noise("late", now))?;
-    ensure!(refused.status == 503, "{refused:?}");
-    let answer = node.client().request("POST", "/api/v1/admin/tsdb/clean_tombstones", &[], &[])?;
-    ensure!(answer.0 == 503, "{}", String::from_utf8_lossy(&answer.1));
-    ensure!(node.log().iter().any(|line| line.contains("the database has stopped")), "the log says so");
-    let drawn = command(&node, &["status"])?;
-    ensure!(drawn.contains(":failed") && !drawn.contains(":catching up"), "{drawn}");
+    ensure!(reason.contains("database") && reason.contains("LOG"), "{reason}");
+
+    let rejection = send(&mut node.client(), Version::V2, None, &incompressible_request("late", now))?;
+    ensure!(rejection.status == 503, "{rejection:?}");
+    let response = node.client().request("POST", "/api/v1/admin/tsdb/clean_tombstones", &[], &[])?;
+    ensure!(response.0 == 503, "{}", String::from_utf8_lossy(&response.1));
+    ensure!(node.log().iter().any(|line| line.contains("the database has stopped")), "the failure is logged");
+    let status_output = run_cluster_command(&node, &["status"])?;
+    ensure!(status_output.contains(":failed") && !status_output.contains(":catching up"), "{status_output}");
     node.kill()?;
 
-    let (code, told) = salvage(&data)?;
-    ensure!(code == Some(0) && told.contains("discarded"), "{told}");
-    let node = Node::start(&data, QUIET)?;
+    let (code, output) = run_salvage(&data)?;
+    ensure!(code == Some(0) && output.contains("discarded"), "{output}");
+    let node = Node::start(&data, NO_CONFIG)?;
     for round in 1..rounds {
-        let count = node.value(&format!("sum(count_over_time(m{round}[1h]))"), Some(now as f64 / 1e3))?;
+        let count =
+            node.query_value(&format!("sum(count_over_time(m{round}[1h]))"), Some(now as f64 / 1e3))?;
         ensure!(
             count == Some(50_000.0),
-            "what was acknowledged and whole is there: {count:?} of m{round}; {told}"
+            "acknowledged, intact samples are kept: {count:?} of m{round}; {output}"
         );
     }
     Ok(())
 }
 
 #[test]
-fn salvage_skips_what_cannot_be_read_of_the_database() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let data = folder.path().join("data");
-    let node = Node::start(&data, QUIET)?;
+fn salvage_skips_unreadable_parts_of_the_database() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let data = dir.path().join("data");
+    let node = Node::start(&data, NO_CONFIG)?;
     let now = SystemClock::new().now_ms();
-    ensure!(send(&mut node.client(), Version::V2, None, &noise("m", now))?.status == 204);
+    ensure!(send(&mut node.client(), Version::V2, None, &incompressible_request("m", now))?.status == 204);
     ensure!(node.stop()?.0.success());
-    flip(&file(&data.join("db"), |name| name.ends_with(".sst"))?, |bytes| bytes.len() / 2)?;
+    flip_bit(&largest_file(&data.join("db"), |name| name.ends_with(".sst"))?, |bytes| bytes.len() / 2)?;
 
-    let count = |node: &Node| node.value("sum(count_over_time(m[1h]))", Some(now as f64 / 1e3));
-    let node = Node::start(&data, QUIET)?;
-    ensure!(count(&node).is_err(), "the damaged block is needed");
+    let count = |node: &Node| node.query_value("sum(count_over_time(m[1h]))", Some(now as f64 / 1e3));
+    let node = Node::start(&data, NO_CONFIG)?;
+    ensure!(count(&node).is_err(), "the query needs the corrupt block");
     node.kill()?;
-    let (code, told) = salvage(&data)?;
-    ensure!(code == Some(0) && told.contains("unreadable and discarded: pages"), "{code:?} {told}");
-    ensure!(told.contains("the old database is kept in"), "{told}");
-    let node = Node::start(&data, QUIET)?;
+
+    let (code, output) = run_salvage(&data)?;
+    ensure!(code == Some(0) && output.contains("unreadable and discarded: pages"), "{code:?} {output}");
+    ensure!(output.contains("the old database is kept in"), "{output}");
+
+    let node = Node::start(&data, NO_CONFIG)?;
     let left = count(&node)?.unwrap_or_default();
     ensure!(left > 25_000.0 && left < 50_000.0, "{left} of 50,000 samples are left");
-    ensure!(salvage(&data)?.0 == Some(1), "the folder is in use");
+    ensure!(run_salvage(&data)?.0 == Some(1), "the directory is in use");
     ensure!(node.stop()?.0.success());
-    ensure!(salvage(&data)?.1 == "no corruption found\n");
+    ensure!(run_salvage(&data)?.1 == "no corruption found\n");
     Ok(())
 }

@@ -11,39 +11,42 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::SystemClock;
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
-use tests::cluster::{PATIENCE, command, is_whole, shows_whole, status};
-use tests::history::Shape;
-use tests::node::{Launch, Node, binary};
+use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status, poll_healthy, run_cluster_command};
+use tests::history::WriterSpec;
+use tests::node::{LaunchOptions, Node, binary_path};
 use tests::oracle::{Reader, Writer};
-use tests::packets::{self, Packets};
-use tests::peer::script;
+use tests::packets::{self, PacketNetwork};
+use tests::peer::script_path;
 use tests::tier;
 
-/// Between the moment that a service sends a pod no more requests and the signal to stop. Clusters take 5 s for it.
+/// The delay between removing a pod from its service and signalling it to stop. Real clusters use 5
+/// s.
 const PRE_STOP: Duration = Duration::from_secs(1);
-/// The last byte of the first pod's address.
-const FIRST: u8 = 10;
-/// Between two writes of a sender, and between two queries.
-const PACE: Duration = Duration::from_millis(20);
-const READ_PACE: Duration = Duration::from_millis(100);
+/// The last byte of the first pod's IP address.
+const FIRST_HOST_BYTE: u8 = 10;
+/// The delay between two writes of a sender.
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
+/// The delay between two queries.
+const READ_INTERVAL: Duration = Duration::from_millis(100);
 
-fn run(command: &mut Command) -> Result<String> {
+fn run_command(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("running {command:?}"))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    let (said, errors) = (text(&output.stdout), text(&output.stderr));
-    ensure!(output.status.success(), "{said}\n{errors}");
-    Ok(said)
+    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    ensure!(output.status.success(), "{stdout}\n{stderr}");
+    Ok(stdout)
 }
 
-fn chart(file: &str) -> PathBuf {
+fn chart_path(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/helm").join(file)
 }
 
-/// The command that checks and renders the chart, or `None` where Helm or Python's packages cannot be had.
-fn helm(words: &[&str]) -> Result<Option<Command>> {
-    let requirements = chart("check/requirements.txt");
-    let found = run(&mut Command::new(script("helm.sh"))).and_then(|helm| {
-        let python = run(Command::new(script("python.sh")).arg(requirements).arg("helm"))?;
+/// Returns the command that checks and renders the chart, or `None` if Helm or the Python packages
+/// are unavailable.
+fn chart_check_command(args: &[&str]) -> Result<Option<Command>> {
+    let requirements = chart_path("check/requirements.txt");
+    let found = run_command(&mut Command::new(script_path("helm.sh"))).and_then(|helm| {
+        let python = run_command(Command::new(script_path("python.sh")).arg(requirements).arg("helm"))?;
         Ok((helm, python))
     });
     if !tier("peers", found.as_ref().err().map(|error| format!("{error:#}"))) {
@@ -51,96 +54,106 @@ fn helm(words: &[&str]) -> Result<Option<Command>> {
     }
     let (helm, python) = found?;
     let mut command = Command::new(python);
-    command.arg(chart("check/check.py")).arg(helm).args(words);
+    command.arg(chart_path("check/check.py")).arg(helm).args(args);
     Ok(Some(command))
 }
 
 #[test]
-fn the_chart_fits_kubernetes() -> Result<()> {
-    let Some(mut check) = helm(&["check", &binary().display().to_string()])? else { return Ok(()) };
-    let said = run(&mut check)?;
-    ensure!(said.contains("upgrades keep secret and certificates"), "{said}");
+fn the_chart_is_valid_for_kubernetes() -> Result<()> {
+    let Some(mut check) = chart_check_command(&["check", &binary_path().display().to_string()])? else {
+        return Ok(());
+    };
+    let output = run_command(&mut check)?;
+    ensure!(output.contains("upgrades keep secret and certificates"), "{output}");
     Ok(())
 }
 
 #[test]
 fn the_package_is_installed_upgraded_and_removed() -> Result<()> {
-    if !tier("root", packets::missing()) {
+    if !tier("root", packets::missing_prerequisite()) {
         return Ok(());
     }
-    let said = run(Command::new(script("package-check.sh")).arg(binary()))?;
-    ensure!(said.ends_with("purged without"), "{said}");
+    let output = run_command(Command::new(script_path("package-check.sh")).arg(binary_path()))?;
+    ensure!(output.ends_with("purged without"), "{output}");
     Ok(())
 }
 
-/// The pods of the chart: a process each, of the image's files, in a network namespace of its own.
+/// The simulated pods of the chart. Each is a process that runs from the image's files in a
+/// separate network namespace.
 struct Pods {
-    folder: PathBuf,
-    packets: Packets,
+    dir: PathBuf,
+    packets: PacketNetwork,
     rendered: Vec<Value>,
-    /// The last byte of each pod's address: a pod that starts again has another one.
-    places: Vec<u8>,
+    /// The last byte of each pod's IP address. It changes when the pod restarts.
+    host_bytes: Vec<u8>,
 }
 
 impl Pods {
-    /// Builds the image in `folder`, starts the `rendered` pods and waits until they are ready. There is room for `most`.
-    fn install(folder: &Path, rendered: Vec<Value>, most: usize) -> Result<(Self, Vec<Node>)> {
-        let archive = run(Command::new(script("image.sh")).arg(binary()).arg(folder))?;
-        run(Command::new(script("image-run.sh")).args(["unpack", &archive]).arg(folder.join("image")))?;
+    /// Builds the image in `dir`, starts the `rendered` pods and waits until they are ready. The
+    /// network supports up to `max_pods` pods.
+    fn install(dir: &Path, rendered: Vec<Value>, max_pods: usize) -> Result<(Self, Vec<Node>)> {
+        let archive = run_command(Command::new(script_path("image.sh")).arg(binary_path()).arg(dir))?;
+        run_command(
+            Command::new(script_path("image-run.sh")).args(["unpack", &archive]).arg(dir.join("image")),
+        )?;
+
         let count = rendered.len();
-        let places = (FIRST..).take(count).collect();
-        let pods = Self { folder: folder.to_owned(), packets: Packets::new(most)?, rendered, places };
-        (0..count).try_for_each(|at| pods.prepare(at))?;
-        pods.publish()?;
-        let mut nodes = (0..count).map(|at| pods.start(at)).collect::<Result<Vec<_>>>()?;
-        for (at, node) in nodes.iter_mut().enumerate() {
-            pods.wait_until_ready(at, node)?;
+        let host_bytes = (FIRST_HOST_BYTE..).take(count).collect();
+        let pods = Self { dir: dir.to_owned(), packets: PacketNetwork::new(max_pods)?, rendered, host_bytes };
+        (0..count).try_for_each(|index| pods.prepare_pod(index))?;
+        pods.write_hosts_files()?;
+
+        let mut nodes = (0..count).map(|index| pods.start_pod(index)).collect::<Result<Vec<_>>>()?;
+        for (index, node) in nodes.iter_mut().enumerate() {
+            pods.wait_until_ready(index, node)?;
         }
         Ok((pods, nodes))
     }
 
-    fn name(&self, at: usize) -> Result<&str> {
-        self.rendered[at]["name"].as_str().context("a name")
+    fn pod_name(&self, index: usize) -> Result<&str> {
+        self.rendered[index]["name"].as_str().context("a name")
     }
 
-    fn folder(&self, at: usize) -> Result<PathBuf> {
-        Ok(self.folder.join(self.name(at)?))
+    fn pod_dir(&self, index: usize) -> Result<PathBuf> {
+        Ok(self.dir.join(self.pod_name(index)?))
     }
 
-    fn ip(&self, at: usize) -> String {
-        let (clients, _) = self.packets.addresses(at);
+    fn pod_ip(&self, index: usize) -> String {
+        let (clients, _) = self.packets.addresses(index);
         let net = clients.rsplit_once('.').map_or("", |(net, _)| net);
-        format!("{net}.{}", self.places[at])
+        format!("{net}.{}", self.host_bytes[index])
     }
 
-    /// Where its service finds it.
-    fn address(&self, at: usize) -> String {
-        format!("{}:9090", self.ip(at))
+    /// Returns the HTTP address at which the service reaches the pod.
+    fn http_address(&self, index: usize) -> String {
+        format!("{}:9090", self.pod_ip(index))
     }
 
-    /// What the chart and the kubelet give a pod beside the image.
-    fn prepare(&self, at: usize) -> Result<()> {
-        let (folder, pod) = (self.folder(at)?, &self.rendered[at]);
-        let files = folder.join("files");
+    /// Creates the files, arguments and volume that the chart and the kubelet provide to a pod.
+    fn prepare_pod(&self, index: usize) -> Result<()> {
+        let (dir, pod) = (self.pod_dir(index)?, &self.rendered[index]);
+        let files = dir.join("files");
         for (path, text) in pod["files"].as_object().context("files")? {
             let file = files.join(path.trim_start_matches('/'));
-            std::fs::create_dir_all(file.parent().context("a folder")?)?;
+            std::fs::create_dir_all(file.parent().context("a directory")?)?;
             std::fs::write(&file, text.as_str().context("a string")?)?;
             std::fs::set_permissions(&file, PermissionsExt::from_mode(0o440))?;
             chown(&file, Some(0), Some(65532))?;
         }
-        let words = pod["arguments"].as_array().context("arguments")?;
-        let words: Vec<&str> = words.iter().filter_map(Value::as_str).collect();
-        std::fs::write(folder.join("arguments"), words.join("\n"))?;
-        // As `fsGroup` leaves a new volume.
-        let volume = folder.join("volume");
+
+        let args = pod["arguments"].as_array().context("arguments")?;
+        let args: Vec<&str> = args.iter().filter_map(Value::as_str).collect();
+        std::fs::write(dir.join("arguments"), args.join("\n"))?;
+
+        // Set the ownership and mode that `fsGroup` gives a new volume.
+        let volume = dir.join("volume");
         std::fs::create_dir_all(&volume)?;
         chown(&volume, Some(0), Some(65532))?;
         Ok(std::fs::set_permissions(&volume, PermissionsExt::from_mode(0o2775))?)
     }
 
-    /// The same release with other values, which pods heed when they start again. Secret and certificates stay, as upgrades keep
-    /// them.
+    /// Upgrades the release to other values, which pods pick up when they restart. The secret and
+    /// certificates stay the same, as in a real upgrade.
     fn upgrade(&mut self, mut rendered: Vec<Value>) -> Result<()> {
         for pod in &mut rendered {
             for (path, text) in pod["files"].as_object_mut().context("files")? {
@@ -149,219 +162,242 @@ impl Pods {
                 }
             }
         }
+
         self.rendered = rendered;
-        self.places.extend((FIRST..).take(self.rendered.len()).skip(self.places.len()));
-        (0..self.rendered.len()).try_for_each(|at| self.prepare(at))?;
-        self.publish()
+        self.host_bytes.extend((FIRST_HOST_BYTE..).take(self.rendered.len()).skip(self.host_bytes.len()));
+        (0..self.rendered.len()).try_for_each(|index| self.prepare_pod(index))?;
+        self.write_hosts_files()
     }
 
-    /// The names that pods have for each other, as the headless service gives them. The files stay the same ones: running
-    /// pods see what changes.
-    fn publish(&self) -> Result<()> {
+    /// Writes each pod's hosts file with the names that the headless service would resolve. The
+    /// files are rewritten in place, so running pods see the changes.
+    fn write_hosts_files(&self) -> Result<()> {
         let mut names = "127.0.0.1 localhost\n".to_owned();
-        for at in 0..self.places.len() {
-            let (pod, ip) = (self.name(at)?, self.ip(at));
-            names += &match self.rendered[at]["service"].as_str() {
+        for index in 0..self.host_bytes.len() {
+            let (pod, ip) = (self.pod_name(index)?, self.pod_ip(index));
+            names += &match self.rendered[index]["service"].as_str() {
                 Some(service) => format!("{ip} {pod}.{service} {pod} {service}\n"),
                 None => format!("{ip} {pod}\n"),
             };
         }
-        for at in 0..self.places.len() {
-            std::fs::write(self.folder(at)?.join("hosts"), &names)?;
+        for index in 0..self.host_bytes.len() {
+            std::fs::write(self.pod_dir(index)?.join("hosts"), &names)?;
         }
         Ok(())
     }
 
-    /// Gives a pod that does not run another address.
-    fn move_away(&mut self, at: usize) -> Result<()> {
-        let namespace = self.packets.launch(at).under.last().context("a namespace")?.clone();
-        let change = |what: &str, ip: String| {
-            run(Command::new("ip").args(["-n", &namespace, "addr", what, &format!("{ip}/24"), "dev", "eth0"]))
+    /// Assigns a new IP address to a stopped pod.
+    fn change_ip(&mut self, index: usize) -> Result<()> {
+        let namespace = self.packets.launch_options(index).wrapper.last().context("a namespace")?.clone();
+        let change = |action: &str, ip: String| {
+            run_command(Command::new("ip").args([
+                "-n",
+                &namespace,
+                "addr",
+                action,
+                &format!("{ip}/24"),
+                "dev",
+                "eth0",
+            ]))
         };
-        change("del", self.ip(at))?;
-        self.places[at] += 50;
-        change("add", self.ip(at))?;
-        self.publish()
+        change("del", self.pod_ip(index))?;
+        self.host_bytes[index] += 50;
+        change("add", self.pod_ip(index))?;
+        self.write_hosts_files()
     }
 
-    fn start(&self, at: usize) -> Result<Node> {
-        let folder = self.folder(at)?;
-        let mut how = self.packets.launch(at);
-        // The pod's arguments are in its folder; those that follow are for a program of this machine, and left out.
-        let image = self.folder.join("image");
-        let words = [script("image-run.sh"), image, folder.clone()];
-        how.under.extend(words.map(|word| word.display().to_string()));
-        Node::launch(&folder.join("volume"), &[], &Launch { listen: None, ..how })
+    fn start_pod(&self, index: usize) -> Result<Node> {
+        let dir = self.pod_dir(index)?;
+        let mut launch = self.packets.launch_options(index);
+        // The pod reads its arguments from its directory. The ones that `Node::spawn_with_options` appends are
+        // meant for a local binary and are ignored.
+        let image = self.dir.join("image");
+        let wrapper_args = [script_path("image-run.sh"), image, dir.clone()];
+        launch.wrapper.extend(wrapper_args.map(|arg| arg.display().to_string()));
+        Node::spawn_with_options(&dir.join("volume"), &[], &LaunchOptions { listen: None, ..launch })
     }
 
-    /// Waits as the kubelet does, for the probe.
-    fn wait_until_ready(&self, at: usize, node: &mut Node) -> Result<()> {
+    /// Waits until the pod is ready and checks its probes, as the kubelet does.
+    fn wait_until_ready(&self, index: usize, node: &mut Node) -> Result<()> {
         node.wait_until_ready()?;
-        node.address = self.address(at);
+        node.address = self.http_address(index);
         for probe in ["startup", "liveness", "readiness"] {
-            let path = self.rendered[at]["probes"][probe].as_str().context("a path")?;
+            let path = self.rendered[index]["probes"][probe].as_str().context("a path")?;
             let (status, body) = node.get(path)?;
-            ensure!(status == 200, "{probe} of {}: {status} {body}", self.name(at)?);
+            ensure!(status == 200, "{probe} of {}: {status} {body}", self.pod_name(index)?);
         }
         Ok(())
     }
 }
 
-/// The service: which pods get requests.
+/// A simulated Kubernetes service that distributes requests over the ready pods.
 #[derive(Default)]
 struct Service {
-    ready: Mutex<Vec<String>>,
+    ready_addresses: Mutex<Vec<String>>,
     next: AtomicUsize,
     stopped: AtomicBool,
     woken: Condvar,
 }
 
 impl Service {
-    fn pick(&self) -> String {
-        let ready = self.ready.lock();
+    fn next_address(&self) -> String {
+        let ready = self.ready_addresses.lock();
         ready[self.next.fetch_add(1, Ordering::Relaxed) % ready.len()].clone()
     }
 
-    fn pause(&self, pause: Duration) {
-        let mut ready = self.ready.lock();
+    fn sleep_for(&self, pause: Duration) {
+        let mut ready = self.ready_addresses.lock();
         self.woken.wait_for(&mut ready, pause);
     }
 
-    /// Writes until told to stop; gives what failed.
-    fn write(&self, writer: &mut Writer) -> Vec<String> {
+    /// Writes through the service until `stopped` is set, and returns the errors.
+    fn write_until_stopped(&self, writer: &mut Writer) -> Vec<String> {
         let mut failed = Vec::new();
         while !self.stopped.load(Ordering::Relaxed) {
-            let address = self.pick();
+            let address = self.next_address();
             match writer.send_or_retry(&address) {
                 Ok(reply) if reply.status < 300 => {}
                 Ok(reply) => failed.push(format!("{address}: {} {}", reply.status, reply.body)),
                 Err(error) => failed.push(format!("{address}: {error:#}")),
             }
-            self.pause(PACE);
+            self.sleep_for(WRITE_INTERVAL);
         }
         failed
     }
 
-    /// Asks for what a writer wrote until told to stop; gives what failed.
-    fn read(&self, reader: &mut Reader, shape: Shape) -> Vec<String> {
+    /// Queries a writer's series through the service until `stopped` is set, and returns the
+    /// errors.
+    fn read_until_stopped(&self, reader: &mut Reader, shape: WriterSpec) -> Vec<String> {
         let mut failed = Vec::new();
         while !self.stopped.load(Ordering::Relaxed) {
-            let address = self.pick();
-            if let Err(error) = reader.sums(shape, 0, &address) {
+            let address = self.next_address();
+            if let Err(error) = reader.read_sums(shape, 0, &address) {
                 failed.push(format!("{address}: {error:#}"));
             }
-            self.pause(READ_PACE);
+            self.sleep_for(READ_INTERVAL);
         }
         failed
     }
 }
 
-/// The pods of the chart with some flags of `helm template`, or `None` where there is no Helm.
-fn rendered(flags: &[&str]) -> Result<Option<Vec<Value>>> {
-    let Some(mut render) = helm(&[&["pods", &binary().display().to_string()], flags].concat())? else {
+/// Renders the chart's pods with these `helm template` flags. Returns `None` if Helm is
+/// unavailable.
+fn render_pods(flags: &[&str]) -> Result<Option<Vec<Value>>> {
+    let Some(mut render) =
+        chart_check_command(&[&["pods", &binary_path().display().to_string()], flags].concat())?
+    else {
         return Ok(None);
     };
-    Ok(Some(serde_json::from_str(&run(&mut render)?)?))
+    Ok(Some(serde_json::from_str(&run_command(&mut render)?)?))
 }
 
 #[test]
 fn three_pods_of_the_chart_become_five_and_three_again_and_no_request_fails() -> Result<()> {
-    if !tier("root", packets::missing()) {
+    if !tier("root", packets::missing_prerequisite()) {
         return Ok(());
     }
-    let more = ["--set=replicas=5", "--set=extraArgs={--web.enable-admin-api}"];
-    let (Some(three), Some(five)) = (rendered(&[])?, rendered(&more)?) else {
+    let scale_out_flags = ["--set=replicas=5", "--set=extraArgs={--web.enable-admin-api}"];
+    let (Some(three), Some(five)) = (render_pods(&[])?, render_pods(&scale_out_flags)?) else {
         return Ok(());
     };
     ensure!((three.len(), five.len()) == (3, 5), "{} and {} pods", three.len(), five.len());
 
-    let folder = tempfile::tempdir()?;
-    let (mut pods, mut nodes) = Pods::install(folder.path(), three, five.len())?;
+    let dir = tempfile::tempdir()?;
+    let (mut pods, mut nodes) = Pods::install(dir.path(), three, five.len())?;
     let service = Service::default();
-    service.ready.lock().extend((0..3).map(|at| pods.address(at)));
-    nodes[0].eventually(PATIENCE, "the cluster is whole", is_whole)?;
+    service.ready_addresses.lock().extend((0..3).map(|index| pods.http_address(index)));
+    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
 
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 30)).collect();
     let mut reader = Reader::new(0, Arc::new(SystemClock::new()));
-    let shape = writers[0].shape();
+    let shape = writers[0].spec();
     let failed = std::thread::scope(|scope| {
         let mut sending: Vec<_> =
-            writers.iter_mut().map(|writer| scope.spawn(|| service.write(writer))).collect();
-        sending.push(scope.spawn(|| service.read(&mut reader, shape)));
-        let updated = pods.upgrade(five).and_then(|()| update(&mut pods, &mut nodes, &service));
+            writers.iter_mut().map(|writer| scope.spawn(|| service.write_until_stopped(writer))).collect();
+        sending.push(scope.spawn(|| service.read_until_stopped(&mut reader, shape)));
+        let updated = pods.upgrade(five).and_then(|()| rolling_update(&mut pods, &mut nodes, &service));
         let updated = updated.and_then(|()| scale_in(&mut nodes, &service));
         service.stopped.store(true, Ordering::Relaxed);
         let failed: Vec<String> =
             sending.into_iter().flat_map(|thread| thread.join().expect("a client panicked")).collect();
         updated.map(|()| failed)
     })?;
+
     ensure!(failed.is_empty(), "{} requests failed: {:#?}", failed.len(), &failed[..failed.len().min(5)]);
-    ensure!(reader.reads.len() > 20, "only {} queries were answered", reader.reads.len());
-    let refused =
-        command(&nodes[0], &["drain", "isobar-2"]).err().context("two nodes take three replicas")?;
-    ensure!(refused.to_string().contains("cannot be drained"), "{refused}");
+    ensure!(reader.reads.len() > 20, "only {} queries succeeded", reader.reads.len());
+    let error = run_cluster_command(&nodes[0], &["drain", "isobar-2"])
+        .err()
+        .context("two nodes cannot hold three replicas")?;
+    ensure!(error.to_string().contains("cannot be drained"), "{error}");
     for writer in &writers {
-        ensure!(writer.acked() > 100, "only {} rounds were sent", writer.acked());
+        ensure!(writer.acked_rounds() > 100, "only {} rounds were sent", writer.acked_rounds());
         for node in &nodes {
-            writer.check(node)?;
+            writer.check_stored_samples(node)?;
         }
     }
     Ok(())
 }
 
-/// Does what a StatefulSet does after an upgrade: starts the pods that are missing, then replaces the others, the last one first,
-/// each when the one before is ready.
-fn update(pods: &mut Pods, nodes: &mut Vec<Node>, service: &Service) -> Result<()> {
-    let old = nodes.len();
-    for at in old..pods.rendered.len() {
-        nodes.push(pods.start(at)?);
+/// Simulates the rolling update of a StatefulSet: starts the missing pods, then replaces the others
+/// in reverse order, each after the previous one is ready.
+fn rolling_update(pods: &mut Pods, nodes: &mut Vec<Node>, service: &Service) -> Result<()> {
+    let old_count = nodes.len();
+    for index in old_count..pods.rendered.len() {
+        nodes.push(pods.start_pod(index)?);
     }
-    for (at, node) in nodes.iter_mut().enumerate().skip(old) {
-        pods.wait_until_ready(at, node)?;
-        service.ready.lock().push(pods.address(at));
+    for (index, node) in nodes.iter_mut().enumerate().skip(old_count) {
+        pods.wait_until_ready(index, node)?;
+        service.ready_addresses.lock().push(pods.http_address(index));
     }
-    for at in (0..old).rev() {
-        terminate(nodes.remove(at), service)?;
-        pods.move_away(at)?;
-        let mut node = pods.start(at)?;
-        pods.wait_until_ready(at, &mut node)?;
-        nodes.insert(at, node);
-        service.ready.lock().push(pods.address(at));
+
+    for index in (0..old_count).rev() {
+        terminate_pod(nodes.remove(index), service)?;
+        pods.change_ip(index)?;
+        let mut node = pods.start_pod(index)?;
+        pods.wait_until_ready(index, &mut node)?;
+        nodes.insert(index, node);
+        service.ready_addresses.lock().push(pods.http_address(index));
     }
     Ok(())
 }
 
-fn terminate(node: Node, service: &Service) -> Result<()> {
-    service.ready.lock().retain(|ready| *ready != node.address);
-    service.pause(PRE_STOP);
+fn terminate_pod(node: Node, service: &Service) -> Result<()> {
+    service.ready_addresses.lock().retain(|ready| *ready != node.address);
+    service.sleep_for(PRE_STOP);
     let (status, log) = node.stop()?;
-    ensure!(status.success(), "a pod ends with {status}:\n{}", log.join("\n"));
+    ensure!(status.success(), "a pod exits with {status}:\n{}", log.join("\n"));
     Ok(())
 }
 
-/// Decommissions two of five pods, by command because they have no API server, once they hold replicas.
+/// Decommissions two of five pods once they hold replicas. It uses commands, because there is no
+/// Kubernetes API server.
 fn scale_in(nodes: &mut Vec<Node>, service: &Service) -> Result<()> {
-    let whole = |count| move |node: &Node| Ok(shows_whole(&status(node)?, count).then_some(()));
-    nodes[0].eventually(PATIENCE, "all five are one cluster", whole(5))?;
-    command(&nodes[0], &["rebalance"])?;
-    let members = status(&nodes[0])?["members"].take();
+    let is_healthy_with =
+        |count| move |node: &Node| Ok(is_healthy_status(&fetch_status(node)?, count).then_some(()));
+    nodes[0].eventually(CLUSTER_TIMEOUT, "all five are one cluster", is_healthy_with(5))?;
+    run_cluster_command(&nodes[0], &["rebalance"])?;
+    let members = fetch_status(&nodes[0])?["members"].take();
     ensure!(members.as_array().context("members")?.iter().all(|member| member["replicas"] != 0), "{members}");
-    let on_surplus = |node: &Node, verb| {
-        ["isobar-3", "isobar-4"].into_iter().try_for_each(|pod| command(node, &[verb, pod]).map(drop))
+
+    let run_on_surplus_pods = |node: &Node, verb| {
+        ["isobar-3", "isobar-4"]
+            .into_iter()
+            .try_for_each(|pod| run_cluster_command(node, &[verb, pod]).map(drop))
     };
-    on_surplus(&nodes[0], "drain")?;
-    nodes.drain(3..).try_for_each(|node| terminate(node, service))?;
-    on_surplus(&nodes[0], "remove")?;
-    nodes[0].eventually(PATIENCE, "three are a whole cluster", whole(3))
+    run_on_surplus_pods(&nodes[0], "drain")?;
+    nodes.drain(3..).try_for_each(|node| terminate_pod(node, service))?;
+    run_on_surplus_pods(&nodes[0], "remove")?;
+    nodes[0].eventually(CLUSTER_TIMEOUT, "the remaining three form a healthy cluster", is_healthy_with(3))
 }
 
 #[test]
-fn scraping_queries_and_alerting_work_in_pods_of_their_own() -> Result<()> {
-    if !tier("root", packets::missing()) {
+fn scraping_queries_and_alerting_work_in_separate_pods() -> Result<()> {
+    if !tier("root", packets::missing_prerequisite()) {
         return Ok(());
     }
-    let folder = tempfile::tempdir()?;
-    let values = folder.path().join("values.yaml");
+
+    let dir = tempfile::tempdir()?;
+    let values = dir.path().join("values.yaml");
     std::fs::write(
         &values,
         "replicas: 1
@@ -379,15 +415,16 @@ files:
   alertmanager.yml: '{route: {receiver: nobody}, receivers: [{name: nobody}]}'
 ",
     )?;
-    let Some(all) = rendered(&[&format!("--values={}", values.display())])? else { return Ok(()) };
-    let frontend = all.iter().position(|pod| pod["name"] == "isobar-query-0").context("a frontend")?;
-    let (_pods, mut nodes) = Pods::install(folder.path(), all, 5)?;
+
+    let Some(pod_specs) = render_pods(&[&format!("--values={}", values.display())])? else { return Ok(()) };
+    let frontend = pod_specs.iter().position(|pod| pod["name"] == "isobar-query-0").context("a frontend")?;
+    let (_pods, mut nodes) = Pods::install(dir.path(), pod_specs, 5)?;
     nodes[frontend].eventually(
-        PATIENCE,
-        "one pod alerts on what another scraped, and a third says so",
+        CLUSTER_TIMEOUT,
+        "the frontend shows an alert that one pod raised on another pod's scrape",
         |node| {
-            let scraper = node.api("/api/v1/targets")?["activeTargets"][0]["node"].to_string();
-            let firing = node.value("ALERTS{alertname='Scraped', __region__='eu'}", None)?;
+            let scraper = node.get_api_data("/api/v1/targets")?["activeTargets"][0]["node"].to_string();
+            let firing = node.query_value("ALERTS{alertname='Scraped', __region__='eu'}", None)?;
             let routed = node.get("/api/v2/alerts")?.1.contains("Scraped");
             Ok(firing.filter(|_| routed && scraper.contains("isobar-scrape-")))
         },

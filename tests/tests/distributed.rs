@@ -1,7 +1,8 @@
-//! Queries by parts give the same result as an evaluation over all series at once, bit for bit: for every row
-//! of the pushdown table, and for random queries over random series.
+//! Distributed evaluation gives bit-identical results to a local evaluation over all series, for
+//! every row of the pushdown table and for random queries over random series.
 //!
-//! `ISOBAR_QUERIES` says how many random queries (default 300), `ISOBAR_SEED` which.
+//! `ISOBAR_QUERIES` sets the number of random queries (default 300), and `ISOBAR_SEED` the first
+//! seed.
 
 #![allow(clippy::print_stdout, reason = "a random run prints its seed")]
 
@@ -11,10 +12,10 @@ use model::seam::QueryBudget;
 use model::seam::fake::MemorySource;
 use model::{Labels, StepGrid, TenantId};
 use promql::{ParseOptions, parse};
-use tests::random_query::{Queries, Random, TIMES, series};
-use tests::spread::{Spread, local, same, same_values};
+use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
+use tests::spread::{SimulatedCluster, check_same_outcome, check_same_values, evaluate_locally};
 
-fn context(end_ms: i64, is_instant: bool, features: Features) -> EvalContext {
+fn eval_context(end_ms: i64, is_instant: bool, features: Features) -> EvalContext {
     EvalContext {
         end_ms,
         is_instant,
@@ -23,19 +24,20 @@ fn context(end_ms: i64, is_instant: bool, features: Features) -> EvalContext {
     }
 }
 
-/// `x` and `y` of four instances, as counters and as buckets.
+/// Returns the metrics `x` and `y`, as counters and as buckets, and `target_info` for four
+/// instances.
 fn two_metrics() -> MemorySource {
     let mut source = MemorySource::new();
-    for (at, name) in ["x", "y", "target_info"].into_iter().enumerate() {
+    for (metric_index, name) in ["x", "y", "target_info"].into_iter().enumerate() {
         for instance in 0..4 {
             // A target has one info series.
-            let all: &[&str] = if name == "target_info" { &[""] } else { &["", "1", "+Inf"] };
-            for le in all.iter().copied() {
+            let bounds: &[&str] = if name == "target_info" { &[""] } else { &["", "1", "+Inf"] };
+            for le in bounds.iter().copied() {
                 let instance_name = format!("i{instance}");
                 let labels = [("__name__", name), ("job", "j"), ("instance", &instance_name), ("le", le)];
                 let labels = Labels::from_pairs(labels).expect("labels that form a set");
                 for step in 0..60i64 {
-                    let value = (step * (instance + 1) % 17 + at as i64) as f64;
+                    let value = (step * (instance + 1) % 17 + metric_index as i64) as f64;
                     source.push(&labels, step * 15_000, value);
                 }
             }
@@ -45,14 +47,14 @@ fn two_metrics() -> MemorySource {
 }
 
 #[test]
-fn every_row_of_the_table_pushes_what_it_says_and_gives_the_local_answer() {
+fn every_pushdown_rule_pushes_the_listed_parts_and_matches_local_evaluation() {
     let source = two_metrics();
     for row in TABLE {
         let expr = parse(row.example, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{}: {e}", row.example));
         for instant in [false, true] {
             let grid =
                 if instant { StepGrid::instant(60_000) } else { StepGrid::range(60_000, 840_000, 30_000) };
-            let ctx = context(grid.end(), instant, Features::default());
+            let ctx = eval_context(grid.end(), instant, Features::default());
             let plan = plan(&expr, grid, &ctx, Pushdown::Everything).unwrap();
             let pushed: Vec<&str> = plan
                 .parts()
@@ -61,11 +63,13 @@ fn every_row_of_the_table_pushes_what_it_says_and_gives_the_local_answer() {
                 .map(engine::distribute::Part::text)
                 .collect();
             assert_eq!(pushed, row.pushed, "{:?}", row.constructs());
-            let expected = local(&expr, grid, &source, &ctx);
+
+            let expected = evaluate_locally(&expr, grid, &source, &ctx);
             assert!(expected.is_ok(), "{}: {expected:?}", row.example);
-            for (shards, places) in [(1, 1), (2, 2), (3, 3), (8, 3)] {
-                let spread = Spread::of(&source, shards, places).evaluate(&expr, grid, &ctx);
-                same(&expected, &spread, row.example)
+            for (shards, nodes) in [(1, 1), (2, 2), (3, 3), (8, 3)] {
+                let distributed =
+                    SimulatedCluster::from_source(&source, shards, nodes).evaluate(&expr, grid, &ctx);
+                check_same_outcome(&expected, &distributed, row.example)
                     .unwrap_or_else(|e| panic!("{} on {shards} shards: {e}", row.example));
             }
         }
@@ -73,68 +77,73 @@ fn every_row_of_the_table_pushes_what_it_says_and_gives_the_local_answer() {
 }
 
 #[test]
-fn the_page_shows_the_table() {
+fn the_documentation_shows_the_pushdown_table() {
     let mut expected = String::from("| what | where | why |\n|---|---|---|\n");
     for row in TABLE {
-        let what = row.constructs().join("`, `");
+        let constructs = row.constructs().join("`, `");
         let pushed = row.pushed.join("`, `");
         let pushed = if pushed.is_empty() { "nothing".to_owned() } else { format!("`{pushed}`") };
         expected += &format!(
-            "| `{what}` | {} | {}. Of `{}`: {pushed} |\n",
+            "| `{constructs}` | {} | {}. Of `{}`: {pushed} |\n",
             row.rule.as_str(),
-            row.why,
+            row.justification,
             row.example.replace('|', "\\|")
         );
     }
+
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/promql-distributed.md");
     let page = std::fs::read_to_string(path).expect("the page");
     let shown = page.split("<!-- table -->\n").nth(1).and_then(|rest| rest.split("\n<!-- end").next());
     assert_eq!(shown.map(str::trim), Some(expected.trim()), "the table of {path} should be:\n{expected}");
 }
 
-#[allow(clippy::disallowed_methods, reason = "the environment asks for longer runs")]
-fn asked(name: &str, default: u64) -> u64 {
+#[allow(clippy::disallowed_methods, reason = "environment variables request longer runs")]
+fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().map_or(default, |text| text.parse().expect("a number"))
 }
 
 #[test]
-fn random_queries_by_parts_give_the_local_answer() {
-    let (count, first) = (asked("ISOBAR_QUERIES", 300), asked("ISOBAR_SEED", 1));
-    let per_data = 100;
-    let (mut failed_alike, mut pushed, mut empty, mut wrong) = (0, 0, 0, Vec::new());
-    for block in 0..count.div_ceil(per_data) {
-        let seed = first + block;
+fn random_distributed_queries_match_local_evaluation() {
+    let (count, first_seed) = (env_number("ISOBAR_QUERIES", 300), env_number("ISOBAR_SEED", 1));
+    let queries_per_data_set = 100;
+    let (mut failed_alike, mut pushed, mut empty, mut mismatches) = (0, 0, 0, Vec::new());
+
+    for block in 0..count.div_ceil(queries_per_data_set) {
+        let seed = first_seed + block;
         let mut random = Random::new(seed);
-        let source = series(&mut random);
-        let spreads = [(1, 1), (2, 2), (3, 3), (8, 3), (8, 2)]
-            .map(|(shards, places)| Spread::of(&source, shards, places));
-        let backwards = Spread::of(&source, 8, 1);
-        let mut queries = Queries::new(seed, true);
-        for _ in 0..per_data.min(count - block * per_data) {
-            let text = queries.query();
+        let source = random_series(&mut random);
+        let clusters = [(1, 1), (2, 2), (3, 3), (8, 3), (8, 2)]
+            .map(|(shards, nodes)| SimulatedCluster::from_source(&source, shards, nodes));
+        let reordered = SimulatedCluster::from_source(&source, 8, 1);
+        let mut queries = QueryGenerator::new(seed, true);
+
+        for _ in 0..queries_per_data_set.min(count - block * queries_per_data_set) {
+            let text = queries.next_query();
             let expr =
                 parse(&text, &ParseOptions::ALL).unwrap_or_else(|e| panic!("seed {seed}: {text}: {e}"));
+
             let instant = random.once_in(4);
-            let start = random.below(TIMES.1 as usize) as i64;
+            let start = random.below(TIME_RANGE_MS.1 as usize) as i64;
             let step = [15_000, 30_000, 61_000][random.below(3)];
             let grid = if instant {
                 StepGrid::instant(start)
             } else {
-                StepGrid::range(start, TIMES.1 + 60_000, step)
+                StepGrid::range(start, TIME_RANGE_MS.1 + 60_000, step)
             };
             let features = Features {
                 delayed_name_removal: random.once_in(2),
                 type_and_unit_labels: random.once_in(3),
                 use_start_timestamps: random.once_in(3),
             };
-            let ctx = context(if instant { start } else { TIMES.1 + 60_000 }, instant, features);
-            let expected = local(&expr, grid, &source, &ctx);
+            let ctx = eval_context(if instant { start } else { TIME_RANGE_MS.1 + 60_000 }, instant, features);
+
+            let expected = evaluate_locally(&expr, grid, &source, &ctx);
             match &expected {
                 Err(_) => failed_alike += 1,
-                Ok(answer) => {
-                    empty += usize::from(match &answer.value {
-                        engine::Value::Vector(all) => all.is_empty(),
-                        engine::Value::Matrix(all) => all.is_empty(),
+                Ok(result) => {
+                    empty += usize::from(match &result.value {
+                        engine::Value::Vector(samples) => samples.is_empty(),
+                        engine::Value::Matrix(series_list) => series_list.is_empty(),
                         _ => false,
                     });
                     let plan = plan(&expr, grid, &ctx, Pushdown::Everything).unwrap();
@@ -143,33 +152,41 @@ fn random_queries_by_parts_give_the_local_answer() {
                     pushed += usize::from(plan.parts().iter().any(is_pushed));
                 }
             }
-            // What is printed is read again as the same, on one line and over several.
+
+            // The printed query parses to the same expression, both on one line and prettified.
             for printed in [expr.to_string(), promql::prettify(&expr)] {
-                let again = parse(&printed, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{printed}: {e}"));
-                assert_eq!(again.to_string(), expr.to_string(), "{text}");
-                if let Err(why) = same_values(&expected, &local(&again, grid, &source, &ctx)) {
-                    wrong.push(format!("seed {seed}: {text}\nprinted: {printed}\n{why}"));
+                let reparsed =
+                    parse(&printed, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{printed}: {e}"));
+                assert_eq!(reparsed.to_string(), expr.to_string(), "{text}");
+                if let Err(difference) =
+                    check_same_values(&expected, &evaluate_locally(&reparsed, grid, &source, &ctx))
+                {
+                    mismatches.push(format!("seed {seed}: {text}\nprinted: {printed}\n{difference}"));
                 }
             }
-            let mut check = |what: &str, outcome| {
-                if let Err(why) = same(&expected, &outcome, &text) {
-                    wrong.push(format!("seed {seed}, {what}, {features:?}, {grid:?}: {text}\n{why}"));
+
+            let mut check = |layout: &str, outcome| {
+                if let Err(difference) = check_same_outcome(&expected, &outcome, &text) {
+                    mismatches
+                        .push(format!("seed {seed}, {layout}, {features:?}, {grid:?}: {text}\n{difference}"));
                 }
             };
-            check("in another order", local(&expr, grid, &backwards.as_one(), &ctx));
-            for spread in &spreads {
-                check(&spread.shape(), spread.evaluate(&expr, grid, &ctx));
+            check("in another order", evaluate_locally(&expr, grid, &reordered.first_node_source(), &ctx));
+            for cluster in &clusters {
+                check(&cluster.describe_layout(), cluster.evaluate(&expr, grid, &ctx));
             }
         }
     }
+
     println!(
-        "seeds from {first}: {count} queries, {failed_alike} failed alike, {empty} empty, {pushed} with pushed parts, \
+        "seeds from {first_seed}: {count} queries, {failed_alike} failed alike, {empty} empty, {pushed} with pushed parts, \
          {} wrong",
-        wrong.len()
+        mismatches.len()
     );
-    let shown: Vec<String> = wrong.iter().take(5).map(|w| w.chars().take(3000).collect()).collect();
-    assert!(wrong.is_empty(), "{} wrong:\n{}", wrong.len(), shown.join("\n\n"));
-    // A grammar that mostly fails or gives nothing would prove little.
+
+    let shown: Vec<String> = mismatches.iter().take(5).map(|w| w.chars().take(3000).collect()).collect();
+    assert!(mismatches.is_empty(), "{} wrong:\n{}", mismatches.len(), shown.join("\n\n"));
+    // A grammar whose queries mostly fail or return nothing would prove little.
     assert!(failed_alike * 2 < count, "{failed_alike} of {count} queries failed");
     assert!(empty * 2 < count as usize && pushed * 2 > count as usize, "{empty} empty, {pushed} pushed");
 }
@@ -185,14 +202,16 @@ fn pushing_an_aggregation_sends_far_fewer_bytes_than_moving_its_series() {
             source.push(&labels, step * 15_000 + instance * 7, (step * (instance + 3)) as f64 * 1.1);
         }
     }
-    let spread = Spread::of(&source, 8, 3);
+
+    let cluster = SimulatedCluster::from_source(&source, 8, 3);
     let grid = StepGrid::range(300_000, 3_600_000, 15_000);
-    let ctx = context(3_600_000, false, Features::default());
+    let ctx = eval_context(3_600_000, false, Features::default());
     let expr = parse("sum by (job) (rate(c_total[5m]))", &ParseOptions::ALL).unwrap();
-    let (fragments, partials) = spread.bytes(&expr, grid, &ctx, Pushdown::Everything).unwrap();
-    let (_, moved) = spread.bytes(&expr, grid, &ctx, Pushdown::Nothing).unwrap();
+
+    let (fragments, partials) = cluster.transferred_bytes(&expr, grid, &ctx, Pushdown::Everything).unwrap();
+    let (_, moved) = cluster.transferred_bytes(&expr, grid, &ctx, Pushdown::Nothing).unwrap();
     println!(
-        "sum by (job) of 200 series, {} steps, 3 places: {fragments} bytes of fragments, {partials} of partials; \
+        "sum by (job) of 200 series, {} steps, 3 nodes: {fragments} bytes of fragments, {partials} of partials; \
          {moved} bytes when the series move",
         grid.count
     );
@@ -202,7 +221,7 @@ fn pushing_an_aggregation_sends_far_fewer_bytes_than_moving_its_series() {
 #[test]
 fn joins_send_their_small_side_where_that_is_exact() {
     let source = two_metrics();
-    let spread = Spread::of(&source, 8, 3);
+    let cluster = SimulatedCluster::from_source(&source, 8, 3);
     let grid = StepGrid::range(60_000, 840_000, 30_000);
     for (text, is_sent) in [
         ("sum by (le) (rate(x[5m]) * on (instance) group_left () target_info)", true),
@@ -213,19 +232,26 @@ fn joins_send_their_small_side_where_that_is_exact() {
         ),
         ("sum(x / on () group_left () sum(y)) - count(y - on (le) group_left () max by (le) (x))", true),
         ("max_over_time(sum(x * on (instance) group_left () target_info)[3m:1m])", true),
-        // Partners that are not unique; results of different places with the same labels; a side that may have no partner.
+        // The small side is not sent if matches are not unique, if different nodes produce the same
+        // labels, or if a series may have no match.
         ("sum(x * on (job) group_left () target_info)", false),
         ("sum(x * on (job) group_left (instance) topk(1, target_info))", false),
         ("sum(x * on (instance) group_left () fill (1) target_info)", false),
     ] {
         let expr = parse(text, &ParseOptions::ALL).unwrap();
         for delayed_name_removal in [false, true] {
-            let ctx = context(grid.end(), false, Features { delayed_name_removal, ..Features::default() });
+            let ctx =
+                eval_context(grid.end(), false, Features { delayed_name_removal, ..Features::default() });
             let has_input = plan(&expr, grid, &ctx, Pushdown::Joins).unwrap().inputs().len() > 0;
-            let sent = has_input && spread.by_parts(&expr, grid, &ctx, Pushdown::Joins).unwrap().is_some();
+            let sent = has_input
+                && cluster.evaluate_with_pushdown(&expr, grid, &ctx, Pushdown::Joins).unwrap().is_some();
             assert_eq!(sent, is_sent, "{text}");
             assert_eq!(
-                same(&local(&expr, grid, &source, &ctx), &spread.evaluate(&expr, grid, &ctx), text),
+                check_same_outcome(
+                    &evaluate_locally(&expr, grid, &source, &ctx),
+                    &cluster.evaluate(&expr, grid, &ctx),
+                    text
+                ),
                 Ok(()),
                 "{text}"
             );
@@ -234,12 +260,24 @@ fn joins_send_their_small_side_where_that_is_exact() {
 }
 
 #[test]
-fn what_fits_the_memory_of_one_thread_is_answered_by_several() {
+fn a_parallel_query_fits_the_memory_budget_of_a_single_threaded_one() {
     let source = two_metrics();
     let expr = parse("stddev by (le) (rate(x[5m]))", &ParseOptions::ALL).unwrap();
     let grid = StepGrid::range(60_000, 840_000, 100);
-    let ctx = context(grid.end(), false, Features::default());
-    let expected = local(&expr, grid, &source, &ctx);
+    let ctx = eval_context(grid.end(), false, Features::default());
+    let expected = evaluate_locally(&expr, grid, &source, &ctx);
     let tight = EvalContext { budget: QueryBudget::new(ctx.budget.peak_bytes()), ..ctx };
-    assert_eq!(same(&expected, &local(&expr, grid, &Spread::of(&source, 8, 1).as_one(), &tight), ""), Ok(()));
+    assert_eq!(
+        check_same_outcome(
+            &expected,
+            &evaluate_locally(
+                &expr,
+                grid,
+                &SimulatedCluster::from_source(&source, 8, 1).first_node_source(),
+                &tight
+            ),
+            ""
+        ),
+        Ok(())
+    );
 }

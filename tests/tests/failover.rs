@@ -1,5 +1,5 @@
-//! How long writes stand still when a leader goes (I12), a real Prometheus that keeps sending through it, and leaders that
-//! stay while the machine has no time for anything.
+//! Measures how long writes stall after a leader fails (I12). Also checks that a real Prometheus
+//! keeps sending through failovers, and that leaders stay stable while all cores are busy.
 //!
 //! The failover results in docs/internals/benchmarks.md come from here: `scripts/soak.sh failover`. Without
 //! `ISOBAR_FAILOVER_KILLS=N` nothing is measured, and Prometheus sees one kill instead of ten; without
@@ -11,188 +11,219 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use model::ShardId;
 use model::seam::{Clock, SystemClock};
 use serde_json::Value;
-use tests::cluster::{Cluster, Options, PATIENCE};
+use tests::cluster::{CLUSTER_TIMEOUT, Cluster, Options};
 use tests::oracle::Writer;
-use tests::peer::{Helper, prometheus};
-use tests::proxy::Condition;
-use tests::scenario::{all_shards, instance_in};
+use tests::peer::{ChildGuard, debian_prometheus};
+use tests::proxy::LinkCondition;
+use tests::scenario::{all_shards, find_instance_in_shard};
 use tests::tier;
 
-/// A number in the environment.
-#[allow(clippy::disallowed_methods, reason = "long forms are asked for by the environment")]
-fn asked(name: &str) -> Option<u64> {
+/// Returns the environment variable `name` as a number.
+#[allow(clippy::disallowed_methods, reason = "environment variables request long runs")]
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// How many leaders to kill for figures; `None` = no figures are wanted.
-fn kills() -> Option<usize> {
-    asked("ISOBAR_FAILOVER_KILLS").map(|kills| kills as usize)
+/// Returns the number of leaders to kill for the measurement, or `None` if no measurement is
+/// requested.
+fn requested_kills() -> Option<usize> {
+    env_number("ISOBAR_FAILOVER_KILLS").map(|kills| kills as usize)
 }
 
-/// How a leader goes.
+/// How a leader fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum LeaderFault {
     Killed,
-    /// After nothing was written for so long that its groups rest.
-    KilledAtRest,
+    /// Killed after its groups have hibernated for lack of writes.
+    KilledHibernating,
     Frozen,
     BlackHoled,
 }
 
-/// The leaders of all shards, and the node that leads most; leaderships may just be changing hands.
-fn settled(cluster: &Cluster) -> Result<(Vec<usize>, usize)> {
+/// Returns the leader of each shard and the node that leads the most shards. Retries while
+/// leaderships are being transferred.
+fn wait_for_stable_leaders(cluster: &Cluster) -> Result<(Vec<usize>, usize)> {
     let clock = SystemClock::new();
     loop {
-        match cluster.leaders(0).and_then(|leaders| Ok((leaders, cluster.leader_and_other()?.0))) {
+        match cluster
+            .shard_leaders(0)
+            .and_then(|leaders| Ok((leaders, cluster.most_and_least_leading_nodes()?.0)))
+        {
             Ok((leaders, victim)) if leaders.contains(&victim) => return Ok((leaders, victim)),
-            outcome => ensure!(clock.monotonic() < PATIENCE, "no leaders: {outcome:?}"),
+            outcome => ensure!(clock.monotonic_time() < CLUSTER_TIMEOUT, "no leaders: {outcome:?}"),
         }
         std::thread::yield_now();
     }
 }
 
-/// Waits until at least `count` groups of a node rest.
-fn wait_for_rest(cluster: &Cluster, at: usize, count: usize) -> Result<()> {
+/// Waits until at least `count` groups of a node hibernate.
+fn wait_for_hibernation(cluster: &Cluster, index: usize, count: usize) -> Result<()> {
     let clock = SystemClock::new();
-    let node = cluster.node(at)?;
+    let node = cluster.node(index)?;
     loop {
         let (_, text) = node.get("/metrics")?;
-        let resting = text.lines().find_map(|line| line.strip_prefix("isobar_replication_resting_groups "));
-        let resting: f64 = resting.context("the gauge of groups at rest")?.trim().parse()?;
-        if resting >= count as f64 {
+        let hibernating =
+            text.lines().find_map(|line| line.strip_prefix("isobar_replication_resting_groups "));
+        let hibernating: f64 = hibernating.context("the gauge of hibernating groups")?.trim().parse()?;
+        if hibernating >= count as f64 {
             return Ok(());
         }
-        ensure!(clock.monotonic() < PATIENCE, "{resting} groups of node {at} rest, not {count}");
+        ensure!(
+            clock.monotonic_time() < CLUSTER_TIMEOUT,
+            "{hibernating} groups of node {index} hibernate, not {count}"
+        );
         std::thread::yield_now();
     }
 }
 
-/// For each shard that the victim led: the time from its end until a write that was sent after it was acknowledged.
-fn outages(cluster: &mut Cluster, way: Way, first_id: u64) -> Result<Vec<Duration>> {
-    cluster.wait_whole(PATIENCE)?;
-    let (leaders, victim) = settled(cluster)?;
-    let others: Vec<usize> = cluster.running().into_iter().filter(|at| *at != victim).collect();
-    let led: Vec<ShardId> = all_shards()
+/// Fails the node that leads the most shards. For each of those shards, returns the time from the
+/// failure to the acknowledgement of a write sent after it.
+fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) -> Result<Vec<Duration>> {
+    cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
+    let (leaders, victim) = wait_for_stable_leaders(cluster)?;
+    let others: Vec<usize> = cluster.running_nodes().into_iter().filter(|node| *node != victim).collect();
+    let led_shards: Vec<ShardId> = all_shards()
         .into_iter()
         .zip(&leaders)
         .filter(|(_, leader)| **leader == victim)
         .map(|(shard, _)| shard)
         .collect();
-    ensure!(!led.is_empty(), "the victim leads something");
-    let at_rest = way == Way::KilledAtRest;
-    if at_rest {
-        wait_for_rest(cluster, victim, led.len())?;
+    ensure!(!led_shards.is_empty(), "the victim leads a shard");
+
+    let is_hibernating = fault == LeaderFault::KilledHibernating;
+    if is_hibernating {
+        wait_for_hibernation(cluster, victim, led_shards.len())?;
     }
+
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let gone_ms = AtomicUsize::new(usize::MAX);
-    let (warm, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let failed_at_ms = AtomicUsize::new(usize::MAX);
+    let (warmed_up, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
     let measured = std::thread::scope(|scope| -> Result<Vec<Duration>> {
-        let probes: Vec<_> = led
+        let probes: Vec<_> = led_shards
             .iter()
             .enumerate()
             .map(|(number, shard)| {
-                let instance = instance_in(*shard);
+                let instance = find_instance_in_shard(*shard);
                 let address = &cluster.addresses[others[number % others.len()]];
-                let (clock, gone_ms, warm, stop) = (&clock, &gone_ms, &warm, &stop);
+                let (clock, failed_at_ms, warmed_up, stop) = (&clock, &failed_at_ms, &warmed_up, &stop);
                 scope.spawn(move || -> Result<Duration> {
-                    let mut writer =
-                        Writer::with(first_id + number as u64, 2, vec![instance?], Arc::clone(clock))
-                            .with_patience(PATIENCE);
-                    // A write would end the rest.
-                    while at_rest && gone_ms.load(Ordering::SeqCst) == usize::MAX {
-                        ensure!(!stop.load(Ordering::SeqCst), "it was told to stop");
+                    let mut writer = Writer::with_instances(
+                        first_id + number as u64,
+                        2,
+                        vec![instance?],
+                        Arc::clone(clock),
+                    )
+                    .with_timeout(CLUSTER_TIMEOUT);
+                    // A write would end the hibernation.
+                    while is_hibernating && failed_at_ms.load(Ordering::SeqCst) == usize::MAX {
+                        ensure!(!stop.load(Ordering::SeqCst), "the probe was stopped");
                         std::thread::yield_now();
                     }
-                    let mut told = false;
+
+                    let mut has_reported = false;
                     while !stop.load(Ordering::SeqCst) {
-                        let sent = clock.monotonic();
+                        let sent = clock.monotonic_time();
                         let acked = writer.send_or_retry(address).is_ok_and(|reply| reply.status < 300);
                         if !acked {
                             continue;
                         }
-                        if !std::mem::replace(&mut told, true) {
-                            warm.fetch_add(1, Ordering::SeqCst);
+                        if !std::mem::replace(&mut has_reported, true) {
+                            warmed_up.fetch_add(1, Ordering::SeqCst);
                         }
-                        let gone = gone_ms.load(Ordering::SeqCst);
-                        if gone != usize::MAX && sent >= Duration::from_millis(gone as u64) {
-                            let gone = Duration::from_millis(gone as u64);
-                            return Ok(clock.monotonic() - gone);
+                        let failed_at = failed_at_ms.load(Ordering::SeqCst);
+                        if failed_at != usize::MAX && sent >= Duration::from_millis(failed_at as u64) {
+                            let failed_at = Duration::from_millis(failed_at as u64);
+                            return Ok(clock.monotonic_time() - failed_at);
                         }
                     }
-                    anyhow::bail!("it was told to stop")
+                    anyhow::bail!("the probe was stopped")
                 })
             })
             .collect();
-        while !at_rest && warm.load(Ordering::SeqCst) < led.len() && clock.monotonic() < PATIENCE {
+
+        while !is_hibernating
+            && warmed_up.load(Ordering::SeqCst) < led_shards.len()
+            && clock.monotonic_time() < CLUSTER_TIMEOUT
+        {
             std::thread::yield_now();
         }
-        let ended = match way {
-            Way::Killed | Way::KilledAtRest => cluster.node(victim).and_then(|node| node.signal("KILL")),
-            Way::Frozen => cluster.node(victim).and_then(|node| node.signal("STOP")),
-            Way::BlackHoled => {
-                for (from, to) in cluster.links(victim) {
-                    cluster.proxy.set(from, to, Condition::hole());
+
+        let injected = match fault {
+            LeaderFault::Killed | LeaderFault::KilledHibernating => {
+                cluster.node(victim).and_then(|node| node.signal("KILL"))
+            }
+            LeaderFault::Frozen => cluster.node(victim).and_then(|node| node.signal("STOP")),
+            LeaderFault::BlackHoled => {
+                for (from, to) in cluster.peer_links(victim) {
+                    cluster.proxy.set_condition(from, to, LinkCondition::blocked());
                 }
                 Ok(())
             }
         };
-        gone_ms.store(clock.monotonic().as_millis() as usize, Ordering::SeqCst);
-        if ended.is_err() {
+        failed_at_ms.store(clock.monotonic_time().as_millis() as usize, Ordering::SeqCst);
+        if injected.is_err() {
             stop.store(true, Ordering::SeqCst);
         }
+
         let joined =
             probes.into_iter().map(|probe| probe.join().map_err(|_| anyhow::anyhow!("a probe panicked"))?);
         let measured = joined.collect::<Result<Vec<Duration>>>();
-        ended.and(measured)
+        injected.and(measured)
     })?;
-    match way {
-        Way::Killed | Way::KilledAtRest => cluster.kill(victim)?,
-        Way::Frozen => cluster.node(victim)?.signal("CONT")?,
-        Way::BlackHoled => cluster.proxy.heal(),
+
+    match fault {
+        LeaderFault::Killed | LeaderFault::KilledHibernating => cluster.kill(victim)?,
+        LeaderFault::Frozen => cluster.node(victim)?.signal("CONT")?,
+        LeaderFault::BlackHoled => cluster.proxy.heal(),
     }
-    cluster.restart()?;
+    cluster.restart_stopped()?;
     Ok(measured)
 }
 
-/// A line of figures.
-fn figures(what: &str, trials: usize, mut all: Vec<Duration>) -> String {
-    all.sort_unstable();
-    let at = |quantile: f64| all[((all.len() - 1) as f64 * quantile).round() as usize];
+/// Formats the quantiles of the failover times as one line.
+fn format_failover_stats(label: &str, trials: usize, mut durations: Vec<Duration>) -> String {
+    durations.sort_unstable();
+    let at_quantile = |quantile: f64| durations[((durations.len() - 1) as f64 * quantile).round() as usize];
     format!(
-        "{what}: {trials} times, {} shards had to find another leader: p50 {:.2?}, p99 {:.2?}, longest {:.2?}",
-        all.len(),
-        at(0.5),
-        at(0.99),
-        at(1.0)
+        "{label}: {trials} times, {} shards had to find another leader: p50 {:.2?}, p99 {:.2?}, longest {:.2?}",
+        durations.len(),
+        at_quantile(0.5),
+        at_quantile(0.99),
+        at_quantile(1.0)
     )
 }
 
 #[test]
 fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
-    let Some(kills) = kills() else {
+    let Some(kills) = requested_kills() else {
         tier("soak", Some("ISOBAR_FAILOVER_KILLS is not set; `make soak` runs it".to_owned()));
         return Ok(());
     };
+
     let mut cluster = Cluster::start(Options::new(12))?;
     let mut id = 1;
     let mut exceeded = Vec::new();
-    for (way, trials, limit) in [
-        (Way::Killed, kills, Duration::from_secs(3)),
-        (Way::KilledAtRest, kills.div_ceil(5), Duration::from_secs(3)),
-        (Way::Frozen, kills.div_ceil(5), Duration::from_secs(5)),
-        (Way::BlackHoled, kills.div_ceil(5), Duration::from_secs(5)),
+    for (fault, trials, limit) in [
+        (LeaderFault::Killed, kills, Duration::from_secs(3)),
+        (LeaderFault::KilledHibernating, kills.div_ceil(5), Duration::from_secs(3)),
+        (LeaderFault::Frozen, kills.div_ceil(5), Duration::from_secs(5)),
+        (LeaderFault::BlackHoled, kills.div_ceil(5), Duration::from_secs(5)),
     ] {
-        let mut all = Vec::new();
+        let mut durations = Vec::new();
         for _ in 0..trials {
-            all.extend(outages(&mut cluster, way, id)?);
+            durations.extend(measure_failover(&mut cluster, fault, id)?);
             id += 8;
         }
-        let worst = all.iter().max().copied().context("no failover was measured")?;
-        let summary = format!("{} (limit {limit:?})", figures(&format!("leader {way:?}"), trials, all));
+
+        let worst = durations.iter().max().copied().context("no failover was measured")?;
+        let summary = format!(
+            "{} (limit {limit:?})",
+            format_failover_stats(&format!("leader {fault:?}"), trials, durations)
+        );
         println!("{summary}");
         if worst > limit {
             exceeded.push(summary);
@@ -202,132 +233,148 @@ fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
     Ok(())
 }
 
-/// The number that an expression gives at a server, 0 for nothing.
-fn number(address: &str, expression: &str) -> Result<f64> {
-    let path = format!("/api/v1/query?query={}", encoded(expression));
-    let answer: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
-    match answer["data"]["result"].as_array().context("a vector")?.first() {
+/// Returns the value of an instant query at `address`, or 0 if the result is empty.
+fn query_value(address: &str, expression: &str) -> Result<f64> {
+    let path = format!("/api/v1/query?query={}", percent_encode(expression));
+    let response: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
+    match response["data"]["result"].as_array().context("a vector")?.first() {
         None => Ok(0.0),
         Some(series) => Ok(series["value"][1].as_str().context("a value")?.parse()?),
     }
 }
 
-/// The values of a series in a range, by timestamp, at a server.
-fn values(address: &str, selector: &str) -> Result<Vec<(String, String)>> {
-    let path = format!("/api/v1/query?query={}", encoded(selector));
-    let answer: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
+/// Returns the (timestamp, value) pairs of the first series of a range selector at `address`.
+fn query_samples(address: &str, selector: &str) -> Result<Vec<(String, String)>> {
+    let path = format!("/api/v1/query?query={}", percent_encode(selector));
+    let response: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
     let series =
-        answer["data"]["result"].as_array().context("a matrix")?.first().context("a series")?.clone();
+        response["data"]["result"].as_array().context("a matrix")?.first().context("a series")?.clone();
     let values = series["values"].as_array().context("values")?;
     Ok(values.iter().map(|pair| (pair[0].to_string(), pair[1].to_string())).collect())
 }
 
 #[test]
 fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
-    let found = prometheus();
+    let found = debian_prometheus();
     if !tier("peers", found.as_ref().err().cloned()) {
         return Ok(());
     }
-    let program = found.map_err(anyhow::Error::msg)?;
-    let kills = if kills().is_some() { 10 } else { 1 };
-    let folder = tempfile::tempdir()?;
+
+    let binary = found.map_err(anyhow::Error::msg)?;
+    let kills = if requested_kills().is_some() { 10 } else { 1 };
+    let dir = tempfile::tempdir()?;
     let mut cluster = Cluster::start(Options::new(13))?;
-    let own = tests::node::free_address()?;
-    let config = folder.path().join("peer.yml");
+    let prometheus_address = tests::node::free_address()?;
+    let config = dir.path().join("peer.yml");
     std::fs::write(
         &config,
         format!(
             "global: {{scrape_interval: 1s}}\n\
-             scrape_configs: [{{job_name: prometheus, static_configs: [{{targets: ['{own}']}}]}}]\n\
+             scrape_configs: [{{job_name: prometheus, static_configs: [{{targets: ['{prometheus_address}']}}]}}]\n\
              remote_write: [{{url: 'http://{}/api/v1/write', queue_config: {{batch_send_deadline: 1s}}}}]\n",
             cluster.addresses[0]
         ),
     )?;
-    let peer = Command::new(program)
+
+    let peer = Command::new(binary)
         .arg(format!("--config.file={}", config.display()))
-        .arg(format!("--storage.tsdb.path={}", folder.path().join("peer").display()))
-        .arg(format!("--web.listen-address={own}"))
+        .arg(format!("--storage.tsdb.path={}", dir.path().join("peer").display()))
+        .arg(format!("--web.listen-address={prometheus_address}"))
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()?;
-    let _peer = Helper(peer);
-    let sent = "prometheus_remote_storage_samples_total";
-    let sends = |least: f64| -> Result<f64> {
+    let _peer = ChildGuard(peer);
+
+    let sent_metric = "prometheus_remote_storage_samples_total";
+    let wait_for_sent_samples = |min_samples: f64| -> Result<f64> {
         let clock = SystemClock::new();
         loop {
-            // It needs a moment until it answers at all.
-            match number(&own, sent) {
-                Ok(now) if now >= least => return Ok(now),
-                other => ensure!(clock.monotonic() < PATIENCE, "{sent} should reach {least}: {other:?}"),
+            // Prometheus needs a moment before it responds at all.
+            match query_value(&prometheus_address, sent_metric) {
+                Ok(sent) if sent >= min_samples => return Ok(sent),
+                other => ensure!(
+                    clock.monotonic_time() < CLUSTER_TIMEOUT,
+                    "{sent_metric} should reach {min_samples}: {other:?}"
+                ),
             }
             std::thread::yield_now();
         }
     };
-    let mut before = sends(500.0)?;
+
+    let mut samples_sent = wait_for_sent_samples(500.0)?;
     for _ in 0..kills {
-        cluster.wait_whole(PATIENCE)?;
-        // Whoever leads most, the node that Prometheus sends to included.
-        let (_, victim) = settled(&cluster)?;
+        cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
+        // Kill the node that leads the most shards, even if Prometheus sends to it.
+        let (_, victim) = wait_for_stable_leaders(&cluster)?;
         cluster.kill(victim)?;
         if victim == 0 {
-            // Nobody else takes what is sent to its address.
-            cluster.restart()?;
+            // No other node receives the requests sent to this node's address, so restart it.
+            cluster.restart_stopped()?;
         }
-        before = sends(before + 1_000.0)?;
-        cluster.restart()?;
+        samples_sent = wait_for_sent_samples(samples_sent + 1_000.0)?;
+        cluster.restart_stopped()?;
     }
-    cluster.wait_whole(PATIENCE)?;
-    sends(before + 1_000.0)?;
+
+    cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
+    wait_for_sent_samples(samples_sent + 1_000.0)?;
     for counter in ["samples_failed_total", "samples_dropped_total"] {
-        let count = number(&own, &format!("sum(prometheus_remote_storage_{counter})"))?;
+        let count = query_value(&prometheus_address, &format!("sum(prometheus_remote_storage_{counter})"))?;
         ensure!(count == 0.0, "{counter}: {count}");
     }
+
     // Every sample that Prometheus holds of one series arrives, and no other sample comes before them.
     let range = "prometheus_tsdb_head_samples_appended_total{job=\"prometheus\",type!=\"histogram\"}[1h]";
-    let theirs = values(&own, range)?;
+    let theirs = query_samples(&prometheus_address, range)?;
     ensure!(theirs.len() > 5, "Prometheus holds {} samples", theirs.len());
     let clock = SystemClock::new();
     let ours = loop {
-        let ours = values(&cluster.addresses[1], range)?;
+        let ours = query_samples(&cluster.addresses[1], range)?;
         if ours.len() >= theirs.len() {
             break ours;
         }
-        ensure!(clock.monotonic() < PATIENCE, "{} of {} samples arrived", ours.len(), theirs.len());
+        ensure!(
+            clock.monotonic_time() < CLUSTER_TIMEOUT,
+            "{} of {} samples arrived",
+            ours.len(),
+            theirs.len()
+        );
         std::thread::park_timeout(Duration::from_millis(50));
     };
+
     ensure!(ours[..theirs.len()] == theirs[..], "the same samples: {ours:?} {theirs:?}");
     println!(
-        "Prometheus through {kills} kills of leaders: {before} samples sent, 0 failed, 0 dropped, none missing"
+        "Prometheus through {kills} kills of leaders: {samples_sent} samples sent, 0 failed, 0 dropped, none missing"
     );
     Ok(())
 }
 
-/// In which terms nodes lead which shards, as all nodes say in order.
-fn terms(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
-    let of = |at: usize| -> Result<Vec<String>> {
-        let (_, text) = cluster.node(at)?.get("/metrics")?;
+/// Returns for each node the metric lines with the Raft terms of the shards that it leads.
+fn leader_terms(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
+    let node_terms = |index: usize| -> Result<Vec<String>> {
+        let (_, text) = cluster.node(index)?.get("/metrics")?;
         let terms = text.lines().filter(|line| line.starts_with("isobar_replication_term{"));
         Ok(terms.map(str::to_owned).collect())
     };
-    (0..cluster.len()).map(of).collect()
+    (0..cluster.len()).map(node_terms).collect()
 }
 
-/// The same once every node leads one shard, as many as there are: until then leaderships are handed over on purpose.
-fn spread_terms(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
+/// Waits until each node leads exactly one shard, and returns [`leader_terms`]. Until then the
+/// cluster transfers leaderships on purpose.
+fn wait_for_balanced_leaders(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
     ensure!(cluster.len() == all_shards().len(), "one shard for each node");
     let clock = SystemClock::new();
     loop {
-        let terms = terms(cluster)?;
+        let terms = leader_terms(cluster)?;
         if terms.iter().all(|led| led.len() == 1) {
             return Ok(terms);
         }
-        ensure!(clock.monotonic() < PATIENCE, "leaderships are not spread: {terms:?}");
+        ensure!(clock.monotonic_time() < CLUSTER_TIMEOUT, "leaderships are not spread: {terms:?}");
         std::thread::yield_now();
     }
 }
 
-/// Messages take longer than heartbeats may by default. With the setting for that, shards in which nothing happens take writes
-/// through every node, and keep their leaders.
+/// The round trip exceeds the default heartbeat timeout. With `--cluster.round-trip`, idle shards
+/// accept writes through every node and keep their leaders.
 #[test]
 fn nodes_that_are_far_apart_serve_idle_shards() -> Result<()> {
     const ROUND_TRIP: Duration = Duration::from_millis(400);
@@ -336,38 +383,45 @@ fn nodes_that_are_far_apart_serve_idle_shards() -> Result<()> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let mut writers = Vec::new();
     for (id, shard) in (1..).zip(all_shards()) {
-        let writer = Writer::with(id, 14, vec![instance_in(shard)?], Arc::clone(&clock));
-        writers.push(writer.with_patience(PATIENCE));
+        let writer = Writer::with_instances(id, 14, vec![find_instance_in_shard(shard)?], Arc::clone(&clock));
+        writers.push(writer.with_timeout(CLUSTER_TIMEOUT));
     }
-    cluster.proxy.set_standing(&Condition::slow(ROUND_TRIP / 2, Duration::ZERO));
-    cluster.wait_whole(PATIENCE)?;
+
+    cluster.proxy.set_baseline(&LinkCondition::delayed(ROUND_TRIP / 2, Duration::ZERO));
+    cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     for writer in &mut writers {
         ensure!(writer.send(&cluster.addresses[0])?.status < 300, "{writer:?}");
     }
-    let before = spread_terms(&cluster)?;
+
+    let before = wait_for_balanced_leaders(&cluster)?;
     let delayed = cluster.proxy.counters().delayed;
-    for at in 0..cluster.len() {
-        for at in 0..cluster.len() {
-            let groups = cluster.leaders(0)?.iter().filter(|leader| **leader == at).count();
-            wait_for_rest(&cluster, at, groups)?;
+    for node in 0..cluster.len() {
+        for node in 0..cluster.len() {
+            let groups = cluster.shard_leaders(0)?.iter().filter(|leader| **leader == node).count();
+            wait_for_hibernation(&cluster, node, groups)?;
         }
         for writer in &mut writers {
-            let reply = writer.send(&cluster.addresses[at])?;
-            ensure!(reply.status < 300, "through node {at}: {reply:?}");
+            let reply = writer.send(&cluster.addresses[node])?;
+            ensure!(reply.status < 300, "through node {node}: {reply:?}");
         }
     }
-    for node in cluster.running() {
+
+    for node in cluster.running_nodes() {
         for writer in &writers {
-            writer.check(cluster.node(node)?)?;
+            writer.check_stored_samples(cluster.node(node)?)?;
         }
     }
     ensure!(cluster.proxy.counters().delayed > delayed, "nothing was delayed");
-    ensure!(before == terms(&cluster)?, "leaders changed: {before:?}, then {:?}", terms(&cluster)?);
+    ensure!(
+        before == leader_terms(&cluster)?,
+        "leaders changed: {before:?}, then {:?}",
+        leader_terms(&cluster)?
+    );
     Ok(())
 }
 
-/// Time that the cores of this machine had nothing to do, and all of their time, in ticks.
-fn idle() -> Result<(u64, u64)> {
+/// Returns the idle time and the total time of this machine's cores, in ticks.
+fn cpu_ticks() -> Result<(u64, u64)> {
     let text = std::fs::read_to_string("/proc/stat")?;
     let line = text.lines().next().context("a line of all cores")?;
     let ticks: Result<Vec<u64>, _> = line.split_whitespace().skip(1).take(8).map(str::parse).collect();
@@ -377,47 +431,56 @@ fn idle() -> Result<(u64, u64)> {
 
 #[test]
 fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
-    let Some(minutes) = asked("ISOBAR_BUSY_MINUTES") else {
+    let Some(minutes) = env_number("ISOBAR_BUSY_MINUTES") else {
         tier("soak", Some("ISOBAR_BUSY_MINUTES is not set; `make soak` runs it".to_owned()));
         return Ok(());
     };
+
     let mut cluster = Cluster::start(Options::new(15))?;
-    cluster.wait_whole(PATIENCE)?;
+    cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let instances: Vec<String> = all_shards().into_iter().map(instance_in).collect::<Result<_>>()?;
+    let instances: Vec<String> =
+        all_shards().into_iter().map(find_instance_in_shard).collect::<Result<_>>()?;
     let (mut id, mut acked, mut slowest) = (0, 0, Duration::ZERO);
-    // A writer has so many rounds; each goes to another node, and none may be refused.
+
+    // A writer supports a limited number of rounds, so each call uses a new one. Rounds go to the
+    // nodes in turn, and none may be rejected.
     let mut write = |rounds: usize, until: Duration| -> Result<()> {
         id += 1;
-        let mut writer = Writer::with(id, 14, instances.clone(), Arc::clone(&clock)).with_patience(PATIENCE);
+        let mut writer = Writer::with_instances(id, 14, instances.clone(), Arc::clone(&clock))
+            .with_timeout(CLUSTER_TIMEOUT);
         for round in 0..rounds {
-            let sent = clock.monotonic();
+            let sent = clock.monotonic_time();
             if sent >= until {
                 break;
             }
             let reply = writer.send(&cluster.addresses[round % cluster.len()])?;
-            ensure!(reply.status < 300, "a write was refused: {reply:?}");
+            ensure!(reply.status < 300, "a write was rejected: {reply:?}");
             acked += 1;
-            slowest = slowest.max(clock.monotonic() - sent);
+            slowest = slowest.max(clock.monotonic_time() - sent);
         }
         Ok(())
     };
+
     write(30, Duration::MAX)?;
     let cores = std::thread::available_parallelism()?.get();
-    let burner = || Command::new("sh").args(["-c", "while :; do :; done"]).spawn().map(Helper);
-    let _burners: Vec<Helper> = (0..cores).map(|_| burner()).collect::<std::io::Result<_>>()?;
-    let before = spread_terms(&cluster)?;
-    let (idle_before, all_before) = idle()?;
-    let until = clock.monotonic() + Duration::from_secs(minutes * 60);
-    while clock.monotonic() < until {
+    let burner = || Command::new("sh").args(["-c", "while :; do :; done"]).spawn().map(ChildGuard);
+    let _burners: Vec<ChildGuard> = (0..cores).map(|_| burner()).collect::<std::io::Result<_>>()?;
+
+    let before = wait_for_balanced_leaders(&cluster)?;
+    let (idle_before, total_before) = cpu_ticks()?;
+    let until = clock.monotonic_time() + Duration::from_secs(minutes * 60);
+    while clock.monotonic_time() < until {
         write(3_000, until)?;
     }
-    let (idle_after, all_after) = idle()?;
-    let after = terms(&cluster)?;
-    let busy = 1.0 - (idle_after - idle_before) as f64 / (all_after - all_before) as f64;
+
+    let (idle_after, total_after) = cpu_ticks()?;
+    let after = leader_terms(&cluster)?;
+    let busy = 1.0 - (idle_after - idle_before) as f64 / (total_after - total_before) as f64;
     ensure!(busy > 0.98, "the cores were busy for {busy:.3} of the time only");
     ensure!(before.iter().flatten().count() >= all_shards().len(), "every shard has a leader: {before:?}");
     ensure!(before == after, "leaders changed: {before:?}, then {after:?}");
+
     println!(
         "{minutes} minutes with {cores} cores {:.1} % busy by {} processes beside: no leadership changed; {acked} writes \
          acknowledged one after the other, the slowest after {slowest:.2?}",

@@ -1,10 +1,11 @@
-//! Three processes, each series on one of them: queries at any node see all, parts of them run where the
-//! series are, and an unreachable node causes an error that names the missing shards (I5, I9, I10).
+//! Three processes with each series on only one of them. Queries on any node see all series, query
+//! parts run on the nodes that hold the series, and an unreachable node causes an error that names
+//! the missing shards (I5, I9, I10).
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::encoded;
+use benches::http::percent_encode;
 use serde_json::Value;
-use tests::cluster::PATIENCE;
+use tests::cluster::CLUSTER_TIMEOUT;
 use tests::node::Node;
 use tests::oracle::Writer;
 use tests::three;
@@ -14,36 +15,38 @@ const ROUNDS: usize = 30;
 
 const FLAGS: &[&str] = &["--cluster.replication-factor=1", "--cluster.shards=6"];
 
-/// The path of a query at the end of the writer's samples.
-fn path(writer: &Writer, expression: &str) -> String {
-    format!("/api/v1/query?query={}&time={}", encoded(expression), writer.last_seconds())
+/// Returns the request path for an instant query at the writer's last timestamp.
+fn query_path(writer: &Writer, expression: &str) -> String {
+    format!("/api/v1/query?query={}&time={}", percent_encode(expression), writer.last_timestamp_seconds())
 }
 
-/// The whole `data` of a query at the end of the writer's samples.
-fn ask(node: &Node, writer: &Writer, expression: &str) -> Result<Value> {
-    node.api(&format!("{}&stats=all", path(writer, expression)))
+/// Runs a query at the writer's last timestamp and returns the response's `data`, including
+/// statistics.
+fn query_with_stats(node: &Node, writer: &Writer, expression: &str) -> Result<Value> {
+    node.get_api_data(&format!("{}&stats=all", query_path(writer, expression)))
 }
 
 #[test]
 fn parts_of_a_query_run_where_the_series_are() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let (mut nodes, address) = three::start(folder.path(), FLAGS)?;
-    let status = nodes[0].api("/api/v1/cluster/status")?;
+    let dir = tempfile::tempdir()?;
+    let (mut nodes, address) = three::start(dir.path(), FLAGS)?;
+    let status = nodes[0].get_api_data("/api/v1/cluster/status")?;
     for shard in status["shards"].as_array().context("shards")? {
         ensure!(
-            shard["replicas"].as_array().is_some_and(|all| all.len() == 1),
-            "one replica a shard: {shard}"
+            shard["replicas"].as_array().is_some_and(|replicas| replicas.len() == 1),
+            "one replica per shard: {shard}"
         );
     }
+
     let mut writer = Writer::new(1, SERIES);
-    while writer.acked() < ROUNDS {
-        let reply = writer.send(&nodes[writer.acked() % 3].address)?;
+    while writer.acked_rounds() < ROUNDS {
+        let reply = writer.send(&nodes[writer.acked_rounds() % 3].address)?;
         ensure!(reply.status == 204, "{}", reply.body);
     }
 
-    // Aggregations: answers of groups come, not series, and the same bits from everywhere.
-    let whole = |node: &Node, expression: &str| -> Result<(String, Value)> {
-        let data = ask(node, &writer, expression)?;
+    // Aggregations transfer group results instead of series, and every node returns identical bits.
+    let result_and_stats = |node: &Node, expression: &str| -> Result<(String, Value)> {
+        let data = query_with_stats(node, &writer, expression)?;
         Ok((data["result"].to_string(), data["stats"]["isobar"].clone()))
     };
     for expression in [
@@ -54,40 +57,45 @@ fn parts_of_a_query_run_where_the_series_are() -> Result<()> {
         "quantile(0.5, oracle)",
         "absent_over_time(oracle[20s])",
     ] {
-        let (answer, cost) = whole(&nodes[0], expression)?;
+        let (result, stats) = result_and_stats(&nodes[0], expression)?;
         for node in &nodes[1..] {
-            let (other, _) = whole(node, expression)?;
-            ensure!(answer == other, "{expression}: {answer}\n!=\n{other}");
+            let (other, _) = result_and_stats(node, expression)?;
+            ensure!(result == other, "{expression}: {result}\n!=\n{other}");
         }
-        ensure!(cost["nodes"] == 3 && cost["fragments"] == 2, "{expression} went to the others: {cost}");
-        let moved = cost["movedSeries"].as_u64().context("movedSeries")?;
+        ensure!(
+            stats["nodes"] == 3 && stats["fragments"] == 2,
+            "{expression} ran on the other nodes: {stats}"
+        );
+        let moved = stats["movedSeries"].as_u64().context("movedSeries")?;
         let pushed = !expression.starts_with("absent_over_time");
-        ensure!((moved == 0) == pushed, "{expression}: {moved} series moved: {cost}");
+        ensure!((moved == 0) == pushed, "{expression}: {moved} series moved: {stats}");
     }
-    let (count, _) = whole(&nodes[1], "count(oracle)")?;
+    let (count, _) = result_and_stats(&nodes[1], "count(oracle)")?;
     ensure!(count.contains(&format!("\"{SERIES}\"")), "{count}");
-    // Raw series travel, each once.
+
+    // Queries for raw series transfer each series once.
     for node in &nodes {
-        ensure!(writer.check(node)? as u64 == SERIES * ROUNDS as u64);
-        let values = node.api("/api/v1/label/n/values?match[]=oracle")?;
+        ensure!(writer.check_stored_samples(node)? as u64 == SERIES * ROUNDS as u64);
+        let values = node.get_api_data("/api/v1/label/n/values?match[]=oracle")?;
         ensure!(values.as_array().is_some_and(|all| all.len() as u64 == SERIES), "{values}");
     }
 
-    // A node away: its shards are missing, and named; what needs none of them is answered.
-    let gone = nodes.remove(2);
-    gone.kill()?;
-    let (code, body) = nodes[0].get(&path(&writer, "sum(oracle)"))?;
+    // With one node down, a query that needs its shards fails with an error that names them.
+    let victim = nodes.remove(2);
+    victim.kill()?;
+    let (code, body) = nodes[0].get(&query_path(&writer, "sum(oracle)"))?;
     ensure!(code == 503 && body.contains("shard"), "{code} {body}");
-    // It comes back, at another address, and so do the answers.
-    let (back, _) = three::spawn(folder.path(), "c", Some(&address), FLAGS)?;
-    nodes.push(back);
+
+    // Queries succeed again after the node restarts at another address.
+    let (restarted, _) = three::spawn(dir.path(), "c", Some(&address), FLAGS)?;
+    nodes.push(restarted);
     nodes[2].wait_until_ready()?;
-    nodes[0].eventually(PATIENCE, "all shards answer again", |node| {
-        let (code, body) = node.get(&path(&writer, "count(oracle)"))?;
+    nodes[0].eventually(CLUSTER_TIMEOUT, "all shards respond again", |node| {
+        let (code, body) = node.get(&query_path(&writer, "count(oracle)"))?;
         Ok((code == 200 && body.contains(&format!("\"{SERIES}\""))).then_some(()))
     })?;
     for node in &nodes {
-        writer.check(node)?;
+        writer.check_stored_samples(node)?;
     }
     Ok(())
 }

@@ -4,124 +4,142 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::Answer;
+use benches::http::HttpResponse;
 use model::seam::{Clock as _, SystemClock};
-use tests::cluster::{PATIENCE, is_whole, leaders, status};
+use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, shard_leaders};
 use tests::node::Node;
-use tests::power::{Disk, missing};
-use tests::remote_write::{Series, body_v2};
+use tests::power::{Disk, missing_prerequisite};
+use tests::remote_write::{Series, encode_v2};
 use tests::{three, tier};
 
-/// Series of a request, each with that many bytes of labels, so that logs grow fast.
+/// The number of series per request. Each has `LABEL_BYTES` bytes of labels, so that the WALs grow
+/// fast.
 const SERIES: u64 = 400;
 const LABEL_BYTES: usize = 4_000;
-/// A refusal at once.
-const AT_ONCE: Duration = Duration::from_secs(2);
+/// The maximum latency of a rejection that counts as immediate.
+const MAX_REJECTION_TIME: Duration = Duration::from_secs(2);
 
-/// A request of series that nobody has seen.
-fn request(number: u64, stamp: i64) -> Result<Vec<u8>> {
+/// Returns a compressed write request whose series are unique to `number`.
+fn new_series_request(number: u64, timestamp: i64) -> Result<Vec<u8>> {
     let mut state = number + 1;
-    let all: Vec<Series> = (0..SERIES)
+    let series: Vec<Series> = (0..SERIES)
         .map(|n| {
             let mut text = String::with_capacity(LABEL_BYTES + 16);
             while text.len() < LABEL_BYTES {
                 state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
                 text.push_str(&format!("{state:016x}"));
             }
-            let of =
+            let base_labels =
                 [("__name__", "long"), ("instance", "a"), ("job", "j"), ("n", &*format!("{number}-{n}"))];
-            let labels: Vec<(&str, &str)> = of.into_iter().chain([("text", &*text)]).collect();
-            Series::of(&labels).float(stamp, n as f64)
+            let labels: Vec<(&str, &str)> = base_labels.into_iter().chain([("text", &*text)]).collect();
+            Series::from_labels(&labels).with_float(timestamp, n as f64)
         })
         .collect();
-    snap::raw::Encoder::new().compress_vec(&body_v2(&all)).context("compressing")
+    snap::raw::Encoder::new().compress_vec(&encode_v2(&series)).context("compressing")
 }
 
 #[test]
-fn timed_a_majority_with_full_logs_refuses_writes_at_once_and_resumes() -> Result<()> {
-    if !tier("root", missing()) {
+fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Result<()> {
+    if !tier("root", missing_prerequisite()) {
         return Ok(());
     }
+
     let disks = [Disk::new(400)?, Disk::new(400)?, Disk::new(400)?];
     let names = ["north", "east", "west"];
     let flags = ["--cluster.shards=1", "--storage.min-free=4MiB"];
-    let (first, address) = three::spawn(&disks[0].root(), names[0], None, &flags)?;
+    let (first, address) = three::spawn(&disks[0].mount_point(), names[0], None, &flags)?;
     let mut nodes = vec![first];
-    for at in [1, 2] {
-        nodes.push(three::spawn(&disks[at].root(), names[at], Some(&address), &flags)?.0);
+    for i in [1, 2] {
+        nodes.push(three::spawn(&disks[i].mount_point(), names[i], Some(&address), &flags)?.0);
     }
     for node in &mut nodes {
         node.wait_until_ready()?;
     }
-    nodes[0].eventually(PATIENCE, "the cluster is whole", is_whole)?;
-    let fresh = benches::process::disk_bytes(&disks[0].root())?;
-    ensure!(fresh < 56 << 20, "a fresh folder takes {fresh} bytes of a small disk");
+    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+    let initial_bytes = benches::process::disk_usage_bytes(&disks[0].mount_point())?;
+    ensure!(initial_bytes < 56 << 20, "a new data directory takes {initial_bytes} bytes of a small disk");
+
     let clock = SystemClock::new();
-    let stamp = clock.now_ms();
+    let timestamp = clock.now_ms();
     let mut number = 0;
-    let mut write = |node: &Node| -> Result<(Answer, Duration)> {
+    let mut write = |node: &Node| -> Result<(HttpResponse, Duration)> {
         number += 1;
-        let body = request(number, stamp)?;
+        let body = new_series_request(number, timestamp)?;
         let headers = [
             ("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v2.Request"),
             ("Content-Encoding", "snappy"),
             ("X-Prometheus-Remote-Write-Version", "2.0.0"),
         ];
-        let asked = clock.monotonic();
-        let answer = node.client().exchange("POST", "/api/v1/write", &headers, &body)?;
-        Ok((answer, clock.monotonic() - asked))
+        let sent_at = clock.monotonic_time();
+        let response = node.client().send_request("POST", "/api/v1/write", &headers, &body)?;
+        Ok((response, clock.monotonic_time() - sent_at))
     };
+
     ensure!(write(&nodes[0])?.0.status == 204, "there is space");
-    let leader = leaders(&nodes[0])?.context("a leader")?.remove(0);
-    let mut full = Vec::new();
-    for (at, node) in nodes.iter().enumerate() {
-        if status(node)?["node"].as_str() != Some(&*leader) {
-            full.push(at);
+    let leader = shard_leaders(&nodes[0])?.context("a leader")?.remove(0);
+    let mut followers = Vec::new();
+    for (i, node) in nodes.iter().enumerate() {
+        if fetch_status(node)?["node"].as_str() != Some(&*leader) {
+            followers.push(i);
         }
     }
-    for at in &full {
-        disks[*at].fill()?;
+    for i in &followers {
+        disks[*i].fill()?;
     }
-    // What their logs keep in reserve is used up first.
+
+    // The followers first use up the space that their WALs keep in reserve.
     let mut stored = 1;
-    let (refused, took) = loop {
-        ensure!(clock.monotonic() < PATIENCE, "nothing was refused, {stored} requests were stored");
-        let (answer, took) = write(&nodes[full[0]])?;
-        if answer.status != 204 {
-            break (answer, took);
+    let (rejection, took) = loop {
+        ensure!(
+            clock.monotonic_time() < CLUSTER_TIMEOUT,
+            "nothing was rejected, {stored} requests were stored"
+        );
+        let (response, took) = write(&nodes[followers[0]])?;
+        if response.status != 204 {
+            break (response, took);
         }
         stored += 1;
     };
-    ensure!(stored > 10, "its log took only {stored} requests");
-    let says = |answer: &Answer| {
-        let text = String::from_utf8_lossy(&answer.body);
-        let named = full.iter().all(|at| text.contains(names[*at]));
-        answer.status == 503
+    ensure!(stored > 10, "the WAL accepted only {stored} requests");
+
+    let is_expected_rejection = |response: &HttpResponse| {
+        let text = String::from_utf8_lossy(&response.body);
+        let names_followers = followers.iter().all(|i| text.contains(names[*i]));
+        response.status == 503
             && text.contains("shard 1")
             && text.contains("no disk space")
-            && named
-            && answer.header("retry-after").is_some()
+            && names_followers
+            && response.header("retry-after").is_some()
     };
-    ensure!(says(&refused) && took < AT_ONCE, "I15, I11: {took:?} {refused:?}");
-    // Whoever is asked; and what was stored is read.
+    ensure!(
+        is_expected_rejection(&rejection) && took < MAX_REJECTION_TIME,
+        "I15, I11: {took:?} {rejection:?}"
+    );
+
+    // Every node rejects writes, and stored samples remain readable.
     for node in &nodes {
-        let (refused, took) = write(node)?;
-        ensure!(says(&refused) && took < AT_ONCE, "I15, I11: {took:?} {refused:?}");
+        let (rejection, took) = write(node)?;
+        ensure!(
+            is_expected_rejection(&rejection) && took < MAX_REJECTION_TIME,
+            "I15, I11: {took:?} {rejection:?}"
+        );
     }
-    let count = |node: &Node| node.value("count(long)", Some(stamp as f64 / 1e3));
-    ensure!(count(&nodes[0])?.is_some_and(|n| n >= (stored * SERIES) as f64), "I1: reads go on");
-    for at in &full {
-        disks[*at].free()?;
+    let count = |node: &Node| node.query_value("count(long)", Some(timestamp as f64 / 1e3));
+    ensure!(count(&nodes[0])?.is_some_and(|n| n >= (stored * SERIES) as f64), "I1: reads still work");
+
+    for i in &followers {
+        disks[*i].remove_filler()?;
     }
-    let begun = clock.monotonic();
+    let freed_at = clock.monotonic_time();
     while write(&nodes[0])?.0.status != 204 {
-        ensure!(clock.monotonic() - begun < PATIENCE, "writes do not go on");
+        ensure!(clock.monotonic_time() - freed_at < CLUSTER_TIMEOUT, "writes do not resume");
         std::thread::yield_now();
     }
     println!(
-        "{stored} requests stored, refused after {took:?}, writes {:?} after there was space",
-        clock.monotonic() - begun
+        "{stored} requests stored, rejected after {took:?}, writes {:?} after there was space",
+        clock.monotonic_time() - freed_at
     );
+
     stored += 1;
     for node in &nodes {
         ensure!(count(node)?.is_some_and(|n| n >= (stored * SERIES) as f64), "I1");

@@ -9,67 +9,70 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tests::cluster::{Cluster, Options};
 use tests::node::Node;
-use tests::peer::{Helper, of_prometheus3};
-use tests::remote_write::{Series, Version, body_v1, body_v2, send};
-use tests::sink::mock;
+use tests::peer::{ChildGuard, prometheus3_binary};
+use tests::remote_write::{Series, Version, encode_v1, encode_v2, send};
+use tests::sink::start_mock_server;
 
 const INTERVAL_MS: i64 = 5000;
-/// Detects a hang.
+/// A generous timeout that is only meant to detect a hang.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn get(node: &Node, tenant: &str, path: &str) -> Result<Value> {
+fn get_json(node: &Node, tenant: &str, path: &str) -> Result<Value> {
     let (status, body) = node.client().request("GET", path, &[("X-Scope-OrgID", tenant)], &[])?;
     ensure!(status == 200, "{path}: {status} {}", String::from_utf8_lossy(&body));
     Ok(serde_json::from_slice(&body)?)
 }
 
 fn query(node: &Node, tenant: &str, expression: &str) -> Result<Vec<Value>> {
-    let response = get(node, tenant, &format!("/api/v1/query?query={}", encoded(expression)))?;
+    let response = get_json(node, tenant, &format!("/api/v1/query?query={}", percent_encode(expression)))?;
     response["data"]["result"].as_array().cloned().context("a result")
 }
 
 /// Adds `shift` to the timestamps of a remote write 1.0 message, in which samples are at `depth` 2.
 fn shift_timestamps(message: &mut [u8], depth: usize, shift: i64) {
-    let mut at = 0;
-    while at < message.len() {
-        let (field, wire_type) = (message[at] >> 3, message[at] & 7);
-        at += 1;
+    let mut offset = 0;
+    while offset < message.len() {
+        let (field, wire_type) = (message[offset] >> 3, message[offset] & 7);
+        offset += 1;
         if wire_type == 1 {
-            at += 8;
+            offset += 8;
             continue;
         }
-        let (number, length) = model::varint::read(&message[at..]).expect("a varint");
+
+        let (number, length) = model::varint::read(&message[offset..]).expect("a varint");
         if (depth, field) == (2, 2) {
             let shifted = number.wrapping_add_signed(shift);
-            for (index, byte) in message[at..at + length].iter_mut().enumerate() {
+            for (index, byte) in message[offset..offset + length].iter_mut().enumerate() {
                 *byte = *byte & 0x80 | (shifted >> (7 * index)) as u8 & 0x7f;
             }
         }
-        at += length;
+
+        offset += length;
         if wire_type == 2 {
             if matches!((depth, field), (0, 1) | (1, 2)) {
-                shift_timestamps(&mut message[at..at + number as usize], depth + 1, shift);
+                shift_timestamps(&mut message[offset..offset + number as usize], depth + 1, shift);
             }
-            at += number as usize;
+            offset += number as usize;
         }
     }
 }
 
-/// A Prometheus, and the load balancer through which it writes.
+/// One Prometheus of an HA pair, and the load balancer through which it writes.
 struct Replica {
     name: &'static str,
     dir: PathBuf,
-    process: Option<Helper>,
+    process: Option<ChildGuard>,
     is_cut_off: Arc<AtomicBool>,
 }
 
 impl Replica {
-    /// Go ignores libfaketime, so the load balancer sets the clock `skew_ms` ahead.
+    /// Go ignores libfaketime, so the load balancer simulates clock skew by adding `skew_ms` to all
+    /// timestamps.
     fn new(
         dir: &Path,
         fault: Fault,
@@ -79,25 +82,27 @@ impl Replica {
         skew_ms: i64,
     ) -> Result<Self> {
         let is_cut_off = Arc::new(AtomicBool::new(false));
-        let (cut, nodes, turn) = (Arc::clone(&is_cut_off), nodes.to_vec(), AtomicUsize::new(0));
-        let balancer = mock(move |_, packed| {
-            if cut.load(Ordering::Relaxed) {
+        let (cut_off, nodes, next_node) = (Arc::clone(&is_cut_off), nodes.to_vec(), AtomicUsize::new(0));
+        let balancer = start_mock_server(move |_, compressed| {
+            if cut_off.load(Ordering::Relaxed) {
                 return (503, "cut off".into());
             }
-            let mut body = snap::raw::Decoder::new().decompress_vec(packed).expect("snappy");
+            let mut body = snap::raw::Decoder::new().decompress_vec(compressed).expect("snappy");
             shift_timestamps(&mut body, 0, skew_ms);
-            let node = &nodes[turn.fetch_add(1, Ordering::Relaxed) % nodes.len()];
-            let mut client = Client::new(node).with_patience(Duration::from_secs(30));
+            let node = &nodes[next_node.fetch_add(1, Ordering::Relaxed) % nodes.len()];
+            let mut client = Client::new(node).with_read_timeout(Duration::from_secs(30));
             let response = send(&mut client, Version::V1, Some(fault.tenant()), &body);
             response
                 .map_or_else(|error| (502, error.to_string()), |response| (response.status, response.text))
         })?;
+
         let dir = dir.join(format!("{}-{name}", fault.tenant()));
         std::fs::create_dir(&dir)?;
         let labels = match fault {
             Fault::Kill => json!({"prometheus": "monitoring/k8s", "prometheus_replica": name}),
             Fault::Pause | Fault::Delay => json!({"cluster": "eu", "__replica__": name}),
         };
+
         let config = json!({
             "global": {"scrape_interval": format!("{INTERVAL_MS}ms"), "external_labels": labels},
             "scrape_configs": [{
@@ -113,12 +118,12 @@ impl Replica {
     fn start(&mut self, binary: &str) -> Result<()> {
         let mut command = Command::new(binary);
         command.current_dir(&self.dir).arg("--web.listen-address=127.0.0.1:0").stderr(Stdio::null());
-        self.process = Some(Helper(command.spawn()?));
+        self.process = Some(ChildGuard(command.spawn()?));
         Ok(())
     }
 
     fn signal(&self, name: &str) -> Result<()> {
-        let pid = self.process.as_ref().context("it runs")?.0.id().to_string();
+        let pid = self.process.as_ref().context("the replica is running")?.0.id().to_string();
         ensure!(Command::new("kill").args([name, &pid]).status()?.success());
         Ok(())
     }
@@ -134,38 +139,40 @@ enum Fault {
 impl Fault {
     const ALL: [Self; 3] = [Self::Kill, Self::Pause, Self::Delay];
 
-    /// Each fault has a pair of its own, so that they run at the same time.
+    /// Returns the tenant of the fault's HA pair. Each fault has a separate pair, so that they can
+    /// run concurrently.
     fn tenant(self) -> &'static str {
         ["killed", "paused", "delayed"][self as usize]
     }
 
-    fn set(self, replica: &mut Replica, is_on: bool, binary: &str) -> Result<()> {
+    fn set_active(self, replica: &mut Replica, is_active: bool, binary: &str) -> Result<()> {
         match self {
-            Self::Kill if is_on => replica.process = None,
+            Self::Kill if is_active => replica.process = None,
             Self::Kill => replica.start(binary)?,
-            Self::Pause => replica.signal(if is_on { "-STOP" } else { "-CONT" })?,
-            Self::Delay => replica.is_cut_off.store(is_on, Ordering::Relaxed),
+            Self::Pause => replica.signal(if is_active { "-STOP" } else { "-CONT" })?,
+            Self::Delay => replica.is_cut_off.store(is_active, Ordering::Relaxed),
         }
         Ok(())
     }
 }
 
-/// Waits until `holds` for the pair of every fault, and returns their status.
+/// Waits until `condition` holds for the pair of every fault, and returns the status of each pair.
 fn wait_for_pairs(
     cluster: &Cluster,
-    what: &str,
-    holds: impl Fn(Fault, &Value) -> bool,
+    description: &str,
+    condition: impl Fn(Fault, &Value) -> bool,
 ) -> Result<Vec<Value>> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let node = cluster.node(cluster.running()[0])?;
-        let status =
-            |fault: Fault| Ok(get(node, fault.tenant(), "/api/v1/status/ha")?["data"]["pairs"][0].clone());
+        let node = cluster.node(cluster.running_nodes()[0])?;
+        let status = |fault: Fault| {
+            Ok(get_json(node, fault.tenant(), "/api/v1/status/ha")?["data"]["pairs"][0].clone())
+        };
         let pairs = Fault::ALL.map(status).into_iter().collect::<Result<Vec<_>>>()?;
-        if Fault::ALL.iter().zip(&pairs).all(|(fault, pair)| holds(*fault, pair)) {
+        if Fault::ALL.iter().zip(&pairs).all(|(fault, pair)| condition(*fault, pair)) {
             return Ok(pairs);
         }
-        ensure!(Instant::now() < deadline, "{what}: {pairs:#?}");
+        ensure!(Instant::now() < deadline, "{description}: {pairs:#?}");
         std::thread::sleep(Duration::from_millis(250));
     }
 }
@@ -174,25 +181,28 @@ fn wait_for_pairs(
 fn wait_until_redundant(cluster: &Cluster) -> Result<Vec<Value>> {
     let after = model::time::format_rfc3339(SystemClock::new().now_ms() + 2 * INTERVAL_MS);
     wait_for_pairs(cluster, "both replicas write", |_, pair| {
-        (0..2).all(|at| pair["replicas"][at]["lastSeen"].as_str().is_some_and(|seen| *seen > *after))
+        (0..2).all(|i| pair["replicas"][i]["lastSeen"].as_str().is_some_and(|seen| *seen > *after))
             && pair["activeReplica"].is_string()
     })
 }
 
 #[test]
-fn timed_pairs_of_prometheus_servers_lose_and_double_nothing_under_faults() -> Result<()> {
-    let binary = of_prometheus3("prometheus");
+fn timed_pairs_of_prometheus_servers_lose_and_duplicate_nothing_under_faults() -> Result<()> {
+    let binary = prometheus3_binary("prometheus");
     if !tests::tier("peers", binary.clone().err()) {
         return Ok(());
     }
+
     let (binary, dir) = (binary.map_err(anyhow::Error::msg)?, tempfile::tempdir()?);
     let mut cluster =
         Cluster::start(Options { flags: vec!["--tenancy.enabled".into()], ..Options::new(37) })?;
-    for at in 0..3 {
-        cluster.configure(at, "isobar: {ha: {enabled: true}}\n")?;
+    for i in 0..3 {
+        cluster.configure(i, "isobar: {ha: {enabled: true}}\n")?;
     }
+
     let started = Instant::now();
-    let target = mock(move |_, _| (200, format!("orders_total {}\n", started.elapsed().as_millis())))?;
+    let target =
+        start_mock_server(move |_, _| (200, format!("orders_total {}\n", started.elapsed().as_millis())))?;
     let mut pairs = Vec::new();
     for fault in Fault::ALL {
         let replica = |name, skew| Replica::new(dir.path(), fault, name, &target, &cluster.addresses, skew);
@@ -202,12 +212,12 @@ fn timed_pairs_of_prometheus_servers_lose_and_double_nothing_under_faults() -> R
     }
     wait_for_pairs(&cluster, "both replicas have written", |_, pair| pair["replicas"][1].is_object())?;
 
-    // The second round strikes the other replica, and the leaders of all shards in turn.
+    // The first round fails the active replica of each pair, and the second round the other one.
     for round in 0..2 {
         let before = wait_until_redundant(&cluster)?;
         let active = |fault: Fault| usize::from(before[fault as usize]["activeReplica"] == "b");
         for (fault, pair) in Fault::ALL.into_iter().zip(&mut pairs) {
-            fault.set(&mut pair[active(fault)], true, &binary)?;
+            fault.set_active(&mut pair[active(fault)], true, &binary)?;
         }
         let after = wait_for_pairs(&cluster, "a failover", |fault, pair| {
             pair["activeReplica"] == pairs[fault as usize][1 - active(fault)].name
@@ -215,20 +225,23 @@ fn timed_pairs_of_prometheus_servers_lose_and_double_nothing_under_faults() -> R
         for (fault, pair) in Fault::ALL.into_iter().zip(&mut pairs) {
             let failover = &after[fault as usize]["lastFailover"];
             assert_eq!(failover["from"], pair[active(fault)].name, "round {round}, {fault:?}: {failover}");
-            fault.set(&mut pair[active(fault)], false, &binary)?;
+            fault.set_active(&mut pair[active(fault)], false, &binary)?;
         }
     }
-    let mut kept_leader: Vec<_> = cluster.leaders(0)?.into_iter().map(Some).collect();
-    while let Some(leader) = kept_leader.iter().flatten().next().copied() {
-        let leaders = cluster.leaders(0)?;
+
+    // Kill leaders until the leader of every shard has changed.
+    let mut unchanged_leaders: Vec<_> = cluster.shard_leaders(0)?.into_iter().map(Some).collect();
+    while let Some(leader) = unchanged_leaders.iter().flatten().next().copied() {
+        let leaders = cluster.shard_leaders(0)?;
         cluster.kill(leader)?;
-        for (kept, now) in kept_leader.iter_mut().zip(leaders) {
-            *kept = kept.filter(|before| *before != leader && *before == now);
+        for (kept, current) in unchanged_leaders.iter_mut().zip(leaders) {
+            *kept = kept.filter(|before| *before != leader && *before == current);
         }
         wait_until_redundant(&cluster)?;
-        cluster.restart()?;
-        cluster.wait_whole(TIMEOUT)?;
+        cluster.restart_stopped()?;
+        cluster.wait_until_healthy(TIMEOUT)?;
     }
+
     let end_ms = SystemClock::new().now_ms();
     wait_until_redundant(&cluster)?;
 
@@ -240,25 +253,27 @@ fn timed_pairs_of_prometheus_servers_lose_and_double_nothing_under_faults() -> R
             4,
             "no replica label: {series:?}"
         );
+
         let samples = series[0]["values"].as_array().context("samples")?;
         let times: Vec<_> = samples.iter().map(|sample| (sample[0].as_f64().unwrap() * 1e3) as i64).collect();
-        let distances: Vec<_> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
-        println!("{fault:?}: distances of samples, ms: {distances:?}");
+        let intervals: Vec<_> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
+        println!("{fault:?}: distances of samples, ms: {intervals:?}");
         assert!(times[times.len() - 1] > end_ms - INTERVAL_MS, "{fault:?}: {times:?}");
         assert!(
-            distances.iter().all(|distance| *distance <= 3 * INTERVAL_MS),
-            "{fault:?}: a gap: {distances:?}"
+            intervals.iter().all(|interval| *interval <= 3 * INTERVAL_MS),
+            "{fault:?}: a gap: {intervals:?}"
         );
-        // A Prometheus that resumes scrapes at once, and again on schedule.
-        let hurried = distances.iter().filter(|distance| **distance < INTERVAL_MS * 9 / 10).count();
+
+        // A Prometheus that resumes after a pause scrapes immediately, and then again on schedule.
+        let too_close = intervals.iter().filter(|interval| **interval < INTERVAL_MS * 9 / 10).count();
         assert!(
-            hurried <= 2 * usize::from(matches!(fault, Fault::Pause)),
-            "{fault:?}: doubled: {distances:?}"
+            too_close <= 2 * usize::from(matches!(fault, Fault::Pause)),
+            "{fault:?}: duplicates: {intervals:?}"
         );
         let resets = query(cluster.node(0)?, fault.tenant(), "resets(orders_total[1h])")?;
         assert_eq!(resets[0]["value"][1], "0", "{fault:?}: {samples:?}");
     }
-    assert_eq!(cluster.panics(), [""; 0]);
+    assert_eq!(cluster.logged_panics(), [""; 0]);
     Ok(())
 }
 
@@ -270,20 +285,25 @@ fn a_pair_is_reported_while_deduplication_is_off_and_merged_after_a_reload() -> 
     let flags =
         [&format!("--config.file={}", config.display()), "--web.enable-lifecycle", "--tenancy.enabled"];
     let mut node = Node::start(&dir.path().join("data"), &flags)?;
+
     let now = SystemClock::new().now_ms();
     // Each request also has a series that belongs to no pair.
     let write = |node: &Node, name: &str, version| -> Result<()> {
-        for (replica, at) in [("a", -30_000), ("b", -23_000), ("a", -15_000), ("b", -8000)] {
+        for (replica, offset) in [("a", -30_000), ("b", -23_000), ("a", -15_000), ("b", -8000)] {
             let labels = [("__name__", name), ("job", "shop"), ("cluster", "eu"), ("__replica__", replica)];
-            let own = [("__name__", "plain"), ("job", "shop"), ("of", name), ("cluster", "eu")];
-            let all = [Series::of(&own).float(now + at, 1.0), Series::of(&labels).float(now + at, 1.0)];
-            let body = if version == Version::V1 { body_v1(&all) } else { body_v2(&all) };
+            let plain = [("__name__", "plain"), ("job", "shop"), ("of", name), ("cluster", "eu")];
+            let series = [
+                Series::from_labels(&plain).with_float(now + offset, 1.0),
+                Series::from_labels(&labels).with_float(now + offset, 1.0),
+            ];
+            let body = if version == Version::V1 { encode_v1(&series) } else { encode_v2(&series) };
             let response = send(&mut node.client(), version, Some("team"), &body)?;
             assert_eq!(response.status, 204, "{}", response.text);
             assert_eq!(response.written, (version == Version::V2).then_some([2, 0, 0]));
         }
         Ok(())
     };
+
     let counts = |node: &Node, selector: &str| -> Result<Vec<Value>> {
         let result = query(node, "team", &format!("count_over_time({selector}[1h])"))?;
         Ok(result.iter().map(|series| series["value"][1].clone()).collect())
@@ -291,8 +311,8 @@ fn a_pair_is_reported_while_deduplication_is_off_and_merged_after_a_reload() -> 
 
     write(&node, "before", Version::V1)?;
     assert_eq!(counts(&node, "before")?, ["2", "2"]);
-    node.wait_for("isobar.ha.enabled is off")?;
-    let status = get(&node, "team", "/api/v1/status/ha")?;
+    node.wait_for_log("isobar.ha.enabled is off")?;
+    let status = get_json(&node, "team", "/api/v1/status/ha")?;
     assert_eq!(
         (&status["data"]["enabled"], &status["data"]["pairs"][0]["deduplicated"]),
         (&json!(false), &json!(false))
@@ -306,19 +326,21 @@ fn a_pair_is_reported_while_deduplication_is_off_and_merged_after_a_reload() -> 
     };
     let (status, error) = reload("isobar: {ha: {enabled: true, replica_label: instance}}")?;
     assert!(status == 500 && error.contains("would merge different series"), "{status} {error}");
+
     assert_eq!(reload("isobar: {ha: {enabled: true}}")?.0, 200);
     write(&node, "before", Version::V1)?;
     assert_eq!(counts(&node, "before{__replica__=''}")?, ["2"], "cached series follow the new setting");
     write(&node, "after", Version::V2)?;
     assert_eq!(counts(&node, "after")?, ["2"]);
     assert_eq!(counts(&node, "plain{of='after'}")?, ["4"]);
-    let status = get(&node, "team", "/api/v1/status/ha")?;
+
+    let status = get_json(&node, "team", "/api/v1/status/ha")?;
     let pairs = status["data"]["pairs"].as_array().context("pairs")?;
     assert_eq!(
         (pairs.len(), &pairs[0]["labels"], &pairs[0]["activeReplica"]),
         (1, &json!({"cluster": "eu"}), &json!("a"))
     );
-    assert_eq!(get(&node, "other", "/api/v1/status/ha")?["data"]["pairs"], json!([]));
+    assert_eq!(get_json(&node, "other", "/api/v1/status/ha")?["data"]["pairs"], json!([]));
     assert!(node.get("/metrics")?.1.contains("\nisobar_ha_deduplicated_samples_total 4\n"));
     Ok(())
 }

@@ -8,15 +8,15 @@ use benches::http::Client;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::json;
 use tests::node::Node;
-use tests::peer::{of_prometheus3, start_prometheus};
-use tests::remote_write::{Series, Version, body_v1, send};
+use tests::peer::{prometheus3_binary, start_prometheus};
+use tests::remote_write::{Series, Version, encode_v1, send};
 
 const INTERVAL_MS: i64 = 15_000;
 const TARGETS: usize = 20;
 const ROUNDS: i64 = 12;
-/// The first round without replica `a`.
-const FAILURE: i64 = 7;
-/// Detects a hang.
+/// The first round in which replica `a` no longer writes.
+const FAILURE_ROUND: i64 = 7;
+/// A generous timeout that is only meant to detect a hang.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 fn start_node(directory: &Path, config: &serde_json::Value) -> Result<Node> {
@@ -38,22 +38,24 @@ fn relay_config(store: &Node) -> serde_json::Value {
     json!({"remote_write": [{"url": format!("http://{}/api/v1/write", store.address), "queue_config": queue}]})
 }
 
-/// Writes both replicas and a series of no pair to `relay`, and checks what reaches `store`.
+/// Writes the samples of both replicas and an unpaired series to `relay`, and checks which samples
+/// reach `store`.
 fn check_relay(relay: &str, store: &mut Node) -> Result<()> {
     let mut client = Client::new(relay);
     let mut write = |series: &[Series]| -> Result<()> {
-        let response = send(&mut client, Version::V1, None, &body_v1(series))?;
+        let response = send(&mut client, Version::V1, None, &encode_v1(series))?;
         ensure!(response.status == 204, "{}", response.text);
         Ok(())
     };
+
     // Prometheus forwards only samples that are newer than its remote write queue.
     let begin = SystemClock::new().now_ms() + 1000;
     for round in 0..ROUNDS {
         // The standby's sample arrives before the one that covers it.
         for (replica, offset) in
-            [("b", 7000), ("a", 0)].into_iter().filter(|(name, _)| *name == "b" || round < FAILURE)
+            [("b", 7000), ("a", 0)].into_iter().filter(|(name, _)| *name == "b" || round < FAILURE_ROUND)
         {
-            let at = begin + round * INTERVAL_MS + offset;
+            let timestamp = begin + round * INTERVAL_MS + offset;
             let series = |target: usize| {
                 let instance = target.to_string();
                 let labels = [
@@ -62,27 +64,32 @@ fn check_relay(relay: &str, store: &mut Node) -> Result<()> {
                     ("cluster", "eu"),
                     ("instance", &instance),
                 ];
-                Series::of(&labels).float(at, (at - begin) as f64)
+                Series::from_labels(&labels).with_float(timestamp, (timestamp - begin) as f64)
             };
             write(&(0..TARGETS).map(series).collect::<Vec<_>>())?;
         }
-        write(&[Series::of(&[("__name__", "unrelated")]).float(begin + round * INTERVAL_MS, 1.0)])?;
+        write(&[
+            Series::from_labels(&[("__name__", "unrelated")]).with_float(begin + round * INTERVAL_MS, 1.0)
+        ])?;
     }
 
     let end = (begin + ROUNDS * INTERVAL_MS) as f64 / 1000.0;
     store.eventually(TIMEOUT, "the relay has delivered everything", |store| {
-        Ok(store.value("count_over_time(unrelated[1h])", Some(end))?.filter(|count| *count == ROUNDS as f64))
+        Ok(store
+            .query_value("count_over_time(unrelated[1h])", Some(end))?
+            .filter(|count| *count == ROUNDS as f64))
     })?;
     let last = (ROUNDS - 1) * INTERVAL_MS + 7000;
     store.eventually(TIMEOUT, "the standby has taken over", |store| {
         Ok(store
-            .value(&format!("count(ms_total == {last})"), Some(end))?
+            .query_value(&format!("count(ms_total == {last})"), Some(end))?
             .filter(|count| *count == TARGETS as f64))
     })?;
-    let response = store.api(&format!("/api/v1/query?query=ms_total%5B1h%5D&time={end}"))?;
-    let all = response["result"].as_array().context("series")?;
-    assert_eq!(all.len(), TARGETS);
-    for series in all {
+
+    let response = store.get_api_data(&format!("/api/v1/query?query=ms_total%5B1h%5D&time={end}"))?;
+    let stored_series = response["result"].as_array().context("series")?;
+    assert_eq!(stored_series.len(), TARGETS);
+    for series in stored_series {
         let value = |sample: &serde_json::Value| sample[1].as_str()?.parse::<i64>().ok();
         let values = series["values"].as_array().and_then(|samples| samples.iter().map(value).collect());
         let values: Vec<i64> = values.context("values")?;
@@ -94,22 +101,23 @@ fn check_relay(relay: &str, store: &mut Node) -> Result<()> {
 
 #[test]
 fn a_pair_is_deduplicated_behind_a_prometheus() -> Result<()> {
-    let binary = of_prometheus3("prometheus");
+    let binary = prometheus3_binary("prometheus");
     if !tests::tier("peers", binary.clone().err()) {
         return Ok(());
     }
     let (binary, directory) = (binary.map_err(anyhow::Error::msg)?, tempfile::tempdir()?);
     let mut store = start_store(directory.path())?;
-    let home = directory.path().join("relay");
-    let (_process, relay) = start_prometheus(&binary, &home, "--web.enable-lifecycle")?;
-    std::fs::write(home.join("prometheus.yml"), relay_config(&store).to_string())?;
+    let relay_dir = directory.path().join("relay");
+    let (_process, relay) = start_prometheus(&binary, &relay_dir, "--web.enable-lifecycle")?;
+    std::fs::write(relay_dir.join("prometheus.yml"), relay_config(&store).to_string())?;
     ensure!(Client::new(&relay).request("POST", "/-/reload", &[], &[])?.0 == 200);
 
-    // Its WAL watcher starts asynchronously, and skips what is older than that.
+    // The WAL watcher of Prometheus starts asynchronously and skips samples older than its start.
     store.eventually(TIMEOUT, "Prometheus forwards samples", |store| {
-        let probe = Series::of(&[("__name__", "probe")]).float(SystemClock::new().now_ms(), 1.0);
-        send(&mut Client::new(&relay), Version::V1, None, &body_v1(&[probe]))?;
-        store.value("probe", None)
+        let probe =
+            Series::from_labels(&[("__name__", "probe")]).with_float(SystemClock::new().now_ms(), 1.0);
+        send(&mut Client::new(&relay), Version::V1, None, &encode_v1(&[probe]))?;
+        store.query_value("probe", None)
     })?;
     check_relay(&relay, &mut store)
 }

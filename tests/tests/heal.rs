@@ -4,17 +4,17 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
-use tests::cluster::{PATIENCE, shows_whole, status};
+use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status};
 use tests::node::Node;
 use tests::oracle::Writer;
 use tests::three;
 
 const FLAGS: &[&str] = &["--cluster.shards=2", "--web.enable-admin-api", "--storage.scrub-interval=10s"];
 
-/// The files of a folder whose names end so, the largest first.
-fn files(folder: &Path, suffix: &str) -> Result<Vec<PathBuf>> {
+/// Returns the files in `dir` whose names end with `suffix`, largest first.
+fn files_by_size(dir: &Path, suffix: &str) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().ends_with(suffix) {
             found.push((entry.metadata()?.len(), entry.path()));
@@ -24,76 +24,81 @@ fn files(folder: &Path, suffix: &str) -> Result<Vec<PathBuf>> {
     Ok(found.into_iter().map(|(_, path)| path).collect())
 }
 
-fn flip(path: &Path, at: usize) -> Result<()> {
+fn flip_bit(path: &Path, offset: usize) -> Result<()> {
     let mut bytes = std::fs::read(path)?;
-    bytes[at] ^= 0x10;
+    bytes[offset] ^= 0x10;
     Ok(std::fs::write(path, bytes)?)
 }
 
-/// What becomes of a node's folder while it does not run.
+/// A kind of corruption that is applied to the data directory of a stopped node.
 #[derive(Clone, Copy, Debug)]
-enum Damage {
-    /// A bit of an entry that only the log has.
-    Entry,
-    /// All of the log is gone.
-    Log,
-    /// A bit of a table of the database.
+enum Corruption {
+    /// A flipped bit in an entry that exists only in the WAL.
+    WalEntry,
+    /// The whole WAL is deleted.
+    MissingWal,
+    /// A flipped bit in an SST file of the database.
     Table,
-    /// A table is gone.
-    Missing,
-    /// The file that says which files make the database is gone.
-    Current,
+    /// An SST file is deleted.
+    MissingTable,
+    /// The `CURRENT` file, which identifies the files of the database, is deleted.
+    MissingCurrent,
 }
 
-impl Damage {
-    const ALL: [Self; 5] = [Self::Entry, Self::Log, Self::Table, Self::Missing, Self::Current];
+impl Corruption {
+    const ALL: [Self; 5] =
+        [Self::WalEntry, Self::MissingWal, Self::Table, Self::MissingTable, Self::MissingCurrent];
 
-    /// Whether what is in the database matters, so that it has to be stored before.
-    fn is_of_database(self) -> bool {
-        !matches!(self, Self::Entry | Self::Log)
+    /// Whether the corruption affects the database, so that the node must flush its data first.
+    fn affects_database(self) -> bool {
+        !matches!(self, Self::WalEntry | Self::MissingWal)
     }
 
-    fn strike(self, data: &Path) -> Result<()> {
-        let table = || files(&data.join("db"), ".sst")?.into_iter().next().context("a table");
+    fn apply_to(self, data: &Path) -> Result<()> {
+        let table = || files_by_size(&data.join("db"), ".sst")?.into_iter().next().context("a table");
         match self {
-            Self::Entry => {
-                let mut segments = files(&data.join("log"), ".log")?;
+            Self::WalEntry => {
+                let mut segments = files_by_size(&data.join("log"), ".log")?;
                 segments.sort_unstable();
                 for path in segments.iter().rev() {
                     let bytes = std::fs::read(path)?;
-                    let long = |at: &usize| {
-                        bytes[*at..].starts_with(b"iREC")
-                            && u16::from_le_bytes([bytes[at + 8], bytes[at + 9]]) > 100
+                    let is_long_record = |offset: &usize| {
+                        bytes[*offset..].starts_with(b"iREC")
+                            && u16::from_le_bytes([bytes[offset + 8], bytes[offset + 9]]) > 100
                     };
-                    if let Some(at) = (0..bytes.len().saturating_sub(200)).rev().find(long) {
-                        return flip(path, at + 90);
+                    if let Some(offset) = (0..bytes.len().saturating_sub(200)).rev().find(is_long_record) {
+                        return flip_bit(path, offset + 90);
                     }
                 }
                 anyhow::bail!("no entry is long enough")
             }
-            Self::Log => Ok(std::fs::remove_dir_all(data.join("log"))?),
+            Self::MissingWal => Ok(std::fs::remove_dir_all(data.join("log"))?),
             Self::Table => {
                 let path = table()?;
                 let middle = std::fs::metadata(&path)?.len() as usize / 3;
-                flip(&path, middle)
+                flip_bit(&path, middle)
             }
-            Self::Missing => Ok(std::fs::remove_file(table()?)?),
-            Self::Current => Ok(std::fs::remove_file(data.join("db/CURRENT"))?),
+            Self::MissingTable => Ok(std::fs::remove_file(table()?)?),
+            Self::MissingCurrent => Ok(std::fs::remove_file(data.join("db/CURRENT"))?),
         }
     }
 }
 
-fn rounds(writer: &mut Writer, node: &Node, count: usize) -> Result<()> {
-    let (clock, enough) = (SystemClock::new(), writer.acked() + count);
-    while writer.acked() < enough || writer.unknown() > 0 {
-        // What failed is remembered as unknown, and sent again.
+fn send_rounds(writer: &mut Writer, node: &Node, count: usize) -> Result<()> {
+    let (clock, target) = (SystemClock::new(), writer.acked_rounds() + count);
+    while writer.acked_rounds() < target || writer.unknown_round_count() > 0 {
+        // The writer records a failed round as unknown and retries it.
         let _ = writer.send_or_retry(&node.address);
-        ensure!(clock.monotonic() < PATIENCE, "{} of {enough} rounds acknowledged", writer.acked());
+        ensure!(
+            clock.monotonic_time() < CLUSTER_TIMEOUT,
+            "{} of {target} rounds acknowledged",
+            writer.acked_rounds()
+        );
     }
     Ok(())
 }
 
-fn healed(node: &Node) -> Result<u64> {
+fn repaired_corruptions(node: &Node) -> Result<u64> {
     let text = node.get("/metrics")?.1;
     let line = text.lines().find(|line| line.starts_with("isobar_replication_damage_healed_total"));
     let value = line.and_then(|line| line.split_whitespace().nth(1)).context("the metric")?;
@@ -101,39 +106,49 @@ fn healed(node: &Node) -> Result<u64> {
 }
 
 #[test]
-fn each_kind_of_damage_of_a_node_heals_without_a_command() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let (mut nodes, join) = three::start(folder.path(), FLAGS)?;
+fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (mut nodes, join) = three::start(dir.path(), FLAGS)?;
     let mut writer = Writer::new(1, 60);
-    for damage in Damage::ALL {
-        rounds(&mut writer, &nodes[0], 30)?;
+
+    for corruption in Corruption::ALL {
+        send_rounds(&mut writer, &nodes[0], 30)?;
         let victim = nodes.remove(1);
-        if damage.is_of_database() {
+        if corruption.affects_database() {
             ensure!(victim.stop()?.0.success());
         } else {
             victim.kill()?;
         }
-        damage.strike(&folder.path().join("b")).with_context(|| format!("{damage:?}"))?;
-        rounds(&mut writer, &nodes[0], 5)?;
+        corruption.apply_to(&dir.path().join("b")).with_context(|| format!("{corruption:?}"))?;
+        send_rounds(&mut writer, &nodes[0], 5)?;
+
         let clock = SystemClock::new();
-        let (mut victim, _) = three::spawn(folder.path(), "b", Some(&join), FLAGS)?;
-        if matches!(damage, Damage::Table) {
-            // Found by whoever reads it first; then the process starts again, and has another port.
-            victim.wait_for("moved to `damaged/`")?;
+        let (mut victim, _) = three::spawn(dir.path(), "b", Some(&join), FLAGS)?;
+        if matches!(corruption, Corruption::Table) {
+            // The first read detects the corruption. The process then restarts and listens on
+            // another port.
+            victim.wait_for_log("moved to `damaged/`")?;
         }
         victim.wait_until_ready()?;
-        victim.eventually(PATIENCE, "its copies are made anew, and all is whole", |node| {
-            Ok((healed(node)? > 0 && shows_whole(&status(node)?, 3)).then_some(()))
-        })?;
-        println!("{damage:?}: whole after {:?}", clock.monotonic());
+        victim.eventually(
+            CLUSTER_TIMEOUT,
+            "the node's replicas are rebuilt and the cluster is healthy",
+            |node| {
+                Ok((repaired_corruptions(node)? > 0 && is_healthy_status(&fetch_status(node)?, 3))
+                    .then_some(()))
+            },
+        )?;
+        println!("{corruption:?}: healthy after {:?}", clock.monotonic_time());
+
         nodes.insert(1, victim);
         for node in &nodes {
-            writer.check(node).with_context(|| format!("{damage:?}"))?;
+            writer.check_stored_samples(node).with_context(|| format!("{corruption:?}"))?;
         }
     }
-    // Each copy counts: the others may go.
+
+    // The rebuilt replicas count toward the quorum, so another node may fail.
     nodes.remove(0).kill()?;
-    rounds(&mut writer, &nodes[0], 5)?;
-    writer.check(&nodes[0])?;
+    send_rounds(&mut writer, &nodes[0], 5)?;
+    writer.check_stored_samples(&nodes[0])?;
     Ok(())
 }

@@ -13,114 +13,132 @@ mod support;
 
 use anyhow::{Result, ensure};
 use support::*;
-use tests::cluster::{self, PATIENCE, is_whole};
+use tests::cluster::{self, CLUSTER_TIMEOUT, poll_healthy};
 use tests::node::Node;
 use tests::power::{self, Disk};
 use tests::three;
 
 #[test]
-fn results_keep_their_bits_through_sealing_and_power_cuts() -> Result<()> {
-    if !tests::tier("root", power::missing()) {
+fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
+    if !tests::tier("root", power::missing_prerequisite()) {
         return Ok(());
     }
+
     let (mut disk, history) = (Disk::new(1024)?, History::new(8));
-    let data = disk.root().join("data");
+    let data = disk.mount_point().join("data");
     let node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS, OLD_FORMAT])?;
     history.write(&node)?;
-    history.delete(&node, 3)?;
-    let before = history.results(&node)?;
+    history.delete_interval(&node, 3)?;
+    let before = history.query_results(&node)?;
     node.stop()?;
     ensure!(day_files(&data).is_empty() && !has_new_format(&data)?);
+
     for cut in 0..4 {
         let mut node = Node::spawn(&data, &[NO_CONFIG, TWO_SHARDS])?;
-        node.wait_for("wrote a day file")?;
-        disk.cut(node.pid())?;
+        node.wait_for_log("wrote a day file")?;
+        disk.cut_power(node.pid())?;
         drop(node);
-        disk.restore()?;
+        disk.remount()?;
         ensure!(has_new_format(&data)? && !day_files(&data).is_empty(), "after cut {cut}");
     }
-    let mut node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
-    history.check(&node, &before)?;
-    wait_until_sealed(&mut node, &data, 16)?;
-    post(&node, "/api/v1/admin/tsdb/clean_tombstones", "")?;
-    history.check(&node, &before)?;
 
-    let snapshot: serde_json::Value = serde_json::from_str(&post(&node, "/api/v1/admin/tsdb/snapshot", "")?)?;
-    let copy = data.join("snapshots").join(snapshot["data"]["name"].as_str().unwrap_or_default());
-    ensure!(has_new_format(&copy)? && day_files(&copy) == day_files(&data));
-    history.check(&Node::start(&copy, &[NO_CONFIG])?, &before)
+    let mut node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    history.check_results(&node, &before)?;
+    wait_until_sealed(&mut node, &data, 16)?;
+    post_json(&node, "/api/v1/admin/tsdb/clean_tombstones", "")?;
+    history.check_results(&node, &before)?;
+
+    let snapshot: serde_json::Value =
+        serde_json::from_str(&post_json(&node, "/api/v1/admin/tsdb/snapshot", "")?)?;
+    let snapshot_dir = data.join("snapshots").join(snapshot["data"]["name"].as_str().unwrap_or_default());
+    ensure!(has_new_format(&snapshot_dir)? && day_files(&snapshot_dir) == day_files(&data));
+    history.check_results(&Node::start(&snapshot_dir, &[NO_CONFIG])?, &before)
 }
 
 #[test]
-fn nothing_new_is_written_until_all_nodes_agree_and_then_replicas_have_the_same_files() -> Result<()> {
+fn the_new_format_waits_for_all_nodes_and_then_replicas_have_the_same_files() -> Result<()> {
     let (dir, history) = (tempfile::tempdir()?, History::new(3));
     let (mut nodes, mut address) = three::start(dir.path(), &[TWO_SHARDS, OLD_FORMAT])?;
     history.write(&nodes[0])?;
-    let before = history.results(&nodes[0])?;
+    let before = history.query_results(&nodes[0])?;
     let data = ["a", "b", "c"].map(|name| dir.path().join(name));
+
     for name in ["c", "b", "a"] {
-        ensure!(cluster::command(&nodes[0], &["status"])?.contains("--storage.format=2"));
+        ensure!(cluster::run_cluster_command(&nodes[0], &["status"])?.contains("--storage.format=2"));
         for data in &data {
             ensure!(day_files(data).is_empty() && !has_new_format(data)?, "before {name} was upgraded");
         }
         nodes.remove(2).stop()?;
-        let (mut node, own) = three::spawn(dir.path(), name, Some(&address), &[TWO_SHARDS])?;
+        let (mut node, peer_address) = three::spawn(dir.path(), name, Some(&address), &[TWO_SHARDS])?;
         node.wait_until_ready()?;
-        node.eventually(PATIENCE, "the cluster is whole", is_whole)?;
+        node.eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
         nodes.insert(0, node);
-        address = own;
+        address = peer_address;
     }
+
     for (node, data) in nodes.iter_mut().zip(&data) {
         wait_until_sealed(node, data, 6)?;
-        history.check(node, &before)?;
+        history.check_results(node, &before)?;
     }
     let files = day_files(&data[0]);
     ensure!(data.iter().all(|data| day_files(data) == files));
+
     three::spawn(dir.path(), "old", Some(&address), &[OLD_FORMAT])?
         .0
-        .wait_for("the cluster uses data format 3")?;
+        .wait_for_log("the cluster uses data format 3")?;
 
     // A replica that has lost a file is rebuilt from the others.
     nodes.remove(2).stop()?;
     std::fs::remove_file(data[2].join("db/days").join(&files[0]))?;
     let mut node = three::spawn(dir.path(), "c", Some(&address), &[TWO_SHARDS])?.0;
     node.wait_until_ready()?;
-    node.eventually(PATIENCE, "the file is back", |_| Ok((day_files(&data[2]) == files).then_some(())))?;
-    node.eventually(PATIENCE, "the results are the same", |node| history.check(node, &before).map(Some))
+    node.eventually(CLUSTER_TIMEOUT, "the file is back", |_| {
+        Ok((day_files(&data[2]) == files).then_some(()))
+    })?;
+    node.eventually(CLUSTER_TIMEOUT, "the results are the same", |node| {
+        history.check_results(node, &before).map(Some)
+    })
 }
 
 #[test]
-fn retention_rules_keep_series_longer_at_once_and_shorter_after_the_announced_delay() -> Result<()> {
+fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -> Result<()> {
     let (dir, history) = (tempfile::tempdir()?, History::new(8));
     let (data, config) = (dir.path().join("data"), dir.path().join("config.yml"));
-    let long = "{tenant: other, time: 1d}, {match: '{job=\"history\"}', time: 30d}";
-    std::fs::write(&config, format!("isobar: {{retention: [{long}]}}"))?;
+    let initial_rules = "{tenant: other, time: 1d}, {match: '{job=\"history\"}', time: 30d}";
+    std::fs::write(&config, format!("isobar: {{retention: [{initial_rules}]}}"))?;
     let file = format!("--config.file={}", config.display());
     let flags = [&file, ADMIN, TWO_SHARDS, "--storage.tsdb.retention.time=1d", "--web.enable-lifecycle"];
-    let mut node = history.sealed_node(&data, &flags)?;
-    let rejected =
-        write(&node, &[tests::remote_write::Series::of(&[("__name__", "other")]).float(history.start, 1.0)]);
+    let mut node = history.start_sealed_node(&data, &flags)?;
+
+    let rejected = write_series(
+        &node,
+        &[tests::remote_write::Series::from_labels(&[("__name__", "other")]).with_float(history.start, 1.0)],
+    );
     ensure!(
         rejected
             .is_err_and(|error| error.to_string().starts_with("400")
                 && error.to_string().contains("isobar.retention")),
-        "the default holds for other series"
+        "the default retention applies to other series"
     );
     let old_series =
-        |node: &Node| node.value("count({job='history'})", Some(history.start as f64 / 1e3 + 60.0));
+        |node: &Node| node.query_value("count({job='history'})", Some(history.start as f64 / 1e3 + 60.0));
     ensure!(old_series(&node)? == Some(12.0));
 
-    std::fs::write(&config, format!("isobar: {{retention: [{{match: temperature, time: 3d}}, {long}]}}"))?;
-    post(&node, "/-/reload", "")?;
-    node.wait_for("the change of isobar.retention deletes")?;
-    ensure!(cluster::command(&node, &["status"])?.contains("restoring the previous rules"));
+    std::fs::write(
+        &config,
+        format!("isobar: {{retention: [{{match: temperature, time: 3d}}, {initial_rules}]}}"),
+    )?;
+    post_json(&node, "/-/reload", "")?;
+    node.wait_for_log("the change of isobar.retention deletes")?;
+    ensure!(cluster::run_cluster_command(&node, &["status"])?.contains("restoring the previous rules"));
     ensure!(old_series(&node)? == Some(12.0));
-    cluster::command(&node, &["settings", "retention-delay=0s"])?;
-    node.eventually(PATIENCE, "the gauges have expired", |node| {
+
+    cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
+    node.eventually(CLUSTER_TIMEOUT, "the gauges have expired", |node| {
         Ok(old_series(node)?.filter(|count| *count == 6.0))
     })?;
     let removed = |node: &Node| {
-        Ok((metric(node, "isobar_storage_expired_samples_total")? > 6.0 * 6.0 * 1440.0).then_some(()))
+        Ok((metric_value(node, "isobar_storage_expired_samples_total")? > 6.0 * 6.0 * 1440.0).then_some(()))
     };
-    node.eventually(PATIENCE, "they have left the disk", removed)
+    node.eventually(CLUSTER_TIMEOUT, "the expired samples are removed from disk", removed)
 }

@@ -21,132 +21,180 @@ use anyhow::{Context as _, Result, ensure};
 use model::Labels;
 use model::time::format_rfc3339;
 use serde_json::{Value, json};
-use tests::cluster::{Cluster, Options, PATIENCE};
-use tests::peer::Helper;
-use tests::proxy::{Condition, End};
+use tests::cluster::{CLUSTER_TIMEOUT, Cluster, Options};
+use tests::peer::ChildGuard;
+use tests::proxy::{LinkCondition, LinkEnd};
 use tests::remote_write::Series;
 use tests::sink::Sink;
 
 use support::{
-    Bits, Contents, HOUR, MINUTE, Prometheus, block, contents, count, ensure_equal, import, importer,
-    midnight, peer, start_node, wait_until, write,
+    Bits, Contents, HOUR, MINUTE, Prometheus, count_samples, create_block_with_promtool, ensure_equal,
+    import_command, peer_binary, read_contents, recent_midnight_ms, remote_write, run_import, start_node,
+    wait_until,
 };
 
-fn text(path: &Path) -> Result<&str> {
+fn path_str(path: &Path) -> Result<&str> {
     path.to_str().context("a path in UTF-8")
 }
 
-/// One timestamp a minute, from minute `from` to before minute `to` after `start`.
-fn minutes(start: i64, from: i64, to: i64) -> Vec<i64> {
+/// Returns one timestamp per minute, from `from` (inclusive) to `to` (exclusive) minutes after
+/// `start`.
+fn minute_timestamps(start: i64, from: i64, to: i64) -> Vec<i64> {
     (from..to).map(|minute| start + minute * MINUTE).collect()
 }
 
-/// The timestamps of the samples with `value` of the series with `labels`.
-fn stamps_of(all: &Contents, labels: &[(&str, &str)], value: f64) -> Result<Vec<i64>> {
-    let samples = all.get(&Labels::from_pairs(labels.iter().copied())?);
-    let samples = samples.with_context(|| format!("no {labels:?} in {:?}", all.keys()))?;
-    Ok(samples.iter().filter(|(_, bits)| **bits == Bits::Float(value.to_bits())).map(|(at, _)| *at).collect())
+/// Returns the timestamps at which the series with `labels` has `value`.
+fn timestamps_with_value(stored: &Contents, labels: &[(&str, &str)], value: f64) -> Result<Vec<i64>> {
+    let samples = stored.get(&Labels::from_pairs(labels.iter().copied())?);
+    let samples = samples.with_context(|| format!("no {labels:?} in {:?}", stored.keys()))?;
+    Ok(samples
+        .iter()
+        .filter(|(_, bits)| **bits == Bits::Float(value.to_bits()))
+        .map(|(timestamp, _)| *timestamp)
+        .collect())
 }
 
 #[test]
 fn blocks_are_equal_bit_for_bit_although_the_importer_and_the_leader_are_killed() -> Result<()> {
-    let Some(binary) = peer("prometheus") else { return Ok(()) };
-    let (dir, start) = (tempfile::tempdir()?, midnight() - 4 * HOUR);
+    let Some(binary) = peer_binary("prometheus") else { return Ok(()) };
+    let (dir, start) = (tempfile::tempdir()?, recent_midnight_ms() - 4 * HOUR);
     let (prometheus, snapshot) = history::prometheus_with_blocks(&binary, dir.path(), start)?;
-    let expected = history::contents(&prometheus)?;
+    let expected = history::read_prometheus_contents(&prometheus)?;
     drop(prometheus);
 
     let mut cluster = Cluster::start(Options::new(1))?;
-    let (leader, other) = cluster.leader_and_other()?;
-    let (server, args) = (cluster.addresses[leader].clone(), ["--progress-file=progress", text(&snapshot)?]);
+    let (leader, other) = cluster.most_and_least_leading_nodes()?;
+    let (server, args) =
+        (cluster.addresses[leader].clone(), ["--progress-file=progress", path_str(&snapshot)?]);
     let log = || std::fs::read_to_string(dir.path().join("log"));
-    let spawn = || -> Result<Helper> {
+    let spawn = || -> Result<ChildGuard> {
         let file = std::fs::File::create(dir.path().join("log"))?;
-        Ok(Helper(importer(dir.path(), &server, &args).stdout(file.try_clone()?).stderr(file).spawn()?))
+        Ok(ChildGuard(
+            import_command(dir.path(), &server, &args).stdout(file.try_clone()?).stderr(file).spawn()?,
+        ))
     };
     let position = || -> Option<i64> {
         std::fs::read_to_string(dir.path().join("progress")).ok()?.split_whitespace().last()?.parse().ok()
     };
-    // The link is slow, and closed as soon as a further window is done, so each fault comes before the end.
-    let run_until = |cluster: &Cluster, importer: &mut Helper, after: i64| -> Result<i64> {
-        cluster.proxy.set(End::Client, End::Node(leader), Condition::narrow(500_000));
+
+    // The link is throttled, and cut as soon as another window is imported, so each fault happens
+    // before the import ends.
+    let import_next_window = |cluster: &Cluster, importer: &mut ChildGuard, after: i64| -> Result<i64> {
+        cluster.proxy.set_condition(
+            LinkEnd::Client,
+            LinkEnd::Node(leader),
+            LinkCondition::rate_limited(500_000),
+        );
         wait_until("a window is imported", || {
             ensure!(importer.0.try_wait()?.is_none(), "{}", log()?);
             Ok(position() > Some(after))
         })?;
-        cluster.proxy.set(End::Client, End::Node(leader), Condition::hole());
+        cluster.proxy.set_condition(LinkEnd::Client, LinkEnd::Node(leader), LinkCondition::blocked());
         position().context("a position")
     };
-    let stored = |cluster: &Cluster| contents(&cluster.node(other)?.address, None).map(|all| count(&all));
+    let stored_samples =
+        |cluster: &Cluster| read_contents(&cluster.node(other)?.address, None).map(|all| count_samples(&all));
 
     let mut first = spawn()?;
-    let reached = run_until(&cluster, &mut first, start)?;
+    let reached = import_next_window(&cluster, &mut first, start)?;
     first.0.kill()?;
     ensure!(first.0.wait()?.signal() == Some(libc::SIGKILL));
-    cluster.proxy.reset(End::Client, End::Node(leader));
-    let before = stored(&cluster)?;
-    ensure!(0 < before && before < count(&expected), "{before} samples when the importer was killed");
+    cluster.proxy.reset_connections(LinkEnd::Client, LinkEnd::Node(leader));
+    let before = stored_samples(&cluster)?;
+    ensure!(0 < before && before < count_samples(&expected), "{before} samples when the importer was killed");
 
     let mut second = spawn()?;
-    run_until(&cluster, &mut second, reached)?;
-    ensure!(cluster.leaders(other)?.contains(&leader), "the node to be killed leads no shard");
+    import_next_window(&cluster, &mut second, reached)?;
+    ensure!(cluster.shard_leaders(other)?.contains(&leader), "the node to be killed leads no shard");
     cluster.kill(leader)?;
     cluster.proxy.heal();
     wait_until("the importer retries", || Ok(log()?.contains("retrying")))?;
-    wait_until("other nodes lead", || Ok(cluster.leaders(other).is_ok_and(|all| !all.contains(&leader))))?;
-    let between = stored(&cluster)?;
-    ensure!(before < between && between < count(&expected), "{between} samples when the leader was killed");
-    cluster.restart()?;
+    wait_until("other nodes lead", || {
+        Ok(cluster.shard_leaders(other).is_ok_and(|all| !all.contains(&leader)))
+    })?;
+    let between = stored_samples(&cluster)?;
+    ensure!(
+        before < between && between < count_samples(&expected),
+        "{between} samples when the leader was killed"
+    );
+
+    cluster.restart_stopped()?;
     wait_until("the import ends", || Ok(second.0.try_wait()?.is_some()))?;
     let output = log()?;
     ensure!(second.0.wait()?.success() && output.contains("resuming after"), "{output}");
     ensure!(output.matches("  equal").count() == 2 && position().is_none(), "{output}");
-    ensure_equal(&expected, &contents(&cluster.node(other)?.address, None)?)?;
+    ensure_equal(&expected, &read_contents(&cluster.node(other)?.address, None)?)?;
 
-    cluster.wait_whole(PATIENCE)?;
-    let repeated = format!("skipped {} where", count(&expected));
-    import(dir.path(), &server, &args, 0, &["imported 0 samples", &repeated, "Verified."])?;
-    ensure_equal(&expected, &contents(&cluster.node(leader)?.address, None)?)?;
-    ensure!(cluster.panics().is_empty());
+    cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
+    let repeated = format!("skipped {} where", count_samples(&expected));
+    run_import(dir.path(), &server, &args, 0, &["imported 0 samples", &repeated, "Verified."])?;
+    ensure_equal(&expected, &read_contents(&cluster.node(leader)?.address, None)?)?;
+    ensure!(cluster.logged_panics().is_empty());
     Ok(())
 }
 
 #[test]
-fn remote_read_start_timestamps_and_history_behind_live_samples() -> Result<()> {
-    let Some(binary) = peer("prometheus") else { return Ok(()) };
-    let (dir, start) = (tempfile::tempdir()?, midnight() - 4 * HOUR);
+fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -> Result<()> {
+    let Some(binary) = peer_binary("prometheus") else { return Ok(()) };
+    let (dir, start) = (tempfile::tempdir()?, recent_midnight_ms() - 4 * HOUR);
     let (prometheus, snapshot) = history::prometheus_with_blocks(&binary, dir.path(), start)?;
-    let (dir, snapshot, expected) = (dir.path(), text(&snapshot)?, history::contents(&prometheus)?);
-    let counts =
-        [format!("series:        {}\n", expected.len()), format!("samples:       {},", count(&expected))];
-    import(dir, "unused", &["--dry-run", snapshot], 0, &[&counts[0], &counts[1], &format_rfc3339(start)])?;
+    let (dir, snapshot, expected) =
+        (dir.path(), path_str(&snapshot)?, history::read_prometheus_contents(&prometheus)?);
+    let counts = [
+        format!("series:        {}\n", expected.len()),
+        format!("samples:       {},", count_samples(&expected)),
+    ];
+    run_import(
+        dir,
+        "unused",
+        &["--dry-run", snapshot],
+        0,
+        &[&counts[0], &counts[1], &format_rfc3339(start)],
+    )?;
 
-    // Remote read shows no start timestamps, so they are compared with those that remote write has stored.
+    // Remote read does not return start timestamps, so they are compared with those stored through
+    // remote write.
     let node = start_node(&dir.join("written"), "", &[])?;
-    history::send(&node.address, start, "starts", history::STARTS_STEPS)?;
-    import(dir, &node.address, &["--verify-only", "--match={job='starts'}", snapshot], 0, &["Verified."])?;
-    import(dir, &node.address, &["--verify-only", snapshot], 1, &["MISSING SAMPLES", "FAILED"])?;
+    history::send_history(&node.address, start, "starts", history::STARTS_STEPS)?;
+    run_import(
+        dir,
+        &node.address,
+        &["--verify-only", "--match={job='starts'}", snapshot],
+        0,
+        &["Verified."],
+    )?;
+    run_import(dir, &node.address, &["--verify-only", snapshot], 1, &["MISSING SAMPLES", "FAILED"])?;
 
-    // Every imported sample is out of order, and outside the window.
+    // Every imported sample is out of order, and outside the out-of-order window.
     let node = start_node(&dir.join("live"), "storage: {tsdb: {out_of_order_time_window: 0s}}", &[])?;
     let live = start + 30 * HOUR;
-    let series =
-        expected.keys().map(|labels| Series { labels: labels.clone(), ..Series::default() }.float(live, 1.0));
-    write(&node.address, None, &series.collect::<Vec<_>>())?;
+    let series = expected
+        .keys()
+        .map(|labels| Series { labels: labels.clone(), ..Series::default() }.with_float(live, 1.0));
+    remote_write(&node.address, None, &series.collect::<Vec<_>>())?;
+
     // Prometheus 3.16 panics on a read whose range ends within a tombstone. The snapshot keeps them.
-    prometheus.admin("clean_tombstones")?;
+    prometheus.post_admin_request("clean_tombstones")?;
     let url = format!("http://{}/api/v1/read", prometheus.address);
     let range = [format!("--start={}", start / 1000), format!("--end={}", start / 1000 + 11 * 3600)];
-    import(dir, &node.address, &[&url], 2, &["requires --start and --end"])?;
+    run_import(dir, &node.address, &[&url], 2, &["requires --start and --end"])?;
     let selectors = ["--match=counter", "--match={job=~'.+'}"];
-    import(dir, &node.address, &[&range[0], &range[1], selectors[0], selectors[1], &url], 0, &["Verified."])?;
-    let mut found = contents(&node.address, None)?;
+    run_import(
+        dir,
+        &node.address,
+        &[&range[0], &range[1], selectors[0], selectors[1], &url],
+        0,
+        &["Verified."],
+    )?;
+
+    let mut found = read_contents(&node.address, None)?;
     ensure!(found.values_mut().all(|samples| samples.remove(&live).is_some()));
     ensure_equal(&expected, &found)?;
-    import(dir, &node.address, &["--verify-only", snapshot], 0, &["Verified."]).map(drop)
+    run_import(dir, &node.address, &["--verify-only", snapshot], 0, &["Verified."]).map(drop)
 }
 
-/// Serves `bodies` in turn as the responses to all requests, as a server without streamed remote read does.
+/// Starts a server without streamed remote read that responds with `bodies` in rotation. Returns
+/// its URL.
 fn serve_samples(bodies: Vec<Vec<u8>>) -> Result<String> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let url = format!("http://{}/read", listener.local_addr()?);
@@ -170,28 +218,29 @@ fn serve_samples(bodies: Vec<Vec<u8>>) -> Result<String> {
 }
 
 #[test]
-fn external_labels_of_a_remote_read_without_streaming_and_small_requests() -> Result<()> {
-    let Some(binary) = peer("prometheus") else { return Ok(()) };
-    let (dir, start) = (tempfile::tempdir()?, midnight());
+fn imports_an_unstreamed_remote_read_with_external_labels_in_small_requests() -> Result<()> {
+    let Some(binary) = peer_binary("prometheus") else { return Ok(()) };
+    let (dir, start) = (tempfile::tempdir()?, recent_midnight_ms());
     let config = "global: {external_labels: {replica: a}}";
     let prometheus = Prometheus::start(&binary, &dir.path().join("source"), config, &[])?;
-    history::send(&prometheus.address, start, "plain", 0..120)?;
+    history::send_history(&prometheus.address, start, "plain", 0..120)?;
     let url = serve_samples(vec![support::read_response(&prometheus.address, None)?])?;
-    let expected = contents(&prometheus.address, None)?.into_iter();
+    let expected = read_contents(&prometheus.address, None)?.into_iter();
     let expected = expected
-        .map(|(labels, samples)| (labels.without("replica").with("cluster", "eu"), samples))
+        .map(|(labels, samples)| (labels.without_label("replica").with_label("cluster", "eu"), samples))
         .collect();
 
-    // So small that each series of histograms takes several requests.
+    // The request size limit is so small that each histogram series takes several requests.
     let node = start_node(&dir.path().join("node"), "", &["--web.max-write-request-size=32KiB"])?;
     let range = [format!("--start={}", start / 1000), format!("--end={}", start / 1000 + 3 * 3600)];
-    import(
+    run_import(
         dir.path(),
         "unused",
         &[&range[0], &range[1], "--dry-run", &url],
         0,
         &["--remove-label=replica=a"],
     )?;
+
     let args = [
         &range[0],
         &range[1],
@@ -200,18 +249,18 @@ fn external_labels_of_a_remote_read_without_streaming_and_small_requests() -> Re
         "--match={cluster='eu'}",
         &url,
     ];
-    import(dir.path(), &node.address, &args, 0, &["Verified."])?;
-    ensure_equal(&expected, &contents(&node.address, None)?)
+    run_import(dir.path(), &node.address, &args, 0, &["Verified."])?;
+    ensure_equal(&expected, &read_contents(&node.address, None)?)
 }
 
 #[test]
 fn a_remote_read_is_checked_for_collisions_and_retention_rules() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let start = midnight();
+    let start = recent_midnight_ms();
     let source = start_node(&dir.path().join("source"), "", &[])?;
-    let series =
-        ["a", "b"].map(|sender| Series::of(&[("__name__", "up"), ("sender", sender)]).float(start, 1.0));
-    write(&source.address, None, &series)?;
+    let series = ["a", "b"]
+        .map(|sender| Series::from_labels(&[("__name__", "up"), ("sender", sender)]).with_float(start, 1.0));
+    remote_write(&source.address, None, &series)?;
     let node = start_node(
         &dir.path().join("node"),
         "isobar: {retention: [{match: '{sender=\"b\"}', time: 1d}]}",
@@ -220,59 +269,93 @@ fn a_remote_read_is_checked_for_collisions_and_retention_rules() -> Result<()> {
 
     let url = format!("http://{}/api/v1/read", source.address);
     let [from, until] = ["start", "end"].map(|flag| format!("--{flag}={}", start / 1000));
-    import(
+    run_import(
         dir.path(),
         &node.address,
         &[&from, &until, "--replica-label=sender", &url],
         1,
         &["would both become"],
     )?;
-    import(dir.path(), &node.address, &[&from, &until, &url], 1, &["up{sender=\"b\"} before"])?;
-    ensure!(contents(&node.address, None)?.is_empty());
+    run_import(dir.path(), &node.address, &[&from, &until, &url], 1, &["up{sender=\"b\"} before"])?;
+    ensure!(read_contents(&node.address, None)?.is_empty());
     Ok(())
 }
 
 #[test]
 fn a_remote_read_with_a_corrupt_window_writes_nothing() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let start = midnight();
+    let start = recent_midnight_ms();
     let source = start_node(&dir.path().join("source"), "", &[])?;
-    write(&source.address, None, &[Series::of(&[("__name__", "up")]).float(start, 1.0)])?;
+    remote_write(
+        &source.address,
+        None,
+        &[Series::from_labels(&[("__name__", "up")]).with_float(start, 1.0)],
+    )?;
     let url = serve_samples(vec![support::read_response(&source.address, None)?, b"corrupt".to_vec()])?;
     let node = start_node(&dir.path().join("node"), "", &[])?;
 
     let from = format!("--start={}", start / 1000);
     let until = format!("--end={}", (start + 3 * HOUR) / 1000);
-    import(dir.path(), &node.address, &[&from, &until, &url], 1, &["Nothing was written"])?;
-    ensure!(contents(&node.address, None)?.is_empty());
+    run_import(dir.path(), &node.address, &[&from, &until, &url], 1, &["Nothing was written"])?;
+    ensure!(read_contents(&node.address, None)?.is_empty());
     Ok(())
 }
 
 #[test]
-fn thanos_and_mimir_blocks() -> Result<()> {
-    let Some(promtool) = peer("promtool") else { return Ok(()) };
-    let (dir, start) = (tempfile::tempdir()?, midnight());
+fn imports_thanos_and_mimir_blocks() -> Result<()> {
+    let Some(promtool) = peer_binary("promtool") else { return Ok(()) };
+    let (dir, start) = (tempfile::tempdir()?, recent_midnight_ms());
     let (dir, bucket) = (dir.path(), dir.path().join("bucket"));
     let thanos =
         |labels: Value, resolution: i64| json!({"labels": labels, "downsample": {"resolution": resolution}});
     let eu = |replica: &str, resolution| thanos(json!({"cluster": "eu", "replica": replica}), resolution);
     let series = ["up", "lag{cluster=\"own\",replica=\"db-1\"}"];
-    // Replica a was down from minute 20 to 40. Replica b scrapes 30 s later, and has a series of its own.
-    let of_a = [minutes(start, 0, 20), minutes(start, 40, 60)].concat();
-    block(&promtool, &bucket, &series, &of_a, 1.0, eu("a", 0))?;
-    block(
+
+    // Replica a was down from minute 20 to 40. Replica b scrapes 30 s later and has one additional
+    // series.
+    let replica_a_times = [minute_timestamps(start, 0, 20), minute_timestamps(start, 40, 60)].concat();
+    create_block_with_promtool(&promtool, &bucket, &series, &replica_a_times, 1.0, eu("a", 0))?;
+    create_block_with_promtool(
         &promtool,
         &bucket,
         &[series[0], series[1], "only_b"],
-        &minutes(start + 30_000, 0, 60),
+        &minute_timestamps(start + 30_000, 0, 60),
         2.0,
         eu("b", 0),
     )?;
-    let us =
-        block(&promtool, &bucket, &["up"], &minutes(start, 0, 5), 3.0, thanos(json!({"cluster": "us"}), 0))?;
-    let covered = block(&promtool, &bucket, &["up"], &minutes(start, 0, 50), 9.0, eu("a", 300_000))?;
-    let uncovered = block(&promtool, &bucket, &["up"], &minutes(start, 70, 90), 9.0, eu("a", 3_600_000))?;
-    let deleted = block(&promtool, &bucket, &["deleted"], &minutes(start, 0, 5), 9.0, eu("a", 0))?;
+
+    let us = create_block_with_promtool(
+        &promtool,
+        &bucket,
+        &["up"],
+        &minute_timestamps(start, 0, 5),
+        3.0,
+        thanos(json!({"cluster": "us"}), 0),
+    )?;
+    let covered = create_block_with_promtool(
+        &promtool,
+        &bucket,
+        &["up"],
+        &minute_timestamps(start, 0, 50),
+        9.0,
+        eu("a", 300_000),
+    )?;
+    let uncovered = create_block_with_promtool(
+        &promtool,
+        &bucket,
+        &["up"],
+        &minute_timestamps(start, 70, 90),
+        9.0,
+        eu("a", 3_600_000),
+    )?;
+    let deleted = create_block_with_promtool(
+        &promtool,
+        &bucket,
+        &["deleted"],
+        &minute_timestamps(start, 0, 5),
+        9.0,
+        eu("a", 0),
+    )?;
     std::fs::write(deleted.join("deletion-mark.json"), "{}")?;
     std::fs::create_dir(bucket.join("01ARZ3NDEKTSV4RRFFQ69G5FAV.tmp-for-creation"))?;
 
@@ -283,134 +366,208 @@ fn thanos_and_mimir_blocks() -> Result<()> {
         format!("warning: skipping block {}: it is downsampled to 1h, and raw blocks do NOT", id(&uncovered)),
         format!("skipping block {}: it is marked for deletion", id(&deleted)),
     ];
-    let args = ["--header=X-Scope-OrgID=thanos", text(&bucket)?];
-    import(dir, &node.address, &args, 4, &[&notes[0], &notes[1], &notes[2], "INCOMPLETE"])?;
-    let all = contents(&node.address, Some("thanos"))?;
-    ensure!(all.len() == 4 && count(&all) == 3 * 60 + 5, "{all:?}");
+    let args = ["--header=X-Scope-OrgID=thanos", path_str(&bucket)?];
+    run_import(dir, &node.address, &args, 4, &[&notes[0], &notes[1], &notes[2], "INCOMPLETE"])?;
+
+    let stored = read_contents(&node.address, Some("thanos"))?;
+    ensure!(stored.len() == 4 && count_samples(&stored) == 3 * 60 + 5, "{stored:?}");
     for labels in [
         &[("__name__", "up"), ("cluster", "eu")][..],
         &[("__name__", "lag"), ("cluster", "own"), ("replica", "db-1")],
     ] {
         ensure!(
-            stamps_of(&all, labels, 1.0)? == of_a
-                && stamps_of(&all, labels, 2.0)? == minutes(start + 30_000, 20, 40)
+            timestamps_with_value(&stored, labels, 1.0)? == replica_a_times
+                && timestamps_with_value(&stored, labels, 2.0)? == minute_timestamps(start + 30_000, 20, 40)
         );
     }
 
-    let args = ["--header=X-Scope-OrgID=one", "--label=cluster=lost", "--label=dc=1", text(&us)?];
-    import(dir, &node.address, &args, 0, &["Verified."])?;
+    let args = ["--header=X-Scope-OrgID=one", "--label=cluster=lost", "--label=dc=1", path_str(&us)?];
+    run_import(dir, &node.address, &args, 0, &["Verified."])?;
     let labels = [("__name__", "up"), ("cluster", "us"), ("dc", "1")];
-    ensure!(stamps_of(&contents(&node.address, Some("one"))?, &labels, 3.0)? == minutes(start, 0, 5));
+    ensure!(
+        timestamps_with_value(&read_contents(&node.address, Some("one"))?, &labels, 3.0)?
+            == minute_timestamps(start, 0, 5)
+    );
 
     // Two ingesters have the same samples, each with a part missing.
     let tenant = dir.join("mimir/team");
     let mimir =
         |org: &str, shard: &str| thanos(json!({"__org_id__": org, "__compactor_shard_id__": shard}), 0);
-    block(&promtool, &tenant, &["up"], &minutes(start, 0, 40), 1.0, mimir("team", "1_of_2"))?;
-    block(&promtool, &tenant, &["up"], &minutes(start, 10, 60), 1.0, mimir("team", "2_of_2"))?;
-    let foreign =
-        block(&promtool, &tenant, &["foreign"], &minutes(start, 0, 5), 1.0, mimir("other", "1_of_2"))?;
-    let args = ["--header=X-Scope-OrgID=team", text(&tenant)?];
-    import(dir, &node.address, &[args[0], "mimir"], 1, &["no TSDB blocks", "import each on its own: team"])?;
-    import(dir, &node.address, &args, 1, &["several tenants"])?;
+    create_block_with_promtool(
+        &promtool,
+        &tenant,
+        &["up"],
+        &minute_timestamps(start, 0, 40),
+        1.0,
+        mimir("team", "1_of_2"),
+    )?;
+    create_block_with_promtool(
+        &promtool,
+        &tenant,
+        &["up"],
+        &minute_timestamps(start, 10, 60),
+        1.0,
+        mimir("team", "2_of_2"),
+    )?;
+    let foreign = create_block_with_promtool(
+        &promtool,
+        &tenant,
+        &["foreign"],
+        &minute_timestamps(start, 0, 5),
+        1.0,
+        mimir("other", "1_of_2"),
+    )?;
+
+    let args = ["--header=X-Scope-OrgID=team", path_str(&tenant)?];
+    run_import(
+        dir,
+        &node.address,
+        &[args[0], "mimir"],
+        1,
+        &["no TSDB blocks", "import each on its own: team"],
+    )?;
+    run_import(dir, &node.address, &args, 1, &["several tenants"])?;
     std::fs::create_dir(tenant.join("markers"))?;
     std::fs::write(tenant.join(format!("markers/{}-deletion-mark.json", id(&foreign))), "{}")?;
-    import(dir, &node.address, &args, 0, &["Verified."])?;
-    let all = contents(&node.address, Some("team"))?;
-    ensure!(all.len() == 1 && stamps_of(&all, &[("__name__", "up")], 1.0)? == minutes(start, 0, 60));
+    run_import(dir, &node.address, &args, 0, &["Verified."])?;
+    let stored = read_contents(&node.address, Some("team"))?;
+    ensure!(
+        stored.len() == 1
+            && timestamps_with_value(&stored, &[("__name__", "up")], 1.0)? == minute_timestamps(start, 0, 60)
+    );
     Ok(())
 }
 
 #[test]
 fn live_writes_of_the_other_replica_are_kept_and_reported_and_nothing_is_forwarded() -> Result<()> {
-    let Some(promtool) = peer("promtool") else { return Ok(()) };
-    let (dir, start, sink) = (tempfile::tempdir()?, midnight(), Sink::start()?);
+    let Some(promtool) = peer_binary("promtool") else { return Ok(()) };
+    let (dir, start, sink) = (tempfile::tempdir()?, recent_midnight_ms(), Sink::start()?);
     let dir = dir.path();
-    block(
+    create_block_with_promtool(
         &promtool,
         &dir.join("blocks"),
         &["up", "recorded", "ended"],
-        &minutes(start, 0, 300),
+        &minute_timestamps(start, 0, 300),
         1.0,
         Value::Null,
     )?;
+
     let config = format!(
         "remote_write: [{{url: 'http://{}/api/v1/write', queue_config: {{batch_send_deadline: 50ms}}}}]",
         sink.address
     );
     let node = start_node(&dir.join("node"), &config, &[])?;
-    let live = |name: &str, stamps: &[i64]| {
+
+    let write_live = |name: &str, timestamps: &[i64]| {
         let series =
-            stamps.iter().fold(Series::of(&[("__name__", name)]), |series, at| series.float(*at, 2.0));
-        write(&node.address, None, &[series])
+            timestamps.iter().fold(Series::from_labels(&[("__name__", name)]), |series, timestamp| {
+                series.with_float(*timestamp, 2.0)
+            });
+        remote_write(&node.address, None, &[series])
     };
-    // Its scrapes are at other times, its rule evaluations at the same.
-    let (scraped, evaluated) = (minutes(start + 20_000, 200, 400), minutes(start, 201, 400));
-    live("up", &scraped)?;
-    live("recorded", &evaluated)?;
+    // The live replica scrapes at other times than the imported one, but evaluates rules at the
+    // same times.
+    let (scraped, evaluated) =
+        (minute_timestamps(start + 20_000, 200, 400), minute_timestamps(start, 201, 400));
+    write_live("up", &scraped)?;
+    write_live("recorded", &evaluated)?;
 
     let accept = format!("--live-since={}", format_rfc3339(scraped[0]));
     let counts = "has at least 98 samples of these series that the source lacks, and 99 with another value. It kept them, and left out 100";
-    import(dir, &node.address, &["blocks"], 3, &["OTHER SAMPLES", counts, "no gaps", &accept])?;
+    run_import(dir, &node.address, &["blocks"], 3, &["OTHER SAMPLES", counts, "no gaps", &accept])?;
     let later = format!("--live-since={}", format_rfc3339(scraped[1]));
-    import(dir, &node.address, &[&later, "--verify-only", "blocks"], 3, &[&accept])?;
-    import(dir, &node.address, &[&accept, "blocks"], 0, &["resuming", "overlaps live writes", "Verified"])?;
-    let all = contents(&node.address, None)?;
+    run_import(dir, &node.address, &[&later, "--verify-only", "blocks"], 3, &[&accept])?;
+    run_import(
+        dir,
+        &node.address,
+        &[&accept, "blocks"],
+        0,
+        &["resuming", "overlaps live writes", "Verified"],
+    )?;
+
+    let stored = read_contents(&node.address, None)?;
     for (name, imported, kept) in
         [("up", 200, &scraped), ("recorded", 201, &evaluated), ("ended", 300, &Vec::new())]
     {
-        ensure!(stamps_of(&all, &[("__name__", name)], 1.0)? == minutes(start, 0, imported), "{name}");
-        ensure!(stamps_of(&all, &[("__name__", name)], 2.0)? == *kept, "{name}");
+        ensure!(
+            timestamps_with_value(&stored, &[("__name__", name)], 1.0)?
+                == minute_timestamps(start, 0, imported),
+            "{name}"
+        );
+        ensure!(timestamps_with_value(&stored, &[("__name__", name)], 2.0)? == *kept, "{name}");
     }
 
     // A series is forwarded in order, so its imported samples would have arrived before this one.
-    live("ended", &[start + 500 * MINUTE])?;
+    write_live("ended", &[start + 500 * MINUTE])?;
     wait_until("live samples are forwarded", || {
         Ok(sink.samples("ended", &[]).iter().any(|sample| sample.1 == 2.0))
     })?;
-    ensure!(sink.seen().taken.values().flatten().all(|sample| sample.1 == 2.0));
+    ensure!(sink.record().accepted.values().flatten().all(|sample| sample.1 == 2.0));
     Ok(())
 }
 
 #[test]
 fn retention_passwords_the_wal_and_rejected_series_are_reported() -> Result<()> {
-    let Some(promtool) = peer("promtool") else { return Ok(()) };
-    let (dir, start) = (tempfile::tempdir()?, midnight());
+    let Some(promtool) = peer_binary("promtool") else { return Ok(()) };
+    let (dir, start) = (tempfile::tempdir()?, recent_midnight_ms());
     let (dir, data) = (dir.path(), dir.path().join("data"));
-    block(&promtool, &data, &["up"], &minutes(start - 30 * 24 * HOUR, 0, 10), 1.0, Value::Null)?;
-    block(&promtool, &data, &["up", "reserved{__region__=\"x\"}"], &minutes(start, 0, 10), 1.0, Value::Null)?;
+    create_block_with_promtool(
+        &promtool,
+        &data,
+        &["up"],
+        &minute_timestamps(start - 30 * 24 * HOUR, 0, 10),
+        1.0,
+        Value::Null,
+    )?;
+    create_block_with_promtool(
+        &promtool,
+        &data,
+        &["up", "reserved{__region__=\"x\"}"],
+        &minute_timestamps(start, 0, 10),
+        1.0,
+        Value::Null,
+    )?;
     std::fs::create_dir(data.join("wal"))?;
     std::fs::write(data.join("wal/00000000"), "records")?;
+
     std::fs::write(
         dir.join("web.yml"),
         format!("basic_auth_users: {{alice: \"{}\"}}", bcrypt::hash("secret", 4)?),
     )?;
     std::fs::write(dir.join("client.yml"), "basic_auth: {username: alice, password: secret}")?;
-    let node = start_node(&dir.join("node"), "", &["--web.config.file", text(&dir.join("web.yml"))?])?;
+    let node = start_node(&dir.join("node"), "", &["--web.config.file", path_str(&dir.join("web.yml"))?])?;
 
-    import(dir, &node.address, &["data"], 1, &["status 401"])?;
+    run_import(dir, &node.address, &["data"], 1, &["status 401"])?;
     let client = "--http.config.file=client.yml";
     let output =
-        import(dir, &node.address, &[client, "data"], 1, &["retention (15d)", "Nothing was written"])?;
+        run_import(dir, &node.address, &[client, "data"], 1, &["retention (15d)", "Nothing was written"])?;
     let newer = output.split_whitespace().last().context("the suggested flag")?;
     let head = format!("warning: the samples from {} to ", format_rfc3339(start + 9 * MINUTE + 1));
-    let texts = ["imported 10 samples", &head, "NOT imported", "snapshot", "INCOMPLETE"];
-    import(dir, &node.address, &[client, newer, "--match=up", "data"], 4, &texts)?;
-    let texts = ["rejected 10 samples: invalid_labels", "FAILED: 10 samples are missing", "reserved{"];
-    import(dir, &node.address, &[client, newer, "data"], 1, &texts)?;
-    import(dir, &node.address, &[client, newer, "--match=typo", "data"], 1, &["no samples that match"])
+    let expected = ["imported 10 samples", &head, "NOT imported", "snapshot", "INCOMPLETE"];
+    run_import(dir, &node.address, &[client, newer, "--match=up", "data"], 4, &expected)?;
+    let expected = ["rejected 10 samples: invalid_labels", "FAILED: 10 samples are missing", "reserved{"];
+    run_import(dir, &node.address, &[client, newer, "data"], 1, &expected)?;
+    run_import(dir, &node.address, &[client, newer, "--match=typo", "data"], 1, &["no samples that match"])
         .map(drop)
 }
 
 #[test]
 fn the_error_for_a_corrupt_block_names_the_file() -> Result<()> {
-    let Some(promtool) = peer("promtool") else { return Ok(()) };
+    let Some(promtool) = peer_binary("promtool") else { return Ok(()) };
     let dir = tempfile::tempdir()?;
-    let block =
-        block(&promtool, &dir.path().join("blocks"), &["up"], &minutes(midnight(), 0, 10), 1.0, Value::Null)?;
+    let block = create_block_with_promtool(
+        &promtool,
+        &dir.path().join("blocks"),
+        &["up"],
+        &minute_timestamps(recent_midnight_ms(), 0, 10),
+        1.0,
+        Value::Null,
+    )?;
     let blocks = dir.path().join("blocks");
-    let args = ["--dry-run", text(&blocks)?];
-    // In the index: the magic number, a symbol, the series and the table of contents.
+    let args = ["--dry-run", path_str(&blocks)?];
+
+    // The offsets in the index hit the magic number, a symbol, the series and the table of
+    // contents.
     for (file, offsets) in [
         ("index", &[0, 16, 34, -9][..]),
         ("chunks/000001", &[0, 8, 15, -1]),
@@ -418,21 +575,22 @@ fn the_error_for_a_corrupt_block_names_the_file() -> Result<()> {
         ("meta.json", &[0]),
     ] {
         let path = block.join(file);
-        let good = std::fs::read(&path)?;
+        let original = std::fs::read(&path)?;
         let flipped = offsets.iter().map(|offset: &i64| {
-            let mut bytes = good.clone();
-            bytes[offset.rem_euclid(good.len() as i64) as usize] ^= 0x10;
+            let mut bytes = original.clone();
+            bytes[offset.rem_euclid(original.len() as i64) as usize] ^= 0x10;
             bytes
         });
-        for bytes in flipped.chain([good[..good.len() / 2].to_vec(), Vec::new()]) {
+        for bytes in flipped.chain([original[..original.len() / 2].to_vec(), Vec::new()]) {
             std::fs::write(&path, bytes)?;
-            import(dir.path(), "unused", &args, 1, &[&format!("{}: corrupt", path.display())])?;
+            run_import(dir.path(), "unused", &args, 1, &[&format!("{}: corrupt", path.display())])?;
         }
         std::fs::remove_file(&path)?;
         if file != "tombstones" {
-            import(dir.path(), "unused", &args, 1, &[&format!("{}: No such file", path.display())])?;
+            run_import(dir.path(), "unused", &args, 1, &[&format!("{}: No such file", path.display())])?;
         }
-        std::fs::write(&path, good)?;
+        std::fs::write(&path, original)?;
     }
-    import(dir.path(), "unused", &args, 0, &["samples:       10,"]).map(drop)
+
+    run_import(dir.path(), "unused", &args, 0, &["samples:       10,"]).map(drop)
 }

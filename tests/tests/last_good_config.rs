@@ -1,7 +1,7 @@
 //! A storage node starts with its last good configuration when any of its files has become invalid.
 
 use anyhow::{Result, ensure};
-use tests::cluster::{PATIENCE, command};
+use tests::cluster::{CLUSTER_TIMEOUT, run_cluster_command};
 use tests::node::Node;
 
 const FILES: [(&str, &str); 5] = [
@@ -15,10 +15,10 @@ const FILES: [(&str, &str); 5] = [
     ("a.tmpl", "{{ define \"a\" }}{{ end }}"),
 ];
 
-fn is_loaded(node: &Node) -> Result<bool> {
+fn is_config_loaded(node: &Node) -> Result<bool> {
     let is_loaded = node.get("/metrics")?.1.contains("\nprometheus_config_last_reload_successful 1");
-    let has_note = command(node, &["status"])?.contains("are invalid and not in effect");
-    ensure!(is_loaded != has_note, "the metric and the status disagree");
+    let has_warning = run_cluster_command(node, &["status"])?.contains("are invalid and not in effect");
+    ensure!(is_loaded != has_warning, "the metric and the status disagree");
     Ok(is_loaded)
 }
 
@@ -29,29 +29,40 @@ fn invalid_files_do_not_keep_a_storage_node_from_starting() -> Result<()> {
     let (data, file) =
         (dir.path().join("data"), format!("--config.file={}/prometheus.yml", dir.path().display()));
     let flags = [&file, "--config.auto-reload", "--config.auto-reload-interval=100ms"];
+
     FILES.into_iter().try_for_each(write)?;
     Node::start(&data, &flags)?.kill()?;
 
     for good @ (name, _) in FILES.into_iter().chain([("rules-new.yml", "groups: []\n")]) {
         write((name, "{{ ["))?;
         let mut node = Node::start(&data, &flags)?;
-        let is_report =
+
+        let is_fallback_message =
             |line: &String| line.contains("starting with the last good one") && line.contains(name);
-        ensure!(node.log().iter().any(is_report) && !is_loaded(&node)?, "{name}: {:#?}", node.log());
-        ensure!(node.api("/api/v1/status/flags")?["query.timeout"] == "1m17s", "{name}");
+        ensure!(
+            node.log().iter().any(is_fallback_message) && !is_config_loaded(&node)?,
+            "{name}: {:#?}",
+            node.log()
+        );
+        ensure!(node.get_api_data("/api/v1/status/flags")?["query.timeout"] == "1m17s", "{name}");
         for path in ["/api/v1/scrape_pools", "/api/v1/rules", "/api/v2/receivers"] {
-            node.eventually(PATIENCE, path, |node| Ok(node.get(path)?.1.contains("kept").then_some(())))?;
+            node.eventually(CLUSTER_TIMEOUT, path, |node| {
+                Ok(node.get(path)?.1.contains("kept").then_some(()))
+            })?;
         }
-        // Atomically, or the empty file could become the last good one.
+
+        // Replace the file atomically, or the empty file could become the last good configuration.
         write(("next", good.1))?;
         std::fs::rename(dir.path().join("next"), dir.path().join(name))?;
-        node.eventually(PATIENCE, "the fixed file is loaded", |node| Ok(is_loaded(node)?.then_some(())))?;
+        node.eventually(CLUSTER_TIMEOUT, "the fixed file is loaded", |node| {
+            Ok(is_config_loaded(node)?.then_some(()))
+        })?;
         node.kill()?;
     }
 
-    // Neither a new node nor another file has a last good configuration.
+    // There is no last good configuration for a new node or for a different file path.
     write(("prometheus.yml", "{{ ["))?;
-    ensure!(!Node::spawn(&dir.path().join("new"), &flags)?.wait()?.0.success());
-    ensure!(!Node::spawn(&data, &[&format!("{file}.typo")])?.wait()?.0.success());
+    ensure!(!Node::spawn(&dir.path().join("new"), &flags)?.wait_for_exit()?.0.success());
+    ensure!(!Node::spawn(&data, &[&format!("{file}.typo")])?.wait_for_exit()?.0.success());
     Ok(())
 }

@@ -7,15 +7,15 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use model::time::format_rfc3339;
 use serde_json::{Value, json};
-use tests::node::{Node, binary, free_address};
-use tests::peer::{Helper, of_package, of_prometheus3, script};
-use tests::sink::mock;
+use tests::node::{Node, binary_path, free_address};
+use tests::peer::{ChildGuard, debian_package_binary, prometheus3_binary, script_path};
+use tests::sink::start_mock_server;
 
-/// Detects a hang.
+/// Only serves to detect a hang.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const HISTORY_MS: i64 = 3 * 3_600_000;
 const RULES: &str =
@@ -25,8 +25,9 @@ fn now_ms() -> i64 {
     SystemClock::new().now_ms()
 }
 
-/// What the target exposes at `ms`. It has labels of its own with the usual names of external ones.
-fn exposition(ms: i64) -> [(&'static str, &'static str, i64); 4] {
+/// Returns the samples that the target exposes at `ms`. Some of its own labels have names that are
+/// typical of external labels.
+fn exposed_samples(ms: i64) -> [(&'static str, &'static str, i64); 4] {
     [
         ("orders_total", "", ms / 100),
         ("db_lag_seconds", r#"replica="1","#, 1),
@@ -41,16 +42,19 @@ struct Guide {
 }
 
 impl Guide {
-    /// The code blocks of a step.
-    fn step<const N: usize>(&self, number: usize) -> Result<[String; N]> {
+    /// Returns the code blocks of step `number` of the guide.
+    fn code_blocks_of_step<const N: usize>(&self, number: usize) -> Result<[String; N]> {
         let section = self.text.split("\n## ").nth(number).context("a step")?;
         let blocks = section.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
         let blocks: Vec<_> = blocks.map(|(_, code)| code.to_owned()).collect();
-        blocks.try_into().map_err(|blocks| anyhow::anyhow!("step {number} has other blocks: {blocks:#?}"))
+        blocks
+            .try_into()
+            .map_err(|blocks| anyhow::anyhow!("step {number} has unexpected code blocks: {blocks:#?}"))
     }
 
-    /// Whether the commands succeed in the directory of the first Prometheus, and their output.
-    fn run(&self, commands: &str) -> Result<(bool, String)> {
+    /// Runs shell commands in the directory of the first Prometheus. Returns whether they
+    /// succeeded, and their output.
+    fn run_commands(&self, commands: &str) -> Result<(bool, String)> {
         let output = Command::new("bash")
             .args(["-eo", "pipefail", "-c", commands])
             .current_dir(self.dir.join("a"))
@@ -61,19 +65,19 @@ impl Guide {
 }
 
 /// Replaces the configuration of a Prometheus or of Isobar.
-fn reload(address: &str, file: &Path, config: &str) -> Result<()> {
+fn reload_config(address: &str, file: &Path, config: &str) -> Result<()> {
     std::fs::write(file, config)?;
     let (status, body) = Client::new(address).request("POST", "/-/reload", &[], &[])?;
     ensure!(status == 200, "{config}: {}", String::from_utf8_lossy(&body));
     Ok(())
 }
 
-fn wait_until(address: &str, path: &str, holds: impl Fn(&Value) -> bool) -> Result<()> {
+fn wait_for_response(address: &str, path: &str, predicate: impl Fn(&Value) -> bool) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let response =
             Client::new(address).get(path).and_then(|body| Ok(serde_json::from_slice::<Value>(&body)?));
-        if response.as_ref().is_ok_and(|response| holds(&response["data"]) || holds(response)) {
+        if response.as_ref().is_ok_and(|response| predicate(&response["data"]) || predicate(response)) {
             return Ok(());
         }
         ensure!(Instant::now() < deadline, "{address}{path}: {response:?}");
@@ -81,10 +85,11 @@ fn wait_until(address: &str, path: &str, holds: impl Fn(&Value) -> bool) -> Resu
     }
 }
 
-/// Waits until `condition` has a result at `ms`, or now.
-fn expect(address: &str, condition: &str, ms: Option<i64>) -> Result<()> {
+/// Waits until the query `condition` has a result at time `ms`, or at the current time if `ms` is
+/// `None`.
+fn wait_for_result(address: &str, condition: &str, ms: Option<i64>) -> Result<()> {
     let time = ms.map(|ms| format!("&time={}", format_rfc3339(ms))).unwrap_or_default();
-    wait_until(address, &format!("/api/v1/query?query={}{time}", encoded(condition)), |data| {
+    wait_for_response(address, &format!("/api/v1/query?query={}{time}", percent_encode(condition)), |data| {
         data["result"][0].is_object()
     })
 }
@@ -96,37 +101,40 @@ fn start_prometheus(
     address: &str,
     target: &str,
     config: &str,
-) -> Result<Helper> {
+) -> Result<ChildGuard> {
     std::fs::create_dir_all(dir.join("rules"))?;
     std::fs::write(dir.join("rules/shop.yml"), RULES)?;
     std::fs::write(dir.join("prometheus.yml"), config)?;
+
     let (mut history, now) = (String::new(), now_ms());
     for series in 0..4 {
         for ms in (now - HISTORY_MS..now).step_by(5000) {
-            let (name, labels, value) = exposition(ms)[series];
+            let (name, labels, value) = exposed_samples(ms)[series];
             history += &format!(
                 "{name}{{{labels}job=\"shop\",instance=\"{target}\"}} {value} {}\n",
                 ms as f64 / 1e3
             );
         }
     }
+
     std::fs::write(dir.join("history.om"), history + "# EOF\n")?;
     let arguments = ["tsdb", "create-blocks-from", "openmetrics", "history.om", "data"];
     let created = Command::new(&binaries[1]).args(arguments).current_dir(dir).output()?;
     ensure!(created.status.success(), "{created:?}");
+
     let flags =
         ["--web.enable-admin-api", "--web.enable-lifecycle", &format!("--web.listen-address={address}")];
     let server =
-        Helper(Command::new(&binaries[0]).args(flags).current_dir(dir).stderr(Stdio::null()).spawn()?);
+        ChildGuard(Command::new(&binaries[0]).args(flags).current_dir(dir).stderr(Stdio::null()).spawn()?);
     Ok(server)
 }
 
 #[test]
-fn the_prometheus_guide_moves_a_pair_in_and_back() -> Result<()> {
-    let alertmanager = |binary| of_package("prometheus-alertmanager", binary);
+fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
+    let alertmanager = |binary| debian_package_binary("prometheus-alertmanager", binary);
     let binaries = [
-        of_prometheus3("prometheus"),
-        of_prometheus3("promtool"),
+        prometheus3_binary("prometheus"),
+        prometheus3_binary("promtool"),
         alertmanager("prometheus-alertmanager"),
         alertmanager("amtool"),
     ];
@@ -134,16 +142,17 @@ fn the_prometheus_guide_moves_a_pair_in_and_back() -> Result<()> {
     if !tests::tier("peers", binaries.clone().err()) {
         return Ok(());
     }
-    let (binaries, temporary) = (binaries.map_err(anyhow::Error::msg)?, tempfile::tempdir()?);
-    let dir = temporary.path();
+
+    let (binaries, temp_dir) = (binaries.map_err(anyhow::Error::msg)?, tempfile::tempdir()?);
+    let dir = temp_dir.path();
     std::fs::create_dir(dir.join("bin"))?;
-    std::os::unix::fs::symlink(binary(), dir.join("bin/isobar"))?;
+    std::os::unix::fs::symlink(binary_path(), dir.join("bin/isobar"))?;
     std::os::unix::fs::symlink(&binaries[3], dir.join("bin/amtool"))?;
 
-    let target = mock(|_, _| {
+    let target = start_mock_server(|_, _| {
         (
             200,
-            exposition(now_ms())
+            exposed_samples(now_ms())
                 .map(|(name, labels, value)| format!("{name}{{{labels}}} {value}\n"))
                 .concat(),
         )
@@ -152,24 +161,28 @@ fn the_prometheus_guide_moves_a_pair_in_and_back() -> Result<()> {
         "scrape_configs:\n- job_name: shop\n  scrape_interval: 1s\n  fallback_scrape_protocol: PrometheusText0.0.4\n  \
          static_configs: [{{targets: ['{target}']}}]\n"
     );
+
     let (pair, old_alertmanager) = ([("a", free_address()?), ("b", free_address()?)], free_address()?);
     let mut running = Vec::new();
     for (name, address) in &pair {
         running.push(start_prometheus(&binaries, &dir.join(name), address, &target, &job)?);
     }
+
     let home = dir.join("a");
     std::fs::write(home.join("alertmanager.yml"), "{route: {receiver: team}, receivers: [{name: team}]}")?;
     let flags = ["--config.file=alertmanager.yml", "--storage.path=am", "--cluster.listen-address="];
-    // Debian's reads its templates from /usr/share.
+    // Debian's Alertmanager reads its templates from /usr/share.
     let share = Path::new(&binaries[2]).parent().context("a directory")?.with_file_name("share");
     let mut command = Command::new("unshare");
     command.args(["--mount", "--map-root-user", "sh", "-c", "mount --bind \"$0\" /usr/share && exec \"$@\""]);
     command.arg(share).arg(&binaries[2]);
     command.args(flags).arg(format!("--web.listen-address={old_alertmanager}"));
-    running.push(Helper(command.current_dir(&home).stderr(Stdio::null()).spawn()?));
+    running.push(ChildGuard(command.current_dir(&home).stderr(Stdio::null()).spawn()?));
+
     std::fs::create_dir(home.join("dashboards"))?;
     let panels = json!({"panels": [{"title": "Orders", "targets": [{"expr": "sum(rate(orders_total[5m]))"}, {"expr": "db_size_bytes"}]}]});
     std::fs::write(home.join("dashboards/shop.json"), panels.to_string())?;
+
     let config = home.join("isobar.yml");
     std::fs::write(&config, "{}")?;
     let node = Node::start(
@@ -178,10 +191,11 @@ fn the_prometheus_guide_moves_a_pair_in_and_back() -> Result<()> {
     )?;
     let isobar = node.address.as_str();
     for (_, address) in &pair {
-        expect(address, "up == 1", None)?;
+        wait_for_result(address, "up == 1", None)?;
     }
+
     let (live_ms, past_ms) = (now_ms(), Some(now_ms() - HISTORY_MS / 2));
-    let text = std::fs::read_to_string(script("../docs/get-started/migrate/prometheus.md"))?
+    let text = std::fs::read_to_string(script_path("../docs/get-started/migrate/prometheus.md"))?
         .replace("isobar:9090", isobar)
         .replace("prometheus:9090", &pair[0].1)
         .replace("alertmanager:9093", &old_alertmanager)
@@ -189,66 +203,75 @@ fn the_prometheus_guide_moves_a_pair_in_and_back() -> Result<()> {
     let guide = Guide { text, dir: dir.into() };
 
     // 1. New samples
-    let [ha, remote_write] = guide.step(1)?;
-    reload(isobar, &config, &ha)?;
-    let reload_pair = |more: &str| {
+    let [ha, remote_write] = guide.code_blocks_of_step(1)?;
+    reload_config(isobar, &config, &ha)?;
+    let reload_pair = |extra_config: &str| {
         pair.iter().try_for_each(|(name, address)| {
-            let own = remote_write.replace("prometheus_replica: a", &format!("prometheus_replica: {name}"));
-            reload(address, &dir.join(name).join("prometheus.yml"), &(own + more))
+            let replica_config =
+                remote_write.replace("prometheus_replica: a", &format!("prometheus_replica: {name}"));
+            reload_config(address, &dir.join(name).join("prometheus.yml"), &(replica_config + extra_config))
         })
     };
     reload_pair(&job)?;
-    wait_until(isobar, "/api/v1/status/ha", |data| data["pairs"][0]["replicas"][1].is_object())?;
-    let is_whole = r#"count({job="shop", __name__=~"orders_total|db_.*"}) == 4 and sum(db_lag_seconds) == 901 and count(db_size_bytes{cluster="main"})"#;
-    expect(isobar, is_whole, None)?;
+    wait_for_response(isobar, "/api/v1/status/ha", |data| data["pairs"][0]["replicas"][1].is_object())?;
+    let all_series_present = r#"count({job="shop", __name__=~"orders_total|db_.*"}) == 4 and sum(db_lag_seconds) == 901 and count(db_size_bytes{cluster="main"})"#;
+    wait_for_result(isobar, all_series_present, None)?;
 
-    // 2. Historical data, both ways, and 3. Compare, which must notice that it is missing.
-    let ([import, region], [compare]) = (guide.step(2)?, guide.step(3)?);
-    let (is_equal, output) = guide.run(&compare)?;
+    // 2. Historical data, by both methods, and 3. Compare, which must first detect that the history
+    //    is missing.
+    let ([import, region], [compare]) = (guide.code_blocks_of_step(2)?, guide.code_blocks_of_step(3)?);
+    let (is_equal, output) = guide.run_commands(&compare)?;
     assert!(!is_equal && output.contains("orders_total"), "{output}");
-    reload(isobar, &config, &(ha.clone() + region.trim_start_matches("isobar:\n")))?;
-    expect(isobar, is_whole, past_ms)?;
-    expect(isobar, is_whole, None)?;
-    reload(isobar, &config, &ha)?;
+
+    reload_config(isobar, &config, &(ha.clone() + region.trim_start_matches("isobar:\n")))?;
+    wait_for_result(isobar, all_series_present, past_ms)?;
+    wait_for_result(isobar, all_series_present, None)?;
+
+    reload_config(isobar, &config, &ha)?;
     for commands in [&import, &compare] {
-        let (is_done, output) = guide.run(commands)?;
-        assert!(is_done, "{commands}: {output}");
+        let (succeeded, output) = guide.run_commands(commands)?;
+        assert!(succeeded, "{commands}: {output}");
     }
-    expect(isobar, is_whole, past_ms)?;
-    expect(isobar, r#"abs(rate(orders_total{cluster="eu"}[1h]) - 10) < 0.05"#, None)?;
+    wait_for_result(isobar, all_series_present, past_ms)?;
+    wait_for_result(isobar, r#"abs(rate(orders_total{cluster="eu"}[1h]) - 10) < 0.05"#, None)?;
 
     // 5. Rules and alerts
-    let [rules, silences, built_in] = guide.step(5)?;
-    reload(isobar, &config, &format!("{ha}{rules}"))?;
-    wait_until(&old_alertmanager, "/api/v2/alerts", |alerts| alerts[0]["labels"]["alertname"] == "Lag")?;
+    let [rules, silences, built_in] = guide.code_blocks_of_step(5)?;
+    reload_config(isobar, &config, &format!("{ha}{rules}"))?;
+    wait_for_response(&old_alertmanager, "/api/v2/alerts", |alerts| {
+        alerts[0]["labels"]["alertname"] == "Lag"
+    })?;
+
     let rule_files = rules.lines().next().context("rule_files")?;
-    let settled = format!("{ha}{}{rule_files}\n", built_in.trim_start_matches("isobar:\n"));
-    reload(isobar, &config, &settled)?;
+    let built_in_config = format!("{ha}{}{rule_files}\n", built_in.trim_start_matches("isobar:\n"));
+    reload_config(isobar, &config, &built_in_config)?;
+
     let silence =
         format!("amtool --alertmanager.url=http://{old_alertmanager} silence add Lag -a ops -c known\n");
-    let (is_done, output) = guide.run(&(silence + &silences))?;
-    assert!(is_done, "{output}");
-    wait_until(isobar, "/api/v2/alerts", |alerts| alerts[0]["status"]["state"] == "suppressed")?;
+    let (succeeded, output) = guide.run_commands(&(silence + &silences))?;
+    assert!(succeeded, "{output}");
+    wait_for_response(isobar, "/api/v2/alerts", |alerts| alerts[0]["status"]["state"] == "suppressed")?;
 
     // 6. Targets
-    let [labels, remote_read] = guide.step(6)?;
-    reload(isobar, &config, &format!("{settled}{job}{labels}"))?;
+    let [labels, remote_read] = guide.code_blocks_of_step(6)?;
+    reload_config(isobar, &config, &format!("{built_in_config}{job}{labels}"))?;
     reload_pair("")?;
     for (_, address) in &pair {
-        expect(address, "absent_over_time(orders_total[2s])", None)?;
+        wait_for_result(address, "absent_over_time(orders_total[2s])", None)?;
     }
+
     let stopped_ms = now_ms();
-    expect(isobar, &format!("timestamp(orders_total) > {}", stopped_ms as f64 / 1e3), None)?;
-    expect(isobar, is_whole, None)?;
+    wait_for_result(isobar, &format!("timestamp(orders_total) > {}", stopped_ms as f64 / 1e3), None)?;
+    wait_for_result(isobar, all_series_present, None)?;
     let moved_ms = now_ms();
 
-    // And back. Only Isobar has samples in this range.
+    // Roll back. Only Isobar has samples in this range.
     let range = format!("[{}ms]", moved_ms - stopped_ms);
-    let is_read = format!("count(last_over_time(orders_total{range})) == 1");
+    let remote_read_check = format!("count(last_over_time(orders_total{range})) == 1");
     reload_pair(&format!("{job}{remote_read}"))?;
     for (_, address) in &pair {
-        expect(address, &is_read, Some(moved_ms))?;
-        expect(address, "sum(db_lag_seconds) == 901", past_ms)?;
+        wait_for_result(address, &remote_read_check, Some(moved_ms))?;
+        wait_for_result(address, "sum(db_lag_seconds) == 901", past_ms)?;
     }
     Ok(())
 }

@@ -8,145 +8,164 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::cluster::{PATIENCE, command, shows_whole, status};
+use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status, run_cluster_command};
 use tests::node::Node;
 use tests::oracle::Writer;
 use tests::three;
 
 const FLAGS: &[&str] = &["--cluster.shards=3", "--web.enable-admin-api", "--cluster.repair-after=5s"];
 
-/// Longest time without an acknowledgement while copies move.
-const PAUSE: Duration = Duration::from_secs(3);
+/// The longest allowed time without an acknowledged write while replicas move.
+const MAX_WRITE_PAUSE: Duration = Duration::from_secs(3);
 
-/// Three nodes that have formed a cluster, and a fourth that has joined it.
-fn four(folder: &Path) -> Result<Vec<Node>> {
-    let (mut nodes, join) = three::start(folder, FLAGS)?;
-    let (mut fourth, _) = three::spawn(folder, "d", Some(&join), FLAGS)?;
+/// Bootstraps a cluster of three nodes and joins a fourth node to it.
+fn start_four_nodes(dir: &Path) -> Result<Vec<Node>> {
+    let (mut nodes, join) = three::start(dir, FLAGS)?;
+    let (mut fourth, _) = three::spawn(dir, "d", Some(&join), FLAGS)?;
     fourth.wait_until_ready()?;
     nodes.push(fourth);
     Ok(nodes)
 }
 
-/// Writes to `address` until told to end, and gives the longest time without an acknowledgement.
-fn write_until(writer: &mut Writer, address: &str, over: &AtomicBool) -> Duration {
+/// Writes to `address` until `stop` is set. Returns the longest time without an acknowledgement.
+fn write_until_stopped(writer: &mut Writer, address: &str, stop: &AtomicBool) -> Duration {
     let clock = SystemClock::new();
-    let (mut last, mut longest) = (Duration::ZERO, Duration::ZERO);
-    while !over.load(Ordering::Relaxed) || writer.unknown() > 0 && clock.monotonic() < PATIENCE {
-        let before = writer.acked();
-        // What failed is remembered as unknown, and sent again.
+    let (mut last_ack, mut longest) = (Duration::ZERO, Duration::ZERO);
+    while !stop.load(Ordering::Relaxed)
+        || writer.unknown_round_count() > 0 && clock.monotonic_time() < CLUSTER_TIMEOUT
+    {
+        let before = writer.acked_rounds();
+        // The writer records a failed round as unknown and sends it again.
         let _ = writer.send_or_retry(address);
-        if writer.acked() > before {
-            longest = longest.max(clock.monotonic() - last);
-            last = clock.monotonic();
+        if writer.acked_rounds() > before {
+            longest = longest.max(clock.monotonic_time() - last_ack);
+            last_ack = clock.monotonic_time();
         }
     }
     longest
 }
 
 /// Writes until `count` more rounds are acknowledged.
-fn rounds(writer: &mut Writer, address: &str, count: usize) -> Result<()> {
-    let (clock, enough) = (SystemClock::new(), writer.acked() + count);
-    while writer.acked() < enough || writer.unknown() > 0 {
+fn write_rounds(writer: &mut Writer, address: &str, count: usize) -> Result<()> {
+    let (clock, target) = (SystemClock::new(), writer.acked_rounds() + count);
+    while writer.acked_rounds() < target || writer.unknown_round_count() > 0 {
         let _ = writer.send_or_retry(address);
-        ensure!(clock.monotonic() < PATIENCE, "{} of {enough} rounds acknowledged", writer.acked());
+        ensure!(
+            clock.monotonic_time() < CLUSTER_TIMEOUT,
+            "{} of {target} rounds acknowledged",
+            writer.acked_rounds()
+        );
     }
     Ok(())
 }
 
-/// Runs `work` while somebody writes to `address`; gives what it gives, and the longest pause of the writes.
-fn under_load<T>(
+/// Runs `work` while `writer` writes to `address`. Returns the result of `work` and the longest
+/// write pause.
+fn run_under_load<T>(
     writer: &mut Writer,
     address: &str,
     work: impl FnOnce() -> Result<T>,
 ) -> Result<(T, Duration)> {
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let writing = scope.spawn(|| write_until(writer, address, &over));
-        let done = work();
-        over.store(true, Ordering::Relaxed);
-        let pause = writing.join().expect("a writer ends");
-        Ok((done?, pause))
+        let writing = scope.spawn(|| write_until_stopped(writer, address, &stop));
+        let result = work();
+        stop.store(true, Ordering::Relaxed);
+        let pause = writing.join().expect("the writer does not panic");
+        Ok((result?, pause))
     })
 }
 
-/// Copies on a node, by its name.
-fn copies(status: &Value, name: &str) -> Option<u64> {
+/// Returns the number of replicas on the node `name`.
+fn replica_count(status: &Value, name: &str) -> Option<u64> {
     status["members"].as_array()?.iter().find(|member| member["name"] == name)?["replicas"].as_u64()
 }
 
 #[test]
-fn timed_a_node_is_emptied_under_load_and_taken_out() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let nodes = four(folder.path())?;
+fn timed_a_node_is_drained_under_load_and_removed() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let nodes = start_four_nodes(dir.path())?;
     let mut writer = Writer::new(1, 60);
-    let (told, pause) = under_load(&mut writer, &nodes[0].address, || {
-        let planned = command(&nodes[1], &["rebalance", "--dry-run"])?;
+
+    let (drain_output, pause) = run_under_load(&mut writer, &nodes[0].address, || {
+        let planned = run_cluster_command(&nodes[1], &["rebalance", "--dry-run"])?;
         ensure!(planned.contains("replicas would move"), "{planned}");
-        command(&nodes[1], &["rebalance"])?;
-        let balanced = status(&nodes[1])?;
-        ensure!(copies(&balanced, "d").is_some_and(|copies| copies >= 2), "{balanced}");
-        // It can be asked for again, as after an interruption.
-        command(&nodes[2], &["drain", "b"])?;
-        command(&nodes[3], &["drain", "b"])
+        run_cluster_command(&nodes[1], &["rebalance"])?;
+        let balanced = fetch_status(&nodes[1])?;
+        ensure!(replica_count(&balanced, "d").is_some_and(|count| count >= 2), "{balanced}");
+        // A drain can be requested again, as after an interruption.
+        run_cluster_command(&nodes[2], &["drain", "b"])?;
+        run_cluster_command(&nodes[3], &["drain", "b"])
     })?;
     println!("longest pause of writes: {pause:?}");
-    ensure!(told.contains("b has no replicas any more"), "{told}");
-    ensure!(pause <= PAUSE, "writes stood still for {pause:?}");
-    let refused = command(&nodes[0], &["drain", "c"]).expect_err("three copies need three nodes");
-    ensure!(refused.to_string().contains("need 3 nodes, and 2 would be left"), "{refused}");
-    let refused = command(&nodes[0], &["remove", "c"]).expect_err("it has copies");
-    ensure!(refused.to_string().contains("isobar cluster drain c"), "{refused}");
+    ensure!(drain_output.contains("b has no replicas any more"), "{drain_output}");
+    ensure!(pause <= MAX_WRITE_PAUSE, "writes stalled for {pause:?}");
+
+    let error = run_cluster_command(&nodes[0], &["drain", "c"]).expect_err("three replicas need three nodes");
+    ensure!(error.to_string().contains("need 3 nodes, and 2 would be left"), "{error}");
+    let error = run_cluster_command(&nodes[0], &["remove", "c"]).expect_err("the node has replicas");
+    ensure!(error.to_string().contains("isobar cluster drain c"), "{error}");
     for node in &nodes {
-        writer.check(node)?;
+        writer.check_stored_samples(node)?;
     }
-    command(&nodes[0], &["remove", "b"])?;
-    let mut rest = nodes;
-    rest.remove(1).kill()?;
-    rest[0].eventually(PATIENCE, "three nodes are left and well", |node| {
-        Ok(shows_whole(&status(node)?, 3).then_some(()))
+
+    run_cluster_command(&nodes[0], &["remove", "b"])?;
+    let mut remaining = nodes;
+    remaining.remove(1).kill()?;
+    remaining[0].eventually(CLUSTER_TIMEOUT, "three healthy nodes remain", |node| {
+        Ok(is_healthy_status(&fetch_status(node)?, 3).then_some(()))
     })?;
-    // Any one of them may go.
-    rest.remove(0).kill()?;
-    rounds(&mut writer, &rest[0].address, 20)?;
-    for node in &rest {
-        writer.check(node)?;
+
+    // The cluster tolerates the loss of any remaining node.
+    remaining.remove(0).kill()?;
+    write_rounds(&mut writer, &remaining[0].address, 20)?;
+    for node in &remaining {
+        writer.check_stored_samples(node)?;
     }
     Ok(())
 }
 
 #[test]
-fn copies_of_a_dead_node_come_back_without_a_command() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut nodes = four(folder.path())?;
+fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut nodes = start_four_nodes(dir.path())?;
     let mut writer = Writer::new(1, 60);
-    rounds(&mut writer, &nodes[0].address, 20)?;
+    write_rounds(&mut writer, &nodes[0].address, 20)?;
+
     let dead = nodes.remove(1);
     let address = nodes[0].address.clone();
-    let (took, pause) = under_load(&mut writer, &address, || {
+    let (repair_time, pause) = run_under_load(&mut writer, &address, || {
         dead.kill()?;
         let clock = SystemClock::new();
-        nodes[1].eventually(PATIENCE, "all shards have three copies again", |node| {
-            let status = status(node)?;
-            let missing = status["underReplicatedShards"] == 0 && copies(&status, "b") == Some(0);
-            Ok(missing.then_some(()))
+        nodes[1].eventually(CLUSTER_TIMEOUT, "all shards have three replicas again", |node| {
+            let status = fetch_status(node)?;
+            let is_repaired = status["underReplicatedShards"] == 0 && replica_count(&status, "b") == Some(0);
+            Ok(is_repaired.then_some(()))
         })?;
-        Ok(clock.monotonic())
+        Ok(clock.monotonic_time())
     })?;
-    println!("copies were back after {took:?}; longest pause of writes: {pause:?}");
+    println!("replicas were rebuilt after {repair_time:?}; longest pause of writes: {pause:?}");
     for node in &nodes {
-        writer.check(node)?;
+        writer.check_stored_samples(node)?;
     }
-    // With an empty folder it is let in under its name, and gets its share.
-    std::fs::remove_dir_all(folder.path().join("b"))?;
-    let now = status(&nodes[0])?;
-    let peer = now["members"].as_array().context("members")?.iter().find(|member| member["answers"] == true);
+
+    // With an empty data directory, the node rejoins under its old name and receives its share of
+    // replicas.
+    std::fs::remove_dir_all(dir.path().join("b"))?;
+    let current_status = fetch_status(&nodes[0])?;
+    let peer = current_status["members"]
+        .as_array()
+        .context("members")?
+        .iter()
+        .find(|member| member["answers"] == true);
     let peer = peer.and_then(|member| member["address"].as_str()).context("a member's address")?;
-    let (mut back, _) = three::spawn(folder.path(), "b", Some(peer), FLAGS)?;
-    back.wait_until_ready()?;
-    command(&nodes[0], &["rebalance"])?;
-    back.eventually(PATIENCE, "it has copies", |node| {
-        Ok(copies(&status(node)?, "b").filter(|copies| *copies > 0).map(drop))
+    let (mut rejoined, _) = three::spawn(dir.path(), "b", Some(peer), FLAGS)?;
+    rejoined.wait_until_ready()?;
+
+    run_cluster_command(&nodes[0], &["rebalance"])?;
+    rejoined.eventually(CLUSTER_TIMEOUT, "the rejoined node has replicas", |node| {
+        Ok(replica_count(&fetch_status(node)?, "b").filter(|count| *count > 0).map(drop))
     })?;
-    writer.check(&back)?;
+    writer.check_stored_samples(&rejoined)?;
     Ok(())
 }

@@ -1,121 +1,138 @@
-//! Objects of the Prometheus Operator as part of a node's configuration: jobs, rules and routes come, change and go.
+//! Prometheus Operator objects as part of a node's configuration: jobs, rules and routes are added,
+//! updated and removed.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tests::node::Node;
-use tests::pods::Pods;
+use tests::pods::MockKubernetes;
 use tests::stubs::Stubs;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const GROUP: &str = "monitoring.coreos.com";
 
-fn object(name: &str, spec: &Value) -> Value {
+fn operator_object(name: &str, spec: &Value) -> Value {
     json!({"metadata": {"namespace": "shop", "name": name}, "spec": spec})
 }
 
-fn pools(node: &Node) -> Result<Vec<String>> {
-    let pools = node.api("/api/v1/scrape_pools")?;
+fn scrape_pool_names(node: &Node) -> Result<Vec<String>> {
+    let pools = node.get_api_data("/api/v1/scrape_pools")?;
     let names = pools["scrapePools"].as_array().context("pools")?;
     Ok(names.iter().filter_map(|name| Some(name.as_str()?.to_owned())).collect())
 }
 
-fn refused(node: &Node) -> Result<bool> {
+fn has_one_rejected_object(node: &Node) -> Result<bool> {
     Ok(node.get("/metrics")?.1.contains("isobar_operator_objects{state=\"refused\"} 1"))
 }
 
 #[test]
 fn objects_are_part_of_the_configuration() -> Result<()> {
-    let (api, stubs) = (Pods::start()?, Stubs::start()?);
-    api.add("cart", &stubs.address)?;
+    let (api, stubs) = (MockKubernetes::start()?, Stubs::start()?);
+    api.add_pod("cart", &stubs.address)?;
     let port: u16 = stubs.address.rsplit_once(':').context("a port")?.1.parse()?;
     let monitor = |interval: &str| {
         let endpoint = json!({
             "portNumber": port, "interval": interval, "path": "/cart",
             "basicAuth": {"username": {"name": "login", "key": "user"}, "password": {"name": "login", "key": "password"}},
         });
-        object("cart", &json!({"selector": {}, "podMetricsEndpoints": [endpoint]}))
+        operator_object("cart", &json!({"selector": {}, "podMetricsEndpoints": [endpoint]}))
     };
+
     let (monitors, rules) = (format!("{GROUP}/v1/podmonitors"), format!("{GROUP}/v1/prometheusrules"));
     let (probes, routes) = (format!("{GROUP}/v1/probes"), format!("{GROUP}/v1alpha1/alertmanagerconfigs"));
     api.put(&monitors, monitor("1s"));
     api.put("v1/secrets", json!({"metadata": {"namespace": "shop", "name": "login"}, "data": {"user": "dQ==", "password": "cHc="}}));
+
     let rule = json!({"alert": "CartIsUp", "expr": "up{job='shop/cart'} == 1"});
     api.put(
         &rules,
-        object("cart", &json!({"groups": [{"name": "cart", "interval": "1s", "rules": [rule]}]})),
+        operator_object("cart", &json!({"groups": [{"name": "cart", "interval": "1s", "rules": [rule]}]})),
     );
-    api.put(&probes, object("broken", &json!({"prober": {"url": "x"}})));
-    let telling = json!({
+    api.put(&probes, operator_object("broken", &json!({"prober": {"url": "x"}})));
+
+    let alertmanager_config = json!({
         "route": {"receiver": "hook", "groupWait": "1s"},
         "receivers": [{"name": "hook", "webhookConfigs": [{"url": "http://127.0.0.1:9/"}]}],
     });
-    api.put(&routes, object("cart", &telling));
+    api.put(&routes, operator_object("cart", &alertmanager_config));
 
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("prometheus.yml");
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("prometheus.yml");
     let config = format!(
         "scrape_configs:\n- job_name: fixed\nisobar:\n  prometheus_operator:\n    api_server: http://{}\n    namespaces: [shop]\n",
         api.address
     );
     std::fs::write(&file, &config)?;
-    let mut node = Node::start(&folder.path().join("data"), &[&format!("--config.file={}", file.display())])?;
-    node.eventually(PATIENCE, "the pod is scraped with the secret's password", |node| {
-        let targets = node.api("/api/v1/targets?state=active")?;
+    let mut node = Node::start(&dir.path().join("data"), &[&format!("--config.file={}", file.display())])?;
+
+    node.eventually(TIMEOUT, "the pod is scraped with the secret's password", |node| {
+        let targets = node.get_api_data("/api/v1/targets?state=active")?;
         let target = &targets["activeTargets"][0];
         Ok((target["health"] == "up" && target["labels"]["job"] == "shop/cart").then_some(()))
     })?;
-    ensure!(pools(&node)? == ["fixed", "podMonitor/shop/cart/0"], "{:?}", pools(&node)?);
-    node.eventually(PATIENCE, "the alert reaches the receiver of its namespace", |node| {
+    ensure!(
+        scrape_pool_names(&node)? == ["fixed", "podMonitor/shop/cart/0"],
+        "{:?}",
+        scrape_pool_names(&node)?
+    );
+
+    node.eventually(TIMEOUT, "the alert reaches the receiver of its namespace", |node| {
         let alerts: Value = serde_json::from_str(&node.get("/api/v2/alerts")?.1)?;
         let receivers = alerts[0]["receivers"].as_array().context("an alert")?;
-        // Its own rule has no label namespace, but the target's.
-        Ok(receivers.iter().any(|one| one["name"] == "shop/cart/hook").then_some(()))
+        // The rule sets no `namespace` label; the alert inherits it from the target.
+        Ok(receivers.iter().any(|receiver| receiver["name"] == "shop/cart/hook").then_some(()))
     })?;
-    ensure!(refused(&node)?, "the probe without targets is left out, and counted");
+
+    ensure!(has_one_rejected_object(&node)?, "the probe without targets is rejected and counted");
     let log = node.log().join("\n");
     ensure!(log.contains("Probe shop/broken") && log.contains("neither staticConfig nor ingress"), "{log}");
-    let event =
-        node.eventually(PATIENCE, "the probe has an event", |_| Ok(api.objects("v1/events").pop()))?;
+    let event = node.eventually(TIMEOUT, "the probe has an event", |_| Ok(api.objects("v1/events").pop()))?;
     ensure!(
         event["involvedObject"]["name"] == "broken"
             && event["message"].to_string().contains("neither staticConfig"),
         "{event}"
     );
-    let shown = node.api("/api/v1/status/config")?["yaml"].to_string();
+
+    let shown = node.get_api_data("/api/v1/status/config")?["yaml"].to_string();
     for part in ["job_name: fixed", "job_name: podMonitor/shop/cart/0", "<secret>"] {
         ensure!(shown.contains(part) && shown.matches("scrape_configs:").count() == 1, "{part}: {shown}");
     }
 
-    // An invalid file does not hold objects back.
+    // An invalid configuration file does not block updates of objects.
     std::fs::write(&file, "typo: 1")?;
-    // A change is followed, and so is the end.
+    // Updates and deletions of objects are applied.
     api.put(&monitors, monitor("2s"));
-    node.eventually(PATIENCE, "the new interval is in force", |node| {
-        let targets = node.api("/api/v1/targets?state=active")?;
+    node.eventually(TIMEOUT, "the new interval is in effect", |node| {
+        let targets = node.get_api_data("/api/v1/targets?state=active")?;
         Ok((targets["activeTargets"][0]["scrapeInterval"] == "2s").then_some(()))
     })?;
+
     api.delete(&monitors, "shop", "cart");
     api.delete(&rules, "shop", "cart");
-    node.eventually(PATIENCE, "jobs and rules end with their objects", |node| {
-        let groups = node.api("/api/v1/rules")?;
-        Ok((pools(node)? == ["fixed"] && groups["groups"] == json!([])).then_some(()))
+    node.eventually(TIMEOUT, "jobs and rules are removed with their objects", |node| {
+        let groups = node.get_api_data("/api/v1/rules")?;
+        Ok((scrape_pool_names(node)? == ["fixed"] && groups["groups"] == json!([])).then_some(()))
     })?;
 
-    // Without the section nothing is left of them.
+    // Removing the `prometheus_operator` section removes everything derived from the objects.
     api.put(&monitors, monitor("1s"));
-    node.eventually(PATIENCE, "the job is back", |node| Ok((pools(node)?.len() == 2).then_some(())))?;
+    node.eventually(TIMEOUT, "the job is back", |node| {
+        Ok((scrape_pool_names(node)?.len() == 2).then_some(()))
+    })?;
     std::fs::write(&file, "scrape_configs:\n- job_name: fixed\n")?;
     node.signal("HUP")?;
-    node.eventually(PATIENCE, "only the file counts", |node| Ok((pools(node)? == ["fixed"]).then_some(())))
+    node.eventually(TIMEOUT, "only the job of the file remains", |node| {
+        Ok((scrape_pool_names(node)? == ["fixed"]).then_some(()))
+    })
 }
 
 #[test]
 fn kubelets_are_discovered_from_nodes_instead_of_a_stale_service() -> Result<()> {
-    let api = Pods::start()?;
+    let api = MockKubernetes::start()?;
     let status = json!({"addresses": [{"type": "InternalIP", "address": "127.0.0.3"}], "daemonEndpoints": {"kubeletEndpoint": {"Port": 9}}});
     api.put("v1/nodes", json!({"metadata": {"name": "n1"}, "status": status}));
+
     // The second Service shows when the endpoints have been discovered.
     for (name, kind, ip) in [("kubelet", "Node", "127.0.0.4"), ("other", "Machine", "127.0.0.5")] {
         let metadata = json!({"namespace": "kube-system", "name": name, "labels": {"k8s-app": "kubelet"}});
@@ -123,22 +140,25 @@ fn kubelets_are_discovered_from_nodes_instead_of_a_stale_service() -> Result<()>
         api.put("v1/services", json!({"metadata": metadata}));
         api.put("v1/endpoints", json!({"metadata": metadata, "subsets": [subset]}));
     }
+
     let spec = json!({
         "selector": {"matchLabels": {"k8s-app": "kubelet"}}, "namespaceSelector": {"matchNames": ["kube-system"]},
         "jobLabel": "k8s-app", "endpoints": [{"port": "https-metrics"}],
     });
-    api.put(&format!("{GROUP}/v1/servicemonitors"), object("kubelet", &spec));
+    api.put(&format!("{GROUP}/v1/servicemonitors"), operator_object("kubelet", &spec));
+
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("prometheus.yml");
     let section =
         json!({"api_server": format!("http://{}", api.address), "kubelet_service": "kube-system/kubelet"});
     std::fs::write(&file, json!({"isobar": {"prometheus_operator": section}}).to_string())?;
     let mut node = Node::start(&dir.path().join("data"), &[&format!("--config.file={}", file.display())])?;
+
     let kubelet = json!({
         "endpoint": "https-metrics", "instance": "127.0.0.3:9", "job": "kubelet", "namespace": "kube-system", "node": "n1", "service": "kubelet",
     });
-    node.eventually(PATIENCE, "the node is a target with the operator's labels", |node| {
-        let targets = node.api("/api/v1/targets?state=active")?;
+    node.eventually(TIMEOUT, "the node is a target with the operator's labels", |node| {
+        let targets = node.get_api_data("/api/v1/targets?state=active")?;
         let labels: Vec<_> = targets["activeTargets"]
             .as_array()
             .context("targets")?
@@ -148,7 +168,7 @@ fn kubelets_are_discovered_from_nodes_instead_of_a_stale_service() -> Result<()>
         ensure!(
             labels.len() == 2
                 && labels.contains(&&kubelet)
-                && labels.iter().any(|one| one["service"] == "other"),
+                && labels.iter().any(|labels| labels["service"] == "other"),
             "{labels:?}"
         );
         Ok(Some(()))

@@ -5,14 +5,15 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
-use tests::cluster::{PATIENCE, leaders, status};
+use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, shard_leaders};
 use tests::node::Node;
-use tests::peer::script;
+use tests::peer::script_path;
 use tests::{three, tier};
 
-/// A Python that has the SDK, or why there is none.
-fn python() -> Result<PathBuf, String> {
-    let output = Command::new(script("otel.sh")).output().map_err(|error| error.to_string())?;
+/// Returns the path of a Python interpreter with the OpenTelemetry SDK, or the reason that none is
+/// available.
+fn python_with_sdk() -> Result<PathBuf, String> {
+    let output = Command::new(script_path("otel.sh")).output().map_err(|error| error.to_string())?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() {
         return Ok(text(&output.stdout).into());
@@ -21,17 +22,19 @@ fn python() -> Result<PathBuf, String> {
 }
 
 #[test]
-fn the_sdk_gives_the_same_series_with_every_protocol_and_temporality() -> Result<()> {
-    let temporary = tempfile::tempdir()?;
-    let python = python();
+fn the_sdk_produces_the_same_series_with_every_protocol_and_temporality() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let python = python_with_sdk();
     if !tier("peers", python.as_ref().err().cloned()) {
         return Ok(());
     }
     let python = python.map_err(anyhow::Error::msg)?;
-    let config = temporary.path().join("prometheus.yml");
+
+    let config = dir.path().join("prometheus.yml");
     std::fs::write(&config, "otlp:\n  promote_resource_attributes: [deployment.environment.name]\n")?;
     let flag = format!("--config.file={}", config.display());
-    let node = Node::start(&temporary.path().join("data"), &[&flag])?;
+    let node = Node::start(&dir.path().join("data"), &[&flag])?;
+
     for (protocol, temporality) in
         [("http", "cumulative"), ("http", "delta"), ("grpc", "cumulative"), ("grpc", "delta")]
     {
@@ -55,11 +58,12 @@ fn the_sdk_gives_the_same_series_with_every_protocol_and_temporality() -> Result
             (format!("resets(payload_size_bytes{{{labels}}}[1h])"), 0.0),
             (format!("target_info{{{target},telemetry_sdk_language=\"python\"}}"), 1.0),
         ] {
-            let value = node.value(&expression, None)?.context(expression.clone())?;
+            let value = node.query_value(&expression, None)?.context(expression.clone())?;
             ensure!((value - expected).abs() < 1e-9, "{expression}: {value}");
         }
     }
-    let metadata = node.api("/api/v1/metadata?metric=orders_total")?;
+
+    let metadata = node.get_api_data("/api/v1/metadata?metric=orders_total")?;
     assert_eq!(metadata["orders_total"], json!([{"type": "counter", "help": "Orders taken.", "unit": ""}]));
     ensure!(node.get("/metrics")?.1.contains("isobar_otlp_rejected_points_total 0\n"));
     Ok(())
@@ -75,8 +79,9 @@ fn send_delta(node: &mut Node, timestamp: i64) -> Result<()> {
         {"name": "orders", "sum": {"aggregationTemporality": 1, "isMonotonic": true, "dataPoints": [sum]}},
         {"name": "sizes", "exponentialHistogram": {"aggregationTemporality": 1, "dataPoints": [histogram]}},
     ]}]}]});
+
     let headers = [("Content-Type", "application/json")];
-    let response = node.eventually(PATIENCE, "the delta is stored", |node| {
+    let response = node.eventually(CLUSTER_TIMEOUT, "the delta is stored", |node| {
         let response = node.client().request("POST", "/v1/metrics", &headers, body.to_string().as_bytes())?;
         Ok(Some(response).filter(|(status, _)| *status != 503))
     })?;
@@ -86,45 +91,47 @@ fn send_delta(node: &mut Node, timestamp: i64) -> Result<()> {
 
 #[test]
 fn deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
-    let temporary = tempfile::tempdir()?;
-    let mut endpoint = Node::start(&temporary.path().join("endpoint"), &["--config.file=/dev/null"])?;
-    let config = temporary.path().join("prometheus.yml");
+    let dir = tempfile::tempdir()?;
+    let mut endpoint = Node::start(&dir.path().join("endpoint"), &["--config.file=/dev/null"])?;
+    let config = dir.path().join("prometheus.yml");
     let remote_write = json!({"url": format!("http://{}/api/v1/write", endpoint.address), "send_native_histograms": true,
         "queue_config": {"batch_send_deadline": "100ms"}});
     std::fs::write(&config, json!({"remote_write": [remote_write]}).to_string())?;
     let flags = [&*format!("--config.file={}", config.display()), "--cluster.shards=1"];
-    let (mut nodes, _) = three::start(temporary.path(), &flags)?;
-    let now = nodes[0].value("vector(time())", None)?.context("the time")? as i64;
-    let at = |step: usize| (now - 30 + step as i64) * 1000;
+    let (mut nodes, _) = three::start(dir.path(), &flags)?;
+    let now = nodes[0].query_value("vector(time())", None)?.context("the time")? as i64;
+    let timestamp_of = |step: usize| (now - 30 + step as i64) * 1000;
 
     // Step 4 is delayed until after the failover. Every request is also sent to a second node.
     for step in (0..10).filter(|step| *step != 4) {
-        send_delta(&mut nodes[step % 3], at(step))?;
-        send_delta(&mut nodes[(step + 1) % 3], at(step))?;
+        send_delta(&mut nodes[step % 3], timestamp_of(step))?;
+        send_delta(&mut nodes[(step + 1) % 3], timestamp_of(step))?;
     }
-    let leader = nodes[0].eventually(PATIENCE, "the shard has a leader", leaders)?.remove(0);
-    let is_leader = |node: &Node| status(node).is_ok_and(|status| status["node"] == leader);
+
+    let leader = nodes[0].eventually(CLUSTER_TIMEOUT, "the shard has a leader", shard_leaders)?.remove(0);
+    let is_leader = |node: &Node| fetch_status(node).is_ok_and(|status| status["node"] == leader);
     nodes.remove(nodes.iter().position(is_leader).context("the leader's node")?).kill()?;
     for step in [9, 10, 4, 11, 4, 0] {
-        send_delta(&mut nodes[step % 2], at(step))?;
+        send_delta(&mut nodes[step % 2], timestamp_of(step))?;
     }
 
     for node in nodes.iter_mut().chain([&mut endpoint]) {
         for total in ["orders_total", "histogram_count(sizes)"] {
-            node.eventually(PATIENCE, total, |node| {
-                Ok(node.value(total, None)?.filter(|total| *total == 60.0))
+            node.eventually(CLUSTER_TIMEOUT, total, |node| {
+                Ok(node.query_value(total, None)?.filter(|total| *total == 60.0))
             })?;
         }
-        assert_eq!(node.value("resets(orders_total[1h]) + resets(sizes[1h])", None)?, Some(0.0));
+        assert_eq!(node.query_value("resets(orders_total[1h]) + resets(sizes[1h])", None)?, Some(0.0));
     }
     Ok(())
 }
 
 #[test]
 fn equal_deltas_of_twenty_workers_are_counted_from_zero() -> Result<()> {
-    let temporary = tempfile::tempdir()?;
-    let node = Node::start(temporary.path(), &["--config.file=/dev/null"])?;
-    let begin = (node.value("vector(time())", None)?.context("the time")? as i64 - 30) * 1_000_000_000;
+    let dir = tempfile::tempdir()?;
+    let node = Node::start(dir.path(), &["--config.file=/dev/null"])?;
+    let begin = (node.query_value("vector(time())", None)?.context("the time")? as i64 - 30) * 1_000_000_000;
+
     // The deltas of a round are in the same millisecond. Workers differ only in nanoseconds, or only in an attribute.
     let export = |worker: i64, mut client: benches::http::Client| -> Result<()> {
         let resource = json!({"attributes": [{"key": "process.pid", "value": {"intValue": worker / 2}}]});
@@ -147,6 +154,7 @@ fn equal_deltas_of_twenty_workers_are_counted_from_zero() -> Result<()> {
         }
         Ok(())
     };
+
     std::thread::scope(|scope| {
         let spawn = |worker| {
             let (client, export) = (node.client(), &export);
@@ -159,16 +167,17 @@ fn equal_deltas_of_twenty_workers_are_counted_from_zero() -> Result<()> {
     for (expression, expected) in
         [("jobs_total", 100.0), ("min_over_time(jobs_total[1h])", 0.0), ("resets(jobs_total[1h])", 0.0)]
     {
-        assert_eq!(node.value(expression, None)?, Some(expected), "{expression}");
+        assert_eq!(node.query_value(expression, None)?, Some(expected), "{expression}");
     }
     Ok(())
 }
 
 #[test]
 fn equal_deltas_of_one_request_are_all_counted_and_its_retry_is_not() -> Result<()> {
-    let temporary = tempfile::tempdir()?;
-    let node = Node::start(temporary.path(), &["--config.file=/dev/null"])?;
-    let begin = (node.value("vector(time())", None)?.context("the time")? as i64 - 30) * 1_000_000_000;
+    let dir = tempfile::tempdir()?;
+    let node = Node::start(dir.path(), &["--config.file=/dev/null"])?;
+    let begin = (node.query_value("vector(time())", None)?.context("the time")? as i64 - 30) * 1_000_000_000;
+
     for round in [0, 0, 1, 1, 0] {
         let start = begin + round * 10_000_000_000;
         let point = |value: i64| json!({"startTimeUnixNano": start, "timeUnixNano": start + 10_000_000_000, "asInt": value});
@@ -180,6 +189,7 @@ fn equal_deltas_of_one_request_are_all_counted_and_its_retry_is_not() -> Result<
         let response = node.client().request("POST", "/v1/metrics", &headers, body.as_bytes())?;
         assert_eq!(response, (200, b"{}".to_vec()));
     }
-    assert_eq!(node.value("jobs_total", None)?, Some(20.0));
+
+    assert_eq!(node.query_value("jobs_total", None)?, Some(20.0));
     Ok(())
 }

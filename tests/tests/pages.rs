@@ -24,21 +24,23 @@ use model::seam::{Clock as _, SystemClock};
 use model::{Histogram, MetricKind};
 use serde_json::{Value, json};
 use tests::node::Node;
-use tests::remote_write::{Series, Version, body_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send};
 use tests::three;
 
-/// What would run if it were taken for markup (it would show in the title), and what would turn or hide the text around it.
+/// A string with markup that would change the page title if it were executed, and with control
+/// characters that would reverse or hide the surrounding text.
 const HOSTILE: &str = "<img src=x onerror=\"document.title='owned'\">\u{202e}turned\u{7}";
-/// How that is shown, without its quotes.
-const SHOWN: &str = "\\u202eturned\\u0007";
+/// The escaped form in which the UI displays the end of `HOSTILE`, without quotes.
+const HOSTILE_ESCAPED: &str = "\\u202eturned\\u0007";
 
-/// An expression for the first element that a selector finds.
-fn first(selector: &str) -> String {
+/// Returns a JavaScript expression for the first element that matches `selector`.
+fn first_element(selector: &str) -> String {
     format!("document.querySelector({})", json!(selector))
 }
 
-/// An expression for the first of the elements that a selector finds whose text begins with `text`.
-fn named(selector: &str, text: &str) -> String {
+/// Returns a JavaScript expression for the first element that matches `selector` and whose text
+/// begins with `text`.
+fn element_with_text(selector: &str, text: &str) -> String {
     format!(
         "[...document.querySelectorAll({})].find((e) => e.textContent.startsWith({}))",
         json!(selector),
@@ -46,31 +48,34 @@ fn named(selector: &str, text: &str) -> String {
     )
 }
 
-/// Opens page `path` of a node and fails unless it shows all of `wanted`, as text, and nothing else happens.
-fn shows(browser: &mut Browser, node: &Node, path: &str, wanted: &[&str]) -> Result<()> {
+/// Opens the page `path` of a node. Fails unless it shows all `expected` strings as plain text,
+/// without injected markup or browser errors.
+fn expect_page(browser: &mut Browser, node: &Node, path: &str, expected: &[&str]) -> Result<()> {
     browser.open(&format!("http://{}/{path}", node.address))?;
-    for text in wanted {
-        browser.shows(text).with_context(|| path.to_owned())?;
+    for text in expected {
+        browser.wait_for_text(text).with_context(|| path.to_owned())?;
     }
-    let title = browser.js("document.title")?;
+
+    let title = browser.eval_js("document.title")?;
     ensure!(title.as_str().is_some_and(|title| title.contains("Isobar")), "{path}: the title is {title}");
     ensure!(
-        browser.js("document.querySelector('img[src=x], b b, script:not([src])')")?.is_null(),
+        browser.eval_js("document.querySelector('img[src=x], b b, script:not([src])')")?.is_null(),
         "{path}: markup"
     );
-    browser.is_content().with_context(|| path.to_owned())
+    browser.ensure_no_errors().with_context(|| path.to_owned())
 }
 
-fn config(folder: &Path, yaml: &str) -> Result<String> {
-    let config = folder.join("prometheus.yml");
+fn write_config(dir: &Path, yaml: &str) -> Result<String> {
+    let config = dir.join("prometheus.yml");
     std::fs::write(&config, yaml)?;
     Ok(format!("--config.file={}", config.display()))
 }
 
-/// Samples of ten minutes up to `end`, one each 15 s, of series that differ in two of their labels, and a histogram.
-fn demo(end: i64) -> Vec<Series> {
+/// Returns ten minutes of samples up to `end`, at 15 s intervals: series that differ in two labels,
+/// a histogram, and one sample with hostile labels.
+fn demo_series(end: i64) -> Vec<Series> {
     let times = || (0..40).map(move |step| end - 600_000 + step * 15_000);
-    let mut all: Vec<Series> = [("GET", "a:1"), ("POST", "a:1"), ("GET", "b:2")]
+    let mut all_series: Vec<Series> = [("GET", "a:1"), ("POST", "a:1"), ("GET", "b:2")]
         .iter()
         .zip(1..)
         .map(|((method, instance), size)| {
@@ -80,12 +85,13 @@ fn demo(end: i64) -> Vec<Series> {
                 ("job", "api"),
                 ("method", method),
             ];
-            times().fold(Series::of(&labels), |series, time| {
-                series.float(time, (time / 1000 % 1000 * size) as f64)
+            times().fold(Series::from_labels(&labels), |series, time| {
+                series.with_float(time, (time / 1000 % 1000 * size) as f64)
             })
         })
         .collect();
-    all[0].metadata = Some((MetricKind::Counter, "Requests that were served.".into(), String::new()));
+    all_series[0].metadata = Some((MetricKind::Counter, "Requests that were served.".into(), String::new()));
+
     let histogram = |round: i64| {
         let buckets = vec![1.0 + round as f64, 5.0, 2.0];
         Histogram {
@@ -97,41 +103,45 @@ fn demo(end: i64) -> Vec<Series> {
             ..Histogram::default()
         }
     };
+
     let labels = [("__name__", "demo_latency_seconds"), ("job", "api")];
-    all.push(
-        times()
-            .zip(0..)
-            .fold(Series::of(&labels), |series, (time, round)| series.histogram(time, histogram(round))),
+    all_series.push(times().zip(0..).fold(Series::from_labels(&labels), |series, (time, round)| {
+        series.with_histogram(time, histogram(round))
+    }));
+    all_series.push(
+        Series::from_labels(&[("__name__", "demo_hostile"), ("le", HOSTILE), ("a\"b", "c")])
+            .with_float(end, 4.5),
     );
-    all.push(Series::of(&[("__name__", "demo_hostile"), ("le", HOSTILE), ("a\"b", "c")]).float(end, 4.5));
-    all
+    all_series
 }
 
 #[test]
-fn pages_show_what_they_are_for() -> Result<()> {
-    if !tests::tier("browser", browser::missing()) {
+fn every_page_shows_its_content() -> Result<()> {
+    if !tests::tier("browser", browser::unavailable_reason()) {
         return Ok(());
     }
-    let folder = tempfile::tempdir()?;
-    // One target that is scraped in vain, and one that is dropped.
+
+    let dir = tempfile::tempdir()?;
+    // One target whose scrapes fail, and one that relabeling drops.
     let dropped = "relabel_configs: [{source_labels: [__address__], regex: 'gone:1', action: drop}]";
     let jobs = "static_configs: [{targets: ['127.0.0.1:1', 'gone:1'], labels: {evil: '<img src=x>'}}]";
-    let flag = config(
-        folder.path(),
+    let flag = write_config(
+        dir.path(),
         &format!(
             "global: {{scrape_interval: 1s, scrape_failure_log_file: f}}\nrule_files: [r.yml]\nscrape_configs:\n- job_name: '<b>job</b>'\n  {jobs}\n  {dropped}\n"
         ),
     )?;
-    std::fs::write(folder.path().join("r.yml"), "groups: []\n")?;
-    let (mut nodes, _) = three::start(folder.path(), &[&flag])?;
-    // Each node has a loopback of its own.
-    nodes[0].eventually(Duration::from_secs(20), "three nodes tried their own target", |node| {
+    std::fs::write(dir.path().join("r.yml"), "groups: []\n")?;
+
+    let (mut nodes, _) = three::start(dir.path(), &[&flag])?;
+    // A loopback address is a separate target on each node.
+    nodes[0].eventually(Duration::from_secs(20), "each node has scraped its own target", |node| {
         let names = node.query("count by (instance) (up == 0)", None)?;
         let mut names: Vec<String> = names
             .as_array()
             .into_iter()
             .flatten()
-            .filter_map(|one| one["metric"]["instance"].as_str().map(str::to_owned))
+            .filter_map(|series| series["metric"]["instance"].as_str().map(str::to_owned))
             .collect();
         names.sort();
         Ok((names == ["a:1", "b:1", "c:1"]).then_some(()))
@@ -139,104 +149,127 @@ fn pages_show_what_they_are_for() -> Result<()> {
 
     let text = "<img src=x>";
     let (node, mut browser) = (&nodes[0], Browser::start()?);
-    let mut shows = |node: &Node, path: &str, wanted: &[&str]| shows(&mut browser, node, path, wanted);
-    shows(node, "graph?g0.expr=up&g0.tab=1", &[text, "<b>job</b>", "not active yet"])?;
-    shows(node, "graph?g0.expr=sum(%7B", &["parse error"])?;
-    shows(
+    let mut expect_shown =
+        |node: &Node, path: &str, expected: &[&str]| expect_page(&mut browser, node, path, expected);
+    expect_shown(node, "graph?g0.expr=up&g0.tab=1", &[text, "<b>job</b>", "not active yet"])?;
+    expect_shown(node, "graph?g0.expr=sum(%7B", &["parse error"])?;
+    expect_shown(
         node,
         "cluster",
         &["Cluster eu: 3 nodes, 8 shards", "healthy", "leader", "follower", "replication-factor"],
     )?;
-    shows(node, "targets", &["0 of 3 up", "<b>job</b>", text, "down"])?;
-    shows(node, "service-discovery", &["3 kept, 1 dropped", "dropped by relabeling", "__scrape_interval__"])?;
-    shows(node, "regions", &["isobar.federation"])?;
-    shows(node, "tsdb-status", &["Series by metric", text])?;
-    shows(
+    expect_shown(node, "targets", &["0 of 3 up", "<b>job</b>", text, "down"])?;
+    expect_shown(
+        node,
+        "service-discovery",
+        &["3 kept, 1 dropped", "dropped by relabeling", "__scrape_interval__"],
+    )?;
+
+    expect_shown(node, "regions", &["isobar.federation"])?;
+    expect_shown(node, "tsdb-status", &["Series by metric", text])?;
+    expect_shown(
         node,
         "cardinality",
         &["since the day before", "Unread metrics", "scrape_series_added", "<b>job</b>"],
     )?;
-    shows(
+    expect_shown(
         node,
         "cardinality?selector=up&label=evil",
         &["Values of evil", text, "Drop these series", "saves 3 series"],
     )?;
+
     node.client().request("POST", "/api/v1/write", &[("User-Agent", text)], b"not snappy")?;
-    shows(&nodes[1], "rejections", &["bad_data", "127.0.0.1", text])?;
+    expect_shown(&nodes[1], "rejections", &["bad_data", "127.0.0.1", text])?;
     for replica in ["a", text] {
-        let series = Series::of(&[("__name__", "m"), ("cluster", text), ("__replica__", replica)]);
-        let body = body_v2(&[series.float(SystemClock::new().now_ms(), 1.0)]);
+        let series = Series::from_labels(&[("__name__", "m"), ("cluster", text), ("__replica__", replica)]);
+        let body = encode_v2(&[series.with_float(SystemClock::new().now_ms(), 1.0)]);
         send(&mut node.client(), Version::V2, None, &body)?;
     }
-    shows(&nodes[1], "ha-pairs", &["not deduplicated", "sums double", text])?;
-    shows(node, "config", &["job_name", "<b>job"])?;
-    shows(node, "flags", &["--cluster.bootstrap-expect", "--storage.tsdb.path"])?;
-    shows(node, "status", &["3.16.0", "Not active yet", "scrape_failure_log_file"])?;
+    expect_shown(&nodes[1], "ha-pairs", &["not deduplicated", "sums double", text])?;
 
-    // A node less.
+    expect_shown(node, "config", &["job_name", "<b>job"])?;
+    expect_shown(node, "flags", &["--cluster.bootstrap-expect", "--storage.tsdb.path"])?;
+    expect_shown(node, "status", &["3.16.0", "Not active yet", "scrape_failure_log_file"])?;
+
+    // Kill one node.
     nodes.pop().context("three nodes")?.kill()?;
-    nodes[0].eventually(Duration::from_secs(20), "the third is known to be silent", |node| {
-        let status = node.api("/api/v1/cluster/status")?;
+    nodes[0].eventually(Duration::from_secs(20), "the third node is reported as unreachable", |node| {
+        let status = node.get_api_data("/api/v1/cluster/status")?;
         let members = status["members"].as_array().context("members")?;
         Ok(members.iter().any(|member| member["answers"] == false).then_some(()))
     })?;
-    shows(&nodes[0], "cluster", &["Node c is unreachable", "unreachable", "Under-replicated"])
+    expect_shown(&nodes[0], "cluster", &["Node c is unreachable", "unreachable", "Under-replicated"])
 }
 
-/// What the field for the expression holds.
-const FIELD: &str = "document.querySelector('textarea').value";
-/// Whether an entry of the list of suggestions is marked.
-const MARKED: &str = "document.querySelector('[role=option][aria-selected=true]')";
+/// A JavaScript expression for the text of the query field.
+const QUERY_FIELD_TEXT: &str = "document.querySelector('textarea').value";
+/// A JavaScript expression for the selected entry in the list of suggestions.
+const SELECTED_SUGGESTION: &str = "document.querySelector('[role=option][aria-selected=true]')";
 
-fn completes(browser: &mut Browser, base: &str) -> Result<()> {
-    browser.open(&format!("{base}/graph"))?;
-    // The field has the focus: nothing but keys from here on.
-    browser.write("sum by (")?;
-    browser.until(&named("[role=option]", "instance"))?;
-    browser.write("met")?;
-    browser.until(&format!("{MARKED}?.textContent.startsWith('method') && {MARKED}"))?;
-    browser.press("Enter", 0)?;
-    browser.write(") (rat")?;
-    browser.until(&format!("{MARKED}?.textContent.startsWith('rate') && {MARKED}"))?;
-    browser.press("Enter", 0)?;
-    browser.write("demo_req")?;
-    browser.until(&format!("{MARKED}?.textContent.startsWith('demo_requests_totalcounter') && {MARKED}"))?;
-    browser.shows("Requests that were served.")?;
-    browser.press("Enter", 0)?;
-    browser.write("{ins")?;
-    browser.until(&format!("{MARKED}?.textContent.startsWith('instance') && {MARKED}"))?;
-    browser.press("Enter", 0)?;
-    // The values follow at once, only those of this metric.
-    browser.until(&named("[role=option]", "b:2"))?;
-    ensure!(browser.js("document.querySelectorAll('[role=option]').length")? == 2);
-    browser.press("ArrowDown", 0)?;
-    browser.press("Enter", 0)?;
-    browser.write("}[5m]))")?;
-    let written = browser.js(FIELD)?;
-    ensure!(written == r#"sum by (method) (rate(demo_requests_total{instance="b:2"}[5m]))"#, "{written}");
-    browser.press("Enter", 0)?;
-    browser.until("location.search.includes('g0.expr=sum')")?;
-    // Nothing is offered for what is whole: Enter runs it.
-    browser.open(&format!("{base}/graph"))?;
-    browser.write("demo_latency_seconds")?;
-    browser.press("Enter", 0)?;
-    browser.shows("count 47")?;
-    // Values come as text, escaped.
-    browser.open(&format!("{base}/graph?g0.expr=demo_hostile"))?;
-    browser.write("{le=\"")?;
-    browser.until(&named("[role=option]", "<img"))?;
-    browser.press("Enter", 0)?;
-    browser.write("}")?;
-    browser.press("Enter", 0)?;
-    browser.until("location.search.includes('le%3D')")?;
-    browser.shows("4.5")?;
-    let written = browser.js(FIELD)?;
-    ensure!(written.as_str().is_some_and(|text| text.ends_with(&format!("{SHOWN}\"}}"))), "{written}");
-    browser.is_content()
+fn check_completion(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.open(&format!("{base_url}/graph"))?;
+    // The query field has the focus, so only the keyboard is used from here on.
+    browser.type_text("sum by (")?;
+    browser.wait_until(&element_with_text("[role=option]", "instance"))?;
+    browser.type_text("met")?;
+    browser.wait_until(&format!(
+        "{SELECTED_SUGGESTION}?.textContent.startsWith('method') && {SELECTED_SUGGESTION}"
+    ))?;
+    browser.press_key("Enter", 0)?;
+    browser.type_text(") (rat")?;
+    browser.wait_until(&format!(
+        "{SELECTED_SUGGESTION}?.textContent.startsWith('rate') && {SELECTED_SUGGESTION}"
+    ))?;
+    browser.press_key("Enter", 0)?;
+
+    browser.type_text("demo_req")?;
+    browser.wait_until(&format!(
+        "{SELECTED_SUGGESTION}?.textContent.startsWith('demo_requests_totalcounter') && {SELECTED_SUGGESTION}"
+    ))?;
+    browser.wait_for_text("Requests that were served.")?;
+    browser.press_key("Enter", 0)?;
+    browser.type_text("{ins")?;
+    browser.wait_until(&format!(
+        "{SELECTED_SUGGESTION}?.textContent.startsWith('instance') && {SELECTED_SUGGESTION}"
+    ))?;
+    browser.press_key("Enter", 0)?;
+
+    // Label values are suggested immediately, and only those of this metric.
+    browser.wait_until(&element_with_text("[role=option]", "b:2"))?;
+    ensure!(browser.eval_js("document.querySelectorAll('[role=option]').length")? == 2);
+    browser.press_key("ArrowDown", 0)?;
+    browser.press_key("Enter", 0)?;
+    browser.type_text("}[5m]))")?;
+
+    let query = browser.eval_js(QUERY_FIELD_TEXT)?;
+    ensure!(query == r#"sum by (method) (rate(demo_requests_total{instance="b:2"}[5m]))"#, "{query}");
+    browser.press_key("Enter", 0)?;
+    browser.wait_until("location.search.includes('g0.expr=sum')")?;
+
+    // A complete name has no suggestions, so Enter runs the query.
+    browser.open(&format!("{base_url}/graph"))?;
+    browser.type_text("demo_latency_seconds")?;
+    browser.press_key("Enter", 0)?;
+    browser.wait_for_text("count 47")?;
+
+    // Suggested values are inserted as escaped text.
+    browser.open(&format!("{base_url}/graph?g0.expr=demo_hostile"))?;
+    browser.type_text("{le=\"")?;
+    browser.wait_until(&element_with_text("[role=option]", "<img"))?;
+    browser.press_key("Enter", 0)?;
+    browser.type_text("}")?;
+    browser.press_key("Enter", 0)?;
+    browser.wait_until("location.search.includes('le%3D')")?;
+    browser.wait_for_text("4.5")?;
+
+    let query = browser.eval_js(QUERY_FIELD_TEXT)?;
+    ensure!(query.as_str().is_some_and(|text| text.ends_with(&format!("{HOSTILE_ESCAPED}\"}}"))), "{query}");
+    browser.ensure_no_errors()
 }
 
-/// What may stand at the caret (a bar) of expressions that are being written.
-const PLACES: [(&str, &str, &str); 24] = [
+/// Incomplete expressions with `|` as the caret, each with the expected kind of completion and the
+/// word being typed.
+const CARET_CASES: [(&str, &str, &str); 24] = [
     ("ra|", "expression", "ra"),
     ("rate(no|", "expression", "no"),
     ("up == |", "expression", ""),
@@ -263,112 +296,131 @@ const PLACES: [(&str, &str, &str); 24] = [
     ("label_replace(up, \"a|\"", "nothing", ""),
 ];
 
-fn reads_expressions(browser: &mut Browser, base: &str) -> Result<()> {
-    browser.open(&format!("{base}/flags"))?;
-    for (text, kind, word) in PLACES {
+fn check_caret_context(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.open(&format!("{base_url}/flags"))?;
+    for (text, kind, word) in CARET_CASES {
         let (before, after) = text.split_once('|').context("a caret")?;
         let call = format!("placeOf({}, {})", json!(format!("{before}{after}")), before.len());
-        let place = browser.js(&format!("import('/ui/promql.js').then(({{placeOf}}) => {call})"))?;
-        ensure!(place["kind"] == kind && place["word"] == word, "{text}: {place}");
+        let context = browser.eval_js(&format!("import('/ui/promql.js').then(({{placeOf}}) => {call})"))?;
+        ensure!(context["kind"] == kind && context["word"] == word, "{text}: {context}");
     }
-    // What a label's values are asked of: the other matchers, and nothing that is not whole.
+
+    // Label values are looked up with the other matchers of the selector, without the incomplete
+    // one.
     let text = json!("sum by (x) (rate(up{a=\"b\", job=\"\", c=~\"d.*\"}[5m]))");
-    let place = browser.js(&format!("import('/ui/promql.js').then(({{placeOf}}) => placeOf({text}, 32))"))?;
-    ensure!(place["selectors"] == json!(["up{a=\"b\",c=~\"d.*\"}"]) && place["label"] == "job", "{place}");
-    browser.is_content()
+    let context =
+        browser.eval_js(&format!("import('/ui/promql.js').then(({{placeOf}}) => placeOf({text}, 32))"))?;
+    ensure!(
+        context["selectors"] == json!(["up{a=\"b\",c=~\"d.*\"}"]) && context["label"] == "job",
+        "{context}"
+    );
+    browser.ensure_no_errors()
 }
 
-/// Links as Prometheus 2 and 3 write them open as they were meant there, and ours hold what both read.
-fn opens_links(browser: &mut Browser, base: &str) -> Result<()> {
-    let two = "g0.expr=demo_requests_total&g0.tab=0&g0.stacked=1&g0.range_input=30m&g0.end_input=2026-01-02%2003%3A04%3A05\
+/// Checks that links from Prometheus 2 and 3 keep their meaning, and that Isobar's links have the
+/// parameters that both versions read.
+fn check_prometheus_links(browser: &mut Browser, base_url: &str) -> Result<()> {
+    let prometheus2_link = "g0.expr=demo_requests_total&g0.tab=0&g0.stacked=1&g0.range_input=30m&g0.end_input=2026-01-02%2003%3A04%3A05\
                &g0.moment_input=2026-01-02%2003%3A04%3A05&g0.step_input=20&g1.expr=up&g1.tab=1";
-    let three = "g0.expr=up&g0.show_tree=0&g0.tab=graph&g0.end_input=2026-01-02+03%3A04%3A05&g0.moment_input=2026-01-02+03%3A04%3A05\
+    let prometheus3_link = "g0.expr=up&g0.show_tree=0&g0.tab=graph&g0.end_input=2026-01-02+03%3A04%3A05&g0.moment_input=2026-01-02+03%3A04%3A05\
                  &g0.range_input=2w&g0.res_type=fixed&g0.res_step=3600&g0.display_mode=lines&g0.y_axis_min=0&g0.show_exemplars=1";
-    let read = |link: &str| {
+    let parse_link = |link: &str| {
         format!(
             "import('/ui/link.js').then(({{fromLink, toLink}}) => {{ const {{panels, problems}} = fromLink({}); return [panels, problems, toLink(panels)]; }})",
             json!(link)
         )
     };
-    browser.open(&format!("{base}/flags"))?;
-    let found = browser.js(&read(two))?;
+
+    browser.open(&format!("{base_url}/flags"))?;
+    let found = browser.eval_js(&parse_link(prometheus2_link))?;
     let end = 1_767_323_045_000_i64;
-    let wanted = json!({"expr": "demo_requests_total", "tab": "graph", "end": end, "range": 1_800_000, "density": "medium",
+    let expected = json!({"expr": "demo_requests_total", "tab": "graph", "end": end, "range": 1_800_000, "density": "medium",
         "step": 20_000, "mode": "stacked", "yMin": null, "exemplars": false, "tree": false, "live": false, "instant": false});
-    ensure!(found[0][0] == wanted && found[0][1]["expr"] == "up" && found[1] == json!([]), "{found}");
-    let ours = found[2].as_str().context("a link")?;
+    ensure!(found[0][0] == expected && found[0][1]["expr"] == "up" && found[1] == json!([]), "{found}");
+
+    let isobar_link = found[2].as_str().context("a link")?;
     for part in
         ["g0.tab=0", "g0.end_input=2026-01-02+03%3A04%3A05", "g0.step_input=20", "g0.res_step=20", "g1.tab=1"]
     {
-        ensure!(ours.contains(part), "{ours} lacks {part}");
+        ensure!(isobar_link.contains(part), "{isobar_link} lacks {part}");
     }
-    let found = browser.js(&read(three))?;
-    let wanted = json!({"expr": "up", "tab": "graph", "end": end, "range": 1_209_600_000, "density": "medium",
+
+    let found = browser.eval_js(&parse_link(prometheus3_link))?;
+    let expected = json!({"expr": "up", "tab": "graph", "end": end, "range": 1_209_600_000, "density": "medium",
         "step": 3_600_000, "mode": "lines", "yMin": 0, "exemplars": true, "tree": false, "live": false, "instant": false});
-    ensure!(found[0] == json!([wanted]), "{found}");
-    // Both panels are there, in a zone that is not UTC, too; a third is added, and the address has it.
-    browser.open(&format!("{base}/graph?{two}"))?;
-    browser.until("document.querySelectorAll('.panel').length === 2")?;
-    browser.until("document.querySelector('input.long').value === '2026-01-02 03:04:05'")?;
-    browser.click(&named("button", "Add query"), 0)?;
-    browser.write("demo_hostile")?;
-    browser.press("Enter", 0)?;
-    browser.until("location.search.includes('g2.expr=demo_hostile')")?;
-    browser.click(&named("button", "Remove"), 0)?;
-    browser.until("location.search.includes('g1.expr=demo_hostile') && !location.search.includes('g2')")?;
-    browser.is_content()
+    ensure!(found[0] == json!([expected]), "{found}");
+
+    // Both panels appear, also in a time zone other than UTC. Adding a third panel updates the URL.
+    browser.open(&format!("{base_url}/graph?{prometheus2_link}"))?;
+    browser.wait_until("document.querySelectorAll('.panel').length === 2")?;
+    browser.wait_until("document.querySelector('input.long').value === '2026-01-02 03:04:05'")?;
+    browser.click(&element_with_text("button", "Add query"), 0)?;
+    browser.type_text("demo_hostile")?;
+    browser.press_key("Enter", 0)?;
+    browser.wait_until("location.search.includes('g2.expr=demo_hostile')")?;
+    browser.click(&element_with_text("button", "Remove"), 0)?;
+    browser
+        .wait_until("location.search.includes('g1.expr=demo_hostile') && !location.search.includes('g2')")?;
+    browser.ensure_no_errors()
 }
 
-/// A page that did not get all of its scripts opens itself again.
-fn comes_back_without_help(browser: &mut Browser, base: &str) -> Result<()> {
-    browser.give_up(Some("*/ui/why.js"))?;
-    browser.open(&format!("{base}/graph?g0.expr=up"))?;
-    browser.until("sessionStorage.getItem('isobar.tries') > 0")?;
-    browser.give_up(None)?;
-    browser.shows("broken")?;
-    browser.is_content()
+/// Checks that a page reloads itself if one of its scripts failed to load.
+fn check_reload_after_missing_script(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.block_urls(Some("*/ui/why.js"))?;
+    browser.open(&format!("{base_url}/graph?g0.expr=up"))?;
+    browser.wait_until("sessionStorage.getItem('isobar.tries') > 0")?;
+    browser.block_urls(None)?;
+    browser.wait_for_text("broken")?;
+    browser.ensure_no_errors()
 }
 
-/// An empty result says which selector, and which of its matchers, finds nothing.
-fn says_why_a_result_is_empty(browser: &mut Browser, base: &str) -> Result<()> {
-    browser.open(&format!("{base}/graph"))?;
-    browser.write("sum(demo_requests_total{job=\"api\", method=\"PATCH\"}) > on () up")?;
-    browser.press("Escape", 0)?;
-    browser.press("Enter", 0)?;
-    let lines = browser.until("document.querySelector('.why')?.innerText.split('\\n')")?;
-    let wanted = [
+/// Checks that an empty result shows which selector, and which of its matchers, matches no series.
+fn check_empty_result_explanation(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.open(&format!("{base_url}/graph"))?;
+    browser.type_text("sum(demo_requests_total{job=\"api\", method=\"PATCH\"}) > on () up")?;
+    browser.press_key("Escape", 0)?;
+    browser.press_key("Enter", 0)?;
+
+    let lines = browser.wait_until("document.querySelector('.why')?.innerText.split('\\n')")?;
+    let expected = [
         "demo_requests_total{job=\"api\", method=\"PATCH\"}: no series",
         "without method=\"PATCH\": 3 series",
         "up: 2 series",
     ];
-    ensure!(lines == json!(wanted), "{lines}");
-    browser.click(&named(".why a", "3 series"), 0)?;
-    browser.until("document.querySelectorAll('.output tbody tr').length === 3")?;
-    browser.is_content()
+    ensure!(lines == json!(expected), "{lines}");
+
+    browser.click(&element_with_text(".why a", "3 series"), 0)?;
+    browser.wait_until("document.querySelectorAll('.output tbody tr').length === 3")?;
+    browser.ensure_no_errors()
 }
 
-fn draws_series(browser: &mut Browser, base: &str) -> Result<()> {
-    browser.open(&format!("{base}/graph?g0.expr=demo_requests_total&g0.tab=0&g0.range_input=15m"))?;
-    // What all series have stands once, the others show where they differ.
-    browser.shows("All: demo_requests_total{job=\"api\"}")?;
+fn check_series_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.open(&format!("{base_url}/graph?g0.expr=demo_requests_total&g0.tab=0&g0.range_input=15m"))?;
+    // Labels common to all series are shown once; each legend row shows only the labels that
+    // differ.
+    browser.wait_for_text("All: demo_requests_total{job=\"api\"}")?;
     let legend = "[...document.querySelectorAll('.legend .row')]";
     let names = format!("{legend}.map((row) => row.querySelector('.mono').textContent)");
-    let rows = browser.js(&names)?;
-    let own = [("a:1", "GET"), ("a:1", "POST"), ("b:2", "GET")];
-    let own = own.map(|(instance, method)| format!("{{instance=\"{instance}\", method=\"{method}\"}}"));
-    ensure!(rows == json!(own), "{rows}");
-    // The values grow from one to the next.
-    browser.click(&named(".heads button", "Max"), 0)?;
-    let rows = browser.js(&names)?;
-    ensure!(rows == json!([&own[2], &own[1], &own[0]]), "{rows}");
-    browser.click(&named(".heads button", "Series"), 0)?;
-    browser.point(&first(".chart"), (0.7, 0.4))?;
-    let tip = browser.until("document.querySelector('.tip:not([hidden])')?.innerText")?;
-    let tip = tip.as_str().context("a tip")?;
-    ensure!(tip.contains("UTC") && tip.contains("method=") && !tip.contains("job="), "{tip}");
-    // A click shows one alone, another all; with Ctrl one is hidden.
+    let rows = browser.eval_js(&names)?;
+    let distinct_labels = [("a:1", "GET"), ("a:1", "POST"), ("b:2", "GET")];
+    let distinct_labels =
+        distinct_labels.map(|(instance, method)| format!("{{instance=\"{instance}\", method=\"{method}\"}}"));
+    ensure!(rows == json!(distinct_labels), "{rows}");
+
+    // Each series has larger values than the previous one.
+    browser.click(&element_with_text(".heads button", "Max"), 0)?;
+    let rows = browser.eval_js(&names)?;
+    ensure!(rows == json!([&distinct_labels[2], &distinct_labels[1], &distinct_labels[0]]), "{rows}");
+    browser.click(&element_with_text(".heads button", "Series"), 0)?;
+
+    browser.hover(&first_element(".chart"), (0.7, 0.4))?;
+    let tooltip = browser.wait_until("document.querySelector('.tip:not([hidden])')?.innerText")?;
+    let tooltip = tooltip.as_str().context("a tooltip")?;
+    ensure!(tooltip.contains("UTC") && tooltip.contains("method=") && !tooltip.contains("job="), "{tooltip}");
+
+    // A click shows only that series, and a second click shows all. Ctrl-click hides a series.
     let shown = format!("{legend}.map((row) => row.getAttribute('aria-pressed') === 'true').join()");
-    for (row, modifiers, wanted) in [
+    for (row, modifiers, expected) in [
         (1, 0, "false,true,false"),
         (1, 0, "true,true,true"),
         (0, CTRL, "false,true,true"),
@@ -376,60 +428,67 @@ fn draws_series(browser: &mut Browser, base: &str) -> Result<()> {
         (1, 0, "false,true,false"),
     ] {
         browser.click(&format!("{legend}[{row}]"), modifiers)?;
-        browser.until(&format!("{shown} === '{wanted}'"))?;
+        browser.wait_until(&format!("{shown} === '{expected}'"))?;
     }
-    // A quarter of the width is drawn over; the range is about that much of a quarter of an hour.
-    browser.draw(&first(".chart"), 0.4, 0.65)?;
-    browser.until("location.search.includes('end_input')")?;
+
+    // Dragging over a quarter of the width selects about a quarter of the 15-minute range.
+    browser.drag_across(&first_element(".chart"), 0.4, 0.65)?;
+    browser.wait_until("location.search.includes('end_input')")?;
     let range = browser
-        .js("import('/ui/link.js').then(({fromLink}) => fromLink(location.search).panels[0].range)")?;
+        .eval_js("import('/ui/link.js').then(({fromLink}) => fromLink(location.search).panels[0].range)")?;
     ensure!(range.as_i64().is_some_and(|range| (200_000..260_000).contains(&range)), "{range}");
-    // What was chosen stays.
-    browser.until(&format!("!document.querySelector('.old') && {shown} === 'false,true,false'"))?;
-    browser.is_content()
+
+    // The series selection survives the zoom.
+    browser.wait_until(&format!("!document.querySelector('.old') && {shown} === 'false,true,false'"))?;
+    browser.ensure_no_errors()
 }
 
-/// The share of pixels of the first drawing that have a colour of its own.
-const INK: &str = "(() => { const c = document.createElement('canvas'); const from = document.querySelector('figure canvas');
+/// A JavaScript expression for the fraction of colored pixels in the first canvas.
+const COLORED_PIXEL_FRACTION: &str = "(() => { const c = document.createElement('canvas'); const from = document.querySelector('figure canvas');
     [c.width, c.height] = [from.width, from.height]; const ink = c.getContext('2d', {willReadFrequently: true}); ink.drawImage(from, 0, 0);
     const {data} = ink.getImageData(0, 0, c.width, c.height);
     let n = 0; for (let at = 0; at < data.length; at += 4) if (data[at + 3] > 0 && data[at] > data[at + 2] + 40) n++; return n / data.length * 4; })()";
 
-fn draws_histograms(browser: &mut Browser, base: &str) -> Result<()> {
-    browser.open(&format!("{base}/graph?g0.expr=demo_latency_seconds&g0.tab=0&g0.range_input=15m"))?;
-    browser.until(&format!("{INK} > 0.2 && {INK} < 0.95"))?;
-    browser.point(&first("figure .chart"), (0.6, 0.5))?;
-    browser.until("document.querySelector('figure .tip')?.innerText.includes('in total')")?;
-    // In a table they are bars, the longest for the fullest bucket.
-    browser.click(&named("[role=tab]", "Table"), 0)?;
-    browser.until("document.querySelectorAll('.bars i').length === 3")?;
-    let widths = browser.js(
+fn check_histogram_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.open(&format!("{base_url}/graph?g0.expr=demo_latency_seconds&g0.tab=0&g0.range_input=15m"))?;
+    browser.wait_until(&format!("{COLORED_PIXEL_FRACTION} > 0.2 && {COLORED_PIXEL_FRACTION} < 0.95"))?;
+    browser.hover(&first_element("figure .chart"), (0.6, 0.5))?;
+    browser.wait_until("document.querySelector('figure .tip')?.innerText.includes('in total')")?;
+
+    // The table shows buckets as bars, with the longest bar for the highest count.
+    browser.click(&element_with_text("[role=tab]", "Table"), 0)?;
+    browser.wait_until("document.querySelectorAll('.bars i').length === 3")?;
+    let widths = browser.eval_js(
         "[...document.querySelectorAll('.bars i')].map((bar) => Math.round(parseFloat(bar.style.width)))",
     )?;
     ensure!(widths == json!([100, 13, 5]), "{widths}");
-    browser.is_content()
+    browser.ensure_no_errors()
 }
 
-fn says_what_is_no_time(browser: &mut Browser, base: &str) -> Result<()> {
-    browser.open(&format!("{base}/graph?g0.expr=up&g0.end_input=tomorrow"))?;
-    browser.shows("g0.end_input=tomorrow, which is not a time")?;
-    browser.click(&first("input.long"), 0)?;
-    browser.write("2026-02-31 10:00")?;
-    browser.press("Enter", 0)?;
-    browser.shows("“2026-02-31 10:00” is not a time. Times in UTC look like this: 2026-11-22 10:11:12")?;
-    ensure!(browser.js("document.querySelector('input.long').getAttribute('aria-invalid')")? == "true");
-    let times = browser.js(
+fn check_invalid_time_errors(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.open(&format!("{base_url}/graph?g0.expr=up&g0.end_input=tomorrow"))?;
+    browser.wait_for_text("g0.end_input=tomorrow, which is not a time")?;
+
+    browser.click(&first_element("input.long"), 0)?;
+    browser.type_text("2026-02-31 10:00")?;
+    browser.press_key("Enter", 0)?;
+    browser.wait_for_text(
+        "“2026-02-31 10:00” is not a time. Times in UTC look like this: 2026-11-22 10:11:12",
+    )?;
+    ensure!(browser.eval_js("document.querySelector('input.long').getAttribute('aria-invalid')")? == "true");
+
+    let times = browser.eval_js(
         "import('/ui/time.js').then(({parseTime}) => ['1767323045', '2026-01-02T04:04:05+01:00', '2026-01-02 03:04', '', 'then', '25:00', '2026-13-01']
            .map((text) => parseTime(text, true)).map((time) => Number.isNaN(time) ? 'none' : time))",
     )?;
-    let whole = 1_767_323_045_000_i64;
-    let wanted = json!([whole, whole, whole - 5000, null, "none", "none", "none"]);
-    ensure!(times == wanted, "{times}");
-    browser.is_content()
+    let expected_ms = 1_767_323_045_000_i64;
+    let expected = json!([expected_ms, expected_ms, expected_ms - 5000, null, "none", "none", "none"]);
+    ensure!(times == expected, "{times}");
+    browser.ensure_no_errors()
 }
 
-fn finds_targets(browser: &mut Browser, base: &str) -> Result<()> {
-    browser.open(&format!("{base}/targets"))?;
+fn check_targets_page(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.open(&format!("{base_url}/targets"))?;
     for text in [
         "self 1 of 1 up",
         "broken 0 of 1 up",
@@ -439,74 +498,87 @@ fn finds_targets(browser: &mut Browser, base: &str) -> Result<()> {
         "picky (no targets)",
         "Relabeling dropped all 1 discovered targets",
     ] {
-        browser.shows(text)?;
+        browser.wait_for_text(text)?;
     }
+
     // Badges stay on one line.
     ensure!(
-        browser.js(
+        browser.eval_js(
             "Math.max(...[...document.querySelectorAll('.badge, .pill')].map((one) => one.offsetHeight)) < 26"
         )? == true
     );
-    browser.click(&first("input[type=checkbox]"), 0)?;
-    browser.until(
+
+    browser.click(&first_element("input[type=checkbox]"), 0)?;
+    browser.wait_until(
         "!document.body.innerText.includes('1 of 1 up') && document.body.innerText.includes('0 of 1 up')",
     )?;
-    browser.until("location.search === '?health=unknown&health=down'")?;
-    // "/" leads to the search.
-    browser.write("/refused brok")?;
-    browser.until("document.querySelectorAll('section.card').length === 1")?;
-    browser.open(&format!("{base}/targets?search=nowhere"))?;
-    browser.shows("No targets match.")?;
-    browser.open(&format!("{base}/service-discovery?pool=picky"))?;
-    browser.click(&named("button", "Steps"), 0)?;
+    browser.wait_until("location.search === '?health=unknown&health=down'")?;
+
+    // Typing "/" focuses the search field.
+    browser.type_text("/refused brok")?;
+    browser.wait_until("document.querySelectorAll('section.card').length === 1")?;
+    browser.open(&format!("{base_url}/targets?search=nowhere"))?;
+    browser.wait_for_text("No targets match.")?;
+
+    browser.open(&format!("{base_url}/service-discovery?pool=picky"))?;
+    browser.click(&element_with_text("button", "Steps"), 0)?;
     for text in ["regex: \"gone.*\"", "host=\"gone\"", "drops the target"] {
-        browser.shows(text)?;
+        browser.wait_for_text(text)?;
     }
-    browser.is_content()
+    browser.ensure_no_errors()
 }
 
-fn shows_the_configuration(browser: &mut Browser, base: &str) -> Result<()> {
-    browser.open(&format!("{base}/config"))?;
-    browser.shows("job_name: cloud")?;
-    ensure!(browser.js("(() => { const text = document.querySelector('pre.text'); return text.scrollHeight <= text.clientHeight; })()")? == true);
-    browser.js("document.addEventListener('copy', () => { window.copied = document.activeElement.value ?? String(getSelection()); })")?;
-    browser.js("Object.defineProperty(window, 'isSecureContext', {value: false}), 1")?;
-    browser.click(&named("button", "Copy"), 0)?;
-    browser.shows("Copied")?;
-    browser.until("window.copied?.includes('job_name: cloud')")?;
-    browser.is_content()
+fn check_configuration_page(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.open(&format!("{base_url}/config"))?;
+    browser.wait_for_text("job_name: cloud")?;
+    ensure!(browser.eval_js("(() => { const text = document.querySelector('pre.text'); return text.scrollHeight <= text.clientHeight; })()")? == true);
+
+    browser.eval_js("document.addEventListener('copy', () => { window.copied = document.activeElement.value ?? String(getSelection()); })")?;
+    browser.eval_js("Object.defineProperty(window, 'isSecureContext', {value: false}), 1")?;
+    browser.click(&element_with_text("button", "Copy"), 0)?;
+    browser.wait_for_text("Copied")?;
+    browser.wait_until("window.copied?.includes('job_name: cloud')")?;
+    browser.ensure_no_errors()
 }
 
-/// Every page that the navigation names is there, fits a small window, and can be left by keys.
-fn fits_small_windows(browser: &mut Browser, base: &str) -> Result<()> {
-    browser.open(&format!("{base}/graph?g0.expr=demo_hostile&g0.tab=0"))?;
-    let links = browser.until("[...document.querySelectorAll('nav .menu a')].map((link) => link.href)")?;
+/// Checks that every page in the navigation loads, fits a small window, and is marked as current in
+/// the navigation.
+fn check_small_window(browser: &mut Browser, base_url: &str) -> Result<()> {
+    browser.open(&format!("{base_url}/graph?g0.expr=demo_hostile&g0.tab=0"))?;
+    let links =
+        browser.wait_until("[...document.querySelectorAll('nav .menu a')].map((link) => link.href)")?;
     let links = links.as_array().context("links")?;
     ensure!(links.len() >= 10);
-    browser.size(400, 800)?;
+
+    browser.set_viewport(400, 800)?;
     for link in links.iter().filter_map(Value::as_str) {
         browser.open(link)?;
-        browser.until("document.querySelector('main').innerText.length > 10")?;
+        browser.wait_until("document.querySelector('main').innerText.length > 10")?;
         ensure!(
-            browser.js("document.documentElement.scrollWidth <= innerWidth")? == true,
+            browser.eval_js("document.documentElement.scrollWidth <= innerWidth")? == true,
             "{link} is wider than the window"
         );
-        ensure!(browser.js("document.querySelectorAll('nav [aria-current=page]').length")? == 1, "{link}");
-        browser.is_content().with_context(|| link.to_owned())?;
+        ensure!(
+            browser.eval_js("document.querySelectorAll('nav [aria-current=page]').length")? == 1,
+            "{link}"
+        );
+        browser.ensure_no_errors().with_context(|| link.to_owned())?;
     }
-    browser.size(1280, 900)
+
+    browser.set_viewport(1280, 900)
 }
 
 #[test]
-fn pages_do_their_work() -> Result<()> {
-    if !tests::tier("browser", browser::missing()) {
+fn interactive_features_work() -> Result<()> {
+    if !tests::tier("browser", browser::unavailable_reason()) {
         return Ok(());
     }
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("self.json");
+
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("self.json");
     std::fs::write(&file, "[]")?;
-    let flag = config(
-        folder.path(),
+    let flag = write_config(
+        dir.path(),
         "global: {scrape_interval: 1s}\nscrape_configs:\n\
          - {job_name: self, file_sd_configs: [{files: [self.json], refresh_interval: 1s}]}\n\
          - {job_name: broken, static_configs: [{targets: ['127.0.0.1:1'], labels: {note: a label value with spaces that is rather long}}]}\n\
@@ -516,36 +588,40 @@ fn pages_do_their_work() -> Result<()> {
            {source_labels: [__address__], regex: '(.*):.*', target_label: host},\
            {source_labels: [host], regex: gone.*, action: drop}]}\n",
     )?;
-    let mut node = Node::start(&folder.path().join("data"), &[&flag])?;
+
+    let mut node = Node::start(&dir.path().join("data"), &[&flag])?;
     std::fs::write(&file, json!([{"targets": [node.address]}]).to_string())?;
+
     // Charts end at the last step of their grid.
-    let series = demo(SystemClock::new().now_ms() - 30_000);
-    ensure!(send(&mut node.client(), Version::V2, None, &body_v2(&series))?.status == 204);
-    node.eventually(Duration::from_secs(30), "both targets were tried", |node| {
-        Ok((node.value("count(up)", None)? == Some(2.0) && node.value("sum(up)", None)? == Some(1.0))
-            .then_some(()))
+    let series = demo_series(SystemClock::new().now_ms() - 30_000);
+    ensure!(send(&mut node.client(), Version::V2, None, &encode_v2(&series))?.status == 204);
+    node.eventually(Duration::from_secs(30), "both targets were scraped", |node| {
+        Ok((node.query_value("count(up)", None)? == Some(2.0)
+            && node.query_value("sum(up)", None)? == Some(1.0))
+        .then_some(()))
     })?;
 
-    let base = format!("http://{}", node.address);
+    let base_url = format!("http://{}", node.address);
     let mut browser = Browser::start()?;
-    shows(&mut browser, &node, "graph?g0.expr=demo_hostile", &[SHOWN, "<img src=x", "4.5"])?;
-    shows(&mut browser, &node, "graph?g0.expr=demo_hostile&g0.tab=0", &[SHOWN])?;
+    expect_page(&mut browser, &node, "graph?g0.expr=demo_hostile", &[HOSTILE_ESCAPED, "<img src=x", "4.5"])?;
+    expect_page(&mut browser, &node, "graph?g0.expr=demo_hostile&g0.tab=0", &[HOSTILE_ESCAPED])?;
+
     type Part = fn(&mut Browser, &str) -> Result<()>;
-    let parts: [(&str, Part); 11] = [
-        ("expressions", reads_expressions),
-        ("completion", completes),
-        ("links", opens_links),
-        ("empty results", says_why_a_result_is_empty),
-        ("series", draws_series),
-        ("histograms", draws_histograms),
-        ("times", says_what_is_no_time),
-        ("targets", finds_targets),
-        ("configuration", shows_the_configuration),
-        ("small windows", fits_small_windows),
-        ("missing scripts", comes_back_without_help),
+    let checks: [(&str, Part); 11] = [
+        ("expressions", check_caret_context),
+        ("completion", check_completion),
+        ("links", check_prometheus_links),
+        ("empty results", check_empty_result_explanation),
+        ("series", check_series_chart),
+        ("histograms", check_histogram_chart),
+        ("times", check_invalid_time_errors),
+        ("targets", check_targets_page),
+        ("configuration", check_configuration_page),
+        ("small windows", check_small_window),
+        ("missing scripts", check_reload_after_missing_script),
     ];
-    for (name, part) in parts {
-        part(&mut browser, &base).context(name)?;
+    for (name, check) in checks {
+        check(&mut browser, &base_url).context(name)?;
     }
     Ok(())
 }

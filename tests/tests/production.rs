@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use tests::faults::Need;
-use tests::peer::of_prometheus3;
+use tests::faults::Requirement;
+use tests::peer::prometheus3_binary;
 use tests::production::{self, ACTIONS, Action, Plan};
 
 #[allow(clippy::disallowed_methods, reason = "the environment selects the form of the run")]
-fn variable(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-fn number(name: &str) -> Result<Option<u64>> {
-    variable(name).map(|value| value.parse().with_context(|| format!("invalid {name}"))).transpose()
+fn env_number(name: &str) -> Result<Option<u64>> {
+    env_var(name).map(|value| value.parse().with_context(|| format!("invalid {name}"))).transpose()
 }
 
 fn find_action(name: &str) -> Result<Action> {
@@ -23,21 +23,22 @@ fn find_action(name: &str) -> Result<Action> {
     })
 }
 
-/// It asserts no duration, but runs alone: six unoptimised nodes would starve other clusters, and their rules would fall behind.
+/// This test asserts no duration but must run alone: six unoptimised nodes would starve other
+/// clusters, whose rules would then fall behind.
 #[test]
 fn timed_production_cluster_survives_faults_and_operator_actions() -> Result<()> {
-    let minutes = number("ISOBAR_SOAK_MINUTES")?;
+    let minutes = env_number("ISOBAR_SOAK_MINUTES")?;
     let is_soak = minutes.is_some();
-    let seed = number(if is_soak { "ISOBAR_SOAK_SEED" } else { "ISOBAR_FAULTS_SEED" })?.unwrap_or(0);
+    let seed = env_number(if is_soak { "ISOBAR_SOAK_SEED" } else { "ISOBAR_FAULTS_SEED" })?.unwrap_or(0);
 
-    let mut actions: Vec<Action> = match variable("ISOBAR_PRODUCTION_ACTIONS") {
+    let mut actions: Vec<Action> = match env_var("ISOBAR_PRODUCTION_ACTIONS") {
         Some(names) => names.split(',').map(find_action).collect::<Result<_>>()?,
         None => ACTIONS.iter().filter(|action| is_soak || !action.soak_only).copied().collect(),
     };
-    actions.retain(|action| !action.needs_disks || Need::Disks.met());
+    actions.retain(|action| !action.needs_disks || Requirement::Disks.is_met());
 
     let prometheus = is_soak
-        .then(|| variable("ISOBAR_PROMETHEUS").map_or_else(|| of_prometheus3("prometheus"), Ok))
+        .then(|| env_var("ISOBAR_PROMETHEUS").map_or_else(|| prometheus3_binary("prometheus"), Ok))
         .transpose()
         .map_err(anyhow::Error::msg)
         .context("a long run needs Prometheus 3")?;

@@ -7,17 +7,17 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use tests::node::{Node, free_address};
 
-/// The mode, size and time of the last change of `path` and everything below it.
-fn tree(path: &Path) -> Result<BTreeMap<PathBuf, (u32, u64, i64, i64)>> {
+/// Returns the mode, size and ctime of `path` and everything below it.
+fn snapshot_tree(path: &Path) -> Result<BTreeMap<PathBuf, (u32, u64, i64, i64)>> {
     let meta = path.metadata()?;
-    let mut all =
+    let mut entries =
         BTreeMap::from([(path.to_owned(), (meta.mode(), meta.size(), meta.ctime(), meta.ctime_nsec()))]);
     if meta.is_dir() {
         for entry in path.read_dir()? {
-            all.extend(tree(&entry?.path())?);
+            entries.extend(snapshot_tree(&entry?.path())?);
         }
     }
-    Ok(all)
+    Ok(entries)
 }
 
 #[test]
@@ -25,6 +25,7 @@ fn a_node_prints_the_import_command_and_changes_nothing() -> Result<()> {
     let temp = tempfile::tempdir()?;
     let join = format!("--cluster.join={}", free_address()?);
     let root = temp.path().display();
+
     for (name, content, argument) in [
         ("blocks", "01HQ3X9T4ZC9W3K5D2S8M7N6P5/meta.json", format!("{root}/blocks")),
         ("it's new", "wal/00000000", format!(r"'{root}/it'\''s new'")),
@@ -34,15 +35,17 @@ fn a_node_prints_the_import_command_and_changes_nothing() -> Result<()> {
             std::fs::create_dir_all(file.parent().unwrap_or(&dir))?;
             std::fs::write(file, "{}")?;
         }
-        let before = tree(&dir)?;
+
+        let before = snapshot_tree(&dir)?;
         for role in [&["--role=all"][..], &["--role=query", &join]] {
-            let (status, log) = Node::spawn(&dir, &[&["--config.file=/dev/null"], role].concat())?.wait()?;
+            let (status, log) =
+                Node::spawn(&dir, &[&["--config.file=/dev/null"], role].concat())?.wait_for_exit()?;
             let command = format!("isobar tsdb import --server=URL {argument}");
             ensure!(
                 status.code() == Some(1) && log.iter().any(|line| line.trim() == command),
                 "{role:?}: {log:#?}"
             );
-            ensure!(tree(&dir)? == before, "{role:?} changed {name}");
+            ensure!(snapshot_tree(&dir)? == before, "{role:?} changed {name}");
         }
     }
     Ok(())

@@ -1,5 +1,6 @@
-//! PromQL scripts, over series in memory and again over HTTP against a node: our own (`tests/scripts/*.test`)
-//! and upstream's, which are read from the directory that `ISOBAR_PROMQLTEST_DIR` names.
+//! Runs PromQL test scripts over in-memory series, and again over HTTP against a node. The scripts
+//! are Isobar's (`tests/scripts/*.test`) and upstream's, which are read from the directory in
+//! `ISOBAR_PROMQLTEST_DIR`.
 
 #![allow(clippy::print_stdout, reason = "a conformance run prints what passed")]
 
@@ -7,26 +8,28 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use tests::node::Node;
-use tests::promqltest::{self, Mode, Outcome, Remote};
+use tests::promqltest::{self, Mode, Outcome, RemoteRunner};
 
-/// All series at once, and by parts.
-const MODES: [Mode; 2] = [Mode::Local, Mode::Spread { shards: 8, places: 3 }];
+/// Local evaluation over all series, and distributed evaluation over shards.
+const MODES: [Mode; 2] = [Mode::Local, Mode::Spread { shards: 8, nodes: 3 }];
 
-/// What became of a folder's scripts.
+/// The combined results of the scripts in a directory.
 #[derive(Default)]
-struct Total {
+struct Totals {
     passed: usize,
     failures: Vec<String>,
     skipped: usize,
 }
 
-/// Runs all scripts of a folder and prints passed, failed and skipped a file, and why evals were skipped.
-fn run_folder(folder: &Path, mut run: impl FnMut(&str) -> Result<Outcome, String>) -> Total {
-    let entries = std::fs::read_dir(folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display()));
-    let mut files: Vec<PathBuf> = entries.map(|entry| entry.expect("a readable folder").path()).collect();
+/// Runs all scripts in `dir`. Prints the passed, failed and skipped counts of each file, and the
+/// reasons for skipped evals.
+fn run_scripts(dir: &Path, mut run: impl FnMut(&str) -> Result<Outcome, String>) -> Totals {
+    let entries = std::fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
+    let mut files: Vec<PathBuf> = entries.map(|entry| entry.expect("a readable directory").path()).collect();
     files.retain(|path| path.extension().is_some_and(|e| e == "test"));
     files.sort();
-    let mut total = Total::default();
+
+    let mut total = Totals::default();
     let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
     for file in files {
         let name = file.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
@@ -47,16 +50,17 @@ fn run_folder(folder: &Path, mut run: impl FnMut(&str) -> Result<Outcome, String
             }
         }
     }
+
     for reason in reasons.keys() {
         tests::tier("evals", Some(reason.clone()));
     }
     let (failed, skipped) = (total.failures.len(), total.skipped);
-    println!("{}: {} passed, {failed} failed, {skipped} skipped", folder.display(), total.passed);
+    println!("{}: {} passed, {failed} failed, {skipped} skipped", dir.display(), total.passed);
     total
 }
 
-fn check(folder: &Path, run: impl FnMut(&str) -> Result<Outcome, String>) {
-    let total = run_folder(folder, run);
+fn assert_scripts_pass(dir: &Path, run: impl FnMut(&str) -> Result<Outcome, String>) {
+    let total = run_scripts(dir, run);
     let failures = &total.failures;
     assert!(
         failures.is_empty(),
@@ -65,82 +69,86 @@ fn check(folder: &Path, run: impl FnMut(&str) -> Result<Outcome, String>) {
         failures.len() + total.passed,
         failures.join("\n")
     );
-    assert!(total.passed > 0, "no script in {}", folder.display());
+    assert!(total.passed > 0, "no script in {}", dir.display());
 }
 
-fn own() -> PathBuf {
+fn own_scripts_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts")
 }
 
-#[allow(clippy::disallowed_methods, reason = "the folder of upstream's scripts is named by the environment")]
-fn upstream() -> Option<PathBuf> {
-    let folder = std::env::var_os("ISOBAR_PROMQLTEST_DIR");
-    if folder.is_none() {
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the directory of upstream's scripts is named by the environment"
+)]
+fn upstream_scripts_dir() -> Option<PathBuf> {
+    let dir = std::env::var_os("ISOBAR_PROMQLTEST_DIR");
+    if dir.is_none() {
         let reason = "ISOBAR_PROMQLTEST_DIR is not set; scripts/promqltest.sh prints its value";
         tests::tier("upstream", Some(reason.to_owned()));
     }
-    folder.map(PathBuf::from)
+    dir.map(PathBuf::from)
 }
 
-#[allow(clippy::disallowed_methods, reason = "the environment asks for another form of the run")]
-fn copies() -> u32 {
+#[allow(clippy::disallowed_methods, reason = "an environment variable sets the replication factor")]
+fn replication_factor_from_env() -> u32 {
     std::env::var("ISOBAR_PROMQLTEST_COPIES").map_or(1, |text| text.parse().expect("a number"))
 }
 
-fn over_http(folder: &Path) {
-    let data = tempfile::tempdir().expect("a temporary folder");
-    let node = Node::start(&data.path().join("data"), promqltest::FLAGS).expect("a node that starts");
-    let mut remote = Remote::new([node.address.as_str()]);
-    check(folder, |text| remote.run(text));
+fn check_over_http(dir: &Path) {
+    let data = tempfile::tempdir().expect("a temporary directory");
+    let node = Node::start(&data.path().join("data"), promqltest::FLAGS).expect("the node starts");
+    let mut remote = RemoteRunner::new([node.address.as_str()]);
+    assert_scripts_pass(dir, |text| remote.run(text));
 }
 
-/// Against three nodes with 8 shards of `copies` copies each; each query is asked of another node.
-fn over_three(folder: &Path, copies: u32) {
-    let data = tempfile::tempdir().expect("a temporary folder");
-    let copies = format!("--cluster.replication-factor={copies}");
-    let flags = [&[&*copies, "--cluster.shards=8"], promqltest::FLAGS].concat();
-    let (nodes, _) = tests::three::start(data.path(), &flags).expect("a cluster that forms");
-    let mut remote = Remote::new(nodes.iter().map(|node| node.address.as_str()));
-    check(folder, |text| remote.run(text));
+/// Runs the scripts against three nodes with 8 shards of `replication_factor` replicas each,
+/// rotating the queries over the nodes.
+fn check_on_three_nodes(dir: &Path, replication_factor: u32) {
+    let data = tempfile::tempdir().expect("a temporary directory");
+    let factor_flag = format!("--cluster.replication-factor={replication_factor}");
+    let flags = [&[&*factor_flag, "--cluster.shards=8"], promqltest::FLAGS].concat();
+    let (nodes, _) = tests::three::start(data.path(), &flags).expect("the cluster bootstraps");
+    let mut remote = RemoteRunner::new(nodes.iter().map(|node| node.address.as_str()));
+    assert_scripts_pass(dir, |text| remote.run(text));
 }
 
 #[test]
 fn own_scripts() {
     for mode in MODES {
-        check(&own(), |text| promqltest::run(text, mode));
+        assert_scripts_pass(&own_scripts_dir(), |text| promqltest::run(text, mode));
     }
 }
 
 #[test]
 fn own_scripts_over_http() {
-    over_http(&own());
+    check_over_http(&own_scripts_dir());
 }
 
 #[test]
 fn upstream_scripts() {
-    if let Some(folder) = upstream() {
+    if let Some(dir) = upstream_scripts_dir() {
         for mode in MODES {
-            check(&folder, |text| promqltest::run(text, mode));
+            assert_scripts_pass(&dir, |text| promqltest::run(text, mode));
         }
     }
 }
 
 #[test]
 fn upstream_scripts_over_http() {
-    if let Some(folder) = upstream() {
-        over_http(&folder);
+    if let Some(dir) = upstream_scripts_dir() {
+        check_over_http(&dir);
     }
 }
 
 #[test]
 fn own_scripts_on_three_nodes() {
-    over_three(&own(), 1);
+    check_on_three_nodes(&own_scripts_dir(), 1);
 }
 
-/// `ISOBAR_PROMQLTEST_COPIES=3` gives each node all series.
+/// `ISOBAR_PROMQLTEST_COPIES=3` replicates all series to every node.
 #[test]
 fn upstream_scripts_on_three_nodes() {
-    if let Some(folder) = upstream() {
-        over_three(&folder, copies());
+    if let Some(dir) = upstream_scripts_dir() {
+        check_on_three_nodes(&dir, replication_factor_from_env());
     }
 }

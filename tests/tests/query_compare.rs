@@ -1,5 +1,6 @@
-//! `isobar query compare` between a real Prometheus and Isobar, which has the samples of the other replica of its pair with
-//! their external labels, and those of another cluster.
+//! Runs `isobar query compare` between a real Prometheus and Isobar. Isobar stores the samples of
+//! the other replica of the HA pair, with their external labels, and the samples of another
+//! cluster.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,9 +11,9 @@ use model::Histogram;
 use model::histogram::Span;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::node::{Node, binary};
-use tests::peer::{of_prometheus3, start_prometheus};
-use tests::remote_write::{Series, Version, body_v2, send};
+use tests::node::{Node, binary_path};
+use tests::peer::{prometheus3_binary, start_prometheus};
+use tests::remote_write::{Series, Version, encode_v2, send};
 
 const MINUTE: i64 = 60_000;
 
@@ -38,20 +39,22 @@ groups:
   - {alert: Recent, expr: "recent"}
 "#;
 
-/// What a replica has scraped, every 15 s up to `end`. With a `cluster`, as Isobar has stored it, including some faults.
-fn scraped(end: i64, offset: i64, cluster: Option<&str>) -> Vec<Series> {
+/// Returns the samples that a replica scraped every 15 s up to `end`. With a `cluster`, returns
+/// them as Isobar stores them, with some deliberate differences.
+fn scraped_series(end: i64, offset: i64, cluster: Option<&str>) -> Vec<Series> {
     let times = |minutes: i64| (0..minutes * 4).rev().map(move |k| end - offset - k * 15_000);
     let empty = |name, instance| {
         let mut labels = vec![("__name__", name), ("job", "api"), ("instance", instance)];
         labels.extend(cluster.map(|cluster| ("cluster", cluster)));
-        Series::of(&labels)
+        Series::from_labels(&labels)
     };
     let seconds = |at: i64| (at - end + 170 * MINUTE) as f64 / 1000.0;
+
     let gauge = |name, instance, minutes, value| {
-        times(minutes).fold(empty(name, instance), |series, at| series.float(at, value))
+        times(minutes).fold(empty(name, instance), |series, at| series.with_float(at, value))
     };
     let counter = |instance| {
-        times(170).fold(empty("requests_total", instance), |series, at| series.float(at, seconds(at)))
+        times(170).fold(empty("requests_total", instance), |series, at| series.with_float(at, seconds(at)))
     };
     let histogram = |count: f64| Histogram {
         count,
@@ -60,10 +63,11 @@ fn scraped(end: i64, offset: i64, cluster: Option<&str>) -> Vec<Series> {
         positive_buckets: vec![count],
         ..Histogram::default()
     };
-    let latency =
-        times(170).fold(empty("latency", "a"), |series, at| series.histogram(at, histogram(seconds(at))));
-    let mut all = vec![counter("a"), counter("b"), latency, gauge("partial", "a", 170, 1.0)];
-    all.extend(match cluster {
+
+    let latency = times(170)
+        .fold(empty("latency", "a"), |series, at| series.with_histogram(at, histogram(seconds(at))));
+    let mut all_series = vec![counter("a"), counter("b"), latency, gauge("partial", "a", 170, 1.0)];
+    all_series.extend(match cluster {
         None => vec![
             gauge("doubled", "a", 170, 1.0),
             gauge("recent", "a", 170, 1.0),
@@ -72,16 +76,17 @@ fn scraped(end: i64, offset: i64, cluster: Option<&str>) -> Vec<Series> {
         ],
         Some(_) => vec![gauge("doubled", "a", 170, 2.0), gauge("recent", "a", 90, 1.0)],
     });
-    all
+    all_series
 }
 
-/// The exit code, and standard output followed by standard error.
-fn compare(dir: &Path, args: &[&str]) -> Result<(Option<i32>, String)> {
-    let output = Command::new(binary()).args(["query", "compare"]).args(args).current_dir(dir).output()?;
+/// Runs `isobar query compare`. Returns the exit code, and stdout followed by stderr.
+fn run_compare(dir: &Path, args: &[&str]) -> Result<(Option<i32>, String)> {
+    let output =
+        Command::new(binary_path()).args(["query", "compare"]).args(args).current_dir(dir).output()?;
     Ok((output.status.code(), String::from_utf8([output.stdout, output.stderr].concat())?))
 }
 
-fn dashboard() -> Value {
+fn test_dashboard() -> Value {
     let panel = |title, expr| json!({"title": title, "targets": [{"refId": "A", "expr": expr}]});
     json!({"dashboard": {
         "templating": {"list": [
@@ -102,64 +107,85 @@ fn dashboard() -> Value {
 
 #[test]
 fn a_replica_equals_the_cluster_and_real_differences_are_found() -> Result<()> {
-    let prometheus = of_prometheus3("prometheus");
+    let prometheus = prometheus3_binary("prometheus");
     if !tests::tier("peers", prometheus.clone().err()) {
         return Ok(());
     }
+
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
     for (name, text) in [
         ("equal.yml", EQUAL_RULES),
         ("different.yml", DIFFERENT_RULES),
         ("empty.yml", "groups: [{name: g, rules: [{alert: A, expr: nothing}]}]"),
-        ("dashboard.json", &dashboard().to_string()),
+        ("dashboard.json", &test_dashboard().to_string()),
         ("broken.json", "{"),
         ("other.json", "{}"),
         ("tenant.yml", "http_headers: {X-Scope-OrgID: {values: [pair]}}"),
     ] {
         std::fs::write(dir.join(name), text)?;
     }
+
     let features = "--web.remote-write-receiver.accepted-protobuf-messages=io.prometheus.write.v2.Request";
     let (_prometheus, old) =
         start_prometheus(&prometheus.map_err(anyhow::Error::msg)?, &dir.join("old"), features)?;
     let node = Node::start(&dir.join("new"), &["--config.file=/dev/null", "--tenancy.enabled"])?;
-    // A little ahead, so that the default range has samples however long the test takes.
+
+    // The data ends slightly in the future, so that the default range has samples however long the
+    // test takes.
     let end = SystemClock::new().now_ms() / MINUTE * MINUTE + 5 * MINUTE;
     for (mut client, series) in [
-        (Client::new(&old), scraped(end, 0, None)),
-        (node.client(), scraped(end, 7_000, Some("eu"))),
-        (node.client(), scraped(end, 3_000, Some("us"))),
+        (Client::new(&old), scraped_series(end, 0, None)),
+        (node.client(), scraped_series(end, 7_000, Some("eu"))),
+        (node.client(), scraped_series(end, 3_000, Some("us"))),
     ] {
-        let response = send(&mut client, Version::V2, Some("pair"), &body_v2(&series))?;
+        let response = send(&mut client, Version::V2, Some("pair"), &encode_v2(&series))?;
         ensure!(response.status == 204, "{response:?}");
     }
-    let expect = |args: &[&str], code, wanted: &[&str]| -> Result<String> {
-        let all = [&[&old, &node.address, "--new.http.config.file=tenant.yml"], args].concat();
-        let (found, text) = compare(dir, &all)?;
+
+    let expect_compare = |args: &[&str], code, expected: &[&str]| -> Result<String> {
+        let all_args = [&[&old, &node.address, "--new.http.config.file=tenant.yml"], args].concat();
+        let (found, text) = run_compare(dir, &all_args)?;
         ensure!(
-            found == Some(code) && wanted.iter().all(|part| text.contains(part)),
+            found == Some(code) && expected.iter().all(|part| text.contains(part)),
             "{args:?}: {found:?}\n{text}"
         );
         Ok(text)
     };
     let eu = "--new.match={cluster=\"eu\"}";
-    let at = format!("--end={}", (end - 10 * MINUTE) / 1000);
+    let end_flag = format!("--end={}", (end - 10 * MINUTE) / 1000);
 
     let equal = "expressions: 5 equal, 0 different, 0 failed, 1 empty, 0 skipped";
-    expect(&["equal.yml", eu], 0, &[equal, "empty expression: equal.yml: group \"g\", rule \"Quiet\""])?;
-    expect(&["equal.yml", &at, "--new.match={cluster=~\"e.\"}", "--ignore-label=cluster"], 0, &[equal])?;
+    expect_compare(
+        &["equal.yml", eu],
+        0,
+        &[equal, "empty expression: equal.yml: group \"g\", rule \"Quiet\""],
+    )?;
+    expect_compare(
+        &["equal.yml", &end_flag, "--new.match={cluster=~\"e.\"}", "--ignore-label=cluster"],
+        0,
+        &[equal],
+    )?;
     // Each tolerance alone covers the 7 s between the scrapes of the counter.
-    expect(&["equal.yml", &at, eu, "--tolerance=0"], 0, &[equal])?;
-    expect(&["equal.yml", &at, eu, "--time-tolerance=0s"], 0, &[equal])?;
-    expect(&["equal.yml", &at, eu, "--tolerance=0", "--time-tolerance=0s"], 1, &["61 of 61 points differ"])?;
-    expect(&["equal.yml", &at], 1, &["old 2, new 4", "use --ignore-label or --new.match: cluster"])?;
-    expect(
-        &["equal.yml", &at, "--ignore-label=cluster"],
+    expect_compare(&["equal.yml", &end_flag, eu, "--tolerance=0"], 0, &[equal])?;
+    expect_compare(&["equal.yml", &end_flag, eu, "--time-tolerance=0s"], 0, &[equal])?;
+    expect_compare(
+        &["equal.yml", &end_flag, eu, "--tolerance=0", "--time-tolerance=0s"],
+        1,
+        &["61 of 61 points differ"],
+    )?;
+    expect_compare(
+        &["equal.yml", &end_flag],
+        1,
+        &["old 2, new 4", "use --ignore-label or --new.match: cluster"],
+    )?;
+    expect_compare(
+        &["equal.yml", &end_flag, "--ignore-label=cluster"],
         1,
         &["2 on the new one differ only in ignored labels"],
     )?;
 
-    let wanted = [
+    let expected = [
         "expressions: 1 equal, 2 different, 0 failed, 1 empty, 0 skipped",
         "history of metrics: 1 equal, 3 different",
         "old 1, new 2",
@@ -167,35 +193,38 @@ fn a_replica_equals_the_cluster_and_real_differences_are_found() -> Result<()> {
         "lost{}: missing on the new server",
         "recent{}: 1 of 3 points are missing on the new server",
     ];
-    expect(&["different.yml", &at, eu], 1, &wanted)?;
-    let lines = expect(&["different.yml", &at, eu, "-o", "json", "--history=0s"], 1, &[])?;
+    expect_compare(&["different.yml", &end_flag, eu], 1, &expected)?;
+    let lines = expect_compare(&["different.yml", &end_flag, eu, "-o", "json", "--history=0s"], 1, &[])?;
     let outcomes = lines
         .lines()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok())
         .map(|line| line["outcome"].clone());
     ensure!(outcomes.eq(["different", "different", "empty", "equal"]), "{lines}");
-    expect(&["empty.yml", &at, eu], 1, &["nothing was compared"])?;
+    expect_compare(&["empty.yml", &end_flag, eu], 1, &["nothing was compared"])?;
 
-    let wanted = [
+    let expected = [
         "1 equal, 0 different, 0 failed, 0 empty, 3 skipped",
         "--var=by=VALUE",
         "of type loki",
         "library panel",
     ];
-    expect(&["dashboard.json", &at, eu], 0, &wanted)?;
-    expect(
-        &["dashboard.json", &at, eu, "--var=by=job"],
+    expect_compare(&["dashboard.json", &end_flag, eu], 0, &expected)?;
+    expect_compare(
+        &["dashboard.json", &end_flag, eu, "--var=by=job"],
         0,
         &["2 equal, 0 different, 0 failed, 0 empty, 2 skipped"],
     )?;
 
-    expect(&["broken.json"], 1, &["broken.json: invalid JSON"])?;
-    expect(&["other.json"], 1, &["other.json: found neither"])?;
-    expect(&["equal.yml", "--old.http.config.file=missing.yml"], 1, &["old server:", "missing.yml"])?;
-    let (code, text) =
-        compare(dir, &[&old, &node.address, "equal.yml", &at, eu, "--new.header=X-Scope-OrgID=pair"])?;
+    expect_compare(&["broken.json"], 1, &["broken.json: invalid JSON"])?;
+    expect_compare(&["other.json"], 1, &["other.json: found neither"])?;
+    expect_compare(&["equal.yml", "--old.http.config.file=missing.yml"], 1, &["old server:", "missing.yml"])?;
+
+    let (code, text) = run_compare(
+        dir,
+        &[&old, &node.address, "equal.yml", &end_flag, eu, "--new.header=X-Scope-OrgID=pair"],
+    )?;
     ensure!(code == Some(0) && text.contains(equal), "{text}");
-    let (code, text) = compare(dir, &[&old, &format!("{}/wrong", node.address), "equal.yml"])?;
+    let (code, text) = run_compare(dir, &[&old, &format!("{}/wrong", node.address), "equal.yml"])?;
     ensure!(code == Some(1) && text.contains("new server:") && text.contains("404"), "{text}");
     Ok(())
 }
@@ -209,7 +238,8 @@ fn no_query_of_the_shipped_dashboards_and_rules_is_skipped() -> Result<()> {
         ["overview", "queries", "writes"].map(|name| format!("helm/isobar/dashboards/isobar-{name}.json"));
     let mut args = vec![&*node.address, &node.address, "rules/isobar.yml"];
     args.extend(dashboards.iter().map(String::as_str));
-    let (_, text) = compare(&deploy, &args)?;
+
+    let (_, text) = run_compare(&deploy, &args)?;
     let totals: Vec<&str> = text.lines().filter(|line| line.contains(" equal, ")).collect();
     ensure!(totals.len() == 2, "{text}");
     ensure!(

@@ -1,6 +1,6 @@
-//! The required and recommended behaviour of a remote write 2.0 receiver, case by case as the checks of
-//! prometheus/compliance have it (`remotewrite/receiver`): codes, counts in the headers, and the parts of a
-//! request that are stored.
+//! The required and recommended behaviour of a remote write 2.0 receiver, following the cases of
+//! prometheus/compliance (`remotewrite/receiver`): status codes, the counts in the response
+//! headers, and the parts of a request that are stored.
 
 use anyhow::{Result, ensure};
 use benches::http::Client;
@@ -8,26 +8,27 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span};
 use model::seam::{Clock as _, SystemClock};
 use model::{Histogram, MetricKind};
 use tests::node::Node;
-use tests::remote_write::{Fields, Series, Version, body_v1, body_v2, send};
+use tests::remote_write::{ProtoWriter, Series, Version, encode_v1, encode_v2, send};
 
-/// A case: its name, the series, and what is stored of it; with none of them the answer is 400.
+/// A test case: its name, the series sent, and the numbers of samples, histograms and exemplars
+/// stored. Unless everything is stored, the status is 400.
 type Case = (String, Vec<Series>, [u64; 3]);
 
-fn float(labels: &[(&str, &str)], at: i64, value: f64) -> Series {
-    Series::of(labels).float(at, value)
+fn float_series(labels: &[(&str, &str)], timestamp: i64, value: f64) -> Series {
+    Series::from_labels(labels).with_float(timestamp, value)
 }
 
 const JOB: &[(&str, &str)] = &[("__name__", "up"), ("job", "testjob"), ("instance", "localhost:9090")];
 
-/// Floats of every kind of value under labels of every kind.
-fn values(at: i64, out: &mut Vec<Case>) {
+/// Adds cases that combine every kind of float value with every kind of label set.
+fn add_float_cases(timestamp: i64, out: &mut Vec<Case>) {
     for (number, value) in
         [1.0, model::stale_nan(), f64::from_bits(0x7ff8_0000_0000_0001), f64::INFINITY, f64::NEG_INFINITY]
             .into_iter()
             .enumerate()
     {
-        let at = at + number as i64;
-        for (name, labels, good) in [
+        let timestamp = timestamp + number as i64;
+        for (name, labels, is_valid) in [
             ("a name", &[("__name__", "up")][..], true),
             ("labels", JOB, true),
             (
@@ -40,10 +41,11 @@ fn values(at: i64, out: &mut Vec<Case>) {
             ("no name", &[("job", "testjob"), ("instance", "localhost:9090")], false),
             ("no labels", &[], false),
         ] {
-            let series = vec![float(labels, at, value)];
-            out.push((format!("{value}, {name}"), series, [u64::from(good), 0, 0]));
+            let series = vec![float_series(labels, timestamp, value)];
+            out.push((format!("{value}, {name}"), series, [u64::from(is_valid), 0, 0]));
         }
-        let several = |unnamed: usize| -> Vec<Series> {
+
+        let four_series = |unnamed: usize| -> Vec<Series> {
             (0..4)
                 .map(|n| {
                     let instance = format!("localhost:{}", 9090 + n);
@@ -51,21 +53,21 @@ fn values(at: i64, out: &mut Vec<Case>) {
                     if n >= unnamed {
                         labels.push(("__name__", "up"));
                     }
-                    float(&labels, at + 1_000, value)
+                    float_series(&labels, timestamp + 1_000, value)
                 })
                 .collect()
         };
         for unnamed in [0, 1, 4] {
             out.push((
                 format!("{value}, {unnamed} of 4 without a name"),
-                several(unnamed),
+                four_series(unnamed),
                 [4 - unnamed as u64, 0, 0],
             ));
         }
     }
 }
 
-fn histogram(positive: bool, negative: bool, zero: bool) -> Histogram {
+fn exponential_histogram(positive: bool, negative: bool, zero: bool) -> Histogram {
     let mut h = Histogram { integer: true, sum: 1.5, ..Histogram::default() };
     if positive {
         h.positive_spans = vec![Span { offset: 0, length: 3 }, Span { offset: 2, length: 2 }];
@@ -84,7 +86,7 @@ fn histogram(positive: bool, negative: bool, zero: bool) -> Histogram {
     h
 }
 
-fn custom() -> Histogram {
+fn custom_buckets_histogram() -> Histogram {
     Histogram {
         integer: true,
         schema: CUSTOM_BUCKETS_SCHEMA,
@@ -97,53 +99,66 @@ fn custom() -> Histogram {
     }
 }
 
-fn histograms(at: i64, out: &mut Vec<Case>) {
-    let of = |name: &str, h: Histogram| vec![Series::of(&[("__name__", name)]).histogram(at, h)];
+fn add_histogram_cases(timestamp: i64, out: &mut Vec<Case>) {
+    let series_with = |name: &str, h: Histogram| {
+        vec![Series::from_labels(&[("__name__", name)]).with_histogram(timestamp, h)]
+    };
     for (name, h) in [
-        ("all", histogram(true, true, true)),
-        ("custom", custom()),
-        ("positive", histogram(true, false, true)),
-        ("negative", histogram(false, true, false)),
-        ("zero", histogram(false, false, true)),
-        ("empty", histogram(false, false, false)),
-        ("float", Histogram { integer: false, ..histogram(true, true, true) }),
-        ("stale", Histogram::stale()),
+        ("all", exponential_histogram(true, true, true)),
+        ("custom", custom_buckets_histogram()),
+        ("positive", exponential_histogram(true, false, true)),
+        ("negative", exponential_histogram(false, true, false)),
+        ("zero", exponential_histogram(false, false, true)),
+        ("empty", exponential_histogram(false, false, false)),
+        ("float", Histogram { integer: false, ..exponential_histogram(true, true, true) }),
+        ("stale", Histogram::stale_marker()),
     ] {
-        out.push((format!("histogram: {name}"), of(&format!("h_{name}"), h), [0, 1, 0]));
+        out.push((format!("histogram: {name}"), series_with(&format!("h_{name}"), h), [0, 1, 0]));
     }
+
     for (name, h) in [
-        ("count", Histogram { count: 99.0, ..histogram(true, false, false) }),
+        ("count", Histogram { count: 99.0, ..exponential_histogram(true, false, false) }),
         (
             "a span too long",
-            Histogram { positive_spans: vec![Span { offset: 0, length: 9 }], ..histogram(true, false, true) },
+            Histogram {
+                positive_spans: vec![Span { offset: 0, length: 9 }],
+                ..exponential_histogram(true, false, true)
+            },
         ),
         (
             "bounds that descend",
-            Histogram { custom_values: Some([1.0, 0.5, 1.0, 2.5, 5.0, 10.0].into()), ..custom() },
+            Histogram {
+                custom_values: Some([1.0, 0.5, 1.0, 2.5, 5.0, 10.0].into()),
+                ..custom_buckets_histogram()
+            },
         ),
         (
             "a bound +Inf",
-            Histogram { custom_values: Some([0.1, 0.5, 1.0, 2.5, 5.0, f64::INFINITY].into()), ..custom() },
+            Histogram {
+                custom_values: Some([0.1, 0.5, 1.0, 2.5, 5.0, f64::INFINITY].into()),
+                ..custom_buckets_histogram()
+            },
         ),
         (
             "custom with a negative side",
             Histogram {
                 negative_spans: vec![Span { offset: 0, length: 1 }],
                 negative_buckets: vec![0.0],
-                ..custom()
+                ..custom_buckets_histogram()
             },
         ),
-        ("an unknown schema", Histogram { schema: -9, ..histogram(true, false, true) }),
+        ("an unknown schema", Histogram { schema: -9, ..exponential_histogram(true, false, true) }),
     ] {
-        out.push((format!("histogram: {name}"), of("h_bad", h), [0, 0, 0]));
+        out.push((format!("histogram: {name}"), series_with("h_bad", h), [0, 0, 0]));
     }
-    let mut good = of("h_good", histogram(true, true, false));
-    good.extend(of("h_bad", Histogram { count: 99.0, ..histogram(true, false, false) }));
-    good[0] = good[0].clone().exemplar(at, 1.5, &[("trace_id", "x")]);
+
+    let mut good = series_with("h_good", exponential_histogram(true, true, false));
+    good.extend(series_with("h_bad", Histogram { count: 99.0, ..exponential_histogram(true, false, false) }));
+    good[0] = good[0].clone().with_exemplar(timestamp, 1.5, &[("trace_id", "x")]);
     out.push(("histogram: one of two is bad".into(), good, [0, 1, 1]));
 }
 
-fn exemplars(at: i64, out: &mut Vec<Case>) {
+fn add_exemplar_cases(timestamp: i64, out: &mut Vec<Case>) {
     for (name, labels) in [
         ("trace", &[("trace_id", "abc123def456")][..]),
         ("span", &[("trace_id", "xyz789"), ("span_id", "span123")]),
@@ -152,36 +167,64 @@ fn exemplars(at: i64, out: &mut Vec<Case>) {
         ("none", &[]),
         ("unicode", &[("trace_id", "unicode_trace_测试")]),
     ] {
-        let series = float(&[("__name__", &format!("e_{name}")), ("region", "🌍")], at, 1.0);
-        out.push((format!("exemplar: {name}"), vec![series.exemplar(at, 1.0, labels)], [1, 0, 1]));
+        let series = float_series(&[("__name__", &format!("e_{name}")), ("region", "🌍")], timestamp, 1.0);
+        out.push((
+            format!("exemplar: {name}"),
+            vec![series.with_exemplar(timestamp, 1.0, labels)],
+            [1, 0, 1],
+        ));
     }
+
     for (number, value) in
         [0.0, -123.456, 1e10, 1e-10, f64::NAN, f64::INFINITY, f64::NEG_INFINITY].into_iter().enumerate()
     {
         let name = format!("e_value_{number}");
-        let series = float(&[("__name__", &name)], at, value).exemplar(at, value, &[("trace_id", "v")]);
+        let series = float_series(&[("__name__", &name)], timestamp, value).with_exemplar(
+            timestamp,
+            value,
+            &[("trace_id", "v")],
+        );
         out.push((format!("exemplar: {value}"), vec![series], [1, 0, 1]));
     }
-    let mut over_time = Series::of(&[("__name__", "e_times")]);
-    for back in [3_600_000, 60_000, 0] {
-        over_time = over_time.float(at - back, 0.5).exemplar(at - back, 0.5, &[("trace_id", "t")]);
+
+    let mut over_time = Series::from_labels(&[("__name__", "e_times")]);
+    for age_ms in [3_600_000, 60_000, 0] {
+        over_time = over_time.with_float(timestamp - age_ms, 0.5).with_exemplar(
+            timestamp - age_ms,
+            0.5,
+            &[("trace_id", "t")],
+        );
     }
     out.push(("exemplar: over an hour".into(), vec![over_time], [3, 0, 3]));
-    let unnamed = float(&[("job", "test")], at, 1.0).exemplar(at, 1.0, &[("trace_id", "t")]);
+
+    let unnamed =
+        float_series(&[("job", "test")], timestamp, 1.0).with_exemplar(timestamp, 1.0, &[("trace_id", "t")]);
     out.push(("exemplar: of a series without a name".into(), vec![unnamed], [0; 3]));
-    let alone = Series::of(&[("__name__", "e_alone")]).exemplar(at, 1.0, &[("trace_id", "t")]);
-    out.push(("exemplar: without a sample".into(), vec![alone], [0; 3]));
-    // As Prometheus 3 sends them: each exemplar in a series of its own, here with the first sample, and later without.
-    let named = || Series::of(&[("__name__", "e_apart")]);
-    let apart = |at: i64| named().exemplar(at, 1.0, &[("trace_id", "t")]);
-    out.push(("exemplar: beside its series".into(), vec![apart(at), named().float(at, 1.0)], [1, 0, 1]));
-    out.push(("exemplar: after its series".into(), vec![apart(at + 1)], [0, 0, 1]));
+    let without_sample =
+        Series::from_labels(&[("__name__", "e_alone")]).with_exemplar(timestamp, 1.0, &[("trace_id", "t")]);
+    out.push(("exemplar: without a sample".into(), vec![without_sample], [0; 3]));
+
+    // Prometheus 3 sends each exemplar in a separate series entry. The first case also has the
+    // sample; the second does not.
+    let named = || Series::from_labels(&[("__name__", "e_apart")]);
+    let exemplar_only = |timestamp: i64| named().with_exemplar(timestamp, 1.0, &[("trace_id", "t")]);
+    out.push((
+        "exemplar: beside its series".into(),
+        vec![exemplar_only(timestamp), named().with_float(timestamp, 1.0)],
+        [1, 0, 1],
+    ));
+    out.push(("exemplar: after its series".into(), vec![exemplar_only(timestamp + 1)], [0, 0, 1]));
+
     let long = "x".repeat(200);
-    let long = float(&[("__name__", "e_long")], at, 1.0).exemplar(at, 1.0, &[("trace_id", &long)]);
+    let long = float_series(&[("__name__", "e_long")], timestamp, 1.0).with_exemplar(
+        timestamp,
+        1.0,
+        &[("trace_id", &long)],
+    );
     out.push(("exemplar: too long".into(), vec![long], [1, 0, 0]));
 }
 
-fn metadata(at: i64, out: &mut Vec<Case>) {
+fn add_metadata_cases(timestamp: i64, out: &mut Vec<Case>) {
     for (number, kind) in (0..).zip([
         MetricKind::Unknown,
         MetricKind::Counter,
@@ -192,130 +235,173 @@ fn metadata(at: i64, out: &mut Vec<Case>) {
         MetricKind::Info,
         MetricKind::StateSet,
     ]) {
-        for (which, help, unit) in
+        for (variant, help, unit) in
             [("texts", "Test metric with\nnewlines and \"quotes\"", "bytes/sec"), ("nothing", "", "")]
         {
-            let name = format!("m_{number}_{which}");
-            let mut series = float(&[("__name__", &name)], at, 1.0);
+            let name = format!("m_{number}_{variant}");
+            let mut series = float_series(&[("__name__", &name)], timestamp, 1.0);
             series.metadata = Some((kind, help.into(), unit.into()));
-            out.push((format!("metadata: {kind:?}, {which}"), vec![series], [1, 0, 0]));
+            out.push((format!("metadata: {kind:?}, {variant}"), vec![series], [1, 0, 0]));
         }
     }
-    let mut alone = Series::of(&[("__name__", "m_alone")]);
-    alone.metadata = Some((MetricKind::Counter, "Orphan.".into(), String::new()));
-    out.push(("metadata: without a sample".into(), vec![alone], [0; 3]));
+
+    let mut without_sample = Series::from_labels(&[("__name__", "m_alone")]);
+    without_sample.metadata = Some((MetricKind::Counter, "Orphan.".into(), String::new()));
+    out.push(("metadata: without a sample".into(), vec![without_sample], [0; 3]));
+
     let many: Vec<Series> = (0..50)
         .map(|n| {
-            let mut series =
-                float(&[("__name__", &format!("many_{n}")), ("series", &n.to_string())], at, n.into());
+            let mut series = float_series(
+                &[("__name__", &format!("many_{n}")), ("series", &n.to_string())],
+                timestamp,
+                n.into(),
+            );
             series.metadata = Some((MetricKind::Counter, format!("Counter number {n}"), "count".into()));
-            series.exemplar(at, n.into(), &[("trace_id", &format!("trace_{n}"))])
+            series.with_exemplar(timestamp, n.into(), &[("trace_id", &format!("trace_{n}"))])
         })
         .collect();
     out.push(("fifty with everything".into(), many, [50, 0, 50]));
 }
 
-fn times(at: i64, out: &mut Vec<Case>) {
-    let of = |name: &str| Series::of(&[("__name__", name)]);
-    let mut started = of("t_started").float(at, 1.0).histogram(at + 1, histogram(true, false, false));
-    started.samples[0].2 = at - 3_600_000;
-    started.histograms[0].2 = at - 3_600_000;
+fn add_timestamp_cases(timestamp: i64, out: &mut Vec<Case>) {
+    let series_named = |name: &str| Series::from_labels(&[("__name__", name)]);
+    let mut started = series_named("t_started")
+        .with_float(timestamp, 1.0)
+        .with_histogram(timestamp + 1, exponential_histogram(true, false, false));
+    started.samples[0].2 = timestamp - 3_600_000;
+    started.histograms[0].2 = timestamp - 3_600_000;
     out.push(("start timestamps".into(), vec![started], [1, 1, 0]));
-    let late = of("t_late").float(at, 1.0).float(at - 60_000, 2.0).float(at - 3_600_000, 3.0);
-    out.push(("late samples".into(), vec![late], [3, 0, 0]));
-    out.push(("the same sample twice".into(), vec![of("t_twice").float(at, 1.0).float(at, 1.0)], [2, 0, 0]));
-    out.push(("two values at a time".into(), vec![of("t_two").float(at, 1.0).float(at, 2.0)], [1, 0, 0]));
+
+    let out_of_order = series_named("t_late")
+        .with_float(timestamp, 1.0)
+        .with_float(timestamp - 60_000, 2.0)
+        .with_float(timestamp - 3_600_000, 3.0);
+    out.push(("out-of-order samples".into(), vec![out_of_order], [3, 0, 0]));
     out.push((
-        "a series twice".into(),
-        vec![of("t_again").float(at, 1.0), of("t_again").float(at + 1, 2.0)],
+        "the same sample twice".into(),
+        vec![series_named("t_twice").with_float(timestamp, 1.0).with_float(timestamp, 1.0)],
         [2, 0, 0],
     ));
     out.push((
-        "too far ahead".into(),
-        vec![of("t_ahead").float(at + 3_600_000, 1.0), of("t_now").float(at, 1.0)],
+        "two values at a time".into(),
+        vec![series_named("t_two").with_float(timestamp, 1.0).with_float(timestamp, 2.0)],
         [1, 0, 0],
     ));
-    out.push(("too old".into(), vec![of("t_old").float(1_000, 1.0), of("t_new").float(at, 1.0)], [1, 0, 0]));
+    out.push((
+        "a series twice".into(),
+        vec![
+            series_named("t_again").with_float(timestamp, 1.0),
+            series_named("t_again").with_float(timestamp + 1, 2.0),
+        ],
+        [2, 0, 0],
+    ));
+
+    out.push((
+        "too far ahead".into(),
+        vec![
+            series_named("t_ahead").with_float(timestamp + 3_600_000, 1.0),
+            series_named("t_now").with_float(timestamp, 1.0),
+        ],
+        [1, 0, 0],
+    ));
+    out.push((
+        "too old".into(),
+        vec![series_named("t_old").with_float(1_000, 1.0), series_named("t_new").with_float(timestamp, 1.0)],
+        [1, 0, 0],
+    ));
     out.push(("nothing".into(), Vec::new(), [0; 3]));
 }
 
-/// How many of each kind the series hold.
-fn sent(series: &[Series]) -> [u64; 3] {
+/// Returns the numbers of samples, histograms and exemplars in `series`.
+fn sent_counts(series: &[Series]) -> [u64; 3] {
     let sum = |count: fn(&Series) -> usize| series.iter().map(count).sum::<usize>() as u64;
     [sum(|s| s.samples.len()), sum(|s| s.histograms.len()), sum(|s| s.exemplars.len())]
 }
 
 #[test]
-fn each_request_has_its_code_and_true_counts() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let node = Node::start(&folder.path().join("data"), &["--config.file=/dev/null"])?;
-    let at = SystemClock::new().now_ms() - 10_000;
+fn each_request_gets_the_right_status_and_written_counts() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = Node::start(&dir.path().join("data"), &["--config.file=/dev/null"])?;
+    let timestamp = SystemClock::new().now_ms() - 10_000;
+
     let mut cases = Vec::new();
-    for add in [values, histograms, exemplars, metadata, times] {
-        add(at, &mut cases);
+    for add_cases in
+        [add_float_cases, add_histogram_cases, add_exemplar_cases, add_metadata_cases, add_timestamp_cases]
+    {
+        add_cases(timestamp, &mut cases);
     }
-    let mut wrong = Vec::new();
+
+    let mut mismatches = Vec::new();
     let mut client = node.client();
     for (name, series, stored) in &cases {
-        let is_whole = sent(series) == *stored
+        let is_fully_stored = sent_counts(series) == *stored
             && series
                 .iter()
                 .all(|s| !(s.samples.is_empty() && s.histograms.is_empty() && s.exemplars.is_empty()));
-        let code = if is_whole { 204 } else { 400 };
-        // The same again is the same answer.
+        let code = if is_fully_stored { 204 } else { 400 };
+        // Repeating a request gives the same response.
         for _ in 0..2 {
-            let answer = send(&mut client, Version::V2, None, &body_v2(series))?;
-            if answer.status != code || answer.written != Some(*stored) {
-                wrong.push(format!("{name}: {code} {stored:?} wanted: {answer:?}"));
+            let response = send(&mut client, Version::V2, None, &encode_v2(series))?;
+            if response.status != code || response.written != Some(*stored) {
+                mismatches.push(format!("{name}: {code} {stored:?} expected: {response:?}"));
             }
-            if code == 400 && (answer.text.is_empty() || answer.text.len() > 1_500) {
-                wrong.push(format!("{name}: a text of {} bytes", answer.text.len()));
+            if code == 400 && (response.text.is_empty() || response.text.len() > 1_500) {
+                mismatches.push(format!("{name}: a text of {} bytes", response.text.len()));
             }
         }
     }
-    ensure!(wrong.is_empty(), "{} of {} cases:\n{}", wrong.len(), cases.len(), wrong.join("\n"));
+
+    ensure!(
+        mismatches.is_empty(),
+        "{} of {} cases:\n{}",
+        mismatches.len(),
+        cases.len(),
+        mismatches.join("\n")
+    );
     ensure!(cases.len() > 100, "{} cases", cases.len());
-    let of_metadata = node.api("/api/v1/metadata?metric=m_1_texts")?;
-    ensure!(of_metadata["m_1_texts"][0]["unit"] == "bytes/sec", "{of_metadata}");
+    let metadata = node.get_api_data("/api/v1/metadata?metric=m_1_texts")?;
+    ensure!(metadata["m_1_texts"][0]["unit"] == "bytes/sec", "{metadata}");
     Ok(())
 }
 
-/// A request by its headers: what it is called, they, the body, the code.
-type Headed<'a> = (&'a str, &'a [(&'a str, &'a str)], &'a [u8], u16);
+/// A header test case: its name, the headers, the body, and the expected status.
+type HeaderCase<'a> = (&'a str, &'a [(&'a str, &'a str)], &'a [u8], u16);
 
 #[test]
-fn headers_decide_and_1_0_is_taken_beside_2_0() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let node = Node::start(&folder.path().join("data"), &["--config.file=/dev/null"])?;
-    let at = SystemClock::new().now_ms() - 10_000;
-    let (first, second) =
+fn headers_select_the_protocol_version() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = Node::start(&dir.path().join("data"), &["--config.file=/dev/null"])?;
+    let timestamp = SystemClock::new().now_ms() - 10_000;
+
+    let (v1_type, v2_type) =
         ("application/x-protobuf", "application/x-protobuf;proto=io.prometheus.write.v2.Request");
-    let pack = |body: &[u8]| snap::raw::Encoder::new().compress_vec(body);
-    let one = vec![Series::of(JOB).float(at, 1.0)];
-    let (body_1, body_2) = (pack(&body_v1(&one))?, pack(&body_v2(&one))?);
-    let mut spoiled = body_2.clone();
-    spoiled[0] = b'0';
-    let ask = |headers: &[(&str, &str)], body: &[u8]| {
-        Client::new(&node.address).exchange("POST", "/api/v1/write", headers, body)
+    let compress = |body: &[u8]| snap::raw::Encoder::new().compress_vec(body);
+    let series = vec![Series::from_labels(JOB).with_float(timestamp, 1.0)];
+    let (body_1, body_2) = (compress(&encode_v1(&series))?, compress(&encode_v2(&series))?);
+    let mut corrupt = body_2.clone();
+    corrupt[0] = b'0';
+    let post = |headers: &[(&str, &str)], body: &[u8]| {
+        Client::new(&node.address).send_request("POST", "/api/v1/write", headers, body)
     };
+
     let snappy = ("Content-Encoding", "snappy");
     let version = ("X-Prometheus-Remote-Write-Version", "2.0.0");
-    let cases: &[Headed<'_>] = &[
-        ("JSON", &[("Content-Type", "application/json"), snappy], &spoiled, 415),
-        ("a picture", &[("Content-Type", "image/png"), snappy], &spoiled, 415),
-        ("gzip", &[("Content-Type", second), ("Content-Encoding", "gzip")], &spoiled, 415),
-        ("deflate", &[("Content-Type", second), ("Content-Encoding", "deflate")], &spoiled, 415),
+    let cases: &[HeaderCase<'_>] = &[
+        ("JSON", &[("Content-Type", "application/json"), snappy], &corrupt, 415),
+        ("a picture", &[("Content-Type", "image/png"), snappy], &corrupt, 415),
+        ("gzip", &[("Content-Type", v2_type), ("Content-Encoding", "gzip")], &corrupt, 415),
+        ("deflate", &[("Content-Type", v2_type), ("Content-Encoding", "deflate")], &corrupt, 415),
         (
             "another message",
             &[("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v9.Request"), snappy],
             &body_2,
             415,
         ),
-        ("spoiled", &[("Content-Type", second), snappy, version], &spoiled, 400),
-        ("1.0 spoiled", &[("Content-Type", first), snappy], &[&[0xff], &body_1[1..]].concat(), 400),
-        ("1.0 as 2.0", &[("Content-Type", second), snappy], &body_1, 400),
-        ("2.0 as 1.0", &[("Content-Type", first), snappy], &body_2, 400),
-        ("2.0", &[("Content-Type", second), snappy, version], &body_2, 204),
+        ("corrupt", &[("Content-Type", v2_type), snappy, version], &corrupt, 400),
+        ("1.0 corrupt", &[("Content-Type", v1_type), snappy], &[&[0xff], &body_1[1..]].concat(), 400),
+        ("1.0 as 2.0", &[("Content-Type", v2_type), snappy], &body_1, 400),
+        ("2.0 as 1.0", &[("Content-Type", v1_type), snappy], &body_2, 400),
+        ("2.0", &[("Content-Type", v2_type), snappy, version], &body_2, 204),
         (
             "2.0 with a blank",
             &[("Content-Type", "application/x-protobuf; proto=io.prometheus.write.v2.Request"), snappy],
@@ -328,14 +414,14 @@ fn headers_decide_and_1_0_is_taken_beside_2_0() -> Result<()> {
             &body_2,
             204,
         ),
-        ("2.0 without an encoding", &[("Content-Type", second)], &body_2, 204),
+        ("2.0 without an encoding", &[("Content-Type", v2_type)], &body_2, 204),
         (
             "2.0 with the version of 1.0",
-            &[("Content-Type", second), snappy, ("X-Prometheus-Remote-Write-Version", "0.1.0")],
+            &[("Content-Type", v2_type), snappy, ("X-Prometheus-Remote-Write-Version", "0.1.0")],
             &body_2,
             204,
         ),
-        ("1.0", &[("Content-Type", first), snappy], &body_1, 204),
+        ("1.0", &[("Content-Type", v1_type), snappy], &body_1, 204),
         (
             "1.0 with its message",
             &[("Content-Type", "application/x-protobuf;proto=prometheus.WriteRequest"), snappy],
@@ -343,84 +429,104 @@ fn headers_decide_and_1_0_is_taken_beside_2_0() -> Result<()> {
             204,
         ),
         ("1.0 without a type", &[snappy], &body_1, 204),
-        ("an empty 2.0", &[("Content-Type", second), snappy], &[0], 204),
-        ("an empty 1.0", &[("Content-Type", first), snappy], &[0], 204),
+        ("an empty 2.0", &[("Content-Type", v2_type), snappy], &[0], 204),
+        ("an empty 1.0", &[("Content-Type", v1_type), snappy], &[0], 204),
     ];
+
     for (name, headers, body, status) in cases {
-        let answer = ask(headers, body)?;
-        let text = String::from_utf8_lossy(&answer.body).into_owned();
-        ensure!(answer.status == *status, "{name}: {} {text}", answer.status);
-        let counts = answer.header("x-prometheus-remote-write-samples-written");
-        let is_second = headers.iter().any(|(_, value)| value.contains("write.v2.Request"));
-        let wanted = match (is_second, status) {
+        let response = post(headers, body)?;
+        let text = String::from_utf8_lossy(&response.body).into_owned();
+        ensure!(response.status == *status, "{name}: {} {text}", response.status);
+        let counts = response.header("x-prometheus-remote-write-samples-written");
+        let is_v2 = headers.iter().any(|(_, value)| value.contains("write.v2.Request"));
+        let expected = match (is_v2, status) {
             (true, 204) if body.len() == 1 => Some("0"),
             (true, 204) => Some("1"),
             (true, 400) => Some("0"),
             _ => None,
         };
-        ensure!(counts == wanted, "{name}: {counts:?} instead of {wanted:?}");
+        ensure!(counts == expected, "{name}: {counts:?} instead of {expected:?}");
     }
-    // What 1.0 cannot store is told with the same code, and without counts; bad exemplars are not.
+
+    // Version 1.0 reports rejected samples with the same status, but without counts. It does not
+    // report invalid exemplars.
     let mut client = node.client();
-    let bad =
-        vec![Series::of(&[("job", "x")]).float(at, 1.0), Series::of(&[("__name__", "good")]).float(at, 1.0)];
-    let answer = send(&mut client, Version::V1, None, &body_v1(&bad))?;
-    ensure!((answer.status, answer.written) == (400, None) && answer.text.contains("1 were"), "{answer:?}");
+    let bad = vec![
+        Series::from_labels(&[("job", "x")]).with_float(timestamp, 1.0),
+        Series::from_labels(&[("__name__", "good")]).with_float(timestamp, 1.0),
+    ];
+    let response = send(&mut client, Version::V1, None, &encode_v1(&bad))?;
+    ensure!(
+        (response.status, response.written) == (400, None) && response.text.contains("1 were"),
+        "{response:?}"
+    );
+
     let long = "x".repeat(200);
     let exemplar =
-        vec![Series::of(&[("__name__", "long")]).float(at, 1.0).exemplar(at, 1.0, &[("trace_id", &long)])];
-    let answer = send(&mut client, Version::V1, None, &body_v1(&exemplar))?;
-    ensure!((answer.status, answer.written) == (204, None), "{answer:?}");
-    ensure!(node.value("count({__name__=~\"good|long\"})", Some((at + 1) as f64 / 1e3))? == Some(2.0));
+        vec![Series::from_labels(&[("__name__", "long")]).with_float(timestamp, 1.0).with_exemplar(
+            timestamp,
+            1.0,
+            &[("trace_id", &long)],
+        )];
+    let response = send(&mut client, Version::V1, None, &encode_v1(&exemplar))?;
+    ensure!((response.status, response.written) == (204, None), "{response:?}");
+    ensure!(
+        node.query_value("count({__name__=~\"good|long\"})", Some((timestamp + 1) as f64 / 1e3))?
+            == Some(2.0)
+    );
     Ok(())
 }
 
-/// References that name no symbol cost only their series or exemplar.
+/// An out-of-range symbol reference rejects only its own series or exemplar.
 #[test]
-fn wrong_references_cost_only_their_series() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let node = Node::start(&folder.path().join("data"), &["--config.file=/dev/null"])?;
-    let at = SystemClock::new().now_ms() - 10_000;
-    let sample = Fields::default().double(1, 1.0).varint(2, at as u64).clone();
-    let series = |refs: &[u64], more: &[(u64, Vec<u8>)]| {
-        let mut out = Fields::default();
-        out.packed(1, refs.iter().copied()).bytes(2, &sample.0);
-        more.iter().for_each(|(number, bytes)| {
+fn invalid_symbol_references_reject_only_their_series() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = Node::start(&dir.path().join("data"), &["--config.file=/dev/null"])?;
+    let timestamp = SystemClock::new().now_ms() - 10_000;
+
+    let sample = ProtoWriter::default().double(1, 1.0).varint(2, timestamp as u64).clone();
+    let series = |refs: &[u64], extra_fields: &[(u64, Vec<u8>)]| {
+        let mut out = ProtoWriter::default();
+        out.packed_varints(1, refs.iter().copied()).bytes(2, &sample.0);
+        extra_fields.iter().for_each(|(number, bytes)| {
             out.bytes(*number, bytes);
         });
         out
     };
     let symbols = ["", "__name__", "first", "second", "third", "id", "a"];
     let exemplar = |refs: &[u64]| {
-        let mut out = Fields::default();
-        out.packed(1, refs.iter().copied()).double(2, 1.0).varint(3, at as u64);
+        let mut out = ProtoWriter::default();
+        out.packed_varints(1, refs.iter().copied()).double(2, 1.0).varint(3, timestamp as u64);
         out.0
     };
-    let unit = Fields::default().varint(1, 1).varint(4, 99).0.clone();
-    let all = [
+
+    let unit = ProtoWriter::default().varint(1, 1).varint(4, 99).0.clone();
+    let all_series = [
         series(&[1, 2], &[(4, exemplar(&[5, 6])), (4, exemplar(&[5, 99]))]),
         series(&[1, 99], &[]),
         series(&[1, 3, 5], &[]),
         series(&[1, 3], &[(5, unit)]),
         series(&[1, 4], &[]),
     ];
-    let mut request = Fields::default();
+
+    let mut request = ProtoWriter::default();
     for symbol in symbols {
         request.bytes(4, symbol.as_bytes());
     }
-    for one in &all {
-        request.bytes(5, &one.0);
+    for encoded_series in &all_series {
+        request.bytes(5, &encoded_series.0);
     }
-    let answer = send(&mut node.client(), Version::V2, None, &request.0)?;
-    ensure!((answer.status, answer.written) == (400, Some([2, 0, 1])), "{answer:?}");
-    for words in [
+
+    let response = send(&mut node.client(), Version::V2, None, &request.0)?;
+    ensure!((response.status, response.written) == (400, Some([2, 0, 1])), "{response:?}");
+    for expected_text in [
         "3 invalid_labels",
         "1 exemplar_labels",
         "series 1 of the request: label reference beyond the symbols",
     ] {
-        ensure!(answer.text.contains(words), "{words} is not in {}", answer.text);
+        ensure!(response.text.contains(expected_text), "{expected_text} is not in {}", response.text);
     }
-    let names = node.api("/api/v1/label/__name__/values")?;
+    let names = node.get_api_data("/api/v1/label/__name__/values")?;
     ensure!(names == serde_json::json!(["first", "third"]), "{names}");
     Ok(())
 }

@@ -7,34 +7,34 @@ mod security;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use tests::cluster::{PATIENCE, command, is_whole, status};
-use tests::faults::folders::copy;
-use tests::node::{Launch, Node, free_address};
+use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command};
+use tests::faults::folders::copy_dir;
+use tests::node::{LaunchOptions, Node, free_address};
 use tests::oracle::Writer;
 
-/// Where a node is: its folder and its peer port stay, whoever runs there.
+/// The location of a node: a data directory and a peer address that successive processes reuse.
 struct Site {
     name: &'static str,
     data: PathBuf,
-    peers: String,
+    peer_address: String,
     join: String,
 }
 
-/// Places for nodes that find each other.
-fn sites(folder: &Path, names: &[&'static str]) -> Result<Vec<Site>> {
+/// Creates one site for each name. Every site joins the peer addresses of all sites.
+fn create_sites(dir: &Path, names: &[&'static str]) -> Result<Vec<Site>> {
     let addresses = names.iter().map(|_| free_address()).collect::<Result<Vec<_>>>()?;
     let join = addresses.join(",");
-    let site = |(name, peers): (&&'static str, &String)| Site {
+    let site = |(name, peer_address): (&&'static str, &String)| Site {
         name,
-        data: folder.join(name),
-        peers: peers.clone(),
+        data: dir.join(name),
+        peer_address: peer_address.clone(),
         join: join.clone(),
     };
     Ok(names.iter().zip(&addresses).map(site).collect())
 }
 
 impl Site {
-    fn spawn(&self, more: &[&str]) -> Result<Node> {
+    fn spawn(&self, extra_flags: &[&str]) -> Result<Node> {
         let (name, join) = (format!("--node.name={}", self.name), format!("--cluster.join={}", self.join));
         let mut flags = vec![
             "--config.file=/dev/null",
@@ -45,169 +45,202 @@ impl Site {
             &name,
             &join,
         ];
-        flags.extend(more);
-        let listen = Some(("127.0.0.1:0".to_owned(), self.peers.clone()));
-        let mut node = Node::launch(&self.data, &flags, &Launch { listen, ..Launch::default() })?;
+        flags.extend(extra_flags);
+
+        let listen = Some(("127.0.0.1:0".to_owned(), self.peer_address.clone()));
+        let mut node = Node::spawn_with_options(
+            &self.data,
+            &flags,
+            &LaunchOptions { listen, ..LaunchOptions::default() },
+        )?;
         node.wait_for_http()?;
         Ok(node)
     }
 }
 
-fn start(sites: &[Site], more: &[&str]) -> Result<Vec<Node>> {
-    let mut nodes = sites.iter().map(|site| site.spawn(more)).collect::<Result<Vec<_>>>()?;
+fn start_cluster(sites: &[Site], extra_flags: &[&str]) -> Result<Vec<Node>> {
+    let mut nodes = sites.iter().map(|site| site.spawn(extra_flags)).collect::<Result<Vec<_>>>()?;
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
-    nodes[0].eventually(PATIENCE, "the cluster is whole", is_whole)?;
+    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
     Ok(nodes)
 }
 
-/// Sends until `count` more rounds are acknowledged; what failed is sent again.
-fn send(writer: &mut Writer, address: &str, count: usize) -> Result<()> {
-    let enough = writer.acked() + count;
+/// Writes until `count` more rounds are acknowledged, retrying failed rounds.
+fn write_rounds(writer: &mut Writer, address: &str, count: usize) -> Result<()> {
+    let target = writer.acked_rounds() + count;
     for _ in 0..1000 {
-        if writer.unknown() > 0 {
+        if writer.unknown_round_count() > 0 {
             writer.retry_unknown(address)?;
-        } else if writer.acked() >= enough {
+        } else if writer.acked_rounds() >= target {
             return Ok(());
         } else {
-            // A refusal is remembered by the writer as unknown, and sent again above.
+            // The writer records a rejected round as unknown, and the first branch retries it.
             let _ = writer.send(address);
         }
     }
-    anyhow::bail!("{} of {enough} rounds acknowledged", writer.acked())
+    anyhow::bail!("{} of {target} rounds acknowledged", writer.acked_rounds())
 }
 
-fn waits_for(node: &mut Node, text: &str) -> Result<()> {
-    node.eventually(PATIENCE, &format!("its status says {text:?}"), |node| {
-        let status = status(node)?;
-        Ok(status["waitsFor"].as_str().is_some_and(|waits| waits.contains(text)).then_some(()))
+fn wait_for_blocking_reason(node: &mut Node, text: &str) -> Result<()> {
+    node.eventually(CLUSTER_TIMEOUT, &format!("the status contains {text:?}"), |node| {
+        let status = fetch_status(node)?;
+        Ok(status["waitsFor"].as_str().is_some_and(|reason| reason.contains(text)).then_some(()))
     })?;
-    node.eventually(PATIENCE, &format!("its readiness says {text:?}"), |node| {
-        let (ready, why) = node.get("/-/ready")?;
-        Ok((ready == 503 && why.contains(text)).then_some(()))
+    node.eventually(CLUSTER_TIMEOUT, &format!("the readiness response contains {text:?}"), |node| {
+        let (ready, reason) = node.get("/-/ready")?;
+        Ok((ready == 503 && reason.contains(text)).then_some(()))
     })
 }
 
 #[test]
-fn a_folder_from_before_is_known_and_loses_nothing() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let sites = sites(folder.path(), &["a", "b", "c"])?;
-    let mut nodes = start(&sites, &[])?;
+fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let sites = create_sites(dir.path(), &["a", "b", "c"])?;
+    let mut nodes = start_cluster(&sites, &[])?;
     let mut writer = Writer::new(1, 60);
-    send(&mut writer, &nodes[0].address, 5)?;
-    let backup = folder.path().join("backup");
+    write_rounds(&mut writer, &nodes[0].address, 5)?;
+
+    let backup = dir.path().join("backup");
     nodes.remove(1).stop()?;
-    copy(&sites[1].data, &backup)?;
+    copy_dir(&sites[1].data, &backup)?;
     let mut b = sites[1].spawn(&[])?;
     b.wait_until_ready()?;
-    // What a and b acknowledge while c is away, b forgets; then a goes and c comes.
+
+    // Nodes a and b acknowledge writes while c is down. Then b reverts to its backup, a stops, and
+    // c restarts.
     nodes.remove(1).kill()?;
-    send(&mut writer, &b.address, 30)?;
+    write_rounds(&mut writer, &b.address, 30)?;
     b.kill()?;
     nodes.remove(0).kill()?;
     std::fs::remove_dir_all(&sites[1].data)?;
     std::fs::rename(&backup, &sites[1].data)?;
+
     let (mut b, mut c) = (sites[1].spawn(&[])?, sites[2].spawn(&[])?);
-    waits_for(&mut b, "was copied")?;
+    wait_for_blocking_reason(&mut b, "was copied")?;
     let (ready, _) = b.get("/-/ready")?;
     ensure!(ready == 503, "ready: {ready}");
-    ensure!(!c.runs()? || c.get("/-/ready")?.0 == 503, "one of three serves nothing");
+    ensure!(!c.is_running()? || c.get("/-/ready")?.0 == 503, "one node of three must not be ready");
+
     let mut a = sites[0].spawn(&[])?;
-    b.wait_for("is a stale state of this node")?;
+    b.wait_for_log("is a stale state of this node")?;
     for node in [&mut a, &mut b, &mut c] {
         node.wait_until_ready()?;
     }
-    a.eventually(PATIENCE, "the cluster is whole again", is_whole)?;
+    a.eventually(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
     for node in [&a, &b, &c] {
-        writer.check(node)?;
+        writer.check_stored_samples(node)?;
     }
-    send(&mut writer, &b.address, 5)?;
-    // It is one like any other: with a away, its copies count.
+    write_rounds(&mut writer, &b.address, 5)?;
+
+    // Node b is a full member again: with a down, its replicas count towards the quorum.
     a.kill()?;
-    send(&mut writer, &b.address, 5)?;
-    writer.check(&c)?;
+    write_rounds(&mut writer, &b.address, 5)?;
+    writer.check_stored_samples(&c)?;
     Ok(())
 }
 
 #[test]
-fn a_lost_node_is_replaced_and_never_comes_back() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let sites = sites(folder.path(), &["a", "b", "c"])?;
-    let mut nodes = start(&sites, &[])?;
+fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let sites = create_sites(dir.path(), &["a", "b", "c"])?;
+    let mut nodes = start_cluster(&sites, &[])?;
     let mut writer = Writer::new(1, 60);
-    send(&mut writer, &nodes[0].address, 5)?;
-    let refused = command(&nodes[0], &["replace", "b"]).expect_err("b runs");
-    ensure!(refused.to_string().contains("still responds at"), "{refused}");
+    write_rounds(&mut writer, &nodes[0].address, 5)?;
+
+    let error = run_cluster_command(&nodes[0], &["replace", "b"]).expect_err("b is running");
+    ensure!(error.to_string().contains("still responds at"), "{error}");
     nodes.remove(1).kill()?;
-    let before = folder.path().join("before");
-    std::fs::rename(&sites[1].data, &before)?;
-    send(&mut writer, &nodes[0].address, 5)?;
-    // With an empty folder it is another node of the same name, until somebody says that the first one is lost.
+    let old_data = dir.path().join("before");
+    std::fs::rename(&sites[1].data, &old_data)?;
+    write_rounds(&mut writer, &nodes[0].address, 5)?;
+
+    // With an empty data directory, this is a different node with the same name, until an operator
+    // declares the first one lost.
     let mut b = sites[1].spawn(&[])?;
-    waits_for(&mut b, "a node named \"b\" already exists")?;
-    command(&nodes[0], &["replace", "b"])?;
+    wait_for_blocking_reason(&mut b, "a node named \"b\" already exists")?;
+    run_cluster_command(&nodes[0], &["replace", "b"])?;
     b.wait_until_ready()?;
-    nodes[0].eventually(PATIENCE, "the cluster is whole again", is_whole)?;
-    writer.check(&b)?;
+    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
+    writer.check_stored_samples(&b)?;
     b.kill()?;
-    // The flag says the same; and what is found again stays out.
+
+    // `--cluster.replace` has the same effect as the command. The old data directory cannot rejoin.
     std::fs::remove_dir_all(&sites[1].data)?;
     let mut b = sites[1].spawn(&["--cluster.replace"])?;
     b.wait_until_ready()?;
-    nodes[0].eventually(PATIENCE, "the cluster is whole again", is_whole)?;
-    let found =
-        Site { name: "b", data: before, peers: "127.0.0.1:0".to_owned(), join: sites[0].peers.clone() };
-    let mut found = found.spawn(&[])?;
-    waits_for(&mut found, "permanently")?;
-    ensure!(found.get("/-/ready")?.0 == 503, "it is not ready");
-    found.kill()?;
+    nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
+
+    let old_node = Site {
+        name: "b",
+        data: old_data,
+        peer_address: "127.0.0.1:0".to_owned(),
+        join: sites[0].peer_address.clone(),
+    };
+    let mut old_node = old_node.spawn(&[])?;
+    wait_for_blocking_reason(&mut old_node, "permanently")?;
+    ensure!(old_node.get("/-/ready")?.0 == 503, "the replaced node is not ready");
+    old_node.kill()?;
+
     nodes.remove(0).kill()?;
-    send(&mut writer, &b.address, 5)?;
-    writer.check(&b)?;
-    // Of what is left one can go on alone.
+    write_rounds(&mut writer, &b.address, 5)?;
+    writer.check_stored_samples(&b)?;
+
+    // One surviving node can be recovered as a single-node cluster.
     b.kill()?;
     nodes.remove(0).kill()?;
-    let recover = |more: &[&str]| {
+    let recover = |extra_flags: &[&str]| {
         let data = format!("--storage.tsdb.path={}", sites[1].data.display());
-        let output = std::process::Command::new(tests::node::binary())
+        let output = std::process::Command::new(tests::node::binary_path())
             .args(["cluster", "recover", &data])
-            .args(more)
+            .args(extra_flags)
             .output()
             .context("isobar cluster recover")?;
-        let told = [output.stdout, output.stderr].concat();
-        anyhow::Ok((output.status.success(), String::from_utf8_lossy(&told).into_owned()))
+        let text = [output.stdout, output.stderr].concat();
+        anyhow::Ok((output.status.success(), String::from_utf8_lossy(&text).into_owned()))
     };
-    let (done, told) = recover(&[])?;
-    ensure!(!done && told.contains("--accept-data-loss"), "{told}");
-    let (done, told) = recover(&["--accept-data-loss"])?;
-    ensure!(done && told.contains("node b is now a single-node cluster") && told.contains("a, c"), "{told}");
+
+    let (succeeded, text) = recover(&[])?;
+    ensure!(!succeeded && text.contains("--accept-data-loss"), "{text}");
+    let (succeeded, text) = recover(&["--accept-data-loss"])?;
+    ensure!(
+        succeeded && text.contains("node b is now a single-node cluster") && text.contains("a, c"),
+        "{text}"
+    );
+
     let mut b = sites[1].spawn(&[])?;
     b.wait_until_ready()?;
-    writer.check(&b)?;
-    send(&mut writer, &b.address, 5)?;
-    writer.check(&b)?;
+    writer.check_stored_samples(&b)?;
+    write_rounds(&mut writer, &b.address, 5)?;
+    writer.check_stored_samples(&b)?;
     Ok(())
 }
 
 #[test]
-fn a_removed_node_is_shut_out_and_says_so() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let sites = sites(folder.path(), &["a", "b", "c", "d"])?;
-    let nodes = start(&sites[..3], &[])?;
+fn a_removed_node_is_excluded_and_reports_it() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let sites = create_sites(dir.path(), &["a", "b", "c", "d"])?;
+    let nodes = start_cluster(&sites[..3], &[])?;
     let mut writer = Writer::new(1, 60);
-    send(&mut writer, &nodes[0].address, 5)?;
+    write_rounds(&mut writer, &nodes[0].address, 5)?;
+
     let mut d = sites[3].spawn(&[])?;
     d.wait_until_ready()?;
-    send(&mut writer, &d.address, 5)?;
-    writer.check(&d)?;
-    command(&nodes[0], &["remove", "d"])?;
-    d.wait_for("no longer participates in its cluster")?;
-    waits_for(&mut d, "permanently")?;
-    ensure!(d.get("/-/ready")?.0 == 503, "it is not ready");
-    ensure!(d.get("/api/v1/query?query=up")?.0 == 503, "it reads nothing");
-    ensure!(writer.send(&d.address).is_err() || writer.unknown() > 0, "it writes nothing");
-    let drawn = command(&d, &["status"])?;
-    ensure!(drawn.contains("was permanently removed"), "{drawn}");
-    send(&mut writer, &nodes[0].address, 1)?;
-    writer.check(&nodes[1])?;
+    write_rounds(&mut writer, &d.address, 5)?;
+    writer.check_stored_samples(&d)?;
+
+    run_cluster_command(&nodes[0], &["remove", "d"])?;
+    d.wait_for_log("no longer participates in its cluster")?;
+    wait_for_blocking_reason(&mut d, "permanently")?;
+    ensure!(d.get("/-/ready")?.0 == 503, "the removed node is not ready");
+    ensure!(d.get("/api/v1/query?query=up")?.0 == 503, "the removed node rejects queries");
+    ensure!(
+        writer.send(&d.address).is_err() || writer.unknown_round_count() > 0,
+        "the removed node rejects writes"
+    );
+    let status_output = run_cluster_command(&d, &["status"])?;
+    ensure!(status_output.contains("was permanently removed"), "{status_output}");
+
+    write_rounds(&mut writer, &nodes[0].address, 1)?;
+    writer.check_stored_samples(&nodes[1])?;
     Ok(())
 }

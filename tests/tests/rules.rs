@@ -3,13 +3,13 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use tests::node::binary;
-use tests::receivers::rules;
+use tests::node::binary_path;
+use tests::receivers::threshold_rules;
 
 #[test]
 fn the_commands_check_and_test_rules() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    std::fs::write(folder.path().join("rules.yml"), rules(41))?;
+    let dir = tempfile::tempdir()?;
+    std::fs::write(dir.path().join("rules.yml"), threshold_rules(41))?;
     let tests = "
 rule_files: [rules.yml]
 evaluation_interval: 1m
@@ -21,17 +21,22 @@ tests:
   promql_expr_test:
   - {expr: answer, eval_time: 5m, exp_samples: [{labels: 'answer{job=\"deep\"}', value: VALUE}]}
 ";
+
     let run = |args: &[&str]| -> Result<(Option<i32>, String)> {
-        let output = Command::new(binary()).args(args).current_dir(folder.path()).output()?;
+        let output = Command::new(binary_path()).args(args).current_dir(dir.path()).output()?;
         let text = [output.stdout, output.stderr].concat();
         Ok((output.status.code(), String::from_utf8_lossy(&text).into_owned()))
     };
-    let checked = run(&["check", "rules", "rules.yml"])?;
-    ensure!(checked == (Some(0), "Checking rules.yml\n  SUCCESS: 2 rules found\n\n".into()), "{checked:?}");
+    let check_result = run(&["check", "rules", "rules.yml"])?;
+    ensure!(
+        check_result == (Some(0), "Checking rules.yml\n  SUCCESS: 2 rules found\n\n".into()),
+        "{check_result:?}"
+    );
+
     for (value, code, part) in
         [("42", 0, "  SUCCESS"), ("43", 1, "got: {__name__=\"answer\", job=\"deep\"} 4.2E+01")]
     {
-        std::fs::write(folder.path().join("tests.yml"), tests.replace("VALUE", value))?;
+        std::fs::write(dir.path().join("tests.yml"), tests.replace("VALUE", value))?;
         let (found, text) = run(&["test", "rules", "tests.yml"])?;
         ensure!(found == Some(code) && text.contains(part), "{text}");
     }

@@ -10,13 +10,15 @@ use tests::node::Node;
 use tests::receivers::Receivers;
 use tests::three;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Nodes get groups by a hash of their random ids: with so many, one without any is a matter of one run in 60,000.
+/// Groups are assigned by a hash of the nodes' random IDs. With 30 groups, a node gets none in
+/// about one run in 60,000.
 const GROUPS: usize = 30;
 
-/// `for` is long enough that a node can die before the alert fires.
-fn rules() -> String {
+/// Returns a rule file with `GROUPS` groups. `for` is long enough that a node can be killed before
+/// the alerts fire.
+fn rule_file() -> String {
     let groups = (0..GROUPS).map(|n| {
         format!(
             "- name: g{n}
@@ -29,8 +31,8 @@ fn rules() -> String {
     format!("groups:\n{}", groups.collect::<String>())
 }
 
-fn write_config(folder: &Path, alertmanager: &str, unwanted: &str) -> Result<String> {
-    std::fs::write(folder.join("rules.yml"), rules())?;
+fn write_config(dir: &Path, alertmanager: &str, unwanted: &str) -> Result<String> {
+    std::fs::write(dir.join("rules.yml"), rule_file())?;
     let config = format!(
         "global: {{evaluation_interval: 1s, external_labels: {{region: eu}}}}
 rule_files: [rules.yml]
@@ -42,28 +44,28 @@ alerting:
     relabel_configs: [{{source_labels: [__address__], regex: '{unwanted}', action: drop}}]
 "
     );
-    std::fs::write(folder.join("prometheus.yml"), config)?;
-    Ok(format!("--config.file={}", folder.join("prometheus.yml").display()))
+    std::fs::write(dir.join("prometheus.yml"), config)?;
+    Ok(format!("--config.file={}", dir.join("prometheus.yml").display()))
 }
 
-/// Names of the groups that a node evaluates itself.
-fn evaluated(node: &Node) -> Result<Vec<String>> {
+/// Returns the names of the groups that `node` evaluates.
+fn evaluated_groups(node: &Node) -> Result<Vec<String>> {
     let (_, metrics) = node.get("/metrics")?;
     let lines =
         metrics.lines().filter_map(|line| line.strip_prefix("prometheus_rule_group_rules{rule_group=\""));
     Ok(lines.filter_map(|line| Some(line.split_once("\"}")?.0.rsplit(';').next()?.to_owned())).collect())
 }
 
-/// Timestamps, s, of the samples of `series` in the last `seconds`.
-fn stamps(node: &Node, series: &str, seconds: u32) -> Result<Vec<f64>> {
+/// Returns the timestamps, in seconds, of the samples of `series` in the last `seconds`.
+fn sample_timestamps(node: &Node, series: &str, seconds: u32) -> Result<Vec<f64>> {
     let result = node.query(&format!("{series}[{seconds}s]"), None)?;
     let values = result[0]["values"].as_array().context("samples")?;
     values.iter().map(|pair| pair[0].as_f64().context("a time")).collect()
 }
 
-/// The rules as they are shown, without what changes with each evaluation.
-fn shown(node: &Node) -> Result<Vec<Value>> {
-    let mut groups = node.api("/api/v1/rules")?["groups"].as_array().cloned().context("groups")?;
+/// Returns the rule groups from the API, without the fields that change with each evaluation.
+fn normalized_rule_groups(node: &Node) -> Result<Vec<Value>> {
+    let mut groups = node.get_api_data("/api/v1/rules")?["groups"].as_array().cloned().context("groups")?;
     for group in &mut groups {
         for key in ["evaluationTime", "lastEvaluation"] {
             group[key] = Value::Null;
@@ -75,132 +77,151 @@ fn shown(node: &Node) -> Result<Vec<Value>> {
     Ok(groups)
 }
 
-/// Timed: a group that falls three intervals behind skips evaluations, and the interval is a second.
+/// Timed, because a group that falls three intervals behind skips evaluations, and the interval is
+/// one second.
 #[test]
-fn timed_three_nodes_share_groups_and_go_on_without_a_gap_when_one_is_killed() -> Result<()> {
-    let (outside, unwanted) = (Receivers::start()?, Receivers::start()?);
-    let folder = tempfile::tempdir()?;
-    let config = write_config(folder.path(), &outside.address, &unwanted.address)?;
-    let (mut nodes, _) = three::start(folder.path(), &[&config, "--rules.alert.resend-delay=1h"])?;
+fn timed_three_nodes_share_groups_and_continue_without_a_gap_when_one_is_killed() -> Result<()> {
+    let (external, unwanted) = (Receivers::start()?, Receivers::start()?);
+    let dir = tempfile::tempdir()?;
+    let config = write_config(dir.path(), &external.address, &unwanted.address)?;
+    let (mut nodes, _) = three::start(dir.path(), &[&config, "--rules.alert.resend-delay=1h"])?;
+
     let (first, others) = nodes.split_at_mut(1);
-    // Groups move as long as nodes come, and what moves is not evaluated for a moment.
+    // Groups move while nodes are joining, and a moving group is briefly not evaluated.
     let clock = SystemClock::new();
     let mut settled = (Duration::ZERO, Vec::new());
-    let shares = first[0].eventually(PATIENCE, "each group has its node for good", |node| {
+    let shares = first[0].eventually(TIMEOUT, "the assignment of groups is stable", |node| {
         let shares: Vec<Vec<String>> =
-            std::iter::once(node).chain(&*others).map(evaluated).collect::<Result<_>>()?;
+            std::iter::once(node).chain(&*others).map(evaluated_groups).collect::<Result<_>>()?;
         if shares != settled.1 {
-            settled = (clock.monotonic(), shares.clone());
+            settled = (clock.monotonic_time(), shares.clone());
         }
         let count: usize = shares.iter().map(Vec::len).sum();
-        let good = count == GROUPS && shares.iter().all(|share| !share.is_empty());
-        Ok((good && clock.monotonic() - settled.0 > Duration::from_secs(2)).then_some(shares))
+        let is_complete = count == GROUPS && shares.iter().all(|share| !share.is_empty());
+        Ok((is_complete && clock.monotonic_time() - settled.0 > Duration::from_secs(2)).then_some(shares))
     })?;
-    // The same from every node, whoever evaluates.
-    nodes[0].eventually(PATIENCE, "alerts are pending", |node| {
-        let alerts = node.api("/api/v1/alerts")?;
+
+    // Every node returns the same alerts and rules, regardless of which node evaluates them.
+    nodes[0].eventually(TIMEOUT, "alerts are pending", |node| {
+        let alerts = node.get_api_data("/api/v1/alerts")?;
         Ok((alerts["alerts"].as_array().context("alerts")?.len() == GROUPS).then_some(()))
     })?;
-    // Others go on from what rules have written; at the very first start that begins with the third slot.
-    nodes[0].eventually(PATIENCE, "since when they hold is stored", |node| {
-        Ok(node.value("count(ALERTS_FOR_STATE)", None)?.filter(|count| *count == GROUPS as f64))
+    // A new owner resumes from the series that the rules wrote. On the very first start, writing
+    // begins with the third evaluation.
+    nodes[0].eventually(TIMEOUT, "the activation times of the alerts are stored", |node| {
+        Ok(node.query_value("count(ALERTS_FOR_STATE)", None)?.filter(|count| *count == GROUPS as f64))
     })?;
-    let first = shown(&nodes[0])?;
+
+    let first = normalized_rule_groups(&nodes[0])?;
     ensure!(first.len() == GROUPS, "{first:?}");
     for group in &first {
         ensure!(group["rules"][1]["state"] == "pending", "{group}");
     }
     for node in &nodes[1..] {
-        let other = shown(node)?;
+        let other = normalized_rule_groups(node)?;
         ensure!(other == first, "{other:?}\n{first:?}");
     }
-    let since = |node: &Node| -> Result<Vec<Value>> {
-        let alerts = node.api("/api/v1/alerts")?;
+
+    let activation_times = |node: &Node| -> Result<Vec<Value>> {
+        let alerts = node.get_api_data("/api/v1/alerts")?;
         let alerts = alerts["alerts"].as_array().context("alerts")?;
         Ok(alerts.iter().map(|alert| json!([alert["labels"]["alertname"], alert["activeAt"]])).collect())
     };
-    let began = since(&nodes[0])?;
-    // One dies before its alerts fire.
-    let killed = clock.now_ms() as f64 / 1e3;
+    let active_before = activation_times(&nodes[0])?;
+
+    // Kill one node before its alerts fire.
+    let killed_at = clock.now_ms() as f64 / 1e3;
     nodes.remove(2).kill()?;
-    nodes[0].eventually(PATIENCE, "all alerts fire", |node| {
-        let alerts = node.api("/api/v1/alerts")?;
+    nodes[0].eventually(TIMEOUT, "all alerts fire", |node| {
+        let alerts = node.get_api_data("/api/v1/alerts")?;
         let alerts = alerts["alerts"].as_array().context("alerts")?;
         Ok((alerts.len() == GROUPS && alerts.iter().all(|alert| alert["state"] == "firing")).then_some(()))
     })?;
-    let now = since(&nodes[0])?;
-    let lost: Vec<_> = std::iter::zip(&began, &now).filter(|(before, after)| before != after).collect();
-    ensure!(lost.is_empty(), "alerts wait anew: {lost:?}; killed: {:?}", shares[2]);
+    let active_after = activation_times(&nodes[0])?;
+    let lost: Vec<_> =
+        std::iter::zip(&active_before, &active_after).filter(|(before, after)| before != after).collect();
+    ensure!(lost.is_empty(), "alerts restarted their pending period: {lost:?}; killed: {:?}", shares[2]);
+
     for group in &shares[2] {
         let series = format!("r{}", &group[1..]);
-        nodes[1].eventually(PATIENCE, "evaluation catches up with the clock", |node| {
-            let recent = stamps(node, &series, 20)?;
+        nodes[1].eventually(TIMEOUT, "evaluation catches up with the clock", |node| {
+            let recent = sample_timestamps(node, &series, 20)?;
             ensure!(recent.len() >= 15, "{series}: {recent:?}");
             Ok(Some(()))
         })?;
-        // No slot is missing around the kill, however long ago that is.
-        let mut stamps = nodes[1].eventually(PATIENCE, "ten slots follow the kill", |node| {
-            Ok(Some(stamps(node, &series, 600)?).filter(|all| all.last() > Some(&(killed + 10.0))))
+
+        // No evaluation is missing around the kill, however long ago the kill was.
+        let mut timestamps = nodes[1].eventually(TIMEOUT, "ten evaluations follow the kill", |node| {
+            Ok(Some(sample_timestamps(node, &series, 600)?)
+                .filter(|timestamps| timestamps.last() > Some(&(killed_at + 10.0))))
         })?;
-        let last_before =
-            stamps.iter().rposition(|stamp| *stamp <= killed).context("a slot before the kill")?;
-        stamps.drain(..last_before.saturating_sub(1));
-        let gaps = stamps.windows(2).filter(|pair| (pair[1] - pair[0] - 1.0).abs() > 0.0005).count();
-        ensure!(gaps == 0, "{series}: {stamps:?}");
+        let last_before = timestamps
+            .iter()
+            .rposition(|timestamp| *timestamp <= killed_at)
+            .context("an evaluation before the kill")?;
+        timestamps.drain(..last_before.saturating_sub(1));
+        let gaps = timestamps.windows(2).filter(|pair| (pair[1] - pair[0] - 1.0).abs() > 0.0005).count();
+        ensure!(gaps == 0, "{series}: {timestamps:?}");
     }
-    // Each is told outside, as Prometheus tells it.
-    let told = nodes[0].eventually(PATIENCE, "the alertmanager is told", |_| {
-        let bodies = outside.got("/outside/api/v2/alerts");
+
+    // Every alert is sent to the external Alertmanager, in the same form as Prometheus sends it.
+    let sent_alerts = nodes[0].eventually(TIMEOUT, "the Alertmanager receives all alerts", |_| {
+        let bodies = external.received("/outside/api/v2/alerts");
         let alerts: Vec<Value> =
-            bodies.iter().flat_map(|got| got.body.as_array().cloned().unwrap_or_default()).collect();
-        let named = |n: usize| alerts.iter().any(|alert| alert["labels"]["alertname"] == format!("A{n}"));
-        Ok((0..GROUPS).all(named).then_some(alerts))
+            bodies.iter().flat_map(|request| request.body.as_array().cloned().unwrap_or_default()).collect();
+        let has_alert = |n: usize| alerts.iter().any(|alert| alert["labels"]["alertname"] == format!("A{n}"));
+        Ok((0..GROUPS).all(has_alert).then_some(alerts))
     })?;
-    let alert = told.iter().find(|alert| alert["labels"]["alertname"] == "A7").context("A7")?;
+    let alert = sent_alerts.iter().find(|alert| alert["labels"]["alertname"] == "A7").context("A7")?;
     ensure!(alert["labels"] == json!({"alertname": "A7"}), "{alert}");
     ensure!(alert["annotations"] == json!({"summary": "value 7"}), "{alert}");
-    let known = nodes[0].api("/api/v1/alertmanagers")?;
+
+    let alertmanagers = nodes[0].get_api_data("/api/v1/alertmanagers")?;
     let url = |host: &str| json!([{"url": format!("http://{host}/outside/api/v2/alerts")}]);
-    ensure!(known["activeAlertmanagers"] == url(&outside.address), "{known}");
-    ensure!(known["droppedAlertmanagers"] == url(&unwanted.address), "{known}");
-    ensure!(unwanted.got("/outside/api/v2/alerts").is_empty());
+    ensure!(alertmanagers["activeAlertmanagers"] == url(&external.address), "{alertmanagers}");
+    ensure!(alertmanagers["droppedAlertmanagers"] == url(&unwanted.address), "{alertmanagers}");
+    ensure!(unwanted.received("/outside/api/v2/alerts").is_empty());
     Ok(())
 }
 
 #[test]
 fn rule_groups_are_stored_over_http_for_all_nodes() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let (mut nodes, _) = three::start(folder.path(), &[])?;
+    let dir = tempfile::tempdir()?;
+    let (mut nodes, _) = three::start(dir.path(), &[])?;
     let group = "name: api\ninterval: 1s\nrules:\n- {record: 'stored', expr: 'vector(5)'}\n";
-    let ask = |node: &Node, method: &str, path: &str, body: &str| -> Result<(u16, String)> {
+    let request = |node: &Node, method: &str, path: &str, body: &str| -> Result<(u16, String)> {
         let (status, body) = node.client().request(method, path, &[], body.as_bytes())?;
         Ok((status, String::from_utf8_lossy(&body).into_owned()))
     };
-    let (status, body) = ask(&nodes[1], "POST", "/config/v1/rules/team%2Fa", group)?;
+
+    let (status, body) = request(&nodes[1], "POST", "/config/v1/rules/team%2Fa", group)?;
     ensure!(status == 202, "{status} {body}");
     let (status, body) =
-        ask(&nodes[1], "POST", "/config/v1/rules/team%2Fa", "name: api\nrules: [{record: x}]")?;
+        request(&nodes[1], "POST", "/config/v1/rules/team%2Fa", "name: api\nrules: [{record: x}]")?;
     ensure!(status == 400 && body.contains("field 'expr' must be set in rule"), "{status} {body}");
+
     let listed = "team/a:\n  - name: api\n    interval: 1s\n    rules:\n      - record: stored\n        expr: \"vector(5)\"\n";
     for node in &mut nodes {
-        node.eventually(PATIENCE, "it is listed", |node| {
-            let (_, body) = ask(node, "GET", "/config/v1/rules", "")?;
+        node.eventually(TIMEOUT, "the group is listed", |node| {
+            let (_, body) = request(node, "GET", "/config/v1/rules", "")?;
             ensure!(body == listed || body == "{}\n", "{body}");
             Ok((body == listed).then_some(()))
         })?;
     }
-    nodes[2].eventually(PATIENCE, "it is evaluated", |node| {
-        Ok(node.value("stored", None)?.filter(|value| *value == 5.0))
+    nodes[2].eventually(TIMEOUT, "the group is evaluated", |node| {
+        Ok(node.query_value("stored", None)?.filter(|value| *value == 5.0))
     })?;
-    // Below the prefix that Mimir's clients have.
-    let (status, body) = ask(&nodes[2], "GET", "/prometheus/config/v1/rules/team%2Fa/api", "")?;
+
+    // The API is also served under the prefix that Mimir's clients use.
+    let (status, body) = request(&nodes[2], "GET", "/prometheus/config/v1/rules/team%2Fa/api", "")?;
     ensure!(status == 200 && body.starts_with("name: api\ninterval: 1s\n"), "{status} {body}");
-    ensure!(ask(&nodes[2], "GET", "/config/v1/rules/team%2Fa/other", "")?.0 == 404);
-    let (status, body) = ask(&nodes[0], "DELETE", "/config/v1/rules/team%2Fa", "")?;
+    ensure!(request(&nodes[2], "GET", "/config/v1/rules/team%2Fa/other", "")?.0 == 404);
+
+    let (status, body) = request(&nodes[0], "DELETE", "/config/v1/rules/team%2Fa", "")?;
     ensure!(status == 202, "{status} {body}");
-    ensure!(ask(&nodes[0], "DELETE", "/config/v1/rules/team%2Fa", "")?.0 == 404);
-    nodes[2].eventually(PATIENCE, "its series end", |node| {
-        Ok(node.value("stored", None)?.is_none().then_some(()))
+    ensure!(request(&nodes[0], "DELETE", "/config/v1/rules/team%2Fa", "")?.0 == 404);
+    nodes[2].eventually(TIMEOUT, "the series of the group end", |node| {
+        Ok(node.query_value("stored", None)?.is_none().then_some(()))
     })?;
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! The same rules over the same data, here and by Debian's Prometheus: the same series, states and alerts.
+//! Evaluates the same rules over the same data in Isobar and in Debian's Prometheus. Series, states
+//! and alerts must be equal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -6,17 +7,18 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::node::Node;
-use tests::oracle::{SeriesToSend, write_body};
+use tests::oracle::{SeriesToSend, encode_write_request};
 use tests::peer::start_prometheus;
 use tests::receivers::Receivers;
 use tests::tier;
 
-/// Prometheus tells nobody before it has found its alertmanagers, and then again only after a minute.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Prometheus sends no alerts until it has discovered its Alertmanagers, and then resends only
+/// after a minute.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 const RULES: &str = r#"
 groups:
@@ -46,8 +48,8 @@ groups:
   - {record: both, expr: 'x * on (job) x'}
 "#;
 
-fn config(folder: &Path, alertmanager: &str) -> Result<()> {
-    std::fs::write(folder.join("rules.yml"), RULES)?;
+fn write_config(dir: &Path, alertmanager: &str) -> Result<()> {
+    std::fs::write(dir.join("rules.yml"), RULES)?;
     let config = format!(
         "global: {{evaluation_interval: 1s, external_labels: {{region: eu}}}}
 rule_files: [rules.yml]
@@ -55,10 +57,10 @@ scrape_configs: []
 alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{alertmanager}']}}]}}]}}
 "
     );
-    Ok(std::fs::write(folder.join("prometheus.yml"), config)?)
+    Ok(std::fs::write(dir.join("prometheus.yml"), config)?)
 }
 
-fn data(now: i64) -> Vec<SeriesToSend> {
+fn input_series(now: i64) -> Vec<SeriesToSend> {
     let series = |instance: &str, job: &str, value: f64| {
         let labels =
             vec![("__name__", "x".to_owned()), ("instance", instance.to_owned()), ("job", job.to_owned())];
@@ -72,17 +74,18 @@ fn data(now: i64) -> Vec<SeriesToSend> {
     ]
 }
 
-fn api(address: &str, path: &str) -> Result<Value> {
+fn get_api_data(address: &str, path: &str) -> Result<Value> {
     let (status, body) = Client::new(address).request("GET", path, &[], &[])?;
     ensure!(status == 200, "{path}: {status} {}", String::from_utf8_lossy(&body));
     Ok(serde_json::from_slice::<Value>(&body)?["data"].clone())
 }
 
-/// Everything that rules have written, by labels; the values of `ALERTS_FOR_STATE` are times.
-fn written(address: &str) -> Result<BTreeMap<String, String>> {
-    let all = r#"{__name__=~"job:.*|one|twice|both|ALERTS.*"}"#;
-    let found = api(address, &format!("/api/v1/query?query={}", encoded(all)))?;
-    let one = |sample: &Value| {
+/// Returns the values that the rules have written, by labels. The values of `ALERTS_FOR_STATE` are
+/// times, so a placeholder replaces them.
+fn rule_outputs(address: &str) -> Result<BTreeMap<String, String>> {
+    let selector = r#"{__name__=~"job:.*|one|twice|both|ALERTS.*"}"#;
+    let found = get_api_data(address, &format!("/api/v1/query?query={}", percent_encode(selector)))?;
+    let to_entry = |sample: &Value| {
         let labels = sample["metric"].to_string();
         let value = if labels.contains("ALERTS_FOR_STATE") {
             "a time".to_owned()
@@ -91,103 +94,117 @@ fn written(address: &str) -> Result<BTreeMap<String, String>> {
         };
         (labels, value)
     };
-    Ok(found["result"].as_array().context("a vector")?.iter().map(one).collect())
+    Ok(found["result"].as_array().context("a vector")?.iter().map(to_entry).collect())
 }
 
-/// Takes out what depends on the moment or on where things are.
-fn still(value: &mut Value) {
+/// Removes the fields of a rules response that depend on the time or on file paths.
+fn remove_volatile_fields(value: &mut Value) {
     match value {
         Value::Object(map) => {
             for key in ["evaluationTime", "lastEvaluation", "activeAt", "file"] {
                 map.remove(key);
             }
-            // Series that are named in errors come in no order.
+            // Errors list series in an unspecified order.
             if let Some(Value::String(error)) = map.get_mut("lastError") {
                 error.truncate(error.find('[').unwrap_or(error.len()));
             }
-            map.values_mut().for_each(still);
-            // Prometheus shows them in any order.
+            map.values_mut().for_each(remove_volatile_fields);
+            // Prometheus lists alerts in an unspecified order.
             if let Some(Value::Array(alerts)) = map.get_mut("alerts") {
                 alerts.sort_by_key(Value::to_string);
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(still),
+        Value::Array(items) => items.iter_mut().for_each(remove_volatile_fields),
         _ => {}
     }
 }
 
-/// Where `ours` differs from `theirs`; what only we have is newer than Debian's version.
-fn differences(at: &str, theirs: &Value, ours: &Value, found: &mut Vec<String>) {
+/// Appends the differences between `ours` and `theirs` to `found`. Fields that only Isobar has are
+/// ignored, because they are newer than Debian's version.
+fn collect_differences(path: &str, theirs: &Value, ours: &Value, found: &mut Vec<String>) {
     match (theirs, ours) {
         (Value::Object(a), Value::Object(b)) => {
             for (key, value) in a {
-                differences(&format!("{at}.{key}"), value, b.get(key).unwrap_or(&Value::Null), found);
+                collect_differences(
+                    &format!("{path}.{key}"),
+                    value,
+                    b.get(key).unwrap_or(&Value::Null),
+                    found,
+                );
             }
         }
         (Value::Array(a), Value::Array(b)) if a.len() == b.len() => {
             for (n, (a, b)) in a.iter().zip(b).enumerate() {
-                differences(&format!("{at}[{n}]"), a, b, found);
+                collect_differences(&format!("{path}[{n}]"), a, b, found);
             }
         }
         _ if theirs == ours => {}
-        _ => found.push(format!("{at}: Prometheus {theirs}, here {ours}")),
+        _ => found.push(format!("{path}: Prometheus {theirs}, here {ours}")),
     }
 }
 
-/// What an alertmanager was told, without times; of links only what follows the server.
-fn told(receivers: &Receivers) -> BTreeSet<String> {
-    let bodies = receivers.got("/api/v2/alerts").into_iter().map(|got| got.body);
+/// Returns the alerts that a mock Alertmanager received, without times, and with only the path and
+/// query of their links.
+fn received_alerts(receivers: &Receivers) -> BTreeSet<String> {
+    let bodies = receivers.received("/api/v2/alerts").into_iter().map(|request| request.body);
     let alerts = bodies.flat_map(|body| body.as_array().cloned().unwrap_or_default());
-    let shown = alerts.map(|alert| {
+    let descriptions = alerts.map(|alert| {
         let link =
             alert["generatorURL"].as_str().and_then(|url| url.find("/graph").map(|at| url[at..].to_owned()));
         let keys: Vec<String> = alert.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect();
         format!("{} {} {link:?} {keys:?}", alert["labels"], alert["annotations"])
     });
-    shown.collect()
+    descriptions.collect()
 }
 
 #[test]
-fn rules_give_what_prometheus_gives() -> Result<()> {
-    let program = match tests::peer::prometheus() {
-        Ok(program) => program,
-        Err(why) => {
-            tier("peers", Some(why));
+fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
+    let binary = match tests::peer::debian_prometheus() {
+        Ok(binary) => binary,
+        Err(reason) => {
+            tier("peers", Some(reason));
             return Ok(());
         }
     };
-    let folder = tempfile::tempdir()?;
+
+    let dir = tempfile::tempdir()?;
     let (their_alerts, our_alerts) = (Receivers::start()?, Receivers::start()?);
-    let theirs = folder.path().join("theirs");
-    let (process, peer) = start_prometheus(&program, &theirs, "--enable-feature=remote-write-receiver")?;
-    config(&theirs, &their_alerts.address)?;
-    config(folder.path(), &our_alerts.address)?;
-    let file = format!("--config.file={}", folder.path().join("prometheus.yml").display());
-    let mut node = Node::start(&folder.path().join("data"), &[&file])?;
-    let body = write_body(data(SystemClock::new().now_ms()));
+    let theirs = dir.path().join("theirs");
+    let (process, peer) = start_prometheus(&binary, &theirs, "--enable-feature=remote-write-receiver")?;
+    write_config(&theirs, &their_alerts.address)?;
+    write_config(dir.path(), &our_alerts.address)?;
+    let file = format!("--config.file={}", dir.path().join("prometheus.yml").display());
+    let mut node = Node::start(&dir.path().join("data"), &[&file])?;
+
+    let body = encode_write_request(input_series(SystemClock::new().now_ms()));
     for address in [&peer, &node.address] {
         let headers = [
             ("Content-Type", "application/x-protobuf"),
             ("Content-Encoding", "snappy"),
             ("X-Prometheus-Remote-Write-Version", "0.1.0"),
         ];
-        let (status, answer) = Client::new(address).request("POST", "/api/v1/write", &headers, &body)?;
-        ensure!(status / 100 == 2, "{address}: {status} {}", String::from_utf8_lossy(&answer));
+        let (status, response) = Client::new(address).request("POST", "/api/v1/write", &headers, &body)?;
+        ensure!(status / 100 == 2, "{address}: {status} {}", String::from_utf8_lossy(&response));
     }
-    // It reads its rules only now, so that both begin with the data there.
+
+    // Prometheus loads its rules only now, so that the data is already there when it starts
+    // evaluating.
     ensure!(Command::new("kill").args(["-HUP", &process.0.id().to_string()]).status()?.success());
-    let same = |node: &Node| -> Result<Option<()>> {
-        let (theirs, ours) = (written(&peer)?, written(&node.address)?);
+    let compare_outputs = |node: &Node| -> Result<Option<()>> {
+        let (theirs, ours) = (rule_outputs(&peer)?, rule_outputs(&node.address)?);
         ensure!(theirs.len() >= 7 && theirs == ours, "Prometheus: {theirs:#?}\nhere: {ours:#?}");
-        let (mut theirs, mut ours) = (api(&peer, "/api/v1/rules")?, api(&node.address, "/api/v1/rules")?);
-        still(&mut theirs);
-        still(&mut ours);
+
+        let (mut theirs, mut ours) =
+            (get_api_data(&peer, "/api/v1/rules")?, get_api_data(&node.address, "/api/v1/rules")?);
+        remove_volatile_fields(&mut theirs);
+        remove_volatile_fields(&mut ours);
         let mut found = Vec::new();
-        differences("", &theirs, &ours, &mut found);
+        collect_differences("", &theirs, &ours, &mut found);
         ensure!(found.is_empty(), "{}", found.join("\n"));
-        let (theirs, ours) = (told(&their_alerts), told(&our_alerts));
-        ensure!(theirs.len() == 2 && theirs == ours, "Prometheus told {theirs:#?}\nhere {ours:#?}");
+
+        let (theirs, ours) = (received_alerts(&their_alerts), received_alerts(&our_alerts));
+        ensure!(theirs.len() == 2 && theirs == ours, "Prometheus sent {theirs:#?}\nhere {ours:#?}");
         Ok(Some(()))
     };
-    node.eventually(PATIENCE, "the same as Prometheus", same)
+    node.eventually(TIMEOUT, "the output equals that of Prometheus", compare_outputs)
 }

@@ -1,5 +1,5 @@
-//! Several nodes that are given one configuration share its targets (I21, F3, F12): the targets' own
-//! records of their scrapers are compared with the samples that are stored.
+//! Nodes with the same configuration share its targets (I21, F3, F12). The targets record which
+//! process scraped them, and the tests compare these records with the stored samples.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,54 +9,58 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::cluster::{command, status};
+use tests::cluster::{fetch_status, run_cluster_command};
 use tests::node::Node;
-use tests::pods::Pods;
-use tests::stubs::{HEADERS, METRIC, Stubs};
+use tests::pods::MockKubernetes;
+use tests::stubs::{METRIC, PID_HEADER_CONFIG, Stubs};
 use tests::three;
 
-const PATIENCE: Duration = Duration::from_secs(90);
-/// Between two scrapes of a target, ms.
-const INTERVAL: i64 = 5000;
-/// Targets that are always there.
-const STATIC: usize = 50;
-/// Pods that an API server tells of.
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// The scrape interval in milliseconds.
+const INTERVAL_MS: i64 = 5000;
+/// The number of static targets.
+const STATIC_TARGETS: usize = 50;
+/// The number of pods that the mock API server lists.
 const PODS: usize = 30;
-/// How long the API server may wait for another node after it has lost the one that asked it, ms.
-const TAKEOVER: i64 = 10_000;
-/// Targets of a file, all of which vanish while the node that scrapes some of them dies.
-const IN_FILE: usize = 10;
+/// The maximum time, in milliseconds, until another node takes over service discovery from a dead
+/// one.
+const MAX_TAKEOVER_MS: i64 = 10_000;
+/// The number of file-discovered targets. They are all removed while a node that scrapes some of
+/// them dies.
+const FILE_TARGETS: usize = 10;
 
-fn target(stubs: &Stubs, name: &str) -> String {
+fn target_group(stubs: &Stubs, name: &str) -> String {
     format!("{{targets: ['{}'], labels: {{instance: {name}, __metrics_path__: /{name}}}}}", stubs.address)
 }
 
-/// One file for all nodes.
-fn write_config(folder: &Path, stubs: &Stubs) -> Result<String> {
+/// Writes the configuration that all nodes share, and returns the flag for it.
+fn write_config(dir: &Path, stubs: &Stubs) -> Result<String> {
     let mut fixed = String::new();
-    for n in 0..STATIC {
-        writeln!(fixed, "  - {}", target(stubs, &format!("t{n}")))?;
+    for n in 0..STATIC_TARGETS {
+        writeln!(fixed, "  - {}", target_group(stubs, &format!("t{n}")))?;
     }
-    let listed: Vec<String> = (0..IN_FILE).map(|n| target(stubs, &format!("v{n}"))).collect();
-    std::fs::write(folder.join("targets.yml"), format!("[{}]", listed.join(", ")))?;
+    let listed: Vec<String> = (0..FILE_TARGETS).map(|n| target_group(stubs, &format!("v{n}"))).collect();
+    std::fs::write(dir.join("targets.yml"), format!("[{}]", listed.join(", ")))?;
+
     let config = format!(
         "global: {{scrape_interval: 5s, scrape_timeout: 5s}}
 scrape_configs:
 - job_name: fixed
-  {HEADERS}
+  {PID_HEADER_CONFIG}
   static_configs:
 {fixed}- job_name: file
-  {HEADERS}
+  {PID_HEADER_CONFIG}
   file_sd_configs: [{{files: [targets.yml]}}]
 "
     );
-    std::fs::write(folder.join("prometheus.yml"), config)?;
-    Ok(format!("--config.file={}", folder.join("prometheus.yml").display()))
+    std::fs::write(dir.join("prometheus.yml"), config)?;
+    Ok(format!("--config.file={}", dir.join("prometheus.yml").display()))
 }
 
-/// How many targets each node scrapes as `node` tells it; `None` while not all `count` are up.
-fn shares(node: &Node, count: usize) -> Result<Option<BTreeMap<String, usize>>> {
-    let targets = node.api("/api/v1/targets?state=active")?;
+/// Returns how many targets each node scrapes, as reported by `node`. Returns `None` until all
+/// `count` targets are up.
+fn targets_per_node(node: &Node, count: usize) -> Result<Option<BTreeMap<String, usize>>> {
+    let targets = node.get_api_data("/api/v1/targets?state=active")?;
     let targets = targets["activeTargets"].as_array().context("targets")?;
     let mut shares = BTreeMap::new();
     for target in targets.iter().filter(|target| target["health"] == "up") {
@@ -66,63 +70,78 @@ fn shares(node: &Node, count: usize) -> Result<Option<BTreeMap<String, usize>>> 
 }
 
 /// Waits until `nodes` share `count` targets, none with more than 1.15 times the mean.
-fn wait_shared(node: &mut Node, nodes: &[&str], count: usize) -> Result<BTreeMap<String, usize>> {
-    node.eventually(PATIENCE, &format!("{nodes:?} share {count} targets"), |node| {
-        let Some(shares) = shares(node, count)? else { return Ok(None) };
-        let most = count * 115 / 100 / nodes.len() + 1;
-        ensure!(shares.keys().eq(nodes) && shares.values().all(|share| *share <= most), "{shares:?}");
+fn wait_for_balanced_targets(
+    node: &mut Node,
+    nodes: &[&str],
+    count: usize,
+) -> Result<BTreeMap<String, usize>> {
+    node.eventually(TIMEOUT, &format!("{nodes:?} share {count} targets"), |node| {
+        let Some(shares) = targets_per_node(node, count)? else { return Ok(None) };
+        let max_share = count * 115 / 100 / nodes.len() + 1;
+        ensure!(shares.keys().eq(nodes) && shares.values().all(|share| *share <= max_share), "{shares:?}");
         Ok(Some(shares))
     })
 }
 
-/// What is stored of each target: (timestamp in ms, number of the scrape).
-fn stored(node: &Node) -> Result<BTreeMap<String, Vec<(i64, usize)>>> {
+/// Returns the stored samples of each target, as the timestamp in milliseconds and the number of
+/// the scrape.
+fn stored_samples(node: &Node) -> Result<BTreeMap<String, Vec<(i64, usize)>>> {
     let result = node.query(&format!("{METRIC}[20m]"), None)?;
-    let mut all = BTreeMap::new();
+    let mut by_target = BTreeMap::new();
     for series in result.as_array().context("series")? {
         let name = series["metric"]["instance"].as_str().context("an instance")?.to_owned();
         let sample = |pair: &Value| -> Result<(i64, usize)> {
-            let stamp = (pair[0].as_f64().context("a time")? * 1000.0).round() as i64;
-            Ok((stamp, pair[1].as_str().context("a value")?.parse::<f64>()? as usize))
+            let timestamp = (pair[0].as_f64().context("a time")? * 1000.0).round() as i64;
+            Ok((timestamp, pair[1].as_str().context("a value")?.parse::<f64>()? as usize))
         };
         let samples = series["values"].as_array().context("samples")?;
-        all.insert(name, samples.iter().map(sample).collect::<Result<Vec<_>>>()?);
+        by_target.insert(name, samples.iter().map(sample).collect::<Result<Vec<_>>>()?);
     }
-    Ok(all)
+    Ok(by_target)
 }
 
-/// When in an interval a target is due, ms: then it is scraped mostly. On a busy machine any scrape may be late, the first too.
-fn phase(samples: &[(i64, usize)]) -> i64 {
-    let stamps = || samples.iter().map(|(stamp, _)| *stamp);
-    let near = |at: i64| stamps().filter(|stamp| (stamp - at).rem_euclid(INTERVAL) < INTERVAL / 16).count();
-    stamps().max_by_key(|at| near(*at)).map_or(0, |at| at.rem_euclid(INTERVAL))
+/// Estimates a target's scrape offset within the interval, in milliseconds, as the most common one.
+/// On a busy machine any scrape may be late, even the first.
+fn scrape_offset(samples: &[(i64, usize)]) -> i64 {
+    let timestamps = || samples.iter().map(|(timestamp, _)| *timestamp);
+    let count_near = |at: i64| {
+        timestamps().filter(|timestamp| (timestamp - at).rem_euclid(INTERVAL_MS) < INTERVAL_MS / 16).count()
+    };
+    timestamps().max_by_key(|at| count_near(*at)).map_or(0, |at| at.rem_euclid(INTERVAL_MS))
 }
 
-/// What is wrong with the samples of the targets, given who scraped them.
-fn violations(stubs: &Stubs, stored: &BTreeMap<String, Vec<(i64, usize)>>) -> Vec<String> {
+/// Compares the stored samples with the scrapes that the targets recorded, and describes each
+/// unmatched sample, duplicate and gap.
+fn find_violations(stubs: &Stubs, stored: &BTreeMap<String, Vec<(i64, usize)>>) -> Vec<String> {
     let scrapes = stubs.scrapes();
     let mut found = Vec::new();
     for (name, samples) in stored {
-        let phase = phase(samples);
-        // Which interval of the target it is of. Scrapes may be late, and clocks a little early.
-        let slot = |stamp: i64| (stamp - phase + INTERVAL / 8).div_euclid(INTERVAL);
-        let who = |number: usize| scrapes.get(number).map_or(0, |scrape| scrape.process);
-        for (stamp, number) in samples {
+        let offset = scrape_offset(samples);
+        // The index of the target's interval that a timestamp belongs to. Scrapes may be late, and
+        // clocks slightly early.
+        let interval_of = |timestamp: i64| (timestamp - offset + INTERVAL_MS / 8).div_euclid(INTERVAL_MS);
+        let scraper_pid = |number: usize| scrapes.get(number).map_or(0, |scrape| scrape.pid);
+
+        for (timestamp, number) in samples {
             if scrapes.get(*number).is_none_or(|scrape| scrape.path != format!("/{name}")) {
-                found.push(format!("{name}: the sample {number} at {stamp} is of no scrape of it"));
+                found.push(format!(
+                    "{name}: the sample {number} at {timestamp} matches no scrape of this target"
+                ));
             }
         }
+
         for pair in samples.windows(2) {
             let [(before, old), (after, new)] = [pair[0], pair[1]];
-            let (passed, owners) = (slot(after) - slot(before), (who(old), who(new)));
-            if passed == 0 {
+            let (elapsed_intervals, owners) =
+                (interval_of(after) - interval_of(before), (scraper_pid(old), scraper_pid(new)));
+            if elapsed_intervals == 0 {
                 found.push(format!(
                     "I21 doubled: {name} has samples of {owners:?} at {before} and {after}, in one interval"
                 ));
-            } else if passed > 3 {
+            } else if elapsed_intervals > 3 {
                 found.push(format!(
                     "I21 gap: {name} misses {} intervals after {before}, of {owners:?}",
-                    passed - 1
+                    elapsed_intervals - 1
                 ));
             }
         }
@@ -130,8 +149,8 @@ fn violations(stubs: &Stubs, stored: &BTreeMap<String, Vec<(i64, usize)>>) -> Ve
     found
 }
 
-/// A figure of a node without labels.
-fn figure(node: &Node, name: &str) -> Result<f64> {
+/// Returns the value of a metric without labels on the node's `/metrics`.
+fn metric_value(node: &Node, name: &str) -> Result<f64> {
     let (_, text) = node.get("/metrics")?;
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     Ok(line.with_context(|| format!("no {name}"))?.parse()?)
@@ -140,65 +159,69 @@ fn figure(node: &Node, name: &str) -> Result<f64> {
 /// Waits until every target was scraped by one of `nodes` after `since`.
 fn wait_scraped_by(nodes: &mut [Node], stubs: &Stubs, targets: usize, since: i64) -> Result<()> {
     let processes: Vec<u32> = nodes.iter().map(Node::pid).collect();
-    nodes[0].eventually(PATIENCE, "the others scrape everything", |_| {
+    nodes[0].eventually(TIMEOUT, "the others scrape everything", |_| {
         let scrapes = stubs.scrapes().into_iter();
-        let of_others = scrapes.filter(|scrape| scrape.at_ms > since && processes.contains(&scrape.process));
-        let seen: std::collections::BTreeSet<String> = of_others.map(|scrape| scrape.path).collect();
+        let recent_scrapes = scrapes.filter(|scrape| scrape.at_ms > since && processes.contains(&scrape.pid));
+        let seen: std::collections::BTreeSet<String> = recent_scrapes.map(|scrape| scrape.path).collect();
         Ok((seen.len() >= targets).then_some(()))
     })
 }
 
-/// Waits until `targets` have samples: what was just scraped is stored a moment later.
-fn wait_stored(node: &mut Node, targets: usize) -> Result<()> {
-    node.eventually(PATIENCE, "what was scraped is stored", |node| {
-        Ok((stored(node)?.len() >= targets).then_some(()))
+/// Waits until `targets` targets have stored samples, because a scrape is stored with a short
+/// delay.
+fn wait_for_stored_targets(node: &mut Node, targets: usize) -> Result<()> {
+    node.eventually(TIMEOUT, "the scraped samples are stored", |node| {
+        Ok((stored_samples(node)?.len() >= targets).then_some(()))
     })
 }
 
 #[test]
-fn timed_three_nodes_share_targets_whatever_happens_to_one() -> Result<()> {
+fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Result<()> {
     let (stubs, clock) = (Stubs::start()?, SystemClock::new());
-    let folder = tempfile::tempdir()?;
-    let config = write_config(folder.path(), &stubs)?;
-    let (mut nodes, peer) = three::start(folder.path(), &[&config])?;
-    let all = STATIC + IN_FILE;
-    wait_shared(&mut nodes[0], &["a", "b", "c"], all)?;
-    wait_stored(&mut nodes[0], all)?;
-    // From the next whole second on.
-    let began = clock.now_ms() + 1000;
+    let dir = tempfile::tempdir()?;
+    let config = write_config(dir.path(), &stubs)?;
+    let (mut nodes, peer) = three::start(dir.path(), &[&config])?;
+    let total_targets = STATIC_TARGETS + FILE_TARGETS;
+    wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], total_targets)?;
+    wait_for_stored_targets(&mut nodes[0], total_targets)?;
+
+    // The final range query starts at the next whole second.
+    let began_ms = clock.now_ms() + 1000;
     for node in &mut nodes {
         // A scrape may fail on a busy machine, and its target is down until the next one.
-        node.eventually(PATIENCE, "every node shows all targets", |node| {
-            let text = command(node, &["targets"])?;
+        node.eventually(TIMEOUT, "every node shows all targets", |node| {
+            let text = run_cluster_command(node, &["targets"])?;
             ensure!(text.contains("60 targets, 60 up; by node: a ") && !text.contains("NOTE"), "{text}");
-            shares(node, all)
+            targets_per_node(node, total_targets)
         })?;
     }
 
-    // One is frozen until others have its targets, and wakes up.
-    let frozen = clock.now_ms();
+    // Freeze one node until the others have taken over its targets, then resume it.
+    let frozen_at = clock.now_ms();
     nodes[1].signal("STOP")?;
-    let sleeper = nodes.remove(1);
-    wait_scraped_by(&mut nodes, &stubs, all, frozen)?;
+    let frozen_node = nodes.remove(1);
+    wait_scraped_by(&mut nodes, &stubs, total_targets, frozen_at)?;
     let (_, text) = nodes[0].get("/api/v1/targets?state=active")?;
-    ensure!(text.contains("node b is unreachable"), "who is silent is named: {text}");
-    let woken = clock.now_ms();
-    sleeper.signal("CONT")?;
-    let pid = sleeper.pid();
-    nodes.insert(1, sleeper);
-    wait_shared(&mut nodes[0], &["a", "b", "c"], all)?;
-    let refused = figure(&nodes[1], "isobar_scrape_fenced_total")?;
-    let awake =
-        stubs.scrapes().iter().filter(|scrape| scrape.process == pid && scrape.at_ms >= woken).count();
+    ensure!(text.contains("node b is unreachable"), "the unreachable node is named: {text}");
 
-    // One dies, and meanwhile targets vanish of which it scraped some.
+    let resumed_at = clock.now_ms();
+    frozen_node.signal("CONT")?;
+    let pid = frozen_node.pid();
+    nodes.insert(1, frozen_node);
+    wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], total_targets)?;
+    let fenced = metric_value(&nodes[1], "isobar_scrape_fenced_total")?;
+    let scrapes_after_resume =
+        stubs.scrapes().iter().filter(|scrape| scrape.pid == pid && scrape.at_ms >= resumed_at).count();
+
+    // Kill one node, and at the same time remove targets of which it scraped some.
     let dying = nodes.pop().context("three nodes")?;
-    let lost = stubs.scrapes().iter().rev().take(all).filter(|scrape| scrape.process == dying.pid()).count();
-    let killed = clock.now_ms();
+    let dying_node_scrapes =
+        stubs.scrapes().iter().rev().take(total_targets).filter(|scrape| scrape.pid == dying.pid()).count();
+    let killed_at = clock.now_ms();
     dying.kill()?;
-    std::fs::write(folder.path().join("targets.yml"), "[]")?;
-    wait_scraped_by(&mut nodes, &stubs, STATIC, killed)?;
-    nodes[0].eventually(Duration::from_secs(60), "what vanished has ended", |node| {
+    std::fs::write(dir.path().join("targets.yml"), "[]")?;
+    wait_scraped_by(&mut nodes, &stubs, STATIC_TARGETS, killed_at)?;
+    nodes[0].eventually(Duration::from_secs(60), "the series of the removed targets are stale", |node| {
         Ok(node
             .query(&format!("{METRIC}{{job='file'}}"), None)?
             .as_array()
@@ -207,99 +230,112 @@ fn timed_three_nodes_share_targets_whatever_happens_to_one() -> Result<()> {
             .then_some(()))
     })?;
 
-    // Another one comes.
-    let (mut fourth, _) = three::spawn(folder.path(), "d", Some(&peer), &[&config])?;
+    // A fourth node joins.
+    let (mut fourth, _) = three::spawn(dir.path(), "d", Some(&peer), &[&config])?;
     fourth.wait_until_ready()?;
     nodes.push(fourth);
-    let shares = wait_shared(&mut nodes[0], &["a", "b", "d"], STATIC)?;
+    let shares = wait_for_balanced_targets(&mut nodes[0], &["a", "b", "d"], STATIC_TARGETS)?;
 
-    // And goes as it should: it scrapes until the others do.
-    let stopped = clock.now_ms();
+    // The fourth node stops gracefully: it scrapes until the others take over.
+    let stopped_at = clock.now_ms();
     let (status, log) = nodes.pop().context("three nodes")?.stop()?;
     ensure!(status.success(), "{status}: {}", log.join("\n"));
-    wait_scraped_by(&mut nodes, &stubs, STATIC, clock.now_ms())?;
+    wait_scraped_by(&mut nodes, &stubs, STATIC_TARGETS, clock.now_ms())?;
     let end = clock.now_ms();
 
-    wait_stored(&mut nodes[0], all)?;
-    let stored = stored(&nodes[0])?;
-    let found = violations(&stubs, &stored);
+    wait_for_stored_targets(&mut nodes[0], total_targets)?;
+    let stored = stored_samples(&nodes[0])?;
+    let found = find_violations(&stubs, &stored);
     ensure!(found.is_empty(), "{} violations:\n{}", found.len(), found.join("\n"));
-    ensure!(stored.len() == all, "{} targets are stored", stored.len());
-    let is_gap = |pair: &[(i64, usize)]| pair[1].0 > stopped && pair[1].0 - pair[0].0 > INTERVAL * 3 / 2;
-    let late = stored.values().filter(|samples| samples.windows(2).any(is_gap)).count();
+    ensure!(stored.len() == total_targets, "{} targets are stored", stored.len());
+
+    let is_gap =
+        |pair: &[(i64, usize)]| pair[1].0 > stopped_at && pair[1].0 - pair[0].0 > INTERVAL_MS * 3 / 2;
+    let targets_with_gap = stored.values().filter(|samples| samples.windows(2).any(is_gap)).count();
     ensure!(
-        late <= shares["d"] / 2,
-        "{late} of {} targets missed a scrape when their node stopped",
+        targets_with_gap <= shares["d"] / 2,
+        "{targets_with_gap} of {} targets missed a scrape when their node stopped",
         shares["d"]
     );
-    // Nothing went stale by a change of owner.
+
+    // No series went stale because its target changed owner.
     let path = format!(
         "/api/v1/query_range?query=count({METRIC}%7Bjob='fixed'%7D)&start={}&end={}&step=1",
-        began / 1000,
+        began_ms / 1000,
         end / 1000
     );
-    let counts = nodes[0].api(&path)?["result"][0]["values"].as_array().context("counts")?.clone();
-    ensure!(counts.len() as i64 >= (end - began) / 1000, "{} counts", counts.len());
-    let all_of_them = STATIC.to_string();
-    ensure!(counts.iter().all(|pair| pair[1] == all_of_them.as_str()), "{counts:?}");
-    // The faults were some.
-    ensure!(awake > 0 && refused > 0.0, "the woken node scraped {awake} times, and {refused} were refused");
-    ensure!(lost > 0, "the node that died had targets");
+    let counts = nodes[0].get_api_data(&path)?["result"][0]["values"].as_array().context("counts")?.clone();
+    ensure!(counts.len() as i64 >= (end - began_ms) / 1000, "{} counts", counts.len());
+    let expected_count = STATIC_TARGETS.to_string();
+    ensure!(counts.iter().all(|pair| pair[1] == expected_count.as_str()), "{counts:?}");
+
+    // The injected faults had an effect.
+    ensure!(
+        scrapes_after_resume > 0 && fenced > 0.0,
+        "the resumed node scraped {scrapes_after_resume} times, and {fenced} were fenced"
+    );
+    ensure!(dying_node_scrapes > 0, "the node that died had targets");
     Ok(())
 }
 
 #[test]
-fn nodes_that_store_nothing_scrape_for_those_that_do() -> Result<()> {
+fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     let stubs = Stubs::start()?;
-    let folder = tempfile::tempdir()?;
-    let config = write_config(folder.path(), &stubs)?;
-    let (mut stores, peer) = three::start(folder.path(), &["--role=store,rule,alert", &config])?;
-    let scraper = |name: &str| -> Result<Node> {
-        let (mut node, _) = three::spawn(folder.path(), name, Some(&peer), &["--role=scrape", &config])?;
+    let dir = tempfile::tempdir()?;
+    let config = write_config(dir.path(), &stubs)?;
+    let (mut stores, peer) = three::start(dir.path(), &["--role=store,rule,alert", &config])?;
+    let start_scraper = |name: &str| -> Result<Node> {
+        let (mut node, _) = three::spawn(dir.path(), name, Some(&peer), &["--role=scrape", &config])?;
         node.wait_until_ready()?;
         Ok(node)
     };
-    let (first, second) = (scraper("s1")?, scraper("s2")?);
-    let all = STATIC + IN_FILE;
-    wait_shared(&mut stores[0], &["s1", "s2"], all)?;
-    let names = |node: &Node, stores: bool| -> Result<Vec<String>> {
-        let status = status(node)?;
-        let members = status["members"].as_array().context("members")?;
-        let some = members.iter().filter(|member| member["stores"] == stores);
-        Ok(some.filter_map(|member| Some(member["name"].as_str()?.to_owned())).collect())
-    };
-    let copies = status(&stores[0])?["shards"].to_string();
-    ensure!(copies.matches("\"replica\"").count() == 8 * 3, "three copies of eight shards: {copies}");
+    let (first, second) = (start_scraper("s1")?, start_scraper("s2")?);
+    let total_targets = STATIC_TARGETS + FILE_TARGETS;
+    wait_for_balanced_targets(&mut stores[0], &["s1", "s2"], total_targets)?;
 
-    // One that dies comes back under its name, though nobody said that it was lost.
+    let member_names = |node: &Node, stores: bool| -> Result<Vec<String>> {
+        let status = fetch_status(node)?;
+        let members = status["members"].as_array().context("members")?;
+        let matching = members.iter().filter(|member| member["stores"] == stores);
+        Ok(matching.filter_map(|member| Some(member["name"].as_str()?.to_owned())).collect())
+    };
+    let shards = fetch_status(&stores[0])?["shards"].to_string();
+    ensure!(shards.matches("\"replica\"").count() == 8 * 3, "three replicas of eight shards: {shards}");
+
+    // A killed scraper rejoins under its name, without being declared lost.
     first.kill()?;
-    let mut first = scraper("s1")?;
-    wait_shared(&mut stores[0], &["s1", "s2"], all)?;
-    // One that stops is no member any more, and its targets go on at the other.
+    let mut first = start_scraper("s1")?;
+    wait_for_balanced_targets(&mut stores[0], &["s1", "s2"], total_targets)?;
+
+    // A stopped scraper leaves the cluster, and the other one takes over its targets.
     let (status, log) = second.stop()?;
     ensure!(status.success(), "{status}: {}", log.join("\n"));
-    wait_shared(&mut stores[0], &["s1"], all)?;
-    let mut left = names(&stores[0], true)?;
-    left.sort();
-    ensure!(left == ["a", "b", "c"] && names(&stores[0], false)? == ["s1"], "{left:?}");
+    wait_for_balanced_targets(&mut stores[0], &["s1"], total_targets)?;
+    let mut storage_names = member_names(&stores[0], true)?;
+    storage_names.sort();
+    ensure!(
+        storage_names == ["a", "b", "c"] && member_names(&stores[0], false)? == ["s1"],
+        "{storage_names:?}"
+    );
 
-    // It answers queries over what the others store.
-    first.eventually(PATIENCE, "a scraper knows all targets", |node| {
-        Ok((node.value(&format!("count({METRIC})"), None)? == Some(all as f64)).then_some(()))
+    // A scraper serves queries over the data of the storage nodes.
+    first.eventually(TIMEOUT, "a query on a scraper sees all targets", |node| {
+        Ok((node.query_value(&format!("count({METRIC})"), None)? == Some(total_targets as f64)).then_some(()))
     })?;
-    let found = violations(&stubs, &stored(&first)?);
+    let found = find_violations(&stubs, &stored_samples(&first)?);
     ensure!(found.is_empty(), "{} violations:\n{}", found.len(), found.join("\n"));
     Ok(())
 }
 
-/// A job that finds pods, each of which is a target by its name; those whose name begins with `x` are dropped.
-fn write_pods_config(folder: &Path, api: &Pods) -> Result<String> {
+/// Writes a job that discovers pods and names each target after its pod. Pods whose name begins
+/// with `x` are dropped.
+fn write_pods_config(dir: &Path, api: &MockKubernetes) -> Result<String> {
     let config = format!(
         "global: {{scrape_interval: 5s, scrape_timeout: 5s}}
 scrape_configs:
 - job_name: pods
-  {HEADERS}
-  kubernetes_sd_configs: [{{role: pod, api_server: 'http://{}', {HEADERS}}}]
+  {PID_HEADER_CONFIG}
+  kubernetes_sd_configs: [{{role: pod, api_server: 'http://{}', {PID_HEADER_CONFIG}}}]
   relabel_configs:
   - {{source_labels: [__meta_kubernetes_pod_name], regex: x.*, action: drop}}
   - {{source_labels: [__meta_kubernetes_pod_name], target_label: instance}}
@@ -307,57 +343,69 @@ scrape_configs:
 ",
         api.address
     );
-    std::fs::write(folder.join("prometheus.yml"), config)?;
-    Ok(format!("--config.file={}", folder.join("prometheus.yml").display()))
+    std::fs::write(dir.join("prometheus.yml"), config)?;
+    Ok(format!("--config.file={}", dir.join("prometheus.yml").display()))
 }
 
 #[test]
-fn timed_one_node_finds_the_targets_of_all_and_the_next_one_when_it_dies() -> Result<()> {
-    let (stubs, api, clock) = (Stubs::start()?, Pods::start()?, SystemClock::new());
+fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -> Result<()> {
+    let (stubs, api, clock) = (Stubs::start()?, MockKubernetes::start()?, SystemClock::new());
     for n in 0..PODS {
-        api.add(&format!("p{n}"), &stubs.address)?;
+        api.add_pod(&format!("p{n}"), &stubs.address)?;
     }
-    api.add("x", &stubs.address)?;
-    let folder = tempfile::tempdir()?;
-    let config = write_pods_config(folder.path(), &api)?;
-    let (mut nodes, _) = three::start(folder.path(), &[&config])?;
-    wait_shared(&mut nodes[0], &["a", "b", "c"], PODS)?;
-    let finders = |since: i64| -> std::collections::BTreeSet<u32> {
-        api.asked().iter().filter(|asked| asked.at_ms > since).map(|asked| asked.process).collect()
+    api.add_pod("x", &stubs.address)?;
+
+    let dir = tempfile::tempdir()?;
+    let config = write_pods_config(dir.path(), &api)?;
+    let (mut nodes, _) = three::start(dir.path(), &[&config])?;
+    wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], PODS)?;
+
+    let discovering_pids = |since: i64| -> std::collections::BTreeSet<u32> {
+        api.requests().iter().filter(|request| request.at_ms > since).map(|request| request.process).collect()
     };
-    let first = finders(0);
-    ensure!(first.len() == 1, "{first:?} have asked the API server");
+    let first_pids = discovering_pids(0);
+    ensure!(first_pids.len() == 1, "{first_pids:?} have queried the API server");
     for node in &mut nodes {
-        node.eventually(PATIENCE, "every node shows all targets", |node| shares(node, PODS))?;
-        let targets = node.api("/api/v1/targets")?;
+        node.eventually(TIMEOUT, "every node shows all targets", |node| targets_per_node(node, PODS))?;
+        let targets = node.get_api_data("/api/v1/targets")?;
         ensure!(targets["droppedTargetCounts"]["pods"] == 1, "{}", targets["droppedTargetCounts"]);
         ensure!(targets["droppedTargets"][0]["discoveredLabels"]["__meta_kubernetes_pod_name"] == "x");
     }
 
-    let at = nodes.iter().position(|node| first.contains(&node.pid())).context("one of the nodes")?;
-    let dying = nodes.remove(at);
-    let killed = clock.now_ms();
+    let index = nodes.iter().position(|node| first_pids.contains(&node.pid())).context("one of the nodes")?;
+    let dying = nodes.remove(index);
+    let killed_at = clock.now_ms();
     dying.kill()?;
-    wait_scraped_by(&mut nodes, &stubs, PODS, killed)?;
-    nodes[0].eventually(
-        PATIENCE,
-        "another node asks",
-        |_| Ok((!finders(killed).is_empty()).then_some(())),
-    )?;
-    let next = api.asked().into_iter().find(|asked| asked.at_ms > killed).context("a request")?;
-    println!("another node asks {} ms after the one that did was killed", next.at_ms - killed);
-    ensure!(next.at_ms - killed < TAKEOVER, "{} ms without anybody who asks", next.at_ms - killed);
+    wait_scraped_by(&mut nodes, &stubs, PODS, killed_at)?;
+    nodes[0].eventually(TIMEOUT, "another node queries the API server", |_| {
+        Ok((!discovering_pids(killed_at).is_empty()).then_some(()))
+    })?;
+    let next = api.requests().into_iter().find(|request| request.at_ms > killed_at).context("a request")?;
+    println!(
+        "another node queries the API server {} ms after the first one was killed",
+        next.at_ms - killed_at
+    );
+    ensure!(
+        next.at_ms - killed_at < MAX_TAKEOVER_MS,
+        "{} ms without a request to the API server",
+        next.at_ms - killed_at
+    );
 
-    // It finds what is new, for both.
-    let grown = clock.now_ms();
+    // The new discovering node finds new pods for both remaining nodes.
+    let added_at = clock.now_ms();
     for n in PODS..2 * PODS {
-        api.add(&format!("p{n}"), &stubs.address)?;
+        api.add_pod(&format!("p{n}"), &stubs.address)?;
     }
-    wait_scraped_by(&mut nodes, &stubs, 2 * PODS, grown)?;
-    ensure!(finders(killed).len() == 1, "{:?} have asked since", finders(killed));
-    wait_stored(&mut nodes[0], 2 * PODS)?;
-    let stored = stored(&nodes[0])?;
-    let found = violations(&stubs, &stored);
+    wait_scraped_by(&mut nodes, &stubs, 2 * PODS, added_at)?;
+    ensure!(
+        discovering_pids(killed_at).len() == 1,
+        "{:?} have queried the API server since the kill",
+        discovering_pids(killed_at)
+    );
+
+    wait_for_stored_targets(&mut nodes[0], 2 * PODS)?;
+    let stored = stored_samples(&nodes[0])?;
+    let found = find_violations(&stubs, &stored);
     ensure!(found.is_empty(), "{} violations:\n{}", found.len(), found.join("\n"));
     ensure!(stored.len() == 2 * PODS, "{} targets are stored", stored.len());
     Ok(())

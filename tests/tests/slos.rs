@@ -7,61 +7,63 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::node::{Node, binary};
-use tests::pods::Pods;
+use tests::node::{Node, binary_path};
+use tests::pods::MockKubernetes;
 use tests::receivers::Receivers;
-use tests::remote_write::{Series, Version, body_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send};
 
-const PATIENCE: Duration = Duration::from_secs(240);
-/// In scrapes.
+const TIMEOUT: Duration = Duration::from_secs(240);
+/// One hour, as a number of 30-second scrapes.
 const HOUR: i64 = 120;
-const REMAINING: &str = "slo:period_error_budget_remaining:ratio";
+const BUDGET_REMAINING: &str = "slo:period_error_budget_remaining:ratio";
 
-fn spec(jobs: &[&str]) -> Value {
+fn slo_spec(jobs: &[&str]) -> Value {
     let slo = |job: &&str| {
-        let rate = |more| format!("sum(rate(requests{{job='{job}'{more}}}[{{{{.window}}}}]))");
+        let rate =
+            |extra_matchers| format!("sum(rate(requests{{job='{job}'{extra_matchers}}}[{{{{.window}}}}]))");
         let events = json!({"error_query": rate(",code='500'"), "total_query": rate("")});
         json!({"name": job, "objective": 99.9, "sli": {"events": events}, "alerting": {"name": "Burn"}})
     };
     json!({"version": "prometheus/v1", "service": "shop", "slos": jobs.iter().map(slo).collect::<Value>()})
 }
 
-/// Stores `hours` of scrapes. `events` gives the successes and errors of the scrape so many ago. Returns their sums.
-fn store(node: &Node, job: &str, hours: i64, events: impl Fn(i64) -> [f64; 2]) -> Result<[f64; 2]> {
+/// Stores `hours` of scrapes. `events(n)` returns the successes and errors of the scrape `n`
+/// intervals ago. Returns their totals.
+fn store_events(node: &Node, job: &str, hours: i64, events: impl Fn(i64) -> [f64; 2]) -> Result<[f64; 2]> {
     let (now, mut sums) = (SystemClock::new().now_ms(), [0.0; 2]);
-    for (at, code) in ["200", "500"].into_iter().enumerate() {
-        let mut series = Series::of(&[("__name__", "requests"), ("code", code), ("job", job)]);
+    for (index, code) in ["200", "500"].into_iter().enumerate() {
+        let mut series = Series::from_labels(&[("__name__", "requests"), ("code", code), ("job", job)]);
         for ago in (0..=hours * HOUR).rev() {
-            sums[at] += if ago < hours * HOUR { events(ago)[at] } else { 0.0 };
-            series = series.float(now - ago * 30_000, sums[at]);
+            sums[index] += if ago < hours * HOUR { events(ago)[index] } else { 0.0 };
+            series = series.with_float(now - ago * 30_000, sums[index]);
         }
         ensure!(
-            sums[at] == 0.0
-                || send(&mut node.client(), Version::V2, None, &body_v2(&[series]))?.status == 204
+            sums[index] == 0.0
+                || send(&mut node.client(), Version::V2, None, &encode_v2(&[series]))?.status == 204
         );
     }
     Ok(sums)
 }
 
-fn start(dir: &Path, region: &str) -> Result<Node> {
+fn start_region(dir: &Path, region: &str) -> Result<Node> {
     std::fs::write(dir.join("prometheus.yml"), "")?;
     Node::start(&dir.join(region), &["--config.file=prometheus.yml", &format!("--region={region}")])
 }
 
-fn configure(node: &Node, dir: &Path, block: &str, slos: &Value) -> Result<()> {
+fn reload_with_slos(node: &Node, dir: &Path, isobar_section: &str, slos: &Value) -> Result<()> {
     std::fs::write(dir.join("slos.yml"), slos.to_string())?;
     std::fs::write(
         dir.join("prometheus.yml"),
-        format!("global: {{evaluation_interval: 2s}}\nisobar: {{{block}}}"),
+        format!("global: {{evaluation_interval: 2s}}\nisobar: {{{isobar_section}}}"),
     )?;
     node.signal("HUP")
 }
 
 fn wait_for_budget(node: &mut Node, matchers: &str, [good, errors]: [f64; 2]) -> Result<()> {
-    let truth = 1.0 - errors / (good + errors) / 0.001;
-    node.eventually(PATIENCE, &format!("the budget of {matchers} is {truth}"), |node| {
-        let found = node.value(&format!("{REMAINING}{{{matchers}}}"), None)?;
-        ensure!(found.is_some_and(|found| (found - truth).abs() < 1e-6), "it is {found:?}");
+    let expected = 1.0 - errors / (good + errors) / 0.001;
+    node.eventually(TIMEOUT, &format!("the budget of {matchers} is {expected}"), |node| {
+        let found = node.query_value(&format!("{BUDGET_REMAINING}{{{matchers}}}"), None)?;
+        ensure!(found.is_some_and(|found| (found - expected).abs() < 1e-6), "the budget is {found:?}");
         Ok(Some(()))
     })
 }
@@ -69,49 +71,56 @@ fn wait_for_budget(node: &mut Node, matchers: &str, [good, errors]: [f64; 2]) ->
 #[test]
 fn the_backfilled_budget_matches_the_events_of_busy_days_and_idle_nights() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut node = start(dir.path(), "eu")?;
+    let mut node = start_region(dir.path(), "eu")?;
     // An idle night, a quiet evening with a high error ratio, and a busy day whose errors fall into single scrapes.
-    let sums = store(&node, "uneven", 72, |ago| match ago / HOUR % 24 {
+    let sums = store_events(&node, "uneven", 72, |ago| match ago / HOUR % 24 {
         0..8 => [0.0, 0.0],
         8..12 => [9.0, 1.0],
         _ => [5_000.0, if ago % 1_000 == 0 { 1_500.0 } else { 0.0 }],
     })?;
-    let flawless = store(&node, "flawless", 2, |_| [10.0, 0.0])?;
-    let mut slos = spec(&["uneven", "flawless"]);
-    configure(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
+    let flawless = store_events(&node, "flawless", 2, |_| [10.0, 0.0])?;
+
+    let mut slos = slo_spec(&["uneven", "flawless"]);
+    reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
     wait_for_budget(&mut node, "sloth_slo='uneven'", sums)?;
     wait_for_budget(&mut node, "sloth_slo='flawless'", flawless)?;
-    node.eventually(PATIENCE, "the last rule is backfilled", |node| {
-        node.value("sloth_slo_info offset 2d", None)
+
+    node.eventually(TIMEOUT, "the last rule is backfilled", |node| {
+        node.query_value("sloth_slo_info offset 2d", None)
     })?;
-    for name in [REMAINING, "slo:current_burn_rate:ratio"] {
+    for name in [BUDGET_REMAINING, "slo:current_burn_rate:ratio"] {
         ensure!(
-            node.value(&format!("sum(sum_over_time({name}[3d]))"), None)?.is_some_and(f64::is_finite),
+            node.query_value(&format!("sum(sum_over_time({name}[3d]))"), None)?.is_some_and(f64::is_finite),
             "{name}"
         );
     }
-    ensure!(node.value("sloth_slo_info offset 4d", None)?.is_none(), "nothing is recorded before the data");
+    ensure!(
+        node.query_value("sloth_slo_info offset 4d", None)?.is_none(),
+        "nothing is recorded before the data"
+    );
 
     slos["labels"] = json!({"team": "new"});
-    configure(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
+    reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
     wait_for_budget(&mut node, "sloth_slo='uneven', team='new'", sums)
 }
 
 #[test]
 fn the_default_period_applies_to_the_slos_that_set_none() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut node = start(dir.path(), "eu")?;
-    let mut slos = spec(&["default", "own"]);
+    let mut node = start_region(dir.path(), "eu")?;
+    let mut slos = slo_spec(&["default", "own"]);
     slos["slos"][1]["period"] = "7d".into();
-    configure(&node, dir.path(), "slo_files: [slos.yml], slo_period: 28d", &slos)?;
+    reload_with_slos(&node, dir.path(), "slo_files: [slos.yml], slo_period: 28d", &slos)?;
     for (name, days) in [("default", 28), ("own", 7)] {
         let expr = format!("slo:time_period:days{{sloth_slo='{name}'}} == {days}");
-        node.eventually(PATIENCE, &expr, |node| node.value(&expr, None))?;
+        node.eventually(TIMEOUT, &expr, |node| node.query_value(&expr, None))?;
     }
 
     std::fs::write(dir.path().join("other.yml"), "isobar: {slo_period: 14d}")?;
-    let checked =
-        Command::new(binary()).args(["check", "config", "other.yml"]).current_dir(dir.path()).output()?;
+    let checked = Command::new(binary_path())
+        .args(["check", "config", "other.yml"])
+        .current_dir(dir.path())
+        .output()?;
     let output = String::from_utf8([checked.stdout, checked.stderr].concat())?;
     ensure!(!checked.status.success() && output.contains("the period must be 7d, 28d or 30d"), "{output}");
     Ok(())
@@ -120,34 +129,35 @@ fn the_default_period_applies_to_the_slos_that_set_none() -> Result<()> {
 #[test]
 fn a_corrected_query_recomputes_a_history_that_outlives_the_retention() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut node = start(dir.path(), "eu")?;
-    let [good, errors] = store(&node, "a", 3, |ago| if ago > HOUR { [999.5, 0.5] } else { [0.0; 2] })?;
-    let mut slos = spec(&["a"]);
+    let mut node = start_region(dir.path(), "eu")?;
+    let [good, errors] = store_events(&node, "a", 3, |ago| if ago > HOUR { [999.5, 0.5] } else { [0.0; 2] })?;
+    let mut slos = slo_spec(&["a"]);
     slos["slos"][0]["period"] = "7d".into();
     let mistaken = serde_json::from_str(&slos.to_string().replace("code='500'", "code='200'"))?;
-    configure(&node, dir.path(), "slo_files: [slos.yml]", &mistaken)?;
+    reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &mistaken)?;
     wait_for_budget(&mut node, "", [errors, good])?;
-    let earlier = format!("{REMAINING} offset 2h");
-    node.eventually(PATIENCE, "the past is recorded", |node| node.value(&earlier, None))?;
+    let earlier = format!("{BUDGET_REMAINING} offset 2h");
+    node.eventually(TIMEOUT, "the past is recorded", |node| node.query_value(&earlier, None))?;
 
-    configure(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
+    reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &slos)?;
     wait_for_budget(&mut node, "", [good, errors])?;
-    node.eventually(PATIENCE, "the past is corrected", |node| {
-        node.value(&format!("{earlier} > 0.49 < 0.51"), None)
+    node.eventually(TIMEOUT, "the past is corrected", |node| {
+        node.query_value(&format!("{earlier} > 0.49 < 0.51"), None)
     })?;
 
     let write_old = |node: &Node, labels: &[(&str, &str)]| {
-        let series = Series::of(labels).float(SystemClock::new().now_ms() - 29 * 86_400_000, 1.0);
-        anyhow::Ok(send(&mut node.client(), Version::V2, None, &body_v2(&[series]))?.status)
+        let series =
+            Series::from_labels(labels).with_float(SystemClock::new().now_ms() - 29 * 86_400_000, 1.0);
+        anyhow::Ok(send(&mut node.client(), Version::V2, None, &encode_v2(&[series]))?.status)
     };
-    node.eventually(PATIENCE, "only the series of SLOs are kept for a month", |node| {
-        let of_slo = write_old(node, &[("__name__", "old"), ("sloth_id", "b")])?;
-        Ok((of_slo == 204 && write_old(node, &[("__name__", "old")])? == 400).then_some(()))
+    node.eventually(TIMEOUT, "only the series of SLOs are kept for a month", |node| {
+        let slo_status = write_old(node, &[("__name__", "old"), ("sloth_id", "b")])?;
+        Ok((slo_status == 204 && write_old(node, &[("__name__", "old")])? == 400).then_some(()))
     })
 }
 
-/// The YAML block of a manual page that begins with the comment `# NAME`.
-fn example(page: &str, name: &str) -> Result<String> {
+/// Returns the YAML block of a manual page that begins with the comment `# NAME`.
+fn manual_example(page: &str, name: &str) -> Result<String> {
     let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page))?;
     let mut blocks = text.split("```").filter_map(|block| block.strip_prefix("yaml\n"));
     let block = blocks.find(|block| block.starts_with(&format!("# {name}\n")));
@@ -159,13 +169,14 @@ fn the_examples_of_the_manual_reach_the_pager_with_the_burn_rate_and_a_link() ->
     let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text);
     std::fs::create_dir(dir.path().join("slos"))?;
-    write("slos/shop.yml", &example("operate/slos.md", "slos/shop.yml")?)?;
+    write("slos/shop.yml", &manual_example("operate/slos.md", "slos/shop.yml")?)?;
     write("pagerduty-key", "key")?;
     write("slack-url", &format!("http://{}/slack", receivers.address))?;
-    // Only the address of PagerDuty and the waiting times are added.
-    let config = example("operate/slos.md", "prometheus.yml")?;
+
+    // Only the address of PagerDuty and shorter intervals are added to the examples.
+    let config = manual_example("operate/slos.md", "prometheus.yml")?;
     write("prometheus.yml", &format!("{config}global: {{evaluation_interval: 2s}}\n"))?;
-    let routes = example("reference/alerting.md", "alertmanager.yml")?
+    let routes = manual_example("reference/alerting.md", "alertmanager.yml")?
         .replace("global:\n", &format!("global:\n  pagerduty_url: http://{}/pager\n", receivers.address))
         .replace("route:\n", "route:\n  group_wait: 1s\n");
     ensure!(routes.contains("pagerduty_url"), "the page must not leave this machine");
@@ -173,17 +184,19 @@ fn the_examples_of_the_manual_reach_the_pager_with_the_burn_rate_and_a_link() ->
 
     let flags = ["--config.file=prometheus.yml", "--web.external-url=http://isobar.example"];
     let mut node = Node::start(&dir.path().join("data"), &flags)?;
+
     let now = SystemClock::new().now_ms();
     let series = [("200", 6), ("500", 4)].map(|(code, per_scrape)| {
-        let series = Series::of(&[("__name__", "http_requests_total"), ("code", code), ("job", "shop")]);
-        (0..=HOUR).fold(series, |series, at| {
-            series.float(now - (HOUR - at) * 30_000, (1_000 + at * per_scrape) as f64)
+        let series =
+            Series::from_labels(&[("__name__", "http_requests_total"), ("code", code), ("job", "shop")]);
+        (0..=HOUR).fold(series, |series, step| {
+            series.with_float(now - (HOUR - step) * 30_000, (1_000 + step * per_scrape) as f64)
         })
     });
-    ensure!(send(&mut node.client(), Version::V2, None, &body_v2(&series))?.status == 204);
+    ensure!(send(&mut node.client(), Version::V2, None, &encode_v2(&series))?.status == 204);
 
     for (path, severity, other) in [("/pager", "page", "ticket"), ("/slack", "ticket", "page")] {
-        let body = node.eventually(PATIENCE, path, |_| Ok(receivers.find(path, |_| true)))?.to_string();
+        let body = node.eventually(TIMEOUT, path, |_| Ok(receivers.find_body(path, |_| true)))?.to_string();
         for text in
             [severity, "burn rate 400.0", "http://isobar.example/slos?slo=sloth_id%3Dshop-availability"]
         {
@@ -197,26 +210,32 @@ fn the_examples_of_the_manual_reach_the_pager_with_the_burn_rate_and_a_link() ->
 #[test]
 fn a_fast_burn_pages_a_slow_one_opens_a_ticket_and_a_blip_does_neither() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut node = start(dir.path(), "eu")?;
+    let mut node = start_region(dir.path(), "eu")?;
     for (job, errors, scrapes) in [("fast", 20.0, HOUR), ("slow", 4.0, 24 * HOUR), ("blip", 100.0, 6)] {
-        store(&node, job, 72, |ago| if ago < scrapes { [1_000.0 - errors, errors] } else { [1_000.0, 0.0] })?;
+        store_events(&node, job, 72, |ago| {
+            if ago < scrapes { [1_000.0 - errors, errors] } else { [1_000.0, 0.0] }
+        })?;
     }
-    configure(&node, dir.path(), "slo_files: [slos.yml]", &spec(&["fast", "slow", "blip"]))?;
-    node.eventually(PATIENCE, "all rules are evaluated", |node| {
-        let healthy = node.api("/api/v1/rules?type=alert")?.to_string().matches(r#""health":"ok""#).count();
+    reload_with_slos(&node, dir.path(), "slo_files: [slos.yml]", &slo_spec(&["fast", "slow", "blip"]))?;
+
+    node.eventually(TIMEOUT, "all rules are evaluated", |node| {
+        let healthy =
+            node.get_api_data("/api/v1/rules?type=alert")?.to_string().matches(r#""health":"ok""#).count();
         Ok((healthy == 12).then_some(()))
     })?;
     ensure!(
-        node.value("max_over_time(slo:current_burn_rate:ratio{sloth_slo='blip'}[1h]) > 14.4", None)?
+        node.query_value("max_over_time(slo:current_burn_rate:ratio{sloth_slo='blip'}[1h]) > 14.4", None)?
             .is_some()
     );
+
     for (matchers, count) in [
         ("", 2.0),
         ("sloth_slo='fast', sloth_severity='page'", 1.0),
         ("sloth_slo='slow', sloth_severity='ticket'", 1.0),
     ] {
         ensure!(
-            node.value(&format!("count(last_over_time(ALERTS{{{matchers}}}[1h]))"), None)? == Some(count),
+            node.query_value(&format!("count(last_over_time(ALERTS{{{matchers}}}[1h]))"), None)?
+                == Some(count),
             "{matchers}"
         );
     }
@@ -226,50 +245,61 @@ fn a_fast_burn_pages_a_slow_one_opens_a_ticket_and_a_blip_does_neither() -> Resu
 #[test]
 fn a_global_slo_counts_the_events_of_all_regions_beside_a_local_one() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut eu, us) = (start(dir.path(), "eu")?, start(dir.path(), "us")?);
+    let (mut eu, us) = (start_region(dir.path(), "eu")?, start_region(dir.path(), "us")?);
     let earlier = |events| move |ago| if ago > HOUR { events } else { [0.0; 2] };
-    let (here, there) =
-        (store(&eu, "a", 3, earlier([9_000.0, 1.0]))?, store(&us, "a", 3, earlier([1_000.0, 4.0]))?);
-    std::fs::write(dir.path().join("local.yml"), spec(&["a"]).to_string().replace("shop", "local"))?;
+    let (eu_totals, us_totals) = (
+        store_events(&eu, "a", 3, earlier([9_000.0, 1.0]))?,
+        store_events(&us, "a", 3, earlier([1_000.0, 4.0]))?,
+    );
+
+    std::fs::write(dir.path().join("local.yml"), slo_spec(&["a"]).to_string().replace("shop", "local"))?;
     let regions = [("eu", &eu), ("us", &us)]
         .map(|(name, node)| json!({"name": name, "endpoints": [format!("http://{}", node.address)]}));
-    let block =
+    let isobar_section =
         format!("slo_files: [local.yml], federation: {{regions: {}, slo_files: [slos.yml]}}", json!(regions));
-    configure(&eu, dir.path(), &block, &spec(&["a"]))?;
-    wait_for_budget(&mut eu, "sloth_service='shop'", [here[0] + there[0], here[1] + there[1]])?;
-    wait_for_budget(&mut eu, "sloth_service='local'", here)
+    reload_with_slos(&eu, dir.path(), &isobar_section, &slo_spec(&["a"]))?;
+
+    wait_for_budget(
+        &mut eu,
+        "sloth_service='shop'",
+        [eu_totals[0] + us_totals[0], eu_totals[1] + us_totals[1]],
+    )?;
+    wait_for_budget(&mut eu, "sloth_service='local'", eu_totals)
 }
 
 #[test]
 fn objects_are_expanded_unless_their_rules_exist_and_config_maps_hold_dashboards() -> Result<()> {
-    let (dir, api) = (tempfile::tempdir()?, Pods::start()?);
+    let (dir, api) = (tempfile::tempdir()?, MockKubernetes::start()?);
     let metadata = |name| json!({"namespace": "shop", "name": name, "labels": {"grafana_dashboard": "1"}});
     for (name, job) in [("first", "a"), ("second", "a"), ("generated", "b")] {
         api.put(
             "sloth.slok.dev/v1/prometheusservicelevels",
-            json!({"metadata": metadata(name), "spec": spec(&[job])}),
+            json!({"metadata": metadata(name), "spec": slo_spec(&[job])}),
         );
     }
     api.put("v1/configmaps", json!({"metadata": metadata("boards"), "data": {"a.json": r#"{"title": "A", "panels": []}"#, "b.json": "{"}}));
-    std::fs::write(dir.path().join("b.yml"), spec(&["b"]).to_string())?;
-    let printed = Command::new(binary())
+
+    std::fs::write(dir.path().join("b.yml"), slo_spec(&["b"]).to_string())?;
+    let printed = Command::new(binary_path())
         .args(["check", "slos", "--print-rules", "b.yml"])
         .current_dir(dir.path())
         .output()?;
     std::fs::write(dir.path().join("rules.yml"), printed.stdout)?;
+
     let access = json!({"api_server": format!("http://{}", api.address), "namespaces": ["shop"]});
     let config = json!({"rule_files": ["rules.yml"], "isobar": {"prometheus_operator": access, "dashboard_configmaps": access}});
     std::fs::write(dir.path().join("prometheus.yml"), config.to_string())?;
     let mut node = Node::start(&dir.path().join("data"), &["--config.file=prometheus.yml"])?;
-    node.eventually(PATIENCE, "each SLO has one group", |node| {
-        let rules = node.api("/api/v1/rules")?;
+
+    node.eventually(TIMEOUT, "each SLO has one group", |node| {
+        let rules = node.get_api_data("/api/v1/rules")?;
         let files: Value =
             rules["groups"].as_array().into_iter().flatten().map(|group| group["file"].clone()).collect();
         ensure!(files == json!(["PrometheusServiceLevel shop/first", "rules.yml"]), "{files}");
         Ok(Some(()))
     })?;
     ensure!(node.get("/metrics")?.1.contains("isobar_operator_objects{state=\"refused\"} 1"));
-    ensure!(node.api("/api/v1/dashboards?uid=a.json")?["title"] == "A");
+    ensure!(node.get_api_data("/api/v1/dashboards?uid=a.json")?["title"] == "A");
     ensure!(
         node.get("/api/v1/dashboards")?
             .1

@@ -9,11 +9,11 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use tests::cluster::{PATIENCE, is_whole, spawn};
-use tests::node::{Node, binary};
+use tests::cluster::{CLUSTER_TIMEOUT, poll_healthy, spawn};
+use tests::node::{Node, binary_path};
 
 const FLAGS: &[&str] = &["--config.file=/dev/null", "--storage.tsdb.retention.time=100y"];
-/// Of the stored clusters.
+/// The peer secret of the stored clusters.
 const SECRET: &str = "bar-secret-0123456789abcdef";
 
 /// The result files (`VERSION.json`) in `directory`, sorted.
@@ -31,11 +31,11 @@ fn result_files(directory: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// The result files of the committed versions, then those of other versions in `ISOBAR_STORED_DIR`.
-fn versions() -> Result<Vec<PathBuf>> {
+fn version_result_files() -> Result<Vec<PathBuf>> {
     let mut files = result_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("stored"))?;
     if let Some(directory) = std::env::var_os("ISOBAR_STORED_DIR") {
         for file in result_files(Path::new(&directory))? {
-            if files.iter().all(|known| known.file_name() != file.file_name()) {
+            if files.iter().all(|existing| existing.file_name() != file.file_name()) {
                 files.push(file);
             }
         }
@@ -43,80 +43,84 @@ fn versions() -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-fn archive(results: &Path, kind: &str) -> Result<PathBuf> {
+fn archive_path(results: &Path, kind: &str) -> Result<PathBuf> {
     let version = results.file_stem().context("a file")?.to_string_lossy();
     Ok(results.with_file_name(format!("{version}-{kind}.tar.zst")))
 }
 
-/// Unpacks the folders of a version's `kind` into `into`.
-fn unpack(answers: &Path, kind: &str, into: &Path) -> Result<()> {
-    let archive = archive(answers, kind)?;
+/// Unpacks a version's archive of the given `kind` into the directory `into`.
+fn unpack_archive(results: &Path, kind: &str, into: &Path) -> Result<()> {
+    let archive = archive_path(results, kind)?;
     let output = Command::new("tar").arg("--zstd").arg("-xf").arg(&archive).arg("-C").arg(into).output()?;
-    let complaint = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "unpacking {} (needs tar and zstd): {complaint}", archive.display());
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(output.status.success(), "unpacking {} (needs tar and zstd): {stderr}", archive.display());
     Ok(())
 }
 
-/// An answer without the order of its series, and with times as floats.
-fn normal(result: &Value) -> Vec<String> {
-    fn floats(value: &mut Value) {
+/// Returns the series of a query result in sorted order, with times converted to floats.
+fn normalized_series(result: &Value) -> Vec<String> {
+    fn convert_numbers_to_floats(value: &mut Value) {
         match value {
             Value::Number(number) => {
                 if let Some(exact) = number.as_f64() {
                     *value = Value::from(exact);
                 }
             }
-            Value::Array(all) => all.iter_mut().for_each(floats),
-            Value::Object(all) => all.values_mut().for_each(floats),
+            Value::Array(items) => items.iter_mut().for_each(convert_numbers_to_floats),
+            Value::Object(fields) => fields.values_mut().for_each(convert_numbers_to_floats),
             _ => {}
         }
     }
+
     let mut result = result.clone();
-    floats(&mut result);
+    convert_numbers_to_floats(&mut result);
     let mut series: Vec<String> = result.as_array().into_iter().flatten().map(Value::to_string).collect();
     series.sort();
     series
 }
 
-/// Asks a node what the version of that time was asked, and compares.
-fn check(node: &Node, answers: &Path) -> Result<()> {
-    let wanted: Vec<Value> = serde_json::from_slice(&std::fs::read(answers)?)?;
-    ensure!(!wanted.is_empty(), "{} has no queries", answers.display());
-    for one in wanted {
-        let query = one["query"].as_str().context("a query")?;
-        let time = one["time"].as_f64().context("a time")?;
-        let (old, new) = (normal(&one["result"]), normal(&node.query(query, Some(time))?));
-        ensure!(!old.is_empty(), "{query} had an answer");
-        let gone: Vec<&String> = old.iter().filter(|series| !new.contains(series)).collect();
-        let came: Vec<&String> = new.iter().filter(|series| !old.contains(series)).collect();
-        ensure!(old == new, "{query} at {time}: {gone:#?} became {came:#?}");
+/// Runs the queries recorded in the file `results` on `node`, and compares with the recorded
+/// results.
+fn check_recorded_queries(node: &Node, results: &Path) -> Result<()> {
+    let recorded: Vec<Value> = serde_json::from_slice(&std::fs::read(results)?)?;
+    ensure!(!recorded.is_empty(), "{} has no queries", results.display());
+    for entry in recorded {
+        let query = entry["query"].as_str().context("a query")?;
+        let time = entry["time"].as_f64().context("a time")?;
+        let (old, new) =
+            (normalized_series(&entry["result"]), normalized_series(&node.query(query, Some(time))?));
+        ensure!(!old.is_empty(), "{query} has no recorded series");
+        let missing: Vec<&String> = old.iter().filter(|series| !new.contains(series)).collect();
+        let unexpected: Vec<&String> = new.iter().filter(|series| !old.contains(series)).collect();
+        ensure!(old == new, "{query} at {time}: {missing:#?} became {unexpected:#?}");
     }
     Ok(())
 }
 
 #[test]
-fn a_folder_of_a_killed_node_opens_whole() -> Result<()> {
-    for answers in versions()? {
-        let folder = tempfile::tempdir()?;
-        unpack(&answers, "one", folder.path())?;
-        let data = folder.path().join("data");
+fn the_data_directory_of_a_killed_node_opens_without_loss() -> Result<()> {
+    for results in version_result_files()? {
+        let dir = tempfile::tempdir()?;
+        unpack_archive(&results, "one", dir.path())?;
+        let data = dir.path().join("data");
         let node = Node::start(&data, FLAGS)?;
-        check(&node, &answers).context("from the log")?;
+        check_recorded_queries(&node, &results).context("after replaying the WAL")?;
+
         let (status, log) = node.stop()?;
         ensure!(status.success(), "{}", log.join("\n"));
         let node = Node::start(&data, FLAGS)?;
-        check(&node, &answers).context("after a flush and another start")?;
+        check_recorded_queries(&node, &results).context("after a flush and another start")?;
     }
     Ok(())
 }
 
 #[test]
 fn ended_days_are_converted_to_day_files_in_the_background() -> Result<()> {
-    // Side by side: each node waits for its housekeeping.
+    // The nodes run concurrently, because each must wait for its background maintenance.
     let mut nodes = Vec::new();
-    for results in versions()? {
+    for results in version_result_files()? {
         let dir = tempfile::tempdir()?;
-        unpack(&results, "one", dir.path())?;
+        unpack_archive(&results, "one", dir.path())?;
         if dir.path().join("data/db/days").try_exists()? {
             // This version wrote day files itself.
             continue;
@@ -126,14 +130,15 @@ fn ended_days_are_converted_to_day_files_in_the_background() -> Result<()> {
         nodes.push((Node::start(&dir.path().join("data"), FLAGS)?, results, dir));
     }
     ensure!(!nodes.is_empty(), "no version needs a conversion");
+
     for (node, results, _) in &mut nodes {
-        node.eventually(PATIENCE, "all samples are in day files", |node| {
+        node.eventually(CLUSTER_TIMEOUT, "all samples are in day files", |node| {
             let (_, metrics) = node.get("/metrics")?;
             Ok((metrics.contains("isobar_storage_days_in_pages 0")
                 && !metrics.contains("isobar_storage_day_file_bytes 0"))
             .then_some(()))
         })?;
-        check(node, results)?;
+        check_recorded_queries(node, results)?;
     }
     Ok(())
 }
@@ -141,24 +146,24 @@ fn ended_days_are_converted_to_day_files_in_the_background() -> Result<()> {
 #[test]
 fn backups_of_earlier_versions_restore() -> Result<()> {
     let mut restored = 0;
-    for results in versions()? {
-        if !archive(&results, "backup")?.try_exists()? {
+    for results in version_result_files()? {
+        if !archive_path(&results, "backup")?.try_exists()? {
             continue;
         }
         let directory = tempfile::tempdir()?;
-        unpack(&results, "backup", directory.path())?;
+        unpack_archive(&results, "backup", directory.path())?;
 
         let data = directory.path().join("data");
-        let output = Command::new(binary())
+        let output = Command::new(binary_path())
             .args(["tsdb", "restore", &format!("--storage.tsdb.path={}", data.display())])
             .arg(format!("file://{}", directory.path().join("backup").display()))
             .output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
         let node = Node::start(&data, FLAGS)?;
-        check(&node, &results)?;
+        check_recorded_queries(&node, &results)?;
         ensure!(
-            node.value("count(last_over_time(late{n='now'}[100y]))", Some(4e9))?.is_some(),
+            node.query_value("count(last_over_time(late{n='now'}[100y]))", Some(4e9))?.is_some(),
             "the unsealed day is missing"
         );
         restored += 1;
@@ -168,14 +173,15 @@ fn backups_of_earlier_versions_restore() -> Result<()> {
 }
 
 #[test]
-fn the_folders_of_a_cluster_open_whole() -> Result<()> {
-    for answers in versions()? {
-        let folder = tempfile::tempdir()?;
-        unpack(&answers, "three", folder.path())?;
-        let secret = folder.path().join("secret");
+fn the_data_directories_of_a_cluster_open_without_loss() -> Result<()> {
+    for results in version_result_files()? {
+        let dir = tempfile::tempdir()?;
+        unpack_archive(&results, "three", dir.path())?;
+        let secret = dir.path().join("secret");
         std::fs::write(&secret, SECRET)?;
+
         let mut nodes: Vec<Node> = Vec::new();
-        let mut known: Vec<String> = Vec::new();
+        let mut peer_addresses: Vec<String> = Vec::new();
         for name in ["n0", "n1", "n2"] {
             let mut flags: Vec<String> = FLAGS.iter().map(|flag| (*flag).to_owned()).collect();
             flags.extend([
@@ -184,19 +190,20 @@ fn the_folders_of_a_cluster_open_whole() -> Result<()> {
                 "--cluster.bootstrap-expect=3".to_owned(),
                 format!("--cluster.secret-file={}", secret.display()),
             ]);
-            if !known.is_empty() {
-                flags.push(format!("--cluster.join={}", known.join(",")));
+            if !peer_addresses.is_empty() {
+                flags.push(format!("--cluster.join={}", peer_addresses.join(",")));
             }
-            let (node, address) = spawn(&folder.path().join(name), &flags)?;
+            let (node, address) = spawn(&dir.path().join(name), &flags)?;
             nodes.push(node);
-            known.push(address);
+            peer_addresses.push(address);
         }
+
         for node in &mut nodes {
             node.wait_until_ready()?;
         }
-        nodes[0].eventually(PATIENCE, "the cluster is whole", is_whole)?;
-        for (at, node) in nodes.iter().enumerate() {
-            check(node, &answers).with_context(|| format!("node n{at}"))?;
+        nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
+        for (index, node) in nodes.iter().enumerate() {
+            check_recorded_queries(node, &results).with_context(|| format!("node n{index}"))?;
         }
     }
     Ok(())

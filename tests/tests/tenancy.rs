@@ -1,27 +1,34 @@
-//! With `--tenancy.enabled` no path reads or writes another tenant's data: every path of the table is
-//! requested by one tenant, and nothing of another's may be in any response.
+//! With `--tenancy.enabled`, no endpoint reads or writes another tenant's data. One tenant requests
+//! every endpoint of the API, and no response may contain another tenant's data.
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use api::{Endpoint, ParameterLocation, ResponseMedia, endpoints};
-use benches::http::encoded;
+use api::{Endpoint, ParameterLocation, ResponseMedia, all_endpoints};
+use benches::http::percent_encode;
 use model::seam::{Clock as _, SystemClock};
 use tests::node::Node;
-use tests::wire::{WriteRequest, read_request};
+use tests::wire::{WriteRequest, encode_read_request};
 
-/// What stands in every name and value of the tenant `red`, and in nothing else.
+/// A marker that appears in the names and values of the tenant `red`, and nowhere else.
 const CANARY: &str = "canary_red";
 
-fn ask(node: &Node, tenant: Option<&str>, method: &str, path: &str, body: &[u8]) -> Result<(u16, String)> {
+fn request_as_tenant(
+    node: &Node,
+    tenant: Option<&str>,
+    method: &str,
+    path: &str,
+    body: &[u8],
+) -> Result<(u16, String)> {
     let mut headers = Vec::new();
     headers.extend(tenant.map(|tenant| ("X-Scope-OrgID", tenant)));
     let (status, body) = node.client().request(method, path, &headers, body)?;
     Ok((status, String::from_utf8_lossy(&body).into_owned()))
 }
 
-/// The canary data of a tenant: a metric, a label, a value, an exemplar, a help text, all with `mark` in them.
-fn canaries(mark: &str, now: i64, value: f64) -> Vec<u8> {
+/// Builds a write request with canary data: a metric, a label, a value, an exemplar and a help
+/// text, each containing `mark`.
+fn canary_write_body(mark: &str, now: i64, value: f64) -> Vec<u8> {
     let metric = format!("{mark}_metric");
     let pairs = [
         ("__name__", metric.as_str()),
@@ -31,17 +38,18 @@ fn canaries(mark: &str, now: i64, value: f64) -> Vec<u8> {
     ]
     .map(|(name, value)| (name.to_owned(), value.to_owned()));
     let pairs: Vec<(&str, &str)> = pairs.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
+
     let trace = format!("{mark}_trace");
     let samples = [(now - 20_000, value), (now - 10_000, value)];
     WriteRequest::default()
-        .series(&pairs, &samples, Some(&[("trace_id", &trace)]))
-        .series(&[("__name__", "same"), ("a", "b")], &samples, None)
-        .metadata(&metric, &format!("{mark}_help"))
+        .with_series(&pairs, &samples, Some(&[("trace_id", &trace)]))
+        .with_series(&[("__name__", "same"), ("a", "b")], &samples, None)
+        .with_metadata(&metric, &format!("{mark}_help"))
         .body()
 }
 
-/// A path with parameters that reach everything.
-fn widest(endpoint: &Endpoint, now: i64) -> String {
+/// Returns a request path for `endpoint` with parameters that select all data.
+fn broadest_request_path(endpoint: &Endpoint, now: i64) -> String {
     let mut path = endpoint.path.replace("{*", "{");
     let mut query = Vec::new();
     for parameter in endpoint.parameters {
@@ -54,20 +62,20 @@ fn widest(endpoint: &Endpoint, now: i64) -> String {
             "limit" => "1000".to_owned(),
             "stats" | "timeout" | "scrapePool" | "labels" => parameter.example.to_owned(),
             "path" | "namespace" | "group" | "id" => parameter.example.to_owned(),
-            // Anything narrower could hide what must not be there.
+            // Other parameters could narrow the response and hide a leak.
             _ => continue,
         };
-        if parameter.place == ParameterLocation::Path {
+        if parameter.location == ParameterLocation::Path {
             path = path.replace(&format!("{{{}}}", parameter.name), &value);
         } else {
-            query.push(format!("{}={}", encoded(parameter.name), encoded(&value)));
+            query.push(format!("{}={}", percent_encode(parameter.name), percent_encode(&value)));
         }
     }
     if query.is_empty() { path } else { format!("{path}?{}", query.join("&")) }
 }
 
-fn start(folder: &Path) -> Result<Node> {
-    let config = folder.join("prometheus.yml");
+fn start_node(dir: &Path) -> Result<Node> {
+    let config = dir.join("prometheus.yml");
     std::fs::write(
         &config,
         "global: {scrape_interval: 1s}\nscrape_configs:\n  - job_name: house_job\n    static_configs: [{targets: [\"127.0.0.1:1\"]}]\n\
@@ -79,26 +87,40 @@ fn start(folder: &Path) -> Result<Node> {
         "--web.enable-admin-api".into(),
     ];
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    Node::start(&folder.join("data"), &flags)
+    Node::start(&dir.join("data"), &flags)
 }
 
-fn query(node: &Node, tenant: Option<&str>, expression: &str) -> Result<String> {
-    Ok(ask(node, tenant, "GET", &format!("/api/v1/query?query={}", encoded(expression)), &[])?.1)
+fn query_as_tenant(node: &Node, tenant: Option<&str>, expression: &str) -> Result<String> {
+    Ok(request_as_tenant(
+        node,
+        tenant,
+        "GET",
+        &format!("/api/v1/query?query={}", percent_encode(expression)),
+        &[],
+    )?
+    .1)
 }
 
 #[test]
 fn no_path_shows_or_changes_another_tenants_data() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut node = start(folder.path())?;
+    let dir = tempfile::tempdir()?;
+    let mut node = start_node(dir.path())?;
     let now = SystemClock::new().now_ms();
     for (tenant, mark, value) in [("red", CANARY, 1.0), ("blue", "own_blue", 2.0)] {
-        let (status, text) = ask(&node, Some(tenant), "POST", "/api/v1/write", &canaries(mark, now, value))?;
+        let (status, text) = request_as_tenant(
+            &node,
+            Some(tenant),
+            "POST",
+            "/api/v1/write",
+            &canary_write_body(mark, now, value),
+        )?;
         ensure!(status == 204, "{tenant}: {status} {text}");
     }
 
-    // What each tenant sees of itself, so that the look for canaries below is known to find them.
-    let mut shown = 0;
-    for endpoint in endpoints() {
+    // Count the responses that show `red` its own canary, to prove that the check can detect a
+    // leak.
+    let mut canary_responses = 0;
+    for endpoint in all_endpoints() {
         if endpoint.media == ResponseMedia::Events
             || endpoint.path.contains("admin")
             || endpoint.path.starts_with("/-/")
@@ -109,70 +131,74 @@ fn no_path_shows_or_changes_another_tenants_data() -> Result<()> {
             if *method == "DELETE" || (*method == "POST" && endpoint.code == 204) {
                 continue;
             }
-            let path = widest(&endpoint, now);
+
+            let path = broadest_request_path(&endpoint, now);
             for tenant in [Some("red"), Some("blue"), None, Some("nobody")] {
                 let (status, text) = if endpoint.path == "/api/v1/read" {
-                    let body = read_request(now - 60_000, now, "__name__", ".+", false);
-                    let streamed = read_request(now - 60_000, now, "__name__", ".+", true);
-                    let (status, text) = ask(&node, tenant, "POST", &path, &body)?;
-                    (status, text + &ask(&node, tenant, "POST", &path, &streamed)?.1)
+                    let body = encode_read_request(now - 60_000, now, "__name__", ".+", false);
+                    let streamed = encode_read_request(now - 60_000, now, "__name__", ".+", true);
+                    let (status, text) = request_as_tenant(&node, tenant, "POST", &path, &body)?;
+                    (status, text + &request_as_tenant(&node, tenant, "POST", &path, &streamed)?.1)
                 } else {
-                    ask(&node, tenant, method, &path, &[])?
+                    request_as_tenant(&node, tenant, method, &path, &[])?
                 };
                 ensure!(status < 500 || status == 501, "{method} {path}: {status} {text}");
                 if tenant == Some("red") {
-                    shown += usize::from(text.contains(CANARY));
+                    canary_responses += usize::from(text.contains(CANARY));
                 } else {
                     ensure!(!text.contains(CANARY), "{tenant:?} {method} {path}: {text}");
                 }
-                // The node's own metrics are no tenant's.
+                // The node's own metrics belong to no tenant.
                 if tenant == Some("nobody") && endpoint.path != "/metrics" {
                     ensure!(!text.contains("own_blue") && !text.contains("house_job\""), "{path}: {text}");
                 }
             }
         }
     }
-    // query, query_range, series, labels, values, metadata, search, read, federate, tsdb.
-    ensure!(shown >= 15, "only {shown} answers of red's show red's data");
+
+    // The canary appears in query, query_range, series, labels, values, metadata, search, read,
+    // federate and tsdb.
+    ensure!(canary_responses >= 15, "only {canary_responses} responses to red show red's data");
 
     // Same name and labels, two tenants, two series.
     for (tenant, value) in [("red", "\"1\""), ("blue", "\"2\"")] {
-        let text = query(&node, Some(tenant), "same")?;
+        let text = query_as_tenant(&node, Some(tenant), "same")?;
         ensure!(text.contains(value), "{tenant}: {text}");
     }
     // Scraped series belong to the default tenant, which needs no header.
     node.eventually(std::time::Duration::from_secs(30), "the default tenant's scrape", |n| {
-        Ok(query(n, None, "up")?.contains("house_job").then_some(()))
+        Ok(query_as_tenant(n, None, "up")?.contains("house_job").then_some(()))
     })?;
-    ensure!(query(&node, Some("house"), "up")?.contains("house_job"));
-    ensure!(!query(&node, Some("red"), "up")?.contains("house_job"));
+    ensure!(query_as_tenant(&node, Some("house"), "up")?.contains("house_job"));
+    ensure!(!query_as_tenant(&node, Some("red"), "up")?.contains("house_job"));
 
-    // Deleting everything deletes what is one's own.
-    let everything = format!("/api/v1/admin/tsdb/delete_series?match[]={}", encoded("{__name__=~\".+\"}"));
-    let (status, text) = ask(&node, Some("blue"), "POST", &everything, &[])?;
+    // A deletion of all series affects only the requesting tenant.
+    let everything =
+        format!("/api/v1/admin/tsdb/delete_series?match[]={}", percent_encode("{__name__=~\".+\"}"));
+    let (status, text) = request_as_tenant(&node, Some("blue"), "POST", &everything, &[])?;
     ensure!(status == 204, "{status} {text}");
-    ensure!(!query(&node, Some("blue"), "same")?.contains("\"2\""), "blue's own is gone");
-    ensure!(query(&node, Some("red"), "same")?.contains("\"1\""), "red's is not");
+    ensure!(!query_as_tenant(&node, Some("blue"), "same")?.contains("\"2\""), "blue's series is deleted");
+    ensure!(query_as_tenant(&node, Some("red"), "same")?.contains("\"1\""), "red's series is kept");
 
-    // The same again after a restart.
+    // The isolation also holds after a restart.
     node.stop()?;
-    let node = start(folder.path())?;
-    ensure!(query(&node, Some("red"), "same")?.contains("\"1\""));
-    ensure!(!query(&node, Some("blue"), "{__name__=~\".+\"}")?.contains(CANARY));
-    let (status, text) = ask(&node, Some("../red"), "GET", "/api/v1/query?query=same", &[])?;
+    let node = start_node(dir.path())?;
+    ensure!(query_as_tenant(&node, Some("red"), "same")?.contains("\"1\""));
+    ensure!(!query_as_tenant(&node, Some("blue"), "{__name__=~\".+\"}")?.contains(CANARY));
+    let (status, text) = request_as_tenant(&node, Some("../red"), "GET", "/api/v1/query?query=same", &[])?;
     ensure!(status == 400 && text.contains("invalid X-Scope-OrgID"), "{status} {text}");
     Ok(())
 }
 
-/// `alice:a` and `root:r`.
+/// The Basic authentication headers for `alice:a` and `root:r`.
 const ALICE: &str = "Basic YWxpY2U6YQ==";
 const ROOT: &str = "Basic cm9vdDpy";
 
 #[test]
 fn a_user_with_a_tenant_sees_and_changes_no_other_by_any_path() -> Result<()> {
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let hash = |password: &str| bcrypt::hash(password, 4);
-    let web = folder.path().join("web.yml");
+    let web = dir.path().join("web.yml");
     std::fs::write(
         &web,
         format!(
@@ -181,6 +207,7 @@ fn a_user_with_a_tenant_sees_and_changes_no_other_by_any_path() -> Result<()> {
             hash("r")?
         ),
     )?;
+
     let flags = [
         "--tenancy.enabled",
         "--web.enable-admin-api",
@@ -188,54 +215,62 @@ fn a_user_with_a_tenant_sees_and_changes_no_other_by_any_path() -> Result<()> {
         "--config.file=/dev/null",
         &format!("--web.config.file={}", web.display()),
     ];
-    let node = Node::start(&folder.path().join("data"), &flags)?;
+    let node = Node::start(&dir.path().join("data"), &flags)?;
     let now = SystemClock::new().now_ms();
-    let ask = |user: &str, tenant: &str, method: &str, path: &str, body: &[u8]| -> Result<(u16, String)> {
-        let mut headers = vec![("Authorization", user)];
-        headers.extend(Some(("X-Scope-OrgID", tenant)).filter(|(_, tenant)| !tenant.is_empty()));
-        let (status, body) = node.client().request(method, path, &headers, body)?;
-        Ok((status, String::from_utf8_lossy(&body).into_owned()))
-    };
+
+    let request =
+        |user: &str, tenant: &str, method: &str, path: &str, body: &[u8]| -> Result<(u16, String)> {
+            let mut headers = vec![("Authorization", user)];
+            headers.extend(Some(("X-Scope-OrgID", tenant)).filter(|(_, tenant)| !tenant.is_empty()));
+            let (status, body) = node.client().request(method, path, &headers, body)?;
+            Ok((status, String::from_utf8_lossy(&body).into_owned()))
+        };
+
     for (user, tenant, mark, expected) in
         [(ROOT, "red", CANARY, 204), (ALICE, "blue", "own_blue", 204), (ALICE, "red", "never", 403)]
     {
-        let (status, text) = ask(user, tenant, "POST", "/api/v1/write", &canaries(mark, now, 1.0))?;
+        let (status, text) =
+            request(user, tenant, "POST", "/api/v1/write", &canary_write_body(mark, now, 1.0))?;
         ensure!(status == expected, "{tenant}: {status} {text}");
     }
-    let mut own = 0;
-    for endpoint in endpoints().iter().filter(|endpoint| endpoint.media != ResponseMedia::Events) {
+
+    let mut own_data_responses = 0;
+    for endpoint in all_endpoints().iter().filter(|endpoint| endpoint.media != ResponseMedia::Events) {
         for method in endpoint.methods {
-            let path = widest(endpoint, now);
+            let path = broadest_request_path(endpoint, now);
             let body = match endpoint.path.as_str() {
-                "/api/v1/read" => read_request(now - 60_000, now, "__name__", ".+", false),
+                "/api/v1/read" => encode_read_request(now - 60_000, now, "__name__", ".+", false),
                 _ => Vec::new(),
             };
             for tenant in ["red", "", "anonymous"] {
-                let (status, text) = ask(ALICE, tenant, method, &path, &body)?;
+                let (status, text) = request(ALICE, tenant, method, &path, &body)?;
                 ensure!(!text.contains(CANARY), "{tenant:?} {method} {path}: {status} {text}");
-                own += usize::from(text.contains("own_blue"));
+                own_data_responses += usize::from(text.contains("own_blue"));
             }
         }
     }
-    ensure!(own >= 10, "only {own} answers show alice's own data");
-    // All paths were asked, those that delete, stop and remove too.
-    let (status, text) = ask(ROOT, "red", "GET", "/api/v1/query?query=same", &[])?;
+    ensure!(own_data_responses >= 10, "only {own_data_responses} responses show alice's own data");
+
+    // Alice has now requested every endpoint, including those that delete data, stop the node and
+    // remove members.
+    let (status, text) = request(ROOT, "red", "GET", "/api/v1/query?query=same", &[])?;
     ensure!(status == 200 && text.contains("\"1\""), "{status} {text}");
-    let (_, text) = ask(ROOT, "blue", "GET", "/api/v1/query?query=same", &[])?;
-    ensure!(!text.contains("\"1\""), "alice deleted her own: {text}");
+    let (_, text) = request(ROOT, "blue", "GET", "/api/v1/query?query=same", &[])?;
+    ensure!(!text.contains("\"1\""), "alice's deletion removes her own series: {text}");
     node.stop()?;
     Ok(())
 }
 
 #[test]
-fn without_the_flag_the_header_is_not_looked_at() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let node = Node::start(&folder.path().join("data"), &[])?;
+fn the_tenant_header_is_ignored_without_tenancy() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let node = Node::start(&dir.path().join("data"), &[])?;
     let now = SystemClock::new().now_ms();
-    let (status, _) = ask(&node, Some("red"), "POST", "/api/v1/write", &canaries(CANARY, now, 1.0))?;
+    let (status, _) =
+        request_as_tenant(&node, Some("red"), "POST", "/api/v1/write", &canary_write_body(CANARY, now, 1.0))?;
     assert_eq!(status, 204);
     for tenant in [None, Some("blue"), Some("..")] {
-        let text = query(&node, tenant, "same")?;
+        let text = query_as_tenant(&node, tenant, "same")?;
         assert!(text.contains("\"1\""), "{tenant:?}: {text}");
     }
     node.stop().context("stopping")?;

@@ -1,5 +1,5 @@
-//! `--web.config.file` on a running node: users, TLS, certificates of clients, all of them changed while it serves; and
-//! the node's scrape of itself, which none of that stands in the way of.
+//! `--web.config.file` on a running node: users, TLS and client certificates, all changed while it
+//! serves requests. None of them blocks the node's scrape of itself.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -14,83 +14,95 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
-use tests::node::{Node, binary};
+use tests::node::{Node, binary_path};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// `alice` with the passwords `first` and `second`.
-const FIRST: &str = "Basic YWxpY2U6Zmlyc3Q=";
-const SECOND: &str = "Basic YWxpY2U6c2Vjb25k";
+/// The Basic authentication headers for `alice` with the passwords `first` and `second`.
+const FIRST_AUTH: &str = "Basic YWxpY2U6Zmlyc3Q=";
+const SECOND_AUTH: &str = "Basic YWxpY2U6c2Vjb25k";
 
-/// The line of the file for the user `alice`.
-fn users(password: &str) -> String {
+/// Returns the `basic_auth_users` section for the user `alice` with `password`.
+fn users_section(password: &str) -> String {
     let hash = bcrypt::hash(password, 4).expect("a cost within bounds");
     format!("basic_auth_users:\n  alice: {hash}\n")
 }
 
-fn with_users(folder: &Path, password: &str) -> Result<PathBuf> {
-    let file = folder.join("web.yml");
-    std::fs::write(&file, users(password))?;
+fn write_web_config(dir: &Path, password: &str) -> Result<PathBuf> {
+    let file = dir.join("web.yml");
+    std::fs::write(&file, users_section(password))?;
     Ok(file)
 }
 
 #[test]
-fn passwords_are_asked_for_and_follow_their_file() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let file = with_users(folder.path(), "first")?;
+fn passwords_are_required_and_reloaded_from_their_file() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let file = write_web_config(dir.path(), "first")?;
     let flag = format!("--web.config.file={}", file.display());
-    let mut node = Node::start(&folder.path().join("data"), &[&flag, "--web.enable-lifecycle"])?;
-    let ask = |node: &Node, authorization: &str| -> Result<u16> {
+    let mut node = Node::start(&dir.path().join("data"), &[&flag, "--web.enable-lifecycle"])?;
+    let query_status = |node: &Node, authorization: &str| -> Result<u16> {
         let headers = [("Authorization", authorization)];
         Ok(node.client().request("GET", "/api/v1/query?query=1", &headers, &[])?.0)
     };
+
     for path in ["/-/ready", "/-/healthy", "/metrics", "/api/v1/query?query=1", "/graph"] {
         ensure!(node.get(path)?.0 == 401, "{path}");
     }
     let (status, _) = node.client().request("POST", "/api/v1/write", &[], &[])?;
     ensure!(status == 401, "{status}");
-    ensure!(ask(&node, FIRST)? == 200 && ask(&node, SECOND)? == 401);
-    node.eventually(PATIENCE, "the node's scrape of itself", |n| {
-        let headers = [("Authorization", FIRST)];
+    ensure!(query_status(&node, FIRST_AUTH)? == 200 && query_status(&node, SECOND_AUTH)? == 401);
+
+    node.eventually(TIMEOUT, "the node's scrape of itself", |n| {
+        let headers = [("Authorization", FIRST_AUTH)];
         let (_, body) =
             n.client().request("GET", "/api/v1/query?query=up%7Bjob%3D%22isobar%22%7D", &headers, &[])?;
-        let answer: Value = serde_json::from_slice(&body)?;
-        let value = &answer["data"]["result"][0]["value"][1];
-        ensure!(*value != "0", "{answer}");
+        let response: Value = serde_json::from_slice(&body)?;
+        let value = &response["data"]["result"][0]["value"][1];
+        ensure!(*value != "0", "{response}");
         Ok((*value == "1").then_some(()))
     })?;
 
-    with_users(folder.path(), "second")?;
-    node.eventually(PATIENCE, "the new password", |n| Ok((ask(n, SECOND)? == 200).then_some(())))?;
-    ensure!(ask(&node, FIRST)? == 401);
-    // A broken file changes nothing.
+    write_web_config(dir.path(), "second")?;
+    node.eventually(TIMEOUT, "the new password", |n| {
+        Ok((query_status(n, SECOND_AUTH)? == 200).then_some(()))
+    })?;
+    ensure!(query_status(&node, FIRST_AUTH)? == 401);
+
+    // An invalid file leaves the current configuration in effect.
     std::fs::write(&file, "basic_auth_users: {alice: plain-text-canary}\n")?;
-    node.wait_for("failed to reload the web configuration")?;
-    ensure!(ask(&node, SECOND)? == 200);
-    let check = |file: &Path| Command::new(binary()).args(["check", "web-config"]).arg(file).output();
-    let bad = check(&file)?;
+    node.wait_for_log("failed to reload the web configuration")?;
+    ensure!(query_status(&node, SECOND_AUTH)? == 200);
+
+    let check_config =
+        |file: &Path| Command::new(binary_path()).args(["check", "web-config"]).arg(file).output();
+    let bad = check_config(&file)?;
     let text = String::from_utf8_lossy(&bad.stderr).into_owned();
     ensure!(bad.status.code() == Some(1) && text.contains("not a bcrypt hash"), "{text}");
     ensure!(!text.contains("canary"), "{text}");
-    with_users(folder.path(), "third")?;
-    ensure!(check(&file)?.status.success());
+    write_web_config(dir.path(), "third")?;
+    ensure!(check_config(&file)?.status.success());
     let third = [("Authorization", "Basic YWxpY2U6dGhpcmQ=")];
-    node.eventually(PATIENCE, "the third password", |n| Ok((ask(n, third[0].1)? == 200).then_some(())))?;
+    node.eventually(TIMEOUT, "the third password", |n| {
+        Ok((query_status(n, third[0].1)? == 200).then_some(()))
+    })?;
 
-    // An emptied file takes no password away, and all say so.
+    // An emptied file does not disable authentication. The log, the reload endpoint and a metric
+    // report the failure.
     std::fs::write(&file, "")?;
-    let refused = "basic_auth_users is missing (it had 1)";
-    node.wait_for(refused)?;
+    let reload_error = "basic_auth_users is missing (it had 1)";
+    node.wait_for_log(reload_error)?;
     ensure!(node.get("/api/v1/query?query=1")?.0 == 401);
-    let (status, answer) = node.client().request("POST", "/-/reload", &third, &[])?;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
+    let (status, response) = node.client().request("POST", "/-/reload", &third, &[])?;
+    let response = String::from_utf8_lossy(&response).into_owned();
     ensure!(
-        status == 500 && answer.contains(refused) && answer.contains("restart the node"),
-        "{status} {answer}"
+        status == 500 && response.contains(reload_error) && response.contains("restart the node"),
+        "{status} {response}"
     );
+
     let (_, metrics) = node.client().request("GET", "/metrics", &third, &[])?;
     let metrics = String::from_utf8_lossy(&metrics).into_owned();
     ensure!(metrics.contains("\nisobar_web_config_last_reload_successful 0\n"), "{metrics}");
+
     let (_, log) = node.stop()?;
     let log = log.join("\n");
     ensure!(log.contains("rejected: wrong user or password"), "{log}");
@@ -98,16 +110,16 @@ fn passwords_are_asked_for_and_follow_their_file() -> Result<()> {
     Ok(())
 }
 
-/// An authority with its certificate, PEM.
-struct Authority(Issuer<'static, KeyPair>, String);
+/// A certificate authority: the issuer, and its own certificate as PEM.
+struct CertificateAuthority(Issuer<'static, KeyPair>, String);
 
-/// A certificate with its key, PEM.
-struct Pair {
+/// A certificate and its private key, both as PEM.
+struct CertifiedKey {
     cert: String,
     key: String,
 }
 
-impl Authority {
+impl CertificateAuthority {
     fn new() -> Result<Self> {
         let mut params = CertificateParams::new(Vec::<String>::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -116,18 +128,18 @@ impl Authority {
         Ok(Self(Issuer::new(params, key), pem))
     }
 
-    fn issue(&self, name: &str) -> Result<Pair> {
+    fn issue_certificate(&self, name: &str) -> Result<CertifiedKey> {
         let key = KeyPair::generate()?;
         let cert = CertificateParams::new(vec![name.to_owned()])?.signed_by(&key, &self.0)?.pem();
-        Ok(Pair { cert, key: key.serialize_pem() })
+        Ok(CertifiedKey { cert, key: key.serialize_pem() })
     }
 }
 
-/// The answer to a GET over TLS: its code and body. Fails when the handshake does.
-fn ask(
+/// Sends a GET request over TLS and returns the status and body. Fails if the handshake fails.
+fn get_over_tls(
     node: &Node,
-    ca: &Authority,
-    client: Option<&Pair>,
+    ca: &CertificateAuthority,
+    client: Option<&CertifiedKey>,
     authorization: &str,
     path: &str,
 ) -> Result<(u16, String)> {
@@ -144,99 +156,125 @@ fn ask(
             PrivateKeyDer::from_pem_slice(pair.key.as_bytes())?,
         )?,
     };
+
     let connection = ClientConnection::new(Arc::new(config), ServerName::try_from("localhost")?)?;
     let socket = TcpStream::connect(&node.address)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     let mut stream = StreamOwned::new(connection, socket);
     write!(
         stream,
         "GET {path} HTTP/1.1\r\nhost: localhost\r\nauthorization: {authorization}\r\nconnection: close\r\n\r\n"
     )?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let code = answer.split(' ').nth(1).context("a status line")?.parse()?;
-    let body = answer.split_once("\r\n\r\n").context("a head")?.1.to_owned();
+
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let code = response.split(' ').nth(1).context("a status line")?.parse()?;
+    let body = response.split_once("\r\n\r\n").context("a head")?.1.to_owned();
     Ok((code, body))
 }
 
 #[test]
-fn tls_with_certificates_of_clients_and_users_changes_while_it_serves() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let write = |name: &str, text: &str| std::fs::write(folder.path().join(name), text);
-    let (first, second, clients) = (Authority::new()?, Authority::new()?, Authority::new()?);
-    let put = |authority: &Authority| -> Result<()> {
-        let pair = authority.issue("localhost")?;
-        // The key first: a pair that does not fit is not taken, and the files are looked at again.
+fn tls_client_certificates_and_users_are_reloaded_while_serving() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text);
+    let (first, second, clients) =
+        (CertificateAuthority::new()?, CertificateAuthority::new()?, CertificateAuthority::new()?);
+    let install_server_cert = |authority: &CertificateAuthority| -> Result<()> {
+        let pair = authority.issue_certificate("localhost")?;
+        // The key is written first. The node ignores a mismatched pair and checks the files again.
         write("server.key", &pair.key)?;
         write("server.crt", &pair.cert)?;
         Ok(())
     };
-    put(&first)?;
+
+    install_server_cert(&first)?;
     write("clients.crt", &clients.1)?;
     let tls = "tls_server_config:\n  cert_file: server.crt\n  key_file: server.key\n  client_ca_file: clients.crt\n  \
                client_auth_type: RequireAndVerifyClientCert\n";
-    write("web.yml", &format!("{tls}{}", users("first")))?;
-    let flag = format!("--web.config.file={}", folder.path().join("web.yml").display());
-    let mut node = Node::start(&folder.path().join("data"), &[&flag, "--web.enable-lifecycle"])?;
-    let good = clients.issue("grafana")?;
-    let stranger = second.issue("grafana")?;
+    write("web.yml", &format!("{tls}{}", users_section("first")))?;
+    let flag = format!("--web.config.file={}", dir.path().join("web.yml").display());
+    let mut node = Node::start(&dir.path().join("data"), &[&flag, "--web.enable-lifecycle"])?;
+    let trusted = clients.issue_certificate("grafana")?;
+    let untrusted = second.issue_certificate("grafana")?;
     let path = "/api/v1/query?query=1";
 
-    ensure!(ask(&node, &first, Some(&good), FIRST, path)?.0 == 200);
-    ensure!(ask(&node, &first, Some(&good), SECOND, path)?.0 == 401, "a certificate is no password");
-    for (who, pair) in [("nobody", None), ("a stranger", Some(&stranger))] {
-        ensure!(ask(&node, &first, pair, FIRST, path).is_err(), "{who} got in");
+    ensure!(get_over_tls(&node, &first, Some(&trusted), FIRST_AUTH, path)?.0 == 200);
+    ensure!(
+        get_over_tls(&node, &first, Some(&trusted), SECOND_AUTH, path)?.0 == 401,
+        "a certificate does not replace a password"
+    );
+    for (description, pair) in
+        [("a client without a certificate", None), ("an untrusted client", Some(&untrusted))]
+    {
+        ensure!(get_over_tls(&node, &first, pair, FIRST_AUTH, path).is_err(), "{description} was accepted");
     }
-    ensure!(ask(&node, &second, Some(&good), FIRST, path).is_err(), "another authority's name was taken");
+    ensure!(
+        get_over_tls(&node, &second, Some(&trusted), FIRST_AUTH, path).is_err(),
+        "the server certificate was accepted under another CA"
+    );
+
     write("ca.crt", &first.1)?;
-    write("client.crt", &good.cert)?;
-    write("client.key", &good.key)?;
+    write("client.crt", &trusted.cert)?;
+    write("client.key", &trusted.key)?;
     let settings = "basic_auth: {username: alice, password: first}\n\
                     tls_config: {ca_file: ca.crt, cert_file: client.crt, key_file: client.key}\n";
     write("client.yml", settings)?;
-    let flag = format!("--http.config.file={}", folder.path().join("client.yml").display());
+    let flag = format!("--http.config.file={}", dir.path().join("client.yml").display());
     let url = node.address.replace("127.0.0.1", "https://localhost");
-    let asked = Command::new(binary()).args(["query", "instant", &flag, &url, "1+1"]).output()?;
-    let text = String::from_utf8_lossy(&[asked.stdout, asked.stderr].concat()).into_owned();
+    let output = Command::new(binary_path()).args(["query", "instant", &flag, &url, "1+1"]).output()?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     ensure!(text.starts_with("scalar: 2 @["), "{text}");
-    // What speaks no TLS gets no answer of the API.
+
+    // A plain HTTP request gets no successful response.
     let plain = node.client().request("GET", path, &[], &[]);
     ensure!(plain.is_err() || plain.is_ok_and(|(status, _)| status != 200));
 
-    // The node scrapes itself all the same, and its page says by which scheme.
-    let value = node.eventually(PATIENCE, "the node's scrape of itself", |n| {
-        let (_, body) = ask(n, &first, Some(&good), FIRST, "/api/v1/query?query=up")?;
-        let answer: Value = serde_json::from_str(&body)?;
-        Ok(answer["data"]["result"][0]["value"][1].as_str().map(str::to_owned))
+    // The node still scrapes itself, and its targets API shows the `https` scheme.
+    let value = node.eventually(TIMEOUT, "the node's scrape of itself", |n| {
+        let (_, body) = get_over_tls(n, &first, Some(&trusted), FIRST_AUTH, "/api/v1/query?query=up")?;
+        let response: Value = serde_json::from_str(&body)?;
+        Ok(response["data"]["result"][0]["value"][1].as_str().map(str::to_owned))
     })?;
     ensure!(value == "1", "{value}");
-    let (_, targets) = ask(&node, &first, Some(&good), FIRST, "/api/v1/targets")?;
+
+    let (_, targets) = get_over_tls(&node, &first, Some(&trusted), FIRST_AUTH, "/api/v1/targets")?;
     let targets: Value = serde_json::from_str(&targets)?;
     let target = &targets["data"]["activeTargets"][0];
     ensure!(target["health"] == "up" && target["lastError"] == "", "{target}");
     let url = target["scrapeUrl"].as_str().context("a URL")?;
     ensure!(url.starts_with("https://localhost:"), "{url}");
 
-    // Another certificate and other users, while it serves.
-    put(&second)?;
-    node.eventually(PATIENCE, "the new certificate", |n| {
-        Ok(ask(n, &second, Some(&good), FIRST, path).is_ok_and(|(code, _)| code == 200).then_some(()))
+    // Replace the server certificate and the users while the node is serving.
+    install_server_cert(&second)?;
+    node.eventually(TIMEOUT, "the new certificate", |n| {
+        Ok(get_over_tls(n, &second, Some(&trusted), FIRST_AUTH, path)
+            .is_ok_and(|(code, _)| code == 200)
+            .then_some(()))
     })?;
-    ensure!(ask(&node, &first, Some(&good), FIRST, path).is_err(), "the old certificate is still shown");
-    write("web.yml", &format!("{tls}{}", users("second")))?;
-    node.eventually(PATIENCE, "the new password", |n| {
-        Ok((ask(n, &second, Some(&good), SECOND, path)?.0 == 200).then_some(()))
+    ensure!(
+        get_over_tls(&node, &first, Some(&trusted), FIRST_AUTH, path).is_err(),
+        "the old certificate is still served"
+    );
+
+    write("web.yml", &format!("{tls}{}", users_section("second")))?;
+    node.eventually(TIMEOUT, "the new password", |n| {
+        Ok((get_over_tls(n, &second, Some(&trusted), SECOND_AUTH, path)?.0 == 200).then_some(()))
     })?;
-    ensure!(ask(&node, &second, Some(&good), FIRST, path)?.0 == 401);
-    // Without certificates of clients, or TLS, in the file: that needs a restart, and what was there stays.
-    let without =
-        format!("tls_server_config: {{cert_file: server.crt, key_file: server.key}}\n{}", users("second"));
-    write("web.yml", &without)?;
-    node.wait_for("client_auth_type is NoClientCert instead of RequireAndVerifyClientCert")?;
-    write("web.yml", &users("first"))?;
-    node.wait_for("enabling or disabling TLS requires a restart")?;
-    ensure!(ask(&node, &second, Some(&good), SECOND, path)?.0 == 200);
-    ensure!(ask(&node, &second, None, SECOND, path).is_err());
+    ensure!(get_over_tls(&node, &second, Some(&trusted), FIRST_AUTH, path)?.0 == 401);
+
+    // Removing client certificates or TLS from the file requires a restart, so the current settings
+    // stay in effect.
+    let without_client_auth = format!(
+        "tls_server_config: {{cert_file: server.crt, key_file: server.key}}\n{}",
+        users_section("second")
+    );
+    write("web.yml", &without_client_auth)?;
+    node.wait_for_log("client_auth_type is NoClientCert instead of RequireAndVerifyClientCert")?;
+    write("web.yml", &users_section("first"))?;
+    node.wait_for_log("enabling or disabling TLS requires a restart")?;
+    ensure!(get_over_tls(&node, &second, Some(&trusted), SECOND_AUTH, path)?.0 == 200);
+    ensure!(get_over_tls(&node, &second, None, SECOND_AUTH, path).is_err());
+
     let (status, log) = node.stop()?;
     ensure!(status.success(), "{}", log.join("\n"));
     ensure!(!log.join("\n").contains("PRIVATE KEY"));

@@ -1,5 +1,5 @@
-//! Rules for the whole workspace: which crate may depend on which, under what licences dependencies are, and
-//! that files named in the docs exist.
+//! Rules for the whole workspace: which crate may depend on which, which licences dependencies may
+//! have, and that files named in the docs exist.
 //!
 //! Both lists are kept in documents (`ARCHITECTURE.md`, `deny.toml`); the tests compare them with cargo's
 //! metadata.
@@ -10,24 +10,29 @@ use std::process::Command;
 
 use serde_json::Value;
 
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests lies in the workspace").to_owned()
+fn workspace_root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the tests crate is inside the workspace")
+        .to_owned()
 }
 
-fn metadata(extra: &[&str]) -> Value {
+fn cargo_metadata(extra_args: &[&str]) -> Value {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version=1", "--locked", "--offline"])
-        .args(extra)
-        .current_dir(root())
+        .args(extra_args)
+        .current_dir(workspace_root())
         .output()
         .expect("cargo runs");
     assert!(output.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).expect("cargo metadata prints JSON")
 }
 
-/// The lines `crate: other other` of the code block under "## Arrows" in ARCHITECTURE.md.
-fn listed_arrows() -> BTreeMap<String, BTreeSet<String>> {
-    let text = std::fs::read_to_string(root().join("ARCHITECTURE.md")).expect("ARCHITECTURE.md is there");
+/// Returns the allowed dependencies of each crate, from the `crate: other other` lines of the code
+/// block under "## Arrows" in ARCHITECTURE.md.
+fn documented_dependencies() -> BTreeMap<String, BTreeSet<String>> {
+    let text =
+        std::fs::read_to_string(workspace_root().join("ARCHITECTURE.md")).expect("ARCHITECTURE.md exists");
     let section = text.split("\n## Arrows").nth(1).expect("a section named Arrows");
     let block = section.split("```").nth(1).expect("a code block in it");
     let lines = block.lines().filter_map(|line| line.split_once(':'));
@@ -39,109 +44,122 @@ fn listed_arrows() -> BTreeMap<String, BTreeSet<String>> {
 }
 
 #[test]
-fn every_arrow_between_crates_is_listed_in_architecture() {
-    let metadata = metadata(&["--no-deps"]);
+fn every_dependency_between_crates_is_listed_in_architecture() {
+    let metadata = cargo_metadata(&["--no-deps"]);
     let packages = metadata["packages"].as_array().expect("packages");
-    let ours: BTreeSet<&str> = packages.iter().filter_map(|p| p["name"].as_str()).collect();
-    let listed = listed_arrows();
-    let mut wrong = Vec::new();
+    let workspace_crates: BTreeSet<&str> = packages.iter().filter_map(|p| p["name"].as_str()).collect();
+    let listed = documented_dependencies();
+
+    let mut mismatches = Vec::new();
     for package in packages {
         let name = package["name"].as_str().expect("a name");
         if ["tests", "benches", "example-services", "fuzz-targets"].contains(&name) {
             continue;
         }
         let dependencies = package["dependencies"].as_array().expect("dependencies");
-        let has: BTreeSet<String> = dependencies
+        let actual: BTreeSet<String> = dependencies
             .iter()
             .filter(|d| d["kind"].is_null())
             .filter_map(|d| d["name"].as_str())
-            .filter(|d| ours.contains(d))
+            .filter(|d| workspace_crates.contains(d))
             .map(str::to_owned)
             .collect();
-        let may = listed.get(name).cloned().unwrap_or_default();
-        wrong.extend(
-            has.difference(&may).map(|to| format!("{name} names {to}: not listed in ARCHITECTURE.md")),
+
+        let allowed = listed.get(name).cloned().unwrap_or_default();
+        mismatches.extend(
+            actual
+                .difference(&allowed)
+                .map(|to| format!("{name} depends on {to}: not listed in ARCHITECTURE.md")),
         );
-        wrong.extend(
-            may.difference(&has).map(|to| format!("{name} → {to} is listed, but not there any more")),
+        mismatches.extend(
+            allowed.difference(&actual).map(|to| format!("{name} → {to} is listed, but no longer exists")),
         );
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(mismatches.is_empty(), "{mismatches:#?}");
 }
 
 #[test]
-fn only_their_owners_name_the_foreign_engines() {
+fn only_the_owning_crate_depends_on_each_third_party_engine() {
     let owners = [("rocksdb", "storage"), ("openraft", "replication"), ("axum", "api"), ("tonic", "rpc")];
-    let metadata = metadata(&["--no-deps"]);
+    let metadata = cargo_metadata(&["--no-deps"]);
     for package in metadata["packages"].as_array().expect("packages") {
         let name = package["name"].as_str().expect("a name");
         for dependency in package["dependencies"].as_array().expect("dependencies") {
             let dependency = dependency["name"].as_str().expect("a name");
-            for (foreign, owner) in owners {
-                assert!(dependency != foreign || name == owner, "{name} names {foreign}; only {owner} may");
+            for (engine, owner) in owners {
+                assert!(
+                    dependency != engine || name == owner,
+                    "{name} depends on {engine}; only {owner} may"
+                );
             }
         }
     }
 }
 
-/// The strings of the first list `key = [ … ]` in a TOML text.
+/// Returns the strings of the first list `key = [ … ]` in a TOML text.
 fn toml_list(text: &str, key: &str) -> BTreeSet<String> {
-    let start = text.find(&format!("{key} = [")).expect("the list is there");
+    let start = text.find(&format!("{key} = [")).expect("the list exists");
     let list = text[start..].split(']').next().expect("the list ends");
     list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
 /// Whether a licence expression is satisfied by the allowed ones: `OR` needs one side, `AND` both.
-fn allowed(expression: &str, list: &BTreeSet<String>) -> bool {
+fn is_licence_allowed(expression: &str, list: &BTreeSet<String>) -> bool {
     let expression = expression.replace('/', " OR ").replace(['(', ')'], " ");
     expression.split(" AND ").all(|part| part.split(" OR ").any(|licence| list.contains(licence.trim())))
 }
 
 #[test]
 fn licences_of_all_dependencies_are_allowed() {
-    let deny = std::fs::read_to_string(root().join("deny.toml")).expect("deny.toml is there");
+    let deny = std::fs::read_to_string(workspace_root().join("deny.toml")).expect("deny.toml exists");
     let list = toml_list(&deny, "allow");
     assert!(list.contains("MIT") && list.len() > 5, "the list was read: {list:?}");
-    let metadata = metadata(&["--filter-platform=x86_64-unknown-linux-gnu"]);
+
+    let metadata = cargo_metadata(&["--filter-platform=x86_64-unknown-linux-gnu"]);
     let packages = metadata["packages"].as_array().expect("packages");
     assert!(packages.len() > 100, "all packages are listed");
-    let refused: Vec<String> = packages
+    let disallowed: Vec<String> = packages
         .iter()
         .map(|p| (p["name"].as_str().unwrap_or("?"), p["license"].as_str().unwrap_or("none stated")))
-        .filter(|(_, licence)| !allowed(licence, &list))
+        .filter(|(_, licence)| !is_licence_allowed(licence, &list))
         .map(|(name, licence)| format!("{name}: {licence}"))
         .collect();
-    assert!(refused.is_empty(), "{refused:#?}");
+    assert!(disallowed.is_empty(), "{disallowed:#?}");
 }
 
-/// All files below `dir` with the extension `wanted`.
-fn files_below(dir: &Path, wanted: &str, into: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(dir).expect("a folder").map(|entry| entry.expect("an entry").path()) {
+/// Appends all files below `dir` with the extension `wanted_extension` to `files`.
+fn collect_files(dir: &Path, wanted_extension: &str, files: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path()) {
         if entry.is_dir() {
-            files_below(&entry, wanted, into);
-        } else if entry.extension().is_some_and(|extension| extension == wanted) {
-            into.push(entry);
+            collect_files(&entry, wanted_extension, files);
+        } else if entry.extension().is_some_and(|extension| extension == wanted_extension) {
+            files.push(entry);
         }
     }
 }
 
 #[test]
-fn pages_name_files_that_are_there() {
-    let root = root();
+fn source_files_named_in_the_docs_exist() {
+    let root = workspace_root();
     let mut files = Vec::new();
-    for folder in ["crates", "tests", "benches", "fuzz/targets", "native"] {
-        files_below(&root.join(folder), "rs", &mut files);
+    for dir in ["crates", "tests", "benches", "fuzz/targets", "native"] {
+        collect_files(&root.join(dir), "rs", &mut files);
     }
+
     let mut pages = ["ARCHITECTURE.md", "CONTRIBUTING.md", "README.md"].map(|name| root.join(name)).to_vec();
-    files_below(&root.join("docs"), "md", &mut pages);
+    collect_files(&root.join("docs"), "md", &mut pages);
+
     let mut missing = Vec::new();
     for page in pages {
         let text = std::fs::read_to_string(&page).expect("a page is text");
-        for named in
-            text.split('`').skip(1).step_by(2).filter(|named| named.ends_with(".rs") && !named.contains(' '))
+        for file_name in text
+            .split('`')
+            .skip(1)
+            .step_by(2)
+            .filter(|file_name| file_name.ends_with(".rs") && !file_name.contains(' '))
         {
-            if !files.iter().any(|file| file.ends_with(named)) {
-                missing.push(format!("{}: {named}", page.display()));
+            if !files.iter().any(|file| file.ends_with(file_name)) {
+                missing.push(format!("{}: {file_name}", page.display()));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Real clusters in three zones: the recovery from lost nodes, and the repair of single day files.
+//! Real clusters in three zones: recovery from lost nodes, and repair of individual day files.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use tempfile::TempDir;
-use tests::cluster::{self, PATIENCE, command, shows_whole, status};
-use tests::node::{Launch, Node, free_address};
-use tests::remote_write::{Series, Version, body_v2, send};
+use tests::cluster::{self, CLUSTER_TIMEOUT, fetch_status, is_healthy_status, run_cluster_command};
+use tests::node::{LaunchOptions, Node, free_address};
+use tests::remote_write::{Series, Version, encode_v2, send};
 
 const DAY_MS: i64 = 86_400_000;
 const DAYS: i64 = 3;
@@ -17,49 +17,52 @@ const SERIES: i64 = 30;
 /// Each series has a sample per hour, and a recent one.
 const SAMPLES: f64 = (SERIES * (DAYS * 24 + 1)) as f64;
 
-/// Nodes `n0`, `n1`, … with a few days of samples.
-struct Zones {
+/// A cluster of nodes `n0`, `n1`, … in three zones, with a few days of samples.
+struct ZonedCluster {
     nodes: BTreeMap<usize, Node>,
     addresses: Vec<String>,
     dir: TempDir,
 }
 
-impl Zones {
+impl ZonedCluster {
     fn start(count: usize) -> Result<Self> {
         let addresses = (0..count).map(|_| free_address()).collect::<Result<_>>()?;
         let mut zones = Self { nodes: BTreeMap::new(), addresses, dir: tempfile::tempdir()? };
         zones.start_all()?;
-        zones.write()?;
+        zones.write_samples()?;
 
         // Every replica must have the samples before any node fails.
         zones.wait_for_samples()?;
         Ok(zones)
     }
 
-    fn spawn(&self, node: usize, data: &str, more: &[&str]) -> Result<Node> {
+    fn spawn_node(&self, node: usize, data_dir_name: &str, extra_flags: &[&str]) -> Result<Node> {
         let mut flags = vec![
             format!("--node.zone=zone-{}", node % 3),
             format!("--cluster.join={}", self.addresses.join(",")),
         ];
-        flags.extend(more.iter().map(|flag| (*flag).to_owned()));
-        let flags = cluster::flags(&format!("n{node}"), self.addresses.len(), &flags);
+        flags.extend(extra_flags.iter().map(|flag| (*flag).to_owned()));
+        let flags = cluster::node_flags(&format!("n{node}"), self.addresses.len(), &flags);
 
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
         let listen = Some(("127.0.0.1:0".to_owned(), self.addresses[node].clone()));
-        let mut node =
-            Node::launch(&self.dir.path().join(data), &flags, &Launch { listen, ..Launch::default() })?;
+        let mut node = Node::spawn_with_options(
+            &self.dir.path().join(data_dir_name),
+            &flags,
+            &LaunchOptions { listen, ..LaunchOptions::default() },
+        )?;
         node.wait_for_http()?;
         Ok(node)
     }
 
     fn start_node(&mut self, node: usize) -> Result<()> {
-        self.nodes.insert(node, self.spawn(node, &node.to_string(), &[])?);
+        self.nodes.insert(node, self.spawn_node(node, &node.to_string(), &[])?);
         Ok(())
     }
 
     fn start_all(&mut self) -> Result<()> {
         (0..self.addresses.len()).try_for_each(|node| self.start_node(node))?;
-        self.wait_until_whole()
+        self.wait_until_healthy()
     }
 
     fn stop_all(&mut self) -> Result<()> {
@@ -70,61 +73,65 @@ impl Zones {
         self.nodes.remove(&node).context("the node runs")?.kill()
     }
 
-    fn any(&mut self) -> &mut Node {
+    fn any_node(&mut self) -> &mut Node {
         self.nodes.values_mut().next().expect("a node runs")
     }
 
-    fn write(&mut self) -> Result<()> {
+    fn write_samples(&mut self) -> Result<()> {
         let now = SystemClock::new().now_ms();
-        let first = (now / DAY_MS - DAYS - 2) * DAY_MS;
+        let first_day_ms = (now / DAY_MS - DAYS - 2) * DAY_MS;
         let series = (0..SERIES).map(|n| {
-            let series = Series::of(&[("__name__", "m"), ("job", "zones"), ("instance", &n.to_string())]);
-            let times = (0..DAYS * 24).map(|hour| first + hour * 3_600_000 + 1).chain([now]);
-            times.fold(series, |series, time| series.float(time, (time as f64).sin()))
+            let series =
+                Series::from_labels(&[("__name__", "m"), ("job", "zones"), ("instance", &n.to_string())]);
+            let times = (0..DAYS * 24).map(|hour| first_day_ms + hour * 3_600_000 + 1).chain([now]);
+            times.fold(series, |series, time| series.with_float(time, (time as f64).sin()))
         });
-        let body = body_v2(&series.collect::<Vec<_>>());
+        let body = encode_v2(&series.collect::<Vec<_>>());
 
-        self.any().eventually(PATIENCE, "the write succeeds", |node| {
+        self.any_node().eventually(CLUSTER_TIMEOUT, "the write succeeds", |node| {
             Ok((send(&mut node.client(), Version::V2, None, &body)?.status == 204).then_some(()))
         })
     }
 
-    fn wait_until_whole(&mut self) -> Result<()> {
+    fn wait_until_healthy(&mut self) -> Result<()> {
         let count = self.nodes.len();
-        self.any().eventually(PATIENCE, "all shards have all replicas", |node| {
-            Ok(shows_whole(&status(node)?, count).then_some(()))
+        self.any_node().eventually(CLUSTER_TIMEOUT, "all shards have all replicas", |node| {
+            Ok(is_healthy_status(&fetch_status(node)?, count).then_some(()))
         })
     }
 
     fn wait_for_samples(&mut self) -> Result<()> {
         for node in self.nodes.values_mut() {
-            let count = node.eventually(PATIENCE, "the query succeeds", |node| {
-                node.value("sum(count_over_time(m[10d]) + 0 * sum_over_time(m[10d]))", None)
+            let count = node.eventually(CLUSTER_TIMEOUT, "the query succeeds", |node| {
+                node.query_value("sum(count_over_time(m[10d]) + 0 * sum_over_time(m[10d]))", None)
             })?;
             ensure!(count == SAMPLES, "{count} of {SAMPLES} samples");
         }
         Ok(())
     }
 
-    /// The nodes with a replica of the first shard.
+    /// Returns the numbers of the nodes that have a replica of the first shard.
     fn nodes_of_first_shard(&mut self) -> Result<Vec<usize>> {
-        let cluster = status(self.any())?;
+        let cluster = fetch_status(self.any_node())?;
         let replicas = cluster["shards"][0]["replicas"].as_array().context("replicas")?;
 
         let mut nodes = Vec::new();
         for (number, node) in &self.nodes {
-            let id = status(node)?["node"].take();
+            let id = fetch_status(node)?["node"].take();
             nodes.extend(replicas.iter().any(|replica| replica["node"] == id).then_some(*number));
         }
         Ok(nodes)
     }
 
-    /// Waits until a command fails with this text.
+    /// Waits until the command fails with an error that contains `text`.
     fn expect_rejection(&mut self, args: &[&str], text: &str) -> Result<()> {
-        let accepted = self.any().eventually(PATIENCE, text, |node| match command(node, args) {
-            Err(error) if !error.to_string().contains(text) => Err(error),
-            result => Ok(Some(result.ok())),
-        })?;
+        let accepted =
+            self.any_node().eventually(CLUSTER_TIMEOUT, text, |node| {
+                match run_cluster_command(node, args) {
+                    Err(error) if !error.to_string().contains(text) => Err(error),
+                    result => Ok(Some(result.ok())),
+                }
+            })?;
         ensure!(accepted.is_none(), "{args:?} was accepted: {accepted:?}");
         Ok(())
     }
@@ -132,7 +139,7 @@ impl Zones {
 
 #[test]
 fn two_lost_nodes_cannot_be_replaced_but_their_shards_are_recovered() -> Result<()> {
-    let mut zones = Zones::start(6)?;
+    let mut zones = ZonedCluster::start(6)?;
     let [first, second, survivor] = zones.nodes_of_first_shard()?[..] else { panic!("three replicas") };
     let lost = format!("--lost=n{first},n{second}");
     zones.expect_rejection(&["recover", &lost, "--accept-data-loss"], "still responds")?;
@@ -140,7 +147,7 @@ fn two_lost_nodes_cannot_be_replaced_but_their_shards_are_recovered() -> Result<
 
     zones.kill(first)?;
     zones.kill(second)?;
-    zones.spawn(first, "replacement", &["--cluster.replace"])?.wait_for("could make that final")?;
+    zones.spawn_node(first, "replacement", &["--cluster.replace"])?.wait_for_log("could make that final")?;
 
     // A restarted survivor cannot become ready before the recovery.
     zones.kill(survivor)?;
@@ -148,35 +155,38 @@ fn two_lost_nodes_cannot_be_replaced_but_their_shards_are_recovered() -> Result<
     zones.start_node(survivor)?;
     zones.expect_rejection(&["recover", &lost], &format!("shard 1 would continue from node n{survivor}"))?;
 
-    let report = command(&zones.nodes[&survivor], &["recover", &lost, "--accept-data-loss"])?;
+    let report = run_cluster_command(&zones.nodes[&survivor], &["recover", &lost, "--accept-data-loss"])?;
     ensure!(report.contains(&format!("shard 1 continues from node n{survivor}")), "{report}");
-    zones.spawn(first, &first.to_string(), &[])?.wait_for("permanently removed")?;
-    zones.wait_until_whole()?;
+    zones.spawn_node(first, &first.to_string(), &[])?.wait_for_log("permanently removed")?;
+    zones.wait_until_healthy()?;
     zones.wait_for_samples()?;
-    zones.write()
+    zones.write_samples()
 }
 
 #[test]
 fn a_shard_without_survivors_starts_empty_only_on_request() -> Result<()> {
-    let mut zones = Zones::start(6)?;
+    let mut zones = ZonedCluster::start(6)?;
     let nodes = zones.nodes_of_first_shard()?;
     nodes.iter().try_for_each(|node| zones.kill(*node))?;
     let lost = format!("--lost=n{},n{},n{}", nodes[0], nodes[1], nodes[2]);
     zones.expect_rejection(&["recover", &lost, "--accept-data-loss"], "no surviving replica")?;
 
-    let report = command(zones.any(), &["recover", &lost, "--accept-data-loss", "--allow-empty-shards"])?;
+    let report = run_cluster_command(
+        zones.any_node(),
+        &["recover", &lost, "--accept-data-loss", "--allow-empty-shards"],
+    )?;
     ensure!(report.contains("shard 1 has lost all its data"), "{report}");
-    zones.wait_until_whole()?;
-    let left = zones.any().eventually(PATIENCE, "other shards keep their series", |node| {
-        node.value("count(last_over_time(m[1d]))", None)
+    zones.wait_until_healthy()?;
+    let left = zones.any_node().eventually(CLUSTER_TIMEOUT, "other shards keep their series", |node| {
+        node.query_value("count(last_over_time(m[1d]))", None)
     })?;
     ensure!(left < SERIES as f64);
-    zones.write()
+    zones.write_samples()
 }
 
 #[test]
 fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Result<()> {
-    let mut zones = Zones::start(3)?;
+    let mut zones = ZonedCluster::start(3)?;
     let root = zones.dir.path().to_path_buf();
     let day_files = |node: usize| -> Result<Vec<PathBuf>> {
         let entries = std::fs::read_dir(root.join(format!("{node}/db/days")))?;
@@ -190,13 +200,13 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
     zones.stop_all()?;
     zones.start_all()?;
     for (number, node) in &mut zones.nodes {
-        node.eventually(PATIENCE, "the days are sealed", |_| {
+        node.eventually(CLUSTER_TIMEOUT, "the days are sealed", |_| {
             Ok((day_files(*number)?.len() == DAYS as usize * cluster::SHARDS as usize).then_some(()))
         })?;
     }
     zones.stop_all()?;
 
-    // The first three files are those of one shard.
+    // The first three files belong to one shard. Each node gets a different one corrupted.
     let mut originals = Vec::new();
     for node in 0..3 {
         for (day, path) in day_files(node)?.into_iter().enumerate() {
@@ -217,8 +227,8 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
         ensure!(was_corrupt || path.metadata()?.ino() == inode, "{} was replaced", path.display());
     }
     for node in zones.nodes.values_mut() {
-        node.eventually(PATIENCE, "no corruption is reported", |node| {
-            Ok((!status(node)?["notes"].to_string().contains("corrupt")).then_some(()))
+        node.eventually(CLUSTER_TIMEOUT, "no corruption is reported", |node| {
+            Ok((!fetch_status(node)?["notes"].to_string().contains("corrupt")).then_some(()))
         })?;
         ensure!(node.log().iter().any(|line| line.contains("replaced a corrupt day file")));
     }

@@ -1,5 +1,5 @@
-//! The load of `make demo-cluster`: writes to and queries of a cluster, through the loss of nodes, with an account at its
-//! end.
+//! The load generator of `make demo-cluster`. It writes to and queries a cluster while nodes fail,
+//! and prints a summary at the end.
 //!
 //! It writes a step of generated samples every half second and queries continuously. Like a load balancer, it
 //! moves to the next node when one is not ready, rejects connections or breaks one. A query fails if it
@@ -13,173 +13,188 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use benches::generate::{Generator, Shape};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use serde_json::Value;
 
 const STEP: Duration = Duration::from_millis(500);
 const SERIES: usize = 1000;
-/// How long one request may be tried at all nodes.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// How long a write is retried, across all nodes.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
-struct Account {
+struct LoadStats {
     acked: AtomicU64,
     queries: AtomicU64,
     failed: AtomicU64,
-    elsewhere: AtomicU64,
+    failovers: AtomicU64,
     longest_write_ms: AtomicU64,
-    done: AtomicBool,
+    is_done: AtomicBool,
 }
 
-/// Clients of all nodes, of which one is in use.
-struct Nodes {
+/// A client for each node, of which one is in use at a time.
+struct NodeClients {
     clients: Vec<Client>,
-    at: usize,
+    current: usize,
 }
 
-impl Nodes {
-    fn new(addresses: &[String], at: usize) -> Self {
-        let client = |address: &String| Client::new(address).with_patience(Duration::from_secs(15));
-        Self { clients: addresses.iter().map(client).collect(), at: at % addresses.len() }
+impl NodeClients {
+    fn new(addresses: &[String], first: usize) -> Self {
+        let client = |address: &String| Client::new(address).with_read_timeout(Duration::from_secs(15));
+        Self { clients: addresses.iter().map(client).collect(), current: first % addresses.len() }
     }
 
-    fn next(&mut self, account: &Account) {
-        self.at = (self.at + 1) % self.clients.len();
-        account.elsewhere.fetch_add(1, Ordering::Relaxed);
+    fn fail_over(&mut self, stats: &LoadStats) {
+        self.current = (self.current + 1) % self.clients.len();
+        stats.failovers.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 #[allow(
     clippy::disallowed_methods,
     clippy::print_stdout,
-    reason = "a measuring program reads the clock, keeps a pace and prints"
+    reason = "a benchmark reads the clock, sleeps and prints"
 )]
 fn main() -> Result<()> {
     let mut args = std::env::args().skip(1);
     let seconds: u64 = args.next().context("usage: cluster-load SECONDS HOST:PORT...")?.parse()?;
     let addresses: Vec<String> = args.collect();
     ensure!(!addresses.is_empty(), "usage: cluster-load SECONDS HOST:PORT...");
-    let account = Account::default();
+
+    let stats = LoadStats::default();
     std::thread::scope(|scope| -> Result<()> {
         let readers: Vec<_> = (0..2)
             .map(|number| {
-                let (addresses, account) = (&addresses, &account);
+                let (addresses, stats) = (&addresses, &stats);
                 scope.spawn(move || {
-                    let mut nodes = Nodes::new(addresses, number + 1);
-                    while !account.done.load(Ordering::Relaxed) {
-                        read(&mut nodes, account);
+                    let mut nodes = NodeClients::new(addresses, number + 1);
+                    while !stats.is_done.load(Ordering::Relaxed) {
+                        check_sample_count(&mut nodes, stats);
                         std::thread::sleep(Duration::from_millis(100));
                     }
                 })
             })
             .collect();
-        let written = write(&addresses, seconds, &account);
-        account.done.store(true, Ordering::Relaxed);
+
+        let write_result = run_writer(&addresses, seconds, &stats);
+        stats.is_done.store(true, Ordering::Relaxed);
         for reader in readers {
             reader.join().map_err(|_| anyhow::anyhow!("a reader panicked"))?;
         }
-        written
+        write_result
     })?;
-    let acked = account.acked.load(Ordering::Relaxed);
-    let mut nodes = Nodes::new(&addresses, 0);
-    let kept = count(&mut nodes, &account)?;
-    let failed = account.failed.load(Ordering::Relaxed);
+
+    let acked = stats.acked.load(Ordering::Relaxed);
+    let mut nodes = NodeClients::new(&addresses, 0);
+    let stored = query_sample_count(&mut nodes, &stats)?;
+    let failed = stats.failed.load(Ordering::Relaxed);
+
     println!("samples acknowledged:      {acked}");
-    println!("samples lost:              {}", acked.saturating_sub(kept));
-    println!("samples doubled:           {}", kept.saturating_sub(acked));
+    println!("samples lost:              {}", acked.saturating_sub(stored));
+    println!("samples doubled:           {}", stored.saturating_sub(acked));
     println!(
         "longest write:             {:.2} s",
-        account.longest_write_ms.load(Ordering::Relaxed) as f64 / 1e3
+        stats.longest_write_ms.load(Ordering::Relaxed) as f64 / 1e3
     );
-    println!("queries answered:          {}", account.queries.load(Ordering::Relaxed));
+    println!("queries answered:          {}", stats.queries.load(Ordering::Relaxed));
     println!("queries failed:            {failed}");
-    println!("requests sent to the next node: {}", account.elsewhere.load(Ordering::Relaxed));
-    ensure!(failed == 0 && kept == acked, "the cluster lost something");
+    println!("requests sent to the next node: {}", stats.failovers.load(Ordering::Relaxed));
+
+    ensure!(failed == 0 && stored == acked, "the cluster lost something");
     Ok(())
 }
 
-/// Writes a step every half second, each request until it is acknowledged.
-#[allow(clippy::disallowed_methods, reason = "a measuring program reads the clock and keeps a pace")]
-fn write(addresses: &[String], seconds: u64, account: &Account) -> Result<()> {
+/// Writes a step every half second, retrying each request until it is acknowledged.
+#[allow(clippy::disallowed_methods, reason = "a benchmark reads the clock and sleeps")]
+fn run_writer(addresses: &[String], seconds: u64, stats: &LoadStats) -> Result<()> {
     let now_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_millis() as i64;
     let steps = usize::try_from(seconds)? * 1000 / STEP.as_millis() as usize;
     let interval_ms = STEP.as_millis() as i64;
     let shape =
-        Shape { series: SERIES, steps, interval_ms, start_ms: now_ms, batch: 500, seed: now_ms as u64 };
+        Shape { series: SERIES, steps, interval_ms, start_ms: now_ms, batch_size: 500, seed: now_ms as u64 };
     let headers = [
         ("Content-Type", "application/x-protobuf"),
         ("Content-Encoding", "snappy"),
         ("X-Prometheus-Remote-Write-Version", "0.1.0"),
     ];
+
     let mut generator = Generator::new(&shape);
-    let mut nodes = Nodes::new(addresses, 0);
-    let begun = Instant::now();
+    let mut nodes = NodeClients::new(addresses, 0);
+    let started = Instant::now();
     for number in 0u32.. {
         let Some(requests) = generator.next_step() else { break };
         for request in requests {
-            let sent = Instant::now();
+            let first_attempt = Instant::now();
             loop {
-                let at = nodes.at;
-                match nodes.clients[at].request("POST", "/api/v1/write", &headers, &request.body) {
+                let current = nodes.current;
+                match nodes.clients[current].request("POST", "/api/v1/write", &headers, &request.body) {
                     Ok((status, _)) if (200..300).contains(&status) => break,
                     Ok((status, body)) if (400..500).contains(&status) => {
-                        bail!("a write was refused for good: {status} {}", String::from_utf8_lossy(&body))
+                        bail!("a write was permanently rejected: {status} {}", String::from_utf8_lossy(&body))
                     }
-                    Ok(_) | Err(_) => nodes.next(account),
+                    Ok(_) | Err(_) => nodes.fail_over(stats),
                 }
-                ensure!(sent.elapsed() < PATIENCE, "a write was not acknowledged within {PATIENCE:?}");
+                ensure!(
+                    first_attempt.elapsed() < WRITE_TIMEOUT,
+                    "a write was not acknowledged within {WRITE_TIMEOUT:?}"
+                );
                 std::thread::sleep(Duration::from_millis(20));
             }
-            account.acked.fetch_add(request.samples, Ordering::SeqCst);
-            account.longest_write_ms.fetch_max(sent.elapsed().as_millis() as u64, Ordering::Relaxed);
+
+            stats.acked.fetch_add(request.samples, Ordering::SeqCst);
+            stats.longest_write_ms.fetch_max(first_attempt.elapsed().as_millis() as u64, Ordering::Relaxed);
         }
+
         let due = STEP * (number + 1);
-        std::thread::sleep(due.saturating_sub(begun.elapsed()));
+        std::thread::sleep(due.saturating_sub(started.elapsed()));
     }
     Ok(())
 }
 
-/// One query of how many samples there are: at least those that were acknowledged before it was sent.
-#[allow(clippy::print_stderr, reason = "a measuring program prints")]
-fn read(nodes: &mut Nodes, account: &Account) {
-    let before = account.acked.load(Ordering::SeqCst);
-    let why = match count(nodes, account) {
-        Ok(found) if found >= before => {
-            account.queries.fetch_add(1, Ordering::Relaxed);
+/// Queries the sample count and checks that it covers all samples acknowledged before the query was
+/// sent.
+#[allow(clippy::print_stderr, reason = "a benchmark prints")]
+fn check_sample_count(nodes: &mut NodeClients, stats: &LoadStats) {
+    let acked = stats.acked.load(Ordering::SeqCst);
+    let reason = match query_sample_count(nodes, stats) {
+        Ok(found) if found >= acked => {
+            stats.queries.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        Ok(found) => format!("{found} of {before} samples"),
+        Ok(found) => format!("{found} of {acked} samples"),
         Err(error) => format!("{error:#}"),
     };
-    account.failed.fetch_add(1, Ordering::Relaxed);
-    eprintln!("a query failed at node {}: {why}", nodes.at);
+    stats.failed.fetch_add(1, Ordering::Relaxed);
+    eprintln!("a query failed at node {}: {reason}", nodes.current);
 }
 
-/// How many samples the cluster counts, asked at the next node as long as one cannot be talked to.
-fn count(nodes: &mut Nodes, account: &Account) -> Result<u64> {
-    // Samples of a step lie up to a tenth of a second ahead of it.
+/// Queries the number of samples in the cluster, failing over to the next node while the current
+/// one is unavailable.
+fn query_sample_count(nodes: &mut NodeClients, stats: &LoadStats) -> Result<u64> {
+    // The negative offset is needed because samples are timestamped up to 100 ms after their step.
     let expression = "sum(count_over_time({cluster=\"bench\"}[1h] offset -1m))";
-    let path = format!("/api/v1/query?query={}", encoded(expression));
-    let mut last = None;
+    let path = format!("/api/v1/query?query={}", percent_encode(expression));
+
+    let mut last_error = None;
     for _ in 0..nodes.clients.len() * 2 {
-        let at = nodes.at;
-        match nodes.clients[at].request("GET", &path, &[], &[]) {
+        let current = nodes.current;
+        match nodes.clients[current].request("GET", &path, &[], &[]) {
             Ok((200, body)) => {
-                let answer: Value = serde_json::from_slice(&body)?;
-                let value = &answer["data"]["result"][0]["value"][1];
+                let response: Value = serde_json::from_slice(&body)?;
+                let value = &response["data"]["result"][0]["value"][1];
                 return Ok(value.as_str().unwrap_or("0").parse::<f64>()? as u64);
             }
-            // What a node says that starts or stops; a failure of the cluster comes as JSON.
+            // A node that is starting or stopping responds with this plain text. Cluster errors are
+            // JSON.
             Ok((503, body)) if body.starts_with(b"Service Unavailable") => {
-                last = Some(anyhow::anyhow!("not ready"));
-                nodes.next(account);
+                last_error = Some(anyhow::anyhow!("not ready"));
+                nodes.fail_over(stats);
             }
             Ok((status, body)) => bail!("{status}: {}", String::from_utf8_lossy(&body)),
             Err(error) => {
-                last = Some(error);
-                nodes.next(account);
+                last_error = Some(error);
+                nodes.fail_over(stats);
             }
         }
     }
-    Err(last.context("no node")?.context("no node answers"))
+    Err(last_error.context("no node")?.context("no node responds"))
 }

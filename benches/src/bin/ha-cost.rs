@@ -1,4 +1,5 @@
-//! What the deduplication of HA pairs costs a pair, and what it costs a sender without a replica label.
+//! Measures the cost of HA deduplication, both for an HA pair and for a sender without a replica
+//! label.
 //!
 //! Usage: `ha-cost --isobar BIN [--series N] [--steps N] [--runs N] [--out FILE]`. Each run measures every case on a fresh node.
 
@@ -6,19 +7,20 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use benches::generate::{Generator, Request, Shape};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
-use benches::send::send;
+use benches::send::send_steps;
 use serde_json::{Value, json};
 
 const ADDRESS: &str = "127.0.0.1:19471";
 const CONNECTIONS: usize = 4;
 
-/// The steps of one sender for each of `labels`, in turns. Each scrapes a second after the one before it.
-fn steps(shape: &Shape, labels: &[(&str, &str)]) -> Vec<Vec<Request>> {
+/// Generates the interleaved steps of one sender per label in `labels`. Each sender scrapes one
+/// second after the previous one.
+fn generate_interleaved_steps(shape: &Shape, labels: &[(&str, &str)]) -> Vec<Vec<Request>> {
     let sender = |(offset, label): (i64, &(&str, &str))| {
-        Generator::with_labels(
+        Generator::with_external_labels(
             &Shape { start_ms: shape.start_ms + offset * 1000, ..shape.clone() },
             &[*label],
         )
@@ -27,7 +29,7 @@ fn steps(shape: &Shape, labels: &[(&str, &str)]) -> Vec<Vec<Request>> {
     (0..labels.len()).cycle().map_while(|turn| senders[turn].next_step()).collect()
 }
 
-fn measure(binary: &str, dir: &Path, is_enabled: bool, steps: &[Vec<Request>]) -> Result<Value> {
+fn measure_case(binary: &str, dir: &Path, is_enabled: bool, steps: &[Vec<Request>]) -> Result<Value> {
     std::fs::create_dir_all(dir)?;
     std::fs::write(dir.join("isobar.yml"), json!({"isobar": {"ha": {"enabled": is_enabled}}}).to_string())?;
     let args = [
@@ -37,14 +39,18 @@ fn measure(binary: &str, dir: &Path, is_enabled: bool, steps: &[Vec<Request>]) -
         "--cluster.listen-address=127.0.0.1:0".to_owned(),
     ];
     let node = Server::start(binary, &args, ADDRESS, "/-/ready", &dir.join("log"))?;
+
     let before = node.cpu_seconds()?;
-    let sent = send(ADDRESS, "/api/v1/write", steps, CONNECTIONS)?;
-    node.settle(1.0)?;
-    let (cpu, memory) = (node.cpu_seconds()? - before, node.memory("RssAnon")?);
-    let path = format!("/api/v1/query?query={}", encoded("sum(count_over_time({cluster='bench'}[1d]))"));
+    let sent = send_steps(ADDRESS, "/api/v1/write", steps, CONNECTIONS)?;
+    node.wait_until_idle(1.0)?;
+    let (cpu, memory) = (node.cpu_seconds()? - before, node.memory_bytes("RssAnon")?);
+
+    let path =
+        format!("/api/v1/query?query={}", percent_encode("sum(count_over_time({cluster='bench'}[1d]))"));
     let stored: Value = serde_json::from_slice(&Client::new(ADDRESS).request("GET", &path, &[], &[])?.1)?;
     let stored: u64 =
         stored["data"]["result"][0]["value"][1].as_str().context("the stored samples")?.parse()?;
+
     node.kill()?;
     std::fs::remove_dir_all(dir)?;
     Ok(json!({
@@ -56,13 +62,15 @@ fn measure(binary: &str, dir: &Path, is_enabled: bool, steps: &[Vec<Request>]) -
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
 fn main() -> Result<()> {
     let mut isobar = None;
-    let Options { shape, runs, out } = Options::read(40, "benchmark-ha.json", |flag, value| {
+    let Options { shape, runs, out } = Options::from_args(40, "benchmark-ha.json", |flag, value| {
         flag == "--isobar" && isobar.replace(value.to_owned()).is_none()
     })?;
     let isobar = isobar.context("--isobar is required")?;
-    let single = steps(&shape, &[("environment", "a")]);
-    let pair = steps(&shape, &[("__replica__", "a"), ("__replica__", "b")]);
+
+    let single = generate_interleaved_steps(&shape, &[("environment", "a")]);
+    let pair = generate_interleaved_steps(&shape, &[("__replica__", "a"), ("__replica__", "b")]);
     let dir = std::env::temp_dir().join(format!("isobar-bench-ha-{}", std::process::id()));
+
     let mut results = Vec::new();
     for _ in 0..runs {
         for (case, is_enabled, steps) in [
@@ -71,11 +79,12 @@ fn main() -> Result<()> {
             ("pair, off", false, &pair),
             ("pair, on", true, &pair),
         ] {
-            let mut result = measure(&isobar, &dir, is_enabled, steps)?;
+            let mut result = measure_case(&isobar, &dir, is_enabled, steps)?;
             println!("{case:<16} {result}");
             result["case"] = case.into();
             results.push(result);
         }
     }
+
     Ok(std::fs::write(out, serde_json::to_string_pretty(&results)?)?)
 }

@@ -3,40 +3,40 @@
 //! Usage: `history --isobar BIN [--victoria BIN] [--baseline BIN] [--parts month,year,series] [--steps N] [--out FILE]`. The
 //! baseline is another version of Isobar. `--steps` is the number of scrapes in the part `series`.
 #![allow(clippy::print_stdout, reason = "the report goes to standard output")]
-#![allow(clippy::disallowed_methods, reason = "a benchmark needs the machine's clock")]
+#![allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use benches::generate::{Generator, HistoryGenerator, Shape};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use benches::options::Options;
-use benches::process::{Server, disk_bytes, uncache};
-use benches::send::send;
+use benches::process::{Server, disk_usage_bytes, evict_from_page_cache};
+use benches::send::send_steps;
 use serde_json::{Value, json};
 
 const DAY_S: i64 = 86_400;
 const CONNECTIONS: usize = 4;
-/// Scrapes that create the series and teach the router their order.
+/// The number of initial scrapes, which create the series and let the router cache their order.
 const CREATION_STEPS: usize = 2;
-const QUERY_TURNS: usize = 7;
+const QUERY_ROUNDS: usize = 7;
 
-struct Program {
+struct ServerSpec {
     name: String,
     binary: String,
     address: String,
     dir: PathBuf,
 }
 
-impl Program {
+impl ServerSpec {
     fn is_victoria(&self) -> bool {
         self.name == "victoria"
     }
 
     fn start(&self) -> Result<Server> {
         std::fs::create_dir_all(&self.dir)?;
-        let (path, listen, others) = if self.is_victoria() {
+        let (path_flag, listen_flag, other_flags) = if self.is_victoria() {
             (
                 "-storageDataPath",
                 "-httpListenAddr",
@@ -49,40 +49,45 @@ impl Program {
                 "--storage.tsdb.retention.time=2y --config.file=/dev/null --cluster.listen-address=127.0.0.1:0",
             )
         };
-        let mut args =
-            vec![format!("{path}={}/data", self.dir.display()), format!("{listen}={}", self.address)];
-        args.extend(others.split(' ').map(str::to_owned));
+
+        let mut args = vec![
+            format!("{path_flag}={}/data", self.dir.display()),
+            format!("{listen_flag}={}", self.address),
+        ];
+        args.extend(other_flags.split(' ').map(str::to_owned));
         Server::start(&self.binary, &args, &self.address, "/-/ready", &self.dir.join("log"))
     }
 
-    /// The server, and the seconds until it was ready.
-    fn timed_start(&self) -> Result<(Server, f64)> {
-        let begun = Instant::now();
-        Ok((self.start()?, begun.elapsed().as_secs_f64()))
+    /// Starts the server and also returns the seconds until it was ready.
+    fn start_and_time(&self) -> Result<(Server, f64)> {
+        let started = Instant::now();
+        Ok((self.start()?, started.elapsed().as_secs_f64()))
     }
 }
 
-/// The requests of a dashboard over `days` that end at `end`, s, by name.
-fn queries(days: i64, end: i64) -> Vec<(&'static str, String)> {
+/// Returns the named API requests of a dashboard over the `days` that end at Unix time `end`, in
+/// seconds.
+fn dashboard_queries(days: i64, end: i64) -> Vec<(&'static str, String)> {
     let (span, step) = (days * DAY_S - 3600, days * 120);
     let range = |query: &str, span: i64, step: i64| {
-        format!("query_range?query={}&start={}&end={end}&step={step}", encoded(query), end - span)
+        format!("query_range?query={}&start={}&end={end}&step={step}", percent_encode(query), end - span)
     };
-    let instant = |query: &str| format!("query?query={}&time={end}", encoded(query));
+    let instant = |query: &str| format!("query?query={}&time={end}", percent_encode(query));
     let rate = |window: i64| format!("sum by (job) (rate(http_requests_total[{window}s]))");
-    let (quantile, short) = (
+    let (quantile, short_window) = (
         format!(
             "histogram_quantile(0.99, sum by (le) (rate(http_request_duration_seconds_bucket[{}s])))",
             step + 60
         ),
         step / 12,
     );
+
     vec![
         ("one gauge", range("max by (namespace) (heap_bytes)", span, step)),
-        ("rate, last hour", range(&rate(short), 3600, 60)),
+        ("rate, last hour", range(&rate(short_window), 3600, 60)),
         ("rate, last week", range(&rate(660), 7 * DAY_S, 600)),
         ("rate", range(&rate(step + 60), span, step)),
-        ("rate of a twelfth of each step", range(&rate(short), span, step)),
+        ("rate of a twelfth of each step", range(&rate(short_window), span, step)),
         ("histogram_quantile", range(&quantile, span, step)),
         (
             "max_over_time by day",
@@ -104,11 +109,11 @@ fn queries(days: i64, end: i64) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// The latency of a request, ms.
-fn time(client: &mut Client, path: &str) -> Result<f64> {
-    let begun = Instant::now();
+/// Sends an API request and returns its latency in ms. Fails if the result is empty.
+fn time_request(client: &mut Client, path: &str) -> Result<f64> {
+    let started = Instant::now();
     let body = client.get(&format!("/api/v1/{path}"))?;
-    let latency = begun.elapsed().as_secs_f64() * 1e3;
+    let latency = started.elapsed().as_secs_f64() * 1e3;
     let json: Value = serde_json::from_slice(&body)?;
     ensure!(json["data"].get("result").unwrap_or(&json["data"]).get(0).is_some(), "{path} has no result");
     Ok(latency)
@@ -120,15 +125,15 @@ fn wait_until_sealed(server: &Server) -> Result<()> {
         let metrics = String::from_utf8(Client::new(&server.address).get("/metrics")?)?;
         let days = metrics.lines().find_map(|line| line.strip_prefix("isobar_storage_days_in_pages "));
         if days.map_or(Ok(0.0), str::parse)? <= 16.0 {
-            return server.settle(2.0);
+            return server.wait_until_idle(2.0);
         }
         std::thread::sleep(Duration::from_secs(1));
     }
     bail!("the days were not sealed within 30 minutes")
 }
 
-fn history(
-    programs: &[Program],
+fn measure_long_history(
+    specs: &[ServerSpec],
     shape: &Shape,
     (days, series, interval_s): (i64, usize, i64),
 ) -> Result<Value> {
@@ -141,69 +146,78 @@ fn history(
         start_ms: (end - days * DAY_S) * 1000,
         ..shape.clone()
     };
+
     let (requests, mut loaded): (Vec<_>, _) = (HistoryGenerator::new(&shape).collect(), Vec::new());
-    for program in programs {
-        let server = program.start()?;
-        send(&server.address, "/api/v1/write", &requests, CONNECTIONS)?;
+    for spec in specs {
+        let server = spec.start()?;
+        send_steps(&server.address, "/api/v1/write", &requests, CONNECTIONS)?;
         // A restart flushes everything, and ends Isobar's wait for further delayed samples.
         server.stop()?;
-        loaded.push(program.start()?);
+        loaded.push(spec.start()?);
     }
     loaded.iter().try_for_each(wait_until_sealed)?;
-    let (queries, mut results, mut servers) = (queries(days, end), json!({}), Vec::new());
-    for (program, server) in programs.iter().zip(loaded) {
+
+    let (queries, mut results, mut servers) = (dashboard_queries(days, end), json!({}), Vec::new());
+    for (spec, server) in specs.iter().zip(loaded) {
         server.stop()?;
-        let (server, restart) = program.timed_start()?;
-        server.settle(2.0)?;
-        let database =
-            disk_bytes(&program.dir.join(if program.is_victoria() { "data/data" } else { "data/db" }))?;
-        uncache(&program.dir)?;
-        let before = server.read_bytes()?;
-        time(&mut Client::new(&server.address), &queries[0].1)?;
-        results["bytes per sample"][&program.name] = json!(database as f64 / (series * steps) as f64);
-        results["restart, s"][&program.name] = json!(restart);
-        results["one gauge, cold: MB read"][&program.name] =
-            json!((server.read_bytes()? - before) as f64 / 1e6);
+        let (server, restart) = spec.start_and_time()?;
+        server.wait_until_idle(2.0)?;
+
+        let database_bytes =
+            disk_usage_bytes(&spec.dir.join(if spec.is_victoria() { "data/data" } else { "data/db" }))?;
+        evict_from_page_cache(&spec.dir)?;
+        let before = server.disk_bytes_read()?;
+        time_request(&mut Client::new(&server.address), &queries[0].1)?;
+
+        results["bytes per sample"][&spec.name] = json!(database_bytes as f64 / (series * steps) as f64);
+        results["restart, s"][&spec.name] = json!(restart);
+        results["one gauge, cold: MB read"][&spec.name] =
+            json!((server.disk_bytes_read()? - before) as f64 / 1e6);
         servers.push((Client::new(&server.address), server));
     }
+
     for (name, path) in &queries {
         let mut latencies = vec![Vec::new(); servers.len()];
-        for at in (0..servers.len()).cycle().take(QUERY_TURNS * servers.len()) {
-            latencies[at].push(time(&mut servers[at].0, path)?);
+        for i in (0..servers.len()).cycle().take(QUERY_ROUNDS * servers.len()) {
+            latencies[i].push(time_request(&mut servers[i].0, path)?);
         }
-        for (program, mut latencies) in programs.iter().zip(latencies) {
+        for (spec, mut latencies) in specs.iter().zip(latencies) {
             latencies.sort_by(f64::total_cmp);
-            results[format!("{name}, ms")][&program.name] = json!(latencies[QUERY_TURNS / 2]);
+            results[format!("{name}, ms")][&spec.name] = json!(latencies[QUERY_ROUNDS / 2]);
         }
     }
+
     drop(servers);
-    programs.iter().try_for_each(|program| std::fs::remove_dir_all(&program.dir))?;
+    specs.iter().try_for_each(|spec| std::fs::remove_dir_all(&spec.dir))?;
     Ok(results)
 }
 
-fn active_series(programs: &[Program], shape: &Shape) -> Result<Value> {
+fn measure_active_series(specs: &[ServerSpec], shape: &Shape) -> Result<Value> {
     let mut results = json!({});
     for series in [100_000, 10_000_000] {
         let mut generator = Generator::new(&Shape { series, ..shape.clone() });
         let steps: Vec<_> = std::iter::from_fn(move || generator.next_step()).collect();
         let (creation, steady) = steps.split_at_checked(CREATION_STEPS).context("too few --steps")?;
-        for program in programs {
-            let server = program.start()?;
-            send(&server.address, "/api/v1/write", creation, CONNECTIONS)?;
-            server.settle(1.5)?;
+        for spec in specs {
+            let server = spec.start()?;
+            send_steps(&server.address, "/api/v1/write", creation, CONNECTIONS)?;
+            server.wait_until_idle(1.5)?;
+
             let before = server.cpu_seconds()?;
-            let samples = send(&server.address, "/api/v1/write", steady, CONNECTIONS)?.samples;
-            server.settle(1.5)?;
-            let (cpu, memory) = (server.cpu_seconds()? - before, server.memory("RssAnon")?);
+            let samples = send_steps(&server.address, "/api/v1/write", steady, CONNECTIONS)?.samples;
+            server.wait_until_idle(1.5)?;
+            let (cpu, memory) = (server.cpu_seconds()? - before, server.memory_bytes("RssAnon")?);
+
             server.kill()?;
-            let restart = program.timed_start()?.1;
-            std::fs::remove_dir_all(&program.dir)?;
+            let restart = spec.start_and_time()?.1;
+            std::fs::remove_dir_all(&spec.dir)?;
+
             for (name, value) in [
                 ("CPU s per million samples", cpu * 1e6 / samples as f64),
                 ("memory, MB", memory as f64 / 1e6),
                 ("restart after kill -9, s", restart),
             ] {
-                results[format!("{series} series: {name}")][&program.name] = json!(value);
+                results[format!("{series} series: {name}")][&spec.name] = json!(value);
             }
         }
     }
@@ -211,38 +225,37 @@ fn active_series(programs: &[Program], shape: &Shape) -> Result<Value> {
 }
 
 fn main() -> Result<()> {
-    let (mut programs, mut parts) = (Vec::new(), "month,year,series".to_owned());
-    let options = Options::read(6, "benchmark-history.json", |flag, value| {
+    let (mut specs, mut parts) = (Vec::new(), "month,year,series".to_owned());
+    let options = Options::from_args(6, "benchmark-history.json", |flag, value| {
         match flag {
             "--parts" => value.clone_into(&mut parts),
-            "--isobar" | "--victoria" | "--baseline" => programs.push(Program {
+            "--isobar" | "--victoria" | "--baseline" => specs.push(ServerSpec {
                 name: flag[2..].to_owned(),
                 binary: value.to_owned(),
-                address: format!("127.0.0.1:{}", 19481 + programs.len()),
+                address: format!("127.0.0.1:{}", 19481 + specs.len()),
                 dir: std::env::temp_dir().join(format!("isobar-bench-{}{flag}", std::process::id())),
             }),
             _ => return false,
         }
         true
     })?;
-    let mut all = json!({});
+
+    let mut results = json!({});
     for part in parts.split(',') {
-        println!(
-            "\n| {part} |{}",
-            programs.iter().map(|program| format!(" {} |", program.name)).collect::<String>()
-        );
-        all[part] = match part {
-            "month" => history(&programs, &options.shape, (30, 5000, 60))?,
-            "year" => history(&programs, &options.shape, (400, 2000, 300))?,
-            "series" => active_series(&programs, &options.shape)?,
+        println!("\n| {part} |{}", specs.iter().map(|spec| format!(" {} |", spec.name)).collect::<String>());
+        results[part] = match part {
+            "month" => measure_long_history(&specs, &options.shape, (30, 5000, 60))?,
+            "year" => measure_long_history(&specs, &options.shape, (400, 2000, 300))?,
+            "series" => measure_active_series(&specs, &options.shape)?,
             _ => bail!("there is no part {part}"),
         };
-        println!("|---|{}", "---:|".repeat(programs.len()));
-        for (name, row) in all[part].as_object().into_iter().flatten() {
-            let cell =
-                |program: &Program| format!(" {:.2} |", row[&program.name].as_f64().unwrap_or(f64::NAN));
-            println!("| {name} |{}", programs.iter().map(cell).collect::<String>());
+
+        println!("|---|{}", "---:|".repeat(specs.len()));
+        for (name, row) in results[part].as_object().into_iter().flatten() {
+            let cell = |spec: &ServerSpec| format!(" {:.2} |", row[&spec.name].as_f64().unwrap_or(f64::NAN));
+            println!("| {name} |{}", specs.iter().map(cell).collect::<String>());
         }
     }
-    Ok(std::fs::write(options.out, serde_json::to_string_pretty(&all)?)?)
+
+    Ok(std::fs::write(options.out, serde_json::to_string_pretty(&results)?)?)
 }

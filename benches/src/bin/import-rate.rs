@@ -1,5 +1,5 @@
-//! `isobar tsdb import` beside remote write: the same samples into a fresh node, as requests of 2,000 samples and as a block
-//! that Prometheus has made of them.
+//! Compares `isobar tsdb import` with remote write. The same samples are loaded into a fresh node
+//! as requests of 2,000 samples, and as a block written by Prometheus.
 //!
 //! Usage: `import-rate --isobar BIN --prometheus BIN [--series N] [--steps N] [--runs N] [--out FILE]`. The requests are encoded
 //! beforehand, whereas the importer's own CPU time counts.
@@ -13,13 +13,13 @@ use benches::generate::{Generator, Request, Shape};
 use benches::http::Client;
 use benches::options::Options;
 use benches::process::Server;
-use benches::send::send;
+use benches::send::send_steps;
 use serde_json::{Value, json};
 
 const ADDRESS: &str = "127.0.0.1:19470";
 const CONNECTIONS: usize = 4;
 
-fn start(binary: &str, dir: &Path, flags: &[&str]) -> Result<Server> {
+fn start_server(binary: &str, dir: &Path, flags: &[&str]) -> Result<Server> {
     std::fs::create_dir_all(dir)?;
     let mut args = vec![
         "--config.file=/dev/null".to_owned(),
@@ -30,26 +30,30 @@ fn start(binary: &str, dir: &Path, flags: &[&str]) -> Result<Server> {
     Server::start(binary, &args, ADDRESS, "/-/ready", &dir.join("log"))
 }
 
-fn make_snapshot(binary: &str, dir: &Path, steps: &[Vec<Request>]) -> Result<PathBuf> {
-    let prometheus = start(binary, dir, &["--web.enable-remote-write-receiver", "--web.enable-admin-api"])?;
+fn create_prometheus_snapshot(binary: &str, dir: &Path, steps: &[Vec<Request>]) -> Result<PathBuf> {
+    let prometheus =
+        start_server(binary, dir, &["--web.enable-remote-write-receiver", "--web.enable-admin-api"])?;
     // Connections must not drift an hour apart, or Prometheus rejects the slower one's samples.
     for part in steps.chunks(40) {
-        send(ADDRESS, "/api/v1/write", part, CONNECTIONS)?;
+        send_steps(ADDRESS, "/api/v1/write", part, CONNECTIONS)?;
     }
-    let mut client = Client::new(ADDRESS).with_patience(Duration::from_secs(600));
+
+    let mut client = Client::new(ADDRESS).with_read_timeout(Duration::from_secs(600));
     let response: Value =
         serde_json::from_slice(&client.request("POST", "/api/v1/admin/tsdb/snapshot", &[], &[])?.1)?;
     prometheus.kill()?;
     Ok(dir.join("data/snapshots").join(response["data"]["name"].as_str().context("the snapshot's name")?))
 }
 
-/// Samples per second of the writing pass, seconds of the whole command, and the importer's peak memory in MiB.
-#[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
-fn import(binary: &str, dir: &Path, snapshot: &Path) -> Result<Value> {
+/// Runs the importer. Returns the samples per second of its write pass, the duration of the whole
+/// command in seconds, and its peak memory in MiB.
+#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+fn measure_import(binary: &str, dir: &Path, snapshot: &Path) -> Result<Value> {
     let (started, mut peak_kib) = (std::time::Instant::now(), 0);
     let mut command = Command::new(binary);
     command.args(["tsdb", "import", "--server", ADDRESS]).arg(snapshot).current_dir(dir);
     let mut child = command.stdout(Stdio::piped()).spawn()?;
+
     while child.try_wait()?.is_none() {
         // The process may end meanwhile.
         let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap_or_default();
@@ -58,9 +62,11 @@ fn import(binary: &str, dir: &Path, snapshot: &Path) -> Result<Value> {
         peak_kib = peak.unwrap_or(peak_kib);
         std::thread::sleep(Duration::from_millis(20));
     }
+
     let (seconds, output) = (started.elapsed().as_secs_f64(), child.wait_with_output()?);
     let text = String::from_utf8(output.stdout)?;
     ensure!(output.status.success(), "{text}");
+
     let rate =
         text.split_once(" samples/s").and_then(|(before, _)| before.rsplit_once('(')).context("the rate")?.1;
     Ok(
@@ -72,44 +78,50 @@ fn import(binary: &str, dir: &Path, snapshot: &Path) -> Result<Value> {
 fn main() -> Result<()> {
     let (mut isobar, mut prometheus) = (None, None);
     let Options { shape, runs, out } =
-        Options::read(480, "benchmark-import.json", |flag, value| match flag {
+        Options::from_args(480, "benchmark-import.json", |flag, value| match flag {
             "--isobar" => isobar.replace(value.to_owned()).is_none(),
             "--prometheus" => prometheus.replace(value.to_owned()).is_none(),
             _ => false,
         })?;
     let (isobar, prometheus) = isobar.zip(prometheus).context("--isobar and --prometheus are required")?;
     let isobar = std::fs::canonicalize(isobar)?.display().to_string();
+
     let now = shape.start_ms + shape.steps as i64 * shape.interval_ms;
     let live = Generator::new(&Shape { start_ms: now, ..shape.clone() }).next_step().context("a step")?;
     let mut generator = Generator::new(&Shape { start_ms: shape.start_ms - 86_400_000, ..shape });
     let steps: Vec<_> = std::iter::from_fn(|| generator.next_step()).collect();
 
     let dir = std::env::temp_dir().join(format!("isobar-bench-import-{}", std::process::id()));
-    let snapshot = make_snapshot(&prometheus, &dir.join("prometheus"), &steps)?;
+    let snapshot = create_prometheus_snapshot(&prometheus, &dir.join("prometheus"), &steps)?;
+
     let mut results = Vec::new();
     for _ in 0..runs {
         for (method, has_live) in
             [("remote write", false), ("import", false), ("remote write", true), ("import", true)]
         {
-            let node = start(&isobar, &dir.join("node"), &["--cluster.listen-address=127.0.0.1:0"])?;
+            let node = start_server(&isobar, &dir.join("node"), &["--cluster.listen-address=127.0.0.1:0"])?;
             if has_live {
-                send(ADDRESS, "/api/v1/write", std::slice::from_ref(&live), CONNECTIONS)?;
+                send_steps(ADDRESS, "/api/v1/write", std::slice::from_ref(&live), CONNECTIONS)?;
             }
+
             let mut result = if method == "import" {
-                import(&isobar, &dir, &snapshot)?
+                measure_import(&isobar, &dir, &snapshot)?
             } else {
-                let sent = send(ADDRESS, "/api/v1/write", &steps, CONNECTIONS)?;
+                let sent = send_steps(ADDRESS, "/api/v1/write", &steps, CONNECTIONS)?;
                 json!({"samples_per_second": (sent.samples as f64 / sent.seconds) as u64})
             };
+
             result["node_cpu_seconds"] = node.cpu_seconds()?.into();
             let case = format!("{method}, {}", if has_live { "behind live samples" } else { "empty node" });
             println!("{case:<34} {result}");
             result["case"] = case.into();
             results.push(result);
+
             node.kill()?;
             std::fs::remove_dir_all(dir.join("node"))?;
         }
     }
+
     std::fs::remove_dir_all(dir)?;
     Ok(std::fs::write(out, serde_json::to_string_pretty(&results)?)?)
 }

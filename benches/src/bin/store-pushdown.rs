@@ -8,16 +8,16 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use benches::generate::{Generator, Shape};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use benches::options::Options;
 use benches::process::Server;
-use benches::send::send;
+use benches::send::send_steps;
 use serde_json::{Value, json};
 
 const QUERY: &str = "sum by (job) (rate(http_requests_total[5m]))";
 
-/// The bytes between a frontend and its regions so far.
-fn moved(client: &mut Client) -> Result<u64> {
+/// Returns the total bytes transferred between a frontend and its regions so far.
+fn transferred_bytes(client: &mut Client) -> Result<u64> {
     let status: Value = serde_json::from_slice(&client.get("/api/v1/federation/status")?)?;
     let regions = status["data"]["regions"].as_array().context("regions")?;
     Ok(regions
@@ -27,16 +27,18 @@ fn moved(client: &mut Client) -> Result<u64> {
         .sum())
 }
 
-/// The most bytes of a run, the median ms, and the values by series and time.
-#[allow(clippy::disallowed_methods, reason = "a measuring program needs the machine's clock")]
-fn measure(frontend: &Server, path: &str, runs: usize) -> Result<(u64, f64, BTreeMap<String, f64>)> {
-    let (mut client, mut bytes, mut times, mut values) =
+/// Runs a query `runs` times. Returns the maximum bytes transferred in one run, the median latency
+/// in ms, and the values by series and timestamp.
+#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+fn measure_query(frontend: &Server, path: &str, runs: usize) -> Result<(u64, f64, BTreeMap<String, f64>)> {
+    let (mut client, mut bytes, mut latencies, mut values) =
         (Client::new(&frontend.address), 0, Vec::new(), BTreeMap::new());
     for _ in 0..runs.max(1) {
-        let (before, begun) = (moved(&mut client)?, Instant::now());
+        let (before, started) = (transferred_bytes(&mut client)?, Instant::now());
         let response: Value = serde_json::from_slice(&client.get(path)?)?;
-        times.push(begun.elapsed().as_secs_f64() * 1e3);
-        bytes = bytes.max(moved(&mut client)? - before);
+        latencies.push(started.elapsed().as_secs_f64() * 1e3);
+        bytes = bytes.max(transferred_bytes(&mut client)? - before);
+
         for series in response["data"]["result"].as_array().context("a result")? {
             for point in series["values"].as_array().context("values")? {
                 values.insert(
@@ -46,57 +48,64 @@ fn measure(frontend: &Server, path: &str, runs: usize) -> Result<(u64, f64, BTre
             }
         }
     }
-    times.sort_by(f64::total_cmp);
-    Ok((bytes, times[times.len() / 2], values))
+
+    latencies.sort_by(f64::total_cmp);
+    Ok((bytes, latencies[latencies.len() / 2], values))
 }
 
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
 fn main() -> Result<()> {
-    let mut programs = BTreeMap::new();
-    let Options { shape, runs, out } = Options::read(20, "benchmark-stores.json", |flag, value| {
+    let mut binaries = BTreeMap::new();
+    let Options { shape, runs, out } = Options::from_args(20, "benchmark-stores.json", |flag, value| {
         ["--isobar", "--prometheus"].contains(&flag)
-            && programs.insert(flag.to_owned(), value.to_owned()).is_none()
+            && binaries.insert(flag.to_owned(), value.to_owned()).is_none()
     })?;
+
     let dir = std::env::temp_dir().join(format!("isobar-bench-{}-stores", std::process::id()));
     std::fs::create_dir_all(&dir)?;
-    let start = |program: &str, port: u16, config: &str, flag: &str| {
-        let (address, place) = (format!("127.0.0.1:{port}"), dir.join(port.to_string()));
-        std::fs::write(place.with_extension("yml"), config)?;
+
+    let start_server = |binary_flag: &str, port: u16, config: &str, flag: &str| {
+        let (address, base_path) = (format!("127.0.0.1:{port}"), dir.join(port.to_string()));
+        std::fs::write(base_path.with_extension("yml"), config)?;
         let args = [
-            format!("--config.file={}.yml", place.display()),
-            format!("--storage.tsdb.path={}", place.display()),
+            format!("--config.file={}.yml", base_path.display()),
+            format!("--storage.tsdb.path={}", base_path.display()),
             format!("--web.listen-address={address}"),
             flag.to_owned(),
         ];
         Server::start(
-            programs.get(program).with_context(|| format!("{program} is missing"))?,
+            binaries.get(binary_flag).with_context(|| format!("{binary_flag} is missing"))?,
             &args,
             &address,
             "/-/ready",
-            &place.with_extension("log"),
+            &base_path.with_extension("log"),
         )
     };
+
     let (ports, mut servers) = ([19391, 19392], Vec::new());
     for port in ports {
-        let server = start("--prometheus", port, "", "--web.enable-remote-write-receiver")?;
+        let server = start_server("--prometheus", port, "", "--web.enable-remote-write-receiver")?;
         let mut generator = Generator::new(&Shape { seed: port.into(), ..shape.clone() });
         while let Some(step) = generator.next_step() {
-            send(&server.address, "/api/v1/write", &[step], 4)?;
+            send_steps(&server.address, "/api/v1/write", &[step], 4)?;
         }
         servers.push(server);
     }
+
     let (first, step) = (shape.start_ms / 1_000, shape.interval_ms / 1_000);
-    let (last, mut all) = (first + shape.steps as i64 * step, Vec::new());
+    let (last, mut results) = (first + shape.steps as i64 * step, Vec::new());
     println!(
         "| steps | bytes: raw, pushed down | ms: raw, pushed down | largest relative difference |\n|---:|---:|---:|---:|"
     );
     for from in [last, first] {
-        let path =
-            format!("/api/v1/query_range?start={from}&end={last}&step={step}&query={}", encoded(QUERY));
-        let with = |pushdown: &str| {
+        let path = format!(
+            "/api/v1/query_range?start={from}&end={last}&step={step}&query={}",
+            percent_encode(QUERY)
+        );
+        let measure_with_pushdown = |pushdown: &str| {
             let regions = ports.map(|port| format!("{{name: r{port}, kind: prometheus, pushdown: {pushdown}, endpoints: ['http://127.0.0.1:{port}']}}"));
-            measure(
-                &start(
+            measure_query(
+                &start_server(
                     "--isobar",
                     19390,
                     &format!("isobar: {{federation: {{regions: [{}]}}}}", regions.join(", ")),
@@ -106,14 +115,17 @@ fn main() -> Result<()> {
                 runs,
             )
         };
-        let (raw, pushed, steps) = (with("never")?, with("exact")?, (last - from) / step + 1);
+
+        let (raw, pushed, steps) =
+            (measure_with_pushdown("never")?, measure_with_pushdown("exact")?, (last - from) / step + 1);
         ensure!(!raw.2.is_empty() && raw.2.keys().eq(pushed.2.keys()), "the results have different points");
         let difference =
             raw.2.values().zip(pushed.2.values()).map(|(a, b)| ((a - b) / a).abs()).fold(0.0, f64::max);
         println!("| {steps} | {}, {} | {:.0}, {:.0} | {difference:.1e} |", raw.0, pushed.0, raw.1, pushed.1);
-        all.push(json!({"steps": steps, "bytes": [raw.0, pushed.0], "ms": [raw.1, pushed.1], "difference": difference}));
+        results.push(json!({"steps": steps, "bytes": [raw.0, pushed.0], "ms": [raw.1, pushed.1], "difference": difference}));
     }
+
     drop(servers);
     std::fs::remove_dir_all(&dir)?;
-    Ok(std::fs::write(out, json!({"series": shape.series, "queries": all}).to_string())?)
+    Ok(std::fs::write(out, json!({"series": shape.series, "queries": results}).to_string())?)
 }

@@ -1,57 +1,60 @@
-//! Weeks of the same targets with churn. A request has an hour or more of each of its series, which takes a fraction of the time
-//! to send.
+//! Generates weeks of history for the same kind of targets, with churn. Each request holds an hour
+//! or more of each of its series, which is much faster to send than single scrapes.
 
-use super::{Noise, Request, SERIES_PER_TARGET, Series, Shape, make_series, put_varint};
+use super::{Request, SERIES_PER_TARGET, Series, Shape, Xorshift, make_series, put_varint};
 
-/// Samples of a series in a request.
-const STEPS: usize = 60;
-/// The share of the targets that is replaced in an hour. The first target stays.
+/// The number of samples per series in one request.
+const STEPS_PER_REQUEST: usize = 60;
+/// The fraction of targets replaced per hour. The first target is never replaced.
 const HOURLY_CHURN: f64 = 0.01;
 
-/// Yields one request for each target and 60 steps.
+/// An iterator whose items hold one request per target, covering the next 60 steps.
 pub struct HistoryGenerator {
     shape: Shape,
     targets: Vec<Vec<Series>>,
-    created: usize,
-    noise: Noise,
+    targets_created: usize,
+    rng: Xorshift,
     step: usize,
 }
 
 impl HistoryGenerator {
-    /// At its first step.
+    /// Creates a generator positioned at the first step.
     pub fn new(shape: &Shape) -> Self {
-        let mut new = Self {
+        let mut generator = Self {
             shape: shape.clone(),
             targets: Vec::new(),
-            created: 0,
-            noise: Noise(shape.seed | 1),
+            targets_created: 0,
+            rng: Xorshift(shape.seed | 1),
             step: 0,
         };
-        new.targets = (0..(shape.series / SERIES_PER_TARGET).max(1)).map(|_| new.target()).collect();
-        new
+        generator.targets =
+            (0..(shape.series / SERIES_PER_TARGET).max(1)).map(|_| generator.create_target()).collect();
+        generator
     }
 
-    /// Two of its gauges are metrics with one series per target.
-    fn target(&mut self) -> Vec<Series> {
-        self.created += 1;
+    /// Creates the series of a new target. Two of its gauges are renamed to get metrics with one
+    /// series per target.
+    fn create_target(&mut self) -> Vec<Series> {
+        self.targets_created += 1;
         let name = |number: usize| ["heap_bytes", "working_set_bytes"].get(number.checked_sub(40)?).copied();
         (0..SERIES_PER_TARGET)
-            .map(|number| make_series(self.created, number, name(number), &[], &mut self.noise))
+            .map(|number| make_series(self.targets_created, number, name(number), &[], &mut self.rng))
             .collect()
     }
 
-    fn request(&mut self, target: usize, steps: std::ops::Range<usize>) -> Request {
+    fn encode_request(&mut self, target: usize, steps: std::ops::Range<usize>) -> Request {
         let Shape { start_ms, interval_ms, .. } = self.shape;
         let scrape = |step: usize| {
-            let jitter = self.noise.next() % 4 * (target as u64 % 2);
+            let jitter = self.rng.next() % 4 * (target as u64 % 2);
             ((start_ms + step as i64 * interval_ms) as u64 + jitter, 1.0 + 0.5 * (step as f64 / 40.0).sin())
         };
         let scrapes: Vec<(u64, f64)> = steps.map(scrape).collect();
+
         let (mut raw, mut message) = (Vec::new(), Vec::new());
         for series in &mut self.targets[target] {
             message.clone_from(&series.labels);
             for (timestamp, load) in &scrapes {
-                series.advance(*load, &mut self.noise);
+                series.advance(*load, &mut self.rng);
                 let start = message.len();
                 message.extend_from_slice(&[0x12, 0, 0x09]);
                 message.extend_from_slice(&series.value.to_le_bytes());
@@ -59,10 +62,12 @@ impl HistoryGenerator {
                 put_varint(&mut message, *timestamp);
                 message[start + 1] = (message.len() - start - 2) as u8;
             }
+
             raw.push(0x0a);
             put_varint(&mut raw, message.len() as u64);
             raw.extend_from_slice(&message);
         }
+
         let body = snap::raw::Encoder::new().compress_vec(&raw).expect("a body is far below snappy's 4 GiB");
         Request { body, samples: (scrapes.len() * SERIES_PER_TARGET) as u64 }
     }
@@ -72,15 +77,17 @@ impl Iterator for HistoryGenerator {
     type Item = Vec<Request>;
 
     fn next(&mut self) -> Option<Vec<Request>> {
-        let steps =
-            Some(self.step..self.shape.steps.min(self.step + STEPS)).filter(|steps| !steps.is_empty())?;
+        let steps = Some(self.step..self.shape.steps.min(self.step + STEPS_PER_REQUEST))
+            .filter(|steps| !steps.is_empty())?;
         self.step = steps.end;
-        let hours = (STEPS as i64 * self.shape.interval_ms) as f64 / 3_600_000.0;
+
+        let hours = (STEPS_PER_REQUEST as i64 * self.shape.interval_ms) as f64 / 3_600_000.0;
         for target in 1..self.targets.len() {
-            if self.noise.unit() < HOURLY_CHURN * hours {
-                self.targets[target] = self.target();
+            if self.rng.next_fraction() < HOURLY_CHURN * hours {
+                self.targets[target] = self.create_target();
             }
         }
-        Some((0..self.targets.len()).map(|target| self.request(target, steps.clone())).collect())
+
+        Some((0..self.targets.len()).map(|target| self.encode_request(target, steps.clone())).collect())
     }
 }

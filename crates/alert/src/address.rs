@@ -13,19 +13,20 @@ pub struct EmailAddress {
     pub domain: String,
 }
 
-type Parsed<T> = Result<T, &'static str>;
+type ParseResult<T> = Result<T, &'static str>;
 
-/// The addresses of a list. Unlike Go, it allows line breaks around the list, which YAML blocks and templates leave.
-pub fn parse_addresses(text: &str) -> Parsed<Vec<EmailAddress>> {
+/// Parses a list of email addresses. Unlike Go, it allows line breaks around the list, which YAML
+/// blocks and templates leave behind.
+pub fn parse_addresses(text: &str) -> ParseResult<Vec<EmailAddress>> {
     let (mut parser, mut list) = (Parser(text.trim_ascii()), Vec::new());
-    parser.skip(&[' ', '\t', ',']);
+    parser.skip_chars(&[' ', '\t', ',']);
     loop {
-        parser.address(true, &mut list)?;
+        parser.parse_address(true, &mut list)?;
         parser.skip_comments()?;
-        if !parser.0.is_empty() && !parser.eat(',') {
+        if !parser.0.is_empty() && !parser.consume(',') {
             return Err("expected comma");
         }
-        parser.skip(&[' ', '\t', ',']);
+        parser.skip_chars(&[' ', '\t', ',']);
         if parser.0.is_empty() {
             return Ok(list);
         }
@@ -38,70 +39,73 @@ fn is_visible(c: char) -> bool {
     c.is_ascii_graphic() || !c.is_ascii()
 }
 
-fn is_atom(c: char) -> bool {
+fn is_atom_char(c: char) -> bool {
     is_visible(c) && !"()<>[]:;@\\,\"".contains(c)
 }
 
-/// Older versions of Go accept brackets in a display name.
-fn is_name(c: char) -> bool {
-    is_atom(c) || matches!(c, '[' | ']')
+/// Returns whether `c` may appear unquoted in a display name. Older versions of Go accept brackets
+/// there.
+fn is_display_name_char(c: char) -> bool {
+    is_atom_char(c) || matches!(c, '[' | ']')
 }
 
 fn is_dot_atom(text: &str) -> bool {
-    text.split('.').all(|part| !part.is_empty() && part.chars().all(is_atom))
+    text.split('.').all(|part| !part.is_empty() && part.chars().all(is_atom_char))
 }
 
-/// The text that is left.
+/// A parser that holds the remaining input.
 #[derive(Clone, Copy)]
 struct Parser<'a>(&'a str);
 
 impl<'a> Parser<'a> {
-    fn skip(&mut self, chars: &[char]) {
+    fn skip_chars(&mut self, chars: &[char]) {
         self.0 = self.0.trim_start_matches(chars);
     }
 
-    fn eat(&mut self, c: char) -> bool {
+    fn consume(&mut self, c: char) -> bool {
         self.0.strip_prefix(c).map(|rest| self.0 = rest).is_some()
     }
 
-    fn next(&mut self) -> Option<char> {
-        self.0.chars().next().filter(|c| self.eat(*c))
+    fn next_char(&mut self) -> Option<char> {
+        self.0.chars().next().filter(|c| self.consume(*c))
     }
 
-    /// Adds one address to `list`, or those of a group.
-    fn address(&mut self, may_be_group: bool, list: &mut Vec<EmailAddress>) -> Parsed<()> {
-        self.skip(SPACE);
+    /// Parses one address, or a group of addresses, into `list`.
+    fn parse_address(&mut self, may_be_group: bool, list: &mut Vec<EmailAddress>) -> ParseResult<()> {
+        self.skip_chars(SPACE);
         if self.0.is_empty() {
             return Err("no address");
         }
-        let mut bare = *self;
-        if let Ok(address) = bare.addr_spec() {
-            *self = bare;
-            self.skip(SPACE);
-            let name = if self.eat('(') { self.comment()? } else { String::new() };
+
+        let mut lookahead = *self;
+        if let Ok(address) = lookahead.parse_addr_spec() {
+            *self = lookahead;
+            self.skip_chars(SPACE);
+            let name = if self.consume('(') { self.parse_comment()? } else { String::new() };
             list.push(EmailAddress { name, ..address });
             return Ok(());
         }
-        let name = if self.0.starts_with('<') { String::new() } else { self.phrase()? };
-        if may_be_group && self.eat(':') {
-            return self.group(list);
+
+        let name = if self.0.starts_with('<') { String::new() } else { self.parse_phrase()? };
+        if may_be_group && self.consume(':') {
+            return self.parse_group(list);
         }
-        if !self.eat('<') {
+        if !self.consume('<') {
             return Err("missing '@' or angle-addr");
         }
-        list.push(EmailAddress { name, ..self.addr_spec()? });
-        if self.eat('>') { Ok(()) } else { Err("unclosed angle-addr") }
+        list.push(EmailAddress { name, ..self.parse_addr_spec()? });
+        if self.consume('>') { Ok(()) } else { Err("unclosed angle-addr") }
     }
 
-    fn group(&mut self, list: &mut Vec<EmailAddress>) -> Parsed<()> {
-        self.skip(SPACE);
-        if self.eat(';') {
+    fn parse_group(&mut self, list: &mut Vec<EmailAddress>) -> ParseResult<()> {
+        self.skip_chars(SPACE);
+        if self.consume(';') {
             return Ok(());
         }
         loop {
-            self.address(false, list)?;
+            self.parse_address(false, list)?;
             self.skip_comments()?;
-            match self.next() {
+            match self.next_char() {
                 Some(';') => return Ok(()),
                 Some(',') => {}
                 _ => return Err("expected comma"),
@@ -109,36 +113,38 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn addr_spec(&mut self) -> Parsed<EmailAddress> {
-        self.skip(SPACE);
-        let local = match self.0.starts_with('"').then(|| self.quoted()).transpose()? {
-            None => self.dot_atom()?.to_owned(),
+    fn parse_addr_spec(&mut self) -> ParseResult<EmailAddress> {
+        self.skip_chars(SPACE);
+        let local = match self.0.starts_with('"').then(|| self.parse_quoted_string()).transpose()? {
+            None => self.parse_dot_atom()?.to_owned(),
             Some(text) if text.is_empty() => return Err("empty quoted string in addr-spec"),
             Some(text) if is_dot_atom(&text) => text,
             Some(text) => format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")),
         };
-        if !self.eat('@') {
+
+        if !self.consume('@') {
             return Err("missing @ in addr-spec");
         }
-        self.skip(SPACE);
-        let domain = if self.eat('[') {
+        self.skip_chars(SPACE);
+        let domain = if self.consume('[') {
             let (literal, rest) = self.0.split_once(']').ok_or("unclosed domain-literal")?;
             literal.parse::<IpAddr>().map_err(|_| "invalid IP address in domain-literal")?;
             self.0 = rest;
             format!("[{literal}]")
         } else {
-            self.dot_atom()?.to_owned()
+            self.parse_dot_atom()?.to_owned()
         };
+
         Ok(EmailAddress { name: String::new(), local, domain })
     }
 
-    /// A display name: words up to the first character that cannot be part of one.
-    fn phrase(&mut self) -> Parsed<String> {
+    /// Parses a display name: words up to the first character that cannot be part of one.
+    fn parse_phrase(&mut self) -> ParseResult<String> {
         let mut words = Vec::new();
         loop {
             words.push(match self.0.chars().next() {
-                Some('"') => self.quoted()?,
-                Some(c) if is_name(c) => self.take(is_name).to_owned(),
+                Some('"') => self.parse_quoted_string()?,
+                Some(c) if is_display_name_char(c) => self.take_while(is_display_name_char).to_owned(),
                 _ if words.is_empty() => return Err("missing word in phrase"),
                 _ => return Ok(words.join(" ")),
             });
@@ -146,23 +152,23 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn take(&mut self, wanted: fn(char) -> bool) -> &'a str {
-        let (atom, rest) = self.0.split_at(self.0.find(|c| !wanted(c)).unwrap_or(self.0.len()));
+    fn take_while(&mut self, predicate: fn(char) -> bool) -> &'a str {
+        let (atom, rest) = self.0.split_at(self.0.find(|c| !predicate(c)).unwrap_or(self.0.len()));
         self.0 = rest;
         atom
     }
 
-    fn dot_atom(&mut self) -> Parsed<&'a str> {
-        Some(self.take(is_atom)).filter(|atom| is_dot_atom(atom)).ok_or("invalid string")
+    fn parse_dot_atom(&mut self) -> ParseResult<&'a str> {
+        Some(self.take_while(is_atom_char)).filter(|atom| is_dot_atom(atom)).ok_or("invalid string")
     }
 
-    fn quoted(&mut self) -> Parsed<String> {
-        self.eat('"');
+    fn parse_quoted_string(&mut self) -> ParseResult<String> {
+        self.consume('"');
         let mut text = String::new();
         loop {
-            let c = match self.next() {
+            let c = match self.next_char() {
                 Some('"') => return Ok(text),
-                Some('\\') => self.next(),
+                Some('\\') => self.next_char(),
                 other => other,
             };
             match c.ok_or("unclosed quoted-string")? {
@@ -172,13 +178,13 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// The words of a comment whose opening parenthesis has been read.
-    fn comment(&mut self) -> Parsed<String> {
+    /// Parses the words of a comment whose opening parenthesis has been consumed.
+    fn parse_comment(&mut self) -> ParseResult<String> {
         let (mut text, mut depth) = (String::new(), 1usize);
         loop {
-            let mut c = self.next().ok_or("misformatted parenthetical comment")?;
+            let mut c = self.next_char().ok_or("misformatted parenthetical comment")?;
             match c {
-                '\\' => c = self.next().unwrap_or(c),
+                '\\' => c = self.next_char().unwrap_or(c),
                 '(' => depth += 1,
                 ')' if depth == 1 => return Ok(text.split_ascii_whitespace().collect::<Vec<_>>().join(" ")),
                 ')' => depth -= 1,
@@ -188,11 +194,11 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn skip_comments(&mut self) -> Parsed<()> {
-        self.skip(SPACE);
-        while self.eat('(') {
-            self.comment()?;
-            self.skip(SPACE);
+    fn skip_comments(&mut self) -> ParseResult<()> {
+        self.skip_chars(SPACE);
+        while self.consume('(') {
+            self.parse_comment()?;
+            self.skip_chars(SPACE);
         }
         Ok(())
     }
@@ -203,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_are_parsed_as_by_go() {
+    fn address_lists_are_parsed_as_in_go() {
         for (text, expected) in [
             ("a@x,b@x,", "|a@x |b@x"),
             (" , ,a@x, , b@x \n", "|a@x |b@x"),
@@ -220,9 +226,11 @@ mod tests {
             ("\"a b\"@x, \"c\"@ x, d@[127.0.0.1]", "|\"a b\"@x |c@x |d@[127.0.0.1]"),
         ] {
             let list = parse_addresses(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-            let shown: Vec<_> = list.iter().map(|a| format!("{}|{}@{}", a.name, a.local, a.domain)).collect();
-            assert_eq!(shown.join(" "), expected);
+            let rendered: Vec<_> =
+                list.iter().map(|a| format!("{}|{}@{}", a.name, a.local, a.domain)).collect();
+            assert_eq!(rendered.join(" "), expected);
         }
+
         for text in [
             "",
             " , ",

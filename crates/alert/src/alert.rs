@@ -7,128 +7,139 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::{self, labels};
 
-/// Bytes of an alert's labels, with its link.
-const MAX_LABELS: usize = 64 << 10;
-/// The most bytes of an annotation; the rest is cut.
-pub(crate) const MAX_ANNOTATION: usize = 64 << 10;
-/// The most bytes of the note that follows a cut.
-const MAX_NOTE: usize = 80;
-/// The most bytes of all annotations of an alert; those beyond are left out.
-pub(crate) const MAX_ANNOTATIONS: usize = 256 << 10;
+/// The maximum size in bytes of an alert's labels and generator URL together.
+const MAX_LABELS_BYTES: usize = 64 << 10;
+/// The maximum size in bytes of one annotation; a longer one is truncated.
+pub(crate) const MAX_ANNOTATION_BYTES: usize = 64 << 10;
+/// The maximum size in bytes of the note appended to a truncated annotation.
+const MAX_TRUNCATION_NOTE_BYTES: usize = 80;
+/// The maximum total size in bytes of an alert's annotations; further ones are omitted.
+pub(crate) const MAX_TOTAL_ANNOTATION_BYTES: usize = 256 << 10;
 
-/// How an alert's end is to be read. A resend that only moves the end is not recorded, so the end in a record may be stale:
-/// this tells the next lease holder whether the alert was still firing.
+/// How to interpret an alert's end time. A resend that only extends the end time is not persisted,
+/// so the persisted value may be stale. From this state, the next lease holder can determine
+/// whether the alert was still firing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Expiry {
-    /// Just posted, or recorded by a version that recorded every resend.
+    /// The alert was just posted, or was persisted by a version that persisted every resend.
     #[default]
     Unknown,
-    /// It fires until its end; the value is the end that its record has.
+    /// The alert fires until its end time. The value is the persisted end time.
     Open(i64),
-    /// It fires until its end, which its sender keeps moving.
+    /// The alert fires until its end time, which its sender keeps extending.
     Renewed,
-    /// A rule of this cluster reported it as firing. Its end counts only while rules can be evaluated.
+    /// A rule of this cluster reported the alert as firing. Its end time applies only while rules
+    /// can be evaluated.
     Held,
-    /// It was resolved, or its end has passed.
+    /// The alert was resolved, or its end time has passed.
     Ended,
 }
 
 /// The evaluation that last established the state of a global alert.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Evidence {
-    /// Its evaluation time, ms.
+    /// The evaluation time in milliseconds.
     pub at: i64,
-    /// The regions that have returned data while the alert held.
+    /// The regions that have returned data while the alert was active.
     pub regions: BTreeSet<String>,
-    /// The regions that it lacked.
+    /// The regions that were missing from the evaluation.
     pub missing: BTreeSet<String>,
     /// False once a later evaluation has failed or lacked one of `regions`.
     pub is_current: bool,
 }
 
-/// An alert. Times in ms.
+/// An alert. All times are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Alert {
-    /// What it is known by.
+    /// The labels that identify the alert.
     #[serde(with = "labels")]
     pub labels: Labels,
-    /// Further information. Unlike labels, these may have empty values; see [`annotations`].
+    /// Additional information. Unlike labels, annotations may have empty values; see
+    /// [`build_annotations`].
     #[serde(serialize_with = "labels::serialize", deserialize_with = "encoding::annotations")]
     pub annotations: Labels,
-    /// Since when it fires.
+    /// The time at which the alert started firing.
     pub starts_at: i64,
-    /// When it ended, or counts as ended unless it comes again.
+    /// The time at which the alert ended, or will end unless it is resent.
     pub ends_at: i64,
-    /// When it last came, or since when it is as it says.
+    /// The time at which the alert was last received, or since which it has had this state.
     pub updated_at: i64,
-    /// Its end was not stated, but follows from `resolve_timeout`.
+    /// Whether `ends_at` was derived from `resolve_timeout` because the sender gave no end time.
     pub timeout: bool,
-    /// A link to where it comes from.
+    /// A link to the source of the alert.
     pub generator_url: String,
-    /// How `ends_at` is to be read.
+    /// How to interpret `ends_at`.
     #[serde(default)]
     pub expiry: Expiry,
-    /// The tenant whose rule or request raised it. Earlier versions do not state it; the label `tenant` then decides.
+    /// The tenant whose rule or request raised the alert. Earlier versions omit it; the label
+    /// `tenant` then applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
-    /// For an alert of a global rule. Earlier versions do not state it.
+    /// The evaluation behind an alert of a global rule. Earlier versions omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evidence: Option<Box<Evidence>>,
 }
 
 impl Alert {
-    /// Whether it has ended.
+    /// Returns whether the alert has ended by `now`.
     pub fn is_resolved(&self, now: i64) -> bool {
         self.ends_at <= now && self.expiry != Expiry::Held
     }
 
-    /// When an evaluation last found it in its state, ms. A resend does not change that.
+    /// Returns when an evaluation last confirmed the alert's state, in milliseconds. A resend does
+    /// not change it.
     pub(crate) fn confirmed_at(&self) -> i64 {
         self.evidence.as_ref().map_or(self.updated_at, |evidence| evidence.at)
     }
 
-    /// For how long a message about it is valid, ms.
-    pub(crate) fn validity(&self) -> i64 {
+    /// Returns how long the last update of the alert is valid, in milliseconds.
+    pub(crate) fn validity_ms(&self) -> i64 {
         self.ends_at.saturating_sub(self.updated_at)
     }
 
-    /// The alert with over-long annotations cut.
-    pub fn bounded(mut self) -> Self {
+    /// Returns the alert with oversized annotations truncated.
+    pub fn with_truncated_annotations(mut self) -> Self {
         let size: usize = self.annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
-        if size <= MAX_ANNOTATION {
+        if size <= MAX_ANNOTATION_BYTES {
             return self;
         }
-        let (mut kept, mut left) = (BTreeMap::new(), MAX_ANNOTATIONS);
+
+        let (mut kept, mut remaining) = (BTreeMap::new(), MAX_TOTAL_ANNOTATION_BYTES);
         for (name, value) in &self.annotations {
-            let most = MAX_ANNOTATION.min(left);
-            if name.len() > most {
+            let limit = MAX_ANNOTATION_BYTES.min(remaining);
+            if name.len() > limit {
                 continue;
             }
-            left -= name.len() + value.len().min(most - name.len());
-            // One that the sending node has cut exceeds the limit by its note.
-            if value.len() <= most
-                || value.len() <= most + MAX_NOTE && value.ends_with(&format!("the limit is {most})"))
+
+            remaining -= name.len() + value.len().min(limit - name.len());
+            // A value that the sending node already truncated exceeds the limit by its note.
+            if value.len() <= limit
+                || value.len() <= limit + MAX_TRUNCATION_NOTE_BYTES
+                    && value.ends_with(&format!("the limit is {limit})"))
             {
                 kept.insert(name.to_owned(), value.to_owned());
                 continue;
             }
-            let cut = &value[..value.floor_char_boundary(most)];
+
+            let truncated = &value[..value.floor_char_boundary(limit)];
             kept.insert(
                 name.to_owned(),
-                format!("{cut}… (cut: it has {} bytes, the limit is {most})", value.len()),
+                format!("{truncated}… (cut: it has {} bytes, the limit is {limit})", value.len()),
             );
         }
-        self.annotations = annotations(&kept).unwrap_or_default();
+
+        self.annotations = build_annotations(&kept).unwrap_or_default();
         self
     }
 
-    /// Upstream's number for its labels.
+    /// Returns the fingerprint of the alert's labels, as upstream computes it.
     pub fn fingerprint(&self) -> u64 {
         fingerprint(&self.labels)
     }
 
-    /// What is known after `other` came, which has the same labels. It may be older: the last word of a node that was replaced.
-    pub fn merged(self, other: Self) -> Self {
+    /// Merges an update with the same labels into this alert. `other` may be the older one, such as
+    /// the last update from a node that was replaced.
+    pub fn merge(self, other: Self) -> Self {
         let overlaps = other.ends_at > self.starts_at && other.ends_at < self.ends_at
             || other.starts_at > self.starts_at && other.starts_at < self.ends_at;
         let owner = other.owner.clone().or_else(|| self.owner.clone());
@@ -137,43 +148,45 @@ impl Alert {
         if !overlaps {
             return new;
         }
+
         new.starts_at = new.starts_at.min(old.starts_at);
         let (old_resolved, new_resolved) = (old.is_resolved(new.updated_at), new.is_resolved(new.updated_at));
-        let longer = if new_resolved { old_resolved } else { !old.timeout };
-        if longer && old.ends_at > new.ends_at {
+        let may_keep_old_end = if new_resolved { old_resolved } else { !old.timeout };
+        if may_keep_old_end && old.ends_at > new.ends_at {
             new.ends_at = old.ends_at;
         }
         new
     }
 
-    /// What is wrong with it, in upstream's words.
-    pub fn check(&self) -> Result<(), &'static str> {
+    /// Validates the alert, with upstream's error messages.
+    pub fn validate(&self) -> Result<(), &'static str> {
         if self.ends_at < self.starts_at {
             return Err("start time must be before end time");
         }
         if self.labels.is_empty() {
             return Err("at least one label pair required");
         }
-        if self.labels.as_bytes().len() + self.generator_url.len() > MAX_LABELS {
+        if self.labels.as_bytes().len() + self.generator_url.len() > MAX_LABELS_BYTES {
             return Err("the labels are longer than 64 KiB");
         }
         Ok(())
     }
 }
 
-/// The annotations of an alert, including those with empty values. Fails on an empty name.
-pub fn annotations(pairs: &BTreeMap<String, String>) -> Result<Labels, LabelError> {
+/// Builds the annotations of an alert, including those with empty values. Fails on an empty name.
+pub fn build_annotations(pairs: &BTreeMap<String, String>) -> Result<Labels, LabelError> {
     let mut bytes = Vec::new();
     pairs.iter().for_each(|(name, value)| model::labels::push_pair(&mut bytes, name, value));
     Labels::from_canonical(&bytes)
 }
 
-/// FNV-1a over names and values, each followed by a byte that is in no text: `LabelSet.Fingerprint`.
+/// Returns upstream's `LabelSet.Fingerprint`: FNV-1a over names and values, each followed by a byte
+/// that is invalid in UTF-8.
 pub fn fingerprint(labels: &Labels) -> u64 {
-    let mut sum = 14_695_981_039_346_656_037u64;
+    let mut hash = 14_695_981_039_346_656_037u64;
     let mut add = |bytes: &[u8]| {
         for byte in bytes {
-            sum = (sum ^ u64::from(*byte)).wrapping_mul(1_099_511_628_211);
+            hash = (hash ^ u64::from(*byte)).wrapping_mul(1_099_511_628_211);
         }
     };
     for (name, value) in labels {
@@ -182,7 +195,7 @@ pub fn fingerprint(labels: &Labels) -> u64 {
             add(&[255]);
         }
     }
-    sum
+    hash
 }
 
 #[cfg(test)]
@@ -211,20 +224,21 @@ mod tests {
             evidence: None,
             generator_url: String::new(),
         };
-        let span = |old: Alert, new: Alert| {
-            let merged = old.merged(new);
+        let merged_span = |old: Alert, new: Alert| {
+            let merged = old.merge(new);
             (merged.starts_at, merged.ends_at)
         };
-        assert_eq!(span(alert(10, 50, 20, false), alert(20, 60, 30, false)), (10, 60));
-        // A stated end counts for more than one that follows from a timeout.
-        assert_eq!(span(alert(10, 90, 20, true), alert(10, 60, 30, false)), (10, 60));
-        assert_eq!(span(alert(10, 90, 20, false), alert(10, 60, 30, false)), (10, 90));
-        // Resolved now.
-        assert_eq!(span(alert(10, 90, 20, false), alert(10, 30, 30, false)), (10, 30));
-        // Another episode.
-        assert_eq!(span(alert(10, 20, 20, false), alert(30, 60, 30, false)), (30, 60));
-        // Old news: that it fires, and of the episode before.
-        assert_eq!(span(alert(10, 30, 30, false), alert(10, 90, 20, false)), (10, 30));
-        assert_eq!(span(alert(30, 60, 30, false), alert(10, 20, 20, false)), (30, 60));
+
+        assert_eq!(merged_span(alert(10, 50, 20, false), alert(20, 60, 30, false)), (10, 60));
+        // An explicit end time takes precedence over one derived from the timeout.
+        assert_eq!(merged_span(alert(10, 90, 20, true), alert(10, 60, 30, false)), (10, 60));
+        assert_eq!(merged_span(alert(10, 90, 20, false), alert(10, 60, 30, false)), (10, 90));
+        // The update resolves the alert.
+        assert_eq!(merged_span(alert(10, 90, 20, false), alert(10, 30, 30, false)), (10, 30));
+        // The alert fires again after it has ended.
+        assert_eq!(merged_span(alert(10, 20, 20, false), alert(30, 60, 30, false)), (30, 60));
+        // Outdated updates: one that is still firing, and one from the previous firing period.
+        assert_eq!(merged_span(alert(10, 30, 30, false), alert(10, 90, 20, false)), (10, 30));
+        assert_eq!(merged_span(alert(30, 60, 30, false), alert(10, 20, 20, false)), (30, 60));
     }
 }

@@ -7,14 +7,14 @@ use model::Labels;
 
 use crate::alert::Alert;
 
-/// `map[string]string` with methods.
+/// Upstream's `template.KV`: a `map[string]string` with methods.
 pub(crate) static KV: Kind = Kind {
     name: "template.KV",
     underlying: "map[string]string",
     methods: &[
-        ("SortedPairs", &[], |kv, _| Ok(pairs(kv))),
-        ("Names", &[], |kv, _| Ok(part(&pairs(kv), "Name"))),
-        ("Values", &[], |kv, _| Ok(part(&pairs(kv), "Value"))),
+        ("SortedPairs", &[], |kv, _| Ok(sorted_pairs(kv))),
+        ("Names", &[], |kv, _| Ok(collect_pair_field(&sorted_pairs(kv), "Name"))),
+        ("Values", &[], |kv, _| Ok(collect_pair_field(&sorted_pairs(kv), "Value"))),
         ("Remove", &[Param::Of(&STRINGS)], |kv, args| {
             let mut entries = kv.entries().cloned().unwrap_or_default();
             for name in args[0].items().unwrap_or_default() {
@@ -22,23 +22,23 @@ pub(crate) static KV: Kind = Kind {
             }
             Ok(Value::map(&KV, entries))
         }),
-        ("String", &[], |kv, _| Ok(show_pairs(&pairs(kv)).into())),
+        ("String", &[], |kv, _| Ok(format_pairs(&sorted_pairs(kv)).into())),
     ],
-    show: Some(|kv| show_pairs(&pairs(kv))),
+    show: Some(|kv| format_pairs(&sorted_pairs(kv))),
     has_texts: true,
 };
 
-static PAIR: Kind = Kind::plain("template.Pair", false);
+static PAIR: Kind = Kind::without_methods("template.Pair", false);
 
 static PAIRS: Kind = Kind {
     name: "template.Pairs",
     underlying: "[]template.Pair",
     methods: &[
-        ("Names", &[], |pairs, _| Ok(part(pairs, "Name"))),
-        ("Values", &[], |pairs, _| Ok(part(pairs, "Value"))),
-        ("String", &[], |pairs, _| Ok(show_pairs(pairs).into())),
+        ("Names", &[], |pairs, _| Ok(collect_pair_field(pairs, "Name"))),
+        ("Values", &[], |pairs, _| Ok(collect_pair_field(pairs, "Value"))),
+        ("String", &[], |pairs, _| Ok(format_pairs(pairs).into())),
     ],
-    show: Some(show_pairs),
+    show: Some(format_pairs),
     has_texts: false,
 };
 
@@ -53,104 +53,110 @@ static TEXTS: Kind = Kind {
     has_texts: true,
 };
 
-static ALERT: Kind = Kind::plain("template.Alert", false);
-static SOME_ALERTS: Kind = Kind::plain("[]template.Alert", false);
+static ALERT: Kind = Kind::without_methods("template.Alert", false);
+static ALERT_SLICE: Kind = Kind::without_methods("[]template.Alert", false);
 
 static ALERTS: Kind = Kind {
     name: "template.Alerts",
     underlying: "[]template.Alert",
     methods: &[
-        ("Firing", &[], |alerts, _| Ok(with_status(alerts, "firing"))),
-        ("Resolved", &[], |alerts, _| Ok(with_status(alerts, "resolved"))),
+        ("Firing", &[], |alerts, _| Ok(filter_by_status(alerts, "firing"))),
+        ("Resolved", &[], |alerts, _| Ok(filter_by_status(alerts, "resolved"))),
     ],
     show: None,
     has_texts: false,
 };
 
-static DATA: Kind = Kind::plain("*template.Data", false);
+static DATA: Kind = Kind::without_methods("*template.Data", false);
 
-/// The pairs by name, `alertname` first.
-fn pairs(kv: &Value) -> Value {
+/// Returns the pairs of `kv` sorted by name, with `alertname` first.
+fn sorted_pairs(kv: &Value) -> Value {
     let mut entries: Vec<(&String, &Value)> = kv.entries().into_iter().flatten().collect();
     entries.sort_by_key(|(name, _)| (*name != "alertname", *name));
     let pair = |(name, value): (&String, &Value)| {
-        Value::record(&PAIR, vec![("Name", "Name", name.as_str().into()), ("Value", "Value", value.clone())])
+        Value::new_struct(
+            &PAIR,
+            vec![("Name", "Name", name.as_str().into()), ("Value", "Value", value.clone())],
+        )
     };
     Value::list(&PAIRS, entries.into_iter().map(pair).collect())
 }
 
-fn part(pairs: &Value, name: &str) -> Value {
+fn collect_pair_field(pairs: &Value, name: &str) -> Value {
     let items = pairs.items().unwrap_or_default();
     Value::list(&TEXTS, items.iter().filter_map(|pair| pair.field(name).cloned()).collect())
 }
 
-fn show_pairs(pairs: &Value) -> String {
+fn format_pairs(pairs: &Value) -> String {
     let text =
         |pair: &Value, name: &str| pair.field(name).and_then(Value::as_text).unwrap_or_default().to_owned();
     let items = pairs.items().unwrap_or_default().iter();
     items.map(|pair| format!("{}={}", text(pair, "Name"), text(pair, "Value"))).collect::<Vec<_>>().join(", ")
 }
 
-fn with_status(alerts: &Value, status: &str) -> Value {
-    let is = |alert: &&Value| alert.field("Status").and_then(Value::as_text) == Some(status);
-    Value::list(&SOME_ALERTS, alerts.items().unwrap_or_default().iter().filter(is).cloned().collect())
+fn filter_by_status(alerts: &Value, status: &str) -> Value {
+    let has_status = |alert: &&Value| alert.field("Status").and_then(Value::as_text) == Some(status);
+    Value::list(&ALERT_SLICE, alerts.items().unwrap_or_default().iter().filter(has_status).cloned().collect())
 }
 
-/// What a notification is about.
+/// The data with which the templates of a notification are rendered.
 #[derive(Clone, Debug)]
 pub struct TemplateData<'a> {
     /// The receiver's name.
     pub receiver: &'a str,
-    /// What the group's alerts have in common by the route.
+    /// The labels by which the route grouped the alerts.
     pub group_labels: &'a Labels,
     /// The route's labels, rendered.
     pub route_labels: &'a BTreeMap<String, String>,
-    /// Why somebody is told now.
+    /// The reason for the notification.
     pub reason: &'a str,
     /// The server's URL as seen from outside.
     pub external_url: &'a str,
-    /// The alerts.
+    /// The alerts of the notification.
     pub alerts: &'a [Alert],
-    /// What counts as now, ms.
+    /// The current time in milliseconds.
     pub now: i64,
-    /// Since when it is news, ms.
+    /// When the receiver was last notified about the group, or else when the first alert started,
+    /// in milliseconds.
     pub since: i64,
-    /// By what the service knows the message before, or empty.
-    pub message: &'a str,
+    /// The service's ID of the previous message, or empty.
+    pub previous_message_id: &'a str,
 }
 
 impl TemplateData<'_> {
-    /// Whether an alert still fires: `firing`, else `resolved`.
+    /// Returns `firing` if any alert still fires, and `resolved` otherwise.
     pub fn status(&self) -> &'static str {
         if self.alerts.iter().any(|alert| !alert.is_resolved(self.now)) { "firing" } else { "resolved" }
     }
 
-    /// What `.` is in templates. `more` are fields that only webhooks have.
-    pub fn value(&self, more: Vec<(&'static str, &'static str, Value)>) -> Value {
-        let kv = |labels: &Labels| Value::texts(&KV, labels);
+    /// Builds the value of `.` in templates. `extra_fields` are the fields that only webhooks have.
+    pub fn to_template_value(&self, extra_fields: Vec<(&'static str, &'static str, Value)>) -> Value {
+        let kv = |labels: &Labels| Value::string_map(&KV, labels);
         let alert = |alert: &Alert| {
             let resolved = alert.is_resolved(self.now);
-            let ends = if resolved { Time::from_ms(alert.ends_at) } else { Time::ZERO };
+            let ends_at = if resolved { Time::from_ms(alert.ends_at) } else { Time::ZERO };
             let fields = vec![
                 ("Status", "status", if resolved { "resolved" } else { "firing" }.into()),
                 ("Labels", "labels", kv(&alert.labels)),
                 ("Annotations", "annotations", kv(&alert.annotations)),
                 ("StartsAt", "startsAt", Value::Time(Time::from_ms(alert.starts_at))),
-                ("EndsAt", "endsAt", Value::Time(ends)),
+                ("EndsAt", "endsAt", Value::Time(ends_at)),
                 ("GeneratorURL", "generatorURL", alert.generator_url.as_str().into()),
                 ("Fingerprint", "fingerprint", format!("{:016x}", alert.fingerprint()).into()),
             ];
-            Value::record(&ALERT, fields)
+            Value::new_struct(&ALERT, fields)
         };
-        let common = |of: fn(&Alert) -> &Labels| -> Value {
+
+        let common = |labels_of: fn(&Alert) -> &Labels| -> Value {
             let Some((first, others)) = self.alerts.split_first() else {
                 return Value::map(&KV, BTreeMap::new());
             };
             let shared = |(name, value): &(&str, &str)| {
-                others.iter().all(|alert| of(alert).get(name).unwrap_or("") == *value)
+                others.iter().all(|alert| labels_of(alert).get(name).unwrap_or("") == *value)
             };
-            Value::texts(&KV, of(first).iter().filter(shared))
+            Value::string_map(&KV, labels_of(first).iter().filter(shared))
         };
+
         let route_labels = self.route_labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let mut fields = vec![
             ("Receiver", "receiver", quote_meta(self.receiver).into()),
@@ -160,15 +166,15 @@ impl TemplateData<'_> {
             ("GroupLabels", "groupLabels", kv(self.group_labels)),
             ("CommonLabels", "commonLabels", common(|alert| &alert.labels)),
             ("CommonAnnotations", "commonAnnotations", common(|alert| &alert.annotations)),
-            ("RouteLabels", "routeLabels", Value::texts(&KV, route_labels)),
+            ("RouteLabels", "routeLabels", Value::string_map(&KV, route_labels)),
             ("ExternalURL", "externalURL", self.external_url.into()),
         ];
-        fields.extend(more);
-        Value::record(&DATA, fields)
+        fields.extend(extra_fields);
+        Value::new_struct(&DATA, fields)
     }
 }
 
-/// `regexp.QuoteMeta`: the receiver stands so in links that filter.
+/// Go's `regexp.QuoteMeta`. The receiver name is escaped because links use it as a regex filter.
 fn quote_meta(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {

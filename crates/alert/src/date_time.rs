@@ -16,7 +16,8 @@ const LAYOUTS: [&str; 8] = [
 
 /// Parses a time of a posted alert or silence into milliseconds.
 pub fn parse_date_time(text: &str) -> Option<i64> {
-    let by_layout = || LAYOUTS.iter().find_map(|layout| Time::parse(layout, text).ok()).map(|time| time.ms());
+    let by_layout =
+        || LAYOUTS.iter().find_map(|layout| Time::parse(layout, text).ok()).map(|time| time.unix_ms());
     model::time::parse_rfc3339(text).or_else(by_layout)
 }
 

@@ -9,23 +9,26 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{HttpConfigYaml, Integration, Service};
 use crate::data::TemplateData;
 use crate::mail;
-use crate::notify::{Message, Request, RetryDecision, ServiceResponse, build, judge, named};
+use crate::notify::{
+    Message, Request, RetryDecision, ServiceResponse, accepted_message_id, build_message, classify_response,
+};
 use crate::redact::Redactor;
 use crate::state::Notification;
 use crate::state_store::{LeaseCheckedStore, LeaseState};
 use crate::templates::NotificationTemplates;
 
-/// How much longer than its timeout the transport may take: it may hold a status by then.
-const OVERRUN: Duration = Duration::from_secs(1);
-/// Pauses between attempts grow from the first to the second.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
+/// How long the transport may overrun its own timeout, because it may already have received a
+/// status by then.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+/// The initial and the maximum backoff between delivery attempts.
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 
-/// What is under way when the node stops may go on for so long.
-const GRACE: Duration = Duration::from_secs(5);
+/// How long an in-flight request may continue after the node begins to shut down.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
-/// Sends requests, as the `http_config` says.
+/// An HTTP client that sends notification requests with the settings of an `http_config`.
 pub trait Transport: Send + Sync {
-    /// Sends a request and reads the start of the answer, whatever its status, within `timeout`.
+    /// Sends a request and reads the start of the response, whatever its status, within `timeout`.
     fn send<'a>(
         &'a self,
         http: &'a HttpConfigYaml,
@@ -34,173 +37,184 @@ pub trait Transport: Send + Sync {
     ) -> BoxFuture<'a, Result<ServiceResponse, TransportFailure>>;
 }
 
-/// Why there is no answer.
+/// The error of a request that got no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransportFailure {
-    /// Worded for people; never shows more of the URL than its host.
+    /// A human-readable error. Shows no part of the URL other than the host.
     pub reason: String,
-    /// Whether the server may have got the request.
-    pub sent: bool,
+    /// Whether the server may have received the request.
+    pub may_have_arrived: bool,
 }
 
-/// What became of a notification.
+/// The outcome of all attempts to deliver a notification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DeliveryOutcome {
-    /// How often it was tried.
+    /// The number of delivery attempts.
     pub(crate) attempts: u32,
-    /// Why it was not delivered.
+    /// The delivery error, or `None` on success.
     pub(crate) error: Option<String>,
-    /// It may have arrived in spite of the error.
-    pub(crate) unclear: bool,
-    /// The service accepted it: the error is about the body of the response, or about a part that was left out.
-    pub(crate) accepted: bool,
-    /// Nobody will know: the node does the alerting no longer, or stopped meanwhile.
-    pub(crate) abandoned: bool,
-    /// By what the service knows the message, where it says so.
-    pub(crate) message: String,
+    /// Whether the notification may have arrived in spite of the error.
+    pub(crate) may_have_arrived: bool,
+    /// Whether the service accepted the notification. The error then concerns the response body or
+    /// an omitted part of the message.
+    pub(crate) is_accepted: bool,
+    /// Whether the delivery was abandoned without a known outcome, because the node lost the
+    /// alerting lease or stopped.
+    pub(crate) is_abandoned: bool,
+    /// The ID that the service assigned to the message, or empty if it returned none.
+    pub(crate) message_id: String,
 }
 
 impl DeliveryOutcome {
-    /// Whether the service has the notification.
+    /// Whether the service received and accepted the notification.
     pub(crate) fn is_delivered(&self) -> bool {
-        self.error.is_none() || self.accepted
+        self.error.is_none() || self.is_accepted
     }
 }
 
-/// A notification between its attempts.
-struct Progress {
-    /// What is still to be sent.
+/// The state of a delivery that is carried over from one attempt to the next.
+struct DeliveryProgress {
+    /// The part of the message that remains to be sent.
     message: Message,
-    /// By what the service knows the message.
-    name: String,
+    /// The ID that the service assigned to the message.
+    message_id: String,
     redactor: Redactor,
 }
 
-/// How a notification is delivered.
-pub(crate) struct DeliveryAttempt<'a> {
+/// A notification to deliver to one integration, with its deadline and retry policy.
+pub(crate) struct DeliveryJob<'a> {
     pub(crate) notification: &'a Notification,
     pub(crate) receiver: &'a str,
     pub(crate) integration: &'a Integration,
-    pub(crate) texts: &'a Arc<NotificationTemplates>,
+    pub(crate) templates: &'a Arc<NotificationTemplates>,
     /// Set if the receiver is in a tenant's own configuration.
     pub(crate) tenant: Option<&'a Arc<crate::TenantConfig>>,
-    /// Until when it is tried, ms.
-    pub(crate) until: i64,
-    /// It is not tried again when it may have arrived.
-    pub(crate) once: bool,
-    /// This node does the alerting no longer.
-    pub(crate) over: &'a CancellationToken,
+    /// The time at which retries stop, in ms.
+    pub(crate) deadline: i64,
+    /// Whether to skip retries once the notification may have arrived.
+    pub(crate) at_most_once: bool,
+    /// Cancelled when this node loses the alerting lease.
+    pub(crate) lease_lost: &'a CancellationToken,
 }
 
-/// What deliveries share.
+/// The dependencies that all deliveries of a dispatcher share.
 pub(crate) struct DeliveryContext {
     pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) memory: Arc<LeaseCheckedStore>,
+    pub(crate) store: Arc<LeaseCheckedStore>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) external_url: String,
     pub(crate) stop: CancellationToken,
 }
 
-/// What an attempt came to, and whether the message may have arrived when it failed.
-type Attempt = (RetryDecision, bool);
+/// The decision after one attempt, and whether the message may have arrived although the attempt
+/// failed.
+type AttemptResult = (RetryDecision, bool);
 
 impl DeliveryContext {
-    /// Delivers a notification, with as many attempts as it takes and there is time for.
-    pub(crate) async fn deliver(&self, errand: &DeliveryAttempt<'_>) -> DeliveryOutcome {
+    /// Delivers a notification, retrying until it succeeds, fails permanently or reaches the
+    /// deadline.
+    pub(crate) async fn deliver_with_retries(&self, job: &DeliveryJob<'_>) -> DeliveryOutcome {
         let failed = |attempts, error: String| DeliveryOutcome {
             attempts,
             error: Some(error),
             ..DeliveryOutcome::default()
         };
-        let mut progress = match self.build(errand).await {
+        let mut progress = match self.prepare_message(job).await {
             Ok(progress) => progress,
             Err(error) => return failed(0, error),
         };
-        let (mut pause, mut attempts) = (PAUSES.0, 0);
+
+        let (mut backoff, mut attempts) = (BACKOFF_RANGE.0, 0);
         loop {
-            let (verdict, unclear) = match self.memory.right().await {
+            let (decision, may_have_arrived) = match self.store.check_lease().await {
                 LeaseState::Lost => {
                     let error = "another node holds the alerting lease".into();
-                    return DeliveryOutcome { abandoned: true, ..failed(attempts, error) };
+                    return DeliveryOutcome { is_abandoned: true, ..failed(attempts, error) };
                 }
-                LeaseState::Unknown if errand.once => {
+                LeaseState::Unknown if job.at_most_once => {
                     let error = "no quorum is reachable, and the notification must not be sent twice";
-                    (RetryDecision::Again(None, error.into()), false)
+                    (RetryDecision::Retry(None, error.into()), false)
                 }
                 LeaseState::Held | LeaseState::Unknown => {
                     attempts += 1;
                     tokio::select! {
-                        attempt = self.attempt(errand, &mut progress) => attempt,
-                        () = self.abandoned(errand.over) => {
-                            return DeliveryOutcome { unclear: true, abandoned: true, ..failed(attempts, "the node stopped".into()) };
+                        attempt = self.attempt_delivery(job, &mut progress) => attempt,
+                        () = self.wait_until_abandoned(job.lease_lost) => {
+                            return DeliveryOutcome { may_have_arrived: true, is_abandoned: true, ..failed(attempts, "the node stopped".into()) };
                         }
                     }
                 }
             };
+
             let redact = |error: String| progress.redactor.redact(&error);
-            let (after, error) = match verdict {
+            let (retry_after_ms, error) = match decision {
                 RetryDecision::Done => {
                     return DeliveryOutcome {
                         attempts,
-                        message: progress.name,
+                        message_id: progress.message_id,
                         ..DeliveryOutcome::default()
                     };
                 }
                 RetryDecision::Unconfirmed(error) => {
-                    return DeliveryOutcome { accepted: true, ..failed(attempts, redact(error)) };
+                    return DeliveryOutcome { is_accepted: true, ..failed(attempts, redact(error)) };
                 }
                 RetryDecision::Failed(error) => {
-                    return DeliveryOutcome { unclear, ..failed(attempts, redact(error)) };
+                    return DeliveryOutcome { may_have_arrived, ..failed(attempts, redact(error)) };
                 }
-                RetryDecision::Again(after, error) => (after, redact(error)),
+                RetryDecision::Retry(retry_after_ms, error) => (retry_after_ms, redact(error)),
             };
-            if unclear && errand.once {
-                return DeliveryOutcome { unclear, ..failed(attempts, error) };
+
+            if may_have_arrived && job.at_most_once {
+                return DeliveryOutcome { may_have_arrived, ..failed(attempts, error) };
             }
             if attempts == 1 {
-                tracing::warn!(receiver = %errand.receiver, integration = %errand.integration.name, %error, "notification was not taken by the receiver; will retry");
+                tracing::warn!(receiver = %job.receiver, integration = %job.integration.name, %error, "notification was not taken by the receiver; will retry");
             }
-            let wait = pause.max(Duration::from_millis(after.unwrap_or(0).max(0).unsigned_abs()));
-            if wait >= self.left(errand) {
+
+            let wait = backoff.max(Duration::from_millis(retry_after_ms.unwrap_or(0).max(0).unsigned_abs()));
+            if wait >= self.time_until_deadline(job) {
                 return DeliveryOutcome {
-                    unclear,
+                    may_have_arrived,
                     ..failed(attempts, format!("{error} ({attempts} attempts)"))
                 };
             }
+
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                () = errand.over.cancelled() => return DeliveryOutcome { abandoned: true, ..failed(attempts, error) },
-                () = self.stop.cancelled() => return DeliveryOutcome { unclear, ..failed(attempts, error) },
+                () = job.lease_lost.cancelled() => return DeliveryOutcome { is_abandoned: true, ..failed(attempts, error) },
+                () = self.stop.cancelled() => return DeliveryOutcome { may_have_arrived, ..failed(attempts, error) },
             }
-            pause = (pause * 3 / 2).min(PAUSES.1);
+            backoff = (backoff * 3 / 2).min(BACKOFF_RANGE.1);
         }
     }
 
-    /// Waits until nobody waits for an answer any more.
-    async fn abandoned(&self, over: &CancellationToken) {
+    /// Waits until the lease is lost, or until the grace period after a shutdown has passed.
+    async fn wait_until_abandoned(&self, lease_lost: &CancellationToken) {
         let stopped = async {
             self.stop.cancelled().await;
-            tokio::time::sleep(GRACE).await;
+            tokio::time::sleep(SHUTDOWN_GRACE).await;
         };
         tokio::select! {
             () = stopped => {}
-            () = over.cancelled() => {}
+            () = lease_lost.cancelled() => {}
         }
     }
 
-    /// The time until nobody tries any more.
-    fn left(&self, errand: &DeliveryAttempt<'_>) -> Duration {
-        let left = errand.until - self.clock.now_ms();
-        Duration::from_millis(u64::try_from(left).unwrap_or(0))
+    /// Returns the time until the deadline of `job`, or zero if it has passed.
+    fn time_until_deadline(&self, job: &DeliveryJob<'_>) -> Duration {
+        let remaining_ms = job.deadline - self.clock.now_ms();
+        Duration::from_millis(u64::try_from(remaining_ms).unwrap_or(0))
     }
 
-    /// Renders the texts on a thread of its own: that may take a while, and secrets are read from files.
-    async fn build(&self, errand: &DeliveryAttempt<'_>) -> Result<Progress, String> {
-        let (notification, integration) = (errand.notification.clone(), errand.integration.clone());
-        let (texts, receiver) = (Arc::clone(errand.texts), errand.receiver.to_owned());
+    /// Builds the message on a blocking thread, because templates can be slow and secrets are read
+    /// from files.
+    async fn prepare_message(&self, job: &DeliveryJob<'_>) -> Result<DeliveryProgress, String> {
+        let (notification, integration) = (job.notification.clone(), job.integration.clone());
+        let (templates, receiver) = (Arc::clone(job.templates), job.receiver.to_owned());
         let external_url = self.external_url.clone();
-        let work = move || {
-            let mut told = TemplateData {
+
+        let render_message = move || {
+            let mut data = TemplateData {
                 receiver: &receiver,
                 group_labels: &notification.group.1,
                 route_labels: &notification.route_labels,
@@ -209,60 +223,78 @@ impl DeliveryContext {
                 alerts: &notification.alerts,
                 now: notification.now,
                 since: notification.since,
-                message: &notification.message,
+                previous_message_id: &notification.previous_message_id,
             };
-            let (route_labels, error) = crate::route_labels::render(&texts, &told);
+            let (route_labels, error) = crate::route_labels::render_skipping_failures(&templates, &data);
             if let Some(error) = error {
                 tracing::error!(%receiver, %error, "failed to render a route label; it is left out");
             }
-            told.route_labels = &route_labels;
-            let message = build(&integration, &told, &notification.key.group, &texts)?;
-            Ok(Progress { message, name: String::new(), redactor: Redactor::of(&integration.service) })
+            data.route_labels = &route_labels;
+
+            let message = build_message(&integration, &data, &notification.key.group, &templates)?;
+            Ok(DeliveryProgress {
+                message,
+                message_id: String::new(),
+                redactor: Redactor::for_service(&integration.service),
+            })
         };
-        tokio::task::spawn_blocking(work).await.map_err(|error| format!("rendering failed: {error}"))?
+
+        tokio::task::spawn_blocking(render_message)
+            .await
+            .map_err(|error| format!("rendering failed: {error}"))?
     }
 
-    /// Says all that there is to say, once.
-    async fn attempt(&self, errand: &DeliveryAttempt<'_>, progress: &mut Progress) -> Attempt {
+    /// Makes one delivery attempt: sends the email, or the remaining requests of the message in
+    /// order.
+    async fn attempt_delivery(
+        &self,
+        job: &DeliveryJob<'_>,
+        progress: &mut DeliveryProgress,
+    ) -> AttemptResult {
         let mut message = progress.message.clone();
-        let integration = errand.integration;
-        let most = integration.timeout.map_or(Duration::MAX, |ms| Duration::from_millis(ms.unsigned_abs()));
-        let timeout = most.min(self.left(errand)).max(Duration::from_secs(1));
+        let integration = job.integration;
+        let max_timeout =
+            integration.timeout.map_or(Duration::MAX, |ms| Duration::from_millis(ms.unsigned_abs()));
+        let timeout = max_timeout.min(self.time_until_deadline(job)).max(Duration::from_secs(1));
+
         if let (Message::Mail(mail), Service::Email(email)) = (&message, &integration.service) {
-            let firewall = errand.tenant.map(|own| own.firewall.clone()).unwrap_or_default();
-            return mail::send(email, mail, &firewall, timeout).await;
+            let firewall = job.tenant.map(|tenant| tenant.firewall.clone()).unwrap_or_default();
+            return mail::send_email(email, mail, &firewall, timeout).await;
         }
-        let mut answer = None;
+
+        let mut previous_response = None;
         loop {
-            let request = match message.next(answer.as_ref()) {
+            let request = match message.next_request(previous_response.as_ref()) {
                 Ok(Some(request)) => request,
                 Ok(None) => return (RetryDecision::Done, false),
-                Err(verdict) => return (verdict, false),
+                Err(decision) => return (decision, false),
             };
             progress.redactor.add_request(&request);
-            // Whatever the transport does.
-            let sent = errand.tenant.map_or(&self.transport, |own| &own.transport).send(
+
+            // The timeout is enforced here too, in case the transport ignores it.
+            let sending = job.tenant.map_or(&self.transport, |tenant| &tenant.transport).send(
                 &integration.http,
                 &request,
                 timeout,
             );
-            let reply = match tokio::time::timeout(timeout + OVERRUN, sent).await {
-                Ok(Ok(reply)) => reply,
-                Ok(Err(error)) => return (RetryDecision::Again(None, error.reason), error.sent),
+            let response = match tokio::time::timeout(timeout + TIMEOUT_MARGIN, sending).await {
+                Ok(Ok(response)) => response,
+                Ok(Err(error)) => return (RetryDecision::Retry(None, error.reason), error.may_have_arrived),
                 Err(_) => {
                     let error = format!("no response within {} s", timeout.as_secs_f64());
-                    return (RetryDecision::Again(None, error), true);
+                    return (RetryDecision::Retry(None, error), true);
                 }
             };
-            reply.credentials.iter().for_each(|value| progress.redactor.add_header(value.expose()));
-            match judge(&integration.service, &reply) {
+
+            response.credentials.iter().for_each(|value| progress.redactor.add_header(value.expose()));
+            match classify_response(&integration.service, &response) {
                 RetryDecision::Done => {
-                    progress.name = named(&integration.service, &reply);
+                    progress.message_id = accepted_message_id(&integration.service, &response);
                     if matches!(message, Message::Http(_)) {
                         // A request that was accepted is not repeated when a later one fails.
                         progress.message = message.clone();
                     }
-                    answer = Some(reply);
+                    previous_response = Some(response);
                 }
                 other => return (other, false),
             }

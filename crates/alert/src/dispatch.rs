@@ -21,64 +21,70 @@ use crate::config::Config;
 use crate::deliver::DeliveryContext;
 use crate::manager::{AlertingDependencies, GlobalAlerts, HoldPredicate};
 use crate::metrics::{Metrics, StateLabel};
-use crate::notification::{Fallbacks, tell};
+use crate::notification::{Fallbacks, send_notification};
 use crate::silence::SilenceState;
 use crate::state::{QuorumSpan, RecordChange, State};
 use crate::state_store::{AlertStateStore, LeaseCheckedStore, LeaseLost, PendingChanges};
 use crate::templates::NotificationTemplates;
 
-/// While there are alerts, their expiry is checked this often.
-const EXPIRY_CHECK: Duration = Duration::from_secs(1);
-/// Old things are forgotten this often.
-const CLEANING: Duration = Duration::from_secs(60);
-/// For so long notifications wait until it is written down that they are sent.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// How long a node that stops waits until its last changes are written.
-const FAREWELL: Duration = Duration::from_secs(3);
-/// A client may come again after this long.
-pub(crate) const RETRY: Duration = Duration::from_secs(2);
+/// The interval at which alerts are checked for expiry, while there are any.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which outdated state is removed.
+const GC_INTERVAL: Duration = Duration::from_secs(60);
+/// How long notifications and API requests wait for state changes to be persisted.
+const PERSIST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a node that shuts down waits for its last changes to be persisted.
+const FINAL_PERSIST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay after which a client should retry a request that failed as unavailable.
+pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(2);
 
-/// A configuration in force.
+/// The Alertmanager configuration that is in effect, with its templates.
 pub(crate) struct ActiveConfig {
     pub(crate) config: Config,
-    pub(crate) texts: Arc<NotificationTemplates>,
+    pub(crate) templates: Arc<NotificationTemplates>,
 }
 
 impl ActiveConfig {
-    /// The templates for a route.
-    pub(crate) fn templates(&self, route: &str) -> &Arc<NotificationTemplates> {
-        self.config.tenants.of_route(route).map_or(&self.texts, |own| &own.templates)
+    /// Returns the templates for a route: its tenant's if the tenant has its own configuration,
+    /// otherwise the operator's.
+    pub(crate) fn templates_for_route(&self, route: &str) -> &Arc<NotificationTemplates> {
+        self.config.tenants.tenant_config_for_route(route).map_or(&self.templates, |tenant| &tenant.templates)
     }
 }
 
-/// What changes together, since groups are known by the routes of the configuration.
+/// The alerting state and its configuration. They change together, because groups are identified by
+/// the configuration's routes.
 pub(crate) struct DispatcherCore {
     pub(crate) state: State,
     pub(crate) loaded: Arc<ActiveConfig>,
 }
 
+/// The part of a dispatcher that its loop, its deliveries and API requests share.
 pub(crate) struct DispatcherShared {
     pub(crate) core: Arc<tokio::sync::Mutex<DispatcherCore>>,
-    /// The latest configuration; `core` follows when it is used next.
+    /// The latest configuration. `core` adopts it the next time it is used.
     pub(crate) loaded: Mutex<Arc<ActiveConfig>>,
-    pub(crate) courier: DeliveryContext,
+    pub(crate) delivery: DeliveryContext,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Metrics,
-    pub(crate) stands: Fallbacks,
+    pub(crate) fallbacks: Fallbacks,
     pub(crate) quorum: Mutex<QuorumSpan>,
-    pub(crate) hold: Mutex<HoldPredicate>,
+    pub(crate) hold_predicate: Mutex<HoldPredicate>,
     pub(crate) global: Mutex<GlobalAlerts>,
-    /// Whether this node does the alerting.
-    pub(crate) here: watch::Sender<bool>,
-    /// It does not, and the state is a copy of this node's replica, to be shown while there is no quorum.
+    /// Whether this node holds the alerting lease.
+    pub(crate) holds_lease: watch::Sender<bool>,
+    /// Whether the state was loaded from this node's replica, without the lease, to serve reads
+    /// while there is no quorum.
     pub(crate) shows_replica: AtomicBool,
-    /// Something may be due earlier than was thought.
+    /// Wakes the dispatch loop after a change that may have made a group due earlier.
     pub(crate) changed: Notify,
-    /// It has the alerts of the cluster, which the gauges describe, and not the built-in ones of this node.
-    of_cluster: bool,
+    /// Whether this dispatcher handles the cluster's alerts, which the gauges describe, rather than
+    /// this node's built-in alerts.
+    is_cluster_dispatcher: bool,
     started: AtomicBool,
-    /// Changes between the state and `unsaved`: they must outlive a caller that gives up.
-    encoded: Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
+    /// Changes taken from the state but not yet moved to `unsaved`. They are kept here so that a
+    /// cancelled caller does not lose them.
+    encoded_changes: Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     unsaved: PendingChanges,
     tasks: TaskTracker,
     #[cfg(feature = "seeded_bugs")]
@@ -87,235 +93,269 @@ pub(crate) struct DispatcherShared {
 
 impl DispatcherShared {
     pub(crate) fn new(
-        around: &AlertingDependencies,
-        memory: Arc<dyn AlertStateStore>,
+        dependencies: &AlertingDependencies,
+        store: Arc<dyn AlertStateStore>,
         metrics: Metrics,
-        of_cluster: bool,
+        is_cluster_dispatcher: bool,
     ) -> Arc<Self> {
-        let courier = DeliveryContext {
-            transport: Arc::clone(&around.transport),
-            memory: Arc::new(LeaseCheckedStore::new(memory, Arc::clone(&around.clock))),
-            clock: Arc::clone(&around.clock),
-            external_url: around.external_url.clone(),
+        let delivery = DeliveryContext {
+            transport: Arc::clone(&dependencies.transport),
+            store: Arc::new(LeaseCheckedStore::new(store, Arc::clone(&dependencies.clock))),
+            clock: Arc::clone(&dependencies.clock),
+            external_url: dependencies.external_url.clone(),
             stop: CancellationToken::new(),
         };
-        let loaded = Arc::new(ActiveConfig { config: Config::nobody(), texts: Arc::default() });
+        let loaded =
+            Arc::new(ActiveConfig { config: Config::without_receivers(), templates: Arc::default() });
+
         Arc::new(Self {
             core: Arc::new(DispatcherCore { state: State::default(), loaded: Arc::clone(&loaded) }.into()),
             loaded: Mutex::new(loaded),
-            courier,
-            clock: Arc::clone(&around.clock),
+            delivery,
+            clock: Arc::clone(&dependencies.clock),
             metrics,
-            stands: Fallbacks::default(),
+            fallbacks: Fallbacks::default(),
             quorum: Mutex::default(),
-            hold: Mutex::new(Arc::new(|_, _| false)),
+            hold_predicate: Mutex::new(Arc::new(|_, _| false)),
             global: Mutex::default(),
-            here: watch::Sender::new(false),
+            holds_lease: watch::Sender::new(false),
             shows_replica: AtomicBool::new(false),
             changed: Notify::new(),
-            of_cluster,
+            is_cluster_dispatcher,
             started: AtomicBool::new(false),
-            encoded: Mutex::default(),
+            encoded_changes: Mutex::default(),
             unsaved: PendingChanges::default(),
             tasks: TaskTracker::new(),
             #[cfg(feature = "seeded_bugs")]
-            unlogged: around.unlogged,
+            unlogged: dependencies.unlogged,
         })
     }
 
-    /// Begins to run, unless it has.
+    /// Starts the dispatch loop, unless it is already running.
     pub(crate) fn start(self: &Arc<Self>) {
         if !self.started.swap(true, Ordering::Relaxed) {
-            self.tasks.spawn(run(Arc::clone(self)));
+            self.tasks.spawn(run_dispatcher(Arc::clone(self)));
         }
     }
 
-    pub(crate) fn is_here(&self) -> bool {
-        *self.here.borrow()
+    pub(crate) fn has_lease(&self) -> bool {
+        *self.holds_lease.borrow()
     }
 
-    /// Runs `work` on the state, with the time. Once begun, it is finished even if the caller gives up.
+    /// Runs `work` on the state on a blocking thread, passing the current time. Once started,
+    /// `work` completes even if the caller is cancelled.
     pub(crate) async fn with_core<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &mut DispatcherCore, i64) -> T + Send + 'static,
     ) -> T {
         let (shared, mut core) = (Arc::clone(self), Arc::clone(&self.core).lock_owned().await);
-        let done = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let (loaded, now) = (Arc::clone(&shared.loaded.lock()), shared.clock.now_ms());
             if !Arc::ptr_eq(&loaded, &core.loaded) {
-                // Each configuration of the operator comes with its own templates.
-                if Arc::ptr_eq(&loaded.texts, &core.loaded.texts) {
-                    let before = Arc::clone(&core.loaded);
-                    core.state.reroute_tenants(&before.config, &loaded.config, now);
+                // A new operator configuration always comes with new templates, so identical
+                // templates mean that only the tenants have changed.
+                if Arc::ptr_eq(&loaded.templates, &core.loaded.templates) {
+                    let previous = Arc::clone(&core.loaded);
+                    core.state.reroute_tenants(&previous.config, &loaded.config, now);
                 } else {
-                    core.state.reroute(&loaded.config, now);
+                    core.state.reroute_alerts(&loaded.config, now);
                 }
                 core.loaded = loaded;
             }
             work(&shared, &mut core, now)
         });
-        match done.await.map_err(tokio::task::JoinError::try_into_panic) {
+
+        match task.await.map_err(tokio::task::JoinError::try_into_panic) {
             Ok(value) => value,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            // The runtime shuts down, and drops this task too.
+            // The runtime is shutting down and will drop this task too.
             Err(Err(_)) => std::future::pending().await,
         }
     }
 
-    fn changes(&self, state: &mut State) -> Vec<RecordChange> {
+    fn take_state_changes(&self, state: &mut State) -> Vec<RecordChange> {
         #[cfg(feature = "seeded_bugs")]
         if self.unlogged {
-            // What has changed, but for what became of notifications: a bug.
+            // Seeded bug: omits the outcomes of notifications from the changes.
             let is_outcome = |(key, value): &RecordChange| {
                 key.starts_with(b"known/") || key.starts_with(b"sending/") && value.is_none()
             };
-            return state.changes().into_iter().filter(|change| !is_outcome(change)).collect();
+            return state.take_changes().into_iter().filter(|change| !is_outcome(change)).collect();
         }
-        state.changes()
+        state.take_changes()
     }
 
-    /// Returns when everything that has changed so far is safe.
-    async fn save(self: &Arc<Self>) -> Result<(), LeaseLost> {
+    /// Persists all changes made so far. Returns once they are durable.
+    async fn persist_changes(self: &Arc<Self>) -> Result<(), LeaseLost> {
         let encode = |shared: &Self, core: &mut DispatcherCore, _| {
-            let changes = shared.is_here().then(|| shared.changes(&mut core.state)).ok_or(LeaseLost)?;
+            let changes =
+                shared.has_lease().then(|| shared.take_state_changes(&mut core.state)).ok_or(LeaseLost)?;
             let mut changes = BTreeMap::from_iter(changes);
-            shared.encoded.lock().append(&mut changes);
+            shared.encoded_changes.lock().append(&mut changes);
             Ok(())
         };
         self.with_core(encode).await?;
-        self.unsaved.write(&*self.courier.memory, || std::mem::take(&mut *self.encoded.lock())).await
+        self.unsaved
+            .write_all(&*self.delivery.store, || std::mem::take(&mut *self.encoded_changes.lock()))
+            .await
     }
 
-    /// As [`DispatcherShared::save`], for somebody who waits for an answer.
-    pub(crate) async fn saved(self: &Arc<Self>) -> Result<(), Failure> {
-        match tokio::time::timeout(PATIENCE, self.save()).await {
+    /// Calls [`DispatcherShared::persist_changes`] with a timeout, and converts its errors for a
+    /// waiting client.
+    pub(crate) async fn persist_with_timeout(self: &Arc<Self>) -> Result<(), Failure> {
+        match tokio::time::timeout(PERSIST_TIMEOUT, self.persist_changes()).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(LeaseLost)) => {
-                Err(Failure::unavailable("another node now holds the alerting lease", RETRY))
+                Err(Failure::unavailable("another node now holds the alerting lease", RETRY_AFTER))
             }
-            Err(_) => Err(Failure::unavailable("alerting state cannot be persisted at the moment", RETRY)),
+            Err(_) => {
+                Err(Failure::unavailable("alerting state cannot be persisted at the moment", RETRY_AFTER))
+            }
         }
     }
 
-    /// Stops. What is being sent has a few seconds to arrive; then another node may do the alerting.
+    /// Stops the dispatcher. Gives in-flight notifications a few seconds to finish, then releases
+    /// the lease.
     pub(crate) async fn shutdown(self: &Arc<Self>) {
-        self.courier.stop.cancel();
+        self.delivery.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;
-        let last = async {
-            self.save().await?;
-            self.with_core(|_, core, now| core.state.record_ends(now)).await;
-            self.save().await
+
+        let final_persist = async {
+            self.persist_changes().await?;
+            self.with_core(|_, core, now| core.state.record_alert_ends(now)).await;
+            self.persist_changes().await
         };
-        if self.is_here() && !matches!(tokio::time::timeout(FAREWELL, last).await, Ok(Ok(()))) {
+        if self.has_lease()
+            && !matches!(tokio::time::timeout(FINAL_PERSIST_TIMEOUT, final_persist).await, Ok(Ok(())))
+        {
             tracing::warn!("failed to persist the last changes of the alerting state");
         }
-        self.courier.memory.give_back().await;
+
+        self.delivery.store.release_lease().await;
     }
 }
 
-/// Does the alerting whenever this node has the right to.
-async fn run(shared: Arc<DispatcherShared>) {
-    let (stop, memory) = (&shared.courier.stop, &shared.courier.memory);
+/// Runs the dispatcher whenever this node holds the alerting lease, until shutdown.
+async fn run_dispatcher(shared: Arc<DispatcherShared>) {
+    let (stop, store) = (&shared.delivery.stop, &shared.delivery.store);
     loop {
         let records = tokio::select! {
-            records = memory.begin() => records,
+            records = store.acquire_lease() => records,
             () = stop.cancelled() => return,
         };
-        shared.encoded.lock().clear();
+        shared.encoded_changes.lock().clear();
         shared.unsaved.clear().await;
-        shared.with_core(|shared, core, now| begin(shared, core, records, now)).await;
-        let over = CancellationToken::new();
+        shared.with_core(|shared, core, now| on_lease_acquired(shared, core, records, now)).await;
+
+        let lease_lost = CancellationToken::new();
         tokio::select! {
-            LeaseLost = work(&shared, &over) => {}
-            () = memory.ended() => {}
-            // What is under way may end, and is written down.
+            LeaseLost = dispatch_until_lease_lost(&shared, &lease_lost) => {}
+            () = store.wait_for_lease_loss() => {}
+            // In-flight deliveries may finish, and their outcomes are persisted.
             () = stop.cancelled() => return,
         }
-        over.cancel();
-        let end = |shared: &DispatcherShared, core: &mut DispatcherCore, _| {
-            shared.here.send_replace(false);
+
+        lease_lost.cancel();
+        let drop_state = |shared: &DispatcherShared, core: &mut DispatcherCore, _| {
+            shared.holds_lease.send_replace(false);
             core.state = State::default();
         };
-        shared.with_core(end).await;
-        shared.metrics.here.set(0);
+        shared.with_core(drop_state).await;
+        shared.metrics.holds_lease.set(0);
         tracing::info!("another node holds the alerting lease");
     }
 }
 
 impl DispatcherCore {
-    /// Makes the state that of `records`.
-    pub(crate) fn restore(&mut self, records: Vec<(Vec<u8>, Vec<u8>)>, now: i64) {
+    /// Replaces the state with the one decoded from `records`. Logs and skips unreadable records.
+    pub(crate) fn restore_state(&mut self, records: Vec<(Vec<u8>, Vec<u8>)>, now: i64) {
         let errors;
-        (self.state, errors) = State::remembered(records);
+        (self.state, errors) = State::from_records(records);
         for error in errors {
             tracing::error!(%error, "failed to read an alerting state record; skipping it");
         }
-        self.state.take_over(&self.loaded.config, now);
+        self.state.resume_after_takeover(&self.loaded.config, now);
     }
 }
 
-/// Goes on from what is remembered.
-fn begin(shared: &DispatcherShared, core: &mut DispatcherCore, records: Vec<(Vec<u8>, Vec<u8>)>, now: i64) {
-    core.restore(records, now);
-    // Resends before now went to another node.
+/// Resumes from the persisted `records` after this node has acquired the lease.
+fn on_lease_acquired(
+    shared: &DispatcherShared,
+    core: &mut DispatcherCore,
+    records: Vec<(Vec<u8>, Vec<u8>)>,
+    now: i64,
+) {
+    core.restore_state(records, now);
+    // Until now, resent alerts went to another node, so expiry must start counting again.
     *shared.quorum.lock() = QuorumSpan::default();
-    shared.here.send_replace(true);
+    shared.holds_lease.send_replace(true);
     shared.shows_replica.store(false, Ordering::Relaxed);
-    if shared.of_cluster {
-        shared.metrics.here.set(1);
+    if shared.is_cluster_dispatcher {
+        shared.metrics.holds_lease.set(1);
         let (alerts, silences) = (core.state.alerts.len(), core.state.silences.len());
         tracing::info!(alerts, silences, "this node acquired the alerting lease");
     }
 }
 
-/// Wakes when a group is due, and now and then to clean up.
-async fn work(shared: &Arc<DispatcherShared>, over: &CancellationToken) -> LeaseLost {
-    let mut cleaned = Instant::now();
-    let mut before = i64::MIN;
+/// Flushes groups when they are due and removes outdated state periodically, until the lease is
+/// lost.
+async fn dispatch_until_lease_lost(
+    shared: &Arc<DispatcherShared>,
+    lease_lost: &CancellationToken,
+) -> LeaseLost {
+    let mut last_gc = Instant::now();
+    let mut previous_now = i64::MIN;
     loop {
-        let cleans = cleaned.elapsed() >= CLEANING;
-        if cleans {
-            cleaned = Instant::now();
+        let is_gc_due = last_gc.elapsed() >= GC_INTERVAL;
+        if is_gc_due {
+            last_gc = Instant::now();
         }
+
         let step = move |shared: &DispatcherShared,
                          DispatcherCore { state, loaded }: &mut DispatcherCore,
                          now: i64| {
-            let began = Instant::now();
-            if before > now {
-                state.turn_back(&loaded.config, now);
+            let started = Instant::now();
+            if previous_now > now {
+                state.rewind_future_timestamps(&loaded.config, now);
             }
+
             let quorum = *shared.quorum.lock();
-            state.expire(&loaded.config, quorum, now);
+            state.expire_alerts(&loaded.config, quorum, now);
             state.set_standby(&shared.global.lock().standby);
-            let is_held = Arc::clone(&shared.hold.lock());
+            let is_held = Arc::clone(&shared.hold_predicate.lock());
             let notifications = state.flush_unless_held(&loaded.config, now, &|alert| is_held(alert, now));
-            if cleans {
-                state.clean(now);
+
+            if is_gc_due {
+                state.collect_garbage(now);
             }
-            if shared.of_cluster {
-                measure(&shared.metrics, state, now);
+            if shared.is_cluster_dispatcher {
+                update_gauges(&shared.metrics, state, now);
             }
+
             let until = |next: i64| Duration::from_millis(u64::try_from(next - now).unwrap_or(0));
-            let wake = began + state.next_flush().map_or(CLEANING, |next| until(next).min(EXPIRY_CHECK));
-            (notifications, Arc::clone(loaded), now, wake, began.elapsed())
+            let wake = started
+                + state.next_flush().map_or(GC_INTERVAL, |next| until(next).min(EXPIRY_CHECK_INTERVAL));
+            (notifications, Arc::clone(loaded), now, wake, started.elapsed())
         };
-        let (notifications, loaded, now, wake, took) = shared.with_core(step).await;
-        before = now;
-        let written = match tokio::time::timeout(PATIENCE, shared.save()).await {
+
+        let (notifications, loaded, now, wake, step_duration) = shared.with_core(step).await;
+        previous_now = now;
+        let is_persisted = match tokio::time::timeout(PERSIST_TIMEOUT, shared.persist_changes()).await {
             Ok(Ok(())) => true,
             Ok(Err(LeaseLost)) => return LeaseLost,
             Err(_) => false,
         };
+
         for notification in notifications {
-            let (shared, loaded, over) = (Arc::clone(shared), Arc::clone(&loaded), over.clone());
-            shared
-                .tasks
-                .clone()
-                .spawn(async move { tell(&shared, &loaded, &notification, written, &over).await });
+            let (shared, loaded, lease_lost) = (Arc::clone(shared), Arc::clone(&loaded), lease_lost.clone());
+            shared.tasks.clone().spawn(async move {
+                send_notification(&shared, &loaded, &notification, is_persisted, &lease_lost).await
+            });
         }
+
         // A step scans all alerts: however often they change, steps take at most half of a core.
-        tokio::time::sleep(took.min(EXPIRY_CHECK)).await;
+        tokio::time::sleep(step_duration.min(EXPIRY_CHECK_INTERVAL)).await;
         tokio::select! {
             () = tokio::time::sleep_until(wake) => {}
             () = shared.changed.notified() => {}
@@ -323,12 +363,12 @@ async fn work(shared: &Arc<DispatcherShared>, over: &CancellationToken) -> Lease
     }
 }
 
-fn measure(metrics: &Metrics, state: &State, now: i64) {
+fn update_gauges(metrics: &Metrics, state: &State, now: i64) {
     metrics.groups.set(state.groups.len() as i64);
     let firing = state.alerts.values().filter(|alert| !alert.is_resolved(now)).count();
     metrics.alerts.get_or_create(&StateLabel { state: "active" }).set(firing as i64);
-    for silence in [SilenceState::Pending, SilenceState::Active, SilenceState::Expired] {
-        let count = state.silences.values().filter(|other| other.state(now) == silence).count();
-        metrics.silences.get_or_create(&StateLabel { state: silence.as_str() }).set(count as i64);
+    for silence_state in [SilenceState::Pending, SilenceState::Active, SilenceState::Expired] {
+        let count = state.silences.values().filter(|silence| silence.state(now) == silence_state).count();
+        metrics.silences.get_or_create(&StateLabel { state: silence_state.as_str() }).set(count as i64);
     }
 }

@@ -1,6 +1,6 @@
 //! Counts and logs the alerts that are dropped.
 
-use model::text::{beginning, shortened};
+use model::text::{first_chars, truncate_for_message};
 use model::{Labels, LogLimit};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -10,15 +10,15 @@ use tokio::time::Instant;
 /// Why an alert was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropReason {
-    /// It can never be accepted.
+    /// The alert failed validation and can never be accepted.
     Invalid,
-    /// It was new, and the table of alerts is full.
+    /// The alert was new, and the alert table was full.
     TableFull,
-    /// It was resolved, and gave way to a new one in the full table.
+    /// The alert was resolved, and was evicted from the full table to make room for a new one.
     Evicted,
-    /// Too many alerts of rules wait for the lease holder.
+    /// Too many alerts from rules were queued for the lease holder.
     QueueFull,
-    /// It was new, and its tenant has reached `max_alerts`.
+    /// The alert was new, and its tenant had reached `max_alerts`.
     TenantLimit,
 }
 
@@ -39,14 +39,14 @@ impl DropCounters {
         Self(REASONS.map(|reason| (family.get_or_create_owned(&[("reason", reason)]), LogLimit::default())))
     }
 
-    pub(crate) fn add(&self, reason: DropReason, alerts: &[Labels], error: &str) {
+    pub(crate) fn count_and_log(&self, reason: DropReason, alerts: &[Labels], error: &str) {
         let Some(example) = alerts.first() else { return };
-        let (counter, limit) = &self.0[reason as usize];
+        let (counter, log_limit) = &self.0[reason as usize];
         counter.inc_by(alerts.len() as u64);
-        if let Some(count) = limit.due(alerts.len(), Instant::now().into_std()) {
-            let label = |name| shortened(example.get(name).unwrap_or_default());
+        if let Some(count) = log_limit.record_and_take_if_due(alerts.len(), Instant::now().into_std()) {
+            let label = |name| truncate_for_message(example.get(name).unwrap_or_default());
             let (alertname, tenant) = (label("alertname"), label("tenant"));
-            let (reason, error) = (REASONS[reason as usize], beginning(error, 300));
+            let (reason, error) = (REASONS[reason as usize], first_chars(error, 300));
             tracing::warn!(count, reason, error, alertname, tenant, "alerts were dropped");
         }
     }

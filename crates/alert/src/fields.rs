@@ -1,8 +1,9 @@
 //! Typed reader of one YAML mapping: each method consumes a key, and any remaining key is an unknown field. Errors are
 //! collected with line and column.
 //!
-//! As in go-yaml, `null` is the zero value of a string, number or boolean, and so replaces a default. Only for what
-//! Alertmanager keeps in a pointer, list or map does it mean the same as an absent key.
+//! As in go-yaml, `null` is the zero value of a string, number or boolean, and so replaces a
+//! default. It means the same as an absent key only for fields that Alertmanager stores in a
+//! pointer, list or map.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,25 +16,26 @@ use model::time::parse_duration;
 
 use crate::config::MASK;
 
-/// What all mappings of a file share.
+/// The state that the readers of all mappings in one file share: the base directory, errors and
+/// warnings.
 #[derive(Default)]
 pub(crate) struct Reader {
     /// Relative paths are relative to this directory.
     pub(crate) dir: PathBuf,
     decoder: RefCell<Decoder>,
-    not_active: RefCell<Vec<String>>,
+    inactive_settings: RefCell<Vec<String>>,
     warnings: RefCell<Vec<String>>,
 }
 
 impl Reader {
-    /// Relative paths are relative to `dir`.
+    /// Creates a reader that resolves relative paths against `dir`.
     pub(crate) fn new(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), ..Self::default() }
     }
 
-    /// A mapping.
-    pub(crate) fn fields<'n>(&'n self, node: &'n Node, kind: &'static str) -> MappingReader<'n> {
-        let pairs = self.decoder.borrow_mut().pairs(node, kind);
+    /// Returns a reader for the mapping `node`. `kind` is the Go type name that errors show.
+    pub(crate) fn mapping_reader<'n>(&'n self, node: &'n Node, kind: &'static str) -> MappingReader<'n> {
+        let pairs = self.decoder.borrow_mut().mapping_pairs(node, kind);
         MappingReader {
             reader: self,
             node,
@@ -42,58 +44,60 @@ impl Reader {
         }
     }
 
-    /// Everything that is wrong.
-    pub(crate) fn finish(self) -> Vec<String> {
+    /// Consumes the reader and returns all collected errors.
+    pub(crate) fn into_errors(self) -> Vec<String> {
         self.decoder.into_inner().finish()
     }
 
-    /// What is accepted but has no effect yet.
-    pub(crate) fn take_not_active(&self) -> Vec<String> {
-        self.not_active.take()
+    /// Removes and returns the settings that were accepted but have no effect yet.
+    pub(crate) fn take_inactive_settings(&self) -> Vec<String> {
+        self.inactive_settings.take()
     }
 
-    /// Mistakes that do not stop the file from loading.
+    /// Removes and returns the warnings: mistakes that do not stop the file from loading.
     pub(crate) fn take_warnings(&self) -> Vec<String> {
         self.warnings.take()
     }
 
-    pub(crate) fn warn(&self, node: &Node, message: impl std::fmt::Display) {
+    pub(crate) fn report_warning_at(&self, node: &Node, message: impl std::fmt::Display) {
         self.warnings.borrow_mut().push(format!("{}:{}: {message}", node.line, node.column));
     }
 
-    pub(crate) fn not_active(&self, what: impl Into<String>) {
-        self.not_active.borrow_mut().push(what.into());
+    pub(crate) fn record_inactive_setting(&self, setting: impl Into<String>) {
+        self.inactive_settings.borrow_mut().push(setting.into());
     }
 }
 
-/// One mapping that is being read.
+/// A reader for one YAML mapping, which tracks the keys that were consumed.
 pub(crate) struct MappingReader<'n> {
     pub(crate) reader: &'n Reader,
     pub(crate) node: &'n Node,
     kind: &'static str,
+    /// Each key, its value, and whether the key has been consumed.
     pairs: Vec<(&'n Node, &'n Node, bool)>,
 }
 
 impl<'n> MappingReader<'n> {
-    /// The value of `key`, even if it is null.
-    fn value(&mut self, key: &str) -> Option<&'n Node> {
+    /// Consumes `key` and returns its value, even if it is null.
+    fn take_value(&mut self, key: &str) -> Option<&'n Node> {
         let pair = self.pairs.iter_mut().find(|(name, ..)| name.text() == Some(key))?;
         pair.2 = true;
         Some(pair.1)
     }
 
-    /// The value of `key`, unless it is absent or null.
+    /// Consumes `key` and returns its value, unless it is absent or null.
     pub(crate) fn get(&mut self, key: &str) -> Option<&'n Node> {
-        self.value(key).filter(|value| value.kind != Kind::Null)
+        self.take_value(key).filter(|value| value.kind != Kind::Null)
     }
 
     /// Whether `key` is present with the value null.
     pub(crate) fn is_null(&mut self, key: &str) -> bool {
-        self.value(key).is_some_and(|value| value.kind == Kind::Null)
+        self.take_value(key).is_some_and(|value| value.kind == Kind::Null)
     }
 
-    /// The value of `key`, or the mapping if the key is absent.
-    fn position(&self, key: &str) -> &'n Node {
+    /// Returns the node at which errors about `key` are reported: its value, or the mapping if the
+    /// key is absent.
+    fn error_position(&self, key: &str) -> &'n Node {
         self.pairs
             .iter()
             .find(|(name, ..)| name.text() == Some(key))
@@ -101,173 +105,178 @@ impl<'n> MappingReader<'n> {
     }
 
     /// Reports an error at `key`.
-    pub(crate) fn error(&self, key: &str, message: impl std::fmt::Display) {
-        self.error_at(self.position(key), message);
+    pub(crate) fn report_error(&self, key: &str, message: impl std::fmt::Display) {
+        self.report_error_at(self.error_position(key), message);
     }
 
     /// Reports a mistake at `key` that does not stop the file from loading.
-    pub(crate) fn warn(&self, key: &str, message: impl std::fmt::Display) {
-        self.reader.warn(self.position(key), message);
+    pub(crate) fn report_warning(&self, key: &str, message: impl std::fmt::Display) {
+        self.reader.report_warning_at(self.error_position(key), message);
     }
 
-    /// Notes a problem with a node.
-    pub(crate) fn error_at(&self, node: &Node, message: impl std::fmt::Display) {
-        self.reader.decoder.borrow_mut().error(node, message);
+    /// Reports an error at `node`.
+    pub(crate) fn report_error_at(&self, node: &Node, message: impl std::fmt::Display) {
+        self.reader.decoder.borrow_mut().record_error(node, message);
     }
 
-    /// Reports what no method took.
-    pub(crate) fn finish(self) {
+    /// Reports every key that was not consumed as an unknown field.
+    pub(crate) fn report_unknown_keys(self) {
         let mut decoder = self.reader.decoder.borrow_mut();
         for (key, ..) in self.pairs.iter().filter(|(.., used)| !used) {
-            decoder.unknown(key, self.kind);
+            decoder.record_unknown_field(key, self.kind);
         }
     }
 
-    /// A mapping inside a node.
-    pub(crate) fn inner(&self, node: &'n Node, kind: &'static str) -> MappingReader<'n> {
-        self.reader.fields(node, kind)
+    /// Returns a reader for the nested mapping `node`.
+    pub(crate) fn nested_reader(&self, node: &'n Node, kind: &'static str) -> MappingReader<'n> {
+        self.reader.mapping_reader(node, kind)
     }
 
-    /// A mapping as value of `key`.
-    pub(crate) fn section(&mut self, key: &str, kind: &'static str) -> Option<MappingReader<'n>> {
-        self.get(key).map(|node| self.reader.fields(node, kind))
+    /// Returns a reader for the mapping under `key`, unless it is absent or null.
+    pub(crate) fn read_section(&mut self, key: &str, kind: &'static str) -> Option<MappingReader<'n>> {
+        self.get(key).map(|node| self.reader.mapping_reader(node, kind))
     }
 
-    /// The items of a list.
-    pub(crate) fn list(&mut self, key: &str) -> Option<&'n [Node]> {
-        self.get(key).map(|node| self.reader.decoder.borrow_mut().items(node, "[]interface {}"))
+    /// Reads the items of the list under `key`.
+    pub(crate) fn read_list(&mut self, key: &str) -> Option<&'n [Node]> {
+        self.get(key).map(|node| self.reader.decoder.borrow_mut().list_items(node, "[]interface {}"))
     }
 
-    /// The entries of a mapping.
-    pub(crate) fn pairs(&mut self, key: &str) -> &'n [(Node, Node)] {
-        self.get(key)
-            .map_or(&[], |node| self.reader.decoder.borrow_mut().pairs(node, "map[string]interface {}"))
+    /// Reads the entries of the mapping under `key`.
+    pub(crate) fn read_pairs(&mut self, key: &str) -> &'n [(Node, Node)] {
+        self.get(key).map_or(&[], |node| {
+            self.reader.decoder.borrow_mut().mapping_pairs(node, "map[string]interface {}")
+        })
     }
 
-    /// A string; null is the empty one.
-    pub(crate) fn text(&mut self, key: &str) -> Option<String> {
-        self.value(key).map(|node| self.reader.decoder.borrow_mut().text(node))
+    /// Reads a string. Null is the empty string.
+    pub(crate) fn read_string(&mut self, key: &str) -> Option<String> {
+        self.take_value(key).map(|node| self.reader.decoder.borrow_mut().string(node))
     }
 
-    /// A string, unless it is empty or null.
-    pub(crate) fn non_empty(&mut self, key: &str) -> Option<String> {
-        self.text(key).filter(|text| !text.is_empty())
+    /// Reads a string. Returns `None` if it is absent, empty or null.
+    pub(crate) fn read_non_empty(&mut self, key: &str) -> Option<String> {
+        self.read_string(key).filter(|text| !text.is_empty())
     }
 
-    /// The path of a file.
-    pub(crate) fn path(&mut self, key: &str) -> Option<PathBuf> {
-        self.non_empty(key).map(|path| self.reader.dir.join(path))
+    /// Reads a file path, and resolves a relative one against [`Reader::dir`].
+    pub(crate) fn read_path(&mut self, key: &str) -> Option<PathBuf> {
+        self.read_non_empty(key).map(|path| self.reader.dir.join(path))
     }
 
     /// Warns if `text` is not a valid template. Alertmanager parses it only for a notification, so the file must load.
     pub(crate) fn check_template(&self, key: &str, name: &str, text: &str) {
-        if let Err(error) = crate::templates::check(text) {
-            self.warn(key, format!("{name} will fail to render: {error}"));
+        if let Err(error) = crate::templates::check_syntax(text) {
+            self.report_warning(key, format!("{name} will fail to render: {error}"));
         }
     }
 
-    /// A template.
-    pub(crate) fn template(&mut self, key: &str) -> Option<String> {
-        self.text(key).inspect(|text| self.check_template(key, key, text))
+    /// Reads a template, and warns if its syntax is invalid.
+    pub(crate) fn read_template(&mut self, key: &str) -> Option<String> {
+        self.read_string(key).inspect(|text| self.check_template(key, key, text))
     }
 
-    /// A mapping whose values are templates.
-    pub(crate) fn template_map(&mut self, key: &str) -> BTreeMap<String, String> {
-        let templates = self.text_map(key);
+    /// Reads a mapping whose values are templates, and warns of invalid ones.
+    pub(crate) fn read_template_map(&mut self, key: &str) -> BTreeMap<String, String> {
+        let templates = self.read_string_map(key);
         templates.iter().for_each(|(name, text)| self.check_template(key, &format!("{key}.{name}"), text));
         templates
     }
 
-    /// A list of texts.
-    pub(crate) fn texts(&mut self, key: &str) -> Option<Vec<String>> {
-        self.get(key).map(|node| self.reader.decoder.borrow_mut().strings(node))
+    /// Reads a list of strings.
+    pub(crate) fn read_strings(&mut self, key: &str) -> Option<Vec<String>> {
+        self.get(key).map(|node| self.reader.decoder.borrow_mut().string_list(node))
     }
 
-    /// A mapping of texts.
-    pub(crate) fn text_map(&mut self, key: &str) -> BTreeMap<String, String> {
-        self.get(key).map(|node| self.reader.decoder.borrow_mut().texts(node)).unwrap_or_default()
+    /// Reads a mapping whose values are strings.
+    pub(crate) fn read_string_map(&mut self, key: &str) -> BTreeMap<String, String> {
+        self.get(key).map(|node| self.reader.decoder.borrow_mut().string_map(node)).unwrap_or_default()
     }
 
-    /// An optional boolean: null is the same as absent.
-    pub(crate) fn bool(&mut self, key: &str) -> Option<bool> {
+    /// Reads an optional boolean. Null is the same as absent.
+    pub(crate) fn read_bool(&mut self, key: &str) -> Option<bool> {
         self.get(key).map(|node| self.reader.decoder.borrow_mut().bool(node))
     }
 
-    /// A boolean with a default; null is false.
-    pub(crate) fn bool_or(&mut self, key: &str, default: bool) -> bool {
+    /// Reads a boolean, or returns `default` if the key is absent. Null is false.
+    pub(crate) fn read_bool_or(&mut self, key: &str, default: bool) -> bool {
         if default && self.is_null(key) {
-            self.warn(key, format!("{key} has no value, which means false"));
+            self.report_warning(key, format!("{key} has no value, which means false"));
         }
-        self.value(key).map_or(default, |node| self.reader.decoder.borrow_mut().bool(node))
+        self.take_value(key).map_or(default, |node| self.reader.decoder.borrow_mut().bool(node))
     }
 
-    /// An integer, 0 if absent.
-    pub(crate) fn int(&mut self, key: &str) -> i64 {
+    /// Reads an integer, or returns 0 if the key is absent.
+    pub(crate) fn read_int(&mut self, key: &str) -> i64 {
         self.get(key).map_or(0, |node| self.reader.decoder.borrow_mut().int(node))
     }
 
-    /// An optional Prometheus duration in ms: null is the same as absent.
-    pub(crate) fn duration(&mut self, key: &str) -> Option<i64> {
+    /// Reads an optional Prometheus duration, in ms. Null is the same as absent.
+    pub(crate) fn read_duration(&mut self, key: &str) -> Option<i64> {
         self.get(key)?;
-        let text = self.text(key)?;
+        let text = self.read_string(key)?;
         match parse_duration(&text) {
             Ok(ms) => Some(ms),
             Err(error) => {
-                self.error(key, error);
+                self.report_error(key, error);
                 None
             }
         }
     }
 
-    /// A `time.Duration` in ms; null is 0.
-    pub(crate) fn go_duration(&mut self, key: &str) -> Option<i64> {
-        self.value(key).map(|node| self.reader.decoder.borrow_mut().go_duration(node))
+    /// Reads a Go `time.Duration`, in ms. Null is 0.
+    pub(crate) fn read_go_duration(&mut self, key: &str) -> Option<i64> {
+        self.take_value(key).map(|node| self.reader.decoder.borrow_mut().go_duration(node))
     }
 
-    /// A `time.Duration` in ms, if it is positive.
-    pub(crate) fn timeout(&mut self, key: &str) -> Option<i64> {
-        self.go_duration(key).filter(|ms| *ms > 0)
+    /// Reads a Go `time.Duration`, in ms. Returns `None` unless it is positive.
+    pub(crate) fn read_timeout(&mut self, key: &str) -> Option<i64> {
+        self.read_go_duration(key).filter(|ms| *ms > 0)
     }
 
-    /// An optional `http` or `https` URL: null is the same as absent.
-    pub(crate) fn url(&mut self, key: &str) -> Option<String> {
+    /// Reads an optional `http` or `https` URL. Null is the same as absent.
+    pub(crate) fn read_url(&mut self, key: &str) -> Option<String> {
         self.get(key)?;
-        let text = self.text(key)?;
+        let text = self.read_string(key)?;
         if let Err(error) = check_url(&text) {
-            self.error(key, error);
+            self.report_error(key, error);
         }
         Some(text)
     }
 
-    /// A URL with a default, which null removes.
-    pub(crate) fn url_or(&mut self, key: &str, default: &str) -> Option<String> {
-        self.url(key).or_else(|| (!self.is_null(key)).then(|| default.to_owned()))
+    /// Reads a URL. Returns `default` if the key is absent, and `None` if it is null.
+    pub(crate) fn read_url_or(&mut self, key: &str, default: &str) -> Option<String> {
+        self.read_url(key).or_else(|| (!self.is_null(key)).then(|| default.to_owned()))
     }
 
-    /// An inline secret.
-    pub(crate) fn secret(&mut self, key: &str) -> Option<Secret> {
-        self.non_empty(key).map(Secret::new)
+    /// Reads an inline secret.
+    pub(crate) fn read_secret(&mut self, key: &str) -> Option<Secret> {
+        self.read_non_empty(key).map(Secret::new)
     }
 
-    /// A secret that is inline, or in the file that `file_key` names.
-    pub(crate) fn source(&mut self, key: &str, file_key: &str) -> Option<Source> {
-        let (inline, file) = (self.secret(key), self.path(file_key));
+    /// Reads a secret that is either inline under `key` or in the file that `file_key` names.
+    pub(crate) fn read_secret_source(&mut self, key: &str, file_key: &str) -> Option<Source> {
+        let (inline, file) = (self.read_secret(key), self.read_path(file_key));
         if inline.is_some() && file.is_some() {
-            self.error(file_key, format!("at most one of {key} & {file_key} must be configured"));
+            self.report_error(file_key, format!("at most one of {key} & {file_key} must be configured"));
         }
         inline.map(Source::Inline).or(file.map(Source::File))
     }
 
-    /// As [`MappingReader::source`], for a URL. An inline one is checked, unless it is a template.
-    pub(crate) fn secret_url(&mut self, key: &str, file_key: &str) -> Option<Source> {
-        let source = self.source(key, file_key);
+    /// Reads a secret URL like [`MappingReader::read_secret_source`]. Validates an inline URL,
+    /// unless it is a template.
+    pub(crate) fn read_secret_url(&mut self, key: &str, file_key: &str) -> Option<Source> {
+        let source = self.read_secret_source(key, file_key);
         if let Some(Source::Inline(url)) = &source {
             match url.expose() {
-                MASK => self.warn(key, format!("{key} is the placeholder {MASK}: notifications will fail")),
+                MASK => self
+                    .report_warning(key, format!("{key} is the placeholder {MASK}: notifications will fail")),
                 // The template's own error could quote a part of the URL.
-                url if crate::templates::check(url).is_err() => self.error(key, "invalid template syntax"),
+                url if crate::templates::check_syntax(url).is_err() => {
+                    self.report_error(key, "invalid template syntax")
+                }
                 url if url.contains("{{") => {}
-                url => check_url(url).unwrap_or_else(|error| self.error(key, error)),
+                url => check_url(url).unwrap_or_else(|error| self.report_error(key, error)),
             }
         }
         source
@@ -276,14 +285,14 @@ impl<'n> MappingReader<'n> {
     /// Whether `http_config` sets the `Authorization` header to a token.
     pub(crate) fn has_authorization(&mut self) -> bool {
         let is_set = |http: &Node, key: &&str| http.get(key).is_some_and(|value| value.text() != Some(""));
-        self.get("http_config").is_some_and(|http| AUTHORIZATION.iter().any(|key| is_set(http, key)))
+        self.get("http_config").is_some_and(|http| AUTHORIZATION_KEYS.iter().any(|key| is_set(http, key)))
     }
 }
 
 /// The keys of `http_config` that set the `Authorization` header to a token.
-pub(crate) const AUTHORIZATION: [&str; 3] = ["authorization", "bearer_token", "bearer_token_file"];
+pub(crate) const AUTHORIZATION_KEYS: [&str; 3] = ["authorization", "bearer_token", "bearer_token_file"];
 
-/// Alertmanager's checks of a URL. The messages do not show it.
+/// Validates a URL as Alertmanager does. The error messages do not show the URL.
 fn check_url(text: &str) -> Result<(), String> {
     let Some((scheme, rest)) = text.split_once("://") else {
         return Err("unsupported scheme \"\" for URL".into());

@@ -5,17 +5,18 @@ use golang::yaml::{Kind, Node};
 
 use crate::fields::MappingReader;
 
-/// Both ends included.
+/// A range that includes both ends.
 type Range = (i64, i64);
 
-/// A set of moments: all conditions that are there must hold.
+/// A recurring time interval. It contains the times that satisfy all of the conditions that are
+/// set.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Interval {
     /// Minutes of the day; the end is not included.
     times: Option<Vec<Range>>,
-    /// 0 = Sunday.
+    /// Days of the week, where 0 is Sunday.
     weekdays: Option<Vec<Range>>,
-    /// Negative from the month's end.
+    /// Days of the month. Negative values count from the end of the month.
     days: Option<Vec<Range>>,
     months: Option<Vec<Range>>,
     years: Option<Vec<Range>>,
@@ -39,97 +40,106 @@ const MONTHS: [&str; 12] = [
 ];
 
 impl Interval {
-    /// Whether `ms` lies in it.
+    /// Whether the interval contains the timestamp `ms`.
     pub fn contains(&self, ms: i64) -> bool {
         let utc = Time::from_ms(ms);
-        // The zone was checked when it was read.
-        let now = utc.in_zone(&self.zone).unwrap_or(utc).civil();
+        // The time zone was validated when the configuration was read.
+        let now = utc.in_zone(&self.zone).unwrap_or(utc).to_civil();
+
         let within = |ranges: &Option<Vec<Range>>, value: i64| {
             ranges
                 .as_ref()
                 .is_none_or(|ranges| ranges.iter().any(|(from, to)| (*from..=*to).contains(&value)))
         };
+
         let minute = i64::from(now.hour) * 60 + i64::from(now.minute);
-        let last = i64::from(now.days_in_month());
-        let from_end = |day: i64| if day < 0 { last + day + 1 } else { day };
-        let day = |(from, to): &Range| {
-            let (from, to) = (from_end(*from), from_end(*to).min(last));
-            from <= last && (from..=to).contains(&i64::from(now.day))
+        let last_day = i64::from(now.days_in_month());
+        let resolve_day = |day: i64| if day < 0 { last_day + day + 1 } else { day };
+        let contains_day = |(from, to): &Range| {
+            let (from, to) = (resolve_day(*from), resolve_day(*to).min(last_day));
+            from <= last_day && (from..=to).contains(&i64::from(now.day))
         };
+
         self.times.as_ref().is_none_or(|times| times.iter().any(|(from, to)| (*from..*to).contains(&minute)))
-            && self.days.as_ref().is_none_or(|days| days.iter().any(day))
+            && self.days.as_ref().is_none_or(|days| days.iter().any(contains_day))
             && within(&self.months, i64::from(now.month))
             && within(&self.weekdays, i64::from(now.weekday))
             && within(&self.years, now.year)
     }
 
-    /// Reads one.
-    pub(crate) fn read(mut fields: MappingReader<'_>) -> Self {
-        let items = fields.list("times");
-        let times = items.map(|items| items.iter().filter_map(|item| times(&fields, item)).collect());
+    /// Reads an interval from its YAML mapping, and reports errors through `fields`.
+    pub(crate) fn from_yaml(mut fields: MappingReader<'_>) -> Self {
+        let items = fields.read_list("times");
+        let times =
+            items.map(|items| items.iter().filter_map(|item| read_time_range(&fields, item)).collect());
         let mut interval = Self { times, ..Self::default() };
-        let mut ranges =
-            |key: &str, member: fn(&str) -> Result<i64, String>, check: fn(Range) -> Result<(), String>| {
-                let items = fields.list(key)?;
-                let range = |item: &Node| {
-                    // go-yaml leaves the zero value, without any check.
-                    if item.kind == Kind::Null {
-                        return Some((0, 0));
-                    }
-                    let parsed = range(item.text().unwrap_or_default(), member)
-                        .and_then(|range| check(range).map(|()| range));
-                    parsed.map_err(|error| fields.error_at(item, error)).ok()
-                };
-                Some(items.iter().filter_map(range).collect())
+
+        let mut read_ranges = |key: &str,
+                               parse_bound: fn(&str) -> Result<i64, String>,
+                               check: fn(Range) -> Result<(), String>| {
+            let items = fields.read_list(key)?;
+            let read_range = |item: &Node| {
+                // go-yaml leaves the zero value, without any check.
+                if item.kind == Kind::Null {
+                    return Some((0, 0));
+                }
+                let parsed = parse_range(item.text().unwrap_or_default(), parse_bound)
+                    .and_then(|range| check(range).map(|()| range));
+                parsed.map_err(|error| fields.report_error_at(item, error)).ok()
             };
+            Some(items.iter().filter_map(read_range).collect())
+        };
+
         // `friday:monday` wraps around the end of the week.
-        let unwrap = |(from, to): Range| if from > to { vec![(from, 6), (0, to)] } else { vec![(from, to)] };
-        let weekdays: Option<Vec<Range>> = ranges("weekdays", weekday, |_| Ok(()));
-        interval.weekdays = weekdays.map(|ranges| ranges.into_iter().flat_map(unwrap).collect());
-        interval.days = ranges("days_of_month", number, check_days);
-        interval.months = ranges("months", month, |(from, to)| match from > to {
+        let split_wrapped =
+            |(from, to): Range| if from > to { vec![(from, 6), (0, to)] } else { vec![(from, to)] };
+        let weekdays: Option<Vec<Range>> = read_ranges("weekdays", parse_weekday, |_| Ok(()));
+        interval.weekdays = weekdays.map(|ranges| ranges.into_iter().flat_map(split_wrapped).collect());
+        interval.days = read_ranges("days_of_month", parse_number, check_days);
+        interval.months = read_ranges("months", parse_month, |(from, to)| match from > to {
             true => Err(format!("end month {} is before start month {}", month_name(to), month_name(from))),
             false => Ok(()),
         });
-        interval.years = ranges("years", number, |(from, to)| match from > to {
+        interval.years = read_ranges("years", parse_number, |(from, to)| match from > to {
             true => Err(format!("end year {to} is before start year {from}")),
             false => Ok(()),
         });
-        interval.zone = fields.text("location").unwrap_or_default();
+
+        interval.zone = fields.read_string("location").unwrap_or_default();
         if !golang::zone_exists(&interval.zone) {
-            fields.error("location", format!("unknown time zone {}", interval.zone));
+            fields.report_error("location", format!("unknown time zone {}", interval.zone));
         }
-        fields.finish();
+        fields.report_unknown_keys();
         interval
     }
 }
 
 fn month_name(number: i64) -> &'static str {
-    usize::try_from(number - 1).ok().and_then(|at| MONTHS.get(at)).copied().unwrap_or_default()
+    usize::try_from(number - 1).ok().and_then(|index| MONTHS.get(index)).copied().unwrap_or_default()
 }
 
-fn number(text: &str) -> Result<i64, String> {
+fn parse_number(text: &str) -> Result<i64, String> {
     text.parse().map_err(|_| format!("strconv.Atoi: parsing {}: invalid syntax", golang::quote(text)))
 }
 
-fn weekday(text: &str) -> Result<i64, String> {
-    let at = WEEKDAYS.iter().position(|day| *day == text);
-    at.map(|at| at as i64).ok_or_else(|| format!("{text} is not a valid weekday"))
+fn parse_weekday(text: &str) -> Result<i64, String> {
+    let index = WEEKDAYS.iter().position(|day| *day == text);
+    index.map(|index| index as i64).ok_or_else(|| format!("{text} is not a valid weekday"))
 }
 
-fn month(text: &str) -> Result<i64, String> {
+fn parse_month(text: &str) -> Result<i64, String> {
     match MONTHS.iter().position(|month| *month == text) {
-        Some(at) => Ok(at as i64 + 1),
-        // Any number is taken, as upstream takes it; beyond 12 nothing matches.
+        Some(index) => Ok(index as i64 + 1),
+        // As in Alertmanager, any number is accepted. A month above 12 never matches.
         None => text.parse().map_err(|_| format!("{text} is not a valid month")),
     }
 }
 
-fn range(text: &str, member: fn(&str) -> Result<i64, String>) -> Result<Range, String> {
+fn parse_range(text: &str, parse_bound: fn(&str) -> Result<i64, String>) -> Result<Range, String> {
     let text = text.to_lowercase();
     match text.split(':').collect::<Vec<_>>().as_slice() {
-        [one] => member(one).map(|value| (value, value)),
-        [from, to] => Ok((member(from)?, member(to)?)),
+        [single] => parse_bound(single).map(|value| (value, value)),
+        [from, to] => Ok((parse_bound(from)?, parse_bound(to)?)),
         _ => Err(format!("couldn't parse range {text}, invalid format")),
     }
 }
@@ -143,42 +153,48 @@ fn check_days((from, to): Range) -> Result<(), String> {
     if from < 0 && to > 0 {
         return Err("end day must be negative if start day is negative".into());
     }
-    // In the shortest month.
-    let of = |day: i64| if day < 0 { 28 + day } else { day };
-    if of(from) > of(to) {
+    // Negative days are compared as they fall in the shortest month.
+    let resolve_day = |day: i64| if day < 0 { 28 + day } else { day };
+    if resolve_day(from) > resolve_day(to) {
         return Err(format!("end day {to} is always before start day {from}"));
     }
     Ok(())
 }
 
-fn times(fields: &MappingReader<'_>, item: &Node) -> Option<Range> {
+fn read_time_range(fields: &MappingReader<'_>, item: &Node) -> Option<Range> {
     if item.kind == Kind::Null {
         return Some((0, 0));
     }
-    let mut inner = fields.inner(item, "timeinterval.yamlTimeRange");
-    let (start, end) =
-        (inner.text("start_time").unwrap_or_default(), inner.text("end_time").unwrap_or_default());
-    inner.finish();
+
+    let mut inner = fields.nested_reader(item, "timeinterval.yamlTimeRange");
+    let (start, end) = (
+        inner.read_string("start_time").unwrap_or_default(),
+        inner.read_string("end_time").unwrap_or_default(),
+    );
+    inner.report_unknown_keys();
     if start.is_empty() || end.is_empty() {
-        fields.error_at(item, "both start and end times must be provided");
+        fields.report_error_at(item, "both start and end times must be provided");
         return None;
     }
-    let minute = |text: &str| -> Result<i64, String> {
-        let bad = || format!("couldn't parse timestamp {text}, invalid format");
+
+    let parse_minute_of_day = |text: &str| -> Result<i64, String> {
+        let format_error = || format!("couldn't parse timestamp {text}, invalid format");
         let (hour, minute) =
-            text.split_once(':').filter(|(h, m)| h.len() == 2 && m.len() == 2).ok_or_else(bad)?;
-        let (hour, minute): (u8, u8) = (hour.parse().map_err(|_| bad())?, minute.parse().map_err(|_| bad())?);
-        let good = hour < 24 && minute < 60 || (hour, minute) == (24, 0);
-        good.then(|| i64::from(hour) * 60 + i64::from(minute)).ok_or_else(bad)
+            text.split_once(':').filter(|(h, m)| h.len() == 2 && m.len() == 2).ok_or_else(format_error)?;
+        let (hour, minute): (u8, u8) =
+            (hour.parse().map_err(|_| format_error())?, minute.parse().map_err(|_| format_error())?);
+        let is_valid = hour < 24 && minute < 60 || (hour, minute) == (24, 0);
+        is_valid.then(|| i64::from(hour) * 60 + i64::from(minute)).ok_or_else(format_error)
     };
-    match (minute(&start), minute(&end)) {
+
+    match (parse_minute_of_day(&start), parse_minute_of_day(&end)) {
         (Ok(start), Ok(end)) if start < end => Some((start, end)),
         (Ok(_), Ok(_)) => {
-            fields.error_at(item, "start time cannot be equal or greater than end time");
+            fields.report_error_at(item, "start time cannot be equal or greater than end time");
             None
         }
         (Err(error), _) | (_, Err(error)) => {
-            fields.error_at(item, error);
+            fields.report_error_at(item, error);
             None
         }
     }
@@ -189,16 +205,16 @@ mod tests {
     use super::*;
     use crate::fields::Reader;
 
-    fn read(text: &str) -> Result<Interval, Vec<String>> {
+    fn parse_interval(text: &str) -> Result<Interval, Vec<String>> {
         let node = golang::yaml::parse(text).unwrap();
         let reader = Reader::default();
-        let interval = Interval::read(reader.fields(&node, "timeinterval.TimeInterval"));
-        let errors = reader.finish();
+        let interval = Interval::from_yaml(reader.mapping_reader(&node, "timeinterval.TimeInterval"));
+        let errors = reader.into_errors();
         if errors.is_empty() { Ok(interval) } else { Err(errors) }
     }
 
     #[test]
-    fn moments_in_and_out() {
+    fn intervals_contain_only_matching_times() {
         let ms = |text: &str| model::time::parse_rfc3339(text).unwrap();
         for (interval, inside, outside) in [
             (
@@ -226,14 +242,14 @@ mod tests {
             ),
             ("{}", "2026-12-18T00:00:00Z", ""),
         ] {
-            let read = read(interval).unwrap();
-            assert!(read.contains(ms(inside)), "{interval}");
-            assert!(outside.is_empty() || !read.contains(ms(outside)), "{interval}");
+            let parsed = parse_interval(interval).unwrap();
+            assert!(parsed.contains(ms(inside)), "{interval}");
+            assert!(outside.is_empty() || !parsed.contains(ms(outside)), "{interval}");
         }
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_intervals_are_reported_with_their_position() {
         for (text, expected) in [
             ("weekdays: [funday]", "1:12: funday is not a valid weekday"),
             ("days_of_month: ['0']", "1:17: 0 is not a valid day of the month: out of range"),
@@ -244,7 +260,7 @@ mod tests {
             ),
             ("location: Mars/Base", "1:11: unknown time zone Mars/Base"),
         ] {
-            assert_eq!(read(text).unwrap_err(), [expected], "{text}");
+            assert_eq!(parse_interval(text).unwrap_err(), [expected], "{text}");
         }
     }
 }

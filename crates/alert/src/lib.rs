@@ -38,7 +38,7 @@ mod templates;
 mod tenants;
 
 pub use address::{EmailAddress, parse_addresses};
-pub use alert::{Alert, Evidence, Expiry, annotations, fingerprint};
+pub use alert::{Alert, Evidence, Expiry, build_annotations, fingerprint};
 pub use config::{Config, ConfigError, Extras, HttpConfigYaml, InhibitRule, Integration, Receiver, Service};
 pub use data::TemplateData;
 pub use date_time::parse_date_time;
@@ -48,12 +48,12 @@ pub use interval::Interval;
 #[doc(hidden)]
 pub use mail::fuzz as fuzz_smtp;
 pub use manager::RegionSilencesResponse;
-pub use manager::{Alerting, AlertingDependencies, GlobalAlerts, IntakeReport, PeerResponse, fresh_id};
+pub use manager::{Alerting, AlertingDependencies, GlobalAlerts, IntakeReport, PeerResponse, random_uuid};
 pub use matcher::{matcher_text, matchers_text, matches_value, parse_matcher, parse_matchers};
-pub use notify::{MAX_REPLY, Request, ServiceResponse};
+pub use notify::{MAX_RESPONSE_BYTES, Request, ServiceResponse};
 pub use route::{GroupTimers, Route};
 pub use schedule::Schedule;
-pub use silence::{LatestSilences, RegionSilences, Silence, SilenceScope, SilenceState, matcher_of_any};
+pub use silence::{LatestSilences, RegionSilences, Silence, SilenceScope, SilenceState, matcher_for_values};
 pub use snapshot::{AlertStatus, GroupStatus, Snapshot};
 pub use standby::Standby;
 pub use state::QuorumSpan;

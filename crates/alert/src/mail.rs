@@ -17,101 +17,110 @@ use crate::config::{Email, Smarthost};
 use crate::notify::{Mail, RetryDecision};
 
 /// The timeout for connecting to one of the relay's addresses, after which the next is tried.
-const CONNECT: Duration = Duration::from_secs(30);
-/// The timeout for the reply to `QUIT`.
-const QUIT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout for the reply to `QUIT_TIMEOUT`.
+const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The port of SMTP over implicit TLS.
-const SMTPS: u16 = 465;
+const SMTPS_PORT: u16 = 465;
 
-/// Makes one attempt. Also returns whether the relay may have accepted the message in spite of a failure.
-pub(crate) async fn send(
+/// Makes one attempt to send an email. Also returns whether the relay may have accepted the message
+/// in spite of a failure.
+pub(crate) async fn send_email(
     email: &Email,
     mail: &Mail,
     firewall: &Firewall,
     timeout: Duration,
 ) -> (RetryDecision, bool) {
     let mut session = None;
-    let result = tokio::time::timeout(timeout, submit(email, mail, firewall, &mut session)).await;
+    let result = tokio::time::timeout(timeout, connect_and_submit(email, mail, firewall, &mut session)).await;
     let result = result
         .unwrap_or_else(|_| Err(SmtpError::Io(format!("no response within {} s", timeout.as_secs_f64()))));
+
     let is_broken = matches!(result, Err(SmtpError::Io(_)));
-    let unclear = is_broken && session.as_ref().is_some_and(Session::has_sent_message);
+    let may_have_arrived = is_broken && session.as_ref().is_some_and(Session::has_sent_message);
     if let Some(mut session) = session.filter(|_| !is_broken) {
-        // The outcome is already known.
-        let _ = tokio::time::timeout(QUIT, session.command("QUIT")).await;
+        // The outcome is already known, so the reply to `QUIT` does not matter.
+        let _ = tokio::time::timeout(QUIT_TIMEOUT, session.send_command("QUIT")).await;
     }
-    let named = |error: &str| format!("{}: {error}", email.smarthost);
+
+    let with_smarthost = |error: &str| format!("{}: {error}", email.smarthost);
     let decision = match result {
         Ok(()) if mail.errors.is_empty() => RetryDecision::Done,
         Ok(()) => RetryDecision::Unconfirmed(format!("sent incompletely: {}", mail.errors.join("; "))),
-        Err(SmtpError::Permanent(error)) => RetryDecision::Failed(named(&error)),
-        Err(SmtpError::Temporary(error) | SmtpError::Io(error)) => RetryDecision::Again(None, named(&error)),
+        Err(SmtpError::Permanent(error)) => RetryDecision::Failed(with_smarthost(&error)),
+        Err(SmtpError::Temporary(error) | SmtpError::Io(error)) => {
+            RetryDecision::Retry(None, with_smarthost(&error))
+        }
     };
-    (decision, unclear)
+    (decision, may_have_arrived)
 }
 
-/// Leaves the session in `slot`, where it outlives a timeout.
-async fn submit(
+/// Connects to the relay and submits the email. Stores the session in `slot`, so that the caller
+/// still has it after a timeout.
+async fn connect_and_submit(
     email: &Email,
     mail: &Mail,
     firewall: &Firewall,
     slot: &mut Option<Session>,
 ) -> Result<(), SmtpError> {
     let host = email.smarthost.host();
-    let port = port(&email.smarthost.port).await?;
-    let is_implicit = email.implicit_tls.unwrap_or(port == SMTPS);
-    let tls = if is_implicit || email.require_tls { Some(tls_client(email).await?) } else { None };
-    let mut session = Session::new(connect(host, port, firewall).await?);
+    let port = resolve_port(&email.smarthost.port).await?;
+    let is_implicit = email.implicit_tls.unwrap_or(port == SMTPS_PORT);
+    let tls = if is_implicit || email.require_tls { Some(build_tls_client(email).await?) } else { None };
+
+    let mut session = Session::new(connect_to_relay(host, port, firewall).await?);
     if let Some(tls) = tls.as_ref().filter(|_| is_implicit) {
-        session = session.encrypt(tls).await?;
+        session = session.start_tls(tls).await?;
     }
     let mut session = slot.insert(session);
-    session.greet(&email.hello).await?;
+    session.exchange_greetings(&email.hello).await?;
+
     if let Some(tls) = tls.as_ref().filter(|_| !is_implicit) {
-        if session.extension("STARTTLS").is_none() {
+        if session.extension_parameters("STARTTLS").is_none() {
             let error =
                 "'require_tls' is true (default) but the server does not advertise the STARTTLS extension";
             return Err(SmtpError::Temporary(error.into()));
         }
-        session.command("STARTTLS").await?.expect(2, "send STARTTLS command")?;
+        session.send_command("STARTTLS").await?.expect_class(2, "send STARTTLS command")?;
         let Some(plain) = slot.take() else { unreachable!("it was inserted above") };
-        session = slot.insert(plain.encrypt(tls).await?);
-        session.hello(&email.hello).await?;
+        session = slot.insert(plain.start_tls(tls).await?);
+        session.send_hello(&email.hello).await?;
     }
+
     auth::authenticate(email, session).await?;
     let envelope = mail.message.envelope();
     let from = envelope.from().map_or("", AsRef::as_ref);
     let to: Vec<&str> = envelope.to().iter().map(AsRef::as_ref).collect();
-    session.send(from, &to, &mail.formatted()).await
+    session.send_message(from, &to, &mail.to_wire_format()).await
 }
 
-async fn tls_client(email: &Email) -> Result<TlsClient, SmtpError> {
+async fn build_tls_client(email: &Email) -> Result<TlsClient, SmtpError> {
     let invalid = |error: String| SmtpError::Permanent(format!("parse TLS configuration: {error}"));
     let (config, host) = (email.tls.clone().map_err(invalid)?, email.smarthost.host().to_owned());
     let client = tokio::task::spawn_blocking(move || TlsClient::new(&config, &host)).await;
     client.map_err(|error| invalid(error.to_string()))?.map_err(|error| invalid(error.to_string()))
 }
 
-async fn connect(host: &str, port: u16, firewall: &Firewall) -> Result<TcpStream, SmtpError> {
+async fn connect_to_relay(host: &str, port: u16, firewall: &Firewall) -> Result<TcpStream, SmtpError> {
     let failed = |error: String| SmtpError::Io(format!("establish connection to server: {error}"));
-    let mut last = "the name has no address".to_owned();
-    let addresses = lookup_host((host, port)).await.and_then(|found| firewall.filter(found));
+    let mut last_error = "the name has no address".to_owned();
+    let addresses = lookup_host((host, port)).await.and_then(|found| firewall.filter_allowed(found));
     for address in addresses.map_err(|error| failed(error.to_string()))? {
-        last = match tokio::time::timeout(CONNECT, TcpStream::connect(address)).await {
+        last_error = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(stream)) => return Ok(stream),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no response within {} s", CONNECT.as_secs()),
+            Err(_) => format!("no response within {} s", CONNECT_TIMEOUT.as_secs()),
         };
     }
-    Err(failed(last))
+    Err(failed(last_error))
 }
 
-/// The number of a port, which may be the name of a service.
-async fn port(port: &str) -> Result<u16, SmtpError> {
-    if let Some(number) = Smarthost::known_port(port) {
+/// Resolves a port, given as a number or as a service name, to its number.
+async fn resolve_port(port: &str) -> Result<u16, SmtpError> {
+    if let Some(number) = Smarthost::resolve_well_known_port(port) {
         return Ok(number);
     }
-    // Without the file, the port is unknown.
+    // If `/etc/services` cannot be read, the port is reported as unknown.
     let services = tokio::fs::read_to_string("/etc/services").await.unwrap_or_default();
     service_port(&services, port).ok_or_else(|| SmtpError::Permanent(format!("unknown port {port:?}")))
 }

@@ -17,7 +17,7 @@ use prometheus_client::registry::Registry;
 use crate::alert::{Alert, Expiry};
 use crate::config::Config;
 use crate::deliver::Transport;
-use crate::dispatch::{ActiveConfig, DispatcherCore, DispatcherShared, RETRY};
+use crate::dispatch::{ActiveConfig, DispatcherCore, DispatcherShared, RETRY_AFTER};
 use crate::dropped::DropReason;
 use crate::metrics::{Metrics, StatusLabel};
 use crate::silence::Silence;
@@ -32,188 +32,211 @@ pub use region_silences::RegionSilencesResponse;
 /// Whether notifications about an alert have to wait at the given time.
 pub(crate) type HoldPredicate = Arc<dyn Fn(&Alert, i64) -> bool + Send + Sync>;
 
-/// The alerting of a node. Must be used inside a tokio runtime.
+/// The alerting service of a node. Must be used inside a tokio runtime.
 #[derive(Clone)]
 pub struct Alerting {
     shared: Arc<DispatcherShared>,
     built_in: Arc<DispatcherShared>,
-    /// See [`Alerting::of_tenant`].
+    /// The tenant to which this handle is restricted; see [`Alerting::for_tenant`].
     tenant: Option<TenantId>,
 }
 
-/// Which alerts of a batch were not taken; they are counted and logged.
+/// The alerts of a batch that were rejected. They are also counted and logged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IntakeReport {
-    /// What is wrong with each invalid alert.
+    /// The validation error of each invalid alert.
     pub invalid: Vec<String>,
-    /// How many new alerts found the table full.
-    pub left_out: usize,
-    /// How many new alerts were beyond their tenant's `max_alerts`.
+    /// The number of new alerts that were rejected because the alert table was full.
+    pub table_full: usize,
+    /// The number of new alerts that were rejected because their tenant had reached `max_alerts`.
     pub over_limit: usize,
 }
 
-/// What alerting needs from around it.
+/// The services and settings that [`Alerting`] needs from the rest of the node.
 pub struct AlertingDependencies {
-    /// Sends requests.
+    /// Sends HTTP requests to receivers.
     pub transport: Arc<dyn Transport>,
-    /// Remembers.
-    pub memory: Arc<dyn AlertStateStore>,
-    /// The time.
+    /// Persists the alerting state and provides the alerting lease.
+    pub store: Arc<dyn AlertStateStore>,
+    /// The source of wall-clock and monotonic time.
     pub clock: Arc<dyn Clock>,
-    /// How people reach this server.
+    /// The URL under which users reach this server.
     pub external_url: String,
-    /// A bug to have, for proving that tests find it: what became of notifications is not written down.
+    /// A seeded bug, to prove that tests detect it: the outcomes of notifications are not
+    /// persisted.
     #[cfg(feature = "seeded_bugs")]
     pub unlogged: bool,
 }
 
 impl Alerting {
-    /// Does nothing before the first configuration comes.
-    pub fn new(around: &AlertingDependencies, registry: &mut Registry) -> Self {
+    /// Creates the service, which stays idle until the first configuration is applied.
+    pub fn new(dependencies: &AlertingDependencies, registry: &mut Registry) -> Self {
         let metrics = Metrics::new(registry);
-        let built_in = DispatcherShared::new(around, Arc::new(VolatileStateStore), metrics.clone(), false);
+        let built_in =
+            DispatcherShared::new(dependencies, Arc::new(VolatileStateStore), metrics.clone(), false);
         Self {
-            shared: DispatcherShared::new(around, Arc::clone(&around.memory), metrics, true),
+            shared: DispatcherShared::new(dependencies, Arc::clone(&dependencies.store), metrics, true),
             built_in,
             tenant: None,
         }
     }
 
-    /// Makes a configuration with its templates the one in force. Alerts, silences and the log of notifications stay. Must be
-    /// called inside a runtime.
-    pub fn apply(&self, config: Config, texts: NotificationTemplates) {
-        self.apply_to_built_in(config, texts);
+    /// Applies a configuration and its templates. Alerts, silences and the notification log are
+    /// kept. Must be called inside a tokio runtime.
+    pub fn apply_config(&self, config: Config, templates: NotificationTemplates) {
+        self.apply_config_to_built_in(config, templates);
         self.shared.start();
     }
 
-    /// As [`Alerting::apply`], for a node that is not ready to do the alerting of the cluster.
-    pub fn apply_to_built_in(&self, config: Config, texts: NotificationTemplates) {
-        self.load(|old| ActiveConfig {
+    /// Applies a configuration like [`Alerting::apply_config`], but starts only the dispatcher of
+    /// built-in alerts. For a node that is not ready to take the alerting lease.
+    pub fn apply_config_to_built_in(&self, config: Config, templates: NotificationTemplates) {
+        self.update_config(|old| ActiveConfig {
             config: Config { tenants: old.config.tenants.clone(), ..config },
-            texts: Arc::new(texts),
+            templates: Arc::new(templates),
         });
         self.built_in.start();
     }
 
     /// Postpones the notifications of the alerts that `hold` selects.
-    pub fn set_hold(&self, hold: HoldPredicate) {
-        *self.built_in.hold.lock() = Arc::clone(&hold);
-        *self.shared.hold.lock() = hold;
+    pub fn set_hold_predicate(&self, hold: HoldPredicate) {
+        *self.built_in.hold_predicate.lock() = Arc::clone(&hold);
+        *self.shared.hold_predicate.lock() = hold;
     }
 
     /// Replaces the limits and configurations of tenants.
     pub fn set_tenants(&self, tenants: Tenants) {
-        self.load(|old| ActiveConfig {
+        self.update_config(|old| ActiveConfig {
             config: Config { tenants, ..old.config.clone() },
-            texts: Arc::clone(&old.texts),
+            templates: Arc::clone(&old.templates),
         });
     }
 
-    fn load(&self, change: impl FnOnce(&ActiveConfig) -> ActiveConfig) {
+    fn update_config(&self, update: impl FnOnce(&ActiveConfig) -> ActiveConfig) {
         let mut loaded = self.shared.loaded.lock();
-        *loaded = Arc::new(change(&loaded));
+        *loaded = Arc::new(update(&loaded));
         *self.built_in.loaded.lock() = Arc::clone(&loaded);
         self.shared.changed.notify_one();
         self.built_in.changed.notify_one();
     }
 
-    /// The view that shows and changes only the alerts, silences and deliveries of `tenant`; with `None`, those of all.
+    /// Returns a handle that shows and changes only the alerts, silences and deliveries of
+    /// `tenant`, or those of all tenants for `None`.
     #[must_use]
-    pub fn of_tenant(&self, tenant: Option<TenantId>) -> Self {
+    pub fn for_tenant(&self, tenant: Option<TenantId>) -> Self {
         Self { tenant, ..self.clone() }
     }
 
-    /// A tenant does not see the operator's configuration, which has the routes of other tenants.
-    fn with_config<T>(&self, read: impl FnOnce(&Config) -> T) -> T {
+    /// Calls `read` with the configuration that this handle may see. A tenant never sees the
+    /// operator's, which contains the routes of other tenants.
+    fn with_visible_config<T>(&self, read: impl FnOnce(&Config) -> T) -> T {
         let loaded = Arc::clone(&self.shared.loaded.lock());
         match self.tenant.as_ref().map(|tenant| loaded.config.tenants.configs.get(tenant)) {
             None => read(&loaded.config),
-            Some(Some(own)) => read(&own.config),
-            Some(None) => read(&Config::nobody()),
+            Some(Some(tenant_config)) => read(&tenant_config.config),
+            Some(None) => read(&Config::without_receivers()),
         }
     }
 
-    /// Whether this node does the alerting: only then the other methods know of anything.
-    pub fn is_here(&self) -> bool {
-        self.shared.is_here()
+    /// Whether this node holds the alerting lease. Only then does it have the cluster's current
+    /// alerts and silences.
+    pub fn holds_lease(&self) -> bool {
+        self.shared.has_lease()
     }
 
-    /// Waits until this node does the alerting.
-    pub async fn wait_here(&self) {
-        // The sender lives as long as `self`.
-        let _ = self.shared.here.subscribe().wait_for(|here| *here).await;
+    /// Waits until this node holds the alerting lease.
+    pub async fn wait_for_lease(&self) {
+        // Cannot fail: the sender lives as long as `self`.
+        let _ = self.shared.holds_lease.subscribe().wait_for(|holds_lease| *holds_lease).await;
     }
 
-    /// Takes alerts; an end that is not stated (0) follows from the configuration, and where it is not said since when they are so
-    /// (`updated_at` is 0) that is now. When it returns, those that were taken are safe.
-    pub async fn take(&self, mut alerts: Vec<Alert>) -> Result<IntakeReport, Failure> {
+    /// Accepts a batch of alerts, and returns once the accepted ones are durable.
+    ///
+    /// An `ends_at` of 0 is derived from `resolve_timeout`, and an `updated_at` of 0 becomes the
+    /// current time.
+    pub async fn put_alerts(&self, mut alerts: Vec<Alert>) -> Result<IntakeReport, Failure> {
         if let Some(tenant) = &self.tenant {
-            // One without labels stays invalid.
+            // An alert without labels gets no tenant label, so that it still fails validation.
             for alert in alerts.iter_mut().filter(|alert| !alert.labels.is_empty()) {
-                alert.labels = tenant.label_alert(&alert.labels);
+                alert.labels = tenant.with_tenant_label(&alert.labels);
                 alert.owner = Some(tenant.to_string());
             }
         }
-        let taken = self.change(|shared, core, now| take_in(shared, core, alerts, now)).await?;
+
+        let report =
+            self.update_and_persist(|shared, core, now| ingest_alerts(shared, core, alerts, now)).await?;
+
         // A resend writes nothing, so it would not reveal that another node has the lease by now.
         let has_quorum = self.shared.quorum.lock().is_current(self.shared.clock.now_ms());
-        if !has_quorum && self.shared.courier.memory.right().await != LeaseState::Held {
-            return Err(Failure::unavailable("this node cannot confirm its lease for alerting", RETRY));
+        if !has_quorum && self.shared.delivery.store.check_lease().await != LeaseState::Held {
+            return Err(Failure::unavailable("this node cannot confirm its lease for alerting", RETRY_AFTER));
         }
-        Ok(taken)
+        Ok(report)
     }
 
-    /// Changes the state, and returns when that is safe.
-    async fn change<T: Send + 'static>(
+    /// Applies `change` to the state and returns once it is durable. Fails if this node does not
+    /// hold the lease.
+    async fn update_and_persist<T: Send + 'static>(
         &self,
         change: impl FnOnce(&DispatcherShared, &mut DispatcherCore, i64) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         let changed =
-            self.shared.with_core(|shared, core, now| shared.is_here().then(|| change(shared, core, now)));
+            self.shared.with_core(|shared, core, now| shared.has_lease().then(|| change(shared, core, now)));
         let changed = changed
             .await
-            .ok_or_else(|| Failure::unavailable("this node does not hold the alerting lease", RETRY))?;
+            .ok_or_else(|| Failure::unavailable("this node does not hold the alerting lease", RETRY_AFTER))?;
         self.shared.changed.notify_one();
-        self.shared.saved().await?;
+        self.shared.persist_with_timeout().await?;
         Ok(changed)
     }
 
-    /// Counts and logs alerts that were dropped on their way here.
+    /// Counts and logs alerts that were dropped before they reached the dispatcher.
     pub fn count_dropped(&self, reason: DropReason, alerts: &[Labels], error: &str) {
-        self.shared.metrics.dropped.add(reason, alerts, error);
+        self.shared.metrics.dropped.count_and_log(reason, alerts, error);
     }
 
-    /// Says that the cluster has its quorum now. Alerts of rules expire only while this is called every second or more often.
-    pub fn note_quorum(&self) {
-        self.shared.quorum.lock().extend(self.shared.clock.now_ms());
+    /// Records that the cluster has a quorum now. Alerts from rules expire only while this is
+    /// called at least once per second.
+    pub fn record_quorum(&self) {
+        self.shared.quorum.lock().record_quorum_at(self.shared.clock.now_ms());
     }
 
-    /// Sends an alert of this node itself through the routing tree, without lease or storage. Known silences apply to it.
-    pub async fn take_built_in(&self, alert: Alert) {
-        let copy = alert.clone();
+    /// Routes a built-in alert about this node, without needing the lease or storage. The silences
+    /// known to this node apply to it.
+    pub async fn put_built_in_alert(&self, alert: Alert) {
+        let alert_to_match = alert.clone();
         let silences = self.shared.with_core(move |shared, core, now| {
-            let knows = shared.is_here() || shared.shows_replica.load(Ordering::Relaxed);
-            let owner = core.loaded.config.tenants.owner_if_enabled(&copy);
-            knows.then(|| core.state.silence_index(now).muting(&copy.labels, owner, now).cloned().collect())
+            let has_silences = shared.has_lease() || shared.shows_replica.load(Ordering::Relaxed);
+            let owner = core.loaded.config.tenants.owner_if_enabled(&alert_to_match);
+            has_silences.then(|| {
+                core.state
+                    .silence_index(now)
+                    .muting_silences(&alert_to_match.labels, owner, now)
+                    .cloned()
+                    .collect()
+            })
         });
         let silences = silences.await;
-        // Until it has begun, its state may still be replaced. The sender lives as long as `self`.
-        let _ = self.built_in.here.subscribe().wait_for(|here| *here).await;
-        let take = move |shared: &DispatcherShared, core: &mut DispatcherCore, now| {
+
+        // Waits until the built-in dispatcher has started, because starting replaces its state. The
+        // sender lives as long as `self`.
+        let _ = self.built_in.holds_lease.subscribe().wait_for(|is_started| *is_started).await;
+        let insert_alert = move |shared: &DispatcherShared, core: &mut DispatcherCore, now| {
             silences.into_iter().for_each(|silences| core.state.replace_silences(silences));
-            take_in(shared, core, vec![alert], now);
+            ingest_alerts(shared, core, vec![alert], now);
         };
-        self.built_in.with_core(take).await;
+        self.built_in.with_core(insert_alert).await;
         self.built_in.changed.notify_one();
     }
 
-    /// Unless this node does the alerting, it shows what `records` hold; with `None`, nothing any more.
+    /// Serves reads from `records` while this node does not hold the lease. `None` clears that
+    /// state again.
     pub async fn show_replica(&self, records: Option<Vec<(Vec<u8>, Vec<u8>)>>) {
         let show = |shared: &DispatcherShared, core: &mut DispatcherCore, now| {
-            if !shared.is_here() {
+            if !shared.has_lease() {
                 shared.shows_replica.store(records.is_some(), Ordering::Relaxed);
                 match records {
-                    Some(records) => core.restore(records, now),
+                    Some(records) => core.restore_state(records, now),
                     None => core.state = State::default(),
                 }
             }
@@ -221,12 +244,13 @@ impl Alerting {
         self.shared.with_core(show).await;
     }
 
-    /// Whether reads are answered here although this node does not do the alerting, see [`Alerting::show_replica`].
+    /// Whether this node serves reads from its replica without holding the lease; see
+    /// [`Alerting::show_replica`].
     pub fn shows_replica(&self) -> bool {
         self.shared.shows_replica.load(Ordering::Relaxed)
     }
 
-    /// The firing alerts of the cluster's rules.
+    /// Returns the firing alerts that the cluster's rules have raised.
     pub async fn rule_alerts(&self) -> Vec<Alert> {
         let is_held = |alert: &&Alert| alert.expiry == Expiry::Held;
         self.shared
@@ -234,161 +258,185 @@ impl Alerting {
             .await
     }
 
-    /// The routing tree.
-    pub fn route(&self) -> crate::Route {
-        self.with_config(|config| config.route.clone())
+    /// Returns the root of the routing tree.
+    pub fn root_route(&self) -> crate::Route {
+        self.with_visible_config(|config| config.route.clone())
     }
 
-    /// The configuration with secrets masked.
+    /// Returns the text of the configuration with secrets masked.
     pub fn config_text(&self) -> String {
-        self.with_config(|config| config.shown.clone())
+        self.with_visible_config(|config| config.masked_yaml.clone())
     }
 
-    /// What the configuration has that is accepted and has no effect yet.
-    pub fn not_active(&self) -> Vec<String> {
-        self.shared.loaded.lock().config.not_active.clone()
+    /// Returns the settings of the configuration that are accepted but have no effect yet.
+    pub fn inactive_settings(&self) -> Vec<String> {
+        self.shared.loaded.lock().config.inactive_settings.clone()
     }
 
-    /// The names and labels of the receivers, in the order of the configuration.
-    pub fn receivers(&self) -> Vec<(String, BTreeMap<String, String>)> {
-        self.with_config(|config| {
+    /// Returns the names and labels of the receivers, in configuration order.
+    pub fn list_receivers(&self) -> Vec<(String, BTreeMap<String, String>)> {
+        self.with_visible_config(|config| {
             let receivers = config.receiver_names.iter().filter_map(|name| config.receivers.get(name));
             receivers.map(|receiver| (receiver.name.clone(), receiver.labels.clone())).collect()
         })
     }
 
-    /// All silences, by id.
-    pub async fn silences(&self) -> Vec<Arc<Silence>> {
+    /// Returns all visible silences, sorted by ID.
+    pub async fn list_silences(&self) -> Vec<Arc<Silence>> {
         let tenant = self.tenant.clone();
         self.shared
             .with_core(move |_, core, _| {
-                core.state.silences.values().filter_map(|one| one.seen_by(tenant.as_ref())).collect()
+                core.state
+                    .silences
+                    .values()
+                    .filter_map(|silence| silence.view_for_tenant(tenant.as_ref()))
+                    .collect()
             })
             .await
     }
 
-    /// The silence with this id.
-    pub async fn silence(&self, id: &str) -> Option<Arc<Silence>> {
-        self.shared.core.lock().await.state.silences.get(id)?.seen_by(self.tenant.as_ref())
+    /// Returns the silence with this ID, if it exists and is visible.
+    pub async fn get_silence(&self, id: &str) -> Option<Arc<Silence>> {
+        self.shared.core.lock().await.state.silences.get(id)?.view_for_tenant(self.tenant.as_ref())
     }
 
-    /// Makes or changes a silence, see [`State::set_silence`]. Fails with [`model::Code::Invalid`] and upstream's words when something is
-    /// wrong with it.
+    /// Creates or updates a silence and returns its ID; see [`State::set_silence`]. An invalid
+    /// silence fails with [`to_metric_kind::Code::Invalid`] and Alertmanager's error message.
     pub async fn set_silence(&self, silence: Silence) -> Result<String, Failure> {
-        self.set_silence_as(silence, fresh_id().map_err(Failure::internal)?).await
+        self.set_silence_with_id(silence, random_uuid().map_err(Failure::internal)?).await
     }
 
-    /// The same with the `id` that a new silence gets, so that it has one ID in all regions and a retry creates no second one.
-    pub async fn set_silence_as(&self, mut silence: Silence, id: String) -> Result<String, Failure> {
-        silence.check().map_err(Failure::invalid)?;
+    /// Like [`Alerting::set_silence`], but a new silence gets `id`, so that it has the same ID in
+    /// all regions and a retry creates no duplicate.
+    pub async fn set_silence_with_id(&self, mut silence: Silence, id: String) -> Result<String, Failure> {
+        silence.validate().map_err(Failure::invalid)?;
         let tenant = self.tenant.clone();
+
         let set = move |_: &DispatcherShared, DispatcherCore { state, loaded }: &mut DispatcherCore, now| {
-            if [&silence.id, &id].iter().any(|id| is_foreign(state, id, tenant.as_ref())) {
+            if [&silence.id, &id].iter().any(|id| is_foreign_silence(state, id, tenant.as_ref())) {
                 return Err("silence not found".to_owned());
             }
-            if state.silences.get(&id).is_some_and(|known| !known.annotations.contains_key(COPIED_FROM)) {
+            if state.silences.get(&id).is_some_and(|existing| !existing.annotations.contains_key(COPIED_FROM))
+            {
                 return Ok(id);
             }
-            tenant.iter().try_for_each(|tenant| silence.confine_to(tenant))?;
-            state.make_room_for(&silence, &loaded.config, now)?;
+
+            tenant.iter().try_for_each(|tenant| silence.confine_to_tenant(tenant))?;
+            state.make_room_for_silence(&silence, &loaded.config, now)?;
             state.set_silence(silence, &id, now)
         };
-        self.change(set).await?.map_err(Failure::invalid)
+
+        self.update_and_persist(set).await?.map_err(Failure::invalid)
     }
 
-    /// Ends a silence; false when there is none of this id.
+    /// Expires a silence. Returns `false` if no visible silence has this ID.
     pub async fn expire_silence(&self, id: &str) -> Result<bool, Failure> {
         let (id, tenant) = (id.to_owned(), self.tenant.clone());
-        self.change(move |_, core, now| {
-            !is_foreign(&core.state, &id, tenant.as_ref()) && core.state.expire_silence(&id, now)
+        self.update_and_persist(move |_, core, now| {
+            !is_foreign_silence(&core.state, &id, tenant.as_ref()) && core.state.expire_silence(&id, now)
         })
         .await
     }
 
-    /// The alerts that have not ended.
+    /// Returns a snapshot of the firing alerts, including the built-in ones.
     pub async fn snapshot(&self) -> Snapshot {
         let tenant = self.tenant.clone();
-        let table = move |_: &DispatcherShared, core: &mut DispatcherCore, now| {
-            FiringAlerts::of(core, tenant.as_ref(), now)
+        let firing_alerts = move |_: &DispatcherShared, core: &mut DispatcherCore, now| {
+            FiringAlerts::capture(core, tenant.as_ref(), now)
         };
-        let tables = [self.shared.with_core(table.clone()).await, self.built_in.with_core(table).await];
-        Snapshot { tables, external_url: self.shared.courier.external_url.clone() }
+        let tables = [
+            self.shared.with_core(firing_alerts.clone()).await,
+            self.built_in.with_core(firing_alerts).await,
+        ];
+        Snapshot { tables, external_url: self.shared.delivery.external_url.clone() }
     }
 
-    /// The last deliveries, latest first.
-    pub async fn journal(&self) -> Vec<Arc<Delivery>> {
-        let mut all = Vec::new();
+    /// Returns the recent deliveries, newest first.
+    pub async fn recent_deliveries(&self) -> Vec<Arc<Delivery>> {
+        let mut deliveries = Vec::new();
         for shared in [&self.shared, &self.built_in] {
-            all.extend(shared.core.lock().await.state.journal.values().rev().cloned());
+            deliveries.extend(shared.core.lock().await.state.journal.values().rev().cloned());
         }
+
         if let Some(tenant) = &self.tenant {
-            let own = |delivery: &Arc<Delivery>| {
+            let tenant_view = |delivery: &Arc<Delivery>| {
                 let [firing, resolved] = *delivery.tenants.get(tenant.as_str())?;
-                // A receiver's response may quote the alerts of the others in a shared group.
+                // A receiver's response may quote other tenants' alerts from a shared group.
                 let is_hidden = delivery.tenants.len() > 1 && !delivery.error.is_empty();
                 let error = if is_hidden { "the notification failed" } else { &delivery.error }.to_owned();
                 Some(Arc::new(Delivery { firing, resolved, error, ..Delivery::clone(delivery) }))
             };
-            all = all.iter().filter_map(own).collect();
+            deliveries = deliveries.iter().filter_map(tenant_view).collect();
         }
-        all.sort_by_key(|delivery| std::cmp::Reverse(delivery.at));
-        all
+
+        deliveries.sort_by_key(|delivery| std::cmp::Reverse(delivery.at));
+        deliveries
     }
 
-    /// Stops. What is being sent has a few seconds to arrive; then another node may do the alerting.
+    /// Stops alerting. Gives in-flight notifications a few seconds to finish, then releases the
+    /// lease.
     pub async fn shutdown(&self) {
         tokio::join!(self.shared.shutdown(), self.built_in.shutdown());
     }
 }
 
-/// Whether the silence `id` exists and is not one of `tenant`.
-fn is_foreign(state: &State, id: &str, tenant: Option<&TenantId>) -> bool {
-    state.silences.get(id).is_some_and(|silence| silence.seen_by(tenant).is_none())
+/// Whether the silence `id` exists but does not belong to `tenant`.
+fn is_foreign_silence(state: &State, id: &str, tenant: Option<&TenantId>) -> bool {
+    state.silences.get(id).is_some_and(|silence| silence.view_for_tenant(tenant).is_none())
 }
 
-fn take_in(
+/// Fills in missing timestamps, validates the alerts, adds the valid ones to the state and counts
+/// the dropped ones.
+fn ingest_alerts(
     shared: &DispatcherShared,
     DispatcherCore { state, loaded }: &mut DispatcherCore,
     alerts: Vec<Alert>,
     now: i64,
 ) -> IntakeReport {
     let metrics = &shared.metrics;
-    let (mut good, mut invalid) = (Vec::with_capacity(alerts.len()), Vec::new());
+    let (mut valid, mut invalid) = (Vec::with_capacity(alerts.len()), Vec::new());
+
     for mut alert in alerts {
         if alert.starts_at == 0 {
             alert.starts_at = if alert.ends_at == 0 { now } else { alert.ends_at };
         }
         if alert.ends_at == 0 {
             alert.timeout = true;
-            alert.ends_at = now + loaded.config.of_alert(&alert).resolve_timeout;
+            alert.ends_at = now + loaded.config.for_alert(&alert).resolve_timeout;
         }
         if !(1..now).contains(&alert.updated_at) {
             alert.updated_at = now;
         }
+
         let status = if alert.is_resolved(now) { "resolved" } else { "firing" };
         metrics.received.get_or_create(&StatusLabel { status }).inc();
-        match alert.check() {
-            Ok(()) => good.push(alert),
+        match alert.validate() {
+            Ok(()) => valid.push(alert),
             Err(error) => {
                 metrics.invalid.inc();
-                metrics.dropped.add(DropReason::Invalid, &[alert.labels], error);
+                metrics.dropped.count_and_log(DropReason::Invalid, &[alert.labels], error);
                 invalid.push(error.to_owned());
             }
         }
     }
-    let overflow = state.take(&loaded.config, good, now);
-    metrics.dropped.add(DropReason::TableFull, &overflow.left_out, "the alert table is full");
-    metrics.dropped.add(
+
+    let overflow = state.insert_alerts(&loaded.config, valid, now);
+    metrics.dropped.count_and_log(DropReason::TableFull, &overflow.table_full, "the alert table is full");
+    metrics.dropped.count_and_log(
         DropReason::Evicted,
         &overflow.evicted,
         "the alert table is full; evicting resolved alerts",
     );
-    metrics.dropped.add(DropReason::TenantLimit, &overflow.over_limit, "the tenant has reached max_alerts");
-    IntakeReport { invalid, left_out: overflow.left_out.len(), over_limit: overflow.over_limit.len() }
+    metrics.dropped.count_and_log(
+        DropReason::TenantLimit,
+        &overflow.over_limit,
+        "the tenant has reached max_alerts",
+    );
+    IntakeReport { invalid, table_full: overflow.table_full.len(), over_limit: overflow.over_limit.len() }
 }
 
-/// A random UUID (version 4).
-pub fn fresh_id() -> Result<String, String> {
+/// Returns a random UUID (version 4).
+pub fn random_uuid() -> Result<String, String> {
     let mut bytes = [0u8; 16];
     aws_lc_rs::rand::fill(&mut bytes)
         .map_err(|_| "failed to get random numbers from the system".to_owned())?;

@@ -1,4 +1,4 @@
-//! The alerting of a node with a receiver that gives fixed responses, in paused time.
+//! Tests of [`Alerting`] with a mock receiver that returns fixed responses, in paused time.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use crate::notify::{Request, ServiceResponse};
 use crate::state::RecordChange;
 use crate::state_store::WriteError;
 
-/// A store without a quorum.
-struct Stuck;
+/// A store whose writes always fail for lack of a quorum.
+struct NoQuorumStore;
 
-impl AlertStateStore for Stuck {
-    fn begin(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
+impl AlertStateStore for NoQuorumStore {
+    fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
@@ -25,19 +25,20 @@ impl AlertStateStore for Stuck {
         Box::pin(std::future::ready(Err(WriteError::Failed("no quorum".into()))))
     }
 
-    fn ended(&self) -> BoxFuture<'_, ()> {
+    fn wait_for_lease_loss(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
 
-    fn give_back(&self) -> BoxFuture<'_, ()> {
+    fn release_lease(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
 }
 
-/// Returns the same response to every request, and reports the request bodies.
-struct Mock(mpsc::UnboundedSender<String>, ServiceResponse, Duration);
+/// Returns the same response to every request after a delay, and sends the request bodies to a
+/// channel.
+struct MockTransport(mpsc::UnboundedSender<String>, ServiceResponse, Duration);
 
-impl Transport for Mock {
+impl Transport for MockTransport {
     fn send<'a>(
         &'a self,
         _http: &'a HttpConfigYaml,
@@ -52,22 +53,22 @@ impl Transport for Mock {
     }
 }
 
-/// Follows the paused time of the runtime.
+/// A clock that follows the paused time of the tokio runtime.
 struct RuntimeClock(tokio::time::Instant);
 
 impl Clock for RuntimeClock {
     fn now_ms(&self) -> i64 {
-        1_766_080_500_000 + self.monotonic().as_millis() as i64
+        1_766_080_500_000 + self.monotonic_time().as_millis() as i64
     }
 
-    fn monotonic(&self) -> Duration {
+    fn monotonic_time(&self) -> Duration {
         self.0.elapsed()
     }
 }
 
 const WEBHOOK: &str = "webhook_configs: [{url: 'http://a/hooks/T0KEN'}]";
 
-fn reply(status: u16, body: &str) -> ServiceResponse {
+fn json_response(status: u16, body: &str) -> ServiceResponse {
     ServiceResponse {
         status,
         content_type: "application/json".into(),
@@ -76,40 +77,44 @@ fn reply(status: u16, body: &str) -> ServiceResponse {
     }
 }
 
-/// Alerting with one receiver, which gives `reply` after `delay` seconds; and the bodies that it gets.
-async fn started(
-    memory: impl AlertStateStore + 'static,
+/// Starts alerting with one receiver, which returns `response` after `delay_secs`. Also returns the
+/// channel of request bodies.
+async fn start_with_receiver(
+    store: impl AlertStateStore + 'static,
     receiver: &str,
-    reply: ServiceResponse,
-    delay: u64,
+    response: ServiceResponse,
+    delay_secs: u64,
 ) -> (Alerting, mpsc::UnboundedReceiver<String>) {
     let route = "route: {receiver: a, group_wait: 0s, group_interval: 1m}";
-    configured(memory, &format!("{route}\nreceivers: [{{name: a, {receiver}}}]"), reply, delay).await
+    start_with_config(store, &format!("{route}\nreceivers: [{{name: a, {receiver}}}]"), response, delay_secs)
+        .await
 }
 
-/// As [`started`], with a whole configuration.
-async fn configured(
-    memory: impl AlertStateStore + 'static,
+/// Like [`start_with_receiver`], but takes the text of a whole configuration.
+async fn start_with_config(
+    store: impl AlertStateStore + 'static,
     text: &str,
-    reply: ServiceResponse,
-    delay: u64,
+    response: ServiceResponse,
+    delay_secs: u64,
 ) -> (Alerting, mpsc::UnboundedReceiver<String>) {
     let (sender, bodies) = mpsc::unbounded_channel();
-    let around = AlertingDependencies {
-        transport: Arc::new(Mock(sender, reply, Duration::from_secs(delay))),
-        memory: Arc::new(memory),
+    let dependencies = AlertingDependencies {
+        transport: Arc::new(MockTransport(sender, response, Duration::from_secs(delay_secs))),
+        store: Arc::new(store),
         clock: Arc::new(RuntimeClock(tokio::time::Instant::now())),
         external_url: "http://node".into(),
         #[cfg(feature = "seeded_bugs")]
         unlogged: false,
     };
-    let alerting = Alerting::new(&around, &mut Registry::default());
-    alerting.apply(Config::parse(text, Path::new("")).unwrap(), NotificationTemplates::new([]).unwrap());
-    alerting.wait_here().await;
+
+    let alerting = Alerting::new(&dependencies, &mut Registry::default());
+    alerting
+        .apply_config(Config::parse(text, Path::new("")).unwrap(), NotificationTemplates::new([]).unwrap());
+    alerting.wait_for_lease().await;
     (alerting, bodies)
 }
 
-fn alert() -> Alert {
+fn test_alert() -> Alert {
     Alert {
         labels: Labels::from_pairs([("alertname", "A")]).unwrap(),
         annotations: Labels::empty(),
@@ -124,68 +129,95 @@ fn alert() -> Alert {
     }
 }
 
-/// How many requests one alert leads to within `seconds`, and the errors in the notification log.
-async fn requests(receiver: &str, reply: ServiceResponse, delay: u64, seconds: u64) -> (usize, Vec<String>) {
-    let (alerting, bodies) = started(VolatileStateStore, receiver, reply, delay).await;
-    alerting.take(vec![alert()]).await.unwrap();
+/// Fires one alert. Returns the number of requests sent within `seconds`, and the error of each
+/// delivery in the journal.
+async fn requests_and_errors_after(
+    receiver: &str,
+    response: ServiceResponse,
+    delay_secs: u64,
+    seconds: u64,
+) -> (usize, Vec<String>) {
+    let (alerting, bodies) = start_with_receiver(VolatileStateStore, receiver, response, delay_secs).await;
+    alerting.put_alerts(vec![test_alert()]).await.unwrap();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
-    let outcome =
-        (bodies.len(), alerting.journal().await.iter().map(|delivery| delivery.error.clone()).collect());
+    let outcome = (
+        bodies.len(),
+        alerting.recent_deliveries().await.iter().map(|delivery| delivery.error.clone()).collect(),
+    );
     alerting.shutdown().await;
     outcome
 }
 
 #[tokio::test(start_paused = true)]
 async fn notifications_and_shutdown_work_although_writes_fail() {
-    let (alerting, mut bodies) = started(Stuck, WEBHOOK, reply(200, ""), 0).await;
+    let (alerting, mut bodies) = start_with_receiver(NoQuorumStore, WEBHOOK, json_response(200, ""), 0).await;
     // The sender must retry, but the notification is sent anyway.
-    assert!(alerting.take(vec![alert()]).await.is_err());
+    assert!(alerting.put_alerts(vec![test_alert()]).await.is_err());
     bodies.recv().await.unwrap();
-    tokio::time::timeout(Duration::from_secs(60), alerting.shutdown()).await.expect("it stops");
+    tokio::time::timeout(Duration::from_secs(60), alerting.shutdown()).await.expect("shutdown completes");
 }
 
 #[tokio::test(start_paused = true)]
 async fn built_in_alerts_need_no_storage_and_obey_silences() {
-    let (alerting, mut bodies) = started(Stuck, WEBHOOK, reply(200, ""), 0).await;
+    let (alerting, mut bodies) = start_with_receiver(NoQuorumStore, WEBHOOK, json_response(200, ""), 0).await;
     let now = alerting.shared.clock.now_ms();
     let matchers = crate::parse_matchers("alertname=Muted").unwrap();
-    let silence =
-        Silence { matchers, starts_at: now, ends_at: i64::MAX / 2, ..crate::state::tests::maintenance() };
-    assert!(alerting.set_silence(silence).await.is_err(), "it is in memory, although not stored");
-    alerting.take_built_in(alert()).await;
+    let silence = Silence {
+        matchers,
+        starts_at: now,
+        ends_at: i64::MAX / 2,
+        ..crate::state::tests::maintenance_silence()
+    };
+    assert!(alerting.set_silence(silence).await.is_err(), "the silence is in memory but not persisted");
+
+    alerting.put_built_in_alert(test_alert()).await;
     assert!(bodies.recv().await.unwrap().contains(r#""status":"firing""#));
-    alerting.take_built_in(Alert { labels: Labels::empty().with("alertname", "Muted"), ..alert() }).await;
+
+    alerting
+        .put_built_in_alert(Alert {
+            labels: Labels::empty().with_label("alertname", "Muted"),
+            ..test_alert()
+        })
+        .await;
     tokio::time::sleep(Duration::from_secs(200)).await;
-    assert_eq!((bodies.len(), alerting.snapshot().await.alerts(|_| true).len()), (0, 2));
+    assert_eq!((bodies.len(), alerting.snapshot().await.list_alerts(|_| true).len()), (0, 2));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attempt_may_take_the_whole_group_interval() {
-    assert_eq!(requests(WEBHOOK, reply(200, ""), 55, 200).await, (1, vec![String::new()]));
+async fn delivery_attempt_may_last_the_whole_group_interval() {
+    assert_eq!(
+        requests_and_errors_after(WEBHOOK, json_response(200, ""), 55, 200).await,
+        (1, vec![String::new()])
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn retry_after_only_lengthens_the_backoff() {
     for (header, count) in [("", 6), ("0", 6), ("-1", 6), ("4", 3)] {
-        let busy = ServiceResponse { retry_after: header.into(), ..reply(503, "") };
-        assert_eq!(requests(WEBHOOK, busy, 0, 10).await.0, count, "{header:?}");
+        let busy = ServiceResponse { retry_after: header.into(), ..json_response(503, "") };
+        assert_eq!(requests_and_errors_after(WEBHOOK, busy, 0, 10).await.0, count, "{header:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_body_of_a_2xx_response_leads_to_a_duplicate() {
-    let long = format!(r#"{{"ok":true,"success":true,"text":"{}"}}"#, r"\u0436\ud83d\ude00".repeat(20_000));
+async fn successful_status_is_not_retried_whatever_the_body() {
+    let long_body =
+        format!(r#"{{"ok":true,"success":true,"text":"{}"}}"#, r"\u0436\ud83d\ude00".repeat(20_000));
     for receiver in [
         WEBHOOK,
         "slack_configs: [{api_url: 'http://a'}]",
         "rocketchat_configs: [{api_url: 'http://a', token: t, token_id: u}]",
         "telegram_configs: [{api_url: 'http://a', bot_token: t, chat_id: 1}]",
     ] {
-        for body in ["", "ok\n", "<html>", r#"{"result":"success"}"#, r#"{"ok":1}"#, &long[..999]] {
-            assert_eq!(requests(receiver, reply(200, body), 0, 200).await.0, 1, "{receiver} {body}");
+        for body in ["", "ok\n", "<html>", r#"{"result":"success"}"#, r#"{"ok":1}"#, &long_body[..999]] {
+            assert_eq!(
+                requests_and_errors_after(receiver, json_response(200, body), 0, 200).await.0,
+                1,
+                "{receiver} {body}"
+            );
         }
         assert_eq!(
-            requests(receiver, reply(200, &long), 0, 200).await,
+            requests_and_errors_after(receiver, json_response(200, &long_body), 0, 200).await,
             (1, vec![String::new()]),
             "{receiver}"
         );
@@ -206,9 +238,11 @@ async fn error_pages_do_not_reveal_secrets() {
         ("telegram_configs: [{bot_token: T0KEN, chat_id: 1}]", ""),
         ("opsgenie_configs: [{api_key: T0KEN}]", ""),
     ] {
-        let reply =
-            ServiceResponse { credentials: vec![http_client::Secret::new(credentials)], ..reply(400, page) };
-        let errors = requests(receiver, reply, 0, 5).await.1.concat();
+        let response = ServiceResponse {
+            credentials: vec![http_client::Secret::new(credentials)],
+            ..json_response(400, page)
+        };
+        let errors = requests_and_errors_after(receiver, response, 0, 5).await.1.concat();
         assert!(errors.contains("no /<secret>") && !errors.contains("T0KEN"), "{receiver}: {errors}");
     }
 }
@@ -217,8 +251,8 @@ async fn error_pages_do_not_reveal_secrets() {
 async fn repeat_interval_starts_at_the_delivery() {
     let route = "route: {receiver: a, group_wait: 0s, group_interval: 10s, repeat_interval: 19s}";
     let text = format!("{route}\nreceivers: [{{name: a, {WEBHOOK}}}]");
-    let (alerting, bodies) = configured(VolatileStateStore, &text, reply(200, ""), 5).await;
-    alerting.take(vec![alert()]).await.unwrap();
+    let (alerting, bodies) = start_with_config(VolatileStateStore, &text, json_response(200, ""), 5).await;
+    alerting.put_alerts(vec![test_alert()]).await.unwrap();
     for (seconds, expected) in [(27, 1), (10, 2)] {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
         assert_eq!(bodies.len(), expected);
@@ -226,7 +260,7 @@ async fn repeat_interval_starts_at_the_delivery() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn route_labels_are_rendered_and_failing_ones_left_out() {
+async fn route_labels_are_rendered_and_failing_ones_omitted() {
     let text = format!(
         r#"
 route:
@@ -239,16 +273,21 @@ route:
   routes: [{{receiver: z, continue: true}}, {{receiver: a}}]
 receivers: [{{name: z, {WEBHOOK}}}, {{name: a}}]"#
     );
-    let (alerting, mut bodies) = configured(VolatileStateStore, &text, reply(200, ""), 0).await;
-    let annotations = crate::annotations(&BTreeMap::from([("empty".into(), String::new())])).unwrap();
-    alerting.take(vec![Alert { annotations, ..alert() }]).await.unwrap();
+
+    let (alerting, mut bodies) =
+        start_with_config(VolatileStateStore, &text, json_response(200, ""), 0).await;
+    let annotations = crate::build_annotations(&BTreeMap::from([("empty".into(), String::new())])).unwrap();
+    alerting.put_alerts(vec![Alert { annotations, ..test_alert() }]).await.unwrap();
+
     let body = bodies.recv().await.unwrap();
     assert!(body.contains(r#""commonAnnotations":{"empty":""},"routeLabels":{"name":"A"}"#), "{body}");
+
     let snapshot = alerting.snapshot().await;
-    let groups = snapshot.groups(|_| true, |_| true);
+    let groups = snapshot.list_groups(|_| true, |_| true);
     assert_eq!(groups[0].route_labels, BTreeMap::from([("name".into(), "A".into())]));
     assert_eq!(groups[0].alerts[0].receivers, ["a", "z"]);
-    assert_eq!(snapshot.groups(|_| true, |name| name == "z")[0].alerts[0].receivers, ["z"]);
+    assert_eq!(snapshot.list_groups(|_| true, |name| name == "z")[0].alerts[0].receivers, ["z"]);
+
     let stored = &groups[0].alerts[0].alert;
     assert_eq!(&serde_json::from_str::<Alert>(&serde_json::to_string(stored).unwrap()).unwrap(), stored);
 }

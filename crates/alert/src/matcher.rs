@@ -1,5 +1,5 @@
-//! Matchers as alertmanager.yml, silences and filters write them: the classic syntax, and the one with quoted
-//! names and any UTF-8. Input that is valid in both is parsed as classic.
+//! Parses and formats the matchers of alertmanager.yml, silences and filters, in the classic syntax
+//! and in the UTF-8 syntax with quoted names. Input that is valid in both is parsed as classic.
 
 use model::regex::Regex;
 use model::{Labels, MatchOp, Matcher};
@@ -7,40 +7,43 @@ use model::{Labels, MatchOp, Matcher};
 const OPERATORS: [(&str, MatchOp); 4] =
     [("=~", MatchOp::Regex), ("!~", MatchOp::NotRegex), ("!=", MatchOp::NotEqual), ("=", MatchOp::Equal)];
 
-/// The matchers of a text such as `{a="b", c=~"d.*"}`; braces may be left out. Sorted.
+/// Parses a list such as `{a="b", c=~"d.*"}` and returns the matchers sorted. The braces are
+/// optional.
 pub fn parse_matchers(text: &str) -> Result<Vec<Matcher>, String> {
-    let mut matchers = match classic_list(text) {
+    let mut matchers = match parse_classic_list(text) {
         Ok(matchers) => matchers,
-        Err(error) => utf8_list(text).ok_or(error)?,
+        Err(error) => parse_utf8_list(text).ok_or(error)?,
     };
-    sort(&mut matchers);
+    sort_matchers(&mut matchers);
     Ok(matchers)
 }
 
-/// A single matcher, without braces.
+/// Parses a single matcher without braces.
 pub fn parse_matcher(text: &str) -> Result<Matcher, String> {
     if text.starts_with('{') || text.ends_with('}') {
         return Err(format!("unexpected open or close brace: {text}"));
     }
-    classic(text).or_else(|error| match utf8_list(text).as_deref() {
+    parse_classic_matcher(text).or_else(|error| match parse_utf8_list(text).as_deref() {
         Some([matcher]) => Ok(matcher.clone()),
         _ => Err(error),
     })
 }
 
-/// In upstream's order: by name, value and operator.
-pub(crate) fn sort(matchers: &mut [Matcher]) {
-    let operator = |m: &Matcher| match m.op() {
+/// Sorts matchers as Alertmanager does: by name, value and operator.
+pub(crate) fn sort_matchers(matchers: &mut [Matcher]) {
+    let operator_rank = |m: &Matcher| match m.op() {
         MatchOp::Equal => 0,
         MatchOp::NotEqual => 1,
         MatchOp::Regex => 2,
         MatchOp::NotRegex => 3,
     };
-    matchers.sort_by(|a, b| (a.name(), a.value(), operator(a)).cmp(&(b.name(), b.value(), operator(b))));
+    matchers.sort_by(|a, b| {
+        (a.name(), a.value(), operator_rank(a)).cmp(&(b.name(), b.value(), operator_rank(b)))
+    });
 }
 
-/// Whether all match; a label that is not there counts as empty.
-pub(crate) fn matches(matchers: &[Matcher], labels: &Labels) -> bool {
+/// Whether all `matchers` match `labels`. A missing label counts as empty.
+pub(crate) fn matches_all(matchers: &[Matcher], labels: &Labels) -> bool {
     matchers.iter().all(|matcher| matches_value(matcher, labels.get(matcher.name()).unwrap_or("")))
 }
 
@@ -51,18 +54,18 @@ pub fn matches_value(matcher: &Matcher, value: &str) -> bool {
     // The stricter expression matches a subset, and differs only in this rare case.
     if is_match && value.contains('\n') && matcher.value().contains('.') {
         // Only an unterminated `\Q` fails inside a group, and Alertmanager rejects that.
-        let strict = Regex::matching(&format!("(?-s:{})", matcher.value()));
+        let strict = Regex::for_matching(&format!("(?-s:{})", matcher.value()));
         is_match = strict.map_or(true, |strict| strict.is_match(value));
     }
     is_match == (matcher.op() == MatchOp::Regex)
 }
 
-/// `{a="b",c=~"d"}`, as it stands in keys of routes.
+/// Formats matchers as `{a="b",c=~"d"}`, the form used in route keys.
 pub fn matchers_text(matchers: &[Matcher]) -> String {
     format!("{{{}}}", matchers.iter().map(matcher_text).collect::<Vec<_>>().join(","))
 }
 
-/// `a="b"`.
+/// Formats a matcher as `a="b"`.
 pub fn matcher_text(matcher: &Matcher) -> String {
     let (name, operator, value) = (matcher.name(), matcher.op().as_str(), matcher.value());
     if name.contains(is_reserved) {
@@ -76,45 +79,50 @@ fn is_reserved(c: char) -> bool {
     c.is_whitespace() || "{}!=~,\\\"'`".contains(c)
 }
 
-fn classic_list(text: &str) -> Result<Vec<Matcher>, String> {
+fn parse_classic_list(text: &str) -> Result<Vec<Matcher>, String> {
     let text = text.strip_prefix('{').unwrap_or(text);
     let text = text.strip_suffix('}').unwrap_or(text);
+
     let (mut parts, mut start) = (Vec::new(), 0);
-    let (mut quoted, mut escaped) = (false, false);
-    for (at, c) in text.char_indices() {
+    let (mut in_quotes, mut is_escaped) = (false, false);
+    for (offset, c) in text.char_indices() {
         match c {
-            ',' if !quoted => {
-                parts.push(&text[start..at]);
-                start = at + 1;
+            ',' if !in_quotes => {
+                parts.push(&text[start..offset]);
+                start = offset + 1;
             }
-            '"' if !escaped => quoted = !quoted,
+            '"' if !is_escaped => in_quotes = !in_quotes,
             _ => {}
         }
-        escaped = c == '\\' && !escaped;
+        is_escaped = c == '\\' && !is_escaped;
     }
+
     if !text[start..].trim().is_empty() {
         parts.push(text[start..].trim());
     }
-    parts.into_iter().map(classic).collect()
+    parts.into_iter().map(parse_classic_matcher).collect()
 }
 
-fn classic(text: &str) -> Result<Matcher, String> {
-    let bad = || format!("bad matcher format: {text}");
+fn parse_classic_matcher(text: &str) -> Result<Matcher, String> {
+    let format_error = || format!("bad matcher format: {text}");
     let trimmed = text.trim();
     let name_len =
         trimmed.find(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != ':').unwrap_or(trimmed.len());
     let (name, rest) = trimmed.split_at(name_len);
     if name.is_empty() || name.starts_with(|c: char| c.is_ascii_digit()) {
-        return Err(bad());
+        return Err(format_error());
     }
+
     let rest = rest.trim_start();
     let found = OPERATORS.iter().find_map(|(text, op)| Some((*op, rest.strip_prefix(text)?.trim_start())));
-    let (op, raw) = found.ok_or_else(bad)?;
+    let (op, raw) = found.ok_or_else(format_error)?;
+
     let quote_error = || format!("matcher value contains unescaped double quote: {raw}");
-    let (mut inner, mut open) = (raw, false);
+    let (mut inner, mut is_quote_open) = (raw, false);
     if let Some(rest) = raw.strip_prefix('"') {
-        (inner, open) = (rest, true);
+        (inner, is_quote_open) = (rest, true);
     }
+
     let mut value = String::new();
     let mut chars = inner.char_indices().peekable();
     while let Some((_, c)) = chars.next() {
@@ -125,32 +133,35 @@ fn classic(text: &str) -> Result<Matcher, String> {
                 Some((_, c)) => value.extend(['\\', c]),
                 None => value.push('\\'),
             },
-            '"' if open && chars.peek().is_none() => open = false,
+            '"' if is_quote_open && chars.peek().is_none() => is_quote_open = false,
             '"' => return Err(quote_error()),
             c => value.push(c),
         }
     }
-    if open {
+
+    if is_quote_open {
         return Err(quote_error());
     }
     Matcher::new(name, op, value).map_err(|error| error.to_string())
 }
 
-/// The newer syntax; `None` for what it does not accept.
-fn utf8_list(text: &str) -> Option<Vec<Matcher>> {
+/// Parses a list of matchers in the UTF-8 syntax. Returns `None` if it is invalid.
+fn parse_utf8_list(text: &str) -> Option<Vec<Matcher>> {
     let mut rest = text.trim();
-    let braced = rest.starts_with('{');
-    if braced {
+    let has_braces = rest.starts_with('{');
+    if has_braces {
         rest = rest[1..].trim_start();
     }
+
     let mut matchers = Vec::new();
     while !rest.is_empty() && !rest.starts_with('}') {
-        let (name, after) = word(rest)?;
+        let (name, after) = parse_token(rest)?;
         let (op, after) = OPERATORS
             .iter()
             .find_map(|(text, op)| Some((*op, after.trim_start().strip_prefix(text)?.trim_start())))?;
-        let (value, after) = word(after)?;
+        let (value, after) = parse_token(after)?;
         matchers.push(Matcher::new(name, op, value).ok()?);
+
         rest = after.trim_start();
         match rest.strip_prefix(',') {
             Some(after) => rest = after.trim_start(),
@@ -158,17 +169,18 @@ fn utf8_list(text: &str) -> Option<Vec<Matcher>> {
             None => return None,
         }
     }
-    (rest == if braced { "}" } else { "" }).then_some(matchers)
+
+    (rest == if has_braces { "}" } else { "" }).then_some(matchers)
 }
 
-/// A quoted text or a run of ordinary characters, and what follows it.
-fn word(text: &str) -> Option<(String, &str)> {
+/// Parses a quoted string or a run of unreserved characters. Returns it and the remaining input.
+fn parse_token(text: &str) -> Option<(String, &str)> {
     if text.starts_with('"') {
-        let mut escaped = false;
+        let mut is_escaped = false;
         let end = text.char_indices().skip(1).find(|(_, c)| {
-            let ends = *c == '"' && !escaped;
-            escaped = *c == '\\' && !escaped;
-            ends
+            let is_closing_quote = *c == '"' && !is_escaped;
+            is_escaped = *c == '\\' && !is_escaped;
+            is_closing_quote
         })?;
         let (quoted, rest) = text.split_at(end.0 + 1);
         return Some((golang::unquote(quoted)?, rest));
@@ -182,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_syntaxes() {
+    fn classic_and_utf8_syntaxes_are_parsed() {
         for (text, expected) in [
             (r#"{foo="bar", baz=~"a|b"}"#, r#"{baz=~"a|b",foo="bar"}"#),
             ("foo = bar", r#"{foo="bar"}"#),
@@ -190,7 +202,7 @@ mod tests {
             (r#"a="x\"y\\z\n""#, r#"{a="x\"y\\z\n"}"#),
             ("", "{}"),
             ("{}", "{}"),
-            // One brace too few is taken.
+            // A missing closing brace is accepted.
             (r#"{foo="bar""#, r#"{foo="bar"}"#),
             (r#""my label"="ü",b=2"#, r#"{b="2","my label"="ü"}"#),
             ("ünicode=x", r#"{ünicode="x"}"#),
@@ -201,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dot_matches_no_line_feed() {
+    fn regex_dot_does_not_match_a_line_feed() {
         let labels = Labels::from_pairs([("a", "x\ny")]).unwrap();
         for (text, expected) in [
             ("a=~.*", false),
@@ -214,12 +226,12 @@ mod tests {
             (r"a=~.\s.", true),
             ("a=~[^z]+", true),
         ] {
-            assert_eq!(matches(&parse_matchers(text).unwrap(), &labels), expected, "{text}");
+            assert_eq!(matches_all(&parse_matchers(text).unwrap(), &labels), expected, "{text}");
         }
     }
 
     #[test]
-    fn errors_match_those_of_amtool() {
+    fn parse_errors_match_amtool() {
         for (text, expected) in [
             ("foo", "bad matcher format: foo"),
             (r#"foo="a"b""#, r#"matcher value contains unescaped double quote: "a"b""#),

@@ -15,12 +15,13 @@ use crate::dropped::DropCounters;
 /// The version of Alertmanager that Isobar follows. karma selects its API client by it.
 const ALERTMANAGER_VERSION: &str = "0.35.0";
 
-/// Of the whole process: templates are executed without a manager too.
+/// Counts failed template executions. Process-wide, because templates are also executed without an
+/// `Alerting` instance.
 pub(crate) static TEMPLATE_FAILURES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct IntegrationLabel {
-    /// The kind: `slack`.
+    /// The type of the integration, such as `slack`.
     pub(crate) integration: String,
 }
 
@@ -34,13 +35,13 @@ pub(crate) struct StatusLabel {
     pub(crate) status: &'static str,
 }
 
-/// Handles of all figures of this crate; cloning shares them.
+/// The metrics of this crate. Clones share the same values.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
     pub(crate) notifications: Family<IntegrationLabel, Counter>,
     pub(crate) failed: Family<IntegrationLabel, Counter>,
-    /// By tenant and integration.
-    pub(crate) failed_of_tenants: Family<[(&'static str, String); 2], Counter>,
+    /// Failed notifications to tenants' own receivers, by tenant and integration.
+    pub(crate) tenant_failures: Family<[(&'static str, String); 2], Counter>,
     pub(crate) requests: Family<IntegrationLabel, Counter>,
     pub(crate) latency: Histogram,
     pub(crate) received: Family<StatusLabel, Counter>,
@@ -48,18 +49,18 @@ pub(crate) struct Metrics {
     pub(crate) alerts: Family<StateLabel, Gauge>,
     pub(crate) silences: Family<StateLabel, Gauge>,
     pub(crate) groups: Gauge,
-    pub(crate) here: Gauge,
-    pub(crate) stand_ins: Counter,
+    pub(crate) holds_lease: Gauge,
+    pub(crate) fallback_deliveries: Counter,
     pub(crate) dropped: Arc<DropCounters>,
 }
 
 impl Metrics {
-    /// Makes the figures and registers them.
+    /// Creates the metrics and registers them in `registry`.
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             notifications: Family::default(),
             failed: Family::default(),
-            failed_of_tenants: Family::default(),
+            tenant_failures: Family::default(),
             requests: Family::default(),
             latency: Histogram::new([1.0, 5.0, 10.0, 15.0, 20.0]),
             received: Family::default(),
@@ -67,10 +68,11 @@ impl Metrics {
             alerts: Family::default(),
             silences: Family::default(),
             groups: Gauge::default(),
-            here: Gauge::default(),
-            stand_ins: Counter::default(),
+            holds_lease: Gauge::default(),
+            fallback_deliveries: Counter::default(),
             dropped: Arc::new(DropCounters::new(registry)),
         };
+
         let counters = [
             (
                 "alertmanager_notifications",
@@ -91,6 +93,7 @@ impl Metrics {
         for (name, help, family) in counters {
             registry.register(name, help, family.clone());
         }
+
         registry.register(
             "alertmanager_notification_latency_seconds",
             "The latency of notifications in seconds",
@@ -106,6 +109,7 @@ impl Metrics {
             "The total number of received alerts that were invalid",
             metrics.invalid.clone(),
         );
+
         registry.register("alertmanager_alerts", "How many alerts by state", metrics.alerts.clone());
         registry.register("alertmanager_silences", "How many silences by state", metrics.silences.clone());
         registry.register(
@@ -113,21 +117,23 @@ impl Metrics {
             "Number of active aggregation groups",
             metrics.groups.clone(),
         );
+
         registry.register(
             "isobar_alerting_here",
             "1 on the node that holds the cluster's alerting lease",
-            metrics.here.clone(),
+            metrics.holds_lease.clone(),
         );
         registry.register(
             "isobar_alerting_stand_ins",
             "Notifications delivered to a fallback receiver because the original receiver failed",
-            metrics.stand_ins.clone(),
+            metrics.fallback_deliveries.clone(),
         );
         registry.register(
             "isobar_alerting_tenant_notifications_failed",
             "Failed notifications to receivers in a tenant's own Alertmanager configuration",
-            metrics.failed_of_tenants.clone(),
+            metrics.tenant_failures.clone(),
         );
+
         let help = "Failed executions of notification templates";
         registry.register("isobar_alerting_template_failures", help, TEMPLATE_FAILURES.clone());
         registry.register(
@@ -135,6 +141,7 @@ impl Metrics {
             "A constant 1, labelled with the version of Alertmanager that Isobar follows",
             Info::new([("version", ALERTMANAGER_VERSION)]),
         );
+
         metrics
     }
 }

@@ -1,4 +1,5 @@
-//! One notification from decision to outcome: the receiver, its fallback if it is unreachable, and the journal entry.
+//! Sends one notification to its receiver, or to a fallback if the receiver is unreachable, and
+//! records the outcome.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,51 +8,55 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Integration, STAND_IN};
-use crate::deliver::{DeliveryAttempt, DeliveryOutcome};
+use crate::config::{FALLBACK_TIMEOUT_MS, Integration};
+use crate::deliver::{DeliveryJob, DeliveryOutcome};
 use crate::dispatch::{ActiveConfig, DispatcherShared};
 use crate::metrics::IntegrationLabel;
 use crate::state::{Delivery, Notification};
 
-/// Whether somebody was told instead, by the flush (group, receiver, time): once for all integrations of a receiver.
+/// The fallback delivery of each flush, keyed by group, receiver and flush time, so that it runs
+/// once for all integrations of a receiver.
 #[derive(Default)]
-pub(crate) struct Fallbacks(Mutex<BTreeMap<(String, String, i64), Stand>>);
+pub(crate) struct Fallbacks(Mutex<BTreeMap<(String, String, i64), FallbackEntry>>);
 
-/// Until when it matters, ms, and whether it succeeded.
-type Stand = (i64, Arc<OnceCell<bool>>);
+/// The expiry time of a fallback entry in ms, and whether the fallback delivery succeeded.
+type FallbackEntry = (i64, Arc<OnceCell<bool>>);
 
 impl Fallbacks {
-    fn of(&self, notification: &Notification) -> Arc<OnceCell<bool>> {
+    fn result_cell(&self, notification: &Notification) -> Arc<OnceCell<bool>> {
         let Notification { key, now, deadline, .. } = notification;
-        let mut all = self.0.lock();
-        all.retain(|_, (until, _)| *until > *now);
-        let stand = all.entry((key.group.clone(), key.receiver.clone(), *now));
-        Arc::clone(&stand.or_insert_with(|| (*deadline, Arc::default())).1)
+        let mut entries = self.0.lock();
+        entries.retain(|_, (expires_at, _)| *expires_at > *now);
+        let entry = entries.entry((key.group.clone(), key.receiver.clone(), *now));
+        Arc::clone(&entry.or_insert_with(|| (*deadline, Arc::default())).1)
     }
 }
 
-/// Has a notification delivered and writes down what became of it. `written` says whether it is safe that it is being sent.
-pub(crate) async fn tell(
+/// Delivers a notification, using fallback receivers if that fails, and records the outcome.
+/// `is_persisted` is whether the intent to send it is durable.
+pub(crate) async fn send_notification(
     shared: &Arc<DispatcherShared>,
     loaded: &ActiveConfig,
     notification: &Notification,
-    written: bool,
-    over: &CancellationToken,
+    is_persisted: bool,
+    lease_lost: &CancellationToken,
 ) {
-    let name = &notification.key.receiver;
+    let receiver_name = &notification.key.receiver;
     let route = &notification.group.0;
-    let crate::Config { extras, receivers, .. } = loaded.config.of_route(route);
-    let once = extras.no_duplicate.contains(name);
-    let integrations = receivers.get(name).map(|receiver| receiver.integrations.as_slice());
+    let crate::Config { extras, receivers, .. } = loaded.config.for_route(route);
+    let at_most_once = extras.no_duplicate.contains(receiver_name);
+    let integrations = receivers.get(receiver_name).map(|receiver| receiver.integrations.as_slice());
     let integration =
         integrations.unwrap_or_default().iter().find(|i| i.name == notification.key.integration);
-    let others = extras.fallback.get(name).map_or(&[][..], Vec::as_slice);
-    let until = match others {
+
+    let fallback_receivers = extras.fallback.get(receiver_name).map_or(&[][..], Vec::as_slice);
+    let deadline = match fallback_receivers {
         [] => notification.deadline,
         _ => notification.deadline.min(notification.now + extras.fallback_after),
     };
+
     let outcome = match integration {
-        _ if once && !written => DeliveryOutcome {
+        _ if at_most_once && !is_persisted => DeliveryOutcome {
             error: Some(
                 "failed to persist the notification intent, and the notification must not be sent twice"
                     .into(),
@@ -59,153 +64,174 @@ pub(crate) async fn tell(
             ..DeliveryOutcome::default()
         },
         Some(integration) => {
-            let errand = DeliveryAttempt {
+            let job = DeliveryJob {
                 notification,
-                receiver: name,
+                receiver: receiver_name,
                 integration,
-                texts: loaded.templates(route),
-                tenant: loaded.config.tenants.of_route(route),
-                until,
-                once,
-                over,
+                templates: loaded.templates_for_route(route),
+                tenant: loaded.config.tenants.tenant_config_for_route(route),
+                deadline,
+                at_most_once,
+                lease_lost,
             };
-            deliver(shared, &errand).await
+            deliver_and_count(shared, &job).await
         }
         None => DeliveryOutcome {
             error: Some("the receiver no longer exists".into()),
             ..DeliveryOutcome::default()
         },
     };
-    if outcome.abandoned {
-        // Whoever does the alerting next finds that it may have been sent.
+    if outcome.is_abandoned {
+        // The next lease holder sees from the persisted intent that the notification may have been
+        // sent.
         return;
     }
+
     let mut delivered = outcome.is_delivered();
-    note(shared, notification, name, "", &outcome, over).await;
-    if !delivered && !others.is_empty() {
-        let instead = || tell_others(shared, loaded, notification, others, over);
-        delivered = *shared.stands.of(notification).get_or_init(instead).await;
+    record_outcome(shared, notification, receiver_name, "", &outcome, lease_lost).await;
+    if !delivered && !fallback_receivers.is_empty() {
+        let send_fallback =
+            || send_to_fallbacks(shared, loaded, notification, fallback_receivers, lease_lost);
+        delivered = *shared.fallbacks.result_cell(notification).get_or_init(send_fallback).await;
     }
-    // One that may have arrived counts as told where nobody is to be told twice.
-    delivered |= once && outcome.unclear;
+
+    // For a `no_duplicate` receiver, a notification that may have arrived counts as delivered.
+    delivered |= at_most_once && outcome.may_have_arrived;
     {
         let mut core = shared.core.lock().await;
-        if over.is_cancelled() {
+        if lease_lost.is_cancelled() {
             return;
         }
-        let is_gone = !delivered && !notification.message.is_empty();
-        if !outcome.message.is_empty() || is_gone {
-            // The next one is a new message where this one could not be changed.
-            core.state.name(notification, &outcome.message);
+        let has_update_failed = !delivered && !notification.previous_message_id.is_empty();
+        if !outcome.message_id.is_empty() || has_update_failed {
+            // If the earlier message could not be updated, its ID is cleared, so the next
+            // notification posts a new one.
+            core.state.record_message_id(notification, &outcome.message_id);
         }
         if delivered {
-            core.state.delivered_at(notification, shared.clock.now_ms());
+            core.state.record_delivery_time(notification, shared.clock.now_ms());
         }
-        core.state.finish(notification, delivered);
+        core.state.finish_notification(notification, delivered);
     }
+
     tokio::select! {
-        // When it cannot be written in time, the next change writes it too.
-        _ = shared.saved() => {}
-        // The last change of all is written by who stops it.
-        () = shared.courier.stop.cancelled() => {}
+        // If the write times out, the outcome is persisted with the next change.
+        _ = shared.persist_with_timeout() => {}
+        // During shutdown, `DispatcherShared::shutdown` persists the last changes.
+        () = shared.delivery.stop.cancelled() => {}
     }
 }
 
-/// Tells the first receiver that can be reached; whether there was one.
-async fn tell_others(
+/// Sends the notification to the first reachable fallback receiver. Returns whether one accepted
+/// it.
+async fn send_to_fallbacks(
     shared: &DispatcherShared,
     loaded: &ActiveConfig,
     notification: &Notification,
-    others: &[String],
-    over: &CancellationToken,
+    fallback_receivers: &[String],
+    lease_lost: &CancellationToken,
 ) -> bool {
-    for name in others {
+    for name in fallback_receivers {
         let Some(receiver) = loaded.config.receivers.get(name) else { continue };
-        let until = shared.clock.now_ms() + STAND_IN;
-        let tell = |integration: &Integration| {
+        let deadline = shared.clock.now_ms() + FALLBACK_TIMEOUT_MS;
+        let send_to_integration = |integration: &Integration| {
             let integration = integration.clone();
             async move {
-                let errand = DeliveryAttempt {
+                let job = DeliveryJob {
                     notification,
                     receiver: name,
                     integration: &integration,
-                    texts: &loaded.texts,
+                    templates: &loaded.templates,
                     tenant: None,
-                    until,
-                    once: loaded.config.extras.no_duplicate.contains(name),
-                    over,
+                    deadline,
+                    at_most_once: loaded.config.extras.no_duplicate.contains(name),
+                    lease_lost,
                 };
-                let outcome = deliver(shared, &errand).await;
-                note(shared, notification, name, &integration.name, &outcome, over).await;
+                let outcome = deliver_and_count(shared, &job).await;
+                record_outcome(shared, notification, name, &integration.name, &outcome, lease_lost).await;
                 outcome.is_delivered()
             }
         };
-        let told = futures::future::join_all(receiver.integrations.iter().map(tell)).await;
-        if told.contains(&true) {
-            shared.metrics.stand_ins.inc();
+
+        let delivered =
+            futures::future::join_all(receiver.integrations.iter().map(send_to_integration)).await;
+        if delivered.contains(&true) {
+            shared.metrics.fallback_deliveries.inc();
             return true;
         }
     }
     false
 }
 
-/// Delivers, and counts it.
-async fn deliver(shared: &DispatcherShared, errand: &DeliveryAttempt<'_>) -> DeliveryOutcome {
-    let started = shared.clock.monotonic();
-    let outcome = shared.courier.deliver(errand).await;
-    let kind = errand.integration.name.split('[').next().unwrap_or_default().to_owned();
+/// Delivers a notification and updates the notification metrics.
+async fn deliver_and_count(shared: &DispatcherShared, job: &DeliveryJob<'_>) -> DeliveryOutcome {
+    let started = shared.clock.monotonic_time();
+    let outcome = shared.delivery.deliver_with_retries(job).await;
+
+    let kind = job.integration.name.split('[').next().unwrap_or_default().to_owned();
     let label = IntegrationLabel { integration: kind };
     shared.metrics.notifications.get_or_create(&label).inc();
     shared.metrics.requests.get_or_create(&label).inc_by(u64::from(outcome.attempts));
-    shared.metrics.latency.observe(shared.clock.monotonic().saturating_sub(started).as_secs_f64());
+    shared.metrics.latency.observe(shared.clock.monotonic_time().saturating_sub(started).as_secs_f64());
+
     if outcome.error.is_some() {
-        match errand.tenant {
+        match job.tenant {
             None => shared.metrics.failed.get_or_create(&label).inc(),
-            // Counted apart, because the operator is paged for the failures of the operator's receivers.
-            Some(own) => {
-                let labels = [("tenant", own.tenant.to_string()), ("integration", label.integration)];
-                shared.metrics.failed_of_tenants.get_or_create(&labels).inc()
+            // Counted separately, because failures of the operator's own receivers page the
+            // operator.
+            Some(tenant_config) => {
+                let labels =
+                    [("tenant", tenant_config.tenant.to_string()), ("integration", label.integration)];
+                shared.metrics.tenant_failures.get_or_create(&labels).inc()
             }
         };
     }
     outcome
 }
 
-/// Says in the log and the journal what became of it. `stand_in` is the integration of a receiver that was told instead.
-async fn note(
+/// Logs the outcome of a delivery and adds it to the journal. `fallback_integration` is the
+/// integration of the fallback receiver, or empty for the original receiver.
+async fn record_outcome(
     shared: &DispatcherShared,
     notification: &Notification,
     receiver: &str,
-    stand_in: &str,
+    fallback_integration: &str,
     outcome: &DeliveryOutcome,
-    over: &CancellationToken,
+    lease_lost: &CancellationToken,
 ) {
     let mut key = notification.key.clone();
     let mut instead_of = String::new();
-    if !stand_in.is_empty() {
-        stand_in.clone_into(&mut key.integration);
+    if !fallback_integration.is_empty() {
+        fallback_integration.clone_into(&mut key.integration);
         instead_of = std::mem::replace(&mut key.receiver, receiver.to_owned());
     }
+
     let (integration, group, alerts) = (&key.integration, &key.group, notification.alerts.len());
     let loaded = Arc::clone(&shared.loaded.lock());
-    let tenant = loaded.config.tenants.of_route(&notification.group.0).map(|own| own.tenant.as_str());
+    let tenant = loaded
+        .config
+        .tenants
+        .tenant_config_for_route(&notification.group.0)
+        .map(|config| config.tenant.as_str());
     match &outcome.error {
         None => {
             tracing::debug!(tenant, %receiver, %integration, %group, alerts, attempts = outcome.attempts, "notification delivered")
         }
-        Some(error) if outcome.accepted => {
+        Some(error) if outcome.is_accepted => {
             tracing::warn!(tenant, %receiver, %integration, %group, alerts, %error, "a notification was accepted with an error; it is not sent again");
         }
         Some(error) => {
             tracing::error!(tenant, %receiver, %integration, %group, alerts, %error, "failed to deliver a notification");
         }
     }
+
     let resolved = notification.alerts.iter().filter(|alert| alert.is_resolved(notification.now)).count();
     let mut tenants = BTreeMap::<String, [usize; 2]>::new();
     for alert in notification.alerts.iter().filter(|_| loaded.config.tenants.is_enabled) {
-        let counts = tenants.entry(loaded.config.tenants.owner(alert).to_owned()).or_default();
+        let counts = tenants.entry(loaded.config.tenants.owner_of(alert).to_owned()).or_default();
         counts[usize::from(alert.is_resolved(notification.now))] += 1;
     }
+
     let delivery = Delivery {
         tenants,
         at: shared.clock.now_ms(),
@@ -218,8 +244,9 @@ async fn note(
         key,
         instead_of,
     };
+
     let mut core = shared.core.lock().await;
-    if !over.is_cancelled() {
-        core.state.note(delivery);
+    if !lease_lost.is_cancelled() {
+        core.state.record_delivery(delivery);
     }
 }

@@ -4,17 +4,19 @@ use std::cmp::{Ordering, Reverse};
 
 use model::Labels;
 
-/// By job and instance, those without one last, and then by all labels.
-pub(crate) fn of_alerts(a: &Labels, b: &Labels) -> Ordering {
-    let by = |name: &str| {
+/// Compares alerts by `job`, then by `instance`, then by all labels. An alert without `job` or
+/// `instance` sorts last.
+pub(crate) fn compare_alerts(a: &Labels, b: &Labels) -> Ordering {
+    let by_label = |name: &str| {
         let (a, b) = (a.get(name), b.get(name));
         (a.is_none(), a).cmp(&(b.is_none(), b))
     };
-    by("job").then_with(|| by("instance")).then_with(|| of_labels(a, b))
+    by_label("job").then_with(|| by_label("instance")).then_with(|| compare_labels(a, b))
 }
 
-/// Smaller sets first. Otherwise the first label that differs decides, and a missing one comes first.
-pub(crate) fn of_labels(a: &Labels, b: &Labels) -> Ordering {
+/// Compares label sets. Smaller sets sort first. Otherwise the first label that differs decides,
+/// and a missing label sorts first.
+pub(crate) fn compare_labels(a: &Labels, b: &Labels) -> Ordering {
     let key = |(name, value)| (Reverse(name), value);
     a.len().cmp(&b.len()).then_with(|| a.iter().map(key).cmp(b.iter().map(key)))
 }
@@ -24,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alerts_are_sorted_as_by_alertmanager() {
+    fn alert_order_matches_alertmanager() {
         let sorted =
             ["job=a z=1", "instance=1 job=b", "job=b", "instance=0", "z=9", "b=1 c=1", "a=1 c=1", "a=2 b=1"]
                 .map(|text| {
@@ -32,7 +34,7 @@ mod tests {
                 });
         let mut alerts = sorted.clone();
         alerts.reverse();
-        alerts.sort_by(of_alerts);
+        alerts.sort_by(compare_alerts);
         assert_eq!(alerts, sorted);
     }
 }

@@ -8,27 +8,31 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use http_client::Source;
 
 use crate::config::Service;
-use crate::notify::{Request, truncated};
+use crate::notify::{Request, truncate_chars};
 
 const MASK: &str = "<secret>";
-/// So many bytes in a row of a secret are masked wherever they occur. Shorter secrets are masked only as whole words.
-const FRAGMENT: usize = 8;
-/// Bytes of an error that are looked at, and characters of it that are shown.
-const MAX_READ: usize = 16 << 10;
-const MAX_SHOWN: usize = 400;
-/// Segments of the paths that services document; errors are hard to read without these words.
-const PUBLIC: [&str; 9] =
+/// Any run of this many bytes of a secret is masked wherever it occurs. Shorter secrets are masked
+/// only as whole words.
+const FRAGMENT_LEN: usize = 8;
+/// The maximum number of bytes of an error that are scanned for secrets. The rest is dropped.
+const MAX_SCANNED_BYTES: usize = 16 << 10;
+const MAX_SHOWN_CHARS: usize = 400;
+/// Path segments of documented service URLs. They are not masked, because errors are hard to read
+/// without them.
+const PUBLIC_PATH_SEGMENTS: [&str; 9] =
     ["alerts", "enqueue", "hooks", "issue", "message", "messages", "search", "services", "webhook"];
-/// Our own start of an error, which a status code follows.
-const STATUS: &str = "unexpected status code ";
+/// The prefix of Isobar's own errors about a response status. It and the status code after it are
+/// never masked.
+const STATUS_ERROR_PREFIX: &str = "unexpected status code ";
 
 /// The secrets that one notification is sent with: unescaped, in lower case.
 #[derive(Clone, Default)]
 pub(crate) struct Redactor(HashSet<String>);
 
 impl Redactor {
-    /// With the secrets of a service that are in no header. Reads their files: blocks.
-    pub(crate) fn of(service: &Service) -> Self {
+    /// Creates a redactor with those secrets of `service` that are not sent in a header. Blocks to
+    /// read their files.
+    pub(crate) fn for_service(service: &Service) -> Self {
         let mut redactor = Self::default();
         let sources: Vec<&Source> = match service {
             Service::PagerDuty(pagerduty) => vec![&pagerduty.key],
@@ -39,97 +43,111 @@ impl Redactor {
             Service::Email(email) => email.password.iter().chain(&email.secret).collect(),
             _ => Vec::new(),
         };
-        // A file that cannot be read fails the notification elsewhere, and nothing of it is sent.
+
+        // An unreadable file fails the notification elsewhere, so its secret is never sent.
         for secret in sources.into_iter().filter_map(|source| source.load().ok()) {
-            redactor.add(&secret);
+            redactor.add_secret(&secret);
             if let Service::Email(email) = service {
-                redactor.add(&BASE64.encode(&secret));
-                redactor.add(&BASE64.encode(format!("{}\0{}\0{secret}", email.identity, email.username)));
+                redactor.add_secret(&BASE64.encode(&secret));
+                redactor
+                    .add_secret(&BASE64.encode(format!("{}\0{}\0{secret}", email.identity, email.username)));
             }
         }
         redactor
     }
 
-    fn add(&mut self, secret: &str) {
-        self.0.insert(folded(&unescaped(secret)));
+    fn add_secret(&mut self, secret: &str) {
+        self.0.insert(normalize_for_matching(&decode_escapes(secret)));
     }
 
     /// Adds the value of a header, such as `Bearer TOKEN`.
     pub(crate) fn add_header(&mut self, value: &str) {
         let credentials = value.split_once(' ').map_or(value, |(_, credentials)| credentials);
-        self.add(credentials);
+        self.add_secret(credentials);
         if let Some(pair) = value.strip_prefix("Basic ").and_then(|pair| BASE64.decode(pair).ok()) {
-            self.add_user(&String::from_utf8_lossy(&pair));
+            self.add_userinfo(&String::from_utf8_lossy(&pair));
         }
     }
 
-    /// Adds the password of `user:password`; a user without one is a token.
-    fn add_user(&mut self, pair: &str) {
+    /// Adds the password of `user:password`. A user name without a password is treated as a token.
+    fn add_userinfo(&mut self, pair: &str) {
         let (user, password) = pair.split_once(':').unwrap_or((pair, ""));
-        self.add(if password.is_empty() { user } else { password });
+        self.add_secret(if password.is_empty() { user } else { password });
     }
 
-    /// Adds a request's headers, and all of its URL that may be a credential.
+    /// Adds a request's header values, and every part of its URL that may be a credential.
     pub(crate) fn add_request(&mut self, request: &Request) {
         request.headers.iter().for_each(|(_, value)| self.add_header(value.expose()));
+
         let url = request.url.expose();
         let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
         let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-        if let Some((user, _)) = authority.rsplit_once('@') {
-            self.add_user(user);
+        if let Some((userinfo, _)) = authority.rsplit_once('@') {
+            self.add_userinfo(userinfo);
         }
+
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let segments = path.split('/').filter(|segment| segment.len() > 3 && !PUBLIC.contains(segment));
+        let segments =
+            path.split('/').filter(|segment| segment.len() > 3 && !PUBLIC_PATH_SEGMENTS.contains(segment));
         let values = query.split('&').map(|pair| pair.split_once('=').map_or(pair, |(_, value)| value));
-        segments.chain(values.filter(|value| value.len() > 2)).for_each(|part| self.add(part));
+        segments.chain(values.filter(|value| value.len() > 2)).for_each(|part| self.add_secret(part));
     }
 
-    /// `error` without secrets, on one short line.
+    /// Returns `error` with its secrets masked, truncated to one short line.
     pub(crate) fn redact(&self, error: &str) -> String {
-        let own = if error.starts_with(STATUS) { STATUS.len() + 3 } else { 0 };
-        let (own, text) = error.split_at(error.floor_char_boundary(own));
-        let text = unescaped(&text[..text.floor_char_boundary(MAX_READ)]);
-        let hidden = self.hidden(&folded(&text));
-        let mut shown = own.to_owned();
-        for (at, c) in text.char_indices() {
-            match hidden[at] {
-                true if at > 0 && hidden[at - 1] => {}
-                true => shown.push_str(MASK),
-                false => shown.push(if c.is_control() { ' ' } else { c }),
+        let prefix_len =
+            if error.starts_with(STATUS_ERROR_PREFIX) { STATUS_ERROR_PREFIX.len() + 3 } else { 0 };
+        let (prefix, text) = error.split_at(error.floor_char_boundary(prefix_len));
+        let text = decode_escapes(&text[..text.floor_char_boundary(MAX_SCANNED_BYTES)]);
+        let is_secret = self.mark_secret_bytes(&normalize_for_matching(&text));
+
+        let mut redacted = prefix.to_owned();
+        for (offset, c) in text.char_indices() {
+            match is_secret[offset] {
+                true if offset > 0 && is_secret[offset - 1] => {}
+                true => redacted.push_str(MASK),
+                false => redacted.push(if c.is_control() { ' ' } else { c }),
             }
         }
-        truncated(&shown.split_whitespace().collect::<Vec<_>>().join(" "), MAX_SHOWN)
+        truncate_chars(&redacted.split_whitespace().collect::<Vec<_>>().join(" "), MAX_SHOWN_CHARS)
     }
 
-    /// For each byte of `text`, whether it is part of a secret.
-    fn hidden(&self, text: &str) -> Vec<bool> {
+    /// Returns, for each byte of `text`, whether it is part of a secret.
+    fn mark_secret_bytes(&self, text: &str) -> Vec<bool> {
         let bytes = text.as_bytes();
-        let mut hidden = vec![false; bytes.len()];
+        let mut is_secret = vec![false; bytes.len()];
+
         let fragments: HashSet<&[u8]> =
-            self.0.iter().flat_map(|secret| secret.as_bytes().windows(FRAGMENT)).collect();
-        for (at, _) in bytes.windows(FRAGMENT).enumerate().filter(|(_, window)| fragments.contains(window)) {
-            hidden[at..at + FRAGMENT].fill(true);
+            self.0.iter().flat_map(|secret| secret.as_bytes().windows(FRAGMENT_LEN)).collect();
+        for (offset, _) in
+            bytes.windows(FRAGMENT_LEN).enumerate().filter(|(_, window)| fragments.contains(window))
+        {
+            is_secret[offset..offset + FRAGMENT_LEN].fill(true);
         }
-        let is_word =
-            |at: Option<usize>| at.and_then(|at| bytes.get(at)).is_some_and(u8::is_ascii_alphanumeric);
-        for secret in self.0.iter().filter(|secret| (1..FRAGMENT).contains(&secret.len())) {
-            for (at, _) in text.match_indices(secret.as_str()) {
-                if !is_word(at.checked_sub(1)) && !is_word(Some(at + secret.len())) {
-                    hidden[at..at + secret.len()].fill(true);
+
+        let is_word_byte = |offset: Option<usize>| {
+            offset.and_then(|offset| bytes.get(offset)).is_some_and(u8::is_ascii_alphanumeric)
+        };
+        for secret in self.0.iter().filter(|secret| (1..FRAGMENT_LEN).contains(&secret.len())) {
+            for (offset, _) in text.match_indices(secret.as_str()) {
+                if !is_word_byte(offset.checked_sub(1)) && !is_word_byte(Some(offset + secret.len())) {
+                    is_secret[offset..offset + secret.len()].fill(true);
                 }
             }
         }
-        hidden
+
+        is_secret
     }
 }
 
-/// The form in which texts are compared; it has the same length. In a query, `+` is a space.
-fn folded(text: &str) -> String {
+/// Normalizes `text` for comparison, keeping its length: converts it to lowercase, and `+` to a
+/// space as in a query string.
+fn normalize_for_matching(text: &str) -> String {
     text.to_ascii_lowercase().replace('+', " ")
 }
 
-/// `text` without the escapes of URLs, JSON and HTML, which may be nested.
-fn unescaped(text: &str) -> String {
+/// Decodes URL, JSON and HTML escapes in `text`, nested up to three levels deep.
+fn decode_escapes(text: &str) -> String {
     (0..3).fold(text.to_owned(), |text, _| {
         let (mut out, mut rest) = (Vec::with_capacity(text.len()), text.as_str());
         while let Some(first) = rest.chars().next() {
@@ -138,7 +156,7 @@ fn unescaped(text: &str) -> String {
                 out.push(byte);
                 3
             } else {
-                let (c, length) = escape(rest).unwrap_or((first, first.len_utf8()));
+                let (c, length) = decode_leading_escape(rest).unwrap_or((first, first.len_utf8()));
                 out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
                 length
             };
@@ -148,11 +166,12 @@ fn unescaped(text: &str) -> String {
     })
 }
 
-/// The character for which `text` begins with an escape of JSON or HTML, and the length of the escape.
-fn escape(text: &str) -> Option<(char, usize)> {
-    let code = |digits: &str, radix| char::from_u32(u32::from_str_radix(digits, radix).ok()?);
+/// Decodes the JSON or HTML escape at the start of `text`. Returns the character and the length of
+/// the escape.
+fn decode_leading_escape(text: &str) -> Option<(char, usize)> {
+    let parse_code_point = |digits: &str, radix| char::from_u32(u32::from_str_radix(digits, radix).ok()?);
     match text.as_bytes() {
-        [b'\\', b'u', ..] => Some((code(text.get(2..6)?, 16)?, 6)),
+        [b'\\', b'u', ..] => Some((parse_code_point(text.get(2..6)?, 16)?, 6)),
         [b'\\', c @ (b'/' | b'\\' | b'"'), ..] => Some((char::from(*c), 2)),
         [b'&', ..] => {
             let end = text.bytes().take(10).position(|byte| byte == b';')?;
@@ -164,7 +183,9 @@ fn escape(text: &str) -> Option<(char, usize)> {
                 "apos" => '\'',
                 name => {
                     let number = name.strip_prefix('#')?;
-                    number.strip_prefix(['x', 'X']).map_or_else(|| code(number, 10), |hex| code(hex, 16))?
+                    number
+                        .strip_prefix(['x', 'X'])
+                        .map_or_else(|| parse_code_point(number, 10), |hex| parse_code_point(hex, 16))?
                 }
             };
             Some((c, end + 1))
@@ -180,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_masked_however_they_are_repeated() {
+    fn secrets_are_masked_when_escaped_or_truncated() {
         let mut redactor = Redactor::default();
         redactor.add_request(&Request {
             method: "POST",
@@ -193,6 +214,7 @@ mod tests {
             body: String::new(),
         });
         redactor.add_header("Basic dTpodW50ZXIy");
+
         for (error, expected) in [
             ("Cannot POST /hooks/T0KEN-0123456789/x/k3y9", "Cannot POST /hooks/<secret>/x/<secret>"),
             ("%2Fhooks%252Ft0ken%2d0123456789%2F", "/hooks/<secret>/"),
@@ -205,7 +227,8 @@ mod tests {
         ] {
             assert_eq!(redactor.redact(error), expected);
         }
-        let long = redactor.redact(&format!("{} T0KEN-0123456789 and more", "x".repeat(MAX_SHOWN - 7)));
+
+        let long = redactor.redact(&format!("{} T0KEN-0123456789 and more", "x".repeat(MAX_SHOWN_CHARS - 7)));
         assert!(long.ends_with(" <secr…"), "{long}");
     }
 }

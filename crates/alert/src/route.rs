@@ -5,16 +5,17 @@ use std::collections::BTreeMap;
 use model::scope::{SCOPE_LABEL, is_global};
 use model::{Labels, Matcher};
 
-use crate::matcher::{matchers_text, matches};
+use crate::matcher::{matchers_text, matches_all};
 
-/// When a group is told of, ms.
+/// The timers that decide when a group is notified, in ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupTimers {
-    /// How long a new group waits for more alerts.
+    /// `group_wait`: how long a new group waits for more alerts before its first notification.
     pub wait: i64,
-    /// How long it waits before it tells of changes; positive.
+    /// `group_interval`: how long a group waits before it notifies of changes. Positive.
     pub interval: i64,
-    /// How long before it tells the same again; positive.
+    /// `repeat_interval`: how long a group waits before it repeats an unchanged notification.
+    /// Positive.
     pub repeat: i64,
 }
 
@@ -24,52 +25,57 @@ impl Default for GroupTimers {
     }
 }
 
-/// A route with everything that it takes from those above it.
+/// A node of the routing tree, including the settings that it inherits from its ancestors.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Route {
-    /// Who is told.
+    /// The name of the receiver to notify.
     pub receiver: String,
-    /// What an alert must have to go here.
+    /// The matchers that an alert must satisfy to take this route.
     pub matchers: Vec<Matcher>,
-    /// Alerts equal in these labels are one group; `None` = equal in all.
+    /// The labels by which alerts are grouped. `None` groups by all labels.
     pub group_by: Option<Vec<String>>,
-    /// When groups are told of.
+    /// The notification timers of the route's groups.
     pub timers: GroupTimers,
-    /// Time intervals in which nobody is told. Not taken from above.
-    pub muted: Vec<String>,
-    /// Time intervals outside of which nobody is told. Not taken from above.
-    pub active: Vec<String>,
-    /// An alert that goes here is also tried with the routes that follow.
-    pub goes_on: bool,
-    /// Labels for the templates of notifications: templates themselves.
+    /// The names of the time intervals during which the route is muted. Not inherited.
+    pub mute_time_intervals: Vec<String>,
+    /// The names of the time intervals outside of which the route is muted. Not inherited.
+    pub active_time_intervals: Vec<String>,
+    /// `continue`: whether an alert that matches this route is also matched against the following
+    /// sibling routes.
+    pub continue_matching: bool,
+    /// Labels that notification templates can use. Their values are templates too.
     pub labels: BTreeMap<String, String>,
-    /// Routes below.
+    /// The child routes.
     pub routes: Vec<Self>,
-    /// The matchers from the root on: what groups are known by.
+    /// The matchers of all routes from the root to this one. Group keys begin with this key.
     pub key: String,
-    /// As `key`, but with the place among the routes beside it: unique.
+    /// A unique ID: like `key`, but with each route's index among its siblings.
     pub id: String,
-    /// How many are above it.
+    /// The number of ancestors of this route.
     pub depth: usize,
 }
 
 impl Route {
-    /// A route with `matchers` that takes everything else from its parent, whose routes it is the `at`th of, or the defaults.
-    pub(crate) fn below(place: Option<(&Self, usize)>, matchers: Vec<Matcher>) -> Self {
-        let own = matchers_text(&matchers);
-        let parent = place.map(|(parent, _)| parent);
-        let (key, id) = match place {
-            Some((parent, at)) => (format!("{}/{own}", parent.key), format!("{}/{own}/{at}", parent.id)),
-            None => (own.clone(), own),
+    /// Creates a route with `matchers` that inherits its other settings. `position` is the parent
+    /// and the route's index among its children, or `None` for the root, which gets the defaults.
+    pub(crate) fn inheriting_from(position: Option<(&Self, usize)>, matchers: Vec<Matcher>) -> Self {
+        let own_key = matchers_text(&matchers);
+        let parent = position.map(|(parent, _)| parent);
+        let (key, id) = match position {
+            Some((parent, index)) => {
+                (format!("{}/{own_key}", parent.key), format!("{}/{own_key}/{index}", parent.id))
+            }
+            None => (own_key.clone(), own_key),
         };
+
         Self {
             receiver: parent.map_or(String::new(), |parent| parent.receiver.clone()),
             matchers,
             group_by: parent.map_or(Some(Vec::new()), |parent| parent.group_by.clone()),
             timers: parent.map_or_else(GroupTimers::default, |parent| parent.timers),
-            muted: Vec::new(),
-            active: Vec::new(),
-            goes_on: false,
+            mute_time_intervals: Vec::new(),
+            active_time_intervals: Vec::new(),
+            continue_matching: false,
             labels: parent.map_or_else(BTreeMap::new, |parent| parent.labels.clone()),
             routes: Vec::new(),
             key,
@@ -78,39 +84,42 @@ impl Route {
         }
     }
 
-    /// The routes that an alert with `labels` goes to: the deepest that match, at least the root.
-    pub fn find(&self, labels: &Labels) -> Vec<&Self> {
-        if !matches(&self.matchers, labels) {
+    /// Returns the deepest routes that match `labels`, or this route itself if it matches and no
+    /// child does.
+    pub fn matching_routes(&self, labels: &Labels) -> Vec<&Self> {
+        if !matches_all(&self.matchers, labels) {
             return Vec::new();
         }
-        let mut found = Vec::new();
+
+        let mut matched = Vec::new();
         for route in &self.routes {
-            let below = route.find(labels);
-            let ends = !below.is_empty() && !route.goes_on;
-            found.extend(below);
-            if ends {
+            let child_matches = route.matching_routes(labels);
+            let is_last = !child_matches.is_empty() && !route.continue_matching;
+            matched.extend(child_matches);
+            if is_last {
                 break;
             }
         }
-        if found.is_empty() {
-            found.push(self);
+
+        if matched.is_empty() {
+            matched.push(self);
         }
-        found
+        matched
     }
 
-    /// Itself and all below, by id.
-    pub fn all(&self) -> BTreeMap<&str, &Self> {
-        let mut all: BTreeMap<&str, &Self> = self.routes.iter().flat_map(Self::all).collect();
-        all.insert(&self.id, self);
-        all
+    /// Returns this route and all its descendants, by ID.
+    pub fn routes_by_id(&self) -> BTreeMap<&str, &Self> {
+        let mut routes: BTreeMap<&str, &Self> = self.routes.iter().flat_map(Self::routes_by_id).collect();
+        routes.insert(&self.id, self);
+        routes
     }
 
-    /// The labels that an alert's group has.
+    /// Returns the labels that identify the group of an alert with `labels`.
     pub fn group_labels(&self, labels: &Labels) -> Labels {
         match &self.group_by {
             None => labels.clone(),
             // Global alerts never share a group with local ones, which other regions do not have.
-            Some(names) => labels.filtered(|name| {
+            Some(names) => labels.filter_by_name(|name| {
                 name == SCOPE_LABEL && is_global(labels) || names.iter().any(|by| by == name)
             }),
         }

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use crate::fields::Reader;
 use crate::interval::Interval;
 
-/// Bytes of a schedule as text.
-const MAX_TEXT: usize = 16 << 10;
+/// The maximum size of a schedule's text in bytes.
+const MAX_TEXT_BYTES: usize = 16 << 10;
 
-/// Time intervals, written as in alertmanager.yml.
+/// The recurring schedule of a silence: time intervals in the format of alertmanager.yml.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Schedule {
@@ -20,30 +20,35 @@ pub struct Schedule {
 impl Schedule {
     /// Reads a list of time intervals: the keys are those of `time_intervals[].time_intervals[]` in alertmanager.yml.
     pub fn parse(text: &str) -> Result<Self, String> {
-        if text.len() > MAX_TEXT {
-            return Err(format!("the time intervals have {} bytes, the limit is {MAX_TEXT}", text.len()));
+        if text.len() > MAX_TEXT_BYTES {
+            return Err(format!(
+                "the time intervals have {} bytes, the limit is {MAX_TEXT_BYTES}",
+                text.len()
+            ));
         }
+
         let node = golang::yaml::parse(text).map_err(|error| error.to_string())?;
         let Kind::List(items) = &node.kind else { return Err("the time intervals must be a list".into()) };
         if items.is_empty() {
             return Err("at least one time interval is required".into());
         }
+
         let reader = Reader::default();
-        let read = |item| Interval::read(reader.fields(item, "timeinterval.TimeInterval"));
+        let read = |item| Interval::from_yaml(reader.mapping_reader(item, "timeinterval.TimeInterval"));
         let intervals = items.iter().map(read).collect();
-        let errors = reader.finish();
+        let errors = reader.into_errors();
         match errors.is_empty() {
             true => Ok(Self { json: golang::to_json(&node.to_value())?, intervals }),
             false => Err(errors.join("; ")),
         }
     }
 
-    /// As JSON.
+    /// Returns the schedule as JSON.
     pub fn json(&self) -> &str {
         &self.json
     }
 
-    /// Whether `ms` lies in one of the intervals.
+    /// Whether one of the intervals contains the timestamp `ms`.
     pub fn contains(&self, ms: i64) -> bool {
         self.intervals.iter().any(|interval| interval.contains(ms))
     }
@@ -71,11 +76,12 @@ mod tests {
     fn weekend_nights_recur() {
         let text = r#"[{"times":[{"start_time":"02:00","end_time":"04:00"}],"weekdays":["saturday","sunday"],"location":"Europe/Berlin"}]"#;
         let schedule = Schedule::parse(text).unwrap();
-        let at = |text: &str| schedule.contains(model::time::parse_rfc3339(text).unwrap());
+        let contains = |text: &str| schedule.contains(model::time::parse_rfc3339(text).unwrap());
         // 2026-12-19 is a Saturday.
-        assert!(at("2026-12-19T01:30:00Z") && at("2026-12-27T02:59:00Z"));
-        assert!(!at("2026-12-19T03:30:00Z") && !at("2026-12-21T01:30:00Z"));
+        assert!(contains("2026-12-19T01:30:00Z") && contains("2026-12-27T02:59:00Z"));
+        assert!(!contains("2026-12-19T03:30:00Z") && !contains("2026-12-21T01:30:00Z"));
         assert_eq!(Schedule::parse(schedule.json()).unwrap(), schedule);
+
         for (text, expected) in [
             ("[]", "at least one time interval is required"),
             ("{}", "the time intervals must be a list"),

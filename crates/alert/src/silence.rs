@@ -11,26 +11,26 @@ use model::{Labels, MatchOp, Matcher, TenantId};
 use serde::{Deserialize, Serialize};
 
 pub use self::repair::{LatestSilences, RegionSilences};
-pub use self::scope::{SilenceScope, matcher_of_any};
+pub use self::scope::{SilenceScope, matcher_for_values};
 use crate::encoding::matchers;
 use crate::schedule::Schedule;
 
-/// Bytes of a silence's texts.
-const MAX_SIZE: usize = 128 << 10;
+/// The maximum total size of a silence's matchers, annotations, author and comment, in bytes.
+const MAX_SILENCE_BYTES: usize = 128 << 10;
 
-/// Where a silence stands.
+/// The state of a silence at a given time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SilenceState {
-    /// It has not begun.
+    /// The silence has not started, or is outside its schedule.
     Pending,
-    /// It mutes.
+    /// The silence mutes matching alerts.
     Active,
-    /// It is over.
+    /// The silence has ended.
     Expired,
 }
 
 impl SilenceState {
-    /// The word used in the API.
+    /// Returns the name of the state in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Pending => "pending",
@@ -40,37 +40,39 @@ impl SilenceState {
     }
 }
 
-/// A silence. Times in ms.
+/// A silence, which mutes matching alerts for a period. Times are in ms.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Silence {
-    /// A UUID.
+    /// The UUID of the silence.
     pub id: String,
-    /// What an alert must have to be muted.
+    /// The matchers that an alert must satisfy to be muted.
     #[serde(with = "matchers")]
     pub matchers: Vec<Matcher>,
-    /// From when.
+    /// The time at which the silence starts.
     pub starts_at: i64,
-    /// Until when.
+    /// The time at which the silence ends.
     pub ends_at: i64,
-    /// When it was last changed.
+    /// The time of the last change to the silence.
     pub updated_at: i64,
-    /// Who made it.
+    /// The author of the silence.
     pub created_by: String,
-    /// Why.
+    /// The author's reason for the silence.
     pub comment: String,
-    /// What tools note with it.
+    /// Metadata that tools attach to the silence.
     pub annotations: BTreeMap<String, String>,
-    /// It mutes only in these hours; always when absent.
+    /// The recurring intervals in which the silence mutes. `None` means always.
     #[serde(default)]
     pub schedule: Option<Schedule>,
-    /// The tenant whose alerts it mutes; `None` for the operator's, which mute those of all.
+    /// The tenant whose alerts the silence mutes. `None` for the operator's silences, which apply
+    /// to all tenants.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
 }
 
 impl Silence {
-    /// Makes it one of `tenant`. The added matcher confines it on a lease holder of an earlier version.
-    pub(crate) fn confine_to(&mut self, tenant: &TenantId) -> Result<(), String> {
+    /// Assigns the silence to `tenant`. The added matcher keeps it confined on a lease holder that
+    /// runs an earlier version.
+    pub(crate) fn confine_to_tenant(&mut self, tenant: &TenantId) -> Result<(), String> {
         self.matchers.push(match tenant.as_str() {
             TenantId::ANONYMOUS => Matcher::new(TenantId::LABEL, MatchOp::Regex, format!("{tenant}|"))
                 .map_err(|error| error.to_string())?,
@@ -80,25 +82,29 @@ impl Silence {
         Ok(())
     }
 
-    /// As `tenant` has created it; `None` if it is not one of that tenant. Without a tenant, as it is.
-    pub(crate) fn seen_by(self: &Arc<Self>, tenant: Option<&TenantId>) -> Option<Arc<Self>> {
+    /// Returns the silence as `tenant` created it, or `None` if it does not belong to that tenant.
+    /// Without a tenant, returns it unchanged.
+    pub(crate) fn view_for_tenant(self: &Arc<Self>, tenant: Option<&TenantId>) -> Option<Arc<Self>> {
         let Some(tenant) = tenant else { return Some(Arc::clone(self)) };
-        (self.tenant.as_deref() == Some(tenant.as_str()))
-            .then(|| Arc::new(Self { matchers: self.own_matchers().to_vec(), ..Self::clone(self) }))
+        (self.tenant.as_deref() == Some(tenant.as_str())).then(|| {
+            Arc::new(Self { matchers: self.matchers_without_tenant().to_vec(), ..Self::clone(self) })
+        })
     }
 
-    /// Where it stands at `now`. One with a schedule waits between the hours in which it mutes.
+    /// Returns the state at `now`. A silence with a schedule is pending between its intervals.
     pub fn state(&self, now: i64) -> SilenceState {
-        match self.span(now) {
-            SilenceState::Active if self.schedule.as_ref().is_some_and(|hours| !hours.contains(now)) => {
+        match self.state_ignoring_schedule(now) {
+            SilenceState::Active
+                if self.schedule.as_ref().is_some_and(|schedule| !schedule.contains(now)) =>
+            {
                 SilenceState::Pending
             }
             state => state,
         }
     }
 
-    /// The same without regard to its schedule.
-    pub(crate) fn span(&self, now: i64) -> SilenceState {
+    /// Returns the state at `now` from the start and end times alone.
+    pub(crate) fn state_ignoring_schedule(&self, now: i64) -> SilenceState {
         match now {
             _ if now < self.starts_at => SilenceState::Pending,
             _ if now > self.ends_at => SilenceState::Expired,
@@ -106,60 +112,68 @@ impl Silence {
         }
     }
 
-    /// The matchers without the one that confines it to its tenant.
-    pub(crate) fn own_matchers(&self) -> &[Matcher] {
+    /// Returns the matchers without the one that confines the silence to its tenant.
+    pub(crate) fn matchers_without_tenant(&self) -> &[Matcher] {
         match (&self.tenant, self.matchers.split_last()) {
-            (Some(_), Some((_, own))) => own,
+            (Some(_), Some((_, others))) => others,
             _ => &self.matchers,
         }
     }
 
-    /// Whether it mutes an alert with `labels` at `now`. `owner` is the alert's tenant, or `None` without multi-tenancy.
-    pub fn mutes(&self, labels: &Labels, owner: Option<&str>, now: i64) -> bool {
+    /// Whether the silence mutes an alert with `labels` at `now`. `owner` is the alert's tenant, or
+    /// `None` without multi-tenancy.
+    pub fn mutes_alert(&self, labels: &Labels, owner: Option<&str>, now: i64) -> bool {
         self.state(now) == SilenceState::Active
             && match (self.tenant.as_deref(), owner) {
-                (Some(tenant), Some(owner)) => tenant == owner && self.selects(self.own_matchers(), labels),
-                _ => self.selects(&self.matchers, labels),
+                (Some(tenant), Some(owner)) => {
+                    tenant == owner && self.matches_within_scope(self.matchers_without_tenant(), labels)
+                }
+                _ => self.matches_within_scope(&self.matchers, labels),
             }
     }
 
-    /// What is wrong with it, in upstream's words.
-    pub fn check(&self) -> Result<(), String> {
+    /// Validates the silence. The errors use Alertmanager's wording.
+    pub fn validate(&self) -> Result<(), String> {
         if self.matchers.is_empty() {
             return Err("invalid silence: matcher set 0 is empty".into());
         }
-        if let Some(at) = self.matchers.iter().position(|matcher| matcher.name().is_empty()) {
+        if let Some(index) = self.matchers.iter().position(|matcher| matcher.name().is_empty()) {
             return Err(format!(
-                "invalid silence: invalid label matcher {at} in set 0: invalid label name \"\""
+                "invalid silence: invalid label matcher {index} in set 0: invalid label name \"\""
             ));
         }
-        // One that excludes something is taken for a condition, as upstream has it.
-        let asks_nothing = |matcher: &Matcher| {
+
+        // As in Alertmanager, a negative matcher counts as a restriction even if it matches the
+        // empty string.
+        let is_unrestrictive = |matcher: &Matcher| {
             matches!(matcher.op(), MatchOp::Equal | MatchOp::Regex) && matcher.matches_empty()
         };
-        if self.matchers.iter().all(asks_nothing) {
+        if self.matchers.iter().all(is_unrestrictive) {
             let message =
                 "invalid silence: matcher set 0: at least one matcher must not match the empty string";
             return Err(message.into());
         }
+
         if self.ends_at < self.starts_at {
             return Err("invalid silence: end time must not be before start time".into());
         }
+
         let texts = self.annotations.iter().flat_map(|(name, value)| [name, value]);
-        let texts = texts.chain([&self.created_by, &self.comment]).map(String::len);
-        let matchers = self.matchers.iter().map(|matcher| matcher.name().len() + matcher.value().len());
-        let size: usize = texts.chain(matchers).sum();
-        if size > MAX_SIZE {
-            return Err(format!("invalid silence: it has {size} bytes, the limit is {MAX_SIZE}"));
+        let text_sizes = texts.chain([&self.created_by, &self.comment]).map(String::len);
+        let matcher_sizes = self.matchers.iter().map(|matcher| matcher.name().len() + matcher.value().len());
+        let size: usize = text_sizes.chain(matcher_sizes).sum();
+        if size > MAX_SILENCE_BYTES {
+            return Err(format!("invalid silence: it has {size} bytes, the limit is {MAX_SILENCE_BYTES}"));
         }
         Ok(())
     }
 
-    /// Whether it can become `other` without changing what was muted in the past.
-    pub(crate) fn can_become(&self, other: &Self, now: i64) -> bool {
+    /// Whether the silence can be updated to `other` in place, without changing which alerts were
+    /// muted in the past.
+    pub(crate) fn can_update_to(&self, other: &Self, now: i64) -> bool {
         self.matchers == other.matchers
             && self.schedule == other.schedule
-            && match self.span(now) {
+            && match self.state_ignoring_schedule(now) {
                 SilenceState::Active => {
                     self.starts_at / 1000 == other.starts_at / 1000 && other.ends_at >= now
                 }

@@ -12,36 +12,38 @@ use crate::route::Route;
 use crate::state::{GroupId, InhibitSources, SilenceIndex, Suppression};
 use crate::{order, route_labels};
 
-/// An alert that is held beyond its end is shown as valid for so long, ms: clients hide alerts whose end has passed.
-const HELD_FOR: i64 = 60_000;
+/// An alert that still fires after its `ends_at` is listed as ending this far in the future, in ms,
+/// because clients hide alerts whose end has passed.
+const HELD_ALERT_VALIDITY_MS: i64 = 60_000;
 
-/// An alert with why nobody is told of it.
+/// An alert with its suppression status and its receivers.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AlertStatus {
-    /// The alert.
+    /// The alert, with an `ends_at` that lies in the future.
     pub alert: Alert,
-    /// What mutes it.
+    /// The silences and inhibiting alerts that mute the alert.
     pub suppressed: Suppression,
-    /// The receivers that it goes to; none when nobody is told.
+    /// The receivers to which the alert is routed. Empty if its routes have no receiver.
     pub receivers: Vec<String>,
 }
 
-/// A group of alerts as it is shown.
+/// An alert group as the API lists it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GroupStatus {
-    /// The labels that they have in common by the route.
+    /// The `group_by` labels that the group's alerts share.
     pub labels: Labels,
     /// The route's labels, rendered.
     pub route_labels: BTreeMap<String, String>,
-    /// Who is told.
+    /// The name of the group's receiver.
     pub receiver: String,
-    /// The time intervals that mute it.
+    /// The time intervals that mute the group.
     pub muted_by: Vec<String>,
-    /// Its alerts.
+    /// The firing alerts of the group.
     pub alerts: Vec<AlertStatus>,
 }
 
-/// The alerts that fire at one moment. Its methods take time in proportion to their number: not for threads of the runtime.
+/// The alerts that fire at one moment. The methods take time proportional to the number of alerts,
+/// so they must not run on the async runtime's threads.
 pub struct Snapshot {
     pub(crate) tables: [FiringAlerts; 2],
     pub(crate) external_url: String,
@@ -50,7 +52,7 @@ pub struct Snapshot {
 /// The firing alerts of one dispatcher.
 pub(crate) struct FiringAlerts {
     alerts: BTreeMap<u64, Alert>,
-    /// With the time intervals that mute them, and their alerts.
+    /// Each group's ID, the time intervals that mute it, and the fingerprints of its alerts.
     groups: Vec<(GroupId, Vec<String>, Vec<u64>)>,
     silences: Arc<SilenceIndex>,
     loaded: Arc<ActiveConfig>,
@@ -58,15 +60,17 @@ pub(crate) struct FiringAlerts {
 }
 
 impl FiringAlerts {
-    pub(crate) fn of(
+    pub(crate) fn capture(
         DispatcherCore { state, loaded }: &mut DispatcherCore,
         tenant: Option<&TenantId>,
         now: i64,
     ) -> Self {
-        let is_visible =
-            |alert: &Alert| tenant.is_none_or(|tenant| loaded.config.tenants.owner(alert) == tenant.as_str());
+        let is_visible = |alert: &Alert| {
+            tenant.is_none_or(|tenant| loaded.config.tenants.owner_of(alert) == tenant.as_str())
+        };
         let firing = state.alerts.iter().filter(|(_, alert)| !alert.is_resolved(now) && is_visible(alert));
         let groups = state.groups.iter();
+
         Self {
             alerts: firing.map(|(fingerprint, alert)| (*fingerprint, alert.clone())).collect(),
             groups: groups
@@ -80,11 +84,11 @@ impl FiringAlerts {
         }
     }
 
-    fn sources(&self) -> InhibitSources<'_> {
+    fn inhibit_sources(&self) -> InhibitSources<'_> {
         InhibitSources::new(&self.loaded.config, &self.alerts, self.now)
     }
 
-    fn route_labels(
+    fn render_route_labels(
         &self,
         route: &Route,
         group_labels: &Labels,
@@ -94,6 +98,7 @@ impl FiringAlerts {
         if route.labels.values().all(|value| !value.contains("{{")) {
             return route.labels.clone();
         }
+
         let data = TemplateData {
             receiver: &route.receiver,
             group_labels,
@@ -103,17 +108,18 @@ impl FiringAlerts {
             alerts: &alerts.iter().copied().cloned().collect::<Vec<_>>(),
             now: self.now,
             since: self.now,
-            message: "",
+            previous_message_id: "",
         };
         // Errors are logged with each notification instead of each listing.
-        route_labels::render(self.loaded.templates(&route.id), &data).0
+        route_labels::render_skipping_failures(self.loaded.templates_for_route(&route.id), &data).0
     }
 
-    fn status(&self, alert: &Alert, sources: &InhibitSources<'_>) -> AlertStatus {
-        let routes = self.loaded.config.routes_of(alert);
-        let ends_at = if alert.ends_at > self.now { alert.ends_at } else { self.now + HELD_FOR };
+    fn alert_status(&self, alert: &Alert, sources: &InhibitSources<'_>) -> AlertStatus {
+        let routes = self.loaded.config.routes_for_alert(alert);
+        let ends_at =
+            if alert.ends_at > self.now { alert.ends_at } else { self.now + HELD_ALERT_VALIDITY_MS };
         AlertStatus {
-            suppressed: Suppression::of(alert, &self.silences, sources, self.now),
+            suppressed: Suppression::for_alert(alert, &self.silences, sources, self.now),
             receivers: routes
                 .iter()
                 .map(|route| route.receiver.clone())
@@ -125,45 +131,51 @@ impl FiringAlerts {
 }
 
 impl Snapshot {
-    /// The alerts whose labels are `wanted`, by fingerprint; built-in ones come last.
-    pub fn alerts(&self, wanted: impl Fn(&Labels) -> bool) -> Vec<AlertStatus> {
-        let mut found = Vec::new();
+    /// Returns the alerts whose labels pass `label_filter`, sorted by fingerprint, with built-in
+    /// alerts last.
+    pub fn list_alerts(&self, label_filter: impl Fn(&Labels) -> bool) -> Vec<AlertStatus> {
+        let mut statuses = Vec::new();
         for table in &self.tables {
-            let sources = table.sources();
-            let alerts = table.alerts.values().filter(|alert| wanted(&alert.labels));
-            found.extend(alerts.map(|alert| table.status(alert, &sources)));
+            let sources = table.inhibit_sources();
+            let alerts = table.alerts.values().filter(|alert| label_filter(&alert.labels));
+            statuses.extend(alerts.map(|alert| table.alert_status(alert, &sources)));
         }
-        found
+        statuses
     }
 
-    /// The groups of those alerts whose receivers are `wanted_receiver`, sorted by labels and receiver. Each alert lists the
-    /// receivers of these groups only.
-    pub fn groups(
+    /// Returns the groups whose receiver passes `receiver_filter`, with their alerts that pass
+    /// `label_filter`, sorted by labels and receiver. Each alert lists only the receivers that pass
+    /// the filter.
+    pub fn list_groups(
         &self,
-        wanted: impl Fn(&Labels) -> bool,
-        wanted_receiver: impl Fn(&str) -> bool,
+        label_filter: impl Fn(&Labels) -> bool,
+        receiver_filter: impl Fn(&str) -> bool,
     ) -> Vec<GroupStatus> {
         let mut groups = Vec::new();
         for table in &self.tables {
-            let (sources, routes) = (table.sources(), table.loaded.config.all_routes());
+            let (sources, routes) = (table.inhibit_sources(), table.loaded.config.all_routes());
             let status = |alert: &&Alert| {
-                let mut status = table.status(alert, &sources);
-                status.receivers.retain(|name| wanted_receiver(name));
+                let mut status = table.alert_status(alert, &sources);
+                status.receivers.retain(|name| receiver_filter(name));
                 status.receivers.sort();
                 status
             };
-            for ((route, labels), muted_by, alerts) in &table.groups {
-                let Some(route) = routes.get(route.as_str()).filter(|route| wanted_receiver(&route.receiver))
+
+            for ((route, labels), muted_by, fingerprints) in &table.groups {
+                let Some(route) = routes.get(route.as_str()).filter(|route| receiver_filter(&route.receiver))
                 else {
                     continue;
                 };
-                let mut all: Vec<&Alert> = alerts.iter().filter_map(|id| table.alerts.get(id)).collect();
-                all.sort_by(|a, b| order::of_alerts(&a.labels, &b.labels));
-                let alerts: Vec<_> = all.iter().filter(|alert| wanted(&alert.labels)).map(status).collect();
+
+                let mut members: Vec<&Alert> =
+                    fingerprints.iter().filter_map(|id| table.alerts.get(id)).collect();
+                members.sort_by(|a, b| order::compare_alerts(&a.labels, &b.labels));
+                let alerts: Vec<_> =
+                    members.iter().filter(|alert| label_filter(&alert.labels)).map(status).collect();
                 if !alerts.is_empty() {
                     groups.push(GroupStatus {
                         labels: labels.clone(),
-                        route_labels: table.route_labels(route, labels, &all, &self.external_url),
+                        route_labels: table.render_route_labels(route, labels, &members, &self.external_url),
                         receiver: route.receiver.clone(),
                         muted_by: muted_by.clone(),
                         alerts,
@@ -171,8 +183,10 @@ impl Snapshot {
                 }
             }
         }
-        groups
-            .sort_by(|a, b| order::of_labels(&a.labels, &b.labels).then_with(|| a.receiver.cmp(&b.receiver)));
+
+        groups.sort_by(|a, b| {
+            order::compare_labels(&a.labels, &b.labels).then_with(|| a.receiver.cmp(&b.receiver))
+        });
         groups
     }
 }

@@ -3,37 +3,41 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The names of the alerts whose rules have read all their regions, by the region that has evaluated them.
+/// For each region, the names of the alerts whose rules it has evaluated with data from all their
+/// regions.
 pub(crate) type CompleteAlerts = Arc<BTreeMap<String, BTreeSet<String>>>;
 
 /// How long a notification waits for each region ahead of this one, ms: enough for a delivery and a slow poll.
-const STANDBY_DELAY: i64 = 15_000;
-const MAX_STANDBY_DELAY: i64 = 45_000;
+const STANDBY_DELAY_MS: i64 = 15_000;
+const MAX_STANDBY_DELAY_MS: i64 = 45_000;
 
-/// This region's place among those that evaluate global rules.
+/// This region's rank among the regions that evaluate global rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standby {
-    /// Whether it has yet to evaluate its rules after an outage. The other regions read this.
+    /// Whether this region has yet to evaluate its rules after an outage. The other regions poll
+    /// this.
     pub is_catching_up: bool,
-    /// The regions that notify before it.
+    /// The regions that notify before this one.
     pub ahead: Vec<String>,
-    /// How long its notifications wait, ms.
+    /// How long this region defers notifications of global alerts, in ms.
     pub delay: i64,
-    /// The names of the alerts whose rules have read all their regions here. The other regions read this.
+    /// The names of the alerts whose rules this region has evaluated with data from all their
+    /// regions. The other regions poll this.
     pub complete_here: BTreeSet<String>,
-    /// The same of the regions that responded to the last poll.
+    /// The `complete_here` of each region that responded to the last poll.
     pub complete_elsewhere: CompleteAlerts,
     /// The regions that did not respond to the last poll, unless they are known to evaluate no global rules.
     pub unreachable: Arc<BTreeSet<String>>,
 }
 
-/// That of a new lease holder, which first has to learn what other regions have sent.
+/// The standby state of a new lease holder, which must first learn which notifications other
+/// regions have sent.
 impl Default for Standby {
     fn default() -> Self {
         Self {
             is_catching_up: true,
             ahead: Vec::new(),
-            delay: STANDBY_DELAY,
+            delay: STANDBY_DELAY_MS,
             complete_here: BTreeSet::new(),
             complete_elsewhere: Arc::default(),
             unreachable: Arc::default(),
@@ -42,22 +46,26 @@ impl Default for Standby {
 }
 
 impl Standby {
-    /// The place after a poll of the other regions. `peers` are those that responded, each with whether it is catching up.
+    /// Returns this region's standby state after a poll of the other regions. `peers` are those
+    /// that responded, each with whether it is catching up.
     ///
-    /// Regions that have caught up come first, then they rank by name, which all agree on however they order their lists.
+    /// Regions that have caught up rank first. Ties are broken by name, so that all regions agree
+    /// regardless of the order in their configurations.
     #[must_use]
     pub fn after_poll<'a>(
         &self,
-        own: Option<&str>,
+        own_name: Option<&str>,
         is_catching_up: bool,
         peers: impl Iterator<Item = (&'a str, bool)>,
     ) -> Self {
-        // The others learn only at their next poll that it has caught up, and notify until then.
+        // The other regions learn only at their next poll that this one has caught up, and keep
+        // notifying until then.
         let ranks_last = is_catching_up || self.is_catching_up;
-        let is_ahead =
-            |(name, is_behind): &(&str, bool)| own.is_none_or(|own| (*is_behind, *name) < (ranks_last, own));
+        let is_ahead = |(name, is_behind): &(&str, bool)| {
+            own_name.is_none_or(|own_name| (*is_behind, *name) < (ranks_last, own_name))
+        };
         let ahead: Vec<String> = peers.filter(is_ahead).map(|(name, _)| name.to_owned()).collect();
-        let delay = (STANDBY_DELAY * ahead.len() as i64).min(MAX_STANDBY_DELAY);
+        let delay = (STANDBY_DELAY_MS * ahead.len() as i64).min(MAX_STANDBY_DELAY_MS);
         Self { is_catching_up, ahead, delay, ..Self::default() }
     }
 }
@@ -67,13 +75,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_returning_region_is_on_standby_until_the_others_know_that_it_has_caught_up() {
+    fn returning_region_stays_on_standby_for_one_poll_after_catching_up() {
         let mut eu = Standby::default();
         let delays = [true, false, false].map(|is_catching_up| {
             eu = eu.after_poll(Some("eu"), is_catching_up, [("us", false)].into_iter());
             eu.delay
         });
-        assert_eq!(delays, [STANDBY_DELAY, STANDBY_DELAY, 0]);
+        assert_eq!(delays, [STANDBY_DELAY_MS, STANDBY_DELAY_MS, 0]);
         assert_eq!(eu.after_poll(Some("us"), false, [("ap", true), ("eu", false)].into_iter()).ahead, ["eu"]);
         assert_eq!(Standby::default().after_poll(Some("eu"), true, std::iter::empty()).delay, 0);
     }

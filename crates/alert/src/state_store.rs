@@ -9,35 +9,38 @@ use parking_lot::Mutex;
 
 use crate::state::RecordChange;
 
-/// The most bytes that are written at once, unless a single record has more.
-const MAX_WRITE: usize = 1 << 20;
-/// Between attempts to write.
-const PAUSE: Duration = Duration::from_millis(250);
-/// Another node has the right when this one was silent for longer than this.
-const MISSED: Duration = Duration::from_secs(2);
-/// How long it may take to find out.
-const PROOF: Duration = Duration::from_millis(1500);
+/// The size in bytes at which a batch of changes is closed. The last record of a batch may exceed
+/// it.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+/// The delay between attempts to write changes.
+const WRITE_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// How long a successful write confirms the lease. After a longer time without one, another node
+/// may hold the lease.
+const LEASE_CONFIRMATION_TTL: Duration = Duration::from_secs(2);
+/// The timeout of the empty write that checks whether this node still holds the lease.
+const LEASE_CHECK_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Where records are kept.
+/// Durable storage for the records of the alerting state, guarded by the alerting lease.
 pub trait AlertStateStore: Send + Sync {
-    /// Waits until this node has the right to do the alerting; gives everything that was written.
-    fn begin(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>>;
+    /// Waits until this node holds the alerting lease, and returns all persisted records.
+    fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>>;
 
-    /// Writes all changes or none. When it returns they survive whatever a majority of the nodes survives.
+    /// Writes the changes atomically. On success they are durable on a quorum of nodes.
     fn write(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>>;
 
-    /// Waits until another node has the right, or nobody.
-    fn ended(&self) -> BoxFuture<'_, ()>;
+    /// Waits until this node no longer holds the lease.
+    fn wait_for_lease_loss(&self) -> BoxFuture<'_, ()>;
 
-    /// Gives the right back, so that another node has it at once.
-    fn give_back(&self) -> BoxFuture<'_, ()>;
+    /// Releases the lease, so that another node can acquire it at once.
+    fn release_lease(&self) -> BoxFuture<'_, ()>;
 }
 
-/// Keeps nothing and needs no lease: for the built-in alerts, which must be sent when nothing can be stored.
+/// A store that persists nothing and needs no lease. Used for built-in alerts, which must be sent
+/// even when storage is unavailable.
 pub(crate) struct VolatileStateStore;
 
 impl AlertStateStore for VolatileStateStore {
-    fn begin(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
+    fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 
@@ -45,130 +48,134 @@ impl AlertStateStore for VolatileStateStore {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn ended(&self) -> BoxFuture<'_, ()> {
+    fn wait_for_lease_loss(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::pending())
     }
 
-    fn give_back(&self) -> BoxFuture<'_, ()> {
+    fn release_lease(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
 }
 
-/// Why nothing was written.
+/// The error of a write to an [`AlertStateStore`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteError {
-    /// This node has no right to any more.
-    Lost,
-    /// Not just now, for the reason given; it may have been written all the same, and can be repeated.
+    /// This node no longer holds the lease.
+    LeaseLost,
+    /// A temporary failure, with its reason. The write may have been applied anyway, and can be
+    /// retried.
     Failed(String),
 }
 
-/// A memory that knows when this node last had the right for certain: a process that was frozen does not know that others have gone
-/// on.
+/// A store wrapper that tracks when the lease was last confirmed, because a process that was frozen
+/// cannot otherwise detect that another node has taken over.
 pub(crate) struct LeaseCheckedStore {
-    memory: Arc<dyn AlertStateStore>,
+    inner: Arc<dyn AlertStateStore>,
     clock: Arc<dyn Clock>,
-    /// In monotonic time.
-    at: Mutex<Duration>,
+    /// The monotonic time at which the last successful write started.
+    confirmed_at: Mutex<Duration>,
 }
 
-/// Whether this node has the right to do the alerting.
+/// Whether this node holds the alerting lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseState {
     Held,
     Lost,
-    /// No majority answers.
+    /// The lease could not be checked, because no quorum responded.
     Unknown,
 }
 
 impl LeaseCheckedStore {
-    pub(crate) fn new(memory: Arc<dyn AlertStateStore>, clock: Arc<dyn Clock>) -> Self {
-        Self { memory, clock, at: Mutex::default() }
+    pub(crate) fn new(inner: Arc<dyn AlertStateStore>, clock: Arc<dyn Clock>) -> Self {
+        Self { inner, clock, confirmed_at: Mutex::default() }
     }
 
-    /// Asks where that is not certain.
-    pub(crate) async fn right(&self) -> LeaseState {
-        if self.clock.monotonic().saturating_sub(*self.at.lock()) < MISSED {
+    /// Returns the state of the lease. Checks it with an empty write unless it was confirmed
+    /// recently.
+    pub(crate) async fn check_lease(&self) -> LeaseState {
+        if self.clock.monotonic_time().saturating_sub(*self.confirmed_at.lock()) < LEASE_CONFIRMATION_TTL {
             return LeaseState::Held;
         }
-        match tokio::time::timeout(PROOF, self.write(Vec::new())).await {
+        match tokio::time::timeout(LEASE_CHECK_TIMEOUT, self.write(Vec::new())).await {
             Ok(Ok(())) => LeaseState::Held,
-            Ok(Err(WriteError::Lost)) => LeaseState::Lost,
+            Ok(Err(WriteError::LeaseLost)) => LeaseState::Lost,
             Ok(Err(WriteError::Failed(_))) | Err(_) => LeaseState::Unknown,
         }
     }
 }
 
 impl AlertStateStore for LeaseCheckedStore {
-    fn begin(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
-        self.memory.begin()
+    fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
+        self.inner.acquire_lease()
     }
 
     fn write(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(async move {
-            let began = self.clock.monotonic();
-            self.memory.write(changes).await?;
-            let mut at = self.at.lock();
-            *at = began.max(*at);
+            let started = self.clock.monotonic_time();
+            self.inner.write(changes).await?;
+            let mut confirmed_at = self.confirmed_at.lock();
+            *confirmed_at = started.max(*confirmed_at);
             Ok(())
         })
     }
 
-    fn ended(&self) -> BoxFuture<'_, ()> {
-        self.memory.ended()
+    fn wait_for_lease_loss(&self) -> BoxFuture<'_, ()> {
+        self.inner.wait_for_lease_loss()
     }
 
-    fn give_back(&self) -> BoxFuture<'_, ()> {
-        self.memory.give_back()
+    fn release_lease(&self) -> BoxFuture<'_, ()> {
+        self.inner.release_lease()
     }
 }
 
-/// The changes that are not written yet; later ones of a record take the place of earlier ones.
+/// The changes that are not yet persisted. A later change of a record replaces an earlier one.
 #[derive(Default)]
 pub(crate) struct PendingChanges(tokio::sync::Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>);
 
-/// This node does the alerting no longer.
+/// The error that this node no longer holds the alerting lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeaseLost;
 
 impl PendingChanges {
-    /// Writes what `changes` gives, with what others are waiting for: returns when all of it is safe. Tries until it is; can be
-    /// given up at any time.
-    pub(crate) async fn write(
+    /// Adds the result of `changes` to the pending changes and writes them all, retrying until they
+    /// are durable or the lease is lost. Cancellation-safe.
+    pub(crate) async fn write_all(
         &self,
-        memory: &dyn AlertStateStore,
+        store: &dyn AlertStateStore,
         changes: impl FnOnce() -> BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     ) -> Result<(), LeaseLost> {
         let mut unsaved = self.0.lock().await;
         unsaved.append(&mut changes());
-        let mut complained = false;
+
+        let mut has_warned = false;
         while !unsaved.is_empty() {
             let mut size = 0;
-            let part = unsaved.iter().take_while(|(key, value)| {
-                let fits = size == 0 || size < MAX_WRITE;
+            let batch = unsaved.iter().take_while(|(key, value)| {
+                let fits = size == 0 || size < MAX_BATCH_BYTES;
                 size += key.len() + value.as_ref().map_or(0, Vec::len);
                 fits
             });
-            let part: Vec<RecordChange> = part.map(|(key, value)| (key.clone(), value.clone())).collect();
-            let keys: Vec<Vec<u8>> = part.iter().map(|(key, _)| key.clone()).collect();
-            match memory.write(part).await {
+            let batch: Vec<RecordChange> = batch.map(|(key, value)| (key.clone(), value.clone())).collect();
+            let keys: Vec<Vec<u8>> = batch.iter().map(|(key, _)| key.clone()).collect();
+
+            match store.write(batch).await {
                 Ok(()) => keys.iter().for_each(|key| {
                     unsaved.remove(key);
                 }),
-                Err(WriteError::Lost) => return Err(LeaseLost),
+                Err(WriteError::LeaseLost) => return Err(LeaseLost),
                 Err(WriteError::Failed(error)) => {
-                    if !complained {
+                    if !has_warned {
                         tracing::warn!(%error, "failed to persist alerting state; will retry");
-                        complained = true;
+                        has_warned = true;
                     }
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(WRITE_RETRY_DELAY).await;
                 }
             }
         }
         Ok(())
     }
 
-    /// Forgets all: they were of a time when this node did the alerting.
+    /// Discards the pending changes, which belong to an earlier term of the lease.
     pub(crate) async fn clear(&self) {
         self.0.lock().await.clear();
     }

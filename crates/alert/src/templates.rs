@@ -15,15 +15,16 @@ use golang::{
 
 use crate::data::TemplateData;
 
-/// Our texts, by upstream's names.
-const DEFAULT: &str = include_str!("../templates/default.tmpl");
+/// Isobar's default templates, under the names that Alertmanager uses.
+const DEFAULT_TEMPLATES: &str = include_str!("../templates/default.tmpl");
 
-/// What one notification's texts may cost together: 20 million steps are some seconds, for thousands of alerts.
+/// The budget for all templates of one notification. 20 million steps take a few seconds and
+/// suffice for thousands of alerts.
 const LIMITS: Limits = Limits { steps: 20_000_000, output: 4 << 20 };
 
-/// Whether `text` is a template.
-pub(crate) fn check(text: &str) -> Result<(), TemplateError> {
-    if text.contains("{{") { golang::check("", text, &Tools::default()) } else { Ok(()) }
+/// Checks that `text` is a valid template.
+pub(crate) fn check_syntax(text: &str) -> Result<(), TemplateError> {
+    if text.contains("{{") { golang::check_template("", text, &TemplateFunctions::default()) } else { Ok(()) }
 }
 
 /// All templates that notifications may use.
@@ -31,35 +32,45 @@ pub(crate) fn check(text: &str) -> Result<(), TemplateError> {
 pub struct NotificationTemplates(Templates);
 
 impl NotificationTemplates {
-    /// The default templates, then those of files (path, text) in order: later ones replace earlier ones of the same name. The
-    /// text outside a file's definitions is a template that has the file's base name.
+    /// Parses the default templates, then `files` (path and text) in order. A later template
+    /// replaces an earlier one of the same name. The text outside a file's definitions becomes a
+    /// template with the file's base name.
     pub fn new<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, TemplateError> {
-        let (mut templates, tools) = (Templates::default(), Tools::default());
-        templates.add("default.tmpl", DEFAULT, &tools)?;
+        let (mut templates, functions) = (Templates::default(), TemplateFunctions::default());
+        templates.add("default.tmpl", DEFAULT_TEMPLATES, &functions)?;
         for (path, text) in files {
             let name = Path::new(path).file_name().and_then(|name| name.to_str()).unwrap_or(path);
-            templates.add(name, text, &tools)?;
+            templates.add(name, text, &functions)?;
         }
         Ok(Self(templates))
     }
 
-    /// The labels of the route, which are templates: they see the notification, and each other by `routeLabels`.
-    pub(crate) fn route_labels(&self, told: &TemplateData<'_>) -> Result<BTreeMap<String, String>, String> {
-        let mut rendered = told.route_labels.clone();
-        if told.route_labels.values().all(|value| !value.contains("{{")) {
+    /// Renders the route's labels. Their templates can use the notification data, and each other
+    /// through `routeLabels`.
+    pub(crate) fn render_route_labels(
+        &self,
+        data: &TemplateData<'_>,
+    ) -> Result<BTreeMap<String, String>, String> {
+        let mut rendered = data.route_labels.clone();
+        if data.route_labels.values().all(|value| !value.contains("{{")) {
             return Ok(rendered);
         }
-        // A chain is no longer than there are labels; what goes in a circle is still a template then.
-        for _ in 0..=told.route_labels.len() {
-            let renderer = self.renderer(
-                TemplateData { route_labels: &rendered, ..told.clone() }.value(Vec::new()),
-                told.now,
+
+        // A chain of references is at most as long as the number of labels. Labels that still
+        // change after that form a cycle.
+        for _ in 0..=data.route_labels.len() {
+            let renderer = self.new_renderer(
+                TemplateData { route_labels: &rendered, ..data.clone() }.to_template_value(Vec::new()),
+                data.now,
             );
-            let text = |(name, value): (&String, &String)| {
-                let text = renderer.text(value).map_err(|error| format!("route label {name}: {error}"))?;
+            let render_label = |(name, value): (&String, &String)| {
+                let text =
+                    renderer.render_text(value).map_err(|error| format!("route label {name}: {error}"))?;
                 Ok((name.clone(), text))
             };
-            let next = told.route_labels.iter().map(text).collect::<Result<BTreeMap<_, _>, String>>()?;
+
+            let next =
+                data.route_labels.iter().map(render_label).collect::<Result<BTreeMap<_, _>, String>>()?;
             if next == rendered {
                 return Ok(rendered);
             }
@@ -68,34 +79,36 @@ impl NotificationTemplates {
         Err("route label cycle detected".into())
     }
 
-    /// What `text` gives for a notification, with values escaped for a page if `html`.
-    pub fn render(&self, text: &str, html: bool, told: &TemplateData<'_>) -> Result<String, String> {
-        let renderer = self.renderer(told.value(Vec::new()), told.now);
-        if html { renderer.html(text) } else { renderer.text(text) }
+    /// Renders the template `text` for a notification, with HTML escaping if `html` is set.
+    pub fn render(&self, text: &str, html: bool, data: &TemplateData<'_>) -> Result<String, String> {
+        let renderer = self.new_renderer(data.to_template_value(Vec::new()), data.now);
+        if html { renderer.render_html(text) } else { renderer.render_text(text) }
     }
 
-    /// As [`NotificationTemplates::render`], but the fields of the webhook payload `given` replace those derived from `data`.
+    /// Like [`NotificationTemplates::render`], but the fields of the webhook `payload` replace
+    /// those derived from `data`.
     pub fn render_payload(
         &self,
         text: &str,
         html: bool,
         data: &TemplateData<'_>,
-        given: &serde_json::Value,
+        payload: &serde_json::Value,
     ) -> Result<String, String> {
-        let renderer = self.renderer(overlay::overlay(&data.value(Vec::new()), given), data.now);
-        if html { renderer.html(text) } else { renderer.text(text) }
+        let renderer = self
+            .new_renderer(overlay::overlay_payload(&data.to_template_value(Vec::new()), payload), data.now);
+        if html { renderer.render_html(text) } else { renderer.render_text(text) }
     }
 
-    /// Renders texts for one notification.
-    pub(crate) fn renderer(&self, data: Value, now_ms: i64) -> Renderer<'_> {
-        Renderer { texts: self, data, now_ms, budget: Budget::new(LIMITS), regexes: RefCell::default() }
+    /// Creates a renderer for the templates of one notification.
+    pub(crate) fn new_renderer(&self, data: Value, now_ms: i64) -> Renderer<'_> {
+        Renderer { templates: self, data, now_ms, budget: Budget::new(LIMITS), regexes: RefCell::default() }
     }
 }
 
-/// Renders texts for one notification; they share a budget.
+/// Renders the templates of one notification, which share one execution budget.
 pub(crate) struct Renderer<'a> {
-    texts: &'a NotificationTemplates,
-    /// What `.` is.
+    templates: &'a NotificationTemplates,
+    /// The value of `.` in templates.
     pub(crate) data: Value,
     now_ms: i64,
     budget: Budget,
@@ -103,60 +116,61 @@ pub(crate) struct Renderer<'a> {
 }
 
 impl Renderer<'_> {
-    /// `text` with its templates executed.
-    pub(crate) fn text(&self, text: &str) -> Result<String, String> {
-        self.run(text, Mode::Text)
+    /// Renders the template `text` without escaping.
+    pub(crate) fn render_text(&self, text: &str) -> Result<String, String> {
+        self.render_in_mode(text, Mode::Text)
     }
 
-    /// As [`Renderer::text`], with values escaped for a page.
-    pub(crate) fn html(&self, text: &str) -> Result<String, String> {
-        self.run(text, Mode::Html)
+    /// Renders the template `text` with HTML escaping.
+    pub(crate) fn render_html(&self, text: &str) -> Result<String, String> {
+        self.render_in_mode(text, Mode::Html)
     }
 
-    fn run(&self, text: &str, mode: Mode) -> Result<String, String> {
-        let (out, error) = self.partial(text, mode);
+    fn render_in_mode(&self, text: &str, mode: Mode) -> Result<String, String> {
+        let (out, error) = self.render_partial(text, mode);
         error.map_or(Ok(out), Err)
     }
 
-    /// The output of `text` up to an error, and the error.
-    pub(crate) fn partial(&self, text: &str, mode: Mode) -> (String, Option<String>) {
+    /// Renders the template `text`. Returns the output up to the first error, and that error.
+    pub(crate) fn render_partial(&self, text: &str, mode: Mode) -> (String, Option<String>) {
         // HTML is rewritten even if it has no actions.
         if !text.contains("{{") && !matches!(mode, Mode::Html) {
             return (text.to_owned(), None);
         }
-        let tools = Tools { now_ms: self.now_ms, renderer: Some(self) };
-        let (out, result) = self.texts.0.execute("", text, &self.data, &tools, mode, &self.budget);
+        let functions = TemplateFunctions { now_ms: self.now_ms, renderer: Some(self) };
+        let (out, result) = self.templates.0.execute("", text, &self.data, &functions, mode, &self.budget);
         crate::metrics::TEMPLATE_FAILURES.inc_by(result.is_err().into());
         (out, result.err().map(|error| error.0))
     }
 
-    /// A value in which every text is a template. What such a text gives is read as YAML: `1.50` becomes a number, as upstream
-    /// has it.
-    pub(crate) fn deep(&self, value: &Value) -> Result<Value, String> {
+    /// Renders every string in `value` as a template, recursively. As in Alertmanager, each
+    /// rendered value is parsed as YAML, so `1.50` becomes a number.
+    pub(crate) fn render_value(&self, value: &Value) -> Result<Value, String> {
         Ok(match value {
             Value::Text(text) => {
-                let text = self.text(text)?;
+                let text = self.render_text(text)?;
                 match golang::yaml::parse_whole(&text).map(|node| node.to_payload()) {
                     Some(Value::Text(_)) | None => text.into(),
                     Some(value) => value,
                 }
             }
-            Value::List(list) => {
-                Value::any_list(list.items.iter().map(|item| self.deep(item)).collect::<Result<_, _>>()?)
-            }
+            Value::List(list) => Value::any_list(
+                list.items.iter().map(|item| self.render_value(item)).collect::<Result<_, _>>()?,
+            ),
             Value::Map(map) => {
-                let pair = |(key, value): (&String, &Value)| Ok((self.text(key)?, self.deep(value)?));
-                Value::any_map(map.entries.iter().map(pair).collect::<Result<_, String>>()?)
+                let render_entry =
+                    |(key, value): (&String, &Value)| Ok((self.render_text(key)?, self.render_value(value)?));
+                Value::any_map(map.entries.iter().map(render_entry).collect::<Result<_, String>>()?)
             }
             other => other.clone(),
         })
     }
 
-    fn regex(&self, pattern: &str) -> Result<regex::Regex, String> {
+    fn cached_regex(&self, pattern: &str) -> Result<regex::Regex, String> {
         if let Some(regex) = self.regexes.borrow().get(pattern) {
             return Ok(regex.clone());
         }
-        // Some 10 ms for a large one.
+        // Compiling a large regular expression takes about 10 ms.
         self.budget.charge(20_000)?;
         let regex = regexp::compile(pattern).map_err(|error| error.0)?;
         self.regexes.borrow_mut().insert(pattern.to_owned(), regex.clone());
@@ -164,46 +178,47 @@ impl Renderer<'_> {
     }
 }
 
-/// The functions.
+/// Alertmanager's template functions.
 #[derive(Default)]
-struct Tools<'a> {
+struct TemplateFunctions<'a> {
     now_ms: i64,
     renderer: Option<&'a Renderer<'a>>,
 }
 
 const TEXT: &[Param] = &[Param::Text];
 const TEXT_AND_LIST: &[Param] = &[Param::Text, Param::Of(&STRINGS)];
-const TWO: &[Param] = &[Param::Text, Param::Text];
+const TWO_TEXTS: &[Param] = &[Param::Text, Param::Text];
 
-impl Functions for Tools<'_> {
+impl Functions for TemplateFunctions<'_> {
     fn signature(&self, name: &str) -> Option<Signature> {
         Some(match name {
             "toUpper" | "toLower" | "title" | "trimSpace" | "safeHtml" | "safeUrl" | "urlUnescape"
-            | "routeLabels" | "base64encode" | "base64decode" => Signature::of(TEXT),
-            "join" => Signature::of(TEXT_AND_LIST),
-            "match" | "toDate" | "mustToDate" => Signature::of(TWO),
-            "reReplaceAll" => Signature::of(&[Param::Text, Param::Text, Param::Text]),
-            "stringSlice" => Signature::many(TEXT),
-            "date" | "tz" => Signature::of(&[Param::Text, Param::Time]),
-            "since" => Signature::of(&[Param::Time]),
-            "now" => Signature::of(&[]),
-            "humanizeDuration" | "toJson" => Signature::of(&[Param::Any]),
-            "list" | "dict" => Signature::many(&[Param::Any]),
-            "append" => Signature::many(&[Param::Any, Param::Any]),
+            | "routeLabels" | "base64encode" | "base64decode" => Signature::fixed(TEXT),
+            "join" => Signature::fixed(TEXT_AND_LIST),
+            "match" | "toDate" | "mustToDate" => Signature::fixed(TWO_TEXTS),
+            "reReplaceAll" => Signature::fixed(&[Param::Text, Param::Text, Param::Text]),
+            "stringSlice" => Signature::variadic(TEXT),
+            "date" | "tz" => Signature::fixed(&[Param::Text, Param::Time]),
+            "since" => Signature::fixed(&[Param::Time]),
+            "now" => Signature::fixed(&[]),
+            "humanizeDuration" | "toJson" => Signature::fixed(&[Param::Any]),
+            "list" | "dict" => Signature::variadic(&[Param::Any]),
+            "append" => Signature::variadic(&[Param::Any, Param::Any]),
             _ => return None,
         })
     }
 
     fn call(&self, name: &str, arguments: &[Value], _: &Budget) -> Result<Value, String> {
-        let text = |at: usize| arguments.get(at).and_then(Value::as_text).unwrap_or_default();
-        let time = |at: usize| match arguments.get(at) {
+        let text = |index: usize| arguments.get(index).and_then(Value::as_text).unwrap_or_default();
+        let time = |index: usize| match arguments.get(index) {
             Some(Value::Time(time)) => time.clone(),
             _ => Time::ZERO,
         };
         let regex = |pattern: &str| match self.renderer {
-            Some(renderer) => renderer.regex(pattern),
+            Some(renderer) => renderer.cached_regex(pattern),
             None => regexp::compile(pattern).map_err(|error| error.0),
         };
+
         Ok(match name {
             "toUpper" => golang::to_upper(text(0)).into(),
             "toLower" => golang::to_lower(text(0)).into(),
@@ -218,8 +233,8 @@ impl Functions for Tools<'_> {
             "safeHtml" => Value::Markup(Markup::Html, text(0).into()),
             "safeUrl" => Value::Markup(Markup::Url, text(0).into()),
             "urlUnescape" => golang::query_unescape(text(0))?.into(),
-            "stringSlice" => Value::strings(&STRINGS, arguments.iter().filter_map(Value::as_text)),
-            // They have been rendered before.
+            "stringSlice" => Value::string_list(&STRINGS, arguments.iter().filter_map(Value::as_text)),
+            // The route labels in the data are already rendered.
             "routeLabels" => {
                 let labels = self.renderer.and_then(|renderer| renderer.data.field("RouteLabels"));
                 labels
@@ -230,8 +245,8 @@ impl Functions for Tools<'_> {
             }
             "date" => time(1).format(text(0)).into(),
             "tz" => Value::Time(time(1).in_zone(text(0))?),
-            "now" => Value::Time(Time::from_ms(self.now_ms).at(Location::local())),
-            "since" => Value::Duration(Time::from_ms(self.now_ms).since(&time(0))),
+            "now" => Value::Time(Time::from_ms(self.now_ms).in_location(Location::local())),
+            "since" => Value::Duration(Time::from_ms(self.now_ms).nanos_since(&time(0))),
             "toDate" => Value::Time(Time::parse(text(0), text(1)).unwrap_or(Time::ZERO)),
             "mustToDate" => Value::Time(Time::parse(text(0), text(1))?),
             "humanizeDuration" => {
@@ -273,7 +288,7 @@ mod tests {
     use crate::alert::Alert;
     use crate::data::TemplateData;
 
-    fn render(text: &str, html: bool) -> Result<String, String> {
+    fn render_test_template(text: &str, html: bool) -> Result<String, String> {
         let alert = |labels: &[(&str, &str)], ends_at: i64| Alert {
             labels: Labels::from_pairs(labels.iter().copied()).unwrap(),
             annotations: Labels::from_pairs([("summary", "it's <bad>")]).unwrap(),
@@ -290,7 +305,8 @@ mod tests {
             alert(&[("alertname", "A"), ("job", "j"), ("i", "1")], i64::MAX),
             alert(&[("alertname", "A"), ("job", "j"), ("i", "2")], 1_766_080_514_000),
         ];
-        let told = TemplateData {
+
+        let data = TemplateData {
             receiver: "web.ops",
             group_labels: &Labels::from_pairs([("alertname", "A")]).unwrap(),
             route_labels: &BTreeMap::from([("team".to_owned(), "x".to_owned())]),
@@ -299,19 +315,20 @@ mod tests {
             alerts: &alerts,
             now: 1_766_080_600_000,
             since: 1_766_080_600_000,
-            message: "",
+            previous_message_id: "",
         };
-        let texts = NotificationTemplates::new([(
+
+        let templates = NotificationTemplates::new([(
             "/etc/own.tmpl",
             r#"file{{ define "own" }}own {{ .Status }}{{ end }}"#,
         )])
         .unwrap();
-        let renderer = texts.renderer(told.value(vec![]), 1_766_080_600_000);
-        if html { renderer.html(text) } else { renderer.text(text) }
+        let renderer = templates.new_renderer(data.to_template_value(vec![]), 1_766_080_600_000);
+        if html { renderer.render_html(text) } else { renderer.render_text(text) }
     }
 
     #[test]
-    fn data_and_functions_as_upstream_documents_them() {
+    fn template_data_and_functions_match_alertmanager_docs() {
         for (text, expected) in [
             (r#"{{ template "__subject" . }}"#, "[FIRING:1] A (j)"),
             (r#"{{ template "__alertmanagerURL" . }}"#, r"http://am/alerts?receiver=web%5C.ops"),
@@ -343,33 +360,36 @@ mod tests {
             ),
             (r#"{{ template "own.tmpl" }} {{ toUpper "ß" }} {{ append nil 1 }}"#, "file ß [1]"),
         ] {
-            assert_eq!(render(text, false).as_deref(), Ok(expected), "{text}");
+            assert_eq!(render_test_template(text, false).as_deref(), Ok(expected), "{text}");
         }
-        assert!(render(r#"{{ dict "a" }}"#, false).unwrap_err().contains("even number"));
+        assert!(render_test_template(r#"{{ dict "a" }}"#, false).unwrap_err().contains("even number"));
     }
 
     #[test]
-    fn every_default_text_renders() {
-        let texts = NotificationTemplates::new([]).unwrap();
+    fn every_default_template_renders() {
+        let templates = NotificationTemplates::new([]).unwrap();
         let names: Vec<String> =
-            texts.0.names().filter(|name| name.contains(".default.")).map(str::to_owned).collect();
+            templates.0.names().filter(|name| name.contains(".default.")).map(str::to_owned).collect();
         assert!(names.len() > 50, "{names:?}");
         for name in names {
-            // This one is given a list of alerts.
+            // `pagerduty.default.instances` takes a list of alerts as its data.
             let data = if name == "pagerduty.default.instances" { ".Alerts.Firing" } else { "." };
             for html in [false, true] {
-                let text = render(&format!("{{{{ template {name:?} {data} }}}}"), html);
+                let text = render_test_template(&format!("{{{{ template {name:?} {data} }}}}"), html);
                 assert!(text.is_ok(), "{name}: {text:?}");
             }
         }
-        let mail = render(r#"{{ template "email.default.html" . }}"#, true).unwrap();
+
+        let mail = render_test_template(r#"{{ template "email.default.html" . }}"#, true).unwrap();
         assert!(
             mail.contains("it&#39;s &lt;bad&gt;") && mail.contains(r#"<a href="http://p/graph">"#),
             "{mail}"
         );
         assert!(mail.contains("receiver=web%5C.ops"), "the link is escaped once: {mail}");
-        assert_eq!(render("free < 10%", true).unwrap(), "free &lt; 10%");
-        let list = render(r#"{{ template "__text_alert_list" .Alerts.Firing }}"#, false).unwrap();
+        assert_eq!(render_test_template("free < 10%", true).unwrap(), "free &lt; 10%");
+
+        let list =
+            render_test_template(r#"{{ template "__text_alert_list" .Alerts.Firing }}"#, false).unwrap();
         assert_eq!(
             list,
             "it's <bad>\nLabels: alertname=A, i=1, job=j\nSince: 2025-12-18 17:55:13 UTC\nSource: http://p/graph\n\n"
@@ -377,14 +397,14 @@ mod tests {
     }
 
     #[test]
-    fn texts_of_a_payload_are_read_again() {
-        let texts = NotificationTemplates::new([]).unwrap();
-        let renderer = texts.renderer(Value::Nil, 0);
+    fn rendered_payload_strings_are_parsed_as_yaml() {
+        let templates = NotificationTemplates::new([]).unwrap();
+        let renderer = templates.new_renderer(Value::Nil, 0);
         let payload = golang::yaml::parse(
             r#"{a: '{{ printf "1.50" }}', '{{ print "k" }}': ['{x: z, 1: omitted}', '[a] b'], n: 3}"#,
         )
         .unwrap();
-        let deep = renderer.deep(&payload.to_value()).unwrap();
-        assert_eq!(golang::to_json(&deep).unwrap(), r#"{"a":1.5,"k":[{"x":"z"},"[a] b"],"n":3}"#);
+        let rendered = renderer.render_value(&payload.to_value()).unwrap();
+        assert_eq!(golang::to_json(&rendered).unwrap(), r#"{"a":1.5,"k":[{"x":"z"},"[a] b"],"n":3}"#);
     }
 }

@@ -13,30 +13,30 @@ use crate::{Alert, Config, NotificationTemplates, Route, Transport};
 const MAX_ALERTS: u64 = 50_000;
 const MAX_SILENCES: u64 = 10_000;
 
-/// What alerting knows of tenants.
+/// The multi-tenancy settings of alerting.
 #[derive(Clone, Debug, Default)]
 pub struct Tenants {
-    /// Otherwise all alerts belong to the anonymous tenant.
+    /// Whether multi-tenancy is enabled. If not, all alerts belong to the anonymous tenant.
     pub is_enabled: bool,
-    /// Their limits.
+    /// The per-tenant limits.
     pub limits: Arc<LimitTable>,
-    /// Their own configurations.
+    /// The Alertmanager configurations of the tenants that have their own.
     pub configs: BTreeMap<TenantId, Arc<TenantConfig>>,
 }
 
 impl Tenants {
-    /// The tenant of an alert.
-    pub(crate) fn owner<'a>(&self, alert: &'a Alert) -> &'a str {
+    /// Returns the tenant that owns `alert`.
+    pub(crate) fn owner_of<'a>(&self, alert: &'a Alert) -> &'a str {
         let owner = alert.owner.as_deref().or_else(|| alert.labels.get(TenantId::LABEL));
         owner.filter(|_| self.is_enabled).unwrap_or(TenantId::ANONYMOUS)
     }
 
-    /// The same, but `None` without multi-tenancy.
+    /// Returns the tenant that owns `alert`, or `None` without multi-tenancy.
     pub(crate) fn owner_if_enabled<'a>(&self, alert: &'a Alert) -> Option<&'a str> {
-        self.is_enabled.then(|| self.owner(alert))
+        self.is_enabled.then(|| self.owner_of(alert))
     }
 
-    fn limit(&self, configured: Option<u64>, default: u64) -> usize {
+    fn effective_limit(&self, configured: Option<u64>, default: u64) -> usize {
         configured
             .or(self.is_enabled.then_some(default))
             .filter(|limit| *limit > 0)
@@ -44,16 +44,16 @@ impl Tenants {
     }
 
     pub(crate) fn max_alerts(&self, tenant: &str) -> usize {
-        self.limit(self.limits.of(tenant).max_alerts, MAX_ALERTS)
+        self.effective_limit(self.limits.for_tenant(tenant).max_alerts, MAX_ALERTS)
     }
 
     pub(crate) fn max_silences(&self, tenant: &str) -> usize {
-        self.limit(self.limits.of(tenant).max_silences, MAX_SILENCES)
+        self.effective_limit(self.limits.for_tenant(tenant).max_silences, MAX_SILENCES)
     }
 
-    /// The own configuration that the ID of a route or the key of a group belongs to. Those of the operator's begin with
-    /// a brace, which no tenant's name does.
-    pub(crate) fn of_route(&self, id: &str) -> Option<&Arc<TenantConfig>> {
+    /// Returns the tenant configuration to which a route ID or group key belongs, or `None` for the
+    /// operator's. The operator's IDs begin with a brace, which no tenant name does.
+    pub(crate) fn tenant_config_for_route(&self, id: &str) -> Option<&Arc<TenantConfig>> {
         self.configs.get(id.split_once('/')?.0)
     }
 }
@@ -74,40 +74,41 @@ impl std::fmt::Debug for TenantConfig {
 }
 
 impl TenantConfig {
-    /// `transport` must be behind `firewall`, which is for email.
+    /// Creates a tenant's configuration, prefixing its route IDs and keys with the tenant's name.
+    /// `transport` must already enforce `firewall`, which is applied here only to email.
     pub fn new(
         tenant: &TenantId,
         (mut config, templates): (Config, NotificationTemplates),
         transport: Arc<dyn Transport>,
         firewall: Firewall,
     ) -> Self {
-        fn prefix(route: &mut Route, tenant: &TenantId) {
+        fn prefix_route_ids(route: &mut Route, tenant: &TenantId) {
             (route.id, route.key) = (format!("{tenant}/{}", route.id), format!("{tenant}/{}", route.key));
-            route.routes.iter_mut().for_each(|below| prefix(below, tenant));
+            route.routes.iter_mut().for_each(|child| prefix_route_ids(child, tenant));
         }
-        prefix(&mut config.route, tenant);
+        prefix_route_ids(&mut config.route, tenant);
         Self { tenant: tenant.clone(), config, templates: Arc::new(templates), transport, firewall }
     }
 }
 
 impl Config {
-    /// The configuration that applies to an alert.
-    pub(crate) fn of_alert(&self, alert: &Alert) -> &Self {
-        self.tenants.configs.get(self.tenants.owner(alert)).map_or(self, |own| &own.config)
+    /// Returns the configuration that applies to `alert`: its tenant's own, or else this one.
+    pub(crate) fn for_alert(&self, alert: &Alert) -> &Self {
+        self.tenants.configs.get(self.tenants.owner_of(alert)).map_or(self, |tenant| &tenant.config)
     }
 
-    /// The configuration that a route or a group key belongs to.
-    pub(crate) fn of_route(&self, id: &str) -> &Self {
-        self.tenants.of_route(id).map_or(self, |own| &own.config)
+    /// Returns the configuration to which a route ID or group key belongs.
+    pub(crate) fn for_route(&self, id: &str) -> &Self {
+        self.tenants.tenant_config_for_route(id).map_or(self, |tenant| &tenant.config)
     }
 
-    pub(crate) fn routes_of(&self, alert: &Alert) -> Vec<&Route> {
-        self.of_alert(alert).route.find(&alert.labels)
+    pub(crate) fn routes_for_alert(&self, alert: &Alert) -> Vec<&Route> {
+        self.for_alert(alert).route.matching_routes(&alert.labels)
     }
 
-    /// By ID, including those of tenants.
+    /// Returns all routes by ID, including those of tenants.
     pub(crate) fn all_routes(&self) -> BTreeMap<&str, &Route> {
-        let roots = self.tenants.configs.values().map(|own| &own.config.route);
-        roots.chain([&self.route]).flat_map(Route::all).collect()
+        let roots = self.tenants.configs.values().map(|tenant| &tenant.config.route);
+        roots.chain([&self.route]).flat_map(Route::routes_by_id).collect()
     }
 }

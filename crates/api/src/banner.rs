@@ -7,20 +7,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
-/// Streams open at a time; one more gets 204, as upstream's default has it.
+/// The maximum number of open streams, as in Prometheus by default. Further subscribers get 204.
 const MAX_SUBSCRIBERS: usize = 16;
 
-/// Changes that a slow reader of a stream may lag behind; then it gets the list anew.
+/// The number of changes by which a slow subscriber may lag before it is sent the whole list again.
 const BACKLOG: usize = 64;
 
-/// One notification.
+/// A banner at the top of the web UI.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notification {
-    /// What to show.
+    /// The text of the banner.
     pub text: String,
-    /// Since when, ms.
+    /// The time of the change that showed or hid the banner, in ms.
     pub since_ms: i64,
-    /// Whether it holds; a stream also says when it no longer does.
+    /// Whether the banner is shown. Streams also report banners that have become inactive.
     pub active: bool,
 }
 
@@ -45,35 +45,37 @@ impl Default for Notifications {
 }
 
 impl Notifications {
-    /// Says that `text` holds from `now_ms` on, or no longer. Nothing happens when that is known.
-    pub fn set(&self, text: &str, active: bool, now_ms: i64) {
+    /// Activates or deactivates the banner `text` at `now_ms`. Does nothing if it is already in
+    /// that state.
+    pub fn set_active(&self, text: &str, active: bool, now_ms: i64) {
         let mut list = self.list.lock();
-        let known = list.iter().position(|n| n.text == text);
+        let position = list.iter().position(|n| n.text == text);
         let change = Notification { text: text.to_owned(), since_ms: now_ms, active };
-        match (known, active) {
+        match (position, active) {
             (None, true) => list.push(change.clone()),
-            (Some(at), false) => {
-                list.remove(at);
+            (Some(index), false) => {
+                list.remove(index);
             }
             (Some(_), true) | (None, false) => return,
         }
+
         if let Some(changes) = self.changes.lock().as_ref() {
-            // Without subscribers nobody needs to know.
+            // Sending fails only if there are no subscribers.
             let _ = changes.send(change);
         }
     }
 
-    /// Shows `texts` in place of the previous ones of `topic`.
-    pub fn replace(&self, topic: &'static str, texts: Vec<String>, now_ms: i64) {
+    /// Replaces the banners of `topic` with `texts`.
+    pub fn replace_topic(&self, topic: &'static str, texts: Vec<String>, now_ms: i64) {
         let mut topics = self.topics.lock();
         for text in topics.get(topic).into_iter().flatten().chain(&texts) {
-            self.set(text, texts.contains(text), now_ms);
+            self.set_active(text, texts.contains(text), now_ms);
         }
         topics.insert(topic, texts);
     }
 
-    /// What holds now, oldest first.
-    pub fn list(&self) -> Vec<Notification> {
+    /// Returns the active notifications, oldest first.
+    pub fn list_active(&self) -> Vec<Notification> {
         self.list.lock().clone()
     }
 
@@ -82,31 +84,33 @@ impl Notifications {
         *self.changes.lock() = None;
     }
 
-    /// The present list and what comes after it, unless there are too many subscribers or the node stops.
+    /// Returns the active notifications and a receiver of later changes. Returns `None` if there
+    /// are too many subscribers or the node is shutting down.
     pub(crate) fn subscribe(
         &self,
-    ) -> Option<(Vec<Notification>, broadcast::Receiver<Notification>, Subscriber)> {
-        let subscriber = Subscriber::enter(&self.subscribers)?;
-        // Under the lock of the list, so that no change falls between the two.
+    ) -> Option<(Vec<Notification>, broadcast::Receiver<Notification>, SubscriberPermit)> {
+        let subscriber = SubscriberPermit::try_acquire(&self.subscribers)?;
+        // Subscribe while the list is locked, so that no change is missed between the snapshot and
+        // the stream.
         let list = self.list.lock();
         let receiver = self.changes.lock().as_ref()?.subscribe();
         Some((list.clone(), receiver, subscriber))
     }
 }
 
-/// A place among the subscribers; free again when dropped.
+/// A permit for one subscriber, released on drop.
 #[derive(Debug)]
-pub(crate) struct Subscriber(Arc<AtomicUsize>);
+pub(crate) struct SubscriberPermit(Arc<AtomicUsize>);
 
-impl Subscriber {
-    fn enter(count: &Arc<AtomicUsize>) -> Option<Self> {
-        let one_more = |n: usize| (n < MAX_SUBSCRIBERS).then_some(n + 1);
-        count.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more).ok()?;
+impl SubscriberPermit {
+    fn try_acquire(count: &Arc<AtomicUsize>) -> Option<Self> {
+        let increment = |n: usize| (n < MAX_SUBSCRIBERS).then_some(n + 1);
+        count.fetch_update(Ordering::AcqRel, Ordering::Acquire, increment).ok()?;
         Some(Self(Arc::clone(count)))
     }
 }
 
-impl Drop for Subscriber {
+impl Drop for SubscriberPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
@@ -119,33 +123,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_text_is_listed_once_while_it_holds() {
-        let all = Notifications::default();
-        all.set("a", true, 1);
-        all.set("a", true, 2);
-        all.set("b", true, 3);
-        all.set("c", false, 4);
-        let texts =
-            |all: &Notifications| all.list().iter().map(|n| (n.text.clone(), n.since_ms)).collect::<Vec<_>>();
-        assert_eq!(texts(&all), [("a".into(), 1), ("b".into(), 3)]);
-        all.set("a", false, 5);
-        assert_eq!(texts(&all), [("b".into(), 3)]);
+    fn active_notification_is_listed_once() {
+        let notifications = Notifications::default();
+        notifications.set_active("a", true, 1);
+        notifications.set_active("a", true, 2);
+        notifications.set_active("b", true, 3);
+        notifications.set_active("c", false, 4);
+
+        let texts = |notifications: &Notifications| {
+            notifications.list_active().iter().map(|n| (n.text.clone(), n.since_ms)).collect::<Vec<_>>()
+        };
+        assert_eq!(texts(&notifications), [("a".into(), 1), ("b".into(), 3)]);
+        notifications.set_active("a", false, 5);
+        assert_eq!(texts(&notifications), [("b".into(), 3)]);
     }
 
     #[tokio::test]
     async fn streams_are_bounded_and_end_at_shutdown() {
-        let all = Notifications::default();
-        all.set("a", true, 1);
-        let mut open: Vec<_> = std::iter::from_fn(|| all.subscribe()).take(100).collect();
+        let notifications = Notifications::default();
+        notifications.set_active("a", true, 1);
+        let mut open: Vec<_> = std::iter::from_fn(|| notifications.subscribe()).take(100).collect();
         assert_eq!(open.len(), MAX_SUBSCRIBERS);
         open.truncate(1);
-        assert!(all.subscribe().is_some());
-        all.set("b", true, 2);
+        assert!(notifications.subscribe().is_some());
+
+        notifications.set_active("b", true, 2);
         let (list, receiver, _) = &mut open[0];
         assert_eq!(list.len(), 1);
         assert_eq!(receiver.recv().await.map(|n| n.text), Ok("b".into()));
-        all.close();
+
+        notifications.close();
         assert_eq!(receiver.recv().await, Err(RecvError::Closed));
-        assert!(all.subscribe().is_none());
+        assert!(notifications.subscribe().is_none());
     }
 }

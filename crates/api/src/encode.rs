@@ -1,4 +1,5 @@
-//! JSON of results, written straight into text: no tree of values in between, numbers as Go prints them.
+//! Encodes results as JSON directly into a string, without an intermediate tree of values. Numbers
+//! are formatted as in Go.
 
 pub(crate) mod chunked;
 
@@ -6,14 +7,14 @@ use model::histogram::exponential_bound;
 use model::{Histogram, Labels, number};
 use query::{HistogramPoint, Point, Sample, SampleValue, Series};
 
-/// About the text of a time with its value, or of a label's value.
+/// The approximate encoded size of one point (timestamp and value) or one label value.
 const ELEMENT_BYTES: usize = 40;
 
 /// Appends `text` as a JSON string.
 #[inline]
 pub(crate) fn push_string(out: &mut String, text: &str) {
     out.push('"');
-    if is_plain(text.as_bytes()) {
+    if needs_no_escaping(text.as_bytes()) {
         out.push_str(text);
     } else {
         push_escaped(out, text);
@@ -21,11 +22,11 @@ pub(crate) fn push_string(out: &mut String, text: &str) {
     out.push('"');
 }
 
-/// Whether JSON takes all bytes as they are; eight at a time.
+/// Returns whether no byte needs JSON escaping. Checks eight bytes at a time.
 #[inline]
-fn is_plain(bytes: &[u8]) -> bool {
+fn needs_no_escaping(bytes: &[u8]) -> bool {
     const ONES: u64 = u64::MAX / 255;
-    let any_below = |word: u64, least: u64| word.wrapping_sub(ONES * least) & !word & (ONES * 0x80);
+    let any_below = |word: u64, bound: u64| word.wrapping_sub(ONES * bound) & !word & (ONES * 0x80);
     let is_plain = |word: &[u8; 8]| {
         let word = u64::from_le_bytes(*word);
         any_below(word, 0x20) | any_below(word ^ (ONES * 0x22), 1) | any_below(word ^ (ONES * 0x5c), 1) == 0
@@ -39,12 +40,13 @@ fn is_plain(bytes: &[u8]) -> bool {
 fn push_escaped(out: &mut String, text: &str) {
     let bytes = text.as_bytes();
     let mut from = 0;
-    for (at, byte) in bytes.iter().enumerate() {
+
+    for (index, byte) in bytes.iter().enumerate() {
         if *byte >= 0x20 && *byte != b'"' && *byte != b'\\' {
             continue;
         }
-        out.push_str(&text[from..at]);
-        from = at + 1;
+        out.push_str(&text[from..index]);
+        from = index + 1;
         match byte {
             b'"' => out.push_str("\\\""),
             b'\\' => out.push_str("\\\\"),
@@ -59,61 +61,68 @@ fn push_escaped(out: &mut String, text: &str) {
             }
         }
     }
+
     out.push_str(&text[from..]);
 }
 
 /// Appends `["a","b"]`.
-pub(crate) fn push_strings<S: AsRef<str>>(out: &mut String, all: impl IntoIterator<Item = S>) {
-    push_list(out, all, |out, text| push_string(out, text.as_ref()));
+pub(crate) fn push_strings<S: AsRef<str>>(out: &mut String, texts: impl IntoIterator<Item = S>) {
+    push_list(out, texts, |out, text| push_string(out, text.as_ref()));
 }
 
-/// Appends a JSON list whose elements `one` writes.
+/// Appends a JSON array, encoding each item with `push_item`.
 pub(crate) fn push_list<T>(
     out: &mut String,
-    all: impl IntoIterator<Item = T>,
-    mut one: impl FnMut(&mut String, T),
+    items: impl IntoIterator<Item = T>,
+    mut push_item: impl FnMut(&mut String, T),
 ) {
     out.push('[');
-    for (at, item) in all.into_iter().enumerate() {
-        if at > 0 {
+    for (index, item) in items.into_iter().enumerate() {
+        if index > 0 {
             out.push(',');
         }
-        one(out, item);
+        push_item(out, item);
     }
     out.push(']');
 }
 
 /// Appends a label set as an object.
 pub(crate) fn push_labels(out: &mut String, labels: &Labels) {
-    // One look at all their bytes is quicker than one at each text. The lengths between the texts are among them.
-    let is_odd = |byte: u8| (byte < 0x20) | (byte == b'"') | (byte == b'\\');
-    // In parts whose count fits a byte, so that it is summed in vector registers.
-    let odd_among =
-        |part: &[u8]| usize::from(part.iter().fold(0u8, |sum, byte| sum + u8::from(is_odd(*byte))));
-    let mut odd: usize = labels.as_bytes().chunks(224).map(odd_among).sum();
+    // One scan of the encoded label set for bytes that need escaping is faster than one scan per
+    // string. The scan also counts the length bytes between the strings, which are subtracted
+    // below.
+    let needs_escape = |byte: u8| (byte < 0x20) | (byte == b'"') | (byte == b'\\');
+    // Count in chunks whose total fits a byte, so that the sum is vectorized.
+    let count_escapes =
+        |part: &[u8]| usize::from(part.iter().fold(0u8, |sum, byte| sum + u8::from(needs_escape(*byte))));
+    let mut escape_count: usize = labels.as_bytes().chunks(224).map(count_escapes).sum();
+
     let start = out.len();
     out.push('{');
     for (name, value) in labels {
-        odd -= [name, value].iter().filter(|text| u8::try_from(text.len()).is_ok_and(is_odd)).count();
+        escape_count -=
+            [name, value].iter().filter(|text| u8::try_from(text.len()).is_ok_and(needs_escape)).count();
         out.push('"');
         out.push_str(name);
         out.push_str(r#"":""#);
         out.push_str(value);
         out.push_str(r#"","#);
     }
-    if odd > 0 || labels.is_empty() {
+
+    if escape_count > 0 || labels.is_empty() {
         out.truncate(start);
         return push_pairs(out, labels);
     }
+
     out.pop();
     out.push('}');
 }
 
-/// Appends pairs of texts as an object.
+/// Appends string pairs as a JSON object.
 pub(crate) fn push_pairs<'a>(out: &mut String, pairs: impl IntoIterator<Item = (&'a str, &'a str)>) {
     out.push('{');
-    for (at, (name, value)) in pairs.into_iter().enumerate() {
-        if at > 0 {
+    for (index, (name, value)) in pairs.into_iter().enumerate() {
+        if index > 0 {
             out.push(',');
         }
         push_string(out, name);
@@ -139,7 +148,7 @@ pub(crate) fn push_time(out: &mut String, ms: i64) {
     }
 }
 
-/// Appends a whole number.
+/// Appends an unsigned integer.
 pub(crate) fn push_unsigned(out: &mut String, value: u64) {
     out.push_str(itoa::Buffer::new().format(value));
 }
@@ -151,10 +160,10 @@ pub(crate) fn push_value(out: &mut String, value: f64) {
     out.push('"');
 }
 
-/// What [`number::push_api_float`] appends, several times faster for numbers with a fraction: values are most of the
-/// bytes of an answer.
+/// Appends the same text as [`number::push_api_float`], but is several times faster for numbers
+/// with a fraction. Sample values make up most of a response.
 fn push_number(out: &mut String, value: f64) {
-    // Whole numbers of moderate size are what most counters are.
+    // Fast path: most counters are integers of moderate size.
     let whole = value as i64;
     if whole as f64 == value && whole.unsigned_abs() < 1 << 53 && (whole != 0 || value.is_sign_positive()) {
         if whole < 0 {
@@ -163,15 +172,17 @@ fn push_number(out: &mut String, value: f64) {
         push_unsigned(out, whole.unsigned_abs());
         return;
     }
+
     if value.is_finite() {
         let mut buffer = zmij::Buffer::new();
         let digits = buffer.format_finite(value);
-        // An exponent stands elsewhere in Go's form.
+        // Go formats exponents differently, so those take the slow path.
         if !digits.bytes().any(|b| b == b'e') {
             out.push_str(digits.strip_suffix(".0").unwrap_or(digits));
             return;
         }
     }
+
     number::push_api_float(out, value);
 }
 
@@ -229,13 +240,14 @@ pub(crate) fn push_histogram(out: &mut String, histogram: &Histogram) {
     push_value(out, histogram.count);
     out.push_str(r#","sum":"#);
     push_value(out, histogram.sum);
-    let mut found = false;
+
+    let mut has_buckets = false;
     for_each_bucket(histogram, |bounds, lower, upper, count| {
         if count == 0.0 {
             return;
         }
-        out.push_str(if found { ",[" } else { r#","buckets":[["# });
-        found = true;
+        out.push_str(if has_buckets { ",[" } else { r#","buckets":[["# });
+        has_buckets = true;
         out.push(char::from(b'0' + bounds));
         for value in [lower, upper, count] {
             out.push(',');
@@ -243,43 +255,48 @@ pub(crate) fn push_histogram(out: &mut String, histogram: &Histogram) {
         }
         out.push(']');
     });
-    if found {
+
+    if has_buckets {
         out.push(']');
     }
     out.push('}');
 }
 
-/// Calls `each` with (which bounds belong to the bucket, lower, upper, count), lowest bucket first. Bounds: 0 =
-/// upper, 1 = lower, 2 = none, 3 = both.
-fn for_each_bucket(histogram: &Histogram, mut each: impl FnMut(u8, f64, f64, f64)) {
+/// Calls `visit` with (boundary rule, lower bound, upper bound, count) for each bucket, lowest
+/// first. The boundary rule states which bounds are inclusive: 0 = upper, 1 = lower, 2 = neither, 3
+/// = both.
+fn for_each_bucket(histogram: &Histogram, mut visit: impl FnMut(u8, f64, f64, f64)) {
     if histogram.has_custom_buckets() {
         let bounds = histogram.custom_values.as_deref().unwrap_or(&[]);
         let bound = |index: i64| usize::try_from(index).ok().and_then(|i| bounds.get(i)).copied();
-        for (index, count) in indexed(&histogram.positive_spans, &histogram.positive_buckets) {
+        for (index, count) in buckets_with_indexes(&histogram.positive_spans, &histogram.positive_buckets) {
             let lower =
                 if index == 0 { f64::NEG_INFINITY } else { bound(index - 1).unwrap_or(f64::INFINITY) };
             let upper = bound(index).unwrap_or(f64::INFINITY);
-            each(if lower == f64::NEG_INFINITY { 3 } else { 0 }, lower, upper, count);
+            visit(if lower == f64::NEG_INFINITY { 3 } else { 0 }, lower, upper, count);
         }
         return;
     }
+
     let schema = histogram.schema;
     let width = histogram.zero_threshold;
-    // Buckets that reach into the zero bucket end where it begins.
-    let outside = |bound: f64| bound.max(width);
-    let negative: Vec<(i64, f64)> = indexed(&histogram.negative_spans, &histogram.negative_buckets).collect();
+    // Buckets that overlap the zero bucket are clipped at its threshold.
+    let clip = |bound: f64| bound.max(width);
+    let negative: Vec<(i64, f64)> =
+        buckets_with_indexes(&histogram.negative_spans, &histogram.negative_buckets).collect();
     for (index, count) in negative.into_iter().rev() {
-        each(1, -exponential_bound(index, schema), -outside(exponential_bound(index - 1, schema)), count);
+        visit(1, -exponential_bound(index, schema), -clip(exponential_bound(index - 1, schema)), count);
     }
+
     if histogram.zero_count > 0.0 {
-        each(3, -width, width, histogram.zero_count);
+        visit(3, -width, width, histogram.zero_count);
     }
-    for (index, count) in indexed(&histogram.positive_spans, &histogram.positive_buckets) {
-        each(0, outside(exponential_bound(index - 1, schema)), exponential_bound(index, schema), count);
+    for (index, count) in buckets_with_indexes(&histogram.positive_spans, &histogram.positive_buckets) {
+        visit(0, clip(exponential_bound(index - 1, schema)), exponential_bound(index, schema), count);
     }
 }
 
-fn indexed<'a>(
+fn buckets_with_indexes<'a>(
     spans: &'a [model::histogram::Span],
     buckets: &'a [f64],
 ) -> impl Iterator<Item = (i64, f64)> + 'a {
@@ -292,8 +309,8 @@ fn indexed<'a>(
     indexes.zip(buckets.iter().copied())
 }
 
-/// Appends the field that lists the regions which an answer lacks, if any.
-pub(crate) fn push_missing(out: &mut String, regions: &[String]) {
+/// Appends the `missingRegions` field, unless `regions` is empty.
+pub(crate) fn push_missing_regions(out: &mut String, regions: &[String]) {
     if !regions.is_empty() {
         out.push_str(r#","missingRegions":"#);
         push_strings(out, regions);
@@ -301,7 +318,7 @@ pub(crate) fn push_missing(out: &mut String, regions: &[String]) {
 }
 
 /// Appends `,"warnings":[…],"infos":[…]`, leaving out what is empty.
-pub(crate) fn push_notes(out: &mut String, warnings: &[String], infos: &[String]) {
+pub(crate) fn push_warnings_and_infos(out: &mut String, warnings: &[String], infos: &[String]) {
     for (name, texts) in [("warnings", warnings), ("infos", infos)] {
         if !texts.is_empty() {
             out.push(',');
@@ -322,7 +339,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn numbers_are_those_of_the_model(bits in any::<u64>(), small in -1e6f64..1e6, cents in any::<i32>()) {
+        fn fast_number_formatting_matches_push_api_float(bits in any::<u64>(), small in -1e6f64..1e6, cents in any::<i32>()) {
             for value in [f64::from_bits(bits), small, f64::from(cents) / 100.0, f64::from(cents), f64::from(cents) * 1e14] {
                 let (mut fast, mut plain) = (String::new(), String::new());
                 push_number(&mut fast, value);
@@ -336,25 +353,27 @@ mod tests {
             pairs in prop::collection::btree_map("[a-z]{1,40}|[a\"]{2}", "[a-zé]{1,140}|[a-z]{0,99}[\"\\\\\n\u{1}]", 0..6),
         ) {
             let labels = Labels::from_pairs(&pairs).unwrap();
-            prop_assert_eq!(text(|out| push_labels(out, &labels)), serde_json::to_string(&pairs).unwrap());
+            prop_assert_eq!(encode_to_string(|out| push_labels(out, &labels)), serde_json::to_string(&pairs).unwrap());
         }
     }
 
-    pub(super) fn text(write: impl FnOnce(&mut String)) -> String {
+    pub(super) fn encode_to_string(write: impl FnOnce(&mut String)) -> String {
         let mut out = String::new();
         write(&mut out);
         out
     }
 
     #[test]
-    fn strings_times_and_values() {
-        assert_eq!(text(|o| push_string(o, "a\"\\\n\u{1}é<b>")), r#""a\"\\\n\u0001é<b>""#);
+    fn strings_times_and_values_are_encoded_as_in_prometheus() {
+        assert_eq!(encode_to_string(|o| push_string(o, "a\"\\\n\u{1}é<b>")), r#""a\"\\\n\u0001é<b>""#);
+
         for (ms, expected) in
             [(0, "0"), (1_500, "1.500"), (-1, "-0.001"), (1_435_781_451_781, "1435781451.781")]
         {
-            assert_eq!(text(|o| push_time(o, ms)), expected);
+            assert_eq!(encode_to_string(|o| push_time(o, ms)), expected);
         }
-        assert_eq!(text(|o| push_time(o, i64::MIN)), "-9223372036854775.808");
+        assert_eq!(encode_to_string(|o| push_time(o, i64::MIN)), "-9223372036854775.808");
+
         for (value, expected) in [
             (1.0, "\"1\""),
             (0.1, "\"0.1\""),
@@ -366,12 +385,12 @@ mod tests {
             (123_456_789.125, "\"123456789.125\""),
             (-0.0, "\"-0\""),
         ] {
-            assert_eq!(text(|o| push_value(o, value)), expected);
+            assert_eq!(encode_to_string(|o| push_value(o, value)), expected);
         }
     }
 
     #[test]
-    fn histograms_show_their_filled_buckets() {
+    fn histograms_list_only_non_empty_buckets() {
         let histogram = Histogram {
             schema: 0,
             count: 6.0,
@@ -385,9 +404,10 @@ mod tests {
             ..Histogram::default()
         };
         assert_eq!(
-            text(|o| push_histogram(o, &histogram)),
+            encode_to_string(|o| push_histogram(o, &histogram)),
             r#"{"count":"6","sum":"4.5","buckets":[[1,"-2","-1","3"],[3,"-0.001","0.001","1"],[0,"0.5","1","2"]]}"#
         );
+
         let custom = Histogram {
             schema: model::histogram::CUSTOM_BUCKETS_SCHEMA,
             count: 3.0,
@@ -397,13 +417,13 @@ mod tests {
             ..Histogram::default()
         };
         assert_eq!(
-            text(|o| push_histogram(o, &custom)),
+            encode_to_string(|o| push_histogram(o, &custom)),
             r#"{"count":"3","sum":"0","buckets":[[3,"-Inf","5","1"],[0,"5","10","1"],[0,"10","+Inf","1"]]}"#
         );
     }
 
     #[test]
-    fn each_character_is_escaped_wherever_it_stands() {
+    fn every_character_round_trips_at_any_position() {
         for (c, at) in ('\0'..='ÿ').flat_map(|c| (0..20).map(move |at| (c, at))) {
             let (text, mut json) =
                 (format!("{}{c}{}", "a".repeat(at), "b".repeat(at * 7 % 11)), String::new());

@@ -12,44 +12,44 @@ use crate::error::{ApiError, ErrorKind};
 use crate::http::access::{self, AccessScope};
 use crate::state::ApiState;
 
-/// Where a parameter stands.
+/// The part of a request that carries a parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ParameterLocation {
     /// In the query string, or in the form of a POST.
     Query,
-    /// A part of the path.
+    /// In a segment of the path.
     Path,
 }
 
-/// A parameter.
+/// A request parameter of an endpoint.
 #[derive(Clone, Copy, Debug)]
 pub struct Parameter {
-    /// Its name; a name that ends with `[]` may be repeated.
+    /// The name of the parameter. One that ends with `[]` may be repeated.
     pub name: &'static str,
-    /// Where it stands.
-    pub place: ParameterLocation,
-    /// Whether a request without it is refused.
+    /// The part of the request that carries the parameter.
+    pub location: ParameterLocation,
+    /// Whether a request without the parameter is rejected.
     pub required: bool,
-    /// A value that the path accepts, for examples and tests.
+    /// A value that the endpoint accepts, for documentation and tests.
     pub example: &'static str,
 }
 
-/// A parameter that may be left out.
-pub(crate) const fn optional(name: &'static str, example: &'static str) -> Parameter {
-    Parameter { name, place: ParameterLocation::Query, required: false, example }
+/// Declares an optional query parameter.
+pub(crate) const fn optional_param(name: &'static str, example: &'static str) -> Parameter {
+    Parameter { name, location: ParameterLocation::Query, required: false, example }
 }
 
-/// A parameter that must be there.
-pub(crate) const fn required(name: &'static str, example: &'static str) -> Parameter {
-    Parameter { name, place: ParameterLocation::Query, required: true, example }
+/// Declares a required query parameter.
+pub(crate) const fn required_param(name: &'static str, example: &'static str) -> Parameter {
+    Parameter { name, location: ParameterLocation::Query, required: true, example }
 }
 
-/// A part of the path.
-pub(crate) const fn in_path(name: &'static str, example: &'static str) -> Parameter {
-    Parameter { name, place: ParameterLocation::Path, required: true, example }
+/// Declares a path parameter.
+pub(crate) const fn path_param(name: &'static str, example: &'static str) -> Parameter {
+    Parameter { name, location: ParameterLocation::Path, required: true, example }
 }
 
-/// What a path answers with.
+/// The format of an endpoint's response body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResponseMedia {
     /// JSON in the envelope of the API.
@@ -58,84 +58,86 @@ pub enum ResponseMedia {
     Text,
     /// YAML.
     Yaml,
-    /// One JSON object a line.
-    Lines,
+    /// One JSON object per line.
+    JsonLines,
     /// Protobuf.
     Protobuf,
-    /// Bytes of a coding of ours.
+    /// An Isobar-specific binary encoding.
     Bytes,
     /// Server-sent events.
     Events,
-    /// A page, or a redirect to one.
-    Page,
-    /// Nothing but the code.
-    Nothing,
+    /// An HTML page of the web UI, or a redirect to one.
+    Html,
+    /// No body, only a status code.
+    Empty,
 }
 
 impl ResponseMedia {
-    /// The media type, if there is one.
+    /// Returns the media type, or `None` for a response without a body.
     pub fn as_str(self) -> Option<&'static str> {
         Some(match self {
             Self::Json => "application/json",
             Self::Text => "text/plain",
             Self::Yaml => "application/yaml",
-            Self::Lines => "application/x-ndjson",
+            Self::JsonLines => "application/x-ndjson",
             Self::Protobuf => "application/x-protobuf",
             Self::Bytes => "application/octet-stream",
             Self::Events => "text/event-stream",
-            Self::Page => "text/html",
-            Self::Nothing => return None,
+            Self::Html => "text/html",
+            Self::Empty => return None,
         })
     }
 }
 
-/// A path.
+/// The description of an HTTP endpoint in the route table.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    /// The path, parts in braces.
+    /// The path, with path parameters in braces.
     pub path: String,
-    /// Its methods, `GET` (with `HEAD`), `POST`, `PUT`, `DELETE`.
+    /// The allowed methods, out of `GET` (which implies `HEAD`), `POST`, `PUT` and `DELETE`.
     pub methods: &'static [&'static str],
-    /// Its parameters.
+    /// The parameters that the endpoint accepts.
     pub parameters: &'static [Parameter],
-    /// What it answers with.
+    /// The format of the response body.
     pub media: ResponseMedia,
-    /// The code of a good answer without any data behind it; 501 for what does not work yet.
+    /// The status code of a valid request to a server without data; 501 for an unimplemented
+    /// endpoint.
     pub code: u16,
-    /// What it is for, one sentence without a full stop.
+    /// The purpose of the endpoint, in one sentence without a full stop.
     pub summary: &'static str,
 }
 
-/// Methods of a path that reads: parameters in the query string or in a form.
-pub(crate) const READ: &[&str] = &["GET", "POST"];
-/// Methods of a path that only shows.
+/// The methods of a read endpoint, which takes parameters in the query string or in a form.
+pub(crate) const GET_OR_POST: &[&str] = &["GET", "POST"];
+/// The methods of a read endpoint that takes no form.
 pub(crate) const GET: &[&str] = &["GET"];
-/// Methods of a path that takes a body.
+/// The methods of an endpoint that takes a request body.
 pub(crate) const POST: &[&str] = &["POST"];
-/// Methods of a path that changes something.
-pub(crate) const CHANGE: &[&str] = &["POST", "PUT"];
+/// The methods of an endpoint that changes state.
+pub(crate) const POST_OR_PUT: &[&str] = &["POST", "PUT"];
 
-/// Paths under one prefix, and the router over them.
+/// The endpoints under one path prefix, and the router that serves them.
 pub(crate) struct RouteTable {
     prefix: &'static str,
-    reach: AccessScope,
+    scope: AccessScope,
     endpoints: Vec<Endpoint>,
     router: Router<Arc<ApiState>>,
 }
 
 impl RouteTable {
-    /// An empty table of paths under `prefix`.
-    pub(crate) fn under(prefix: &'static str) -> Self {
-        Self { prefix, reach: AccessScope::Node, endpoints: Vec::new(), router: Router::new() }
+    /// Creates an empty table for endpoints under `prefix`.
+    pub(crate) fn with_prefix(prefix: &'static str) -> Self {
+        Self { prefix, scope: AccessScope::Node, endpoints: Vec::new(), router: Router::new() }
     }
 
-    /// What the paths added from here on are about. What is not said is about the whole node.
-    pub(crate) fn about(self, reach: AccessScope) -> Self {
-        Self { reach, ..self }
+    /// Sets the access scope of the endpoints added after this call. The default is
+    /// [`AccessScope::Node`].
+    pub(crate) fn with_scope(self, scope: AccessScope) -> Self {
+        Self { scope, ..self }
     }
 
-    /// Adds a path that answers 200 when all is well.
-    pub(crate) fn add(
+    /// Adds an endpoint that responds with 200 on success.
+    pub(crate) fn add_route(
         self,
         path: &str,
         methods: &'static [&'static str],
@@ -144,12 +146,12 @@ impl RouteTable {
         summary: &'static str,
         handler: MethodRouter<Arc<ApiState>>,
     ) -> Self {
-        self.add_with(200, path, methods, parameters, media, summary, handler)
+        self.add_route_with_status(200, path, methods, parameters, media, summary, handler)
     }
 
-    /// Adds a path that answers `code` when all is well.
+    /// Adds an endpoint that responds with `code` on success.
     #[allow(clippy::too_many_arguments, reason = "a row of a table")]
-    pub(crate) fn add_with(
+    pub(crate) fn add_route_with_status(
         mut self,
         code: u16,
         path: &str,
@@ -159,26 +161,28 @@ impl RouteTable {
         summary: &'static str,
         handler: MethodRouter<Arc<ApiState>>,
     ) -> Self {
-        let full = format!("{}{path}", self.prefix);
-        self.endpoints.push(Endpoint { path: full.clone(), methods, parameters, media, code, summary });
-        let allowed = allow(methods);
-        let refuse = move || {
+        let full_path = format!("{}{path}", self.prefix);
+        self.endpoints.push(Endpoint { path: full_path.clone(), methods, parameters, media, code, summary });
+
+        let allowed = allow_header_value(methods);
+        let reject = move || {
             let allowed = allowed.clone();
-            async move { wrong_method(&allowed) }
+            async move { method_not_allowed(&allowed) }
         };
-        let reach = self.reach;
-        let check = middleware::from_fn(move |request, next| access::check(reach, request, next));
-        self.router = self.router.route(&full, handler.fallback(refuse).layer(check));
+
+        let scope = self.scope;
+        let check = middleware::from_fn(move |request, next| access::authorize_request(scope, request, next));
+        self.router = self.router.route(&full_path, handler.fallback(reject).layer(check));
         self
     }
 
-    /// The paths, and the router over them.
-    pub(crate) fn parts(self) -> (Vec<Endpoint>, Router<Arc<ApiState>>) {
+    /// Returns the endpoint descriptions and their router.
+    pub(crate) fn into_parts(self) -> (Vec<Endpoint>, Router<Arc<ApiState>>) {
         (self.endpoints, self.router)
     }
 }
 
-fn allow(methods: &[&str]) -> String {
+fn allow_header_value(methods: &[&str]) -> String {
     methods
         .iter()
         .flat_map(|method| if *method == "GET" { vec!["GET", "HEAD"] } else { vec![*method] })
@@ -186,8 +190,8 @@ fn allow(methods: &[&str]) -> String {
         .join(", ")
 }
 
-/// 405, with the methods that there are.
-fn wrong_method(allowed: &str) -> Response {
+/// Returns a 405 response that lists the allowed methods.
+fn method_not_allowed(allowed: &str) -> Response {
     let error = ApiError::new(ErrorKind::WrongMethod, format!("this path accepts only {allowed}"));
     let mut response = error.into_response();
     if let Ok(value) = HeaderValue::from_str(allowed) {
@@ -196,14 +200,16 @@ fn wrong_method(allowed: &str) -> Response {
     response
 }
 
-/// The paths as OpenAPI's YAML. Strings are JSON strings, which are YAML too.
-pub(crate) fn openapi(endpoints: &[Endpoint], version: &str) -> String {
+/// Renders the endpoints as an OpenAPI document in YAML. Strings are quoted as JSON, which is valid
+/// YAML.
+pub(crate) fn render_openapi(endpoints: &[Endpoint], version: &str) -> String {
     let quoted = |text: &str| serde_json::Value::from(text).to_string();
     let mut out = format!(
         "openapi: 3.1.0\ninfo:\n  title: Isobar\n  version: {}\n  description: The Prometheus HTTP API and Isobar's extensions \
          to it.\npaths:\n",
         quoted(version)
     );
+
     for endpoint in endpoints {
         out.push_str(&format!("  {}:\n", quoted(&endpoint.path.replace("{*", "{"))));
         for method in endpoint.methods {
@@ -215,21 +221,23 @@ pub(crate) fn openapi(endpoints: &[Endpoint], version: &str) -> String {
                 quoted(&format!("{method}{id}")),
                 quoted(endpoint.summary)
             ));
+
             if !endpoint.parameters.is_empty() {
                 out.push_str("      parameters:\n");
             }
             for parameter in endpoint.parameters {
-                let place = if parameter.place == ParameterLocation::Path { "path" } else { "query" };
+                let location = if parameter.location == ParameterLocation::Path { "path" } else { "query" };
                 let schema = if parameter.name.ends_with("[]") {
                     "type: array\n            items:\n              type: string"
                 } else {
                     "type: string"
                 };
                 out.push_str(&format!(
-                    "        - name: {}\n          in: {place}\n          required: {}\n          example: {}\n          schema:\n            {schema}\n",
+                    "        - name: {}\n          in: {location}\n          required: {}\n          example: {}\n          schema:\n            {schema}\n",
                     quoted(parameter.name), parameter.required, quoted(parameter.example)
                 ));
             }
+
             out.push_str(&format!(
                 "      responses:\n        \"{}\":\n          description: \"{}\"\n",
                 endpoint.code,
@@ -244,14 +252,14 @@ pub(crate) fn openapi(endpoints: &[Endpoint], version: &str) -> String {
     out
 }
 
-/// The paths as the table of `docs/reference/api.md`.
-pub fn markdown(endpoints: &[Endpoint]) -> String {
+/// Renders the endpoints as the Markdown table of `docs/reference/api.md`.
+pub fn render_markdown_table(endpoints: &[Endpoint]) -> String {
     let mut out = String::from("| path | methods | parameters | description |\n|---|---|---|---|\n");
     for endpoint in endpoints {
         let parameters: Vec<String> = endpoint
             .parameters
             .iter()
-            .filter(|parameter| parameter.place == ParameterLocation::Query)
+            .filter(|parameter| parameter.location == ParameterLocation::Query)
             .map(|parameter| format!("`{}`{}", parameter.name, if parameter.required { "" } else { "?" }))
             .collect();
         let code = if endpoint.code == 200 { String::new() } else { format!(" ({})", endpoint.code) };

@@ -1,4 +1,5 @@
-//! The one translation of failures to HTTP: upstream's error types, status codes and envelope.
+//! Maps all failures to HTTP responses, with the error types, status codes and envelope of
+//! Prometheus.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use query::QueryError;
 
 use crate::encode::push_string;
 
-/// Raises the size limit of write requests.
+/// The flag that raises the size limit of write requests.
 const WRITE_SIZE_FLAG: &str = "--web.max-write-request-size";
 
 /// Upstream's error types.
@@ -33,7 +34,7 @@ pub(crate) enum ErrorKind {
 }
 
 impl ErrorKind {
-    fn word(self) -> &'static str {
+    fn error_type(self) -> &'static str {
         match self {
             Self::BadData | Self::TooLarge | Self::UnsupportedMedia | Self::WrongMethod => "bad_data",
             Self::Execution => "execution",
@@ -47,12 +48,12 @@ impl ErrorKind {
         }
     }
 
-    fn status(self) -> StatusCode {
+    fn default_status(self) -> StatusCode {
         match self {
             Self::BadData => StatusCode::BAD_REQUEST,
             Self::Execution => StatusCode::UNPROCESSABLE_ENTITY,
             Self::Timeout | Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-            // The code that nginx gave to "client closed request"; upstream uses it too.
+            // 499 is nginx's code for "client closed request"; Prometheus uses it too.
             Self::Canceled => StatusCode::from_u16(499).unwrap_or(StatusCode::SERVICE_UNAVAILABLE),
             Self::Internal => StatusCode::INTERNAL_SERVER_ERROR,
             Self::NotFound => StatusCode::NOT_FOUND,
@@ -73,7 +74,7 @@ pub(crate) struct ApiError {
     pub(crate) kind: ErrorKind,
     pub(crate) message: String,
     pub(crate) retry_after: Option<Duration>,
-    /// Another status than the kind's.
+    /// Overrides the default status code of `kind`.
     status: Option<StatusCode>,
 }
 
@@ -86,65 +87,67 @@ impl ApiError {
         Self::new(ErrorKind::BadData, message)
     }
 
-    /// Upstream's `invalid parameter "…": …`.
-    pub(crate) fn parameter(name: &str, why: impl std::fmt::Display) -> Self {
-        Self::bad_data(format!("invalid parameter {name:?}: {why}"))
+    /// Creates Prometheus's `invalid parameter "…": …` error.
+    pub(crate) fn invalid_parameter(name: &str, reason: impl std::fmt::Display) -> Self {
+        Self::bad_data(format!("invalid parameter {name:?}: {reason}"))
     }
 
-    /// Not available just now; a retry after `after` may succeed.
-    pub(crate) fn busy(message: impl Into<String>, after: Duration) -> Self {
+    /// Creates a 503 error that tells the client to retry after the given delay.
+    pub(crate) fn unavailable(message: impl Into<String>, after: Duration) -> Self {
         Self { retry_after: Some(after), ..Self::new(ErrorKind::Unavailable, message) }
     }
 
-    /// The node is ending.
-    pub(crate) fn stopping() -> Self {
-        Self::busy("the node is stopping", Duration::from_secs(1))
+    /// Creates the error for a request that arrives during shutdown.
+    pub(crate) fn shutting_down() -> Self {
+        Self::unavailable("the node is stopping", Duration::from_secs(1))
     }
 
-    /// Something that is switched off: upstream answers 500 with the type `unavailable`.
-    pub(crate) fn switched_off(message: &str) -> Self {
+    /// Creates the error for a disabled feature. Like Prometheus, it responds with 500 and the type
+    /// `unavailable`.
+    pub(crate) fn feature_disabled(message: &str) -> Self {
         Self { status: Some(StatusCode::INTERNAL_SERVER_ERROR), ..Self::new(ErrorKind::Unavailable, message) }
     }
 
-    /// A body over `limit` bytes.
+    /// Creates the error for a request body of more than `limit` bytes.
     pub(crate) fn too_large(limit: usize) -> Self {
         Self::new(ErrorKind::TooLarge, format!("request body is larger than the limit of {limit} bytes"))
     }
 
-    /// A write request whose body is over its limit, compressed or not.
+    /// Creates the error for a write request that exceeds the size limit, before or after
+    /// decompression.
     pub(crate) fn write_too_large(limits: RequestLimits) -> Self {
         let error = Self::too_large(limits.max_bytes);
         Self { message: format!("{} ({WRITE_SIZE_FLAG})", error.message), ..error }
     }
 
-    /// A write request that cannot be decoded.
-    pub(crate) fn undecodable(error: &DecodeError) -> Self {
+    /// Creates the error for a write request that cannot be decoded.
+    pub(crate) fn from_decode_error(error: &DecodeError) -> Self {
         match error {
             DecodeError::Expansion { .. } => {
-                let times = RequestLimits::EXPANSION;
-                Self::new(ErrorKind::TooLarge, format!("{error} ({times} times {WRITE_SIZE_FLAG})"))
+                let factor = RequestLimits::MAX_EXPANSION;
+                Self::new(ErrorKind::TooLarge, format!("{error} ({factor} times {WRITE_SIZE_FLAG})"))
             }
             DecodeError::TooLarge { .. } => Self::new(ErrorKind::TooLarge, error.to_string()),
             _ => Self::bad_data(error.to_string()),
         }
     }
 
-    /// The same as a 503, which senders of samples retry.
-    pub(crate) fn retryable(self) -> Self {
+    /// Changes the status to 503, which remote write and OTLP clients retry.
+    pub(crate) fn into_retryable(self) -> Self {
         let (status, retry_after) = (Some(StatusCode::SERVICE_UNAVAILABLE), Some(Duration::from_secs(1)));
         Self { status, retry_after, ..self }
     }
 
-    pub(crate) fn not_implemented(what: &str) -> Self {
-        Self::new(ErrorKind::NotImplemented, format!("{what} is not implemented yet"))
+    pub(crate) fn not_implemented(feature: &str) -> Self {
+        Self::new(ErrorKind::NotImplemented, format!("{feature} is not implemented yet"))
     }
 
     pub(crate) fn status(&self) -> StatusCode {
-        self.status.unwrap_or_else(|| self.kind.status())
+        self.status.unwrap_or_else(|| self.kind.default_status())
     }
 
-    /// The word under which receivers of samples count it.
-    pub(crate) fn reason(&self) -> &'static str {
+    /// Returns the `reason` label under which the remote write and OTLP receivers count this error.
+    pub(crate) fn reason_label(&self) -> &'static str {
         match self.status() {
             StatusCode::PAYLOAD_TOO_LARGE => "too_large",
             StatusCode::UNSUPPORTED_MEDIA_TYPE => "media_type",
@@ -155,8 +158,9 @@ impl ApiError {
         }
     }
 
-    /// As plain text, for the paths where upstream answers so (remote write).
-    pub(crate) fn into_text(self) -> Response {
+    /// Converts the error to a plain-text response, for endpoints where Prometheus does the same
+    /// (remote write).
+    pub(crate) fn into_text_response(self) -> Response {
         let mut response = (self.status(), format!("{}\n", self.message)).into_response();
         set_retry_after(&mut response, self.retry_after);
         response
@@ -174,10 +178,11 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut json = String::with_capacity(64 + self.message.len());
         json.push_str(r#"{"status":"error","errorType":"#);
-        push_string(&mut json, self.kind.word());
+        push_string(&mut json, self.kind.error_type());
         json.push_str(r#","error":"#);
         push_string(&mut json, &self.message);
         json.push('}');
+
         let mut response =
             (self.status(), [(header::CONTENT_TYPE, "application/json")], json).into_response();
         set_retry_after(&mut response, self.retry_after);
@@ -189,7 +194,7 @@ impl From<QueryError> for ApiError {
     fn from(error: QueryError) -> Self {
         let message = error.to_string();
         match error {
-            QueryError::Parse(_) => Self::parameter("query", message),
+            QueryError::Parse(_) => Self::invalid_parameter("query", message),
             QueryError::Invalid(_) => Self::bad_data(message),
             QueryError::Execution(_) => Self::new(ErrorKind::Execution, message),
             QueryError::Timeout(_) => Self::new(ErrorKind::Timeout, message),
@@ -202,7 +207,7 @@ impl From<QueryError> for ApiError {
     }
 }
 
-/// Failures of writing: 400 = do not send again, 503 = send again.
+/// Maps write failures: 400 means do not retry, 503 means retry.
 impl From<Failure> for ApiError {
     fn from(failure: Failure) -> Self {
         let kind = match failure.code {

@@ -5,17 +5,18 @@
 
 use std::fmt::Write as _;
 
-/// The text of format 0.0.4 for OpenMetrics text `open`.
-pub(crate) fn to_prometheus_text(open: &str) -> String {
-    let mut out = String::with_capacity(open.len());
+/// Converts OpenMetrics text to the Prometheus text format 0.0.4.
+pub(crate) fn to_prometheus_text(openmetrics: &str) -> String {
+    let mut out = String::with_capacity(openmetrics.len());
     let mut help: Option<(&str, &str)> = None;
-    for line in open.lines() {
+    for line in openmetrics.lines() {
         let Some(comment) = line.strip_prefix("# ") else {
             let sample = line.split_once(" # {").map_or(line, |(sample, _)| sample);
             out.push_str(sample);
             out.push('\n');
             continue;
         };
+
         let mut words = comment.splitn(3, ' ');
         let (kind, name, rest) = (words.next(), words.next().unwrap_or(""), words.next().unwrap_or(""));
         match kind {
@@ -30,7 +31,7 @@ pub(crate) fn to_prometheus_text(open: &str) -> String {
                     _ => ("", "untyped"),
                 };
                 // The registry writes the help before the type.
-                if let Some((_, text)) = help.take().filter(|(of, _)| *of == name) {
+                if let Some((_, text)) = help.take().filter(|(help_name, _)| *help_name == name) {
                     let _ = writeln!(out, "# HELP {name}{suffix} {}", text.replace("\\\"", "\""));
                 }
                 let _ = writeln!(out, "# TYPE {name}{suffix} {kind}");
@@ -51,7 +52,7 @@ mod tests {
     use prometheus_client::registry::{Registry, Unit};
 
     #[test]
-    fn the_registrys_text_in_the_old_format() {
+    fn registry_output_converts_to_prometheus_text_format() {
         let mut registry = Registry::default();
         let counter: Family<Vec<(String, String)>, Counter> = Family::default();
         counter.get_or_create(&vec![("path".into(), "/a\"b".into())]).inc_by(3);
@@ -62,10 +63,11 @@ mod tests {
         let histogram = Histogram::new([0.5, 1.0]);
         histogram.observe(0.7);
         registry.register("wait", "Waiting", histogram);
-        let mut open = String::new();
-        prometheus_client::encoding::text::encode(&mut open, &registry).unwrap();
+
+        let mut openmetrics = String::new();
+        prometheus_client::encoding::text::encode(&mut openmetrics, &registry).unwrap();
         assert_eq!(
-            to_prometheus_text(&open),
+            to_prometheus_text(&openmetrics),
             "# HELP requests_total Requests seen.\n\
              # TYPE requests_total counter\n\
              requests_total{path=\"/a\\\"b\"} 3\n\

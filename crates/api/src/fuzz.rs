@@ -6,30 +6,31 @@ use crate::handlers::alertmanager::post_alerts::PostedAlert;
 use crate::http::form::decode_form;
 use crate::params::{parse_duration_ns, parse_time};
 
-/// Reads a query string or form and, of each value, a time and a duration. Panics on a defect.
-pub fn params(data: &[u8]) {
+/// Decodes a query string or form, and parses each value as a time and as a duration. Panics on a
+/// bug.
+pub fn fuzz_params(data: &[u8]) {
     let mut pairs = Vec::new();
     if let Err(error) = decode_form(data, &mut pairs) {
         assert!(error.status().is_client_error());
     }
     let parts = data.split(|byte| *byte == b'&').count();
-    assert!(pairs.len() <= parts, "a pair stands between separators");
+    assert!(pairs.len() <= parts, "there are no more pairs than separated parts");
     for text in pairs.iter().map(|(_, value)| value.as_str()).chain(std::str::from_utf8(data)) {
-        for refused in [parse_time(text).err(), parse_duration_ns(text).err()] {
-            assert!(refused.is_none_or(|message| message.len() < 1_000), "messages are short");
+        for error in [parse_time(text).err(), parse_duration_ns(text).err()] {
+            assert!(error.is_none_or(|message| message.len() < 1_000), "messages are short");
         }
     }
 }
 
-/// Writes `text` as JSON and reads it back. Panics on a defect.
-pub fn json(text: &str) {
+/// Encodes `text` as JSON and checks that it decodes to the same string. Panics on a bug.
+pub fn fuzz_json_string(text: &str) {
     let mut out = String::new();
     push_string(&mut out, text);
     assert_eq!(serde_json::from_str::<String>(&out).ok().as_deref(), Some(text), "{out}");
 }
 
 /// Decodes a body of posted alerts, and checks that leniency does not change valid JSON. Panics on a bug.
-pub fn posted_alerts(data: &[u8]) {
+pub fn fuzz_posted_alerts(data: &[u8]) {
     let lenient = go_json::decode::<serde_json::Value>(data).ok();
     if let Ok(strict) = serde_json::from_slice(data) {
         assert_eq!(lenient, Some(strict));

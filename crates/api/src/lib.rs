@@ -1,8 +1,10 @@
 //! The HTTP interface: Prometheus's API, the remote write receiver, the management endpoints and the web UI.
 //!
-//! Reading order: [`ApiState`] (the state of the handlers), [`router()`] (routing, from the table in `endpoints`), then `handlers`,
-//! with one module per family of endpoints. They use `params` (parameters and tenant), `error` (error responses) and `encode` (JSON
-//! results). `http` has everything around a request: [`listen`] (connections), [`web`] (access control), middleware and bodies.
+//! Reading order: [`ApiState`] (the state of the handlers), [`build_router`] (routing, from the
+//! table in `endpoints`), then `handlers`, with one module per family of endpoints. They use
+//! `params` (parameters and tenant), `error` (error responses) and `encode` (JSON results). `http`
+//! has everything around a request: [`listen`] (connections), [`web`] (access control), middleware
+//! and bodies.
 //!
 //! Not here: query semantics (`query`, `engine`), sample storage (`model::seam::SampleSink`), Raft, scraping. This is the
 //! only crate that depends on axum.
@@ -26,23 +28,24 @@ mod state;
 pub use self::http::listen::{ClientAddress, ListenLimits, serve};
 pub use self::http::{listen, web};
 pub use banner::{Notification, Notifications};
-pub use endpoints::{Endpoint, Parameter, ParameterLocation, ResponseMedia, markdown};
+pub use endpoints::{Endpoint, Parameter, ParameterLocation, ResponseMedia, render_markdown_table};
 pub use formats::otlp::{
-    DeltaMode as OtlpDeltaMode, Promote as OtlpPromote, Settings as OtlpSettings, Strategy as OtlpStrategy,
+    DeltaMode as OtlpDeltaMode, PromotedAttributes as OtlpPromote, Settings as OtlpSettings,
+    Strategy as OtlpStrategy,
 };
-pub use handlers::alertmanager::forward::{answer_of, question};
+pub use handlers::alertmanager::forward::{decode_forwarded_response, encode_forwarded_request};
 pub use handlers::alertmanager::forwarded::ForwardedRequestHandler;
 pub use handlers::dashboards::{DashboardFile, DashboardSummary, UiSource};
 pub use handlers::ha::{HaPeers, export_ha_pairs};
-pub use handlers::management::own_metrics;
+pub use handlers::management::encode_own_metrics;
 pub use handlers::rejections::Rejections;
 pub use handlers::rejections::list::{NodeResponse, PeerLists};
 pub use handlers::top_queries::RecentQueries;
 pub use metrics::ApiMetrics;
 pub use read_permits::ReadPermits;
-pub use router::{endpoints, router};
+pub use router::{all_endpoints, build_router};
 pub use state::{
     AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource, ImportSpaceCheck,
-    Namespaces, PoolConfigFn, Readiness, ReadyState, RecoverFn, RecoverRequest, ReloadFn, RuleStore, Rules,
-    RuntimeInfo, Settings, TenancyConflict, UnreadyFn, WritePermits,
+    Namespaces, NotReadyReasonFn, PoolConfigFn, Readiness, ReadyState, RecoverFn, RecoverRequest, ReloadFn,
+    RuleStore, Rules, RuntimeInfo, Settings, TenancyConflict, WritePermits,
 };

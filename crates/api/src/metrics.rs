@@ -1,4 +1,5 @@
-//! Metrics of the HTTP interface. Those that dashboards for Prometheus know have upstream's names.
+//! Metrics of the HTTP interface. Those that Prometheus dashboards use have the same names as in
+//! Prometheus.
 
 use std::sync::Arc;
 
@@ -49,7 +50,7 @@ pub struct ApiMetrics {
     pub(crate) otlp: OtlpMetrics,
 }
 
-fn seconds() -> Histogram {
+fn new_duration_histogram() -> Histogram {
     Histogram::new([0.001, 0.005, 0.02, 0.1, 0.2, 0.4, 1.0, 3.0, 8.0, 20.0, 60.0, 120.0])
 }
 
@@ -58,7 +59,7 @@ impl ApiMetrics {
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self {
             requests: Family::default(),
-            duration: Family::new_with_constructor(seconds),
+            duration: Family::new_with_constructor(new_duration_histogram),
             panics: Counter::default(),
             connections: Gauge::default(),
             connections_refused: Family::default(),
@@ -70,6 +71,7 @@ impl ApiMetrics {
             web_config: Gauge::default(),
             otlp: OtlpMetrics::register(registry),
         };
+
         registry.register(
             "prometheus_http_requests",
             "HTTP requests by handler and code",
@@ -92,6 +94,7 @@ impl ApiMetrics {
             "Whether the current web configuration file is applied",
             metrics.web_config.clone(),
         );
+
         registry.register(
             "isobar_remote_write_samples",
             "Samples stored by remote write",
@@ -107,7 +110,8 @@ impl ApiMetrics {
             "Remote write requests that were rejected entirely",
             metrics.write_failures.clone(),
         );
-        // They start at 0, so that `increase` sees the first rejection.
+
+        // Initialize the counters to 0, so that `increase` detects the first rejection.
         for protocol in [Protocol::RemoteWrite, Protocol::Otlp] {
             metrics.rejected_requests.get_or_create(&ProtocolLabel { protocol: protocol.name() }).inc_by(0);
         }
@@ -125,7 +129,7 @@ impl ApiMetrics {
     }
 }
 
-/// Figures of the OTLP receiver.
+/// The metrics of the OTLP receiver.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OtlpMetrics {
     pub(crate) samples: Counter,

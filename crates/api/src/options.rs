@@ -9,18 +9,21 @@ use crate::error::ApiError;
 use crate::params::Params;
 use crate::state::ApiState;
 
-/// Tenant, timeout, lookback, freshness.
-pub(crate) fn options(params: &Params) -> Result<Options, ApiError> {
-    let timeout = params.timeout()?;
+/// Parses the query options of a request, such as tenant, timeout, lookback delta and maximum
+/// staleness.
+pub(crate) fn parse_query_options(params: &Params) -> Result<Options, ApiError> {
+    let timeout = params.parse_timeout()?;
     let lookback = params
         .duration_ns("lookback_delta")
-        .map_err(|why| ApiError::bad_data(format!("error parsing lookback delta duration: {why}")))?;
-    let staleness =
-        params.duration_ns("max_staleness").map_err(|why| ApiError::parameter("max_staleness", why))?;
+        .map_err(|error| ApiError::bad_data(format!("error parsing lookback delta duration: {error}")))?;
+    let staleness = params
+        .duration_ns("max_staleness")
+        .map_err(|error| ApiError::invalid_parameter("max_staleness", error))?;
     let read_level = match staleness.and_then(|ns| u64::try_from(ns).ok()) {
         Some(ns) if ns > 0 => ReadLevel::MaxStaleness(Duration::from_nanos(ns)),
         _ => ReadLevel::Linearizable,
     };
+
     let lookback_ms = lookback.map(|ns| ns / 1_000_000);
     let origin = params.origin.clone();
     let use_start_timestamps = params.use_start_timestamps()?;
@@ -34,41 +37,46 @@ pub(crate) fn options(params: &Params) -> Result<Options, ApiError> {
         use_start_timestamps,
         origin,
         per_step,
-        lacks: Some(MissingRegions::new(params.flag("partial_response")?)),
+        missing_regions: Some(MissingRegions::new(params.parse_flag("partial_response")?)),
         for_frontend: false,
         memory: query::ResultMemory::default(),
     })
 }
 
-/// What the answer to a question with these options lacks.
-pub(crate) fn lacks(options: &Options) -> MissingRegions {
-    options.lacks.clone().unwrap_or_default()
+/// Returns the regions that are missing from the result of the query with these options.
+pub(crate) fn missing_regions_of(options: &Options) -> MissingRegions {
+    options.missing_regions.clone().unwrap_or_default()
 }
 
-/// The parsed `match[]` parameters; each set of them as a whole must not match every series. The error's text is
-/// without the parameter's name where `bare`, as upstream has it in answers about labels.
-pub(crate) fn parsed_selectors(
+/// Parses the `match[]` parameters. Each selector needs a matcher that does not match the empty
+/// string. With `bare_errors`, error messages omit the parameter name, as in Prometheus's label
+/// endpoints.
+pub(crate) fn parse_selectors_with(
     state: &ApiState,
     params: &Params,
-    bare: bool,
+    bare_errors: bool,
 ) -> Result<Vec<Vec<model::Matcher>>, ApiError> {
-    let wrong =
-        |why: String| if bare { ApiError::bad_data(why) } else { ApiError::parameter("match[]", why) };
+    let to_api_error = |reason: String| {
+        if bare_errors { ApiError::bad_data(reason) } else { ApiError::invalid_parameter("match[]", reason) }
+    };
     let mut sets = Vec::new();
-    for text in params.selectors()? {
+    for text in params.selector_texts()? {
         let matchers = state.frontend.parse_selector(text).map_err(|error| match error {
-            QueryError::Parse(why) => wrong(why),
+            QueryError::Parse(reason) => to_api_error(reason),
             other => other.into(),
         })?;
         if matchers.iter().all(model::Matcher::matches_empty) {
-            return Err(wrong("match[] must contain at least one non-empty matcher".into()));
+            return Err(to_api_error("match[] must contain at least one non-empty matcher".into()));
         }
         sets.push(matchers);
     }
     Ok(sets)
 }
 
-/// [`parsed_selectors`] whose errors name the parameter.
-pub(crate) fn selectors(state: &ApiState, params: &Params) -> Result<Vec<Vec<model::Matcher>>, ApiError> {
-    parsed_selectors(state, params, false)
+/// Like [`parse_selectors_with`], with errors that name the parameter.
+pub(crate) fn parse_selectors(
+    state: &ApiState,
+    params: &Params,
+) -> Result<Vec<Vec<model::Matcher>>, ApiError> {
+    parse_selectors_with(state, params, false)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::extract::{FromRequest, Request};
 use http::header;
-use model::text::shortened;
+use model::text::truncate_for_message;
 use model::{TenantId, TimeRange, number, time};
 use query::Origin;
 
@@ -14,14 +14,14 @@ use crate::error::ApiError;
 use crate::handlers::top_queries::Client;
 use crate::http::access::{AuditedParams, Caller, NodeWide};
 use crate::http::body::read_limited;
-use crate::http::form::{Form, decode_form, decode_parts};
+use crate::http::form::{Form, decode_form, decode_multipart};
 use crate::http::listen::ClientAddress;
 use crate::state::{ApiState, TenancyConflict};
 
-/// Most `match[]` parameters of a request.
+/// The maximum number of `match[]` parameters in a request.
 const MAX_SELECTORS: usize = 1_000;
 
-/// Upstream's smallest and largest time as clients print them; they mean "open".
+/// Prometheus's minimum and maximum time as clients format them. They stand for an unbounded range.
 const MIN_TIME_TEXT: &str = "-292273086-05-16T16:47:06Z";
 const MAX_TIME_TEXT: &str = "292277025-08-18T07:12:54.999999999Z";
 
@@ -29,116 +29,121 @@ const MAX_TIME_TEXT: &str = "292277025-08-18T07:12:54.999999999Z";
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Params {
     pairs: Vec<(String, String)>,
-    /// Whose request.
+    /// The tenant of the request.
     tenant: Option<TenantId>,
     /// See [`alerting_tenant`].
     pub(crate) alerting_tenant: Option<TenantId>,
-    /// Where it came from, for the query log.
+    /// The origin of the request, for the query log.
     pub(crate) origin: Option<Origin>,
     pub(crate) client: Client,
     /// The value of [`START_TIMESTAMPS_HEADER`].
     start_timestamps: Option<String>,
 }
 
-/// Overrides the feature `use-start-timestamps` for one query, as upstream has it since 3.16.
+/// The header that overrides the feature `use-start-timestamps` for one query, as in Prometheus
+/// since 3.16.
 const START_TIMESTAMPS_HEADER: &str = "X-Prometheus-Use-Start-Timestamps";
 
 impl Params {
-    /// Those of the query string alone, for paths whose body is no form. It knows no tenant.
-    pub(crate) fn of_url(url: &http::Uri) -> Result<Self, ApiError> {
+    /// Parses only the query string, for endpoints whose body is not a form. The result has no
+    /// tenant.
+    pub(crate) fn from_url(url: &http::Uri) -> Result<Self, ApiError> {
         let mut params = Self::default();
         decode_form(url.query().unwrap_or("").as_bytes(), &mut params.pairs)?;
         Ok(params)
     }
 
-    /// The same request without other parameters than these.
-    pub(crate) fn only(&self, names: &[&str]) -> Self {
+    /// Returns a copy that has only the parameters in `names`.
+    pub(crate) fn restricted_to(&self, names: &[&str]) -> Self {
         Self {
             pairs: self.pairs.iter().filter(|(name, _)| names.contains(&name.as_str())).cloned().collect(),
             ..self.clone()
         }
     }
 
-    /// The first value of `name`, or the empty string.
+    /// Returns the first value of `name`, or the empty string.
     pub(crate) fn get(&self, name: &str) -> &str {
         self.pairs.iter().find(|(n, _)| n == name).map_or("", |(_, v)| v)
     }
 
-    /// All names with their values, as they came.
+    /// Returns all name-value pairs in their original order.
     pub(crate) fn pairs(&self) -> &[(String, String)] {
         &self.pairs
     }
 
-    /// All values of `name`.
-    pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+    /// Returns all values of `name`.
+    pub(crate) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.pairs.iter().filter(move |(n, _)| n == name).map(|(_, v)| v.as_str())
     }
 
-    /// The tenant: the one that the request names, or that of requests that name none.
+    /// Returns the tenant that the request names, or else the default tenant.
     pub(crate) fn tenant(&self) -> TenantId {
         self.tenant.clone().unwrap_or_else(TenantId::anonymous)
     }
 
-    /// Values of `match[]`, within their limit.
-    pub(crate) fn selectors(&self) -> Result<Vec<&str>, ApiError> {
-        let all: Vec<&str> = self.all("match[]").collect();
-        if all.len() > MAX_SELECTORS {
-            let count = all.len();
+    /// Returns the values of `match[]`. Fails if there are too many.
+    pub(crate) fn selector_texts(&self) -> Result<Vec<&str>, ApiError> {
+        let texts: Vec<&str> = self.get_all("match[]").collect();
+        if texts.len() > MAX_SELECTORS {
+            let count = texts.len();
             return Err(ApiError::bad_data(format!(
                 "{count} match[] parameters, the limit is {MAX_SELECTORS}"
             )));
         }
-        Ok(all)
+        Ok(texts)
     }
 
-    /// A truth value; false when absent.
-    pub(crate) fn flag(&self, name: &str) -> Result<bool, ApiError> {
+    /// Parses a boolean parameter. Returns false if it is absent.
+    pub(crate) fn parse_flag(&self, name: &str) -> Result<bool, ApiError> {
         match self.get(name) {
             "" => Ok(false),
-            text => go_bool(text).ok_or_else(|| ApiError::parameter(name, "must be true or false")),
+            text => {
+                parse_go_bool(text).ok_or_else(|| ApiError::invalid_parameter(name, "must be true or false"))
+            }
         }
     }
 
-    /// A whole number that is not negative; 0 (= no limit) when absent.
-    pub(crate) fn limit(&self, name: &str) -> Result<usize, ApiError> {
+    /// Parses a non-negative integer parameter. Returns 0, meaning no limit, if it is absent.
+    pub(crate) fn parse_limit(&self, name: &str) -> Result<usize, ApiError> {
         let text = self.get(name);
         if text.is_empty() {
             return Ok(0);
         }
-        let value = atoi(text).map_err(|why| ApiError::parameter(name, why))?;
-        usize::try_from(value).map_err(|_| ApiError::parameter(name, "limit must be non-negative"))
+        let value = atoi(text).map_err(|error| ApiError::invalid_parameter(name, error))?;
+        usize::try_from(value).map_err(|_| ApiError::invalid_parameter(name, "limit must be non-negative"))
     }
 
-    /// A whole number, −1 when absent.
-    pub(crate) fn signed(&self, name: &str) -> Result<i64, ApiError> {
+    /// Parses an integer parameter. Returns −1 if it is absent.
+    pub(crate) fn parse_signed(&self, name: &str) -> Result<i64, ApiError> {
         match self.get(name) {
             "" => Ok(-1),
             text => atoi(text).map_err(|_| ApiError::bad_data(format!("{name} must be a number"))),
         }
     }
 
-    /// A time in ms, or `default` when absent.
+    /// Parses a time parameter into ms. Returns `default` if it is absent.
     pub(crate) fn time_or(&self, name: &str, default: i64) -> Result<i64, ApiError> {
         match self.get(name) {
             "" => Ok(default),
-            text => parse_time(text)
-                .map_err(|why| ApiError::parameter(name, format!("invalid time value for '{name}': {why}"))),
+            text => parse_time(text).map_err(|error| {
+                ApiError::invalid_parameter(name, format!("invalid time value for '{name}': {error}"))
+            }),
         }
     }
 
-    /// A time in ms that must be there.
-    pub(crate) fn time(&self, name: &str) -> Result<i64, ApiError> {
-        parse_time(self.get(name)).map_err(|why| ApiError::parameter(name, why))
+    /// Parses a required time parameter into ms.
+    pub(crate) fn required_time(&self, name: &str) -> Result<i64, ApiError> {
+        parse_time(self.get(name)).map_err(|error| ApiError::invalid_parameter(name, error))
     }
 
-    /// `start` and `end`, both included; open where absent.
-    pub(crate) fn range(&self) -> Result<TimeRange, ApiError> {
+    /// Parses `start` and `end` as an inclusive range. An absent bound is unlimited.
+    pub(crate) fn time_range(&self) -> Result<TimeRange, ApiError> {
         let start = self.time_or("start", i64::MIN)?;
         let end = self.time_or("end", i64::MAX)?;
         Ok(TimeRange::closed(start, end))
     }
 
-    /// A duration in nanoseconds, if present.
+    /// Parses an optional duration parameter into nanoseconds.
     pub(crate) fn duration_ns(&self, name: &str) -> Result<Option<i64>, String> {
         match self.get(name) {
             "" => Ok(None),
@@ -146,19 +151,20 @@ impl Params {
         }
     }
 
-    /// Whether the request wants start timestamps used or not, if it says so.
+    /// Returns the request's override of the feature `use-start-timestamps`, if it has one.
     pub(crate) fn use_start_timestamps(&self) -> Result<Option<bool>, ApiError> {
         match self.start_timestamps.as_deref().map(str::trim) {
             None | Some("") => Ok(None),
-            Some(text) => go_bool(text).map(Some).ok_or_else(|| {
+            Some(text) => parse_go_bool(text).map(Some).ok_or_else(|| {
                 ApiError::bad_data(format!("invalid {START_TIMESTAMPS_HEADER}: not true or false"))
             }),
         }
     }
 
-    /// The parameter `timeout`.
-    pub(crate) fn timeout(&self) -> Result<Option<Duration>, ApiError> {
-        let ns = self.duration_ns("timeout").map_err(|why| ApiError::parameter("timeout", why))?;
+    /// Parses the parameter `timeout`.
+    pub(crate) fn parse_timeout(&self) -> Result<Option<Duration>, ApiError> {
+        let ns =
+            self.duration_ns("timeout").map_err(|error| ApiError::invalid_parameter("timeout", error))?;
         Ok(ns.map(|ns| Duration::from_nanos(u64::try_from(ns).unwrap_or(0))))
     }
 }
@@ -169,44 +175,52 @@ impl FromRequest<Arc<ApiState>> for Params {
     async fn from_request(request: Request, state: &Arc<ApiState>) -> Result<Self, ApiError> {
         let (parts, body) = request.into_parts();
         let origin = Origin {
-            client: parts.extensions.get::<ClientAddress>().map_or(String::new(), |at| at.0.ip().to_string()),
+            client: parts
+                .extensions
+                .get::<ClientAddress>()
+                .map_or(String::new(), |peer| peer.0.ip().to_string()),
             method: parts.method.to_string(),
             path: parts.uri.path().to_owned(),
         };
-        let tenant = Some(tenant(&parts, state)?);
+
+        let tenant = Some(request_tenant(&parts, state)?);
         let start_timestamps = parts
             .headers
             .get(START_TIMESTAMPS_HEADER)
             .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
         let alerting_tenant = tenant.clone().filter(|_| !is_operator(&parts, state));
+
         let mut params = Self {
             pairs: Vec::new(),
             tenant,
             alerting_tenant,
-            client: Client::of(&parts, &origin.client),
+            client: Client::from_request(&parts, &origin.client),
             origin: Some(origin),
             start_timestamps,
         };
+
         let settings = &state.settings;
-        let read = async || read_limited(body, settings.max_form_bytes, settings.body_timeout).await;
+        let read_body = async || read_limited(body, settings.max_form_bytes, settings.body_timeout).await;
         let has_body = matches!(parts.method, http::Method::POST | http::Method::PUT | http::Method::PATCH);
         let content_type = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-        let form = Form::of(content_type.filter(|_| has_body).unwrap_or(""))?;
-        let in_url = &*crate::http::raw_urls::query_string(&parts);
-        // In Go's order: of several values, the first counts.
+        let form = Form::from_content_type(content_type.filter(|_| has_body).unwrap_or(""))?;
+        let url_query = &*crate::http::raw_urls::query_string(&parts);
+
+        // Decode in the same order as Go, because the first of several values wins.
         match form {
-            None => decode_form(in_url, &mut params.pairs)?,
+            None => decode_form(url_query, &mut params.pairs)?,
             Some(Form::UrlEncoded) => {
-                decode_form(&read().await?, &mut params.pairs)?;
-                decode_form(in_url, &mut params.pairs)?;
+                decode_form(&read_body().await?, &mut params.pairs)?;
+                decode_form(url_query, &mut params.pairs)?;
             }
-            Some(Form::Parts(boundary)) => {
-                decode_form(in_url, &mut params.pairs)?;
-                decode_parts(read().await?, boundary, &mut params.pairs).await?;
+            Some(Form::Multipart(boundary)) => {
+                decode_form(url_query, &mut params.pairs)?;
+                decode_multipart(read_body().await?, boundary, &mut params.pairs).await?;
             }
         }
-        if let Some(asked) = parts.extensions.get::<AuditedParams>() {
-            asked.note(&params.pairs);
+
+        if let Some(audited) = parts.extensions.get::<AuditedParams>() {
+            audited.record_params(&params.pairs);
         }
         Ok(params)
     }
@@ -215,30 +229,33 @@ impl FromRequest<Arc<ApiState>> for Params {
 /// The headers that name a tenant; the second is Thanos's.
 const TENANT_HEADERS: [&str; 2] = ["x-scope-orgid", "thanos-tenant"];
 
-/// Whose data a request is about: the tenant that its headers name, the default one when they name none; always the
-/// anonymous one with tenancy off. A name that breaks the rules, two different names, and a tenant that is not one of its
-/// user's are refused: it must never be guessed whose data is meant.
-pub(crate) fn tenant(request: &http::request::Parts, state: &ApiState) -> Result<TenantId, ApiError> {
+/// Returns the tenant that a request's headers name, or the default tenant if they name none. With
+/// tenancy off, it is always the anonymous tenant. An invalid name, two different names and a
+/// tenant that the user may not use are rejected, because the tenant must never be guessed.
+pub(crate) fn request_tenant(request: &http::request::Parts, state: &ApiState) -> Result<TenantId, ApiError> {
     let caller = request.extensions.get::<Caller>();
     reject_tenancy_conflict(request, caller, state)?;
     let default = &state.settings.default_tenant;
     if !state.settings.tenancy {
-        let only = TenantId::anonymous();
-        return caller.map_or(Ok(only.clone()), |caller| caller.tenant(Some(only.clone()), &only));
+        let anonymous = TenantId::anonymous();
+        return caller.map_or(Ok(anonymous.clone()), |caller| {
+            caller.resolve_tenant(Some(anonymous.clone()), &anonymous)
+        });
     }
     let named = named_tenant(&request.headers)?;
     match caller {
-        Some(caller) => caller.tenant(named, default),
+        Some(caller) => caller.resolve_tenant(named, default),
         None => Ok(named.unwrap_or_else(|| default.clone())),
     }
 }
 
-/// The tenant to whose alerts and silences a request is confined; `None` for the operator, who has those of all.
+/// Returns the tenant to whose alerts and silences a request is confined, or `None` for the
+/// operator, who sees those of all tenants.
 pub(crate) fn alerting_tenant(
     request: &http::request::Parts,
     state: &ApiState,
 ) -> Result<Option<TenantId>, ApiError> {
-    Ok(Some(tenant(request, state)?).filter(|_| !is_operator(request, state)))
+    Ok(Some(request_tenant(request, state)?).filter(|_| !is_operator(request, state)))
 }
 
 /// Whether a request neither names a tenant nor comes from a user who is restricted to some.
@@ -253,7 +270,8 @@ fn is_operator(request: &http::request::Parts, state: &ApiState) -> bool {
             && !TENANT_HEADERS.iter().any(|name| request.headers.contains_key(*name))
 }
 
-/// Fails if this node would take the request for another tenant's than the rest of its cluster. Another node may serve a retry.
+/// Fails if this node would attribute the request to a different tenant than the rest of its
+/// cluster. Another node may serve a retry.
 fn reject_tenancy_conflict(
     request: &http::request::Parts,
     caller: Option<&Caller>,
@@ -263,6 +281,7 @@ fn reject_tenancy_conflict(
     if **conflict == TenancyConflict::default() || request.extensions.get::<NodeWide>().is_some() {
         return Ok(());
     }
+
     let implied = match caller.and_then(|caller| caller.tenants.as_deref()) {
         Some([only]) => Some(only.clone()),
         _ => None,
@@ -271,24 +290,31 @@ fn reject_tenancy_conflict(
         Some(tenant) => conflict.named.as_ref().filter(|_| tenant != TenantId::anonymous()),
         None => conflict.default.as_ref(),
     };
+
     let Some(reason) = reason else { return Ok(()) };
     if let Some(caller) = caller {
-        caller.journal.rejected(&caller.name, &caller.client, &request.method, request.uri.path(), reason);
+        caller.access_log.log_rejection(
+            &caller.name,
+            &caller.client,
+            &request.method,
+            request.uri.path(),
+            reason,
+        );
     }
-    Err(ApiError::busy(reason.clone(), Duration::from_secs(1)))
+    Err(ApiError::unavailable(reason.clone(), Duration::from_secs(1)))
 }
 
 pub(crate) fn named_tenant(headers: &http::HeaderMap) -> Result<Option<TenantId>, ApiError> {
     let mut named: Option<TenantId> = None;
     for header in TENANT_HEADERS {
         for value in headers.get_all(header) {
-            let invalid = |why: &dyn std::fmt::Display| {
+            let invalid = |error: &dyn std::fmt::Display| {
                 let header = if header == "x-scope-orgid" { "X-Scope-OrgID" } else { "THANOS-TENANT" };
-                ApiError::bad_data(format!("invalid {header}: {why}"))
+                ApiError::bad_data(format!("invalid {header}: {error}"))
             };
             let name = value.to_str().map_err(|_| invalid(&"not printable ASCII"))?;
-            let tenant = TenantId::new(name).map_err(|why| invalid(&why))?;
-            if named.as_ref().is_some_and(|before| *before != tenant) {
+            let tenant = TenantId::new(name).map_err(|error| invalid(&error))?;
+            if named.as_ref().is_some_and(|previous| *previous != tenant) {
                 return Err(invalid(&"the headers name several tenants"));
             }
             named = Some(tenant);
@@ -299,18 +325,18 @@ pub(crate) fn named_tenant(headers: &http::HeaderMap) -> Result<Option<TenantId>
 
 /// Go's `strconv.Atoi`.
 fn atoi(text: &str) -> Result<i64, String> {
-    let shown = shortened(text);
+    let shown = truncate_for_message(text);
     text.parse::<i64>().map_err(|error| {
-        let why = match error.kind() {
+        let reason = match error.kind() {
             std::num::IntErrorKind::PosOverflow | std::num::IntErrorKind::NegOverflow => "value out of range",
             _ => "invalid syntax",
         };
-        format!("strconv.Atoi: parsing {shown:?}: {why}")
+        format!("strconv.Atoi: parsing {shown:?}: {reason}")
     })
 }
 
-/// What Go's `strconv.ParseBool` takes for a truth value.
-pub(crate) fn go_bool(text: &str) -> Option<bool> {
+/// Parses a boolean like Go's `strconv.ParseBool`.
+pub(crate) fn parse_go_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -318,13 +344,13 @@ pub(crate) fn go_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// A time in ms: a float of seconds, or RFC 3339.
+/// Parses a time, given as float seconds or in RFC 3339, into ms.
 pub(crate) fn parse_time(text: &str) -> Result<i64, String> {
-    let shown = shortened(text);
+    let shown = truncate_for_message(text);
     let bad = || format!("cannot parse {shown:?} to a valid timestamp");
     if let Ok(seconds) = number::parse_float(text) {
         let ms = (seconds.trunc() * 1000.0) + (seconds.fract() * 1000.0).round();
-        // Beyond this no integer of nanoseconds in Go's time holds the value either.
+        // Reject values outside the range of `i64`; Go cannot represent them as nanoseconds either.
         if ms.is_nan() || ms.abs() >= 9.2e18 {
             return Err(bad());
         }
@@ -337,9 +363,9 @@ pub(crate) fn parse_time(text: &str) -> Result<i64, String> {
     }
 }
 
-/// A duration in nanoseconds: a float of seconds, or `1h30m`.
+/// Parses a duration, given as float seconds or like `1h30m`, into nanoseconds.
 pub(crate) fn parse_duration_ns(text: &str) -> Result<i64, String> {
-    let shown = shortened(text);
+    let shown = truncate_for_message(text);
     if let Ok(seconds) = number::parse_float(text) {
         let ns = seconds * 1e9;
         if ns.is_nan() || ns.abs() >= 9.223_372_036_854_775e18 {
@@ -352,9 +378,10 @@ pub(crate) fn parse_duration_ns(text: &str) -> Result<i64, String> {
     ms.checked_mul(1_000_000).ok_or_else(bad)
 }
 
-/// Media types of an `Accept`-like header, best first, those with `q=0` left out.
-pub(crate) fn accepted(headers: &http::HeaderMap, name: header::HeaderName) -> Vec<(String, f32)> {
-    let mut all = Vec::new();
+/// Parses an `Accept`-like header into its values and their quality, best first. Values with `q=0`
+/// are omitted.
+pub(crate) fn parse_accept_header(headers: &http::HeaderMap, name: header::HeaderName) -> Vec<(String, f32)> {
+    let mut accepted = Vec::new();
     for value in headers.get_all(name).iter().filter_map(|v| v.to_str().ok()) {
         for item in value.split(',') {
             let mut parts = item.split(';').map(str::trim);
@@ -366,12 +393,13 @@ pub(crate) fn accepted(headers: &http::HeaderMap, name: header::HeaderName) -> V
                 .and_then(|q| q.parse::<f32>().ok())
                 .unwrap_or(1.0);
             if !media.is_empty() && q > 0.0 {
-                all.push((media, q));
+                accepted.push((media, q));
             }
         }
     }
-    all.sort_by(|a, b| b.1.total_cmp(&a.1));
-    all
+
+    accepted.sort_by(|a, b| b.1.total_cmp(&a.1));
+    accepted
 }
 
 #[cfg(test)]
@@ -379,7 +407,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times() {
+    fn times_parse_as_in_prometheus() {
         let check = |text: &str, expected: Option<i64>| assert_eq!(parse_time(text).ok(), expected, "{text}");
         check("1435781451.781", Some(1_435_781_451_781));
         check("0.0005", Some(1));
@@ -394,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn durations() {
+    fn durations_parse_as_in_prometheus() {
         let check =
             |text: &str, expected: Option<i64>| assert_eq!(parse_duration_ns(text).ok(), expected, "{text}");
         check("0.5", Some(500_000_000));
@@ -408,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_fail_with_the_words_of_go() {
+    fn integer_errors_match_go_messages() {
         assert_eq!(atoi("x").unwrap_err(), "strconv.Atoi: parsing \"x\": invalid syntax");
         assert_eq!(
             atoi("9223372036854775808").unwrap_err(),

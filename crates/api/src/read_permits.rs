@@ -16,12 +16,12 @@ pub struct ReadPermits {
 }
 
 impl ReadPermits {
-    /// `limit` reads run at a time; more wait.
+    /// Allows `limit` concurrent reads per set of regions. Further reads wait.
     pub fn new(limit: usize) -> Self {
         Self { limit, pools: Arc::default() }
     }
 
-    /// Waits for a permit to read `regions`, which are none on a node without regions.
+    /// Waits for a permit to read `regions`. The list is empty on a node without regions.
     pub(crate) async fn acquire(&self, regions: Vec<String>) -> Result<OwnedSemaphorePermit, AcquireError> {
         let pool = {
             let mut pools = self.pools.lock();

@@ -12,8 +12,10 @@ use axum::{Router, middleware};
 use http::request::Parts;
 use http::{StatusCode, header};
 
-use crate::endpoints::{CHANGE, Endpoint, GET, POST, READ, ResponseMedia, RouteTable, openapi, optional};
-use crate::handlers::alertmanager::forward::at_holder;
+use crate::endpoints::{
+    Endpoint, GET, GET_OR_POST, POST, POST_OR_PUT, ResponseMedia, RouteTable, optional_param, render_openapi,
+};
+use crate::handlers::alertmanager::forward::on_lease_holder;
 use crate::handlers::alertmanager::tenant_config;
 use crate::handlers::{
     admin, alertmanager, backfill, backup, cardinality, cluster, explain, features, federate, import,
@@ -25,74 +27,84 @@ use crate::http::raw_urls::query_string;
 use crate::http::{guard, layers};
 use crate::state::{ApiState, Settings};
 use parameters::{
-    BACKFILL, DELETE_SERIES, DRAIN, EXEMPLARS, EXPLAIN, EXPRESSION, ID, INSTANT, JOURNAL, LIMIT, METADATA,
-    MOVE, NAMES, NODE, NONE, OWN, POOL, PROFILE, RANGE, REBALANCE, RECOVER, RELABEL, ROUTES, RULES, SEARCH,
-    SEARCH_VALUES, SELECT, SERIES, SETTINGS, SNAPSHOT, TARGETS, TARGETS_METADATA, TRANSFER, VALUES,
+    BACKFILL, DELETE_SERIES, DRAIN, EXEMPLARS, EXPLAIN, EXPRESSION, FEDERATE, ID, INSTANT, LABEL_NAMES,
+    LABEL_VALUES, LIMIT, METADATA, MOVE, NODE, NONE, NOTIFICATION_LOG, OWN, POOL, PROFILE, RANGE, REBALANCE,
+    RECOVER, RELABEL, ROUTES, RULES, SEARCH, SEARCH_VALUES, SERIES, SETTINGS, SNAPSHOT, TARGETS,
+    TARGETS_METADATA, TRANSFER,
 };
 
-/// The whole HTTP interface over `state`. Must be called inside a runtime.
-pub fn router(state: ApiState) -> Router {
+/// Builds the router of the whole HTTP interface. Must be called inside a Tokio runtime.
+pub fn build_router(state: ApiState) -> Router {
     let prefix = state.settings.route_prefix.clone();
     let state = Arc::new(state);
-    let guard = guard::Guard { state: Arc::clone(&state), journal: Arc::new(AccessLog::default()) };
-    guard.begin();
-    tokio::spawn(region::silence_repair::keep_repairing(Arc::downgrade(&state)));
-    let gate = middleware::from_fn_with_state(Arc::clone(&state), layers::gate);
-    let served = gated().parts().1.layer(gate.clone()).merge(always().parts().1).merge(ui::files());
-    let all = if prefix.is_empty() { served } else { under(&prefix, served) };
+    let guard = guard::Guard { state: Arc::clone(&state), access_log: Arc::new(AccessLog::default()) };
+    guard.init_reporting();
+    tokio::spawn(region::silence_repair::run_repair_loop(Arc::downgrade(&state)));
+
+    let gate = middleware::from_fn_with_state(Arc::clone(&state), layers::require_ready);
+    let served = readiness_gated_routes()
+        .into_parts()
+        .1
+        .layer(gate.clone())
+        .merge(ungated_routes().into_parts().1)
+        .merge(ui::asset_router());
+    let prefixed = if prefix.is_empty() { served } else { nest_under_prefix(&prefix, served) };
     // A gRPC client cannot add a prefix to the path.
-    all.merge(grpc().parts().1.layer(gate))
-        .fallback(not_found)
-        .layer(middleware::from_fn_with_state(Arc::clone(&state), region::handshake))
-        .layer(middleware::from_fn_with_state(guard, guard::guard))
-        .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::headers))
-        .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::observe))
+    prefixed
+        .merge(grpc_routes().into_parts().1.layer(gate))
+        .fallback(redirect_or_not_found)
+        .layer(middleware::from_fn_with_state(Arc::clone(&state), region::frontend_handshake))
+        .layer(middleware::from_fn_with_state(guard, guard::guard_request))
+        .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::apply_response_headers))
+        .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::observe_request))
         .with_state(state)
 }
 
-/// Every path of the interface, without the route prefix and the files of the page.
-pub fn endpoints() -> Vec<Endpoint> {
-    let mut all = gated().parts().0;
-    all.extend(always().parts().0);
-    all
+/// Returns every endpoint of the HTTP interface, without the route prefix. The static assets of the
+/// web UI are not included.
+pub fn all_endpoints() -> Vec<Endpoint> {
+    let mut endpoints = readiness_gated_routes().into_parts().0;
+    endpoints.extend(ungated_routes().into_parts().0);
+    endpoints
 }
 
 type Routes = Router<Arc<ApiState>>;
 
-/// `served` under a prefix; the root redirects there.
-fn under(prefix: &str, served: Routes) -> Routes {
+/// Nests `served` under `prefix`, and redirects the root path there.
+fn nest_under_prefix(prefix: &str, served: Routes) -> Routes {
     let target = format!("{prefix}/");
-    let home = async move |State(state): State<Arc<ApiState>>| ui::to_page(&state, "graph", None);
+    let home = async move |State(state): State<Arc<ApiState>>| ui::redirect_to_page(&state, "graph", None);
     let redirect = async move || Redirect::to(&target);
     Router::new().nest(prefix, served).route(&format!("{prefix}/"), get(home)).route("/", get(redirect))
 }
 
 async fn openapi_yaml(State(state): State<Arc<ApiState>>) -> Response {
-    let text = openapi(&endpoints(), &state.build.isobar_version);
+    let text = render_openapi(&all_endpoints(), &state.build.isobar_version);
     let headers = [(header::CONTENT_TYPE, "application/yaml; charset=utf-8")];
     (StatusCode::OK, headers, text).into_response()
 }
 
 /// Redirects a path with doubled or trailing slashes, as Prometheus does. Serving it directly would bypass the rules of a proxy
 /// that match paths.
-async fn not_found(State(state): State<Arc<ApiState>>, request: Parts) -> Response {
+async fn redirect_or_not_found(State(state): State<Arc<ApiState>>, request: Parts) -> Response {
     let path = request.uri.path();
     let clean: String =
         path.split('/').filter(|part| !part.is_empty()).flat_map(|part| ["/", part]).collect();
     let Settings { route_prefix, external_path, .. } = &state.settings;
     let route = clean.strip_prefix(route_prefix).filter(|route| route.is_empty() || route.starts_with('/'));
-    // Browsers take a backslash for a slash, and `//host` for another server.
+    // Browsers treat a backslash as a slash, and `//host` as another server.
     let Some(route) = route.filter(|_| clean != path && !path.contains('\\')) else {
         return (StatusCode::NOT_FOUND, "404 page not found\n").into_response();
     };
+
     let route = if route.is_empty() { "/" } else { route };
     let query = String::from_utf8_lossy(&query_string(&request)).into_owned();
     let separator = if query.is_empty() { "" } else { "?" };
     Redirect::temporary(&format!("{external_path}{route}{separator}{query}")).into_response()
 }
 
-/// GET and form POST.
-fn both<H, T>(handler: H) -> MethodRouter<Arc<ApiState>>
+/// Routes GET and form POST requests to `handler`.
+fn get_or_post<H, T>(handler: H) -> MethodRouter<Arc<ApiState>>
 where
     H: Handler<T, Arc<ApiState>> + Clone,
     T: 'static,
@@ -100,8 +112,8 @@ where
     get(handler.clone()).post(handler)
 }
 
-/// POST and PUT.
-fn change<H, T>(handler: H) -> MethodRouter<Arc<ApiState>>
+/// Routes POST and PUT requests to `handler`.
+fn post_or_put<H, T>(handler: H) -> MethodRouter<Arc<ApiState>>
 where
     H: Handler<T, Arc<ApiState>> + Clone,
     T: 'static,
@@ -109,194 +121,208 @@ where
     post(handler.clone()).put(handler)
 }
 
-/// Paths that answer 503 while the node starts or stops.
-fn gated() -> RouteTable {
-    let table = cardinality::paths(queries(RouteTable::under("")));
-    let table = import::paths(writes(table));
-    let table = ui::paths(states(table));
-    let table = rules_and_alerts(table);
-    backup::paths(admins(table))
+/// Returns the routes that respond with 503 during startup and shutdown.
+fn readiness_gated_routes() -> RouteTable {
+    let table = cardinality::add_routes(add_query_routes(RouteTable::with_prefix("")));
+    let table = import::add_routes(add_write_routes(table));
+    let table = ui::add_routes(add_status_routes(table));
+    let table = add_rule_and_alert_routes(table);
+    backup::add_routes(add_admin_routes(table))
 }
 
-fn queries(table: RouteTable) -> RouteTable {
+fn add_query_routes(table: RouteTable) -> RouteTable {
     table
-        .about(AccessScope::Answers)
-        .add(
+        .with_scope(AccessScope::TenantRead)
+        .add_route(
             "/api/v1/query",
-            READ,
+            GET_OR_POST,
             INSTANT,
             ResponseMedia::Json,
             "Evaluates an instant query",
-            both(query::query),
+            get_or_post(query::instant_query),
         )
-        .add(
+        .add_route(
             "/api/v1/query_range",
-            READ,
+            GET_OR_POST,
             RANGE,
             ResponseMedia::Json,
             "Evaluates a range query",
-            both(query::query_range),
+            get_or_post(query::query_range),
         )
-        .add(
+        .add_route(
             "/api/v1/query_exemplars",
-            READ,
+            GET_OR_POST,
             EXEMPLARS,
             ResponseMedia::Json,
             "Exemplars of the series that an expression selects",
-            both(query::query_exemplars),
+            get_or_post(query::query_exemplars),
         )
-        .add(
+        .add_route(
             "/api/v1/query_explain",
-            READ,
+            GET_OR_POST,
             EXPLAIN,
             ResponseMedia::Json,
             "The execution plan of a query, and its cost by step, shard and region",
-            both(explain::query_explain),
+            get_or_post(explain::query_explain),
         )
-        .add(
+        .add_route(
             "/api/v1/region",
-            READ,
+            GET_OR_POST,
             NONE,
             ResponseMedia::Bytes,
             "Internal endpoint that a multi-region frontend queries",
-            post(region::region).get(region::probe),
+            post(region::serve_region_query).get(region::probe_region),
         )
-        .add(
+        .add_route(
             "/api/v1/format_query",
-            READ,
+            GET_OR_POST,
             EXPRESSION,
             ResponseMedia::Json,
             "An expression in canonical form",
-            both(query::format_query),
+            get_or_post(query::format_query),
         )
-        .add(
+        .add_route(
             "/api/v1/parse_query",
-            READ,
+            GET_OR_POST,
             EXPRESSION,
             ResponseMedia::Json,
             "The syntax tree of an expression",
-            both(query::parse_query),
+            get_or_post(query::parse_query),
         )
-        .add("/api/v1/series", READ, SERIES, ResponseMedia::Json, "Label sets of series", both(query::series))
-        .add("/api/v1/labels", READ, NAMES, ResponseMedia::Json, "Label names", both(query::labels))
-        .add(
+        .add_route(
+            "/api/v1/series",
+            GET_OR_POST,
+            SERIES,
+            ResponseMedia::Json,
+            "Label sets of series",
+            get_or_post(query::list_series),
+        )
+        .add_route(
+            "/api/v1/labels",
+            GET_OR_POST,
+            LABEL_NAMES,
+            ResponseMedia::Json,
+            "Label names",
+            get_or_post(query::list_label_names),
+        )
+        .add_route(
             "/api/v1/label/{name}/values",
             GET,
-            VALUES,
+            LABEL_VALUES,
             ResponseMedia::Json,
             "Values of a label",
-            get(query::label_values),
+            get(query::list_label_values),
         )
-        .add(
+        .add_route(
             "/api/v1/metadata",
             GET,
             METADATA,
             ResponseMedia::Json,
             "Type, help and unit of metric families",
-            get(query::metadata),
+            get(query::list_metadata),
         )
-        .add(
+        .add_route(
             "/api/v1/search/metric_names",
-            READ,
+            GET_OR_POST,
             SEARCH,
-            ResponseMedia::Lines,
+            ResponseMedia::JsonLines,
             "Metric names that match a search",
-            both(search::metric_names),
+            get_or_post(search::search_metric_names),
         )
-        .add(
+        .add_route(
             "/api/v1/search/label_names",
-            READ,
+            GET_OR_POST,
             SEARCH,
-            ResponseMedia::Lines,
+            ResponseMedia::JsonLines,
             "Label names that match a search",
-            both(search::label_names),
+            get_or_post(search::search_label_names),
         )
-        .add(
+        .add_route(
             "/api/v1/search/label_values",
-            READ,
+            GET_OR_POST,
             SEARCH_VALUES,
-            ResponseMedia::Lines,
+            ResponseMedia::JsonLines,
             "Values of a label that match a search",
-            both(search::label_values),
+            get_or_post(search::search_label_values),
         )
-        .add(
+        .add_route(
             "/api/v1/read",
             POST,
             OWN,
             ResponseMedia::Protobuf,
             "Remote read: raw samples, or a stream of chunks",
-            post(read::read),
+            post(read::remote_read),
         )
-        .add(
+        .add_route(
             "/federate",
             GET,
-            SELECT,
+            FEDERATE,
             ResponseMedia::Text,
             "The latest samples of series, for a federating Prometheus",
             get(federate::federate),
         )
 }
 
-fn writes(table: RouteTable) -> RouteTable {
+fn add_write_routes(table: RouteTable) -> RouteTable {
     table
-        .about(AccessScope::Stores)
-        .add_with(
+        .with_scope(AccessScope::TenantWrite)
+        .add_route_with_status(
             204,
             "/api/v1/write",
             POST,
             NONE,
-            ResponseMedia::Nothing,
+            ResponseMedia::Empty,
             "Remote write",
-            post(write::write),
+            post(write::receive_remote_write),
         )
-        .add_with(
+        .add_route_with_status(
             204,
             "/api/v1/push",
             POST,
             NONE,
-            ResponseMedia::Nothing,
+            ResponseMedia::Empty,
             "Remote write, at Mimir's path",
-            post(write::write),
+            post(write::receive_remote_write),
         )
-        .add_with(
+        .add_route_with_status(
             204,
             "/api/v1/receive",
             POST,
             NONE,
-            ResponseMedia::Nothing,
+            ResponseMedia::Empty,
             "Remote write, at Thanos's path",
-            post(write::write),
+            post(write::receive_remote_write),
         )
-        .add(
+        .add_route(
             "/api/v1/otlp/v1/metrics",
             POST,
             NONE,
             ResponseMedia::Protobuf,
             "OTLP metrics receiver",
-            post(otlp::metrics),
+            post(otlp::receive_metrics),
         )
-        .add(
+        .add_route(
             "/otlp/v1/metrics",
             POST,
             NONE,
             ResponseMedia::Protobuf,
             "OTLP metrics receiver, at Mimir's path",
-            post(otlp::metrics),
+            post(otlp::receive_metrics),
         )
-        .add(
+        .add_route(
             "/v1/metrics",
             POST,
             NONE,
             ResponseMedia::Protobuf,
             "OTLP metrics receiver, at the path that SDKs append to an endpoint",
-            post(otlp::metrics),
+            post(otlp::receive_metrics),
         )
 }
 
-/// Not among the [`endpoints`], which describe plain HTTP.
-fn grpc() -> RouteTable {
-    let (summary, handler) = ("OTLP metrics receiver over gRPC", post(otlp::grpc::export));
-    RouteTable::under("").about(AccessScope::Stores).add(
+/// Returns the gRPC route. It is not among [`all_endpoints`], which describe plain HTTP.
+fn grpc_routes() -> RouteTable {
+    let (summary, handler) = ("OTLP metrics receiver over gRPC", post(otlp::grpc::export_metrics));
+    RouteTable::with_prefix("").with_scope(AccessScope::TenantWrite).add_route(
         otlp::grpc::PATH,
         POST,
         NONE,
@@ -306,18 +332,18 @@ fn grpc() -> RouteTable {
     )
 }
 
-fn states(table: RouteTable) -> RouteTable {
+fn add_status_routes(table: RouteTable) -> RouteTable {
     table
-        .about(AccessScope::Changes)
-        .add(
+        .with_scope(AccessScope::TenantAdmin)
+        .add_route(
             "/api/v1/targets",
             GET,
             TARGETS,
             ResponseMedia::Json,
             "Scrape targets",
-            get(region::lists::targets),
+            get(region::lists::list_targets),
         )
-        .add(
+        .add_route(
             "/api/v1/targets/metadata",
             GET,
             TARGETS_METADATA,
@@ -325,7 +351,7 @@ fn states(table: RouteTable) -> RouteTable {
             "Metric metadata by target",
             get(targets::target_metadata),
         )
-        .add(
+        .add_route(
             "/api/v1/targets/relabel_steps",
             GET,
             RELABEL,
@@ -333,15 +359,15 @@ fn states(table: RouteTable) -> RouteTable {
             "The labels after each relabeling rule of a scrape pool",
             get(targets::relabel_steps),
         )
-        .add(
+        .add_route(
             "/api/v1/scrape_pools",
             GET,
             OWN,
             ResponseMedia::Json,
             "Names of the scrape pools",
-            get(region::lists::scrape_pools),
+            get(region::lists::list_scrape_pools),
         )
-        .add(
+        .add_route(
             "/api/v1/scrape_pools/config",
             GET,
             POOL,
@@ -349,23 +375,23 @@ fn states(table: RouteTable) -> RouteTable {
             "The configuration of a scrape pool",
             get(targets::scrape_pool_config),
         )
-        .add(
+        .add_route(
             "/api/v1/federation/regions",
             GET,
             NONE,
             ResponseMedia::Json,
             "Region names for the parameter region[]",
-            get(region::names),
+            get(region::list_region_names),
         )
-        .add(
+        .add_route(
             "/api/v1/features",
             GET,
             NONE,
             ResponseMedia::Json,
             "Features that this server supports",
-            get(features::features),
+            get(features::list_features),
         )
-        .add(
+        .add_route(
             "/api/v1/openapi.yaml",
             GET,
             NONE,
@@ -373,92 +399,99 @@ fn states(table: RouteTable) -> RouteTable {
             "This table as an OpenAPI document",
             get(openapi_yaml),
         )
-        .about(AccessScope::Node)
-        .add(
+        .with_scope(AccessScope::Node)
+        .add_route(
             "/api/v1/status/config",
             GET,
             NONE,
             ResponseMedia::Json,
             "The active configuration, with secrets masked",
-            get(status::config),
+            get(status::get_config),
         )
-        .about(AccessScope::Changes)
-        .add(
+        .with_scope(AccessScope::TenantAdmin)
+        .add_route(
             "/api/v1/status/runtimeinfo",
             GET,
             NONE,
             ResponseMedia::Json,
             "Runtime information",
-            get(status::runtime_info),
+            get(status::get_runtime_info),
         )
-        .add("/api/v1/status/buildinfo", GET, NONE, ResponseMedia::Json, "Versions", get(status::build_info))
-        .about(AccessScope::Node)
-        .add(
+        .add_route(
+            "/api/v1/status/buildinfo",
+            GET,
+            NONE,
+            ResponseMedia::Json,
+            "Versions",
+            get(status::get_build_info),
+        )
+        .with_scope(AccessScope::Node)
+        .add_route(
             "/api/v1/federation/status",
             GET,
             NONE,
             ResponseMedia::Json,
             "Region status; probes every endpoint",
-            get(region::status),
+            get(region::get_region_status),
         )
-        .add(
+        .add_route(
             "/api/v1/status/flags",
             GET,
             NONE,
             ResponseMedia::Json,
             "Flags with their values",
-            get(status::flags),
+            get(status::get_flags),
         )
-        .add(
+        .add_route(
             "/api/v1/status/not_active",
             GET,
             NONE,
             ResponseMedia::Json,
             "Configured settings that have no effect in this version",
-            get(status::not_active),
+            get(status::list_inactive_settings),
         )
-        .about(AccessScope::Changes)
-        .add(
+        .with_scope(AccessScope::TenantAdmin)
+        .add_route(
             "/api/v1/status/tsdb",
             GET,
             LIMIT,
             ResponseMedia::Json,
             "Cardinality of the series in memory",
-            get(status::tsdb),
+            get(status::get_tsdb_status),
         )
-        .add(
+        .add_route(
             "/api/v1/status/rejections",
             GET,
-            const { &[optional("all_tenants", "true")] },
+            const { &[optional_param("all_tenants", "true")] },
             ResponseMedia::Json,
             "Rejected writes and interleaved samples, of all nodes",
-            get(crate::handlers::rejections::list::list),
+            get(crate::handlers::rejections::list::list_rejections),
         )
-        .add(
+        .add_route(
             "/api/v1/status/ha",
             GET,
-            const { &[optional("all_tenants", "true")] },
+            const { &[optional_param("all_tenants", "true")] },
             ResponseMedia::Json,
             "HA pairs with their active replica and last failover",
-            get(crate::handlers::ha::status),
+            get(crate::handlers::ha::list_ha_pairs),
         )
-        .add(
+        .add_route(
             "/api/v1/status/limits",
             GET,
             NONE,
             ResponseMedia::Json,
             "The limits of the tenant, and its usage of them",
-            get(crate::handlers::limits::status),
+            get(crate::handlers::limits::get_tenant_limits),
         )
-        .add(
+        .add_route(
             "/api/v1/status/tsdb/blocks",
             GET,
             NONE,
             ResponseMedia::Json,
             "TSDB blocks: always empty",
-            get(unimplemented::blocks),
+            get(unimplemented::empty_block_list),
         )
-        .add(
+        .add_route(
             "/api/v1/status/self_metrics",
             GET,
             NONE,
@@ -466,161 +499,165 @@ fn states(table: RouteTable) -> RouteTable {
             "The node's own metrics as JSON: always empty, see /metrics",
             get(unimplemented::empty_list),
         )
-        .add(
+        .add_route(
             "/api/v1/status/active_queries",
             GET,
             NONE,
             ResponseMedia::Json,
             "Active queries",
-            get(query::active_queries),
+            get(query::list_active_queries),
         )
-        .add_with(
+        .add_route_with_status(
             204,
             "/api/v1/status/active_queries/{id}",
             &["DELETE"],
             ID,
-            ResponseMedia::Nothing,
+            ResponseMedia::Empty,
             "Cancels a query",
             delete(query::cancel_query),
         )
 }
 
-fn rules_and_alerts(table: RouteTable) -> RouteTable {
-    let table = alerting_rows(table)
-        .add(
+fn add_rule_and_alert_routes(table: RouteTable) -> RouteTable {
+    let table = add_alerting_routes(table)
+        .add_route(
             "/api/v1/rules",
             GET,
             RULES,
             ResponseMedia::Json,
             "Rules with their health and their alerts",
-            get(region::lists::rules),
+            get(region::lists::list_rules),
         )
-        .add(
+        .add_route(
             "/api/v1/alerts",
             &["GET", "POST", "DELETE"],
             OWN,
             ResponseMedia::Json,
             "Pending and firing alerts; also the tenant's Alertmanager configuration, as in Mimir",
-            get(tenant_config::get).post(tenant_config::set).delete(tenant_config::delete),
+            get(tenant_config::get_config_or_alerts)
+                .post(tenant_config::set_config)
+                .delete(tenant_config::delete_config),
         )
-        .add(
+        .add_route(
             "/api/v1/rules_backfill",
             POST,
             BACKFILL,
             ResponseMedia::Json,
             "Backfills recording rules over a time range",
-            post(backfill::backfill),
+            post(backfill::backfill_rules),
         )
-        .add(
+        .add_route(
             "/api/v1/alertmanagers",
             GET,
             NONE,
             ResponseMedia::Json,
             "External Alertmanagers that this node sends alerts to",
-            get(rules::alertmanagers),
+            get(rules::list_alertmanagers),
         );
-    alertmanager::paths(rule_files::paths(table))
+    alertmanager::add_routes(rule_files::add_routes(table))
 }
 
-fn alerting_rows(table: RouteTable) -> RouteTable {
+fn add_alerting_routes(table: RouteTable) -> RouteTable {
     table
-        .about(AccessScope::Changes)
-        .add(
+        .with_scope(AccessScope::TenantAdmin)
+        .add_route(
             "/api/v1/routes",
             GET,
             ROUTES,
             ResponseMedia::Json,
             "The routing tree, and the routes that match labels",
-            at_holder(MethodFilter::GET, get(alertmanager::routes::routes)),
+            on_lease_holder(MethodFilter::GET, get(alertmanager::routes::get_routing_tree)),
         )
-        .add(
+        .add_route(
             "/api/v1/notification_log",
             GET,
-            JOURNAL,
+            NOTIFICATION_LOG,
             ResponseMedia::Json,
             "The notification log, latest first",
-            at_holder(MethodFilter::GET, get(rules::notification_log)),
+            on_lease_holder(MethodFilter::GET, get(rules::get_notification_log)),
         )
-        .add(
+        .add_route(
             "/api/v1/region/alerting",
             GET,
             NONE,
             ResponseMedia::Json,
             "Internal endpoint for regions that evaluate the same global rules",
-            at_holder(MethodFilter::GET, get(region::alerting_state)),
+            on_lease_holder(MethodFilter::GET, get(region::get_alerting_state)),
         )
-        .add(
+        .add_route(
             "/api/v1/region/silences",
-            READ,
+            GET_OR_POST,
             NONE,
             ResponseMedia::Json,
             "Internal endpoint by which a frontend delivers the changes of silences that a region has missed",
-            at_holder(
+            on_lease_holder(
                 MethodFilter::GET.or(MethodFilter::POST),
-                get(region::silence_repair::list).post(region::silence_repair::store),
+                get(region::silence_repair::list_region_silences)
+                    .post(region::silence_repair::store_missed_silences),
             ),
         )
 }
 
-/// The paths that the node answers which does the alerting.
-pub(crate) fn alerting_paths() -> RouteTable {
-    alertmanager::paths(alerting_rows(RouteTable::under("")))
+/// Returns the routes that the holder of the alerting lease serves.
+pub(crate) fn lease_holder_routes() -> RouteTable {
+    alertmanager::add_routes(add_alerting_routes(RouteTable::with_prefix("")))
 }
 
-fn admins(table: RouteTable) -> RouteTable {
+fn add_admin_routes(table: RouteTable) -> RouteTable {
     table
-        .about(AccessScope::Changes)
-        .add_with(
+        .with_scope(AccessScope::TenantAdmin)
+        .add_route_with_status(
             204,
             "/api/v1/admin/tsdb/delete_series",
-            CHANGE,
+            POST_OR_PUT,
             DELETE_SERIES,
-            ResponseMedia::Nothing,
+            ResponseMedia::Empty,
             "Deletes samples (--web.enable-admin-api)",
-            change(admin::delete_series),
+            post_or_put(admin::delete_series),
         )
-        .about(AccessScope::Node)
-        .add_with(
+        .with_scope(AccessScope::Node)
+        .add_route_with_status(
             204,
             "/api/v1/admin/tsdb/clean_tombstones",
-            CHANGE,
+            POST_OR_PUT,
             NONE,
-            ResponseMedia::Nothing,
+            ResponseMedia::Empty,
             "Immediately frees the disk space of deleted samples on this node (--web.enable-admin-api)",
-            change(admin::clean_tombstones),
+            post_or_put(admin::clean_tombstones),
         )
-        .add(
+        .add_route(
             "/api/v1/admin/tsdb/snapshot",
-            CHANGE,
+            POST_OR_PUT,
             SNAPSHOT,
             ResponseMedia::Json,
             "Creates a snapshot of the whole cluster, which can start as a single node, under snapshots/ in this node's data \
              directory (--web.enable-admin-api)",
-            change(admin::snapshot),
+            post_or_put(admin::create_snapshot),
         )
 }
 
-/// The cluster; its status also while the node looks for it. Changes need `--web.enable-admin-api`.
-fn cluster_paths(table: RouteTable) -> RouteTable {
+/// Adds the cluster routes. The status is also served during cluster discovery. Changes need
+/// `--web.enable-admin-api`.
+fn add_cluster_routes(table: RouteTable) -> RouteTable {
     table
-        .about(AccessScope::Node)
-        .add(
+        .with_scope(AccessScope::Node)
+        .add_route(
             "/api/v1/cluster/status",
             GET,
             NONE,
             ResponseMedia::Json,
             "Members, settings and shards of the cluster",
-            get(cluster::status),
+            get(cluster::get_cluster_status),
         )
-        .add(
+        .add_route(
             "/api/v1/cluster/settings",
             POST,
             SETTINGS,
             ResponseMedia::Json,
             "Changes cluster-wide settings, one parameter per setting (--web.enable-admin-api)",
-            post(cluster::settings),
+            post(cluster::change_settings),
         )
-        .add(
+        .add_route(
             "/api/v1/cluster/transfer_leader",
             POST,
             TRANSFER,
@@ -628,134 +665,162 @@ fn cluster_paths(table: RouteTable) -> RouteTable {
             "Transfers the leadership of a shard to a node (--web.enable-admin-api)",
             post(cluster::transfer_leader),
         )
-        .add(
+        .add_route(
             "/api/v1/cluster/move",
             POST,
             MOVE,
             ResponseMedia::Json,
             "Moves a shard replica from one node to another (--web.enable-admin-api)",
-            post(cluster::move_copy),
+            post(cluster::move_replica),
         )
-        .add(
+        .add_route(
             "/api/v1/cluster/drain",
             POST,
             DRAIN,
             ResponseMedia::Json,
             "Moves all replicas off a node and assigns it no new ones (--web.enable-admin-api)",
-            post(cluster::drain),
+            post(cluster::drain_node),
         )
-        .add(
+        .add_route(
             "/api/v1/cluster/undrain",
             POST,
             NODE,
             ResponseMedia::Json,
             "Allows replicas on a drained node again (--web.enable-admin-api)",
-            post(cluster::undrain),
+            post(cluster::undrain_node),
         )
-        .add(
+        .add_route(
             "/api/v1/cluster/rebalance",
             POST,
             REBALANCE,
             ResponseMedia::Json,
             "Rebalances replicas now, or lists the planned moves (--web.enable-admin-api)",
-            post(cluster::rebalance),
+            post(cluster::rebalance_replicas),
         )
-        .add(
+        .add_route(
             "/api/v1/cluster/recover",
             POST,
             RECOVER,
             ResponseMedia::Json,
             "Removes lost nodes and recovers shards without a quorum (--web.enable-admin-api)",
-            post(cluster::recover),
+            post(cluster::recover_cluster),
         )
-        .add(
+        .add_route(
             "/api/v1/cluster/remove",
             POST,
             NODE,
             ResponseMedia::Json,
             "Removes a node from the cluster (--web.enable-admin-api)",
-            post(cluster::remove),
+            post(cluster::remove_node),
         )
-        .add(
+        .add_route(
             "/api/v1/cluster/replace",
             POST,
             NODE,
             ResponseMedia::Json,
             "Allows an empty node with the same name to replace a lost node (--web.enable-admin-api)",
-            post(cluster::replace),
+            post(cluster::replace_node),
         )
 }
 
-/// Paths that answer also while the node starts or stops.
-fn always() -> RouteTable {
-    let table = cluster_paths(RouteTable::under(""))
-        .about(AccessScope::Answers)
-        .add(
+/// Returns the routes that are also served during startup and shutdown.
+fn ungated_routes() -> RouteTable {
+    let table = add_cluster_routes(RouteTable::with_prefix(""))
+        .with_scope(AccessScope::TenantRead)
+        .add_route(
             "/api/v1/status/walreplay",
             GET,
             NONE,
             ResponseMedia::Json,
             "WAL replay progress",
-            get(status::wal_replay),
+            get(status::get_wal_replay_status),
         )
-        .add(
+        .add_route(
             "/api/v1/notifications",
             GET,
             NONE,
             ResponseMedia::Json,
             "Notifications shown at the top of the web UI",
-            get(notifications::list),
+            get(notifications::list_notifications),
         )
-        .add(
+        .add_route(
             "/api/v1/notifications/live",
             GET,
             NONE,
             ResponseMedia::Events,
             "Live stream of web UI notifications",
-            get(notifications::live),
+            get(notifications::stream_notifications),
         )
-        .add("/-/healthy", GET, NONE, ResponseMedia::Text, "Health check", get(management::healthy))
-        .add("/-/ready", GET, NONE, ResponseMedia::Text, "Readiness check", get(management::ready))
-        .about(AccessScope::Node)
-        .add(
-            "/-/reload",
-            CHANGE,
+        .add_route(
+            "/-/healthy",
+            GET,
             NONE,
-            ResponseMedia::Nothing,
-            "Reloads the configuration (--web.enable-lifecycle)",
-            change(management::reload).get(management::only_post),
+            ResponseMedia::Text,
+            "Health check",
+            get(management::health_check),
         )
-        .add(
+        .add_route(
+            "/-/ready",
+            GET,
+            NONE,
+            ResponseMedia::Text,
+            "Readiness check",
+            get(management::readiness_check),
+        )
+        .with_scope(AccessScope::Node)
+        .add_route(
+            "/-/reload",
+            POST_OR_PUT,
+            NONE,
+            ResponseMedia::Empty,
+            "Reloads the configuration (--web.enable-lifecycle)",
+            post_or_put(management::reload_config).get(management::only_post_or_put_allowed),
+        )
+        .add_route(
             "/-/quit",
-            CHANGE,
+            POST_OR_PUT,
             NONE,
             ResponseMedia::Text,
             "Shuts the node down gracefully (--web.enable-lifecycle)",
-            change(management::quit).get(management::only_post),
+            post_or_put(management::request_shutdown).get(management::only_post_or_put_allowed),
         )
-        .add("/metrics", GET, NONE, ResponseMedia::Text, "The node's own metrics", get(management::metrics))
-        .about(AccessScope::Answers)
-        .add(
+        .add_route(
+            "/metrics",
+            GET,
+            NONE,
+            ResponseMedia::Text,
+            "The node's own metrics",
+            get(management::serve_own_metrics),
+        )
+        .with_scope(AccessScope::TenantRead)
+        .add_route(
             "/version",
             GET,
             NONE,
             ResponseMedia::Json,
             "Version information, without the response envelope",
-            get(management::version),
+            get(management::get_version),
         )
-        .about(AccessScope::Node)
-        .add(
+        .with_scope(AccessScope::Node)
+        .add_route(
             "/debug/{*path}",
             GET,
             PROFILE,
             ResponseMedia::Protobuf,
             "Profiles: not collected yet, pprof profiles are empty",
-            get(unimplemented::profiles),
+            get(unimplemented::serve_empty_profile),
         )
-        .about(AccessScope::Answers)
-        .add("/", GET, NONE, ResponseMedia::Page, "Redirects to the web UI", get(ui::home))
-        .add("/query", GET, NONE, ResponseMedia::Page, "Redirects to the web UI", get(ui::home));
-    ui::PAGES.iter().fold(table, |table, (path, what)| {
-        table.add(path, GET, NONE, ResponseMedia::Page, what, get(ui::page))
+        .with_scope(AccessScope::TenantRead)
+        .add_route("/", GET, NONE, ResponseMedia::Html, "Redirects to the web UI", get(ui::redirect_to_home))
+        .add_route(
+            "/query",
+            GET,
+            NONE,
+            ResponseMedia::Html,
+            "Redirects to the web UI",
+            get(ui::redirect_to_home),
+        );
+    ui::PAGES.iter().fold(table, |table, (path, summary)| {
+        table.add_route(path, GET, NONE, ResponseMedia::Html, summary, get(ui::serve_document))
     })
 }

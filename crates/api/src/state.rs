@@ -25,20 +25,22 @@ pub use rules::{AlertingLeaseHolder, AlertmanagerConfigStore, Namespaces, RuleSt
 pub(crate) use writes::MemoryReservation;
 pub use writes::WritePermits;
 
-/// Returns why so many more bytes must not be imported, if they must not.
+/// Checks whether the given number of additional bytes may be imported. Returns the reason if they
+/// may not.
 pub type ImportSpaceCheck =
     Arc<dyn Fn(u64) -> BoxFuture<'static, Result<Option<String>, model::Failure>> + Send + Sync>;
 
-/// The state, as a handler takes it.
+/// The axum extractor through which a handler receives the [`ApiState`].
 pub(crate) type SharedState = axum::extract::State<Arc<ApiState>>;
 
-/// The configuration of the scrape pool of that name as YAML, if there is one.
+/// Returns the configuration of the named scrape pool as YAML, if the pool exists.
 pub type PoolConfigFn = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
-/// Why the node is not ready though it serves; `None` = it is.
-pub type UnreadyFn = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+/// Returns the reason why the node is not ready even if it serves requests, or `None` if it is
+/// ready.
+pub type NotReadyReasonFn = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 
-/// Loads the configuration again; the error is shown to whoever asked.
+/// Reloads the configuration. An error is returned to the client that requested the reload.
 pub type ReloadFn = Arc<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// A request to recover from the permanent loss of nodes.
@@ -46,7 +48,7 @@ pub type ReloadFn = Arc<dyn Fn() -> BoxFuture<'static, Result<(), String>> + Sen
 pub struct RecoverRequest {
     /// The names or ids of the lost nodes.
     pub lost: Vec<String>,
-    /// Without this, nothing is changed.
+    /// Confirms the recovery. Without it, nothing is changed.
     pub accept_data_loss: bool,
     /// Whether shards without a surviving replica start again without data.
     pub allow_empty_shards: bool,
@@ -56,22 +58,22 @@ pub struct RecoverRequest {
 pub type RecoverFn =
     Arc<dyn Fn(RecoverRequest) -> BoxFuture<'static, Result<Vec<String>, model::Failure>> + Send + Sync>;
 
-/// What the paths work on.
+/// The state that all handlers share.
 #[derive(Clone)]
 pub struct ApiState {
-    /// Answers queries; over several regions where there are any.
+    /// Evaluates queries, across all regions if any are configured.
     pub frontend: Frontend,
-    /// Answers for this cluster alone.
-    pub own: Frontend,
-    /// The regions that `frontend` is about.
+    /// Evaluates queries on this cluster only.
+    pub local_frontend: Frontend,
+    /// The regions that `frontend` queries.
     pub federation: Arc<query::Federation>,
-    /// Takes samples.
+    /// Receives written samples.
     pub sink: Arc<dyn SampleSink>,
     /// Scrape targets.
     pub targets: Arc<dyn TargetsView>,
-    /// Figures of the storage.
+    /// The statistics and admin operations of the storage.
     pub storage: Arc<dyn StorageView>,
-    /// `None` in a process that belongs to no cluster.
+    /// Checks whether there is space for an import; `None` in a process that belongs to no cluster.
     pub import_space: Option<ImportSpaceCheck>,
     /// Cardinality statistics; `None` in a process that belongs to no cluster.
     pub cardinality: Option<Arc<dyn CardinalitySource>>,
@@ -81,34 +83,34 @@ pub struct ApiState {
     pub recover: Option<RecoverFn>,
     /// Rules and alerting, where the node has them.
     pub rules: Option<Rules>,
-    /// What `/metrics` shows.
+    /// The metrics that `/metrics` exposes.
     pub registry: Arc<Registry>,
     /// The API's own metrics, registered in `registry`.
     pub metrics: ApiMetrics,
-    /// Time.
+    /// The source of the current time.
     pub clock: Arc<dyn Clock>,
-    /// Settings.
+    /// The settings of the HTTP interface.
     pub settings: Settings,
-    /// Versions.
+    /// The version information of this binary.
     pub build: BuildInfo,
     /// Flags by name without dashes, with their values.
     pub flags: BTreeMap<String, String>,
-    /// What the configuration asks for and this version does not do yet, one line each.
-    pub not_active: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
+    /// Returns the configured settings that have no effect in this version, one line each.
+    pub inactive_settings: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
     /// The loaded configuration as YAML, without secrets.
     pub config_text: Arc<dyn Fn() -> String + Send + Sync>,
     /// The configuration of one scrape pool as YAML, without secrets; none when there is no such pool.
     pub pool_config: PoolConfigFn,
     /// `global.external_labels`.
     pub external_labels: Arc<dyn Fn() -> Labels + Send + Sync>,
-    /// Users, TLS, headers.
+    /// The active web configuration: users, TLS and response headers.
     pub web: WebSource,
-    /// What pages show at their top.
+    /// The banners at the top of the web UI.
     pub notifications: Arc<Notifications>,
     /// Limits concurrent remote reads.
-    pub reads: crate::ReadPermits,
-    /// Memory for write requests.
-    pub writes: WritePermits,
+    pub read_permits: crate::ReadPermits,
+    /// Limits the memory and decoding threads of write requests.
+    pub write_permits: WritePermits,
     /// Write requests that were rejected.
     pub rejections: Arc<crate::Rejections>,
     /// Queries that clients sent.
@@ -119,16 +121,16 @@ pub struct ApiState {
     pub ui: Option<Arc<dyn crate::UiSource>>,
     /// The HA pairs of the cluster; `None` in a process that belongs to none.
     pub ha: Option<Arc<dyn crate::HaPeers>>,
-    /// How OTLP is translated, as now configured.
-    pub otlp: Arc<dyn Fn() -> Arc<formats::otlp::Settings> + Send + Sync>,
-    /// Figures of the process.
-    pub runtime: Arc<dyn Fn() -> RuntimeInfo + Send + Sync>,
-    /// Whether the node serves.
+    /// Returns the current settings for translating OTLP metrics.
+    pub otlp_settings: Arc<dyn Fn() -> Arc<formats::otlp::Settings> + Send + Sync>,
+    /// Returns runtime information about the process.
+    pub runtime_info: Arc<dyn Fn() -> RuntimeInfo + Send + Sync>,
+    /// Whether the node is starting, serving or shutting down.
     pub readiness: Arc<Readiness>,
-    /// Why the node is not ready, for `/-/ready`: what it waits for while it starts; later why it is not as good as others,
-    /// though it serves all the same.
-    pub unready: UnreadyFn,
-    /// Loads the configuration again.
+    /// Returns the reason that `/-/ready` reports: during startup, what the node is waiting for;
+    /// later, why it is degraded although it still serves requests.
+    pub not_ready_reason: NotReadyReasonFn,
+    /// Reloads the configuration.
     pub reload: ReloadFn,
     /// Begins an orderly shutdown.
     pub quit: Arc<dyn Fn() + Send + Sync>,
@@ -139,27 +141,30 @@ pub struct ApiState {
 pub struct Settings {
     /// Path under which everything is served: empty, or with a leading and without a trailing slash.
     pub route_prefix: String,
-    /// Path of the external URL, in the same form: what redirects and the page use.
+    /// The path of the external URL, in the same form as `route_prefix`. Redirects and the web UI
+    /// use it.
     pub external_path: String,
-    /// The region that this cluster is, if it was told.
+    /// The region name of this cluster, if one is configured.
     pub region: Option<String>,
     /// Origins that CORS allows; none when absent.
     pub cors_origin: Option<Regex>,
-    /// `POST /-/reload` and `/-/quit` work.
+    /// Whether `POST /-/reload` and `/-/quit` are enabled.
     pub lifecycle: bool,
-    /// The admin API is on.
+    /// Whether the admin API is enabled.
     pub admin: bool,
-    /// The header `X-Scope-OrgID` names the tenant.
+    /// Whether the header `X-Scope-OrgID` selects the tenant.
     pub tenancy: bool,
     /// The tenant of requests that name none, and of scraped series. Default `anonymous`.
     pub default_tenant: TenantId,
-    /// Most samples of a remote read that is answered with samples; 0 = no limit. Default 50 million.
+    /// The maximum number of samples in a non-streamed remote read; 0 means no limit. Default 50
+    /// million.
     pub max_read_samples: u64,
-    /// Bytes that a frame of a streamed remote read aims at. Default 1 MiB.
+    /// The target size in bytes of a frame of a streamed remote read. Default 1 MiB.
     pub max_read_frame_bytes: usize,
     /// Largest body of a request to the Alertmanager API, bytes. Default 32 MiB.
     pub max_write_bytes: usize,
-    /// Decompressed and decoded write requests held in memory at a time, bytes; more are refused with 503. Default 512 MiB.
+    /// The maximum bytes of decompressed and decoded write requests in memory. Further requests are
+    /// rejected with 503. Default 512 MiB.
     pub max_writes_held_bytes: u64,
     /// Largest form body, bytes. Default 4 MiB.
     pub max_form_bytes: usize,
@@ -167,9 +172,9 @@ pub struct Settings {
     pub body_timeout: Duration,
     /// Series of remote write 2.0 get the labels `__type__` and `__unit__` of their metadata.
     pub type_and_unit_labels: bool,
-    /// What happens to OTLP points with delta temporality.
+    /// The handling of OTLP points with delta temporality.
     pub delta_mode: formats::otlp::DeltaMode,
-    /// How large a request of remote write or OTLP may be.
+    /// The size limits of remote write and OTLP requests.
     pub write_limits: formats::RequestLimits,
 }
 
@@ -200,36 +205,36 @@ impl Default for Settings {
 /// Versions, as `/api/v1/status/buildinfo` shows them.
 #[derive(Clone, Debug, Default)]
 pub struct BuildInfo {
-    /// The level of Prometheus that we match: clients decide by it.
+    /// The Prometheus version that Isobar is compatible with. Clients use it to detect features.
     pub prometheus_version: String,
-    /// Our version.
+    /// The version of Isobar.
     pub isobar_version: String,
-    /// Commit.
+    /// The Git commit of the build.
     pub revision: String,
-    /// Branch.
+    /// The Git branch of the build.
     pub branch: String,
-    /// When it was built, empty when not known.
+    /// The build date, or empty if it is unknown.
     pub build_date: String,
-    /// The compiler, where upstream names Go's.
+    /// The compiler version, reported in place of Prometheus's Go version.
     pub compiler: String,
 }
 
-/// Figures of the process, as `/api/v1/status/runtimeinfo` shows them.
+/// Information about the process, as shown by `/api/v1/status/runtimeinfo`.
 #[derive(Clone, Debug, Default)]
 pub struct RuntimeInfo {
     /// Start of the process, ms.
     pub start_ms: i64,
-    /// Working folder.
+    /// The working directory.
     pub working_dir: String,
     /// Host name.
     pub hostname: String,
-    /// Whether the last (re)load of the configuration went well.
+    /// Whether the last load or reload of the configuration succeeded.
     pub reload_success: bool,
-    /// Why it did not.
+    /// The error of the last reload, if it failed.
     pub reload_error: String,
-    /// When the configuration was last loaded well, ms.
+    /// The time of the last successful configuration load, in ms.
     pub last_config_ms: i64,
-    /// Damaged records found and put aside.
+    /// The number of corrupt records that were detected and set aside.
     pub corruptions: u64,
     /// Threads that run tasks.
     pub threads: usize,
@@ -239,11 +244,12 @@ pub struct RuntimeInfo {
     pub retention_floor: Option<i64>,
     /// Tenant, matchers and oldest timestamp of each retention rule and then of the default, once pending changes apply.
     pub series_floors: Vec<(Option<TenantId>, Vec<model::Matcher>, i64)>,
-    /// The retention of tenants that have a rule for all their series, ms. The first entry of a tenant holds.
+    /// The retention in ms of tenants that have a rule for all their series. The first entry of a
+    /// tenant applies.
     pub tenant_retentions: Vec<(TenantId, i64)>,
 }
 
-/// Whether a node serves.
+/// The lifecycle state of a node, which determines whether it serves requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadyState {
     /// Starting.
@@ -261,9 +267,11 @@ pub struct Readiness(AtomicU8, ArcSwap<TenancyConflict>);
 /// The requests that a node rejects because its tenancy settings differ from its cluster's, each with the reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TenancyConflict {
-    /// Those of a named tenant: it would take them for the anonymous tenant's.
+    /// The reason for rejecting requests that name a tenant: this node would attribute them to the
+    /// anonymous tenant.
     pub named: Option<String>,
-    /// Those that name no tenant: it would take them for another default tenant's.
+    /// The reason for rejecting requests that name no tenant: this node would attribute them to a
+    /// different default tenant.
     pub default: Option<String>,
 }
 
@@ -277,7 +285,7 @@ impl Readiness {
         self.1.load()
     }
 
-    /// Sets the state.
+    /// Sets the lifecycle state of the node.
     pub fn set(&self, state: ReadyState) {
         let number = match state {
             ReadyState::NotReady => 0,
@@ -287,7 +295,7 @@ impl Readiness {
         self.0.store(number, Ordering::Release);
     }
 
-    /// The state.
+    /// Returns the lifecycle state of the node.
     pub fn get(&self) -> ReadyState {
         match self.0.load(Ordering::Acquire) {
             0 => ReadyState::NotReady,

@@ -1,7 +1,9 @@
 //! The backups of a repository, in an order that does not depend on any clock.
 //!
-//! Each backup has a higher sequence number than all that were complete when it began. Concurrent backups can have the same
-//! number; the one that found more others running is then the later one. Names break ties, so that everybody finds the same order.
+//! Each backup has a higher sequence number than all backups that were complete when it began.
+//! Concurrent backups can have the same number, in which case the one that found more backups
+//! running is the later one. Names break remaining ties, so that all processes compute the same
+//! order.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +14,7 @@ use crate::manifest::{BACKUPS, Header, backup_name, manifest_key, name_prefix};
 use crate::repository::StoredManifest;
 use crate::{CONCURRENCY, Repository};
 
-/// How often the backups are listed while other processes delete some.
+/// The maximum number of attempts to list the backups while other processes are deleting some.
 const LIST_ATTEMPTS: usize = 10;
 
 /// A complete backup.
@@ -25,35 +27,39 @@ pub(crate) struct CatalogEntry {
 
 #[derive(Debug, Default)]
 pub(crate) struct Catalog {
-    /// Oldest first.
+    /// The complete backups, oldest first.
     pub(crate) backups: Vec<CatalogEntry>,
     /// The backups whose manifest is corrupt, with the reason.
     pub(crate) corrupt: BTreeMap<String, String>,
-    /// The cluster ids that are still legible in those manifests.
-    pub(crate) owners_of_corrupt: Vec<String>,
+    /// The cluster ids that are still readable in the corrupt manifests.
+    pub(crate) corrupt_cluster_ids: Vec<String>,
 }
 
 impl Catalog {
     pub(crate) async fn read(repository: &Repository) -> Result<Self, Failure> {
         for _ in 0..LIST_ATTEMPTS {
             if let Some(mut catalog) = Self::try_read(repository).await? {
-                catalog.sort();
+                catalog.sort_oldest_first();
                 return Ok(catalog);
             }
         }
-        Err(repository.failed("list", BACKUPS, &"listed manifests keep disappearing"))
+        Err(repository.operation_error("list", BACKUPS, &"listed manifests keep disappearing"))
     }
 
-    /// `None` if a backup was pruned meanwhile: the listing may lack its successor.
+    /// Reads all manifests. Returns `None` if a backup was pruned in the meantime, since the
+    /// listing may then lack its successor.
     async fn try_read(repository: &Repository) -> Result<Option<Self>, Failure> {
         let objects = repository.list(BACKUPS).await?;
         let listed: Vec<(String, i64)> = objects
             .iter()
             .filter_map(|(key, object)| Some((backup_name(key)?.to_owned(), object.modified_ms)))
             .collect();
-        let mut manifests = stream::iter(listed)
-            .map(|(name, modified_ms)| async move { (repository.manifest(&name).await, name, modified_ms) })
-            .buffered(CONCURRENCY);
+        let mut manifests =
+            stream::iter(listed)
+                .map(|(name, modified_ms)| async move {
+                    (repository.read_manifest(&name).await, name, modified_ms)
+                })
+                .buffered(CONCURRENCY);
 
         let mut catalog = Self::default();
         while let Some((stored, name, modified_ms)) = manifests.next().await {
@@ -63,7 +69,7 @@ impl Catalog {
                 }
                 StoredManifest::Corrupt { reason, cluster_id } => {
                     catalog.corrupt.insert(name, reason);
-                    catalog.owners_of_corrupt.extend(cluster_id);
+                    catalog.corrupt_cluster_ids.extend(cluster_id);
                 }
                 StoredManifest::Foreign => {}
                 StoredManifest::Missing => return Ok(None),
@@ -72,8 +78,9 @@ impl Catalog {
         Ok(Some(catalog))
     }
 
-    fn sort(&mut self) {
-        // A backup of an earlier version has no number. It precedes the first backup that has seen it.
+    fn sort_oldest_first(&mut self) {
+        // Backups written by earlier versions have no sequence number. Each is ordered before the
+        // first numbered backup that lists it as a predecessor.
         let mut successors = BTreeMap::new();
         for CatalogEntry { header, .. } in &self.backups {
             for name in &header.unnumbered_predecessors {
@@ -86,13 +93,13 @@ impl Catalog {
             if header.sequence > 0 {
                 return (header.sequence, true, header.running_predecessors, String::new(), name.clone());
             }
-            // It cannot have begun after it was stored.
+            // A backup cannot have begun after its manifest was stored.
             let began = name_prefix(*modified_ms).min(name.clone());
             (successors.get(name).copied().unwrap_or(u64::MAX), false, 0, began, name.clone())
         });
     }
 
-    /// The header of a backup that begins now.
+    /// Builds the header for a backup that begins now.
     pub(crate) fn next_header(&self, cluster_id: String, running_predecessors: usize) -> Header {
         let newest = self.backups.iter().map(|entry| &entry.header).rfind(|header| header.sequence > 0);
         let unnumbered = self.backups.iter().filter(|entry| entry.header.sequence == 0);
@@ -105,7 +112,7 @@ impl Catalog {
         }
     }
 
-    pub(crate) fn log_corrupt(&self) {
+    pub(crate) fn log_corrupt_manifests(&self) {
         for (name, reason) in &self.corrupt {
             tracing::warn!(
                 key = manifest_key(name),

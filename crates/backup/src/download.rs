@@ -16,24 +16,27 @@ use crate::repository::StoredManifest;
 use crate::verify::is_intact_piece;
 use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
-/// How often the newest backup is looked up if it is pruned before the restore has announced itself.
+/// The maximum number of attempts to open the newest backup, which may be pruned before the restore
+/// has written its marker.
 const OPEN_ATTEMPTS: usize = 5;
 
-/// What to restore.
+/// The options of a restore.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestoreOptions<'a> {
     /// The backup's name; `None` selects the newest.
     pub backup: Option<&'a str>,
-    /// Whether to skip samples whose objects are corrupt or missing. [`BackupProgress::skipped`] names their days.
+    /// Whether to skip samples whose objects are corrupt or missing. [`BackupProgress::skipped`]
+    /// lists the affected days.
     pub skip_corrupt: bool,
-    /// The share of the shards to restore.
+    /// The subset of the shards to restore.
     pub part: RestorePart,
     /// The restrictions of the restored cluster.
     pub mode: RestoreMode,
 }
 
-/// Restores a backup into `dir`. After a failure, another call keeps the day files that were downloaded. Any number of restores
-/// can run at once. Blocks on the local disk.
+/// Restores a backup into `dir`. A retry after a failure keeps the day files that were already
+/// downloaded. Any number of restores can run concurrently. Performs blocking I/O on the local
+/// disk.
 pub async fn restore(
     repository: &Repository,
     options: RestoreOptions<'_>,
@@ -43,12 +46,13 @@ pub async fn restore(
     for _ in 0..OPEN_ATTEMPTS {
         let name = match options.backup {
             Some(name) => name.to_owned(),
-            None => newest_backup(repository).await?,
+            None => find_newest_backup(repository).await?,
         };
-        // Read-only credentials must be enough for a restore.
+        // A failure to write the marker is not fatal, because a restore must work with read-only
+        // credentials.
         let marker = Marker::create(repository, &Activity::Restore(name.clone()), &[]).await;
         if let Err(failure) = &marker {
-            tracing::warn!(%failure, "the backup is not protected from pruning during this restore");
+            tracing::warn!(error = %failure, "the backup is not protected from pruning during this restore");
         }
 
         let progress = BackupProgress { name, ..BackupProgress::default() };
@@ -68,12 +72,12 @@ pub async fn restore(
             )));
         }
     }
-    Err(repository.failed("open", "the newest backup", &"it was pruned each time"))
+    Err(repository.operation_error("open", "the newest backup", &"it was pruned each time"))
 }
 
-async fn newest_backup(repository: &Repository) -> Result<String, Failure> {
+async fn find_newest_backup(repository: &Repository) -> Result<String, Failure> {
     let mut catalog = Catalog::read(repository).await?;
-    catalog.log_corrupt();
+    catalog.log_corrupt_manifests();
     let Some(newest) = catalog.backups.pop().map(|entry| entry.name) else {
         return Err(Failure::invalid(format!("{} holds no complete backup", repository.name)));
     };
@@ -95,22 +99,25 @@ struct Download<'a, 'p> {
 
 impl Download<'_, '_> {
     async fn restore_if_present(&mut self, dir: &Path) -> Result<bool, Failure> {
-        match self.repository.manifest(&self.progress.name).await? {
+        match self.repository.read_manifest(&self.progress.name).await? {
             StoredManifest::Intact(manifest) => self.restore_groups(&manifest, dir).await.map(|()| true),
-            StoredManifest::Corrupt { reason, .. } => Err(self.invalid_manifest(&reason)),
+            StoredManifest::Corrupt { reason, .. } => Err(self.invalid_manifest_error(&reason)),
             StoredManifest::Foreign | StoredManifest::Missing => Ok(false),
         }
     }
 
-    fn invalid_manifest(&self, reason: &str) -> Failure {
-        self.repository.failed("decode", &manifest_key(&self.progress.name), &reason)
+    fn invalid_manifest_error(&self, reason: &str) -> Failure {
+        self.repository.operation_error("decode", &manifest_key(&self.progress.name), &reason)
     }
 
     async fn restore_groups(&mut self, manifest: &Manifest, dir: &Path) -> Result<(), Failure> {
         let dir = RestoreDir::open(dir)?;
         let RestoreOptions { part, mode, .. } = self.options;
         let mut groups: Vec<&GroupManifest> = manifest.groups.iter().collect();
-        groups.retain(|group| Subject::from_number(group.group).is_none_or(|subject| part.includes(subject)));
+        groups.retain(|group| {
+            Subject::from_number(group.group).is_none_or(|subject| part.includes_group(subject))
+        });
+
         self.progress.groups.1 = groups.len();
         for group in groups {
             self.download_group(group, &dir).await?;
@@ -119,18 +126,18 @@ impl Download<'_, '_> {
     }
 
     async fn download_group(&mut self, manifest: &GroupManifest, dir: &RestoreDir) -> Result<(), Failure> {
-        let invalid = || self.invalid_manifest(&format!("group {} is invalid", manifest.group));
+        let invalid = || self.invalid_manifest_error(&format!("group {} is invalid", manifest.group));
         let subject = Subject::from_number(manifest.group).ok_or_else(invalid)?;
         let begin = BASE64_STANDARD.decode(&manifest.begin).map_err(|_| invalid())?;
         let end = BASE64_STANDARD.decode(&manifest.end).map_err(|_| invalid())?;
 
-        let mut incoming = dir.incoming(subject)?;
+        let mut incoming = dir.open_incoming_state(subject)?;
         incoming.restart()?;
-        incoming.take(&begin)?;
+        incoming.receive_piece(&begin)?;
         let corrupt = self.download_objects(manifest, &mut incoming).await?;
 
         if corrupt.is_empty() {
-            incoming.take(&end)?;
+            incoming.receive_piece(&end)?;
         } else {
             let is_lost = |position: &usize| {
                 corrupt.contains(&Content::Records(manifest.group, manifest.records[*position].0))
@@ -138,7 +145,11 @@ impl Download<'_, '_> {
             let lost_pieces: BTreeSet<usize> = (0..manifest.records.len()).filter(is_lost).collect();
             let Some(skipped) = incoming.finish_with_losses(&lost_pieces, manifest.days.len())? else {
                 let reason = "a corrupt object holds state that cannot be skipped; select another backup with --backup";
-                return Err(self.repository.failed("restore", &format!("group {}", manifest.group), &reason));
+                return Err(self.repository.operation_error(
+                    "restore",
+                    &format!("group {}", manifest.group),
+                    &reason,
+                ));
             };
             self.progress.skipped.extend(skipped);
         }
@@ -148,7 +159,8 @@ impl Download<'_, '_> {
         Ok(())
     }
 
-    /// Returns what was skipped.
+    /// Downloads and stages the objects of a group. Returns the corrupt or missing contents that
+    /// were skipped.
     async fn download_objects(
         &mut self,
         manifest: &GroupManifest,
@@ -157,9 +169,10 @@ impl Download<'_, '_> {
         let mut objects = Vec::new();
         for content in manifest.contents() {
             if !matches!(content, Content::DayFile(_, id) if incoming.has_file(id)) {
-                objects.extend(content.objects().into_iter().map(|(key, offset)| (content, key, offset)));
+                objects.extend(content.object_keys().into_iter().map(|(key, offset)| (content, key, offset)));
             }
         }
+
         let repository = self.repository;
         let mut objects = stream::iter(objects)
             .map(|(content, key, offset)| async move { (content, offset, repository.get(&key).await) })
@@ -192,7 +205,7 @@ impl Download<'_, '_> {
             "it is corrupt or missing. If the cluster still runs, `isobar tsdb backup --verify` uploads it again; \
              otherwise --skip-corrupt restores the other days"
         };
-        Err(self.repository.failed("restore", &content.to_string(), &reason))
+        Err(self.repository.operation_error("restore", &content.to_string(), &reason))
     }
 }
 
@@ -203,9 +216,11 @@ fn stage_if_intact(
     bytes: &[u8],
 ) -> Result<bool, StorageError> {
     match content {
-        Content::Records(_, hash) if is_intact_piece(bytes, hash) => incoming.take(bytes).map(|_| true),
+        Content::Records(_, hash) if is_intact_piece(bytes, hash) => {
+            incoming.receive_piece(bytes).map(|_| true)
+        }
         Content::DayFile(_, id) if bytes.len() as u64 == part_size(id, offset) => {
-            match incoming.take_file(id, offset, bytes) {
+            match incoming.receive_file_bytes(id, offset, bytes) {
                 Err(StorageError::Corrupt { .. }) => Ok(false),
                 staged => staged.map(|()| true),
             }

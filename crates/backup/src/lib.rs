@@ -1,7 +1,8 @@
-//! Incremental backups in a directory or in S3-compatible object storage, and their restore.
+//! Incremental backups to a directory or to S3-compatible object storage, and restores from them.
 //!
-//! A backup is a snapshot transfer of each Raft group into a [`Repository`]. Objects are named by their content, so one that
-//! exists is not sent again. The manifest is written last: without it, nothing of a backup counts.
+//! A backup is a snapshot transfer of each Raft group into a [`Repository`]. Objects are
+//! content-addressed, so an existing object is not uploaded again. The manifest is written last,
+//! and a backup without one is incomplete.
 //!
 //! Reading order: `manifest` (the layout), `store`, `repository`, `catalog`, `marker`, `upload`, `verify`, `prune`, `download`, `s3`.
 
@@ -24,35 +25,37 @@ pub use download::{RestoreOptions, restore};
 pub use repository::Repository;
 pub use upload::{CompleteBackup, back_up};
 
-/// Requests to the object storage at a time.
+/// The maximum number of concurrent requests to the object storage.
 const CONCURRENCY: usize = 4;
 
-/// How far a backup or restore is.
+/// The progress of a backup or restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupProgress {
     /// The backup's name.
     pub name: String,
-    /// Raft groups: those that are done, and all.
+    /// The number of completed Raft groups, and the total number of groups.
     pub groups: (usize, usize),
-    /// Day files: those that were transferred, and all of the groups that are done.
+    /// The number of transferred day files, and the total number of day files in the completed
+    /// groups.
     pub day_files: (usize, usize),
-    /// Bytes transferred.
+    /// The number of bytes transferred.
     pub bytes: u64,
-    /// Bytes that a backup has read back and found intact.
+    /// The number of bytes that a backup has read back and found intact.
     pub verified_bytes: u64,
-    /// Day files and pieces that a backup has found corrupt, and replaced.
+    /// The number of day files and pieces that a backup found corrupt and replaced.
     pub corrupt_objects: u64,
-    /// What a restore has left out, in words.
+    /// Descriptions of the data that a restore skipped.
     pub skipped: Vec<String>,
 }
 
-/// Is called after each object.
+/// A progress callback, called after each object.
 pub type OnProgress<'a> = dyn FnMut(&BackupProgress) + Send + 'a;
 
 impl fmt::Display for BackupProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ((done, groups), (transferred, files)) = (self.groups, self.day_files);
         let (mib, unchanged) = (self.bytes as f64 / f64::from(1 << 20), files.saturating_sub(transferred));
+
         write!(
             f,
             "{done} of {groups} groups, {mib:.1} MiB and {transferred} day files transferred, {unchanged} day files unchanged"

@@ -20,13 +20,15 @@ use crate::store::ObjectInfo;
 pub(crate) const VERSION: u32 = 1;
 pub(crate) const BACKUPS: &str = "backups";
 pub(crate) const GROUPS: &str = "groups";
-/// Bytes of a part of a day file. Separate objects, unlike a multipart upload, can be resumed and pruned.
+/// The size of one part of a day file in bytes. Parts are separate objects because, unlike a
+/// multipart upload, those can be resumed and pruned.
 pub(crate) const PART_BYTES: u64 = 16 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     version: u32,
-    /// Of the text with an empty checksum. Earlier versions wrote none.
+    /// The checksum of the manifest's text with this field empty. Earlier versions did not write
+    /// it.
     #[serde(default)]
     checksum: String,
     #[serde(flatten)]
@@ -34,20 +36,22 @@ pub(crate) struct Manifest {
     pub(crate) groups: Vec<GroupManifest>,
 }
 
-/// How a backup relates to the others. Earlier versions wrote only the cluster's id.
+/// The fields that order a backup relative to the others. Earlier versions wrote only the cluster
+/// id.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) cluster_id: String,
-    /// Orders the backups, from 1.
+    /// The sequence number that orders the backups, starting at 1.
     #[serde(default)]
     pub(crate) sequence: u64,
-    /// How many other backups were running when this one began. Orders those with the same sequence number.
+    /// The number of other backups that were running when this one began. It orders backups with
+    /// the same sequence number.
     #[serde(default)]
     pub(crate) running_predecessors: usize,
     /// The backups without a sequence number that existed when this one began.
     #[serde(default)]
     pub(crate) unnumbered_predecessors: Vec<String>,
-    /// Where the next backup continues to verify.
+    /// The position in the hash range at which the next backup resumes verification.
     #[serde(default)]
     pub(crate) verify_position: u32,
 }
@@ -64,12 +68,12 @@ pub(crate) struct GroupManifest {
     pub(crate) begin: String,
     /// The hashes of the pieces with records, in order.
     pub(crate) records: Vec<PieceName>,
-    /// The last piece.
+    /// The last piece of the transfer, in base64.
     pub(crate) end: String,
     pub(crate) days: Vec<DayName>,
 }
 
-/// The hash of a piece, in hexadecimal.
+/// The hash of a piece, serialized in hexadecimal.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(crate) struct PieceName(pub(crate) u128);
@@ -88,7 +92,7 @@ impl TryFrom<String> for PieceName {
     }
 }
 
-/// A day file as `HASH-SIZE`.
+/// The id of a day file, serialized as `HASH-SIZE`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub(crate) struct DayName(pub(crate) FileId);
@@ -111,14 +115,14 @@ impl TryFrom<String> for DayName {
     }
 }
 
-/// The beginning of the name of a backup that is made at that time, such as `20260131T120000.000Z`.
-pub(crate) fn name_prefix(ms: i64) -> String {
+/// Returns the name prefix of a backup started at `timestamp_ms`, such as `20260131T120000.000Z`.
+pub(crate) fn name_prefix(timestamp_ms: i64) -> String {
     let time: String =
-        model::time::format_rfc3339(ms).chars().take(19).filter(|c| !"-:".contains(*c)).collect();
-    format!("{time}.{:03}Z", ms.rem_euclid(1000))
+        model::time::format_rfc3339(timestamp_ms).chars().take(19).filter(|c| !"-:".contains(*c)).collect();
+    format!("{time}.{:03}Z", timestamp_ms.rem_euclid(1000))
 }
 
-/// Whether `name` begins like those of [`name_prefix`].
+/// Returns whether `name` starts with a timestamp in the format of [`name_prefix`].
 pub(crate) fn is_generated_name(name: &str) -> bool {
     name.replace(|c: char| c.is_ascii_digit(), "0").starts_with("00000000T000000.000Z")
 }
@@ -127,7 +131,7 @@ pub(crate) fn manifest_key(name: &str) -> String {
     format!("{BACKUPS}/{name}.json")
 }
 
-/// The inverse of [`manifest_key`].
+/// Extracts the backup name from a key built by [`manifest_key`].
 pub(crate) fn backup_name(key: &str) -> Option<&str> {
     key.strip_prefix("backups/")?.strip_suffix(".json").filter(|name| !name.contains('/'))
 }
@@ -148,7 +152,8 @@ pub(crate) fn part_size(id: FileId, offset: u64) -> u64 {
     PART_BYTES.min(id.size - offset)
 }
 
-/// What one hash covers, with the number of its group.
+/// The data identified by one hash (a piece with records or a day file), with the number of its
+/// Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Content {
     Records(u64, u128),
@@ -166,8 +171,8 @@ impl Content {
         hash
     }
 
-    /// The keys and offsets of its objects.
-    pub(crate) fn objects(self) -> Vec<(String, u64)> {
+    /// Returns the key and offset of each object that stores this content.
+    pub(crate) fn object_keys(self) -> Vec<(String, u64)> {
         match self {
             Self::Records(group, hash) => vec![(record_key(group, hash), 0)],
             Self::DayFile(group, id) => {
@@ -176,9 +181,10 @@ impl Content {
         }
     }
 
-    /// The offset of its first object that a listing lacks, or shows with a wrong size.
-    pub(crate) fn first_missing(self, stored: &BTreeMap<String, ObjectInfo>) -> Option<u64> {
-        self.objects().into_iter().find_map(|(key, offset)| {
+    /// Returns the offset of the content's first object that is missing from the listing or has the
+    /// wrong size.
+    pub(crate) fn first_missing_offset(self, stored: &BTreeMap<String, ObjectInfo>) -> Option<u64> {
+        self.object_keys().into_iter().find_map(|(key, offset)| {
             let size = stored.get(&key).map_or(0, |object| object.size);
             let is_missing = match self {
                 Self::Records(..) => size == 0,
@@ -189,7 +195,7 @@ impl Content {
     }
 
     pub(crate) fn is_stored(self, stored: &BTreeMap<String, ObjectInfo>) -> bool {
-        self.first_missing(stored).is_none()
+        self.first_missing_offset(stored).is_none()
     }
 }
 
@@ -203,7 +209,7 @@ impl fmt::Display for Content {
     }
 }
 
-/// What an object below `groups/` holds.
+/// The type of an object below `groups/`.
 pub(crate) enum ObjectKind {
     Records(u128),
     Part(FileId, u64),
@@ -215,8 +221,8 @@ impl ObjectKind {
         *hash
     }
 
-    /// `None` for an object that no backup has written.
-    pub(crate) fn of(key: &str) -> Option<Self> {
+    /// Parses an object key. Returns `None` for an object that was not written by a backup.
+    pub(crate) fn from_key(key: &str) -> Option<Self> {
         match key.split('/').collect::<Vec<_>>()[..] {
             [GROUPS, _, "records", hash] if hash.len() == 32 => {
                 u128::from_str_radix(hash, 16).ok().map(Self::Records)
@@ -231,7 +237,7 @@ impl ObjectKind {
 }
 
 impl GroupManifest {
-    /// Its day files, and then its pieces in order.
+    /// Returns the group's day files, followed by its pieces in order.
     pub(crate) fn contents(&self) -> Vec<Content> {
         let days = self.days.iter().map(|day| Content::DayFile(self.group, day.0));
         days.chain(self.records.iter().map(|piece| Content::Records(self.group, piece.0))).collect()
@@ -249,14 +255,17 @@ impl Manifest {
 
     pub(crate) fn encode(mut self) -> serde_json::Result<Vec<u8>> {
         self.checksum.clear();
-        self.checksum = checksum(&serde_json::to_string_pretty(&self)?);
+        self.checksum = compute_checksum(&serde_json::to_string_pretty(&self)?);
         serde_json::to_vec_pretty(&self)
     }
 
     pub(crate) fn decode(text: &str) -> Result<Self, ManifestError> {
         let corrupt = |error: serde_json::Error| ManifestError::Corrupt(error.to_string());
         let json: serde_json::Value = serde_json::from_str(text).map_err(corrupt)?;
-        if json["checksum"].as_str().is_some_and(|stated| stated != checksum(&text.replacen(stated, "", 1))) {
+        if json["checksum"]
+            .as_str()
+            .is_some_and(|stated| stated != compute_checksum(&text.replacen(stated, "", 1)))
+        {
             return Err(ManifestError::Corrupt("its content does not match its checksum".to_owned()));
         }
 
@@ -267,6 +276,6 @@ impl Manifest {
     }
 }
 
-fn checksum(text: &str) -> String {
+fn compute_checksum(text: &str) -> String {
     format!("{:016x}", xxh3_64(text.as_bytes()))
 }

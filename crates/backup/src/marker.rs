@@ -1,10 +1,12 @@
-//! Markers, by which backups, restores and pruning announce themselves to each other.
+//! Marker objects, through which concurrent backups, restores and prunes detect each other.
 //!
-//! Everybody writes a marker first and then looks for those of the others, so of two concurrent processes at least one sees the
-//! other. That needs no conditional writes, which not every server has, and a process that dies leaves no lock behind.
+//! Each process writes its marker before it lists the others, so of two concurrent processes at
+//! least one sees the other. This needs no conditional writes, which some servers lack, and a
+//! process that dies leaves no lock behind.
 //!
-//! Ages come from the storage's clock, which can jump. So a marker that looks expired is only noted as such, and counts as
-//! running until it has also stayed unchanged for a while after the note. One jump cannot lengthen both periods.
+//! Marker ages are measured with the storage's clock, which can jump. A marker that looks expired
+//! therefore first gets an expiry note, and counts as running until it has also stayed unchanged
+//! for a grace period after the note. A single clock jump cannot shorten both waits.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -20,37 +22,38 @@ use crate::store::ObjectInfo;
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// A process whose marker was not renewed for this long appears to have died.
 pub(crate) const EXPIRY: Duration = Duration::from_secs(900);
-/// It has died if the marker is not renewed for this long after that was noted.
+/// A process is considered dead if its marker is not renewed for this long after the expiry note
+/// was written.
 pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(180);
 const NOTE_SUFFIX: &str = ".expired";
-/// Is written to read the storage's clock.
+/// The key of an object that is written to read the storage's clock.
 const CLOCK_PROBE: &str = "backups/clock-probe";
-/// Earlier versions delete no object while any key has this suffix.
-const SUFFIX: &str = ".running";
+/// The key suffix of markers. Earlier versions delete no objects while any key has this suffix.
+const MARKER_SUFFIX: &str = ".running";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
-    /// A backup of the cluster with this id, which earlier versions do not state.
+    /// A backup of the cluster with this id. Earlier versions do not record the id.
     Backup(Option<String>),
     /// A restore of the backup with this name.
     Restore(String),
-    /// The deletion of the objects whose keys are the lines of the marker.
+    /// A deletion of objects, whose keys are listed in the marker, one per line.
     Prune,
 }
 
 impl Activity {
-    fn new_key(&self) -> String {
+    fn new_marker_key(&self) -> String {
         let description = match self {
             Self::Backup(None) => String::new(),
             Self::Backup(Some(cluster_id)) => format!("backup.{cluster_id}"),
             Self::Restore(name) => format!("restore.{name}"),
             Self::Prune => "prune.objects".to_owned(),
         };
-        format!("{BACKUPS}/{:016x}.{description}{SUFFIX}", RandomState::new().hash_one(0))
+        format!("{BACKUPS}/{:016x}.{description}{MARKER_SUFFIX}", RandomState::new().hash_one(0))
     }
 
-    fn of_key(key: &str) -> Option<Self> {
-        Some(match key.strip_suffix(SUFFIX)?.splitn(3, '.').collect::<Vec<_>>()[..] {
+    fn from_marker_key(key: &str) -> Option<Self> {
+        Some(match key.strip_suffix(MARKER_SUFFIX)?.splitn(3, '.').collect::<Vec<_>>()[..] {
             [_, "backup", cluster_id] => Self::Backup(Some(cluster_id.to_owned())),
             [_, "restore", name] => Self::Restore(name.to_owned()),
             [_, "prune", _] => Self::Prune,
@@ -73,7 +76,7 @@ impl Marker {
         activity: &Activity,
         lines: &[String],
     ) -> Result<Self, Failure> {
-        let key = activity.new_key();
+        let key = activity.new_marker_key();
         let content = (lines.join("\n") + "\n").into_bytes();
         repository.put(&key, content.clone()).await?;
 
@@ -86,15 +89,15 @@ impl Marker {
         self.repository.put(&self.key, self.content.clone()).await
     }
 
-    /// The keys and activities of the other processes.
-    pub(crate) async fn others(&self) -> Result<Vec<(String, Activity)>, Failure> {
-        running(&self.repository, &self.key).await
+    /// Lists the marker keys and activities of the other running processes.
+    pub(crate) async fn list_others(&self) -> Result<Vec<(String, Activity)>, Failure> {
+        list_running(&self.repository, &self.key).await
     }
 
     pub(crate) async fn release(self) {
         self.renewal.abort();
         if let Err(failure) = self.repository.delete(&self.key).await {
-            tracing::warn!(%failure, "unused objects are kept until this marker expires");
+            tracing::warn!(error = %failure, "unused objects are kept until this marker expires");
         }
     }
 }
@@ -109,14 +112,15 @@ async fn renew_periodically(repository: Repository, key: String, content: Vec<u8
     loop {
         tokio::time::sleep(RENEWAL_INTERVAL).await;
         if let Err(failure) = repository.put(&key, content.clone()).await {
-            tracing::warn!(%failure, "failed to renew a marker");
+            tracing::warn!(error = %failure, "failed to renew a marker");
         }
     }
 }
 
-/// The markers besides `recent_key`, an object that was written recently and so has about the storage's time. Deletes those of
-/// processes that have died.
-pub(crate) async fn running(
+/// Lists the markers of running processes, and deletes those of dead ones. `recent_key` is
+/// excluded. It names a recently written object, whose modification time serves as the storage's
+/// current time.
+pub(crate) async fn list_running(
     repository: &Repository,
     recent_key: &str,
 ) -> Result<Vec<(String, Activity)>, Failure> {
@@ -126,12 +130,12 @@ pub(crate) async fn running(
     let mut running = Vec::new();
     let mut current_notes = Vec::new();
     for (key, object) in &objects {
-        let Some(activity) = Activity::of_key(key) else { continue };
+        let Some(activity) = Activity::from_marker_key(key) else { continue };
         let looks_expired = recent_ms.is_some_and(|recent_ms| is_expired_at(object, recent_ms));
-        if looks_expired && has_died(repository, key, object, &objects).await? {
+        if looks_expired && is_abandoned(repository, key, object, &objects).await? {
             delete_or_warn(repository, key).await;
         } else {
-            current_notes.push(note_key(key, object));
+            current_notes.push(expiry_note_key(key, object));
             running.push((key.clone(), activity));
         }
     }
@@ -142,26 +146,30 @@ pub(crate) async fn running(
     Ok(running)
 }
 
-/// A marker from the future expires too, or it would outlive its process by as much as the clock was set back.
+/// Returns whether a marker is expired at `time_ms`. Markers from the future expire too. Otherwise
+/// they would outlive their process by as much as the clock was set back.
 fn is_expired_at(marker: &ObjectInfo, time_ms: i64) -> bool {
     Duration::from_millis(time_ms.abs_diff(marker.modified_ms)) > EXPIRY
 }
 
-/// Includes the marker's time, so that a renewal voids the note.
-fn note_key(key: &str, marker: &ObjectInfo) -> String {
+/// Returns the key of a marker's expiry note. It includes the marker's modification time, so that a
+/// renewal invalidates the note.
+fn expiry_note_key(key: &str, marker: &ObjectInfo) -> String {
     format!("{key}.{}{NOTE_SUFFIX}", marker.modified_ms)
 }
 
-/// Whether a marker that looks expired has also outlasted the grace period, which begins with the first call.
-async fn has_died(
+/// Returns whether a marker that looks expired has also outlasted the grace period. The first call
+/// writes the expiry note, which starts that period.
+async fn is_abandoned(
     repository: &Repository,
     key: &str,
     marker: &ObjectInfo,
     listed: &BTreeMap<String, ObjectInfo>,
 ) -> Result<bool, Failure> {
-    let note_key = note_key(key, marker);
+    let note_key = expiry_note_key(key, marker);
     if let Some(note) = listed.get(&note_key).filter(|note| is_expired_at(marker, note.modified_ms)) {
-        // An object from before the note would not do: the clock may have been set back in between.
+        // Write a new probe, because the clock may have been set back between an older object and
+        // the note.
         repository.put(CLOCK_PROBE, b"\n".to_vec()).await?;
         let current = repository.list(BACKUPS).await?;
         delete_or_warn(repository, CLOCK_PROBE).await;
@@ -182,9 +190,10 @@ async fn has_died(
     Ok(false)
 }
 
-/// An object that stays is recognised as obsolete again the next time.
+/// Deletes an obsolete object, and only logs a failure, since the next run finds the object
+/// obsolete again.
 async fn delete_or_warn(repository: &Repository, key: &str) {
     if let Err(failure) = repository.delete(key).await {
-        tracing::warn!(%failure, "ignoring an obsolete object");
+        tracing::warn!(error = %failure, "ignoring an obsolete object");
     }
 }

@@ -1,7 +1,8 @@
-//! Deletes old backups: first their manifests, then the objects that no manifest names.
+//! Deletes old backups: first their manifests, then the objects that no manifest references.
 //!
-//! Only backups that were complete before the caller's own began are deleted, so concurrent runs cannot delete each other's. A running backup
-//! relies on objects that no manifest names yet, so none is deleted while there is one.
+//! Only backups that were complete before the caller's backup began are deleted, so concurrent runs
+//! cannot delete each other's backups. A running backup relies on objects that no manifest
+//! references yet, so no objects are deleted while one is running.
 
 use std::collections::HashSet;
 
@@ -14,15 +15,16 @@ use crate::marker::{self, Activity, Marker};
 use crate::repository::StoredManifest;
 use crate::{CONCURRENCY, Repository};
 
-/// Objects that are deleted between two checks for other processes.
-const BATCH: usize = 64;
+/// The number of objects deleted between two checks for other processes.
+const DELETE_BATCH_SIZE: usize = 64;
 
 impl Repository {
-    /// Keeps the `keep` backups up to `latest` (all if that is 0), deletes the cluster's older ones, and returns their names.
+    /// Keeps the newest `keep` backups up to and including `latest` (all if `keep` is 0), and
+    /// deletes the cluster's older backups. Returns the names of the deleted backups.
     pub async fn prune(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
         let deleted = if keep == 0 { Vec::new() } else { self.delete_manifests(latest, keep).await? };
 
-        let (backups, unused) = self.unused_objects().await?;
+        let (backups, unused) = self.find_unused_objects().await?;
         if !unused.is_empty() {
             let marker = Marker::create(self, &Activity::Prune, &unused).await?;
             let result = self.delete_objects(&marker, &backups, &unused).await;
@@ -34,10 +36,11 @@ impl Repository {
 
     async fn delete_manifests(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
         let backups = Catalog::read(self).await?.backups;
-        // Otherwise a newer backup has replaced it already.
+        // If `latest` is missing, a newer backup has already replaced it.
         let Some(position) = backups.iter().position(|entry| entry.name == latest) else {
             return Ok(Vec::new());
         };
+
         let Header { cluster_id, sequence, .. } = &backups[position].header;
         let mut old: Vec<_> =
             backups[..=position].iter().filter(|entry| entry.header.cluster_id == *cluster_id).collect();
@@ -45,7 +48,7 @@ impl Repository {
         // A backup that overlapped this one may have newer samples of some shards.
         old.retain(|entry| entry.header.sequence < *sequence);
 
-        let running = marker::running(self, &manifest_key(latest)).await?;
+        let running = marker::list_running(self, &manifest_key(latest)).await?;
         let mut deleted = Vec::new();
         for entry in old {
             if running.iter().any(|(_, activity)| *activity == Activity::Restore(entry.name.clone())) {
@@ -58,20 +61,21 @@ impl Repository {
         Ok(deleted)
     }
 
-    async fn manifest_names(&self) -> Result<Vec<String>, Failure> {
+    async fn list_manifest_names(&self) -> Result<Vec<String>, Failure> {
         Ok(self.list(BACKUPS).await?.keys().filter_map(|key| backup_name(key)).map(str::to_owned).collect())
     }
 
-    /// The names of the backups, and the keys of the objects that none of them needs.
-    async fn unused_objects(&self) -> Result<(HashSet<String>, Vec<String>), Failure> {
+    /// Returns the names of the backups, and the keys of the objects that none of them references.
+    async fn find_unused_objects(&self) -> Result<(HashSet<String>, Vec<String>), Failure> {
         let mut backups = HashSet::new();
         let mut used = HashSet::new();
-        for name in self.manifest_names().await? {
-            match self.manifest(&name).await? {
+        for name in self.list_manifest_names().await? {
+            match self.read_manifest(&name).await? {
                 StoredManifest::Intact(manifest) => {
                     used.extend(manifest.contents().iter().map(|content| content.hash()))
                 }
-                // It may need any object, and may only have been read wrongly or have an intact earlier version.
+                // A corrupt manifest may reference any object. The read may also have been faulty,
+                // or an intact earlier version may exist.
                 StoredManifest::Corrupt { reason, .. } => {
                     tracing::warn!(
                         key = manifest_key(&name),
@@ -87,7 +91,7 @@ impl Repository {
         }
 
         let mut unused: Vec<String> = self.list(GROUPS).await?.into_keys().collect();
-        unused.retain(|key| ObjectKind::of(key).is_some_and(|object| !used.contains(&object.hash())));
+        unused.retain(|key| ObjectKind::from_key(key).is_some_and(|object| !used.contains(&object.hash())));
         Ok((backups, unused))
     }
 
@@ -97,8 +101,8 @@ impl Repository {
         backups: &HashSet<String>,
         unused: &[String],
     ) -> Result<(), Failure> {
-        for batch in unused.chunks(BATCH) {
-            if let Some(other) = self.other_user(marker, backups).await? {
+        for batch in unused.chunks(DELETE_BATCH_SIZE) {
+            if let Some(other) = self.find_concurrent_user(marker, backups).await? {
                 tracing::warn!(
                     other,
                     "another backup or restore may need the unused objects; a later backup deletes them"
@@ -112,20 +116,23 @@ impl Repository {
         Ok(())
     }
 
-    /// The marker or name of something that may need other objects than those of `backups`.
-    async fn other_user(
+    /// Returns the marker key or name of a backup or restore that may need objects beyond those
+    /// referenced by `backups`.
+    async fn find_concurrent_user(
         &self,
         marker: &Marker,
         backups: &HashSet<String>,
     ) -> Result<Option<String>, Failure> {
-        for (key, activity) in marker.others().await? {
+        for (key, activity) in marker.list_others().await? {
             match activity {
                 Activity::Prune => {}
                 Activity::Restore(name) if backups.contains(&name) => {}
                 Activity::Backup(_) | Activity::Restore(_) => return Ok(Some(key)),
             }
         }
-        // A listing is not atomic, so a single one could miss both the marker and the manifest of a backup that ends.
-        Ok(self.manifest_names().await?.into_iter().find(|name| !backups.contains(name)))
+
+        // A listing is not atomic, so a single one could miss both the marker and the manifest of a
+        // backup that is just finishing.
+        Ok(self.list_manifest_names().await?.into_iter().find(|name| !backups.contains(name)))
     }
 }

@@ -1,4 +1,4 @@
-//! The objects of a destination, with errors that name it.
+//! Access to the objects of a backup destination, with errors that include the destination's name.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -14,27 +14,27 @@ use crate::manifest::{Manifest, ManifestError, VERSION, is_generated_name, manif
 use crate::s3::S3Store;
 use crate::store::{DirectoryStore, ObjectInfo, Store};
 
-/// Holds the backups of one cluster.
+/// A destination that holds the backups of one cluster.
 #[derive(Clone)]
 pub struct Repository {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) name: String,
 }
 
-/// What is stored under the key of a manifest.
+/// The result of reading a manifest.
 pub(crate) enum StoredManifest {
     Intact(Manifest),
     Corrupt {
         reason: String,
         cluster_id: Option<String>,
     },
-    /// A file that no backup has written.
+    /// A file that was not written by a backup.
     Foreign,
     Missing,
 }
 
 impl Repository {
-    /// Opens a destination for backups, after creating its directory if it is one.
+    /// Opens a destination for writing backups. A local directory is created if necessary.
     pub fn create(destination: &Destination) -> Result<Self, Failure> {
         if let Destination::Directory(dir) = destination {
             if let Some(data_dir) = enclosing_data_dir(dir) {
@@ -49,7 +49,7 @@ impl Repository {
         Self::open(destination)
     }
 
-    /// Opens a destination that exists. Sends no request.
+    /// Opens an existing destination, without sending any request.
     pub fn open(destination: &Destination) -> Result<Self, Failure> {
         let failed = |error| Failure::internal(format!("failed to open {destination}: {error}"));
         let store: Arc<dyn Store> = match destination {
@@ -59,35 +59,36 @@ impl Repository {
         Ok(Self { store, name: destination.to_string() })
     }
 
-    /// The names of the complete backups, oldest first.
-    pub async fn backups(&self) -> Result<Vec<String>, Failure> {
+    /// Lists the names of the complete backups, oldest first.
+    pub async fn list_backups(&self) -> Result<Vec<String>, Failure> {
         let catalog = Catalog::read(self).await?;
-        catalog.log_corrupt();
+        catalog.log_corrupt_manifests();
         Ok(catalog.backups.into_iter().map(|entry| entry.name).collect())
     }
 
-    pub(crate) fn failed(&self, action: &str, key: &str, error: &dyn std::fmt::Display) -> Failure {
+    pub(crate) fn operation_error(&self, action: &str, key: &str, error: &dyn std::fmt::Display) -> Failure {
         Failure::internal(format!("failed to {action} {key} in {}: {error}", self.name))
     }
 
     pub(crate) async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, Failure> {
-        self.store.list(directory).await.map_err(|error| self.failed("list", directory, &error))
+        self.store.list(directory).await.map_err(|error| self.operation_error("list", directory, &error))
     }
 
     pub(crate) async fn get(&self, key: &str) -> Result<Option<Bytes>, Failure> {
-        self.store.get(key).await.map_err(|error| self.failed("read", key, &error))
+        self.store.get(key).await.map_err(|error| self.operation_error("read", key, &error))
     }
 
     pub(crate) async fn put(&self, key: &str, bytes: Vec<u8>) -> Result<(), Failure> {
-        self.store.put(key, bytes.into()).await.map_err(|error| self.failed("write", key, &error))
+        self.store.put(key, bytes.into()).await.map_err(|error| self.operation_error("write", key, &error))
     }
 
     pub(crate) async fn delete(&self, key: &str) -> Result<(), Failure> {
-        self.store.delete(key).await.map_err(|error| self.failed("delete", key, &error))
+        self.store.delete(key).await.map_err(|error| self.operation_error("delete", key, &error))
     }
 
-    /// Fails for the manifest of a later version, whose objects are unknown and must not be pruned.
-    pub(crate) async fn manifest(&self, name: &str) -> Result<StoredManifest, Failure> {
+    /// Reads the manifest of backup `name`. Fails if it has a newer format version, since its
+    /// objects are then unknown and must not be pruned.
+    pub(crate) async fn read_manifest(&self, name: &str) -> Result<StoredManifest, Failure> {
         let key = manifest_key(name);
         let Some(bytes) = self.get(&key).await? else { return Ok(StoredManifest::Missing) };
         let text = String::from_utf8_lossy(&bytes);
@@ -97,25 +98,25 @@ impl Repository {
             Err(_) if !is_generated_name(name) && !text.contains("\"cluster_id\"") => {
                 Ok(StoredManifest::Foreign)
             }
-            Err(ManifestError::Version(version)) => Err(self.failed(
+            Err(ManifestError::Version(version)) => Err(self.operation_error(
                 "decode",
                 &key,
                 &format!("it has version {version}, and this binary reads {VERSION}"),
             )),
             Err(ManifestError::Corrupt(reason)) => {
-                Ok(StoredManifest::Corrupt { reason, cluster_id: legible_cluster_id(&text) })
+                Ok(StoredManifest::Corrupt { reason, cluster_id: salvage_cluster_id(&text) })
             }
         }
     }
 }
 
-/// The owner that a corrupt manifest names, if that part looks intact.
-fn legible_cluster_id(manifest: &str) -> Option<String> {
+/// Extracts the cluster id from a corrupt manifest, if that field looks intact.
+fn salvage_cluster_id(manifest: &str) -> Option<String> {
     let id = manifest.split_once("\"cluster_id\"")?.1.split('"').nth(1)?;
     id.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| id.to_owned())
 }
 
-/// The data directory of a node that contains `dir`, which need not exist yet.
+/// Returns the node data directory that contains `dir`, if any. `dir` need not exist yet.
 fn enclosing_data_dir(dir: &Path) -> Option<PathBuf> {
     let existing = std::path::absolute(dir).ok()?.ancestors().find_map(|path| path.canonicalize().ok())?;
     let is_data_dir =

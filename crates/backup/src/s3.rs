@@ -1,4 +1,5 @@
-//! The four S3 operations that backups need. Credentials, signatures and connections are those of `http_client`.
+//! The four S3 operations that backups need. `http_client` provides credentials, request signing
+//! and connections.
 
 mod checksum;
 mod client;
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use config::backup::{ChecksumAlgorithm, S3Config};
 use http::{HeaderMap, Method};
-use http_client::api::escape;
+use http_client::api::percent_encode;
 use http_client::xml;
 use serde_json::Value;
 
@@ -21,7 +22,7 @@ use client::{S3Client, S3Request};
 
 pub(crate) struct S3Store {
     client: S3Client,
-    /// Empty, or with a trailing slash.
+    /// The key prefix, either empty or ending with a slash.
     prefix: String,
     get_headers: HeaderMap,
     put_headers: HeaderMap,
@@ -40,9 +41,9 @@ impl S3Store {
         Ok(Self {
             client: S3Client::new(config)?,
             prefix: segments.flat_map(|segment| [segment, "/"]).collect(),
-            get_headers: headers::for_get(config)?,
-            put_headers: headers::for_put(config)?,
-            // Directory buckets do not support that header.
+            get_headers: headers::for_get_requests(config)?,
+            put_headers: headers::for_put_requests(config)?,
+            // Directory buckets do not support the `Content-MD5` header.
             send_content_md5: !config.omit_content_md5 && !config.is_directory_bucket,
             checksum: config.checksum,
             list_objects_v1: config.list_objects_v1,
@@ -50,7 +51,8 @@ impl S3Store {
     }
 
     fn object_request(&self, method: Method, key: &str) -> S3Request {
-        let path = format!("{}{key}", self.prefix).split('/').map(escape).collect::<Vec<_>>().join("/");
+        let path =
+            format!("{}{key}", self.prefix).split('/').map(percent_encode).collect::<Vec<_>>().join("/");
         S3Request { method, target: format!("/{path}"), ..S3Request::default() }
     }
 
@@ -65,27 +67,29 @@ impl S3Store {
 #[async_trait::async_trait]
 impl Store for S3Store {
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
-        let prefix = escape(&format!("{}{directory}/", self.prefix));
+        let prefix = percent_encode(&format!("{}{directory}/", self.prefix));
         let mut parameters = if self.list_objects_v1 { "" } else { "&list-type=2" }.to_owned();
         let mut objects = BTreeMap::new();
+
         loop {
             let request =
                 S3Request { target: format!("?prefix={prefix}{parameters}"), ..S3Request::default() };
             let body = self.client.send(&request).await?.ok_or("the bucket does not exist")?;
             let page = xml::parse(&String::from_utf8_lossy(&body))?;
-            let entries = xml::items(&page, "/Contents");
+            let entries = xml::elements_at(&page, "/Contents");
             for entry in entries {
                 let (key, info) = self.parse_entry(entry).ok_or("the listing has an invalid entry")?;
                 objects.insert(key, info);
             }
 
-            // An incomplete listing would make pruning delete the objects of the backups that it lacks.
+            // An incomplete listing would make pruning delete the objects of the backups missing
+            // from it.
             match page["IsTruncated"].as_str() {
                 Some("false") => return Ok(objects),
                 Some("true") => {}
                 _ => return Err("the response is not a listing".to_owned()),
             }
-            let next = next_page(&page, entries).filter(|next| *next != parameters);
+            let next = next_page_parameters(&page, entries).filter(|next| *next != parameters);
             parameters = next.ok_or("the listing is truncated and cannot be continued")?;
         }
     }
@@ -102,7 +106,7 @@ impl Store for S3Store {
             headers::insert(&mut headers, "content-md5", &headers::md5_base64(&body))?;
         }
         if let Some(algorithm) = self.checksum {
-            let (name, value) = checksum::header(algorithm, &body);
+            let (name, value) = checksum::checksum_header(algorithm, &body);
             headers::insert(&mut headers, name, &value)?;
         }
 
@@ -115,12 +119,13 @@ impl Store for S3Store {
     }
 }
 
-/// The parameters that continue a listing. A server that lacks version 2 responds in version 1.
-fn next_page(page: &Value, entries: &[Value]) -> Option<String> {
+/// Returns the query parameters for the next page of a listing. A server without `ListObjectsV2`
+/// responds in version 1.
+fn next_page_parameters(page: &Value, entries: &[Value]) -> Option<String> {
     let field = |name: &str| page[name].as_str().filter(|text| !text.is_empty());
     if let Some(token) = field("NextContinuationToken") {
-        return Some(format!("&list-type=2&continuation-token={}", escape(token)));
+        return Some(format!("&list-type=2&continuation-token={}", percent_encode(token)));
     }
     let marker = field("NextMarker").or_else(|| entries.last()?["Key"].as_str())?;
-    Some(format!("&marker={}", escape(marker)))
+    Some(format!("&marker={}", percent_encode(marker)))
 }

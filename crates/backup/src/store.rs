@@ -1,4 +1,4 @@
-//! What a repository needs from its storage, and the implementation for a directory.
+//! The storage interface of a repository, and its implementation for a local directory.
 
 use std::collections::BTreeMap;
 
@@ -7,26 +7,26 @@ use futures::TryStreamExt as _;
 use object_store::local::LocalFileSystem;
 use object_store::{ObjectStore, ObjectStoreExt};
 
-/// An entry of a listing.
+/// The size and modification time of a listed object.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ObjectInfo {
     pub(crate) size: u64,
-    /// By the storage's clock.
+    /// The modification time in milliseconds, according to the storage's clock.
     pub(crate) modified_ms: i64,
 }
 
-/// Objects by key. A write is atomic and durable, and later listings show it.
+/// An object store. Writes are atomic, durable and visible to later listings.
 #[async_trait::async_trait]
 pub(crate) trait Store: Send + Sync {
-    /// All objects below a directory.
+    /// Lists all objects below `directory`.
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String>;
 
-    /// `None` if the object does not exist.
+    /// Reads an object. Returns `None` if it does not exist.
     async fn get(&self, key: &str) -> Result<Option<Bytes>, String>;
 
     async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String>;
 
-    /// Also succeeds if the object does not exist.
+    /// Deletes an object. Also succeeds if it does not exist.
     async fn delete(&self, key: &str) -> Result<(), String>;
 }
 
@@ -39,22 +39,23 @@ impl DirectoryStore {
     }
 }
 
-fn if_found<T>(result: object_store::Result<T>) -> Result<Option<T>, String> {
+fn none_if_not_found<T>(result: object_store::Result<T>) -> Result<Option<T>, String> {
     match result {
         Err(object_store::Error::NotFound { .. }) => Ok(None),
         result => result.map(Some).map_err(|error| error.to_string()),
     }
 }
 
-/// Unlike a conversion, this does not escape the key, so a listed object is found again.
-fn path(key: &str) -> Result<object_store::path::Path, String> {
+/// Parses a key as a path. Unlike `Path::from`, this does not escape the key, so a listed key
+/// refers to the same object.
+fn parse_path(key: &str) -> Result<object_store::path::Path, String> {
     object_store::path::Path::parse(key).map_err(|error| error.to_string())
 }
 
 #[async_trait::async_trait]
 impl Store for DirectoryStore {
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
-        let objects = self.0.list(Some(&path(directory)?)).map_ok(|object| {
+        let objects = self.0.list(Some(&parse_path(directory)?)).map_ok(|object| {
             let info = ObjectInfo { size: object.size, modified_ms: object.last_modified.timestamp_millis() };
             (object.location.to_string(), info)
         });
@@ -62,15 +63,15 @@ impl Store for DirectoryStore {
     }
 
     async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
-        let Some(object) = if_found(self.0.get(&path(key)?).await)? else { return Ok(None) };
-        if_found(object.bytes().await)
+        let Some(object) = none_if_not_found(self.0.get(&parse_path(key)?).await)? else { return Ok(None) };
+        none_if_not_found(object.bytes().await)
     }
 
     async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {
-        self.0.put(&path(key)?, bytes.into()).await.map(drop).map_err(|error| error.to_string())
+        self.0.put(&parse_path(key)?, bytes.into()).await.map(drop).map_err(|error| error.to_string())
     }
 
     async fn delete(&self, key: &str) -> Result<(), String> {
-        if_found(self.0.delete(&path(key)?).await).map(drop)
+        none_if_not_found(self.0.delete(&parse_path(key)?).await).map(drop)
     }
 }

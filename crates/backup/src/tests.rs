@@ -1,4 +1,5 @@
-//! Backups, restores and pruning that meet in one repository, with seeded latencies in virtual time.
+//! Tests of concurrent backups, restores and pruning in one repository, with seeded latencies in
+//! virtual time.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -30,8 +31,8 @@ struct SlowStore {
 }
 
 impl SlowStore {
-    /// Some requests take longer than a whole backup.
-    async fn delay(&self) {
+    /// Sleeps for a pseudo-random latency. Some requests take longer than a whole backup.
+    async fn simulate_latency(&self) {
         let random = xxh3_64(&self.random.fetch_add(1, Ordering::SeqCst).to_le_bytes());
         sleep(Duration::from_millis(if random.is_multiple_of(13) { random % 3000 } else { random % 20 }))
             .await;
@@ -41,19 +42,19 @@ impl SlowStore {
 #[async_trait::async_trait]
 impl Store for SlowStore {
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
-        self.delay().await;
+        self.simulate_latency().await;
         let objects = self.objects.lock().unwrap();
         let listed = objects.iter().filter(|(key, _)| key.starts_with(directory));
         Ok(listed.map(|(key, (_, info))| (key.clone(), *info)).collect())
     }
 
     async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
-        self.delay().await;
+        self.simulate_latency().await;
         Ok(self.objects.lock().unwrap().get(key).map(|(bytes, _)| bytes.clone()))
     }
 
     async fn put(&self, key: &str, bytes: Bytes) -> Result<(), String> {
-        self.delay().await;
+        self.simulate_latency().await;
         let modified_ms =
             self.started.elapsed().as_millis() as i64 + self.clock_error_ms.load(Ordering::SeqCst);
         let info = ObjectInfo { size: bytes.len() as u64, modified_ms };
@@ -62,13 +63,13 @@ impl Store for SlowStore {
     }
 
     async fn delete(&self, key: &str) -> Result<(), String> {
-        self.delay().await;
+        self.simulate_latency().await;
         self.objects.lock().unwrap().remove(key);
         Ok(())
     }
 }
 
-fn repository(seed: u64) -> Repository {
+fn test_repository(seed: u64) -> Repository {
     repository_with_clock(seed, Arc::default())
 }
 
@@ -82,7 +83,7 @@ fn repository_with_clock(seed: u64, clock_error_ms: Arc<AtomicI64>) -> Repositor
     Repository { store: Arc::new(store), name: "memory".to_owned() }
 }
 
-/// A cluster whose only piece depends on `state`.
+/// A mock cluster that exports a single piece, whose content depends on `state`.
 struct Cluster {
     id: &'static str,
     state: u8,
@@ -97,11 +98,11 @@ impl PieceStream for Pieces {
 }
 
 impl BackupSource for Cluster {
-    fn plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
+    fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
         Box::pin(async { Ok(BackupPlan { cluster_id: self.id.to_owned(), groups: vec![0] }) })
     }
 
-    fn export(&self, _: u64, known: Vec<u128>) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
+    fn export_group(&self, _: u64, known: Vec<u128>) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
         Box::pin(async move {
             let store = storage::Store::with_kv(
                 Arc::new(MemoryKv::new()),
@@ -129,17 +130,17 @@ impl BackupSource for Cluster {
 }
 
 async fn back_up_and_prune(repository: &Repository, state: u8, now_ms: i64, keep: usize) -> CompleteBackup {
-    let done = back_up(&Cluster { id: "a", state }, repository, now_ms, 0.25, &mut |_| {}).await.unwrap();
-    repository.prune(&done.progress.name, keep).await.unwrap();
-    done
+    let backup = back_up(&Cluster { id: "a", state }, repository, now_ms, 0.25, &mut |_| {}).await.unwrap();
+    repository.prune(&backup.progress.name, keep).await.unwrap();
+    backup
 }
 
-/// The names of the backups, after checking that all their objects exist.
+/// Returns the names of the backups, after checking that all their objects exist.
 async fn complete_backups(repository: &Repository) -> Vec<String> {
-    let names = repository.backups().await.unwrap();
+    let names = repository.list_backups().await.unwrap();
     let stored = repository.list(GROUPS).await.unwrap();
     for name in &names {
-        let StoredManifest::Intact(manifest) = repository.manifest(name).await.unwrap() else {
+        let StoredManifest::Intact(manifest) = repository.read_manifest(name).await.unwrap() else {
             panic!("{name}")
         };
         assert!(manifest.contents().iter().all(|content| content.is_stored(&stored)), "{name}");
@@ -155,7 +156,7 @@ async fn object_keys(repository: &Repository) -> Vec<String> {
 async fn concurrent_runs_leave_complete_backups() {
     let mut replaced = 0;
     for seed in 0..400 {
-        let repository = &repository(seed);
+        let repository = &test_repository(seed);
         back_up_and_prune(repository, 0, 0, 1).await;
 
         // The last run returns to the first state, whose object the others delete.
@@ -166,13 +167,13 @@ async fn concurrent_runs_leave_complete_backups() {
         replaced += join_all(runs).await.iter().sum::<u64>();
         assert!(!complete_backups(repository).await.is_empty(), "seed {seed}");
     }
-    assert!(replaced > 0, "no run has reused an object that another one deleted");
+    assert!(replaced > 0, "the test never exercised reuse of a concurrently deleted object");
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_most_one_of_two_clusters_gets_a_repository() {
+async fn at_most_one_of_two_clusters_can_claim_a_repository() {
     for seed in 0..50 {
-        let repository = &repository(seed);
+        let repository = &test_repository(seed);
         let runs = ["a", "b"].map(|id| async move {
             back_up(&Cluster { id, state: 0 }, repository, 0, 0.0, &mut |_| {}).await
         });
@@ -184,7 +185,7 @@ async fn at_most_one_of_two_clusters_gets_a_repository() {
 
 #[tokio::test(start_paused = true)]
 async fn a_destination_whose_only_manifest_is_corrupt_keeps_its_owner() {
-    let repository = repository(0);
+    let repository = test_repository(0);
     let owner = Cluster { id: "0123456789abcdef", state: 0 };
     let name = back_up(&owner, &repository, 0, 0.0, &mut |_| {}).await.unwrap().progress.name;
     let truncated = br#"{"version": 1, "cluster_id": "0123456789abcdef", "gro"#;
@@ -198,7 +199,7 @@ async fn a_destination_whose_only_manifest_is_corrupt_keeps_its_owner() {
 
 #[tokio::test(start_paused = true)]
 async fn backups_are_ordered_despite_wrong_clocks_and_earlier_versions() {
-    let repository = repository(0);
+    let repository = test_repository(0);
     let mut names = Vec::new();
     for (now_ms, unnumbered) in [(YEAR_MS, "20990101T000000.000Z-0"), (0, "19600101T000000.000Z-0")] {
         names.push(back_up_and_prune(&repository, 0, now_ms, 0).await.progress.name);
@@ -213,8 +214,8 @@ async fn backups_are_ordered_despite_wrong_clocks_and_earlier_versions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backup_stays_until_its_last_restore_has_ended_or_died() {
-    let repository = repository(0);
+async fn backup_is_kept_until_its_last_restore_has_ended_or_died() {
+    let repository = test_repository(0);
     let name = back_up_and_prune(&repository, 0, 0, 1).await.progress.name;
     let restore = Activity::Restore(name.clone());
     let slow = Marker::create(&repository, &restore, &[]).await.unwrap();
@@ -241,7 +242,8 @@ async fn a_jump_of_the_storage_clock_expires_only_abandoned_markers() {
         let name = back_up_and_prune(&repository, 0, 0, 1).await.progress.name;
         let restore = Marker::create(&repository, &Activity::Restore(name.clone()), &[]).await.unwrap();
 
-        // The jump comes before, during or after a backup, and around a renewal of the marker.
+        // Depending on the seed, the clock jumps before, during or after a backup, and around a
+        // renewal of the marker.
         sleep(Duration::from_secs(55)).await;
         let jump = async {
             sleep(Duration::from_millis(seed * 100)).await;
@@ -260,13 +262,17 @@ async fn a_jump_of_the_storage_clock_expires_only_abandoned_markers() {
         back_up_and_prune(&repository, 6, 0, 1).await;
         sleep(GRACE_PERIOD).await;
         back_up_and_prune(&repository, 6, 0, 1).await;
-        assert_eq!(repository.list(BACKUPS).await.unwrap().len(), 1, "seed {seed}: only a manifest stays");
+        assert_eq!(
+            repository.list(BACKUPS).await.unwrap().len(),
+            1,
+            "seed {seed}: only a manifest should remain"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn corrupt_manifests_and_foreign_files_stop_nothing_and_stay() {
-    let repository = repository(0);
+async fn corrupt_manifests_and_foreign_files_are_kept_and_do_not_block_backups() {
+    let repository = test_repository(0);
     let key = manifest_key(&back_up_and_prune(&repository, 0, 0, 1).await.progress.name);
     let text = String::from_utf8(repository.get(&key).await.unwrap().unwrap().into()).unwrap();
     repository.put(&key, text.replace("\"a\"", "\"c\"").into()).await.unwrap();
@@ -275,15 +281,19 @@ async fn corrupt_manifests_and_foreign_files_stop_nothing_and_stay() {
     }
 
     back_up_and_prune(&repository, 1, 1, 1).await;
-    let done = back_up_and_prune(&repository, 2, 2, 1).await;
+    let backup = back_up_and_prune(&repository, 2, 2, 1).await;
     assert_eq!(complete_backups(&repository).await.len(), 1);
-    assert_eq!(object_keys(&repository).await.len(), 4, "those of all states, and the notes");
-    assert_eq!(done.verify_others(&repository, &mut |_| {}).await.unwrap().len(), 2);
+    assert_eq!(
+        object_keys(&repository).await.len(),
+        4,
+        "the objects of all three states and notes.txt should remain"
+    );
+    assert_eq!(backup.verify_other_backups(&repository, &mut |_| {}).await.unwrap().len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn four_backups_verify_each_object_once() {
-    let repository = repository(0);
+    let repository = test_repository(0);
     for state in 0..10 {
         back_up_and_prune(&repository, state, 0, 0).await;
     }
@@ -294,16 +304,16 @@ async fn four_backups_verify_each_object_once() {
     let mut replaced = 0;
     let mut reported = 0;
     for _ in 0..4 {
-        let done = back_up_and_prune(&repository, 9, 0, 0).await;
-        replaced += done.progress.corrupt_objects;
-        reported += done.verify_others(&repository, &mut |_| {}).await.unwrap().len();
+        let backup = back_up_and_prune(&repository, 9, 0, 0).await;
+        replaced += backup.progress.corrupt_objects;
+        reported += backup.verify_other_backups(&repository, &mut |_| {}).await.unwrap().len();
     }
     assert_eq!((replaced, reported), (1, 9));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_manifest_that_is_unreadable_for_a_while_keeps_its_objects() {
-    let repository = repository(0);
+    let repository = test_repository(0);
     let key = manifest_key(&back_up_and_prune(&repository, 0, 0, 0).await.progress.name);
     let intact = repository.get(&key).await.unwrap().unwrap();
 
@@ -314,18 +324,22 @@ async fn a_manifest_that_is_unreadable_for_a_while_keeps_its_objects() {
     assert_eq!(complete_backups(&repository).await.len(), 2);
 }
 
-/// A cluster whose export takes a minute.
+/// A mock cluster whose export takes a minute.
 struct SlowCluster(Cluster);
 
 impl BackupSource for SlowCluster {
-    fn plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
-        self.0.plan()
+    fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
+        self.0.backup_plan()
     }
 
-    fn export(&self, group: u64, known: Vec<u128>) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
+    fn export_group(
+        &self,
+        group: u64,
+        known: Vec<u128>,
+    ) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
         Box::pin(async move {
             sleep(Duration::from_secs(60)).await;
-            self.0.export(group, known).await
+            self.0.export_group(group, known).await
         })
     }
 
@@ -336,7 +350,7 @@ impl BackupSource for SlowCluster {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_backup_with_a_clock_ahead_does_not_replace_one_that_began_later() {
-    let repository = repository(0);
+    let repository = test_repository(0);
     let slow = async {
         let source = SlowCluster(Cluster { id: "a", state: 0 });
         let name = back_up(&source, &repository, YEAR_MS, 0.0, &mut |_| {}).await.unwrap().progress.name;

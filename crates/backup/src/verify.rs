@@ -12,41 +12,44 @@ use crate::repository::StoredManifest;
 use crate::store::ObjectInfo;
 use crate::{BackupProgress, CONCURRENCY, OnProgress, Repository};
 
-/// Verifies a range of hashes. Each backup continues where the previous one has stopped, so every object gets its turn.
+/// Verifies the contents whose hashes fall in a range. Each backup continues where the previous one
+/// stopped, so every object is eventually verified.
 #[derive(Debug)]
 pub(crate) struct Verifier {
     start: u32,
     length: u64,
-    /// To be verified also outside the range.
+    /// The contents to verify even if they are outside the range.
     required: HashSet<Content>,
-    /// Whether what was read is intact.
+    /// For each content read so far, whether it is intact.
     results: HashMap<Content, bool>,
 }
 
 impl Verifier {
-    /// `share` is between 0 and 1.
+    /// Creates a verifier for the fraction `share` (0 to 1) of the hash range, beginning at
+    /// `start`.
     pub(crate) fn new(start: u32, share: f64) -> Self {
         let length = (share * 2f64.powi(32)).ceil() as u64;
         Self { start, length, required: HashSet::new(), results: HashMap::new() }
     }
 
-    /// Where the next backup starts.
-    pub(crate) fn end(&self) -> u32 {
+    /// Returns the position in the hash range at which the next backup starts verifying.
+    pub(crate) fn next_start(&self) -> u32 {
         self.start.wrapping_add(self.length as u32)
     }
 
-    /// Makes the next check read `content`, even if it was read before.
-    pub(crate) fn require(&mut self, content: Content) {
+    /// Forces the next check to read `content`, even if it was read before.
+    pub(crate) fn require_verification(&mut self, content: Content) {
         self.required.insert(content);
         self.results.remove(&content);
     }
 
-    fn is_due(&self, content: Content) -> bool {
+    fn needs_verification(&self, content: Content) -> bool {
         let is_in_range = u64::from((content.hash() as u32).wrapping_sub(self.start)) < self.length;
         (is_in_range || self.required.contains(&content)) && !self.results.contains_key(&content)
     }
 
-    /// Those of `contents` that are not `stored` completely, or are due and corrupt.
+    /// Returns those of `contents` that are not completely `stored`, or that are selected for
+    /// verification and corrupt.
     pub(crate) async fn find_corrupt(
         &mut self,
         repository: &Repository,
@@ -55,9 +58,10 @@ impl Verifier {
         progress: &mut BackupProgress,
         on_progress: &mut OnProgress<'_>,
     ) -> Result<Vec<Content>, Failure> {
-        let due: Vec<Content> = contents.iter().copied().filter(|content| self.is_due(*content)).collect();
-        let mut results = stream::iter(due)
-            .map(|content| async move { (content, verified_size(repository, content).await) })
+        let selected: Vec<Content> =
+            contents.iter().copied().filter(|content| self.needs_verification(*content)).collect();
+        let mut results = stream::iter(selected)
+            .map(|content| async move { (content, verify_content(repository, content).await) })
             .buffer_unordered(CONCURRENCY);
         while let Some((content, size)) = results.next().await {
             let size = size?;
@@ -70,8 +74,9 @@ impl Verifier {
         Ok(contents)
     }
 
-    /// Checks the backups besides that of `progress`, and describes each one that cannot be restored completely.
-    pub(crate) async fn check_others(
+    /// Checks all backups except the one named in `progress`, and returns a description of each
+    /// that cannot be restored completely.
+    pub(crate) async fn check_other_backups(
         &mut self,
         repository: &Repository,
         progress: &mut BackupProgress,
@@ -83,7 +88,7 @@ impl Verifier {
         let mut problems = Vec::new();
         for key in manifests.keys() {
             let Some(name) = backup_name(key).filter(|name| *name != progress.name) else { continue };
-            let contents = match repository.manifest(name).await? {
+            let contents = match repository.read_manifest(name).await? {
                 StoredManifest::Intact(manifest) => manifest.contents(),
                 StoredManifest::Corrupt { reason, .. } => {
                     problems.push(format!("the manifest {key} is corrupt: {reason}"));
@@ -91,8 +96,9 @@ impl Verifier {
                 }
                 StoredManifest::Foreign | StoredManifest::Missing => continue,
             };
+
             let corrupt = self.find_corrupt(repository, &stored, contents, progress, on_progress).await?;
-            // Another process may have pruned it meanwhile.
+            // Another process may have pruned the backup in the meantime.
             if let Some(first) = corrupt.first()
                 && repository.get(&manifest_key(name)).await?.is_some()
             {
@@ -109,11 +115,11 @@ pub(crate) fn is_intact_piece(bytes: &[u8], hash: u128) -> bool {
     matches!(Piece::decode(bytes), Ok(Piece::Records(found)) if found == hash)
 }
 
-/// `None` if `content` is missing or corrupt.
-async fn verified_size(repository: &Repository, content: Content) -> Result<Option<u64>, Failure> {
+/// Reads `content` back and returns its size, or `None` if it is missing or corrupt.
+async fn verify_content(repository: &Repository, content: Content) -> Result<Option<u64>, Failure> {
     let mut hasher = Box::new(Xxh3::new());
     let mut size = 0;
-    for (key, _) in content.objects() {
+    for (key, _) in content.object_keys() {
         let Some(bytes) = repository.get(&key).await? else { return Ok(None) };
         size += bytes.len() as u64;
         match content {

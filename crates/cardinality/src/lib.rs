@@ -1,7 +1,7 @@
-//! Cardinality across a cluster: the [`Limiter`] enforces the series and rate limits of tenants, and the [`Explorer`] counts
-//! series by their labels.
+//! Cluster-wide cardinality: the [`Limiter`] enforces the series and rate limits of tenants, and
+//! the [`Explorer`] counts series by their labels.
 //!
-//! Not here: label limits (`ingest`), limits of rules and alerts, HTTP.
+//! Label limits (`ingest`), limits on rules and alerts, and HTTP are handled elsewhere.
 
 mod explorer;
 mod limits;
@@ -15,14 +15,14 @@ use model::Failure;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The retry hint of failures that pass.
-const RETRY: Duration = Duration::from_secs(1);
+/// The retry delay suggested to clients for transient failures.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-fn running<T>(part: &Weak<T>) -> Result<Arc<T>, Failure> {
-    part.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY))
+fn upgrade_if_running<T>(component: &Weak<T>) -> Result<Arc<T>, Failure> {
+    component.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
 }
 
-/// Messages between nodes are JSON.
+/// Encodes a message for another node as JSON.
 fn encode(message: &impl Serialize) -> Result<Vec<u8>, Failure> {
     serde_json::to_vec(message).map_err(|error| Failure::internal(error.to_string()))
 }
@@ -32,6 +32,8 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
         .map_err(|error| Failure::internal(format!("invalid message from another node: {error}")))
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Failure::unavailable(error.to_string(), RETRY))
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| Failure::unavailable(error.to_string(), RETRY_AFTER))
 }

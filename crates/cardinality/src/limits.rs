@@ -1,11 +1,13 @@
-//! Limits that hold for a whole cluster.
+//! Enforces tenant limits across the whole cluster.
 //!
-//! The meta group's leader keeps the `ledger`. During the `admission` of a batch, a shard's `leader` finds the `candidates`
-//! that would become active, sends their `claims` to the ledger, and rejects those without room. Active series are never
-//! rejected. Rule output, alert state and scrape reports claim room in `reserves` instead of the tenant's limits.
+//! The meta group's leader keeps the `ledger` of usage. During the `admission` of a batch, a
+//! shard's `leader` finds the `candidates` that would become active, sends their `claims` to the
+//! ledger, and rejects those that exceed a limit. Active series are never rejected. Rule output,
+//! alert state and scrape reports count against `reserves` instead of the tenant's limits.
 //!
-//! Leaders recount their `usage` from memory, so a new leader needs only the `origins` of series from the previous one, and a
-//! new ledger only the series created today.
+//! Shard leaders recount their `usage` from memory. A new shard leader therefore needs only the
+//! `origins` of series from its predecessor, and a new ledger needs only the number of series
+//! created today.
 
 mod admission;
 mod candidates;
@@ -41,29 +43,30 @@ use storage::head::DAY_MS;
 
 use self::claims::Scope;
 use self::ledger::{DailyCount, Ledger, Reservation, ShardCounts, ShardTerm};
-use crate::{RETRY, decode, encode, running};
+use crate::{RETRY_AFTER, decode, encode, upgrade_if_running};
 
 const TOPIC: &str = "limits";
-/// With the tenant's name, the key of its [`DailyCount`] in the coordination store.
-const CREATED: &str = "limits/created/";
-/// Between two checks of the memory and of leaderships.
-const TICK: Duration = Duration::from_millis(200);
-/// How long the ledger may take to respond.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// The key prefix of a tenant's [`DailyCount`] in the coordination store. The tenant's name follows
+/// it.
+const CREATED_KEY_PREFIX: &str = "limits/created/";
+/// The interval between checks of the memory usage and of the shards that this node leads.
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
+/// The timeout of requests to the ledger.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The response to each is a list of numbers.
+/// A request between the limiters of two nodes. Every response is a list of numbers.
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
     Report(ShardTerm, ShardCounts),
-    /// Returns the rooms.
+    /// Reserves capacity for series. The response has the headroom of each claimed scope.
     Reserve(Reservation),
-    /// Returns the seconds to wait, if any.
+    /// Takes samples from a tenant's token bucket. The response has the seconds to wait, if any.
     Samples(String, rate::SampleClaim),
-    /// To every node: this one is above its memory limit.
+    /// Notifies every node that the node with this id is above its memory limit.
     Memory(u64, String),
 }
 
-/// A node's part in enforcing the limits.
+/// Enforces tenant limits and the memory limit on one node.
 pub struct Limiter {
     replication: Weak<Replication>,
     query_footprint: memory::QueryFootprint,
@@ -75,7 +78,7 @@ pub struct Limiter {
     growth: Mutex<HashMap<TenantId, growth::GrowthSketch>>,
     pressure: Mutex<HashMap<NodeId, memory::MemoryPressure>>,
     ledger: Mutex<Ledger>,
-    /// For when the ledger is unavailable.
+    /// Fallback token buckets, used while the ledger is unavailable.
     local_buckets: Mutex<HashMap<TenantId, rate::TokenBucket>>,
     rejected: Family<[(&'static str, String); 2], Counter>,
     fallbacks: (Counter, LogLimit),
@@ -85,8 +88,9 @@ pub struct Limiter {
 }
 
 impl Limiter {
-    /// Enforces `limits` from now on, and accepts no new series while the process uses more than `memory_limit` bytes beside
-    /// the `query_footprint`. Must be called inside a runtime.
+    /// Starts enforcing `limits`. New series are rejected while the process uses more than
+    /// `memory_limit` bytes, excluding the `query_footprint`. Must be called within a Tokio
+    /// runtime.
     pub fn start(
         replication: &Arc<Replication>,
         limits: Arc<LimitTable>,
@@ -112,6 +116,7 @@ impl Limiter {
             metadata_log: LogLimit::default(),
             is_over_memory: Gauge::default(),
         });
+
         let help = "Series and metadata that a limit rejected, and samples that the rate limit deferred";
         registry.register("isobar_tenant_limit_rejections", help, limiter.rejected.clone());
         let help = "Writes whose limits were checked without the usage of the whole cluster";
@@ -121,43 +126,48 @@ impl Limiter {
         let help = "Whether this node is above --ingest.memory-limit";
         registry.register("isobar_ingest_memory_limit_exceeded", help, limiter.is_over_memory.clone());
         registry.register_collector(Box::new(metrics::UsageCollector(Arc::downgrade(&limiter))));
-        replication.duties().answer(TOPIC, Arc::clone(&limiter) as _);
+
+        replication.coordinator().register_handler(TOPIC, Arc::clone(&limiter) as _);
         replication
-            .duties()
-            .answer(status::TOPIC, Arc::new(status::UsageResponder(Arc::downgrade(&limiter))));
-        replication.admit_series_by(Arc::clone(&limiter) as _);
-        let ticking = Arc::clone(&limiter);
+            .coordinator()
+            .register_handler(status::TOPIC, Arc::new(status::UsageResponder(Arc::downgrade(&limiter))));
+        replication.set_series_admission(Arc::clone(&limiter) as _);
+
+        let background_limiter = Arc::clone(&limiter);
         tokio::spawn(async move {
-            while ticking.tick().is_ok() {
-                tokio::time::sleep(TICK).await;
+            while background_limiter.run_periodic_checks().is_ok() {
+                tokio::time::sleep(TICK_INTERVAL).await;
             }
         });
         limiter
     }
 
-    /// Changes the limits.
+    /// Replaces the limits if they have changed.
     pub fn set_limits(&self, limits: &Arc<LimitTable>) {
         if *self.limits.load() != *limits {
             self.limits.store(Arc::clone(limits));
         }
     }
 
-    /// Fails once the node stops.
-    fn tick(self: &Arc<Self>) -> Result<(), Failure> {
-        let (replication, now) = (running(&self.replication)?, self.clock.monotonic());
+    /// Checks the memory usage, expires old state and reports the usage of each led shard. Fails
+    /// once the node is stopping.
+    fn run_periodic_checks(self: &Arc<Self>) -> Result<(), Failure> {
+        let (replication, now) = (upgrade_if_running(&self.replication)?, self.clock.monotonic_time());
         self.check_memory(&replication)?;
         self.growth.lock().retain(|_, sketch| !sketch.is_expired(now));
         self.allowance.lock().renew_if_due(now);
-        let mut states = self.led_shards.lock();
+
+        let mut led_shards = self.led_shards.lock();
         let shards = replication.led_shards();
-        states.retain(|id, _| shards.iter().any(|(shard, _)| shard.id() == *id));
+        led_shards.retain(|id, _| shards.iter().any(|(shard, _)| shard.id() == *id));
         for (shard, term) in shards {
-            let (limiter, led) = (Arc::clone(self), states.entry(shard.id()).or_default().clone());
+            let (limiter, led) = (Arc::clone(self), led_shards.entry(shard.id()).or_default().clone());
             tokio::spawn(async move {
                 // Later ticks try again, and must not pile up behind a slow request.
-                let account = tokio::time::timeout(TIMEOUT / 2, Arc::clone(&led.account).lock_owned()).await;
+                let account =
+                    tokio::time::timeout(REQUEST_TIMEOUT / 2, Arc::clone(&led.account).lock_owned()).await;
                 let Ok(account) = account else { return };
-                if let Err(error) = limiter.report(account, &led.known, &shard, term).await {
+                if let Err(error) = limiter.report_usage(account, &led.known, &shard, term).await {
                     tracing::warn!(shard = shard.id().0, %error, "failed to count the active series");
                 } else if let Err(error) = limiter.save_origins(&led, shard.id()).await {
                     tracing::info!(shard = shard.id().0, %error, "failed to save the origins of series");
@@ -171,8 +181,8 @@ impl Limiter {
         self.led_shards.lock().entry(shard).or_default().clone()
     }
 
-    fn n_shards(&self) -> Result<usize, Failure> {
-        Ok(running(&self.replication)?.shard_map().load().all_shards().len().max(1))
+    fn shard_count(&self) -> Result<usize, Failure> {
+        Ok(upgrade_if_running(&self.replication)?.shard_map().load().all_shards().len().max(1))
     }
 
     fn count_rejected(&self, tenant: &str, limit: &str, count: usize) {
@@ -181,109 +191,128 @@ impl Limiter {
             .inc_by(count as u64);
     }
 
-    fn note_fallback(&self, error: &Failure) {
+    fn record_fallback(&self, error: &Failure) {
         self.fallbacks.0.inc();
-        if let Some(writes) = self.fallbacks.1.due(1, tokio::time::Instant::now().into_std()) {
+        if let Some(writes) =
+            self.fallbacks.1.record_and_take_if_due(1, tokio::time::Instant::now().into_std())
+        {
             tracing::warn!(writes, %error, "the cluster's usage of tenant limits is unavailable; enforcing local shares");
         }
     }
 
     /// Sends a request to the ledger.
-    async fn request(&self, request: Request) -> Result<Vec<u64>, Failure> {
-        let replication = running(&self.replication)?;
+    async fn send_to_ledger(&self, request: Request) -> Result<Vec<u64>, Failure> {
+        let replication = upgrade_if_running(&self.replication)?;
         let (node, _) = replication
             .meta_leader()
-            .ok_or_else(|| Failure::unavailable("the meta group has no leader", RETRY))?;
+            .ok_or_else(|| Failure::unavailable("the meta group has no leader", RETRY_AFTER))?;
+
         let response = async {
-            if node == replication.node() {
-                return self.serve(request).await;
+            if node == replication.node_id() {
+                return self.handle_request(request).await;
             }
-            decode(&replication.duties().ask_node(node, TOPIC, encode(&request)?).await?)
+            decode(&replication.coordinator().request_node(node, TOPIC, encode(&request)?).await?)
         };
-        let late = |_| Failure::unavailable("the meta group's leader does not respond", RETRY);
-        tokio::time::timeout(TIMEOUT, response).await.map_err(late)?
+        let timed_out = |_| Failure::unavailable("the meta group's leader does not respond", RETRY_AFTER);
+        tokio::time::timeout(REQUEST_TIMEOUT, response).await.map_err(timed_out)?
     }
 
-    /// Fails unless this node keeps it.
-    fn ledger(&self) -> Result<MutexGuard<'_, Ledger>, Failure> {
-        let replication = running(&self.replication)?;
-        let own = replication.meta_leader().filter(|(node, _)| *node == replication.node());
-        let (_, term) =
-            own.ok_or_else(|| Failure::unavailable("the meta group has another leader", RETRY))?;
+    /// Locks the ledger, and resets it if the term has changed. Fails unless this node leads the
+    /// meta group.
+    fn lock_ledger(&self) -> Result<MutexGuard<'_, Ledger>, Failure> {
+        let replication = upgrade_if_running(&self.replication)?;
+        let local_leader = replication.meta_leader().filter(|(node, _)| *node == replication.node_id());
+        let (_, term) = local_leader
+            .ok_or_else(|| Failure::unavailable("the meta group has another leader", RETRY_AFTER))?;
+
         let mut ledger = self.ledger.lock();
         if ledger.term < term {
-            *ledger = Ledger::new(term, self.clock.monotonic());
+            *ledger = Ledger::new(term, self.clock.monotonic_time());
         }
         Ok(ledger)
     }
 
-    async fn serve(&self, request: Request) -> Result<Vec<u64>, Failure> {
+    async fn handle_request(&self, request: Request) -> Result<Vec<u64>, Failure> {
         match request {
-            Request::Report(from, counts) => self.ledger()?.report(from, counts)?,
-            Request::Reserve(reservation) => return self.serve_reservation(&reservation).await,
+            Request::Report(from, counts) => self.lock_ledger()?.replace_shard_counts(from, counts)?,
+            Request::Reserve(reservation) => return self.handle_reservation(&reservation).await,
             Request::Samples(tenant, claim) => {
                 let wait = self
-                    .ledger()?
+                    .lock_ledger()?
                     .tenants
                     .entry(tenant)
                     .or_default()
                     .samples
-                    .take(claim, self.clock.monotonic());
+                    .take_tokens(claim, self.clock.monotonic_time());
                 return Ok(wait.into_iter().collect());
             }
-            Request::Memory(node, description) => self.note_pressure(NodeId(node), description),
+            Request::Memory(node, description) => self.record_memory_pressure(NodeId(node), description),
         }
         Ok(Vec::new())
     }
 
-    async fn serve_reservation(&self, request: &Reservation) -> Result<Vec<u64>, Failure> {
-        let (tenant, shards, now) = (request.tenant.as_str(), self.n_shards()?, self.clock.monotonic());
+    async fn handle_reservation(&self, request: &Reservation) -> Result<Vec<u64>, Failure> {
+        let (tenant, shards, now) =
+            (request.tenant.as_str(), self.shard_count()?, self.clock.monotonic_time());
         let Some((_, limit)) = request.claims.scopes.iter().find(|(scope, _)| *scope == Scope::CreatedToday)
         else {
-            return self.ledger()?.reserve(request, shards, now);
+            return self.lock_ledger()?.reserve_capacity(request, shards, now);
         };
-        let (stored, rooms, created) = {
-            let mut ledger = self.ledger()?;
+
+        let (stored, headroom, created) = {
+            let mut ledger = self.lock_ledger()?;
             let stored =
-                self.restore_created(tenant, &mut ledger.tenants.entry_ref(tenant).or_default().created)?;
-            (stored, ledger.reserve(request, shards, now)?, ledger.tenants[tenant].created)
+                self.restore_daily_count(tenant, &mut ledger.tenants.entry_ref(tenant).or_default().created)?;
+            (stored, ledger.reserve_capacity(request, shards, now)?, ledger.tenants[tenant].created)
         };
-        // Before the response, so that the next ledger lacks no more than the tolerance.
-        if created.series - stored > limit / usage::TOLERANCE {
-            let write = (format!("{CREATED}{tenant}").into_bytes(), Some(encode(&created)?));
-            running(&self.replication)?.duties().change(Vec::new(), vec![write]).await?;
+
+        // Persist the count before responding, so that the next ledger misses no more than the
+        // tolerance.
+        if created.series - stored > limit / usage::TOLERANCE_DIVISOR {
+            let write = (format!("{CREATED_KEY_PREFIX}{tenant}").into_bytes(), Some(encode(&created)?));
+            upgrade_if_running(&self.replication)?
+                .coordinator()
+                .compare_and_set(Vec::new(), vec![write])
+                .await?;
         }
-        Ok(rooms)
+        Ok(headroom)
     }
 
-    /// Makes `created` today's count, at least the stored one, which it returns.
-    fn restore_created(&self, tenant: &str, created: &mut DailyCount) -> Result<u64, Failure> {
-        let record = running(&self.replication)?.duties().get(format!("{CREATED}{tenant}").as_bytes())?;
+    /// Resets `created` if it is from another day, and raises it to at least today's stored count.
+    /// Returns the stored count.
+    fn restore_daily_count(&self, tenant: &str, created: &mut DailyCount) -> Result<u64, Failure> {
+        let record = upgrade_if_running(&self.replication)?
+            .coordinator()
+            .get(format!("{CREATED_KEY_PREFIX}{tenant}").as_bytes())?;
         let day = self.clock.now_ms().div_euclid(DAY_MS);
-        let of_today = |count: DailyCount| if count.day == day { count.series } else { 0 };
-        let stored = record.as_deref().map(decode).transpose()?.map_or(0, of_today);
-        *created = DailyCount { day, series: of_today(*created).max(stored) };
+        let todays_series = |count: DailyCount| if count.day == day { count.series } else { 0 };
+        let stored = record.as_deref().map(decode).transpose()?.map_or(0, todays_series);
+        *created = DailyCount { day, series: todays_series(*created).max(stored) };
         Ok(stored)
     }
 
-    /// The usage of `only` one tenant or of all, with their names. Fails unless this node keeps the ledger.
-    fn usage(&self, only: Option<&str>) -> Result<Vec<(String, LimitUsage)>, Failure> {
-        let (table, now) = (self.limits.load(), self.clock.monotonic());
-        let (mut ledger, mut all) = (self.ledger()?, Vec::new());
+    /// Returns (tenant, usage) pairs for `only_tenant`, or for all tenants if it is `None`. Fails
+    /// unless this node keeps the ledger.
+    fn collect_usage(&self, only_tenant: Option<&str>) -> Result<Vec<(String, LimitUsage)>, Failure> {
+        let (table, now) = (self.limits.load(), self.clock.monotonic_time());
+        let (mut ledger, mut usages) = (self.lock_ledger()?, Vec::new());
         for (tenant, account) in &mut ledger.tenants {
-            if only.is_none_or(|only| only == tenant) {
-                self.restore_created(tenant, &mut account.created)?;
-                all.extend(
-                    account.usage(table.of(tenant), now).into_iter().map(|usage| (tenant.clone(), usage)),
+            if only_tenant.is_none_or(|only_tenant| only_tenant == tenant) {
+                self.restore_daily_count(tenant, &mut account.created)?;
+                usages.extend(
+                    account
+                        .limit_usage(table.for_tenant(tenant), now)
+                        .into_iter()
+                        .map(|usage| (tenant.clone(), usage)),
                 );
             }
         }
-        Ok(all)
+        Ok(usages)
     }
 }
 
 impl Responder for Limiter {
-    fn answer(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(async move { encode(&self.serve(decode(&request)?).await?) })
+    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(async move { encode(&self.handle_request(decode(&request)?).await?) })
     }
 }

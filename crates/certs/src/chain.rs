@@ -1,4 +1,4 @@
-//! Whether a certificate leads to an authority, by the rules of Go's `Certificate.Verify`.
+//! Certificate chain verification by the rules of Go's `Certificate.Verify`.
 
 use std::sync::Arc;
 
@@ -6,90 +6,104 @@ use rustls::RootCertStore;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime};
 
-use crate::parsed::{Parsed, Usage};
+use crate::parsed::{ParsedCert, Usage};
 
-/// Longest way from a certificate to its authority, both counted.
-const MAX_CHAIN: usize = 10;
+/// The maximum length of a chain, including the leaf and the root.
+const MAX_CHAIN_LEN: usize = 10;
 
-/// Most signatures that are checked for one certificate: clients choose what they send.
-const MAX_SIGNATURES: usize = 100;
+/// The maximum number of signature checks per verification. It bounds the work, because the peer
+/// chooses which certificates to send.
+const MAX_SIGNATURE_CHECKS: usize = 100;
 
-/// The authorities of a file such as `ca_file`, and certificates that are pinned in it.
+/// The trusted certificates from a file such as `ca_file`: CAs and pinned certificates.
 #[derive(Clone, Debug)]
 pub struct Roots {
-    all: Arc<[CertificateDer<'static>]>,
-    /// Those that the TLS library takes for authorities.
-    pub(crate) known: Arc<RootCertStore>,
+    certificates: Arc<[CertificateDer<'static>]>,
+    /// The subset of `certificates` that rustls accepts as trust anchors.
+    pub(crate) rustls_store: Arc<RootCertStore>,
 }
 
 impl Roots {
-    /// The certificates in `pem`. Fails when there is none, or one that cannot be read.
+    /// Parses the certificates in `pem`. Fails if there are none, or if one cannot be parsed.
     pub fn from_pem(pem: &str) -> Result<Self, String> {
-        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-        let all = all.map_err(|error| format!("no certificates in PEM: {error}"))?;
-        if all.is_empty() {
+        let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+        let certificates = certificates.map_err(|error| format!("no certificates in PEM: {error}"))?;
+        if certificates.is_empty() {
             return Err("no certificate in PEM".into());
         }
-        if let Some(at) = all.iter().position(|der| Parsed::new(der).is_none()) {
-            return Err(format!("failed to parse certificate {} of {}", at + 1, all.len()));
+        if let Some(index) = certificates.iter().position(|der| ParsedCert::new(der).is_none()) {
+            return Err(format!("failed to parse certificate {} of {}", index + 1, certificates.len()));
         }
-        let mut known = RootCertStore::empty();
-        known.add_parsable_certificates(all.iter().cloned());
-        Ok(Self { all: all.into(), known: Arc::new(known) })
+
+        let mut rustls_store = RootCertStore::empty();
+        rustls_store.add_parsable_certificates(certificates.iter().cloned());
+        Ok(Self { certificates: certificates.into(), rustls_store: Arc::new(rustls_store) })
     }
 
-    /// Whether `leaf` is good for `usage` at `now`: it is one of these, or leads to one of them by `between`. The error is
-    /// in Go's words where Go has some.
-    pub(crate) fn verify(
+    /// Verifies that `leaf` is valid for `usage` at `now`, and that it is one of these roots or
+    /// chains to one through `intermediates`. Error messages match Go's where Go has an equivalent.
+    pub(crate) fn verify_chain(
         &self,
         leaf: &[u8],
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
         usage: Usage,
         algorithms: &[&dyn SignatureVerificationAlgorithm],
     ) -> Result<(), String> {
-        let leaf = Parsed::new(leaf).ok_or("malformed certificate")?;
-        let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        leaf.is_valid_at(seconds)?;
-        if !leaf.serves(usage) {
+        let leaf = ParsedCert::new(leaf).ok_or("malformed certificate")?;
+        let now_seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        leaf.check_validity_period(now_seconds)?;
+        if !leaf.allows_usage(usage) {
             return Err("certificate specifies an incompatible key usage".into());
         }
-        let roots: Vec<Parsed<'_>> = self.all.iter().filter_map(|der| Parsed::new(der)).collect();
+
+        let roots: Vec<ParsedCert<'_>> =
+            self.certificates.iter().filter_map(|der| ParsedCert::new(der)).collect();
         if roots.iter().any(|root| root.der == leaf.der) {
             return Ok(());
         }
-        let between: Vec<Parsed<'_>> = between.iter().filter_map(|der| Parsed::new(der)).collect();
-        let mut search =
-            Search { roots: &roots, between: &between, seconds, usage, algorithms, signatures: 0 };
+
+        let intermediates: Vec<ParsedCert<'_>> =
+            intermediates.iter().filter_map(|der| ParsedCert::new(der)).collect();
+        let mut search = ChainSearch {
+            roots: &roots,
+            intermediates: &intermediates,
+            now_seconds,
+            usage,
+            algorithms,
+            signature_checks: 0,
+        };
         let mut chain = vec![&leaf];
-        if leaf.demands_more() || !search.leads_to_root(&mut chain) {
+        if leaf.has_unsupported_extensions() || !search.leads_to_root(&mut chain) {
             return Err("certificate signed by unknown authority".into());
         }
         Ok(())
     }
 }
 
-struct Search<'a, 'c> {
-    roots: &'a [Parsed<'c>],
-    between: &'a [Parsed<'c>],
-    seconds: i64,
+struct ChainSearch<'a, 'c> {
+    roots: &'a [ParsedCert<'c>],
+    intermediates: &'a [ParsedCert<'c>],
+    now_seconds: i64,
     usage: Usage,
     algorithms: &'a [&'a dyn SignatureVerificationAlgorithm],
-    signatures: usize,
+    signature_checks: usize,
 }
 
-impl<'a, 'c> Search<'a, 'c> {
-    /// Whether the last of `chain` is signed by an authority, or by another certificate that leads to one.
-    fn leads_to_root(&mut self, chain: &mut Vec<&'a Parsed<'c>>) -> bool {
-        let (roots, between) = (self.roots, self.between);
-        if roots.iter().any(|root| self.signed(chain, root)) {
+impl<'a, 'c> ChainSearch<'a, 'c> {
+    /// Whether the last certificate of `chain` is signed by a root, or by an intermediate that
+    /// chains to a root.
+    fn leads_to_root(&mut self, chain: &mut Vec<&'a ParsedCert<'c>>) -> bool {
+        let (roots, intermediates) = (self.roots, self.intermediates);
+        if roots.iter().any(|root| self.is_valid_issuer(chain, root)) {
             return true;
         }
-        if chain.len() + 1 >= MAX_CHAIN {
+        if chain.len() + 1 >= MAX_CHAIN_LEN {
             return false;
         }
-        for next in between {
-            if chain.iter().any(|seen| seen.der == next.der) || !self.signed(chain, next) {
+
+        for next in intermediates {
+            if chain.iter().any(|seen| seen.der == next.der) || !self.is_valid_issuer(chain, next) {
                 continue;
             }
             chain.push(next);
@@ -101,19 +115,20 @@ impl<'a, 'c> Search<'a, 'c> {
         false
     }
 
-    /// Whether `by` may have signed the last of `chain`, and has.
-    fn signed(&mut self, chain: &[&'a Parsed<'c>], by: &Parsed<'c>) -> bool {
+    /// Whether `issuer` is allowed to sign the last certificate of `chain`, and did sign it.
+    fn is_valid_issuer(&mut self, chain: &[&'a ParsedCert<'c>], issuer: &ParsedCert<'c>) -> bool {
         let Some(last) = chain.last() else { return false };
-        let fits = by.is_named_as_issuer(last)
-            && by.may_sign()
-            && by.allows_below(chain.len() - 1)
-            && by.serves(self.usage)
-            && !by.demands_more()
-            && by.is_valid_at(self.seconds).is_ok();
-        if !fits || self.signatures == MAX_SIGNATURES {
+        let is_eligible = issuer.is_named_as_issuer(last)
+            && issuer.can_sign_certificates()
+            && issuer.allows_path_length(chain.len() - 1)
+            && issuer.allows_usage(self.usage)
+            && !issuer.has_unsupported_extensions()
+            && issuer.check_validity_period(self.now_seconds).is_ok();
+        if !is_eligible || self.signature_checks == MAX_SIGNATURE_CHECKS {
             return false;
         }
-        self.signatures += 1;
-        last.is_signed_by(by, self.algorithms)
+
+        self.signature_checks += 1;
+        last.is_signed_by(issuer, self.algorithms)
     }
 }

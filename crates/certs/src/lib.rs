@@ -5,7 +5,7 @@
 //! certificate that is itself in the CA file (self-signed or pinned) is valid, and so is a version 1 certificate signed by a
 //! CA. The same properties are verified: dates, signatures, signing authority, usage and the server's name.
 //!
-//! Not here: reading files, TLS versions, cipher suites.
+//! This crate does not read files or select TLS versions and cipher suites.
 
 mod chain;
 mod key_pair;
@@ -15,6 +15,6 @@ mod tests;
 mod verifiers;
 
 pub use chain::Roots;
-pub use key_pair::own_certificate;
-pub use parsed::{alternative_names, name_of};
-pub use verifiers::{any_client, any_server, client_verifier, server_verifier};
+pub use key_pair::load_cert_and_key;
+pub use parsed::{alternative_names, display_name};
+pub use verifiers::{accept_any_client_cert, accept_any_server_cert, client_verifier, server_verifier};

@@ -1,4 +1,4 @@
-//! A certificate's fields, in the forms that verifying needs.
+//! Parses a certificate into the fields that verification needs.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,77 +8,79 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer as _;
 use x509_parser::x509::X509Version;
 
-/// A parsed certificate.
-pub(crate) struct Parsed<'a> {
+/// An X.509 certificate, with the raw algorithm identifiers that signature checks need.
+pub(crate) struct ParsedCert<'a> {
     pub(crate) der: &'a [u8],
     certificate: X509Certificate<'a>,
-    /// The content of the identifier of the algorithm that it was signed with.
-    signed_with: &'a [u8],
-    /// The content of the identifier of its key's algorithm.
-    key_kind: &'a [u8],
+    /// The DER content of the `AlgorithmIdentifier` of the certificate's signature.
+    signature_algorithm: &'a [u8],
+    /// The DER content of the `AlgorithmIdentifier` of the certificate's public key.
+    key_algorithm: &'a [u8],
 }
 
-/// What a certificate is used for.
+/// The purpose for which a certificate is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Usage {
     Server,
     Client,
 }
 
-/// One element of DER: its content, and the rest behind it.
-fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
+/// Splits off the first DER element. Returns its content and the remaining bytes.
+fn split_der_element(der: &[u8]) -> Option<(&[u8], &[u8])> {
     let (_, rest) = der.split_first()?;
     let (first, mut rest) = rest.split_first()?;
     let mut length = usize::from(*first);
     if length >= 0x80 {
-        let (coded, after) =
-            rest.split_at_checked(length & 0x7f).filter(|(coded, _)| (1..=4).contains(&coded.len()))?;
-        length = coded.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
+        let (length_bytes, after) = rest
+            .split_at_checked(length & 0x7f)
+            .filter(|(length_bytes, _)| (1..=4).contains(&length_bytes.len()))?;
+        length = length_bytes.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
         rest = after;
     }
     rest.split_at_checked(length)
 }
 
-impl<'a> Parsed<'a> {
-    /// `None` when `der` is no certificate.
+impl<'a> ParsedCert<'a> {
+    /// Parses `der`. Returns `None` if it is not a certificate.
     pub(crate) fn new(der: &'a [u8]) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
-        let (whole, _) = element(der)?;
-        let (_, behind) = element(whole)?;
-        let (signed_with, _) = element(behind)?;
-        let (key, _) = element(certificate.tbs_certificate.subject_pki.raw)?;
-        let (key_kind, _) = element(key)?;
-        Some(Self { der, certificate, signed_with, key_kind })
+        let (content, _) = split_der_element(der)?;
+        let (_, after_tbs) = split_der_element(content)?;
+        let (signature_algorithm, _) = split_der_element(after_tbs)?;
+        let (key, _) = split_der_element(certificate.tbs_certificate.subject_pki.raw)?;
+        let (key_algorithm, _) = split_der_element(key)?;
+        Some(Self { der, certificate, signature_algorithm, key_algorithm })
     }
 
-    pub(crate) fn is_valid_at(&self, seconds: i64) -> Result<(), String> {
+    pub(crate) fn check_validity_period(&self, now_seconds: i64) -> Result<(), String> {
         let validity = self.certificate.validity();
-        if seconds < validity.not_before.timestamp() {
+        if now_seconds < validity.not_before.timestamp() {
             return Err(format!("certificate is not yet valid: it begins at {}", validity.not_before));
         }
-        if seconds > validity.not_after.timestamp() {
+        if now_seconds > validity.not_after.timestamp() {
             return Err(format!("certificate has expired at {}", validity.not_after));
         }
         Ok(())
     }
 
-    /// The key as `SubjectPublicKeyInfo`.
-    pub(crate) fn key_info(&self) -> &'a [u8] {
+    /// Returns the public key as a DER `SubjectPublicKeyInfo`.
+    pub(crate) fn public_key_info(&self) -> &'a [u8] {
         self.certificate.tbs_certificate.subject_pki.raw
     }
 
-    /// Whom it is for, as DER.
+    /// Returns the subject name as DER.
     pub(crate) fn subject(&self) -> &[u8] {
         self.certificate.subject().as_raw()
     }
 
-    /// Whether its subject is the issuer of `of`.
-    pub(crate) fn is_named_as_issuer(&self, of: &Self) -> bool {
-        self.subject() == of.certificate.issuer().as_raw()
+    /// Whether this certificate's subject is the issuer named in `child`.
+    pub(crate) fn is_named_as_issuer(&self, child: &Self) -> bool {
+        self.subject() == child.certificate.issuer().as_raw()
     }
 
-    /// Whether it may sign others: one of version 3 must say so, an older one cannot.
-    pub(crate) fn may_sign(&self) -> bool {
+    /// Whether this certificate may sign others. Version 3 must declare that it is a CA; older
+    /// versions cannot declare it and are allowed.
+    pub(crate) fn can_sign_certificates(&self) -> bool {
         let constraints = self.certificate.basic_constraints().ok().flatten();
         let is_authority = match constraints {
             Some(found) => found.value.ca,
@@ -88,30 +90,33 @@ impl<'a> Parsed<'a> {
         is_authority && usage.is_none_or(|usage| usage.value.key_cert_sign())
     }
 
-    /// Whether at most so many intermediate certificates may stand below it.
-    pub(crate) fn allows_below(&self, intermediates: usize) -> bool {
+    /// Whether the path length constraint allows this number of intermediates below the
+    /// certificate.
+    pub(crate) fn allows_path_length(&self, intermediates: usize) -> bool {
         let constraints = self.certificate.basic_constraints().ok().flatten();
-        let most = constraints.and_then(|found| found.value.path_len_constraint);
-        most.is_none_or(|most| intermediates <= most as usize)
+        let max_path_len = constraints.and_then(|found| found.value.path_len_constraint);
+        max_path_len.is_none_or(|max_path_len| intermediates <= max_path_len as usize)
     }
 
-    /// Whether it may be used so; one that does not say what for may.
-    pub(crate) fn serves(&self, usage: Usage) -> bool {
-        let Ok(stated) = self.certificate.extended_key_usage() else { return false };
-        stated.is_none_or(|stated| {
-            stated.value.any
+    /// Whether the extended key usage allows `usage`. A certificate without that extension allows
+    /// any usage.
+    pub(crate) fn allows_usage(&self, usage: Usage) -> bool {
+        let Ok(key_usage) = self.certificate.extended_key_usage() else { return false };
+        key_usage.is_none_or(|key_usage| {
+            key_usage.value.any
                 || match usage {
-                    Usage::Server => stated.value.server_auth,
-                    Usage::Client => stated.value.client_auth,
+                    Usage::Server => key_usage.value.server_auth,
+                    Usage::Client => key_usage.value.client_auth,
                 }
         })
     }
 
-    /// Something that must be understood and is not: names that it allows below it, and critical parts not known here.
-    pub(crate) fn demands_more(&self) -> bool {
-        let known = |part: &ParsedExtension<'_>| {
+    /// Whether the certificate has extensions that must be enforced but are not supported here:
+    /// name constraints, or unknown critical extensions.
+    pub(crate) fn has_unsupported_extensions(&self) -> bool {
+        let is_supported = |parsed: &ParsedExtension<'_>| {
             matches!(
-                part,
+                parsed,
                 ParsedExtension::BasicConstraints(_)
                     | ParsedExtension::KeyUsage(_)
                     | ParsedExtension::ExtendedKeyUsage(_)
@@ -119,64 +124,72 @@ impl<'a> Parsed<'a> {
             )
         };
         self.certificate.extensions().iter().any(|extension| {
-            let part = extension.parsed_extension();
-            matches!(part, ParsedExtension::NameConstraints(_)) || (extension.critical && !known(part))
+            let parsed = extension.parsed_extension();
+            matches!(parsed, ParsedExtension::NameConstraints(_))
+                || (extension.critical && !is_supported(parsed))
         })
     }
 
-    /// Whether the key of `by` signed it, with one of `algorithms`.
-    pub(crate) fn is_signed_by(&self, by: &Self, algorithms: &[&dyn SignatureVerificationAlgorithm]) -> bool {
+    /// Whether the key of `issuer` signed this certificate with one of `algorithms`.
+    pub(crate) fn is_signed_by(
+        &self,
+        issuer: &Self,
+        algorithms: &[&dyn SignatureVerificationAlgorithm],
+    ) -> bool {
         let message = self.certificate.tbs_certificate.as_ref();
         let signature = &self.certificate.signature_value.data;
-        let key = &by.certificate.tbs_certificate.subject_pki.subject_public_key.data;
+        let key = &issuer.certificate.tbs_certificate.subject_pki.subject_public_key.data;
         algorithms
             .iter()
-            .filter(|known| known.signature_alg_id().as_ref() == self.signed_with)
-            .filter(|known| known.public_key_alg_id().as_ref() == by.key_kind)
-            .any(|known| known.verify_signature(key, message, signature).is_ok())
+            .filter(|algorithm| algorithm.signature_alg_id().as_ref() == self.signature_algorithm)
+            .filter(|algorithm| algorithm.public_key_alg_id().as_ref() == issuer.key_algorithm)
+            .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
     }
 
-    /// Whether its key signed `message`, by `algorithm`.
-    pub(crate) fn has_signed(
+    /// Whether `signature` is a valid signature of `message` by this certificate's key, using
+    /// `algorithm`.
+    pub(crate) fn verifies_signature(
         &self,
         message: &[u8],
         signature: &[u8],
         algorithm: &dyn SignatureVerificationAlgorithm,
     ) -> bool {
         let key = &self.certificate.tbs_certificate.subject_pki.subject_public_key.data;
-        algorithm.public_key_alg_id().as_ref() == self.key_kind
+        algorithm.public_key_alg_id().as_ref() == self.key_algorithm
             && algorithm.verify_signature(key, message, signature).is_ok()
     }
 
-    fn names(&self) -> Vec<String> {
+    fn subject_alt_names(&self) -> Vec<String> {
         let Ok(Some(names)) = self.certificate.subject_alternative_name() else { return Vec::new() };
         let text = |name: &GeneralName<'_>| match name {
             GeneralName::DNSName(text) | GeneralName::RFC822Name(text) | GeneralName::URI(text) => {
                 Some((*text).to_owned())
             }
-            GeneralName::IPAddress(bytes) => address(bytes).map(|address| address.to_string()),
+            GeneralName::IPAddress(bytes) => parse_ip_address(bytes).map(|address| address.to_string()),
             _ => None,
         };
         names.value.general_names.iter().filter_map(text).collect()
     }
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
-    if let Ok(four) = <[u8; 4]>::try_from(bytes) {
-        return Some(Ipv4Addr::from(four).into());
+fn parse_ip_address(bytes: &[u8]) -> Option<IpAddr> {
+    if let Ok(octets) = <[u8; 4]>::try_from(bytes) {
+        return Some(Ipv4Addr::from(octets).into());
     }
-    <[u8; 16]>::try_from(bytes).ok().map(|sixteen| Ipv6Addr::from(sixteen).into())
+    <[u8; 16]>::try_from(bytes).ok().map(|octets| Ipv6Addr::from(octets).into())
 }
 
-/// DNS names, e-mail addresses, URIs and IP addresses of the certificate `der`, as texts; none when it is no certificate.
+/// Returns the subject alternative names (DNS names, email addresses, URIs and IP addresses) of the
+/// certificate `der`. The list is empty if `der` is not a certificate.
 pub fn alternative_names(der: &[u8]) -> Vec<String> {
-    Parsed::new(der).map(|parsed| parsed.names()).unwrap_or_default()
+    ParsedCert::new(der).map(|parsed| parsed.subject_alt_names()).unwrap_or_default()
 }
 
-/// Whom the certificate `der` names, for people: its common name, else its first alternative name, else its subject.
-pub fn name_of(der: &[u8]) -> String {
-    let Some(parsed) = Parsed::new(der) else { return String::new() };
+/// Returns a human-readable name for the certificate `der`: its common name, else its first
+/// alternative name, else its subject.
+pub fn display_name(der: &[u8]) -> String {
+    let Some(parsed) = ParsedCert::new(der) else { return String::new() };
     let subject = parsed.certificate.subject();
     let common = subject.iter_common_name().find_map(|name| name.as_str().ok()).map(str::to_owned);
-    common.or_else(|| parsed.names().into_iter().next()).unwrap_or_else(|| subject.to_string())
+    common.or_else(|| parsed.subject_alt_names().into_iter().next()).unwrap_or_else(|| subject.to_string())
 }

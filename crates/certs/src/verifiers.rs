@@ -1,4 +1,4 @@
-//! The TLS library's verifiers for the other side's certificate.
+//! Implementations of the rustls verifiers for client and server certificates.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 
 use crate::chain::Roots;
-use crate::parsed::{Parsed, Usage, alternative_names};
+use crate::parsed::{ParsedCert, Usage, alternative_names};
 
-/// Why a certificate is refused.
+/// The reason why a certificate is rejected.
 #[derive(Debug)]
 struct Refused(String);
 
@@ -31,71 +31,78 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-fn refused(why: impl Into<String>) -> Error {
-    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(Refused(why.into())))))
+fn rejection_error(reason: impl Into<String>) -> Error {
+    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(Refused(reason.into())))))
 }
 
-/// Verifies certificates of clients: by `roots` where there are some, else any will do. With `mandatory`, a client without
-/// one is refused.
+/// Verifies client certificates against the roots, or accepts any certificate if there are no
+/// roots. With `mandatory`, a client without a certificate is rejected.
 #[derive(Debug)]
-struct Clients {
-    strict: Option<(Roots, Arc<dyn ClientCertVerifier>)>,
+struct ClientVerifier {
+    trust: Option<(Roots, Arc<dyn ClientCertVerifier>)>,
     mandatory: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// Takes clients with a certificate that leads to one of `roots`; with `mandatory`, only those.
+/// Returns a verifier that accepts client certificates that chain to one of `roots`. With
+/// `mandatory`, clients without a certificate are rejected.
 ///
 /// # Errors
-/// Never for what a file of authorities may hold.
+/// Does not fail for any content of a CA file.
 pub fn client_verifier(
     roots: Roots,
     mandatory: bool,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    let library: Arc<dyn ClientCertVerifier> = if roots.known.is_empty() {
-        any_client(mandatory, provider)
+    let webpki_verifier: Arc<dyn ClientCertVerifier> = if roots.rustls_store.is_empty() {
+        accept_any_client_cert(mandatory, provider)
     } else {
-        WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots.known), Arc::clone(provider))
+        WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots.rustls_store), Arc::clone(provider))
             .build()
             .map_err(|error| error.to_string())?
     };
     let algorithms = provider.signature_verification_algorithms;
-    Ok(Arc::new(Clients { strict: Some((roots, library)), mandatory, algorithms }))
+    Ok(Arc::new(ClientVerifier { trust: Some((roots, webpki_verifier)), mandatory, algorithms }))
 }
 
-/// Takes clients with any certificate whose key they have; with `mandatory`, none without one.
-pub fn any_client(mandatory: bool, provider: &Arc<CryptoProvider>) -> Arc<dyn ClientCertVerifier> {
+/// Returns a verifier that accepts any client certificate whose private key the client holds. With
+/// `mandatory`, clients without a certificate are rejected.
+pub fn accept_any_client_cert(
+    mandatory: bool,
+    provider: &Arc<CryptoProvider>,
+) -> Arc<dyn ClientCertVerifier> {
     let algorithms = provider.signature_verification_algorithms;
-    Arc::new(Clients { strict: None, mandatory, algorithms })
+    Arc::new(ClientVerifier { trust: None, mandatory, algorithms })
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.mandatory
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // None: clients choose by these, and a pinned certificate is issued by somebody else.
+        // Send no hints: clients select their certificate by them, and the issuer of a pinned
+        // certificate is not among the roots.
         &[]
     }
 
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let Some((roots, library)) = &self.strict else { return Ok(ClientCertVerified::assertion()) };
-        if !roots.known.is_empty()
-            && let Ok(verified) = library.verify_client_cert(leaf, between, now)
+        let Some((roots, webpki_verifier)) = &self.trust else { return Ok(ClientCertVerified::assertion()) };
+        if !roots.rustls_store.is_empty()
+            && let Ok(verified) = webpki_verifier.verify_client_cert(leaf, intermediates, now)
         {
             return Ok(verified);
         }
+
         roots
-            .verify(leaf, between, now, Usage::Client, self.algorithms.all)
+            .verify_chain(leaf, intermediates, now, Usage::Client, self.algorithms.all)
             .map(|()| ClientCertVerified::assertion())
-            .map_err(refused)
+            .map_err(rejection_error)
     }
 
     fn verify_tls12_signature(
@@ -104,7 +111,7 @@ impl ClientCertVerifier for Clients {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        signed_in_tls12(message, certificate, signed, &self.algorithms)
+        check_tls12_signature(message, certificate, signed, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -113,7 +120,7 @@ impl ClientCertVerifier for Clients {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        signed_in_tls13(message, certificate, signed, &self.algorithms)
+        check_tls13_signature(message, certificate, signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -121,58 +128,64 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// Verifies certificates of servers: by `roots` and the server's name where there are some, else any will do.
+/// Verifies server certificates against the roots and the server name, or accepts any certificate
+/// if there are no roots.
 #[derive(Debug)]
-struct Servers {
-    strict: Option<(Roots, Option<Arc<WebPkiServerVerifier>>)>,
+struct ServerVerifier {
+    trust: Option<(Roots, Option<Arc<WebPkiServerVerifier>>)>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// Takes servers with a certificate that has the name asked for and leads to one of `roots`.
+/// Returns a verifier that accepts server certificates that match the requested name and chain to
+/// one of `roots`.
 ///
 /// # Errors
-/// Never for what a file of authorities may hold.
+/// Does not fail for any content of a CA file.
 pub fn server_verifier(
     roots: Roots,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, String> {
-    let library = if roots.known.is_empty() {
+    let webpki_verifier = if roots.rustls_store.is_empty() {
         None
     } else {
-        let builder =
-            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots.known), Arc::clone(provider));
+        let builder = WebPkiServerVerifier::builder_with_provider(
+            Arc::clone(&roots.rustls_store),
+            Arc::clone(provider),
+        );
         Some(builder.build().map_err(|error| error.to_string())?)
     };
     let algorithms = provider.signature_verification_algorithms;
-    Ok(Arc::new(Servers { strict: Some((roots, library)), algorithms }))
+    Ok(Arc::new(ServerVerifier { trust: Some((roots, webpki_verifier)), algorithms }))
 }
 
-/// Takes every server (`insecure_skip_verify`). Whoever stands between could show a certificate of their own, so the
-/// signature of the handshake proves nothing and is not looked at: keys and versions that the library does not know are fine.
-pub fn any_server(provider: &Arc<CryptoProvider>) -> Arc<dyn ServerCertVerifier> {
-    Arc::new(Servers { strict: None, algorithms: provider.signature_verification_algorithms })
+/// Returns a verifier that accepts every server (`insecure_skip_verify`). A man in the middle could
+/// present any certificate, so the handshake signature proves nothing and is not checked. Key types
+/// and certificate versions that rustls does not support are therefore accepted too.
+pub fn accept_any_server_cert(provider: &Arc<CryptoProvider>) -> Arc<dyn ServerCertVerifier> {
+    Arc::new(ServerVerifier { trust: None, algorithms: provider.signature_verification_algorithms })
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some((roots, library)) = &self.strict else { return Ok(ServerCertVerified::assertion()) };
-        if let Some(library) = library
-            && let Ok(verified) = library.verify_server_cert(leaf, between, name, ocsp, now)
+        let Some((roots, webpki_verifier)) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
+        if let Some(webpki_verifier) = webpki_verifier
+            && let Ok(verified) = webpki_verifier.verify_server_cert(leaf, intermediates, name, ocsp, now)
         {
             return Ok(verified);
         }
-        check_name(leaf, name).map_err(refused)?;
+
+        check_server_name(leaf, name).map_err(rejection_error)?;
         roots
-            .verify(leaf, between, now, Usage::Server, self.algorithms.all)
+            .verify_chain(leaf, intermediates, now, Usage::Server, self.algorithms.all)
             .map(|()| ServerCertVerified::assertion())
-            .map_err(refused)
+            .map_err(rejection_error)
     }
 
     fn verify_tls12_signature(
@@ -181,9 +194,9 @@ impl ServerCertVerifier for Servers {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match self.strict {
+        match self.trust {
             None => Ok(HandshakeSignatureValid::assertion()),
-            Some(_) => signed_in_tls12(message, certificate, signed, &self.algorithms),
+            Some(_) => check_tls12_signature(message, certificate, signed, &self.algorithms),
         }
     }
 
@@ -193,9 +206,9 @@ impl ServerCertVerifier for Servers {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match self.strict {
+        match self.trust {
             None => Ok(HandshakeSignatureValid::assertion()),
-            Some(_) => signed_in_tls13(message, certificate, signed, &self.algorithms),
+            Some(_) => check_tls13_signature(message, certificate, signed, &self.algorithms),
         }
     }
 
@@ -204,60 +217,65 @@ impl ServerCertVerifier for Servers {
     }
 }
 
-/// Whether one of the certificate's alternative names is `name`. Common names do not count, as in Go.
-fn check_name(leaf: &[u8], name: &ServerName<'_>) -> Result<(), String> {
+/// Checks that `name` matches one of the certificate's alternative names. As in Go, the common name
+/// is ignored.
+fn check_server_name(leaf: &[u8], name: &ServerName<'_>) -> Result<(), String> {
     let names = alternative_names(leaf);
-    let wanted = name.to_str();
-    let matches = |known: &String| match name {
-        ServerName::DnsName(_) => is_host(known, &wanted),
-        _ => *known == wanted,
+    let expected = name.to_str();
+    let matches = |alt_name: &String| match name {
+        ServerName::DnsName(_) => matches_host(alt_name, &expected),
+        _ => *alt_name == expected,
     };
     if names.iter().any(matches) {
         return Ok(());
     }
+
     Err(if names.is_empty() {
         format!(
-            "certificate has no subject alternative names (the common name is ignored), expected {wanted}"
+            "certificate has no subject alternative names (the common name is ignored), expected {expected}"
         )
     } else {
-        format!("certificate is valid for {}, not {wanted}", names.join(", "))
+        format!("certificate is valid for {}, not {expected}", names.join(", "))
     })
 }
 
-/// Whether the name `known` of a certificate, whose first part may be `*`, is that of `host`.
-fn is_host(known: &str, host: &str) -> bool {
+/// Whether `host` matches the certificate name `pattern`, whose first label may be `*`.
+fn matches_host(pattern: &str, host: &str) -> bool {
     let host = host.trim_end_matches('.');
-    known.eq_ignore_ascii_case(host)
-        || known.strip_prefix("*.").is_some_and(|parent| {
+    pattern.eq_ignore_ascii_case(host)
+        || pattern.strip_prefix("*.").is_some_and(|parent| {
             host.split_once('.')
                 .is_some_and(|(first, rest)| !first.is_empty() && rest.eq_ignore_ascii_case(parent))
         })
 }
 
-/// Whether the certificate's key signed the handshake; also for certificates that the library does not read.
-fn signed_in_tls12(
+/// Verifies the TLS 1.2 handshake signature with the certificate's key, even if rustls cannot parse
+/// the certificate.
+fn check_tls12_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let first = verify_tls12_signature(message, certificate, signed, algorithms);
-    let (Err(error), Some(parsed)) = (&first, Parsed::new(certificate)) else { return first };
-    let fitting = algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
-    let found = fitting
-        .flat_map(|(_, known)| known.iter())
-        .any(|one| parsed.has_signed(message, signed.signature(), *one));
-    if found { Ok(HandshakeSignatureValid::assertion()) } else { Err(error.clone()) }
+    let rustls_result = verify_tls12_signature(message, certificate, signed, algorithms);
+    let (Err(error), Some(parsed)) = (&rustls_result, ParsedCert::new(certificate)) else {
+        return rustls_result;
+    };
+    let matching_schemes = algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+    let is_valid = matching_schemes
+        .flat_map(|(_, candidates)| candidates.iter())
+        .any(|algorithm| parsed.verifies_signature(message, signed.signature(), *algorithm));
+    if is_valid { Ok(HandshakeSignatureValid::assertion()) } else { Err(error.clone()) }
 }
 
-fn signed_in_tls13(
+fn check_tls13_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let first = verify_tls13_signature(message, certificate, signed, algorithms);
-    let (Err(_), Some(parsed)) = (&first, Parsed::new(certificate)) else { return first };
-    let key = SubjectPublicKeyInfoDer::from(parsed.key_info());
-    verify_tls13_signature_with_raw_key(message, &key, signed, algorithms).or(first)
+    let rustls_result = verify_tls13_signature(message, certificate, signed, algorithms);
+    let (Err(_), Some(parsed)) = (&rustls_result, ParsedCert::new(certificate)) else { return rustls_result };
+    let key = SubjectPublicKeyInfoDer::from(parsed.public_key_info());
+    verify_tls13_signature_with_raw_key(message, &key, signed, algorithms).or(rustls_result)
 }

@@ -1,15 +1,16 @@
-//! Up to 32 unsigned integers of equal width ⇄ bits, little endian, lowest bits first.
+//! Bit-packing of up to 32 unsigned integers of equal width, little endian with the lowest bits
+//! first.
 //!
 //! A full mini-block of width `w` is exactly `4 w` bytes. Unpacking is unrolled for each width, with constant
 //! offsets and without reading beyond those bytes.
 
-/// Integers in a full mini-block.
-pub(crate) const BLOCK: usize = 32;
+/// The number of integers in a full mini-block.
+pub(crate) const BLOCK_LEN: usize = 32;
 
 /// A mini-block's integers.
-pub(crate) type Block = [u64; BLOCK];
+pub(crate) type Block = [u64; BLOCK_LEN];
 
-/// How many bytes `count` integers of `width` bits take.
+/// Returns the size in bytes of `count` packed integers of `width` bits.
 pub(crate) fn packed_len(count: usize, width: u32) -> usize {
     (count * width as usize).div_ceil(8)
 }
@@ -29,6 +30,7 @@ pub(crate) fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
             word = if filled == 0 { 0 } else { value >> (width - filled) };
         }
     }
+
     if filled > 0 {
         out.extend_from_slice(&word.to_le_bytes());
     }
@@ -39,10 +41,10 @@ pub(crate) fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
 /// The rest of `out` is left undefined.
 pub(crate) fn unpack(bytes: &[u8], count: usize, width: u32, out: &mut Block) {
     debug_assert_eq!(bytes.len(), packed_len(count, width), "the caller cut the bytes");
-    if count == BLOCK {
+    if count == BLOCK_LEN {
         return unpack_full(bytes, width, out);
     }
-    // The last mini-block of a column: by way of a padded copy.
+    // A column's last mini-block may be short, so unpack it from a padded copy.
     let mut padded = [0u8; 4 * 64];
     padded[..bytes.len()].copy_from_slice(bytes);
     unpack_full(&padded[..4 * width as usize], width, out);
@@ -55,30 +57,31 @@ macro_rules! each_of_32 {
     (@ $body:expr, $($i:literal)*) => { $( $body($i); )* };
 }
 
-/// Widths 2 to 57: each integer lies within eight bytes that lie within the mini-block.
+/// Unpacks widths 2 to 57, where each integer can be read with one eight-byte load inside the
+/// mini-block.
 #[inline(never)]
 fn unpack_narrow<const W: usize>(bytes: &[u8], out: &mut Block) {
     let bytes = &bytes[..4 * W];
     let mask = (1u64 << W) - 1;
     let mut one = |i: usize| {
-        let at = if i * W / 8 < 4 * W - 8 { i * W / 8 } else { 4 * W - 8 };
+        let offset = if i * W / 8 < 4 * W - 8 { i * W / 8 } else { 4 * W - 8 };
         let mut word = [0; 8];
-        word.copy_from_slice(&bytes[at..at + 8]);
-        out[i] = (u64::from_le_bytes(word) >> (i * W - at * 8)) & mask;
+        word.copy_from_slice(&bytes[offset..offset + 8]);
+        out[i] = (u64::from_le_bytes(word) >> (i * W - offset * 8)) & mask;
     };
     each_of_32!(one);
 }
 
-/// Widths 58 to 64: an integer may touch nine bytes.
+/// Unpacks widths 58 to 64, where an integer may span nine bytes.
 fn unpack_wide(bytes: &[u8], width: usize, out: &mut Block) {
     let mut padded = [0u8; 4 * 64 + 16];
     padded[..4 * width].copy_from_slice(&bytes[..4 * width]);
     for (i, value) in out.iter_mut().enumerate() {
-        let (at, shift) = (i * width / 8, i * width % 8);
+        let (offset, shift) = (i * width / 8, i * width % 8);
         let mut word = [0; 16];
-        word.copy_from_slice(&padded[at..at + 16]);
+        word.copy_from_slice(&padded[offset..offset + 16]);
         let bits = u128::from_le_bytes(word) >> shift;
-        #[allow(clippy::cast_possible_truncation, reason = "the low bits are what is wanted")]
+        #[allow(clippy::cast_possible_truncation, reason = "only the low bits are needed")]
         let low = bits as u64;
         *value = if width == 64 { low } else { low & ((1 << width) - 1) };
     }
@@ -108,10 +111,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_width_and_length_comes_back() {
+    fn every_width_and_length_round_trips() {
         let mut state = 1u64;
         for width in 1..=64u32 {
-            for count in 1..=BLOCK {
+            for count in 1..=BLOCK_LEN {
                 let values: Vec<u64> = (0..count)
                     .map(|_| {
                         state = state
@@ -120,10 +123,12 @@ mod tests {
                         (state ^ (state >> 29)) >> (64 - width)
                     })
                     .collect();
+
                 let mut bytes = vec![0xaa];
                 pack(&values, width, &mut bytes);
                 assert_eq!(bytes.len() - 1, packed_len(count, width));
-                let mut out = [0; BLOCK];
+
+                let mut out = [0; BLOCK_LEN];
                 unpack(&bytes[1..], count, width, &mut out);
                 assert_eq!(&out[..count], &values[..], "width {width} count {count}");
             }

@@ -1,72 +1,75 @@
-//! Reading and writing of the small parts of a column: bytes, varints, zigzag. Bits are in `bits.rs`.
+//! Byte-level reading and writing of a column's fields: bytes, varints and zigzag integers.
+//! Bit-packing is in `bits.rs`.
 
 use model::varint::{self, VarintError};
 pub(crate) use model::varint::{push as push_varint, unzigzag, zigzag};
 
 use crate::ChunkError;
 
-/// A place in a column's bytes. Every read checks the bounds.
+/// A cursor over a column's bytes. Every read is bounds-checked.
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    position: usize,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, at: 0 }
+        Self { bytes, position: 0 }
     }
 
     pub(crate) fn remaining(&self) -> usize {
-        self.bytes.len() - self.at
+        self.bytes.len() - self.position
     }
 
-    pub(crate) fn take(&mut self, len: usize) -> Result<&'a [u8], ChunkError> {
-        let end = self.at.checked_add(len).filter(|end| *end <= self.bytes.len());
-        let end = end.ok_or(ChunkError::Truncated(self.at))?;
-        let part = &self.bytes[self.at..end];
-        self.at = end;
+    pub(crate) fn read_bytes(&mut self, len: usize) -> Result<&'a [u8], ChunkError> {
+        let end = self.position.checked_add(len).filter(|end| *end <= self.bytes.len());
+        let end = end.ok_or(ChunkError::Truncated(self.position))?;
+        let part = &self.bytes[self.position..end];
+        self.position = end;
         Ok(part)
     }
 
-    pub(crate) fn u8(&mut self) -> Result<u8, ChunkError> {
-        let byte = *self.bytes.get(self.at).ok_or(ChunkError::Truncated(self.at))?;
-        self.at += 1;
+    pub(crate) fn read_u8(&mut self) -> Result<u8, ChunkError> {
+        let byte = *self.bytes.get(self.position).ok_or(ChunkError::Truncated(self.position))?;
+        self.position += 1;
         Ok(byte)
     }
 
-    pub(crate) fn u64_le(&mut self) -> Result<u64, ChunkError> {
+    pub(crate) fn read_u64_le(&mut self) -> Result<u64, ChunkError> {
         let mut word = [0; 8];
-        word.copy_from_slice(self.take(8)?);
+        word.copy_from_slice(self.read_bytes(8)?);
         Ok(u64::from_le_bytes(word))
     }
 
-    /// A number of `len` (at most 8) bytes, little endian.
+    /// Reads a little-endian integer of `len` (at most 8) bytes.
     #[inline]
-    pub(crate) fn uint_le(&mut self, len: usize) -> Result<u64, ChunkError> {
-        let number = varint::read_sized(&self.bytes[self.at..], len).ok_or(ChunkError::Truncated(self.at))?;
-        self.at += len;
+    pub(crate) fn read_uint_le(&mut self, len: usize) -> Result<u64, ChunkError> {
+        let number = varint::read_sized(&self.bytes[self.position..], len)
+            .ok_or(ChunkError::Truncated(self.position))?;
+        self.position += len;
         Ok(number)
     }
 
-    pub(crate) fn varint(&mut self) -> Result<u64, ChunkError> {
-        let (value, len) = varint::read(&self.bytes[self.at..]).map_err(|error| match error {
-            VarintError::Cut => ChunkError::Truncated(self.bytes.len()),
-            VarintError::Long => ChunkError::Invalid("varint"),
+    pub(crate) fn read_varint(&mut self) -> Result<u64, ChunkError> {
+        let (value, len) = varint::read(&self.bytes[self.position..]).map_err(|error| match error {
+            VarintError::Truncated => ChunkError::Truncated(self.bytes.len()),
+            VarintError::Overflow => ChunkError::Invalid("varint"),
         })?;
-        self.at += len;
+        self.position += len;
         Ok(value)
     }
 
-    /// A varint that is a length or count: at most `limit`.
-    pub(crate) fn varlen(&mut self, limit: usize, what: &'static str) -> Result<usize, ChunkError> {
-        usize::try_from(self.varint()?).ok().filter(|n| *n <= limit).ok_or(ChunkError::Invalid(what))
+    /// Reads a varint length or count, which must not exceed `limit`. `field` names it in the
+    /// error.
+    pub(crate) fn read_len(&mut self, limit: usize, field: &'static str) -> Result<usize, ChunkError> {
+        usize::try_from(self.read_varint()?).ok().filter(|n| *n <= limit).ok_or(ChunkError::Invalid(field))
     }
 
-    pub(crate) fn zigzag(&mut self) -> Result<i64, ChunkError> {
-        Ok(unzigzag(self.varint()?))
+    pub(crate) fn read_zigzag(&mut self) -> Result<i64, ChunkError> {
+        Ok(unzigzag(self.read_varint()?))
     }
 
-    pub(crate) fn finish(&self) -> Result<(), ChunkError> {
+    pub(crate) fn expect_end(&self) -> Result<(), ChunkError> {
         match self.remaining() {
             0 => Ok(()),
             rest => Err(ChunkError::Trailing(rest)),

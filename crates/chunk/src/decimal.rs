@@ -1,67 +1,76 @@
-//! Floats that are decimals with few digits ⇄ integers: `value = integer / 10^exponent`, exactly.
+//! Lossless conversion between integers and floats that are short decimals:
+//! `value = integer / 10^exponent`.
 //!
 //! The integers stay below 2^51, so that adding 1.5 × 2^52 rounds to the nearest integer and also converts
 //! between integer and float, without instructions that the oldest x86-64 lacks.
 
-/// The largest exponent tried.
+/// The largest decimal exponent that detection tries.
 pub(crate) const MAX_EXPONENT: u8 = 12;
 
-/// 10^exponent; every one of them is exact.
-pub(crate) const POWERS: [f64; MAX_EXPONENT as usize + 1] =
+/// The powers of ten by exponent. All of them are exact as floats.
+pub(crate) const POWERS_OF_TEN: [f64; MAX_EXPONENT as usize + 1] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12];
 
 const ROUNDER: f64 = 1.5 * (1u64 << 52) as f64;
-const LIMIT: f64 = (1u64 << 51) as f64;
+const INTEGER_LIMIT: f64 = (1u64 << 51) as f64;
 
-/// The integer of `value` at the power of ten `power`, and whether it is exact. NaN, infinities and −0 are not.
+/// Returns `value` times `power` as an integer, and whether that is lossless. It never is for NaN,
+/// infinities and −0.
 #[inline(always)]
-fn scaled(value: f64, power: f64) -> (i64, bool) {
+fn to_scaled_integer(value: f64, power: f64) -> (i64, bool) {
     let shifted = value * power + ROUNDER;
-    let back = (shifted - ROUNDER) / power;
-    let exact = (back.to_bits() == value.to_bits()) & ((value * power).abs() < LIMIT);
+    let restored = (shifted - ROUNDER) / power;
+    let exact = (restored.to_bits() == value.to_bits()) & ((value * power).abs() < INTEGER_LIMIT);
     (shifted.to_bits().wrapping_sub(ROUNDER.to_bits()).cast_signed(), exact)
 }
 
-/// The float of an integer that [`scaled`] gave, before the division by the power.
+/// Converts an integer from [`to_scaled_integer`] to a float, which the caller still has to divide
+/// by the power of ten.
 #[inline(always)]
-pub(crate) fn unscaled(integer: i64) -> f64 {
+pub(crate) fn integer_to_float(integer: i64) -> f64 {
     f64::from_bits(ROUNDER.to_bits().wrapping_add(integer.cast_unsigned())) - ROUNDER
 }
 
-/// The integer nearest to `value` × 10^`exponent`, and its decimal as [`unscaled`] and division give it. `None` for
-/// what is not finite or has too many digits.
-pub(crate) fn nearest(value: f64, exponent: u8) -> Option<(i64, f64)> {
-    let power = POWERS[usize::from(exponent)];
+/// Returns the integer nearest to `value` × 10^`exponent`, and the float that it decodes to.
+/// Returns `None` if `value` is not finite or has too many digits.
+pub(crate) fn nearest_decimal(value: f64, exponent: u8) -> Option<(i64, f64)> {
+    let power = POWERS_OF_TEN[usize::from(exponent)];
     let shifted = value * power;
-    // False for NaN too.
-    (shifted.abs() < LIMIT).then(|| {
-        let (int, _) = scaled(value, power);
-        (int, unscaled(int) / power)
+    // The comparison is also false for NaN.
+    (shifted.abs() < INTEGER_LIMIT).then(|| {
+        let (int, _) = to_scaled_integer(value, power);
+        (int, integer_to_float(int) / power)
     })
 }
 
-/// The smallest exponent at least `from` at which `value` is exact.
-fn exponent_of(value: f64, from: u8) -> Option<u8> {
+/// Returns the smallest exponent of at least `min_exponent` at which `value` converts losslessly.
+fn smallest_exact_exponent(value: f64, min_exponent: u8) -> Option<u8> {
     if value == 0.0 || !value.is_finite() {
-        return (value.to_bits() == 0).then_some(from);
+        return (value.to_bits() == 0).then_some(min_exponent);
     }
-    (from..=MAX_EXPONENT).find(|e| scaled(value, POWERS[usize::from(*e)]).1)
+    (min_exponent..=MAX_EXPONENT).find(|e| to_scaled_integer(value, POWERS_OF_TEN[usize::from(*e)]).1)
 }
 
-/// Whether it is a value that is expected to be an exception in any column.
+/// Whether `value` is zero or not finite. Such exceptions are expected in any column and do not
+/// count against the decimal encoding.
 fn is_special(value: f64) -> bool {
     !value.is_finite() || value == 0.0
 }
 
-/// Fills `ints` with the integers of `values` at one exponent and `misses` with the positions that have none
-/// (their integer repeats the one before). `None` when more than a quarter of the ordinary values have none.
-pub(crate) fn detect(values: &[f64], ints: &mut Vec<i64>, misses: &mut Vec<u32>) -> Option<u8> {
-    // Eight values spread over the column tell the exponent nearly always, and whether there is any.
+/// Finds a common decimal exponent for `values` and fills `ints` with the scaled integers. Values
+/// that do not convert are listed in `exception_rows` and repeat the previous integer. Returns
+/// `None` if more than a quarter of the values are ordinary numbers that do not convert.
+pub(crate) fn detect_exponent(
+    values: &[f64],
+    ints: &mut Vec<i64>,
+    exception_rows: &mut Vec<u32>,
+) -> Option<u8> {
+    // A sample of eight values nearly always reveals the exponent, or that there is none.
     let mut exponent = 0;
     let mut failures = 0;
     for i in 0..values.len().min(8) {
         let value = values[i * values.len() / values.len().min(8)];
-        match exponent_of(value, exponent) {
+        match smallest_exact_exponent(value, exponent) {
             Some(found) => exponent = found,
             None if is_special(value) => {}
             None => failures += 1,
@@ -70,22 +79,24 @@ pub(crate) fn detect(values: &[f64], ints: &mut Vec<i64>, misses: &mut Vec<u32>)
     if failures > 2 {
         return None;
     }
-    let allowed = values.len() / 4;
+
+    let max_inconvertible = values.len() / 4;
     loop {
-        convert(values, exponent, ints, misses);
+        convert_to_integers(values, exponent, ints, exception_rows);
         let mut higher = exponent;
-        let mut hopeless = 0;
-        for &at in misses.iter() {
-            let value = values[at as usize];
-            match exponent_of(value, exponent) {
+        let mut inconvertible = 0;
+        for &row in exception_rows.iter() {
+            let value = values[row as usize];
+            match smallest_exact_exponent(value, exponent) {
                 Some(found) => higher = higher.max(found),
-                None => hopeless += usize::from(!is_special(value)),
+                None => inconvertible += usize::from(!is_special(value)),
             }
-            if higher > exponent || hopeless > allowed {
+            if higher > exponent || inconvertible > max_inconvertible {
                 break;
             }
         }
-        if hopeless > allowed {
+
+        if inconvertible > max_inconvertible {
             return None;
         }
         if higher == exponent {
@@ -93,12 +104,14 @@ pub(crate) fn detect(values: &[f64], ints: &mut Vec<i64>, misses: &mut Vec<u32>)
         }
         exponent = higher;
     }
-    for &at in misses.iter() {
-        let at = at as usize;
-        ints[at] = if at > 0 { ints[at - 1] } else { 0 };
+
+    for &row in exception_rows.iter() {
+        let row = row as usize;
+        ints[row] = if row > 0 { ints[row - 1] } else { 0 };
     }
-    // Leading exceptions repeat the first integer that there is.
-    let leading = misses.iter().enumerate().take_while(|(i, at)| *i == **at as usize).count();
+
+    // Leading exceptions repeat the first regular integer.
+    let leading = exception_rows.iter().enumerate().take_while(|(i, row)| *i == **row as usize).count();
     if let Some(&first) = ints.get(leading) {
         ints[..leading].fill(first);
     }
@@ -106,27 +119,31 @@ pub(crate) fn detect(values: &[f64], ints: &mut Vec<i64>, misses: &mut Vec<u32>)
 }
 
 #[allow(clippy::cast_possible_truncation, reason = "columns have at most 2^16 rows")]
-fn convert(values: &[f64], exponent: u8, ints: &mut Vec<i64>, misses: &mut Vec<u32>) {
-    let power = POWERS[usize::from(exponent)];
+fn convert_to_integers(values: &[f64], exponent: u8, ints: &mut Vec<i64>, exception_rows: &mut Vec<u32>) {
+    let power = POWERS_OF_TEN[usize::from(exponent)];
     ints.clear();
-    misses.clear();
+    exception_rows.clear();
     ints.resize(values.len(), 0);
+
     let mut inexact = 0u64;
     if exponent == 0 {
         for (int, &value) in ints.iter_mut().zip(values) {
-            let (integer, exact) = scaled(value, 1.0);
+            let (integer, exact) = to_scaled_integer(value, 1.0);
             *int = integer;
             inexact |= u64::from(!exact);
         }
     } else {
         for (int, &value) in ints.iter_mut().zip(values) {
-            let (integer, exact) = scaled(value, power);
+            let (integer, exact) = to_scaled_integer(value, power);
             *int = integer;
             inexact |= u64::from(!exact);
         }
     }
+
     if inexact != 0 {
-        misses.extend((0..).zip(values).filter(|(_, v)| !scaled(**v, power).1).map(|(i, _): (u32, _)| i));
+        exception_rows.extend(
+            (0..).zip(values).filter(|(_, v)| !to_scaled_integer(**v, power).1).map(|(i, _): (u32, _)| i),
+        );
     }
 }
 
@@ -134,29 +151,32 @@ fn convert(values: &[f64], exponent: u8, ints: &mut Vec<i64>, misses: &mut Vec<u
 mod tests {
     use super::*;
 
-    fn check(values: &[f64], expected: Option<(u8, &[i64], &[u32])>) {
-        let (mut ints, mut misses) = (Vec::new(), Vec::new());
-        let found = detect(values, &mut ints, &mut misses);
-        assert_eq!(found.map(|e| (e, &ints[..], &misses[..])), expected, "{values:?}");
+    fn assert_detected(values: &[f64], expected: Option<(u8, &[i64], &[u32])>) {
+        let (mut ints, mut exception_rows) = (Vec::new(), Vec::new());
+        let found = detect_exponent(values, &mut ints, &mut exception_rows);
+        assert_eq!(found.map(|e| (e, &ints[..], &exception_rows[..])), expected, "{values:?}");
     }
 
     #[test]
-    fn decimals_are_found_and_specials_are_set_aside() {
-        check(&[1.0, 2.0, 0.0], Some((0, &[1, 2, 0], &[])));
-        check(&[0.1, 2.0, 0.25], Some((2, &[10, 200, 25], &[])));
-        check(&[f64::NAN, -0.0, 7.0, f64::INFINITY, 8.5], Some((1, &[70, 70, 70, 70, 85], &[0, 1, 3])));
-        check(&[1e-12, 1.0], Some((12, &[1, 1_000_000_000_000], &[])));
-        check(&[std::f64::consts::PI, std::f64::consts::E, 0.1 + 0.2], None);
-        check(&[1e300, 1e301, 5e-324], None);
-        check(&[2_251_799_813_685_247.0], Some((0, &[2_251_799_813_685_247], &[])));
-        check(&[f64::NAN, f64::NAN], Some((0, &[0, 0], &[0, 1])));
+    fn decimals_are_detected_and_special_values_become_exceptions() {
+        assert_detected(&[1.0, 2.0, 0.0], Some((0, &[1, 2, 0], &[])));
+        assert_detected(&[0.1, 2.0, 0.25], Some((2, &[10, 200, 25], &[])));
+        assert_detected(
+            &[f64::NAN, -0.0, 7.0, f64::INFINITY, 8.5],
+            Some((1, &[70, 70, 70, 70, 85], &[0, 1, 3])),
+        );
+        assert_detected(&[1e-12, 1.0], Some((12, &[1, 1_000_000_000_000], &[])));
+        assert_detected(&[std::f64::consts::PI, std::f64::consts::E, 0.1 + 0.2], None);
+        assert_detected(&[1e300, 1e301, 5e-324], None);
+        assert_detected(&[2_251_799_813_685_247.0], Some((0, &[2_251_799_813_685_247], &[])));
+        assert_detected(&[f64::NAN, f64::NAN], Some((0, &[0, 0], &[0, 1])));
     }
 
     #[test]
     fn integers_below_the_limit_convert_back() {
         for integer in [0, 1, -1, 12_345, (1 << 51) - 1, -(1 << 51) + 1] {
-            assert_eq!(unscaled(integer), integer as f64);
-            assert_eq!(scaled(integer as f64, 1.0), (integer, true));
+            assert_eq!(integer_to_float(integer), integer as f64);
+            assert_eq!(to_scaled_integer(integer as f64, 1.0), (integer, true));
         }
     }
 }

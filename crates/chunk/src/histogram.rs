@@ -1,5 +1,6 @@
-//! Columns of native histograms: the layouts that occur (schema, zero bucket's width, spans, boundaries), then a
-//! column of floats for each number that changes, among them one for each bucket of each layout.
+//! Columns of native histograms: the distinct layouts (schema, zero threshold, spans, boundaries),
+//! followed by a float column for each field that varies, including one for each bucket of each
+//! layout.
 //!
 //! ```text
 //! kind 0, by columns:
@@ -22,10 +23,11 @@ use model::Histogram;
 use model::histogram::{ResetHint, Span};
 
 use crate::bytes::{Reader, expect_empty, push_varint, push_zigzag};
-use crate::{ChunkError, Encoder, decode_stamps, decode_values};
+use crate::{ChunkError, Encoder, decode_timestamps, decode_values};
 
-/// Spans and buckets of all rows of one column by columns; beyond it histograms are coded one by one, so that a decoder never
-/// has to make much out of few bytes.
+/// The limit on the total spans and buckets of all rows in the columnar encoding. Beyond it,
+/// histograms are encoded one by one, so that a small input cannot make the decoder allocate much
+/// memory.
 const MAX_CELLS: usize = 1 << 22;
 const BY_COLUMNS: u8 = 0;
 const ONE_BY_ONE: u8 = 1;
@@ -34,22 +36,24 @@ pub(crate) fn encode<H: Borrow<Histogram>>(encoder: &mut Encoder, histograms: &[
     if histograms.is_empty() {
         return;
     }
-    let all: Vec<&Histogram> = histograms.iter().map(Borrow::borrow).collect();
+
+    let borrowed: Vec<&Histogram> = histograms.iter().map(Borrow::borrow).collect();
     let mut layouts: Vec<&Histogram> = Vec::new();
-    let mut numbers = Vec::with_capacity(all.len());
-    for histogram in &all {
-        // The layout of the row before is nearly always the one.
-        let known = layouts.iter().rposition(|layout| same_layout(layout, histogram));
-        numbers.push(known.unwrap_or_else(|| {
+    let mut layout_indices = Vec::with_capacity(borrowed.len());
+    for histogram in &borrowed {
+        // Search from the end, because a row nearly always has the layout of the previous row.
+        let existing = layouts.iter().rposition(|layout| same_layout(layout, histogram));
+        layout_indices.push(existing.unwrap_or_else(|| {
             layouts.push(histogram);
             layouts.len() - 1
         }));
     }
+
     let cells: usize =
-        all.iter().map(|h| width(h) + h.positive_buckets.len() + h.negative_buckets.len()).sum();
-    if cells > MAX_CELLS || layouts.len() > 16 && layouts.len() > all.len() / 2 {
+        borrowed.iter().map(|h| span_count(h) + h.positive_buckets.len() + h.negative_buckets.len()).sum();
+    if cells > MAX_CELLS || layouts.len() > 16 && layouts.len() > borrowed.len() / 2 {
         out.push(ONE_BY_ONE);
-        for histogram in all {
+        for histogram in borrowed {
             write_layout(histogram, out);
             out.push(histogram.reset_hint as u8);
             for value in [histogram.zero_count, histogram.count, histogram.sum]
@@ -68,21 +72,24 @@ pub(crate) fn encode<H: Borrow<Histogram>>(encoder: &mut Encoder, histograms: &[
     for layout in &layouts {
         write_layout(layout, out);
     }
+
     let mut writer = PartWriter { encoder, out };
     if layouts.len() > 1 {
-        writer.integers(numbers.iter().map(|n| i64::try_from(*n).unwrap_or(i64::MAX)));
+        writer.write_integers(layout_indices.iter().map(|n| i64::try_from(*n).unwrap_or(i64::MAX)));
     }
-    writer.integers(all.iter().map(|h| h.reset_hint as i64));
-    writer.floats(all.iter().map(|h| h.zero_count));
-    writer.floats(all.iter().map(|h| h.count));
-    writer.floats(all.iter().map(|h| h.sum));
-    for (number, layout) in layouts.iter().enumerate() {
-        let rows = || all.iter().zip(&numbers).filter(|(_, n)| **n == number).map(|(h, _)| *h);
+    writer.write_integers(borrowed.iter().map(|h| h.reset_hint as i64));
+    writer.write_floats(borrowed.iter().map(|h| h.zero_count));
+    writer.write_floats(borrowed.iter().map(|h| h.count));
+    writer.write_floats(borrowed.iter().map(|h| h.sum));
+
+    for (layout_index, layout) in layouts.iter().enumerate() {
+        let rows =
+            || borrowed.iter().zip(&layout_indices).filter(|(_, n)| **n == layout_index).map(|(h, _)| *h);
         for bucket in 0..layout.positive_buckets.len() {
-            writer.floats(rows().map(|h| h.positive_buckets[bucket]));
+            writer.write_floats(rows().map(|h| h.positive_buckets[bucket]));
         }
         for bucket in 0..layout.negative_buckets.len() {
-            writer.floats(rows().map(|h| h.negative_buckets[bucket]));
+            writer.write_floats(rows().map(|h| h.negative_buckets[bucket]));
         }
     }
 }
@@ -93,59 +100,60 @@ struct PartWriter<'a> {
 }
 
 impl PartWriter<'_> {
-    fn integers(&mut self, values: impl Iterator<Item = i64>) {
+    fn write_integers(&mut self, values: impl Iterator<Item = i64>) {
         let values: Vec<i64> = values.collect();
-        let mut part = std::mem::take(&mut self.encoder.part);
+        let mut part = std::mem::take(&mut self.encoder.part_bytes);
         part.clear();
-        self.encoder.stamps(&values, &mut part);
-        self.push(part);
+        self.encoder.encode_timestamps(&values, &mut part);
+        self.write_part(part);
     }
 
-    fn floats(&mut self, values: impl Iterator<Item = f64>) {
-        let mut plane = std::mem::take(&mut self.encoder.plane);
-        let mut part = std::mem::take(&mut self.encoder.part);
-        plane.clear();
-        plane.extend(values);
+    fn write_floats(&mut self, values: impl Iterator<Item = f64>) {
+        let mut field_values = std::mem::take(&mut self.encoder.field_values);
+        let mut part = std::mem::take(&mut self.encoder.part_bytes);
+        field_values.clear();
+        field_values.extend(values);
         part.clear();
-        self.encoder.values(&plane, &mut part);
-        self.encoder.plane = plane;
-        self.push(part);
+        self.encoder.encode_values(&field_values, &mut part);
+        self.encoder.field_values = field_values;
+        self.write_part(part);
     }
 
-    fn push(&mut self, part: Vec<u8>) {
+    fn write_part(&mut self, part: Vec<u8>) {
         push_varint(self.out, part.len() as u64);
         self.out.extend_from_slice(&part);
-        self.encoder.part = part;
+        self.encoder.part_bytes = part;
     }
 }
 
-/// Appends what `histogram` has besides its hint, counts and sum: schema, zero threshold, spans, boundaries and the
-/// numbers of buckets.
-pub fn put_layout(histogram: &Histogram, out: &mut Vec<u8>) {
+/// Appends the layout of `histogram` to `out`: its schema, zero threshold, spans, boundaries and
+/// numbers of buckets, but not its hint, counts or sum.
+pub fn encode_layout(histogram: &Histogram, out: &mut Vec<u8>) {
     write_layout(histogram, out);
 }
 
-/// Reads what [`put_layout`] wrote at the front of `bytes`: a histogram of that layout whose buckets are all 0, and the
-/// bytes it took. More than `max_buckets` buckets a side are refused before anything is allocated for them.
-pub fn read_layout_of(bytes: &[u8], max_buckets: usize) -> Result<(Histogram, usize), ChunkError> {
+/// Decodes the output of [`encode_layout`] at the start of `bytes`. Returns a histogram of that
+/// layout with all buckets 0, and the number of bytes consumed. More than `max_buckets` positive or
+/// negative buckets are rejected before they are allocated.
+pub fn decode_layout(bytes: &[u8], max_buckets: usize) -> Result<(Histogram, usize), ChunkError> {
     let mut reader = Reader::new(bytes);
     let layout = read_layout(&mut reader, 0)?;
     if layout.positive > max_buckets || layout.negative > max_buckets {
         return Err(ChunkError::Invalid("number of buckets"));
     }
-    let mut histogram = layout.empty;
+    let mut histogram = layout.template;
     histogram.positive_buckets = vec![0.0; layout.positive];
     histogram.negative_buckets = vec![0.0; layout.negative];
     Ok((histogram, bytes.len() - reader.remaining()))
 }
 
-/// Whether two histograms agree in all that [`put_layout`] writes.
+/// Whether two histograms are equal in everything that [`encode_layout`] writes.
 pub fn is_same_layout(a: &Histogram, b: &Histogram) -> bool {
     same_layout(a, b)
 }
 
-/// Spans of a histogram.
-fn width(histogram: &Histogram) -> usize {
+/// Returns the number of positive and negative spans.
+fn span_count(histogram: &Histogram) -> usize {
     histogram.positive_spans.len() + histogram.negative_spans.len()
 }
 
@@ -154,12 +162,12 @@ fn same_bits(a: &[f64], b: &[f64]) -> bool {
 }
 
 fn same_layout(a: &Histogram, b: &Histogram) -> bool {
-    let boundaries = match (&a.custom_values, &b.custom_values) {
+    let same_boundaries = match (&a.custom_values, &b.custom_values) {
         (None, None) => true,
         (Some(a), Some(b)) => Arc::ptr_eq(a, b) || same_bits(a, b),
         _ => false,
     };
-    boundaries
+    same_boundaries
         && (a.integer, a.schema, a.zero_threshold.to_bits())
             == (b.integer, b.schema, b.zero_threshold.to_bits())
         && (a.positive_buckets.len(), a.negative_buckets.len())
@@ -172,6 +180,7 @@ fn write_layout(histogram: &Histogram, out: &mut Vec<u8>) {
     out.push(u8::from(histogram.integer) | u8::from(histogram.custom_values.is_some()) << 1);
     out.extend_from_slice(&histogram.schema.to_le_bytes());
     out.extend_from_slice(&histogram.zero_threshold.to_bits().to_le_bytes());
+
     for spans in [&histogram.positive_spans, &histogram.negative_spans] {
         push_varint(out, spans.len() as u64);
         for span in spans {
@@ -179,6 +188,7 @@ fn write_layout(histogram: &Histogram, out: &mut Vec<u8>) {
             push_varint(out, u64::from(span.length));
         }
     }
+
     push_varint(out, histogram.positive_buckets.len() as u64);
     push_varint(out, histogram.negative_buckets.len() as u64);
     if let Some(boundaries) = &histogram.custom_values {
@@ -187,43 +197,49 @@ fn write_layout(histogram: &Histogram, out: &mut Vec<u8>) {
     }
 }
 
-/// A layout and its numbers of positive and negative buckets; the histogram's counts are still empty.
+/// A decoded layout: a histogram without counts, and its numbers of positive and negative buckets.
 struct Layout {
-    empty: Histogram,
+    template: Histogram,
     positive: usize,
     negative: usize,
 }
 
-/// Reads a layout whose buckets each take at least `bucket_bytes` of what follows; 0 leaves that to the caller.
+/// Reads a layout, and checks that the remaining input has at least `bucket_bytes` per bucket. With
+/// 0, the caller must bound the number of buckets.
 fn read_layout(reader: &mut Reader<'_>, bucket_bytes: usize) -> Result<Layout, ChunkError> {
-    let flags = reader.u8()?;
+    let flags = reader.read_u8()?;
     if flags > 3 {
         return Err(ChunkError::Invalid("flag of a histogram"));
     }
-    let mut empty = Histogram { integer: flags & 1 != 0, ..Histogram::default() };
-    empty.schema = reader.u8()?.cast_signed();
-    empty.zero_threshold = f64::from_bits(reader.u64_le()?);
-    for spans in [&mut empty.positive_spans, &mut empty.negative_spans] {
-        let len = reader.varlen(reader.remaining() / 2, "number of spans")?;
+
+    let mut template = Histogram { integer: flags & 1 != 0, ..Histogram::default() };
+    template.schema = reader.read_u8()?.cast_signed();
+    template.zero_threshold = f64::from_bits(reader.read_u64_le()?);
+    for spans in [&mut template.positive_spans, &mut template.negative_spans] {
+        let len = reader.read_len(reader.remaining() / 2, "number of spans")?;
         spans.reserve_exact(len);
         for _ in 0..len {
-            let offset = i32::try_from(reader.zigzag()?).map_err(|_| ChunkError::Invalid("span"))?;
-            let length = u32::try_from(reader.varint()?).map_err(|_| ChunkError::Invalid("span"))?;
+            let offset = i32::try_from(reader.read_zigzag()?).map_err(|_| ChunkError::Invalid("span"))?;
+            let length = u32::try_from(reader.read_varint()?).map_err(|_| ChunkError::Invalid("span"))?;
             spans.push(Span { offset, length });
         }
     }
-    let room = |reader: &Reader<'_>| reader.remaining().checked_div(bucket_bytes).unwrap_or(usize::MAX);
-    let positive = reader.varlen(room(reader), "number of buckets")?;
-    let negative = reader.varlen(room(reader), "number of buckets")?;
+
+    let max_buckets =
+        |reader: &Reader<'_>| reader.remaining().checked_div(bucket_bytes).unwrap_or(usize::MAX);
+    let positive = reader.read_len(max_buckets(reader), "number of buckets")?;
+    let negative = reader.read_len(max_buckets(reader), "number of buckets")?;
+
     if flags & 2 != 0 {
-        let len = reader.varlen(reader.remaining() / 8, "number of boundaries")?;
-        let values = reader.take(8 * len)?.as_chunks().0;
-        empty.custom_values = Some(values.iter().map(|v| f64::from_bits(u64::from_le_bytes(*v))).collect());
+        let len = reader.read_len(reader.remaining() / 8, "number of boundaries")?;
+        let values = reader.read_bytes(8 * len)?.as_chunks().0;
+        template.custom_values =
+            Some(values.iter().map(|v| f64::from_bits(u64::from_le_bytes(*v))).collect());
     }
-    Ok(Layout { empty, positive, negative })
+    Ok(Layout { template, positive, negative })
 }
 
-fn reset_hint(number: i64) -> Result<ResetHint, ChunkError> {
+fn decode_reset_hint(number: i64) -> Result<ResetHint, ChunkError> {
     match number {
         0 => Ok(ResetHint::Unknown),
         1 => Ok(ResetHint::Reset),
@@ -238,30 +254,31 @@ pub(crate) fn decode(bytes: &[u8], count: usize, out: &mut Vec<Arc<Histogram>>) 
         return expect_empty(bytes);
     }
     let mut reader = Reader::new(bytes);
-    match reader.u8()? {
+    match reader.read_u8()? {
         BY_COLUMNS => decode_columns(&mut reader, count, out)?,
         ONE_BY_ONE => {
             for _ in 0..count {
-                out.push(Arc::new(decode_one(&mut reader)?));
+                out.push(Arc::new(decode_single_histogram(&mut reader)?));
             }
         }
         kind => return Err(ChunkError::UnknownTag(kind)),
     }
-    reader.finish()
+    reader.expect_end()
 }
 
-fn decode_one(reader: &mut Reader<'_>) -> Result<Histogram, ChunkError> {
+fn decode_single_histogram(reader: &mut Reader<'_>) -> Result<Histogram, ChunkError> {
     let layout = read_layout(reader, 8)?;
-    let mut histogram = layout.empty;
-    histogram.reset_hint = reset_hint(i64::from(reader.u8()?))?;
-    histogram.zero_count = f64::from_bits(reader.u64_le()?);
-    histogram.count = f64::from_bits(reader.u64_le()?);
-    histogram.sum = f64::from_bits(reader.u64_le()?);
+    let mut histogram = layout.template;
+    histogram.reset_hint = decode_reset_hint(i64::from(reader.read_u8()?))?;
+    histogram.zero_count = f64::from_bits(reader.read_u64_le()?);
+    histogram.count = f64::from_bits(reader.read_u64_le()?);
+    histogram.sum = f64::from_bits(reader.read_u64_le()?);
+
     for (buckets, len) in [
         (&mut histogram.positive_buckets, layout.positive),
         (&mut histogram.negative_buckets, layout.negative),
     ] {
-        let values = reader.take(8 * len)?.as_chunks().0;
+        let values = reader.read_bytes(8 * len)?.as_chunks().0;
         buckets.extend(values.iter().map(|v| f64::from_bits(u64::from_le_bytes(*v))));
     }
     Ok(histogram)
@@ -272,51 +289,53 @@ fn decode_columns(
     count: usize,
     out: &mut Vec<Arc<Histogram>>,
 ) -> Result<(), ChunkError> {
-    let len = reader.varlen(count.min(reader.remaining()), "number of layouts")?;
+    let len = reader.read_len(count.min(reader.remaining()), "number of layouts")?;
     let mut layouts = Vec::with_capacity(len);
     for _ in 0..len {
         layouts.push(read_layout(reader, 2)?);
     }
-    let mut numbers = Vec::new();
+
+    let mut layout_indices = Vec::new();
     if len > 1 {
-        decode_stamps(part(reader)?, count, &mut numbers)?;
+        decode_timestamps(read_part(reader)?, count, &mut layout_indices)?;
     } else {
-        numbers.resize(count, 0);
-    }
-    let mut hints = Vec::new();
-    decode_stamps(part(reader)?, count, &mut hints)?;
-    let [mut zero_counts, mut counts, mut sums] = [const { Vec::new() }; 3];
-    for column in [&mut zero_counts, &mut counts, &mut sums] {
-        decode_values(part(reader)?, count, column)?;
+        layout_indices.resize(count, 0);
     }
 
-    // Rows of each layout, in order.
+    let mut hints = Vec::new();
+    decode_timestamps(read_part(reader)?, count, &mut hints)?;
+    let [mut zero_counts, mut counts, mut sums] = [const { Vec::new() }; 3];
+    for column in [&mut zero_counts, &mut counts, &mut sums] {
+        decode_values(read_part(reader)?, count, column)?;
+    }
+
+    // Group the rows by layout, keeping their order.
     let mut rows: Vec<Vec<usize>> = vec![Vec::new(); layouts.len()];
-    for (row, number) in numbers.iter().enumerate() {
+    for (row, number) in layout_indices.iter().enumerate() {
         let number = usize::try_from(*number).ok().filter(|n| *n < layouts.len());
         rows[number.ok_or(ChunkError::Invalid("layout number"))?].push(row);
     }
     let cells = layouts.iter().zip(&rows).try_fold(0usize, |sum, (layout, rows)| {
-        let one = width(&layout.empty) + layout.positive + layout.negative;
-        sum.checked_add(one.checked_mul(rows.len())?)
+        let cells_per_row = span_count(&layout.template) + layout.positive + layout.negative;
+        sum.checked_add(cells_per_row.checked_mul(rows.len())?)
     });
     if cells.is_none_or(|cells| cells > MAX_CELLS) {
         return Err(ChunkError::Invalid("number of buckets"));
     }
 
-    let mut made: Vec<Histogram> = vec![Histogram::default(); count];
-    let mut plane = Vec::new();
+    let mut histograms: Vec<Histogram> = vec![Histogram::default(); count];
+    let mut bucket_counts = Vec::new();
     for (layout, rows) in layouts.iter().zip(&rows) {
         for &row in rows {
-            made[row] = layout.empty.clone();
-            made[row].positive_buckets.reserve_exact(layout.positive);
-            made[row].negative_buckets.reserve_exact(layout.negative);
+            histograms[row] = layout.template.clone();
+            histograms[row].positive_buckets.reserve_exact(layout.positive);
+            histograms[row].negative_buckets.reserve_exact(layout.negative);
         }
         for bucket in 0..layout.positive + layout.negative {
-            plane.clear();
-            decode_values(part(reader)?, rows.len(), &mut plane)?;
-            for (&row, &value) in rows.iter().zip(&plane) {
-                let histogram = &mut made[row];
+            bucket_counts.clear();
+            decode_values(read_part(reader)?, rows.len(), &mut bucket_counts)?;
+            for (&row, &value) in rows.iter().zip(&bucket_counts) {
+                let histogram = &mut histograms[row];
                 if bucket < layout.positive {
                     histogram.positive_buckets.push(value);
                 } else {
@@ -325,15 +344,16 @@ fn decode_columns(
             }
         }
     }
-    for (row, mut histogram) in made.into_iter().enumerate() {
-        histogram.reset_hint = reset_hint(hints[row])?;
+
+    for (row, mut histogram) in histograms.into_iter().enumerate() {
+        histogram.reset_hint = decode_reset_hint(hints[row])?;
         (histogram.zero_count, histogram.count, histogram.sum) = (zero_counts[row], counts[row], sums[row]);
         out.push(Arc::new(histogram));
     }
     Ok(())
 }
 
-fn part<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], ChunkError> {
-    let len = reader.varlen(reader.remaining(), "length of a part")?;
-    reader.take(len)
+fn read_part<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], ChunkError> {
+    let len = reader.read_len(reader.remaining(), "length of a part")?;
+    reader.read_bytes(len)
 }

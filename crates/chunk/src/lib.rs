@@ -1,21 +1,21 @@
-//! Columns of samples ⇄ compressed bytes, exact for every bit pattern.
+//! Compression of sample columns, lossless for every bit pattern.
 //!
-//! A *column* is the data of one series (or the stamps that many series share) in one page: floats, stamps
-//! (any `i64`), or native histograms. [`Encoder`] makes columns out of slices, the `decode_*` functions
-//! append to vectors that the caller reuses. A column's bytes describe themselves except for the number of
-//! rows and their own length, which the page around them knows.
+//! A *column* is the data of one series (or the timestamps that many series share) in one page:
+//! floats, timestamps (any `i64`) or native histograms. [`Encoder`] encodes slices into columns,
+//! and the `decode_*` functions append to vectors that the caller reuses. A column is
+//! self-describing except for its row count and byte length, which the enclosing page stores.
 //!
-//! | file | story |
+//! | file | contents |
 //! |---|---|
 //! | `bits.rs` | 32 integers of equal width ⇄ bits |
-//! | `pack.rs` | integers ⇄ differences ⇄ mini-blocks with patches |
+//! | `pack.rs` | integers ⇄ deltas ⇄ mini-blocks with patches |
 //! | `decimal.rs` | floats that are decimals ⇄ integers |
 //! | `float.rs` | columns of floats: constant, decimal, near decimal, ordered bits, raw, and exceptions |
 //! | `histogram.rs` | columns of native histograms |
 //!
-//! No label, index, file or clock is known here. The bytes are drawn in `crates/storage/FORMAT.md`; the choice
-//! of codings follows the measurements behind it (exact decimals, differences, blocks of 32 with patches, as in
-//! PFOR and VictoriaMetrics' decimal detection).
+//! This crate has no notion of labels, indexes, files or clocks. The byte layout is specified in
+//! `crates/storage/FORMAT.md`. The encodings were chosen by measurement: exact decimals, deltas,
+//! and blocks of 32 with patches, as in PFOR and VictoriaMetrics' decimal detection.
 #![warn(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
 
 mod bits;
@@ -26,7 +26,7 @@ mod histogram;
 mod pack;
 
 pub use float::Tag;
-pub use histogram::{is_same_layout, put_layout, read_layout_of};
+pub use histogram::{decode_layout, encode_layout, is_same_layout};
 
 use std::borrow::Borrow;
 use std::ops::Range;
@@ -34,74 +34,78 @@ use std::sync::Arc;
 
 use model::Histogram;
 
-/// The most rows that a column may have; decoding more is refused before anything is allocated.
+/// The maximum number of rows in a column. Decoding rejects a larger count before allocating
+/// anything.
 pub const MAX_ROWS: usize = 1 << 16;
 
-/// Why bytes are not a column.
+/// The reason why a column cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
-    /// The bytes end before the column does.
+    /// The bytes end in the middle of the column, at the given offset.
     #[error("column is truncated at byte {0}")]
     Truncated(usize),
-    /// The bytes do not end where the column does.
+    /// The given number of bytes remain after the end of the column.
     #[error("column has {0} trailing bytes")]
     Trailing(usize),
-    /// The first byte names a coding that this version does not know.
+    /// The first byte specifies an encoding that this version does not support.
     #[error("unknown column encoding {0}")]
     UnknownTag(u8),
-    /// A field holds what no encoder writes.
+    /// The named field has a value that no encoder writes.
     #[error("column has an invalid {0}")]
     Invalid(&'static str),
-    /// More rows than [`MAX_ROWS`].
+    /// The column has more rows than [`MAX_ROWS`].
     #[error("column of {0} rows is larger than the limit of {MAX_ROWS}")]
     TooManyRows(usize),
 }
 
-/// Makes columns; keeps its scratch memory between calls.
+/// Encodes columns, and reuses its scratch buffers between calls.
 #[derive(Debug, Default)]
 pub struct Encoder {
     packer: pack::Packer,
     ints: Vec<i64>,
     distances: Vec<i64>,
-    misses: Vec<u32>,
+    exception_rows: Vec<u32>,
     exceptions: Vec<float::Exception>,
     exception_bytes: Vec<u8>,
-    plane: Vec<f64>,
-    spare: Vec<u8>,
-    part: Vec<u8>,
+    field_values: Vec<f64>,
+    candidate_bytes: Vec<u8>,
+    part_bytes: Vec<u8>,
 }
 
 impl Encoder {
-    /// An encoder without scratch memory yet.
+    /// Creates an encoder with empty scratch buffers.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Appends the column of `values` to `out` and says which coding it chose. No values, no bytes.
-    pub fn values(&mut self, values: &[f64], out: &mut Vec<u8>) -> Tag {
+    /// Appends the encoded column of `values` to `out` and returns the chosen encoding. An empty
+    /// column takes no bytes.
+    pub fn encode_values(&mut self, values: &[f64], out: &mut Vec<u8>) -> Tag {
         float::encode(self, values, out)
     }
 
-    /// Appends the column of `stamps` to `out`: any integers, in any order; regular distances cost nothing.
-    /// No stamps, no bytes.
-    pub fn stamps(&mut self, stamps: &[i64], out: &mut Vec<u8>) {
+    /// Appends an encoded column of timestamps to `out`. They may be any integers in any order;
+    /// regular intervals take no space per row. An empty column takes no bytes.
+    pub fn encode_timestamps(&mut self, stamps: &[i64], out: &mut Vec<u8>) {
         if !stamps.is_empty() {
             self.packer.encode(stamps, Tag::Integers as u8, 0, &[], out);
         }
     }
 
-    /// Appends the column of `histograms` to `out`. No histograms, no bytes.
-    pub fn histograms<H: Borrow<Histogram>>(&mut self, histograms: &[H], out: &mut Vec<u8>) {
+    /// Appends the encoded column of `histograms` to `out`. An empty column takes no bytes.
+    pub fn encode_histograms<H: Borrow<Histogram>>(&mut self, histograms: &[H], out: &mut Vec<u8>) {
         histogram::encode(self, histograms, out);
     }
 }
 
-/// Appends the `count` floats of the column `bytes` to `out`. After an error `out` may hold a part of them.
+/// Decodes a column of `count` floats and appends them to `out`. After an error, `out` may hold
+/// some of them.
 pub fn decode_values(bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), ChunkError> {
     decode_rows(bytes, count, 0..count, out)
 }
 
-/// The same for those of `rows` that there are. Damage in what they do not depend on may go unnoticed.
+/// Like [`decode_values`], but only for `rows`, clamped to `count`. Corruption in data that these
+/// rows do not depend on may go undetected.
 pub fn decode_rows(
     bytes: &[u8],
     count: usize,
@@ -112,7 +116,8 @@ pub fn decode_rows(
     decode_runs(bytes, count, std::slice::from_ref(&(rows.start.min(end)..end)), out)
 }
 
-/// The same for several runs of rows, which ascend, do not overlap and end within `count`.
+/// Like [`decode_rows`], for several row ranges. They must be ascending, must not overlap and must
+/// end within `count`.
 pub fn decode_runs(
     bytes: &[u8],
     count: usize,
@@ -122,27 +127,31 @@ pub fn decode_runs(
     float::decode(bytes, check_count(count)?, runs, out)
 }
 
-/// Appends the `count` integers of the column `bytes` to `out`. After an error `out` may hold a part of them.
-pub fn decode_stamps(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), ChunkError> {
+/// Decodes a column of `count` integers and appends them to `out`. After an error, `out` may hold
+/// some of them.
+pub fn decode_timestamps(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), ChunkError> {
     if check_count(count)? == 0 {
         return bytes::expect_empty(bytes);
     }
+
     let mut reader = bytes::Reader::new(bytes);
-    let head = pack::Head::read(&mut reader)?;
-    if head.tag != Tag::Integers as u8 {
-        return Err(ChunkError::UnknownTag(head.tag));
+    let header = pack::Header::read(&mut reader)?;
+    if header.tag != Tag::Integers as u8 {
+        return Err(ChunkError::UnknownTag(header.tag));
     }
-    if head.has_exceptions || head.exponent != 0 {
+    if header.has_exceptions || header.exponent != 0 {
         return Err(ChunkError::Invalid("flag of a stamp column"));
     }
+
     out.reserve(count);
-    pack::decode(&head, &mut reader, (count, std::slice::from_ref(&(0..count))), |block| {
+    pack::decode(&header, &mut reader, (count, std::slice::from_ref(&(0..count))), |block| {
         out.extend_from_slice(block)
     })?;
-    reader.finish()
+    reader.expect_end()
 }
 
-/// Appends the `count` histograms of the column `bytes` to `out`. After an error `out` may hold a part of them.
+/// Decodes a column of `count` histograms and appends them to `out`. After an error, `out` may hold
+/// some of them.
 pub fn decode_histograms(
     bytes: &[u8],
     count: usize,

@@ -1,5 +1,5 @@
-//! Integers ⇄ a packed column: differences of the kind that costs least, divided by their greatest common
-//! divisor, in mini-blocks of 32 with patches for outliers.
+//! Packed integer columns: the cheapest kind of deltas, divided by their greatest common divisor,
+//! in mini-blocks of 32 with patches for outliers.
 //!
 //! ```text
 //! tag:4 | differences:2 | has divisor:1 | has exceptions:1     the first byte, tag in the low bits
@@ -10,7 +10,7 @@
 //! mini-blocks that are not zero: width byte | packed
 //!                            or: 0x80 | width | patch byte | packed | positions | patches packed
 //! ```
-//! All arithmetic wraps, so any `i64` is coded exactly.
+//! All arithmetic wraps, so any `i64` is encoded exactly.
 #![allow(
     clippy::cast_possible_truncation,
     reason = "numbers of bits, and of values in a mini-block, are below 2^8"
@@ -19,48 +19,51 @@
 use std::ops::Range;
 
 use crate::ChunkError;
-use crate::bits::{self, BLOCK, Block};
+use crate::bits::{self, BLOCK_LEN, Block};
 use crate::bytes::{Reader, push_varint, push_zigzag, unzigzag, zigzag};
 
-/// What the packed integers are, relative to the column's values divided by the divisor.
+/// How the packed residuals are derived from the column's values, after division by the divisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-enum Differences {
-    /// To the smallest value, which is the base.
-    ToMinimum = 0,
-    /// To the previous value, zigzag. The base is the first value, here and below.
-    Steps = 1,
-    /// To the previous value, less the smallest such step, which is the parameter.
-    StepsAboveMinimum = 2,
-    /// Step less the step before, zigzag. The parameter is the first step.
-    StepsOfSteps = 3,
+enum DeltaKind {
+    /// The difference to the smallest value, which is the base.
+    FromMinimum = 0,
+    /// The zigzag-encoded difference to the previous value. For this and the following kinds, the
+    /// base is the first value.
+    Delta = 1,
+    /// The difference to the previous value, minus the smallest such difference, which is the
+    /// parameter.
+    DeltaAboveMinimum = 2,
+    /// The zigzag-encoded difference of consecutive deltas. The parameter is the first delta.
+    DeltaOfDelta = 3,
 }
 
-const KINDS: [Differences; 4] =
-    [Differences::ToMinimum, Differences::Steps, Differences::StepsAboveMinimum, Differences::StepsOfSteps];
+const DELTA_KINDS: [DeltaKind; 4] =
+    [DeltaKind::FromMinimum, DeltaKind::Delta, DeltaKind::DeltaAboveMinimum, DeltaKind::DeltaOfDelta];
 
-impl Differences {
-    /// How many values are given by base and parameter alone.
-    fn given(self) -> usize {
+impl DeltaKind {
+    /// Returns the number of leading values that follow from base and parameter alone.
+    fn implicit_values(self) -> usize {
         match self {
-            Self::ToMinimum => 0,
-            Self::Steps | Self::StepsAboveMinimum => 1,
-            Self::StepsOfSteps => 2,
+            Self::FromMinimum => 0,
+            Self::Delta | Self::DeltaAboveMinimum => 1,
+            Self::DeltaOfDelta => 2,
         }
     }
 }
 
-/// Widths that patches may have, by their 5-bit code.
+/// The possible patch widths in bits, indexed by their 5-bit code.
 const PATCH_WIDTHS: [u8; 32] = [
     1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 28, 32, 36, 40,
     45, 50, 57, 64,
 ];
-/// The most patches in a mini-block.
+/// The maximum number of patches in a mini-block.
 const MAX_PATCHES: u32 = 16;
-/// From this many patches on, their positions are a 32-bit mask instead of 5 bits each.
-const MASK_FROM: u32 = 7;
+/// With at least this many patches, their positions are stored as a 32-bit mask instead of 5 bits
+/// each.
+const MIN_PATCHES_FOR_MASK: u32 = 7;
 
-/// Code of the smallest patch width that holds `width` bits.
+/// For each bit width, the code of the smallest patch width that holds it.
 const PATCH_CODE: [u8; 65] = {
     let mut table = [0u8; 65];
     let mut width = 1;
@@ -75,7 +78,8 @@ const PATCH_CODE: [u8; 65] = {
     table
 };
 
-/// How one mini-block is coded. All zero: nothing but its bit in the bitmap.
+/// The encoding parameters of one mini-block. A block of zeros takes no bytes, only its bit in the
+/// bitmap.
 #[derive(Clone, Copy, Debug, Default)]
 struct Plan {
     bytes: u16,
@@ -85,23 +89,25 @@ struct Plan {
 }
 
 fn positions_len(patches: u32) -> usize {
-    if patches >= MASK_FROM { 4 } else { (patches as usize * 5).div_ceil(8) }
+    if patches >= MIN_PATCHES_FOR_MASK { 4 } else { (patches as usize * 5).div_ceil(8) }
 }
 
-/// The cheapest way to code `values` (at most 32).
-fn plan(values: &[u64]) -> Plan {
+/// Returns the smallest encoding of a mini-block of at most 32 `values`.
+fn plan_block(values: &[u64]) -> Plan {
     if values.iter().fold(0, |bits, v| bits | *v) == 0 {
         return Plan::default();
     }
+
     let mut counts = [0u8; 65];
-    // Bit l - 1: some value is l bits long.
+    // Bit `l - 1` is set if some value has a bit length of `l`.
     let mut lengths = 0u64;
     for &value in values {
         let top = 63 - (value | 1).leading_zeros();
-        let some = u64::from(value != 0);
-        counts[top as usize + some as usize] += 1;
-        lengths |= some << top;
+        let is_nonzero = u64::from(value != 0);
+        counts[top as usize + is_nonzero as usize] += 1;
+        lengths |= is_nonzero << top;
     }
+
     let longest = 64 - lengths.leading_zeros();
     let bytes_at = |width: u32| bits::packed_len(values.len(), width) + 1;
     let mut best = Plan { bytes: bytes_at(longest) as u16, width: longest as u8, patches: 0, patch_code: 0 };
@@ -111,7 +117,8 @@ fn plan(values: &[u64]) -> Plan {
         if patches > MAX_PATCHES {
             break;
         }
-        // The next shorter length that occurs, or 0.
+
+        // Try the next shorter bit length that occurs, or 0.
         let shorter = lengths & ((1u64 << (width - 1)) - 1);
         width = 64 - shorter.leading_zeros();
         let patch_code = PATCH_CODE[(longest - width) as usize];
@@ -132,33 +139,36 @@ fn write_block(values: &[u64], plan: Plan, scratch: &mut Block, out: &mut Vec<u8
         bits::pack(values, width, out);
         return;
     }
+
     out.push(0x80 | plan.width | ((plan.patches - 1) >> 3) << 6);
     out.push(plan.patch_code | ((plan.patches - 1) & 7) << 5);
-    let low = (1u64 << width) - 1;
+    let low_mask = (1u64 << width) - 1;
     let mut mask = 0u32;
     for (i, &value) in values.iter().enumerate() {
-        scratch[i] = value & low;
-        mask |= u32::from(value > low) << i;
+        scratch[i] = value & low_mask;
+        mask |= u32::from(value > low_mask) << i;
     }
     if width > 0 {
         bits::pack(&scratch[..values.len()], width, out);
     }
-    if patches >= MASK_FROM {
+
+    if patches >= MIN_PATCHES_FOR_MASK {
         out.extend_from_slice(&mask.to_le_bytes());
     } else {
-        for (position, i) in scratch.iter_mut().zip(ones(mask)) {
+        for (position, i) in scratch.iter_mut().zip(set_bit_positions(mask)) {
             *position = u64::from(i);
         }
         bits::pack(&scratch[..patches as usize], 5, out);
     }
-    for (high, i) in scratch.iter_mut().zip(ones(mask)) {
+
+    for (high, i) in scratch.iter_mut().zip(set_bit_positions(mask)) {
         *high = values[i as usize] >> width;
     }
     bits::pack(&scratch[..patches as usize], u32::from(PATCH_WIDTHS[usize::from(plan.patch_code)]), out);
 }
 
-/// Positions of the bits that are set, ascending.
-fn ones(mut mask: u32) -> impl Iterator<Item = u32> {
+/// Iterates over the positions of the set bits in ascending order.
+fn set_bit_positions(mut mask: u32) -> impl Iterator<Item = u32> {
     std::iter::from_fn(move || {
         let position = (mask != 0).then(|| mask.trailing_zeros());
         mask &= mask.wrapping_sub(1);
@@ -166,7 +176,8 @@ fn ones(mut mask: u32) -> impl Iterator<Item = u32> {
     })
 }
 
-/// The coding of one kind of differences of a column: the residuals and their plans.
+/// The encoding of a column with one kind of deltas: the residuals and the plans of their
+/// mini-blocks.
 #[derive(Debug, Default)]
 struct Candidate {
     residuals: Vec<u64>,
@@ -175,19 +186,19 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// About how many bits the residuals take: eights of equal length.
-    fn bits(&self) -> u32 {
+    /// Estimates the size of the residuals in bits, assuming one width for each group of eight.
+    fn estimate_bits(&self) -> u32 {
         let length = |eight: &[u64]| 64 - eight.iter().fold(0, |bits, r| bits | *r).leading_zeros();
         let (eights, rest) = self.residuals.as_chunks::<8>();
         eights.iter().map(|eight| 8 * length(eight)).sum::<u32>() + length(rest) * rest.len() as u32
     }
 
-    /// Plans every mini-block and gives the size in bytes of all, with the bitmap.
-    fn size(&mut self) -> usize {
+    /// Plans every mini-block and returns their total size in bytes, including the bitmap.
+    fn plan_blocks(&mut self) -> usize {
         self.plans.clear();
         let mut bytes = 0;
-        for block in self.residuals.chunks(BLOCK) {
-            let plan = plan(block);
+        for block in self.residuals.chunks(BLOCK_LEN) {
+            let plan = plan_block(block);
             bytes += usize::from(plan.bytes);
             self.plans.push(plan);
         }
@@ -199,7 +210,7 @@ fn bitmap_len(blocks: usize) -> usize {
     if blocks < 2 { 0 } else { blocks.div_ceil(8) }
 }
 
-/// Packs columns of integers; keeps its scratch memory.
+/// Packs integer columns, and reuses its scratch buffers between calls.
 #[derive(Debug, Default)]
 pub(crate) struct Packer {
     scaled: Vec<i64>,
@@ -207,7 +218,8 @@ pub(crate) struct Packer {
 }
 
 impl Packer {
-    /// Appends the packed column of `values` (not empty) with the given tag, exponent and exception bytes.
+    /// Appends the packed column of the non-empty `values` to `out`, with `tag`, `exponent` and the
+    /// encoded `exceptions`.
     pub(crate) fn encode(
         &mut self,
         values: &[i64],
@@ -216,31 +228,34 @@ impl Packer {
         exceptions: &[u8],
         out: &mut Vec<u8>,
     ) {
-        debug_assert!(tag < 16 && exponent < 16, "they have four bits each");
-        let (first, min, divisor) = self.scale(values);
-        self.differences();
-        // Only the two that promise most are planned in full.
-        let mut promises = [(u32::MAX, 0); 4];
-        for (at, candidate) in self.candidates.iter().enumerate() {
-            if values.len() >= KINDS[at].given() {
-                promises[at] = (candidate.bits(), at);
+        debug_assert!(tag < 16 && exponent < 16, "tag and exponent have four bits each");
+        let (first, min, divisor) = self.normalize_values(values);
+        self.compute_residuals();
+
+        // Only the two candidates with the smallest estimates are planned in full.
+        let mut estimates = [(u32::MAX, 0); 4];
+        for (index, candidate) in self.candidates.iter().enumerate() {
+            if values.len() >= DELTA_KINDS[index].implicit_values() {
+                estimates[index] = (candidate.estimate_bits(), index);
             }
         }
-        promises.sort_unstable();
+        estimates.sort_unstable();
+
         let mut best = (0, usize::MAX);
-        for (promise, at) in promises.into_iter().take(2) {
-            if promise == u32::MAX {
+        for (estimate, index) in estimates.into_iter().take(2) {
+            if estimate == u32::MAX {
                 continue;
             }
-            let candidate = &mut self.candidates[at];
-            let size = candidate.size() + usize::from(at >= 2);
+            let candidate = &mut self.candidates[index];
+            let size = candidate.plan_blocks() + usize::from(index >= 2);
             if size < best.1 {
-                best = (at, size);
+                best = (index, size);
             }
         }
-        let kind = KINDS[best.0];
+
+        let kind = DELTA_KINDS[best.0];
         let chosen = &self.candidates[best.0];
-        let base = zigzag(if kind == Differences::ToMinimum { min } else { first });
+        let base = zigzag(if kind == DeltaKind::FromMinimum { min } else { first });
         let base_len = (64 - base.leading_zeros()).div_ceil(8) as u8;
 
         let flags = u8::from(divisor > 1) << 6 | u8::from(!exceptions.is_empty()) << 7;
@@ -250,7 +265,7 @@ impl Packer {
         if divisor > 1 {
             push_varint(out, divisor);
         }
-        if matches!(kind, Differences::StepsAboveMinimum | Differences::StepsOfSteps) {
+        if matches!(kind, DeltaKind::DeltaAboveMinimum | DeltaKind::DeltaOfDelta) {
             push_zigzag(out, chosen.parameter);
         }
         out.extend_from_slice(exceptions);
@@ -262,8 +277,9 @@ impl Packer {
                 out[bitmap + i / 8] |= u8::from(plan.bytes > 0) << (i % 8);
             }
         }
-        let mut scratch = [0; BLOCK];
-        for (block, plan) in chosen.residuals.chunks(BLOCK).zip(&chosen.plans) {
+
+        let mut scratch = [0; BLOCK_LEN];
+        for (block, plan) in chosen.residuals.chunks(BLOCK_LEN).zip(&chosen.plans) {
             if plan.bytes > 0 {
                 write_block(block, *plan, &mut scratch, out);
             } else if chosen.plans.len() == 1 {
@@ -272,27 +288,31 @@ impl Packer {
         }
     }
 
-    /// Fills `scaled` with (value − minimum) / divisor and gives (first value, minimum, divisor).
-    fn scale(&mut self, values: &[i64]) -> (i64, i64, u64) {
+    /// Fills `scaled` with (value − minimum) / divisor, and returns (first value, minimum,
+    /// divisor).
+    fn normalize_values(&mut self, values: &[i64]) -> (i64, i64, u64) {
         let first = values[0];
         let (mut min, mut max) = (first, first);
         for &value in values {
             min = min.min(value);
             max = max.max(value);
         }
+
         self.scaled.clear();
         self.scaled.extend(values.iter().map(|v| v.wrapping_sub(min)));
-        // Wider ranges could wrap in steps of steps, which is exact only without a divisor.
+        // With a wider range, deltas of deltas could wrap, which is exact only without a divisor.
         let narrow = max.wrapping_sub(min).cast_unsigned() < 1 << 61;
-        let any = self.scaled.iter().fold(0, |bits, v| bits | *v);
-        if !narrow || any == 0 {
+        let all_bits = self.scaled.iter().fold(0, |bits, v| bits | *v);
+        if !narrow || all_bits == 0 {
             return (first, min, 1);
         }
-        let shift = any.trailing_zeros();
+
+        let shift = all_bits.trailing_zeros();
         let odd = self.odd_divisor(shift);
         if shift == 0 && odd == 1 {
             return (first, min, 1);
         }
+
         // Exact division by an odd number is multiplication with its inverse modulo 2^64 (Newton's iteration).
         let mut inverse = odd;
         for _ in 0..5 {
@@ -304,7 +324,8 @@ impl Packer {
         (first, min, odd << shift)
     }
 
-    /// The greatest odd number that divides every scaled value shifted right by `shift`.
+    /// Returns the greatest odd number that divides every scaled value after a right shift by
+    /// `shift`.
     fn odd_divisor(&self, shift: u32) -> u64 {
         let mut divisor = 0u64;
         for &value in &self.scaled {
@@ -320,32 +341,36 @@ impl Packer {
         divisor.max(1)
     }
 
-    /// Fills the candidates from `scaled`.
-    fn differences(&mut self) {
+    /// Computes the residuals of all candidates from `scaled`.
+    fn compute_residuals(&mut self) {
         let scaled = &self.scaled[..];
-        let [to_minimum, steps, above, of_steps] = &mut self.candidates;
-        for candidate in [&mut *to_minimum, &mut *steps, &mut *above, &mut *of_steps] {
+        let [from_minimum, deltas, above_minimum, delta_of_deltas] = &mut self.candidates;
+        for candidate in [&mut *from_minimum, &mut *deltas, &mut *above_minimum, &mut *delta_of_deltas] {
             candidate.residuals.clear();
             candidate.parameter = 0;
         }
-        to_minimum.residuals.extend(scaled.iter().map(|v| v.cast_unsigned()));
-        let step = |pair: &[i64]| pair[1].wrapping_sub(pair[0]);
-        steps.residuals.extend(scaled.windows(2).map(|pair| zigzag(step(pair))));
-        let smallest = scaled.windows(2).map(step).min().unwrap_or(0);
-        above.parameter = smallest;
-        above
+
+        from_minimum.residuals.extend(scaled.iter().map(|v| v.cast_unsigned()));
+        let delta = |pair: &[i64]| pair[1].wrapping_sub(pair[0]);
+        deltas.residuals.extend(scaled.windows(2).map(|pair| zigzag(delta(pair))));
+
+        let smallest = scaled.windows(2).map(delta).min().unwrap_or(0);
+        above_minimum.parameter = smallest;
+        above_minimum
             .residuals
-            .extend(scaled.windows(2).map(|pair| step(pair).wrapping_sub(smallest).cast_unsigned()));
+            .extend(scaled.windows(2).map(|pair| delta(pair).wrapping_sub(smallest).cast_unsigned()));
+
         if let [first, second, ..] = scaled {
-            of_steps.parameter = second.wrapping_sub(*first);
-            of_steps.residuals.extend(
-                scaled.windows(3).map(|three| zigzag(step(&three[1..]).wrapping_sub(step(&three[..2])))),
+            delta_of_deltas.parameter = second.wrapping_sub(*first);
+            delta_of_deltas.residuals.extend(
+                scaled.windows(3).map(|three| zigzag(delta(&three[1..]).wrapping_sub(delta(&three[..2])))),
             );
         }
     }
 }
 
-/// Greatest common divisor of an odd number and `b` (odd, or 0 for "none yet").
+/// Returns the greatest common divisor of the odd `a` and of `b`, which is odd, or 0 if there is no
+/// divisor yet.
 fn odd_gcd(mut a: u64, mut b: u64) -> u64 {
     while b != 0 {
         (a, b) = (b, a % b);
@@ -356,64 +381,67 @@ fn odd_gcd(mut a: u64, mut b: u64) -> u64 {
 
 /// The fields before a packed column's exceptions and mini-blocks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Head {
+pub(crate) struct Header {
     pub(crate) tag: u8,
     pub(crate) exponent: u8,
     pub(crate) has_exceptions: bool,
-    kind: Differences,
+    kind: DeltaKind,
     base: i64,
     divisor: i64,
     parameter: i64,
 }
 
-impl Head {
+impl Header {
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, ChunkError> {
-        let first = reader.u8()?;
-        let second = reader.u8()?;
-        let kind = KINDS[usize::from(first >> 4 & 3)];
+        let first = reader.read_u8()?;
+        let second = reader.read_u8()?;
+        let kind = DELTA_KINDS[usize::from(first >> 4 & 3)];
         let base_len = usize::from(second >> 4);
         if base_len > 8 {
             return Err(ChunkError::Invalid("base"));
         }
-        let base = unzigzag(reader.uint_le(base_len)?);
-        let divisor = if first & 0x40 != 0 { reader.varint()?.cast_signed() } else { 1 };
+
+        let base = unzigzag(reader.read_uint_le(base_len)?);
+        let divisor = if first & 0x40 != 0 { reader.read_varint()?.cast_signed() } else { 1 };
         let parameter = match kind {
-            Differences::ToMinimum | Differences::Steps => 0,
-            Differences::StepsAboveMinimum | Differences::StepsOfSteps => reader.zigzag()?,
+            DeltaKind::FromMinimum | DeltaKind::Delta => 0,
+            DeltaKind::DeltaAboveMinimum | DeltaKind::DeltaOfDelta => reader.read_zigzag()?,
         };
+
         let has_exceptions = first & 0x80 != 0;
         Ok(Self { tag: first & 15, exponent: second & 15, has_exceptions, kind, base, divisor, parameter })
     }
 }
 
-/// A mini-block that is not left out, in its parts.
-struct Packed<'a> {
+/// The sections of a stored mini-block.
+struct PackedBlock<'a> {
     width: u32,
     bits: &'a [u8],
     patches: usize,
     positions: &'a [u8],
     patch_width: u32,
-    highs: &'a [u8],
+    patch_bits: &'a [u8],
 }
 
-impl<'a> Packed<'a> {
-    /// Passes over one of `count` integers.
+impl<'a> PackedBlock<'a> {
+    /// Reads the sections of a mini-block of `count` integers without unpacking them.
     #[inline]
     fn read(reader: &mut Reader<'a>, count: usize) -> Result<Self, ChunkError> {
-        let head = reader.u8()?;
-        let (width, patches, patch_width) = match head {
-            0..=64 => (u32::from(head), 0, 0),
+        let header = reader.read_u8()?;
+        let (width, patches, patch_width) = match header {
+            0..=64 => (u32::from(header), 0, 0),
             65..0x80 => return Err(ChunkError::Invalid("width")),
             _ => {
-                let second = reader.u8()?;
-                let patches = usize::from((head >> 6 & 1) << 3 | second >> 5) + 1;
-                (u32::from(head & 0x3f), patches, u32::from(PATCH_WIDTHS[usize::from(second & 31)]))
+                let second = reader.read_u8()?;
+                let patches = usize::from((header >> 6 & 1) << 3 | second >> 5) + 1;
+                (u32::from(header & 0x3f), patches, u32::from(PATCH_WIDTHS[usize::from(second & 31)]))
             }
         };
-        let bits = reader.take(bits::packed_len(count, width))?;
-        let positions = reader.take(positions_len(patches as u32))?;
-        let highs = reader.take(bits::packed_len(patches, patch_width))?;
-        Ok(Self { width, bits, patches, positions, patch_width, highs })
+
+        let bits = reader.read_bytes(bits::packed_len(count, width))?;
+        let positions = reader.read_bytes(positions_len(patches as u32))?;
+        let patch_bits = reader.read_bytes(bits::packed_len(patches, patch_width))?;
+        Ok(Self { width, bits, patches, positions, patch_width, patch_bits })
     }
 
     fn unpack(&self, count: usize, out: &mut Block) -> Result<(), ChunkError> {
@@ -424,14 +452,15 @@ impl<'a> Packed<'a> {
         if self.patches == 0 {
             return Ok(());
         }
-        let mut highs = [0u64; BLOCK];
-        bits::unpack(self.highs, self.patches, self.patch_width, &mut highs);
+
+        let mut highs = [0u64; BLOCK_LEN];
+        bits::unpack(self.patch_bits, self.patches, self.patch_width, &mut highs);
         let positions = self.positions.iter().rfold(0u32, |word, byte| word << 8 | u32::from(*byte));
-        let patch = |(position, high): (u32, &u64)| out[position as usize % BLOCK] |= high << self.width;
-        if (self.patches as u32) < MASK_FROM {
-            (0..self.patches).map(|at| positions >> (5 * at)).zip(&highs).for_each(patch);
+        let patch = |(position, high): (u32, &u64)| out[position as usize % BLOCK_LEN] |= high << self.width;
+        if (self.patches as u32) < MIN_PATCHES_FOR_MASK {
+            (0..self.patches).map(|index| positions >> (5 * index)).zip(&highs).for_each(patch);
         } else if positions.count_ones() as usize == self.patches {
-            ones(positions).zip(&highs).for_each(patch);
+            set_bit_positions(positions).zip(&highs).for_each(patch);
         } else {
             return Err(ChunkError::Invalid("patch mask"));
         }
@@ -439,46 +468,53 @@ impl<'a> Packed<'a> {
     }
 }
 
-/// Reads the rest of a packed column of `count` (at least 1) integers and gives those of the ascending `runs` to `sink`, at most
-/// 32 at a time. Of other mini-blocks no more is decoded than these depend on. The reader stops after the last run, which
-/// may be an empty one at `count`.
+/// Decodes a packed column of `count` (at least 1) integers after its header, and passes those in
+/// the ascending `runs` to `sink`, at most 32 at a time.
+///
+/// Other mini-blocks are decoded only as far as the runs depend on them. The reader stops after the
+/// last run, which may be an empty one at `count`.
 #[inline]
 pub(crate) fn decode(
-    head: &Head,
+    header: &Header,
     reader: &mut Reader<'_>,
     (count, mut runs): (usize, &[Range<usize>]),
     mut sink: impl FnMut(&[i64]),
 ) -> Result<(), ChunkError> {
-    let given = head.kind.given();
-    let packed = count.checked_sub(given).ok_or(ChunkError::Invalid("number of rows"))?;
-    let blocks = packed.div_ceil(BLOCK);
-    let bitmap = reader.take(bitmap_len(blocks))?;
+    let implicit = header.kind.implicit_values();
+    let packed = count.checked_sub(implicit).ok_or(ChunkError::Invalid("number of rows"))?;
+    let blocks = packed.div_ceil(BLOCK_LEN);
+    let bitmap = reader.read_bytes(bitmap_len(blocks))?;
+
     let mut sink = |runs: &[Range<usize>], first: usize, ints: &[i64]| {
         for run in runs.iter().take_while(|run| run.start < first + ints.len()) {
             sink(&ints[run.start.saturating_sub(first)..(run.end - first).min(ints.len())]);
         }
     };
-    let (mut value, mut step) = (head.base, head.parameter.wrapping_mul(head.divisor));
-    sink(runs, 0, &[value, value.wrapping_add(step)][..given]);
-    if head.kind == Differences::StepsOfSteps {
+
+    let (mut value, mut step) = (header.base, header.parameter.wrapping_mul(header.divisor));
+    sink(runs, 0, &[value, value.wrapping_add(step)][..implicit]);
+    if header.kind == DeltaKind::DeltaOfDelta {
         value = value.wrapping_add(step);
     }
-    let divisor = head.divisor;
-    let (mut words, mut ints) = ([0u64; BLOCK], [0i64; BLOCK]);
+
+    let divisor = header.divisor;
+    let (mut words, mut ints) = ([0u64; BLOCK_LEN], [0i64; BLOCK_LEN]);
     for block in 0..blocks {
-        let (first, len) = (given + block * BLOCK, (packed - block * BLOCK).min(BLOCK));
+        let (first, len) = (implicit + block * BLOCK_LEN, (packed - block * BLOCK_LEN).min(BLOCK_LEN));
         runs = &runs[runs.iter().take_while(|run| run.end <= first).count()..];
         let Some(run) = runs.first() else { break };
-        let zero = blocks >= 2 && bitmap[block / 8] >> (block % 8) & 1 == 0;
-        let packed = if zero { None } else { Some(Packed::read(reader, len)?) };
+
+        let is_zero = blocks >= 2 && bitmap[block / 8] >> (block % 8) & 1 == 0;
+        let packed = if is_zero { None } else { Some(PackedBlock::read(reader, len)?) };
         let is_before = first + len <= run.start;
-        if run.start == count || is_before && head.kind == Differences::ToMinimum {
+        if run.start == count || is_before && header.kind == DeltaKind::FromMinimum {
             continue;
         }
+
         let Some(packed) = packed else {
-            match head.kind {
-                Differences::ToMinimum | Differences::Steps => ints.fill(value),
-                Differences::StepsAboveMinimum | Differences::StepsOfSteps => {
+            match header.kind {
+                DeltaKind::FromMinimum | DeltaKind::Delta => ints.fill(value),
+                DeltaKind::DeltaAboveMinimum | DeltaKind::DeltaOfDelta => {
                     for (i, int) in (1..).zip(&mut ints) {
                         *int = value.wrapping_add(step.wrapping_mul(i));
                     }
@@ -488,41 +524,41 @@ pub(crate) fn decode(
             sink(runs, first, &ints[..len]);
             continue;
         };
+
         packed.unpack(len, &mut words)?;
-        let sum =
-            |of: fn(u64) -> i64| words[..len].iter().fold(0i64, |sum, word| sum.wrapping_add(of(*word)));
-        match head.kind {
-            Differences::Steps if is_before => {
-                value = value.wrapping_add(sum(unzigzag).wrapping_mul(divisor))
-            }
-            Differences::StepsAboveMinimum if is_before => {
+        let sum = |decode_word: fn(u64) -> i64| {
+            words[..len].iter().fold(0i64, |sum, word| sum.wrapping_add(decode_word(*word)))
+        };
+        match header.kind {
+            DeltaKind::Delta if is_before => value = value.wrapping_add(sum(unzigzag).wrapping_mul(divisor)),
+            DeltaKind::DeltaAboveMinimum if is_before => {
                 let above = sum(u64::cast_signed).wrapping_mul(divisor);
                 value = value.wrapping_add(step.wrapping_mul(len as i64)).wrapping_add(above);
             }
-            Differences::ToMinimum if divisor == 1 => {
+            DeltaKind::FromMinimum if divisor == 1 => {
                 for (int, word) in ints.iter_mut().zip(&words) {
                     *int = value.wrapping_add(word.cast_signed());
                 }
             }
-            Differences::ToMinimum => {
+            DeltaKind::FromMinimum => {
                 for (int, word) in ints.iter_mut().zip(&words) {
                     *int = value.wrapping_add(word.cast_signed().wrapping_mul(divisor));
                 }
             }
-            Differences::Steps => {
+            DeltaKind::Delta => {
                 for (int, word) in ints[..len].iter_mut().zip(&words) {
                     value = value.wrapping_add(unzigzag(*word).wrapping_mul(divisor));
                     *int = value;
                 }
             }
-            Differences::StepsAboveMinimum => {
+            DeltaKind::DeltaAboveMinimum => {
                 for (int, word) in ints[..len].iter_mut().zip(&words) {
                     let above = word.cast_signed().wrapping_mul(divisor);
                     value = value.wrapping_add(step.wrapping_add(above));
                     *int = value;
                 }
             }
-            Differences::StepsOfSteps => {
+            DeltaKind::DeltaOfDelta => {
                 for (int, word) in ints[..len].iter_mut().zip(&words) {
                     step = step.wrapping_add(unzigzag(*word).wrapping_mul(divisor));
                     value = value.wrapping_add(step);
@@ -540,80 +576,80 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn check(values: &[i64]) -> usize {
+    fn assert_round_trip(values: &[i64]) -> usize {
         let mut bytes = Vec::new();
         Packer::default().encode(values, 3, 0, &[], &mut bytes);
         let count = values.len();
         for rows in [0..count, count / 2..count, count - 1..count, count / 3..count / 2, 0..1] {
             let mut reader = Reader::new(&bytes);
-            let head = Head::read(&mut reader).unwrap();
+            let head = Header::read(&mut reader).unwrap();
             let mut out = Vec::new();
             decode(&head, &mut reader, (count, &[rows.clone(), count..count]), |block| {
                 out.extend_from_slice(block)
             })
             .unwrap();
-            reader.finish().unwrap();
+            reader.expect_end().unwrap();
             assert_eq!(out, values[rows]);
         }
         bytes.len()
     }
 
     #[test]
-    fn sizes_stay_small_where_they_should() {
+    fn regular_patterns_encode_compactly() {
         let ramp: Vec<i64> = (0..480).map(|i| 1_700_000_000_000 + 15_000 * i).collect();
-        assert!(check(&ramp) <= 14, "regular stamps: {}", check(&ramp));
+        assert!(assert_round_trip(&ramp) <= 14, "regular timestamps: {}", assert_round_trip(&ramp));
         let pages: Vec<i64> = (0..480).map(|i| 4096 * 77 * (i * i % 5)).collect();
-        assert!(check(&pages) <= 250, "multiples of one number: {}", check(&pages));
+        assert!(assert_round_trip(&pages) <= 250, "multiples of one number: {}", assert_round_trip(&pages));
         let mut spike = vec![5; 480];
         spike[100] = 1 << 40;
-        assert!(check(&spike) <= 32, "one outlier: {}", check(&spike));
-        assert_eq!(check(&[i64::MIN]), 11);
+        assert!(assert_round_trip(&spike) <= 32, "one outlier: {}", assert_round_trip(&spike));
+        assert_eq!(assert_round_trip(&[i64::MIN]), 11);
     }
 
     #[test]
     fn extremes_wrap_exactly() {
-        check(&[i64::MIN, i64::MAX, 0, -1, i64::MAX, i64::MIN]);
-        check(&[i64::MIN, i64::MIN + 6, i64::MAX - 1]);
-        check(&[0, 1 << 60, 0, -(1 << 60), 0]);
-        check(&[0, 6 << 58, 0, 0]);
+        assert_round_trip(&[i64::MIN, i64::MAX, 0, -1, i64::MAX, i64::MIN]);
+        assert_round_trip(&[i64::MIN, i64::MIN + 6, i64::MAX - 1]);
+        assert_round_trip(&[0, 1 << 60, 0, -(1 << 60), 0]);
+        assert_round_trip(&[0, 6 << 58, 0, 0]);
     }
 
     proptest! {
         #[test]
-        fn any_integers_come_back(
+        fn arbitrary_integers_round_trip(
             values in prop::collection::vec(any::<i64>(), 1..200),
             shift in 0u32..64,
             factor in 1i64..10_000,
         ) {
             let small: Vec<i64> = values.iter().map(|v| v >> shift).collect();
-            check(&small);
+            assert_round_trip(&small);
             let multiples: Vec<i64> = small.iter().map(|v| (v >> 16).wrapping_mul(factor)).collect();
-            check(&multiples);
+            assert_round_trip(&multiples);
             let sums: Vec<i64> = multiples.iter().scan(0i64, |sum, v| { *sum = sum.wrapping_add(*v); Some(*sum) }).collect();
-            check(&sums);
+            assert_round_trip(&sums);
             let rising = small.iter().scan(0i64, |sum, v| { *sum += 1000 + (v & 63) * factor; Some(*sum) });
             let rising: Vec<i64> = rising.collect();
-            check(&rising);
-            check(&rising.iter().scan(0i64, |sum, v| { *sum += v; Some(*sum) }).collect::<Vec<_>>());
+            assert_round_trip(&rising);
+            assert_round_trip(&rising.iter().scan(0i64, |sum, v| { *sum += v; Some(*sum) }).collect::<Vec<_>>());
         }
 
         #[test]
-        fn outliers_come_back(
+        fn outliers_round_trip(
             mut values in prop::collection::vec(0i64..9, 1..200),
             outliers in prop::collection::vec((any::<prop::sample::Index>(), any::<i64>(), 0u32..60), 0..20),
         ) {
-            for (at, value, shift) in outliers {
-                let at = at.index(values.len());
-                values[at] = value >> shift;
+            for (position, value, shift) in outliers {
+                let position = position.index(values.len());
+                values[position] = value >> shift;
             }
-            check(&values);
+            assert_round_trip(&values);
         }
 
         #[test]
-        fn garbage_is_an_error_or_rows(bytes in prop::collection::vec(any::<u8>(), 0..300), count in 1usize..500) {
+        fn garbage_decodes_to_an_error_or_the_expected_row_count(bytes in prop::collection::vec(any::<u8>(), 0..300), count in 1usize..500) {
             let mut reader = Reader::new(&bytes);
             let mut rows = 0;
-            if let Ok(head) = Head::read(&mut reader)
+            if let Ok(head) = Header::read(&mut reader)
                 && decode(&head, &mut reader, (count, std::slice::from_ref(&(0..count))), |block| rows += block.len()).is_ok()
             {
                 prop_assert_eq!(rows, count);

@@ -1,69 +1,79 @@
-//! Every column decodes to its input, bit for bit; any other bytes decode to an error or rows, and never a
-//! panic.
+//! Every column decodes to its input, bit for bit. Arbitrary bytes decode to an error or to rows,
+//! and never cause a panic.
 
 use std::sync::Arc;
 
 use chunk::{
-    ChunkError, Encoder, MAX_ROWS, Tag, decode_histograms, decode_rows, decode_runs, decode_stamps,
+    ChunkError, Encoder, MAX_ROWS, Tag, decode_histograms, decode_rows, decode_runs, decode_timestamps,
     decode_values,
 };
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
 use proptest::prelude::*;
 
-fn check(values: &[f64]) -> (Tag, usize) {
+fn assert_round_trip(values: &[f64]) -> (Tag, usize) {
     let mut bytes = Vec::new();
-    let tag = Encoder::new().values(values, &mut bytes);
+    let tag = Encoder::new().encode_values(values, &mut bytes);
     let mut out = vec![42.0];
     decode_values(&bytes, values.len(), &mut out)
         .unwrap_or_else(|e| panic!("{e}: {values:?} as {bytes:02x?}"));
     let bits = |values: &[f64]| values.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
     assert_eq!(bits(&out[1..]), bits(values));
+
     for (from, to) in (0..values.len()).step_by(11).flat_map(|from| [(from, from + 40), (from / 2, from)]) {
         out.truncate(1);
-        decode_rows(&bytes, values.len(), from..to, &mut out).expect("a part of a good column");
+        decode_rows(&bytes, values.len(), from..to, &mut out).expect("a row range of a valid column decodes");
         assert_eq!(bits(&out[1..]), bits(&values[from..to.min(values.len())]), "rows {from} to {to}");
     }
+
     for (step, width) in [(2, 1), (7, 0), (33, 33), (70, 5)] {
         let runs: Vec<_> =
             (1..=values.len()).step_by(step).map(|from| from..values.len().min(from + width)).collect();
         out.truncate(1);
-        decode_runs(&bytes, values.len(), &runs, &mut out).expect("parts of a good column");
+        decode_runs(&bytes, values.len(), &runs, &mut out).expect("row ranges of a valid column decode");
         assert!(
             runs.into_iter().flat_map(|run| bits(&values[run])).eq(bits(&out[1..])),
             "{width} rows of {step}"
         );
     }
+
     for cut in 0..bytes.len() {
-        // A shorter column of a constant is a column too.
+        // A truncated constant column is still a valid column.
         let cut = decode_values(&bytes[..cut], values.len(), &mut Vec::new());
-        assert!(tag == Tag::Constant || cut.is_err(), "a cut column decoded");
+        assert!(tag == Tag::Constant || cut.is_err(), "a truncated column decoded");
     }
     (tag, bytes.len())
 }
 
 #[test]
-fn the_coding_suits_the_values() {
+fn the_encoding_matches_the_kind_of_values() {
     let stale = model::stale_nan();
-    assert_eq!(check(&[]), (Tag::Constant, 0));
-    assert_eq!(check(&[0.0; 480]), (Tag::Constant, 1));
-    assert_eq!(check(&[1.0; 480]), (Tag::Constant, 3));
-    assert_eq!(check(&[stale; 3]), (Tag::Constant, 9));
-    assert_eq!(check(&[-0.0, 0.0]).0, Tag::OrderedBits);
+    assert_eq!(assert_round_trip(&[]), (Tag::Constant, 0));
+    assert_eq!(assert_round_trip(&[0.0; 480]), (Tag::Constant, 1));
+    assert_eq!(assert_round_trip(&[1.0; 480]), (Tag::Constant, 3));
+    assert_eq!(assert_round_trip(&[stale; 3]), (Tag::Constant, 9));
+    assert_eq!(assert_round_trip(&[-0.0, 0.0]).0, Tag::OrderedBits);
+
     let counter: Vec<f64> = (0..480).map(|i| f64::from(i * 7 + i % 3)).collect();
-    let (tag, len) = check(&counter);
+    let (tag, len) = assert_round_trip(&counter);
     assert_eq!(tag, Tag::Decimal);
     assert!(len < 480 * 3 / 8 + 30, "{len}");
-    let mut ends: Vec<f64> = (0..480).map(|i| f64::from(i) * 0.25).collect();
-    let (_, without) = check(&ends);
-    ends[479] = stale;
-    let (tag, with) = check(&ends);
+
+    let mut ramp: Vec<f64> = (0..480).map(|i| f64::from(i) * 0.25).collect();
+    let (_, size_without_marker) = assert_round_trip(&ramp);
+    ramp[479] = stale;
+    let (tag, size_with_marker) = assert_round_trip(&ramp);
     assert_eq!(tag, Tag::Decimal);
-    assert!(with <= without + 15, "a staleness marker costs little: {without} and {with}");
+    assert!(
+        size_with_marker <= size_without_marker + 15,
+        "a staleness marker costs little: {size_without_marker} and {size_with_marker}"
+    );
+
     let random: Vec<f64> = (1..480).map(|i| (f64::from(i) * 1.7).sin()).collect();
-    let (tag, len) = check(&random);
+    let (tag, len) = assert_round_trip(&random);
     assert_eq!(tag, Tag::OrderedBits);
     assert!(len < 8 * 480, "{len}");
+
     let mut sum = 0.0;
     let drifting: Vec<f64> = (0..480)
         .map(|i| {
@@ -71,27 +81,31 @@ fn the_coding_suits_the_values() {
             sum
         })
         .collect();
-    let (tag, len) = check(&drifting);
+    let (tag, len) = assert_round_trip(&drifting);
     assert_eq!(tag, Tag::NearDecimal);
     assert!(len < 2 * 480, "{len}");
-    let wild: Vec<f64> = (1..480u64)
+
+    let incompressible: Vec<f64> = (1..480u64)
         .map(|i| f64::from_bits(i.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(31) ^ i << 60))
         .collect();
-    assert_eq!(check(&wild).0, Tag::Raw);
+    assert_eq!(assert_round_trip(&incompressible).0, Tag::Raw);
 }
 
 #[test]
-fn rows_beyond_the_limit_are_refused_before_memory_is_taken() {
+fn too_many_rows_are_rejected_before_allocation() {
     assert_eq!(
         decode_values(&[0], MAX_ROWS + 1, &mut Vec::new()),
         Err(ChunkError::TooManyRows(MAX_ROWS + 1))
     );
-    assert_eq!(decode_stamps(&[8], usize::MAX, &mut Vec::new()), Err(ChunkError::TooManyRows(usize::MAX)));
+    assert_eq!(
+        decode_timestamps(&[8], usize::MAX, &mut Vec::new()),
+        Err(ChunkError::TooManyRows(usize::MAX))
+    );
     assert_eq!(decode_values(&[9], 1, &mut Vec::new()), Err(ChunkError::UnknownTag(9)));
     assert_eq!(decode_values(&[0; 10], 1, &mut Vec::new()), Err(ChunkError::Trailing(1)));
 }
 
-fn special() -> impl Strategy<Value = f64> {
+fn special_float() -> impl Strategy<Value = f64> {
     prop_oneof![
         Just(f64::NAN),
         Just(model::stale_nan()),
@@ -106,8 +120,8 @@ fn special() -> impl Strategy<Value = f64> {
     ]
 }
 
-/// Columns of one character, with a sprinkle of special values.
-fn column() -> impl Strategy<Value = Vec<f64>> {
+/// Generates columns of one kind of values, with a few runs of special values.
+fn arbitrary_column() -> impl Strategy<Value = Vec<f64>> {
     let ordinary = prop_oneof![
         prop::collection::vec(any::<u64>().prop_map(f64::from_bits), 1..150),
         prop::collection::vec((-1000i32..1000).prop_map(f64::from), 1..150),
@@ -138,32 +152,33 @@ fn column() -> impl Strategy<Value = Vec<f64>> {
             .map(|v| f64::from_bits(bits.wrapping_add(u64::from(*v))))
             .collect()),
     ];
-    (ordinary, prop::collection::vec((any::<prop::sample::Index>(), 1usize..40, special()), 0..6)).prop_map(
-        |(mut values, specials): (Vec<f64>, _)| {
-            for (at, len, value) in specials {
-                let at = at.index(values.len());
-                let end = (at + len).min(values.len());
-                values[at..end].fill(value);
+
+    (ordinary, prop::collection::vec((any::<prop::sample::Index>(), 1usize..40, special_float()), 0..6))
+        .prop_map(|(mut values, specials): (Vec<f64>, _)| {
+            for (start, len, value) in specials {
+                let start = start.index(values.len());
+                let end = (start + len).min(values.len());
+                values[start..end].fill(value);
             }
             values
-        },
-    )
+        })
 }
 
-fn histogram() -> impl Strategy<Value = Histogram> {
+fn arbitrary_histogram() -> impl Strategy<Value = Histogram> {
     let spans = || prop::collection::vec((any::<i32>(), any::<u32>()), 0..3);
-    let count = || prop_oneof![(0u32..50).prop_map(f64::from), special()];
+    let count = || prop_oneof![(0u32..50).prop_map(f64::from), special_float()];
     let buckets = move || prop::collection::vec(count(), 0..5);
-    let rest = (any::<bool>(), 0u8..4, prop::sample::select(vec![-53i8, -4, 0, 3, 8]), special());
-    let numbers = (count(), count(), special());
-    let custom = prop::option::of(prop::collection::vec(special(), 0..4));
+    let rest = (any::<bool>(), 0u8..4, prop::sample::select(vec![-53i8, -4, 0, 3, 8]), special_float());
+    let numbers = (count(), count(), special_float());
+    let custom = prop::option::of(prop::collection::vec(special_float(), 0..4));
+
     (rest, numbers, spans(), buckets(), spans(), buckets(), custom).prop_map(
         |(
             (integer, hint, schema, zero_threshold),
             (zero_count, count, sum),
-            ps,
+            positive_spans,
             positive,
-            ns,
+            negative_spans,
             negative,
             custom,
         )| {
@@ -178,9 +193,9 @@ fn histogram() -> impl Strategy<Value = Histogram> {
                 zero_count,
                 count,
                 sum,
-                positive_spans: spans(ps),
+                positive_spans: spans(positive_spans),
                 positive_buckets: positive,
-                negative_spans: spans(ns),
+                negative_spans: spans(negative_spans),
                 negative_buckets: negative,
                 custom_values: custom.map(Arc::from),
             }
@@ -188,14 +203,14 @@ fn histogram() -> impl Strategy<Value = Histogram> {
     )
 }
 
-fn check_histograms(histograms: &[Histogram]) -> usize {
+fn assert_histograms_round_trip(histograms: &[Histogram]) -> usize {
     let mut bytes = Vec::new();
-    Encoder::new().histograms(histograms, &mut bytes);
+    Encoder::new().encode_histograms(histograms, &mut bytes);
     let mut out = Vec::new();
     decode_histograms(&bytes, histograms.len(), &mut out).expect("a column decodes");
     assert_eq!(out.len(), histograms.len());
     for (a, b) in out.iter().zip(histograms) {
-        assert!(a.same_bits(b), "{a:?} is not {b:?}");
+        assert!(a.is_bitwise_equal(b), "{a:?} is not {b:?}");
     }
     bytes.len()
 }
@@ -214,47 +229,48 @@ fn histograms_of_one_layout_are_small() {
             ..Histogram::default()
         })
         .collect();
-    let len = check_histograms(&histograms);
+
+    let len = assert_histograms_round_trip(&histograms);
     assert!(len < 120 * 3, "{len} bytes");
-    check_histograms(&[]);
-    check_histograms(&vec![Histogram::stale(); 3]);
+    assert_histograms_round_trip(&[]);
+    assert_histograms_round_trip(&vec![Histogram::stale_marker(); 3]);
 }
 
 proptest! {
     #[test]
-    fn floats_come_back(values in column()) {
-        check(&values);
+    fn floats_round_trip(values in arbitrary_column()) {
+        assert_round_trip(&values);
     }
 
     #[test]
-    fn stamps_come_back(start in any::<i64>(), steps in prop::collection::vec(-20i64..20_000, 0..200), wild in any::<bool>()) {
+    fn timestamps_round_trip(start in any::<i64>(), steps in prop::collection::vec(-20i64..20_000, 0..200), large_steps in any::<bool>()) {
         let mut last = start;
-        let stamps: Vec<i64> = steps
+        let timestamps: Vec<i64> = steps
             .iter()
-            .map(|s| { last = last.wrapping_add(if wild { s.wrapping_mul(0x1234_5678_9abc_def1) } else { *s }); last })
+            .map(|s| { last = last.wrapping_add(if large_steps { s.wrapping_mul(0x1234_5678_9abc_def1) } else { *s }); last })
             .collect();
         let mut bytes = Vec::new();
-        Encoder::new().stamps(&stamps, &mut bytes);
+        Encoder::new().encode_timestamps(&timestamps, &mut bytes);
         let mut out = Vec::new();
-        decode_stamps(&bytes, stamps.len(), &mut out).unwrap();
-        prop_assert_eq!(out, stamps);
+        decode_timestamps(&bytes, timestamps.len(), &mut out).unwrap();
+        prop_assert_eq!(out, timestamps);
     }
 
     #[test]
-    fn histograms_come_back(
-        kinds in prop::collection::vec(histogram(), 1..4),
-        picks in prop::collection::vec((any::<prop::sample::Index>(), special()), 1..40),
+    fn histograms_with_few_layouts_round_trip(
+        kinds in prop::collection::vec(arbitrary_histogram(), 1..4),
+        picks in prop::collection::vec((any::<prop::sample::Index>(), special_float()), 1..40),
     ) {
         let rows: Vec<Histogram> = picks
             .iter()
             .map(|(at, sum)| Histogram { sum: *sum, ..kinds[at.index(kinds.len())].clone() })
             .collect();
-        check_histograms(&rows);
+        assert_histograms_round_trip(&rows);
     }
 
     #[test]
-    fn different_histograms_come_back(rows in prop::collection::vec(histogram(), 1..40)) {
-        check_histograms(&rows);
+    fn histograms_with_many_layouts_round_trip(rows in prop::collection::vec(arbitrary_histogram(), 1..40)) {
+        assert_histograms_round_trip(&rows);
     }
 
     #[test]
@@ -262,13 +278,15 @@ proptest! {
         if let Some(first) = bytes.first_mut() {
             *first = *first & 0xf0 | tag;
         }
-        let (mut values, mut stamps, mut histograms) = (Vec::new(), Vec::new(), Vec::new());
+
+        let (mut values, mut timestamps, mut histograms) = (Vec::new(), Vec::new(), Vec::new());
         if decode_values(&bytes, count, &mut values).is_ok() {
             prop_assert_eq!(values.len(), count);
         }
-        if decode_stamps(&bytes, count, &mut stamps).is_ok() {
-            prop_assert_eq!(stamps.len(), count);
+        if decode_timestamps(&bytes, count, &mut timestamps).is_ok() {
+            prop_assert_eq!(timestamps.len(), count);
         }
+
         if let Some(first) = bytes.first_mut() {
             *first = tag % 2;
         }
@@ -278,11 +296,11 @@ proptest! {
     }
 
     #[test]
-    fn damaged_columns_never_panic(values in column(), at in any::<prop::sample::Index>(), flip in 1u8..) {
+    fn corrupt_columns_never_panic(values in arbitrary_column(), position in any::<prop::sample::Index>(), flip in 1u8..) {
         let mut bytes = Vec::new();
-        Encoder::new().values(&values, &mut bytes);
-        let at = at.index(bytes.len());
-        bytes[at] ^= flip;
+        Encoder::new().encode_values(&values, &mut bytes);
+        let position = position.index(bytes.len());
+        bytes[position] ^= flip;
         let mut out = Vec::new();
         if decode_values(&bytes, values.len(), &mut out).is_ok() {
             prop_assert_eq!(out.len(), values.len());
@@ -290,11 +308,11 @@ proptest! {
     }
 
     #[test]
-    fn damaged_histograms_never_panic(rows in prop::collection::vec(histogram(), 1..10), at in any::<prop::sample::Index>(), flip in 1u8..) {
+    fn corrupt_histograms_never_panic(rows in prop::collection::vec(arbitrary_histogram(), 1..10), position in any::<prop::sample::Index>(), flip in 1u8..) {
         let mut bytes = Vec::new();
-        Encoder::new().histograms(&rows, &mut bytes);
-        let at = at.index(bytes.len());
-        bytes[at] ^= flip;
+        Encoder::new().encode_histograms(&rows, &mut bytes);
+        let position = position.index(bytes.len());
+        bytes[position] ^= flip;
         let mut out = Vec::new();
         if decode_histograms(&bytes, rows.len(), &mut out).is_ok() {
             prop_assert_eq!(out.len(), rows.len());

@@ -13,11 +13,11 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use golang::Time;
 use http::Method;
-use http_client::api::escape;
+use http_client::api::percent_encode;
 use model::MatchOp;
 use model::seam::{Clock as _, SystemClock};
 use model::time::parse_rfc3339;
-use promql::quote::printable;
+use promql::quote::escape_for_terminal;
 use serde_json::{Map, Value, json};
 
 use self::client::Client;
@@ -30,14 +30,14 @@ use self::client::Client;
 )]
 struct AlertCommand {
     #[command(flatten)]
-    common: Common,
+    common: CommonFlags,
     #[command(subcommand)]
-    what: What,
+    what: AlertSubcommand,
 }
 
 /// Flags of all subcommands.
 #[derive(Args, Debug)]
-struct Common {
+struct CommonFlags {
     /// URL of an Isobar node or an Alertmanager.
     #[arg(
         long = "server",
@@ -74,7 +74,7 @@ enum Output {
 }
 
 #[derive(Subcommand, Debug)]
-enum What {
+enum AlertSubcommand {
     /// Show alerts; only active ones unless flags select others.
     Query {
         /// Show inhibited alerts.
@@ -112,7 +112,7 @@ enum What {
     },
     /// Show and change silences.
     #[command(subcommand)]
-    Silence(silences::Silences),
+    Silence(silences::SilenceCommand),
     /// Show the active configuration and its routes.
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -127,7 +127,7 @@ enum What {
     },
     /// Render templates.
     #[command(subcommand)]
-    Template(template::Templates),
+    Template(template::TemplateCommand),
     /// Show the notification log, latest first.
     Log {
         /// Show only failed notifications.
@@ -149,121 +149,125 @@ enum ConfigCommand {
     Routes(routes::Routes),
 }
 
-/// Runs the command with the arguments after `alert`. Exit codes: 0 done, 1 failed or wrong usage.
+/// Runs the command with the arguments after `alert`. Exits with 0 on success, and with 1 on a
+/// failure or usage error.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 pub fn run(args: Vec<String>) -> ExitCode {
     let command: AlertCommand = match crate::parse("isobar alert", args, 1) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
+
     let mut out = String::new();
-    let done = crate::block_on(execute(command, &mut out));
+    let result = crate::block_on(execute(command, &mut out));
     print!("{out}");
-    match done {
+
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {
-            eprintln!("isobar alert: error: {}", printable(&message));
+            eprintln!("isobar alert: error: {}", escape_for_terminal(&message));
             ExitCode::FAILURE
         }
     }
 }
 
 async fn execute(command: AlertCommand, out: &mut String) -> Result<(), String> {
-    let AlertCommand { common, what } = command;
+    let AlertCommand { common, what: subcommand } = command;
     let client = Client::new(&common)?;
-    match what {
-        What::Query { inhibited, silenced, active, receiver, matchers } => {
+    match subcommand {
+        AlertSubcommand::Query { inhibited, silenced, active, receiver, matchers } => {
             let active = active || !(inhibited || silenced);
             let mut path = format!(
                 "/api/v2/alerts?active={active}&inhibited={inhibited}&silenced={silenced}&unprocessed=false&receiver={}",
-                escape(&receiver)
+                percent_encode(&receiver)
             );
-            push_filter(&mut path, matchers);
+            append_filter_params(&mut path, matchers);
             let alerts = client.get(&path).await?;
-            print::alerts(out, &common, alerts)?;
+            print::write_alerts(out, &common, alerts)?;
         }
-        What::Add { generator_url, start, end, annotation, labels } => {
+        AlertSubcommand::Add { generator_url, start, end, annotation, labels } => {
             let alert = json!({
-                "labels": pairs(named(labels), "labels")?,
-                "annotations": pairs(annotation, "annotations")?,
-                "startsAt": moment(start.as_deref())?,
-                "endsAt": moment(end.as_deref())?,
+                "labels": parse_pairs(expand_alert_name(labels), "labels")?,
+                "annotations": parse_pairs(annotation, "annotations")?,
+                "startsAt": format_api_time(start.as_deref())?,
+                "endsAt": format_api_time(end.as_deref())?,
                 "generatorURL": generator_url,
             });
             client.send(Method::POST, "/api/v2/alerts", Some(&json!([alert]))).await?;
         }
-        What::Silence(silences) => silences::run(silences, &client, &common, out).await?,
-        What::Config(ConfigCommand::Show) => {
+        AlertSubcommand::Silence(silences) => silences::run(silences, &client, &common, out).await?,
+        AlertSubcommand::Config(ConfigCommand::Show) => {
             let status = client.get("/api/v2/status").await?;
-            print::config(out, common.output, &status);
+            print::write_config(out, common.output, &status);
         }
-        What::Config(ConfigCommand::Routes(routes)) | What::Routes(routes) => {
+        AlertSubcommand::Config(ConfigCommand::Routes(routes)) | AlertSubcommand::Routes(routes) => {
             routes::run(routes, &client, out).await?;
         }
-        What::CheckConfig { files } => routes::check(&files, out)?,
-        What::Template(command) => template::run(command, now(), out)?,
-        What::Log { failed, limit, words } => {
-            let search = escape(&words.join(" "));
+        AlertSubcommand::CheckConfig { files } => routes::check_config_files(&files, out)?,
+        AlertSubcommand::Template(command) => template::run(command, now_ms(), out)?,
+        AlertSubcommand::Log { failed, limit, words } => {
+            let search = percent_encode(&words.join(" "));
             let path = format!("/api/v1/notification_log?limit={limit}&failed={failed}&search={search}");
             let log = client.get(&path).await?;
-            print::log(out, &common, &log["data"]);
+            print::write_notification_log(out, &common, &log["data"]);
         }
     }
     Ok(())
 }
 
-/// Adds matchers as a filter; the first may be the name of an alert.
-fn push_filter(path: &mut String, matchers: Vec<String>) {
-    for matcher in named(matchers) {
+/// Appends `matchers` to `path` as `filter` parameters. The first may be a bare alert name.
+fn append_filter_params(path: &mut String, matchers: Vec<String>) {
+    for matcher in expand_alert_name(matchers) {
         path.push_str("&filter=");
-        path.push_str(&escape(&matcher));
+        path.push_str(&percent_encode(&matcher));
     }
 }
 
-/// The first text may be a bare name of an alert. One with an operator is a matcher, if a wrong one.
-fn named(mut texts: Vec<String>) -> Vec<String> {
-    if let Some(first) = texts.first_mut()
+/// Turns a bare alert name in the first argument into an `alertname` matcher. An argument with an
+/// operator counts as a matcher, even if it is invalid.
+fn expand_alert_name(mut args: Vec<String>) -> Vec<String> {
+    if let Some(first) = args.first_mut()
         && !first.contains(['=', '~'])
         && alert::parse_matcher(first).is_err()
     {
         *first = format!("alertname={}", golang::quote(first));
     }
-    texts
+    args
 }
 
-/// Texts such as `a=b`.
-fn pairs(texts: Vec<String>, what: &str) -> Result<Map<String, Value>, String> {
+/// Parses arguments such as `a=b` into a JSON object. `kind` names them in the error message.
+fn parse_pairs(texts: Vec<String>, kind: &str) -> Result<Map<String, Value>, String> {
     let mut pairs = Map::new();
     for text in texts {
         let matcher = alert::parse_matcher(&text)?;
         if matcher.op() != MatchOp::Equal {
-            return Err(format!("{what} must be specified as key=value pairs"));
+            return Err(format!("{kind} must be specified as key=value pairs"));
         }
         pairs.insert(matcher.name().to_owned(), matcher.value().into());
     }
     Ok(pairs)
 }
 
-/// A time as it is sent; Go's zero time for none.
-fn moment(text: Option<&str>) -> Result<String, String> {
+/// Normalizes an RFC 3339 time for the API. `None` becomes Go's zero time.
+fn format_api_time(text: Option<&str>) -> Result<String, String> {
     let Some(text) = text else { return Ok("0001-01-01T00:00:00.000Z".into()) };
     parse_rfc3339(text)
         .map(model::time::format_rfc3339)
         .ok_or_else(|| format!("cannot parse {text:?} as an RFC 3339 time"))
 }
 
-/// A time of an answer, ms.
-fn ms_of(value: &Value) -> i64 {
+/// Parses a timestamp of an API response into milliseconds. Returns 0 if it is missing or invalid.
+fn timestamp_ms(value: &Value) -> i64 {
     value.as_str().and_then(parse_rfc3339).unwrap_or_default()
 }
 
-fn now() -> i64 {
+fn now_ms() -> i64 {
     SystemClock::new().now_ms()
 }
 
-impl Common {
-    fn date(&self, value: &Value) -> String {
-        Time::from_ms(ms_of(value)).format(&self.date_format)
+impl CommonFlags {
+    fn format_date(&self, value: &Value) -> String {
+        Time::from_ms(timestamp_ms(value)).format(&self.date_format)
     }
 }
 
@@ -272,10 +276,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arguments_are_amtools() {
+    fn accepts_amtool_arguments() {
         let parse = |args: &[&str]| {
             AlertCommand::try_parse_from(std::iter::once("isobar alert").chain(args.iter().copied()))
         };
+
         for args in [
             &["query", "-s", "-r", "team.*", "Down", "job=~a.*", "-o", "extended"][..],
             &["add", "Down", "job=a", "--annotation=summary=it is", "--end=2030-01-01T00:00:00Z"],
@@ -302,8 +307,9 @@ mod tests {
                 panic!("{args:?}: {error}");
             }
         }
+
         assert!(parse(&["add"]).is_err() && parse(&["silence", "nothing"]).is_err());
-        assert_eq!(named(vec!["Down".into(), "a=b".into()]), ["alertname=\"Down\"", "a=b"]);
-        assert!(pairs(vec!["a=~b".into()], "labels").is_err());
+        assert_eq!(expand_alert_name(vec!["Down".into(), "a=b".into()]), ["alertname=\"Down\"", "a=b"]);
+        assert!(parse_pairs(vec!["a=~b".into()], "labels").is_err());
     }
 }

@@ -1,6 +1,6 @@
-//! `isobar check config FILE…` and `isobar check web-config FILE…`: checks configuration files and the files that they
-//! name, rules among them, with promtool's arguments, output and exit codes (0 good, 1 not, 2 wrong usage, 3 lint findings with
-//! `--lint-fatal`).
+//! `isobar check config FILE…` and `isobar check web-config FILE…`: check configuration files and
+//! the files that they refer to, including rule files. Arguments, output and exit codes match
+//! promtool: 0 valid, 1 invalid, 2 usage error, 3 lint findings with `--lint-fatal`.
 
 mod families;
 mod metrics;
@@ -22,8 +22,8 @@ isobar check slos [--print-rules] FILE...     check SLO files
 isobar check web-config FILE...               check web configuration files, including certificates and keys
 ";
 
-/// The exit code for lint findings where they are fatal.
-const LINT: u8 = 3;
+/// The exit code for fatal lint findings.
+const LINT_EXIT_CODE: u8 = 3;
 
 #[derive(Parser, Debug)]
 #[command(
@@ -74,9 +74,9 @@ pub fn run(args: Vec<String>) -> ExitCode {
     match args.next().as_deref() {
         Some("config") => {}
         Some("metrics") => return metrics::run(args.collect()),
-        Some("rules") => return crate::rules::check(args.collect()),
+        Some("rules") => return crate::rules::check_rule_files(args.collect()),
         Some("slos") => return slos::run(args.collect()),
-        Some("web-config") => return check_web(args.collect()),
+        Some("web-config") => return check_web_config(args.collect()),
         Some(help) if crate::is_help(help) => {
             print!("{USAGE}");
             return ExitCode::SUCCESS;
@@ -86,224 +86,267 @@ pub fn run(args: Vec<String>) -> ExitCode {
             return ExitCode::from(2);
         }
     }
+
     let options: Options = match crate::parse("isobar check config", args.collect(), 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    let (enabled, warnings) = features::enable(&options.enable_feature);
+    let (enabled, warnings) = features::parse_feature_names(&options.enable_feature);
     for warning in warnings {
         eprintln!("isobar: {warning}");
     }
+
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
-    let (mut good, mut linted) = (true, false);
+    let (mut all_valid, mut has_lint_findings) = (true, false);
     for file in &options.files {
-        let checked = check(file, &options, &enabled.parser, &env);
-        print!("{}", checked.out);
-        eprint!("{}", checked.err);
-        good &= checked.good;
-        linted |= checked.linted;
+        let report = check_config_file(file, &options, &enabled.parser, &env);
+        print!("{}", report.stdout);
+        eprint!("{}", report.stderr);
+        all_valid &= report.is_valid;
+        has_lint_findings |= report.has_lint_findings;
     }
-    match (good, linted && options.lint_fatal) {
+
+    match (all_valid, has_lint_findings && options.lint_fatal) {
         (false, _) => ExitCode::FAILURE,
-        (true, true) => ExitCode::from(LINT),
+        (true, true) => ExitCode::from(LINT_EXIT_CODE),
         (true, false) => ExitCode::SUCCESS,
     }
 }
 
-/// Checks web configuration files.
+/// Runs `isobar check web-config`.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-fn check_web(args: Vec<String>) -> ExitCode {
+fn check_web_config(args: Vec<String>) -> ExitCode {
     let WebOptions { files } = match crate::parse("isobar check web-config", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    let mut good = true;
+
+    let mut all_valid = true;
     for file in files {
-        match config::load_web(Path::new(&file)) {
+        match config::load_web_config(Path::new(&file)) {
             Ok(_) => println!("{file} SUCCESS"),
             Err(error) => {
                 eprintln!("{file} FAILED: {error}");
-                good = false;
+                all_valid = false;
             }
         }
     }
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if all_valid { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// What a check of one file says.
+/// The result and the output of checking one configuration file.
 #[derive(Debug, Default)]
-struct Checked {
-    good: bool,
-    /// The lint found something.
-    linted: bool,
-    out: String,
-    err: String,
+struct CheckReport {
+    is_valid: bool,
+    has_lint_findings: bool,
+    stdout: String,
+    stderr: String,
 }
 
-/// Checks one file, and what it names.
-fn check(path: &Path, options: &Options, parser: &ParseOptions, env: config::Env<'_>) -> Checked {
-    let mut checked =
-        Checked { good: true, out: format!("Checking {}\n", path.display()), ..Checked::default() };
+/// Checks one configuration file and the files that it refers to.
+fn check_config_file(
+    path: &Path,
+    options: &Options,
+    parser: &ParseOptions,
+    env: config::Env<'_>,
+) -> CheckReport {
+    let mut report = CheckReport {
+        is_valid: true,
+        stdout: format!("Checking {}\n", path.display()),
+        ..CheckReport::default()
+    };
     let loaded = match config::load_file(path, env) {
         Ok(loaded) => loaded,
         Err(error) => {
-            checked.fail(&error.to_string());
-            checked.say("");
-            return checked;
+            report.add_failure(&error.to_string());
+            report.add_line("");
+            return report;
         }
     };
-    if let Some(error) = options.agent.then(|| config::check_agent(&loaded).err()).flatten() {
-        checked.fail(&error);
+
+    if let Some(error) = options.agent.then(|| config::check_agent_config(&loaded).err()).flatten() {
+        report.add_failure(&error);
     }
     if let Err(error) = config::flags::check_file_values(&loaded.isobar.flags) {
-        checked.fail(&error);
+        report.add_failure(&error);
     }
+
     let mut rule_files = Vec::new();
     if !options.syntax_only {
-        // That it is missing is said of all named files alike.
-        let there = |file: &&Path| file.try_exists().unwrap_or(true);
-        if let Some(file) = loaded.isobar.alertmanager_file.as_deref().filter(there) {
+        // A missing file is reported by `check_referenced_files`.
+        let exists = |file: &&Path| file.try_exists().unwrap_or(true);
+        if let Some(file) = loaded.isobar.alertmanager_file.as_deref().filter(exists) {
             let extras = loaded.isobar.alerting.clone();
-            match config::alertmanager::read(Some(file), &[]).and_then(|(config, _)| config.with(extras)) {
+            match config::alertmanager::load_config(Some(file), &[])
+                .and_then(|(config, _)| config.with_extras(extras))
+            {
                 Ok(config) => {
-                    config.not_active.iter().for_each(|what| checked.note(what));
+                    config.inactive_settings.iter().for_each(|setting| report.note_no_effect(setting));
                     for warning in &config.warnings {
-                        checked.say(&format!("  WARNING: {}:{warning}", file.display()));
+                        report.add_line(&format!("  WARNING: {}:{warning}", file.display()));
                     }
                 }
-                Err(error) => checked.fail(&error),
+                Err(error) => report.add_failure(&error),
             }
         }
+
         let dir = path.parent().unwrap_or(Path::new(""));
-        let is_optional = |file: &Path| options.allow_missing_external_files && !is_below(file, dir);
-        rule_files = check_named_files(&loaded, is_optional, &mut checked);
+        let is_optional = |file: &Path| options.allow_missing_external_files && !is_inside_dir(file, dir);
+        rule_files = check_referenced_files(&loaded, is_optional, &mut report);
         match loaded.check_slo_files(parser) {
-            Ok(warnings) => warnings.iter().for_each(|warning| checked.say(&format!("  WARNING: {warning}"))),
-            Err(error) => checked.fail(&error),
+            Ok(warnings) => {
+                warnings.iter().for_each(|warning| report.add_line(&format!("  WARNING: {warning}")))
+            }
+            Err(error) => report.add_failure(&error),
         }
-        for file in loaded.isobar.ui.dashboard_files() {
-            if let Err(error) = file.summary() {
-                checked.say(&format!("  WARNING: dashboard {}: {error}", file.source));
+        for file in loaded.isobar.ui.read_dashboard_files() {
+            if let Err(error) = file.parse_summary() {
+                report.add_line(&format!("  WARNING: dashboard {}: {error}", file.source));
             }
         }
+
         let (problems, warnings) = config::check_targets(&loaded);
         for warning in warnings {
-            checked.say(&format!("  WARNING: {warning}"));
+            report.add_line(&format!("  WARNING: {warning}"));
         }
         for problem in problems {
-            checked.fail(&problem);
+            report.add_failure(&problem);
         }
     }
+
     for warning in &loaded.warnings {
-        checked.say(&format!("  WARNING: {warning}"));
+        report.add_line(&format!("  WARNING: {warning}"));
     }
-    for what in &loaded.unsupported {
-        checked.fail(what);
+    for setting in &loaded.unsupported {
+        report.add_failure(setting);
     }
-    loaded.not_active.iter().for_each(|what| checked.note(what));
-    if checked.good {
-        checked.say(&format!(" SUCCESS: {} is valid prometheus config file syntax", path.display()));
+    loaded.inactive_keys.iter().for_each(|setting| report.note_no_effect(setting));
+
+    if report.is_valid {
+        report.add_line(&format!(" SUCCESS: {} is valid prometheus config file syntax", path.display()));
     }
-    checked.say("");
+    report.add_line("");
+
     for file in rule_files {
-        check_rules(&file, options, parser, &mut checked);
+        check_rule_file(&file, options, parser, &mut report);
     }
-    if checked.good && !options.syntax_only {
+    if report.is_valid && !options.syntax_only {
         match loaded.load_rules(parser) {
             Ok((_, groups)) => {
                 for warning in rule_warnings(&loaded, groups, parser) {
-                    checked.say(&format!("  WARNING: {warning}"));
+                    report.add_line(&format!("  WARNING: {warning}"));
                 }
             }
             // A server does not ignore unknown fields.
-            Err(error) if options.ignore_unknown_fields => checked.say(&format!("  WARNING: {error}")),
-            Err(error) => checked.fail(&error),
+            Err(error) if options.ignore_unknown_fields => report.add_line(&format!("  WARNING: {error}")),
+            Err(error) => report.add_failure(&error),
         }
     }
-    checked
+    report
 }
 
-/// What is suspicious about the rule `groups` of a configuration.
+/// Returns the warnings about the rule `groups` of a configuration, including its SLOs and
+/// aggregations.
 fn rule_warnings(loaded: &LoadedConfig, mut groups: Vec<ruler::Group>, parser: &ParseOptions) -> Vec<String> {
     let mut warnings: Vec<String> = groups.iter().flat_map(ruler::Group::region_warnings).collect();
     // An invalid SLO file has been reported already.
     drop(loaded.load_slos(&mut groups, parser));
+
     let tenant = loaded.isobar.default_tenant.clone().unwrap_or_else(model::TenantId::anonymous);
-    let mut groups: Vec<ruler::Group> = groups.into_iter().map(|group| group.of(tenant.clone())).collect();
+    let mut groups: Vec<ruler::Group> =
+        groups.into_iter().map(|group| group.with_tenant(tenant.clone())).collect();
     for entry in &loaded.isobar.aggregations {
-        match entry.group(&tenant) {
+        match entry.to_rule_group(&tenant) {
             Ok(group) => groups.push(group),
             Err(error) => warnings.push(error),
         }
     }
+
     warnings.extend(ruler::retention_warnings(&groups));
     warnings
 }
 
-/// Checks a rule file, its expressions and templates.
-fn check_rules(path: &Path, options: &Options, parser: &ParseOptions, checked: &mut Checked) {
+/// Checks a rule file, including its expressions and templates.
+fn check_rule_file(path: &Path, options: &Options, parser: &ParseOptions, report: &mut CheckReport) {
     let name = path.to_string_lossy();
     let lint = options.lint.iter().any(|name| name == "all" || name == "duplicate-rules");
-    let found =
-        ruler::check_text(&name, &name, config::read(path), lint, options.ignore_unknown_fields, parser);
-    checked.out.push_str(&found.out);
-    checked.err.push_str(&found.err);
-    checked.good &= !found.broken;
-    checked.linted |= found.linted;
+    let result = ruler::check_text(
+        &name,
+        &name,
+        config::read_text_file(path),
+        lint,
+        options.ignore_unknown_fields,
+        parser,
+    );
+    report.stdout.push_str(&result.stdout);
+    report.stderr.push_str(&result.stderr);
+    report.is_valid &= !result.is_invalid;
+    report.has_lint_findings |= result.has_lint_errors;
 }
 
-fn is_below(file: &Path, dir: &Path) -> bool {
+fn is_inside_dir(file: &Path, dir: &Path) -> bool {
     file.strip_prefix(dir).is_ok_and(|rest| rest.is_relative() && !rest.starts_with(".."))
 }
 
-/// Checks that the files that a configuration names can be read, and gives those with rules.
-fn check_named_files(
+/// Checks that the files referenced by a configuration exist, and returns the paths of its rule
+/// files.
+fn check_referenced_files(
     loaded: &LoadedConfig,
     is_optional: impl Fn(&Path) -> bool,
-    checked: &mut Checked,
+    report: &mut CheckReport,
 ) -> Vec<PathBuf> {
-    let missing = |checked: &mut Checked, file: &Path, message: &str| {
-        if is_optional(file) { checked.say(&format!("  WARNING: {message}")) } else { checked.fail(message) }
+    let report_missing = |report: &mut CheckReport, file: &Path, message: &str| {
+        if is_optional(file) {
+            report.add_line(&format!("  WARNING: {message}"))
+        } else {
+            report.add_failure(message)
+        }
     };
-    for (what, path) in &loaded.files {
+    for (kind, path) in &loaded.files {
         if let Err(error) = std::fs::metadata(path) {
-            missing(checked, path, &format!("error checking {what} file {:?}: {error}", path.display()));
+            report_missing(
+                report,
+                path,
+                &format!("error checking {kind} file {:?}: {error}", path.display()),
+            );
         }
     }
-    let mut found = Vec::new();
+
+    let mut rule_files = Vec::new();
     for (pattern, _) in loaded.rule_patterns() {
         match discovery::glob::glob(pattern) {
             Ok(paths) if paths.is_empty() && !discovery::glob::has_meta(pattern) => {
-                missing(
-                    checked,
+                report_missing(
+                    report,
                     pattern.as_ref(),
                     &format!("{pattern:?} does not point to an existing file"),
                 );
             }
-            Ok(paths) => found.extend(paths),
-            Err(error) => checked.fail(&format!("error checking rule file {pattern:?}: {error}")),
+            Ok(paths) => rule_files.extend(paths),
+            Err(error) => report.add_failure(&format!("error checking rule file {pattern:?}: {error}")),
         }
     }
-    if !found.is_empty() {
-        checked.say(&format!("  SUCCESS: {} rule files found", found.len()));
+
+    if !rule_files.is_empty() {
+        report.add_line(&format!("  SUCCESS: {} rule files found", rule_files.len()));
     }
-    found
+    rule_files
 }
 
-impl Checked {
-    fn say(&mut self, line: &str) {
+impl CheckReport {
+    fn add_line(&mut self, line: &str) {
         // Writing into a String cannot fail.
-        let _ = writeln!(self.out, "{line}");
+        let _ = writeln!(self.stdout, "{line}");
     }
 
-    fn note(&mut self, what: &str) {
-        self.say(&format!("  NOTE: {what} is accepted but has no effect yet"));
+    fn note_no_effect(&mut self, setting: &str) {
+        self.add_line(&format!("  NOTE: {setting} is accepted but has no effect yet"));
     }
 
-    fn fail(&mut self, message: &str) {
-        self.good = false;
-        let _ = writeln!(self.err, "  FAILED: {message}");
+    fn add_failure(&mut self, message: &str) {
+        self.is_valid = false;
+        let _ = writeln!(self.stderr, "  FAILED: {message}");
     }
 }
 
@@ -311,11 +354,11 @@ impl Checked {
 mod tests {
     use super::*;
 
-    fn run_check(dir: &Path, text: &str) -> Checked {
+    fn run_check(dir: &Path, text: &str) -> CheckReport {
         let path = dir.join("prometheus.yml");
         std::fs::write(&path, text).unwrap();
         let options = Options::try_parse_from(["check", "prometheus.yml"]).unwrap();
-        check(&path, &options, &ParseOptions::default(), &|_| None)
+        check_config_file(&path, &options, &ParseOptions::default(), &|_| None)
     }
 
     #[test]
@@ -326,62 +369,66 @@ mod tests {
             run_check(dir.path(), "rule_files: ['*rules.yml']\n")
         };
         let rule = |expr: &str| format!("groups: [{{name: g, rules: [{{record: a, expr: '{expr}'}}]}}]\n");
+
         let good = rules(&rule("sum(up)"));
-        assert!(good.good && good.out.contains("SUCCESS: 1 rules found"), "{good:?}");
+        assert!(good.is_valid && good.stdout.contains("SUCCESS: 1 rules found"), "{good:?}");
+
         let bad = rules(&rule("sum(up"));
-        assert!(!bad.good && bad.err.contains("rules.yml") && bad.err.contains("parse"), "{bad:?}");
+        assert!(!bad.is_valid && bad.stderr.contains("rules.yml") && bad.stderr.contains("parse"), "{bad:?}");
+
         let unknown = rules("groups: [{name: g, rule: []}]\n");
-        assert!(!unknown.good && unknown.err.contains("field rule not found"), "{unknown:?}");
+        assert!(!unknown.is_valid && unknown.stderr.contains("field rule not found"), "{unknown:?}");
+
         let twice = rules("groups: [{name: g, rules: [{record: a, expr: up}, {record: a, expr: down}]}]\n");
-        assert!(twice.good && twice.linted, "{twice:?}");
+        assert!(twice.is_valid && twice.has_lint_findings, "{twice:?}");
     }
 
     #[test]
-    fn files_that_are_named_must_be_there() {
+    fn referenced_files_must_exist_and_be_valid() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("targets.json"), r#"[{"targets": ["a:1"]}]"#).unwrap();
         std::fs::write(dir.path().join("rules.yml"), "groups: []\n").unwrap();
         let good = "rule_files: [rules.yml]\nscrape_configs:\n- job_name: a\n  file_sd_configs:\n  - files: [targets.json, none.json]\n";
-        let checked = run_check(dir.path(), good);
-        assert!(checked.good, "{checked:?}");
+        let report = run_check(dir.path(), good);
+        assert!(report.is_valid, "{report:?}");
         for part in ["SUCCESS: 1 rule files found", "WARNING: file ", "is valid prometheus config"] {
-            assert!(checked.out.contains(part), "{part}: {}", checked.out);
+            assert!(report.stdout.contains(part), "{part}: {}", report.stdout);
         }
 
         let alerting = "isobar: {alertmanager_file: am.yml, alerting: {fallback: {a: [b]}}}\n";
-        for (receivers, words) in [
+        for (receivers, expected) in [
             ("[{name: c}]", "undefined receiver \"a\""),
             ("[{name: a, webhook_configs: [{url: 'http://x', http_config: {nope: 1}}]}]", "webhook[0]: "),
             ("[{name: a}]", "undefined receiver \"b\""),
         ] {
             let text = format!("route: {{receiver: a}}\nreceivers: {receivers}\ntracing: {{}}\n");
             std::fs::write(dir.path().join("am.yml"), text).unwrap();
-            let checked = run_check(dir.path(), alerting);
-            assert!(!checked.good && checked.err.contains(words), "{checked:?}");
+            let report = run_check(dir.path(), alerting);
+            assert!(!report.is_valid && report.stderr.contains(expected), "{report:?}");
         }
-        let checked = run_check(dir.path(), "isobar: {alertmanager_file: am.yml}\n");
-        assert!(checked.good && checked.out.contains("NOTE: tracing"), "{checked:?}");
+        let report = run_check(dir.path(), "isobar: {alertmanager_file: am.yml}\n");
+        assert!(report.is_valid && report.stdout.contains("NOTE: tracing"), "{report:?}");
 
         let missing = "scrape_configs:\n- job_name: a\n  authorization: {credentials_file: nope}\n";
-        let checked = run_check(dir.path(), missing);
+        let report = run_check(dir.path(), missing);
         assert!(
-            !checked.good && checked.err.contains("error checking authorization credentials file"),
-            "{checked:?}"
+            !report.is_valid && report.stderr.contains("error checking authorization credentials file"),
+            "{report:?}"
         );
 
         std::fs::write(dir.path().join("ca.pem"), "no certificate").unwrap();
-        for (http, words) in [
+        for (http, expected) in [
             ("tls_config: {ca_file: ca.pem}", "CA cert"),
             ("proxy_url: 'ftp://a'", "must be one of http, https"),
         ] {
             let unusable = format!("scrape_configs:\n- job_name: a\n  {http}\n");
-            let checked = run_check(dir.path(), &unusable);
-            assert!(!checked.good && checked.err.contains(words), "{checked:?}");
+            let report = run_check(dir.path(), &unusable);
+            assert!(!report.is_valid && report.stderr.contains(expected), "{report:?}");
         }
 
         std::fs::write(dir.path().join("targets.json"), r#"[{"targets": ["http://a/"]}]"#).unwrap();
-        let checked = run_check(dir.path(), good);
-        assert!(!checked.good && checked.err.contains("is not a valid hostname"), "{checked:?}");
+        let report = run_check(dir.path(), good);
+        assert!(!report.is_valid && report.stderr.contains("is not a valid hostname"), "{report:?}");
     }
 
     #[test]
@@ -394,20 +441,24 @@ mod tests {
         {
             std::fs::write(&path, format!("rule_files: [{file}]\nisobar: {{alertmanager_file: {file}}}\n"))
                 .unwrap();
-            let checked = check(&path, &options, &ParseOptions::default(), &|_| None);
-            assert_eq!((checked.good, checked.out.contains("WARNING")), (is_good, is_good), "{checked:?}");
+            let report = check_config_file(&path, &options, &ParseOptions::default(), &|_| None);
+            assert_eq!(
+                (report.is_valid, report.stdout.contains("WARNING")),
+                (is_good, is_good),
+                "{report:?}"
+            );
         }
     }
 
     #[test]
-    fn mistakes_name_their_place() {
+    fn errors_include_file_line_and_column() {
         let dir = tempfile::tempdir().unwrap();
-        let checked = run_check(dir.path(), "scrape_configs:\n- job_name: a\n  scrap_interval: 1s\n");
-        assert!(!checked.good);
+        let report = run_check(dir.path(), "scrape_configs:\n- job_name: a\n  scrap_interval: 1s\n");
+        assert!(!report.is_valid);
         assert!(
-            checked.err.contains("prometheus.yml:3:3: field scrap_interval not found"),
+            report.stderr.contains("prometheus.yml:3:3: field scrap_interval not found"),
             "{}",
-            checked.err
+            report.stderr
         );
     }
 }

@@ -17,25 +17,25 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use http::{Method, StatusCode};
-use http_client::api::escape;
+use http_client::api::percent_encode;
 use model::seam::{Clock as _, SystemClock};
 use replication::{Replication, ReplicationConfig};
 use serde_json::Value;
 
 use crate::query::Server;
 
-/// Between two pictures of `--watch`.
-const WATCH: Duration = Duration::from_secs(1);
+/// The refresh interval of `--watch`.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Parser, Debug)]
 #[command(name = "isobar cluster", about = "Inspect and manage a cluster", disable_version_flag = true)]
 struct ClusterCommand {
     #[command(subcommand)]
-    what: What,
+    what: ClusterSubcommand,
 }
 
 #[derive(Args, Debug, Clone)]
-struct At {
+struct ServerFlags {
     /// A node of the cluster.
     #[arg(long, value_name = "URL", default_value = "http://localhost:9090")]
     server: String,
@@ -48,11 +48,11 @@ struct At {
 }
 
 #[derive(Subcommand, Debug)]
-enum What {
+enum ClusterSubcommand {
     /// Show nodes, shards, leaders, replicas, lag and settings.
     Status {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// Refresh every second.
         #[arg(long)]
         watch: bool,
@@ -63,7 +63,7 @@ enum What {
     /// Show scrape targets with their health, their node and the reason for the assignment.
     Targets {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// Show only targets whose last scrape failed or lost samples, or that have not been scraped yet.
         #[arg(long)]
         unhealthy: bool,
@@ -77,15 +77,15 @@ enum What {
     /// Show the cluster-wide settings, or change them with KEY=VALUE.
     Settings {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// Settings to change, as KEY=VALUE.
-        #[arg(value_name = "KEY=VALUE", value_parser = assignment)]
+        #[arg(value_name = "KEY=VALUE", value_parser = parse_assignment)]
         changes: Vec<(String, String)>,
     },
     /// Transfer the leadership of a shard to a node.
     TransferLeader {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// Shard number.
         shard: u32,
         /// Name or ID of the node.
@@ -94,7 +94,7 @@ enum What {
     /// Move a shard replica from one node to another, and wait until it has moved.
     Move {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// Shard number.
         shard: u32,
         /// Name or ID of the source node.
@@ -106,7 +106,7 @@ enum What {
     /// it is undrained. Can be interrupted and repeated.
     Drain {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// Name or ID of the node.
         node: String,
         /// Allow the replicas of a shard to span fewer zones afterwards.
@@ -116,14 +116,14 @@ enum What {
     /// Allow replicas on a drained node again.
     Undrain {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// Name or ID of the node.
         node: String,
     },
     /// Rebalance replicas now; the cluster does so automatically a minute after it changes.
     Rebalance {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// Only print the planned moves.
         #[arg(long)]
         dry_run: bool,
@@ -131,15 +131,15 @@ enum What {
     /// Pause automatic rebalancing and repair for a duration (2h), or resume them with `off`.
     Maintenance {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// A duration, or `off`.
-        #[arg(value_name = "DURATION", value_parser = maintenance)]
+        #[arg(value_name = "DURATION", value_parser = parse_maintenance_duration)]
         duration: i64,
     },
     /// Allow a node that starts with this name and an empty data directory to replace the lost node.
     Replace {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// Name or ID of the node.
         node: String,
     },
@@ -148,7 +148,7 @@ enum What {
     #[command(group = clap::ArgGroup::new("online").args(["server", "allow_empty_shards"]).multiple(true).requires("lost"))]
     Recover {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// Names or IDs of all lost nodes.
         #[arg(long, value_name = "NODE,NODE", value_delimiter = ',', conflicts_with = "data_dir")]
         lost: Vec<String>,
@@ -167,21 +167,21 @@ enum What {
     /// Permanently remove a drained node; it can never rejoin with the same ID.
     Remove {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// Name or ID of the node.
         node: String,
     },
 }
 
-/// Milliseconds; 0 = none.
-fn maintenance(text: &str) -> Result<i64, String> {
+/// Parses the duration of `maintenance` into milliseconds. `off` is 0.
+fn parse_maintenance_duration(text: &str) -> Result<i64, String> {
     match text {
         "off" => Ok(0),
         _ => model::time::parse_duration(text).map_err(|error| error.to_string()),
     }
 }
 
-fn assignment(text: &str) -> Result<(String, String), String> {
+fn parse_assignment(text: &str) -> Result<(String, String), String> {
     let (key, value) =
         text.split_once('=').ok_or_else(|| format!("{text:?} is not of the form KEY=VALUE"))?;
     Ok((key.to_owned(), value.to_owned()))
@@ -189,12 +189,14 @@ fn assignment(text: &str) -> Result<(String, String), String> {
 
 /// Runs `isobar cluster` with the arguments after it.
 pub fn run(args: Vec<String>) -> ExitCode {
-    run_as("isobar cluster", args, async |command: ClusterCommand| carry_out(&command.what).await)
+    parse_and_run("isobar cluster", args, async |command: ClusterCommand| {
+        execute_subcommand(&command.what).await
+    })
 }
 
-/// Reads the arguments of command `name`, and prints what `work` gives.
+/// Parses the arguments of command `name`, runs `work` and prints its output or error.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-fn run_as<C: Parser>(
+fn parse_and_run<C: Parser>(
     name: &str,
     args: Vec<String>,
     work: impl AsyncFnOnce(C) -> Result<String, String>,
@@ -216,123 +218,150 @@ fn run_as<C: Parser>(
 }
 
 #[allow(clippy::print_stdout, reason = "this is the command line")]
-async fn carry_out(what: &What) -> Result<String, String> {
-    match what {
-        What::Status { at, watch: true, .. } => loop {
-            let picture = match call(at, &Method::GET, "cluster/status", "").await {
-                Ok(status) => render::status(&status),
+async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, String> {
+    match subcommand {
+        ClusterSubcommand::Status { at: server, watch: true, .. } => loop {
+            let screen = match request_data(server, &Method::GET, "cluster/status", "").await {
+                Ok(status) => render::render_status(&status),
                 Err(message) => format!("{message}\n"),
             };
-            // Clears the screen and goes to its beginning.
-            print!("\x1b[2J\x1b[H{picture}");
-            tokio::time::sleep(WATCH).await;
+            // Clears the screen and moves the cursor to the top left.
+            print!("\x1b[2J\x1b[H{screen}");
+            tokio::time::sleep(WATCH_INTERVAL).await;
         },
-        What::Status { at, json, .. } => {
-            let status = call(at, &Method::GET, "cluster/status", "").await?;
-            Ok(if *json { format!("{status:#}\n") } else { render::status(&status) })
+        ClusterSubcommand::Status { at: server, json, .. } => {
+            let status = request_data(server, &Method::GET, "cluster/status", "").await?;
+            Ok(if *json { format!("{status:#}\n") } else { render::render_status(&status) })
         }
-        What::Targets { at, unhealthy, job, json } => {
-            let query = format!("targets?own=true&state=active&scrapePool={}", escape(job));
-            let answer = ask(at, &Method::GET, &query, "").await?;
-            Ok(if *json { format!("{:#}\n", answer["data"]) } else { targets::draw(&answer, *unhealthy) })
+        ClusterSubcommand::Targets { at: server, unhealthy, job, json } => {
+            let query = format!("targets?own=true&state=active&scrapePool={}", percent_encode(job));
+            let response = request_json(server, &Method::GET, &query, "").await?;
+            Ok(if *json {
+                format!("{:#}\n", response["data"])
+            } else {
+                targets::render_targets(&response, *unhealthy)
+            })
         }
-        What::Settings { at, changes } if changes.is_empty() => {
-            let status = call(at, &Method::GET, "cluster/status", "").await?;
-            Ok(render::settings(&status))
+        ClusterSubcommand::Settings { at: server, changes } if changes.is_empty() => {
+            let status = request_data(server, &Method::GET, "cluster/status", "").await?;
+            Ok(render::render_settings(&status))
         }
-        What::Settings { at, changes } => {
-            let form: Vec<_> = changes.iter().map(|(k, v)| format!("{}={}", escape(k), escape(v))).collect();
-            call(at, &Method::POST, "cluster/settings", &form.join("&")).await?;
-            let status = call(at, &Method::GET, "cluster/status", "").await?;
-            Ok(render::settings(&status))
+        ClusterSubcommand::Settings { at: server, changes } => {
+            let form: Vec<_> =
+                changes.iter().map(|(k, v)| format!("{}={}", percent_encode(k), percent_encode(v))).collect();
+            request_data(server, &Method::POST, "cluster/settings", &form.join("&")).await?;
+            let status = request_data(server, &Method::GET, "cluster/status", "").await?;
+            Ok(render::render_settings(&status))
         }
-        What::TransferLeader { at, shard, node } => {
-            let form = format!("shard={shard}&node={}", escape(node));
-            call(at, &Method::POST, "cluster/transfer_leader", &form).await?;
+        ClusterSubcommand::TransferLeader { at: server, shard, node } => {
+            let form = format!("shard={shard}&node={}", percent_encode(node));
+            request_data(server, &Method::POST, "cluster/transfer_leader", &form).await?;
             Ok(format!("transferred the leadership of shard {shard}\n"))
         }
-        What::Move { at, shard, from, to } => moves::move_copy(at, *shard, from, to).await,
-        What::Drain { at, node, fewer_zones } => moves::drain(at, node, *fewer_zones).await,
-        What::Undrain { at, node } => {
-            call(at, &Method::POST, "cluster/undrain", &format!("node={}", escape(node))).await?;
+        ClusterSubcommand::Move { at: server, shard, from, to } => {
+            moves::move_replica(server, *shard, from, to).await
+        }
+        ClusterSubcommand::Drain { at: server, node, fewer_zones } => {
+            moves::drain_node(server, node, *fewer_zones).await
+        }
+        ClusterSubcommand::Undrain { at: server, node } => {
+            request_data(server, &Method::POST, "cluster/undrain", &format!("node={}", percent_encode(node)))
+                .await?;
             Ok(format!("{node} accepts replicas again\n"))
         }
-        What::Rebalance { at, dry_run } => moves::rebalance(at, *dry_run).await,
-        What::Maintenance { at, duration } => {
+        ClusterSubcommand::Rebalance { at: server, dry_run } => {
+            moves::rebalance_replicas(server, *dry_run).await
+        }
+        ClusterSubcommand::Maintenance { at: server, duration } => {
             let until = match duration {
                 0 => "0".to_owned(),
                 ms => model::time::format_rfc3339(SystemClock::new().now_ms().saturating_add(*ms)),
             };
-            call(at, &Method::POST, "cluster/settings", &format!("maintenance-until={}", escape(&until)))
-                .await?;
+            request_data(
+                server,
+                &Method::POST,
+                "cluster/settings",
+                &format!("maintenance-until={}", percent_encode(&until)),
+            )
+            .await?;
             Ok(match duration {
                 0 => "automatic rebalancing and repair are resumed\n".to_owned(),
                 _ => format!("automatic rebalancing and repair are paused until {until}\n"),
             })
         }
-        What::Replace { at, node } => {
-            call(at, &Method::POST, "cluster/replace", &format!("node={}", escape(node))).await?;
+        ClusterSubcommand::Replace { at: server, node } => {
+            request_data(server, &Method::POST, "cluster/replace", &format!("node={}", percent_encode(node)))
+                .await?;
             Ok(format!(
                 "{node} is considered lost: a node that joins with an empty data directory and --node.name={node} replaces it\n"
             ))
         }
-        What::Recover { lost, data_dir, accept_data_loss, .. } if lost.is_empty() => {
-            recover(data_dir, *accept_data_loss).await
+        ClusterSubcommand::Recover { lost, data_dir, accept_data_loss, .. } if lost.is_empty() => {
+            recover_stopped_node(data_dir, *accept_data_loss).await
         }
-        What::Recover { at, lost, accept_data_loss, allow_empty_shards, .. } => {
-            let lost = escape(&lost.join(","));
+        ClusterSubcommand::Recover { at: server, lost, accept_data_loss, allow_empty_shards, .. } => {
+            let lost = percent_encode(&lost.join(","));
             let form = format!(
                 "lost={lost}&accept_data_loss={accept_data_loss}&allow_empty_shards={allow_empty_shards}"
             );
-            moves::say("checking the surviving replicas; a recovery can take a minute\n");
+            moves::print_progress("checking the surviving replicas; a recovery can take a minute\n");
 
-            let response = call(at, &Method::POST, "cluster/recover", &form).await?;
-            let steps = render::list(&response, "steps").iter().filter_map(Value::as_str);
+            let response = request_data(server, &Method::POST, "cluster/recover", &form).await?;
+            let steps = render::array_field(&response, "steps").iter().filter_map(Value::as_str);
             Ok(steps.map(|step| format!("{step}\n")).collect())
         }
-        What::CreateSecret(options) => secret::create(options).await.map_err(|error| error.to_string()),
-        What::Remove { at, node } => moves::remove(at, node).await,
+        ClusterSubcommand::CreateSecret(options) => {
+            secret::create_secret(options).await.map_err(|error| error.to_string())
+        }
+        ClusterSubcommand::Remove { at: server, node } => moves::remove_node(server, node).await,
     }
 }
 
-async fn recover(data_dir: &Path, accepted: bool) -> Result<String, String> {
+async fn recover_stopped_node(data_dir: &Path, accept_data_loss: bool) -> Result<String, String> {
     let dir = data_dir.display();
-    if !accepted {
+    if !accept_data_loss {
         return Err(format!(
             "this turns the node on {dir} into a single-node cluster: data that only other nodes have is lost, and they can \
              never rejoin with it. Nothing was changed. If they are permanently lost, repeat the command with \
              --accept-data-loss. If several nodes have survived, use --lost=NODE,NODE instead, which keeps the data of all"
         ));
     }
+
     crate::logging::init("warn", "logfmt");
     let config = ReplicationConfig { data_dir: data_dir.to_path_buf(), ..ReplicationConfig::default() };
-    let recovered = tokio::task::spawn_blocking(move || Replication::recover(&config)).await;
-    let told = recovered.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    Ok(told.iter().map(|line| format!("{line}\n")).collect())
+    let recovered = tokio::task::spawn_blocking(move || Replication::recover_offline(&config)).await;
+    let steps = recovered.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+    Ok(steps.iter().map(|line| format!("{line}\n")).collect())
 }
 
-/// The `data` of the answer, or what the server says is wrong.
-async fn call(at: &At, method: &Method, path: &str, form: &str) -> Result<Value, String> {
-    Ok(ask(at, method, path, form).await?["data"].take())
+/// Sends an API request and returns the `data` of the response, or the server's error message.
+async fn request_data(
+    server: &ServerFlags,
+    method: &Method,
+    path: &str,
+    form: &str,
+) -> Result<Value, String> {
+    Ok(request_json(server, method, path, form).await?["data"].take())
 }
 
-/// The answer, or what the server says is wrong.
-async fn ask(at: &At, method: &Method, path: &str, form: &str) -> Result<Value, String> {
+/// Sends an API request and returns the whole JSON response, or the server's error message.
+async fn request_json(flags: &ServerFlags, method: &Method, path: &str, form: &str) -> Result<Value, String> {
     let server = Server {
-        server: at.server.clone(),
-        headers: at.headers.clone(),
-        http_config: at.http_config.clone(),
+        server: flags.server.clone(),
+        headers: flags.headers.clone(),
+        http_config: flags.http_config.clone(),
     };
-    let base = at.server.trim_end_matches('/');
+    let base = flags.server.trim_end_matches('/');
     let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
     let url = format!("{base}/api/v1/{path}");
-    let (status, body) = server.send(method, &url, form).await?;
-    let answer: Value = serde_json::from_slice(&body)
+
+    let (status, body) = server.send_form(method, &url, form).await?;
+    let response: Value = serde_json::from_slice(&body)
         .map_err(|_| format!("{url}: {status}: {}", String::from_utf8_lossy(&body).trim()))?;
     if status != StatusCode::OK {
-        return Err(answer["error"].as_str().unwrap_or("the server gave no reason").to_owned());
+        return Err(response["error"].as_str().unwrap_or("the server gave no reason").to_owned());
     }
-    Ok(answer)
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -340,42 +369,59 @@ mod tests {
     use super::*;
 
     fn parse(args: &[&str]) -> Result<ClusterCommand, String> {
-        let all = std::iter::once("isobar cluster").chain(args.iter().copied());
-        ClusterCommand::try_parse_from(all).map_err(|e| e.to_string())
+        let argv = std::iter::once("isobar cluster").chain(args.iter().copied());
+        ClusterCommand::try_parse_from(argv).map_err(|e| e.to_string())
     }
 
     #[test]
-    fn arguments() {
-        assert!(matches!(parse(&["status", "--watch"]).unwrap().what, What::Status { watch: true, .. }));
+    fn subcommand_arguments_are_parsed_and_validated() {
+        assert!(matches!(
+            parse(&["status", "--watch"]).unwrap().what,
+            ClusterSubcommand::Status { watch: true, .. }
+        ));
         let settings = parse(&["settings", "replication-factor=3", "--server=http://x:1"]).unwrap();
-        assert!(matches!(&settings.what, What::Settings { changes, at }
+        assert!(matches!(&settings.what, ClusterSubcommand::Settings { changes, at }
             if changes[0].1 == "3" && at.server == "http://x:1"));
         assert!(parse(&["settings", "replication-factor"]).is_err());
+
         assert!(matches!(
             parse(&["transfer-leader", "3", "b"]).unwrap().what,
-            What::TransferLeader { shard: 3, .. }
+            ClusterSubcommand::TransferLeader { shard: 3, .. }
         ));
         assert!(parse(&["transfer-leader", "x", "b"]).is_err());
+
         let targets = parse(&["targets", "--unhealthy", "--job=node"]).unwrap().what;
-        assert!(matches!(targets, What::Targets { unhealthy: true, json: false, job, .. } if job == "node"));
+        assert!(
+            matches!(targets, ClusterSubcommand::Targets { unhealthy: true, json: false, job, .. } if job == "node")
+        );
         assert!(parse(&["remove"]).is_err());
-        assert!(matches!(parse(&["move", "3", "a", "d"]).unwrap().what, What::Move { shard: 3, .. }));
-        assert!(matches!(parse(&["drain", "b"]).unwrap().what, What::Drain { fewer_zones: false, .. }));
+        assert!(matches!(
+            parse(&["move", "3", "a", "d"]).unwrap().what,
+            ClusterSubcommand::Move { shard: 3, .. }
+        ));
+        assert!(matches!(
+            parse(&["drain", "b"]).unwrap().what,
+            ClusterSubcommand::Drain { fewer_zones: false, .. }
+        ));
         assert!(matches!(
             parse(&["rebalance", "--dry-run"]).unwrap().what,
-            What::Rebalance { dry_run: true, .. }
+            ClusterSubcommand::Rebalance { dry_run: true, .. }
         ));
-        let quiet = |text: &str| match parse(&["maintenance", text])?.what {
-            What::Maintenance { duration, .. } => Ok(duration),
+
+        let maintenance_ms = |text: &str| match parse(&["maintenance", text])?.what {
+            ClusterSubcommand::Maintenance { duration, .. } => Ok(duration),
             other => Err(format!("{other:?}")),
         };
-        assert_eq!((quiet("2h"), quiet("off")), (Ok(7_200_000), Ok(0)));
-        assert!(quiet("soon").is_err());
-        assert!(matches!(parse(&["replace", "b"]).unwrap().what, What::Replace { node, .. } if node == "b"));
+        assert_eq!((maintenance_ms("2h"), maintenance_ms("off")), (Ok(7_200_000), Ok(0)));
+        assert!(maintenance_ms("soon").is_err());
+
+        assert!(
+            matches!(parse(&["replace", "b"]).unwrap().what, ClusterSubcommand::Replace { node, .. } if node == "b")
+        );
         let recover = parse(&["recover", "--storage.tsdb.path=x", "--accept-data-loss"]).unwrap();
-        assert!(matches!(recover.what, What::Recover { accept_data_loss: true, .. }));
+        assert!(matches!(recover.what, ClusterSubcommand::Recover { accept_data_loss: true, .. }));
         let online = parse(&["recover", "--lost=a,b"]).unwrap();
-        assert!(matches!(online.what, What::Recover { lost, .. } if lost == ["a", "b"]));
+        assert!(matches!(online.what, ClusterSubcommand::Recover { lost, .. } if lost == ["a", "b"]));
         assert!(parse(&["recover", "--lost=a", "--storage.tsdb.path=x"]).is_err());
         assert!(parse(&["recover", "--server=x", "--accept-data-loss"]).is_err());
     }

@@ -22,26 +22,27 @@ use model::seam::{Clock, SystemClock, WriteBatch};
 use model::time::format_rfc3339;
 use model::{LabelsBuilder, METRIC_NAME, Matcher, TimeRange};
 use promql::ParseOptions;
-use promql::quote::printable;
+use promql::quote::escape_for_terminal;
 use tokio::time::Instant;
 
-use crate::backfill::moment;
+use crate::backfill::parse_timestamp_flag;
 use crate::query::client::{Client, Form};
-use crate::query::{Server, seconds};
+use crate::query::{Server, format_seconds};
 use openmetrics::Writer;
 
 /// The default start: the year 1, the earliest that RFC 3339 can express.
 const EARLIEST: i64 = -62_135_596_800_000;
-/// The most bytes of one response, compressed or not.
-const RESPONSE_BYTES: usize = 64 << 20;
-/// The first time window of each metric, ms.
+/// The maximum size of one response, both compressed and decompressed.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// The initial time window of each metric, in milliseconds.
 const FIRST_WINDOW: i64 = 2 * 3_600_000;
 /// The longest window, ms. It bounds the work that a server wastes where dense data follows a long gap.
 const MAX_WINDOW: i64 = 32 * 86_400_000;
 /// The factor by which a window grows and shrinks.
 const WINDOW_FACTOR: i64 = 4;
-/// Retries of a read, with a backoff from one second: together longer than a leader election or a restart.
-const RETRIES: u32 = 5;
+/// The number of retries of a read. With a backoff from one second, they outlast a leader election
+/// or a restart.
+const MAX_RETRIES: u32 = 5;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Parser, Debug)]
@@ -61,24 +62,24 @@ struct Dump {
     #[arg(long = "http.config.file", value_name = "FILE")]
     http_config: Option<PathBuf>,
     /// Series selector; may be repeated. Defaults to all series.
-    #[arg(long = "match", value_name = "SELECTOR", value_parser = selector)]
+    #[arg(long = "match", value_name = "SELECTOR", value_parser = parse_match_flag)]
     selectors: Vec<Selector>,
     /// Start, inclusive (RFC 3339 or unix seconds); defaults to the oldest sample.
-    #[arg(long, value_parser = moment, allow_hyphen_values = true)]
+    #[arg(long, value_parser = parse_timestamp_flag, allow_hyphen_values = true)]
     start: Option<i64>,
     /// End, inclusive (RFC 3339 or unix seconds); defaults to now.
-    #[arg(long, value_parser = moment, allow_hyphen_values = true)]
+    #[arg(long, value_parser = parse_timestamp_flag, allow_hyphen_values = true)]
     end: Option<i64>,
 }
 
-/// A `--match`; without matchers, all series.
+/// A `--match` selector. One without matchers selects all series.
 #[derive(Clone, Debug, Default)]
 struct Selector {
     text: String,
     matchers: Vec<Matcher>,
 }
 
-fn selector(text: &str) -> Result<Selector, String> {
+fn parse_match_flag(text: &str) -> Result<Selector, String> {
     let matchers =
         promql::parse_selector(text, &ParseOptions::default()).map_err(|error| error.to_string())?;
     if matchers.iter().all(Matcher::matches_empty) {
@@ -87,75 +88,82 @@ fn selector(text: &str) -> Result<Selector, String> {
     Ok(Selector { text: text.to_owned(), matchers })
 }
 
-/// Runs the command with the arguments after it.
+/// Runs the command with the arguments after `tsdb dump`.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
 pub(crate) fn run(args: Vec<String>) -> ExitCode {
     let command: Dump = match crate::parse("isobar tsdb dump", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
+
     let start = command.start.unwrap_or(EARLIEST);
     let end = command.end.unwrap_or_else(|| SystemClock::new().now_ms());
     if start > end {
         eprintln!("isobar: the start time is after the end time");
         return ExitCode::from(2);
     }
-    match crate::block_on(dump(command, start, end)) {
+
+    match crate::block_on(dump_samples(command, start, end)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("isobar: {}", printable(&error));
+            eprintln!("isobar: {}", escape_for_terminal(&error));
             ExitCode::FAILURE
         }
     }
 }
 
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-async fn dump(command: Dump, start: i64, end: i64) -> Result<(), String> {
+async fn dump_samples(command: Dump, start: i64, end: i64) -> Result<(), String> {
     let Dump { server, headers, http_config, mut selectors, .. } = command;
     let client = Client::new(&Server { http_config, server, headers })?;
     if selectors.is_empty() {
         selectors.push(Selector::default());
     }
-    // Of all time, because the label endpoints ignore series that have only a staleness marker in a range.
+
+    // List the metrics from the earliest time on, because the label endpoints ignore series that
+    // have only a staleness marker in a range.
     let mut metrics: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for (index, selector) in selectors.iter().enumerate() {
-        for name in metric_names(&client, selector, (start.min(EARLIEST), end), None).await? {
+        for name in fetch_metric_names(&client, selector, (start.min(EARLIEST), end), None).await? {
             metrics.entry(name).or_default().push(index);
         }
     }
-    let first = skip_empty_past(&client, start, end).await?;
+
+    let data_start = find_data_start(&client, start, end).await?;
     eprintln!("dumping {} metrics up to {}", metrics.len(), format_rfc3339(end));
     let mut writer = Writer::new(BufWriter::with_capacity(1 << 20, std::io::stdout().lock()));
-    let mut reported = Instant::now();
+    let mut last_progress = Instant::now();
+
     for (done, (name, indexes)) in metrics.iter().enumerate() {
         for &index in indexes {
             let mut matchers = selectors[index].matchers.clone();
             matchers.push(Matcher::equal(METRIC_NAME, name));
             let mut reader =
-                Reader { client: &client, matchers, from: start, first, end, window: FIRST_WINDOW };
+                Reader { client: &client, matchers, from: start, data_start, end, window: FIRST_WINDOW };
             while let Some(batch) =
-                reader.next().await.map_err(|why| format!("failed to read {name}: {why}"))?
+                reader.next_batch().await.map_err(|error| format!("failed to read {name}: {error}"))?
             {
                 write_batch(&mut writer, &batch, &selectors[..index])?;
-                if reported.elapsed() >= PROGRESS_INTERVAL {
-                    reported = Instant::now();
-                    let (name, at) = (printable(name), format_rfc3339(reader.from - 1));
+                if last_progress.elapsed() >= PROGRESS_INTERVAL {
+                    last_progress = Instant::now();
+                    let (name, read_until) = (escape_for_terminal(name), format_rfc3339(reader.from - 1));
                     eprintln!(
-                        "{done} of {} metrics, {} samples; {name} up to {at}",
+                        "{done} of {} metrics, {} samples; {name} up to {read_until}",
                         metrics.len(),
-                        writer.samples()
+                        writer.samples_written()
                     );
                 }
             }
         }
     }
-    for line in writer.finish().map_err(|error| write_failed(&error))? {
-        eprintln!("{}", printable(&line));
+
+    for line in writer.finish().map_err(|error| write_error_message(&error))? {
+        eprintln!("{}", escape_for_terminal(&line));
     }
     Ok(())
 }
 
-fn write_failed(error: &std::io::Error) -> String {
+fn write_error_message(error: &std::io::Error) -> String {
     format!("failed to write the dump: {error}")
 }
 
@@ -168,7 +176,7 @@ fn write_batch(
     let mut builder = LabelsBuilder::new();
     for series in batch.series.iter() {
         let labels = batch
-            .labels(series, &mut builder)
+            .series_labels(series, &mut builder)
             .map_err(|error| format!("invalid labels in a response: {error}"))?;
         let matches = |matcher: &Matcher| matcher.matches(labels.get(matcher.name()).unwrap_or(""));
         if earlier.iter().any(|selector| selector.matchers.iter().all(matches)) {
@@ -176,12 +184,12 @@ fn write_batch(
         }
         let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
         let histograms = &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
-        writer.series(&labels, samples, histograms).map_err(|error| write_failed(&error))?;
+        writer.write_series(&labels, samples, histograms).map_err(|error| write_error_message(&error))?;
     }
     Ok(())
 }
 
-async fn metric_names(
+async fn fetch_metric_names(
     client: &Client,
     selector: &Selector,
     (start, end): (i64, i64),
@@ -189,17 +197,18 @@ async fn metric_names(
 ) -> Result<Vec<String>, String> {
     let mut form = Form::default();
     form.add("own", "true");
-    form.add("start", &seconds(start));
-    form.add("end", &seconds(end));
+    form.add("start", &format_seconds(start));
+    form.add("end", &format_seconds(end));
     if !selector.matchers.is_empty() {
         form.add("match[]", &selector.text);
     }
     if let Some(limit) = limit {
         form.add("limit", &limit.to_string());
     }
-    let failed = |why: &str| format!("failed to list the metrics: {why}");
+
+    let failed = |reason: &str| format!("failed to list the metrics: {reason}");
     let response = client
-        .call(Method::GET, "label/__name__/values", &form)
+        .call_api(Method::GET, "label/__name__/values", &form)
         .await
         .map_err(|error| failed(&error.message))?;
     if let (None, Some(warning)) = (limit, response["warnings"][0].as_str()) {
@@ -208,12 +217,12 @@ async fn metric_names(
     serde_json::from_value(response["data"].clone()).map_err(|error| failed(&error.to_string()))
 }
 
-/// A time shortly before the oldest sample from `start` on, found by bisection.
-async fn skip_empty_past(client: &Client, start: i64, end: i64) -> Result<i64, String> {
+/// Finds a time shortly before the oldest sample from `start` on, by bisection.
+async fn find_data_start(client: &Client, start: i64, end: i64) -> Result<i64, String> {
     let (mut empty, mut filled) = (start.max(EARLIEST), end);
     while filled.saturating_sub(empty) > FIRST_WINDOW {
         let middle = empty.midpoint(filled);
-        if metric_names(client, &Selector::default(), (empty, middle), Some(1)).await?.is_empty() {
+        if fetch_metric_names(client, &Selector::default(), (empty, middle), Some(1)).await?.is_empty() {
             empty = middle;
         } else {
             filled = middle;
@@ -222,14 +231,15 @@ async fn skip_empty_past(client: &Client, start: i64, end: i64) -> Result<i64, S
     Ok(empty)
 }
 
-/// Reads the series of one metric, window after window.
+/// Reads the series of one metric, one time window at a time.
 struct Reader<'a> {
     client: &'a Client,
     matchers: Vec<Matcher>,
     /// The first timestamp that has not been read.
     from: i64,
-    /// Next to nothing is expected before this, so that time does not count towards the window.
-    first: i64,
+    /// Hardly any data is expected before this time, so earlier time does not count towards the
+    /// window.
+    data_start: i64,
     end: i64,
     window: i64,
 }
@@ -239,77 +249,88 @@ enum ReadError {
     TooLarge(String),
     /// A retry may succeed.
     Transient(String),
-    Final(String),
+    Permanent(String),
 }
 
 impl Reader<'_> {
     #[allow(clippy::print_stderr, reason = "this is the command line")]
-    async fn next(&mut self) -> Result<Option<WriteBatch>, String> {
+    async fn next_batch(&mut self) -> Result<Option<WriteBatch>, String> {
         let (mut retries, mut has_shrunk) = (0, false);
         while self.from <= self.end {
-            let begin = self.from.max(self.first).min(self.end);
+            let begin = self.from.max(self.data_start).min(self.end);
             let until = begin.saturating_add(self.window - 1).min(self.end);
-            match self.read(TimeRange::closed(self.from, until)).await {
-                Ok(read) => {
-                    let bytes = read.batch.buffer.len() as i64;
-                    if !has_shrunk && bytes * 2 * WINDOW_FACTOR < RESPONSE_BYTES as i64 {
+            match self.read_range(TimeRange::closed(self.from, until)).await {
+                Ok(response) => {
+                    let bytes = response.batch.buffer.len() as i64;
+                    if !has_shrunk && bytes * 2 * WINDOW_FACTOR < MAX_RESPONSE_BYTES as i64 {
                         // An end in the far future must not take a request for each month.
-                        let most = if until > SystemClock::new().now_ms() { i64::MAX } else { MAX_WINDOW };
-                        self.window = self.window.saturating_mul(WINDOW_FACTOR).min(most);
+                        let max_window =
+                            if until > SystemClock::new().now_ms() { i64::MAX } else { MAX_WINDOW };
+                        self.window = self.window.saturating_mul(WINDOW_FACTOR).min(max_window);
                     }
                     self.from = until + 1;
-                    return Ok(Some(read.batch));
+                    return Ok(Some(response.batch));
                 }
-                Err(ReadError::TooLarge(why)) if until == begin => {
-                    let at = format_rfc3339(until);
-                    return Err(format!("too many series at {at}; dump them in parts with --match: {why}"));
+                Err(ReadError::TooLarge(reason)) if until == begin => {
+                    let timestamp = format_rfc3339(until);
+                    return Err(format!(
+                        "too many series at {timestamp}; dump them in parts with --match: {reason}"
+                    ));
                 }
                 Err(ReadError::TooLarge(_)) => {}
-                Err(ReadError::Transient(why)) if retries < RETRIES => {
-                    eprintln!("read failed; will retry: {}", printable(&why));
+                Err(ReadError::Transient(reason)) if retries < MAX_RETRIES => {
+                    eprintln!("read failed; will retry: {}", escape_for_terminal(&reason));
                     tokio::time::sleep(Duration::from_secs(1 << retries)).await;
                     retries += 1;
                 }
-                Err(ReadError::Transient(why) | ReadError::Final(why)) => return Err(why),
+                Err(ReadError::Transient(reason) | ReadError::Permanent(reason)) => return Err(reason),
             }
-            // Also after a transient failure, which may have been a timeout.
+
+            // Shrink the window after a transient failure too, because it may have been a timeout.
             self.window = ((until - begin + 1) / WINDOW_FACTOR).max(1);
             has_shrunk = true;
         }
         Ok(None)
     }
 
-    async fn read(&self, range: TimeRange) -> Result<DecodedRequest, ReadError> {
-        let request = remote_read::request(range, &self.matchers)
-            .map_err(|error| ReadError::Final(error.to_string()))?;
+    async fn read_range(&self, range: TimeRange) -> Result<DecodedRequest, ReadError> {
+        let request = remote_read::encode_request(range, &self.matchers)
+            .map_err(|error| ReadError::Permanent(error.to_string()))?;
         let headers = vec![
             (CONTENT_TYPE, HeaderValue::from_static(remote_read::SAMPLES_CONTENT_TYPE)),
             (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
         ];
-        // With `own`, series come as they are stored: without external labels, and not from other regions.
-        let url = self.client.url("read?own=true");
-        let sent = self.client.request(&Method::POST, &url, headers, request.into(), RESPONSE_BYTES).await;
+
+        // With `own`, the server returns series as they are stored: without external labels, and
+        // not from other regions.
+        let url = self.client.api_url("read?own=true");
+        let sent =
+            self.client.send_request(&Method::POST, &url, headers, request.into(), MAX_RESPONSE_BYTES).await;
         let (status, body) = sent.map_err(ReadError::Transient)?;
+
         if !status.is_success() {
-            let why =
-                format!("{status}: {}", model::text::beginning(String::from_utf8_lossy(&body).trim(), 1000));
+            let reason = format!(
+                "{status}: {}",
+                model::text::first_chars(String::from_utf8_lossy(&body).trim(), 1000)
+            );
             return Err(match status.as_u16() {
-                400 if why.contains(SAMPLE_LIMIT_EXCEEDED) => ReadError::TooLarge(why),
-                422 => ReadError::TooLarge(why),
-                429 | 500.. => ReadError::Transient(why),
-                _ => ReadError::Final(why),
+                400 if reason.contains(SAMPLE_LIMIT_EXCEEDED) => ReadError::TooLarge(reason),
+                422 => ReadError::TooLarge(reason),
+                429 | 500.. => ReadError::Transient(reason),
+                _ => ReadError::Permanent(reason),
             });
         }
-        if body.len() >= RESPONSE_BYTES {
-            return Err(ReadError::TooLarge(format!("the response exceeds {RESPONSE_BYTES} bytes")));
+
+        if body.len() >= MAX_RESPONSE_BYTES {
+            return Err(ReadError::TooLarge(format!("the response exceeds {MAX_RESPONSE_BYTES} bytes")));
         }
-        remote_read::series(&body, RESPONSE_BYTES).map_err(|error| match error {
+        remote_read::decode_response(&body, MAX_RESPONSE_BYTES).map_err(|error| match error {
             DecodeError::TooLarge { .. } | DecodeError::Expansion { .. } => {
                 ReadError::TooLarge(error.to_string())
             }
-            // The client returns a body that broke off as it is.
+            // The client returns a truncated body without an error, so a retry may succeed.
             DecodeError::Snappy(_) => ReadError::Transient(error.to_string()),
-            _ => ReadError::Final(error.to_string()),
+            _ => ReadError::Permanent(error.to_string()),
         })
     }
 }

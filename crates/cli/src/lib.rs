@@ -14,20 +14,20 @@ pub mod tsdb;
 use std::process::ExitCode;
 
 use clap::Parser;
-use config::flags::{ServeFlags, split_ignored, with_file_values};
+use config::flags::{ServeFlags, normalize_prometheus_args, with_file_values};
 
-/// The level of Prometheus whose interfaces this version matches.
+/// The Prometheus version whose interfaces this release matches.
 pub const PROMETHEUS_VERSION: &str = "3.16.0";
 
-/// Our version.
+/// The version of Isobar.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// One line with our version and the level of Prometheus.
+/// Returns one line with the Isobar version and the Prometheus version that it matches.
 pub fn version_text() -> String {
     format!("isobar {VERSION} (matches Prometheus {PROMETHEUS_VERSION})")
 }
 
-/// Runs a node until it stops.
+/// A function that runs a node until it stops.
 pub type Serve = fn(ServeFlags) -> anyhow::Result<()>;
 
 const USAGE: &str = "\
@@ -52,7 +52,8 @@ isobar version                     print the version
 Commands that contact a node take --server URL and --http.config.file FILE. Every command has --help.
 ";
 
-/// Parses the arguments of the command `name`. Otherwise prints help, or the mistake, and returns the exit code: 0 or `usage_code`.
+/// Parses the arguments of the command `name`. The error is the exit code: 0 after printing help,
+/// `usage_code` after printing a usage error.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 fn parse<T: Parser>(name: &str, args: Vec<String>, usage_code: u8) -> Result<T, ExitCode> {
     T::try_parse_from(std::iter::once(name.to_owned()).chain(args)).map_err(|error| {
@@ -69,16 +70,18 @@ fn is_help(arg: &str) -> bool {
     matches!(arg, "help" | "-h" | "--help")
 }
 
-/// Works on this thread until `work` is done.
+/// Runs `work` to completion on a single-threaded runtime.
 fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| format!("starting: {error}"))?.block_on(work)
 }
 
-/// Runs the program with its arguments (the first is its name) and gives the exit code: 0 done, 1 failed, 2 wrong
-/// usage (serve), 3 for wrong usage of checks as promtool.
+/// Runs the command in `args`, whose first element is the name of the binary.
+///
+/// Returns the exit code: 0 on success, 1 on failure, 2 on a usage error (1 for `query` and
+/// `alert`), and 3 for lint findings of `check`, as in promtool.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-pub fn run(args: &[String], node: Serve) -> ExitCode {
+pub fn run(args: &[String], run_node: Serve) -> ExitCode {
     let command = args.get(1).map_or("serve", String::as_str).to_owned();
     let rest = |skip: usize| args.iter().skip(skip).cloned().collect::<Vec<_>>();
     match command.as_str() {
@@ -87,11 +90,13 @@ pub fn run(args: &[String], node: Serve) -> ExitCode {
         "cluster" => cluster::run(rest(2)),
         "federation" => cluster::federation::run(rest(2)),
         "check" => check::run(rest(2)),
-        "tsdb" if args.get(2).is_some_and(|what| what == "dump") => dump::run(rest(3)),
+        "tsdb" if args.get(2).is_some_and(|subcommand| subcommand == "dump") => dump::run(rest(3)),
         "tsdb" => tsdb::run(&rest(2)),
-        "test" if args.get(2).is_some_and(|what| what == "rules") => rules::test(rest(3)),
-        "backfill" if args.get(2).is_some_and(|what| what == "rules") => backfill::run(rest(3)),
-        "test" if args.get(2).is_some_and(|arg| is_help(arg)) => rules::test(vec!["--help".into()]),
+        "test" if args.get(2).is_some_and(|subcommand| subcommand == "rules") => {
+            rules::run_rule_tests(rest(3))
+        }
+        "backfill" if args.get(2).is_some_and(|subcommand| subcommand == "rules") => backfill::run(rest(3)),
+        "test" if args.get(2).is_some_and(|arg| is_help(arg)) => rules::run_rule_tests(vec!["--help".into()]),
         "backfill" if args.get(2).is_some_and(|arg| is_help(arg)) => backfill::run(vec!["--help".into()]),
         "version" if args.get(2).is_some_and(|arg| is_help(arg)) => {
             println!("Print the version\n\nUsage: isobar version");
@@ -105,8 +110,8 @@ pub fn run(args: &[String], node: Serve) -> ExitCode {
             print!("{USAGE}");
             ExitCode::SUCCESS
         }
-        "serve" => serve(rest(2), node),
-        flag if flag.starts_with('-') => serve(rest(1), node),
+        "serve" => serve(rest(2), run_node),
+        flag if flag.starts_with('-') => serve(rest(1), run_node),
         other => {
             eprint!("isobar: unknown command {other:?}\n\n{USAGE}");
             ExitCode::from(2)
@@ -115,17 +120,19 @@ pub fn run(args: &[String], node: Serve) -> ExitCode {
 }
 
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-fn serve(args: Vec<String>, node: Serve) -> ExitCode {
-    let (kept, warnings) = split_ignored(args);
-    let flags: ServeFlags = match parse("isobar serve", kept.clone(), 2) {
+fn serve(args: Vec<String>, run_node: Serve) -> ExitCode {
+    let (kept_args, warnings) = normalize_prometheus_args(args);
+    let flags: ServeFlags = match parse("isobar serve", kept_args.clone(), 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
+
     logging::init(&flags.log_level, &flags.log_format);
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    match with_file_values(flags, &kept).map_err(anyhow::Error::msg).and_then(node) {
+
+    match with_file_values(flags, &kept_args).map_err(anyhow::Error::msg).and_then(run_node) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("isobar: {error:#}");

@@ -1,4 +1,4 @@
-//! Logs: one line an event, logfmt (as Prometheus 3 writes it) or JSON.
+//! Logging: one line per event, in logfmt (as Prometheus 3 writes it) or JSON.
 //!
 //! Control characters in values are escaped, so that hostile labels cannot forge lines or drive a terminal.
 
@@ -14,10 +14,13 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// Installs the process's log writer (standard error). Later calls change nothing.
 pub(crate) fn init(level: &str, format: &str) {
-    // Raft and HTTP libraries report ordinary business at "info"; theirs is wanted only when debugging.
-    let others = if level == "debug" { "info" } else { "error" };
-    let filter = format!("{level},openraft={others},hyper={others},h2={others},tower={others}");
+    // The Raft and HTTP libraries log routine events at "info", which is useful only for debugging.
+    let library_level = if level == "debug" { "info" } else { "error" };
+    let filter = format!(
+        "{level},openraft={library_level},hyper={library_level},h2={library_level},tower={library_level}"
+    );
     let filter = tracing_subscriber::EnvFilter::new(filter);
+
     let base = tracing_subscriber::registry().with(filter);
     let writer = std::io::stderr;
     let installed = if format == "json" {
@@ -43,7 +46,7 @@ where
         let now = model::time::format_rfc3339(model::seam::Clock::now_ms(&model::seam::SystemClock::new()));
         let level = event.metadata().level();
         let target = event.metadata().target();
-        write!(out, "time={now} level={level} component={target} msg={}", quoted(&line.message))?;
+        write!(out, "time={now} level={level} component={target} msg={}", quote_if_needed(&line.message))?;
         writeln!(out, "{}", line.fields)
     }
 }
@@ -60,7 +63,7 @@ impl Visit for Line {
             value.clone_into(&mut self.message);
         } else {
             // Writing to a String does not fail.
-            let _ = write!(self.fields, " {}={}", field.name(), quoted(value));
+            let _ = write!(self.fields, " {}={}", field.name(), quote_if_needed(value));
         }
     }
 
@@ -69,21 +72,21 @@ impl Visit for Line {
     }
 }
 
-/// `value` as logfmt wants it: bare where that is clear, else quoted and escaped.
-fn quoted(value: &str) -> String {
+/// Formats a logfmt value: bare if it is unambiguous, otherwise quoted and escaped.
+fn quote_if_needed(value: &str) -> String {
     let bare = !value.is_empty() && value.chars().all(|c| c.is_ascii_graphic() && !"\"=\\".contains(c));
     if bare { value.to_owned() } else { format!("{value:?}") }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::quoted;
+    use super::quote_if_needed;
 
     #[test]
     fn values_are_quoted_when_they_could_mislead() {
-        assert_eq!(quoted("plain/path:1"), "plain/path:1");
-        assert_eq!(quoted("two words"), "\"two words\"");
-        assert_eq!(quoted("\u{1b}[31m\nforged=1"), "\"\\u{1b}[31m\\nforged=1\"");
-        assert_eq!(quoted(""), "\"\"");
+        assert_eq!(quote_if_needed("plain/path:1"), "plain/path:1");
+        assert_eq!(quote_if_needed("two words"), "\"two words\"");
+        assert_eq!(quote_if_needed("\u{1b}[31m\nforged=1"), "\"\\u{1b}[31m\\nforged=1\"");
+        assert_eq!(quote_if_needed(""), "\"\"");
     }
 }

@@ -14,16 +14,16 @@ use std::process::ExitCode;
 use bytes::Bytes;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use http::{Method, StatusCode};
-use http_client::api::escape;
+use http_client::api::percent_encode;
 use model::seam::{Clock, SystemClock};
 use model::{number, time};
-use promql::quote::printable;
+use promql::quote::escape_for_terminal;
 use serde_json::Value;
 
 use client::{Client, Form};
 
-/// How far `series` and `labels` look back and ahead when no time is given, ms: 9,999 hours.
-const FAR_MS: i64 = 9_999 * 3_600_000;
+/// How far `series` and `labels` look back and ahead by default: 9,999 hours.
+const DEFAULT_RANGE_OFFSET_MS: i64 = 9_999 * 3_600_000;
 
 #[derive(Parser, Debug)]
 #[command(name = "isobar query", about = "Run a query against a server", disable_version_flag = true)]
@@ -51,13 +51,13 @@ enum Format {
 #[derive(Subcommand, Debug)]
 enum Action {
     #[command(flatten)]
-    Query(What),
+    Query(QueryKind),
     /// Compare the results of rule files or dashboards on two servers.
     Compare(Box<compare::Compare>),
 }
 
 #[derive(Subcommand, Debug)]
-enum What {
+enum QueryKind {
     /// Run an instant query.
     Instant {
         #[command(flatten)]
@@ -94,7 +94,7 @@ enum What {
         #[arg(long = "match", required = true)]
         selectors: Vec<String>,
         #[command(flatten)]
-        range: Range,
+        range: TimeRangeFlags,
     },
     /// List the values of a label.
     Labels {
@@ -106,7 +106,7 @@ enum What {
         #[arg(long = "match")]
         selectors: Vec<String>,
         #[command(flatten)]
-        range: Range,
+        range: TimeRangeFlags,
     },
 }
 
@@ -123,7 +123,7 @@ pub(crate) struct Server {
 }
 
 #[derive(Args, Debug)]
-struct Range {
+struct TimeRangeFlags {
     /// Start (RFC 3339 or unix seconds).
     #[arg(long, allow_hyphen_values = true)]
     start: Option<String>,
@@ -136,70 +136,75 @@ struct Range {
 /// because an expression may start with a hyphen.
 fn with_positional_server(mut args: Vec<String>) -> Vec<String> {
     let mut flags = args.iter().take_while(|arg| *arg != "--");
-    let Some(at) = flags.position(|arg| arg == "--server" || arg.starts_with("--server=")) else {
+    let Some(index) = flags.position(|arg| arg == "--server" || arg.starts_with("--server=")) else {
         return args;
     };
-    let (url, words) = match (args[at].split_once('='), args.get(at + 1)) {
+    let (url, arg_count) = match (args[index].split_once('='), args.get(index + 1)) {
         (Some((_, url)), _) => (url.to_owned(), 1),
         (None, Some(url)) => (url.clone(), 2),
         (None, None) => return args,
     };
-    args.drain(at..at + words);
+
+    args.drain(index..index + arg_count);
     let subcommand = args.iter().position(|arg| <Action as Subcommand>::has_subcommand(arg));
-    args.insert(subcommand.map_or(args.len(), |at| at + 1), url);
+    args.insert(subcommand.map_or(args.len(), |index| index + 1), url);
     args
 }
 
-/// Runs the command with the arguments after `query`. Exit codes: 0 done, 1 failed or wrong usage.
+/// Runs the command with the arguments after `query`. Exits with 0 on success, and with 1 on a
+/// failure or usage error.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 pub fn run(args: Vec<String>) -> ExitCode {
     let command: QueryCommand = match crate::parse("isobar query", with_positional_server(args), 1) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
+
     let json = command.format == Format::Json;
-    let mut what = match command.action {
-        Action::Query(what) => what,
+    let mut query = match command.action {
+        Action::Query(query) => query,
         Action::Compare(compare) => return compare::run(&compare, command.http_config.as_deref(), json),
     };
-    let (What::Instant { server, .. }
-    | What::Range { server, .. }
-    | What::Series { server, .. }
-    | What::Labels { server, .. }) = &mut what;
+
+    let (QueryKind::Instant { server, .. }
+    | QueryKind::Range { server, .. }
+    | QueryKind::Series { server, .. }
+    | QueryKind::Labels { server, .. }) = &mut query;
     server.http_config = command.http_config;
-    match crate::block_on(ask(&what, json, SystemClock::new().now_ms())) {
-        Ok(answer) => {
-            for warning in &answer.warnings {
-                eprintln!("query warning: {}", printable(warning));
+
+    match crate::block_on(run_query(&query, json, SystemClock::new().now_ms())) {
+        Ok(output) => {
+            for warning in &output.warnings {
+                eprintln!("query warning: {}", escape_for_terminal(warning));
             }
-            print!("{}", answer.text);
+            print!("{}", output.text);
             ExitCode::SUCCESS
         }
         Err(message) => {
-            eprintln!("{}", printable(&message));
+            eprintln!("{}", escape_for_terminal(&message));
             ExitCode::FAILURE
         }
     }
 }
 
-/// What goes to the two outputs.
-struct Shown {
+/// The output of a query: `text` for standard output and `warnings` for standard error.
+struct QueryOutput {
     text: String,
     warnings: Vec<String>,
 }
 
-async fn ask(what: &What, json: bool, now_ms: i64) -> Result<Shown, String> {
+async fn run_query(query: &QueryKind, json: bool, now_ms: i64) -> Result<QueryOutput, String> {
     let mut form = Form::default();
-    let (server, path, method) = match what {
-        What::Instant { server, expr, time } => {
+    let (server, path, method) = match query {
+        QueryKind::Instant { server, expr, time } => {
             form.add("query", expr);
-            let at = optional_time(time.as_deref(), now_ms, "evaluation time")?;
-            form.add("time", &seconds(at));
+            let eval_time = parse_time_or(time.as_deref(), now_ms, "evaluation time")?;
+            form.add("time", &format_seconds(eval_time));
             (server, "query".to_owned(), Method::POST)
         }
-        What::Range { server, expr, start, end, step } => {
-            let end = optional_time(end.as_deref(), now_ms, "end time")?;
-            let start = optional_time(start.as_deref(), end - 300_000, "start time")?;
+        QueryKind::Range { server, expr, start, end, step } => {
+            let end = parse_time_or(end.as_deref(), now_ms, "end time")?;
+            let start = parse_time_or(start.as_deref(), end - 300_000, "start time")?;
             if start >= end {
                 return Err("start time is not before end time".into());
             }
@@ -208,69 +213,78 @@ async fn ask(what: &What, json: bool, now_ms: i64) -> Result<Shown, String> {
                 None => ((end - start) / 1000 / 250).max(1) * 1000,
             };
             form.add("query", expr);
-            form.add("start", &seconds(start));
-            form.add("end", &seconds(end));
-            form.add("step", &seconds(step_ms));
+            form.add("start", &format_seconds(start));
+            form.add("end", &format_seconds(end));
+            form.add("step", &format_seconds(step_ms));
             (server, "query_range".to_owned(), Method::POST)
         }
-        What::Series { server, selectors, range } => {
+        QueryKind::Series { server, selectors, range } => {
             form.add_selectors(selectors, range, now_ms)?;
             (server, "series".to_owned(), Method::POST)
         }
-        What::Labels { server, name, selectors, range } => {
+        QueryKind::Labels { server, name, selectors, range } => {
             form.add_selectors(selectors, range, now_ms)?;
-            (server, format!("label/{}/values", escape(name)), Method::GET)
+            (server, format!("label/{}/values", percent_encode(name)), Method::GET)
         }
     };
-    let answer = Client::new(server)?.call(method, &path, &form).await.map_err(|error| error.message)?;
-    let data = answer.get("data").unwrap_or(&Value::Null);
-    let text = match what {
-        What::Instant { .. } | What::Range { .. } => print::value(data, json),
-        What::Series { .. } => print::series(data, json),
-        What::Labels { .. } => print::label_values(data, json),
+
+    let response =
+        Client::new(server)?.call_api(method, &path, &form).await.map_err(|error| error.message)?;
+    let data = response.get("data").unwrap_or(&Value::Null);
+    let text = match query {
+        QueryKind::Instant { .. } | QueryKind::Range { .. } => print::render_query_result(data, json),
+        QueryKind::Series { .. } => print::render_label_sets(data, json),
+        QueryKind::Labels { .. } => print::render_label_values(data, json),
     };
-    // promtool shows warnings of this call alone.
-    let warned = matches!(what, What::Labels { .. }).then(|| answer["warnings"].as_array()).flatten();
-    let warnings = warned.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
-    Ok(Shown { text, warnings })
+
+    // promtool shows warnings only for label queries.
+    let raw_warnings =
+        matches!(query, QueryKind::Labels { .. }).then(|| response["warnings"].as_array()).flatten();
+    let warnings = raw_warnings.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
+    Ok(QueryOutput { text, warnings })
 }
 
 impl Form {
-    fn add_selectors(&mut self, selectors: &[String], range: &Range, now_ms: i64) -> Result<(), String> {
+    fn add_selectors(
+        &mut self,
+        selectors: &[String],
+        range: &TimeRangeFlags,
+        now_ms: i64,
+    ) -> Result<(), String> {
         for selector in selectors {
             self.add("match[]", selector);
         }
-        let start = optional_time(range.start.as_deref(), now_ms - FAR_MS, "start time")?;
-        let end = optional_time(range.end.as_deref(), now_ms + FAR_MS, "end time")?;
-        self.add("start", &seconds(start));
-        self.add("end", &seconds(end));
+        let start = parse_time_or(range.start.as_deref(), now_ms - DEFAULT_RANGE_OFFSET_MS, "start time")?;
+        let end = parse_time_or(range.end.as_deref(), now_ms + DEFAULT_RANGE_OFFSET_MS, "end time")?;
+        self.add("start", &format_seconds(start));
+        self.add("end", &format_seconds(end));
         Ok(())
     }
 }
 
-pub(crate) fn seconds(ms: i64) -> String {
+pub(crate) fn format_seconds(ms: i64) -> String {
     number::format_float(ms as f64 / 1000.0)
 }
 
-fn optional_time(text: Option<&str>, default: i64, what: &str) -> Result<i64, String> {
+fn parse_time_or(text: Option<&str>, default: i64, description: &str) -> Result<i64, String> {
     let Some(text) = text.filter(|t| !t.is_empty()) else { return Ok(default) };
     let parsed = match number::parse_float(text) {
         Ok(seconds) if seconds.abs() < 9e15 => Some((seconds * 1000.0).round() as i64),
         Ok(_) => None,
         Err(_) => time::parse_rfc3339(text),
     };
-    parsed.ok_or_else(|| format!("error parsing {what}: cannot parse {text:?} to a valid timestamp"))
+    parsed.ok_or_else(|| format!("error parsing {description}: cannot parse {text:?} to a valid timestamp"))
 }
 
 impl Server {
-    /// Sends one form and gives status and body; the error is promtool's text.
-    pub(crate) async fn send(
+    /// Sends a form and returns the status and the body. Errors use promtool's wording.
+    pub(crate) async fn send_form(
         &self,
         method: &Method,
         url: &str,
         form: &str,
     ) -> Result<(StatusCode, Bytes), String> {
-        Client::new(self)?.send(method, url, form).await
+        Client::new(self)?.send_form(method, url, form).await
     }
 }
 
@@ -279,44 +293,47 @@ mod tests {
     use super::*;
 
     fn parse(args: &[&str]) -> Result<QueryCommand, String> {
-        let all = std::iter::once("isobar query").chain(args.iter().copied());
-        QueryCommand::try_parse_from(all).map_err(|e| e.to_string())
+        let argv = std::iter::once("isobar query").chain(args.iter().copied());
+        QueryCommand::try_parse_from(argv).map_err(|e| e.to_string())
     }
 
     #[test]
-    fn arguments_are_promtools() {
+    fn accepts_promtool_arguments() {
         let instant = parse(&["instant", "-o", "json", "http://x:9090", "up", "--time=5"]).unwrap();
         assert_eq!(instant.format, Format::Json);
         assert!(
-            matches!(&instant.action, Action::Query(What::Instant { expr, time: Some(t), .. }) if expr == "up" && t == "5")
+            matches!(&instant.action, Action::Query(QueryKind::Instant { expr, time: Some(t), .. }) if expr == "up" && t == "5")
         );
+
         let negative = parse(&["instant", "http://x:9090", "-up"]).unwrap();
-        assert!(matches!(&negative.action, Action::Query(What::Instant { expr, .. }) if expr == "-up"));
+        assert!(matches!(&negative.action, Action::Query(QueryKind::Instant { expr, .. }) if expr == "-up"));
         assert!(
             parse(&["--format=json", "range", "http://x", "up", "--start=1", "--end=2", "--step=15s"])
                 .is_ok()
         );
         assert!(parse(&["series", "--match=up", "--match=down", "http://x"]).is_ok());
         assert!(parse(&["labels", "http://x", "job", "--match=up", "--header=a=b"]).is_ok());
-        for wrong in
+
+        for invalid in
             [&["instant", "http://x"][..], &["series", "http://x"], &["labels", "http://x"], &["nothing"]]
         {
-            assert!(parse(wrong).is_err(), "{wrong:?}");
+            assert!(parse(invalid).is_err(), "{invalid:?}");
         }
     }
 
     #[test]
-    fn times_and_forms() {
-        assert_eq!(optional_time(Some("1.5"), 0, "t"), Ok(1_500));
-        assert_eq!(optional_time(Some("1970-01-01T00:00:01Z"), 0, "t"), Ok(1_000));
-        assert_eq!(optional_time(None, 7, "t"), Ok(7));
+    fn times_are_parsed_and_forms_are_percent_encoded() {
+        assert_eq!(parse_time_or(Some("1.5"), 0, "t"), Ok(1_500));
+        assert_eq!(parse_time_or(Some("1970-01-01T00:00:01Z"), 0, "t"), Ok(1_000));
+        assert_eq!(parse_time_or(None, 7, "t"), Ok(7));
         assert_eq!(
-            optional_time(Some("x"), 0, "start time").unwrap_err(),
+            parse_time_or(Some("x"), 0, "start time").unwrap_err(),
             "error parsing start time: cannot parse \"x\" to a valid timestamp"
         );
+
         let mut form = Form::default();
         form.add("match[]", "up{a=\"é\"}");
-        form.add("start", &seconds(1_500));
+        form.add("start", &format_seconds(1_500));
         assert_eq!(form.0, "match%5B%5D=up%7Ba%3D%22%C3%A9%22%7D&start=1.5");
     }
 }

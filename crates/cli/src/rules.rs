@@ -1,5 +1,5 @@
-//! `isobar check rules` and `isobar test rules`: promtool's arguments, output and exit codes (0 good, 1 not, 3 lint findings with
-//! `--lint-fatal`).
+//! `isobar check rules` and `isobar test rules`. Arguments, output and exit codes match promtool: 0
+//! success, 1 failure, 3 lint findings with `--lint-fatal`.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -13,16 +13,16 @@ use model::seam::{QueryBudget, SystemClock};
 use model::{Histogram, StepGrid, TenantId};
 use promql::ParseOptions;
 use ruler::unit::{self, Engine, TestGroupResult, TestOptions};
-use ruler::{CheckReport, Sample, vector};
+use ruler::{CheckReport, Sample, to_instant_vector};
 
-/// Lint findings where they are fatal.
-const LINT: u8 = 3;
-/// The most memory that a query of a test may use, bytes.
-const MAX_MEMORY: u64 = 1 << 30;
+/// The exit code for fatal lint findings.
+const LINT_EXIT_CODE: u8 = 3;
+/// The memory limit of a query in a test, in bytes.
+const MAX_QUERY_MEMORY_BYTES: u64 = 1 << 30;
 
 #[derive(Parser, Debug)]
 #[command(name = "isobar check rules", about = "Check rule files", disable_version_flag = true)]
-struct Check {
+struct CheckRulesCommand {
     /// The rule files; defaults to standard input.
     files: Vec<String>,
     /// Lint checks to apply: all, duplicate-rules, none; separated by commas.
@@ -41,7 +41,7 @@ struct Check {
 
 #[derive(Parser, Debug)]
 #[command(name = "isobar test rules", about = "Run unit tests of rules", disable_version_flag = true)]
-struct Test {
+struct TestRulesCommand {
     /// The unit test files.
     #[arg(required = true)]
     files: Vec<PathBuf>,
@@ -65,10 +65,11 @@ struct Test {
     enable_feature: Vec<String>,
 }
 
-/// What the features switch on.
+/// Returns the parser options and engine features that the feature flags `names` enable, and prints
+/// any warnings about the flags.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-fn enable(names: &[String]) -> (ParseOptions, Features) {
-    let (enabled, warnings) = features::enable(names);
+fn enable_features(names: &[String]) -> (ParseOptions, Features) {
+    let (enabled, warnings) = features::parse_feature_names(names);
     for warning in warnings {
         eprintln!("isobar: {warning}");
     }
@@ -77,53 +78,58 @@ fn enable(names: &[String]) -> (ParseOptions, Features) {
 
 /// Runs `isobar check rules` with the arguments after it.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-pub fn check(args: Vec<String>) -> ExitCode {
-    let check: Check = match crate::parse("isobar check rules", args, 2) {
-        Ok(check) => check,
+pub fn check_rule_files(args: Vec<String>) -> ExitCode {
+    let command: CheckRulesCommand = match crate::parse("isobar check rules", args, 2) {
+        Ok(command) => command,
         Err(code) => return code,
     };
     if let Some(unknown) =
-        check.lint.iter().find(|name| !["all", "duplicate-rules", "none", ""].contains(&name.as_str()))
+        command.lint.iter().find(|name| !["all", "duplicate-rules", "none", ""].contains(&name.as_str()))
     {
         println!("WARNING: unknown lint option: {unknown:?}");
     }
-    let lint = check.lint.iter().any(|name| name == "all" || name == "duplicate-rules");
-    let (options, _) = enable(&check.enable_feature);
-    let lenient = check.ignore_unknown_fields;
+
+    let lint = command.lint.iter().any(|name| name == "all" || name == "duplicate-rules");
+    let (options, _) = enable_features(&command.enable_feature);
+    let lenient = command.ignore_unknown_fields;
+
     let (mut broken, mut linted) = (false, false);
-    let mut say = |checked: CheckReport| {
-        print!("{}", checked.out);
-        eprint!("{}", checked.err);
-        broken |= checked.broken;
-        linted |= checked.linted;
+    let mut print_report = |report: CheckReport| {
+        print!("{}", report.stdout);
+        eprint!("{}", report.stderr);
+        broken |= report.is_invalid;
+        linted |= report.has_lint_errors;
     };
-    if check.files.is_empty() {
+
+    if command.files.is_empty() {
         let mut text = String::new();
         let text =
             std::io::stdin().read_to_string(&mut text).map(|_| text).map_err(|error| error.to_string());
-        say(ruler::check_text("standard input", "", text, lint, lenient, &options));
+        print_report(ruler::check_text("standard input", "", text, lint, lenient, &options));
     }
-    for file in &check.files {
+    for file in &command.files {
         let text = ruler::read_text(Path::new(file));
-        say(ruler::check_text(file, file, text, lint, lenient, &options));
+        print_report(ruler::check_text(file, file, text, lint, lenient, &options));
     }
-    match (broken, linted && check.lint_fatal) {
+
+    match (broken, linted && command.lint_fatal) {
         (true, _) => ExitCode::FAILURE,
-        (false, true) => ExitCode::from(LINT),
+        (false, true) => ExitCode::from(LINT_EXIT_CODE),
         (false, false) => ExitCode::SUCCESS,
     }
 }
 
 /// Runs `isobar test rules` with the arguments after it.
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-pub fn test(args: Vec<String>) -> ExitCode {
-    let test: Test = match crate::parse("isobar test rules", args, 2) {
-        Ok(test) => test,
+pub fn run_rule_tests(args: Vec<String>) -> ExitCode {
+    let command: TestRulesCommand = match crate::parse("isobar test rules", args, 2) {
+        Ok(command) => command,
         Err(code) => return code,
     };
-    let selected = match test.run.as_slice() {
+
+    let selected = match command.run.as_slice() {
         [] => None,
-        patterns => match model::regex::Regex::anywhere(&patterns.join("|")) {
+        patterns => match model::regex::Regex::compile_unanchored(&patterns.join("|")) {
             Ok(pattern) => Some(pattern),
             Err(error) => {
                 eprintln!("isobar: --run: {error}");
@@ -132,21 +138,23 @@ pub fn test(args: Vec<String>) -> ExitCode {
         },
     };
     let selected = |name: &str| selected.as_ref().is_none_or(|pattern| pattern.is_match(name));
-    let (options, features) = enable(&test.enable_feature);
-    let engine = Promql { options, features };
-    let (clock, say) = (SystemClock::new(), |text: String| eprintln!("DEBUG: {text}"));
-    let choice = TestOptions {
+
+    let (options, features) = enable_features(&command.enable_feature);
+    let engine = LocalEngine { options, features };
+    let (clock, print_debug) = (SystemClock::new(), |text: String| eprintln!("DEBUG: {text}"));
+    let test_options = TestOptions {
         selected: &selected,
-        lenient: test.ignore_unknown_fields,
-        diff: test.diff,
-        debug: test.debug.then_some((&clock, &say)),
+        lenient: command.ignore_unknown_fields,
+        diff: command.diff,
+        debug: command.debug.then_some((&clock, &print_debug)),
     };
-    let (mut good, mut suites) = (true, String::new());
-    for file in &test.files {
+
+    let (mut all_passed, mut suites) = (true, String::new());
+    for file in &command.files {
         println!("Processing test file: {}", file.display());
-        let tested = test_file(file, choice, &engine);
-        suites.push_str(&suite(&file.to_string_lossy(), &tested));
-        let errors: Vec<String> = tested.into_iter().flat_map(|(_, errors)| errors).collect();
+        let results = run_test_file(file, test_options, &engine);
+        suites.push_str(&render_junit_suite(&file.to_string_lossy(), &results));
+        let errors: Vec<String> = results.into_iter().flat_map(|(_, errors)| errors).collect();
         if errors.is_empty() {
             println!("  SUCCESS");
         } else {
@@ -155,42 +163,45 @@ pub fn test(args: Vec<String>) -> ExitCode {
                 eprintln!("{error}");
                 println!();
             }
-            good = false;
+            all_passed = false;
         }
         println!();
     }
-    if let Some(file) = &test.junit
+
+    if let Some(file) = &command.junit
         && let Err(error) = std::fs::write(file, format!("<testsuites>{suites}</testsuites>"))
     {
         eprintln!("isobar: --junit {}: {error}", file.display());
         return ExitCode::FAILURE;
     }
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if all_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The tests of a file as JUnit has them.
-fn suite(file: &str, tested: &[TestGroupResult]) -> String {
+/// Renders the test results of one file as a JUnit `testsuite` element.
+fn render_junit_suite(file: &str, results: &[TestGroupResult]) -> String {
     let escaped = |text: &str| {
-        let shown = |c: char| c == '\n' || c == '\t' || !c.is_control();
-        let text: String = text.chars().filter(|c| shown(*c)).collect();
+        let is_allowed = |c: char| c == '\n' || c == '\t' || !c.is_control();
+        let text: String = text.chars().filter(|c| is_allowed(*c)).collect();
         text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;")
     };
-    let failures: usize = tested.iter().map(|(_, errors)| errors.len()).sum();
-    let cases = tested.iter().map(|(name, errors)| {
+
+    let failures: usize = results.iter().map(|(_, errors)| errors.len()).sum();
+    let cases = results.iter().map(|(name, errors)| {
         let errors: String = errors.iter().map(|e| format!("<failure>{}</failure>", escaped(e))).collect();
         format!(r#"<testcase name="{}">{errors}</testcase>"#, escaped(name))
     });
     format!(
         r#"<testsuite name="{}" tests="{}" failures="{failures}" errors="0" skipped="0" timestamp="">{}</testsuite>"#,
         escaped(file),
-        tested.len(),
+        results.len(),
         cases.collect::<String>()
     )
 }
 
-/// What comes of a file with tests; what is wrong with the file itself as if a test without a name had failed.
+/// Runs the tests in `file`. A problem with the file itself is reported as a failed test named
+/// "unknown".
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-fn test_file(file: &Path, choice: TestOptions<'_>, engine: &Promql) -> Vec<TestGroupResult> {
+fn run_test_file(file: &Path, test_options: TestOptions<'_>, engine: &LocalEngine) -> Vec<TestGroupResult> {
     let failed = |errors: Vec<String>| vec![("unknown".to_owned(), errors)];
     let text = match ruler::read_text(file) {
         Ok(text) => text,
@@ -200,6 +211,7 @@ fn test_file(file: &Path, choice: TestOptions<'_>, engine: &Promql) -> Vec<TestG
         Ok(tests) => tests,
         Err(errors) => return failed(errors),
     };
+
     let mut files = Vec::new();
     let local = tests.rule_files.iter().map(|pattern| (pattern, ruler::RuleScope::Local));
     for (pattern, scope) in
@@ -215,18 +227,19 @@ fn test_file(file: &Path, choice: TestOptions<'_>, engine: &Promql) -> Vec<TestG
         }
         files.extend(found.into_iter().map(|file| (file, scope)));
     }
+
     let read = |path: &PathBuf| ruler::read_text(path);
-    unit::run(&tests, &files, &read, choice, engine, &engine.options)
+    unit::run_tests(&tests, &files, &read, test_options, engine, &engine.options)
 }
 
-/// Evaluates in this process.
-struct Promql {
+/// Evaluates the PromQL of rule tests in this process.
+struct LocalEngine {
     options: ParseOptions,
     features: Features,
 }
 
-impl Engine for Promql {
-    fn instant(
+impl Engine for LocalEngine {
+    fn evaluate_instant(
         &self,
         data: &MemorySource,
         expr: &str,
@@ -237,14 +250,14 @@ impl Engine for Promql {
         let context = EvalContext {
             subquery_step_ms: interval,
             features: self.features,
-            ..EvalContext::instant(TenantId::anonymous(), time, QueryBudget::new(MAX_MEMORY))
+            ..EvalContext::instant(TenantId::anonymous(), time, QueryBudget::new(MAX_QUERY_MEMORY_BYTES))
         };
-        let answer =
+        let result =
             evaluate(&tree, StepGrid::instant(time), data, &context).map_err(|error| error.to_string())?;
-        vector(answer.value).map_err(|error| error.message)
+        to_instant_vector(result.value).map_err(|error| error.message)
     }
 
-    fn combine(&self, a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String> {
-        histograms::combine(a, b, subtract).map_err(|error| error.to_string())
+    fn combine_histograms(&self, a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String> {
+        histograms::add_or_subtract(a, b, subtract).map_err(|error| error.to_string())
     }
 }

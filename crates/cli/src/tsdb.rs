@@ -40,30 +40,36 @@ pub fn run(args: &[String]) -> ExitCode {
     match words.first() {
         Some(&"analyze") => return analyze::run(args[1..].to_vec()),
         Some(&"import") => return import::run(args[1..].to_vec()),
-        Some(&"backup") => return backup::back_up(args[1..].to_vec()),
-        Some(&"restore") => return backup::restore(args[1..].to_vec()),
+        Some(&"backup") => return backup::run_backup(args[1..].to_vec()),
+        Some(&"restore") => return backup::run_restore(args[1..].to_vec()),
         _ => {}
     }
+
     if words.iter().any(|word| matches!(*word, "--help" | "-h")) || words == ["help"] {
         print!("{}", if words[0] == "salvage" { SALVAGE_USAGE } else { USAGE });
         return ExitCode::SUCCESS;
     }
-    let wrong = |what: &str| {
-        eprint!("isobar: {what}\n\n{USAGE}");
+
+    let usage_error = |message: &str| {
+        eprint!("isobar: {message}\n\n{USAGE}");
         ExitCode::from(2)
     };
     let dir = match words[..] {
-        ["salvage", dir] if dir.starts_with('-') => return wrong(&format!("tsdb salvage has no flag {dir}")),
+        ["salvage", dir] if dir.starts_with('-') => {
+            return usage_error(&format!("tsdb salvage has no flag {dir}"));
+        }
         ["salvage", dir] => dir,
-        ["salvage"] => return wrong("tsdb salvage requires the data directory"),
-        ["salvage", ..] => return wrong("tsdb salvage takes one directory"),
-        [] => return wrong("tsdb requires a command"),
-        [command, ..] => return wrong(&format!("unknown command tsdb {command}")),
+        ["salvage"] => return usage_error("tsdb salvage requires the data directory"),
+        ["salvage", ..] => return usage_error("tsdb salvage takes one directory"),
+        [] => return usage_error("tsdb requires a command"),
+        [command, ..] => return usage_error(&format!("unknown command tsdb {command}")),
     };
+
     if !Path::new(dir).join("NODE").is_file() {
         eprintln!("isobar: {dir} is not a data directory: it has no NODE file (see --storage.tsdb.path)");
         return ExitCode::FAILURE;
     }
+
     crate::logging::init("warn", "logfmt");
     let config = ReplicationConfig { data_dir: dir.into(), ..ReplicationConfig::default() };
     match Replication::salvage(&config) {

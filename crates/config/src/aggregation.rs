@@ -12,35 +12,40 @@ use ruler::{Aggregation, AggregationOutput};
 use crate::isobar::RetentionRule;
 use crate::section::Section;
 
-/// Why outputs need names of their own.
-const SAME_NAME: &str =
+/// The reason, for error messages, why an output must not have the name of its input.
+const SAME_NAME_REASON: &str =
     "the inputs are stored too, so a query of that name would count both inputs and outputs";
 
-pub(crate) fn aggregations(block: &mut Section<'_>, retention: &[RetentionRule]) -> Vec<Aggregation> {
-    let mut all: Vec<Aggregation> = Vec::new();
-    block.sections("stream_aggregation", "empty or null section in stream_aggregation", |mut item| {
-        let new = aggregation(&mut item);
-        let collides = |old: &Aggregation| {
-            let shares_selector =
-                old.selectors.iter().any(|(_, a)| new.selectors.iter().any(|(_, b)| a == b));
-            old.tenant == new.tenant
-                && (old.name == new.name || old.suffix() == new.suffix() && shares_selector)
-        };
-        if let Some(at) = all.iter().position(collides) {
-            item.problem(
-                "match",
-                format!("entry {} has the same name, or the same match, interval and labels", at + 1),
-            );
-        }
-        if let Some(warning) = retention::warning(&new, retention) {
-            item.reader.warning(item.place("keep_input_for"), &warning);
-        }
-        all.push(new);
-        item.finish()
-    });
+pub(crate) fn read_aggregations(block: &mut Section<'_>, retention: &[RetentionRule]) -> Vec<Aggregation> {
+    let mut entries: Vec<Aggregation> = Vec::new();
+    block.read_subsections(
+        "stream_aggregation",
+        "empty or null section in stream_aggregation",
+        |mut item| {
+            let new = read_aggregation(&mut item);
+            let collides = |old: &Aggregation| {
+                let shares_selector =
+                    old.selectors.iter().any(|(_, a)| new.selectors.iter().any(|(_, b)| a == b));
+                old.tenant == new.tenant
+                    && (old.name == new.name || old.name_suffix() == new.name_suffix() && shares_selector)
+            };
+            if let Some(index) = entries.iter().position(collides) {
+                item.report_problem(
+                    "match",
+                    format!("entry {} has the same name, or the same match, interval and labels", index + 1),
+                );
+            }
+            if let Some(warning) = retention::ineffective_retention_warning(&new, retention) {
+                item.reader.report_warning(item.position_of("keep_input_for"), &warning);
+            }
+            entries.push(new);
+            item.finish()
+        },
+    );
 
-    let ids: Vec<_> = all.iter().map(|entry| (entry.tenant.clone(), entry.suffix(), entry.id())).collect();
-    for (position, entry) in all.iter_mut().enumerate() {
+    let ids: Vec<_> =
+        entries.iter().map(|entry| (entry.tenant.clone(), entry.name_suffix(), entry.id())).collect();
+    for (position, entry) in entries.iter_mut().enumerate() {
         let others = ids.iter().enumerate().filter(|(other, (tenant, suffix, _))| {
             let may_share_tenant = tenant.as_ref().zip(entry.tenant.as_ref()).is_none_or(|(a, b)| a == b);
             *other != position && may_share_tenant && *suffix == ids[position].1
@@ -52,90 +57,102 @@ pub(crate) fn aggregations(block: &mut Section<'_>, retention: &[RetentionRule])
         // Entries that read each other must not wait for each other.
         entry.tenant == other.tenant && entry.reads_output_of(other) && !other.reads_output_of(entry)
     };
-    for position in 0..all.len() {
-        let upstream = all.iter().filter(|other| is_upstream(&all[position], other));
-        all[position].upstream = upstream.map(|other| (other.suffix(), other.id())).collect();
+    for position in 0..entries.len() {
+        let upstream = entries.iter().filter(|other| is_upstream(&entries[position], other));
+        entries[position].upstream = upstream.map(|other| (other.name_suffix(), other.id())).collect();
     }
-    all
+    entries
 }
 
-fn aggregation(item: &mut Section<'_>) -> Aggregation {
-    let names = |all: Vec<String>| {
-        Vec::from_iter(BTreeSet::from_iter(all).into_iter().filter(|name| name != METRIC_NAME))
+fn read_aggregation(item: &mut Section<'_>) -> Aggregation {
+    let normalize_labels = |labels: Vec<String>| {
+        Vec::from_iter(BTreeSet::from_iter(labels).into_iter().filter(|name| name != METRIC_NAME))
     };
-    let (outputs, quantiles) = outputs(item);
-    let mut found = Aggregation {
-        name: item.text("name").unwrap_or_default(),
+    let (outputs, quantiles) = read_outputs(item);
+    let mut aggregation = Aggregation {
+        name: item.read_text("name").unwrap_or_default(),
         tenant: item
-            .text("tenant")
-            .and_then(|name| TenantId::new(&name).map_err(|error| item.problem("tenant", error)).ok()),
-        selectors: selectors(item),
-        interval: item.raw_duration("interval").unwrap_or(0),
-        interval_text: item.text("interval").unwrap_or_default(),
-        by: Some(item.texts("by")).filter(|all| !all.is_empty()).map(names),
-        without: names(item.texts("without")),
-        drop_input_labels: names(item.texts("drop_input_labels")),
-        input_relabeling: relabeling(item, "input_relabel_configs"),
-        output_relabeling: relabeling(item, "output_relabel_configs"),
+            .read_text("tenant")
+            .and_then(|name| TenantId::new(&name).map_err(|error| item.report_problem("tenant", error)).ok()),
+        selectors: read_selectors(item),
+        interval: item.read_raw_duration("interval").unwrap_or(0),
+        interval_text: item.read_text("interval").unwrap_or_default(),
+        by: Some(item.read_texts("by")).filter(|labels| !labels.is_empty()).map(normalize_labels),
+        without: normalize_labels(item.read_texts("without")),
+        drop_input_labels: normalize_labels(item.read_texts("drop_input_labels")),
+        input_relabeling: read_relabeling(item, "input_relabel_configs"),
+        output_relabeling: read_relabeling(item, "output_relabel_configs"),
         outputs,
         quantiles,
-        delay: item.duration_or("delay", 30_000),
-        settle: item.duration_or("settle", 3 * 3_600_000),
+        delay: item.read_duration_or("delay", 30_000),
+        settle: item.read_duration_or("settle", 3 * 3_600_000),
         is_settle_set: item.get("settle").is_some(),
-        staleness_interval: item.duration_or("staleness_interval", 86_400_000),
-        max_initial_value: item.float("max_initial_value").unwrap_or(1000.0),
-        keep_input_for: item.duration_or("keep_input_for", 0),
+        staleness_interval: item.read_duration_or("staleness_interval", 86_400_000),
+        max_initial_value: item.read_float("max_initial_value").unwrap_or(1000.0),
+        keep_input_for: item.read_duration_or("keep_input_for", 0),
         siblings: Vec::new(),
         upstream: Vec::new(),
     };
-    if found.interval < 1000 {
-        item.problem("interval", "an aggregation requires an interval of at least 1s");
+
+    if aggregation.interval < 1000 {
+        item.report_problem("interval", "an aggregation requires an interval of at least 1s");
     }
-    if found.by.is_some() && !found.without.is_empty() {
-        item.problem("without", "at most one of by and without may be configured");
+    if aggregation.by.is_some() && !aggregation.without.is_empty() {
+        item.report_problem("without", "at most one of by and without may be configured");
     }
+
     // Samples always count in the interval of their timestamp.
-    item.bool("enable_windows");
-    if item.bool("keep_metric_names") == Some(true) {
-        item.problem("keep_metric_names", format!("keep_metric_names is not supported: {SAME_NAME}"));
-    }
-    if found.restores_input_name() {
-        item.problem(
-            "output_relabel_configs",
-            format!("an output must not get the name of its input: {SAME_NAME}"),
+    item.read_bool("enable_windows");
+    if item.read_bool("keep_metric_names") == Some(true) {
+        item.report_problem(
+            "keep_metric_names",
+            format!("keep_metric_names is not supported: {SAME_NAME_REASON}"),
         );
     }
-    let mut actions =
-        found.input_relabeling.iter().chain(&found.output_relabeling).map(|rule| rule.config().action);
+    if aggregation.restores_input_name() {
+        item.report_problem(
+            "output_relabel_configs",
+            format!("an output must not get the name of its input: {SAME_NAME_REASON}"),
+        );
+    }
+
+    let mut actions = aggregation
+        .input_relabeling
+        .iter()
+        .chain(&aggregation.output_relabeling)
+        .map(|rule| rule.config().action);
     let filter = actions
         .find(|action| matches!(action, Action::Keep | Action::Drop | Action::KeepEqual | Action::DropEqual));
-    if let Some(action) = filter.filter(|_| found.keep_input_for > 0) {
-        item.problem(
+    if let Some(action) = filter.filter(|_| aggregation.keep_input_for > 0) {
+        item.report_problem(
             "keep_input_for",
             format!("keep_input_for would delete the series that the relabel action {action} leaves without an output; filter them in match"),
         );
     }
-    if found.name.is_empty() {
-        found.name = found.selectors.iter().map(|(text, _)| text.as_str()).collect::<Vec<_>>().join(", ")
-            + &found.suffix();
+
+    if aggregation.name.is_empty() {
+        aggregation.name =
+            aggregation.selectors.iter().map(|(text, _)| text.as_str()).collect::<Vec<_>>().join(", ")
+                + &aggregation.name_suffix();
     }
-    found
+    aggregation
 }
 
-fn relabeling(item: &mut Section<'_>, key: &str) -> Vec<model::relabel::Rule> {
-    crate::relabel::rules(item, key, "relabeling rule in an aggregation", NameScheme::Utf8)
+fn read_relabeling(item: &mut Section<'_>, key: &str) -> Vec<model::relabel::Rule> {
+    crate::relabel::read_relabel_rules(item, key, "relabeling rule in an aggregation", NameScheme::Utf8)
 }
 
-fn selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
+fn read_selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
     let is_list = item.get("match").is_some_and(|node| matches!(node.kind, Kind::List(_)));
-    let mut texts = if is_list { item.texts("match") } else { Vec::from_iter(item.text("match")) };
+    let mut texts = if is_list { item.read_texts("match") } else { Vec::from_iter(item.read_text("match")) };
     if texts.is_empty() {
-        if item.keys(|key| key == "match").is_empty() {
+        if item.keys_matching(|key| key == "match").is_empty() {
             texts.push("{}".to_owned());
         } else {
-            item.problem("match", "match is empty; omit it to aggregate all series");
+            item.report_problem("match", "match is empty; omit it to aggregate all series");
         }
     }
+
     let options = promql::ParseOptions::default();
     let parse = |mut text: String| {
         // PromQL rejects a selector that matches the empty label set, and every series has a name.
@@ -146,23 +163,24 @@ fn selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
             text = format!("{{{METRIC_NAME}!=\"\"{separator}{rest}");
         }
         let parsed = promql::parse(&text, &options).and_then(|_| promql::parse_selector(&text, &options));
-        let matchers = parsed
-            .map_err(|error| item.problem("match", format!("invalid selector in an aggregation: {error}")));
+        let matchers = parsed.map_err(|error| {
+            item.report_problem("match", format!("invalid selector in an aggregation: {error}"))
+        });
         Some((text, matchers.ok()?))
     };
     texts.into_iter().filter_map(parse).collect()
 }
 
-/// The outputs, and the arguments of `quantiles(…)`.
-fn outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, Vec<f64>) {
-    let (mut names, mut quantiles) = (item.texts("outputs"), Vec::new());
+/// Reads `outputs`. Returns the outputs and the arguments of `quantiles(…)`.
+fn read_outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, Vec<f64>) {
+    let (mut names, mut quantiles) = (item.read_texts("outputs"), Vec::new());
     for name in names.iter_mut().filter(|name| name.starts_with("quantiles")) {
         let arguments =
             name.strip_prefix("quantiles(").and_then(|rest| rest.strip_suffix(')')).unwrap_or_default();
         let phi = |text: &str| text.trim().parse::<f64>().ok().filter(|phi| (0.0..=1.0).contains(phi));
         match arguments.split(',').map(phi).collect::<Option<Vec<f64>>>() {
-            Some(more) => quantiles.extend(more),
-            None => item.problem(
+            Some(values) => quantiles.extend(values),
+            None => item.report_problem(
                 "outputs",
                 format!("{name:?} needs numbers from 0 to 1, as in \"quantiles(0.5, 0.99)\""),
             ),
@@ -172,18 +190,20 @@ fn outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, Vec<f64>) {
     quantiles.sort_by(f64::total_cmp);
     quantiles.dedup();
 
-    let known = AggregationOutput::ALL.map(|(_, name)| name);
-    if let Some(unknown) = names.iter().find(|name| !known.contains(&name.as_str())) {
-        item.problem(
+    let supported = AggregationOutput::ALL.map(|(_, name)| name);
+    if let Some(unknown) = names.iter().find(|name| !supported.contains(&name.as_str())) {
+        item.report_problem(
             "outputs",
-            format!("unsupported output {unknown:?}; supported are {}", known.join(", ")),
+            format!("unsupported output {unknown:?}; supported are {}", supported.join(", ")),
         );
     } else if names.is_empty() {
-        item.problem("outputs", "an aggregation requires outputs");
+        item.report_problem("outputs", "an aggregation requires outputs");
     }
-    let given =
-        AggregationOutput::ALL.into_iter().filter(|(_, name)| names.iter().any(|given| given == name));
-    (given.map(|(output, _)| output).collect(), quantiles)
+
+    let configured = AggregationOutput::ALL
+        .into_iter()
+        .filter(|(_, name)| names.iter().any(|output_name| output_name == name));
+    (configured.map(|(output, _)| output).collect(), quantiles)
 }
 
 #[cfg(test)]
@@ -229,7 +249,7 @@ mod tests {
             let entries =
                 load(&format!("{{{key} interval: 1m, outputs: [last, 'quantiles(0.9,0.5)']}}")).unwrap();
             assert_eq!(entries[0].quantiles, [0.5, 0.9]);
-            entries[0].group(&model::TenantId::anonymous()).unwrap();
+            entries[0].to_rule_group(&model::TenantId::anonymous()).unwrap();
             entries[0].selectors[0].0.clone()
         };
         assert_eq!(selector(""), r#"{__name__!=""}"#);

@@ -4,36 +4,41 @@ use alert::Extras;
 
 use crate::section::Section;
 
-/// For how long a receiver is tried before others are told, ms.
-const AFTER: i64 = 120_000;
+/// The default time for which a receiver is retried before its fallback receivers are notified, in
+/// ms.
+const DEFAULT_FALLBACK_AFTER_MS: i64 = 120_000;
 
-/// Reads the block. Whether the receivers exist is seen with the alertmanager file.
-pub(crate) fn alerting(block: &mut Section<'_>) -> Extras {
-    let mut extras = Extras { fallback_after: AFTER, ..Extras::default() };
-    let Some(mut section) = block.section("alerting") else { return extras };
-    if let Some(mut fallback) = section.section("fallback") {
-        extras.fallback_after = fallback.duration_or("after", AFTER);
-        for name in fallback.keys(|name| name != "after") {
-            let others = fallback.texts(name);
-            if others.is_empty() {
-                fallback.problem(name, format!("{name:?} lists no fallback receiver"));
+/// Reads `isobar.alerting`. The receiver names are validated later, against the Alertmanager
+/// configuration.
+pub(crate) fn read_alerting_extras(block: &mut Section<'_>) -> Extras {
+    let mut extras = Extras { fallback_after: DEFAULT_FALLBACK_AFTER_MS, ..Extras::default() };
+    let Some(mut section) = block.subsection("alerting") else { return extras };
+
+    if let Some(mut fallback) = section.subsection("fallback") {
+        extras.fallback_after = fallback.read_duration_or("after", DEFAULT_FALLBACK_AFTER_MS);
+        for name in fallback.keys_matching(|name| name != "after") {
+            let fallback_receivers = fallback.read_texts(name);
+            if fallback_receivers.is_empty() {
+                fallback.report_problem(name, format!("{name:?} lists no fallback receiver"));
             }
-            extras.fallback.insert(name.to_owned(), others);
+            extras.fallback.insert(name.to_owned(), fallback_receivers);
         }
         let out = fallback.finish();
-        section.put("fallback", out);
+        section.put_effective("fallback", out);
     }
-    if let Some(mut delivery) = section.section("delivery") {
-        for name in delivery.keys(|_| true) {
-            let how = delivery.one_of(name, &["fail_open", "no_duplicate"]);
-            if how.as_deref() == Some("no_duplicate") {
+
+    if let Some(mut delivery) = section.subsection("delivery") {
+        for name in delivery.keys_matching(|_| true) {
+            let mode = delivery.read_one_of(name, &["fail_open", "no_duplicate"]);
+            if mode.as_deref() == Some("no_duplicate") {
                 extras.no_duplicate.insert(name.to_owned());
             }
         }
         let out = delivery.finish();
-        section.put("delivery", out);
+        section.put_effective("delivery", out);
     }
+
     let out = section.finish();
-    block.put("alerting", out);
+    block.put_effective("alerting", out);
     extras
 }

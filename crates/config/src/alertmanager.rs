@@ -7,41 +7,41 @@ use std::path::Path;
 
 use alert::{Config, NotificationTemplates};
 
-pub use self::tenant::read_of_tenant;
+pub use self::tenant::load_tenant_config;
 use crate::ConfigSources;
 
-/// Reads an alertmanager file with `parts` that others add, and the templates that it names. Other files that it names need not be
-/// there.
-pub fn read(file: Option<&Path>, parts: &[String]) -> Result<(Config, NotificationTemplates), String> {
-    read_from(&ConfigSources::default(), file, parts)
+/// Loads an Alertmanager configuration file, the additional fragments in `parts`, and the templates
+/// that it lists. Other files that it refers to need not exist.
+pub fn load_config(file: Option<&Path>, parts: &[String]) -> Result<(Config, NotificationTemplates), String> {
+    load_config_from_sources(&ConfigSources::default(), file, parts)
 }
 
-/// As [`read`], but files that `sources` holds are not read from disk.
-pub fn read_from(
+/// Like [`load_config`], but files cached in `sources` are not read from disk.
+pub fn load_config_from_sources(
     sources: &ConfigSources,
     file: Option<&Path>,
     parts: &[String],
 ) -> Result<(Config, NotificationTemplates), String> {
-    let read = |path: &Path| sources.text(path, Config::read_text);
-    let config = Config::load_with(file, parts, read).map_err(|error| error.to_string())?;
-    config.templates.iter().try_for_each(|pattern| patterns::check(pattern))?;
-    check(&config)?;
-    let texts = texts(sources, &config.templates)?;
-    Ok((config, texts))
+    let read = |path: &Path| sources.cached_text(path, Config::read_text);
+    let config = Config::load_with_fragments(file, parts, read).map_err(|error| error.to_string())?;
+    config.templates.iter().try_for_each(|pattern| patterns::check_glob_pattern(pattern))?;
+    check_http_configs(&config)?;
+    let templates = load_templates(sources, &config.templates)?;
+    Ok((config, templates))
 }
 
-/// Reads the templates of files; `*` may stand in the last part of a pattern.
-pub fn texts(sources: &ConfigSources, patterns: &[String]) -> Result<NotificationTemplates, String> {
+/// Loads the template files that match `patterns`. The last component of a pattern may contain `*`.
+pub fn load_templates(sources: &ConfigSources, patterns: &[String]) -> Result<NotificationTemplates, String> {
     let mut templates: Vec<(String, String)> = Vec::new();
     for pattern in patterns {
-        let paths = sources.glob(pattern).map_err(|error| format!("templates: {pattern}: {error}"))?;
+        let paths = sources.cached_glob(pattern).map_err(|error| format!("templates: {pattern}: {error}"))?;
         for path in paths {
-            templates.push((path.to_string_lossy().into_owned(), sources.text(&path, read_template)?));
+            templates.push((path.to_string_lossy().into_owned(), sources.cached_text(&path, read_template)?));
         }
     }
-    let texts =
+    let parsed =
         NotificationTemplates::new(templates.iter().map(|(name, text)| (name.as_str(), text.as_str())));
-    texts.map_err(|error| error.to_string())
+    parsed.map_err(|error| error.to_string())
 }
 
 fn read_template(path: &Path) -> Result<String, String> {
@@ -53,27 +53,37 @@ fn read_template(path: &Path) -> Result<String, String> {
     }))
 }
 
-/// Fails when an `http_config` cannot be what it says. Looks at none of the files that it names.
-fn check(config: &Config) -> Result<(), String> {
-    clients(config)
-        .try_for_each(|(name, http)| settings(http).map(drop).map_err(|error| format!("{name}: {error}")))
-}
-
-/// How each integration that speaks HTTP reaches its server, with its name.
-pub fn clients(config: &Config) -> impl Iterator<Item = (String, &alert::HttpConfigYaml)> {
-    config.receivers.values().flat_map(|receiver| {
-        let speaks = |one: &&alert::Integration| !matches!(one.service, alert::Service::Email(_));
-        let name = |one: &alert::Integration| format!("receiver {:?}, {}", receiver.name, one.name);
-        receiver.integrations.iter().filter(speaks).map(move |one| (name(one), &one.http))
+/// Validates every `http_config`, without opening the files that it refers to.
+fn check_http_configs(config: &Config) -> Result<(), String> {
+    http_configs(config).try_for_each(|(name, http)| {
+        parse_http_config(http).map(drop).map_err(|error| format!("{name}: {error}"))
     })
 }
 
-/// The client settings that an `http_config` describes.
-pub fn settings(http: &alert::HttpConfigYaml) -> Result<http_client::HttpConfig, String> {
+/// Returns the name and the `http_config` of each HTTP-based integration.
+pub fn http_configs(config: &Config) -> impl Iterator<Item = (String, &alert::HttpConfigYaml)> {
+    config.receivers.values().flat_map(|receiver| {
+        let uses_http =
+            |integration: &&alert::Integration| !matches!(integration.service, alert::Service::Email(_));
+        let name =
+            |integration: &alert::Integration| format!("receiver {:?}, {}", receiver.name, integration.name);
+        receiver
+            .integrations
+            .iter()
+            .filter(uses_http)
+            .map(move |integration| (name(integration), &integration.http))
+    })
+}
+
+/// Parses an `http_config` into HTTP client settings.
+pub fn parse_http_config(http: &alert::HttpConfigYaml) -> Result<http_client::HttpConfig, String> {
     #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
     let env = |name: &str| std::env::var(name).ok();
-    let client = crate::load_client(http.yaml(), Path::new(""), &env).map_err(|error| error.to_string())?;
+    let client =
+        crate::load_http_client(http.yaml(), Path::new(""), &env).map_err(|error| error.to_string())?;
     let Some(sigv4) = http.sigv4() else { return Ok(client) };
-    crate::load_block(sigv4, "sigv4", Path::new(""), &env, |section| crate::cloud_auth::sns(section, client))
-        .map_err(|error| error.to_string())
+    crate::load_block(sigv4, "sigv4", Path::new(""), &env, |section| {
+        crate::cloud_auth::read_sns_auth(section, client)
+    })
+    .map_err(|error| error.to_string())
 }

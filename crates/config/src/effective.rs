@@ -1,5 +1,5 @@
-//! The effective configuration as a tree and as YAML. Secrets never enter it: readers insert `<secret>` instead. Secrets in
-//! URLs can occur in any text and are masked on output.
+//! The effective configuration as a tree and as YAML. Secrets are never stored in the tree: readers
+//! insert `<secret>` instead. Secrets in URLs can occur in any string and are masked on output.
 
 use http_client::{MASK, is_secret_label, is_secret_parameter, redact_replacement, redact_urls};
 use serde::ser::{Serialize, SerializeMap as _, SerializeSeq as _, Serializer};
@@ -7,21 +7,21 @@ use serde::ser::{Serialize, SerializeMap as _, SerializeSeq as _, Serializer};
 /// A value of the effective configuration.
 #[derive(Clone, PartialEq)]
 pub(crate) enum EffectiveValue {
-    /// A text.
+    /// A string.
     Text(String),
     /// A boolean.
     Bool(bool),
-    /// A whole number.
+    /// A non-negative integer.
     Number(u64),
-    /// Another number.
+    /// A floating-point number.
     Float(f64),
-    /// Keys in order.
+    /// A mapping that keeps the order of its keys.
     Map(Vec<(String, EffectiveValue)>),
-    /// Items.
+    /// A sequence of values.
     List(Vec<EffectiveValue>),
 }
 
-/// As YAML, because secrets in URLs are masked only there.
+/// Formats the value as YAML, because secrets in URLs are masked only in the YAML output.
 impl std::fmt::Debug for EffectiveValue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.to_yaml())
@@ -29,45 +29,51 @@ impl std::fmt::Debug for EffectiveValue {
 }
 
 impl EffectiveValue {
-    /// Appends the lists in the map `other` to those of the same key in this map.
-    pub(crate) fn append(&mut self, other: Self) {
-        let (Self::Map(own), Self::Map(other)) = (self, other) else { return };
+    /// Appends each list in the map `other` to the list with the same key in this map. Other
+    /// entries are added.
+    pub(crate) fn append_lists(&mut self, other: Self) {
+        let (Self::Map(entries), Self::Map(other)) = (self, other) else { return };
         for (key, value) in other {
-            match (own.iter_mut().find(|(own, _)| *own == key), value) {
+            match (entries.iter_mut().find(|(existing_key, _)| *existing_key == key), value) {
                 (Some((_, Self::List(items))), Self::List(added)) => items.extend(added),
-                (_, value) => own.push((key, value)),
+                (_, value) => entries.push((key, value)),
             }
         }
     }
 
-    /// A list of texts.
-    pub(crate) fn texts<S: AsRef<str>>(texts: impl IntoIterator<Item = S>) -> Self {
+    /// Builds a list of strings.
+    pub(crate) fn from_texts<S: AsRef<str>>(texts: impl IntoIterator<Item = S>) -> Self {
         Self::List(texts.into_iter().map(|t| Self::Text(t.as_ref().to_owned())).collect())
     }
 
-    /// The YAML of the tree.
+    /// Renders the tree as YAML.
     pub(crate) fn to_yaml(&self) -> String {
-        // Serialising texts, numbers, lists and maps has no way to fail.
+        // Serialising strings, numbers, lists and maps cannot fail.
         serde_saphyr::to_string(self).unwrap_or_default()
     }
 }
 
-/// `value` with the secret parameters of a scrape URL masked, where it can have any: `params`, a `__param_` label, or a constant that
-/// a relabelling rule (`siblings`) puts into one.
-fn without_parameters(
+/// Returns `value` with secret scrape URL parameters masked, or `None` if `key` cannot hold any.
+/// They can occur in `params`, in a `__param_` label, or in the `replacement` of a relabelling rule
+/// that writes such a label. `siblings` is the mapping that contains `key`.
+fn mask_secret_parameters(
     siblings: &[(String, EffectiveValue)],
     key: &str,
     value: &EffectiveValue,
 ) -> Option<EffectiveValue> {
     match (key, value) {
         ("params", EffectiveValue::Map(params)) => {
-            let one = |(name, values): &(String, EffectiveValue)| {
+            let mask_parameter = |(name, values): &(String, EffectiveValue)| {
                 (
                     name.clone(),
-                    if is_secret_parameter(name) { EffectiveValue::texts([MASK]) } else { values.clone() },
+                    if is_secret_parameter(name) {
+                        EffectiveValue::from_texts([MASK])
+                    } else {
+                        values.clone()
+                    },
                 )
             };
-            Some(EffectiveValue::Map(params.iter().map(one).collect()))
+            Some(EffectiveValue::Map(params.iter().map(mask_parameter).collect()))
         }
         ("replacement", EffectiveValue::Text(text)) => {
             match siblings.iter().find(|(key, _)| key == "target_label")? {
@@ -93,7 +99,7 @@ impl Serialize for EffectiveValue {
                 for (key, value) in pairs {
                     map.serialize_entry(
                         key,
-                        without_parameters(pairs, key, value).as_ref().unwrap_or(value),
+                        mask_secret_parameters(pairs, key, value).as_ref().unwrap_or(value),
                     )?;
                 }
                 map.end()

@@ -1,25 +1,26 @@
-//! Feature names of `--enable-feature`, as upstream's: which switch something here, which are accepted and do nothing.
-//! Names that are not known are a warning, as they are upstream.
+//! The feature names of `--enable-feature`, which are the same as in Prometheus. Some enable a
+//! feature, others are accepted without effect. Unknown names cause a warning, as in Prometheus.
 
 use api::OtlpDeltaMode;
 
-/// What the known names switch on.
+/// The features that `--enable-feature` turns on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EnabledFeatures {
-    /// What the parser accepts beyond the stable language.
+    /// The syntax that the parser accepts beyond stable PromQL.
     pub parser: promql::ParseOptions,
-    /// What changes results.
+    /// The features that change query results.
     pub engine: engine::Features,
-    /// Load the configuration again when it changes.
+    /// Whether the configuration is reloaded when it changes.
     pub auto_reload: bool,
-    /// `otlp-deltatocumulative`, which a node that stores does by default.
+    /// `otlp-deltatocumulative`, which is the default on a node that stores samples.
     pub otlp_accumulate: bool,
     /// `otlp-native-delta-ingestion`.
     pub otlp_native_delta: bool,
 }
 
 impl EnabledFeatures {
-    /// What a node or an agent does with OTLP deltas. Fails if both features are enabled, as Prometheus does.
+    /// Returns how a node or an agent handles OTLP deltas. Fails if both delta features are
+    /// enabled, as Prometheus does.
     pub fn delta_mode(&self, is_agent: bool) -> Result<OtlpDeltaMode, &'static str> {
         match (self.otlp_accumulate, self.otlp_native_delta) {
             (true, true) => Err(
@@ -32,7 +33,7 @@ impl EnabledFeatures {
     }
 }
 
-/// Names whose features are always on, upstream (3.16) and here.
+/// Features that are always enabled, both in Prometheus 3.16 and in Isobar.
 const ALWAYS_ON: &[&str] = &[
     "promql-duration-expr",
     "promql-extended-range-selectors",
@@ -40,8 +41,9 @@ const ALWAYS_ON: &[&str] = &[
     "native-histograms",
 ];
 
-/// Names that concern parts that work otherwise here.
-const ACCEPTED: &[&str] = &[
+/// Features that are accepted without effect, because Isobar implements those components
+/// differently.
+const WITHOUT_EFFECT: &[&str] = &[
     "delayed-compaction",
     "exemplar-storage",
     "extra-scrape-metrics",
@@ -63,8 +65,9 @@ const ACCEPTED: &[&str] = &[
     "use-uncached-io",
 ];
 
-/// What `names` switch on, with a warning for each that does nothing here or is not known.
-pub fn enable(names: &[String]) -> (EnabledFeatures, Vec<String>) {
+/// Returns the features that `names` enable, and a warning for each name that is unknown or has no
+/// effect.
+pub fn parse_feature_names(names: &[String]) -> (EnabledFeatures, Vec<String>) {
     let mut enabled = EnabledFeatures::default();
     let mut warnings = Vec::new();
     for name in names.iter().map(|name| name.trim()).filter(|name| !name.is_empty()) {
@@ -81,11 +84,11 @@ pub fn enable(names: &[String]) -> (EnabledFeatures, Vec<String>) {
                 enabled.auto_reload = true;
                 warnings.push("feature auto-reload-config is now a flag: --config.auto-reload".into());
             }
-            known if ALWAYS_ON.contains(&known) => {
-                warnings.push(format!("feature {known} is always enabled: the name has no effect"));
+            feature if ALWAYS_ON.contains(&feature) => {
+                warnings.push(format!("feature {feature} is always enabled: the name has no effect"));
             }
-            known if ACCEPTED.contains(&known) => {
-                warnings.push(format!("feature {known} has no effect"));
+            feature if WITHOUT_EFFECT.contains(&feature) => {
+                warnings.push(format!("feature {feature} has no effect"));
             }
             unknown => warnings.push(format!("unknown option for --enable-feature: {unknown}")),
         }
@@ -100,7 +103,8 @@ mod tests {
     #[test]
     fn the_delta_mode_follows_the_features() {
         let modes = |names: &str| {
-            let (enabled, warnings) = enable(&names.split(',').map(str::to_owned).collect::<Vec<_>>());
+            let (enabled, warnings) =
+                parse_feature_names(&names.split(',').map(str::to_owned).collect::<Vec<_>>());
             assert!(warnings.is_empty(), "{warnings:?}");
             [false, true].map(|is_agent| enabled.delta_mode(is_agent).ok())
         };
@@ -112,15 +116,16 @@ mod tests {
     }
 
     #[test]
-    fn known_names_switch_others_warn() {
+    fn known_names_enable_features_and_others_warn() {
         let names = |list: &[&str]| list.iter().map(|n| (*n).to_owned()).collect::<Vec<_>>();
-        let (enabled, warnings) = enable(&names(&[
+        let (enabled, warnings) = parse_feature_names(&names(&[
             "promql-experimental-functions",
             "promql-duration-expr",
             "exemplar-storage",
             "no-such-thing",
             "",
         ]));
+
         assert!(enabled.parser.experimental_functions && !enabled.parser.fill_modifiers);
         assert_eq!(
             warnings,

@@ -9,130 +9,151 @@ use ruler::RuleScope;
 
 use crate::effective::EffectiveValue;
 use crate::http;
-use crate::sd_configs::ms;
+use crate::sd_configs::duration_from_ms;
 use crate::section::Section;
 
-/// Of a region that names no timeout, or zero.
-const TIMEOUT_MS: i64 = 30_000;
+/// The timeout of a region whose `timeout` is unset or zero.
+const DEFAULT_TIMEOUT_MS: i64 = 30_000;
 
 /// Reads the regions, and the patterns of global rule and SLO files.
-pub(crate) fn read(block: &mut Section<'_>, found: &mut crate::Isobar) {
-    let mut all: Vec<RegionConfig> = Vec::new();
-    let Some(mut federation) = block.section("federation") else { return };
-    let region_label = federation.text_or("region_label", query::REGION_LABEL);
+pub(crate) fn read_federation(block: &mut Section<'_>, isobar: &mut crate::Isobar) {
+    let mut regions: Vec<RegionConfig> = Vec::new();
+    let Some(mut federation) = block.subsection("federation") else { return };
+    let region_label = federation.read_text_or("region_label", query::REGION_LABEL);
     if !["", query::REGION_LABEL].contains(&region_label.as_str()) {
-        // Stored series may have any other name.
-        federation.not_active("region_label");
+        // Only the default is supported: any other label name could collide with a label of stored
+        // series.
+        federation.mark_inactive("region_label");
     }
-    federation.sections("regions", "empty or null section in regions", |mut region| {
-        region.not_active("policy");
-        let name = region.text("name").unwrap_or_default();
+
+    federation.read_subsections("regions", "empty or null section in regions", |mut region| {
+        region.mark_inactive("policy");
+        let name = region.read_text("name").unwrap_or_default();
         if name.is_empty() {
-            region.problem("name", "a region requires a name");
-        } else if all.iter().any(|other| other.name == name) {
-            region.problem("name", format!("found multiple regions with the name {name:?}"));
+            region.report_problem("name", "a region requires a name");
+        } else if regions.iter().any(|other| other.name == name) {
+            region.report_problem("name", format!("found multiple regions with the name {name:?}"));
         }
-        let kind = region.one_of("kind", &StoreKind::NAMES.map(|(name, _)| name));
+        let kind = region.read_one_of("kind", &StoreKind::NAMES.map(|(name, _)| name));
         let kind = StoreKind::NAMES.into_iter().find(|(name, _)| kind.as_deref() == Some(name));
-        let endpoints = region.raw_texts("endpoints");
-        region.put("endpoints", EffectiveValue::texts(endpoints.iter().map(|url| redact_url(url))));
+
+        let endpoints = region.read_raw_texts("endpoints");
+        region.put_effective(
+            "endpoints",
+            EffectiveValue::from_texts(endpoints.iter().map(|url| redact_url(url))),
+        );
         if endpoints.is_empty() {
-            region.problem("endpoints", "a region requires endpoints");
+            region.report_problem("endpoints", "a region requires endpoints");
         }
         for endpoint in &endpoints {
             if !["http://", "https://"].iter().any(|scheme| endpoint.starts_with(scheme)) {
-                let shown = redact_url(endpoint);
-                region.problem(
+                let redacted = redact_url(endpoint);
+                region.report_problem(
                     "endpoints",
-                    format!("{shown:?} is not a valid URL: it must begin with http:// or https://"),
+                    format!("{redacted:?} is not a valid URL: it must begin with http:// or https://"),
                 );
             }
         }
-        let timeout =
-            ms(Some(region.duration_or("timeout", TIMEOUT_MS)).filter(|ms| *ms > 0).unwrap_or(TIMEOUT_MS));
-        let required = region.bool_or("required", true);
-        region.text("policy");
-        let hedge_after = ms(region.duration_or("hedge_after", 500));
-        let digest_max_age = ms(region.duration_or("digest_max_age", 0));
+
+        let timeout = duration_from_ms(
+            Some(region.read_duration_or("timeout", DEFAULT_TIMEOUT_MS))
+                .filter(|ms| *ms > 0)
+                .unwrap_or(DEFAULT_TIMEOUT_MS),
+        );
+        let required = region.read_bool_or("required", true);
+        region.read_text("policy");
+        let hedge_after = duration_from_ms(region.read_duration_or("hedge_after", 500));
+        let digest_max_age = duration_from_ms(region.read_duration_or("digest_max_age", 0));
         let kind = kind.map_or(StoreKind::Isobar, |(_, kind)| kind);
+
         if hedge_after.is_zero() {
-            region.problem("hedge_after", "hedge_after must be longer than 0s");
+            region.report_problem("hedge_after", "hedge_after must be longer than 0s");
         }
         if !digest_max_age.is_zero() && (!kind.is_isobar() || digest_max_age < Duration::from_secs(1)) {
-            region.problem(
+            region.report_problem(
                 "digest_max_age",
                 "digest_max_age applies only to Isobar regions and must be at least 1s",
             );
         }
-        let label = original(&mut region, kind, &all).unwrap_or_else(|| name.clone());
+
+        let label = read_copies_of_label(&mut region, kind, &regions).unwrap_or_else(|| name.clone());
         let label = (kind != StoreKind::Federation && !region_label.is_empty()).then_some(label);
-        let http = http::client(&mut region, true);
+        let http = http::read_client_config(&mut region, true);
         let endpoints = endpoints.iter().map(|url| Secret::new(url.as_str())).collect();
-        all.push(RegionConfig {
+        regions.push(RegionConfig {
             name,
             kind,
-            pushdown: pushdown(&mut region, kind),
+            pushdown: read_pushdown(&mut region, kind),
             endpoints,
             http,
             timeout,
             required,
             label,
             hedge_after,
-            trust_silences: region.bool_or("trust_silences", false),
+            trust_silences: region.read_bool_or("trust_silences", false),
             digest_max_age,
-            ha: found.ha.clone(),
+            ha: isobar.ha.clone(),
         });
         region.finish()
     });
-    for (key, patterns) in [("rule_files", &mut found.global_rule_files), ("slo_files", &mut found.slo_files)]
+
+    for (key, patterns) in
+        [("rule_files", &mut isobar.global_rule_files), ("slo_files", &mut isobar.slo_files)]
     {
-        let files = global_files(&mut federation, key);
-        if all.is_empty() && !files.is_empty() {
-            federation.problem(key, "global rules require isobar.federation.regions");
+        let files = read_global_files(&mut federation, key);
+        if regions.is_empty() && !files.is_empty() {
+            federation.report_problem(key, "global rules require isobar.federation.regions");
         }
         patterns.extend(files);
     }
+
     let out = federation.finish();
-    block.put("federation", out);
-    found.regions = all;
+    block.put_effective("federation", out);
+    isobar.regions = regions;
 }
 
-fn pushdown(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {
-    if kind.is_isobar() && region.has("pushdown") {
-        region.problem("pushdown", "pushdown applies only to stores other than Isobar");
+fn read_pushdown(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {
+    if kind.is_isobar() && region.has_value("pushdown") {
+        region.report_problem("pushdown", "pushdown applies only to stores other than Isobar");
     }
-    match region.one_of("pushdown", &["exact", "always", "never"]).as_deref() {
+    match region.read_one_of("pushdown", &["exact", "always", "never"]).as_deref() {
         Some("always") => StorePushdown::Always,
         Some("never") => StorePushdown::Never,
         _ => StorePushdown::Exact,
     }
 }
 
-/// Each entry is a pattern, or a mapping with `path` and `partial_response`.
-pub(crate) fn global_files(federation: &mut Section<'_>, key: &str) -> Vec<(String, RuleScope)> {
-    let (mut files, mut shown) = (Vec::new(), Vec::new());
-    for (at, item) in federation.items(key).into_iter().enumerate() {
+/// Reads a list of global rule or SLO files. Each entry is a pattern, or a mapping with `path` and
+/// `partial_response`.
+pub(crate) fn read_global_files(federation: &mut Section<'_>, key: &str) -> Vec<(String, RuleScope)> {
+    let (mut files, mut effective) = (Vec::new(), Vec::new());
+    for (index, item) in federation.read_list_items(key).into_iter().enumerate() {
         let mut entry = match item.text() {
-            Some(_) => federation.empty_section(key),
-            None => Section::new(federation.reader, item, format!("{}[{at}]", federation.path_of(key))),
+            Some(_) => federation.empty_subsection(key),
+            None => Section::new(federation.reader, item, format!("{}[{index}]", federation.path_of(key))),
         };
-        let path = entry.text_or("path", item.text().unwrap_or_default());
+        let path = entry.read_text_or("path", item.text().unwrap_or_default());
         if path.is_empty() || path.find('*').is_some_and(|star| path[star..].contains('/')) {
-            federation.reader.problem(item, format!("invalid rule file path {path:?}"));
+            federation.reader.report_problem(item, format!("invalid rule file path {path:?}"));
         }
-        let scope =
-            if entry.bool_or("partial_response", false) { RuleScope::Partial } else { RuleScope::Global };
-        files.push((federation.reader.join(&path).to_string_lossy().into_owned(), scope));
-        shown.push(entry.finish());
+
+        let scope = if entry.read_bool_or("partial_response", false) {
+            RuleScope::Partial
+        } else {
+            RuleScope::Global
+        };
+        files.push((federation.reader.resolve_path(&path).to_string_lossy().into_owned(), scope));
+        effective.push(entry.finish());
     }
-    if !shown.is_empty() {
-        federation.put(key, EffectiveValue::List(shown));
+
+    if !effective.is_empty() {
+        federation.put_effective(key, EffectiveValue::List(effective));
     }
     files
 }
 
-/// Fails without regions, and on what a standalone frontend cannot do.
-pub fn check_frontend(loaded: &crate::LoadedConfig) -> Result<(), String> {
+/// Requires at least one region, and rejects settings that a standalone frontend does not support.
+pub fn check_frontend_config(loaded: &crate::LoadedConfig) -> Result<(), String> {
     let isobar = &loaded.isobar;
     if isobar.regions.is_empty() {
         return Err(
@@ -140,6 +161,7 @@ pub fn check_frontend(loaded: &crate::LoadedConfig) -> Result<(), String> {
                 .into(),
         );
     }
+
     let fields = [
         ("scrape_configs", !loaded.scrape.jobs.is_empty()),
         ("rule_files", !loaded.rule_files.is_empty()),
@@ -160,14 +182,19 @@ pub fn check_frontend(loaded: &crate::LoadedConfig) -> Result<(), String> {
     }
 }
 
-/// The label of the region that `copies_of` names. It is not active unless that is one of those `before`: of a copy it cannot be told
-/// from which of several it is.
-fn original(region: &mut Section<'_>, kind: StoreKind, before: &[RegionConfig]) -> Option<String> {
-    let names = region.texts("copies_of");
-    let named = before.iter().find(|other| names == [other.name.as_str()]);
+/// Returns the label of the region that `copies_of` names. The key is inactive unless it names
+/// exactly one of `earlier_regions`: with several, the origin of a duplicated series would be
+/// ambiguous.
+fn read_copies_of_label(
+    region: &mut Section<'_>,
+    kind: StoreKind,
+    earlier_regions: &[RegionConfig],
+) -> Option<String> {
+    let names = region.read_texts("copies_of");
+    let named = earlier_regions.iter().find(|other| names == [other.name.as_str()]);
     let named = named.filter(|other| ![kind, other.kind].contains(&StoreKind::Federation));
     if named.is_none() && !names.is_empty() {
-        region.not_active("copies_of");
+        region.mark_inactive("copies_of");
     }
     named?.label.clone()
 }

@@ -1,7 +1,8 @@
-//! The flags of `isobar serve`: ours and upstream's, as typed values.
+//! The flags of `isobar serve` as typed values: Isobar's own and those of Prometheus.
 //!
-//! Upstream's flags that have no meaning here are accepted with a warning ([`split_ignored`]); all others are errors.
-//! Not here: the configuration file (`config`), and the flags of the other commands (`cli`).
+//! Prometheus flags that do not apply to Isobar are accepted with a warning
+//! ([`normalize_prometheus_args`]); unknown flags are errors. The configuration file is loaded by
+//! `config`, and the flags of the other commands are defined in `cli`.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs as _};
@@ -9,11 +10,11 @@ use std::path::PathBuf;
 
 use clap::Parser;
 
-pub use cluster::{ClusterFlags, Factor};
-pub(crate) use from_file::check_value;
+pub use cluster::{ClusterFlags, ReplicationFactorFlag};
+pub(crate) use from_file::check_flag_value;
 pub use from_file::{check_file_values, with_file_values};
 pub use sizes::{NodeSizes, SizeFlags};
-pub use upstream::split_ignored;
+pub use upstream::normalize_prometheus_args;
 
 mod cluster;
 mod from_file;
@@ -32,17 +33,17 @@ pub struct ServeFlags {
     #[arg(long = "config.auto-reload")]
     pub auto_reload: bool,
     /// Interval between checks for configuration changes.
-    #[arg(long = "config.auto-reload-interval", value_name = "DURATION", default_value = "30s", value_parser = duration)]
+    #[arg(long = "config.auto-reload-interval", value_name = "DURATION", default_value = "30s", value_parser = parse_duration_flag)]
     pub auto_reload_interval: Millis,
     /// Data directory; created if missing.
     #[arg(long = "storage.tsdb.path", value_name = "DIR", default_value = "data/")]
     pub data_dir: PathBuf,
     /// How long to retain samples, for example 30d; 0 = forever. If omitted, the cluster's setting is unchanged; a new cluster
     /// retains 15d, or as much as --storage.tsdb.retention.size allows.
-    #[arg(long = "storage.tsdb.retention.time", value_name = "DURATION", value_parser = duration)]
+    #[arg(long = "storage.tsdb.retention.time", value_name = "DURATION", value_parser = parse_duration_flag)]
     pub retention: Option<Millis>,
     /// Maximum number of bytes that a node retains, for example 512GB; the oldest whole days are deleted first. 0 = no limit.
-    #[arg(long = "storage.tsdb.retention.size", value_name = "SIZE", value_parser = byte_size)]
+    #[arg(long = "storage.tsdb.retention.size", value_name = "SIZE", value_parser = parse_byte_size)]
     pub retention_size: Option<Bytes>,
     /// Run in agent mode: store no samples and forward all of them to the remote_write endpoints.
     #[arg(long = "agent")]
@@ -52,16 +53,16 @@ pub struct ServeFlags {
     #[arg(long = "storage.agent.path", value_name = "DIR", default_value = "data-agent/")]
     pub agent_dir: PathBuf,
     /// Maximum time that unsent samples stay in the remote write queue, with or without --agent.
-    #[arg(long = "storage.agent.retention.max-time", value_name = "DURATION", default_value = "4h", value_parser = duration)]
+    #[arg(long = "storage.agent.retention.max-time", value_name = "DURATION", default_value = "4h", value_parser = parse_duration_flag)]
     pub queue_age: Millis,
     /// Maximum size of the remote write queue; the oldest samples are dropped first.
-    #[arg(long = "storage.agent.retention.size", value_name = "SIZE", default_value = "8GiB", value_parser = byte_size)]
+    #[arg(long = "storage.agent.retention.size", value_name = "SIZE", default_value = "8GiB", value_parser = parse_byte_size)]
     pub queue_size: Bytes,
     /// Reject writes while free disk space is below this size, for example 5GiB. 0 means the smaller of 5 % and 5 GiB.
-    #[arg(long = "storage.min-free", value_name = "SIZE", default_value = "0", value_parser = byte_size)]
+    #[arg(long = "storage.min-free", value_name = "SIZE", default_value = "0", value_parser = parse_byte_size)]
     pub min_free: Bytes,
     /// Interval at which all stored data is checked for corruption and compared with the replicas on other nodes; 0 = never.
-    #[arg(long = "storage.scrub-interval", value_name = "DURATION", default_value = "7d", value_parser = duration)]
+    #[arg(long = "storage.scrub-interval", value_name = "DURATION", default_value = "7d", value_parser = parse_duration_flag)]
     pub scrub_interval: Millis,
     /// Newest data format that this node agrees to. While any node has 2, an upgraded cluster can be rolled back.
     #[arg(long = "storage.format", value_name = "N", default_value = "3", value_parser = clap::value_parser!(u32).range(2..=3))]
@@ -70,7 +71,7 @@ pub struct ServeFlags {
     #[command(flatten)]
     pub sizes: SizeFlags,
     /// Address to listen on for HTTP; may be repeated.
-    #[arg(long = "web.listen-address", value_name = "ADDR", default_value = "0.0.0.0:9090", value_parser = listen_address)]
+    #[arg(long = "web.listen-address", value_name = "ADDR", default_value = "0.0.0.0:9090", value_parser = parse_listen_address)]
     pub listen: Vec<SocketAddr>,
     /// URL under which the node is externally reachable.
     #[arg(long = "web.external-url", value_name = "URL", default_value = "")]
@@ -94,28 +95,28 @@ pub struct ServeFlags {
     #[arg(long = "web.max-connections", value_name = "N", default_value_t = 512)]
     pub max_connections: usize,
     /// Timeout for reading request headers, and for closing idle connections.
-    #[arg(long = "web.read-timeout", value_name = "DURATION", default_value = "5m", value_parser = duration)]
+    #[arg(long = "web.read-timeout", value_name = "DURATION", default_value = "5m", value_parser = parse_duration_flag)]
     pub read_timeout: Millis,
     /// Maximum size of a remote write or OTLP request, compressed or uncompressed.
-    #[arg(long = "web.max-write-request-size", value_name = "SIZE", default_value = "32MiB", value_parser = request_size)]
+    #[arg(long = "web.max-write-request-size", value_name = "SIZE", default_value = "32MiB", value_parser = parse_request_size)]
     pub max_write_size: Bytes,
     /// Comma-separated feature names, as in Prometheus; may be repeated.
     #[arg(long = "enable-feature", value_name = "NAMES", value_delimiter = ',')]
     pub features: Vec<String>,
     /// Maximum time that a query may take.
-    #[arg(long = "query.timeout", value_name = "DURATION", default_value = "2m", value_parser = duration)]
+    #[arg(long = "query.timeout", value_name = "DURATION", default_value = "2m", value_parser = parse_duration_flag)]
     pub query_timeout: Millis,
     /// How far back an instant selector looks for a sample.
-    #[arg(long = "query.lookback-delta", value_name = "DURATION", default_value = "5m", value_parser = duration)]
+    #[arg(long = "query.lookback-delta", value_name = "DURATION", default_value = "5m", value_parser = parse_duration_flag)]
     pub lookback: Millis,
     /// Maximum number of queries executed concurrently; further queries wait.
     #[arg(long = "query.max-concurrency", value_name = "N", default_value_t = 20)]
     pub query_concurrency: usize,
     /// Maximum memory that one query may use.
-    #[arg(long = "query.max-memory", value_name = "SIZE", default_value = "1GiB", value_parser = byte_size)]
+    #[arg(long = "query.max-memory", value_name = "SIZE", default_value = "1GiB", value_parser = parse_byte_size)]
     pub query_memory: Bytes,
     /// Maximum length of a query or selector.
-    #[arg(long = "query.max-length", value_name = "SIZE", default_value = "1MiB", value_parser = byte_size)]
+    #[arg(long = "query.max-length", value_name = "SIZE", default_value = "1MiB", value_parser = parse_byte_size)]
     pub query_length: Bytes,
     /// Maximum nesting depth of a query; the thread stack supports no more than the default.
     #[arg(long = "query.max-depth", value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u16).range(1..=200))]
@@ -133,22 +134,22 @@ pub struct ServeFlags {
     #[arg(long = "storage.remote.read-max-bytes-in-frame", value_name = "BYTES", default_value_t = 1 << 20)]
     pub read_frame_bytes: usize,
     /// Maximum outage after which the `for` state of an alert is still restored.
-    #[arg(long = "rules.alert.for-outage-tolerance", value_name = "DURATION", default_value = "1h", value_parser = duration)]
+    #[arg(long = "rules.alert.for-outage-tolerance", value_name = "DURATION", default_value = "1h", value_parser = parse_duration_flag)]
     pub rules_outage_tolerance: Millis,
     /// Minimum duration between an alert and its restored `for` state after a restart.
-    #[arg(long = "rules.alert.for-grace-period", value_name = "DURATION", default_value = "10m", value_parser = duration)]
+    #[arg(long = "rules.alert.for-grace-period", value_name = "DURATION", default_value = "10m", value_parser = parse_duration_flag)]
     pub rules_grace_period: Millis,
     /// Minimum time to wait before resending an alert.
-    #[arg(long = "rules.alert.resend-delay", value_name = "DURATION", default_value = "1m", value_parser = duration)]
+    #[arg(long = "rules.alert.resend-delay", value_name = "DURATION", default_value = "1m", value_parser = parse_duration_flag)]
     pub rules_resend_delay: Millis,
     /// Maximum number of independent rules evaluated concurrently.
-    #[arg(long = "rules.max-concurrent-evals", value_name = "N", default_value_t = 4, value_parser = at_least_one)]
+    #[arg(long = "rules.max-concurrent-evals", value_name = "N", default_value_t = 4, value_parser = parse_positive_number)]
     pub rules_concurrency: usize,
     /// Capacity of the alert queue for each configured Alertmanager; when it is full, the oldest alerts are dropped.
-    #[arg(long = "alertmanager.notification-queue-capacity", value_name = "N", default_value_t = 10_000, value_parser = at_least_one)]
+    #[arg(long = "alertmanager.notification-queue-capacity", value_name = "N", default_value_t = 10_000, value_parser = parse_positive_number)]
     pub alert_queue: usize,
     /// Maximum number of alerts per request to an Alertmanager.
-    #[arg(long = "alertmanager.notification-batch-size", value_name = "N", default_value_t = 256, value_parser = at_least_one)]
+    #[arg(long = "alertmanager.notification-batch-size", value_name = "N", default_value_t = 256, value_parser = parse_positive_number)]
     pub alert_batch: usize,
     /// Roles of this node: `all`, or a list of `store`, `scrape`, `rule` and `alert`; every node has `query`. Without `store` the
     /// node keeps no data, may join and leave freely, and requires --cluster.join. `scrape` alone without --cluster.join is the
@@ -176,7 +177,8 @@ pub struct ServeFlags {
 }
 
 impl ServeFlags {
-    /// The configuration file in use: the one given, or `prometheus.yml` in the working directory.
+    /// Returns the path of the configuration file: `--config.file`, or else `prometheus.yml` in the
+    /// working directory if it exists.
     pub fn config_path(&self) -> Option<PathBuf> {
         let default =
             || Some(PathBuf::from("prometheus.yml")).filter(|file| file.try_exists().unwrap_or(true));
@@ -184,7 +186,7 @@ impl ServeFlags {
     }
 }
 
-/// A duration in milliseconds, with the text it came from.
+/// A duration in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Millis(pub i64);
 
@@ -192,18 +194,19 @@ pub struct Millis(pub i64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bytes(pub u64);
 
-fn duration(text: &str) -> Result<Millis, String> {
+fn parse_duration_flag(text: &str) -> Result<Millis, String> {
     model::time::parse_duration(text).map(Millis).map_err(|e| e.to_string())
 }
 
-/// Parses `512MiB`, `5GB`, `1024`: as upstream's sizes, and plain bytes.
-fn byte_size(text: &str) -> Result<Bytes, String> {
+/// Parses a size as Prometheus does (`512MiB`, `5GB`), or a plain number of bytes (`1024`).
+fn parse_byte_size(text: &str) -> Result<Bytes, String> {
     text.parse().or_else(|_| model::size::parse(text)).map(Bytes)
 }
 
-/// A size of a write request; its offsets have 32 bits.
-fn request_size(text: &str) -> Result<Bytes, String> {
-    let size = byte_size(text)?;
+/// Parses the size limit of a write request, which is capped because offsets into a request have 32
+/// bits.
+fn parse_request_size(text: &str) -> Result<Bytes, String> {
+    let size = parse_byte_size(text)?;
     if (1 << 10..=1 << 30).contains(&size.0) {
         Ok(size)
     } else {
@@ -211,24 +214,27 @@ fn request_size(text: &str) -> Result<Bytes, String> {
     }
 }
 
-fn at_least_one(text: &str) -> Result<usize, String> {
+fn parse_positive_number(text: &str) -> Result<usize, String> {
     text.parse().ok().filter(|n| *n > 0).ok_or_else(|| format!("{text:?} is not a positive number"))
 }
 
-/// Parses `0.0.0.0:9090`, `:9090`, `localhost:9090`, `[::1]:9090`, and looks other names up.
-fn listen_address(text: &str) -> Result<SocketAddr, String> {
-    let place = if text.starts_with(':') { format!("0.0.0.0{text}") } else { text.to_owned() };
-    let place = place.replacen("localhost:", "127.0.0.1:", 1);
-    if let Ok(address) = place.parse() {
+/// Parses `0.0.0.0:9090`, `:9090`, `localhost:9090` or `[::1]:9090`, and resolves other host names.
+fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
+    let host_port = if text.starts_with(':') { format!("0.0.0.0{text}") } else { text.to_owned() };
+    let host_port = host_port.replacen("localhost:", "127.0.0.1:", 1);
+    if let Ok(address) = host_port.parse() {
         return Ok(address);
     }
+
     let port =
-        place.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
+        host_port.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
     if !matches!(port, Some(Ok(_))) {
         return Err(format!("{text:?} is not an address of the form HOST:PORT"));
     }
-    let mut found = place.to_socket_addrs().map_err(|error| format!("resolving {text:?}: {error}"))?;
-    found.next().ok_or_else(|| format!("{text:?} has no address"))
+
+    let mut addresses =
+        host_port.to_socket_addrs().map_err(|error| format!("resolving {text:?}: {error}"))?;
+    addresses.next().ok_or_else(|| format!("{text:?} has no address"))
 }
 
 #[cfg(test)]
@@ -236,42 +242,46 @@ mod tests {
     use super::*;
 
     fn parse(args: &[&str]) -> Result<ServeFlags, String> {
-        let all = std::iter::once("isobar").chain(args.iter().copied());
-        ServeFlags::try_parse_from(all).map_err(|e| e.to_string())
+        let argv = std::iter::once("isobar").chain(args.iter().copied());
+        ServeFlags::try_parse_from(argv).map_err(|e| e.to_string())
     }
 
     #[test]
-    fn defaults_are_those_of_upstream() {
+    fn defaults_match_prometheus() {
         let flags = parse(&[]).unwrap();
         assert_eq!(flags.listen, ["0.0.0.0:9090".parse().unwrap()]);
         assert_eq!(
             (flags.retention, flags.retention_size),
             (None, None),
-            "what was not given asks for nothing"
+            "omitted retention flags stay unset"
         );
         assert_eq!(flags.query_timeout, Millis(120_000));
         assert_eq!(flags.query_memory, Bytes(1 << 30));
     }
 
     #[test]
-    fn the_page_about_flags_lists_them_all() {
+    fn flags_reference_lists_every_flag() {
         use clap::CommandFactory as _;
         let page = include_str!("../../../docs/reference/flags.md");
         let command = ServeFlags::command();
-        let known: Vec<&str> = command.get_arguments().filter_map(clap::Arg::get_long).collect();
+        let defined: Vec<&str> = command.get_arguments().filter_map(clap::Arg::get_long).collect();
         let rows = page.lines().filter_map(|line| line.strip_prefix("| `--"));
-        let told: Vec<&str> = rows.filter_map(|row| row.split(['=', '`']).next()).collect();
-        let lacks = |all: &[&str], some: &[&str]| -> Vec<String> {
-            all.iter()
-                .filter(|flag| **flag != "help" && !some.contains(flag))
+        let documented: Vec<&str> = rows.filter_map(|row| row.split(['=', '`']).next()).collect();
+
+        let difference = |left: &[&str], right: &[&str]| -> Vec<String> {
+            left.iter()
+                .filter(|flag| **flag != "help" && !right.contains(flag))
                 .map(|f| (*f).to_owned())
                 .collect()
         };
-        assert_eq!((lacks(&known, &told), lacks(&told, &known)), (Vec::new(), Vec::new()));
+        assert_eq!(
+            (difference(&defined, &documented), difference(&documented, &defined)),
+            (Vec::new(), Vec::new())
+        );
     }
 
     #[test]
-    fn addresses_sizes_and_lists() {
+    fn addresses_sizes_and_lists_are_parsed() {
         let flags = parse(&[
             "--web.listen-address=:9091",
             "--web.listen-address=localhost:9092",
@@ -280,6 +290,7 @@ mod tests {
             "--enable-feature=c",
         ])
         .unwrap();
+
         assert_eq!(flags.listen.len(), 2);
         assert_eq!(flags.min_free, Bytes(5 << 30));
         assert_eq!(flags.features, ["a", "b", "c"]);
@@ -287,6 +298,7 @@ mod tests {
             parse(&["--storage.tsdb.retention.size=1.5GB"]).unwrap().retention_size,
             Some(Bytes(3 << 29))
         );
+
         assert!(parse(&["--storage.min-free=5X"]).unwrap_err().contains("unknown unit"));
         assert!(parse(&["--web.listen-address=nowhere"]).unwrap_err().contains("HOST:PORT"));
         assert!(parse(&["--web.max-write-request-size=0"]).unwrap_err().contains("between 1KiB and 1GiB"));
@@ -294,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_among_others() {
+    fn cluster_flags_are_parsed_and_validated() {
         let flags = parse(&[
             "--cluster.join=a:1,dns+b:2",
             "--cluster.join=[::1]:3",
@@ -302,8 +314,9 @@ mod tests {
         ]);
         let cluster = flags.unwrap().cluster;
         assert_eq!(cluster.join, ["a:1", "dns+b:2", "[::1]:3"]);
-        assert_eq!(cluster.replication_factor, Factor(Some(3)));
-        assert_eq!(parse(&[]).unwrap().cluster.replication_factor, Factor(None));
+        assert_eq!(cluster.replication_factor, ReplicationFactorFlag(Some(3)));
+        assert_eq!(parse(&[]).unwrap().cluster.replication_factor, ReplicationFactorFlag(None));
+
         for bad in [
             "--cluster.join=nowhere",
             "--cluster.join=a:0",

@@ -1,10 +1,12 @@
 //! The configuration file: upstream's `prometheus.yml`, unchanged, plus the `isobar:` block.
 //!
-//! [`load_file`] parses the text into a tree with positions (`golang::yaml`), reads it by typed sections (`section`), and
-//! applies defaults and inheritance. It returns plain values for the crates, and the effective configuration as YAML with
-//! secrets masked. Unknown keys are errors; known keys that have no effect are listed.
+//! [`load_file`] parses the text into a tree with positions (`golang::yaml`), reads it in typed
+//! sections (`section`), and applies defaults and inheritance. It returns plain values for the
+//! other crates, and the effective configuration as YAML with secrets masked. Unknown keys are
+//! errors; known keys that have no effect are listed as inactive.
 //!
-//! [`flags`] has the flags of a node, and [`alertmanager`] loads `alertmanager.yml`. Not here: applying a configuration.
+//! [`flags`] defines the flags of a node, and [`alertmanager`] loads `alertmanager.yml`. This crate
+//! does not apply a configuration.
 
 mod aggregation;
 mod alerting;
@@ -45,7 +47,7 @@ use model::seam::SystemClock;
 use scrape::JobConfig;
 
 pub use engine::{FileRetention, Storage};
-pub use federation::check_frontend;
+pub use federation::check_frontend_config;
 pub use isobar::{Isobar, RetentionRule};
 pub use operator::OperatorConfig;
 pub use remote_write::RemoteWrite;
@@ -56,25 +58,25 @@ pub use slo_files::slo_file_warnings;
 pub use sources::ConfigSources;
 pub use ui::{DashboardConfigMaps, UiConfig};
 pub use watch::{fingerprint, reload_on_change};
-pub use web::{load_web, web_files};
+pub use web::{load_web_config, web_config_files};
 
 use effective::EffectiveValue;
-use section::{Reader, Section, parse};
+use section::{Reader, Section, parse_yaml};
 
-/// The most bytes of a configuration file.
-const MAX_BYTES: u64 = 16 << 20;
+/// The maximum size of a configuration file in bytes.
+const MAX_FILE_BYTES: u64 = 16 << 20;
 
-/// Why a configuration is not accepted.
+/// The problems that make a configuration file invalid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// The file, as given.
+    /// The path of the file, as the caller specified it.
     pub file: String,
-    /// What is wrong, in the order of the text where it is about the text; never empty.
+    /// The problems, in file order where they have a position. Never empty.
     pub problems: Vec<Problem>,
 }
 
 impl ConfigError {
-    fn whole(file: &str, message: impl Into<String>) -> Self {
+    fn for_whole_file(file: &str, message: impl Into<String>) -> Self {
         Self {
             file: file.to_owned(),
             problems: vec![Problem { line: 0, column: 0, message: message.into() }],
@@ -97,40 +99,42 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// A configuration, checked, with defaults filled in.
+/// A validated configuration with defaults filled in.
 #[derive(Clone, Debug)]
 pub struct LoadedConfig {
-    /// For the scraper.
+    /// The configuration of the scraper.
     pub scrape: scrape::Config,
-    /// The section `global`.
+    /// The `global` section.
     pub global: Global,
     /// Patterns of rule files.
     pub rule_files: Vec<String>,
-    /// Rule files that are no files: what they are called, and their text.
+    /// Rule files that do not exist on disk, as (title, text) pairs.
     pub rule_texts: Vec<(String, String)>,
-    /// Texts whose routes, receivers and the like the alertmanager's file gets too.
+    /// Configuration fragments whose routes, receivers and other entries are added to the
+    /// Alertmanager configuration.
     pub alerting_parts: Vec<String>,
-    /// The section `alerting`.
+    /// The `alerting` section.
     pub alerting: AlertingSection,
-    /// The section `remote_write`.
+    /// The `remote_write` section.
     pub remote_write: Vec<RemoteWrite>,
-    /// The section `storage`.
+    /// The `storage` section.
     pub storage: Storage,
-    /// The section `otlp`; its lookback is a flag's matter.
+    /// The `otlp` section. The OTLP lookback is set by a flag instead.
     pub otlp: api::OtlpSettings,
-    /// The block `isobar`.
+    /// The `isobar` block.
     pub isobar: Isobar,
-    /// Keys that were accepted and have no effect yet, in the order of the text, each once.
-    pub not_active: Vec<String>,
-    /// What is accepted and probably a mistake, with the file and the line.
+    /// Keys that were accepted but have no effect, in file order and without duplicates.
+    pub inactive_keys: Vec<String>,
+    /// Warnings about accepted settings that are probably mistakes, with file and line.
     pub warnings: Vec<String>,
-    /// What Prometheus would do and this product cannot, with file, line and column.
+    /// Settings that Prometheus supports and Isobar does not, with file, line and column.
     pub unsupported: Vec<String>,
-    /// Files that it names: what for, and which.
+    /// The files that the configuration refers to, as (purpose, path) pairs.
     pub files: Vec<(&'static str, PathBuf)>,
-    /// The files that it was loaded from. Rule files and `alertmanager.yml` are read through these too.
+    /// The files that the configuration was loaded from. Rule files and `alertmanager.yml` are read
+    /// through this cache too.
     pub sources: ConfigSources,
-    /// The groups of SLOs from Kubernetes objects, by id.
+    /// The rule groups of the SLOs defined by Kubernetes objects, by SLO id.
     slo_objects: BTreeMap<String, ruler::Group>,
     effective: EffectiveValue,
     /// `effective` as YAML, rendered on first use.
@@ -140,31 +144,34 @@ pub struct LoadedConfig {
 }
 
 impl LoadedConfig {
-    /// The effective configuration of job `name`, with secrets masked.
+    /// Returns the effective configuration of job `name`, with secrets masked.
     pub fn job_yaml(&self, name: &str) -> Option<&str> {
         self.job_yaml.get(name).map(String::as_str)
     }
 
-    /// Adds the jobs of `text`, which is called `title`; none of them when something is wrong. Where they ask the cluster that
-    /// the node runs in, `access` says how to.
+    /// Adds the scrape jobs in `text`, or none of them if any is invalid. `title` names the text in
+    /// messages. In-cluster Kubernetes discovery of these jobs uses `access` to reach the API
+    /// server.
     ///
     /// # Errors
-    /// Everything that is wrong.
+    /// Returns all problems in one message.
     pub fn add_jobs(&mut self, title: &str, text: &str, access: &Access, env: Env<'_>) -> Result<(), String> {
-        let tree = parse(text).map_err(|problem| problem.message)?;
+        let tree = parse_yaml(text).map_err(|problem| problem.message)?;
         let reader = Reader::new(Path::new(""), env);
         let mut top = Section::new(&reader, &tree, "");
-        let (mut jobs, mut texts) = (Vec::new(), BTreeMap::new());
-        scrape_configs(&mut top, &self.global, &mut jobs, &mut texts, title);
+        let (mut jobs, mut job_yaml) = (Vec::new(), BTreeMap::new());
+        read_scrape_configs(&mut top, &self.global, &mut jobs, &mut job_yaml, title);
         let added = top.finish();
-        let mut wrong = reader.all_unsupported();
+
+        let mut errors = reader.take_unsupported();
         let (problems, ..) = reader.finish();
-        wrong.extend(problems.into_iter().map(|problem| problem.message));
-        let twice = texts.keys().filter(|name| self.job_yaml.contains_key(*name));
-        wrong.extend(twice.map(|name| format!("another job is already named {name:?}")));
-        if !wrong.is_empty() {
-            return Err(wrong.join("; "));
+        errors.extend(problems.into_iter().map(|problem| problem.message));
+        let duplicates = job_yaml.keys().filter(|name| self.job_yaml.contains_key(*name));
+        errors.extend(duplicates.map(|name| format!("another job is already named {name:?}")));
+        if !errors.is_empty() {
+            return Err(errors.join("; "));
         }
+
         for source in jobs.iter_mut().flat_map(|job| &mut job.discovery) {
             if let Discovery::Kubernetes(kubernetes) = source
                 && matches!(kubernetes.access, Access::InCluster { .. })
@@ -172,34 +179,41 @@ impl LoadedConfig {
                 kubernetes.access = access.clone();
             }
         }
+
         self.scrape.jobs.extend(jobs);
-        self.job_yaml.extend(texts);
-        self.effective.append(added);
+        self.job_yaml.extend(job_yaml);
+        self.effective.append_lists(added);
         self.yaml.take();
         Ok(())
     }
 
-    /// The effective configuration, with defaults filled in and secrets masked.
+    /// Returns the effective configuration, with defaults filled in and secrets masked.
     pub fn to_yaml(&self) -> &str {
         self.yaml.get_or_init(|| self.effective.to_yaml())
     }
 }
 
-/// How the environment is looked up, for `external_labels` and `proxy_from_environment`.
+/// Looks up an environment variable, for `external_labels` and `proxy_from_environment`.
 pub type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Loads `path` and the files that its `scrape_config_files` names.
+/// Loads the configuration file `path` and the files listed in its `scrape_config_files`.
 pub fn load_file(path: &Path, env: Env<'_>) -> Result<LoadedConfig, ConfigError> {
-    load_from(ConfigSources::default(), path, env)
+    load_from_sources(ConfigSources::default(), path, env)
 }
 
-/// As [`load_file`], but files that `sources` holds are not read from disk.
-pub fn load_from(sources: ConfigSources, path: &Path, env: Env<'_>) -> Result<LoadedConfig, ConfigError> {
+/// Like [`load_file`], but files cached in `sources` are not read from disk.
+pub fn load_from_sources(
+    sources: ConfigSources,
+    path: &Path,
+    env: Env<'_>,
+) -> Result<LoadedConfig, ConfigError> {
     let file = path.to_string_lossy();
-    let text = sources.text(path, read).map_err(|message| ConfigError::whole(&file, message))?;
-    let (mut loaded, patterns) = load_main(&text, &file, path.parent().unwrap_or(Path::new("")), env)?;
+    let text = sources
+        .cached_text(path, read_text_file)
+        .map_err(|message| ConfigError::for_whole_file(&file, message))?;
+    let (mut loaded, patterns) = load_main_file(&text, &file, path.parent().unwrap_or(Path::new("")), env)?;
     loaded.sources = sources;
-    patterns.iter().try_for_each(|pattern| load_more_jobs(pattern, &file, &mut loaded, env))?;
+    patterns.iter().try_for_each(|pattern| load_scrape_config_files(pattern, &file, &mut loaded, env))?;
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
@@ -208,20 +222,21 @@ pub fn load_from(sources: ConfigSources, path: &Path, env: Env<'_>) -> Result<Lo
 
 /// Loads the text of a configuration file called `file`; relative paths in it are relative to `dir`.
 pub fn load_str(text: &str, file: &str, dir: &Path, env: Env<'_>) -> Result<LoadedConfig, ConfigError> {
-    let mut loaded = load_main(text, file, dir, env)?;
+    let mut loaded = load_main_file(text, file, dir, env)?;
     let patterns = loaded.1;
     for pattern in patterns {
-        load_more_jobs(&pattern, file, &mut loaded.0, env)?;
+        load_scrape_config_files(&pattern, file, &mut loaded.0, env)?;
     }
     Ok(loaded.0)
 }
 
-/// Reads the keys of an HTTP client alone (`http_config` of alertmanager.yml); relative paths are relative to `dir`.
-pub fn load_client(text: &str, dir: &Path, env: Env<'_>) -> Result<HttpConfig, ConfigError> {
-    load_block(text, "http_config", dir, env, |section| http::client(section, true))
+/// Loads a standalone HTTP client configuration (`http_config` of alertmanager.yml). Relative paths
+/// are resolved against `dir`.
+pub fn load_http_client(text: &str, dir: &Path, env: Env<'_>) -> Result<HttpConfig, ConfigError> {
+    load_block(text, "http_config", dir, env, |section| http::read_client_config(section, true))
 }
 
-/// Reads a mapping that is not part of `prometheus.yml`; `name` is for messages.
+/// Loads a mapping that is not part of `prometheus.yml`. `name` identifies it in messages.
 fn load_block<T>(
     text: &str,
     name: &str,
@@ -230,31 +245,33 @@ fn load_block<T>(
     read: impl FnOnce(&mut Section<'_>) -> T,
 ) -> Result<T, ConfigError> {
     let error = |problems| ConfigError { file: name.to_owned(), problems };
-    let tree = parse(text).map_err(|problem| error(vec![problem]))?;
+    let tree = parse_yaml(text).map_err(|problem| error(vec![problem]))?;
     let reader = Reader::new(dir, env);
     let mut section = Section::new(&reader, &tree, "");
     let value = read(&mut section);
     section.finish();
-    let (problems, not_active, _) = reader.finish();
-    for key in not_active {
+
+    let (problems, inactive_keys, _) = reader.finish();
+    for key in inactive_keys {
         tracing::warn!(block = name, key, "this key has no effect");
     }
     if problems.is_empty() { Ok(value) } else { Err(error(problems)) }
 }
 
-/// Reads the keys of an HTTP client from a file of their own (`--http.config.file`).
-pub fn load_client_file(path: &Path) -> Result<HttpConfig, ConfigError> {
+/// Loads an HTTP client configuration from a separate file (`--http.config.file`).
+pub fn load_http_client_file(path: &Path) -> Result<HttpConfig, ConfigError> {
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
     let file = path.to_string_lossy().into_owned();
-    let text = read(path).map_err(|message| ConfigError::whole(&file, message))?;
-    load_client(&text, path.parent().unwrap_or(Path::new("")), &env)
+    let text = read_text_file(path).map_err(|message| ConfigError::for_whole_file(&file, message))?;
+    load_http_client(&text, path.parent().unwrap_or(Path::new("")), &env)
         .map_err(|error| ConfigError { file, ..error })
 }
 
-/// The configuration of a node that was given none: it scrapes itself, which serves `scheme` on `port`, every 5 s. The
-/// metrics are taken in the process, so that passwords and client certificates of the web configuration do not matter.
-pub fn builtin(scheme: &str, port: u16) -> Result<LoadedConfig, ConfigError> {
+/// Returns the configuration of a node without a configuration file: every 5 s the node scrapes
+/// itself, at `scheme` and `port`. The metrics are collected in-process, so passwords and client
+/// certificates of the web configuration do not matter.
+pub fn builtin_config(scheme: &str, port: u16) -> Result<LoadedConfig, ConfigError> {
     let scheme = if scheme == "http" { String::new() } else { format!("    scheme: {scheme}\n") };
     let text = format!(
         "global:\n  scrape_interval: 5s\n  scrape_timeout: 5s\nscrape_configs:\n  - job_name: isobar\n{scheme}    static_configs:\n      - targets: ['localhost:{port}']\n"
@@ -266,54 +283,59 @@ pub fn builtin(scheme: &str, port: u16) -> Result<LoadedConfig, ConfigError> {
     Ok(loaded)
 }
 
-/// The text of a file that an operator wrote.
-pub fn read(path: &Path) -> Result<String, String> {
+/// Reads and decodes an operator-written text file. Fails if it exceeds the size limit.
+pub fn read_text_file(path: &Path) -> Result<String, String> {
     let size = std::fs::metadata(path).map_err(|e| e.to_string())?.len();
-    if size > MAX_BYTES {
-        return Err(format!("has {size} bytes, more than {MAX_BYTES}"));
+    if size > MAX_FILE_BYTES {
+        return Err(format!("has {size} bytes, more than {MAX_FILE_BYTES}"));
     }
     let bytes = std::fs::read(path).map_err(|e| e.to_string())?;
     model::text::decode(&bytes).map(std::borrow::Cow::into_owned).map_err(|e| e.to_string())
 }
 
-fn load_main(
+fn load_main_file(
     text: &str,
     file: &str,
     dir: &Path,
     env: Env<'_>,
 ) -> Result<(LoadedConfig, Vec<String>), ConfigError> {
     let error = |problems| ConfigError { file: file.to_owned(), problems };
-    let tree = parse(text).map_err(|problem| error(vec![problem]))?;
+    let tree = parse_yaml(text).map_err(|problem| error(vec![problem]))?;
     let reader = Reader::new(dir, env);
     let mut top = Section::new(&reader, &tree, "");
-    let global = scrape_job::global(&mut top, env);
-    engine::runtime(&mut top);
-    let rule_files = file_patterns(&mut top, "rule_files", "rule");
-    let more = file_patterns(&mut top, "scrape_config_files", "scrape config");
+
+    let global = scrape_job::read_global(&mut top, env);
+    engine::read_runtime(&mut top);
+    let rule_files = read_file_patterns(&mut top, "rule_files", "rule");
+    let scrape_config_patterns = read_file_patterns(&mut top, "scrape_config_files", "scrape config");
     let (mut jobs, mut job_yaml) = (Vec::new(), BTreeMap::new());
-    scrape_configs(&mut top, &global, &mut jobs, &mut job_yaml, file);
-    let storage = engine::storage(&mut top);
-    let alerting = outgoing::outgoing(&mut top, global.name_scheme());
-    let remote_write = remote_write::remote_write(&mut top, &global);
-    let otlp = engine::otlp(&mut top, global.name_scheme());
-    let mut isobar = isobar::isobar(&mut top);
+    read_scrape_configs(&mut top, &global, &mut jobs, &mut job_yaml, file);
+
+    let storage = engine::read_storage(&mut top);
+    let alerting = outgoing::read_outgoing_sections(&mut top, global.name_scheme());
+    let remote_write = remote_write::read_remote_write(&mut top, &global);
+    let otlp = engine::read_otlp(&mut top, global.name_scheme());
+    let mut isobar = isobar::read_isobar_block(&mut top);
     isobar.ui.scrape_interval = global.scrape_interval;
-    let out = top.finish();
-    let warnings = reader.warnings();
-    let unsupported = reader.all_unsupported().iter().map(|what| format!("{file}:{what}")).collect();
-    let (mut problems, mut not_active, files) = reader.finish();
+    let effective = top.finish();
+
+    let warnings = reader.take_warnings();
+    let unsupported = reader.take_unsupported().iter().map(|entry| format!("{file}:{entry}")).collect();
+    let (mut problems, mut inactive_keys, files) = reader.finish();
     if !problems.is_empty() {
         problems.sort_by_key(|p| (p.line, p.column));
         return Err(error(problems));
     }
+
     let mut seen = std::collections::BTreeSet::new();
-    not_active.retain(|what| seen.insert(what.clone()));
+    inactive_keys.retain(|entry| seen.insert(entry.clone()));
     let scrape = scrape::Config { jobs };
-    let second = golang::yaml::first_document(text).1;
-    let second =
-        second.map(|line| format!("line {line}: another document begins; only the first one is read"));
+    let second_document = golang::yaml::first_document(text).1;
+    let second_document = second_document
+        .map(|line| format!("line {line}: another document begins; only the first one is read"));
     let warnings: Vec<String> =
-        warnings.into_iter().chain(second).map(|warning| format!("{file}: {warning}")).collect();
+        warnings.into_iter().chain(second_document).map(|warning| format!("{file}: {warning}")).collect();
+
     let loaded = LoadedConfig {
         scrape,
         global,
@@ -326,146 +348,169 @@ fn load_main(
         storage,
         otlp,
         isobar,
-        not_active,
+        inactive_keys,
         warnings,
         unsupported,
         files,
         sources: ConfigSources::default(),
-        effective: out,
+        effective,
         yaml: OnceLock::new(),
         job_yaml,
     };
-    Ok((loaded, more))
+    Ok((loaded, scrape_config_patterns))
 }
 
-fn scrape_configs(
+fn read_scrape_configs(
     top: &mut Section<'_>,
     global: &Global,
     jobs: &mut Vec<JobConfig>,
-    texts: &mut BTreeMap<String, String>,
+    job_yaml: &mut BTreeMap<String, String>,
     file: &str,
 ) {
     let reader = top.reader;
-    top.sections("scrape_configs", "empty or null scrape config section", |section| {
-        let at = section.place("job_name");
-        let (job, out) = scrape_job::job(section, global);
-        let Some(job) = job else { return out };
+    top.read_subsections("scrape_configs", "empty or null scrape config section", |section| {
+        let position = section.position_of("job_name");
+        let (job, effective) = scrape_job::read_scrape_job(section, global);
+        let Some(job) = job else { return effective };
         if jobs.iter().any(|other| other.job_name == job.job_name) {
-            reader.problem(
-                at,
+            reader.report_problem(
+                position,
                 format!("found multiple scrape configs with job name {:?} in {file}", job.job_name),
             );
         }
-        texts.insert(job.job_name.clone(), out.to_yaml());
+
+        job_yaml.insert(job.job_name.clone(), effective.to_yaml());
         jobs.push(job);
-        out
+        effective
     });
 }
 
-fn file_patterns(top: &mut Section<'_>, key: &str, what: &str) -> Vec<String> {
-    let names = top.raw_texts(key);
-    if let Some(bad) = names.iter().find(|name| name.find('*').is_some_and(|star| name[star..].contains('/')))
+fn read_file_patterns(top: &mut Section<'_>, key: &str, file_kind: &str) -> Vec<String> {
+    let names = top.read_raw_texts(key);
+    if let Some(invalid) =
+        names.iter().find(|name| name.find('*').is_some_and(|star| name[star..].contains('/')))
     {
-        top.problem(key, format!("invalid {what} file path {bad:?}"));
+        top.report_problem(key, format!("invalid {file_kind} file path {invalid:?}"));
     }
     let patterns: Vec<String> =
-        names.iter().map(|name| top.reader.join(name).to_string_lossy().into_owned()).collect();
+        names.iter().map(|name| top.reader.resolve_path(name).to_string_lossy().into_owned()).collect();
     if !patterns.is_empty() {
-        top.put(key, EffectiveValue::texts(&patterns));
+        top.put_effective(key, EffectiveValue::from_texts(&patterns));
     }
     patterns
 }
 
-/// Adds the jobs of the files that `pattern` matches.
-fn load_more_jobs(
+/// Adds the scrape jobs of the files that match `pattern`.
+fn load_scrape_config_files(
     pattern: &str,
     main: &str,
     loaded: &mut LoadedConfig,
     env: Env<'_>,
 ) -> Result<(), ConfigError> {
-    let paths = loaded.sources.glob(pattern).map_err(|e| {
-        ConfigError::whole(main, format!("error retrieving scrape config files for {pattern:?}: {e}"))
+    let paths = loaded.sources.cached_glob(pattern).map_err(|e| {
+        ConfigError::for_whole_file(
+            main,
+            format!("error retrieving scrape config files for {pattern:?}: {e}"),
+        )
     })?;
+
     for path in paths {
         let file = path.to_string_lossy().into_owned();
-        let text = loaded.sources.text(&path, read).map_err(|message| ConfigError::whole(&file, message))?;
+        let text = loaded
+            .sources
+            .cached_text(&path, read_text_file)
+            .map_err(|message| ConfigError::for_whole_file(&file, message))?;
         let error = |problems| ConfigError { file: file.clone(), problems };
-        let tree = parse(&text).map_err(|problem| error(vec![problem]))?;
+        let tree = parse_yaml(&text).map_err(|problem| error(vec![problem]))?;
+
         let reader = Reader::new(path.parent().unwrap_or(Path::new("")), env);
         let mut top = Section::new(&reader, &tree, "");
-        scrape_configs(&mut top, &loaded.global, &mut loaded.scrape.jobs, &mut loaded.job_yaml, &file);
+        read_scrape_configs(&mut top, &loaded.global, &mut loaded.scrape.jobs, &mut loaded.job_yaml, &file);
         top.finish();
-        let warnings = reader.warnings();
-        let unsupported = reader.all_unsupported();
-        let (problems, not_active, files) = reader.finish();
+
+        let warnings = reader.take_warnings();
+        let unsupported = reader.take_unsupported();
+        let (problems, inactive_keys, files) = reader.finish();
         if !problems.is_empty() {
             return Err(error(problems));
         }
-        loaded.not_active.extend(not_active);
+
+        loaded.inactive_keys.extend(inactive_keys);
         loaded.warnings.extend(warnings.into_iter().map(|warning| format!("{file}: {warning}")));
-        loaded.unsupported.extend(unsupported.iter().map(|what| format!("{file}:{what}")));
+        loaded.unsupported.extend(unsupported.iter().map(|entry| format!("{file}:{entry}")));
         loaded.files.extend(files);
     }
     Ok(())
 }
 
-/// Fails on what an agent cannot do, and without anybody to send to. The words are upstream's.
-pub fn check_agent(loaded: &LoadedConfig) -> Result<(), String> {
-    let reads = loaded.not_active.iter().any(|key| key == "remote_read");
-    let has = [
+/// Rejects settings that agent mode does not support, and requires a remote write endpoint. The
+/// messages match Prometheus's.
+pub fn check_agent_config(loaded: &LoadedConfig) -> Result<(), String> {
+    let has_remote_read = loaded.inactive_keys.iter().any(|key| key == "remote_read");
+    let forbidden_fields = [
         ("alerting", loaded.alerting != AlertingSection::default()),
         ("rule_files", !loaded.rule_files.is_empty()),
-        ("remote_read", reads),
+        ("remote_read", has_remote_read),
         ("isobar.slo_files", !loaded.isobar.slo_files.is_empty()),
         ("isobar.federation", !loaded.isobar.regions.is_empty()),
     ];
-    if let Some((key, _)) = has.iter().find(|(_, has)| *has) {
+    if let Some((key, _)) = forbidden_fields.iter().find(|(_, is_set)| *is_set) {
         return Err(format!("field {key} is not allowed in agent mode"));
     }
+
     if loaded.remote_write.is_empty() {
         return Err("at least one remote_write target must be specified in agent mode".into());
     }
     Ok(())
 }
 
-/// What is wrong with the targets that the configuration itself and its file discovery name, and with the certificates and
-/// proxies that jobs use: for checks. The second list has warnings about files that are not there.
+/// Validates the static and file-discovered targets, and the certificates and proxies that jobs
+/// use. Returns the problems, and warnings about missing discovery files.
 pub fn check_targets(loaded: &LoadedConfig) -> (Vec<String>, Vec<String>) {
     let (mut problems, mut warnings) = (Vec::new(), Vec::new());
     for job in &loaded.scrape.jobs {
-        problems.extend(scrape_job::check_static(job).err());
-        problems.extend(check_clients(job));
+        problems.extend(scrape_job::check_static_targets(job).err());
+        problems.extend(find_job_client_errors(job));
         for source in &job.discovery {
             let Discovery::File { patterns, .. } = source else { continue };
             for pattern in patterns {
-                check_group_files(pattern, job, &mut problems, &mut warnings);
+                check_file_sd_targets(pattern, job, &mut problems, &mut warnings);
             }
         }
     }
-    for to in &loaded.remote_write {
-        let url = &to.settings.url;
-        problems.extend(check_client(&to.http).map(|error| format!("remote_write to {url}: {error}")));
+
+    for endpoint in &loaded.remote_write {
+        let url = &endpoint.settings.url;
+        problems
+            .extend(find_client_error(&endpoint.http).map(|error| format!("remote_write to {url}: {error}")));
     }
     (problems, warnings)
 }
 
-/// What keeps a client from ever working. Files that are not there are told with all others.
-fn check_client(http: &HttpConfig) -> Option<ClientError> {
-    let error = RequestClient::new(http, "", Arc::new(SystemClock::new())).check().err()?;
+/// Returns the error that makes an HTTP client unusable, if any. Missing files are ignored, because
+/// they are reported together with all other missing files.
+fn find_client_error(http: &HttpConfig) -> Option<ClientError> {
+    let error = RequestClient::new(http, "", Arc::new(SystemClock::new())).check_config().err()?;
     let is_missing =
         matches!(&error, ClientError::File { source, .. } if source.kind() == io::ErrorKind::NotFound);
     (!is_missing).then_some(error)
 }
 
-/// What fails the scrapes or the discovery of a job, whatever its targets do.
-fn check_clients(job: &JobConfig) -> impl Iterator<Item = String> {
-    let of_discovery = job.discovery.iter().filter_map(Discovery::http);
+/// Returns the HTTP client errors that would fail a job's scrapes or discovery regardless of its
+/// targets.
+fn find_job_client_errors(job: &JobConfig) -> impl Iterator<Item = String> {
+    let discovery_clients = job.discovery.iter().filter_map(Discovery::http_config);
     std::iter::once(&job.http)
-        .chain(of_discovery)
-        .filter_map(|http| Some(format!("scrape job {:?}: {}", job.job_name, check_client(http)?)))
+        .chain(discovery_clients)
+        .filter_map(|http| Some(format!("scrape job {:?}: {}", job.job_name, find_client_error(http)?)))
 }
 
-fn check_group_files(pattern: &str, job: &JobConfig, problems: &mut Vec<String>, warnings: &mut Vec<String>) {
+fn check_file_sd_targets(
+    pattern: &str,
+    job: &JobConfig,
+    problems: &mut Vec<String>,
+    warnings: &mut Vec<String>,
+) {
     match discovery::glob::glob(pattern) {
         Err(error) => problems.push(format!("checking SD file {pattern:?}: {error}")),
         Ok(paths) if paths.is_empty() => {
@@ -474,9 +519,9 @@ fn check_group_files(pattern: &str, job: &JobConfig, problems: &mut Vec<String>,
         }
         Ok(paths) => {
             for path in paths {
-                let read: Result<Vec<TargetGroup>, _> = discovery::read_groups(&path);
-                let checked = match read {
-                    Ok(groups) => sd_configs::check_groups(&groups, job),
+                let parsed: Result<Vec<TargetGroup>, _> = discovery::read_groups(&path);
+                let checked = match parsed {
+                    Ok(groups) => sd_configs::check_target_groups(&groups, job),
                     Err(error) => Err(error.to_string()),
                 };
                 problems.extend(checked.err().map(|e| format!("checking SD file {:?}: {e}", path.display())));

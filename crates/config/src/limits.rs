@@ -24,50 +24,54 @@ const MIMIR_KEYS: [(&str, &str); 13] = [
     ("out_of_order_time_window", "storage.tsdb.out_of_order_time_window"),
 ];
 
-pub(crate) fn limit_table(tenancy: &mut Section<'_>) -> LimitTable {
-    let mut table =
-        LimitTable { defaults: limits(tenancy, "limits", TenantLimits::default()), ..LimitTable::default() };
-    if let Some(mut overrides) = tenancy.section("overrides") {
-        for name in overrides.keys(|_| true) {
-            let own = limits(&mut overrides, name, table.defaults.clone());
+pub(crate) fn read_limit_table(tenancy: &mut Section<'_>) -> LimitTable {
+    let mut table = LimitTable {
+        defaults: read_tenant_limits(tenancy, "limits", TenantLimits::default()),
+        ..LimitTable::default()
+    };
+    if let Some(mut overrides) = tenancy.subsection("overrides") {
+        for name in overrides.keys_matching(|_| true) {
+            let tenant_limits = read_tenant_limits(&mut overrides, name, table.defaults.clone());
             match TenantId::new(name) {
-                Ok(tenant) => drop(table.overrides.insert(tenant, own)),
-                Err(error) => overrides.problem(name, error),
+                Ok(tenant) => drop(table.overrides.insert(tenant, tenant_limits)),
+                Err(error) => overrides.report_problem(name, error),
             }
         }
-        tenancy.put("overrides", overrides.finish());
+        tenancy.put_effective("overrides", overrides.finish());
     }
     table
 }
 
-/// Unlike elsewhere in the file, 0 is not the default: it switches a limit off.
-fn number(section: &mut Section<'_>, key: &str) -> Option<u64> {
+/// Reads a numeric limit. Unlike elsewhere in the file, 0 does not select the default: it disables
+/// the limit.
+fn read_number_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
     section.get(key)?;
-    section.raw_number(key).inspect(|value| section.put(key, EffectiveValue::Number(*value)))
+    section.read_raw_number(key).inspect(|value| section.put_effective(key, EffectiveValue::Number(*value)))
 }
 
-/// In ms. As with [`number`], 0 is a value.
-fn duration(section: &mut Section<'_>, key: &str) -> Option<i64> {
+/// Reads a duration limit in ms. As with [`read_number_limit`], 0 does not select the default.
+fn read_duration_limit(section: &mut Section<'_>, key: &str) -> Option<i64> {
     section.get(key)?;
-    let ms = section.raw_duration(key).unwrap_or(0);
-    section.put(key, EffectiveValue::Text(format_duration(ms)));
+    let ms = section.read_raw_duration(key).unwrap_or(0);
+    section.put_effective(key, EffectiveValue::Text(format_duration(ms)));
     Some(ms)
 }
 
-/// In bytes. As with [`number`], 0 is a value.
-fn size(section: &mut Section<'_>, key: &str) -> Option<u64> {
+/// Reads a size limit in bytes. As with [`read_number_limit`], 0 does not select the default.
+fn read_size_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
     section.get(key)?;
-    let bytes = section.size_or(key, 0);
+    let bytes = section.read_size_or(key, 0);
     if bytes == 0 {
-        section.put(key, EffectiveValue::Number(0));
+        section.put_effective(key, EffectiveValue::Number(0));
     }
     Some(bytes)
 }
 
-/// `limits` with the changes under `key`.
-fn limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLimits) -> TenantLimits {
-    let Some(mut section) = parent.section(key) else { return limits };
-    // The second names are Mimir's.
+/// Returns `limits` with the overrides under `key` applied.
+fn read_tenant_limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLimits) -> TenantLimits {
+    let Some(mut section) = parent.subsection(key) else { return limits };
+
+    // Where a limit has two keys, the second is Mimir's name for it.
     let numbers: [(&[&str], _); 13] = [
         (&["max_series", "max_global_series_per_user"], &mut limits.max_series),
         (&["max_series_per_metric", "max_global_series_per_metric"], &mut limits.max_series_per_metric),
@@ -84,39 +88,46 @@ fn limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLimits) -> Tena
         (&["max_rules_per_group"], &mut limits.max_rules_per_group),
     ];
     for (keys, limit) in numbers {
-        match keys.iter().filter_map(|key| number(&mut section, key)).collect::<Vec<_>>()[..] {
+        match keys.iter().filter_map(|key| read_number_limit(&mut section, key)).collect::<Vec<_>>()[..] {
             [] => {}
             [value] => *limit = value,
-            _ => section.problem(keys[1], format!("at most one of {} may be configured", keys.join(" and "))),
+            _ => section
+                .report_problem(keys[1], format!("at most one of {} may be configured", keys.join(" and "))),
         }
     }
-    limits.max_alerts = number(&mut section, "max_alerts").or(limits.max_alerts);
-    limits.max_silences = number(&mut section, "max_silences").or(limits.max_silences);
+
+    limits.max_alerts = read_number_limit(&mut section, "max_alerts").or(limits.max_alerts);
+    limits.max_silences = read_number_limit(&mut section, "max_silences").or(limits.max_silences);
     limits.min_rule_interval =
-        duration(&mut section, "min_rule_interval").unwrap_or(limits.min_rule_interval);
-    limits.query_timeout_ms = duration(&mut section, "query_timeout").unwrap_or(limits.query_timeout_ms);
-    limits.max_query_memory = size(&mut section, "max_query_memory").unwrap_or(limits.max_query_memory);
+        read_duration_limit(&mut section, "min_rule_interval").unwrap_or(limits.min_rule_interval);
+    limits.query_timeout_ms =
+        read_duration_limit(&mut section, "query_timeout").unwrap_or(limits.query_timeout_ms);
+    limits.max_query_memory =
+        read_size_limit(&mut section, "max_query_memory").unwrap_or(limits.max_query_memory);
     if section.get("limits_per_label_set").is_some() {
-        limits.limits_per_label_set = label_sets(&mut section);
+        limits.limits_per_label_set = read_label_set_limits(&mut section);
     }
-    let networks = "allowed_receiver_networks";
-    if section.get(networks).is_some() {
+
+    let networks_key = "allowed_receiver_networks";
+    if section.get(networks_key).is_some() {
         limits.allowed_receiver_networks.clear();
-        for text in section.texts(networks) {
+        for text in section.read_texts(networks_key) {
             match http_client::parse_network(&text) {
                 Some(network) => limits.allowed_receiver_networks.push(network),
-                None => section.problem(networks, format!("{text:?} is not a network such as 10.0.0.0/8")),
+                None => section
+                    .report_problem(networks_key, format!("{text:?} is not a network such as 10.0.0.0/8")),
             }
         }
     }
-    ha_labels(&mut section, &mut limits);
+
+    read_ha_labels(&mut section, &mut limits);
     reject_mimir_keys(&mut section);
-    parent.put(key, section.finish());
+    parent.put_effective(key, section.finish());
     limits
 }
 
-/// An empty label restores that of `isobar.ha`.
-fn ha_labels(section: &mut Section<'_>, limits: &mut TenantLimits) {
+/// Reads a tenant's HA label overrides. An empty value restores the label of `isobar.ha`.
+fn read_ha_labels(section: &mut Section<'_>, limits: &mut TenantLimits) {
     let mut is_changed = false;
     let labels = [
         ("ha_cluster_label", &mut limits.ha_cluster_label),
@@ -124,15 +135,18 @@ fn ha_labels(section: &mut Section<'_>, limits: &mut TenantLimits) {
     ];
     for (key, label) in labels {
         if section.get(key).is_some() {
-            (*label, is_changed) = (section.text(key), true);
+            (*label, is_changed) = (section.read_text(key), true);
         }
     }
+
     let Some(name) = limits.ha_replica_label.as_deref().filter(|_| is_changed) else { return };
     if [model::METRIC_NAME, "job", "instance", "le", "quantile"].contains(&name) {
-        section
-            .problem("ha_replica_label", format!("removing the label {name} would merge different series"));
-    } else if limits.ha(&HaConfig::default()).cluster_labels().any(|cluster| cluster == name) {
-        section.problem(
+        section.report_problem(
+            "ha_replica_label",
+            format!("removing the label {name} would merge different series"),
+        );
+    } else if limits.ha_config(&HaConfig::default()).cluster_labels().any(|cluster| cluster == name) {
+        section.report_problem(
             "ha_replica_label",
             format!("the label {name} cannot name both the pair and the replica"),
         );
@@ -140,39 +154,48 @@ fn ha_labels(section: &mut Section<'_>, limits: &mut TenantLimits) {
 }
 
 fn reject_mimir_keys(section: &mut Section<'_>) {
-    for (key, own) in MIMIR_KEYS {
-        // Reading an absent key would offer it as the correction of a mistyped one.
-        if !section.keys(|name| name == key).is_empty() {
+    for (key, replacement) in MIMIR_KEYS {
+        // Reading an absent key would make it a "did you mean" suggestion for mistyped keys.
+        if !section.keys_matching(|name| name == key).is_empty() {
             section.get(key);
-            section.problem(key, format!("field {key} is a limit of Mimir; in Isobar, use {own}"));
+            section.report_problem(
+                key,
+                format!("field {key} is a limit of Mimir; in Isobar, use {replacement}"),
+            );
         }
     }
 }
 
-fn label_sets(section: &mut Section<'_>) -> Vec<(Labels, u64)> {
+fn read_label_set_limits(section: &mut Section<'_>) -> Vec<(Labels, u64)> {
     let mut sets: Vec<(Labels, u64)> = Vec::new();
-    section.sections("limits_per_label_set", "empty or null section in limits_per_label_set", |mut item| {
-        let pairs = item.text_map("label_set");
-        let limit = item.section("limits").and_then(|mut limits| {
-            let limit = number(&mut limits, "max_series");
-            item.put("limits", limits.finish());
-            limit
-        });
-        match (
-            Labels::from_pairs(&pairs).ok().filter(|_| pairs.values().all(|value| !value.is_empty())),
-            limit,
-        ) {
-            (None, _) => item.problem("label_set", "label_set must not have empty names or values"),
-            (_, None) => {
-                item.problem("limits", "an entry of limits_per_label_set requires limits.max_series")
+    section.read_subsections(
+        "limits_per_label_set",
+        "empty or null section in limits_per_label_set",
+        |mut item| {
+            let pairs = item.read_text_map("label_set");
+            let limit = item.subsection("limits").and_then(|mut limits| {
+                let limit = read_number_limit(&mut limits, "max_series");
+                item.put_effective("limits", limits.finish());
+                limit
+            });
+
+            match (
+                Labels::from_pairs(&pairs).ok().filter(|_| pairs.values().all(|value| !value.is_empty())),
+                limit,
+            ) {
+                (None, _) => {
+                    item.report_problem("label_set", "label_set must not have empty names or values")
+                }
+                (_, None) => item
+                    .report_problem("limits", "an entry of limits_per_label_set requires limits.max_series"),
+                (Some(set), _) if sets.iter().any(|(earlier, _)| *earlier == set) => {
+                    item.report_problem("label_set", format!("duplicate label_set {set:?}"))
+                }
+                (Some(set), Some(limit)) => sets.push((set, limit)),
             }
-            (Some(set), _) if sets.iter().any(|(earlier, _)| *earlier == set) => {
-                item.problem("label_set", format!("duplicate label_set {set:?}"))
-            }
-            (Some(set), Some(limit)) => sets.push((set, limit)),
-        }
-        item.finish()
-    });
+            item.finish()
+        },
+    );
     sets
 }
 
@@ -184,12 +207,15 @@ mod tests {
     }
 
     #[test]
-    fn overrides_inherit_the_limits_and_zero_switches_one_off() {
+    fn overrides_inherit_limits_and_zero_disables_a_limit() {
         let loaded = load("{limits: {max_global_series_per_user: 5, max_alerts: 7}, overrides: {a: {max_series: 0, min_rule_interval: 0}}}").unwrap();
-        let of = |tenant| loaded.isobar.limits.of(tenant);
-        assert_eq!((of("a").max_series, of("a").max_alerts, of("a").min_rule_interval), (0, Some(7), 0));
-        assert_eq!((of("b").max_series, of("b").min_rule_interval), (5, 1000));
-        assert_eq!(loaded.not_active, [""; 0]);
+        let limits_of = |tenant| loaded.isobar.limits.for_tenant(tenant);
+        assert_eq!(
+            (limits_of("a").max_series, limits_of("a").max_alerts, limits_of("a").min_rule_interval),
+            (0, Some(7), 0)
+        );
+        assert_eq!((limits_of("b").max_series, limits_of("b").min_rule_interval), (5, 1000));
+        assert_eq!(loaded.inactive_keys, [""; 0]);
     }
 
     #[test]
@@ -197,13 +223,13 @@ mod tests {
         let limits = "{query_timeout: 30s, max_query_samples: 7, max_query_memory: 1MiB}";
         let loaded =
             load(&format!("{{limits: {limits}, overrides: {{a: {{max_query_memory: 0}}}}}}")).unwrap();
-        let (a, b) = (loaded.isobar.limits.of("a"), loaded.isobar.limits.of("b"));
+        let (a, b) = (loaded.isobar.limits.for_tenant("a"), loaded.isobar.limits.for_tenant("b"));
         assert_eq!((a.query_timeout_ms, a.max_query_samples, a.max_query_memory), (30_000, 7, 0));
         assert_eq!(b.max_query_memory, 1 << 20);
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_limits_are_reported() {
         for (limits, expected) in [
             ("max_series: 1, max_global_series_per_user: 2", "at most one of max_series and"),
             ("limits_per_label_set: [{label_set: {a: b}}]", "requires limits.max_series"),

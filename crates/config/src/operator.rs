@@ -3,26 +3,27 @@
 use discovery::kubernetes::Access;
 
 use crate::http;
-use crate::sd_configs::kubernetes::{access, check_labels};
+use crate::sd_configs::kubernetes::{check_label_selector, read_api_access};
 use crate::section::Section;
 
-/// Where the objects are, and which of them count.
+/// Where to find Prometheus Operator objects, and which of them to select.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OperatorConfig {
     /// How the API server is reached.
     pub access: Access,
-    /// Only those in these namespaces; none = in all.
+    /// The namespaces to select objects from; empty = all.
     pub namespaces: Vec<String>,
-    /// Only those with these labels, in Kubernetes' notation; empty = all.
+    /// A Kubernetes label selector for the objects; empty = all.
     pub selector: String,
-    /// Whether objects may name files of the node that reads them.
+    /// Whether objects may refer to files on the node that reads them.
     pub allow_files: bool,
-    /// Namespace and name of the Service that ServiceMonitors select the kubelets by. It need not exist.
+    /// The namespace and name of the Service through which ServiceMonitors select the kubelets. It
+    /// need not exist.
     pub kubelet_service: Option<(String, String)>,
 }
 
 /// Splits `NAMESPACE/NAME`.
-pub(crate) fn namespaced_name(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_namespaced_name(text: &str) -> Result<(String, String), String> {
     let is_name = |name: &str| {
         !name.is_empty() && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
     };
@@ -34,21 +35,25 @@ pub(crate) fn namespaced_name(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Reads the section; without it no objects are read.
-pub(crate) fn operator(block: &mut Section<'_>) -> Option<OperatorConfig> {
-    let mut section = block.section("prometheus_operator")?;
-    let client = http::client(&mut section, true);
-    let access = access(&mut section, client, false);
-    let namespaces = section.texts("namespaces");
-    let selector = section.text("selector").unwrap_or_default();
-    if let Err(problem) = check_labels(&selector) {
-        section.problem("selector", problem);
+/// Reads `isobar.prometheus_operator`. Without this section, no Operator objects are read.
+pub(crate) fn read_operator_config(block: &mut Section<'_>) -> Option<OperatorConfig> {
+    let mut section = block.subsection("prometheus_operator")?;
+    let client = http::read_client_config(&mut section, true);
+    let access = read_api_access(&mut section, client, false);
+
+    let namespaces = section.read_texts("namespaces");
+    let selector = section.read_text("selector").unwrap_or_default();
+    if let Err(problem) = check_label_selector(&selector) {
+        section.report_problem("selector", problem);
     }
-    let allow_files = section.bool_or("allow_files", true);
-    let kubelet_service = section.text("kubelet_service").and_then(|text| {
-        namespaced_name(&text).map_err(|problem| section.problem("kubelet_service", problem)).ok()
+    let allow_files = section.read_bool_or("allow_files", true);
+    let kubelet_service = section.read_text("kubelet_service").and_then(|text| {
+        parse_namespaced_name(&text)
+            .map_err(|problem| section.report_problem("kubelet_service", problem))
+            .ok()
     });
+
     let out = section.finish();
-    block.put("prometheus_operator", out);
+    block.put_effective("prometheus_operator", out);
     Some(OperatorConfig { access: access?, namespaces, selector, allow_files, kubelet_service })
 }

@@ -5,40 +5,47 @@ use model::relabel::{Action, DEFAULT_REGEX, NameScheme, RelabelConfig, Rule};
 use crate::effective::EffectiveValue;
 use crate::section::Section;
 
-/// The rules under `key`; `what` names them in messages.
-pub(crate) fn rules(section: &mut Section<'_>, key: &str, what: &str, scheme: NameScheme) -> Vec<Rule> {
+/// Reads the relabelling rules under `key`. `description` names them in error messages.
+pub(crate) fn read_relabel_rules(
+    section: &mut Section<'_>,
+    key: &str,
+    description: &str,
+    scheme: NameScheme,
+) -> Vec<Rule> {
     let mut rules = Vec::new();
-    section.sections(key, &format!("empty or null {what}"), |mut item| {
+    section.read_subsections(key, &format!("empty or null {description}"), |mut item| {
         let defaults = RelabelConfig::default();
-        let source_labels = item.texts("source_labels");
-        let separator = item.text_or("separator", &defaults.separator);
-        let regex = item.raw("regex").unwrap_or_else(|| DEFAULT_REGEX.to_owned());
+        let source_labels = item.read_texts("source_labels");
+        let separator = item.read_text_or("separator", &defaults.separator);
+        let regex = item.read_raw_text("regex").unwrap_or_else(|| DEFAULT_REGEX.to_owned());
         if regex != DEFAULT_REGEX {
-            item.put("regex", EffectiveValue::Text(regex.clone()));
+            item.put_effective("regex", EffectiveValue::Text(regex.clone()));
         }
-        let modulus = item.number_or("modulus", 0);
-        let target_label = item.text("target_label").unwrap_or_default();
-        let replacement = item.text_or("replacement", &defaults.replacement);
-        let action = match item.raw("action").map(|name| Action::parse(&name)) {
+        let modulus = item.read_number_or("modulus", 0);
+        let target_label = item.read_text("target_label").unwrap_or_default();
+        let replacement = item.read_text_or("replacement", &defaults.replacement);
+
+        let action = match item.read_raw_text("action").map(|name| Action::parse(&name)) {
             None => Action::Replace,
-            Some(_) if !item.has("action") => {
-                item.problem("action", "relabel action cannot be empty");
+            Some(_) if !item.has_value("action") => {
+                item.report_problem("action", "relabel action cannot be empty");
                 return item.finish();
             }
             Some(Ok(action)) => action,
             Some(Err(error)) => {
-                item.problem("action", error.to_string());
+                item.report_problem("action", error.to_string());
                 return item.finish();
             }
         };
-        item.put("action", EffectiveValue::Text(action.to_string()));
+        item.put_effective("action", EffectiveValue::Text(action.to_string()));
+
         let config =
             RelabelConfig { source_labels, separator, regex, modulus, target_label, replacement, action };
         match Rule::new(config, scheme) {
             Ok(rule) => rules.push(rule),
             Err(error) => {
                 let key = if matches!(error, model::relabel::RelabelError::Regex(_)) { "regex" } else { "" };
-                item.problem(key, error.to_string());
+                item.report_problem(key, error.to_string());
             }
         }
         item.finish()

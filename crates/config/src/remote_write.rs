@@ -7,131 +7,144 @@ use model::Labels;
 use remote::{Settings, Version};
 
 use crate::effective::EffectiveValue;
-use crate::outgoing::{headers, unique_name, url};
-use crate::relabel::rules;
+use crate::outgoing::{read_required_url, read_secret_headers, read_unique_name};
+use crate::relabel::read_relabel_rules;
 use crate::scrape_job::Global;
-use crate::sd_configs::ms;
+use crate::sd_configs::duration_from_ms;
 use crate::section::Section;
 use crate::{cloud_auth, http};
 
-/// A receiver, and how it is reached.
+/// A remote write endpoint and its connection settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RemoteWrite {
-    /// What it gets.
+    /// The settings that decide which data is sent, and how it is queued.
     pub settings: Settings,
-    /// Where it is.
+    /// The URL of the endpoint.
     pub url: Secret,
     /// How to connect and authenticate.
     pub http: HttpConfig,
-    /// Further headers.
+    /// Additional request headers.
     pub headers: Vec<(String, Secret)>,
-    /// How long a request may take.
+    /// The timeout of a request.
     pub timeout: Duration,
 }
 
-/// Reads the section.
-pub(crate) fn remote_write(top: &mut Section<'_>, global: &Global) -> Vec<RemoteWrite> {
+pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<RemoteWrite> {
     let mut names: Vec<String> = Vec::new();
-    let mut all: Vec<RemoteWrite> = Vec::new();
+    let mut endpoints: Vec<RemoteWrite> = Vec::new();
     let external = Labels::from_pairs(global.external_labels.iter()).unwrap_or_default();
-    top.sections("remote_write", "empty or null remote write config section", |mut item| {
-        let url = url(&mut item, "remote_write");
-        let timeout = ms(item.duration_or("remote_timeout", 30_000));
-        let headers = headers(&mut item);
-        let relabel = rules(
+
+    top.read_subsections("remote_write", "empty or null remote write config section", |mut item| {
+        let url = read_required_url(&mut item, "remote_write");
+        let timeout = duration_from_ms(item.read_duration_or("remote_timeout", 30_000));
+        let headers = read_secret_headers(&mut item);
+        let relabel = read_relabel_rules(
             &mut item,
             "write_relabel_configs",
             "relabeling rule in remote write config",
             global.name_scheme(),
         );
-        let name = unique_name(&mut item, &mut names, "remote write");
-        let (exemplars, histograms) = (item.flag("send_exemplars"), item.flag("send_native_histograms"));
-        let any_address = item.flag("round_robin_dns");
-        let classic = item.flag("convert_nhcb_to_classic");
+        let name = read_unique_name(&mut item, &mut names, "remote write");
+        let (exemplars, histograms) =
+            (item.read_flag("send_exemplars"), item.read_flag("send_native_histograms"));
+        let any_address = item.read_flag("round_robin_dns");
+        let classic = item.read_flag("convert_nhcb_to_classic");
+
         let versions = [Version::V1, Version::V2];
-        let message = item.one_of("protobuf_message", &versions.map(Version::message));
-        let version = versions.into_iter().find(|version| Some(version.message()) == message.as_deref());
+        let message = item.read_one_of("protobuf_message", &versions.map(Version::message_name));
+        let version = versions.into_iter().find(|version| Some(version.message_name()) == message.as_deref());
         if message.is_none() {
-            item.put("protobuf_message", EffectiveValue::Text(Version::V1.message().into()));
+            item.put_effective("protobuf_message", EffectiveValue::Text(Version::V1.message_name().into()));
         }
-        let log_failed = item.flag("failed_request_logging");
-        let mut http = HttpConfig { any_address, ..http::client(&mut item, false) };
+        let log_failed = item.read_flag("failed_request_logging");
+
+        let mut http = HttpConfig { any_address, ..http::read_client_config(&mut item, false) };
         let mut settings = Settings {
             name: name.unwrap_or_default(),
             url: String::new(),
             version: version.unwrap_or_default(),
-            external: external.clone(),
+            external_labels: external.clone(),
             relabel,
-            exemplars,
-            histograms,
-            classic,
+            send_exemplars: exemplars,
+            send_native_histograms: histograms,
+            convert_nhcb_to_classic: classic,
             log_failed,
             ..Settings::default()
         };
-        queue(&mut item, &mut settings);
-        metadata(&mut item, &mut settings);
-        cloud_auth::remote_write(&mut item, &mut http);
+        read_queue_config(&mut item, &mut settings);
+        read_metadata_config(&mut item, &mut settings);
+        cloud_auth::read_remote_write_auth(&mut item, &mut http);
+
         if let Some(url) = url {
             settings.url = http_client::redact_url(url.expose());
             if settings.name.is_empty() {
-                settings.name = unnamed(url.expose(), &all);
+                settings.name = default_endpoint_name(url.expose(), &endpoints);
             }
-            all.push(RemoteWrite { settings, url, http, headers, timeout });
+            endpoints.push(RemoteWrite { settings, url, http, headers, timeout });
         }
         item.finish()
     });
-    all
+    endpoints
 }
 
-/// A name that stays the same whatever else of the section changes, since the queue knows receivers by it.
-fn unnamed(url: &str, others: &[RemoteWrite]) -> String {
-    let same = others.iter().filter(|other| other.url.expose() == url).count().to_string();
-    let hash = Labels::from_pairs([("url", url), ("nth", &same)]).unwrap_or_default().hash128();
+/// Derives the name of an unnamed endpoint from its URL. The name must survive changes to other
+/// keys, because the queue identifies endpoints by it.
+fn default_endpoint_name(url: &str, others: &[RemoteWrite]) -> String {
+    let same_url_count = others.iter().filter(|other| other.url.expose() == url).count().to_string();
+    let hash = Labels::from_pairs([("url", url), ("nth", &same_url_count)]).unwrap_or_default().hash128();
     format!("{:06x}", hash >> 104)
 }
 
-fn queue(item: &mut Section<'_>, settings: &mut Settings) {
-    let Some(mut queue) = item.section("queue_config") else { return };
+fn read_queue_config(item: &mut Section<'_>, settings: &mut Settings) {
+    let Some(mut queue) = item.subsection("queue_config") else { return };
     let fields = [
         ("capacity", &mut settings.capacity),
         ("max_shards", &mut settings.max_shards),
         ("min_shards", &mut settings.min_shards),
-        ("max_samples_per_send", &mut settings.max_samples),
+        ("max_samples_per_send", &mut settings.max_samples_per_send),
     ];
     for (key, field) in fields {
-        if let Some(given) = queue.raw_number(key) {
-            if given == 0 {
-                queue.problem(key, format!("remote write queue {key} must be positive"));
+        if let Some(value) = queue.read_raw_number(key) {
+            if value == 0 {
+                queue.report_problem(key, format!("remote write queue {key} must be positive"));
             }
-            *field = usize::try_from(given).unwrap_or(usize::MAX);
+            *field = usize::try_from(value).unwrap_or(usize::MAX);
         }
-        queue.put(key, EffectiveValue::Number(*field as u64));
+        queue.put_effective(key, EffectiveValue::Number(*field as u64));
     }
     if settings.min_shards > settings.max_shards {
-        queue.problem("min_shards", "remote write queue min_shards must not be greater than max_shards");
+        queue.report_problem(
+            "min_shards",
+            "remote write queue min_shards must not be greater than max_shards",
+        );
     }
-    settings.deadline = ms(queue.duration_or("batch_send_deadline", 5000));
-    let min = queue.duration_or("min_backoff", 30);
-    let max = queue.duration_or("max_backoff", 5000);
+
+    settings.batch_send_deadline = duration_from_ms(queue.read_duration_or("batch_send_deadline", 5000));
+    let min = queue.read_duration_or("min_backoff", 30);
+    let max = queue.read_duration_or("max_backoff", 5000);
     if max < min {
-        queue.problem("max_backoff", "remote write queue max_backoff must not be less than min_backoff");
+        queue.report_problem(
+            "max_backoff",
+            "remote write queue max_backoff must not be less than min_backoff",
+        );
     }
-    settings.backoff = (ms(min), ms(max));
-    settings.retry_on_429 = queue.flag("retry_on_http_429");
-    settings.max_age = queue.duration_or("sample_age_limit", 0);
+    settings.backoff = (duration_from_ms(min), duration_from_ms(max));
+    settings.retry_on_429 = queue.read_flag("retry_on_http_429");
+    settings.max_age = queue.read_duration_or("sample_age_limit", 0);
+
     let out = queue.finish();
-    item.put("queue_config", out);
+    item.put_effective("queue_config", out);
 }
 
-fn metadata(item: &mut Section<'_>, settings: &mut Settings) {
-    let Some(mut metadata) = item.open_section("metadata_config") else { return };
+fn read_metadata_config(item: &mut Section<'_>, settings: &mut Settings) {
+    let Some(mut metadata) = item.nullable_subsection("metadata_config") else { return };
     // `null` zeroes the defaults.
-    let send = metadata.bool_or("send", item.has("metadata_config"));
-    let interval = ms(metadata.duration_or("send_interval", 60_000));
-    let most = metadata.number_or("max_samples_per_send", 2000);
-    settings.metadata = send.then(|| (interval, usize::try_from(most).unwrap_or(usize::MAX)));
+    let send = metadata.read_bool_or("send", item.has_value("metadata_config"));
+    let interval = duration_from_ms(metadata.read_duration_or("send_interval", 60_000));
+    let max_per_send = metadata.read_number_or("max_samples_per_send", 2000);
+    settings.metadata = send.then(|| (interval, usize::try_from(max_per_send).unwrap_or(usize::MAX)));
     let out = metadata.finish();
-    item.put("metadata_config", out);
+    item.put_effective("metadata_config", out);
 }
 
 #[cfg(test)]
@@ -155,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_says_what_a_receiver_gets() {
+    fn every_key_sets_its_endpoint_setting() {
         let loaded = load(
             "global: {external_labels: {site: north}}
 remote_write:
@@ -176,48 +189,50 @@ remote_write:
   metadata_config: {send: false}
 ",
         );
-        let [one, two] = &loaded.remote_write[..] else { panic!("{:?}", loaded.remote_write) };
+
+        let [minimal, full] = &loaded.remote_write[..] else { panic!("{:?}", loaded.remote_write) };
         let external = Labels::from_pairs([("site", "north")]).unwrap();
-        let defaults = Settings { external: external.clone(), ..Settings::default() };
-        let shown = Settings {
-            name: one.settings.name.clone(),
+        let defaults = Settings { external_labels: external.clone(), ..Settings::default() };
+        let expected_minimal = Settings {
+            name: minimal.settings.name.clone(),
             url: "http://u:xxxxx@h/w".into(),
             ..defaults.clone()
         };
-        assert_eq!(one.settings, shown);
-        assert_eq!((one.settings.name.len(), one.timeout), (6, ms(30_000)));
-        let relabel = two.settings.relabel.clone();
+        assert_eq!(minimal.settings, expected_minimal);
+        assert_eq!((minimal.settings.name.len(), minimal.timeout), (6, duration_from_ms(30_000)));
+
+        let relabel = full.settings.relabel.clone();
         assert_eq!(relabel.len(), 1);
-        let all = Settings {
+        let expected_full = Settings {
             name: "two".into(),
             url: "http://h/2".into(),
             version: Version::V2,
             relabel,
-            exemplars: true,
-            histograms: true,
-            classic: true,
+            send_exemplars: true,
+            send_native_histograms: true,
+            convert_nhcb_to_classic: true,
             log_failed: true,
             capacity: 5,
             max_shards: 4,
             min_shards: 3,
-            max_samples: 2,
-            deadline: ms(1000),
-            backoff: (ms(1000), ms(2000)),
+            max_samples_per_send: 2,
+            batch_send_deadline: duration_from_ms(1000),
+            backoff: (duration_from_ms(1000), duration_from_ms(2000)),
             retry_on_429: true,
             max_age: 3_600_000,
             metadata: None,
-            external,
+            external_labels: external,
         };
-        assert_eq!(two.settings, all);
-        assert_eq!((two.timeout, two.headers[0].1.expose()), (ms(7000), "team"));
-        assert!(two.http.any_address && !one.http.any_address);
-        assert!(loaded.not_active.is_empty());
+        assert_eq!(full.settings, expected_full);
+        assert_eq!((full.timeout, full.headers[0].1.expose()), (duration_from_ms(7000), "team"));
+        assert!(full.http.any_address && !minimal.http.any_address);
+        assert!(loaded.inactive_keys.is_empty());
     }
 
     #[test]
-    fn a_name_stays_the_same_while_the_url_does_and_two_have_two() {
+    fn default_names_are_stable_and_unique() {
         let names = |text: &str| -> Vec<String> {
-            load(text).remote_write.iter().map(|to| to.settings.name.clone()).collect()
+            load(text).remote_write.iter().map(|endpoint| endpoint.settings.name.clone()).collect()
         };
         let before = names("remote_write: [{url: 'http://h/'}, {url: 'http://h/'}]");
         assert_ne!(before[0], before[1]);

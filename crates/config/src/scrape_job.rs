@@ -1,4 +1,4 @@
-//! `global` as far as jobs inherit from it, and `scrape_configs`.
+//! The `global` and `scrape_configs` sections.
 //!
 //! Source: upstream `config/config.go` (`ScrapeConfig.Validate`).
 
@@ -8,25 +8,25 @@ use model::relabel::NameScheme;
 use scrape::{Escaping, JobConfig, ScrapeProtocol};
 
 use crate::effective::EffectiveValue;
-use crate::relabel::rules;
-use crate::sd_configs::{discovery, ms};
+use crate::relabel::read_relabel_rules;
+use crate::sd_configs::{duration_from_ms, read_discovery_configs};
 use crate::section::Section;
 use crate::{http, sd_configs as sd};
 
-/// What jobs inherit where they say nothing.
+/// The `global` section, including the defaults that scrape jobs inherit.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Global {
     /// Time between scrapes, ms.
     pub scrape_interval: i64,
-    /// Longest time of a scrape, ms.
+    /// The timeout of a scrape, ms.
     pub scrape_timeout: i64,
-    /// Formats to ask for, when set.
+    /// The exposition formats to request, if configured.
     pub scrape_protocols: Option<Vec<ScrapeProtocol>>,
     /// Time between evaluations of rules, ms.
     pub evaluation_interval: i64,
-    /// How far back expressions of rules look, ms.
+    /// How far rule evaluation times are shifted into the past, ms.
     pub rule_query_offset: i64,
-    /// Labels of everything that leaves this server.
+    /// The labels added to series and alerts that are sent to external systems.
     pub external_labels: BTreeMap<String, String>,
     /// File of the query log.
     pub query_log: Option<std::path::PathBuf>,
@@ -45,43 +45,49 @@ pub struct Global {
     pub(crate) extra_metrics: bool,
 }
 
-/// Reads `global` (`None` when it is absent) and puts the effective one into `top`.
-pub(crate) fn global(top: &mut Section<'_>, env: &dyn Fn(&str) -> Option<String>) -> Global {
-    let mut section = top.open_section("global").unwrap_or_else(|| top.empty_section("global"));
+/// Reads `global`, using defaults if it is absent, and records its effective values in `top`.
+pub(crate) fn read_global(top: &mut Section<'_>, env: &dyn Fn(&str) -> Option<String>) -> Global {
+    let mut section = top.nullable_subsection("global").unwrap_or_else(|| top.empty_subsection("global"));
     let defaults = Global::default();
-    let scrape_interval = section.duration_or("scrape_interval", defaults.scrape_interval);
-    let timeout = section.raw_duration("scrape_timeout");
+
+    let scrape_interval = section.read_duration_or("scrape_interval", defaults.scrape_interval);
+    let timeout = section.read_raw_duration("scrape_timeout");
     if timeout.is_some_and(|timeout| timeout > scrape_interval) {
-        section.problem("scrape_timeout", "global scrape timeout greater than scrape interval");
+        section.report_problem("scrape_timeout", "global scrape timeout greater than scrape interval");
     }
     let scrape_timeout = timeout.unwrap_or_else(|| defaults.scrape_timeout.min(scrape_interval));
-    section.put_duration("scrape_timeout", scrape_timeout);
-    let scrape_protocols = protocols(&mut section);
-    let evaluation_interval = section.duration_or("evaluation_interval", defaults.evaluation_interval);
+    section.put_effective_duration("scrape_timeout", scrape_timeout);
+    let scrape_protocols = read_scrape_protocols(&mut section);
+    let evaluation_interval = section.read_duration_or("evaluation_interval", defaults.evaluation_interval);
+
     for key in ["scrape_failure_log_file", "query_max_series", "query_max_samples_read", "query_max_duration"]
     {
-        section.not_active(key);
+        section.mark_inactive(key);
     }
-    section.number_or("query_max_series", 0);
-    section.number_or("query_max_samples_read", 0);
-    section.duration_or("query_max_duration", 0);
-    let rule_query_offset = section.duration_or("rule_query_offset", 0);
-    let query_log = section.raw("query_log_file").filter(|file| !file.is_empty());
-    let query_log = query_log.map(|file| section.reader.join(&file));
+    section.read_number_or("query_max_series", 0);
+    section.read_number_or("query_max_samples_read", 0);
+    section.read_duration_or("query_max_duration", 0);
+
+    let rule_query_offset = section.read_duration_or("rule_query_offset", 0);
+    let query_log = section.read_raw_text("query_log_file").filter(|file| !file.is_empty());
+    let query_log = query_log.map(|file| section.reader.resolve_path(&file));
     if let Some(file) = &query_log {
-        section.put("query_log_file", EffectiveValue::Text(file.to_string_lossy().into_owned()));
+        section.put_effective("query_log_file", EffectiveValue::Text(file.to_string_lossy().into_owned()));
     }
-    section.text("scrape_failure_log_file");
-    let name_scheme = name_scheme(&mut section);
-    let external_labels = external_labels(&mut section, name_scheme.unwrap_or_default(), env);
+    section.read_text("scrape_failure_log_file");
+
+    let name_scheme = read_name_scheme(&mut section);
+    let external_labels = read_external_labels(&mut section, name_scheme.unwrap_or_default(), env);
     let limits = Limits::read(&mut section, &defaults);
     if let Some(scheme) = name_scheme {
-        section.put("metric_name_validation_scheme", EffectiveValue::Text(scheme_name(scheme).into()));
+        section
+            .put_effective("metric_name_validation_scheme", EffectiveValue::Text(scheme_name(scheme).into()));
     }
-    let escaping = escaping(&mut section);
-    let histograms = Histograms::read(&mut section);
-    let extra_metrics = section.bool("extra_scrape_metrics").unwrap_or(false);
-    top.put("global", section.finish());
+    let escaping = read_escaping_scheme(&mut section);
+    let histograms = HistogramOptions::read(&mut section);
+    let extra_metrics = section.read_bool("extra_scrape_metrics").unwrap_or(false);
+    top.put_effective("global", section.finish());
+
     Global {
         scrape_interval,
         scrape_timeout,
@@ -107,7 +113,7 @@ pub(crate) fn global(top: &mut Section<'_>, env: &dyn Fn(&str) -> Option<String>
 }
 
 impl Global {
-    /// Which names are accepted where nothing else is said.
+    /// Returns the default validation scheme for metric and label names.
     pub(crate) fn name_scheme(&self) -> NameScheme {
         self.name_scheme
     }
@@ -154,72 +160,76 @@ struct Limits {
 impl Limits {
     fn read(section: &mut Section<'_>, global: &Global) -> Self {
         Self {
-            body_size: section.size_or("body_size_limit", global.body_size_limit),
-            samples: section.number_or("sample_limit", global.sample_limit),
-            targets: section.number_or("target_limit", global.target_limit),
-            labels: section.number_or("label_limit", global.label_limit),
-            name_length: section.number_or("label_name_length_limit", global.label_name_length_limit),
-            value_length: section.number_or("label_value_length_limit", global.label_value_length_limit),
-            dropped: section.number_or("keep_dropped_targets", global.keep_dropped_targets),
+            body_size: section.read_size_or("body_size_limit", global.body_size_limit),
+            samples: section.read_number_or("sample_limit", global.sample_limit),
+            targets: section.read_number_or("target_limit", global.target_limit),
+            labels: section.read_number_or("label_limit", global.label_limit),
+            name_length: section.read_number_or("label_name_length_limit", global.label_name_length_limit),
+            value_length: section.read_number_or("label_value_length_limit", global.label_value_length_limit),
+            dropped: section.read_number_or("keep_dropped_targets", global.keep_dropped_targets),
         }
     }
 }
 
-/// Keys about native histograms.
-struct Histograms {
+/// The keys for native histograms that `global` and jobs have in common.
+struct HistogramOptions {
     native: Option<bool>,
     convert: Option<bool>,
     always_classic: Option<bool>,
 }
 
-impl Histograms {
+impl HistogramOptions {
     fn read(section: &mut Section<'_>) -> Self {
         Self {
-            native: section.bool("scrape_native_histograms"),
-            convert: section.bool("convert_classic_histograms_to_nhcb"),
-            always_classic: section.bool("always_scrape_classic_histograms"),
+            native: section.read_bool("scrape_native_histograms"),
+            convert: section.read_bool("convert_classic_histograms_to_nhcb"),
+            always_classic: section.read_bool("always_scrape_classic_histograms"),
         }
     }
 }
 
-fn protocols(section: &mut Section<'_>) -> Option<Vec<ScrapeProtocol>> {
+fn read_scrape_protocols(section: &mut Section<'_>) -> Option<Vec<ScrapeProtocol>> {
     let key = "scrape_protocols";
-    if !section.has(key) {
+    if !section.has_value(key) {
         section.get(key);
         return None;
     }
-    let mut all = Vec::new();
-    for name in section.raw_texts(key) {
+
+    let mut protocols = Vec::new();
+    for name in section.read_raw_texts(key) {
         match ScrapeProtocol::from_name(&name) {
-            Some(protocol) if all.contains(&protocol) => {
-                section.problem(key, format!("duplicated protocol in scrape_protocols: {name}"));
+            Some(protocol) if protocols.contains(&protocol) => {
+                section.report_problem(key, format!("duplicated protocol in scrape_protocols: {name}"));
             }
-            Some(protocol) => all.push(protocol),
-            None => section.problem(key, format!("scrape_protocols: {}", unknown_protocol(&name))),
+            Some(protocol) => protocols.push(protocol),
+            None => {
+                section.report_problem(key, format!("scrape_protocols: {}", unknown_protocol_message(&name)))
+            }
         }
     }
-    if all.is_empty() {
-        section.problem(key, "scrape_protocols cannot be empty");
+
+    if protocols.is_empty() {
+        section.report_problem(key, "scrape_protocols cannot be empty");
         return None;
     }
-    section.put(key, EffectiveValue::texts(all.iter().map(|p| p.name())));
-    Some(all)
+    section.put_effective(key, EffectiveValue::from_texts(protocols.iter().map(|p| p.name())));
+    Some(protocols)
 }
 
-fn unknown_protocol(name: &str) -> String {
+fn unknown_protocol_message(name: &str) -> String {
     let names: Vec<&str> = ScrapeProtocol::ALL.iter().map(|p| p.name()).collect();
     format!("unknown scrape protocol {name}, supported: [{}]", names.join(" "))
 }
 
-fn name_scheme(section: &mut Section<'_>) -> Option<NameScheme> {
+fn read_name_scheme(section: &mut Section<'_>) -> Option<NameScheme> {
     let key = "metric_name_validation_scheme";
-    match section.raw(key).as_deref() {
+    match section.read_raw_text(key).as_deref() {
         None | Some("") => None,
         Some("utf8") => Some(NameScheme::Utf8),
         Some("legacy") => Some(NameScheme::Legacy),
         Some(other) => {
             let other = other.to_owned();
-            section.problem(key, format!("unknown name validation method specified, must be either '', 'legacy' or 'utf8', got {other}"));
+            section.report_problem(key, format!("unknown name validation method specified, must be either '', 'legacy' or 'utf8', got {other}"));
             None
         }
     }
@@ -232,49 +242,52 @@ fn scheme_name(scheme: NameScheme) -> &'static str {
     }
 }
 
-fn escaping(section: &mut Section<'_>) -> Option<Escaping> {
+fn read_escaping_scheme(section: &mut Section<'_>) -> Option<Escaping> {
     let key = "metric_name_escaping_scheme";
-    let name = section.text(key)?;
+    let name = section.read_text(key)?;
     let escaping = Escaping::parse(&name);
     if escaping.is_none() {
         let message = format!(
             "unknown name escaping method specified, must be one of 'allow-utf-8', 'underscores', 'dots', or 'values', got {name:?}"
         );
-        section.problem(key, message);
+        section.report_problem(key, message);
     }
     escaping
 }
 
-fn external_labels(
+fn read_external_labels(
     section: &mut Section<'_>,
     scheme: NameScheme,
     env: &dyn Fn(&str) -> Option<String>,
 ) -> BTreeMap<String, String> {
     let key = "external_labels";
     let mut labels = BTreeMap::new();
-    let Some(mut given) = section.section(key) else { return labels };
-    for name in given.keys(|_| true) {
+    let Some(mut configured) = section.subsection(key) else { return labels };
+
+    for name in configured.keys_matching(|_| true) {
         if !scheme.is_valid_label_name(name) {
-            given.problem(name, format!("{name:?} is not a valid label name"));
+            configured.report_problem(name, format!("{name:?} is not a valid label name"));
         }
-        let value = given.raw(name).unwrap_or_default();
-        let (value, unset) = expand(&value, env);
+        let value = configured.read_raw_text(name).unwrap_or_default();
+        let (value, unset) = expand_env_variables(&value, env);
         for variable in unset {
             let message = format!(
                 "external label {name:?}: the environment variable {variable:?} is not set; it expands to an empty string"
             );
-            given.reader.warning(given.place(name), &message);
+            configured.reader.report_warning(configured.position_of(name), &message);
         }
         labels.insert(name.to_owned(), value);
     }
+
     let pairs =
         labels.iter().map(|(name, value)| (name.clone(), EffectiveValue::Text(value.clone()))).collect();
-    section.put(key, EffectiveValue::Map(pairs));
+    section.put_effective(key, EffectiveValue::Map(pairs));
     labels
 }
 
-/// Go's `os.Expand` with the environment: `$name`, `${name}`, `$$`. The second list has the variables that are not set.
-fn expand(text: &str, env: &dyn Fn(&str) -> Option<String>) -> (String, Vec<String>) {
+/// Expands `$name`, `${name}` and `$$` from the environment, like Go's `os.Expand`. Also returns
+/// the variables that are not set.
+fn expand_env_variables(text: &str, env: &dyn Fn(&str) -> Option<String>) -> (String, Vec<String>) {
     let (mut out, mut unset) = (String::new(), Vec::new());
     let mut rest = text;
     while let Some(at) = rest.find('$') {
@@ -288,6 +301,7 @@ fn expand(text: &str, env: &dyn Fn(&str) -> Option<String>) -> (String, Vec<Stri
                 rest.split_at(end)
             }
         };
+
         match name {
             "" if !rest.starts_with('{') => out.push('$'),
             "$" => out.push('$'),
@@ -301,28 +315,32 @@ fn expand(text: &str, env: &dyn Fn(&str) -> Option<String>) -> (String, Vec<Stri
     (out + rest, unset)
 }
 
-/// Reads one job; `None` when it has no name.
-pub(crate) fn job(mut section: Section<'_>, global: &Global) -> (Option<JobConfig>, EffectiveValue) {
-    let name = section.text("job_name");
+/// Reads one scrape job and its effective configuration. The job is `None` if it has no name.
+pub(crate) fn read_scrape_job(
+    mut section: Section<'_>,
+    global: &Global,
+) -> (Option<JobConfig>, EffectiveValue) {
+    let name = section.read_text("job_name");
     if name.is_none() {
-        section.problem("", "job_name is empty");
+        section.report_problem("", "job_name is empty");
     }
     let mut job = JobConfig::new(name.clone().unwrap_or_default());
     if let Some(name) = &name {
         section.path = format!("scrape_configs[job_name={name:?}]");
     }
-    job.honor_labels = section.flag("honor_labels");
-    job.honor_timestamps = section.bool_or("honor_timestamps", true);
-    job.track_timestamps_staleness = section.bool_or("track_timestamps_staleness", false);
-    params(&mut section, &mut job);
-    times(&mut section, &mut job, global);
 
-    let histograms = Histograms::read(&mut section);
-    let mut inherit = |key: &str, own: Option<bool>, global: bool| {
-        if own.is_none() {
-            section.put(key, EffectiveValue::Bool(global));
+    job.honor_labels = section.read_flag("honor_labels");
+    job.honor_timestamps = section.read_bool_or("honor_timestamps", true);
+    job.track_timestamps_staleness = section.read_bool_or("track_timestamps_staleness", false);
+    read_params(&mut section, &mut job);
+    read_interval_and_timeout(&mut section, &mut job, global);
+
+    let histograms = HistogramOptions::read(&mut section);
+    let mut inherit = |key: &str, job_value: Option<bool>, global: bool| {
+        if job_value.is_none() {
+            section.put_effective(key, EffectiveValue::Bool(global));
         }
-        own.unwrap_or(global)
+        job_value.unwrap_or(global)
     };
     job.scrape_native_histograms =
         inherit("scrape_native_histograms", histograms.native, global.native_histograms);
@@ -330,27 +348,33 @@ pub(crate) fn job(mut section: Section<'_>, global: &Global) -> (Option<JobConfi
         inherit("convert_classic_histograms_to_nhcb", histograms.convert, global.convert_classic);
     job.always_scrape_classic_histograms =
         inherit("always_scrape_classic_histograms", histograms.always_classic, global.always_classic);
-    job.protocols = protocols(&mut section).unwrap_or_else(|| {
+
+    job.protocols = read_scrape_protocols(&mut section).unwrap_or_else(|| {
         // Only protobuf carries native histograms.
         let default: &[ScrapeProtocol] = match job.scrape_native_histograms {
             true => &ScrapeProtocol::PROTOBUF_FIRST,
             false => &ScrapeProtocol::DEFAULT,
         };
         let inherited = global.scrape_protocols.clone().unwrap_or_else(|| default.to_vec());
-        section.put("scrape_protocols", EffectiveValue::texts(inherited.iter().map(|p| p.name())));
+        section.put_effective(
+            "scrape_protocols",
+            EffectiveValue::from_texts(inherited.iter().map(|p| p.name())),
+        );
         inherited
     });
-    if let Some(name) = section.text("fallback_scrape_protocol") {
+    if let Some(name) = section.read_text("fallback_scrape_protocol") {
         job.fallback_protocol = ScrapeProtocol::from_name(&name);
         if job.fallback_protocol.is_none() {
-            section.problem("fallback_scrape_protocol", unknown_protocol(&name));
+            section.report_problem("fallback_scrape_protocol", unknown_protocol_message(&name));
         }
     }
-    section.not_active("scrape_failure_log_file");
-    section.text("scrape_failure_log_file");
-    job.metrics_path = section.text_or("metrics_path", "/metrics");
-    job.scheme = section.text_or("scheme", "http");
-    job.enable_compression = section.bool_or("enable_compression", true);
+
+    section.mark_inactive("scrape_failure_log_file");
+    section.read_text("scrape_failure_log_file");
+    job.metrics_path = section.read_text_or("metrics_path", "/metrics");
+    job.scheme = section.read_text_or("scheme", "http");
+    job.enable_compression = section.read_bool_or("enable_compression", true);
+
     let limits = Limits::read(&mut section, global);
     job.body_size_limit = limits.body_size;
     job.sample_limit = limits.samples;
@@ -359,83 +383,96 @@ pub(crate) fn job(mut section: Section<'_>, global: &Global) -> (Option<JobConfi
     job.label_name_length_limit = limits.name_length;
     job.label_value_length_limit = limits.value_length;
     job.keep_dropped_targets = limits.dropped;
-    job.native_histogram_bucket_limit = section.number_or("native_histogram_bucket_limit", 0);
+    job.native_histogram_bucket_limit = section.read_number_or("native_histogram_bucket_limit", 0);
     job.native_histogram_min_bucket_factor =
-        section.float("native_histogram_min_bucket_factor").unwrap_or(0.0);
-    names(&mut section, &mut job, global);
+        section.read_float("native_histogram_min_bucket_factor").unwrap_or(0.0);
+
+    read_name_schemes(&mut section, &mut job, global);
     // A null inherits the global setting.
-    job.extra_scrape_metrics = section.bool("extra_scrape_metrics").unwrap_or_else(|| {
-        section.put("extra_scrape_metrics", EffectiveValue::Bool(global.extra_metrics));
+    job.extra_scrape_metrics = section.read_bool("extra_scrape_metrics").unwrap_or_else(|| {
+        section.put_effective("extra_scrape_metrics", EffectiveValue::Bool(global.extra_metrics));
         global.extra_metrics
     });
-    job.http = http::client(&mut section, true);
-    job.relabel =
-        rules(&mut section, "relabel_configs", "target relabeling rule in scrape config", job.name_scheme);
-    job.metric_relabel = rules(
+
+    job.http = http::read_client_config(&mut section, true);
+    job.relabel = read_relabel_rules(
+        &mut section,
+        "relabel_configs",
+        "target relabeling rule in scrape config",
+        job.name_scheme,
+    );
+    job.metric_relabel = read_relabel_rules(
         &mut section,
         "metric_relabel_configs",
         "metric relabeling rule in scrape config",
         job.name_scheme,
     );
     let check_addresses = job.relabel.is_empty();
-    job.discovery = discovery(&mut section, check_addresses);
+    job.discovery = read_discovery_configs(&mut section, check_addresses);
     (name.map(|_| job), section.finish())
 }
 
-fn params(section: &mut Section<'_>, job: &mut JobConfig) {
-    let Some(mut params) = section.section("params") else { return };
-    for name in params.keys(|_| true) {
-        let values = params.raw_texts(name);
-        params.put(name, EffectiveValue::texts(&values));
+fn read_params(section: &mut Section<'_>, job: &mut JobConfig) {
+    let Some(mut params) = section.subsection("params") else { return };
+    for name in params.keys_matching(|_| true) {
+        let values = params.read_raw_texts(name);
+        params.put_effective(name, EffectiveValue::from_texts(&values));
         job.params.insert(name.to_owned(), values);
     }
-    section.put("params", params.finish());
+    section.put_effective("params", params.finish());
 }
 
-fn times(section: &mut Section<'_>, job: &mut JobConfig, global: &Global) {
-    let interval = section.duration_or("scrape_interval", global.scrape_interval);
-    let timeout = section.raw_duration("scrape_timeout");
+fn read_interval_and_timeout(section: &mut Section<'_>, job: &mut JobConfig, global: &Global) {
+    let interval = section.read_duration_or("scrape_interval", global.scrape_interval);
+    let timeout = section.read_raw_duration("scrape_timeout");
     if timeout.is_some_and(|timeout| timeout > interval) {
         let message = format!(
             "scrape timeout greater than scrape interval for scrape config with job name {:?}",
             job.job_name
         );
-        section.problem("scrape_timeout", message);
+        section.report_problem("scrape_timeout", message);
     }
     let timeout = timeout.unwrap_or_else(|| global.scrape_timeout.min(interval));
-    section.put_duration("scrape_timeout", timeout);
-    (job.interval, job.timeout) = (ms(interval), ms(timeout));
+    section.put_effective_duration("scrape_timeout", timeout);
+    (job.interval, job.timeout) = (duration_from_ms(interval), duration_from_ms(timeout));
 }
 
-/// Which names are accepted and how targets shall write the others; one default depends on the other.
-fn names(section: &mut Section<'_>, job: &mut JobConfig, global: &Global) {
-    let own = name_scheme(section);
-    job.name_scheme = own.unwrap_or(global.name_scheme);
-    section.put("metric_name_validation_scheme", EffectiveValue::Text(scheme_name(job.name_scheme).into()));
-    let of_scheme = |scheme| match scheme {
+/// Reads the name validation scheme and the escaping scheme, whose default depends on the
+/// validation scheme.
+fn read_name_schemes(section: &mut Section<'_>, job: &mut JobConfig, global: &Global) {
+    let job_scheme = read_name_scheme(section);
+    job.name_scheme = job_scheme.unwrap_or(global.name_scheme);
+    section.put_effective(
+        "metric_name_validation_scheme",
+        EffectiveValue::Text(scheme_name(job.name_scheme).into()),
+    );
+
+    let default_escaping = |scheme| match scheme {
         NameScheme::Utf8 => Escaping::AllowUtf8,
         NameScheme::Legacy => Escaping::Underscores,
     };
-    let given = section.has("metric_name_escaping_scheme");
-    job.escaping = match (escaping(section), own) {
+    let is_escaping_set = section.has_value("metric_name_escaping_scheme");
+    job.escaping = match (read_escaping_scheme(section), job_scheme) {
         (Some(escaping), _) => escaping,
-        (None, Some(own)) => of_scheme(own),
-        (None, None) => global.escaping.unwrap_or(of_scheme(global.name_scheme)),
+        (None, Some(job_scheme)) => default_escaping(job_scheme),
+        (None, None) => global.escaping.unwrap_or(default_escaping(global.name_scheme)),
     };
-    if !given {
-        section.put("metric_name_escaping_scheme", EffectiveValue::Text(job.escaping.as_str().into()));
+    if !is_escaping_set {
+        section
+            .put_effective("metric_name_escaping_scheme", EffectiveValue::Text(job.escaping.as_str().into()));
     }
+
     if job.escaping == Escaping::AllowUtf8 && job.name_scheme == NameScheme::Legacy {
         let message = "utf8 metric names requested but validation scheme is not set to UTF8";
-        section.problem("metric_name_escaping_scheme", message);
+        section.report_problem("metric_name_escaping_scheme", message);
     }
 }
 
-/// What `isobar check config` finds wrong with a job's static targets.
-pub(crate) fn check_static(job: &JobConfig) -> Result<(), String> {
+/// Validates a job's static targets for `isobar check config`.
+pub(crate) fn check_static_targets(job: &JobConfig) -> Result<(), String> {
     for source in &job.discovery {
         if let discovery::Discovery::Static(groups) = source {
-            sd::check_groups(groups, job)?;
+            sd::check_target_groups(groups, job)?;
         }
     }
     Ok(())
@@ -456,8 +493,8 @@ mod tests {
             ("5$", "5$"),
             ("$-", "$-"),
         ] {
-            assert_eq!(expand(text, &env).0, want, "{text}");
+            assert_eq!(expand_env_variables(text, &env).0, want, "{text}");
         }
-        assert_eq!(expand("${NONE} $HOST ${}", &env).1, ["NONE", ""]);
+        assert_eq!(expand_env_variables("${NONE} $HOST ${}", &env).1, ["NONE", ""]);
     }
 }

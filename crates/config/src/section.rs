@@ -1,5 +1,6 @@
-//! Typed reader of one mapping: each method consumes a key, validates its value and records the effective value. Any
-//! remaining key is unknown.
+//! A typed reader for one YAML mapping. Each method consumes a key, validates its value and records
+//! it in the effective configuration; the `raw` methods do not record it. Any remaining key is
+//! unknown.
 //!
 //! A null is not absence. As in upstream's parser it means the empty string, 0, false or an empty list, and only a missing
 //! key means the default. Where upstream treats 0 or empty as the default, so does a null. Errors are collected, so that a
@@ -17,26 +18,26 @@ use model::time::{format_duration, parse_duration};
 use crate::Env;
 use crate::effective::EffectiveValue;
 
-/// More problems than this are not collected.
+/// The maximum number of problems that are collected for one file.
 const MAX_PROBLEMS: usize = 50;
 
-/// What is wrong with a text at a place; line 0 = the whole text.
+/// An error at a position in a configuration file. Line 0 refers to the whole file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// From 1.
+    /// The line number, starting at 1.
     pub line: u64,
-    /// From 1.
+    /// The column number, starting at 1.
     pub column: u64,
-    /// What is wrong.
+    /// The error message.
     pub message: String,
 }
 
-/// The tree of the first document of `text`; upstream reads no further.
-pub(crate) fn parse(text: &str) -> Result<Node, Problem> {
+/// Parses the first YAML document of `text`. Prometheus ignores further documents too.
+pub(crate) fn parse_yaml(text: &str) -> Result<Node, Problem> {
     yaml::parse(text).map_err(|yaml::YamlError { line, column, message }| Problem { line, column, message })
 }
 
-/// Where something stands in the text.
+/// A position in a configuration file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ConfigPosition {
     line: u64,
@@ -49,81 +50,82 @@ impl From<&Node> for ConfigPosition {
     }
 }
 
-/// What all sections of one text share.
+/// The state that all sections of one file share: its context and the collected diagnostics.
 pub(crate) struct Reader<'a> {
-    /// Relative paths are relative to this folder.
+    /// The directory against which relative paths are resolved.
     pub(crate) dir: &'a Path,
-    /// The environment.
+    /// Looks up environment variables.
     pub(crate) env: Env<'a>,
     problems: RefCell<Vec<Problem>>,
-    not_active: RefCell<Vec<String>>,
+    inactive_keys: RefCell<Vec<String>>,
     warnings: RefCell<Vec<String>>,
     unsupported: RefCell<Vec<String>>,
     files: RefCell<Vec<(&'static str, PathBuf)>>,
 }
 
 impl<'a> Reader<'a> {
-    /// A reader for a text whose relative paths are relative to `dir`.
+    /// Creates a reader for a file whose relative paths are resolved against `dir`.
     pub(crate) fn new(dir: &'a Path, env: Env<'a>) -> Self {
         Self {
             dir,
             env,
             problems: RefCell::default(),
-            not_active: RefCell::default(),
+            inactive_keys: RefCell::default(),
             warnings: RefCell::default(),
             unsupported: RefCell::default(),
             files: RefCell::default(),
         }
     }
 
-    /// Notes a problem.
-    pub(crate) fn problem(&self, at: impl Into<ConfigPosition>, message: impl Into<String>) {
-        let ConfigPosition { line, column } = at.into();
+    /// Records a validation error at `position`.
+    pub(crate) fn report_problem(&self, position: impl Into<ConfigPosition>, message: impl Into<String>) {
+        let ConfigPosition { line, column } = position.into();
         let mut problems = self.problems.borrow_mut();
         if problems.len() < MAX_PROBLEMS {
             problems.push(Problem { line, column, message: message.into() });
         }
     }
 
-    /// Notes that something accepted has no effect yet.
-    pub(crate) fn not_active(&self, what: impl Into<String>) {
-        self.not_active.borrow_mut().push(what.into());
+    /// Records that an accepted key has no effect.
+    pub(crate) fn mark_inactive(&self, key: impl Into<String>) {
+        self.inactive_keys.borrow_mut().push(key.into());
     }
 
-    /// Notes something accepted that is probably a mistake.
-    pub(crate) fn warning(&self, at: ConfigPosition, message: &str) {
-        self.warnings.borrow_mut().push(format!("line {}: {message}", at.line));
+    /// Records a warning about an accepted setting that is probably a mistake.
+    pub(crate) fn report_warning(&self, position: ConfigPosition, message: &str) {
+        self.warnings.borrow_mut().push(format!("line {}: {message}", position.line));
     }
 
-    /// Notes something that others know and this product does not: it fails checks, but stops nothing else.
-    pub(crate) fn unsupported(&self, at: ConfigPosition, message: &str) {
-        self.unsupported.borrow_mut().push(format!("{}:{}: {message}", at.line, at.column));
+    /// Records a setting that Prometheus supports and Isobar does not. It fails configuration
+    /// checks, but not loading.
+    pub(crate) fn report_unsupported(&self, position: ConfigPosition, message: &str) {
+        self.unsupported.borrow_mut().push(format!("{}:{}: {message}", position.line, position.column));
     }
 
-    /// Notes a file that the configuration names.
-    pub(crate) fn names_file(&self, what: &'static str, path: &Path) {
-        self.files.borrow_mut().push((what, path.to_owned()));
+    /// Records a file that the configuration refers to.
+    pub(crate) fn record_file(&self, purpose: &'static str, path: &Path) {
+        self.files.borrow_mut().push((purpose, path.to_owned()));
     }
 
-    /// `path` as seen from the configuration's folder.
-    pub(crate) fn join(&self, path: &str) -> PathBuf {
+    /// Resolves `path` against the configuration's directory. An empty path stays empty.
+    pub(crate) fn resolve_path(&self, path: &str) -> PathBuf {
         if path.is_empty() { PathBuf::new() } else { self.dir.join(path) }
     }
 
-    /// What is accepted and probably a mistake.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    /// Removes and returns the recorded warnings.
+    pub(crate) fn take_warnings(&self) -> Vec<String> {
         self.warnings.take()
     }
 
-    /// What is not supported, with its place.
-    pub(crate) fn all_unsupported(&self) -> Vec<String> {
+    /// Removes and returns the messages about unsupported settings, each with its position.
+    pub(crate) fn take_unsupported(&self) -> Vec<String> {
         self.unsupported.take()
     }
 
-    /// Problems, what is not active, files named.
-    #[allow(clippy::type_complexity, reason = "three lists that belong together for one moment")]
+    /// Returns the problems, the inactive keys and the referenced files.
+    #[allow(clippy::type_complexity, reason = "callers destructure the three lists immediately")]
     pub(crate) fn finish(self) -> (Vec<Problem>, Vec<String>, Vec<(&'static str, PathBuf)>) {
-        (self.problems.into_inner(), self.not_active.into_inner(), self.files.into_inner())
+        (self.problems.into_inner(), self.inactive_keys.into_inner(), self.files.into_inner())
     }
 }
 
@@ -132,404 +134,435 @@ struct Entry<'a> {
     name: &'a str,
     key: &'a Node,
     value: &'a Node,
-    /// Some method has asked for it.
-    used: bool,
+    /// Whether a method has consumed this key.
+    is_consumed: bool,
 }
 
 /// One mapping that is being read.
 pub(crate) struct Section<'a> {
-    /// What the text's sections share.
+    /// The state shared by all sections of the file.
     pub(crate) reader: &'a Reader<'a>,
-    /// Where the mapping stands in the configuration, for messages: `scrape_configs[0].tls_config`.
+    /// The path of the mapping in the configuration, for messages: `scrape_configs[0].tls_config`.
     pub(crate) path: String,
-    /// Where it stands in the text.
-    pub(crate) at: ConfigPosition,
+    /// The position of the mapping in the file.
+    pub(crate) position: ConfigPosition,
     entries: Vec<Entry<'a>>,
-    /// Keys that were asked for and are not there, to suggest one for a mistyped key.
+    /// Keys that were looked up but are absent: the candidates to suggest for a mistyped key.
     missing: Vec<String>,
-    out: Vec<(String, EffectiveValue)>,
+    effective: Vec<(String, EffectiveValue)>,
 }
 
 impl<'a> Section<'a> {
-    /// The mapping `node`; a null is an empty one.
+    /// Creates a reader for the mapping `node`. A null is an empty mapping.
     pub(crate) fn new(reader: &'a Reader<'a>, node: &'a Node, path: impl Into<String>) -> Self {
         let path = path.into();
         let entry = |(key, value): &'a (Node, Node)| {
             let name = key.text().unwrap_or_default();
-            Entry { name, key, value, used: false }
+            Entry { name, key, value, is_consumed: false }
         };
+
         let entries = match &node.kind {
             Kind::Map(pairs) => pairs.iter().map(entry).collect(),
             Kind::Null => Vec::new(),
             _ => {
-                reader.problem(node, format!("{} must be a mapping", shown(&path)));
+                reader.report_problem(node, format!("{} must be a mapping", display_path(&path)));
                 Vec::new()
             }
         };
-        Self { reader, path, at: node.into(), entries, missing: Vec::new(), out: Vec::new() }
+        Self { reader, path, position: node.into(), entries, missing: Vec::new(), effective: Vec::new() }
     }
 
-    /// Reports what no method took, and gives the effective values.
+    /// Reports the unconsumed keys as unknown, and returns the effective values.
     pub(crate) fn finish(self) -> EffectiveValue {
-        for Entry { name, key, .. } in self.entries.iter().filter(|entry| !entry.used) {
-            let hint = match self.meant_by(name) {
-                Some(meant) => format!(", did you mean {meant}?"),
+        for Entry { name, key, .. } in self.entries.iter().filter(|entry| !entry.is_consumed) {
+            let hint = match self.suggest_key(name) {
+                Some(suggestion) => format!(", did you mean {suggestion}?"),
                 None => String::new(),
             };
-            self.reader.problem(*key, format!("field {name} not found in {}{hint}", shown(&self.path)));
+            self.reader.report_problem(
+                *key,
+                format!("field {name} not found in {}{hint}", display_path(&self.path)),
+            );
         }
-        EffectiveValue::Map(self.out)
+        EffectiveValue::Map(self.effective)
     }
 
-    /// The known key that is not there and that `key` is close to: two slips, and fewer in short ones.
-    fn meant_by(&self, key: &str) -> Option<&str> {
+    /// Returns the absent known key that is closest to `key`, within an edit distance of two (one
+    /// for short keys).
+    fn suggest_key(&self, key: &str) -> Option<&str> {
         let distance = |known: &&String| strsim::damerau_levenshtein(key, known);
         let closest = self.missing.iter().min_by_key(distance)?;
         (distance(&closest) <= (key.len() / 3).clamp(1, 2)).then_some(closest.as_str())
     }
 
-    /// What `key` says: `None` when it is absent, `Some(None)` when it is null.
-    fn given(&mut self, key: &str) -> Option<Option<&'a Node>> {
+    /// Marks `key` as consumed and returns its value: `None` if it is absent, `Some(None)` if it is
+    /// null.
+    fn consume_key(&mut self, key: &str) -> Option<Option<&'a Node>> {
         let Some(entry) = self.entries.iter_mut().find(|entry| entry.name == key) else {
             self.missing.push(key.to_owned());
             return None;
         };
-        entry.used = true;
+        entry.is_consumed = true;
         Some(Some(entry.value).filter(|node| node.kind != Kind::Null))
     }
 
-    /// The value of `key`, unless it is absent or null.
+    /// Consumes `key` and returns its value, unless it is absent or null.
     pub(crate) fn get(&mut self, key: &str) -> Option<&'a Node> {
-        self.given(key).flatten()
+        self.consume_key(key).flatten()
     }
 
-    /// The keys that satisfy `wanted`, in order.
-    pub(crate) fn keys(&self, wanted: impl Fn(&str) -> bool) -> Vec<&'a str> {
-        self.entries.iter().map(|entry| entry.name).filter(|key| wanted(key)).collect()
+    /// Returns the keys that satisfy `predicate`, in file order.
+    pub(crate) fn keys_matching(&self, predicate: impl Fn(&str) -> bool) -> Vec<&'a str> {
+        self.entries.iter().map(|entry| entry.name).filter(|key| predicate(key)).collect()
     }
 
-    /// Whether `key` is there and says something: neither null nor the empty text.
-    pub(crate) fn has(&self, key: &str) -> bool {
-        let says = |node: &Node| node.kind != Kind::Null && node.text() != Some("");
-        self.entries.iter().any(|entry| entry.name == key && says(entry.value))
+    /// Whether `key` is present with a value that is neither null nor the empty string.
+    pub(crate) fn has_value(&self, key: &str) -> bool {
+        let is_set = |node: &Node| node.kind != Kind::Null && node.text() != Some("");
+        self.entries.iter().any(|entry| entry.name == key && is_set(entry.value))
     }
 
-    /// Where the value of `key` stands, or the section.
-    pub(crate) fn place(&self, key: &str) -> ConfigPosition {
-        self.entries.iter().find(|entry| entry.name == key).map_or(self.at, |entry| entry.value.into())
+    /// Returns the position of the value of `key`, or of the section if the key is absent.
+    pub(crate) fn position_of(&self, key: &str) -> ConfigPosition {
+        self.entries.iter().find(|entry| entry.name == key).map_or(self.position, |entry| entry.value.into())
     }
 
-    /// Notes a problem with the value of `key` (or with the section, where there is none).
-    pub(crate) fn problem(&self, key: &str, message: impl Into<String>) {
-        self.reader.problem(self.place(key), message);
+    /// Records a validation error at the value of `key`, or at the section if the key is absent.
+    pub(crate) fn report_problem(&self, key: &str, message: impl Into<String>) {
+        self.reader.report_problem(self.position_of(key), message);
     }
 
-    /// Notes that `key`, if it is there, has no effect yet.
-    pub(crate) fn not_active(&self, key: &str) {
-        if self.has(key) {
+    /// Records that `key` has no effect, if it has a value.
+    pub(crate) fn mark_inactive(&self, key: &str) {
+        if self.has_value(key) {
             let dot = if self.path.is_empty() { "" } else { "." };
-            self.reader.not_active(format!("{}{dot}{key}", self.path));
+            self.reader.mark_inactive(format!("{}{dot}{key}", self.path));
         }
     }
 
-    /// Puts an effective value.
-    pub(crate) fn put(&mut self, key: &str, value: EffectiveValue) {
-        self.out.push((key.to_owned(), value));
+    /// Records the value of `key` in the effective configuration.
+    pub(crate) fn put_effective(&mut self, key: &str, value: EffectiveValue) {
+        self.effective.push((key.to_owned(), value));
     }
 
-    /// Where `key` stands, for messages.
+    /// Returns the full path of `key`, for messages.
     pub(crate) fn path_of(&self, key: &str) -> String {
         if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
-    /// A scalar as text, not put out; `None` when it is absent.
-    pub(crate) fn raw(&mut self, key: &str) -> Option<String> {
-        let Some(node) = self.given(key)? else { return Some(String::new()) };
+    /// Reads a scalar as a string without recording it in the effective configuration. Returns
+    /// `None` if the key is absent.
+    pub(crate) fn read_raw_text(&mut self, key: &str) -> Option<String> {
+        let Some(node) = self.consume_key(key)? else { return Some(String::new()) };
         if node.text().is_none() {
-            self.reader.problem(node, format!("{} must be a string", self.path_of(key)));
+            self.reader.report_problem(node, format!("{} must be a string", self.path_of(key)));
         }
         node.text().map(str::to_owned)
     }
 
-    /// A text; put out when it is not empty.
-    pub(crate) fn text(&mut self, key: &str) -> Option<String> {
-        let text = self.raw(key).filter(|text| !text.is_empty())?;
-        self.put(key, EffectiveValue::Text(text.clone()));
+    /// Reads a string and records it in the effective configuration. Returns `None` if it is absent
+    /// or empty.
+    pub(crate) fn read_text(&mut self, key: &str) -> Option<String> {
+        let text = self.read_raw_text(key).filter(|text| !text.is_empty())?;
+        self.put_effective(key, EffectiveValue::Text(text.clone()));
         Some(text)
     }
 
-    /// A text with a default for an absent one; always put out.
-    pub(crate) fn text_or(&mut self, key: &str, default: &str) -> String {
-        let text = self.raw(key).unwrap_or_else(|| default.to_owned());
-        self.put(key, EffectiveValue::Text(text.clone()));
+    /// Reads a string, or `default` if the key is absent, and always records it in the effective
+    /// configuration.
+    pub(crate) fn read_text_or(&mut self, key: &str, default: &str) -> String {
+        let text = self.read_raw_text(key).unwrap_or_else(|| default.to_owned());
+        self.put_effective(key, EffectiveValue::Text(text.clone()));
         text
     }
 
-    /// A text that must be one of `allowed`; put out when it is there.
-    pub(crate) fn one_of(&mut self, key: &str, allowed: &[&str]) -> Option<String> {
-        let text = self.text(key)?;
+    /// Reads a string that must be one of `allowed`, and records it in the effective configuration
+    /// if it is set.
+    pub(crate) fn read_one_of(&mut self, key: &str, allowed: &[&str]) -> Option<String> {
+        let text = self.read_text(key)?;
         if !allowed.contains(&text.as_str()) {
-            self.problem(key, format!("{key} must be one of {}, got {text:?}", allowed.join(", ")));
+            self.report_problem(key, format!("{key} must be one of {}, got {text:?}", allowed.join(", ")));
             return None;
         }
         Some(text)
     }
 
-    /// A secret; put out masked.
-    pub(crate) fn secret(&mut self, key: &str) -> Option<Secret> {
-        let text = self.raw(key).filter(|text| !text.is_empty())?;
-        self.put(key, EffectiveValue::Text(REDACTED.into()));
+    /// Reads a secret and records it masked in the effective configuration.
+    pub(crate) fn read_secret(&mut self, key: &str) -> Option<Secret> {
+        let text = self.read_raw_text(key).filter(|text| !text.is_empty())?;
+        self.put_effective(key, EffectiveValue::Text(REDACTED.into()));
         Some(Secret::new(text))
     }
 
-    /// A URL; put out without its password and the values of its query.
-    pub(crate) fn url(&mut self, key: &str) -> Option<Secret> {
-        let text = self.raw(key).filter(|text| !text.is_empty())?;
-        self.put(key, EffectiveValue::Text(redact_url(&text)));
+    /// Reads a URL and records it in the effective configuration, with its password and query
+    /// values masked.
+    pub(crate) fn read_url(&mut self, key: &str) -> Option<Secret> {
+        let text = self.read_raw_text(key).filter(|text| !text.is_empty())?;
+        self.put_effective(key, EffectiveValue::Text(redact_url(&text)));
         Some(Secret::new(text))
     }
 
-    /// The path of a file, from the configuration's folder; remembered for checks.
-    pub(crate) fn file(&mut self, key: &str, what: &'static str) -> Option<PathBuf> {
-        let text = self.raw(key).filter(|text| !text.is_empty())?;
-        let path = self.reader.join(&text);
-        self.reader.names_file(what, &path);
-        self.put(key, EffectiveValue::Text(path.to_string_lossy().into_owned()));
+    /// Reads a file path, resolves it against the configuration's directory, and records the file
+    /// for configuration checks.
+    pub(crate) fn read_file_path(&mut self, key: &str, purpose: &'static str) -> Option<PathBuf> {
+        let text = self.read_raw_text(key).filter(|text| !text.is_empty())?;
+        let path = self.reader.resolve_path(&text);
+        self.reader.record_file(purpose, &path);
+        self.put_effective(key, EffectiveValue::Text(path.to_string_lossy().into_owned()));
         Some(path)
     }
 
-    /// A boolean that is inherited where it is absent or null; put out when it is there.
-    pub(crate) fn bool(&mut self, key: &str) -> Option<bool> {
-        let value = self.raw_bool(key).flatten()?;
-        self.put(key, EffectiveValue::Bool(value));
+    /// Reads a boolean and records it in the effective configuration. Returns `None` if it is
+    /// absent or null, so that it can be inherited.
+    pub(crate) fn read_bool(&mut self, key: &str) -> Option<bool> {
+        let value = self.read_raw_bool(key).flatten()?;
+        self.put_effective(key, EffectiveValue::Bool(value));
         Some(value)
     }
 
-    /// A boolean with a default for an absent one; always put out.
-    pub(crate) fn bool_or(&mut self, key: &str, default: bool) -> bool {
-        let value = self.raw_bool(key).map_or(default, |value| value.unwrap_or(false));
-        self.put(key, EffectiveValue::Bool(value));
+    /// Reads a boolean, or `default` if the key is absent, and always records it in the effective
+    /// configuration.
+    pub(crate) fn read_bool_or(&mut self, key: &str, default: bool) -> bool {
+        let value = self.read_raw_bool(key).map_or(default, |value| value.unwrap_or(false));
+        self.put_effective(key, EffectiveValue::Bool(value));
         value
     }
 
-    /// As [`Section::bool_or`], but put out only when the key is there.
-    pub(crate) fn bool_unless_absent(&mut self, key: &str, default: bool) -> bool {
-        if self.keys(|name| name == key).is_empty() {
-            self.bool(key).unwrap_or(default)
+    /// Like [`Section::read_bool_or`], but records the value in the effective configuration only if
+    /// the key is present.
+    pub(crate) fn read_bool_omitting_default(&mut self, key: &str, default: bool) -> bool {
+        if self.keys_matching(|name| name == key).is_empty() {
+            self.read_bool(key).unwrap_or(default)
         } else {
-            self.bool_or(key, default)
+            self.read_bool_or(key, default)
         }
     }
 
-    /// A boolean, false by default; put out when true.
-    pub(crate) fn flag(&mut self, key: &str) -> bool {
-        let value = self.raw_bool(key).flatten().unwrap_or(false);
+    /// Reads a boolean that defaults to false, and records it in the effective configuration if it
+    /// is true.
+    pub(crate) fn read_flag(&mut self, key: &str) -> bool {
+        let value = self.read_raw_bool(key).flatten().unwrap_or(false);
         if value {
-            self.put(key, EffectiveValue::Bool(true));
+            self.put_effective(key, EffectiveValue::Bool(true));
         }
         value
     }
 
-    /// `None` when it is absent, `Some(None)` when it is null.
-    fn raw_bool(&mut self, key: &str) -> Option<Option<bool>> {
-        let Some(node) = self.given(key)? else { return Some(None) };
+    /// Reads a boolean without recording it. Returns `None` if it is absent or invalid, and
+    /// `Some(None)` if it is null.
+    fn read_raw_bool(&mut self, key: &str) -> Option<Option<bool>> {
+        let Some(node) = self.consume_key(key)? else { return Some(None) };
         match &node.kind {
             Kind::Bool(value, _) => Some(Some(*value)),
             _ => {
-                self.reader.problem(node, format!("{} must be true or false", self.path_of(key)));
+                self.reader.report_problem(node, format!("{} must be true or false", self.path_of(key)));
                 None
             }
         }
     }
 
-    /// A whole number, `default` when absent or 0; put out unless 0.
-    pub(crate) fn number_or(&mut self, key: &str, default: u64) -> u64 {
-        let value = self.raw_number(key).filter(|n| *n != 0).unwrap_or(default);
+    /// Reads an integer, or `default` if it is absent or 0. Records a non-zero result in the
+    /// effective configuration.
+    pub(crate) fn read_number_or(&mut self, key: &str, default: u64) -> u64 {
+        let value = self.read_raw_number(key).filter(|n| *n != 0).unwrap_or(default);
         if value != 0 {
-            self.put(key, EffectiveValue::Number(value));
+            self.put_effective(key, EffectiveValue::Number(value));
         }
         value
     }
 
-    /// A whole number that is not negative, if it is there; not put out.
-    pub(crate) fn raw_number(&mut self, key: &str) -> Option<u64> {
-        let Some(node) = self.given(key)? else { return Some(0) };
-        let value = node.integer();
+    /// Reads an optional non-negative integer without recording it in the effective configuration.
+    pub(crate) fn read_raw_number(&mut self, key: &str) -> Option<u64> {
+        let Some(node) = self.consume_key(key)? else { return Some(0) };
+        let value = node.as_integer();
         if value.is_none() {
-            self.reader.problem(node, format!("{} must be a non-negative integer", self.path_of(key)));
+            self.reader.report_problem(node, format!("{} must be a non-negative integer", self.path_of(key)));
         }
         value
     }
 
-    /// A number; put out when it is there.
-    pub(crate) fn float(&mut self, key: &str) -> Option<f64> {
+    /// Reads an optional finite float and records it in the effective configuration.
+    pub(crate) fn read_float(&mut self, key: &str) -> Option<f64> {
         let node = self.get(key)?;
-        let value = node.float().filter(|value| value.is_finite());
+        let value = node.as_float().filter(|value| value.is_finite());
         match value {
-            Some(value) => self.put(key, EffectiveValue::Float(value)),
-            None => self.reader.problem(node, format!("{} must be a number", self.path_of(key))),
+            Some(value) => self.put_effective(key, EffectiveValue::Float(value)),
+            None => self.reader.report_problem(node, format!("{} must be a number", self.path_of(key))),
         }
         value
     }
 
-    /// A duration in ms, if it is there and not 0; not put out.
-    pub(crate) fn raw_duration(&mut self, key: &str) -> Option<i64> {
+    /// Reads a duration in ms without recording it in the effective configuration. Returns `None`
+    /// if it is absent or 0.
+    pub(crate) fn read_raw_duration(&mut self, key: &str) -> Option<i64> {
         self.get(key)?;
-        let text = self.raw(key)?;
+        let text = self.read_raw_text(key)?;
         match parse_duration(&text) {
             Ok(ms) => (ms != 0).then_some(ms),
             Err(error) => {
-                self.problem(key, error.to_string());
+                self.report_problem(key, error.to_string());
                 None
             }
         }
     }
 
-    /// A duration in ms with a default (also for 0); put out unless 0.
-    pub(crate) fn duration_or(&mut self, key: &str, default: i64) -> i64 {
-        let ms = self.raw_duration(key).unwrap_or(default);
-        self.put_duration(key, ms);
+    /// Reads a duration in ms, or `default` if it is absent or 0. Records a non-zero result in the
+    /// effective configuration.
+    pub(crate) fn read_duration_or(&mut self, key: &str, default: i64) -> i64 {
+        let ms = self.read_raw_duration(key).unwrap_or(default);
+        self.put_effective_duration(key, ms);
         ms
     }
 
-    /// Puts a duration unless it is 0.
-    pub(crate) fn put_duration(&mut self, key: &str, ms: i64) {
+    /// Records a duration in the effective configuration, unless it is 0.
+    pub(crate) fn put_effective_duration(&mut self, key: &str, ms: i64) {
         if ms != 0 {
-            self.put(key, EffectiveValue::Text(format_duration(ms)));
+            self.put_effective(key, EffectiveValue::Text(format_duration(ms)));
         }
     }
 
-    /// A size in bytes with a default (also for 0); put out unless 0.
-    pub(crate) fn size_or(&mut self, key: &str, default: u64) -> u64 {
-        let text = if self.get(key).is_some() { self.raw(key) } else { None };
+    /// Reads a size in bytes, or `default` if it is absent or 0. Records a non-zero result in the
+    /// effective configuration.
+    pub(crate) fn read_size_or(&mut self, key: &str, default: u64) -> u64 {
+        let text = if self.get(key).is_some() { self.read_raw_text(key) } else { None };
         let parsed = text.map(|text| size::parse(&text));
         let bytes = match parsed {
             Some(Err(error)) => {
-                self.problem(key, error);
+                self.report_problem(key, error);
                 default
             }
             Some(Ok(bytes)) if bytes != 0 => bytes,
             _ => default,
         };
+
         if bytes != 0 {
-            self.put(key, EffectiveValue::Text(size::format(bytes)));
+            self.put_effective(key, EffectiveValue::Text(size::format(bytes)));
         }
         bytes
     }
 
-    /// The items of a sequence.
-    pub(crate) fn items(&mut self, key: &str) -> Vec<&'a Node> {
+    /// Returns the items of the list under `key`.
+    pub(crate) fn read_list_items(&mut self, key: &str) -> Vec<&'a Node> {
         let Some(node) = self.get(key) else { return Vec::new() };
         match &node.kind {
             Kind::List(items) => items.iter().collect(),
             _ => {
-                self.reader.problem(node, format!("{} must be a list", self.path_of(key)));
+                self.reader.report_problem(node, format!("{} must be a list", self.path_of(key)));
                 Vec::new()
             }
         }
     }
 
-    /// A list of texts; not put out.
-    pub(crate) fn raw_texts(&mut self, key: &str) -> Vec<String> {
+    /// Reads a list of strings without recording it in the effective configuration.
+    pub(crate) fn read_raw_texts(&mut self, key: &str) -> Vec<String> {
         let mut texts = Vec::new();
-        for item in self.items(key) {
+        for item in self.read_list_items(key) {
             match item.text() {
                 Some(text) => texts.push(text.to_owned()),
-                None => self.reader.problem(item, format!("{} must be a list of strings", self.path_of(key))),
+                None => self
+                    .reader
+                    .report_problem(item, format!("{} must be a list of strings", self.path_of(key))),
             }
         }
         texts
     }
 
-    /// A list of texts; put out when it is not empty.
-    pub(crate) fn texts(&mut self, key: &str) -> Vec<String> {
-        let texts = self.raw_texts(key);
+    /// Reads a list of strings and records it in the effective configuration, unless it is empty.
+    pub(crate) fn read_texts(&mut self, key: &str) -> Vec<String> {
+        let texts = self.read_raw_texts(key);
         if !texts.is_empty() {
-            self.put(key, EffectiveValue::texts(&texts));
+            self.put_effective(key, EffectiveValue::from_texts(&texts));
         }
         texts
     }
 
-    /// A mapping of texts to texts; put out when it is not empty.
-    pub(crate) fn text_map(&mut self, key: &str) -> BTreeMap<String, String> {
+    /// Reads a map of strings and records it in the effective configuration, unless it is empty.
+    pub(crate) fn read_text_map(&mut self, key: &str) -> BTreeMap<String, String> {
         let mut map = BTreeMap::new();
-        if let Some(mut section) = self.section(key) {
-            for name in section.keys(|_| true) {
-                let value = section.raw(name).unwrap_or_default();
+        if let Some(mut section) = self.subsection(key) {
+            for name in section.keys_matching(|_| true) {
+                let value = section.read_raw_text(name).unwrap_or_default();
                 map.insert(name.to_owned(), value);
             }
         }
         if !map.is_empty() {
             let pairs = map.iter().map(|(k, v)| (k.clone(), EffectiveValue::Text(v.clone()))).collect();
-            self.put(key, EffectiveValue::Map(pairs));
+            self.put_effective(key, EffectiveValue::Map(pairs));
         }
         map
     }
 
-    /// The mapping under `key`.
-    pub(crate) fn section(&mut self, key: &str) -> Option<Self> {
+    /// Returns the mapping under `key`, unless it is absent or null.
+    pub(crate) fn subsection(&mut self, key: &str) -> Option<Self> {
         let path = self.path_of(key);
         self.get(key).map(|node| Self::new(self.reader, node, path))
     }
 
-    /// The mapping under `key`, also when it is there but null.
-    pub(crate) fn open_section(&mut self, key: &str) -> Option<Self> {
+    /// Returns the mapping under `key`, treating a null as an empty mapping.
+    pub(crate) fn nullable_subsection(&mut self, key: &str) -> Option<Self> {
         let path = self.path_of(key);
-        self.given(key);
+        self.consume_key(key);
         let entry = self.entries.iter().find(|entry| entry.name == key)?;
         Some(Self::new(self.reader, entry.value, path))
     }
 
-    /// An empty mapping in place of the absent one under `key`.
-    pub(crate) fn empty_section(&self, key: &str) -> Self {
+    /// Returns an empty mapping to use when `key` is absent.
+    pub(crate) fn empty_subsection(&self, key: &str) -> Self {
         let path = self.path_of(key);
         Self {
             reader: self.reader,
             path,
-            at: self.at,
+            position: self.position,
             entries: Vec::new(),
             missing: Vec::new(),
-            out: Vec::new(),
+            effective: Vec::new(),
         }
     }
 
-    /// Reads each item of a list of mappings and puts out what `read` gives back of it. A null item is a problem.
-    pub(crate) fn sections(&mut self, key: &str, null: &str, mut read: impl FnMut(Self) -> EffectiveValue) {
-        let mut outs = Vec::new();
-        for (i, item) in self.items(key).into_iter().enumerate() {
+    /// Calls `read` for each mapping in the list under `key`, and records the results in the
+    /// effective configuration. A null item is reported with `null_message`.
+    pub(crate) fn read_subsections(
+        &mut self,
+        key: &str,
+        null_message: &str,
+        mut read: impl FnMut(Self) -> EffectiveValue,
+    ) {
+        let mut effective_items = Vec::new();
+        for (i, item) in self.read_list_items(key).into_iter().enumerate() {
             if item.kind == Kind::Null {
-                self.reader.problem(item, null);
+                self.reader.report_problem(item, null_message);
                 continue;
             }
-            outs.push(read(Self::new(self.reader, item, format!("{}[{i}]", self.path_of(key)))));
+            effective_items.push(read(Self::new(self.reader, item, format!("{}[{i}]", self.path_of(key)))));
         }
-        if !outs.is_empty() {
-            self.put(key, EffectiveValue::List(outs));
+        if !effective_items.is_empty() {
+            self.put_effective(key, EffectiveValue::List(effective_items));
         }
     }
 
-    /// A part that is accepted without being understood in detail; put out with whatever may be a secret masked.
-    pub(crate) fn opaque(&mut self, key: &str) {
+    /// Accepts the value of `key` without validation, and records it in the effective configuration
+    /// with possible secrets masked.
+    pub(crate) fn read_opaque(&mut self, key: &str) {
         if let Some(node) = self.get(key) {
-            let out = masked(node, key);
-            self.put(key, out);
+            let out = mask_secrets(node, key);
+            self.put_effective(key, out);
         }
     }
 }
 
-fn shown(path: &str) -> &str {
+fn display_path(path: &str) -> &str {
     if path.is_empty() { "the configuration" } else { path }
 }
 
-/// A part of a configuration with texts masked whose key suggests a secret.
-fn masked(node: &Node, key: &str) -> EffectiveValue {
+/// Converts `node` to an effective value, masking scalars whose key suggests a secret.
+fn mask_secrets(node: &Node, key: &str) -> EffectiveValue {
     let pair = |(key, value): &(Node, Node)| {
         let key = key.text().unwrap_or_default();
-        (key.to_owned(), masked(value, key))
+        (key.to_owned(), mask_secrets(value, key))
     };
     match &node.kind {
         Kind::Map(pairs) => EffectiveValue::Map(pairs.iter().map(pair).collect()),
-        Kind::List(items) => EffectiveValue::List(items.iter().map(|item| masked(item, key)).collect()),
+        Kind::List(items) => EffectiveValue::List(items.iter().map(|item| mask_secrets(item, key)).collect()),
         Kind::Null => EffectiveValue::Map(Vec::new()),
         _ if is_secret_key(key) => EffectiveValue::Text(REDACTED.into()),
         Kind::Bool(value, _) => EffectiveValue::Bool(*value),
@@ -543,7 +576,7 @@ fn masked(node: &Node, key: &str) -> EffectiveValue {
 fn is_secret_key(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
     let words = ["pass", "secret", "token", "credential", "key", "auth"];
-    let harmless =
+    let is_harmless =
         key.ends_with("_file") || key.ends_with("_path") || key.ends_with("_url") || key.ends_with("_id");
-    !harmless && words.iter().any(|word| key.contains(word)) && key != "authentication_method"
+    !is_harmless && words.iter().any(|word| key.contains(word)) && key != "authentication_method"
 }

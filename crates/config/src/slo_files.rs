@@ -9,7 +9,7 @@ use ruler::{Group, RuleScope, SLO_ID_LABEL, Slo, SloPeriod};
 use crate::LoadedConfig;
 use crate::section::Section;
 
-/// The groups of SLOs by id, and what is suspicious about their files.
+/// The loaded SLO files: their paths, the rule group of each SLO by id, and warnings.
 #[derive(Default)]
 struct SloFiles {
     paths: BTreeSet<PathBuf>,
@@ -18,23 +18,25 @@ struct SloFiles {
 }
 
 /// Reads `isobar.slo_period`. As elsewhere in the file, zero selects the default.
-pub(crate) fn default_period(block: &mut Section<'_>) -> SloPeriod {
-    match block.duration_or("slo_period", 0) {
+pub(crate) fn read_default_slo_period(block: &mut Section<'_>) -> SloPeriod {
+    match block.read_duration_or("slo_period", 0) {
         0 => SloPeriod::default(),
-        ms => SloPeriod::from_ms(ms).map_err(|error| block.problem("slo_period", error)).unwrap_or_default(),
+        ms => SloPeriod::from_ms(ms)
+            .map_err(|error| block.report_problem("slo_period", error))
+            .unwrap_or_default(),
     }
 }
 
-/// What is suspicious about the `slos` of one file.
+/// Returns the warnings about the `slos` of one file.
 pub fn slo_file_warnings(slos: &[Slo], options: &ParseOptions) -> Vec<String> {
     if slos.is_empty() {
         return vec!["the file defines no SLO".to_owned()];
     }
-    slos.iter().flat_map(|slo| slo.warnings(options)).collect()
+    slos.iter().flat_map(|slo| slo.lint_warnings(options)).collect()
 }
 
 impl LoadedConfig {
-    /// The groups of one file or object.
+    /// Parses the SLOs of one file or Kubernetes object into rule groups.
     fn read_slos(
         &self,
         file: &str,
@@ -44,17 +46,18 @@ impl LoadedConfig {
     ) -> Result<SloFiles, String> {
         let slos =
             ruler::parse_slos(text, self.isobar.slo_period, options).map_err(|errors| errors.join("; "))?;
-        let mut found = SloFiles::default();
+
+        let mut parsed = SloFiles::default();
         for slo in &slos {
-            found.groups.insert(slo.id(), slo.group(file, scope, self.rule_defaults(), options)?);
+            parsed.groups.insert(slo.id(), slo.to_rule_group(file, scope, self.rule_defaults(), options)?);
         }
-        found
+        parsed
             .warnings
             .extend(slo_file_warnings(&slos, options).iter().map(|warning| format!("{file}: {warning}")));
-        Ok(found)
+        Ok(parsed)
     }
 
-    /// Adds the SLOs of the object `title`, or none of them.
+    /// Adds the SLOs of the Kubernetes object `title`, or none of them if any is invalid.
     pub fn add_slos(&mut self, title: &str, text: &str, options: &ParseOptions) -> Result<(), String> {
         let SloFiles { groups, warnings, .. } = self.read_slos(title, text, RuleScope::Local, options)?;
         if let Some((id, other)) = groups.keys().find_map(|id| self.slo_objects.get_key_value(id)) {
@@ -65,51 +68,53 @@ impl LoadedConfig {
         Ok(())
     }
 
-    /// Whether it names SLO files or has SLO objects.
+    /// Whether the configuration has SLO files or SLO objects.
     pub fn has_slos(&self) -> bool {
         !(self.isobar.slo_files.is_empty() && self.slo_objects.is_empty())
     }
 
-    /// Checks the SLO files, and returns what is suspicious about them. Blocks.
+    /// Validates the SLO files and returns their warnings. Performs blocking I/O.
     pub fn check_slo_files(&self, options: &ParseOptions) -> Result<Vec<String>, String> {
         Ok(self.read_slo_files(options)?.warnings)
     }
 
     fn read_slo_files(&self, options: &ParseOptions) -> Result<SloFiles, String> {
-        let mut all = SloFiles::default();
+        let mut loaded = SloFiles::default();
         for (pattern, scope) in &self.isobar.slo_files {
             let paths = self
                 .sources
-                .glob(pattern)
+                .cached_glob(pattern)
                 .map_err(|error| format!("error retrieving SLO files for {pattern}: {error}"))?;
             if paths.is_empty() {
                 if !discovery::glob::has_meta(pattern) {
                     return Err(format!("the SLO file {pattern} does not exist"));
                 }
-                all.warnings.push(format!("no SLO file matches {pattern}"));
+                loaded.warnings.push(format!("no SLO file matches {pattern}"));
             }
 
             for path in paths {
                 let file = path.to_string_lossy().into_owned();
-                let found = self
+                let parsed = self
                     .sources
-                    .text(&path, crate::read)
+                    .cached_text(&path, crate::read_text_file)
                     .and_then(|text| self.read_slos(&file, &text, *scope, options))
                     .map_err(|error| format!("{file}: {error}"))?;
-                for (id, group) in found.groups {
-                    let other = all.groups.insert(id.clone(), group);
+
+                for (id, group) in parsed.groups {
+                    let other = loaded.groups.insert(id.clone(), group);
                     if let Some(other) = other.filter(|other| other.file != file || other.scope != *scope) {
                         return Err(format!("{file}: the SLO {id} is also defined in {}", other.file));
                     }
                 }
-                all.warnings.extend(found.warnings);
-                all.paths.insert(path);
+                loaded.warnings.extend(parsed.warnings);
+                loaded.paths.insert(path);
             }
         }
-        Ok(all)
+        Ok(loaded)
     }
 
-    /// Adds a group for each SLO to the ordinary `groups`, and returns the SLO files. Blocks.
+    /// Appends a rule group for each SLO to `groups`, and returns the SLO files. Performs blocking
+    /// I/O.
     pub fn load_slos(
         &self,
         groups: &mut Vec<Group>,
@@ -129,6 +134,7 @@ impl LoadedConfig {
                     .map(|(_, id)| (id.as_str().to_owned(), group.file.clone())),
             );
         }
+
         for (slo, group) in slos.into_iter().chain(self.slo_objects.clone()) {
             match recorded_in.insert(slo.clone(), group.file.clone()) {
                 Some(other) => tracing::warn!(

@@ -1,7 +1,8 @@
 //! The files that a configuration was loaded from, and their copy in the data directory.
 //!
-//! Each file is read once and then kept, so loading from the same [`ConfigSources`] gives the same configuration whatever has
-//! happened on disk. Credential, certificate and service discovery files are not included: they are read when they are used.
+//! Each file is read once and then cached, so loading from the same [`ConfigSources`] yields the
+//! same configuration regardless of later changes on disk. Credential, certificate and service
+//! discovery files are not included: they are read when they are used.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -13,8 +14,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// The name of the copy in the data directory.
-const LAST_GOOD: &str = "last-good-config.json";
+/// The file name of the last good configuration in the data directory.
+const LAST_GOOD_FILE: &str = "last-good-config.json";
 
 #[derive(Default, Deserialize, Serialize)]
 struct Contents {
@@ -22,7 +23,7 @@ struct Contents {
     patterns: BTreeMap<String, Vec<PathBuf>>,
 }
 
-/// A cache in front of the file system; cloning shares it.
+/// A cache of configuration files and glob results. Clones share the cache.
 #[derive(Clone, Default)]
 pub struct ConfigSources(Arc<Mutex<Contents>>);
 
@@ -34,8 +35,12 @@ impl std::fmt::Debug for ConfigSources {
 }
 
 impl ConfigSources {
-    /// The text of `path`, which `read` provides the first time.
-    pub fn text<E>(&self, path: &Path, read: impl FnOnce(&Path) -> Result<String, E>) -> Result<String, E> {
+    /// Returns the cached text of `path`, calling `read` on the first access.
+    pub fn cached_text<E>(
+        &self,
+        path: &Path,
+        read: impl FnOnce(&Path) -> Result<String, E>,
+    ) -> Result<String, E> {
         if let Some(text) = self.0.lock().files.get(path) {
             return Ok(text.clone());
         }
@@ -44,8 +49,8 @@ impl ConfigSources {
         Ok(text)
     }
 
-    /// The paths that `pattern` matched the first time.
-    pub fn glob(&self, pattern: &str) -> io::Result<Vec<PathBuf>> {
+    /// Returns the paths that `pattern` matched on the first access.
+    pub fn cached_glob(&self, pattern: &str) -> io::Result<Vec<PathBuf>> {
         if let Some(paths) = self.0.lock().patterns.get(pattern) {
             return Ok(paths.clone());
         }
@@ -54,12 +59,13 @@ impl ConfigSources {
         Ok(paths)
     }
 
-    /// Stores these files atomically as the last good configuration, unless they already are.
-    pub fn save(&self, data_dir: &Path) -> io::Result<()> {
-        let (path, bytes) = (data_dir.join(LAST_GOOD), serde_json::to_vec(&*self.0.lock())?);
+    /// Atomically saves the cached files as the last good configuration, unless that is unchanged.
+    pub fn save_last_good(&self, data_dir: &Path) -> io::Result<()> {
+        let (path, bytes) = (data_dir.join(LAST_GOOD_FILE), serde_json::to_vec(&*self.0.lock())?);
         if std::fs::read(&path).is_ok_and(|saved| saved == bytes) {
             return Ok(());
         }
+
         let temporary = path.with_extension("new");
         let mut file =
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
@@ -69,9 +75,9 @@ impl ConfigSources {
         File::open(data_dir)?.sync_all()
     }
 
-    /// The last good configuration in `data_dir`, if it was loaded from `config_file`.
-    pub fn last_good(data_dir: &Path, config_file: &Path) -> Option<Self> {
-        let path = data_dir.join(LAST_GOOD);
+    /// Loads the last good configuration from `data_dir`, if it came from `config_file`.
+    pub fn load_last_good(data_dir: &Path, config_file: &Path) -> Option<Self> {
+        let path = data_dir.join(LAST_GOOD_FILE);
         match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Contents>(&bytes)?)) {
             Ok(saved) => saved.files.contains_key(config_file).then(|| Self(Arc::new(Mutex::new(saved)))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,

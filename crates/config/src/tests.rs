@@ -12,17 +12,17 @@ fn load(text: &str) -> Result<LoadedConfig, ConfigError> {
     load_str(text, "p.yml", Path::new("/etc/p"), &|name| (name == "ZONE").then(|| "z1".to_owned()))
 }
 
-fn good(text: &str) -> LoadedConfig {
+fn load_valid(text: &str) -> LoadedConfig {
     load(text).unwrap_or_else(|error| panic!("{error}"))
 }
 
-fn job(keys: &str) -> JobConfig {
+fn load_job(keys: &str) -> JobConfig {
     let indented = keys.lines().map(|line| format!("  {line}\n")).collect::<String>();
-    good(&format!("scrape_configs:\n- job_name: j\n{indented}")).scrape.jobs.remove(0)
+    load_valid(&format!("scrape_configs:\n- job_name: j\n{indented}")).scrape.jobs.remove(0)
 }
 
-/// The one problem of a text: `line:column: message`.
-fn check_problem(text: &str, want: &str) {
+/// Asserts that the first problem of `text`, formatted as `line:column: message`, is `want`.
+fn assert_first_problem(text: &str, want: &str) {
     let error = load(text).expect_err(text);
     let problem = &error.problems[0];
     let got = format!("{}:{}: {}", problem.line, problem.column, problem.message);
@@ -30,10 +30,11 @@ fn check_problem(text: &str, want: &str) {
 }
 
 #[test]
-fn defaults_and_inheritance() {
-    let loaded = good(
+fn jobs_inherit_global_settings_and_defaults() {
+    let loaded = load_valid(
         "global:\n  scrape_interval: 5s\n  sample_limit: 10\n  keep_dropped_targets: 3\nscrape_configs:\n- job_name: a\n- job_name: b\n  scrape_interval: 1m\n  scrape_timeout: 20s\n  sample_limit: 5\n",
     );
+
     let [a, b] = loaded.scrape.jobs.as_slice() else { panic!("two jobs") };
     let secs = Duration::from_secs;
     assert_eq!((a.interval, a.timeout, a.sample_limit, a.keep_dropped_targets), (secs(5), secs(5), 10, 3));
@@ -48,8 +49,9 @@ fn defaults_and_inheritance() {
             ..JobConfig::new("a")
         }
     );
+
     for empty in ["", "global:\n", "scrape_configs:\n", "# nothing\n"] {
-        let loaded = good(empty);
+        let loaded = load_valid(empty);
         assert!(loaded.scrape.jobs.is_empty() && loaded.global == Global::default(), "{empty:?}");
         assert_eq!(
             loaded.to_yaml(),
@@ -59,8 +61,9 @@ fn defaults_and_inheritance() {
 }
 
 #[test]
-fn every_key_of_a_job_arrives() {
-    let got = job("honor_labels: yes
+fn every_key_of_a_job_is_read() {
+    let got = load_job(
+        "honor_labels: yes
 honor_timestamps: false
 track_timestamps_staleness: true
 params: {module: [http_2xx, x], n: [1.10]}
@@ -98,7 +101,9 @@ static_configs:
 file_sd_configs:
 - {files: [t/*.json], refresh_interval: 1m}
 http_sd_configs:
-- {url: 'http://sd/', refresh_interval: 2m, bearer_token: tok}");
+- {url: 'http://sd/', refresh_interval: 2m, bearer_token: tok}",
+    );
+
     let text = |s: &str| s.to_owned();
     assert!(
         got.honor_labels
@@ -113,6 +118,7 @@ http_sd_configs:
             (text("n"), vec![text("1.10")])
         ])
     );
+
     assert_eq!((got.interval, got.timeout), (Duration::from_secs(30), Duration::from_secs(7)));
     assert_eq!(got.protocols, [ScrapeProtocol::OpenMetricsText1_0_0, ScrapeProtocol::PrometheusText0_0_4]);
     assert_eq!(got.fallback_protocol, Some(ScrapeProtocol::PrometheusText0_0_4));
@@ -120,6 +126,7 @@ http_sd_configs:
         (got.metrics_path.as_str(), got.scheme.as_str(), got.body_size_limit),
         ("/m", "https", 10 << 20)
     );
+
     let limits = [
         got.sample_limit,
         got.target_limit,
@@ -131,6 +138,7 @@ http_sd_configs:
     assert_eq!(limits, [1, 2, 3, 4, 5, 6]);
     assert_eq!((got.name_scheme, got.escaping), (model::relabel::NameScheme::Legacy, Escaping::Dots));
     assert!(got.extra_scrape_metrics);
+
     let Auth::Basic { username: Source::Inline(user), password: Source::File(file) } = &got.http.auth else {
         panic!("basic")
     };
@@ -142,6 +150,7 @@ http_sd_configs:
         got.http.proxy.as_ref().map(|p| (p.https.as_ref().unwrap().expose(), p.no_proxy.as_str())),
         Some(("http://u:p@proxy:3128", "a.org"))
     );
+
     assert_eq!((got.relabel.len(), got.metric_relabel.len()), (1, 1));
     assert_eq!(got.relabel[0].config().replacement, "$1x");
     assert_eq!(got.discovery.len(), 3);
@@ -155,65 +164,77 @@ http_sd_configs:
 }
 
 #[test]
-fn mistakes_have_places() {
-    check_problem("globl:\n", "1:1: field globl not found in the configuration, did you mean global?");
-    check_problem(
+fn errors_have_line_and_column() {
+    assert_first_problem("globl:\n", "1:1: field globl not found in the configuration, did you mean global?");
+    assert_first_problem(
         "global:\n  scrape_intervall: 1s\n",
         "2:3: field scrape_intervall not found in global, did you mean scrape_interval?",
     );
-    check_problem("global:\n  scrape_interval: 1.5h\n", "2:20: unknown unit \".\" in duration \"1.5h\"");
-    check_problem(
+    assert_first_problem(
+        "global:\n  scrape_interval: 1.5h\n",
+        "2:20: unknown unit \".\" in duration \"1.5h\"",
+    );
+    assert_first_problem(
         "global: {scrape_interval: 5s, scrape_timeout: 6s}\n",
         "1:47: global scrape timeout greater than scrape interval",
     );
-    check_problem(
+
+    assert_first_problem(
         "scrape_configs:\n- job_name: a\n- job_name: a\n",
         "3:13: found multiple scrape configs with job name \"a\" in p.yml",
     );
-    check_problem("scrape_configs:\n- honor_labels: true\n", "2:3: job_name is empty");
-    check_problem("scrape_configs:\n-\n", "2:2: empty or null scrape config section");
-    check_problem(
+    assert_first_problem("scrape_configs:\n- honor_labels: true\n", "2:3: job_name is empty");
+    assert_first_problem("scrape_configs:\n-\n", "2:2: empty or null scrape config section");
+    assert_first_problem(
         "scrape_configs:\n- job_name: a\n  static_configs:\n  - targets: [\"http://a/m\"]\n",
         "4:14: \"http://a/m\" is not a valid hostname",
     );
-    check_problem(
+
+    assert_first_problem(
         "scrape_configs:\n- job_name: a\n  relabel_configs:\n  - action: nope\n",
         "4:13: unknown relabel action \"nope\"",
     );
-    check_problem(
+    assert_first_problem(
         "scrape_configs:\n- job_name: a\n  relabel_configs:\n  - regex: '('\n    target_label: b\n",
         &format!("4:12: {}", model::regex::Regex::anchored("(").unwrap_err()),
     );
-    check_problem(
+    assert_first_problem(
         "scrape_configs:\n- job_name: a\n  scrape_interval: 5s\n  scrape_timeout: 10s\n",
         "4:19: scrape timeout greater than scrape interval for scrape config with job name \"a\"",
     );
-    check_problem(
+
+    assert_first_problem(
         "scrape_configs:\n- job_name: a\n  sample_limit: -1\n",
         "3:17: scrape_configs[job_name=\"a\"].sample_limit must be a non-negative integer",
     );
-    check_problem(
+    assert_first_problem(
         "scrape_configs:\n- job_name: a\n  body_size_limit: 10Q\n",
         "3:20: units: unknown unit \"Q\" in \"10Q\"",
     );
-    check_problem("scrape_configs: {}\n", "1:17: scrape_configs must be a list");
-    check_problem("a: 1\na: 2\n", "2:1: duplicate mapping key: a");
-    check_problem("a: [\n", "1:4: unclosed bracket '['");
-    check_problem("isobar:\n  regoin: eu\n", "2:3: field regoin not found in isobar, did you mean region?");
-    check_problem(
+
+    assert_first_problem("scrape_configs: {}\n", "1:17: scrape_configs must be a list");
+    assert_first_problem("a: 1\na: 2\n", "2:1: duplicate mapping key: a");
+    assert_first_problem("a: [\n", "1:4: unclosed bracket '['");
+    assert_first_problem(
+        "isobar:\n  regoin: eu\n",
+        "2:3: field regoin not found in isobar, did you mean region?",
+    );
+    assert_first_problem(
         "scrape_configs:\n- job_name: a\n  consul_sd_configs:\n  - sever: x\n",
         "4:5: field sever not found in scrape_configs[job_name=\"a\"].consul_sd_configs[0], did you mean server?",
     );
-    check_problem("remote_write:\n- name: x\n", "2:3: url for remote_write is empty");
+    assert_first_problem("remote_write:\n- name: x\n", "2:3: url for remote_write is empty");
+
     let several = load("globl: 1\nscrape_configs:\n- job_name: a\n  nope: 1\n").unwrap_err();
     assert_eq!(several.problems.len(), 2);
     assert!(several.to_string().starts_with("p.yml:1:1: field globl"));
 }
 
 #[test]
-fn authentication_is_one_of() {
-    let with = |keys: &str| format!("scrape_configs:\n- job_name: a\n  {keys}\n");
-    let ways = "at most one of basic_auth, authorization, oauth2, bearer_token, bearer_token_file is allowed";
+fn conflicting_or_invalid_http_client_keys_are_rejected() {
+    let job_with = |keys: &str| format!("scrape_configs:\n- job_name: a\n  {keys}\n");
+    let conflict_message =
+        "at most one of basic_auth, authorization, oauth2, bearer_token, bearer_token_file is allowed";
     for (keys, want) in [
         (
             "bearer_token: x\n  bearer_token_file: y",
@@ -228,33 +249,41 @@ fn authentication_is_one_of() {
             "4:17: oauth2 and bearer_token are configured together",
         ),
     ] {
-        check_problem(&with(keys), &format!("{want}: {ways}"));
-        assert_eq!(load(&with(keys)).unwrap_err().problems.len(), 1, "{keys}");
+        assert_first_problem(&job_with(keys), &format!("{want}: {conflict_message}"));
+        assert_eq!(load(&job_with(keys)).unwrap_err().problems.len(), 1, "{keys}");
     }
-    good(&with("basic_auth: {username: a}\n  bearer_token: ''\n  authorization:"));
-    check_problem(
-        &with("authorization: {type: Basic}"),
+
+    load_valid(&job_with("basic_auth: {username: a}\n  bearer_token: ''\n  authorization:"));
+    assert_first_problem(
+        &job_with("authorization: {type: Basic}"),
         "3:25: authorization type cannot be set to \"basic\", use \"basic_auth\" instead",
     );
-    check_problem(
-        &with("tls_config: {cert_file: x}"),
+    assert_first_problem(
+        &job_with("tls_config: {cert_file: x}"),
         "3:15: exactly one of key or key_file must be configured when a client certificate is configured",
     );
-    check_problem(
-        &with("http_headers: {Host: {values: [x]}}"),
+
+    assert_first_problem(
+        &job_with("http_headers: {Host: {values: [x]}}"),
         "3:24: setting header \"Host\" is not allowed",
     );
-    check_problem(&with("no_proxy: x"), "3:13: if no_proxy is configured, proxy_url must also be configured");
-    check_problem(
+    assert_first_problem(
+        &job_with("no_proxy: x"),
+        "3:13: if no_proxy is configured, proxy_url must also be configured",
+    );
+    assert_first_problem(
         "remote_write: [{url: 'http://a/', headers: {Host: x}}]\n",
         "1:51: Host is a reserved header. It must not be changed",
     );
-    let Auth::Header { kind, credentials } = job("bearer_token_file: t").http.auth else { panic!("header") };
+
+    let Auth::Header { kind, credentials } = load_job("bearer_token_file: t").http.auth else {
+        panic!("header")
+    };
     assert_eq!((kind.as_str(), credentials), ("Bearer", Source::File("/etc/p/t".into())));
 }
 
 #[test]
-fn null_inherits_extra_scrape_metrics_and_switches_off_otlp_defaults() {
+fn null_inherits_extra_scrape_metrics_and_disables_otlp_defaults() {
     let text = "global: {extra_scrape_metrics: true}\nscrape_configs: [{job_name: j, extra_scrape_metrics: }]\n\
                 otlp: {label_name_underscore_sanitization: }\n";
     let loaded = load(text).unwrap();
@@ -262,10 +291,12 @@ fn null_inherits_extra_scrape_metrics_and_switches_off_otlp_defaults() {
     assert!(!loaded.otlp.sanitize_underscore && loaded.otlp.keep_underscores);
 }
 
-/// What a key without a value means: as Prometheus 3.16's `/api/v1/status/config` shows it.
+/// The expected meaning of a key without a value is taken from `/api/v1/status/config` of
+/// Prometheus 3.16.
 #[test]
 fn null_is_empty_zero_or_false() {
-    let got = job("honor_timestamps:
+    let got = load_job(
+        "honor_timestamps:
 follow_redirects: ~
 enable_http2: null
 enable_compression:
@@ -289,7 +320,9 @@ static_configs:
 - {targets: ['h:1'], labels: {a: , b: ~, c: 'null'}}
 - {targets: , labels: }
 file_sd_configs:
-- {files: [x.json], refresh_interval: }");
+- {files: [x.json], refresh_interval: }",
+    );
+
     let want = JobConfig::new("j");
     assert!(
         !got.honor_timestamps
@@ -305,6 +338,7 @@ file_sd_configs:
         (&Auth::None, &http_client::TlsConfig::default(), &None)
     );
     assert_eq!((got.params["a"].len(), got.params["b"].join(",").as_str()), (0, ",x"));
+
     let rules: Vec<_> = got.relabel.iter().map(model::relabel::Rule::config).collect();
     assert_eq!((rules[0].separator.as_str(), rules[0].replacement.as_str()), ("", ""));
     assert_eq!((rules[1].regex.as_str(), rules[1].replacement.as_str()), ("", "$1"));
@@ -312,37 +346,40 @@ file_sd_configs:
     assert_eq!((&groups[0].labels["a"], &groups[0].labels["c"]), ("", "null"));
     assert!(groups[1].targets.is_empty() && groups[1].labels.iter().next().is_none());
     assert!(matches!(&got.discovery[0], Discovery::File { refresh, .. } if refresh.as_secs() == 300));
-    check_problem(
+
+    assert_first_problem(
         "scrape_configs:\n- job_name: a\n  relabel_configs: [{action: }]\n",
         "3:28: relabel action cannot be empty",
     );
-    check_problem("scrape_configs:\n- job_name:\n", "2:3: job_name is empty");
+    assert_first_problem("scrape_configs:\n- job_name:\n", "2:3: job_name is empty");
 }
 
-/// As a Prometheus shows them after it has loaded them.
+/// The expected values are those that Prometheus shows after loading the same configuration.
 #[test]
-fn numbers_and_texts_are_those_of_gos_yaml() {
+fn numbers_and_strings_parse_as_in_go_yaml() {
     for (written, want) in
         [("1e3", 1_000), ("1.5", 1), ("10_000", 10_000), ("0x10", 16), ("010", 8), ("0b11", 3), ("+5", 5)]
     {
-        assert_eq!(job(&format!("sample_limit: {written}")).sample_limit, want, "{written}");
+        assert_eq!(load_job(&format!("sample_limit: {written}")).sample_limit, want, "{written}");
     }
+
     for written in ["'100'", "1,000", "-1", "true", "''"] {
         let text = format!("scrape_configs:\n- job_name: a\n  sample_limit: {written}\n");
-        check_problem(
+        assert_first_problem(
             &text,
             "3:17: scrape_configs[job_name=\"a\"].sample_limit must be a non-negative integer",
         );
     }
+
     for written in ["1.10", "010", "1_000", "12e4567", ".inf", "yes", "2020-01-01", "1:30"] {
-        let got = job(&format!("static_configs: [{{labels: {{v: {written}}}}}]"));
+        let got = load_job(&format!("static_configs: [{{labels: {{v: {written}}}}}]"));
         let Discovery::Static(groups) = &got.discovery[0] else { panic!("static") };
         assert_eq!(&groups[0].labels["v"], written);
     }
 }
 
 #[test]
-fn what_people_reach_is_no_limit() {
+fn large_realistic_files_hit_no_parser_limit() {
     let comments = "      # - old:9100\n".repeat(5_000);
     let hosts =
         |n: usize| (0..n).map(|i| format!("    - {{targets: ['h{i}:1'], labels: *l}}\n")).collect::<String>();
@@ -350,14 +387,14 @@ fn what_people_reach_is_no_limit() {
         "scrape_configs:\n- job_name: a\n  static_configs:\n    - targets:\n{comments}      - new:9100\n      labels: &l {{team: shop}}\n{}",
         hosts(25_000)
     );
-    let loaded = good(&text);
+    let loaded = load_valid(&text);
     let Discovery::Static(groups) = &loaded.scrape.jobs[0].discovery[0] else { panic!("static") };
     assert_eq!((groups.len(), &groups[25_000].labels["team"]), (25_001, "shop"));
 }
 
 #[test]
-fn variables_that_are_not_set_are_told() {
-    let loaded = good("global:\n  external_labels:\n    zone: ${ZONE}\n    host: x$HOSTNAME\n");
+fn unset_environment_variables_cause_a_warning() {
+    let loaded = load_valid("global:\n  external_labels:\n    zone: ${ZONE}\n    host: x$HOSTNAME\n");
     assert_eq!(loaded.global.external_labels["host"], "x");
     assert_eq!(
         loaded.warnings,
@@ -369,23 +406,26 @@ fn variables_that_are_not_set_are_told() {
 }
 
 #[test]
-fn passwords_in_addresses_are_refused_and_not_shown() {
-    let with = |more: &str| {
-        format!("scrape_configs:\n- job_name: a\n{more}  static_configs: [{{targets: ['u:geheim@h:1']}}]\n")
+fn passwords_in_addresses_are_rejected_and_masked() {
+    let job_with = |extra_keys: &str| {
+        format!(
+            "scrape_configs:\n- job_name: a\n{extra_keys}  static_configs: [{{targets: ['u:geheim@h:1']}}]\n"
+        )
     };
-    let error = load(&with("")).unwrap_err().to_string();
+    let error = load(&job_with("")).unwrap_err().to_string();
     assert!(
         error.contains("\"xxxxx@h:1\" contains a user or password") && !error.contains("geheim"),
         "{error}"
     );
-    let probed = with("  relabel_configs: [{target_label: __address__, replacement: 'prober:1'}]\n");
-    let yaml = good(&probed.replace("u:geheim@h:1", "https://u:geheim@h/")).to_yaml().to_owned();
+
+    let probed = job_with("  relabel_configs: [{target_label: __address__, replacement: 'prober:1'}]\n");
+    let yaml = load_valid(&probed.replace("u:geheim@h:1", "https://u:geheim@h/")).to_yaml().to_owned();
     assert!(yaml.contains("https://u:xxxxx@h/") && !yaml.contains("geheim"), "{yaml}");
 }
 
 #[test]
-fn what_has_no_effect_yet_is_listed() {
-    let loaded = good(
+fn inactive_keys_are_listed() {
+    let loaded = load_valid(
         "global: {external_labels: {zone: $ZONE}, scrape_protocols: [PrometheusProto, PrometheusText0.0.4]}
 rule_files: [r.yml]
 alerting: {alertmanagers: [{static_configs: [{targets: [a]}]}]}
@@ -403,8 +443,9 @@ scrape_configs:
   oauth2: {client_id: x, token_url: 'http://t/', iss: me}
 ",
     );
+
     assert_eq!(
-        loaded.not_active,
+        loaded.inactive_keys,
         [
             "runtime.gogc",
             "runtime.log_level",
@@ -413,6 +454,7 @@ scrape_configs:
             "tracing",
         ]
     );
+
     assert_eq!(loaded.global.external_labels["zone"], "z1");
     let retention = FileRetention { time_ms: 86_400_000, size_bytes: 1 << 30, percentage: 0.0 };
     assert_eq!(
@@ -425,8 +467,8 @@ scrape_configs:
 }
 
 #[test]
-fn the_effective_configuration_is_a_configuration() {
-    let loaded = good(
+fn the_effective_configuration_round_trips() {
+    let loaded = load_valid(
         "scrape_configs:\n- job_name: a\n  static_configs: [{targets: ['h:1'], labels: {a: b}}]\n  relabel_configs: [{target_label: x, replacement: 'yes'}]\n",
     );
     let want = "global:
@@ -466,10 +508,11 @@ scrape_configs:
     labels:
       a: b
 ";
+
     assert_eq!(loaded.to_yaml(), want);
-    let again = good(loaded.to_yaml());
-    assert_eq!(again.scrape, loaded.scrape);
-    assert_eq!(again.to_yaml(), loaded.to_yaml());
+    let reloaded = load_valid(loaded.to_yaml());
+    assert_eq!(reloaded.scrape, loaded.scrape);
+    assert_eq!(reloaded.to_yaml(), loaded.to_yaml());
 }
 
 #[test]
@@ -513,12 +556,14 @@ scrape_configs:
   marathon_sd_configs: [{servers: [s], auth_token: CANARY27}]
   stackit_sd_configs: [{private_key: CANARY28, service_account_key: CANARY29}]
 ";
-    let loaded = good(text);
+
+    let loaded = load_valid(text);
     let shown = format!("{}\n{loaded:?}\n{:?}", loaded.to_yaml(), loaded.scrape);
     let leaked: Vec<&str> = shown.match_indices("CANARY").map(|(at, _)| &shown[at..at + 8]).collect();
     assert!(leaked.is_empty(), "{leaked:?}\n{}", loaded.to_yaml());
     assert!(loaded.to_yaml().matches("<secret>").count() >= 20);
-    // Nor by an error about the text around one.
+
+    // Errors about the text around a secret must not leak it either.
     for text in [
         "scrape_configs:\n- job_name: a\n  bearer_token: CANARY01\n  x: [\n",
         "scrape_configs:\n- job_name: a\n  basic_auth: {password: [CANARY01]}\n",
@@ -530,7 +575,7 @@ scrape_configs:
 }
 
 #[test]
-fn further_files_of_jobs() {
+fn scrape_config_files_add_jobs() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     write(
@@ -539,10 +584,12 @@ fn further_files_of_jobs() {
     );
     std::fs::create_dir(dir.path().join("more")).unwrap();
     write("more/1.yml", "scrape_configs:\n- job_name: b\n  bearer_token_file: tok\n");
+
     let load = || load_file(&dir.path().join("p.yml"), &|_| None);
     let loaded = load().unwrap();
     assert_eq!(loaded.scrape.jobs[1].interval, Duration::from_secs(7));
     assert_eq!(loaded.files, [("bearer token", dir.path().join("more/tok"))]);
+
     write("more/2.yml", "scrape_configs:\n- job_name: a\n");
     let error = load().unwrap_err().to_string();
     assert!(error.contains("more/2.yml:2:13: found multiple scrape configs with job name \"a\""), "{error}");
@@ -552,16 +599,16 @@ fn further_files_of_jobs() {
 }
 
 #[test]
-fn the_builtin_configuration() {
-    let loaded = builtin("http", 9091).unwrap();
+fn the_builtin_configuration_scrapes_the_node_itself() {
+    let loaded = builtin_config("http", 9091).unwrap();
     assert_eq!(loaded.scrape.jobs[0].interval, Duration::from_secs(5));
-    assert!(loaded.not_active.is_empty());
+    assert!(loaded.inactive_keys.is_empty());
     let Discovery::Static(groups) = &loaded.scrape.jobs[0].discovery[0] else { panic!("static") };
     assert_eq!(groups[0].targets, ["localhost:9091"]);
 }
 
 #[test]
-fn bombs_are_bounded() {
+fn alias_bombs_and_deep_nesting_are_rejected() {
     let mut bomb = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n");
     for i in 1..12 {
         let before = format!("*a{}", i - 1);
@@ -572,27 +619,28 @@ fn bombs_are_bounded() {
 }
 
 #[test]
-fn oauth2_arrives_and_keeps_its_secrets() {
+fn oauth2_is_read_and_its_secrets_are_masked() {
     let text = "scrape_configs:\n- job_name: j\n  oauth2: {client_id: me, client_secret_file: cs, scopes: [a, b], token_url: 'http://u:p@t/x', \
                 endpoint_params: {audience: api, password: canary}, tls_config: {server_name: s}, proxy_url: 'http://proxy:1'}\n";
-    let loaded = good(text);
+    let loaded = load_valid(text);
     let Auth::OAuth2(got) = loaded.scrape.jobs[0].http.auth.clone() else { panic!("oauth2") };
     assert_eq!((got.client_id.as_str(), got.client_secret), ("me", Source::File("/etc/p/cs".into())));
     assert_eq!((got.scopes.join(","), got.token_url.expose()), ("a,b".into(), "http://u:p@t/x"));
     assert_eq!((got.endpoint_params["audience"].expose(), got.tls.server_name.as_str()), ("api", "s"));
     assert_eq!(got.proxy.unwrap().http.unwrap().expose(), "http://proxy:1");
-    assert!(loaded.not_active.is_empty(), "{:?}", loaded.not_active);
+    assert!(loaded.inactive_keys.is_empty(), "{:?}", loaded.inactive_keys);
+
     let yaml = loaded.to_yaml();
     assert!(!yaml.contains("canary") && !yaml.contains("u:p@") && yaml.contains("audience: api"), "{yaml}");
-    check_problem(
+    assert_first_problem(
         "scrape_configs:\n- job_name: j\n  oauth2: {client_id: me}\n",
         "3:11: oauth2 token_url must be configured",
     );
 }
 
 #[test]
-fn a_client_alone() {
-    let load = |text: &str| load_client(text, Path::new("/etc/p"), &|_| None);
+fn a_standalone_http_client_config_is_loaded() {
+    let load = |text: &str| load_http_client(text, Path::new("/etc/p"), &|_| None);
     let client = load("{basic_auth: {username: u, password_file: pw}, follow_redirects: false}").unwrap();
     assert!(
         matches!(client.auth, Auth::Basic { password: Source::File(file), .. } if file == Path::new("/etc/p/pw"))
@@ -605,47 +653,54 @@ fn a_client_alone() {
 }
 
 #[test]
-fn proxies_of_the_environment() {
+fn proxy_from_environment_reads_the_proxy_variables() {
     let text = "scrape_configs:\n- job_name: j\n  proxy_from_environment: true\n";
-    let with = |set: &[(&str, &str)]| {
-        let env = |name: &str| set.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
+    let proxy_with = |variables: &[(&str, &str)]| {
+        let env = |name: &str| variables.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
         let loaded = load_str(text, "p.yml", Path::new("/"), &env).unwrap();
-        assert!(loaded.not_active.is_empty());
+        assert!(loaded.inactive_keys.is_empty());
         loaded.scrape.jobs[0].http.proxy.clone()
     };
-    assert_eq!(with(&[]), None);
-    let got =
-        with(&[("HTTP_PROXY", "proxy:3128"), ("https_proxy", "http://u:p@other"), ("NO_PROXY", "a.org")])
-            .unwrap();
+
+    assert_eq!(proxy_with(&[]), None);
+    let got = proxy_with(&[
+        ("HTTP_PROXY", "proxy:3128"),
+        ("https_proxy", "http://u:p@other"),
+        ("NO_PROXY", "a.org"),
+    ])
+    .unwrap();
     assert!(got.of_environment);
     assert_eq!(got.http.unwrap().expose(), "proxy:3128");
     assert_eq!((got.https.unwrap().expose(), got.no_proxy.as_str()), ("http://u:p@other", "a.org"));
 }
 
 #[test]
-fn native_histograms_are_asked_for_in_protobuf() {
-    let got = job(
+fn native_histograms_prefer_the_protobuf_protocol() {
+    let got = load_job(
         "scrape_native_histograms: true\nnative_histogram_bucket_limit: 100\nnative_histogram_min_bucket_factor: 1.1",
     );
     assert!(got.scrape_native_histograms);
     assert_eq!(got.protocols, ScrapeProtocol::PROTOBUF_FIRST);
     assert_eq!((got.native_histogram_bucket_limit, got.native_histogram_min_bucket_factor), (100, 1.1));
-    let got = job("scrape_native_histograms: true\nscrape_protocols: [PrometheusText1.0.0]");
+
+    let got = load_job("scrape_native_histograms: true\nscrape_protocols: [PrometheusText1.0.0]");
     assert_eq!(got.protocols, [ScrapeProtocol::PrometheusText1_0_0]);
-    let loaded = good(
+
+    let loaded = load_valid(
         "global: {scrape_native_histograms: true, convert_classic_histograms_to_nhcb: true, always_scrape_classic_histograms: true}\nscrape_configs:\n- job_name: a\n- job_name: b\n  scrape_native_histograms: false\n",
     );
     let [a, b] = loaded.scrape.jobs.as_slice() else { panic!("two jobs") };
     assert!(a.scrape_native_histograms && a.convert_classic_histograms && a.always_scrape_classic_histograms);
     assert_eq!((a.protocols.len(), b.protocols.len(), b.scrape_native_histograms), (5, 4, false));
-    assert!(loaded.not_active.is_empty());
+    assert!(loaded.inactive_keys.is_empty());
 }
 
 #[test]
-fn the_otlp_section_arrives_whole() {
+fn every_otlp_key_is_read() {
     use api::{OtlpPromote, OtlpSettings, OtlpStrategy};
-    assert_eq!(good("").otlp, OtlpSettings::default());
-    let otlp = |keys: &str| good(&format!("otlp: {{{keys}}}\n")).otlp;
+    assert_eq!(load_valid("").otlp, OtlpSettings::default());
+
+    let otlp = |keys: &str| load_valid(&format!("otlp: {{{keys}}}\n")).otlp;
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
     let got = otlp(
         "translation_strategy: NoTranslation, promote_resource_attributes: [a.b, ' c '], \
@@ -663,36 +718,38 @@ fn the_otlp_section_arrives_whole() {
         ..OtlpSettings::default()
     };
     assert_eq!(got, want);
+
     let got = otlp("promote_all_resource_attributes: true, ignore_resource_attributes: [x]");
     assert_eq!(got.promote, OtlpPromote::AllExcept(names(&["x"])));
-    check_problem(
+
+    assert_first_problem(
         "global: {metric_name_validation_scheme: legacy}\notlp: {translation_strategy: NoTranslation}\n",
         "2:30: OTLP translation strategy \"NoTranslation\" is not allowed when UTF8 is disabled",
     );
-    check_problem(
+    assert_first_problem(
         "otlp: {ignore_resource_attributes: [x]}\n",
         "1:36: 'ignore_resource_attributes' cannot be configured unless 'promote_all_resource_attributes' is true",
     );
 }
 
 #[test]
-fn who_is_told_instead_and_who_may_be_told_twice() {
+fn fallback_receivers_and_delivery_modes_are_read() {
     let text = "isobar: {alerting: {fallback: {pager: [mail, hook], after: 90s}, delivery: {hook: no_duplicate, mail: fail_open}}}";
-    let extras = good(text).isobar.alerting;
+    let extras = load_valid(text).isobar.alerting;
     assert_eq!(
         (extras.fallback["pager"].as_slice(), extras.fallback_after),
         (&["mail".into(), "hook".into()][..], 90_000)
     );
     assert_eq!(extras.no_duplicate.into_iter().collect::<Vec<_>>(), ["hook"]);
-    check_problem(
+    assert_first_problem(
         "isobar: {alerting: {fallback: {pager: []}}}",
         "1:39: \"pager\" lists no fallback receiver",
     );
 }
 
 #[test]
-fn what_regions_cannot_heed_is_loaded_and_said_to_be_not_active() {
-    let loaded = good(
+fn unsupported_region_settings_load_and_are_listed_as_inactive() {
+    let loaded = load_valid(
         "isobar:
   federation:
     region_label: site
@@ -703,9 +760,10 @@ fn what_regions_cannot_heed_is_loaded_and_said_to_be_not_active() {
     - {name: d, endpoints: ['http://d'], copies_of: [nobody]}
 ",
     );
+
     let regions = &loaded.isobar.regions;
     assert!(regions.iter().filter_map(|region| region.label.as_deref()).eq(["a", "a", "c", "d"]));
     assert_eq!(regions[0].timeout, Duration::from_secs(30));
-    let said = |key: &str| loaded.not_active.iter().any(|line| line.ends_with(key));
-    assert!(said("region_label") && said("copies_of"), "{:?}", loaded.not_active);
+    let is_inactive = |key: &str| loaded.inactive_keys.iter().any(|line| line.ends_with(key));
+    assert!(is_inactive("region_label") && is_inactive("copies_of"), "{:?}", loaded.inactive_keys);
 }

@@ -5,17 +5,17 @@ use discovery::kubernetes::Access;
 use promql::ParseOptions;
 use serde::Serialize;
 
-use crate::sd_configs::kubernetes::{access, check_labels};
+use crate::sd_configs::kubernetes::{check_label_selector, read_api_access};
 use crate::section::Section;
 
-/// The settings of the web UI. It gets the serialized ones.
+/// The settings of the web UI. The serialized fields are sent to the browser.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct UiConfig {
     /// Patterns of dashboard files.
     #[serde(skip)]
     dashboards: Vec<String>,
-    /// The ConfigMaps that hold more of them.
+    /// The ConfigMaps that hold additional dashboards.
     #[serde(skip)]
     pub config_maps: Option<DashboardConfigMaps>,
     services: Vec<ServiceMetrics>,
@@ -25,14 +25,14 @@ pub struct UiConfig {
 }
 
 impl UiConfig {
-    /// Reads the dashboard files. Blocks.
-    pub fn dashboard_files(&self) -> Vec<DashboardFile> {
+    /// Reads the dashboard files. Performs blocking I/O.
+    pub fn read_dashboard_files(&self) -> Vec<DashboardFile> {
         let mut texts = std::collections::BTreeMap::new();
         for pattern in &self.dashboards {
             match discovery::glob::glob(pattern) {
-                Ok(paths) if !paths.is_empty() => {
-                    texts.extend(paths.iter().map(|path| (path.display().to_string(), crate::read(path))))
-                }
+                Ok(paths) if !paths.is_empty() => texts.extend(
+                    paths.iter().map(|path| (path.display().to_string(), crate::read_text_file(path))),
+                ),
                 Ok(_) => drop(texts.insert(pattern.clone(), Err("no file matches".into()))),
                 Err(error) => drop(texts.insert(pattern.clone(), Err(error.to_string()))),
             }
@@ -46,9 +46,9 @@ impl UiConfig {
 pub struct DashboardConfigMaps {
     /// How the API server is reached.
     pub access: Access,
-    /// None means all.
+    /// The namespaces to search; empty = all.
     pub namespaces: Vec<String>,
-    /// A label selector.
+    /// The label selector for the ConfigMaps.
     pub selector: String,
 }
 
@@ -58,66 +58,79 @@ struct ServiceMetrics {
     requests: Option<String>,
     duration: Option<String>,
     saturation: Option<String>,
-    /// A selector in braces.
+    /// A selector in braces that matches failed requests.
     errors: Option<String>,
     unit: Option<String>,
 }
 
-pub(crate) fn read(block: &mut Section<'_>) -> UiConfig {
+pub(crate) fn read_ui_config(block: &mut Section<'_>) -> UiConfig {
     let dashboards: Vec<String> = block
-        .texts("dashboards")
+        .read_texts("dashboards")
         .iter()
-        .map(|name| block.reader.join(name).to_string_lossy().into_owned())
+        .map(|name| block.reader.resolve_path(name).to_string_lossy().into_owned())
         .collect();
-    let trace_url = block.text("trace_url");
+
+    let trace_url = block.read_text("trace_url");
     let is_valid = |url: &String| {
         url.contains("{trace_id}") && ["http://", "https://"].iter().any(|scheme| url.starts_with(scheme))
     };
     if !trace_url.iter().all(is_valid) {
-        block.problem("trace_url", "trace_url must begin with http:// or https:// and contain {trace_id}");
+        block.report_problem(
+            "trace_url",
+            "trace_url must begin with http:// or https:// and contain {trace_id}",
+        );
     }
+
     let mut services = Vec::new();
-    block.sections("services", "empty or null section in services", |mut entry| {
-        services.push(service(&mut entry));
+    block.read_subsections("services", "empty or null section in services", |mut entry| {
+        services.push(read_service(&mut entry));
         entry.finish()
     });
-    UiConfig { dashboards, config_maps: config_maps(block), services, trace_url, scrape_interval: 0 }
+    UiConfig {
+        dashboards,
+        config_maps: read_dashboard_config_maps(block),
+        services,
+        trace_url,
+        scrape_interval: 0,
+    }
 }
 
-fn service(entry: &mut Section<'_>) -> ServiceMetrics {
+fn read_service(entry: &mut Section<'_>) -> ServiceMetrics {
     let [requests, duration, saturation] = ["requests", "duration", "saturation"].map(|key| {
-        let name = entry.text(key)?;
+        let name = entry.read_text(key)?;
         if name.is_empty() || name.contains(['{', '(', ' ']) {
-            entry.problem(key, format!("{key} must be a metric name"));
+            entry.report_problem(key, format!("{key} must be a metric name"));
         }
         Some(name)
     });
     if requests.is_none() && duration.is_none() {
-        entry.problem("requests", "a service requires requests or duration");
+        entry.report_problem("requests", "a service requires requests or duration");
     }
-    let errors = entry.text("errors").and_then(|text| {
+
+    let errors = entry.read_text("errors").and_then(|text| {
         let parsed = promql::parse_selector(&text, &ParseOptions::default());
         let matchers = parsed.map_err(|error| {
-            entry.problem(
+            entry.report_problem(
                 "errors",
                 format!("errors must be a selector such as {{result=\"failed\"}}: {error}"),
             )
         });
         Some(format!("{{{}}}", matchers.ok()?.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")))
     });
-    ServiceMetrics { requests, duration, saturation, errors, unit: entry.one_of("unit", &["s", "ms"]) }
+
+    ServiceMetrics { requests, duration, saturation, errors, unit: entry.read_one_of("unit", &["s", "ms"]) }
 }
 
-fn config_maps(block: &mut Section<'_>) -> Option<DashboardConfigMaps> {
-    let mut section = block.section("dashboard_configmaps")?;
-    let client = crate::http::client(&mut section, true);
-    let access = access(&mut section, client, false);
+fn read_dashboard_config_maps(block: &mut Section<'_>) -> Option<DashboardConfigMaps> {
+    let mut section = block.subsection("dashboard_configmaps")?;
+    let client = crate::http::read_client_config(&mut section, true);
+    let access = read_api_access(&mut section, client, false);
     let (namespaces, selector) =
-        (section.texts("namespaces"), section.text_or("selector", "grafana_dashboard"));
-    if let Err(problem) = check_labels(&selector) {
-        section.problem("selector", problem);
+        (section.read_texts("namespaces"), section.read_text_or("selector", "grafana_dashboard"));
+    if let Err(problem) = check_label_selector(&selector) {
+        section.report_problem("selector", problem);
     }
     let out = section.finish();
-    block.put("dashboard_configmaps", out);
+    block.put_effective("dashboard_configmaps", out);
     Some(DashboardConfigMaps { access: access?, namespaces, selector })
 }

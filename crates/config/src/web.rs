@@ -1,4 +1,5 @@
-//! The web configuration file (`--web.config.file`) in exporter-toolkit's format, and the files that it names.
+//! The web configuration file (`--web.config.file`) in exporter-toolkit's format, and the files
+//! that it refers to.
 //!
 //! Source: exporter-toolkit's `web/tls_config.go` and `docs/web-configuration.md`. `api::web` applies the values.
 //! Certificates and keys are read here, so that two loads can be compared.
@@ -8,14 +9,14 @@ use std::time::Duration;
 
 use api::web::{
     ClientAuth, Role, TlsServerSettings, TlsVersion, Web, WebSettings, check_hash, check_header,
-    suite_is_known,
+    is_known_cipher_suite,
 };
 use model::TenantId;
 
-use crate::section::{Reader, Section, parse};
-use crate::{ConfigError, read};
+use crate::section::{Reader, Section, parse_yaml};
+use crate::{ConfigError, read_text_file};
 
-const CLIENT_AUTH: [&str; 6] = [
+const CLIENT_AUTH_TYPES: [&str; 6] = [
     "NoClientCert",
     "RequestClientCert",
     "RequireAnyClientCert",
@@ -24,53 +25,61 @@ const CLIENT_AUTH: [&str; 6] = [
     "RequireAndVerifyClientCert",
 ];
 
-const VERSIONS: [&str; 4] = ["TLS10", "TLS11", "TLS12", "TLS13"];
+const TLS_VERSIONS: [&str; 4] = ["TLS10", "TLS11", "TLS12", "TLS13"];
 
-/// Loads the web configuration file `path`. Fails on what cannot be used, also when it is a certificate.
-pub fn load_web(path: &Path) -> Result<Web, ConfigError> {
+/// Loads the web configuration file `path`. Fails on invalid settings, including an unusable
+/// certificate.
+pub fn load_web_config(path: &Path) -> Result<Web, ConfigError> {
     let file = path.to_string_lossy().into_owned();
-    let text = read(path).map_err(|message| ConfigError::whole(&file, message))?;
+    let text = read_text_file(path).map_err(|message| ConfigError::for_whole_file(&file, message))?;
     let dir = path.parent().unwrap_or(Path::new(""));
-    let settings = web_settings(&text, &file, dir)?;
-    Web::new(settings).map_err(|message| ConfigError::whole(&file, message))
+    let settings = parse_web_settings(&text, &file, dir)?;
+    Web::new(settings).map_err(|message| ConfigError::for_whole_file(&file, message))
 }
 
-/// The settings in `text`; relative paths in it are relative to `dir`.
-fn web_settings(text: &str, file: &str, dir: &Path) -> Result<WebSettings, ConfigError> {
+/// Parses the web settings in `text`. Relative paths are resolved against `dir`.
+fn parse_web_settings(text: &str, file: &str, dir: &Path) -> Result<WebSettings, ConfigError> {
     let error = |problems| ConfigError { file: file.to_owned(), problems };
-    let tree = parse(text).map_err(|problem| error(vec![problem]))?;
+    let tree = parse_yaml(text).map_err(|problem| error(vec![problem]))?;
     let reader = Reader::new(dir, &|_| None);
     let mut top = Section::new(&reader, &tree, "");
-    let mut settings = WebSettings { tls: tls(&mut top), ..WebSettings::default() };
-    http(&mut top, &mut settings);
-    if let Some(mut users) = top.section("basic_auth_users") {
-        for user in users.keys(|_| true) {
-            let hash = users.secret(user).map(|hash| hash.expose().to_owned()).unwrap_or_default();
-            if let Err(why) = check_hash(&hash) {
-                users.problem(user, format!("basic_auth_users: user {user:?}: {why}"));
+
+    let mut settings = WebSettings { tls: read_tls_server_config(&mut top), ..WebSettings::default() };
+    read_http_server_config(&mut top, &mut settings);
+
+    if let Some(mut users) = top.subsection("basic_auth_users") {
+        for user in users.keys_matching(|_| true) {
+            let hash = users.read_secret(user).map(|hash| hash.expose().to_owned()).unwrap_or_default();
+            if let Err(reason) = check_hash(&hash) {
+                users.report_problem(user, format!("basic_auth_users: user {user:?}: {reason}"));
             }
             settings.users.insert(user.to_owned(), hash);
         }
         users.finish();
     }
-    if let Some(mut own) = top.section("isobar") {
-        bearer_tokens(&mut own, &mut settings);
-        user_roles(&mut own, &mut settings);
-        user_tenants(&mut own, &mut settings);
-        own.finish();
+
+    if let Some(mut isobar_block) = top.subsection("isobar") {
+        read_bearer_tokens(&mut isobar_block, &mut settings);
+        read_user_roles(&mut isobar_block, &mut settings);
+        read_user_tenants(&mut isobar_block, &mut settings);
+        isobar_block.finish();
     }
-    if let Some(mut limit) = top.section("rate_limit") {
-        let interval = limit.raw_duration("interval").unwrap_or(0);
-        let burst = limit.raw_number("burst").unwrap_or(0);
+
+    if let Some(mut limit) = top.subsection("rate_limit") {
+        let interval = limit.read_raw_duration("interval").unwrap_or(0);
+        let burst = limit.read_raw_number("burst").unwrap_or(0);
         if interval > 0 && burst == 0 {
-            limit
-                .problem("burst", "rate_limit: burst must be at least 1, or every request would be rejected");
+            limit.report_problem(
+                "burst",
+                "rate_limit: burst must be at least 1, or every request would be rejected",
+            );
         }
         if interval > 0 {
             settings.rate_limit = Some((Duration::from_millis(interval.unsigned_abs()), burst));
         }
         limit.finish();
     }
+
     top.finish();
     let (mut problems, ..) = reader.finish();
     if !problems.is_empty() {
@@ -80,46 +89,52 @@ fn web_settings(text: &str, file: &str, dir: &Path) -> Result<WebSettings, Confi
     Ok(settings)
 }
 
-/// Reads `tls_server_config`; absent, or without any of the keys that switch TLS on, it is plain HTTP.
-fn tls(top: &mut Section<'_>) -> Option<TlsServerSettings> {
-    let mut section = top.section("tls_server_config")?;
+/// Reads `tls_server_config`. Returns `None`, for plain HTTP, if it is absent or has none of the
+/// keys that enable TLS.
+fn read_tls_server_config(top: &mut Section<'_>) -> Option<TlsServerSettings> {
+    let mut section = top.subsection("tls_server_config")?;
     let mut settings = TlsServerSettings::default();
-    let on = ["cert", "cert_file", "key", "key_file", "client_ca", "client_ca_file", "client_auth_type"]
-        .iter()
-        .any(|key| section.has(key));
-    settings.cert = pem(&mut section, "cert", "cert_file", "certificate");
-    settings.key = pem(&mut section, "key", "key_file", "key");
-    settings.client_ca = pem(&mut section, "client_ca", "client_ca_file", "client CA");
-    if on && settings.cert.is_empty() && !section.has("cert_file") {
-        section.problem("", "missing one of cert or cert_file");
+    let is_enabled =
+        ["cert", "cert_file", "key", "key_file", "client_ca", "client_ca_file", "client_auth_type"]
+            .iter()
+            .any(|key| section.has_value(key));
+
+    settings.cert = read_pem(&mut section, "cert", "cert_file", "certificate");
+    settings.key = read_pem(&mut section, "key", "key_file", "key");
+    settings.client_ca = read_pem(&mut section, "client_ca", "client_ca_file", "client CA");
+    if is_enabled && settings.cert.is_empty() && !section.has_value("cert_file") {
+        section.report_problem("", "missing one of cert or cert_file");
     }
-    if on && settings.key.is_empty() && !section.has("key_file") {
-        section.problem("", "missing one of key or key_file");
+    if is_enabled && settings.key.is_empty() && !section.has_value("key_file") {
+        section.report_problem("", "missing one of key or key_file");
     }
-    settings.client_auth = match section.one_of("client_auth_type", &CLIENT_AUTH).as_deref() {
+
+    settings.client_auth = match section.read_one_of("client_auth_type", &CLIENT_AUTH_TYPES).as_deref() {
         Some("RequestClientCert") => ClientAuth::RequestClientCert,
         Some("RequireAnyClientCert" | "RequireClientCert") => ClientAuth::RequireAnyClientCert,
         Some("VerifyClientCertIfGiven") => ClientAuth::VerifyClientCertIfGiven,
         Some("RequireAndVerifyClientCert") => ClientAuth::RequireAndVerifyClientCert,
         _ => ClientAuth::NoClientCert,
     };
-    if section.has("client_allowed_sans") {
-        settings.client_allowed_sans = Some(section.texts("client_allowed_sans"));
+    if section.has_value("client_allowed_sans") {
+        settings.client_allowed_sans = Some(section.read_texts("client_allowed_sans"));
     }
-    settings.min_version = version(&mut section, "min_version").unwrap_or(settings.min_version);
-    settings.max_version = version(&mut section, "max_version").unwrap_or(settings.max_version);
-    settings.cipher_suites = section.texts("cipher_suites");
-    if let Some(unknown) = settings.cipher_suites.iter().find(|name| !suite_is_known(name)) {
-        section.problem("cipher_suites", format!("unknown cipher: {unknown}"));
+
+    settings.min_version = read_tls_version(&mut section, "min_version").unwrap_or(settings.min_version);
+    settings.max_version = read_tls_version(&mut section, "max_version").unwrap_or(settings.max_version);
+    settings.cipher_suites = section.read_texts("cipher_suites");
+    if let Some(unknown) = settings.cipher_suites.iter().find(|name| !is_known_cipher_suite(name)) {
+        section.report_problem("cipher_suites", format!("unknown cipher: {unknown}"));
     }
-    settings.curve_preferences = section.texts("curve_preferences");
-    settings.prefer_server_cipher_suites = section.bool_or("prefer_server_cipher_suites", true);
+    settings.curve_preferences = section.read_texts("curve_preferences");
+    settings.prefer_server_cipher_suites = section.read_bool_or("prefer_server_cipher_suites", true);
+
     section.finish();
-    on.then_some(settings)
+    is_enabled.then_some(settings)
 }
 
-fn version(section: &mut Section<'_>, key: &str) -> Option<TlsVersion> {
-    Some(match section.one_of(key, &VERSIONS)?.as_str() {
+fn read_tls_version(section: &mut Section<'_>, key: &str) -> Option<TlsVersion> {
+    Some(match section.read_one_of(key, &TLS_VERSIONS)?.as_str() {
         "TLS10" => TlsVersion::Tls10,
         "TLS11" => TlsVersion::Tls11,
         "TLS12" => TlsVersion::Tls12,
@@ -127,20 +142,24 @@ fn version(section: &mut Section<'_>, key: &str) -> Option<TlsVersion> {
     })
 }
 
-/// The PEM text under `key`, or in the file that `file_key` names.
-fn pem(section: &mut Section<'_>, key: &str, file_key: &str, what: &'static str) -> String {
-    let inline = section.secret(key).map(|text| text.expose().to_owned());
-    let file = section.file(file_key, what);
+/// Returns the PEM text under `key`, or the content of the file that `file_key` names.
+fn read_pem(section: &mut Section<'_>, key: &str, file_key: &str, purpose: &'static str) -> String {
+    let inline = section.read_secret(key).map(|text| text.expose().to_owned());
+    let file = section.read_file_path(file_key, purpose);
     match (inline, file) {
         (Some(_), Some(_)) => {
-            section.problem(file_key, format!("at most one of {key} and {file_key} may be configured"));
+            section
+                .report_problem(file_key, format!("at most one of {key} and {file_key} may be configured"));
             String::new()
         }
         (Some(text), None) => text,
-        (None, Some(path)) => match read(&path) {
+        (None, Some(path)) => match read_text_file(&path) {
             Ok(text) => text,
-            Err(why) => {
-                section.problem(file_key, format!("failed to read {file_key} ({}): {why}", path.display()));
+            Err(error) => {
+                section.report_problem(
+                    file_key,
+                    format!("failed to read {file_key} ({}): {error}", path.display()),
+                );
                 String::new()
             }
         },
@@ -148,14 +167,15 @@ fn pem(section: &mut Section<'_>, key: &str, file_key: &str, what: &'static str)
     }
 }
 
-fn bearer_tokens(own: &mut Section<'_>, settings: &mut WebSettings) {
-    let Some(mut section) = own.section("bearer_tokens") else { return };
-    for name in section.keys(|_| true) {
-        let text = section.raw(name).unwrap_or_default().to_ascii_lowercase();
+fn read_bearer_tokens(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
+    let Some(mut section) = isobar_block.subsection("bearer_tokens") else { return };
+    for name in section.keys_matching(|_| true) {
+        let text = section.read_raw_text(name).unwrap_or_default().to_ascii_lowercase();
         // The prefix keeps a hexadecimal token from being pasted in place of its hash.
         let hash = text
             .strip_prefix("sha256:")
             .filter(|hash| hash.len() == 64 && hash.bytes().all(|b| b.is_ascii_hexdigit()));
+
         let problem = match hash {
             None => Some("must be sha256: and the 64 hexadecimal digits of the token's hash"),
             Some(_) if settings.has_user(name) => Some("has the name of another user"),
@@ -164,23 +184,24 @@ fn bearer_tokens(own: &mut Section<'_>, settings: &mut WebSettings) {
             }
         };
         if let Some(problem) = problem {
-            section.problem(name, format!("isobar.bearer_tokens: token {name:?} {problem}"));
+            section.report_problem(name, format!("isobar.bearer_tokens: token {name:?} {problem}"));
         }
+
         settings.tokens.insert(name.to_owned(), hash.unwrap_or_default().to_owned());
     }
     section.finish();
 }
 
-fn user_roles(own: &mut Section<'_>, settings: &mut WebSettings) {
-    let Some(mut section) = own.section("user_roles") else { return };
-    for user in section.keys(|_| true) {
-        let named = |name: &String| Role::ALL.into_iter().find(|role| role.as_str() == name);
+fn read_user_roles(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
+    let Some(mut section) = isobar_block.subsection("user_roles") else { return };
+    for user in section.keys_matching(|_| true) {
+        let parse_role = |name: &String| Role::ALL.into_iter().find(|role| role.as_str() == name);
         let roles: Vec<Role> =
-            section.texts(user).iter().map(named).collect::<Option<_>>().unwrap_or_default();
+            section.read_texts(user).iter().map(parse_role).collect::<Option<_>>().unwrap_or_default();
         if !settings.has_user(user) {
-            section.problem(user, format!("isobar.user_roles: there is no user or token {user:?}"));
+            section.report_problem(user, format!("isobar.user_roles: there is no user or token {user:?}"));
         } else if roles.is_empty() {
-            section.problem(
+            section.report_problem(
                 user,
                 format!("isobar.user_roles: the roles of {user:?} must be some of read, write and admin"),
             );
@@ -190,22 +211,29 @@ fn user_roles(own: &mut Section<'_>, settings: &mut WebSettings) {
     section.finish();
 }
 
-fn user_tenants(own: &mut Section<'_>, settings: &mut WebSettings) {
-    let Some(mut section) = own.section("user_tenants") else { return };
-    for user in section.keys(|_| true) {
-        let names = section.texts(user);
+fn read_user_tenants(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
+    let Some(mut section) = isobar_block.subsection("user_tenants") else { return };
+    for user in section.keys_matching(|_| true) {
+        let names = section.read_texts(user);
         if !settings.has_user(user) {
-            section.problem(user, format!("isobar.user_tenants: basic_auth_users has no user {user:?}"));
+            section
+                .report_problem(user, format!("isobar.user_tenants: basic_auth_users has no user {user:?}"));
         }
         if names.is_empty() {
-            section.problem(user, format!("isobar.user_tenants: user {user:?} needs at least one tenant"));
+            section.report_problem(
+                user,
+                format!("isobar.user_tenants: user {user:?} needs at least one tenant"),
+            );
         }
+
         let mut tenants = Vec::new();
         for name in &names {
             match TenantId::new(name) {
                 Ok(tenant) => tenants.push(tenant),
-                Err(why) => section
-                    .problem(user, format!("isobar.user_tenants: tenant {name:?} of user {user:?}: {why}")),
+                Err(error) => section.report_problem(
+                    user,
+                    format!("isobar.user_tenants: tenant {name:?} of user {user:?}: {error}"),
+                ),
             }
         }
         settings.user_tenants.insert(user.to_owned(), tenants);
@@ -213,17 +241,17 @@ fn user_tenants(own: &mut Section<'_>, settings: &mut WebSettings) {
     section.finish();
 }
 
-fn http(top: &mut Section<'_>, settings: &mut WebSettings) {
-    let Some(mut section) = top.section("http_server_config") else { return };
-    settings.no_http2 = !section.bool_or("http2", true);
-    if let Some(mut headers) = section.section("headers") {
-        for name in headers.keys(|_| true) {
-            let value = headers.raw(name).unwrap_or_default();
+fn read_http_server_config(top: &mut Section<'_>, settings: &mut WebSettings) {
+    let Some(mut section) = top.subsection("http_server_config") else { return };
+    settings.no_http2 = !section.read_bool_or("http2", true);
+    if let Some(mut headers) = section.subsection("headers") {
+        for name in headers.keys_matching(|_| true) {
+            let value = headers.read_raw_text(name).unwrap_or_default();
             if value.is_empty() {
                 continue;
             }
-            if let Err(why) = check_header(name, &value) {
-                headers.problem(name, why);
+            if let Err(reason) = check_header(name, &value) {
+                headers.report_problem(name, reason);
             }
             settings.headers.push((name.to_owned(), value));
         }
@@ -232,33 +260,36 @@ fn http(top: &mut Section<'_>, settings: &mut WebSettings) {
     section.finish();
 }
 
-/// Files that a change of which is noticed: the web configuration file and what it names.
-pub fn web_files(path: &Path) -> Vec<PathBuf> {
-    let mut all = vec![path.to_owned()];
-    let Ok(text) = read(path) else { return all };
-    let Ok(tree) = parse(&text) else { return all };
+/// Returns the files to watch for changes: the web configuration file and the TLS files that it
+/// refers to.
+pub fn web_config_files(path: &Path) -> Vec<PathBuf> {
+    let mut files = vec![path.to_owned()];
+    let Ok(text) = read_text_file(path) else { return files };
+    let Ok(tree) = parse_yaml(&text) else { return files };
     let reader = Reader::new(path.parent().unwrap_or(Path::new("")), &|_| None);
     let mut top = Section::new(&reader, &tree, "");
-    if let Some(mut section) = top.section("tls_server_config") {
-        all.extend(
-            ["cert_file", "key_file", "client_ca_file"].iter().filter_map(|key| section.file(key, "file")),
+    if let Some(mut section) = top.subsection("tls_server_config") {
+        files.extend(
+            ["cert_file", "key_file", "client_ca_file"]
+                .iter()
+                .filter_map(|key| section.read_file_path(key, "file")),
         );
     }
-    all
+    files
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn settings(text: &str) -> Result<WebSettings, String> {
-        web_settings(text, "web.yml", Path::new("/nowhere")).map_err(|error| error.to_string())
+    fn parse_settings(text: &str) -> Result<WebSettings, String> {
+        parse_web_settings(text, "web.yml", Path::new("/nowhere")).map_err(|error| error.to_string())
     }
 
     const HASH: &str = "$2y$10$QOauhQNbBCuQDKes6eFzPeMqBSjb7Mr5DUmpZ/VcEd00UAV/LDeSi";
 
     #[test]
-    fn everything_that_the_format_has() {
+    fn every_web_config_key_is_read() {
         let text = format!(
             "tls_server_config:\n  cert: CERT\n  key: KEY\n  client_ca: CA\n  client_auth_type: RequireAndVerifyClientCert\n  \
              client_allowed_sans: [a.b]\n  min_version: TLS13\n  max_version: TLS13\n  \
@@ -267,26 +298,28 @@ mod tests {
              basic_auth_users:\n  alice: {HASH}\nrate_limit: {{interval: 10ms, burst: 5}}\n\
              isobar:\n  user_tenants:\n    alice: [team-a, team-b]\n"
         );
-        let found = settings(&text).unwrap();
-        let tls = found.tls.as_ref().unwrap();
+
+        let settings = parse_settings(&text).unwrap();
+        let tls = settings.tls.as_ref().unwrap();
         assert_eq!((tls.cert.as_str(), tls.key.as_str(), tls.client_ca.as_str()), ("CERT", "KEY", "CA"));
         assert_eq!(tls.client_auth, ClientAuth::RequireAndVerifyClientCert);
         assert_eq!(tls.client_allowed_sans.as_deref(), Some(["a.b".to_owned()].as_slice()));
         assert_eq!((tls.min_version, tls.max_version), (TlsVersion::Tls13, TlsVersion::Tls13));
-        assert!(!tls.prefer_server_cipher_suites && found.no_http2);
-        assert_eq!(found.headers, [("X-Frame-Options".to_owned(), "deny".to_owned())]);
-        assert_eq!(found.users["alice"], HASH);
-        let tenants: Vec<&str> = found.user_tenants["alice"].iter().map(TenantId::as_str).collect();
+        assert!(!tls.prefer_server_cipher_suites && settings.no_http2);
+        assert_eq!(settings.headers, [("X-Frame-Options".to_owned(), "deny".to_owned())]);
+        assert_eq!(settings.users["alice"], HASH);
+        let tenants: Vec<&str> = settings.user_tenants["alice"].iter().map(TenantId::as_str).collect();
         assert_eq!(tenants, ["team-a", "team-b"]);
-        assert_eq!(found.rate_limit, Some((Duration::from_millis(10), 5)));
-        assert_eq!(settings("").unwrap(), WebSettings::default());
-        assert!(settings("tls_server_config: {min_version: TLS12}").unwrap().tls.is_none());
-        let debug = format!("{found:?}");
+        assert_eq!(settings.rate_limit, Some((Duration::from_millis(10), 5)));
+
+        assert_eq!(parse_settings("").unwrap(), WebSettings::default());
+        assert!(parse_settings("tls_server_config: {min_version: TLS12}").unwrap().tls.is_none());
+        let debug = format!("{settings:?}");
         assert!(!debug.contains("KEY") && !debug.contains(HASH), "{debug}");
     }
 
     #[test]
-    fn mistakes_name_their_place_and_show_no_secret() {
+    fn errors_have_a_position_and_leak_no_secret() {
         for (text, expected) in [
             ("tls_server_config: {cert: x}", "web.yml:1:20: missing one of key or key_file"),
             ("tls_server_config: {cert_file: no.pem, key: k}", "failed to read cert_file (/nowhere/no.pem)"),
@@ -304,16 +337,18 @@ mod tests {
             ("isobar: {user_tenants: {bob: [a/b]}}", "tenant \"a/b\" of user \"bob\""),
             ("isobar: {tenants: {}}", "field tenants not found"),
         ] {
-            let found = settings(text).unwrap_err();
-            assert!(found.contains(expected), "{text}: {found}");
-            assert!(!found.contains("hunter2"), "{found}");
+            let error = parse_settings(text).unwrap_err();
+            assert!(error.contains(expected), "{text}: {error}");
+            assert!(!error.contains("hunter2"), "{error}");
         }
-        let refused = Web::new(settings("tls_server_config: {cert: x, key: hunter2}").unwrap()).unwrap_err();
-        assert!(refused.contains("no certificate in PEM") && !refused.contains("hunter2"), "{refused}");
+
+        let rejection =
+            Web::new(parse_settings("tls_server_config: {cert: x, key: hunter2}").unwrap()).unwrap_err();
+        assert!(rejection.contains("no certificate in PEM") && !rejection.contains("hunter2"), "{rejection}");
     }
 
     #[test]
-    fn mistakes_in_tokens_and_roles_are_named_without_the_token() {
+    fn token_and_role_errors_do_not_leak_the_token() {
         let hash = "ab".repeat(32);
         for (block, expected) in [
             (format!("bearer_tokens: {{a: {hash}}}"), "must be sha256:"),
@@ -327,8 +362,9 @@ mod tests {
             ),
             ("user_roles: {a: [read]}".to_owned(), "no user or token"),
         ] {
-            let error =
-                web_settings(&format!("isobar: {{{block}}}"), "f", Path::new("")).unwrap_err().to_string();
+            let error = parse_web_settings(&format!("isobar: {{{block}}}"), "f", Path::new(""))
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(expected) && !error.contains(&hash), "{error}");
         }
     }

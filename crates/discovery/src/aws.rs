@@ -3,14 +3,14 @@
 pub mod ec2;
 pub mod lightsail;
 
-use http_client::api::{Api, ApiError, Request, query};
+use http_client::api::{Api, ApiError, Request, encode_query};
 use http_client::auth::aws::{Account, Credentials};
 use http_client::xml;
 use serde_json::Value;
 
 use crate::retry;
 
-/// Requests to one service, with valid credentials.
+/// A client that signs requests to one AWS service with valid credentials.
 struct Session<'a> {
     api: &'a Api,
     service: &'static str,
@@ -23,14 +23,14 @@ impl<'a> Session<'a> {
     }
 
     /// Queries a service that takes forms and responds with XML.
-    async fn query(&self, fields: &[(&str, &str)]) -> Result<Value, ApiError> {
-        let form = query(fields.iter().copied());
-        let body = self.send("application/x-www-form-urlencoded; charset=utf-8", None, form).await?;
+    async fn post_form(&self, fields: &[(&str, &str)]) -> Result<Value, ApiError> {
+        let form = encode_query(fields.iter().copied());
+        let body = self.send_signed("application/x-www-form-urlencoded; charset=utf-8", None, form).await?;
         xml::parse(&String::from_utf8_lossy(&body))
             .map_err(|reason| ApiError::other(format!("{}: {reason}", self.credentials.endpoint)))
     }
 
-    async fn send(
+    async fn send_signed(
         &self,
         content_type: &'static str,
         target: Option<&str>,
@@ -40,7 +40,7 @@ impl<'a> Session<'a> {
         if let Some(target) = target {
             request = request.header("x-amz-target", target)?;
         }
-        let request = request.signed(&self.credentials, self.service, self.api.now_ms())?;
-        Ok(retry::send(self.api, request).await?.body)
+        let request = request.with_aws_signature(&self.credentials, self.service, self.api.now_ms())?;
+        Ok(retry::send_with_retries(self.api, request).await?.body)
     }
 }

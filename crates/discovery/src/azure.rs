@@ -1,7 +1,8 @@
-//! Virtual machines of Azure, those of scale sets too (`azure_sd_configs`). Source: upstream `discovery/azure/azure.go`.
+//! Azure virtual machines, including those in scale sets (`azure_sd_configs`). Source: upstream
+//! `discovery/azure/azure.go`.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use http_client::api::{Api, ApiError, Request, escape, parse, text};
+use http_client::api::{Api, ApiError, Request, parse, percent_encode, scalar_text};
 use http_client::auth::azure::{AzureAd, Cloud, Credential};
 use http_client::auth::environment::Environment;
 use http_client::{Secret, Url};
@@ -11,12 +12,12 @@ use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
 use crate::retry;
 
-/// Machines whose network interfaces are asked for at a time.
-const AT_ONCE: usize = 16;
-const COMPUTE: &str = "api-version=2024-07-01";
-const EXPAND: &str = "$expand=IPConfigurations/PublicIPAddress";
+/// The number of VMs whose network interfaces are fetched concurrently.
+const MAX_CONCURRENT_REQUESTS: usize = 16;
+const COMPUTE_API_VERSION: &str = "api-version=2024-07-01";
+const EXPAND_PUBLIC_IP: &str = "$expand=IPConfigurations/PublicIPAddress";
 
-/// The `authentication_method`.
+/// The values of the `authentication_method` setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
     /// A client secret.
@@ -25,81 +26,97 @@ pub enum Method {
     ManagedIdentity,
     /// A Kubernetes service account token.
     WorkloadIdentity,
-    /// The first one that the environment configures.
+    /// The first credential that is configured in the environment.
     Sdk,
 }
 
 /// One item of `azure_sd_configs`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Azure {
-    /// Which cloud.
+    /// The Azure cloud to query.
     pub cloud: Cloud,
-    /// Whose machines.
+    /// The subscription whose VMs are discovered.
     pub subscription_id: String,
-    /// The directory that knows the client; may be empty.
+    /// The Azure AD tenant of the client; may be empty.
     pub tenant_id: String,
-    /// The client; may be empty.
+    /// The ID of the Azure AD client; may be empty.
     pub client_id: String,
-    /// Its secret; may be empty.
+    /// The secret of the Azure AD client; may be empty.
     pub client_secret: Secret,
     /// How to authenticate.
     pub method: Method,
-    /// Only machines of this group; may be empty.
+    /// Restricts discovery to this resource group, unless empty.
     pub resource_group: String,
     /// The port of targets.
     pub port: u16,
-    /// What the environment says.
+    /// The environment variables that configure Azure authentication.
     pub environment: Environment,
 }
 
-/// A machine as the service describes it.
+/// A virtual machine as returned by the Azure API.
 struct Machine {
     value: Value,
-    /// Name of its scale set; empty when it is in none.
+    /// The name of the VM's scale set; empty if it is not in one.
     scale_set: String,
 }
 
 impl Azure {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let token = self.identity().token(api).await?.expose().to_owned();
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let token = self.azure_ad_config().access_token(api).await?.expose().to_owned();
+
         let mut machines: Vec<Machine> = Vec::new();
-        let within = match self.resource_group.as_str() {
+        let group_path = match self.resource_group.as_str() {
             "" => String::new(),
-            group => format!("/resourceGroups/{}", escape(group)),
+            group => format!("/resourceGroups/{}", percent_encode(group)),
         };
-        let below =
-            format!("/subscriptions/{}{within}/providers/Microsoft.Compute", escape(&self.subscription_id));
-        for value in self.list(api, &token, &format!("{below}/virtualMachines?{COMPUTE}")).await? {
+        let compute_path = format!(
+            "/subscriptions/{}{group_path}/providers/Microsoft.Compute",
+            percent_encode(&self.subscription_id)
+        );
+
+        for value in self
+            .list_all_pages(api, &token, &format!("{compute_path}/virtualMachines?{COMPUTE_API_VERSION}"))
+            .await?
+        {
             machines.push(Machine { value, scale_set: String::new() });
         }
-        for set in self.list(api, &token, &format!("{below}/virtualMachineScaleSets?{COMPUTE}")).await? {
-            let path = format!("{}/virtualMachines?{COMPUTE}", text(&set["id"]));
-            for value in self.list(api, &token, &path).await? {
-                machines.push(Machine { value, scale_set: text(&set["name"]) });
+        for set in self
+            .list_all_pages(
+                api,
+                &token,
+                &format!("{compute_path}/virtualMachineScaleSets?{COMPUTE_API_VERSION}"),
+            )
+            .await?
+        {
+            let path = format!("{}/virtualMachines?{COMPUTE_API_VERSION}", scalar_text(&set["id"]));
+            for value in self.list_all_pages(api, &token, &path).await? {
+                machines.push(Machine { value, scale_set: scalar_text(&set["name"]) });
             }
         }
+
         let token = &token;
-        let target = |machine: Machine| async move { self.target(api, token, &machine).await };
+        let target = |machine: Machine| async move { self.fetch_target(api, token, &machine).await };
         let targets: Vec<Option<TargetGroup>> =
-            stream::iter(machines).map(target).buffered(AT_ONCE).try_collect().await?;
+            stream::iter(machines).map(target).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
         Ok(targets.into_iter().flatten().collect())
     }
 
-    async fn ask(&self, api: &Api, token: &str, url: &str) -> Result<Value, ApiError> {
+    async fn get_json(&self, api: &Api, token: &str, url: &str) -> Result<Value, ApiError> {
         let request = Request::get(url).header("authorization", &format!("Bearer {token}"))?;
-        parse(url, &retry::send(api, request).await?.body)
+        parse(url, &retry::send_with_retries(api, request).await?.body)
     }
 
-    async fn list(&self, api: &Api, token: &str, path: &str) -> Result<Vec<Value>, ApiError> {
+    async fn list_all_pages(&self, api: &Api, token: &str, path: &str) -> Result<Vec<Value>, ApiError> {
         let mut items = Vec::new();
         let mut url = format!("{}{path}", self.cloud.manager);
         while !url.is_empty() {
-            let mut page = self.ask(api, token, &url).await?;
+            let mut page = self.get_json(api, token, &url).await?;
             if let Value::Array(more) = page["value"].take() {
                 items.extend(more);
             }
-            url = text(&page["nextLink"]);
-            // The token is for this server only. Its links sometimes spell out the port.
+            url = scalar_text(&page["nextLink"]);
+            // The token must not be sent to another server. Azure's links sometimes include the
+            // default port.
             if !url.is_empty() && !Url::same_origin(&url, &self.cloud.manager) {
                 return Err(ApiError::other("the next page is on another server"));
             }
@@ -107,8 +124,9 @@ impl Azure {
         Ok(items)
     }
 
-    /// `None` for a machine that has no address, since it is stopped or has just gone.
-    async fn target(
+    /// Fetches the VM's primary network interface and builds its target. Returns `None` if the VM
+    /// has no address because it is stopped or was just deleted.
+    async fn fetch_target(
         &self,
         api: &Api,
         token: &str,
@@ -117,14 +135,16 @@ impl Azure {
         let value = &machine.value;
         let interfaces = value["properties"]["networkProfile"]["networkInterfaces"].as_array();
         for interface in interfaces.into_iter().flatten() {
-            // Interfaces of a scale set belong to it, and it knows this version only.
+            // The interfaces of a scale set are its sub-resources, which support only the older API
+            // version.
             let version = if machine.scale_set.is_empty() { "2024-05-01" } else { "2018-10-01" };
-            let id = text(&interface["id"]);
-            let url = format!("{}{id}?api-version={version}&{EXPAND}", self.cloud.manager);
-            let interface = match self.ask(api, token, &url).await {
+            let id = scalar_text(&interface["id"]);
+            let url = format!("{}{id}?api-version={version}&{EXPAND_PUBLIC_IP}", self.cloud.manager);
+            let interface = match self.get_json(api, token, &url).await {
                 Err(error) if error.status() == Some(404) => return Ok(None),
                 outcome => outcome?,
             };
+
             let properties = &interface["properties"];
             match properties["primary"].as_bool() {
                 // The machine has been deallocated.
@@ -132,16 +152,17 @@ impl Azure {
                 Some(true) => {
                     let ip = &properties["ipConfigurations"][0]["properties"];
                     let (private, public) = (
-                        text(&ip["privateIPAddress"]),
-                        text(&ip["publicIPAddress"]["properties"]["ipAddress"]),
+                        scalar_text(&ip["privateIPAddress"]),
+                        scalar_text(&ip["publicIPAddress"]["properties"]["ipAddress"]),
                     );
                     if private.is_empty() {
-                        let name = text(&value["name"]);
+                        let name = scalar_text(&value["name"]);
                         return Err(ApiError::other(format!("unable to find a private IP for VM {name}")));
                     }
-                    let mut labels = self.labels(machine);
+
+                    let mut labels = self.machine_labels(machine);
                     labels.set("machine_public_ip", public).set("machine_private_ip", &*private);
-                    return Ok(Some(labels.target(join_host_port(&private, self.port), "Azure")));
+                    return Ok(Some(labels.into_target(join_host_port(&private, self.port), "Azure")));
                 }
                 _ => {}
             }
@@ -149,17 +170,18 @@ impl Azure {
         Ok(None)
     }
 
-    fn labels(&self, machine: &Machine) -> MetaLabels {
+    fn machine_labels(&self, machine: &Machine) -> MetaLabels {
         let Machine { value, scale_set } = machine;
-        let id = text(&value["id"]);
+        let id = scalar_text(&value["id"]);
         let mut parts = id.split('/').skip_while(|part| !part.eq_ignore_ascii_case("resourceGroups"));
+
         let mut labels = MetaLabels::new("__meta_azure_");
         labels
             .set("subscription_id", &*self.subscription_id)
             .set("tenant_id", &*self.tenant_id)
             .set("machine_resource_group", parts.nth(1).unwrap_or_default())
             .set("machine_scale_set", &**scale_set)
-            .read(
+            .set_from_json(
                 value,
                 &[
                     ("machine_id", "/id"),
@@ -170,11 +192,11 @@ impl Azure {
                     ("machine_size", "/properties/hardwareProfile/vmSize"),
                 ],
             )
-            .read_map("machine_tag_", &value["tags"]);
+            .set_from_map("machine_tag_", &value["tags"]);
         labels
     }
 
-    fn identity(&self) -> AzureAd {
+    fn azure_ad_config(&self) -> AzureAd {
         AzureAd {
             login: self.cloud.login.clone(),
             scope: format!("{}/.default", self.cloud.manager),

@@ -6,8 +6,8 @@ use crate::kubernetes::Access;
 use crate::refresh::Kind;
 
 impl Discovery {
-    /// Whom it asks, as far as the configuration names servers.
-    pub fn servers(&self) -> Vec<&str> {
+    /// Returns the servers that this source queries, as far as the configuration names them.
+    pub fn server_urls(&self) -> Vec<&str> {
         match self {
             Self::Static(_) | Self::File { .. } => Vec::new(),
             Self::Http { url, .. } => vec![url.expose()],
@@ -15,30 +15,31 @@ impl Discovery {
                 Access::Server { url, .. } => vec![url.expose()],
                 Access::InCluster { .. } | Access::KubeConfig(_) => Vec::new(),
             },
-            Self::Refreshed(service) => service.kind.servers(),
+            Self::Refreshed(service) => service.kind.server_urls(),
         }
     }
 
-    /// Whether every node gets the same targets from it, so that one node can query it for all.
-    pub fn is_common(&self) -> bool {
-        let is_alike = match self {
+    /// Whether this source returns the same targets to every node, so that one node can query it
+    /// for the whole cluster.
+    pub fn is_same_on_all_nodes(&self) -> bool {
+        let is_shareable = match self {
             Self::Static(_) | Self::File { .. } => false,
             Self::Http { .. } | Self::Kubernetes(_) => true,
             Self::Refreshed(service) => match &service.kind {
-                // A question costs next to nothing, and resolvers may differ.
+                // DNS queries are cheap, and nodes may use different resolvers.
                 Kind::Dns(_) => false,
-                // Without a region it is that of the machine.
+                // Without a configured region, each node uses the region of its own machine.
                 Kind::Ec2(kind) => !kind.account.region.is_empty(),
                 Kind::Lightsail(kind) => !kind.account.region.is_empty(),
                 _ => true,
             },
         };
-        is_alike && self.servers().into_iter().all(is_elsewhere)
+        is_shareable && self.server_urls().into_iter().all(is_remote_server)
     }
 }
 
 impl Kind {
-    pub(crate) fn servers(&self) -> Vec<&str> {
+    pub(crate) fn server_urls(&self) -> Vec<&str> {
         let server = match self {
             Self::Consul(kind) => &kind.server,
             Self::Docker(kind) => kind.host.expose(),
@@ -68,8 +69,9 @@ impl Kind {
     }
 }
 
-/// Whether `url` is the same server for every node, and not one on a node's own loopback or socket.
-fn is_elsewhere(url: &str) -> bool {
+/// Whether `url` refers to the same server on every node, rather than to a loopback address or a
+/// Unix socket.
+fn is_remote_server(url: &str) -> bool {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let host = rest.split(['/', '?']).next().unwrap_or("");
     let host = host.rsplit('@').next().unwrap_or("");
@@ -82,6 +84,6 @@ mod tests {
 
     #[test]
     fn a_unix_socket_is_local_to_each_node() {
-        assert!(!is_elsewhere("unix:///var/run/docker.sock") && is_elsewhere("tcp://10.0.0.1:2375"));
+        assert!(!is_remote_server("unix:///var/run/docker.sock") && is_remote_server("tcp://10.0.0.1:2375"));
     }
 }

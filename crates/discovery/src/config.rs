@@ -11,33 +11,34 @@ use crate::refresh::Refreshed;
 /// Where targets come from.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Discovery {
-    /// The configuration itself.
+    /// Targets listed in the configuration.
     Static(Vec<TargetGroup>),
-    /// Files with target groups, JSON or YAML by their ending.
+    /// Files with target groups, in JSON or YAML depending on the file extension.
     File {
-        /// Paths; `*` and `?` may stand in the last part.
+        /// File paths; the last component may contain `*` and `?`.
         patterns: Vec<String>,
-        /// Read again at least this often; changes are noticed within seconds.
+        /// The interval at which all files are read again. Changes are detected within seconds
+        /// regardless.
         refresh: Duration,
     },
-    /// An HTTP server that gives target groups as JSON.
+    /// An HTTP server that returns target groups as JSON.
     Http {
-        /// Its URL, which may hold a user and a password.
+        /// The URL of the server, which may contain a user and a password.
         url: Secret,
-        /// Asked this often.
+        /// The polling interval.
         refresh: Duration,
-        /// How to ask.
+        /// The HTTP client settings.
         http: Box<HttpConfig>,
     },
     /// A Kubernetes cluster.
     Kubernetes(Box<Kubernetes>),
-    /// A service that is asked for all its targets after each interval.
+    /// A service that is polled for all its targets at each refresh interval.
     Refreshed(Box<Refreshed>),
 }
 
 impl Discovery {
-    /// How a server is asked, where there is one that the configuration names.
-    pub fn http(&self) -> Option<&HttpConfig> {
+    /// Returns the HTTP client settings of this source, if the configuration has any.
+    pub fn http_config(&self) -> Option<&HttpConfig> {
         match self {
             Self::Static(_) | Self::File { .. } => None,
             Self::Http { http, .. } => Some(http),
@@ -55,8 +56,8 @@ impl Discovery {
 pub struct TargetGroup {
     /// Values of `__address__`.
     pub targets: Vec<String>,
-    /// Labels of all of them.
+    /// The labels shared by all targets of the group.
     pub labels: GroupLabels,
-    /// Where the group comes from, for messages.
+    /// The origin of the group, for use in messages.
     pub source: String,
 }

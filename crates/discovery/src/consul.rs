@@ -5,81 +5,89 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, stream};
-use http_client::api::{Api, ApiError, escape, query, text};
+use http_client::api::{Api, ApiError, encode_query, percent_encode, scalar_text};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, separated, texts};
-use crate::refresh::Parts;
+use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port, json_strings};
+use crate::refresh::TargetsByQuery;
 
-/// Services asked for at a time.
-const AT_ONCE: usize = 16;
+/// The number of Consul services that are queried concurrently.
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
-/// Where and what to ask.
+/// The settings of one `consul_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Consul {
     /// `http://host:port/prefix` of an agent or server.
     pub server: String,
     /// Parameters of every request: `dc`, `ns`, `partition`, `stale`.
     pub options: Vec<(String, String)>,
-    /// Stands around and between tags.
+    /// The separator placed between and around tags in the tags label.
     pub tag_separator: String,
-    /// Only these services; none = all.
+    /// The services to discover; empty means all.
     pub services: Vec<String>,
-    /// Only instances with all of these tags.
+    /// Tags that a service instance must all have.
     pub tags: Vec<String>,
-    /// Only on nodes with these values.
+    /// Metadata key/value pairs that a Consul node must have.
     pub node_meta: BTreeMap<String, String>,
-    /// An expression that services satisfy.
+    /// A Consul filter expression for the list of services.
     pub filter: String,
-    /// An expression that instances satisfy.
+    /// A Consul filter expression for the instances of a service.
     pub health_filter: String,
 }
 
 impl Consul {
-    pub(crate) async fn parts(&self, api: &Api) -> Result<Parts, ApiError> {
-        let ask = |name: String| async move {
-            let outcome = self.instances(api, &name).await;
+    pub(crate) async fn fetch_targets_by_service(&self, api: &Api) -> Result<TargetsByQuery, ApiError> {
+        let fetch = |name: String| async move {
+            let outcome = self.fetch_instances(api, &name).await;
             (name, outcome)
         };
-        Ok(stream::iter(self.names(api).await?).map(ask).buffered(AT_ONCE).collect().await)
+        Ok(stream::iter(self.fetch_service_names(api).await?)
+            .map(fetch)
+            .buffered(MAX_CONCURRENT_REQUESTS)
+            .collect()
+            .await)
     }
 
-    /// The services that are wanted.
-    async fn names(&self, api: &Api) -> Result<Vec<String>, ApiError> {
+    /// Returns the names of the services to discover.
+    async fn fetch_service_names(&self, api: &Api) -> Result<Vec<String>, ApiError> {
         if !self.services.is_empty() && self.tags.is_empty() && self.filter.is_empty() {
             return Ok(self.services.clone());
         }
-        let url = format!("{}/v1/catalog/services?{}", self.server, self.query(&[], &self.filter));
-        let all: BTreeMap<String, Option<Vec<String>>> = api.get(&url).await?;
-        let wanted = |(name, tags): (String, Option<Vec<String>>)| {
+
+        let url =
+            format!("{}/v1/catalog/services?{}", self.server, self.build_query_string(&[], &self.filter));
+        let catalog: BTreeMap<String, Option<Vec<String>>> = api.get(&url).await?;
+        let select = |(name, tags): (String, Option<Vec<String>>)| {
             let tags = tags.unwrap_or_default();
-            let named = self.services.is_empty() || self.services.contains(&name);
-            (named && self.tags.iter().all(|tag| tags.contains(tag))).then_some(name)
+            let is_listed = self.services.is_empty() || self.services.contains(&name);
+            (is_listed && self.tags.iter().all(|tag| tags.contains(tag))).then_some(name)
         };
-        Ok(all.into_iter().filter_map(wanted).collect())
+        Ok(catalog.into_iter().filter_map(select).collect())
     }
 
-    async fn instances(&self, api: &Api, name: &str) -> Result<Vec<TargetGroup>, ApiError> {
-        let query = self.query(&self.tags, &self.health_filter);
-        let url = format!("{}/v1/health/service/{}?{query}", self.server, escape(name));
+    async fn fetch_instances(&self, api: &Api, name: &str) -> Result<Vec<TargetGroup>, ApiError> {
+        let query = self.build_query_string(&self.tags, &self.health_filter);
+        let url = format!("{}/v1/health/service/{}?{query}", self.server, percent_encode(name));
         let instances: Vec<Value> = api.get(&url).await?;
-        Ok(instances.iter().map(|instance| self.target(name, instance)).collect())
+        Ok(instances.iter().map(|instance| self.build_target(name, instance)).collect())
     }
 
-    fn query(&self, tags: &[String], filter: &str) -> String {
+    fn build_query_string(&self, tags: &[String], filter: &str) -> String {
         let nodes: Vec<String> =
             self.node_meta.iter().map(|(name, value)| format!("{name}:{value}")).collect();
         let options = self.options.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let tags = tags.iter().map(|tag| ("tag", tag.as_str()));
         let nodes = nodes.iter().map(|node| ("node-meta", node.as_str()));
-        query(options.chain(tags).chain(nodes).chain((!filter.is_empty()).then_some(("filter", filter))))
+        encode_query(
+            options.chain(tags).chain(nodes).chain((!filter.is_empty()).then_some(("filter", filter))),
+        )
     }
 
-    fn target(&self, name: &str, instance: &Value) -> TargetGroup {
+    fn build_target(&self, name: &str, instance: &Value) -> TargetGroup {
         let (node, service) = (&instance["Node"], &instance["Service"]);
         let mut labels = MetaLabels::new("__meta_consul_");
-        labels.read(
+        labels.set_from_json(
             instance,
             &[
                 ("address", "/Node/Address"),
@@ -92,24 +100,27 @@ impl Consul {
                 ("service_id", "/Service/ID"),
             ],
         );
+
         labels
             .set("service", name)
-            .set("tags", separated(&texts(&service["Tags"]), &self.tag_separator))
-            .set("health", health(&instance["Checks"]))
-            .read_map("metadata_", &node["Meta"])
-            .read_map("service_metadata_", &service["Meta"])
-            .read_map("tagged_address_", &node["TaggedAddresses"]);
-        let own = text(&service["Address"]);
-        let address = if own.is_empty() { text(&node["Address"]) } else { own };
-        labels.target(join_host_port(&address, text(&service["Port"])), name)
+            .set("tags", join_enclosed(&json_strings(&service["Tags"]), &self.tag_separator))
+            .set("health", aggregate_health(&instance["Checks"]))
+            .set_from_map("metadata_", &node["Meta"])
+            .set_from_map("service_metadata_", &service["Meta"])
+            .set_from_map("tagged_address_", &node["TaggedAddresses"]);
+
+        let service_address = scalar_text(&service["Address"]);
+        let address =
+            if service_address.is_empty() { scalar_text(&node["Address"]) } else { service_address };
+        labels.into_target(join_host_port(&address, scalar_text(&service["Port"])), name)
     }
 }
 
-/// The worst of an instance's checks; maintenance is worse than all.
-fn health(checks: &Value) -> &'static str {
+/// Returns the worst status among an instance's health checks. Maintenance ranks worst.
+fn aggregate_health(checks: &Value) -> &'static str {
     let rank = |check: &Value| {
-        let id = text(&check["CheckID"]);
-        match text(&check["Status"]).as_str() {
+        let id = scalar_text(&check["CheckID"]);
+        match scalar_text(&check["Status"]).as_str() {
             _ if id == "_node_maintenance" || id.starts_with("_service_maintenance:") => 3,
             "critical" => 2,
             "warning" => 1,
@@ -123,7 +134,7 @@ fn health(checks: &Value) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::super::refresh::Kind;
-    use super::super::refresh::tests::{found, service};
+    use super::super::refresh::tests::{discover_as_text, start_mock_service};
     use super::*;
 
     const WEB: &str = r#"[{
@@ -138,7 +149,7 @@ mod tests {
         "Checks": [{"CheckID": "_node_maintenance", "Status": "critical"}]
     }]"#;
 
-    fn consul(server: String) -> Consul {
+    fn consul_config(server: String) -> Consul {
         Consul {
             server,
             options: vec![("dc".into(), "dc1".into()), ("stale".into(), String::new())],
@@ -152,14 +163,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_services_are_found_and_one_that_fails_is_told() {
-        let server = service(&[
+    async fn all_services_are_discovered_and_a_failing_one_is_reported() {
+        let server = start_mock_service(&[
             ("/v1/catalog/services?dc=dc1&stale=", r#"{"web": ["a"], "bad": [], "none": null}"#),
             ("/v1/health/service/web?dc=dc1&stale=", WEB),
             ("/v1/health/service/none?dc=dc1&stale=", "[]"),
         ])
         .await;
-        let got = found(Kind::Consul(consul(server.url("")))).await;
+
+        let got = discover_as_text(Kind::Consul(consul_config(server.url("")))).await;
         let (bad, rest) = got.split_once('\n').unwrap();
         assert!(bad.contains("/v1/health/service/bad") && bad.contains("404"), "{bad}");
         assert_eq!(
@@ -174,8 +186,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_asked_for_is_narrowed() {
-        let server = service(&[
+    async fn filters_restrict_the_requests() {
+        let server = start_mock_service(&[
             (
                 "/v1/catalog/services?dc=dc1&stale=&node-meta=rack%3A7&filter=a%20%3D%3D%20b",
                 r#"{"web": ["a", "b"], "other": ["b"], "half": ["a"]}"#,
@@ -183,15 +195,17 @@ mod tests {
             ("/v1/health/service/web?dc=dc1&stale=&tag=a&tag=b&node-meta=rack%3A7&filter=c", "[]"),
         ])
         .await;
+
         let narrow = Consul {
             services: vec!["web".into(), "half".into()],
             tags: vec!["a".into(), "b".into()],
             node_meta: BTreeMap::from([("rack".into(), "7".into())]),
             filter: "a == b".into(),
             health_filter: "c".into(),
-            ..consul(server.url(""))
+            ..consul_config(server.url(""))
         };
-        assert_eq!(found(Kind::Consul(narrow)).await, "");
-        assert_eq!(server.take().len(), 2);
+
+        assert_eq!(discover_as_text(Kind::Consul(narrow)).await, "");
+        assert_eq!(server.take_requests().len(), 2);
     }
 }

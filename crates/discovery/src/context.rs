@@ -26,7 +26,7 @@ impl Context {
     pub(crate) fn for_tests() -> Self {
         let budget = Arc::new(http_client::BodyBudget::new(1 << 20));
         Self::new(
-            ClientContext { common: http_client::test_server::common(), budget },
+            ClientContext { connection: http_client::test_server::test_connection_context(), budget },
             &mut Registry::default(),
         )
     }

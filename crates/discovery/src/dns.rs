@@ -1,7 +1,8 @@
-//! Targets that the domain name system knows (`dns_sd_configs`): SRV records, or addresses with a port.
+//! DNS discovery (`dns_sd_configs`): SRV records, or address records combined with a configured
+//! port.
 //!
-//! Source: upstream `discovery/dns/dns.go`. A name that cannot be looked up keeps its targets; one that does not exist has
-//! none.
+//! Source: upstream `discovery/dns/dns.go`. A name whose lookup fails keeps its targets; a name
+//! that does not exist has no targets.
 
 mod message;
 mod resolver;
@@ -13,49 +14,51 @@ use http_client::api::ApiError;
 
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
-use crate::refresh::Parts;
+use crate::refresh::TargetsByQuery;
 use message::Record;
 pub use message::RecordType;
 use resolver::Resolver;
 
-/// Where the system says which servers to ask.
+/// The system file that lists the name servers.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// What to look up.
+/// The settings of one `dns_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dns {
-    /// The names.
+    /// The domain names to look up.
     pub names: Vec<String>,
-    /// The records wanted.
+    /// The record type to query.
     pub kind: RecordType,
     /// The port of targets; SRV records have their own.
     pub port: u16,
 }
 
 impl Dns {
-    pub(crate) async fn parts(&self) -> Result<Parts, ApiError> {
-        // Read each time: it changes with the network.
+    pub(crate) async fn fetch_targets_by_name(&self) -> Result<TargetsByQuery, ApiError> {
+        // Read the file at each refresh, because it changes with the network.
         let resolver = Resolver::from_file(Path::new(RESOLV_CONF)).await?;
-        Ok(self.asked(&resolver).await)
+        Ok(self.resolve_names(&resolver).await)
     }
 
-    async fn asked(&self, resolver: &Resolver) -> Parts {
-        let one = |name: &String| {
+    async fn resolve_names(&self, resolver: &Resolver) -> TargetsByQuery {
+        let resolve = |name: &String| {
             let name = name.clone();
             async move {
                 let records = resolver.look_up(&name, self.kind).await;
-                let found = records
-                    .map(|records| records.iter().filter_map(|record| self.target(&name, record)).collect());
-                (name, found)
+                let targets = records.map(|records| {
+                    records.iter().filter_map(|record| self.build_target(&name, record)).collect()
+                });
+                (name, targets)
             }
         };
-        join_all(self.names.iter().map(one)).await
+        join_all(self.names.iter().map(resolve)).await
     }
 
-    fn target(&self, name: &str, record: &Record) -> Option<TargetGroup> {
+    fn build_target(&self, name: &str, record: &Record) -> Option<TargetGroup> {
         let mut labels = MetaLabels::new("__meta_dns_");
         labels.set("name", name);
         let host = |name: &String| name.trim_end_matches('.').to_owned();
+
         let address = match record {
             Record::A(ip) => join_host_port(&ip.to_string(), self.port),
             Record::Aaaa(ip) => join_host_port(&ip.to_string(), self.port),
@@ -71,10 +74,10 @@ impl Dns {
                 labels.set("ns_record_target", target);
                 join_host_port(&host(target), self.port)
             }
-            // Aliases stand before the addresses that they lead to.
+            // CNAME records precede the addresses that they resolve to.
             Record::Other => return None,
         };
-        Some(labels.target(address, name))
+        Some(labels.into_target(address, name))
     }
 }
 

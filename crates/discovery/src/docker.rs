@@ -9,25 +9,25 @@ pub mod swarm;
 use std::collections::BTreeMap;
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, escape, text};
+use http_client::api::{Api, ApiError, percent_encode, scalar_text};
 use serde_json::{Map, Value, json};
 
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
 use crate::refresh::Filter;
 
-/// Where and what to ask.
+/// The settings of one `docker_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Docker {
     /// The daemon: `http(s)://…`, `tcp://…` or `unix:///path`.
     pub host: Secret,
-    /// The port of containers that expose none.
+    /// The port to scrape on containers that expose no port.
     pub port: u16,
-    /// Only containers that satisfy all of these.
+    /// Filters that a container must all satisfy.
     pub filters: Vec<Filter>,
-    /// The address of containers in the network of their host.
+    /// The target address of containers that use host networking.
     pub host_networking_host: String,
-    /// Of a container in several networks only the first one counts, by name.
+    /// Whether to use only the first network, by name, of a container that is in several.
     pub match_first_network: bool,
 }
 
@@ -43,17 +43,24 @@ impl Default for Docker {
     }
 }
 
-/// What the daemon at `host` says of `path`.
-async fn ask(api: &Api, host: &Secret, path: &str, filters: &[Filter]) -> Result<Vec<Value>, ApiError> {
-    let mut wanted: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
+/// Fetches the list at `path` from the Docker daemon at `host`.
+async fn fetch_list(
+    api: &Api,
+    host: &Secret,
+    path: &str,
+    filters: &[Filter],
+) -> Result<Vec<Value>, ApiError> {
+    let mut filter_map: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
     for filter in filters {
         let values = filter.values.iter().map(|value| (value.clone(), Value::Bool(true)));
-        wanted.entry(&filter.name).or_default().extend(values);
+        filter_map.entry(&filter.name).or_default().extend(values);
     }
-    let path = match wanted.is_empty() {
+
+    let path = match filter_map.is_empty() {
         true => path.to_owned(),
-        false => format!("{path}?filters={}", escape(&json!(wanted).to_string())),
+        false => format!("{path}?filters={}", percent_encode(&json!(filter_map).to_string())),
     };
+
     let host = host.expose().trim_end_matches('/');
     match host.strip_prefix("unix://") {
         Some(file) => socket::get(file, &path).await,
@@ -61,56 +68,67 @@ async fn ask(api: &Api, host: &Secret, path: &str, filters: &[Filter]) -> Result
     }
 }
 
-/// Labels of all networks, by their ids.
-async fn networks(
+/// Fetches the labels of all Docker networks, keyed by network ID.
+async fn fetch_network_labels(
     api: &Api,
     host: &Secret,
     prefix: &'static str,
 ) -> Result<BTreeMap<String, MetaLabels>, ApiError> {
-    let networks = ask(api, host, "/networks", &[]).await?;
+    let networks = fetch_list(api, host, "/networks", &[]).await?;
     let labels = |network: &Value| {
         let mut labels = MetaLabels::new(prefix);
-        let is = |name: &str| network[name].as_bool().unwrap_or(false).to_string();
+        let flag = |name: &str| network[name].as_bool().unwrap_or(false).to_string();
         labels
-            .read(network, &[("network_id", "/Id"), ("network_name", "/Name"), ("network_scope", "/Scope")])
-            .set("network_internal", is("Internal"))
-            .set("network_ingress", is("Ingress"))
-            .read_map("network_label_", &network["Labels"]);
-        (text(&network["Id"]), labels)
+            .set_from_json(
+                network,
+                &[("network_id", "/Id"), ("network_name", "/Name"), ("network_scope", "/Scope")],
+            )
+            .set("network_internal", flag("Internal"))
+            .set("network_ingress", flag("Ingress"))
+            .set_from_map("network_label_", &network["Labels"]);
+        (scalar_text(&network["Id"]), labels)
     };
     Ok(networks.iter().map(labels).collect())
 }
 
 impl Docker {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let containers = ask(api, &self.host, "/containers/json", &self.filters).await?;
-        let networks = networks(api, &self.host, "__meta_docker_").await?;
-        let by_id: BTreeMap<String, &Value> = containers.iter().map(|one| (text(&one["Id"]), one)).collect();
-        let mut found = Vec::new();
-        for container in containers.iter().filter(|one| !one["Names"][0].is_null()) {
-            for attached in self.attached(container, &by_id) {
-                self.container(container, attached, &networks, &mut found);
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let containers = fetch_list(api, &self.host, "/containers/json", &self.filters).await?;
+        let networks = fetch_network_labels(api, &self.host, "__meta_docker_").await?;
+        let by_id: BTreeMap<String, &Value> =
+            containers.iter().map(|container| (scalar_text(&container["Id"]), container)).collect();
+        let mut targets = Vec::new();
+        for container in containers.iter().filter(|container| !container["Names"][0].is_null()) {
+            for network in self.attached_networks(container, &by_id) {
+                self.add_container_targets(container, network, &networks, &mut targets);
             }
         }
-        Ok(found)
+        Ok(targets)
     }
 
-    /// The networks of a container, or of the one whose network it uses.
-    fn attached<'a>(&self, container: &'a Value, by_id: &BTreeMap<String, &'a Value>) -> Vec<&'a Value> {
+    /// Returns the networks of a container, or of the container whose network stack it shares.
+    fn attached_networks<'a>(
+        &self,
+        container: &'a Value,
+        by_id: &BTreeMap<String, &'a Value>,
+    ) -> Vec<&'a Value> {
         let mut owner = container;
-        let mut seen = 0;
+        let mut hops = 0;
         while owner["NetworkSettings"]["Networks"].as_object().is_none_or(Map::is_empty) {
-            let mode = text(&owner["HostConfig"]["NetworkMode"]);
+            let mode = scalar_text(&owner["HostConfig"]["NetworkMode"]);
             let next = mode.strip_prefix("container:").and_then(|id| by_id.get(id));
-            seen += 1;
+            hops += 1;
             match next {
-                // Containers that point at each other have none.
-                Some(next) if seen <= by_id.len() => owner = next,
+                // The referenced container is missing or the references form a cycle, so there is
+                // no network.
+                Some(next) if hops <= by_id.len() => owner = next,
                 _ => return Vec::new(),
             }
         }
+
         let networks = owner["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
-        let mut networks: Vec<(&String, &Value)> = networks.filter(|(_, one)| one.is_object()).collect();
+        let mut networks: Vec<(&String, &Value)> =
+            networks.filter(|(_, network)| network.is_object()).collect();
         networks.sort_by_key(|(name, _)| *name);
         if self.match_first_network {
             networks.truncate(1);
@@ -118,16 +136,16 @@ impl Docker {
         networks.into_iter().map(|(_, network)| network).collect()
     }
 
-    fn container(
+    fn add_container_targets(
         &self,
         container: &Value,
-        attached: &Value,
+        attachment: &Value,
         networks: &BTreeMap<String, MetaLabels>,
-        found: &mut Vec<TargetGroup>,
+        targets: &mut Vec<TargetGroup>,
     ) {
         let mut common = MetaLabels::new("__meta_docker_");
         common
-            .read(
+            .set_from_json(
                 container,
                 &[
                     ("container_id", "/Id"),
@@ -137,29 +155,33 @@ impl Docker {
                     ("container_image_id", "/ImageID"),
                 ],
             )
-            .read_map("container_label_", &container["Labels"]);
-        let v4 = text(&attached["IPAddress"]);
-        let ip = if v4.is_empty() { text(&attached["GlobalIPv6Address"]) } else { v4 };
+            .set_from_map("container_label_", &container["Labels"]);
+
+        let v4 = scalar_text(&attachment["IPAddress"]);
+        let ip = if v4.is_empty() { scalar_text(&attachment["GlobalIPv6Address"]) } else { v4 };
         common.set("network_ip", &*ip);
-        if let Some(network) = networks.get(&text(&attached["NetworkID"])) {
+        if let Some(network) = networks.get(&scalar_text(&attachment["NetworkID"])) {
             common.merge(network);
         }
-        let before = found.len();
+
+        let count_before = targets.len();
         let ports = container["Ports"].as_array().into_iter().flatten();
         for port in ports.filter(|port| port["Type"] == "tcp") {
             let mut labels = common.clone();
-            labels.read(port, &[("port_private", "/PrivatePort")]);
+            labels.set_from_json(port, &[("port_private", "/PrivatePort")]);
             if port["PublicPort"].as_u64().is_some_and(|port| port > 0) {
-                labels.read(port, &[("port_public", "/PublicPort"), ("port_public_ip", "/IP")]);
+                labels.set_from_json(port, &[("port_public", "/PublicPort"), ("port_public_ip", "/IP")]);
             }
-            found.push(labels.target(join_host_port(&ip, text(&port["PrivatePort"])), "Docker"));
+            targets
+                .push(labels.into_target(join_host_port(&ip, scalar_text(&port["PrivatePort"])), "Docker"));
         }
-        if found.len() == before {
+
+        if targets.len() == count_before {
             let address = match container["HostConfig"]["NetworkMode"] == "host" {
                 true => self.host_networking_host.clone(),
                 false => join_host_port(&ip, self.port),
             };
-            found.push(common.target(address, "Docker"));
+            targets.push(common.into_target(address, "Docker"));
         }
     }
 }
@@ -167,7 +189,7 @@ impl Docker {
 #[cfg(test)]
 mod tests {
     use super::super::refresh::Kind;
-    use super::super::refresh::tests::{found, service};
+    use super::super::refresh::tests::{discover_as_text, start_mock_service};
     use super::*;
 
     const CONTAINERS: &str = r#"[
@@ -190,10 +212,11 @@ mod tests {
     ];
 
     #[tokio::test]
-    async fn containers_are_found_by_their_ports_and_networks() {
-        let server = service(PAGES).await;
+    async fn containers_yield_a_target_per_port_and_network() {
+        let server = start_mock_service(PAGES).await;
         let host = Secret::new(format!("tcp://{}", server.host()));
         let docker = Docker { host, ..Docker::default() };
+
         let network = "docker_network_id=n1 docker_network_ingress=false docker_network_internal=true \
                        docker_network_ip=10.1.0.1 docker_network_label_k=v docker_network_name=a docker_network_scope=local";
         let web = "docker_container_id=c1 docker_container_image=web:1 docker_container_image_id=sha256:1 \
@@ -207,10 +230,12 @@ mod tests {
             ),
             "localhost docker_container_id=c3 docker_container_name=/host docker_container_network_mode=host\n".into(),
         ];
-        assert_eq!(found(Kind::Docker(docker.clone())).await, want.concat());
-        let all = Docker { match_first_network: false, ..docker.clone() };
-        assert_eq!(found(Kind::Docker(all)).await.matches("10.2.0.1:").count(), 3);
+
+        assert_eq!(discover_as_text(Kind::Docker(docker.clone())).await, want.concat());
+        let all_networks = Docker { match_first_network: false, ..docker.clone() };
+        assert_eq!(discover_as_text(Kind::Docker(all_networks)).await.matches("10.2.0.1:").count(), 3);
+
         let filters = vec![Filter { name: "name".into(), values: vec!["a".into(), "b".into()] }];
-        assert_eq!(found(Kind::Docker(Docker { filters, ..docker })).await, "");
+        assert_eq!(discover_as_text(Kind::Docker(Docker { filters, ..docker })).await, "");
     }
 }

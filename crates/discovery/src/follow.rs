@@ -6,35 +6,36 @@ use tokio_util::sync::CancellationToken;
 use crate::config::{Discovery, TargetGroup};
 use crate::{Context, Source};
 
-/// Updates that wait to be taken in.
-const WAITING: usize = 16;
+/// The capacity of the channel that carries updates from the sources.
+const UPDATE_CHANNEL_CAPACITY: usize = 16;
 
 impl Context {
-    /// The groups that `discovery` finds, whole, whenever they have changed; until `stop`. Must be
-    /// called inside a runtime.
+    /// Runs the sources in `discovery` until `stop` is cancelled, and publishes their combined
+    /// groups after every change. Must be called inside a Tokio runtime.
     pub fn discover(
         &self,
         discovery: &[Discovery],
         stop: CancellationToken,
     ) -> watch::Receiver<Vec<TargetGroup>> {
-        let (updates, mut received) = mpsc::channel(WAITING);
-        for (at, source) in discovery.iter().enumerate() {
+        let (updates, mut received) = mpsc::channel(UPDATE_CHANNEL_CAPACITY);
+        for (index, source) in discovery.iter().enumerate() {
             let source = Source::new(source, self);
-            tokio::spawn(source.run(at, updates.clone(), stop.clone()));
+            tokio::spawn(source.run(index, updates.clone(), stop.clone()));
         }
-        let (groups, found) = watch::channel(Vec::new());
-        let mut of_sources = vec![Vec::new(); discovery.len()];
-        // It ends with the last source.
+
+        let (publisher, subscriber) = watch::channel(Vec::new());
+        let mut groups_by_source = vec![Vec::new(); discovery.len()];
+        // Drop this sender so that the channel closes when the last source ends.
         drop(updates);
         tokio::spawn(async move {
             while let Some(update) = received.recv().await {
-                of_sources[update.source] = update.groups;
-                groups.send_replace(of_sources.concat());
+                groups_by_source[update.source] = update.groups;
+                publisher.send_replace(groups_by_source.concat());
             }
-            // Who looks at the groups is not told that they have ended.
+            // Keep the watch channel open until `stop`, so that subscribers do not see it close.
             stop.cancelled().await;
         });
-        found
+        subscriber
     }
 }
 
@@ -43,7 +44,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn groups_of_all_sources_come_together() {
+    async fn groups_of_all_sources_are_combined() {
         let group = |target: &str| TargetGroup { targets: vec![target.to_owned()], ..TargetGroup::default() };
         let sources = ["a:1", "b:1"].map(|target| Discovery::Static(vec![group(target)]));
         let stop = CancellationToken::new();

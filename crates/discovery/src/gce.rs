@@ -1,36 +1,37 @@
 //! Virtual machines of Google Compute Engine (`gce_sd_configs`). Source: upstream `discovery/gce/gce.go`.
 
-use http_client::api::{Api, ApiError, Request, escape, query, text};
+use http_client::api::{Api, ApiError, Request, encode_query, percent_encode, scalar_text};
 use http_client::auth::environment::Environment;
 use http_client::auth::google::{self, GoogleIam};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, separated, texts};
+use crate::meta_labels::{MetaLabels, join_enclosed, json_strings};
 
-/// The service's server.
+/// The base URL of the Compute Engine API.
 const SERVER: &str = "https://compute.googleapis.com";
 const SCOPE: &str = "https://www.googleapis.com/auth/compute.readonly";
 
-/// Where and what to ask.
+/// The settings of one `gce_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Gce {
-    /// The project.
+    /// The Google Cloud project to query.
     pub project: String,
-    /// The zone.
+    /// The Compute Engine zone to query.
     pub zone: String,
-    /// An expression that machines satisfy; may be empty.
+    /// A filter expression for instances; may be empty.
     pub filter: String,
     /// The port of targets.
     pub port: u16,
-    /// Stands around and between tags.
+    /// The separator placed between and around tags in the tags label.
     pub tag_separator: String,
     environment: Environment,
     server: String,
 }
 
 impl Gce {
-    /// All machines of a zone; who asks is found in the environment.
+    /// Creates settings that discover all instances of a zone. Credentials are located through the
+    /// environment variables that `look_up` returns.
     pub fn new(project: String, zone: String, look_up: &dyn Fn(&str) -> Option<String>) -> Self {
         Self {
             project,
@@ -38,45 +39,48 @@ impl Gce {
             filter: String::new(),
             port: 80,
             tag_separator: ",".into(),
-            environment: google::environment(look_up),
+            environment: google::read_environment(look_up),
             server: SERVER.into(),
         }
     }
 
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let identity =
             GoogleIam { credentials_file: None, scope: SCOPE, environment: self.environment.clone() };
-        let (token, quota_project) = identity.token(api).await?;
+        let (token, quota_project) = identity.access_token(api).await?;
+
         let url = format!(
             "{}/compute/v1/projects/{}/zones/{}/instances",
             self.server,
-            escape(&self.project),
-            escape(&self.zone)
+            percent_encode(&self.project),
+            percent_encode(&self.zone)
         );
-        let (mut found, mut next) = (Vec::new(), String::new());
+
+        let (mut targets, mut next_token) = (Vec::new(), String::new());
         loop {
-            let options = [("filter", &*self.filter), ("pageToken", &*next)];
-            let options = query(options.into_iter().filter(|(_, value)| !value.is_empty()));
+            let options = [("filter", &*self.filter), ("pageToken", &*next_token)];
+            let options = encode_query(options.into_iter().filter(|(_, value)| !value.is_empty()));
             let mut request = Request::get(format!("{url}?{options}"));
             if !quota_project.is_empty() {
                 request = request.header("x-goog-user-project", &quota_project)?;
             }
             let request = request.header("authorization", &format!("Bearer {}", token.expose()))?;
-            let page: Value = api.json(request).await?;
-            let machines = page["items"].as_array().into_iter().flatten();
-            found.extend(machines.filter_map(|machine| self.target(machine)));
-            next = text(&page["nextPageToken"]);
-            if next.is_empty() {
-                return Ok(found);
+
+            let page: Value = api.send_for_json(request).await?;
+            let instances = page["items"].as_array().into_iter().flatten();
+            targets.extend(instances.filter_map(|instance| self.build_target(instance)));
+            next_token = scalar_text(&page["nextPageToken"]);
+            if next_token.is_empty() {
+                return Ok(targets);
             }
         }
     }
 
-    fn target(&self, machine: &Value) -> Option<TargetGroup> {
-        let interfaces = machine["networkInterfaces"].as_array().filter(|all| !all.is_empty())?;
+    fn build_target(&self, instance: &Value) -> Option<TargetGroup> {
+        let interfaces = instance["networkInterfaces"].as_array().filter(|list| !list.is_empty())?;
         let mut labels = MetaLabels::new("__meta_gce_");
-        labels.set("project", &*self.project).read(
-            machine,
+        labels.set("project", &*self.project).set_from_json(
+            instance,
             &[
                 ("zone", "/zone"),
                 ("instance_id", "/id"),
@@ -88,23 +92,29 @@ impl Gce {
                 ("private_ip", "/networkInterfaces/0/networkIP"),
             ],
         );
+
         for interface in interfaces {
-            labels.set_key("interface_ipv4_", &text(&interface["name"]), text(&interface["networkIP"]));
+            labels.set_sanitized(
+                "interface_ipv4_",
+                &scalar_text(&interface["name"]),
+                scalar_text(&interface["networkIP"]),
+            );
         }
-        let tags = texts(&machine["tags"]["items"]);
+        let tags = json_strings(&instance["tags"]["items"]);
         if !tags.is_empty() {
-            labels.set("tags", separated(&tags, &self.tag_separator));
+            labels.set("tags", join_enclosed(&tags, &self.tag_separator));
         }
-        for entry in machine["metadata"]["items"].as_array().into_iter().flatten() {
-            labels.set_key("metadata_", &text(&entry["key"]), text(&entry["value"]));
+        for entry in instance["metadata"]["items"].as_array().into_iter().flatten() {
+            labels.set_sanitized("metadata_", &scalar_text(&entry["key"]), scalar_text(&entry["value"]));
         }
-        labels.read_map("label_", &machine["labels"]);
+        labels.set_from_map("label_", &instance["labels"]);
+
         let access = &interfaces[0]["accessConfigs"][0];
         if access["type"] == "ONE_TO_ONE_NAT" {
-            labels.read(access, &[("public_ip", "/natIP")]);
+            labels.set_from_json(access, &[("public_ip", "/natIP")]);
         }
-        let address = format!("{}:{}", text(&interfaces[0]["networkIP"]), self.port);
-        Some(labels.target(address, format!("GCE_{}_{}", self.project, self.zone)))
+        let address = format!("{}:{}", scalar_text(&interfaces[0]["networkIP"]), self.port);
+        Some(labels.into_target(address, format!("GCE_{}_{}", self.project, self.zone)))
     }
 }
 

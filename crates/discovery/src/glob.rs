@@ -3,19 +3,22 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The existing paths that `pattern` matches, sorted. A folder that cannot be read matches nothing.
+/// Returns the existing paths that match `pattern`, sorted. A directory that does not exist matches
+/// nothing.
 pub fn glob(pattern: &str) -> io::Result<Vec<PathBuf>> {
     if !has_meta(pattern) {
         let exists = Path::new(pattern).try_exists()?;
         return Ok(if exists { vec![PathBuf::from(pattern)] } else { Vec::new() });
     }
+
     let path = Path::new(pattern);
     let (Some(name), parent) = (path.file_name().and_then(|n| n.to_str()), path.parent()) else {
         return Ok(Vec::new());
     };
     let parent = parent.map(|p| p.to_string_lossy().into_owned()).unwrap_or_default();
     let dirs = if has_meta(&parent) { glob(&parent)? } else { vec![PathBuf::from(&parent)] };
-    let mut found = Vec::new();
+
+    let mut paths = Vec::new();
     for dir in dirs {
         let listed = if dir.as_os_str().is_empty() { Path::new(".") } else { dir.as_path() };
         let entries = match std::fs::read_dir(listed) {
@@ -25,23 +28,25 @@ pub fn glob(pattern: &str) -> io::Result<Vec<PathBuf>> {
         };
         for entry in entries {
             let entry = entry?;
-            if entry.file_name().to_str().is_some_and(|n| matches(name, n)) {
-                found.push(dir.join(entry.file_name()));
+            if entry.file_name().to_str().is_some_and(|n| matches_component(name, n)) {
+                paths.push(dir.join(entry.file_name()));
             }
         }
     }
-    found.sort();
-    Ok(found)
+
+    paths.sort();
+    Ok(paths)
 }
 
-/// Whether `pattern` holds a character with a meaning.
+/// Whether `pattern` contains a glob metacharacter.
 pub fn has_meta(pattern: &str) -> bool {
     pattern.contains(['*', '?', '['])
 }
 
-/// Whether one part of a path matches one part of a pattern.
-fn matches(pattern: &str, name: &str) -> bool {
+/// Whether one path component matches one pattern component.
+fn matches_component(pattern: &str, name: &str) -> bool {
     let (pattern, name): (Vec<char>, Vec<char>) = (pattern.chars().collect(), name.chars().collect());
+
     // Backtracks to the last star only, so the time is bounded by the product of the lengths.
     let (mut p, mut n) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
@@ -53,7 +58,7 @@ fn matches(pattern: &str, name: &str) -> bool {
                 continue;
             }
             Some('?') => Some(1),
-            Some('[') => class(&pattern[p..], name[n]),
+            Some('[') => match_class(&pattern[p..], name[n]),
             Some('\\') if p + 1 < pattern.len() => (pattern[p + 1] == name[n]).then_some(2),
             Some(c) => (*c == name[n]).then_some(1),
             None => None,
@@ -63,10 +68,10 @@ fn matches(pattern: &str, name: &str) -> bool {
                 p += len;
                 n += 1;
             }
-            (None, Some((at, from))) => {
-                star = Some((at, from + 1));
-                p = at + 1;
-                n = from + 1;
+            (None, Some((star_index, name_index))) => {
+                star = Some((star_index, name_index + 1));
+                p = star_index + 1;
+                n = name_index + 1;
             }
             (None, None) => return false,
         }
@@ -74,13 +79,14 @@ fn matches(pattern: &str, name: &str) -> bool {
     pattern[p..].iter().all(|c| *c == '*')
 }
 
-/// The length of the class at the start of `pattern` when `c` is in it.
-fn class(pattern: &[char], c: char) -> Option<usize> {
+/// Returns the length of the character class at the start of `pattern` if the class matches `c`.
+fn match_class(pattern: &[char], c: char) -> Option<usize> {
     let end = pattern.iter().skip(2).position(|c| *c == ']').map(|at| at + 2)?;
     let (negated, mut set) = match pattern.get(1) {
         Some('^') => (true, &pattern[2..end]),
         _ => (false, &pattern[1..end]),
     };
+
     let mut found = false;
     while let [low, rest @ ..] = set {
         if let ['-', high, rest @ ..] = rest {
@@ -99,8 +105,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_match_as_in_go() {
-        let yes = [
+    fn components_match_as_in_go() {
+        let matching = [
             ("*.json", "a.json"),
             ("a*b*c", "axxbyyc"),
             ("?.yml", "x.yml"),
@@ -108,7 +114,7 @@ mod tests {
             ("[^a]1", "b1"),
             ("*", "x"),
         ];
-        let no = [
+        let non_matching = [
             ("*.json", "a.yml"),
             ("a*b", "abc"),
             ("?.yml", "xx.yml"),
@@ -117,11 +123,12 @@ mod tests {
             ("", "x"),
             ("[", "["),
         ];
-        for (pattern, name) in yes {
-            assert!(matches(pattern, name), "{pattern} {name}");
+
+        for (pattern, name) in matching {
+            assert!(matches_component(pattern, name), "{pattern} {name}");
         }
-        for (pattern, name) in no {
-            assert!(!matches(pattern, name), "{pattern} {name}");
+        for (pattern, name) in non_matching {
+            assert!(!matches_component(pattern, name), "{pattern} {name}");
         }
     }
 

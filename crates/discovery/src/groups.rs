@@ -1,4 +1,4 @@
-//! Target groups as files and HTTP servers write them: a list of `{targets: […], labels: {…}}`.
+//! Parses target groups from files and HTTP responses: a list of `{targets: […], labels: {…}}`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +10,7 @@ use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, Visitor};
 
 use crate::config::TargetGroup;
 
-/// The most bytes that a file or answer with target groups may have.
+/// The maximum size in bytes of a file or response with target groups.
 pub(crate) const MAX_BYTES: u64 = 64 << 20;
 
 /// Why target groups cannot be read.
@@ -19,36 +19,36 @@ pub enum GroupsError {
     /// The file cannot be read.
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    /// No text of a known coding.
+    /// The content is not text in a supported encoding.
     #[error("{0}")]
     Text(#[from] TextError),
-    /// Not JSON of that form.
+    /// The content is not a JSON list of target groups.
     #[error("{0}")]
     Json(#[from] serde_json::Error),
-    /// Not YAML of that form.
+    /// The content is not a YAML list of target groups.
     #[error("{0}")]
     Yaml(String),
     /// A list item is null.
     #[error("nil target group item found")]
     Null,
-    /// A label's name cannot be one.
+    /// A label name is invalid.
     #[error("{0:?} is not a valid label name")]
     LabelName(String),
-    /// The ending of the file's name says neither JSON nor YAML.
+    /// The file extension is neither JSON nor YAML.
     #[error("invalid file extension: {0:?}")]
     Extension(String),
-    /// More bytes than allowed.
+    /// The file exceeds the size limit.
     #[error("larger than {MAX_BYTES} bytes")]
     TooLarge,
 }
 
-/// A group as Go reads it: null is the empty string, and in JSON the keys may be in any case.
-struct Group {
+/// A target group decoded as in Go: null is the empty string, and JSON keys are case-insensitive.
+struct RawGroup {
     targets: Vec<String>,
     labels: BTreeMap<String, String>,
 }
 
-impl<'de> Deserialize<'de> for Group {
+impl<'de> Deserialize<'de> for RawGroup {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(GroupVisitor)
     }
@@ -57,14 +57,14 @@ impl<'de> Deserialize<'de> for Group {
 struct GroupVisitor;
 
 impl<'de> Visitor<'de> for GroupVisitor {
-    type Value = Group;
+    type Value = RawGroup;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a target group: a mapping with the keys targets and labels")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut group = Group { targets: Vec::new(), labels: BTreeMap::new() };
+        let mut group = RawGroup { targets: Vec::new(), labels: BTreeMap::new() };
         while let Some(key) = map.next_key::<String>()? {
             match key.to_ascii_lowercase().as_str() {
                 "targets" => {
@@ -85,39 +85,39 @@ impl<'de> Visitor<'de> for GroupVisitor {
 
 /// Parses a JSON list of groups.
 pub fn parse_groups_json(text: &[u8]) -> Result<Vec<TargetGroup>, GroupsError> {
-    let groups: Option<Vec<Option<Group>>> = serde_json::from_str(&decode(text)?)?;
-    checked(groups)
+    let groups: Option<Vec<Option<RawGroup>>> = serde_json::from_str(&decode(text)?)?;
+    validate_groups(groups)
 }
 
 /// Parses a YAML list of groups.
 pub fn parse_groups_yaml(text: &str) -> Result<Vec<TargetGroup>, GroupsError> {
     let root = yaml::parse(text).map_err(|error| GroupsError::Yaml(error.to_string()))?;
     let mut decoder = Decoder::default();
-    let items = decoder.items(&root, "[]*targetgroup.Group");
+    let items = decoder.list_items(&root, "[]*targetgroup.Group");
     let groups = items
         .iter()
-        .map(|item| (item.kind != yaml::Kind::Null).then(|| yaml_group(&mut decoder, item)))
+        .map(|item| (item.kind != yaml::Kind::Null).then(|| decode_yaml_group(&mut decoder, item)))
         .collect();
     match decoder.finish().pop() {
         Some(error) => Err(GroupsError::Yaml(error)),
-        None => checked(Some(groups)),
+        None => validate_groups(Some(groups)),
     }
 }
 
-fn yaml_group(decoder: &mut Decoder, node: &yaml::Node) -> Group {
+fn decode_yaml_group(decoder: &mut Decoder, node: &yaml::Node) -> RawGroup {
     const TYPE: &str = "targetgroup.Group";
-    let mut group = Group { targets: Vec::new(), labels: BTreeMap::new() };
-    for (key, value) in decoder.pairs(node, TYPE) {
+    let mut group = RawGroup { targets: Vec::new(), labels: BTreeMap::new() };
+    for (key, value) in decoder.mapping_pairs(node, TYPE) {
         match key.text() {
-            Some("targets") => group.targets = decoder.strings(value),
-            Some("labels") => group.labels = decoder.texts(value),
-            _ => decoder.unknown(key, TYPE),
+            Some("targets") => group.targets = decoder.string_list(value),
+            Some("labels") => group.labels = decoder.string_map(value),
+            _ => decoder.record_unknown_field(key, TYPE),
         }
     }
     group
 }
 
-/// Reads a file of groups; the ending of its name says whether it is JSON or YAML.
+/// Reads a file of target groups, as JSON or YAML depending on its extension.
 pub fn read_groups(path: &Path) -> Result<Vec<TargetGroup>, GroupsError> {
     if std::fs::metadata(path)?.len() > MAX_BYTES {
         return Err(GroupsError::TooLarge);
@@ -131,11 +131,11 @@ pub fn read_groups(path: &Path) -> Result<Vec<TargetGroup>, GroupsError> {
     }
 }
 
-fn checked(groups: Option<Vec<Option<Group>>>) -> Result<Vec<TargetGroup>, GroupsError> {
+fn validate_groups(groups: Option<Vec<Option<RawGroup>>>) -> Result<Vec<TargetGroup>, GroupsError> {
     let mut out = Vec::new();
     for (i, group) in groups.unwrap_or_default().into_iter().enumerate() {
         let group = group.ok_or(GroupsError::Null)?;
-        let Group { targets, labels } = group;
+        let RawGroup { targets, labels } = group;
         if let Some(name) = labels.keys().find(|name| name.is_empty()) {
             return Err(GroupsError::LabelName(name.clone()));
         }
@@ -144,7 +144,7 @@ fn checked(groups: Option<Vec<Option<Group>>>) -> Result<Vec<TargetGroup>, Group
     Ok(out)
 }
 
-/// Adds a label to each group and puts `origin` before its source.
+/// Sets `label` to `origin` in each group and prefixes the group's source with `origin`.
 pub(crate) fn with_origin(mut groups: Vec<TargetGroup>, label: &str, origin: &str) -> Vec<TargetGroup> {
     for group in &mut groups {
         group.labels.insert(label, origin);
@@ -173,10 +173,11 @@ mod tests {
     }
 
     #[test]
-    fn groups_as_people_write_them() {
+    fn nulls_key_case_comments_and_large_files_are_handled() {
         let yaml = "- targets: ['a:1']\n  labels:\n    dc: north\n    rack:\n    row: ~\n    text: 'null'\n";
         let got = parse_groups_yaml(yaml).unwrap().remove(0).labels;
         assert_eq!((&got["rack"], &got["row"], &got["text"]), ("", "", "null"));
+
         let json = br#"[{"Targets": ["a:1"], "LABELS": {"dc": "north", "rack": null}}]"#;
         let got = parse_groups_json(json).unwrap().remove(0);
         assert_eq!((got.targets.join(","), &got.labels["rack"]), ("a:1".into(), ""));
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_list_of_groups_is_refused() {
+    fn invalid_group_lists_are_rejected() {
         assert!(parse_groups_json(b"[{\"target\": []}]").unwrap_err().to_string().contains("unknown field"));
         assert!(
             parse_groups_yaml("- target: []").unwrap_err().to_string().contains("field target not found")

@@ -11,40 +11,42 @@ pub mod vultr;
 use http_client::api::{Api, ApiError};
 use serde_json::Value;
 
-use crate::meta_labels::{MetaLabels, separated, texts};
+use crate::meta_labels::{MetaLabels, join_enclosed, json_strings};
 
-/// Takes the items called `name` out of an answer.
-fn take(page: &mut Value, name: &str) -> Vec<Value> {
+/// Removes the array `name` from a response page and returns its items.
+fn take_items(page: &mut Value, name: &str) -> Vec<Value> {
     match page[name].take() {
         Value::Array(items) => items,
         _ => Vec::new(),
     }
 }
 
-/// The items called `name` of all pages. `url` ends where the number of a page goes, and `more` says whether another follows.
-async fn pages(
+/// Fetches all pages and returns the items of their array `name`. The page number is appended to
+/// `url`. `has_next_page` receives a page and its item count.
+async fn fetch_all_pages(
     api: &Api,
     url: &str,
     name: &str,
-    more: impl Fn(&Value, usize) -> bool,
+    has_next_page: impl Fn(&Value, usize) -> bool,
 ) -> Result<Vec<Value>, ApiError> {
     let mut items = Vec::new();
     for number in 1_u32.. {
         let mut page: Value = api.get(&format!("{url}{number}")).await?;
-        let new = take(&mut page, name);
-        let count = new.len();
-        items.extend(new);
-        if count == 0 || !more(&page, count) {
+        let page_items = take_items(&mut page, name);
+        let count = page_items.len();
+        items.extend(page_items);
+        if count == 0 || !has_next_page(&page, count) {
             break;
         }
     }
     Ok(items)
 }
 
-/// Sets a label to the texts of a list, unless there are none.
-pub(crate) fn set_list(labels: &mut MetaLabels, name: &str, list: &Value) {
-    let texts = texts(list);
-    if !texts.is_empty() {
-        labels.set(name, separated(&texts, ","));
+/// Sets a label to the values of a JSON array, with commas between and around them, unless the
+/// array is empty.
+pub(crate) fn set_list_label(labels: &mut MetaLabels, name: &str, list: &Value) {
+    let values = json_strings(list);
+    if !values.is_empty() {
+        labels.set(name, join_enclosed(&values, ","));
     }
 }

@@ -13,39 +13,47 @@ use crate::config::TargetGroup;
 use crate::groups::{MAX_BYTES, parse_groups_json, with_origin};
 use crate::{Sender, SourceHealth};
 
-/// A server that is asked again and again.
+/// A source that polls an HTTP server for target groups.
 pub(crate) struct HttpSource {
     url: Secret,
-    refresh: Duration,
+    refresh_interval: Duration,
     client: HttpClient,
     failures: Counter,
-    pub(crate) condition: SourceHealth,
+    pub(crate) health: SourceHealth,
 }
 
 impl HttpSource {
-    pub(crate) fn new(url: &Secret, refresh: Duration, client: HttpClient, failures: Counter) -> Self {
-        let refresh = refresh.max(Duration::from_millis(100));
-        Self { url: url.clone(), refresh, client, failures, condition: SourceHealth::default() }
+    pub(crate) fn new(
+        url: &Secret,
+        refresh_interval: Duration,
+        client: HttpClient,
+        failures: Counter,
+    ) -> Self {
+        let refresh_interval = refresh_interval.max(Duration::from_millis(100));
+        Self { url: url.clone(), refresh_interval, client, failures, health: SourceHealth::default() }
     }
 
-    /// Fails when the client's settings, or the files that they name, cannot be used now.
-    pub(crate) fn check(&self) -> Result<(), ClientError> {
-        self.client.check()
+    /// Checks that the HTTP client settings, and the files that they name, are currently usable.
+    pub(crate) fn check_client_config(&self) -> Result<(), ClientError> {
+        self.client.check_config()
     }
 
-    /// Sends the groups after each answer that differs from the one before; never ends.
+    /// Polls the server and sends the groups whenever they differ from the previous response. Runs
+    /// until it is cancelled.
     pub(crate) async fn run(self, sender: &Sender) {
-        let mut ticks = tokio::time::interval(self.refresh);
+        let mut ticks = tokio::time::interval(self.refresh_interval);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut last: Option<Vec<TargetGroup>> = None;
+
         loop {
             ticks.tick().await;
-            let answer = self.ask().await;
-            match &answer {
-                Ok(_) => self.condition.good(),
-                Err(_) => self.condition.bad(),
+            let result = self.fetch_groups().await;
+            match &result {
+                Ok(_) => self.health.record_success(),
+                Err(_) => self.health.record_failure(),
             }
-            match answer {
+
+            match result {
                 Ok(groups) if last.as_ref() == Some(&groups) => {}
                 Ok(groups) => {
                     last = Some(groups.clone());
@@ -63,30 +71,33 @@ impl HttpSource {
         }
     }
 
-    async fn ask(&self) -> Result<Vec<TargetGroup>, String> {
+    async fn fetch_groups(&self) -> Result<Vec<TargetGroup>, String> {
         let url = Url::parse(self.url.expose())?;
-        let seconds = model::number::format_float(self.refresh.as_secs_f64());
+        let seconds = model::number::format_float(self.refresh_interval.as_secs_f64());
         let seconds = HeaderValue::from_str(&seconds).map_err(|e| e.to_string())?;
         let headers = [
             (ACCEPT, HeaderValue::from_static("application/json")),
             (http::HeaderName::from_static("x-prometheus-refresh-interval-seconds"), seconds),
         ];
+
         let fetch = FetchRequest {
             url: &url,
             headers: &headers,
             body_limit: MAX_BYTES,
             paced: false,
-            timeout: self.refresh,
+            timeout: self.refresh_interval,
         };
-        let answer = self.client.fetch(&fetch).await.map_err(|e| e.to_string())?;
-        let content_type = answer.content_type.trim().to_ascii_lowercase().replace(' ', "");
-        let known =
+        let response = self.client.fetch(&fetch).await.map_err(|e| e.to_string())?;
+
+        let content_type = response.content_type.trim().to_ascii_lowercase().replace(' ', "");
+        let accepted_types =
             ["application/json", "application/json;charset=utf-8", "application/json;charset=\"utf-8\""];
-        if !known.contains(&content_type.as_str()) {
-            let shown: String = answer.content_type.chars().take(200).collect();
-            return Err(format!("unsupported content type {shown:?}"));
+        if !accepted_types.contains(&content_type.as_str()) {
+            let truncated: String = response.content_type.chars().take(200).collect();
+            return Err(format!("unsupported content type {truncated:?}"));
         }
-        let groups = parse_groups_json(&answer.body).map_err(|e| e.to_string())?;
+
+        let groups = parse_groups_json(&response.body).map_err(|e| e.to_string())?;
         Ok(with_origin(groups, "__meta_url", &url.redacted()))
     }
 }

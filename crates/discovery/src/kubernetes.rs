@@ -34,19 +34,19 @@ pub use access::Access;
 pub(crate) use cache::Clusters;
 use cache::{AnyWatch, Cluster, ListState, WatchedObjects};
 use client::Resource;
-pub use custom::{Custom, Kind as CustomKind, Watch};
+pub use custom::{CustomObject, Kind as CustomKind, Watch};
 use labels::{View, Views};
 use objects::{EndpointSlice, Endpoints, Ingress, MetadataOnly, Node, Object, Pod, Service};
 pub use requests::ApiClient;
 
-/// How long to wait before credentials that cannot be used are looked at again.
-const RETRY: Duration = Duration::from_secs(10);
-/// Changes are collected for so long at least, and at most.
-const SETTLE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
-/// Between two lists of targets it rests as many times longer than it takes to make one.
-const REST: u32 = 50;
+/// The delay before retrying when the cluster's credentials cannot be used.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The minimum and maximum time for which changes are batched.
+const DEBOUNCE_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+/// The delay between two target lists, as a multiple of the time that it took to build one.
+const DEBOUNCE_FACTOR: u32 = 50;
 
-/// What becomes a target.
+/// The kind of Kubernetes object to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// The kubelet of each node.
@@ -59,16 +59,16 @@ pub enum Role {
     Ingress,
     /// Each address behind a service.
     Endpoints,
-    /// The same, for services of any size.
+    /// Each address in the endpoint slices of a service, which works for services of any size.
     EndpointSlice,
 }
 
 impl Role {
-    /// All of them.
+    /// All roles.
     pub const ALL: [Self; 6] =
         [Self::Node, Self::Pod, Self::Service, Self::Ingress, Self::Endpoints, Self::EndpointSlice];
 
-    /// The word for it in configurations.
+    /// Returns the name of the role in the configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -81,18 +81,18 @@ impl Role {
     }
 }
 
-/// Which objects of a kind are looked at.
+/// Selectors that restrict which objects of one kind are watched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
-    /// The kind.
+    /// The kind of object that the selectors apply to.
     pub role: Role,
-    /// By labels, in Kubernetes' notation; empty = all.
+    /// A label selector in Kubernetes syntax; empty selects all.
     pub label: String,
-    /// By fields; empty = all.
+    /// A field selector in Kubernetes syntax; empty selects all.
     pub field: String,
 }
 
-/// What targets get of objects that they belong to.
+/// The metadata of related objects to attach to targets (`attach_metadata`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(clippy::struct_excessive_bools, reason = "five switches of the configuration")]
 pub struct Attach {
@@ -113,23 +113,23 @@ pub struct Attach {
 pub struct Kubernetes {
     /// How the API server is reached.
     pub access: Access,
-    /// What becomes a target.
+    /// The kind of object to discover.
     pub role: Role,
-    /// Only in these namespaces; none or an empty name = in all.
+    /// The namespaces to watch. An empty list or an empty name means all namespaces.
     pub namespaces: Vec<String>,
-    /// Also in the namespace that this node's pod is in.
+    /// Whether to also watch the namespace of this node's pod.
     pub own_namespace: bool,
-    /// Which objects are looked at.
+    /// Selectors that restrict which objects are watched.
     pub selectors: Vec<Selector>,
-    /// What targets get of other objects.
+    /// The metadata of related objects to attach to targets.
     pub attach: Attach,
 }
 
-/// A cluster that is followed.
+/// A source that watches a Kubernetes cluster for targets.
 pub(crate) struct KubernetesSource {
     config: Kubernetes,
     context: Context,
-    pub(crate) condition: SourceHealth,
+    pub(crate) health: SourceHealth,
 }
 
 /// The objects of a kind, by namespace (`None` = not restricted to one). Empty if the role does not need the kind.
@@ -139,17 +139,17 @@ struct Cache<T>(Vec<(Option<String>, Arc<WatchedObjects<T>>)>);
 type NamespacedWatch<'a> = (&'a Option<String>, &'a dyn AnyWatch);
 
 impl<T: Object> Cache<T> {
-    fn view(&self, skipped: &BTreeSet<Option<String>>) -> View<T> {
+    fn snapshot(&self, skipped: &BTreeSet<Option<String>>) -> View<T> {
         let used = self.0.iter().filter(|(namespace, _)| !skipped.contains(namespace));
         View(used.map(|(_, watch)| watch.objects()).collect())
     }
 
-    fn add_to<'a>(&'a self, all: &mut Vec<NamespacedWatch<'a>>) {
-        all.extend(self.0.iter().map(|(namespace, watch)| (namespace, &**watch as &dyn AnyWatch)));
+    fn append_watches_to<'a>(&'a self, watches: &mut Vec<NamespacedWatch<'a>>) {
+        watches.extend(self.0.iter().map(|(namespace, watch)| (namespace, &**watch as &dyn AnyWatch)));
     }
 }
 
-/// All that a role looks at.
+/// The caches of all object kinds that a role needs.
 struct Caches {
     role: Role,
     attach: Attach,
@@ -166,41 +166,48 @@ struct Caches {
 
 impl KubernetesSource {
     pub(crate) fn new(config: &Kubernetes, context: &Context) -> Self {
-        Self { config: config.clone(), context: context.clone(), condition: SourceHealth::default() }
+        Self { config: config.clone(), context: context.clone(), health: SourceHealth::default() }
     }
 
     /// Sends the targets once the objects are listed, and then after changes. Never returns.
     pub(crate) async fn run(self, sender: &Sender) {
         let cluster = self.connect().await;
         let caches = Arc::new(Caches::open(&cluster, &self.config));
-        self.condition.depend_on(caches.conditions(&BTreeSet::new()));
-        let mut states: Vec<_> = caches.all().iter().map(|(_, watch)| watch.state()).collect();
+        self.health.set_dependencies(caches.watch_healths(&BTreeSet::new()));
+
+        let mut states: Vec<_> = caches.all_watches().iter().map(|(_, watch)| watch.subscribe()).collect();
         for state in &mut states {
-            // The sender lives as long as the cache.
+            // Cannot fail: the sender lives as long as the cache.
             let _ = state.wait_for(ListState::is_settled).await;
         }
-        let mut last = None;
+
+        let mut last_hash = None;
         loop {
             states.iter_mut().for_each(watch::Receiver::mark_unchanged);
             if let Some(skipped) = caches.unlisted_namespaces() {
-                // Other nodes would not get further with a namespace that this one cannot list.
-                self.condition.depend_on(caches.conditions(&skipped));
-                let (begin, current) = (Instant::now(), Arc::clone(&caches));
-                let Ok(groups) = tokio::task::spawn_blocking(move || current.targets(&skipped)).await else {
+                // Skipped namespaces do not count against the source's health, because other nodes
+                // could not list them either.
+                self.health.set_dependencies(caches.watch_healths(&skipped));
+                let (started_at, current) = (Instant::now(), Arc::clone(&caches));
+                let Ok(groups) = tokio::task::spawn_blocking(move || current.build_targets(&skipped)).await
+                else {
                     tracing::error!("failed to build Kubernetes targets");
                     return;
                 };
-                let rest = (begin.elapsed() * REST).clamp(SETTLE.0, SETTLE.1);
-                let hash = hash_of(&groups);
-                if last != Some(hash) {
-                    last = Some(hash);
+
+                let delay =
+                    (started_at.elapsed() * DEBOUNCE_FACTOR).clamp(DEBOUNCE_RANGE.0, DEBOUNCE_RANGE.1);
+                let hash = hash_groups(&groups);
+                if last_hash != Some(hash) {
+                    last_hash = Some(hash);
                     sender.send(groups).await;
                 }
                 // Changes accumulate meanwhile.
-                tokio::time::sleep(rest).await;
+                tokio::time::sleep(delay).await;
             }
+
             let (changed, ..) = select_all(states.iter_mut().map(|state| state.changed().boxed())).await;
-            // The caches live as long as this.
+            // The senders live in `caches`, which outlives this loop.
             debug_assert!(changed.is_ok());
         }
     }
@@ -208,7 +215,7 @@ impl KubernetesSource {
     async fn connect(&self) -> Arc<Cluster> {
         let Context { client, clusters, metrics } = &self.context;
         loop {
-            let outcome = clusters.get(&self.config.access, &client.common, metrics).await;
+            let outcome = clusters.get_or_create(&self.config.access, &client.connection, metrics).await;
             let error = match outcome {
                 Ok(cluster) if self.config.own_namespace && cluster.own_namespace().is_none() => {
                     ApiError::other("own_namespace is known only inside a cluster")
@@ -218,13 +225,13 @@ impl KubernetesSource {
             };
             metrics.kubernetes_failures.inc();
             tracing::error!(%error, "failed to find the Kubernetes API server");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
-/// Tells lists of targets apart without keeping them.
-fn hash_of(groups: &[TargetGroup]) -> u64 {
+/// Hashes a target list, so that changes can be detected without keeping the previous list.
+fn hash_groups(groups: &[TargetGroup]) -> u64 {
     use std::hash::{DefaultHasher, Hash as _, Hasher as _};
     let mut hasher = DefaultHasher::new();
     for TargetGroup { targets, labels, source } in groups {
@@ -233,22 +240,23 @@ fn hash_of(groups: &[TargetGroup]) -> u64 {
     hasher.finish()
 }
 
-/// Follows what a configuration asks for.
-struct Opener<'a> {
+/// Opens the watches that a configuration needs.
+struct CacheOpener<'a> {
     cluster: &'a Cluster,
     selectors: &'a [Selector],
 }
 
-impl Opener<'_> {
-    /// The objects called `plural` in each of `namespaces`, if they are `wanted`. `name` is what selectors and figures call one.
+impl CacheOpener<'_> {
+    /// Watches the resource `plural` in each of `namespaces`, or returns an empty cache unless
+    /// `is_needed`. `name` is the role name used in selectors and metrics.
     fn open<T: Object + DeserializeOwned>(
         &self,
-        wanted: bool,
+        is_needed: bool,
         namespaces: &[Option<String>],
         (version, plural, name): (&'static str, &'static str, &'static str),
     ) -> Cache<T> {
         let selector = self.selectors.iter().find(|selector| selector.role.as_str() == name);
-        let follow = |namespace: &Option<String>| {
+        let watch_namespace = |namespace: &Option<String>| {
             let resource = Resource {
                 version,
                 plural,
@@ -256,94 +264,102 @@ impl Opener<'_> {
                 label_selector: selector.map(|selector| selector.label.clone()).unwrap_or_default(),
                 field_selector: selector.map(|selector| selector.field.clone()).unwrap_or_default(),
             };
-            (namespace.clone(), self.cluster.follow(resource, name))
+            (namespace.clone(), self.cluster.watch_resource(resource, name))
         };
-        Cache(namespaces.iter().filter(|_| wanted).map(follow).collect())
+        Cache(namespaces.iter().filter(|_| is_needed).map(watch_namespace).collect())
     }
 }
 
 impl Caches {
     fn open(cluster: &Cluster, config: &Kubernetes) -> Self {
-        let own = cluster.own_namespace().filter(|_| config.own_namespace);
-        let within = client::namespaces(config.namespaces.iter().map(String::as_str).chain(own));
-        let (role, attach, everywhere) = (config.role, config.attach, [None]);
+        let own_namespace = cluster.own_namespace().filter(|_| config.own_namespace);
+        let scopes =
+            client::namespaces_to_watch(config.namespaces.iter().map(String::as_str).chain(own_namespace));
+        let (role, attach, cluster_wide) = (config.role, config.attach, [None]);
+
         let is_slice = role == Role::EndpointSlice;
-        let behind_services = is_slice || role == Role::Endpoints;
-        let pods = behind_services || role == Role::Pod;
-        let nodes = role == Role::Node || (pods && attach.node);
-        let namespaces = role != Role::Node && attach.namespace;
-        let to = Opener { cluster, selectors: &config.selectors };
+        let is_endpoint_role = is_slice || role == Role::Endpoints;
+        let needs_pods = is_endpoint_role || role == Role::Pod;
+        let needs_nodes = role == Role::Node || (needs_pods && attach.node);
+        let needs_namespaces = role != Role::Node && attach.namespace;
+
+        let opener = CacheOpener { cluster, selectors: &config.selectors };
         Self {
             role,
             attach,
-            pods: to.open(pods, &within, ("v1", "pods", "pod")),
-            services: to.open(
-                behind_services || role == Role::Service,
-                &within,
+            pods: opener.open(needs_pods, &scopes, ("v1", "pods", "pod")),
+            services: opener.open(
+                is_endpoint_role || role == Role::Service,
+                &scopes,
                 ("v1", "services", "service"),
             ),
-            ingresses: to.open(
+            ingresses: opener.open(
                 role == Role::Ingress,
-                &within,
+                &scopes,
                 ("networking.k8s.io/v1", "ingresses", "ingress"),
             ),
-            endpoints: to.open(role == Role::Endpoints, &within, ("v1", "endpoints", "endpoints")),
-            slices: to.open(is_slice, &within, ("discovery.k8s.io/v1", "endpointslices", "endpointslice")),
-            nodes: to.open(nodes, &everywhere, ("v1", "nodes", "node")),
-            namespaces: to.open(namespaces, &everywhere, ("v1", "namespaces", "namespace")),
-            replica_sets: to.open(
-                pods && attach.deployment,
-                &within,
+            endpoints: opener.open(role == Role::Endpoints, &scopes, ("v1", "endpoints", "endpoints")),
+            slices: opener.open(
+                is_slice,
+                &scopes,
+                ("discovery.k8s.io/v1", "endpointslices", "endpointslice"),
+            ),
+            nodes: opener.open(needs_nodes, &cluster_wide, ("v1", "nodes", "node")),
+            namespaces: opener.open(needs_namespaces, &cluster_wide, ("v1", "namespaces", "namespace")),
+            replica_sets: opener.open(
+                needs_pods && attach.deployment,
+                &scopes,
                 ("apps/v1", "replicasets", "replicaset"),
             ),
-            jobs: to.open(pods && attach.cronjob, &within, ("batch/v1", "jobs", "job")),
+            jobs: opener.open(needs_pods && attach.cronjob, &scopes, ("batch/v1", "jobs", "job")),
         }
     }
 
-    /// The namespaces whose objects are not all listed, and which have no targets therefore. `None` if that leaves nothing.
+    /// Returns the namespaces in which some kind is not listed yet, and which therefore yield no
+    /// targets. Returns `None` if no usable namespace remains.
     fn unlisted_namespaces(&self) -> Option<BTreeSet<Option<String>>> {
-        let all = self.all();
-        let unlisted = all.iter().filter(|(_, watch)| !watch.is_listed());
+        let watches = self.all_watches();
+        let unlisted = watches.iter().filter(|(_, watch)| !watch.is_listed());
         let unlisted: BTreeSet<_> = unlisted.map(|(namespace, _)| (*namespace).clone()).collect();
         let is_usable =
             |(namespace, _): &NamespacedWatch<'_>| namespace.is_some() && !unlisted.contains(*namespace);
-        let has_targets = unlisted.is_empty() || (!unlisted.contains(&None) && all.iter().any(is_usable));
+        let has_targets = unlisted.is_empty() || (!unlisted.contains(&None) && watches.iter().any(is_usable));
         has_targets.then_some(unlisted)
     }
 
-    fn conditions(&self, skipped: &BTreeSet<Option<String>>) -> Vec<SourceHealth> {
-        let used = self.all().into_iter().filter(|(namespace, _)| !skipped.contains(*namespace));
-        used.map(|(_, watch)| watch.condition()).collect()
+    fn watch_healths(&self, skipped: &BTreeSet<Option<String>>) -> Vec<SourceHealth> {
+        let used = self.all_watches().into_iter().filter(|(namespace, _)| !skipped.contains(*namespace));
+        used.map(|(_, watch)| watch.health()).collect()
     }
 
-    fn all(&self) -> Vec<NamespacedWatch<'_>> {
-        let mut all = Vec::new();
-        self.pods.add_to(&mut all);
-        self.services.add_to(&mut all);
-        self.ingresses.add_to(&mut all);
-        self.endpoints.add_to(&mut all);
-        self.slices.add_to(&mut all);
-        self.nodes.add_to(&mut all);
-        self.namespaces.add_to(&mut all);
-        self.replica_sets.add_to(&mut all);
-        self.jobs.add_to(&mut all);
-        all
+    fn all_watches(&self) -> Vec<NamespacedWatch<'_>> {
+        let mut watches = Vec::new();
+        self.pods.append_watches_to(&mut watches);
+        self.services.append_watches_to(&mut watches);
+        self.ingresses.append_watches_to(&mut watches);
+        self.endpoints.append_watches_to(&mut watches);
+        self.slices.append_watches_to(&mut watches);
+        self.nodes.append_watches_to(&mut watches);
+        self.namespaces.append_watches_to(&mut watches);
+        self.replica_sets.append_watches_to(&mut watches);
+        self.jobs.append_watches_to(&mut watches);
+        watches
     }
 
-    fn targets(&self, skipped: &BTreeSet<Option<String>>) -> Vec<TargetGroup> {
+    fn build_targets(&self, skipped: &BTreeSet<Option<String>>) -> Vec<TargetGroup> {
         let views = Views {
-            pods: self.pods.view(skipped),
-            services: self.services.view(skipped),
-            ingresses: self.ingresses.view(skipped),
-            endpoints: self.endpoints.view(skipped),
-            slices: self.slices.view(skipped),
-            nodes: self.nodes.view(skipped),
-            namespaces: self.namespaces.view(skipped),
-            replica_sets: self.replica_sets.view(skipped),
-            jobs: self.jobs.view(skipped),
+            pods: self.pods.snapshot(skipped),
+            services: self.services.snapshot(skipped),
+            ingresses: self.ingresses.snapshot(skipped),
+            endpoints: self.endpoints.snapshot(skipped),
+            slices: self.slices.snapshot(skipped),
+            nodes: self.nodes.snapshot(skipped),
+            namespaces: self.namespaces.snapshot(skipped),
+            replica_sets: self.replica_sets.snapshot(skipped),
+            jobs: self.jobs.snapshot(skipped),
             attach: self.attach,
-            names: Arc::default(),
+            interner: Arc::default(),
         };
-        views.targets(self.role)
+        views.build_targets(self.role)
     }
 }

@@ -1,4 +1,5 @@
-//! The labels of a group of targets. In a large cluster many targets have most labels in common: those are kept once.
+//! The labels of a target group. In a large cluster many targets share most of their labels, so
+//! those are stored once.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,41 +9,41 @@ use std::ops::Index;
 use std::slice;
 use std::sync::Arc;
 
-/// A name with its value.
+/// A label name and its value.
 type Pair = (Arc<str>, Arc<str>);
 
-/// Labels by name. Cloning shares the texts.
+/// A set of labels, sorted by name. Clones share the strings.
 #[derive(Clone, Default)]
 pub struct GroupLabels {
-    /// What other groups have too, by name.
+    /// The labels shared with other groups, sorted by name.
     common: Arc<[Pair]>,
-    /// By name; they win over the common ones.
+    /// The labels of this group only, sorted by name. They override the common labels.
     own: Vec<Pair>,
 }
 
 impl GroupLabels {
-    /// Labels beside `common` ones.
-    pub(crate) fn beside(common: &Arc<[Pair]>, own: BTreeMap<Arc<str>, Arc<str>>) -> Self {
+    /// Creates a label set from shared `common` labels and the group's `own` labels.
+    pub(crate) fn with_common(common: &Arc<[Pair]>, own: BTreeMap<Arc<str>, Arc<str>>) -> Self {
         Self { common: Arc::clone(common), own: own.into_iter().collect() }
     }
 
     /// Sets a label.
     pub fn insert(&mut self, name: &str, value: &str) {
         let pair = (Arc::from(name), Arc::from(value));
-        match self.own.binary_search_by(|(known, _)| (**known).cmp(name)) {
-            Ok(at) => self.own[at] = pair,
-            Err(at) => self.own.insert(at, pair),
+        match self.own.binary_search_by(|(key, _)| (**key).cmp(name)) {
+            Ok(index) => self.own[index] = pair,
+            Err(index) => self.own.insert(index, pair),
         }
     }
 
     /// The value of `name`.
     pub fn get(&self, name: &str) -> Option<&str> {
-        let find = |pairs: &'_ [Pair]| pairs.binary_search_by(|(known, _)| (**known).cmp(name)).ok();
-        let own = find(&self.own).map(|at| &*self.own[at].1);
-        own.or_else(|| find(&self.common).map(|at| &*self.common[at].1))
+        let find = |pairs: &'_ [Pair]| pairs.binary_search_by(|(key, _)| (**key).cmp(name)).ok();
+        let own = find(&self.own).map(|index| &*self.own[index].1);
+        own.or_else(|| find(&self.common).map(|index| &*self.common[index].1))
     }
 
-    /// All labels, by name.
+    /// Iterates over all labels in name order.
     pub fn iter(&self) -> Iter<'_> {
         Iter { common: self.common.iter().peekable(), own: self.own.iter().peekable() }
     }
@@ -101,7 +102,7 @@ impl From<BTreeMap<String, String>> for GroupLabels {
 impl Index<&str> for GroupLabels {
     type Output = str;
 
-    /// Panics where there is no such label.
+    /// Panics if the label does not exist.
     fn index(&self, name: &str) -> &str {
         self.get(name).unwrap_or_else(|| panic!("no label {name:?}"))
     }
@@ -137,7 +138,7 @@ mod tests {
             names.iter().map(|(name, value)| (Arc::from(*name), Arc::from(*value))).collect()
         };
         let common: Arc<[Pair]> = pairs(&[("a", "1"), ("c", "1"), ("d", "1")]).into_iter().collect();
-        let mut labels = GroupLabels::beside(&common, pairs(&[("b", "2"), ("c", "2")]));
+        let mut labels = GroupLabels::with_common(&common, pairs(&[("b", "2"), ("c", "2")]));
         let want = [("a", "1"), ("b", "2"), ("c", "2"), ("d", "1")];
         assert!(labels.iter().eq(want));
         assert_eq!(labels, want.into_iter().collect());

@@ -3,117 +3,127 @@
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use http_client::api::text;
+use http_client::api::scalar_text;
 use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::GroupLabels;
 use crate::config::TargetGroup;
 
-/// Names of labels that many targets have, each kept once.
+/// Interns label names, so that a name used by many targets is stored once.
 #[derive(Debug, Default)]
 pub(crate) struct LabelNameInterner(Mutex<HashSet<Arc<str>>>);
 
 impl LabelNameInterner {
-    fn shared(&self, name: &str) -> Arc<str> {
-        let mut known = self.0.lock();
-        if let Some(name) = known.get(name) {
+    fn intern(&self, name: &str) -> Arc<str> {
+        let mut names = self.0.lock();
+        if let Some(name) = names.get(name) {
             return Arc::clone(name);
         }
         let name: Arc<str> = name.into();
-        known.insert(Arc::clone(&name));
+        names.insert(Arc::clone(&name));
         name
     }
 }
 
-/// Labels being put together. An empty value is no label, as everywhere.
+/// A builder for the labels of a target. As everywhere in Prometheus, an empty value means no
+/// label.
 #[derive(Clone, Debug)]
 pub(crate) struct MetaLabels {
-    /// What names begin with: `__meta_<kind>_`.
+    /// The prefix of the label names: `__meta_<kind>_`.
     prefix: &'static str,
-    /// Where names are kept, for kinds with many targets.
-    names: Option<Arc<LabelNameInterner>>,
-    /// What all targets made of this have, once it is said: see [`MetaLabels::share`].
+    /// The interner for label names, used by mechanisms with many targets.
+    interner: Option<Arc<LabelNameInterner>>,
+    /// The labels shared by all clones of this builder; see [`MetaLabels::share_with_clones`].
     common: Arc<[(Arc<str>, Arc<str>)]>,
     labels: BTreeMap<Arc<str>, Arc<str>>,
 }
 
 impl MetaLabels {
-    /// No labels yet.
+    /// Creates an empty builder whose label names start with `prefix`.
     pub(crate) fn new(prefix: &'static str) -> Self {
-        Self { prefix, names: None, common: Arc::default(), labels: BTreeMap::new() }
+        Self { prefix, interner: None, common: Arc::default(), labels: BTreeMap::new() }
     }
 
-    /// No labels yet, and names kept in `names`.
-    pub(crate) fn with_names(prefix: &'static str, names: &Arc<LabelNameInterner>) -> Self {
-        Self { names: Some(Arc::clone(names)), ..Self::new(prefix) }
+    /// Creates an empty builder that interns its label names in `interner`.
+    pub(crate) fn with_interner(prefix: &'static str, interner: &Arc<LabelNameInterner>) -> Self {
+        Self { interner: Some(Arc::clone(interner)), ..Self::new(prefix) }
     }
 
-    /// Has all clones keep the present labels together. They may be replaced afterwards, but not removed.
-    pub(crate) fn share(&mut self) {
-        debug_assert!(self.common.is_empty(), "shared once");
+    /// Moves the current labels into storage that all clones share. These labels can be overridden
+    /// afterwards, but not removed.
+    pub(crate) fn share_with_clones(&mut self) {
+        debug_assert!(self.common.is_empty(), "labels can be shared only once");
         self.common = std::mem::take(&mut self.labels).into_iter().collect();
     }
 
-    /// Sets a label of the kind.
+    /// Sets the label `<prefix><name>`.
     pub(crate) fn set(&mut self, name: &str, value: impl AsRef<str>) -> &mut Self {
-        self.set_plain(&format!("{}{name}", self.prefix), value)
+        self.set_unprefixed(&format!("{}{name}", self.prefix), value)
     }
 
-    /// Sets a label of the kind whose name ends with `key`, a name given by users.
-    pub(crate) fn set_key(&mut self, front: &str, key: &str, value: impl AsRef<str>) -> &mut Self {
-        self.set_plain(&format!("{}{front}{}", self.prefix, sanitized(key)), value)
+    /// Sets the label `<prefix><name_prefix><key>`, sanitizing the user-defined `key`.
+    pub(crate) fn set_sanitized(
+        &mut self,
+        name_prefix: &str,
+        key: &str,
+        value: impl AsRef<str>,
+    ) -> &mut Self {
+        self.set_unprefixed(&format!("{}{name_prefix}{}", self.prefix, sanitize_label_name(key)), value)
     }
 
-    /// Sets any label.
-    pub(crate) fn set_plain(&mut self, name: &str, value: impl AsRef<str>) -> &mut Self {
+    /// Sets the label `name` without adding the prefix. An empty value removes the label.
+    pub(crate) fn set_unprefixed(&mut self, name: &str, value: impl AsRef<str>) -> &mut Self {
         let value = value.as_ref();
         if value.is_empty() {
             self.labels.remove(name);
         } else {
-            let name = self.names.as_ref().map_or_else(|| name.into(), |names| names.shared(name));
+            let name = self.interner.as_ref().map_or_else(|| name.into(), |interner| interner.intern(name));
             self.labels.insert(name, value.into());
         }
         self
     }
 
-    /// Sets labels from `object`: pairs of a name and the path of its value (RFC 6901).
-    pub(crate) fn read(&mut self, object: &Value, table: &[(&str, &str)]) -> &mut Self {
+    /// Sets labels from `object`. `table` pairs each label name with the JSON pointer (RFC 6901) of
+    /// its value.
+    pub(crate) fn set_from_json(&mut self, object: &Value, table: &[(&str, &str)]) -> &mut Self {
         for (name, path) in table {
-            self.set(name, object.pointer(path).map(text).unwrap_or_default());
+            self.set(name, object.pointer(path).map(scalar_text).unwrap_or_default());
         }
         self
     }
 
-    /// Sets a label for each entry of an object whose keys are given by users.
-    pub(crate) fn read_map(&mut self, front: &str, object: &Value) -> &mut Self {
+    /// Sets a label for each entry of a JSON object with user-defined keys.
+    pub(crate) fn set_from_map(&mut self, name_prefix: &str, object: &Value) -> &mut Self {
         for (key, value) in object.as_object().into_iter().flatten() {
-            self.set_key(front, key, text(value));
+            self.set_sanitized(name_prefix, key, scalar_text(value));
         }
         self
     }
 
-    /// Takes the labels of `other` over; they win.
+    /// Copies the labels of `other`, overriding labels with the same name.
     pub(crate) fn merge(&mut self, other: &Self) -> &mut Self {
-        let all = other.common.iter().map(|(name, value)| (name, value)).chain(&other.labels);
-        self.labels.extend(all.map(|(name, value)| (Arc::clone(name), Arc::clone(value))));
+        let pairs = other.common.iter().map(|(name, value)| (name, value)).chain(&other.labels);
+        self.labels.extend(pairs.map(|(name, value)| (Arc::clone(name), Arc::clone(value))));
         self
     }
 
-    /// The target at `address` with these labels. `source` says where it comes from, in messages.
-    pub(crate) fn target(self, address: impl Into<String>, source: impl Into<String>) -> TargetGroup {
-        let labels = GroupLabels::beside(&self.common, self.labels);
+    /// Builds a group with the single target `address` and these labels. `source` names its origin
+    /// in messages.
+    pub(crate) fn into_target(self, address: impl Into<String>, source: impl Into<String>) -> TargetGroup {
+        let labels = GroupLabels::with_common(&self.common, self.labels);
         TargetGroup { targets: vec![address.into()], labels, source: source.into() }
     }
 }
 
-/// A list of scalars as texts.
-pub(crate) fn texts(value: &Value) -> Vec<String> {
-    value.as_array().into_iter().flatten().map(text).collect()
+/// Converts a JSON array of scalars to strings.
+pub(crate) fn json_strings(value: &Value) -> Vec<String> {
+    value.as_array().into_iter().flatten().map(scalar_text).collect()
 }
 
-/// `name` with `_` for all that older label names may not hold, as upstream's `SanitizeLabelName`.
-pub(crate) fn sanitized(name: &str) -> String {
+/// Replaces each character that is invalid in a legacy label name with `_`, like upstream's
+/// `SanitizeLabelName`.
+pub(crate) fn sanitize_label_name(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect()
 }
 
@@ -122,14 +132,15 @@ pub(crate) fn join_host_port(host: &str, port: impl std::fmt::Display) -> String
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Texts with the separator between and around them, so that an expression finds the first and the last one like the others.
-pub(crate) fn separated(texts: &[String], separator: &str) -> String {
-    format!("{separator}{}{separator}", texts.join(separator))
+/// Joins `values` with the separator between and around them, so that a regex can match the first
+/// and last value like any other.
+pub(crate) fn join_enclosed(values: &[String], separator: &str) -> String {
+    format!("{separator}{}{separator}", values.join(separator))
 }
 
-/// The groups as text, a target a line, labels without `__meta_`: for tests.
+/// Formats groups for tests: one target per line, with label names stripped of `__meta_`.
 #[cfg(test)]
-pub(crate) fn shown(groups: &[TargetGroup]) -> String {
+pub(crate) fn format_groups(groups: &[TargetGroup]) -> String {
     let line = |group: &TargetGroup| {
         let labels =
             group.labels.iter().map(|(n, v)| format!(" {}={v}", n.strip_prefix("__meta_").unwrap_or(n)));

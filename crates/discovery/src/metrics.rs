@@ -5,14 +5,14 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
-/// The label of figures kept per kind of discovery.
+/// The label of metrics that are kept per discovery mechanism.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct MechanismLabel {
-    /// The kind: `dns`, `consul`, ….
+    /// The discovery mechanism: `dns`, `consul`, ….
     pub(crate) mechanism: &'static str,
 }
 
-/// The labels of events that a Kubernetes API server has told of.
+/// The labels of the counter of Kubernetes watch events.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct EventLabel {
     /// The kind of object.
@@ -21,7 +21,7 @@ pub(crate) struct EventLabel {
     pub(crate) event: &'static str,
 }
 
-/// Handles of all figures of discovery; cloning shares them.
+/// Handles to all discovery metrics. Clones share the metrics.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Metrics {
     pub(crate) refresh_failures: Family<MechanismLabel, Counter>,
@@ -32,7 +32,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Makes the figures and registers them.
+    /// Creates the metrics and registers them.
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         registry.register(

@@ -1,48 +1,51 @@
 //! Services of a Nomad cluster (`nomad_sd_configs`). Source: upstream `discovery/nomad/nomad.go`.
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, escape, query, text};
+use http_client::api::{Api, ApiError, encode_query, percent_encode, scalar_text};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, separated, texts};
+use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port, json_strings};
 
-/// Where and what to ask.
+/// The settings of one `nomad_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Nomad {
     /// The URL of a server.
     pub server: Secret,
-    /// The region asked for.
+    /// The Nomad region to query.
     pub region: String,
-    /// The namespace asked for.
+    /// The Nomad namespace to query.
     pub namespace: String,
-    /// Also servers that do not lead may answer.
+    /// Whether servers other than the leader may respond.
     pub allow_stale: bool,
-    /// Stands around and between tags.
+    /// The separator placed between and around tags in the tags label.
     pub tag_separator: String,
 }
 
 impl Nomad {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let mut options = query([("namespace", &*self.namespace), ("region", &*self.region)]);
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let mut options = encode_query([("namespace", &*self.namespace), ("region", &*self.region)]);
         if self.allow_stale {
             options.push_str("&stale=");
         }
+
         let server = self.server.expose().trim_end_matches('/');
         let namespaces: Vec<Value> = api.get(&format!("{server}/v1/services?{options}")).await?;
         let services = namespaces.iter().flat_map(|namespace| namespace["Services"].as_array()).flatten();
-        let names: Vec<String> = services.map(|service| escape(&text(&service["ServiceName"]))).collect();
-        let mut found = Vec::new();
+        let names: Vec<String> =
+            services.map(|service| percent_encode(&scalar_text(&service["ServiceName"]))).collect();
+
+        let mut targets = Vec::new();
         for name in names {
             let instances: Vec<Value> = api.get(&format!("{server}/v1/service/{name}?{options}")).await?;
-            found.extend(instances.iter().map(|instance| self.target(instance)));
+            targets.extend(instances.iter().map(|instance| self.build_target(instance)));
         }
-        Ok(found)
+        Ok(targets)
     }
 
-    fn target(&self, instance: &Value) -> TargetGroup {
+    fn build_target(&self, instance: &Value) -> TargetGroup {
         let mut labels = MetaLabels::new("__meta_nomad_");
-        labels.read(
+        labels.set_from_json(
             instance,
             &[
                 ("address", "/Address"),
@@ -55,23 +58,27 @@ impl Nomad {
                 ("service_port", "/Port"),
             ],
         );
-        let tags = texts(&instance["Tags"]);
+
+        let tags = json_strings(&instance["Tags"]);
         if !tags.is_empty() {
-            labels.set("tags", separated(&tags, &self.tag_separator));
+            labels.set("tags", join_enclosed(&tags, &self.tag_separator));
         }
-        labels.target(join_host_port(&text(&instance["Address"]), text(&instance["Port"])), "Nomad")
+        labels.into_target(
+            join_host_port(&scalar_text(&instance["Address"]), scalar_text(&instance["Port"])),
+            "Nomad",
+        )
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::refresh::Kind;
-    use super::super::refresh::tests::{found, service};
+    use super::super::refresh::tests::{discover_as_text, start_mock_service};
     use super::*;
 
     #[tokio::test]
     async fn services_are_found_with_their_instances() {
-        let server = service(&[
+        let server = start_mock_service(&[
             (
                 "/v1/services?namespace=default&region=global&stale=",
                 r#"[{"Namespace": "default", "Services": [{"ServiceName": "web", "Tags": []}, {"ServiceName": "db"}]}]"#,
@@ -84,6 +91,7 @@ mod tests {
             ("/v1/service/db?namespace=default&region=global&stale=", "[]"),
         ])
         .await;
+
         let nomad = |path: &str| {
             Kind::Nomad(Nomad {
                 server: Secret::new(server.url(path)),
@@ -93,11 +101,12 @@ mod tests {
                 tag_separator: ",".into(),
             })
         };
+
         assert_eq!(
-            found(nomad("")).await,
+            discover_as_text(nomad("")).await,
             "10.0.0.1:8080 nomad_address=10.0.0.1 nomad_dc=dc1 nomad_namespace=default nomad_node_id=n nomad_service=web \
              nomad_service_address=10.0.0.1 nomad_service_id=_nomad-1 nomad_service_port=8080 nomad_tags=,a,b,\n"
         );
-        assert!(found(nomad("/other")).await.contains("404"));
+        assert!(discover_as_text(nomad("/other")).await.contains("404"));
     }
 }

@@ -6,27 +6,27 @@ mod identity;
 use std::collections::{BTreeMap, BTreeSet};
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, text};
+use http_client::api::{Api, ApiError, Request, scalar_text};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, texts};
+use crate::meta_labels::{MetaLabels, join_host_port, json_strings};
 use identity::Project;
 
 const PREFIX: &str = "__meta_openstack_";
 
-/// What becomes a target.
+/// The kind of OpenStack resource to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Each address of each machine.
     Instance,
-    /// Each machine that runs others.
+    /// Each hypervisor host.
     Hypervisor,
     /// Each load balancer with a listener for Prometheus.
     LoadBalancer,
 }
 
-/// Who asks; what is empty is not said.
+/// The credentials for the OpenStack identity service. Empty fields are not sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "named as in the configuration and in OpenStack's API")]
 pub struct Identity {
@@ -44,44 +44,44 @@ pub struct Identity {
     pub application_credential_secret: Secret,
 }
 
-/// Where and what to ask.
+/// The settings of one `openstack_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OpenStack {
-    /// Who asks.
+    /// The credentials for the identity service.
     pub identity: Identity,
-    /// What becomes a target.
+    /// The kind of resource to discover.
     pub role: Role,
-    /// The region.
+    /// The OpenStack region to query.
     pub region: String,
     /// The port of targets.
     pub port: u16,
-    /// Also machines of other projects.
+    /// Whether to also discover the instances of other projects.
     pub all_tenants: bool,
-    /// Which of a service's URLs is asked: `public`, `internal` or `admin`.
+    /// The endpoint interface to use: `public`, `internal` or `admin`.
     pub availability: String,
 }
 
 impl OpenStack {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let project = Project::enter(api, &self.identity, &self.region, &self.availability).await?;
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let project = Project::authenticate(api, &self.identity, &self.region, &self.availability).await?;
         match self.role {
             Role::Hypervisor => {
-                let url = format!("{}os-hypervisors/detail", project.service("compute")?);
-                let all = list(api, &project, &url, "hypervisors").await?;
-                Ok(all.iter().map(|one| self.hypervisor(one)).collect())
+                let url = format!("{}os-hypervisors/detail", project.service_url("compute")?);
+                let hypervisors = list_all_pages(api, &project, &url, "hypervisors").await?;
+                Ok(hypervisors.iter().map(|hypervisor| self.build_hypervisor_target(hypervisor)).collect())
             }
-            Role::Instance => self.instances(api, &project).await,
-            Role::LoadBalancer => self.load_balancers(api, &project).await,
+            Role::Instance => self.fetch_instance_targets(api, &project).await,
+            Role::LoadBalancer => self.fetch_load_balancer_targets(api, &project).await,
         }
     }
 
-    fn source(&self) -> String {
+    fn group_source(&self) -> String {
         format!("OS_{}", self.region)
     }
 
-    fn hypervisor(&self, hypervisor: &Value) -> TargetGroup {
+    fn build_hypervisor_target(&self, hypervisor: &Value) -> TargetGroup {
         let mut labels = MetaLabels::new(PREFIX);
-        labels.read(
+        labels.set_from_json(
             hypervisor,
             &[
                 ("hypervisor_id", "/id"),
@@ -92,64 +92,85 @@ impl OpenStack {
                 ("hypervisor_type", "/hypervisor_type"),
             ],
         );
-        labels.target(join_host_port(&text(&hypervisor["host_ip"]), self.port), self.source())
+        labels
+            .into_target(join_host_port(&scalar_text(&hypervisor["host_ip"]), self.port), self.group_source())
     }
 
-    async fn instances(&self, api: &Api, project: &Project) -> Result<Vec<TargetGroup>, ApiError> {
-        let network = network(project)?;
-        let ports = list(api, project, &format!("{network}ports"), "ports").await?;
+    async fn fetch_instance_targets(
+        &self,
+        api: &Api,
+        project: &Project,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
+        let network = network_api_url(project)?;
+        let ports = list_all_pages(api, project, &format!("{network}ports"), "ports").await?;
         let devices: BTreeMap<String, String> =
-            ports.iter().map(|port| (text(&port["id"]), text(&port["device_id"]))).collect();
-        // The addresses that machines are reached by from outside, by machine and its own address.
-        let mut floating = BTreeMap::new();
-        let mut outside = BTreeSet::new();
-        for ip in list(api, project, &format!("{network}floatingips"), "floatingips").await? {
-            let (port, own, public) =
-                (text(&ip["port_id"]), text(&ip["fixed_ip_address"]), text(&ip["floating_ip_address"]));
-            if let Some(device) = devices.get(&port).filter(|_| !own.is_empty()) {
-                outside.insert(public.clone());
-                floating.insert((device.clone(), own), public);
+            ports.iter().map(|port| (scalar_text(&port["id"]), scalar_text(&port["device_id"]))).collect();
+
+        // Floating IPs, keyed by instance ID and fixed IP.
+        let mut floating_by_fixed = BTreeMap::new();
+        let mut floating_ips = BTreeSet::new();
+        for ip in list_all_pages(api, project, &format!("{network}floatingips"), "floatingips").await? {
+            let (port, fixed, public) = (
+                scalar_text(&ip["port_id"]),
+                scalar_text(&ip["fixed_ip_address"]),
+                scalar_text(&ip["floating_ip_address"]),
+            );
+            if let Some(device) = devices.get(&port).filter(|_| !fixed.is_empty()) {
+                floating_ips.insert(public.clone());
+                floating_by_fixed.insert((device.clone(), fixed), public);
             }
         }
-        let all = if self.all_tenants { "?all_tenants=true" } else { "" };
-        let url = format!("{}servers/detail{all}", project.service("compute")?);
-        let mut found = Vec::new();
-        for server in list(api, project, &url, "servers").await? {
+
+        let tenants_param = if self.all_tenants { "?all_tenants=true" } else { "" };
+        let url = format!("{}servers/detail{tenants_param}", project.service_url("compute")?);
+        let mut targets = Vec::new();
+        for server in list_all_pages(api, project, &url, "servers").await? {
             let Some(common) = instance_labels(&server) else { continue };
             for (pool, addresses) in server["addresses"].as_object().into_iter().flatten() {
                 for address in addresses.as_array().into_iter().flatten() {
-                    let address = text(&address["addr"]);
-                    if address.is_empty() || outside.contains(&address) {
+                    let address = scalar_text(&address["addr"]);
+                    if address.is_empty() || floating_ips.contains(&address) {
                         continue;
                     }
                     let mut labels = common.clone();
-                    let public = floating.get(&(text(&server["id"]), address.clone()));
+                    let public = floating_by_fixed.get(&(scalar_text(&server["id"]), address.clone()));
                     labels
                         .set("address_pool", &**pool)
                         .set("private_ip", &*address)
                         .set("public_ip", public.map_or("", String::as_str));
-                    found.push(labels.target(join_host_port(&address, self.port), self.source()));
+                    targets
+                        .push(labels.into_target(join_host_port(&address, self.port), self.group_source()));
                 }
             }
         }
-        Ok(found)
+        Ok(targets)
     }
 
-    async fn load_balancers(&self, api: &Api, project: &Project) -> Result<Vec<TargetGroup>, ApiError> {
-        // Some clouds name the version in the URL of the service already.
-        let service = project.service("load-balancer")?.replace("v2.0/", "");
+    async fn fetch_load_balancer_targets(
+        &self,
+        api: &Api,
+        project: &Project,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
+        // Some clouds already include the API version in the service URL.
+        let service = project.service_url("load-balancer")?.replace("v2.0/", "");
         let balancers =
-            list(api, project, &format!("{service}v2.0/lbaas/loadbalancers"), "loadbalancers").await?;
-        let listeners = list(api, project, &format!("{service}v2.0/lbaas/listeners"), "listeners").await?;
+            list_all_pages(api, project, &format!("{service}v2.0/lbaas/loadbalancers"), "loadbalancers")
+                .await?;
+        let listeners =
+            list_all_pages(api, project, &format!("{service}v2.0/lbaas/listeners"), "listeners").await?;
         let floating =
-            list(api, project, &format!("{}floatingips", network(project)?), "floatingips").await?;
+            list_all_pages(api, project, &format!("{}floatingips", network_api_url(project)?), "floatingips")
+                .await?;
+
         let target = |balancer: &Value| {
             let listener = listeners.iter().find(|listener| {
-                let of = listener["loadbalancers"].as_array().into_iter().flatten();
-                listener["protocol"] == "PROMETHEUS" && of.into_iter().any(|one| one["id"] == balancer["id"])
+                let attached = listener["loadbalancers"].as_array().into_iter().flatten();
+                listener["protocol"] == "PROMETHEUS"
+                    && attached.into_iter().any(|entry| entry["id"] == balancer["id"])
             })?;
+
             let mut labels = MetaLabels::new(PREFIX);
-            labels.read(
+            labels.set_from_json(
                 balancer,
                 &[
                     ("loadbalancer_id", "/id"),
@@ -162,29 +183,36 @@ impl OpenStack {
                     ("project_id", "/project_id"),
                 ],
             );
-            labels.set("loadbalancer_tags", texts(&balancer["tags"]).join(","));
-            let port = text(&balancer["vip_port_id"]);
-            if let Some(ip) = floating.iter().find(|ip| !port.is_empty() && text(&ip["port_id"]) == port) {
-                labels.read(ip, &[("loadbalancer_floating_ip", "/floating_ip_address")]);
+            labels.set("loadbalancer_tags", json_strings(&balancer["tags"]).join(","));
+
+            let port = scalar_text(&balancer["vip_port_id"]);
+            if let Some(ip) =
+                floating.iter().find(|ip| !port.is_empty() && scalar_text(&ip["port_id"]) == port)
+            {
+                labels.set_from_json(ip, &[("loadbalancer_floating_ip", "/floating_ip_address")]);
             }
-            let address = join_host_port(&text(&balancer["vip_address"]), text(&listener["protocol_port"]));
-            Some(labels.target(address, self.source()))
+            let address = join_host_port(
+                &scalar_text(&balancer["vip_address"]),
+                scalar_text(&listener["protocol_port"]),
+            );
+            Some(labels.into_target(address, self.group_source()))
         };
         Ok(balancers.iter().filter_map(target).collect())
     }
 }
 
-fn network(project: &Project) -> Result<String, ApiError> {
-    Ok(format!("{}v2.0/", project.service("network")?))
+fn network_api_url(project: &Project) -> Result<String, ApiError> {
+    Ok(format!("{}v2.0/", project.service_url("network")?))
 }
 
-/// `None` for a machine of no known size, as upstream.
+/// Returns the labels of an instance, or `None` if it has no flavor, as upstream does.
 fn instance_labels(server: &Value) -> Option<MetaLabels> {
     let flavor = &server["flavor"];
     let flavor = flavor["original_name"].as_str().or_else(|| flavor["id"].as_str())?;
+
     let mut labels = MetaLabels::new(PREFIX);
     labels
-        .read(
+        .set_from_json(
             server,
             &[
                 ("instance_id", "/id"),
@@ -196,22 +224,25 @@ fn instance_labels(server: &Value) -> Option<MetaLabels> {
             ],
         )
         .set("instance_flavor", flavor)
-        .read_map("tag_", &server["metadata"]);
+        .set_from_map("tag_", &server["metadata"]);
     Some(labels)
 }
 
-/// All items called `name`, page by page.
-async fn list(api: &Api, project: &Project, url: &str, name: &str) -> Result<Vec<Value>, ApiError> {
+/// Fetches all pages and returns the items of their array `name`.
+async fn list_all_pages(api: &Api, project: &Project, url: &str, name: &str) -> Result<Vec<Value>, ApiError> {
     let (mut items, mut url) = (Vec::new(), url.to_owned());
     loop {
-        let mut page: Value = api.json(Request::get(&url).header("x-auth-token", &project.token)?).await?;
+        let mut page: Value =
+            api.send_for_json(Request::get(&url).header("x-auth-token", &project.token)?).await?;
         if let Value::Array(more) = page[name].take() {
             items.extend(more);
         }
         let links = page[format!("{name}_links")].as_array().into_iter().flatten();
         match links.into_iter().find(|link| link["rel"] == "next") {
-            // The token goes to servers of the catalogue only.
-            Some(next) if project.knows(&text(&next["href"])) => url = text(&next["href"]),
+            // Send the token only to servers in the service catalogue.
+            Some(next) if project.is_catalog_origin(&scalar_text(&next["href"])) => {
+                url = scalar_text(&next["href"])
+            }
             Some(_) => return Err(ApiError::other(format!("the next page of {name} is on another server"))),
             None => return Ok(items),
         }

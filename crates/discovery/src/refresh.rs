@@ -18,18 +18,18 @@ use crate::{
     Sender, SourceHealth, aws, azure, consul, dns, docker, gce, hosting, nomad, openstack, registries,
 };
 
-/// A service that is asked for its targets.
+/// The settings of a discovery mechanism that is polled for its targets.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Refreshed {
-    /// Which kind, and where.
+    /// The mechanism and its specific settings.
     pub kind: Kind,
-    /// Asked this often.
+    /// The polling interval.
     pub refresh: Duration,
-    /// How to ask.
+    /// The HTTP client settings.
     pub http: HttpConfig,
 }
 
-/// The kinds.
+/// The discovery mechanisms that are polled, each with its settings.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "each is described where it is defined")]
 pub enum Kind {
@@ -58,20 +58,21 @@ pub enum Kind {
     Vultr(hosting::vultr::Vultr),
 }
 
-/// Restricts a list: only what has one of the values.
+/// An API filter that selects the items whose field `name` has one of `values`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
-    /// What is compared.
+    /// The name of the field to filter on.
     pub name: String,
-    /// The values.
+    /// The accepted values.
     pub values: Vec<String>,
 }
 
-/// Targets by what they were asked for with: a part that fails keeps its last targets, the others go on.
-pub(crate) type Parts = Vec<(String, Result<Vec<TargetGroup>, ApiError>)>;
+/// The result of each query of a refresh, keyed by service or DNS name. A query that fails keeps
+/// its last targets without affecting the others.
+pub(crate) type TargetsByQuery = Vec<(String, Result<Vec<TargetGroup>, ApiError>)>;
 
 impl Kind {
-    /// Its name in configurations: `<name>_sd_configs`.
+    /// Returns the name of the mechanism, as in `<name>_sd_configs`.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Azure(_) => "azure",
@@ -100,8 +101,9 @@ impl Kind {
         }
     }
 
-    /// Whether its requests have credentials that are not in the configuration of the client.
-    fn signs(&self) -> bool {
+    /// Whether the mechanism adds credentials to its requests that are not part of the HTTP client
+    /// settings.
+    fn adds_own_credentials(&self) -> bool {
         matches!(
             self,
             Self::Azure(_)
@@ -115,105 +117,111 @@ impl Kind {
         )
     }
 
-    /// All targets as they are now.
-    async fn parts(&self, api: &Api) -> Result<Parts, ApiError> {
-        let whole: BoxFuture<'_, _> = match self {
-            Self::Consul(kind) => return kind.parts(api).await,
-            Self::Dns(kind) => return kind.parts().await,
-            Self::Azure(kind) => kind.targets(api).boxed(),
-            Self::DigitalOcean(kind) => kind.targets(api).boxed(),
-            Self::Docker(kind) => kind.targets(api).boxed(),
-            Self::DockerSwarm(kind) => kind.targets(api).boxed(),
-            Self::Ec2(kind) => kind.targets(api).boxed(),
-            Self::Eureka(kind) => kind.targets(api).boxed(),
-            Self::Gce(kind) => kind.targets(api).boxed(),
-            Self::Hetzner(kind) => kind.targets(api).boxed(),
-            Self::Ionos(kind) => kind.targets(api).boxed(),
-            Self::Kuma(kind) => kind.targets(api).boxed(),
-            Self::Lightsail(kind) => kind.targets(api).boxed(),
-            Self::Linode(kind) => kind.targets(api).boxed(),
-            Self::Marathon(kind) => kind.targets(api).boxed(),
-            Self::Nomad(kind) => kind.targets(api).boxed(),
-            Self::OpenStack(kind) => kind.targets(api).boxed(),
-            Self::OvhCloud(kind) => kind.targets(api).boxed(),
-            Self::PuppetDb(kind) => kind.targets(api).boxed(),
-            Self::Scaleway(kind) => kind.targets(api).boxed(),
-            Self::Triton(kind) => kind.targets(api).boxed(),
-            Self::Uyuni(kind) => kind.targets(api).boxed(),
-            Self::Vultr(kind) => kind.targets(api).boxed(),
+    /// Fetches the current targets of the mechanism.
+    async fn fetch_targets_by_query(&self, api: &Api) -> Result<TargetsByQuery, ApiError> {
+        let fetch: BoxFuture<'_, _> = match self {
+            Self::Consul(kind) => return kind.fetch_targets_by_service(api).await,
+            Self::Dns(kind) => return kind.fetch_targets_by_name().await,
+            Self::Azure(kind) => kind.fetch_targets(api).boxed(),
+            Self::DigitalOcean(kind) => kind.fetch_targets(api).boxed(),
+            Self::Docker(kind) => kind.fetch_targets(api).boxed(),
+            Self::DockerSwarm(kind) => kind.fetch_targets(api).boxed(),
+            Self::Ec2(kind) => kind.fetch_targets(api).boxed(),
+            Self::Eureka(kind) => kind.fetch_targets(api).boxed(),
+            Self::Gce(kind) => kind.fetch_targets(api).boxed(),
+            Self::Hetzner(kind) => kind.fetch_targets(api).boxed(),
+            Self::Ionos(kind) => kind.fetch_targets(api).boxed(),
+            Self::Kuma(kind) => kind.fetch_targets(api).boxed(),
+            Self::Lightsail(kind) => kind.fetch_targets(api).boxed(),
+            Self::Linode(kind) => kind.fetch_targets(api).boxed(),
+            Self::Marathon(kind) => kind.fetch_targets(api).boxed(),
+            Self::Nomad(kind) => kind.fetch_targets(api).boxed(),
+            Self::OpenStack(kind) => kind.fetch_targets(api).boxed(),
+            Self::OvhCloud(kind) => kind.fetch_targets(api).boxed(),
+            Self::PuppetDb(kind) => kind.fetch_targets(api).boxed(),
+            Self::Scaleway(kind) => kind.fetch_targets(api).boxed(),
+            Self::Triton(kind) => kind.fetch_targets(api).boxed(),
+            Self::Uyuni(kind) => kind.fetch_targets(api).boxed(),
+            Self::Vultr(kind) => kind.fetch_targets(api).boxed(),
         };
-        Ok(vec![(String::new(), Ok(whole.await?))])
+        Ok(vec![(String::new(), Ok(fetch.await?))])
     }
 }
 
-/// A service that is being asked.
+/// A source that polls a discovery mechanism at its refresh interval.
 pub(crate) struct RefreshedSource {
     config: Refreshed,
     api: Api,
     context: Context,
-    pub(crate) condition: SourceHealth,
+    pub(crate) health: SourceHealth,
 }
 
 impl RefreshedSource {
     pub(crate) fn new(config: &Refreshed, context: &Context) -> Self {
         let refresh = config.refresh.max(Duration::from_millis(100));
         let config = Refreshed { refresh, ..config.clone() };
-        // Credentials that a kind makes itself must not go elsewhere.
-        let follow_redirects = config.http.follow_redirects && !config.kind.signs();
+
+        // Credentials that a mechanism adds itself must not follow a redirect to another server.
+        let follow_redirects = config.http.follow_redirects && !config.kind.adds_own_credentials();
         let mut http = HttpConfig { follow_redirects, ..config.http.clone() };
         if matches!(config.kind, Kind::Azure(_) | Kind::Ec2(_) | Kind::Lightsail(_)) {
             // These set `Authorization` themselves. The configuration lists the client's credentials as inactive.
             http.auth = http_client::Auth::None;
         }
+
         Self {
-            api: Api::new(&http, &context.client.common, refresh),
+            api: Api::new(&http, &context.client.connection, refresh),
             config,
             context: context.clone(),
-            condition: SourceHealth::default(),
+            health: SourceHealth::default(),
         }
     }
 
-    /// Sends the targets after each answer that differs from the one before; never ends.
+    /// Polls the mechanism and sends the targets whenever they differ from the previous result.
+    /// Runs until it is cancelled.
     pub(crate) async fn run(self, sender: &Sender) {
         let mut ticks = tokio::time::interval(self.config.refresh);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut known: Option<BTreeMap<String, Vec<TargetGroup>>> = None;
+        let mut previous: Option<BTreeMap<String, Vec<TargetGroup>>> = None;
+
         loop {
             ticks.tick().await;
-            let parts = match self.config.kind.parts(&self.api).await {
-                Ok(parts) => parts,
+            let results = match self.config.kind.fetch_targets_by_query(&self.api).await {
+                Ok(results) => results,
                 Err(error) => {
-                    self.condition.bad();
-                    self.failed(&error).await;
+                    self.health.record_failure();
+                    self.handle_failure(&error).await;
                     continue;
                 }
             };
-            self.condition.good();
-            let mut new = BTreeMap::new();
-            for (name, outcome) in parts {
+            self.health.record_success();
+
+            let mut current = BTreeMap::new();
+            for (name, outcome) in results {
                 match outcome {
                     Ok(groups) => {
-                        new.insert(name, groups);
+                        current.insert(name, groups);
                     }
                     Err(error) => {
-                        self.failed(&error).await;
-                        let last = known.as_ref().and_then(|known| known.get(&name));
-                        new.extend(last.map(|groups| (name, groups.clone())));
+                        self.handle_failure(&error).await;
+                        let last = previous.as_ref().and_then(|previous| previous.get(&name));
+                        current.extend(last.map(|groups| (name, groups.clone())));
                     }
                 }
             }
-            if known.as_ref() != Some(&new) {
-                sender.send(new.values().flatten().cloned().collect()).await;
-                known = Some(new);
+
+            if previous.as_ref() != Some(&current) {
+                sender.send(current.values().flatten().cloned().collect()).await;
+                previous = Some(current);
             }
         }
     }
 
-    async fn failed(&self, error: &ApiError) {
-        self.api.forget().await;
+    async fn handle_failure(&self, error: &ApiError) {
+        self.api.clear_credentials().await;
         let mechanism = self.config.kind.name();
         self.context.metrics.refresh_failures.get_or_create(&MechanismLabel { mechanism }).inc();
-        let error = http_client::Redactor::new(self.config.kind.servers(), &self.config.http)
+        let error = http_client::Redactor::new(self.config.kind.server_urls(), &self.config.http)
             .redact(&error.to_string());
         tracing::error!(%mechanism, %error, "unable to refresh target groups; keeping the known targets");
     }
@@ -224,21 +232,22 @@ pub(crate) mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU16, Ordering};
 
-    use http_client::test_server::{Server, answer, common};
+    use http_client::test_server::{Server, ok_response, test_connection_context};
     use tokio::sync::mpsc;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::Source;
     use crate::config::Discovery;
-    use crate::meta_labels::shown;
+    use crate::meta_labels::format_groups;
 
-    /// A service that knows these paths (with their queries) and answers others with 404.
-    pub(crate) async fn service(pages: &'static [(&'static str, &'static str)]) -> Server {
-        Server::start(|asked| {
-            let page = pages.iter().find(|(path, _)| *path == asked.uri);
-            let mut page = answer("application/json", page.map_or("", |(_, body)| body));
-            if !pages.iter().any(|(path, _)| *path == asked.uri) {
+    /// Starts a mock server that serves `pages`, keyed by path and query, and responds with 404
+    /// otherwise.
+    pub(crate) async fn start_mock_service(pages: &'static [(&'static str, &'static str)]) -> Server {
+        Server::start(|request| {
+            let page = pages.iter().find(|(path, _)| *path == request.uri);
+            let mut page = ok_response("application/json", page.map_or("", |(_, body)| body));
+            if !pages.iter().any(|(path, _)| *path == request.uri) {
                 *page.status_mut() = http::StatusCode::NOT_FOUND;
             }
             page
@@ -246,33 +255,35 @@ pub(crate) mod tests {
         .await
     }
 
-    /// What a kind finds: a target a line with its labels, or the error.
-    pub(crate) async fn found(kind: Kind) -> String {
-        let api = Api::new(&HttpConfig::default(), &common(), Duration::from_secs(20));
-        match kind.parts(&api).await {
+    /// Runs one refresh of `kind`. Returns one line per target with its labels, or the error
+    /// message.
+    pub(crate) async fn discover_as_text(kind: Kind) -> String {
+        let api = Api::new(&HttpConfig::default(), &test_connection_context(), Duration::from_secs(20));
+        match kind.fetch_targets_by_query(&api).await {
             Err(error) => error.to_string(),
-            Ok(parts) => parts
+            Ok(results) => results
                 .into_iter()
                 .map(|(_, outcome)| {
-                    outcome.map_or_else(|error| format!("{error}\n"), |groups| shown(&groups))
+                    outcome.map_or_else(|error| format!("{error}\n"), |groups| format_groups(&groups))
                 })
                 .collect(),
         }
     }
 
     #[tokio::test]
-    async fn the_last_good_targets_stay_whatever_a_service_answers() {
+    async fn the_last_targets_are_kept_on_error_responses() {
         let status = Arc::new(AtomicU16::new(200));
-        let now = Arc::clone(&status);
+        let server_status = Arc::clone(&status);
         let server = Server::start(move |_| {
-            let mut reply = answer(
+            let mut reply = ok_response(
                 "application/json",
                 r#"[{"ID": "1", "Names": ["/a"], "HostConfig": {"NetworkMode": "host"}}]"#,
             );
-            *reply.status_mut() = http::StatusCode::from_u16(now.load(Ordering::SeqCst)).unwrap();
+            *reply.status_mut() = http::StatusCode::from_u16(server_status.load(Ordering::SeqCst)).unwrap();
             reply
         })
         .await;
+
         let docker =
             docker::Docker { host: http_client::Secret::new(server.url("")), ..docker::Docker::default() };
         let refresh = Duration::from_millis(100);
@@ -282,15 +293,17 @@ pub(crate) mod tests {
         let ((sender, mut updates), stop) = (mpsc::channel(1), CancellationToken::new());
         let running = tokio::spawn(source.run(0, sender, stop.clone()));
         assert_eq!(updates.recv().await.unwrap().groups.len(), 0, "a container without a network is none");
+
         let label = MechanismLabel { mechanism: "docker" };
         let failures = || context.metrics.refresh_failures.get_or_create(&label).get();
-        for bad in [429, 500, 503] {
-            status.store(bad, Ordering::SeqCst);
+        for error_status in [429, 500, 503] {
+            status.store(error_status, Ordering::SeqCst);
             let before = failures();
             while failures() < before + 2 {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
+
         assert!(updates.try_recv().is_err());
         stop.cancel();
         running.await.unwrap();

@@ -9,8 +9,8 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(800);
 /// A longer `Retry-After` fails the refresh.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-/// Sends `request`, and again after a status that is temporary.
-pub(crate) async fn send(api: &Api, request: Request) -> Result<Page, ApiError> {
+/// Sends `request`, and retries with backoff if the response has a transient error status.
+pub(crate) async fn send_with_retries(api: &Api, request: Request) -> Result<Page, ApiError> {
     for attempt in 0..RETRIES {
         let outcome = api.send(request.clone()).await;
         let Err(ApiError::Status { status, retry_after, .. }) = &outcome else { return outcome };

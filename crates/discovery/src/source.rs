@@ -12,9 +12,9 @@ use crate::{file, http, kubernetes, refresh};
 /// The groups of one source of a job.
 #[derive(Debug)]
 pub struct Update {
-    /// Which of the job's sources.
+    /// The index of the source within its job.
     pub source: usize,
-    /// All its groups.
+    /// The complete list of the source's target groups.
     pub groups: Vec<TargetGroup>,
 }
 
@@ -53,22 +53,23 @@ impl Source {
         })
     }
 
-    /// Fails when the settings of its HTTP client, or the files that they name, cannot be used. Reads files.
-    pub fn check(&self) -> Result<(), ClientError> {
-        if let Kind::Http(http) = &self.0 { http.check() } else { Ok(()) }
+    /// Checks that the source's HTTP client settings, and the files that they name, are usable.
+    /// Reads those files.
+    pub fn check_client_config(&self) -> Result<(), ClientError> {
+        if let Kind::Http(http) = &self.0 { http.check_client_config() } else { Ok(()) }
     }
 
-    /// Whether it can be read.
-    pub fn condition(&self) -> SourceHealth {
+    /// Returns a handle to the health of this source.
+    pub fn health(&self) -> SourceHealth {
         match &self.0 {
             Kind::Static(_) | Kind::File(_) => SourceHealth::default(),
-            Kind::Http(http) => http.condition.clone(),
-            Kind::Kubernetes(cluster) => cluster.condition.clone(),
-            Kind::Refreshed(service) => service.condition.clone(),
+            Kind::Http(http) => http.health.clone(),
+            Kind::Kubernetes(cluster) => cluster.health.clone(),
+            Kind::Refreshed(service) => service.health.clone(),
         }
     }
 
-    /// Sends updates until `stop`.
+    /// Sends updates, tagged with the index `source`, until `stop` is cancelled.
     pub async fn run(self, source: usize, updates: mpsc::Sender<Update>, stop: CancellationToken) {
         let sender = Sender { source, updates };
         let work = async {
@@ -80,6 +81,7 @@ impl Source {
                 Kind::Refreshed(service) => service.run(&sender).await,
             }
         };
+
         tokio::select! {
             () = work => {}
             () = stop.cancelled() => {}

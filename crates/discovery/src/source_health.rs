@@ -1,4 +1,4 @@
-//! The health of a source, for nodes that could query it instead.
+//! Tracks the health of a source, so that another node can take over querying it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,37 +6,37 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Cloning shares it.
+/// A handle to the health of a discovery source. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub struct SourceHealth(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     bad_since: Option<Instant>,
-    /// It is as bad as the worst of these, too.
+    /// The source also counts as failing when any of these is failing.
     others: Vec<SourceHealth>,
 }
 
 impl SourceHealth {
-    /// The source has answered.
-    pub(crate) fn good(&self) {
+    /// Records that the source responded.
+    pub(crate) fn record_success(&self) {
         self.0.lock().bad_since = None;
     }
 
-    /// It has not.
-    pub(crate) fn bad(&self) {
+    /// Records that a request to the source failed.
+    pub(crate) fn record_failure(&self) {
         self.0.lock().bad_since.get_or_insert_with(Instant::now);
     }
 
-    /// It is read by way of `others`.
-    pub(crate) fn depend_on(&self, others: Vec<Self>) {
+    /// Replaces the other sources whose failures count as failures of this source.
+    pub(crate) fn set_dependencies(&self, others: Vec<Self>) {
         self.0.lock().others = others;
     }
 
-    /// Whether it has not answered for so long.
-    pub fn is_bad_for(&self, time: Duration) -> bool {
+    /// Whether the source or one of its dependencies has been failing for at least `duration`.
+    pub fn has_been_failing_for(&self, duration: Duration) -> bool {
         let state = self.0.lock();
-        state.bad_since.is_some_and(|since| since.elapsed() >= time)
-            || state.others.iter().any(|other| other.is_bad_for(time))
+        state.bad_since.is_some_and(|since| since.elapsed() >= duration)
+            || state.others.iter().any(|dependency| dependency.has_been_failing_for(duration))
     }
 }

@@ -1,17 +1,17 @@
 //! Columns: one series evaluated at every step of a grid.
 //!
-//! Absence is written as the staleness marker, which no function can give: it is a signalling NaN, which every
-//! arithmetic operation makes quiet, and selectors leave it out.
+//! A missing value is represented by the staleness marker, which no function can return: it is a
+//! signalling NaN, which every arithmetic operation makes quiet, and selectors filter it out.
 
 use std::sync::Arc;
 
 use model::seam::QueryBudget;
 use model::{Failure, Histogram, Labels, STALE_NAN_BITS};
 
-/// "No float at this step".
+/// Marks a step that has no float.
 pub(crate) const ABSENT: f64 = f64::from_bits(STALE_NAN_BITS);
 
-/// Whether `value` means "no float at this step".
+/// Whether `value` is the [`ABSENT`] marker.
 #[inline(always)]
 pub(crate) fn is_absent(value: f64) -> bool {
     value.to_bits() == STALE_NAN_BITS
@@ -20,13 +20,13 @@ pub(crate) fn is_absent(value: f64) -> bool {
 /// One series over all steps.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Column {
-    /// Its labels, the metric name among them until the very end.
+    /// The labels of the series. They may include the metric name until the end of the evaluation.
     pub(crate) labels: Labels,
-    /// The name (and `__type__`, `__unit__`) no longer belongs to it.
+    /// Whether the metric name (with `__type__` and `__unit__`) must be dropped from the labels.
     pub(crate) drop_name: bool,
-    /// One a step; [`ABSENT`] where there is none.
+    /// One value per step; [`ABSENT`] for steps without a float.
     pub(crate) floats: Vec<f64>,
-    /// Empty, or one a step. A step has a float, or a histogram, or neither.
+    /// Empty, or one entry per step. A step has a float, a histogram or neither.
     pub(crate) histograms: Vec<Option<Arc<Histogram>>>,
 }
 
@@ -38,12 +38,12 @@ pub(crate) enum Cell {
 }
 
 impl Column {
-    /// A column of nothing.
+    /// Creates a column without any values.
     pub(crate) fn absent(labels: Labels, steps: usize) -> Self {
         Self { labels, drop_name: false, floats: vec![ABSENT; steps], histograms: Vec::new() }
     }
 
-    /// Makes it a column of nothing with `steps` steps, keeping its allocations.
+    /// Clears the column and resizes it to `steps` steps, keeping its allocations.
     pub(crate) fn reset(&mut self, labels: Labels, steps: usize) {
         self.labels = labels;
         self.drop_name = false;
@@ -52,12 +52,11 @@ impl Column {
         self.histograms.clear();
     }
 
-    /// The histogram at `step`.
     pub(crate) fn histogram(&self, step: usize) -> Option<&Arc<Histogram>> {
         self.histograms.get(step).and_then(Option::as_ref)
     }
 
-    /// What is at `step`.
+    /// Returns the float or histogram at `step`.
     pub(crate) fn cell(&self, step: usize) -> Option<Cell> {
         if let Some(histogram) = self.histogram(step) {
             return Some(Cell::Histogram(Arc::clone(histogram)));
@@ -66,8 +65,8 @@ impl Column {
         (!is_absent(value)).then_some(Cell::Float(value))
     }
 
-    /// Whether there is something at `step`.
-    pub(crate) fn has(&self, step: usize) -> bool {
+    /// Whether the column has a float or histogram at `step`.
+    pub(crate) fn has_value(&self, step: usize) -> bool {
         !is_absent(self.floats[step]) || self.histogram(step).is_some()
     }
 
@@ -88,7 +87,7 @@ impl Column {
         self.floats[step] = ABSENT;
     }
 
-    /// Removes what is at `step`.
+    /// Removes the float or histogram at `step`.
     pub(crate) fn remove(&mut self, step: usize) {
         self.floats[step] = ABSENT;
         if let Some(histogram) = self.histograms.get_mut(step) {
@@ -96,18 +95,18 @@ impl Column {
         }
     }
 
-    /// Whether no step has anything.
+    /// Whether no step has a value.
     pub(crate) fn is_empty(&self) -> bool {
         self.floats.iter().all(|v| is_absent(*v)) && self.histograms.iter().all(Option::is_none)
     }
 
-    /// The first step that has something.
+    /// Returns the first step that has a value.
     pub(crate) fn first_step(&self) -> Option<usize> {
-        (0..self.floats.len()).find(|step| self.has(*step))
+        (0..self.floats.len()).find(|step| self.has_value(*step))
     }
 
-    /// Bytes that it holds.
-    pub(crate) fn bytes(&self) -> u64 {
+    /// Returns the memory size of the column in bytes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
         let histograms: usize = self.histograms.iter().flatten().map(|h| histogram_bytes(h)).sum();
         (size_of::<Self>()
             + self.floats.len() * size_of::<f64>()
@@ -117,14 +116,14 @@ impl Column {
     }
 }
 
-/// Bytes that a histogram holds.
+/// Returns the memory size of a histogram in bytes.
 pub(crate) fn histogram_bytes(h: &Histogram) -> usize {
     size_of::<Histogram>()
         + (h.positive_buckets.len() + h.negative_buckets.len()) * 8
         + (h.positive_spans.len() + h.negative_spans.len()) * 8
 }
 
-/// Memory taken from a query's budget, given back when dropped.
+/// Memory reserved from a query's budget. It is released on drop.
 #[derive(Debug)]
 pub(crate) struct Charge {
     budget: Arc<QueryBudget>,
@@ -132,26 +131,26 @@ pub(crate) struct Charge {
 }
 
 impl Charge {
-    /// Nothing yet.
+    /// Creates a reservation of zero bytes.
     pub(crate) fn new(budget: &Arc<QueryBudget>) -> Self {
         Self { budget: Arc::clone(budget), bytes: 0 }
     }
 
-    /// Takes `bytes` more, or fails when the budget is used up.
-    pub(crate) fn take(&mut self, bytes: u64) -> Result<(), Failure> {
+    /// Reserves `bytes` more. Fails if the budget is exhausted.
+    pub(crate) fn reserve(&mut self, bytes: u64) -> Result<(), Failure> {
         self.bytes += bytes;
-        self.budget.charge(bytes)
+        self.budget.charge_memory(bytes)
     }
 
     /// Returns up to `bytes` to the budget.
-    pub(crate) fn give_back(&mut self, bytes: u64) {
+    pub(crate) fn release(&mut self, bytes: u64) {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        self.budget.release(bytes);
+        self.budget.release_memory(bytes);
     }
 
-    /// Takes over what `other` took.
-    pub(crate) fn join(&mut self, mut other: Self) {
+    /// Takes over the reservation of `other`, if it is from the same budget.
+    pub(crate) fn merge(&mut self, mut other: Self) {
         if Arc::ptr_eq(&self.budget, &other.budget) {
             self.bytes += std::mem::take(&mut other.bytes);
         }
@@ -160,7 +159,7 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.budget.release(self.bytes);
+        self.budget.release_memory(self.bytes);
     }
 }
 
@@ -172,27 +171,28 @@ pub(crate) struct Columns {
 }
 
 impl Columns {
-    /// None.
+    /// Creates an empty list.
     pub(crate) fn new(budget: &Arc<QueryBudget>) -> Self {
         Self { list: Vec::new(), charge: Charge::new(budget) }
     }
 
-    /// The columns. Their memory stays charged until the query ends, for the result that replaces them.
+    /// Returns the columns. Their memory stays charged until the query ends, to cover the result
+    /// that replaces them.
     pub(crate) fn into_result(mut self) -> Vec<Column> {
         self.charge.bytes = 0;
         self.list
     }
 
-    /// Adds all of `other`.
+    /// Appends the columns of `other` and takes over their memory reservation.
     pub(crate) fn append(&mut self, other: Self) {
         let Self { mut list, charge } = other;
         self.list.append(&mut list);
-        self.charge.join(charge);
+        self.charge.merge(charge);
     }
 
-    /// Adds one, or fails when the budget is used up.
+    /// Appends a column. Fails if the memory budget is exhausted.
     pub(crate) fn push(&mut self, column: Column) -> Result<(), Failure> {
-        self.charge.take(column.bytes())?;
+        self.charge.reserve(column.memory_bytes())?;
         self.list.push(column);
         Ok(())
     }

@@ -12,99 +12,102 @@ use model::{Code, Failure, Histogram, Labels};
 
 use crate::column::{ABSENT, is_absent};
 
-/// Bytes that are no fragment or partial.
-pub(crate) fn damaged(what: &str, at: usize) -> Failure {
-    Failure::new(Code::Invalid, format!("encoded query is corrupt at offset {at}: {what}"))
+/// Creates the error for a corrupt fragment or partial.
+pub(crate) fn corruption_error(reason: &str, offset: usize) -> Failure {
+    Failure::new(Code::Invalid, format!("encoded query is corrupt at offset {offset}: {reason}"))
 }
 
-/// Writes bytes.
+/// Encodes values into a byte buffer.
 #[derive(Debug, Default)]
 pub(crate) struct Writer {
     pub(crate) bytes: Vec<u8>,
 }
 
 impl Writer {
-    pub(crate) fn u8(&mut self, value: u8) {
+    pub(crate) fn write_u8(&mut self, value: u8) {
         self.bytes.push(value);
     }
 
-    pub(crate) fn varint(&mut self, value: u64) {
+    pub(crate) fn write_varint(&mut self, value: u64) {
         varint::push(&mut self.bytes, value);
     }
 
-    pub(crate) fn signed(&mut self, value: i64) {
-        self.varint(varint::zigzag(value));
+    pub(crate) fn write_signed(&mut self, value: i64) {
+        self.write_varint(varint::zigzag(value));
     }
 
-    pub(crate) fn float(&mut self, value: f64) {
+    pub(crate) fn write_float(&mut self, value: f64) {
         self.bytes.extend_from_slice(&value.to_bits().to_le_bytes());
     }
 
-    pub(crate) fn blob(&mut self, bytes: &[u8]) {
-        self.varint(bytes.len() as u64);
+    pub(crate) fn write_blob(&mut self, bytes: &[u8]) {
+        self.write_varint(bytes.len() as u64);
         self.bytes.extend_from_slice(bytes);
     }
 
-    pub(crate) fn text(&mut self, text: &str) {
-        self.blob(text.as_bytes());
+    pub(crate) fn write_text(&mut self, text: &str) {
+        self.write_blob(text.as_bytes());
     }
 
-    /// The labels as what they share with `previous` and the rest.
-    pub(crate) fn labels(&mut self, labels: &Labels, previous: &Labels) {
+    /// Writes `labels` as the length of the prefix shared with `previous`, followed by the
+    /// remaining bytes.
+    pub(crate) fn write_labels(&mut self, labels: &Labels, previous: &Labels) {
         let (new, old) = (labels.as_bytes(), previous.as_bytes());
         let shared = new.iter().zip(old).take_while(|(a, b)| a == b).count();
-        self.varint(shared as u64);
-        self.blob(&new[shared..]);
+        self.write_varint(shared as u64);
+        self.write_blob(&new[shared..]);
     }
 
-    /// Floats as runs: absent ones, equal ones, whole numbers by their differences, others by their bits.
-    pub(crate) fn floats(&mut self, values: &[f64]) {
-        let mut at = 0;
-        let mut last_whole = 0i64;
-        while at < values.len() {
-            let (kind, len) = run(&values[at..]);
-            self.varint((len as u64) << 2 | kind as u64);
-            let part = &values[at..at + len];
+    /// Writes floats as runs: absent values, repeated values, delta-encoded integers or raw bits.
+    pub(crate) fn write_floats(&mut self, values: &[f64]) {
+        let mut position = 0;
+        let mut last_integer = 0i64;
+        while position < values.len() {
+            let (kind, len) = first_run(&values[position..]);
+            self.write_varint((len as u64) << 2 | kind as u64);
+            let run_values = &values[position..position + len];
             match kind {
                 RunKind::Absent => {}
-                RunKind::Equal => self.float(part[0]),
-                RunKind::Whole => {
-                    for value in part {
-                        let whole = *value as i64;
-                        self.signed(whole.wrapping_sub(last_whole));
-                        last_whole = whole;
+                RunKind::Equal => self.write_float(run_values[0]),
+                RunKind::Integer => {
+                    for value in run_values {
+                        let integer = *value as i64;
+                        self.write_signed(integer.wrapping_sub(last_integer));
+                        last_integer = integer;
                     }
                 }
-                RunKind::Bits => part.iter().for_each(|v| self.float(*v)),
+                RunKind::Bits => run_values.iter().for_each(|v| self.write_float(*v)),
             }
-            at += len;
+            position += len;
         }
     }
 
-    pub(crate) fn histogram(&mut self, h: &Histogram) {
+    pub(crate) fn write_histogram(&mut self, h: &Histogram) {
         let hint = match h.reset_hint {
             ResetHint::Unknown => 0,
             ResetHint::Reset => 1,
             ResetHint::NotReset => 2,
             ResetHint::Gauge => 3,
         };
-        self.u8(hint | u8::from(h.integer) << 2 | u8::from(h.custom_values.is_some()) << 3);
-        self.u8(h.schema as u8);
-        self.floats(&[h.zero_threshold, h.zero_count, h.count, h.sum]);
+        self.write_u8(hint | u8::from(h.integer) << 2 | u8::from(h.custom_values.is_some()) << 3);
+        self.write_u8(h.schema as u8);
+        self.write_floats(&[h.zero_threshold, h.zero_count, h.count, h.sum]);
+
         for (spans, buckets) in
             [(&h.positive_spans, &h.positive_buckets), (&h.negative_spans, &h.negative_buckets)]
         {
-            self.varint(spans.len() as u64);
+            self.write_varint(spans.len() as u64);
             for span in spans {
-                self.signed(span.offset.into());
-                self.varint(span.length.into());
+                self.write_signed(span.offset.into());
+                self.write_varint(span.length.into());
             }
-            self.varint(buckets.len() as u64);
-            self.floats(buckets);
+            self.write_varint(buckets.len() as u64);
+            self.write_floats(buckets);
         }
+
         if let Some(bounds) = &h.custom_values {
-            self.varint(bounds.len() as u64);
-            self.floats(bounds);
+            self.write_varint(bounds.len() as u64);
+            self.write_floats(bounds);
         }
     }
 }
@@ -113,169 +116,174 @@ impl Writer {
 enum RunKind {
     Absent = 0,
     Equal = 1,
-    Whole = 2,
+    Integer = 2,
     Bits = 3,
 }
 
-/// Whether a whole number, and so small that differences of two cannot overflow.
-fn is_whole(value: f64) -> bool {
+/// Whether `value` is an integer that is small enough for differences not to overflow.
+fn is_small_integer(value: f64) -> bool {
     value.abs() < 9e15 && (value as i64 as f64).to_bits() == value.to_bits()
 }
 
-/// The kind and the length of the run that `values` (not empty) begins with.
-fn run(values: &[f64]) -> (RunKind, usize) {
+/// Returns the kind and length of the first run in `values`, which must not be empty.
+fn first_run(values: &[f64]) -> (RunKind, usize) {
     let first = values[0];
-    let same = values.iter().take_while(|v| v.to_bits() == first.to_bits()).count();
+    let repeats = values.iter().take_while(|v| v.to_bits() == first.to_bits()).count();
     if is_absent(first) {
-        return (RunKind::Absent, same);
+        return (RunKind::Absent, repeats);
     }
-    if same >= 3 || same == values.len() && !is_whole(first) {
-        return (RunKind::Equal, same);
+    if repeats >= 3 || repeats == values.len() && !is_small_integer(first) {
+        return (RunKind::Equal, repeats);
     }
-    let begins_equal = |at: usize| {
-        values.len() - at >= 3 && values[at..at + 3].iter().all(|v| v.to_bits() == values[at].to_bits())
+
+    let starts_equal_run = |index: usize| {
+        values.len() - index >= 3
+            && values[index..index + 3].iter().all(|v| v.to_bits() == values[index].to_bits())
     };
-    let whole = is_whole(first);
+    let is_integer = is_small_integer(first);
     let mut len = 1;
     while len < values.len()
         && !is_absent(values[len])
-        && is_whole(values[len]) == whole
-        && !begins_equal(len)
+        && is_small_integer(values[len]) == is_integer
+        && !starts_equal_run(len)
     {
         len += 1;
     }
-    (if whole { RunKind::Whole } else { RunKind::Bits }, len)
+    (if is_integer { RunKind::Integer } else { RunKind::Bits }, len)
 }
 
-/// Reads bytes.
+/// Decodes values from a byte slice.
 #[derive(Debug)]
 pub(crate) struct Reader<'b> {
-    all: &'b [u8],
-    at: usize,
+    bytes: &'b [u8],
+    position: usize,
 }
 
 impl<'b> Reader<'b> {
-    pub(crate) fn new(all: &'b [u8]) -> Self {
-        Self { all, at: 0 }
+    pub(crate) fn new(bytes: &'b [u8]) -> Self {
+        Self { bytes, position: 0 }
     }
 
-    pub(crate) fn damaged(&self, what: &str) -> Failure {
-        damaged(what, self.at)
+    pub(crate) fn corruption_error(&self, reason: &str) -> Failure {
+        corruption_error(reason, self.position)
     }
 
-    pub(crate) fn left(&self) -> usize {
-        self.all.len() - self.at
+    pub(crate) fn remaining(&self) -> usize {
+        self.bytes.len() - self.position
     }
 
-    /// Fails when bytes are left.
-    pub(crate) fn end(&self) -> Result<(), Failure> {
-        if self.left() == 0 { Ok(()) } else { Err(self.damaged("trailing bytes")) }
+    /// Fails if there are unread bytes.
+    pub(crate) fn expect_end(&self) -> Result<(), Failure> {
+        if self.remaining() == 0 { Ok(()) } else { Err(self.corruption_error("trailing bytes")) }
     }
 
-    pub(crate) fn u8(&mut self) -> Result<u8, Failure> {
-        let byte = *self.all.get(self.at).ok_or_else(|| self.damaged("truncated"))?;
-        self.at += 1;
+    pub(crate) fn read_u8(&mut self) -> Result<u8, Failure> {
+        let byte = *self.bytes.get(self.position).ok_or_else(|| self.corruption_error("truncated"))?;
+        self.position += 1;
         Ok(byte)
     }
 
-    /// Steps over the next byte if it is `byte`.
+    /// Consumes the next byte if it equals `byte`, and returns whether it did.
     pub(crate) fn skip_if(&mut self, byte: u8) -> bool {
-        let is_next = self.all.get(self.at) == Some(&byte);
-        self.at += usize::from(is_next);
+        let is_next = self.bytes.get(self.position) == Some(&byte);
+        self.position += usize::from(is_next);
         is_next
     }
 
-    pub(crate) fn flag(&mut self) -> Result<bool, Failure> {
-        match self.u8()? {
+    pub(crate) fn read_flag(&mut self) -> Result<bool, Failure> {
+        match self.read_u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => Err(self.damaged("a flag that is neither 0 nor 1")),
+            _ => Err(self.corruption_error("a flag that is neither 0 nor 1")),
         }
     }
 
-    pub(crate) fn varint(&mut self) -> Result<u64, Failure> {
-        let (value, len) = varint::read(&self.all[self.at..]).map_err(|error| {
-            self.damaged(match error {
-                VarintError::Cut => "truncated",
-                VarintError::Long => "an integer of more than 64 bits",
+    pub(crate) fn read_varint(&mut self) -> Result<u64, Failure> {
+        let (value, len) = varint::read(&self.bytes[self.position..]).map_err(|error| {
+            self.corruption_error(match error {
+                VarintError::Truncated => "truncated",
+                VarintError::Overflow => "an integer of more than 64 bits",
             })
         })?;
-        self.at += len;
+        self.position += len;
         Ok(value)
     }
 
-    pub(crate) fn signed(&mut self) -> Result<i64, Failure> {
-        self.varint().map(varint::unzigzag)
+    pub(crate) fn read_signed(&mut self) -> Result<i64, Failure> {
+        self.read_varint().map(varint::unzigzag)
     }
 
-    pub(crate) fn float(&mut self) -> Result<f64, Failure> {
-        let bytes = self.take(8)?;
+    pub(crate) fn read_float(&mut self) -> Result<f64, Failure> {
+        let bytes = self.read_bytes(8)?;
         let mut bits = [0; 8];
         bits.copy_from_slice(bytes);
         Ok(f64::from_bits(u64::from_le_bytes(bits)))
     }
 
-    fn take(&mut self, len: usize) -> Result<&'b [u8], Failure> {
-        let bytes = self.all[self.at..].get(..len).ok_or_else(|| self.damaged("truncated"))?;
-        self.at += len;
+    fn read_bytes(&mut self, len: usize) -> Result<&'b [u8], Failure> {
+        let bytes =
+            self.bytes[self.position..].get(..len).ok_or_else(|| self.corruption_error("truncated"))?;
+        self.position += len;
         Ok(bytes)
     }
 
-    /// A length of things that take at least `least` bytes each (at least 1).
-    pub(crate) fn count(&mut self, least: usize) -> Result<usize, Failure> {
-        let count = self.varint()?;
+    /// Reads the length of a list whose items take at least `min_item_bytes` each, and checks it
+    /// against the remaining bytes.
+    pub(crate) fn read_len(&mut self, min_item_bytes: usize) -> Result<usize, Failure> {
+        let count = self.read_varint()?;
         match usize::try_from(count) {
-            Ok(count) if count <= self.left() / least.max(1) => Ok(count),
-            _ => Err(self.damaged("a length beyond the end")),
+            Ok(count) if count <= self.remaining() / min_item_bytes.max(1) => Ok(count),
+            _ => Err(self.corruption_error("a length beyond the end")),
         }
     }
 
-    pub(crate) fn blob(&mut self) -> Result<&'b [u8], Failure> {
-        let len = self.count(1)?;
-        self.take(len)
+    pub(crate) fn read_blob(&mut self) -> Result<&'b [u8], Failure> {
+        let len = self.read_len(1)?;
+        self.read_bytes(len)
     }
 
-    pub(crate) fn text(&mut self) -> Result<String, Failure> {
-        let bytes = self.blob()?;
-        String::from_utf8(bytes.to_vec()).map_err(|_| self.damaged("text that is not UTF-8"))
+    pub(crate) fn read_text(&mut self) -> Result<String, Failure> {
+        let bytes = self.read_blob()?;
+        String::from_utf8(bytes.to_vec()).map_err(|_| self.corruption_error("text that is not UTF-8"))
     }
 
-    pub(crate) fn labels(&mut self, previous: &Labels) -> Result<Labels, Failure> {
-        let shared = usize::try_from(self.varint()?).unwrap_or(usize::MAX);
-        let head = previous
+    pub(crate) fn read_labels(&mut self, previous: &Labels) -> Result<Labels, Failure> {
+        let shared = usize::try_from(self.read_varint()?).unwrap_or(usize::MAX);
+        let prefix = previous
             .as_bytes()
             .get(..shared)
-            .ok_or_else(|| self.damaged("shared label prefix is too long"))?;
-        let rest = self.blob()?;
-        let bytes = [head, rest].concat();
-        Labels::from_canonical(&bytes).map_err(|e| self.damaged(&e.to_string()))
+            .ok_or_else(|| self.corruption_error("shared label prefix is too long"))?;
+        let suffix = self.read_blob()?;
+        let bytes = [prefix, suffix].concat();
+        Labels::from_canonical(&bytes).map_err(|e| self.corruption_error(&e.to_string()))
     }
 
-    /// `count` floats; the caller has made sure that so many fit into memory.
-    pub(crate) fn floats(&mut self, count: usize) -> Result<Vec<f64>, Failure> {
+    /// Reads `count` floats. The caller must have checked that they fit into memory.
+    pub(crate) fn read_floats(&mut self, count: usize) -> Result<Vec<f64>, Failure> {
         let mut values = Vec::with_capacity(count);
-        let mut last_whole = 0i64;
+        let mut last_integer = 0i64;
         while values.len() < count {
-            let head = self.varint()?;
-            let len = usize::try_from(head >> 2).unwrap_or(usize::MAX);
+            let header = self.read_varint()?;
+            let len = usize::try_from(header >> 2).unwrap_or(usize::MAX);
             if len == 0 || len > count - values.len() {
-                return Err(self.damaged("a run of floats with an invalid length"));
+                return Err(self.corruption_error("a run of floats with an invalid length"));
             }
-            match head & 3 {
+
+            match header & 3 {
                 0 => values.resize(values.len() + len, ABSENT),
                 1 => {
-                    let value = self.float()?;
+                    let value = self.read_float()?;
                     values.resize(values.len() + len, value);
                 }
                 2 => {
                     for _ in 0..len {
-                        last_whole = last_whole.wrapping_add(self.signed()?);
-                        values.push(last_whole as f64);
+                        last_integer = last_integer.wrapping_add(self.read_signed()?);
+                        values.push(last_integer as f64);
                     }
                 }
                 _ => {
                     for _ in 0..len {
-                        values.push(self.float()?);
+                        values.push(self.read_float()?);
                     }
                 }
             }
@@ -283,35 +291,37 @@ impl<'b> Reader<'b> {
         Ok(values)
     }
 
-    /// Floats of which the writer wrote the number first; bounded by `most`.
-    pub(crate) fn counted_floats(&mut self, most: usize) -> Result<Vec<f64>, Failure> {
-        let count = usize::try_from(self.varint()?).unwrap_or(usize::MAX);
-        if count > most {
-            return Err(self.damaged("too many floats"));
+    /// Reads a length-prefixed list of at most `limit` floats.
+    pub(crate) fn read_float_list(&mut self, limit: usize) -> Result<Vec<f64>, Failure> {
+        let count = usize::try_from(self.read_varint()?).unwrap_or(usize::MAX);
+        if count > limit {
+            return Err(self.corruption_error("too many floats"));
         }
-        self.floats(count)
+        self.read_floats(count)
     }
 
-    pub(crate) fn histogram(&mut self) -> Result<Histogram, Failure> {
-        let flags = self.u8()?;
-        let schema = self.u8()? as i8;
-        let head = self.floats(4)?;
+    pub(crate) fn read_histogram(&mut self) -> Result<Histogram, Failure> {
+        let flags = self.read_u8()?;
+        let schema = self.read_u8()? as i8;
+        let header = self.read_floats(4)?;
+
         let mut sides = [(Vec::new(), Vec::new()), (Vec::new(), Vec::new())];
         for (spans, buckets) in &mut sides {
-            let count = self.count(2)?;
+            let count = self.read_len(2)?;
             spans.reserve_exact(count);
             for _ in 0..count {
-                let offset = i32::try_from(self.signed()?);
-                let length = u32::try_from(self.varint()?);
+                let offset = i32::try_from(self.read_signed()?);
+                let length = u32::try_from(self.read_varint()?);
                 let (Ok(offset), Ok(length)) = (offset, length) else {
-                    return Err(self.damaged("a span beyond 32 bits"));
+                    return Err(self.corruption_error("a span beyond 32 bits"));
                 };
                 spans.push(Span { offset, length });
             }
-            *buckets = self.counted_floats(MAX_BUCKETS)?;
+            *buckets = self.read_float_list(MAX_BUCKETS)?;
         }
+
         let custom_values: Option<Arc<[f64]>> =
-            if flags & 8 == 0 { None } else { Some(self.counted_floats(MAX_BUCKETS)?.into()) };
+            if flags & 8 == 0 { None } else { Some(self.read_float_list(MAX_BUCKETS)?.into()) };
         let [(positive_spans, positive_buckets), (negative_spans, negative_buckets)] = sides;
         Ok(Histogram {
             integer: flags & 4 != 0,
@@ -322,10 +332,10 @@ impl<'b> Reader<'b> {
                 _ => ResetHint::Gauge,
             },
             schema,
-            zero_threshold: head[0],
-            zero_count: head[1],
-            count: head[2],
-            sum: head[3],
+            zero_threshold: header[0],
+            zero_count: header[1],
+            count: header[2],
+            sum: header[3],
             positive_spans,
             positive_buckets,
             negative_spans,
@@ -335,7 +345,7 @@ impl<'b> Reader<'b> {
     }
 }
 
-/// The most buckets of one side of a histogram.
+/// The maximum number of positive or negative buckets in a decoded histogram.
 pub(crate) const MAX_BUCKETS: usize = 1 << 20;
 
 #[cfg(test)]
@@ -354,31 +364,31 @@ mod tests {
         ]
     }
 
-    fn bits(values: &[f64]) -> Vec<u64> {
+    fn to_bit_patterns(values: &[f64]) -> Vec<u64> {
         values.iter().map(|v| v.to_bits()).collect()
     }
 
     proptest! {
         #[test]
-        fn floats_come_back_bit_by_bit(values in prop::collection::vec(any_float(), 0..80)) {
+        fn floats_round_trip_bit_exactly(values in prop::collection::vec(any_float(), 0..80)) {
             let mut writer = Writer::default();
-            writer.floats(&values);
+            writer.write_floats(&values);
             let mut reader = Reader::new(&writer.bytes);
-            prop_assert_eq!(bits(&reader.floats(values.len()).unwrap()), bits(&values));
-            reader.end().unwrap();
+            prop_assert_eq!(to_bit_patterns(&reader.read_floats(values.len()).unwrap()), to_bit_patterns(&values));
+            reader.expect_end().unwrap();
         }
 
         #[test]
-        fn integers_come_back(a in any::<u64>(), b in any::<i64>()) {
+        fn integers_round_trip(a in any::<u64>(), b in any::<i64>()) {
             let mut writer = Writer::default();
-            writer.varint(a);
-            writer.signed(b);
+            writer.write_varint(a);
+            writer.write_signed(b);
             let mut reader = Reader::new(&writer.bytes);
-            prop_assert_eq!((reader.varint().unwrap(), reader.signed().unwrap()), (a, b));
+            prop_assert_eq!((reader.read_varint().unwrap(), reader.read_signed().unwrap()), (a, b));
         }
 
         #[test]
-        fn histograms_come_back_and_garbage_is_an_error(
+        fn histograms_round_trip_and_garbage_is_an_error(
             counts in prop::collection::vec(0u32..9, 0..6), sum in any::<f64>(), schema in -4i8..9,
             noise in prop::collection::vec(any::<u8>(), 0..60),
         ) {
@@ -391,24 +401,25 @@ mod tests {
                 custom_values: (schema == 0).then(|| Arc::from(&[1.0, 2.5][..])),
                 ..Histogram::default()
             };
+
             let mut writer = Writer::default();
-            writer.histogram(&h);
-            prop_assert!(Reader::new(&writer.bytes).histogram().unwrap().same_bits(&h));
+            writer.write_histogram(&h);
+            prop_assert!(Reader::new(&writer.bytes).read_histogram().unwrap().is_bitwise_equal(&h));
             for len in 0..writer.bytes.len() {
-                prop_assert!(Reader::new(&writer.bytes[..len]).histogram().is_err());
+                prop_assert!(Reader::new(&writer.bytes[..len]).read_histogram().is_err());
             }
-            // Whatever it gives, it gives it without a panic.
-            let _ = Reader::new(&noise).histogram();
+            // Random bytes may or may not decode, but must not cause a panic.
+            let _ = Reader::new(&noise).read_histogram();
         }
     }
 
     #[test]
-    fn whole_numbers_and_equal_ones_are_short() {
+    fn integers_and_repeated_values_encode_compactly() {
         let mut writer = Writer::default();
-        writer.floats(&[5.0; 1000]);
+        writer.write_floats(&[5.0; 1000]);
         assert_eq!(writer.bytes.len(), 10);
         let mut writer = Writer::default();
-        writer.floats(&(0..1000).map(|v| f64::from(v * 3)).collect::<Vec<_>>());
+        writer.write_floats(&(0..1000).map(|v| f64::from(v * 3)).collect::<Vec<_>>());
         assert_eq!(writer.bytes.len(), 1002);
     }
 }

@@ -2,21 +2,23 @@
 
 use model::{Code, Failure};
 
-/// Why an evaluation has no answer.
+/// The reason why an evaluation failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum EvalError {
-    /// The expression has no value on this data (duplicate series, many-to-many matching, bad parameter …), in
-    /// upstream's words. An `execution` error of the HTTP API.
+    /// The expression cannot be evaluated on this data (duplicate series, many-to-many matching,
+    /// bad parameter …). The message is Prometheus's. An `execution` error of the HTTP API.
     #[error("{0}")]
     Execution(String),
-    /// The expression cannot be evaluated whatever the data: wrong type for a range query, a duration that is not
-    /// positive, too deep. A `bad_data` error of the HTTP API.
+    /// The expression is invalid regardless of the data: it has the wrong type for a range query,
+    /// has a duration that is not positive, or is nested too deeply. A `bad_data` error of the HTTP
+    /// API.
     #[error("{0}")]
     Invalid(String),
-    /// A part of the language that is not there yet.
+    /// The expression uses a PromQL feature that is not implemented yet.
     #[error("not supported yet: {0}")]
     Unimplemented(String),
-    /// The source failed, or the budget (memory, deadline, cancellation) stopped the query; its code tells which.
+    /// The source failed, or the budget (memory, deadline, cancellation) stopped the query. The
+    /// failure's code distinguishes these cases.
     #[error("{0}")]
     Source(#[from] Failure),
 }

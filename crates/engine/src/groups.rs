@@ -1,9 +1,9 @@
-//! The state of the groups of an aggregation: accumulators that take columns in any order, merge with those
-//! of other parts of the data, and give the result at the end.
+//! The accumulators of an aggregation's groups. They accept columns in any order, merge with those
+//! of other shards or nodes, and yield the result at the end.
 //!
-//! Everything that could depend on the order or on the parts (rounding, the layout of histograms, mixtures of floats
-//! and histograms) is decided at the end, over all. Not here: which group a column belongs to (`eval/aggregate.rs`),
-//! the bytes (`partial.rs`).
+//! Everything that could depend on the order or distribution of the series (rounding, histogram
+//! layouts, mixes of floats and histograms) is decided at the end, over all series. Not here: which
+//! group a column belongs to (`eval/aggregate.rs`), the encoding (`partial.rs`).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,26 +19,27 @@ use crate::annotations::{Annotations, Operation};
 use crate::column::{ABSENT, Charge, Column, is_absent};
 use crate::histogram::{ExactHistogram, compact};
 use crate::moments::Moments;
-use crate::quantile::of_values;
+use crate::quantile::quantile_of_values;
 use crate::sum::ExactSums;
 
-/// What is known of a group so far, one entry a step.
+/// The float accumulator of a group, with one entry per step.
 #[derive(Debug)]
 pub(crate) enum State {
-    /// `sum`, `avg`, with the number of floats.
+    /// For `sum` and `avg`: the exact sums and the number of floats.
     Sum { sums: ExactSums, count: Vec<u32> },
-    /// `min`, `max`.
+    /// For `min` and `max`: the best value so far.
     Extreme(Vec<f64>),
-    /// `count`, `group`: floats and histograms. `count_values`: those with the value that the group's labels name.
+    /// For `count` and `group`: the number of floats and histograms. For `count_values`: the number
+    /// with the value in the group's label.
     Count(Vec<u32>),
-    /// `stddev`, `stdvar`.
+    /// For `stddev` and `stdvar`.
     Moments(Moments),
-    /// `quantile`.
+    /// For `quantile`: all values.
     Values(Vec<Vec<f64>>),
 }
 
 impl State {
-    /// Nothing yet. The operators that pick series have no state.
+    /// Creates an empty state. Operators that select series, such as `topk`, do not use one.
     pub(crate) fn new(op: AggregateOp, steps: usize) -> Self {
         match op {
             AggregateOp::Sum | AggregateOp::Avg => {
@@ -51,14 +52,14 @@ impl State {
         }
     }
 
-    /// Bytes of a new state.
-    fn bytes(op: AggregateOp, steps: usize) -> u64 {
-        let one = ExactSums::bytes(steps);
+    /// Returns the memory size of a new state in bytes.
+    fn initial_bytes(op: AggregateOp, steps: usize) -> u64 {
+        let sums_bytes = ExactSums::initial_bytes(steps);
         match op {
-            AggregateOp::Sum | AggregateOp::Avg => one + 4 * steps as u64,
+            AggregateOp::Sum | AggregateOp::Avg => sums_bytes + 4 * steps as u64,
             AggregateOp::Min | AggregateOp::Max => 8 * steps as u64,
-            AggregateOp::Stddev | AggregateOp::Stdvar => Moments::bytes(steps),
-            // A vector for each step, which allocates four values at least.
+            AggregateOp::Stddev | AggregateOp::Stdvar => Moments::initial_bytes(steps),
+            // One vector per step, which allocates at least four values.
             AggregateOp::Quantile => (24 + 32) * steps as u64,
             _ => 4 * steps as u64,
         }
@@ -72,7 +73,7 @@ impl State {
             }
             Self::Extreme(best) => {
                 for (best, value) in best.iter_mut().zip(floats) {
-                    *best = extreme(op, *best, *value);
+                    *best = min_or_max(op, *best, *value);
                 }
             }
             Self::Count(count) => count_present(count, floats),
@@ -98,26 +99,27 @@ impl State {
         count.iter_mut().zip(members).for_each(|(count, more)| *count = count.saturating_add(*more));
     }
 
-    /// Adds what another part of the data gave for the same group.
-    fn absorb(&mut self, op: AggregateOp, other: Self) {
-        let join = |into: &mut ExactSums, from: &ExactSums, count: &[u32]| {
+    /// Merges in the state of the same group from another shard or node.
+    fn merge(&mut self, op: AggregateOp, other: Self) {
+        let merge_sums = |into: &mut ExactSums, from: &ExactSums, count: &[u32]| {
             for step in (0..count.len()).filter(|step| count[*step] > 0) {
-                into.absorb(step, &from.at(step));
+                into.merge_at(step, &from.exact_sum_at(step));
             }
         };
-        let add = |into: &mut [u32], from: &[u32]| {
+        let add_counts = |into: &mut [u32], from: &[u32]| {
             into.iter_mut().zip(from).for_each(|(a, b)| *a = a.saturating_add(*b));
         };
+
         match (self, other) {
             (Self::Sum { sums, count }, Self::Sum { sums: more, count: n }) => {
-                join(sums, &more, &n);
-                add(count, &n);
+                merge_sums(sums, &more, &n);
+                add_counts(count, &n);
             }
             (Self::Extreme(best), Self::Extreme(more)) => {
-                best.iter_mut().zip(more).for_each(|(best, value)| *best = extreme(op, *best, value));
+                best.iter_mut().zip(more).for_each(|(best, value)| *best = min_or_max(op, *best, value));
             }
-            (Self::Count(count), Self::Count(n)) => add(count, &n),
-            (Self::Moments(moments), Self::Moments(more)) => moments.absorb(&more),
+            (Self::Count(count), Self::Count(n)) => add_counts(count, &n),
+            (Self::Moments(moments), Self::Moments(more)) => moments.merge(&more),
             (Self::Values(values), Self::Values(more)) => {
                 values.iter_mut().zip(more).for_each(|(all, mut more)| all.append(&mut more));
             }
@@ -127,10 +129,10 @@ impl State {
     }
 }
 
-/// The better of two values for `min` or `max`, whichever comes first: NaN gives way to numbers, and absence to all;
-/// −0 is less than 0.
+/// Returns the better of two values for `min` or `max`, independent of their order. Numbers replace
+/// NaN, any value replaces an absent one, and −0 is less than 0.
 #[inline(always)]
-fn extreme(op: AggregateOp, best: f64, value: f64) -> f64 {
+fn min_or_max(op: AggregateOp, best: f64, value: f64) -> f64 {
     let better = if op == AggregateOp::Min {
         value < best || (value == best && value.is_sign_negative())
     } else {
@@ -151,33 +153,34 @@ fn count_present(count: &mut [u32], floats: &[f64]) {
     }
 }
 
-/// One group.
+/// The accumulated state of one group.
 #[derive(Debug)]
 pub(crate) struct Accumulator {
     pub(crate) labels: Labels,
     pub(crate) drop_name: bool,
     pub(crate) state: State,
-    /// By step, where there are histograms to be added.
+    /// The histogram sums, for the steps that have histograms.
     pub(crate) histograms: BTreeMap<usize, ExactHistogram>,
-    /// The smallest metric names of series with exponential, and with custom buckets.
-    pub(crate) names: [Option<String>; 2],
+    /// The smallest metric name among the series with exponential buckets, and among those with
+    /// custom buckets.
+    pub(crate) histogram_metric_names: [Option<String>; 2],
 }
 
 impl Accumulator {
-    /// A group without members.
+    /// Creates a group without members.
     pub(crate) fn new(op: AggregateOp, labels: Labels, steps: usize) -> Self {
         Self {
             labels,
             drop_name: false,
             state: State::new(op, steps),
             histograms: BTreeMap::new(),
-            names: [None, None],
+            histogram_metric_names: [None, None],
         }
     }
 
-    fn name(&mut self, custom: bool, name: &str) {
-        let slot = &mut self.names[usize::from(custom)];
-        if slot.as_deref().is_none_or(|known| name < known) {
+    fn record_metric_name(&mut self, has_custom_buckets: bool, name: &str) {
+        let slot = &mut self.histogram_metric_names[usize::from(has_custom_buckets)];
+        if slot.as_deref().is_none_or(|current| name < current) {
             *slot = Some(name.to_owned());
         }
     }
@@ -188,54 +191,63 @@ impl Accumulator {
 pub(crate) struct Groups {
     pub(crate) op: AggregateOp,
     pub(crate) steps: usize,
-    places: HashMap<Vec<u8>, usize>,
-    pub(crate) all: Vec<Accumulator>,
+    index_by_key: HashMap<Vec<u8>, usize>,
+    pub(crate) accumulators: Vec<Accumulator>,
     charge: Charge,
 }
 
-/// What stands in the query, for annotations: the span of what is aggregated.
+/// The span of the aggregated expression in the query, for annotations.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AggregationSite {
     pub(crate) span: Span,
 }
 
 impl Groups {
-    /// No groups yet.
+    /// Creates an empty set of groups.
     pub(crate) fn new(op: AggregateOp, steps: usize, budget: &Arc<QueryBudget>) -> Self {
-        Self { op, steps, places: HashMap::new(), all: Vec::new(), charge: Charge::new(budget) }
+        Self {
+            op,
+            steps,
+            index_by_key: HashMap::new(),
+            accumulators: Vec::new(),
+            charge: Charge::new(budget),
+        }
     }
 
-    /// The group with the labels whose canonical bytes are `key`.
-    pub(crate) fn group(&mut self, key: &[u8]) -> Result<&mut Accumulator, EvalError> {
-        let at = match self.places.get(key) {
-            Some(at) => *at,
+    /// Returns the group whose labels have the canonical encoding `key`, creating it if needed.
+    pub(crate) fn get_or_insert(&mut self, key: &[u8]) -> Result<&mut Accumulator, EvalError> {
+        let index = match self.index_by_key.get(key) {
+            Some(index) => *index,
             None => {
-                self.charge.take(State::bytes(self.op, self.steps) + 2 * key.len() as u64 + 64)?;
+                self.charge.reserve(State::initial_bytes(self.op, self.steps) + 2 * key.len() as u64 + 64)?;
                 let labels = Labels::from_canonical(key).map_err(|e| EvalError::Invalid(e.to_string()))?;
-                self.places.insert(key.to_vec(), self.all.len());
-                self.all.push(Accumulator::new(self.op, labels, self.steps));
-                self.all.len() - 1
+                self.index_by_key.insert(key.to_vec(), self.accumulators.len());
+                self.accumulators.push(Accumulator::new(self.op, labels, self.steps));
+                self.accumulators.len() - 1
             }
         };
-        Ok(&mut self.all[at])
+        Ok(&mut self.accumulators[index])
     }
 
-    /// Adds `column`, of the metric `name`, to the group of `key`. Kinds that the operator ignores are noted.
-    pub(crate) fn add(
+    /// Adds `column`, of the metric `name`, to the group `key`. Adds an annotation if the operator
+    /// ignores its histograms.
+    pub(crate) fn add_column(
         &mut self,
         key: &[u8],
         column: &Column,
         name: &str,
         site: AggregationSite,
-        notes: &mut Annotations,
+        annotations: &mut Annotations,
     ) -> Result<(), EvalError> {
         let op = self.op;
         if op == AggregateOp::Quantile {
-            self.charge.take(8 * self.steps as u64)?;
+            self.charge.reserve(8 * self.steps as u64)?;
         }
-        let group = self.group(key)?;
+
+        let group = self.get_or_insert(key)?;
         group.drop_name |= column.drop_name;
         group.state.add_floats(op, &column.floats);
+
         if column.histograms.iter().all(Option::is_none) {
             return Ok(());
         }
@@ -244,84 +256,91 @@ impl Groups {
             return Ok(());
         }
         if !matches!(op, AggregateOp::Sum | AggregateOp::Avg) {
-            notes.ignored_in_aggregation(op.as_str(), site.span);
+            annotations.ignored_in_aggregation(op.as_str(), site.span);
             return Ok(());
         }
-        let (mut taken, mut kinds) = (0, [false; 2]);
+
+        let (mut added_bytes, mut seen_bucket_kinds) = (0, [false; 2]);
         for (step, h) in
             column.histograms.iter().enumerate().filter_map(|(step, h)| Some((step, h.as_ref()?)))
         {
-            kinds[usize::from(h.has_custom_buckets())] = true;
+            seen_bucket_kinds[usize::from(h.has_custom_buckets())] = true;
             let sum = group.histograms.entry(step).or_default();
-            let before = sum.bytes();
+            let bytes_before = sum.memory_bytes();
             sum.add(h);
-            taken += sum.bytes().saturating_sub(before);
+            added_bytes += sum.memory_bytes().saturating_sub(bytes_before);
         }
-        for custom in [false, true].into_iter().filter(|custom| kinds[usize::from(*custom)]) {
-            group.name(custom, name);
+
+        for custom in [false, true].into_iter().filter(|custom| seen_bucket_kinds[usize::from(*custom)]) {
+            group.record_metric_name(custom, name);
         }
-        Ok(self.charge.take(taken)?)
+        Ok(self.charge.reserve(added_bytes)?)
     }
 
-    /// Takes `bytes` of memory, or fails when the budget is used up.
-    pub(crate) fn take(&mut self, bytes: u64) -> Result<(), Failure> {
-        self.charge.take(bytes)
+    /// Reserves `bytes` of memory. Fails if the budget is exhausted.
+    pub(crate) fn reserve_memory(&mut self, bytes: u64) -> Result<(), Failure> {
+        self.charge.reserve(bytes)
     }
 
-    /// Adds the groups of another part of the data, evaluated over the same steps by the same operator.
-    pub(crate) fn absorb(&mut self, other: Self) -> Result<(), EvalError> {
+    /// Merges in the groups of another shard or node, which must have the same operator and steps.
+    pub(crate) fn merge(&mut self, other: Self) -> Result<(), EvalError> {
         let op = self.op;
-        let mut taken = 0;
-        // Each of its groups is freed as it is added.
+        let mut added_bytes = 0;
+        // Release the reservation of `other`, whose groups are freed as they are merged.
         drop(other.charge);
-        for from in other.all {
-            let group = self.group(from.labels.as_bytes())?;
-            group.drop_name |= from.drop_name;
-            group.state.absorb(op, from.state);
-            for (step, sum) in from.histograms {
+
+        for incoming in other.accumulators {
+            let group = self.get_or_insert(incoming.labels.as_bytes())?;
+            group.drop_name |= incoming.drop_name;
+            group.state.merge(op, incoming.state);
+            for (step, sum) in incoming.histograms {
                 let into = group.histograms.entry(step).or_default();
-                let before = into.bytes();
-                into.absorb(sum);
-                taken += into.bytes().saturating_sub(before);
+                let bytes_before = into.memory_bytes();
+                into.merge(sum);
+                added_bytes += into.memory_bytes().saturating_sub(bytes_before);
             }
-            for (custom, name) in from.names.into_iter().enumerate() {
+
+            for (custom, name) in incoming.histogram_metric_names.into_iter().enumerate() {
                 if let Some(name) = name {
-                    group.name(custom == 1, &name);
+                    group.record_metric_name(custom == 1, &name);
                 }
             }
             if let (AggregateOp::Quantile, State::Values(values)) = (op, &group.state) {
-                taken += values.iter().map(|v| 8 * v.len() as u64).sum::<u64>();
+                added_bytes += values.iter().map(|v| 8 * v.len() as u64).sum::<u64>();
             }
         }
-        Ok(self.charge.take(taken)?)
+
+        Ok(self.charge.reserve(added_bytes)?)
     }
 
-    /// The columns of the groups, one at a time, because a column can be larger than its group; `quantiles` by step, for
-    /// `quantile`. Adds the annotations that only the whole can give.
+    /// Finishes the groups into columns lazily, because a column can be larger than its group.
+    /// `quantiles` has the φ of each step for `quantile`. Adds the annotations that depend on all
+    /// series.
     pub(crate) fn finish(
         self,
         quantiles: &[f64],
         site: AggregationSite,
-        notes: &RefCell<Annotations>,
+        annotations: &RefCell<Annotations>,
     ) -> impl Iterator<Item = Column> {
-        let Self { op, steps, all, mut charge, .. } = self;
-        all.into_iter().map(move |group| {
-            charge.give_back(State::bytes(op, steps));
-            finish(op, steps, group, quantiles, site, &mut notes.borrow_mut())
+        let Self { op, steps, accumulators, mut charge, .. } = self;
+        accumulators.into_iter().map(move |group| {
+            charge.release(State::initial_bytes(op, steps));
+            finish_group(op, steps, group, quantiles, site, &mut annotations.borrow_mut())
         })
     }
 }
 
-fn finish(
+fn finish_group(
     op: AggregateOp,
     steps: usize,
-    from: Accumulator,
+    group: Accumulator,
     quantiles: &[f64],
     site: AggregationSite,
-    notes: &mut Annotations,
+    annotations: &mut Annotations,
 ) -> Column {
-    let Accumulator { labels, drop_name, state, histograms, names } = from;
+    let Accumulator { labels, drop_name, state, histograms, histogram_metric_names: names } = group;
     let mut column = Column { labels, drop_name, ..Column::default() };
+
     let or_absent = |count: u32, value: f64| if count == 0 { ABSENT } else { value };
     column.floats = match state {
         State::Sum { sums, count } if op == AggregateOp::Avg => {
@@ -341,29 +360,35 @@ fn finish(
         State::Values(mut values) => (0..steps)
             .map(|s| {
                 let count = u32::from(!values[s].is_empty());
-                or_absent(count, of_values(quantiles.get(s).copied().unwrap_or(f64::NAN), &mut values[s]))
+                or_absent(
+                    count,
+                    quantile_of_values(quantiles.get(s).copied().unwrap_or(f64::NAN), &mut values[s]),
+                )
             })
             .collect(),
     };
+
     for (step, sum) in histograms {
-        if sum.is_reconciled() {
-            notes.mismatched_custom_buckets(Operation::Aggregation, site.span);
+        if sum.has_mismatched_bounds() {
+            annotations.mismatched_custom_buckets(Operation::Aggregation, site.span);
         }
         if sum.is_incompatible() {
-            // In the order of names, the one that no longer fits is the later of the two.
+            // With series sorted by name, the incompatible one is the later of the two.
             let name = names.iter().flatten().max().map_or("", String::as_str);
-            notes.mixed_exponential_custom(name, site.span);
+            annotations.mixed_exponential_custom(name, site.span);
         }
+
         if !is_absent(column.floats[step]) {
-            notes.mixed_in_aggregation(site.span);
+            annotations.mixed_in_aggregation(site.span);
             column.floats[step] = ABSENT;
             continue;
         }
         if sum.is_incompatible() {
             continue;
         }
+
         if sum.resets_collide() {
-            notes.reset_collision(Operation::Aggregation, site.span);
+            annotations.reset_collision(Operation::Aggregation, site.span);
         }
         let mut h = sum.finish(op == AggregateOp::Avg);
         compact(&mut h);

@@ -5,9 +5,9 @@ use model::Histogram;
 use crate::EvalError;
 use crate::histogram;
 
-/// `a + b`, or `a − b` with `subtract`, compacted; layouts are reconciled as PromQL's operators do. Fails when one has
-/// exponential and the other custom buckets.
-pub fn combine(a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, EvalError> {
+/// Returns `a + b`, or `a − b` if `subtract` is set, compacted. Layouts are reconciled as by
+/// PromQL's operators. Fails if one has exponential and the other custom buckets.
+pub fn add_or_subtract(a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, EvalError> {
     let mut sum = a.clone();
     let outcome = if subtract { histogram::sub(&mut sum, b) } else { histogram::add(&mut sum, b) };
     match outcome {
@@ -19,22 +19,22 @@ pub fn combine(a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram
     }
 }
 
-/// Whether a counter reset lies between `previous` and `h`, by their counts and layouts alone (the hint of `h` is not
-/// looked at).
+/// Whether there is a counter reset between `previous` and `h`, judged only by their counts and
+/// layouts. The hint of `h` is ignored.
 pub fn is_reset(h: &Histogram, previous: &Histogram) -> bool {
     let mut h = h.clone();
     h.reset_hint = model::histogram::ResetHint::Unknown;
     histogram::is_reset(&h, previous)
 }
 
-/// `h` without empty buckets, neighbouring spans joined.
+/// Returns a copy of `h` without empty buckets and with adjacent spans merged.
 pub fn compacted(h: &Histogram) -> Histogram {
     let mut h = h.clone();
     histogram::compact(&mut h);
     h
 }
 
-/// `h / divisor`.
+/// Returns `h / divisor`.
 pub fn divided(h: &Histogram, divisor: f64) -> Histogram {
     let mut h = Histogram { integer: false, ..h.clone() };
     histogram::div(&mut h, divisor);

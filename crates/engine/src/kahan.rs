@@ -1,36 +1,37 @@
-//! Compensated summation along time, in upstream's order and with upstream's rule for infinities.
+//! Compensated summation over time, in Prometheus's order and with its handling of infinities.
 //!
 //! Not here: sums across series, which do not depend on order (`sum.rs`).
 
 use crate::sum::two_sum;
 
-/// Adds `inc` to the sum `(sum, c)`: Neumaier's variant of Kahan's summation. The lost part is found without asking
-/// which of the two is larger; being exact, it is the same.
+/// Adds `inc` to the compensated sum `(sum, c)`, using Neumaier's variant of Kahan summation. The
+/// rounding error is computed without branching on the larger operand; it is exact, so the result
+/// is the same.
 #[inline(always)]
-pub(crate) fn inc(inc: f64, sum: f64, c: f64) -> (f64, f64) {
-    let (t, lost) = two_sum(sum, inc);
-    (t, if t.is_infinite() { 0.0 } else { c + lost })
+pub(crate) fn compensated_add(inc: f64, sum: f64, c: f64) -> (f64, f64) {
+    let (t, error) = two_sum(sum, inc);
+    (t, if t.is_infinite() { 0.0 } else { c + error })
 }
 
-/// The sum of `values`, as `sum_over_time` gives it.
+/// Returns the sum of `values`, as `sum_over_time` computes it.
 #[inline]
 pub(crate) fn sum(values: &[f64]) -> f64 {
     let (mut total, mut c) = (0.0, 0.0);
     for value in values {
-        (total, c) = inc(*value, total, c);
+        (total, c) = compensated_add(*value, total, c);
     }
     if total.is_infinite() { total } else { total + c }
 }
 
-/// The mean of `values`, which must not be empty, as `avg_over_time` gives it: the direct mean as long as the sum
-/// does not overflow, the incremental one from there on.
+/// Returns the mean of `values`, which must not be empty, as `avg_over_time` computes it: directly
+/// until the sum overflows, and incrementally from then on.
 #[inline]
 pub(crate) fn mean(values: &[f64]) -> f64 {
     let (mut sum, mut c) = (values[0], 0.0);
-    for (at, value) in values.iter().enumerate().skip(1) {
-        let (next, next_c) = inc(*value, sum, c);
+    for (index, value) in values.iter().enumerate().skip(1) {
+        let (next, next_c) = compensated_add(*value, sum, c);
         if next.is_infinite() {
-            return incremental_mean(values, at, sum / at as f64, c / at as f64);
+            return incremental_mean(values, index, sum / index as f64, c / index as f64);
         }
         (sum, c) = (next, next_c);
     }
@@ -39,11 +40,11 @@ pub(crate) fn mean(values: &[f64]) -> f64 {
 }
 
 #[cold]
-fn incremental_mean(values: &[f64], from: usize, mut mean: f64, mut c: f64) -> f64 {
-    for (at, value) in values.iter().enumerate().skip(from) {
-        let count = (at + 1) as f64;
+fn incremental_mean(values: &[f64], start: usize, mut mean: f64, mut c: f64) -> f64 {
+    for (index, value) in values.iter().enumerate().skip(start) {
+        let count = (index + 1) as f64;
         let q = (count - 1.0) / count;
-        (mean, c) = inc(value / count, q * mean, q * c);
+        (mean, c) = compensated_add(value / count, q * mean, q * c);
     }
     mean + c
 }

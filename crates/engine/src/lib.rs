@@ -1,9 +1,10 @@
-//! The PromQL engine: evaluates a checked tree over a [`SeriesSource`], in columns. Each series is read once for the whole
-//! step grid, and every function fills one column of floats (and histograms) for all steps.
+//! The PromQL engine: evaluates a type-checked expression over a [`SeriesSource`], in columns. Each
+//! series is read once for the whole step grid, and every function fills one column of floats (and
+//! histograms) for all steps.
 //!
-//! The result depends neither on the order in which a source returns its series nor on how they are spread over sources:
-//! [`distribute`] evaluates parts of an expression where the series are and the rest over their results, with bit-identical
-//! output.
+//! The result depends neither on the order in which a source returns its series nor on how they are
+//! spread over sources: [`distribute`] evaluates parts of an expression on the nodes that hold the
+//! series and the rest over their results, with bit-identical output.
 //!
 //! Not here: parsing (`promql`), network, disk, HTTP, clocks, threads. The entry points are [`evaluate`] and [`distribute`].
 
@@ -41,43 +42,48 @@ use model::seam::{QueryBudget, SeriesSource};
 use model::{StepGrid, TenantId};
 use promql::ast::Expr;
 
-/// Language features that change results, as upstream's `--enable-feature` names them. All off by default.
-/// Features that only admit more texts (experimental functions …) are the parser's matter.
+/// PromQL features that change results, named as in Prometheus's `--enable-feature`. All are off by
+/// default. Features that only extend the syntax, such as experimental functions, are options of
+/// the parser.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Features {
     /// `promql-delayed-name-removal`: drop `__name__` at the end of the evaluation instead of in each function.
     pub delayed_name_removal: bool,
-    /// `type-and-unit-labels`: series may carry `__type__` and `__unit__`, and `rate` tells counters by the former.
-    /// (Both labels are dropped wherever the metric name is, with and without this.)
+    /// `type-and-unit-labels`: series may carry `__type__` and `__unit__`, and `rate` recognizes
+    /// counters by `__type__`. Both labels are dropped together with the metric name, even without
+    /// this feature.
     pub type_and_unit_labels: bool,
-    /// `use-start-timestamps`: start timestamps show counter resets.
+    /// `use-start-timestamps`: start timestamps are used to detect counter resets.
     pub use_start_timestamps: bool,
 }
 
-/// What an evaluation needs to know beside the expression and the steps.
+/// The inputs of an evaluation other than the expression and the step grid.
 #[derive(Clone, Debug)]
 pub struct EvalContext {
-    /// Whose series.
+    /// The tenant whose series are queried.
     pub tenant: TenantId,
     /// How far back an instant selector looks for a sample, ms; positive.
     pub lookback_ms: i64,
-    /// The step of subqueries that name none, ms; positive (upstream: the global evaluation interval).
+    /// The default step of subqueries in ms; positive. Prometheus uses the global evaluation
+    /// interval.
     pub subquery_step_ms: i64,
-    /// The query's `end`, ms: it may lie after the grid's last step. `@ end()` and `range()` mean this one.
+    /// The query's `end` in ms, as used by `@ end()` and `range()`. It may lie after the grid's
+    /// last step.
     pub end_ms: i64,
-    /// An instant query: the grid has one step, and the answer is a vector, scalar, string or matrix at that time.
-    /// Otherwise the answer is always a matrix.
+    /// Whether this is an instant query: the grid has one step, and the result is a vector, scalar,
+    /// string or matrix at that time. The result of a range query is always a matrix.
     pub is_instant: bool,
     /// Features that change results.
     pub features: Features,
-    /// Cancellation, deadline, memory.
+    /// The query's cancellation flag, deadline and memory limit.
     pub budget: Arc<QueryBudget>,
-    /// Where samples are counted by the query's steps, if somebody asked for that.
-    pub steps: Option<Arc<StepCounts>>,
+    /// Collects the sample counts per step, if the request enables per-step statistics.
+    pub step_counts: Option<Arc<StepCounts>>,
 }
 
 impl EvalContext {
-    /// The context of an instant query at `time_ms` with upstream's defaults (lookback 5 m, subquery step 1 m).
+    /// Creates the context of an instant query at `time_ms` with Prometheus's defaults (lookback 5
+    /// m, subquery step 1 m).
     pub fn instant(tenant: TenantId, time_ms: i64, budget: Arc<QueryBudget>) -> Self {
         Self {
             tenant,
@@ -87,11 +93,11 @@ impl EvalContext {
             is_instant: true,
             features: Features::default(),
             budget,
-            steps: None,
+            step_counts: None,
         }
     }
 
-    /// The context of a range query that ends at `end_ms`, with upstream's defaults.
+    /// Creates the context of a range query that ends at `end_ms`, with Prometheus's defaults.
     pub fn range(tenant: TenantId, end_ms: i64, budget: Arc<QueryBudget>) -> Self {
         Self { is_instant: false, ..Self::instant(tenant, end_ms, budget) }
     }
@@ -100,17 +106,18 @@ impl EvalContext {
 /// The outcome of an evaluation.
 #[derive(Clone, Debug)]
 pub struct EvalResult {
-    /// What the expression gives. Of a range query always a [`Value::Matrix`], sorted by labels.
+    /// The value of the expression. For a range query it is always a [`Value::Matrix`], sorted by
+    /// labels.
     pub value: Value,
-    /// Warnings and infos, each once.
+    /// The warnings and infos, deduplicated.
     pub annotations: Annotations,
 }
 
 /// Evaluates `expr` at every step of `grid` over `source`.
 ///
 /// # Errors
-/// [`EvalError`]: the expression cannot be evaluated on this data (upstream's words), is not supported yet, or the
-/// source or the budget stopped it.
+/// [`EvalError`] if the expression cannot be evaluated on this data (with Prometheus's message) or
+/// is not supported yet, if the source fails, or if the budget stops the query.
 pub fn evaluate(
     expr: &Expr,
     grid: StepGrid,
@@ -118,11 +125,20 @@ pub fn evaluate(
     ctx: &EvalContext,
 ) -> Result<EvalResult, EvalError> {
     let plan = lower::lower(expr, grid, ctx)?;
-    let notes = RefCell::new(Annotations::default());
-    let (found, reading) = (distribute::nothing_found(), eval::SelectOptions::default());
-    let value = eval::with_types(&notes, |types| {
-        eval::Evaluator { source, ctx, notes: &notes, grid, found: &found, is_part: false, types, reading }
-            .answer(&plan)
+    let annotations = RefCell::new(Annotations::default());
+    let (remote_results, select_options) = (distribute::no_remote_results(), eval::SelectOptions::default());
+    let value = eval::retry_on_type_labels(&annotations, |type_labels| {
+        eval::Evaluator {
+            source,
+            ctx,
+            annotations: &annotations,
+            grid,
+            remote_results: &remote_results,
+            sees_subset: false,
+            type_labels,
+            select_options,
+        }
+        .evaluate_root(&plan)
     })?;
-    Ok(EvalResult { value, annotations: notes.into_inner() })
+    Ok(EvalResult { value, annotations: annotations.into_inner() })
 }

@@ -1,5 +1,6 @@
-//! Lowers an expression to a plan: `@` and `offset` become times, duration expressions become numbers, functions of the query's
-//! own times become numbers, superfluous parentheses go, and parts that are the same at every step are marked.
+//! Lowers an expression to a plan. `@`, `offset`, duration expressions and functions such as
+//! `start()` are resolved to numbers, parentheses are removed, and step-invariant subexpressions
+//! are marked.
 //!
 //! Not here: evaluation (`eval`), parsing and type checks (`promql`).
 
@@ -8,140 +9,149 @@ use promql::ast::{
     Aggregate, AggregateOp, At, Binary, BinaryOp, DurationExpr, Expr, ExprKind, Modifiers, Selector, Subquery,
 };
 use promql::duration::QueryTimes;
-use promql::functions::{Action, Change, Function, HistogramFn, QueryFn, RangeFn};
+use promql::functions::{Action, Function, HistogramFn, QueryFn, RangeFn, TimeDependence};
 
-use crate::plan::{BinaryNode, Call, Group, Kind, Node, Reference, Select, SubqueryNode, TimeShift};
+use crate::plan::{
+    AggregateNode, BinaryNode, Call, Kind, Node, ReferenceTime, Select, SubqueryNode, TimeShift,
+};
 use crate::{EvalContext, EvalError};
 
-/// Deeper expressions are refused, since evaluation recurses once a level. The parser's own limits are lower.
+/// Deeper expressions are rejected, because evaluation recurses once per level. The parser's limits
+/// are lower.
 const MAX_DEPTH: usize = 1250;
 
 /// Lowers `expr` for a query over `grid`.
 pub(crate) fn lower(expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<Node, EvalError> {
-    let times = Times {
+    let lowering = Lowering {
         start: grid.start,
         end: ctx.end_ms,
         step: if ctx.is_instant { 0 } else { grid.step },
         subquery_step: ctx.subquery_step_ms.max(1),
     };
-    let (mut node, invariance) = times.build(expr, ExprPosition::default())?;
-    node.once = invariance.wrap;
+    let (mut node, invariance) = lowering.lower_expr(expr, ExprPosition::default())?;
+    node.evaluate_once = invariance.evaluate_once;
     Ok(node)
 }
 
-/// Lowers an expression that was lowered before, when it was a part of a larger one; `counts_only`: it stood below a
-/// function of counts and sums of histograms.
+/// Lowers a pushed-down part, which was already lowered once within its query. `counts_only` is set
+/// if the enclosing expression needs only the counts and sums of histograms.
 pub(crate) fn lower_part(expr: &Expr, counts_only: bool) -> Result<Node, EvalError> {
-    let times = Times { start: 0, end: 0, step: 0, subquery_step: 1 };
-    let place = ExprPosition { stats: counts_only, ..ExprPosition::default() };
-    Ok(times.build(expr, place)?.0)
+    let lowering = Lowering { start: 0, end: 0, step: 0, subquery_step: 1 };
+    let position = ExprPosition { in_stats_function: counts_only, ..ExprPosition::default() };
+    Ok(lowering.lower_expr(expr, position)?.0)
 }
 
-/// The query's own times, ms.
-struct Times {
+/// The context for lowering: the query's time parameters in ms.
+struct Lowering {
     start: i64,
     end: i64,
-    /// 0 in an instant query.
+    /// The query's step; 0 in an instant query.
     step: i64,
     subquery_step: i64,
 }
 
-/// Whether a node is the same at every step, and whether marking it so is of use.
+/// Whether a node has the same value at every step, and whether it is worth evaluating only once.
 #[derive(Clone, Copy)]
 struct Invariance {
     invariant: bool,
-    wrap: bool,
+    evaluate_once: bool,
 }
 
-/// Where in the expression a node stands.
+/// The position of a node within the expression.
 #[derive(Clone, Copy, Default)]
 struct ExprPosition {
     depth: usize,
-    /// Below a function of counts and sums of histograms.
-    stats: bool,
-    /// Below something that needs histograms as they are.
-    whole: bool,
+    /// Whether the node is inside a function that needs only the counts and sums of histograms.
+    in_stats_function: bool,
+    /// Whether the node is inside an operation that needs complete histograms.
+    needs_buckets: bool,
 }
 
 impl ExprPosition {
-    /// The place of what is directly inside a node of `kind` that stands here.
-    fn inside(self, kind: &ExprKind) -> Self {
-        let mut place = Self { depth: self.depth + 1, ..self };
+    /// Returns the position of the children of a node of `kind` at this position.
+    fn for_children(self, kind: &ExprKind) -> Self {
+        let mut position = Self { depth: self.depth + 1, ..self };
         match kind {
-            ExprKind::Subquery(_) => place.whole = true,
+            ExprKind::Subquery(_) => position.needs_buckets = true,
             ExprKind::Call(call) => match call.function.action {
                 Action::Histogram(HistogramFn::Count | HistogramFn::Sum | HistogramFn::Avg) => {
-                    place.stats = true
+                    position.in_stats_function = true
                 }
                 Action::HistogramQuantile
                 | Action::HistogramQuantiles
                 | Action::HistogramFraction
-                | Action::Range(RangeFn::Changes) => place.whole = true,
+                | Action::Range(RangeFn::Changes) => position.needs_buckets = true,
                 _ => {}
             },
-            ExprKind::Aggregate(a) => place.whole |= a.op == AggregateOp::CountValues,
+            ExprKind::Aggregate(a) => position.needs_buckets |= a.op == AggregateOp::CountValues,
             ExprKind::Binary(b) => {
                 use BinaryOp::{Eq, Ne, TrimLower, TrimUpper};
-                place.whole |= matches!(b.op, Eq | Ne | TrimLower | TrimUpper);
+                position.needs_buckets |= matches!(b.op, Eq | Ne | TrimLower | TrimUpper);
             }
             _ => {}
         }
-        place
+        position
     }
 }
 
 impl Invariance {
-    const CHANGES: Self = Self { invariant: false, wrap: false };
+    const VARIANT: Self = Self { invariant: false, evaluate_once: false };
 }
 
-impl Times {
-    fn build(&self, expr: &Expr, outer: ExprPosition) -> Result<(Node, Invariance), EvalError> {
+impl Lowering {
+    fn lower_expr(&self, expr: &Expr, outer: ExprPosition) -> Result<(Node, Invariance), EvalError> {
         if outer.depth > MAX_DEPTH {
             return Err(EvalError::Invalid(format!(
                 "expression is nested more than {MAX_DEPTH} levels deep"
             )));
         }
-        let place = outer.inside(&expr.kind);
+
+        let position = outer.for_children(&expr.kind);
         let (kind, invariance) = match &expr.kind {
             ExprKind::Number { value, .. } => {
-                (Kind::Number(*value), Invariance { invariant: true, wrap: false })
+                (Kind::Number(*value), Invariance { invariant: true, evaluate_once: false })
             }
-            ExprKind::String(text) => (Kind::Text(text.clone()), Invariance { invariant: true, wrap: false }),
+            ExprKind::String(text) => {
+                (Kind::Text(text.clone()), Invariance { invariant: true, evaluate_once: false })
+            }
             ExprKind::Bytes(bytes) => {
-                (Kind::Bytes(bytes.clone()), Invariance { invariant: true, wrap: false })
+                (Kind::Bytes(bytes.clone()), Invariance { invariant: true, evaluate_once: false })
             }
             ExprKind::Selector(s) => {
-                let select = self.select(s, place)?;
+                let select = self.lower_selector(s, position)?;
                 let fixed = select.time.at.is_some();
-                (Kind::Select(select), Invariance { invariant: fixed, wrap: fixed })
+                (Kind::Select(select), Invariance { invariant: fixed, evaluate_once: fixed })
             }
             ExprKind::Matrix(m) => {
-                let select = self.select(&m.selector, place)?;
-                let range = self.duration(m.range_ms, m.range_expr.as_ref(), false)?;
+                let select = self.lower_selector(&m.selector, position)?;
+                let range = self.resolve_duration(m.range_ms, m.range_expr.as_ref(), false)?;
                 let fixed = select.time.at.is_some();
-                (Kind::Matrix(select, range), Invariance { invariant: fixed, wrap: false })
+                (Kind::Matrix(select, range), Invariance { invariant: fixed, evaluate_once: false })
             }
-            ExprKind::Subquery(s) => self.subquery(s, place)?,
+            ExprKind::Subquery(s) => self.lower_subquery(s, position)?,
             ExprKind::Call(call) => {
                 if let Action::Query(function) = call.function.action {
-                    (Kind::Number(self.own_time(function)), Invariance { invariant: true, wrap: false })
+                    (
+                        Kind::Number(self.query_time_seconds(function)),
+                        Invariance { invariant: true, evaluate_once: false },
+                    )
                 } else {
-                    self.call(call.function, &call.args, place)?
+                    self.lower_call(call.function, &call.args, position)?
                 }
             }
-            ExprKind::Aggregate(a) => self.aggregate(a, place)?,
-            ExprKind::Binary(b) => self.binary(b, place)?,
+            ExprKind::Aggregate(a) => self.lower_aggregation(a, position)?,
+            ExprKind::Binary(b) => self.lower_binary(b, position)?,
             ExprKind::Unary(minus, inner) => {
-                let (inner, invariance) = self.build(inner, place)?;
+                let (inner, invariance) = self.lower_expr(inner, position)?;
                 (if *minus { Kind::Negate(Box::new(inner)) } else { Kind::Plus(Box::new(inner)) }, invariance)
             }
-            ExprKind::Paren(inner) => return self.build(inner, place),
+            ExprKind::Paren(inner) => return self.lower_expr(inner, position),
         };
-        Ok((Node { kind, span: expr.span, once: false, remote: None }, invariance))
+        Ok((Node { kind, span: expr.span, evaluate_once: false, remote_part: None }, invariance))
     }
 
-    /// The value of functions that only name the query's own times.
-    fn own_time(&self, function: QueryFn) -> f64 {
+    /// Returns the value of `start()`, `end()`, `range()` or `step()` in seconds.
+    fn query_time_seconds(&self, function: QueryFn) -> f64 {
         let ms = match function {
             QueryFn::Start => self.start,
             QueryFn::End => self.end,
@@ -152,17 +162,17 @@ impl Times {
         ms as f64 / 1000.0
     }
 
-    fn select(&self, s: &Selector, place: ExprPosition) -> Result<Select, EvalError> {
+    fn lower_selector(&self, s: &Selector, position: ExprPosition) -> Result<Select, EvalError> {
         Ok(Select {
             matchers: s.matchers.clone(),
-            time: self.shift(&s.modifiers)?,
+            time: self.lower_modifiers(&s.modifiers)?,
             extended: s.extended,
-            stats: place.stats && !place.whole,
+            histogram_stats_only: position.in_stats_function && !position.needs_buckets,
         })
     }
 
-    fn shift(&self, m: &Modifiers) -> Result<TimeShift, EvalError> {
-        let offset = self.duration(m.offset_ms, m.offset_expr.as_ref(), true)?;
+    fn lower_modifiers(&self, m: &Modifiers) -> Result<TimeShift, EvalError> {
+        let offset = self.resolve_duration(m.offset_ms, m.offset_expr.as_ref(), true)?;
         let at = m.at.map(|at| match at {
             At::Time(t) => t,
             At::Start => self.start,
@@ -171,93 +181,107 @@ impl Times {
         Ok(TimeShift { at, offset })
     }
 
-    fn subquery(&self, s: &Subquery, place: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
-        let (mut inner, invariance) = self.build(&s.expr, place)?;
-        inner.once = invariance.invariant;
-        let range = self.duration(s.range_ms, s.range_expr.as_ref(), false)?;
-        let step = match self.duration(s.step_ms, s.step_expr.as_ref(), false)? {
+    fn lower_subquery(&self, s: &Subquery, position: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
+        let (mut inner, invariance) = self.lower_expr(&s.expr, position)?;
+        inner.evaluate_once = invariance.invariant;
+        let range = self.resolve_duration(s.range_ms, s.range_expr.as_ref(), false)?;
+        let step = match self.resolve_duration(s.step_ms, s.step_expr.as_ref(), false)? {
             0 => self.subquery_step,
             step => step,
         };
-        let time = self.shift(&s.modifiers)?;
+        let time = self.lower_modifiers(&s.modifiers)?;
         let fixed = time.at.is_some();
         Ok((
             Kind::Subquery(Box::new(SubqueryNode { inner, range, step, time })),
-            Invariance { invariant: fixed, wrap: false },
+            Invariance { invariant: fixed, evaluate_once: false },
         ))
     }
 
-    fn call(
+    fn lower_call(
         &self,
         function: &'static Function,
         args: &[Expr],
-        place: ExprPosition,
+        position: ExprPosition,
     ) -> Result<(Kind, Invariance), EvalError> {
-        let mut same = function.change == Change::Steady;
-        let mut timestamp_of_fixed = function.action == Action::Timestamp;
+        let mut is_invariant = function.time_dependence == TimeDependence::Steady;
+        let mut is_timestamp_of_fixed_selector = function.action == Action::Timestamp;
         let mut nodes = Vec::with_capacity(args.len());
-        let mut wraps = Vec::with_capacity(args.len());
+        let mut evaluate_once_flags = Vec::with_capacity(args.len());
+
         for arg in args {
-            let (node, invariance) = self.build(arg, place)?;
-            same &= invariance.invariant;
-            timestamp_of_fixed &= invariance.invariant && matches!(node.kind, Kind::Select(_));
+            let (node, invariance) = self.lower_expr(arg, position)?;
+            is_invariant &= invariance.invariant;
+            is_timestamp_of_fixed_selector &= invariance.invariant && matches!(node.kind, Kind::Select(_));
             nodes.push(node);
-            wraps.push(invariance.wrap);
+            evaluate_once_flags.push(invariance.evaluate_once);
         }
+
         if function.action == Action::Info {
-            // Its info series are looked up at the step's time unless its argument is pinned to one.
-            same &= matches!(nodes.first().map(Node::reference), Some(Reference::Fixed(_)));
+            // `info` reads its info series at the step's time, unless its argument is pinned with
+            // `@`.
+            is_invariant &= matches!(nodes.first().map(Node::reference_time), Some(ReferenceTime::Fixed(_)));
         }
-        let invariance = if same || timestamp_of_fixed {
-            Invariance { invariant: true, wrap: true }
+
+        let invariance = if is_invariant || is_timestamp_of_fixed_selector {
+            Invariance { invariant: true, evaluate_once: true }
         } else {
-            for (node, wrap) in nodes.iter_mut().zip(wraps) {
-                node.once = wrap;
+            for (node, evaluate_once) in nodes.iter_mut().zip(evaluate_once_flags) {
+                node.evaluate_once = evaluate_once;
             }
-            Invariance::CHANGES
+            Invariance::VARIANT
         };
         Ok((Kind::Call(Call { function, args: nodes }), invariance))
     }
 
-    fn aggregate(&self, a: &Aggregate, place: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
-        let (inner, mut invariance) = self.build(&a.expr, place)?;
+    fn lower_aggregation(
+        &self,
+        a: &Aggregate,
+        position: ExprPosition,
+    ) -> Result<(Kind, Invariance), EvalError> {
+        let (inner, mut invariance) = self.lower_expr(&a.expr, position)?;
         let param = match &a.param {
             None => None,
             Some(param) => {
-                let (mut node, of_param) = self.build(param, place)?;
-                // A parameter that changes makes the whole change.
-                invariance = if of_param.invariant { invariance } else { Invariance::CHANGES };
-                node.once = of_param.wrap && !invariance.invariant;
+                let (mut node, param_invariance) = self.lower_expr(param, position)?;
+                // A parameter that varies by step makes the whole aggregation vary.
+                invariance = if param_invariance.invariant { invariance } else { Invariance::VARIANT };
+                node.evaluate_once = param_invariance.evaluate_once && !invariance.invariant;
                 Some(node)
             }
         };
+
         let mut labels = a.grouping.clone();
         labels.sort_unstable();
         Ok((
-            Kind::Aggregate(Box::new(Group { op: a.op, inner, param, labels, without: a.without })),
+            Kind::Aggregate(Box::new(AggregateNode { op: a.op, inner, param, labels, without: a.without })),
             invariance,
         ))
     }
 
-    fn binary(&self, b: &Binary, place: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
-        let (mut lhs, left) = self.build(&b.lhs, place)?;
-        let (mut rhs, right) = self.build(&b.rhs, place)?;
+    fn lower_binary(&self, b: &Binary, position: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
+        let (mut lhs, left) = self.lower_expr(&b.lhs, position)?;
+        let (mut rhs, right) = self.lower_expr(&b.rhs, position)?;
         let invariance = if left.invariant && right.invariant {
-            Invariance { invariant: true, wrap: true }
+            Invariance { invariant: true, evaluate_once: true }
         } else {
-            lhs.once = left.wrap;
-            rhs.once = right.wrap;
-            Invariance::CHANGES
+            lhs.evaluate_once = left.evaluate_once;
+            rhs.evaluate_once = right.evaluate_once;
+            Invariance::VARIANT
         };
-        let pair =
+        let node =
             BinaryNode { op: b.op, lhs, rhs, matching: b.matching.clone(), return_bool: b.return_bool };
-        Ok((Kind::Binary(Box::new(pair)), invariance))
+        Ok((Kind::Binary(Box::new(node)), invariance))
     }
 
-    /// A duration in ms: `literal`, or the value of `expr`.
-    fn duration(&self, literal: i64, expr: Option<&DurationExpr>, is_offset: bool) -> Result<i64, EvalError> {
+    /// Returns a duration in ms: the value of `expr` if there is one, or else `literal`.
+    fn resolve_duration(
+        &self,
+        literal: i64,
+        expr: Option<&DurationExpr>,
+        is_offset: bool,
+    ) -> Result<i64, EvalError> {
         let Some(expr) = expr else { return Ok(literal) };
         let times = QueryTimes { step_ms: self.step, range_ms: self.end - self.start };
-        expr.milliseconds(times, is_offset).map_err(|e| EvalError::Invalid(e.to_string()))
+        expr.evaluate_ms(times, is_offset).map_err(|e| EvalError::Invalid(e.to_string()))
     }
 }

@@ -3,26 +3,27 @@
 
 use std::f64::consts::LN_2;
 
-/// From here on the root of `x² ± 1` is `x` itself; `x²` may overflow further up.
-const FAR: f64 = 268_435_456.0;
+/// From this magnitude on, the square root of `x² ± 1` rounds to `x`, and `x²` may eventually
+/// overflow.
+const LARGE_ARGUMENT: f64 = 268_435_456.0;
 
-/// The inverse hyperbolic sine, for every finite value a finite one.
+/// The inverse hyperbolic sine, which is finite for every finite argument.
 pub(crate) fn asinh(x: f64) -> f64 {
-    let size = x.abs();
-    let found = if size >= FAR {
-        size.ln() + LN_2
+    let magnitude = x.abs();
+    let result = if magnitude >= LARGE_ARGUMENT {
+        magnitude.ln() + LN_2
     } else {
-        let square = size * size;
-        (size + square / (1.0 + (square + 1.0).sqrt())).ln_1p()
+        let square = magnitude * magnitude;
+        (magnitude + square / (1.0 + (square + 1.0).sqrt())).ln_1p()
     };
-    found.copysign(x)
+    result.copysign(x)
 }
 
 /// The inverse hyperbolic cosine; NaN below 1.
 pub(crate) fn acosh(x: f64) -> f64 {
     if x < 1.0 {
         f64::NAN
-    } else if x >= FAR {
+    } else if x >= LARGE_ARGUMENT {
         x.ln() + LN_2
     } else {
         let above = x - 1.0;
@@ -32,9 +33,9 @@ pub(crate) fn acosh(x: f64) -> f64 {
 
 /// The inverse hyperbolic tangent; NaN beyond ±1.
 pub(crate) fn atanh(x: f64) -> f64 {
-    let size = x.abs();
-    // Both signs by the same way: close to −1 the sum below would cancel out.
-    (0.5 * (2.0 * size / (1.0 - size)).ln_1p()).copysign(x)
+    let magnitude = x.abs();
+    // Computed on the magnitude, because the sum below would suffer cancellation close to −1.
+    (0.5 * (2.0 * magnitude / (1.0 - magnitude)).ln_1p()).copysign(x)
 }
 
 /// `x^y`, where `1^NaN` and `(−1)^±Inf` are 1 as in C and Go.
@@ -42,7 +43,7 @@ pub(crate) fn pow(x: f64, y: f64) -> f64 {
     x.powf(y)
 }
 
-/// The larger; NaN when one is NaN, unless the other is +Inf.
+/// Returns the larger value, like Go's `math.Max`: NaN if one is NaN, unless the other is +Inf.
 pub(crate) fn max(x: f64, y: f64) -> f64 {
     if x == f64::INFINITY || y == f64::INFINITY {
         return f64::INFINITY;
@@ -56,7 +57,7 @@ pub(crate) fn max(x: f64, y: f64) -> f64 {
     if x > y { x } else { y }
 }
 
-/// The smaller; NaN when one is NaN, unless the other is −Inf.
+/// Returns the smaller value, like Go's `math.Min`: NaN if one is NaN, unless the other is −Inf.
 pub(crate) fn min(x: f64, y: f64) -> f64 {
     if x == f64::NEG_INFINITY || y == f64::NEG_INFINITY {
         return f64::NEG_INFINITY;
@@ -70,7 +71,7 @@ pub(crate) fn min(x: f64, y: f64) -> f64 {
     if x < y { x } else { y }
 }
 
-/// −1, 0 or 1 with the sign of `x`; zeros and NaN stay as they are.
+/// Returns −1 or 1 with the sign of `x`. Zeros and NaN are returned unchanged.
 pub(crate) fn sign(x: f64) -> f64 {
     if x < 0.0 {
         -1.0
@@ -81,7 +82,8 @@ pub(crate) fn sign(x: f64) -> f64 {
     }
 }
 
-/// Go's `int64(value)` on amd64: cut towards zero; the smallest integer for NaN and for what does not fit.
+/// Converts like Go's `int64(value)` on amd64: truncates towards zero, and returns `i64::MIN` for
+/// NaN and out-of-range values.
 pub(crate) fn go_int64(value: f64) -> i64 {
     let fits = (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&value);
     if fits { value as i64 } else { i64::MIN }
@@ -91,16 +93,17 @@ pub(crate) fn go_int64(value: f64) -> i64 {
 mod tests {
     use super::*;
 
-    /// Values that Go 1.26 gives on amd64.
+    /// The expected values are from Go 1.26 on amd64.
     #[test]
-    fn inverse_hyperbolic_functions_give_what_go_gives() {
+    fn inverse_hyperbolic_functions_match_go() {
         let check = |name: &str, f: fn(f64) -> f64, x: f64, expected: f64| {
-            let found = f(x);
-            let same = found == expected && found.is_sign_negative() == expected.is_sign_negative()
-                || found.is_nan() && expected.is_nan()
-                || ((found - expected) / expected).abs() < 1e-15;
-            assert!(same, "{name}({x:e}): {found:e}, not {expected:e}");
+            let actual = f(x);
+            let same = actual == expected && actual.is_sign_negative() == expected.is_sign_negative()
+                || actual.is_nan() && expected.is_nan()
+                || ((actual - expected) / expected).abs() < 1e-15;
+            assert!(same, "{name}({x:e}): {actual:e}, not {expected:e}");
         };
+
         for (x, expected) in [
             (f64::MAX, 710.4758600739439),
             (9e307, 709.7839953070682),
@@ -114,6 +117,7 @@ mod tests {
             check("asinh", asinh, x, expected);
             check("asinh", asinh, -x, -expected);
         }
+
         for (x, expected) in [
             (f64::MAX, 710.4758600739439),
             (1e308, 709.889355822726),
@@ -125,6 +129,7 @@ mod tests {
         ] {
             check("acosh", acosh, x, expected);
         }
+
         for (x, expected) in [
             (0.9999999999999999, 18.714973875118524),
             (0.5, 0.5493061443340548),

@@ -1,148 +1,160 @@
-//! `stddev` and `stdvar` across series: exact sums of the values and of their squares, joined in any order, from which the
-//! variance comes at the end.
+//! `stddev` and `stdvar` across series. The variance is computed at the end from exact sums of the
+//! values and of their squares, which merge in any order.
 //!
-//! Squares of large values would overflow: those are summed apart, of values scaled down by a power of two.
+//! Squares of large values would overflow, so those values are scaled down by a power of two and
+//! their squares summed separately.
 
 use model::Failure;
 
 use crate::column::is_absent;
 use crate::encoding::{Reader, Writer};
-use crate::sum::{ExactSum, ExactSums, scale, two_product};
+use crate::sum::{ExactSum, ExactSums, scale_by_power_of_two, two_product};
 
-/// Values from here on (2^300) have their squares summed apart.
-const LARGE: f64 = f64::from_bits((1023 + 300) << 52);
+/// The squares of values of at least this magnitude (2^300) are summed separately.
+const LARGE_THRESHOLD: f64 = f64::from_bits((1023 + 300) << 52);
 
-/// They are divided by 2^600 before they are squared.
-const DOWN: i32 = 600;
+/// Large values are divided by 2^600 before they are squared.
+const LARGE_SCALE_BITS: i32 = 600;
 
-/// Stands before the sum of large squares where there is one; no form of an exact sum has this number.
-const LARGE_FOLLOWS: u8 = 0x40;
+/// The tag that precedes an encoded sum of large squares. It differs from all tags of an exact sum.
+const LARGE_SQUARES_TAG: u8 = 0x40;
 
-/// What is known of a group, one entry a step.
+/// The count, sum and sum of squares of a group, with one entry per step.
 #[derive(Debug)]
 pub(crate) struct Moments {
     sums: ExactSums,
     squares: ExactSums,
-    large: Option<ExactSums>,
+    large_squares: Option<ExactSums>,
     count: Vec<u32>,
 }
 
 impl Moments {
-    /// Nothing yet, at `steps` steps.
+    /// Creates empty moments for `steps` steps.
     pub(crate) fn new(steps: usize) -> Self {
         let zeros = || ExactSums::new(steps);
-        Self { sums: zeros(), squares: zeros(), large: None, count: vec![0; steps] }
+        Self { sums: zeros(), squares: zeros(), large_squares: None, count: vec![0; steps] }
     }
 
-    /// Bytes of a new value.
-    pub(crate) fn bytes(steps: usize) -> u64 {
-        2 * ExactSums::bytes(steps) + 4 * steps as u64
+    /// Returns the memory size of new moments in bytes.
+    pub(crate) fn initial_bytes(steps: usize) -> u64 {
+        2 * ExactSums::initial_bytes(steps) + 4 * steps as u64
     }
 
-    /// Adds the values of a series, one a step.
+    /// Adds the values of a series, one per step.
     pub(crate) fn add_column(&mut self, floats: &[f64]) {
         self.sums.add_column(floats);
         for (step, value) in floats.iter().enumerate().filter(|(_, v)| !is_absent(**v)) {
             self.count[step] += 1;
-            // Infinities and NaN are in the sum already, which decides.
-            if value.abs() < LARGE {
+            // Infinities and NaN are already in the sum, which then determines the result.
+            if value.abs() < LARGE_THRESHOLD {
                 add_square(&mut self.squares, step, *value);
             } else if value.is_finite() {
-                let large = self.large.get_or_insert_with(|| ExactSums::new(floats.len()));
-                add_square(large, step, scale(*value, -DOWN));
+                let large = self.large_squares.get_or_insert_with(|| ExactSums::new(floats.len()));
+                add_square(large, step, scale_by_power_of_two(*value, -LARGE_SCALE_BITS));
             }
         }
     }
 
-    /// Adds what another part of the data gave.
-    pub(crate) fn absorb(&mut self, other: &Self) {
+    /// Merges in the moments from another shard or node.
+    pub(crate) fn merge(&mut self, other: &Self) {
         for step in (0..self.count.len()).filter(|step| other.count[*step] > 0) {
-            self.sums.absorb(step, &other.sums.at(step));
-            self.squares.absorb(step, &other.squares.at(step));
-            if let Some(more) = &other.large {
-                self.absorb_large(step, &more.at(step));
+            self.sums.merge_at(step, &other.sums.exact_sum_at(step));
+            self.squares.merge_at(step, &other.squares.exact_sum_at(step));
+            if let Some(more) = &other.large_squares {
+                self.merge_large_squares(step, &more.exact_sum_at(step));
             }
             self.count[step] = self.count[step].saturating_add(other.count[step]);
         }
     }
 
-    fn absorb_large(&mut self, step: usize, more: &ExactSum) {
-        self.large.get_or_insert_with(|| ExactSums::new(self.count.len())).absorb(step, more);
+    fn merge_large_squares(&mut self, step: usize, more: &ExactSum) {
+        self.large_squares.get_or_insert_with(|| ExactSums::new(self.count.len())).merge_at(step, more);
     }
 
-    /// `(n·Σx² − (Σx)²) / n²`, rounded once before it is divided: equal values give exactly 0. `None` where there is no value.
+    /// Returns `(n·Σx² − (Σx)²) / n²`, or `None` if the step has no values. The numerator is
+    /// rounded only once, so equal values yield exactly 0.
     pub(crate) fn variance(&self, step: usize) -> Option<f64> {
         let count = self.count[step];
         if count == 0 {
             return None;
         }
+
         let n = f64::from(count);
-        let large = self.large.as_ref().map(|large| large.parts(step, 0)).filter(|parts| parts[0] != 0.0);
-        let down = if large.is_some() { DOWN } else { 0 };
-        let sum = self.sums.parts(step, down);
+        let large = self
+            .large_squares
+            .as_ref()
+            .map(|large| large.float_expansion(step, 0))
+            .filter(|parts| parts[0] != 0.0);
+        let scale_bits = if large.is_some() { LARGE_SCALE_BITS } else { 0 };
+        let sum = self.sums.float_expansion(step, scale_bits);
         if !sum[0].is_finite() {
             return Some(f64::NAN);
         }
+
         let mut total = ExactSum::default();
-        let mut add = |a: f64, b: f64| {
+        let mut add_product = |a: f64, b: f64| {
             let (product, error) = two_product(a, b);
             total.add(product);
             total.add(error);
         };
-        let squares = self.squares.parts(step, 0).map(|part| scale(part, -2 * down));
+
+        let squares =
+            self.squares.float_expansion(step, 0).map(|part| scale_by_power_of_two(part, -2 * scale_bits));
         for part in squares.into_iter().chain(large.into_iter().flatten()).filter(|part| *part != 0.0) {
-            add(n, part);
+            add_product(n, part);
         }
-        for (at, part) in sum.iter().enumerate().filter(|(_, part)| **part != 0.0) {
-            add(-part, *part);
-            for other in sum[at + 1..].iter().filter(|other| **other != 0.0) {
-                add(-2.0 * part, *other);
+        for (index, part) in sum.iter().enumerate().filter(|(_, part)| **part != 0.0) {
+            add_product(-part, *part);
+            for other in sum[index + 1..].iter().filter(|other| **other != 0.0) {
+                add_product(-2.0 * part, *other);
             }
         }
-        Some(scale((total.sum() / n / n).max(0.0), 2 * down))
+
+        Some(scale_by_power_of_two((total.sum() / n / n).max(0.0), 2 * scale_bits))
     }
 
-    /// How many values there are, by step.
-    pub(crate) fn count(&self) -> &[u32] {
+    /// Returns the number of values at each step.
+    pub(crate) fn counts(&self) -> &[u32] {
         &self.count
     }
 
-    /// Writes all but the counts.
-    pub(crate) fn write(&self, to: &mut Writer) {
+    /// Encodes everything except the counts.
+    pub(crate) fn write(&self, writer: &mut Writer) {
         let steps = || (0..self.count.len()).filter(|step| self.count[*step] > 0);
-        steps().for_each(|step| self.sums.at(step).write(to));
+        steps().for_each(|step| self.sums.exact_sum_at(step).write(writer));
         for step in steps() {
-            if let Some(large) = self.large.as_ref().filter(|large| large.sum(step) != 0.0) {
-                to.u8(LARGE_FOLLOWS);
-                large.at(step).write(to);
+            if let Some(large) = self.large_squares.as_ref().filter(|large| large.sum(step) != 0.0) {
+                writer.write_u8(LARGE_SQUARES_TAG);
+                large.exact_sum_at(step).write(writer);
             }
-            self.squares.at(step).write(to);
+            self.squares.exact_sum_at(step).write(writer);
         }
     }
 
-    /// What [`Moments::write`] wrote for these counts.
-    pub(crate) fn read(count: Vec<u32>, from: &mut Reader<'_>) -> Result<Self, Failure> {
-        let mut all = Self { count, ..Self::new(0) };
-        all.sums = ExactSums::new(all.count.len());
-        all.squares = ExactSums::new(all.count.len());
-        let steps: Vec<usize> = (0..all.count.len()).filter(|step| all.count[*step] > 0).collect();
+    /// Decodes the output of [`Moments::write`] for the counts `count`.
+    pub(crate) fn read(count: Vec<u32>, reader: &mut Reader<'_>) -> Result<Self, Failure> {
+        let mut moments = Self { count, ..Self::new(0) };
+        moments.sums = ExactSums::new(moments.count.len());
+        moments.squares = ExactSums::new(moments.count.len());
+
+        let steps: Vec<usize> = (0..moments.count.len()).filter(|step| moments.count[*step] > 0).collect();
         for step in &steps {
-            all.sums.absorb(*step, &ExactSum::read(from)?);
+            moments.sums.merge_at(*step, &ExactSum::read(reader)?);
         }
         for step in steps {
-            if from.skip_if(LARGE_FOLLOWS) {
-                all.absorb_large(step, &ExactSum::read(from)?);
+            if reader.skip_if(LARGE_SQUARES_TAG) {
+                moments.merge_large_squares(step, &ExactSum::read(reader)?);
             }
-            all.squares.absorb(step, &ExactSum::read(from)?);
+            moments.squares.merge_at(step, &ExactSum::read(reader)?);
         }
-        Ok(all)
+        Ok(moments)
     }
 }
 
-fn add_square(to: &mut ExactSums, step: usize, value: f64) {
+fn add_square(sums: &mut ExactSums, step: usize, value: f64) {
     let (square, error) = two_product(value, value);
-    to.add(step, square);
-    to.add(step, error);
+    sums.add(step, square);
+    sums.add(step, error);
 }
 
 #[cfg(test)]
@@ -151,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    fn of(values: &[f64]) -> f64 {
+    fn variance_of(values: &[f64]) -> f64 {
         let mut moments = Moments::new(1);
         values.iter().for_each(|value| moments.add_column(&[*value]));
         moments.variance(0).unwrap()
@@ -161,43 +173,43 @@ mod tests {
         #[test]
         fn equal_values_have_no_variance(exponent in -150i32..308, digits in 1.0f64..9.9, count in 1usize..60) {
             let value = digits * 10f64.powi(exponent);
-            prop_assert_eq!(of(&vec![value; count]), 0.0);
-            prop_assert_eq!(of(&vec![-value; count]), 0.0);
+            prop_assert_eq!(variance_of(&vec![value; count]), 0.0);
+            prop_assert_eq!(variance_of(&vec![-value; count]), 0.0);
         }
 
         #[test]
-        fn the_variance_is_that_of_distances(values in prop::collection::vec(-1e3f64..1e3, 2..40), far in 0i32..12) {
-            // Moved far away, where distances are a small part of the values.
-            let base = 10f64.powi(far);
-            let moved: Vec<f64> = values.iter().map(|v| (v * 1024.0).round() / 1024.0 + base).collect();
-            let count = moved.len() as f64;
-            let mean = moved.iter().map(|v| v - base).sum::<f64>() / count;
-            let expected = moved.iter().map(|v| (v - base - mean).powi(2)).sum::<f64>() / count;
-            prop_assert!((of(&moved) - expected).abs() <= 1e-9 * expected.max(1e-6), "{} {expected}", of(&moved));
+        fn variance_is_accurate_with_a_large_offset(values in prop::collection::vec(-1e3f64..1e3, 2..40), offset_exponent in 0i32..12) {
+            // A large offset makes the deviations small relative to the values.
+            let base = 10f64.powi(offset_exponent);
+            let shifted: Vec<f64> = values.iter().map(|v| (v * 1024.0).round() / 1024.0 + base).collect();
+            let count = shifted.len() as f64;
+            let mean = shifted.iter().map(|v| v - base).sum::<f64>() / count;
+            let expected = shifted.iter().map(|v| (v - base - mean).powi(2)).sum::<f64>() / count;
+            prop_assert!((variance_of(&shifted) - expected).abs() <= 1e-9 * expected.max(1e-6), "{} {expected}", variance_of(&shifted));
         }
 
         #[test]
-        fn parts_join_to_the_same_bits(
+        fn merged_partitions_are_bit_identical(
             values in prop::collection::vec(prop::sample::select(vec![1.0, -3.5, 1e80, 3e90, -7e120, 1e200, 1e308, 1e-200]), 1..12),
             cut in 0usize..12,
         ) {
-            let mut joined = Moments::new(1);
+            let mut merged = Moments::new(1);
             for part in [&values[..cut.min(values.len())], &values[cut.min(values.len())..]] {
                 let mut moments = Moments::new(1);
                 part.iter().for_each(|value| moments.add_column(&[*value]));
                 let mut writer = Writer::default();
                 moments.write(&mut writer);
                 let mut reader = Reader::new(&writer.bytes);
-                joined.absorb(&Moments::read(moments.count().to_vec(), &mut reader).unwrap());
-                reader.end().unwrap();
+                merged.merge(&Moments::read(moments.counts().to_vec(), &mut reader).unwrap());
+                reader.expect_end().unwrap();
             }
-            prop_assert_eq!(joined.variance(0).unwrap().to_bits(), of(&values).to_bits());
+            prop_assert_eq!(merged.variance(0).unwrap().to_bits(), variance_of(&values).to_bits());
         }
     }
 
-    /// What Prometheus gives.
+    /// The expected values are the results of Prometheus.
     #[test]
-    fn large_values_and_infinities() {
+    fn large_values_and_infinities_match_prometheus() {
         for (values, expected) in [
             (&[f64::MAX, f64::MAX, f64::MAX][..], 0.0),
             (&[1e200], 0.0),
@@ -207,8 +219,8 @@ mod tests {
             (&[1.0, f64::NEG_INFINITY], f64::NAN),
             (&[f64::NAN, 1.0], f64::NAN),
         ] {
-            let found = of(values);
-            assert!(found == expected || found.is_nan() && expected.is_nan(), "{values:?}: {found:e}");
+            let actual = variance_of(values);
+            assert!(actual == expected || actual.is_nan() && expected.is_nan(), "{values:?}: {actual:e}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The plan of a query: its expression with all times and durations as numbers.
 //!
-//! It is made by `lower.rs` and carried out by `eval`.
+//! It is built by `lower.rs` and executed by `eval`.
 
 use model::Matcher;
 use promql::ast::{AggregateOp, BinaryOp, Extended, Span, ValueType, VectorMatching};
@@ -11,10 +11,10 @@ use promql::functions::{Action, Function};
 pub(crate) struct Node {
     pub(crate) kind: Kind,
     pub(crate) span: Span,
-    /// The same at every step, and worth evaluating only once.
-    pub(crate) once: bool,
-    /// Evaluated elsewhere, as this part (`distribute`).
-    pub(crate) remote: Option<usize>,
+    /// Whether the node has the same value at every step and is worth evaluating only once.
+    pub(crate) evaluate_once: bool,
+    /// The index of the part that evaluates this node remotely; see `distribute`.
+    pub(crate) remote_part: Option<usize>,
 }
 
 /// The kinds of nodes.
@@ -22,45 +22,46 @@ pub(crate) struct Node {
 pub(crate) enum Kind {
     Number(f64),
     Text(String),
-    /// A string that is not UTF-8: no label name, no label value.
+    /// A string that is not valid UTF-8, and so cannot be a label name or value.
     Bytes(Vec<u8>),
     Select(Select),
     Matrix(Select, i64),
     Subquery(Box<SubqueryNode>),
     Call(Call),
-    Aggregate(Box<Group>),
+    Aggregate(Box<AggregateNode>),
     Binary(Box<BinaryNode>),
     Negate(Box<Node>),
     Plus(Box<Node>),
 }
 
-/// Which series, and when.
+/// A selector: its label matchers and time modifiers.
 #[derive(Debug)]
 pub(crate) struct Select {
     pub(crate) matchers: Vec<Matcher>,
     pub(crate) time: TimeShift,
     pub(crate) extended: Extended,
-    /// Only counts and sums of native histograms are asked for: resets are found out while reading.
-    pub(crate) stats: bool,
+    /// Whether only the counts and sums of native histograms are needed. Counter resets are then
+    /// detected while reading.
+    pub(crate) histogram_stats_only: bool,
 }
 
-/// When something is evaluated, as a function of the step's time.
+/// The `@` and `offset` modifiers, which map a step's time to the evaluation time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TimeShift {
-    /// Instead of the step's time, ms.
+    /// The time in ms that replaces the step's time.
     pub(crate) at: Option<i64>,
-    /// Subtracted, ms.
+    /// The offset in ms that is subtracted from the time.
     pub(crate) offset: i64,
 }
 
 impl TimeShift {
-    /// The time meant at a step.
+    /// Returns the evaluation time for the step at time `step`.
     pub(crate) fn apply(self, step: i64) -> i64 {
         self.at.unwrap_or(step).saturating_sub(self.offset)
     }
 }
 
-/// A subquery; all in ms.
+/// A subquery. Its range and step are in ms.
 #[derive(Debug)]
 pub(crate) struct SubqueryNode {
     pub(crate) inner: Node,
@@ -78,11 +79,11 @@ pub(crate) struct Call {
 
 /// An aggregation.
 #[derive(Debug)]
-pub(crate) struct Group {
+pub(crate) struct AggregateNode {
     pub(crate) op: AggregateOp,
     pub(crate) inner: Node,
     pub(crate) param: Option<Node>,
-    /// Sorted.
+    /// The grouping labels, sorted.
     pub(crate) labels: Vec<String>,
     pub(crate) without: bool,
 }
@@ -98,7 +99,7 @@ pub(crate) struct BinaryNode {
 }
 
 impl Node {
-    /// The type of its value.
+    /// Returns the type of the node's value.
     pub(crate) fn value_type(&self) -> ValueType {
         match &self.kind {
             Kind::Number(_) => ValueType::Scalar,
@@ -106,7 +107,7 @@ impl Node {
             Kind::Select(_) | Kind::Aggregate(_) => ValueType::Vector,
             Kind::Matrix(..) | Kind::Subquery(_) => ValueType::Matrix,
             Kind::Call(call) => call.function.returns,
-            Kind::Binary(pair) => match (pair.lhs.value_type(), pair.rhs.value_type()) {
+            Kind::Binary(binary) => match (binary.lhs.value_type(), binary.rhs.value_type()) {
                 (ValueType::Scalar, ValueType::Scalar) => ValueType::Scalar,
                 _ => ValueType::Vector,
             },
@@ -115,21 +116,21 @@ impl Node {
     }
 }
 
-/// At what time the selectors of an expression look, as far as they agree.
+/// The time at which the selectors of an expression read, if they agree on one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reference {
-    /// There is nothing that makes a vector.
+pub(crate) enum ReferenceTime {
+    /// The expression contains nothing that produces a vector.
     None,
-    /// All at this time, ms.
+    /// All selectors read at this time, in ms.
     Fixed(i64),
-    /// All this long before the step, ms.
+    /// All selectors read this many ms before the step.
     Before(i64),
-    /// At different times.
+    /// The selectors read at different times.
     Mixed,
 }
 
-impl Reference {
-    fn and(self, other: Self) -> Self {
+impl ReferenceTime {
+    fn combine(self, other: Self) -> Self {
         match (self, other) {
             (Self::None, x) | (x, Self::None) => x,
             (a, b) if a == b => a,
@@ -139,30 +140,35 @@ impl Reference {
 }
 
 impl Node {
-    /// At what time the parts that make vectors look; scalars and the selector of `info` do not count.
-    pub(crate) fn reference(&self) -> Reference {
-        let of = |shift: TimeShift, before: i64| match shift.at {
-            Some(at) => Reference::Fixed(at.saturating_sub(shift.offset).saturating_sub(before)),
-            None => Reference::Before(shift.offset.saturating_add(before)),
+    /// Returns the time at which the vector subexpressions read. Scalars and the selector argument
+    /// of `info` are ignored.
+    pub(crate) fn reference_time(&self) -> ReferenceTime {
+        let shifted = |shift: TimeShift, before: i64| match shift.at {
+            Some(at) => ReferenceTime::Fixed(at.saturating_sub(shift.offset).saturating_sub(before)),
+            None => ReferenceTime::Before(shift.offset.saturating_add(before)),
         };
+
         match &self.kind {
-            Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => Reference::None,
-            Kind::Select(select) | Kind::Matrix(select, _) => of(select.time, 0),
-            Kind::Subquery(sub) => match sub.inner.reference() {
-                Reference::Before(before) => of(sub.time, before),
+            Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => ReferenceTime::None,
+            Kind::Select(select) | Kind::Matrix(select, _) => shifted(select.time, 0),
+            Kind::Subquery(sub) => match sub.inner.reference_time() {
+                ReferenceTime::Before(before) => shifted(sub.time, before),
                 other => other,
             },
-            Kind::Aggregate(group) => group.inner.reference(),
-            Kind::Binary(pair) => pair.lhs.reference().and(pair.rhs.reference()),
-            Kind::Negate(inner) | Kind::Plus(inner) => inner.reference(),
-            Kind::Call(_) if self.value_type() == ValueType::Scalar => Reference::None,
+            Kind::Aggregate(aggregation) => aggregation.inner.reference_time(),
+            Kind::Binary(binary) => binary.lhs.reference_time().combine(binary.rhs.reference_time()),
+            Kind::Negate(inner) | Kind::Plus(inner) => inner.reference_time(),
+            Kind::Call(_) if self.value_type() == ValueType::Scalar => ReferenceTime::None,
             Kind::Call(call) => {
                 let args =
                     if call.function.action == Action::Info { &call.args[..1] } else { &call.args[..] };
-                match args.iter().fold(Reference::None, |all, arg| all.and(arg.reference())) {
-                    // A vector out of nothing is one of the step.
-                    Reference::None => Reference::Before(0),
-                    all => all,
+                match args
+                    .iter()
+                    .fold(ReferenceTime::None, |combined, arg| combined.combine(arg.reference_time()))
+                {
+                    // A vector that is created without selectors belongs to the step's time.
+                    ReferenceTime::None => ReferenceTime::Before(0),
+                    combined => combined,
                 }
             }
         }

@@ -8,8 +8,9 @@ use crate::histogram::{Bucket, all_buckets, fraction_below};
 /// Relative differences below this between neighbouring classic buckets are rounding errors.
 const SMALL_DELTA: f64 = 1e-12;
 
-/// The `q` quantile of `values`, which get reordered; NaN counts as smallest. NaN when there is none or `q` is NaN.
-pub(crate) fn of_values(q: f64, values: &mut [f64]) -> f64 {
+/// Returns the `q` quantile of `values`, and reorders them. NaN sorts first. Returns NaN if
+/// `values` is empty or `q` is NaN.
+pub(crate) fn quantile_of_values(q: f64, values: &mut [f64]) -> f64 {
     if values.is_empty() || q.is_nan() {
         return f64::NAN;
     }
@@ -19,39 +20,44 @@ pub(crate) fn of_values(q: f64, values: &mut [f64]) -> f64 {
     if q > 1.0 {
         return f64::INFINITY;
     }
+
     let last = (values.len() - 1) as f64;
     let rank = q * last;
     let lower = rank.floor().max(0.0);
     let upper = (lower + 1.0).min(last);
     let weight = rank - rank.floor();
-    let (_, at_lower, above) = values.select_nth_unstable_by(lower as usize, |a, b| nan_first(*a, *b));
+    let (_, lower_value, above) =
+        values.select_nth_unstable_by(lower as usize, |a, b| compare_nan_first(*a, *b));
     if weight == 0.0 {
-        // An infinite neighbour that does not count must not make a NaN.
-        return *at_lower;
+        // An infinite neighbour with weight zero must not produce NaN.
+        return *lower_value;
     }
-    // What stands above is at least as large, so its smallest is the next in order.
-    let next = above.iter().copied().min_by(|a, b| nan_first(*a, *b)).filter(|_| upper > lower);
-    *at_lower * (1.0 - weight) + next.unwrap_or(*at_lower) * weight
+
+    // All values in `above` are at least as large, so their minimum is the next in order.
+    let next = above.iter().copied().min_by(|a, b| compare_nan_first(*a, *b)).filter(|_| upper > lower);
+    *lower_value * (1.0 - weight) + next.unwrap_or(*lower_value) * weight
 }
 
-fn nan_first(a: f64, b: f64) -> std::cmp::Ordering {
+fn compare_nan_first(a: f64, b: f64) -> std::cmp::Ordering {
     match (a.is_nan(), b.is_nan()) {
         (true, true) => std::cmp::Ordering::Equal,
         (true, false) => std::cmp::Ordering::Less,
         (false, true) => std::cmp::Ordering::Greater,
-        // Zeros are told apart, so that the order in which values come does not matter.
+        // Distinguishes −0 from 0, so that the input order does not matter.
         (false, false) => a.total_cmp(&b),
     }
 }
 
-/// A bucket of a classic histogram: everything at most `upper`.
+/// A cumulative bucket of a classic histogram: the count of observations up to and including
+/// `upper`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct ClassicBucket {
     pub(crate) upper: f64,
     pub(crate) count: f64,
 }
 
-/// Where and how much the counts of a classic histogram had to be raised.
+/// The range of bucket bounds whose counts were raised to make a classic histogram monotonic, and
+/// the largest correction.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct ForcedMonotonicity {
     pub(crate) lowest: f64,
@@ -59,8 +65,12 @@ pub(crate) struct ForcedMonotonicity {
     pub(crate) largest_difference: f64,
 }
 
-/// The `q` quantile of a classic histogram; sorts, merges and fixes `buckets`, which must not be empty.
-pub(crate) fn of_classic(q: f64, buckets: &mut Vec<ClassicBucket>) -> (f64, Option<ForcedMonotonicity>) {
+/// Returns the `q` quantile of a classic histogram. Sorts and merges `buckets`, which must not be
+/// empty, and makes them monotonic.
+pub(crate) fn classic_quantile(
+    q: f64,
+    buckets: &mut Vec<ClassicBucket>,
+) -> (f64, Option<ForcedMonotonicity>) {
     if q.is_nan() {
         return (f64::NAN, None);
     }
@@ -70,42 +80,46 @@ pub(crate) fn of_classic(q: f64, buckets: &mut Vec<ClassicBucket>) -> (f64, Opti
     if q > 1.0 {
         return (f64::INFINITY, None);
     }
-    sort(buckets);
+
+    sort_by_upper_bound(buckets);
     if buckets.last().is_none_or(|b| b.upper != f64::INFINITY) {
         return (f64::NAN, None);
     }
-    coalesce(buckets);
+    coalesce_buckets(buckets);
     let forced = force_monotonic(buckets);
+
     let last = buckets.len() - 1;
     let observations = buckets[last].count;
     if buckets.len() < 2 || observations == 0.0 {
         return (f64::NAN, forced);
     }
+
     let mut rank = q * observations;
-    let at = buckets[..last].partition_point(|b| b.count < rank || b.count.is_nan() || rank.is_nan());
-    if at == last {
+    let index = buckets[..last].partition_point(|b| b.count < rank || b.count.is_nan() || rank.is_nan());
+    if index == last {
         return (buckets[last - 1].upper, forced);
     }
-    let ClassicBucket { upper: end, mut count } = buckets[at];
-    if at == 0 && end <= 0.0 {
+    let ClassicBucket { upper: end, mut count } = buckets[index];
+    if index == 0 && end <= 0.0 {
         return (end, forced);
     }
+
     let mut start = 0.0;
-    if at > 0 {
-        let before = buckets[at - 1];
-        start = before.upper;
-        count -= before.count;
-        rank -= before.count;
+    if index > 0 {
+        let previous = buckets[index - 1];
+        start = previous.upper;
+        count -= previous.count;
+        rank -= previous.count;
     }
     (start + (end - start) * (rank / count), forced)
 }
 
-fn sort(buckets: &mut [ClassicBucket]) {
+fn sort_by_upper_bound(buckets: &mut [ClassicBucket]) {
     buckets.sort_by(|a, b| a.upper.partial_cmp(&b.upper).unwrap_or(std::cmp::Ordering::Equal));
 }
 
 /// Merges buckets with the same bound.
-fn coalesce(buckets: &mut Vec<ClassicBucket>) {
+fn coalesce_buckets(buckets: &mut Vec<ClassicBucket>) {
     buckets.dedup_by(|next, kept| {
         let same = next.upper == kept.upper;
         if same {
@@ -162,28 +176,30 @@ pub(crate) fn almost_equal(a: f64, b: f64, tolerance: f64) -> bool {
     difference / sum.min(f64::MAX) < tolerance
 }
 
-/// What is to be said about NaN observations in a native histogram.
+/// The effect of a native histogram's NaN observations on a result, which determines the
+/// annotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NanNote {
-    /// There are none.
+pub(crate) enum NanEffect {
+    /// NaN observations did not affect the result.
     None,
     /// The quantile falls above all buckets: the result is NaN.
-    Result,
-    /// The result is skewed higher (quantile), or they are in no fraction.
-    Skew,
+    ResultIsNan,
+    /// A quantile is skewed higher, or a fraction excludes the NaN observations.
+    Skewed,
 }
 
-/// The `q` quantile of a native histogram.
-pub(crate) fn of_native(q: f64, h: &Histogram) -> (f64, NanNote) {
+/// Returns the `q` quantile of a native histogram.
+pub(crate) fn native_quantile(q: f64, h: &Histogram) -> (f64, NanEffect) {
     if q < 0.0 {
-        return (f64::NEG_INFINITY, NanNote::None);
+        return (f64::NEG_INFINITY, NanEffect::None);
     }
     if q > 1.0 {
-        return (f64::INFINITY, NanNote::None);
+        return (f64::INFINITY, NanEffect::None);
     }
     if h.count == 0.0 || q.is_nan() {
-        return (f64::NAN, NanNote::None);
+        return (f64::NAN, NanEffect::None);
     }
+
     let custom = h.has_custom_buckets();
     let mut buckets = all_buckets(h);
     let forward = h.sum.is_nan() || q < 0.5;
@@ -191,6 +207,7 @@ pub(crate) fn of_native(q: f64, h: &Histogram) -> (f64, NanNote) {
     if !forward {
         buckets.reverse();
     }
+
     let mut bucket =
         Bucket { lower: 0.0, upper: 0.0, lower_inclusive: false, upper_inclusive: false, count: 0.0 };
     let mut count = 0.0;
@@ -205,33 +222,41 @@ pub(crate) fn of_native(q: f64, h: &Histogram) -> (f64, NanNote) {
             break;
         }
     }
+
     if !custom && bucket.lower < 0.0 && bucket.upper > 0.0 {
-        one_sided(h, &mut bucket);
+        clamp_zero_bucket(h, &mut bucket);
     } else if custom {
         if bucket.lower == f64::NEG_INFINITY {
             if bucket.upper <= 0.0 {
-                return (bucket.upper, NanNote::None);
+                return (bucket.upper, NanEffect::None);
             }
             bucket.lower = 0.0;
         } else if bucket.upper == f64::INFINITY {
-            return (bucket.lower, NanNote::None);
+            return (bucket.lower, NanEffect::None);
         }
     }
-    let found = if count > h.count { h.count } else { count };
-    if found < rank {
-        return if h.sum.is_nan() { (f64::NAN, NanNote::Result) } else { (bucket.upper, NanNote::None) };
+
+    let cumulative = if count > h.count { h.count } else { count };
+    if cumulative < rank {
+        return if h.sum.is_nan() {
+            (f64::NAN, NanEffect::ResultIsNan)
+        } else {
+            (bucket.upper, NanEffect::None)
+        };
     }
-    let mut note = NanNote::None;
-    let within = if forward { rank - (found - bucket.count) } else { found - rank };
+
+    let mut nan_effect = NanEffect::None;
+    let rank_in_bucket = if forward { rank - (cumulative - bucket.count) } else { cumulative - rank };
     if h.sum.is_nan() {
-        let all: f64 = found + rest.map(|b| b.count).sum::<f64>();
-        if all < h.count {
-            note = NanNote::Skew;
+        let bucket_total: f64 = cumulative + rest.map(|b| b.count).sum::<f64>();
+        if bucket_total < h.count {
+            nan_effect = NanEffect::Skewed;
         }
     }
-    let fraction = within / bucket.count;
+
+    let fraction = rank_in_bucket / bucket.count;
     if custom || (bucket.lower <= 0.0 && bucket.upper >= 0.0) {
-        return (bucket.lower + (bucket.upper - bucket.lower) * fraction, note);
+        return (bucket.lower + (bucket.upper - bucket.lower) * fraction, nan_effect);
     }
     let (lower, upper) = (bucket.lower.abs().log2(), bucket.upper.abs().log2());
     let value = if bucket.lower > 0.0 {
@@ -239,11 +264,11 @@ pub(crate) fn of_native(q: f64, h: &Histogram) -> (f64, NanNote) {
     } else {
         -f64::exp2(upper + (lower - upper) * (1.0 - fraction))
     };
-    (value, note)
+    (value, nan_effect)
 }
 
-/// Cuts the zero bucket at zero when the histogram has buckets on one side only.
-fn one_sided(h: &Histogram, bucket: &mut Bucket) {
+/// Clamps the zero bucket at zero if the histogram has only positive or only negative buckets.
+fn clamp_zero_bucket(h: &Histogram, bucket: &mut Bucket) {
     match (h.negative_buckets.is_empty(), h.positive_buckets.is_empty()) {
         (true, false) => bucket.lower = 0.0,
         (false, true) => bucket.upper = 0.0,
@@ -251,14 +276,15 @@ fn one_sided(h: &Histogram, bucket: &mut Bucket) {
     }
 }
 
-/// The fraction of a native histogram's observations between `lower` and `upper`.
-pub(crate) fn fraction_of_native(lower: f64, upper: f64, h: &Histogram) -> (f64, NanNote) {
+/// Returns the fraction of a native histogram's observations between `lower` and `upper`.
+pub(crate) fn native_fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, NanEffect) {
     if h.count == 0.0 || lower.is_nan() || upper.is_nan() {
-        return (f64::NAN, NanNote::None);
+        return (f64::NAN, NanEffect::None);
     }
     if lower >= upper {
-        return (0.0, NanNote::None);
+        return (0.0, NanEffect::None);
     }
+
     let custom = h.has_custom_buckets();
     let (mut count, mut rank) = (0.0, 0.0);
     let (mut low, mut high): (Option<f64>, Option<f64>) = (None, None);
@@ -267,14 +293,15 @@ pub(crate) fn fraction_of_native(lower: f64, upper: f64, h: &Histogram) -> (f64,
     for bucket in rest.by_ref() {
         let mut b = *bucket;
         count += b.count;
-        let zero = !custom && b.lower <= 0.0 && b.upper >= 0.0;
-        if zero {
-            one_sided(h, &mut b);
+        let is_zero_bucket = !custom && b.lower <= 0.0 && b.upper >= 0.0;
+        if is_zero_bucket {
+            clamp_zero_bucket(h, &mut b);
         } else if custom && b.lower == f64::NEG_INFINITY && b.upper > 0.0 {
             b.lower = 0.0;
         }
+
         let rank_at = |value: f64| {
-            if custom || zero {
+            if custom || is_zero_bucket {
                 if b.lower == f64::NEG_INFINITY {
                     b.count
                 } else {
@@ -284,6 +311,7 @@ pub(crate) fn fraction_of_native(lower: f64, upper: f64, h: &Histogram) -> (f64,
                 rank + b.count * fraction_below(&b, value, false)
             }
         };
+
         for (slot, value) in [(&mut low, lower), (&mut high, upper)] {
             if slot.is_none() && b.lower >= value {
                 *slot = Some(rank);
@@ -296,26 +324,30 @@ pub(crate) fn fraction_of_native(lower: f64, upper: f64, h: &Histogram) -> (f64,
         }
         rank += b.count;
     }
-    let mut note = NanNote::None;
+
+    let mut nan_effect = NanEffect::None;
     if h.sum.is_nan() {
         count += rest.map(|b| b.count).sum::<f64>();
         if count < h.count {
-            note = NanNote::Skew;
+            nan_effect = NanEffect::Skewed;
         }
     } else {
         count = h.count;
     }
+
     let cap = |rank: Option<f64>| rank.filter(|r| r.is_nan() || *r <= count).unwrap_or(count);
-    ((cap(high) - cap(low)) / h.count, note)
+    ((cap(high) - cap(low)) / h.count, nan_effect)
 }
 
-/// The fraction of a classic histogram's observations between `lower` and `upper`; sorts and merges `buckets`.
-pub(crate) fn fraction_of_classic(lower: f64, upper: f64, buckets: &mut Vec<ClassicBucket>) -> f64 {
-    sort(buckets);
+/// Returns the fraction of a classic histogram's observations between `lower` and `upper`. Sorts
+/// and merges `buckets`.
+pub(crate) fn classic_fraction(lower: f64, upper: f64, buckets: &mut Vec<ClassicBucket>) -> f64 {
+    sort_by_upper_bound(buckets);
     if buckets.last().is_none_or(|b| b.upper != f64::INFINITY) {
         return f64::NAN;
     }
-    coalesce(buckets);
+    coalesce_buckets(buckets);
+
     let count = buckets[buckets.len() - 1].count;
     if count == 0.0 || lower.is_nan() || upper.is_nan() {
         return f64::NAN;
@@ -323,6 +355,7 @@ pub(crate) fn fraction_of_classic(lower: f64, upper: f64, buckets: &mut Vec<Clas
     if lower >= upper {
         return 0.0;
     }
+
     let mut rank = 0.0;
     let (mut low, mut high): (Option<f64>, Option<f64>) = (None, None);
     let mut start = if buckets[0].upper <= 0.0 { f64::NEG_INFINITY } else { 0.0 };
@@ -334,6 +367,7 @@ pub(crate) fn fraction_of_classic(lower: f64, upper: f64, buckets: &mut Vec<Clas
                 rank + (b.count - rank) * (value - start) / (b.upper - start)
             }
         };
+
         for (slot, value) in [(&mut low, lower), (&mut high, upper)] {
             if slot.is_none() && start >= value {
                 *slot = Some(rank);
@@ -347,6 +381,7 @@ pub(crate) fn fraction_of_classic(lower: f64, upper: f64, buckets: &mut Vec<Clas
         rank = b.count;
         start = b.upper;
     }
+
     let cap = |rank: Option<f64>| rank.filter(|r| r.is_nan() || *r <= count).unwrap_or(count);
     (cap(high) - cap(low)) / count
 }

@@ -4,37 +4,40 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use model::StepGrid;
 
-/// How many samples each step of a query sees, for its statistics. Shared by all places that evaluate a part of it.
+/// The number of samples that each step of a query sees, for query statistics. Shared by all
+/// evaluators of the query.
 #[derive(Debug)]
 pub struct StepCounts {
     grid: StepGrid,
-    seen: Vec<(AtomicU64, AtomicU64)>,
+    counts: Vec<(AtomicU64, AtomicU64)>,
 }
 
 impl StepCounts {
-    /// No samples for the steps of `grid`.
+    /// Creates zero counts for the steps of `grid`.
     pub fn new(grid: StepGrid) -> Self {
-        Self { grid, seen: (0..grid.count).map(|_| Default::default()).collect() }
+        Self { grid, counts: (0..grid.count).map(|_| Default::default()).collect() }
     }
 
-    /// The query's steps.
+    /// Returns the query's step grid.
     pub fn grid(&self) -> StepGrid {
         self.grid
     }
 
-    /// Counts `all` samples that `step` sees, `new` of which the step before did not see. A step beyond the grid is none.
-    pub fn add(&self, step: usize, all: u64, new: u64) {
-        if let Some((of_all, of_new)) = self.seen.get(step) {
-            of_all.fetch_add(all, Ordering::Relaxed);
-            of_new.fetch_add(new, Ordering::Relaxed);
+    /// Adds `total` samples to `step`, of which `new` were not visible to the previous step. Steps
+    /// beyond the grid are ignored.
+    pub fn add(&self, step: usize, total: u64, new: u64) {
+        if let Some((total_count, new_count)) = self.counts.get(step) {
+            total_count.fetch_add(total, Ordering::Relaxed);
+            new_count.fetch_add(new, Ordering::Relaxed);
         }
     }
 
-    /// All and new samples of each step so far.
+    /// Returns the total and new samples counted so far for each step.
     pub fn counts(&self) -> Vec<(u64, u64)> {
-        let read =
-            |(all, new): &(AtomicU64, AtomicU64)| (all.load(Ordering::Relaxed), new.load(Ordering::Relaxed));
-        self.seen.iter().map(read).collect()
+        let read = |(total, new): &(AtomicU64, AtomicU64)| {
+            (total.load(Ordering::Relaxed), new.load(Ordering::Relaxed))
+        };
+        self.counts.iter().map(read).collect()
     }
 }
 
@@ -50,27 +53,30 @@ mod tests {
     use super::*;
     use crate::{EvalContext, evaluate};
 
-    /// Counts as upstream's `IncrementSamplesAtStep` and `IncrementSamplesReadAtStep` do (3.16, `promql/engine.go`).
+    /// The counts match Prometheus's `IncrementSamplesAtStep` and `IncrementSamplesReadAtStep`
+    /// (3.16, `promql/engine.go`).
     #[test]
     fn samples_are_counted_by_step() {
         let mut source = MemorySource::new();
-        let labels = |name: &str, more: &[(&str, &str)]| {
+        let labels = |name: &str, extra: &[(&str, &str)]| {
             let base = [("__name__", name), ("job", "j"), ("instance", "i")];
-            Labels::from_pairs(base.iter().chain(more).copied()).unwrap()
+            Labels::from_pairs(base.iter().chain(extra).copied()).unwrap()
         };
         for minute in 0..4 {
             source.push(&labels("m", &[]), minute * 60_000, 1.0);
             source.push(&labels("target_info", &[("version", "1")]), minute * 60_000, 1.0);
         }
+
         let check = |query: &str, expected: &[(u64, u64)]| {
             let expr = parse(query, &ParseOptions::ALL).unwrap();
             let grid = StepGrid::range(60_000, 180_000, 60_000);
             let mut ctx = EvalContext::range(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
             let counts = Arc::new(StepCounts::new(grid));
-            ctx.steps = Some(Arc::clone(&counts));
+            ctx.step_counts = Some(Arc::clone(&counts));
             evaluate(&expr, grid, &source, &ctx).unwrap();
             assert_eq!(counts.counts(), expected, "{query}");
         };
+
         check("m", &[(1, 1), (1, 1), (1, 1)]);
         check("count_over_time(m[2m])", &[(2, 2), (2, 1), (2, 1)]);
         check("absent_over_time(m[2m])", &[(2, 2), (2, 1), (2, 1)]);

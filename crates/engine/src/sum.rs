@@ -1,8 +1,9 @@
-//! Sums across series that do not depend on their order: exact accumulators, one a step, rounded once at the end.
+//! Order-independent sums across series: one exact accumulator per step, rounded once at the end.
 //!
-//! An accumulator is two floats whose exact sum is the sum so far. Any remainder that does not fit into the
-//! two (bits more than about a hundred places apart, overflow, infinities, NaN) goes to a wide fixed-point
-//! number beside them, which holds any sum of floats exactly. Not here: sums along time (`kahan.rs`).
+//! An accumulator is two floats whose exact sum is the running total. Anything that does not fit
+//! into them (bits more than about a hundred positions apart, overflow, infinities, NaN) goes to an
+//! additional wide fixed-point number, which holds any sum of floats exactly. Not here: sums over
+//! time (`kahan.rs`).
 
 use model::Failure;
 
@@ -13,16 +14,16 @@ use crate::encoding::{Reader, Writer};
 /// 2^63 additions, and the number is kept in two's complement.
 const LIMBS: usize = 34;
 
-/// The wide part of an accumulator.
+/// The wide fixed-point part of an accumulator.
 #[derive(Clone, Debug)]
-struct Wide {
+struct WideSum {
     limbs: [u64; LIMBS],
     plus_inf: bool,
     minus_inf: bool,
     nan: bool,
 }
 
-impl Wide {
+impl WideSum {
     fn new() -> Self {
         Self { limbs: [0; LIMBS], plus_inf: false, minus_inf: false, nan: false }
     }
@@ -34,18 +35,20 @@ impl Wide {
             self.minus_inf |= value == f64::NEG_INFINITY;
             return;
         }
+
         let bits = value.to_bits();
         let exponent = ((bits >> 52) & 0x7ff) as usize;
         let fraction = bits & ((1 << 52) - 1);
         let (mantissa, shift) =
             if exponent == 0 { (fraction, 0) } else { (fraction | 1 << 52, exponent - 1) };
+
         let (limb, bit) = (shift / 64, shift % 64);
         let wide = u128::from(mantissa) << bit;
         let parts = [wide as u64, (wide >> 64) as u64];
-        if bits >> 63 == 0 { self.add_at(limb, parts) } else { self.sub_at(limb, parts) }
+        if bits >> 63 == 0 { self.add_at_limb(limb, parts) } else { self.sub_at_limb(limb, parts) }
     }
 
-    fn absorb(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         self.nan |= other.nan;
         self.plus_inf |= other.plus_inf;
         self.minus_inf |= other.minus_inf;
@@ -57,23 +60,27 @@ impl Wide {
         }
     }
 
-    /// Divides by 2^`bits`; what falls below bit 0 is lost.
-    fn shift(&mut self, bits: usize) {
+    /// Divides by 2^`bits`. Bits that are shifted below bit 0 are lost.
+    fn shift_right(&mut self, bits: usize) {
         let sign = if self.limbs[LIMBS - 1] >> 63 == 1 { u64::MAX } else { 0 };
-        let (whole, rest) = (bits / 64, bits % 64);
-        let limb = |limbs: &[u64; LIMBS], at: usize| limbs.get(at).copied().unwrap_or(sign);
-        for at in 0..LIMBS {
-            let low = limb(&self.limbs, at + whole) >> rest;
-            let high = if rest == 0 { 0 } else { limb(&self.limbs, at + whole + 1) << (64 - rest) };
-            self.limbs[at] = low | high;
+        let (limb_shift, bit_shift) = (bits / 64, bits % 64);
+        let limb = |limbs: &[u64; LIMBS], index: usize| limbs.get(index).copied().unwrap_or(sign);
+        for index in 0..LIMBS {
+            let low = limb(&self.limbs, index + limb_shift) >> bit_shift;
+            let high = if bit_shift == 0 {
+                0
+            } else {
+                limb(&self.limbs, index + limb_shift + 1) << (64 - bit_shift)
+            };
+            self.limbs[index] = low | high;
         }
     }
 
-    fn add_at(&mut self, at: usize, parts: [u64; 2]) {
+    fn add_at_limb(&mut self, first: usize, parts: [u64; 2]) {
         let mut carry = false;
-        for (i, limb) in self.limbs.iter_mut().enumerate().skip(at) {
-            let part = parts.get(i - at).copied().unwrap_or(0);
-            if i - at >= 2 && !carry {
+        for (i, limb) in self.limbs.iter_mut().enumerate().skip(first) {
+            let part = parts.get(i - first).copied().unwrap_or(0);
+            if i - first >= 2 && !carry {
                 return;
             }
             let (sum, c1) = limb.overflowing_add(part);
@@ -82,11 +89,11 @@ impl Wide {
         }
     }
 
-    fn sub_at(&mut self, at: usize, parts: [u64; 2]) {
+    fn sub_at_limb(&mut self, first: usize, parts: [u64; 2]) {
         let mut borrow = false;
-        for (i, limb) in self.limbs.iter_mut().enumerate().skip(at) {
-            let part = parts.get(i - at).copied().unwrap_or(0);
-            if i - at >= 2 && !borrow {
+        for (i, limb) in self.limbs.iter_mut().enumerate().skip(first) {
+            let part = parts.get(i - first).copied().unwrap_or(0);
+            if i - first >= 2 && !borrow {
                 return;
             }
             let (difference, b1) = limb.overflowing_sub(part);
@@ -95,9 +102,9 @@ impl Wide {
         }
     }
 
-    /// The value as `m · 2^e` with `m` rounded to nearest even, `e` = `down`; so that a sum beyond the largest float
-    /// can still be divided.
-    fn round_scaled(&self, down: i32) -> f64 {
+    /// Returns the value divided by 2^`scale_bits`, rounded to nearest even. Scaling lets a sum
+    /// beyond the largest float still be divided.
+    fn round_scaled(&self, scale_bits: i32) -> f64 {
         if self.nan || (self.plus_inf && self.minus_inf) {
             return f64::NAN;
         }
@@ -107,6 +114,7 @@ impl Wide {
         if self.minus_inf {
             return f64::NEG_INFINITY;
         }
+
         let negative = self.limbs[LIMBS - 1] >> 63 == 1;
         let mut limbs = self.limbs;
         if negative {
@@ -116,38 +124,41 @@ impl Wide {
                 (*limb, carry) = (value, c);
             }
         }
+
         let Some(top) = limbs.iter().rposition(|l| *l != 0) else { return 0.0 };
         let high = top * 64 + 63 - limbs[top].leading_zeros() as usize;
         let magnitude = if high < 53 {
-            scale(limbs[0] as f64, -1074 - down)
+            scale_by_power_of_two(limbs[0] as f64, -1074 - scale_bits)
         } else {
             let low = high - 52;
             let mut mantissa = bits_at(&limbs, low) & ((1 << 53) - 1);
-            let half = bits_at(&limbs, low - 1) & 1 == 1;
-            let rest = below(&limbs, low - 1);
-            if half && (rest || mantissa & 1 == 1) {
+            let round_bit = bits_at(&limbs, low - 1) & 1 == 1;
+            let sticky = any_bit_below(&limbs, low - 1);
+            if round_bit && (sticky || mantissa & 1 == 1) {
                 mantissa += 1;
             }
-            scale(mantissa as f64, low as i32 - 1074 - down)
+            scale_by_power_of_two(mantissa as f64, low as i32 - 1074 - scale_bits)
         };
         if negative { -magnitude } else { magnitude }
     }
 }
 
-/// The 64 bits from bit `at` on.
-fn bits_at(limbs: &[u64; LIMBS], at: usize) -> u64 {
-    let (limb, bit) = (at / 64, at % 64);
+/// Returns the 64 bits that start at bit `position`.
+fn bits_at(limbs: &[u64; LIMBS], position: usize) -> u64 {
+    let (limb, bit) = (position / 64, position % 64);
     let low = limbs[limb] >> bit;
     if bit == 0 || limb + 1 == LIMBS { low } else { low | limbs[limb + 1] << (64 - bit) }
 }
 
-/// Whether any bit below bit `at` is set.
-fn below(limbs: &[u64; LIMBS], at: usize) -> bool {
-    limbs[..at / 64].iter().any(|l| *l != 0) || limbs[at / 64] & ((1u64 << (at % 64)) - 1) != 0
+/// Whether any bit below bit `position` is set.
+fn any_bit_below(limbs: &[u64; LIMBS], position: usize) -> bool {
+    limbs[..position / 64].iter().any(|l| *l != 0)
+        || limbs[position / 64] & ((1u64 << (position % 64)) - 1) != 0
 }
 
-/// `value · 2^exponent`, exact for integers below 2^53 unless the result overflows.
-pub(crate) fn scale(value: f64, exponent: i32) -> f64 {
+/// Returns `value · 2^exponent`, which is exact for integers below 2^53 unless the result
+/// overflows.
+pub(crate) fn scale_by_power_of_two(value: f64, exponent: i32) -> f64 {
     let mut exponent = exponent;
     let mut value = value;
     while exponent > 1000 {
@@ -161,26 +172,26 @@ pub(crate) fn scale(value: f64, exponent: i32) -> f64 {
     value * f64::from_bits(((exponent + 1023) as u64) << 52)
 }
 
-/// Exact sums, one a step.
+/// Exact sums, one per step.
 #[derive(Debug)]
 pub(crate) struct ExactSums {
     high: Vec<f64>,
     low: Vec<f64>,
-    wide: Vec<Option<Box<Wide>>>,
+    wide: Vec<Option<Box<WideSum>>>,
 }
 
 impl ExactSums {
-    /// Zeros for `steps` steps.
+    /// Creates zero sums for `steps` steps.
     pub(crate) fn new(steps: usize) -> Self {
         Self { high: vec![0.0; steps], low: vec![0.0; steps], wide: Vec::new() }
     }
 
-    /// Bytes in use.
-    pub(crate) fn bytes(steps: usize) -> u64 {
+    /// Returns the memory size of new sums for `steps` steps, in bytes.
+    pub(crate) fn initial_bytes(steps: usize) -> u64 {
         (steps * 2 * size_of::<f64>() + size_of::<Self>()) as u64
     }
 
-    /// Adds all values of `column` (one a step) that are present.
+    /// Adds the values of `column`, one per step, skipping absent ones.
     pub(crate) fn add_column(&mut self, column: &[f64]) {
         const BLOCK: usize = 32;
         if let [value] = column {
@@ -189,40 +200,42 @@ impl ExactSums {
             }
             return;
         }
+
         for (block, values) in column.chunks(BLOCK).enumerate() {
-            let from = block * BLOCK;
-            let high = &mut self.high[from..from + values.len()];
-            let low = &mut self.low[from..from + values.len()];
-            let (mut sums, mut rests) = ([0.0; BLOCK], [0.0; BLOCK]);
+            let start = block * BLOCK;
+            let high = &mut self.high[start..start + values.len()];
+            let low = &mut self.low[start..start + values.len()];
+            let (mut sums, mut lows) = ([0.0; BLOCK], [0.0; BLOCK]);
             let mut fits = true;
-            for at in 0..values.len() {
-                let value = if is_absent(values[at]) { 0.0 } else { values[at] };
-                let (sum, error) = two_sum(high[at], value);
-                let (rest, spill) = two_sum(low[at], error);
-                (sums[at], rests[at]) = (sum, rest);
+            for i in 0..values.len() {
+                let value = if is_absent(values[i]) { 0.0 } else { values[i] };
+                let (sum, error) = two_sum(high[i], value);
+                let (new_low, spill) = two_sum(low[i], error);
+                (sums[i], lows[i]) = (sum, new_low);
                 // An infinite value makes the error a NaN, which does not equal zero either.
                 fits &= spill == 0.0;
             }
+
             if fits {
                 high.copy_from_slice(&sums[..values.len()]);
-                low.copy_from_slice(&rests[..values.len()]);
+                low.copy_from_slice(&lows[..values.len()]);
             } else {
-                for (at, value) in values.iter().enumerate() {
+                for (i, value) in values.iter().enumerate() {
                     if !is_absent(*value) {
-                        self.add(from + at, *value);
+                        self.add(start + i, *value);
                     }
                 }
             }
         }
     }
 
-    /// Adds `value` at `step`; `value` may be any float but the absence marker.
+    /// Adds `value` at `step`. It may be any float except the absence marker.
     #[inline]
     pub(crate) fn add(&mut self, step: usize, value: f64) {
         let (sum, error) = two_sum(self.high[step], value);
-        let (rest, spill) = two_sum(self.low[step], error);
+        let (low, spill) = two_sum(self.low[step], error);
         if spill == 0.0 && sum.is_finite() {
-            (self.high[step], self.low[step]) = (sum, rest);
+            (self.high[step], self.low[step]) = (sum, low);
         } else {
             self.add_wide(step, value);
         }
@@ -233,69 +246,77 @@ impl ExactSums {
         if self.wide.is_empty() {
             self.wide.resize_with(self.high.len(), || None);
         }
-        let wide = self.wide[step].get_or_insert_with(|| Box::new(Wide::new()));
+        let wide = self.wide[step].get_or_insert_with(|| Box::new(WideSum::new()));
         wide.add(self.high[step]);
         wide.add(self.low[step]);
         wide.add(value);
         (self.high[step], self.low[step]) = (0.0, 0.0);
     }
 
-    /// The sum at `step`, rounded once.
+    /// Returns the sum at `step`, rounded once.
     pub(crate) fn sum(&self, step: usize) -> f64 {
-        self.scaled(step, 0)
+        self.scaled_sum(step, 0)
     }
 
-    /// The sum at `step` divided by `count`: the sum is rounded once, beyond the largest float too.
+    /// Returns the sum at `step` divided by `count`. The sum is rounded once, even if it exceeds
+    /// the largest float.
     pub(crate) fn mean(&self, step: usize, count: f64) -> f64 {
-        let sum = self.scaled(step, 0);
+        let sum = self.scaled_sum(step, 0);
         if sum.is_finite() {
             return sum / count;
         }
-        scale(self.scaled(step, 64) / count, 64)
+        scale_by_power_of_two(self.scaled_sum(step, 64) / count, 64)
     }
 
-    fn scaled(&self, step: usize, down: i32) -> f64 {
+    fn scaled_sum(&self, step: usize, scale_bits: i32) -> f64 {
         match self.wide.get(step).and_then(Option::as_ref) {
-            None => scale(self.high[step] + self.low[step], -down),
+            None => scale_by_power_of_two(self.high[step] + self.low[step], -scale_bits),
             Some(wide) => {
-                let mut all = wide.clone();
-                all.add(self.high[step]);
-                all.add(self.low[step]);
-                all.round_scaled(down)
+                let mut total = wide.clone();
+                total.add(self.high[step]);
+                total.add(self.low[step]);
+                total.round_scaled(scale_bits)
             }
         }
     }
 
-    /// The sum at `step`, apart.
-    pub(crate) fn at(&self, step: usize) -> ExactSum {
+    /// Returns a copy of the exact sum at `step`.
+    pub(crate) fn exact_sum_at(&self, step: usize) -> ExactSum {
         let wide = self.wide.get(step).cloned().flatten();
         ExactSum { high: self.high[step], low: self.low[step], wide }
     }
 
     /// Adds `other` at `step`.
-    pub(crate) fn absorb(&mut self, step: usize, other: &ExactSum) {
+    pub(crate) fn merge_at(&mut self, step: usize, other: &ExactSum) {
         self.add(step, other.high);
         self.add(step, other.low);
         if let Some(more) = &other.wide {
             if self.wide.is_empty() {
                 self.wide.resize_with(self.high.len(), || None);
             }
-            self.wide[step].get_or_insert_with(|| Box::new(Wide::new())).absorb(more);
+            self.wide[step].get_or_insert_with(|| Box::new(WideSum::new())).merge(more);
         }
     }
 
-    /// The sum at `step` over 2^`down` as an unevaluated sum of floats, the largest first, correct to about 212 bits but for
-    /// what becomes smaller than any float.
-    pub(crate) fn parts(&self, step: usize, down: i32) -> [f64; 4] {
+    /// Returns the sum at `step`, divided by 2^`scale_bits`, as an unevaluated sum of floats with
+    /// the largest first. It is accurate to about 212 bits, except for terms that underflow.
+    pub(crate) fn float_expansion(&self, step: usize, scale_bits: i32) -> [f64; 4] {
         let (high, low) = (self.high[step], self.low[step]);
         let Some(wide) = self.wide.get(step).and_then(Option::as_ref) else {
             let (first, second) = two_sum(high, low);
-            return [scale(first, -down), scale(second, -down), 0.0, 0.0];
+            return [
+                scale_by_power_of_two(first, -scale_bits),
+                scale_by_power_of_two(second, -scale_bits),
+                0.0,
+                0.0,
+            ];
         };
+
         let mut rest = wide.clone();
         rest.add(high);
         rest.add(low);
-        rest.shift(down as usize);
+        rest.shift_right(scale_bits as usize);
+
         let mut parts = [0.0; 4];
         for part in &mut parts {
             *part = rest.round_scaled(0);
@@ -313,83 +334,85 @@ impl ExactSums {
 pub(crate) struct ExactSum {
     high: f64,
     low: f64,
-    wide: Option<Box<Wide>>,
+    wide: Option<Box<WideSum>>,
 }
 
-/// How an exact sum is written: the shortest form that holds it, so that equal sums are written alike.
+/// The tags of the encodings of an exact sum. The shortest one that fits is used, so that equal
+/// sums have equal encodings.
 mod form {
     pub(super) const ZERO: u8 = 0;
-    pub(super) const ONE: u8 = 1;
-    pub(super) const TWO: u8 = 2;
+    pub(super) const ONE_FLOAT: u8 = 1;
+    pub(super) const TWO_FLOATS: u8 = 2;
     pub(super) const WIDE: u8 = 3;
     pub(super) const PLUS_INF: u8 = 4;
     pub(super) const MINUS_INF: u8 = 5;
     pub(super) const NAN: u8 = 6;
-    pub(super) const WHOLE: u8 = 7;
+    pub(super) const INTEGER: u8 = 7;
 }
 
 impl ExactSum {
-    /// The sum of one value.
-    pub(crate) fn of(value: f64) -> Self {
+    /// Creates a sum of a single value.
+    pub(crate) fn from_value(value: f64) -> Self {
         let mut exact = Self::default();
         exact.add(value);
         exact
     }
 
-    /// Adds `value`.
+    /// Adds `value` without rounding.
     #[inline]
     pub(crate) fn add(&mut self, value: f64) {
         let (sum, error) = two_sum(self.high, value);
-        let (rest, spill) = two_sum(self.low, error);
+        let (low, spill) = two_sum(self.low, error);
         if spill == 0.0 && sum.is_finite() {
-            (self.high, self.low) = (sum, rest);
+            (self.high, self.low) = (sum, low);
         } else {
-            let mut wide = self.all();
+            let mut wide = self.to_wide();
             wide.add(value);
             *self = Self { high: 0.0, low: 0.0, wide: Some(Box::new(wide)) };
         }
     }
 
-    /// Adds `other`.
-    pub(crate) fn absorb(&mut self, other: &Self) {
+    /// Adds the sum `other` without rounding.
+    pub(crate) fn merge(&mut self, other: &Self) {
         self.add(other.high);
         self.add(other.low);
         if let Some(more) = &other.wide {
-            self.wide.get_or_insert_with(|| Box::new(Wide::new())).absorb(more);
+            self.wide.get_or_insert_with(|| Box::new(WideSum::new())).merge(more);
         }
     }
 
-    fn all(&self) -> Wide {
-        let mut all = self.wide.as_ref().map_or_else(Wide::new, |wide| (**wide).clone());
-        all.add(self.high);
-        all.add(self.low);
-        all
+    fn to_wide(&self) -> WideSum {
+        let mut total = self.wide.as_ref().map_or_else(WideSum::new, |wide| (**wide).clone());
+        total.add(self.high);
+        total.add(self.low);
+        total
     }
 
-    fn scaled(&self, down: i32) -> f64 {
+    fn scaled_sum(&self, scale_bits: i32) -> f64 {
         match self.wide {
-            None => scale(self.high + self.low, -down),
-            Some(_) => self.all().round_scaled(down),
+            None => scale_by_power_of_two(self.high + self.low, -scale_bits),
+            Some(_) => self.to_wide().round_scaled(scale_bits),
         }
     }
 
-    /// The sum, rounded once.
+    /// Returns the sum, rounded once.
     pub(crate) fn sum(&self) -> f64 {
-        self.scaled(0)
+        self.scaled_sum(0)
     }
 
-    /// The sum, rounded once (beyond the largest float too), divided by `count`.
+    /// Returns the sum divided by `count`. The sum is rounded once, even if it exceeds the largest
+    /// float.
     pub(crate) fn mean(&self, count: f64) -> f64 {
         let sum = self.sum();
-        if sum.is_finite() { sum / count } else { scale(self.scaled(64) / count, 64) }
+        if sum.is_finite() { sum / count } else { scale_by_power_of_two(self.scaled_sum(64) / count, 64) }
     }
 
-    /// Writes it; equal sums give equal bytes.
-    pub(crate) fn write(&self, to: &mut Writer) {
+    /// Encodes the sum. Equal sums have equal encodings.
+    pub(crate) fn write(&self, writer: &mut Writer) {
         let (first, second) = match &self.wide {
             None => two_sum(self.high, self.low),
             Some(_) => {
-                let mut rest = self.all();
+                let mut rest = self.to_wide();
                 let first = rest.round_scaled(0);
                 let special = if first.is_nan() {
                     Some(form::NAN)
@@ -401,8 +424,9 @@ impl ExactSum {
                     None
                 };
                 if let Some(special) = special {
-                    return to.u8(special);
+                    return writer.write_u8(special);
                 }
+
                 let mut second = 0.0;
                 if first.is_finite() {
                     rest.add(-first);
@@ -410,74 +434,75 @@ impl ExactSum {
                     rest.add(-second);
                 }
                 if !first.is_finite() || rest.limbs.iter().any(|l| *l != 0) {
-                    return self.all().write(to);
+                    return self.to_wide().write(writer);
                 }
                 (first, second)
             }
         };
+
         if first == 0.0 {
-            to.u8(form::ZERO);
+            writer.write_u8(form::ZERO);
         } else if second != 0.0 {
-            to.u8(form::TWO);
-            to.float(first);
-            to.float(second);
+            writer.write_u8(form::TWO_FLOATS);
+            writer.write_float(first);
+            writer.write_float(second);
         } else if first.abs() < 1e12 && first.fract() == 0.0 {
-            to.u8(form::WHOLE);
-            to.signed(first as i64);
+            writer.write_u8(form::INTEGER);
+            writer.write_signed(first as i64);
         } else {
-            to.u8(form::ONE);
-            to.float(first);
+            writer.write_u8(form::ONE_FLOAT);
+            writer.write_float(first);
         }
     }
 
-    /// What [`ExactSum::write`] wrote.
-    pub(crate) fn read(from: &mut Reader<'_>) -> Result<Self, Failure> {
-        Ok(match from.u8()? {
+    /// Decodes the output of [`ExactSum::write`].
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Failure> {
+        Ok(match reader.read_u8()? {
             form::ZERO => Self::default(),
-            form::ONE => Self::of(from.float()?),
-            form::TWO => {
-                let mut exact = Self::of(from.float()?);
-                exact.add(from.float()?);
+            form::ONE_FLOAT => Self::from_value(reader.read_float()?),
+            form::TWO_FLOATS => {
+                let mut exact = Self::from_value(reader.read_float()?);
+                exact.add(reader.read_float()?);
                 exact
             }
-            form::WIDE => Self { wide: Some(Box::new(Wide::read(from)?)), ..Self::default() },
-            form::PLUS_INF => Self::of(f64::INFINITY),
-            form::MINUS_INF => Self::of(f64::NEG_INFINITY),
-            form::NAN => Self::of(f64::NAN),
-            form::WHOLE => Self::of(from.signed()? as f64),
-            _ => return Err(from.damaged("an exact sum of an unknown form")),
+            form::WIDE => Self { wide: Some(Box::new(WideSum::read(reader)?)), ..Self::default() },
+            form::PLUS_INF => Self::from_value(f64::INFINITY),
+            form::MINUS_INF => Self::from_value(f64::NEG_INFINITY),
+            form::NAN => Self::from_value(f64::NAN),
+            form::INTEGER => Self::from_value(reader.read_signed()? as f64),
+            _ => return Err(reader.corruption_error("an exact sum of an unknown form")),
         })
     }
 }
 
-impl Wide {
-    /// Writes the limbs without the zeros below and the signs above.
-    fn write(&self, to: &mut Writer) {
+impl WideSum {
+    /// Encodes the limbs, omitting low zero limbs and high sign-extension limbs.
+    fn write(&self, writer: &mut Writer) {
         let sign = if self.limbs[LIMBS - 1] >> 63 == 1 { u64::MAX } else { 0 };
         let low = self.limbs.iter().position(|l| *l != 0).unwrap_or(0);
-        let top = self.limbs.iter().rposition(|l| *l != sign).map_or(low, |at| at + 1).max(low);
-        to.u8(form::WIDE);
-        to.u8((sign & 1) as u8);
-        to.u8(low as u8);
-        to.u8((top - low) as u8);
-        self.limbs[low..top].iter().for_each(|limb| to.bytes.extend_from_slice(&limb.to_le_bytes()));
+        let top = self.limbs.iter().rposition(|l| *l != sign).map_or(low, |index| index + 1).max(low);
+        writer.write_u8(form::WIDE);
+        writer.write_u8((sign & 1) as u8);
+        writer.write_u8(low as u8);
+        writer.write_u8((top - low) as u8);
+        self.limbs[low..top].iter().for_each(|limb| writer.bytes.extend_from_slice(&limb.to_le_bytes()));
     }
 
-    fn read(from: &mut Reader<'_>) -> Result<Self, Failure> {
-        let sign = if from.flag()? { u64::MAX } else { 0 };
-        let (low, len) = (usize::from(from.u8()?), usize::from(from.u8()?));
+    fn read(reader: &mut Reader<'_>) -> Result<Self, Failure> {
+        let sign = if reader.read_flag()? { u64::MAX } else { 0 };
+        let (low, len) = (usize::from(reader.read_u8()?), usize::from(reader.read_u8()?));
         if low + len > LIMBS {
-            return Err(from.damaged("a wide sum of too many limbs"));
+            return Err(reader.corruption_error("a wide sum of too many limbs"));
         }
         let mut wide = Self::new();
-        for (at, limb) in wide.limbs.iter_mut().enumerate().skip(low) {
-            *limb = if at < low + len { from.float()?.to_bits() } else { sign };
+        for (index, limb) in wide.limbs.iter_mut().enumerate().skip(low) {
+            *limb = if index < low + len { reader.read_float()?.to_bits() } else { sign };
         }
         Ok(wide)
     }
 }
 
-/// `a + b` rounded, and what the rounding lost, exactly (unless the sum overflows).
+/// Returns the rounded `a + b` and its rounding error, which is exact unless the sum overflows.
 #[inline(always)]
 pub(crate) fn two_sum(a: f64, b: f64) -> (f64, f64) {
     let sum = a + b;
@@ -485,7 +510,8 @@ pub(crate) fn two_sum(a: f64, b: f64) -> (f64, f64) {
     (sum, (a - (sum - bb)) + (b - bb))
 }
 
-/// `a · b` rounded, and what the rounding lost (exact unless it under- or overflows).
+/// Returns the rounded `a · b` and its rounding error, which is exact unless the product underflows
+/// or overflows.
 #[inline]
 pub(crate) fn two_product(a: f64, b: f64) -> (f64, f64) {
     let product = a * b;
@@ -497,7 +523,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn exact(values: &[f64]) -> f64 {
+    fn exact_sum(values: &[f64]) -> f64 {
         let mut sums = ExactSums::new(1);
         for value in values {
             sums.add(0, *value);
@@ -506,16 +532,17 @@ mod tests {
     }
 
     #[test]
-    fn bits_far_apart_and_overflow_and_infinities() {
-        assert_eq!(exact(&[1e100, 1.0, -1e100]), 1.0);
-        assert_eq!(exact(&[1e300, 1e-300, 1.0, -1e300, -1.0]), 1e-300);
-        assert_eq!(exact(&[f64::MAX, f64::MAX, -f64::MAX]), f64::MAX);
-        assert_eq!(exact(&[f64::MAX, f64::MAX]), f64::INFINITY);
-        assert_eq!(exact(&[f64::MIN_POSITIVE / 4.0, 5e-324]), f64::MIN_POSITIVE / 4.0 + 5e-324);
-        assert_eq!(exact(&[f64::INFINITY, 1.0]), f64::INFINITY);
-        assert_eq!(exact(&[f64::NEG_INFINITY, 1.0]), f64::NEG_INFINITY);
-        assert!(exact(&[f64::INFINITY, f64::NEG_INFINITY]).is_nan());
-        assert!(exact(&[f64::NAN, 1.0]).is_nan());
+    fn sum_handles_distant_magnitudes_overflow_and_infinities() {
+        assert_eq!(exact_sum(&[1e100, 1.0, -1e100]), 1.0);
+        assert_eq!(exact_sum(&[1e300, 1e-300, 1.0, -1e300, -1.0]), 1e-300);
+        assert_eq!(exact_sum(&[f64::MAX, f64::MAX, -f64::MAX]), f64::MAX);
+        assert_eq!(exact_sum(&[f64::MAX, f64::MAX]), f64::INFINITY);
+        assert_eq!(exact_sum(&[f64::MIN_POSITIVE / 4.0, 5e-324]), f64::MIN_POSITIVE / 4.0 + 5e-324);
+        assert_eq!(exact_sum(&[f64::INFINITY, 1.0]), f64::INFINITY);
+        assert_eq!(exact_sum(&[f64::NEG_INFINITY, 1.0]), f64::NEG_INFINITY);
+        assert!(exact_sum(&[f64::INFINITY, f64::NEG_INFINITY]).is_nan());
+        assert!(exact_sum(&[f64::NAN, 1.0]).is_nan());
+
         let mut sums = ExactSums::new(1);
         sums.add(0, f64::MAX);
         sums.add(0, f64::MAX);
@@ -533,17 +560,17 @@ mod tests {
     proptest! {
         #[test]
         fn order_does_not_matter(mut values in prop::collection::vec(any_float(), 0..40), seed in any::<u64>()) {
-            let first = exact(&values);
+            let first = exact_sum(&values);
             let mut state = seed | 1;
             for at in (1..values.len()).rev() {
                 state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
                 values.swap(at, (state >> 33) as usize % (at + 1));
             }
-            prop_assert!(first.to_bits() == exact(&values).to_bits() || (first.is_nan() && exact(&values).is_nan()));
+            prop_assert!(first.to_bits() == exact_sum(&values).to_bits() || (first.is_nan() && exact_sum(&values).is_nan()));
         }
 
         #[test]
-        fn columns_equal_single_values(columns in prop::collection::vec(prop::collection::vec(any_float(), 70), 1..6)) {
+        fn adding_columns_equals_adding_single_values(columns in prop::collection::vec(prop::collection::vec(any_float(), 70), 1..6)) {
             let (mut a, mut b) = (ExactSums::new(70), ExactSums::new(70));
             for column in &columns {
                 a.add_column(column);
@@ -555,7 +582,7 @@ mod tests {
         }
 
         #[test]
-        fn sums_of_parts_are_the_sum_and_are_written_alike(
+        fn merged_partial_sums_have_the_same_value_and_encoding(
             mut values in prop::collection::vec(any_float(), 0..30), cuts in prop::collection::vec(0usize..30, 0..4),
         ) {
             let sum_of = |values: &[f64]| {
@@ -568,10 +595,12 @@ mod tests {
                 sum.write(&mut writer);
                 writer.bytes
             };
+
             let expected = bytes_of(&sum_of(&values));
-            let whole = exact(&values);
+            let whole = exact_sum(&values);
+
             values.reverse();
-            let mut all = ExactSum::default();
+            let mut merged = ExactSum::default();
             let mut column = ExactSums::new(1);
             let mut from = 0;
             let mut cuts: Vec<usize> = cuts.into_iter().map(|c| c.min(values.len())).chain([values.len()]).collect();
@@ -579,13 +608,14 @@ mod tests {
             for cut in cuts {
                 let bytes = bytes_of(&sum_of(&values[from..cut]));
                 let part = ExactSum::read(&mut Reader::new(&bytes)).unwrap();
-                all.absorb(&part);
-                column.absorb(0, &part);
+                merged.merge(&part);
+                column.merge_at(0, &part);
                 from = cut;
             }
-            prop_assert_eq!(bytes_of(&all), expected.clone());
-            prop_assert_eq!(bytes_of(&column.at(0)), expected);
-            for sum in [all.sum(), column.sum(0)] {
+
+            prop_assert_eq!(bytes_of(&merged), expected.clone());
+            prop_assert_eq!(bytes_of(&column.exact_sum_at(0)), expected);
+            for sum in [merged.sum(), column.sum(0)] {
                 prop_assert!(sum.to_bits() == whole.to_bits() || (sum.is_nan() && whole.is_nan()));
             }
         }
@@ -593,7 +623,7 @@ mod tests {
         #[test]
         fn small_integers_are_exact(values in prop::collection::vec(-1_000_000i64..1_000_000, 0..100)) {
             let floats: Vec<f64> = values.iter().map(|v| *v as f64 / 64.0).collect();
-            prop_assert_eq!(exact(&floats), values.iter().sum::<i64>() as f64 / 64.0);
+            prop_assert_eq!(exact_sum(&floats), values.iter().sum::<i64>() as f64 / 64.0);
         }
     }
 }

@@ -5,25 +5,25 @@ use std::sync::Arc;
 use model::{Histogram, Labels};
 use promql::ast::ValueType;
 
-/// A float at a time.
+/// A float with its timestamp.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Point {
-    /// ms.
+    /// The timestamp in ms.
     pub timestamp: i64,
-    /// Any bit pattern but the staleness marker.
+    /// The value, which can be any bit pattern except the staleness marker.
     pub value: f64,
 }
 
-/// A histogram at a time.
+/// A native histogram with its timestamp.
 #[derive(Clone, Debug)]
 pub struct HistogramPoint {
-    /// ms.
+    /// The timestamp in ms.
     pub timestamp: i64,
     /// The histogram.
     pub histogram: Arc<Histogram>,
 }
 
-/// What a sample of a vector holds.
+/// The value of a sample in an instant vector.
 #[derive(Clone, Debug)]
 pub enum SampleValue {
     /// A float.
@@ -35,22 +35,22 @@ pub enum SampleValue {
 /// One element of an instant vector.
 #[derive(Clone, Debug)]
 pub struct Sample {
-    /// Its labels.
+    /// The labels of the sample's series.
     pub labels: Labels,
-    /// The evaluation time, ms.
+    /// The evaluation time in ms.
     pub timestamp: i64,
-    /// Float or histogram.
+    /// The float or histogram value.
     pub value: SampleValue,
 }
 
 /// One series of a matrix.
 #[derive(Clone, Debug, Default)]
 pub struct Series {
-    /// Its labels.
+    /// The labels that identify the series.
     pub labels: Labels,
-    /// Floats, ascending in time.
+    /// The float samples, ascending by time.
     pub floats: Vec<Point>,
-    /// Histograms, ascending in time, at other times than the floats.
+    /// The histogram samples, ascending by time. Their timestamps differ from those of the floats.
     pub histograms: Vec<HistogramPoint>,
 }
 
@@ -61,14 +61,15 @@ pub enum Value {
     Scalar(Point),
     /// A string and the evaluation time, ms.
     String(String, i64),
-    /// An instant vector: in the order that `sort…` or `topk` gave, else sorted by labels.
+    /// An instant vector, in the order produced by a `sort` function or `topk`, or else sorted by
+    /// labels.
     Vector(Vec<Sample>),
     /// A matrix, sorted by labels, without empty series.
     Matrix(Vec<Series>),
 }
 
 impl Value {
-    /// Its type.
+    /// Returns the PromQL type of the value.
     pub fn value_type(&self) -> ValueType {
         match self {
             Self::Scalar(_) => ValueType::Scalar,

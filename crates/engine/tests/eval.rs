@@ -1,4 +1,5 @@
-//! Queries over a few series: text in, text out; and range queries against the same queries step by step.
+//! Tests of query results over a few series, and of range queries against instant queries at each
+//! step.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -13,14 +14,15 @@ use promql::series::SeriesValue;
 use promql::{ParseOptions, parse, parse_series};
 use proptest::prelude::*;
 
-/// Series as scripts write them, a sample a minute.
-fn load(lines: &[&str]) -> MemorySource {
+/// Loads series in the notation of PromQL test scripts, with one sample per minute.
+fn load_series(lines: &[&str]) -> MemorySource {
     let mut source = MemorySource::new();
     for line in lines {
         let series = parse_series(line, &ParseOptions::ALL).unwrap();
-        let values = series.expand(&mut |a, b, s| Ok(engine::histograms::combine(a, b, s).unwrap())).unwrap();
-        for (at, value) in values.into_iter().enumerate() {
-            let time = at as i64 * 60_000;
+        let values =
+            series.expand(&mut |a, b, s| Ok(engine::histograms::add_or_subtract(a, b, s).unwrap())).unwrap();
+        for (minute, value) in values.into_iter().enumerate() {
+            let time = minute as i64 * 60_000;
             match value {
                 SeriesValue::Omitted => {}
                 SeriesValue::Float(value) => source.push(&series.labels, time, value),
@@ -33,20 +35,20 @@ fn load(lines: &[&str]) -> MemorySource {
     source
 }
 
-fn context(grid: StepGrid, instant: bool) -> EvalContext {
+fn eval_context(grid: StepGrid, is_instant: bool) -> EvalContext {
     EvalContext {
         end_ms: grid.end(),
-        is_instant: instant,
+        is_instant,
         ..EvalContext::instant(TenantId::anonymous(), grid.start, QueryBudget::unlimited())
     }
 }
 
-fn show_histogram(h: &Histogram) -> String {
+fn format_histogram(h: &Histogram) -> String {
     format!("{{count:{} sum:{}}}", h.count, h.sum)
 }
 
-/// A value as text: a line a series, labels then `time:value`.
-fn show(value: &Value) -> String {
+/// Formats a value with one line per series: the labels, then `time:value` pairs.
+fn format_value(value: &Value) -> String {
     let mut out = String::new();
     match value {
         Value::Scalar(p) => writeln!(out, "{}", p.value).unwrap(),
@@ -56,7 +58,7 @@ fn show(value: &Value) -> String {
                 match &s.value {
                     SampleValue::Float(v) => writeln!(out, "{:?} {v}", s.labels).unwrap(),
                     SampleValue::Histogram(h) => {
-                        writeln!(out, "{:?} {}", s.labels, show_histogram(h)).unwrap()
+                        writeln!(out, "{:?} {}", s.labels, format_histogram(h)).unwrap()
                     }
                 }
             }
@@ -68,7 +70,7 @@ fn show(value: &Value) -> String {
                     write!(out, " {}:{}", p.timestamp / 1000, p.value).unwrap();
                 }
                 for p in &s.histograms {
-                    write!(out, " {}:{}", p.timestamp / 1000, show_histogram(&p.histogram)).unwrap();
+                    write!(out, " {}:{}", p.timestamp / 1000, format_histogram(&p.histogram)).unwrap();
                 }
                 out.push('\n');
             }
@@ -77,35 +79,56 @@ fn show(value: &Value) -> String {
     out
 }
 
-fn ask(source: &MemorySource, query: &str, grid: StepGrid, ctx: &EvalContext) -> Result<Value, EvalError> {
+fn run_query(
+    source: &MemorySource,
+    query: &str,
+    grid: StepGrid,
+    ctx: &EvalContext,
+) -> Result<Value, EvalError> {
     let expr = parse(query, &ParseOptions::ALL).unwrap_or_else(|e| panic!("{query}: {e}"));
-    evaluate(&expr, grid, source, ctx).map(|answer| answer.value)
+    evaluate(&expr, grid, source, ctx).map(|result| result.value)
 }
 
-/// The instant answer at `minutes` (names dropped at once, as upstream does by default), or the error.
-fn check(lines: &[&str], minutes: i64, query: &str, expected: &str) {
+/// Asserts the result or error of an instant query at `minutes`. Names are dropped immediately, as
+/// by default in Prometheus.
+fn assert_instant_query(lines: &[&str], minutes: i64, query: &str, expected: &str) {
     let grid = StepGrid::instant(minutes * 60_000);
-    let got = match ask(&load(lines), query, grid, &context(grid, true)) {
-        Ok(value) => show(&value),
+    let actual = match run_query(&load_series(lines), query, grid, &eval_context(grid, true)) {
+        Ok(value) => format_value(&value),
         Err(error) => format!("error: {error}\n"),
     };
     let expected: String = expected.lines().map(|l| format!("{}\n", l.trim())).collect();
-    assert_eq!(got, expected, "{query}");
+    assert_eq!(actual, expected, "{query}");
 }
 
 const TWO_NAMES: &[&str] = &["a{x=\"1\"} 0+1x10", "b{x=\"1\"} 0+2x10", "b{x=\"2\"} _ 5"];
 
 #[test]
-fn names_dropped_at_once_collide_where_samples_meet() {
-    check(TWO_NAMES, 5, "abs({x=\"1\"})", "error: vector cannot contain metrics with the same labelset");
-    check(TWO_NAMES, 5, "rate({x=\"1\"}[5m])", "error: vector cannot contain metrics with the same labelset");
-    check(TWO_NAMES, 5, "-{x=\"1\"}", "error: vector cannot contain metrics with the same labelset");
-    check(TWO_NAMES, 5, "rate(a[5m])", "{\"x\": \"1\"} 0.016666666666666666");
-    check(TWO_NAMES, 5, "sum by (__name__) (abs(a))", "{} 5");
-    check(TWO_NAMES, 5, "sum by (__name__) (a)", "{\"__name__\": \"a\"} 5");
-    check(TWO_NAMES, 5, "a > 3", "{\"__name__\": \"a\", \"x\": \"1\"} 5");
-    check(TWO_NAMES, 5, "a > bool 3", "{\"x\": \"1\"} 1");
-    check(
+fn immediate_name_removal_fails_if_samples_collide() {
+    assert_instant_query(
+        TWO_NAMES,
+        5,
+        "abs({x=\"1\"})",
+        "error: vector cannot contain metrics with the same labelset",
+    );
+    assert_instant_query(
+        TWO_NAMES,
+        5,
+        "rate({x=\"1\"}[5m])",
+        "error: vector cannot contain metrics with the same labelset",
+    );
+    assert_instant_query(
+        TWO_NAMES,
+        5,
+        "-{x=\"1\"}",
+        "error: vector cannot contain metrics with the same labelset",
+    );
+    assert_instant_query(TWO_NAMES, 5, "rate(a[5m])", "{\"x\": \"1\"} 0.016666666666666666");
+    assert_instant_query(TWO_NAMES, 5, "sum by (__name__) (abs(a))", "{} 5");
+    assert_instant_query(TWO_NAMES, 5, "sum by (__name__) (a)", "{\"__name__\": \"a\"} 5");
+    assert_instant_query(TWO_NAMES, 5, "a > 3", "{\"__name__\": \"a\", \"x\": \"1\"} 5");
+    assert_instant_query(TWO_NAMES, 5, "a > bool 3", "{\"x\": \"1\"} 1");
+    assert_instant_query(
         TWO_NAMES,
         5,
         "label_replace(abs(a), \"__name__\", \"c\", \"x\", \".*\")",
@@ -114,97 +137,109 @@ fn names_dropped_at_once_collide_where_samples_meet() {
 }
 
 #[test]
-fn names_dropped_late_may_be_read_before() {
+fn delayed_name_removal_keeps_names_readable_until_the_end() {
     let grid = StepGrid::instant(300_000);
     let ctx = EvalContext {
         features: Features { delayed_name_removal: true, ..Features::default() },
-        ..context(grid, true)
+        ..eval_context(grid, true)
     };
-    let source = load(TWO_NAMES);
+    let source = load_series(TWO_NAMES);
+
     let query = "sum by (__name__) (abs({x=\"1\"}))";
-    // The label is an input of the grouping, and dropped at the end like any name.
-    let error = ask(&source, query, grid, &ctx).unwrap_err();
+    // The name is available for grouping, but is still dropped at the end.
+    let error = run_query(&source, query, grid, &ctx).unwrap_err();
     assert_eq!(error.to_string(), "vector cannot contain metrics with the same labelset");
+
     let query = "label_replace(abs({x=\"1\"}), \"y\", \"$1\", \"__name__\", \"(.*)\")";
     assert_eq!(
-        show(&ask(&source, query, grid, &ctx).unwrap()),
+        format_value(&run_query(&source, query, grid, &ctx).unwrap()),
         "{\"x\": \"1\", \"y\": \"a\"} 5\n{\"x\": \"1\", \"y\": \"b\"} 10\n"
     );
 }
 
 #[test]
-fn kinds_of_answers() {
-    check(TWO_NAMES, 5, "1 + 2 * 3", "7");
-    check(TWO_NAMES, 5, "\"x\"", "\"x\"");
-    check(TWO_NAMES, 3, "a[2m]", "{\"__name__\": \"a\", \"x\": \"1\"} 120:2 180:3");
-    check(
+fn queries_return_each_result_type() {
+    assert_instant_query(TWO_NAMES, 5, "1 + 2 * 3", "7");
+    assert_instant_query(TWO_NAMES, 5, "\"x\"", "\"x\"");
+    assert_instant_query(TWO_NAMES, 3, "a[2m]", "{\"__name__\": \"a\", \"x\": \"1\"} 120:2 180:3");
+    assert_instant_query(
         TWO_NAMES,
         3,
         "sort_desc(b)",
         "{\"__name__\": \"b\", \"x\": \"1\"} 6\n{\"__name__\": \"b\", \"x\": \"2\"} 5",
     );
-    check(TWO_NAMES, 3, "topk(1, {x=~\".+\"})", "{\"__name__\": \"b\", \"x\": \"1\"} 6");
-    check(TWO_NAMES, 3, "scalar(b)", "NaN");
-    check(TWO_NAMES, 3, "absent(nothing{x=\"1\", y=~\"2\"})", "{\"x\": \"1\"} 1");
+    assert_instant_query(TWO_NAMES, 3, "topk(1, {x=~\".+\"})", "{\"__name__\": \"b\", \"x\": \"1\"} 6");
+    assert_instant_query(TWO_NAMES, 3, "scalar(b)", "NaN");
+    assert_instant_query(TWO_NAMES, 3, "absent(nothing{x=\"1\", y=~\"2\"})", "{\"x\": \"1\"} 1");
+
     let range = StepGrid::range(0, 60_000, 60_000);
-    let error = ask(&load(TWO_NAMES), "a[5m]", range, &context(range, false)).unwrap_err();
+    let error = run_query(&load_series(TWO_NAMES), "a[5m]", range, &eval_context(range, false)).unwrap_err();
     assert!(matches!(error, EvalError::Invalid(_)), "{error}");
 }
 
-/// Series of one name that differ in their type alone are the same without it, whether or not the feature is on: an error
-/// where they meet in time, one series where they do not.
+/// Series of one metric that differ only in `__type__` get the same labels once it is dropped, with
+/// or without the feature. That is an error if they overlap in time; otherwise they are merged.
 #[test]
-fn series_that_differ_in_their_types_alone_become_one() {
-    let meeting = ["a_total 1 2 3 4", r#"a_total{__type__="counter"} 5 6 7 8"#, r#"a_total{x="1"} 1 2 3 4"#];
-    let following = ["a_total 1 2 3 4", r#"a_total{__type__="counter"} _ _ _ _ _ _ 5 6 7 8"#];
+fn series_that_differ_only_in_type_are_merged() {
+    let overlapping =
+        ["a_total 1 2 3 4", r#"a_total{__type__="counter"} 5 6 7 8"#, r#"a_total{x="1"} 1 2 3 4"#];
+    let consecutive = ["a_total 1 2 3 4", r#"a_total{__type__="counter"} _ _ _ _ _ _ 5 6 7 8"#];
     let grid = StepGrid::instant(180_000);
+
     for type_and_unit_labels in [false, true] {
         let ctx = EvalContext {
             features: Features { type_and_unit_labels, ..Features::default() },
-            ..context(grid, true)
+            ..eval_context(grid, true)
         };
         for query in
             ["rate(a_total[5m])", "sum(rate(a_total[5m]))", "count(-a_total)", "sum by (x) (abs(a_total))"]
         {
-            let error = ask(&load(&meeting), query, grid, &ctx).unwrap_err();
+            let error = run_query(&load_series(&overlapping), query, grid, &ctx).unwrap_err();
             assert_eq!(error.to_string(), "vector cannot contain metrics with the same labelset", "{query}");
         }
+
         let range = StepGrid::range(0, 600_000, 60_000);
-        let ctx = EvalContext { features: ctx.features, ..context(range, false) };
-        let joined = ask(&load(&following), "count(increase(a_total[2m]))", range, &ctx).unwrap();
-        assert_eq!(show(&joined), "{} 60:1 120:1 180:1 420:1 480:1 540:1\n");
+        let ctx = EvalContext { features: ctx.features, ..eval_context(range, false) };
+        let merged =
+            run_query(&load_series(&consecutive), "count(increase(a_total[2m]))", range, &ctx).unwrap();
+        assert_eq!(format_value(&merged), "{} 60:1 120:1 180:1 420:1 480:1 540:1\n");
     }
 }
 
 #[test]
 fn budgets_stop_queries() {
-    let source = load(TWO_NAMES);
+    let source = load_series(TWO_NAMES);
     let grid = StepGrid::range(0, 600_000, 1000);
-    let small = EvalContext { budget: QueryBudget::new(1000), ..context(grid, false) };
-    let error = ask(&source, "a + on (x) group_left () a", grid, &small).unwrap_err();
+    let small = EvalContext { budget: QueryBudget::new(1000), ..eval_context(grid, false) };
+    let error = run_query(&source, "a + on (x) group_left () a", grid, &small).unwrap_err();
     assert!(matches!(&error, EvalError::Source(f) if f.code == model::Code::TooMany), "{error}");
-    let endless = "count_over_time(a[100y:1ms])";
+
+    let too_many_steps = "count_over_time(a[100y:1ms])";
     let error =
-        ask(&source, endless, StepGrid::instant(0), &context(StepGrid::instant(0), true)).unwrap_err();
+        run_query(&source, too_many_steps, StepGrid::instant(0), &eval_context(StepGrid::instant(0), true))
+            .unwrap_err();
     assert!(error.to_string().contains("steps, the limit is"), "{error}");
-    let ctx = context(grid, false);
+
+    let ctx = eval_context(grid, false);
     ctx.budget.cancel();
-    let error = ask(&source, "a", grid, &ctx).unwrap_err();
+    let error = run_query(&source, "a", grid, &ctx).unwrap_err();
     assert!(matches!(&error, EvalError::Source(f) if f.code == model::Code::Cancelled), "{error}");
-    let ctx = context(grid, false);
-    ask(&source, "sum(rate(a[5m])) / count(b)", grid, &ctx).unwrap();
+
+    let ctx = eval_context(grid, false);
+    run_query(&source, "sum(rate(a[5m])) / count(b)", grid, &ctx).unwrap();
     assert!(ctx.budget.peak_bytes() > 0);
 }
 
 #[test]
-fn work_on_one_series_or_group_can_be_stopped_half_way() {
-    thread_local!(static BUDGET: Arc<QueryBudget> = QueryBudget::cooperative(QueryLimits::of_memory(0), None, stop_at_large_work));
-    // Nothing else of these queries is as much work as two series.
+fn work_on_one_series_or_group_can_be_cancelled_midway() {
+    thread_local!(static BUDGET: Arc<QueryBudget> = QueryBudget::new_cooperative(QueryLimits::from_memory_limit(0), None, stop_at_large_work));
+    // Only the metered loops of these queries report the work of two or more series at once.
     fn stop_at_large_work(series: usize) {
         if series > 1 {
             BUDGET.with(|budget| budget.cancel());
         }
     }
+
     for text in [
         "quantile_over_time(0.5, a[10m:1s])",
         "changes(a[10m:1s])",
@@ -216,14 +251,14 @@ fn work_on_one_series_or_group_can_be_stopped_half_way() {
         "sum_over_time(h[10m])",
         "count_over_time(topk(1, a)[1s:10ms])",
     ] {
-        // With a budget of its own.
-        let asking = std::thread::spawn(move || {
-            let source = load(&["a 9.5-0.1x20", "h {{sum:1 count:1}}x20"]);
+        // A new thread gets a fresh thread-local budget.
+        let query_thread = std::thread::spawn(move || {
+            let source = load_series(&["a 9.5-0.1x20", "h {{sum:1 count:1}}x20"]);
             let grid = StepGrid::range(600_000, 1_200_000, 1000);
-            let ctx = EvalContext { budget: BUDGET.with(Arc::clone), ..context(grid, false) };
-            ask(&source, text, grid, &ctx).err()
+            let ctx = EvalContext { budget: BUDGET.with(Arc::clone), ..eval_context(grid, false) };
+            run_query(&source, text, grid, &ctx).err()
         });
-        let error = asking.join().unwrap();
+        let error = query_thread.join().unwrap();
         assert!(matches!(&error, Some(EvalError::Source(f)) if f.code == model::Code::Cancelled), "{text}");
     }
 }
@@ -231,14 +266,14 @@ fn work_on_one_series_or_group_can_be_stopped_half_way() {
 #[test]
 fn depth_is_bounded() {
     let deep = "abs(".repeat(190) + "a" + &")".repeat(190);
-    check(TWO_NAMES, 5, &deep, "{\"x\": \"1\"} 5");
+    assert_instant_query(TWO_NAMES, 5, &deep, "{\"x\": \"1\"} 5");
     let long = vec!["1"; 900].join(" + ");
-    check(TWO_NAMES, 5, &long, "900");
+    assert_instant_query(TWO_NAMES, 5, &long, "900");
     let wide = vec!["a"; 500].join(" or ");
-    check(TWO_NAMES, 5, &wide, "{\"__name__\": \"a\", \"x\": \"1\"} 5");
+    assert_instant_query(TWO_NAMES, 5, &wide, "{\"__name__\": \"a\", \"x\": \"1\"} 5");
 }
 
-/// Queries whose range answers must be those of instant queries at every step.
+/// Queries whose range results must equal the results of instant queries at every step.
 const QUERIES: &[&str] = &[
     "m",
     "m offset 90s",
@@ -290,18 +325,19 @@ const QUERIES: &[&str] = &[
     "label_join(m, \"j\", \"-\", \"g\", \"i\")",
 ];
 
-/// Series of random samples: gaps, drops, NaN, infinities, staleness markers.
-fn data() -> impl Strategy<Value = Vec<Vec<(u8, i64, f64)>>> {
+/// Generates series of random samples with gaps, decreases, NaN, infinities and staleness markers.
+fn arbitrary_series() -> impl Strategy<Value = Vec<Vec<(u8, i64, f64)>>> {
     let sample = (0u8..12, 1i64..90, (0i64..8).prop_map(|v| v as f64 / 2.0));
     prop::collection::vec(prop::collection::vec(sample, 0..25), 1..5)
 }
 
-fn source_of(all: &[Vec<(u8, i64, f64)>]) -> MemorySource {
+fn build_source(series: &[Vec<(u8, i64, f64)>]) -> MemorySource {
     let mut source = MemorySource::new();
-    for (at, samples) in all.iter().enumerate() {
-        let group = if at % 2 == 0 { "1" } else { "+Inf" };
-        let labels = [("__name__", "m"), ("i", &at.to_string()), ("g", group)];
+    for (index, samples) in series.iter().enumerate() {
+        let group = if index % 2 == 0 { "1" } else { "+Inf" };
+        let labels = [("__name__", "m"), ("i", &index.to_string()), ("g", group)];
         let labels = model::Labels::from_pairs(labels).unwrap();
+
         let mut time = 0;
         for (kind, gap, value) in samples {
             time += gap * 1000 + 7;
@@ -317,10 +353,11 @@ fn source_of(all: &[Vec<(u8, i64, f64)>]) -> MemorySource {
     source
 }
 
-/// The samples of an answer at `time`, by labels, with their bits; errors as text.
-fn at_time(answer: Result<Value, EvalError>, time: i64) -> Result<Vec<(String, u64)>, String> {
+/// Returns the labels and value bits of a result's samples at `time`, sorted by labels, or its
+/// error as text.
+fn samples_at_time(result: Result<Value, EvalError>, time: i64) -> Result<Vec<(String, u64)>, String> {
     let bits = |v: f64| if v.is_nan() { f64::NAN.to_bits() } else { v.to_bits() };
-    let mut all = match answer.map_err(|e| e.to_string())? {
+    let mut entries = match result.map_err(|e| e.to_string())? {
         Value::Scalar(p) => vec![(String::from("{}"), bits(p.value))],
         Value::String(..) => Vec::new(),
         Value::Vector(samples) => samples
@@ -338,37 +375,40 @@ fn at_time(answer: Result<Value, EvalError>, time: i64) -> Result<Vec<(String, u
             })
             .collect(),
     };
-    all.sort();
-    Ok(all)
+
+    entries.sort();
+    Ok(entries)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
-    fn a_range_query_is_its_steps(
-        all in data(),
+    fn range_query_equals_instant_queries_at_each_step(
+        series in arbitrary_series(),
         query in prop::sample::select(QUERIES),
         start in 0i64..900,
         step in 1i64..200,
         delayed in any::<bool>(),
     ) {
-        let source = source_of(&all);
+        let source = build_source(&series);
         let grid = StepGrid { start: start * 1000, step: step * 1000, count: 8 };
         let features = Features { delayed_name_removal: delayed, ..Features::default() };
-        let ctx = EvalContext { features, ..context(grid, false) };
-        let range = ask(&source, query, grid, &ctx);
-        let steps: Vec<_> = (0..grid.count).map(|at| {
-            let grid = StepGrid::instant(grid.at(at));
-            let ctx = EvalContext { features, ..context(grid, true) };
-            ask(&source, query, grid, &ctx)
+        let ctx = EvalContext { features, ..eval_context(grid, false) };
+
+        let range = run_query(&source, query, grid, &ctx);
+        let steps: Vec<_> = (0..grid.count).map(|index| {
+            let grid = StepGrid::instant(grid.time_at(index));
+            let ctx = EvalContext { features, ..eval_context(grid, true) };
+            run_query(&source, query, grid, &ctx)
         }).collect();
+
         match range {
             Err(error) => prop_assert!(steps.iter().any(Result::is_err), "{query}: {error}"),
             Ok(value) => {
-                for (at, answer) in steps.into_iter().enumerate() {
-                    let time = grid.at(at);
-                    let instant = at_time(answer, time);
-                    prop_assert_eq!(at_time(Ok(value.clone()), time), instant, "{} at {}", query, time);
+                for (index, result) in steps.into_iter().enumerate() {
+                    let time = grid.time_at(index);
+                    let instant = samples_at_time(result, time);
+                    prop_assert_eq!(samples_at_time(Ok(value.clone()), time), instant, "{} at {}", query, time);
                 }
             }
         }

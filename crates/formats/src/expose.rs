@@ -1,52 +1,57 @@
-//! Writing series as an exposition for federation: Prometheus's text format, OpenMetrics text, or delimited protobuf
-//! (`io.prometheus.client.MetricFamily`), which alone can say native histograms. Upstream's counterpart is
-//! `web/federate.go` over `expfmt`.
+//! Writes series as an exposition for federation, in Prometheus's text format, OpenMetrics text or
+//! delimited protobuf (`io.prometheus.client.MetricFamily`). Only protobuf can represent native
+//! histograms. Upstream's counterpart is `web/federate.go` with `expfmt`.
 
 use model::histogram::ResetHint;
 use model::{Histogram, MetricKind};
 
 use crate::format_float;
-use crate::negotiate::{ExpositionFormat, media_type, parameter};
+use crate::negotiate::{ExpositionFormat, find_parameter, media_type};
 use crate::text::write::TextWriter;
 use crate::wire_write::WireWriter;
 
-/// How names outside the classic alphabet are written.
+/// The escaping scheme for names with characters outside the legacy character set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NameEscaping {
-    /// As they are, in quotes.
+    /// Names are written unchanged, in quotes.
     AllowUtf8,
-    /// Other characters become `_`.
+    /// Invalid characters become `_`.
     #[default]
     Underscores,
     /// `.` becomes `_dot_`, `_` becomes `__`, other characters become `__`.
     Dots,
-    /// `U__` before it, `__` for `_`, `_<hex>_` for other characters.
+    /// The name gets the prefix `U__`, `_` becomes `__`, and invalid characters become `_<hex>_`.
     Values,
 }
 
-/// The format and the escaping that a scraper wants.
+/// The format and the escaping scheme negotiated with a scraper.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NegotiatedFormat {
-    /// The format.
+    /// The exposition format.
     pub format: ExpositionFormat,
-    /// How names are written.
+    /// The escaping scheme for metric and label names.
     pub escaping: NameEscaping,
 }
 
-/// What the `Accept` header `accept` (empty when there was none) wants, among what federation offers: protobuf and
-/// text by their weights; OpenMetrics only for those who take no other text, as upstream never offers it here.
+/// Chooses the federation format for an `Accept` header (empty if absent). Protobuf and text are
+/// chosen by weight. OpenMetrics is chosen only if the client accepts neither, since upstream never
+/// offers it for federation.
 pub fn negotiate(accept: &str) -> NegotiatedFormat {
     let mut best: Option<(f64, ExpositionFormat, &str)> = None;
     let mut open_metrics = None;
+
     for range in accept.split(',') {
-        let quality = parameter(range, "q").map_or(1.0, |q| q.parse::<f64>().unwrap_or(0.0));
+        let quality = find_parameter(range, "q").map_or(1.0, |q| q.parse::<f64>().unwrap_or(0.0));
         if quality.is_nan() || quality <= 0.0 {
             continue;
         }
         let format = match media_type(range).as_deref() {
             Some("application/vnd.google.protobuf") => {
-                let is = |name: &str, wanted: &str| parameter(range, name).as_deref() == Some(wanted);
-                if !is("proto", "io.prometheus.client.MetricFamily") || !is("encoding", "delimited") {
+                let has_parameter =
+                    |name: &str, wanted: &str| find_parameter(range, name).as_deref() == Some(wanted);
+                if !has_parameter("proto", "io.prometheus.client.MetricFamily")
+                    || !has_parameter("encoding", "delimited")
+                {
                     continue;
                 }
                 ExpositionFormat::Protobuf
@@ -58,19 +63,20 @@ pub fn negotiate(accept: &str) -> NegotiatedFormat {
             }
             _ => continue,
         };
-        if best.is_none_or(|(before, ..)| quality > before) {
+        if best.is_none_or(|(best_quality, ..)| quality > best_quality) {
             best = Some((quality, format, range));
         }
     }
+
     let (_, format, range) = best.or(open_metrics).unwrap_or((1.0, ExpositionFormat::Prometheus, ""));
-    // Only those that were asked for by name: a scraper says it in each of its ranges.
-    let escaping = accept_escaping(range).or_else(|| accept_escaping(accept)).unwrap_or_default();
+    // Only an explicitly requested escaping scheme is used. Scrapers repeat it in each media range.
+    let escaping = parse_escaping(range).or_else(|| parse_escaping(accept)).unwrap_or_default();
     NegotiatedFormat { format, escaping }
 }
 
-fn accept_escaping(range: &str) -> Option<NameEscaping> {
-    let named = range.split([';', ',']).find_map(|part| part.trim().strip_prefix("escaping="))?;
-    match named.trim_matches('"') {
+fn parse_escaping(range: &str) -> Option<NameEscaping> {
+    let scheme = range.split([';', ',']).find_map(|part| part.trim().strip_prefix("escaping="))?;
+    match scheme.trim_matches('"') {
         "allow-utf-8" => Some(NameEscaping::AllowUtf8),
         "underscores" => Some(NameEscaping::Underscores),
         "dots" => Some(NameEscaping::Dots),
@@ -82,24 +88,26 @@ fn accept_escaping(range: &str) -> Option<NameEscaping> {
 /// The value of an exposed series.
 #[derive(Clone, Copy, Debug)]
 pub enum Value<'a> {
-    /// A float.
+    /// A float sample.
     Float(f64),
-    /// A native histogram. One with custom buckets becomes a classic one; others are left out of text.
+    /// A native histogram. One with custom buckets is exposed as a classic histogram, and the text
+    /// formats omit all others.
     Histogram(&'a Histogram),
 }
 
-/// An exposition that grows series by series; those of one metric must follow one another.
+/// Builds an exposition series by series. The series of one metric must be added consecutively.
 #[derive(Debug)]
 pub struct Exposition {
-    wanted: NegotiatedFormat,
+    negotiated: NegotiatedFormat,
     text: TextWriter,
     bytes: Vec<u8>,
-    /// The family that is being written: name and type.
+    /// The name and type of the family being written.
     family: Option<(String, Kind)>,
     metrics: WireWriter,
 }
 
-/// Types of families here; a metric whose series differ in it comes as several families, as upstream bends the rules.
+/// The type of an exposed family. As upstream, a metric whose series differ in type is written as
+/// several families, although that bends the format's rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Untyped = 3,
@@ -108,10 +116,10 @@ enum Kind {
 }
 
 impl Exposition {
-    /// An empty one.
-    pub fn new(wanted: NegotiatedFormat) -> Self {
+    /// Creates an empty exposition.
+    pub fn new(negotiated: NegotiatedFormat) -> Self {
         Self {
-            wanted,
+            negotiated,
             text: TextWriter::new(),
             bytes: Vec::new(),
             family: None,
@@ -119,15 +127,15 @@ impl Exposition {
         }
     }
 
-    /// Its `Content-Type`.
+    /// Returns the `Content-Type` of the exposition.
     pub fn content_type(&self) -> String {
-        let escaping = match self.wanted.escaping {
+        let escaping = match self.negotiated.escaping {
             NameEscaping::AllowUtf8 => "allow-utf-8",
             NameEscaping::Underscores => "underscores",
             NameEscaping::Dots => "dots",
             NameEscaping::Values => "values",
         };
-        let media = match self.wanted.format {
+        let media = match self.negotiated.format {
             ExpositionFormat::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
             ExpositionFormat::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
             ExpositionFormat::Protobuf => {
@@ -137,61 +145,66 @@ impl Exposition {
         format!("{media}; escaping={escaping}")
     }
 
-    /// Adds a series: its metric's name, its other labels, its value and timestamp in ms.
-    pub fn add<'l>(
+    /// Adds a series with one sample. `labels` excludes the metric name, and `timestamp` is in
+    /// milliseconds.
+    pub fn add_series<'l>(
         &mut self,
         name: &str,
         labels: impl Iterator<Item = (&'l str, &'l str)>,
         value: Value<'_>,
         timestamp: i64,
     ) {
-        let escaping = self.wanted.escaping;
-        let name = escaped(name, escaping, true);
+        let escaping = self.negotiated.escaping;
+        let name = escape_name(name, escaping, true);
         let labels: Vec<(String, &str)> =
-            labels.map(|(label, text)| (escaped(label, escaping, false), text)).collect();
+            labels.map(|(label, text)| (escape_name(label, escaping, false), text)).collect();
         let kind = match value {
             Value::Float(_) => Kind::Untyped,
             Value::Histogram(histogram) if histogram.reset_hint == ResetHint::Gauge => Kind::GaugeHistogram,
             Value::Histogram(_) => Kind::Histogram,
         };
-        if self.wanted.format == ExpositionFormat::Protobuf {
-            self.begin(&name, kind);
-            self.metrics.message(4, |out| put_metric(out, &labels, value, timestamp));
+
+        if self.negotiated.format == ExpositionFormat::Protobuf {
+            self.begin_family(&name, kind);
+            self.metrics.write_message(4, |out| put_metric(out, &labels, value, timestamp));
             return;
         }
+
         let custom = match value {
             Value::Histogram(histogram) if !histogram.has_custom_buckets() => return,
             Value::Histogram(histogram) => Some(histogram),
             Value::Float(_) => None,
         };
-        self.begin(&name, kind);
-        let open = self.wanted.format == ExpositionFormat::OpenMetrics;
+        self.begin_family(&name, kind);
+
+        let is_openmetrics = self.negotiated.format == ExpositionFormat::OpenMetrics;
         let text = &mut self.text;
-        let mut sample = |name: &str, le: Option<&str>, value: f64| {
+        let mut write_sample = |name: &str, le: Option<&str>, value: f64| {
             let pairs = labels.iter().map(|(label, text)| (label.as_str(), *text));
             let pairs = pairs.chain(le.map(|le| ("le", le)));
-            if open {
-                text.open_sample(name, pairs, value, timestamp);
+            if is_openmetrics {
+                text.write_openmetrics_sample(name, pairs, value, timestamp);
             } else {
-                text.sample(name, pairs, value, Some(timestamp));
+                text.write_sample(name, pairs, value, Some(timestamp));
             }
         };
+
         match (value, custom) {
             (Value::Histogram(_), Some(histogram)) => {
                 for (bound, count) in classic_buckets(histogram) {
-                    sample(&format!("{name}_bucket"), Some(&format_float(bound)), count);
+                    write_sample(&format!("{name}_bucket"), Some(&format_float(bound)), count);
                 }
-                sample(&format!("{name}_sum"), None, histogram.sum);
-                sample(&format!("{name}_count"), None, histogram.count);
+                write_sample(&format!("{name}_sum"), None, histogram.sum);
+                write_sample(&format!("{name}_count"), None, histogram.count);
             }
-            (Value::Float(value), _) => sample(&name, None, value),
+            (Value::Float(value), _) => write_sample(&name, None, value),
             (Value::Histogram(_), None) => {}
         }
     }
 
-    /// The exposition.
+    /// Finishes the exposition and returns its bytes.
     pub fn finish(mut self) -> Vec<u8> {
-        match self.wanted.format {
+        match self.negotiated.format {
             ExpositionFormat::Protobuf => {
                 self.end_family();
                 self.bytes
@@ -205,10 +218,15 @@ impl Exposition {
         }
     }
 
-    fn begin(&mut self, name: &str, kind: Kind) {
-        if self.family.as_ref().is_some_and(|(before, of)| before == name && *of == kind) {
+    fn begin_family(&mut self, name: &str, kind: Kind) {
+        if self
+            .family
+            .as_ref()
+            .is_some_and(|(current_name, current_kind)| current_name == name && *current_kind == kind)
+        {
             return;
         }
+
         self.end_family();
         self.family = Some((name.to_owned(), kind));
         let kind = match kind {
@@ -216,84 +234,91 @@ impl Exposition {
             Kind::Histogram => MetricKind::Histogram,
             Kind::GaugeHistogram => MetricKind::GaugeHistogram,
         };
-        match self.wanted.format {
-            ExpositionFormat::Prometheus => self.text.family(name, kind, ""),
-            ExpositionFormat::OpenMetrics => self.text.open_family(name, kind),
+
+        match self.negotiated.format {
+            ExpositionFormat::Prometheus => self.text.write_family(name, kind, ""),
+            ExpositionFormat::OpenMetrics => self.text.write_openmetrics_family(name, kind),
             ExpositionFormat::Protobuf => {}
         }
     }
 
-    /// Writes the protobuf family that is open, with its length before it.
+    /// Writes the current protobuf family, prefixed with its length.
     fn end_family(&mut self) {
         let Some((name, kind)) = self.family.take() else { return };
-        if self.wanted.format != ExpositionFormat::Protobuf {
+        if self.negotiated.format != ExpositionFormat::Protobuf {
             return;
         }
+
         let mut head = WireWriter::default();
-        head.bytes(1, name.as_bytes());
-        head.number_always(3, kind as u64);
+        head.write_bytes(1, name.as_bytes());
+        head.write_uint_always(3, kind as u64);
         let metrics = std::mem::take(&mut self.metrics.out);
         let mut length = WireWriter::default();
-        length.varint((head.out.len() + metrics.len()) as u64);
+        length.write_varint((head.out.len() + metrics.len()) as u64);
         for part in [length.out, head.out, metrics] {
             self.bytes.extend_from_slice(&part);
         }
     }
 }
 
-/// A `Metric` of `io.prometheus.client`.
+/// Writes the fields of an `io.prometheus.client.Metric`.
 fn put_metric(out: &mut WireWriter, labels: &[(String, &str)], value: Value<'_>, timestamp: i64) {
     for (name, text) in labels {
-        out.message(1, |pair| {
-            pair.bytes(1, name.as_bytes());
-            pair.bytes(2, text.as_bytes());
+        out.write_message(1, |pair| {
+            pair.write_bytes(1, name.as_bytes());
+            pair.write_bytes(2, text.as_bytes());
         });
     }
     match value {
-        Value::Float(value) => out.message(5, |untyped| untyped.double_always(1, value)),
-        Value::Histogram(histogram) => out.message(7, |out| put_histogram(out, histogram)),
+        Value::Float(value) => out.write_message(5, |untyped| untyped.write_double_always(1, value)),
+        Value::Histogram(histogram) => out.write_message(7, |out| put_histogram(out, histogram)),
     }
-    out.number_always(6, timestamp as u64);
+    out.write_uint_always(6, timestamp as u64);
 }
 
 fn put_histogram(out: &mut WireWriter, histogram: &Histogram) {
-    out.double_always(2, histogram.sum);
+    out.write_double_always(2, histogram.sum);
     if histogram.has_custom_buckets() {
         for (bound, count) in classic_buckets(histogram) {
-            out.message(3, |bucket| {
-                bucket.double_always(2, bound);
-                bucket.double_always(4, count);
+            out.write_message(3, |bucket| {
+                bucket.write_double_always(2, bound);
+                bucket.write_double_always(4, count);
             });
         }
-        out.double_always(4, histogram.count);
+        out.write_double_always(4, histogram.count);
         return;
     }
-    out.double_always(4, histogram.count);
-    out.number_always(5, crate::wire_write::zigzag(i64::from(histogram.schema)));
-    out.double_always(6, histogram.zero_threshold);
-    out.double_always(8, histogram.zero_count);
+
+    out.write_double_always(4, histogram.count);
+    out.write_uint_always(5, crate::wire_write::encode_zigzag(i64::from(histogram.schema)));
+    out.write_double_always(6, histogram.zero_threshold);
+    out.write_double_always(8, histogram.zero_count);
+
     let sides = [
         (9, 11, &histogram.negative_spans, &histogram.negative_buckets),
         (12, 14, &histogram.positive_spans, &histogram.positive_buckets),
     ];
     for (span_field, count_field, spans, counts) in sides {
         for span in spans {
-            out.message(span_field, |out| {
-                out.signed(1, i64::from(span.offset));
-                out.number(2, u64::from(span.length));
+            out.write_message(span_field, |out| {
+                out.write_sint(1, i64::from(span.offset));
+                out.write_uint(2, u64::from(span.length));
             });
         }
         for count in counts {
-            out.double_always(count_field, *count);
+            out.write_double_always(count_field, *count);
         }
     }
+
     if histogram.positive_spans.is_empty() && histogram.negative_spans.is_empty() {
-        // Without any span a reader would take it for a classic histogram: an empty one, as upstream writes it.
-        out.message(12, |_| {});
+        // Without a span, a reader would treat the histogram as classic. Write an empty span, as
+        // upstream does.
+        out.write_message(12, |_| {});
     }
 }
 
-/// Upper bounds with cumulative counts, `+Inf` last.
+/// Returns the (upper bound, cumulative count) pairs of a histogram with custom buckets, ending
+/// with `+Inf`.
 fn classic_buckets(histogram: &Histogram) -> Vec<(f64, f64)> {
     let bounds = histogram.custom_values.as_deref().unwrap_or(&[]);
     let mut counts = vec![0.0; bounds.len() + 1];
@@ -308,6 +333,7 @@ fn classic_buckets(histogram: &Histogram) -> Vec<(f64, f64)> {
             index += 1;
         }
     }
+
     let mut total = 0.0;
     let bounds = bounds.iter().copied().chain([f64::INFINITY]);
     bounds
@@ -319,32 +345,35 @@ fn classic_buckets(histogram: &Histogram) -> Vec<(f64, f64)> {
         .collect()
 }
 
-/// `name` in a form that the scraper takes; colons are of the alphabet of metric names only.
-fn escaped(name: &str, escaping: NameEscaping, colons: bool) -> String {
-    let classic = |at: usize, c: char| {
-        c.is_ascii_alphabetic() || c == '_' || (c == ':' && colons) || (at > 0 && c.is_ascii_digit())
+/// Escapes `name` with the negotiated scheme. Colons are valid only in metric names.
+fn escape_name(name: &str, escaping: NameEscaping, allow_colons: bool) -> String {
+    let is_legacy_char = |at: usize, c: char| {
+        c.is_ascii_alphabetic() || c == '_' || (c == ':' && allow_colons) || (at > 0 && c.is_ascii_digit())
     };
-    let is_classic = !name.is_empty() && name.chars().enumerate().all(|(at, c)| classic(at, c));
+    let is_legacy_name = !name.is_empty() && name.chars().enumerate().all(|(at, c)| is_legacy_char(at, c));
     let chars = || name.chars().enumerate();
+
     match escaping {
         NameEscaping::AllowUtf8 => name.to_owned(),
-        NameEscaping::Underscores if is_classic => name.to_owned(),
-        NameEscaping::Underscores => chars().map(|(at, c)| if classic(at, c) { c } else { '_' }).collect(),
-        // Also classic names: `_` must not be taken for an escape.
+        NameEscaping::Underscores if is_legacy_name => name.to_owned(),
+        NameEscaping::Underscores => {
+            chars().map(|(at, c)| if is_legacy_char(at, c) { c } else { '_' }).collect()
+        }
+        // Legacy names are escaped too, so that `_` is not mistaken for an escape sequence.
         NameEscaping::Dots => chars().fold(String::new(), |mut out, (at, c)| {
             match c {
                 '_' => out.push_str("__"),
                 '.' => out.push_str("_dot_"),
-                c if classic(at, c) => out.push(c),
+                c if is_legacy_char(at, c) => out.push(c),
                 _ => out.push_str("__"),
             }
             out
         }),
-        NameEscaping::Values if is_classic => name.to_owned(),
+        NameEscaping::Values if is_legacy_name => name.to_owned(),
         NameEscaping::Values => chars().fold("U__".to_owned(), |mut out, (at, c)| {
             match c {
                 '_' => out.push_str("__"),
-                c if classic(at, c) => out.push(c),
+                c if is_legacy_char(at, c) => out.push(c),
                 c => out.push_str(&format!("_{:x}_", u32::from(c))),
             }
             out
@@ -355,19 +384,20 @@ fn escaped(name: &str, escaping: NameEscaping, colons: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{Kind as WireKind, Wire};
+    use crate::wire::{Kind as WireKind, WireReader};
     use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span};
 
     const PROTOBUF: &str =
         "application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited";
 
     #[test]
-    fn what_is_wanted_of_what_there_is() {
+    fn accept_header_selects_format_and_escaping() {
         let check = |accept: &str, format: ExpositionFormat, escaping: NameEscaping| {
             assert_eq!(negotiate(accept), NegotiatedFormat { format, escaping }, "{accept}");
         };
         let (text, utf8, plain) =
             (ExpositionFormat::Prometheus, NameEscaping::AllowUtf8, NameEscaping::Underscores);
+
         check("", text, plain);
         check("*/*", text, plain);
         check("text/html;q=0", text, plain);
@@ -379,7 +409,7 @@ mod tests {
         check("application/vnd.google.protobuf;q=0.6,*/*;q=0.1", text, plain);
     }
 
-    fn histogram(custom: bool, hint: ResetHint) -> Histogram {
+    fn test_histogram(custom: bool, hint: ResetHint) -> Histogram {
         Histogram {
             reset_hint: hint,
             schema: if custom { CUSTOM_BUCKETS_SCHEMA } else { 1 },
@@ -392,18 +422,28 @@ mod tests {
         }
     }
 
-    fn exposed(accept: &str) -> Vec<u8> {
+    fn expose_test_series(accept: &str) -> Vec<u8> {
         let mut out = Exposition::new(negotiate(accept));
-        out.add("a.b", [("c.d", "x\"\n")].into_iter(), Value::Float(1.5), 1_000);
-        out.add("h", [("k", "v")].into_iter(), Value::Histogram(&histogram(true, ResetHint::Unknown)), 2_000);
-        out.add("n", [].into_iter(), Value::Histogram(&histogram(false, ResetHint::Gauge)), 3_000);
-        out.add("n", [("k", "v")].into_iter(), Value::Float(f64::INFINITY), 3_500);
+        out.add_series("a.b", [("c.d", "x\"\n")].into_iter(), Value::Float(1.5), 1_000);
+        out.add_series(
+            "h",
+            [("k", "v")].into_iter(),
+            Value::Histogram(&test_histogram(true, ResetHint::Unknown)),
+            2_000,
+        );
+        out.add_series(
+            "n",
+            [].into_iter(),
+            Value::Histogram(&test_histogram(false, ResetHint::Gauge)),
+            3_000,
+        );
+        out.add_series("n", [("k", "v")].into_iter(), Value::Float(f64::INFINITY), 3_500);
         out.finish()
     }
 
     #[test]
-    fn text_holds_floats_and_classic_histograms() {
-        let text = String::from_utf8(exposed("text/plain;escaping=allow-utf-8")).unwrap();
+    fn text_formats_expose_floats_and_classic_histograms() {
+        let text = String::from_utf8(expose_test_series("text/plain;escaping=allow-utf-8")).unwrap();
         assert_eq!(
             text,
             "# TYPE \"a.b\" untyped\n{\"a.b\",\"c.d\"=\"x\\\"\\n\"} 1.5 1000\n# TYPE h histogram\n\
@@ -411,39 +451,48 @@ mod tests {
              h_bucket{k=\"v\",le=\"+Inf\"} 4 2000\nh_sum{k=\"v\"} 9.5 2000\nh_count{k=\"v\"} 4 2000\n\
              # TYPE n untyped\nn{k=\"v\"} +Inf 3500\n"
         );
-        let classic = String::from_utf8(exposed("")).unwrap();
+
+        let classic = String::from_utf8(expose_test_series("")).unwrap();
         assert!(classic.starts_with("# TYPE a_b untyped\na_b{c_d=\"x\\\"\\n\"} 1.5 1000\n"), "{classic}");
-        let open = String::from_utf8(exposed("application/openmetrics-text")).unwrap();
-        assert!(open.starts_with("# TYPE a_b unknown\na_b{c_d=\"x\\\"\\n\"} 1.5 1\n"), "{open}");
-        assert!(open.ends_with("n{k=\"v\"} +Inf 3.5\n# EOF\n"), "{open}");
+
+        let openmetrics = String::from_utf8(expose_test_series("application/openmetrics-text")).unwrap();
+        assert!(
+            openmetrics.starts_with("# TYPE a_b unknown\na_b{c_d=\"x\\\"\\n\"} 1.5 1\n"),
+            "{openmetrics}"
+        );
+        assert!(openmetrics.ends_with("n{k=\"v\"} +Inf 3.5\n# EOF\n"), "{openmetrics}");
+
         for scheme in ["dots", "values"] {
-            let text = String::from_utf8(exposed(&format!("text/plain;escaping={scheme}"))).unwrap();
+            let text =
+                String::from_utf8(expose_test_series(&format!("text/plain;escaping={scheme}"))).unwrap();
             let name = if scheme == "dots" { "a_dot_b" } else { "U__a_2e_b" };
             assert!(text.contains(&format!("# TYPE {name} untyped\n")), "{text}");
         }
     }
 
     #[test]
-    fn protobuf_holds_native_histograms_too() {
-        let bytes = exposed(PROTOBUF);
-        let mut wire = Wire::new(&bytes, "families");
+    fn protobuf_exposes_native_histograms() {
+        let bytes = expose_test_series(PROTOBUF);
+        let mut wire = WireReader::new(&bytes, "families");
         let mut found = Vec::new();
+
         while !wire.is_done() {
-            let mut family = wire.message("family").unwrap();
+            let mut family = wire.read_message("family").unwrap();
             let (mut name, mut kind, mut metrics) = ("", 0, 0);
             while !family.is_done() {
-                match family.tag().unwrap() {
-                    (1, _) => name = family.text().unwrap(),
-                    (3, _) => kind = family.varint().unwrap(),
+                match family.read_tag().unwrap() {
+                    (1, _) => name = family.read_string().unwrap(),
+                    (3, _) => kind = family.read_varint().unwrap(),
                     (4, WireKind::Bytes) => {
                         metrics += 1;
-                        family.skip(WireKind::Bytes).unwrap();
+                        family.skip_value(WireKind::Bytes).unwrap();
                     }
                     other => panic!("{other:?}"),
                 }
             }
             found.push((name, kind, metrics));
         }
+
         assert_eq!(found, [("a_b", 3, 1), ("h", 4, 1), ("n", 5, 1), ("n", 3, 1)]);
     }
 }

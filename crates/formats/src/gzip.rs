@@ -1,4 +1,4 @@
-//! Gzip bodies, decompressed under a limit that is checked as they grow.
+//! Gzip decompression with a size limit that is enforced as the output grows.
 
 use std::io::Read as _;
 
@@ -8,37 +8,40 @@ use crate::DecodeError;
 
 /// The highest compression ratio of gzip.
 pub const MAX_RATIO: usize = 1032;
-/// Pieces in which a body grows.
-const PIECE: usize = 64 << 10;
+/// The number of bytes decompressed in each step.
+const STEP_BYTES: usize = 64 << 10;
 
-/// The bytes that gzip `body` (one member or several) was made from. Fails with [`DecodeError::TooLarge`] as soon as
-/// there are more than `limit` (0 = none), and at once when the trailer says so; never holds more than `limit` and one
-/// piece of 64 KiB.
+/// Decompresses a gzip `body` with one or more members. Fails with [`DecodeError::TooLarge`] as
+/// soon as the output exceeds `limit` (0 = unlimited), or immediately if the length in the trailer
+/// does. Never holds more than `limit` plus 64 KiB.
 pub fn decompress(body: &[u8], limit: usize) -> Result<Vec<u8>, DecodeError> {
     let no_memory = |_| DecodeError::Gzip("out of memory for the body".into());
     let declared = declared_length(body).map_or(0, |length| length as usize);
     crate::check_limit("decompressed body in bytes", declared, limit)?;
+
     let mut decoder = MultiGzDecoder::new(body);
     let mut out = Vec::new();
     if limit != 0 {
-        // In one piece, so that it need not move while it grows; what stays unused is never touched.
+        // Allocate once to avoid reallocation. Unused capacity is never touched.
         out.try_reserve_exact(declared + 1).map_err(no_memory)?;
     }
+
     loop {
-        let before = out.len();
-        let room = if limit == 0 { PIECE } else { PIECE.min(limit + 1 - before) };
-        out.try_reserve(room).map_err(no_memory)?;
-        let read = decoder.by_ref().take(room as u64).read_to_end(&mut out);
+        let previous_len = out.len();
+        let step = if limit == 0 { STEP_BYTES } else { STEP_BYTES.min(limit + 1 - previous_len) };
+        out.try_reserve(step).map_err(no_memory)?;
+        let read = decoder.by_ref().take(step as u64).read_to_end(&mut out);
         read.map_err(|error| DecodeError::Gzip(error.to_string()))?;
         crate::check_limit("decompressed body in bytes", out.len(), limit)?;
-        if out.len() == before {
+        if out.len() == previous_len {
             return Ok(out);
         }
     }
 }
 
-/// The length that the last member of gzip `body` declares, modulo 4 GiB; a hint, which may be wrong. `None` if no body of
-/// this size can have it.
+/// Returns the uncompressed length, modulo 4 GiB, that the last member of a gzip `body` declares.
+/// It is only a hint and may be wrong. Returns `None` if a body of this size cannot expand to that
+/// length.
 pub fn declared_length(body: &[u8]) -> Option<u32> {
     let tail = body.len().checked_sub(4).and_then(|at| body.get(at..))?;
     tail.try_into().ok().map(u32::from_le_bytes).filter(|length| *length as usize / MAX_RATIO <= body.len())
@@ -54,25 +57,27 @@ mod tests {
 
     use super::*;
 
-    fn packed(body: &[u8]) -> Vec<u8> {
+    fn compress(body: &[u8]) -> Vec<u8> {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
         encoder.write_all(body).unwrap();
         encoder.finish().unwrap()
     }
 
     #[test]
-    fn bodies_come_back_and_bombs_do_not() {
+    fn bodies_round_trip_and_bombs_are_rejected() {
         let body = b"isobar ".repeat(100_000);
-        let small = packed(&body);
+        let small = compress(&body);
         assert_eq!(decompress(&small, 0).unwrap(), body);
         assert_eq!(decompress(&small, body.len()).unwrap(), body);
         assert_eq!(declared_length(&small), Some(body.len() as u32));
+
         let over = decompress(&small, body.len() - 1).unwrap_err();
         assert_eq!(over.to_string(), "decompressed body in bytes: 700000 is over the limit of 699999");
-        let bomb = packed(&vec![0; 32 << 20]);
+        let bomb = compress(&vec![0; 32 << 20]);
         assert!(bomb.len() < 40_000);
         assert!(matches!(decompress(&bomb, 1 << 20), Err(DecodeError::TooLarge { .. })));
-        let two = [packed(b"a"), packed(b"b")].concat();
+
+        let two = [compress(b"a"), compress(b"b")].concat();
         assert_eq!(decompress(&two, 0).unwrap(), b"ab");
         assert!(matches!(decompress(&small[..small.len() - 9], 0), Err(DecodeError::Gzip(_))));
         assert!(matches!(decompress(b"no gzip", 0), Err(DecodeError::Gzip(_))));

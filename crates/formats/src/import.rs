@@ -1,8 +1,9 @@
-//! What `isobar tsdb import` and a server exchange: requests with series, the [`Digest`] that both compute of samples, and
-//! the [comparison](mod@compare) of a source's samples with the stored ones.
+//! Data exchanged between `isobar tsdb import` and a server: requests with series, the [`Digest`]
+//! of samples that both sides compute, and the [comparison](mod@compare) of a source's samples with
+//! the stored ones.
 //!
-//! A request is this protobuf message in a snappy block. Unlike remote write it has columns, and the time range that each
-//! series was read for.
+//! A request is the following protobuf message in a snappy block. Unlike remote write, it is
+//! columnar and includes the time range that was read for each series.
 //!
 //! ```text
 //! Request   { repeated Series series = 1; }
@@ -33,62 +34,64 @@ pub use replicas::{fill_gaps, fill_gaps_unguarded, join_overlapping};
 use crate::limits::DecodedSize;
 use crate::remote_read::put_histogram;
 use crate::remote_write::histogram;
-use crate::wire::{Kind, Wire};
-use crate::wire_write::{WireWriter, zigzag};
+use crate::wire::{Kind, WireReader};
+use crate::wire_write::{WireWriter, encode_zigzag};
 use crate::{DecodeError, RequestLimits};
 
 /// All samples that a source has of one series in a time range.
 #[derive(Clone, Debug)]
 pub struct Series {
-    /// The range.
+    /// The time range that was read from the source.
     pub range: TimeRange,
-    /// Labels and samples.
+    /// The labels and samples of the series.
     pub data: SeriesData,
 }
 
-/// What a sample takes in memory: timestamp, value and start timestamp.
+/// The memory size of a sample: timestamp, value and start timestamp.
 const SAMPLE_BYTES: usize = 24;
 
-/// About how many bytes `data` takes in memory. Encoded, it takes less than twice that.
-pub fn memory(data: &SeriesData) -> usize {
-    let histograms: usize = data.histograms.iter().map(|(_, histogram)| histogram.memory()).sum();
-    size_of::<Series>() + data.labels.as_bytes().len() + SAMPLE_BYTES * data.stamps.len() + histograms
+/// Estimates the memory size of `data` in bytes. The encoded size is less than twice the estimate.
+pub fn estimate_memory(data: &SeriesData) -> usize {
+    let histograms: usize = data.histograms.iter().map(|(_, histogram)| histogram.memory_bytes()).sum();
+    size_of::<Series>() + data.labels.as_bytes().len() + SAMPLE_BYTES * data.timestamps.len() + histograms
 }
 
-/// The samples of `data` at the ascending `positions`.
-pub fn pick(data: &SeriesData, positions: impl IntoIterator<Item = usize>) -> SeriesData {
+/// Returns the samples of `data` at `positions`, which must be ascending.
+pub fn select_samples(data: &SeriesData, positions: impl IntoIterator<Item = usize>) -> SeriesData {
     let mut out = SeriesData { labels: data.labels.clone(), ..SeriesData::default() };
-    for at in positions {
-        if let Some(histogram) = histogram_at(data, at) {
-            out.histograms.push((out.stamps.len() as u32, Arc::clone(histogram)));
+    for position in positions {
+        if let Some(histogram) = histogram_at(data, position) {
+            out.histograms.push((out.timestamps.len() as u32, Arc::clone(histogram)));
         }
-        out.stamps.push(data.stamps[at]);
-        out.values.push(data.values[at]);
-        out.starts.extend(data.starts.get(at));
+        out.timestamps.push(data.timestamps[position]);
+        out.values.push(data.values[position]);
+        out.starts.extend(data.starts.get(position));
     }
     out
 }
 
-/// The positions of the samples of `data` in `range`.
-pub fn positions(data: &SeriesData, range: TimeRange) -> Range<usize> {
-    let first = data.stamps.partition_point(|timestamp| *timestamp <= range.after);
-    first..data.stamps.partition_point(|timestamp| *timestamp <= range.until).max(first)
+/// Returns the positions of the samples of `data` in `range`.
+pub fn positions_in_range(data: &SeriesData, range: TimeRange) -> Range<usize> {
+    let first = data.timestamps.partition_point(|timestamp| *timestamp <= range.after);
+    first..data.timestamps.partition_point(|timestamp| *timestamp <= range.until).max(first)
 }
 
 /// Whether the sample at a position is a staleness marker.
-pub fn is_stale_at(data: &SeriesData, at: usize) -> bool {
-    histogram_at(data, at)
-        .map_or_else(|| data.values[at].to_bits() == STALE_NAN_BITS, |histogram| histogram.is_stale())
+pub fn is_stale_at(data: &SeriesData, position: usize) -> bool {
+    histogram_at(data, position)
+        .map_or_else(|| data.values[position].to_bits() == STALE_NAN_BITS, |histogram| histogram.is_stale())
 }
 
 /// Appends the samples of `data` in `range` to `batch`, if there are any.
 pub fn push_to_batch(batch: &mut WriteBatch, data: &SeriesData, range: TimeRange) {
-    let positions = positions(data, range);
+    let positions = positions_in_range(data, range);
     if positions.is_empty() {
         return;
     }
+
     let floats = positions.clone().filter(|at| histogram_at(data, *at).is_none());
     let histograms = positions.filter_map(|at| Some((at, histogram_at(data, at)?)));
+
     let has_starts =
         !data.starts.is_empty() || !batch.starts.is_empty() || !batch.histogram_starts.is_empty();
     if has_starts {
@@ -98,48 +101,55 @@ pub fn push_to_batch(batch: &mut WriteBatch, data: &SeriesData, range: TimeRange
         batch.histogram_starts.resize(batch.histograms.len(), 0);
         batch.histogram_starts.extend(histograms.clone().map(|(at, _)| start(at)));
     }
+
     batch.push(
         &data.labels,
-        floats.map(|at| Sample { timestamp: data.stamps[at], value: data.values[at] }),
-        histograms.map(|(at, histogram)| (data.stamps[at], Arc::clone(histogram))),
+        floats.map(|at| Sample { timestamp: data.timestamps[at], value: data.values[at] }),
+        histograms.map(|(at, histogram)| (data.timestamps[at], Arc::clone(histogram))),
     );
 }
 
-/// The samples of `series` of `batch` in `range`, without its labels; of several at one timestamp, the first.
-pub fn samples_of(batch: &WriteBatch, series: &BatchSeries, range: TimeRange) -> SeriesData {
-    let within = |range: &Range<u32>| range.start as usize..range.end as usize;
-    let floats =
-        batch.samples[within(&series.samples)].iter().map(|sample| (sample.timestamp, sample.value, None));
-    let histograms = batch.histograms[within(&series.histograms)]
+/// Returns the samples in `range` of one series of `batch`, without its labels. Of several samples
+/// with the same timestamp, the first is kept.
+pub fn samples_from_batch(batch: &WriteBatch, series: &BatchSeries, range: TimeRange) -> SeriesData {
+    let to_usize_range = |range: &Range<u32>| range.start as usize..range.end as usize;
+    let floats = batch.samples[to_usize_range(&series.samples)]
         .iter()
-        .map(|(at, histogram)| (*at, 0.0, Some(histogram)));
-    let mut all: Vec<_> = floats.chain(histograms).filter(|sample| range.contains(sample.0)).collect();
-    all.sort_by_key(|sample| sample.0);
-    all.dedup_by_key(|sample| sample.0);
+        .map(|sample| (sample.timestamp, sample.value, None));
+    let histograms = batch.histograms[to_usize_range(&series.histograms)]
+        .iter()
+        .map(|(timestamp, histogram)| (*timestamp, 0.0, Some(histogram)));
+
+    let mut samples: Vec<_> = floats.chain(histograms).filter(|sample| range.contains(sample.0)).collect();
+    samples.sort_by_key(|sample| sample.0);
+    samples.dedup_by_key(|sample| sample.0);
+
     let mut data = SeriesData::default();
-    for (timestamp, value, histogram) in all {
-        data.histograms.extend(histogram.map(|histogram| (data.stamps.len() as u32, Arc::clone(histogram))));
-        data.stamps.push(timestamp);
+    for (timestamp, value, histogram) in samples {
+        data.histograms
+            .extend(histogram.map(|histogram| (data.timestamps.len() as u32, Arc::clone(histogram))));
+        data.timestamps.push(timestamp);
         data.values.push(value);
     }
     data
 }
 
 #[inline]
-fn histogram_at(data: &SeriesData, at: usize) -> Option<&Arc<Histogram>> {
+fn histogram_at(data: &SeriesData, position: usize) -> Option<&Arc<Histogram>> {
     if data.histograms.is_empty() {
         return None;
     }
-    let found = data.histograms.binary_search_by_key(&at, |(position, _)| *position as usize).ok()?;
+    let found = data.histograms.binary_search_by_key(&position, |(other, _)| *other as usize).ok()?;
     Some(&data.histograms[found].1)
 }
 
-/// The value of a sample, as a number that is the same in a source and in storage: the bits of a float, or a hash.
-/// Reset hints do not count, since storage derives them, nor whether a staleness marker is a histogram.
+/// Returns a key for a sample's value that is the same in the source and in storage: the bits of a
+/// float, or the hash of a histogram. The key ignores counter reset hints, which storage derives,
+/// and whether a staleness marker is a histogram.
 #[inline]
-fn value_key(data: &SeriesData, at: usize) -> u64 {
-    match histogram_at(data, at) {
-        None => data.values[at].to_bits(),
+fn value_key(data: &SeriesData, position: usize) -> u64 {
+    match histogram_at(data, position) {
+        None => data.values[position].to_bits(),
         Some(histogram) if histogram.is_stale() => STALE_NAN_BITS,
         Some(histogram) => {
             let is_gauge = histogram.reset_hint == ResetHint::Gauge;
@@ -152,27 +162,27 @@ fn value_key(data: &SeriesData, at: usize) -> u64 {
 }
 
 #[inline]
-fn start_at(data: &SeriesData, at: usize) -> i64 {
-    data.starts.get(at).copied().unwrap_or(0)
+fn start_at(data: &SeriesData, position: usize) -> i64 {
+    data.starts.get(position).copied().unwrap_or(0)
 }
 
-/// The number of samples, and a checksum of their labels, timestamps, values and start timestamps. Digests add up, so that of
-/// a day does not depend on how the day was divided.
+/// A sample count and a checksum of the samples' labels, timestamps, values and start timestamps.
+/// Digests are additive, so the digest of a day does not depend on how the day was split.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digest {
-    /// Floats and histograms.
+    /// The number of float and histogram samples.
     pub samples: u64,
-    /// The wrapping sum of their hashes.
+    /// The wrapping sum of the samples' hashes.
     pub checksum: u64,
 }
 
 impl Digest {
-    /// Of the samples of `data` in `range`.
-    pub fn of(data: &SeriesData, range: TimeRange) -> Self {
-        let (seed, positions) = (xxh3_64(data.labels.as_bytes()), positions(data, range));
+    /// Computes the digest of the samples of `data` in `range`.
+    pub fn from_samples(data: &SeriesData, range: TimeRange) -> Self {
+        let (seed, positions) = (xxh3_64(data.labels.as_bytes()), positions_in_range(data, range));
         let mut digest = Self { samples: positions.len() as u64, checksum: 0 };
         for at in positions {
-            let words = [data.stamps[at] as u64, value_key(data, at), start_at(data, at) as u64];
+            let words = [data.timestamps[at] as u64, value_key(data, at), start_at(data, at) as u64];
             let hash = xxh3_64_with_seed(words.map(u64::to_le_bytes).as_flattened(), seed);
             digest.checksum = digest.checksum.wrapping_add(hash);
         }
@@ -187,86 +197,91 @@ impl AddAssign for Digest {
     }
 }
 
-/// A request, before compression.
-pub fn encode(all: &[Series]) -> Vec<u8> {
-    fn differences(column: &[i64]) -> impl Iterator<Item = u64> {
-        let mut before = 0;
-        column.iter().map(move |now| zigzag(now.wrapping_sub(std::mem::replace(&mut before, *now))))
+/// Encodes an import request, without compressing it.
+pub fn encode(series: &[Series]) -> Vec<u8> {
+    fn zigzag_deltas(column: &[i64]) -> impl Iterator<Item = u64> {
+        let mut previous = 0;
+        column
+            .iter()
+            .map(move |value| encode_zigzag(value.wrapping_sub(std::mem::replace(&mut previous, *value))))
     }
+
     let mut writer = WireWriter::default();
-    for Series { range, data } in all {
-        writer.message(1, |out| {
-            out.bytes(1, data.labels.as_bytes());
-            out.signed(2, range.after);
-            out.signed(3, range.until);
-            out.packed(4, differences(&data.stamps));
-            out.packed_doubles(5, &data.values);
-            out.packed(6, differences(&data.starts));
+    for Series { range, data } in series {
+        writer.write_message(1, |out| {
+            out.write_bytes(1, data.labels.as_bytes());
+            out.write_sint(2, range.after);
+            out.write_sint(3, range.until);
+            out.write_packed_varints(4, zigzag_deltas(&data.timestamps));
+            out.write_packed_doubles(5, &data.values);
+            out.write_packed_varints(6, zigzag_deltas(&data.starts));
             for (position, histogram) in &data.histograms {
-                out.message(7, |out| put_histogram(out, i64::from(*position), histogram));
+                out.write_message(7, |out| put_histogram(out, i64::from(*position), histogram));
             }
         });
     }
     writer.out
 }
 
-/// The series of a decompressed request.
+/// Decodes the series of a decompressed import request.
 ///
 /// # Errors
-/// It is invalid, or over the limits.
+/// Fails if the request is invalid or exceeds the limits.
 pub fn decode(body: &[u8], limits: &RequestLimits) -> Result<Vec<Series>, DecodeError> {
-    let (mut wire, mut size, mut all) =
-        (Wire::new(body, "import request"), DecodedSize::new(limits), Vec::new());
+    let (mut wire, mut size, mut series) =
+        (WireReader::new(body, "import request"), DecodedSize::new(limits), Vec::new());
     while !wire.is_done() {
-        match wire.tag()? {
+        match wire.read_tag()? {
             (1, Kind::Bytes) => {
-                size.add(size_of::<Series>())?;
-                all.push(decode_series(wire.message("series")?, &mut size)?);
+                size.add_bytes(size_of::<Series>())?;
+                series.push(decode_series(wire.read_message("series")?, &mut size)?);
             }
-            // Samples in a field of a later version must not be lost unnoticed.
+            // Reject unknown fields, so that samples in a field added by a later version are not
+            // silently lost.
             _ => return Err(wire.error("unknown field")),
         }
     }
-    Ok(all)
+    Ok(series)
 }
 
-fn decode_series(mut wire: Wire<'_>, size: &mut DecodedSize) -> Result<Series, DecodeError> {
+fn decode_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> Result<Series, DecodeError> {
     let (mut range, mut data) = (TimeRange { after: 0, until: 0 }, SeriesData::default());
     while !wire.is_done() {
-        match wire.tag()? {
+        match wire.read_tag()? {
             (1, Kind::Bytes) => {
-                let bytes = &wire.buf[wire.bytes()?];
-                size.add(bytes.len())?;
+                let bytes = &wire.buf[wire.read_byte_range()?];
+                size.add_bytes(bytes.len())?;
                 data.labels = Labels::from_canonical(bytes).map_err(|_| wire.error("invalid labels"))?;
             }
-            (2, Kind::Varint) => range.after = crate::wire::zigzag(wire.varint()?),
-            (3, Kind::Varint) => range.until = crate::wire::zigzag(wire.varint()?),
+            (2, Kind::Varint) => range.after = crate::wire::decode_zigzag(wire.read_varint()?),
+            (3, Kind::Varint) => range.until = crate::wire::decode_zigzag(wire.read_varint()?),
             (field @ (4 | 6), kind) => {
-                let column = if field == 4 { &mut data.stamps } else { &mut data.starts };
-                wire.try_varints(kind, |difference| {
-                    let before = column.last().copied().unwrap_or(0);
-                    column.push(before.wrapping_add(crate::wire::zigzag(difference)));
-                    size.add(8)
+                let column = if field == 4 { &mut data.timestamps } else { &mut data.starts };
+                wire.try_read_varints(kind, |delta| {
+                    let previous = column.last().copied().unwrap_or(0);
+                    column.push(previous.wrapping_add(crate::wire::decode_zigzag(delta)));
+                    size.add_bytes(8)
                 })?;
             }
             (5, kind) => {
-                let before = data.values.len();
-                wire.doubles(kind, &mut data.values, "values", 0)?;
-                size.add(8 * (data.values.len() - before))?;
+                let previous_len = data.values.len();
+                wire.read_doubles(kind, &mut data.values, "values", 0)?;
+                size.add_bytes(8 * (data.values.len() - previous_len))?;
             }
             (7, Kind::Bytes) => {
-                let (histogram, position, _) = histogram::decode(wire.message("series.histograms")?)?;
+                let (histogram, position, _) = histogram::decode(wire.read_message("series.histograms")?)?;
                 size.add_histogram(&histogram)?;
                 data.histograms.push((u32::try_from(position).unwrap_or(u32::MAX), Arc::new(histogram)));
             }
             _ => return Err(wire.error("unknown field")),
         }
     }
-    let count = data.stamps.len();
+
+    let count = data.timestamps.len();
     let is_consistent = data.values.len() == count
         && (data.starts.is_empty() || data.starts.len() == count)
-        && data.stamps.is_sorted_by(|a, b| a < b)
-        && positions(&data, range).len() == count
+        && data.timestamps.is_sorted_by(|a, b| a < b)
+        && positions_in_range(&data, range).len() == count
         && data.histograms.is_sorted_by(|a, b| a.0 < b.0)
         && data.histograms.last().is_none_or(|(position, _)| (*position as usize) < count);
     if !is_consistent {

@@ -1,10 +1,11 @@
 //! External formats, decoded to and encoded from the model: remote write, remote read, OTLP, the text, OpenMetrics and
 //! protobuf expositions, snappy blocks, gzip, and content negotiation.
 //!
-//! Everything here is a function of its arguments: no sockets, no tenants' limits, no routing. Whatever is
-//! allocated is bounded by the size of the input and by [`RequestLimits`]; no input makes it panic.
+//! All functions are pure: this crate does no networking, per-tenant limiting or routing.
+//! Allocations are bounded by the size of the input and by [`RequestLimits`], and no input causes a
+//! panic.
 //!
-//! Reading order: [`remote_write`] (over [`snappy`] and the protobuf reader in `wire`), [`text`], [`protobuf`],
+//! Reading order: [`remote_write`] (over [`snappy`] and the protobuf reader in `wire`), [`text`], [`read_protobuf`],
 //! [`otlp`] (over [`gzip`]), [`buckets`] (layouts of native histograms), [`negotiate`], [`tsdb`] (Prometheus's blocks), [`import`].
 
 pub mod buckets;
@@ -28,61 +29,62 @@ mod wire_write;
 pub use float::{NORMAL_NAN, format_float, parse_float};
 pub use limits::RequestLimits;
 
-/// Why bytes were not accepted. Nothing of a request that fails so has been used.
+/// An error from decoding a request or an exposition. No part of a request that fails to decode has
+/// been used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// A limit would be exceeded.
     #[error("{what}: {found} is over the limit of {limit}")]
     TooLarge {
-        /// What there is too much of.
+        /// The name of the quantity that exceeds the limit.
         what: &'static str,
-        /// How much there is, at least.
+        /// A lower bound of the actual amount.
         found: u64,
-        /// How much may be.
+        /// The maximum allowed amount.
         limit: u64,
     },
-    /// A request would take more memory than [`RequestLimits::decoded_bytes`].
+    /// A request would take more memory than [`RequestLimits::max_decoded_bytes`].
     #[error("the request is larger than the limit of {limit} bytes after expansion")]
     Expansion {
-        /// That limit.
+        /// The limit on the decoded size in bytes.
         limit: usize,
     },
-    /// Not a snappy block.
+    /// The body is not a valid snappy block.
     #[error("snappy: {0}")]
     Snappy(String),
-    /// Not a gzip stream.
+    /// The body is not a valid gzip stream.
     #[error("gzip: {0}")]
     Gzip(String),
-    /// JSON that is damaged or does not fit its schema.
+    /// The JSON is malformed or does not match its schema.
     #[error("json: {0}")]
     Json(String),
-    /// Protobuf that is cut short or does not fit its schema.
+    /// The protobuf message is truncated or does not match its schema.
     #[error("protobuf: {problem} in {place} at offset {offset}")]
     Wire {
         /// The message or field, as in `timeseries.samples`.
         place: &'static str,
         /// Offset in the decompressed body.
         offset: usize,
-        /// What is wrong.
+        /// A description of the error.
         problem: &'static str,
     },
     /// Exposition text that does not follow its grammar.
     #[error("line {line}: {problem}")]
     Text {
-        /// Line, from 1.
+        /// The 1-based line number.
         line: usize,
-        /// What is wrong, with a short piece of the text.
+        /// A description of the error, with a short excerpt of the input.
         problem: String,
     },
-    /// A histogram of an exposition that contradicts itself.
+    /// An exposition contains an inconsistent histogram.
     #[error("histogram {family:?}: {problem}")]
     Histogram {
-        /// Its family.
+        /// The name of the histogram's metric family.
         family: String,
-        /// What is wrong.
+        /// A description of the inconsistency.
         problem: String,
     },
-    /// A header that names nothing that is understood.
+    /// A header has an invalid or unsupported value.
     #[error("{0}")]
     Header(String),
 }
@@ -97,7 +99,7 @@ impl From<DecodeError> for model::Failure {
     }
 }
 
-/// Fails when `found` is over `limit`, unless the limit is off.
+/// Fails if `found` exceeds `limit`. A limit of 0 disables the check.
 fn check_limit(what: &'static str, found: usize, limit: usize) -> Result<(), DecodeError> {
     if limit != 0 && found > limit {
         return Err(DecodeError::TooLarge { what, found: found as u64, limit: limit as u64 });

@@ -8,28 +8,29 @@ use crate::DecodeError;
 /// The size limit of one write request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestLimits {
-    /// Bytes of its body, before and after decompression.
+    /// The maximum size of the body in bytes, both before and after decompression.
     pub max_bytes: usize,
 }
 
 impl RequestLimits {
-    /// How many times as large as [`Self::max_bytes`] a decoded request may be.
-    pub const EXPANSION: usize = 8;
+    /// The maximum size of a decoded request, as a multiple of [`Self::max_bytes`].
+    pub const MAX_EXPANSION: usize = 8;
 
-    /// Bytes of a decoded request, with all labels written out; no more than offsets of 32 bits reach.
-    pub fn decoded_bytes(&self) -> usize {
-        self.max_bytes.saturating_mul(Self::EXPANSION).min(i32::MAX as usize)
+    /// Returns the maximum size in bytes of a decoded request with all labels expanded, capped to
+    /// fit 32-bit offsets.
+    pub fn max_decoded_bytes(&self) -> usize {
+        self.max_bytes.saturating_mul(Self::MAX_EXPANSION).min(i32::MAX as usize)
     }
 }
 
 impl Default for RequestLimits {
-    /// 32 MiB.
+    /// Returns a limit of 32 MiB.
     fn default() -> Self {
         Self { max_bytes: 32 << 20 }
     }
 }
 
-/// Counts the memory of a request while it is decoded.
+/// Tracks the memory size of a request during decoding and enforces its limit.
 #[derive(Debug)]
 pub(crate) struct DecodedSize {
     pub(crate) bytes: usize,
@@ -37,17 +38,18 @@ pub(crate) struct DecodedSize {
 }
 
 impl DecodedSize {
-    /// Of a series beside its labels, with what routing it takes.
-    pub(crate) const SERIES: usize = 96;
-    /// Of a float with its start timestamp.
-    pub(crate) const SAMPLE: usize = 24;
+    /// The size of a series in bytes, excluding its labels and including the overhead of routing
+    /// it.
+    pub(crate) const SERIES_BYTES: usize = 96;
+    /// The size of a float sample with its start timestamp, in bytes.
+    pub(crate) const SAMPLE_BYTES: usize = 24;
 
     pub(crate) fn new(limits: &RequestLimits) -> Self {
-        Self { bytes: 0, limit: limits.decoded_bytes() }
+        Self { bytes: 0, limit: limits.max_decoded_bytes() }
     }
 
     #[inline]
-    pub(crate) fn add(&mut self, bytes: usize) -> Result<(), DecodeError> {
+    pub(crate) fn add_bytes(&mut self, bytes: usize) -> Result<(), DecodeError> {
         self.bytes += bytes;
         if self.bytes > self.limit { Err(DecodeError::Expansion { limit: self.limit }) } else { Ok(()) }
     }
@@ -56,14 +58,14 @@ impl DecodedSize {
         let spans = histogram.positive_spans.len() + histogram.negative_spans.len();
         let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
         let bounds = histogram.custom_values.as_ref().map_or(0, |bounds| bounds.len());
-        self.add(Self::SAMPLE + size_of::<Histogram>() + 8 * (spans + buckets + bounds))
+        self.add_bytes(Self::SAMPLE_BYTES + size_of::<Histogram>() + 8 * (spans + buckets + bounds))
     }
 
     pub(crate) fn add_exemplar(&mut self, exemplar: &Exemplar) -> Result<(), DecodeError> {
-        self.add(size_of::<Exemplar>() + exemplar.labels.as_bytes().len())
+        self.add_bytes(size_of::<Exemplar>() + exemplar.labels.as_bytes().len())
     }
 
     pub(crate) fn add_metadata(&mut self, item: &MetricMetadata) -> Result<(), DecodeError> {
-        self.add(size_of::<MetricMetadata>() + item.family.len() + item.help.len() + item.unit.len())
+        self.add_bytes(size_of::<MetricMetadata>() + item.family.len() + item.help.len() + item.unit.len())
     }
 }

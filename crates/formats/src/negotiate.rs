@@ -2,11 +2,11 @@
 //! `Content-Type` of a remote write. Media types and weights are upstream's (`config/config.go`, `scrape/scrape.go`,
 //! `model/textparse/interface.go`).
 
-use model::text::beginning;
+use model::text::first_chars;
 
 use crate::DecodeError;
 
-/// A format that a scrape may ask for, by the names of `scrape_protocols` in the configuration file.
+/// A format that a scrape can request, named as in `scrape_protocols` in the configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ScrapeProtocol {
     /// `PrometheusProto`
@@ -22,7 +22,7 @@ pub enum ScrapeProtocol {
 }
 
 impl ScrapeProtocol {
-    /// All of them, in the order in which upstream lists them in errors.
+    /// All protocols, in the order in which upstream lists them in error messages.
     pub const ALL: [Self; 5] = [
         Self::OpenMetricsText0_0_1,
         Self::OpenMetricsText1_0_0,
@@ -31,7 +31,7 @@ impl ScrapeProtocol {
         Self::PrometheusText1_0_0,
     ];
 
-    /// What upstream asks for when the configuration says nothing, most wanted first.
+    /// Upstream's default protocols, in order of preference.
     pub const DEFAULT: [Self; 4] = [
         Self::OpenMetricsText1_0_0,
         Self::OpenMetricsText0_0_1,
@@ -39,7 +39,8 @@ impl ScrapeProtocol {
         Self::PrometheusText0_0_4,
     ];
 
-    /// The same for a job that scrapes native histograms, which only protobuf carries.
+    /// The default protocols for a job that scrapes native histograms, which only protobuf
+    /// supports.
     pub const PROTOBUF_FIRST: [Self; 5] = [
         Self::PrometheusProto,
         Self::OpenMetricsText1_0_0,
@@ -48,12 +49,12 @@ impl ScrapeProtocol {
         Self::PrometheusText0_0_4,
     ];
 
-    /// The protocol of that name in the configuration file.
+    /// Looks up a protocol by its name in the configuration file.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|protocol| protocol.name() == name)
     }
 
-    /// Its name in the configuration file.
+    /// Returns the protocol's name in the configuration file.
     pub fn name(self) -> &'static str {
         match self {
             Self::PrometheusProto => "PrometheusProto",
@@ -76,7 +77,7 @@ impl ScrapeProtocol {
         }
     }
 
-    /// The format that such an answer has.
+    /// Returns the exposition format of a response in this protocol.
     pub fn format(self) -> ExpositionFormat {
         match self {
             Self::PrometheusProto => ExpositionFormat::Protobuf,
@@ -86,7 +87,7 @@ impl ScrapeProtocol {
     }
 }
 
-/// What kind of parser an exposition needs.
+/// The format of an exposition, which determines its parser.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ExpositionFormat {
     /// Prometheus's text format.
@@ -97,8 +98,9 @@ pub enum ExpositionFormat {
     Protobuf,
 }
 
-/// The `Accept` header of a scrape that wants `protocols`, most wanted first. `escaping` is the escaping scheme that
-/// is asked for of formats that know one (`allow-utf-8`, `underscores`, …).
+/// Builds the `Accept` header of a scrape from `protocols`, in order of preference. `escaping` is
+/// the escaping scheme (`allow-utf-8`, `underscores`, …) to request for the formats that support
+/// one.
 pub fn accept_header(protocols: &[ScrapeProtocol], escaping: &str) -> String {
     let mut weight = ScrapeProtocol::ALL.len() + 1;
     let mut header = String::new();
@@ -115,26 +117,27 @@ pub fn accept_header(protocols: &[ScrapeProtocol], escaping: &str) -> String {
     header
 }
 
-/// The format of a scrape's answer by its `Content-Type` (empty when it has none), and a warning when `fallback` had
-/// to be used. Fails when the header names nothing known and there is no fallback.
+/// Returns the format of a scrape response from its `Content-Type` (empty if absent), and a warning
+/// if `fallback` was used. Fails if the media type is unknown and there is no fallback.
 pub fn scrape_format(
     content_type: &str,
     fallback: Option<ScrapeProtocol>,
 ) -> Result<(ExpositionFormat, Option<String>), DecodeError> {
-    let known = match media_type(content_type).as_deref() {
+    let recognized = match media_type(content_type).as_deref() {
         Some("application/openmetrics-text") => Some(ExpositionFormat::OpenMetrics),
         Some("application/vnd.google.protobuf") => Some(ExpositionFormat::Protobuf),
         Some("text/plain") => Some(ExpositionFormat::Prometheus),
         _ => None,
     };
-    if let Some(format) = known {
+    if let Some(format) = recognized {
         return Ok((format, None));
     }
-    let shown = beginning(content_type, 200);
+
+    let excerpt = first_chars(content_type, 200);
     let problem = match (content_type.is_empty(), media_type(content_type)) {
         (true, _) => "non-compliant scrape target sending blank Content-Type".to_owned(),
-        (false, None) => format!("cannot parse Content-Type {shown:?}"),
-        (false, Some(_)) => format!("received unsupported Content-Type {shown:?}"),
+        (false, None) => format!("cannot parse Content-Type {excerpt:?}"),
+        (false, Some(_)) => format!("received unsupported Content-Type {excerpt:?}"),
     };
     match fallback {
         Some(protocol) => {
@@ -147,9 +150,9 @@ pub fn scrape_format(
     }
 }
 
-/// The text format that whoever sent the `Accept` header `accept` (empty when there was none) wants most of those we
-/// can write; Prometheus's when it names neither.
-pub fn exposition_for(accept: &str) -> ExpositionFormat {
+/// Returns the supported text format that the `Accept` header (empty if absent) prefers. Defaults
+/// to Prometheus's text format.
+pub fn negotiate_text_format(accept: &str) -> ExpositionFormat {
     let mut best = (0.0, ExpositionFormat::Prometheus);
     for range in accept.split(',') {
         let format = match media_type(range).as_deref() {
@@ -157,7 +160,7 @@ pub fn exposition_for(accept: &str) -> ExpositionFormat {
             Some("text/plain" | "text/*" | "*/*") => ExpositionFormat::Prometheus,
             _ => continue,
         };
-        let quality = parameter(range, "q").map_or(1.0, |q| q.parse::<f64>().unwrap_or(0.0));
+        let quality = find_parameter(range, "q").map_or(1.0, |q| q.parse::<f64>().unwrap_or(0.0));
         if quality > best.0 {
             best = (quality, format);
         }
@@ -165,7 +168,7 @@ pub fn exposition_for(accept: &str) -> ExpositionFormat {
     best.1
 }
 
-/// The `Content-Type` of an exposition in `format` as we write it.
+/// Returns the `Content-Type` that Isobar sends with an exposition in `format`.
 pub fn content_type(format: ExpositionFormat) -> &'static str {
     match format {
         ExpositionFormat::Prometheus => "text/plain; version=0.0.4; charset=utf-8; escaping=allow-utf-8",
@@ -187,53 +190,57 @@ pub enum WriteProtocol {
     V2,
 }
 
-/// The message that a remote write with that `Content-Type` (empty when it has none: 1.0) carries. Fails on any
-/// other media type and on a `proto` parameter that is not known: the answer to that is 415.
-pub fn write_protocol(content_type: &str) -> Result<WriteProtocol, DecodeError> {
+/// Returns the remote write protocol for a `Content-Type`. An empty value means 1.0. Fails on any
+/// other media type and on an unknown `proto` parameter, which the caller should report as HTTP
+/// 415.
+pub fn parse_write_protocol(content_type: &str) -> Result<WriteProtocol, DecodeError> {
     if content_type.is_empty() {
         return Ok(WriteProtocol::V1);
     }
-    let shown = beginning(content_type, 200);
+
+    let excerpt = first_chars(content_type, 200);
     if media_type(content_type).as_deref() != Some("application/x-protobuf") {
         return Err(DecodeError::Header(format!(
-            "expected application/x-protobuf as the first (media) part, got {shown:?} content-type"
+            "expected application/x-protobuf as the first (media) part, got {excerpt:?} content-type"
         )));
     }
-    if let Some(part) = parameters(content_type).find(|part| !part.is_empty() && !part.contains('=')) {
-        let part = beginning(part, 200);
+    if let Some(part) = split_parameters(content_type).find(|part| !part.is_empty() && !part.contains('=')) {
+        let part = first_chars(part, 200);
         return Err(DecodeError::Header(format!(
-            "expected parameters to be key-values, got {part:?} in {shown:?} content-type"
+            "expected parameters to be key-values, got {part:?} in {excerpt:?} content-type"
         )));
     }
-    match parameter(content_type, "proto").as_deref() {
+
+    match find_parameter(content_type, "proto").as_deref() {
         None | Some("prometheus.WriteRequest") => Ok(WriteProtocol::V1),
         Some("io.prometheus.write.v2.Request") => Ok(WriteProtocol::V2),
         Some(_) => {
-            Err(DecodeError::Header(format!("got unknown remote write protobuf message in {shown:?}")))
+            Err(DecodeError::Header(format!("got unknown remote write protobuf message in {excerpt:?}")))
         }
     }
 }
 
-/// The lower-case media type of a header value without its parameters, or `None` when it is not of that form.
+/// Returns the lower-case media type of a header value without its parameters, or `None` if it is
+/// malformed.
 pub(crate) fn media_type(header: &str) -> Option<String> {
     let kind = header.split(';').next()?.trim();
     let (first, second) = kind.split_once('/')?;
-    let token = |text: &str| {
+    let is_token = |text: &str| {
         !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic() && !b"()<>@,;:\\\"/[]?=".contains(&b))
     };
-    (token(first) && token(second)).then(|| kind.to_ascii_lowercase())
+    (is_token(first) && is_token(second)).then(|| kind.to_ascii_lowercase())
 }
 
-/// The value of parameter `name`, without quotes.
-pub(crate) fn parameter(header: &str, name: &str) -> Option<String> {
-    parameters(header).find_map(|part| {
+/// Returns the value of the header parameter `name`, without quotes.
+pub(crate) fn find_parameter(header: &str, name: &str) -> Option<String> {
+    split_parameters(header).find_map(|part| {
         let (key, value) = part.split_once('=')?;
         key.trim().eq_ignore_ascii_case(name).then(|| value.trim().trim_matches('"').to_owned())
     })
 }
 
-/// What stands after the media type, cut at semicolons that are not inside quotes.
-fn parameters(header: &str) -> impl Iterator<Item = &str> {
+/// Returns the parameters after the media type, split at semicolons outside quotes.
+fn split_parameters(header: &str) -> impl Iterator<Item = &str> {
     let (mut quoted, mut escaped) = (false, false);
     let parts = header.split(move |character| {
         let was_escaped = escaped;
@@ -249,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accept_headers_are_upstreams() {
+    fn accept_headers_match_upstream() {
         assert_eq!(
             accept_header(&ScrapeProtocol::DEFAULT, "allow-utf-8"),
             "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.6,\
@@ -265,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_of_targets() {
+    fn scrape_format_follows_content_type_or_fallback() {
         let check = |header: &str, fallback, expected: &str| {
             let got = match scrape_format(header, fallback) {
                 Ok((format, warning)) => format!("{format:?} {}", warning.unwrap_or_default()),
@@ -273,6 +280,7 @@ mod tests {
             };
             assert_eq!(got.trim_end(), expected, "{header}");
         };
+
         let text = Some(ScrapeProtocol::PrometheusText0_0_4);
         check("text/plain; version=0.0.4", None, "Prometheus");
         check("TEXT/plain", None, "Prometheus");
@@ -301,8 +309,8 @@ mod tests {
     }
 
     #[test]
-    fn what_scrapers_of_ours_want() {
-        let check = |accept: &str, expected| assert_eq!(exposition_for(accept), expected, "{accept}");
+    fn text_format_follows_accept_header() {
+        let check = |accept: &str, expected| assert_eq!(negotiate_text_format(accept), expected, "{accept}");
         check("", ExpositionFormat::Prometheus);
         check("*/*", ExpositionFormat::Prometheus);
         check("text/html,*/*;q=0.8", ExpositionFormat::Prometheus);
@@ -315,25 +323,27 @@ mod tests {
     }
 
     #[test]
-    fn remote_writes() {
-        assert_eq!(write_protocol(""), Ok(WriteProtocol::V1));
-        assert_eq!(write_protocol("application/x-protobuf"), Ok(WriteProtocol::V1));
+    fn write_protocol_follows_content_type() {
+        assert_eq!(parse_write_protocol(""), Ok(WriteProtocol::V1));
+        assert_eq!(parse_write_protocol("application/x-protobuf"), Ok(WriteProtocol::V1));
         assert_eq!(
-            write_protocol("application/x-protobuf;proto=prometheus.WriteRequest"),
+            parse_write_protocol("application/x-protobuf;proto=prometheus.WriteRequest"),
             Ok(WriteProtocol::V1)
         );
         assert_eq!(
-            write_protocol("application/x-protobuf; proto=io.prometheus.write.v2.Request"),
+            parse_write_protocol("application/x-protobuf; proto=io.prometheus.write.v2.Request"),
             Ok(WriteProtocol::V2)
         );
-        for same in [
+
+        for header in [
             "Application/X-Protobuf ; Proto = \"io.prometheus.write.v2.Request\" ;",
             "application/x-protobuf;a=\"b;\\\";proto=c\";proto=io.prometheus.write.v2.Request",
         ] {
-            assert_eq!(write_protocol(same), Ok(WriteProtocol::V2), "{same}");
+            assert_eq!(parse_write_protocol(header), Ok(WriteProtocol::V2), "{header}");
         }
-        assert!(write_protocol("application/x-protobuf;proto").is_err());
-        assert!(write_protocol("application/json").is_err());
-        assert!(write_protocol("application/x-protobuf;proto=foo").is_err());
+
+        assert!(parse_write_protocol("application/x-protobuf;proto").is_err());
+        assert!(parse_write_protocol("application/json").is_err());
+        assert!(parse_write_protocol("application/x-protobuf;proto=foo").is_err());
     }
 }

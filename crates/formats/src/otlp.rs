@@ -1,15 +1,17 @@
-//! OTLP metrics (`ExportMetricsServiceRequest`, protobuf and JSON) to a [`WriteBatch`], as upstream translates them.
+//! Translates OTLP metrics (`ExportMetricsServiceRequest`, protobuf and JSON) to a [`WriteBatch`],
+//! as upstream does.
 //!
-//! JSON is first rewritten as protobuf by the schema in `schema` (`json`), so that there is one reader:
-//! `request` walks resources, scopes and metrics by offset, `point` reads one data point at a time into
-//! scratch memory that is reused, `labels` makes its label sets with the names of `names` and the texts of
-//! `value`. `response` writes the response.
+//! `json` first transcodes JSON to protobuf using `schema`, so that only one reader is needed.
+//! `request` walks resources, scopes and metrics by offset, and `point` reads one data point at a
+//! time into a reused buffer. `labels` builds label sets, with names from `names` and values from
+//! `value`. `response` encodes the response.
 //!
-//! Source of the translation: `storage/remote/otlptranslator/prometheusremotewrite` and the module
-//! `prometheus/otlptranslator` (3.16). Different here, on purpose: a point that cannot be translated is rejected alone
-//! and counted, where upstream gives up its metric or the whole request.
+//! The translation follows `storage/remote/otlptranslator/prometheusremotewrite` and the module
+//! `prometheus/otlptranslator` (3.16), with one deliberate difference: a point that cannot be
+//! translated is rejected and counted individually, whereas upstream drops its metric or the whole
+//! request.
 //!
-//! Not here: HTTP, compression, and whether storage accepts the result.
+//! HTTP, compression and validation by storage are handled elsewhere.
 
 mod histogram;
 mod json;
@@ -33,7 +35,7 @@ use model::seam::WriteBatch;
 
 use crate::{DecodeError, RequestLimits};
 
-/// How a request is coded.
+/// The encoding of an OTLP request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum OtlpEncoding {
     /// `application/x-protobuf`
@@ -42,7 +44,7 @@ pub enum OtlpEncoding {
     Json,
 }
 
-/// How names are translated, by the words of `translation_strategy` in the configuration file.
+/// The strategy for translating names (`translation_strategy` in the configuration file).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Strategy {
     /// Characters outside of `[a-zA-Z0-9_:]` become `_`; unit and type are appended.
@@ -50,14 +52,14 @@ pub enum Strategy {
     UnderscoreEscapingWithSuffixes,
     /// Characters outside of `[a-zA-Z0-9_:]` become `_`; nothing is appended.
     UnderscoreEscapingWithoutSuffixes,
-    /// Characters stay; unit and type are appended.
+    /// Characters are not escaped; unit and type are appended.
     NoUTF8EscapingWithSuffixes,
-    /// Names stay as they are.
+    /// Names are left unchanged.
     NoTranslation,
 }
 
 impl Strategy {
-    /// All of them, in the order of the documentation.
+    /// All strategies, in the order of the documentation.
     pub const ALL: [Self; 4] = [
         Self::UnderscoreEscapingWithSuffixes,
         Self::UnderscoreEscapingWithoutSuffixes,
@@ -65,7 +67,7 @@ impl Strategy {
         Self::NoTranslation,
     ];
 
-    /// The word in the configuration file.
+    /// Returns the strategy's name in the configuration file.
     pub fn name(self) -> &'static str {
         match self {
             Self::UnderscoreEscapingWithSuffixes => "UnderscoreEscapingWithSuffixes",
@@ -75,12 +77,12 @@ impl Strategy {
         }
     }
 
-    /// Whether characters are replaced.
-    pub fn escapes(self) -> bool {
+    /// Returns whether invalid characters in names are replaced with `_`.
+    pub fn escapes_names(self) -> bool {
         matches!(self, Self::UnderscoreEscapingWithSuffixes | Self::UnderscoreEscapingWithoutSuffixes)
     }
 
-    /// Whether unit and type are appended.
+    /// Returns whether the unit and the type are appended to metric names.
     pub fn adds_suffixes(self) -> bool {
         matches!(self, Self::UnderscoreEscapingWithSuffixes | Self::NoUTF8EscapingWithSuffixes)
     }
@@ -88,15 +90,15 @@ impl Strategy {
 
 /// Which resource attributes become labels of every series.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Promote {
-    /// Those named.
+pub enum PromotedAttributes {
+    /// Only the listed attributes.
     Only(BTreeSet<String>),
-    /// All but those named.
+    /// All attributes except the listed ones.
     AllExcept(BTreeSet<String>),
 }
 
-impl Promote {
-    fn takes(&self, name: &str) -> bool {
+impl PromotedAttributes {
+    fn includes_attribute(&self, name: &str) -> bool {
         match self {
             Self::Only(names) => names.contains(name),
             Self::AllExcept(names) => !names.contains(name),
@@ -104,25 +106,26 @@ impl Promote {
     }
 }
 
-/// What happens to points with delta temporality.
+/// The handling of data points with delta temporality.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DeltaMode {
-    /// The shard leader adds them to a running total (`otlp-deltatocumulative`).
+    /// The shard leader adds each delta to a running total (`otlp-deltatocumulative`).
     #[default]
     Accumulate,
-    /// They are stored as they are, with an unknown type (`otlp-native-delta-ingestion`).
+    /// Deltas are stored unchanged, with an unknown metric type (`otlp-native-delta-ingestion`).
     Native,
-    /// They are rejected: an agent has no shards.
+    /// Deltas are rejected, because an agent has no shards to accumulate them in.
     Reject,
 }
 
-/// The section `otlp` of the configuration; each field may change by a reload. [`Settings::default`] is upstream's.
+/// The `otlp` section of the configuration. Every field can change on reload. [`Settings::default`]
+/// matches upstream's defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// How names are translated.
     pub strategy: Strategy,
     /// Which resource attributes become labels.
-    pub promote: Promote,
+    pub promote: PromotedAttributes,
     /// Keep `service.name`, `service.namespace` and `service.instance.id` on `target_info` too.
     pub keep_identifying: bool,
     /// Store histograms with explicit bounds as native histograms with custom buckets.
@@ -133,11 +136,13 @@ pub struct Settings {
     pub sanitize_underscore: bool,
     /// When escaping: keep runs of underscores in label names.
     pub keep_underscores: bool,
-    /// Give series the labels `__type__` and `__unit__`; not in the file, but a feature.
+    /// Add the labels `__type__` and `__unit__` to series. Set by a feature flag, not in the
+    /// configuration file.
     pub type_and_unit_labels: bool,
-    /// Not in the file, but a feature.
+    /// The handling of delta temporality. Set by a feature flag, not in the configuration file.
     pub delta_mode: DeltaMode,
-    /// How far apart samples of `target_info` may be: twice its step; not in the file, but the query lookback.
+    /// The query lookback, which is not set in the `otlp` section. Samples of `target_info` are
+    /// written at half this interval.
     pub lookback: Duration,
 }
 
@@ -145,7 +150,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             strategy: Strategy::default(),
-            promote: Promote::Only(BTreeSet::new()),
+            promote: PromotedAttributes::Only(BTreeSet::new()),
             keep_identifying: false,
             convert_histograms: false,
             promote_scope: false,
@@ -158,62 +163,64 @@ impl Default for Settings {
     }
 }
 
-/// Whose request it is, when it came, and what it may hold.
+/// The tenant, arrival time and size limits of a request.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// Whose series the request holds.
+    /// The tenant that the request writes to.
     pub tenant: TenantId,
-    /// Now, ms: exemplars more than ten minutes ahead of it are left out.
+    /// The current time in milliseconds. Exemplars more than ten minutes in the future are dropped.
     pub now_ms: i64,
-    /// How large it may become.
+    /// The size limits of the request.
     pub limits: RequestLimits,
 }
 
-/// What became of a request.
+/// The result of translating an OTLP request.
 #[derive(Debug)]
 pub struct TranslatedRequest {
     /// All metadata, and the series of the translated points that are not in `deltas`.
     pub batch: WriteBatch,
     /// The series of the points that are to be accumulated.
     pub deltas: WriteBatch,
-    /// Points in the request.
+    /// The number of data points in the request.
     pub points: u64,
-    /// Points among them that are not in the batch.
+    /// The number of rejected data points.
     pub rejected: u64,
-    /// Why, for the first few.
+    /// The first few distinct error messages.
     pub reasons: Vec<String>,
-    /// What is not in the batch, by reason: how many, and the text of the first one. The reasons are `temporality`, `no_value`
-    /// and `invalid_point` for points, `invalid_exemplar` and `invalid_target_info`.
-    pub left_out: BTreeMap<&'static str, (u64, String)>,
-    /// About how much memory the batch takes.
+    /// The number of dropped items and the first error message, by reason. The reasons are
+    /// `temporality`, `no_value` and `invalid_point` for points, `invalid_exemplar` and
+    /// `invalid_target_info`.
+    pub skipped: BTreeMap<&'static str, (u64, String)>,
+    /// The estimated memory size of the batch in bytes.
     pub bytes: usize,
 }
 
-/// Translates a request. Fails on what is damaged or over a limit as a whole; a point that makes no sense is rejected
-/// alone.
+/// Translates an OTLP request. Fails if the request is malformed or exceeds a limit. An invalid
+/// data point is rejected individually.
 pub fn translate(
     body: &[u8],
-    coding: OtlpEncoding,
+    encoding: OtlpEncoding,
     context: &Context,
     settings: &Settings,
 ) -> Result<TranslatedRequest, DecodeError> {
     crate::check_limit("body in bytes", body.len(), i32::MAX as usize)?;
-    let message = match coding {
+    let message = match encoding {
         OtlpEncoding::Protobuf => Cow::Borrowed(body),
         OtlpEncoding::Json => Cow::Owned(json::to_protobuf(body)?),
     };
     request::translate(&message, context, settings)
 }
 
-/// The coding that a `Content-Type` states. Fails on any other media type: the answer to that is 415.
-pub fn coding_of(content_type: &str) -> Result<OtlpEncoding, DecodeError> {
+/// Returns the OTLP encoding for a `Content-Type`. Fails on any other media type, which the caller
+/// should report as HTTP 415.
+pub fn encoding_from_content_type(content_type: &str) -> Result<OtlpEncoding, DecodeError> {
     match crate::negotiate::media_type(content_type).as_deref() {
         Some("application/x-protobuf") => Ok(OtlpEncoding::Protobuf),
         Some("application/json") => Ok(OtlpEncoding::Json),
         _ => {
-            let shown: String = content_type.chars().take(200).collect();
+            let excerpt: String = content_type.chars().take(200).collect();
             Err(DecodeError::Header(format!(
-                "unsupported content type: {shown:?}. Only application/x-protobuf and application/json are accepted"
+                "unsupported content type: {excerpt:?}. Only application/x-protobuf and application/json are accepted"
             )))
         }
     }

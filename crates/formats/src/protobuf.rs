@@ -1,11 +1,13 @@
 //! Scrapes in delimited protobuf: `io.prometheus.client.MetricFamily`, with classic and native histograms, exemplars
 //! and start timestamps.
 //!
-//! The output, its order and the rejected inputs follow upstream's `model/textparse/protobufparse.go` (3.16).
-//! Different here, on purpose: a NaN is [`crate::NORMAL_NAN`], as in the text formats, so that no target can
-//! write staleness markers; and classic buckets of one histogram are bounded.
+//! The output, its order and the rejected inputs follow upstream's
+//! `model/textparse/protobufparse.go` (3.16), with two deliberate differences. As in the text
+//! formats, every NaN becomes [`crate::NORMAL_NAN`], so that targets cannot write staleness
+//! markers. The number of classic buckets per histogram is limited.
 //!
-//! The text form of a series ([`ParsedSample::series`]) is that of `text`, so a reader of one reads the other.
+//! [`ParsedSample::series`] has the same syntax as a series in `text`, so the same code can decode
+//! both.
 
 mod metric;
 #[cfg(test)]
@@ -16,107 +18,109 @@ use std::sync::Arc;
 use model::{Histogram, Labels, MetricKind};
 
 use crate::DecodeError;
-use crate::wire::{Kind, Wire};
+use crate::wire::{Kind, WireReader};
 use metric::Metric;
 
-/// Which forms of a histogram are wanted.
+/// Selects the forms in which scraped histograms are emitted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Histograms {
-    /// Native ones as such; without it they are read as classic ones.
+pub struct HistogramOptions {
+    /// Emit native histograms. If unset, they are read as classic histograms.
     pub native: bool,
-    /// Classic ones also where there is a native one, or one with custom buckets.
+    /// Also emit the classic series of a histogram that is native or converted to custom buckets.
     pub keep_classic: bool,
-    /// Classic ones as native ones with custom buckets.
+    /// Convert classic histograms to native histograms with custom buckets.
     pub convert: bool,
 }
 
-/// A piece of an exposition.
+/// An item parsed from a protobuf exposition.
 #[derive(Debug)]
 pub enum Item<'a> {
     /// A metric family, before its series.
     Family {
-        /// Its name.
+        /// The name of the family.
         name: &'a str,
-        /// Its type.
+        /// The metric type.
         kind: MetricKind,
-        /// Its help text.
+        /// The help text.
         help: &'a str,
-        /// Its unit, empty when not stated.
+        /// The unit, or empty if unspecified.
         unit: &'a str,
     },
-    /// A sample.
-    Found(ParsedSample<'a>),
+    /// A sample of the current family.
+    Sample(ParsedSample<'a>),
 }
 
 /// The value of a sample.
 #[derive(Clone, Debug)]
 pub enum Value {
-    /// A float.
+    /// A float value.
     Float(f64),
     /// A native histogram.
     Histogram(Arc<Histogram>),
 }
 
-/// A sample.
+/// A sample parsed from a protobuf exposition.
 #[derive(Clone, Debug)]
 pub struct ParsedSample<'a> {
-    /// Name and labels as the text format writes them; the same text always means the same series.
+    /// The name and labels in the syntax of the text format. Equal strings always identify the same
+    /// series.
     pub series: &'a str,
-    /// The value.
+    /// The float or histogram value.
     pub value: Value,
-    /// Its timestamp in ms, when it has one.
+    /// The timestamp in milliseconds, if present.
     pub timestamp: Option<i64>,
-    /// When its series began, ms; 0 = not stated.
+    /// The start timestamp of the series in milliseconds, or 0 if unspecified.
     pub start: i64,
-    /// Its exemplars.
+    /// The exemplars attached to the sample.
     pub exemplars: Vec<ParsedExemplar>,
 }
 
 /// An exemplar, which may have no timestamp.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ParsedExemplar {
-    /// The exemplar's own labels.
+    /// The labels of the exemplar.
     pub labels: Labels,
     /// The observed value.
     pub value: f64,
-    /// Its timestamp in ms, when it has one.
+    /// The timestamp in milliseconds, if present.
     pub timestamp: Option<i64>,
 }
 
-/// Hands the pieces of `body` to `each`, in order. Fails where the body is damaged, and when `each` does; what was
-/// handed out before is then part of nothing.
+/// Parses `body` and passes its items to `on_item` in order. Fails if the body is malformed or
+/// `on_item` fails, in which case the caller must discard the items it has received.
 pub fn read<E: From<DecodeError>>(
     body: &[u8],
-    histograms: Histograms,
-    mut each: impl FnMut(Item<'_>) -> Result<(), E>,
+    histograms: HistogramOptions,
+    mut on_item: impl FnMut(Item<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let mut wire = Wire::new(body, "metric family");
+    let mut wire = WireReader::new(body, "metric family");
     let mut scratch = metric::Scratch::default();
     while !wire.is_done() {
-        let message = wire.message("metric family")?;
-        let family = family(message)?;
-        let mut announced = false;
-        let mut pass = message;
-        while !pass.is_done() {
-            match pass.tag()? {
+        let message = wire.read_message("metric family")?;
+        let family = decode_family(message)?;
+        let mut is_family_emitted = false;
+        let mut reader = message;
+        while !reader.is_done() {
+            match reader.read_tag()? {
                 (4, Kind::Bytes) => {
-                    if !std::mem::replace(&mut announced, true) {
+                    if !std::mem::replace(&mut is_family_emitted, true) {
                         let Family { name, kind, help, unit } = family;
-                        each(Item::Family { name, kind: kind.model(), help, unit })?;
+                        on_item(Item::Family { name, kind: kind.to_metric_kind(), help, unit })?;
                     }
-                    let metric = Metric::read(pass.message("metric")?)?;
-                    metric
-                        .hand_out(&family, histograms, &mut scratch, &mut |found| each(Item::Found(found)))?;
+                    let metric = Metric::read(reader.read_message("metric")?)?;
+                    metric.emit_samples(&family, histograms, &mut scratch, &mut |sample| {
+                        on_item(Item::Sample(sample))
+                    })?;
                 }
-                (4, _) => return Err(pass.error("wrong wire type for the field").into()),
-                (_, kind) => pass.skip(kind)?,
+                (4, _) => return Err(reader.error("wrong wire type for the field").into()),
+                (_, kind) => reader.skip_value(kind)?,
             }
         }
     }
     Ok(())
 }
 
-/// The type of a family, by its number.
+/// The type of a metric family, in the order of the protobuf enum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FamilyKind {
     Counter,
@@ -128,7 +132,7 @@ enum FamilyKind {
 }
 
 impl FamilyKind {
-    fn model(self) -> MetricKind {
+    fn to_metric_kind(self) -> MetricKind {
         match self {
             Self::Counter => MetricKind::Counter,
             Self::Gauge => MetricKind::Gauge,
@@ -148,16 +152,16 @@ struct Family<'a> {
     unit: &'a str,
 }
 
-/// The fields of a family besides its metrics.
-fn family(mut wire: Wire<'_>) -> Result<Family<'_>, DecodeError> {
+/// Decodes all fields of a metric family except its metrics.
+fn decode_family(mut wire: WireReader<'_>) -> Result<Family<'_>, DecodeError> {
     let mut out = Family { name: "", help: "", kind: FamilyKind::Counter, unit: "" };
     let mut has_metrics = false;
     while !wire.is_done() {
-        match wire.tag()? {
-            (1, Kind::Bytes) => out.name = wire.text()?,
-            (2, Kind::Bytes) => out.help = wire.text()?,
+        match wire.read_tag()? {
+            (1, Kind::Bytes) => out.name = wire.read_string()?,
+            (2, Kind::Bytes) => out.help = wire.read_string()?,
             (3, Kind::Varint) => {
-                out.kind = match wire.varint()? {
+                out.kind = match wire.read_varint()? {
                     0 => FamilyKind::Counter,
                     1 => FamilyKind::Gauge,
                     2 => FamilyKind::Summary,
@@ -167,16 +171,17 @@ fn family(mut wire: Wire<'_>) -> Result<Family<'_>, DecodeError> {
                     _ => return Err(wire.error("unknown metric type")),
                 }
             }
-            (5, Kind::Bytes) => out.unit = wire.text()?,
+            (5, Kind::Bytes) => out.unit = wire.read_string()?,
             (4, Kind::Bytes) => {
-                wire.bytes()?;
+                wire.read_byte_range()?;
                 has_metrics = true;
             }
             (1..=5, _) => return Err(wire.error("wrong wire type for the field")),
-            (_, kind) => wire.skip(kind)?,
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
-    // An empty family is passed over, whatever it is called.
+
+    // A family without metrics is skipped, so its name does not matter.
     if has_metrics && out.name.is_empty() {
         return Err(wire.error("metric family without a name"));
     }

@@ -1,9 +1,9 @@
-//! Remote write: decompressed protobuf bodies to [`WriteBatch`]es, pulled series by series without structs of
-//! their own. Labels are not decoded here: a series' label region is identified by its position in the
-//! buffer, and decoded by [`WriteBatch::decode_labels`] when it is new to the caller.
+//! Decodes decompressed remote write bodies to [`WriteBatch`]es, series by series and without
+//! intermediate structs. Labels are decoded lazily: each series refers to its label region in the
+//! buffer, and the caller decodes it with [`WriteBatch::decode_labels`] only if the series is new.
 //!
-//! Version 1.0 lives in [`v1`], 2.0 in [`v2`] and `symbols`, histograms of both in `histogram`. Encoding, for
-//! senders, is in [`encode`].
+//! Version 1.0 is in [`decode_v1_batch`], 2.0 is in [`decode_v2_batch`] and `symbols`, and the histograms of both are in
+//! `histogram`. Encoding, for senders, is in [`encode`].
 
 pub mod encode;
 pub(crate) mod histogram;
@@ -21,49 +21,49 @@ use crate::{DecodeError, RequestLimits};
 
 pub use v1::decode_labels as decode_labels_v1;
 
-/// A request: what can be stored, and what cannot be read of it.
+/// A decoded remote write request, with a summary of the items that could not be decoded.
 #[derive(Clone, Debug)]
 pub struct DecodedRequest {
-    /// What can be stored.
+    /// The decoded series and metadata.
     pub batch: WriteBatch,
-    /// What is not in `batch`, though the request had it.
-    pub left_out: SkippedItems,
-    /// About how much memory it takes beside its body, with all labels written out.
+    /// The items of the request that are not in `batch`.
+    pub skipped: SkippedItems,
+    /// The estimated memory size in bytes with all labels expanded, excluding the body.
     pub bytes: usize,
 }
 
-/// Series and exemplars that cost only themselves, as in upstream's `appendV2`: their references name symbols that are
-/// not there, or an exemplar's labels are no label set.
+/// Series and exemplars that are skipped without failing the request, as in upstream's `appendV2`.
+/// They refer to unknown symbols, or an exemplar's labels are not a valid label set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SkippedItems {
-    /// Samples and histograms of series left out; a series without any counts as one.
+    /// The number of samples and histograms in skipped series. A series without any counts as one.
     pub samples: u64,
-    /// Exemplars left out of series that are kept.
+    /// The number of exemplars skipped in series that are kept.
     pub exemplars: u64,
-    /// Texts of the first few.
-    pub first: Vec<String>,
+    /// The error messages for the first few skipped items.
+    pub messages: Vec<String>,
 }
 
 impl SkippedItems {
-    /// Texts kept.
-    const MAX_TEXTS: usize = 3;
+    /// The maximum number of error messages kept.
+    const MAX_MESSAGES: usize = 3;
 
-    fn tell(&mut self, series: usize, problem: &str) {
-        if self.first.len() < Self::MAX_TEXTS {
-            self.first.push(format!("series {series} of the request: {problem}"));
+    fn record_error(&mut self, series_index: usize, problem: &str) {
+        if self.messages.len() < Self::MAX_MESSAGES {
+            self.messages.push(format!("series {series_index} of the request: {problem}"));
         }
     }
 }
 
-/// Decodes a remote write 1.0 body (`prometheus.WriteRequest`) under the default limits; what cannot be read of
-/// exemplars is left out.
+/// Decodes a remote write 1.0 body (`prometheus.WriteRequest`) with the default limits. Invalid
+/// exemplars are skipped.
 pub fn decode_v1(body: Vec<u8>, tenant: TenantId) -> Result<WriteBatch, DecodeError> {
     v1::decode(body, tenant, &RequestLimits::default()).map(|decoded| decoded.batch)
 }
 
-/// Decodes a remote write 1.0 body (`prometheus.WriteRequest`). Label regions are the label fields as they stand on
-/// the wire. Fails on protobuf that is damaged outside of labels, and over the limits; wrong labels are found when
-/// they are decoded, so that they cost only their own series.
+/// Decodes a remote write 1.0 body (`prometheus.WriteRequest`). Label regions hold the label fields
+/// in wire format. Fails if the protobuf is malformed outside of labels or exceeds the limits.
+/// Invalid labels are detected only when they are decoded, so they affect only their own series.
 pub fn decode_v1_limited(
     body: Vec<u8>,
     tenant: TenantId,
@@ -72,16 +72,20 @@ pub fn decode_v1_limited(
     v1::decode(body, tenant, limits)
 }
 
-/// Decodes a remote write 2.0 body (`io.prometheus.write.v2.Request`). With `typed`, series whose metadata says something get
-/// the labels `__type__` and `__unit__`. Label regions are digests, which hold for this process; a series that repeats a label name
-/// fails when it is decoded. A series whose
-/// references are odd in number or name no symbol is left out. Fails on damaged protobuf, on a first symbol that is not
-/// empty, and over the limits (labels are counted after expansion).
+/// Decodes a remote write 2.0 body (`io.prometheus.write.v2.Request`). With `type_and_unit_labels`,
+/// series whose metadata has a type or unit get the labels `__type__` and `__unit__`.
+///
+/// Label regions are digests that are valid only within this process. A series with a duplicate
+/// label name fails when its labels are decoded. A series with an odd number of references or a
+/// reference to an unknown symbol is skipped.
+///
+/// Fails if the protobuf is malformed, the first symbol is not empty, or the request exceeds the
+/// limits (labels count at their expanded size).
 pub fn decode_v2(
     body: &[u8],
     tenant: TenantId,
     limits: &RequestLimits,
-    typed: bool,
+    type_and_unit_labels: bool,
 ) -> Result<DecodedRequest, DecodeError> {
-    v2::decode(body, tenant, limits, typed)
+    v2::decode(body, tenant, limits, type_and_unit_labels)
 }

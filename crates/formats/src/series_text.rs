@@ -1,4 +1,5 @@
-//! A series as the text format writes it: `name{label="value"}`, with quotes around names that need them.
+//! Formats a series in the syntax of the text format: `name{label="value"}`, with names quoted
+//! where necessary.
 
 use model::relabel::NameScheme;
 
@@ -8,17 +9,18 @@ pub(crate) fn push_series<'a>(
     name: &str,
     labels: impl Iterator<Item = (&'a str, &'a str)>,
 ) {
-    let plain = NameScheme::Legacy.is_valid_metric_name(name);
-    if plain {
+    let is_legacy_name = NameScheme::Legacy.is_valid_metric_name(name);
+    if is_legacy_name {
         out.push_str(name);
     } else {
         out.push('{');
         push_quoted(out, name);
     }
-    let mut open = !plain;
+
+    let mut has_open_brace = !is_legacy_name;
     for (label, value) in labels {
-        out.push(if open { ',' } else { '{' });
-        open = true;
+        out.push(if has_open_brace { ',' } else { '{' });
+        has_open_brace = true;
         if NameScheme::Legacy.is_valid_label_name(label) {
             out.push_str(label);
         } else {
@@ -27,7 +29,7 @@ pub(crate) fn push_series<'a>(
         out.push('=');
         push_quoted(out, value);
     }
-    if open {
+    if has_open_brace {
         out.push('}');
     }
 }
@@ -52,26 +54,26 @@ mod tests {
 
     use super::*;
 
-    fn text(name: &str, labels: &[(&str, &str)]) -> String {
+    fn format_series(name: &str, labels: &[(&str, &str)]) -> String {
         let mut out = String::new();
         push_series(&mut out, name, labels.iter().copied());
         out
     }
 
     #[test]
-    fn as_the_text_format() {
-        assert_eq!(text("a", &[]), "a");
-        assert_eq!(text("a", &[("b", "c\"\n\\")]), r#"a{b="c\"\n\\"}"#);
-        assert_eq!(text("a.b", &[]), r#"{"a.b"}"#);
-        assert_eq!(text("a.b", &[("c", "d"), ("e.f", "g")]), r#"{"a.b",c="d","e.f"="g"}"#);
+    fn series_are_formatted_as_in_the_text_format() {
+        assert_eq!(format_series("a", &[]), "a");
+        assert_eq!(format_series("a", &[("b", "c\"\n\\")]), r#"a{b="c\"\n\\"}"#);
+        assert_eq!(format_series("a.b", &[]), r#"{"a.b"}"#);
+        assert_eq!(format_series("a.b", &[("c", "d"), ("e.f", "g")]), r#"{"a.b",c="d","e.f"="g"}"#);
     }
 
     proptest! {
         #[test]
-        fn reads_back(name in "\\PC{1,8}", label in "\\PC{1,8}", value in "(\\PC|[\n\t\"\\\\\u{0}]){1,8}") {
-            let text = text(&name, &[(&label, &value)]);
+        fn series_text_round_trips(name in "\\PC{1,8}", label in "\\PC{1,8}", value in "(\\PC|[\n\t\"\\\\\u{0}]){1,8}") {
+            let text = format_series(&name, &[(&label, &value)]);
             let mut builder = LabelsBuilder::new();
-            crate::text::series_labels(&text, MetricKind::Unknown, &mut builder).unwrap();
+            crate::text::decode_series_labels(&text, MetricKind::Unknown, &mut builder).unwrap();
             let want = [(model::METRIC_NAME, name.as_str()), (label.as_str(), value.as_str())];
             prop_assert_eq!(builder.pairs().collect::<Vec<_>>(), want);
         }

@@ -5,16 +5,18 @@ use crate::DecodeError;
 /// First bytes of a stream in snappy's frame format.
 const FRAME_HEADER: &[u8] = b"\xff\x06\x00\x00sNaPpY";
 
-/// No element of the block format makes more than 64 bytes out of 3.
+/// An upper bound of the compression ratio: no element of the block format expands 3 bytes to more
+/// than 64.
 const MAX_EXPANSION: usize = 22;
 
-/// The bytes that block `body` was made from. The length that the block declares is checked against `limit` (bytes,
-/// 0 = none), and against what `body` can expand to at most, before anything is allocated.
+/// Decompresses a snappy block. Before allocating, checks the declared length against `limit`
+/// (bytes, 0 = unlimited) and against the maximum that `body` can expand to.
 pub fn decompress(body: &[u8], limit: usize) -> Result<Vec<u8>, DecodeError> {
     if body.starts_with(FRAME_HEADER) {
         return Err(DecodeError::Snappy("body is in the frame format, expected the block format".into()));
     }
-    let length = snap::raw::decompress_len(body).map_err(describe)?;
+
+    let length = snap::raw::decompress_len(body).map_err(to_decode_error)?;
     crate::check_limit("decompressed body in bytes", length, limit)?;
     if length > body.len().saturating_mul(MAX_EXPANSION) {
         return Err(DecodeError::Snappy(format!(
@@ -22,19 +24,20 @@ pub fn decompress(body: &[u8], limit: usize) -> Result<Vec<u8>, DecodeError> {
             body.len()
         )));
     }
+
     let mut out = vec![0; length];
-    let n = snap::raw::Decoder::new().decompress(body, &mut out).map_err(describe)?;
+    let n = snap::raw::Decoder::new().decompress(body, &mut out).map_err(to_decode_error)?;
     out.truncate(n);
     Ok(out)
 }
 
-/// `body` as a snappy block. Fails when it is longer than the format can say (4 GiB).
+/// Compresses `body` into a snappy block. Fails if it exceeds the format's limit of 4 GiB.
 pub fn compress(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
-    snap::raw::Encoder::new().compress_vec(body).map_err(describe)
+    snap::raw::Encoder::new().compress_vec(body).map_err(to_decode_error)
 }
 
-#[allow(clippy::needless_pass_by_value, reason = "the shape that map_err wants")]
-fn describe(error: snap::Error) -> DecodeError {
+#[allow(clippy::needless_pass_by_value, reason = "the signature that map_err requires")]
+fn to_decode_error(error: snap::Error) -> DecodeError {
     let text = error.to_string();
     DecodeError::Snappy(text.strip_prefix("snappy: ").unwrap_or(&text).to_owned())
 }
@@ -45,7 +48,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn blocks_come_back() {
+    fn blocks_round_trip() {
         let text = b"isobar ".repeat(1000);
         assert_eq!(decompress(&compress(&text).unwrap(), 0).unwrap(), text);
         assert_eq!(decompress(&compress(b"").unwrap(), 1).unwrap(), b"");
@@ -62,8 +65,8 @@ mod tests {
         check(&four_gib, 0, "snappy: block of 5 bytes declares 4294967295 bytes, more than it can hold");
         check(b"", 0, "snappy: corrupt input (empty)");
         check(FRAME_HEADER, 0, "snappy: body is in the frame format, expected the block format");
-        let cut = compress(&b"isobar ".repeat(100)).unwrap();
-        assert!(matches!(decompress(&cut[..cut.len() - 1], 0), Err(DecodeError::Snappy(_))));
+        let block = compress(&b"isobar ".repeat(100)).unwrap();
+        assert!(matches!(decompress(&block[..block.len() - 1], 0), Err(DecodeError::Snappy(_))));
     }
 
     proptest! {

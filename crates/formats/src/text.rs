@@ -1,14 +1,16 @@
-//! Exposition text: Prometheus's format 0.0.4 and OpenMetrics 1.0, as pull parsers over one buffer that copy
-//! nothing, and a writer.
+//! The text exposition formats, Prometheus 0.0.4 and OpenMetrics 1.0: zero-copy pull parsers over
+//! one buffer, and a writer.
 //!
-//! The accepted syntax follows upstream's `model/textparse` (3.16), lexer and all: for instance, labels
-//! without a comma between them pass in Prometheus's format and not in OpenMetrics. Two differences: a NUL
-//! byte where a line begins is an error instead of a quiet end, and label names that are not UTF-8 are errors
-//! at once.
+//! The accepted syntax follows upstream's `model/textparse` (3.16), including the quirks of its
+//! lexer. For example, labels without a comma between them are accepted in Prometheus's format but
+//! not in OpenMetrics. There are two differences: a NUL byte at the start of a line is an error
+//! instead of silently ending the input, and label names that are not UTF-8 are rejected
+//! immediately.
 //!
-//! The grammars live in [`prometheus`] and [`openmetrics`] over `scan`; series text becomes labels in [`labels`];
-//! [`custom`] turns classic histograms into ones with custom buckets; [`Template`] reads values where all else is known;
-//! [`mod@write`] goes the other way.
+//! [`prometheus`] and [`openmetrics`] implement the grammars on top of `scan`. [`labels`] decodes
+//! series text into labels, and [`custom`] converts classic histograms to custom buckets.
+//! [`Template`] reads only the values of an otherwise unchanged exposition, and [`mod@write`]
+//! writes expositions.
 
 pub mod custom;
 pub mod labels;
@@ -25,10 +27,10 @@ use model::{Exemplar, Labels, LabelsBuilder, MetricKind};
 use crate::DecodeError;
 use scan::Cursor;
 
-pub use labels::series_labels;
+pub use labels::decode_series_labels;
 pub use template::Template;
 
-/// Which of the two grammars.
+/// The grammar of a text exposition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TextFormat {
     /// Prometheus text 0.0.4 and 1.0.0.
@@ -42,18 +44,18 @@ pub enum TextFormat {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Escaped<'a> {
     raw: &'a str,
-    quotes: bool,
+    escapes_quotes: bool,
 }
 
 impl<'a> Escaped<'a> {
-    /// The text as it stands in the exposition.
+    /// Returns the text as written in the exposition, with its escape sequences.
     pub fn raw(self) -> &'a str {
         self.raw
     }
 
-    /// The text that is meant; copies only when there is an escape.
-    pub fn text(self) -> Cow<'a, str> {
-        labels::unescape(self.raw, self.quotes)
+    /// Returns the unescaped text. Allocates only if the text contains an escape sequence.
+    pub fn unescaped(self) -> Cow<'a, str> {
+        labels::unescape(self.raw, self.escapes_quotes)
     }
 }
 
@@ -66,64 +68,65 @@ pub enum Entry<'a> {
     Type {
         /// The family's name.
         family: Escaped<'a>,
-        /// Its type.
+        /// The metric type.
         kind: MetricKind,
     },
     /// The help text of a family.
     Help {
         /// The family's name.
         family: Escaped<'a>,
-        /// What it says.
+        /// The help text, still escaped.
         help: Escaped<'a>,
     },
     /// The unit of a family (OpenMetrics only).
     Unit {
         /// The family's name.
         family: Escaped<'a>,
-        /// Its unit, may be empty.
+        /// The unit, which may be empty.
         unit: &'a str,
     },
 }
 
-/// A sample as it stands in the exposition.
+/// A sample line of an exposition, with its labels not yet decoded.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct SeriesEntry<'a> {
-    /// Name and labels as written: the same text under the same `kind` always means the same series, so it serves as
-    /// a cache key. [`series_labels`] decodes it.
+    /// The name and labels as written. The same text with the same `kind` always identifies the
+    /// same series, so it can serve as a cache key. [`decode_series_labels`] decodes it.
     pub series: &'a str,
-    /// The type that the last type line before it stated, of whatever family it was (upstream's habit); decides how
-    /// `le` and `quantile` are normalised.
+    /// The type from the most recent `TYPE` line, even if that was for another family (as
+    /// upstream). It determines how `le` and `quantile` are normalised.
     pub kind: MetricKind,
     /// The value; a NaN is [`crate::NORMAL_NAN`].
     pub value: f64,
-    /// Its timestamp in ms, when it has one.
+    /// The timestamp in milliseconds, if present.
     pub timestamp: Option<i64>,
-    /// Its exemplar (OpenMetrics only).
+    /// The sample's exemplar (OpenMetrics only).
     pub exemplar: Option<ExemplarEntry<'a>>,
 }
 
-/// An exemplar as it stands in the exposition.
+/// An exemplar of an exposition, with its labels not yet decoded.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ExemplarEntry<'a> {
-    /// Its labels with their braces.
+    /// The label list, including its braces.
     labels: &'a str,
     /// The observed value; a NaN is [`crate::NORMAL_NAN`].
     pub value: f64,
-    /// Its timestamp in ms, when it has one.
+    /// The timestamp in milliseconds, if present.
     pub timestamp: Option<i64>,
 }
 
 impl ExemplarEntry<'_> {
-    /// The exemplar, with `now` (ms) when it has no timestamp of its own. Fails when it repeats a label.
+    /// Decodes the exemplar, using `now` (milliseconds) if it has no timestamp. Fails on a
+    /// duplicate label name.
     pub fn decode(&self, now: i64) -> Result<Exemplar, model::LabelError> {
         let mut builder = LabelsBuilder::new();
-        labels::exemplar_labels(self.labels, &mut builder);
+        labels::decode_exemplar_labels(self.labels, &mut builder);
         let labels: Labels = builder.build()?;
         Ok(Exemplar { labels, value: self.value, timestamp: self.timestamp.unwrap_or(now) })
     }
 }
 
-/// Pulls entries out of an exposition. After an error there is nothing more to pull.
+/// A pull parser for a text exposition. It yields no more entries after an error.
 #[derive(Clone, Debug)]
 pub struct Parser<'a> {
     cursor: Cursor<'a>,
@@ -133,29 +136,29 @@ pub struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    /// A parser at the beginning of `body`.
+    /// Creates a parser at the start of `body`.
     pub fn new(body: &'a [u8], format: TextFormat) -> Self {
         Self { cursor: Cursor::new(body), format, kind: MetricKind::Unknown, ended: false }
     }
 
-    /// The next entry, or `None` at the end. Comments are passed over. Fails where the text leaves its grammar; an
-    /// OpenMetrics text must end with `# EOF`.
+    /// Returns the next entry, or `None` at the end. Comments are skipped. Fails on a syntax error,
+    /// including an OpenMetrics text that does not end with `# EOF`.
     #[allow(clippy::should_implement_trait, reason = "a fallible pull, not an iterator")]
     pub fn next(&mut self) -> Result<Option<Entry<'a>>, DecodeError> {
         if self.ended {
             return Ok(None);
         }
         let entry = match self.format {
-            TextFormat::Prometheus => prometheus::next(&mut self.cursor, &mut self.kind),
-            TextFormat::OpenMetrics => openmetrics::next(&mut self.cursor, &mut self.kind),
+            TextFormat::Prometheus => prometheus::parse_next_entry(&mut self.cursor, &mut self.kind),
+            TextFormat::OpenMetrics => openmetrics::parse_next_entry(&mut self.cursor, &mut self.kind),
         };
         self.ended = !matches!(entry, Ok(Some(_)));
         entry
     }
 
-    /// Where what follows the last entry begins, bytes.
+    /// Returns the byte offset just after the last returned entry.
     pub fn offset(&self) -> usize {
-        self.cursor.at
+        self.cursor.position
     }
 }
 

@@ -1,8 +1,10 @@
-//! The files of a Prometheus TSDB block, for reading: [`Meta`], [`Index`], [`Segment`] and [`Tombstones`], and the six
-//! encodings of chunks ([`decode_chunk`]), which streamed remote read has too.
+//! Readers for the files of a Prometheus TSDB block ([`Meta`], [`Index`], [`Segment`] and
+//! [`Tombstones`]) and for the six chunk encodings ([`decode_chunk`]), which streamed remote read
+//! also uses.
 //!
-//! Files are read piece by piece through [`ReadAt`], so memory does not grow with them, and every piece that has a checksum is
-//! checked. Not here: paths, and which blocks belong together.
+//! Files are read incrementally through [`ReadAt`], so memory use does not grow with their size,
+//! and the checksum of every record read is verified. File paths and the grouping of blocks are
+//! handled elsewhere.
 
 mod bits;
 mod chunk;
@@ -21,7 +23,7 @@ pub use meta::Meta;
 pub use segment::Segment;
 pub use tombstones::Tombstones;
 
-/// Why a file or a chunk is not usable. The caller adds its name.
+/// An error from reading a block file or a chunk. The caller adds the file name.
 #[derive(Debug, thiserror::Error)]
 pub enum BlockError {
     /// The operating system's error.
@@ -30,17 +32,17 @@ pub enum BlockError {
     /// Bytes that do not follow the format.
     #[error("corrupt at offset {offset}: {problem}")]
     Corrupt {
-        /// Where the record with the problem begins.
+        /// The offset of the corrupt record.
         offset: u64,
-        /// What is wrong.
+        /// A description of the corruption.
         problem: &'static str,
     },
-    /// A version or an encoding that is not known.
+    /// An unknown format version or chunk encoding.
     #[error("{what} {number} is not supported")]
     Unsupported {
-        /// What the number stands for.
+        /// The meaning of `number`, such as "index version".
         what: &'static str,
-        /// The number in the file.
+        /// The unsupported version or encoding number.
         number: u64,
     },
     /// An invalid `meta.json`.
@@ -48,9 +50,9 @@ pub enum BlockError {
     Meta(String),
 }
 
-/// What is wrong with a record whose offset only the caller knows.
+/// A description of corruption in a record. The caller adds the offset.
 type Problem = &'static str;
 
-fn corrupt(offset: u64) -> impl Fn(Problem) -> BlockError {
+fn corrupt_at(offset: u64) -> impl Fn(Problem) -> BlockError {
     move |problem| BlockError::Corrupt { offset, problem }
 }

@@ -1,11 +1,11 @@
-//! A protobuf reader over one buffer: pulls tags and values by offset, builds nothing, and trusts no length. Groups are
-//! rejected; unknown fields are skipped.
+//! A protobuf reader over one buffer. It reads tags and values by offset without building messages,
+//! and validates every length. Groups are rejected, and unknown fields are skipped.
 
 use std::ops::Range;
 
 use crate::{DecodeError, check_limit};
 
-/// How a field's value is coded.
+/// The protobuf wire type of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Varint,
@@ -14,41 +14,44 @@ pub(crate) enum Kind {
     Fixed32,
 }
 
-/// A message, or a run of packed values, inside a buffer.
+/// A reader over a message or a packed field within a buffer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wire<'a> {
+pub(crate) struct WireReader<'a> {
     pub(crate) buf: &'a [u8],
-    pub(crate) at: usize,
+    pub(crate) position: usize,
     pub(crate) end: usize,
-    place: &'static str,
+    path: &'static str,
 }
 
-impl<'a> Wire<'a> {
-    /// All of `buf`; `place` names it in errors.
-    pub(crate) fn new(buf: &'a [u8], place: &'static str) -> Self {
-        Self { buf, at: 0, end: buf.len(), place }
+impl<'a> WireReader<'a> {
+    /// Creates a reader over all of `buf`. `path` names the message in errors.
+    pub(crate) fn new(buf: &'a [u8], path: &'static str) -> Self {
+        Self { buf, position: 0, end: buf.len(), path }
     }
 
-    /// The part `range` of `buf`, which lies inside it.
-    pub(crate) fn part(buf: &'a [u8], range: Range<usize>, place: &'static str) -> Self {
-        debug_assert!(range.start <= range.end && range.end <= buf.len(), "a part lies inside its buffer");
-        Self { buf, at: range.start, end: range.end, place }
+    /// Creates a reader over `range`, which must be within `buf`.
+    pub(crate) fn with_range(buf: &'a [u8], range: Range<usize>, path: &'static str) -> Self {
+        debug_assert!(
+            range.start <= range.end && range.end <= buf.len(),
+            "the range must be within the buffer"
+        );
+        Self { buf, position: range.start, end: range.end, path }
     }
 
     #[inline]
     pub(crate) fn is_done(&self) -> bool {
-        self.at >= self.end
+        self.position >= self.end
     }
 
     #[cold]
     pub(crate) fn error(&self, problem: &'static str) -> DecodeError {
-        DecodeError::Wire { place: self.place, offset: self.at, problem }
+        DecodeError::Wire { place: self.path, offset: self.position, problem }
     }
 
-    /// The next field's number and coding.
+    /// Reads the next field's number and wire type.
     #[inline]
-    pub(crate) fn tag(&mut self) -> Result<(u32, Kind), DecodeError> {
-        let tag = self.varint()?;
+    pub(crate) fn read_tag(&mut self) -> Result<(u32, Kind), DecodeError> {
+        let tag = self.read_varint()?;
         let kind = match tag & 7 {
             0 => Kind::Varint,
             1 => Kind::Fixed64,
@@ -63,33 +66,33 @@ impl<'a> Wire<'a> {
         Ok((field, kind))
     }
 
-    /// The next tag, which must be `field` with `kind` when the number is known to the caller.
+    /// Fails unless the wire type that was `found` is the `expected` one.
     #[inline]
-    pub(crate) fn expect(&self, found: Kind, wanted: Kind) -> Result<(), DecodeError> {
-        if found != wanted {
+    pub(crate) fn expect_wire_type(&self, found: Kind, expected: Kind) -> Result<(), DecodeError> {
+        if found != expected {
             return Err(self.error("wrong wire type for the field"));
         }
         Ok(())
     }
 
     #[inline]
-    pub(crate) fn varint(&mut self) -> Result<u64, DecodeError> {
-        if let Some(&byte) = self.buf[..self.end].get(self.at)
+    pub(crate) fn read_varint(&mut self) -> Result<u64, DecodeError> {
+        if let Some(&byte) = self.buf[..self.end].get(self.position)
             && byte < 0x80
         {
-            self.at += 1;
+            self.position += 1;
             return Ok(u64::from(byte));
         }
-        self.long_varint()
+        self.read_long_varint()
     }
 
-    fn long_varint(&mut self) -> Result<u64, DecodeError> {
-        let bytes = &self.buf[self.at..self.end];
+    fn read_long_varint(&mut self) -> Result<u64, DecodeError> {
+        let bytes = &self.buf[self.position..self.end];
         let mut value = 0u64;
-        for (at, byte) in bytes.iter().take(10).enumerate() {
-            value |= u64::from(byte & 0x7f) << (7 * at);
+        for (index, byte) in bytes.iter().take(10).enumerate() {
+            value |= u64::from(byte & 0x7f) << (7 * index);
             if byte & 0x80 == 0 {
-                self.at += at + 1;
+                self.position += index + 1;
                 return Ok(value);
             }
         }
@@ -97,87 +100,95 @@ impl<'a> Wire<'a> {
     }
 
     #[inline]
-    pub(crate) fn fixed64(&mut self) -> Result<u64, DecodeError> {
-        let bytes = self.buf[..self.end].get(self.at..self.at + 8).and_then(|b| <[u8; 8]>::try_from(b).ok());
+    pub(crate) fn read_fixed64(&mut self) -> Result<u64, DecodeError> {
+        let bytes = self.buf[..self.end]
+            .get(self.position..self.position + 8)
+            .and_then(|b| <[u8; 8]>::try_from(b).ok());
         let bytes = bytes.ok_or_else(|| self.error("truncated value"))?;
-        self.at += 8;
+        self.position += 8;
         Ok(u64::from_le_bytes(bytes))
     }
 
     #[inline]
-    pub(crate) fn double(&mut self) -> Result<f64, DecodeError> {
-        self.fixed64().map(f64::from_bits)
+    pub(crate) fn read_double(&mut self) -> Result<f64, DecodeError> {
+        self.read_fixed64().map(f64::from_bits)
     }
 
-    /// Where the bytes of a length-prefixed value stand.
+    /// Reads a length-prefixed value and returns its range in the buffer.
     #[inline]
-    pub(crate) fn bytes(&mut self) -> Result<Range<usize>, DecodeError> {
-        let length = self.varint()?;
-        if length > (self.end - self.at) as u64 {
+    pub(crate) fn read_byte_range(&mut self) -> Result<Range<usize>, DecodeError> {
+        let length = self.read_varint()?;
+        if length > (self.end - self.position) as u64 {
             return Err(self.error("length beyond the end"));
         }
-        let start = self.at;
-        self.at += length as usize;
-        Ok(start..self.at)
+        let start = self.position;
+        self.position += length as usize;
+        Ok(start..self.position)
     }
 
-    /// A length-prefixed message.
+    /// Reads a length-prefixed message and returns a reader over it.
     #[inline]
-    pub(crate) fn message(&mut self, place: &'static str) -> Result<Self, DecodeError> {
-        let range = self.bytes()?;
-        Ok(Self::part(self.buf, range, place))
+    pub(crate) fn read_message(&mut self, path: &'static str) -> Result<Self, DecodeError> {
+        let range = self.read_byte_range()?;
+        Ok(Self::with_range(self.buf, range, path))
     }
 
-    /// A length-prefixed string.
-    pub(crate) fn text(&mut self) -> Result<&'a str, DecodeError> {
-        let range = self.bytes()?;
+    /// Reads a length-prefixed UTF-8 string.
+    pub(crate) fn read_string(&mut self) -> Result<&'a str, DecodeError> {
+        let range = self.read_byte_range()?;
         std::str::from_utf8(&self.buf[range]).map_err(|_| self.error("text that is not UTF-8"))
     }
 
-    /// Passes over the value of an unknown field.
-    pub(crate) fn skip(&mut self, kind: Kind) -> Result<(), DecodeError> {
+    /// Skips the value of an unknown field.
+    pub(crate) fn skip_value(&mut self, kind: Kind) -> Result<(), DecodeError> {
         match kind {
             Kind::Varint => {
-                self.varint()?;
+                self.read_varint()?;
             }
             Kind::Fixed64 => {
-                self.fixed64()?;
+                self.read_fixed64()?;
             }
             Kind::Bytes => {
-                self.bytes()?;
+                self.read_byte_range()?;
             }
             Kind::Fixed32 => {
-                if self.end - self.at < 4 {
+                if self.end - self.position < 4 {
                     return Err(self.error("truncated value"));
                 }
-                self.at += 4;
+                self.position += 4;
             }
         }
         Ok(())
     }
 
-    /// One value of a repeated field of varints, or all of them when they are packed.
-    pub(crate) fn varints(&mut self, kind: Kind, mut each: impl FnMut(u64)) -> Result<(), DecodeError> {
-        self.try_varints(kind, |value| {
-            each(value);
+    /// Reads one value of a repeated varint field, or all values if the field is packed, and passes
+    /// each to `on_value`.
+    pub(crate) fn read_varints(
+        &mut self,
+        kind: Kind,
+        mut on_value: impl FnMut(u64),
+    ) -> Result<(), DecodeError> {
+        self.try_read_varints(kind, |value| {
+            on_value(value);
             Ok(())
         })
     }
 
-    /// The same, until `each` fails.
+    /// Like [`Self::read_varints`], but stops at the first error from `on_value`.
     #[inline]
-    pub(crate) fn try_varints(
+    pub(crate) fn try_read_varints(
         &mut self,
         kind: Kind,
-        mut each: impl FnMut(u64) -> Result<(), DecodeError>,
+        mut on_value: impl FnMut(u64) -> Result<(), DecodeError>,
     ) -> Result<(), DecodeError> {
         match kind {
-            Kind::Varint => each(self.varint()?)?,
+            Kind::Varint => on_value(self.read_varint()?)?,
             Kind::Bytes => {
-                let mut packed = self.message(self.place)?;
-                let mut rest = &packed.buf[packed.at..packed.end];
+                let mut packed = self.read_message(self.path)?;
+                let mut rest = &packed.buf[packed.position..packed.end];
                 loop {
-                    // References to symbols and deltas of buckets nearly all have one byte or two.
+                    // Fast path: nearly all symbol references and bucket deltas take one or two
+                    // bytes.
                     let value;
                     (value, rest) = match rest {
                         [] => break,
@@ -186,11 +197,11 @@ impl<'a> Wire<'a> {
                             (u64::from(low & 0x7f) | u64::from(*high) << 7, rest)
                         }
                         _ => {
-                            packed.at = packed.end - rest.len();
-                            (packed.long_varint()?, &packed.buf[packed.at..packed.end])
+                            packed.position = packed.end - rest.len();
+                            (packed.read_long_varint()?, &packed.buf[packed.position..packed.end])
                         }
                     };
-                    each(value)?;
+                    on_value(value)?;
                 }
             }
             _ => return Err(self.error("wrong wire type for the field")),
@@ -198,9 +209,9 @@ impl<'a> Wire<'a> {
         Ok(())
     }
 
-    /// One value of a repeated field of doubles, or all of them when they are packed; fails before there would be more
-    /// than `limit` in `out`, which the error calls `what`.
-    pub(crate) fn doubles(
+    /// Reads one value of a repeated double field, or all values if the field is packed, into
+    /// `out`. Fails before `out` would exceed `limit` values. `what` names the limit in the error.
+    pub(crate) fn read_doubles(
         &mut self,
         kind: Kind,
         out: &mut Vec<f64>,
@@ -210,10 +221,10 @@ impl<'a> Wire<'a> {
         match kind {
             Kind::Fixed64 => {
                 check_limit(what, out.len() + 1, limit)?;
-                out.push(self.double()?);
+                out.push(self.read_double()?);
             }
             Kind::Bytes => {
-                let range = self.bytes()?;
+                let range = self.read_byte_range()?;
                 if range.len() % 8 != 0 {
                     return Err(self.error("truncated packed doubles"));
                 }
@@ -226,14 +237,19 @@ impl<'a> Wire<'a> {
         Ok(())
     }
 
-    /// One value of a repeated field of 8-byte values, or all of them when they are packed.
-    pub(crate) fn fixed64s(&mut self, kind: Kind, mut each: impl FnMut(u64)) -> Result<(), DecodeError> {
+    /// Reads one value of a repeated 64-bit field, or all values if the field is packed, and passes
+    /// each to `on_value`.
+    pub(crate) fn read_fixed64s(
+        &mut self,
+        kind: Kind,
+        mut on_value: impl FnMut(u64),
+    ) -> Result<(), DecodeError> {
         match kind {
-            Kind::Fixed64 => each(self.fixed64()?),
+            Kind::Fixed64 => on_value(self.read_fixed64()?),
             Kind::Bytes => {
-                let mut packed = self.message(self.place)?;
+                let mut packed = self.read_message(self.path)?;
                 while !packed.is_done() {
-                    each(packed.fixed64()?);
+                    on_value(packed.read_fixed64()?);
                 }
             }
             _ => return Err(self.error("wrong wire type for the field")),
@@ -251,7 +267,7 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// Appends a varint field, unless it has its default.
+/// Appends a varint field, unless the value is 0.
 pub(crate) fn put_varint_field(out: &mut Vec<u8>, field: u32, value: u64) {
     if value != 0 {
         put_varint(out, u64::from(field) << 3);
@@ -259,28 +275,29 @@ pub(crate) fn put_varint_field(out: &mut Vec<u8>, field: u32, value: u64) {
     }
 }
 
-/// Appends a field of bytes or a message.
+/// Appends a length-delimited field (bytes or a message).
 pub(crate) fn put_bytes(out: &mut Vec<u8>, field: u32, bytes: &[u8]) {
     put_varint(out, u64::from(field) << 3 | 2);
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// Appends a text field, unless it is empty.
+/// Appends a string field, unless it is empty.
 pub(crate) fn put_text(out: &mut Vec<u8>, field: u32, text: &str) {
     if !text.is_empty() {
         put_bytes(out, field, text.as_bytes());
     }
 }
 
-/// The signed number of a zigzag-coded varint.
-pub(crate) fn zigzag(value: u64) -> i64 {
+/// Decodes a zigzag-encoded integer.
+pub(crate) fn decode_zigzag(value: u64) -> i64 {
     (value >> 1) as i64 ^ -((value & 1) as i64)
 }
 
-/// The value and length of the varint at the start of `window`, when it has at most 8 bytes.
+/// Decodes the varint at the start of `window`, and returns its value and length. Returns `None` if
+/// it is longer than 8 bytes.
 #[inline]
-pub(crate) fn short_varint(window: [u8; 8]) -> Option<(u64, usize)> {
+pub(crate) fn decode_short_varint(window: [u8; 8]) -> Option<(u64, usize)> {
     let word = u64::from_le_bytes(window);
     let stops = !word & 0x8080_8080_8080_8080;
     if stops == 0 {
@@ -298,7 +315,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn varint(mut value: u64) -> Vec<u8> {
+    fn encode_varint(mut value: u64) -> Vec<u8> {
         let mut out = Vec::new();
         while value >= 0x80 {
             out.push(value as u8 | 0x80);
@@ -310,38 +327,40 @@ mod tests {
 
     proptest! {
         #[test]
-        fn varints_come_back_both_ways(value in any::<u64>(), shift in 0u32..64, tail in any::<[u8; 8]>()) {
+        fn varints_round_trip_through_all_decoders(value in any::<u64>(), shift in 0u32..64, tail in any::<[u8; 8]>()) {
             let value = value >> shift;
-            let bytes = varint(value);
-            prop_assert_eq!(Wire::new(&bytes, "x").varint(), Ok(value));
-            let (packed, mut all) = ([&[bytes.len() as u8 + 2, 1], &bytes[..], &[2]].concat(), Vec::new());
-            Wire::new(&packed, "x").varints(Kind::Bytes, |one| all.push(one)).unwrap();
-            prop_assert_eq!(all, [1, value, 2]);
+            let bytes = encode_varint(value);
+            prop_assert_eq!(WireReader::new(&bytes, "x").read_varint(), Ok(value));
+
+            let (packed, mut values) = ([&[bytes.len() as u8 + 2, 1], &bytes[..], &[2]].concat(), Vec::new());
+            WireReader::new(&packed, "x").read_varints(Kind::Bytes, |one| values.push(one)).unwrap();
+            prop_assert_eq!(values, [1, value, 2]);
+
             let mut window = bytes.clone();
             window.extend(tail);
-            let short = short_varint(window[..8].try_into().unwrap());
+            let short = decode_short_varint(window[..8].try_into().unwrap());
             prop_assert_eq!(short, (bytes.len() <= 8).then_some((value, bytes.len())));
         }
 
         #[test]
         fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
-            let mut wire = Wire::new(&bytes, "x");
+            let mut wire = WireReader::new(&bytes, "x");
             while !wire.is_done() {
-                let before = wire.at;
-                let Ok((_, kind)) = wire.tag() else { break };
-                if wire.skip(kind).is_err() {
+                let before = wire.position;
+                let Ok((_, kind)) = wire.read_tag() else { break };
+                if wire.skip_value(kind).is_err() {
                     break;
                 }
-                prop_assert!(wire.at > before && wire.at <= bytes.len());
+                prop_assert!(wire.position > before && wire.position <= bytes.len());
             }
         }
     }
 
     #[test]
-    fn errors_name_place_and_offset() {
+    fn errors_report_message_and_offset() {
         let check = |bytes: &[u8], expected: &str| {
-            let mut wire = Wire::new(bytes, "message");
-            let result = wire.tag().and_then(|(_, kind)| wire.skip(kind));
+            let mut wire = WireReader::new(bytes, "message");
+            let result = wire.read_tag().and_then(|(_, kind)| wire.skip_value(kind));
             assert_eq!(result.unwrap_err().to_string(), format!("protobuf: {expected}"));
         };
         check(&[0x0a, 5, 1], "length beyond the end in message at offset 2");

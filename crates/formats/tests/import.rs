@@ -1,9 +1,10 @@
-//! The decoders and comparisons of an import. `tests/tests/import.rs` checks them against Prometheus itself.
+//! Tests of the decoders and comparisons used by imports. `tests/tests/import.rs` checks them
+//! against Prometheus itself.
 
 use std::sync::Arc;
 
 use formats::import::{self, Comparison, Digest, Series};
-use formats::remote_read::{chunks, put_frames, read_frame};
+use formats::remote_read::{encode_chunks, put_frames, read_frame};
 use formats::tsdb::{MAX_DECODED_CHUNK, decode_chunk};
 use formats::{RequestLimits, snappy};
 use model::histogram::{ResetHint, Span};
@@ -11,21 +12,21 @@ use model::seam::SeriesData;
 use model::{Histogram, TimeRange, stale_nan};
 use proptest::prelude::*;
 
-/// Samples of the value 1, at timestamps in seconds.
-fn ones(seconds: impl IntoIterator<Item = i64>) -> SeriesData {
+/// Builds a series with the value 1 at each of the timestamps, which are in seconds.
+fn series_of_ones(seconds: impl IntoIterator<Item = i64>) -> SeriesData {
     let stamps: Vec<i64> = seconds.into_iter().map(|second| second * 1000).collect();
-    SeriesData { values: vec![1.0; stamps.len()], stamps, ..SeriesData::default() }
+    SeriesData { values: vec![1.0; stamps.len()], timestamps: stamps, ..SeriesData::default() }
 }
 
-fn whole(data: SeriesData) -> Series {
+fn with_full_range(data: SeriesData) -> Series {
     Series { range: TimeRange::ALL, data }
 }
 
-fn digest(data: &SeriesData) -> Digest {
-    Digest::of(data, TimeRange::ALL)
+fn full_digest(data: &SeriesData) -> Digest {
+    Digest::from_samples(data, TimeRange::ALL)
 }
 
-fn histogram(count: u32, integer: bool) -> Histogram {
+fn test_histogram(count: u32, integer: bool) -> Histogram {
     let (count, positive_spans) = (f64::from(count), vec![Span { offset: -3, length: 1 }]);
     Histogram { integer, count, positive_spans, positive_buckets: vec![count], ..Histogram::default() }
 }
@@ -37,20 +38,21 @@ proptest! {
     ) {
         let mut data = SeriesData::default();
         for (width, bits, kind) in samples {
-            data.histograms.extend(kind.map(|(count, integer)| (data.stamps.len() as u32, Arc::new(histogram(count, integer)))));
-            data.stamps.push(data.stamps.last().unwrap_or(&-1_000_000) + 1 + (bits >> (64 - width)) as i64);
+            data.histograms.extend(kind.map(|(count, integer)| (data.timestamps.len() as u32, Arc::new(test_histogram(count, integer)))));
+            data.timestamps.push(data.timestamps.last().unwrap_or(&-1_000_000) + 1 + (bits >> (64 - width)) as i64);
             data.values.push(if kind.is_some() { 0.0 } else { f64::from_bits(bits) });
         }
+
         let mut frame = Vec::new();
-        put_frames(&mut frame, &[], &chunks(&data), 0, usize::MAX);
+        put_frames(&mut frame, &[], &encode_chunks(&data), 0, usize::MAX);
         prop_assert!(read_frame(&frame[..frame.len() - 1]).unwrap().is_none());
         let (series, length) = read_frame(&frame).unwrap().unwrap();
         let decoded = series[0].decode(MAX_DECODED_CHUNK, TimeRange::ALL).unwrap();
-        prop_assert_eq!((length, digest(&decoded)), (frame.len(), digest(&data)));
+        prop_assert_eq!((length, full_digest(&decoded)), (frame.len(), full_digest(&data)));
 
-        let request = snappy::compress(&import::encode(&[whole(decoded)])).unwrap();
+        let request = snappy::compress(&import::encode(&[with_full_range(decoded)])).unwrap();
         let received = import::decode(&snappy::decompress(&request, 0).unwrap(), &RequestLimits::default()).unwrap();
-        prop_assert_eq!(digest(&received[0].data), digest(&data));
+        prop_assert_eq!(full_digest(&received[0].data), full_digest(&data));
     }
 }
 
@@ -59,70 +61,74 @@ fn unknown_encodings_and_invalid_requests_are_errors() {
     let unknown = decode_chunk(255, &[], 0, &|_| true, &mut SeriesData::default());
     assert_eq!(unknown.unwrap_err().to_string(), "chunk encoding 255 is not supported");
     for invalid in [
-        whole(ones([2, 1])),
-        whole(SeriesData { values: Vec::new(), ..ones([1]) }),
-        whole(SeriesData { starts: vec![1], ..ones([1, 2]) }),
-        whole(SeriesData { histograms: vec![(1, Arc::default())], ..ones([1]) }),
-        Series { range: TimeRange::closed(0, 999), data: ones([1]) },
+        with_full_range(series_of_ones([2, 1])),
+        with_full_range(SeriesData { values: Vec::new(), ..series_of_ones([1]) }),
+        with_full_range(SeriesData { starts: vec![1], ..series_of_ones([1, 2]) }),
+        with_full_range(SeriesData { histograms: vec![(1, Arc::default())], ..series_of_ones([1]) }),
+        Series { range: TimeRange::closed(0, 999), data: series_of_ones([1]) },
     ] {
         assert!(import::decode(&import::encode(&[invalid]), &RequestLimits::default()).is_err());
     }
 }
 
 #[test]
-fn a_digest_covers_all_of_a_sample_but_its_reset_hint() {
-    let with = |histogram: Histogram| SeriesData { histograms: vec![(0, Arc::new(histogram))], ..ones([1]) };
-    let hinted = |reset_hint| with(Histogram { reset_hint, ..histogram(1, true) });
-    let different = [
-        ones([1]),
-        ones([2]),
-        SeriesData { labels: model::Labels::from_pairs([("a", "b")]).unwrap(), ..ones([1]) },
-        SeriesData { starts: vec![5], ..ones([1]) },
-        SeriesData { values: vec![f64::NAN], ..ones([1]) },
-        SeriesData { values: vec![stale_nan()], ..ones([1]) },
-        with(histogram(1, false)),
-        with(histogram(2, true)),
-        hinted(ResetHint::Unknown),
-        hinted(ResetHint::Gauge),
-    ];
-    let checksums: std::collections::BTreeSet<u64> =
-        different.iter().map(|data| digest(data).checksum).collect();
-    assert_eq!(checksums.len(), different.len());
-    assert_eq!(digest(&hinted(ResetHint::Unknown)), digest(&hinted(ResetHint::NotReset)));
-}
-
-#[test]
-fn only_the_regular_samples_of_another_scraper_cover() {
-    let remaining = |stored: SeriesData| {
-        let mut series = whole(ones((0..1000).step_by(100)));
-        import::remove_stored(&mut series, &stored);
-        series.data.stamps.iter().map(|timestamp| timestamp / 100_000).collect::<Vec<_>>()
+fn digest_covers_everything_except_the_reset_hint() {
+    let with_histogram = |histogram: Histogram| SeriesData {
+        histograms: vec![(0, Arc::new(histogram))],
+        ..series_of_ones([1])
     };
-    assert_eq!(remaining(ones([0, 100, 500])), [2, 3, 4, 6, 7, 8, 9], "an earlier attempt");
-    assert_eq!(remaining(ones([250, 350, 750, 850])), [0, 1, 5, 6], "a scraper with an outage");
-    assert_eq!(remaining(ones([250])).len(), 10, "a single sample");
-    assert_eq!(remaining(ones([250, 650])).len(), 10, "samples far apart");
+    let with_hint = |reset_hint| with_histogram(Histogram { reset_hint, ..test_histogram(1, true) });
+    let different = [
+        series_of_ones([1]),
+        series_of_ones([2]),
+        SeriesData { labels: model::Labels::from_pairs([("a", "b")]).unwrap(), ..series_of_ones([1]) },
+        SeriesData { starts: vec![5], ..series_of_ones([1]) },
+        SeriesData { values: vec![f64::NAN], ..series_of_ones([1]) },
+        SeriesData { values: vec![stale_nan()], ..series_of_ones([1]) },
+        with_histogram(test_histogram(1, false)),
+        with_histogram(test_histogram(2, true)),
+        with_hint(ResetHint::Unknown),
+        with_hint(ResetHint::Gauge),
+    ];
+
+    let checksums: std::collections::BTreeSet<u64> =
+        different.iter().map(|data| full_digest(data).checksum).collect();
+    assert_eq!(checksums.len(), different.len());
+    assert_eq!(full_digest(&with_hint(ResetHint::Unknown)), full_digest(&with_hint(ResetHint::NotReset)));
 }
 
 #[test]
-fn a_marker_that_storage_drops_is_not_missing() {
-    let series = whole(SeriesData { values: vec![1.0, stale_nan()], ..ones([0, 15]) });
+fn only_regular_samples_of_another_scraper_cover_source_samples() {
+    let remaining = |stored: SeriesData| {
+        let mut series = with_full_range(series_of_ones((0..1000).step_by(100)));
+        import::remove_stored(&mut series, &stored);
+        series.data.timestamps.iter().map(|timestamp| timestamp / 100_000).collect::<Vec<_>>()
+    };
+    assert_eq!(remaining(series_of_ones([0, 100, 500])), [2, 3, 4, 6, 7, 8, 9], "an earlier attempt");
+    assert_eq!(remaining(series_of_ones([250, 350, 750, 850])), [0, 1, 5, 6], "a scraper with an outage");
+    assert_eq!(remaining(series_of_ones([250])).len(), 10, "a single sample");
+    assert_eq!(remaining(series_of_ones([250, 650])).len(), 10, "samples far apart");
+}
+
+#[test]
+fn staleness_marker_dropped_by_storage_is_not_missing() {
+    let series = with_full_range(SeriesData { values: vec![1.0, stale_nan()], ..series_of_ones([0, 15]) });
     let identical = Comparison { identical: 1, ..Comparison::default() };
     assert_eq!(
-        import::compare(&series, &ones([0, 315])),
+        import::compare(&series, &series_of_ones([0, 315])),
         Comparison { covered: 1, first_other: Some(315_000), ..identical }
     );
     assert_eq!(
-        import::compare(&series, &ones([0, 316])),
+        import::compare(&series, &series_of_ones([0, 316])),
         Comparison { missing: 1, first_missing: Some(15_000), ..identical }
     );
 }
 
 #[test]
 fn live_samples_of_a_slow_scraper_cover_those_of_its_replica() {
-    let mut series = whole(ones((0..3000).step_by(600)));
-    import::remove_stored(&mut series, &ones([1400, 2000, 2600]));
-    assert_eq!(series.data.stamps, [0, 600_000]);
+    let mut series = with_full_range(series_of_ones((0..3000).step_by(600)));
+    import::remove_stored(&mut series, &series_of_ones([1400, 2000, 2600]));
+    assert_eq!(series.data.timestamps, [0, 600_000]);
 }
 
 proptest! {
@@ -133,27 +139,28 @@ proptest! {
         outages in prop::collection::btree_set(2..58i64, 0..30),
         has_markers: bool,
     ) {
-        let replica = |offset: i64| ones((0..60).map(|step| step * interval + offset * interval / 15));
+        let replica = |offset: i64| series_of_ones((0..60).map(|step| step * interval + offset * interval / 15));
         let mut flaky = replica(0);
         outages.iter().for_each(|step| flaky.values[*step as usize] = stale_nan());
         let is_stored = |step: &i64| !outages.contains(step) || has_markers && !outages.contains(&(step - 1));
-        let flaky = import::pick(&flaky, (0..60).filter(is_stored).map(|step| step as usize));
+        let flaky = import::select_samples(&flaky, (0..60).filter(is_stored).map(|step| step as usize));
 
-        let of_two = import::fill_gaps(&flaky, &replica(offsets.0));
-        prop_assert_eq!(&of_two.values, &[1.0; 60]);
-        prop_assert_eq!(import::fill_gaps(&of_two, &replica(offsets.1)).stamps, of_two.stamps);
+        let merged = import::fill_gaps(&flaky, &replica(offsets.0));
+        prop_assert_eq!(&merged.values, &[1.0; 60]);
+        prop_assert_eq!(import::fill_gaps(&merged, &replica(offsets.1)).timestamps, merged.timestamps);
     }
 }
 
 #[test]
-fn a_series_that_ends_on_both_replicas_keeps_one_marker() {
-    let ending = |seconds: [i64; 3]| SeriesData { values: vec![1.0, 1.0, stale_nan()], ..ones(seconds) };
+fn series_that_ends_on_both_replicas_keeps_one_staleness_marker() {
+    let ending =
+        |seconds: [i64; 3]| SeriesData { values: vec![1.0, 1.0, stale_nan()], ..series_of_ones(seconds) };
     let preferred = ending([0, 30, 60]);
-    assert_eq!(digest(&import::fill_gaps(&preferred, &ending([11, 41, 71]))), digest(&preferred));
+    assert_eq!(full_digest(&import::fill_gaps(&preferred, &ending([11, 41, 71]))), full_digest(&preferred));
 }
 
 #[test]
-fn replicas_of_the_same_writes_are_united() {
-    let merged = import::fill_gaps(&ones([0, 100, 200]), &ones([0, 100, 200, 210]));
-    assert_eq!(merged.stamps, ones([0, 100, 200, 210]).stamps);
+fn replicas_of_the_same_writes_merge_to_their_union() {
+    let merged = import::fill_gaps(&series_of_ones([0, 100, 200]), &series_of_ones([0, 100, 200, 210]));
+    assert_eq!(merged.timestamps, series_of_ones([0, 100, 200, 210]).timestamps);
 }

@@ -7,7 +7,7 @@ use model::time::parse_duration;
 use crate::time::parse_go_duration;
 use crate::yaml::{Kind, Node};
 
-/// Collects what does not fit while a file is read.
+/// Decodes YAML nodes into typed values, and collects the errors of a whole file.
 #[derive(Debug, Default)]
 pub struct Decoder {
     lenient: bool,
@@ -16,13 +16,13 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// With `lenient`, unknown fields pass.
+    /// Creates a decoder. With `lenient`, it ignores unknown fields.
     pub fn new(lenient: bool) -> Self {
         Self { lenient, ..Self::default() }
     }
 
-    /// Everything that did not fit. Where values do not fit their fields only that is said, as Go does: the rest may only follow
-    /// from it.
+    /// Returns all recorded errors. If there are type mismatches, returns only those, as Go does,
+    /// because the other errors may be their consequences.
     pub fn finish(self) -> Vec<String> {
         if self.mismatches.is_empty() {
             return self.errors;
@@ -30,121 +30,123 @@ impl Decoder {
         vec![format!("yaml: unmarshal errors:\n  {}", self.mismatches.join("\n  "))]
     }
 
-    /// Notes that `node` is no `wanted`.
-    pub fn mismatch(&mut self, node: &Node, wanted: &str) {
+    /// Records that `node` does not have the Go type `expected`.
+    pub fn record_mismatch(&mut self, node: &Node, expected: &str) {
         self.mismatches.push(format!(
-            "line {}: cannot unmarshal {} into {wanted}",
+            "line {}: cannot unmarshal {} into {expected}",
             node.line,
-            node.described()
+            node.describe_for_error()
         ));
     }
 
-    /// Notes what is wrong with a value of the right type.
-    pub fn error(&mut self, node: &Node, message: impl std::fmt::Display) {
+    /// Records an error about a value that has the right type.
+    pub fn record_error(&mut self, node: &Node, message: impl std::fmt::Display) {
         self.errors.push(format!("{}:{}: {message}", node.line, node.column));
     }
 
-    /// The pairs of a mapping; nothing is an empty one.
-    pub fn pairs<'n>(&mut self, node: &'n Node, wanted: &str) -> &'n [(Node, Node)] {
+    /// Returns the key-value pairs of a mapping. Null is an empty mapping, and any other node is a
+    /// mismatch with the Go type `expected`.
+    pub fn mapping_pairs<'n>(&mut self, node: &'n Node, expected: &str) -> &'n [(Node, Node)] {
         match &node.kind {
             Kind::Map(pairs) => pairs,
             Kind::Null => &[],
             _ => {
-                self.mismatch(node, wanted);
+                self.record_mismatch(node, expected);
                 &[]
             }
         }
     }
 
-    /// The items of a list; nothing is an empty one.
-    pub fn items<'n>(&mut self, node: &'n Node, wanted: &str) -> &'n [Node] {
+    /// Returns the items of a list. Null is an empty list, and any other node is a mismatch with
+    /// the Go type `expected`.
+    pub fn list_items<'n>(&mut self, node: &'n Node, expected: &str) -> &'n [Node] {
         match &node.kind {
             Kind::List(items) => items,
             Kind::Null => &[],
             _ => {
-                self.mismatch(node, wanted);
+                self.record_mismatch(node, expected);
                 &[]
             }
         }
     }
 
-    /// Notes a field that `kind` does not have.
-    pub fn unknown(&mut self, key: &Node, kind: &str) {
+    /// Records that the Go type `type_name` has no field `key`, unless the decoder is lenient.
+    pub fn record_unknown_field(&mut self, key: &Node, type_name: &str) {
         if !self.lenient {
             let name = key.text().unwrap_or_default();
-            self.mismatches.push(format!("line {}: field {name} not found in type {kind}", key.line));
+            self.mismatches.push(format!("line {}: field {name} not found in type {type_name}", key.line));
         }
     }
 
-    /// A text; nothing is the empty one.
-    pub fn text(&mut self, node: &Node) -> String {
+    /// Decodes a string. Null is the empty string.
+    pub fn string(&mut self, node: &Node) -> String {
         if node.text().is_none() {
-            self.mismatch(node, "string");
+            self.record_mismatch(node, "string");
         }
         node.text().unwrap_or_default().to_owned()
     }
 
-    /// A list of texts.
-    pub fn strings(&mut self, node: &Node) -> Vec<String> {
-        self.items(node, "[]string").iter().map(|item| self.text(item)).collect()
+    /// Decodes a list of strings.
+    pub fn string_list(&mut self, node: &Node) -> Vec<String> {
+        self.list_items(node, "[]string").iter().map(|item| self.string(item)).collect()
     }
 
-    /// A mapping of texts.
-    pub fn texts(&mut self, node: &Node) -> BTreeMap<String, String> {
-        let pairs = self.pairs(node, "map[string]string");
+    /// Decodes a mapping from strings to strings.
+    pub fn string_map(&mut self, node: &Node) -> BTreeMap<String, String> {
+        let pairs = self.mapping_pairs(node, "map[string]string");
         pairs
             .iter()
-            .map(|(key, value)| (key.text().unwrap_or_default().to_owned(), self.text(value)))
+            .map(|(key, value)| (key.text().unwrap_or_default().to_owned(), self.string(value)))
             .collect()
     }
 
-    /// A duration in ms; nothing is 0.
+    /// Decodes a Prometheus duration into milliseconds. Null is 0.
     pub fn duration(&mut self, node: &Node) -> i64 {
         if node.kind == Kind::Null {
             return 0;
         }
         let Some(text) = node.text() else {
-            self.mismatch(node, "string");
+            self.record_mismatch(node, "string");
             return 0;
         };
         parse_duration(text).unwrap_or_else(|error| {
-            self.error(node, error);
+            self.record_error(node, error);
             0
         })
     }
 
-    /// A `time.Duration` in ms: `1.5s`, or a number of ns.
+    /// Decodes a `time.Duration`, such as `1.5s` or a number of nanoseconds, into milliseconds.
     pub fn go_duration(&mut self, node: &Node) -> i64 {
         let nanos = match &node.kind {
             Kind::Null => Some(0),
             Kind::Text(text) => parse_go_duration(text),
-            _ => node.integer(),
+            _ => node.as_integer(),
         };
         if nanos.is_none() {
-            self.mismatch(node, "time.Duration");
+            self.record_mismatch(node, "time.Duration");
         }
         nanos.unwrap_or(0) / 1_000_000
     }
 
-    /// A boolean; nothing is `false`.
+    /// Decodes a boolean. Null is `false`.
     pub fn bool(&mut self, node: &Node) -> bool {
         match &node.kind {
-            Kind::Bool(truth, _) => *truth,
+            Kind::Bool(value, _) => *value,
             Kind::Null => false,
             Kind::Text(text) if matches!(text.as_str(), "yes" | "on" | "Yes" | "On") => true,
             Kind::Text(text) if matches!(text.as_str(), "no" | "off" | "No" | "Off") => false,
             _ => {
-                self.mismatch(node, "bool");
+                self.record_mismatch(node, "bool");
                 false
             }
         }
     }
 
-    /// A whole number; nothing is 0.
+    /// Decodes an integer. Null is 0.
     pub fn int(&mut self, node: &Node) -> i64 {
-        let number = node.integer();
+        let number = node.as_integer();
         if number.is_none() && node.kind != Kind::Null {
-            self.mismatch(node, "int");
+            self.record_mismatch(node, "int");
         }
         number.unwrap_or(0)
     }

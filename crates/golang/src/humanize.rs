@@ -1,21 +1,22 @@
-//! Numbers for people, as the template functions of Prometheus and Alertmanager write them.
+//! Human-readable numbers, formatted as by the template functions of Prometheus and Alertmanager.
 
 use model::number::{NumberError, format_float_g, parse_float};
 
-use crate::print::significant;
+use crate::print::format_significant_digits;
 use crate::time::Time;
 use crate::value::Value;
 
-/// `%.4g`.
-fn short(value: f64) -> String {
+/// Formats a number like Go's `%.4g`.
+fn format_four_digits(value: f64) -> String {
     if !value.is_finite() {
         return format_float_g(value);
     }
     let sign = if value.is_sign_negative() { "-" } else { "" };
-    format!("{sign}{}", significant(value.abs(), 4))
+    format!("{sign}{}", format_significant_digits(value.abs(), 4))
 }
 
-/// A number from what templates pass as one: numbers, texts that are one, durations (seconds).
+/// Converts a template argument to a float. Accepts numbers, numeric strings, and durations (as
+/// seconds).
 pub fn to_float(value: &Value) -> Result<f64, String> {
     match value {
         Value::Float(number) => Ok(*number),
@@ -30,7 +31,7 @@ pub fn to_float(value: &Value) -> Result<f64, String> {
     }
 }
 
-/// The time that many seconds after 1970, in whole ms.
+/// Converts Unix seconds to a time, truncated to whole milliseconds.
 pub fn to_time(seconds: f64) -> Result<Time, String> {
     if !seconds.is_finite() {
         return Err("value is NaN or Inf".into());
@@ -45,12 +46,13 @@ pub fn to_time(seconds: f64) -> Result<Time, String> {
     Ok(Time::from_ms((nanos as i64) / 1_000_000))
 }
 
-const LARGE: [&str; 8] = ["k", "M", "G", "T", "P", "E", "Z", "Y"];
-const BINARY: [&str; 8] = ["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"];
-const SMALL: [&str; 8] = ["m", "u", "n", "p", "f", "a", "z", "y"];
+const LARGE_PREFIXES: [&str; 8] = ["k", "M", "G", "T", "P", "E", "Z", "Y"];
+const BINARY_PREFIXES: [&str; 8] = ["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"];
+const SMALL_PREFIXES: [&str; 8] = ["m", "u", "n", "p", "f", "a", "z", "y"];
 
-/// Divides until it is below `unit`, or multiplies until it is 1 or more.
-fn scaled(mut value: f64, unit: f64, prefixes: &[&'static str]) -> (f64, &'static str) {
+/// Scales `value` and returns it with its prefix. If `unit` is above 1, divides until the value is
+/// below `unit`; otherwise multiplies until it is at least 1.
+fn scale_to_prefix(mut value: f64, unit: f64, prefixes: &[&'static str]) -> (f64, &'static str) {
     let mut prefix = "";
     for next in prefixes {
         let done = if unit > 1.0 { value.abs() < unit } else { value.abs() >= 1.0 };
@@ -63,56 +65,61 @@ fn scaled(mut value: f64, unit: f64, prefixes: &[&'static str]) -> (f64, &'stati
     (value, prefix)
 }
 
-/// `1.235M`, `12.3m`.
+/// Formats a number with an SI prefix, such as `1.235M` or `12.3m`.
 pub fn humanize(value: f64) -> String {
     if value == 0.0 || !value.is_finite() {
-        return short(value);
+        return format_four_digits(value);
     }
-    let (value, prefix) =
-        if value.abs() >= 1.0 { scaled(value, 1000.0, &LARGE) } else { scaled(value, 0.001, &SMALL) };
-    format!("{}{prefix}", short(value))
+    let (value, prefix) = if value.abs() >= 1.0 {
+        scale_to_prefix(value, 1000.0, &LARGE_PREFIXES)
+    } else {
+        scale_to_prefix(value, 0.001, &SMALL_PREFIXES)
+    };
+    format!("{}{prefix}", format_four_digits(value))
 }
 
-/// `1.5Mi`.
+/// Formats a number with a binary prefix, such as `1.5Mi`.
 pub fn humanize_1024(value: f64) -> String {
     if value.abs() <= 1.0 || !value.is_finite() {
-        return short(value);
+        return format_four_digits(value);
     }
-    let (value, prefix) = scaled(value, 1024.0, &BINARY);
-    format!("{}{prefix}", short(value))
+    let (value, prefix) = scale_to_prefix(value, 1024.0, &BINARY_PREFIXES);
+    format!("{}{prefix}", format_four_digits(value))
 }
 
-/// `12.5%`.
+/// Formats a ratio as a percentage, such as `12.5%`.
 pub fn humanize_percentage(value: f64) -> String {
-    format!("{}%", short(value * 100.0))
+    format!("{}%", format_four_digits(value * 100.0))
 }
 
-/// `1d 2h 3m 4s`, `12.5ms`.
+/// Formats seconds as a duration, such as `1d 2h 3m 4s` or `12.5ms`.
 pub fn humanize_duration(seconds: f64) -> String {
     if !seconds.is_finite() {
-        return short(seconds);
+        return format_four_digits(seconds);
     }
     if seconds == 0.0 || seconds.abs() < 1.0 {
-        let (value, prefix) = if seconds == 0.0 { (seconds, "") } else { scaled(seconds, 0.001, &SMALL) };
-        return format!("{}{prefix}s", short(value));
+        let (value, prefix) =
+            if seconds == 0.0 { (seconds, "") } else { scale_to_prefix(seconds, 0.001, &SMALL_PREFIXES) };
+        return format!("{}{prefix}s", format_four_digits(value));
     }
+
     let sign = if seconds < 0.0 { "-" } else { "" };
     let whole = seconds.abs() as i64;
     let (days, hours, minutes, rest) = (whole / 86_400, whole / 3600 % 24, whole / 60 % 60, whole % 60);
     match (days, hours, minutes) {
-        (0, 0, 0) => format!("{sign}{}s", short(seconds.abs())),
+        (0, 0, 0) => format!("{sign}{}s", format_four_digits(seconds.abs())),
         (0, 0, _) => format!("{sign}{minutes}m {rest}s"),
         (0, ..) => format!("{sign}{hours}h {minutes}m {rest}s"),
         _ => format!("{sign}{days}d {hours}h {minutes}m {rest}s"),
     }
 }
 
-/// The time as Go prints it; `NaN` and infinities stay.
+/// Formats Unix seconds as Go prints a time. `NaN` and infinities are printed as numbers.
 pub fn humanize_timestamp(seconds: f64) -> Result<String, String> {
     if !seconds.is_finite() {
-        return Ok(short(seconds));
+        return Ok(format_four_digits(seconds));
     }
-    to_time(seconds).map(|time| crate::show(&Value::Time(time)))
+    to_time(seconds).map(|time| crate::format_value(&Value::Time(time)))
 }
 
 #[cfg(test)]
@@ -120,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_upstreams_tests_have_it() {
+    fn formatting_matches_upstream_test_cases() {
         for (value, decimal, binary, duration) in [
             (0.0, "0", "0", "0s"),
             (1.0, "1", "1", "1s"),
@@ -138,6 +145,7 @@ mod tests {
             );
             assert_eq!(humanize_duration(value), duration, "{value}");
         }
+
         assert_eq!(humanize_percentage(0.1234), "12.34%");
         assert_eq!(humanize_timestamp(1_435_065_584.128).unwrap(), "2015-06-23 13:19:44.128 +0000 UTC");
         assert!(humanize_timestamp(1e300).is_err());

@@ -1,4 +1,4 @@
-//! Values as Go's `encoding/json` writes them, `<`, `>` and `&` escaped.
+//! Encodes values as Go's `encoding/json` does, with `<`, `>` and `&` escaped.
 
 use std::fmt::Write as _;
 
@@ -6,23 +6,24 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use model::number::push_api_float;
 
-use crate::print::MAX_TEXT;
+use crate::print::MAX_OUTPUT_BYTES;
 use crate::value::Value;
 
-/// The JSON of a value. Fails for NaN and infinities, and where it would be longer than 8 MiB.
+/// Encodes a value as JSON. Fails for NaN and infinities, and if the output would exceed 8 MiB.
 pub fn to_json(value: &Value) -> Result<String, String> {
     let mut out = String::new();
-    push(&mut out, value)?;
+    push_json(&mut out, value)?;
     Ok(out)
 }
 
-fn push(out: &mut String, value: &Value) -> Result<(), String> {
-    if out.len() > MAX_TEXT {
-        return Err(format!("json: longer than {MAX_TEXT} bytes"));
+fn push_json(out: &mut String, value: &Value) -> Result<(), String> {
+    if out.len() > MAX_OUTPUT_BYTES {
+        return Err(format!("json: longer than {MAX_OUTPUT_BYTES} bytes"));
     }
+
     match value {
         Value::Nil => out.push_str("null"),
-        Value::Bool(truth) => out.push_str(if *truth { "true" } else { "false" }),
+        Value::Bool(flag) => out.push_str(if *flag { "true" } else { "false" }),
         Value::Int(number) | Value::Named(_, number) | Value::Duration(number) => {
             out.push_str(&number.to_string());
         }
@@ -34,44 +35,51 @@ fn push(out: &mut String, value: &Value) -> Result<(), String> {
             }
         }
         Value::Float(number) => {
-            return Err(format!("json: unsupported value: {}", crate::show(&Value::Float(*number))));
+            return Err(format!("json: unsupported value: {}", crate::format_value(&Value::Float(*number))));
         }
-        Value::Text(text) | Value::Markup(_, text) => push_text(out, text),
+        Value::Text(text) | Value::Markup(_, text) => push_json_string(out, text),
         Value::Complex(..) => return Err("json: unsupported type: complex128".into()),
-        Value::Time(time) => push_text(out, &time.to_rfc3339()),
+        Value::Time(time) => push_json_string(out, &time.to_rfc3339()),
         Value::Location(_) => out.push_str("{}"),
-        Value::List(_) if let Some(bytes) = value.as_bytes() => push_text(out, &STANDARD.encode(bytes)),
+        Value::List(_) if let Some(bytes) = value.as_bytes() => {
+            push_json_string(out, &STANDARD.encode(bytes))
+        }
         Value::List(list) => {
             out.push('[');
-            for (at, item) in list.items.iter().enumerate() {
-                if at > 0 {
+            for (index, item) in list.items.iter().enumerate() {
+                if index > 0 {
                     out.push(',');
                 }
-                push(out, item)?;
+                push_json(out, item)?;
             }
             out.push(']');
         }
-        Value::Map(map) => push_pairs(out, map.entries.iter().map(|(key, value)| (key.as_str(), value)))?,
-        Value::Struct(record) => push_pairs(out, record.fields.iter().map(|f| (f.json, &f.value)))?,
+        Value::Map(map) => {
+            push_json_object(out, map.entries.iter().map(|(key, value)| (key.as_str(), value)))?
+        }
+        Value::Struct(record) => push_json_object(out, record.fields.iter().map(|f| (f.json, &f.value)))?,
     }
     Ok(())
 }
 
-fn push_pairs<'a>(out: &mut String, pairs: impl Iterator<Item = (&'a str, &'a Value)>) -> Result<(), String> {
+fn push_json_object<'a>(
+    out: &mut String,
+    pairs: impl Iterator<Item = (&'a str, &'a Value)>,
+) -> Result<(), String> {
     out.push('{');
-    for (at, (key, value)) in pairs.enumerate() {
-        if at > 0 {
+    for (index, (key, value)) in pairs.enumerate() {
+        if index > 0 {
             out.push(',');
         }
-        push_text(out, key);
+        push_json_string(out, key);
         out.push(':');
-        push(out, value)?;
+        push_json(out, value)?;
     }
     out.push('}');
     Ok(())
 }
 
-fn push_text(out: &mut String, text: &str) {
+fn push_json_string(out: &mut String, text: &str) {
     out.push('"');
     for c in text.chars() {
         // Writing into a String cannot fail.
@@ -95,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_go_encodes() {
+    fn json_encoding_matches_go() {
         let list = Value::any_list(vec![
             Value::Float(1.0),
             Value::Float(1e21),

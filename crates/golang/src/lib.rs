@@ -3,7 +3,8 @@
 //!
 //! Every template terminates: steps, output, depth and the size of values are bounded ([`Limits`]).
 //!
-//! Not here: which functions and values a template gets (`ruler`, `alert`), clocks, network, and files other than time zones.
+//! This crate does not choose the functions and values that a template gets (see `ruler` and
+//! `alert`). It uses no clock, no network, and no files other than time zones.
 
 mod decode;
 pub mod humanize;
@@ -21,10 +22,12 @@ pub mod yaml;
 pub use decode::Decoder;
 pub use json::to_json;
 pub use model::text::query_escape;
-pub use print::{format, show, sprint};
+pub use print::{format, format_value, sprint};
 pub use quote::{quote, unquote};
 pub use strings::{base64_url_decode, query_unescape, to_lower, to_upper};
-pub use template::{Budget, Functions, Limits, Mode, Param, Signature, TemplateError, Templates, check};
+pub use template::{
+    Budget, Functions, Limits, Mode, Param, Signature, TemplateError, Templates, check_template,
+};
 pub use time::{Location, Time, format_go_duration, parse_go_duration, zone_exists};
 pub use title::title;
 pub use value::{Field, Kind, List, MAX_NESTING, Map, Markup, Method, STRING_MAP, STRINGS, Struct, Value};

@@ -3,20 +3,21 @@
 mod number;
 mod value;
 
-pub(crate) use number::significant;
+pub(crate) use number::format_significant_digits;
 use value::push_operand;
 
 use crate::value::Value;
 
-/// Output stops growing at this size. A small value can be long in print, because values share their parts.
-pub(crate) const MAX_TEXT: usize = 8 << 20;
+/// Output stops growing at this size. A small value can print as a long string, because values
+/// share their parts.
+pub(crate) const MAX_OUTPUT_BYTES: usize = 8 << 20;
 /// Go's limit on widths and precisions.
 const MAX_WIDTH: usize = 1_000_000;
 
-/// A value as a template prints it: `%v`, after following a pointer.
-pub fn show(value: &Value) -> String {
+/// Formats a value as a template prints it: `%v`, after following a pointer.
+pub fn format_value(value: &Value) -> String {
     let mut out = String::new();
-    value::push(&mut out, value, Verb::V);
+    value::push_value(&mut out, value, Verb::V);
     out
 }
 
@@ -38,14 +39,14 @@ pub fn sprint(values: &[Value]) -> String {
 /// `fmt.Sprintln`.
 pub(crate) fn sprintln(values: &[Value]) -> String {
     let mut out = String::new();
-    for (at, value) in values.iter().enumerate() {
-        out.push_str(if at > 0 { " " } else { "" });
+    for (index, value) in values.iter().enumerate() {
+        out.push_str(if index > 0 { " " } else { "" });
         push_operand(&mut out, value, Verb::V);
     }
     out + "\n"
 }
 
-/// One `%…` of a format.
+/// One `%…` directive of a format string, with its flags, width and precision.
 #[derive(Clone, Copy)]
 struct Verb {
     letter: char,
@@ -54,9 +55,9 @@ struct Verb {
     sharp: bool,
     space: bool,
     zero: bool,
-    /// `%+v`.
+    /// Whether to print the names of struct fields (`%+v`).
     field_names: bool,
-    /// `%#v`.
+    /// Whether to print the value in Go syntax (`%#v`).
     go_syntax: bool,
     width: usize,
     precision: Option<usize>,
@@ -90,20 +91,29 @@ impl Verb {
     }
 }
 
-/// `fmt.Sprintf`.
+/// Formats `values` like Go's `fmt.Sprintf`.
 pub fn format(layout: &str, values: &[Value]) -> String {
-    let mut printer =
-        Printer { out: String::new(), rest: layout, values, next: 0, reordered: false, bad_index: false };
-    while let Some((text, rest)) = printer.rest.split_once('%').filter(|_| printer.out.len() <= MAX_TEXT) {
+    let mut printer = Printer {
+        out: String::new(),
+        rest: layout,
+        values,
+        next_operand: 0,
+        reordered: false,
+        bad_index: false,
+    };
+    while let Some((text, rest)) =
+        printer.rest.split_once('%').filter(|_| printer.out.len() <= MAX_OUTPUT_BYTES)
+    {
         printer.out.push_str(text);
         printer.rest = rest;
-        printer.directive();
+        printer.print_directive();
     }
-    let Printer { mut out, rest, next, reordered, .. } = printer;
+
+    let Printer { mut out, rest, next_operand: next, reordered, .. } = printer;
     out.push_str(rest);
     if !reordered && next < values.len() {
-        for (at, value) in values[next..].iter().enumerate() {
-            out.push_str(if at == 0 { "%!(EXTRA " } else { ", " });
+        for (index, value) in values[next..].iter().enumerate() {
+            out.push_str(if index == 0 { "%!(EXTRA " } else { ", " });
             if !matches!(value, Value::Nil) {
                 out.extend([value.type_name(), "="]);
             }
@@ -119,8 +129,8 @@ struct Printer<'a> {
     rest: &'a str,
     values: &'a [Value],
     /// The index of the next operand.
-    next: usize,
-    /// The format has an explicit index, so that unused operands are not reported.
+    next_operand: usize,
+    /// Whether the format has an explicit index, in which case unused operands are not reported.
     reordered: bool,
     bad_index: bool,
 }
@@ -130,83 +140,91 @@ impl Printer<'_> {
         self.rest.strip_prefix(c).map(|rest| self.rest = rest).is_some()
     }
 
-    /// Handles the text after a `%`.
-    fn directive(&mut self) {
+    /// Parses the directive after a `%` and prints its operand.
+    fn print_directive(&mut self) {
         let (flags, rest) =
             self.rest.split_at(self.rest.find(|c| !"+-# 0".contains(c)).unwrap_or(self.rest.len()));
         let [plus, minus, sharp, space, zero] = ['+', '-', '#', ' ', '0'].map(|flag| flags.contains(flag));
         let mut verb = Verb { plus, minus, sharp, space, zero, ..Verb::V };
         (self.rest, self.bad_index) = (rest, false);
-        let mut indexed = self.index();
+
+        let mut indexed = self.parse_operand_index();
         if self.eat('*') {
-            let width = self.star().ok_or_else(|| self.out.push_str("%!(BADWIDTH)")).unwrap_or(0);
+            let width =
+                self.take_size_operand().ok_or_else(|| self.out.push_str("%!(BADWIDTH)")).unwrap_or(0);
             (verb.width, indexed) = (width.unsigned_abs() as usize, false);
             verb.minus |= width < 0;
-        } else if let Some(width) = self.digits() {
+        } else if let Some(width) = self.parse_literal_size() {
             verb.width = width;
             self.bad_index |= indexed;
         }
+
         if self.rest.len() > 1 && self.eat('.') {
             self.bad_index |= indexed;
-            indexed = self.index();
+            indexed = self.parse_operand_index();
             if self.eat('*') {
                 (verb.precision, indexed) =
-                    (self.star().and_then(|number| usize::try_from(number).ok()), false);
+                    (self.take_size_operand().and_then(|number| usize::try_from(number).ok()), false);
                 self.out.push_str(if verb.precision.is_none() { "%!(BADPREC)" } else { "" });
             } else {
-                verb.precision = Some(self.digits().unwrap_or(0));
+                verb.precision = Some(self.parse_literal_size().unwrap_or(0));
             }
         }
         if !indexed {
-            self.index();
+            self.parse_operand_index();
         }
+
         let Some(letter) = self.rest.chars().next() else { return self.out.push_str("%!(NOVERB)") };
         self.eat(letter);
         verb.letter = letter;
         if matches!(letter, 'v' | 'w') {
             verb = Verb { field_names: plus, go_syntax: sharp, plus: false, sharp: false, ..verb };
         }
-        match self.values.get(self.next) {
+
+        match self.values.get(self.next_operand) {
             _ if letter == '%' => self.out.push('%'),
             _ if self.bad_index => self.out.push_str(&format!("%!{letter}(BADINDEX)")),
             None => self.out.push_str(&format!("%!{letter}(MISSING)")),
             Some(value) => {
                 push_operand(&mut self.out, value, verb);
-                self.next += 1;
+                self.next_operand += 1;
             }
         }
     }
 
     /// Consumes an explicit index such as `[2]`, and returns whether it was well-formed.
-    fn index(&mut self) -> bool {
+    fn parse_operand_index(&mut self) -> bool {
         if !self.eat('[') {
             return false;
         }
         self.reordered = true;
+
         // The search is bounded, so that a format of many `%[` takes linear time.
         let end = self.rest.bytes().take(64).position(|byte| byte == b']').filter(|_| self.rest.len() > 1);
         let digits = end.map(|end| &self.rest[..end]).filter(|digits| !digits.starts_with('+'));
         let number = digits.and_then(|digits| digits.parse::<usize>().ok());
         self.rest = &self.rest[end.map_or(0, |end| end + 1)..];
+
         match number {
-            Some(number) if (1..=self.values.len()).contains(&number) => self.next = number - 1,
+            Some(number) if (1..=self.values.len()).contains(&number) => self.next_operand = number - 1,
             _ => self.bad_index = true,
         }
         number.is_some()
     }
 
-    /// A literal width or precision. One that is far too large ends the format.
-    fn digits(&mut self) -> Option<usize> {
+    /// Consumes a literal width or precision. A number that is far too large discards the rest of
+    /// the format.
+    fn parse_literal_size(&mut self) -> Option<usize> {
         let (digits, rest) = self.rest.split_at(self.rest.bytes().take_while(u8::is_ascii_digit).count());
         let number = digits.parse::<usize>().ok().filter(|number| number / 10 <= MAX_WIDTH);
         self.rest = if number.is_none() && !digits.is_empty() { "" } else { rest };
         number
     }
 
-    /// A width or precision from the next operand.
-    fn star(&mut self) -> Option<i64> {
-        let value = self.values.get(self.next)?;
-        self.next += 1;
+    /// Takes the width or precision for a `*` from the next operand.
+    fn take_size_operand(&mut self) -> Option<i64> {
+        let value = self.values.get(self.next_operand)?;
+        self.next_operand += 1;
         value.as_integer().filter(|number| number.unsigned_abs() <= MAX_WIDTH as u64)
     }
 }
@@ -230,6 +248,7 @@ mod tests {
             let values: Vec<Value> = values.into_iter().map(Value::Int).collect();
             assert_eq!(format(layout, &values), expected, "{layout}");
         }
+
         for (layout, value, expected) in [
             ("%d", Value::Float(3.0), "%!d(float64=3)"),
             (
@@ -261,6 +280,6 @@ mod tests {
         for _ in 0..60 {
             value = Value::any_list(vec![value.clone(), value]);
         }
-        assert!(show(&value).len() < MAX_TEXT + 1000);
+        assert!(format_value(&value).len() < MAX_OUTPUT_BYTES + 1000);
     }
 }

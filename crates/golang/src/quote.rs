@@ -4,12 +4,13 @@ use std::fmt::Write as _;
 
 use model::regex::is_printable;
 
-/// `text` in double quotes with Go's escapes; printable characters stay as they are.
+/// Returns `text` in double quotes with Go's escapes. Printable characters are not escaped.
 pub fn quote(text: &str) -> String {
     quote_with(text, '"', false)
 }
 
-/// `text` between two `quote`s, optionally with all non-ASCII characters escaped.
+/// Returns `text` between two `quote` characters. With `ascii`, all non-ASCII characters are
+/// escaped.
 pub(crate) fn quote_with(text: &str, quote: char, ascii: bool) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push(quote);
@@ -32,6 +33,7 @@ fn push_escaped(out: &mut String, c: char, quote: char, ascii: bool) {
         '\x0b' => "\\v",
         _ => "",
     };
+
     let code = u32::from(c);
     // Writing into a String cannot fail.
     let _ = match code {
@@ -44,14 +46,14 @@ fn push_escaped(out: &mut String, c: char, quote: char, ascii: bool) {
     };
 }
 
-/// What a literal in double quotes, single quotes or backticks means; `None` when it is not well formed. Bytes that are no
-/// UTF-8 become U+FFFD.
+/// Returns the value of a literal in double quotes, single quotes or backticks, or `None` if it is
+/// malformed. Invalid UTF-8 bytes become U+FFFD.
 pub fn unquote(literal: &str) -> Option<String> {
-    let text = crate::strings::from_bytes(&unquote_bytes(literal)?);
+    let text = crate::strings::lossy_utf8(&unquote_bytes(literal)?);
     (!literal.starts_with('\'') || text.chars().count() == 1).then_some(text)
 }
 
-/// The value of a character constant. `'\xff'` is 255.
+/// Returns the value of a character constant. `'\xff'` is 255.
 pub(crate) fn unquote_char(literal: &str) -> Option<u32> {
     match unquote_bytes(literal)?.as_slice() {
         [byte] => Some(u32::from(*byte)),
@@ -65,6 +67,7 @@ fn unquote_bytes(literal: &str) -> Option<Vec<u8>> {
     if quote == '`' {
         return (!inner.contains('`')).then(|| inner.replace('\r', "").into_bytes());
     }
+
     let mut out = Vec::with_capacity(inner.len());
     let mut chars = inner.chars();
     while let Some(c) = chars.next() {
@@ -75,6 +78,7 @@ fn unquote_bytes(literal: &str) -> Option<Vec<u8>> {
             out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
             continue;
         }
+
         match chars.next()? {
             'a' => out.push(7),
             'b' => out.push(8),
@@ -85,10 +89,13 @@ fn unquote_bytes(literal: &str) -> Option<Vec<u8>> {
             'v' => out.push(11),
             '\\' => out.push(b'\\'),
             c @ ('"' | '\'') if c == quote => out.push(c as u8),
-            'x' => out.push(u8::try_from(code(&mut chars, 2, 16, 0)?).ok()?),
-            c @ '0'..='7' => out.push(u8::try_from(code(&mut chars, 2, 8, c.to_digit(8)?)?).ok()?),
+            'x' => out.push(u8::try_from(parse_escape_digits(&mut chars, 2, 16, 0)?).ok()?),
+            c @ '0'..='7' => {
+                out.push(u8::try_from(parse_escape_digits(&mut chars, 2, 8, c.to_digit(8)?)?).ok()?)
+            }
             c @ ('u' | 'U') => {
-                let c = char::from_u32(code(&mut chars, if c == 'u' { 4 } else { 8 }, 16, 0)?)?;
+                let c =
+                    char::from_u32(parse_escape_digits(&mut chars, if c == 'u' { 4 } else { 8 }, 16, 0)?)?;
                 out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
             }
             _ => return None,
@@ -97,7 +104,7 @@ fn unquote_bytes(literal: &str) -> Option<Vec<u8>> {
     Some(out)
 }
 
-fn code(chars: &mut std::str::Chars<'_>, digits: usize, base: u32, first: u32) -> Option<u32> {
+fn parse_escape_digits(chars: &mut std::str::Chars<'_>, digits: usize, base: u32, first: u32) -> Option<u32> {
     (0..digits).try_fold(first, |code, _| code.checked_mul(base)?.checked_add(chars.next()?.to_digit(base)?))
 }
 
@@ -106,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quoting_and_back() {
+    fn quote_and_unquote_round_trip() {
         for (text, quoted) in [
             ("a\"b'\\\n", r#""a\"b'\\\n""#),
             ("é\u{1}\u{200b}", r#""é\x01\u200b""#),
@@ -115,6 +122,7 @@ mod tests {
             assert_eq!(quote(text), quoted);
             assert_eq!(unquote(quoted).as_deref(), Some(text));
         }
+
         assert_eq!(unquote("`a\\n`").as_deref(), Some("a\\n"));
         assert_eq!(unquote(r#""\xe2\x82\xac\101""#).as_deref(), Some("€A"));
         for bad in [r#""\'""#, r#""\q""#, r#""\u12""#, "'ab'", "\"", "\"a", ""] {

@@ -3,19 +3,21 @@
 use model::regex::RegexError;
 use regex::{Captures, Regex};
 
-/// The expression that finds `pattern` anywhere in a text. Errors are worded as Go words them.
+/// Compiles a regular expression that finds `pattern` anywhere in a string. Errors use Go's
+/// wording.
 pub fn compile(pattern: &str) -> Result<Regex, RegexError> {
-    model::regex::Regex::anywhere(pattern)
+    model::regex::Regex::compile_unanchored(pattern)
 }
 
-/// All matches replaced; `$1`, `$name` and `${name}` in `with` are groups of the match (`ReplaceAllString`).
-pub fn replace_all(regex: &Regex, text: &str, with: &str) -> String {
-    regex.replace_all(text, |captures: &Captures<'_>| expand(with, captures)).into_owned()
+/// Replaces all matches, like Go's `ReplaceAllString`. `$1`, `$name` and `${name}` in `replacement`
+/// refer to capture groups.
+pub fn replace_all(regex: &Regex, text: &str, replacement: &str) -> String {
+    regex.replace_all(text, |captures: &Captures<'_>| expand_replacement(replacement, captures)).into_owned()
 }
 
-fn expand(with: &str, captures: &Captures<'_>) -> String {
+fn expand_replacement(replacement: &str, captures: &Captures<'_>) -> String {
     let mut out = String::new();
-    let mut rest = with;
+    let mut rest = replacement;
     while let Some((before, after)) = rest.split_once('$') {
         out.push_str(before);
         if let Some(after) = after.strip_prefix('$') {
@@ -23,11 +25,12 @@ fn expand(with: &str, captures: &Captures<'_>) -> String {
             rest = after;
             continue;
         }
-        let Some((name, after)) = variable(after) else {
+        let Some((name, after)) = parse_group_reference(after) else {
             out.push('$');
             rest = after;
             continue;
         };
+
         let is_number =
             name.bytes().all(|b| b.is_ascii_digit()) && (name.len() == 1 || !name.starts_with('0'));
         let group =
@@ -39,8 +42,9 @@ fn expand(with: &str, captures: &Captures<'_>) -> String {
     out
 }
 
-/// The name at the start of `text`, which follows a `$`, and what comes after it.
-fn variable(text: &str) -> Option<(&str, &str)> {
+/// Parses the group name at the start of `text`, which follows a `$`. Returns the name and the rest
+/// of the text.
+fn parse_group_reference(text: &str) -> Option<(&str, &str)> {
     let inner = text.strip_prefix('{');
     let name = inner.unwrap_or(text);
     let end = name.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(name.len());
@@ -55,8 +59,12 @@ mod tests {
 
     #[test]
     fn replaces_as_go_does() {
-        let check = |pattern: &str, text: &str, with: &str, expected: &str| {
-            assert_eq!(replace_all(&compile(pattern).unwrap(), text, with), expected, "{pattern} {with}");
+        let check = |pattern: &str, text: &str, replacement: &str, expected: &str| {
+            assert_eq!(
+                replace_all(&compile(pattern).unwrap(), text, replacement),
+                expected,
+                "{pattern} {replacement}"
+            );
         };
         check("(a+)(?P<x>b)", "aab ab", "$2-${1}$x$$", "b-aab$ b-ab$");
         check("a", "banana", "$1x", "bnn");

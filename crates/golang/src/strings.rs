@@ -4,7 +4,7 @@ use base64::alphabet::{Alphabet, URL_SAFE};
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use base64::{DecodeError, Engine as _};
 
-/// `strings.ToUpper`: one character for each character, so that `ß` stays.
+/// Go's `strings.ToUpper`: maps each character to exactly one, so `ß` is unchanged.
 pub fn to_upper(text: &str) -> String {
     let upper = |c: char| {
         let mut full = c.to_uppercase();
@@ -20,13 +20,14 @@ pub fn to_upper(text: &str) -> String {
     text.chars().map(upper).collect()
 }
 
-/// `strings.ToLower`: one character for each character, regardless of its position in a word.
+/// Go's `strings.ToLower`: maps each character to exactly one, regardless of its position in a
+/// word.
 pub fn to_lower(text: &str) -> String {
     text.chars().map(|c| c.to_lowercase().next().unwrap_or(c)).collect()
 }
 
 /// Replaces each invalid byte by U+FFFD, as Go does when it encodes a string as JSON.
-pub(crate) fn from_bytes(bytes: &[u8]) -> String {
+pub(crate) fn lossy_utf8(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());
@@ -47,23 +48,23 @@ pub(crate) fn parse_uint(text: &str) -> Option<u64> {
     u64::from_str_radix(digits, base).ok().filter(|_| !digits.starts_with('+'))
 }
 
-/// Go's decoders ignore the unused bits of the last character.
-pub(crate) fn base64(alphabet: &Alphabet) -> GeneralPurpose {
+/// Returns a base64 engine that ignores the unused bits of the last character, as Go's decoders do.
+pub(crate) fn go_base64_engine(alphabet: &Alphabet) -> GeneralPurpose {
     GeneralPurpose::new(alphabet, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true))
 }
 
 /// `base64.URLEncoding.DecodeString`, which skips line breaks.
 pub fn base64_url_decode(text: &str) -> Result<String, String> {
     let text = text.replace(['\r', '\n'], "");
-    let at = match base64(&URL_SAFE).decode(&text) {
-        Ok(bytes) => return Ok(from_bytes(&bytes)),
-        Err(DecodeError::InvalidByte(at, _)) => at,
+    let offset = match go_base64_engine(&URL_SAFE).decode(&text) {
+        Ok(bytes) => return Ok(lossy_utf8(&bytes)),
+        Err(DecodeError::InvalidByte(offset, _)) => offset,
         Err(_) => text.len() / 4 * 4,
     };
-    Err(format!("illegal base64 data at input byte {at}"))
+    Err(format!("illegal base64 data at input byte {offset}"))
 }
 
-/// `url.QueryUnescape`.
+/// Decodes a URL query component like Go's `url.QueryUnescape`.
 pub fn query_unescape(text: &str) -> Result<String, String> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -73,17 +74,18 @@ pub fn query_unescape(text: &str) -> Result<String, String> {
             rest = after;
             continue;
         }
-        let digit = |at: usize| after.get(at).and_then(|digit| char::from(*digit).to_digit(16));
+
+        let digit = |index: usize| after.get(index).and_then(|digit| char::from(*digit).to_digit(16));
         let (Some(high), Some(low)) = (digit(0), digit(1)) else {
             return Err(format!(
                 "invalid URL escape {}",
-                crate::quote(&from_bytes(&rest[..rest.len().min(3)]))
+                crate::quote(&lossy_utf8(&rest[..rest.len().min(3)]))
             ));
         };
         out.push((high << 4 | low) as u8);
         rest = &after[2..];
     }
-    Ok(from_bytes(&out))
+    Ok(lossy_utf8(&out))
 }
 
 #[cfg(test)]
@@ -97,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn decoders_accept_and_reject_what_go_does() {
+    fn base64_and_query_decoding_match_go() {
         assert_eq!(base64_url_decode("YT8-\nYR==\n").as_deref(), Ok("a?>a"));
         assert_eq!(base64_url_decode("YT8+").unwrap_err(), "illegal base64 data at input byte 3");
         assert_eq!(query_unescape("a+%3c%e2%82").as_deref(), Ok("a <\u{fffd}\u{fffd}"));

@@ -27,14 +27,14 @@ pub(crate) const MONTHS: [&str; 12] = [
 pub(crate) const DAYS: [&str; 7] =
     ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
 
-const NANOS: i128 = 1_000_000_000;
+const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
 /// An instant, and the location in which it is shown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Time {
     /// Seconds since 1970.
     pub seconds: i64,
-    /// ns within the second.
+    /// Nanoseconds within the second.
     pub nanos: u32,
     pub(crate) location: Location,
 }
@@ -43,90 +43,92 @@ impl Time {
     /// Go's zero time: the start of the year 1.
     pub const ZERO: Self = Self { seconds: -62_135_596_800, nanos: 0, location: Location::UTC };
 
-    /// A time in UTC from ms since 1970.
+    /// Creates a time in UTC from Unix milliseconds.
     pub fn from_ms(ms: i64) -> Self {
         Self::from_parts(ms.div_euclid(1000), ms.rem_euclid(1000) as u32 * 1_000_000)
     }
 
-    /// A time in UTC.
+    /// Creates a time in UTC from Unix seconds and the nanoseconds within the second.
     pub fn from_parts(seconds: i64, nanos: u32) -> Self {
         Self { seconds, nanos, location: Location::UTC }
     }
 
-    /// Whether it is [`Time::ZERO`], in any location.
+    /// Whether this is [`Time::ZERO`], in any location.
     pub fn is_zero(&self) -> bool {
         (self.seconds, self.nanos) == (Self::ZERO.seconds, 0)
     }
 
-    /// ms since 1970.
-    pub fn ms(&self) -> i64 {
+    /// Returns the time in Unix milliseconds.
+    pub fn unix_ms(&self) -> i64 {
         self.seconds.saturating_mul(1000).saturating_add(i64::from(self.nanos / 1_000_000))
     }
 
-    /// ns since 1970.
+    /// Returns the time in Unix nanoseconds.
     pub(crate) fn unix_nanos(&self) -> i128 {
-        i128::from(self.seconds) * NANOS + i128::from(self.nanos)
+        i128::from(self.seconds) * NANOS_PER_SECOND + i128::from(self.nanos)
     }
 
-    /// The same instant in the location `name`, such as `Europe/Berlin` or `Local`.
+    /// Returns the same instant in the time zone `name`, such as `Europe/Berlin` or `Local`.
     pub fn in_zone(&self, name: &str) -> Result<Self, String> {
-        Location::load(name).map(|location| self.at(location))
+        Location::load(name).map(|location| self.in_location(location))
     }
 
-    /// The same instant in `location`.
-    pub fn at(&self, location: Location) -> Self {
+    /// Returns the same instant in `location`.
+    pub fn in_location(&self, location: Location) -> Self {
         Self { location, ..*self }
     }
 
-    /// Seconds east of UTC.
-    pub(crate) fn offset(&self) -> i32 {
-        self.location.offset(self.seconds)
+    /// Returns the offset of the time zone in seconds east of UTC.
+    pub(crate) fn utc_offset(&self) -> i32 {
+        self.location.utc_offset_at(self.seconds)
     }
 
-    /// The date and time of day in its location.
-    pub fn civil(&self) -> CivilTime {
-        CivilTime::from_seconds(self.seconds.saturating_add(i64::from(self.offset())))
+    /// Returns the date and time of day in the time's location.
+    pub fn to_civil(&self) -> CivilTime {
+        CivilTime::from_seconds(self.seconds.saturating_add(i64::from(self.utc_offset())))
     }
 
-    /// The difference to `other` in ns, limited to the range of a duration.
-    pub fn since(&self, other: &Self) -> i64 {
+    /// Returns the nanoseconds from `other` to this time, clamped to the range of a duration.
+    pub fn nanos_since(&self, other: &Self) -> i64 {
         (self.unix_nanos() - other.unix_nanos()).clamp(i64::MIN.into(), i64::MAX.into()) as i64
     }
 
-    /// The time `nanos` ns later.
-    pub fn plus(&self, nanos: i64) -> Self {
+    /// Returns the time `nanos` nanoseconds later.
+    pub fn add_nanos(&self, nanos: i64) -> Self {
         let total = i128::from(self.nanos) + i128::from(nanos);
-        let seconds = self.seconds.saturating_add(total.div_euclid(NANOS) as i64);
-        Self { seconds, nanos: total.rem_euclid(NANOS) as u32, location: self.location.clone() }
+        let seconds = self.seconds.saturating_add(total.div_euclid(NANOS_PER_SECOND) as i64);
+        Self { seconds, nanos: total.rem_euclid(NANOS_PER_SECOND) as u32, location: self.location.clone() }
     }
 
-    /// The ns since the last multiple of `unit` ns after the zero time; 0 unless `unit` is positive.
-    pub(crate) fn remainder(&self, unit: i64) -> i64 {
+    /// Returns the nanoseconds since the last multiple of `unit` nanoseconds after the zero time,
+    /// or 0 unless `unit` is positive.
+    pub(crate) fn nanos_past_multiple(&self, unit: i64) -> i64 {
         (self.unix_nanos() - Self::ZERO.unix_nanos()).rem_euclid(unit.max(1).into()) as i64
     }
 
     /// `Time.AddDate`: the same time of day on another date. Days beyond the end of a month carry over.
     pub(crate) fn add_date(&self, years: i64, months: i64, days: i64) -> Self {
-        let civil = self.civil();
+        let civil = self.to_civil();
         let year = i128::from(civil.year) + i128::from(years);
         let month = i128::from(civil.month) + i128::from(months);
         let day = days_since_epoch(year, month, i128::from(civil.day) + i128::from(days));
         let clock = i128::from(civil.hour) * 3600 + i128::from(civil.minute) * 60 + i128::from(civil.second);
+
         // Overflow wraps, as in Go.
         let wall = (day * 86_400 + clock) as i64;
         // Near a transition, the offset that applies is that of the first estimate.
-        let estimate = wall.wrapping_sub(self.location.offset(wall).into());
-        Self { seconds: wall.wrapping_sub(self.location.offset(estimate).into()), ..self.clone() }
+        let estimate = wall.wrapping_sub(self.location.utc_offset_at(wall).into());
+        Self { seconds: wall.wrapping_sub(self.location.utc_offset_at(estimate).into()), ..self.clone() }
     }
 
-    /// `Time.String`.
-    pub(crate) fn to_text(&self) -> String {
+    /// Formats the time like Go's `Time.String`.
+    pub(crate) fn to_go_string(&self) -> String {
         self.format("2006-01-02 15:04:05.999999999 -0700 MST")
     }
 
-    /// `Time.GoString`.
+    /// Formats the time like Go's `Time.GoString`.
     pub(crate) fn to_go_syntax(&self) -> String {
-        let CivilTime { year, month, day, hour, minute, second, .. } = self.civil();
+        let CivilTime { year, month, day, hour, minute, second, .. } = self.to_civil();
         let (month, location) = (MONTHS[usize::from(month) - 1], self.location.to_go_syntax());
         format!(
             "time.Date({year}, time.{month}, {day}, {hour}, {minute}, {second}, {}, {location})",
@@ -134,14 +136,14 @@ impl Time {
         )
     }
 
-    /// RFC 3339, as in JSON.
+    /// Formats the time as RFC 3339, as in JSON.
     pub(crate) fn to_rfc3339(&self) -> String {
         self.format("2006-01-02T15:04:05.999999999Z07:00")
     }
 
-    /// `Time.MarshalBinary`.
+    /// Encodes the time like Go's `Time.MarshalBinary`.
     pub(crate) fn to_binary(&self) -> Vec<u8> {
-        let offset = self.offset();
+        let offset = self.utc_offset();
         let minutes = if self.location == Location::UTC { -1 } else { (offset / 60) as i16 };
         let mut bytes = vec![if offset % 60 == 0 { 1 } else { 2 }];
         bytes.extend(self.seconds.wrapping_sub(Self::ZERO.seconds).to_be_bytes());
@@ -152,7 +154,7 @@ impl Time {
     }
 }
 
-/// The days from 1970-01-01 to a date, whose month and day may be out of range.
+/// Returns the number of days from 1970-01-01 to a date, whose month and day may be out of range.
 fn days_since_epoch(year: i128, month: i128, day: i128) -> i128 {
     // In a year that starts in March, the leap day comes last.
     let months = year * 12 + month - 3;
@@ -161,7 +163,7 @@ fn days_since_epoch(year: i128, month: i128, day: i128) -> i128 {
     year * 365 + leap_days + (153 * month + 2) / 5 + day - 719_469
 }
 
-/// Whether there is a time zone of this name.
+/// Whether a time zone with this name exists.
 pub fn zone_exists(name: &str) -> bool {
     Location::load(name).is_ok()
 }
@@ -171,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn layouts_as_go_formats_them() {
+    fn layout_formatting_matches_go() {
         let time = Time::from_parts(1_766_080_513, 120_034_000).in_zone("Europe/Berlin").unwrap();
         for (layout, expected) in [
             ("2006-01-02T15:04:05.999999999Z07:00", "2025-12-18T18:55:13.120034+01:00"),
@@ -185,13 +187,14 @@ mod tests {
     }
 
     #[test]
-    fn layouts_parse_what_they_format() {
+    fn layouts_round_trip_and_reject_invalid_dates() {
         let time = Time::from_parts(1_766_080_513, 0);
         for layout in
             ["2006-01-02T15:04:05Z07:00", "02 Jan 06 15:04:05 MST", "Monday, 2 January 2006 3:04:05 PM -0700"]
         {
             assert_eq!(Time::parse(layout, &time.format(layout)).unwrap().seconds, time.seconds, "{layout}");
         }
+
         assert_eq!(Time::parse("15:04:05", "10:00:00.25").unwrap().nanos, 250_000_000);
         for bad in ["2025-13-01", "2025-02-30", "2025-1-01", "2025-01-01 ", ""] {
             assert!(Time::parse("2006-01-02", bad).is_err(), "{bad}");
@@ -199,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_as_go_prints_them() {
+    fn duration_formatting_and_parsing_match_go() {
         for (ns, expected) in [
             (0, "0s"),
             (1, "1ns"),
@@ -211,6 +214,7 @@ mod tests {
             assert_eq!(format_go_duration(ns), expected);
             assert_eq!(parse_go_duration(expected), Some(ns));
         }
+
         for bad in ["", "1", "s", "1x", "1s2"] {
             assert_eq!(parse_go_duration(bad), None, "{bad}");
         }

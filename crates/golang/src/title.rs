@@ -1,13 +1,14 @@
 //! `cases.Title` of `golang.org/x/text` for English.
 
-/// Each word with a capital at its start; its other letters as they are, or small with `lower`.
+/// Capitalizes the first letter of each word. With `lower`, the other letters are lowercased;
+/// otherwise they are unchanged.
 pub fn title(text: &str, lower: bool) -> String {
     let mut out = String::with_capacity(text.len());
-    let mut inside = false;
+    let mut in_word = false;
     for c in text.chars() {
         if c.is_alphabetic() {
             let mut upper = c.to_uppercase();
-            match (inside, lower) {
+            match (in_word, lower) {
                 (false, _) => {
                     out.extend(upper.next());
                     out.extend(upper.flat_map(char::to_lowercase));
@@ -15,12 +16,13 @@ pub fn title(text: &str, lower: bool) -> String {
                 (true, true) => out.extend(c.to_lowercase()),
                 (true, false) => out.push(c),
             }
-            inside = true;
+            in_word = true;
             continue;
         }
+
         out.push(c);
-        // Of a word once it has begun; a digit begins none.
-        inside &= c.is_numeric() || matches!(c, '_' | '.' | ':' | '\'' | '\u{2019}');
+        // These characters continue a word but do not begin one.
+        in_word &= c.is_numeric() || matches!(c, '_' | '.' | ':' | '\'' | '\u{2019}');
     }
     out
 }
@@ -30,8 +32,8 @@ mod tests {
     use super::title;
 
     #[test]
-    fn words_begin_where_go_sees_them() {
-        // Told by golang.org/x/text 0.30.
+    fn word_boundaries_match_go() {
+        // The expected values come from golang.org/x/text 0.30.
         for (text, kept, lowered) in [
             ("hello wORLD", "Hello WORLD", "Hello World"),
             ("1st foo_bar baz-qux", "1St Foo_bar Baz-Qux", "1St Foo_bar Baz-Qux"),

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use crate::template::CONSTANT_BRACKET;
 use crate::time::{DAYS, Location, MONTHS, Time, format_go_duration};
 
-/// Lists, maps and structs within each other at most; what nests deeper cannot be made by a template.
+/// The maximum nesting depth of lists, maps and structs that a template can create.
 pub const MAX_NESTING: usize = 64;
 
-/// A value.
+/// A value in a template.
 #[derive(Clone, Debug, Default)]
 pub enum Value {
-    /// Nothing: Go's `nil`, a key that is not there.
+    /// Go's `nil`, or a missing key.
     #[default]
     Nil,
     /// `bool`.
@@ -28,23 +28,23 @@ pub enum Value {
     Complex(f64, f64),
     /// `string`.
     Text(Arc<str>),
-    /// A text that an HTML template does not escape where it belongs.
+    /// A string that an HTML template does not escape in the matching context.
     Markup(Markup, Arc<str>),
     /// `time.Time`.
     Time(Time),
-    /// `time.Duration`, ns.
+    /// `time.Duration`, in nanoseconds.
     Duration(i64),
     /// `*time.Location`.
     Location(Location),
     /// A slice.
     List(Arc<List>),
-    /// A map with texts as keys.
+    /// A map with string keys.
     Map(Arc<Map>),
     /// A struct.
     Struct(Arc<Struct>),
 }
 
-/// What kind of markup a text is.
+/// The kind of trusted markup that a string holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Markup {
     /// `template.HTML`.
@@ -53,21 +53,23 @@ pub enum Markup {
     Url,
 }
 
-/// A method: the receiver and its arguments, which have been checked against the signature.
+/// The implementation of a method. It takes the receiver and the arguments, which have been checked
+/// against the signature.
 pub type Method = fn(&Value, &[Value]) -> Result<Value, String>;
 
 /// A named type of lists, maps or structs.
 #[derive(Debug)]
 pub struct Kind {
-    /// As Go prints it: `template.KV`.
+    /// The type's name as Go prints it, such as `template.KV`.
     pub name: &'static str,
-    /// The type that it is made of, if it is another: `map[string]string`.
+    /// The underlying type, such as `map[string]string`. It equals `name` if there is no other.
     pub underlying: &'static str,
-    /// Methods by name.
+    /// The type's methods: name, parameter types and implementation.
     pub methods: &'static [(&'static str, &'static [crate::Param], Method)],
-    /// `String()`, where the type has it.
+    /// The type's `String` method, if it has one.
     pub show: Option<fn(&Value) -> String>,
-    /// Of a map: what a missing key gives is an empty text (else nothing).
+    /// Whether the elements are strings. A missing map key then yields an empty string instead of
+    /// nil.
     pub has_texts: bool,
 }
 
@@ -80,8 +82,8 @@ impl PartialEq for Kind {
 impl Eq for Kind {}
 
 impl Kind {
-    /// A type without methods.
-    pub const fn plain(name: &'static str, has_texts: bool) -> Self {
+    /// Creates a type without methods.
+    pub const fn without_methods(name: &'static str, has_texts: bool) -> Self {
         Self { name, underlying: name, methods: &[], show: None, has_texts }
     }
 }
@@ -90,30 +92,30 @@ pub(crate) const MONTH: &str = "time.Month";
 pub(crate) const WEEKDAY: &str = "time.Weekday";
 pub(crate) const BYTE: &str = "uint8";
 
-pub(crate) static BYTES: Kind = Kind::plain("[]uint8", false);
-static ANY_LIST: Kind = Kind::plain("[]interface {}", false);
-static ANY_MAP: Kind = Kind::plain("map[string]interface {}", false);
+pub(crate) static BYTES: Kind = Kind::without_methods("[]uint8", false);
+static ANY_LIST: Kind = Kind::without_methods("[]interface {}", false);
+static ANY_MAP: Kind = Kind::without_methods("map[string]interface {}", false);
 /// `map[string]string`.
-pub static STRING_MAP: Kind = Kind::plain("map[string]string", true);
+pub static STRING_MAP: Kind = Kind::without_methods("map[string]string", true);
 /// `[]string`.
-pub static STRINGS: Kind = Kind::plain("[]string", true);
+pub static STRINGS: Kind = Kind::without_methods("[]string", true);
 
 /// A slice.
 #[derive(Debug)]
 pub struct List {
-    /// Its type.
+    /// The Go type of the slice.
     pub kind: &'static Kind,
-    /// Its elements.
+    /// The elements of the slice.
     pub items: Vec<Value>,
     summary: Summary,
 }
 
-/// A map.
+/// A map with string keys.
 #[derive(Debug)]
 pub struct Map {
-    /// Its type.
+    /// The Go type of the map.
     pub kind: &'static Kind,
-    /// Its entries.
+    /// The entries of the map, sorted by key.
     pub entries: BTreeMap<String, Value>,
     summary: Summary,
 }
@@ -121,20 +123,20 @@ pub struct Map {
 /// A field of a struct.
 #[derive(Clone, Debug)]
 pub struct Field {
-    /// Its name in templates.
+    /// The field's name in templates.
     pub name: &'static str,
-    /// Its name in JSON.
+    /// The field's name in JSON.
     pub json: &'static str,
-    /// Its value.
+    /// The field's value.
     pub value: Value,
 }
 
 /// A struct.
 #[derive(Debug)]
 pub struct Struct {
-    /// Its type.
+    /// The Go type of the struct.
     pub kind: &'static Kind,
-    /// Its fields, in order.
+    /// The fields, in declaration order.
     pub fields: Vec<Field>,
     summary: Summary,
 }
@@ -147,62 +149,64 @@ struct Summary {
 }
 
 impl Summary {
-    fn of<'a>(values: impl Iterator<Item = &'a Value>) -> Self {
-        values.map(Value::summary).fold(Self { nesting: 1, has_constant_bracket: false }, |all, one| Self {
-            nesting: all.nesting.max(one.nesting + 1),
-            has_constant_bracket: all.has_constant_bracket || one.has_constant_bracket,
+    fn from_elements<'a>(values: impl Iterator<Item = &'a Value>) -> Self {
+        values.map(Value::summary).fold(Self { nesting: 1, has_constant_bracket: false }, |total, element| {
+            Self {
+                nesting: total.nesting.max(element.nesting + 1),
+                has_constant_bracket: total.has_constant_bracket || element.has_constant_bracket,
+            }
         })
     }
 }
 
 impl Value {
-    /// A text.
+    /// Creates a string value.
     pub fn text(text: impl AsRef<str>) -> Self {
         Self::Text(text.as_ref().into())
     }
 
-    /// A slice of `kind`.
+    /// Creates a slice of type `kind`.
     pub fn list(kind: &'static Kind, items: Vec<Self>) -> Self {
-        let summary = Summary::of(items.iter());
+        let summary = Summary::from_elements(items.iter());
         Self::List(Arc::new(List { kind, items, summary }))
     }
 
-    /// A slice of anything.
+    /// Creates a `[]interface {}`.
     pub fn any_list(items: Vec<Self>) -> Self {
         Self::list(&ANY_LIST, items)
     }
 
-    /// A slice of texts.
-    pub fn strings<T: AsRef<str>>(kind: &'static Kind, items: impl IntoIterator<Item = T>) -> Self {
+    /// Creates a slice of strings, of type `kind`.
+    pub fn string_list<T: AsRef<str>>(kind: &'static Kind, items: impl IntoIterator<Item = T>) -> Self {
         Self::list(kind, items.into_iter().map(Self::text).collect())
     }
 
-    /// A map of `kind`.
+    /// Creates a map of type `kind`.
     pub fn map(kind: &'static Kind, entries: BTreeMap<String, Self>) -> Self {
-        let mut summary = Summary::of(entries.values());
+        let mut summary = Summary::from_elements(entries.values());
         summary.has_constant_bracket |= entries.keys().any(|key| key.contains(CONSTANT_BRACKET));
         Self::Map(Arc::new(Map { kind, entries, summary }))
     }
 
-    /// A map of anything.
+    /// Creates a `map[string]interface {}`.
     pub fn any_map(entries: BTreeMap<String, Self>) -> Self {
         Self::map(&ANY_MAP, entries)
     }
 
-    /// A map of texts.
-    pub fn texts<'a>(kind: &'static Kind, pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+    /// Creates a map of strings, of type `kind`.
+    pub fn string_map<'a>(kind: &'static Kind, pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         Self::map(kind, pairs.into_iter().map(|(name, value)| (name.to_owned(), Self::text(value))).collect())
     }
 
-    /// A struct of `kind` from (name, name in JSON, value).
-    pub fn record(kind: &'static Kind, fields: Vec<(&'static str, &'static str, Self)>) -> Self {
+    /// Creates a struct of type `kind` from the name, JSON name and value of each field.
+    pub fn new_struct(kind: &'static Kind, fields: Vec<(&'static str, &'static str, Self)>) -> Self {
         let fields: Vec<_> =
             fields.into_iter().map(|(name, json, value)| Field { name, json, value }).collect();
-        let summary = Summary::of(fields.iter().map(|field| &field.value));
+        let summary = Summary::from_elements(fields.iter().map(|field| &field.value));
         Self::Struct(Arc::new(Struct { kind, fields, summary }))
     }
 
-    /// A `[]byte`.
+    /// Creates a `[]byte`.
     pub(crate) fn bytes(bytes: impl IntoIterator<Item = u8>) -> Self {
         Self::list(&BYTES, bytes.into_iter().map(|byte| Self::Named(BYTE, byte.into())).collect())
     }
@@ -219,17 +223,17 @@ impl Value {
         }
     }
 
-    /// The levels of lists, maps and structs in it.
-    pub fn nesting(&self) -> usize {
+    /// Returns the nesting depth of lists, maps and structs in this value.
+    pub fn nesting_depth(&self) -> usize {
         if self.kind().is_some() { self.summary().nesting } else { 0 }
     }
 
-    /// Whether a string anywhere in it contains [`CONSTANT_BRACKET`].
+    /// Whether any string in this value contains [`CONSTANT_BRACKET`].
     pub(crate) fn has_constant_bracket(&self) -> bool {
         self.summary().has_constant_bracket
     }
 
-    /// The number, of any integer type.
+    /// Returns the number if this is a value of any integer type.
     pub(crate) fn as_integer(&self) -> Option<i64> {
         match self {
             Self::Int(number) | Self::Named(_, number) | Self::Duration(number) => Some(*number),
@@ -237,29 +241,29 @@ impl Value {
         }
     }
 
-    /// The content of a `[]byte`.
+    /// Returns the bytes if this is a `[]byte`.
     pub(crate) fn as_bytes(&self) -> Option<Vec<u8>> {
         let items = self.items().filter(|_| self.kind() == Some(&BYTES))?;
         Some(items.iter().filter_map(Self::as_integer).map(|byte| byte as u8).collect())
     }
 
-    /// The result of the `String` method, if the type has one.
-    pub(crate) fn stringer(&self) -> Option<String> {
+    /// Returns the result of the `String` method, if the type has one.
+    pub(crate) fn call_string_method(&self) -> Option<String> {
         let name = |names: &[&str], first: i64, number: i64, kind: &str| {
-            let name = usize::try_from(number - first).ok().and_then(|at| names.get(at));
+            let name = usize::try_from(number - first).ok().and_then(|index| names.get(index));
             name.map_or_else(|| format!("%!{kind}({number})"), |name| (*name).to_owned())
         };
         match self {
             Self::Named(MONTH, number) => Some(name(&MONTHS, 1, *number, "Month")),
             Self::Named(WEEKDAY, number) => Some(name(&DAYS, 0, *number, "Weekday")),
-            Self::Time(time) => Some(time.to_text()),
+            Self::Time(time) => Some(time.to_go_string()),
             Self::Duration(nanos) => Some(format_go_duration(*nanos)),
             Self::Location(location) => Some(location.name().to_owned()),
             _ => Some(self.kind()?.show?(self)),
         }
     }
 
-    /// The named type, of what has one.
+    /// Returns the named type of a list, map or struct.
     pub fn kind(&self) -> Option<&'static Kind> {
         match self {
             Self::List(list) => Some(list.kind),
@@ -269,7 +273,7 @@ impl Value {
         }
     }
 
-    /// The type's name as Go prints it.
+    /// Returns the type's name as Go prints it.
     pub fn type_name(&self) -> &'static str {
         match self {
             Self::Nil => "<nil>",
@@ -290,7 +294,7 @@ impl Value {
         }
     }
 
-    /// The text, of what is one.
+    /// Returns the string if this is a string or markup.
     pub fn as_text(&self) -> Option<&str> {
         match self {
             Self::Text(text) | Self::Markup(_, text) => Some(text),
@@ -298,7 +302,7 @@ impl Value {
         }
     }
 
-    /// The elements, of a slice.
+    /// Returns the elements if this is a slice.
     pub fn items(&self) -> Option<&[Self]> {
         match self {
             Self::List(list) => Some(&list.items),
@@ -306,7 +310,7 @@ impl Value {
         }
     }
 
-    /// The entries, of a map.
+    /// Returns the entries if this is a map.
     pub fn entries(&self) -> Option<&BTreeMap<String, Self>> {
         match self {
             Self::Map(map) => Some(&map.entries),
@@ -314,7 +318,7 @@ impl Value {
         }
     }
 
-    /// A field of a struct.
+    /// Returns the field `name` if this is a struct that has it.
     pub fn field(&self, name: &str) -> Option<&Self> {
         match self {
             Self::Struct(record) => record.fields.iter().find(|f| f.name == name).map(|f| &f.value),
@@ -322,7 +326,7 @@ impl Value {
         }
     }
 
-    /// Whether `if` takes it for true: not empty, not zero.
+    /// Whether `if` treats the value as true: it is neither empty nor zero.
     pub fn is_true(&self) -> bool {
         match self {
             Self::Nil => false,
@@ -337,8 +341,8 @@ impl Value {
         }
     }
 
-    /// About how many bytes there are, for budgets.
-    pub(crate) fn weight(&self) -> u64 {
+    /// Returns the approximate size in bytes, for charging a budget.
+    pub(crate) fn approximate_size(&self) -> u64 {
         match self {
             Self::Text(text) | Self::Markup(_, text) => text.len() as u64,
             Self::List(list) => 8 * list.items.len() as u64,

@@ -1,7 +1,7 @@
 //! The HTTP client of scrapes and of HTTP discovery: credentials, headers, TLS, proxies, redirects, bounded bodies.
 //!
-//! One client a job; connections are kept and reused. A fetch is bounded in time, in bytes after decompression, and in the
-//! memory of all fetches together.
+//! Each job has one client, which keeps and reuses its connections. A fetch is limited in time, in
+//! bytes after decompression, and by a memory budget that all fetches share.
 
 mod body;
 
@@ -20,132 +20,134 @@ pub use body::BodyBudget;
 use crate::common::ConnectionContext;
 use crate::config::HttpConfig;
 use crate::error::ClientError;
-use crate::session::{AskError, Session, SessionRequest};
+use crate::session::{Session, SessionError, SessionRequest};
 use crate::url::Url;
 
-/// What all clients of a node share.
+/// The state that all scrape and HTTP discovery clients of a node share.
 #[derive(Clone)]
 pub struct ClientContext {
-    /// For connections.
-    pub common: ConnectionContext,
-    /// Memory for bodies that are being read.
+    /// The settings for connections.
+    pub connection: ConnectionContext,
+    /// The memory budget for bodies that are being read.
     pub budget: Arc<BodyBudget>,
 }
 
-/// A client with one configuration.
+/// A client for scrapes and HTTP discovery, with one configuration.
 pub struct HttpClient {
     session: Session,
     shared: ClientContext,
 }
 
-/// One request.
+/// A GET request with its limits.
 pub struct FetchRequest<'a> {
-    /// Where.
+    /// The URL to fetch.
     pub url: &'a Url,
-    /// Headers that carry no secrets; they follow redirects.
+    /// Additional headers. They must contain no secrets, because they follow redirects.
     pub headers: &'a [(HeaderName, HeaderValue)],
-    /// Most bytes of the decoded body.
+    /// The size limit of the decoded body, in bytes.
     pub body_limit: u64,
-    /// Read with rests, since it is likely to be too large.
+    /// Whether to pause while reading the body, because it is likely to be too large.
     pub paced: bool,
-    /// Most time for all of it.
+    /// The timeout for the whole fetch.
     pub timeout: Duration,
 }
 
-/// A body that arrived whole with status 200.
+/// A complete response with status 200.
 #[derive(Debug)]
 pub struct FetchResponse {
-    /// Value of `Content-Type`, or empty.
+    /// The value of `Content-Type`, or an empty string.
     pub content_type: String,
     /// The decoded body.
     pub body: Vec<u8>,
-    /// Its share of the memory for bodies.
-    _shares: Vec<OwnedSemaphorePermit>,
+    /// The permits that the body holds from the memory budget.
+    _permits: Vec<OwnedSemaphorePermit>,
 }
 
 impl FetchResponse {
-    /// What this process gave itself.
-    pub fn own(content_type: String, body: Vec<u8>) -> Self {
-        Self { content_type, body, _shares: Vec::new() }
+    /// Wraps a body that this process produced itself, such as its own metrics. It holds no
+    /// permits.
+    pub fn from_local_body(content_type: String, body: Vec<u8>) -> Self {
+        Self { content_type, body, _permits: Vec::new() }
     }
 }
 
-/// Why nothing usable arrived.
+/// The reason why a fetch got no usable response.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
-    /// The time was over.
+    /// The fetch timed out.
     #[error("Get {url:?}: context deadline exceeded")]
     Timeout {
-        /// What was asked for.
+        /// The requested URL, with secrets redacted.
         url: String,
-        /// Bytes of the decoded body that had come.
+        /// The number of decoded body bytes that had been read.
         read: u64,
     },
-    /// Not connected, or the connection broke.
+    /// The connection failed or broke.
     #[error("Get {url:?}: {reason}")]
     Transport {
-        /// What was asked for.
+        /// The requested URL, with secrets redacted.
         url: String,
         /// The chain of causes.
         reason: String,
     },
-    /// The answer was not 200.
+    /// The response status was not 200.
     #[error("server returned HTTP status {0}")]
     Status(StatusCode),
-    /// The decoded body has more bytes than allowed.
+    /// The decoded body reached the size limit.
     #[error("body size limit exceeded")]
     TooLarge,
-    /// The body does not decompress.
+    /// The body could not be decompressed.
     #[error("gzip: {0}")]
     Gzip(String),
     /// The node's own metrics could not be written.
     #[error("{0}")]
-    Own(String),
-    /// The client's own settings do not work (any more).
+    SelfScrape(String),
+    /// The client's own settings are invalid, or have become unusable.
     #[error(transparent)]
     Client(#[from] ClientError),
 }
 
-impl From<AskError> for FetchError {
-    fn from(error: AskError) -> Self {
+impl From<SessionError> for FetchError {
+    fn from(error: SessionError) -> Self {
         match error {
-            AskError::Client(error) => Self::Client(error),
-            AskError::Failed { url, reason } => Self::Transport { url: url.redacted(), reason },
+            SessionError::Client(error) => Self::Client(error),
+            SessionError::Failed { url, reason } => Self::Transport { url: url.redacted(), reason },
         }
     }
 }
 
 impl HttpClient {
-    /// A client for `config`. Settings and files that cannot be used fail its fetches: see [`HttpClient::check`].
+    /// Creates a client for `config`. Unusable settings or files make its fetches fail; see
+    /// [`HttpClient::check_config`].
     pub fn new(config: &HttpConfig, shared: &ClientContext) -> Self {
-        Self { session: Session::new(config, &shared.common), shared: shared.clone() }
+        Self { session: Session::new(config, &shared.connection), shared: shared.clone() }
     }
 
-    /// Fails when the settings, or the files that they name, cannot be used now. Reads files.
-    pub fn check(&self) -> Result<(), ClientError> {
-        self.session.check()
+    /// Fails if the settings, or the files that they name, are currently unusable. Reads files.
+    pub fn check_config(&self) -> Result<(), ClientError> {
+        self.session.check_config()
     }
 
-    /// Fetches a body. Whatever the server does, this ends within the timeout and the limit.
+    /// Fetches a body. The timeout and the size limit hold regardless of how the server behaves.
     pub async fn fetch(&self, fetch: &FetchRequest<'_>) -> Result<FetchResponse, FetchError> {
         let progress = AtomicU64::new(0);
         let work = async {
-            let ask = SessionRequest {
+            let request = SessionRequest {
                 method: Method::GET,
                 url: fetch.url,
                 headers: fetch.headers,
                 body: Bytes::new(),
                 connection: None,
             };
-            self.read(self.session.ask(ask).await?, fetch, &progress).await
+            self.read_response(self.session.send(request).await?, fetch, &progress).await
         };
         tokio::time::timeout(fetch.timeout, work).await.unwrap_or_else(|_| {
             Err(FetchError::Timeout { url: fetch.url.redacted(), read: progress.load(Ordering::Relaxed) })
         })
     }
 
-    /// `progress` follows the bytes of the decoded body.
-    async fn read(
+    /// Checks the status and reads the body. `progress` tracks the number of decoded bytes.
+    async fn read_response(
         &self,
         response: Response<Incoming>,
         fetch: &FetchRequest<'_>,
@@ -154,12 +156,14 @@ impl HttpClient {
         if response.status() != StatusCode::OK {
             return Err(FetchError::Status(response.status()));
         }
+
         let text = |name: HeaderName| -> String {
             response.headers().get(name).and_then(|v| v.to_str().ok()).unwrap_or("").to_owned()
         };
         let (content_type, gzip) = (text(CONTENT_TYPE), text(CONTENT_ENCODING) == "gzip");
+
         let url = || fetch.url.redacted();
-        let (body, shares) = body::read(
+        let (body, shares) = body::read_limited(
             response.into_body(),
             gzip,
             (fetch.body_limit, fetch.paced),
@@ -168,7 +172,7 @@ impl HttpClient {
             url,
         )
         .await?;
-        Ok(FetchResponse { content_type, body, _shares: shares })
+        Ok(FetchResponse { content_type, body, _permits: shares })
     }
 }
 

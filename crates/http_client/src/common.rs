@@ -8,30 +8,31 @@ use model::seam::Clock;
 use crate::error::ClientError;
 use crate::secret::Source;
 
-/// What each connection needs to know of the node.
+/// The node-level settings that every connection needs.
 #[derive(Clone)]
 pub struct ConnectionContext {
-    /// Value of `User-Agent`.
+    /// The value of the `User-Agent` header.
     pub user_agent: HeaderValue,
-    /// Time.
+    /// The clock for signatures and for the expiry of cached values.
     pub clock: Arc<dyn Clock>,
-    /// Where it may lead.
+    /// Restricts the addresses that connections may reach.
     pub firewall: crate::Firewall,
 }
 
-/// The value of `User-Agent`, where `text` can be one.
+/// Converts `text` to a `User-Agent` value, falling back to `isobar` if it is not valid in a
+/// header.
 pub fn user_agent(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or_else(|_| HeaderValue::from_static("isobar"))
 }
 
-pub(crate) fn header_value(name: &str, text: &str) -> Result<HeaderValue, ClientError> {
+pub(crate) fn sensitive_header_value(name: &str, text: &str) -> Result<HeaderValue, ClientError> {
     let mut value = HeaderValue::from_str(text).map_err(|_| ClientError::Header(name.to_owned()))?;
     value.set_sensitive(true);
     Ok(value)
 }
 
-/// The text of a source; of a file without white space around it, as upstream.
-pub(crate) async fn load(source: &Source, what: &'static str) -> Result<String, ClientError> {
+/// Returns the text of a source. As in Prometheus, the content of a file is trimmed of white space.
+pub(crate) async fn load_source(source: &Source, what: &'static str) -> Result<String, ClientError> {
     match source {
         Source::Inline(secret) => Ok(secret.expose().to_owned()),
         Source::File(path) => {
@@ -42,15 +43,15 @@ pub(crate) async fn load(source: &Source, what: &'static str) -> Result<String, 
     }
 }
 
-/// An error with all its causes, as Go prints wrapped errors.
-pub fn chain(error: &dyn std::error::Error) -> String {
+/// Formats an error with all its causes, as Go prints wrapped errors.
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
-        let shown = cause.to_string();
-        if !text.contains(&shown) {
+        let message = cause.to_string();
+        if !text.contains(&message) {
             text.push_str(": ");
-            text.push_str(&shown);
+            text.push_str(&message);
         }
         next = cause.source();
     }

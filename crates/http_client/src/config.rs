@@ -14,15 +14,16 @@ pub struct HttpConfig {
     pub auth: Auth,
     /// TLS settings.
     pub tls: TlsConfig,
-    /// Follow redirects.
+    /// Whether to follow redirects.
     pub follow_redirects: bool,
-    /// Offer HTTP/2 (over TLS).
+    /// Whether to offer HTTP/2 (over TLS).
     pub enable_http2: bool,
-    /// Further headers, by name; sent to the configured host only.
+    /// Additional headers by name, sent to the configured host only.
     pub headers: BTreeMap<String, Vec<Source>>,
-    /// Connect through this proxy.
+    /// The proxy to connect through.
     pub proxy: Option<ProxyConfig>,
-    /// Connect to any one of the addresses that a name has, instead of to the first that answers.
+    /// Whether to connect to a random address of a host name, instead of to the first that
+    /// responds.
     pub any_address: bool,
 }
 
@@ -40,10 +41,10 @@ impl Default for HttpConfig {
     }
 }
 
-/// Credentials.
+/// The authentication method of a client, with its credentials.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Auth {
-    /// None.
+    /// No authentication.
     #[default]
     None,
     /// HTTP basic authentication.
@@ -55,35 +56,35 @@ pub enum Auth {
     },
     /// An `Authorization` header of another type, for example `Bearer`.
     Header {
-        /// The first word of the header.
+        /// The authentication scheme, which is the first word of the header.
         kind: String,
-        /// The rest.
+        /// The credentials that follow the scheme.
         credentials: Source,
     },
-    /// A token that a server gives for the client's credentials.
+    /// An OAuth 2 token that is obtained with the client's credentials.
     OAuth2(Box<OAuth2>),
     /// `sigv4`, `azuread` or `google_iam`.
     Cloud(Box<CloudAuth>),
 }
 
-/// Where and how tokens are requested.
+/// The settings for requesting OAuth 2 tokens.
 #[derive(Clone, PartialEq)]
 pub struct OAuth2 {
-    /// The client's name.
+    /// The client ID.
     pub client_id: String,
     /// The client's secret.
     pub client_secret: Source,
-    /// What the token shall be good for.
+    /// The scopes to request.
     pub scopes: Vec<String>,
-    /// The token server.
+    /// The URL of the token server.
     pub token_url: Secret,
-    /// Further fields of the form that is sent there.
+    /// Additional form fields of the token request.
     pub endpoint_params: BTreeMap<String, Secret>,
-    /// TLS to the token server.
+    /// The TLS settings for the token server.
     pub tls: TlsConfig,
-    /// Reach the token server through this proxy.
+    /// The proxy for the token server.
     pub proxy: Option<ProxyConfig>,
-    /// Authenticate with a signed assertion instead of the client's secret.
+    /// If set, the client authenticates with a signed assertion instead of its secret.
     pub jwt: Option<JwtGrant>,
 }
 
@@ -114,41 +115,49 @@ pub struct JwtGrant {
     pub key_id: String,
     /// `RS256`, `RS384` or `RS512`.
     pub algorithm: String,
-    /// The claim `iss`; empty = the client's ID.
+    /// The claim `iss`; defaults to the client ID if empty.
     pub issuer: String,
-    /// The claim `aud`; empty = the token URL.
+    /// The claim `aud`; defaults to the token URL if empty.
     pub audience: String,
-    /// Further claims as a JSON object, or empty. They replace the standard ones.
+    /// Additional claims as a JSON object, or empty. They override the standard ones.
     pub claims: Secret,
 }
 
 /// A proxy for outgoing connections.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ProxyConfig {
-    /// The URL of the proxy for `http` targets, which may hold a user and a password; without one they are reached
-    /// directly.
+    /// The URL of the proxy for `http` targets, which may contain a user and a password. If `None`,
+    /// these targets are reached directly.
     pub http: Option<Secret>,
-    /// The same for `https` targets.
+    /// The URL of the proxy for `https` targets. If `None`, these targets are reached directly.
     pub https: Option<Secret>,
-    /// Hosts that are reached without it: names, `.suffixes`, addresses, networks, `*`, separated by commas. Where there are
-    /// some, loopback hosts are too.
+    /// The hosts that bypass the proxy: names, `.suffixes`, addresses, networks or `*`, separated
+    /// by commas. If the list is not empty, loopback hosts bypass the proxy too.
     pub no_proxy: String,
-    /// It comes from the environment: loopback hosts are always reached without it.
+    /// Whether these settings come from the environment, in which case loopback hosts always bypass
+    /// the proxy.
     pub of_environment: bool,
     /// Headers of the CONNECT request, by name.
     pub connect_headers: BTreeMap<String, Vec<Secret>>,
 }
 
 impl ProxyConfig {
-    /// The proxies that `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` name, in upper or lower case.
+    /// Reads `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, in upper or lower case. Returns `None` if
+    /// no proxy is set.
     pub fn from_environment(look_up: &dyn Fn(&str) -> Option<String>) -> Option<Self> {
-        let set = |name: &str| look_up(name).filter(|value| !value.is_empty());
-        let variable = |name: &str| set(name).or_else(|| set(&name.to_ascii_lowercase()));
+        let non_empty = |name: &str| look_up(name).filter(|value| !value.is_empty());
+        let variable = |name: &str| non_empty(name).or_else(|| non_empty(&name.to_ascii_lowercase()));
         let (http, https) =
             (variable("HTTP_PROXY").map(Secret::new), variable("HTTPS_PROXY").map(Secret::new));
         let no_proxy = variable("NO_PROXY").unwrap_or_default();
-        let any = http.is_some() || https.is_some();
-        any.then_some(Self { http, https, no_proxy, of_environment: true, connect_headers: BTreeMap::new() })
+        let has_proxy = http.is_some() || https.is_some();
+        has_proxy.then_some(Self {
+            http,
+            https,
+            no_proxy,
+            of_environment: true,
+            connect_headers: BTreeMap::new(),
+        })
     }
 }
 
@@ -161,26 +170,27 @@ pub struct TlsConfig {
     pub cert: Option<Pem>,
     /// The client's key (PEM).
     pub key: Option<Source>,
-    /// The name to expect in the server's certificate, and to send as SNI; empty = the URL's host.
+    /// The name to expect in the server's certificate, and to send as SNI. Defaults to the URL's
+    /// host if empty.
     pub server_name: String,
-    /// Accept any certificate.
+    /// Whether to accept any server certificate.
     pub insecure_skip_verify: bool,
-    /// Lowest version; `None` = TLS 1.2.
+    /// The minimum TLS version; defaults to 1.2.
     pub min_version: Option<TlsVersion>,
-    /// Highest version; `None` = TLS 1.3.
+    /// The maximum TLS version; defaults to 1.3.
     pub max_version: Option<TlsVersion>,
 }
 
-/// PEM text that is no secret.
+/// PEM text that is not secret.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Pem {
-    /// It stands in the configuration.
+    /// The text is given in the configuration.
     Inline(String),
-    /// It is the content of a file, which may change.
+    /// The text is read from a file, which may change.
     File(PathBuf),
 }
 
-/// A version of TLS. Below 1.2 nothing is spoken; such a lower bound means 1.2.
+/// A TLS version. Versions below 1.2 are not supported; as a minimum they mean 1.2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TlsVersion {
     /// TLS 1.0.

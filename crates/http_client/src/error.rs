@@ -2,31 +2,31 @@
 
 use std::path::PathBuf;
 
-/// Why an HTTP client cannot be made or used.
+/// The reason why an HTTP client cannot be created or used.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// A file named in the configuration cannot be read.
     #[error("unable to read {what} file {path:?}: {source}")]
     File {
-        /// What the file is for.
+        /// The purpose of the file.
         what: &'static str,
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
     /// A PEM text holds no usable certificate or key.
     #[error("unable to use specified {what}: {reason}")]
     Pem {
-        /// What the text is for.
+        /// The purpose of the PEM text.
         what: &'static str,
-        /// What is wrong with it.
+        /// The reason why the text is unusable.
         reason: String,
     },
     /// The TLS settings contradict themselves or are not supported.
     #[error("tls_config: {0}")]
     Tls(String),
-    /// There is no access token.
+    /// No OAuth 2 access token could be obtained.
     #[error("oauth2: {0}")]
     OAuth2(String),
     /// Cloud credentials are not available. A later attempt may succeed.

@@ -4,7 +4,7 @@
 //! `session` (credentials, redirects) over a `transport` (connections, `tls`, `proxy`). [`auth`] obtains credentials and signs
 //! requests. [`Secret`] and [`Redactor`] keep secrets out of logs and errors.
 //!
-//! Not here: YAML (`config`), and the interpretation of responses.
+//! This crate does not parse YAML (see `config`) or interpret responses.
 
 pub mod api;
 pub mod auth;
@@ -31,7 +31,7 @@ pub mod xml;
 
 pub use auth::jwt::JWT_BEARER;
 pub use client::{BodyBudget, ClientContext, FetchError, FetchRequest, FetchResponse, HttpClient};
-pub use common::{ConnectionContext, chain, user_agent};
+pub use common::{ConnectionContext, format_error_chain, user_agent};
 pub use config::{Auth, HttpConfig, JwtGrant, OAuth2, Pem, ProxyConfig, TlsConfig, TlsVersion};
 pub use error::ClientError;
 pub use firewall::Firewall;

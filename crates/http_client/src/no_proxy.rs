@@ -7,82 +7,87 @@ use std::net::IpAddr;
 /// Hosts that are reached directly.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct NoProxyList {
-    all: bool,
-    /// `localhost` and loopback addresses, whatever the list says.
-    loopback: bool,
+    matches_all: bool,
+    /// Whether `localhost` and loopback addresses match, regardless of the list.
+    matches_loopback: bool,
     networks: Vec<(IpAddr, u8)>,
     addresses: Vec<(IpAddr, Option<String>)>,
-    names: Vec<Name>,
+    names: Vec<DomainEntry>,
 }
 
-/// A name of the list and what it stands for.
+/// A domain name in a `no_proxy` list.
 #[derive(Clone, Debug, PartialEq)]
-struct Name {
-    /// With a dot in front.
+struct DomainEntry {
+    /// The domain with a leading dot.
     suffix: String,
-    /// The host of that name too, not only those below it.
-    itself: bool,
-    /// As written: a port that is none matches none.
+    /// Whether the domain itself matches, in addition to its subdomains.
+    matches_domain_itself: bool,
+    /// The port as written. An invalid port matches nothing.
     port: Option<String>,
 }
 
 impl NoProxyList {
     /// Reads a list of names, `.suffixes`, addresses, networks and `*`; names and addresses may have a port.
-    pub(crate) fn parse(text: &str, loopback: bool) -> Self {
-        let mut exempt = Self { loopback, ..Self::default() };
+    pub(crate) fn parse(text: &str, matches_loopback: bool) -> Self {
+        let mut list = Self { matches_loopback, ..Self::default() };
         for entry in text.split(',').map(|e| e.trim().to_ascii_lowercase()).filter(|e| !e.is_empty()) {
             if entry == "*" {
-                return Self { all: true, ..exempt };
+                return Self { matches_all: true, ..list };
             }
             if let Some(network) = parse_network(&entry) {
-                exempt.networks.push(network);
+                list.networks.push(network);
                 continue;
             }
-            let (host, port) = match host_and_port(&entry) {
+
+            let (host, port) = match split_host_port(&entry) {
                 Some((host, port)) => (host, Some(port.to_owned())),
                 None => (entry.as_str(), None),
             };
             if let Ok(ip) = host.parse::<IpAddr>() {
-                exempt.addresses.push((ip.to_canonical(), port));
+                list.addresses.push((ip.to_canonical(), port));
             } else if !host.is_empty() {
                 let host = host.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(host);
-                let itself = !host.starts_with('.');
-                let suffix = if itself { format!(".{host}") } else { host.to_owned() };
-                exempt.names.push(Name { suffix, itself, port });
+                let matches_domain_itself = !host.starts_with('.');
+                let suffix = if matches_domain_itself { format!(".{host}") } else { host.to_owned() };
+                list.names.push(DomainEntry { suffix, matches_domain_itself, port });
             }
         }
-        exempt
+        list
     }
 
-    /// Whether `host` (in lower case, without brackets) is reached directly at `port`.
+    /// Returns whether `host` (in lower case, without brackets) at `port` bypasses the proxy.
     pub(crate) fn matches(&self, host: &str, port: u16) -> bool {
-        let port_fits = |wanted: &Option<String>| wanted.as_ref().is_none_or(|p| *p == port.to_string());
-        if self.all {
+        let port_matches = |wanted: &Option<String>| wanted.as_ref().is_none_or(|p| *p == port.to_string());
+        if self.matches_all {
             return true;
         }
+
         if let Ok(ip) = host.parse::<IpAddr>() {
             let ip = ip.to_canonical();
-            return (self.loopback && ip.is_loopback())
+            return (self.matches_loopback && ip.is_loopback())
                 || self.networks.iter().any(|(network, bits)| same_network(ip, *network, *bits))
-                || self.addresses.iter().any(|(wanted, port)| *wanted == ip && port_fits(port));
+                || self.addresses.iter().any(|(wanted, port)| *wanted == ip && port_matches(port));
         }
-        (self.loopback && host == "localhost")
+
+        (self.matches_loopback && host == "localhost")
             || self.names.iter().any(|name| {
-                let below = host.ends_with(&name.suffix);
-                (below || (name.itself && host == &name.suffix[1..])) && port_fits(&name.port)
+                let is_subdomain = host.ends_with(&name.suffix);
+                (is_subdomain || (name.matches_domain_itself && host == &name.suffix[1..]))
+                    && port_matches(&name.port)
             })
     }
 }
 
-/// `10.0.0.0/8`, when the number of bits is possible.
+/// Parses a network in CIDR notation, such as `10.0.0.0/8`. Returns `None` if the address or the
+/// prefix length is invalid.
 pub fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
     let (ip, bits) = text.split_once('/')?;
     let (ip, bits) = (ip.parse::<IpAddr>().ok()?, bits.parse::<u8>().ok()?);
     (bits <= if ip.is_ipv4() { 32 } else { 128 }).then_some((ip, bits))
 }
 
-/// `host:port` and `[address]:port`; an address of version 6 without brackets has no port.
-fn host_and_port(text: &str) -> Option<(&str, &str)> {
+/// Splits `host:port` or `[address]:port`. An IPv6 address without brackets has no port.
+fn split_host_port(text: &str) -> Option<(&str, &str)> {
     if let Some(rest) = text.strip_prefix('[') {
         return rest.split_once("]:");
     }
@@ -94,9 +99,9 @@ pub(crate) fn same_network(a: IpAddr, b: IpAddr, bits: u8) -> bool {
         IpAddr::V4(ip) => (u128::from(u32::from(ip)) << 96, 32),
         IpAddr::V6(ip) => (u128::from(ip), 128),
     };
-    let ((a, width), (b, other)) = (number(a), number(b));
+    let ((a, width), (b, other_width)) = (number(a), number(b));
     let bits = u32::from(bits).min(width);
-    width == other && (bits == 0 || (a ^ b) >> (128 - bits) == 0)
+    width == other_width && (bits == 0 || (a ^ b) >> (128 - bits) == 0)
 }
 
 #[cfg(test)]

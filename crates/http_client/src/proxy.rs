@@ -35,18 +35,19 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// TLS over [`Connector`].
 pub(crate) type HttpsConnector = hyper_rustls::HttpsConnector<Connector>;
 
-/// The most bytes of a proxy's answer to CONNECT.
-const MAX_CONNECT_ANSWER: usize = 16 << 10;
+/// The maximum size of a proxy's response to CONNECT, in bytes.
+const MAX_CONNECT_RESPONSE_BYTES: usize = 16 << 10;
 
-/// The time to connect, shared by the addresses of a name: one that drops packets must not use up a request's time.
-const CONNECT: Duration = Duration::from_secs(30);
+/// The connect timeout, divided among the addresses of a name, so that one that drops packets does
+/// not use up a request's time.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle time before the first TCP keepalive probe, and between probes, as in Go.
-const KEEPALIVE: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A connection is closed when data or probes stay unacknowledged for this long; the kernel would retransmit for 15 minutes.
-const UNACKNOWLEDGED: Duration = Duration::from_secs(90);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The connector of a client.
-pub(crate) fn connector(
+/// Builds the connector of a client: TCP, an optional proxy, and TLS.
+pub(crate) fn build_connector(
     config: &HttpConfig,
     proxy: Option<Proxy>,
     tls: ClientConfig,
@@ -55,10 +56,11 @@ pub(crate) fn connector(
     let mut http = HttpConnector::new_with_resolver(Resolver::new(config.any_address, firewall.clone()));
     http.enforce_http(false);
     http.set_nodelay(true);
-    http.set_connect_timeout(Some(CONNECT));
-    http.set_keepalive(Some(KEEPALIVE));
-    http.set_keepalive_interval(Some(KEEPALIVE));
-    http.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
+    http.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    http.set_keepalive(Some(KEEPALIVE_INTERVAL));
+    http.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
+    http.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
+
     let server_name = match config.tls.server_name.as_str() {
         "" => None,
         name => Some(
@@ -66,6 +68,7 @@ pub(crate) fn connector(
                 .map_err(|_| ClientError::Tls(format!("server_name {name:?} is not a valid name")))?,
         ),
     };
+
     let connector = Connector {
         http,
         firewall: firewall.clone(),
@@ -73,6 +76,7 @@ pub(crate) fn connector(
         tls: Arc::new(tls.clone()),
         server_name: server_name.clone(),
     };
+
     let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
     let builder = match server_name {
         None => builder,
@@ -84,57 +88,59 @@ pub(crate) fn connector(
     })
 }
 
-/// Proxies, checked: which requests go through which.
+/// Validated proxy settings, which select the proxy for each request.
 #[derive(Clone)]
 pub(crate) struct Proxy {
-    http: Option<Server>,
-    https: Option<Server>,
+    http: Option<ProxyServer>,
+    https: Option<ProxyServer>,
     connect_headers: HeaderMap,
     exempt: NoProxyList,
 }
 
-/// One proxy.
+/// A proxy server.
 #[derive(Clone)]
-struct Server {
-    kind: Kind,
+struct ProxyServer {
+    kind: ProxyKind,
     url: Url,
     authorization: Option<HeaderValue>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Kind {
+enum ProxyKind {
     Http,
-    /// The same over TLS.
+    /// An HTTP proxy that is reached over TLS.
     Https,
     Socks,
 }
 
-impl Server {
+impl ProxyServer {
     fn new(text: &str) -> Result<Self, ClientError> {
         // As in the environment, a proxy may be given as `host:port`.
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
         let kind = match scheme.to_ascii_lowercase().as_str() {
-            "http" => Kind::Http,
-            "https" => Kind::Https,
-            "socks5" | "socks5h" => Kind::Socks,
+            "http" => ProxyKind::Http,
+            "https" => ProxyKind::Https,
+            "socks5" | "socks5h" => ProxyKind::Socks,
             _ => {
                 return Err(ClientError::Proxy(
                     "its scheme must be one of http, https, socks5 and socks5h".into(),
                 ));
             }
         };
+
         let parse = |rest: &str| {
-            let scheme = if kind == Kind::Https { "https" } else { "http" };
+            let scheme = if kind == ProxyKind::Https { "https" } else { "http" };
             Url::parse(&format!("{scheme}://{rest}")).map_err(ClientError::Proxy)
         };
         let mut url = parse(rest)?;
-        if kind == Kind::Socks && url.uri().port().is_none() {
+        if kind == ProxyKind::Socks && url.uri().port().is_none() {
             let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
             url = parse(&format!("{}:1080", &rest[..end]))?;
         }
+
         let authorization = match url.user_info() {
             None => None,
-            Some(user) => Some(crate::common::header_value(
+            Some(user) => Some(crate::common::sensitive_header_value(
                 "Proxy-Authorization",
                 &format!("Basic {}", STANDARD.encode(user)),
             )?),
@@ -146,21 +152,24 @@ impl Server {
 impl Proxy {
     pub(crate) fn new(config: &ProxyConfig) -> Result<Self, ClientError> {
         let server = |url: &Option<crate::secret::Secret>| {
-            url.as_ref().map(|url| Server::new(url.expose())).transpose()
+            url.as_ref().map(|url| ProxyServer::new(url.expose())).transpose()
         };
         let mut connect_headers = HeaderMap::new();
         for (name, values) in &config.connect_headers {
             let header =
                 HeaderName::try_from(name.as_str()).map_err(|_| ClientError::Header(name.clone()))?;
             for value in values {
-                connect_headers.append(header.clone(), crate::common::header_value(name, value.expose())?);
+                connect_headers
+                    .append(header.clone(), crate::common::sensitive_header_value(name, value.expose())?);
             }
         }
+
         Ok(Self {
             http: server(&config.http)?,
             https: server(&config.https)?,
             connect_headers,
-            // Go's rules for lists exempt loopback hosts, and those for a `proxy_url` alone do not.
+            // In Go, a `no_proxy` list also exempts loopback hosts, but a `proxy_url` alone does
+            // not.
             exempt: NoProxyList::parse(
                 &config.no_proxy,
                 config.of_environment || !config.no_proxy.is_empty(),
@@ -168,28 +177,28 @@ impl Proxy {
         })
     }
 
-    /// Adds what the proxy itself wants to know of a request that it forwards.
-    pub(crate) fn add_headers(&self, url: &Url, headers: &mut HeaderMap) {
-        let server = self.server_for(url).filter(|server| !url.is_https() && server.kind != Kind::Socks);
+    /// Adds the `Proxy-Authorization` header to a plain HTTP request that the proxy forwards.
+    pub(crate) fn add_authorization(&self, url: &Url, headers: &mut HeaderMap) {
+        let server = self.server_for(url).filter(|server| !url.is_https() && server.kind != ProxyKind::Socks);
         if let Some(value) = server.and_then(|server| server.authorization.as_ref()) {
             headers.insert(PROXY_AUTHORIZATION, value.clone());
         }
     }
 
-    /// The proxy for `url`, unless it is reached directly.
-    fn server_for(&self, url: &Url) -> Option<&Server> {
+    /// Returns the proxy for `url`, or `None` if it is reached directly.
+    fn server_for(&self, url: &Url) -> Option<&ProxyServer> {
         let server = if url.is_https() { &self.https } else { &self.http };
         server.as_ref().filter(|_| !self.exempt.matches(&url.host(), url.port()))
     }
 }
 
-/// Makes connections.
+/// Opens connections, directly or through a proxy.
 #[derive(Clone)]
 pub(crate) struct Connector {
     http: HttpConnector<Resolver>,
     firewall: Firewall,
     proxy: Option<Proxy>,
-    /// For proxies that are reached over TLS.
+    /// The TLS settings for proxies that are reached over TLS.
     tls: Arc<ClientConfig>,
     server_name: Option<ServerName<'static>>,
 }
@@ -204,38 +213,44 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, target: Uri) -> Self::Future {
-        // The clone that is left behind becomes ready again; the one that was polled is used.
+        // Use the instance that `poll_ready` was called on, and leave a clone in its place.
         let fresh = self.clone();
         let Self { mut http, firewall, proxy, tls, server_name } = std::mem::replace(self, fresh);
         Box::pin(async move {
             let url = Url::parse(&target.to_string())?;
-            let through = proxy.as_ref().and_then(|proxy| Some((proxy, proxy.server_for(&url)?)));
-            // The library does not pass an address to the resolver.
-            let dialed = through.map_or_else(|| target.clone(), |(_, server)| server.url.uri());
+            let route = proxy.as_ref().and_then(|proxy| Some((proxy, proxy.server_for(&url)?)));
+
+            // hyper does not pass IP literals to the resolver, so check them against the firewall
+            // here.
+            let dialed = route.map_or_else(|| target.clone(), |(_, server)| server.url.uri());
             if let Ok(address) = dialed.host().unwrap_or_default().trim_matches(['[', ']']).parse() {
-                firewall.check(address)?;
+                firewall.check_address(address)?;
             }
-            let Some((proxy, server)) = through else {
+            let Some((proxy, server)) = route else {
                 return Ok(Stream::new(Box::new(http.call(target).await?.into_inner()), false));
             };
-            let failed = |e: &dyn std::error::Error| format!("proxyconnect tcp: {}", crate::common::chain(e));
+
+            let failed = |e: &dyn std::error::Error| {
+                format!("proxyconnect tcp: {}", crate::common::format_error_chain(e))
+            };
             let io = http.call(server.url.uri()).await.map_err(|e| failed(&e))?.into_inner();
             let mut io: Box<dyn Socket> = match server.kind {
-                Kind::Https => {
+                ProxyKind::Https => {
                     let name = match server_name {
                         Some(name) => name,
                         None => ServerName::try_from(server.url.host())?,
                     };
                     Box::new(TlsConnector::from(tls).connect(name, io).await.map_err(|e| failed(&e))?)
                 }
-                Kind::Http | Kind::Socks => Box::new(io),
+                ProxyKind::Http | ProxyKind::Socks => Box::new(io),
             };
-            if server.kind == Kind::Socks {
+
+            if server.kind == ProxyKind::Socks {
                 socks::connect(&mut io, &url, server.url.user_info()).await?;
                 return Ok(Stream::new(io, false));
             }
             if url.is_https() {
-                tunnel(&mut io, &url, server, &proxy.connect_headers).await?;
+                open_tunnel(&mut io, &url, server, &proxy.connect_headers).await?;
                 return Ok(Stream::new(io, false));
             }
             Ok(Stream::new(io, true))
@@ -243,19 +258,19 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// Asks the proxy at the other end of `io` for a tunnel to `url`.
-async fn tunnel(
+/// Requests a tunnel to `url` from the proxy at the other end of `io`.
+async fn open_tunnel(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin),
     url: &Url,
-    server: &Server,
+    server: &ProxyServer,
     headers: &HeaderMap,
 ) -> Result<(), BoxError> {
     let host = url.host();
     let bracketed = if host.contains(':') { format!("[{host}]") } else { host };
     let target = format!("{bracketed}:{}", url.port());
     let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n").into_bytes();
-    let own = server.authorization.iter().map(|value| (&PROXY_AUTHORIZATION, value));
-    for (name, value) in own.chain(headers) {
+    let authorization = server.authorization.iter().map(|value| (&PROXY_AUTHORIZATION, value));
+    for (name, value) in authorization.chain(headers) {
         request.extend_from_slice(name.as_str().as_bytes());
         request.extend_from_slice(b": ");
         request.extend_from_slice(value.as_bytes());
@@ -264,15 +279,16 @@ async fn tunnel(
     request.extend_from_slice(b"\r\n");
     io.write_all(&request).await?;
 
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"\r\n\r\n") {
-        // Byte by byte: what follows the head belongs to the tunnel.
-        answer.push(io.read_u8().await?);
-        if answer.len() > MAX_CONNECT_ANSWER {
+    let mut response = Vec::new();
+    while !response.ends_with(b"\r\n\r\n") {
+        // Read byte by byte, because the bytes after the head belong to the tunnel.
+        response.push(io.read_u8().await?);
+        if response.len() > MAX_CONNECT_RESPONSE_BYTES {
             return Err("the proxy's response to CONNECT is too long".into());
         }
     }
-    let head = String::from_utf8_lossy(&answer);
+
+    let head = String::from_utf8_lossy(&response);
     let status = head.lines().next().unwrap_or("").to_owned();
     match status.split(' ').nth(1) {
         Some(code) if code.starts_with('2') => Ok(()),
@@ -283,40 +299,41 @@ async fn tunnel(
     }
 }
 
-/// What connections go over: TCP, or TLS to a proxy.
+/// The transport of a connection: TCP, or TLS to a proxy.
 trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
-/// Whether a connection has answered a request before.
+/// Records whether a connection has carried a response before.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConnectionReused(Arc<AtomicBool>);
 
 impl ConnectionReused {
-    pub(crate) fn note_answer(&self) {
+    pub(crate) fn record_response(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn has_answered(&self) -> bool {
+    pub(crate) fn has_responded(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// A connection that knows whether requests on it must name the whole URL.
+/// A connection, with a flag for whether its requests must use absolute URLs because it leads to a
+/// proxy.
 pub(crate) struct Stream {
     io: TokioIo<Box<dyn Socket>>,
     proxied: bool,
-    kept: ConnectionReused,
+    reused: ConnectionReused,
 }
 
 impl Stream {
     fn new(io: Box<dyn Socket>, proxied: bool) -> Self {
-        Self { io: TokioIo::new(io), proxied, kept: ConnectionReused::default() }
+        Self { io: TokioIo::new(io), proxied, reused: ConnectionReused::default() }
     }
 }
 
 impl Connection for Stream {
     fn connected(&self) -> Connected {
-        Connected::new().proxy(self.proxied).extra(self.kept.clone())
+        Connected::new().proxy(self.proxied).extra(self.reused.clone())
     }
 }
 

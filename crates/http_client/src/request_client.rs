@@ -1,4 +1,5 @@
-//! The HTTP client for other outgoing requests, such as notifications.
+//! The HTTP client for requests other than scrapes and discovery, such as notifications and remote
+//! write.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,66 +11,67 @@ use http_body_util::BodyExt as _;
 use model::seam::Clock;
 use tokio::time::{Instant, timeout_at};
 
-use crate::common::{ConnectionContext, chain};
+use crate::common::{ConnectionContext, format_error_chain};
 use crate::config::HttpConfig;
 use crate::error::ClientError;
 use crate::secret::Secret;
-use crate::session::{AskError, ConnectionSlot, Credentials, Session, SessionRequest};
+use crate::session::{ConnectionSlot, SentCredentials, Session, SessionError, SessionRequest};
 use crate::url::Url;
 
-/// How long [`RequestClient::deliver`] waits for a body once it has the status.
-const BODY_WAIT: Duration = Duration::from_secs(3);
+/// How long [`RequestClient::deliver`] waits for the body once it has the status.
+const BODY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Sends requests with one configuration; connections are kept. To be shared in an `Arc`.
+/// Sends requests with one configuration, reusing connections. Share it in an `Arc`.
 pub struct RequestClient {
     session: Session,
 }
 
-/// One request.
+/// A request for a [`RequestClient`], with its limits.
 #[derive(Debug)]
 pub struct OutboundRequest<'a> {
-    /// Its method.
+    /// The HTTP method.
     pub method: Method,
-    /// Where to; user and password in it are sent when the configuration has no credentials.
+    /// The URL. A user and password in it are sent if the configuration has no credentials.
     pub url: &'a Secret,
-    /// Headers beside the configured ones; they follow redirects to any host.
+    /// Headers in addition to the configured ones. They follow redirects to any host.
     pub headers: Vec<(HeaderName, HeaderValue)>,
-    /// Its body.
+    /// The request body.
     pub body: Bytes,
-    /// Bytes of the answer's body that are read; the rest is left.
-    pub answer_limit: usize,
-    /// Most time for all of it.
+    /// The maximum number of bytes that are read from the response body; the rest is ignored.
+    pub response_limit: usize,
+    /// The timeout for the whole request, including the response body.
     pub timeout: Duration,
 }
 
-/// An answer, whatever its status.
+/// A response with any status.
 #[derive(Debug)]
 pub struct OutboundResponse {
-    /// The status.
+    /// The HTTP status code.
     pub status: u16,
-    /// The headers.
+    /// The response headers.
     pub headers: HeaderMap,
-    /// The body as it came, cut at the limit.
+    /// The raw body, truncated at the request's limit.
     pub body: Vec<u8>,
 }
 
-/// A response whose body is read piece by piece.
+/// A response whose body is read in chunks.
 #[derive(Debug)]
 pub struct StreamedResponse {
-    /// The status.
+    /// The HTTP status code.
     pub status: u16,
-    /// The headers.
+    /// The response headers.
     pub headers: HeaderMap,
     body: hyper::body::Incoming,
     timeout: Duration,
 }
 
 impl StreamedResponse {
-    /// The next piece of the body; `None` at its end. Fails if the body breaks off or stalls.
-    pub async fn piece(&mut self) -> Result<Option<Bytes>, String> {
+    /// Returns the next chunk of the body, or `None` at its end. Fails if the connection breaks or
+    /// stalls.
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
         match tokio::time::timeout(self.timeout, self.body.frame()).await {
             Ok(Some(frame)) => {
-                Ok(Some(frame.map_err(|failed| chain(&failed))?.into_data().unwrap_or_default()))
+                Ok(Some(frame.map_err(|error| format_error_chain(&error))?.into_data().unwrap_or_default()))
             }
             Ok(None) => Ok(None),
             Err(_) => Err(format!("the response stalled for {:?}", self.timeout)),
@@ -77,14 +79,16 @@ impl StreamedResponse {
     }
 }
 
-/// Why there is no answer. Its text names the server but neither path nor query: those of webhooks are secrets.
+/// The reason why a request got no response. The message names the server but neither path nor
+/// query, which are secrets for webhooks.
 #[derive(Debug)]
 pub struct CallError {
-    /// `http://host:port`, or empty when the URL is none.
+    /// The server as `http://host:port`, or empty if the URL is invalid.
     pub server: String,
-    /// What went wrong.
+    /// A description of the failure.
     pub reason: String,
-    /// Whether there was a connection: then the server may have got the request.
+    /// Whether a connection was established, in which case the server may have received the
+    /// request.
     pub sent: bool,
 }
 
@@ -98,115 +102,129 @@ impl fmt::Display for CallError {
 impl std::error::Error for CallError {}
 
 impl RequestClient {
-    /// A client for `config`. Settings and files that cannot be used fail the calls, not this: see [`RequestClient::check`].
+    /// Creates a client for `config`. Unusable settings or files make its requests fail; see
+    /// [`RequestClient::check_config`].
     pub fn new(config: &HttpConfig, user_agent: &str, clock: Arc<dyn Clock>) -> Self {
-        Self::behind(crate::Firewall::default(), config, user_agent, clock)
+        Self::with_firewall(crate::Firewall::default(), config, user_agent, clock)
     }
 
-    /// The same, with connections only where `firewall` allows them.
-    pub fn behind(
+    /// Creates a client that connects only to the addresses that `firewall` allows.
+    pub fn with_firewall(
         firewall: crate::Firewall,
         config: &HttpConfig,
         user_agent: &str,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let common = ConnectionContext { user_agent: crate::common::user_agent(user_agent), clock, firewall };
-        Self { session: Session::new(config, &common) }
+        let context =
+            ConnectionContext { user_agent: crate::common::user_agent(user_agent), clock, firewall };
+        Self { session: Session::new(config, &context) }
     }
 
-    /// Fails when the settings, or the files that they name, cannot be used now. Reads files.
-    pub fn check(&self) -> Result<(), ClientError> {
-        self.session.check()
+    /// Fails if the settings, or the files that they name, are currently unusable. Reads files.
+    pub fn check_config(&self) -> Result<(), ClientError> {
+        self.session.check_config()
     }
 
-    /// The regional or configured endpoint of the AWS service that this client signs for.
+    /// Returns the regional or configured endpoint of the AWS service that this client signs for.
     pub async fn aws_endpoint(&self) -> Result<Secret, ClientError> {
         self.session.aws_endpoint().await.map(Secret::new)
     }
 
-    /// Sends a request and reads the answer. Redirects are followed as by Go's client: 307 and 308 send the body again, the
-    /// others become a GET.
+    /// Sends a request and reads the response. Redirects are followed as by Go's client: 307 and
+    /// 308 send the body again, and the others become a GET.
     pub async fn call(&self, call: OutboundRequest<'_>) -> Result<OutboundResponse, CallError> {
-        self.exchange(call, false).await.map(|(reply, _)| reply)
+        self.send_and_read(call, false).await.map(|(response, _)| response)
     }
 
-    /// As [`RequestClient::call`], for a request that must not be repeated once the server has accepted it: a body that breaks off or
-    /// stalls is cut short and is no error. Also returns the configured credentials that were sent, which the body may repeat.
+    /// Like [`RequestClient::call`], but for a request that must not be repeated once the server
+    /// has accepted it: a response body that breaks off or stalls is truncated instead of causing
+    /// an error. Also returns the configured credentials that were sent, which the body may repeat.
     pub async fn deliver(
         &self,
-        call: OutboundRequest<'_>,
+        request: OutboundRequest<'_>,
     ) -> Result<(OutboundResponse, Vec<Secret>), CallError> {
-        let (reply, credentials) = self.exchange(call, true).await?;
+        let (response, credentials) = self.send_and_read(request, true).await?;
         let values = credentials.iter().flat_map(|credentials| credentials.0.values());
-        Ok((reply, values.map(|value| Secret::new(String::from_utf8_lossy(value.as_bytes()))).collect()))
+        Ok((response, values.map(|value| Secret::new(String::from_utf8_lossy(value.as_bytes()))).collect()))
     }
 
-    /// As [`RequestClient::call`], for a body of any length. The timeout applies to the head and to each piece, and
-    /// `answer_limit` does not apply.
-    pub async fn stream(&self, call: OutboundRequest<'_>) -> Result<StreamedResponse, String> {
-        let OutboundRequest { method, url, headers, body, timeout, .. } = call;
+    /// Like [`RequestClient::call`], but streams a response body of any length. The timeout applies
+    /// to the head and to each chunk, and `response_limit` does not apply.
+    pub async fn call_streaming(&self, request: OutboundRequest<'_>) -> Result<StreamedResponse, String> {
+        let OutboundRequest { method, url, headers, body, timeout, .. } = request;
         let url = Url::parse(url.expose())?;
-        let ask = SessionRequest { method, url: &url, headers: &headers, body, connection: None };
-        let response = tokio::time::timeout(timeout, self.session.ask(ask)).await;
+        let session_request = SessionRequest { method, url: &url, headers: &headers, body, connection: None };
+        let response = tokio::time::timeout(timeout, self.session.send(session_request)).await;
         match response.map_err(|_| format!("no response within {timeout:?}"))? {
             Ok(response) => {
                 let (head, body) = response.into_parts();
                 Ok(StreamedResponse { status: head.status.as_u16(), headers: head.headers, body, timeout })
             }
-            Err(AskError::Client(failed)) => Err(failed.to_string()),
-            Err(AskError::Failed { reason, .. }) => Err(reason),
+            Err(SessionError::Client(error)) => Err(error.to_string()),
+            Err(SessionError::Failed { reason, .. }) => Err(reason),
         }
     }
 
-    async fn exchange(
+    async fn send_and_read(
         &self,
-        call: OutboundRequest<'_>,
+        request: OutboundRequest<'_>,
         status_suffices: bool,
-    ) -> Result<(OutboundResponse, Option<Credentials>), CallError> {
-        let OutboundRequest { method, url, headers, body, answer_limit, timeout } = call;
+    ) -> Result<(OutboundResponse, Option<SentCredentials>), CallError> {
+        let OutboundRequest { method, url, headers, body, response_limit, timeout } = request;
         let url = Url::parse(url.expose()).map_err(|reason| CallError {
             server: String::new(),
             reason,
             sent: false,
         })?;
-        let posts = method == Method::POST;
-        let carrier = ConnectionSlot::default();
-        let is_sent =
-            || carrier.lock().as_ref().is_some_and(|connection| connection.connection_metadata().is_some());
+
+        let is_post = method == Method::POST;
+        let connection_slot = ConnectionSlot::default();
+        let is_sent = || {
+            connection_slot
+                .lock()
+                .as_ref()
+                .is_some_and(|connection| connection.connection_metadata().is_some())
+        };
         let error = |url: &Url, reason: String| CallError { server: url.origin(), reason, sent: is_sent() };
         let timed_out = || {
-            // An HTTP/2 connection outlives its requests: the retry must not go into one that may be dead.
-            if let Some(connection) = &*carrier.lock()
+            // An HTTP/2 connection outlives its requests. Poison it, so that a retry does not use a
+            // connection that may be dead.
+            if let Some(connection) = &*connection_slot.lock()
                 && let Some(connected) = &*connection.connection_metadata()
             {
                 connected.poison();
             }
             error(&url, format!("no response within {timeout:?}"))
         };
+
         let deadline = Instant::now() + timeout.min(Duration::from_secs(u32::MAX.into()));
-        let ask = SessionRequest { method, url: &url, headers: &headers, body, connection: Some(&carrier) };
-        let response = timeout_at(deadline, self.session.ask(ask)).await.map_err(|_| timed_out())?;
+        let session_request =
+            SessionRequest { method, url: &url, headers: &headers, body, connection: Some(&connection_slot) };
+        let response =
+            timeout_at(deadline, self.session.send(session_request)).await.map_err(|_| timed_out())?;
         let response = response.map_err(|failed| match failed {
-            AskError::Client(failed) => error(&url, failed.to_string()),
-            AskError::Failed { url, reason } => error(&url, reason),
+            SessionError::Client(failed) => error(&url, failed.to_string()),
+            SessionError::Failed { url, reason } => error(&url, reason),
         })?;
+
         let (mut head, mut incoming) = response.into_parts();
-        let deadline = if status_suffices { deadline.min(Instant::now() + BODY_WAIT) } else { deadline };
+        let deadline = if status_suffices { deadline.min(Instant::now() + BODY_TIMEOUT) } else { deadline };
         let mut body = Vec::new();
-        while body.len() < answer_limit {
+        while body.len() < response_limit {
             match timeout_at(deadline, incoming.frame()).await {
                 Ok(Some(Ok(frame))) => {
                     let data = frame.into_data().unwrap_or_default();
-                    body.extend_from_slice(&data[..data.len().min(answer_limit - body.len())]);
+                    body.extend_from_slice(&data[..data.len().min(response_limit - body.len())]);
                 }
                 Ok(None) => break,
                 _ if status_suffices => break,
-                // What was asked for is done, though the answer breaks off.
-                Ok(Some(Err(_))) if posts && head.status.is_success() => break,
-                Ok(Some(Err(failed))) => return Err(error(&url, chain(&failed))),
+                // The POST has succeeded, even though the response body broke off.
+                Ok(Some(Err(_))) if is_post && head.status.is_success() => break,
+                Ok(Some(Err(failed))) => return Err(error(&url, format_error_chain(&failed))),
                 Err(_) => return Err(timed_out()),
             }
         }
+
         Ok((
             OutboundResponse { status: head.status.as_u16(), headers: head.headers, body },
             head.extensions.remove(),

@@ -1,4 +1,4 @@
-//! Name resolution: all addresses of a name, to be tried in turn, or any one of them.
+//! Name resolution: all addresses of a name, to be tried in turn, or a random one of them.
 
 use std::future::Future;
 use std::hash::{BuildHasher as _, RandomState};
@@ -13,18 +13,18 @@ use tower::Service;
 
 use crate::Firewall;
 
-/// Asks the system.
+/// Resolves names with the system resolver, and filters the addresses through the firewall.
 #[derive(Clone)]
 pub(crate) struct Resolver {
     system: GaiResolver,
-    any: bool,
+    pick_random: bool,
     firewall: Firewall,
 }
 
 impl Resolver {
-    /// With `any` it gives one address at random.
-    pub(crate) fn new(any: bool, firewall: Firewall) -> Self {
-        Self { system: GaiResolver::new(), any, firewall }
+    /// Creates a resolver. With `pick_random` it returns a single random address.
+    pub(crate) fn new(pick_random: bool, firewall: Firewall) -> Self {
+        Self { system: GaiResolver::new(), pick_random, firewall }
     }
 }
 
@@ -38,20 +38,21 @@ impl Service<Name> for Resolver {
     }
 
     fn call(&mut self, name: Name) -> Self::Future {
-        let (found, any, firewall) = (self.system.call(name), self.any, self.firewall.clone());
+        let (lookup, pick_random, firewall) =
+            (self.system.call(name), self.pick_random, self.firewall.clone());
         Box::pin(async move {
-            let mut all = firewall.filter(found.await?)?;
-            if any && !all.is_empty() {
-                all = vec![one(&all, RandomState::new().hash_one(0))];
+            let mut addresses = firewall.filter_allowed(lookup.await?)?;
+            if pick_random && !addresses.is_empty() {
+                addresses = vec![pick_address(&addresses, RandomState::new().hash_one(0))];
             }
-            Ok(all.into_iter())
+            Ok(addresses.into_iter())
         })
     }
 }
 
-/// The address that `number` chooses.
-fn one(all: &[SocketAddr], number: u64) -> SocketAddr {
-    all[(number % all.len() as u64) as usize]
+/// Selects one of `addresses` by `number` modulo their count.
+fn pick_address(addresses: &[SocketAddr], number: u64) -> SocketAddr {
+    addresses[(number % addresses.len() as u64) as usize]
 }
 
 #[cfg(test)]
@@ -61,10 +62,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn any_address_is_one_of_all() {
-        let all: Vec<SocketAddr> = (1..4).map(|n| SocketAddr::from(([127, 0, 0, n], 80))).collect();
-        let chosen: BTreeSet<SocketAddr> = (0..9).map(|number| one(&all, number)).collect();
-        assert_eq!(chosen.into_iter().collect::<Vec<_>>(), all);
+    async fn random_pick_returns_one_address_and_can_reach_each() {
+        let addresses: Vec<SocketAddr> = (1..4).map(|n| SocketAddr::from(([127, 0, 0, n], 80))).collect();
+        let chosen: BTreeSet<SocketAddr> = (0..9).map(|number| pick_address(&addresses, number)).collect();
+        assert_eq!(chosen.into_iter().collect::<Vec<_>>(), addresses);
         let found =
             Resolver::new(true, Firewall::default()).call("localhost".parse().unwrap()).await.unwrap();
         assert_eq!(found.len(), 1);

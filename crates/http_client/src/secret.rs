@@ -1,7 +1,7 @@
 //! Values that must never be shown: passwords, tokens, keys.
 //!
-//! [`Secret`] prints as `<secret>` everywhere; the value leaves it only by [`Secret::expose`], which the HTTP client
-//! calls where it builds a request.
+//! [`Secret`] prints as `<secret>` everywhere. Its value is available only through
+//! [`Secret::expose`], which the HTTP client calls when it builds a request.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,10 +11,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::redact::redact_urls;
 
-/// What stands for a secret wherever one would be shown; upstream's word.
+/// The placeholder that is shown instead of a secret, the same as in Prometheus.
 pub const REDACTED: &str = "<secret>";
 
-/// The address of a target without its user and password, which people take over from URLs.
+/// Redacts the user and password from the address of a target, into which users sometimes copy them
+/// from URLs.
 pub fn redacted_address(address: &str) -> Cow<'_, str> {
     match address.rsplit_once('@') {
         Some((_, host)) if !address.contains("://") => Cow::Owned(format!("xxxxx@{host}")),
@@ -22,22 +23,23 @@ pub fn redacted_address(address: &str) -> Cow<'_, str> {
     }
 }
 
-/// A text that is never shown: `Debug`, `Display` and serialisation give `<secret>`, or nothing when it is empty.
+/// A string that is never shown: `Debug`, `Display` and serialisation produce `<secret>`, or
+/// nothing if it is empty.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// Takes `value` in.
+    /// Wraps `value` as a secret.
     pub fn new(value: impl Into<String>) -> Self {
         Self(value.into())
     }
 
-    /// The value itself, for the one place that sends it.
+    /// Returns the value in plain text, for the code that sends it.
     pub fn expose(&self) -> &str {
         &self.0
     }
 
-    /// Whether there is no value.
+    /// Returns whether the value is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -67,17 +69,17 @@ impl<'de> Deserialize<'de> for Secret {
     }
 }
 
-/// Where a secret (or another text) comes from.
+/// The source of a secret or another configured text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// It stands in the configuration.
+    /// The value is given in the configuration.
     Inline(Secret),
-    /// It is the content of a file, without white space around it, read again for each use.
+    /// The value is the content of a file, trimmed of white space and read again for each use.
     File(PathBuf),
 }
 
 impl Source {
-    /// The value, of a file without white space around it. Blocks.
+    /// Returns the value. The content of a file is trimmed of white space. Blocks.
     pub fn load(&self) -> Result<String, String> {
         match self {
             Self::Inline(secret) => Ok(secret.expose().to_owned()),
@@ -107,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_lose_users_and_passwords() {
+    fn users_and_passwords_are_redacted_from_addresses() {
         assert_eq!(redacted_address("u:p@h:1"), "xxxxx@h:1");
         assert_eq!(redacted_address("https://u:p@h:1"), "https://u:xxxxx@h:1");
     }

@@ -1,4 +1,4 @@
-//! SOCKS 5 (RFC 1928, RFC 1929): a connection through such a proxy, which looks up the name itself.
+//! Connections through a SOCKS 5 proxy (RFC 1928, RFC 1929), which resolves the host name itself.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,8 @@ use crate::url::Url;
 
 const VERSION: u8 = 5;
 
-/// Has the proxy at the other end of `io` connect to the host of `url`; `user` is `name:password`.
+/// Requests a connection to the host of `url` from the proxy at the other end of `io`. `user` is
+/// `name:password`.
 pub(crate) async fn connect(
     io: &mut (impl AsyncRead + AsyncWrite + Unpin),
     url: &Url,
@@ -17,16 +18,17 @@ pub(crate) async fn connect(
 ) -> Result<(), BoxError> {
     let greeting: &[u8] = if user.is_some() { &[VERSION, 2, 0, 2] } else { &[VERSION, 1, 0] };
     io.write_all(greeting).await?;
-    let mut chosen = [0; 2];
-    io.read_exact(&mut chosen).await?;
-    match (chosen, user) {
+    let mut chosen_method = [0; 2];
+    io.read_exact(&mut chosen_method).await?;
+    match (chosen_method, user) {
         ([VERSION, 0], _) => {}
-        ([VERSION, 2], Some(user)) => log_in(io, user).await?,
+        ([VERSION, 2], Some(user)) => authenticate(io, user).await?,
         ([VERSION, _], _) => {
             return Err("the SOCKS proxy requires an unsupported authentication method".into());
         }
         _ => return Err("the proxy does not support SOCKS 5".into()),
     }
+
     let host = url.host();
     let mut request = vec![VERSION, 1, 0];
     match host.parse::<IpAddr>() {
@@ -40,44 +42,45 @@ pub(crate) async fn connect(
         }
         Err(_) => {
             request.push(3);
-            push_text(&mut request, &host)?;
+            push_length_prefixed(&mut request, &host)?;
         }
     }
     request.extend(url.port().to_be_bytes());
     io.write_all(&request).await?;
-    let mut answer = [0; 4];
-    io.read_exact(&mut answer).await?;
-    if answer[1] != 0 {
-        return Err(format!("the SOCKS proxy could not connect: {}", reason(answer[1])).into());
+
+    let mut reply = [0; 4];
+    io.read_exact(&mut reply).await?;
+    if reply[1] != 0 {
+        return Err(format!("the SOCKS proxy could not connect: {}", reply_code_message(reply[1])).into());
     }
-    let address = match answer[3] {
+    let address_len = match reply[3] {
         1 => 4,
         4 => 16,
         _ => usize::from(io.read_u8().await?),
     };
-    io.read_exact(&mut vec![0; address + 2]).await?;
+    io.read_exact(&mut vec![0; address_len + 2]).await?;
     Ok(())
 }
 
-async fn log_in(io: &mut (impl AsyncRead + AsyncWrite + Unpin), user: &str) -> Result<(), BoxError> {
+async fn authenticate(io: &mut (impl AsyncRead + AsyncWrite + Unpin), user: &str) -> Result<(), BoxError> {
     let (name, password) = user.split_once(':').unwrap_or((user, ""));
     let mut request = vec![1];
-    push_text(&mut request, name)?;
-    push_text(&mut request, password)?;
+    push_length_prefixed(&mut request, name)?;
+    push_length_prefixed(&mut request, password)?;
     io.write_all(&request).await?;
-    let mut answer = [0; 2];
-    io.read_exact(&mut answer).await?;
-    if answer[1] == 0 { Ok(()) } else { Err("the SOCKS proxy rejected the user or the password".into()) }
+    let mut reply = [0; 2];
+    io.read_exact(&mut reply).await?;
+    if reply[1] == 0 { Ok(()) } else { Err("the SOCKS proxy rejected the user or the password".into()) }
 }
 
-fn push_text(request: &mut Vec<u8>, text: &str) -> Result<(), BoxError> {
+fn push_length_prefixed(request: &mut Vec<u8>, text: &str) -> Result<(), BoxError> {
     let len = u8::try_from(text.len()).map_err(|_| "a name is too long for a SOCKS proxy")?;
     request.push(len);
     request.extend(text.as_bytes());
     Ok(())
 }
 
-fn reason(code: u8) -> &'static str {
+fn reply_code_message(code: u8) -> &'static str {
     match code {
         2 => "not allowed by its rules",
         3 => "network unreachable",

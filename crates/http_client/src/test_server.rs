@@ -30,7 +30,7 @@ trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
-/// What a server was asked.
+/// A request that a test server has received.
 #[derive(Clone, Debug)]
 pub struct RecordedRequest {
     pub uri: String,
@@ -47,7 +47,7 @@ impl RecordedRequest {
 /// A server that runs until it is dropped.
 pub struct Server {
     pub address: SocketAddr,
-    asked: Arc<Mutex<Vec<RecordedRequest>>>,
+    requests: Arc<Mutex<Vec<RecordedRequest>>>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -62,48 +62,49 @@ impl Server {
         Self::with_tls(None, handler).await
     }
 
-    /// One that is not on what nodes take for their own loopback.
-    pub async fn elsewhere(
+    /// Starts a server on 127.0.0.2, which clients treat as a different host than 127.0.0.1.
+    pub async fn start_on_other_host(
         handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static,
     ) -> Self {
-        Self::at("127.0.0.2:0", None, Arc::new(handler)).await
+        Self::start_at("127.0.0.2:0", None, Arc::new(handler)).await
     }
 
     pub async fn with_tls(
         tls: Option<rustls::ServerConfig>,
         handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static,
     ) -> Self {
-        Self::at("127.0.0.1:0", tls, Arc::new(handler)).await
+        Self::start_at("127.0.0.1:0", tls, Arc::new(handler)).await
     }
 
-    // One type of handlers for all tests: the server is compiled once.
-    async fn at(address: &str, tls: Option<rustls::ServerConfig>, handler: Handler) -> Self {
+    // The handler is type-erased, so that the server is compiled only once for all tests.
+    async fn start_at(address: &str, tls: Option<rustls::ServerConfig>, handler: Handler) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let asked: Arc<Mutex<Vec<RecordedRequest>>> = Arc::default();
-        let log = Arc::clone(&asked);
+        let requests: Arc<Mutex<Vec<RecordedRequest>>> = Arc::default();
+        let log = Arc::clone(&requests);
         let acceptor = tls.map(|config| TlsAcceptor::from(Arc::new(config)));
+
         let task = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let (log, handler, acceptor) = (Arc::clone(&log), Arc::clone(&handler), acceptor.clone());
                 tokio::spawn(async move {
                     match acceptor {
-                        None => serve(Box::new(stream), log, handler).await,
+                        None => serve_connection(Box::new(stream), log, handler).await,
                         Some(acceptor) => {
                             if let Ok(stream) = acceptor.accept(stream).await {
-                                serve(Box::new(stream), log, handler).await;
+                                serve_connection(Box::new(stream), log, handler).await;
                             }
                         }
                     }
                 });
             }
         });
-        Self { address, asked, task }
+        Self { address, requests, task }
     }
 
-    /// What it was asked so far; forgotten then.
-    pub fn take(&self) -> Vec<RecordedRequest> {
-        std::mem::take(&mut self.asked.lock())
+    /// Returns and clears the requests received so far.
+    pub fn take_requests(&self) -> Vec<RecordedRequest> {
+        std::mem::take(&mut self.requests.lock())
     }
 
     pub fn host(&self) -> String {
@@ -115,81 +116,82 @@ impl Server {
     }
 }
 
-/// Has `talk` deal with each connection to a port of its own, for as long as the test runs.
+/// Listens on a new port, and calls `on_connection` for each connection for as long as the test
+/// runs.
 pub async fn listen<F: Future<Output = ()> + Send + 'static>(
-    talk: impl Fn(TcpStream) -> F + Send + 'static,
+    on_connection: impl Fn(TcpStream) -> F + Send + 'static,
 ) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(talk(stream));
+            tokio::spawn(on_connection(stream));
         }
     });
     address
 }
 
-async fn serve(io: Box<dyn Io>, log: Arc<Mutex<Vec<RecordedRequest>>>, handler: Handler) {
+async fn serve_connection(io: Box<dyn Io>, log: Arc<Mutex<Vec<RecordedRequest>>>, handler: Handler) {
     let service = service_fn(move |request: Request<Incoming>| {
         let (log, handler) = (Arc::clone(&log), Arc::clone(&handler));
         async move {
             let (parts, body) = request.into_parts();
             let body = body.collect().await.map(|body| body.to_bytes().to_vec()).unwrap_or_default();
-            let asked = RecordedRequest { uri: parts.uri.to_string(), headers: parts.headers, body };
-            log.lock().push(asked.clone());
-            Ok::<_, Infallible>(handler(&asked))
+            let recorded = RecordedRequest { uri: parts.uri.to_string(), headers: parts.headers, body };
+            log.lock().push(recorded.clone());
+            Ok::<_, Infallible>(handler(&recorded))
         }
     });
-    // A client that goes away in the middle is no failure of a test.
+    // A client that disconnects early does not fail the test.
     let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(io), service).await;
 }
 
-/// An answer with a content type and a body.
-pub fn answer(content_type: &str, body: impl Into<Bytes>) -> TestResponse {
+/// Returns a response with the given content type and body.
+pub fn ok_response(content_type: &str, body: impl Into<Bytes>) -> TestResponse {
     let body = Full::new(body.into()).boxed();
     Response::builder().header("content-type", content_type).body(body).unwrap()
 }
 
-/// An answer in Prometheus's text format.
-pub fn text(body: impl Into<Bytes>) -> TestResponse {
-    answer("text/plain; version=0.0.4", body)
+/// Returns a response with the content type of Prometheus's text format.
+pub fn text_response(body: impl Into<Bytes>) -> TestResponse {
+    ok_response("text/plain; version=0.0.4", body)
 }
 
-/// A redirect.
-pub fn redirect(location: &str) -> TestResponse {
-    let mut answer = text("");
-    *answer.status_mut() = http::StatusCode::FOUND;
-    answer.headers_mut().insert("location", location.parse().unwrap());
-    answer
+/// Returns a 302 redirect to `location`.
+pub fn redirect_response(location: &str) -> TestResponse {
+    let mut response = text_response("");
+    *response.status_mut() = http::StatusCode::FOUND;
+    response.headers_mut().insert("location", location.parse().unwrap());
+    response
 }
 
-/// A body without end that repeats `piece`, a thousand times a frame.
-pub fn endless(piece: &[u8]) -> TestResponse {
+/// Returns a response with an endless body that repeats `piece`, a thousand times per frame.
+pub fn endless_response(piece: &[u8]) -> TestResponse {
     let piece = Bytes::from(piece.repeat(1_000));
     let frames = futures::stream::repeat_with(move || Ok(http_body::Frame::data(piece.clone())));
-    let mut answer = text("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)));
-    answer.headers_mut().remove("content-length");
-    answer
+    let mut response = text_response("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)));
+    response.headers_mut().remove("content-length");
+    response
 }
 
-/// A body that begins and never goes on.
-pub fn stuck() -> TestResponse {
+/// Returns a response whose body never arrives.
+pub fn stalled_response() -> TestResponse {
     let frames = futures::stream::pending::<Result<http_body::Frame<Bytes>, Infallible>>();
-    text("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)))
+    text_response("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)))
 }
 
-/// An answer whose body is `body` compressed.
-pub fn gzip(body: &[u8]) -> TestResponse {
+/// Returns a response with `body` compressed by gzip.
+pub fn gzip_response(body: &[u8]) -> TestResponse {
     use std::io::Write as _;
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
     encoder.write_all(body).unwrap();
-    let mut answer = text(encoder.finish().unwrap());
-    answer.headers_mut().insert("content-encoding", "gzip".parse().unwrap());
-    answer
+    let mut response = text_response(encoder.finish().unwrap());
+    response.headers_mut().insert("content-encoding", "gzip".parse().unwrap());
+    response
 }
 
-/// What clients know of a node, for tests.
-pub fn common() -> ConnectionContext {
+/// Returns a connection context for tests.
+pub fn test_connection_context() -> ConnectionContext {
     ConnectionContext {
         firewall: crate::Firewall::default(),
         user_agent: http::HeaderValue::from_static("test"),

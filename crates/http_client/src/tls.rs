@@ -12,80 +12,82 @@ use crate::config::{Pem, TlsConfig, TlsVersion};
 use crate::error::ClientError;
 use crate::secret::{Secret, Source};
 
-/// How often files are looked at.
-const RECHECK: Duration = Duration::from_secs(1);
+/// How often the TLS files are checked for changes.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The PEM texts that a configuration names.
 #[derive(Clone, Default, PartialEq)]
-pub(crate) struct Files {
+pub(crate) struct TlsFiles {
     ca: Option<String>,
     cert: Option<String>,
     key: Option<Secret>,
 }
 
-impl Files {
-    /// Reads what `config` names.
+impl TlsFiles {
+    /// Reads the certificates and the key that `config` contains or names.
     pub(crate) fn read(config: &TlsConfig) -> Result<Self, ClientError> {
         let pem = |pem: &Option<Pem>, what| match pem {
             None => Ok(None),
             Some(Pem::Inline(text)) => Ok(Some(text.clone())),
-            Some(Pem::File(path)) => read(path, what).map(Some),
+            Some(Pem::File(path)) => read_pem_file(path, what).map(Some),
         };
         let key = match &config.key {
             None => None,
             Some(Source::Inline(key)) => Some(key.clone()),
-            Some(Source::File(path)) => Some(Secret::new(read(path, "client key")?)),
+            Some(Source::File(path)) => Some(Secret::new(read_pem_file(path, "client key")?)),
         };
         Ok(Self { ca: pem(&config.ca, "CA cert")?, cert: pem(&config.cert, "client cert")?, key })
     }
 }
 
-fn read(path: &PathBuf, what: &'static str) -> Result<String, ClientError> {
+fn read_pem_file(path: &PathBuf, what: &'static str) -> Result<String, ClientError> {
     let bytes =
         std::fs::read(path).map_err(|source| ClientError::File { what, path: path.clone(), source })?;
-    // Only the PEM parts count; the comments around them may be in any coding.
+    // Only the PEM blocks matter; the comments around them may be in any encoding.
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn names_files(config: &TlsConfig) -> bool {
+fn uses_files(config: &TlsConfig) -> bool {
     matches!(config.ca, Some(Pem::File(_)))
         || matches!(config.cert, Some(Pem::File(_)))
         || matches!(config.key, Some(Source::File(_)))
 }
 
-/// Something built from TLS files, built again when they change.
+/// A value that is built from TLS files, and rebuilt when they change.
 pub(crate) struct Reloading<T> {
     state: Mutex<State<T>>,
 }
 
 struct State<T> {
-    files: Files,
+    files: TlsFiles,
     built: T,
-    checked: Duration,
+    last_checked: Duration,
 }
 
 impl<T: Clone> Reloading<T> {
-    /// `built` was made from `files` at `now`.
-    pub(crate) fn new(files: Files, built: T, now: Duration) -> Self {
-        Self { state: Mutex::new(State { files, built, checked: now }) }
+    /// Wraps the value `built`, which was built from `files` at `now`.
+    pub(crate) fn new(files: TlsFiles, built: T, now: Duration) -> Self {
+        Self { state: Mutex::new(State { files, built, last_checked: now }) }
     }
 
-    /// The present value; fails when the files cannot be used any more.
-    pub(crate) async fn current(
+    /// Returns the current value, rebuilding it if the files have changed. Fails if they have
+    /// become unusable.
+    pub(crate) async fn get_or_rebuild(
         &self,
         now: Duration,
         config: &TlsConfig,
-        build: impl FnOnce(&Files) -> Result<T, ClientError>,
+        build: impl FnOnce(&TlsFiles) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         {
             let mut state = self.state.lock();
-            if !names_files(config) || now < state.checked + RECHECK {
+            if !uses_files(config) || now < state.last_checked + RECHECK_INTERVAL {
                 return Ok(state.built.clone());
             }
-            state.checked = now;
+            state.last_checked = now;
         }
+
         let owned = config.clone();
-        let read = tokio::task::spawn_blocking(move || Files::read(&owned)).await;
+        let read = tokio::task::spawn_blocking(move || TlsFiles::read(&owned)).await;
         let result = read.map_err(|e| ClientError::Tls(e.to_string())).and_then(|files| {
             let files = files?;
             let mut state = self.state.lock();
@@ -95,23 +97,25 @@ impl<T: Clone> Reloading<T> {
             }
             Ok(state.built.clone())
         });
+
         if result.is_err() {
-            // Ask again at the next use: a failure is never hidden behind the recheck interval.
-            self.state.lock().checked = Duration::ZERO;
+            // Check again at the next use, so that the recheck interval never hides a failure.
+            self.state.lock().last_checked = Duration::ZERO;
         }
         result
     }
 }
 
-/// The rustls settings for `config`.
-pub(crate) fn client_config(config: &TlsConfig, files: &Files) -> Result<ClientConfig, ClientError> {
+/// Builds the rustls settings for `config`.
+pub(crate) fn client_config(config: &TlsConfig, files: &TlsFiles) -> Result<ClientConfig, ClientError> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(&versions(config)?)
+        .with_protocol_versions(&allowed_versions(config)?)
         .map_err(|e| ClientError::Tls(e.to_string()))?;
+
     let unusable = |reason| ClientError::Pem { what: "CA cert", reason };
     let verifier = match &files.ca {
-        _ if config.insecure_skip_verify => Some(certs::any_server(&provider)),
+        _ if config.insecure_skip_verify => Some(certs::accept_any_server_cert(&provider)),
         Some(ca) => {
             let roots = certs::Roots::from_pem(ca).map_err(unusable)?;
             Some(certs::server_verifier(roots, &provider).map_err(unusable)?)
@@ -122,30 +126,33 @@ pub(crate) fn client_config(config: &TlsConfig, files: &Files) -> Result<ClientC
         Some(verifier) => builder.dangerous().with_custom_certificate_verifier(verifier),
         None => builder.with_root_certificates(system_roots()),
     };
+
     match (&files.cert, &files.key) {
         (Some(cert), Some(key)) => {
-            let own = certs::own_certificate(cert, key.expose(), &provider)
+            let resolver = certs::load_cert_and_key(cert, key.expose(), &provider)
                 .map_err(|reason| ClientError::Pem { what: "client cert and key", reason })?;
-            Ok(builder.with_client_cert_resolver(own))
+            Ok(builder.with_client_cert_resolver(resolver))
         }
         (None, None) => Ok(builder.with_no_client_auth()),
         _ => Err(ClientError::Tls("client certificate and key must be configured together".into())),
     }
 }
 
-fn versions(config: &TlsConfig) -> Result<Vec<&'static SupportedProtocolVersion>, ClientError> {
+fn allowed_versions(config: &TlsConfig) -> Result<Vec<&'static SupportedProtocolVersion>, ClientError> {
     let min = config.min_version.unwrap_or(TlsVersion::Tls12);
     let max = config.max_version.unwrap_or(TlsVersion::Tls13);
-    let spoken = [(TlsVersion::Tls12, &rustls::version::TLS12), (TlsVersion::Tls13, &rustls::version::TLS13)];
+    let supported =
+        [(TlsVersion::Tls12, &rustls::version::TLS12), (TlsVersion::Tls13, &rustls::version::TLS13)];
     let allowed: Vec<_> =
-        spoken.into_iter().filter(|(v, _)| (min..=max).contains(v)).map(|(_, v)| v).collect();
+        supported.into_iter().filter(|(v, _)| (min..=max).contains(v)).map(|(_, v)| v).collect();
     if allowed.is_empty() {
         return Err(ClientError::Tls("min_version and max_version allow neither TLS 1.2 nor 1.3".into()));
     }
     Ok(allowed)
 }
 
-/// The system's certificate authorities, loaded once. A machine without any can still scrape plain HTTP.
+/// Returns the system's certificate authorities, which are loaded once. A machine without any can
+/// still scrape plain HTTP.
 fn system_roots() -> Arc<RootCertStore> {
     static ROOTS: OnceLock<Arc<RootCertStore>> = OnceLock::new();
     let load = || {

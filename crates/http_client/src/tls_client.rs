@@ -10,9 +10,9 @@ use tokio_rustls::TlsConnector;
 
 use crate::config::TlsConfig;
 use crate::error::ClientError;
-use crate::tls::{Files, client_config};
+use crate::tls::{TlsFiles, client_config};
 
-const SUPPORTED: &str = "Isobar supports TLS 1.2 and 1.3 with ECDHE and AES-GCM or ChaCha20, but not TLS 1.0 and 1.1, CBC \
+const SUPPORTED_TLS_HINT: &str = "Isobar supports TLS 1.2 and 1.3 with ECDHE and AES-GCM or ChaCha20, but not TLS 1.0 and 1.1, CBC \
                          cipher suites or RSA key exchange";
 
 /// Starts TLS on connections to one server.
@@ -22,12 +22,13 @@ pub struct TlsClient {
 }
 
 impl TlsClient {
-    /// A client for `host`, unless `config` has a `server_name`. Reads the files of `config`, so it blocks.
+    /// Creates a client that verifies `host`, or the `server_name` of `config` if it is set. Reads
+    /// the files of `config`, so it blocks.
     pub fn new(config: &TlsConfig, host: &str) -> Result<Self, ClientError> {
         let name = if config.server_name.is_empty() { host } else { &config.server_name };
         let name = ServerName::try_from(name.to_owned())
             .map_err(|_| ClientError::Tls(format!("{name:?} is not a valid server name")))?;
-        let connector = Arc::new(client_config(config, &Files::read(config)?)?).into();
+        let connector = Arc::new(client_config(config, &TlsFiles::read(config)?)?).into();
         Ok(Self { connector, name })
     }
 
@@ -36,14 +37,16 @@ impl TlsClient {
         &self,
         stream: S,
     ) -> Result<impl AsyncRead + AsyncWrite + Unpin + Send + use<S>, String> {
-        self.connector.connect(self.name.clone(), stream).await.map_err(|error| match is_mismatch(&error) {
-            true => format!("{error} ({SUPPORTED})"),
+        self.connector.connect(self.name.clone(), stream).await.map_err(|error| match is_negotiation_failure(
+            &error,
+        ) {
+            true => format!("{error} ({SUPPORTED_TLS_HINT})"),
             false => error.to_string(),
         })
     }
 }
 
-fn is_mismatch(error: &io::Error) -> bool {
+fn is_negotiation_failure(error: &io::Error) -> bool {
     use AlertDescription::{HandshakeFailure, InsufficientSecurity, ProtocolVersion};
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         Some(rustls::Error::AlertReceived(HandshakeFailure | InsufficientSecurity | ProtocolVersion))

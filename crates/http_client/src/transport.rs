@@ -19,63 +19,68 @@ use crate::proxy::{self, ConnectionReused, Proxy};
 use crate::tls;
 use crate::url::Url;
 
-/// Connections that nobody used for so long are closed.
-const IDLE: Duration = Duration::from_secs(300);
-/// An HTTP/2 connection is pinged after the first of these without a frame, and closed after the second without a response.
-/// All requests to a server share it, and a load balancer that hangs still acknowledges TCP segments.
-const PING: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(15));
-/// Headers of an answer. Go bounds their bytes only; the library's own bound of 100 is one that exporters reach.
+/// Pooled connections are closed after being idle for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The idle time after which an HTTP/2 connection is pinged, and the time without a reply after
+/// which it is closed. Pings are needed because all requests to a server share the connection, and
+/// a load balancer that hangs still acknowledges TCP segments.
+const HTTP2_KEEPALIVE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(15));
+/// The maximum number of response headers. Go limits only their bytes, and some exporters reach
+/// hyper's default of 100.
 const MAX_HEADERS: usize = 2_000;
 
 type Client = legacy::Client<proxy::HttpsConnector, Full<Bytes>>;
 
-/// Connections with one configuration.
+/// A connection pool with one configuration.
 pub(crate) struct Transport {
     config: HttpConfig,
     proxy: Option<Proxy>,
     tls: tls::Reloading<Client>,
-    common: ConnectionContext,
+    context: ConnectionContext,
 }
 
-/// Why there is no answer.
+/// The reason why a single request got no response.
 pub(crate) enum SendError {
-    /// The settings do not work (any more).
+    /// The client's settings are invalid, or have become unusable.
     Client(ClientError),
-    /// Not connected, or the connection broke; the chain of causes.
+    /// The connection failed or broke. The text is the chain of causes.
     Failed(String),
 }
 
 impl Transport {
-    /// Connections as `config` says; reads the files that TLS needs.
-    pub(crate) fn new(config: &HttpConfig, common: &ConnectionContext) -> Result<Self, ClientError> {
+    /// Creates a connection pool for `config`. Reads the TLS files.
+    pub(crate) fn new(config: &HttpConfig, context: &ConnectionContext) -> Result<Self, ClientError> {
         let proxy = config.proxy.as_ref().map(Proxy::new).transpose()?;
-        let files = tls::Files::read(&config.tls)?;
-        let client = build(config, proxy.clone(), &files, common)?;
-        let tls = tls::Reloading::new(files, client, common.clock.monotonic());
-        Ok(Self { config: config.clone(), proxy, tls, common: common.clone() })
+        let files = tls::TlsFiles::read(&config.tls)?;
+        let client = build_client(config, proxy.clone(), &files, context)?;
+        let tls = tls::Reloading::new(files, client, context.clock.monotonic_time());
+        Ok(Self { config: config.clone(), proxy, tls, context: context.clone() })
     }
 
-    /// Sends `request` to `url`, which its URI says too. When a connection that was kept from before turns out to be closed,
-    /// a request that changes nothing is sent again, as Go's client does: servers close idle connections when they like.
+    /// Sends `request`, whose URI must equal `url`. If a pooled connection turns out to be closed,
+    /// a GET or HEAD request is sent again, as by Go's client, because servers may close idle
+    /// connections at any time.
     pub(crate) async fn send(
         &self,
         url: &Url,
         mut request: Request<Full<Bytes>>,
     ) -> Result<Response<Incoming>, SendError> {
         self.add_proxy_headers(url, request.headers_mut());
-        let client = self.client().await.map_err(SendError::Client)?;
-        let repeatable = matches!(*request.method(), Method::GET | Method::HEAD);
+        let client = self.current_client().await.map_err(SendError::Client)?;
+        let is_idempotent = matches!(*request.method(), Method::GET | Method::HEAD);
+
         loop {
             match client.request(request.clone()).await {
                 Ok(response) => {
-                    if let Some(kept) = response.extensions().get::<ConnectionReused>() {
-                        kept.note_answer();
+                    if let Some(reused) = response.extensions().get::<ConnectionReused>() {
+                        reused.record_response();
                     }
                     return Ok(response);
                 }
-                // Each turn uses up a kept connection, so this ends with a new one.
-                Err(error) if repeatable && was_closed(&error) => {}
-                Err(error) => return Err(SendError::Failed(reason(&error))),
+                // Each retry discards a pooled connection, so the loop ends with a new one at the
+                // latest.
+                Err(error) if is_idempotent && is_stale_connection_error(&error) => {}
+                Err(error) => return Err(SendError::Failed(describe_error(&error))),
             }
         }
     }
@@ -83,37 +88,37 @@ impl Transport {
     /// Adds the credentials for the proxy that forwards requests to `url`, if any.
     pub(crate) fn add_proxy_headers(&self, url: &Url, headers: &mut HeaderMap) {
         if let Some(proxy) = &self.proxy {
-            proxy.add_headers(url, headers);
+            proxy.add_authorization(url, headers);
         }
     }
 
-    /// The client with the present content of the TLS files.
-    async fn client(&self) -> Result<Client, ClientError> {
-        let now = self.common.clock.monotonic();
+    /// Returns the client for the current content of the TLS files.
+    async fn current_client(&self) -> Result<Client, ClientError> {
+        let now = self.context.clock.monotonic_time();
         self.tls
-            .current(now, &self.config.tls, |files| {
-                build(&self.config, self.proxy.clone(), files, &self.common)
+            .get_or_rebuild(now, &self.config.tls, |files| {
+                build_client(&self.config, self.proxy.clone(), files, &self.context)
             })
             .await
     }
 }
 
-fn build(
+fn build_client(
     config: &HttpConfig,
     proxy: Option<Proxy>,
-    files: &tls::Files,
-    common: &ConnectionContext,
+    files: &tls::TlsFiles,
+    context: &ConnectionContext,
 ) -> Result<Client, ClientError> {
     let connector =
-        proxy::connector(config, proxy, tls::client_config(&config.tls, files)?, &common.firewall)?;
+        proxy::build_connector(config, proxy, tls::client_config(&config.tls, files)?, &context.firewall)?;
     Ok(legacy::Client::builder(TokioExecutor::new())
-        .pool_idle_timeout(IDLE)
+        .pool_idle_timeout(IDLE_TIMEOUT)
         .pool_timer(TokioTimer::new())
         .timer(TokioTimer::new())
-        .http2_keep_alive_interval(PING.0)
-        .http2_keep_alive_timeout(PING.1)
+        .http2_keep_alive_interval(HTTP2_KEEPALIVE.0)
+        .http2_keep_alive_timeout(HTTP2_KEEPALIVE.1)
         .http2_keep_alive_while_idle(true)
-        // Heads as Go writes and reads them: embedded servers know no others.
+        // Write and read headers as Go does, because some embedded servers work only that way.
         .http1_title_case_headers(true)
         .http1_max_headers(MAX_HEADERS)
         .http1_allow_obsolete_multiline_headers_in_responses(true)
@@ -122,19 +127,19 @@ fn build(
         .build(connector))
 }
 
-/// Whether a connection that has answered before was closed instead of answering once more.
-fn was_closed(error: &legacy::Error) -> bool {
+/// Returns whether a reused connection was closed instead of delivering another response.
+fn is_stale_connection_error(error: &legacy::Error) -> bool {
     let mut extensions = Extensions::new();
     if let Some(connected) = error.connect_info() {
         connected.get_extras(&mut extensions);
     }
-    let kept = extensions.get::<ConnectionReused>().is_some_and(ConnectionReused::has_answered);
+    let was_reused = extensions.get::<ConnectionReused>().is_some_and(ConnectionReused::has_responded);
     let cause = error.source().and_then(|cause| cause.downcast_ref::<hyper::Error>());
-    kept && cause.is_some_and(|cause| !cause.is_parse() && !cause.is_user() && !cause.is_timeout())
+    was_reused && cause.is_some_and(|cause| !cause.is_parse() && !cause.is_user() && !cause.is_timeout())
 }
 
-/// Messages of libraries, and their meaning for an operator.
-const WORDING: [(&str, &str); 8] = [
+/// Error messages of libraries, and the replacements that explain them to an operator.
+const ERROR_REWORDINGS: [(&str, &str); 8] = [
     ("tcp connect error", "failed to connect"),
     ("Connection refused", "Connection refused (nothing listens on that port)"),
     ("failed to lookup address information: ", ""),
@@ -154,12 +159,15 @@ const WORDING: [(&str, &str); 8] = [
     ("UnknownIssuer", "signed by an unknown authority; set ca_file in tls_config"),
 ];
 
-/// The causes of an error, and what an operator can do about some of them.
-fn reason(error: &legacy::Error) -> String {
+/// Describes the causes of an error, with a hint for the operator where one is known.
+fn describe_error(error: &legacy::Error) -> String {
     // The outermost error names only a stage inside the library.
-    let text = crate::common::chain(error.source().unwrap_or(error));
+    let text = crate::common::format_error_chain(error.source().unwrap_or(error));
     let text = text.split(" (os error ").next().unwrap_or_default();
-    let text = WORDING.iter().fold(text.to_owned(), |text, (library, own)| text.replace(library, own));
+    let text = ERROR_REWORDINGS
+        .iter()
+        .fold(text.to_owned(), |text, (library, replacement)| text.replace(library, replacement));
+
     let hint = match tls_cause(error) {
         Some(rustls::Error::AlertReceived(
             AlertDescription::HandshakeFailure | AlertDescription::InsufficientSecurity,
@@ -179,14 +187,14 @@ fn reason(error: &legacy::Error) -> String {
     format!("{text} ({hint})")
 }
 
-/// The failure of TLS among the causes of `error`.
+/// Returns the TLS error among the causes of `error`, if there is one.
 fn tls_cause(error: &legacy::Error) -> Option<&rustls::Error> {
     let mut next = error.source();
     while let Some(cause) = next {
         if let Some(found) = cause.downcast_ref::<rustls::Error>() {
             return Some(found);
         }
-        // An I/O error shows what it wraps but does not name it as its source.
+        // An I/O error displays the error that it wraps, but does not return it as its source.
         let wrapped = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         if let Some(found) = wrapped.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
             return Some(found);

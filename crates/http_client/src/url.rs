@@ -6,8 +6,8 @@ use std::net::IpAddr;
 
 use http::Uri;
 
-/// An absolute `http` or `https` URL with a host. Its user information is kept apart, so that it is never sent or
-/// shown as part of the URL.
+/// An absolute `http` or `https` URL with a host. Its user information is stored separately, so
+/// that it is never sent or shown as part of the URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Url {
     uri: Uri,
@@ -15,13 +15,14 @@ pub struct Url {
 }
 
 impl Url {
-    /// Parses `text`; the error names what is wrong without repeating the text.
+    /// Parses `text`. The error describes the problem without repeating the text.
     pub fn parse(text: &str) -> Result<Self, String> {
         let rest = text.split_once("://").ok_or("URL has no scheme")?;
         let scheme = rest.0.to_ascii_lowercase();
         if scheme != "http" && scheme != "https" {
             return Err("URL scheme must be 'http' or 'https'".into());
         }
+
         let rest = rest.1.split('#').next().unwrap_or("");
         let end = rest.find(['/', '?']).unwrap_or(rest.len());
         let (authority, path) = rest.split_at(end);
@@ -32,6 +33,7 @@ impl Url {
         if host.is_empty() || host.starts_with(':') {
             return Err("host is missing in URL".into());
         }
+
         let slash = if path.starts_with('/') { "" } else { "/" };
         let uri = format!("{scheme}://{host}{slash}{}", encode_forbidden(path));
         let uri = uri.parse::<Uri>().map_err(|e| format!("invalid URL: {e}"))?;
@@ -41,55 +43,58 @@ impl Url {
         Ok(Self { uri, user_info: user.map(crate::secret::Secret::new) })
     }
 
-    /// The URL without user information.
+    /// Returns the URL without user information.
     pub fn uri(&self) -> Uri {
         self.uri.clone()
     }
 
-    /// `user:password`, decoded.
+    /// Returns the percent-decoded `user:password`, if the URL has one.
     pub fn user_info(&self) -> Option<&str> {
         self.user_info.as_ref().map(crate::secret::Secret::expose)
     }
 
-    /// The URL as it may be shown: with the user's name but `xxxxx` for a password.
+    /// Returns the URL for display, with `xxxxx` in place of its password and of parameters that
+    /// look like secrets.
     pub fn redacted(&self) -> String {
         let text = crate::redact::redact_urls(&self.uri.to_string()).into_owned();
         let Some(user) = self.user_info() else { return text };
-        let shown = match user.split_once(':') {
+        let masked_user = match user.split_once(':') {
             Some((name, password)) if !password.is_empty() => format!("{name}:xxxxx@"),
             _ => "xxxxx@".to_owned(),
         };
-        text.replacen("://", &format!("://{shown}"), 1)
+        text.replacen("://", &format!("://{masked_user}"), 1)
     }
 
-    /// Scheme, host and port as written: all that may be shown of a URL whose path is a secret.
+    /// Returns the scheme, host and port as written. Only these may be shown of a URL whose path is
+    /// a secret.
     pub fn origin(&self) -> String {
         let authority = self.uri.authority().map_or("", |authority| authority.as_str());
         format!("{}://{authority}", self.uri.scheme_str().unwrap_or("http"))
     }
 
-    /// Whether `a` and `b` are URLs with the same scheme, host and port, however these are written.
+    /// Returns whether `a` and `b` are URLs with the same scheme, host and port, however these are
+    /// written.
     pub fn same_origin(a: &str, b: &str) -> bool {
         let origin = |text| Self::parse(text).ok().map(|url| (url.is_https(), url.host(), url.port()));
         origin(a).is_some_and(|a| Some(a) == origin(b))
     }
 
-    /// Whether it is an `https` URL.
+    /// Returns whether the scheme is `https`.
     pub fn is_https(&self) -> bool {
         self.uri.scheme_str() == Some("https")
     }
 
-    /// The host without brackets, lower case.
+    /// Returns the host in lower case and without brackets.
     pub fn host(&self) -> String {
         self.uri.host().unwrap_or("").trim_matches(['[', ']']).to_ascii_lowercase()
     }
 
-    /// The port, by the scheme when none is given.
+    /// Returns the port, or the scheme's default if the URL has none.
     pub fn port(&self) -> u16 {
         self.uri.port_u16().unwrap_or(if self.is_https() { 443 } else { 80 })
     }
 
-    /// The target of a redirect from here to `location`.
+    /// Resolves the redirect target `location` relative to this URL.
     pub fn join(&self, location: &str) -> Result<Self, String> {
         let base = self.uri.to_string();
         let root_end = base.find("://").map_or(0, |at| at + 3);
@@ -97,6 +102,7 @@ impl Url {
         let has_scheme = location.split_once(':').is_some_and(|(scheme, _)| {
             !scheme.is_empty() && scheme.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b))
         });
+
         let text = if has_scheme {
             location.to_owned()
         } else if let Some(rest) = location.strip_prefix("//") {
@@ -107,24 +113,26 @@ impl Url {
             format!("{}{}{location}", &base[..root_end], self.uri.path())
         } else {
             let path = self.uri.path();
-            let folder = &path[..path.rfind('/').map_or(0, |at| at + 1)];
-            format!("{}{folder}{location}", &base[..root_end])
+            let dir = &path[..path.rfind('/').map_or(0, |at| at + 1)];
+            format!("{}{dir}{location}", &base[..root_end])
         };
+
         Self::parse(&text).map_err(|reason| format!("redirect rejected: {reason}"))
     }
 
-    /// Whether credentials meant for `origin` may be sent here: the same host or one below it, and not from TLS to
-    /// plain text.
+    /// Returns whether credentials meant for `origin` may be sent to this URL: it must have the
+    /// same host or a subdomain of it, and must not downgrade from TLS to plain text.
     pub fn may_share_credentials_of(&self, origin: &Self) -> bool {
         let (host, parent) = (self.host(), origin.host());
-        let below = || {
+        let is_subdomain = || {
             parent.parse::<IpAddr>().is_err()
                 && host.strip_suffix(&parent).is_some_and(|front| front.ends_with('.'))
         };
-        (host == parent || below()) && (self.is_https() || !origin.is_https())
+        (host == parent || is_subdomain()) && (self.is_https() || !origin.is_https())
     }
 
-    /// Whether the host is written as a link-local address (cloud metadata services live there).
+    /// Returns whether the host is a literal link-local address, such as those of cloud metadata
+    /// services.
     pub fn is_link_local(&self) -> bool {
         match self.host().parse::<IpAddr>() {
             Ok(IpAddr::V4(ip)) => ip.is_link_local(),
@@ -136,7 +144,7 @@ impl Url {
     }
 }
 
-/// Encodes the bytes that may not stand in a URL at all.
+/// Percent-encodes the characters that are not allowed anywhere in a URL.
 fn encode_forbidden(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -156,17 +164,17 @@ fn encode_forbidden(text: &str) -> String {
 pub(crate) fn decode_percent(text: &str) -> String {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let code = bytes.get(at + 1..at + 3).and_then(|hex| std::str::from_utf8(hex).ok());
+    let mut index = 0;
+    while index < bytes.len() {
+        let code = bytes.get(index + 1..index + 3).and_then(|hex| std::str::from_utf8(hex).ok());
         match code.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-            Some(byte) if bytes[at] == b'%' => {
+            Some(byte) if bytes[index] == b'%' => {
                 out.push(byte);
-                at += 3;
+                index += 3;
             }
             _ => {
-                out.push(bytes[at]);
-                at += 1;
+                out.push(bytes[index]);
+                index += 1;
             }
         }
     }
@@ -187,11 +195,13 @@ mod tests {
         assert_eq!(url("HTTPS://a").uri().to_string(), "https://a/");
         assert_eq!(url("http://a?x").uri().to_string(), "http://a/?x");
         assert_eq!(url("http://a/ü b").uri().to_string(), "http://a/%C3%BC%20b");
+
         let with_user = url("http://us%40er:pa%3Ass@a/m");
         assert_eq!(with_user.user_info(), Some("us@er:pa:ss"));
         assert_eq!(with_user.redacted(), "http://us@er:xxxxx@a/m");
         assert_eq!(with_user.uri().to_string(), "http://a/m");
         assert!(!format!("{with_user:?}").contains("ss"));
+
         for bad in ["a:80", "ftp://a", "http://", "http://:80/", "http:///x", "http://a b/", "http://[::1/"] {
             assert!(Url::parse(bad).is_err(), "{bad}");
         }
@@ -209,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn redirects_resolve() {
+    fn redirect_locations_are_resolved_against_the_base_url() {
         let base = url("http://a:81/x/y?q");
         for (location, want) in [
             ("/z", "http://a:81/z"),
@@ -225,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_stay_with_their_host() {
+    fn credentials_are_shared_only_with_the_same_host_or_its_subdomains() {
         let share = |to: &str, origin: &str| url(to).may_share_credentials_of(&url(origin));
         assert!(share("http://a:82/", "http://a:81/"));
         assert!(share("https://sub.a.org/", "http://A.org/"));
@@ -233,6 +243,7 @@ mod tests {
         assert!(!share("http://evila.org/", "http://a.org/"));
         assert!(!share("http://a.org/", "http://sub.a.org/"));
         assert!(!share("http://1.10.0.0.1/", "http://10.0.0.1/"));
+
         assert!(url("http://169.254.169.254/").is_link_local() && url("http://[fe80::1]/").is_link_local());
         assert!(url("http://[::ffff:169.254.169.254]/").is_link_local());
         assert!(!url("http://10.0.0.1/").is_link_local());

@@ -1,65 +1,69 @@
-//! XML of services → the shape that JSON has, so that both are read alike: an element with children is an object, one with
-//! a text is a text, repeated children are a list. An element with attributes is an object that has them as `@name`, and its
-//! text as `$`. Namespaces, comments and declarations are passed over.
+//! Converts XML responses to JSON values, so that both formats are read alike. An element with
+//! children becomes an object, an element with text becomes a string, and repeated children become
+//! an array. An element with attributes becomes an object that has them as `@name`, and its text as
+//! `$`. Namespaces, comments and declarations are skipped.
 
 use quick_xml::Reader;
 use quick_xml::escape::{partial_escape, unescape};
 use quick_xml::events::{BytesStart, Event};
 use serde_json::{Map, Value};
 
-/// Elements within elements at most.
+/// The maximum nesting depth of elements.
 const MAX_DEPTH: usize = 64;
 
-/// What the document's one element holds.
+/// Parses a document, and returns the content of its root element.
 pub fn parse(text: &str) -> Result<Value, String> {
     let mut reader = Reader::from_str(text);
     reader.config_mut().expand_empty_elements = true;
     reader.config_mut().allow_dangling_amp = true;
     loop {
-        match reader.read_event().map_err(invalid)? {
-            Event::Start(tag) => return content(&mut reader, &tag, 0),
+        match reader.read_event().map_err(invalid_xml)? {
+            Event::Start(tag) => return parse_element(&mut reader, &tag, 0),
             Event::Text(text) if text.trim_ascii().is_empty() => {}
             Event::Comment(_) | Event::Decl(_) | Event::PI(_) | Event::DocType(_) => {}
-            _ => return Err(invalid("no root element")),
+            _ => return Err(invalid_xml("no root element")),
         }
     }
 }
 
-/// The elements at `path`: one that is not repeated is a list of one.
-pub fn items<'a>(value: &'a Value, path: &str) -> &'a [Value] {
+/// Returns the elements at the JSON pointer `path`. An element that is not repeated is returned as
+/// a slice of one.
+pub fn elements_at<'a>(value: &'a Value, path: &str) -> &'a [Value] {
     match value.pointer(path) {
         Some(Value::Array(items)) => items,
         Some(Value::String(text)) if text.is_empty() => &[],
-        Some(one) => std::slice::from_ref(one),
+        Some(single) => std::slice::from_ref(single),
         None => &[],
     }
 }
 
-fn invalid(reason: impl std::fmt::Display) -> String {
+fn invalid_xml(reason: impl std::fmt::Display) -> String {
     format!("invalid XML: {reason}")
 }
 
-/// Resolves references; text with an unknown one stays as it is.
-fn unescaped(text: &str) -> String {
+/// Resolves entity and character references. Text with an unknown reference is returned unchanged.
+fn unescape_text(text: &str) -> String {
     unescape(text).map_or_else(|_| text.to_owned(), Into::into)
 }
 
-/// The content of the element that starts with `tag`.
-fn content(reader: &mut Reader<&[u8]>, tag: &BytesStart<'_>, depth: usize) -> Result<Value, String> {
+/// Parses the content of the element that starts with `tag`.
+fn parse_element(reader: &mut Reader<&[u8]>, tag: &BytesStart<'_>, depth: usize) -> Result<Value, String> {
     if depth > MAX_DEPTH {
-        return Err(invalid("elements are nested too deeply"));
+        return Err(invalid_xml("elements are nested too deeply"));
     }
+
     let (mut text, mut children) = (String::new(), Map::new());
     for attribute in tag.attributes().with_checks(false) {
-        let attribute = attribute.map_err(invalid)?;
+        let attribute = attribute.map_err(invalid_xml)?;
         if attribute.key.as_namespace_binding().is_none() {
-            children.insert(format!("@{}", attribute.key.0), unescaped(&attribute.value).into());
+            children.insert(format!("@{}", attribute.key.0), unescape_text(&attribute.value).into());
         }
     }
+
     loop {
-        match reader.read_event().map_err(invalid)? {
+        match reader.read_event().map_err(invalid_xml)? {
             Event::Start(tag) => {
-                let child = content(reader, &tag, depth + 1)?;
+                let child = parse_element(reader, &tag, depth + 1)?;
                 match children.get_mut(tag.name().0) {
                     None => drop(children.insert(tag.name().0.to_owned(), child)),
                     Some(Value::Array(items)) => items.push(child),
@@ -68,7 +72,7 @@ fn content(reader: &mut Reader<&[u8]>, tag: &BytesStart<'_>, depth: usize) -> Re
             }
             Event::Text(part) => text.push_str(&part),
             Event::CData(part) => text.push_str(&part),
-            Event::GeneralRef(name) => text.push_str(&unescaped(&format!("&{};", &*name))),
+            Event::GeneralRef(name) => text.push_str(&unescape_text(&format!("&{};", &*name))),
             Event::End(_) if children.is_empty() => return Ok(text.trim().into()),
             Event::End(_) => {
                 if !text.trim().is_empty() {
@@ -76,14 +80,14 @@ fn content(reader: &mut Reader<&[u8]>, tag: &BytesStart<'_>, depth: usize) -> Re
                 }
                 return Ok(Value::Object(children));
             }
-            Event::Eof => return Err(invalid("an element is not closed")),
+            Event::Eof => return Err(invalid_xml("an element is not closed")),
             _ => {}
         }
     }
 }
 
-/// `text` as the content of an element.
-pub fn escaped(text: &str) -> String {
+/// Escapes `text` for use as the content of an element.
+pub fn escape_text(text: &str) -> String {
     partial_escape(text).into_owned()
 }
 
@@ -94,20 +98,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elements_become_objects_lists_and_texts() {
+    fn elements_become_objects_arrays_and_strings() {
         let text = "<?xml version=\"1.0\"?>\n<!-- x -->\n<a xmlns=\"u\">\n <b>1 &lt; 2 &#38; &#x41; &x;</b><c/>\
                     <d><item>1</item><item k='v>'><e>2</e></item></d><f><![CDATA[<g>]]></f><h on=\"true\">80</h><i a=\"1\"/></a>";
         let want = json!({"b": "1 < 2 & A &x;", "c": "", "d": {"item": ["1", {"@k": "v>", "e": "2"}]}, "f": "<g>",
             "h": {"@on": "true", "$": "80"}, "i": {"@a": "1"}});
         let got = parse(text).unwrap();
         assert_eq!(got, want);
-        assert_eq!(items(&got, "/d/item").len(), 2);
-        assert_eq!(items(&got, "/b").len(), 1);
-        assert!(items(&got, "/c").is_empty() && items(&got, "/z").is_empty());
+        assert_eq!(elements_at(&got, "/d/item").len(), 2);
+        assert_eq!(elements_at(&got, "/b").len(), 1);
+        assert!(elements_at(&got, "/c").is_empty() && elements_at(&got, "/z").is_empty());
     }
 
     #[test]
-    fn what_is_no_document_is_refused() {
+    fn malformed_documents_are_rejected() {
         for bad in ["", "x", "{}", "<a>", "<a", "<a><b></a>", "</a>", "<!-- ", &"<a>".repeat(100_000)] {
             assert!(parse(bad).is_err(), "{}", &bad[..bad.len().min(20)]);
         }

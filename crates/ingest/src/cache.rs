@@ -1,8 +1,10 @@
 //! The series cache: maps a fingerprint to its placement key, its shard, and the ref assigned by the shard's leader.
 //!
-//! Senders repeat their order, so each entry remembers its last successor; most lookups are one comparison and no table
-//! probe. The cache has a fixed budget and evicts by second chance. New entries start without a chance, so a flood of
-//! one-off series does not evict recurring ones. Entries of ended series are reused before the cache grows, so churn does not fill it.
+//! Senders repeat their series in the same order, so each entry remembers its last successor, and
+//! most lookups are one comparison and no table probe. The cache has a fixed budget and uses
+//! second-chance eviction. New entries start unreferenced, so a flood of one-off series does not
+//! evict recurring ones. Entries of ended series are reused before the cache grows, so churn does
+//! not fill it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,16 +14,16 @@ use hashbrown::HashTable;
 use model::seam::HaReplica;
 use model::{Epoch, SeriesRef, ShardId};
 
-/// No entry.
+/// The index that stands for "no entry".
 const NONE: u32 = u32::MAX;
 
-/// Bytes an entry costs with its place in the table.
+/// The size of a cache entry in bytes, including its hash table slot.
 const ENTRY_COST: usize = size_of::<Entry>() + 16;
 /// The unit in which the age of entries is counted.
 const PERIOD: Duration = Duration::from_secs(600);
 /// An entry that was last used this many periods ago is idle.
 const IDLE_PERIODS: u8 = 4;
-/// Entries that are examined for an idle one before the cache grows.
+/// The number of entries that are checked for idleness before the cache grows.
 const IDLE_PROBES: usize = 8;
 
 #[derive(Clone, Debug)]
@@ -33,35 +35,36 @@ struct Entry {
     incarnation: u64,
     replica: Option<Arc<HaReplica>>,
     shard: ShardId,
-    /// The entry that was asked for after this one the last time.
+    /// The index of the entry that followed this one in the last lookup.
     next: u32,
-    /// The low bits of the epoch of the map that `shard` was found by.
+    /// The low bits of the epoch of the shard map from which `shard` was resolved.
     epoch: u32,
-    /// The version of that map.
+    /// The shard map version from which `shard` was resolved.
     version: u16,
     used: bool,
-    /// The period of its last use, wrapping.
+    /// The period in which the entry was last used. Wraps around.
     period: u8,
 }
 
-/// What is known of a series.
+/// The cached routing information of a series.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CacheHit {
-    /// Its placement key.
+    /// The placement key of the series.
     pub(crate) key: u64,
-    /// XOR-able hash of its canonical labels.
+    /// A hash of the canonical labels. The hashes of a part's series are combined with XOR.
     pub(crate) check: u128,
-    /// The shard that knows it.
+    /// The shard that assigned the ref.
     pub(crate) shard: ShardId,
-    /// The version of the map of the asked epoch by which it is in that shard, if that was looked up before.
+    /// The shard map version that routes the series to `shard`, if it was resolved in the requested
+    /// epoch.
     pub(crate) version: Option<u16>,
-    /// Its ref there, if still good.
+    /// The ref of the series in `shard`, if it is still valid.
     pub(crate) reference: Option<SeriesRef>,
-    /// The replica of an HA pair that its labels name.
+    /// The HA replica that the labels of the series identify.
     pub(crate) replica: Option<Arc<HaReplica>>,
 }
 
-/// What a committed part taught about a series.
+/// The routing information of a series, taken from a committed part.
 #[derive(Clone, Debug)]
 pub(crate) struct CacheUpdate {
     pub(crate) fingerprint: u128,
@@ -75,7 +78,7 @@ pub(crate) struct CacheUpdate {
     pub(crate) replica: Option<Arc<HaReplica>>,
 }
 
-/// How look-ups went.
+/// Counts of cache lookups by result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LookupStats {
     pub(crate) predicted: u64,
@@ -87,12 +90,12 @@ pub(crate) struct LookupStats {
 pub(crate) struct Cache {
     entries: Vec<Entry>,
     table: HashTable<u32>,
-    /// The incarnation of each shard's refs that were learnt last.
+    /// The incarnation of the most recently cached refs of each shard.
     incarnations: HashMap<ShardId, u64>,
     capacity: usize,
-    hand: usize,
+    eviction_cursor: usize,
     /// Where the search for idle entries continues.
-    idle_hand: usize,
+    idle_cursor: usize,
     period: u8,
     evictions: u64,
 }
@@ -104,8 +107,8 @@ impl Cache {
             table: HashTable::new(),
             incarnations: HashMap::new(),
             capacity: (bytes / ENTRY_COST).clamp(1_024, NONE as usize),
-            hand: 0,
-            idle_hand: 0,
+            eviction_cursor: 0,
+            idle_cursor: 0,
             period: 0,
             evictions: 0,
         }
@@ -124,121 +127,133 @@ impl Cache {
         self.evictions
     }
 
-    /// The incarnation that known refs of `shard` belong to.
+    /// Returns the incarnation to which the valid cached refs of `shard` belong.
     pub(crate) fn incarnation(&self, shard: ShardId) -> u64 {
         self.incarnations.get(&shard).copied().unwrap_or(0)
     }
 
-    /// Looks up `fingerprints`, which came in this order, and appends one answer for each to `out`.
+    /// Looks up `fingerprints`, which are in request order, and appends one result for each to
+    /// `out`.
     pub(crate) fn look_up(
         &mut self,
         fingerprints: &[u128],
         epoch: Epoch,
         out: &mut Vec<Option<CacheHit>>,
     ) -> LookupStats {
-        let mut tally = LookupStats::default();
+        let mut stats = LookupStats::default();
         let mut previous = NONE;
         let mut last_shard = (ShardId(u32::MAX), 0);
+
         for fingerprint in fingerprints {
-            let halves = split(*fingerprint);
+            let halves = split_u128(*fingerprint);
             let predicted = self.entries.get(previous as usize).map_or(NONE, |entry| entry.next);
             let found =
                 if self.entries.get(predicted as usize).is_some_and(|entry| entry.fingerprint == halves) {
-                    tally.predicted += 1;
+                    stats.predicted += 1;
                     predicted
                 } else {
-                    let found = self.find(halves);
+                    let found = self.find_index(halves);
                     if found == NONE {
-                        tally.missed += 1;
+                        stats.missed += 1;
                         out.push(None);
                         continue;
                     }
-                    tally.probed += 1;
+                    stats.probed += 1;
                     if let Some(entry) = self.entries.get_mut(previous as usize) {
                         entry.next = found;
                     }
                     found
                 };
+
             previous = found;
             let entry = &mut self.entries[found as usize];
             (entry.used, entry.period) = (true, self.period);
             if last_shard.0 != entry.shard {
                 last_shard = (entry.shard, self.incarnations.get(&entry.shard).copied().unwrap_or(0));
             }
+
             out.push(Some(CacheHit {
                 key: entry.key,
-                check: join(entry.check),
+                check: join_u128(entry.check),
                 shard: entry.shard,
                 version: (entry.epoch == epoch.0 as u32).then_some(entry.version),
                 reference: (entry.incarnation == last_shard.1).then_some(entry.reference),
                 replica: entry.replica.clone(),
             }));
         }
-        tally
+
+        stats
     }
 
-    /// Remembers what a committed part taught.
-    pub(crate) fn learn(&mut self, lesson: &CacheUpdate) {
-        self.incarnations.insert(lesson.shard, lesson.incarnation);
-        let fingerprint = split(lesson.fingerprint);
+    /// Inserts or updates the entry of a series.
+    pub(crate) fn insert(&mut self, update: &CacheUpdate) {
+        self.incarnations.insert(update.shard, update.incarnation);
+        let fingerprint = split_u128(update.fingerprint);
         let entry = Entry {
             fingerprint,
-            check: split(lesson.check),
-            key: lesson.key,
-            reference: lesson.reference,
-            incarnation: lesson.incarnation,
-            replica: lesson.replica.clone(),
-            shard: lesson.shard,
+            check: split_u128(update.check),
+            key: update.key,
+            reference: update.reference,
+            incarnation: update.incarnation,
+            replica: update.replica.clone(),
+            shard: update.shard,
             next: NONE,
-            epoch: lesson.epoch.0 as u32,
-            version: lesson.version,
+            epoch: update.epoch.0 as u32,
+            version: update.version,
             used: false,
             period: self.period,
         };
-        let found = self.find(fingerprint);
+
+        let found = self.find_index(fingerprint);
         if let Some(old) = self.entries.get_mut(found as usize) {
             *old = Entry { next: old.next, used: true, ..entry };
             return;
         }
+
         let reused =
             self.find_idle().or_else(|| (self.entries.len() >= self.capacity).then(|| self.find_victim()));
         let slot = reused.unwrap_or(self.entries.len());
         match self.entries.get_mut(slot) {
             Some(old) => {
-                if let Ok(place) = self.table.find_entry(old.fingerprint[0], |at| *at as usize == slot) {
-                    place.remove();
+                if let Ok(table_entry) =
+                    self.table.find_entry(old.fingerprint[0], |index| *index as usize == slot)
+                {
+                    table_entry.remove();
                 }
                 *old = entry;
             }
             None => self.entries.push(entry),
         }
+
         let entries = &self.entries;
-        self.table.insert_unique(fingerprint[0], slot as u32, |at| entries[*at as usize].fingerprint[0]);
+        self.table
+            .insert_unique(fingerprint[0], slot as u32, |index| entries[*index as usize].fingerprint[0]);
     }
 
-    /// Forgets all refs of `shard`: its leader does not know them.
-    pub(crate) fn forget(&mut self, shard: ShardId) {
+    /// Invalidates all refs of `shard`, after its leader reported them as unknown.
+    pub(crate) fn invalidate_refs(&mut self, shard: ShardId) {
         self.incarnations.remove(&shard);
     }
 
-    fn find(&self, fingerprint: [u64; 2]) -> u32 {
-        let same = |at: &u32| self.entries[*at as usize].fingerprint == fingerprint;
-        self.table.find(fingerprint[0], same).copied().unwrap_or(NONE)
+    fn find_index(&self, fingerprint: [u64; 2]) -> u32 {
+        let matches = |index: &u32| self.entries[*index as usize].fingerprint == fingerprint;
+        self.table.find(fingerprint[0], matches).copied().unwrap_or(NONE)
     }
 
     fn find_idle(&mut self) -> Option<usize> {
         (0..IDLE_PROBES.min(self.entries.len())).find_map(|_| {
-            self.idle_hand = if self.idle_hand + 1 < self.entries.len() { self.idle_hand + 1 } else { 0 };
-            (self.period.wrapping_sub(self.entries[self.idle_hand].period) >= IDLE_PERIODS)
-                .then_some(self.idle_hand)
+            self.idle_cursor =
+                if self.idle_cursor + 1 < self.entries.len() { self.idle_cursor + 1 } else { 0 };
+            (self.period.wrapping_sub(self.entries[self.idle_cursor].period) >= IDLE_PERIODS)
+                .then_some(self.idle_cursor)
         })
     }
 
-    /// The slot of the entry to evict.
+    /// Returns the index of the entry to evict.
     fn find_victim(&mut self) -> usize {
         loop {
-            let slot = self.hand;
-            self.hand = (self.hand + 1) % self.entries.len();
+            let slot = self.eviction_cursor;
+            self.eviction_cursor = (self.eviction_cursor + 1) % self.entries.len();
             let entry = &mut self.entries[slot];
             if std::mem::take(&mut entry.used) {
                 continue;
@@ -249,11 +264,11 @@ impl Cache {
     }
 }
 
-fn split(wide: u128) -> [u64; 2] {
+fn split_u128(wide: u128) -> [u64; 2] {
     [wide as u64, (wide >> 64) as u64]
 }
 
-fn join(halves: [u64; 2]) -> u128 {
+fn join_u128(halves: [u64; 2]) -> u128 {
     u128::from(halves[0]) | u128::from(halves[1]) << 64
 }
 
@@ -262,7 +277,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn lesson(number: u64, incarnation: u64) -> CacheUpdate {
+    fn cache_update(number: u64, incarnation: u64) -> CacheUpdate {
         CacheUpdate {
             fingerprint: u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835),
             key: number,
@@ -277,31 +292,35 @@ mod tests {
     }
 
     fn look_up(cache: &mut Cache, numbers: &[u64], epoch: u64) -> (Vec<Option<CacheHit>>, LookupStats) {
-        let prints: Vec<u128> = numbers.iter().map(|number| lesson(*number, 0).fingerprint).collect();
+        let fingerprints: Vec<u128> =
+            numbers.iter().map(|number| cache_update(*number, 0).fingerprint).collect();
         let mut out = Vec::new();
-        let tally = cache.look_up(&prints, Epoch(epoch), &mut out);
-        (out, tally)
+        let stats = cache.look_up(&fingerprints, Epoch(epoch), &mut out);
+        (out, stats)
     }
 
     #[test]
-    fn order_is_learnt() {
+    fn lookup_order_is_predicted() {
         let mut cache = Cache::new(0);
         assert_eq!(look_up(&mut cache, &[1, 2, 3], 7).1, LookupStats { predicted: 0, probed: 0, missed: 3 });
+
         for number in 1..=5 {
-            cache.learn(&lesson(number, 9));
+            cache.insert(&cache_update(number, 9));
         }
         assert_eq!(
             look_up(&mut cache, &[1, 2, 3, 4], 7).1,
             LookupStats { predicted: 0, probed: 4, missed: 0 }
         );
-        let (hits, tally) = look_up(&mut cache, &[1, 2, 3, 4], 7);
-        assert_eq!(tally, LookupStats { predicted: 3, probed: 1, missed: 0 });
+
+        let (hits, stats) = look_up(&mut cache, &[1, 2, 3, 4], 7);
+        assert_eq!(stats, LookupStats { predicted: 3, probed: 1, missed: 0 });
         let hit = hits[3].as_ref().unwrap();
         assert_eq!(
             (hit.key, hit.shard, hit.version, hit.reference),
             (4, ShardId(1), Some(2), Some(SeriesRef(1004)))
         );
-        assert_eq!(hit.check, lesson(4, 9).check);
+        assert_eq!(hit.check, cache_update(4, 9).check);
+
         assert_eq!(
             look_up(&mut cache, &[2, 5, 6, 3], 7).1,
             LookupStats { predicted: 0, probed: 3, missed: 1 }
@@ -309,44 +328,48 @@ mod tests {
     }
 
     #[test]
-    fn refs_of_another_incarnation_are_not_good() {
+    fn refs_of_another_incarnation_are_invalid() {
         let mut cache = Cache::new(0);
         for number in [0, 3, 1] {
-            cache.learn(&lesson(number, 1));
+            cache.insert(&cache_update(number, 1));
         }
-        cache.learn(&lesson(3, 2));
+        cache.insert(&cache_update(3, 2));
+
         let reference =
-            |hits: &[Option<CacheHit>], at: usize| hits[at].as_ref().unwrap().reference.map(|r| r.0);
+            |hits: &[Option<CacheHit>], index: usize| hits[index].as_ref().unwrap().reference.map(|r| r.0);
         let (hits, _) = look_up(&mut cache, &[0, 3, 1], 8);
         assert_eq!(reference(&hits, 0), None);
         assert_eq!(reference(&hits, 1), Some(1003));
         assert_eq!(reference(&hits, 2), Some(1001));
-        assert_eq!(hits[1].as_ref().unwrap().version, None, "the epoch is another");
-        cache.forget(ShardId(0));
+        assert_eq!(hits[1].as_ref().unwrap().version, None, "the epoch differs");
+
+        cache.invalidate_refs(ShardId(0));
         assert_eq!(reference(&look_up(&mut cache, &[3], 8).0, 0), None);
     }
 
     #[test]
-    fn a_full_cache_keeps_what_is_asked_for() {
+    fn full_cache_keeps_hot_entries() {
         let mut cache = Cache::new(0);
         let hot: Vec<u64> = (0..100).collect();
         for number in &hot {
-            cache.learn(&lesson(*number, 1));
+            cache.insert(&cache_update(*number, 1));
         }
+
         for flood in 0..20 {
             assert_eq!(look_up(&mut cache, &hot, 7).1.missed, 0, "round {flood}");
             for number in 0..500 {
-                cache.learn(&lesson(1_000 + flood * 500 + number, 1));
+                cache.insert(&cache_update(1_000 + flood * 500 + number, 1));
             }
         }
+
         assert_eq!(cache.len(), 1_024);
         assert_eq!(cache.evictions(), 100 + 20 * 500 - 1_024);
     }
 
     proptest! {
-        /// Whatever is evicted, an answer is never another series'.
+        /// A lookup never returns another series' entry, regardless of evictions.
         #[test]
-        fn answers_are_of_the_series_asked_for(rounds in proptest::collection::vec((0u64..4_000, 1u64..600), 1..12)) {
+        fn lookups_never_return_another_series(rounds in proptest::collection::vec((0u64..4_000, 1u64..600), 1..12)) {
             let mut cache = Cache::new(0);
             for (first, count) in rounds {
                 let numbers: Vec<u64> = (first..first + count).collect();
@@ -356,8 +379,9 @@ mod tests {
                         prop_assert_eq!((hit.key, hit.reference), (*number, Some(SeriesRef(number + 1000))));
                     }
                 }
+
                 for number in &numbers {
-                    cache.learn(&lesson(*number, 1));
+                    cache.insert(&cache_update(*number, 1));
                 }
                 prop_assert!(cache.len() <= 1_024);
                 prop_assert_eq!(cache.table.len(), cache.entries.len());
@@ -368,10 +392,10 @@ mod tests {
     #[test]
     fn churn_reuses_the_entries_of_ended_series() {
         let mut cache = Cache::new(1 << 30);
-        cache.learn(&lesson(0, 9));
+        cache.insert(&cache_update(0, 9));
         for period in 1..600 {
             cache.set_time(PERIOD * period);
-            (0..100).for_each(|n| cache.learn(&lesson(u64::from(period * 100 + n), 9)));
+            (0..100).for_each(|n| cache.insert(&cache_update(u64::from(period * 100 + n), 9)));
             assert_eq!(look_up(&mut cache, &[0], 7).1.missed, 0);
         }
         assert!(cache.len() < 800, "{}", cache.len());

@@ -4,10 +4,12 @@
 //! A batch goes through [`fingerprint`](mod@fingerprint) (label bytes to a keyed hash) → [`cache`](mod@cache) (hash to shard
 //! and ref) → [`validate`](mod@validate) (only on a cache miss) → [`plan`](mod@plan) (one part per shard) →
 //! [`send`](mod@send) (until each part is committed) → [`report`](mod@report). A scrape with the same series as the previous
-//! one reuses its plan ([`scrape_plan`]). Only the shards with its samples can hold it up ([`scrapes`]).
+//! one reuses its plan ([`scrape_plan`]). Only shards that receive its samples can delay it
+//! ([`scrapes`]).
 //!
-//! Not here: wire formats, HTTP, storage, consensus. Values that could differ between replicas ("now", the retention floor)
-//! are fixed in the parts. The shard's leader decides on out-of-bounds, out-of-order and duplicate samples.
+//! Wire formats, HTTP, storage and consensus are in other crates. Values that could differ between
+//! replicas ("now", the retention floor) are fixed in the parts. The shard's leader decides on
+//! out-of-bounds, out-of-order and duplicate samples.
 
 mod cache;
 mod fingerprint;
@@ -42,62 +44,68 @@ use prometheus_client::registry::Registry;
 use topology::ShardMap;
 
 use cache::Cache;
-use fingerprint::Fingerprints;
+use fingerprint::Fingerprinter;
 use metrics::Metrics;
 use report::WriteOutcome;
 use targets::Targets;
 
 pub use limits::{Limits, RESERVED_LABEL};
 
-/// The router of samples to shards: [`SampleSink`] over a [`ShardWriter`].
+/// Routes samples to shards: a [`SampleSink`] on top of a [`ShardWriter`].
 pub struct Ingest {
     writer: Arc<dyn ShardWriter>,
     map: Arc<ArcSwap<ShardMap>>,
     clock: Arc<dyn Clock>,
-    rules: ArcSwap<Rules>,
-    fingerprints: Fingerprints,
+    settings: ArcSwap<Settings>,
+    fingerprinter: Fingerprinter,
     cache: Mutex<Cache>,
     targets: Mutex<Targets>,
-    skipped: scrapes::SkippedShards,
-    retries: send::RetryMemory,
-    /// Apart from the retries, so that waiting standbys of HA pairs cannot crowd out other writes.
-    standbys: send::RetryMemory,
-    held: send::HeldRequests,
+    skipped_shards: scrapes::SkippedShards,
+    retry_memory: send::RetryMemory,
+    /// A budget separate from `retry_memory`, so that waiting standbys of HA pairs cannot crowd out
+    /// other writes.
+    standby_memory: send::RetryMemory,
+    held_requests: send::HeldRequests,
     unmerged: unmerged::UnmergedReplicas,
     metrics: Metrics,
 }
 
-/// The limits and HA settings in force, and how often they were changed: series that were accepted under older ones are validated
-/// again.
+/// The current limits and HA settings. `epoch` counts their changes, so that series accepted under
+/// older settings are validated again.
 #[derive(Clone, Default)]
-struct Rules {
+struct Settings {
     limits: Limits,
     tenants: Arc<LimitTable>,
     ha: HaConfig,
     epoch: u64,
 }
 
-impl Rules {
-    fn may_have_replicas(batch: &WriteBatch) -> bool {
+impl Settings {
+    fn may_have_ha_replicas(batch: &WriteBatch) -> bool {
         batch.is_remote_write && !batch.backfill
     }
 
-    fn ha_of(&self, tenant: &TenantId) -> Cow<'_, HaConfig> {
-        self.tenants.of(tenant.as_str()).ha(&self.ha)
+    fn ha_config_for(&self, tenant: &TenantId) -> Cow<'_, HaConfig> {
+        self.tenants.for_tenant(tenant.as_str()).ha_config(&self.ha)
     }
 
     fn deduplicates(&self, batch: &WriteBatch) -> bool {
-        self.ha.enabled && Self::may_have_replicas(batch)
+        self.ha.enabled && Self::may_have_ha_replicas(batch)
     }
 
-    /// What fingerprints of `batch` depend on: the same bytes are another series where the replica label is removed.
-    fn version(&self, batch: &WriteBatch) -> u64 {
+    /// Returns the settings version that is mixed into the fingerprints of `batch`. The same label
+    /// bytes denote a different series if the replica label is removed.
+    fn fingerprint_version(&self, batch: &WriteBatch) -> u64 {
         self.epoch << 1 | u64::from(self.deduplicates(batch))
     }
 
     /// The labels under which a series of `batch` is stored.
     fn stored_labels(&self, batch: &WriteBatch, labels: Labels) -> Labels {
-        if self.deduplicates(batch) { self.ha_of(&batch.tenant).without_replica(&labels) } else { labels }
+        if self.deduplicates(batch) {
+            self.ha_config_for(&batch.tenant).without_replica(&labels)
+        } else {
+            labels
+        }
     }
 }
 
@@ -107,8 +115,8 @@ impl Ingest {
         self.metrics.stored_samples()
     }
 
-    /// A router with an empty cache. `map` may be replaced at any time by whoever shares it; batches follow the one
-    /// that they meet, and a newer one when a shard tells them to.
+    /// Creates a router with an empty cache. `map` may be replaced at any time. A batch is routed
+    /// by the map that is current on arrival, and rerouted if a shard reports a newer one.
     pub fn new(
         writer: Arc<dyn ShardWriter>,
         map: Arc<ArcSwap<ShardMap>>,
@@ -121,55 +129,62 @@ impl Ingest {
             writer,
             map,
             clock,
-            fingerprints: Fingerprints::new(),
+            fingerprinter: Fingerprinter::new(),
             cache: Mutex::new(Cache::new(limits.cache_bytes)),
             targets: Mutex::new(Targets::default()),
-            skipped: scrapes::SkippedShards::default(),
-            retries: send::RetryMemory::default(),
-            standbys: send::RetryMemory::default(),
-            held: send::HeldRequests::default(),
+            skipped_shards: scrapes::SkippedShards::default(),
+            retry_memory: send::RetryMemory::default(),
+            standby_memory: send::RetryMemory::default(),
+            held_requests: send::HeldRequests::default(),
             unmerged: unmerged::UnmergedReplicas::default(),
-            rules: ArcSwap::from_pointee(Rules { limits, ..Rules::default() }),
+            settings: ArcSwap::from_pointee(Settings { limits, ..Settings::default() }),
             metrics,
         }
     }
 
-    /// Changes the limits for batches that come from now on (the size of the cache stays).
+    /// Sets the limits for subsequent batches. The size of the cache does not change.
     pub fn set_limits(&self, limits: Limits) {
-        self.rules.rcu(|rules| Rules { limits, ..Rules::clone(rules) });
+        self.settings.rcu(|settings| Settings { limits, ..Settings::clone(settings) });
     }
 
-    /// Changes the label limits and HA labels of tenants for batches that come from now on.
+    /// Sets the label limits and HA labels of tenants for subsequent batches.
     pub fn set_tenant_limits(&self, tenants: &Arc<LimitTable>) {
-        let labels = |l: &model::TenantLimits| {
+        let label_settings = |l: &model::TenantLimits| {
             let ha = (l.ha_cluster_label.clone(), l.ha_replica_label.clone());
             (l.max_label_names, l.max_label_name_length, l.max_label_value_length, ha)
         };
-        self.rules.rcu(|rules| {
-            let old = &rules.tenants;
-            let mut named = old.overrides.keys().chain(tenants.overrides.keys()).map(TenantId::as_str);
-            // A new epoch empties the cache, which a change of other limits must not do.
-            let changed = labels(&old.defaults) != labels(&tenants.defaults)
-                || named.any(|name| labels(old.of(name)) != labels(tenants.of(name)));
-            Rules {
+
+        self.settings.rcu(|settings| {
+            let old = &settings.tenants;
+            let mut tenant_names = old.overrides.keys().chain(tenants.overrides.keys()).map(TenantId::as_str);
+            // A new epoch invalidates the whole cache, which changes to other limits must not do.
+            let changed = label_settings(&old.defaults) != label_settings(&tenants.defaults)
+                || tenant_names.any(|name| {
+                    label_settings(old.for_tenant(name)) != label_settings(tenants.for_tenant(name))
+                });
+            Settings {
                 tenants: Arc::clone(tenants),
-                epoch: rules.epoch + u64::from(changed),
-                ..Rules::clone(rules)
+                epoch: settings.epoch + u64::from(changed),
+                ..Settings::clone(settings)
             }
         });
     }
 
-    /// Changes the handling of HA pairs for batches that come from now on.
+    /// Sets the HA deduplication settings for subsequent batches.
     pub fn set_ha(&self, ha: &HaConfig) {
-        if self.rules.load().ha != *ha {
-            self.rules.rcu(|rules| Rules { ha: ha.clone(), epoch: rules.epoch + 1, ..Rules::clone(rules) });
+        if self.settings.load().ha != *ha {
+            self.settings.rcu(|settings| Settings {
+                ha: ha.clone(),
+                epoch: settings.epoch + 1,
+                ..Settings::clone(settings)
+            });
             self.unmerged.clear();
         }
     }
 
-    /// The handling of the HA pairs of `tenant`.
-    pub fn ha(&self, tenant: &TenantId) -> HaConfig {
-        self.rules.load().ha_of(tenant).into_owned()
+    /// Returns the HA deduplication settings of `tenant`.
+    pub fn ha_config(&self, tenant: &TenantId) -> HaConfig {
+        self.settings.load().ha_config_for(tenant).into_owned()
     }
 
     /// The replicas of HA pairs that have written through this node while deduplication is off.
@@ -182,17 +197,18 @@ impl Ingest {
             self.targets.lock().add_deferred_metadata(&batch.tenant, mark.target, &mut batch.metadata);
         }
 
-        let rules = self.rules.load_full();
+        let settings = self.settings.load_full();
         let mut outcome = WriteOutcome::default();
-        let parts = self.plan(&batch, &rules, &mut outcome)?;
+        let parts = self.plan_parts(&batch, &settings, &mut outcome)?;
         let result = match batch.scrape {
-            Some(mark) => self.send_scrape(&batch, mark.target, &rules, parts, &mut outcome).await,
-            None if metadata::waits_for_series(&batch, &rules, &parts) => {
-                self.send_series_first(&batch, &rules, parts, &mut outcome).await
+            Some(mark) => self.send_scrape(&batch, mark.target, &settings, parts, &mut outcome).await,
+            None if metadata::must_wait_for_series(&batch, &settings, &parts) => {
+                self.send_series_first(&batch, &settings, parts, &mut outcome).await
             }
-            None => self.send_all(&batch, &rules, parts, &mut outcome).await,
+            None => self.send_all_parts(&batch, &settings, parts, &mut outcome).await,
         };
-        self.metrics.count(&outcome, result.is_ok());
+
+        self.metrics.record_write(&outcome, result.is_ok());
         result?;
         Ok(outcome.into_report())
     }
@@ -210,5 +226,5 @@ impl std::fmt::Debug for Ingest {
     }
 }
 
-/// One tenant's scrape target, as a key.
+/// Identifies a scrape target by tenant and target ID.
 type TargetKey = (TenantId, u64);

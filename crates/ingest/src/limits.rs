@@ -5,37 +5,40 @@ use std::time::Duration;
 /// A label that only reads may add: the region that a series comes from.
 pub const RESERVED_LABEL: &str = "__region__";
 
-/// Limits of the router; 0 switches a limit off unless its text says otherwise.
+/// Limits of the router. 0 disables a limit unless its documentation states otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Samples further ahead of now are rejected.
+    /// Samples further than this in the future are rejected.
     pub max_ahead: Duration,
-    /// Samples older than that are rejected.
+    /// Samples older than this are rejected.
     pub retention: Duration,
-    /// Samples before this are rejected, ms: the retention floor that the cluster has in force; `i64::MIN` = none.
-    pub floor: i64,
-    /// It is at least this late, ms, whatever this node's clock says: what the clocks of the cluster have shown;
-    /// `i64::MIN` = not known.
-    pub known_now: i64,
-    /// How long a write may take with everything that is tried again; then it fails as unavailable. Never off.
-    pub patience: Duration,
-    /// Bytes of all parts that wait to be tried again; what would exceed it fails at once. Standbys of HA pairs have as
-    /// many of their own. Never off.
+    /// The cluster's current retention floor in ms; earlier samples are rejected. `i64::MIN` if
+    /// there is none.
+    pub retention_floor: i64,
+    /// A lower bound on the current time in ms, from the cluster's clocks. It overrides a local
+    /// clock that is behind. `i64::MIN` if unknown.
+    pub min_now: i64,
+    /// How long a write may take, including retries, before it fails as unavailable. Cannot be
+    /// disabled.
+    pub write_timeout: Duration,
+    /// The memory limit in bytes for parts that wait for a retry; a write that would exceed it
+    /// fails immediately. Standbys of HA pairs have a separate budget of the same size. Cannot be
+    /// disabled.
     pub retry_bytes: usize,
-    /// Bytes of the cache of series. Never off; the least is about 100 KiB.
+    /// The size of the series cache in bytes, at least about 100 KiB. Cannot be disabled.
     pub cache_bytes: usize,
 }
 
 impl Default for Limits {
-    /// 10 minutes ahead, no retention; 10 s of patience,
-    /// 64 MiB of retries, 256 MiB of cache (about 2.5 million series; taken as series come).
+    /// Defaults to 10 minutes into the future, no retention, a write timeout of 10 s, 64 MiB for
+    /// retries and 256 MiB of cache (about 2.5 million series, allocated on demand).
     fn default() -> Self {
         Self {
             max_ahead: Duration::from_secs(600),
             retention: Duration::ZERO,
-            floor: i64::MIN,
-            known_now: i64::MIN,
-            patience: Duration::from_secs(10),
+            retention_floor: i64::MIN,
+            min_now: i64::MIN,
+            write_timeout: Duration::from_secs(10),
             retry_bytes: 64 << 20,
             cache_bytes: 256 << 20,
         }
@@ -44,12 +47,12 @@ impl Default for Limits {
 
 impl Limits {
     /// The oldest and newest timestamp (ms) that are accepted at `now`.
-    pub(crate) fn bounds(&self, now: i64) -> (i64, i64) {
+    pub(crate) fn timestamp_bounds(&self, now: i64) -> (i64, i64) {
         let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
-        let now = now.max(self.known_now);
+        let now = now.max(self.min_now);
         let oldest = if self.retention.is_zero() { i64::MIN } else { now.saturating_sub(ms(self.retention)) };
         let newest = if self.max_ahead.is_zero() { i64::MAX } else { now.saturating_add(ms(self.max_ahead)) };
-        (oldest.max(self.floor), newest)
+        (oldest.max(self.retention_floor), newest)
     }
 }
 
@@ -58,13 +61,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_late_and_the_floor_in_force() {
+    fn bounds_follow_cluster_time_and_retention_floor() {
         let limits = Limits { retention: Duration::from_secs(100), ..Limits::default() };
-        assert_eq!(limits.bounds(1_000_000), (900_000, 1_600_000));
-        let known = Limits { known_now: 2_000_000, ..limits };
-        assert_eq!(known.bounds(1_000_000), (1_900_000, 2_600_000));
-        assert_eq!(known.bounds(3_000_000), (2_900_000, 3_600_000));
-        assert_eq!(Limits { floor: 950_000, ..limits }.bounds(1_000_000), (950_000, 1_600_000));
-        assert_eq!(Limits::default().bounds(0).0, i64::MIN);
+        assert_eq!(limits.timestamp_bounds(1_000_000), (900_000, 1_600_000));
+        let with_min_now = Limits { min_now: 2_000_000, ..limits };
+        assert_eq!(with_min_now.timestamp_bounds(1_000_000), (1_900_000, 2_600_000));
+        assert_eq!(with_min_now.timestamp_bounds(3_000_000), (2_900_000, 3_600_000));
+        assert_eq!(
+            Limits { retention_floor: 950_000, ..limits }.timestamp_bounds(1_000_000),
+            (950_000, 1_600_000)
+        );
+        assert_eq!(Limits::default().timestamp_bounds(0).0, i64::MIN);
     }
 }

@@ -11,9 +11,9 @@ use model::seam::{ShardReport, ShardSeries, WriteBatch};
 
 use crate::part::Part;
 use crate::report::WriteOutcome;
-use crate::{Ingest, Rules};
+use crate::{Ingest, Settings};
 
-/// What the name of a series may add to that of its family.
+/// The suffixes that a series name may add to the name of its metric family.
 const SUFFIXES: [&str; 6] = ["_total", "_bucket", "_sum", "_count", "_created", "_info"];
 
 /// For each family with series that were sent with their labels: whether any of them is stored.
@@ -39,11 +39,12 @@ impl StoredFamilies {
     }
 }
 
-/// Whether the metadata of `batch` may be that of series which a limit rejects.
-pub(crate) fn waits_for_series(batch: &WriteBatch, rules: &Rules, parts: &[Part]) -> bool {
+/// Whether the metadata of `batch` must be sent after its series, because a series limit may reject
+/// them.
+pub(crate) fn must_wait_for_series(batch: &WriteBatch, settings: &Settings, parts: &[Part]) -> bool {
     let is_new = |series: &ShardSeries| matches!(series, ShardSeries::New { .. });
     !batch.metadata.is_empty()
-        && rules.tenants.of(batch.tenant.as_str()).limits_series()
+        && settings.tenants.for_tenant(batch.tenant.as_str()).has_series_limits()
         && parts.iter().any(|part| part.batch.series.iter().any(is_new))
 }
 
@@ -52,20 +53,20 @@ impl Ingest {
     pub(crate) async fn send_series_first(
         &self,
         batch: &WriteBatch,
-        rules: &Rules,
+        settings: &Settings,
         mut parts: Vec<Part>,
         outcome: &mut WriteOutcome,
     ) -> Result<(), Failure> {
         parts.retain(|part| !part.origins.is_empty());
         parts.iter_mut().for_each(|part| Arc::make_mut(&mut part.batch).metadata.clear());
         outcome.families = Some(StoredFamilies::default());
-        self.send_all(batch, rules, parts, outcome).await?;
+        self.send_all_parts(batch, settings, parts, outcome).await?;
 
         let families = outcome.families.take().unwrap_or_default();
         let metadata = batch.metadata.iter().filter(|entry| !families.is_rejected(&entry.family));
-        let rest =
+        let metadata_batch =
             WriteBatch { metadata: metadata.cloned().collect(), ..WriteBatch::new(batch.tenant.clone()) };
-        let parts = self.plan(&rest, rules, outcome)?;
-        self.send_all(&rest, rules, parts, outcome).await
+        let parts = self.plan_parts(&metadata_batch, settings, outcome)?;
+        self.send_all_parts(&metadata_batch, settings, parts, outcome).await
     }
 }

@@ -3,11 +3,11 @@
 //! | metric | meaning |
 //! |---|---|
 //! | `isobar_ingest_samples_total{kind}` | floats, histograms and exemplars that were stored |
-//! | `isobar_ingest_rejected_total{reason}` | those that were not, by reason |
+//! | `isobar_ingest_rejected_total{reason}` | rejected samples, by reason |
 //! | `isobar_ingest_writes_total{result}` | write requests and scrapes: `ok`, `partial`, `failed` |
 //! | `isobar_ingest_cache_lookups_total{result}` | series looked up: `predicted`, `found`, `missing` |
-//! | `isobar_ingest_cache_entries` | series (label spellings, more exactly) in the cache |
-//! | `isobar_ingest_cache_evictions` | entries that made room for others, since the start |
+//! | `isobar_ingest_cache_entries` | cache entries, one per label encoding of a series |
+//! | `isobar_ingest_cache_evictions` | entries evicted since startup |
 //! | `isobar_ingest_retries_total{cause}` | parts sent again: `unknown_refs`, `wrong_owner`, `unavailable`, `ha_standby` |
 //! | `isobar_ingest_deferred_parts_total` | marks and metadata of scrapes that an unavailable shard gets later |
 
@@ -93,6 +93,7 @@ impl Metrics {
         let lookups = Family::<ResultLabels, Counter>::default();
         let retries = Family::<CauseLabels, Counter>::default();
         let (entries, evictions) = (Gauge::default(), Gauge::default());
+
         registry.register("isobar_ingest_samples", "Samples stored", samples.clone());
         registry.register("isobar_ingest_rejected", "Samples rejected", rejected.clone());
         registry.register("isobar_ingest_writes", "Write requests and scrapes", writes.clone());
@@ -108,12 +109,14 @@ impl Metrics {
             evictions.clone(),
         );
         registry.register("isobar_ingest_retries", "Write parts that were retried", retries.clone());
+
         let deferred = Counter::default();
         registry.register(
             "isobar_ingest_deferred_parts",
             "Parts of scrapes without samples that were deferred because their shard was unavailable",
             deferred.clone(),
         );
+
         let kind = |kind| samples.get_or_create(&KindLabels { kind }).clone();
         let write = |result| writes.get_or_create(&ResultLabels { result }).clone();
         let lookup = |result| lookups.get_or_create(&ResultLabels { result }).clone();
@@ -135,24 +138,24 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn looked_up(&self, tally: &LookupStats, cache: &Cache) {
-        self.predicted.inc_by(tally.predicted);
-        self.found.inc_by(tally.probed);
-        self.missing.inc_by(tally.missed);
+    pub(crate) fn record_lookups(&self, stats: &LookupStats, cache: &Cache) {
+        self.predicted.inc_by(stats.predicted);
+        self.found.inc_by(stats.probed);
+        self.missing.inc_by(stats.missed);
         self.entries.set(cache.len() as i64);
         self.evictions.set(i64::try_from(cache.evictions()).unwrap_or(i64::MAX));
     }
 
-    /// Counts series of a list that was known as a whole.
-    pub(crate) fn recognised(&self, series: usize) {
+    /// Counts the series of a scrape with a cached plan as predicted lookups.
+    pub(crate) fn record_cached_plan(&self, series: usize) {
         self.predicted.inc_by(series as u64);
     }
 
-    pub(crate) fn retried(&self, cause: RetryCause) {
+    pub(crate) fn record_retry(&self, cause: RetryCause) {
         self.retries.get_or_create(&CauseLabels { cause }).inc();
     }
 
-    pub(crate) fn count(&self, outcome: &WriteOutcome, committed: bool) {
+    pub(crate) fn record_write(&self, outcome: &WriteOutcome, committed: bool) {
         self.floats.inc_by(outcome.written.samples);
         self.histograms.inc_by(outcome.written.histograms);
         self.exemplars.inc_by(outcome.written.exemplars);
@@ -166,9 +169,9 @@ impl Metrics {
         };
     }
 
-    /// Look-ups that ended as `result`.
+    /// Returns the number of cache lookups with the given `result`.
     #[cfg(test)]
-    pub(crate) fn lookups(&self, result: &str) -> u64 {
+    pub(crate) fn lookup_count(&self, result: &str) -> u64 {
         match result {
             "predicted" => self.predicted.get(),
             "found" => self.found.get(),

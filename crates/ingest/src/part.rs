@@ -5,22 +5,22 @@ use std::sync::Arc;
 use model::ShardId;
 use model::seam::{ShardBatch, Shared};
 
-/// What goes to one shard, and where it came from.
+/// The share of a write batch that goes to one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Part {
     pub(crate) shard: ShardId,
     pub(crate) batch: Arc<ShardBatch>,
-    /// One for each series of `batch`.
+    /// The origin of each series of `batch`.
     pub(crate) origins: Shared<Origin>,
 }
 
 /// Where a series of a part came from.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Origin {
-    /// Its placement key.
+    /// The placement key of the series.
     pub(crate) key: u64,
-    /// Its index in the write batch.
+    /// The index of the series in the write batch.
     pub(crate) series: u32,
-    /// The version of the shard map that it was routed by.
+    /// The shard map version by which the series was routed.
     pub(crate) version: u16,
 }

@@ -1,8 +1,9 @@
-//! A batch to parts, as a rule one a shard: each sample goes where its placement key lives at its timestamp.
+//! Splits a batch into parts, usually one per shard. Each sample goes to the shard that owns its
+//! placement key at its timestamp.
 //!
-//! Series that the cache knows travel as refs, others with their labels. Mostly all samples of a series, and of a
-//! batch, lie in one version of the shard map, and the shard is the one that the cache names; the rest of the code is
-//! for when they do not.
+//! Cached series are sent as refs, others with their labels. In the common case, all samples of a
+//! batch fall into one version of the shard map and the cached shard is correct. The rest of the
+//! code handles the exceptions.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -16,136 +17,157 @@ use crate::cache::CacheHit;
 use crate::part::{Origin, Part};
 use crate::report::WriteOutcome;
 use crate::scrape_plan::CachedScrapePlan;
-use crate::text::series_text;
-use crate::{Ingest, Rules, histogram, validate};
+use crate::text::format_batch_series;
+use crate::{Ingest, Settings, histogram, validate};
 
-/// Characters of an exemplar's labels, as upstream counts them.
+/// The maximum number of characters in an exemplar's labels, counted as in Prometheus.
 const MAX_EXEMPLAR_CHARS: usize = 128;
 
-/// Series of a part from which on the next part of its shard begins. A shard cuts a large part into several log entries, each
-/// of which names all known series of the part: without this bound the cost of a request would grow with its square.
+/// The number of series at which a new part is started for the same shard. A shard splits a large
+/// part into several log entries, each of which lists all known series of the part, so without this
+/// bound the cost of a request would be quadratic.
 pub(crate) const MAX_PART_SERIES: usize = 1 << 15;
-/// The same for samples: a part that has to wait is sent again from its beginning.
+/// The number of samples at which a new part is started. A part that is retried is resent from its
+/// beginning.
 const MAX_PART_SAMPLES: usize = 1 << 18;
 
 impl Ingest {
-    /// The parts of `batch`. What breaks a rule is counted in `outcome` and left out.
-    pub(crate) fn plan(
+    /// Splits `batch` into parts. Invalid data is counted in `outcome` and left out.
+    pub(crate) fn plan_parts(
         &self,
         batch: &WriteBatch,
-        rules: &Rules,
+        settings: &Settings,
         outcome: &mut WriteOutcome,
     ) -> Result<Vec<Part>, Failure> {
         let map = self.map.load_full();
-        if let Some(parts) = self.plan_again(batch, rules, &map) {
+        if let Some(parts) = self.plan_from_cache(batch, settings, &map) {
             return Ok(parts);
         }
-        let context = self.fingerprints.context(&batch.tenant, batch.decode_labels, rules.version(batch));
-        let print = |series: &model::seam::BatchSeries| self.fingerprints.of(context, batch.region(series));
-        let fingerprints: Vec<u128> = batch.series.iter().map(print).collect();
+
+        let context = self.fingerprinter.context(
+            &batch.tenant,
+            batch.decode_labels,
+            settings.fingerprint_version(batch),
+        );
+        let fingerprint = |series: &model::seam::BatchSeries| {
+            self.fingerprinter.fingerprint(context, batch.label_region(series))
+        };
+        let fingerprints: Vec<u128> = batch.series.iter().map(fingerprint).collect();
         let mut hits = Vec::with_capacity(fingerprints.len());
         let incarnations = {
             let mut cache = self.cache.lock();
-            cache.set_time(self.clock.monotonic());
-            let tally = cache.look_up(&fingerprints, map.epoch(), &mut hits);
-            self.metrics.looked_up(&tally, &cache);
+            cache.set_time(self.clock.monotonic_time());
+            let stats = cache.look_up(&fingerprints, map.epoch(), &mut hits);
+            self.metrics.record_lookups(&stats, &cache);
             map.all_shards().into_iter().map(|shard| (shard, cache.incarnation(shard))).collect()
         };
+
         let now = self.clock.now_ms();
-        let mut planner = Planner::new(batch, rules, &map, now, incarnations);
-        for (at, hit) in hits.into_iter().enumerate() {
-            planner.series(at as u32, hit, outcome);
+        let mut planner = Planner::new(batch, settings, &map, now, incarnations);
+        for (index, hit) in hits.into_iter().enumerate() {
+            planner.add_series(index as u32, hit, outcome);
         }
         for replica in planner.unmerged.drain(..) {
-            self.unmerged.note(&batch.tenant, replica, now);
+            self.unmerged.record(&batch.tenant, replica, now);
         }
-        planner.metadata(&batch.metadata, now);
+        planner.add_metadata(&batch.metadata, now);
+
         if let Some(mark) = batch.scrape {
-            let owners = map.shards(TimeRange::closed(mark.timestamp, mark.timestamp));
-            let touched = self.targets.lock().shards(&batch.tenant, mark.target, &owners);
-            planner.mark(mark, &owners, &touched);
+            let owners = map.shards_in_time_range(TimeRange::closed(mark.timestamp, mark.timestamp));
+            let touched = self.targets.lock().shards_to_mark(&batch.tenant, mark.target, &owners);
+            planner.add_scrape_marks(mark, &owners, &touched);
         }
+
         let parts = planner.finish()?;
         if let Some(mark) = batch.scrape
-            && let Some(known) = CachedScrapePlan::new(batch, mark, rules, &map, &parts)
+            && let Some(scrape_plan) = CachedScrapePlan::new(batch, mark, settings, &map, &parts)
         {
-            self.targets.lock().know(&batch.tenant, mark.target, known);
+            self.targets.lock().cache_plan(&batch.tenant, mark.target, scrape_plan);
         }
         Ok(parts)
     }
 
-    /// The parts of a scrape that found the series of the one before.
-    fn plan_again(&self, batch: &WriteBatch, rules: &Rules, map: &ShardMap) -> Option<Vec<Part>> {
+    /// Builds the parts of a scrape from the cached plan, if it has the same series as the previous
+    /// scrape.
+    fn plan_from_cache(&self, batch: &WriteBatch, settings: &Settings, map: &ShardMap) -> Option<Vec<Part>> {
         let mark = batch.scrape?;
-        let known = self.targets.lock().known(&batch.tenant, mark.target)?;
-        let parts = known.parts(batch, mark, rules, map, self.clock.now_ms())?;
+        let scrape_plan = self.targets.lock().cached_plan(&batch.tenant, mark.target)?;
+        let parts = scrape_plan.build_parts(batch, mark, settings, map, self.clock.now_ms())?;
         {
             let cache = self.cache.lock();
             if parts.iter().any(|part| cache.incarnation(part.shard) != part.batch.incarnation) {
                 return None;
             }
         }
-        self.metrics.recognised(batch.series.len());
+        self.metrics.record_cached_plan(batch.series.len());
         Some(parts)
     }
 
-    /// The parts that `part` becomes under the map as it is now. Completeness of a scrape is not claimed again: what
-    /// the new owner holds of the target may have come by the other part.
-    pub(crate) fn replan(
+    /// Reroutes `part` by the current shard map. The new parts carry no scrape mark, because the
+    /// new owner may have received other series of the target in another part.
+    pub(crate) fn reroute_part(
         &self,
         batch: &WriteBatch,
-        rules: &Rules,
+        settings: &Settings,
         part: &Part,
     ) -> Result<Vec<Part>, Failure> {
         let map = self.map.load_full();
         let now = self.clock.now_ms();
-        let mut planner = Planner::new(batch, rules, &map, now, HashMap::new());
+        let mut planner = Planner::new(batch, settings, &map, now, HashMap::new());
+
         let old = &part.batch;
-        let mut first = (0, 0);
-        // They are in the order of their series.
+        let mut start = (0, 0);
+        // Exemplars are sorted by series.
         let mut all_exemplars = old.exemplars.iter().peekable();
-        for (at, (origin, series)) in part.origins.iter().zip(&old.series).enumerate() {
-            let end = old.ends.get(at).map_or((0, 0), |end| (end.0 as usize, end.1 as usize));
-            let own = std::iter::from_fn(|| all_exemplars.next_if(|(series, _)| *series as usize == at));
-            let exemplars: Vec<Exemplar> = own.map(|(_, exemplar)| exemplar.clone()).collect();
+        for (index, (origin, series)) in part.origins.iter().zip(&old.series).enumerate() {
+            let end = old.ends.get(index).map_or((0, 0), |end| (end.0 as usize, end.1 as usize));
+            let series_exemplars =
+                std::iter::from_fn(|| all_exemplars.next_if(|(series, _)| *series as usize == index));
+            let exemplars: Vec<Exemplar> = series_exemplars.map(|(_, exemplar)| exemplar.clone()).collect();
             let labels = match series {
                 ShardSeries::New { labels, .. } => Some(labels.clone()),
                 ShardSeries::Known(_) => None,
             };
-            planner.place(Item {
+
+            planner.route_series(SeriesToRoute {
                 series: origin.series,
                 key: origin.key,
-                known: None,
+                cached: None,
                 labels,
-                samples: &old.samples[first.0..end.0],
-                starts: old.starts.get(first.0..end.0).unwrap_or_default(),
-                histograms: &old.histograms[first.1..end.1],
-                histogram_starts: old.histogram_starts.get(first.1..end.1).unwrap_or_default(),
+                samples: &old.samples[start.0..end.0],
+                starts: old.starts.get(start.0..end.0).unwrap_or_default(),
+                histograms: &old.histograms[start.1..end.1],
+                histogram_starts: old.histogram_starts.get(start.1..end.1).unwrap_or_default(),
                 exemplars: &exemplars,
-                untracked: old.untracked.get(at).copied().unwrap_or(false),
-                replica: old.replicas.get(at).cloned().flatten(),
+                untracked: old.untracked.get(index).copied().unwrap_or(false),
+                replica: old.replicas.get(index).cloned().flatten(),
             });
-            first = end;
+            start = end;
         }
-        planner.metadata(&old.metadata, now);
+
+        planner.add_metadata(&old.metadata, now);
         planner.finish()
     }
 }
 
-/// The labels of series `index` of `batch`, which was accepted before.
-pub(crate) fn labels_again(batch: &WriteBatch, rules: &Rules, index: u32) -> Result<Labels, Failure> {
+/// Decodes the labels of series `index` of `batch`, which has passed validation before.
+pub(crate) fn decode_accepted_labels(
+    batch: &WriteBatch,
+    settings: &Settings,
+    index: u32,
+) -> Result<Labels, Failure> {
     let series = batch.series.get(index as usize);
     let bytes = series.map(|series| batch.label_bytes(series)).unwrap_or_default();
-    validate::labels(&bytes, batch.decode_labels, &mut LabelsBuilder::new())
-        .map(|labels| rules.stored_labels(batch, labels))
+    validate::decode_labels(&bytes, batch.decode_labels, &mut LabelsBuilder::new())
+        .map(|labels| settings.stored_labels(batch, labels))
         .map_err(|rejection| Failure::internal(format!("invalid cached series: {}", rejection.text)))
 }
 
 /// A series with its samples, to be routed.
-struct Item<'a> {
+struct SeriesToRoute<'a> {
     series: u32,
     key: u64,
-    known: Option<CachedSeries>,
+    cached: Option<CachedSeries>,
     labels: Option<Labels>,
     samples: &'a [Sample],
     starts: &'a [i64],
@@ -156,7 +178,7 @@ struct Item<'a> {
     replica: Option<Arc<HaReplica>>,
 }
 
-/// What the cache knows of a series.
+/// The cached shard and ref of a series.
 #[derive(Clone, Copy)]
 struct CachedSeries {
     shard: ShardId,
@@ -167,27 +189,27 @@ struct CachedSeries {
 
 struct Planner<'a> {
     batch: &'a WriteBatch,
-    rules: &'a Rules,
-    /// Of the batch's tenant.
+    settings: &'a Settings,
+    /// The HA settings of the batch's tenant.
     ha: Cow<'a, HaConfig>,
     map: &'a ShardMap,
     incarnations: HashMap<ShardId, u64>,
-    bounds: (i64, i64),
-    /// The version of the map that holds in `range`.
+    timestamp_bounds: (i64, i64),
+    /// The shard map version that applies within `range`.
     version: usize,
     range: TimeRange,
-    parts: Vec<Building>,
-    /// The part that was used last.
-    last: usize,
+    parts: Vec<PartBuilder>,
+    /// The index of the most recently used part.
+    last_part: usize,
     builder: LabelsBuilder,
     /// The replica of the last new series, which the next one most likely shares.
-    replica: Option<Arc<HaReplica>>,
-    /// Replicas that new series name while deduplication is off.
+    last_replica: Option<Arc<HaReplica>>,
+    /// The HA replicas seen in new series while deduplication is off.
     unmerged: Vec<HaReplica>,
     failure: Option<Failure>,
 }
 
-struct Building {
+struct PartBuilder {
     shard: ShardId,
     batch: ShardBatch,
     origins: Vec<Origin>,
@@ -196,7 +218,7 @@ struct Building {
 impl<'a> Planner<'a> {
     fn new(
         batch: &'a WriteBatch,
-        rules: &'a Rules,
+        settings: &'a Settings,
         map: &'a ShardMap,
         now: i64,
         incarnations: HashMap<ShardId, u64>,
@@ -204,175 +226,202 @@ impl<'a> Planner<'a> {
         let (version, range) = map.version_at(now);
         Self {
             batch,
-            rules,
-            ha: rules.ha_of(&batch.tenant),
+            settings,
+            ha: settings.ha_config_for(&batch.tenant),
             map,
             incarnations,
-            bounds: rules.limits.bounds(now),
+            timestamp_bounds: settings.limits.timestamp_bounds(now),
             version,
             range,
             parts: Vec::new(),
-            last: 0,
+            last_part: 0,
             builder: LabelsBuilder::new(),
-            replica: None,
+            last_replica: None,
             unmerged: Vec::new(),
             failure: None,
         }
     }
 
-    /// Validates and places series `index` of the batch.
-    fn series(&mut self, index: u32, hit: Option<CacheHit>, outcome: &mut WriteOutcome) {
+    /// Validates and routes series `index` of the batch.
+    fn add_series(&mut self, index: u32, hit: Option<CacheHit>, outcome: &mut WriteOutcome) {
         let batch = self.batch;
         let series = &batch.series[index as usize];
-        let samples = slice(&batch.samples, &series.samples);
-        let mut histograms = slice(&batch.histograms, &series.histograms);
-        let mut histogram_starts = slice(&batch.histogram_starts, &series.histograms);
-        let mut exemplars = slice(&batch.exemplars, &series.exemplars);
-        let n = samples.len() + histograms.len() + exemplars.len();
-        if n == 0 {
+        let samples = slice_or_empty(&batch.samples, &series.samples);
+        let mut histograms = slice_or_empty(&batch.histograms, &series.histograms);
+        let mut histogram_starts = slice_or_empty(&batch.histogram_starts, &series.histograms);
+        let mut exemplars = slice_or_empty(&batch.exemplars, &series.exemplars);
+        let sample_count = samples.len() + histograms.len() + exemplars.len();
+        if sample_count == 0 {
             return;
         }
-        let (good_histograms, good_exemplars);
-        if histograms.iter().any(|(_, h)| histogram::is_too_fine(h) || histogram::problem(h).is_some()) {
-            good_histograms = self.good_histograms(index, histograms, histogram_starts, outcome);
-            (histograms, histogram_starts) = (&good_histograms.0, &good_histograms.1);
+
+        let (valid_histograms, valid_exemplars);
+        if histograms
+            .iter()
+            .any(|(_, h)| histogram::is_too_fine(h) || histogram::validation_error(h).is_some())
+        {
+            valid_histograms = self.filter_valid_histograms(index, histograms, histogram_starts, outcome);
+            (histograms, histogram_starts) = (&valid_histograms.0, &valid_histograms.1);
         }
-        if !exemplars.is_empty() && !exemplars.iter().all(fits) {
-            good_exemplars = self.good_exemplars(index, exemplars, outcome);
-            exemplars = &good_exemplars;
+        if !exemplars.is_empty() && !exemplars.iter().all(is_within_exemplar_limit) {
+            valid_exemplars = self.filter_valid_exemplars(index, exemplars, outcome);
+            exemplars = &valid_exemplars;
         }
-        let mut item = Item {
+
+        let mut item = SeriesToRoute {
             series: index,
             key: 0,
-            known: None,
+            cached: None,
             labels: None,
             samples,
-            starts: slice(&batch.starts, &series.samples),
+            starts: slice_or_empty(&batch.starts, &series.samples),
             histograms,
             histogram_starts,
             exemplars,
             untracked: series.untracked,
             replica: None,
         };
+
         match hit {
             Some(hit) => {
                 let CacheHit { key, shard, version, reference, check, replica } = hit;
                 (item.key, item.replica) = (key, replica);
-                item.known = Some(CachedSeries { shard, version, reference, check });
+                item.cached = Some(CachedSeries { shard, version, reference, check });
             }
-            None => match self.validate(&batch.label_bytes(series)) {
+            None => match self.validate_labels(&batch.label_bytes(series)) {
                 Ok((labels, replica)) => {
                     item.key = placement_key(&batch.tenant, &labels);
                     (item.labels, item.replica) = (Some(labels), replica);
                 }
                 Err(rejection) => {
-                    outcome.reject(rejection.reason, n as u64, || rejection.text);
+                    outcome.reject(rejection.reason, sample_count as u64, || rejection.text);
                     return;
                 }
             },
         }
-        self.place(item);
+
+        self.route_series(item);
     }
 
-    /// The labels under which a series is stored, and the replica that sent it.
-    fn validate(&mut self, bytes: &[u8]) -> Result<(Labels, Option<Arc<HaReplica>>), validate::Rejection> {
-        let labels = validate::labels(bytes, self.batch.decode_labels, &mut self.builder)?;
-        let replica = self.replica_of(&labels);
+    /// Validates the label bytes of a series. Returns the labels to store and the HA replica that
+    /// sent them.
+    fn validate_labels(
+        &mut self,
+        bytes: &[u8],
+    ) -> Result<(Labels, Option<Arc<HaReplica>>), validate::Rejection> {
+        let labels = validate::decode_labels(bytes, self.batch.decode_labels, &mut self.builder)?;
+        let replica = self.resolve_ha_replica(&labels);
         let labels = if replica.is_some() { self.ha.without_replica(&labels) } else { labels };
-        validate::within_limits(
+        validate::check_label_limits(
             &labels,
-            self.rules.tenants.of(self.batch.tenant.as_str()),
+            self.settings.tenants.for_tenant(self.batch.tenant.as_str()),
             self.batch.origin,
         )?;
         Ok((labels, replica))
     }
 
     /// The replica of an HA pair that sent a series, if it is to be deduplicated.
-    fn replica_of(&mut self, labels: &Labels) -> Option<Arc<HaReplica>> {
-        let replica = Rules::may_have_replicas(self.batch).then(|| self.ha.replica_of(labels))??;
+    fn resolve_ha_replica(&mut self, labels: &Labels) -> Option<Arc<HaReplica>> {
+        let replica = Settings::may_have_ha_replicas(self.batch).then(|| self.ha.replica_of(labels))??;
         if !self.ha.enabled {
             if self.unmerged.last() != Some(&replica) {
                 self.unmerged.push(replica);
             }
             return None;
         }
-        if self.replica.as_deref() != Some(&replica) {
-            self.replica = Some(Arc::new(replica));
+        if self.last_replica.as_deref() != Some(&replica) {
+            self.last_replica = Some(Arc::new(replica));
         }
-        self.replica.clone()
+        self.last_replica.clone()
     }
 
-    /// The histograms without problems, and their starts; those that are too fine in a coarser schema.
-    fn good_histograms(
+    /// Returns the valid histograms and their start timestamps, reducing schemas that are too fine
+    /// to store.
+    fn filter_valid_histograms(
         &self,
         index: u32,
-        all: &[(i64, Arc<Histogram>)],
+        histograms: &[(i64, Arc<Histogram>)],
         starts: &[i64],
         outcome: &mut WriteOutcome,
     ) -> (Vec<(i64, Arc<Histogram>)>, Vec<i64>) {
-        let mut good = Vec::with_capacity(all.len());
-        let mut good_starts = Vec::with_capacity(starts.len());
-        for (at, (timestamp, histogram)) in all.iter().enumerate() {
-            if let Some(problem) = histogram::problem(histogram) {
+        let mut valid = Vec::with_capacity(histograms.len());
+        let mut valid_starts = Vec::with_capacity(starts.len());
+        for (position, (timestamp, histogram)) in histograms.iter().enumerate() {
+            if let Some(problem) = histogram::validation_error(histogram) {
                 outcome.reject(RejectReason::InvalidHistogram, 1, || {
-                    format!("histogram at {timestamp} of {} {problem}", series_text(self.batch, index))
+                    format!(
+                        "histogram at {timestamp} of {} {problem}",
+                        format_batch_series(self.batch, index)
+                    )
                 });
                 continue;
             }
+
             let kept = if histogram::is_too_fine(histogram) {
-                Arc::new(histogram::coarsened(histogram))
+                Arc::new(histogram::reduce_resolution(histogram))
             } else {
                 Arc::clone(histogram)
             };
-            good.push((*timestamp, kept));
-            good_starts.extend(starts.get(at));
+            valid.push((*timestamp, kept));
+            valid_starts.extend(starts.get(position));
         }
-        (good, good_starts)
+        (valid, valid_starts)
     }
 
-    fn good_exemplars(&self, index: u32, all: &[Exemplar], outcome: &mut WriteOutcome) -> Vec<Exemplar> {
-        let mut good = Vec::with_capacity(all.len());
-        for exemplar in all {
-            if fits(exemplar) {
-                good.push(exemplar.clone());
+    fn filter_valid_exemplars(
+        &self,
+        index: u32,
+        exemplars: &[Exemplar],
+        outcome: &mut WriteOutcome,
+    ) -> Vec<Exemplar> {
+        let mut valid = Vec::with_capacity(exemplars.len());
+        for exemplar in exemplars {
+            if is_within_exemplar_limit(exemplar) {
+                valid.push(exemplar.clone());
             } else {
                 outcome.reject(RejectReason::ExemplarLabels, 1, || {
-                    let series = series_text(self.batch, index);
+                    let series = format_batch_series(self.batch, index);
                     format!("exemplar of {series} has labels of more than {MAX_EXEMPLAR_CHARS} characters")
                 });
             }
         }
-        good
+        valid
     }
 
-    /// Puts a series into the part of its shard, or its samples into the parts of several.
-    fn place(&mut self, item: Item<'_>) {
-        if self.in_one_version(&item) {
-            self.push(item);
+    /// Adds a series to the part of its shard, splitting its samples if they span several shard map
+    /// versions.
+    fn route_series(&mut self, item: SeriesToRoute<'_>) {
+        if self.select_single_version(&item) {
+            self.push_series(item);
             return;
         }
-        let stamps = item.samples.iter().map(|s| s.timestamp);
-        let stamps = stamps.chain(item.histograms.iter().map(|(t, _)| *t));
-        let mut versions: Vec<usize> = stamps
+
+        let timestamps = item.samples.iter().map(|s| s.timestamp);
+        let timestamps = timestamps.chain(item.histograms.iter().map(|(t, _)| *t));
+        let mut versions: Vec<usize> = timestamps
             .chain(item.exemplars.iter().map(|e| e.timestamp))
             .map(|t| self.map.version_at(t).0)
             .collect();
         versions.sort_unstable();
         versions.dedup();
+
         for version in versions {
-            let here = |timestamp: i64| self.map.version_at(timestamp).0 == version;
+            let is_in_version = |timestamp: i64| self.map.version_at(timestamp).0 == version;
             let kept: Vec<usize> =
-                (0..item.samples.len()).filter(|at| here(item.samples[*at].timestamp)).collect();
-            let samples: Vec<Sample> = kept.iter().map(|at| item.samples[*at]).collect();
-            let starts: Vec<i64> = kept.iter().filter_map(|at| item.starts.get(*at).copied()).collect();
+                (0..item.samples.len()).filter(|i| is_in_version(item.samples[*i].timestamp)).collect();
+            let samples: Vec<Sample> = kept.iter().map(|i| item.samples[*i]).collect();
+            let starts: Vec<i64> = kept.iter().filter_map(|i| item.starts.get(*i).copied()).collect();
+
             let kept: Vec<usize> =
-                (0..item.histograms.len()).filter(|at| here(item.histograms[*at].0)).collect();
-            let histograms: Vec<_> = kept.iter().map(|at| item.histograms[*at].clone()).collect();
+                (0..item.histograms.len()).filter(|i| is_in_version(item.histograms[*i].0)).collect();
+            let histograms: Vec<_> = kept.iter().map(|i| item.histograms[*i].clone()).collect();
             let histogram_starts: Vec<i64> =
-                kept.iter().filter_map(|at| item.histogram_starts.get(*at).copied()).collect();
-            let exemplars: Vec<_> = item.exemplars.iter().filter(|e| here(e.timestamp)).cloned().collect();
+                kept.iter().filter_map(|i| item.histogram_starts.get(*i).copied()).collect();
+            let exemplars: Vec<_> =
+                item.exemplars.iter().filter(|e| is_in_version(e.timestamp)).cloned().collect();
+
             self.version = version;
-            self.push(Item {
+            self.push_series(SeriesToRoute {
                 labels: item.labels.clone(),
                 replica: item.replica.clone(),
                 samples: &samples,
@@ -383,44 +432,48 @@ impl<'a> Planner<'a> {
                 ..item
             });
         }
-        // The next series begins with a look-up again.
+
+        // An empty range forces a new version lookup for the next series.
         self.range = TimeRange { after: i64::MAX, until: i64::MIN };
     }
 
-    /// Whether one version of the map holds for all of the item's timestamps; if so, it is the current one.
-    fn in_one_version(&mut self, item: &Item<'_>) -> bool {
-        let mut first = true;
-        let mut ok = |planner: &mut Self, timestamp: i64| {
+    /// Returns whether one shard map version covers all timestamps of `item`, and if so makes it
+    /// the planner's current version.
+    fn select_single_version(&mut self, item: &SeriesToRoute<'_>) -> bool {
+        let mut is_first = true;
+        let mut is_covered = |planner: &mut Self, timestamp: i64| {
             if !planner.range.contains(timestamp) {
                 let (version, range) = planner.map.version_at(timestamp);
-                if !first && version != planner.version {
+                if !is_first && version != planner.version {
                     return false;
                 }
                 (planner.version, planner.range) = (version, range);
             }
-            first = false;
+            is_first = false;
             true
         };
-        item.samples.iter().all(|sample| ok(self, sample.timestamp))
-            && item.histograms.iter().all(|(timestamp, _)| ok(self, *timestamp))
-            && item.exemplars.iter().all(|exemplar| ok(self, exemplar.timestamp))
+
+        item.samples.iter().all(|sample| is_covered(self, sample.timestamp))
+            && item.histograms.iter().all(|(timestamp, _)| is_covered(self, *timestamp))
+            && item.exemplars.iter().all(|exemplar| is_covered(self, exemplar.timestamp))
     }
 
-    /// Puts a series into the part of the shard that the current version names.
-    fn push(&mut self, item: Item<'_>) {
+    /// Appends a series to the part of its shard under the planner's current shard map version.
+    fn push_series(&mut self, item: SeriesToRoute<'_>) {
         let version = self.version;
-        let shard = match item.known {
+        let shard = match item.cached {
             Some(known) if known.version.is_some_and(|v| usize::from(v) == version) => known.shard,
             _ => self.map.versions()[version].shard_of(item.key),
         };
+
         let known = item
-            .known
+            .cached
             .filter(|known| known.shard == shard)
             .and_then(|known| Some((known.reference?, known.check)));
         let (series, check) = match (known, item.labels) {
             (Some((reference, check)), _) => (ShardSeries::Known(reference), check),
             (None, Some(labels)) => (ShardSeries::New { labels, key: item.key }, 0),
-            (None, None) => match labels_again(self.batch, self.rules, item.series) {
+            (None, None) => match decode_accepted_labels(self.batch, self.settings, item.series) {
                 Ok(labels) => (ShardSeries::New { labels, key: item.key }, 0),
                 Err(failure) => {
                     self.failure.get_or_insert(failure);
@@ -428,45 +481,49 @@ impl<'a> Planner<'a> {
                 }
             },
         };
-        let part = self.part(shard);
-        let at = part.batch.series.len() as u32;
+
+        let part = self.part_for_shard(shard);
+        let index = part.batch.series.len() as u32;
         if item.untracked || !part.batch.untracked.is_empty() {
-            part.batch.untracked.resize(at as usize, false);
+            part.batch.untracked.resize(index as usize, false);
             part.batch.untracked.push(item.untracked);
         }
         if item.replica.is_some() || !part.batch.replicas.is_empty() {
-            part.batch.replicas.resize(at as usize, None);
+            part.batch.replicas.resize(index as usize, None);
             part.batch.replicas.push(item.replica);
         }
+
         part.batch.series.push(series);
         part.batch.known_check ^= check;
         part.batch.samples.extend_from_slice(item.samples);
         part.batch.starts.extend_from_slice(item.starts);
         part.batch.histograms.extend_from_slice(item.histograms);
         part.batch.histogram_starts.extend_from_slice(item.histogram_starts);
-        part.batch.exemplars.extend(item.exemplars.iter().map(|exemplar| (at, exemplar.clone())));
+        part.batch.exemplars.extend(item.exemplars.iter().map(|exemplar| (index, exemplar.clone())));
         part.batch.ends.push((part.batch.samples.len() as u32, part.batch.histograms.len() as u32));
+
         let version = u16::try_from(version).unwrap_or(u16::MAX);
         part.origins.push(Origin { key: item.key, series: item.series, version });
     }
 
-    fn part(&mut self, shard: ShardId) -> &mut Building {
-        // A scrape stays whole: what its part lacks gets staleness markers.
+    fn part_for_shard(&mut self, shard: ShardId) -> &mut PartBuilder {
+        // A scrape is never split, because series missing from its part get staleness markers.
         let is_scrape = self.batch.scrape.is_some();
         let has_room = |part: &ShardBatch| {
             part.series.len() < MAX_PART_SERIES
                 && part.samples.len() + part.histograms.len() < MAX_PART_SAMPLES
         };
-        let is_open = |part: &Building| part.shard == shard && (is_scrape || has_room(&part.batch));
-        if !self.parts.get(self.last).is_some_and(is_open) {
-            self.last = match self.parts.iter().rposition(is_open) {
-                Some(at) => at,
+        let is_open = |part: &PartBuilder| part.shard == shard && (is_scrape || has_room(&part.batch));
+
+        if !self.parts.get(self.last_part).is_some_and(is_open) {
+            self.last_part = match self.parts.iter().rposition(is_open) {
+                Some(index) => index,
                 None => {
                     // An even share is a good guess of what the part will hold.
                     let share =
                         self.batch.series.len() / self.map.versions()[self.version].ranges().len() + 1;
                     let share = share.min(MAX_PART_SERIES);
-                    self.parts.push(Building {
+                    self.parts.push(PartBuilder {
                         shard,
                         batch: ShardBatch {
                             tenant: Some(self.batch.tenant.clone()),
@@ -474,8 +531,8 @@ impl<'a> Planner<'a> {
                             series: Vec::with_capacity(share),
                             ends: Vec::with_capacity(share),
                             samples: Vec::with_capacity(share),
-                            min_timestamp: self.bounds.0,
-                            max_timestamp: self.bounds.1,
+                            min_timestamp: self.timestamp_bounds.0,
+                            max_timestamp: self.timestamp_bounds.1,
                             token: self.batch.token,
                             is_delta: self.batch.is_delta,
                             origin: self.batch.effective_origin(),
@@ -487,21 +544,22 @@ impl<'a> Planner<'a> {
                 }
             };
         }
-        &mut self.parts[self.last]
+        &mut self.parts[self.last_part]
     }
 
-    /// Metadata goes to the shard of its family, as the map is at `now`.
-    fn metadata(&mut self, entries: &[model::MetricMetadata], now: i64) {
+    /// Routes each metadata entry to the shard that owns its family at `now`.
+    fn add_metadata(&mut self, entries: &[model::MetricMetadata], now: i64) {
         for entry in entries.iter().filter(|entry| !entry.family.is_empty()) {
             let shard = self.map.route(family_key(&self.batch.tenant, &entry.family), now);
-            self.part(shard).batch.metadata.push(entry.clone());
+            self.part_for_shard(shard).batch.metadata.push(entry.clone());
         }
     }
 
-    /// Marks the parts of all shards that own the scrape's time, making empty ones for the `touched`.
-    fn mark(&mut self, mark: model::seam::ScrapeMark, owners: &[ShardId], touched: &[ShardId]) {
+    /// Sets the scrape mark on the parts of the `owners` of the scrape's timestamp, first creating
+    /// empty parts for the `touched` shards.
+    fn add_scrape_marks(&mut self, mark: model::seam::ScrapeMark, owners: &[ShardId], touched: &[ShardId]) {
         for shard in touched {
-            self.part(*shard);
+            self.part_for_shard(*shard);
         }
         for part in self.parts.iter_mut().filter(|part| owners.contains(&part.shard)) {
             part.batch.scrape = Some(mark);
@@ -512,26 +570,27 @@ impl<'a> Planner<'a> {
         if let Some(failure) = self.failure {
             return Err(failure);
         }
+
         let incarnations = self.incarnations;
-        let done = |mut building: Building| {
-            if building.batch.series.iter().any(|series| matches!(series, ShardSeries::Known(_))) {
-                building.batch.incarnation = incarnations.get(&building.shard).copied().unwrap_or(0);
+        let into_part = |mut builder: PartBuilder| {
+            if builder.batch.series.iter().any(|series| matches!(series, ShardSeries::Known(_))) {
+                builder.batch.incarnation = incarnations.get(&builder.shard).copied().unwrap_or(0);
             }
-            let (shard, origins) = (building.shard, building.origins.into());
-            Part { shard, batch: Arc::new(building.batch), origins }
+            let (shard, origins) = (builder.shard, builder.origins.into());
+            Part { shard, batch: Arc::new(builder.batch), origins }
         };
-        Ok(self.parts.into_iter().map(done).collect())
+        Ok(self.parts.into_iter().map(into_part).collect())
     }
 }
 
-/// The range of `all`; empty when it lies outside.
+/// Returns `range` of `items`, or an empty slice if it is out of bounds.
 #[inline]
-fn slice<'s, T>(all: &'s [T], range: &std::ops::Range<u32>) -> &'s [T] {
-    all.get(range.start as usize..range.end as usize).unwrap_or_default()
+fn slice_or_empty<'s, T>(items: &'s [T], range: &std::ops::Range<u32>) -> &'s [T] {
+    items.get(range.start as usize..range.end as usize).unwrap_or_default()
 }
 
-/// Whether an exemplar's labels are as short as upstream wants them.
-fn fits(exemplar: &Exemplar) -> bool {
+/// Whether an exemplar's labels are within Prometheus's length limit.
+fn is_within_exemplar_limit(exemplar: &Exemplar) -> bool {
     let chars: usize =
         exemplar.labels.iter().map(|(name, value)| name.chars().count() + value.chars().count()).sum();
     chars <= MAX_EXEMPLAR_CHARS

@@ -7,44 +7,44 @@ use model::time::format_rfc3339;
 
 use crate::metadata::StoredFamilies;
 use crate::part::Part;
-use crate::text::series_text;
+use crate::text::format_batch_series;
 
-/// Rejections that are told in words.
-const MAX_TEXTS: usize = 5;
+/// The maximum number of rejection messages in a report.
+const MAX_MESSAGES: usize = 5;
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteOutcome {
     pub(crate) written: Counts,
     pub(crate) rejected: BTreeMap<RejectReason, u64>,
-    /// Collected only while metadata waits for them.
+    /// Which metric families were stored. Only collected while metadata waits for its series.
     pub(crate) families: Option<StoredFamilies>,
-    texts: Vec<String>,
+    messages: Vec<String>,
     examples: BTreeMap<RejectReason, String>,
     totals: Vec<RunningTotal>,
 }
 
 impl WriteOutcome {
-    /// Counts `n` samples as rejected; `text` is only made when there is room for it.
-    pub(crate) fn reject(&mut self, reason: RejectReason, n: u64, text: impl FnOnce() -> String) {
+    /// Counts `n` samples as rejected. `message` is only called if its result will be kept.
+    pub(crate) fn reject(&mut self, reason: RejectReason, n: u64, message: impl FnOnce() -> String) {
         *self.rejected.entry(reason).or_default() += n;
-        if self.wants_text(reason) {
-            self.add_text(reason, text());
+        if self.needs_message(reason) {
+            self.add_message(reason, message());
         }
     }
 
-    fn wants_text(&self, reason: RejectReason) -> bool {
-        self.texts.len() < MAX_TEXTS || !self.examples.contains_key(&reason)
+    fn needs_message(&self, reason: RejectReason) -> bool {
+        self.messages.len() < MAX_MESSAGES || !self.examples.contains_key(&reason)
     }
 
-    fn add_text(&mut self, reason: RejectReason, text: String) {
-        self.examples.entry(reason).or_insert_with(|| text.clone());
-        if self.texts.len() < MAX_TEXTS {
-            self.texts.push(text);
+    fn add_message(&mut self, reason: RejectReason, message: String) {
+        self.examples.entry(reason).or_insert_with(|| message.clone());
+        if self.messages.len() < MAX_MESSAGES {
+            self.messages.push(message);
         }
     }
 
     /// Adds the report of `part`, a part of `batch`.
-    pub(crate) fn add(&mut self, batch: &WriteBatch, part: &Part, report: &ShardReport) {
+    pub(crate) fn add_report(&mut self, batch: &WriteBatch, part: &Part, report: &ShardReport) {
         self.written += report.written;
         if let Some(families) = &mut self.families {
             families.add(part, report);
@@ -55,15 +55,18 @@ impl WriteOutcome {
         self.totals.extend(report.totals.iter().filter_map(|total| {
             Some(RunningTotal { series: part.origins.get(total.series as usize)?.series, ..total.clone() })
         }));
-        for (at, timestamp, reason) in &report.rejections {
+
+        for (index, timestamp, reason) in &report.rejections {
             // Each shard gives the same long explanation.
             let is_repeated = *reason == RejectReason::SeriesLimit && self.examples.contains_key(reason);
-            if is_repeated || !self.wants_text(*reason) {
+            if is_repeated || !self.needs_message(*reason) {
                 continue;
             }
-            let series = part.origins.get(*at as usize).map(|origin| series_text(batch, origin.series));
+
+            let series =
+                part.origins.get(*index as usize).map(|origin| format_batch_series(batch, origin.series));
             let series = series.unwrap_or_else(|| "?".into());
-            let why = match reason {
+            let explanation = match reason {
                 RejectReason::TooOld if *timestamp >= part.batch.min_timestamp => {
                     "is older than the retention floor of its series, which follows from isobar.retention and the cluster's settings".into()
                 }
@@ -95,16 +98,17 @@ impl WriteOutcome {
                 RejectReason::ExemplarWithoutSeries => "has no accompanying sample or histogram".into(),
                 other => format!("was rejected: {}", other.as_str()),
             };
-            let what = match reason {
+
+            let kind = match reason {
                 RejectReason::OutOfOrderExemplar | RejectReason::ExemplarWithoutSeries => "exemplar",
                 _ => "sample",
             };
-            self.add_text(*reason, format!("{what} at {timestamp} of {series} {why}"));
+            self.add_message(*reason, format!("{kind} at {timestamp} of {series} {explanation}"));
         }
     }
 
     pub(crate) fn into_report(self) -> WriteReport {
-        let Self { written, rejected, texts, examples, totals, .. } = self;
+        let Self { written, rejected, messages: texts, examples, totals, .. } = self;
         WriteReport { written, rejected, first_reasons: texts, examples, totals }
     }
 }

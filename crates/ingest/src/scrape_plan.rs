@@ -7,22 +7,22 @@ use model::seam::{BatchSeries, ScrapeMark, ShardBatch, ShardSeries, Shared, Weak
 use model::{Epoch, Sample, SeriesRef, ShardId, TimeRange};
 use topology::ShardMap;
 
-use crate::Rules;
+use crate::Settings;
 use crate::part::{Origin, Part};
 
 /// The parts of a scrape without its values.
 #[derive(Debug)]
 pub(crate) struct CachedScrapePlan {
     series: WeakSeriesRef,
-    /// Of the rules and the map that it was planned by.
+    /// The epochs of the settings and of the shard map when the plan was made.
     epochs: (u64, Epoch),
-    /// Scrapes at these times go to the same shards.
+    /// Scrapes with a timestamp in this range go to the same shards.
     range: TimeRange,
-    parts: Vec<KnownPart>,
+    parts: Vec<CachedPart>,
 }
 
 #[derive(Debug)]
-struct KnownPart {
+struct CachedPart {
     shard: ShardId,
     incarnation: u64,
     check: u128,
@@ -31,31 +31,33 @@ struct KnownPart {
 }
 
 impl CachedScrapePlan {
-    /// What is known from `parts`, which are those of `batch`; `None` where not all series have a ref and one float at the time of
-    /// the scrape, or a part only tells a shard that it has none any more.
+    /// Builds a reusable plan from the `parts` of `batch`. Returns `None` unless every series has a
+    /// ref and exactly one float at the scrape's timestamp, or if a part has no series.
     pub(crate) fn new(
         batch: &WriteBatch,
         mark: ScrapeMark,
-        rules: &Rules,
+        settings: &Settings,
         map: &ShardMap,
         parts: &[Part],
     ) -> Option<Self> {
-        let has_one = |(at, series): (u32, &BatchSeries)| series.samples == (at..at + 1) && !series.untracked;
+        let has_one_sample =
+            |(index, series): (u32, &BatchSeries)| series.samples == (index..index + 1) && !series.untracked;
         let planned: usize = parts.iter().map(|part| part.origins.len()).sum();
-        let has_empty = parts.iter().any(|part| part.origins.is_empty());
-        if has_empty
+        let has_empty_part = parts.iter().any(|part| part.origins.is_empty());
+        if has_empty_part
             || planned != batch.series.len()
-            || !is_plain(batch, mark)
-            || !(0..).zip(&batch.series).all(has_one)
+            || !has_only_scrape_floats(batch, mark)
+            || !(0..).zip(&batch.series).all(has_one_sample)
         {
             return None;
         }
-        let known = |part: &Part| {
+
+        let to_cached_part = |part: &Part| {
             let refs = part.batch.series.iter().map(|series| match series {
                 ShardSeries::Known(reference) => Some(*reference),
                 ShardSeries::New { .. } => None,
             });
-            Some(KnownPart {
+            Some(CachedPart {
                 shard: part.shard,
                 incarnation: part.batch.incarnation,
                 check: part.batch.known_check,
@@ -63,50 +65,52 @@ impl CachedScrapePlan {
                 origins: part.origins.clone(),
             })
         };
+
         Some(Self {
-            series: batch.met_series(),
-            epochs: (rules.epoch, map.epoch()),
+            series: batch.weak_series_ref(),
+            epochs: (settings.epoch, map.epoch()),
             range: map.version_at(mark.timestamp).1,
-            parts: parts.iter().map(known).collect::<Option<_>>()?,
+            parts: parts.iter().map(to_cached_part).collect::<Option<_>>()?,
         })
     }
 
-    /// Whether a part is for `shard`.
-    pub(crate) fn has(&self, shard: ShardId) -> bool {
+    /// Whether the plan has a part for `shard`.
+    pub(crate) fn has_shard(&self, shard: ShardId) -> bool {
         self.parts.iter().any(|part| part.shard == shard)
     }
 
-    /// Whether no scrape will have these series any more.
-    pub(crate) fn is_gone(&self) -> bool {
-        self.series.are_gone()
+    /// Whether the series list of the plan has been dropped, so that no scrape can match it again.
+    pub(crate) fn is_obsolete(&self) -> bool {
+        self.series.is_dropped()
     }
 
-    /// The parts of `batch`, if it has the same series under the same rules.
-    pub(crate) fn parts(
+    /// Builds the parts of `batch`, if it has the same series and settings as the cached plan.
+    pub(crate) fn build_parts(
         &self,
         batch: &WriteBatch,
         mark: ScrapeMark,
-        rules: &Rules,
+        settings: &Settings,
         map: &ShardMap,
         now: i64,
     ) -> Option<Vec<Part>> {
-        let is_known = batch.has_series(&self.series)
-            && self.epochs == (rules.epoch, map.epoch())
+        let is_reusable = batch.has_same_series(&self.series)
+            && self.epochs == (settings.epoch, map.epoch())
             && self.range.contains(mark.timestamp)
-            && is_plain(batch, mark);
-        if !is_known {
+            && has_only_scrape_floats(batch, mark);
+        if !is_reusable {
             return None;
         }
-        let (min_timestamp, max_timestamp) = rules.limits.bounds(now);
-        let part = |known: &KnownPart| {
+
+        let (min_timestamp, max_timestamp) = settings.limits.timestamp_bounds(now);
+        let build_part = |cached: &CachedPart| {
             let samples: Vec<Sample> =
-                known.origins.iter().map(|origin| batch.samples[origin.series as usize]).collect();
+                cached.origins.iter().map(|origin| batch.samples[origin.series as usize]).collect();
             let part = ShardBatch {
                 tenant: Some(batch.tenant.clone()),
                 epoch: map.epoch(),
-                incarnation: known.incarnation,
-                known_check: known.check,
-                series: known.refs.iter().copied().map(ShardSeries::Known).collect(),
+                incarnation: cached.incarnation,
+                known_check: cached.check,
+                series: cached.refs.iter().copied().map(ShardSeries::Known).collect(),
                 ends: (1..=samples.len() as u32).map(|end| (end, 0)).collect(),
                 samples,
                 scrape: Some(mark),
@@ -116,14 +120,15 @@ impl CachedScrapePlan {
                 max_timestamp,
                 ..ShardBatch::default()
             };
-            Part { shard: known.shard, batch: Arc::new(part), origins: known.origins.clone() }
+            Part { shard: cached.shard, batch: Arc::new(part), origins: cached.origins.clone() }
         };
-        Some(self.parts.iter().map(part).collect())
+
+        Some(self.parts.iter().map(build_part).collect())
     }
 }
 
-/// Whether a batch has nothing but a float for each series, all of the time of the scrape.
-fn is_plain(batch: &WriteBatch, mark: ScrapeMark) -> bool {
+/// Whether `batch` has nothing but one float per series, all at the scrape's timestamp.
+fn has_only_scrape_floats(batch: &WriteBatch, mark: ScrapeMark) -> bool {
     batch.samples.len() == batch.series.len()
         && batch.histograms.is_empty()
         && batch.exemplars.is_empty()

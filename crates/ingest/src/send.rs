@@ -6,7 +6,7 @@
 //! | unknown refs | resend immediately, with labels |
 //! | wrong owner | route by the newer map as soon as it arrives |
 //! | out of order, for a backfill | resend immediately, exempt from the time window |
-//! | not covered, for the standby of an HA pair | resend after a backoff, for twice as long as other writes, if the request may be [`held`] |
+//! | not covered, for the standby of an HA pair | resend after a backoff, for twice as long as other writes, if the request may be [`reserved_bytes`] |
 //! | not the leader, a new epoch, or unavailable for at most a second | resend after a backoff |
 //! | anything else | the write fails; retrying it is harmless |
 
@@ -27,56 +27,62 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::cache::CacheUpdate;
 use crate::metrics::RetryCause;
 use crate::part::Part;
-use crate::plan::labels_again;
+use crate::plan::decode_accepted_labels;
 use crate::report::WriteOutcome;
-use crate::{Ingest, Rules};
+use crate::{Ingest, Settings};
 pub(crate) use held::HeldRequests;
 use held::HoldPermit;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-const LONGEST_PAUSE: Duration = Duration::from_millis(320);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_millis(320);
 
-/// How much longer than others a write may take for each MiB of its request.
-const PER_MIB: Duration = Duration::from_secs(1);
+/// The time added to the write timeout for each MiB of the request.
+const TIMEOUT_PER_MIB: Duration = Duration::from_secs(1);
 
-/// A shard that asks for a longer pause than that is not waited for: the sender keeps the data.
-const LONGEST_WAIT: Duration = Duration::from_secs(1);
+/// If a shard requests a longer retry delay than this, the write fails and the sender keeps the
+/// data.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What senders are told when patience ended.
+/// The retry delay returned to senders when a write times out.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl Ingest {
     /// Sets the node's limit of HTTP connections, of which held requests may use a part.
     pub fn set_max_connections(&self, connections: usize) {
-        self.held.set_max_connections(connections);
+        self.held_requests.set_max_connections(connections);
     }
 
-    /// Commits all parts. On failure some may be committed; the first failure is told.
-    pub(crate) async fn send_all(
+    /// Commits all parts. Returns the first failure, in which case some parts may have been
+    /// committed.
+    pub(crate) async fn send_all_parts(
         &self,
         batch: &WriteBatch,
-        rules: &Rules,
+        settings: &Settings,
         parts: Vec<Part>,
         outcome: &mut WriteOutcome,
     ) -> Result<(), Failure> {
         let start = Instant::now();
         let mut by_shard: BTreeMap<ShardId, Vec<Part>> = BTreeMap::new();
-        // A shard cannot see this if its own part has only one replica.
-        let is_relayed = HaReplica::are_several(parts.iter().flat_map(|part| part.batch.replicas.iter()));
+        // A shard cannot detect a relayed request if its own part has only one HA replica.
+        let is_relayed =
+            HaReplica::are_from_multiple_servers(parts.iter().flat_map(|part| part.batch.replicas.iter()));
         for mut part in parts.into_iter().rev() {
             if is_relayed && !part.batch.replicas.is_empty() {
                 Arc::make_mut(&mut part.batch).is_relayed = true;
             }
             by_shard.entry(part.shard).or_default().push(part);
         }
+
         let permit = OnceLock::new();
-        let sending = by_shard.into_values().map(|work| self.send_parts(batch, rules, work, start, &permit));
+        let sending = by_shard
+            .into_values()
+            .map(|pending| self.send_with_retries(batch, settings, pending, start, &permit));
         let mut failure = None;
         for result in join_all(sending).await {
             match result {
                 Ok(committed) => {
                     for (part, report) in &committed {
-                        outcome.add(batch, part, report);
+                        outcome.add_report(batch, part, report);
                     }
                 }
                 Err(error) => {
@@ -87,152 +93,170 @@ impl Ingest {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Commits the parts of one shard, the last of `work` first; each may become several on the way.
-    pub(crate) async fn send(
+    /// Commits the parts of one shard, starting with the last of `pending`. Rerouting may split a
+    /// part into several.
+    pub(crate) async fn send_to_shard(
         &self,
         batch: &WriteBatch,
-        rules: &Rules,
-        work: Vec<Part>,
+        settings: &Settings,
+        pending: Vec<Part>,
         start: Instant,
     ) -> Result<Vec<(Part, ShardReport)>, Failure> {
-        self.send_parts(batch, rules, work, start, &OnceLock::new()).await
+        self.send_with_retries(batch, settings, pending, start, &OnceLock::new()).await
     }
 
-    /// The same, where all shards of the request share one `permit`. The first that has to be held requests it.
-    async fn send_parts<'a>(
+    /// Commits the parts of one shard, with retries. All shards of a request share one `permit`,
+    /// which is acquired by the first that has to be held.
+    async fn send_with_retries<'a>(
         &'a self,
         batch: &'a WriteBatch,
-        rules: &Rules,
-        mut work: Vec<Part>,
+        settings: &Settings,
+        mut pending: Vec<Part>,
         start: Instant,
         permit: &OnceLock<Option<HoldPermit<'a>>>,
     ) -> Result<Vec<(Part, ShardReport)>, Failure> {
-        let mut timeout = patience(batch, rules);
+        let mut timeout = write_timeout(batch, settings);
         let mut committed = Vec::new();
-        let mut pause = FIRST_PAUSE;
-        let mut held = None;
-        let mut last = "it has not responded".to_owned();
-        while let Some(part) = work.pop() {
-            let answer =
+        let mut backoff = INITIAL_BACKOFF;
+        let mut reservation = None;
+        let mut last_reason = "it has not responded".to_owned();
+
+        while let Some(part) = pending.pop() {
+            let response =
                 timeout_at(start + timeout, self.writer.write(part.shard, Arc::clone(&part.batch))).await;
-            let late = |_| out_of_patience(part.shard, timeout, &last);
-            let answer = answer.map_err(late)?;
-            let (wait_for, cause) = match answer {
-                // Without a token nobody else can own these series: the shard's epoch changed before the entry was applied.
+            let to_timeout_failure = |_| timeout_error(part.shard, timeout, &last_reason);
+            let response = response.map_err(to_timeout_failure)?;
+
+            let (retry_reason, cause) = match response {
+                // Without a token these series have no other owner, so `Fenced` means that the
+                // shard's epoch changed before the entry was applied.
                 Ok(report)
                     if batch.token.is_none() && report.rejected.contains_key(&RejectReason::Fenced) =>
                 {
                     ("its epoch has changed".to_owned(), RetryCause::WrongOwner)
                 }
-                // Not from the start, since older nodes do not know the exemption; they have no window either.
+                // The exemption is not sent on the first attempt, because older nodes do not
+                // support it. They have no window either.
                 Ok(report)
                     if batch.backfill
                         && !part.batch.ignores_window
                         && report.rejected.contains_key(&RejectReason::OutOfOrder) =>
                 {
                     let exempt = ShardBatch { ignores_window: true, ..ShardBatch::clone(&part.batch) };
-                    work.push(Part { batch: Arc::new(exempt), ..part });
+                    pending.push(Part { batch: Arc::new(exempt), ..part });
                     continue;
                 }
                 Ok(report) => {
-                    (pause, held) = (FIRST_PAUSE, None);
-                    self.learn(batch, rules, &part, &report);
+                    (backoff, reservation) = (INITIAL_BACKOFF, None);
+                    self.cache_new_refs(batch, settings, &part, &report);
                     committed.push((part, report));
                     continue;
                 }
                 Err(ShardWriteError::UnknownRefs) => {
-                    self.cache.lock().forget(part.shard);
-                    self.metrics.retried(RetryCause::UnknownRefs);
-                    work.push(with_labels(batch, rules, part)?);
+                    self.cache.lock().invalidate_refs(part.shard);
+                    self.metrics.record_retry(RetryCause::UnknownRefs);
+                    pending.push(replace_refs_with_labels(batch, settings, part)?);
                     continue;
                 }
                 Err(ShardWriteError::WrongOwner { epoch }) => {
                     if self.map.load().epoch() > part.batch.epoch {
-                        self.metrics.retried(RetryCause::WrongOwner);
-                        work.extend(self.replan(batch, rules, &part)?);
+                        self.metrics.record_retry(RetryCause::WrongOwner);
+                        pending.extend(self.reroute_part(batch, settings, &part)?);
                         continue;
                     }
                     let reason =
                         format!("its shard map has epoch {epoch}, this node's has {}", part.batch.epoch);
                     (reason, RetryCause::WrongOwner)
                 }
-                // Longer than a failover takes, and shorter than Prometheus's default `remote_timeout`.
+                // Waits longer than a failover takes, and shorter than Prometheus's default
+                // `remote_timeout`.
                 Err(ShardWriteError::NotCovered) => {
                     // The parts of a relay wait only for an entry that is being committed.
                     if !part.batch.is_relayed
-                        && permit.get_or_init(|| self.held.permit(&batch.tenant)).is_none()
+                        && permit.get_or_init(|| self.held_requests.try_acquire(&batch.tenant)).is_none()
                     {
-                        return Err(too_many_held());
+                        return Err(too_many_held_error());
                     }
-                    timeout = patience(batch, rules) + rules.limits.patience;
+                    timeout = write_timeout(batch, settings) + settings.limits.write_timeout;
                     (
                         "the active replica of the HA pair has not covered these samples yet".to_owned(),
                         RetryCause::NotCovered,
                     )
                 }
-                // The writer has looked for the leader and not found it: an election is under way.
+                // The writer found no leader, so an election is under way.
                 Err(ShardWriteError::NotLeader { .. }) => {
                     ("its leader is currently unknown".to_owned(), RetryCause::Unavailable)
                 }
                 Err(ShardWriteError::Failed(failure)) => {
-                    // What is wrong with samples is in a report. This is between nodes, and must not make the sender drop them.
+                    // Invalid samples are listed in a report. These errors are between nodes, and
+                    // must not make the sender drop its samples.
                     if matches!(failure.code, Code::Invalid | Code::Execution | Code::NotFound) {
                         return Err(Failure::unavailable(failure.message, RETRY_AFTER));
                     }
-                    let soon = failure.retry_after.is_none_or(|wait| wait <= LONGEST_WAIT);
-                    if failure.code != Code::Unavailable || !soon {
+                    let is_delay_short = failure.retry_after.is_none_or(|wait| wait <= MAX_RETRY_DELAY);
+                    if failure.code != Code::Unavailable || !is_delay_short {
                         return Err(failure);
                     }
                     (failure.message, RetryCause::Unavailable)
                 }
             };
-            let until = Instant::now() + pause;
-            if until >= start + timeout {
-                return Err(out_of_patience(part.shard, timeout, &wait_for));
+
+            let retry_at = Instant::now() + backoff;
+            if retry_at >= start + timeout {
+                return Err(timeout_error(part.shard, timeout, &retry_reason));
             }
-            if held.is_none() {
-                // A standby holds its share of the request for seconds, routinely.
+
+            if reservation.is_none() {
+                // A standby routinely holds its share of the request for seconds, so that share is
+                // counted too.
                 let (memory, request) = match cause {
                     RetryCause::NotCovered => (
-                        &self.standbys,
+                        &self.standby_memory,
                         request_bytes(batch) * part.origins.len() / batch.series.len().max(1),
                     ),
-                    _ => (&self.retries, 0),
+                    _ => (&self.retry_memory, 0),
                 };
-                held = memory.hold(part_bytes(&part.batch) + request, rules.limits.retry_bytes);
-                if held.is_none() {
+                reservation =
+                    memory.try_reserve(part_bytes(&part.batch) + request, settings.limits.retry_bytes);
+                if reservation.is_none() {
                     return Err(Failure::unavailable(
                         format!(
-                            "shard {}: {wait_for}; the retry buffer of {} bytes is full",
-                            part.shard, rules.limits.retry_bytes
+                            "shard {}: {retry_reason}; the retry buffer of {} bytes is full",
+                            part.shard, settings.limits.retry_bytes
                         ),
                         RETRY_AFTER,
                     ));
                 }
             }
-            self.metrics.retried(cause);
-            sleep_until(until).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
-            last = wait_for;
-            work.push(part);
+
+            self.metrics.record_retry(cause);
+            sleep_until(retry_at).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+            last_reason = retry_reason;
+            pending.push(part);
         }
         Ok(committed)
     }
 
-    /// Remembers the refs that the leader gave to series that came with labels.
-    fn learn(&self, batch: &WriteBatch, rules: &Rules, part: &Part, report: &ShardReport) {
+    /// Caches the refs that the leader assigned to series that were sent with labels.
+    fn cache_new_refs(&self, batch: &WriteBatch, settings: &Settings, part: &Part, report: &ShardReport) {
         let is_new = |series: &ShardSeries| matches!(series, ShardSeries::New { .. });
         if !part.batch.series.iter().any(is_new) {
             return;
         }
-        let context = self.fingerprints.context(&batch.tenant, batch.decode_labels, rules.version(batch));
-        let mut lessons = Vec::new();
-        let all = part.batch.series.iter().zip(&part.origins).zip(&report.refs);
-        for (at, ((series, origin), reference)) in all.enumerate() {
+
+        let context = self.fingerprinter.context(
+            &batch.tenant,
+            batch.decode_labels,
+            settings.fingerprint_version(batch),
+        );
+        let mut updates = Vec::new();
+        let entries = part.batch.series.iter().zip(&part.origins).zip(&report.refs);
+        for (index, ((series, origin), reference)) in entries.enumerate() {
             let (ShardSeries::New { labels, key }, Some(reference)) = (series, reference) else { continue };
             let Some(source) = batch.series.get(origin.series as usize) else { continue };
-            lessons.push(CacheUpdate {
-                fingerprint: self.fingerprints.of(context, batch.region(source)),
+            updates.push(CacheUpdate {
+                fingerprint: self.fingerprinter.fingerprint(context, batch.label_region(source)),
                 key: *key,
                 check: labels.hash128(),
                 shard: part.shard,
@@ -240,28 +264,31 @@ impl Ingest {
                 version: origin.version,
                 incarnation: report.incarnation,
                 reference: *reference,
-                replica: part.batch.replicas.get(at).cloned().flatten(),
+                replica: part.batch.replicas.get(index).cloned().flatten(),
             });
         }
+
         let mut cache = self.cache.lock();
-        for lesson in &lessons {
-            cache.learn(lesson);
+        for update in &updates {
+            cache.insert(update);
         }
     }
 }
 
-/// How long a write may take. Patience is for shards that stand still: a large request takes its time where all is well.
-fn patience(batch: &WriteBatch, rules: &Rules) -> Duration {
-    rules.limits.patience + PER_MIB * (request_bytes(batch) >> 20) as u32
+/// Returns the timeout for writing `batch`. It grows with the size, because a large request takes
+/// long even on healthy shards.
+fn write_timeout(batch: &WriteBatch, settings: &Settings) -> Duration {
+    settings.limits.write_timeout + TIMEOUT_PER_MIB * (request_bytes(batch) >> 20) as u32
 }
 
 fn request_bytes(batch: &WriteBatch) -> usize {
-    let bytes = batch.spelling.as_ref().map_or(batch.buffer.len(), |spelling| spelling.bytes());
-    // Where labels are spelled on demand, the buffer says nothing about the samples.
+    let bytes =
+        batch.label_resolver.as_ref().map_or(batch.buffer.len(), |spelling| spelling.total_label_bytes());
+    // If labels are built on demand, the size of the buffer does not reflect the number of samples.
     bytes.max(batch.samples.len() * 16 + batch.histograms.len() * 128)
 }
 
-fn too_many_held() -> Failure {
+fn too_many_held_error() -> Failure {
     Failure::unavailable(
         "the active replica of the HA pair has not covered these samples yet, and too many requests of standbys are \
          waiting; their limit follows from --web.max-connections",
@@ -269,37 +296,43 @@ fn too_many_held() -> Failure {
     )
 }
 
-fn out_of_patience(shard: ShardId, patience: Duration, reason: &str) -> Failure {
-    let patience = patience.as_secs_f64();
+fn timeout_error(shard: ShardId, timeout: Duration, reason: &str) -> Failure {
+    let timeout = timeout.as_secs_f64();
     Failure::unavailable(
-        format!("shard {shard} has not committed within the write timeout of {patience} s: {reason}"),
+        format!("shard {shard} has not committed within the write timeout of {timeout} s: {reason}"),
         RETRY_AFTER,
     )
 }
 
-/// The part with labels in place of refs. A part without refs cannot get better by that: its shard is at fault.
-fn with_labels(batch: &WriteBatch, rules: &Rules, part: Part) -> Result<Part, Failure> {
+/// Replaces the refs of `part` with labels. Fails if the part has no refs, since the shard's
+/// response was then wrong.
+fn replace_refs_with_labels(batch: &WriteBatch, settings: &Settings, part: Part) -> Result<Part, Failure> {
     let old = &part.batch;
     let mut series = Vec::with_capacity(old.series.len());
     let mut changed = false;
-    for (one, origin) in old.series.iter().zip(&part.origins) {
-        series.push(match one {
-            ShardSeries::New { .. } => one.clone(),
+    for (entry, origin) in old.series.iter().zip(&part.origins) {
+        series.push(match entry {
+            ShardSeries::New { .. } => entry.clone(),
             ShardSeries::Known(_) => {
                 changed = true;
-                ShardSeries::New { labels: labels_again(batch, rules, origin.series)?, key: origin.key }
+                ShardSeries::New {
+                    labels: decode_accepted_labels(batch, settings, origin.series)?,
+                    key: origin.key,
+                }
             }
         });
     }
+
     if !changed {
         let message = format!("shard {} reported unknown refs that were not in the request", part.shard);
         return Err(Failure::internal(message));
     }
+
     let batch = ShardBatch { series, incarnation: 0, known_check: 0, ..ShardBatch::clone(old) };
     Ok(Part { batch: Arc::new(batch), ..part })
 }
 
-/// What a part costs while it waits, roughly.
+/// Estimates the memory in bytes that a part occupies while it waits for a retry.
 fn part_bytes(batch: &ShardBatch) -> usize {
     let labels: usize = batch
         .series
@@ -312,31 +345,31 @@ fn part_bytes(batch: &ShardBatch) -> usize {
     labels + batch.samples.len() * 24 + batch.histograms.len() * 512 + batch.exemplars.len() * 256
 }
 
-/// Bytes of all parts that wait to be tried again.
+/// The total bytes of the parts that wait for a retry.
 #[derive(Debug, Default)]
 pub(crate) struct RetryMemory(Arc<AtomicUsize>);
 
-/// A claim on that memory, given back when dropped.
-struct Held {
+/// A reservation of [`RetryMemory`], released on drop.
+struct RetryReservation {
     total: Arc<AtomicUsize>,
     bytes: usize,
 }
 
 impl RetryMemory {
-    /// Bytes that wait now.
+    /// Returns the bytes that are currently reserved.
     #[cfg(test)]
-    pub(crate) fn held(&self) -> usize {
+    pub(crate) fn reserved_bytes(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 
-    fn hold(&self, bytes: usize, limit: usize) -> Option<Held> {
-        let held = Held { total: Arc::clone(&self.0), bytes };
+    fn try_reserve(&self, bytes: usize, limit: usize) -> Option<RetryReservation> {
+        let reservation = RetryReservation { total: Arc::clone(&self.0), bytes };
         let before = self.0.fetch_add(bytes, Ordering::Relaxed);
-        (before.saturating_add(bytes) <= limit).then_some(held)
+        (before.saturating_add(bytes) <= limit).then_some(reservation)
     }
 }
 
-impl Drop for Held {
+impl Drop for RetryReservation {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }

@@ -3,33 +3,33 @@
 use model::seam::WriteBatch;
 use model::{Labels, LabelsBuilder};
 
-/// The most bytes of a request that a message echoes, cut marks aside.
-const MAX_ECHO: usize = 200;
+/// The maximum number of request bytes that a message echoes, excluding the ellipsis.
+const MAX_ECHO_BYTES: usize = 200;
 
-/// Series `index` of `batch` in words.
-pub(crate) fn series_text(batch: &WriteBatch, index: u32) -> String {
+/// Formats series `index` of `batch` for an error message.
+pub(crate) fn format_batch_series(batch: &WriteBatch, index: u32) -> String {
     let labels =
-        batch.series.get(index as usize).map(|series| batch.labels(series, &mut LabelsBuilder::new()));
+        batch.series.get(index as usize).map(|series| batch.series_labels(series, &mut LabelsBuilder::new()));
     match labels.unwrap_or(Ok(Labels::empty())) {
-        Ok(labels) => show(&labels),
-        Err(error) => shorten(&error.to_string(), MAX_ECHO),
+        Ok(labels) => format_labels(&labels),
+        Err(error) => truncate_text(&error.to_string(), MAX_ECHO_BYTES),
     }
 }
 
-/// `text`, or its first `limit` bytes and a mark that there is more.
-pub(crate) fn shorten(text: &str, limit: usize) -> String {
+/// Truncates `text` to `limit` bytes, appending an ellipsis if it was longer.
+pub(crate) fn truncate_text(text: &str, limit: usize) -> String {
     if text.len() <= limit {
         return text.to_owned();
     }
     format!("{}…", &text[..text.floor_char_boundary(limit)])
 }
 
-/// `labels` as `name{label="value"}`, cut to what a message may echo.
-pub(crate) fn show(labels: &Labels) -> String {
+/// Formats `labels` as `name{label="value"}`, truncated for use in a message.
+pub(crate) fn format_labels(labels: &Labels) -> String {
     let mut out = labels.metric_name().to_owned();
     out.push('{');
-    for (at, (name, value)) in labels.iter().filter(|(name, _)| *name != model::METRIC_NAME).enumerate() {
-        if at > 0 {
+    for (index, (name, value)) in labels.iter().filter(|(name, _)| *name != model::METRIC_NAME).enumerate() {
+        if index > 0 {
             out.push_str(", ");
         }
         out.push_str(&format!("{name}={value:?}"));
@@ -38,7 +38,7 @@ pub(crate) fn show(labels: &Labels) -> String {
         }
     }
     out.push('}');
-    shorten(&out, 150)
+    truncate_text(&out, 150)
 }
 
 #[cfg(test)]
@@ -49,6 +49,6 @@ mod tests {
     fn messages_stay_short() {
         let value = "é\u{0}\"".repeat(1_000);
         let labels = Labels::from_pairs([("__name__", "m".repeat(300).as_str()), ("a", &value)]).unwrap();
-        assert!(show(&labels).len() <= 153, "{}", show(&labels).len());
+        assert!(format_labels(&labels).len() <= 153, "{}", format_labels(&labels).len());
     }
 }

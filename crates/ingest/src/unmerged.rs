@@ -6,7 +6,7 @@ use model::seam::{HaPairStatus, HaReplica};
 use model::{Labels, TenantId};
 use parking_lot::Mutex;
 
-/// Replicas that are remembered; further ones add nothing to the message.
+/// The maximum number of tracked replicas. Further ones would add nothing to the warning.
 const MAX_REPLICAS: usize = 1000;
 
 /// When each replica last created a series, by tenant, pair and name.
@@ -14,7 +14,7 @@ const MAX_REPLICAS: usize = 1000;
 pub(crate) struct UnmergedReplicas(Mutex<BTreeMap<(TenantId, Labels, String), i64>>);
 
 impl UnmergedReplicas {
-    pub(crate) fn note(&self, tenant: &TenantId, replica: HaReplica, now_ms: i64) {
+    pub(crate) fn record(&self, tenant: &TenantId, replica: HaReplica, now_ms: i64) {
         let mut seen = self.0.lock();
         let key = (tenant.clone(), replica.pair, replica.name);
         if let Some(last_ms) = seen.get_mut(&key) {
@@ -32,7 +32,7 @@ impl UnmergedReplicas {
         self.0.lock().clear();
     }
 
-    /// One entry for each replica.
+    /// Returns one status entry for each tracked replica.
     pub(crate) fn list(&self) -> Vec<HaPairStatus> {
         let seen = self.0.lock();
         seen.iter()

@@ -1,19 +1,21 @@
-//! Label bytes of a series that is not in the cache, to a valid label set or the reason why not. Rules are
-//! Prometheus's: a metric name, UTF-8, no empty and no repeated label names; and the limits.
+//! Decodes and validates the labels of a series that is not in the cache. The rules are
+//! Prometheus's: a metric name, UTF-8, no empty or repeated label names, and the label limits.
 
 use model::limits::is_report_name;
 use model::seam::{DecodeLabels, RejectReason, WriteOrigin};
 use model::{LabelError, Labels, LabelsBuilder, TenantLimits};
 
 use crate::limits::RESERVED_LABEL;
-use crate::text::{shorten, show};
+use crate::text::{format_labels, truncate_text};
 
-/// Label bytes are not even looked at beyond this length, whatever the limits.
-const MAX_REGION_BYTES: usize = 1 << 20;
+/// Label bytes beyond this length are rejected without decoding, regardless of the configured
+/// limits.
+const MAX_LABEL_BYTES: usize = 1 << 20;
 
 /// How far rule output and reports may exceed `max_label_names`: they add labels to those of a series that was accepted.
 const EXTRA_LABELS: u64 = 32;
-/// The same for the length limits, bytes. The labels of an alert are expanded from templates.
+/// How far rule output and reports may exceed the label length limits, in bytes. The labels of an
+/// alert are expanded from templates.
 const EXTRA_LENGTH: u64 = 4096;
 
 /// Why a series is not accepted.
@@ -23,38 +25,41 @@ pub(crate) struct Rejection {
     pub(crate) text: String,
 }
 
-/// The label set that `region` means. `builder` is scratch.
-pub(crate) fn labels(
-    region: &[u8],
+/// Decodes and validates the label set in `bytes`. `builder` is scratch space.
+pub(crate) fn decode_labels(
+    bytes: &[u8],
     decode: DecodeLabels,
     builder: &mut LabelsBuilder,
 ) -> Result<Labels, Rejection> {
-    if region.len() > MAX_REGION_BYTES {
-        return Err(over(format!(
-            "a series has {} bytes of labels, the limit is {MAX_REGION_BYTES}",
-            region.len()
+    if bytes.len() > MAX_LABEL_BYTES {
+        return Err(label_limit_rejection(format!(
+            "a series has {} bytes of labels, the limit is {MAX_LABEL_BYTES}",
+            bytes.len()
         )));
     }
-    let labels =
-        decode(region, builder).and_then(|()| builder.build()).map_err(|error| invalid(&error, builder))?;
+
+    let labels = decode(bytes, builder)
+        .and_then(|()| builder.build())
+        .map_err(|error| invalid_labels_rejection(&error, builder))?;
     if labels.metric_name().is_empty() {
-        let text = format!("series {} has no metric name", show(&labels));
+        let text = format!("series {} has no metric name", format_labels(&labels));
         return Err(Rejection { reason: RejectReason::InvalidLabels, text });
     }
     if labels.get(RESERVED_LABEL).is_some() {
-        let text = format!("series {} has the reserved label {RESERVED_LABEL}", show(&labels));
+        let text = format!("series {} has the reserved label {RESERVED_LABEL}", format_labels(&labels));
         return Err(Rejection { reason: RejectReason::InvalidLabels, text });
     }
+
     Ok(labels)
 }
 
 /// Checks the labels under which a series would be stored against the limits of its tenant.
-pub(crate) fn within_limits(
+pub(crate) fn check_label_limits(
     labels: &Labels,
     limits: &TenantLimits,
     origin: WriteOrigin,
 ) -> Result<(), Rejection> {
-    let exceeded = |size: usize, limit: u64, extra: u64| {
+    let exceeded_limit = |size: usize, limit: u64, extra: u64| {
         if limit == 0 || size as u64 <= limit {
             None
         } else if origin == WriteOrigin::Rule || is_report_name(labels.metric_name()) {
@@ -63,38 +68,44 @@ pub(crate) fn within_limits(
             Some(limit.to_string())
         }
     };
+
     let n_labels = labels.len();
-    if let Some(limit) = exceeded(n_labels, limits.max_label_names, EXTRA_LABELS) {
-        return Err(over(format!(
+    if let Some(limit) = exceeded_limit(n_labels, limits.max_label_names, EXTRA_LABELS) {
+        return Err(label_limit_rejection(format!(
             "series {} has {n_labels} labels, the limit is {limit} (max_label_names)",
-            show(labels)
+            format_labels(labels)
         )));
     }
+
     for (name, value) in labels {
-        for (what, text, limit) in
+        for (kind, text, limit) in
             [("name", name, limits.max_label_name_length), ("value", value, limits.max_label_value_length)]
         {
-            if let Some(limit) = exceeded(text.len(), limit, EXTRA_LENGTH) {
-                return Err(over(format!(
-                    "series {} has a label {what} of {} bytes ({}), the limit is {limit} (max_label_{what}_length)",
-                    shorten(labels.metric_name(), 60),
+            if let Some(limit) = exceeded_limit(text.len(), limit, EXTRA_LENGTH) {
+                return Err(label_limit_rejection(format!(
+                    "series {} has a label {kind} of {} bytes ({}), the limit is {limit} (max_label_{kind}_length)",
+                    truncate_text(labels.metric_name(), 60),
                     text.len(),
-                    shorten(name, 60),
+                    truncate_text(name, 60),
                 )));
             }
         }
     }
+
     Ok(())
 }
 
-fn over(text: String) -> Rejection {
+fn label_limit_rejection(text: String) -> Rejection {
     Rejection { reason: RejectReason::LabelLimit, text }
 }
 
-fn invalid(error: &LabelError, builder: &LabelsBuilder) -> Rejection {
+fn invalid_labels_rejection(error: &LabelError, builder: &LabelsBuilder) -> Rejection {
     let name = builder.get(model::METRIC_NAME).unwrap_or("without a metric name");
-    let error = shorten(&error.to_string(), 120);
-    Rejection { reason: RejectReason::InvalidLabels, text: format!("series {}: {error}", shorten(name, 60)) }
+    let error = truncate_text(&error.to_string(), 120);
+    Rejection {
+        reason: RejectReason::InvalidLabels,
+        text: format!("series {}: {error}", truncate_text(name, 60)),
+    }
 }
 
 #[cfg(test)]
@@ -103,10 +114,10 @@ mod tests {
     use model::labels::push_pair;
     use model::seam::decode_canonical;
 
-    fn check(pairs: &[(&str, &str)], expected: &str) {
-        let mut region = Vec::new();
+    fn assert_validation(pairs: &[(&str, &str)], expected: &str) {
+        let mut bytes = Vec::new();
         for (name, value) in pairs {
-            push_pair(&mut region, name, value);
+            push_pair(&mut bytes, name, value);
         }
         let limits = TenantLimits {
             max_label_names: 3,
@@ -114,8 +125,9 @@ mod tests {
             max_label_value_length: 9,
             ..TenantLimits::default()
         };
-        let checked = labels(&region, decode_canonical, &mut LabelsBuilder::new())
-            .and_then(|labels| within_limits(&labels, &limits, WriteOrigin::External).map(|()| labels));
+
+        let checked = decode_labels(&bytes, decode_canonical, &mut LabelsBuilder::new())
+            .and_then(|labels| check_label_limits(&labels, &limits, WriteOrigin::External).map(|()| labels));
         let got = match checked {
             Ok(labels) => format!("{labels:?}"),
             Err(rejection) => format!("{}: {}", rejection.reason.as_str(), rejection.text),
@@ -124,28 +136,29 @@ mod tests {
     }
 
     #[test]
-    fn rules_and_limits() {
-        check(&[("__name__", "up"), ("é", "x\n")], r#"{"__name__": "up", "é": "x\n"}"#);
-        check(&[("a", "b")], r#"invalid_labels: series {a="b"} has no metric name"#);
-        check(&[], "invalid_labels: series {} has no metric name");
-        check(
+    fn invalid_and_oversized_labels_are_rejected() {
+        assert_validation(&[("__name__", "up"), ("é", "x\n")], r#"{"__name__": "up", "é": "x\n"}"#);
+        assert_validation(&[("a", "b")], r#"invalid_labels: series {a="b"} has no metric name"#);
+        assert_validation(&[], "invalid_labels: series {} has no metric name");
+        assert_validation(
             &[("__name__", "m"), ("a", "1"), ("a", "2")],
             "invalid_labels: series without a metric name: label name \"a\" appears twice",
         );
-        check(
+        assert_validation(
             &[("__name__", "m"), ("a", "1"), ("b", "2"), ("c", "3")],
             r#"label_limit: series m{a="1", b="2", c="3"} has 4 labels, the limit is 3 (max_label_names)"#,
         );
-        check(
+        assert_validation(
             &[("__name__", "m"), ("long_name", "1")],
             "label_limit: series m has a label name of 9 bytes (long_name), the limit is 8 (max_label_name_length)",
         );
-        check(
+        assert_validation(
             &[("__name__", "m"), ("b", "1234567890")],
             "label_limit: series m has a label value of 10 bytes (b), the limit is 9 (max_label_value_length)",
         );
-        let big = vec![0; MAX_REGION_BYTES + 1];
-        let rejection = labels(&big, decode_canonical, &mut LabelsBuilder::new()).unwrap_err();
+
+        let big = vec![0; MAX_LABEL_BYTES + 1];
+        let rejection = decode_labels(&big, decode_canonical, &mut LabelsBuilder::new()).unwrap_err();
         assert_eq!(rejection.text, "a series has 1048577 bytes of labels, the limit is 1048576");
     }
 
@@ -154,11 +167,12 @@ mod tests {
         let limits =
             TenantLimits { max_label_names: 2, max_label_value_length: 4, ..TenantLimits::default() };
         let fits = |name: &str, origin, more_labels: usize| {
-            let named = Labels::empty().with("__name__", name);
+            let named = Labels::empty().with_label("__name__", name);
             let labels =
-                (0..more_labels).fold(named, |labels, at| labels.with(&format!("l{at}"), "a long value"));
-            within_limits(&labels, &limits, origin).is_ok()
+                (0..more_labels).fold(named, |labels, i| labels.with_label(&format!("l{i}"), "a long value"));
+            check_label_limits(&labels, &limits, origin).is_ok()
         };
+
         assert!(fits("job:m", WriteOrigin::Rule, 33) && !fits("job:m", WriteOrigin::Rule, 34));
         assert!(
             fits("ALERTS", WriteOrigin::External, 5)
@@ -168,11 +182,11 @@ mod tests {
     }
 
     #[test]
-    fn no_region_label_from_outside() {
-        let mut region = Vec::new();
-        push_pair(&mut region, "__name__", "m");
-        push_pair(&mut region, RESERVED_LABEL, "eu");
-        let result = labels(&region, decode_canonical, &mut LabelsBuilder::new());
+    fn reserved_region_label_is_rejected() {
+        let mut bytes = Vec::new();
+        push_pair(&mut bytes, "__name__", "m");
+        push_pair(&mut bytes, RESERVED_LABEL, "eu");
+        let result = decode_labels(&bytes, decode_canonical, &mut LabelsBuilder::new());
         assert_eq!(
             result.unwrap_err().text,
             r#"series m{__region__="eu"} has the reserved label __region__"#

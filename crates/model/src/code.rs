@@ -1,45 +1,47 @@
-//! The short list of failure codes that crosses crate and wire borders, and the failure that carries one.
+//! The failure codes that cross crate and network boundaries, and the [`Failure`] that carries one.
 //!
-//! Each crate has its own error enum for the cases that its callers distinguish; at a seam it becomes a
-//! [`Failure`]. The translation to HTTP lives in `api/src/error.rs` alone, the one to gRPC in `rpc`.
+//! Each crate has its own error enum for the cases that its callers distinguish; at a seam it
+//! becomes a [`Failure`]. Only `api/src/error.rs` translates failures to HTTP, and only `rpc`
+//! translates them to gRPC.
 
 use std::fmt;
 use std::time::Duration;
 
-/// What kind of failure it is: what a caller, here or on another node, decides by.
+/// The category of a failure, on which local and remote callers base their handling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Code {
     /// The request itself is wrong; the same request will fail again.
     Invalid,
     /// The request is well formed but cannot be carried out on this data (a PromQL execution error).
     Execution,
-    /// The named thing does not exist.
+    /// The requested resource does not exist.
     NotFound,
     /// A limit or budget was exceeded; the message names the limit and its value.
     TooMany,
-    /// Something needed is not available just now (no leader, full disk, overload): a retry may succeed.
+    /// A dependency is temporarily unavailable (no leader, full disk, overload); a retry may
+    /// succeed.
     Unavailable,
     /// The shard is owned by another node, or the request was routed by an old epoch.
     WrongOwner,
     /// The deadline passed.
     Timeout,
-    /// The caller went away or cancelled.
+    /// The caller disconnected or cancelled the request.
     Cancelled,
     /// Stored data failed its checksum or does not decode.
     Corrupt,
-    /// The feature is not there (yet).
+    /// The feature is not implemented.
     Unimplemented,
-    /// A defect of ours.
+    /// A bug in Isobar.
     Internal,
 }
 
-/// A failure with its code, a message for people (lower case, no full stop, names the place) and, where a
-/// retry makes sense, how long to wait before it.
+/// An error with a code, a human-readable message (lower case, no full stop, says where it
+/// occurred) and an optional retry delay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// What a program decides by.
+    /// The machine-readable category.
     pub code: Code,
-    /// What a person reads.
+    /// The human-readable description.
     pub message: String,
     /// How long to wait before a retry, where one makes sense.
     pub retry_after: Option<Duration>,
@@ -48,22 +50,22 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// A failure of `code` with `message` and no retry hint.
+    /// Creates a failure without a retry hint.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), retry_after: None, http_status: None }
     }
 
-    /// [`Code::Invalid`] with `message`.
+    /// Creates a [`Code::Invalid`] failure.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(Code::Invalid, message)
     }
 
-    /// [`Code::Internal`] with `message`.
+    /// Creates a [`Code::Internal`] failure.
     pub fn internal(message: impl Into<String>) -> Self {
         Self::new(Code::Internal, message)
     }
 
-    /// [`Code::Unavailable`] with `message` and a retry hint.
+    /// Creates a [`Code::Unavailable`] failure with a retry hint.
     pub fn unavailable(message: impl Into<String>, retry_after: Duration) -> Self {
         Self {
             code: Code::Unavailable,

@@ -6,35 +6,37 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::{METRIC_NAME, Matcher};
 
-/// The values of a label; `None` where they are too many to list.
+/// The values of a label; `None` if there are too many to list.
 pub type Values = Option<BTreeSet<String>>;
 
-/// Label names with their values. It may have more than the store, never less.
+/// Label names with their values. A digest may contain values that the store lacks, but never omits
+/// one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Digest(pub BTreeMap<String, Values>);
 
 impl Digest {
-    /// How many values of a label are listed at most. Labels with more, such as `pod`, change all the time and rule out little.
-    pub fn most_values(name: &str) -> usize {
+    /// Returns the maximum number of values listed for a label. Labels with more values, such as
+    /// `pod`, change constantly and rule out few selectors.
+    pub fn max_values(name: &str) -> usize {
         if name == METRIC_NAME { 20_000 } else { 1_000 }
     }
 
     /// Adds values of a label.
-    pub fn add(&mut self, name: String, values: Values) {
-        let most = Self::most_values(&name);
-        let known = self.0.entry(name).or_insert_with(|| Some(BTreeSet::new()));
-        *known = known.take().zip(values).and_then(|(mut all, more)| {
-            all.extend(more);
-            (all.len() <= most).then_some(all)
+    pub fn add_values(&mut self, name: String, values: Values) {
+        let limit = Self::max_values(&name);
+        let existing = self.0.entry(name).or_insert_with(|| Some(BTreeSet::new()));
+        *existing = existing.take().zip(values).and_then(|(mut merged, added)| {
+            merged.extend(added);
+            (merged.len() <= limit).then_some(merged)
         });
     }
 
-    /// Adds all of `other`.
-    pub fn join(&mut self, other: Self) {
-        other.0.into_iter().for_each(|(name, values)| self.add(name, values));
+    /// Adds all label values of `other`.
+    pub fn merge(&mut self, other: Self) {
+        other.0.into_iter().for_each(|(name, values)| self.add_values(name, values));
     }
 
-    /// False only where no series can satisfy `matcher`.
+    /// Returns false only if no series can satisfy `matcher`.
     pub fn may_match(&self, matcher: &Matcher) -> bool {
         matcher.matches_empty()
             || match self.0.get(matcher.name()) {
@@ -47,32 +49,33 @@ impl Digest {
             }
     }
 
-    /// A hash of the values of each label, for [`Digest::changes`].
-    pub fn hashes(&self) -> BTreeMap<String, u64> {
-        self.0.iter().map(|(name, values)| (name.clone(), hash(values))).collect()
+    /// Returns a hash of the values of each label, for [`Digest::changes_since`].
+    pub fn label_hashes(&self) -> BTreeMap<String, u64> {
+        self.0.iter().map(|(name, values)| (name.clone(), hash_values(values))).collect()
     }
 
-    /// What one who has a digest with these hashes needs to have this one; a label that is gone has no values.
-    pub fn changes(mut self, known: &BTreeMap<String, u64>) -> Self {
-        for name in known.keys() {
-            self.add(name.clone(), Some(BTreeSet::new()));
+    /// Returns the changes that turn a digest with `previous_hashes` into this one. A removed label
+    /// has an empty set of values.
+    pub fn changes_since(mut self, previous_hashes: &BTreeMap<String, u64>) -> Self {
+        for name in previous_hashes.keys() {
+            self.add_values(name.clone(), Some(BTreeSet::new()));
         }
-        self.0.retain(|name, values| known.get(name) != Some(&hash(values)));
+        self.0.retain(|name, values| previous_hashes.get(name) != Some(&hash_values(values)));
         self
     }
 
-    /// Takes over [`Digest::changes`].
-    pub fn apply(&mut self, changes: Self) {
+    /// Applies the result of [`Digest::changes_since`].
+    pub fn apply_changes(&mut self, changes: Self) {
         self.0.extend(changes.0);
         self.0.retain(|_, values| !values.as_ref().is_some_and(BTreeSet::is_empty));
     }
 }
 
-fn hash(values: &Values) -> u64 {
+fn hash_values(values: &Values) -> u64 {
     let mut hasher = Xxh3::with_seed(values.is_some().into());
     for value in values.iter().flatten() {
         hasher.update(value.as_bytes());
-        // In no UTF-8.
+        // 0xff separates the values, because it never occurs in UTF-8.
         hasher.update(&[0xff]);
     }
     hasher.digest()
@@ -88,7 +91,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_digest_kept_by_changes_rules_out_what_is_not_there_and_nothing_else(
+        fn incrementally_updated_digest_rules_out_exactly_the_absent_values(
             states in vec(vec(btree_map("[a-c]", "[x-z]{1,2}", 0..3), 0..4), 1..5),
             name in "[a-d]",
             op in prop::sample::select(vec![Equal, NotEqual, Regex, NotRegex]),
@@ -98,10 +101,10 @@ mod tests {
             let mut known = Digest::default();
             for series in states {
                 let mut now = Digest::default();
-                series.iter().flatten().for_each(|(name, value)| now.add(name.clone(), Some([value.clone()].into())));
-                known.apply(now.clone().changes(&known.hashes()));
+                series.iter().flatten().for_each(|(name, value)| now.add_values(name.clone(), Some([value.clone()].into())));
+                known.apply_changes(now.clone().changes_since(&known.label_hashes()));
                 prop_assert_eq!(&known, &now);
-                prop_assert_eq!(now.changes(&known.hashes()), Digest::default());
+                prop_assert_eq!(now.changes_since(&known.label_hashes()), Digest::default());
                 let found = series.iter().any(|labels| matcher.matches(labels.get(&name).map_or("", String::as_str)));
                 prop_assert_eq!(known.may_match(&matcher), found || matcher.matches_empty());
             }
@@ -109,9 +112,9 @@ mod tests {
     }
 
     #[test]
-    fn a_label_with_too_many_values_may_have_any() {
+    fn a_label_with_too_many_values_may_match_any_value() {
         let mut digest = Digest::default();
-        (0..1_002).for_each(|n| digest.add("pod".into(), Some([n.to_string()].into())));
+        (0..1_002).for_each(|n| digest.add_values("pod".into(), Some([n.to_string()].into())));
         assert_eq!(digest.0["pod"], None);
         assert!(digest.may_match(&Matcher::equal("pod", "other")));
     }

@@ -1,7 +1,8 @@
 //! A semaphore that is fair between tenants.
 //!
-//! A free permit goes to the waiting tenant that holds the fewest. Work cannot be interrupted, so a tenant that holds none
-//! does not wait at all: it gets one from a reserve of the same size. One tenant alone can use all regular permits.
+//! A free permit goes to the waiting tenant that holds the fewest. Running work cannot be
+//! preempted, so a tenant that holds no permit does not wait for one to be released: it gets one
+//! from a reserve of the same size. A single tenant can use all regular permits.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +10,7 @@ use std::task::{Poll, Waker};
 
 use crate::TenantId;
 
-/// Permits that tenants share. Cloning shares them.
+/// A pool of permits that tenants share fairly. Clones share the pool.
 #[derive(Clone, Debug)]
 pub struct FairSemaphore(Arc<Mutex<Queues>>);
 
@@ -28,8 +29,9 @@ struct TenantQueue {
 }
 
 impl Queues {
-    /// One request or one release makes at most one grant possible.
-    fn grant(&mut self) -> Option<Waker> {
+    /// Grants a permit to the next waiting request, if possible, and returns its waker. One request
+    /// or release allows at most one grant.
+    fn grant_next_permit(&mut self) -> Option<Waker> {
         let waiting = self.tenants.values_mut().filter(|queue| !queue.waiting.is_empty());
         let next = waiting.min_by_key(|queue| (queue.held, queue.waiting.keys().next().copied()))?;
         if self.held >= if next.held == 0 { self.permits.saturating_mul(2) } else { self.permits } {
@@ -42,7 +44,7 @@ impl Queues {
 }
 
 impl FairSemaphore {
-    /// With at least one permit.
+    /// Creates a semaphore with `permits` permits, but at least one.
     pub fn new(permits: usize) -> Self {
         Self(Arc::new(Mutex::new(Queues { permits: permits.max(1), ..Queues::default() })))
     }
@@ -51,19 +53,20 @@ impl FairSemaphore {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues for a permit.
-    pub fn request(&self, tenant: &TenantId) -> FairPermit {
+    /// Queues a request for a permit.
+    pub fn request_permit(&self, tenant: &TenantId) -> FairPermit {
         let mut queues = self.lock();
         queues.next_ticket += 1;
         let ticket = queues.next_ticket;
         queues.tenants.entry(tenant.clone()).or_default().waiting.insert(ticket, None);
-        // It can only be this request, which has no waker yet.
-        queues.grant();
+        // Only this request can be granted now, and it has no waker yet.
+        queues.grant_next_permit();
         FairPermit { semaphore: self.clone(), tenant: tenant.clone(), ticket }
     }
 }
 
-/// A permit, or the request for one. Dropping it releases or withdraws it.
+/// A permit, or a pending request for one. Dropping it releases the permit or withdraws the
+/// request.
 #[derive(Debug)]
 pub struct FairPermit {
     semaphore: FairSemaphore,
@@ -72,16 +75,18 @@ pub struct FairPermit {
 }
 
 impl FairPermit {
-    /// Until it is granted: how many requests wait, of its tenant and of all.
-    pub fn queued(&self) -> Option<(usize, usize)> {
+    /// Returns the number of waiting requests of this tenant and of all tenants, or `None` once the
+    /// permit is granted.
+    pub fn queue_lengths(&self) -> Option<(usize, usize)> {
         let tenants = &self.semaphore.lock().tenants;
-        let own = &tenants.get(&self.tenant)?.waiting;
-        own.contains_key(&self.ticket)
-            .then(|| (own.len(), tenants.values().map(|queue| queue.waiting.len()).sum()))
+        let tenant_waiting = &tenants.get(&self.tenant)?.waiting;
+        tenant_waiting
+            .contains_key(&self.ticket)
+            .then(|| (tenant_waiting.len(), tenants.values().map(|queue| queue.waiting.len()).sum()))
     }
 
-    /// Waits until it is granted.
-    pub async fn granted(self) -> Self {
+    /// Waits until the permit is granted.
+    pub async fn wait_until_granted(self) -> Self {
         std::future::poll_fn(|context| {
             let tenants = &mut self.semaphore.lock().tenants;
             let waiting = tenants.get_mut(&self.tenant).and_then(|queue| queue.waiting.get_mut(&self.ticket));
@@ -104,7 +109,8 @@ impl Drop for FairPermit {
             queues.tenants.remove(&self.tenant);
         }
         queues.held -= released;
-        let next = queues.grant();
+
+        let next = queues.grant_next_permit();
         drop(queues);
         next.into_iter().for_each(Waker::wake);
     }
@@ -114,34 +120,37 @@ impl Drop for FairPermit {
 mod tests {
     use super::*;
 
-    fn requests(semaphore: &FairSemaphore, tenant: &str, count: usize) -> Vec<FairPermit> {
-        (0..count).map(|_| semaphore.request(&TenantId::new(tenant).unwrap())).collect()
+    fn request_permits(semaphore: &FairSemaphore, tenant: &str, count: usize) -> Vec<FairPermit> {
+        (0..count).map(|_| semaphore.request_permit(&TenantId::new(tenant).unwrap())).collect()
     }
 
-    fn granted(requests: &[FairPermit]) -> usize {
-        requests.iter().filter(|request| request.queued().is_none()).count()
+    fn count_granted(requests: &[FairPermit]) -> usize {
+        requests.iter().filter(|request| request.queue_lengths().is_none()).count()
     }
 
     #[test]
     fn a_second_tenant_starts_at_once_and_gets_half_of_the_permits() {
         let semaphore = FairSemaphore::new(4);
-        let (mut busy, other) = (requests(&semaphore, "a", 100), requests(&semaphore, "b", 2));
-        assert_eq!((granted(&busy), granted(&other), other[1].queued()), (4, 1, Some((1, 97))));
+        let (mut busy, other) = (request_permits(&semaphore, "a", 100), request_permits(&semaphore, "b", 2));
+        assert_eq!(
+            (count_granted(&busy), count_granted(&other), other[1].queue_lengths()),
+            (4, 1, Some((1, 97)))
+        );
         busy.drain(..2);
-        assert_eq!((granted(&busy), granted(&other)), (2, 2));
+        assert_eq!((count_granted(&busy), count_granted(&other)), (2, 2));
         drop(other);
-        assert_eq!(granted(&busy), 4);
+        assert_eq!(count_granted(&busy), 4);
     }
 
     #[test]
     fn the_reserve_is_bounded_and_nothing_leaks() {
         let semaphore = FairSemaphore::new(2);
-        let mut all: Vec<_> =
-            (0..9).flat_map(|tenant| requests(&semaphore, &tenant.to_string(), 1)).collect();
-        all.remove(4);
-        all.remove(0);
-        assert_eq!((granted(&all), granted(&all[..4])), (4, 4));
-        drop(all);
+        let mut permits: Vec<_> =
+            (0..9).flat_map(|tenant| request_permits(&semaphore, &tenant.to_string(), 1)).collect();
+        permits.remove(4);
+        permits.remove(0);
+        assert_eq!((count_granted(&permits), count_granted(&permits[..4])), (4, 4));
+        drop(permits);
         let queues = semaphore.lock();
         assert_eq!((queues.held, queues.tenants.len()), (0, 0));
     }

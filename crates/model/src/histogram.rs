@@ -1,7 +1,8 @@
 //! Native histograms: one type for integer and float ones, exponential and custom buckets.
 //!
-//! Bucket counts are absolute (not deltas) and floats; `integer` remembers that they were whole numbers
-//! when written (exact up to 2^53). Arithmetic on histograms, as PromQL needs it, lives in `engine`.
+//! Bucket counts are absolute (not deltas) and stored as floats; `integer` records that they were
+//! integers when written (exact up to 2^53). The histogram arithmetic that PromQL needs is in
+//! `engine`.
 
 mod bounds;
 
@@ -12,11 +13,11 @@ pub use bounds::exponential_bound;
 /// The schema number of histograms with custom bucket boundaries.
 pub const CUSTOM_BUCKETS_SCHEMA: i8 = -53;
 
-/// What is known about a counter reset between the previous histogram of the series and this one.
+/// Whether a counter reset occurred between the previous histogram of the series and this one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum ResetHint {
-    /// Not known: compare the counts.
+    /// Unknown: the counts must be compared.
     #[default]
     Unknown = 0,
     /// This is the first histogram after a reset.
@@ -71,8 +72,8 @@ impl Histogram {
         crate::is_stale(self.sum)
     }
 
-    /// A staleness marker.
-    pub fn stale() -> Self {
+    /// Returns a histogram that is a staleness marker.
+    pub fn stale_marker() -> Self {
         Self { sum: crate::stale_nan(), ..Self::default() }
     }
 
@@ -81,28 +82,30 @@ impl Histogram {
         self.schema == CUSTOM_BUCKETS_SCHEMA
     }
 
-    /// What is known about a counter reset before this histogram, as upstream's store tells it: one that goes on from the sample
-    /// just `before` it says so, a gauge stays one, all others say nothing. Senders' own hints are not trusted, since they
-    /// cannot know what came between; but a "reset" is never turned into its contrary.
-    pub fn hint_after(&self, before: Option<&Self>) -> ResetHint {
-        let goes_on = |before: &Self| {
-            before.reset_hint != ResetHint::Gauge
+    /// Returns the counter reset hint as Prometheus's TSDB derives it: `NotReset` if this histogram
+    /// continues the `previous` sample, `Gauge` for a gauge, and otherwise `Unknown`. Senders'
+    /// hints are not trusted, because a sender cannot know which samples were stored in between;
+    /// but `Reset` never becomes `NotReset`.
+    pub fn reset_hint_after(&self, previous: Option<&Self>) -> ResetHint {
+        let is_continuation = |previous: &Self| {
+            previous.reset_hint != ResetHint::Gauge
                 && self.reset_hint != ResetHint::Reset
-                && !before.is_stale()
-                && self.continues(before)
+                && !previous.is_stale()
+                && self.is_continuation_of(previous)
         };
         match self.reset_hint {
             ResetHint::Gauge => ResetHint::Gauge,
             hint if self.is_stale() => hint,
-            _ if before.is_some_and(goes_on) => ResetHint::NotReset,
+            _ if previous.is_some_and(is_continuation) => ResetHint::NotReset,
             _ => ResetHint::Unknown,
         }
     }
 
-    /// Whether this can be a later state of the counters of `previous`, both in the same layout: of the same kind,
-    /// resolution, zero bucket and boundaries, with no count lower and no populated bucket gone. This is when
-    /// upstream's store goes on with a chunk (`tsdb/chunkenc`, `appendable`), and so tells that there was no reset.
-    pub fn continues(&self, previous: &Self) -> bool {
+    /// Whether this histogram can follow `previous` without a counter reset: kind, resolution, zero
+    /// bucket and boundaries are equal, no count is lower, and no populated bucket is missing.
+    /// Under these conditions Prometheus appends to the same chunk (`tsdb/chunkenc`, `appendable`)
+    /// and thus reports no reset.
+    pub fn is_continuation_of(&self, previous: &Self) -> bool {
         let bounds = |h: &Self| h.custom_values.clone().unwrap_or_default();
         self.integer == previous.integer
             && self.schema == previous.schema
@@ -110,69 +113,70 @@ impl Histogram {
             && (!self.has_custom_buckets() || bounds(self) == bounds(previous))
             && self.count >= previous.count
             && self.zero_count >= previous.zero_count
-            && covers(
+            && has_no_decreased_bucket(
                 (&self.positive_spans, &self.positive_buckets),
                 (&previous.positive_spans, &previous.positive_buckets),
             )
-            && covers(
+            && has_no_decreased_bucket(
                 (&self.negative_spans, &self.negative_buckets),
                 (&previous.negative_spans, &previous.negative_buckets),
             )
     }
 
-    /// Whether both are the same sample: all bits agree, hints aside, which say how a sample relates to others.
-    pub fn same_sample(&self, other: &Self) -> bool {
+    /// Whether both histograms are bitwise equal, ignoring counter reset hints, which only relate a
+    /// sample to its neighbours. A gauge never equals a counter.
+    pub fn is_same_sample(&self, other: &Self) -> bool {
         let is_gauge = |h: &Self| h.reset_hint == ResetHint::Gauge;
         is_gauge(self) == is_gauge(other)
-            && (self.reset_hint == other.reset_hint && self.same_bits(other)
-                || Self { reset_hint: other.reset_hint, ..self.clone() }.same_bits(other))
+            && (self.reset_hint == other.reset_hint && self.is_bitwise_equal(other)
+                || Self { reset_hint: other.reset_hint, ..self.clone() }.is_bitwise_equal(other))
     }
 
-    /// Bytes of memory in use, roughly.
-    pub fn memory(&self) -> usize {
+    /// Returns the approximate memory usage in bytes.
+    pub fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + (self.positive_spans.len() + self.negative_spans.len()) * size_of::<Span>()
             + (self.positive_buckets.len() + self.negative_buckets.len()) * 8
             + self.custom_values.as_deref().map_or(0, |bounds| bounds.len() * 8)
     }
 
-    /// Whether every bit (including NaN payloads and −0) and every field agrees.
-    pub fn same_bits(&self, other: &Self) -> bool {
-        let bits = |a: &[f64], b: &[f64]| {
+    /// Whether all fields are bitwise equal, including NaN payloads and −0.
+    pub fn is_bitwise_equal(&self, other: &Self) -> bool {
+        let bits_equal = |a: &[f64], b: &[f64]| {
             a.len() == b.len() && a.iter().zip(b).all(|(x, y)| x.to_bits() == y.to_bits())
         };
         self.integer == other.integer
             && self.reset_hint == other.reset_hint
             && self.schema == other.schema
-            && bits(
+            && bits_equal(
                 &[self.zero_threshold, self.zero_count, self.count, self.sum],
                 &[other.zero_threshold, other.zero_count, other.count, other.sum],
             )
             && self.positive_spans == other.positive_spans
             && self.negative_spans == other.negative_spans
-            && bits(&self.positive_buckets, &other.positive_buckets)
-            && bits(&self.negative_buckets, &other.negative_buckets)
-            && bits(
+            && bits_equal(&self.positive_buckets, &other.positive_buckets)
+            && bits_equal(&self.negative_buckets, &other.negative_buckets)
+            && bits_equal(
                 self.custom_values.as_deref().unwrap_or(&[]),
                 other.custom_values.as_deref().unwrap_or(&[]),
             )
     }
 }
 
-/// Whether each populated bucket of `before` is in `now` with at least its count.
-fn covers(now: (&[Span], &[f64]), before: (&[Span], &[f64])) -> bool {
+/// Whether each populated bucket of `before` is in `now` with at least the same count.
+fn has_no_decreased_bucket(now: (&[Span], &[f64]), before: (&[Span], &[f64])) -> bool {
     if now.0 == before.0 && now.1.len() == before.1.len() {
         return now.1.iter().zip(before.1).all(|(now, before)| now >= before);
     }
-    let mut now = indexed(now).peekable();
-    indexed(before).filter(|(_, count)| *count != 0.0).all(|(index, count)| {
+    let mut now = indexed_buckets(now).peekable();
+    indexed_buckets(before).filter(|(_, count)| *count != 0.0).all(|(index, count)| {
         while now.next_if(|(at, _)| *at < index).is_some() {}
-        now.next_if(|(at, _)| *at == index).is_some_and(|(_, found)| found >= count)
+        now.next_if(|(at, _)| *at == index).is_some_and(|(_, current_count)| current_count >= count)
     })
 }
 
-/// The buckets of one side with their indexes, ascending.
-fn indexed<'a>((spans, buckets): (&'a [Span], &'a [f64])) -> impl Iterator<Item = (i64, f64)> + 'a {
+/// Returns the positive or negative buckets as (index, count) pairs in ascending order.
+fn indexed_buckets<'a>((spans, buckets): (&'a [Span], &'a [f64])) -> impl Iterator<Item = (i64, f64)> + 'a {
     let mut next = 0i64;
     spans
         .iter()
@@ -188,7 +192,7 @@ fn indexed<'a>((spans, buckets): (&'a [Span], &'a [f64])) -> impl Iterator<Item 
 mod tests {
     use super::*;
 
-    fn base() -> Histogram {
+    fn base_histogram() -> Histogram {
         Histogram {
             count: 6.0,
             zero_count: 1.0,
@@ -199,34 +203,41 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(change: impl FnOnce(&mut Histogram), continues: bool) {
-        let mut next = base();
+    fn assert_continuation(change: impl FnOnce(&mut Histogram), expected: bool) {
+        let mut next = base_histogram();
         change(&mut next);
-        assert_eq!(next.continues(&base()), continues, "{next:?}");
+        assert_eq!(next.is_continuation_of(&base_histogram()), expected, "{next:?}");
     }
 
     #[test]
-    fn a_later_state_has_no_lower_count_and_the_same_layout() {
-        check(|_| {}, true);
-        check(|h| h.count = 7.0, true);
-        check(|h| h.count = 5.0, false);
-        check(|h| h.zero_count = 0.0, false);
-        check(|h| h.positive_buckets[1] = 2.0, false);
-        check(|h| h.schema = 1, false);
-        check(|h| h.zero_threshold = 0.5, false);
-        check(|h| h.integer = true, false);
+    fn continuation_requires_no_lower_count_and_the_same_layout() {
+        assert_continuation(|_| {}, true);
+        assert_continuation(|h| h.count = 7.0, true);
+        assert_continuation(|h| h.count = 5.0, false);
+        assert_continuation(|h| h.zero_count = 0.0, false);
+        assert_continuation(|h| h.positive_buckets[1] = 2.0, false);
+        assert_continuation(|h| h.schema = 1, false);
+        assert_continuation(|h| h.zero_threshold = 0.5, false);
+        assert_continuation(|h| h.integer = true, false);
+
         let spans =
             |first, second| vec![Span { offset: first, length: 1 }, Span { offset: second, length: 2 }];
-        check(|h| (h.positive_spans, h.positive_buckets) = (spans(-1, 1), vec![9.0, 2.0, 3.0]), true);
-        check(|h| (h.positive_spans, h.positive_buckets) = (spans(0, 1), vec![9.0, 2.0, 3.0]), false);
-        check(|h| (h.positive_spans, h.positive_buckets) = (vec![], vec![]), false);
+        assert_continuation(
+            |h| (h.positive_spans, h.positive_buckets) = (spans(-1, 1), vec![9.0, 2.0, 3.0]),
+            true,
+        );
+        assert_continuation(
+            |h| (h.positive_spans, h.positive_buckets) = (spans(0, 1), vec![9.0, 2.0, 3.0]),
+            false,
+        );
+        assert_continuation(|h| (h.positive_spans, h.positive_buckets) = (vec![], vec![]), false);
     }
 
     #[test]
-    fn the_same_sample_whatever_the_hint() {
-        let with = |reset_hint| Histogram { reset_hint, ..base() };
-        assert!(with(ResetHint::Unknown).same_sample(&with(ResetHint::NotReset)));
-        assert!(!with(ResetHint::Unknown).same_sample(&with(ResetHint::Gauge)));
-        assert!(!with(ResetHint::Unknown).same_sample(&Histogram { sum: -0.0, ..base() }));
+    fn sample_equality_ignores_counter_reset_hints() {
+        let with_hint = |reset_hint| Histogram { reset_hint, ..base_histogram() };
+        assert!(with_hint(ResetHint::Unknown).is_same_sample(&with_hint(ResetHint::NotReset)));
+        assert!(!with_hint(ResetHint::Unknown).is_same_sample(&with_hint(ResetHint::Gauge)));
+        assert!(!with_hint(ResetHint::Unknown).is_same_sample(&Histogram { sum: -0.0, ..base_histogram() }));
     }
 }

@@ -1,4 +1,4 @@
-//! Identifiers: small newtypes, so that no id travels as a bare number or string.
+//! Identifiers as small newtypes, so that no id is passed as a bare number or string.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ impl TenantId {
     /// The label that names the tenant of an alert.
     pub const LABEL: &str = "tenant";
 
-    /// The tenant `name`, or what is wrong with the name.
+    /// Validates `name` and returns it as a tenant id.
     pub fn new(name: &str) -> Result<Self, String> {
-        let ok = |b: u8| b.is_ascii_alphanumeric() || b"_.*'()!-".contains(&b);
+        let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"_.*'()!-".contains(&b);
         if name.is_empty() || name.len() > Self::MAX_LEN {
             return Err(format!("tenant id must have 1 to {} bytes, has {}", Self::MAX_LEN, name.len()));
         }
-        if name == "." || name == ".." || !name.bytes().all(ok) {
+        if name == "." || name == ".." || !name.bytes().all(is_allowed) {
             return Err(
                 "tenant id may contain only letters, digits and _.*'()!- and must not be . or ..".into()
             );
@@ -31,30 +31,32 @@ impl TenantId {
         Ok(Self(name.into()))
     }
 
-    /// The tenant of a server with tenancy off, and of requests that name none.
+    /// Returns the tenant that is used when multi-tenancy is disabled, and for requests that
+    /// specify none.
     pub fn anonymous() -> Self {
         Self(Self::ANONYMOUS.into())
     }
 
-    /// The labels of an alert of this tenant.
+    /// Returns the labels of an alert with the `tenant` label of this tenant added.
     ///
-    /// Receivers rely on the label `tenant` of such an alert, so neither a series, a rule nor a client sets it. Their value becomes
-    /// `exported_tenant`, which keeps alerts distinct. Alerts of the anonymous tenant get the label only in the place of another value.
-    pub fn label_alert(&self, labels: &Labels) -> Labels {
-        match labels.get(Self::LABEL).filter(|given| *given != self.as_str()) {
+    /// Receivers rely on the `tenant` label, so no series, rule or client may set it. A conflicting
+    /// value moves to `exported_tenant`, which keeps alerts distinct. Alerts of the anonymous
+    /// tenant get the label only if it replaces another value.
+    pub fn with_tenant_label(&self, labels: &Labels) -> Labels {
+        match labels.get(Self::LABEL).filter(|existing| *existing != self.as_str()) {
             None if self.as_str() == Self::ANONYMOUS => labels.clone(),
-            None => labels.with(Self::LABEL, self.as_str()),
-            Some(given) => {
+            None => labels.with_label(Self::LABEL, self.as_str()),
+            Some(existing) => {
                 let mut name = Self::LABEL.to_owned();
                 while labels.get(&name).is_some() {
                     name.insert_str(0, "exported_");
                 }
-                labels.with(&name, given).with(Self::LABEL, self.as_str())
+                labels.with_label(&name, existing).with_label(Self::LABEL, self.as_str())
             }
         }
     }
 
-    /// The name.
+    /// Returns the tenant's name.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -78,11 +80,11 @@ impl fmt::Display for TenantId {
     }
 }
 
-/// A node (one process with one data folder) of the cluster.
+/// The id of a cluster node (one process with one data directory).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NodeId(pub u64);
 
-/// 16 hexadecimal digits, as status, metrics and files have it.
+/// Formats the id as 16 hexadecimal digits, as in status responses, metrics and files.
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)

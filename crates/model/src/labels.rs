@@ -26,10 +26,11 @@ pub const SCRAPE_REPORT_NAMES: [&str; 8] = [
 /// The label that holds the type of a series' family, where the feature `type-and-unit-labels` is on.
 pub const TYPE_LABEL: &str = "__type__";
 
-/// The label that holds the unit of a series' family, likewise.
+/// The label that holds the unit of a series' family, if the feature `type-and-unit-labels` is
+/// enabled.
 pub const UNIT_LABEL: &str = "__unit__";
 
-/// Why bytes are not canonical label bytes, or labels do not form a set.
+/// The reason why bytes are not canonical label bytes, or why labels do not form a valid set.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LabelError {
     /// The bytes end inside a pair or hold an impossible length.
@@ -52,31 +53,32 @@ pub enum LabelError {
 /// A label set. Cloning is cheap (a reference count).
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Labels(
-    /// `None` for the empty set, which buffers are reset to for every series.
+    /// `None` for the empty set, so that resetting a buffer for every series is cheap.
     Option<Arc<[u8]>>,
 );
 
 impl Labels {
-    /// The empty set.
+    /// Returns the empty label set.
     pub fn empty() -> Self {
         Self(None)
     }
 
-    fn of(canonical: &[u8]) -> Self {
+    fn from_canonical_unchecked(canonical: &[u8]) -> Self {
         Self((!canonical.is_empty()).then(|| canonical.into()))
     }
 
-    /// The set of `pairs`, in any order; pairs with an empty value are left out. Fails on an empty or
-    /// repeated name.
+    /// Builds a set from `pairs` in any order, omitting pairs with an empty value. Fails on an
+    /// empty or duplicate name.
     pub fn from_pairs<N: AsRef<str>, V: AsRef<str>>(
         pairs: impl IntoIterator<Item = (N, V)>,
     ) -> Result<Self, LabelError> {
-        let mut all: Vec<(N, V)> = pairs.into_iter().collect();
-        all.sort_by(|a, b| a.0.as_ref().cmp(b.0.as_ref()));
+        let mut sorted: Vec<(N, V)> = pairs.into_iter().collect();
+        sorted.sort_by(|a, b| a.0.as_ref().cmp(b.0.as_ref()));
+
         let mut bytes =
-            Vec::with_capacity(all.iter().map(|(n, v)| n.as_ref().len() + v.as_ref().len() + 4).sum());
+            Vec::with_capacity(sorted.iter().map(|(n, v)| n.as_ref().len() + v.as_ref().len() + 4).sum());
         let mut previous: Option<&str> = None;
-        for (name, value) in &all {
+        for (name, value) in &sorted {
             let (name, value) = (name.as_ref(), value.as_ref());
             if name.is_empty() {
                 return Err(LabelError::EmptyName);
@@ -89,15 +91,17 @@ impl Labels {
                 push_pair(&mut bytes, name, value);
             }
         }
-        Ok(Self::of(&bytes))
+        Ok(Self::from_canonical_unchecked(&bytes))
     }
 
-    /// The set that `bytes` code, after checking that they are canonical.
+    /// Builds a set from `bytes`, after checking that they are canonical.
     pub fn from_canonical(bytes: &[u8]) -> Result<Self, LabelError> {
-        // Valid as a whole unless a length takes two bytes. That is checked much faster than each text.
+        // The whole buffer is valid UTF-8 unless a length takes two bytes. Validating it at once is
+        // much faster than validating each string.
         let text = std::str::from_utf8(bytes).unwrap_or_default();
         let mut at = 0;
         let mut previous: Option<&str> = None;
+
         while at < bytes.len() {
             let start = at;
             let name = take_str(bytes, text, &mut at)?;
@@ -113,109 +117,114 @@ impl Labels {
             debug_assert!(at > start, "a pair has at least its two lengths");
             previous = Some(name);
         }
-        Ok(Self::of(bytes))
+        Ok(Self::from_canonical_unchecked(bytes))
     }
 
-    /// The set of `pairs`, which come ascending by name, each name once, without empty texts: they were a set before.
+    /// Builds a set from `pairs` without validation. They must come from a valid set: sorted by
+    /// name, unique, and without empty strings.
     pub fn from_sorted<'p>(pairs: impl IntoIterator<Item = (&'p str, &'p str)>) -> Self {
         let mut bytes = Vec::with_capacity(1024);
         for (name, value) in pairs {
             push_pair(&mut bytes, name, value);
         }
-        Self::of(&bytes)
+        Self::from_canonical_unchecked(&bytes)
     }
 
-    /// The canonical bytes.
+    /// Returns the canonical bytes.
     #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_deref().unwrap_or_default()
     }
 
-    /// The pairs, in ascending order of their names.
+    /// Iterates over the pairs in ascending order of their names.
     pub fn iter(&self) -> LabelsIter<'_> {
         let bytes = self.as_bytes();
-        LabelsIter { bytes, text: std::str::from_utf8(bytes).unwrap_or_default(), at: 0 }
+        LabelsIter { bytes, text: std::str::from_utf8(bytes).unwrap_or_default(), offset: 0 }
     }
 
-    /// The value of label `name`, or `None` when it is absent.
+    /// Returns the value of label `name`, or `None` if it is absent.
     pub fn get(&self, name: &str) -> Option<&str> {
         let mut rest: &[u8] = self.as_bytes();
-        while let (Some(found), Some(value)) = (take_bytes(&mut rest), take_bytes(&mut rest)) {
-            if found == name.as_bytes() {
+        while let (Some(label_name), Some(value)) = (take_bytes(&mut rest), take_bytes(&mut rest)) {
+            if label_name == name.as_bytes() {
                 return std::str::from_utf8(value).ok();
             }
         }
         None
     }
 
-    /// The metric name, or the empty string.
+    /// Returns the metric name, or the empty string.
     pub fn metric_name(&self) -> &str {
         self.get(METRIC_NAME).unwrap_or("")
     }
 
-    /// How many labels there are.
+    /// Returns the number of labels.
     pub fn len(&self) -> usize {
         self.iter().count()
     }
 
-    /// Whether there is no label.
+    /// Whether the set has no labels.
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    /// A stable 128-bit hash (xxh3 of the canonical bytes), the same on every node and in every version.
+    /// Returns a stable 128-bit hash (xxh3 of the canonical bytes), the same on every node and in
+    /// every version.
     pub fn hash128(&self) -> u128 {
         xxh3_128(self.as_bytes())
     }
 
-    /// The set with only the labels that `keep` says yes to.
-    pub fn filtered(&self, mut keep: impl FnMut(&str) -> bool) -> Self {
-        let all = self.as_bytes();
+    /// Returns the set of the labels whose name satisfies `keep`.
+    pub fn filter_by_name(&self, mut keep: impl FnMut(&str) -> bool) -> Self {
+        let canonical = self.as_bytes();
         let mut bytes = Vec::new();
-        // Where the pairs begin that are kept and not copied yet, and where the next pair does.
-        let (mut kept, mut start) = (0, 0);
+        // The offsets of the kept pairs that are not copied yet, and of the next pair.
+        let (mut uncopied_start, mut pair_start) = (0, 0);
         let mut pairs = self.iter();
         while let Some((name, _)) = pairs.next() {
             if !keep(name) {
-                bytes.extend_from_slice(&all[kept..start]);
-                kept = pairs.at;
+                bytes.extend_from_slice(&canonical[uncopied_start..pair_start]);
+                uncopied_start = pairs.offset;
             }
-            start = pairs.at;
+            pair_start = pairs.offset;
         }
-        if kept == 0 {
+
+        if uncopied_start == 0 {
             return self.clone();
         }
         if bytes.is_empty() {
-            return Self::of(&all[kept..]);
+            return Self::from_canonical_unchecked(&canonical[uncopied_start..]);
         }
-        bytes.extend_from_slice(&all[kept..]);
-        Self::of(&bytes)
+        bytes.extend_from_slice(&canonical[uncopied_start..]);
+        Self::from_canonical_unchecked(&bytes)
     }
 
-    /// The set in which label `name`, which is not empty, has `value`; an empty value removes it.
-    pub fn with(&self, name: &str, value: &str) -> Self {
-        let all = self.as_bytes();
-        let (mut before, mut after, mut rest) = (0, 0, all);
-        while let (Some(found), Some(_)) = (take_bytes(&mut rest), take_bytes(&mut rest))
-            && found <= name.as_bytes()
+    /// Returns a copy in which label `name`, which must not be empty, has `value`. An empty value
+    /// removes the label.
+    pub fn with_label(&self, name: &str, value: &str) -> Self {
+        let canonical = self.as_bytes();
+        let (mut prefix_end, mut suffix_start, mut rest) = (0, 0, canonical);
+        while let (Some(label_name), Some(_)) = (take_bytes(&mut rest), take_bytes(&mut rest))
+            && label_name <= name.as_bytes()
         {
-            after = all.len() - rest.len();
-            if found != name.as_bytes() {
-                before = after;
+            suffix_start = canonical.len() - rest.len();
+            if label_name != name.as_bytes() {
+                prefix_end = suffix_start;
             }
         }
-        let mut bytes = Vec::with_capacity(all.len() + name.len() + value.len() + 4);
-        bytes.extend_from_slice(&all[..before]);
+
+        let mut bytes = Vec::with_capacity(canonical.len() + name.len() + value.len() + 4);
+        bytes.extend_from_slice(&canonical[..prefix_end]);
         if !value.is_empty() {
             push_pair(&mut bytes, name, value);
         }
-        bytes.extend_from_slice(&all[after..]);
-        Self::of(&bytes)
+        bytes.extend_from_slice(&canonical[suffix_start..]);
+        Self::from_canonical_unchecked(&bytes)
     }
 
-    /// The set without the label `name`.
-    pub fn without(&self, name: &str) -> Self {
-        self.filtered(|n| n != name)
+    /// Returns a copy without the label `name`.
+    pub fn without_label(&self, name: &str) -> Self {
+        self.filter_by_name(|n| n != name)
     }
 }
 
@@ -228,15 +237,15 @@ impl Default for Labels {
 /// Order by pairs (name, value) as Prometheus orders label sets (`labels.Compare`).
 impl Ord for Labels {
     fn cmp(&self, other: &Self) -> Ordering {
-        // As texts compare; they were checked when the sets were made.
+        // Bytes compare in the same order as strings, and were validated when the sets were built.
         let (mut a, mut b) = (self.as_bytes(), other.as_bytes());
-        // Sets that are compared mostly begin alike: texts inside of that need no look.
+        // Compared sets usually share a prefix; strings within that prefix need not be compared.
         let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks::<8>().0);
-        let unlike = a.len() - 8 * words.take_while(|(a, b)| a == b).count();
+        let len_after_prefix = a.len() - 8 * words.take_while(|(a, b)| a == b).count();
         loop {
             match (take_bytes(&mut a), take_bytes(&mut b)) {
-                (Some(one), Some(two)) if a.len() >= unlike || one == two => {}
-                (one, two) => return one.cmp(&two),
+                (Some(left), Some(right)) if a.len() >= len_after_prefix || left == right => {}
+                (left, right) => return left.cmp(&right),
             }
         }
     }
@@ -268,23 +277,24 @@ impl<'a> IntoIterator for &'a Labels {
 #[derive(Clone, Debug)]
 pub struct LabelsIter<'a> {
     bytes: &'a [u8],
-    /// The same where all of it is UTF-8, as it is while lengths take one byte: one check instead of one a text. Else empty.
+    /// `bytes` as a string if it is all valid UTF-8, as it is while every length takes one byte;
+    /// otherwise empty. Saves validating each string separately.
     text: &'a str,
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> LabelsIter<'a> {
     #[inline]
     fn next_text(&mut self) -> Option<&'a str> {
-        let length = usize::from(*self.bytes.get(self.at)?);
+        let length = usize::from(*self.bytes.get(self.offset)?);
         if length < 0x80
-            && let Some(text) = self.text.get(self.at + 1..self.at + 1 + length)
+            && let Some(text) = self.text.get(self.offset + 1..self.offset + 1 + length)
         {
-            self.at += 1 + length;
+            self.offset += 1 + length;
             return Some(text);
         }
-        // The bytes were checked when the set was made.
-        take_str(self.bytes, "", &mut self.at).ok()
+        // The bytes were validated when the set was built.
+        take_str(self.bytes, "", &mut self.offset).ok()
     }
 }
 
@@ -297,24 +307,25 @@ impl<'a> Iterator for LabelsIter<'a> {
     }
 }
 
-/// Collects, replaces and removes labels, then makes a set of them. Reusable: [`LabelsBuilder::clear`].
+/// Collects, replaces and removes labels, then builds a set of them. It can be reused after
+/// [`LabelsBuilder::clear`].
 #[derive(Clone, Debug, Default)]
 pub struct LabelsBuilder {
     pairs: Vec<(String, String)>,
 }
 
 impl LabelsBuilder {
-    /// An empty builder.
+    /// Creates an empty builder.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A builder that starts from the labels of `base`.
+    /// Creates a builder that starts with the labels of `base`.
     pub fn from_labels(base: &Labels) -> Self {
         Self { pairs: base.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect() }
     }
 
-    /// Forgets all labels.
+    /// Removes all labels.
     pub fn clear(&mut self) {
         self.pairs.clear();
     }
@@ -332,8 +343,8 @@ impl LabelsBuilder {
         self
     }
 
-    /// Adds a label without looking whether `name` is there already: a repeated name makes [`LabelsBuilder::build`]
-    /// fail. For label sets from outside, which may have very many labels.
+    /// Adds a label without checking whether `name` is already set; a duplicate name makes
+    /// [`LabelsBuilder::build`] fail. Meant for external label sets, which may be very large.
     pub fn push(&mut self, name: &str, value: &str) {
         self.pairs.push((name.to_owned(), value.to_owned()));
     }
@@ -343,23 +354,24 @@ impl LabelsBuilder {
         self.set(name, "")
     }
 
-    /// The value of label `name` as set so far.
+    /// Returns the current value of label `name`.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.pairs.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
     }
 
-    /// The pairs as set so far, in no particular order.
+    /// Iterates over the current pairs in no particular order.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
         self.pairs.iter().map(|(n, v)| (n.as_str(), v.as_str()))
     }
 
-    /// The set. Fails on an empty name.
+    /// Builds the label set. Fails on an empty or duplicate name.
     pub fn build(&self) -> Result<Labels, LabelError> {
         Labels::from_pairs(self.pairs())
     }
 }
 
-/// Appends one pair in canonical coding. The caller keeps the names sorted and the values not empty.
+/// Appends one pair in canonical encoding. The caller must keep the names sorted and the values
+/// non-empty.
 #[inline]
 pub fn push_pair(bytes: &mut Vec<u8>, name: &str, value: &str) {
     for part in [name, value] {
@@ -373,7 +385,7 @@ pub fn push_pair(bytes: &mut Vec<u8>, name: &str, value: &str) {
     }
 }
 
-/// The next text of a checked set, as bytes; `None` at its end.
+/// Consumes the next name or value of a validated set. Returns `None` at the end.
 #[inline]
 fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (mut length, mut shift) = (0, 0);
@@ -391,14 +403,15 @@ fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(text)
 }
 
-/// `valid` is `bytes` as text, or empty.
-fn take_str<'a>(bytes: &'a [u8], valid: &'a str, at: &mut usize) -> Result<&'a str, LabelError> {
-    let start = *at;
+/// Validates and consumes the name or value at `offset`. `valid` is either `bytes` as a string, or
+/// empty.
+fn take_str<'a>(bytes: &'a [u8], valid: &'a str, offset: &mut usize) -> Result<&'a str, LabelError> {
+    let start = *offset;
     let mut len = 0usize;
     let mut shift = 0u32;
     loop {
-        let byte = *bytes.get(*at).ok_or(LabelError::Truncated(start))?;
-        *at += 1;
+        let byte = *bytes.get(*offset).ok_or(LabelError::Truncated(start))?;
+        *offset += 1;
         len |= usize::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             break;
@@ -408,12 +421,14 @@ fn take_str<'a>(bytes: &'a [u8], valid: &'a str, at: &mut usize) -> Result<&'a s
             return Err(LabelError::Truncated(start));
         }
     }
-    let end = at.checked_add(len).filter(|end| *end <= bytes.len()).ok_or(LabelError::Truncated(start))?;
+
+    let end =
+        offset.checked_add(len).filter(|end| *end <= bytes.len()).ok_or(LabelError::Truncated(start))?;
     let text = valid
-        .get(*at..end)
-        .map_or_else(|| std::str::from_utf8(&bytes[*at..end]), Ok)
+        .get(*offset..end)
+        .map_or_else(|| std::str::from_utf8(&bytes[*offset..end]), Ok)
         .map_err(|_| LabelError::NotUtf8(start))?;
-    *at = end;
+    *offset = end;
     Ok(text)
 }
 
@@ -422,7 +437,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pairs_come_back_sorted_without_empty_values() {
+    fn pairs_are_sorted_and_empty_values_dropped() {
         let labels = Labels::from_pairs([("job", "a"), ("__name__", "up"), ("zone", "")]).unwrap();
         assert_eq!(labels.iter().collect::<Vec<_>>(), [("__name__", "up"), ("job", "a")]);
         assert_eq!(labels.metric_name(), "up");
@@ -447,6 +462,7 @@ mod tests {
         .into_iter()
         .map(|pairs| Labels::from_pairs(pairs).unwrap())
         .collect();
+
         for a in &sets {
             for b in &sets {
                 assert_eq!(a.cmp(b), a.iter().cmp(b.iter()), "{a:?} {b:?}");
@@ -478,7 +494,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn sets_change_and_compare_as_maps_do(
+        fn label_sets_behave_like_maps(
             pairs in proptest::collection::btree_map("[a-cé]{1,2}", "[aé]{1,100}", 0..6),
             name in "[a-cé]{1,2}",
             value in "[aé]{0,100}",
@@ -487,9 +503,9 @@ mod tests {
             assert!(labels.iter().eq(pairs.iter().map(|(name, value)| (name.as_str(), value.as_str()))));
             let mut changed = pairs.clone();
             changed.remove(&name);
-            assert_eq!(labels.without(&name), Labels::from_pairs(&changed).unwrap());
+            assert_eq!(labels.without_label(&name), Labels::from_pairs(&changed).unwrap());
             changed.extend((!value.is_empty()).then(|| (name.clone(), value.clone())));
-            let with = labels.with(&name, &value);
+            let with = labels.with_label(&name, &value);
             assert_eq!(with, Labels::from_pairs(&changed).unwrap());
             assert_eq!((labels.cmp(&with), with.cmp(&labels)), (pairs.cmp(&changed), changed.cmp(&pairs)));
         }

@@ -1,7 +1,7 @@
 //! The values shared by all crates: labels, samples, histograms, matchers, ids, failure codes, and the seams (traits with
 //! two real implementations) at which the crates meet.
 //!
-//! Nothing here does I/O, reads a clock, or knows an async runtime or a wire format.
+//! This crate does no I/O, reads no clock, and depends on no async runtime or wire format.
 
 pub mod code;
 pub mod digest;

@@ -7,66 +7,73 @@ use std::net::IpAddr;
 use crate::seam::HaConfig;
 use crate::{Labels, SCRAPE_REPORT_NAMES, TenantId};
 
-/// A series is active for so long after a sample that is not a staleness marker, ms.
+/// How long a series stays active after a sample that is not a staleness marker, in ms.
 pub const ACTIVE_MS: i64 = 20 * 60_000;
 
 /// The series in which alerting rules keep their state.
 pub const ALERT_STATE_NAMES: [&str; 2] = ["ALERTS", "ALERTS_FOR_STATE"];
 
-/// The smallest default size of a reserve and of `max_metadata`: a tenant with a tiny limit still has realistic rules.
-const MIN_DEFAULT: u64 = 20_000;
-/// Stands for `max_series` in those defaults if only other series limits are set.
+/// The minimum default of `reserved_series` and `max_metadata`, so that a tenant with a tiny limit
+/// can still have realistic rules.
+const MIN_DERIVED_LIMIT: u64 = 20_000;
+/// Replaces `max_series` when deriving the defaults of `reserved_series` and `max_metadata`, if
+/// only other series limits are set.
 const ASSUMED_MAX_SERIES: u64 = 1_000_000;
 
-/// Whether a Prometheus reports the health of targets or the state of alerts under exactly this metric name.
+/// Whether `name` is one of the metrics in which Prometheus reports target health or alert state.
 pub fn is_report_name(name: &str) -> bool {
     SCRAPE_REPORT_NAMES.contains(&name) || ALERT_STATE_NAMES.contains(&name)
 }
 
-/// The limits of one tenant, named as their configuration keys. 0 switches a limit off.
+/// The limits of one tenant, named after their configuration keys. 0 disables a limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TenantLimits {
-    /// Active series.
+    /// The maximum number of active series.
     pub max_series: u64,
-    /// Active series of each metric name.
+    /// The maximum number of active series per metric name.
     pub max_series_per_metric: u64,
-    /// Series created in a UTC day.
+    /// The maximum number of series created per UTC day.
     pub max_new_series_per_day: u64,
-    /// Active series with these labels. The empty set stands for the series that match no other.
+    /// The maximum number of active series that match each label set. The empty set stands for the
+    /// series that match no other.
     pub limits_per_label_set: Vec<(Labels, u64)>,
-    /// Pushed samples.
+    /// The maximum rate of pushed samples.
     pub max_samples_per_second: u64,
-    /// Samples that may arrive at once; 0 is ten seconds of the rate.
+    /// The maximum number of samples that may arrive at once; 0 means ten seconds' worth of the
+    /// rate.
     pub max_samples_burst: u64,
-    /// Labels of a series, including the metric name.
+    /// The maximum number of labels of a series, including the metric name.
     pub max_label_names: u64,
-    /// In bytes.
+    /// The maximum length of a label name in bytes.
     pub max_label_name_length: u64,
-    /// In bytes.
+    /// The maximum length of a label value in bytes.
     pub max_label_value_length: u64,
-    /// Active series in each reserve; 0 is the default of [`Self::reserve_size`].
+    /// The number of active series in each reserve; 0 selects the default of
+    /// [`Self::reserve_size`].
     pub reserved_series: u64,
-    /// Entries of metric metadata; 0 is the default of [`Self::metadata_limit`].
+    /// The maximum number of metric metadata entries; 0 selects the default of
+    /// [`Self::metadata_limit`].
     pub max_metadata: u64,
     /// Replaces `isobar.ha.cluster_label`.
     pub ha_cluster_label: Option<String>,
     /// Replaces `isobar.ha.replica_label`.
     pub ha_replica_label: Option<String>,
-    /// How long a query may run, ms; with 0 the node's flag decides.
+    /// The query timeout in ms; with 0, the node's flag applies.
     pub query_timeout_ms: i64,
-    /// Samples that a query may read, likewise.
+    /// The maximum number of samples that a query may read; 0 sets no limit for the tenant.
     pub max_query_samples: u64,
-    /// Bytes that a query may hold, likewise.
+    /// The maximum memory of a query in bytes; with 0, the node's flag applies.
     pub max_query_memory: u64,
-    /// Rule groups stored through the API.
+    /// The maximum number of rule groups stored through the API.
     pub max_rule_groups: u64,
-    /// Rules of such a group.
+    /// The maximum number of rules in a group stored through the API.
     pub max_rules_per_group: u64,
-    /// The shortest interval of such a group, ms.
+    /// The minimum interval of a group stored through the API, in ms.
     pub min_rule_interval: i64,
-    /// Firing alerts. The default depends on whether multi-tenancy is enabled.
+    /// The maximum number of firing alerts. The default depends on whether multi-tenancy is
+    /// enabled.
     pub max_alerts: Option<u64>,
-    /// Silences, likewise.
+    /// The maximum number of silences. The default depends on whether multi-tenancy is enabled.
     pub max_silences: Option<u64>,
     /// Internal networks (address and prefix length) that the tenant's own receivers may reach.
     pub allowed_receiver_networks: Vec<(IpAddr, u8)>,
@@ -102,35 +109,35 @@ impl Default for TenantLimits {
 }
 
 impl TenantLimits {
-    /// Whether new series have to be admitted.
-    pub fn limits_series(&self) -> bool {
+    /// Whether any limit is set that requires an admission check for new series.
+    pub fn has_series_limits(&self) -> bool {
         [self.max_series, self.max_series_per_metric, self.max_new_series_per_day, self.max_metadata]
             != [0; 4]
             || !self.limits_per_label_set.is_empty()
     }
 
-    /// The active series that each reserve holds; 0 if series are not limited.
+    /// Returns the number of active series that each reserve holds; 0 if series are not limited.
     pub fn reserve_size(&self) -> u64 {
-        self.or_share_of_max_series(self.reserved_series, 1)
+        self.configured_or_derived_limit(self.reserved_series, 1)
     }
 
-    /// The entries of metric metadata that are kept; 0 if series are not limited.
+    /// Returns the maximum number of metric metadata entries; 0 if series are not limited.
     pub fn metadata_limit(&self) -> u64 {
-        self.or_share_of_max_series(self.max_metadata, 10)
+        self.configured_or_derived_limit(self.max_metadata, 10)
     }
 
-    fn or_share_of_max_series(&self, configured: u64, divisor: u64) -> u64 {
+    fn configured_or_derived_limit(&self, configured: u64, divisor: u64) -> u64 {
         let max_series = if self.max_series == 0 { ASSUMED_MAX_SERIES } else { self.max_series };
         match configured {
-            _ if !self.limits_series() => 0,
-            0 => (max_series / divisor).max(MIN_DEFAULT),
+            _ if !self.has_series_limits() => 0,
+            0 => (max_series / divisor).max(MIN_DERIVED_LIMIT),
             configured => configured,
         }
     }
 
-    /// The HA settings of the tenant, given those of `isobar.ha`.
-    pub fn ha<'a>(&self, general: &'a HaConfig) -> Cow<'a, HaConfig> {
-        let mut ha = Cow::Borrowed(general);
+    /// Returns the `isobar.ha` settings with the tenant's label overrides applied.
+    pub fn ha_config<'a>(&self, defaults: &'a HaConfig) -> Cow<'a, HaConfig> {
+        let mut ha = Cow::Borrowed(defaults);
         if self.ha_cluster_label.is_some() {
             ha.to_mut().cluster_label.clone_from(&self.ha_cluster_label);
         }
@@ -148,29 +155,29 @@ pub struct LimitUsage {
     pub key: String,
     /// The metric, label set or reserve, if the limit has several.
     pub scope: String,
-    /// In the unit of the limit.
+    /// The current usage, in the unit of the limit.
     pub used: u64,
-    /// The limit.
+    /// The value of the limit.
     pub limit: u64,
 }
 
 /// The limits of all tenants.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LimitTable {
-    /// For tenants without overrides.
+    /// The limits of tenants without overrides.
     pub defaults: TenantLimits,
-    /// Complete: the defaults are filled in.
+    /// The complete limits of each tenant with overrides, with the defaults filled in.
     pub overrides: BTreeMap<TenantId, TenantLimits>,
 }
 
 impl LimitTable {
-    /// The limits of the tenant with this name.
-    pub fn of(&self, tenant: &str) -> &TenantLimits {
+    /// Returns the limits of `tenant`.
+    pub fn for_tenant(&self, tenant: &str) -> &TenantLimits {
         self.overrides.get(tenant).unwrap_or(&self.defaults)
     }
 
-    /// The text by which nodes compare their limits. It omits keys that older nodes lack while these are unset, so that a
-    /// rolling upgrade is not reported as drift.
+    /// Returns the text by which nodes compare their limits. It omits keys that older nodes lack
+    /// while these are unset, so that a rolling upgrade is not reported as drift.
     pub fn comparable_text(&self) -> String {
         let Self { defaults, overrides } = self;
         let overrides: Vec<String> =
@@ -272,7 +279,7 @@ mod tests {
             max_series_per_metric: 2,
             max_new_series_per_day: 3,
             limits_per_label_set: vec![
-                (Labels::empty().with("a", "\"").with("b", "é"), 4),
+                (Labels::empty().with_label("a", "\"").with_label("b", "é"), 4),
                 (Labels::empty(), 5),
             ],
             max_samples_per_second: 6,

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Between two log lines of one kind.
+/// The minimum time between two log lines of the same kind.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Limits how often a recurring event is logged.
@@ -11,8 +11,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub struct LogLimit(Mutex<(Option<Instant>, usize)>);
 
 impl LogLimit {
-    /// Adds `count` events. When a line is due, returns how many there were since the last one.
-    pub fn due(&self, count: usize, now: Instant) -> Option<usize> {
+    /// Records `count` events. If a log line is due, returns the number of events since the
+    /// previous line.
+    pub fn record_and_take_if_due(&self, count: usize, now: Instant) -> Option<usize> {
         let (last, unlogged) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *unlogged += count;
         last.is_none_or(|last| now.duration_since(last) >= LOG_INTERVAL).then(|| {

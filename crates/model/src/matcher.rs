@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::regex::{Regex, RegexError};
 
-/// How a matcher compares.
+/// The comparison operator of a matcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum MatchOp {
     /// `=`
@@ -18,7 +18,7 @@ pub enum MatchOp {
 }
 
 impl MatchOp {
-    /// The operator as PromQL writes it.
+    /// Returns the operator in PromQL syntax.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Equal => "=",
@@ -29,7 +29,7 @@ impl MatchOp {
     }
 }
 
-/// One matcher. An absent label counts as the empty string.
+/// A label matcher. An absent label counts as the empty string.
 #[derive(Clone, Debug)]
 pub struct Matcher {
     name: String,
@@ -39,37 +39,38 @@ pub struct Matcher {
 }
 
 impl Matcher {
-    /// The matcher `name op value`; fails when a regular expression is not valid RE2 or too large.
+    /// Creates the matcher `name op value`. Fails if a regular expression is not valid RE2 or is
+    /// too large.
     pub fn new(name: impl Into<String>, op: MatchOp, value: impl Into<String>) -> Result<Self, RegexError> {
         let value = value.into();
         let regex = match op {
-            MatchOp::Regex | MatchOp::NotRegex => Some(Regex::matching(&value)?),
+            MatchOp::Regex | MatchOp::NotRegex => Some(Regex::for_matching(&value)?),
             MatchOp::Equal | MatchOp::NotEqual => None,
         };
         Ok(Self { name: name.into(), op, value, regex })
     }
 
-    /// The matcher `name="value"`.
+    /// Creates the matcher `name="value"`.
     pub fn equal(name: impl Into<String>, value: impl Into<String>) -> Self {
         Self { name: name.into(), op: MatchOp::Equal, value: value.into(), regex: None }
     }
 
-    /// The label's name.
+    /// Returns the label name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The operator.
+    /// Returns the comparison operator.
     pub fn op(&self) -> MatchOp {
         self.op
     }
 
-    /// The value or expression as written.
+    /// Returns the value or regular expression as written.
     pub fn value(&self) -> &str {
         &self.value
     }
 
-    /// The compiled expression of `=~` and `!~`.
+    /// Returns the compiled regular expression of a `=~` or `!~` matcher.
     pub fn regex(&self) -> Option<&Regex> {
         self.regex.as_ref()
     }

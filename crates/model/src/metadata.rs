@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum MetricKind {
-    /// Not stated, or `untyped`.
+    /// No type was declared, or it is `untyped`.
     #[default]
     Unknown = 0,
     /// Counter.
@@ -24,7 +24,7 @@ pub enum MetricKind {
 }
 
 impl MetricKind {
-    /// The name that the HTTP API and OpenMetrics use.
+    /// Returns the name that the HTTP API and OpenMetrics use.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
@@ -38,7 +38,7 @@ impl MetricKind {
         }
     }
 
-    /// The kind of that number (remote write's enum), [`MetricKind::Unknown`] for others.
+    /// Converts a value of remote write's type enum. Unknown values become [`MetricKind::Unknown`].
     pub fn from_number(number: u64) -> Self {
         match number {
             1 => Self::Counter,
@@ -58,10 +58,10 @@ impl MetricKind {
 pub struct MetricMetadata {
     /// The family's name.
     pub family: String,
-    /// Its type.
+    /// The metric type.
     pub kind: MetricKind,
-    /// Its help text.
+    /// The help text.
     pub help: String,
-    /// Its unit, empty when not stated.
+    /// The unit; empty if none was declared.
     pub unit: String,
 }

@@ -1,14 +1,16 @@
-//! Numbers as Go prints and parses them, which the HTTP API, PromQL and the exposition formats promise.
+//! Formats and parses numbers as Go does, which the HTTP API, PromQL and the exposition formats
+//! require.
 //!
-//! Printing gives the shortest digits that parse back to the same bits, in Go's `'f'`, `'e'` and `'g'`
-//! layouts. Parsing accepts the syntax that `strconv.ParseFloat` and `strconv.ParseInt(…, 0, 64)` accept:
-//! digit separators, hexadecimal floats, `Inf`, `NaN`.
+//! Formatting produces the shortest digits that parse back to the same bits, in Go's `'f'`, `'e'`
+//! and `'g'` layouts. Parsing accepts the syntax that `strconv.ParseFloat` and
+//! `strconv.ParseInt(…, 0, 64)` accept: digit separators, hexadecimal floats, `Inf`, `NaN`.
 //!
-//! Not here: which layout a format wants (`api`, `formats`, `promql` choose).
+//! The callers (`api`, `formats`, `promql`) choose the layout.
 
 use std::fmt::Write;
 
-/// Why a text is not a number; the texts are those of Go's `strconv.ErrSyntax` and `ErrRange`.
+/// An error from parsing a number. The messages are those of Go's `strconv.ErrSyntax` and
+/// `ErrRange`.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum NumberError {
     /// Not a number at all.
@@ -19,20 +21,21 @@ pub enum NumberError {
     Range(f64),
 }
 
-/// `value` with the shortest exact digits and no exponent (Go: `FormatFloat(v, 'f', -1, 64)`): `1`, `0.1`,
-/// `+Inf`, `-Inf`, `NaN`, `-0`.
+/// Formats `value` with the shortest exact digits and no exponent (Go:
+/// `FormatFloat(v, 'f', -1, 64)`): `1`, `0.1`, `+Inf`, `-Inf`, `NaN`, `-0`.
 pub fn format_float(value: f64) -> String {
     let mut out = String::new();
     push_float(&mut out, value);
     out
 }
 
-/// Appends what [`format_float`] gives.
+/// Appends `value` in the format of [`format_float`].
 pub fn push_float(out: &mut String, value: f64) {
-    if push_special(out, value) {
+    if push_if_non_finite(out, value) {
         return;
     }
-    // Whole numbers that a float holds exactly are most of what is printed; integers print much faster.
+    // Most printed values are integers that a float represents exactly, and integers print much
+    // faster.
     if value.abs() < 1e15 && value.trunc() == value && (value != 0.0 || value.is_sign_positive()) {
         push_integer(out, value as i64);
         return;
@@ -41,7 +44,8 @@ pub fn push_float(out: &mut String, value: f64) {
         out.push_str("-0");
         return;
     }
-    let (digits, point) = shortest(out, value);
+
+    let (digits, point) = shortest_digits(out, value);
     let digits = digits.as_slice();
     let text = |part: &[u8]| std::str::from_utf8(part).unwrap_or_default().to_owned();
     match usize::try_from(point) {
@@ -62,65 +66,70 @@ pub fn push_float(out: &mut String, value: f64) {
     }
 }
 
-/// The shortest digits that read back as `value` (finite), the nearest to it among them, half to even as Go prints; and
-/// where the decimal point stands among them. Appends the sign to `out`.
-fn shortest(out: &mut String, value: f64) -> (Vec<u8>, i32) {
+/// Returns the shortest digits that parse back to the finite `value`, and the position of the
+/// decimal point among them. Like Go, it picks the nearest candidate and rounds half to even.
+/// Appends the sign to `out`.
+fn shortest_digits(out: &mut String, value: f64) -> (Vec<u8>, i32) {
     if value.is_sign_negative() {
         out.push('-');
     }
+
     let mut buffer = zmij::Buffer::new();
     let text = buffer.format_finite(value.abs());
     let (mantissa, exponent) = text.split_once('e').unwrap_or((text, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
-    let whole = mantissa.find('.').unwrap_or(mantissa.len());
+    let integer_digits = mantissa.find('.').unwrap_or(mantissa.len());
+
     let mut digits: Vec<u8> = mantissa.bytes().filter(u8::is_ascii_digit).collect();
-    let leading = digits.iter().take_while(|digit| **digit == b'0').count().min(digits.len() - 1);
-    digits.drain(..leading);
+    let leading_zeros = digits.iter().take_while(|digit| **digit == b'0').count().min(digits.len() - 1);
+    digits.drain(..leading_zeros);
     while digits.len() > 1 && digits.last() == Some(&b'0') {
         digits.pop();
     }
-    (digits, whole as i32 - leading as i32 + exponent)
+    (digits, integer_digits as i32 - leading_zeros as i32 + exponent)
 }
 
 /// Appends `value` as upstream's HTTP API prints sample values: as [`format_float`], but with an exponent
 /// below 1e-6 and from 1e21 (Go's `'e'`: at least two digits in the exponent).
 pub fn push_api_float(out: &mut String, value: f64) {
-    let size = value.abs();
-    if size != 0.0 && size.is_finite() && !(1e-6..1e21).contains(&size) {
-        push_exponent(out, value);
+    let magnitude = value.abs();
+    if magnitude != 0.0 && magnitude.is_finite() && !(1e-6..1e21).contains(&magnitude) {
+        push_scientific(out, value);
     } else {
         push_float(out, value);
     }
 }
 
-/// `value` in Go's `'g'` layout with the shortest exact digits (`FormatFloat(v, 'g', -1, 64)`, also `%v`): an
-/// exponent below 1e-4 and from 1e6 on. This is what the exposition formats print.
+/// Formats `value` in Go's `'g'` layout with the shortest exact digits
+/// (`FormatFloat(v, 'g', -1, 64)`, also `%v`), which uses an exponent below 1e-4 and from 1e6. The
+/// exposition formats use this layout.
 pub fn format_float_g(value: f64) -> String {
     let mut out = String::new();
     push_float_g(&mut out, value);
     out
 }
 
-/// Appends what [`format_float_g`] gives.
+/// Appends `value` in the format of [`format_float_g`].
 pub fn push_float_g(out: &mut String, value: f64) {
-    let size = value.abs();
-    if size != 0.0 && size.is_finite() && !(1e-4..1e6).contains(&size) {
-        push_exponent(out, value);
+    let magnitude = value.abs();
+    if magnitude != 0.0 && magnitude.is_finite() && !(1e-4..1e6).contains(&magnitude) {
+        push_scientific(out, value);
     } else {
         push_float(out, value);
     }
 }
 
-/// `value` with `decimals` digits after the point (Go: `%.3f`): exact decimal expansion, half to even.
+/// Formats `value` with `decimals` digits after the point (Go: `%.3f`), rounding the exact decimal
+/// expansion half to even.
 pub fn format_fixed(value: f64, decimals: usize) -> String {
     let mut out = String::new();
-    if !push_special(&mut out, value) {
+    if !push_if_non_finite(&mut out, value) {
         let _ = write!(out, "{value:.decimals$}");
     }
     out
 }
 
-fn push_special(out: &mut String, value: f64) -> bool {
+fn push_if_non_finite(out: &mut String, value: f64) -> bool {
     if value.is_finite() {
         return false;
     }
@@ -132,15 +141,16 @@ fn push_special(out: &mut String, value: f64) -> bool {
     true
 }
 
-/// Go's `'e'` layout of a finite number: `1.5e+21`, `1e-07`.
-fn push_exponent(out: &mut String, value: f64) {
-    let (digits, point) = shortest(out, value);
+/// Appends a finite number in Go's `'e'` layout: `1.5e+21`, `1e-07`.
+fn push_scientific(out: &mut String, value: f64) {
+    let (digits, point) = shortest_digits(out, value);
     for (at, digit) in digits.into_iter().enumerate() {
         if at == 1 {
             out.push('.');
         }
         out.push(char::from(digit));
     }
+
     let exponent = point - 1;
     out.push_str(if exponent < 0 { "e-" } else { "e+" });
     if exponent.unsigned_abs() < 10 {
@@ -161,14 +171,16 @@ fn push_integer(out: &mut String, value: i64) {
             break;
         }
     }
+
     if value < 0 {
         out.push('-');
     }
     out.extend(buffer[at..].iter().map(|b| char::from(*b)));
 }
 
-/// The float that `text` stands for, as Go's `strconv.ParseFloat(text, 64)`: decimal and hexadecimal floats,
-/// `_` between digits, and (in any case) `Inf`, `Infinity` with a sign or none, `NaN` without.
+/// Parses a float like Go's `strconv.ParseFloat(text, 64)`: decimal and hexadecimal floats, `_`
+/// between digits, and, case-insensitively, `Inf` and `Infinity` with an optional sign and `NaN`
+/// without one.
 pub fn parse_float(text: &str) -> Result<f64, NumberError> {
     match text.parse::<f64>() {
         Ok(value) if value.is_finite() => Ok(value),
@@ -186,11 +198,12 @@ pub fn parse_float(text: &str) -> Result<f64, NumberError> {
                 Ok(value)
             }
         }
-        Err(_) => parse_rare(text),
+        Err(_) => parse_hex_or_separated_float(text),
     }
 }
 
-/// As [`parse_float`], without what Prometheus's exposition formats forbid: hexadecimal floats and `_`.
+/// Like [`parse_float`], but rejects hexadecimal floats and `_`, which Prometheus's exposition
+/// formats forbid.
 pub fn parse_exposition_float(text: &str) -> Result<f64, NumberError> {
     match text.parse::<f64>() {
         Ok(value) if value.is_finite() => Ok(value),
@@ -199,9 +212,10 @@ pub fn parse_exposition_float(text: &str) -> Result<f64, NumberError> {
     }
 }
 
-/// The whole number that `text` stands for, as Go's `strconv.ParseInt(text, 0, 64)`: `0x`, `0o`, `0b` and a
-/// leading `0` (octal) choose the base, `_` may stand between digits. `None` also when out of range.
-pub fn parse_int_auto(text: &str) -> Option<i64> {
+/// Parses an integer like Go's `strconv.ParseInt(text, 0, 64)`: `0x`, `0o`, `0b` or a leading `0`
+/// (octal) selects the base, and `_` may separate digits. Returns `None` if the text is invalid or
+/// out of range.
+pub fn parse_int_with_base_prefix(text: &str) -> Option<i64> {
     let (negative, unsigned) = match text.as_bytes().first()? {
         b'-' => (true, &text[1..]),
         b'+' => (false, &text[1..]),
@@ -215,32 +229,35 @@ pub fn parse_int_auto(text: &str) -> Option<i64> {
         [b'0', _, ..] => (8, &unsigned[1..]),
         _ => (10, unsigned),
     };
-    let mut size: u64 = 0;
-    let mut seen = false;
+
+    let mut magnitude: u64 = 0;
+    let mut has_digit = false;
     for c in digits.chars() {
         if c == '_' {
             continue;
         }
         let digit = c.to_digit(base)?;
-        size = size.checked_mul(u64::from(base))?.checked_add(u64::from(digit))?;
-        seen = true;
+        magnitude = magnitude.checked_mul(u64::from(base))?.checked_add(u64::from(digit))?;
+        has_digit = true;
     }
-    if !seen || (digits.len() < text.len() || text.contains('_')) && !separators_well_placed(unsigned) {
+
+    if !has_digit || (digits.len() < text.len() || text.contains('_')) && !has_valid_separators(unsigned) {
         return None;
     }
-    if negative { 0i64.checked_sub_unsigned(size) } else { i64::try_from(size).ok() }
+    if negative { 0i64.checked_sub_unsigned(magnitude) } else { i64::try_from(magnitude).ok() }
 }
 
-/// What `parse::<f64>` does not know: separators and hexadecimal floats.
-fn parse_rare(text: &str) -> Result<f64, NumberError> {
+/// Parses the forms that `parse::<f64>` rejects: digit separators and hexadecimal floats.
+fn parse_hex_or_separated_float(text: &str) -> Result<f64, NumberError> {
     let (negative, unsigned) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
         Some(b'+') => (false, &text[1..]),
         _ => (false, text),
     };
+
     let stripped;
     let plain = if unsigned.contains('_') {
-        if !separators_well_placed(unsigned) {
+        if !has_valid_separators(unsigned) {
             return Err(NumberError::Syntax);
         }
         stripped = unsigned.replace('_', "");
@@ -248,26 +265,29 @@ fn parse_rare(text: &str) -> Result<f64, NumberError> {
     } else {
         unsigned
     };
-    let size = match plain.as_bytes() {
-        [b'0', b'x' | b'X', ..] => parse_hex(&plain[2..])?,
+
+    let magnitude = match plain.as_bytes() {
+        [b'0', b'x' | b'X', ..] => parse_hex_float(&plain[2..])?,
         _ if plain.len() == unsigned.len() => return Err(NumberError::Syntax),
         [b'0'..=b'9' | b'.', ..] => match parse_float(plain) {
-            Err(NumberError::Range(size)) => size,
+            Err(NumberError::Range(magnitude)) => magnitude,
             other => other?,
         },
         _ => return Err(NumberError::Syntax),
     };
-    let value = if negative { -size } else { size };
-    if size.is_infinite() { Err(NumberError::Range(value)) } else { Ok(value) }
+
+    let value = if negative { -magnitude } else { magnitude };
+    if magnitude.is_infinite() { Err(NumberError::Range(value)) } else { Ok(value) }
 }
 
-/// Go's rule for `_`: only between digits, where a base prefix counts as a digit.
-fn separators_well_placed(unsigned: &str) -> bool {
+/// Whether every `_` is between digits, as Go requires. A base prefix counts as a digit.
+fn has_valid_separators(unsigned: &str) -> bool {
     let bytes = unsigned.as_bytes();
     let (mut at, mut hex, mut last) = (0, false, b'^');
     if let [b'0', letter @ (b'b' | b'B' | b'o' | b'O' | b'x' | b'X'), ..] = bytes {
         (at, last, hex) = (2, b'0', letter.eq_ignore_ascii_case(&b'x'));
     }
+
     for byte in &bytes[at..] {
         last = match byte {
             b'0'..=b'9' => b'0',
@@ -281,12 +301,13 @@ fn separators_well_placed(unsigned: &str) -> bool {
     last != b'_'
 }
 
-/// A hexadecimal mantissa with its `p` exponent (which Go demands), rounded half to even.
-fn parse_hex(text: &str) -> Result<f64, NumberError> {
+/// Parses a hexadecimal mantissa and its `p` exponent (which Go requires), rounding half to even.
+fn parse_hex_float(text: &str) -> Result<f64, NumberError> {
     let (mantissa_text, exponent_text) = text.split_once(['p', 'P']).ok_or(NumberError::Syntax)?;
     let mut mantissa: u64 = 0;
     let mut exponent: i64 = 0;
-    let (mut seen_digit, mut seen_point, mut lost) = (false, false, false);
+    let (mut seen_digit, mut seen_point, mut is_truncated) = (false, false, false);
+
     for byte in mantissa_text.bytes() {
         if byte == b'.' {
             if seen_point {
@@ -301,25 +322,28 @@ fn parse_hex(text: &str) -> Result<f64, NumberError> {
             mantissa = mantissa << 4 | u64::from(digit);
             exponent -= if seen_point { 4 } else { 0 };
         } else {
-            lost |= digit != 0;
+            is_truncated |= digit != 0;
             exponent += if seen_point { 0 } else { 4 };
         }
     }
+
     let digits = exponent_text.strip_prefix(['+', '-']).unwrap_or(exponent_text);
     if !seen_digit || digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
         return Err(NumberError::Syntax);
     }
-    // Far outside the range of floats all exponents are alike.
-    let size: i64 = digits.parse::<i64>().unwrap_or(i64::MAX).min(1 << 40);
-    exponent += if exponent_text.starts_with('-') { -size } else { size };
-    Ok(scale(mantissa, exponent, lost))
+    // Exponents far outside the range of floats all give the same result, so they can be clamped.
+    let magnitude: i64 = digits.parse::<i64>().unwrap_or(i64::MAX).min(1 << 40);
+    exponent += if exponent_text.starts_with('-') { -magnitude } else { magnitude };
+    Ok(round_to_float(mantissa, exponent, is_truncated))
 }
 
-/// `mantissa × 2^exponent` rounded half to even; `lost` says that non-zero bits below were dropped.
-fn scale(mantissa: u64, exponent: i64, lost: bool) -> f64 {
+/// Returns `mantissa × 2^exponent` rounded half to even. `is_truncated` means that non-zero bits
+/// below the mantissa were dropped.
+fn round_to_float(mantissa: u64, exponent: i64, is_truncated: bool) -> f64 {
     if mantissa == 0 {
         return 0.0;
     }
+
     let shift = mantissa.leading_zeros();
     let normal = mantissa << shift;
     // The value is normal × 2^(exponent − shift), its leading bit worth 2^top.
@@ -327,17 +351,19 @@ fn scale(mantissa: u64, exponent: i64, lost: bool) -> f64 {
     if top > 1023 {
         return f64::INFINITY;
     }
-    // How many of the 64 bits a float of this size keeps.
+
+    // The number of the 64 bits that a float of this magnitude keeps.
     let kept = if top >= -1022 { 53 } else { 53 + (top + 1022) };
     if kept < 0 {
         return 0.0;
     }
+
     let dropped = (64 - kept) as u32;
     let (high, low) = if dropped == 64 { (0, normal) } else { (normal >> dropped, normal << (64 - dropped)) };
     let half = 1u64 << 63;
-    let up = low > half || low == half && (lost || high & 1 == 1);
-    let rounded = high + u64::from(up);
-    // Bits of a float: for normal ones the implicit bit adds one to the exponent field by itself.
+    let rounds_up = low > half || low == half && (is_truncated || high & 1 == 1);
+    let rounded = high + u64::from(rounds_up);
+    // For normal floats, the implicit leading bit adds one to the exponent field.
     let bits = if top >= -1022 { (((top + 1022) as u64) << 52) + rounded } else { rounded };
     f64::from_bits(bits)
 }
@@ -349,7 +375,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prints_as_go() {
+    fn floats_are_formatted_as_in_go() {
         let check = |value: f64, f: &str, api: &str, g: &str| {
             let mut text = String::new();
             push_api_float(&mut text, value);
@@ -358,6 +384,7 @@ mod tests {
                 (f, api, g)
             );
         };
+
         check(1.0, "1", "1", "1");
         check(-12.0, "-12", "-12", "-12");
         check(0.1, "0.1", "0.1", "0.1");
@@ -377,10 +404,11 @@ mod tests {
     }
 
     #[test]
-    fn parses_as_go() {
+    fn floats_are_parsed_as_in_go() {
         let check = |text: &str, expected: Result<f64, NumberError>| {
             assert_eq!(parse_float(text).map(f64::to_bits), expected.map(f64::to_bits), "{text}");
         };
+
         for (text, value) in [
             ("1", 1.0),
             ("1.", 1.0),
@@ -402,6 +430,7 @@ mod tests {
         ] {
             check(text, Ok(value));
         }
+
         for text in [
             "",
             "+",
@@ -424,6 +453,7 @@ mod tests {
         ] {
             check(text, Err(NumberError::Syntax));
         }
+
         check("1e309", Err(NumberError::Range(f64::INFINITY)));
         check("-1_0e3_09", Err(NumberError::Range(f64::NEG_INFINITY)));
         check("0x1p1024", Err(NumberError::Range(f64::INFINITY)));
@@ -433,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_numbers_choose_their_base() {
+    fn integer_prefix_selects_the_base() {
         for (text, value) in [
             ("0", Some(0)),
             ("-1_000_000", Some(-1_000_000)),
@@ -451,7 +481,7 @@ mod tests {
             ("-", None),
             ("1.0", None),
         ] {
-            assert_eq!(parse_int_auto(text), value, "{text}");
+            assert_eq!(parse_int_with_base_prefix(text), value, "{text}");
         }
     }
 

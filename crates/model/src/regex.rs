@@ -1,11 +1,12 @@
 //! RE2 expressions as Prometheus uses them: fully anchored, `.` matches newlines, Go's syntax and classes.
 //!
-//! Patterns are read by our own parser of Go's syntax (`syntax.rs`), since Go and the `regex` crate each accept
-//! texts that the other rejects and give some another meaning. The tree is written out for the `regex` crate
-//! (`translate.rs`) and looked through for patterns that need no engine at all (`plan.rs`): literals, sets of
-//! literals, prefixes, suffixes, parts. Both engines take linear time, so no pattern is a trap.
+//! Patterns are read by a dedicated parser of Go's syntax (`syntax.rs`), because Go and the `regex`
+//! crate each accept patterns that the other rejects, and interpret some differently. The tree is
+//! translated for the `regex` crate (`translate.rs`) and analysed for patterns that need no engine
+//! (`plan.rs`): literals, sets of literals, prefixes, suffixes and substrings. Both engines take
+//! linear time, so no pattern causes catastrophic backtracking.
 //!
-//! Not here: replacement templates (`relabel`, `engine`).
+//! Replacement templates are in `relabel` and `engine`.
 
 mod fold;
 mod plan;
@@ -21,14 +22,15 @@ use std::sync::{Arc, LazyLock};
 
 use plan::Plan;
 
-/// Bytes that a compiled expression may take.
+/// The maximum size of a compiled expression in bytes.
 const SIZE_LIMIT: usize = 10 << 20;
-/// Bytes that the cache of a lazy DFA may take.
+/// The maximum size of the cache of a lazy DFA in bytes.
 const DFA_SIZE_LIMIT: usize = 4 << 20;
-/// Levels that our own limit lets pass: a group, its alternatives, a repetition and the group around its operand.
+/// The engine's nesting limit. Each level that the parser allows can become four: a group, its
+/// alternatives, a repetition and the group around its operand.
 const NEST_LIMIT: u32 = 4 * syntax::MAX_DEPTH as u32;
 
-/// Why a pattern is not accepted; the text is what Go's `regexp` would say where it would say something.
+/// An invalid pattern. The message matches that of Go's `regexp` wherever Go also reports an error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct RegexError(pub String);
@@ -43,17 +45,17 @@ impl RegexError {
 #[derive(Clone, Debug)]
 pub struct Regex {
     plan: Arc<Plan>,
-    /// Shared: a clone of an engine would learn the states of its automaton anew.
+    /// Shared, because a cloned engine would have to rebuild the states of its automaton.
     engine: Arc<Engine>,
 }
 
 #[derive(Debug)]
 enum Engine {
-    /// The plan needs no engine, and no captures were asked for.
+    /// The plan needs no engine, and captures were not requested.
     None,
-    /// For matching alone: cheaper to compile, since `.*` is a repetition of bytes there.
+    /// An engine for matching only. It is cheaper to compile, because `.*` repeats bytes.
     Bytes(regex::bytes::Regex),
-    /// With captures.
+    /// An engine that supports captures.
     Text(regex::Regex),
 }
 
@@ -61,47 +63,52 @@ impl Regex {
     /// Compiles `pattern` anchored at both ends, for matching and captures.
     pub fn anchored(pattern: &str) -> Result<Self, RegexError> {
         let tree = syntax::parse(pattern)?;
-        let engine = regex::RegexBuilder::new(&translate::anchored(&tree, false))
+        let engine = regex::RegexBuilder::new(&translate::to_anchored_pattern(&tree, false))
             .size_limit(SIZE_LIMIT)
             .dfa_size_limit(DFA_SIZE_LIMIT)
             .nest_limit(NEST_LIMIT)
             .build()
             .map_err(|error| engine_error(&error, pattern))?;
-        Ok(Self { plan: Arc::new(plan::of(&tree)), engine: Arc::new(Engine::Text(engine)) })
+        Ok(Self { plan: Arc::new(plan::build_plan(&tree)), engine: Arc::new(Engine::Text(engine)) })
     }
 
-    /// As [`Regex::anchored`], but only for matching: patterns that need no engine are not compiled, which saves
-    /// most of the time and lets sets of literals be large. [`Regex::captures`] always gives `None`.
-    pub fn matching(pattern: &str) -> Result<Self, RegexError> {
-        if let Some(known) = recent::get(pattern) {
-            return Ok(known);
+    /// Like [`Regex::anchored`], but only for matching. Patterns that need no engine are not
+    /// compiled, which saves most of the time and allows large sets of literals.
+    /// [`Regex::captures`] always returns `None`.
+    pub fn for_matching(pattern: &str) -> Result<Self, RegexError> {
+        if let Some(cached) = recent::get(pattern) {
+            return Ok(cached);
         }
+
         let tree = syntax::parse(pattern)?;
-        let plan = Arc::new(plan::of(&tree));
+        let plan = Arc::new(plan::build_plan(&tree));
         if !plan.needs_engine() {
             return Ok(Self { plan, engine: Arc::new(Engine::None) });
         }
-        let mut builder = regex::bytes::RegexBuilder::new(&translate::anchored(&tree, true));
+
+        let mut builder = regex::bytes::RegexBuilder::new(&translate::to_anchored_pattern(&tree, true));
         let mut build = |size, dfa_size| {
             let engine = builder.size_limit(size).dfa_size_limit(dfa_size).nest_limit(NEST_LIMIT).build()?;
             Ok(Self { plan: Arc::clone(&plan), engine: Arc::new(Engine::Bytes(engine)) })
         };
-        if pattern.len() <= recent::PATTERN_BYTES
+
+        if pattern.len() <= recent::MAX_PATTERN_BYTES
             && let Ok(small) = build(recent::SIZE_LIMIT, recent::DFA_SIZE_LIMIT)
         {
-            recent::keep(pattern, &small);
+            recent::insert(pattern, &small);
             return Ok(small);
         }
         build(SIZE_LIMIT, DFA_SIZE_LIMIT).map_err(|error| engine_error(&error, pattern))
     }
 
-    /// An engine that finds, anywhere in a text, what Go's `regexp.Compile(pattern)` finds: not anchored, and `.` matches
-    /// no newline.
-    pub fn anywhere(pattern: &str) -> Result<regex::Regex, RegexError> {
-        // Read alone first, so that no parenthesis of it closes the group around it.
+    /// Compiles `pattern` like Go's `regexp.Compile`: it matches anywhere in a text, and `.` does
+    /// not match a newline.
+    pub fn compile_unanchored(pattern: &str) -> Result<regex::Regex, RegexError> {
+        // Parse the pattern alone first, so that an unbalanced parenthesis cannot close the
+        // enclosing group.
         syntax::parse(pattern)?;
         let tree = syntax::parse(&format!("(?-s:{pattern})"))?;
-        regex::RegexBuilder::new(&translate::anywhere(&tree))
+        regex::RegexBuilder::new(&translate::to_unanchored_pattern(&tree))
             .size_limit(SIZE_LIMIT)
             .dfa_size_limit(DFA_SIZE_LIMIT)
             .nest_limit(NEST_LIMIT)
@@ -111,35 +118,37 @@ impl Regex {
 
     /// Whether the whole of `text` matches.
     pub fn is_match(&self, text: &str) -> bool {
-        match (self.plan.decide(text), &*self.engine) {
-            (Some(answer), _) => answer,
+        match (self.plan.match_without_engine(text), &*self.engine) {
+            (Some(is_match), _) => is_match,
             (None, Engine::Bytes(engine)) => engine.is_match(text.as_bytes()),
             (None, Engine::Text(engine)) => engine.is_match(text),
             (None, Engine::None) => false,
         }
     }
 
-    /// The groups of a match of the whole of `text`, or `None` when it does not match.
+    /// Returns the capture groups if the whole of `text` matches.
     pub fn captures<'t>(&self, text: &'t str) -> Option<regex::Captures<'t>> {
         match &*self.engine {
-            Engine::Text(engine) if self.plan.decide(text) != Some(false) => engine.captures(text),
+            Engine::Text(engine) if self.plan.match_without_engine(text) != Some(false) => {
+                engine.captures(text)
+            }
             _ => None,
         }
     }
 
-    /// All texts that match, sorted and each once, when they are finitely many and not too many to list.
+    /// Returns all matching strings, sorted and deduplicated, if there are few enough to list.
     pub fn set_matches(&self) -> Option<&[String]> {
-        self.plan.set()
+        self.plan.literal_set()
     }
 
-    /// What every text that matches begins with; empty when that is not known.
+    /// Returns the prefix of every matching string; empty if none is known.
     pub fn literal_prefix(&self) -> &str {
-        self.plan.prefix()
+        self.plan.literal_prefix()
     }
 
     /// Whether every text matches, as with `.*`.
     pub fn matches_all(&self) -> bool {
-        self.plan.is_all()
+        self.plan.matches_all()
     }
 }
 
@@ -150,8 +159,8 @@ fn engine_error(error: &regex::Error, pattern: &str) -> RegexError {
     }
 }
 
-/// Whether Go prints `c` as it is between quotes (`unicode.IsPrint`): letters, marks, numbers, punctuation,
-/// symbols, and the ASCII space.
+/// Whether Go prints `c` unescaped in a quoted string (`unicode.IsPrint`): letters, marks, numbers,
+/// punctuation, symbols, and the ASCII space.
 pub fn is_printable(c: char) -> bool {
     static PRINTABLE: LazyLock<Option<regex::Regex>> =
         LazyLock::new(|| regex::Regex::new(r"[\p{L}\p{M}\p{N}\p{P}\p{S}]").ok());

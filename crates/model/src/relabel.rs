@@ -1,7 +1,7 @@
 //! Relabelling: rules that rewrite a label set or drop it, with all of upstream's actions.
 //!
 //! Source of the semantics: Prometheus `model/relabel/relabel.go` and Go's `regexp` for replacement templates.
-//! Reading rules from YAML is `config`'s matter.
+//! The `config` crate reads the rules from YAML.
 
 mod template;
 
@@ -15,7 +15,7 @@ pub use template::Template;
 /// Which label and metric names are valid.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum NameScheme {
-    /// Any UTF-8 text that is not empty.
+    /// Any non-empty UTF-8 string.
     #[default]
     Utf8,
     /// ASCII letters, digits and underscores, no leading digit; metric names may hold colons too.
@@ -23,21 +23,22 @@ pub enum NameScheme {
 }
 
 impl NameScheme {
-    /// Whether `name` may name a label.
+    /// Whether `name` is a valid label name.
     pub fn is_valid_label_name(self, name: &str) -> bool {
-        let word = |i: usize, b: u8| b.is_ascii_alphabetic() || b == b'_' || (i > 0 && b.is_ascii_digit());
-        !name.is_empty() && (self == Self::Utf8 || name.bytes().enumerate().all(|(i, b)| word(i, b)))
+        let is_valid_byte =
+            |i: usize, b: u8| b.is_ascii_alphabetic() || b == b'_' || (i > 0 && b.is_ascii_digit());
+        !name.is_empty() && (self == Self::Utf8 || name.bytes().enumerate().all(|(i, b)| is_valid_byte(i, b)))
     }
 
-    /// Whether `name` may name a metric.
+    /// Whether `name` is a valid metric name.
     pub fn is_valid_metric_name(self, name: &str) -> bool {
-        let word =
+        let is_valid_byte =
             |i: usize, b: u8| b.is_ascii_alphabetic() || b"_:".contains(&b) || (i > 0 && b.is_ascii_digit());
-        !name.is_empty() && (self == Self::Utf8 || name.bytes().enumerate().all(|(i, b)| word(i, b)))
+        !name.is_empty() && (self == Self::Utf8 || name.bytes().enumerate().all(|(i, b)| is_valid_byte(i, b)))
     }
 }
 
-/// What a rule does.
+/// The action of a relabelling rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Action {
     /// Sets the target label to the expanded replacement when the expression matches.
@@ -81,14 +82,14 @@ impl Action {
         ("uppercase", Self::Uppercase),
     ];
 
-    /// The action of that name, in any case.
+    /// Parses an action name, ignoring case.
     pub fn parse(name: &str) -> Result<Self, RelabelError> {
         let lower = name.to_lowercase();
         let found = Self::NAMES.iter().find(|(n, _)| *n == lower).map(|(_, action)| *action);
         found.ok_or_else(|| RelabelError::UnknownAction(name.to_owned()))
     }
 
-    /// The name that configurations use.
+    /// Returns the name of the action as configurations write it.
     pub fn as_str(self) -> &'static str {
         Self::NAMES.iter().find(|(_, action)| *action == self).map_or("", |(name, _)| name)
     }
@@ -97,7 +98,7 @@ impl Action {
         matches!(self, Self::Replace | Self::HashMod) || self.has_plain_target()
     }
 
-    /// Actions whose target is a plain name and that take no replacement.
+    /// Whether the action's target is a plain label name and it takes no replacement.
     fn has_plain_target(self) -> bool {
         matches!(self, Self::Lowercase | Self::Uppercase | Self::KeepEqual | Self::DropEqual)
     }
@@ -109,22 +110,22 @@ impl fmt::Display for Action {
     }
 }
 
-/// Why a rule is not accepted; worded as upstream words it.
+/// An invalid relabelling rule. The messages match Prometheus's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RelabelError {
-    /// No action has that name.
+    /// The action name is unknown.
     #[error("unknown relabel action {0:?}")]
     UnknownAction(String),
     /// `hashmod` without a modulus.
     #[error("relabel configuration for hashmod requires non-zero modulus")]
     NoModulus,
-    /// The action writes to a target label and none is given.
+    /// The action writes to a target label, but none is configured.
     #[error("relabel configuration for {0} action requires 'target_label' value")]
     NoTarget(Action),
     /// The target label is not a valid name.
     #[error("{1:?} is invalid 'target_label' for {0} action")]
     BadTarget(Action, String),
-    /// The replacement does not make valid names.
+    /// The replacement cannot produce valid label names.
     #[error("{1:?} is invalid 'replacement' for {0} action")]
     BadReplacement(Action, String),
     /// The action takes no replacement.
@@ -146,17 +147,17 @@ pub enum RelabelError {
 pub struct RelabelConfig {
     /// Labels whose values are joined to form the source.
     pub source_labels: Vec<String>,
-    /// What stands between the joined values.
+    /// The separator between the joined values.
     pub separator: String,
-    /// The expression, not anchored yet.
+    /// The regular expression, without anchors.
     pub regex: String,
-    /// Of `hashmod`.
+    /// The modulus of the `hashmod` action.
     pub modulus: u64,
-    /// The label that is written, for `replace` a template.
+    /// The label that is written; for `replace`, a template of its name.
     pub target_label: String,
     /// The template of the value written.
     pub replacement: String,
-    /// What is done.
+    /// The action to perform.
     pub action: Action,
 }
 
@@ -179,7 +180,7 @@ pub const DEFAULT_REGEX: &str = "(.*)";
 /// The default replacement.
 pub const DEFAULT_REPLACEMENT: &str = "$1";
 
-/// A checked rule, ready to be applied.
+/// A validated and compiled relabelling rule.
 #[derive(Clone, Debug)]
 pub struct Rule {
     config: RelabelConfig,
@@ -198,9 +199,10 @@ impl PartialEq for Rule {
 impl Eq for Rule {}
 
 impl Rule {
-    /// Checks `config` as upstream does and compiles it. `scheme` says which names `replace` may write.
+    /// Validates `config` as Prometheus does and compiles it. `scheme` determines which label names
+    /// `replace` may write.
     pub fn new(config: RelabelConfig, scheme: NameScheme) -> Result<Self, RelabelError> {
-        validate(&config, scheme)?;
+        validate_config(&config, scheme)?;
         Ok(Self {
             regex: Regex::anchored(&config.regex)?,
             target: Template::parse(&config.target_label),
@@ -210,40 +212,40 @@ impl Rule {
         })
     }
 
-    /// The rule as written.
+    /// Returns the rule as it was configured.
     pub fn config(&self) -> &RelabelConfig {
         &self.config
     }
 
-    /// Applies the rule to `labels`; false means that the label set is dropped.
+    /// Applies the rule to `labels`. Returns false if the label set is dropped.
     pub fn apply(&self, labels: &mut LabelsBuilder) -> bool {
-        let source = self.source(labels);
+        let source = self.join_source_values(labels);
         let target = self.config.target_label.as_str();
         match self.config.action {
             Action::Drop => return !self.regex.is_match(&source),
             Action::Keep => return self.regex.is_match(&source),
             Action::DropEqual => return labels.get(target).unwrap_or("") != source,
             Action::KeepEqual => return labels.get(target).unwrap_or("") == source,
-            Action::Replace => self.replace(&source, labels),
+            Action::Replace => self.apply_replace(&source, labels),
             Action::Lowercase => {
-                labels.set(target, &source.chars().map(simple_lower).collect::<String>());
+                labels.set(target, &source.chars().map(to_simple_lowercase).collect::<String>());
             }
             Action::Uppercase => {
-                labels.set(target, &source.chars().map(simple_upper).collect::<String>());
+                labels.set(target, &source.chars().map(to_simple_uppercase).collect::<String>());
             }
             Action::HashMod => {
                 let digest = <md5::Md5 as md5::Digest>::digest(source.as_bytes());
                 let tail = digest[8..].iter().fold(0u64, |n, b| n << 8 | u64::from(*b));
                 labels.set(target, &(tail % self.config.modulus.max(1)).to_string());
             }
-            Action::LabelMap => self.map_names(labels),
-            Action::LabelDrop => self.remove_names(labels, true),
-            Action::LabelKeep => self.remove_names(labels, false),
+            Action::LabelMap => self.apply_label_map(labels),
+            Action::LabelDrop => self.remove_labels(labels, true),
+            Action::LabelKeep => self.remove_labels(labels, false),
         }
         true
     }
 
-    fn source(&self, labels: &LabelsBuilder) -> String {
+    fn join_source_values(&self, labels: &LabelsBuilder) -> String {
         let mut source = String::new();
         for (i, name) in self.config.source_labels.iter().enumerate() {
             if i > 0 {
@@ -254,25 +256,27 @@ impl Rule {
         source
     }
 
-    fn replace(&self, source: &str, labels: &mut LabelsBuilder) {
-        if let (Some(target), Some(value)) = (self.target.literal(), self.replacement.literal()) {
+    fn apply_replace(&self, source: &str, labels: &mut LabelsBuilder) {
+        if let (Some(target), Some(value)) = (self.target.as_literal(), self.replacement.as_literal()) {
             if self.regex.is_match(source) && self.scheme.is_valid_label_name(target) {
                 labels.set(target, value);
             }
             return;
         }
+
         let Some(captures) = self.regex.captures(source) else { return };
         let mut target = String::new();
         self.target.expand(&captures, &mut target);
         if !self.scheme.is_valid_label_name(&target) {
             return;
         }
+
         let mut value = String::new();
         self.replacement.expand(&captures, &mut value);
         labels.set(&target, &value);
     }
 
-    fn map_names(&self, labels: &mut LabelsBuilder) {
+    fn apply_label_map(&self, labels: &mut LabelsBuilder) {
         let mut pairs: Vec<(String, String)> =
             labels.pairs().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         pairs.sort();
@@ -285,65 +289,74 @@ impl Rule {
         }
     }
 
-    fn remove_names(&self, labels: &mut LabelsBuilder, matching: bool) {
-        let doomed: Vec<String> = labels
+    fn remove_labels(&self, labels: &mut LabelsBuilder, remove_matching: bool) {
+        let to_remove: Vec<String> = labels
             .pairs()
             .map(|(name, _)| name)
-            .filter(|name| self.regex.is_match(name) == matching)
+            .filter(|name| self.regex.is_match(name) == remove_matching)
             .map(str::to_owned)
             .collect();
-        for name in doomed {
+        for name in to_remove {
             labels.remove(&name);
         }
     }
 }
 
-/// Applies `rules` in order; false means that the label set is dropped (the rest of the rules is not applied).
+/// Applies `rules` in order. Returns false, and skips the remaining rules, if the label set is
+/// dropped.
 pub fn relabel(rules: &[Rule], labels: &mut LabelsBuilder) -> bool {
     rules.iter().all(|rule| rule.apply(labels))
 }
 
-fn validate(config: &RelabelConfig, scheme: NameScheme) -> Result<(), RelabelError> {
+fn validate_config(config: &RelabelConfig, scheme: NameScheme) -> Result<(), RelabelError> {
     let action = config.action;
     let defaults = RelabelConfig::default();
     let target = &config.target_label;
+
     if action == Action::HashMod && config.modulus == 0 {
         return Err(RelabelError::NoModulus);
     }
     if action.needs_target() && target.is_empty() {
         return Err(RelabelError::NoTarget(action));
     }
-    let target_ok = match action {
+
+    let is_target_valid = match action {
         Action::Replace if target.contains('$') => is_valid_name_template(target, scheme),
         Action::Replace | Action::HashMod => scheme.is_valid_label_name(target),
         _ => !action.has_plain_target() || scheme.is_valid_label_name(target),
     };
-    if !target_ok {
+    if !is_target_valid {
         return Err(RelabelError::BadTarget(action, target.clone()));
     }
-    let default_replacement = config.replacement == DEFAULT_REPLACEMENT;
-    if action.has_plain_target() && !default_replacement {
+
+    let has_default_replacement = config.replacement == DEFAULT_REPLACEMENT;
+    if action.has_plain_target() && !has_default_replacement {
         return Err(RelabelError::ReplacementSet(action));
     }
     if action == Action::LabelMap && !is_valid_name_template(&config.replacement, scheme) {
         return Err(RelabelError::BadReplacement(action, config.replacement.clone()));
     }
-    let plain = config.modulus == 0 && config.separator == defaults.separator && default_replacement;
-    if matches!(action, Action::DropEqual | Action::KeepEqual) && !(plain && config.regex == defaults.regex) {
+
+    let has_default_options =
+        config.modulus == 0 && config.separator == defaults.separator && has_default_replacement;
+    if matches!(action, Action::DropEqual | Action::KeepEqual)
+        && !(has_default_options && config.regex == defaults.regex)
+    {
         return Err(RelabelError::OnlySourceAndTarget(action));
     }
-    let only_regex = plain && config.source_labels.is_empty() && target.is_empty();
+    let only_regex = has_default_options && config.source_labels.is_empty() && target.is_empty();
     if matches!(action, Action::LabelDrop | Action::LabelKeep) && !only_regex {
         return Err(RelabelError::OnlyRegex(action));
     }
     Ok(())
 }
 
-/// Whether a template can make label names. Any text can where names are UTF-8.
+/// Whether a template can produce valid label names. With UTF-8 names, any non-empty template can.
 fn is_valid_name_template(template: &str, scheme: NameScheme) -> bool {
     if scheme == NameScheme::Utf8 {
         return !template.is_empty();
     }
+
     // As upstream's `relabelTargetLegacy`: words, `$name` and `${name}`, not starting with a digit.
     let is_word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     let bytes = template.as_bytes();
@@ -356,6 +369,7 @@ fn is_valid_name_template(template: &str, scheme: NameScheme) -> bool {
             at += 1;
             continue;
         }
+
         at += 1;
         let braced = bytes.get(at) == Some(&b'{');
         at += usize::from(braced);
@@ -371,8 +385,8 @@ fn is_valid_name_template(template: &str, scheme: NameScheme) -> bool {
     !bytes.is_empty()
 }
 
-/// Go's `unicode.ToLower`: one character for one character.
-fn simple_lower(c: char) -> char {
+/// Maps one character to one lower-case character, like Go's `unicode.ToLower`.
+fn to_simple_lowercase(c: char) -> char {
     let mut lower = c.to_lowercase();
     match (lower.next(), lower.next()) {
         (Some(only), None) => only,
@@ -382,8 +396,9 @@ fn simple_lower(c: char) -> char {
     }
 }
 
-/// Go's `unicode.ToUpper`: one character for one character, where Rust's own mapping may give several.
-fn simple_upper(c: char) -> char {
+/// Maps one character to one upper-case character, like Go's `unicode.ToUpper`. Rust's own mapping
+/// may produce several.
+fn to_simple_uppercase(c: char) -> char {
     let mut upper = c.to_uppercase();
     if let (Some(only), None) = (upper.next(), upper.next()) {
         return only;

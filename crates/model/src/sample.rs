@@ -5,7 +5,7 @@ use crate::Labels;
 /// The bits of the staleness marker, as Prometheus defines them (`model/value/value.go`, `StaleNaN`).
 pub const STALE_NAN_BITS: u64 = 0x7ff0_0000_0000_0002;
 
-/// The staleness marker as a float: a NaN with a payload of its own.
+/// Returns the staleness marker: a NaN with a dedicated payload.
 pub fn stale_nan() -> f64 {
     f64::from_bits(STALE_NAN_BITS)
 }
@@ -24,7 +24,7 @@ pub struct Sample {
     pub value: f64,
 }
 
-/// An exemplar: labels (a trace id, say), a value and its time.
+/// An exemplar: labels such as a trace id, a value and a timestamp.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Exemplar {
     /// The exemplar's own labels.

@@ -8,7 +8,7 @@
 //! | [`ShardReader`] | `query` | `replication` (this node's replicas), later `rpc` |
 //! | [`FragmentRunner`] | `rpc` (for other nodes) | `query` |
 //! | [`MemoryAccount`] | [`QueryBudget`] | `query` |
-//! | [`Clock`] | everybody | [`SystemClock`], [`fake::ManualClock`] |
+//! | [`Clock`] | all crates | [`SystemClock`], [`fake::ManualClock`] |
 //! | [`TargetsView`], [`StorageView`], [`ClusterView`] | `api` | `scrape`, `replication` |
 
 use std::future::Future;

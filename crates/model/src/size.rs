@@ -2,22 +2,24 @@
 //!
 //! Source: upstream's `units.Base2Bytes`.
 
-/// The bytes that `text` says: numbers with units, `10MB`, `1GiB512KiB`, `0`; all units are powers of 1024. Without a unit
-/// only 0 is taken.
+/// Parses a size in bytes from numbers with units: `10MB`, `1GiB512KiB`, `0`. All units are powers
+/// of 1024. Only 0 may omit the unit.
 pub fn parse(text: &str) -> Result<u64, String> {
     let invalid = || format!("units: invalid {text:?}");
     let mut rest = text.trim();
     if rest.is_empty() {
         return Err(invalid());
     }
+
     let mut total: u64 = 0;
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let number: f64 = rest[..digits].parse().map_err(|_| invalid())?;
         rest = &rest[digits..];
+
         let len = rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len());
         let shift = match rest[..len].trim_end_matches('B').trim_end_matches('i') {
-            // Upstream takes a number without a unit only for 0.
+            // Prometheus accepts a number without a unit only if it is 0.
             "" if number == 0.0 || len > 0 => 0,
             "K" => 10,
             "M" => 20,
@@ -28,6 +30,7 @@ pub fn parse(text: &str) -> Result<u64, String> {
             _ => return Err(format!("units: unknown unit {:?} in {text:?}", &rest[..len])),
         };
         rest = &rest[len..];
+
         let bytes = number * (1u64 << shift) as f64;
         if !(0.0..=i64::MAX as f64).contains(&bytes) {
             return Err(invalid());
@@ -37,7 +40,7 @@ pub fn parse(text: &str) -> Result<u64, String> {
     Ok(total)
 }
 
-/// A size with the largest unit that divides it.
+/// Formats a size with the largest unit that divides it.
 pub fn format(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let step =
@@ -50,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes() {
+    fn sizes_are_parsed_and_formatted() {
         for (text, bytes) in [
             ("0", 0),
             ("10MB", 10 << 20),
@@ -60,9 +63,11 @@ mod tests {
         ] {
             assert_eq!(parse(text), Ok(bytes), "{text}");
         }
+
         for bad in ["", "100", "MB", "1XB", "-1MB", "1e300GB", "99999999999EB"] {
             assert!(parse(bad).is_err(), "{bad}");
         }
+
         assert_eq!(format(10 << 20), "10MiB");
         assert_eq!(format(1500), "1500B");
         assert_eq!(format(0), "0B");

@@ -1,5 +1,5 @@
-//! Many short strings in one buffer. Label calls return tens of thousands, which as `String`s would be allocated one by one
-//! and freed on another thread.
+//! Collections of many short strings in one buffer. Label queries return tens of thousands, which
+//! as `String`s would be allocated one by one and freed on another thread.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -9,12 +9,13 @@ use std::ops::{Index, Range};
 use hashbrown::hash_table::Entry;
 use hashbrown::{DefaultHashBuilder, HashTable};
 
-/// About the length of a pod's name.
-const USUAL_BYTES: usize = 32;
-/// The most texts for which a set makes room before they come: what a table of 8,192 entries takes.
-const MOST_AHEAD: usize = 7 << 10;
+/// The expected length of a string in bytes: about that of a pod name.
+const TYPICAL_STRING_BYTES: usize = 32;
+/// The maximum number of strings for which a set reserves space in advance: the capacity of a table
+/// with 8,192 buckets.
+const MAX_RESERVED_STRINGS: usize = 7 << 10;
 
-/// A list of texts.
+/// A list of strings stored in one buffer.
 #[derive(Clone, Default)]
 pub struct StringList {
     buffer: String,
@@ -22,22 +23,22 @@ pub struct StringList {
 }
 
 impl StringList {
-    /// None yet, with room for `count` of a usual length.
+    /// Creates an empty list with space for `count` strings of typical length.
     pub fn with_capacity(count: usize) -> Self {
-        Self { buffer: String::with_capacity(count * USUAL_BYTES), spans: Vec::with_capacity(count) }
+        Self { buffer: String::with_capacity(count * TYPICAL_STRING_BYTES), spans: Vec::with_capacity(count) }
     }
 
-    /// How many there are.
+    /// Returns the number of strings.
     pub fn len(&self) -> usize {
         self.spans.len()
     }
 
-    /// Whether there is none.
+    /// Whether the list has no strings.
     pub fn is_empty(&self) -> bool {
         self.spans.is_empty()
     }
 
-    /// All, in their order.
+    /// Iterates over the strings in order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &str> {
         self.spans.iter().map(|span| &self.buffer[span.clone()])
     }
@@ -54,8 +55,8 @@ impl Index<usize> for StringList {
     type Output = str;
 
     #[inline]
-    fn index(&self, at: usize) -> &str {
-        &self.buffer[self.spans[at].clone()]
+    fn index(&self, index: usize) -> &str {
+        &self.buffer[self.spans[index].clone()]
     }
 }
 
@@ -73,9 +74,9 @@ impl fmt::Debug for StringList {
 
 impl<S: AsRef<str>> FromIterator<S> for StringList {
     fn from_iter<I: IntoIterator<Item = S>>(texts: I) -> Self {
-        let mut all = Self::default();
-        texts.into_iter().for_each(|text| all.push(text.as_ref()));
-        all
+        let mut list = Self::default();
+        texts.into_iter().for_each(|text| list.push(text.as_ref()));
+        list
     }
 }
 
@@ -85,28 +86,33 @@ impl From<&StringList> for Vec<String> {
     }
 }
 
-/// Texts, each once.
+/// A set of strings stored in one buffer.
 #[derive(Debug, Default)]
 pub struct StringSet {
-    /// In the order in which they came, which mostly is a few sorted runs.
+    /// The strings in insertion order, which is usually a few sorted runs.
     texts: StringList,
-    /// Hashes and positions: a table that grows needs no look at the texts. Small, so that it stays in the processor's cache.
+    /// Hashes and positions, so that the table can grow without reading the strings. Entries are
+    /// small, so that it stays in the CPU cache.
     table: HashTable<(u32, u32)>,
     hasher: DefaultHashBuilder,
 }
 
 impl StringSet {
-    /// Whether `text` is among them.
+    /// Whether the set contains `text`.
     pub fn contains(&self, text: &str) -> bool {
         let hash = self.hasher.hash_one(text) as u32;
-        self.table.find(spread(hash), |(its, at)| *its == hash && self.texts[*at as usize] == *text).is_some()
+        self.table
+            .find(widen_hash(hash), |(stored_hash, index)| {
+                *stored_hash == hash && self.texts[*index as usize] == *text
+            })
+            .is_some()
     }
 
-    /// The first `limit` (0 = all), ascending.
+    /// Returns the first `limit` (0 = all) strings in ascending order.
     pub fn into_sorted(self, limit: usize) -> StringList {
         let StringList { buffer, mut spans } = self.texts;
         // The stable sort merges the runs.
-        spans.sort_by(|a, b| compare(&buffer.as_bytes()[a.clone()], &buffer.as_bytes()[b.clone()]));
+        spans.sort_by(|a, b| compare_by_words(&buffer.as_bytes()[a.clone()], &buffer.as_bytes()[b.clone()]));
         if limit > 0 {
             spans.truncate(limit);
         }
@@ -114,9 +120,9 @@ impl StringSet {
     }
 }
 
-/// The order of bytes, by words: for short texts quicker than a call of `memcmp`.
+/// Compares byte strings a word at a time, which is faster than calling `memcmp` for short strings.
 #[inline]
-fn compare(mut a: &[u8], mut b: &[u8]) -> Ordering {
+fn compare_by_words(mut a: &[u8], mut b: &[u8]) -> Ordering {
     while let Some(((a_word, a_rest), (b_word, b_rest))) = a.split_first_chunk().zip(b.split_first_chunk()) {
         if a_word != b_word {
             return u64::from_be_bytes(*a_word).cmp(&u64::from_be_bytes(*b_word));
@@ -126,28 +132,32 @@ fn compare(mut a: &[u8], mut b: &[u8]) -> Ordering {
     a.cmp(b)
 }
 
-/// The hash for a table whose entries keep only these 32 bits of theirs: all its bits depend on them.
+/// Expands a stored 32-bit hash to the 64-bit hash that a table needs, spreading it over all bits.
 #[inline]
-pub fn spread(hash: u32) -> u64 {
+pub fn widen_hash(hash: u32) -> u64 {
     u64::from(hash).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 impl<S: AsRef<str>> Extend<S> for StringSet {
-    fn extend<I: IntoIterator<Item = S>>(&mut self, more: I) {
-        let (Self { texts, table, hasher }, more) = (self, more.into_iter());
-        // Far ahead: more shards follow, and growing moves all that is there.
-        let coming = more.size_hint().1.unwrap_or(0);
-        if table.capacity() - table.len() < coming {
-            let room = coming.saturating_mul(8).min(MOST_AHEAD);
-            table.reserve(room, |(hash, _)| spread(*hash));
-            texts.spans.reserve(room);
-            texts.buffer.reserve(room * USUAL_BYTES);
+    fn extend<I: IntoIterator<Item = S>>(&mut self, added: I) {
+        let (Self { texts, table, hasher }, added) = (self, added.into_iter());
+        // Reserve generously: more shards will follow, and growing moves all existing entries.
+        let incoming = added.size_hint().1.unwrap_or(0);
+        if table.capacity() - table.len() < incoming {
+            let additional = incoming.saturating_mul(8).min(MAX_RESERVED_STRINGS);
+            table.reserve(additional, |(hash, _)| widen_hash(*hash));
+            texts.spans.reserve(additional);
+            texts.buffer.reserve(additional * TYPICAL_STRING_BYTES);
         }
-        for text in more {
+
+        for text in added {
             let (text, hash) = (text.as_ref(), hasher.hash_one(text.as_ref()) as u32);
-            let is_it = |(its, at): &(u32, u32)| *its == hash && texts[*at as usize] == *text;
-            if let Entry::Vacant(place) = table.entry(spread(hash), is_it, |(hash, _)| spread(*hash)) {
-                place.insert((hash, texts.len() as u32));
+            let is_match =
+                |(stored_hash, index): &(u32, u32)| *stored_hash == hash && texts[*index as usize] == *text;
+            if let Entry::Vacant(entry) =
+                table.entry(widen_hash(hash), is_match, |(hash, _)| widen_hash(*hash))
+            {
+                entry.insert((hash, texts.len() as u32));
                 texts.push(text);
             }
         }
@@ -164,7 +174,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_set_is_like_one_of_strings(texts in prop::collection::vec("(aaaaaaa|aaaaaaaaaaaaaaa)?[abé\\x00]{0,3}", 0..60), limit in 0..20usize) {
+        fn string_set_behaves_like_a_btree_set(texts in prop::collection::vec("(aaaaaaa|aaaaaaaaaaaaaaa)?[abé\\x00]{0,3}", 0..60), limit in 0..20usize) {
             let (mut set, mut model) = (StringSet::default(), BTreeSet::new());
             for text in &texts {
                 prop_assert_eq!(set.contains(text), !model.insert(text.clone()));

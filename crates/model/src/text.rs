@@ -1,40 +1,40 @@
-//! Text files as people save them: UTF-8 with or without a byte-order mark, UTF-16 with one; and the parts of
-//! a text that may be displayed.
+//! Decodes text files (UTF-8 with or without a byte-order mark, or UTF-16 with one), and masks or
+//! truncates text for display.
 
 use std::borrow::Cow;
 
-/// Why bytes are no text. The message tells what to do.
+/// An error from decoding a text file. The message says how to fix the file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// Another coding, or damage.
+    /// The file has another encoding or is corrupt.
     #[error("line {line} is not UTF-8 (byte 0x{byte:02X}): save the file as UTF-8")]
     NotUtf8 {
-        /// From 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// The first byte that cannot be.
+        /// The first invalid byte.
         byte: u8,
     },
-    /// Pairs of bytes that are no text.
+    /// The file has a UTF-16 byte-order mark but is not valid UTF-16.
     #[error("line {line} is not valid UTF-16 despite the byte-order mark: save the file as UTF-8")]
     NotUtf16 {
-        /// From 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// A zero byte, which no text has.
+    /// The file contains a zero byte, which does not occur in text.
     #[error(
         "line {line} has a zero byte: the file may be UTF-16 without a byte-order mark; save it as UTF-8"
     )]
     Zero {
-        /// From 1.
+        /// The line number, starting at 1.
         line: usize,
     },
 }
 
-/// The text that `bytes` are, without a byte-order mark.
+/// Decodes `bytes` as text and removes the byte-order mark.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => Cow::Owned(utf16(rest, u16::from_le_bytes)?),
-        [0xfe, 0xff, rest @ ..] => Cow::Owned(utf16(rest, u16::from_be_bytes)?),
+        [0xff, 0xfe, rest @ ..] => Cow::Owned(decode_utf16(rest, u16::from_le_bytes)?),
+        [0xfe, 0xff, rest @ ..] => Cow::Owned(decode_utf16(rest, u16::from_be_bytes)?),
         _ => {
             let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
             let text = std::str::from_utf8(bytes).map_err(|error| {
@@ -44,45 +44,49 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
             Cow::Borrowed(text?)
         }
     };
+
     match text.find('\0') {
         Some(at) => Err(TextError::Zero { line: line_at(text.as_bytes(), at) }),
         None => Ok(text),
     }
 }
 
-fn utf16(bytes: &[u8], read: fn([u8; 2]) -> u16) -> Result<String, TextError> {
+fn decode_utf16(bytes: &[u8], read: fn([u8; 2]) -> u16) -> Result<String, TextError> {
     let units = bytes.chunks(2).map(|pair| match pair {
         [a, b] => read([*a, *b]),
-        // Half a character: a lone surrogate is no text either.
+        // A trailing odd byte maps to a lone surrogate, so that decoding fails.
         _ => 0xd800,
     });
     let mut text = String::with_capacity(bytes.len() / 2);
-    for found in char::decode_utf16(units) {
-        text.push(found.map_err(|_| TextError::NotUtf16 { line: line_at(text.as_bytes(), text.len()) })?);
+    for decoded in char::decode_utf16(units) {
+        text.push(decoded.map_err(|_| TextError::NotUtf16 { line: line_at(text.as_bytes(), text.len()) })?);
     }
     Ok(text)
 }
 
-fn line_at(text: &[u8], at: usize) -> usize {
-    1 + text[..at].iter().filter(|byte| **byte == b'\n').count()
+fn line_at(text: &[u8], offset: usize) -> usize {
+    1 + text[..offset].iter().filter(|byte| **byte == b'\n').count()
 }
 
-/// `text` with `xxxxx` for the password of each URL in it, also of URLs that are escaped as parameters of another one.
+/// Replaces the password of each URL in `text` with `xxxxx`, including URLs that are escaped as
+/// parameters of another URL.
 pub fn without_passwords(text: &str) -> Cow<'_, str> {
-    // What ends the scheme, what ends the authority, and the two signs in between, plain and escaped.
+    // The scheme separator, the terminators of the authority, and the `:` and `@` delimiters, in
+    // plain and in escaped form.
     const PLAIN: (&str, &[&str], &str, &str) = ("://", &["/", "?", "#", " ", "\"", "'"], ":", "@");
     const ESCAPED: (&str, &[&str], &str, &str) =
         ("%3a%2f%2f", &["%2f", "%3f", "%23", "&", "%20", "+", "%22"], "%3a", "%40");
+
     let mut text = Cow::Borrowed(text);
-    for (start, ends, colon, at) in [PLAIN, ESCAPED] {
+    for (scheme_separator, terminators, colon, at_sign) in [PLAIN, ESCAPED] {
         let mut from = 0;
-        // The same length, since only ASCII changes.
+        // Offsets stay valid, because only ASCII characters change.
         let mut lower = text.to_ascii_lowercase();
-        while let Some(found) = lower[from..].find(start) {
-            from += found + start.len();
-            let len = ends.iter().filter_map(|end| lower[from..].find(end)).min();
+        while let Some(offset) = lower[from..].find(scheme_separator) {
+            from += offset + scheme_separator.len();
+            let len = terminators.iter().filter_map(|end| lower[from..].find(end)).min();
             let authority = &lower[from..len.map_or(lower.len(), |len| from + len)];
-            let Some(host) = authority.rfind(at) else { continue };
+            let Some(host) = authority.rfind(at_sign) else { continue };
             let Some(user) = authority[..host].find(colon) else { continue };
             text.to_mut().replace_range(from + user + colon.len()..from + host, "xxxxx");
             lower = text.to_ascii_lowercase();
@@ -91,17 +95,17 @@ pub fn without_passwords(text: &str) -> Cow<'_, str> {
     text
 }
 
-/// The first `most` characters of `text`.
-pub fn beginning(text: &str, most: usize) -> &str {
-    text.char_indices().nth(most).map_or(text, |(end, _)| &text[..end])
+/// Returns the first `max_chars` characters of `text`.
+pub fn first_chars(text: &str, max_chars: usize) -> &str {
+    text.char_indices().nth(max_chars).map_or(text, |(end, _)| &text[..end])
 }
 
-/// What messages show of a text that somebody sent.
-pub fn shortened(text: &str) -> &str {
-    beginning(text, 64)
+/// Truncates client-supplied text for use in messages.
+pub fn truncate_for_message(text: &str) -> &str {
+    first_chars(text, 64)
 }
 
-/// `text` as a name or value of a query string: Go's `url.QueryEscape`.
+/// Escapes `text` as a name or value of a query string, like Go's `url.QueryEscape`.
 pub fn query_escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -119,14 +123,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_texts_are_cut_between_characters() {
-        assert_eq!(shortened("ü"), "ü");
-        assert_eq!(shortened(&"ü".repeat(64)), "ü".repeat(64));
-        assert_eq!(shortened(&"ü".repeat(65)), "ü".repeat(64));
+    fn long_texts_are_truncated_at_character_boundaries() {
+        assert_eq!(truncate_for_message("ü"), "ü");
+        assert_eq!(truncate_for_message(&"ü".repeat(64)), "ü".repeat(64));
+        assert_eq!(truncate_for_message(&"ü".repeat(65)), "ü".repeat(64));
     }
 
     #[test]
-    fn urls_lose_their_passwords() {
+    fn url_passwords_are_masked() {
         for (text, want) in [
             ("http://u:p@h/x?y", "http://u:xxxxx@h/x?y"),
             ("http://u:p@q@h", "http://u:xxxxx@h"),
@@ -144,10 +148,11 @@ mod tests {
     }
 
     #[test]
-    fn codings_that_are_marked_are_read_and_others_refused() {
+    fn utf8_and_marked_utf16_are_decoded_and_others_rejected() {
         let utf16 = |text: &str, write: fn(u16) -> [u8; 2]| -> Vec<u8> {
             std::iter::once(0xfeff).chain(text.encode_utf16()).flat_map(write).collect()
         };
+
         let text = "a: München 🦀\n";
         for bytes in [
             text.as_bytes().to_vec(),
@@ -157,6 +162,7 @@ mod tests {
         ] {
             assert_eq!(decode(&bytes).unwrap(), text);
         }
+
         let problem = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
         assert_eq!(
             problem(b"a: 1\nb: M\xfcnchen\n"),

@@ -1,7 +1,7 @@
-//! Time ranges and step grids in milliseconds, Prometheus's duration texts (`1h30m`), RFC 3339.
+//! Time ranges and step grids in milliseconds, Prometheus duration strings (`1h30m`), and RFC 3339.
 //!
-//! All times are milliseconds since 1970-01-01 UTC, all durations milliseconds. Not here: reading a clock
-//! (`seam::Clock`), durations that depend on a query (`promql`).
+//! All times are milliseconds since 1970-01-01 UTC, and all durations are milliseconds. Clocks are
+//! in `seam::Clock`, and durations that depend on a query are in `promql`.
 
 /// A range of timestamps, open on the left and closed on the right: `after < t <= until`, as PromQL's
 /// windows are.
@@ -14,15 +14,15 @@ pub struct TimeRange {
 }
 
 impl TimeRange {
-    /// Everything.
+    /// The range of all timestamps.
     pub const ALL: Self = Self { after: i64::MIN, until: i64::MAX };
 
-    /// The range from `start` to `end`, both included.
+    /// Creates the range from `start` to `end`, both inclusive.
     pub fn closed(start: i64, end: i64) -> Self {
         Self { after: start.saturating_sub(1), until: end }
     }
 
-    /// Whether `timestamp` lies in it.
+    /// Whether `timestamp` is in the range.
     pub fn contains(&self, timestamp: i64) -> bool {
         self.after < timestamp && timestamp <= self.until
     }
@@ -33,46 +33,47 @@ impl TimeRange {
 pub struct StepGrid {
     /// First evaluation time, ms.
     pub start: i64,
-    /// Distance, ms; positive also when `count` is 1.
+    /// The time between evaluations in ms; positive even if `count` is 1.
     pub step: i64,
     /// Number of evaluation times, at least 1.
     pub count: usize,
 }
 
 impl StepGrid {
-    /// The grid of an instant query at `time`.
+    /// Creates the grid of an instant query at `time`.
     pub fn instant(time: i64) -> Self {
         Self { start: time, step: 1, count: 1 }
     }
 
-    /// The grid from `start` to at most `end` by `step` (positive); at least one step.
+    /// Creates the grid from `start` to at most `end` with a positive `step`. It has at least one
+    /// step.
     pub fn range(start: i64, end: i64, step: i64) -> Self {
         let count = usize::try_from((end.saturating_sub(start)) / step).unwrap_or(0) + 1;
         Self { start, step, count }
     }
 
-    /// The time of step `index`.
+    /// Returns the time of step `index`.
     #[inline]
-    pub fn at(&self, index: usize) -> i64 {
+    pub fn time_at(&self, index: usize) -> i64 {
         self.start + index as i64 * self.step
     }
 
-    /// The last evaluation time.
+    /// Returns the last evaluation time.
     pub fn end(&self) -> i64 {
-        self.at(self.count - 1)
+        self.time_at(self.count - 1)
     }
 }
 
-/// Why a text is not a duration; the texts are upstream's (`model.ParseDuration`).
+/// An error from parsing a duration. The messages are those of Prometheus's `model.ParseDuration`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
-    /// Nothing there.
+    /// The string is empty.
     #[error("empty duration string")]
     Empty,
-    /// Not numbers with units, the largest unit first.
+    /// The string is not a sequence of numbers with units, from the largest unit to the smallest.
     #[error("not a valid duration string: {0:?}")]
     Invalid(String),
-    /// A unit that does not exist.
+    /// The string has an unknown unit.
     #[error("unknown unit {0:?} in duration {1:?}")]
     Unit(String, String),
     /// More than 2^63 ns, about 292 years.
@@ -91,17 +92,19 @@ const UNITS: [(&str, u64); 7] = [
     ("ms", 1),
 ];
 
-/// What Go's `time.Duration` (int64 ns) holds, in ms.
+/// The maximum of Go's `time.Duration` (int64 ns), in ms.
 const MAX_DURATION_MS: u64 = (i64::MAX / 1_000_000) as u64;
 
-/// The milliseconds of a Prometheus duration: `0`, or whole numbers with units from the largest to the
-/// smallest, each unit once: `1h30m`, `1y2w3d4h5m6s7ms`. Neither signs nor fractions.
+/// Parses a Prometheus duration into milliseconds: `0`, or integers with units from the largest to
+/// the smallest, each unit at most once (`1h30m`, `1y2w3d4h5m6s7ms`). Signs and fractions are
+/// rejected.
 pub fn parse_duration(text: &str) -> Result<i64, DurationError> {
     match text {
         "" => return Err(DurationError::Empty),
         "0" => return Ok(0),
         _ => {}
     }
+
     let invalid = || DurationError::Invalid(text.to_owned());
     let mut rest = text;
     let mut total: u64 = 0;
@@ -113,51 +116,58 @@ pub fn parse_duration(text: &str) -> Result<i64, DurationError> {
         let unit_len = rest.bytes().take_while(|b| !b.is_ascii_digit()).count();
         let unit = &rest[..unit_len];
         rest = &rest[unit_len..];
+
         if unit.is_empty() {
             return Err(invalid());
         }
         if !UNITS.iter().any(|(name, _)| *name == unit) {
             return Err(DurationError::Unit(unit.to_owned(), text.to_owned()));
         }
-        let at = units.iter().position(|(name, _)| *name == unit).ok_or_else(invalid)?;
-        let size =
-            count.checked_mul(units[at].1).filter(|ms| *ms <= MAX_DURATION_MS).ok_or(DurationError::Range)?;
-        total += size;
+
+        let unit_index = units.iter().position(|(name, _)| *name == unit).ok_or_else(invalid)?;
+        let part_ms = count
+            .checked_mul(units[unit_index].1)
+            .filter(|ms| *ms <= MAX_DURATION_MS)
+            .ok_or(DurationError::Range)?;
+        total += part_ms;
         if total > MAX_DURATION_MS {
             return Err(DurationError::Range);
         }
-        units = &units[at + 1..];
+        units = &units[unit_index + 1..];
     }
     Ok(total as i64)
 }
 
-/// As [`parse_duration`], also with a leading `-`.
+/// Like [`parse_duration`], but also accepts a leading `-`.
 pub fn parse_signed_duration(text: &str) -> Result<i64, DurationError> {
     match text.strip_prefix('-') {
-        Some(size) => parse_duration(size).map(|ms| -ms),
+        Some(unsigned) => parse_duration(unsigned).map(|ms| -ms),
         None => parse_duration(text),
     }
 }
 
-/// A duration as Prometheus prints it: `1h30m`, `90d`, `-5m`, `0s`. Years and weeks only when nothing is left.
+/// Formats a duration as Prometheus does: `1h30m`, `90d`, `-5m`, `0s`. Years and weeks are used
+/// only if they leave no remainder.
 pub fn format_duration(ms: i64) -> String {
     use std::fmt::Write;
 
     if ms == 0 {
         return "0s".to_owned();
     }
+
     let mut out = String::new();
     if ms < 0 {
         out.push('-');
     }
+
     let mut rest = ms.unsigned_abs();
-    for (unit, size) in UNITS {
+    for (unit, unit_ms) in UNITS {
         let exact_only = matches!(unit, "y" | "w");
-        let count = rest / size;
-        if count > 0 && (!exact_only || rest.is_multiple_of(size)) {
+        let count = rest / unit_ms;
+        if count > 0 && (!exact_only || rest.is_multiple_of(unit_ms)) {
             // Writing into a String cannot fail.
             let _ = write!(out, "{count}{unit}");
-            rest -= count * size;
+            rest -= count * unit_ms;
         }
     }
     out
@@ -168,67 +178,68 @@ pub fn format_duration(ms: i64) -> String {
 pub struct CivilTime {
     /// The year; proleptic Gregorian, 0 is 1 BC.
     pub year: i64,
-    /// 1 to 12.
+    /// The month, 1 to 12.
     pub month: u8,
-    /// 1 to 31.
+    /// The day of the month, 1 to 31.
     pub day: u8,
-    /// 0 to 23.
+    /// The hour, 0 to 23.
     pub hour: u8,
-    /// 0 to 59.
+    /// The minute, 0 to 59.
     pub minute: u8,
-    /// 0 to 59.
+    /// The second, 0 to 59.
     pub second: u8,
-    /// 0 to 999.
+    /// The millisecond, 0 to 999.
     pub millisecond: u16,
-    /// 0 = Sunday.
+    /// The day of the week; 0 = Sunday.
     pub weekday: u8,
-    /// 1 to 366.
+    /// The day of the year, 1 to 366.
     pub day_of_year: u16,
 }
 
 impl CivilTime {
-    /// The date and time of `ms`.
+    /// Converts a Unix timestamp in milliseconds to a date and time.
     pub fn from_ms(ms: i64) -> Self {
-        Self::of(ms.div_euclid(86_400_000), ms.rem_euclid(86_400_000))
+        Self::from_day_and_ms(ms.div_euclid(86_400_000), ms.rem_euclid(86_400_000))
     }
 
-    /// The date and time of `seconds` as Go's `time.Unix(seconds, 0).UTC()` tells them. Go's calendar begins in March of
-    /// the year −292,277,022,400; earlier times come out at its far end.
+    /// Converts a Unix timestamp in seconds like Go's `time.Unix(seconds, 0).UTC()`. Go's calendar
+    /// begins in March of the year −292,277,022,400; earlier times wrap around to its end.
     pub fn from_seconds(seconds: i64) -> Self {
-        /// From Go's first day to 1970, in seconds.
+        /// The number of seconds from the start of Go's calendar to 1970.
         const BEFORE_1970: i128 = 9_223_372_028_741_760_000;
         let mut seconds = i128::from(seconds);
         if seconds < -BEFORE_1970 {
             seconds += 1 << 64;
         }
-        // Both fit: of at most 2^64 seconds, a day has 86,400.
-        Self::of(seconds.div_euclid(86_400) as i64, seconds.rem_euclid(86_400) as i64 * 1000)
+        // Both casts are lossless: at most 2^64 seconds are divided by 86,400.
+        Self::from_day_and_ms(seconds.div_euclid(86_400) as i64, seconds.rem_euclid(86_400) as i64 * 1000)
     }
 
-    /// The `in_day`-th millisecond of day `days` after 1970-01-01.
-    fn of(days: i64, in_day: i64) -> Self {
-        let (year, month, day) = date_of_day(days);
+    /// Builds the date and time of millisecond `ms_of_day` on the day `days` after 1970-01-01.
+    fn from_day_and_ms(days: i64, ms_of_day: i64) -> Self {
+        let (year, month, day) = civil_from_days(days);
         Self {
             year,
             month,
             day,
-            hour: (in_day / 3_600_000) as u8,
-            minute: (in_day / 60_000 % 60) as u8,
-            second: (in_day / 1000 % 60) as u8,
-            millisecond: (in_day % 1000) as u16,
+            hour: (ms_of_day / 3_600_000) as u8,
+            minute: (ms_of_day / 60_000 % 60) as u8,
+            second: (ms_of_day / 1000 % 60) as u8,
+            millisecond: (ms_of_day % 1000) as u16,
             weekday: (days + 4).rem_euclid(7) as u8,
-            day_of_year: (days - day_of_date(year, 1, 1) + 1) as u16,
+            day_of_year: (days - days_from_civil(year, 1, 1) + 1) as u16,
         }
     }
 
-    /// How many days the month has.
+    /// Returns the number of days in the month.
     pub fn days_in_month(&self) -> u8 {
         days_in_month(self.year, self.month)
     }
 }
 
-/// The day number (0 = 1970-01-01) of a date; after Howard Hinnant's `days_from_civil`.
-fn day_of_date(year: i64, month: u8, day: u8) -> i64 {
+/// Returns the day number (0 = 1970-01-01) of a date, using Howard Hinnant's algorithm of the same
+/// name.
+fn days_from_civil(year: i64, month: u8, day: u8) -> i64 {
     let shifted = if month <= 2 { year - 1 } else { year };
     let era = shifted.div_euclid(400);
     let year_of_era = shifted.rem_euclid(400);
@@ -238,8 +249,8 @@ fn day_of_date(year: i64, month: u8, day: u8) -> i64 {
     era * 146_097 + day_of_era - 719_468
 }
 
-/// The date of a day number; the inverse of [`day_of_date`].
-fn date_of_day(days: i64) -> (i64, u8, u8) {
+/// Returns the date of a day number; the inverse of [`days_from_civil`].
+fn civil_from_days(days: i64) -> (i64, u8, u8) {
     let shifted = days + 719_468;
     let era = shifted.div_euclid(146_097);
     let day_of_era = shifted.rem_euclid(146_097);
@@ -260,18 +271,21 @@ fn days_in_month(year: i64, month: u8) -> u8 {
     }
 }
 
-/// The milliseconds of an RFC 3339 time such as `2026-11-22T01:02:03.456+01:00`. Digits of the fraction past
-/// the third are cut off. `None` for any other text, also for dates that do not exist.
+/// Parses an RFC 3339 time such as `2026-11-22T01:02:03.456+01:00` into milliseconds, truncating
+/// the fraction to three digits. Returns `None` for any other text, including dates that do not
+/// exist.
 pub fn parse_rfc3339(text: &str) -> Option<i64> {
     let bytes = text.as_bytes();
     let number = |from: usize, to: usize| -> Option<i64> {
         let part = bytes.get(from..to)?;
         part.iter().try_fold(0i64, |n, b| b.is_ascii_digit().then(|| n * 10 + i64::from(b - b'0')))
     };
+
     let separators = [(4, b'-'), (7, b'-'), (10, b'T'), (13, b':'), (16, b':')];
     if separators.iter().any(|(at, byte)| bytes.get(*at) != Some(byte)) {
         return None;
     }
+
     let (year, month, day) = (number(0, 4)?, number(5, 7)?, number(8, 10)?);
     let (hour, minute, second) = (number(11, 13)?, number(14, 16)?, number(17, 19)?);
     let month = u8::try_from(month).ok().filter(|m| (1..=12).contains(m))?;
@@ -279,6 +293,7 @@ pub fn parse_rfc3339(text: &str) -> Option<i64> {
     if hour > 23 || minute > 59 || second > 59 {
         return None;
     }
+
     let mut at = 19;
     let mut millis = 0;
     if matches!(bytes.get(at), Some(b'.' | b',')) {
@@ -291,6 +306,7 @@ pub fn parse_rfc3339(text: &str) -> Option<i64> {
         }
         at += 1 + digits;
     }
+
     let offset_minutes = match bytes.get(at..)? {
         [b'Z'] => 0,
         [sign @ (b'+' | b'-'), _, _, b':', _, _] => {
@@ -302,12 +318,14 @@ pub fn parse_rfc3339(text: &str) -> Option<i64> {
         }
         _ => return None,
     };
+
     let seconds =
-        day_of_date(year, month, day) * 86_400 + hour * 3600 + (minute - offset_minutes) * 60 + second;
+        days_from_civil(year, month, day) * 86_400 + hour * 3600 + (minute - offset_minutes) * 60 + second;
     Some(seconds * 1000 + millis)
 }
 
-/// `ms` as RFC 3339 in UTC, with as many digits of the fraction as it needs: `2026-11-22T01:02:03.45Z`.
+/// Formats `ms` as RFC 3339 in UTC, with only as many fractional digits as needed:
+/// `2026-11-22T01:02:03.45Z`.
 pub fn format_rfc3339(ms: i64) -> String {
     let c = CivilTime::from_ms(ms);
     let mut out = format!(
@@ -326,8 +344,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_calendar_goes_as_far_as_gos() {
-        // Told by Go 1.26: hour, minute, day, weekday, day of the year, days in the month, month, year.
+    fn calendar_matches_go_at_extreme_times() {
+        // The expected values come from Go 1.26: hour, minute, day, weekday, day of the year, days
+        // in the month, month, year.
         for (seconds, expected) in [
             (i64::MIN, (15, 30, 4, 0, 339, 31, 12, 292_277_026_596)),
             (9_200_000_000_000_000_000, (11, 33, 31, 5, 244, 31, 8, 291_536_396_232)),
@@ -340,14 +359,14 @@ mod tests {
             (-63_000_000_000, (8, 0, 11, 6, 223, 31, 8, -27)),
         ] {
             let c = CivilTime::from_seconds(seconds);
-            let found =
+            let actual =
                 (c.hour, c.minute, c.day, c.weekday, c.day_of_year, c.days_in_month(), c.month, c.year);
-            assert_eq!(found, expected, "{seconds}");
+            assert_eq!(actual, expected, "{seconds}");
         }
     }
 
     #[test]
-    fn durations_as_upstream() {
+    fn durations_are_parsed_as_in_prometheus() {
         for (text, ms) in [
             ("0", 0),
             ("0s", 0),
@@ -359,6 +378,7 @@ mod tests {
         ] {
             assert_eq!(parse_duration(text), Ok(ms), "{text}");
         }
+
         for (text, message) in [
             ("", "empty duration string"),
             ("1", "not a valid duration string: \"1\""),
@@ -375,6 +395,7 @@ mod tests {
         ] {
             assert_eq!(parse_duration(text).unwrap_err().to_string(), message, "{text}");
         }
+
         assert_eq!(parse_signed_duration("-1m"), Ok(-60_000));
     }
 
@@ -396,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn rfc3339() {
+    fn rfc3339_is_parsed_and_formatted() {
         for (text, ms) in [
             ("1970-01-01T00:00:00Z", 0),
             ("1969-12-31T23:59:59.999Z", -1),
@@ -407,6 +428,7 @@ mod tests {
         ] {
             assert_eq!(parse_rfc3339(text), Some(ms), "{text}");
         }
+
         for text in [
             "",
             "2015-06-03",
@@ -420,6 +442,7 @@ mod tests {
         ] {
             assert_eq!(parse_rfc3339(text), None, "{text}");
         }
+
         assert_eq!(format_rfc3339(1_433_337_718_550), "2015-06-03T13:21:58.55Z");
         assert_eq!(format_rfc3339(1_433_337_710_000), "2015-06-03T13:21:50Z");
         let civil = CivilTime::from_ms(1_709_164_800_500);

@@ -1,40 +1,40 @@
-//! Variable-length numbers: seven bits a byte, the lowest first, the top bit of all but the last byte set.
-//! Signed ones are folded first (zigzag), so that small negative numbers are short, too. Where the length is
-//! stored elsewhere, they are plain little-endian bytes.
+//! Variable-length integers: seven bits per byte, least significant first, with the top bit set in
+//! all but the last byte. Signed integers are zigzag-encoded first, so that small negative numbers
+//! are short too. If the length is stored elsewhere, integers are plain little-endian bytes.
 
-/// Why bytes do not begin with a number.
+/// An error from decoding a varint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VarintError {
-    /// They end in the middle of it.
-    Cut,
-    /// It has more than 64 bits.
-    Long,
+    /// The input ends in the middle of the varint.
+    Truncated,
+    /// The varint has more than 64 bits.
+    Overflow,
 }
 
-/// The number at the beginning of `bytes`, and how many of them it takes.
+/// Decodes the varint at the start of `bytes`. Returns its value and its length in bytes.
 #[inline]
 pub fn read(bytes: &[u8]) -> Result<(u64, usize), VarintError> {
     match bytes.first() {
         Some(&byte) if byte < 0x80 => Ok((u64::from(byte), 1)),
-        _ => read_long(bytes),
+        _ => read_multi_byte(bytes),
     }
 }
 
-fn read_long(bytes: &[u8]) -> Result<(u64, usize), VarintError> {
+fn read_multi_byte(bytes: &[u8]) -> Result<(u64, usize), VarintError> {
     let mut value = 0;
-    for (at, &byte) in bytes.iter().enumerate() {
-        if at == 9 && byte > 1 {
-            return Err(VarintError::Long);
+    for (index, &byte) in bytes.iter().enumerate() {
+        if index == 9 && byte > 1 {
+            return Err(VarintError::Overflow);
         }
-        value |= u64::from(byte & 0x7f) << (7 * at);
+        value |= u64::from(byte & 0x7f) << (7 * index);
         if byte < 0x80 {
-            return Ok((value, at + 1));
+            return Ok((value, index + 1));
         }
     }
-    Err(VarintError::Cut)
+    Err(VarintError::Truncated)
 }
 
-/// Appends `value`.
+/// Appends `value` as a varint.
 #[inline]
 pub fn push(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
@@ -44,10 +44,11 @@ pub fn push(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-/// The number of the first `len` (at most 8) of `bytes`, little endian; for numbers whose length is told elsewhere.
+/// Decodes the first `len` (at most 8) bytes as a little-endian integer, for integers whose length
+/// is stored elsewhere.
 #[inline]
 pub fn read_sized(bytes: &[u8], len: usize) -> Option<u64> {
-    // A copy of a length that is not known in advance is a call, and stalls the load after it.
+    // A variable-length copy compiles to a function call and stalls the following load.
     match bytes.first_chunk() {
         Some(word) if len < 8 => Some(u64::from_le_bytes(*word) & ((1 << (8 * len)) - 1)),
         _ => Some(bytes.get(..len)?.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte))),
@@ -62,13 +63,13 @@ pub fn push_sized(out: &mut Vec<u8>, value: u64, len: usize) {
     out.truncate(end);
 }
 
-/// Folds a signed number.
+/// Zigzag-encodes a signed integer.
 #[inline]
 pub fn zigzag(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)) as u64
 }
 
-/// The signed number that was folded.
+/// Decodes a zigzag-encoded integer.
 #[inline]
 pub fn unzigzag(value: u64) -> i64 {
     (value >> 1) as i64 ^ -((value & 1) as i64)
@@ -79,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sized_numbers_come_back_whatever_follows() {
+    fn sized_integers_round_trip_with_trailing_bytes() {
         for (len, following) in (0..=8).flat_map(|len| [(len, 0), (len, 9)]) {
             let mut bytes = Vec::new();
             push_sized(&mut bytes, 0x0807_0605_0403_0201, len);
@@ -93,19 +94,20 @@ mod tests {
     }
 
     #[test]
-    fn numbers_come_back() {
+    fn varints_round_trip() {
         for value in (0..64).flat_map(|bit| [(1_u64 << bit) - 1, 1 << bit]).chain([u64::MAX]) {
             let mut bytes = Vec::new();
             push(&mut bytes, value);
             assert_eq!(read(&bytes), Ok((value, bytes.len())));
-            assert_eq!(read(&bytes[..bytes.len() - 1]), Err(VarintError::Cut));
+            assert_eq!(read(&bytes[..bytes.len() - 1]), Err(VarintError::Truncated));
             assert_eq!(zigzag(unzigzag(value)), value);
             bytes.push(7);
-            assert_eq!(read(&bytes), Ok((value, bytes.len() - 1)), "what follows is left");
+            assert_eq!(read(&bytes), Ok((value, bytes.len() - 1)), "trailing bytes are not consumed");
         }
+
         assert_eq!([0, -1, 1, -2].map(zigzag), [0, 1, 2, 3]);
-        assert_eq!(read(&[0xff; 10]), Err(VarintError::Long));
-        let most = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2];
-        assert_eq!(read(&most), Err(VarintError::Long));
+        assert_eq!(read(&[0xff; 10]), Err(VarintError::Overflow));
+        let overflowing = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 2];
+        assert_eq!(read(&overflowing), Err(VarintError::Overflow));
     }
 }

@@ -1,11 +1,12 @@
-//! How far the inputs of an aggregation may expire. The aggregation publishes it in the coordination store, and retention rules
-//! name the keys that they wait for.
+//! The watermark up to which the inputs of an aggregation may expire. The aggregation publishes it
+//! in the coordination store, and retention rules name the watermark keys that they wait for.
 
 use std::collections::BTreeSet;
 
 use crate::{MatchOp, Matcher};
 
-/// No series has this label, so a matcher that names a key selects them all.
+/// The label whose matcher carries a watermark key. No series has this label, so the matcher
+/// selects all series.
 const KEY_LABEL: &str = "__watermark__";
 
 /// The progress of an aggregation, as retention needs it.
@@ -18,14 +19,15 @@ pub struct Watermark {
 }
 
 impl Default for Watermark {
-    /// Nothing may expire.
+    /// Returns a watermark that lets nothing expire.
     fn default() -> Self {
         Self { until: i64::MIN, protected_names: BTreeSet::new() }
     }
 }
 
 impl Watermark {
-    /// The time in eight bytes, then each name behind the byte 0xff, which UTF-8 does not use.
+    /// Encodes the time in eight bytes, followed by each name prefixed with the byte 0xff, which
+    /// never occurs in UTF-8.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = self.until.to_le_bytes().to_vec();
         for name in &self.protected_names {
@@ -43,13 +45,13 @@ impl Watermark {
         Some(Self { until: i64::from_le_bytes(*until), protected_names: names.collect::<Option<_>>()? })
     }
 
-    /// The matcher that makes a retention rule wait for the watermark at `key`.
-    pub fn matcher(key: &str) -> Option<Matcher> {
+    /// Returns the matcher that makes a retention rule wait for the watermark at `key`.
+    pub fn matcher_for_key(key: &str) -> Option<Matcher> {
         Matcher::new(KEY_LABEL, MatchOp::NotEqual, key).ok()
     }
 
-    /// The key that `matcher` names, if it comes from [`Self::matcher`].
-    pub fn key_of(matcher: &Matcher) -> Option<&str> {
+    /// Returns the watermark key of `matcher`, if it comes from [`Self::matcher_for_key`].
+    pub fn key_from_matcher(matcher: &Matcher) -> Option<&str> {
         (matcher.name() == KEY_LABEL && matcher.op() == MatchOp::NotEqual).then(|| matcher.value())
     }
 }

@@ -6,15 +6,15 @@ use serde_json::{Map, Value, json};
 use crate::Object;
 use crate::convert::{Converter, is_unset};
 
-/// Lists of `{key, value}` that are maps in files.
-const PAIRS: [&str; 3] = ["custom_fields", "details", "headers"];
-/// Keys of integrations that are called something else in files.
-const OTHER_NAMES: [(&str, &str); 3] =
+/// The keys whose values are lists of `{key, value}` in objects, but maps in `alertmanager.yml`.
+const KEY_VALUE_LIST_KEYS: [&str; 3] = ["custom_fields", "details", "headers"];
+/// The keys of integrations that have a different name in `alertmanager.yml`.
+const RENAMED_KEYS: [(&str, &str); 3] =
     [("pager_duty_image_configs", "images"), ("pager_duty_link_configs", "links"), ("url_secret", "url")];
-/// Keys of integrations whose values can come from a secret, which often ends with a newline.
-const URLS: [&str; 3] = ["api_url", "url", "webhook_url"];
-/// The fields of a route and of a matcher.
-const ROUTE: [&str; 10] = [
+/// The keys of integrations whose URL can come from a secret, which often ends with a newline.
+const URL_KEYS: [&str; 3] = ["api_url", "url", "webhook_url"];
+/// The known fields of a route.
+const ROUTE_FIELDS: [&str; 10] = [
     "activeTimeIntervals",
     "continue",
     "groupBy",
@@ -26,59 +26,64 @@ const ROUTE: [&str; 10] = [
     "repeatInterval",
     "routes",
 ];
-const MATCHER: [&str; 4] = ["matchType", "name", "regex", "value"];
+const MATCHER_FIELDS: [&str; 4] = ["matchType", "name", "regex", "value"];
 
-/// All that `object` adds.
-pub(crate) fn parts(object: &Object, with: &Converter<'_>) -> Result<Value, String> {
+/// Returns the sections that `object` adds to the Alertmanager configuration.
+pub(crate) fn convert_config(object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
     let spec = &object.spec;
     let list = |key: &str| spec[key].as_array().into_iter().flatten();
-    let namespace = format!("namespace={}", quoted(&object.namespace));
+    let namespace_matcher = format!("namespace={}", quote_value(&object.namespace));
     let inhibit_rules = list("inhibitRules").map(|rule| {
         let side = |key: &str| {
-            matchers(&rule[key]).map(|own| [own, vec![namespace.clone()]].concat())
+            convert_matchers(&rule[key]).map(|configured| [configured, vec![namespace_matcher.clone()]].concat())
         };
         let equal = rule["equal"].as_array().cloned().unwrap_or_default();
         Ok(json!({ "source_matchers": side("sourceMatch")?, "target_matchers": side("targetMatch")?, "equal": equal }))
     });
     let mut parts = json!({ "inhibit_rules": inhibit_rules.collect::<Result<Vec<_>, String>>()? });
-    // Without a route, its receivers are never notified.
+
+    // Without a route, the object's receivers would never be notified.
     if !spec["route"].is_object() {
         return Ok(parts);
     }
-    let mut top = route(&spec["route"], object)?;
-    let mut all = matchers(&spec["route"]["matchers"])?;
-    all.push(namespace);
-    top["matchers"] = json!(all);
+
+    let mut top_route = convert_route(&spec["route"], object)?;
+    let mut route_matchers = convert_matchers(&spec["route"]["matchers"])?;
+    route_matchers.push(namespace_matcher);
+    top_route["matchers"] = json!(route_matchers);
     // Routes of other objects may match the same alerts.
-    top["continue"] = json!(true);
-    parts["route"] = top;
-    let receivers = list("receivers").map(|one| receiver(one, object, with));
+    top_route["continue"] = json!(true);
+    parts["route"] = top_route;
+
+    let receivers = list("receivers").map(|spec| convert_receiver(spec, object, converter));
     parts["receivers"] = receivers.collect::<Result<_, _>>()?;
-    let intervals = list("muteTimeIntervals").map(|one| interval(one, object, with));
+    let intervals = list("muteTimeIntervals").map(|spec| convert_time_interval(spec, object, converter));
     parts["time_intervals"] = intervals.collect::<Result<_, _>>()?;
     Ok(parts)
 }
 
-/// Names are those of the object, so that two objects may use the same.
-fn own_name(name: &Value, object: &Object) -> Value {
+/// Prefixes `name` with the object's namespace and name, so that two objects may use the same name.
+/// An empty name becomes null.
+fn qualified_name(name: &Value, object: &Object) -> Value {
     match name.as_str() {
         Some(name) if !name.is_empty() => format!("{}/{}/{name}", object.namespace, object.name).into(),
         _ => Value::Null,
     }
 }
 
-/// `from` with its fields spelled as in `known`. The API server does not validate child routes; the operator decodes them
-/// ignoring case and rejects unknown fields. Skipping a mistyped `matchers` would make a route match every alert.
-fn fields(from: &Value, known: &[&str], what: &str) -> Result<Value, String> {
+/// Returns `from` with its fields spelled as in `known`, and fails on any other field. The API
+/// server does not validate child routes; the operator decodes them ignoring case and rejects
+/// unknown fields. Skipping a mistyped `matchers` would make a route match every alert.
+fn normalize_field_names(from: &Value, known: &[&str], type_name: &str) -> Result<Value, String> {
     let field = |(key, value): (&String, &Value)| {
         let name = known.iter().find(|name| name.eq_ignore_ascii_case(key));
-        Ok((*name.ok_or_else(|| format!("unknown field {key:?} in a {what}"))?, value.clone()))
+        Ok((*name.ok_or_else(|| format!("unknown field {key:?} in a {type_name}"))?, value.clone()))
     };
     from.as_object().into_iter().flatten().map(field).collect()
 }
 
-fn route(from: &Value, object: &Object) -> Result<Value, String> {
-    let from = &fields(from, &ROUTE, "route")?;
+fn convert_route(from: &Value, object: &Object) -> Result<Value, String> {
+    let from = &normalize_field_names(from, &ROUTE_FIELDS, "route")?;
     let mut route = Map::new();
     for (key, name) in [
         ("groupBy", "group_by"),
@@ -94,7 +99,8 @@ fn route(from: &Value, object: &Object) -> Result<Value, String> {
             route.insert(name.into(), from[key].clone());
         }
     }
-    let receiver = own_name(&from["receiver"], object);
+
+    let receiver = qualified_name(&from["receiver"], object);
     if !receiver.is_null() {
         route.insert("receiver".into(), receiver);
     }
@@ -102,51 +108,53 @@ fn route(from: &Value, object: &Object) -> Result<Value, String> {
         [("muteTimeIntervals", "mute_time_intervals"), ("activeTimeIntervals", "active_time_intervals")]
     {
         if let Some(names) = from[key].as_array() {
-            route.insert(name.into(), names.iter().map(|name| own_name(name, object)).collect());
+            route.insert(name.into(), names.iter().map(|name| qualified_name(name, object)).collect());
         }
     }
-    route.insert("matchers".into(), matchers(&from["matchers"])?.into());
-    let routes = from["routes"].as_array().into_iter().flatten().map(|inner| self::route(inner, object));
+
+    route.insert("matchers".into(), convert_matchers(&from["matchers"])?.into());
+    let routes = from["routes"].as_array().into_iter().flatten().map(|child| convert_route(child, object));
     route.insert("routes".into(), routes.collect::<Result<_, _>>()?);
     Ok(Value::Object(route))
 }
 
-fn matchers(list: &Value) -> Result<Vec<String>, String> {
-    let written = |matcher: &Value| {
-        let matcher = fields(matcher, &MATCHER, "matcher")?;
+fn convert_matchers(list: &Value) -> Result<Vec<String>, String> {
+    let format_matcher = |matcher: &Value| {
+        let matcher = normalize_field_names(matcher, &MATCHER_FIELDS, "matcher")?;
         let text = |key: &str| matcher[key].as_str().unwrap_or_default();
-        let sign = match text("matchType") {
+        let operator = match text("matchType") {
             "" if matcher["regex"] == json!(true) => "=~",
             "" => "=",
-            sign => sign,
+            operator => operator,
         };
-        Ok(format!("{}{sign}{}", text("name"), quoted(text("value"))))
+        Ok(format!("{}{operator}{}", text("name"), quote_value(text("value"))))
     };
-    list.as_array().into_iter().flatten().map(written).collect()
+    list.as_array().into_iter().flatten().map(format_matcher).collect()
 }
 
-fn quoted(text: &str) -> String {
+fn quote_value(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('\n', "\\n").replace('"', "\\\""))
 }
 
-fn receiver(from: &Value, object: &Object, with: &Converter<'_>) -> Result<Value, String> {
+fn convert_receiver(from: &Value, object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
     let mut receiver = Map::new();
-    receiver.insert("name".into(), own_name(&from["name"], object));
+    receiver.insert("name".into(), qualified_name(&from["name"], object));
     for (key, originals) in from.as_object().into_iter().flatten().filter(|(key, _)| *key != "name") {
-        let Some((key, mut integrations)) = with.entry(key, originals)? else { continue };
-        for (at, integration) in integrations.as_array_mut().into_iter().flatten().enumerate() {
+        let Some((key, mut integrations)) = converter.convert_entry(key, originals)? else { continue };
+        for (index, integration) in integrations.as_array_mut().into_iter().flatten().enumerate() {
             let Some(integration) = integration.as_object_mut() else { continue };
-            rename(integration, &key);
-            adjust(integration, &originals[at], &key);
+            rename_integration_fields(integration, &key);
+            adjust_integration(integration, &originals[index], &key);
         }
         receiver.insert(key, integrations);
     }
     Ok(Value::Object(receiver))
 }
 
-/// Gives the fields of an integration the names and forms that they have in `alertmanager.yml`.
-fn rename(map: &mut Map<String, Value>, kind: &str) {
-    for (from, to) in OTHER_NAMES {
+/// Converts the fields of an integration to the names and forms that they have in
+/// `alertmanager.yml`.
+fn rename_integration_fields(map: &mut Map<String, Value>, kind: &str) {
+    for (from, to) in RENAMED_KEYS {
         if let Some(value) = map.remove(from) {
             map.insert(to.into(), value);
         }
@@ -156,13 +164,15 @@ fn rename(map: &mut Map<String, Value>, kind: &str) {
     {
         map.insert("webhook_url".into(), url);
     }
-    for key in PAIRS {
+
+    for key in KEY_VALUE_LIST_KEYS {
         if let Some(Value::Array(pairs)) = map.get(key) {
             let text = |pair: &Value, key: &str| pair[key].as_str().unwrap_or_default().to_owned();
             let pairs = pairs.iter().map(|pair| (text(pair, "key"), text(pair, "value").into())).collect();
             map.insert(key.into(), Value::Object(pairs));
         }
     }
+
     for link in map.get_mut("links").and_then(Value::as_array_mut).into_iter().flatten() {
         if let Some(text) = link.as_object_mut().and_then(|link| link.remove("alt")) {
             link["text"] = text;
@@ -170,19 +180,22 @@ fn rename(map: &mut Map<String, Value>, kind: &str) {
     }
 }
 
-/// Applies the operator's rules that go beyond renaming; `original` is the integration as the object has it.
-fn adjust(map: &mut Map<String, Value>, original: &Value, kind: &str) {
-    for key in URLS {
+/// Applies the operator's conversions that go beyond renaming. `original` is the integration as it
+/// appears in the object.
+fn adjust_integration(map: &mut Map<String, Value>, original: &Value, kind: &str) {
+    for key in URL_KEYS {
         if let Some(Value::String(url)) = map.get_mut(key) {
             *url = url.trim().to_owned();
         }
     }
+
     // A secret takes precedence over a file.
     for key in ["bot_token", "token", "user_key"] {
         if map.contains_key(key) {
             map.remove(&format!("{key}_file"));
         }
     }
+
     if kind == "email_configs" {
         // An empty `html` disables that part.
         for key in ["html", "text"].into_iter().filter(|key| original[key] == "") {
@@ -192,11 +205,12 @@ fn adjust(map: &mut Map<String, Value>, original: &Value, kind: &str) {
             map.entry("threading").or_insert_with(|| json!({}))["enabled"] = true.into();
         }
     }
+
     let original = &original["httpConfig"];
     if !original.is_object() {
         return;
     }
-    // Even an empty one replaces the global `http_config`.
+    // Even an empty `httpConfig` replaces the global `http_config`.
     let Value::Object(http) = map.entry("http_config").or_insert_with(|| json!({})) else { return };
     if !is_unset(&original["proxyURL"]) {
         http.insert("proxy_url".into(), original["proxyURL"].clone());
@@ -206,13 +220,13 @@ fn adjust(map: &mut Map<String, Value>, original: &Value, kind: &str) {
     }
 }
 
-fn interval(from: &Value, object: &Object, with: &Converter<'_>) -> Result<Value, String> {
-    let mut intervals = with.value(from.get("timeIntervals").unwrap_or(&json!([])))?;
+fn convert_time_interval(from: &Value, object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
+    let mut intervals = converter.convert_value(from.get("timeIntervals").unwrap_or(&json!([])))?;
     for interval in intervals.as_array_mut().into_iter().flatten() {
         for days in interval.get_mut("days_of_month").and_then(Value::as_array_mut).into_iter().flatten() {
             let start = days["start"].as_i64().unwrap_or(1);
             *days = format!("{start}:{}", days["end"].as_i64().unwrap_or(start)).into();
         }
     }
-    Ok(json!({ "name": own_name(&from["name"], object), "time_intervals": intervals }))
+    Ok(json!({ "name": qualified_name(&from["name"], object), "time_intervals": intervals }))
 }

@@ -1,11 +1,12 @@
-//! From the names and references of Kubernetes' objects to the keys of configuration files.
+//! Converts the field names and secret references of Kubernetes objects to the keys and values of
+//! configuration files.
 
 use serde_json::{Map, Value};
 
-use crate::secrets::{Secrets, Store};
+use crate::secrets::{SecretKind, Secrets};
 
-/// Keys that are called something else.
-const OTHER_NAMES: [(&str, &str); 12] = [
+/// The keys that have a different name in configuration files.
+const RENAMED_KEYS: [(&str, &str); 12] = [
     ("bearer_token_secret", "bearer_token"),
     ("digital_ocean_sd_configs", "digitalocean_sd_configs"),
     ("docker_swarm_sd_configs", "dockerswarm_sd_configs"),
@@ -19,98 +20,106 @@ const OTHER_NAMES: [(&str, &str); 12] = [
     ("use_awshttp_client", "use_aws_http_client"),
     ("use_fipssts_endpoint", "use_fips_sts_endpoint"),
 ];
-/// Keys whose maps have names that users give.
-const OF_USERS: [&str; 6] =
+/// The keys of maps whose entries are named by users, and so are not converted to snake case.
+const USER_NAMED_MAP_KEYS: [&str; 6] =
     ["attributes", "endpoint_params", "labels", "node_meta", "params", "proxy_connect_header"];
 /// Keys whose values are converted to lower case.
-const LOWER_CASE: [&str; 6] =
+const LOWER_CASE_KEYS: [&str; 6] =
     ["action", "availability", "thread_by_date", "metric_name_validation_scheme", "role", "scheme"];
 
-/// Converts what is in an object of a namespace.
+/// Converts the fields of an object, resolving secret references in its namespace.
 pub(crate) struct Converter<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) secrets: &'a Secrets,
-    /// Whether files of this node may be named.
-    pub(crate) files: bool,
+    /// Whether the object may refer to files on this node.
+    pub(crate) allow_files: bool,
 }
 
 impl Converter<'_> {
-    /// Those of `keys` that `from` has, under their names in configuration files.
-    pub(crate) fn take(
+    /// Converts those of `keys` that are set in `from`, and inserts them under their names in
+    /// configuration files.
+    pub(crate) fn copy_fields(
         &self,
         from: &Value,
         keys: &[&str],
         into: &mut Map<String, Value>,
     ) -> Result<(), String> {
         for key in keys {
-            if let Some((name, value)) = self.entry(key, &from[*key])? {
+            if let Some((name, value)) = self.convert_entry(key, &from[*key])? {
                 into.insert(name, value);
             }
         }
         Ok(())
     }
 
-    /// A key with its value; `None` where nothing is said.
-    pub(crate) fn entry(&self, key: &str, value: &Value) -> Result<Option<(String, Value)>, String> {
-        let name = snake(key);
-        let name =
-            OTHER_NAMES.iter().find(|(known, _)| *known == name).map_or(name, |(_, other)| (*other).into());
-        if !self.files && (name.ends_with("_file") || name == "files") && !is_unset(value) {
+    /// Converts a key and its value. Returns `None` if the value is unset.
+    pub(crate) fn convert_entry(&self, key: &str, value: &Value) -> Result<Option<(String, Value)>, String> {
+        let name = to_snake_case(key);
+        let name = RENAMED_KEYS.iter().find(|(from, _)| *from == name).map_or(name, |(_, to)| (*to).into());
+        if !self.allow_files && (name.ends_with("_file") || name == "files") && !is_unset(value) {
             return Err(format!("{key} refers to a file on the node, which allow_files: false forbids"));
         }
+
         let value = match value {
             Value::String(text) if name == "native_histogram_min_bucket_factor" => {
-                quantity(text).ok_or_else(|| format!("{key}: {text:?} is not a quantity"))?.into()
+                parse_quantity(text).ok_or_else(|| format!("{key}: {text:?} is not a quantity"))?.into()
             }
-            Value::String(text) if LOWER_CASE.contains(&name.as_str()) => Value::String(text.to_lowercase()),
+            Value::String(text) if LOWER_CASE_KEYS.contains(&name.as_str()) => {
+                Value::String(text.to_lowercase())
+            }
             Value::String(text) if name == "service" || name == "metric_name_escaping_scheme" => {
-                // DedicatedServer of OVH, AllowUTF8 of names.
+                // Converts enum values such as OVHcloud's `DedicatedServer` and the escaping scheme
+                // `AllowUTF8`.
                 Value::String(match text.as_str() {
                     "AllowUTF8" => "allow-utf-8".into(),
-                    text => snake(text),
+                    text => to_snake_case(text),
                 })
             }
-            Value::Object(map) if OF_USERS.contains(&name.as_str()) => {
-                let values = map.iter().map(|(key, value)| Ok((key.clone(), self.value(value)?)));
+            Value::Object(map) if USER_NAMED_MAP_KEYS.contains(&name.as_str()) => {
+                let values = map.iter().map(|(key, value)| Ok((key.clone(), self.convert_value(value)?)));
                 Value::Object(values.collect::<Result<_, String>>()?)
             }
-            value => self.value(value)?,
+            value => self.convert_value(value)?,
         };
         Ok((!is_unset(&value)).then_some((name, value)))
     }
 
-    /// A value with all that is in it; references are replaced by what they refer to.
-    pub(crate) fn value(&self, value: &Value) -> Result<Value, String> {
+    /// Converts a value recursively, replacing secret references with their contents.
+    pub(crate) fn convert_value(&self, value: &Value) -> Result<Value, String> {
         match value {
-            Value::Array(items) => items.iter().map(|item| self.value(item)).collect(),
+            Value::Array(items) => items.iter().map(|item| self.convert_value(item)).collect(),
             Value::Object(map) => {
-                if let Some(text) = self.referred(map)? {
+                if let Some(text) = self.resolve_reference(map)? {
                     return Ok(text);
                 }
-                let entries = map.iter().filter_map(|(key, value)| self.entry(key, value).transpose());
+                let entries =
+                    map.iter().filter_map(|(key, value)| self.convert_entry(key, value).transpose());
                 Ok(Value::Object(entries.collect::<Result<_, String>>()?))
             }
             other => Ok(other.clone()),
         }
     }
 
-    /// What `map` refers to, if it is a reference; null where it refers to nothing.
-    fn referred(&self, map: &Map<String, Value>) -> Result<Option<Value>, String> {
+    /// Returns the referenced text if `map` is a reference to a Secret or ConfigMap key, and
+    /// otherwise `None`. An empty reference, or an optional one to a missing key, yields null.
+    fn resolve_reference(&self, map: &Map<String, Value>) -> Result<Option<Value>, String> {
         let (store, reference) = match (map.get("secret"), map.get("configMap")) {
-            (Some(Value::Object(secret)), None) if map.len() == 1 => (Store::Secret, secret),
-            (None, Some(Value::Object(other))) if map.len() == 1 => (Store::ConfigMap, other),
-            _ => (Store::Secret, map),
+            (Some(Value::Object(secret)), None) if map.len() == 1 => (SecretKind::Secret, secret),
+            (None, Some(Value::Object(config_map))) if map.len() == 1 => (SecretKind::ConfigMap, config_map),
+            _ => (SecretKind::Secret, map),
         };
         let is_reference = reference.contains_key("key")
             && reference.keys().all(|key| ["key", "name", "optional"].contains(&key.as_str()));
         if !is_reference {
             return Ok(None);
         }
+
         let text = |key: &str| reference.get(key).and_then(Value::as_str).unwrap_or_default();
         let (name, key) = (text("name"), text("key"));
         if name.is_empty() {
             return Ok(Some(Value::Null));
         }
+
         let found = self.secrets.get((store, self.namespace.to_owned(), name.to_owned()), key)?;
         match found {
             Some(text) => Ok(Some(Value::String(text))),
@@ -120,7 +129,8 @@ impl Converter<'_> {
     }
 }
 
-/// The operator omits empty values, so that the default applies: `weekdays: []` means every day, not none.
+/// Returns whether a value is null or empty. The operator omits such values, so that the default
+/// applies: `weekdays: []` means every day, not none.
 pub(crate) fn is_unset(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -131,8 +141,8 @@ pub(crate) fn is_unset(value: &Value) -> bool {
     }
 }
 
-/// The value of a Kubernetes quantity, such as `1.1`, `1100m`, `11e-1` or `1Ki`.
-fn quantity(text: &str) -> Option<f64> {
+/// Parses a Kubernetes quantity, such as `1.1`, `1100m`, `11e-1` or `1Ki`.
+fn parse_quantity(text: &str) -> Option<f64> {
     let text = text.trim();
     let (number, suffix) = text.split_at(text.find(|c| !"+-.0123456789".contains(c)).unwrap_or(text.len()));
     let mut decimal = ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"].into_iter().zip((-9..).step_by(3));
@@ -147,17 +157,18 @@ fn quantity(text: &str) -> Option<f64> {
     value.is_finite().then_some(value)
 }
 
-/// `enableHTTP2` is `enable_http2`, `roleARN` is `role_arn`, `httpSDConfigs` is `http_sd_configs`.
-fn snake(name: &str) -> String {
+/// Converts a name to snake case: `enableHTTP2` becomes `enable_http2`, `roleARN` becomes
+/// `role_arn`, and `httpSDConfigs` becomes `http_sd_configs`.
+fn to_snake_case(name: &str) -> String {
     let letters: Vec<char> = name.chars().collect();
     let mut out = String::with_capacity(name.len() + 4);
-    for (at, letter) in letters.iter().enumerate() {
-        let begins = letter.is_ascii_uppercase()
-            && at > 0
-            && letters[at - 1] != '_'
-            && (!letters[at - 1].is_ascii_uppercase()
-                || letters.get(at + 1).is_some_and(char::is_ascii_lowercase));
-        if begins {
+    for (index, letter) in letters.iter().enumerate() {
+        let starts_word = letter.is_ascii_uppercase()
+            && index > 0
+            && letters[index - 1] != '_'
+            && (!letters[index - 1].is_ascii_uppercase()
+                || letters.get(index + 1).is_some_and(char::is_ascii_lowercase));
+        if starts_word {
             out.push('_');
         }
         out.push(letter.to_ascii_lowercase());
@@ -172,16 +183,16 @@ mod tests {
     #[test]
     fn quantities_become_numbers() {
         for text in ["1.1", "1100m", "+1100000u", "11e-1", "0.0011k", ".11E1"] {
-            assert_eq!(quantity(text), Some(1.1), "{text}");
+            assert_eq!(parse_quantity(text), Some(1.1), "{text}");
         }
-        assert_eq!((quantity("2Ki"), quantity("1E")), (Some(2048.0), Some(1e18)));
+        assert_eq!((parse_quantity("2Ki"), parse_quantity("1E")), (Some(2048.0), Some(1e18)));
         for text in ["m", "1x", "1.1.1", "1e", "1e999", "inf", "1 m"] {
-            assert_eq!(quantity(text), None, "{text}");
+            assert_eq!(parse_quantity(text), None, "{text}");
         }
     }
 
     #[test]
-    fn names_become_keys() {
+    fn field_names_are_converted_to_snake_case() {
         for (name, key) in [
             ("enableHTTP2", "enable_http2"),
             ("enableHttp2", "enable_http2"),
@@ -195,7 +206,7 @@ mod tests {
             ("VPS", "vps"),
             ("keep_firing_for", "keep_firing_for"),
         ] {
-            assert_eq!(snake(name), key);
+            assert_eq!(to_snake_case(name), key);
         }
     }
 }

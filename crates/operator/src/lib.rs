@@ -1,10 +1,12 @@
-//! Objects of the Prometheus Operator as configuration: jobs, rule groups and routes, as the operator writes them for
-//! Prometheus and Alertmanager.
+//! Converts Prometheus Operator objects to configuration: scrape jobs, rule groups and routes, as
+//! the operator generates them for Prometheus and Alertmanager.
 //!
-//! Pure: the input is objects and the contents of their secrets, the output is text. Source of the behaviour:
-//! the operator's `pkg/prometheus/promcfg.go` and `pkg/alertmanager/amcfg.go`.
+//! The conversion is pure: the input is objects and the contents of their secrets, and the output
+//! is text. The behaviour follows the operator's `pkg/prometheus/promcfg.go` and
+//! `pkg/alertmanager/amcfg.go`.
 //!
-//! Not here: following the objects, reading secrets, and whether a text is a good configuration.
+//! Watching the objects, reading secrets and validating the resulting configuration are left to the
+//! caller.
 
 mod alerting;
 mod convert;
@@ -18,18 +20,18 @@ mod tests;
 use serde_json::{Value, json};
 
 use convert::Converter;
-pub use secrets::{SecretRef, Secrets, Store};
+pub use secrets::{SecretKind, SecretRef, Secrets};
 
-/// The kinds that are read.
+/// The supported kinds of objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
-    /// Scrapes what is behind services.
+    /// Scrapes the endpoints of services.
     ServiceMonitor,
     /// Scrapes pods.
     PodMonitor,
-    /// Has a prober look at addresses.
+    /// Probes targets through a prober, such as the blackbox exporter.
     Probe,
-    /// A job with any discovery.
+    /// A scrape job with any kind of service discovery.
     ScrapeConfig,
     /// Rule groups.
     PrometheusRule,
@@ -39,20 +41,20 @@ pub enum Kind {
     PrometheusServiceLevel,
 }
 
-/// An object, as much of it as matters.
+/// The parts of a Kubernetes object that the conversion needs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Object {
-    /// What it is.
+    /// The kind of the object.
     pub kind: Kind,
-    /// Where it is.
+    /// The namespace of the object.
     pub namespace: String,
-    /// Its name.
+    /// The name of the object.
     pub name: String,
-    /// What it says.
+    /// The `spec` field of the object.
     pub spec: Value,
 }
 
-/// What an object is as configuration.
+/// The configuration text that an object was converted to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConvertedObject {
     /// A file for `scrape_config_files`.
@@ -61,12 +63,13 @@ pub enum ConvertedObject {
     Rules(String),
     /// A file for `isobar.slo_files`.
     Slos(String),
-    /// Parts for the file of an alertmanager: `route`, `receivers`, `inhibit_rules`, `time_intervals`.
+    /// Sections of an Alertmanager configuration file: `route`, `receivers`, `inhibit_rules`,
+    /// `time_intervals`.
     Alerting(String),
 }
 
 impl Kind {
-    /// All of them.
+    /// All supported kinds.
     pub const ALL: [Self; 7] = [
         Self::ServiceMonitor,
         Self::PodMonitor,
@@ -77,7 +80,7 @@ impl Kind {
         Self::PrometheusServiceLevel,
     ];
 
-    /// Its name in Kubernetes.
+    /// Returns the name of the kind in Kubernetes.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::ServiceMonitor => "ServiceMonitor",
@@ -90,8 +93,9 @@ impl Kind {
         }
     }
 
-    /// Group with version, and name in paths, of its API.
-    pub fn resource(self) -> (&'static str, &'static str) {
+    /// Returns the API group with its version, and the plural resource name that is used in API
+    /// paths.
+    pub fn api_resource(self) -> (&'static str, &'static str) {
         let (stable, alpha) = ("monitoring.coreos.com/v1", "monitoring.coreos.com/v1alpha1");
         match self {
             Self::ServiceMonitor => (stable, "servicemonitors"),
@@ -106,36 +110,40 @@ impl Kind {
 }
 
 impl Object {
-    /// The object as configuration. `secrets` note what they were asked for and do not know yet; the outcome counts only when
-    /// there is nothing of that kind. Files of the node are named only if `files` allows that. `kubelet_service` is the namespace
-    /// and name of the Service that stands for the kubelets.
+    /// Converts the object to configuration. `secrets` records the references that it cannot
+    /// resolve yet, and the result is valid only if there are none. The object may refer to files
+    /// on the node only if `allow_files` is set. `kubelet_service` is the namespace and name of the
+    /// Service that represents the kubelets.
     ///
     /// # Errors
-    /// What keeps the object from being used.
-    pub fn make(
+    /// Returns the reason why the object cannot be used.
+    pub fn convert(
         &self,
         secrets: &Secrets,
-        files: bool,
+        allow_files: bool,
         kubelet_service: Option<&(String, String)>,
     ) -> Result<ConvertedObject, String> {
-        let with = Converter { namespace: &self.namespace, secrets, files };
+        let converter = Converter { namespace: &self.namespace, secrets, allow_files };
         let jobs = |jobs: Vec<Value>| ConvertedObject::Jobs(json!({ "scrape_configs": jobs }).to_string());
         Ok(match self.kind {
-            Kind::ServiceMonitor => jobs(jobs::service_monitor(self, &with, kubelet_service)?),
-            Kind::PodMonitor => jobs(jobs::pod_monitor(self, &with)?),
-            Kind::Probe => jobs(vec![jobs::probe(self, &with)?]),
-            Kind::ScrapeConfig => jobs(vec![jobs::scrape_config(self, &with)?]),
-            Kind::PrometheusRule => ConvertedObject::Rules(rules(&self.spec).to_string()),
+            Kind::ServiceMonitor => jobs(jobs::convert_service_monitor(self, &converter, kubelet_service)?),
+            Kind::PodMonitor => jobs(jobs::convert_pod_monitor(self, &converter)?),
+            Kind::Probe => jobs(vec![jobs::convert_probe(self, &converter)?]),
+            Kind::ScrapeConfig => jobs(vec![jobs::convert_scrape_config(self, &converter)?]),
+            Kind::PrometheusRule => ConvertedObject::Rules(convert_rule_groups(&self.spec).to_string()),
             Kind::PrometheusServiceLevel => {
                 ConvertedObject::Slos(json!({"kind": self.kind.as_str(), "spec": self.spec}).to_string())
             }
-            Kind::AlertmanagerConfig => ConvertedObject::Alerting(alerting::parts(self, &with)?.to_string()),
+            Kind::AlertmanagerConfig => {
+                ConvertedObject::Alerting(alerting::convert_config(self, &converter)?.to_string())
+            }
         })
     }
 }
 
-/// Rule groups are written as in rule files, but for a key of Thanos and expressions that are numbers.
-fn rules(spec: &Value) -> Value {
+/// Converts the spec of a `PrometheusRule` to a rule file. The formats are the same, except for a
+/// Thanos key and for numeric expressions.
+fn convert_rule_groups(spec: &Value) -> Value {
     let mut groups = spec["groups"].clone();
     for group in groups.as_array_mut().into_iter().flatten() {
         if let Some(group) = group.as_object_mut() {

@@ -1,53 +1,56 @@
-//! Relabelling rules: those of objects, and those that choose targets as selectors say.
+//! Relabelling rules: those defined in objects, and those generated from label selectors.
 
 use serde_json::{Map, Value, json};
 
-/// The operator's first rule of every job: the job's own name stays known.
-pub(crate) fn first() -> Value {
+/// Returns the operator's first rule of every job, which saves the original job name in a temporary
+/// label.
+pub(crate) fn save_job_name() -> Value {
     json!({ "source_labels": ["job"], "target_label": "__tmp_prometheus_job_name" })
 }
 
-/// Copies what is not empty.
-pub(crate) fn copy(source: &str, target: &str) -> Value {
+/// Returns a rule that copies `source` to `target` unless it is empty.
+pub(crate) fn copy_label_if_set(source: &str, target: &str) -> Value {
     json!({ "source_labels": [source], "target_label": target, "regex": "(.+)", "replacement": "${1}" })
 }
 
-/// Sets `target` to what `source` has, empty or not.
-pub(crate) fn set_from(source: &str, target: &str) -> Value {
+/// Returns a rule that copies `source` to `target`, even if it is empty.
+pub(crate) fn copy_label(source: &str, target: &str) -> Value {
     json!({ "source_labels": [source], "target_label": target })
 }
 
-/// Sets `target` to a text.
-pub(crate) fn set(target: &str, text: &str) -> Value {
-    // A dollar sign in a replacement stands for a group.
+/// Returns a rule that sets `target` to the constant `text`.
+pub(crate) fn set_label(target: &str, text: &str) -> Value {
+    // Escape dollar signs, which refer to capture groups in a replacement.
     json!({ "target_label": target, "replacement": text.replace('$', "$$") })
 }
 
-/// Drops pods that have ended.
-pub(crate) fn only_running() -> Value {
+/// Returns a rule that drops terminated pods.
+pub(crate) fn drop_terminated_pods() -> Value {
     json!({ "action": "drop", "source_labels": ["__meta_kubernetes_pod_phase"], "regex": "(Failed|Succeeded)" })
 }
 
-/// Keeps targets whose `source` is `text`.
-pub(crate) fn keep(source: &str, text: &str) -> Value {
+/// Returns a rule that keeps only the targets whose `source` label matches `text`.
+pub(crate) fn keep_matching(source: &str, text: &str) -> Value {
     json!({ "action": "keep", "source_labels": [source], "regex": text })
 }
 
-/// What a label of Kubernetes is called in labels of targets.
-pub(crate) fn label_name(name: &str) -> String {
+/// Converts the name of a Kubernetes label to the form that it has in target labels.
+pub(crate) fn sanitize_label_name(name: &str) -> String {
     name.chars()
         .map(|letter| if letter.is_ascii_alphanumeric() || letter == '_' { letter } else { '_' })
         .collect()
 }
 
-/// Keeps the targets whose `object` (`service`, `pod`, `ingress`) has the labels that `selector` wants.
-pub(crate) fn selected(selector: &Value, object: &str) -> Result<Vec<Value>, String> {
-    let present = |key: &str| format!("__meta_kubernetes_{object}_labelpresent_{}", label_name(key));
+/// Returns rules that keep the targets whose `object` (`service`, `pod` or `ingress`) matches the
+/// label `selector`.
+pub(crate) fn selector_rules(selector: &Value, object: &str) -> Result<Vec<Value>, String> {
+    let present = |key: &str| format!("__meta_kubernetes_{object}_labelpresent_{}", sanitize_label_name(key));
     let one_of = |action: &str, key: &str, values: &str| {
-        let label = format!("__meta_kubernetes_{object}_label_{}", label_name(key));
+        let label = format!("__meta_kubernetes_{object}_label_{}", sanitize_label_name(key));
         json!({ "action": action, "source_labels": [label, present(key)], "regex": format!("({values});true") })
     };
-    let is_there = |action: &str, key: &str| json!({ "action": action, "source_labels": [present(key)], "regex": "true" });
+    let exists = |action: &str, key: &str| json!({ "action": action, "source_labels": [present(key)], "regex": "true" });
+
     let mut rules = Vec::new();
     for (key, value) in selector["matchLabels"].as_object().into_iter().flatten() {
         rules.push(one_of("keep", key, value.as_str().unwrap_or_default()));
@@ -59,16 +62,16 @@ pub(crate) fn selected(selector: &Value, object: &str) -> Result<Vec<Value>, Str
         rules.push(match expression["operator"].as_str().unwrap_or_default() {
             "In" => one_of("keep", key, &values),
             "NotIn" => one_of("drop", key, &values),
-            "Exists" => is_there("keep", key),
-            "DoesNotExist" => is_there("drop", key),
+            "Exists" => exists("keep", key),
+            "DoesNotExist" => exists("drop", key),
             other => return Err(format!("the selector has the unknown operator {other:?}")),
         });
     }
     Ok(rules)
 }
 
-/// A label selector in the notation of the Kubernetes API.
-pub(crate) fn selector_text(selector: &Value) -> Result<String, String> {
+/// Formats a label selector in the notation of the Kubernetes API.
+pub(crate) fn format_selector(selector: &Value) -> Result<String, String> {
     let labels = selector["matchLabels"].as_object().into_iter().flatten();
     let mut terms: Vec<_> =
         labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
@@ -87,8 +90,8 @@ pub(crate) fn selector_text(selector: &Value) -> Result<String, String> {
     Ok(terms.join(","))
 }
 
-/// The rules of an object, in the order that they have there.
-pub(crate) fn own(rules: &Value) -> Vec<Value> {
+/// Converts the relabelling rules that an object defines, keeping their order.
+pub(crate) fn convert_relabelings(rules: &Value) -> Vec<Value> {
     let keys = [
         ("sourceLabels", "source_labels"),
         ("separator", "separator"),
@@ -98,17 +101,20 @@ pub(crate) fn own(rules: &Value) -> Vec<Value> {
         ("replacement", "replacement"),
         ("action", "action"),
     ];
+
     let convert = |rule: &Value| {
-        let given = |(from, to): (&str, &str)| {
+        let convert_field = |(from, to): (&str, &str)| {
             let value = &rule[from];
-            // What Go writes for nothing; an empty separator or replacement is one.
-            let nothing = value.is_null()
+            // Go's zero values mean unset, except that an empty separator or replacement is a real
+            // value.
+            let is_unset = value.is_null()
                 || *value == json!(0)
                 || (*value == json!("") && !["separator", "replacement"].contains(&to));
-            let small = || value.as_str().filter(|_| to == "action").map(|text| json!(text.to_lowercase()));
-            (!nothing).then(|| (to.to_owned(), small().unwrap_or_else(|| value.clone())))
+            let lower_case_action =
+                || value.as_str().filter(|_| to == "action").map(|text| json!(text.to_lowercase()));
+            (!is_unset).then(|| (to.to_owned(), lower_case_action().unwrap_or_else(|| value.clone())))
         };
-        Value::Object(keys.into_iter().filter_map(given).collect::<Map<_, _>>())
+        Value::Object(keys.into_iter().filter_map(convert_field).collect::<Map<_, _>>())
     };
     rules.as_array().into_iter().flatten().map(convert).collect()
 }

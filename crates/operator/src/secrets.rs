@@ -3,43 +3,45 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What keeps texts.
+/// The kind of Kubernetes object that a reference points to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Store {
+pub enum SecretKind {
     /// A secret.
     Secret,
     /// A config map.
     ConfigMap,
 }
 
-/// Which secret or config map: kind, namespace, name.
-pub type SecretRef = (Store, String, String);
+/// Identifies a secret or config map by kind, namespace and name.
+pub type SecretRef = (SecretKind, String, String);
 
-/// Texts by place and key; an error where one cannot be read.
+/// The contents of secrets and config maps by reference and key, or the error if one could not be
+/// read.
 #[derive(Debug, Default)]
 pub struct Secrets {
-    known: BTreeMap<SecretRef, Result<BTreeMap<String, String>, String>>,
-    wanted: RefCell<BTreeSet<SecretRef>>,
+    loaded: BTreeMap<SecretRef, Result<BTreeMap<String, String>, String>>,
+    missing: RefCell<BTreeSet<SecretRef>>,
 }
 
 impl Secrets {
-    /// Keeps what was read at a place, or why it could not be read.
-    pub fn insert(&mut self, place: SecretRef, read: Result<BTreeMap<String, String>, String>) {
-        self.known.insert(place, read);
+    /// Stores the contents of a secret or config map, or the error from reading it.
+    pub fn insert(&mut self, reference: SecretRef, contents: Result<BTreeMap<String, String>, String>) {
+        self.loaded.insert(reference, contents);
     }
 
-    /// Places that were asked for and are not known yet; they are then forgotten.
-    pub fn take_wanted(&mut self) -> BTreeSet<SecretRef> {
-        std::mem::take(self.wanted.get_mut())
+    /// Returns and clears the references that were looked up but are not loaded yet.
+    pub fn take_missing(&mut self) -> BTreeSet<SecretRef> {
+        std::mem::take(self.missing.get_mut())
     }
 
-    /// The text `key` at a place. Empty when the place is not known yet, `None` when it has no such text.
-    pub(crate) fn get(&self, place: SecretRef, key: &str) -> Result<Option<String>, String> {
-        match self.known.get(&place) {
+    /// Returns the value of `key` in the referenced object, or `None` if it has no such key. If the
+    /// object is not loaded yet, records it as missing and returns an empty string.
+    pub(crate) fn get(&self, reference: SecretRef, key: &str) -> Result<Option<String>, String> {
+        match self.loaded.get(&reference) {
             Some(Ok(texts)) => Ok(texts.get(key).cloned()),
             Some(Err(reason)) => Err(reason.clone()),
             None => {
-                self.wanted.borrow_mut().insert(place);
+                self.missing.borrow_mut().insert(reference);
                 Ok(Some(String::new()))
             }
         }

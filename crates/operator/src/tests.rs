@@ -6,20 +6,20 @@ use serde_json::{Value, json};
 
 use super::*;
 
-fn object(kind: Kind, spec: Value) -> Object {
+fn test_object(kind: Kind, spec: Value) -> Object {
     Object { kind, namespace: "shop".into(), name: "cart".into(), spec }
 }
 
-fn secrets() -> Secrets {
+fn test_secrets() -> Secrets {
     let mut secrets = Secrets::default();
     let texts = [("user", "u"), ("password", "p\"w"), ("ca", "PEM"), ("url", " http://h/x\n"), ("empty", "")]
         .map(|(key, text)| (key.into(), text.into()));
-    secrets.insert((Store::Secret, "shop".into(), "auth".into()), Ok(BTreeMap::from(texts)));
+    secrets.insert((SecretKind::Secret, "shop".into(), "auth".into()), Ok(BTreeMap::from(texts)));
     secrets
 }
 
-fn made(kind: Kind, spec: Value) -> Value {
-    let text = match object(kind, spec).make(&secrets(), true, None).unwrap() {
+fn convert_to_json(kind: Kind, spec: Value) -> Value {
+    let text = match test_object(kind, spec).convert(&test_secrets(), true, None).unwrap() {
         ConvertedObject::Jobs(text)
         | ConvertedObject::Rules(text)
         | ConvertedObject::Slos(text)
@@ -28,7 +28,7 @@ fn made(kind: Kind, spec: Value) -> Value {
     serde_json::from_str(&text).unwrap()
 }
 
-fn rules_of(job: &Value) -> Vec<String> {
+fn relabel_rule_summaries(job: &Value) -> Vec<String> {
     let text = |rule: &Value| {
         let part = |key: &str| rule[key].as_str().unwrap_or_default().to_owned();
         let from: Vec<&str> =
@@ -46,8 +46,8 @@ fn rules_of(job: &Value) -> Vec<String> {
 }
 
 #[test]
-fn a_service_monitor_is_a_job_for_each_endpoint() {
-    let made = made(
+fn service_monitor_yields_one_job_per_endpoint() {
+    let converted = convert_to_json(
         Kind::ServiceMonitor,
         json!({
             "jobLabel": "app.kubernetes.io/name",
@@ -71,11 +71,12 @@ fn a_service_monitor_is_a_job_for_each_endpoint() {
             ],
         }),
     );
-    let jobs = &made["scrape_configs"];
+
+    let jobs = &converted["scrape_configs"];
     assert_eq!(jobs.as_array().unwrap().len(), 2);
     let mut first = jobs[0].clone();
     assert_eq!(
-        rules_of(&first),
+        relabel_rule_summaries(&first),
         [
             " job~>__tmp_prometheus_job_name=",
             "keep __meta_kubernetes_service_label_app;__meta_kubernetes_service_labelpresent_app~(cart);true>=",
@@ -96,6 +97,7 @@ fn a_service_monitor_is_a_job_for_each_endpoint() {
             "replace a~(.*)>b=",
         ]
     );
+
     first.as_object_mut().unwrap().remove("relabel_configs");
     assert_eq!(
         first,
@@ -113,14 +115,15 @@ fn a_service_monitor_is_a_job_for_each_endpoint() {
             "metric_relabel_configs": [{"action": "drop", "source_labels": ["__name__"], "regex": "go_.*"}],
         })
     );
-    let second = rules_of(&jobs[1]);
+
+    let second = relabel_rule_summaries(&jobs[1]);
     assert!(second.contains(&"keep __meta_kubernetes_pod_container_port_number~8080>=".into()), "{second:?}");
     assert!(second.contains(&" ~>endpoint=8080".into()) && !second.iter().any(|rule| rule.contains("phase")));
 }
 
 #[test]
-fn pods_are_chosen_and_named() {
-    let made = made(
+fn pod_monitor_selects_and_labels_pods() {
+    let converted = convert_to_json(
         Kind::PodMonitor,
         json!({
             "selector": {},
@@ -130,11 +133,12 @@ fn pods_are_chosen_and_named() {
             "podMetricsEndpoints": [{"portNumber": 9, "authorization": {"credentials": {"name": "auth", "key": "user"}}}],
         }),
     );
-    let job = &made["scrape_configs"][0];
+
+    let job = &converted["scrape_configs"][0];
     assert_eq!(job["kubernetes_sd_configs"], json!([{"role": "pod", "attach_metadata": {"node": true}}]));
     assert_eq!(job["authorization"], json!({"credentials": "u"}));
     assert_eq!(
-        rules_of(job),
+        relabel_rule_summaries(job),
         [
             " job~>__tmp_prometheus_job_name=",
             "drop __meta_kubernetes_pod_phase~(Failed|Succeeded)>=",
@@ -149,25 +153,26 @@ fn pods_are_chosen_and_named() {
 }
 
 #[test]
-fn probes_ask_the_prober() {
+fn probe_scrapes_the_prober_for_each_target() {
     let probe = |targets: Value| {
         let spec = json!({
             "module": "http_2xx", "jobName": "outside", "interval": "1m",
             "prober": {"url": "blackbox:9115"}, "targets": targets,
         });
-        made(Kind::Probe, spec)["scrape_configs"][0].clone()
+        convert_to_json(Kind::Probe, spec)["scrape_configs"][0].clone()
     };
-    let fixed = probe(json!({"staticConfig": {"static": ["https://a"], "labels": {"e": "p"}}}));
+
+    let static_job = probe(json!({"staticConfig": {"static": ["https://a"], "labels": {"e": "p"}}}));
     assert_eq!(
-        fixed["static_configs"],
+        static_job["static_configs"],
         json!([{"targets": ["https://a"], "labels": {"e": "p", "namespace": "shop"}}])
     );
     assert_eq!(
-        (&fixed["metrics_path"], &fixed["params"]),
+        (&static_job["metrics_path"], &static_job["params"]),
         (&json!("/probe"), &json!({"module": ["http_2xx"]}))
     );
     assert_eq!(
-        rules_of(&fixed),
+        relabel_rule_summaries(&static_job),
         [
             " job~>__tmp_prometheus_job_name=",
             " ~>job=outside",
@@ -176,16 +181,19 @@ fn probes_ask_the_prober() {
             " ~>__address__=blackbox:9115",
         ]
     );
+
     let ingress = probe(json!({"ingress": {"selector": {"matchLabels": {"a": "b"}}}}));
     assert_eq!(ingress["kubernetes_sd_configs"][0]["role"], "ingress");
-    let error =
-        object(Kind::Probe, json!({"prober": {"url": "x"}})).make(&secrets(), true, None).unwrap_err();
+
+    let error = test_object(Kind::Probe, json!({"prober": {"url": "x"}}))
+        .convert(&test_secrets(), true, None)
+        .unwrap_err();
     assert!(error.contains("neither staticConfig nor ingress"), "{error}");
 }
 
 #[test]
-fn scrape_configs_speak_nearly_the_same_language() {
-    let made = made(
+fn scrape_config_fields_map_to_configuration_keys() {
+    let converted = convert_to_json(
         Kind::ScrapeConfig,
         json!({
             "jobName": "vm", "metricsPath": "/m", "scrapeInterval": "30s", "enableHTTP2": false,
@@ -196,8 +204,9 @@ fn scrape_configs_speak_nearly_the_same_language() {
             "relabelings": [{"targetLabel": "x", "replacement": "y"}],
         }),
     );
-    let mut job = made["scrape_configs"][0].clone();
-    assert_eq!(rules_of(&job), [" job~>__tmp_prometheus_job_name=", " ~>job=vm", " ~>x=y"]);
+
+    let mut job = converted["scrape_configs"][0].clone();
+    assert_eq!(relabel_rule_summaries(&job), [" job~>__tmp_prometheus_job_name=", " ~>job=vm", " ~>x=y"]);
     job.as_object_mut().unwrap().remove("relabel_configs");
     assert_eq!(
         job,
@@ -212,20 +221,20 @@ fn scrape_configs_speak_nearly_the_same_language() {
 }
 
 #[test]
-fn rules_are_rule_files() {
+fn prometheus_rule_converts_to_a_rule_file() {
     let spec = json!({"groups": [
         {"name": "g", "partial_response_strategy": "warn", "rules": [{"record": "one", "expr": 1}]},
     ]});
     assert_eq!(
-        made(Kind::PrometheusRule, spec),
+        convert_to_json(Kind::PrometheusRule, spec),
         json!({"groups": [{"name": "g", "rules": [{"record": "one", "expr": "1"}]}]})
     );
-    assert_eq!(made(Kind::PrometheusRule, json!({})), json!({"groups": []}));
+    assert_eq!(convert_to_json(Kind::PrometheusRule, json!({})), json!({"groups": []}));
 }
 
 #[test]
-fn routes_are_kept_to_their_namespace() {
-    let made = made(
+fn routes_are_restricted_to_their_namespace() {
+    let converted = convert_to_json(
         Kind::AlertmanagerConfig,
         json!({
             "route": {
@@ -247,13 +256,14 @@ fn routes_are_kept_to_their_namespace() {
             ]}],
         }),
     );
-    let of_namespace = "namespace=\"shop\"";
+
+    let namespace_matcher = "namespace=\"shop\"";
     assert_eq!(
-        made,
+        converted,
         json!({
             "route": {
                 "receiver": "shop/cart/pager", "group_by": ["job"], "repeat_interval": "1h", "continue": true,
-                "matchers": ["severity!=\"a\\\"b\"", of_namespace],
+                "matchers": ["severity!=\"a\\\"b\"", namespace_matcher],
                 "routes": [{
                     "receiver": "shop/cart/chat", "matchers": ["x=~\"y.*\""], "routes": [],
                     "mute_time_intervals": ["shop/cart/night"],
@@ -266,7 +276,7 @@ fn routes_are_kept_to_their_namespace() {
                 }]},
                 {"name": "shop/cart/chat", "discord_configs": [{"webhook_url": "p\"w", "send_resolved": false}]},
             ],
-            "inhibit_rules": [{"source_matchers": ["a=\"1\"", of_namespace], "target_matchers": [of_namespace], "equal": ["job"]}],
+            "inhibit_rules": [{"source_matchers": ["a=\"1\"", namespace_matcher], "target_matchers": [namespace_matcher], "equal": ["job"]}],
             "time_intervals": [{"name": "shop/cart/night", "time_intervals": [
                 {"times": [{"start_time": "00:00", "end_time": "06:00"}], "days_of_month": ["1:5"]},
             ]}],
@@ -275,32 +285,37 @@ fn routes_are_kept_to_their_namespace() {
 }
 
 #[test]
-fn secrets_are_asked_for_and_missing_keys_named() {
+fn unloaded_secrets_are_requested_and_missing_keys_are_reported() {
     let monitor = |key: &str| {
         let endpoint = json!({"basicAuth": {"username": {"name": "later", "key": key}}});
-        object(Kind::ServiceMonitor, json!({"endpoints": [endpoint]}))
+        test_object(Kind::ServiceMonitor, json!({"endpoints": [endpoint]}))
     };
+
     let mut secrets = Secrets::default();
-    monitor("k").make(&secrets, true, None).unwrap();
-    let place = (Store::Secret, "shop".to_owned(), "later".to_owned());
-    assert_eq!(secrets.take_wanted().into_iter().collect::<Vec<_>>(), std::slice::from_ref(&place));
-    secrets.insert(place.clone(), Ok(BTreeMap::from([("k".into(), "v".into())])));
-    assert!(monitor("k").make(&secrets, true, None).is_ok() && secrets.take_wanted().is_empty());
-    let error = monitor("other").make(&secrets, true, None).unwrap_err();
+    monitor("k").convert(&secrets, true, None).unwrap();
+    let reference = (SecretKind::Secret, "shop".to_owned(), "later".to_owned());
+    assert_eq!(secrets.take_missing().into_iter().collect::<Vec<_>>(), std::slice::from_ref(&reference));
+
+    secrets.insert(reference.clone(), Ok(BTreeMap::from([("k".into(), "v".into())])));
+    assert!(monitor("k").convert(&secrets, true, None).is_ok() && secrets.take_missing().is_empty());
+    let error = monitor("other").convert(&secrets, true, None).unwrap_err();
     assert_eq!(error, "\"later\" in namespace \"shop\" has no key \"other\"");
-    secrets.insert(place, Err("forbidden".into()));
-    assert_eq!(monitor("k").make(&secrets, true, None).unwrap_err(), "forbidden");
+
+    secrets.insert(reference, Err("forbidden".into()));
+    assert_eq!(monitor("k").convert(&secrets, true, None).unwrap_err(), "forbidden");
 }
 
 #[test]
 fn files_of_the_node_can_be_forbidden() {
     let spec = json!({"endpoints": [{"bearerTokenFile": "/var/run/token", "tlsConfig": {"caFile": "/ca"}}]});
-    let monitor = object(Kind::ServiceMonitor, spec);
-    assert!(monitor.make(&secrets(), true, None).is_ok());
-    let error = monitor.make(&secrets(), false, None).unwrap_err();
+    let monitor = test_object(Kind::ServiceMonitor, spec);
+    assert!(monitor.convert(&test_secrets(), true, None).is_ok());
+    let error = monitor.convert(&test_secrets(), false, None).unwrap_err();
     assert!(error.contains("allow_files"), "{error}");
-    let error =
-        object(Kind::ScrapeConfig, json!({"scrapeClass": "x"})).make(&secrets(), true, None).unwrap_err();
+
+    let error = test_object(Kind::ScrapeConfig, json!({"scrapeClass": "x"}))
+        .convert(&test_secrets(), true, None)
+        .unwrap_err();
     assert!(error.contains("scrapeClass"), "{error}");
 }
 
@@ -317,9 +332,12 @@ fn integrations_are_converted_as_by_the_operator() {
         "snsConfigs": [{"useAWSHTTPClient": true, "sigv4": {"useFIPSSTSEndpoint": true, "roleArn": "r", "externalId": "e"}}],
         "telegramConfigs": [{"botToken": secret("user"), "botTokenFile": "/f", "messageThreadID": 1}],
     });
+
     assert_eq!(
-        made(Kind::AlertmanagerConfig, json!({"route": {"receiver": "r"}, "receivers": [receiver]}))["receivers"]
-            [0],
+        convert_to_json(
+            Kind::AlertmanagerConfig,
+            json!({"route": {"receiver": "r"}, "receivers": [receiver]})
+        )["receivers"][0],
         json!({
             "name": "shop/cart/r",
             "slack_configs": [{"api_url": "http://h/x", "http_config": {}}],
@@ -342,14 +360,19 @@ fn child_routes_are_decoded_as_by_the_operator() {
         "groupby": [], "GroupWait": "0s", "groupInterval": "0m0s", "repeatInterval": "0h10m",
         "matchers": [{"Name": "a", "value": "b", "matchtype": "!~"}],
     });
-    let made = made(Kind::AlertmanagerConfig, spec(child));
+
+    let converted = convert_to_json(Kind::AlertmanagerConfig, spec(child));
     assert_eq!(
-        made["route"]["routes"][0],
+        converted["route"]["routes"][0],
         json!({"group_wait": "0s", "repeat_interval": "0h10m", "matchers": ["a!~\"b\""], "routes": []})
     );
-    assert_eq!(made["time_intervals"][0]["time_intervals"], json!([{"years": ["2030"]}]));
-    let error =
-        object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}}))).make(&secrets(), true, None);
+    assert_eq!(converted["time_intervals"][0]["time_intervals"], json!([{"years": ["2030"]}]));
+
+    let error = test_object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}}))).convert(
+        &test_secrets(),
+        true,
+        None,
+    );
     assert_eq!(error.unwrap_err(), "unknown field \"match\" in a route");
 }
 
@@ -361,13 +384,14 @@ fn a_role_selector_replaces_the_selecting_rules() {
         "endpoints": [{}], "podMetricsEndpoints": [{}],
     });
     let selector = |role: &str| json!({"role": role, "label": "a=1,b notin (x,y),!c"});
+
     for (kind, expected) in [
         (Kind::ServiceMonitor, json!([selector("endpoints"), selector("service")])),
         (Kind::PodMonitor, json!([selector("pod")])),
     ] {
-        let job = &made(kind, spec.clone())["scrape_configs"][0];
+        let job = &convert_to_json(kind, spec.clone())["scrape_configs"][0];
         assert_eq!(job["kubernetes_sd_configs"][0]["selectors"], expected);
-        assert!(rules_of(job).iter().all(|rule| !rule.contains("labelpresent")));
+        assert!(relabel_rule_summaries(job).iter().all(|rule| !rule.contains("labelpresent")));
     }
 }
 
@@ -378,7 +402,8 @@ fn scrape_config_values_are_normalized() {
         "openstackSDConfigs": [{"availability": "Internal"}],
         "ionosSDConfigs": [{"authorization": {"type": "Bearer"}, "oauth2": {"tokenUrl": "http://t"}}],
     });
-    let mut job = made(Kind::ScrapeConfig, spec)["scrape_configs"][0].take();
+
+    let mut job = convert_to_json(Kind::ScrapeConfig, spec)["scrape_configs"][0].take();
     job.as_object_mut().unwrap().remove("relabel_configs");
     assert_eq!(
         job,
@@ -387,6 +412,8 @@ fn scrape_config_values_are_normalized() {
             "openstack_sd_configs": [{"availability": "internal"}], "ionos_sd_configs": [{"oauth2": {"token_url": "http://t"}}],
         })
     );
-    let error = object(Kind::Probe, json!({"prober": {"url": "p"}, "nativeHistogramMinBucketFactor": "x"}));
-    assert!(error.make(&secrets(), true, None).unwrap_err().contains("is not a quantity"));
+
+    let error =
+        test_object(Kind::Probe, json!({"prober": {"url": "p"}, "nativeHistogramMinBucketFactor": "x"}));
+    assert!(error.convert(&test_secrets(), true, None).unwrap_err().contains("is not a quantity"));
 }

@@ -8,47 +8,48 @@ use model::Matcher;
 /// A half-open range of byte offsets in the query text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Span {
-    /// First byte.
+    /// The offset of the first byte.
     pub start: u32,
-    /// One past the last byte.
+    /// The offset one past the last byte.
     pub end: u32,
 }
 
-/// What an expression evaluates to.
+/// The type of an expression's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ValueType {
-    /// One float a step.
+    /// One float per step.
     Scalar,
     /// One string.
     String,
-    /// Series with one sample a step.
+    /// An instant vector: series with one sample per step.
     Vector,
-    /// Series with a range of samples a step.
+    /// A range vector: series with a range of samples per step.
     Matrix,
 }
 
 /// An expression.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Expr {
-    /// What it is.
+    /// The kind of expression, with its operands.
     pub kind: ExprKind,
-    /// Where it stands.
+    /// The position of the expression in the query text.
     pub span: Span,
 }
 
 /// The kinds of expression.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ExprKind {
-    /// A number, also a duration written as one; the flag says that it was written as a duration.
+    /// A number literal, which may be written as a duration.
     Number {
-        /// Its value (seconds for a duration).
+        /// The value; in seconds for a duration.
         value: f64,
-        /// Written as a duration.
+        /// Whether the literal was written as a duration.
         is_duration: bool,
     },
-    /// A string.
+    /// A string literal.
     String(String),
-    /// A string whose escapes (`"\xc5"`) make bytes that are not UTF-8; of type string, usable nowhere.
+    /// A string literal whose escapes (`"\xc5"`) produce invalid UTF-8. It has the type string, but
+    /// no function accepts it.
     Bytes(Vec<u8>),
     /// An instant vector selector.
     Selector(Box<Selector>),
@@ -64,11 +65,12 @@ pub enum ExprKind {
     Binary(Box<Binary>),
     /// `-` or `+` before an expression; `true` = minus.
     Unary(bool, Box<Expr>),
-    /// Parentheses.
+    /// An expression in parentheses.
     Paren(Box<Expr>),
 }
 
-/// When a selector or subquery is evaluated instead of at the step's time.
+/// The `@` modifier: a fixed evaluation time for a selector or subquery, instead of the step's
+/// time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum At {
     /// `@ 123.4`, in ms.
@@ -79,12 +81,13 @@ pub enum At {
     End,
 }
 
-/// `offset`, `@`: shared by selectors and subqueries.
+/// The `offset` and `@` modifiers of a selector or subquery.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Modifiers {
     /// Offset in ms (negative looks ahead). Meaningless while `offset_expr` is set and not yet resolved.
     pub offset_ms: i64,
-    /// An offset given by an expression that depends on the query's step or range.
+    /// The offset, if it is a duration expression, such as one that depends on the query's step or
+    /// range.
     pub offset_expr: Option<DurationExpr>,
     /// The `@` modifier.
     pub at: Option<At>,
@@ -93,26 +96,26 @@ pub struct Modifiers {
 /// How a range selector treats the ends of its window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Extended {
-    /// Plain.
+    /// Neither `anchored` nor `smoothed`.
     #[default]
     None,
-    /// `anchored`.
+    /// `anchored`: the last sample before the range supplies the value at its start.
     Anchored,
-    /// `smoothed`.
+    /// `smoothed`: the values at the boundaries are interpolated.
     Smoothed,
 }
 
 /// `name{matchers}` with modifiers.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Selector {
-    /// The metric name as written before the braces, else empty (a quoted name inside them is only a matcher, as
-    /// upstream has it). A matcher for it is the last of `matchers`.
+    /// The metric name as written before the braces, or else empty. As in Prometheus, a quoted name
+    /// inside the braces is only a matcher. The matcher for this name is the last of `matchers`.
     pub name: String,
     /// All matchers, in the order written.
     pub matchers: Vec<Matcher>,
-    /// `offset` and `@`.
+    /// The `offset` and `@` modifiers.
     pub modifiers: Modifiers,
-    /// `anchored`, `smoothed`.
+    /// The `anchored` or `smoothed` modifier.
     pub extended: Extended,
 }
 
@@ -125,7 +128,7 @@ pub struct MatrixSelector {
     pub selector_span: Span,
     /// Range in ms. Meaningless while `range_expr` is set and not yet resolved.
     pub range_ms: i64,
-    /// A range given by an expression.
+    /// The range, if it is a duration expression.
     pub range_expr: Option<DurationExpr>,
 }
 
@@ -136,29 +139,29 @@ pub struct Subquery {
     pub expr: Expr,
     /// Range in ms, as in [`MatrixSelector`].
     pub range_ms: i64,
-    /// A range given by an expression.
+    /// The range, if it is a duration expression.
     pub range_expr: Option<DurationExpr>,
-    /// Step in ms; 0 = the default of the server.
+    /// The step in ms; 0 for the server's default.
     pub step_ms: i64,
-    /// A step given by an expression.
+    /// The step, if it is a duration expression.
     pub step_expr: Option<DurationExpr>,
-    /// `offset` and `@`.
+    /// The `offset` and `@` modifiers.
     pub modifiers: Modifiers,
 }
 
 /// A duration expression that depends on the query's step or range, or that is more than one literal.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DurationExpr {
-    /// What it is.
+    /// The kind of duration expression, with its operands.
     pub kind: DurationKind,
-    /// Where it stands; messages of failed evaluation name it.
+    /// The position in the query text, which evaluation errors report.
     pub span: Span,
 }
 
 /// The kinds of duration expression; all values are seconds.
 #[derive(Clone, Debug, PartialEq)]
 pub enum DurationKind {
-    /// A literal, seconds; the flag says that it was written as a duration.
+    /// A literal in seconds, and whether it was written as a duration.
     Number(f64, bool),
     /// `step()`.
     Step,
@@ -196,7 +199,7 @@ pub enum DurationOp {
 /// A function call.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Call {
-    /// The function's name; checked to exist with these argument types.
+    /// The called function. The type checker validates the arguments against its signature.
     pub function: &'static crate::functions::Function,
     /// The arguments as written.
     pub args: Vec<Expr>,
@@ -240,13 +243,13 @@ pub enum AggregateOp {
 pub struct Aggregate {
     /// The operator.
     pub op: AggregateOp,
-    /// What is aggregated.
+    /// The vector expression that is aggregated.
     pub expr: Expr,
     /// The parameter of `topk` and others.
     pub param: Option<Expr>,
     /// The labels of `by` or `without`, as written.
     pub grouping: Vec<String>,
-    /// `without` instead of `by`.
+    /// Whether the grouping is `without` instead of `by`.
     pub without: bool,
 }
 
@@ -294,30 +297,30 @@ pub enum BinaryOp {
 /// How many series of each side may match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Cardinality {
-    /// One to one.
+    /// One-to-one matching, the default.
     OneToOne,
-    /// `group_left`.
+    /// Many-to-one matching, with `group_left`.
     ManyToOne,
-    /// `group_right`.
+    /// One-to-many matching, with `group_right`.
     OneToMany,
-    /// Set operators.
+    /// Many-to-many matching, used by the set operators.
     ManyToMany,
 }
 
 /// How series of two vectors are matched.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VectorMatching {
-    /// Cardinality.
+    /// How many series of each side may match.
     pub cardinality: Cardinality,
     /// The labels of `on` or `ignoring`.
     pub labels: Vec<String>,
-    /// `on` instead of `ignoring`.
+    /// Whether the labels are from `on` instead of `ignoring`.
     pub on: bool,
     /// Extra labels of `group_left` / `group_right`.
     pub include: Vec<String>,
-    /// `fill` / `fill_left`.
+    /// The value for a missing left side, from `fill` or `fill_left`.
     pub fill_left: Option<f64>,
-    /// `fill` / `fill_right`.
+    /// The value for a missing right side, from `fill` or `fill_right`.
     pub fill_right: Option<f64>,
 }
 
@@ -326,18 +329,18 @@ pub struct VectorMatching {
 pub struct Binary {
     /// The operator.
     pub op: BinaryOp,
-    /// Left side.
+    /// The left operand.
     pub lhs: Expr,
-    /// Right side.
+    /// The right operand.
     pub rhs: Expr,
-    /// Set when both sides are vectors.
+    /// The vector matching; set only if both operands are vectors.
     pub matching: Option<VectorMatching>,
-    /// `bool`.
+    /// Whether the operator has the `bool` modifier.
     pub return_bool: bool,
 }
 
 impl ValueType {
-    /// The name that the HTTP API uses: `vector`, `matrix`, `scalar`, `string`.
+    /// Returns the name that the HTTP API uses: `vector`, `matrix`, `scalar` or `string`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Scalar => "scalar",
@@ -347,8 +350,9 @@ impl ValueType {
         }
     }
 
-    /// The name that documentation and messages use: `instant vector`, `range vector`, `scalar`, `string`.
-    pub fn documented(self) -> &'static str {
+    /// Returns the name that documentation and messages use: `instant vector`, `range vector`,
+    /// `scalar` or `string`.
+    pub fn documented_name(self) -> &'static str {
         match self {
             Self::Vector => "instant vector",
             Self::Matrix => "range vector",
@@ -358,7 +362,7 @@ impl ValueType {
 }
 
 impl AggregateOp {
-    /// All of them.
+    /// All aggregation operators.
     pub const ALL: [Self; 14] = [
         Self::Sum,
         Self::Avg,
@@ -376,7 +380,7 @@ impl AggregateOp {
         Self::LimitRatio,
     ];
 
-    /// The operator as PromQL writes it.
+    /// Returns the operator's name in PromQL.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Sum => "sum",
@@ -396,7 +400,7 @@ impl AggregateOp {
         }
     }
 
-    /// Whether it takes a parameter before the vector.
+    /// Whether the operator takes a parameter before the vector.
     pub fn has_param(self) -> bool {
         matches!(
             self,
@@ -404,14 +408,14 @@ impl AggregateOp {
         )
     }
 
-    /// Whether it needs the feature `promql-experimental-functions`.
+    /// Whether the operator needs the feature `promql-experimental-functions`.
     pub fn is_experimental(self) -> bool {
         matches!(self, Self::Limitk | Self::LimitRatio)
     }
 }
 
 impl BinaryOp {
-    /// All of them.
+    /// All binary operators.
     pub const ALL: [Self; 18] = [
         Self::Add,
         Self::Sub,
@@ -433,7 +437,7 @@ impl BinaryOp {
         Self::TrimLower,
     ];
 
-    /// The operator as PromQL writes it.
+    /// Returns the operator's symbol or keyword in PromQL.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Add => "+",
@@ -457,19 +461,19 @@ impl BinaryOp {
         }
     }
 
-    /// Whether it is one of `== != > < >= <=`.
+    /// Whether the operator is one of `== != > < >= <=`.
     pub fn is_comparison(self) -> bool {
         matches!(self, Self::Eq | Self::Ne | Self::Gt | Self::Lt | Self::Ge | Self::Le)
     }
 
-    /// Whether it is one of `and`, `or`, `unless`.
-    pub fn is_set(self) -> bool {
+    /// Whether the operator is `and`, `or` or `unless`.
+    pub fn is_set_operator(self) -> bool {
         matches!(self, Self::And | Self::Or | Self::Unless)
     }
 }
 
 impl DurationOp {
-    /// The operator as PromQL writes it.
+    /// Returns the operator's symbol or function name in PromQL.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Add => "+",
@@ -485,14 +489,14 @@ impl DurationOp {
 }
 
 impl VectorMatching {
-    /// Whether a missing side is filled in.
-    pub fn fills(&self) -> bool {
+    /// Whether a `fill` modifier supplies values for a missing side.
+    pub fn has_fill(&self) -> bool {
         self.fill_left.is_some() || self.fill_right.is_some()
     }
 }
 
 impl Expr {
-    /// What it evaluates to.
+    /// Returns the type of the expression's value.
     pub fn value_type(&self) -> ValueType {
         match &self.kind {
             ExprKind::Number { .. } => ValueType::Scalar,
@@ -509,8 +513,8 @@ impl Expr {
         }
     }
 
-    /// The expressions directly inside, in upstream's order (an aggregation's parameter after what it
-    /// aggregates). A range selector has none.
+    /// Returns the direct subexpressions in Prometheus's order, in which an aggregation's parameter
+    /// follows the aggregated expression. A range selector has none.
     pub fn children(&self) -> Vec<&Expr> {
         match &self.kind {
             ExprKind::Number { .. }
@@ -528,7 +532,7 @@ impl Expr {
         }
     }
 
-    /// As [`Expr::children`], to change them.
+    /// Like [`Expr::children`], but mutable.
     pub fn children_mut(&mut self) -> Vec<&mut Expr> {
         match &mut self.kind {
             ExprKind::Number { .. }
@@ -546,7 +550,8 @@ impl Expr {
         }
     }
 
-    /// The selectors in it, from left to right, with the range in ms of range selectors.
+    /// Returns all selectors in the expression from left to right, each with its range in ms if it
+    /// is a range selector.
     pub fn selectors(&self) -> Vec<(&Selector, Option<i64>)> {
         let mut found = Vec::new();
         self.collect_selectors(&mut found);

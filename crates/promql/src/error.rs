@@ -6,15 +6,15 @@ use std::fmt;
 
 use crate::ast::Span;
 
-/// One finding.
+/// A single parse or type error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}: parse error: {message}", .place)]
 pub struct ParseError {
-    /// The part of the text that is meant.
+    /// The part of the query text that the error refers to.
     pub span: Span,
-    /// What is wrong, without the place.
+    /// The message, without the position.
     pub message: String,
-    /// Line and column of the start.
+    /// The line and column at which the span starts.
     pub place: LineColumn,
 }
 
@@ -23,19 +23,19 @@ pub struct ParseError {
 pub struct LineColumn {
     /// The line; 0 when the text is empty.
     pub line: u32,
-    /// The column.
+    /// The column, in bytes.
     pub column: u32,
 }
 
 impl LineColumn {
-    /// The place of byte `offset` in `text`.
-    pub fn of(text: &str, offset: u32) -> Self {
+    /// Returns the position of the byte at `offset` in `text`.
+    pub fn from_offset(text: &str, offset: u32) -> Self {
         if text.is_empty() {
             return Self { line: 0, column: 0 };
         }
         let before = &text.as_bytes()[..(offset as usize).min(text.len())];
         let line = before.iter().filter(|b| **b == b'\n').count() as u32 + 1;
-        let line_start = before.iter().rposition(|b| *b == b'\n').map_or(0, |at| at + 1);
+        let line_start = before.iter().rposition(|b| *b == b'\n').map_or(0, |newline| newline + 1);
         Self { line, column: (before.len() - line_start) as u32 + 1 }
     }
 }
@@ -50,7 +50,8 @@ impl fmt::Display for LineColumn {
     }
 }
 
-/// All findings about one text, at least one, in the order in which upstream reports them. Printed as the first.
+/// All errors in one text (at least one), in the order in which Prometheus reports them. Displays
+/// as the first error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParseErrors(pub Vec<ParseError>);
 
@@ -65,10 +66,10 @@ impl fmt::Display for ParseErrors {
 
 impl std::error::Error for ParseErrors {}
 
-/// How many findings are kept: a long text could make as many as it has bytes.
-const MAX_FINDINGS: usize = 64;
+/// The maximum number of errors to keep. A long text could otherwise cause one per byte.
+const MAX_ERRORS: usize = 64;
 
-/// Collects findings while a text is read.
+/// Collects the errors while a text is parsed and checked.
 #[derive(Debug, Default)]
 pub(crate) struct Diagnostics {
     list: Vec<(Span, String)>,
@@ -76,7 +77,7 @@ pub(crate) struct Diagnostics {
 
 impl Diagnostics {
     pub(crate) fn push(&mut self, span: Span, message: impl Into<String>) {
-        if self.list.len() < MAX_FINDINGS {
+        if self.list.len() < MAX_ERRORS {
             self.list.push((span, message.into()));
         }
     }
@@ -89,7 +90,7 @@ impl Diagnostics {
         let located = |(span, message): (Span, String)| ParseError {
             span,
             message,
-            place: LineColumn::of(text, span.start),
+            place: LineColumn::from_offset(text, span.start),
         };
         ParseErrors(self.list.into_iter().map(located).collect())
     }
@@ -100,15 +101,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_count_lines_and_bytes() {
+    fn positions_count_lines_and_bytes() {
         let text = "sum(\n  é +\n)";
-        let check = |offset, expected: &str| assert_eq!(LineColumn::of(text, offset).to_string(), expected);
+        let check =
+            |offset, expected: &str| assert_eq!(LineColumn::from_offset(text, offset).to_string(), expected);
         check(0, "1:1");
         check(4, "1:5");
         check(5, "2:1");
         check(10, "2:6");
         check(12, "3:1");
         check(99, "3:2");
-        assert_eq!(LineColumn::of("", 0).to_string(), "unknown position");
+        assert_eq!(LineColumn::from_offset("", 0).to_string(), "unknown position");
     }
 }

@@ -1,11 +1,11 @@
-//! The table of functions: each is registered here, once, with all its properties: its name and signature,
-//! its computation, whether time alone changes its result, and which series it must see together.
+//! The table of PromQL functions. Each is registered here once, with its name and signature, its
+//! computation, whether its result depends on the evaluation time, and which series it needs
+//! together.
 //!
-//! The level is Prometheus 3.16 (`promql/parser/functions.go` plus `integral`). Not here: the computations (`engine`, which
-//! does not compile without a case for each).
+//! It matches Prometheus 3.16 (`promql/parser/functions.go`), plus `integral`. Not here: the
+//! computations (`engine`, which does not compile without a case for each).
 
 use Action::{Date, Float, Histogram, Query, Range};
-use Change::{Steady, Timed};
 use DateFn as D;
 use FloatFn as F;
 use HistogramFn as H;
@@ -16,45 +16,47 @@ use Scope::{
     AllSamples, AllSeries, Buckets, BucketsToLabel, EachValue, EachWindow, InfoSeries, NewLabels, NewSeries,
     Nothing, QueryTimes,
 };
+use TimeDependence::{Steady, Timed};
 
 use crate::ast::Extended;
 use crate::ast::ValueType::{self, Matrix, Scalar, String, Vector};
 
-/// A function.
+/// The signature and properties of a PromQL function.
 #[derive(Debug, PartialEq)]
 pub struct Function {
-    /// Its name.
+    /// The name in PromQL.
     pub name: &'static str,
-    /// Types of its arguments.
+    /// The types of the arguments.
     pub args: &'static [ValueType],
-    /// 0: all arguments needed; n > 0: the last may repeat up to n times or be left out; −1: any number.
+    /// How often the last argument may occur. 0: exactly once; n > 0: zero to n times; −1: any
+    /// number of times.
     pub variadic: i32,
-    /// What it returns.
+    /// The return type.
     pub returns: ValueType,
-    /// Needs the feature `promql-experimental-functions`.
+    /// Whether the function needs the feature `promql-experimental-functions`.
     pub experimental: bool,
-    /// What it computes.
+    /// The computation that the function performs.
     pub action: Action,
-    /// What its result changes with.
-    pub change: Change,
-    /// What it must see together.
+    /// Whether the result depends on the evaluation time.
+    pub time_dependence: TimeDependence,
+    /// The data that the function needs together on one node.
     pub scope: Scope,
 }
 
-/// What a function computes.
+/// The computation that a function performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// A float of each float.
+    /// Maps each float to a float.
     Float(FloatFn),
-    /// A part of the date that each float is, or the step.
+    /// Extracts a date component from each float, or from the step's time if there is no argument.
     Date(DateFn),
-    /// A float of each native histogram.
+    /// Maps each native histogram to a float.
     Histogram(HistogramFn),
-    /// A value of the samples of a range.
+    /// Reduces the samples of a range to one value.
     Range(RangeFn),
-    /// A scalar.
+    /// Returns a scalar.
     Scalar(ScalarFn),
-    /// A number that the query has from the beginning.
+    /// Returns a time parameter of the query, which is known before the evaluation.
     Query(QueryFn),
     /// `absent`
     Absent,
@@ -96,45 +98,47 @@ pub enum Action {
     Vector,
 }
 
-/// What a function's result changes with.
+/// Whether a function's result depends on the evaluation time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
-    /// With its arguments alone.
+pub enum TimeDependence {
+    /// The result depends only on the arguments.
     Steady,
-    /// With the step's time too.
+    /// The result also depends on the step's time.
     Timed,
 }
 
-/// What a function must see together; from this follows where it may run when series are on several nodes.
+/// The data that a function needs together, which determines where it may run if the series are on
+/// several nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// No series.
+    /// The function reads no series.
     Nothing,
-    /// The query's own times.
+    /// The function needs only the query's start, end, range or step.
     QueryTimes,
-    /// The samples of one series.
+    /// The function needs the samples of one series in a range.
     EachWindow,
-    /// One value.
+    /// The function needs one value at a time.
     EachValue,
-    /// The buckets of one classic histogram.
+    /// The function needs all buckets of one classic histogram.
     Buckets,
-    /// The same, and it sets a label that may bring series together.
+    /// Like [`Scope::Buckets`], but the function also sets a label, which may make series collide.
     BucketsToLabel,
-    /// All series.
+    /// The function needs all series at once.
     AllSeries,
-    /// All samples of all series.
+    /// The function needs all samples of all series at once.
     AllSamples,
-    /// Series that get the same labels.
+    /// The function rewrites labels, and needs the series that end up with the same labels
+    /// together.
     NewLabels,
-    /// None: it makes a series itself.
+    /// The function reads no series, but creates one.
     NewSeries,
-    /// Series that its argument does not name.
+    /// The function needs info series that its argument does not select.
     InfoSeries,
 }
 
 /// Functions of one float.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "they are called as the functions are")]
+#[allow(missing_docs, reason = "the variants are named after the functions")]
 pub enum FloatFn {
     Abs,
     Ceil,
@@ -163,7 +167,7 @@ pub enum FloatFn {
 
 /// Functions of a date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "they are called as the functions are")]
+#[allow(missing_docs, reason = "the variants are named after the functions")]
 pub enum DateFn {
     DaysInMonth,
     DayOfMonth,
@@ -177,7 +181,7 @@ pub enum DateFn {
 
 /// Functions of one native histogram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "they are called as the functions are")]
+#[allow(missing_docs, reason = "the variants are named after the functions")]
 pub enum HistogramFn {
     Count,
     Sum,
@@ -188,7 +192,7 @@ pub enum HistogramFn {
 
 /// Functions of the samples of one series in a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "they are called as the functions are")]
+#[allow(missing_docs, reason = "the variants are named after the functions")]
 pub enum RangeFn {
     Rate,
     Increase,
@@ -219,20 +223,20 @@ pub enum RangeFn {
     Changes,
 }
 
-/// Functions that give a scalar; `Only` is `scalar`.
+/// Functions that return a scalar. `FromVector` is `scalar()`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "they are called as the functions are")]
+#[allow(missing_docs, reason = "the variants are named after the functions")]
 pub enum ScalarFn {
     Time,
     Pi,
     MaxOf,
     MinOf,
-    Only,
+    FromVector,
 }
 
-/// Functions of the query's own times.
+/// Functions that return the query's start, end, range or step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "they are called as the functions are")]
+#[allow(missing_docs, reason = "the variants are named after the functions")]
 pub enum QueryFn {
     Start,
     End,
@@ -241,8 +245,8 @@ pub enum QueryFn {
 }
 
 impl RangeFn {
-    /// Whether it may be applied to a selector with `mode`.
-    pub fn allows(self, mode: Extended) -> bool {
+    /// Whether the function may be applied to a selector with the modifier `mode`.
+    pub fn supports_modifier(self, mode: Extended) -> bool {
         match mode {
             Extended::None => true,
             Extended::Anchored => matches!(self, R::Resets | R::Changes | R::Rate | R::Increase | R::Delta),
@@ -251,13 +255,13 @@ impl RangeFn {
     }
 }
 
-/// The function called `name` (case matters).
+/// Returns the function called `name`, which is case-sensitive.
 pub fn lookup(name: &str) -> Option<&'static Function> {
-    FUNCTIONS.binary_search_by(|f| f.name.cmp(name)).ok().map(|at| &FUNCTIONS[at])
+    FUNCTIONS.binary_search_by(|f| f.name.cmp(name)).ok().map(|index| &FUNCTIONS[index])
 }
 
-/// All functions, sorted by name.
-pub fn all() -> &'static [Function] {
+/// Returns all functions, sorted by name.
+pub fn all_functions() -> &'static [Function] {
     &FUNCTIONS
 }
 
@@ -267,10 +271,10 @@ const fn function(
     variadic: i32,
     returns: ValueType,
     action: Action,
-    change: Change,
+    time_dependence: TimeDependence,
     scope: Scope,
 ) -> Function {
-    Function { name, args, variadic, returns, experimental: false, action, change, scope }
+    Function { name, args, variadic, returns, experimental: false, action, time_dependence, scope }
 }
 
 impl Function {
@@ -279,7 +283,7 @@ impl Function {
     }
 }
 
-/// Sorted by name, since [`lookup`] searches by halves.
+/// The function table, sorted by name because [`lookup`] uses binary search.
 static FUNCTIONS: [Function; 91] = [
     function("abs", &[Vector], 0, Vector, Float(F::Abs), Steady, EachValue),
     function("absent", &[Vector], 0, Vector, Action::Absent, Steady, AllSeries),
@@ -399,7 +403,7 @@ static FUNCTIONS: [Function; 91] = [
     function("rate", &[Matrix], 0, Vector, Range(R::Rate), Steady, EachWindow),
     function("resets", &[Matrix], 0, Vector, Range(R::Resets), Steady, EachWindow),
     function("round", &[Vector, Scalar], 1, Vector, Action::Round, Steady, EachValue),
-    function("scalar", &[Vector], 0, Scalar, Action::Scalar(S::Only), Steady, AllSeries),
+    function("scalar", &[Vector], 0, Scalar, Action::Scalar(S::FromVector), Steady, AllSeries),
     function("sgn", &[Vector], 0, Vector, Float(F::Sgn), Steady, EachValue),
     function("sin", &[Vector], 0, Vector, Float(F::Sin), Steady, EachValue),
     function("sinh", &[Vector], 0, Vector, Float(F::Sinh), Steady, EachValue),
@@ -438,9 +442,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_is_sorted_and_found() {
-        assert!(all().is_sorted_by(|a, b| a.name < b.name));
-        for function in all() {
+    fn table_is_sorted_and_lookup_finds_every_function() {
+        assert!(all_functions().is_sorted_by(|a, b| a.name < b.name));
+        for function in all_functions() {
             assert_eq!(lookup(function.name), Some(function));
         }
         assert_eq!(lookup("Rate"), None);

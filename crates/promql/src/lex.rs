@@ -1,5 +1,6 @@
-//! Text to tokens. The meaning of a character depends on whether braces or brackets are open, as in upstream
-//! (`promql/parser/lex.go`), so the lexer keeps that state; comments and spaces are skipped.
+//! The lexer. As in Prometheus (`promql/parser/lex.go`), the meaning of a character depends on
+//! whether braces or brackets are open, so the lexer tracks that state. Comments and whitespace are
+//! skipped.
 //!
 //! Not here: the values in series descriptions (`series.rs`).
 
@@ -7,20 +8,21 @@ use model::regex::is_letter;
 
 use crate::ast::{BinaryOp, Span};
 use crate::quote::{quote, quote_char};
-use crate::token::{Keyword, Kind, Token, duration_word, keyword};
+use crate::token::{Keyword, Kind, Token, lookup_duration_word, lookup_keyword};
 
-/// Where the text stops being PromQL, and why.
+/// The position and message of a lexical error.
 pub(crate) type LexError = (Span, String);
 
 /// A lexer over one text.
 pub(crate) struct Lexer<'a> {
     text: &'a str,
     pos: usize,
-    /// Where the token being read begins.
+    /// The offset at which the current token starts.
     start: usize,
-    /// In brackets, before the first number: only durations and their operators.
+    /// Whether the lexer is inside brackets before the first number, where only durations and their
+    /// operators are allowed.
     duration_only: bool,
-    /// Unicode letters and dots are parts of names.
+    /// Whether names may contain Unicode letters and dots.
     utf8_names: bool,
     paren_depth: u32,
     brace_open: bool,
@@ -45,20 +47,20 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// The next token; at the end, [`Kind::Eof`] again and again.
+    /// Returns the next token. At the end of the text, every call returns [`Kind::Eof`].
     pub(crate) fn next_token(&mut self) -> Result<Token, LexError> {
-        self.skip_blank();
+        self.skip_whitespace_and_comments();
         if self.brace_open {
-            return self.in_braces();
+            return self.lex_in_braces();
         }
-        if self.duration_only { self.in_brackets() } else { self.statement() }
+        if self.duration_only { self.lex_in_brackets() } else { self.lex_statement() }
     }
 
-    fn skip_blank(&mut self) {
+    fn skip_whitespace_and_comments(&mut self) {
         loop {
             match self.peek_byte() {
                 Some(b' ' | b'\t' | b'\n' | b'\r') => self.pos += 1,
-                // In brackets a comment may only follow a number; upstream's lexer has it so.
+                // As in Prometheus, a comment inside brackets may only follow a number.
                 Some(b'#') if !self.duration_only || self.brace_open => {
                     let rest = &self.text.as_bytes()[self.pos..];
                     self.pos += line_length(rest);
@@ -89,22 +91,23 @@ impl<'a> Lexer<'a> {
         found
     }
 
-    fn token(&self, kind: Kind) -> Result<Token, LexError> {
+    fn emit_token(&self, kind: Kind) -> Result<Token, LexError> {
         Ok(Token { kind, span: Span { start: self.start as u32, end: self.pos as u32 } })
     }
 
-    fn fail<T>(&self, at: usize, message: String) -> Result<T, LexError> {
-        Err((Span { start: at as u32, end: self.text.len() as u32 }, message))
+    fn error_at<T>(&self, offset: usize, message: String) -> Result<T, LexError> {
+        Err((Span { start: offset as u32, end: self.text.len() as u32 }, message))
     }
 
-    fn statement(&mut self) -> Result<Token, LexError> {
+    fn lex_statement(&mut self) -> Result<Token, LexError> {
         let Some(c) = self.bump() else {
             return match () {
-                () if self.paren_depth != 0 => self.fail(self.start, "unclosed left parenthesis".into()),
-                () if self.bracket_open => self.fail(self.start, "unclosed left bracket".into()),
-                () => self.token(Kind::Eof),
+                () if self.paren_depth != 0 => self.error_at(self.start, "unclosed left parenthesis".into()),
+                () if self.bracket_open => self.error_at(self.start, "unclosed left bracket".into()),
+                () => self.emit_token(Kind::Eof),
             };
         };
+
         let kind = match c {
             ',' => Kind::Comma,
             '*' => Kind::Operator(BinaryOp::Mul),
@@ -116,14 +119,14 @@ impl<'a> Lexer<'a> {
             '@' => Kind::At,
             '=' if self.accept(b'=') => Kind::Operator(BinaryOp::Eq),
             '=' if self.peek_byte() == Some(b'~') => {
-                return self.fail(self.start, "unexpected character after '=': '~'".into());
+                return self.error_at(self.start, "unexpected character after '=': '~'".into());
             }
             '=' => Kind::Equal,
             '!' if self.accept(b'=') => Kind::Operator(BinaryOp::Ne),
             '!' => {
-                return self.fail(
+                return self.error_at(
                     self.start,
-                    format!("unexpected character after '!': {}", quote_next(self.peek())),
+                    format!("unexpected character after '!': {}", quote_char_or_eof(self.peek())),
                 );
             }
             '<' if self.accept(b'=') => Kind::Operator(BinaryOp::Le),
@@ -132,78 +135,90 @@ impl<'a> Lexer<'a> {
             '>' if self.accept(b'=') => Kind::Operator(BinaryOp::Ge),
             '>' if self.accept(b'/') => Kind::Operator(BinaryOp::TrimLower),
             '>' => Kind::Operator(BinaryOp::Gt),
-            '0'..='9' => return self.number_or_duration(),
-            '.' if self.peek_byte().is_some_and(|b| b.is_ascii_digit()) => return self.number_or_duration(),
-            '"' | '\'' | '`' => return self.string(c),
+            '0'..='9' => return self.lex_number_or_duration(),
+            '.' if self.peek_byte().is_some_and(|b| b.is_ascii_digit()) => {
+                return self.lex_number_or_duration();
+            }
+            '"' | '\'' | '`' => return self.lex_string(c),
             '(' => {
                 self.paren_depth += 1;
                 Kind::LeftParen
             }
-            ')' => return self.close_paren(),
+            ')' => return self.lex_right_paren(),
             '{' => {
                 self.brace_open = true;
                 Kind::LeftBrace
             }
-            '[' if self.bracket_open => return self.fail(self.start, "unexpected left bracket '['".into()),
+            '[' if self.bracket_open => {
+                return self.error_at(self.start, "unexpected left bracket '['".into());
+            }
             '[' => {
                 self.bracket_open = true;
-                // Whether there was a duration is not forgotten here, nor by upstream: what is said of a later `[:5m]`
-                // depends on it.
+                // As in Prometheus, `got_duration` is not reset here. The error message for a later
+                // `[:5m]` depends on it.
                 self.got_colon = false;
                 self.duration_only = true;
                 Kind::LeftBracket
             }
-            ']' if !self.bracket_open => return self.fail(self.start, "unexpected right bracket ']'".into()),
+            ']' if !self.bracket_open => {
+                return self.error_at(self.start, "unexpected right bracket ']'".into());
+            }
             ']' => {
                 self.bracket_open = false;
                 Kind::RightBracket
             }
             _ if c == ':' || self.starts_name(c) => {
-                return if self.bracket_open { self.word_in_brackets(c) } else { self.name_or_keyword() };
+                return if self.bracket_open {
+                    self.lex_word_in_brackets(c)
+                } else {
+                    self.lex_name_or_keyword()
+                };
             }
-            _ => return self.fail(self.start, format!("unexpected character: {}", quote_char(c))),
+            _ => return self.error_at(self.start, format!("unexpected character: {}", quote_char(c))),
         };
-        self.token(kind)
+        self.emit_token(kind)
     }
 
-    fn close_paren(&mut self) -> Result<Token, LexError> {
+    fn lex_right_paren(&mut self) -> Result<Token, LexError> {
         match self.paren_depth.checked_sub(1) {
             Some(depth) => {
                 self.paren_depth = depth;
-                self.token(Kind::RightParen)
+                self.emit_token(Kind::RightParen)
             }
-            None => self.fail(self.pos, "unexpected right parenthesis ')'".into()),
+            None => self.error_at(self.pos, "unexpected right parenthesis ')'".into()),
         }
     }
 
-    fn word_in_brackets(&mut self, first: char) -> Result<Token, LexError> {
+    fn lex_word_in_brackets(&mut self, first: char) -> Result<Token, LexError> {
         if first == ':' {
             if self.got_colon {
-                return self.fail(self.start, "unexpected colon ':'".into());
+                return self.error_at(self.start, "unexpected colon ':'".into());
             }
             self.got_colon = true;
-            return self.token(Kind::Colon);
+            return self.emit_token(Kind::Colon);
         }
         if matches!(first, 's' | 'r' | 'm' | 'S' | 'R' | 'M')
-            && let Some(kind) = self.duration_word()
+            && let Some(kind) = self.lex_duration_word()
         {
-            return self.token(kind);
+            return self.emit_token(kind);
         }
-        self.fail(self.start, format!("unexpected character: {}, expected ':'", quote_char(first)))
+        self.error_at(self.start, format!("unexpected character: {}, expected ':'", quote_char(first)))
     }
 
-    fn duration_word(&mut self) -> Option<Kind> {
+    fn lex_duration_word(&mut self) -> Option<Kind> {
         while self.peek_byte().is_some_and(is_alpha) {
             self.pos += 1;
         }
-        duration_word(&self.text[self.start..self.pos])
+        lookup_duration_word(&self.text[self.start..self.pos])
     }
 
-    /// After `[`, until the first number: only what a duration expression may begin with.
-    fn in_brackets(&mut self) -> Result<Token, LexError> {
+    /// Lexes a token between `[` and the first number, where only the start of a duration
+    /// expression is allowed.
+    fn lex_in_brackets(&mut self) -> Result<Token, LexError> {
         let Some(c) = self.bump() else {
-            return self.fail(self.start, "unexpected end of input in duration expression".into());
+            return self.error_at(self.start, "unexpected end of input in duration expression".into());
         };
+
         let kind = match c {
             ']' => {
                 self.bracket_open = false;
@@ -212,10 +227,11 @@ impl<'a> Lexer<'a> {
                 Kind::RightBracket
             }
             ':' if !self.got_duration => {
-                return self.fail(self.pos, "unexpected colon before duration in duration expression".into());
+                return self
+                    .error_at(self.pos, "unexpected colon before duration in duration expression".into());
             }
             ':' if self.got_colon => {
-                return self.fail(self.pos, "unexpected repeated colon in duration expression".into());
+                return self.error_at(self.pos, "unexpected repeated colon in duration expression".into());
             }
             ':' => {
                 self.got_colon = true;
@@ -225,7 +241,7 @@ impl<'a> Lexer<'a> {
                 self.paren_depth += 1;
                 Kind::LeftParen
             }
-            ')' => return self.close_paren(),
+            ')' => return self.lex_right_paren(),
             '+' => Kind::Operator(BinaryOp::Add),
             '-' => Kind::Operator(BinaryOp::Sub),
             '*' => Kind::Operator(BinaryOp::Mul),
@@ -233,46 +249,49 @@ impl<'a> Lexer<'a> {
             '%' => Kind::Operator(BinaryOp::Mod),
             '^' => Kind::Operator(BinaryOp::Pow),
             ',' => Kind::Comma,
-            's' | 'r' | 'm' | 'S' | 'R' | 'M' => match self.duration_word() {
+            's' | 'r' | 'm' | 'S' | 'R' | 'M' => match self.lex_duration_word() {
                 Some(kind) => {
                     self.got_duration = true;
                     kind
                 }
                 None => {
                     let message = format!("unexpected character in duration expression: {}", quote_char(c));
-                    return self.fail(self.start, message);
+                    return self.error_at(self.start, message);
                 }
             },
             _ if c.is_ascii_digit() || c == '.' && self.peek_byte().is_some_and(|b| b.is_ascii_digit()) => {
                 self.got_duration = true;
                 self.duration_only = false;
-                return self.number_or_duration();
+                return self.lex_number_or_duration();
             }
             _ => {
                 let message = format!("unexpected character in duration expression: {}", quote_char(c));
-                return self.fail(self.start, message);
+                return self.error_at(self.start, message);
             }
         };
-        self.token(kind)
+        self.emit_token(kind)
     }
 
-    fn in_braces(&mut self) -> Result<Token, LexError> {
+    fn lex_in_braces(&mut self) -> Result<Token, LexError> {
         let Some(c) = self.bump() else {
-            return self.fail(self.start, "unexpected end of input inside braces".into());
+            return self.error_at(self.start, "unexpected end of input inside braces".into());
         };
+
         let kind = match c {
             ',' => Kind::Comma,
-            '"' | '\'' | '`' => return self.string(c),
+            '"' | '\'' | '`' => return self.lex_string(c),
             '=' if self.accept(b'~') => Kind::EqualRegex,
             '=' => Kind::Equal,
             '!' if self.accept(b'~') => Kind::NotRegex,
             '!' if self.accept(b'=') => Kind::Operator(BinaryOp::Ne),
             '!' => {
-                let message =
-                    format!("unexpected character after '!' inside braces: {}", quote_next(self.peek()));
-                return self.fail(self.start, message);
+                let message = format!(
+                    "unexpected character after '!' inside braces: {}",
+                    quote_char_or_eof(self.peek())
+                );
+                return self.error_at(self.start, message);
             }
-            '{' => return self.fail(self.start, "unexpected left brace '{'".into()),
+            '{' => return self.error_at(self.start, "unexpected left brace '{'".into()),
             '}' => {
                 self.brace_open = false;
                 Kind::RightBrace
@@ -285,10 +304,10 @@ impl<'a> Lexer<'a> {
             }
             _ => {
                 return self
-                    .fail(self.start, format!("unexpected character inside braces: {}", quote_char(c)));
+                    .error_at(self.start, format!("unexpected character inside braces: {}", quote_char(c)));
             }
         };
-        self.token(kind)
+        self.emit_token(kind)
     }
 
     fn starts_name(&self, c: char) -> bool {
@@ -299,12 +318,13 @@ impl<'a> Lexer<'a> {
         self.starts_name(c) || c.is_ascii_digit() || self.utf8_names && c == '.'
     }
 
-    fn name_or_keyword(&mut self) -> Result<Token, LexError> {
+    fn lex_name_or_keyword(&mut self) -> Result<Token, LexError> {
         while self.peek().is_some_and(|c| c == ':' || self.continues_name(c)) {
             self.bump();
         }
+
         let word = &self.text[self.start..self.pos];
-        let kind = match keyword(word) {
+        let kind = match lookup_keyword(word) {
             // Metrics may be called `fill` too, so these are keywords only before a parenthesis.
             Some(Kind::Keyword(Keyword::Fill | Keyword::FillLeft | Keyword::FillRight))
                 if !self.text[self.pos..].trim_start_matches([' ', '\t', '\n', '\r']).starts_with('(') =>
@@ -315,27 +335,27 @@ impl<'a> Lexer<'a> {
             None if word.contains(':') => Kind::MetricIdentifier,
             None => Kind::Identifier,
         };
-        self.token(kind)
+        self.emit_token(kind)
     }
 
-    /// The opening quote has been read.
-    fn string(&mut self, quote: char) -> Result<Token, LexError> {
+    /// Lexes the rest of a string after its opening quote.
+    fn lex_string(&mut self, quote: char) -> Result<Token, LexError> {
         let raw = quote == '`';
         loop {
             match self.bump() {
-                Some(c) if c == quote => return self.token(Kind::String),
-                None if raw => return self.fail(self.start, "unterminated raw string".into()),
-                None => return self.fail(self.start, "unterminated quoted string".into()),
-                Some('\u{fffd}') => return self.fail(self.start, "invalid UTF-8 rune".into()),
-                Some('\n') if !raw => return self.fail(self.start, "unterminated quoted string".into()),
-                Some('\\') if !raw => self.escape(quote)?,
+                Some(c) if c == quote => return self.emit_token(Kind::String),
+                None if raw => return self.error_at(self.start, "unterminated raw string".into()),
+                None => return self.error_at(self.start, "unterminated quoted string".into()),
+                Some('\u{fffd}') => return self.error_at(self.start, "invalid UTF-8 rune".into()),
+                Some('\n') if !raw => return self.error_at(self.start, "unterminated quoted string".into()),
+                Some('\\') if !raw => self.lex_escape(quote)?,
                 Some(_) => {}
             }
         }
     }
 
-    /// The backslash has been read.
-    fn escape(&mut self, quote: char) -> Result<(), LexError> {
+    /// Lexes the rest of an escape sequence after its backslash.
+    fn lex_escape(&mut self, quote: char) -> Result<(), LexError> {
         let (digits, base, max) = match self.bump() {
             Some('a' | 'b' | 'f' | 'n' | 'r' | 't' | 'v' | '\\') => return Ok(()),
             Some(c) if c == quote => return Ok(()),
@@ -346,51 +366,61 @@ impl<'a> Lexer<'a> {
             Some('x') => (2, 16, 255),
             Some('u') => (4, 16, u32::from(char::MAX)),
             Some('U') => (8, 16, u32::from(char::MAX)),
-            None => return self.fail(self.start, "escape sequence not terminated".into()),
-            Some(c) => return self.fail(self.start, format!("unknown escape sequence {}", name_char(c))),
+            None => return self.error_at(self.start, "escape sequence not terminated".into()),
+            Some(c) => {
+                return self
+                    .error_at(self.start, format!("unknown escape sequence {}", format_code_point(c)));
+            }
         };
+
         let mut code: u32 = 0;
         for _ in 0..digits {
             let Some(c) = self.bump() else {
-                return self.fail(self.start, "escape sequence not terminated".into());
+                return self.error_at(self.start, "escape sequence not terminated".into());
             };
             let Some(digit) = c.to_digit(base) else {
-                return self
-                    .fail(self.start, format!("illegal character {} in escape sequence", name_char(c)));
+                return self.error_at(
+                    self.start,
+                    format!("illegal character {} in escape sequence", format_code_point(c)),
+                );
             };
             code = code.wrapping_mul(base).wrapping_add(digit);
         }
+
         if code > max || (0xd800..0xe000).contains(&code) {
-            return self.fail(self.start, "escape sequence is an invalid Unicode code point".into());
+            return self.error_at(self.start, "escape sequence is an invalid Unicode code point".into());
         }
         Ok(())
     }
 
-    /// One character of the number has been read.
-    fn number_or_duration(&mut self) -> Result<Token, LexError> {
+    /// Lexes a number or duration whose first character has been consumed.
+    fn lex_number_or_duration(&mut self) -> Result<Token, LexError> {
         self.pos = self.start;
-        if self.number() {
-            return self.token(Kind::Number);
+        if self.scan_number() {
+            return self.emit_token(Kind::Number);
         }
-        if self.rest_of_duration() {
-            return self.token(Kind::Duration);
+        if self.scan_duration_units() {
+            return self.emit_token(Kind::Duration);
         }
-        let read = quote(&self.text[self.start..self.pos]);
-        self.fail(self.start, format!("bad number or duration syntax: {read}"))
+        let scanned = quote(&self.text[self.start..self.pos]);
+        self.error_at(self.start, format!("bad number or duration syntax: {scanned}"))
     }
 
-    /// Reads what looks like a number; `false` when it cannot be one. Whether it is one, the parser finds out.
-    fn number(&mut self) -> bool {
+    /// Consumes a number, and returns `false` if the text cannot be one. The parser does the full
+    /// validation.
+    fn scan_number(&mut self) -> bool {
         let mut hex = false;
         if self.accept(b'0') && (self.accept(b'x') || self.accept(b'X')) {
             self.accept(b'_');
             hex = true;
         }
+
         let is_digit = |b: u8| b.is_ascii_digit() || hex && b.is_ascii_hexdigit();
         self.accept(b'.');
         if self.peek_byte().is_some_and(is_digit) {
             self.pos += 1;
         }
+
         let (mut got_dot, mut got_exponent) = (false, false);
         while let Some(byte) = self.peek_byte() {
             match byte {
@@ -417,13 +447,13 @@ impl<'a> Lexer<'a> {
                     if matches!(self.peek_byte(), Some(b'+' | b'-')) {
                         self.pos += 1;
                     }
-                    if self.spoils_number() {
+                    if self.scan_invalid_continuation() {
                         return false;
                     }
                 }
                 b'_' => {
                     self.pos += 1;
-                    if self.spoils_number() {
+                    if self.scan_invalid_continuation() {
                         return false;
                     }
                 }
@@ -435,11 +465,13 @@ impl<'a> Lexer<'a> {
                 _ => break,
             }
         }
+
         !self.peek_byte().is_some_and(|b| is_alpha(b) || b.is_ascii_digit())
     }
 
-    /// After an exponent or a separator: the end, or something that must not follow.
-    fn spoils_number(&mut self) -> bool {
+    /// Whether the text ends or has an invalid character after an exponent or separator. Such a
+    /// character is consumed.
+    fn scan_invalid_continuation(&mut self) -> bool {
         match self.peek_byte() {
             None => true,
             Some(b'.' | b'_' | b'e' | b'E') => {
@@ -450,9 +482,10 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// After digits: units and further digits. Whether units are in order, the parser finds out.
-    fn rest_of_duration(&mut self) -> bool {
-        let unit = |lexer: &mut Self, units: &[u8]| {
+    /// Consumes the units and further digits of a duration after its first digits. The parser
+    /// checks the order of the units.
+    fn scan_duration_units(&mut self) -> bool {
+        let accept_unit = |lexer: &mut Self, units: &[u8]| {
             let found = lexer.peek_byte().is_some_and(|b| units.contains(&b));
             lexer.pos += usize::from(found);
             if found {
@@ -460,21 +493,23 @@ impl<'a> Lexer<'a> {
             }
             found
         };
-        if !unit(self, b"smhdwy") {
+
+        if !accept_unit(self, b"smhdwy") {
             return false;
         }
         while self.peek_byte().is_some_and(|b| b.is_ascii_digit()) {
             while self.peek_byte().is_some_and(|b| b.is_ascii_digit()) {
                 self.pos += 1;
             }
-            if !unit(self, b"smhdw") {
+            if !accept_unit(self, b"smhdw") {
                 return false;
             }
         }
-        // What spoils it belongs to the text that the message shows.
-        let spoilt = self.peek_byte().is_some_and(|b| is_alpha(b) || b.is_ascii_digit());
-        self.pos += usize::from(spoilt);
-        !spoilt
+
+        // Consume an invalid trailing character, so that the error message includes it.
+        let has_invalid_suffix = self.peek_byte().is_some_and(|b| is_alpha(b) || b.is_ascii_digit());
+        self.pos += usize::from(has_invalid_suffix);
+        !has_invalid_suffix
     }
 }
 
@@ -482,18 +517,18 @@ fn is_alpha(byte: u8) -> bool {
     byte.is_ascii_alphabetic() || byte == b'_'
 }
 
-/// The length of the line that `rest` begins with.
+/// Returns the length of the first line of `rest`.
 fn line_length(rest: &[u8]) -> usize {
     rest.iter().position(|b| matches!(b, b'\n' | b'\r')).unwrap_or(rest.len())
 }
 
-/// A character as Go's `%q` prints it; the end of the text is −1 there, which prints as U+FFFD.
-fn quote_next(c: Option<char>) -> String {
+/// Formats a character like Go's `%q`. In Go the end of the text is −1, which prints as U+FFFD.
+fn quote_char_or_eof(c: Option<char>) -> String {
     quote_char(c.unwrap_or('\u{fffd}'))
 }
 
-/// A character as Go's `%#U` prints it.
-fn name_char(c: char) -> String {
+/// Formats a character like Go's `%#U`.
+fn format_code_point(c: char) -> String {
     if model::regex::is_printable(c) || c == ' ' {
         format!("U+{:04X} '{c}'", u32::from(c))
     } else {

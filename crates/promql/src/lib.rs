@@ -1,8 +1,9 @@
 //! PromQL: the parser, the checked syntax tree, the canonical printer and the prettifier.
 //!
-//! A text goes through `lex.rs` (tokens), `parse.rs` and its submodules (a tree with spans) and `check.rs` (types), and back
-//! through `print.rs` (canonical text, as used in plan fragments) or `pretty.rs` (several lines). `series.rs` parses the
-//! series descriptions of test scripts. Error messages match upstream's.
+//! A query goes through `lex.rs` (tokens), `parse.rs` and its submodules (a tree with spans) and
+//! `check.rs` (types), and back through `print.rs` (canonical text, as used in plan fragments) or
+//! `pretty.rs` (several lines). `series.rs` parses the series descriptions of test scripts. Error
+//! messages match those of Prometheus.
 //!
 //! Not here: how anything is evaluated (`engine`) or distributed.
 

@@ -1,10 +1,11 @@
-//! Tokens to a tree: the entry points, their options and limits, and code shared by all parts of the parser.
+//! The parser: its entry points, their options and limits, and code shared by all its submodules.
 //!
-//! The parser is written by hand, precedence climbing over one token of look-ahead; the language is that of
-//! Prometheus 3.16 (`promql/parser/generated_parser.y`), including where its grammar generator resolved
-//! ambiguities. `expr.rs` holds operators and primaries, `selector.rs` matchers and grouping labels,
-//! `modifier.rs` the modifiers of a selector, `duration.rs` duration expressions. The first syntax error ends
-//! the parse; findings that leave the tree whole are collected.
+//! The parser is written by hand, using precedence climbing with one token of look-ahead. The
+//! language is that of Prometheus 3.16 (`promql/parser/generated_parser.y`), including how its
+//! parser generator resolves ambiguities. `expr.rs` has operators and primaries, `selector.rs`
+//! matchers and grouping labels, `modifier.rs` the modifiers of a selector, and `duration.rs`
+//! duration expressions. The first syntax error aborts parsing; errors that leave the tree
+//! well-formed are collected.
 //!
 //! Not here: types (`check.rs`), the values of series descriptions (`series.rs`).
 
@@ -21,7 +22,7 @@ use crate::lex::Lexer;
 use crate::quote::quote;
 use crate::token::{Kind, Token};
 
-/// What the parser accepts beyond the stable language, and how much of it.
+/// The experimental syntax that the parser accepts, and its size limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ParseOptions {
     /// Experimental functions and aggregations (feature `promql-experimental-functions`).
@@ -30,12 +31,12 @@ pub struct ParseOptions {
     pub fill_modifiers: bool,
     /// Unicode letters and dots in unquoted names (feature `promql-unquoted-utf8-names`).
     pub unquoted_utf8_names: bool,
-    /// Bounds on size and shape.
+    /// The limits on the size and depth of a query.
     pub limits: Limits,
 }
 
 impl ParseOptions {
-    /// Everything that can be switched on, within the default limits.
+    /// All features enabled, with the default limits.
     pub const ALL: Self = Self {
         experimental_functions: true,
         fill_modifiers: true,
@@ -44,15 +45,16 @@ impl ParseOptions {
     };
 }
 
-/// Bounds on one text. A tree is never higher than `max_depth` + `max_operators`, so that recursion over it is
-/// bounded. Messages name the flag that sets the bound.
+/// The limits on one query. A tree is never deeper than `max_depth` + `max_operators`, which bounds
+/// recursion over it. Error messages name the flag that sets the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of text (`--query.max-length`).
+    /// The maximum length of the query in bytes (`--query.max-length`).
     pub max_length: usize,
     /// How deep parentheses, calls, aggregations, unary operators and `^` may nest (`--query.max-depth`).
     pub max_depth: usize,
-    /// How many operators, subqueries and duration operators there may be (`--query.max-operators`).
+    /// The maximum number of operators, subqueries and duration operators
+    /// (`--query.max-operators`).
     pub max_operators: usize,
 }
 
@@ -67,65 +69,68 @@ impl Default for Limits {
     }
 }
 
-/// The checked tree of `text`. Takes time and memory linear in the text.
+/// Parses and type-checks `text`, in time and memory linear in its length.
 pub fn parse(text: &str, options: &ParseOptions) -> Result<Expr, ParseErrors> {
     let mut parser = Parser::new(text, options);
-    let expr = parser.start().and_then(|()| {
+    let expr = parser.read_first_token().and_then(|()| {
         if parser.token.kind == Kind::Eof {
-            return parser.stop(Span::default(), "no expression found in input");
+            return parser.abort(Span::default(), "no expression found in input");
         }
-        let expr = parser.expr(0)?;
+        let expr = parser.parse_expr(0)?;
         parser.expect_end()?;
         Ok(expr)
     });
+
     match expr {
-        Ok(mut expr) if parser.findings.is_empty() => {
-            crate::check::check(text, &mut expr, &mut parser.findings);
+        Ok(mut expr) if parser.diagnostics.is_empty() => {
+            crate::check::check(text, &mut expr, &mut parser.diagnostics);
             parser.finish(Ok(expr))
         }
         other => parser.finish(other),
     }
 }
 
-/// The matchers of an instant vector selector without modifiers, as in `match[]`; the name's last. Whether one
-/// of them refuses the empty string is for the caller to ask ([`Matcher::matches_empty`]).
+/// Parses an instant vector selector without modifiers, as in `match[]`, into its matchers, with
+/// the name matcher last. The caller must check that at least one of them rejects the empty string
+/// ([`Matcher::matches_empty`]).
 pub fn parse_selector(text: &str, options: &ParseOptions) -> Result<Vec<Matcher>, ParseErrors> {
     let mut parser = Parser::new(text, options);
-    let matchers = parser.start().and_then(|()| {
-        let selector = parser.vector_selector()?;
+    let matchers = parser.read_first_token().and_then(|()| {
+        let selector = parser.parse_vector_selector()?;
         parser.expect_end()?;
         Ok(selector.0.matchers)
     });
     parser.finish(matchers)
 }
 
-/// The labels of a metric such as `up{job="a"}` or `{"a.b", "c.d"="e"}`.
+/// Parses the labels of a metric such as `up{job="a"}` or `{"a.b", "c.d"="e"}`.
 pub fn parse_metric(text: &str, options: &ParseOptions) -> Result<Labels, ParseErrors> {
     let mut parser = Parser::new(text, options);
-    let labels = parser.start().and_then(|()| {
-        let labels = parser.metric()?;
+    let labels = parser.read_first_token().and_then(|()| {
+        let labels = parser.parse_metric_labels()?;
         parser.expect_end()?;
         Ok(labels)
     });
     parser.finish(labels)
 }
 
-/// A syntax error has been recorded; nothing can be read after it.
+/// Signals that a syntax error has been recorded and parsing cannot continue.
 #[derive(Debug)]
 pub(crate) struct ParseAborted;
 
 pub(crate) type ParseResult<T> = Result<T, ParseAborted>;
 
-/// What messages about an unexpected token add: where it is and what could stand there.
+/// The context for an "unexpected token" message: the enclosing construct, and the tokens that are
+/// expected there.
 #[derive(Clone, Copy)]
-pub(crate) struct Context {
-    place: &'static str,
+pub(crate) struct ErrorContext {
+    construct: &'static str,
     expected: &'static str,
 }
 
-impl Context {
-    const fn new(place: &'static str, expected: &'static str) -> Self {
-        Self { place, expected }
+impl ErrorContext {
+    const fn new(construct: &'static str, expected: &'static str) -> Self {
+        Self { construct, expected }
     }
 }
 
@@ -134,16 +139,17 @@ pub(crate) struct Parser<'a> {
     pub(crate) text: &'a str,
     options: &'a ParseOptions,
     lexer: Lexer<'a>,
-    /// The token to look at next.
+    /// The look-ahead token.
     token: Token,
-    /// What is wrong where [`Kind::Error`] stands.
+    /// The lexer's error message, if the look-ahead token is [`Kind::Error`].
     lex_error: Option<String>,
-    /// Where the last token taken ends.
+    /// The end offset of the last consumed token.
     last_end: u32,
-    pub(crate) findings: Diagnostics,
+    pub(crate) diagnostics: Diagnostics,
     depth: usize,
     operators: usize,
-    /// How many aggregations are open: upstream says "in aggregation" of whatever is wrong inside one.
+    /// The number of enclosing aggregations. Prometheus appends "in aggregation" to
+    /// unexpected-token errors inside one.
     open_aggregations: usize,
 }
 
@@ -156,7 +162,7 @@ impl<'a> Parser<'a> {
             token: Token { kind: Kind::Eof, span: Span::default() },
             lex_error: None,
             last_end: 0,
-            findings: Diagnostics::default(),
+            diagnostics: Diagnostics::default(),
             depth: 0,
             operators: 0,
             open_aggregations: 0,
@@ -164,10 +170,10 @@ impl<'a> Parser<'a> {
     }
 
     /// Checks the length and reads the first token.
-    pub(crate) fn start(&mut self) -> ParseResult<()> {
+    pub(crate) fn read_first_token(&mut self) -> ParseResult<()> {
         let (length, limit) = (self.text.len(), self.options.limits.max_length.min(u32::MAX as usize));
         if length > limit {
-            return self.stop(
+            return self.abort(
                 Span::default(),
                 format!("the text has {length} bytes, the limit is {limit} (--query.max-length)"),
             );
@@ -175,27 +181,28 @@ impl<'a> Parser<'a> {
         self.advance().map(|_| ())
     }
 
-    /// Gives `result` unless there are findings.
+    /// Returns `result`, or the recorded errors if there are any.
     pub(crate) fn finish<T>(self, result: ParseResult<T>) -> Result<T, ParseErrors> {
         match result {
-            Ok(value) if self.findings.is_empty() => Ok(value),
-            _ => Err(self.findings.into_errors(self.text)),
+            Ok(value) if self.diagnostics.is_empty() => Ok(value),
+            _ => Err(self.diagnostics.into_errors(self.text)),
         }
     }
 
-    /// Takes the token to look at and reads the next.
+    /// Consumes and returns the look-ahead token, and reads the next one.
     fn advance(&mut self) -> ParseResult<Token> {
-        let taken = self.token;
-        self.last_end = taken.span.end;
+        let consumed = self.token;
+        self.last_end = consumed.span.end;
         self.token = self.lexer.next_token().unwrap_or_else(|(span, message)| {
-            // Reported when it is looked at: what is wrong with the tokens before it comes first.
+            // The error is reported only when the parser reaches this token, so that errors in
+            // earlier tokens come first.
             self.lex_error = Some(message);
             Token { kind: Kind::Error, span }
         });
-        Ok(taken)
+        Ok(consumed)
     }
 
-    /// Takes the next token when it is of `kind`.
+    /// Consumes the next token if it is of `kind`, and returns whether it did.
     fn accept(&mut self, kind: Kind) -> ParseResult<bool> {
         let found = self.token.kind == kind;
         if found {
@@ -204,45 +211,45 @@ impl<'a> Parser<'a> {
         Ok(found)
     }
 
-    /// Takes the next token, which must be of `kind`.
-    fn expect(&mut self, kind: Kind, context: Option<Context>) -> ParseResult<Token> {
-        if self.token.kind == kind { self.advance() } else { self.unexpected(context) }
+    /// Consumes the next token, which must be of `kind`.
+    fn expect(&mut self, kind: Kind, context: Option<ErrorContext>) -> ParseResult<Token> {
+        if self.token.kind == kind { self.advance() } else { self.unexpected_token(context) }
     }
 
     fn expect_end(&mut self) -> ParseResult<()> {
-        if self.token.kind == Kind::Eof { Ok(()) } else { self.unexpected(None) }
+        if self.token.kind == Kind::Eof { Ok(()) } else { self.unexpected_token(None) }
     }
 
-    fn slice(&self, span: Span) -> &'a str {
+    fn span_text(&self, span: Span) -> &'a str {
         &self.text[span.start as usize..span.end as usize]
     }
 
-    /// Records that the next token cannot stand here.
-    fn unexpected<T>(&mut self, context: Option<Context>) -> ParseResult<T> {
+    /// Records an error for the unexpected look-ahead token and aborts parsing.
+    fn unexpected_token<T>(&mut self, context: Option<ErrorContext>) -> ParseResult<T> {
         if let Some(message) = self.lex_error.take() {
-            return self.stop(self.token.span, message);
+            return self.abort(self.token.span, message);
         }
-        let mut message = format!("unexpected {}", self.token.describe(self.slice(self.token.span)));
+        let mut message = format!("unexpected {}", self.token.describe(self.span_text(self.token.span)));
         match context {
-            Some(Context { place, expected }) => {
-                message.push_str(&format!(" in {place}, expected {expected}"));
+            Some(ErrorContext { construct, expected }) => {
+                message.push_str(&format!(" in {construct}, expected {expected}"));
             }
             None if self.open_aggregations > 0 => message.push_str(" in aggregation"),
             None => {}
         }
-        self.stop(self.token.span, message)
+        self.abort(self.token.span, message)
     }
 
-    fn stop<T>(&mut self, span: Span, message: impl Into<String>) -> ParseResult<T> {
-        self.findings.push(span, message);
+    fn abort<T>(&mut self, span: Span, message: impl Into<String>) -> ParseResult<T> {
+        self.diagnostics.push(span, message);
         Err(ParseAborted)
     }
 
-    /// Runs `inner` one level deeper.
-    fn nested<T>(&mut self, inner: impl FnOnce(&mut Self) -> ParseResult<T>) -> ParseResult<T> {
+    /// Runs `inner` one nesting level deeper, and enforces the depth limit.
+    fn parse_nested<T>(&mut self, inner: impl FnOnce(&mut Self) -> ParseResult<T>) -> ParseResult<T> {
         let limit = self.options.limits.max_depth;
         if self.depth >= limit {
-            return self.stop(
+            return self.abort(
                 self.token.span,
                 format!("the expression nests deeper than the limit of {limit} levels (--query.max-depth)"),
             );
@@ -253,12 +260,12 @@ impl<'a> Parser<'a> {
         result
     }
 
-    /// Counts an operator that stands at `span`.
+    /// Counts the operator at `span` against the operator limit.
     fn count_operator(&mut self, span: Span) -> ParseResult<()> {
         let limit = self.options.limits.max_operators;
         self.operators += 1;
         if self.operators > limit {
-            return self.stop(
+            return self.abort(
                 span,
                 format!(
                     "the expression has more operators than the limit of {limit} (--query.max-operators)"
@@ -268,45 +275,48 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    /// The value of a number or duration token, in seconds, and whether it was written as a duration.
+    /// Returns the value of a number or duration token (a duration in seconds), and whether it is a
+    /// duration.
     fn number_value(&mut self, token: Token) -> (f64, bool) {
-        let text = self.slice(token.span);
+        let text = self.span_text(token.span);
         if token.kind == Kind::Duration {
             let ms = model::time::parse_duration(text).unwrap_or_else(|error| {
-                self.findings.push(token.span, error.to_string());
+                self.diagnostics.push(token.span, error.to_string());
                 0
             });
-            return (seconds_of_ms(ms), true);
+            return (ms_to_seconds(ms), true);
         }
+
         let value = parse_number(text).unwrap_or_else(|error| {
             let message =
                 format!("error parsing number: strconv.ParseFloat: parsing {}: {error}", quote(text));
-            self.findings.push(token.span, message);
+            self.diagnostics.push(token.span, message);
             0.0
         });
         (value, false)
     }
 
-    /// The text that a string token means; a finding when it is not UTF-8.
+    /// Returns the unquoted value of a string token. Records an error if it is not valid UTF-8.
     fn string_value(&mut self, token: Token) -> String {
-        let literal = self.slice(token.span);
+        let literal = self.span_text(token.span);
         String::from_utf8(crate::quote::unquote(literal)).unwrap_or_else(|error| {
-            let shown = crate::quote::quote_bytes(error.as_bytes());
-            self.findings.push(token.span, format!("{shown} is not valid UTF-8"));
+            let quoted = crate::quote::quote_bytes(error.as_bytes());
+            self.diagnostics.push(token.span, format!("{quoted} is not valid UTF-8"));
             String::new()
         })
     }
 }
 
-/// A number as PromQL writes it: whole ones in any of Go's bases, else a float.
+/// Parses a PromQL number: an integer in any of Go's bases, or else a float.
 pub(crate) fn parse_number(text: &str) -> Result<f64, number::NumberError> {
-    match number::parse_int_auto(text) {
-        Some(whole) => Ok(whole as f64),
+    match number::parse_int_with_base_prefix(text) {
+        Some(integer) => Ok(integer as f64),
         None => number::parse_float(text),
     }
 }
 
-/// As Go's `Duration.Seconds`: whole and fractional part converted apart.
-fn seconds_of_ms(ms: i64) -> f64 {
+/// Converts ms to seconds like Go's `Duration.Seconds`, with the whole and fractional parts
+/// converted separately.
+fn ms_to_seconds(ms: i64) -> f64 {
     (ms / 1000) as f64 + ((ms % 1000) * 1_000_000) as f64 / 1e9
 }

@@ -13,22 +13,22 @@ const STABLE: ParseOptions = ParseOptions {
 };
 const EXPERIMENTAL: ParseOptions = ParseOptions { unquoted_utf8_names: false, ..ParseOptions::ALL };
 
-/// `text` parses, and its canonical text is `printed`.
-fn check(text: &str, printed: &str) {
+/// Asserts that `text` parses and that its canonical text is `printed`.
+fn assert_prints_as(text: &str, printed: &str) {
     match parse(text, &EXPERIMENTAL) {
         Ok(expr) => assert_eq!(expr.to_string(), printed, "{text}"),
         Err(error) => panic!("{text}: {error}"),
     }
 }
 
-/// The first finding about `text` is `message`.
-fn check_error(text: &str, message: &str) {
+/// Asserts that the first error in `text` is `message`.
+fn assert_first_error(text: &str, message: &str) {
     let error = parse(text, &EXPERIMENTAL).expect_err(text);
     assert_eq!(error.to_string(), message, "{text}");
 }
 
 #[test]
-fn literals() {
+fn literals_parse_and_print_canonically() {
     for (text, printed) in [
         ("1_000_000", "1000000"),
         ("0x1F", "31"),
@@ -44,26 +44,32 @@ fn literals() {
         (r#""a\"b\n\u00e9""#, r#""a\"b\né""#),
         (r"'it\'s'", "\"it's\""),
     ] {
-        check(text, printed);
+        assert_prints_as(text, printed);
     }
-    check(r"`raw \n`", r#""raw \\n""#);
-    check(r#""a\xc5z""#, r#""a\xc5z""#);
+
+    assert_prints_as(r"`raw \n`", r#""raw \\n""#);
+    assert_prints_as(r#""a\xc5z""#, r#""a\xc5z""#);
     let bytes = parse(r#""a\xc5z""#, &STABLE).unwrap();
     assert_eq!((&bytes.kind, bytes.value_type()), (&ExprKind::Bytes(b"a\xc5z".to_vec()), ValueType::String));
 }
 
 #[test]
-fn operators_bind_as_upstream() {
+fn operator_precedence_matches_prometheus() {
     let shape = |text: &str| -> String {
-        fn show(expr: &Expr) -> String {
+        fn format_tree(expr: &Expr) -> String {
             match &expr.kind {
-                ExprKind::Binary(b) => format!("[{} {} {}]", show(&b.lhs), b.op.as_str(), show(&b.rhs)),
-                ExprKind::Unary(minus, e) => format!("{}[{}]", if *minus { '-' } else { '+' }, show(e)),
+                ExprKind::Binary(b) => {
+                    format!("[{} {} {}]", format_tree(&b.lhs), b.op.as_str(), format_tree(&b.rhs))
+                }
+                ExprKind::Unary(minus, e) => {
+                    format!("{}[{}]", if *minus { '-' } else { '+' }, format_tree(e))
+                }
                 _ => expr.to_string(),
             }
         }
-        show(&parse(text, &STABLE).unwrap())
+        format_tree(&parse(text, &STABLE).unwrap())
     };
+
     for (text, expected) in [
         ("a + b * c", "[a + [b * c]]"),
         ("a - b - c", "[[a - b] - c]"),
@@ -91,19 +97,20 @@ fn operators_bind_as_upstream() {
 }
 
 #[test]
-fn selectors() {
-    check(r#"up{job="a",instance!~'b.*',}"#, r#"up{instance!~"b.*",job="a"}"#);
-    check(r#"{"a.b", "c d"="e"}"#, r#"{"c d"="e",__name__="a.b"}"#);
-    check("offset offset 5m", "offset offset 5m");
-    check("sum + by - without", "sum + by - without");
-    check("fill + fill_left", "fill + fill_left");
-    check("foo @ 1603774568 offset -7m", "foo @ 1603774568.000 offset -7m");
-    check("foo offset 1w @ end()", "foo @ end() offset 1w");
-    check("foo[5m] @ -0.5", "foo[5m] @ -0.500");
-    check("foo[5m] smoothed offset 1h", "foo[5m] smoothed offset 1h");
-    check("anchored anchored", "anchored anchored");
-    check("rate(foo[1h:])[30m:6s]", "rate(foo[1h:])[30m:6s]");
-    check("{__name__=~\"a|b\" # comment }\n}", r#"{__name__=~"a|b"}"#);
+fn selectors_parse_and_print_canonically() {
+    assert_prints_as(r#"up{job="a",instance!~'b.*',}"#, r#"up{instance!~"b.*",job="a"}"#);
+    assert_prints_as(r#"{"a.b", "c d"="e"}"#, r#"{"c d"="e",__name__="a.b"}"#);
+    assert_prints_as("offset offset 5m", "offset offset 5m");
+    assert_prints_as("sum + by - without", "sum + by - without");
+    assert_prints_as("fill + fill_left", "fill + fill_left");
+    assert_prints_as("foo @ 1603774568 offset -7m", "foo @ 1603774568.000 offset -7m");
+    assert_prints_as("foo offset 1w @ end()", "foo @ end() offset 1w");
+    assert_prints_as("foo[5m] @ -0.5", "foo[5m] @ -0.500");
+    assert_prints_as("foo[5m] smoothed offset 1h", "foo[5m] smoothed offset 1h");
+    assert_prints_as("anchored anchored", "anchored anchored");
+    assert_prints_as("rate(foo[1h:])[30m:6s]", "rate(foo[1h:])[30m:6s]");
+    assert_prints_as("{__name__=~\"a|b\" # comment }\n}", r#"{__name__=~"a|b"}"#);
+
     let expr = parse("foo[5m] anchored @ start()", &STABLE).unwrap();
     let ExprKind::Matrix(matrix) = expr.kind else { panic!("not a range selector") };
     assert_eq!(matrix.range_ms, 300_000);
@@ -115,15 +122,16 @@ fn selectors() {
 
 #[test]
 fn durations_may_be_expressions() {
-    check("foo[1h / 2:step()]", "foo[1h / 2:step()]");
-    check("foo[ MAX_OF(step(), 5m) + 1 ]", "foo[max_of(step(), 5m) + 1]");
-    check("foo[(5m)]", "foo[(5m)]");
-    check("foo[((5m+1))]", "foo[(5m + 1)]");
-    check("foo offset -min_of(10s, +range())", "foo offset -min_of(10s, range())");
+    assert_prints_as("foo[1h / 2:step()]", "foo[1h / 2:step()]");
+    assert_prints_as("foo[ MAX_OF(step(), 5m) + 1 ]", "foo[max_of(step(), 5m) + 1]");
+    assert_prints_as("foo[(5m)]", "foo[(5m)]");
+    assert_prints_as("foo[((5m+1))]", "foo[(5m + 1)]");
+    assert_prints_as("foo offset -min_of(10s, +range())", "foo offset -min_of(10s, range())");
     let expr = parse("foo[1.5]", &STABLE).unwrap();
     assert_eq!(expr.to_string(), "foo[1s500ms]");
-    // Below a millisecond nothing is lost.
-    check("foo[0.0005]", "foo[0.0005]");
+    // A duration below one millisecond is not truncated.
+    assert_prints_as("foo[0.0005]", "foo[0.0005]");
+
     let ExprKind::Matrix(matrix) = parse("foo[2*step()]", &STABLE).unwrap().kind else { panic!("no range") };
     let range = matrix.range_expr.unwrap();
     assert!(matches!(range.kind, DurationKind::Binary(..)));
@@ -131,32 +139,32 @@ fn durations_may_be_expressions() {
 }
 
 #[test]
-fn aggregations_and_calls() {
-    check("sum(a) by (b, \"c d\",)", "sum by (b, \"c d\") (a)");
-    check("SUM WITHOUT (on, bool) (a)", "sum without (on, bool) (a)");
-    check("count_values('v', a)", "count_values(\"v\", a)");
-    check("limit_ratio(-0.5, a)", "limit_ratio(-0.5, a)");
-    check("step() + max_of(1, end())", "step() + max_of(1, end())");
-    check("info(a, {b=~\".*\"})", "info(a, {b=~\".*\"})");
-    check("info(a, {})", "info(a, {})");
-    check("integral(a[1h], 2)", "integral(a[1h], 2)");
-    check("label_join(a, 'b', ',', 'c', 'd')", "label_join(a, \"b\", \",\", \"c\", \"d\")");
-    check("time()", "time()");
+fn aggregations_and_calls_parse_and_print_canonically() {
+    assert_prints_as("sum(a) by (b, \"c d\",)", "sum by (b, \"c d\") (a)");
+    assert_prints_as("SUM WITHOUT (on, bool) (a)", "sum without (on, bool) (a)");
+    assert_prints_as("count_values('v', a)", "count_values(\"v\", a)");
+    assert_prints_as("limit_ratio(-0.5, a)", "limit_ratio(-0.5, a)");
+    assert_prints_as("step() + max_of(1, end())", "step() + max_of(1, end())");
+    assert_prints_as("info(a, {b=~\".*\"})", "info(a, {b=~\".*\"})");
+    assert_prints_as("info(a, {})", "info(a, {})");
+    assert_prints_as("integral(a[1h], 2)", "integral(a[1h], 2)");
+    assert_prints_as("label_join(a, 'b', ',', 'c', 'd')", "label_join(a, \"b\", \",\", \"c\", \"d\")");
+    assert_prints_as("time()", "time()");
 }
 
 #[test]
-fn matching() {
-    check("a + on(b) group_left(c) d", "a + on (b) group_left (c) d");
-    check("a + ignoring() d", "a + d");
-    check("a + ignoring() group_right d", "a + ignoring () group_right () d");
-    check("a >= bool on() d", "a >= bool on () d");
-    check("a + on(x) fill(1e6) d", "a + on (x) fill (1e+06) d");
-    check("a + fill_right(-1) fill_left(5m) d", "a + fill_left (300) fill_right (-1) d");
-    check("a and ignoring(x) b", "a and ignoring (x) b");
+fn vector_matching_parses_and_prints_canonically() {
+    assert_prints_as("a + on(b) group_left(c) d", "a + on (b) group_left (c) d");
+    assert_prints_as("a + ignoring() d", "a + d");
+    assert_prints_as("a + ignoring() group_right d", "a + ignoring () group_right () d");
+    assert_prints_as("a >= bool on() d", "a >= bool on () d");
+    assert_prints_as("a + on(x) fill(1e6) d", "a + on (x) fill (1e+06) d");
+    assert_prints_as("a + fill_right(-1) fill_left(5m) d", "a + fill_left (300) fill_right (-1) d");
+    assert_prints_as("a and ignoring(x) b", "a and ignoring (x) b");
 }
 
 #[test]
-fn syntax_errors_are_worded_as_upstream() {
+fn syntax_error_messages_match_prometheus() {
     for (text, message) in [
         ("", "unknown position: parse error: no expression found in input"),
         ("# only a comment", "1:1: parse error: no expression found in input"),
@@ -210,12 +218,12 @@ fn syntax_errors_are_worded_as_upstream() {
         ("\"0123456789\" 1 \"0123456789x\"", "1:14: parse error: unexpected number \"1\""),
         ("1 \"0123456789x\"", "1:3: parse error: unexpected string \"\\\"012345678\"..."),
     ] {
-        check_error(text, message);
+        assert_first_error(text, message);
     }
 }
 
 #[test]
-fn findings_are_worded_as_upstream() {
+fn semantic_error_messages_match_prometheus() {
     for (text, message) in [
         ("foo[0m]", "1:5: parse error: duration must be greater than 0"),
         ("foo[-1m]", "1:5: parse error: duration must be greater than 0"),
@@ -289,15 +297,15 @@ fn findings_are_worded_as_upstream() {
         ("sum by (\"\") (a)", "1:9: parse error: invalid label name for grouping: \"\""),
     ] {
         if message.is_empty() {
-            check(text, "foo offset 1s / 0");
+            assert_prints_as(text, "foo offset 1s / 0");
         } else {
-            check_error(text, message);
+            assert_first_error(text, message);
         }
     }
 }
 
 #[test]
-fn all_findings_are_kept_in_order() {
+fn all_errors_are_reported_in_order() {
     let errors = parse("abs(a[5m], 1) + rate(b)", &STABLE).unwrap_err();
     let messages: Vec<&str> = errors.0.iter().map(|e| e.message.as_str()).collect();
     assert_eq!(
@@ -323,25 +331,27 @@ fn features_are_off_by_default() {
     ] {
         assert_eq!(parse(text, &STABLE).unwrap_err().to_string(), message);
     }
+
     let with_names = ParseOptions { unquoted_utf8_names: true, ..STABLE };
     let expr = parse("sum by (é.x) (温度.a{b.c=\"d\"})", &with_names).unwrap();
     assert_eq!(expr.to_string(), "sum by (\"é.x\") ({\"b.c\"=\"d\",__name__=\"温度.a\"})");
 }
 
 #[test]
-fn every_node_knows_its_place() {
+fn every_node_has_the_span_of_its_text() {
     let text = "  sum by (x) (rate(foo{a=\"b\"}[5m] offset 1m)) / -(bar or 2 * baz[1h:5m] @ 3)";
-    let mut found = Vec::new();
-    fn walk<'a>(text: &'a str, expr: &Expr, found: &mut Vec<&'a str>) {
-        found.push(&text[expr.span.start as usize..expr.span.end as usize]);
-        expr.children().into_iter().for_each(|child| walk(text, child, found));
+    let mut texts = Vec::new();
+    fn collect_node_texts<'a>(text: &'a str, expr: &Expr, texts: &mut Vec<&'a str>) {
+        texts.push(&text[expr.span.start as usize..expr.span.end as usize]);
+        expr.children().into_iter().for_each(|child| collect_node_texts(text, child, texts));
     }
-    // Types do not matter here: findings would, so the subquery is wrapped.
+
+    // Wrap the subquery in a function, so that the expression passes the type check.
     let text = text.replace("baz[1h:5m] @ 3", "max_over_time(baz[1h:5m] @ 3)");
     let expr = parse(&text, &STABLE).unwrap();
-    walk(&text, &expr, &mut found);
+    collect_node_texts(&text, &expr, &mut texts);
     assert_eq!(
-        found,
+        texts,
         [
             text.trim(),
             "sum by (x) (rate(foo{a=\"b\"}[5m] offset 1m))",
@@ -361,7 +371,7 @@ fn every_node_knows_its_place() {
 }
 
 #[test]
-fn shape_and_size_are_limited() {
+fn depth_operators_and_length_are_limited() {
     let deep = "the expression nests deeper than the limit of 200 levels (--query.max-depth)";
     let wide = "the expression has more operators than the limit of 1000 (--query.max-operators)";
     for (text, message) in [
@@ -379,20 +389,23 @@ fn shape_and_size_are_limited() {
     ] {
         let error = parse(&text, &EXPERIMENTAL).unwrap_err();
         assert!(error.to_string().ends_with(message), "{error}");
-        // The parser never looks back: where it stopped is how much it did, whatever follows.
+        // The parser never backtracks, so the error position bounds the work done, whatever
+        // follows.
         assert!(error.0.len() == 1 && error.0[0].span.start <= 5_005, "{error}");
     }
+
     let within = format!("a{}", " or a".repeat(1000));
     assert_eq!(parse(&within, &STABLE).unwrap().to_string(), within);
     let nested = format!("{}1{}", "(".repeat(200), ")".repeat(200));
     assert_eq!(parse(&nested, &STABLE).unwrap().to_string(), nested);
-    // A long text may make many findings, but not as many as it likes.
+
+    // The number of errors is capped, however long the text is.
     let many = format!("{{}}{}", "+{}".repeat(900));
     assert!(parse(&many, &STABLE).unwrap_err().0.len() < 100);
 }
 
 #[test]
-fn selectors_and_metrics_on_their_own() {
+fn standalone_selectors_and_metrics_parse() {
     let matchers = parse_selector("up{a!=\"b\"}", &STABLE).unwrap();
     assert_eq!(matchers.iter().map(|m| m.name()).collect::<Vec<_>>(), ["a", "__name__"]);
     for (text, message) in [
@@ -402,6 +415,7 @@ fn selectors_and_metrics_on_their_own() {
     ] {
         assert_eq!(parse_selector(text, &STABLE).unwrap_err().to_string(), message);
     }
+
     let labels = parse_metric("{\"a.b\", c='d'}", &STABLE).unwrap();
     assert_eq!(labels.iter().collect::<Vec<_>>(), [("__name__", "a.b"), ("c", "d")]);
     for (text, message) in [
@@ -413,7 +427,7 @@ fn selectors_and_metrics_on_their_own() {
     }
 }
 
-/// Pieces that random texts are made of.
+/// The tokens from which random texts are built.
 const PIECES: &[&str] = &[
     "sum",
     "topk",
@@ -492,12 +506,12 @@ const PIECES: &[&str] = &[
     "$",
 ];
 
-fn soup() -> impl Strategy<Value = String> {
+fn random_tokens() -> impl Strategy<Value = String> {
     proptest::collection::vec(proptest::sample::select(PIECES), 0..24).prop_map(|pieces| pieces.join(" "))
 }
 
-/// A text that often parses: expressions put together from smaller ones.
-fn grown() -> impl Strategy<Value = String> {
+/// Generates texts that often parse, by recursively combining smaller expressions.
+fn random_expression() -> impl Strategy<Value = String> {
     let leaf = proptest::sample::select(
         &[
             "foo",
@@ -511,6 +525,7 @@ fn grown() -> impl Strategy<Value = String> {
             "time()",
         ][..],
     );
+
     leaf.prop_map(str::to_owned).prop_recursive(5, 40, 3, |inner| {
         let operator = proptest::sample::select(
             &[
@@ -526,7 +541,8 @@ fn grown() -> impl Strategy<Value = String> {
                 "atan2",
             ][..],
         );
-        let around = proptest::sample::select(
+
+        let wrapper = proptest::sample::select(
             &[
                 "-@",
                 "(@)",
@@ -545,26 +561,34 @@ fn grown() -> impl Strategy<Value = String> {
                 "label_join(@, 'a', 'b')",
             ][..],
         );
+
         prop_oneof![
             (inner.clone(), operator, inner.clone()).prop_map(|(a, op, b)| format!("{a} {op} {b}")),
-            (inner, around).prop_map(|(a, around)| around.replacen('@', &a, 1)),
+            (inner, wrapper).prop_map(|(a, wrapper)| wrapper.replacen('@', &a, 1)),
         ]
     })
 }
 
-/// The binary operators outside of durations.
-fn operators(expr: &Expr) -> usize {
+/// Counts the binary operators outside of duration expressions.
+fn count_binary_operators(expr: &Expr) -> usize {
     let here = usize::from(matches!(expr.kind, ExprKind::Binary(_)));
-    here + expr.children().into_iter().map(operators).sum::<usize>()
+    here + expr.children().into_iter().map(count_binary_operators).sum::<usize>()
 }
 
-/// Printing what was parsed and parsing what was printed change nothing.
+/// If `text` parses, asserts that its printed and prettified forms parse back to the same canonical
+/// text.
 fn check_fixed_point(text: &str) {
     let Ok(expr) = parse(text, &ParseOptions::ALL) else { return };
     let printed = expr.to_string();
-    let again = parse(&printed, &EXPERIMENTAL).unwrap_or_else(|e| panic!("{text} prints as {printed}: {e}"));
-    assert_eq!(again.to_string(), printed, "{text}");
-    assert_eq!(operators(&again), operators(&expr), "{text} prints as {printed}");
+    let reparsed =
+        parse(&printed, &EXPERIMENTAL).unwrap_or_else(|e| panic!("{text} prints as {printed}: {e}"));
+    assert_eq!(reparsed.to_string(), printed, "{text}");
+    assert_eq!(
+        count_binary_operators(&reparsed),
+        count_binary_operators(&expr),
+        "{text} prints as {printed}"
+    );
+
     let pretty = crate::prettify(&expr);
     let from_pretty =
         parse(&pretty, &EXPERIMENTAL).unwrap_or_else(|e| panic!("{text} prettifies as {pretty}: {e}"));
@@ -575,7 +599,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn any_text_gets_an_answer(text in ".{0,60}") {
+    fn arbitrary_text_never_panics(text in ".{0,60}") {
         check_fixed_point(&text);
         let _ = parse_selector(&text, &STABLE);
         let _ = parse_metric(&text, &STABLE);
@@ -583,19 +607,19 @@ proptest! {
     }
 
     #[test]
-    fn soups_of_tokens_get_an_answer(text in soup()) {
+    fn random_tokens_never_panic(text in random_tokens()) {
         check_fixed_point(&text);
     }
 
     #[test]
-    fn canonical_text_is_a_fixed_point(text in grown()) {
+    fn canonical_text_is_a_fixed_point(text in random_expression()) {
         check_fixed_point(&text);
     }
 
     #[test]
-    fn damaged_queries_get_an_answer(text in grown(), cut in 0usize..80, piece in proptest::sample::select(PIECES)) {
-        let at = text.char_indices().map(|(at, _)| at).nth(cut % (text.len() + 1)).unwrap_or(text.len());
-        check_fixed_point(&text[..at]);
-        check_fixed_point(&format!("{}{piece}{}", &text[..at], &text[at..]));
+    fn mutated_queries_never_panic(text in random_expression(), cut in 0usize..80, piece in proptest::sample::select(PIECES)) {
+        let offset = text.char_indices().map(|(offset, _)| offset).nth(cut % (text.len() + 1)).unwrap_or(text.len());
+        check_fixed_point(&text[..offset]);
+        check_fixed_point(&format!("{}{piece}{}", &text[..offset], &text[offset..]));
     }
 }

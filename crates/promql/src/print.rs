@@ -1,8 +1,9 @@
-//! The canonical text of a tree, as upstream prints it (`promql/parser/printer.go`): parsing it gives the same
-//! tree, printing that gives the same text. It is the form in which queries travel and are compared.
+//! Prints the canonical text of a tree, like Prometheus (`promql/parser/printer.go`). Parsing it
+//! yields the same tree, and printing that yields the same text. Queries are sent to other nodes
+//! and compared in this form.
 //!
-//! Names that are not plain (`[a-zA-Z_][a-zA-Z0-9_]*`) are printed quoted, so that the text means the same with
-//! and without the feature for unquoted ones. Not here: line breaks (`pretty.rs`).
+//! Names that are not plain (`[a-zA-Z_][a-zA-Z0-9_]*`) are quoted, so that the text means the same
+//! with and without the feature for unquoted UTF-8 names. Not here: line breaks (`pretty.rs`).
 
 use std::fmt::{self, Write};
 
@@ -16,41 +17,42 @@ use crate::ast::{
 };
 use crate::quote::{quote, quote_bytes};
 
-/// How trees are printed.
+/// The options for printing expressions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Style {
-    /// Names of Unicode letters and dots stay unquoted, as upstream prints them with the feature
-    /// `promql-unquoted-utf8-names`; the text can then only be parsed with it.
+    /// Whether names with Unicode letters and dots stay unquoted, as in Prometheus with the feature
+    /// `promql-unquoted-utf8-names`. The text can then only be parsed with that feature.
     pub unquoted_utf8_names: bool,
 }
 
-/// The text of `expr` on one line. With the default style, the canonical text that [`Expr`] displays as.
+/// Formats `expr` on one line. With the default style, this is the canonical text that [`Expr`]
+/// displays as.
 pub fn print_with(expr: &Expr, style: Style) -> String {
     let mut out = String::new();
     // Writing into a String cannot fail.
-    let _ = Printer { out: &mut out, style }.expr(expr);
+    let _ = Printer { out: &mut out, style }.write_expr(expr);
     out
 }
 
 impl fmt::Display for Expr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Printer { out: f, style: Style::default() }.expr(self)
+        Printer { out: f, style: Style::default() }.write_expr(self)
     }
 }
 
 impl fmt::Display for DurationExpr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Printer { out: f, style: Style::default() }.duration(self)
+        Printer { out: f, style: Style::default() }.write_duration_expr(self)
     }
 }
 
 impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Printer { out: f, style: Style::default() }.selector(self)
+        Printer { out: f, style: Style::default() }.write_selector(self)
     }
 }
 
-/// Whether a label may be called so without quotes.
+/// Whether `name` is a valid label name without quotes.
 fn is_plain_name(name: &str, style: Style) -> bool {
     let is_start = |c: char| {
         c.is_ascii_alphabetic() || c == '_' || style.unquoted_utf8_names && !c.is_ascii() && is_letter(c)
@@ -59,8 +61,9 @@ fn is_plain_name(name: &str, style: Style) -> bool {
     name.starts_with(is_start) && name.chars().all(is_part)
 }
 
-/// Whether the text of `offset` is over before an operator that follows it: see `parse/duration.rs`.
-fn ends_itself(offset: &DurationExpr) -> bool {
+/// Whether the text of `offset` ends by itself, so that a following operator is not parsed as part
+/// of it. See `parse/duration.rs`.
+fn is_self_delimiting(offset: &DurationExpr) -> bool {
     let is_atom = |duration: &DurationExpr| match &duration.kind {
         DurationKind::Number(..) | DurationKind::Step | DurationKind::Range => true,
         DurationKind::Binary(op, ..) => matches!(op, DurationOp::MinOf | DurationOp::MaxOf),
@@ -72,7 +75,8 @@ fn ends_itself(offset: &DurationExpr) -> bool {
     }
 }
 
-/// Whether the text of `offset` begins so: then it goes on over the operators in it.
+/// Whether the text of `offset` starts with a parenthesis, in which case it is parsed together with
+/// the operators in it.
 fn begins_with_parenthesis(offset: &DurationExpr) -> bool {
     match &offset.kind {
         DurationKind::Paren(_) => true,
@@ -90,16 +94,16 @@ pub(crate) struct Printer<'w> {
 }
 
 impl Printer<'_> {
-    pub(crate) fn expr(&mut self, expr: &Expr) -> fmt::Result {
+    pub(crate) fn write_expr(&mut self, expr: &Expr) -> fmt::Result {
         match &expr.kind {
-            ExprKind::Number { value, is_duration } => self.number(*value, *is_duration),
+            ExprKind::Number { value, is_duration } => self.write_number(*value, *is_duration),
             ExprKind::String(text) => self.out.write_str(&quote(text)),
             ExprKind::Bytes(bytes) => self.out.write_str(&quote_bytes(bytes)),
-            ExprKind::Selector(selector) => self.selector(selector),
-            ExprKind::Matrix(matrix) => self.matrix(matrix),
+            ExprKind::Selector(selector) => self.write_selector(selector),
+            ExprKind::Matrix(matrix) => self.write_range_selector(matrix),
             ExprKind::Subquery(subquery) => {
-                self.expr(&subquery.expr)?;
-                self.subquery_suffix(subquery)
+                self.write_expr(&subquery.expr)?;
+                self.write_subquery_suffix(subquery)
             }
             ExprKind::Call(call) => {
                 self.out.write_str(call.function.name)?;
@@ -108,44 +112,44 @@ impl Printer<'_> {
                     if index > 0 {
                         self.out.write_str(", ")?;
                     }
-                    self.expr(arg)?;
+                    self.write_expr(arg)?;
                 }
                 self.out.write_char(')')
             }
             ExprKind::Aggregate(aggregate) => {
-                self.aggregate_head(aggregate)?;
+                self.write_aggregation_head(aggregate)?;
                 self.out.write_char('(')?;
                 if let Some(param) = &aggregate.param {
-                    self.expr(param)?;
+                    self.write_expr(param)?;
                     self.out.write_str(", ")?;
                 }
-                self.expr(&aggregate.expr)?;
+                self.write_expr(&aggregate.expr)?;
                 self.out.write_char(')')
             }
             ExprKind::Binary(binary) => {
-                self.expr(&binary.lhs)?;
+                self.write_expr(&binary.lhs)?;
                 self.out.write_char(' ')?;
-                self.operator(binary)?;
+                self.write_operator(binary)?;
                 self.out.write_char(' ')?;
-                self.expr(&binary.rhs)
+                self.write_expr(&binary.rhs)
             }
             ExprKind::Unary(minus, inner) => {
                 self.out.write_char(if *minus { '-' } else { '+' })?;
-                self.expr(inner)
+                self.write_expr(inner)
             }
             ExprKind::Paren(inner) => {
                 self.out.write_char('(')?;
-                self.expr(inner)?;
+                self.write_expr(inner)?;
                 self.out.write_char(')')
             }
         }
     }
 
-    fn number(&mut self, value: f64, is_duration: bool) -> fmt::Result {
+    fn write_number(&mut self, value: f64, is_duration: bool) -> fmt::Result {
         if !is_duration {
             return self.out.write_str(&number::format_float(value));
         }
-        // Through nanoseconds, since seconds as floats are not exact below them.
+        // Round to nanoseconds first, because float seconds are not exact below that.
         let ms = (value.abs() * 1e9).round() as i64 / 1_000_000;
         if value < 0.0 {
             self.out.write_char('-')?;
@@ -153,8 +157,9 @@ impl Printer<'_> {
         self.out.write_str(&format_duration(ms))
     }
 
-    /// `sum by (a, b) `, with the space that upstream leaves before the parenthesis.
-    pub(crate) fn aggregate_head(&mut self, aggregate: &Aggregate) -> fmt::Result {
+    /// Writes the operator and grouping, such as `sum by (a, b) `, with the space that Prometheus
+    /// leaves before the parenthesis.
+    pub(crate) fn write_aggregation_head(&mut self, aggregate: &Aggregate) -> fmt::Result {
         self.out.write_str(aggregate.op.as_str())?;
         if aggregate.without {
             self.out.write_str(" without (")?;
@@ -163,21 +168,21 @@ impl Printer<'_> {
         } else {
             return Ok(());
         }
-        self.labels(&aggregate.grouping)?;
+        self.write_label_list(&aggregate.grouping)?;
         self.out.write_str(") ")
     }
 
-    fn labels(&mut self, labels: &[String]) -> fmt::Result {
+    fn write_label_list(&mut self, labels: &[String]) -> fmt::Result {
         for (index, label) in labels.iter().enumerate() {
             if index > 0 {
                 self.out.write_str(", ")?;
             }
-            self.label_name(label)?;
+            self.write_label_name(label)?;
         }
         Ok(())
     }
 
-    fn label_name(&mut self, name: &str) -> fmt::Result {
+    fn write_label_name(&mut self, name: &str) -> fmt::Result {
         if is_plain_name(name, self.style) {
             self.out.write_str(name)
         } else {
@@ -185,109 +190,111 @@ impl Printer<'_> {
         }
     }
 
-    /// The operator with `bool` and the matching.
-    pub(crate) fn operator(&mut self, binary: &Binary) -> fmt::Result {
+    /// Writes a binary operator with its `bool` modifier and vector matching.
+    pub(crate) fn write_operator(&mut self, binary: &Binary) -> fmt::Result {
         self.out.write_str(binary.op.as_str())?;
         if binary.return_bool {
             self.out.write_str(" bool")?;
         }
         match &binary.matching {
-            Some(matching) => self.matching(matching),
+            Some(matching) => self.write_matching(matching),
             None => Ok(()),
         }
     }
 
-    fn matching(&mut self, matching: &VectorMatching) -> fmt::Result {
+    fn write_matching(&mut self, matching: &VectorMatching) -> fmt::Result {
         let group = match matching.cardinality {
             Cardinality::ManyToOne => Some(" group_left ("),
             Cardinality::OneToMany => Some(" group_right ("),
             Cardinality::OneToOne | Cardinality::ManyToMany => None,
         };
+
         if !matching.labels.is_empty() || matching.on || group.is_some() {
             self.out.write_str(if matching.on { " on (" } else { " ignoring (" })?;
-            self.labels(&matching.labels)?;
+            self.write_label_list(&matching.labels)?;
             self.out.write_char(')')?;
         }
         if let Some(group) = group {
             self.out.write_str(group)?;
-            self.labels(&matching.include)?;
+            self.write_label_list(&matching.include)?;
             self.out.write_char(')')?;
         }
-        let show = number::format_float_g;
+
+        let format_value = number::format_float_g;
         match (matching.fill_left, matching.fill_right) {
-            (Some(left), Some(right)) if left == right => write!(self.out, " fill ({})", show(left)),
+            (Some(left), Some(right)) if left == right => write!(self.out, " fill ({})", format_value(left)),
             (left, right) => {
                 if let Some(left) = left {
-                    write!(self.out, " fill_left ({})", show(left))?;
+                    write!(self.out, " fill_left ({})", format_value(left))?;
                 }
                 match right {
-                    Some(right) => write!(self.out, " fill_right ({})", show(right)),
+                    Some(right) => write!(self.out, " fill_right ({})", format_value(right)),
                     None => Ok(()),
                 }
             }
         }
     }
 
-    fn selector(&mut self, selector: &Selector) -> fmt::Result {
-        self.matchers(selector)?;
-        self.modifiers(&selector.modifiers, |p| {
-            p.at(&selector.modifiers)?;
-            p.extended(selector.extended)
+    fn write_selector(&mut self, selector: &Selector) -> fmt::Result {
+        self.write_name_and_matchers(selector)?;
+        self.write_modifiers(&selector.modifiers, |p| {
+            p.write_at_modifier(&selector.modifiers)?;
+            p.write_extended_modifier(selector.extended)
         })
     }
 
-    fn matrix(&mut self, matrix: &MatrixSelector) -> fmt::Result {
-        self.matchers(&matrix.selector)?;
+    fn write_range_selector(&mut self, matrix: &MatrixSelector) -> fmt::Result {
+        self.write_name_and_matchers(&matrix.selector)?;
         self.out.write_char('[')?;
-        self.literal_or_expr(matrix.range_ms, matrix.range_expr.as_ref())?;
+        self.write_ms_or_expr(matrix.range_ms, matrix.range_expr.as_ref())?;
         self.out.write_char(']')?;
         let selector = &matrix.selector;
-        self.modifiers(&selector.modifiers, |p| {
-            p.extended(selector.extended)?;
-            p.at(&selector.modifiers)
+        self.write_modifiers(&selector.modifiers, |p| {
+            p.write_extended_modifier(selector.extended)?;
+            p.write_at_modifier(&selector.modifiers)
         })
     }
 
-    /// `[range:step]` and what follows.
-    pub(crate) fn subquery_suffix(&mut self, subquery: &Subquery) -> fmt::Result {
+    /// Writes the `[range:step]` of a subquery and its modifiers.
+    pub(crate) fn write_subquery_suffix(&mut self, subquery: &Subquery) -> fmt::Result {
         self.out.write_char('[')?;
-        self.literal_or_expr(subquery.range_ms, subquery.range_expr.as_ref())?;
+        self.write_ms_or_expr(subquery.range_ms, subquery.range_expr.as_ref())?;
         self.out.write_char(':')?;
         if subquery.step_expr.is_some() || subquery.step_ms != 0 {
-            self.literal_or_expr(subquery.step_ms, subquery.step_expr.as_ref())?;
+            self.write_ms_or_expr(subquery.step_ms, subquery.step_expr.as_ref())?;
         }
         self.out.write_char(']')?;
-        self.modifiers(&subquery.modifiers, |p| p.at(&subquery.modifiers))
+        self.write_modifiers(&subquery.modifiers, |p| p.write_at_modifier(&subquery.modifiers))
     }
 
-    /// The offset and what `others` writes. The offset is last, as upstream has it, unless an operator after it
-    /// would become a part of it.
-    fn modifiers(
+    /// Writes the offset, and the other modifiers by calling `write_others`. As in Prometheus the
+    /// offset is last, unless a following operator would be parsed as part of it.
+    fn write_modifiers(
         &mut self,
         modifiers: &Modifiers,
-        others: impl FnOnce(&mut Self) -> fmt::Result,
+        write_others: impl FnOnce(&mut Self) -> fmt::Result,
     ) -> fmt::Result {
-        if modifiers.offset_expr.as_ref().is_some_and(|offset| !ends_itself(offset)) {
-            self.offset(modifiers)?;
-            others(self)
+        if modifiers.offset_expr.as_ref().is_some_and(|offset| !is_self_delimiting(offset)) {
+            self.write_offset(modifiers)?;
+            write_others(self)
         } else {
-            others(self)?;
-            self.offset(modifiers)
+            write_others(self)?;
+            self.write_offset(modifiers)
         }
     }
 
-    fn literal_or_expr(&mut self, ms: i64, expr: Option<&DurationExpr>) -> fmt::Result {
+    fn write_ms_or_expr(&mut self, ms: i64, expr: Option<&DurationExpr>) -> fmt::Result {
         match expr {
-            Some(expr) => self.duration(expr),
+            Some(expr) => self.write_duration_expr(expr),
             None => self.out.write_str(&format_duration(ms)),
         }
     }
 
-    fn matchers(&mut self, selector: &Selector) -> fmt::Result {
+    fn write_name_and_matchers(&mut self, selector: &Selector) -> fmt::Result {
         // A name that needs quotes is printed as a matcher.
         let plain = self.style.unquoted_utf8_names
             || selector.name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b':'));
-        let is_the_name = |m: &&Matcher| {
+        let is_name_matcher = |m: &&Matcher| {
             m.name() == METRIC_NAME
                 && m.op() == MatchOp::Equal
                 && m.value() == selector.name
@@ -297,12 +304,18 @@ impl Printer<'_> {
         if plain {
             self.out.write_str(&selector.name)?;
         }
-        let mut matchers: Vec<String> =
-            selector.matchers.iter().filter(|m| !is_the_name(m)).map(|m| self.matcher_text(m)).collect();
+
+        let mut matchers: Vec<String> = selector
+            .matchers
+            .iter()
+            .filter(|m| !is_name_matcher(m))
+            .map(|m| self.format_matcher(m))
+            .collect();
         if matchers.is_empty() {
             // `{}` is a selector only as the second argument of `info`.
             return if selector.name.is_empty() { self.out.write_str("{}") } else { Ok(()) };
         }
+
         matchers.sort_unstable();
         self.out.write_char('{')?;
         for (index, matcher) in matchers.iter().enumerate() {
@@ -314,7 +327,7 @@ impl Printer<'_> {
         self.out.write_char('}')
     }
 
-    fn extended(&mut self, extended: Extended) -> fmt::Result {
+    fn write_extended_modifier(&mut self, extended: Extended) -> fmt::Result {
         match extended {
             Extended::None => Ok(()),
             Extended::Anchored => self.out.write_str(" anchored"),
@@ -322,28 +335,28 @@ impl Printer<'_> {
         }
     }
 
-    fn at(&mut self, modifiers: &Modifiers) -> fmt::Result {
+    fn write_at_modifier(&mut self, modifiers: &Modifiers) -> fmt::Result {
         match modifiers.at {
             None => Ok(()),
             Some(At::Start) => self.out.write_str(" @ start()"),
             Some(At::End) => self.out.write_str(" @ end()"),
             Some(At::Time(ms)) => {
                 let sign = if ms < 0 { "-" } else { "" };
-                let size = ms.unsigned_abs();
-                write!(self.out, " @ {sign}{}.{:03}", size / 1000, size % 1000)
+                let magnitude = ms.unsigned_abs();
+                write!(self.out, " @ {sign}{}.{:03}", magnitude / 1000, magnitude % 1000)
             }
         }
     }
 
-    fn offset(&mut self, modifiers: &Modifiers) -> fmt::Result {
+    fn write_offset(&mut self, modifiers: &Modifiers) -> fmt::Result {
         match &modifiers.offset_expr {
             Some(offset) => {
                 self.out.write_str(" offset ")?;
-                if ends_itself(offset) || begins_with_parenthesis(offset) {
-                    return self.duration(offset);
+                if is_self_delimiting(offset) || begins_with_parenthesis(offset) {
+                    return self.write_duration_expr(offset);
                 }
                 self.out.write_char('(')?;
-                self.duration(offset)?;
+                self.write_duration_expr(offset)?;
                 self.out.write_char(')')
             }
             None if modifiers.offset_ms != 0 => {
@@ -353,39 +366,39 @@ impl Printer<'_> {
         }
     }
 
-    fn duration(&mut self, duration: &DurationExpr) -> fmt::Result {
+    fn write_duration_expr(&mut self, duration: &DurationExpr) -> fmt::Result {
         match &duration.kind {
-            DurationKind::Number(seconds, is_duration) => self.number(*seconds, *is_duration),
+            DurationKind::Number(seconds, is_duration) => self.write_number(*seconds, *is_duration),
             DurationKind::Step => self.out.write_str("step()"),
             DurationKind::Range => self.out.write_str("range()"),
             DurationKind::Unary(minus, inner) => {
                 if *minus {
                     self.out.write_char('-')?;
                 }
-                self.duration(inner)
+                self.write_duration_expr(inner)
             }
             DurationKind::Paren(inner) => {
                 self.out.write_char('(')?;
-                self.duration(inner)?;
+                self.write_duration_expr(inner)?;
                 self.out.write_char(')')
             }
             DurationKind::Binary(op @ (DurationOp::MinOf | DurationOp::MaxOf), lhs, rhs) => {
                 write!(self.out, "{}(", op.as_str())?;
-                self.duration(lhs)?;
+                self.write_duration_expr(lhs)?;
                 self.out.write_str(", ")?;
-                self.duration(rhs)?;
+                self.write_duration_expr(rhs)?;
                 self.out.write_char(')')
             }
             DurationKind::Binary(op, lhs, rhs) => {
-                self.duration(lhs)?;
+                self.write_duration_expr(lhs)?;
                 write!(self.out, " {} ", op.as_str())?;
-                self.duration(rhs)
+                self.write_duration_expr(rhs)
             }
         }
     }
 
-    /// A matcher as PromQL writes it, with Go's quoting.
-    fn matcher_text(&self, matcher: &Matcher) -> String {
+    /// Formats a matcher in PromQL syntax, with Go's quoting.
+    fn format_matcher(&self, matcher: &Matcher) -> String {
         let name = matcher.name();
         let name = if is_plain_name(name, self.style) { name.to_owned() } else { quote(name) };
         format!("{name}{}{}", matcher.op().as_str(), quote(matcher.value()))

@@ -1,22 +1,22 @@
-//! The prettifier, and names in both styles.
+//! Tests of the prettifier, and of printing names in both styles.
 
 use crate::{ParseOptions, Style, parse, prettify, print_with};
 
-/// `text` is prettified as `expected`.
-fn check(text: &str, expected: &str) {
+/// Asserts that `text` is prettified as `expected`.
+fn assert_prettifies_as(text: &str, expected: &str) {
     let expr = parse(text, &ParseOptions::ALL).unwrap();
     assert_eq!(prettify(&expr), expected, "{text}");
 }
 
 #[test]
 fn short_expressions_stay_on_a_line() {
-    check("sum   by( a )(rate(foo [ 5m ]))+1", "sum by (a) (rate(foo[5m])) + 1");
+    assert_prettifies_as("sum   by( a )(rate(foo [ 5m ]))+1", "sum by (a) (rate(foo[5m])) + 1");
 }
 
 #[test]
 fn long_expressions_are_broken_at_operators_and_parentheses() {
     let long = "a_metric_with_a_rather_long_name_that_fills_the_line{label=\"value\"}";
-    check(
+    assert_prettifies_as(
         &format!("sum by (job) (rate({long}[5m])) / on (job) group_left () -(count by (job) ({long}))"),
         &format!(
             "  sum by (job) (rate({long}[5m]))
@@ -24,7 +24,7 @@ fn long_expressions_are_broken_at_operators_and_parentheses() {
   -(count by (job) ({long}))"
         ),
     );
-    check(
+    assert_prettifies_as(
         &format!("topk(5, histogram_quantile(0.9, sum by (le) (rate({long}[5m] offset 1h)))) or vector(0)"),
         &format!(
             "  topk(
@@ -40,7 +40,7 @@ or
   vector(0)"
         ),
     );
-    check(
+    assert_prettifies_as(
         &format!("-max_over_time(({long} + another_metric_that_is_long_too{{a=\"b\"}})[1h:5m] offset 1d)"),
         &format!(
             "-max_over_time(
@@ -55,7 +55,7 @@ or
 }
 
 #[test]
-fn names_are_quoted_unless_the_style_says_otherwise() {
+fn utf8_names_are_quoted_unless_the_style_allows_them_unquoted() {
     let expr = parse("温度{a.b=\"c\"} + on (é) {\"x y\"=\"z\"}", &ParseOptions::ALL).unwrap();
     let unquoted = Style { unquoted_utf8_names: true };
     assert_eq!(print_with(&expr, unquoted), "温度{a.b=\"c\"} + on (é) {\"x y\"=\"z\"}");

@@ -4,23 +4,25 @@
 
 use model::regex::is_printable;
 
-/// `text` in double quotes with Go's escapes (`strconv.Quote`): printable characters stay as they are.
+/// Returns `text` in double quotes with Go's escapes (`strconv.Quote`). Printable characters are
+/// unchanged.
 pub fn quote(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     push_quoted(&mut out, text);
     out
 }
 
-/// Appends what [`quote`] gives.
+/// Appends `text` to `out`, quoted as by [`quote`].
 pub fn push_quoted(out: &mut String, text: &str) {
     out.push('"');
     text.chars().for_each(|c| push_escaped(out, c, '"'));
     out.push('"');
 }
 
-/// `text` for a terminal: what could drive it (control characters, changes of the direction of writing) becomes Go's escapes,
-/// everything else, backslashes too, stays as it is.
-pub fn printable(text: &str) -> String {
+/// Makes `text` safe to print to a terminal. Unprintable characters, such as control and
+/// bidirectional formatting characters, become Go's escapes. Everything else, including
+/// backslashes, is unchanged.
+pub fn escape_for_terminal(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         if c == ' ' || is_printable(c) { out.push(c) } else { push_escaped(&mut out, c, '"') }
@@ -28,7 +30,7 @@ pub fn printable(text: &str) -> String {
     out
 }
 
-/// As [`quote`], for bytes: those that are not UTF-8 become `\xNN`.
+/// Like [`quote`], for bytes. Bytes that are not valid UTF-8 become `\xNN`.
 pub fn quote_bytes(bytes: &[u8]) -> String {
     use std::fmt::Write;
 
@@ -45,7 +47,7 @@ pub fn quote_bytes(bytes: &[u8]) -> String {
     out
 }
 
-/// `c` in single quotes with Go's escapes (`strconv.QuoteRune`).
+/// Returns `c` in single quotes with Go's escapes (`strconv.QuoteRune`).
 pub(crate) fn quote_char(c: char) -> String {
     let mut out = String::from("'");
     push_escaped(&mut out, c, '\'');
@@ -83,13 +85,15 @@ fn push_escaped(out: &mut String, c: char, quote: char) {
     }
 }
 
-/// The bytes that a literal means: `literal` with its quotes (`"`, `'` or a backtick, within which nothing is
-/// an escape). The lexer has checked the escapes; whatever it would not let pass stands for itself.
+/// Returns the bytes that a string literal denotes. `literal` includes its quotes: `"`, `'`, or
+/// backticks, within which there are no escapes. The lexer has validated the escapes; an unknown
+/// one yields its character.
 pub(crate) fn unquote(literal: &str) -> Vec<u8> {
     let inner = &literal[1..literal.len() - 1];
     if literal.starts_with('`') || !inner.contains('\\') {
         return inner.as_bytes().to_vec();
     }
+
     let mut out = Vec::with_capacity(inner.len());
     let mut chars = inner.chars();
     while let Some(c) = chars.next() {
@@ -106,20 +110,26 @@ pub(crate) fn unquote(literal: &str) -> Vec<u8> {
             'r' => out.push(b'\r'),
             't' => out.push(b'\t'),
             'v' => out.push(11),
-            'x' => out.push(take_code(&mut chars, 2, 16) as u8),
+            'x' => out.push(read_escape_digits(&mut chars, 2, 16) as u8),
             '0'..='7' => {
                 let first = escape.to_digit(8).unwrap_or(0);
-                out.push((first << 6 | take_code(&mut chars, 2, 8)) as u8);
+                out.push((first << 6 | read_escape_digits(&mut chars, 2, 8)) as u8);
             }
-            'u' => push_char(&mut out, char::from_u32(take_code(&mut chars, 4, 16)).unwrap_or('\u{fffd}')),
-            'U' => push_char(&mut out, char::from_u32(take_code(&mut chars, 8, 16)).unwrap_or('\u{fffd}')),
+            'u' => push_char(
+                &mut out,
+                char::from_u32(read_escape_digits(&mut chars, 4, 16)).unwrap_or('\u{fffd}'),
+            ),
+            'U' => push_char(
+                &mut out,
+                char::from_u32(read_escape_digits(&mut chars, 8, 16)).unwrap_or('\u{fffd}'),
+            ),
             other => push_char(&mut out, other),
         }
     }
     out
 }
 
-fn take_code(chars: &mut std::str::Chars<'_>, digits: usize, base: u32) -> u32 {
+fn read_escape_digits(chars: &mut std::str::Chars<'_>, digits: usize, base: u32) -> u32 {
     chars.take(digits).fold(0, |code, c| code.wrapping_mul(base) | c.to_digit(base).unwrap_or(0))
 }
 
@@ -132,13 +142,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_drives_a_terminal() {
+    fn terminal_control_characters_are_escaped() {
         let text = "a\"b\\ é 世 \x1b[2J\n\u{9b}\u{202e}\u{7f}";
-        assert_eq!(printable(text), "a\"b\\ é 世 \\x1b[2J\\n\\u009b\\u202e\\x7f");
+        assert_eq!(escape_for_terminal(text), "a\"b\\ é 世 \\x1b[2J\\n\\u009b\\u202e\\x7f");
     }
 
     #[test]
-    fn quotes_as_go() {
+    fn quoting_matches_go() {
         for (text, quoted) in [
             ("", r#""""#),
             ("a\"b\\c", r#""a\"b\\c""#),
@@ -153,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn unquotes_as_go() {
+    fn unquoting_matches_go() {
         for (literal, bytes) in [
             (r#""double \" ' \\ \n""#, "double \" ' \\ \n".as_bytes()),
             (r#"'single \' "" é'"#, "single ' \"\" é".as_bytes()),

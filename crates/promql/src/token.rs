@@ -1,13 +1,13 @@
-//! Tokens: kinds, keywords, and how messages name them.
+//! Tokens: their kinds, the keywords, and their descriptions in error messages.
 
 use crate::ast::{AggregateOp, BinaryOp, Span};
 use crate::quote::quote;
 
-/// What a token is.
+/// The kind of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Eof,
-    /// The text is no PromQL from here on.
+    /// A lexical error: the text is invalid from this token on.
     Error,
     Comma,
     Colon,
@@ -18,7 +18,8 @@ pub(crate) enum Kind {
     LeftBracket,
     RightBracket,
     Identifier,
-    /// An identifier with a colon in it: a name of a recording rule, never of a label or function.
+    /// An identifier that contains a colon. It can name a recorded metric, but never a label or
+    /// function.
     MetricIdentifier,
     Number,
     Duration,
@@ -31,7 +32,7 @@ pub(crate) enum Kind {
     NotRegex,
     /// `@`
     At,
-    /// A binary operator; `!=` is also a matcher's.
+    /// A binary operator. `!=` is also a matcher operator.
     Operator(BinaryOp),
     Aggregator(AggregateOp),
     Keyword(Keyword),
@@ -39,7 +40,7 @@ pub(crate) enum Kind {
     Word(Word),
 }
 
-/// Keywords.
+/// The keywords of modifiers and grouping clauses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Keyword {
     Offset,
@@ -57,7 +58,7 @@ pub(crate) enum Keyword {
     Bool,
 }
 
-/// Words with a meaning only in some places.
+/// Contextual keywords, which are special only after `@` and in duration expressions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Word {
     Start,
@@ -68,19 +69,21 @@ pub(crate) enum Word {
     MinOf,
 }
 
-/// A token and where it stands.
+/// A token with its position in the query text.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Token {
     pub(crate) kind: Kind,
     pub(crate) span: Span,
 }
 
-/// The keyword, operator or special number that `word` is, in any case of letters.
-pub(crate) fn keyword(word: &str) -> Option<Kind> {
+/// Returns the token kind of `word` if it is a keyword, an operator or a special number, ignoring
+/// case.
+pub(crate) fn lookup_keyword(word: &str) -> Option<Kind> {
     let mut lower = [0u8; 12];
     let lower = lower.get_mut(..word.len())?;
     lower.copy_from_slice(word.as_bytes());
     lower.make_ascii_lowercase();
+
     Some(match &*lower {
         b"and" => Kind::Operator(BinaryOp::And),
         b"or" => Kind::Operator(BinaryOp::Or),
@@ -115,7 +118,7 @@ pub(crate) fn keyword(word: &str) -> Option<Kind> {
         b"bool" => Kind::Keyword(Keyword::Bool),
         b"inf" | b"nan" => Kind::Number,
         _ => {
-            return duration_word(word).or(match &*lower {
+            return lookup_duration_word(word).or(match &*lower {
                 b"start" => Some(Kind::Word(Word::Start)),
                 b"end" => Some(Kind::Word(Word::End)),
                 _ => None,
@@ -124,15 +127,15 @@ pub(crate) fn keyword(word: &str) -> Option<Kind> {
     })
 }
 
-/// The words that may stand in a duration expression, in any case of letters.
-pub(crate) fn duration_word(word: &str) -> Option<Kind> {
+/// Returns the token kind of `word` if it is a function of duration expressions, ignoring case.
+pub(crate) fn lookup_duration_word(word: &str) -> Option<Kind> {
     let words =
         [("step", Word::Step), ("range", Word::Range), ("max_of", Word::MaxOf), ("min_of", Word::MinOf)];
     words.iter().find(|(name, _)| name.eq_ignore_ascii_case(word)).map(|(_, kind)| Kind::Word(*kind))
 }
 
 impl Kind {
-    /// Whether a metric may be called so without quotes.
+    /// Whether a token of this kind can be an unquoted metric name.
     pub(crate) fn is_metric_name(self) -> bool {
         match self {
             Self::Identifier | Self::MetricIdentifier | Self::Aggregator(_) | Self::Word(_) => true,
@@ -145,7 +148,8 @@ impl Kind {
         }
     }
 
-    /// Whether a label in `by`, `on` and the like may be called so without quotes.
+    /// Whether a token of this kind can be an unquoted label name in `by`, `on` and similar
+    /// clauses.
     pub(crate) fn is_grouping_label(self) -> bool {
         match self {
             Self::Identifier | Self::MetricIdentifier | Self::Aggregator(_) | Self::Word(_) => true,
@@ -157,7 +161,7 @@ impl Kind {
         }
     }
 
-    /// Whether an expression can begin with it.
+    /// Whether an expression can begin with a token of this kind.
     pub(crate) fn starts_expression(self) -> bool {
         matches!(
             self,
@@ -172,28 +176,28 @@ impl Kind {
 }
 
 impl Token {
-    /// How messages name the token; `text` is what stands there.
+    /// Describes the token for error messages. `text` is its source text.
     pub(crate) fn describe(&self, text: &str) -> String {
         match self.kind {
             Kind::Eof => "end of input".to_owned(),
             Kind::Identifier => format!("identifier {}", quote(text)),
             Kind::MetricIdentifier => format!("metric identifier {}", quote(text)),
-            Kind::Number => format!("number {}", quote_short(text)),
-            Kind::Duration => format!("duration {}", quote_short(text)),
-            Kind::String => format!("string {}", quote_short(text)),
+            Kind::Number => format!("number {}", quote_truncated(text)),
+            Kind::Duration => format!("duration {}", quote_truncated(text)),
+            Kind::String => format!("string {}", quote_truncated(text)),
             Kind::Operator(_) | Kind::At | Kind::EqualRegex | Kind::NotRegex => format!("<op:{text}>"),
             Kind::Aggregator(_) => format!("<aggr:{text}>"),
             Kind::Keyword(_) => format!("<{text}>"),
-            _ => quote_short(text),
+            _ => quote_truncated(text),
         }
     }
 }
 
-/// Quoted, at most ten characters of it.
-fn quote_short(text: &str) -> String {
+/// Quotes `text`, truncated to ten characters.
+fn quote_truncated(text: &str) -> String {
     if text.len() <= 10 {
         return quote(text);
     }
-    let cut = text.char_indices().nth(10).map_or(text.len(), |(at, _)| at);
+    let cut = text.char_indices().nth(10).map_or(text.len(), |(offset, _)| offset);
     format!("{}...", quote(&text[..cut]))
 }

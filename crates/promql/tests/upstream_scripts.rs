@@ -8,24 +8,29 @@ use std::path::PathBuf;
 use promql::series::parse_start_timestamps;
 use promql::{ParseOptions, parse, parse_metric, parse_series};
 
-#[allow(clippy::disallowed_methods, reason = "a test's data folder is chosen by whoever runs it")]
-fn folder() -> Option<PathBuf> {
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the test's data directory is configured by an environment variable"
+)]
+fn scripts_dir() -> Option<PathBuf> {
     std::env::var_os("ISOBAR_PROMQLTEST_DIR").map(PathBuf::from)
 }
 
-/// The query of an `eval` line.
-fn query(line: &str) -> Option<&str> {
+/// Returns the query of an `eval` line.
+fn eval_query(line: &str) -> Option<&str> {
     let mut words = line.splitn(2, char::is_whitespace);
     if !words.next()?.starts_with("eval") {
         return None;
     }
     let rest = words.next()?.trim_start();
+
     let skip = |text: &'static str, rest: &mut &str| -> Option<()> {
         *rest = rest.trim_start().strip_prefix(text)?.trim_start();
         let end = rest.find(char::is_whitespace)?;
         *rest = rest[end..].trim_start();
         Some(())
     };
+
     let mut tail = rest;
     if let Some(instant) = tail.strip_prefix("instant") {
         tail = instant;
@@ -41,41 +46,47 @@ fn query(line: &str) -> Option<&str> {
 
 #[test]
 fn every_script_parses() {
-    let Some(folder) = folder() else {
+    let Some(dir) = scripts_dir() else {
         println!(
             "skipped: tier upstream: ISOBAR_PROMQLTEST_DIR is not set; scripts/promqltest.sh prints its value"
         );
         return;
     };
-    let mut scripts: Vec<PathBuf> = std::fs::read_dir(&folder)
+
+    let mut scripts: Vec<PathBuf> = std::fs::read_dir(&dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|e| e == "test"))
         .collect();
     scripts.sort();
-    assert!(!scripts.is_empty(), "no scripts in {}", folder.display());
+    assert!(!scripts.is_empty(), "no scripts in {}", dir.display());
+
     let (mut queries, mut series, mut failures) = (0, 0, Vec::new());
     for path in scripts {
         let text = std::fs::read_to_string(&path).unwrap();
         let options = ParseOptions {
-            // Only one script is about these names; the others must not need them.
+            // Only one script tests unquoted UTF-8 names; the others must parse without the
+            // feature.
             unquoted_utf8_names: path.ends_with("unquoted_utf8_names.test"),
             ..ParseOptions::ALL
         };
+
         let mut loading = false;
         for (number, line) in text.lines().map(str::trim).enumerate() {
-            let place = || format!("{}:{}", path.display(), number + 1);
-            if let Some(query) = query(line) {
+            let location = || format!("{}:{}", path.display(), number + 1);
+            if let Some(query) = eval_query(line) {
                 loading = false;
                 queries += 1;
                 match parse(query, &options) {
-                    Err(error) => failures.push(format!("{}: {query}: {error}", place())),
+                    Err(error) => failures.push(format!("{}: {query}: {error}", location())),
                     Ok(expr) => {
                         let printed = expr.to_string();
-                        let again = parse(&printed, &ParseOptions::ALL).map(|e| e.to_string());
-                        if again.as_ref() != Ok(&printed) {
-                            failures
-                                .push(format!("{}: {query}: prints as {printed}, then {again:?}", place()));
+                        let reprinted = parse(&printed, &ParseOptions::ALL).map(|e| e.to_string());
+                        if reprinted.as_ref() != Ok(&printed) {
+                            failures.push(format!(
+                                "{}: {query}: prints as {printed}, then {reprinted:?}",
+                                location()
+                            ));
                         }
                     }
                 }
@@ -86,13 +97,14 @@ fn every_script_parses() {
             } else if loading && !line.starts_with('#') {
                 series += 1;
                 let failed = match parse_start_timestamps(line, &options) {
-                    Some(read) => read.err(),
+                    Some(parsed) => parsed.err(),
                     None => parse_series(line, &options).err().map(|e| e.to_string()),
                 };
-                failures.extend(failed.map(|error| format!("{}: {line}: {error}", place())));
+                failures.extend(failed.map(|error| format!("{}: {line}: {error}", location())));
             }
         }
     }
+
     println!("{queries} queries and {series} series");
     assert!(queries > 2000 && series > 500, "only {queries} queries and {series} series were found");
     assert!(failures.is_empty(), "{}", failures.join("\n"));

@@ -1,4 +1,5 @@
-//! Evaluates a batch of expressions at one timestamp, as the rules of a group need: one admission, read and evaluation.
+//! Evaluates a batch of expressions, such as the rules of a group, at one timestamp with a single
+//! admission and one snapshot per shard.
 //!
 //! The overhead of a query (confirming each shard's leader, a thread, an entry among the active queries) is paid once per
 //! batch.
@@ -12,8 +13,8 @@ use model::seam::{QueryBudget, SeriesSource};
 use model::{ShardId, StepGrid};
 use tokio::time::Instant;
 
-use crate::distributed::candidates::{self, SelectorNeeds};
-use crate::distributed::fan_out::is_here;
+use crate::distributed::candidates::{self, SelectorScope};
+use crate::distributed::fan_out::are_all_local;
 use crate::distributed::snapshot;
 use crate::distributed::union::Union;
 use crate::error::QueryError;
@@ -21,107 +22,133 @@ use crate::frontend::{Frontend, Options};
 use crate::memory::Account;
 use crate::select_cache::{CachingSource, SelectCache};
 
-/// The answer to one of several expressions, and how long its evaluation took.
+/// The result of one expression of a batch, and the duration of its evaluation.
 pub type TimedResult = (Result<Value, QueryError>, Duration);
 
-/// Stops evaluations whose caller has left or waits no longer.
-struct Stop(Vec<Arc<QueryBudget>>);
+/// Cancels the evaluations of a batch on drop, when the caller has disconnected or timed out.
+struct CancelOnDrop(Vec<Arc<QueryBudget>>);
 
-impl Drop for Stop {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.iter().for_each(|budget| budget.cancel());
     }
 }
 
 impl Frontend {
-    /// The value of each of `texts` at `time_ms`, as [`Frontend::instant`] gives it; each has the limits of a query for itself.
-    pub async fn instants(&self, texts: &[&str], time_ms: i64, options: &Options) -> Vec<TimedResult> {
-        // Each has its own line in the log of queries.
-        if texts.len() > 1 && !self.inner().log.is_on() {
-            match self.counted("rules", self.together(texts, time_ms, options)).await {
-                Ok(Some(answers)) => return answers,
+    /// Evaluates each of `texts` at `time_ms`, like [`Frontend::instant_query`]. The query limits
+    /// apply to each expression separately.
+    pub async fn instant_query_batch(
+        &self,
+        texts: &[&str],
+        time_ms: i64,
+        options: &Options,
+    ) -> Vec<TimedResult> {
+        // With the query log enabled, the expressions run separately so that each gets a log line.
+        if texts.len() > 1 && !self.inner().log.is_enabled() {
+            match self.with_metrics("rules", self.evaluate_batch_locally(texts, time_ms, options)).await {
+                Ok(Some(results)) => return results,
                 Ok(None) => {}
                 Err(error) => return texts.iter().map(|_| (Err(error.clone()), Duration::ZERO)).collect(),
             }
         }
-        let alone = texts.iter().map(|text| async {
-            let began = Instant::now();
-            let outcome = self.instant(text, time_ms, options).await;
-            (outcome.map(|outcome| outcome.value), began.elapsed())
+
+        let separate_queries = texts.iter().map(|text| async {
+            let started = Instant::now();
+            let outcome = self.instant_query(text, time_ms, options).await;
+            (outcome.map(|outcome| outcome.value), started.elapsed())
         });
-        join_all(alone).await
+        join_all(separate_queries).await
     }
 
-    /// The same over one snapshot of each shard; `None` when other nodes answer for some.
-    async fn together(
+    /// Evaluates all `texts` over one snapshot of each shard. Returns `None` if any shard is served
+    /// by another node.
+    async fn evaluate_batch_locally(
         &self,
         texts: &[&str],
         time_ms: i64,
         options: &Options,
     ) -> Result<Option<Vec<TimedResult>>, QueryError> {
         let inner = self.inner();
-        let call = self.admit("rules", texts.join("; "), options);
+        let call = self.begin_call("rules", texts.join("; "), options);
         let run = async {
             let grid = StepGrid::instant(time_ms);
-            let context = self.context(options, time_ms, true, Arc::clone(&call.budget));
+            let context = self.eval_context(options, time_ms, true, Arc::clone(&call.budget));
             let exprs: Vec<_> = texts.iter().map(|text| self.parse(text)).collect();
+
             let reader = self.reader();
-            let (needed, repeats): (Vec<(Vec<ShardId>, bool)>, _) = {
+            let (shards_by_expr, cache): (Vec<(Vec<ShardId>, bool)>, _) = {
                 let EvalContext { lookback_ms, subquery_step_ms, .. } = context;
-                let needs = |expr| candidates::needs(expr, grid, time_ms, lookback_ms, subquery_step_ms);
-                let needs: Vec<Vec<SelectorNeeds<'_>>> =
+                let needs =
+                    |expr| candidates::selector_scopes(expr, grid, time_ms, lookback_ms, subquery_step_ms);
+                let needs: Vec<Vec<SelectorScope<'_>>> =
                     exprs.iter().map(|expr| expr.as_ref().map(needs).unwrap_or_default()).collect();
-                let shards = |needs: &Vec<SelectorNeeds<'_>>| {
-                    let shards = candidates::shards(reader, &call.tenant, needs);
-                    let overlapping = shards.len() > 1 && reader.overlapping(candidates::hull(needs));
+                let shards = |needs: &Vec<SelectorScope<'_>>| {
+                    let shards = candidates::candidate_shards(reader, &call.tenant, needs);
+                    let overlapping =
+                        shards.len() > 1 && reader.shards_may_overlap(candidates::covering_range(needs));
                     (shards, overlapping)
                 };
-                (needs.iter().map(shards).collect(), Arc::new(SelectCache::of(needs.iter().flatten())))
+                (
+                    needs.iter().map(shards).collect(),
+                    Arc::new(SelectCache::for_selectors(needs.iter().flatten())),
+                )
             };
-            let mut all: Vec<ShardId> = needed.iter().flat_map(|(shards, _)| shards).copied().collect();
-            all.sort_unstable();
-            all.dedup();
-            if !is_here(&reader.placement(&all)) {
+
+            let mut all_shards: Vec<ShardId> =
+                shards_by_expr.iter().flat_map(|(shards, _)| shards).copied().collect();
+            all_shards.sort_unstable();
+            all_shards.dedup();
+            if !are_all_local(&reader.group_shards_by_node(&all_shards)) {
                 return Ok(None);
             }
-            exprs.iter().flatten().for_each(|expr| self.count_reads_of(&call.tenant, expr));
-            let place = self.evaluations().place(&call.tenant, call.deadline).await?;
-            inner.metrics.queue.observe(place.waited.as_secs_f64());
-            let taken = snapshot::take(reader, &all, call.level, call.deadline, &inner.metrics).await?;
+
+            exprs.iter().flatten().for_each(|expr| self.count_expr_reads(&call.tenant, expr));
+            let permit = self.evaluation_pool().acquire(&call.tenant, call.deadline).await?;
+            inner.metrics.queue.observe(permit.waited.as_secs_f64());
+            let snapshots =
+                snapshot::take_with_retries(reader, &all_shards, call.level, call.deadline, &inner.metrics)
+                    .await?;
+
             let source = |(shards, overlapping): (Vec<ShardId>, bool)| {
-                let of = |shard| all.binary_search(&shard).ok().map(|at| Arc::clone(&taken[at]));
-                let sources: Vec<Arc<dyn SeriesSource>> = shards.into_iter().filter_map(of).collect();
-                CachingSource { source: Union::new(sources, overlapping), repeats: Arc::clone(&repeats) }
+                let snapshot_of =
+                    |shard| all_shards.binary_search(&shard).ok().map(|index| Arc::clone(&snapshots[index]));
+                let sources: Vec<Arc<dyn SeriesSource>> =
+                    shards.into_iter().filter_map(snapshot_of).collect();
+                CachingSource { source: Union::new(sources, overlapping), cache: Arc::clone(&cache) }
             };
-            let sources: Vec<CachingSource<Union>> = needed.into_iter().map(source).collect();
+            let sources: Vec<CachingSource<Union>> = shards_by_expr.into_iter().map(source).collect();
+
             let budgets: Vec<_> =
-                texts.iter().map(|_| self.budget(&call.tenant, call.limits.query)).collect();
-            let _stop = Stop(budgets.iter().map(|(budget, _)| Arc::clone(budget)).collect());
+                texts.iter().map(|_| self.new_budget(&call.tenant, call.limits.query)).collect();
+            let _cancel_on_drop =
+                CancelOnDrop(budgets.iter().map(|(budget, _)| Arc::clone(budget)).collect());
+
             let metrics = inner.metrics.clone();
             let work = move || {
-                let one = |expr: Result<_, QueryError>,
-                           source: CachingSource<Union>,
-                           budget: Arc<QueryBudget>,
-                           account: Arc<Account>| {
-                    let began = Instant::now();
+                let evaluate_one = |expr: Result<_, QueryError>,
+                                    source: CachingSource<Union>,
+                                    budget: Arc<QueryBudget>,
+                                    account: Arc<Account>| {
+                    let started = Instant::now();
                     let context = EvalContext { budget: Arc::clone(&budget), ..context.clone() };
                     let value = expr.and_then(|expr| {
-                        let answer =
+                        let result =
                             engine::evaluate(&expr, grid, &source, &context).map_err(model::Failure::from)?;
-                        budget.check_samples()?;
+                        budget.check_sample_limit()?;
                         account.keep_result(budget.used_bytes())?;
-                        Ok(answer.value)
+                        Ok(result.value)
                     });
                     metrics.samples.inc_by(budget.samples());
-                    (value, began.elapsed())
+                    (value, started.elapsed())
                 };
-                let all = exprs.into_iter().zip(sources).zip(budgets);
-                Ok(all
-                    .map(|((expr, source), (budget, account))| one(expr, source, budget, account))
+
+                let inputs = exprs.into_iter().zip(sources).zip(budgets);
+                Ok(inputs
+                    .map(|((expr, source), (budget, account))| evaluate_one(expr, source, budget, account))
                     .collect())
             };
-            self.evaluations().run(place, call.deadline, &call.budget, work).await.map(Some)
+            self.evaluation_pool().run(permit, call.deadline, &call.budget, work).await.map(Some)
         };
-        call.attempt(run).await
+        call.run_attempt(run).await
     }
 }

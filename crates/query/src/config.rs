@@ -1,30 +1,35 @@
-//! Settings of the frontend, as plain values; `server` reads flags and files.
+//! Settings of the frontend as plain values. The `server` crate fills them from flags and files.
 
 use std::time::Duration;
 
-/// Settings of the frontend. None is live-reloadable but the subquery step
+/// Settings of the frontend. Only the subquery step can be changed at runtime
 /// ([`crate::Frontend::set_subquery_step`]).
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Longest time of a query, waiting included; a request may ask for less, never for more. Default 2 m.
+    /// The maximum duration of a query, including queue time. A request may lower it but not raise
+    /// it. Default 2 m.
     pub timeout: Duration,
-    /// Most evaluations at a time; more wait. At least 1. Default 20.
+    /// The maximum number of concurrent evaluations; further ones are queued. At least 1. Default
+    /// 20.
     pub max_concurrency: usize,
-    /// Most queries that wait; one more is refused as unavailable. Default 1,000.
+    /// The maximum number of queued queries; further ones are rejected as unavailable. Default
+    /// 1,000.
     pub max_queued: usize,
-    /// Most points per series of a range query. Default 11,000.
+    /// The maximum number of points per series in a range query. Default 11,000.
     pub max_points: i64,
-    /// Most memory that one query may use, bytes; 0 = no limit. Default 1 GiB.
+    /// The memory limit of one query in bytes; 0 = no limit. Default 1 GiB.
     pub max_memory_bytes: u64,
     /// The memory that all queries share. No limit by default.
     pub memory: crate::QueryMemory,
     /// How far back an instant selector looks for a sample, ms. Default 5 m.
     pub lookback_ms: i64,
-    /// Step of subqueries that name none, ms (upstream: the global evaluation interval). Default 1 m.
+    /// The default step of subqueries in ms (in Prometheus, the global evaluation interval).
+    /// Default 1 m.
     pub subquery_step_ms: i64,
-    /// File in which the queries under way are noted, for the start after a crash; none by default.
+    /// The file that records active queries, so that they can be logged after a crash. None by
+    /// default.
     pub active_file: Option<std::path::PathBuf>,
-    /// What the parser accepts beyond the stable language, and its bounds on one text.
+    /// The experimental syntax that the parser accepts, and its limits per query.
     pub parser: promql::ParseOptions,
     /// Features that change results.
     pub features: engine::Features,

@@ -4,39 +4,40 @@ use std::time::Duration;
 
 use model::{Code, Failure};
 
-/// Why a query has no answer.
+/// The reason why a query failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum QueryError {
-    /// The text of the query does not parse, or cannot be evaluated like this, in upstream's words.
+    /// The query does not parse, or cannot be evaluated in this form. The message matches
+    /// Prometheus's.
     #[error("{0}")]
     Parse(String),
-    /// A parameter is wrong.
+    /// A request parameter is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The query has no value on this data, or exceeded a limit.
+    /// The query cannot be evaluated on this data, or exceeded a limit.
     #[error("{0}")]
     Execution(String),
     /// The deadline passed.
     #[error("{0}")]
     Timeout(String),
-    /// The caller went away, or an operator cancelled the query.
+    /// The caller disconnected, or an operator cancelled the query.
     #[error("{0}")]
     Cancelled(String),
-    /// A shard or a place on the pool is not available just now; a retry may succeed.
+    /// A shard or a permit is temporarily unavailable; a retry may succeed.
     #[error("{message}")]
     Unavailable {
-        /// What is not available.
+        /// Describes the unavailable resource.
         message: String,
         /// How long to wait before a retry.
         retry_after: Duration,
     },
-    /// A defect of ours, or damaged data.
+    /// A bug in Isobar, or corrupt data.
     #[error("{0}")]
     Internal(String),
 }
 
 impl QueryError {
-    /// The word under which the error is counted.
+    /// Returns the value of the `error` label under which the error is counted.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Parse(_) | Self::Invalid(_) => "bad_data",

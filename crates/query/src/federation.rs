@@ -35,7 +35,7 @@ use model::seam::{
 };
 use model::{Code, Epoch, Failure, Labels, Matcher, MetricMetadata, NodeId, ShardId, TenantId, TimeRange};
 
-use crate::distributed::lookup::{LOOKUP, Lookup};
+use crate::distributed::lookup::{LOOKUP_TAG, Lookup};
 use digests::Digests;
 use foreign::Store;
 use gate::{Gate, RequestClass};
@@ -47,41 +47,43 @@ use transport::{REGION_LABEL, RegionLink};
 /// A region of a federation.
 #[derive(Clone)]
 pub struct Region {
-    /// Its name.
+    /// The configured name of the region.
     pub name: String,
-    /// The value of [`REGION_LABEL`] that its series get: its name, or that of the region whose copies it has. `None` leaves them as
-    /// they come.
+    /// The value of [`REGION_LABEL`] that is added to the region's series: its own name, or that of
+    /// the region that it replicates. `None` leaves the series unchanged.
     pub label: Option<String>,
     /// Whether another region may have the same series, with the same label.
-    pub has_copies: bool,
-    /// Whether it is a frontend over further regions.
+    pub has_replicas: bool,
+    /// Whether the region is itself a frontend over further regions.
     pub is_federation: bool,
-    /// Whether it is Isobar, and so has an Alertmanager API.
+    /// Whether the region runs Isobar, and so has an Alertmanager API.
     pub is_isobar: bool,
-    /// What is known of its labels, where it may be left out by that.
+    /// The label digests with which queries can skip the region, if enabled.
     pub digests: Option<Arc<Digests>>,
-    /// Its HTTP interface.
+    /// The HTTP interface of the region.
     pub link: Arc<dyn RegionLink>,
-    /// Whether an answer without it is an error, unless a partial one was asked for.
+    /// Whether a query fails without this region, unless a partial response was requested.
     pub required: bool,
-    /// Whether this node has rights there that its clients, or those of other regions, may not have.
+    /// Whether this node has privileges in the region that its clients, or those of other regions,
+    /// may not have.
     pub has_credentials: bool,
     /// See [`RegionConfig::trust_silences`](crate::RegionConfig::trust_silences).
     pub trust_silences: bool,
-    /// The way there for the parts of queries.
+    /// Sends fragments and lookups to the region, limiting their concurrency and duration.
     gate: Arc<Gate>,
-    /// Its series as they are stored, for who wants them so.
+    /// The series of the region as they are stored, for raw reads.
     pub raw: Arc<dyn SeriesSource>,
-    /// The same, if it is another store.
+    /// The source behind `raw`, if the region is a store other than Isobar.
     store: Option<Arc<Store>>,
 }
 
 impl Region {
-    /// Reads the configuration of another store, and describes what makes results here differ from its own. `lookback_ms`
-    /// is the lookback delta of queries here.
-    pub async fn inspect(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
+    /// Reads the configuration of a non-Isobar store, and describes the settings that make results
+    /// through this frontend differ from the store's own. `lookback_ms` is the local lookback
+    /// delta.
+    pub async fn inspect_store_config(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
         match &self.store {
-            Some(store) => store.inspect(tenant, lookback_ms).await,
+            Some(store) => store.inspect_config(tenant, lookback_ms).await,
             None => Vec::new(),
         }
     }
@@ -90,107 +92,111 @@ impl Region {
         Some((REGION_LABEL.to_owned(), self.label.clone()?))
     }
 
-    /// False only where it has no series that match.
-    fn may_have(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> bool {
-        let mut of_label = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
+    /// Returns false only if the region certainly has no matching series.
+    fn may_have_series(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> bool {
+        let mut region_matchers = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
         self.label.as_ref().is_none_or(|label| {
-            of_label.all(|matcher| matcher.matches(label)) || global_series::selects_only(matchers)
-        }) && !self.digests.as_ref().is_some_and(|digests| digests.rule_out(tenant, matchers, range))
+            region_matchers.all(|matcher| matcher.matches(label))
+                || global_series::selects_only_global(matchers)
+        }) && !self.digests.as_ref().is_some_and(|digests| digests.excludes_selector(tenant, matchers, range))
     }
 }
 
-/// Who this cluster is.
+/// The identity of the local cluster.
 #[derive(Clone)]
 pub struct LocalCluster {
-    /// Its region name, if it was given one.
+    /// The region name of the cluster, if one is configured.
     pub name: Option<String>,
-    /// Its id, once it has one.
+    /// Returns the cluster id, once it is assigned.
     pub id: Arc<dyn Fn() -> Option<u64> + Send + Sync>,
 }
 
-/// The regions as they are now; without any, this cluster alone.
+/// A shard reader over the currently configured regions, or over the local cluster if there are
+/// none.
 pub struct Federation {
-    own: Arc<dyn ShardReader>,
+    local_reader: Arc<dyn ShardReader>,
     local: LocalCluster,
-    /// With how often they were changed.
+    /// The number of configuration changes so far, and the current regions.
     regions: ArcSwap<(u64, Vec<Region>)>,
 }
 
 impl Federation {
-    /// Only this cluster, which `own` reads.
-    pub fn new(own: Arc<dyn ShardReader>) -> Self {
-        Self::of(own, LocalCluster { name: None, id: Arc::new(|| None) })
+    /// Creates a federation without regions, which reads the local cluster through `local_reader`.
+    pub fn new(local_reader: Arc<dyn ShardReader>) -> Self {
+        Self::with_local_cluster(local_reader, LocalCluster { name: None, id: Arc::new(|| None) })
     }
 
-    /// The same for a cluster that may be a region.
-    pub fn of(own: Arc<dyn ShardReader>, local: LocalCluster) -> Self {
-        Self { own, local, regions: ArcSwap::default() }
+    /// Creates a federation without regions for a cluster that may itself be listed as a region.
+    pub fn with_local_cluster(local_reader: Arc<dyn ShardReader>, local: LocalCluster) -> Self {
+        Self { local_reader, local, regions: ArcSwap::default() }
     }
 
     /// The id of this cluster.
-    pub fn cluster(&self) -> Option<u64> {
+    pub fn cluster_id(&self) -> Option<u64> {
         (self.local.id)()
     }
 
-    /// This cluster among the regions.
-    pub fn listed_self(&self) -> Option<Region> {
-        let id = self.cluster();
+    /// Returns the configured region that is the local cluster, if any.
+    pub fn find_local_region(&self) -> Option<Region> {
+        let id = self.cluster_id();
         let is_local = |region: &&Region| match &self.local.name {
             Some(name) => *name == region.name,
-            None => !region.is_federation && id.is_some() && region.link.cluster() == id,
+            None => !region.is_federation && id.is_some() && region.link.cluster_id() == id,
         };
         self.regions.load().1.iter().find(is_local).cloned()
     }
 
     /// The region label that queries show on the series of this cluster.
     pub fn local_region(&self) -> LocalRegion {
-        match (&self.listed_self(), &self.local.name) {
+        match (&self.find_local_region(), &self.local.name) {
             (Some(Region { label: Some(name), .. }), _) | (_, Some(name)) => LocalRegion::Named(name.clone()),
             (None, None) if !self.regions.load().1.is_empty() => LocalRegion::Unknown,
             (_, None) => LocalRegion::Unnamed,
         }
     }
 
-    /// From now on queries are about `regions`, in this order; about this cluster alone when there is none.
-    pub fn set(&self, regions: Vec<Region>) {
+    /// Replaces the regions that queries read, keeping their order. With no regions, queries read
+    /// only the local cluster.
+    pub fn set_regions(&self, regions: Vec<Region>) {
         let changes = self.regions.load().0 + 1;
         self.regions.store(Arc::new((changes, regions)));
     }
 
-    /// The regions, in their order.
+    /// Returns the regions in their configured order.
     pub fn regions(&self) -> Vec<Region> {
         self.regions.load().1.clone()
     }
 
-    fn names(&self, shards: &[ShardId]) -> Vec<String> {
+    fn region_names(&self, shards: &[ShardId]) -> Vec<String> {
         let regions = self.regions.load();
         shards.iter().filter_map(|shard| Some(regions.1.get(shard.0 as usize)?.name.clone())).collect()
     }
 }
 
-/// The request with the region's label on all that it reads, with its tenant and its class.
-fn labelled(
+/// Re-encodes `request` so that `label` is added to all series that it reads. Also returns its
+/// tenant and class.
+fn with_region_label(
     request: &[u8],
     label: Option<(String, String)>,
 ) -> Result<(TenantId, RequestClass, Vec<u8>), Failure> {
     match request.split_first() {
-        Some((&LOOKUP, rest)) => {
+        Some((&LOOKUP_TAG, rest)) => {
             let lookup = Lookup { label, ..Lookup::decode(rest)? };
             Ok((lookup.tenant.clone(), RequestClass::Lookup, lookup.encode()?))
         }
         _ => {
-            let fragment = Fragment { label, ..Fragment::decode(request)? };
+            let fragment = Fragment { extra_label: label, ..Fragment::decode(request)? };
             let class = if fragment.is_rule { RequestClass::Rule } else { RequestClass::Query };
             Ok((fragment.tenant.clone(), class, fragment.encode()))
         }
     }
 }
 
-/// What a region has stored; a failure names the region.
-struct Raw(Region);
+/// The stored series of a region, with the region's name added to errors.
+struct RawRegionSource(Region);
 
-impl Raw {
-    fn ask<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {
+impl RawRegionSource {
+    fn name_region_in_error<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {
         outcome.map_err(|failure| {
             let verb = if failure.code == Code::Unavailable { "is not available" } else { "says" };
             Failure { message: format!("region {} {verb}: {}", self.0.name, failure.message), ..failure }
@@ -198,17 +204,17 @@ impl Raw {
     }
 }
 
-impl SeriesSource for Raw {
+impl SeriesSource for RawRegionSource {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        self.ask(self.0.raw.select(request))
+        self.name_region_in_error(self.0.raw.select(request))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        self.ask(self.0.raw.series(request, limit))
+        self.name_region_in_error(self.0.raw.series(request, limit))
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        self.ask(self.0.raw.label_names(request, limit))
+        self.name_region_in_error(self.0.raw.label_names(request, limit))
     }
 
     fn label_values(
@@ -217,15 +223,15 @@ impl SeriesSource for Raw {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        self.ask(self.0.raw.label_values(request, name, limit))
+        self.name_region_in_error(self.0.raw.label_values(request, name, limit))
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        self.ask(self.0.raw.exemplars(request))
+        self.name_region_in_error(self.0.raw.exemplars(request))
     }
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        self.ask(self.0.raw.metadata(tenant, family))
+        self.name_region_in_error(self.0.raw.metadata(tenant, family))
     }
 }
 
@@ -233,10 +239,11 @@ impl ShardReader for Federation {
     fn shards(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
         let regions = self.regions.load();
         if regions.1.is_empty() {
-            return self.own.shards(tenant, matchers, range);
+            return self.local_reader.shards(tenant, matchers, range);
         }
-        let asked = (0..).zip(&regions.1).filter(|(_, region)| region.may_have(tenant, matchers, range));
-        asked.map(|(at, _)| ShardId(at)).collect()
+        let candidates =
+            (0..).zip(&regions.1).filter(|(_, region)| region.may_have_series(tenant, matchers, range));
+        candidates.map(|(index, _)| ShardId(index)).collect()
     }
 
     fn snapshot(
@@ -246,71 +253,78 @@ impl ShardReader for Federation {
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
         let regions = self.regions.load_full();
         if regions.1.is_empty() {
-            return self.own.snapshot(shard, level);
+            return self.local_reader.snapshot(shard, level);
         }
         let found = regions.1.get(shard.0 as usize).map(|region| {
             let label = region.label_pair();
-            Arc::new(RegionLabelledSource::new(Box::new(Raw(region.clone())), label)) as Arc<dyn SeriesSource>
+            Arc::new(RegionLabelledSource::new(Box::new(RawRegionSource(region.clone())), label))
+                as Arc<dyn SeriesSource>
         });
-        let gone = || Failure::new(Code::WrongOwner, "the regions have changed");
-        Box::pin(std::future::ready(found.ok_or_else(gone)))
+        let regions_changed = || Failure::new(Code::WrongOwner, "the regions have changed");
+        Box::pin(std::future::ready(found.ok_or_else(regions_changed)))
     }
 
-    fn overlapping(&self, range: TimeRange) -> bool {
-        self.regions.load().1.is_empty() && self.own.overlapping(range)
+    fn shards_may_overlap(&self, range: TimeRange) -> bool {
+        self.regions.load().1.is_empty() && self.local_reader.shards_may_overlap(range)
     }
 
     fn epoch(&self) -> Epoch {
         let regions = self.regions.load();
         // Regions that change while a query runs are chosen again, like shards.
-        if regions.1.is_empty() { self.own.epoch() } else { Epoch(regions.0) }
+        if regions.1.is_empty() { self.local_reader.epoch() } else { Epoch(regions.0) }
     }
 
-    fn placement(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
+    fn group_shards_by_node(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
         if self.regions.load().1.is_empty() {
-            return self.own.placement(shards);
+            return self.local_reader.group_shards_by_node(shards);
         }
         shards.iter().map(|shard| (Some(NodeId(shard.0.into())), vec![*shard])).collect()
     }
 
-    fn called(&self, shards: &[ShardId]) -> String {
-        match &self.names(shards)[..] {
-            [] => self.own.called(shards),
-            [one] => format!("region {one} is"),
-            all => format!("regions {} are", all.join(", ")),
+    fn describe_shards(&self, shards: &[ShardId]) -> String {
+        match &self.region_names(shards)[..] {
+            [] => self.local_reader.describe_shards(shards),
+            [name] => format!("region {name} is"),
+            names => format!("regions {} are", names.join(", ")),
         }
     }
 
-    fn region(&self, shard: ShardId) -> Option<String> {
-        self.names(&[shard]).pop()
+    fn region_of_shard(&self, shard: ShardId) -> Option<String> {
+        self.region_names(&[shard]).pop()
     }
 
-    fn has_copies(&self, shard: ShardId) -> bool {
-        self.regions.load().1.get(shard.0 as usize).is_some_and(|region| region.has_copies)
+    fn may_have_duplicates(&self, shard: ShardId) -> bool {
+        self.regions.load().1.get(shard.0 as usize).is_some_and(|region| region.has_replicas)
     }
 
-    fn patience(&self) -> Duration {
-        // A region waits for its own shards; whether it is there is known at once.
-        if self.regions.load().1.is_empty() { self.own.patience() } else { Duration::ZERO }
+    fn retry_timeout(&self) -> Duration {
+        // A region retries its own shards, and an unreachable region is detected immediately.
+        if self.regions.load().1.is_empty() { self.local_reader.retry_timeout() } else { Duration::ZERO }
     }
 
-    fn may_lack(&self, shards: &[ShardId], asked: bool) -> bool {
+    fn may_omit_shards(&self, shards: &[ShardId], is_partial_requested: bool) -> bool {
         let regions = self.regions.load();
-        let is_optional =
-            |shard: &ShardId| regions.1.get(shard.0 as usize).is_some_and(|r| asked || !r.required);
+        let is_optional = |shard: &ShardId| {
+            regions.1.get(shard.0 as usize).is_some_and(|r| is_partial_requested || !r.required)
+        };
         !regions.1.is_empty() && shards.iter().all(is_optional)
     }
 
-    fn fragment(&self, node: NodeId, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn run_remote_fragment(
+        &self,
+        node: NodeId,
+        fragment: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let regions = self.regions.load_full();
         if regions.1.is_empty() {
-            return self.own.fragment(node, fragment);
+            return self.local_reader.run_remote_fragment(node, fragment);
         }
         Box::pin(async move {
             let Some(region) = regions.1.get(node.0 as usize) else {
                 return Err(Failure::new(Code::WrongOwner, "the regions have changed"));
             };
-            let (tenant, class, request) = labelled(&fragment, region.label_pair())?;
+
+            let (tenant, class, request) = with_region_label(&fragment, region.label_pair())?;
             let warnings = Warnings::default();
             let mut response = region.gate.request(tenant, class, request, warnings.clone()).await?;
             warnings.append_to(&mut response);

@@ -18,8 +18,8 @@ use tokio::time::Instant;
 
 pub(crate) use self::call::CallContext;
 use crate::config::Config;
-use crate::distributed::candidates::{self, SelectorNeeds};
-use crate::distributed::fan_out::{FanOut, Group, has_left, has_regions, is_here};
+use crate::distributed::candidates::{self, SelectorScope};
+use crate::distributed::fan_out::{FanOut, NodeShards, are_all_local, failed_due_to_shard_move, has_regions};
 use crate::distributed::union::Union;
 use crate::distributed::{explain, snapshot};
 use crate::error::QueryError;
@@ -36,27 +36,29 @@ use crate::scheduler::threads::Priority;
 use crate::stats::{NetworkStats, QueryStats, StepSamples, Timings};
 use crate::syntax_tree;
 
-/// Whose question, and under which limits.
+/// The tenant, limits and other options of one request.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Whose series.
+    /// The tenant whose series are read.
     pub tenant: TenantId,
-    /// Longest time; the configured timeout when absent or longer.
+    /// The timeout of the request. The configured timeout applies if this is absent or longer.
     pub timeout: Option<Duration>,
-    /// Lookback of this query, ms; the configured one when absent or not positive.
+    /// The lookback delta in ms. The configured one applies if this is absent or not positive.
     pub lookback_ms: Option<i64>,
     /// How fresh the data must be.
     pub read_level: ReadLevel,
-    /// Whether start timestamps show counter resets; the configured feature when absent.
+    /// Whether start timestamps indicate counter resets. The configured feature applies if this is
+    /// absent.
     pub use_start_timestamps: Option<bool>,
-    /// Where the question came from, for the query log.
+    /// Where the request came from, for the query log.
     pub origin: Option<Origin>,
     /// Count samples by step, see [`QueryStats::steps`].
     pub per_step: bool,
-    /// Where it is noted what the answer lacks; without it, an answer is complete or an error.
-    pub lacks: Option<MissingRegions>,
-    /// A frontend over several regions asks for what is stored. Its own questions, which wait for this, may have all places
-    /// here, so this gets one of others.
+    /// Collects the regions that are missing from a partial response. If unset, a response is
+    /// complete or an error.
+    pub missing_regions: Option<MissingRegions>,
+    /// Whether this is a raw read by a multi-region frontend. It uses a separate pool, because that
+    /// frontend's queries may hold all query permits on this node while they wait for it.
     pub for_frontend: bool,
     /// A raw read for the server's own purposes, which does not count as a use of its metrics.
     pub is_internal: bool,
@@ -65,8 +67,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// A linearizable read of `tenant` under the configured limits.
-    pub fn of(tenant: TenantId) -> Self {
+    /// Returns the options for a linearizable read of `tenant` under the configured limits.
+    pub fn for_tenant(tenant: TenantId) -> Self {
         let read_level = ReadLevel::Linearizable;
         Self {
             tenant,
@@ -76,7 +78,7 @@ impl Options {
             use_start_timestamps: None,
             origin: None,
             per_step: false,
-            lacks: None,
+            missing_regions: None,
             for_frontend: false,
             is_internal: false,
             memory: ResultMemory::default(),
@@ -84,29 +86,30 @@ impl Options {
     }
 }
 
-/// The answer to a query.
+/// The result of a query.
 #[derive(Debug)]
 pub struct QueryOutcome {
-    /// The value; of a range query always a matrix.
+    /// The value, which is always a matrix for a range query.
     pub value: Value,
-    /// Warnings and infos, each once.
+    /// The deduplicated warnings and infos.
     pub annotations: Vec<Annotation>,
-    /// What it cost.
+    /// The cost of the query.
     pub stats: QueryStats,
 }
 
-/// The frontend. Cloning shares it.
+/// The query frontend. Clones share the same permits, limits and metrics.
 #[derive(Clone)]
 pub struct Frontend {
     reader: Arc<dyn ShardReader>,
     inner: Arc<Inner>,
-    /// Set where matchers on the region are decided by the name that this cluster has there.
-    local_to: Option<Arc<Federation>>,
+    /// If set, region matchers are resolved against the name that this cluster has in that
+    /// federation.
+    local_federation: Option<Arc<Federation>>,
     priority: Priority,
     is_for_global_rules: bool,
-    /// Set to measure one shard.
+    /// If set, restricts queries to this shard, to measure its cost.
     only_shard: Option<ShardId>,
-    /// What `reader` reads, if that is another server.
+    /// The remote store behind `reader`, if it reads from another server.
     pub(crate) store: Option<Arc<Store>>,
 }
 
@@ -115,16 +118,19 @@ pub(crate) struct Inner {
     subquery_step_ms: AtomicI64,
     limits: ArcSwap<LimitTable>,
     pub(crate) clock: Arc<dyn Clock>,
-    /// Evaluations; label calls have places of their own, so that completion in a page never waits for dashboards.
-    evaluations: PermitPool,
-    lookups: PermitPool,
-    /// Parts of queries over several nodes, whoever asks; see `runner.rs` for why they are apart.
-    leaves: PermitPool,
-    /// The same two for rules, which never queue behind ad-hoc queries.
-    rule_evaluations: PermitPool,
-    rule_leaves: PermitPool,
+    /// Permits for evaluations. Label lookups have a separate pool, so that autocompletion in the
+    /// UI never waits for dashboards.
+    evaluation_pool: PermitPool,
+    lookup_pool: PermitPool,
+    /// Permits for parts of distributed queries, local or remote. See `runner.rs` for why they are
+    /// separate.
+    leaf_pool: PermitPool,
+    /// Rules have their own evaluation and leaf pools, so that they never queue behind ad-hoc
+    /// queries.
+    rule_evaluation_pool: PermitPool,
+    rule_leaf_pool: PermitPool,
     /// Global rules have no other limit on their concurrency, and must not delay local rules.
-    global_rule_evaluations: PermitPool,
+    global_rule_pool: PermitPool,
     region_reads: RegionReadPools,
     pub(crate) active: Arc<ActiveTable>,
     pub(crate) log: QueryLog,
@@ -132,15 +138,16 @@ pub(crate) struct Inner {
     pub(crate) metrics: Metrics,
 }
 
-/// Samples by step, if they were counted.
+/// Returns the sample counts per step, if they were collected.
 fn step_samples(counts: Option<&StepCounts>) -> Vec<StepSamples> {
     let Some(counts) = counts else { return Vec::new() };
-    let of = |(step, (all, new))| StepSamples { time: counts.grid().at(step), all, new };
-    counts.counts().into_iter().enumerate().map(of).collect()
+    let to_step_samples =
+        |(step, (all, new))| StepSamples { time: counts.grid().time_at(step), total: all, new };
+    counts.counts().into_iter().enumerate().map(to_step_samples).collect()
 }
 
 impl Frontend {
-    /// A frontend over `reader`.
+    /// Creates a frontend over `reader`, and registers its metrics.
     pub fn new(
         reader: Arc<dyn ShardReader>,
         config: Config,
@@ -149,29 +156,31 @@ impl Frontend {
     ) -> Self {
         let metrics = Metrics::register(registry, config.max_concurrency);
         config.memory.register(registry);
+
         let pool =
             |priority| PermitPool::new(config.max_concurrency, config.max_queued, priority, metrics.clone());
         let inner = Inner {
             subquery_step_ms: AtomicI64::new(config.subquery_step_ms),
             limits: ArcSwap::default(),
             clock,
-            evaluations: pool(Priority::Low),
-            lookups: pool(Priority::Low),
-            leaves: pool(Priority::Low),
-            rule_evaluations: pool(Priority::Normal),
-            rule_leaves: pool(Priority::Normal),
-            global_rule_evaluations: pool(Priority::Normal),
+            evaluation_pool: pool(Priority::Low),
+            lookup_pool: pool(Priority::Low),
+            leaf_pool: pool(Priority::Low),
+            rule_evaluation_pool: pool(Priority::Normal),
+            rule_leaf_pool: pool(Priority::Normal),
+            global_rule_pool: pool(Priority::Normal),
             region_reads: RegionReadPools::default(),
-            active: Arc::new(ActiveTable::of(&config)),
+            active: Arc::new(ActiveTable::from_config(&config)),
             log: QueryLog::default(),
             reads: parking_lot::Mutex::default(),
             metrics,
             config,
         };
+
         Self {
             reader,
             inner: Arc::new(inner),
-            local_to: None,
+            local_federation: None,
             priority: Priority::Low,
             is_for_global_rules: false,
             only_shard: None,
@@ -179,24 +188,26 @@ impl Frontend {
         }
     }
 
-    /// The same frontend, with its limits, places and tables, over other data.
-    pub fn over(&self, reader: Arc<dyn ShardReader>) -> Self {
-        Self { reader, local_to: None, ..self.clone() }
+    /// Returns a frontend over another `reader` that shares the limits, permits and tables of this
+    /// one.
+    pub fn with_reader(&self, reader: Arc<dyn ShardReader>) -> Self {
+        Self { reader, local_federation: None, ..self.clone() }
     }
 
-    /// The same frontend over all regions, with the permits of global rules.
+    /// Returns a frontend over all regions that uses the permits of global rules.
     pub fn for_global_rules(&self, federation: Arc<Federation>) -> Self {
-        Self { is_for_global_rules: true, ..self.over(federation).with_rule_priority() }
+        Self { is_for_global_rules: true, ..self.with_reader(federation).with_rule_priority() }
     }
 
-    /// The same frontend of this cluster for rules: an expression may select this region of `federation` by its label, and fails
-    /// where it selects only others. Results do not have the label, since they may be stored.
+    /// Returns a frontend for local rules. An expression may select this region of `federation` by
+    /// its label, and fails if it selects only others. Results do not have the label, since they
+    /// may be stored.
     pub fn for_rules(&self, federation: Arc<Federation>) -> Self {
-        Self { local_to: Some(federation), ..self.clone() }
+        Self { local_federation: Some(federation), ..self.clone() }
     }
 
-    /// The same frontend with the permits of rules, evaluating at the priority of writes and with precedence for memory. So do
-    /// the fragments that it sends to other nodes.
+    /// Returns a frontend that uses the permits of rules, evaluates at the priority of writes and
+    /// has precedence for memory. This also applies to the fragments that it sends to other nodes.
     #[must_use]
     pub fn with_rule_priority(self) -> Self {
         Self { priority: Priority::Normal, ..self }
@@ -210,73 +221,78 @@ impl Frontend {
         &self.inner
     }
 
-    /// The settings.
+    /// Returns the settings of the frontend.
     pub fn config(&self) -> &Config {
         &self.inner.config
     }
 
-    /// Logs each query to `path` from now on (`global.query_log_file`), or no longer. The file is opened anew at each
-    /// call. Fails when it cannot be opened; then the log stays as it was.
+    /// Logs each query to `path` (`global.query_log_file`), or disables the log with `None`. Each
+    /// call reopens the file. If it cannot be opened, the call fails and the previous log stays in
+    /// use.
     pub fn set_query_log(&self, path: Option<&std::path::Path>) -> std::io::Result<()> {
-        self.inner.log.set(path, &self.inner.metrics)
+        self.inner.log.set_file(path, &self.inner.metrics)
     }
 
-    /// The pool of evaluations.
-    pub(crate) fn evaluations(&self) -> &PermitPool {
+    /// Returns the permit pool for evaluations at this frontend's priority.
+    pub(crate) fn evaluation_pool(&self) -> &PermitPool {
         match self.priority {
-            Priority::Low => &self.inner.evaluations,
-            Priority::Normal if self.is_for_global_rules => &self.inner.global_rule_evaluations,
-            Priority::Normal => &self.inner.rule_evaluations,
+            Priority::Low => &self.inner.evaluation_pool,
+            Priority::Normal if self.is_for_global_rules => &self.inner.global_rule_pool,
+            Priority::Normal => &self.inner.rule_evaluation_pool,
         }
     }
 
-    /// The pool for parts of queries.
-    pub(crate) fn leaves(&self) -> &PermitPool {
+    /// Returns the permit pool for parts of distributed queries at this frontend's priority.
+    pub(crate) fn leaf_pool(&self) -> &PermitPool {
         match self.priority {
-            Priority::Low => &self.inner.leaves,
-            Priority::Normal => &self.inner.rule_leaves,
+            Priority::Low => &self.inner.leaf_pool,
+            Priority::Normal => &self.inner.rule_leaf_pool,
         }
     }
 
-    /// The pool for a raw read of `needs`, if it reads regions.
+    /// Returns the permit pool for a raw read of `scopes`, or `None` unless this frontend reads
+    /// regions.
     pub(crate) fn region_read_pool(
         &self,
         tenant: &TenantId,
-        needs: &[SelectorNeeds<'_>],
+        scopes: &[SelectorScope<'_>],
     ) -> Option<Arc<PermitPool>> {
         let Inner { config, metrics, region_reads, .. } = &*self.inner;
         let create =
             || PermitPool::new(config.max_concurrency, config.max_queued, self.priority, metrics.clone());
         has_regions(self.reader()).then(|| {
-            region_reads
-                .get_or_create((candidates::shards(self.reader(), tenant, needs), self.priority), create)
+            region_reads.get_or_create(
+                (candidates::candidate_shards(self.reader(), tenant, scopes), self.priority),
+                create,
+            )
         })
     }
 
-    /// The frontend for a part of another node's query.
+    /// Returns the frontend that evaluates a part of another node's query.
     pub(crate) fn for_part(&self, is_rule: bool) -> Self {
         if is_rule { self.clone().with_rule_priority() } else { self.clone() }
     }
 
-    /// Sets the step of subqueries that name none, ms (positive): `global.evaluation_interval` after a reload.
+    /// Sets the default step of subqueries in ms (at least 1), which follows
+    /// `global.evaluation_interval` on reload.
     pub fn set_subquery_step(&self, step_ms: i64) {
         self.inner.subquery_step_ms.store(step_ms.max(1), Ordering::Relaxed);
     }
 
-    /// The value of `text` at `time_ms`.
-    pub async fn instant(
+    /// Evaluates the query `text` at `time_ms`.
+    pub async fn instant_query(
         &self,
         text: &str,
         time_ms: i64,
         options: &Options,
     ) -> Result<QueryOutcome, QueryError> {
-        let run = self.evaluate("instant", text, StepGrid::instant(time_ms), time_ms, true, options);
-        self.counted("instant", run).await
+        let run = self.execute_query("instant", text, StepGrid::instant(time_ms), time_ms, true, options);
+        self.with_metrics("instant", run).await
     }
 
-    /// The values of `text` at `start_ms`, `start_ms + step_ms`, … up to `end_ms`. The step must be positive, the
-    /// end not before the start, and the points within the limit.
-    pub async fn range(
+    /// Evaluates the query `text` at `start_ms`, `start_ms + step_ms`, … up to `end_ms`. The step
+    /// must be positive, the end not before the start, and the number of points within the limit.
+    pub async fn range_query(
         &self,
         text: &str,
         start_ms: i64,
@@ -298,14 +314,15 @@ impl Frontend {
                     .into(),
             ));
         }
+
         let grid = StepGrid::range(start_ms, end_ms, step_ms);
-        let run = self.evaluate("range", text, grid, end_ms, false, options);
-        self.counted("range", run).await
+        let run = self.execute_query("range", text, grid, end_ms, false, options);
+        self.with_metrics("range", run).await
     }
 
-    /// What would be done for the query `text` at `start_ms` … `end_ms`, as JSON: its parts, what the root evaluates, and
-    /// which nodes and shards would answer. Nothing is evaluated.
-    pub async fn explain(
+    /// Returns the plan of the query `text` from `start_ms` to `end_ms` as JSON: its parts, its
+    /// root expression, and the nodes and shards that would serve it. Nothing is evaluated.
+    pub async fn explain_query(
         &self,
         text: &str,
         start_ms: i64,
@@ -318,57 +335,62 @@ impl Frontend {
                 "the step must be positive, and the end must not be before the start".into(),
             ));
         }
+
         let grid = StepGrid::range(start_ms, end_ms, step_ms);
         let expr = self.parse(text)?;
         let context =
-            self.context(options, end_ms, false, QueryBudget::new(self.inner.config.max_memory_bytes));
-        let (groups, overlapping) = self.places(&expr, grid, &context);
-        explain::explain(self.reader(), &expr, grid, &context, &groups, overlapping)
+            self.eval_context(options, end_ms, false, QueryBudget::new(self.inner.config.max_memory_bytes));
+        let (groups, overlapping) = self.locate_query_shards(&expr, grid, &context);
+        explain::explain_plan(self.reader(), &expr, grid, &context, &groups, overlapping)
     }
 
-    /// The queries under way, oldest first.
-    pub fn active(&self) -> Vec<ActiveQuery> {
+    /// Returns the running queries, oldest first.
+    pub fn active_queries(&self) -> Vec<ActiveQuery> {
         self.inner.active.list()
     }
 
-    /// Cancels query `id`; false when there is no such query.
+    /// Cancels query `id`. Returns false if there is no such query.
     pub fn cancel(&self, id: u64) -> bool {
         self.inner.active.cancel(id)
     }
 
-    /// The expression of `text`, under the parser's limits.
+    /// Parses the expression `text` under the parser's limits.
     pub(crate) fn parse(&self, text: &str) -> Result<Expr, QueryError> {
         let mut expr =
             promql::parse(text, &self.inner.config.parser).map_err(|e| QueryError::Parse(e.to_string()))?;
-        if let Some(federation) = &self.local_to {
-            federation.local_region().resolve_all(&mut expr)?;
+        if let Some(federation) = &self.local_federation {
+            federation.local_region().strip_region_matchers_in_expr(&mut expr)?;
         }
         Ok(expr)
     }
 
-    /// The matchers of a selector such as `up{job="a"}`.
+    /// Parses a selector such as `up{job="a"}` into matchers.
     pub fn parse_selector(&self, text: &str) -> Result<Vec<Matcher>, QueryError> {
         promql::parse_selector(text, &self.inner.config.parser).map_err(|e| QueryError::Parse(e.to_string()))
     }
 
-    /// The matchers of each selector of the expression `text`, in its order.
-    pub fn selectors(&self, text: &str) -> Result<Vec<Vec<Matcher>>, QueryError> {
+    /// Returns the matchers of each selector of the expression `text`, in order.
+    pub fn extract_selectors(&self, text: &str) -> Result<Vec<Vec<Matcher>>, QueryError> {
         let expr = self.parse(text)?;
-        let needs = candidates::needs(&expr, StepGrid::instant(0), 0, 0, 1);
-        Ok(needs.iter().map(|need| need.matchers.to_vec()).filter(|matchers| !matchers.is_empty()).collect())
+        let scopes = candidates::selector_scopes(&expr, StepGrid::instant(0), 0, 0, 1);
+        Ok(scopes
+            .iter()
+            .map(|scope| scope.matchers.to_vec())
+            .filter(|matchers| !matchers.is_empty())
+            .collect())
     }
 
-    /// `text` in canonical form over several lines.
-    pub fn format(&self, text: &str) -> Result<String, QueryError> {
+    /// Formats the query `text` in canonical form over several lines.
+    pub fn format_query(&self, text: &str) -> Result<String, QueryError> {
         Ok(promql::prettify(&self.parse(text)?))
     }
 
-    /// The syntax tree of `text` as JSON, in upstream's shape.
+    /// Returns the syntax tree of `text` as JSON, in Prometheus's format.
     pub fn syntax_tree(&self, text: &str) -> Result<serde_json::Value, QueryError> {
-        Ok(syntax_tree::json(&self.parse(text)?))
+        Ok(syntax_tree::expr_json(&self.parse(text)?))
     }
 
-    async fn evaluate(
+    async fn execute_query(
         &self,
         kind: &'static str,
         text: &str,
@@ -377,35 +399,39 @@ impl Frontend {
         is_instant: bool,
         options: &Options,
     ) -> Result<QueryOutcome, QueryError> {
-        let mut call = self.admit_within(kind, text.to_owned(), options, self.limits(&options.tenant));
+        let mut call =
+            self.begin_call_with_limits(kind, text.to_owned(), options, self.tenant_limits(&options.tenant));
         let expr = Arc::new(self.parse(text)?);
-        self.count_reads_of(&call.tenant, &expr);
+        self.count_expr_reads(&call.tenant, &expr);
+
         let result = loop {
-            let result =
-                call.attempt(self.run(&call, Arc::clone(&expr), grid, end_ms, is_instant, options)).await;
-            if let Some(result) = call.outcome(result).await {
-                break result.map_err(|error| Self::with_limit(error, &call, options));
+            let result = call
+                .run_attempt(self.run_attempt(&call, Arc::clone(&expr), grid, end_ms, is_instant, options))
+                .await;
+            if let Some(result) = call.finish_or_restart(result).await {
+                break result.map_err(|error| Self::add_timeout_details(error, &call, options));
             }
         };
-        if self.inner.log.is_on() {
-            self.log(&call, text, grid, end_ms, options, &result);
+
+        if self.inner.log.is_enabled() {
+            self.log_query(&call, text, grid, end_ms, options, &result);
         }
         result
     }
 
-    /// A timeout that says how long it was, and who set it.
-    fn with_limit(error: QueryError, call: &CallContext, options: &Options) -> QueryError {
+    /// Appends the limit and the setting that imposed it to a timeout error.
+    fn add_timeout_details(error: QueryError, call: &CallContext, options: &Options) -> QueryError {
         let QueryError::Timeout(message) = error else { return error };
         let limit = call.limits.timeout;
-        let (taken, by) = match options.timeout {
-            Some(asked) if asked < limit => (asked, "the request's timeout"),
+        let (effective, setting) = match options.timeout {
+            Some(requested) if requested < limit => (requested, "the request's timeout"),
             _ => (limit, call.limits.timeout_setting),
         };
-        let taken = time::format_duration(i64::try_from(taken.as_millis()).unwrap_or(i64::MAX));
-        QueryError::Timeout(format!("{message}: limit {taken} ({by})"))
+        let effective = time::format_duration(i64::try_from(effective.as_millis()).unwrap_or(i64::MAX));
+        QueryError::Timeout(format!("{message}: limit {effective} ({setting})"))
     }
 
-    fn log(
+    fn log_query(
         &self,
         call: &CallContext,
         text: &str,
@@ -423,6 +449,7 @@ impl Frontend {
                 ..QueryStats::default()
             },
         };
+
         let logged = LoggedQuery {
             now_ms: self.inner.clock.now_ms(),
             query: text,
@@ -437,7 +464,7 @@ impl Frontend {
         self.inner.log.write(&logged, &self.inner.metrics);
     }
 
-    async fn run(
+    async fn run_attempt(
         &self,
         call: &CallContext,
         expr: Arc<Expr>,
@@ -449,43 +476,48 @@ impl Frontend {
         let inner = &self.inner;
         let parsed = call.started.elapsed();
 
-        let place = self.evaluations().place(&call.tenant, call.deadline).await?;
-        let queue = place.waited;
+        let permit = self.evaluation_pool().acquire(&call.tenant, call.deadline).await?;
+        let queue = permit.waited;
         inner.metrics.queue.observe(queue.as_secs_f64());
 
         let preparing = Instant::now();
-        let context = self.context(options, end_ms, is_instant, Arc::clone(&call.budget));
-        let mut place = Some(place);
+        let context = self.eval_context(options, end_ms, is_instant, Arc::clone(&call.budget));
+        let mut permit = Some(permit);
         let steps = call.per_step.then(|| Arc::new(StepCounts::new(grid)));
-        let context = EvalContext { steps: steps.clone(), ..context };
-        let (answer, between, shards, prepared, evaluated) = loop {
-            let place = match place.take() {
-                Some(place) => place,
-                None => self.evaluations().place(&call.tenant, call.deadline).await?,
+        let context = EvalContext { step_counts: steps.clone(), ..context };
+
+        let (result, network, shards, prepared, evaluated) = loop {
+            let permit = match permit.take() {
+                Some(permit) => permit,
+                None => self.evaluation_pool().acquire(&call.tenant, call.deadline).await?,
             };
             let epoch = self.reader.epoch();
-            let (groups, overlapping) = self.places(&expr, grid, &context);
+            let (groups, overlapping) = self.locate_query_shards(&expr, grid, &context);
             let shards: u64 = groups.iter().map(|(_, shards)| shards.len() as u64).sum();
-            if is_here(&groups) {
-                let here: Vec<ShardId> = groups.into_iter().flat_map(|(_, shards)| shards).collect();
-                let source = self.source(&here, overlapping, call).await?;
+
+            if are_all_local(&groups) {
+                let local_shards: Vec<ShardId> = groups.into_iter().flat_map(|(_, shards)| shards).collect();
+                let source = self.snapshot_shards(&local_shards, overlapping, call).await?;
                 let prepared = preparing.elapsed();
                 let evaluating = Instant::now();
-                let answer =
-                    self.evaluate_here(place, Arc::clone(&expr), grid, source, context.clone(), call).await;
-                if has_left(self.reader(), &here, &answer) {
+                let result = self
+                    .evaluate_locally(permit, Arc::clone(&expr), grid, source, context.clone(), call)
+                    .await;
+                if failed_due_to_shard_move(self.reader(), &local_shards, &result) {
                     continue;
                 }
-                break (answer?, NetworkStats::default(), shards, prepared, evaluating.elapsed());
+                break (result?, NetworkStats::default(), shards, prepared, evaluating.elapsed());
             }
+
             let prepared = preparing.elapsed();
             let evaluating = Instant::now();
-            call.active.mirror();
-            let fan = self.fan_out(call, epoch);
-            let spread = fan.evaluate(&expr, grid, &context, groups, overlapping, place).await?;
-            // Nothing: the shard map changed, the shards are chosen again.
-            if let Some(spread) = spread {
-                break (spread.answer, spread.between, shards, prepared, evaluating.elapsed());
+            call.active.write_to_file();
+            let fan_out = self.new_fan_out(call, epoch);
+            let distributed =
+                fan_out.evaluate_query(&expr, grid, &context, groups, overlapping, permit).await?;
+            // `None` means that the shard map has changed, so the shards are chosen again.
+            if let Some(distributed) = distributed {
+                break (distributed.result, distributed.network, shards, prepared, evaluating.elapsed());
             }
         };
 
@@ -502,36 +534,38 @@ impl Frontend {
             samples: call.budget.samples(),
             peak_bytes: call.budget.peak_bytes(),
             shards,
-            between,
+            network,
             steps: step_samples(steps.as_deref()),
         };
-        let annotations = answer.annotations.iter().cloned().collect();
-        Ok(QueryOutcome { value: answer.value, annotations, stats })
+        let annotations = result.annotations.iter().cloned().collect();
+        Ok(QueryOutcome { value: result.value, annotations, stats })
     }
 
     /// Evaluates over this node's shards alone, as one source.
-    async fn evaluate_here(
+    async fn evaluate_locally(
         &self,
-        place: Permit,
+        permit: Permit,
         expr: Arc<Expr>,
         grid: StepGrid,
         source: Union,
         context: EvalContext,
         call: &CallContext,
     ) -> Result<engine::EvalResult, QueryError> {
-        let may_be_small = source.announces_waits() && crate::scheduler::small::may_be_small(&expr, &context);
+        let may_be_small =
+            source.supports_inline_reads() && crate::scheduler::small::may_run_inline(&expr, &context);
         let work = move || {
-            let answer = engine::evaluate(&expr, grid, &source, &context);
-            answer.map_err(|e| QueryError::from(model::Failure::from(e)))
+            let result = engine::evaluate(&expr, grid, &source, &context);
+            result.map_err(|e| QueryError::from(model::Failure::from(e)))
         };
-        if may_be_small && let Some(done) = self.evaluations().try_here(&call.budget, &work) {
-            return done;
+
+        if may_be_small && let Some(result) = self.evaluation_pool().try_run_inline(&call.budget, &work) {
+            return result;
         }
-        call.active.mirror();
-        self.evaluations().run(place, call.deadline, &call.budget, work).await
+        call.active.write_to_file();
+        self.evaluation_pool().run(permit, call.deadline, &call.budget, work).await
     }
 
-    pub(crate) fn context(
+    pub(crate) fn eval_context(
         &self,
         options: &Options,
         end_ms: i64,
@@ -540,9 +574,10 @@ impl Frontend {
     ) -> EvalContext {
         let inner = &self.inner;
         let mut features = inner.config.features;
-        if let Some(on) = options.use_start_timestamps {
-            features.use_start_timestamps = on;
+        if let Some(enabled) = options.use_start_timestamps {
+            features.use_start_timestamps = enabled;
         }
+
         EvalContext {
             tenant: options.tenant.clone(),
             lookback_ms: options.lookback_ms.filter(|ms| *ms > 0).unwrap_or(inner.config.lookback_ms),
@@ -551,36 +586,42 @@ impl Frontend {
             is_instant,
             features,
             budget,
-            steps: None,
+            step_counts: None,
         }
     }
 
-    /// The places that answer a query, and whether a series may have samples in several shards.
-    fn places(&self, expr: &Expr, grid: StepGrid, context: &EvalContext) -> (Vec<Group>, bool) {
+    /// Returns the shards of a query grouped by node, and whether a series may have samples in
+    /// several shards.
+    fn locate_query_shards(
+        &self,
+        expr: &Expr,
+        grid: StepGrid,
+        context: &EvalContext,
+    ) -> (Vec<NodeShards>, bool) {
         let reader = self.reader();
         let EvalContext { lookback_ms, subquery_step_ms, end_ms, .. } = *context;
-        let needs = candidates::needs(expr, grid, end_ms, lookback_ms, subquery_step_ms);
-        self.placed(reader, &context.tenant, &needs)
+        let scopes = candidates::selector_scopes(expr, grid, end_ms, lookback_ms, subquery_step_ms);
+        self.locate_shards(reader, &context.tenant, &scopes)
     }
 
-    fn placed(
+    fn locate_shards(
         &self,
         reader: &dyn ShardReader,
         tenant: &TenantId,
-        needs: &[SelectorNeeds<'_>],
-    ) -> (Vec<Group>, bool) {
-        let mut shards = candidates::shards(reader, tenant, needs);
+        scopes: &[SelectorScope<'_>],
+    ) -> (Vec<NodeShards>, bool) {
+        let mut shards = candidates::candidate_shards(reader, tenant, scopes);
         shards.retain(|shard| self.only_shard.is_none_or(|only| only == *shard));
-        let overlapping = shards.len() > 1 && reader.overlapping(candidates::hull(needs));
-        (reader.placement(&shards), overlapping)
+        let overlapping = shards.len() > 1 && reader.shards_may_overlap(candidates::covering_range(scopes));
+        (reader.group_shards_by_node(&shards), overlapping)
     }
 
-    pub(crate) fn fan_out<'f>(&'f self, call: &'f CallContext, epoch: Epoch) -> FanOut<'f> {
+    pub(crate) fn new_fan_out<'f>(&'f self, call: &'f CallContext, epoch: Epoch) -> FanOut<'f> {
         let inner = &self.inner;
         FanOut {
             reader: self.reader(),
-            leaves: self.leaves(),
-            roots: self.evaluations(),
+            leaf_pool: self.leaf_pool(),
+            root_pool: self.evaluation_pool(),
             metrics: &inner.metrics,
             tenant: &call.tenant,
             epoch,
@@ -591,38 +632,41 @@ impl Frontend {
             label: None,
             store: self.store.as_ref(),
             time_left: Default::default(),
-            lacks: call.lacks.as_ref(),
-            warnings: call.lacks.as_ref().map(|lacks| &lacks.warnings),
+            missing_regions: call.missing_regions.as_ref(),
+            warnings: call.missing_regions.as_ref().map(|missing_regions| &missing_regions.warnings),
         }
     }
 
-    /// Snapshots of the shards that `needs` ask for, wherever these are: series of other nodes come over the wire.
-    pub(crate) async fn anywhere(
+    /// Takes snapshots of the shards that `scopes` may need, local or remote. Series of other nodes
+    /// are transferred over the network.
+    pub(crate) async fn snapshot_for_selectors(
         &self,
-        needs: &[SelectorNeeds<'_>],
+        scopes: &[SelectorScope<'_>],
         call: &CallContext,
     ) -> Result<Union, QueryError> {
         let reader = self.reader();
-        let shards = candidates::shards(reader, &call.tenant, needs);
-        let overlapping = shards.len() > 1 && reader.overlapping(candidates::hull(needs));
-        let copies = shards.iter().any(|shard| reader.has_copies(*shard));
-        let mut union = self.source(&shards, overlapping || copies, call).await?;
-        union.of_regions = shards.iter().any(|shard| reader.region(*shard).is_some());
+        let shards = candidates::candidate_shards(reader, &call.tenant, scopes);
+        let overlapping = shards.len() > 1 && reader.shards_may_overlap(candidates::covering_range(scopes));
+        let has_replicas = shards.iter().any(|shard| reader.may_have_duplicates(*shard));
+        let mut union = self.snapshot_shards(&shards, overlapping || has_replicas, call).await?;
+        union.spans_regions = shards.iter().any(|shard| reader.region_of_shard(*shard).is_some());
         Ok(union)
     }
 
-    pub(crate) async fn source(
+    pub(crate) async fn snapshot_shards(
         &self,
         shards: &[ShardId],
         overlapping: bool,
         call: &CallContext,
     ) -> Result<Union, QueryError> {
         let inner = &self.inner;
-        let taken = snapshot::take(self.reader(), shards, call.level, call.deadline, &inner.metrics).await?;
-        Ok(Union::new(taken, overlapping))
+        let snapshots =
+            snapshot::take_with_retries(self.reader(), shards, call.level, call.deadline, &inner.metrics)
+                .await?;
+        Ok(Union::new(snapshots, overlapping))
     }
 
-    pub(crate) async fn counted<T>(
+    pub(crate) async fn with_metrics<T>(
         &self,
         kind: &'static str,
         run: impl Future<Output = Result<T, QueryError>>,
@@ -633,10 +677,12 @@ impl Frontend {
                 self.0.running.dec();
             }
         }
+
         let metrics = &self.inner.metrics;
         let started = Instant::now();
         metrics.running.inc();
         let _running = Running(metrics);
+
         let result = run.await;
         metrics.duration.get_or_create(&KindLabel { kind }).observe(started.elapsed().as_secs_f64());
         if let Err(error) = &result {
@@ -646,12 +692,12 @@ impl Frontend {
     }
 }
 
-pub(crate) fn selectors_text<S: AsRef<[Matcher]>>(selectors: &[S]) -> String {
-    let one = |matchers: &S| {
-        let inside: Vec<String> = matchers.as_ref().iter().map(ToString::to_string).collect();
-        format!("{{{}}}", inside.join(","))
+pub(crate) fn format_selectors<S: AsRef<[Matcher]>>(selectors: &[S]) -> String {
+    let format_selector = |matchers: &S| {
+        let texts: Vec<String> = matchers.as_ref().iter().map(ToString::to_string).collect();
+        format!("{{{}}}", texts.join(","))
     };
-    selectors.iter().map(one).collect::<Vec<_>>().join(" ")
+    selectors.iter().map(format_selector).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -679,32 +725,33 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rules_have_their_own_permits_and_are_not_nice() {
+    async fn rules_have_their_own_permits_and_normal_priority() {
         let config = Config { max_concurrency: 1, max_queued: 0, ..Config::default() };
         let queries =
             Frontend::new(Arc::new(Empty), config, Arc::new(SystemClock::new()), &mut Registry::default());
-        let (rules, options) = (queries.clone().with_rule_priority(), Options::of(TenantId::anonymous()));
+        let (rules, options) =
+            (queries.clone().with_rule_priority(), Options::for_tenant(TenantId::anonymous()));
         let deadline = Instant::now() + Duration::from_secs(60);
 
-        let held = queries.evaluations().place(&TenantId::anonymous(), deadline).await.unwrap();
+        let held = queries.evaluation_pool().acquire(&TenantId::anonymous(), deadline).await.unwrap();
         assert!(matches!(
-            queries.instant("vector(1)", 0, &options).await,
+            queries.instant_query("vector(1)", 0, &options).await,
             Err(QueryError::Unavailable { .. })
         ));
-        assert!(rules.instant("vector(1)", 0, &options).await.is_ok());
+        assert!(rules.instant_query("vector(1)", 0, &options).await.is_ok());
         assert!(
             rules
-                .instants(&["vector(1)", "vector(2)"], 0, &options)
+                .instant_query_batch(&["vector(1)", "vector(2)"], 0, &options)
                 .await
                 .iter()
                 .all(|(value, _)| value.is_ok())
         );
         drop(held);
 
-        let own = rustix::process::nice(0).unwrap();
-        for (frontend, expected) in [(rules, own), (queries, (own + 10).min(19))] {
-            let (pool, budget) = (frontend.evaluations(), QueryBudget::unlimited());
-            let permit = pool.place(&TenantId::anonymous(), deadline).await.unwrap();
+        let base_niceness = rustix::process::nice(0).unwrap();
+        for (frontend, expected) in [(rules, base_niceness), (queries, (base_niceness + 10).min(19))] {
+            let (pool, budget) = (frontend.evaluation_pool(), QueryBudget::unlimited());
+            let permit = pool.acquire(&TenantId::anonymous(), deadline).await.unwrap();
             let niceness =
                 pool.run(permit, deadline, &budget, || Ok(rustix::process::nice(0).unwrap())).await;
             assert_eq!(niceness.unwrap(), expected);

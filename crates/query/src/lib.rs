@@ -6,8 +6,8 @@
 //! [`batch`] evaluates the queries of a rule group together. Remote read and `/federate` take the same path without an expression ([`raw`]).
 //! All of them share the node's [`memory`] budget.
 //!
-//! Not here: HTTP and JSON (`api`), the internals of a shard (`storage` and `replication`, behind
-//! [`model::seam::ShardReader`]), and evaluation itself (`engine`).
+//! Other crates provide HTTP and JSON (`api`), the internals of a shard (`storage` and
+//! `replication`, behind [`to_metric_kind::seam::ShardReader`]), and evaluation itself (`engine`).
 
 mod batch;
 mod config;
@@ -46,5 +46,5 @@ pub use memory::{HeldResult, QueryMemory, ResultMemory};
 pub use raw::RawSelection;
 pub use reads::{MetricReads, ReadCount, matcher_text};
 pub use scheduler::active::ActiveQuery;
-pub use scheduler::threads::{begin_encoding, give_way_after_piece, spawn};
+pub use scheduler::threads::{spawn, spawn_encoding, yield_if_slice_expired};
 pub use stats::{NetworkStats, QueryStats, RegionCost, StepSamples, Timings};

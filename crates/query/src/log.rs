@@ -16,8 +16,8 @@ use crate::error::QueryError;
 use crate::metrics::Metrics;
 use crate::stats::QueryStats;
 
-/// Lines that wait to be written, at most.
-const QUEUE: usize = 4_096;
+/// The maximum number of lines that wait to be written.
+const QUEUE_CAPACITY: usize = 4_096;
 
 /// Where a query came from.
 #[derive(Clone, Debug, Default)]
@@ -30,7 +30,7 @@ pub struct Origin {
     pub path: String,
 }
 
-/// What a line says of a query.
+/// The fields of one line of the query log.
 pub(crate) struct LoggedQuery<'a> {
     pub(crate) now_ms: i64,
     pub(crate) query: &'a str,
@@ -43,106 +43,110 @@ pub(crate) struct LoggedQuery<'a> {
     pub(crate) stats: &'a QueryStats,
 }
 
-/// The log; off until a file is named.
+/// The query log, which is disabled until a file is set.
 #[derive(Debug, Default)]
 pub(crate) struct QueryLog {
-    open: RwLock<Option<Open>>,
+    writer: RwLock<Option<LogWriter>>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct LogWriter {
     path: PathBuf,
     lines: SyncSender<String>,
 }
 
 impl QueryLog {
-    /// Writes to `path` from now on (opened anew even when it is the same, so that a rotated file is let go), or
-    /// nowhere. Fails when the file cannot be opened; the log before stays in force then.
-    pub(crate) fn set(&self, path: Option<&Path>, metrics: &Metrics) -> io::Result<()> {
+    /// Writes to `path` from now on, or disables the log with `None`. The file is reopened even if
+    /// the path is the same, to release a rotated file. If it cannot be opened, the call fails and
+    /// the previous log stays in use.
+    pub(crate) fn set_file(&self, path: Option<&Path>, metrics: &Metrics) -> io::Result<()> {
         let opened = match path {
             None => None,
-            Some(path) => Some(start(path, metrics)?),
+            Some(path) => Some(spawn_writer(path, metrics)?),
         };
-        *self.open.write() = opened;
+        *self.writer.write() = opened;
         Ok(())
     }
 
-    pub(crate) fn is_on(&self) -> bool {
-        self.open.read().is_some()
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.writer.read().is_some()
     }
 
-    /// Hands a line over.
+    /// Queues a line for the writer thread.
     pub(crate) fn write(&self, logged: &LoggedQuery<'_>, metrics: &Metrics) {
-        let open = self.open.read();
-        let Some(open) = open.as_ref() else { return };
-        match open.lines.try_send(line(logged)) {
+        let writer = self.writer.read();
+        let Some(writer) = writer.as_ref() else { return };
+        match writer.lines.try_send(format_line(logged)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
                 metrics.log_failures.inc();
             }
             Err(TrySendError::Disconnected(_)) => {
                 metrics.log_failures.inc();
-                tracing::debug!(file = %open.path.display(), "the query log writer has stopped");
+                tracing::debug!(file = %writer.path.display(), "the query log writer has stopped");
             }
         }
     }
 }
 
-fn start(path: &Path, metrics: &Metrics) -> io::Result<Open> {
+fn spawn_writer(path: &Path, metrics: &Metrics) -> io::Result<LogWriter> {
     let file = OpenOptions::new().append(true).create(true).open(path)?;
-    let (lines, queue) = sync_channel::<String>(QUEUE);
+    let (lines, queue) = sync_channel::<String>(QUEUE_CAPACITY);
     let failures = metrics.log_failures.clone();
-    let shown = path.to_owned();
+    let file_path = path.to_owned();
+
     std::thread::Builder::new().name("query-log".into()).spawn(move || {
-        let mut broken = false;
+        let mut is_failing = false;
         while let Ok(line) = queue.recv() {
-            match append(&file, &line) {
-                Ok(()) => broken = false,
+            match append_line(&file, &line) {
+                Ok(()) => is_failing = false,
                 Err(error) => {
                     failures.inc();
-                    if !broken {
-                        tracing::error!(file = %shown.display(), %error, "failed to write the query log");
+                    if !is_failing {
+                        tracing::error!(file = %file_path.display(), %error, "failed to write the query log");
                     }
-                    broken = true;
+                    is_failing = true;
                 }
             }
         }
     })?;
-    Ok(Open { path: path.to_owned(), lines })
+    Ok(LogWriter { path: path.to_owned(), lines })
 }
 
-fn append(mut file: &File, line: &str) -> io::Result<()> {
+fn append_line(mut file: &File, line: &str) -> io::Result<()> {
     file.write_all(line.as_bytes())
 }
 
-fn line(logged: &LoggedQuery<'_>) -> String {
-    let mut all = Map::new();
-    all.insert("time".into(), time::format_rfc3339(logged.now_ms).into());
-    all.insert("level".into(), "INFO".into());
-    all.insert("msg".into(), "promql query logged".into());
+fn format_line(logged: &LoggedQuery<'_>) -> String {
+    let mut fields = Map::new();
+    fields.insert("time".into(), time::format_rfc3339(logged.now_ms).into());
+    fields.insert("level".into(), "INFO".into());
+    fields.insert("msg".into(), "promql query logged".into());
+
     let params = json!({
         "query": logged.query,
         "start": rfc3339_ms(logged.start_ms),
         "end": rfc3339_ms(logged.end_ms),
         "step": logged.step_ms / 1_000,
     });
-    all.insert("params".into(), params);
+    fields.insert("params".into(), params);
     if let Some(error) = logged.error {
-        all.insert("error".into(), error.to_string().into());
+        fields.insert("error".into(), error.to_string().into());
     }
-    all.insert("stats".into(), stats_json(logged.stats));
-    // Queries are not traced: what upstream writes of such.
-    all.insert("spanID".into(), "0".repeat(16).into());
-    all.insert("traceID".into(), "0".repeat(32).into());
+    fields.insert("stats".into(), stats_json(logged.stats));
+
+    // Queries are not traced. Prometheus writes all-zero ids for untraced queries.
+    fields.insert("spanID".into(), "0".repeat(16).into());
+    fields.insert("traceID".into(), "0".repeat(32).into());
     if let Some(origin) = logged.origin {
         let request = json!({"clientIP": origin.client, "method": origin.method, "path": origin.path});
-        all.insert("httpRequest".into(), request);
+        fields.insert("httpRequest".into(), request);
     }
-    all.insert("tenant".into(), logged.tenant.into());
-    format!("{}\n", Value::Object(all))
+    fields.insert("tenant".into(), logged.tenant.into());
+    format!("{}\n", Value::Object(fields))
 }
 
-/// Always three digits of milliseconds, as upstream writes the times of a query.
+/// Formats a time with exactly three fractional digits, as Prometheus writes the times of a query.
 fn rfc3339_ms(ms: i64) -> String {
     let text = time::format_rfc3339(ms);
     let Some(body) = text.strip_suffix('Z') else { return text };
@@ -177,10 +181,10 @@ mod tests {
     use prometheus_client::registry::Registry;
 
     #[test]
-    fn lines_have_upstreams_fields_and_a_broken_file_is_counted() {
+    fn lines_have_prometheus_fields_and_an_unopenable_file_is_rejected() {
         let metrics = Metrics::register(&mut Registry::default(), 1);
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("queries.log");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("queries.log");
         let log = QueryLog::default();
         let origin =
             Origin { client: "127.0.0.1".into(), method: "GET".into(), path: "/api/v1/query".into() };
@@ -196,15 +200,18 @@ mod tests {
             error: Some(&error),
             stats: &QueryStats::default(),
         };
+
         log.write(&logged, &metrics);
         assert!(!path.try_exists().unwrap());
-        log.set(Some(&path), &metrics).unwrap();
+        log.set_file(Some(&path), &metrics).unwrap();
         log.write(&logged, &metrics);
         log.write(&logged, &metrics);
-        // Switching it off ends the writer once the queue is written.
-        log.set(None, &metrics).unwrap();
-        let until = std::iter::repeat_with(|| std::fs::read_to_string(&path).unwrap());
-        let text = until.take(1_000_000).find(|text| text.lines().count() == 2).unwrap();
+
+        // Disabling the log stops the writer once the queue is drained.
+        log.set_file(None, &metrics).unwrap();
+        let contents = std::iter::repeat_with(|| std::fs::read_to_string(&path).unwrap());
+        let text = contents.take(1_000_000).find(|text| text.lines().count() == 2).unwrap();
+
         let first: Value = serde_json::from_str(text.lines().next().unwrap()).unwrap();
         assert_eq!(first["params"]["query"], "up == \"x\n\"");
         assert_eq!(first["params"]["start"], "1970-01-01T00:00:01.500Z");
@@ -214,7 +221,8 @@ mod tests {
         assert_eq!(first["httpRequest"]["clientIP"], "127.0.0.1");
         assert!(first["stats"]["timings"]["execTotalTime"].is_number());
         assert_eq!(metrics.log_failures.get(), 0);
-        assert!(log.set(Some(folder.path()), &metrics).is_err(), "a folder is no file");
-        assert!(!log.is_on());
+
+        assert!(log.set_file(Some(dir.path()), &metrics).is_err(), "a directory cannot be opened as the log");
+        assert!(!log.is_enabled());
     }
 }

@@ -1,8 +1,9 @@
 //! The memory budget that all queries of a node share.
 //!
-//! A query takes memory as it grows, through its [`Account`]. If there is no room, the [`ledger`] selects the queries that yield,
-//! which may be the one that asks. Those stop, free everything, and wait to be restarted (`frontend/call.rs`). A query that holds
-//! memory waits only for queries that are already stopping, so there is no deadlock.
+//! A query takes memory as it grows, through its [`Account`]. If the budget is exhausted, the
+//! [`ledger`] selects the queries that yield, which may include the requesting one. Those stop,
+//! free everything, and wait to be restarted (`frontend/call.rs`). A query that holds memory waits
+//! only for queries that are already stopping, so there is no deadlock.
 
 mod account;
 mod ledger;
@@ -25,21 +26,22 @@ pub(crate) use self::account::Account;
 pub use self::account::{HeldResult, ResultMemory};
 use self::ledger::{Ledger, Phase};
 
-/// For how long a measurement of the process's memory is used.
-const MEASUREMENT_AGE: Duration = Duration::from_millis(20);
-/// Between two checks of whether the rest of the process needs memory that queries hold.
+/// How long a measurement of the process's memory is cached.
+const MEASUREMENT_MAX_AGE: Duration = Duration::from_millis(20);
+/// The interval between checks of whether the rest of the process needs memory that queries hold.
 const WATCH_INTERVAL: Duration = Duration::from_millis(200);
-/// Longer than the allocator takes to return freed memory to the kernel.
+/// The window over which peak usage is tracked. It is longer than the allocator takes to return
+/// freed memory to the kernel.
 const PEAK_WINDOW: Duration = Duration::from_secs(3);
 
-/// The memory of a node's queries. Cloning shares it.
+/// The memory budget of a node's queries. Clones share the same budget.
 #[derive(Clone, Debug)]
 pub struct QueryMemory(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     budget: u64,
-    /// Queries may not take the process above this, bytes.
+    /// The process size in bytes that queries must not cause it to exceed.
     ceiling: u64,
     resident_bytes: fn() -> Option<u64>,
     /// Returns the allocator's unused pages to the kernel.
@@ -58,24 +60,24 @@ struct Shared {
 struct State {
     ledger: Ledger,
     measured_at: Option<Instant>,
-    /// The most that was held in the current window and in the one before.
+    /// The peak bytes held in the current window and in the previous one.
     peaks: [u64; 2],
     window_start: Instant,
-    /// What queries have taken and freed since the last purge, bytes.
+    /// The bytes that queries have taken or freed since the last purge.
     turnover: u64,
 }
 
-/// The anonymous resident memory of this process, bytes: the kernel cannot reclaim it.
+/// Returns the anonymous resident memory of this process in bytes, which the kernel cannot reclaim.
 fn resident_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
     kib.trim_end_matches("kB").trim().parse::<u64>().ok().map(|kib| kib << 10)
 }
 
-/// Without a limit.
+/// The default budget is unlimited.
 impl Default for QueryMemory {
     fn default() -> Self {
-        Self::measured_by(1 << 60, u64::MAX, || None, || ())
+        Self::with_memory_probe(1 << 60, u64::MAX, || None, || ())
     }
 }
 
@@ -83,10 +85,15 @@ impl QueryMemory {
     /// Queries share `budget` bytes, or less while that would take the process above 90 % of `node_bytes`. `purge` returns
     /// the allocator's unused pages to the kernel.
     pub fn new(budget: u64, node_bytes: u64, purge: fn()) -> Self {
-        Self::measured_by(budget, node_bytes / 10 * 9, resident_bytes, purge)
+        Self::with_memory_probe(budget, node_bytes / 10 * 9, resident_bytes, purge)
     }
 
-    fn measured_by(budget: u64, ceiling: u64, resident_bytes: fn() -> Option<u64>, purge: fn()) -> Self {
+    fn with_memory_probe(
+        budget: u64,
+        ceiling: u64,
+        resident_bytes: fn() -> Option<u64>,
+        purge: fn(),
+    ) -> Self {
         let state = State {
             ledger: Ledger::new(budget),
             measured_at: None,
@@ -118,27 +125,27 @@ impl QueryMemory {
         registry.register("isobar_query_memory_budget_bytes", help, capacity.clone());
         let help = "Evaluations that were stopped and responses that were aborted to free query memory";
         registry.register("isobar_query_memory_yields", help, yields.clone());
-        drop(self.0.measured());
+        drop(self.0.lock_and_update_capacity());
     }
 
-    /// The account of a new query. Rules take precedence over all other queries.
-    pub(crate) fn account(&self, tenant: &TenantId, is_rule: bool) -> Arc<Account> {
+    /// Opens the account of a new query. Rules take precedence over all other queries.
+    pub(crate) fn open_account(&self, tenant: &TenantId, is_rule: bool) -> Arc<Account> {
         Account::new(Arc::clone(&self.0), tenant.clone(), is_rule, None)
     }
 
     /// An upper estimate of the process's resident memory that is due to queries, bytes. The allocator keeps what one query
     /// has freed for a moment, while the next may already have taken as much again.
-    pub fn footprint(&self) -> u64 {
+    pub fn resident_bytes_estimate(&self) -> u64 {
         let mut state = self.0.state.lock();
         self.0.record_total(&mut state);
         2 * state.peaks[0].max(state.peaks[1])
     }
 
     /// Stops queries when the rest of the process grows into their memory. Never returns.
-    pub async fn watch(self) {
+    pub async fn watch_memory_pressure(self) {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
-            self.0.relieve();
+            self.0.preempt_over_capacity();
         }
     }
 }
@@ -148,29 +155,34 @@ impl Shared {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The state, with the capacity that the rest of the process leaves now.
-    fn measured(&self) -> MutexGuard<'_, State> {
+    /// Locks the state, first updating the capacity from the process's memory if the last
+    /// measurement is too old.
+    fn lock_and_update_capacity(&self) -> MutexGuard<'_, State> {
         let (mut state, now) = (self.state.lock(), Instant::now());
-        if state.measured_at.is_none_or(|at| now - at >= MEASUREMENT_AGE) {
+        if state.measured_at.is_none_or(|measured_at| now - measured_at >= MEASUREMENT_MAX_AGE) {
             state.measured_at = Some(now);
-            let rest = (self.resident_bytes)().unwrap_or(0).saturating_sub(state.ledger.total());
-            // Some is always left: a node that is short of memory has to be investigated with queries.
-            state.ledger.capacity = self.ceiling.saturating_sub(rest).clamp(self.budget / 8, self.budget);
+            let non_query_bytes =
+                (self.resident_bytes)().unwrap_or(0).saturating_sub(state.ledger.held_bytes());
+            // Queries always keep an eighth of the budget, because they are needed to investigate a
+            // node that is short of memory.
+            state.ledger.capacity =
+                self.ceiling.saturating_sub(non_query_bytes).clamp(self.budget / 8, self.budget);
             self.capacity.set(state.ledger.capacity.cast_signed());
         }
         state
     }
 
-    fn relieve(&self) {
-        let mut state = self.measured();
-        for id in state.ledger.excess() {
-            self.make_yield(&mut state, id);
+    fn preempt_over_capacity(&self) {
+        let mut state = self.lock_and_update_capacity();
+        for id in state.ledger.select_victims_over_capacity() {
+            self.preempt_query(&mut state, id);
         }
     }
 
-    /// To be called after each change of what is held.
+    /// Updates the gauge, the peaks and the turnover. Must be called after each change to the held
+    /// memory.
     fn record_total(&self, state: &mut State) {
-        let (total, now) = (state.ledger.total(), Instant::now());
+        let (total, now) = (state.ledger.held_bytes(), Instant::now());
         if now - state.window_start >= PEAK_WINDOW {
             (state.peaks, state.window_start) = ([0, state.peaks[0]], now);
         }
@@ -179,9 +191,11 @@ impl Shared {
         state.turnover += before.abs_diff(total);
     }
 
-    /// To be called before a query allocates what others have freed. The allocator keeps freed pages for a second, and only
-    /// for the threads of one arena, so queries that take turns would occupy several times the budget. Growth counts
-    /// too, because a purge skips an arena that the allocator's background thread is working on.
+    /// Purges the allocator after enough turnover. Must be called before a query allocates memory
+    /// that others have freed. The allocator keeps freed pages for a second, and only for the
+    /// threads of one arena, so queries that take turns would occupy several times the budget.
+    /// Growth counts too, because a purge skips an arena that the allocator's background thread is
+    /// working on.
     fn purge_freed(&self, mut state: MutexGuard<'_, State>) {
         if state.turnover >= self.budget / 8 {
             state.turnover = 0;
@@ -190,7 +204,7 @@ impl Shared {
         }
     }
 
-    fn make_yield(&self, state: &mut State, id: u64) {
+    fn preempt_query(&self, state: &mut State, id: u64) {
         let Some(holder) = state.ledger.holders.get_mut(&id) else { return };
         let stage = if holder.is_delivering() { "response" } else { "evaluation" };
         let now = Instant::now();
@@ -200,7 +214,7 @@ impl Shared {
 
         let (tenant, bytes) = (holder.tenant.as_str(), holder.bytes);
         self.yields.get_or_create(&[("tenant", tenant.to_owned()), ("stage", stage.to_owned())]).inc();
-        if let Some(count) = self.log.due(1, now.into_std()) {
+        if let Some(count) = self.log.record_and_take_if_due(1, now.into_std()) {
             tracing::warn!(
                 count,
                 tenant,

@@ -13,7 +13,7 @@ pub(crate) struct KindLabel {
     pub(crate) kind: &'static str,
 }
 
-/// Why a call failed: upstream's error types.
+/// The reason why a call failed, as one of Prometheus's error types.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct ErrorLabel {
     pub(crate) error: &'static str,
@@ -33,16 +33,16 @@ pub(crate) struct Metrics {
     pub(crate) log_failures: Counter,
 }
 
-fn seconds() -> Histogram {
+fn duration_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.001, 2.5, 13))
 }
 
 impl Metrics {
-    /// Registers the metrics; `max_concurrency` is shown as upstream shows it.
+    /// Registers the metrics. `max_concurrency` is exported under Prometheus's metric name.
     pub(crate) fn register(registry: &mut Registry, max_concurrency: usize) -> Self {
         let metrics = Self {
-            duration: Family::new_with_constructor(seconds),
-            queue: seconds(),
+            duration: Family::new_with_constructor(duration_histogram),
+            queue: duration_histogram(),
             failures: Family::default(),
             samples: Counter::default(),
             running: Gauge::default(),
@@ -51,8 +51,10 @@ impl Metrics {
             snapshot_retries: Counter::default(),
             log_failures: Counter::default(),
         };
+
         let concurrent_max: Gauge = Gauge::default();
         concurrent_max.set(i64::try_from(max_concurrency).unwrap_or(i64::MAX));
+
         registry.register(
             "isobar_query_duration_seconds",
             "Duration of queries and label requests, including queue time",
@@ -75,15 +77,17 @@ impl Metrics {
             "Shard snapshot requests that were retried",
             metrics.snapshot_retries.clone(),
         );
-        // Released names of mechanisms that no longer exist.
+
+        // These metrics were part of a release, but their mechanisms no longer exist.
         let deprecated = "Deprecated: always 0";
         registry.register("isobar_query_idle_class", deprecated, <Gauge>::default());
         registry.register("isobar_query_starvations", deprecated, <Counter>::default());
         registry.register("isobar_query_paused_seconds", deprecated, <Counter>::default());
+
         registry.register(
             "isobar_query_throttled_seconds",
             "Time for which long queries were throttled to keep the process below its CPU limit",
-            crate::scheduler::throttle::waited_seconds(),
+            crate::scheduler::throttle::throttled_seconds(),
         );
         registry.register(
             "prometheus_engine_query_log_failures",

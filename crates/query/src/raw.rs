@@ -7,100 +7,105 @@ use std::sync::Arc;
 use model::seam::{SelectRequest, SeriesData, SeriesSource as _};
 use model::{MatchOp, Matcher, TimeRange};
 
-use crate::distributed::candidates::SelectorNeeds;
+use crate::distributed::candidates::SelectorScope;
 use crate::error::QueryError;
 use crate::frontend::{Frontend, Options};
 
-/// Selectors that the list of active queries shows.
-const SHOWN: usize = 20;
+/// The maximum number of selectors shown in the list of active queries.
+const MAX_SHOWN_SELECTORS: usize = 20;
 
-/// What one selector of a raw read wants.
+/// One selector of a raw read.
 #[derive(Clone, Debug)]
 pub struct RawSelection {
-    /// All must match; none means every series.
+    /// The matchers that a series must all satisfy. An empty list selects every series.
     pub matchers: Vec<Matcher>,
-    /// Which samples.
+    /// The time range of the samples.
     pub range: TimeRange,
 }
 
 impl Frontend {
-    /// Reads the series that `wanted` names, in no particular order: `each` gets what it collects into, the index of
-    /// the selector, and a series that has samples; it gives the bytes it has kept of it. A series that several
-    /// selectors match comes once for each. `kind` names the call in metrics and in the table of queries.
-    pub async fn select<A: Send + 'static>(
+    /// Reads the series of `selections`, in no particular order. `visit` receives the
+    /// `accumulator`, the index of the selector and a series with samples, and returns the bytes
+    /// that it retains. A series that matches several selectors is visited once for each. `kind`
+    /// names the call in metrics and in the table of active queries.
+    pub async fn select_raw<A: Send + 'static>(
         &self,
         kind: &'static str,
-        wanted: Vec<RawSelection>,
+        selections: Vec<RawSelection>,
         options: &Options,
-        into: A,
-        each: impl FnMut(&mut A, usize, &SeriesData) -> Result<u64, QueryError> + Send + 'static,
+        accumulator: A,
+        visit: impl FnMut(&mut A, usize, &SeriesData) -> Result<u64, QueryError> + Send + 'static,
     ) -> Result<A, QueryError> {
-        self.counted(kind, self.run_select(kind, wanted, options, into, each)).await
+        self.with_metrics(kind, self.run_select(kind, selections, options, accumulator, visit)).await
     }
 
     async fn run_select<A: Send + 'static>(
         &self,
         kind: &'static str,
-        mut wanted: Vec<RawSelection>,
+        mut selections: Vec<RawSelection>,
         options: &Options,
-        mut into: A,
-        mut each: impl FnMut(&mut A, usize, &SeriesData) -> Result<u64, QueryError> + Send + 'static,
+        mut accumulator: A,
+        mut visit: impl FnMut(&mut A, usize, &SeriesData) -> Result<u64, QueryError> + Send + 'static,
     ) -> Result<A, QueryError> {
-        for one in wanted.iter_mut().filter(|one| one.matchers.is_empty()) {
-            one.matchers.push(every_series()?);
+        for selection in selections.iter_mut().filter(|selection| selection.matchers.is_empty()) {
+            selection.matchers.push(match_all_series()?);
         }
-        let texts: Vec<&[Matcher]> = wanted.iter().map(|one| one.matchers.as_slice()).collect();
+        let selectors: Vec<&[Matcher]> =
+            selections.iter().map(|selection| selection.matchers.as_slice()).collect();
         if !options.is_internal {
-            self.count_reads(&options.tenant, texts.iter().copied());
+            self.count_reads(&options.tenant, selectors.iter().copied());
         }
+
         // The limits of a tenant's queries must not stall its aggregations or imports.
         let mut limits = self.node_limits();
         if !options.is_internal && !limits.query.is_rule {
-            limits = self.limits(&options.tenant);
+            limits = self.tenant_limits(&options.tenant);
         }
-        let text = crate::frontend::selectors_text(&texts[..texts.len().min(SHOWN)]);
-        let call = self.admit_within(kind, text, options, limits);
-        call.active.mirror();
-        let run = async {
-            let needs: Vec<SelectorNeeds<'_>> = wanted
-                .iter()
-                .map(|one| SelectorNeeds { matchers: &one.matchers, range: one.range })
-                .collect();
-            let region_pool = self.region_read_pool(&call.tenant, &needs);
-            let local_pool = if options.for_frontend { self.leaves() } else { self.evaluations() };
-            let pool = region_pool.as_deref().unwrap_or(local_pool);
-            let place = pool.place(&call.tenant, call.deadline).await?;
+        let text = crate::frontend::format_selectors(&selectors[..selectors.len().min(MAX_SHOWN_SELECTORS)]);
+        let call = self.begin_call_with_limits(kind, text, options, limits);
+        call.active.write_to_file();
 
-            let source = self.anywhere(&needs, &call).await?;
-            drop(needs);
+        let run = async {
+            let scopes: Vec<SelectorScope<'_>> = selections
+                .iter()
+                .map(|selection| SelectorScope { matchers: &selection.matchers, range: selection.range })
+                .collect();
+            let region_pool = self.region_read_pool(&call.tenant, &scopes);
+            let local_pool = if options.for_frontend { self.leaf_pool() } else { self.evaluation_pool() };
+            let pool = region_pool.as_deref().unwrap_or(local_pool);
+            let permit = pool.acquire(&call.tenant, call.deadline).await?;
+
+            let source = self.snapshot_for_selectors(&scopes, &call).await?;
+            drop(scopes);
             let budget = Arc::clone(&call.budget);
             let tenant = call.tenant.clone();
+
             let work = move || {
-                for (index, one) in wanted.into_iter().enumerate() {
-                    let RawSelection { matchers, range } = one;
+                for (index, selection) in selections.into_iter().enumerate() {
+                    let RawSelection { matchers, range } = selection;
                     let budget = Arc::clone(&budget);
                     let request = SelectRequest { tenant: tenant.clone(), matchers, range, budget };
                     let mut series = source.select(&request)?;
                     let mut data = SeriesData::default();
                     while series.next_series(&mut data)? {
-                        if data.stamps.is_empty() {
+                        if data.timestamps.is_empty() {
                             continue;
                         }
-                        request.budget.count_samples(data.stamps.len() as u64);
-                        let kept = each(&mut into, index, &data)?;
-                        request.budget.charge(kept)?;
+                        request.budget.count_samples(data.timestamps.len() as u64);
+                        let retained_bytes = visit(&mut accumulator, index, &data)?;
+                        request.budget.charge_memory(retained_bytes)?;
                         request.budget.check()?;
                     }
                 }
-                Ok(into)
+                Ok(accumulator)
             };
-            pool.run(place, call.deadline, &call.budget, work).await
+            pool.run(permit, call.deadline, &call.budget, work).await
         };
-        call.attempt(run).await
+        call.run_attempt(run).await
     }
 }
 
-/// Matches every series there is, since each has a name.
-fn every_series() -> Result<Matcher, QueryError> {
+/// Returns a matcher that selects every series, since each has a name.
+fn match_all_series() -> Result<Matcher, QueryError> {
     Matcher::new("__name__", MatchOp::NotEqual, "").map_err(|e| QueryError::Internal(e.to_string()))
 }

@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::frontend::Frontend;
 
-/// Bounds of one tenant's record, which is replicated whole.
+/// The size limits of one tenant's record, which is replicated as a whole.
 const MAX_BYTES: usize = 2 << 20;
 const MAX_SELECTORS: usize = 500;
-/// What an entry takes beside its key.
+/// The size of an entry in bytes, excluding its key.
 const ENTRY_BYTES: usize = 24;
-/// Reads are forgotten after so long, ms.
+/// How long reads are retained, in ms.
 const RETENTION: i64 = 90 * 86_400_000;
 
 /// The number of reads, and the time of the last one in ms.
@@ -24,104 +24,109 @@ pub type ReadCount = (u64, i64);
 /// The reads of one tenant.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetricReads {
-    /// Since when they are counted, ms.
+    /// When counting began, in ms.
     pub since: i64,
-    /// By metric name.
+    /// The reads of each metric name.
     pub names: BTreeMap<String, ReadCount>,
-    /// By the text of selectors that do not name one metric.
+    /// The reads of selectors that do not name a single metric, by selector text.
     pub selectors: BTreeMap<String, ReadCount>,
-    /// When a read last found no room, ms.
+    /// When a read was last dropped because the record was full, in ms.
     pub overflowed_at: Option<i64>,
     bytes: usize,
 }
 
 impl MetricReads {
-    /// None, from `since` on.
+    /// Creates an empty record that starts at `since`.
     pub fn new(since: i64) -> Self {
         Self { since, ..Self::default() }
     }
 
-    fn add(&mut self, is_name: bool, key: &str, (count, at): ReadCount) {
+    fn add_count(&mut self, is_name: bool, key: &str, (count, last_read): ReadCount) {
         let has_room =
             self.bytes + key.len() < MAX_BYTES && (is_name || self.selectors.len() < MAX_SELECTORS);
         let entries = if is_name { &mut self.names } else { &mut self.selectors };
         match entries.get_mut(key) {
-            Some(known) => *known = (known.0 + count, known.1.max(at)),
+            Some(existing) => *existing = (existing.0 + count, existing.1.max(last_read)),
             None if has_room => {
-                entries.insert(key.to_owned(), (count, at));
+                entries.insert(key.to_owned(), (count, last_read));
                 self.bytes += key.len() + ENTRY_BYTES;
             }
-            None => self.overflowed_at = self.overflowed_at.max(Some(at)),
+            None => self.overflowed_at = self.overflowed_at.max(Some(last_read)),
         }
     }
 
-    fn record(&mut self, matchers: &[Matcher], now: i64) {
-        let on_name = || matchers.iter().filter(|matcher| matcher.name() == METRIC_NAME);
-        if let Some(name) = on_name().find(|matcher| matcher.op() == MatchOp::Equal) {
-            return self.add(true, name.value(), (1, now));
+    fn record_read(&mut self, matchers: &[Matcher], now: i64) {
+        let name_matchers = || matchers.iter().filter(|matcher| matcher.name() == METRIC_NAME);
+        if let Some(name) = name_matchers().find(|matcher| matcher.op() == MatchOp::Equal) {
+            return self.add_count(true, name.value(), (1, now));
         }
+
         // Dashboard variables make countless variants of the other matchers.
-        let has_pattern = on_name().any(|matcher| matcher.op() == MatchOp::Regex && !matcher.matches("_"));
+        let has_pattern =
+            name_matchers().any(|matcher| matcher.op() == MatchOp::Regex && !matcher.matches("_"));
         let kept = matchers
             .iter()
             .filter(|m| if has_pattern { m.name() == METRIC_NAME } else { m.name() != crate::REGION_LABEL });
         let mut texts: Vec<String> = kept.map(matcher_text).collect();
         texts.push(format!("{METRIC_NAME}!=\"\""));
-        self.add(false, &format!("{{{}}}", texts.join(",")), (1, now));
+        self.add_count(false, &format!("{{{}}}", texts.join(",")), (1, now));
     }
 
-    /// Adds those of `other` that are not too old at `now`.
+    /// Adds the reads of `other` that have not expired at `now`.
     pub fn merge(&mut self, other: &Self, now: i64) {
         let oldest = now - RETENTION;
         self.since = self.since.min(other.since).max(oldest);
-        self.overflowed_at = self.overflowed_at.max(other.overflowed_at).filter(|at| *at >= oldest);
+        self.overflowed_at = self.overflowed_at.max(other.overflowed_at).filter(|time| *time >= oldest);
         for (is_name, entries) in [(true, &other.names), (false, &other.selectors)] {
             entries
                 .iter()
                 .filter(|(_, reads)| reads.1 >= oldest)
-                .for_each(|(key, reads)| self.add(is_name, key, *reads));
+                .for_each(|(key, reads)| self.add_count(is_name, key, *reads));
         }
     }
 }
 
-/// A matcher as PromQL, with its name in quotes where that is required.
+/// Formats a matcher as PromQL, quoting its name if required.
 pub fn matcher_text(matcher: &Matcher) -> String {
     let is_plain = model::relabel::NameScheme::Legacy.is_valid_label_name(matcher.name());
     let name = if is_plain { matcher.name().to_owned() } else { golang::quote(matcher.name()) };
     format!("{name}{}{}", matcher.op().as_str(), golang::quote(matcher.value()))
 }
 
-/// The selectors of the series that `expr` reads. The second argument of `info()` is not one: it stands for the info series.
-fn selectors_of<'e>(expr: &'e Expr, found: &mut Vec<Cow<'e, [Matcher]>>) {
+/// Collects the selectors of the series that `expr` reads. The second argument of `info()` is
+/// translated into a selector for the info series.
+fn collect_selectors<'e>(expr: &'e Expr, found: &mut Vec<Cow<'e, [Matcher]>>) {
     match &expr.kind {
         ExprKind::Selector(selector) => found.push(selector.matchers.as_slice().into()),
         ExprKind::Matrix(matrix) => found.push(matrix.selector.matchers.as_slice().into()),
         ExprKind::Call(call) if call.function.action == Action::Info => {
-            call.args.iter().take(1).for_each(|base| selectors_of(base, found));
-            let given = call.args.get(1).into_iter().flat_map(|labels| labels.selectors());
-            let names =
-                given.flat_map(|(selector, _)| &selector.matchers).filter(|one| one.name() == METRIC_NAME);
+            call.args.iter().take(1).for_each(|base| collect_selectors(base, found));
+            let label_selectors = call.args.get(1).into_iter().flat_map(|labels| labels.selectors());
+            let names = label_selectors
+                .flat_map(|(selector, _)| &selector.matchers)
+                .filter(|matcher| matcher.name() == METRIC_NAME);
             found.extend(engine::info_name_matchers(names.cloned().collect()).map(Cow::Owned));
         }
-        _ => expr.children().into_iter().for_each(|child| selectors_of(child, found)),
+        _ => expr.children().into_iter().for_each(|child| collect_selectors(child, found)),
     }
 }
 
 impl Frontend {
-    pub(crate) fn count_reads_of(&self, tenant: &TenantId, expr: &Expr) {
+    pub(crate) fn count_expr_reads(&self, tenant: &TenantId, expr: &Expr) {
         let mut selectors = Vec::new();
-        selectors_of(expr, &mut selectors);
+        collect_selectors(expr, &mut selectors);
         self.count_reads(tenant, selectors.iter().map(|matchers| &**matchers));
     }
 
     pub(crate) fn count_reads<'m>(&self, tenant: &TenantId, selectors: impl Iterator<Item = &'m [Matcher]>) {
-        let (now, mut all) = (self.inner().clock.now_ms(), self.inner().reads.lock());
+        let (now, mut reads) = (self.inner().clock.now_ms(), self.inner().reads.lock());
         for matchers in selectors.filter(|matchers| !matchers.is_empty()) {
-            all.entry(tenant.clone()).or_insert_with(|| MetricReads::new(now)).record(matchers, now);
+            reads.entry(tenant.clone()).or_insert_with(|| MetricReads::new(now)).record_read(matchers, now);
         }
     }
 
-    /// Gives `visit` the reads on this node, from which it removes those that it stores elsewhere.
+    /// Calls `visit` with the reads counted on this node. It should remove those that it stores
+    /// elsewhere.
     pub fn with_reads<T>(&self, visit: impl FnOnce(&mut BTreeMap<TenantId, MetricReads>) -> T) -> T {
         visit(&mut self.inner().reads.lock())
     }
@@ -144,8 +149,11 @@ mod tests {
             ("info(a, {__name__!='target_info', version='1'})", "a .+_info"),
         ] {
             let (expr, mut found) = (promql::parse(text, &promql::ParseOptions::ALL).unwrap(), Vec::new());
-            selectors_of(&expr, &mut found);
-            assert_eq!(found.iter().map(|all| all[0].value()).collect::<Vec<_>>().join(" "), expected);
+            collect_selectors(&expr, &mut found);
+            assert_eq!(
+                found.iter().map(|matchers| matchers[0].value()).collect::<Vec<_>>().join(" "),
+                expected
+            );
         }
     }
 
@@ -159,15 +167,17 @@ mod tests {
             "{__name__=~'b.*',x='2'}",
             "{__name__=~'.+','x.y'='\\n'}",
         ] {
-            reads.record(&parse(text), 5);
+            reads.record_read(&parse(text), 5);
         }
         assert_eq!(reads.names["a"], (2, 5));
         assert_eq!(
             reads.selectors.iter().map(|(text, reads)| (parse(text).len(), reads.0)).collect::<Vec<_>>(),
             [(3, 1), (2, 2)]
         );
-        (0..MAX_SELECTORS).for_each(|at| reads.record(&parse(&format!("{{x='{at}'}}")), 6));
+
+        (0..MAX_SELECTORS).for_each(|i| reads.record_read(&parse(&format!("{{x='{i}'}}")), 6));
         assert_eq!((reads.selectors.len(), reads.overflowed_at), (MAX_SELECTORS, Some(6)));
+
         let mut later = MetricReads::new(RETENTION);
         later.merge(&reads, RETENTION + 7);
         assert_eq!(later, MetricReads::new(7));

@@ -10,40 +10,40 @@ use model::seam::{SelectRequest, SeriesData, SeriesExemplars, SeriesIter, Series
 use model::{Failure, Labels, Matcher, MetricMetadata, TenantId, TimeRange};
 use parking_lot::Mutex;
 
-use crate::distributed::candidates::SelectorNeeds;
+use crate::distributed::candidates::SelectorScope;
 
-/// The most that is kept of all selectors together, bytes; what is more is read again.
-const MOST: usize = 16 << 20;
+/// The size limit of the cache in bytes. Selections that do not fit are read again.
+const MAX_CACHE_BYTES: usize = 16 << 20;
 
-/// Series by the matchers and times that selected them.
+/// Cached series, keyed by the text of their matchers and their time range.
 type CachedSelections = HashMap<(String, TimeRange), Arc<[SeriesData]>>;
 
-/// What is kept for expressions that come later. They must read the same snapshots.
+/// Caches selections for the later expressions of a batch, which must read the same snapshots.
 #[derive(Debug, Default)]
 pub(crate) struct SelectCache {
-    /// Matchers that several selectors have.
-    wanted: HashSet<String>,
-    found: Mutex<CachedSelections>,
+    /// The texts of the matchers that several selectors share.
+    repeated: HashSet<String>,
+    selections: Mutex<CachedSelections>,
     bytes: AtomicUsize,
 }
 
 impl SelectCache {
-    /// For the selectors `needs` of all expressions.
-    pub(crate) fn of<'n>(needs: impl Iterator<Item = &'n SelectorNeeds<'n>>) -> Self {
-        let (mut seen, mut wanted) = (HashSet::new(), HashSet::new());
-        for need in needs {
-            let key = (text(need.matchers), need.range);
+    /// Creates a cache for the selectors that occur more than once in `scopes`.
+    pub(crate) fn for_selectors<'n>(scopes: impl Iterator<Item = &'n SelectorScope<'n>>) -> Self {
+        let (mut seen, mut repeated) = (HashSet::new(), HashSet::new());
+        for scope in scopes {
+            let key = (matchers_key(scope.matchers), scope.range);
             if seen.contains(&key) {
-                wanted.insert(key.0);
+                repeated.insert(key.0);
             } else {
                 seen.insert(key);
             }
         }
-        Self { wanted, ..Self::default() }
+        Self { repeated, ..Self::default() }
     }
 }
 
-fn text(matchers: &[Matcher]) -> String {
+fn matchers_key(matchers: &[Matcher]) -> String {
     let mut text = String::new();
     for matcher in matchers {
         // Writing into a String cannot fail.
@@ -52,35 +52,36 @@ fn text(matchers: &[Matcher]) -> String {
     text
 }
 
-/// What a series takes in memory, about.
-fn size(data: &SeriesData) -> usize {
-    let samples = 8 * (data.stamps.len() + data.values.len() + data.starts.len());
+/// Estimates the memory of a series in bytes.
+fn estimate_bytes(data: &SeriesData) -> usize {
+    let samples = 8 * (data.timestamps.len() + data.values.len() + data.starts.len());
     let histograms: usize = data.histograms.iter().map(|(_, h)| 256 + 8 * h.positive_buckets.len()).sum();
     size_of::<SeriesData>() + data.labels.as_bytes().len() + samples + histograms
 }
 
-/// `source` for one of the expressions.
+/// The source of one expression, which serves repeated selections from a shared cache.
 pub(crate) struct CachingSource<S> {
     pub(crate) source: S,
-    pub(crate) repeats: Arc<SelectCache>,
+    pub(crate) cache: Arc<SelectCache>,
 }
 
 impl<S: SeriesSource> SeriesSource for CachingSource<S> {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        let repeats = &*self.repeats;
-        if repeats.wanted.is_empty() {
+        let cache = &*self.cache;
+        if cache.repeated.is_empty() {
             return self.source.select(request);
         }
-        let key = (text(&request.matchers), request.range);
-        if !repeats.wanted.contains(&key.0) {
+        let key = (matchers_key(&request.matchers), request.range);
+        if !cache.repeated.contains(&key.0) {
             return self.source.select(request);
         }
-        let found = repeats.found.lock().get(&key).cloned();
-        if let Some(all) = found {
-            return Ok(Box::new(Again { all, next: 0, request: request.clone() }));
+
+        let cached = cache.selections.lock().get(&key).cloned();
+        if let Some(series) = cached {
+            return Ok(Box::new(ReplayIter { series, next: 0, request: request.clone() }));
         }
         let source = self.source.select(request)?;
-        Ok(Box::new(First { source, repeats, key: Some(key), kept: Vec::new(), bytes: 0 }))
+        Ok(Box::new(CachingIter { source, cache, key: Some(key), buffered: Vec::new(), bytes: 0 }))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
@@ -109,69 +110,72 @@ impl<S: SeriesSource> SeriesSource for CachingSource<S> {
     }
 }
 
-/// Reads, and keeps what it reads.
-struct First<'a> {
+/// Reads series from the source, and caches them once all have been read.
+struct CachingIter<'a> {
     source: Box<dyn SeriesIter + 'a>,
-    repeats: &'a SelectCache,
-    /// None once it is kept, or too much.
+    cache: &'a SelectCache,
+    /// The cache key. `None` once the series are cached, or turn out to be too large.
     key: Option<(String, TimeRange)>,
-    kept: Vec<SeriesData>,
-    /// Of `kept`, counted in `repeats`.
+    buffered: Vec<SeriesData>,
+    /// The size of `buffered`, which already counts against the cache's limit.
     bytes: usize,
 }
 
-impl First<'_> {
-    fn forget(&mut self) {
+impl CachingIter<'_> {
+    fn discard_buffered(&mut self) {
         self.key = None;
-        self.kept = Vec::new();
-        self.repeats.bytes.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
+        self.buffered = Vec::new();
+        self.cache.bytes.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
     }
 }
 
-impl Drop for First<'_> {
+impl Drop for CachingIter<'_> {
     fn drop(&mut self) {
-        // Who reads may stop before the end.
-        self.forget();
+        // The consumer may stop before the end.
+        self.discard_buffered();
     }
 }
 
-impl SeriesIter for First<'_> {
+impl SeriesIter for CachingIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         if self.source.next_series(out)? {
             if self.key.is_some() {
-                let more = size(out);
-                self.bytes += more;
-                if self.repeats.bytes.fetch_add(more, Ordering::Relaxed) + more > MOST {
-                    self.forget();
+                let series_bytes = estimate_bytes(out);
+                self.bytes += series_bytes;
+                if self.cache.bytes.fetch_add(series_bytes, Ordering::Relaxed) + series_bytes
+                    > MAX_CACHE_BYTES
+                {
+                    self.discard_buffered();
                 } else {
-                    self.kept.push(out.clone());
+                    self.buffered.push(out.clone());
                 }
             }
             return Ok(true);
         }
+
         if let Some(key) = self.key.take() {
             self.bytes = 0;
-            self.repeats.found.lock().insert(key, std::mem::take(&mut self.kept).into());
+            self.cache.selections.lock().insert(key, std::mem::take(&mut self.buffered).into());
         }
         Ok(false)
     }
 }
 
-/// Gives what was kept.
-struct Again {
-    all: Arc<[SeriesData]>,
+/// Replays cached series.
+struct ReplayIter {
+    series: Arc<[SeriesData]>,
     next: usize,
     request: SelectRequest,
 }
 
-impl SeriesIter for Again {
+impl SeriesIter for ReplayIter {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         self.request.budget.check()?;
         out.clear();
-        let Some(data) = self.all.get(self.next) else { return Ok(false) };
+        let Some(data) = self.series.get(self.next) else { return Ok(false) };
         self.next += 1;
         out.labels = data.labels.clone();
-        out.stamps.extend_from_slice(&data.stamps);
+        out.timestamps.extend_from_slice(&data.timestamps);
         out.values.extend_from_slice(&data.values);
         out.histograms.extend_from_slice(&data.histograms);
         out.starts.extend_from_slice(&data.starts);
@@ -185,10 +189,10 @@ mod tests {
     use model::seam::QueryBudget;
     use model::seam::fake::MemorySource;
 
-    /// Counts what it is asked.
-    struct Counting(MemorySource, AtomicUsize);
+    /// A source that counts its `select` calls.
+    struct CountingSource(MemorySource, AtomicUsize);
 
-    impl SeriesSource for &Counting {
+    impl SeriesSource for &CountingSource {
         fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
             self.1.fetch_add(1, Ordering::Relaxed);
             self.0.select(request)
@@ -215,30 +219,31 @@ mod tests {
         }
     }
 
-    fn counting(series: usize) -> Counting {
+    fn counting_source(series: usize) -> CountingSource {
         let mut source = MemorySource::new();
-        for at in 0..series {
-            let at = at.to_string();
-            let labels = Labels::from_pairs([("__name__", "a"), ("at", at.as_str())]).unwrap();
+        for index in 0..series {
+            let index = index.to_string();
+            let labels = Labels::from_pairs([("__name__", "a"), ("at", index.as_str())]).unwrap();
             source.push(&labels, 1, 10.0);
             source.push(&labels, 2, 20.0);
         }
-        Counting(source, AtomicUsize::new(0))
+        CountingSource(source, AtomicUsize::new(0))
     }
 
-    /// How many series the selector has, or the first `most` of them.
-    fn read(source: &dyn SeriesSource, matcher: &Matcher, until: i64, most: usize) -> usize {
+    /// Reads up to `limit` series of the selector, and returns their number.
+    fn count_selected(source: &dyn SeriesSource, matcher: &Matcher, until: i64, limit: usize) -> usize {
         let request = SelectRequest {
             tenant: TenantId::anonymous(),
             matchers: vec![matcher.clone()],
             range: TimeRange { after: 0, until },
             budget: QueryBudget::unlimited(),
         };
+
         let mut series = source.select(&request).unwrap();
         let mut data = SeriesData::default();
         let mut count = 0;
-        while count < most && series.next_series(&mut data).unwrap() {
-            assert_eq!(data.stamps, (1..=until.min(2)).collect::<Vec<_>>());
+        while count < limit && series.next_series(&mut data).unwrap() {
+            assert_eq!(data.timestamps, (1..=until.min(2)).collect::<Vec<_>>());
             assert_eq!(data.values.last(), Some(&(10.0 * until.min(2) as f64)));
             count += 1;
         }
@@ -246,37 +251,50 @@ mod tests {
     }
 
     #[test]
-    fn only_what_several_ask_alike_is_read_once() {
-        let counting = counting(3);
+    fn only_repeated_selections_are_cached() {
+        let counting = counting_source(3);
         let (a, b) = ([Matcher::equal("__name__", "a")], [Matcher::equal("__name__", "b")]);
         let range = TimeRange { after: 0, until: 2 };
-        let needs = [&a, &b, &a].map(|matchers| SelectorNeeds { matchers, range });
-        let repeats = Arc::new(SelectCache::of(needs.iter()));
-        let source = || CachingSource { source: &counting, repeats: Arc::clone(&repeats) };
-        let asked = || counting.1.swap(0, Ordering::Relaxed);
-        assert_eq!(read(&source(), &a[0], 2, 1), 1);
+        let scopes = [&a, &b, &a].map(|matchers| SelectorScope { matchers, range });
+        let cache = Arc::new(SelectCache::for_selectors(scopes.iter()));
+        let source = || CachingSource { source: &counting, cache: Arc::clone(&cache) };
+        let take_select_count = || counting.1.swap(0, Ordering::Relaxed);
+
+        assert_eq!(count_selected(&source(), &a[0], 2, 1), 1);
         assert_eq!(
-            (read(&source(), &a[0], 2, 9), asked()),
+            (count_selected(&source(), &a[0], 2, 9), take_select_count()),
             (3, 2),
-            "what was not read to its end is not kept"
+            "a partially read selection is not cached"
         );
-        assert_eq!((read(&source(), &a[0], 2, 9), asked()), (3, 0));
-        assert_eq!((read(&source(), &a[0], 1, 9), asked()), (3, 1), "another range");
-        assert_eq!((read(&source(), &b[0], 2, 9), read(&source(), &b[0], 2, 9), asked()), (0, 0, 2));
+        assert_eq!((count_selected(&source(), &a[0], 2, 9), take_select_count()), (3, 0));
+        assert_eq!((count_selected(&source(), &a[0], 1, 9), take_select_count()), (3, 1), "another range");
+        assert_eq!(
+            (
+                count_selected(&source(), &b[0], 2, 9),
+                count_selected(&source(), &b[0], 2, 9),
+                take_select_count()
+            ),
+            (0, 0, 2)
+        );
     }
 
     #[test]
-    fn what_is_too_much_is_read_again() {
-        let counting = counting(2);
+    fn oversized_selection_is_not_cached() {
+        let counting = counting_source(2);
         let a = [Matcher::equal("__name__", "a")];
         let range = TimeRange { after: 0, until: 2 };
-        let repeats = Arc::new(SelectCache::of(
-            [SelectorNeeds { matchers: &a, range }, SelectorNeeds { matchers: &a, range }].iter(),
+        let cache = Arc::new(SelectCache::for_selectors(
+            [SelectorScope { matchers: &a, range }, SelectorScope { matchers: &a, range }].iter(),
         ));
-        repeats.bytes.store(MOST - 200, Ordering::Relaxed);
-        let source = CachingSource { source: &counting, repeats: Arc::clone(&repeats) };
-        assert_eq!((read(&source, &a[0], 2, 9), read(&source, &a[0], 2, 9)), (2, 2));
+        cache.bytes.store(MAX_CACHE_BYTES - 200, Ordering::Relaxed);
+        let source = CachingSource { source: &counting, cache: Arc::clone(&cache) };
+
+        assert_eq!((count_selected(&source, &a[0], 2, 9), count_selected(&source, &a[0], 2, 9)), (2, 2));
         assert_eq!(counting.1.load(Ordering::Relaxed), 2);
-        assert_eq!(repeats.bytes.load(Ordering::Relaxed), MOST - 200, "nothing is held");
+        assert_eq!(
+            cache.bytes.load(Ordering::Relaxed),
+            MAX_CACHE_BYTES - 200,
+            "the buffered bytes are released"
+        );
     }
 }

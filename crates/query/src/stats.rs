@@ -1,75 +1,77 @@
 //! The cost of a query, as returned for the parameter `stats`.
 
-/// Times of the parts of one query, seconds, named as upstream names them.
+/// The durations of the phases of one query in seconds, named as in Prometheus.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Timings {
-    /// Parsing and snapshots and evaluation, without waiting for a place.
+    /// Parsing, snapshots and evaluation, excluding the wait for a permit.
     pub eval_total: f64,
     /// Sorting of the result.
     pub result_sort: f64,
-    /// Snapshots of the shards.
+    /// Taking the snapshots of the shards.
     pub preparation: f64,
-    /// Evaluation.
+    /// Evaluating the expression.
     pub inner_eval: f64,
-    /// Waiting for a place on the pool.
+    /// Waiting for a permit.
     pub queue: f64,
-    /// Everything.
+    /// The whole query, from admission to result.
     pub exec_total: f64,
 }
 
-/// Samples that one step saw.
+/// The sample counts of one evaluation step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StepSamples {
-    /// Which step, ms.
+    /// The evaluation time of the step, in ms.
     pub time: i64,
-    /// All of them: of a range its whole window. Of absent_over_time and info's labels none are counted.
-    pub all: u64,
-    /// Those that the step before did not see.
+    /// All samples that the step read, including the whole window of a range. Samples for
+    /// `absent_over_time` and the labels of `info` are not counted.
+    pub total: u64,
+    /// The samples that the previous step did not read.
     pub new: u64,
 }
 
-/// What a query cost.
+/// The cost of a query.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct QueryStats {
-    /// Times.
+    /// The durations of the query's phases.
     pub timings: Timings,
     /// Samples that the evaluation touched.
     pub samples: u64,
-    /// The most memory in use at a time, bytes.
+    /// The peak memory use in bytes.
     pub peak_bytes: u64,
     /// Shards that took part.
     pub shards: u64,
-    /// What went between nodes.
-    pub between: NetworkStats,
-    /// By step; empty unless [`crate::Options::per_step`] asked for it.
+    /// The traffic between nodes.
+    pub network: NetworkStats,
+    /// The sample counts per step. Empty unless [`crate::Options::per_step`] is set.
     pub steps: Vec<StepSamples>,
 }
 
-/// What went between nodes for one query; all zero when this node alone answered it.
+/// The traffic between nodes for one query. All zero if the local node served it alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkStats {
-    /// Places that took part, this node among them if it has any of the shards.
+    /// The nodes or regions that took part, including the local node if it has any of the shards.
     pub nodes: u64,
     /// Fragments sent to other nodes.
     pub fragments: u64,
-    /// Their bytes.
+    /// The total size of the sent fragments in bytes.
     pub fragment_bytes: u64,
     /// Bytes of the partials that came back.
     pub partial_bytes: u64,
-    /// Series that came raw, because what is asked of them cannot be split exactly.
+    /// Series that were transferred raw, because their part of the query cannot be split exactly.
     pub moved_series: u64,
-    /// Their bytes, of the partials' bytes.
+    /// The share of `partial_bytes` that raw series make up.
     pub moved_bytes: u64,
-    /// How often a place had to be asked again.
+    /// The number of retried requests to nodes or regions.
     pub retries: u64,
-    /// The query was evaluated a second time over raw series, to find the error that counts.
-    pub again: bool,
-    /// By region, where places are regions.
+    /// Whether the query was evaluated again with less pushdown, for example over raw series to get
+    /// the exact error.
+    pub was_reevaluated: bool,
+    /// The cost per region, for a query over regions.
     pub regions: std::collections::BTreeMap<String, RegionCost>,
 }
 
 impl NetworkStats {
-    /// Adds what went to and from further places.
+    /// Adds the traffic with further nodes or regions.
     pub(crate) fn add(&mut self, other: Self) {
         self.fragments += other.fragments;
         self.fragment_bytes += other.fragment_bytes;
@@ -81,13 +83,13 @@ impl NetworkStats {
     }
 }
 
-/// What one region cost a query.
+/// The cost of one region for a query.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RegionCost {
-    /// Bytes of the fragments for it.
+    /// The bytes of the fragments sent to the region.
     pub fragment_bytes: u64,
-    /// Bytes of its partials or, for another store, of its responses.
+    /// The bytes of the region's partials or, for another store, of its responses.
     pub partial_bytes: u64,
-    /// How long they were waited for.
+    /// How long the query waited for the region's responses.
     pub waited: std::time::Duration,
 }

@@ -7,8 +7,8 @@ use promql::ast::{
 };
 use serde_json::{Value, json};
 
-/// The tree of `expr`. Depth is bounded by the parser.
-pub(crate) fn json(expr: &Expr) -> Value {
+/// Converts `expr` to its JSON syntax tree. The recursion depth is bounded by the parser.
+pub(crate) fn expr_json(expr: &Expr) -> Value {
     match &expr.kind {
         ExprKind::Number { value, .. } => {
             json!({"type": "numberLiteral", "val": number::format_float(*value)})
@@ -30,7 +30,7 @@ pub(crate) fn json(expr: &Expr) -> Value {
         ExprKind::Subquery(subquery) => {
             let mut node = modifiers_json(&subquery.modifiers);
             node["type"] = "subquery".into();
-            node["expr"] = json(&subquery.expr);
+            node["expr"] = expr_json(&subquery.expr);
             node["range"] = subquery.range_ms.into();
             node["rangeExpr"] = optional_duration(subquery.range_expr.as_ref());
             node["step"] = subquery.step_ms.into();
@@ -47,29 +47,29 @@ pub(crate) fn json(expr: &Expr) -> Value {
                     "variadic": function.variadic,
                     "returnType": function.returns.as_str(),
                 },
-                "args": call.args.iter().map(json).collect::<Vec<_>>(),
+                "args": call.args.iter().map(expr_json).collect::<Vec<_>>(),
             })
         }
         ExprKind::Aggregate(aggregate) => json!({
             "type": "aggregation",
             "op": aggregate.op.as_str(),
-            "expr": json(&aggregate.expr),
-            "param": aggregate.param.as_ref().map(json),
+            "expr": expr_json(&aggregate.expr),
+            "param": aggregate.param.as_ref().map(expr_json),
             "grouping": aggregate.grouping,
             "without": aggregate.without,
         }),
         ExprKind::Binary(binary) => json!({
             "type": "binaryExpr",
             "op": binary.op.as_str(),
-            "lhs": json(&binary.lhs),
-            "rhs": json(&binary.rhs),
+            "lhs": expr_json(&binary.lhs),
+            "rhs": expr_json(&binary.rhs),
             "matching": binary.matching.as_ref().map(matching_json),
             "bool": binary.return_bool,
         }),
         ExprKind::Unary(minus, inner) => {
-            json!({"type": "unaryExpr", "op": if *minus { "-" } else { "+" }, "expr": json(inner)})
+            json!({"type": "unaryExpr", "op": if *minus { "-" } else { "+" }, "expr": expr_json(inner)})
         }
-        ExprKind::Paren(inner) => json!({"type": "parenExpr", "expr": json(inner)}),
+        ExprKind::Paren(inner) => json!({"type": "parenExpr", "expr": expr_json(inner)}),
     }
 }
 
@@ -121,8 +121,8 @@ fn optional_duration(duration: Option<&DurationExpr>) -> Value {
 fn duration_json(duration: &DurationExpr) -> Value {
     let node = |op: &str, lhs: Value, rhs: Value| json!({"type": "durationExpr", "op": op, "lhs": lhs, "rhs": rhs, "wrapped": false});
     match &duration.kind {
-        DurationKind::Number(value, written) => {
-            json!({"type": "numberLiteral", "val": number::format_float(*value), "duration": written})
+        DurationKind::Number(value, is_duration) => {
+            json!({"type": "numberLiteral", "val": number::format_float(*value), "duration": is_duration})
         }
         DurationKind::Step => node("step", Value::Null, Value::Null),
         DurationKind::Range => node("range", Value::Null, Value::Null),
@@ -146,14 +146,14 @@ fn duration_json(duration: &DurationExpr) -> Value {
 mod tests {
     use super::*;
 
-    fn check(text: &str, expected: &Value) {
+    fn assert_tree(text: &str, expected: &Value) {
         let expr = promql::parse(text, &promql::ParseOptions::ALL).unwrap();
-        assert_eq!(&json(&expr), expected, "{text}");
+        assert_eq!(&expr_json(&expr), expected, "{text}");
     }
 
     #[test]
     fn trees_have_the_shape_that_clients_read() {
-        check("1", &json!({"type": "numberLiteral", "val": "1"}));
+        assert_tree("1", &json!({"type": "numberLiteral", "val": "1"}));
         let selector = |name: &str| {
             json!({
                 "type": "vectorSelector", "name": name, "offset": 60_000, "offsetExpr": null, "timestamp": null,
@@ -164,8 +164,8 @@ mod tests {
                 ],
             })
         };
-        check(r#"up{job=~"a.*"} offset 1m"#, &selector("up"));
-        check(
+        assert_tree(r#"up{job=~"a.*"} offset 1m"#, &selector("up"));
+        assert_tree(
             "a + on (x) group_left (y) -b",
             &json!({
                 "type": "binaryExpr", "op": "+", "bool": false,
@@ -182,8 +182,8 @@ mod tests {
         );
     }
 
-    /// A selector of `x`, with what differs from a plain one.
-    fn x(kind: &str, changes: &Value) -> Value {
+    /// Returns the JSON node of a selector for the metric `x`, with `changes` applied.
+    fn selector_node(kind: &str, changes: &Value) -> Value {
         let mut node = json!({
             "type": kind, "name": "x", "offset": 0, "offsetExpr": null, "timestamp": null, "startOrEnd": null,
             "anchored": false, "smoothed": false, "matchers": [{"name": "__name__", "type": "=", "value": "x"}],
@@ -193,11 +193,11 @@ mod tests {
         node
     }
 
-    fn number(value: &str, written_as_duration: bool) -> Value {
+    fn number_node(value: &str, written_as_duration: bool) -> Value {
         json!({"type": "numberLiteral", "val": value, "duration": written_as_duration})
     }
 
-    fn duration(op: &str, lhs: &Value, rhs: &Value, wrapped: bool) -> Value {
+    fn duration_node(op: &str, lhs: &Value, rhs: &Value, wrapped: bool) -> Value {
         json!({"type": "durationExpr", "op": op, "lhs": lhs, "rhs": rhs, "wrapped": wrapped})
     }
 
@@ -205,48 +205,69 @@ mod tests {
     #[test]
     fn every_kind_of_node_is_shown_as_upstream_shows_it() {
         let null = Value::Null;
-        let plain = x("vectorSelector", &json!({}));
-        check("\"a\\n\"", &json!({"type": "stringLiteral", "val": "a\n"}));
-        check("-1e-7", &json!({"type": "numberLiteral", "val": "-0.0000001"}));
-        check("Inf", &json!({"type": "numberLiteral", "val": "+Inf"}));
-        check("1m", &json!({"type": "numberLiteral", "val": "60"}));
-        check("(x)", &json!({"type": "parenExpr", "expr": plain}));
-        check("-x", &json!({"type": "unaryExpr", "op": "-", "expr": plain}));
-        check("+x", &json!({"type": "unaryExpr", "op": "+", "expr": plain}));
-        check("x @ 1.5 offset -1m", &x("vectorSelector", &json!({"timestamp": 1500, "offset": -60_000})));
-        check("x @ end()", &x("vectorSelector", &json!({"startOrEnd": "end"})));
+        let plain = selector_node("vectorSelector", &json!({}));
+        assert_tree("\"a\\n\"", &json!({"type": "stringLiteral", "val": "a\n"}));
+        assert_tree("-1e-7", &json!({"type": "numberLiteral", "val": "-0.0000001"}));
+        assert_tree("Inf", &json!({"type": "numberLiteral", "val": "+Inf"}));
+        assert_tree("1m", &json!({"type": "numberLiteral", "val": "60"}));
+        assert_tree("(x)", &json!({"type": "parenExpr", "expr": plain}));
+        assert_tree("-x", &json!({"type": "unaryExpr", "op": "-", "expr": plain}));
+        assert_tree("+x", &json!({"type": "unaryExpr", "op": "+", "expr": plain}));
+        assert_tree(
+            "x @ 1.5 offset -1m",
+            &selector_node("vectorSelector", &json!({"timestamp": 1500, "offset": -60_000})),
+        );
+        assert_tree("x @ end()", &selector_node("vectorSelector", &json!({"startOrEnd": "end"})));
+
         let range = |changes: &Value| {
-            let mut node = x("matrixSelector", changes);
+            let mut node = selector_node("matrixSelector", changes);
             for (name, value) in [("range", json!(300_000)), ("rangeExpr", Value::Null)] {
                 node.as_object_mut().unwrap().entry(name).or_insert(value);
             }
             node
         };
-        check("x[5m]", &range(&json!({})));
-        check("x[5m] smoothed @ start()", &range(&json!({"smoothed": true, "startOrEnd": "start"})));
-        let step = duration("step", &null, &null, false);
-        let sum = duration("+", &step, &number("60", true), false);
-        check("x[step() + 1m] anchored", &range(&json!({"range": 0, "rangeExpr": sum, "anchored": true})));
-        let wrapped = duration("+", &null, &number("5", false), true);
-        check(
+        assert_tree("x[5m]", &range(&json!({})));
+        assert_tree("x[5m] smoothed @ start()", &range(&json!({"smoothed": true, "startOrEnd": "start"})));
+
+        let step = duration_node("step", &null, &null, false);
+        let sum = duration_node("+", &step, &number_node("60", true), false);
+        assert_tree(
+            "x[step() + 1m] anchored",
+            &range(&json!({"range": 0, "rangeExpr": sum, "anchored": true})),
+        );
+        let wrapped = duration_node("+", &null, &number_node("5", false), true);
+        assert_tree(
             "x offset -(5)",
-            &x("vectorSelector", &json!({"offsetExpr": duration("-", &null, &wrapped, false)})),
+            &selector_node(
+                "vectorSelector",
+                &json!({"offsetExpr": duration_node("-", &null, &wrapped, false)}),
+            ),
         );
-        check(
+        assert_tree(
             "x offset +step()",
-            &x("vectorSelector", &json!({"offsetExpr": duration("+", &null, &step, false)})),
+            &selector_node("vectorSelector", &json!({"offsetExpr": duration_node("+", &null, &step, false)})),
         );
-        let least = duration("min_of", &duration("range", &null, &null, false), &number("10", true), false);
-        check("x offset min_of(range(), 10s)", &x("vectorSelector", &json!({"offsetExpr": least})));
-        check(
+        let least = duration_node(
+            "min_of",
+            &duration_node("range", &null, &null, false),
+            &number_node("10", true),
+            false,
+        );
+        assert_tree(
+            "x offset min_of(range(), 10s)",
+            &selector_node("vectorSelector", &json!({"offsetExpr": least})),
+        );
+
+        assert_tree(
             "(x)[1h:(step() * 2)] offset 1m",
             &json!({
                 "type": "subquery", "expr": {"type": "parenExpr", "expr": plain}, "range": 3_600_000, "rangeExpr": null,
                 "offset": 60_000, "offsetExpr": null, "step": 0,
-                "stepExpr": duration("*", &step, &number("2", false), true), "timestamp": null, "startOrEnd": null,
+                "stepExpr": duration_node("*", &step, &number_node("2", false), true), "timestamp": null, "startOrEnd": null,
             }),
         );
-        check(
+
+        assert_tree(
             "label_join(x, \"a\", \",\")",
             &json!({
                 "type": "call",
@@ -255,36 +276,41 @@ mod tests {
                 "args": [plain, {"type": "stringLiteral", "val": "a"}, {"type": "stringLiteral", "val": ","}],
             }),
         );
-        check(
+        assert_tree(
             "time()",
             &json!({"type": "call", "args": [],
             "func": {"name": "time", "argTypes": [], "variadic": 0, "returnType": "scalar"}}),
         );
-        check(
+
+        assert_tree(
             "limitk without (a) (2, x)",
             &json!({"type": "aggregation", "op": "limitk", "expr": plain, "grouping": ["a"], "without": true,
                     "param": {"type": "numberLiteral", "val": "2"}}),
         );
-        check(
+        assert_tree(
             "sum(x)",
             &json!({"type": "aggregation", "op": "sum", "expr": plain, "grouping": [], "without": false, "param": null}),
         );
+
         let matching = |card: &str, lhs: Value, rhs: Value| json!({"card": card, "labels": [], "on": false, "include": [], "fillValues": {"lhs": lhs, "rhs": rhs}});
-        let binary = |op: &str, matching: Value, rhs: Value, truth: bool| json!({"type": "binaryExpr", "op": op, "lhs": plain, "rhs": rhs, "matching": matching, "bool": truth});
-        check("x </ 1", &binary("</", null.clone(), json!({"type": "numberLiteral", "val": "1"}), false));
-        check(
+        let binary = |op: &str, matching: Value, rhs: Value, returns_bool: bool| json!({"type": "binaryExpr", "op": op, "lhs": plain, "rhs": rhs, "matching": matching, "bool": returns_bool});
+        assert_tree(
+            "x </ 1",
+            &binary("</", null.clone(), json!({"type": "numberLiteral", "val": "1"}), false),
+        );
+        assert_tree(
             "x == bool x",
             &binary("==", matching("one-to-one", null.clone(), null.clone()), plain.clone(), true),
         );
-        check(
+        assert_tree(
             "x unless x",
             &binary("unless", matching("many-to-many", null.clone(), null.clone()), plain.clone(), false),
         );
-        check(
+        assert_tree(
             "x + fill_right(0.5) x",
             &binary("+", matching("one-to-one", null.clone(), json!(0.5)), plain.clone(), false),
         );
-        check(
+        assert_tree(
             "x * fill(-1) x",
             &binary("*", matching("one-to-one", json!(-1.0), json!(-1.0)), plain.clone(), false),
         );

@@ -15,14 +15,15 @@ use query::{Config, Frontend, Leaf, Options, QueryError, QueryOutcome};
 
 const SHARDS: u32 = 8;
 
-/// What all nodes share: the series, and how to reach each other.
+/// The state shared by all test nodes: the series, and the leaves through which they reach each
+/// other.
 struct Cluster {
     shards: Vec<Arc<MemorySource>>,
     nodes: u64,
     leaves: OnceLock<Vec<Leaf>>,
     epoch: AtomicU64,
     overlapping: bool,
-    /// So many fragments fail before one is answered.
+    /// The number of fragments that fail before one succeeds.
     failures: AtomicU32,
 }
 
@@ -30,8 +31,8 @@ struct Cluster {
 struct Reader {
     cluster: Arc<Cluster>,
     node: u64,
-    /// How far this node's shard map is behind.
-    behind: AtomicU64,
+    /// For how many more reads this node's shard map epoch is stale.
+    stale_reads: AtomicU64,
 }
 
 impl ShardReader for Reader {
@@ -44,10 +45,10 @@ impl ShardReader for Reader {
         shard: ShardId,
         _: ReadLevel,
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
-        let here = self.cluster.nodes == 0 || u64::from(shard.0) % self.cluster.nodes == self.node;
+        let is_local = self.cluster.nodes == 0 || u64::from(shard.0) % self.cluster.nodes == self.node;
         let source = Arc::clone(&self.cluster.shards[shard.0 as usize]);
         Box::pin(async move {
-            if here {
+            if is_local {
                 Ok(source as Arc<dyn SeriesSource>)
             } else {
                 Err(Failure::new(model::Code::WrongOwner, "the shard is not here"))
@@ -55,60 +56,66 @@ impl ShardReader for Reader {
         })
     }
 
-    fn overlapping(&self, _: TimeRange) -> bool {
+    fn shards_may_overlap(&self, _: TimeRange) -> bool {
         self.cluster.overlapping
     }
 
     fn epoch(&self) -> Epoch {
-        // A map that is behind catches up when it is looked at often enough.
-        let behind = self.behind.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
+        // A stale shard map catches up after `stale_reads` reads.
+        let behind = self.stale_reads.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
         Epoch(self.cluster.epoch.load(Ordering::SeqCst) - u64::from(behind.is_ok()))
     }
 
-    fn placement(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
+    fn group_shards_by_node(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
         if self.cluster.nodes == 0 {
             return vec![(None, shards.to_vec())];
         }
         (0..self.cluster.nodes)
             .map(|node| {
-                let its = shards.iter().copied().filter(|s| u64::from(s.0) % self.cluster.nodes == node);
-                ((node != self.node).then_some(NodeId(node)), its.collect::<Vec<_>>())
+                let node_shards =
+                    shards.iter().copied().filter(|s| u64::from(s.0) % self.cluster.nodes == node);
+                ((node != self.node).then_some(NodeId(node)), node_shards.collect::<Vec<_>>())
             })
-            .filter(|(_, its)| !its.is_empty())
+            .filter(|(_, node_shards)| !node_shards.is_empty())
             .collect()
     }
 
-    fn fragment(&self, node: NodeId, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn run_remote_fragment(
+        &self,
+        node: NodeId,
+        fragment: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let fails =
             self.cluster.failures.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
-        let leaf = self.cluster.leaves.get().expect("the nodes are there")[node.0 as usize].clone();
+        let leaf = self.cluster.leaves.get().expect("the leaves are initialized")[node.0 as usize].clone();
         Box::pin(async move {
             if fails.is_ok() {
                 return Err(Failure::new(model::Code::Unavailable, "no leader"));
             }
-            leaf.run(fragment).await
+            leaf.run_encoded_fragment(fragment).await
         })
     }
 }
 
-/// Two metrics of twelve instances, by their placement keys; `mixed`: a series has samples in two shards.
-fn shards(mixed: bool) -> Vec<Arc<MemorySource>> {
-    let mut all = vec![MemorySource::new(); SHARDS as usize];
+/// Distributes two metrics of twelve instances over the shards by placement key. With `mixed`, each
+/// series has samples in two shards.
+fn populate_shards(mixed: bool) -> Vec<Arc<MemorySource>> {
+    let mut sources = vec![MemorySource::new(); SHARDS as usize];
     for instance in 0..12i64 {
         for name in ["c_total", "d_total"] {
             let instance_name = format!("i{instance}");
             let labels = [("__name__", name), ("job", "j"), ("instance", instance_name.as_str())];
-            let labels = Labels::from_pairs(labels).expect("labels that form a set");
+            let labels = Labels::from_pairs(labels).expect("valid labels");
             let key = topology::placement_key(&TenantId::anonymous(), &labels);
             let shard = ((u128::from(key) * u128::from(SHARDS)) >> 64) as usize;
             for step in 0..80i64 {
-                let at = if mixed && step >= 40 { (shard + 1) % SHARDS as usize } else { shard };
+                let target_shard = if mixed && step >= 40 { (shard + 1) % SHARDS as usize } else { shard };
                 let value = (step * (instance + 3) % 97) as f64 * 0.1;
-                all[at].push(&labels, step * 15_000, value);
+                sources[target_shard].push(&labels, step * 15_000, value);
             }
         }
     }
-    all.into_iter().map(Arc::new).collect()
+    sources.into_iter().map(Arc::new).collect()
 }
 
 struct Nodes {
@@ -117,36 +124,38 @@ struct Nodes {
     frontends: Vec<Frontend>,
 }
 
-/// `nodes` nodes, or with 0 a single one that has everything.
-fn cluster(nodes: u64, overlapping: bool, config: &Config) -> Nodes {
+/// Builds a cluster of `nodes` nodes, or with 0 a single node that has all shards.
+fn build_cluster(nodes: u64, overlapping: bool, config: &Config) -> Nodes {
     let cluster = Arc::new(Cluster {
-        shards: shards(overlapping),
+        shards: populate_shards(overlapping),
         nodes,
         leaves: OnceLock::new(),
         epoch: AtomicU64::new(5),
         overlapping,
         failures: AtomicU32::new(0),
     });
-    let mut made = Nodes { cluster: Arc::clone(&cluster), readers: Vec::new(), frontends: Vec::new() };
+
+    let mut built = Nodes { cluster: Arc::clone(&cluster), readers: Vec::new(), frontends: Vec::new() };
     for node in 0..nodes.max(1) {
-        let reader = Arc::new(Reader { cluster: Arc::clone(&cluster), node, behind: AtomicU64::new(0) });
+        let reader = Arc::new(Reader { cluster: Arc::clone(&cluster), node, stale_reads: AtomicU64::new(0) });
         let clock = Arc::new(ManualClock::new(1_200_000));
         let frontend =
             Frontend::new(Arc::clone(&reader) as _, config.clone(), clock, &mut Registry::default());
-        made.readers.push(reader);
-        made.frontends.push(frontend);
+        built.readers.push(reader);
+        built.frontends.push(frontend);
     }
-    let leaves = made.frontends.iter().cloned().map(Leaf::new).collect();
+
+    let leaves = built.frontends.iter().cloned().map(Leaf::new).collect();
     assert!(cluster.leaves.set(leaves).is_ok());
-    made
+    built
 }
 
 fn options() -> Options {
-    Options::of(TenantId::anonymous())
+    Options::for_tenant(TenantId::anonymous())
 }
 
-async fn ask(frontend: &Frontend, text: &str) -> Result<QueryOutcome, QueryError> {
-    frontend.range(text, 300_000, 1_170_000, 30_000, &options()).await
+async fn run_range_query(frontend: &Frontend, text: &str) -> Result<QueryOutcome, QueryError> {
+    frontend.range_query(text, 300_000, 1_170_000, 30_000, &options()).await
 }
 
 const QUERIES: [&str; 7] = [
@@ -160,25 +169,26 @@ const QUERIES: [&str; 7] = [
 ];
 
 #[tokio::test]
-async fn three_nodes_answer_as_one_does_and_say_what_went_between_them() {
+async fn three_nodes_match_a_single_node_and_report_network_stats() {
     for overlapping in [false, true] {
-        let one = cluster(0, overlapping, &Config::default());
-        let three = cluster(3, overlapping, &Config::default());
+        let one = build_cluster(0, overlapping, &Config::default());
+        let three = build_cluster(3, overlapping, &Config::default());
         for text in QUERIES {
-            let expected = ask(&one.frontends[0], text).await.unwrap();
-            assert_eq!(expected.stats.between, query::NetworkStats::default());
+            let expected = run_range_query(&one.frontends[0], text).await.unwrap();
+            assert_eq!(expected.stats.network, query::NetworkStats::default());
             for frontend in &three.frontends {
-                let outcome = ask(frontend, text).await.unwrap();
+                let outcome = run_range_query(frontend, text).await.unwrap();
                 assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value), "{text}");
                 assert_eq!(outcome.annotations, expected.annotations, "{text}");
                 assert_eq!(outcome.stats.samples, expected.stats.samples, "{text}");
-                let between = outcome.stats.between;
-                assert_eq!(between.nodes, 3, "{text}");
-                assert!(between.fragments > 0 && between.partial_bytes > 0, "{text}: {between:?}");
+
+                let network = outcome.stats.network;
+                assert_eq!(network.nodes, 3, "{text}");
+                assert!(network.fragments > 0 && network.partial_bytes > 0, "{text}: {network:?}");
                 if overlapping && !text.contains("nothing") {
-                    assert!(between.moved_series > 0 && between.moved_bytes > 0, "{text}: {between:?}");
+                    assert!(network.moved_series > 0 && network.moved_bytes > 0, "{text}: {network:?}");
                 } else if !text.contains("nothing") {
-                    assert_eq!(between.moved_series, 0, "{text}");
+                    assert_eq!(network.moved_series, 0, "{text}");
                 }
             }
         }
@@ -186,11 +196,12 @@ async fn three_nodes_answer_as_one_does_and_say_what_went_between_them() {
 }
 
 #[tokio::test]
-async fn errors_of_evaluation_are_those_of_one_node() {
-    let (one, three) = (cluster(0, false, &Config::default()), cluster(3, false, &Config::default()));
+async fn evaluation_errors_match_a_single_node() {
+    let (one, three) =
+        (build_cluster(0, false, &Config::default()), build_cluster(3, false, &Config::default()));
     for text in ["c_total * on (job) d_total", "c_total * ignoring (le) {__name__=~\"c_total|d_total\"}"] {
-        let expected = ask(&one.frontends[0], text).await.unwrap_err();
-        let error = ask(&three.frontends[1], text).await.unwrap_err();
+        let expected = run_range_query(&one.frontends[0], text).await.unwrap_err();
+        let error = run_range_query(&three.frontends[1], text).await.unwrap_err();
         assert_eq!(error.to_string(), expected.to_string());
         assert!(matches!(error, QueryError::Execution(_)), "{error:?}");
     }
@@ -198,16 +209,19 @@ async fn errors_of_evaluation_are_those_of_one_node() {
 
 #[tokio::test]
 async fn labels_and_metadata_are_joined_over_the_nodes() {
-    let (one, three) = (cluster(0, false, &Config::default()), cluster(3, false, &Config::default()));
+    let (one, three) =
+        (build_cluster(0, false, &Config::default()), build_cluster(3, false, &Config::default()));
     let selector = || vec![vec![Matcher::new("__name__", MatchOp::Regex, "c.*").unwrap()]];
     let (one, three) = (&one.frontends[0], &three.frontends[2]);
     let names = |f: &Frontend| {
         let f = f.clone();
         async move { f.label_names(Vec::new(), TimeRange::ALL, 0, &options()).await.unwrap() }
     };
+
     assert_eq!(names(three).await, names(one).await);
     let values = three.label_values("instance", selector(), TimeRange::ALL, 5, &options()).await.unwrap();
     assert_eq!(Vec::from(&values), ["i0", "i1", "i10", "i11", "i2"]);
+
     let mut series = three.series(selector(), TimeRange::ALL, 0, &options()).await.unwrap();
     let mut expected = one.series(selector(), TimeRange::ALL, 0, &options()).await.unwrap();
     series.sort();
@@ -217,128 +231,146 @@ async fn labels_and_metadata_are_joined_over_the_nodes() {
 }
 
 #[tokio::test]
-async fn timed_a_place_that_fails_is_asked_again_and_a_missing_shard_is_named() {
-    let three = cluster(3, false, &Config::default());
-    let expected = ask(&three.frontends[0], QUERIES[0]).await.unwrap();
+async fn timed_failing_node_is_retried_and_missing_shard_is_named() {
+    let three = build_cluster(3, false, &Config::default());
+    let expected = run_range_query(&three.frontends[0], QUERIES[0]).await.unwrap();
+
     three.cluster.failures.store(3, Ordering::SeqCst);
-    let outcome = ask(&three.frontends[0], QUERIES[0]).await.unwrap();
+    let outcome = run_range_query(&three.frontends[0], QUERIES[0]).await.unwrap();
     assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value));
-    assert_eq!(outcome.stats.between.retries, 3);
+    assert_eq!(outcome.stats.network.retries, 3);
+
     three.cluster.failures.store(u32::MAX, Ordering::SeqCst);
     let options = Options { timeout: Some(std::time::Duration::from_millis(200)), ..options() };
-    let error = three.frontends[0].instant("c_total", 600_000, &options).await.unwrap_err();
+    let error = three.frontends[0].instant_query("c_total", 600_000, &options).await.unwrap_err();
     let QueryError::Unavailable { message, .. } = error else { panic!("{error:?}") };
     assert!(message.starts_with("shards ") && message.contains("no leader"), "{message}");
 }
 
 #[tokio::test]
-async fn a_node_with_another_shard_map_refuses_until_both_agree() {
-    let three = cluster(3, false, &Config::default());
-    let expected = ask(&three.frontends[0], QUERIES[1]).await.unwrap();
-    // The asker is behind: the shards are chosen again when it has caught up.
-    three.readers[0].behind.store(2, Ordering::SeqCst);
-    let outcome = ask(&three.frontends[0], QUERIES[1]).await.unwrap();
+async fn fragments_are_rejected_until_shard_maps_agree() {
+    let three = build_cluster(3, false, &Config::default());
+    let expected = run_range_query(&three.frontends[0], QUERIES[1]).await.unwrap();
+
+    // The requesting node is behind: the shards are chosen again when it has caught up.
+    three.readers[0].stale_reads.store(2, Ordering::SeqCst);
+    let outcome = run_range_query(&three.frontends[0], QUERIES[1]).await.unwrap();
     assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value));
-    // Another node is behind: it is asked again.
-    three.readers[1].behind.store(2, Ordering::SeqCst);
-    let outcome = ask(&three.frontends[0], QUERIES[1]).await.unwrap();
+
+    // Another node is behind: the request to it is retried.
+    three.readers[1].stale_reads.store(2, Ordering::SeqCst);
+    let outcome = run_range_query(&three.frontends[0], QUERIES[1]).await.unwrap();
     assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value));
-    assert!(outcome.stats.between.retries > 0);
+    assert!(outcome.stats.network.retries > 0);
 }
 
 #[tokio::test]
-async fn garbage_is_refused_and_a_small_budget_stops_a_fragment() {
-    let three = cluster(3, false, &Config::default());
+async fn garbage_is_rejected_and_a_small_budget_stops_a_fragment() {
+    let three = build_cluster(3, false, &Config::default());
     let leaf = &three.cluster.leaves.get().unwrap()[0];
     for bytes in [vec![], vec![1, 1, 7], vec![0xf1, b'{'], vec![200; 50]] {
-        let failure = leaf.run(bytes.clone()).await.unwrap_err();
+        let failure = leaf.run_encoded_fragment(bytes.clone()).await.unwrap_err();
         assert!(
             matches!(failure.code, model::Code::Invalid | model::Code::Unimplemented),
             "{bytes:?}: {failure:?}"
         );
     }
+
     let config = Config { max_memory_bytes: 2_000, ..Config::default() };
-    let small = cluster(3, false, &config);
-    let error = ask(&small.frontends[0], "c_total").await.unwrap_err();
+    let small = build_cluster(3, false, &config);
+    let error = run_range_query(&small.frontends[0], "c_total").await.unwrap_err();
     assert!(error.to_string().contains("limit 2000 bytes"), "{error}");
 }
 
 #[tokio::test]
-async fn a_plan_says_who_would_answer() {
-    let three = cluster(3, false, &Config::default());
-    let plan = three.frontends[0].explain("sum(c_total) + 1", 0, 60_000, 15_000, &options()).await.unwrap();
+async fn explain_lists_the_serving_nodes() {
+    let three = build_cluster(3, false, &Config::default());
+    let plan =
+        three.frontends[0].explain_query("sum(c_total) + 1", 0, 60_000, 15_000, &options()).await.unwrap();
     assert_eq!(plan["distributed"], true);
     assert_eq!(plan["root"], "part_0 + 1");
     assert_eq!(plan["places"].as_array().unwrap().len(), 3);
     assert_eq!(plan["places"][1]["node"], 1);
 }
 
-/// A node that has the first `had` shards until it has taken a snapshot, which fails when it is read.
-struct Leaving {
+/// A node that serves the first `local_shards` shards until it takes a snapshot. Reading that
+/// snapshot then fails.
+struct MovingShardsReader {
     others: Arc<Reader>,
-    had: AtomicU32,
+    local_shards: AtomicU32,
 }
 
-struct Gone;
+struct MovedShard;
 
-fn gone<T>() -> Result<T, Failure> {
+fn shard_moved_error<T>() -> Result<T, Failure> {
     Err(Failure::new(model::Code::Unavailable, "the shard has left"))
 }
 
-impl SeriesSource for Gone {
+impl SeriesSource for MovedShard {
     fn select<'a>(&'a self, _: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        gone()
+        shard_moved_error()
     }
     fn series(&self, _: &SelectRequest, _: usize) -> Result<Vec<Labels>, Failure> {
-        gone()
+        shard_moved_error()
     }
     fn label_names(&self, _: &SelectRequest, _: usize) -> Result<Vec<String>, Failure> {
-        gone()
+        shard_moved_error()
     }
     fn label_values(&self, _: &SelectRequest, _: &str, _: usize) -> Result<Vec<String>, Failure> {
-        gone()
+        shard_moved_error()
     }
     fn exemplars(&self, _: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        gone()
+        shard_moved_error()
     }
     fn metadata(&self, _: &TenantId, _: Option<&str>) -> Result<Vec<model::MetricMetadata>, Failure> {
-        gone()
+        shard_moved_error()
     }
 }
 
-impl ShardReader for Leaving {
+impl ShardReader for MovingShardsReader {
     fn shards(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
         self.others.shards(tenant, matchers, range)
     }
 
     fn snapshot(&self, _: ShardId, _: ReadLevel) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
-        self.had.store(0, Ordering::SeqCst);
-        Box::pin(std::future::ready(Ok(Arc::new(Gone) as _)))
+        self.local_shards.store(0, Ordering::SeqCst);
+        Box::pin(std::future::ready(Ok(Arc::new(MovedShard) as _)))
     }
 
     fn epoch(&self) -> Epoch {
         self.others.epoch()
     }
 
-    fn placement(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
-        let (here, there) = shards.iter().partition(|shard| shard.0 < self.had.load(Ordering::SeqCst));
-        let both: [(_, Vec<ShardId>); 2] = [(None, here), (Some(NodeId(0)), there)];
-        both.into_iter().filter(|(_, its)| !its.is_empty()).collect()
+    fn group_shards_by_node(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
+        let (local, remote) =
+            shards.iter().partition(|shard| shard.0 < self.local_shards.load(Ordering::SeqCst));
+        let both: [(_, Vec<ShardId>); 2] = [(None, local), (Some(NodeId(0)), remote)];
+        both.into_iter().filter(|(_, node_shards)| !node_shards.is_empty()).collect()
     }
 
-    fn fragment(&self, node: NodeId, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        self.others.fragment(node, fragment)
+    fn run_remote_fragment(
+        &self,
+        node: NodeId,
+        fragment: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        self.others.run_remote_fragment(node, fragment)
     }
 }
 
 #[tokio::test]
-async fn shards_that_leave_while_they_are_read_are_read_where_they_went() {
-    let (nodes, options) = (cluster(1, false, &Config::default()), Options::of(TenantId::anonymous()));
-    for had in [3, SHARDS] {
+async fn shards_that_move_during_a_read_are_read_from_their_new_node() {
+    let (nodes, options) =
+        (build_cluster(1, false, &Config::default()), Options::for_tenant(TenantId::anonymous()));
+    for local_shards in [3, SHARDS] {
         let others = || Arc::clone(&nodes.readers[0]);
-        let leaving = || nodes.frontends[0].over(Arc::new(Leaving { others: others(), had: had.into() }));
-        let answer = leaving().instant("scalar(count(c_total))", 600_000, &options).await.unwrap();
-        assert!(matches!(answer.value, query::Value::Scalar(point) if point.value == 12.0));
+        let leaving = || {
+            nodes.frontends[0].with_reader(Arc::new(MovingShardsReader {
+                others: others(),
+                local_shards: local_shards.into(),
+            }))
+        };
+        let outcome = leaving().instant_query("scalar(count(c_total))", 600_000, &options).await.unwrap();
+        assert!(matches!(outcome.value, query::Value::Scalar(point) if point.value == 12.0));
         let values = leaving().label_values("instance", Vec::new(), TimeRange::ALL, 0, &options).await;
         assert_eq!(values.unwrap().len(), 12);
     }
@@ -346,19 +378,26 @@ async fn shards_that_leave_while_they_are_read_are_read_where_they_went() {
 
 #[tokio::test]
 async fn the_limits_of_a_tenant_replace_the_flags_on_all_nodes() {
-    let of = |limits| Arc::new(model::LimitTable { defaults: limits, ..Default::default() });
+    let limit_table = |limits| Arc::new(model::LimitTable { defaults: limits, ..Default::default() });
     for nodes in [0, 3] {
-        let all = cluster(nodes, false, &Config { max_memory_bytes: 2_000, ..Config::default() });
+        let test_cluster =
+            build_cluster(nodes, false, &Config { max_memory_bytes: 2_000, ..Config::default() });
         for (max_query_memory, max_query_samples, error) in [
             (0, 0, Some("limit 2000 bytes (--query.max-memory)")),
             (1_000, 0, Some("limit 1000 bytes (max_query_memory)")),
             (1 << 20, 500, Some("limit 500 (max_query_samples)")),
             (1 << 20, 5_000, None),
         ] {
-            let limits =
-                of(model::TenantLimits { max_query_memory, max_query_samples, ..Default::default() });
-            all.frontends.iter().for_each(|frontend| frontend.set_limits(&limits));
-            let found = all.frontends[0].range("c_total", 0, 1_200_000, 15_000, &options()).await.err();
+            let limits = limit_table(model::TenantLimits {
+                max_query_memory,
+                max_query_samples,
+                ..Default::default()
+            });
+            test_cluster.frontends.iter().for_each(|frontend| frontend.set_limits(&limits));
+            let found = test_cluster.frontends[0]
+                .range_query("c_total", 0, 1_200_000, 15_000, &options())
+                .await
+                .err();
             assert_eq!(found.is_some(), error.is_some(), "{found:?}");
             assert!(
                 found.iter().zip(error).all(|(found, text)| found.to_string().contains(text)),
@@ -366,17 +405,19 @@ async fn the_limits_of_a_tenant_replace_the_flags_on_all_nodes() {
             );
         }
     }
-    let one = cluster(0, false, &Config::default());
-    one.frontends[0].set_limits(&of(model::TenantLimits { query_timeout_ms: 1, ..Default::default() }));
+
+    let one = build_cluster(0, false, &Config::default());
+    one.frontends[0]
+        .set_limits(&limit_table(model::TenantLimits { query_timeout_ms: 1, ..Default::default() }));
     let endless = "sum_over_time(quantile_over_time(0.5, vector(time() % 7)[1d:1s])[1d:1s])";
-    let error = one.frontends[0].instant(endless, 0, &options()).await.unwrap_err();
+    let error = one.frontends[0].instant_query(endless, 0, &options()).await.unwrap_err();
     assert!(error.to_string().contains("limit 1ms (query_timeout)"), "{error}");
 }
 
 #[tokio::test]
 async fn a_rule_takes_the_memory_of_ad_hoc_queries_on_other_nodes() {
     const BUDGET: u64 = 8 << 20;
-    let three = cluster(
+    let three = build_cluster(
         3,
         false,
         &Config { memory: query::QueryMemory::new(BUDGET, u64::MAX, || ()), ..Config::default() },
@@ -384,14 +425,14 @@ async fn a_rule_takes_the_memory_of_ad_hoc_queries_on_other_nodes() {
     let (text, grid) = ("sum(sort(c_total))", (0, 1_000_000, 100));
     // A response of the same tenant fills the budget, which these nodes share.
     let slow_client = options();
-    three.frontends[0].instant("vector(1)", 0, &slow_client).await.unwrap();
-    let response = slow_client.memory.hold(Some(BUDGET), 0).unwrap().unwrap();
+    three.frontends[0].instant_query("vector(1)", 0, &slow_client).await.unwrap();
+    let response = slow_client.memory.hold_for_response(Some(BUDGET), 0).unwrap().unwrap();
 
     let impatient = Options { timeout: Some(std::time::Duration::from_millis(300)), ..options() };
-    assert!(three.frontends[0].range(text, grid.0, grid.1, grid.2, &impatient).await.is_err());
+    assert!(three.frontends[0].range_query(text, grid.0, grid.1, grid.2, &impatient).await.is_err());
 
-    let aborted = tokio::spawn(async move { response.yielded().await });
+    let aborted = tokio::spawn(async move { response.wait_for_yield().await });
     let rules = three.frontends[0].clone().with_rule_priority();
-    rules.range(text, grid.0, grid.1, grid.2, &options()).await.unwrap();
+    rules.range_query(text, grid.0, grid.1, grid.2, &options()).await.unwrap();
     aborted.await.unwrap();
 }

@@ -5,98 +5,119 @@ use model::seam::{RejectReason, WriteBatch, WriteReport};
 use model::{Sample, stale_nan};
 
 use crate::record::{Item, Writer};
-use crate::table::Table;
+use crate::table::SeriesTable;
 
-/// Texts of rejections that a report has.
+/// The maximum number of rejection messages in a report.
 const MAX_REASONS: usize = 3;
 
-/// What became of a batch.
+/// The result of encoding one batch.
 #[derive(Debug, Default)]
 pub(crate) struct AppendOutcome {
-    /// For whoever gave it.
+    /// The report for the writer of the batch.
     pub(crate) report: WriteReport,
-    /// Samples and histograms in the record, markers too.
+    /// The number of samples and histograms in the record, including staleness markers.
     pub(crate) samples: u32,
-    /// Bytes that say what numbers mean.
-    pub(crate) defining: u64,
-    /// The newest timestamp, ms.
-    pub(crate) newest: i64,
+    /// The number of bytes spent on series definitions.
+    pub(crate) definition_bytes: u64,
+    /// The newest timestamp in the batch, in milliseconds.
+    pub(crate) max_timestamp: i64,
 }
 
-/// Writes `batch` to a record of `segment`.
-pub(crate) fn put(batch: &WriteBatch, table: &mut Table, segment: u64, writer: &mut Writer) -> AppendOutcome {
-    let mut taken = AppendOutcome::default();
-    // First, so that it is known when the first samples are sent.
+/// Encodes `batch` into `writer` as a record of `segment`.
+pub(crate) fn encode_batch(
+    batch: &WriteBatch,
+    table: &mut SeriesTable,
+    segment: u64,
+    writer: &mut Writer,
+) -> AppendOutcome {
+    let mut outcome = AppendOutcome::default();
+
+    // Metadata comes first, so that it is known when the first samples are sent.
     for metadata in &batch.metadata {
-        writer.put(&Item::Metadata(metadata.clone()));
+        writer.write_item(&Item::Metadata(metadata.clone()));
     }
+
     let mut tracked = Vec::with_capacity(if batch.scrape.is_some() { batch.series.len() } else { 0 });
     let mut untracked = Vec::new();
-    // Of a scrape that found the series of the one before.
-    let known = batch.scrape.map_or(Vec::new(), |mark| table.known(mark.target, batch));
-    for (at, of) in batch.series.iter().enumerate() {
+    // If a scrape has the same series as the previous one, their numbers are reused without
+    // hashing.
+    let cached_numbers = batch.scrape.map_or(Vec::new(), |mark| table.cached_numbers(mark.target, batch));
+    for (index, batch_series) in batch.series.iter().enumerate() {
         let range = |range: &std::ops::Range<u32>| range.start as usize..range.end as usize;
-        let (samples, histograms) = (range(&of.samples), range(&of.histograms));
-        let exemplars = &batch.exemplars[range(&of.exemplars)];
+        let (samples, histograms) = (range(&batch_series.samples), range(&batch_series.histograms));
+        let exemplars = &batch.exemplars[range(&batch_series.exemplars)];
         let count = (samples.len() + histograms.len()) as u32;
         if count == 0 && exemplars.is_empty() {
             continue;
         }
-        let series = match known.get(at).map_or_else(|| table.number(batch, of), |known| Ok(*known)) {
+
+        let series = match cached_numbers
+            .get(index)
+            .map_or_else(|| table.get_or_assign_number(batch, batch_series), |number| Ok(*number))
+        {
             Ok(series) => series,
             Err(error) => {
-                *taken.report.rejected.entry(RejectReason::InvalidLabels).or_default() +=
+                *outcome.report.rejected.entry(RejectReason::InvalidLabels).or_default() +=
                     u64::from(count).max(1);
-                if taken.report.first_reasons.len() < MAX_REASONS {
-                    taken.report.first_reasons.push(error.to_string());
+                if outcome.report.first_reasons.len() < MAX_REASONS {
+                    outcome.report.first_reasons.push(error.to_string());
                 }
                 continue;
             }
         };
-        define(series, table, segment, writer, &mut taken);
-        for at in samples {
-            let (sample, start) = (batch.samples[at], batch.starts.get(at).copied().unwrap_or(0));
-            taken.newest = taken.newest.max(sample.timestamp);
-            writer.put(&Item::Float { series, sample, start });
-            taken.report.written.samples += 1;
+
+        write_series_definition(series, table, segment, writer, &mut outcome);
+        for index in samples {
+            let (sample, start) = (batch.samples[index], batch.starts.get(index).copied().unwrap_or(0));
+            outcome.max_timestamp = outcome.max_timestamp.max(sample.timestamp);
+            writer.write_item(&Item::Float { series, sample, start });
+            outcome.report.written.samples += 1;
         }
-        for at in histograms {
-            let (timestamp, histogram) = &batch.histograms[at];
-            let start = batch.histogram_starts.get(at).copied().unwrap_or(0);
-            taken.newest = taken.newest.max(*timestamp);
-            let encoded = &encode::histogram(*timestamp, histogram);
-            writer.put(&Item::Histogram { series, timestamp: *timestamp, start, encoded });
-            taken.report.written.histograms += 1;
+        for index in histograms {
+            let (timestamp, histogram) = &batch.histograms[index];
+            let start = batch.histogram_starts.get(index).copied().unwrap_or(0);
+            outcome.max_timestamp = outcome.max_timestamp.max(*timestamp);
+            let encoded = &encode::encode_histogram(*timestamp, histogram);
+            writer.write_item(&Item::Histogram { series, timestamp: *timestamp, start, encoded });
+            outcome.report.written.histograms += 1;
         }
         for exemplar in exemplars {
-            writer.put(&Item::Exemplar { series, exemplar: exemplar.clone() });
-            taken.report.written.exemplars += 1;
+            writer.write_item(&Item::Exemplar { series, exemplar: exemplar.clone() });
+            outcome.report.written.exemplars += 1;
         }
-        taken.samples += count;
+
+        outcome.samples += count;
         if batch.scrape.is_some() {
-            if of.untracked { &mut untracked } else { &mut tracked }.push(series);
+            if batch_series.untracked { &mut untracked } else { &mut tracked }.push(series);
         }
     }
+
     if let Some(mark) = batch.scrape {
         let sample = Sample { timestamp: mark.timestamp, value: stale_nan() };
-        let list = (tracked.len() == batch.series.len()).then(|| batch.met_series());
-        for series in table.scraped(mark, tracked, list) {
-            define(series, table, segment, writer, &mut taken);
-            writer.put(&Item::Float { series, sample, start: 0 });
-            taken.samples += 1;
+        let series_list = (tracked.len() == batch.series.len()).then(|| batch.weak_series_ref());
+        for series in table.record_scrape(mark, tracked, series_list) {
+            write_series_definition(series, table, segment, writer, &mut outcome);
+            writer.write_item(&Item::Float { series, sample, start: 0 });
+            outcome.samples += 1;
         }
-        table.noted(mark.target, segment);
-        writer.put(&Item::Scrape { target: mark.target, timestamp: mark.timestamp, untracked });
+        table.set_last_scrape_segment(mark.target, segment);
+        writer.write_item(&Item::Scrape { target: mark.target, timestamp: mark.timestamp, untracked });
     }
-    taken
+    outcome
 }
 
-/// Says what the number of a series means, where the segment does not yet.
-fn define(number: u32, table: &mut Table, segment: u64, writer: &mut Writer, taken: &mut AppendOutcome) {
-    if let Some(labels) = table.define(number, segment) {
-        let before = writer.out.len();
-        writer.put(&Item::Series { number, labels: labels.as_bytes() });
-        taken.defining += (writer.out.len() - before) as u64;
+/// Writes the definition of a series number, unless the segment already has it.
+fn write_series_definition(
+    number: u32,
+    table: &mut SeriesTable,
+    segment: u64,
+    writer: &mut Writer,
+    outcome: &mut AppendOutcome,
+) {
+    if let Some(labels) = table.mark_defined(number, segment) {
+        let len_before = writer.out.len();
+        writer.write_item(&Item::Series { number, labels: labels.as_bytes() });
+        outcome.definition_bytes += (writer.out.len() - len_before) as u64;
     }
 }
 
@@ -109,9 +130,9 @@ mod tests {
 
     use super::*;
 
-    /// A scrape whose list of series is recognised gives the record that it gives otherwise.
+    /// A scrape whose series list is cached must produce the same record as one whose list is not.
     #[test]
-    fn records_do_not_depend_on_what_is_recognised() {
+    fn records_do_not_depend_on_the_series_list_cache() {
         let names: [&[&str]; 4] = [&["a", "b", "c"], &["b", "a"], &["a", "a"], &[]];
         let sample = Sample { timestamp: 0, value: 1.5 };
         let lists = names.map(|names| {
@@ -121,36 +142,40 @@ mod tests {
             }
             list
         });
+
         let mut random = 1_u64;
-        let mut below = |limit: u64| {
+        let mut random_below = |limit: u64| {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (random >> 33) % limit
         };
-        let mut tables = [Table::new(HashMap::new()), Table::new(HashMap::new())];
-        let (mut segment, mut recognised) = (1, 0);
+
+        let mut tables = [SeriesTable::new(HashMap::new()), SeriesTable::new(HashMap::new())];
+        let (mut segment, mut cache_hits) = (1, 0);
         for timestamp in 1..2_000 {
-            if below(8) == 0 {
+            if random_below(8) == 0 {
                 segment += 1;
-                tables.iter_mut().for_each(|table| table.clean(segment - 1, timestamp));
+                tables.iter_mut().for_each(|table| table.remove_unused(segment - 1, timestamp));
             }
+
             // Mostly the first list.
-            let mut shared = lists[below(8).saturating_sub(4) as usize].clone();
-            let mark = ScrapeMark { target: below(2), timestamp };
+            let mut shared = lists[random_below(8).saturating_sub(4) as usize].clone();
+            let mark = ScrapeMark { target: random_below(2), timestamp };
             shared.scrape = Some(mark);
-            let own = WriteBatch {
+            let unshared = WriteBatch {
                 buffer: shared.buffer.to_vec().into(),
                 series: shared.series.to_vec().into(),
                 ..shared.clone()
             };
-            recognised += usize::from(!tables[0].known(mark.target, &shared).is_empty());
-            assert!(tables[1].known(mark.target, &own).is_empty());
-            let [a, b] = [(&shared, 0), (&own, 1)].map(|(batch, table)| {
+
+            cache_hits += usize::from(!tables[0].cached_numbers(mark.target, &shared).is_empty());
+            assert!(tables[1].cached_numbers(mark.target, &unshared).is_empty());
+            let [a, b] = [(&shared, 0), (&unshared, 1)].map(|(batch, table)| {
                 let mut writer = Writer::default();
-                let taken = put(batch, &mut tables[table], segment, &mut writer);
-                (writer.out, taken.samples, taken.report.written)
+                let outcome = encode_batch(batch, &mut tables[table], segment, &mut writer);
+                (writer.out, outcome.samples, outcome.report.written)
             });
             assert_eq!(a, b);
         }
-        assert!(recognised > 500, "{recognised}");
+        assert!(cache_hits > 500, "{cache_hits}");
     }
 }

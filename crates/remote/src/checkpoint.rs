@@ -10,26 +10,35 @@ use tokio_util::sync::CancellationToken;
 use crate::cursor::{self, QueueMark};
 use crate::sender::Sender;
 
-/// How often it is written unless somebody waits for it: what was sent since is sent again after a crash.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// How often the cursor is persisted, unless a flush or another node is waiting. Samples sent since
+/// the last write are sent again after a crash.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps the file in `dir`, which says `stored`, up to date; a last time after `done`.
-pub(crate) async fn run(dir: PathBuf, sender: Arc<Sender>, mut stored: QueueMark, done: CancellationToken) {
-    let Sender { outstanding, figures, to, .. } = &*sender;
-    let mut ticks = tokio::time::interval(INTERVAL);
+/// Keeps the endpoint's cursor file in `dir` up to date, starting from its current content
+/// `stored`. Writes it once more when `done` is cancelled.
+pub(crate) async fn run_checkpoint_loop(
+    dir: PathBuf,
+    sender: Arc<Sender>,
+    mut stored: QueueMark,
+    done: CancellationToken,
+) {
+    let Sender { outstanding, metrics, destination, .. } = &*sender;
+    let mut ticks = tokio::time::interval(CHECKPOINT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut is_last, mut has_failed) = (false, false);
+
     while !is_last {
         tokio::select! {
             () = done.cancelled() => is_last = true,
             _ = ticks.tick() => {}
             () = outstanding.progress.advanced.notified() => if !outstanding.is_urgent() { continue },
         }
+
         let mark = outstanding.progress.cursor();
-        figures.waiting(outstanding.end.borrow().samples.saturating_sub(mark.samples));
+        metrics.set_unacknowledged_samples(outstanding.end.borrow().samples.saturating_sub(mark.samples));
         if mark != stored {
-            let path = cursor::path(&dir, &to.settings.name);
-            let written = tokio::task::spawn_blocking(move || cursor::store(&path, mark)).await;
+            let path = cursor::file_path(&dir, &destination.settings.name);
+            let written = tokio::task::spawn_blocking(move || cursor::store_mark(&path, mark)).await;
             match written.unwrap_or_else(|error| Err(error.into())) {
                 Ok(()) => (stored, has_failed) = (mark, false),
                 Err(_) if has_failed => {}
@@ -39,7 +48,9 @@ pub(crate) async fn run(dir: PathBuf, sender: Arc<Sender>, mut stored: QueueMark
                 }
             }
         }
-        // Also after a failure: a full disk here must not stop the other nodes.
-        outstanding.confirm(mark.at);
+
+        // Confirm even after a failed write: a full disk on this node must not block the other
+        // nodes.
+        outstanding.confirm_before(mark.position);
     }
 }

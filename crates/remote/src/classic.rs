@@ -5,87 +5,94 @@
 use std::sync::Arc;
 
 use formats::format_float;
-use formats::remote_write::encode::{SentSeries, Version};
+use formats::remote_write::encode::{PreparedSeries, Version};
 use model::{Histogram, Labels, LabelsBuilder, METRIC_NAME, Sample, stale_nan};
 
 /// The classic series of a histogram: buckets, count, sum.
 #[derive(Debug)]
 pub(crate) struct ClassicSeries {
     bounds: Arc<[f64]>,
-    series: Vec<Arc<SentSeries>>,
+    series: Vec<Arc<PreparedSeries>>,
 }
 
-/// A sample of one of them.
-pub(crate) type Part = (Arc<SentSeries>, Sample);
+/// A sample of a classic histogram series, with its series.
+pub(crate) type Part = (Arc<PreparedSeries>, Sample);
 
 impl ClassicSeries {
-    fn new(of: &Labels, bounds: &Arc<[f64]>, version: Version) -> Self {
-        let name = of.get(METRIC_NAME).unwrap_or_default();
+    fn new(histogram_labels: &Labels, bounds: &Arc<[f64]>, version: Version) -> Self {
+        let name = histogram_labels.get(METRIC_NAME).unwrap_or_default();
         let series = |suffix: &str, bound: Option<f64>| {
-            let mut labels = LabelsBuilder::from_labels(of);
+            let mut labels = LabelsBuilder::from_labels(histogram_labels);
             labels.set(METRIC_NAME, &format!("{name}{suffix}"));
             if let Some(bound) = bound {
-                labels.set("le", &shown(bound));
+                labels.set("le", &format_bucket_bound(bound));
             }
-            // They are valid, since those of the histogram are.
-            Arc::new(SentSeries::new(labels.build().unwrap_or_default(), version))
+            // The labels are valid because those of the histogram are.
+            Arc::new(PreparedSeries::new(labels.build().unwrap_or_default(), version))
         };
+
         let buckets = bounds.iter().copied().chain([f64::INFINITY]);
         let buckets = buckets.map(|bound| series("_bucket", Some(bound)));
         let series = buckets.chain([series("_count", None), series("_sum", None)]).collect();
         Self { bounds: Arc::clone(bounds), series }
     }
 
-    /// The end of all its series at `timestamp`, ms.
-    pub(crate) fn end(self, timestamp: i64) -> Vec<Part> {
+    /// Returns a staleness marker at `timestamp` (ms) for each of the classic series.
+    pub(crate) fn into_stale_markers(self, timestamp: i64) -> Vec<Part> {
         let marker = Sample { timestamp, value: stale_nan() };
         self.series.into_iter().map(|series| (series, marker)).collect()
     }
 
-    /// What a histogram of the series `of` becomes; `known` are its classic series so far, which are brought up to date. `None`
-    /// for one that has no custom buckets.
-    pub(crate) fn parts(
-        known: &mut Option<Self>,
-        of: &SentSeries,
+    /// Converts a histogram of the series `source` to classic samples, and updates `cached`, the
+    /// classic series used so far. Returns `None` if the histogram has no custom buckets.
+    pub(crate) fn convert_histogram(
+        cached: &mut Option<Self>,
+        source: &PreparedSeries,
         (timestamp, histogram): (i64, &Histogram),
         version: Version,
     ) -> Option<Vec<Part>> {
         if histogram.is_stale() {
-            return known.take().map(|known| known.end(timestamp));
+            return cached.take().map(|cached| cached.into_stale_markers(timestamp));
         }
+
         let bounds = histogram.custom_values.as_ref().filter(|_| histogram.has_custom_buckets())?;
-        let old = known.take_if(|known| known.bounds != *bounds);
-        let known = known.get_or_insert_with(|| Self::new(of.labels(), bounds, version));
-        let stays = |old: &SentSeries| known.series.iter().any(|new| new.labels() == old.labels());
-        let mut parts = old.map_or(Vec::new(), |old| old.end(timestamp));
-        parts.retain(|(series, _)| !stays(series));
-        let values = cumulative(histogram, bounds.len() + 1).into_iter();
+        let old = cached.take_if(|cached| cached.bounds != *bounds);
+        let cached = cached.get_or_insert_with(|| Self::new(source.labels(), bounds, version));
+
+        let is_still_present =
+            |old: &PreparedSeries| cached.series.iter().any(|new| new.labels() == old.labels());
+        let mut converted = old.map_or(Vec::new(), |old| old.into_stale_markers(timestamp));
+        converted.retain(|(series, _)| !is_still_present(series));
+
+        let values = cumulative_bucket_counts(histogram, bounds.len() + 1).into_iter();
         let values = values.chain([histogram.count, histogram.sum]);
-        let samples = known.series.iter().zip(values);
-        parts.extend(samples.map(|(series, value)| (Arc::clone(series), Sample { timestamp, value })));
-        Some(parts)
+        let samples = cached.series.iter().zip(values);
+        converted.extend(samples.map(|(series, value)| (Arc::clone(series), Sample { timestamp, value })));
+        Some(converted)
     }
 }
 
-/// A bound as OpenMetrics writes it: never without a point or an exponent.
-fn shown(bound: f64) -> String {
+/// Formats a bucket bound as in OpenMetrics: a finite bound always has a decimal point or an
+/// exponent.
+fn format_bucket_bound(bound: f64) -> String {
     let text = format_float(bound);
     if bound.is_finite() && !text.contains(['.', 'e']) { format!("{text}.0") } else { text }
 }
 
-/// How many observations are in each of `count` buckets and those before it.
-fn cumulative(histogram: &Histogram, count: usize) -> Vec<f64> {
+/// Returns the cumulative observation counts of the first `count` buckets.
+fn cumulative_bucket_counts(histogram: &Histogram, count: usize) -> Vec<f64> {
     let mut buckets = vec![0.0; count];
-    let (mut at, mut values) = (0_i64, histogram.positive_buckets.iter());
+    let (mut index, mut values) = (0_i64, histogram.positive_buckets.iter());
     for span in &histogram.positive_spans {
-        at += i64::from(span.offset);
+        index += i64::from(span.offset);
         for value in values.by_ref().take(span.length as usize) {
-            if let Some(bucket) = usize::try_from(at).ok().and_then(|at| buckets.get_mut(at)) {
+            if let Some(bucket) = usize::try_from(index).ok().and_then(|index| buckets.get_mut(index)) {
                 *bucket = *value;
             }
-            at += 1;
+            index += 1;
         }
     }
+
     let mut sum = 0.0;
     for bucket in &mut buckets {
         sum += *bucket;
@@ -100,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    fn histogram(bounds: &[f64]) -> Histogram {
+    fn custom_bucket_histogram(bounds: &[f64]) -> Histogram {
         Histogram {
             schema: CUSTOM_BUCKETS_SCHEMA,
             custom_values: Some(bounds.into()),
@@ -112,7 +119,7 @@ mod tests {
         }
     }
 
-    fn text(parts: &[Part]) -> String {
+    fn format_samples(parts: &[Part]) -> String {
         let part = |(series, sample): &Part| {
             let labels = series.labels();
             let value = if model::is_stale(sample.value) { "end".into() } else { sample.value.to_string() };
@@ -123,25 +130,28 @@ mod tests {
     }
 
     #[test]
-    fn buckets_become_series_that_end_when_they_are_gone() {
-        let of = SentSeries::new(Labels::from_pairs([("__name__", "t"), ("job", "j")]).unwrap(), Version::V1);
-        let mut known = None;
-        let mut parts = |at, histogram: &Histogram| {
-            ClassicSeries::parts(&mut known, &of, (at, histogram), Version::V1).map(|parts| text(&parts))
+    fn buckets_become_series_and_removed_buckets_are_marked_stale() {
+        let source =
+            PreparedSeries::new(Labels::from_pairs([("__name__", "t"), ("job", "j")]).unwrap(), Version::V1);
+        let mut cached = None;
+        let mut convert = |timestamp, histogram: &Histogram| {
+            ClassicSeries::convert_histogram(&mut cached, &source, (timestamp, histogram), Version::V1)
+                .map(|parts| format_samples(&parts))
         };
+
         assert_eq!(
-            parts(1, &histogram(&[1.0, 2.5])).unwrap(),
+            convert(1, &custom_bucket_histogram(&[1.0, 2.5])).unwrap(),
             "t_bucket 1.0 2, t_bucket 2.5 2, t_bucket +Inf 5, t_count - 5, t_sum - 7.5"
         );
         assert_eq!(
-            parts(2, &histogram(&[1.0, 1e9])).unwrap(),
+            convert(2, &custom_bucket_histogram(&[1.0, 1e9])).unwrap(),
             "t_bucket 2.5 end, t_bucket 1.0 2, t_bucket 1e+09 2, t_bucket +Inf 5, t_count - 5, t_sum - 7.5"
         );
         assert_eq!(
-            parts(3, &Histogram::stale()).unwrap(),
+            convert(3, &Histogram::stale_marker()).unwrap(),
             "t_bucket 1.0 end, t_bucket 1e+09 end, t_bucket +Inf end, t_count - end, t_sum - end"
         );
-        assert_eq!(parts(4, &Histogram::default()), None);
-        assert_eq!(parts(5, &Histogram::stale()), None);
+        assert_eq!(convert(4, &Histogram::default()), None);
+        assert_eq!(convert(5, &Histogram::stale_marker()), None);
     }
 }

@@ -10,65 +10,66 @@ use model::Labels;
 use model::relabel::Rule;
 use model::seam::BoxFuture;
 
-/// A receiver of remote write, and what it gets.
+/// The settings of one remote write endpoint.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
-    /// Tells receivers apart: in metrics, and in the queue's folder from start to start.
+    /// Identifies the endpoint in metrics and, across restarts, in the queue directory.
     pub name: String,
-    /// Where it is, without secrets: for metrics and the log.
+    /// The endpoint's URL without secrets, for metrics and logs.
     pub url: String,
-    /// Which message it takes.
+    /// The remote write protocol version.
     pub version: Version,
-    /// Labels for series that do not have them.
-    pub external: Labels,
-    /// Rules for all series, after the external labels.
+    /// External labels, added to series that do not already have them.
+    pub external_labels: Labels,
+    /// Relabelling rules, applied to all series after the external labels.
     pub relabel: Vec<Rule>,
-    /// Send exemplars.
-    pub exemplars: bool,
-    /// Send native histograms.
-    pub histograms: bool,
-    /// Send native histograms with custom buckets as classic ones.
-    pub classic: bool,
-    /// Show requests that fail in the log, at the level `debug`.
+    /// Whether to send exemplars.
+    pub send_exemplars: bool,
+    /// Whether to send native histograms.
+    pub send_native_histograms: bool,
+    /// Whether to send native histograms with custom buckets as classic histograms.
+    pub convert_nhcb_to_classic: bool,
+    /// Whether to log the content of failed requests at `debug` level.
     pub log_failed: bool,
-    /// Samples that wait in memory for each request under way.
+    /// The number of samples buffered in memory per shard.
     pub capacity: usize,
-    /// Most requests at a time.
+    /// The maximum number of concurrent requests.
     pub max_shards: usize,
-    /// Fewest.
+    /// The minimum number of shards, each of which sends one request at a time.
     pub min_shards: usize,
-    /// Most samples in a request.
-    pub max_samples: usize,
-    /// Longest time that a sample waits for others.
-    pub deadline: Duration,
-    /// Pause before a request is sent again, first and at most.
+    /// The maximum number of samples in a request.
+    pub max_samples_per_send: usize,
+    /// The longest time that a sample waits for its batch to fill.
+    pub batch_send_deadline: Duration,
+    /// The initial and the maximum backoff before a request is retried.
     pub backoff: (Duration, Duration),
-    /// Send again what was refused with 429.
+    /// Whether to retry requests that were rejected with 429.
     pub retry_on_429: bool,
-    /// Samples older than this are not sent, ms; 0 = all are.
+    /// Samples older than this many milliseconds are not sent; 0 means no limit.
     pub max_age: i64,
-    /// Send metadata of families by itself (to receivers of 1.0): how often, and most families in a request.
+    /// For remote write 1.0, which sends metadata separately: the send interval and the maximum
+    /// number of metric families per request.
     pub metadata: Option<(Duration, usize)>,
 }
 
 impl Default for Settings {
-    /// Upstream's defaults, and nobody to send to.
+    /// Returns upstream's defaults, with an empty name and URL.
     fn default() -> Self {
         Self {
             name: String::new(),
             url: String::new(),
             version: Version::V1,
-            external: Labels::empty(),
+            external_labels: Labels::empty(),
             relabel: Vec::new(),
-            exemplars: false,
-            histograms: false,
-            classic: false,
+            send_exemplars: false,
+            send_native_histograms: false,
+            convert_nhcb_to_classic: false,
             log_failed: false,
             capacity: 10_000,
             max_shards: 50,
             min_shards: 1,
-            max_samples: 2000,
-            deadline: Duration::from_secs(5),
+            max_samples_per_send: 2000,
+            batch_send_deadline: Duration::from_secs(5),
             backoff: (Duration::from_millis(30), Duration::from_secs(5)),
             retry_on_429: false,
             max_age: 0,
@@ -77,12 +78,13 @@ impl Default for Settings {
     }
 }
 
-/// A receiver with the way to it.
+/// A remote write endpoint: its settings and its transport.
 #[derive(Clone)]
 pub struct Destination {
-    /// What it gets.
+    /// The settings of the endpoint.
     pub settings: Settings,
-    /// The way. As long as it is the same one, with the same settings, a new configuration changes nothing.
+    /// Sends requests to the endpoint. A new configuration with the same transport and settings
+    /// does not restart the queue.
     pub transport: Arc<dyn Transport>,
 }
 
@@ -92,32 +94,33 @@ impl fmt::Debug for Destination {
     }
 }
 
-/// A request, without what the way itself adds: address, credentials, configured headers.
+/// A remote write request, without the address, credentials and configured headers that the
+/// transport adds.
 #[derive(Clone, Debug)]
 pub struct Request {
     /// The message, compressed with snappy.
     pub body: Bytes,
-    /// Which message it is.
+    /// The protocol version of the message.
     pub version: Version,
-    /// How often it was sent before.
+    /// The number of earlier attempts to send this request.
     pub attempt: u32,
 }
 
-/// What a receiver answered.
+/// The response of a remote write endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EndpointResponse {
     /// The HTTP status.
     pub status: u16,
     /// `Retry-After`, or empty.
     pub retry_after: String,
-    /// Samples, histograms and exemplars that were written, where it says so.
+    /// The numbers of samples, histograms and exemplars written, if the endpoint reports them.
     pub written: Option<[u64; 3]>,
     /// The beginning of the body.
     pub text: String,
 }
 
-/// Brings requests to a receiver.
+/// Delivers requests to a remote write endpoint.
 pub trait Transport: Send + Sync {
-    /// Sends a request once; the error says why there is no answer.
+    /// Sends a request once. The error describes why no response was received.
     fn send(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>>;
 }

@@ -9,114 +9,120 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::cursor::Progress;
-use crate::journal::{End, Journal};
+use crate::journal::{Journal, QueueEnd};
 use crate::metrics::Metrics;
 
-/// Batches that wait at most; who has one more waits itself.
-const WAITING: usize = 256;
-/// Nobody waits for the end of a scrape: others may join it in one `fdatasync`.
+/// The maximum number of waiting batches. Further writers wait for room.
+const MAX_PENDING_BATCHES: usize = 256;
+/// How long scrape batches wait for others to share one `fdatasync`. No client waits for a scrape
+/// to be written.
 const LINGER: Duration = Duration::from_millis(50);
-/// How often it is looked for targets that nobody scrapes any more since the start.
-const LOOK: Duration = Duration::from_secs(5);
-/// When to try again what the disk did not take.
-const AGAIN: Duration = Duration::from_secs(5);
+/// How often to check for targets that have not been scraped since the restart.
+const MISSING_TARGET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The retry delay suggested to writers when the queue cannot accept a batch.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-struct Job {
+struct AppendJob {
     batch: WriteBatch,
     done: oneshot::Sender<Result<WriteReport, String>>,
 }
 
-/// Receivers that have not got everything; what all have got may go.
-pub(crate) type Readers = Arc<Mutex<Vec<Weak<Progress>>>>;
+/// The send progress of every endpoint. Data that all endpoints have received can be deleted.
+pub(crate) type EndpointProgressList = Arc<Mutex<Vec<Weak<Progress>>>>;
 
-/// Takes batches.
+/// A handle for appending batches to the queue.
 #[derive(Clone)]
-pub(crate) struct Intake(mpsc::Sender<Job>);
+pub(crate) struct Intake(mpsc::Sender<AppendJob>);
 
 impl Intake {
-    /// Begins to write to `journal`. It ends with the last clone of this; `end` follows it.
+    /// Starts the task that writes to `journal`, which runs until the last clone of the handle is
+    /// dropped. The returned receiver tracks the end of the queue.
     pub(crate) fn start(
         journal: Journal,
-        readers: Readers,
+        endpoint_progress: EndpointProgressList,
         metrics: Metrics,
-    ) -> (Self, watch::Receiver<End>) {
-        let (jobs, incoming) = mpsc::channel(WAITING);
-        let (end, ends) = watch::channel(journal.end());
-        tokio::spawn(write(journal, incoming, end, readers, metrics));
-        (Self(jobs), ends)
+    ) -> (Self, watch::Receiver<QueueEnd>) {
+        let (jobs, incoming) = mpsc::channel(MAX_PENDING_BATCHES);
+        let (end_sender, end_receiver) = watch::channel(journal.end());
+        tokio::spawn(run_append_loop(journal, incoming, end_sender, endpoint_progress, metrics));
+        (Self(jobs), end_receiver)
     }
 
-    /// Puts `batch` into the queue; it is on the disk when this returns well.
-    pub(crate) async fn put(&self, batch: WriteBatch) -> Result<WriteReport, Failure> {
-        let (done, answer) = oneshot::channel();
-        let closed = || Failure::unavailable("the remote write queue is closed", AGAIN);
-        self.0.send(Job { batch, done }).await.map_err(|_| closed())?;
-        let written = answer.await.map_err(|_| closed())?;
-        written.map_err(|error| Failure::unavailable(format!("remote write queue: {error}"), AGAIN))
+    /// Appends `batch` to the queue. On success, the batch is on disk.
+    pub(crate) async fn enqueue(&self, batch: WriteBatch) -> Result<WriteReport, Failure> {
+        let (done, response) = oneshot::channel();
+        let closed = || Failure::unavailable("the remote write queue is closed", RETRY_AFTER);
+        self.0.send(AppendJob { batch, done }).await.map_err(|_| closed())?;
+        let written = response.await.map_err(|_| closed())?;
+        written.map_err(|error| Failure::unavailable(format!("remote write queue: {error}"), RETRY_AFTER))
     }
 }
 
-async fn write(
+async fn run_append_loop(
     mut journal: Journal,
-    mut incoming: mpsc::Receiver<Job>,
-    end: watch::Sender<End>,
-    readers: Readers,
+    mut incoming: mpsc::Receiver<AppendJob>,
+    end: watch::Sender<QueueEnd>,
+    endpoint_progress: EndpointProgressList,
     metrics: Metrics,
 ) {
     let mut jobs = Vec::new();
     loop {
-        let look = async {
-            match journal.may_miss() {
-                true => tokio::time::sleep(LOOK).await,
+        let check_timer = async {
+            match journal.may_have_missing_targets() {
+                true => tokio::time::sleep(MISSING_TARGET_CHECK_INTERVAL).await,
                 false => std::future::pending().await,
             }
         };
         tokio::select! {
             biased;
-            count = incoming.recv_many(&mut jobs, WAITING) => if count == 0 { return },
-            () = look => {}
+            count = incoming.recv_many(&mut jobs, MAX_PENDING_BATCHES) => if count == 0 { return },
+            () = check_timer => {}
         }
+
         if !jobs.is_empty() && jobs.iter().all(|job| job.batch.scrape.is_some()) {
             tokio::time::sleep(LINGER).await;
-            while jobs.len() < WAITING
+            while jobs.len() < MAX_PENDING_BATCHES
                 && let Ok(job) = incoming.try_recv()
             {
                 jobs.push(job);
             }
         }
-        let (batches, answers): (Vec<_>, Vec<_>) = jobs.drain(..).map(|job| (job.batch, job.done)).unzip();
-        let sent = {
-            let mut readers = readers.lock();
-            readers.retain(|reader| reader.strong_count() > 0);
-            readers.iter().filter_map(|reader| Some(reader.upgrade()?.cursor().at)).min()
+
+        let (batches, responders): (Vec<_>, Vec<_>) = jobs.drain(..).map(|job| (job.batch, job.done)).unzip();
+        let min_cursor = {
+            let mut endpoint_progress = endpoint_progress.lock();
+            endpoint_progress.retain(|progress| progress.strong_count() > 0);
+            endpoint_progress.iter().filter_map(|progress| Some(progress.upgrade()?.cursor().position)).min()
         };
+
         let work = tokio::task::spawn_blocking(move || {
             let written = journal.append(&batches);
-            if let Some(Err(error)) = sent.map(|sent| journal.sent(sent)) {
+            if let Some(Err(error)) = min_cursor.map(|min_cursor| journal.remove_sent_segments(min_cursor)) {
                 tracing::warn!(%error, "failed to remove sent samples from the remote write queue");
             }
             (journal, written)
         });
-        let Ok((own, written)) = work.await else {
+        let Ok((returned_journal, written)) = work.await else {
             tracing::error!("internal error: remote write is stopped until a restart");
             return;
         };
-        journal = own;
-        metrics.queue_bytes.set(journal.bytes() as i64);
+        journal = returned_journal;
+
+        metrics.queue_bytes.set(journal.total_bytes() as i64);
         end.send_replace(journal.end());
         match written {
             Ok(reports) => {
-                let sum = |of: fn(&WriteReport) -> u64| reports.iter().map(of).sum();
+                let sum = |field: fn(&WriteReport) -> u64| reports.iter().map(field).sum();
                 let counts =
                     [sum(|r| r.written.samples), sum(|r| r.written.histograms), sum(|r| r.written.exemplars)];
-                metrics.came(counts, journal.end().newest);
-                for (report, answer) in reports.into_iter().zip(answers) {
-                    // Who asked may have gone away.
-                    let _ = answer.send(Ok(report));
+                metrics.record_incoming(counts, journal.end().max_timestamp);
+                for (report, responder) in reports.into_iter().zip(responders) {
+                    // The caller may no longer be waiting.
+                    let _ = responder.send(Ok(report));
                 }
             }
-            Err(error) => answers.into_iter().for_each(|answer| {
-                let _ = answer.send(Err(error.to_string()));
+            Err(error) => responders.into_iter().for_each(|responder| {
+                let _ = responder.send(Err(error.to_string()));
             }),
         }
     }

@@ -11,149 +11,181 @@ use std::sync::Arc;
 use model::TenantId;
 use model::seam::{Clock, ScrapeMark, WriteBatch, WriteReport};
 
-use crate::append::put;
+use crate::append::encode_batch;
 use crate::last_scrape;
 use crate::record::{Item, Writer};
-use crate::segment::{self, FRAME, HEADER, Position};
-use crate::table::Table;
+use crate::segment::{self, HEADER_BYTES, Position, RECORD_HEADER_BYTES};
+use crate::table::SeriesTable;
 
-/// A segment gets no larger than that, if series do not take most of it, bytes.
-const SEGMENT: u64 = 16 << 20;
-/// A segment is not written to for longer, ms: what is too old goes by whole segments.
-const SEGMENT_AGE: i64 = 10 * 60 * 1000;
-/// Into how many segments the queue is divided at least when it is full, or has what is just not too old.
-const PARTS: u64 = 8;
-/// How much is kept for receivers that do not take it.
+/// The size in bytes at which a new segment is started, unless series definitions take up much of
+/// it.
+const MAX_SEGMENT_BYTES: u64 = 16 << 20;
+/// The maximum time in milliseconds for which a segment is written to, because expired data is
+/// deleted in whole segments.
+const MAX_SEGMENT_AGE_MS: i64 = 10 * 60 * 1000;
+/// The minimum number of segments in a queue that is at its size or age limit.
+const MIN_SEGMENTS_AT_LIMIT: u64 = 8;
+/// The location of the queue, and how much it retains for endpoints that fall behind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Folder of the queue; created when missing.
+    /// The directory of the queue; created if missing.
     pub dir: PathBuf,
-    /// Most bytes; the oldest go first.
+    /// The maximum size of the queue in bytes. The oldest data is dropped first.
     pub max_bytes: u64,
-    /// Longest time, ms.
+    /// The maximum age of queued data in milliseconds.
     pub max_age: i64,
-    /// Nobody else scrapes the targets of this process: one that is not scraped any more after a start has ended.
-    pub alone: bool,
+    /// Whether no other node scrapes this process's targets. If so, a target that is not scraped
+    /// again after a restart is marked stale.
+    pub is_sole_scraper: bool,
 }
 
-/// How far the queue reaches.
+/// The current end of the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct End {
+pub(crate) struct QueueEnd {
     pub(crate) position: Position,
-    /// Samples since the queue began.
+    /// The number of samples appended since the queue was created.
     pub(crate) samples: u64,
-    /// The newest timestamp since this process began, ms; 0 = none yet.
-    pub(crate) newest: i64,
+    /// The newest timestamp appended since this process started, in milliseconds; 0 if there is
+    /// none.
+    pub(crate) max_timestamp: i64,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct SegmentInfo {
     number: u64,
     bytes: u64,
-    begun: i64,
+    created_at: i64,
 }
 
 pub(crate) struct Journal {
     limits: Limits,
     clock: Arc<dyn Clock>,
-    table: Table,
-    /// The last one is written to.
-    segments: VecDeque<Kept>,
+    table: SeriesTable,
+    /// The segments on disk, oldest first. Records are appended to the last one.
+    segments: VecDeque<SegmentInfo>,
     file: File,
-    /// Bytes of the last segment that say what numbers mean.
-    defining: u64,
-    end: End,
-    /// When it was opened, ms.
-    opened: i64,
-    /// A write failed: nobody knows what the last segment has, so another one must be begun.
-    unsure: bool,
+    /// The bytes of the last segment that hold series definitions.
+    definition_bytes: u64,
+    end: QueueEnd,
+    /// When the journal was opened, in milliseconds.
+    opened_at: i64,
+    /// Whether a write failed. The content of the last segment is then unknown, so a new segment
+    /// must be started.
+    needs_new_segment: bool,
 }
 
 impl Journal {
-    /// Opens the queue and begins a segment of its own, later than any of `cursors`.
+    /// Opens the queue and starts a new segment, numbered after all existing segments and
+    /// `cursors`.
     pub(crate) fn open(limits: Limits, clock: Arc<dyn Clock>, cursors: &[Position]) -> io::Result<Self> {
         std::fs::create_dir_all(&limits.dir)?;
         let mut segments = VecDeque::new();
         let mut samples = 0;
-        for number in segment::list(&limits.dir)? {
-            let path = segment::path(&limits.dir, number);
+        for number in segment::list_numbers(&limits.dir)? {
+            let path = segment::file_path(&limits.dir, number);
             let file = File::open(&path)?;
             let bytes = file.metadata()?.len();
-            let begun = match segment::begun(&file) {
-                Ok(begun) => begun,
+            let created_at = match segment::read_creation_time(&file) {
+                Ok(created_at) => created_at,
                 Err(error) => {
-                    // A power cut while it was begun: there is nothing in it.
+                    // A power cut interrupted the creation of this segment, so it holds no data.
                     tracing::warn!(segment = %path.display(), %error, "skipping a remote write segment without a header");
                     std::fs::remove_file(&path)?;
                     continue;
                 }
             };
-            segments.push_back(Kept { number, bytes, begun });
+            segments.push_back(SegmentInfo { number, bytes, created_at });
         }
+
         if let Some(last) = segments.back() {
-            let file = File::open(segment::path(&limits.dir, last.number))?;
-            let mut at = HEADER;
+            let file = File::open(segment::file_path(&limits.dir, last.number))?;
+            let mut offset = HEADER_BYTES;
             loop {
-                let chunk = segment::read(&file, last.number, at, last.bytes)?;
+                let chunk = segment::read_chunk(&file, last.number, offset, last.bytes)?;
                 let Some(record) = chunk.records.last() else { break };
-                (at, samples) = (chunk.next, record.before + u64::from(record.samples));
+                (offset, samples) = (chunk.next_offset, record.samples_before + u64::from(record.samples));
             }
         }
-        // The one before the last may know of a target that the last one does not, see [`Journal::sent`].
-        let known: Vec<u64> = segments.iter().rev().take(2).rev().map(|segment| segment.number).collect();
-        let table = Table::new(last_scrape::read(&limits.dir, &known)?);
+
+        // The second-to-last segment may hold a target's last scrape; see
+        // [`Journal::remove_sent_segments`].
+        let recent_segments: Vec<u64> =
+            segments.iter().rev().take(2).rev().map(|segment| segment.number).collect();
+        let table = SeriesTable::new(last_scrape::read_from_segments(&limits.dir, &recent_segments)?);
+
         let last =
             cursors.iter().map(|cursor| cursor.segment).chain(segments.back().map(|last| last.number)).max();
         let (number, now) = (last.unwrap_or(0) + 1, clock.now_ms());
         let file = segment::create(&limits.dir, number, now)?;
-        segments.push_back(Kept { number, bytes: HEADER, begun: now });
-        let position = Position { segment: number, offset: HEADER };
-        let end = End { position, samples, newest: 0 };
-        Ok(Self { limits, clock, table, segments, file, defining: 0, end, opened: now, unsure: false })
+        segments.push_back(SegmentInfo { number, bytes: HEADER_BYTES, created_at: now });
+
+        let position = Position { segment: number, offset: HEADER_BYTES };
+        let end = QueueEnd { position, samples, max_timestamp: 0 };
+        Ok(Self {
+            limits,
+            clock,
+            table,
+            segments,
+            file,
+            definition_bytes: 0,
+            end,
+            opened_at: now,
+            needs_new_segment: false,
+        })
     }
 
-    /// Where the next record will stand.
-    pub(crate) fn end(&self) -> End {
+    /// Returns the end of the queue, where the next record will be written.
+    pub(crate) fn end(&self) -> QueueEnd {
         self.end
     }
 
-    /// Bytes of all segments.
-    pub(crate) fn bytes(&self) -> u64 {
+    /// Returns the total size of all segments in bytes.
+    pub(crate) fn total_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// Appends `batches`. When this returns well they are on the disk; after an error some may be, and sending them again is
-    /// harmless. A report says what of a batch cannot be sent.
+    /// Appends `batches` and returns a report for each, which counts the samples that cannot be
+    /// sent. On success the batches are on disk. After an error some may be, and appending them
+    /// again is harmless.
     pub(crate) fn append(&mut self, batches: &[WriteBatch]) -> io::Result<Vec<WriteReport>> {
         let now = self.clock.now_ms();
-        let age = (self.limits.max_age / PARTS as i64).min(SEGMENT_AGE);
-        let size = (self.limits.max_bytes / PARTS).min(SEGMENT).max(3 * self.defining);
-        let (bytes, begun) =
-            self.segments.back().map_or((0, now), |last| (last.bytes - self.defining, last.begun));
-        if self.unsure || bytes > HEADER && (bytes >= size || now - begun >= age) {
-            self.begin(now)?;
+        let max_segment_age = (self.limits.max_age / MIN_SEGMENTS_AT_LIMIT as i64).min(MAX_SEGMENT_AGE_MS);
+        let max_segment_bytes = (self.limits.max_bytes / MIN_SEGMENTS_AT_LIMIT)
+            .min(MAX_SEGMENT_BYTES)
+            .max(3 * self.definition_bytes);
+        let (bytes, created_at) = self
+            .segments
+            .back()
+            .map_or((0, now), |last| (last.bytes - self.definition_bytes, last.created_at));
+        if self.needs_new_segment
+            || bytes > HEADER_BYTES && (bytes >= max_segment_bytes || now - created_at >= max_segment_age)
+        {
+            self.rotate_segment(now)?;
         }
+
         let (mut end, mut records) = (self.end, Vec::new());
         let mut reports = Vec::with_capacity(batches.len());
-        let missing = self.missing(now);
+        let missing = self.missing_target_batches(now);
         for batch in batches.iter().chain(&missing) {
-            let mut writer = Writer::behind(FRAME);
-            writer.put(&Item::Received(now));
-            let empty = writer.out.len();
-            let taken = put(batch, &mut self.table, end.position.segment, &mut writer);
-            if writer.out.len() > empty {
-                segment::seal(&mut writer.out, end.samples, taken.samples);
+            let mut writer = Writer::with_reserved_prefix(RECORD_HEADER_BYTES);
+            writer.write_item(&Item::Received(now));
+            let empty_len = writer.out.len();
+            let outcome = encode_batch(batch, &mut self.table, end.position.segment, &mut writer);
+            if writer.out.len() > empty_len {
+                segment::write_record_header(&mut writer.out, end.samples, outcome.samples);
                 records.extend_from_slice(&writer.out);
             }
-            end.samples += u64::from(taken.samples);
-            end.newest = end.newest.max(taken.newest);
-            self.defining += taken.defining;
-            reports.push(taken.report);
+            end.samples += u64::from(outcome.samples);
+            end.max_timestamp = end.max_timestamp.max(outcome.max_timestamp);
+            self.definition_bytes += outcome.definition_bytes;
+            reports.push(outcome.report);
         }
         reports.truncate(batches.len());
-        self.unsure = true;
-        self.write(&records)?;
-        self.unsure = false;
+
+        self.needs_new_segment = true;
+        self.write_and_sync(&records)?;
+        self.needs_new_segment = false;
+
         end.position.offset += records.len() as u64;
         self.end = end;
         if let Some(last) = self.segments.back_mut() {
@@ -162,65 +194,73 @@ impl Journal {
         Ok(reports)
     }
 
-    /// The ends of targets that nobody scrapes any more since this was opened.
-    fn missing(&self, now: i64) -> Vec<WriteBatch> {
-        let missing = if self.limits.alone { self.table.missing(self.opened, now) } else { Vec::new() };
-        let end = |target| {
+    /// Returns an empty scrape for each target that has not been scraped since the journal was
+    /// opened, to mark its series stale.
+    fn missing_target_batches(&self, now: i64) -> Vec<WriteBatch> {
+        let missing = if self.limits.is_sole_scraper {
+            self.table.missing_targets(self.opened_at, now)
+        } else {
+            Vec::new()
+        };
+        let empty_scrape = |target| {
             let mut batch = WriteBatch::new(TenantId::anonymous());
             batch.scrape = Some(ScrapeMark { target, timestamp: now });
             batch
         };
-        missing.into_iter().map(end).collect()
+        missing.into_iter().map(empty_scrape).collect()
     }
 
-    /// Whether [`Journal::append`] may find something to write without any batch.
-    pub(crate) fn may_miss(&self) -> bool {
-        self.limits.alone && self.table.may_miss()
+    /// Whether [`Journal::append`] may have staleness markers to write even without any batch.
+    pub(crate) fn may_have_missing_targets(&self) -> bool {
+        self.limits.is_sole_scraper && self.table.has_recovered_targets()
     }
 
-    fn write(&mut self, records: &[u8]) -> io::Result<()> {
+    fn write_and_sync(&mut self, records: &[u8]) -> io::Result<()> {
         loop {
             let written = self.file.write_all_at(records, self.end.position.offset);
             match written.and_then(|()| self.file.sync_data()) {
                 Err(error) if error.kind() == io::ErrorKind::StorageFull && self.segments.len() > 1 => {
                     tracing::warn!("no space for the remote write queue; dropping the oldest samples");
-                    self.drop_oldest()?;
+                    self.remove_oldest_segment()?;
                 }
                 outcome => return outcome,
             }
         }
     }
 
-    /// Begins the next segment, and lets those go that are too much or too old.
-    fn begin(&mut self, now: i64) -> io::Result<()> {
+    /// Starts the next segment, and deletes the segments that exceed the size or age limit.
+    fn rotate_segment(&mut self, now: i64) -> io::Result<()> {
         let number = self.end.position.segment + 1;
         self.file = segment::create(&self.limits.dir, number, now)?;
-        self.end.position = Position { segment: number, offset: HEADER };
-        self.segments.push_back(Kept { number, bytes: HEADER, begun: now });
-        (self.defining, self.unsure) = (0, false);
-        self.table.clean(number - 1, now);
+        self.end.position = Position { segment: number, offset: HEADER_BYTES };
+        self.segments.push_back(SegmentInfo { number, bytes: HEADER_BYTES, created_at: now });
+        (self.definition_bytes, self.needs_new_segment) = (0, false);
+
+        self.table.remove_unused(number - 1, now);
         while self.segments.len() > 1
-            && (self.bytes() > self.limits.max_bytes || self.segments[1].begun < now - self.limits.max_age)
+            && (self.total_bytes() > self.limits.max_bytes
+                || self.segments[1].created_at < now - self.limits.max_age)
         {
-            self.drop_oldest()?;
+            self.remove_oldest_segment()?;
         }
         Ok(())
     }
 
-    /// Lets the segments go that all have sent, but for one that alone says what some target had last.
-    pub(crate) fn sent(&mut self, until: Position) -> io::Result<()> {
+    /// Deletes the segments that all endpoints have sent. Keeps the second-to-last segment if it
+    /// holds the last scrape of some target.
+    pub(crate) fn remove_sent_segments(&mut self, until: Position) -> io::Result<()> {
         while self.segments.len() > 1
             && self.segments[0].number < until.segment
-            && (self.segments.len() > 2 || !self.table.needs(self.segments[0].number))
+            && (self.segments.len() > 2 || !self.table.is_segment_needed(self.segments[0].number))
         {
-            self.drop_oldest()?;
+            self.remove_oldest_segment()?;
         }
         Ok(())
     }
 
-    fn drop_oldest(&mut self) -> io::Result<()> {
+    fn remove_oldest_segment(&mut self) -> io::Result<()> {
         let Some(oldest) = self.segments.pop_front() else { return Ok(()) };
-        std::fs::remove_file(segment::path(&self.limits.dir, oldest.number))
+        std::fs::remove_file(segment::file_path(&self.limits.dir, oldest.number))
     }
 }
 
@@ -233,23 +273,23 @@ mod tests {
 
     use super::*;
 
-    fn batch(name: &str, count: i64) -> WriteBatch {
+    fn batch_with_samples(name: &str, count: i64) -> WriteBatch {
         let mut batch = WriteBatch::new(TenantId::anonymous());
         let labels = Labels::from_pairs([("__name__", name)]).unwrap();
         batch.push(&labels, (0..count).map(|timestamp| Sample { timestamp, value: 1.0 }), []);
         batch
     }
 
-    struct World {
+    struct Fixture {
         dir: tempfile::TempDir,
         clock: Arc<ManualClock>,
         limits: Limits,
     }
 
-    impl World {
+    impl Fixture {
         fn new(max_bytes: u64, max_age: i64) -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let limits = Limits { dir: dir.path().join("queue"), max_bytes, max_age, alone: false };
+            let limits = Limits { dir: dir.path().join("queue"), max_bytes, max_age, is_sole_scraper: false };
             Self { dir, clock: Arc::new(ManualClock::new(1_000_000)), limits }
         }
 
@@ -258,40 +298,43 @@ mod tests {
         }
 
         fn segments(&self) -> Vec<u64> {
-            segment::list(&self.dir.path().join("queue")).unwrap()
+            segment::list_numbers(&self.dir.path().join("queue")).unwrap()
         }
     }
 
     #[test]
-    fn the_count_of_samples_goes_on_after_a_restart_and_segments_do_not_get_old_numbers() {
-        let world = World::new(1 << 30, 1 << 40);
-        let mut journal = world.open(&[]);
-        let reports = journal.append(&[batch("a", 3), batch("b", 2)]).unwrap();
+    fn sample_count_survives_a_restart_and_segment_numbers_are_not_reused() {
+        let fixture = Fixture::new(1 << 30, 1 << 40);
+        let mut journal = fixture.open(&[]);
+        let reports = journal.append(&[batch_with_samples("a", 3), batch_with_samples("b", 2)]).unwrap();
         assert_eq!(reports[0].written.samples, 3);
-        assert_eq!((journal.end().samples, journal.end().newest), (5, 2));
+        assert_eq!((journal.end().samples, journal.end().max_timestamp), (5, 2));
+
         drop(journal);
-        let journal = world.open(&[Position { segment: 7, offset: 0 }]);
-        assert_eq!((journal.end().samples, world.segments()), (5, vec![1, 8]));
+        let journal = fixture.open(&[Position { segment: 7, offset: 0 }]);
+        assert_eq!((journal.end().samples, fixture.segments()), (5, vec![1, 8]));
     }
 
     #[test]
-    fn the_oldest_go_when_it_is_too_much_or_too_old() {
-        let world = World::new(40_000, 80_000);
-        let mut journal = world.open(&[]);
+    fn oldest_segments_are_dropped_at_the_size_and_age_limits() {
+        let fixture = Fixture::new(40_000, 80_000);
+        let mut journal = fixture.open(&[]);
         for _ in 0..100 {
-            journal.append(&[batch("a", 200)]).unwrap();
+            journal.append(&[batch_with_samples("a", 200)]).unwrap();
         }
-        assert!(journal.bytes() <= 50_000, "{}", journal.bytes());
-        assert!(world.segments()[0] > 1);
-        world.clock.advance(Duration::from_millis(200_000));
-        journal.append(&[batch("a", 1)]).unwrap();
+        assert!(journal.total_bytes() <= 50_000, "{}", journal.total_bytes());
+        assert!(fixture.segments()[0] > 1);
+
+        fixture.clock.advance(Duration::from_millis(200_000));
+        journal.append(&[batch_with_samples("a", 1)]).unwrap();
         assert_eq!(
-            world.segments().len(),
+            fixture.segments().len(),
             2,
-            "the last one has samples that were just put in for all it knows"
+            "the previous segment is kept because it may hold recent samples"
         );
-        let last = *world.segments().last().unwrap();
-        journal.sent(Position { segment: last, offset: HEADER }).unwrap();
-        assert_eq!(world.segments(), [last]);
+
+        let last = *fixture.segments().last().unwrap();
+        journal.remove_sent_segments(Position { segment: last, offset: HEADER_BYTES }).unwrap();
+        assert_eq!(fixture.segments(), [last]);
     }
 }

@@ -8,63 +8,73 @@ use std::path::Path;
 
 use model::{Labels, is_stale};
 
-use crate::record::{Item, Items};
-use crate::segment::{self, HEADER};
+use crate::record::{Item, ItemReader};
+use crate::segment::{self, HEADER_BYTES};
 
-/// A scrape interval where the queue does not tell, ms.
-const USUAL: i64 = 60_000;
+/// The scrape interval in milliseconds that is assumed when it cannot be derived from the queue.
+const DEFAULT_SCRAPE_INTERVAL_MS: i64 = 60_000;
 
 /// The last scrape of a target before this process began.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LastScrape {
     pub(crate) series: Vec<Labels>,
-    /// When it was, ms.
+    /// The time of the scrape in milliseconds.
     pub(crate) timestamp: i64,
-    /// Between it and the one before, ms.
+    /// The time since the preceding scrape in milliseconds.
     pub(crate) interval: i64,
 }
 
-/// The last scrapes in these segments, which are ascending, by target. What cannot be read is left out.
-pub(crate) fn read(dir: &Path, segments: &[u64]) -> io::Result<HashMap<u64, LastScrape>> {
+/// Reads the last scrape of each target from `segments`, which must be in ascending order. Records
+/// that cannot be decoded are skipped.
+pub(crate) fn read_from_segments(dir: &Path, segments: &[u64]) -> io::Result<HashMap<u64, LastScrape>> {
     let mut targets: HashMap<u64, LastScrape> = HashMap::new();
     for number in segments {
-        let file = File::open(segment::path(dir, *number))?;
+        let file = File::open(segment::file_path(dir, *number))?;
         let end = file.metadata()?.len();
-        let (mut at, mut series) = (HEADER, HashMap::new());
+        let (mut offset, mut series) = (HEADER_BYTES, HashMap::new());
         loop {
-            let chunk = segment::read(&file, *number, at, end)?;
+            let chunk = segment::read_chunk(&file, *number, offset, end)?;
             if chunk.records.is_empty() {
                 break;
             }
-            at = chunk.next;
+            offset = chunk.next_offset;
             for record in &chunk.records {
-                take(Items::new(&chunk.bytes[record.payload.clone()]), &mut series, &mut targets);
+                replay_record(
+                    ItemReader::new(&chunk.bytes[record.payload.clone()]),
+                    &mut series,
+                    &mut targets,
+                );
             }
         }
     }
     Ok(targets)
 }
 
-/// Takes note of a record; `series` are those that its segment has named so far.
-fn take(mut items: Items<'_>, series: &mut HashMap<u32, Labels>, targets: &mut HashMap<u64, LastScrape>) {
-    let mut has = Vec::new();
-    while let Ok(Some(item)) = items.next() {
+/// Applies one record to `targets`. `series` holds the series that its segment has defined so far.
+fn replay_record(
+    mut items: ItemReader<'_>,
+    series: &mut HashMap<u32, Labels>,
+    targets: &mut HashMap<u64, LastScrape>,
+) {
+    let mut present = Vec::new();
+    while let Ok(Some(item)) = items.next_item() {
         match item {
             Item::Series { number, labels } => {
                 if let Ok(labels) = Labels::from_canonical(labels) {
                     series.insert(number, labels);
                 }
             }
-            Item::Float { series, sample, .. } if !is_stale(sample.value) => has.push(series),
-            Item::Histogram { series, .. } => has.push(series),
+            Item::Float { series, sample, .. } if !is_stale(sample.value) => present.push(series),
+            Item::Histogram { series, .. } => present.push(series),
             Item::Float { .. } | Item::Exemplar { .. } | Item::Metadata(_) | Item::Received(_) => {}
             Item::Scrape { target, timestamp, untracked } => {
-                let tracked = has.drain(..).filter(|number| !untracked.contains(number));
-                let found: Vec<Labels> = tracked.filter_map(|number| series.get(&number).cloned()).collect();
-                let before = targets.remove(&target).map(|last| timestamp - last.timestamp);
-                let interval = before.filter(|interval| *interval > 0).unwrap_or(USUAL);
-                if !found.is_empty() {
-                    targets.insert(target, LastScrape { series: found, timestamp, interval });
+                let tracked = present.drain(..).filter(|number| !untracked.contains(number));
+                let scraped_series: Vec<Labels> =
+                    tracked.filter_map(|number| series.get(&number).cloned()).collect();
+                let elapsed = targets.remove(&target).map(|last| timestamp - last.timestamp);
+                let interval = elapsed.filter(|interval| *interval > 0).unwrap_or(DEFAULT_SCRAPE_INTERVAL_MS);
+                if !scraped_series.is_empty() {
+                    targets.insert(target, LastScrape { series: scraped_series, timestamp, interval });
                 }
             }
         }

@@ -45,58 +45,59 @@ use tokio_util::sync::CancellationToken;
 pub use config::{Destination, EndpointResponse, Request, Settings, Transport};
 pub use formats::remote_write::encode::Version;
 pub use journal::Limits;
-pub use order::{Peers, fuzz};
+pub use order::{Peers, fuzz_status_messages};
 pub use tap::{Forwarder, Tap};
 
 use cursor::QueueMark;
-use intake::{Intake, Readers};
-use journal::{End, Journal};
+use intake::{EndpointProgressList, Intake};
+use journal::{Journal, QueueEnd};
 use metrics::{EndpointMetrics, Metrics};
 use order::{Outstanding, StatusRequest};
 use queue::Queue;
 use sender::Sender;
 
-/// How often [`RemoteWriter::flush`] looks at what is left.
-const FLUSH_POLL: Duration = Duration::from_millis(20);
+/// How often [`RemoteWriter::flush`] checks for unsent samples.
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Sends samples on, to whatever receivers the configuration names. Must be used inside a tokio runtime.
+/// Forwards samples to the configured remote write endpoints. Must be used inside a Tokio runtime.
 pub struct RemoteWriter {
     limits: Limits,
     clock: Arc<dyn Clock>,
     metrics: Metrics,
-    /// The way into the queue, while there are receivers.
+    /// The handle for appending to the queue; `None` while no endpoint is configured.
     intake: ArcSwapOption<Intake>,
-    running: tokio::sync::Mutex<Running>,
-    readers: Readers,
+    running: tokio::sync::Mutex<RunningQueues>,
+    endpoint_progress: EndpointProgressList,
     peers: Option<Arc<dyn Peers>>,
-    /// By receiver; `None` before the first configuration. An entry outlives its queue until another takes its place.
+    /// The unconfirmed records of each endpoint; `None` before the first configuration. An entry
+    /// outlives its queue until it is replaced.
     outstanding: ArcSwapOption<BTreeMap<String, Arc<Outstanding>>>,
 }
 
 #[derive(Default)]
-struct Running {
-    end: Option<watch::Receiver<End>>,
-    queues: BTreeMap<String, Active>,
+struct RunningQueues {
+    end: Option<watch::Receiver<QueueEnd>>,
+    queues: BTreeMap<String, ActiveQueue>,
 }
 
-struct Active {
-    to: Destination,
-    figures: EndpointMetrics,
+struct ActiveQueue {
+    destination: Destination,
+    metrics: EndpointMetrics,
     outstanding: Arc<Outstanding>,
     stop: CancellationToken,
     task: JoinHandle<()>,
 }
 
-impl Active {
-    async fn stop(self) {
+impl ActiveQueue {
+    async fn stop_and_wait(self) {
         self.stop.cancel();
-        // Fails only when it panicked: then its cursor is as it was.
+        // Fails only if the task panicked, which leaves its cursor unchanged.
         let _ = self.task.await;
     }
 }
 
 impl RemoteWriter {
-    /// Without receivers so far. An agent has no `peers`.
+    /// Creates a writer without endpoints. `peers` is `None` in an agent.
     pub fn new(
         limits: Limits,
         peers: Option<Arc<dyn Peers>>,
@@ -110,144 +111,171 @@ impl RemoteWriter {
             metrics,
             intake: ArcSwapOption::empty(),
             running: tokio::sync::Mutex::default(),
-            readers: Readers::default(),
+            endpoint_progress: EndpointProgressList::default(),
             peers,
             outstanding: ArcSwapOption::empty(),
         })
     }
 
-    /// Makes `destinations` (their names are unique) those that get everything from now on. Those that did not change go on
-    /// untouched; a changed one goes on where it stood. Fails when the queue cannot be opened, or noted in.
-    pub async fn apply(&self, destinations: Vec<Destination>) -> io::Result<()> {
+    /// Replaces the set of endpoints with `destinations`, whose names must be unique. Unchanged
+    /// endpoints keep running, and a changed one resumes from its cursor. Fails if the queue cannot
+    /// be opened or a cursor cannot be written.
+    pub async fn apply_config(&self, destinations: Vec<Destination>) -> io::Result<()> {
         let mut running = self.running.lock().await;
-        let is_same = |active: &Active| {
-            let same = |to: &Destination| {
-                to.settings == active.to.settings && Arc::ptr_eq(&to.transport, &active.to.transport)
+
+        let is_unchanged = |active: &ActiveQueue| {
+            let matches_active = |destination: &Destination| {
+                destination.settings == active.destination.settings
+                    && Arc::ptr_eq(&destination.transport, &active.destination.transport)
             };
-            destinations.iter().any(same)
+            destinations.iter().any(matches_active)
         };
         let changed: Vec<String> = running
             .queues
             .iter()
-            .filter(|(_, active)| !is_same(active))
+            .filter(|(_, active)| !is_unchanged(active))
             .map(|(name, _)| name.clone())
             .collect();
+
         for active in changed.iter().filter_map(|name| running.queues.remove(name)).collect::<Vec<_>>() {
-            let figures = active.figures.clone();
-            active.stop().await;
-            figures.end();
+            let metrics = active.metrics.clone();
+            active.stop_and_wait().await;
+            metrics.remove_series();
         }
+
         if destinations.is_empty() {
             self.intake.store(None);
             running.end = None;
             self.outstanding.store(Some(Arc::default()));
-            return self.forget();
+            return self.remove_queue_dir();
         }
+
         std::fs::create_dir_all(&self.limits.dir)?;
-        let names = || destinations.iter().map(|to| to.settings.name.as_str());
-        cursor::keep_only(&self.limits.dir, names())?;
-        let load = |name: &str| cursor::load(&cursor::path(&self.limits.dir, name));
+        let names = || destinations.iter().map(|destination| destination.settings.name.as_str());
+        cursor::remove_all_except(&self.limits.dir, names())?;
+        let load = |name: &str| cursor::load_mark(&cursor::file_path(&self.limits.dir, name));
+
         let end = match &running.end {
             Some(end) => end.clone(),
             None => {
                 let cursors = names()
                     .filter_map(|name| load(name).transpose())
                     .collect::<io::Result<Vec<QueueMark>>>()?;
-                let cursors: Vec<_> = cursors.into_iter().map(|mark| mark.at).collect();
+                let cursors: Vec<_> = cursors.into_iter().map(|mark| mark.position).collect();
                 let journal = Journal::open(self.limits.clone(), Arc::clone(&self.clock), &cursors)?;
-                let (intake, end) = Intake::start(journal, Arc::clone(&self.readers), self.metrics.clone());
+                let (intake, end) =
+                    Intake::start(journal, Arc::clone(&self.endpoint_progress), self.metrics.clone());
                 self.intake.store(Some(Arc::new(intake)));
                 running.end.insert(end).clone()
             }
         };
-        for to in destinations {
-            let name = to.settings.name.clone();
+
+        for destination in destinations {
+            let name = destination.settings.name.clone();
             if running.queues.contains_key(&name) {
                 continue;
             }
-            let from = match load(&name)? {
+            let start_mark = match load(&name)? {
                 Some(mark) => mark,
-                // It gets what comes from now on, also when the node stops before it got anything.
+                // A new endpoint starts at the end of the queue. Persist that now, in case the node
+                // stops before anything is sent.
                 None => {
                     let end = *end.borrow();
-                    let mark = QueueMark { at: end.position, samples: end.samples };
-                    cursor::store(&cursor::path(&self.limits.dir, &name), mark)?;
+                    let mark = QueueMark { position: end.position, samples: end.samples };
+                    cursor::store_mark(&cursor::file_path(&self.limits.dir, &name), mark)?;
                     mark
                 }
             };
-            let active = self.start(to, from, end.clone());
+            let active = self.start_queue(destination, start_mark, end.clone());
             running.queues.insert(name, active);
         }
-        let all = running.queues.iter().map(|(name, active)| (name.clone(), Arc::clone(&active.outstanding)));
-        self.outstanding.store(Some(Arc::new(all.collect())));
+
+        let outstanding =
+            running.queues.iter().map(|(name, active)| (name.clone(), Arc::clone(&active.outstanding)));
+        self.outstanding.store(Some(Arc::new(outstanding.collect())));
         Ok(())
     }
 
-    fn outstanding(&self) -> Result<Arc<BTreeMap<String, Arc<Outstanding>>>, Failure> {
-        let starting =
+    fn load_outstanding(&self) -> Result<Arc<BTreeMap<String, Arc<Outstanding>>>, Failure> {
+        let not_open =
             || Failure::unavailable("the remote write queue is not open yet", Duration::from_secs(1));
-        self.outstanding.load_full().ok_or_else(starting)
+        self.outstanding.load_full().ok_or_else(not_open)
     }
 
-    /// Responds to what another node sends with [`Peers::ask`].
-    pub fn respond(&self, request: &[u8]) -> Result<Vec<u8>, Failure> {
-        // A node of another version takes an empty response for one that it cannot use.
+    /// Handles a status request that another node sent with [`Peers::request_status`].
+    pub fn handle_status_request(&self, request: &[u8]) -> Result<Vec<u8>, Failure> {
+        // A node of another version treats an empty response as "unsupported".
         let Some(request) = StatusRequest::decode(request) else { return Ok(Vec::new()) };
-        let status = self.outstanding()?.get(&request.receiver).map(|queue| queue.status(&request));
+        let status =
+            self.load_outstanding()?.get(&request.endpoint).map(|queue| queue.build_status(&request));
         Ok(status.unwrap_or_default().encode())
     }
 
-    /// Sends what was accepted so far without delay, and waits up to `limit` for that. Gives the receivers that have not confirmed
-    /// all of it by then, each with the number of samples.
-    pub async fn flush(&self, limit: Duration) -> Result<Vec<(String, u64)>, Failure> {
-        let (all, deadline) = (self.outstanding()?, tokio::time::Instant::now() + limit);
-        let accepted = all.values().next().map_or(0, |queue| queue.end.borrow().samples);
+    /// Sends all accepted samples without delay and waits up to `timeout` for them to be confirmed.
+    /// Returns each endpoint that has not confirmed all of them by then, with its number of
+    /// unconfirmed samples.
+    pub async fn flush(&self, timeout: Duration) -> Result<Vec<(String, u64)>, Failure> {
+        let (queues, deadline) = (self.load_outstanding()?, tokio::time::Instant::now() + timeout);
+        let accepted = queues.values().next().map_or(0, |queue| queue.end.borrow().samples);
         loop {
-            all.values().for_each(|queue| queue.urge());
-            let left = |queue: &Outstanding| accepted.saturating_sub(queue.progress.cursor().samples);
-            let unsent = all.iter().map(|(name, queue)| (name.clone(), left(queue)));
+            queues.values().for_each(|queue| queue.mark_urgent());
+            let remaining = |queue: &Outstanding| accepted.saturating_sub(queue.progress.cursor().samples);
+            let unsent = queues.iter().map(|(name, queue)| (name.clone(), remaining(queue)));
             let unsent: Vec<_> = unsent.filter(|(_, samples)| *samples > 0).collect();
             if unsent.is_empty() || tokio::time::Instant::now() >= deadline {
                 return Ok(unsent);
             }
-            tokio::time::sleep(FLUSH_POLL).await;
+            tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
         }
     }
 
-    fn start(&self, to: Destination, from: QueueMark, end: watch::Receiver<End>) -> Active {
-        let outstanding = Arc::new(Outstanding::new(end, Arc::clone(&self.clock), to.settings.deadline));
-        let figures = self.metrics.of(&to.settings.name, &to.settings.url);
+    fn start_queue(
+        &self,
+        destination: Destination,
+        start_mark: QueueMark,
+        end: watch::Receiver<QueueEnd>,
+    ) -> ActiveQueue {
+        let outstanding = Arc::new(Outstanding::new(
+            end,
+            Arc::clone(&self.clock),
+            destination.settings.batch_send_deadline,
+        ));
+        let metrics = self.metrics.for_endpoint(&destination.settings.name, &destination.settings.url);
         let stop = CancellationToken::new();
+
         let sender = Arc::new(Sender {
-            to: to.clone(),
+            destination: destination.clone(),
             outstanding: Arc::clone(&outstanding),
-            figures: figures.clone(),
+            metrics: metrics.clone(),
             clock: Arc::clone(&self.clock),
-            pace: parking_lot::Mutex::default(),
+            send_rate: parking_lot::Mutex::default(),
             stop: stop.clone(),
         });
-        let queue = Queue::new(self.limits.dir.clone(), sender, self.peers.clone(), from);
-        self.readers.lock().push(Arc::downgrade(&outstanding.progress));
-        Active { to, figures, outstanding, stop, task: tokio::spawn(queue.run()) }
+
+        let queue = Queue::new(self.limits.dir.clone(), sender, self.peers.clone(), start_mark);
+        self.endpoint_progress.lock().push(Arc::downgrade(&outstanding.progress));
+        ActiveQueue { destination, metrics, outstanding, stop, task: tokio::spawn(queue.run()) }
     }
 
-    /// Nobody wants any of it: frees the space.
-    fn forget(&self) -> io::Result<()> {
+    /// Deletes the queue directory to free its space, once no endpoint needs it.
+    fn remove_queue_dir(&self) -> io::Result<()> {
         match std::fs::remove_dir_all(&self.limits.dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// Stops sending; requests under way have a few seconds, everything else stays on the disk for the next start.
+    /// Stops sending. In-flight requests get a few seconds to finish; all other samples stay on
+    /// disk for the next start.
     pub async fn shutdown(&self) {
         let mut running = self.running.lock().await;
         self.intake.store(None);
         let queues = std::mem::take(&mut running.queues);
         queues.values().for_each(|active| active.stop.cancel());
+
         for active in queues.into_values() {
-            let (name, queue) = (active.to.settings.name.clone(), Arc::clone(&active.outstanding));
-            active.stop().await;
+            let (name, queue) = (active.destination.settings.name.clone(), Arc::clone(&active.outstanding));
+            active.stop_and_wait().await;
             let samples = queue.end.borrow().samples.saturating_sub(queue.progress.cursor().samples);
             if samples > 0 {
                 tracing::warn!(remote = %name, samples, "samples stay in the remote write queue until the next start");

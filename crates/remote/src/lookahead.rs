@@ -6,28 +6,28 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::order::Summary;
+use crate::order::RecordSummary;
 use crate::reader::Reader;
-use crate::record::{Item, Items};
+use crate::record::{Item, ItemReader};
 use crate::segment::{Chunk, Position, Record};
 
-/// Keys of one record at most, so that it fits into a message between nodes.
+/// The maximum number of keys per record, so that its summary fits in a message between nodes.
 const MAX_KEYS: usize = 1_000_000;
 
 /// A record that has been read and not yet put into requests.
 pub(crate) struct PendingRecord {
     chunk: Arc<Chunk>,
     pub(crate) record: Record,
-    pub(crate) summary: Arc<Summary>,
+    pub(crate) summary: Arc<RecordSummary>,
 }
 
 impl PendingRecord {
-    pub(crate) fn items(&self) -> Items<'_> {
-        Items::new(&self.chunk.bytes[self.record.payload.clone()])
+    pub(crate) fn items(&self) -> ItemReader<'_> {
+        ItemReader::new(&self.chunk.bytes[self.record.payload.clone()])
     }
 }
 
-/// A reader of the queue.
+/// Reads records from the queue ahead of the send position, and summarises them.
 pub(crate) struct Lookahead {
     reader: Reader,
     /// The key of each series number; `None` in an agent, which has no other nodes.
@@ -40,30 +40,35 @@ impl Lookahead {
         Self { reader: Reader::new(dir, segment), keys: has_peers.then(Vec::new) }
     }
 
-    /// The next records before `end`; none there. Their summaries have keys only `with_keys`. Blocks.
-    pub(crate) fn next(&mut self, end: Position, with_keys: bool) -> io::Result<Vec<PendingRecord>> {
-        let Some(chunk) = self.reader.next(end)?.map(Arc::new) else { return Ok(Vec::new()) };
-        let waiting = |record: &Record| {
-            let items = Items::new(&chunk.bytes[record.payload.clone()]);
+    /// Reads the next records before `end`; returns none once `end` is reached. Summaries include
+    /// series keys only if `with_keys`. Blocks on I/O.
+    pub(crate) fn next_records(&mut self, end: Position, with_keys: bool) -> io::Result<Vec<PendingRecord>> {
+        let Some(chunk) = self.reader.next_chunk(end)?.map(Arc::new) else { return Ok(Vec::new()) };
+        let to_pending = |record: &Record| {
+            let items = ItemReader::new(&chunk.bytes[record.payload.clone()]);
             let summary =
-                self.keys.as_mut().map(|keys| summarise(items, keys, with_keys)).unwrap_or_default();
-            let summary = Arc::new(Summary { at: record.at, ..summary });
+                self.keys.as_mut().map(|keys| summarise_record(items, keys, with_keys)).unwrap_or_default();
+            let summary = Arc::new(RecordSummary { position: record.position, ..summary });
             PendingRecord { chunk: Arc::clone(&chunk), record: record.clone(), summary }
         };
-        Ok(chunk.records.iter().map(waiting).collect())
+        Ok(chunk.records.iter().map(to_pending).collect())
     }
 }
 
-fn summarise(mut items: Items<'_>, by_number: &mut Vec<u64>, with_keys: bool) -> Summary {
-    let (mut keys, mut received, mut newest) = (Vec::new(), None, i64::MIN);
-    // Damage is reported when the record is sent.
-    while let Ok(Some(item)) = items.next() {
+fn summarise_record(
+    mut items: ItemReader<'_>,
+    key_by_number: &mut Vec<u64>,
+    with_keys: bool,
+) -> RecordSummary {
+    let (mut keys, mut received, mut max_timestamp) = (Vec::new(), None, i64::MIN);
+    // Corruption is reported when the record is sent.
+    while let Ok(Some(item)) = items.next_item() {
         let (series, timestamp) = match item {
             Item::Float { series, sample, .. } => (series, sample.timestamp),
             Item::Histogram { series, timestamp, .. } => (series, timestamp),
             Item::Series { number, labels } => {
-                by_number.resize(by_number.len().max(number as usize + 1), 0);
-                by_number[number as usize] = xxh3_64(labels);
+                key_by_number.resize(key_by_number.len().max(number as usize + 1), 0);
+                key_by_number[number as usize] = xxh3_64(labels);
                 continue;
             }
             Item::Scrape { target, timestamp, .. } => {
@@ -76,13 +81,15 @@ fn summarise(mut items: Items<'_>, by_number: &mut Vec<u64>, with_keys: bool) ->
             }
             Item::Exemplar { .. } | Item::Metadata(_) => continue,
         };
-        newest = newest.max(timestamp);
-        if let Some(key) = by_number.get(series as usize).filter(|_| with_keys && keys.len() < MAX_KEYS)
+
+        max_timestamp = max_timestamp.max(timestamp);
+        if let Some(key) = key_by_number.get(series as usize).filter(|_| with_keys && keys.len() < MAX_KEYS)
             && keys.last().is_none_or(|(last, _)| last != key)
         {
             keys.push((*key, timestamp));
         }
     }
-    // Records of earlier versions do not say when they were received.
-    Summary { at: Position::default(), received: received.unwrap_or(newest), keys }
+
+    // Records written by earlier versions have no receive time, so their newest timestamp is used.
+    RecordSummary { position: Position::default(), received_at: received.unwrap_or(max_timestamp), keys }
 }

@@ -9,42 +9,42 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-type Float = Gauge<f64, AtomicU64>;
+type FloatGauge = Gauge<f64, AtomicU64>;
 
-/// Which receiver.
+/// The labels that identify a remote write endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct EndpointLabels {
-    /// Its name in the configuration.
+    /// The name of the endpoint in the configuration.
     pub(crate) remote_name: String,
-    /// Where it is.
+    /// The URL of the endpoint.
     pub(crate) url: String,
 }
 
-/// Which receiver, and why it did not get something.
+/// The labels of per-endpoint counters that also have a reason.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct DroppedLabels {
-    /// Its name in the configuration.
+    /// The name of the endpoint in the configuration.
     pub(crate) remote_name: String,
-    /// Where it is.
+    /// The URL of the endpoint.
     pub(crate) url: String,
-    /// Why.
+    /// Why samples were dropped or sent out of order.
     pub(crate) reason: &'static str,
 }
 
-/// Samples, histograms, exemplars, metadata.
+/// Counts of samples, histograms, exemplars and metadata entries, in that order.
 pub(crate) type CountsByKind = [u64; 4];
 const KINDS: [&str; 4] = ["samples", "histograms", "exemplars", "metadata"];
 
-fn duration() -> Histogram {
+fn new_duration_histogram() -> Histogram {
     let bounds = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 60.0, 120.0, 300.0];
     Histogram::new(bounds)
 }
 
-/// All figures; cloning shares them.
+/// Handles to all remote write metrics. Clones share the metrics.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
     incoming: [Counter; 3],
-    newest: Float,
+    highest_incoming: FloatGauge,
     pub(crate) lost_writes: Counter,
     pub(crate) queue_bytes: Gauge,
     sent: [Family<EndpointLabels, Counter>; 4],
@@ -55,20 +55,20 @@ pub(crate) struct Metrics {
     bytes: Family<EndpointLabels, Counter>,
     metadata_bytes: Family<EndpointLabels, Counter>,
     duration: Family<EndpointLabels, Histogram>,
-    highest: Family<EndpointLabels, Float>,
-    highest_sent: Family<EndpointLabels, Float>,
+    highest_queued: Family<EndpointLabels, FloatGauge>,
+    highest_sent: Family<EndpointLabels, FloatGauge>,
     shards: [Family<EndpointLabels, Gauge>; 5],
-    desired: Family<EndpointLabels, Float>,
-    waiting: Family<EndpointLabels, Gauge>,
-    unordered: Family<DroppedLabels, Counter>,
+    desired_shards: Family<EndpointLabels, FloatGauge>,
+    unacknowledged: Family<EndpointLabels, Gauge>,
+    order_lost: Family<DroppedLabels, Counter>,
 }
 
 impl Metrics {
-    /// Makes the figures and registers them.
+    /// Creates the metrics and registers them.
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             incoming: Default::default(),
-            newest: Float::default(),
+            highest_incoming: FloatGauge::default(),
             lost_writes: Counter::default(),
             queue_bytes: Gauge::default(),
             sent: Default::default(),
@@ -78,60 +78,62 @@ impl Metrics {
             pending: Default::default(),
             bytes: Family::default(),
             metadata_bytes: Family::default(),
-            duration: Family::new_with_constructor(duration),
-            highest: Family::default(),
+            duration: Family::new_with_constructor(new_duration_histogram),
+            highest_queued: Family::default(),
             highest_sent: Family::default(),
             shards: Default::default(),
-            desired: Family::default(),
-            waiting: Family::default(),
-            unordered: Family::default(),
+            desired_shards: Family::default(),
+            unacknowledged: Family::default(),
+            order_lost: Family::default(),
         };
         metrics.register(registry);
         metrics
     }
 
-    fn register(&self, all: &mut Registry) {
-        all.register(
+    fn register(&self, root: &mut Registry) {
+        root.register(
             "isobar_remote_queue_lost_writes",
             "Writes that were stored but could not be added to the remote write queue",
             self.lost_writes.clone(),
         );
-        all.register(
+        root.register(
             "isobar_remote_queue_bytes",
             "Size of the remote write queue on disk, in bytes",
             self.queue_bytes.clone(),
         );
-        all.register(
+        root.register(
             "isobar_remote_queue_samples",
             "Samples and histograms that an endpoint has not acknowledged, on disk and in memory",
-            self.waiting.clone(),
+            self.unacknowledged.clone(),
         );
-        all.register(
+        root.register(
             "isobar_remote_queue_order_lost",
             "Times that samples were sent without waiting for older ones on another node, by reason",
-            self.unordered.clone(),
+            self.order_lost.clone(),
         );
-        let registry = all.sub_registry_with_prefix("prometheus_remote_storage");
-        for (at, kind) in KINDS.iter().enumerate() {
-            let name = |what: &str| format!("{kind}{what}");
+
+        let registry = root.sub_registry_with_prefix("prometheus_remote_storage");
+        for (index, kind) in KINDS.iter().enumerate() {
+            let name = |suffix: &str| format!("{kind}{suffix}");
             registry.register(
                 name(""),
                 format!("Total number of {kind} sent to remote storage"),
-                self.sent[at].clone(),
+                self.sent[index].clone(),
             );
             registry.register(
                 name("_failed"),
                 format!(
                     "Total number of {kind} which failed on send to remote storage, non-recoverable errors"
                 ),
-                self.failed[at].clone(),
+                self.failed[index].clone(),
             );
             registry.register(
                 name("_retried"),
                 format!("Total number of {kind} which failed on send to remote storage but were retried because the send error was recoverable"),
-                self.retried[at].clone(),
+                self.retried[index].clone(),
             );
-            let Some(incoming) = self.incoming.get(at) else { continue };
+
+            let Some(incoming) = self.incoming.get(index) else { continue };
             registry.register(
                 name("_in"),
                 format!("Total number of {kind} added to the remote write queue"),
@@ -140,14 +142,15 @@ impl Metrics {
             registry.register(
                 name("_dropped"),
                 format!("Total number of {kind} which were not sent to remote storage, by reason"),
-                self.dropped[at].clone(),
+                self.dropped[index].clone(),
             );
             registry.register(
                 name("_pending"),
                 format!("The number of {kind} in memory to be sent to remote storage"),
-                self.pending[at].clone(),
+                self.pending[index].clone(),
             );
         }
+
         registry.register("bytes", "Bytes of requests with samples after compression", self.bytes.clone());
         registry.register(
             "metadata_bytes",
@@ -162,18 +165,19 @@ impl Metrics {
         registry.register(
             "highest_timestamp_in_seconds",
             "Highest timestamp added to the remote write queue",
-            self.newest.clone(),
+            self.highest_incoming.clone(),
         );
         registry.register(
             "queue_highest_timestamp_seconds",
             "Highest timestamp added to a request",
-            self.highest.clone(),
+            self.highest_queued.clone(),
         );
         registry.register(
             "queue_highest_sent_timestamp_seconds",
             "Highest timestamp that was sent",
             self.highest_sent.clone(),
         );
+
         let shards = [
             ("shards", "Number of concurrent requests allowed"),
             ("shards_min", "Minimum number of shards"),
@@ -187,131 +191,144 @@ impl Metrics {
         registry.register(
             "shards_desired",
             "Number of shards needed to keep up with incoming samples",
-            self.desired.clone(),
+            self.desired_shards.clone(),
         );
     }
 
-    /// Counts what came in, `newest` being its newest timestamp, ms.
-    pub(crate) fn came(&self, counts: [u64; 3], newest: i64) {
+    /// Counts the samples, histograms and exemplars added to the queue. `max_timestamp` is the
+    /// newest timestamp in milliseconds.
+    pub(crate) fn record_incoming(&self, counts: [u64; 3], max_timestamp: i64) {
         for (counter, count) in self.incoming.iter().zip(counts) {
             counter.inc_by(count);
         }
-        self.newest.set(newest as f64 / 1000.0);
+        self.highest_incoming.set(max_timestamp as f64 / 1000.0);
     }
 
-    /// The figures of one receiver, which are there from now on.
-    pub(crate) fn of(&self, name: &str, url: &str) -> EndpointMetrics {
-        let to = EndpointLabels { remote_name: name.to_owned(), url: url.to_owned() };
-        let figures = EndpointMetrics { all: self.clone(), to };
-        for family in figures.all.sent.iter().chain(&figures.all.failed).chain(&figures.all.retried) {
-            drop(family.get_or_create(&figures.to));
+    /// Returns the metrics of one endpoint, and creates its counters so that they are exported from
+    /// now on.
+    pub(crate) fn for_endpoint(&self, name: &str, url: &str) -> EndpointMetrics {
+        let labels = EndpointLabels { remote_name: name.to_owned(), url: url.to_owned() };
+        let metrics = EndpointMetrics { families: self.clone(), labels };
+        for family in
+            metrics.families.sent.iter().chain(&metrics.families.failed).chain(&metrics.families.retried)
+        {
+            drop(family.get_or_create(&metrics.labels));
         }
         for reason in crate::order::REASONS {
-            drop(self.unordered.get_or_create(&figures.with(reason)));
+            drop(self.order_lost.get_or_create(&metrics.labels_with_reason(reason)));
         }
-        figures
+        metrics
     }
 }
 
-/// The figures of one receiver.
+/// The metrics of one remote write endpoint.
 #[derive(Clone, Debug)]
 pub(crate) struct EndpointMetrics {
-    all: Metrics,
-    to: EndpointLabels,
+    families: Metrics,
+    labels: EndpointLabels,
 }
 
 impl EndpointMetrics {
-    fn with(&self, reason: &'static str) -> DroppedLabels {
-        let EndpointLabels { remote_name, url } = self.to.clone();
+    fn labels_with_reason(&self, reason: &'static str) -> DroppedLabels {
+        let EndpointLabels { remote_name, url } = self.labels.clone();
         DroppedLabels { remote_name, url, reason }
     }
 
-    /// Another node was not waited for.
-    pub(crate) fn unordered(&self, reason: &'static str) {
-        self.all.unordered.get_or_create(&self.with(reason)).inc();
+    /// Counts that samples were sent without waiting for another node.
+    pub(crate) fn record_order_lost(&self, reason: &'static str) {
+        self.families.order_lost.get_or_create(&self.labels_with_reason(reason)).inc();
     }
 
-    fn count(&self, families: &[Family<EndpointLabels, Counter>], counts: CountsByKind) {
+    fn add_counts(&self, families: &[Family<EndpointLabels, Counter>], counts: CountsByKind) {
         for (family, count) in families.iter().zip(counts).filter(|(_, count)| *count > 0) {
-            family.get_or_create(&self.to).inc_by(count);
+            family.get_or_create(&self.labels).inc_by(count);
         }
     }
 
-    /// A request was tried, and how long it took, seconds.
-    pub(crate) fn tried(&self, seconds: f64) {
-        self.all.duration.get_or_create(&self.to).observe(seconds);
+    /// Records the duration of one request attempt, in seconds.
+    pub(crate) fn observe_attempt_duration(&self, seconds: f64) {
+        self.families.duration.get_or_create(&self.labels).observe(seconds);
     }
 
-    pub(crate) fn retried(&self, counts: CountsByKind) {
-        self.count(&self.all.retried, counts);
+    pub(crate) fn record_retried(&self, counts: CountsByKind) {
+        self.add_counts(&self.families.retried, counts);
     }
 
-    /// A request is done with: what it had, what of that was not written, its bytes, its newest timestamp (ms).
-    pub(crate) fn done(&self, counts: CountsByKind, failed: CountsByKind, bytes: usize, newest: i64) {
-        // As upstream, what failed counts among what was sent.
-        self.count(&self.all.sent, counts);
-        self.count(&self.all.failed, failed);
+    /// Records a finished request: its contents, the part that was not written, its size in bytes,
+    /// and its newest timestamp (ms).
+    pub(crate) fn record_finished_request(
+        &self,
+        counts: CountsByKind,
+        failed: CountsByKind,
+        bytes: usize,
+        max_timestamp: i64,
+    ) {
+        // As in Prometheus, failed samples also count as sent.
+        self.add_counts(&self.families.sent, counts);
+        self.add_counts(&self.families.failed, failed);
         let [.., metadata] = counts;
-        let family = if metadata > 0 { &self.all.metadata_bytes } else { &self.all.bytes };
-        family.get_or_create(&self.to).inc_by(bytes as u64);
-        if newest > 0 {
-            let highest = self.all.highest_sent.get_or_create(&self.to);
-            highest.set(highest.get().max(newest as f64 / 1000.0));
+        let family = if metadata > 0 { &self.families.metadata_bytes } else { &self.families.bytes };
+        family.get_or_create(&self.labels).inc_by(bytes as u64);
+        if max_timestamp > 0 {
+            let highest = self.families.highest_sent.get_or_create(&self.labels);
+            highest.set(highest.get().max(max_timestamp as f64 / 1000.0));
         }
     }
 
-    /// `kind` is the place in [`CountsByKind`].
-    pub(crate) fn dropped(&self, kind: usize, reason: &'static str, count: u64) {
-        self.all.dropped[kind].get_or_create(&self.with(reason)).inc_by(count);
+    /// Counts dropped items. `kind` is an index into [`CountsByKind`].
+    pub(crate) fn record_dropped(&self, kind: usize, reason: &'static str, count: u64) {
+        self.families.dropped[kind].get_or_create(&self.labels_with_reason(reason)).inc_by(count);
     }
 
-    pub(crate) fn pending(&self, counts: CountsByKind, sign: i64) {
-        for (family, count) in self.all.pending.iter().zip(counts).filter(|(_, count)| *count > 0) {
-            family.get_or_create(&self.to).inc_by(sign * count as i64);
+    pub(crate) fn adjust_pending(&self, counts: CountsByKind, sign: i64) {
+        for (family, count) in self.families.pending.iter().zip(counts).filter(|(_, count)| *count > 0) {
+            family.get_or_create(&self.labels).inc_by(sign * count as i64);
         }
     }
 
-    pub(crate) fn read(&self, newest: i64) {
-        self.all.highest.get_or_create(&self.to).set(newest as f64 / 1000.0);
+    pub(crate) fn set_highest_queued_timestamp(&self, max_timestamp: i64) {
+        self.families.highest_queued.get_or_create(&self.labels).set(max_timestamp as f64 / 1000.0);
     }
 
-    /// Samples on the disk and in memory.
-    pub(crate) fn waiting(&self, samples: u64) {
-        self.all.waiting.get_or_create(&self.to).set(samples as i64);
+    /// Sets the number of samples that the endpoint has not acknowledged, on disk and in memory.
+    pub(crate) fn set_unacknowledged_samples(&self, samples: u64) {
+        self.families.unacknowledged.get_or_create(&self.labels).set(samples as i64);
     }
 
-    /// Shards now, fewest, most, their capacity, samples of a request.
-    pub(crate) fn shards(&self, figures: [usize; 5]) {
-        for (family, figure) in self.all.shards.iter().zip(figures) {
-            family.get_or_create(&self.to).set(figure as i64);
+    /// Sets the shard gauges: current, minimum and maximum shards, shard capacity, and samples per
+    /// request.
+    pub(crate) fn set_shard_gauges(&self, values: [usize; 5]) {
+        for (family, value) in self.families.shards.iter().zip(values) {
+            family.get_or_create(&self.labels).set(value as i64);
         }
     }
 
-    pub(crate) fn desired(&self, shards: f64) {
-        self.all.desired.get_or_create(&self.to).set(shards);
+    pub(crate) fn set_desired_shards(&self, shards: f64) {
+        self.families.desired_shards.get_or_create(&self.labels).set(shards);
     }
 
-    /// The receiver is not in the configuration any more.
-    pub(crate) fn end(&self) {
-        let all = &self.all;
-        let counters = all.sent.iter().chain(&all.failed).chain(&all.retried);
-        for family in counters.chain([&all.bytes, &all.metadata_bytes]) {
-            family.remove(&self.to);
+    /// Removes the series of an endpoint that is no longer configured.
+    pub(crate) fn remove_series(&self) {
+        let families = &self.families;
+        let counters = families.sent.iter().chain(&families.failed).chain(&families.retried);
+        for family in counters.chain([&families.bytes, &families.metadata_bytes]) {
+            family.remove(&self.labels);
         }
-        for family in all.pending.iter().chain(&all.shards).chain([&all.waiting]) {
-            family.remove(&self.to);
+        for family in families.pending.iter().chain(&families.shards).chain([&families.unacknowledged]) {
+            family.remove(&self.labels);
         }
-        for family in [&all.highest, &all.highest_sent, &all.desired] {
-            family.remove(&self.to);
+        for family in [&families.highest_queued, &families.highest_sent, &families.desired_shards] {
+            family.remove(&self.labels);
         }
-        all.duration.remove(&self.to);
-        for family in &all.dropped {
+        families.duration.remove(&self.labels);
+
+        for family in &families.dropped {
             for reason in crate::sender::REASONS {
-                family.remove(&self.with(reason));
+                family.remove(&self.labels_with_reason(reason));
             }
         }
         for reason in crate::order::REASONS {
-            all.unordered.remove(&self.with(reason));
+            families.order_lost.remove(&self.labels_with_reason(reason));
         }
     }
 }

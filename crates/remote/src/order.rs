@@ -21,50 +21,59 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub(crate) use message::StatusRequest;
-pub use message::fuzz;
+pub use message::fuzz_status_messages;
 pub(crate) use outstanding::Outstanding;
 use peer::Peer;
-pub(crate) use window::Summary;
+pub(crate) use window::RecordSummary;
 
 use crate::sender::Sender;
 
-/// How long a node is waited for that is down or cannot connect to the receiver, while this one can.
+/// How long to wait for a node that is down or cannot connect to the endpoint, while this node can.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for a node that makes no progress for another reason. That is mostly a receiver which takes empty requests only.
+/// How long to wait for a node that makes no progress for another reason. The usual cause is an
+/// endpoint that accepts only empty requests.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// How often a waiting node checks whether the receiver is up.
+/// How often a waiting node checks whether the endpoint is up.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Conflicts that are closer together have one cause.
+/// Conflicts closer together than this are assumed to have the same cause.
 const CONFLICT_GAP: Duration = Duration::from_secs(10);
 
-/// Another node was not waited for any longer.
+/// The `reason` label for giving up on waiting for another node.
 const NODE_UNAVAILABLE: &str = "node_unavailable";
-/// Queues waited for each other.
+/// The `reason` label for queues that waited for each other in a cycle.
 const CONFLICT: &str = "conflict";
-/// Why the order is given up.
+/// All reasons for which sample order may be given up.
 pub(crate) const REASONS: [&str; 2] = [NODE_UNAVAILABLE, CONFLICT];
 
 /// The other nodes of the cluster.
 pub trait Peers: Send + Sync {
-    /// This node.
-    fn me(&self) -> NodeId;
+    /// Returns the ID of this node.
+    fn local_node_id(&self) -> NodeId;
 
-    /// The other members with their names; `None` until this node knows its cluster.
-    fn others(&self) -> Option<Vec<(NodeId, String)>>;
+    /// Returns the other members and their names, or `None` until this node has learned the cluster
+    /// membership.
+    fn other_members(&self) -> Option<Vec<(NodeId, String)>>;
 
-    /// What [`crate::RemoteWriter::respond`] gives on `node`; `None` where its version has no such thing.
-    fn ask(&self, node: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>>;
+    /// Sends a status request to `node`, which handles it with
+    /// [`crate::RemoteWriter::handle_status_request`]. Returns `None` if the node's version does
+    /// not support the request.
+    fn request_status(
+        &self,
+        node: NodeId,
+        request: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>>;
 }
 
-/// Decides which records may be sent to one receiver.
+/// Decides which records may be sent to one endpoint.
 pub(crate) struct SendOrder {
     peers: Arc<dyn Peers>,
     sender: Arc<Sender>,
-    others: BTreeMap<NodeId, Peer>,
-    started: Instant,
-    /// While nothing may be sent: when the receiver is probed next, and whether the wait was logged.
+    peer_states: BTreeMap<NodeId, Peer>,
+    started_at: Instant,
+    /// While no record may be sent: when to probe the endpoint next, and whether the wait was
+    /// logged.
     stalled: Option<(Instant, bool)>,
-    /// The last conflict, and how many came in a row before it.
+    /// The time of the last conflict, and the number of consecutive conflicts before it.
     conflicts: Option<(Instant, u32)>,
 }
 
@@ -73,8 +82,8 @@ impl SendOrder {
         Self {
             peers,
             sender,
-            others: BTreeMap::new(),
-            started: Instant::now(),
+            peer_states: BTreeMap::new(),
+            started_at: Instant::now(),
             stalled: None,
             conflicts: None,
         }
@@ -82,131 +91,151 @@ impl SendOrder {
 
     /// Whether the cluster is known to have no other node.
     pub(crate) fn is_alone(&self) -> bool {
-        self.peers.others().is_some_and(|others| others.is_empty())
+        self.peers.other_members().is_some_and(|others| others.is_empty())
     }
 
-    /// How many of `records`, the next ones of this node, may be sent now.
-    pub(crate) async fn sendable(&mut self, records: &[Arc<Summary>]) -> usize {
+    /// Returns how many of `records`, this node's next unsent records, may be sent now.
+    pub(crate) async fn count_sendable(&mut self, records: &[Arc<RecordSummary>]) -> usize {
         let has_backlog = self.sender.outstanding.has_backlog();
-        let Some(members) = self.peers.others() else {
-            return if has_backlog && self.started.elapsed() < UNAVAILABLE_TIMEOUT {
+        let Some(members) = self.peers.other_members() else {
+            return if has_backlog && self.started_at.elapsed() < UNAVAILABLE_TIMEOUT {
                 0
             } else {
                 records.len()
             };
         };
-        self.refresh(members).await;
-        if !has_backlog && self.others.values().all(|peer| peer.is_skipped || !peer.status.has_backlog) {
-            self.others.values_mut().for_each(|peer| peer.is_skipped |= peer.is_down);
+
+        self.refresh_peers(members).await;
+        if !has_backlog && self.peer_states.values().all(|peer| peer.is_skipped || !peer.status.has_backlog) {
+            self.peer_states.values_mut().for_each(|peer| peer.is_skipped |= peer.is_down);
         }
-        let is_free = |record: &&Arc<Summary>| !self.others.values().any(|peer| peer.holds_up(record));
-        let mut count = records.iter().take_while(is_free).count();
-        for peer in self.others.values_mut() {
-            peer.is_awaited = records.get(count).is_some_and(|next| peer.window.precedes(next));
+
+        let is_unblocked =
+            |record: &&Arc<RecordSummary>| !self.peer_states.values().any(|peer| peer.blocks_record(record));
+        let mut count = records.iter().take_while(is_unblocked).count();
+        for peer in self.peer_states.values_mut() {
+            peer.is_awaited = records.get(count).is_some_and(|next| peer.window.has_older_sample(next));
         }
+
         if let (0, Some(first)) = (count, records.first()) {
             if !self.must_break_cycle(first) {
-                self.wait(first).await;
+                self.handle_stall(first).await;
                 return 0;
             }
-            count = self.conflict().min(records.len());
+            count = self.record_conflict().min(records.len());
         }
         self.stalled = None;
         count
     }
 
-    async fn refresh(&mut self, members: Vec<(NodeId, String)>) {
-        self.others.retain(|node, _| members.iter().any(|(member, _)| member == node));
+    async fn refresh_peers(&mut self, members: Vec<(NodeId, String)>) {
+        self.peer_states.retain(|node, _| members.iter().any(|(member, _)| member == node));
         let mut requests = JoinSet::new();
         for (node, name) in members {
-            let peer = self.others.entry(node).or_default();
+            let peer = self.peer_states.entry(node).or_default();
             peer.name = name;
-            if let Some(request) = peer.request(&self.peers, node, &self.sender.to.settings.name) {
+            if let Some(request) =
+                peer.prepare_status_request(&self.peers, node, &self.sender.destination.settings.name)
+            {
                 requests.spawn(request);
             }
         }
+
         // A task fails only when the process ends.
         while let Some(Ok((node, response))) = requests.join_next().await {
-            if let Some(peer) = self.others.get_mut(&node) {
-                peer.update(response, &self.peers, node);
+            if let Some(peer) = self.peer_states.get_mut(&node) {
+                peer.apply_response(response, &self.peers, node);
             }
         }
     }
 
-    /// Whether this node and all that it waits for, directly or not, wait for each other, and `first` is older than the records
-    /// that wait for it. That takes series whose samples came in out of order.
-    fn must_break_cycle(&self, first: &Summary) -> bool {
-        let holding_up = |record: &Summary, but: NodeId| -> Vec<NodeId> {
-            let others = self.others.iter().filter(|(node, peer)| **node != but && peer.holds_up(record));
+    /// Whether this node must break a wait cycle: it and all nodes that it waits for, directly or
+    /// indirectly, wait for each other, and `first` is older than the records that wait for it.
+    /// Only samples that arrived out of order can cause such a cycle.
+    fn must_break_cycle(&self, first: &RecordSummary) -> bool {
+        let blockers_of = |record: &RecordSummary, except: NodeId| -> Vec<NodeId> {
+            let others =
+                self.peer_states.iter().filter(|(node, peer)| **node != except && peer.blocks_record(record));
             others.map(|(node, _)| *node).collect()
         };
-        let me = self.peers.me();
-        self.sender.outstanding.with_window(|own, has_more| {
-            let (mut open, mut seen, mut is_cycle) = (holding_up(first, me), BTreeSet::new(), false);
-            while let Some(node) = open.pop() {
-                if !seen.insert(node) {
+
+        let local_id = self.peers.local_node_id();
+        self.sender.outstanding.with_window(|local_window, has_more| {
+            let (mut to_visit, mut visited, mut is_cycle) =
+                (blockers_of(first, local_id), BTreeSet::new(), false);
+            while let Some(node) = to_visit.pop() {
+                if !visited.insert(node) {
                     continue;
                 }
-                let peer = self.others.get(&node).filter(|peer| !peer.is_down);
+
+                let peer = self.peer_states.get(&node).filter(|peer| !peer.is_down);
                 let Some(head) = peer.and_then(|peer| peer.window.records.front()) else { return false };
-                let waits_for_us = own.precedes(head) || has_more && !own.covers(head);
-                let further = holding_up(head, node);
-                if !waits_for_us && further.is_empty() {
+                let waits_for_us = local_window.has_older_sample(head)
+                    || has_more && !local_window.covers_receive_time(head);
+                let next_blockers = blockers_of(head, node);
+                if !waits_for_us && next_blockers.is_empty() {
                     return false;
                 }
-                // Of those that wait for this node, an older one goes first.
-                if waits_for_us && (head.received, node) < (first.received, me) {
+
+                // If a node that waits for this one has an older record, that node breaks the
+                // cycle.
+                if waits_for_us && (head.received_at, node) < (first.received_at, local_id) {
                     return false;
                 }
                 is_cycle |= waits_for_us;
-                open.extend(further);
+                to_visit.extend(next_blockers);
             }
-            is_cycle && own.records.front().is_some_and(|head| head.at == first.at)
+            is_cycle && local_window.records.front().is_some_and(|head| head.position == first.position)
         })
     }
 
-    /// Counts a conflict, and gives how many records go regardless of other nodes: more while conflicts go on, or the queue
-    /// would fall behind.
-    fn conflict(&mut self) -> usize {
-        let before = self.conflicts.filter(|(last, _)| last.elapsed() < CONFLICT_GAP);
-        let in_a_row = before.map_or(0, |(_, count)| count.saturating_add(1));
-        self.conflicts = Some((Instant::now(), in_a_row));
-        self.sender.figures.unordered(CONFLICT);
-        if in_a_row == 0 {
-            let to = &self.sender.to.settings;
-            tracing::warn!(remote = %to.name, url = %to.url, "nodes received samples of a series out of order; they are sent in the order of arrival");
+    /// Counts a conflict and returns how many records to send regardless of other nodes. The number
+    /// grows while conflicts continue, so that the queue does not fall behind.
+    fn record_conflict(&mut self) -> usize {
+        let previous = self.conflicts.filter(|(last, _)| last.elapsed() < CONFLICT_GAP);
+        let consecutive = previous.map_or(0, |(_, count)| count.saturating_add(1));
+        self.conflicts = Some((Instant::now(), consecutive));
+        self.sender.metrics.record_order_lost(CONFLICT);
+        if consecutive == 0 {
+            let settings = &self.sender.destination.settings;
+            tracing::warn!(remote = %settings.name, url = %settings.url, "nodes received samples of a series out of order; they are sent in the order of arrival");
         }
-        1 << (in_a_row / 8).min(12)
+        1 << (consecutive / 8).min(12)
     }
 
-    /// Logs a long wait for other nodes, and ends it for those that have had their time.
-    async fn wait(&mut self, first: &Summary) {
-        let (due, is_logged) = *self.stalled.get_or_insert((Instant::now() + PROBE_INTERVAL, false));
-        if Instant::now() < due {
+    /// Logs a long wait for other nodes, and stops waiting for those that have exceeded their
+    /// timeout.
+    async fn handle_stall(&mut self, first: &RecordSummary) {
+        let (next_probe, is_logged) = *self.stalled.get_or_insert((Instant::now() + PROBE_INTERVAL, false));
+        if Instant::now() < next_probe {
             return;
         }
-        // While the receiver is down nothing is gained by going first.
-        let is_up = self.sender.probe().await;
+
+        // While the endpoint is down, skipping another node gains nothing.
+        let is_up = self.sender.probe_endpoint().await;
         self.stalled = Some((Instant::now() + PROBE_INTERVAL, is_logged || is_up));
-        let to = &self.sender.to.settings;
-        for peer in self.others.values_mut() {
-            if !is_up || !peer.holds_up(first) {
+
+        let settings = &self.sender.destination.settings;
+        for peer in self.peer_states.values_mut() {
+            if !is_up || !peer.blocks_record(first) {
                 peer.stuck_since = None;
                 continue;
             }
+
             let node = &peer.name;
             if !is_logged {
-                tracing::info!(remote = %to.name, url = %to.url, %node, down = peer.is_down, "remote write waits for older samples of another node");
+                tracing::info!(remote = %settings.name, url = %settings.url, %node, down = peer.is_down, "remote write waits for older samples of another node");
             }
-            let limit = match (peer.is_down, peer.status.cannot_connect) {
+
+            let timeout = match (peer.is_down, peer.status.cannot_connect) {
                 (true, _) => UNAVAILABLE_TIMEOUT,
-                (false, true) => UNAVAILABLE_TIMEOUT + to.backoff.1,
-                (false, false) => STUCK_TIMEOUT + to.backoff.1,
+                (false, true) => UNAVAILABLE_TIMEOUT + settings.backoff.1,
+                (false, false) => STUCK_TIMEOUT + settings.backoff.1,
             };
-            if peer.stuck_since.get_or_insert_with(Instant::now).elapsed() >= limit {
+            if peer.stuck_since.get_or_insert_with(Instant::now).elapsed() >= timeout {
                 peer.is_skipped = true;
-                self.sender.figures.unordered(NODE_UNAVAILABLE);
-                tracing::warn!(remote = %to.name, url = %to.url, %node, down = peer.is_down, waited = ?limit, "remote write no longer waits for another node; the endpoint may reject that node's samples as out of order");
+                self.sender.metrics.record_order_lost(NODE_UNAVAILABLE);
+                tracing::warn!(remote = %settings.name, url = %settings.url, %node, down = peer.is_down, waited = ?timeout, "remote write no longer waits for another node; the endpoint may reject that node's samples as out of order");
             }
         }
     }

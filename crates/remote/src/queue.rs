@@ -9,7 +9,7 @@ use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use formats::remote_write::encode::{RequestBuilder, SentSeries, Version, metadata_of, read_histogram};
+use formats::remote_write::encode::{PreparedSeries, RequestBuilder, Version, find_metadata, read_histogram};
 use model::relabel::relabel;
 use model::{Labels, LabelsBuilder, MetricMetadata, is_stale};
 use tokio::sync::{mpsc, watch};
@@ -18,131 +18,136 @@ use tokio::time::Instant;
 
 use crate::classic::ClassicSeries;
 use crate::cursor::{PendingRequest, QueueMark};
-use crate::journal::End;
+use crate::journal::QueueEnd;
 use crate::lookahead::{Lookahead, PendingRecord};
 use crate::metrics::CountsByKind;
 use crate::order::{Peers, SendOrder};
 use crate::record::Item;
 use crate::segment::Position;
-use crate::sender::{BY_RULE, OutgoingRequest, QUEUE, Sender, TOO_OLD};
+use crate::sender::{DROPPED_BY_RELABELING, OutgoingRequest, QUEUE_LIMIT, Sender, TOO_OLD};
 
-/// How much a number of shards may be off.
-const TOLERANCE: f64 = 0.3;
-/// How much of what waits is to be caught up with in a second.
-const CATCH_UP: f64 = 0.05;
-/// Families whose metadata is remembered: more are a mistake of somebody's.
+/// The relative deviation from the desired shard count that does not trigger resharding.
+const RESHARD_TOLERANCE: f64 = 0.3;
+/// The fraction of the backlog to catch up on per second.
+const BACKLOG_CATCH_UP_RATE: f64 = 0.05;
+/// The maximum number of metric families whose metadata is kept. More than that indicates a faulty
+/// source.
 const MAX_FAMILIES: usize = 100_000;
 
-/// What a series is to this receiver.
+/// The state of a series for one endpoint.
 #[derive(Debug)]
 struct EndpointSeries {
     labels: Labels,
-    /// `None` when the rules leave it out.
-    sent: Option<SentSeries>,
-    /// Decides by which shard it goes.
+    /// The series as it is sent, or `None` if relabelling drops it.
+    outgoing: Option<PreparedSeries>,
+    /// The hash that selects the shard of the series.
     hash: u64,
-    /// Its family's metadata, as of that version of all.
-    about: (u64, Option<Arc<MetricMetadata>>),
-    /// What goes instead of its native histograms.
+    /// The cached metadata of the series' family, with the metadata version at which it was looked
+    /// up.
+    metadata: (u64, Option<Arc<MetricMetadata>>),
+    /// The classic series that are sent instead of the series' native histograms.
     classic: Option<ClassicSeries>,
 }
 
-/// A request at a time, and what waits for the next one.
+/// A shard sends one request at a time, and batches the samples for the next.
 struct Shard {
     builder: RequestBuilder,
     counts: CountsByKind,
-    newest: i64,
-    open: Option<PendingRequest>,
-    /// When it is sent though it is not full.
-    due: Instant,
+    max_timestamp: i64,
+    pending_request: Option<PendingRequest>,
+    /// When the batch is sent even if it is not full.
+    send_deadline: Instant,
     requests: mpsc::Sender<OutgoingRequest>,
     task: JoinHandle<()>,
 }
 
-/// Sends the queue to one receiver.
+/// Sends the records of the on-disk queue to one endpoint.
 pub(crate) struct Queue {
     pub(crate) dir: PathBuf,
     pub(crate) sender: Arc<Sender>,
-    pub(crate) end: watch::Receiver<End>,
-    /// What has been put into requests.
-    read: QueueMark,
-    /// Up to here a restart reads what series there are, and sends nothing.
-    from: QueueMark,
-    /// Taken while it reads.
+    pub(crate) end: watch::Receiver<QueueEnd>,
+    /// The position up to which records have been put into requests.
+    read_mark: QueueMark,
+    /// The position at which sending resumes. Earlier records are read only for their series
+    /// definitions and metadata.
+    start_mark: QueueMark,
+    /// The queue reader; `None` before the first read and while a blocking read uses it.
     lookahead: Option<Lookahead>,
-    /// How far it has read, and the same with the count of samples when that is the end of the queue.
+    /// The position read up to, and its mark with the sample count if it is the end of the queue.
     scanned: (Position, Option<QueueMark>),
-    waiting: VecDeque<PendingRecord>,
-    waiting_bytes: usize,
-    /// `None` in an agent.
+    pending_records: VecDeque<PendingRecord>,
+    pending_bytes: usize,
+    /// Coordinates the send order with other nodes; `None` in an agent.
     order: Option<SendOrder>,
-    /// When the stop was noticed.
-    stopped: OnceLock<Instant>,
+    /// When the stop signal was first observed.
+    stopped_at: OnceLock<Instant>,
     series: Vec<Option<EndpointSeries>>,
     metadata: HashMap<String, Arc<MetricMetadata>>,
-    /// How often `metadata` changed.
-    version: u64,
+    /// Incremented whenever `metadata` changes.
+    metadata_version: u64,
     shards: Vec<Shard>,
-    /// What the end was when shards were counted last.
-    before: (Instant, End),
+    /// The time of the last resharding check, and the end of the queue at that time.
+    last_reshard_check: (Instant, QueueEnd),
 }
 
-/// The queue was told to stop.
+/// The error that signals that the queue was stopped.
 struct Stopped;
 
 impl Queue {
-    /// A queue that goes on at `from`.
+    /// Creates a queue that resumes sending at `start_mark`.
     pub(crate) fn new(
         dir: PathBuf,
         sender: Arc<Sender>,
         peers: Option<Arc<dyn Peers>>,
-        from: QueueMark,
+        start_mark: QueueMark,
     ) -> Self {
         let end = sender.outstanding.end.clone();
-        let before = (Instant::now(), *end.borrow());
-        sender.outstanding.progress.read(from);
+        let last_reshard_check = (Instant::now(), *end.borrow());
+        sender.outstanding.progress.set_read_mark(start_mark);
+
         let mut queue = Self {
             dir,
             order: peers.map(|peers| SendOrder::new(peers, Arc::clone(&sender))),
             sender,
             end,
-            read: from,
-            from,
+            read_mark: start_mark,
+            start_mark,
             lookahead: None,
-            scanned: (Position { segment: from.at.segment, offset: 0 }, None),
-            waiting: VecDeque::new(),
-            waiting_bytes: 0,
-            stopped: OnceLock::new(),
+            scanned: (Position { segment: start_mark.position.segment, offset: 0 }, None),
+            pending_records: VecDeque::new(),
+            pending_bytes: 0,
+            stopped_at: OnceLock::new(),
             series: Vec::new(),
             metadata: HashMap::new(),
-            version: 0,
+            metadata_version: 0,
             shards: Vec::new(),
-            before,
+            last_reshard_check,
         };
-        queue.start(queue.sender.to.settings.min_shards);
+        queue.start_shards(queue.sender.destination.settings.min_shards);
         queue
     }
 
-    async fn record(&mut self, waiting: &PendingRecord) -> Result<(), Stopped> {
-        let record = &waiting.record;
-        let mark =
-            Some(QueueMark { at: record.at, samples: record.before }).filter(|mark| mark.at >= self.from.at);
+    async fn process_record(&mut self, pending: &PendingRecord) -> Result<(), Stopped> {
+        let record = &pending.record;
+        let mark = Some(QueueMark { position: record.position, samples: record.samples_before })
+            .filter(|mark| mark.position >= self.start_mark.position);
         if let Some(mark) = mark {
-            let gone = record.before.saturating_sub(self.read.samples);
-            if gone > 0 {
-                let to = &self.sender.to.settings;
-                tracing::error!(remote = %to.name, url = %to.url, samples = gone, "dropped unsent samples: the remote write queue reached its size or age limit, or the disk was full");
-                self.sender.figures.dropped(0, QUEUE, gone);
+            let dropped = record.samples_before.saturating_sub(self.read_mark.samples);
+            if dropped > 0 {
+                let settings = &self.sender.destination.settings;
+                tracing::error!(remote = %settings.name, url = %settings.url, samples = dropped, "dropped unsent samples: the remote write queue reached its size or age limit, or the disk was full");
+                self.sender.metrics.record_dropped(0, QUEUE_LIMIT, dropped);
             }
-            self.sender.outstanding.progress.read(mark);
+            self.sender.outstanding.progress.set_read_mark(mark);
         }
-        let mut items = waiting.items();
+
+        let mut items = pending.items();
         loop {
-            match items.next() {
-                Ok(Some(item)) => self.item(&item, mark).await?,
+            match items.next_item() {
+                Ok(Some(item)) => self.process_item(&item, mark).await?,
                 Ok(None) => break,
                 Err(_) => {
-                    let Position { segment, offset } = record.at;
+                    let Position { segment, offset } = record.position;
                     tracing::error!(
                         segment,
                         offset,
@@ -152,22 +157,27 @@ impl Queue {
                 }
             }
         }
+
         if mark.is_some() {
-            self.read = QueueMark { at: record.end(), samples: record.before + u64::from(record.samples) };
-            self.sender.outstanding.progress.read(self.read);
+            self.read_mark = QueueMark {
+                position: record.end_position(),
+                samples: record.samples_before + u64::from(record.samples),
+            };
+            self.sender.outstanding.progress.set_read_mark(self.read_mark);
         }
         Ok(())
     }
 
-    /// Takes an item of the record at `mark`; without one only what later records need of it.
-    async fn item(&mut self, item: &Item<'_>, mark: Option<QueueMark>) -> Result<(), Stopped> {
+    /// Processes one item of the record at `mark`. Without a mark the record was already sent, and
+    /// only series definitions and metadata are applied.
+    async fn process_item(&mut self, item: &Item<'_>, mark: Option<QueueMark>) -> Result<(), Stopped> {
         let (series, kind, timestamp) = match item {
             Item::Series { number, labels } => {
-                self.define(*number as usize, labels);
+                self.define_series(*number as usize, labels);
                 return Ok(());
             }
             Item::Metadata(metadata) => {
-                self.note(metadata);
+                self.store_metadata(metadata);
                 return Ok(());
             }
             Item::Scrape { .. } | Item::Received(_) => return Ok(()),
@@ -175,169 +185,212 @@ impl Queue {
             Item::Histogram { series, timestamp, .. } => (*series, 1, *timestamp),
             Item::Exemplar { series, exemplar } => (*series, 2, exemplar.timestamp),
         };
+
         let Some(mark) = mark else { return Ok(()) };
-        let settings = &self.sender.to.settings;
-        if kind == 1 && !settings.histograms && !settings.classic || kind == 2 && !settings.exemplars {
+        let settings = &self.sender.destination.settings;
+        if kind == 1 && !settings.send_native_histograms && !settings.convert_nhcb_to_classic
+            || kind == 2 && !settings.send_exemplars
+        {
             return Ok(());
         }
         if settings.max_age > 0 && timestamp < self.sender.clock.now_ms() - settings.max_age {
-            self.sender.figures.dropped(kind, TOO_OLD, 1);
+            self.sender.metrics.record_dropped(kind, TOO_OLD, 1);
             return Ok(());
         }
-        let Some(Some(known)) = self.series.get_mut(series as usize) else { return Ok(()) };
-        let Some(sent) = &known.sent else {
-            self.sender.figures.dropped(kind, BY_RULE, 1);
+
+        let Some(Some(state)) = self.series.get_mut(series as usize) else { return Ok(()) };
+        let Some(outgoing) = &state.outgoing else {
+            self.sender.metrics.record_dropped(kind, DROPPED_BY_RELABELING, 1);
             return Ok(());
         };
+
         let classic = match item {
-            Item::Histogram { encoded, .. } if settings.classic => read_histogram(encoded).and_then(|it| {
-                ClassicSeries::parts(&mut known.classic, sent, (timestamp, &it), settings.version)
-            }),
-            // The series has ended, or has other samples now.
-            Item::Float { .. } => known.classic.take().map(|classic| classic.end(timestamp)),
+            Item::Histogram { encoded, .. } if settings.convert_nhcb_to_classic => read_histogram(encoded)
+                .and_then(|histogram| {
+                    ClassicSeries::convert_histogram(
+                        &mut state.classic,
+                        outgoing,
+                        (timestamp, &histogram),
+                        settings.version,
+                    )
+                }),
+            // A float means that the series has ended or changed type, so its classic series become
+            // stale.
+            Item::Float { .. } => state.classic.take().map(|classic| classic.into_stale_markers(timestamp)),
             _ => None,
         };
-        if kind == 1 && !settings.histograms && classic.is_none() {
+        if kind == 1 && !settings.send_native_histograms && classic.is_none() {
             return Ok(());
         }
-        if settings.version == Version::V2 && known.about.0 != self.version {
-            let found = metadata_of(&known.labels, |family| self.metadata.get(family).map(|about| &**about));
-            known.about = (self.version, found.map(|about| Arc::clone(&self.metadata[&about.family])));
+
+        if settings.version == Version::V2 && state.metadata.0 != self.metadata_version {
+            let found =
+                find_metadata(&state.labels, |family| self.metadata.get(family).map(|metadata| &**metadata));
+            state.metadata =
+                (self.metadata_version, found.map(|metadata| Arc::clone(&self.metadata[&metadata.family])));
         }
-        let about = known.about.1.as_deref();
-        let at = (known.hash % self.shards.len() as u64) as usize;
-        let shard = &mut self.shards[at];
-        if shard.open.is_none() {
-            shard.open = Some(self.sender.outstanding.progress.begin(mark));
-            shard.due = Instant::now() + settings.deadline;
+        let metadata = state.metadata.1.as_deref();
+
+        let shard_index = (state.hash % self.shards.len() as u64) as usize;
+        let shard = &mut self.shards[shard_index];
+        if shard.pending_request.is_none() {
+            shard.pending_request = Some(self.sender.outstanding.progress.begin_request(mark));
+            shard.send_deadline = Instant::now() + settings.batch_send_deadline;
         }
         for (series, sample) in classic.iter().flatten() {
-            shard.builder.sample(series, *sample, 0, about);
+            shard.builder.add_sample(series, *sample, 0, metadata);
             shard.counts[0] += 1;
         }
-        // What has become classic series, or ends them, does not go itself.
-        let is_done = match item {
+
+        // A histogram that was converted to classic series, or a staleness marker that ends them,
+        // is not sent itself.
+        let is_replaced = match item {
             Item::Float { sample, .. } => classic.is_some() && is_stale(sample.value),
             _ => classic.is_some(),
         };
         match item {
-            _ if is_done => {}
-            Item::Float { sample, start, .. } => shard.builder.sample(sent, *sample, *start, about),
-            Item::Histogram { encoded, start, .. } => shard.builder.histogram(sent, encoded, *start, about),
-            Item::Exemplar { exemplar, .. } => shard.builder.exemplar(sent, exemplar, about),
+            _ if is_replaced => {}
+            Item::Float { sample, start, .. } => {
+                shard.builder.add_sample(outgoing, *sample, *start, metadata)
+            }
+            Item::Histogram { encoded, start, .. } => {
+                shard.builder.add_histogram(outgoing, encoded, *start, metadata)
+            }
+            Item::Exemplar { exemplar, .. } => shard.builder.add_exemplar(outgoing, exemplar, metadata),
             Item::Series { .. } | Item::Metadata(_) | Item::Scrape { .. } | Item::Received(_) => {}
         }
-        shard.counts[kind] += u64::from(!is_done);
-        shard.newest = shard.newest.max(timestamp);
-        if shard.counts.iter().sum::<u64>() >= settings.max_samples as u64 {
-            self.send(at).await?;
+        shard.counts[kind] += u64::from(!is_replaced);
+        shard.max_timestamp = shard.max_timestamp.max(timestamp);
+
+        if shard.counts.iter().sum::<u64>() >= settings.max_samples_per_send as u64 {
+            self.flush_shard(shard_index).await?;
         }
         Ok(())
     }
 
-    /// Takes note of what a number means from now on.
-    fn define(&mut self, number: usize, labels: &[u8]) {
+    /// Records the labels that a series number stands for from now on.
+    fn define_series(&mut self, number: usize, labels: &[u8]) {
         if self.series.len() <= number {
             self.series.resize_with(number + 1, || None);
         }
+
         let slot = &mut self.series[number];
-        // Each segment says it again.
-        if slot.as_ref().is_some_and(|known| known.labels.as_bytes() == labels) {
+        // Every segment repeats the definition, so it is often unchanged.
+        if slot.as_ref().is_some_and(|existing| existing.labels.as_bytes() == labels) {
             return;
         }
+
         *slot = Labels::from_canonical(labels).ok().map(|labels| {
-            let settings = &self.sender.to.settings;
+            let settings = &self.sender.destination.settings;
             let mut builder = LabelsBuilder::from_labels(&labels);
-            for (name, value) in &settings.external {
+            for (name, value) in &settings.external_labels {
                 if builder.get(name).is_none() {
                     builder.set(name, value);
                 }
             }
-            let kept = relabel(&settings.relabel, &mut builder).then(|| builder.build().ok()).flatten();
-            let kept = kept.filter(|labels| !labels.is_empty());
-            let hash = kept.as_ref().map_or(0, |labels| labels.hash128() as u64);
-            let sent = kept.map(|labels| SentSeries::new(labels, settings.version));
-            EndpointSeries { labels, sent, hash, about: (u64::MAX, None), classic: None }
+
+            let relabeled = relabel(&settings.relabel, &mut builder).then(|| builder.build().ok()).flatten();
+            let relabeled = relabeled.filter(|labels| !labels.is_empty());
+            let hash = relabeled.as_ref().map_or(0, |labels| labels.hash128() as u64);
+            let outgoing = relabeled.map(|labels| PreparedSeries::new(labels, settings.version));
+            EndpointSeries { labels, outgoing, hash, metadata: (u64::MAX, None), classic: None }
         });
     }
 
-    fn note(&mut self, metadata: &MetricMetadata) {
-        let known = self.metadata.get(&metadata.family);
-        if known.is_some_and(|known| **known == *metadata)
-            || known.is_none() && self.metadata.len() >= MAX_FAMILIES
+    fn store_metadata(&mut self, metadata: &MetricMetadata) {
+        let existing = self.metadata.get(&metadata.family);
+        if existing.is_some_and(|existing| **existing == *metadata)
+            || existing.is_none() && self.metadata.len() >= MAX_FAMILIES
         {
             return;
         }
         self.metadata.insert(metadata.family.clone(), Arc::new(metadata.clone()));
-        self.version += 1;
+        self.metadata_version += 1;
     }
 
-    /// What waits in a shard, as a request.
-    fn take(&mut self, at: usize) -> Option<OutgoingRequest> {
-        let shard = &mut self.shards[at];
-        let open = shard.open.take()?;
+    /// Takes the batch of a shard as a request. Returns `None` if the shard has no batch.
+    fn take_request(&mut self, shard_index: usize) -> Option<OutgoingRequest> {
+        let shard = &mut self.shards[shard_index];
+        let pending_request = shard.pending_request.take()?;
         let counts = std::mem::take(&mut shard.counts);
-        self.sender.figures.pending(counts, 1);
-        self.sender.figures.read(shard.newest);
-        Some(OutgoingRequest { body: shard.builder.take(), counts, newest: shard.newest, open: Some(open) })
+        self.sender.metrics.adjust_pending(counts, 1);
+        self.sender.metrics.set_highest_queued_timestamp(shard.max_timestamp);
+        Some(OutgoingRequest {
+            body: shard.builder.take_request(),
+            counts,
+            max_timestamp: shard.max_timestamp,
+            pending_request: Some(pending_request),
+        })
     }
 
-    /// Gives the request of a shard to its sender; waits while that has enough.
-    async fn send(&mut self, at: usize) -> Result<(), Stopped> {
-        match self.take(at) {
-            Some(request) => self.give(at, request).await,
+    /// Hands the batch of a shard to its sender task. Waits while that task's channel is full.
+    async fn flush_shard(&mut self, shard_index: usize) -> Result<(), Stopped> {
+        match self.take_request(shard_index) {
+            Some(request) => self.enqueue_request(shard_index, request).await,
             None => Ok(()),
         }
     }
 
-    async fn give(&self, at: usize, request: OutgoingRequest) -> Result<(), Stopped> {
+    async fn enqueue_request(&self, shard_index: usize, request: OutgoingRequest) -> Result<(), Stopped> {
         tokio::select! {
             biased;
-            given = self.shards[at].requests.send(request) => given.map_err(|_| Stopped),
-            () = self.out_of_time() => Err(Stopped),
+            result = self.shards[shard_index].requests.send(request) => result.map_err(|_| Stopped),
+            () = self.wait_for_shutdown_timeout() => Err(Stopped),
         }
     }
 
-    /// Sends what has waited long enough at `now`; without a time, everything.
-    async fn flush(&mut self, now: Option<Instant>) -> Result<(), Stopped> {
-        for at in 0..self.shards.len() {
-            if self.shards[at].open.is_some() && now.is_none_or(|now| self.shards[at].due <= now) {
-                self.send(at).await?;
+    /// Flushes the shards whose deadline has passed at `now`, or all shards if `now` is `None`.
+    async fn flush_shards(&mut self, now: Option<Instant>) -> Result<(), Stopped> {
+        for shard_index in 0..self.shards.len() {
+            if self.shards[shard_index].pending_request.is_some()
+                && now.is_none_or(|now| self.shards[shard_index].send_deadline <= now)
+            {
+                self.flush_shard(shard_index).await?;
             }
         }
         Ok(())
     }
 
     async fn send_metadata(&mut self) -> Result<(), Stopped> {
-        let Some((_, most)) = self.sender.to.settings.metadata else { return Ok(()) };
-        let all: Vec<Arc<MetricMetadata>> = self.metadata.values().cloned().collect();
-        for some in all.chunks(most.max(1)) {
+        let Some((_, max_per_request)) = self.sender.destination.settings.metadata else { return Ok(()) };
+        let families: Vec<Arc<MetricMetadata>> = self.metadata.values().cloned().collect();
+        for chunk in families.chunks(max_per_request.max(1)) {
             let mut builder = RequestBuilder::new(Version::V1);
-            some.iter().for_each(|metadata| builder.metadata(metadata));
-            let counts = [0, 0, 0, some.len() as u64];
-            self.give(0, OutgoingRequest { body: builder.take(), counts, newest: 0, open: None }).await?;
+            chunk.iter().for_each(|metadata| builder.add_metadata(metadata));
+            let counts = [0, 0, 0, chunk.len() as u64];
+            self.enqueue_request(
+                0,
+                OutgoingRequest {
+                    body: builder.take_request(),
+                    counts,
+                    max_timestamp: 0,
+                    pending_request: None,
+                },
+            )
+            .await?;
         }
         Ok(())
     }
 
-    fn start(&mut self, count: usize) {
-        let settings = &self.sender.to.settings;
-        let waiting = (settings.capacity / settings.max_samples.max(1)).max(1);
-        self.sender.figures.shards([
+    fn start_shards(&mut self, count: usize) {
+        let settings = &self.sender.destination.settings;
+        let channel_capacity = (settings.capacity / settings.max_samples_per_send.max(1)).max(1);
+        self.sender.metrics.set_shard_gauges([
             count,
             settings.min_shards,
             settings.max_shards,
             settings.capacity,
-            settings.max_samples,
+            settings.max_samples_per_send,
         ]);
+
         let shard = |_| {
-            let (requests, incoming) = mpsc::channel(waiting);
+            let (requests, incoming) = mpsc::channel(channel_capacity);
             Shard {
                 builder: RequestBuilder::new(settings.version),
                 counts: [0; 4],
-                newest: 0,
-                open: None,
-                due: Instant::now(),
+                max_timestamp: 0,
+                pending_request: None,
+                send_deadline: Instant::now(),
                 requests,
                 task: tokio::spawn(Arc::clone(&self.sender).run(incoming)),
             }
@@ -345,47 +398,53 @@ impl Queue {
         self.shards = (0..count.max(1)).map(shard).collect();
     }
 
-    /// Changes the number of shards to what keeps up. Nothing may be under way then, or a series' samples could overtake each
-    /// other.
+    /// Adjusts the number of shards to keep up with incoming samples. All in-flight requests finish
+    /// first, because otherwise the samples of a series could be reordered.
     async fn reshard(&mut self) -> Result<(), Stopped> {
         let (end, sent) = (*self.end.borrow(), self.sender.outstanding.progress.cursor());
-        let (since, before) = std::mem::replace(&mut self.before, (Instant::now(), end));
-        let incoming = (end.samples - before.samples) as f64 / since.elapsed().as_secs_f64().max(1.0);
-        let pace = std::mem::take(&mut *self.sender.pace.lock());
-        let behind = end.samples.saturating_sub(sent.samples) as f64;
-        let settings = &self.sender.to.settings;
-        // Where requests fail, more of them do not help.
-        if pace.samples == 0 || pace.retried {
+        let (since, previous_end) = std::mem::replace(&mut self.last_reshard_check, (Instant::now(), end));
+        let incoming_rate =
+            (end.samples - previous_end.samples) as f64 / since.elapsed().as_secs_f64().max(1.0);
+        let send_rate = std::mem::take(&mut *self.sender.send_rate.lock());
+        let backlog = end.samples.saturating_sub(sent.samples) as f64;
+
+        let settings = &self.sender.destination.settings;
+        // While requests fail, more shards do not help.
+        if send_rate.samples == 0 || send_rate.retried {
             return Ok(());
         }
-        let now = self.shards.len();
-        let wanted = pace.seconds / pace.samples as f64 * (incoming + CATCH_UP * behind);
-        self.sender.figures.desired(wanted);
-        let next = (wanted.ceil() as usize).clamp(settings.min_shards.max(1), settings.max_shards.max(1));
-        if next == now || (next as f64 - now as f64).abs() <= now as f64 * TOLERANCE {
+
+        let current = self.shards.len();
+        let desired =
+            send_rate.seconds / send_rate.samples as f64 * (incoming_rate + BACKLOG_CATCH_UP_RATE * backlog);
+        self.sender.metrics.set_desired_shards(desired);
+        let next = (desired.ceil() as usize).clamp(settings.min_shards.max(1), settings.max_shards.max(1));
+        if next == current || (next as f64 - current as f64).abs() <= current as f64 * RESHARD_TOLERANCE {
             return Ok(());
         }
-        tracing::info!(remote = %settings.name, url = %settings.url, from = now, to = next, "remote write resharding");
-        for at in 0..now {
-            self.send(at).await?;
+
+        tracing::info!(remote = %settings.name, url = %settings.url, from = current, to = next, "remote write resharding");
+        for shard_index in 0..current {
+            self.flush_shard(shard_index).await?;
         }
         self.close_shards().await;
         if self.sender.stop.is_cancelled() {
             return Err(Stopped);
         }
-        self.start(next);
+        self.start_shards(next);
         Ok(())
     }
 
-    /// Waits until the senders have sent what they were given.
+    /// Closes all shards and waits until their sender tasks have sent the queued requests.
     async fn close_shards(&mut self) {
-        // Without its channel a sender ends then.
+        // Dropping a shard closes its channel, which ends its sender task once the channel is
+        // drained.
         let senders: Vec<_> = self.shards.drain(..).map(|shard| shard.task).collect();
         for mut sender in senders {
             tokio::select! {
-                // Fails only when it panicked; its request is sent again after a restart.
+                // Fails only if the task panicked; its request is sent again after a restart.
                 _ = &mut sender => {}
-                () = self.out_of_time() => sender.abort(),
+                () = self.wait_for_shutdown_timeout() => sender.abort(),
             }
         }
     }

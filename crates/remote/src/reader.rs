@@ -4,59 +4,64 @@ use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 
-use crate::segment::{self, Chunk, HEADER, Position};
+use crate::segment::{self, Chunk, HEADER_BYTES, Position};
 
-/// A reader of the queue. It begins at the head of a segment, since the records there say what the series of later ones are.
+/// Reads the queue sequentially. It starts at the beginning of a segment, because earlier records
+/// define the series that later ones use.
 #[derive(Debug)]
 pub(crate) struct Reader {
     dir: PathBuf,
-    at: Position,
+    position: Position,
     file: Option<File>,
 }
 
 impl Reader {
-    /// A reader from the head of `segment` on.
+    /// Creates a reader that starts at the beginning of `segment`.
     pub(crate) fn new(dir: PathBuf, segment: u64) -> Self {
-        Self { dir, at: Position { segment, offset: HEADER }, file: None }
+        Self { dir, position: Position { segment, offset: HEADER_BYTES }, file: None }
     }
 
-    /// The next records before `end`, or none where that is reached. Blocks.
-    pub(crate) fn next(&mut self, end: Position) -> io::Result<Option<Chunk>> {
+    /// Reads the next records before `end`, or returns `None` once `end` is reached. Blocks on I/O.
+    pub(crate) fn next_chunk(&mut self, end: Position) -> io::Result<Option<Chunk>> {
         loop {
             let file = match self.file.take() {
                 Some(file) => file,
-                None => match File::open(segment::path(&self.dir, self.at.segment)) {
+                None => match File::open(segment::file_path(&self.dir, self.position.segment)) {
                     Ok(file) => file,
-                    // It went since it was too old or too much, or because all had sent it.
+                    // The segment was deleted by the size or age limit, or after all endpoints had
+                    // sent it.
                     Err(error)
-                        if error.kind() == io::ErrorKind::NotFound && self.at.segment < end.segment =>
+                        if error.kind() == io::ErrorKind::NotFound && self.position.segment < end.segment =>
                     {
-                        self.turn(end)?;
+                        self.advance_segment(end)?;
                         continue;
                     }
                     Err(error) => return Err(error),
                 },
             };
-            let is_last = self.at.segment >= end.segment;
-            let until = if is_last { end.offset } else { file.metadata()?.len() };
-            let chunk = segment::read(&file, self.at.segment, self.at.offset, until)?;
+
+            let is_last = self.position.segment >= end.segment;
+            let end_offset = if is_last { end.offset } else { file.metadata()?.len() };
+            let chunk = segment::read_chunk(&file, self.position.segment, self.position.offset, end_offset)?;
             if !chunk.records.is_empty() {
-                self.at.offset = chunk.next;
+                self.position.offset = chunk.next_offset;
                 self.file = Some(file);
                 return Ok(Some(chunk));
             }
+
             if is_last {
                 self.file = Some(file);
                 return Ok(None);
             }
-            self.turn(end)?;
+            self.advance_segment(end)?;
         }
     }
 
-    /// Goes to the next segment that there is.
-    fn turn(&mut self, end: Position) -> io::Result<()> {
-        let next = segment::list(&self.dir)?.into_iter().find(|number| *number > self.at.segment);
-        self.at = Position { segment: next.unwrap_or(end.segment), offset: HEADER };
+    /// Advances to the next existing segment.
+    fn advance_segment(&mut self, end: Position) -> io::Result<()> {
+        let next =
+            segment::list_numbers(&self.dir)?.into_iter().find(|number| *number > self.position.segment);
+        self.position = Position { segment: next.unwrap_or(end.segment), offset: HEADER_BYTES };
         Ok(())
     }
 }

@@ -1,12 +1,12 @@
-//! The contents of a queue record: series, as they are first used in a segment, then samples that name them
-//! by number.
+//! The contents of a queue record: definitions of the series that are new to the segment, and
+//! samples that refer to series by number.
 //!
-//! Each item is a type byte, then varints, texts with their length, and floats of 8 bytes. Numbers of series
-//! and timestamps are differences to the item before.
+//! Each item is a type byte followed by varints, length-prefixed strings and 8-byte floats. Series
+//! numbers and timestamps are encoded as deltas from the previous item.
 
 use model::{Exemplar, Labels, MetricKind, MetricMetadata, Sample};
 
-/// Bytes that are no record, though their checksum fits.
+/// The error for a record that cannot be decoded although its checksum matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CorruptRecord;
 
@@ -15,31 +15,34 @@ pub(crate) struct CorruptRecord;
 pub(crate) enum Item<'a> {
     /// From here on in the segment, `number` is the series with these canonical label bytes.
     Series { number: u32, labels: &'a [u8] },
-    /// A float; a `start` of 0 is not known.
+    /// A float sample. A `start` of 0 means that the start timestamp is unknown.
     Float { series: u32, sample: Sample, start: i64 },
-    /// A native histogram as [`formats::remote_write::encode::histogram`] gives it, which has its timestamp too.
+    /// A native histogram as encoded by [`formats::remote_write::encode::encode_histogram`], which
+    /// includes its timestamp.
     Histogram { series: u32, timestamp: i64, start: i64, encoded: &'a [u8] },
     /// An exemplar.
     Exemplar { series: u32, exemplar: Exemplar },
-    /// What is known of a family.
+    /// The metadata of a metric family.
     Metadata(MetricMetadata),
-    /// What stands before it in the record is all that this target had at that time; the numbers in `untracked` do not end with it.
+    /// Ends a scrape: the preceding items of the record are all that `target` exposed at
+    /// `timestamp`. The series in `untracked` get no staleness markers.
     Scrape { target: u64, timestamp: i64, untracked: Vec<u32> },
-    /// When the record was written, ms; its first item. It is coded as an empty scrape of target 0, which earlier versions pass over.
+    /// The time at which the record was written, in milliseconds; always the first item. It is
+    /// encoded as an empty scrape of target 0, which earlier versions ignore.
     Received(i64),
 }
 
 const SERIES: u8 = 1;
 const FLOAT: u8 = 2;
-const STARTED_FLOAT: u8 = 3;
+const FLOAT_WITH_START: u8 = 3;
 const HISTOGRAM: u8 = 4;
 const EXEMPLAR: u8 = 5;
 const METADATA: u8 = 6;
 const SCRAPE: u8 = 7;
 
-/// What differences are to.
+/// The previous series number and timestamp, from which deltas are computed.
 #[derive(Debug, Default)]
-struct Before {
+struct DeltaBase {
     series: i64,
     timestamp: i64,
 }
@@ -49,66 +52,70 @@ struct Before {
 pub(crate) struct Writer {
     /// The bytes so far.
     pub(crate) out: Vec<u8>,
-    before: Before,
+    previous: DeltaBase,
 }
 
 impl Writer {
-    /// A writer that leaves so many bytes free before the record.
-    pub(crate) fn behind(free: usize) -> Self {
-        Self { out: vec![0; free], ..Self::default() }
+    /// Creates a writer that reserves `len` bytes before the record.
+    pub(crate) fn with_reserved_prefix(len: usize) -> Self {
+        Self { out: vec![0; len], ..Self::default() }
     }
 
-    pub(crate) fn put(&mut self, item: &Item<'_>) {
+    pub(crate) fn write_item(&mut self, item: &Item<'_>) {
         match item {
             Item::Series { number, labels } => {
                 self.out.push(SERIES);
-                self.varint(u64::from(*number));
-                self.bytes(labels);
+                self.write_varint(u64::from(*number));
+                self.write_length_prefixed(labels);
             }
             Item::Float { series, sample, start } => {
-                self.at(if *start == 0 { FLOAT } else { STARTED_FLOAT }, *series, sample.timestamp);
+                self.write_sample_header(
+                    if *start == 0 { FLOAT } else { FLOAT_WITH_START },
+                    *series,
+                    sample.timestamp,
+                );
                 if *start != 0 {
-                    self.signed(sample.timestamp.wrapping_sub(*start));
+                    self.write_signed_varint(sample.timestamp.wrapping_sub(*start));
                 }
                 self.out.extend_from_slice(&sample.value.to_le_bytes());
             }
             Item::Histogram { series, timestamp, start, encoded } => {
-                self.at(HISTOGRAM, *series, *timestamp);
-                self.signed(*start);
-                self.bytes(encoded);
+                self.write_sample_header(HISTOGRAM, *series, *timestamp);
+                self.write_signed_varint(*start);
+                self.write_length_prefixed(encoded);
             }
             Item::Exemplar { series, exemplar } => {
-                self.at(EXEMPLAR, *series, exemplar.timestamp);
+                self.write_sample_header(EXEMPLAR, *series, exemplar.timestamp);
                 self.out.extend_from_slice(&exemplar.value.to_le_bytes());
-                self.bytes(exemplar.labels.as_bytes());
+                self.write_length_prefixed(exemplar.labels.as_bytes());
             }
             Item::Metadata(metadata) => {
                 self.out.extend_from_slice(&[METADATA, metadata.kind as u8]);
                 for text in [&metadata.family, &metadata.help, &metadata.unit] {
-                    self.bytes(text.as_bytes());
+                    self.write_length_prefixed(text.as_bytes());
                 }
             }
             Item::Received(time) => {
-                self.put(&Item::Scrape { target: 0, timestamp: *time, untracked: Vec::new() })
+                self.write_item(&Item::Scrape { target: 0, timestamp: *time, untracked: Vec::new() })
             }
             Item::Scrape { target, timestamp, untracked } => {
                 self.out.push(SCRAPE);
                 self.out.extend_from_slice(&target.to_le_bytes());
-                self.signed(*timestamp);
-                self.varint(untracked.len() as u64);
-                untracked.iter().for_each(|number| self.varint((*number).into()));
+                self.write_signed_varint(*timestamp);
+                self.write_varint(untracked.len() as u64);
+                untracked.iter().for_each(|number| self.write_varint((*number).into()));
             }
         }
     }
 
-    fn at(&mut self, kind: u8, series: u32, timestamp: i64) {
+    fn write_sample_header(&mut self, kind: u8, series: u32, timestamp: i64) {
         self.out.push(kind);
-        self.signed(i64::from(series) - self.before.series);
-        self.signed(timestamp.wrapping_sub(self.before.timestamp));
-        self.before = Before { series: series.into(), timestamp };
+        self.write_signed_varint(i64::from(series) - self.previous.series);
+        self.write_signed_varint(timestamp.wrapping_sub(self.previous.timestamp));
+        self.previous = DeltaBase { series: series.into(), timestamp };
     }
 
-    fn varint(&mut self, mut value: u64) {
+    fn write_varint(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.out.push(value as u8 | 0x80);
             value >>= 7;
@@ -116,67 +123,75 @@ impl Writer {
         self.out.push(value as u8);
     }
 
-    fn signed(&mut self, value: i64) {
-        self.varint((value << 1 ^ value >> 63) as u64);
+    fn write_signed_varint(&mut self, value: i64) {
+        self.write_varint((value << 1 ^ value >> 63) as u64);
     }
 
-    fn bytes(&mut self, bytes: &[u8]) {
-        self.varint(bytes.len() as u64);
+    fn write_length_prefixed(&mut self, bytes: &[u8]) {
+        self.write_varint(bytes.len() as u64);
         self.out.extend_from_slice(bytes);
     }
 }
 
 /// Reads the items of a record.
-pub(crate) struct Items<'a> {
+pub(crate) struct ItemReader<'a> {
     rest: &'a [u8],
-    before: Before,
+    previous: DeltaBase,
 }
 
-impl<'a> Items<'a> {
+impl<'a> ItemReader<'a> {
     pub(crate) fn new(record: &'a [u8]) -> Self {
-        Self { rest: record, before: Before::default() }
+        Self { rest: record, previous: DeltaBase::default() }
     }
 
-    /// The next item; `None` at the end.
-    pub(crate) fn next(&mut self) -> Result<Option<Item<'a>>, CorruptRecord> {
+    /// Decodes the next item, or returns `None` at the end of the record.
+    pub(crate) fn next_item(&mut self) -> Result<Option<Item<'a>>, CorruptRecord> {
         let Some((kind, rest)) = self.rest.split_first() else { return Ok(None) };
         self.rest = rest;
+
         let item = match *kind {
             SERIES => {
-                let number = u32::try_from(self.varint()?).map_err(|_| CorruptRecord)?;
-                Item::Series { number, labels: self.bytes()? }
+                let number = u32::try_from(self.read_varint()?).map_err(|_| CorruptRecord)?;
+                Item::Series { number, labels: self.read_length_prefixed()? }
             }
-            kind @ (FLOAT | STARTED_FLOAT) => {
-                let (series, timestamp) = self.at()?;
-                let start = if kind == FLOAT { 0 } else { timestamp.wrapping_sub(self.signed()?) };
-                Item::Float { series, sample: Sample { timestamp, value: self.float()? }, start }
+            kind @ (FLOAT | FLOAT_WITH_START) => {
+                let (series, timestamp) = self.read_sample_header()?;
+                let start =
+                    if kind == FLOAT { 0 } else { timestamp.wrapping_sub(self.read_signed_varint()?) };
+                Item::Float { series, sample: Sample { timestamp, value: self.read_f64()? }, start }
             }
             HISTOGRAM => {
-                let (series, timestamp) = self.at()?;
-                Item::Histogram { series, timestamp, start: self.signed()?, encoded: self.bytes()? }
+                let (series, timestamp) = self.read_sample_header()?;
+                Item::Histogram {
+                    series,
+                    timestamp,
+                    start: self.read_signed_varint()?,
+                    encoded: self.read_length_prefixed()?,
+                }
             }
             EXEMPLAR => {
-                let (series, timestamp) = self.at()?;
-                let value = self.float()?;
-                let labels = Labels::from_canonical(self.bytes()?).map_err(|_| CorruptRecord)?;
+                let (series, timestamp) = self.read_sample_header()?;
+                let value = self.read_f64()?;
+                let labels =
+                    Labels::from_canonical(self.read_length_prefixed()?).map_err(|_| CorruptRecord)?;
                 Item::Exemplar { series, exemplar: Exemplar { labels, value, timestamp } }
             }
             METADATA => {
                 let (kind, rest) = self.rest.split_first().ok_or(CorruptRecord)?;
                 self.rest = rest;
                 let kind = MetricKind::from_number(u64::from(*kind));
-                let (family, help, unit) = (self.text()?, self.text()?, self.text()?);
+                let (family, help, unit) = (self.read_string()?, self.read_string()?, self.read_string()?);
                 Item::Metadata(MetricMetadata { family, kind, help, unit })
             }
             SCRAPE => {
                 let (target, rest) = self.rest.split_first_chunk().ok_or(CorruptRecord)?;
                 self.rest = rest;
                 let (target, timestamp, count) =
-                    (u64::from_le_bytes(*target), self.signed()?, self.varint()?);
+                    (u64::from_le_bytes(*target), self.read_signed_varint()?, self.read_varint()?);
                 if (target, count) == (0, 0) {
                     return Ok(Some(Item::Received(timestamp)));
                 }
-                let number = |_| u32::try_from(self.varint()?).map_err(|_| CorruptRecord);
+                let number = |_| u32::try_from(self.read_varint()?).map_err(|_| CorruptRecord);
                 Item::Scrape {
                     target,
                     timestamp,
@@ -188,14 +203,14 @@ impl<'a> Items<'a> {
         Ok(Some(item))
     }
 
-    fn at(&mut self) -> Result<(u32, i64), CorruptRecord> {
-        let series = self.before.series.checked_add(self.signed()?).ok_or(CorruptRecord)?;
-        let timestamp = self.before.timestamp.wrapping_add(self.signed()?);
-        self.before = Before { series, timestamp };
+    fn read_sample_header(&mut self) -> Result<(u32, i64), CorruptRecord> {
+        let series = self.previous.series.checked_add(self.read_signed_varint()?).ok_or(CorruptRecord)?;
+        let timestamp = self.previous.timestamp.wrapping_add(self.read_signed_varint()?);
+        self.previous = DeltaBase { series, timestamp };
         Ok((u32::try_from(series).map_err(|_| CorruptRecord)?, timestamp))
     }
 
-    fn varint(&mut self) -> Result<u64, CorruptRecord> {
+    fn read_varint(&mut self) -> Result<u64, CorruptRecord> {
         let (mut value, mut shift) = (0, 0);
         loop {
             let (byte, rest) = self.rest.split_first().ok_or(CorruptRecord)?;
@@ -211,23 +226,23 @@ impl<'a> Items<'a> {
         }
     }
 
-    fn signed(&mut self) -> Result<i64, CorruptRecord> {
-        let value = self.varint()?;
+    fn read_signed_varint(&mut self) -> Result<i64, CorruptRecord> {
+        let value = self.read_varint()?;
         Ok((value >> 1) as i64 ^ -((value & 1) as i64))
     }
 
-    fn bytes(&mut self) -> Result<&'a [u8], CorruptRecord> {
-        let length = usize::try_from(self.varint()?).map_err(|_| CorruptRecord)?;
+    fn read_length_prefixed(&mut self) -> Result<&'a [u8], CorruptRecord> {
+        let length = usize::try_from(self.read_varint()?).map_err(|_| CorruptRecord)?;
         let (bytes, rest) = self.rest.split_at_checked(length).ok_or(CorruptRecord)?;
         self.rest = rest;
         Ok(bytes)
     }
 
-    fn text(&mut self) -> Result<String, CorruptRecord> {
-        String::from_utf8(self.bytes()?.to_vec()).map_err(|_| CorruptRecord)
+    fn read_string(&mut self) -> Result<String, CorruptRecord> {
+        String::from_utf8(self.read_length_prefixed()?.to_vec()).map_err(|_| CorruptRecord)
     }
 
-    fn float(&mut self) -> Result<f64, CorruptRecord> {
+    fn read_f64(&mut self) -> Result<f64, CorruptRecord> {
         let (bytes, rest) = self.rest.split_first_chunk().ok_or(CorruptRecord)?;
         self.rest = rest;
         Ok(f64::from_le_bytes(*bytes))
@@ -239,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_come_back_and_cut_records_do_not_panic() {
+    fn items_round_trip_and_truncated_records_do_not_panic() {
         let labels = Labels::from_pairs([("__name__", "up"), ("job", "a")]).unwrap();
         let sample = |timestamp, value| Sample { timestamp, value };
         let items = [
@@ -260,16 +275,18 @@ mod tests {
             }),
             Item::Scrape { target: u64::MAX, timestamp: -5, untracked: vec![3, u32::MAX] },
         ];
+
         let mut writer = Writer::default();
-        items.iter().for_each(|item| writer.put(item));
-        let mut read = Items::new(&writer.out);
+        items.iter().for_each(|item| writer.write_item(item));
+        let mut reader = ItemReader::new(&writer.out);
         for item in &items {
-            assert_eq!(read.next().as_ref(), Ok(&Some(item.clone())));
+            assert_eq!(reader.next_item().as_ref(), Ok(&Some(item.clone())));
         }
-        assert_eq!(read.next(), Ok(None));
+        assert_eq!(reader.next_item(), Ok(None));
+
         for end in 0..writer.out.len() {
-            let mut cut = Items::new(&writer.out[..end]);
-            while let Ok(Some(_)) = cut.next() {}
+            let mut truncated = ItemReader::new(&writer.out[..end]);
+            while let Ok(Some(_)) = truncated.next_item() {}
         }
     }
 }

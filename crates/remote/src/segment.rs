@@ -11,35 +11,36 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// What a segment begins with; the digit is the version.
+/// The magic bytes at the start of a segment; the digit is the format version.
 const MAGIC: [u8; 8] = *b"isoremo1";
-/// Bytes before the first record.
-pub(crate) const HEADER: u64 = 16;
-/// Bytes before a record's payload.
-pub(crate) const FRAME: usize = 20;
-/// Bytes that are read at a time, if no single record is longer.
-const CHUNK: u64 = 256 << 10;
-/// No record is longer: what a write request may hold, with room for its series.
-const MAX_RECORD: u64 = 256 << 20;
+/// The size of the segment header in bytes.
+pub(crate) const HEADER_BYTES: u64 = 16;
+/// The size in bytes of the header before each record's payload.
+pub(crate) const RECORD_HEADER_BYTES: usize = 20;
+/// The number of bytes read at a time, unless a single record is longer.
+const CHUNK_BYTES: u64 = 256 << 10;
+/// The maximum size of a record in bytes: the largest write request, plus room for its series
+/// definitions.
+const MAX_RECORD_BYTES: u64 = 256 << 20;
 
 const SUFFIX: &str = ".segment";
 
-/// A place in the queue.
+/// A position in the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
     /// The segment's number.
     pub(crate) segment: u64,
-    /// Bytes from its beginning.
+    /// The offset in bytes from the start of the segment.
     pub(crate) offset: u64,
 }
 
-/// The file of segment `number`.
-pub(crate) fn path(dir: &Path, number: u64) -> PathBuf {
+/// Returns the path of segment `number`.
+pub(crate) fn file_path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}{SUFFIX}"))
 }
 
 /// The numbers of all segments, ascending.
-pub(crate) fn list(dir: &Path) -> io::Result<Vec<u64>> {
+pub(crate) fn list_numbers(dir: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let name = entry?.file_name();
@@ -50,9 +51,10 @@ pub(crate) fn list(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// Begins segment `number` at `now` (ms). It is on the disk when this returns.
+/// Creates segment `number` with the creation time `now` (ms). The segment is on disk when this
+/// returns.
 pub(crate) fn create(dir: &Path, number: u64, now: i64) -> io::Result<File> {
-    let file = File::create(path(dir, number))?;
+    let file = File::create(file_path(dir, number))?;
     file.write_all_at(&MAGIC, 0)?;
     file.write_all_at(&now.to_le_bytes(), MAGIC.len() as u64)?;
     file.sync_all()?;
@@ -60,9 +62,10 @@ pub(crate) fn create(dir: &Path, number: u64, now: i64) -> io::Result<File> {
     Ok(file)
 }
 
-/// When a segment was begun, ms. Fails on a file that is none of this version.
-pub(crate) fn begun(file: &File) -> io::Result<i64> {
-    let mut header = [0; HEADER as usize];
+/// Reads a segment's creation time in milliseconds. Fails if the file is not a segment of this
+/// format version.
+pub(crate) fn read_creation_time(file: &File) -> io::Result<i64> {
+    let mut header = [0; HEADER_BYTES as usize];
     file.read_exact_at(&mut header, 0)?;
     let (magic, time) = header.split_at(MAGIC.len());
     if magic != MAGIC {
@@ -71,33 +74,36 @@ pub(crate) fn begun(file: &File) -> io::Result<i64> {
     Ok(time.try_into().map_or(0, i64::from_le_bytes))
 }
 
-/// Fills the `FRAME` bytes that stand free at the beginning of `record`.
-pub(crate) fn seal(record: &mut [u8], before: u64, samples: u32) {
-    let length = (record.len() - FRAME) as u32;
+/// Fills in the record header in the `RECORD_HEADER_BYTES` bytes reserved at the start of `record`.
+pub(crate) fn write_record_header(record: &mut [u8], samples_before: u64, samples: u32) {
+    let length = (record.len() - RECORD_HEADER_BYTES) as u32;
     record[..4].copy_from_slice(&length.to_le_bytes());
-    record[8..16].copy_from_slice(&before.to_le_bytes());
+    record[8..16].copy_from_slice(&samples_before.to_le_bytes());
     record[16..20].copy_from_slice(&samples.to_le_bytes());
-    let sum = crc32c::crc32c(&record[8..]);
-    record[4..8].copy_from_slice(&sum.to_le_bytes());
+    let checksum = crc32c::crc32c(&record[8..]);
+    record[4..8].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// A record as it was read.
+/// The header fields and location of a record that was read from a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
-    /// Where it begins.
-    pub(crate) at: Position,
-    /// Samples before it since the queue began.
-    pub(crate) before: u64,
-    /// Samples in it.
+    /// The position at which the record starts.
+    pub(crate) position: Position,
+    /// The number of samples before this record since the queue was created.
+    pub(crate) samples_before: u64,
+    /// The number of samples in the record.
     pub(crate) samples: u32,
-    /// Its payload in the bytes that were read with it.
+    /// The range of the payload in the bytes of the record's chunk.
     pub(crate) payload: Range<usize>,
 }
 
 impl Record {
-    /// Where the next one begins.
-    pub(crate) fn end(&self) -> Position {
-        Position { offset: self.at.offset + (FRAME + self.payload.len()) as u64, ..self.at }
+    /// Returns the position at which the next record starts.
+    pub(crate) fn end_position(&self) -> Position {
+        Position {
+            offset: self.position.offset + (RECORD_HEADER_BYTES + self.payload.len()) as u64,
+            ..self.position
+        }
     }
 }
 
@@ -106,81 +112,94 @@ impl Record {
 pub(crate) struct Chunk {
     pub(crate) bytes: Vec<u8>,
     pub(crate) records: Vec<Record>,
-    /// Where the next one begins.
-    pub(crate) next: u64,
+    /// The offset in the segment at which the next chunk starts.
+    pub(crate) next_offset: u64,
 }
 
-/// The whole records of segment `number` from `from` on, some at a time; none where no whole one follows before `end`.
-pub(crate) fn read(file: &File, number: u64, from: u64, end: u64) -> io::Result<Chunk> {
-    let mut chunk = Chunk { next: from, ..Chunk::default() };
-    let left = end.saturating_sub(from);
-    let mut length = left.min(CHUNK);
+/// Reads a chunk of complete records from segment `number`, starting at offset `from`. The chunk
+/// has no records if no complete record follows before `end`.
+pub(crate) fn read_chunk(file: &File, number: u64, from: u64, end: u64) -> io::Result<Chunk> {
+    let mut chunk = Chunk { next_offset: from, ..Chunk::default() };
+    let remaining = end.saturating_sub(from);
+    let mut length = remaining.min(CHUNK_BYTES);
+
     loop {
         chunk.bytes.resize(length as usize, 0);
         file.read_exact_at(&mut chunk.bytes, from)?;
-        let mut at = 0;
+        let mut offset = 0;
         while let Some(record) =
-            record(&chunk.bytes, at, Position { segment: number, offset: from + at as u64 })
+            parse_record(&chunk.bytes, offset, Position { segment: number, offset: from + offset as u64 })
         {
-            at = record.payload.end;
+            offset = record.payload.end;
             chunk.records.push(record);
         }
-        chunk.next = from + at as u64;
-        let whole =
-            chunk.bytes.first_chunk().map(|length| u64::from(u32::from_le_bytes(*length)) + FRAME as u64);
-        match whole {
-            // One record that is longer than what was read.
-            Some(whole) if chunk.records.is_empty() && whole > length && whole <= left.min(MAX_RECORD) => {
-                length = whole;
+        chunk.next_offset = from + offset as u64;
+
+        let first_record_len = chunk
+            .bytes
+            .first_chunk()
+            .map(|length| u64::from(u32::from_le_bytes(*length)) + RECORD_HEADER_BYTES as u64);
+        match first_record_len {
+            // The first record is longer than the bytes that were read, so read it in full.
+            Some(first_record_len)
+                if chunk.records.is_empty()
+                    && first_record_len > length
+                    && first_record_len <= remaining.min(MAX_RECORD_BYTES) =>
+            {
+                length = first_record_len;
             }
             _ => return Ok(chunk),
         }
     }
 }
 
-/// The record at `start` of `bytes`, if it is whole.
-fn record(bytes: &[u8], start: usize, at: Position) -> Option<Record> {
+/// Parses the record at `start` of `bytes`. Returns `None` if it is incomplete or its checksum does
+/// not match.
+fn parse_record(bytes: &[u8], start: usize, position: Position) -> Option<Record> {
     let rest = &bytes[start..];
-    let number = |from: usize| Some(u32::from_le_bytes(*rest.get(from..)?.first_chunk()?));
-    let end = FRAME + number(0)? as usize;
-    let is_whole = crc32c::crc32c(rest.get(8..end)?) == number(4)?;
-    let before = u64::from_le_bytes(*rest.get(8..)?.first_chunk()?);
-    let payload = start + FRAME..start + end;
-    is_whole.then_some(Record { at, before, samples: number(16)?, payload })
+    let u32_at = |from: usize| Some(u32::from_le_bytes(*rest.get(from..)?.first_chunk()?));
+    let end = RECORD_HEADER_BYTES + u32_at(0)? as usize;
+    let is_intact = crc32c::crc32c(rest.get(8..end)?) == u32_at(4)?;
+    let samples_before = u64::from_le_bytes(*rest.get(8..)?.first_chunk()?);
+    let payload = start + RECORD_HEADER_BYTES..start + end;
+    is_intact.then_some(Record { position, samples_before, samples: u32_at(16)?, payload })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn write(file: &File, offset: u64, payload: &[u8], before: u64) -> u64 {
-        let mut record = vec![0; FRAME];
+    fn write_record(file: &File, offset: u64, payload: &[u8], samples_before: u64) -> u64 {
+        let mut record = vec![0; RECORD_HEADER_BYTES];
         record.extend_from_slice(payload);
-        seal(&mut record, before, 1);
+        write_record_header(&mut record, samples_before, 1);
         file.write_all_at(&record, offset).unwrap();
         offset + record.len() as u64
     }
 
     #[test]
-    fn whole_records_are_read_up_to_the_first_that_is_none() {
+    fn reading_stops_at_the_first_truncated_or_corrupt_record() {
         let dir = tempfile::tempdir().unwrap();
         create(dir.path(), 3, 77).unwrap();
-        assert_eq!(list(dir.path()).unwrap(), [3]);
-        let file = File::options().read(true).write(true).open(path(dir.path(), 3)).unwrap();
-        assert_eq!(begun(&file).unwrap(), 77);
-        let long = vec![9; 2 * CHUNK as usize];
-        let first = write(&file, HEADER, b"one", 0);
-        let second = write(&file, first, &long, 1);
-        let third = write(&file, second, b"three", 2);
+        assert_eq!(list_numbers(dir.path()).unwrap(), [3]);
+        let file = File::options().read(true).write(true).open(file_path(dir.path(), 3)).unwrap();
+        assert_eq!(read_creation_time(&file).unwrap(), 77);
+
+        let long = vec![9; 2 * CHUNK_BYTES as usize];
+        let first = write_record(&file, HEADER_BYTES, b"one", 0);
+        let second = write_record(&file, first, &long, 1);
+        let third = write_record(&file, second, b"three", 2);
+
         let payloads = |from, end| {
-            let chunk = read(&file, 3, from, end).unwrap();
-            let of = |record: &Record| chunk.bytes[record.payload.clone()].to_vec();
-            (chunk.records.iter().map(of).collect::<Vec<_>>(), chunk.next)
+            let chunk = read_chunk(&file, 3, from, end).unwrap();
+            let payload_of = |record: &Record| chunk.bytes[record.payload.clone()].to_vec();
+            (chunk.records.iter().map(payload_of).collect::<Vec<_>>(), chunk.next_offset)
         };
-        assert_eq!(payloads(HEADER, third), (vec![b"one".to_vec()], first));
+
+        assert_eq!(payloads(HEADER_BYTES, third), (vec![b"one".to_vec()], first));
         assert_eq!(payloads(first, third), (vec![long], second));
         assert_eq!(payloads(second, third - 1), (vec![], second), "truncated");
         file.write_all_at(b"x", third - 1).unwrap();
-        assert_eq!(payloads(second, third), (vec![], second), "damaged");
+        assert_eq!(payloads(second, third), (vec![], second), "corrupt");
     }
 }

@@ -22,43 +22,44 @@ use crate::cursor::PendingRequest;
 use crate::metrics::{CountsByKind, EndpointMetrics};
 use crate::order::Outstanding;
 
-/// Relabelling left the series out.
-pub(crate) const BY_RULE: &str = "dropped_series";
-/// Older than `sample_age_limit`.
+/// The `reason` label for samples of a series that relabelling dropped.
+pub(crate) const DROPPED_BY_RELABELING: &str = "dropped_series";
+/// The `reason` label for samples older than `sample_age_limit`.
 pub(crate) const TOO_OLD: &str = "too_old";
-/// The queue was full, or what it had was too old for it.
-pub(crate) const QUEUE: &str = "queue_limit";
-/// Why samples are not sent.
-pub(crate) const REASONS: [&str; 3] = [BY_RULE, TOO_OLD, QUEUE];
+/// The `reason` label for samples dropped by the queue's size or age limit.
+pub(crate) const QUEUE_LIMIT: &str = "queue_limit";
+/// All reasons for which samples may be dropped.
+pub(crate) const REASONS: [&str; 3] = [DROPPED_BY_RELABELING, TOO_OLD, QUEUE_LIMIT];
 
-/// A request is not put off for longer by a receiver: it may have its clock wrong.
-const LONGEST_PAUSE: Duration = Duration::from_secs(10 * 60);
+/// The longest `Retry-After` delay that is honoured, because the endpoint's clock may be wrong.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(10 * 60);
 
-/// A whole request.
+/// An encoded request that is ready to be sent.
 #[derive(Debug)]
 pub(crate) struct OutgoingRequest {
     /// The message, before compression.
     pub(crate) body: Vec<u8>,
-    /// What is in it.
+    /// The number of items of each kind in the request.
     pub(crate) counts: CountsByKind,
-    /// Its newest timestamp, ms.
-    pub(crate) newest: i64,
-    /// What the cursor waits for; nothing does for metadata.
-    pub(crate) open: Option<PendingRequest>,
+    /// The newest timestamp in the request, in milliseconds.
+    pub(crate) max_timestamp: i64,
+    /// Holds back the cursor until the request is finished; `None` for metadata requests.
+    pub(crate) pending_request: Option<PendingRequest>,
 }
 
-/// What all senders to one receiver share.
+/// The state shared by all sender tasks of one endpoint.
 pub(crate) struct Sender {
-    pub(crate) to: Destination,
+    pub(crate) destination: Destination,
     pub(crate) outstanding: Arc<Outstanding>,
-    pub(crate) figures: EndpointMetrics,
+    pub(crate) metrics: EndpointMetrics,
     pub(crate) clock: Arc<dyn Clock>,
-    /// Samples and time spent on them, ms, since it was last asked; whether a request had to be sent again.
-    pub(crate) pace: parking_lot::Mutex<SendRate>,
+    /// Send statistics since the last resharding check.
+    pub(crate) send_rate: parking_lot::Mutex<SendRate>,
     pub(crate) stop: CancellationToken,
 }
 
-/// How fast the receiver takes requests.
+/// The samples sent to an endpoint, the seconds spent sending them, and whether any request was
+/// retried.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SendRate {
     pub(crate) samples: u64,
@@ -66,162 +67,186 @@ pub(crate) struct SendRate {
     pub(crate) retried: bool,
 }
 
-/// What an attempt came to.
-enum Outcome {
-    /// Done with; what was not written, and why.
+/// The outcome of one attempt to send a request.
+enum AttemptOutcome {
+    /// The request is finished. `failed` counts the items that were not written, and `reason`
+    /// explains why.
     Final { failed: CountsByKind, reason: Option<String> },
-    /// To be sent again, at the soonest after that time, if the receiver says so.
-    Again { reason: String, after: Option<Duration> },
+    /// The request must be retried, no sooner than `after` if the endpoint specified a delay.
+    Retry { reason: String, after: Option<Duration> },
 }
 
 impl Sender {
-    /// Sends what comes until there is no more, or until the stop finds it waiting to send something again.
+    /// Sends requests until the channel closes, or until the stop signal interrupts a retry
+    /// backoff.
     pub(crate) async fn run(self: Arc<Self>, mut requests: mpsc::Receiver<OutgoingRequest>) {
         while let Some(request) = requests.recv().await {
-            let is_done = self.send(&request).await;
-            self.figures.pending(request.counts, -1);
-            match (is_done, request.open) {
-                (true, Some(open)) => self.outstanding.progress.end(open),
+            let is_done = self.send_with_retries(&request).await;
+            self.metrics.adjust_pending(request.counts, -1);
+            match (is_done, request.pending_request) {
+                (true, Some(pending_request)) => self.outstanding.progress.finish_request(pending_request),
                 (true, None) => {}
                 (false, _) => return,
             }
         }
     }
 
-    /// Whether the receiver takes requests, going by an empty one.
-    pub(crate) async fn probe(&self) -> bool {
-        let version = self.to.settings.version;
-        let body = snappy::compress(&RequestBuilder::new(version).take()).unwrap_or_default().into();
+    /// Checks whether the endpoint accepts requests, by sending an empty one.
+    pub(crate) async fn probe_endpoint(&self) -> bool {
+        let version = self.destination.settings.version;
+        let body = snappy::compress(&RequestBuilder::new(version).take_request()).unwrap_or_default().into();
         tokio::select! {
             biased;
             () = self.stop.cancelled() => false,
-            answer = self.to.transport.send(Request { body, version, attempt: 0 }) => {
-                matches!(self.judge(answer, [0; 4]), Outcome::Final { .. })
+            result = self.destination.transport.send(Request { body, version, attempt: 0 }) => {
+                matches!(self.classify_response(result, [0; 4]), AttemptOutcome::Final { .. })
             }
         }
     }
 
-    /// False when it was stopped first.
-    async fn send(&self, request: &OutgoingRequest) -> bool {
-        let settings = &self.to.settings;
+    /// Sends a request, retrying until it gets a final response or becomes too old. Returns `false`
+    /// if the sender was stopped first.
+    async fn send_with_retries(&self, request: &OutgoingRequest) -> bool {
+        let settings = &self.destination.settings;
         let body = match snappy::compress(&request.body) {
             Ok(body) => Bytes::from(body),
             Err(error) => {
                 tracing::error!(remote = %settings.name, url = %settings.url, %error, "failed to compress a request; dropping it");
-                self.figures.done(request.counts, request.counts, 0, 0);
+                self.metrics.record_finished_request(request.counts, request.counts, 0, 0);
                 return true;
             }
         };
-        let mut pause = settings.backoff.0;
+
+        let mut backoff = settings.backoff.0;
         for attempt in 0.. {
-            if attempt > 0 && self.is_too_old(request) {
+            if attempt > 0 && self.drop_if_too_old(request) {
                 return true;
             }
-            let began = self.clock.monotonic();
+
+            let started_at = self.clock.monotonic_time();
             let message = Request { body: body.clone(), version: settings.version, attempt };
-            let answer = self.to.transport.send(message).await;
-            let seconds = (self.clock.monotonic() - began).as_secs_f64();
-            self.figures.tried(seconds);
-            let has_response = answer.is_ok();
-            let outcome = self.judge(answer, request.counts);
-            self.outstanding.attempted(has_response, matches!(outcome, Outcome::Final { .. }));
+            let result = self.destination.transport.send(message).await;
+            let seconds = (self.clock.monotonic_time() - started_at).as_secs_f64();
+            self.metrics.observe_attempt_duration(seconds);
+
+            let has_response = result.is_ok();
+            let outcome = self.classify_response(result, request.counts);
+            self.outstanding.record_attempt(has_response, matches!(outcome, AttemptOutcome::Final { .. }));
             let (reason, after) = match outcome {
-                Outcome::Final { failed, reason } => {
+                AttemptOutcome::Final { failed, reason } => {
                     if let Some(reason) = reason {
-                        self.show(request, &reason);
+                        self.log_failed_request(request, &reason);
                         let [samples, histograms, exemplars, metadata] = failed;
                         tracing::error!(remote = %settings.name, url = %settings.url, samples, histograms, exemplars, metadata, %reason, "non-recoverable error; the endpoint rejected the request, which is not retried");
                     }
-                    self.figures.done(request.counts, failed, body.len(), request.newest);
-                    let mut pace = self.pace.lock();
-                    pace.samples += request.counts[..3].iter().sum::<u64>();
-                    pace.seconds += seconds;
+                    self.metrics.record_finished_request(
+                        request.counts,
+                        failed,
+                        body.len(),
+                        request.max_timestamp,
+                    );
+                    let mut send_rate = self.send_rate.lock();
+                    send_rate.samples += request.counts[..3].iter().sum::<u64>();
+                    send_rate.seconds += seconds;
                     return true;
                 }
-                Outcome::Again { reason, after } => (reason, after),
+                AttemptOutcome::Retry { reason, after } => (reason, after),
             };
-            self.show(request, &reason);
-            self.pace.lock().retried = true;
-            self.figures.retried(request.counts);
-            let wait = after.unwrap_or_default().min(LONGEST_PAUSE).max(pause);
+
+            self.log_failed_request(request, &reason);
+            self.send_rate.lock().retried = true;
+            self.metrics.record_retried(request.counts);
+            let wait = after.unwrap_or_default().min(MAX_RETRY_AFTER).max(backoff);
             if attempt == 0 {
                 tracing::warn!(remote = %settings.name, url = %settings.url, %reason, "failed to send batch; retrying");
             }
+
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = self.stop.cancelled() => return false,
             }
-            pause = (wait * 2).min(settings.backoff.1);
+            backoff = (wait * 2).min(settings.backoff.1);
         }
         false
     }
 
-    /// Shows a request that failed in the log, where that is asked for.
-    fn show(&self, request: &OutgoingRequest, reason: &str) {
-        let settings = &self.to.settings;
+    /// Logs the content of a failed request, if that is configured.
+    fn log_failed_request(&self, request: &OutgoingRequest, reason: &str) {
+        let settings = &self.destination.settings;
         if settings.log_failed && tracing::enabled!(tracing::Level::DEBUG) {
-            let request = shown(&request.body, settings.version);
+            let request = format_request(&request.body, settings.version);
             tracing::debug!(remote = %settings.name, url = %settings.url, %reason, %request, "a request failed");
         }
     }
 
-    /// Whether everything in `request` has become too old while it was tried; then it is counted.
-    fn is_too_old(&self, request: &OutgoingRequest) -> bool {
-        let limit = self.to.settings.max_age;
-        let old = limit > 0 && request.newest > 0 && request.newest < self.clock.now_ms() - limit;
-        if old {
+    /// Whether every sample in `request` has exceeded the age limit during retries. If so, counts
+    /// the samples as dropped.
+    fn drop_if_too_old(&self, request: &OutgoingRequest) -> bool {
+        let limit = self.destination.settings.max_age;
+        let is_too_old =
+            limit > 0 && request.max_timestamp > 0 && request.max_timestamp < self.clock.now_ms() - limit;
+        if is_too_old {
             for (kind, count) in request.counts[..3].iter().enumerate() {
-                self.figures.dropped(kind, TOO_OLD, *count);
+                self.metrics.record_dropped(kind, TOO_OLD, *count);
             }
         }
-        old
+        is_too_old
     }
 
-    fn judge(&self, answer: Result<EndpointResponse, String>, counts: CountsByKind) -> Outcome {
-        let reply = match answer {
+    fn classify_response(
+        &self,
+        result: Result<EndpointResponse, String>,
+        counts: CountsByKind,
+    ) -> AttemptOutcome {
+        let reply = match result {
             Ok(reply) => reply,
-            Err(reason) => return Outcome::Again { reason, after: None },
+            Err(reason) => return AttemptOutcome::Retry { reason, after: None },
         };
+
         let [samples, histograms, exemplars, _] = counts;
-        let settings = &self.to.settings;
-        let is_good = (200..300).contains(&reply.status);
+        let settings = &self.destination.settings;
+        let is_success = (200..300).contains(&reply.status);
         if reply.status / 100 == 5 || reply.status == 429 && settings.retry_on_429 {
-            let after = retry_after(&reply.retry_after, self.clock.now_ms());
-            return Outcome::Again { reason: said(&reply), after };
+            let after = parse_retry_after(&reply.retry_after, self.clock.now_ms());
+            return AttemptOutcome::Retry { reason: describe_error_response(&reply), after };
         }
+
         let written = match reply.written {
             Some(written) => written,
-            // Receivers of 1.0 do not say; one that does not know 2.0 may take such a request for an empty one.
-            None if is_good && settings.version == Version::V1 => {
-                return Outcome::Final { failed: [0; 4], reason: None };
+            // Remote write 1.0 endpoints do not report written counts. An endpoint without 2.0
+            // support may treat a 2.0 request as empty.
+            None if is_success && settings.version == Version::V1 => {
+                return AttemptOutcome::Final { failed: [0; 4], reason: None };
             }
             None => [0; 3],
         };
-        let missing = |had: u64, written: u64| had.saturating_sub(written);
+
+        let missing = |sent: u64, written: u64| sent.saturating_sub(written);
         let failed = [
             missing(samples, written[0]),
             missing(histograms, written[1]),
             missing(exemplars, written[2]),
-            if is_good { 0 } else { counts[3] },
+            if is_success { 0 } else { counts[3] },
         ];
-        let reason = match (is_good, failed == [0; 4]) {
+
+        let reason = match (is_success, failed == [0; 4]) {
             (true, true) => None,
             (true, false) if reply.written.is_none() => Some(format!(
                 "the endpoint returned {} without reporting written samples: it may not support {}",
                 reply.status,
-                Version::V2.message()
+                Version::V2.message_name()
             )),
             (true, false) => {
                 Some(format!("the endpoint returned {} and wrote only part of the request", reply.status))
             }
-            (false, _) => Some(said(&reply)),
+            (false, _) => Some(describe_error_response(&reply)),
         };
-        Outcome::Final { failed, reason }
+        AttemptOutcome::Final { failed, reason }
     }
 }
 
-/// The series of a request with their samples, for people.
-fn shown(body: &[u8], version: Version) -> String {
+/// Formats the series and samples of a request for the log.
+fn format_request(body: &[u8], version: Version) -> String {
     let tenant = TenantId::anonymous();
     let batch = match version {
         Version::V1 => decode_v1(body.to_vec(), tenant),
@@ -231,13 +256,14 @@ fn shown(body: &[u8], version: Version) -> String {
         Ok(batch) => batch,
         Err(error) => return error.to_string(),
     };
+
     let mut text = String::new();
     for series in &batch.series {
-        let read = batch.labels(series, &mut LabelsBuilder::new());
+        let labels = batch.series_labels(series, &mut LabelsBuilder::new());
         let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
         let histograms = &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
         // Writing into a String cannot fail.
-        let _ = write!(text, "{:?}", read.unwrap_or_default());
+        let _ = write!(text, "{:?}", labels.unwrap_or_default());
         for Sample { timestamp, value } in samples {
             let _ = write!(text, " {value}@{timestamp}");
         }
@@ -249,18 +275,18 @@ fn shown(body: &[u8], version: Version) -> String {
     text
 }
 
-fn said(reply: &EndpointResponse) -> String {
+fn describe_error_response(reply: &EndpointResponse) -> String {
     format!("server returned HTTP status {}: {}", reply.status, reply.text.trim())
 }
 
-/// How long `Retry-After` asks to wait at `now` (ms): seconds, or until a date.
-fn retry_after(text: &str, now: i64) -> Option<Duration> {
+/// Parses a `Retry-After` header, in seconds or as an HTTP date, into the delay from `now` (ms).
+fn parse_retry_after(text: &str, now: i64) -> Option<Duration> {
     if let Ok(seconds) = text.trim().parse() {
         return Some(Duration::from_secs(seconds)).filter(|wait| !wait.is_zero());
     }
     const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
     let [_, day, month, year, time, "GMT"] = text.split(' ').collect::<Vec<_>>()[..] else { return None };
-    let month = MONTHS.find(month).filter(|at| at % 3 == 0)? / 3 + 1;
+    let month = MONTHS.find(month).filter(|index| index % 3 == 0)? / 3 + 1;
     let until = parse_rfc3339(&format!("{year}-{month:02}-{day}T{time}Z"))?;
     u64::try_from(until - now).ok().filter(|wait| *wait > 0).map(Duration::from_millis)
 }
@@ -270,26 +296,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_that_failed_can_be_read() {
+    fn a_failed_request_is_formatted_for_the_log() {
         let labels = model::Labels::from_pairs([("__name__", "up"), ("job", "a")]).unwrap();
         for version in [Version::V1, Version::V2] {
             let mut builder = RequestBuilder::new(version);
-            let series = formats::remote_write::encode::SentSeries::new(labels.clone(), version);
-            builder.sample(&series, Sample { timestamp: 7, value: 1.5 }, 0, None);
-            let text = shown(&builder.take(), version);
+            let series = formats::remote_write::encode::PreparedSeries::new(labels.clone(), version);
+            builder.add_sample(&series, Sample { timestamp: 7, value: 1.5 }, 0, None);
+            let text = format_request(&builder.take_request(), version);
             assert!(text.contains("\"up\"") && text.contains(" 1.5@7; "), "{text}");
         }
-        assert!(!shown(b"\xff", Version::V1).is_empty());
+        assert!(!format_request(b"\xff", Version::V1).is_empty());
     }
 
     #[test]
     fn retry_after_is_seconds_or_a_date() {
         let now = 1_445_412_470_000;
-        assert_eq!(retry_after("3", now), Some(Duration::from_secs(3)));
-        assert_eq!(retry_after("Wed, 21 Oct 2015 07:28:00 GMT", now), Some(Duration::from_secs(10)));
-        for none in ["", "0", "-1", "soon", "Wed, 21 Oct 2015 07:27:00 GMT", "Wed, 21 ctN 2015 07:28:00 GMT"]
+        assert_eq!(parse_retry_after("3", now), Some(Duration::from_secs(3)));
+        assert_eq!(parse_retry_after("Wed, 21 Oct 2015 07:28:00 GMT", now), Some(Duration::from_secs(10)));
+        for invalid in
+            ["", "0", "-1", "soon", "Wed, 21 Oct 2015 07:27:00 GMT", "Wed, 21 ctN 2015 07:28:00 GMT"]
         {
-            assert_eq!(retry_after(none, now), None, "{none}");
+            assert_eq!(parse_retry_after(invalid, now), None, "{invalid}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The series that the queue's records refer to by number, and the series that each scrape target had last.
+//! The series that the queue's records refer to by number, and the series of each target's last
+//! scrape.
 //!
 //! Remote write needs staleness markers just as storage does. Storage derives them where samples are stored; here they are
 //! derived as a scrape passes, the only point at which it is known to be complete.
@@ -13,10 +14,11 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use crate::last_scrape::LastScrape;
 
-/// A target that was not scraped for so long is forgotten, ms: what it had has ended for every reader by then.
-const FORGET_TARGET: i64 = 60 * 60 * 1000;
+/// A target that has not been scraped for this many milliseconds is forgotten. By then its series
+/// have ended for every reader.
+const TARGET_EXPIRY_MS: i64 = 60 * 60 * 1000;
 
-/// Keys are hashes already.
+/// A pass-through hasher for keys that are already hashes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct IdentityHasher(u64);
 
@@ -38,47 +40,47 @@ impl Hasher for IdentityHasher {
 struct SeriesDefinition {
     key: u128,
     labels: Labels,
-    /// The last segment that says what the number means.
-    defined: u64,
-    /// The last scrape that had it.
-    scrape: u64,
+    /// The last segment that contains the definition of this series.
+    defined_in_segment: u64,
+    /// The last generation in which the series was marked as belonging to a target.
+    seen_in_generation: u64,
 }
 
-/// What a target had when it was scraped last.
+/// The series of a target's last scrape.
 #[derive(Debug)]
 struct Target {
     series: Vec<u32>,
-    /// The batch's list, if it has just these.
-    list: Option<WeakSeriesRef>,
+    /// The series list of the scrape's batch, if it contains exactly `series`.
+    series_list: Option<WeakSeriesRef>,
     timestamp: i64,
-    /// The segment that says so.
+    /// The segment that holds this scrape.
     segment: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct Table {
+pub(crate) struct SeriesTable {
     seed: u64,
     numbers: HashMap<u128, u32, BuildHasherDefault<IdentityHasher>>,
     series: Vec<Option<SeriesDefinition>>,
-    free: Vec<u32>,
+    free_numbers: Vec<u32>,
     targets: HashMap<u64, Target>,
-    /// Those that were scraped before this process began and have not been since.
-    before: HashMap<u64, LastScrape>,
-    scrapes: u64,
+    /// The targets that were scraped before this process started and have not been scraped since.
+    recovered_targets: HashMap<u64, LastScrape>,
+    generation: u64,
     builder: LabelsBuilder,
 }
 
-impl Table {
-    pub(crate) fn new(before: HashMap<u64, LastScrape>) -> Self {
+impl SeriesTable {
+    pub(crate) fn new(recovered_targets: HashMap<u64, LastScrape>) -> Self {
         Self {
-            // Senders choose labels, so what their hashes are must not be known to them.
+            // Clients choose the labels, so they must not be able to predict the hashes.
             seed: RandomState::new().hash_one(0),
             numbers: HashMap::default(),
             series: Vec::new(),
-            free: Vec::new(),
+            free_numbers: Vec::new(),
             targets: HashMap::new(),
-            before,
-            scrapes: 0,
+            recovered_targets,
+            generation: 0,
             builder: LabelsBuilder::new(),
         }
     }
@@ -89,128 +91,153 @@ impl Table {
         self.numbers.len()
     }
 
-    /// The numbers of all series of `batch`, if they are those that `target` had last; else none.
-    pub(crate) fn known(&self, target: u64, batch: &WriteBatch) -> Vec<u32> {
-        let known = self.targets.get(&target);
-        let known = known.filter(|known| known.list.as_ref().is_some_and(|list| batch.has_series(list)));
-        known.map_or(Vec::new(), |known| known.series.clone())
+    /// Returns the numbers of all series in `batch` if it has the same series list as the last
+    /// scrape of `target`. Otherwise returns an empty list.
+    pub(crate) fn cached_numbers(&self, target: u64, batch: &WriteBatch) -> Vec<u32> {
+        let last = self.targets.get(&target);
+        let last =
+            last.filter(|last| last.series_list.as_ref().is_some_and(|list| batch.has_same_series(list)));
+        last.map_or(Vec::new(), |last| last.series.clone())
     }
 
-    /// The number of a series of `batch`.
-    pub(crate) fn number(&mut self, batch: &WriteBatch, series: &BatchSeries) -> Result<u32, LabelError> {
-        // The same bytes mean something else in another coding.
+    /// Returns the number of a series in `batch`, assigning one if the series is new.
+    pub(crate) fn get_or_assign_number(
+        &mut self,
+        batch: &WriteBatch,
+        series: &BatchSeries,
+    ) -> Result<u32, LabelError> {
+        // The same bytes mean different labels in another encoding, so the decoder is part of the
+        // seed.
         let seed = self.seed ^ batch.decode_labels as usize as u64;
-        let key = xxh3_128_with_seed(batch.region(series), seed);
+        let key = xxh3_128_with_seed(batch.label_region(series), seed);
         let entry = match self.numbers.entry(key) {
-            Entry::Occupied(known) => return Ok(*known.get()),
+            Entry::Occupied(existing) => return Ok(*existing.get()),
             Entry::Vacant(entry) => entry,
         };
-        let known =
-            SeriesDefinition { key, labels: batch.labels(series, &mut self.builder)?, defined: 0, scrape: 0 };
-        let number = match self.free.pop() {
+
+        let definition = SeriesDefinition {
+            key,
+            labels: batch.series_labels(series, &mut self.builder)?,
+            defined_in_segment: 0,
+            seen_in_generation: 0,
+        };
+        let number = match self.free_numbers.pop() {
             Some(number) => {
-                self.series[number as usize] = Some(known);
+                self.series[number as usize] = Some(definition);
                 number
             }
             None => {
-                self.series.push(Some(known));
+                self.series.push(Some(definition));
                 self.series.len() as u32 - 1
             }
         };
         Ok(*entry.insert(number))
     }
 
-    /// The labels of `number`, if `segment` does not say yet what it means; from now on it does.
-    pub(crate) fn define(&mut self, number: u32, segment: u64) -> Option<Labels> {
-        let known = self.series.get_mut(number as usize)?.as_mut()?;
-        let before = std::mem::replace(&mut known.defined, segment);
-        (before != segment).then(|| known.labels.clone())
+    /// Marks series `number` as defined in `segment`. Returns its labels if the segment did not
+    /// define it yet.
+    pub(crate) fn mark_defined(&mut self, number: u32, segment: u64) -> Option<Labels> {
+        let definition = self.series.get_mut(number as usize)?.as_mut()?;
+        let previous_segment = std::mem::replace(&mut definition.defined_in_segment, segment);
+        (previous_segment != segment).then(|| definition.labels.clone())
     }
 
-    /// Takes note that a target had exactly `series`, in the order of `list`, and gives what it had before and has no more.
-    pub(crate) fn scraped(
+    /// Records that a target's scrape had exactly `series`, in the order of `series_list`. Returns
+    /// the series that have disappeared since its previous scrape.
+    pub(crate) fn record_scrape(
         &mut self,
         mark: ScrapeMark,
         series: Vec<u32>,
-        list: Option<WeakSeriesRef>,
+        series_list: Option<WeakSeriesRef>,
     ) -> Vec<u32> {
-        let ended = series.is_empty();
-        let before = self.targets.remove(&mark.target).map(|target| target.series).unwrap_or_default();
-        let mut gone = Vec::new();
-        if let Some(last) = self.before.remove(&mark.target)
-            && mark.timestamp - last.timestamp < FORGET_TARGET
+        let has_ended = series.is_empty();
+        let previous = self.targets.remove(&mark.target).map(|target| target.series).unwrap_or_default();
+        let mut vanished = Vec::new();
+        if let Some(last) = self.recovered_targets.remove(&mark.target)
+            && mark.timestamp - last.timestamp < TARGET_EXPIRY_MS
         {
-            gone = self.gone_since(&last, &series);
+            vanished = self.vanished_since_restart(&last, &series);
         }
-        if before != series {
-            self.scrapes += 1;
+
+        if previous != series {
+            self.generation += 1;
             for number in &series {
-                if let Some(Some(known)) = self.series.get_mut(*number as usize) {
-                    known.scrape = self.scrapes;
+                if let Some(Some(definition)) = self.series.get_mut(*number as usize) {
+                    definition.seen_in_generation = self.generation;
                 }
             }
-            let has_it = |number: &u32| matches!(&self.series[*number as usize], Some(known) if known.scrape == self.scrapes);
-            gone.extend(before.into_iter().filter(|number| !has_it(number)));
+            let is_present = |number: &u32| matches!(&self.series[*number as usize], Some(definition) if definition.seen_in_generation == self.generation);
+            vanished.extend(previous.into_iter().filter(|number| !is_present(number)));
         }
-        if !ended {
-            self.targets.insert(mark.target, Target { series, list, timestamp: mark.timestamp, segment: 0 });
+
+        if !has_ended {
+            self.targets
+                .insert(mark.target, Target { series, series_list, timestamp: mark.timestamp, segment: 0 });
         }
-        gone
+        vanished
     }
 
-    /// What of a target's series of before the start is not among `series`.
-    fn gone_since(&mut self, last: &LastScrape, series: &[u32]) -> Vec<u32> {
-        let has: HashSet<&[u8]> = series
+    /// Returns the series of a target's last scrape before the restart that are not in `series`.
+    fn vanished_since_restart(&mut self, last: &LastScrape, series: &[u32]) -> Vec<u32> {
+        let present: HashSet<&[u8]> = series
             .iter()
             .filter_map(|number| Some(self.series.get(*number as usize)?.as_ref()?.labels.as_bytes()))
             .collect();
-        let mut gone = WriteBatch::new(TenantId::anonymous());
-        for labels in last.series.iter().filter(|labels| !has.contains(labels.as_bytes())) {
-            gone.push(labels, [], []);
+        let mut vanished = WriteBatch::new(TenantId::anonymous());
+        for labels in last.series.iter().filter(|labels| !present.contains(labels.as_bytes())) {
+            vanished.push(labels, [], []);
         }
-        // Labels that were sent once can be again.
-        gone.series.iter().filter_map(|series| self.number(&gone, series).ok()).collect()
+        // These labels were valid before the restart, so assigning numbers does not fail.
+        vanished
+            .series
+            .iter()
+            .filter_map(|series| self.get_or_assign_number(&vanished, series).ok())
+            .collect()
     }
 
-    /// Takes note that `segment` says what `target` had last.
-    pub(crate) fn noted(&mut self, target: u64, segment: u64) {
+    /// Records that `segment` holds the last scrape of `target`.
+    pub(crate) fn set_last_scrape_segment(&mut self, target: u64, segment: u64) {
         if let Some(target) = self.targets.get_mut(&target) {
             target.segment = segment;
         }
     }
 
-    /// Whether `segment` says what some target had last.
-    pub(crate) fn needs(&self, segment: u64) -> bool {
-        !self.before.is_empty() || self.targets.values().any(|target| target.segment == segment)
+    /// Whether `segment` may hold the last scrape of some target.
+    pub(crate) fn is_segment_needed(&self, segment: u64) -> bool {
+        !self.recovered_targets.is_empty() || self.targets.values().any(|target| target.segment == segment)
     }
 
-    /// Targets that were scraped before this process began at `start`, and are not at `now` (ms) though they should be.
-    pub(crate) fn missing(&self, start: i64, now: i64) -> Vec<u64> {
+    /// Returns the targets that were scraped before this process started at `start` and are overdue
+    /// at `now` (both in milliseconds).
+    pub(crate) fn missing_targets(&self, start: i64, now: i64) -> Vec<u64> {
         let is_late = |last: &LastScrape| now - start > 2 * last.interval + last.interval / 10;
-        self.before.iter().filter(|(_, last)| is_late(last)).map(|(target, _)| *target).collect()
+        self.recovered_targets.iter().filter(|(_, last)| is_late(last)).map(|(target, _)| *target).collect()
     }
 
-    /// Whether there may be some yet.
-    pub(crate) fn may_miss(&self) -> bool {
-        !self.before.is_empty()
+    /// Whether some targets from before the restart have not been scraped yet.
+    pub(crate) fn has_recovered_targets(&self) -> bool {
+        !self.recovered_targets.is_empty()
     }
 
-    /// Forgets targets that are not scraped any more at `now` (ms), and series that no segment from `segment` on has named and
-    /// no target had last.
-    pub(crate) fn clean(&mut self, segment: u64, now: i64) {
-        self.targets.retain(|_, target| target.timestamp > now - FORGET_TARGET);
-        self.before.retain(|_, last| last.timestamp > now - FORGET_TARGET);
-        self.scrapes += 1;
+    /// Removes the targets that have expired at `now` (ms), and the series that are neither defined
+    /// in `segment` or later nor part of a target's last scrape.
+    pub(crate) fn remove_unused(&mut self, segment: u64, now: i64) {
+        self.targets.retain(|_, target| target.timestamp > now - TARGET_EXPIRY_MS);
+        self.recovered_targets.retain(|_, last| last.timestamp > now - TARGET_EXPIRY_MS);
+
+        self.generation += 1;
         for number in self.targets.values().flat_map(|target| &target.series) {
-            if let Some(Some(known)) = self.series.get_mut(*number as usize) {
-                known.scrape = self.scrapes;
+            if let Some(Some(definition)) = self.series.get_mut(*number as usize) {
+                definition.seen_in_generation = self.generation;
             }
         }
+
         for (number, slot) in self.series.iter_mut().enumerate() {
-            if let Some(known) = slot.take_if(|known| known.defined < segment && known.scrape != self.scrapes)
-            {
-                self.numbers.remove(&known.key);
-                self.free.push(number as u32);
+            if let Some(definition) = slot.take_if(|definition| {
+                definition.defined_in_segment < segment && definition.seen_in_generation != self.generation
+            }) {
+                self.numbers.remove(&definition.key);
+                self.free_numbers.push(number as u32);
             }
         }
     }
@@ -222,7 +249,7 @@ mod tests {
 
     use super::*;
 
-    fn batch(names: &[&str]) -> WriteBatch {
+    fn batch_with_series(names: &[&str]) -> WriteBatch {
         let mut batch = WriteBatch::new(TenantId::anonymous());
         for name in names {
             batch.push(&Labels::from_pairs([("__name__", name)]).unwrap(), [], []);
@@ -230,36 +257,44 @@ mod tests {
         batch
     }
 
-    fn numbers(table: &mut Table, names: &[&str]) -> Vec<u32> {
-        let batch = batch(names);
-        batch.series.iter().map(|series| table.number(&batch, series).unwrap()).collect()
+    fn assign_numbers(table: &mut SeriesTable, names: &[&str]) -> Vec<u32> {
+        let batch = batch_with_series(names);
+        batch.series.iter().map(|series| table.get_or_assign_number(&batch, series).unwrap()).collect()
     }
 
     #[test]
-    fn what_a_target_has_no_more_is_told_once() {
-        let mut table = Table::new(HashMap::new());
+    fn vanished_series_are_reported_once() {
+        let mut table = SeriesTable::new(HashMap::new());
         let mark = |target, timestamp| ScrapeMark { target, timestamp };
-        let all = numbers(&mut table, &["a", "b", "c"]);
-        assert_eq!(table.scraped(mark(1, 0), all.clone(), None), Vec::<u32>::new());
-        assert_eq!(table.scraped(mark(2, 0), all.clone(), None), Vec::<u32>::new(), "another target");
-        assert_eq!(table.scraped(mark(1, 1), vec![all[2], all[0]], None), [all[1]]);
-        assert_eq!(table.scraped(mark(1, 2), vec![all[2], all[0]], None), Vec::<u32>::new());
-        assert_eq!(table.scraped(mark(1, 3), vec![], None), [all[2], all[0]], "it has ended");
-        assert_eq!(table.scraped(mark(1, 4), vec![all[0]], None), Vec::<u32>::new());
+        let numbers = assign_numbers(&mut table, &["a", "b", "c"]);
+        assert_eq!(table.record_scrape(mark(1, 0), numbers.clone(), None), Vec::<u32>::new());
+        assert_eq!(
+            table.record_scrape(mark(2, 0), numbers.clone(), None),
+            Vec::<u32>::new(),
+            "another target"
+        );
+        assert_eq!(table.record_scrape(mark(1, 1), vec![numbers[2], numbers[0]], None), [numbers[1]]);
+        assert_eq!(table.record_scrape(mark(1, 2), vec![numbers[2], numbers[0]], None), Vec::<u32>::new());
+        assert_eq!(
+            table.record_scrape(mark(1, 3), vec![], None),
+            [numbers[2], numbers[0]],
+            "the target has ended"
+        );
+        assert_eq!(table.record_scrape(mark(1, 4), vec![numbers[0]], None), Vec::<u32>::new());
     }
 
     #[test]
-    fn numbers_are_defined_once_a_segment_and_used_again_when_nobody_needs_them() {
-        let mut table = Table::new(HashMap::new());
-        let all = numbers(&mut table, &["a", "b", "a"]);
-        assert_eq!(all[0], all[2]);
-        assert!(table.define(all[0], 1).is_some() && table.define(all[0], 1).is_none());
-        assert!(table.define(all[1], 1).is_some() && table.define(all[1], 2).is_some());
-        table.scraped(ScrapeMark { target: 1, timestamp: 0 }, vec![all[0]], None);
-        table.clean(2, 0);
-        assert_eq!(table.len(), 2, "one is in a younger segment, one a target's");
-        table.clean(3, FORGET_TARGET + 1);
+    fn numbers_are_defined_once_per_segment_and_reused_when_free() {
+        let mut table = SeriesTable::new(HashMap::new());
+        let numbers = assign_numbers(&mut table, &["a", "b", "a"]);
+        assert_eq!(numbers[0], numbers[2]);
+        assert!(table.mark_defined(numbers[0], 1).is_some() && table.mark_defined(numbers[0], 1).is_none());
+        assert!(table.mark_defined(numbers[1], 1).is_some() && table.mark_defined(numbers[1], 2).is_some());
+        table.record_scrape(ScrapeMark { target: 1, timestamp: 0 }, vec![numbers[0]], None);
+        table.remove_unused(2, 0);
+        assert_eq!(table.len(), 2, "one series is in a newer segment, the other in a target's last scrape");
+        table.remove_unused(3, TARGET_EXPIRY_MS + 1);
         assert_eq!(table.len(), 0);
-        assert!(numbers(&mut table, &["c", "d"]).iter().all(|number| all.contains(number)));
+        assert!(assign_numbers(&mut table, &["c", "d"]).iter().all(|number| numbers.contains(number)));
     }
 }

@@ -8,24 +8,26 @@ use model::{Failure, TenantId};
 use crate::RemoteWriter;
 use crate::intake::Intake;
 
-/// Gives what is written to the own store, if there is one, and once that has answered to the receivers: also those samples that
-/// the store knew already or refused.
+/// A sink that writes to the local store, if there is one, and after the store has responded
+/// forwards the batch to the remote write endpoints. Samples that the store rejected or already had
+/// are forwarded too.
 pub struct Tap {
     remote: Arc<RemoteWriter>,
     store: Option<Arc<dyn SampleSink>>,
-    /// Receivers have no tenants: they get the series of this one.
+    /// The only tenant whose series are forwarded, because endpoints have no tenants.
     tenant: TenantId,
 }
 
 impl Tap {
-    /// A tap in front of `store`.
+    /// Creates a tap in front of `store`.
     pub fn new(remote: Arc<RemoteWriter>, store: Option<Arc<dyn SampleSink>>, tenant: TenantId) -> Self {
         Self { remote, store, tenant }
     }
 }
 
 impl SampleSink for Tap {
-    /// With a store, its answer counts: what it has taken, and the disk did not take for the receivers, is lost to these alone.
+    /// With a store, returns the store's result. Samples that were stored but could not be queued
+    /// are lost only for the endpoints.
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         // Endpoints reject old samples, and months of them would delay or displace the live ones in the queue.
         let intake =
@@ -38,46 +40,49 @@ impl SampleSink for Tap {
                     "no remote write endpoint accepts samples of this tenant",
                 ))
             }),
-            (None, Some(intake)) => Box::pin(async move { intake.put(batch).await }),
+            (None, Some(intake)) => Box::pin(async move { intake.enqueue(batch).await }),
             (Some(store), Some(intake)) => Box::pin(async move {
-                let copy = batch.clone();
+                let cloned = batch.clone();
                 let report = store.write(batch).await?;
-                // Then another node has the target, and sends its samples.
+                // A fenced write means that another node owns the target and sends its samples.
                 if report.rejected.contains_key(&RejectReason::Fenced) {
                     return Ok(report);
                 }
-                let stored = if copy.is_delta { totals_of(&copy, &report) } else { copy };
-                forward(&self.remote, &intake, stored).await;
+                let stored = if cloned.is_delta { running_totals_batch(&cloned, &report) } else { cloned };
+                enqueue_or_log(&self.remote, &intake, stored).await;
                 Ok(report)
             }),
         }
     }
 }
 
-/// Gives what is written to the receivers alone, if there are any: for scrapes, which reach the store on a way of their own.
+/// A sink that only forwards to the remote write endpoints, if there are any. It is for scrapes,
+/// which reach the store by a separate path.
 pub struct Forwarder(pub Arc<RemoteWriter>);
 
 impl SampleSink for Forwarder {
-    /// Never fails: what the disk does not take is counted and logged here.
+    /// Never fails: batches that cannot be queued are counted and logged here.
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         Box::pin(async move {
             if let Some(intake) = self.0.intake.load_full() {
-                forward(&self.0, &intake, batch).await;
+                enqueue_or_log(&self.0, &intake, batch).await;
             }
             Ok(WriteReport::default())
         })
     }
 }
 
-/// The running totals that storage made of `deltas`, with the exemplars: endpoints would take increments for counter values.
-fn totals_of(deltas: &WriteBatch, report: &WriteReport) -> WriteBatch {
+/// Builds a batch of the running totals that storage computed from `deltas`, with the exemplars.
+/// Endpoints would mistake the increments for counter values.
+fn running_totals_batch(deltas: &WriteBatch, report: &WriteReport) -> WriteBatch {
     let mut batch = WriteBatch {
         buffer: deltas.buffer.clone(),
         decode_labels: deltas.decode_labels,
-        spelling: deltas.spelling.clone(),
+        label_resolver: deltas.label_resolver.clone(),
         exemplars: deltas.exemplars.clone(),
         ..WriteBatch::new(deltas.tenant.clone())
     };
+
     for total in &report.totals {
         let Some(source) = deltas.series.get(total.series as usize) else { continue };
         let mut series = BatchSeries { labels: source.labels.clone(), ..BatchSeries::default() };
@@ -92,14 +97,15 @@ fn totals_of(deltas: &WriteBatch, report: &WriteReport) -> WriteBatch {
         }
         batch.series.push(series);
     }
+
     for source in deltas.series.iter().filter(|series| !series.exemplars.is_empty()) {
         batch.series.push(BatchSeries { samples: 0..0, histograms: 0..0, ..source.clone() });
     }
     batch
 }
 
-async fn forward(remote: &RemoteWriter, intake: &Intake, batch: WriteBatch) {
-    if let Err(error) = intake.put(batch).await {
+async fn enqueue_or_log(remote: &RemoteWriter, intake: &Intake, batch: WriteBatch) {
+    if let Err(error) = intake.enqueue(batch).await {
         remote.metrics.lost_writes.inc();
         tracing::error!(%error, "failed to queue stored samples for remote write");
     }

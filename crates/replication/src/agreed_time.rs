@@ -16,112 +16,122 @@ use crate::context::Context;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
 
-/// Wall clocks agree that differ by no more than this, ms: answers take a while, too.
-const CLOSE_MS: i64 = 5_000;
-/// How far the own wall clock may be from where it is expected, ms: more is a clock that was set, or runs wrongly.
-const STEP_MS: i64 = 1_000;
-/// Between two looks at the own clock.
+/// Wall clocks agree if they differ by at most this many ms. Allows for the latency of responses.
+const MAX_SKEW_MS: i64 = 5_000;
+/// How far the local wall clock may deviate from the expected time, in ms. Beyond that it was
+/// stepped or runs at the wrong rate.
+const MAX_DEVIATION_MS: i64 = 1_000;
+/// The interval between checks of the local clock.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two questions to the others while the own clock is as expected.
-const ASK: Duration = Duration::from_secs(30);
-/// How long a member may take to say what time it is.
-const ANSWER: Duration = Duration::from_secs(1);
-/// Before anything is known of the others.
-const UNKNOWN: i64 = i64::MIN;
+/// The interval between polls of the peers' clocks while the local clock is as expected.
+const PEER_POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a member may take to report its time.
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+/// The offset until a quorum has agreed on the time.
+const UNKNOWN_OFFSET: i64 = i64::MIN;
 
-/// The cluster's time, as a node knows it: its own clock's where that is right.
+/// This node's estimate of the cluster time. Follows the local wall clock while that clock is
+/// correct.
 pub(crate) struct AgreedClock {
-    own: Arc<dyn Clock>,
-    /// What has to be added to monotonic time, ms.
+    local_clock: Arc<dyn Clock>,
+    /// Cluster time minus monotonic time, in ms.
     offset: AtomicI64,
 }
 
 impl AgreedClock {
-    pub(crate) fn new(own: Arc<dyn Clock>) -> Self {
-        Self { own, offset: AtomicI64::new(UNKNOWN) }
+    pub(crate) fn new(local_clock: Arc<dyn Clock>) -> Self {
+        Self { local_clock, offset: AtomicI64::new(UNKNOWN_OFFSET) }
     }
 
     fn monotonic_ms(&self) -> i64 {
-        i64::try_from(self.own.monotonic().as_millis()).unwrap_or(i64::MAX)
+        i64::try_from(self.local_clock.monotonic_time().as_millis()).unwrap_or(i64::MAX)
     }
 
-    /// Where the own wall clock should be; `None` before anything is known.
-    fn expected(&self) -> Option<i64> {
+    /// Returns the time that the local wall clock should show, or `None` until a quorum has agreed
+    /// on the time.
+    fn expected_ms(&self) -> Option<i64> {
         let offset = self.offset.load(Ordering::Relaxed);
-        (offset != UNKNOWN).then(|| self.monotonic_ms().saturating_add(offset))
+        (offset != UNKNOWN_OFFSET).then(|| self.monotonic_ms().saturating_add(offset))
     }
 
-    /// From now on it is `now`, ms.
-    fn set(&self, now: i64) {
-        self.offset.store(now.saturating_sub(self.monotonic_ms()), Ordering::Relaxed);
+    /// Sets the cluster time to `now_ms`.
+    fn set_time(&self, now_ms: i64) {
+        self.offset.store(now_ms.saturating_sub(self.monotonic_ms()), Ordering::Relaxed);
     }
 }
 
 impl Clock for AgreedClock {
     fn now_ms(&self) -> i64 {
-        let own = self.own.now_ms();
-        self.expected().filter(|expected| own.abs_diff(*expected) > STEP_MS.unsigned_abs()).unwrap_or(own)
+        let local_ms = self.local_clock.now_ms();
+        self.expected_ms()
+            .filter(|expected| local_ms.abs_diff(*expected) > MAX_DEVIATION_MS.unsigned_abs())
+            .unwrap_or(local_ms)
     }
 
-    fn monotonic(&self) -> Duration {
-        self.own.monotonic()
+    fn monotonic_time(&self) -> Duration {
+        self.local_clock.monotonic_time()
     }
 }
 
-/// The time on which more than half of the clocks of `members` nodes agree, ms: `own` where it is among them. `None` when no
-/// majority does, be it that too few of the others are known.
-fn agreed(own: i64, others: &[i64], members: usize) -> Option<i64> {
-    let mut all: Vec<i64> = others.iter().copied().chain([own]).collect();
-    all.sort_unstable();
-    let most = members / 2 + 1;
-    let close = all.windows(most).find(|some| some[most - 1].saturating_sub(some[0]) <= CLOSE_MS)?;
-    let middle = close[most / 2];
-    Some(if own.abs_diff(middle) <= CLOSE_MS.unsigned_abs() { own } else { middle })
+/// Returns the time in ms on which a quorum of `members` clocks agrees, preferring `local_ms` if it
+/// agrees too. Returns `None` if no quorum agrees or too few clocks are known.
+fn quorum_time(local_ms: i64, peer_times: &[i64], members: usize) -> Option<i64> {
+    let mut times: Vec<i64> = peer_times.iter().copied().chain([local_ms]).collect();
+    times.sort_unstable();
+    let quorum = members / 2 + 1;
+    let agreeing =
+        times.windows(quorum).find(|window| window[quorum - 1].saturating_sub(window[0]) <= MAX_SKEW_MS)?;
+    let median = agreeing[quorum / 2];
+    Some(if local_ms.abs_diff(median) <= MAX_SKEW_MS.unsigned_abs() { local_ms } else { median })
 }
 
-/// The wall clocks of the other members that store, as far as they answer, ms.
-pub(crate) async fn others(context: &Context, cluster: &Cluster) -> Vec<i64> {
-    let others = cluster.storing().map(|(node, _)| node).filter(|node| *node != context.node);
-    let asked = others.map(|node| context.request(node, &Request::Clock, ANSWER));
-    let told = join_all(asked.collect::<Vec<_>>()).await.into_iter().filter_map(|answer| match answer {
-        Ok(Response::Clock(now)) => Some(now),
-        // Silence says nothing about the time.
-        Ok(_) | Err(_) => None,
-    });
-    told.collect()
+/// Returns the wall clocks, in ms, of the other storage nodes that respond.
+pub(crate) async fn fetch_peer_times(context: &Context, cluster: &Cluster) -> Vec<i64> {
+    let peers = cluster.storage_members().map(|(node, _)| node).filter(|node| *node != context.node);
+    let requests = peers.map(|node| context.send_request(node, &Request::Clock, RPC_TIMEOUT));
+    let times =
+        join_all(requests.collect::<Vec<_>>()).await.into_iter().filter_map(|response| match response {
+            Ok(Response::Clock(now)) => Some(now),
+            // An unreachable member is left out.
+            Ok(_) | Err(_) => None,
+        });
+    times.collect()
 }
 
 /// Follows the clocks of the cluster until the node stops.
 pub(crate) fn start(context: &Arc<Context>, time: &Arc<AgreedClock>) {
     let (context, time) = (Arc::clone(context), Arc::clone(time));
-    context.raft.data.clone().spawn(async move {
-        let mut asked: Option<Instant> = None;
+    context.raft.data_runtime.clone().spawn(async move {
+        let mut last_poll: Option<Instant> = None;
         let mut was_wrong = false;
+
         while !context.stopping.load(Ordering::Relaxed) {
-            let own = context.clock.now_ms();
-            let expected = time.expected();
-            let is_wrong = expected.is_none_or(|at| own.abs_diff(at) > STEP_MS.unsigned_abs());
-            if (is_wrong || asked.is_none_or(|at| at.elapsed() >= ASK))
+            let local_ms = context.clock.now_ms();
+            let expected = time.expected_ms();
+            let is_wrong = expected.is_none_or(|at| local_ms.abs_diff(at) > MAX_DEVIATION_MS.unsigned_abs());
+
+            if (is_wrong || last_poll.is_none_or(|at| at.elapsed() >= PEER_POLL_INTERVAL))
                 && let Some(cluster) = context.cluster.load_full()
             {
-                asked = Some(Instant::now());
-                let others = others(&context, &cluster).await;
-                let own = context.clock.now_ms();
+                last_poll = Some(Instant::now());
+                let peer_times = fetch_peer_times(&context, &cluster).await;
+                let local_ms = context.clock.now_ms();
                 if let Some(now) =
-                    agreed(own, &others, cluster.storing().count() + usize::from(!context.config.stores))
+                    quorum_time(local_ms, &peer_times, cluster.storage_members().count() + usize::from(!context.config.is_storage_node))
                 {
-                    time.set(now);
-                    let wrong = own.abs_diff(now) > STEP_MS.unsigned_abs();
-                    if wrong && !was_wrong {
-                        let ahead_ms = own.saturating_sub(now);
+                    time.set_time(now);
+                    let is_off = local_ms.abs_diff(now) > MAX_DEVIATION_MS.unsigned_abs();
+                    if is_off && !was_wrong {
+                        let ahead_ms = local_ms.saturating_sub(now);
                         tracing::warn!(
                             ahead_ms,
                             "this node's wall clock is wrong; rules and alerts use the time of the other nodes"
                         );
                     }
-                    was_wrong = wrong;
+                    was_wrong = is_off;
                 }
             }
+
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     });
@@ -133,28 +143,29 @@ mod tests {
 
     const HOUR: i64 = 3_600_000;
 
-    /// Its wall clock and its monotonic one, ms.
+    /// A mock clock: wall time and monotonic time, in ms.
     #[derive(Default)]
-    struct Two(AtomicI64, AtomicI64);
+    struct MockClock(AtomicI64, AtomicI64);
 
-    impl Clock for Two {
+    impl Clock for MockClock {
         fn now_ms(&self) -> i64 {
             self.0.load(Ordering::Relaxed)
         }
 
-        fn monotonic(&self) -> Duration {
+        fn monotonic_time(&self) -> Duration {
             Duration::from_millis(self.1.load(Ordering::Relaxed).unsigned_abs())
         }
     }
 
     #[test]
-    fn a_majority_says_what_time_it_is() {
-        for (own, others, members, wanted) in [
+    fn quorum_of_clocks_determines_the_time() {
+        for (local_ms, peer_times, members, expected) in [
             (5, vec![], 1, Some(5)),
             (5, vec![900, 7], 3, Some(5)),
             (HOUR, vec![900, 7], 3, Some(900)),
             (-HOUR, vec![900, 7], 3, Some(900)),
-            // Two of three are left, or all three differ: nobody knows.
+            // No quorum agrees: only two of three clocks are known and they differ, or all three
+            // differ.
             (HOUR, vec![7], 3, None),
             (HOUR, vec![7, -HOUR], 3, None),
             (5, vec![], 3, None),
@@ -162,30 +173,36 @@ mod tests {
             (5, vec![HOUR], 2, None),
             (HOUR, vec![HOUR, 1, 2, 3], 5, Some(2)),
         ] {
-            assert_eq!(agreed(own, &others, members), wanted, "{own} {others:?} of {members}");
+            assert_eq!(
+                quorum_time(local_ms, &peer_times, members),
+                expected,
+                "{local_ms} {peer_times:?} of {members}"
+            );
         }
     }
 
     #[test]
-    fn a_clock_that_is_set_changes_nothing_until_the_others_agree() {
-        let own = Arc::new(Two::default());
-        let time = AgreedClock::new(Arc::clone(&own) as _);
-        own.0.store(HOUR, Ordering::Relaxed);
-        assert_eq!(time.now_ms(), HOUR, "nothing is known of the others");
-        time.set(HOUR);
-        own.1.store(10_000, Ordering::Relaxed);
-        for (wall, wanted) in [
+    fn clock_step_is_ignored_until_peers_agree() {
+        let local_clock = Arc::new(MockClock::default());
+        let time = AgreedClock::new(Arc::clone(&local_clock) as _);
+        local_clock.0.store(HOUR, Ordering::Relaxed);
+        assert_eq!(time.now_ms(), HOUR, "no peer time is known yet");
+
+        time.set_time(HOUR);
+        local_clock.1.store(10_000, Ordering::Relaxed);
+        for (wall, expected) in [
             (HOUR + 10_000, HOUR + 10_000),
-            // A little is what keeps clocks right.
+            // Small corrections of the wall clock are followed.
             (HOUR + 10_900, HOUR + 10_900),
             (3 * HOUR, HOUR + 10_000),
             (0, HOUR + 10_000),
         ] {
-            own.0.store(wall, Ordering::Relaxed);
-            assert_eq!(time.now_ms(), wanted, "{wall}");
+            local_clock.0.store(wall, Ordering::Relaxed);
+            assert_eq!(time.now_ms(), expected, "{wall}");
         }
-        own.0.store(3 * HOUR, Ordering::Relaxed);
-        time.set(3 * HOUR);
+
+        local_clock.0.store(3 * HOUR, Ordering::Relaxed);
+        time.set_time(3 * HOUR);
         assert_eq!(time.now_ms(), 3 * HOUR);
     }
 }

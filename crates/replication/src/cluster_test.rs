@@ -16,13 +16,14 @@ use tokio::net::TcpListener;
 use crate::config::PeerSecret;
 use crate::data_dir::{BootstrapAgreement, DataDir, MembershipState};
 use crate::meta::members::Member;
-use crate::node_test::{START, batch, config, expect, read, run};
+use crate::node_test::{START_MS, expected_samples, read_shard, run_async_test, test_batch, test_config};
 use crate::{Peering, Replication, ReplicationConfig};
 
-/// Longest wait for anything: these tests share the machine with others.
+/// The longest wait for any condition. It is generous because these tests share the machine with
+/// others.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A place for a node: its folder and its peer port.
+/// The data directory, peer address and name of a test node, which outlive its restarts.
 pub(crate) struct Site {
     dir: TempDir,
     address: String,
@@ -36,12 +37,12 @@ impl Site {
         (Self { dir: tempfile::tempdir().unwrap(), address, name: name.to_owned() }, listener)
     }
 
-    fn config(&self, join: &[String], expect: usize) -> ReplicationConfig {
+    fn config(&self, join: &[String], bootstrap_expect: usize) -> ReplicationConfig {
         ReplicationConfig {
             node_name: self.name.clone(),
             join: join.to_vec(),
-            bootstrap_expect: expect,
-            ..config(self.dir.path())
+            bootstrap_expect,
+            ..test_config(self.dir.path())
         }
     }
 
@@ -54,37 +55,39 @@ impl Site {
         Replication::open(config, peering, clock, &mut Registry::default()).await.unwrap()
     }
 
-    /// Starts again at another port.
-    async fn restart(&self, join: &[String], expect: usize) -> Arc<Replication> {
+    /// Restarts the node on a new port.
+    async fn restart(&self, join: &[String], bootstrap_expect: usize) -> Arc<Replication> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        self.start_with(listener, self.config(join, expect)).await
+        self.start_with(listener, self.config(join, bootstrap_expect)).await
     }
 }
 
-/// Waits until `look` is true.
-pub(crate) async fn until(what: &str, mut look: impl AsyncFnMut() -> bool) {
+/// Polls until `condition` is true. Panics after [`TIMEOUT`].
+pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while !look().await {
-        assert!(tokio::time::Instant::now() < deadline, "not within {TIMEOUT:?}: {what}");
+    while !condition().await {
+        assert!(tokio::time::Instant::now() < deadline, "not within {TIMEOUT:?}: {description}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-async fn ready(nodes: &[&Arc<Replication>]) {
+async fn wait_until_ready(nodes: &[&Arc<Replication>]) {
     for node in nodes {
-        until("a node is ready", async || node.caught_up()).await;
+        wait_until("a node is ready", async || node.is_caught_up()).await;
     }
 }
 
-/// Three sites and the nodes on them, formed.
-pub(crate) async fn three(expect: usize) -> (Vec<Site>, Vec<String>, Vec<Arc<Replication>>) {
-    three_with(expect, |config| config).await
+/// Bootstraps a cluster of three nodes. Returns their sites, the join addresses and the nodes.
+pub(crate) async fn start_three_nodes(
+    bootstrap_expect: usize,
+) -> (Vec<Site>, Vec<String>, Vec<Arc<Replication>>) {
+    start_three_nodes_with(bootstrap_expect, |config| config).await
 }
 
-/// Three sites and the nodes on them, formed, with configurations that `change` has seen.
-async fn three_with(
-    expect: usize,
-    change: impl Fn(ReplicationConfig) -> ReplicationConfig,
+/// Like [`start_three_nodes`], but applies `configure` to each node's configuration.
+async fn start_three_nodes_with(
+    bootstrap_expect: usize,
+    configure: impl Fn(ReplicationConfig) -> ReplicationConfig,
 ) -> (Vec<Site>, Vec<String>, Vec<Arc<Replication>>) {
     let (mut sites, mut listeners) = (Vec::new(), Vec::new());
     for name in ["a", "b", "c"] {
@@ -92,16 +95,18 @@ async fn three_with(
         sites.push(site);
         listeners.push(listener);
     }
+
     let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();
     let mut nodes = Vec::new();
     for (site, listener) in sites.iter().zip(listeners) {
-        nodes.push(site.start_with(listener, change(site.config(&join, expect))).await);
+        nodes.push(site.start_with(listener, configure(site.config(&join, bootstrap_expect))).await);
     }
-    ready(&nodes.iter().collect::<Vec<_>>()).await;
+
+    wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
     (sites, join, nodes)
 }
 
-/// Purges what is durable, whoever lacks it: as when the log is too long.
+/// Purges all durable entries even if a follower still lacks them, as when the WAL is too large.
 async fn purge_all(node: &Replication) {
     let groups: Vec<_> = node.parts.context.groups.read().values().cloned().collect();
     for group in groups {
@@ -112,15 +117,15 @@ async fn purge_all(node: &Replication) {
 fn cluster_id(node: &Replication) -> Option<u64> {
     match node.identity().standing {
         MembershipState::Member { cluster_id, .. } => Some(cluster_id),
-        MembershipState::Empty | MembershipState::Forming(_) => None,
+        MembershipState::Empty | MembershipState::Bootstrapping(_) => None,
     }
 }
 
-/// Writes a batch, trying again as `ingest` does.
-async fn write_through(node: &Replication, shard: ShardId, series: usize, step: i64) {
+/// Writes a batch, retrying as `ingest` does.
+async fn write_with_retry(node: &Replication, shard: ShardId, series: usize, step: i64) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
-        match node.write(shard, batch(0..series, step)).await {
+        match node.write(shard, test_batch(0..series, step)).await {
             Ok(report) => {
                 assert!(report.rejected.is_empty(), "{report:?}");
                 return;
@@ -131,23 +136,24 @@ async fn write_through(node: &Replication, shard: ShardId, series: usize, step: 
     }
 }
 
-/// Reads everything of a shard through a node, trying again while there is no leader.
-async fn read_through(node: &Replication, shard: ShardId) -> Vec<(usize, i64)> {
+/// Reads all samples of a shard through `node`, retrying while there is no leader.
+async fn read_with_retry(node: &Replication, shard: ShardId) -> Vec<(usize, i64)> {
     use model::seam::{ReadLevel, ShardReader as _};
-    until("a read is answered", async || node.snapshot(shard, ReadLevel::Linearizable).await.is_ok()).await;
-    read(node, shard).await
+    wait_until("a read succeeds", async || node.snapshot(shard, ReadLevel::Linearizable).await.is_ok()).await;
+    read_shard(node, shard).await
 }
 
 /// Waits until the replicas of all shards are at the same index with the same hash (I7).
-async fn equal_hashes(nodes: &[&Arc<Replication>]) {
-    until("all replicas are equal", async || {
-        let mut all: BTreeSet<Vec<(ShardId, u64, u64)>> = BTreeSet::new();
+async fn wait_for_equal_hashes(nodes: &[&Arc<Replication>]) {
+    wait_until("all replicas are equal", async || {
+        let mut node_hashes: BTreeSet<Vec<(ShardId, u64, u64)>> = BTreeSet::new();
         for node in nodes {
-            all.insert(node.state_hashes());
+            node_hashes.insert(node.state_hashes());
         }
+
         // At the same index the hash must be the same, always.
         for shard in nodes[0].shard_map().load().all_shards() {
-            let seen: BTreeSet<(u64, u64)> = all
+            let seen: BTreeSet<(u64, u64)> = node_hashes
                 .iter()
                 .flatten()
                 .filter(|(id, ..)| *id == shard)
@@ -156,44 +162,51 @@ async fn equal_hashes(nodes: &[&Arc<Replication>]) {
             let indexes: BTreeSet<u64> = seen.iter().map(|(index, _)| *index).collect();
             assert_eq!(seen.len(), indexes.len(), "shard {shard}: replicas differ: {seen:?}");
         }
-        all.len() == 1
+
+        node_hashes.len() == 1
     })
     .await;
 }
 
 #[test]
-fn three_nodes_form_once_and_take_writes_anywhere() {
-    run(async {
-        let (_sites, _, nodes) = three(3).await;
+fn three_nodes_bootstrap_once_and_all_accept_writes() {
+    run_async_test(async {
+        let (_sites, _, nodes) = start_three_nodes(3).await;
         let ids: BTreeSet<_> = nodes.iter().map(|node| cluster_id(node)).collect();
         assert!(ids.len() == 1 && !ids.contains(&None), "{ids:?}");
+
         let shards = nodes[0].shard_map().load().all_shards();
         let mut steps = 0;
         for node in &nodes {
             for shard in &shards {
-                write_through(node, *shard, 5, steps).await;
+                write_with_retry(node, *shard, 5, steps).await;
             }
             steps += 1;
         }
+
         for node in &nodes {
             for shard in &shards {
-                assert_eq!(read_through(node, *shard).await, expect(5, steps));
+                assert_eq!(read_with_retry(node, *shard).await, expected_samples(5, steps));
             }
         }
-        equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
-        // Deleting goes to the leaders, wherever they are.
+        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+
+        // A deletion is forwarded to the shard leaders.
         let zero = model::Matcher::new("n", model::MatchOp::Equal, "0").unwrap();
-        let until_second = model::TimeRange { after: i64::MIN, until: START + 500 };
+        let until_second = model::TimeRange { after: i64::MIN, until: START_MS + 500 };
         let tenant = model::TenantId::anonymous();
         nodes[2].delete_series(&tenant, &[vec![zero]], until_second).await.unwrap();
-        let left: Vec<_> = expect(5, steps).into_iter().filter(|one| *one != (0, 0)).collect();
+        let remaining: Vec<_> =
+            expected_samples(5, steps).into_iter().filter(|sample| *sample != (0, 0)).collect();
         for shard in &shards {
-            assert_eq!(read_through(&nodes[0], *shard).await, left);
+            assert_eq!(read_with_retry(&nodes[0], *shard).await, remaining);
         }
-        equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+
         let status = nodes[1].status().await;
         assert_eq!((status.members.len(), status.shards.len()), (3, shards.len()));
         assert_eq!(status.members.iter().filter(|m| m.meta_voter).count(), 3);
+
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -201,33 +214,37 @@ fn three_nodes_form_once_and_take_writes_anywhere() {
 }
 
 #[test]
-fn a_killed_leader_is_replaced_and_catches_up_from_the_log_elsewhere() {
-    run(async {
-        let (sites, join, mut nodes) = three(3).await;
+fn killed_leader_is_replaced_and_catches_up_from_the_log_at_a_new_address() {
+    run_async_test(async {
+        let (sites, join, mut nodes) = start_three_nodes(3).await;
         let shard = nodes[0].shard_map().load().all_shards()[0];
-        write_through(&nodes[0], shard, 3, 0).await;
-        let leads = async |nodes: &[Arc<Replication>]| -> Option<NodeId> {
+        write_with_retry(&nodes[0], shard, 3, 0).await;
+
+        let find_leader = async |nodes: &[Arc<Replication>]| -> Option<NodeId> {
             let status = nodes[0].status().await;
             status.shards.iter().find(|s| s.shard == shard)?.leader
         };
-        until("somebody leads", async || leads(&nodes).await.is_some()).await;
-        let leader = leads(&nodes).await.unwrap();
-        let at = nodes.iter().position(|node| node.node() == leader).unwrap();
-        let site = &sites[at];
-        nodes.remove(at).abandon().await;
+        wait_until("the shard has a leader", async || find_leader(&nodes).await.is_some()).await;
+        let leader = find_leader(&nodes).await.unwrap();
+
+        let leader_index = nodes.iter().position(|node| node.node_id() == leader).unwrap();
+        let site = &sites[leader_index];
+        nodes.remove(leader_index).simulate_kill().await;
         for step in 1..20 {
-            write_through(&nodes[step as usize % 2], shard, 3, step).await;
+            write_with_retry(&nodes[step as usize % 2], shard, 3, step).await;
         }
-        // It comes back at another address, which it tells.
-        nodes.insert(at, site.restart(&join, 3).await);
-        ready(&nodes.iter().collect::<Vec<_>>()).await;
-        assert_eq!(read_through(&nodes[at], shard).await, expect(3, 20));
-        equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
-        until("its new address is known", async || {
-            let status = nodes[(at + 1) % 3].status().await;
-            status.members.iter().all(|m| m.answers) && status.shards.iter().all(|s| s.missing == 0)
+
+        // The old leader restarts at a new address and announces it.
+        nodes.insert(leader_index, site.restart(&join, 3).await);
+        wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
+        assert_eq!(read_with_retry(&nodes[leader_index], shard).await, expected_samples(3, 20));
+        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_until("the new address is known", async || {
+            let status = nodes[(leader_index + 1) % 3].status().await;
+            status.members.iter().all(|m| m.is_reachable) && status.shards.iter().all(|s| s.missing == 0)
         })
         .await;
+
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -235,49 +252,60 @@ fn a_killed_leader_is_replaced_and_catches_up_from_the_log_elsewhere() {
 }
 
 #[test]
-fn groups_in_which_nothing_happens_rest_and_wake_for_a_write_or_a_dead_leader() {
-    run(async {
-        let (sites, join, mut nodes) = three(3).await;
+fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
+    run_async_test(async {
+        let (sites, join, mut nodes) = start_three_nodes(3).await;
         let shard = nodes[0].shard_map().load().all_shards()[0];
-        write_through(&nodes[0], shard, 3, 0).await;
-        let all_rest = async |nodes: &[Arc<Replication>]| {
-            nodes.iter().all(|node| node.parts.context.groups.read().values().all(|group| group.hibernates()))
+        write_with_retry(&nodes[0], shard, 3, 0).await;
+
+        let all_hibernate = async |nodes: &[Arc<Replication>]| {
+            nodes
+                .iter()
+                .all(|node| node.parts.context.groups.read().values().all(|group| group.is_hibernating()))
         };
         let terms = |node: &Replication| -> BTreeMap<u64, u64> {
             let groups = node.parts.context.groups.read();
             let term = |g: &Arc<crate::raft::group::Group>| g.raft().metrics().borrow_watched().current_term;
             groups.values().map(|group| (group.id.0, term(group))).collect()
         };
-        until("all groups rest", async || all_rest(&nodes).await).await;
-        let before = terms(&nodes[1]);
-        // Reads probe the leaders and leave the groups at rest or not, but right.
+
+        wait_until("all groups hibernate", async || all_hibernate(&nodes).await).await;
+        let terms_before = terms(&nodes[1]);
+
+        // Reads probe the leaders. They may wake the groups, but must return the right samples.
         for node in &nodes {
-            assert_eq!(read_through(node, shard).await, expect(3, 1));
+            assert_eq!(read_with_retry(node, shard).await, expected_samples(3, 1));
         }
         for step in 1..4 {
-            write_through(&nodes[step as usize % 3], shard, 3, step).await;
-            until("all groups rest again", async || all_rest(&nodes).await).await;
+            write_with_retry(&nodes[step as usize % 3], shard, 3, step).await;
+            wait_until("all groups hibernate again", async || all_hibernate(&nodes).await).await;
         }
-        assert_eq!(terms(&nodes[1]), before, "a rest ended a leadership");
-        equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
-        // A node dies while all rest: the others notice, and lead what it led.
+        assert_eq!(terms(&nodes[1]), terms_before, "hibernation caused an election");
+        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+
+        // A node dies while all groups hibernate: the other nodes detect it and take over its
+        // leaderships.
         let dead = nodes[0].status().await.shards.iter().find(|s| s.shard == shard).and_then(|s| s.leader);
-        let at = nodes.iter().position(|node| Some(node.node()) == dead).unwrap();
-        nodes.remove(at).abandon().await;
+        let dead_index = nodes.iter().position(|node| Some(node.node_id()) == dead).unwrap();
+        nodes.remove(dead_index).simulate_kill().await;
         let shards = nodes[0].shard_map().load().all_shards();
         for shard in &shards {
-            write_through(&nodes[0], *shard, 3, 4).await;
+            write_with_retry(&nodes[0], *shard, 3, 4).await;
         }
-        assert!(!all_rest(&nodes).await, "groups rest although a member is away");
-        nodes.insert(at, sites[at].restart(&join, 3).await);
-        ready(&nodes.iter().collect::<Vec<_>>()).await;
-        until("all groups rest with all members", async || all_rest(&nodes).await).await;
-        // One that returns while nothing is written has to hear what is committed before it rests.
-        nodes.remove(at).abandon().await;
-        nodes.insert(at, sites[at].restart(&join, 3).await);
-        ready(&nodes.iter().collect::<Vec<_>>()).await;
-        until("all groups rest once more", async || all_rest(&nodes).await).await;
-        equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        assert!(!all_hibernate(&nodes).await, "groups hibernate although a member is down");
+
+        nodes.insert(dead_index, sites[dead_index].restart(&join, 3).await);
+        wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_until("all groups hibernate with all members", async || all_hibernate(&nodes).await).await;
+
+        // A node that restarts while nothing is written must learn the commit index before it
+        // hibernates.
+        nodes.remove(dead_index).simulate_kill().await;
+        nodes.insert(dead_index, sites[dead_index].restart(&join, 3).await);
+        wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_until("all groups hibernate once more", async || all_hibernate(&nodes).await).await;
+        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -285,20 +313,23 @@ fn groups_in_which_nothing_happens_rest_and_wake_for_a_write_or_a_dead_leader() 
 }
 
 #[test]
-fn who_was_away_too_long_is_sent_state() {
-    run(async {
-        let (sites, join, mut nodes) = three(3).await;
+fn follower_behind_the_purged_log_receives_a_snapshot() {
+    run_async_test(async {
+        let (sites, join, mut nodes) = start_three_nodes(3).await;
         let shard = nodes[0].shard_map().load().all_shards()[0];
-        write_through(&nodes[0], shard, 50, 0).await;
-        let away = nodes.pop().unwrap();
-        away.abandon().await;
-        drop(away);
+        write_with_retry(&nodes[0], shard, 50, 0).await;
+
+        let stopped = nodes.pop().unwrap();
+        stopped.simulate_kill().await;
+        drop(stopped);
         for step in 1..60 {
-            write_through(&nodes[0], shard, 50, step).await;
+            write_with_retry(&nodes[0], shard, 50, step).await;
         }
-        // What is flushed is purged although the third lacks it, as when the log is too long.
+
+        // Purge the flushed entries although the third node lacks them, as when the WAL is too
+        // large.
         // A follower applies entries some time after their commit, and only applied entries can be flushed and purged.
-        until("the log is purged", async || {
+        wait_until("the log is purged", async || {
             for node in &nodes {
                 node.flush().await.unwrap();
                 purge_all(node).await;
@@ -306,23 +337,27 @@ fn who_was_away_too_long_is_sent_state() {
             nodes.iter().all(|node| {
                 let groups = node.parts.context.groups.read();
                 let group = groups.values().find(|g| g.name == format!("shard {shard}")).unwrap();
-                node.parts.context.log.state(group.id).unwrap().first > 10
+                node.parts.context.log.group_state(group.id).unwrap().first > 10
             })
         })
         .await;
+
         nodes.push(sites[2].restart(&join, 3).await);
-        ready(&nodes.iter().collect::<Vec<_>>()).await;
-        // A few entries behind counts as ready: the state may come just after.
+        wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
+        // A node that is a few entries behind counts as ready, so the snapshot may arrive just
+        // afterwards.
         let installed = || nodes[2].parts.context.metrics.installed_snapshots.get();
-        until("it is brought up by state, which the log cannot do", async || installed() > 0).await;
-        write_through(&nodes[2], shard, 50, 60).await;
-        equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
-        assert_eq!(read_through(&nodes[2], shard).await, expect(50, 61));
-        // What was taken over is there after a kill, too.
-        nodes.pop().unwrap().abandon().await;
+        wait_until("the node installs a snapshot", async || installed() > 0).await;
+        write_with_retry(&nodes[2], shard, 50, 60).await;
+        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        assert_eq!(read_with_retry(&nodes[2], shard).await, expected_samples(50, 61));
+
+        // The installed snapshot survives a kill.
+        nodes.pop().unwrap().simulate_kill().await;
         nodes.push(sites[2].restart(&join, 3).await);
-        ready(&nodes.iter().collect::<Vec<_>>()).await;
-        equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -330,88 +365,103 @@ fn who_was_away_too_long_is_sent_state() {
 }
 
 #[test]
-fn wrong_values_of_one_replica_are_never_read_once_found_and_it_is_made_right() {
+fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
     use model::seam::{ReadLevel, ShardReader as _};
-    run(async {
-        let compared =
+    run_async_test(async {
+        let compare_often =
             |config| ReplicationConfig { compare_every: Duration::from_millis(500), shards: 1, ..config };
-        let (_sites, _, nodes) = three_with(3, compared).await;
+        let (_sites, _, nodes) = start_three_nodes_with(3, compare_often).await;
         let shard = ShardId(1);
         let handle =
             |node: &Replication| node.parts.local.ready_shards().into_iter().next().map(|(_, handle)| handle);
         let mut steps = 0;
-        // First a follower, then whoever leads.
-        for leader in [false, true] {
-            write_through(&nodes[0], shard, 5, steps).await;
+
+        // Corrupt a follower first, then the leader.
+        for corrupt_leader in [false, true] {
+            write_with_retry(&nodes[0], shard, 5, steps).await;
             steps += 1;
-            equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
-            let leads = |node: &Arc<Replication>| handle(node).is_some_and(|h| h.group.leading().is_some());
-            let at = nodes.iter().position(|node| leads(node) == leader).unwrap();
-            let victim = handle(&nodes[at]).unwrap();
-            // It stores other values than those that were sent, and takes the entry with the right ones for known.
-            let mut wrong = (*batch(0..5, steps)).clone();
+            wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+
+            let leads =
+                |node: &Arc<Replication>| handle(node).is_some_and(|h| h.group.leader_term().is_some());
+            let victim_index = nodes.iter().position(|node| leads(node) == corrupt_leader).unwrap();
+            let victim = handle(&nodes[victim_index]).unwrap();
+
+            // The victim stores wrong values, and then skips the entry with the right ones as
+            // already applied.
+            let mut wrong = (*test_batch(0..5, steps)).clone();
             wrong.samples.iter_mut().for_each(|sample| sample.value += 0.5);
-            let plans = Arc::clone(&victim.shard);
-            plans.begin_term(1_000_000 + steps as u64);
-            let (index, mark) = victim.shard.applied();
-            let plan = plans.plan(&[Arc::new(wrong)], START + steps * 1000);
+            let planner = Arc::clone(&victim.shard);
+            planner.begin_term(1_000_000 + steps as u64);
+            let (index, mark) = victim.shard.applied_mark();
+            let plan = planner.plan(&[Arc::new(wrong)], START_MS + steps * 1000);
             victim.shard.apply(model::LogIndex(index.0 + 1), &plan.entry, &mark).unwrap();
-            drop((plans, victim));
-            let quarantines = nodes[at].parts.context.metrics.quarantines.get();
-            let other = &nodes[(at + 1) % 3];
-            // The leader that differs cannot say what became of it: it is sent again.
-            let _ = other.write(shard, batch(0..5, steps)).await;
-            // One that leads knows all values already: something else has to take the place of what it stored.
-            let leader = nodes.iter().find_map(|node| handle(node).filter(|h| h.group.leading().is_some()));
+            drop((planner, victim));
+
+            let quarantines = nodes[victim_index].parts.context.metrics.quarantines.get();
+            let other = &nodes[(victim_index + 1) % 3];
+            // A diverged leader cannot report the outcome of this write, so it is repeated below.
+            let _ = other.write(shard, test_batch(0..5, steps)).await;
+
+            // A diverged leader sees the samples as duplicates and proposes nothing, so another
+            // entry has to fill the index that it applied.
+            let leader =
+                nodes.iter().find_map(|node| handle(node).filter(|h| h.group.leader_term().is_some()));
             let group = leader.as_ref().unwrap().group.clone();
-            let entry = leader.unwrap().shard.plan_retention(steps, START);
-            group.hear_majority().await.unwrap();
-            group.propose_next(entry.into(), group.leading().unwrap()).await.unwrap();
-            // Reads on its node give the wrong value (that is why it has to be found) or nothing, until it is found.
+            let entry = leader.unwrap().shard.plan_retention(steps, START_MS);
+            group.wake_and_confirm_quorum().await.unwrap();
+            group.propose_in_order(entry.into(), group.leader_term().unwrap()).await.unwrap();
+
+            // Until the divergence is detected, reads on the victim's node may return wrong values
+            // or fail.
             let read = async || {
-                let found = nodes[at].parts.context.metrics.quarantines.get() > quarantines;
+                let is_detected = nodes[victim_index].parts.context.metrics.quarantines.get() > quarantines;
                 for level in [ReadLevel::Linearizable, ReadLevel::MaxStaleness(Duration::from_secs(60))] {
-                    let Ok(source) = nodes[at].snapshot(shard, level).await else { continue };
-                    let values = tokio::task::spawn_blocking(move || values_of(source.as_ref()));
+                    let Ok(source) = nodes[victim_index].snapshot(shard, level).await else { continue };
+                    let values = tokio::task::spawn_blocking(move || read_all_values(source.as_ref()));
                     let Ok(values) = values.await.unwrap() else { continue };
                     let wrong = values.iter().filter(|value| value.fract() != 0.0).count();
                     assert!(
-                        !found || wrong == 0,
-                        "{wrong} wrong values of {} after it was found",
+                        !is_detected || wrong == 0,
+                        "{wrong} wrong values of {} after detection",
                         values.len()
                     );
                 }
-                found
+                is_detected
             };
-            until("it goes into quarantine", async || read().await).await;
-            until("it serves again", async || {
+
+            wait_until("the replica is quarantined", async || read().await).await;
+            wait_until("the replica serves reads again", async || {
                 read().await;
-                nodes[at].parts.local.quarantine.len() == 0 && nodes[at].caught_up()
+                nodes[victim_index].parts.local.quarantine.len() == 0 && nodes[victim_index].is_caught_up()
             })
             .await;
+
             steps += 1;
-            write_through(other, shard, 5, steps - 1).await;
-            write_through(&nodes[at], shard, 5, steps).await;
+            write_with_retry(other, shard, 5, steps - 1).await;
+            write_with_retry(&nodes[victim_index], shard, 5, steps).await;
             steps += 1;
-            ready(&nodes.iter().collect::<Vec<_>>()).await;
-            equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+            wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
+            wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+
             for node in &nodes {
-                assert_eq!(read_through(node, shard).await, expect(5, steps));
-                let own = handle(node).unwrap().shard.reader();
-                assert_eq!(crate::node_test::read_source(own.as_ref()), expect(5, steps));
-                assert_eq!(node.unready(), None);
+                assert_eq!(read_with_retry(node, shard).await, expected_samples(5, steps));
+                let local_reader = handle(node).unwrap().shard.reader();
+                assert_eq!(crate::node_test::read_source(local_reader.as_ref()), expected_samples(5, steps));
+                assert_eq!(node.unready_reason(), None);
             }
-            assert_eq!(nodes[at].parts.context.metrics.quarantines.get(), quarantines + 1);
+            assert_eq!(nodes[victim_index].parts.context.metrics.quarantines.get(), quarantines + 1);
         }
+
         for node in nodes {
             node.shutdown().await.unwrap();
         }
     });
 }
 
-/// All values in a snapshot of a shard.
-fn values_of(source: &dyn model::seam::SeriesSource) -> Result<Vec<f64>, model::Failure> {
-    let mut iter = source.select(&crate::node_test::everything())?;
+/// Returns all sample values in a snapshot of a shard.
+fn read_all_values(source: &dyn model::seam::SeriesSource) -> Result<Vec<f64>, model::Failure> {
+    let mut iter = source.select(&crate::node_test::select_all_request())?;
     let (mut data, mut values) = (model::seam::SeriesData::default(), Vec::new());
     while iter.next_series(&mut data)? {
         values.extend_from_slice(&data.values);
@@ -421,51 +471,57 @@ fn values_of(source: &dyn model::seam::SeriesSource) -> Result<Vec<f64>, model::
 
 #[test]
 fn one_node_grows_to_three_with_its_history() {
-    run(async {
+    run_async_test(async {
         let (first, listener) = Site::new("a").await;
-        let one = first.start_with(listener, first.config(&[], 1)).await;
-        ready(&[&one]).await;
-        let shards = one.shard_map().load().all_shards();
+        let first_node = first.start_with(listener, first.config(&[], 1)).await;
+        wait_until_ready(&[&first_node]).await;
+        let shards = first_node.shard_map().load().all_shards();
         for step in 0..40 {
             for shard in &shards {
-                write_through(&one, *shard, 20, step).await;
+                write_with_retry(&first_node, *shard, 20, step).await;
             }
         }
-        one.flush().await.unwrap();
-        purge_all(&one).await;
+        first_node.flush().await.unwrap();
+        purge_all(&first_node).await;
+
         let join = vec![first.address.clone()];
-        let (mut nodes, mut sites) = (vec![one], vec![first]);
+        let (mut nodes, mut sites) = (vec![first_node], vec![first]);
         for name in ["b", "c"] {
             let (site, listener) = Site::new(name).await;
             nodes.push(site.start_with(listener, site.config(&join, 1)).await);
             sites.push(site);
         }
-        ready(&nodes.iter().collect::<Vec<_>>()).await;
-        let bad = nodes[2].change_settings(vec![("replication-factor".into(), "2".into())]).await;
-        assert_eq!(bad.unwrap_err().code, model::Code::Invalid);
+        wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
+
+        let invalid_change = nodes[2].change_settings(vec![("replication-factor".into(), "2".into())]).await;
+        assert_eq!(invalid_change.unwrap_err().code, model::Code::Invalid);
+
         let mut step = 40;
-        until("all shards have three copies", async || {
+        wait_until("all shards have three replicas", async || {
             for shard in &shards {
-                write_through(&nodes[step as usize % 3], *shard, 20, step).await;
+                write_with_retry(&nodes[step as usize % 3], *shard, 20, step).await;
             }
             step += 1;
             let status = nodes[1].status().await;
             status.shards.iter().all(|s| s.replicas.len() == 3 && s.missing == 0)
         })
         .await;
-        ready(&nodes.iter().collect::<Vec<_>>()).await;
-        equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
+
+        wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_for_equal_hashes(&nodes.iter().collect::<Vec<_>>()).await;
         for node in &nodes {
             for shard in &shards {
-                assert_eq!(read_through(node, *shard).await, expect(20, step));
+                assert_eq!(read_with_retry(node, *shard).await, expected_samples(20, step));
             }
         }
-        // Any one of them may go now, also the first.
-        nodes.remove(0).abandon().await;
+
+        // Any node may fail now, including the first.
+        nodes.remove(0).simulate_kill().await;
         for shard in &shards {
-            write_through(&nodes[0], *shard, 20, step).await;
-            assert_eq!(read_through(&nodes[1], *shard).await, expect(20, step + 1));
+            write_with_retry(&nodes[0], *shard, 20, step).await;
+            assert_eq!(read_with_retry(&nodes[1], *shard).await, expected_samples(20, step + 1));
         }
+
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -473,68 +529,78 @@ fn one_node_grows_to_three_with_its_history() {
 }
 
 #[test]
-fn a_removed_node_and_one_of_another_cluster_are_refused() {
-    run(async {
+fn removed_node_and_node_of_another_cluster_are_rejected() {
+    run_async_test(async {
         let (first, listener) = Site::new("a").await;
-        let one = first.start_with(listener, first.config(&[], 1)).await;
-        ready(&[&one]).await;
+        let node_a = first.start_with(listener, first.config(&[], 1)).await;
+        wait_until_ready(&[&node_a]).await;
         let join = vec![first.address.clone()];
         let (site, listener) = Site::new("b").await;
-        let two = site.start_with(listener, site.config(&join, 1)).await;
-        ready(&[&one, &two]).await;
-        one.remove_node("b".to_owned()).await.unwrap();
-        until("it learns that it was removed", async || !two.progress().failed.is_empty()).await;
-        two.shutdown().await.unwrap();
-        drop(two);
-        let two = site.restart(&join, 1).await;
-        until("it is refused", async || !two.progress().failed.is_empty()).await;
-        assert!(!two.caught_up());
-        two.shutdown().await.unwrap();
+        let node_b = site.start_with(listener, site.config(&join, 1)).await;
+        wait_until_ready(&[&node_a, &node_b]).await;
 
-        // One of a cluster with another name is told so, and where.
+        node_a.remove_node("b".to_owned()).await.unwrap();
+        wait_until("the node learns that it was removed", async || {
+            !node_b.startup_progress().failed.is_empty()
+        })
+        .await;
+        node_b.shutdown().await.unwrap();
+        drop(node_b);
+        let node_b = site.restart(&join, 1).await;
+        wait_until("the node is rejected", async || !node_b.startup_progress().failed.is_empty()).await;
+        assert!(!node_b.is_caught_up());
+        node_b.shutdown().await.unwrap();
+
+        // A node with another cluster name is rejected, and reports the reason and the rejecting
+        // address.
         let (site, listener) = Site::new("u").await;
         let config = ReplicationConfig { cluster_name: Some("us".to_owned()), ..site.config(&join, 1) };
         let foreign = site.start_with(listener, config).await;
-        until("it says who refuses it", async || {
-            let waits = foreign.progress().waits_for;
-            waits.contains(&first.address)
-                && waits.contains("to cluster \"us\"")
-                && waits.contains("--cluster.name")
+        wait_until("the node reports which member rejects it", async || {
+            let reason = foreign.startup_progress().waits_for;
+            reason.contains(&first.address)
+                && reason.contains("to cluster \"us\"")
+                && reason.contains("--cluster.name")
         })
         .await;
         foreign.shutdown().await.unwrap();
 
         let (other, listener) = Site::new("x").await;
         let alone = other.start_with(listener, other.config(&[], 1)).await;
-        ready(&[&alone]).await;
+        wait_until_ready(&[&alone]).await;
         alone.shutdown().await.unwrap();
         drop(alone);
         let stranger = other.restart(&join, 1).await;
-        ready(&[&stranger]).await;
-        let ids = [cluster_id(&one), cluster_id(&stranger)];
-        assert_ne!(ids[0], ids[1], "it stays in its own cluster");
-        assert_eq!(one.status().await.members.len(), 1);
+        wait_until_ready(&[&stranger]).await;
+        let ids = [cluster_id(&node_a), cluster_id(&stranger)];
+        assert_ne!(ids[0], ids[1], "the node stays in its own cluster");
+        assert_eq!(node_a.status().await.members.len(), 1);
         stranger.shutdown().await.unwrap();
-        one.shutdown().await.unwrap();
+        node_a.shutdown().await.unwrap();
     });
 }
 
 #[test]
-fn a_join_list_never_forms_alone_and_too_many_do_not_form() {
-    run(async {
+fn node_with_a_join_list_never_bootstraps_alone() {
+    run_async_test(async {
         let (site, listener) = Site::new("a").await;
         let node = site.start_with(listener, site.config(&["127.0.0.1:1".to_owned()], 1)).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(node.identity().standing, MembershipState::Empty);
-        assert!(node.progress().waits_for.contains("--cluster.join"), "{:?}", node.progress());
-        let refused = node.write(ShardId(1), batch(0..1, 0)).await;
-        assert!(refused.is_err());
+        assert!(
+            node.startup_progress().waits_for.contains("--cluster.join"),
+            "{:?}",
+            node.startup_progress()
+        );
+        let result = node.write(ShardId(1), test_batch(0..1, 0)).await;
+        assert!(result.is_err());
         node.shutdown().await.unwrap();
     });
 }
 
-/// Three sites whose folders say that they agreed to form, with `a` as the one that asked; what they agreed to.
-async fn agreed() -> (Vec<Site>, Vec<TcpListener>, BootstrapAgreement) {
+/// Creates three sites, their listeners, and a bootstrap agreement among them with `a` as the
+/// initiator.
+async fn sites_with_agreement() -> (Vec<Site>, Vec<TcpListener>, BootstrapAgreement) {
     let (mut sites, mut listeners, mut founders) = (Vec::new(), Vec::new(), BTreeMap::new());
     let mut initiator = NodeId(0);
     for (name, meta_replica) in [("a", 1), ("b", 2), ("c", 3)] {
@@ -548,24 +614,27 @@ async fn agreed() -> (Vec<Site>, Vec<TcpListener>, BootstrapAgreement) {
         sites.push(site);
         listeners.push(listener);
     }
+
     (sites, listeners, BootstrapAgreement { cluster_id: 0xabcd, initiator, founders })
 }
 
 #[test]
-fn what_was_agreed_is_formed_after_everybody_stopped() {
-    run(async {
-        let (sites, listeners, agreement) = agreed().await;
+fn agreed_bootstrap_completes_after_all_nodes_restart() {
+    run_async_test(async {
+        let (sites, listeners, agreement) = sites_with_agreement().await;
         for site in &sites {
-            let folder = DataDir::open(site.dir.path(), None).unwrap();
-            folder.set_standing(MembershipState::Forming(agreement.clone())).unwrap();
+            let data_dir = DataDir::open(site.dir.path(), None).unwrap();
+            data_dir.set_membership_state(MembershipState::Bootstrapping(agreement.clone())).unwrap();
         }
+
         let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();
         let mut nodes = Vec::new();
-        // The one that forms comes last.
+        // The initiator starts last.
         for (site, listener) in sites.iter().zip(listeners).rev() {
             nodes.push(site.start_with(listener, site.config(&join, 3)).await);
         }
-        ready(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
+
         assert!(nodes.iter().all(|node| cluster_id(node) == Some(0xabcd)));
         for node in nodes {
             node.shutdown().await.unwrap();
@@ -574,25 +643,29 @@ fn what_was_agreed_is_formed_after_everybody_stopped() {
 }
 
 #[test]
-fn an_agreement_that_came_to_nothing_is_given_up() {
-    run(async {
-        let (sites, listeners, agreement) = agreed().await;
-        // The one that asked lost its mind before it had everybody's word: it never forms that cluster.
+fn agreement_unknown_to_its_initiator_is_abandoned() {
+    run_async_test(async {
+        let (sites, listeners, agreement) = sites_with_agreement().await;
+        // The initiator lost the agreement before all nodes had accepted it, so it never bootstraps
+        // that cluster.
         for site in &sites[1..] {
-            let folder = DataDir::open(site.dir.path(), None).unwrap();
-            folder.set_standing(MembershipState::Forming(agreement.clone())).unwrap();
+            let data_dir = DataDir::open(site.dir.path(), None).unwrap();
+            data_dir.set_membership_state(MembershipState::Bootstrapping(agreement.clone())).unwrap();
         }
+
         let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();
         let mut nodes = Vec::new();
         for (site, listener) in sites.iter().zip(listeners) {
             nodes.push(site.start_with(listener, site.config(&join, 3)).await);
         }
-        ready(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
+
         let ids: BTreeSet<_> = nodes.iter().map(|node| cluster_id(node)).collect();
         assert!(ids.len() == 1 && !ids.contains(&Some(0xabcd)), "{ids:?}");
         let shard = nodes[0].shard_map().load().all_shards()[0];
-        write_through(&nodes[2], shard, 2, 0).await;
-        assert_eq!(read_through(&nodes[1], shard).await, expect(2, 1));
+        write_with_retry(&nodes[2], shard, 2, 0).await;
+        assert_eq!(read_with_retry(&nodes[1], shard).await, expected_samples(2, 1));
+
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -600,26 +673,32 @@ fn an_agreement_that_came_to_nothing_is_given_up() {
 }
 
 #[test]
-fn retention_follows_the_flags_of_most_nodes_and_drift_is_shown() {
-    run(async {
-        let (_sites, _, mut nodes) = three(3).await;
-        let ask = |node: &Replication| {
-            node.ask_settings(
+fn retention_follows_the_flags_of_a_quorum_and_drift_is_reported() {
+    run_async_test(async {
+        let (_sites, _, mut nodes) = start_three_nodes(3).await;
+        let request_retention = |node: &Replication| {
+            node.request_settings(
                 BTreeMap::from([("retention".to_owned(), "30d".to_owned())]),
                 crate::SelectorTable::default(),
             );
         };
-        ask(&nodes[0]);
-        until("drift is shown", async || {
+
+        request_retention(&nodes[0]);
+        wait_until("drift is shown", async || {
             let status = nodes[1].status().await;
             let drifting = status.members.iter().filter(|m| !m.drift.is_empty()).count();
             drifting == 1 && status.settings["retention"] == "0s"
         })
         .await;
-        // One that is away holds nothing up.
+
+        // An unreachable node does not block the change.
         nodes.pop().unwrap().shutdown().await.unwrap();
-        ask(&nodes[1]);
-        until("the setting follows", async || nodes.iter().all(|node| node.retention_words() == "30d")).await;
+        request_retention(&nodes[1]);
+        wait_until("the setting follows", async || {
+            nodes.iter().all(|node| node.describe_retention() == "30d")
+        })
+        .await;
+
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -627,39 +706,45 @@ fn retention_follows_the_flags_of_most_nodes_and_drift_is_shown() {
 }
 
 #[test]
-fn timed_leaders_are_spread_and_hand_over_before_they_stop() {
-    run(async {
-        let (sites, join, mut nodes) = three(3).await;
-        let leads =
-            |status: &model::seam::ClusterStatus| status.members.iter().map(|m| m.leads).collect::<Vec<_>>();
-        until("leaders are spread", async || {
-            let leads = leads(&nodes[0].status().await);
-            leads.iter().sum::<usize>() == 2 && leads.iter().max() == Some(&1)
+fn timed_leaders_are_balanced_and_transfer_leadership_on_shutdown() {
+    run_async_test(async {
+        let (sites, join, mut nodes) = start_three_nodes(3).await;
+        let leader_counts = |status: &model::seam::ClusterStatus| {
+            status.members.iter().map(|m| m.led_shards).collect::<Vec<_>>()
+        };
+        wait_until("leaders are spread", async || {
+            let counts = leader_counts(&nodes[0].status().await);
+            counts.iter().sum::<usize>() == 2 && counts.iter().max() == Some(&1)
         })
         .await;
+
         let shard = ShardId(1);
         let status = nodes[0].status().await;
-        let now = status.shards.iter().find(|s| s.shard == shard).unwrap().leader.unwrap();
-        let to = nodes.iter().position(|node| node.node() != now).unwrap();
-        nodes[2].transfer_leader(shard, sites[to].name.clone()).await.unwrap();
-        until("it leads", async || {
+        let current_leader = status.shards.iter().find(|s| s.shard == shard).unwrap().leader.unwrap();
+        let target = nodes.iter().position(|node| node.node_id() != current_leader).unwrap();
+        nodes[2].transfer_leader(shard, sites[target].name.clone()).await.unwrap();
+        wait_until("the target is the leader", async || {
             let status = nodes[0].status().await;
-            status.shards.iter().find(|s| s.shard == shard).unwrap().leader == Some(nodes[to].node())
+            status.shards.iter().find(|s| s.shard == shard).unwrap().leader == Some(nodes[target].node_id())
         })
         .await;
+
         assert_eq!(
             nodes[0].transfer_leader(shard, "nobody".to_owned()).await.unwrap_err().code,
             model::Code::Invalid
         );
-        // Everything that it leads is led by others before it is gone: a write right after needs no election.
-        let leaving = nodes.remove(to);
+
+        // The node transfers all its leaderships before it stops, so a write right afterwards needs
+        // no election.
+        let leaving = nodes.remove(target);
         leaving.shutdown().await.unwrap();
         let started = tokio::time::Instant::now();
-        write_through(&nodes[0], shard, 1, 0).await;
+        write_with_retry(&nodes[0], shard, 1, 0).await;
         assert!(started.elapsed() < Duration::from_secs(3), "{:?} until a write succeeds", started.elapsed());
+
         drop(leaving);
-        nodes.push(sites[to].restart(&join, 3).await);
-        ready(&nodes.iter().collect::<Vec<_>>()).await;
+        nodes.push(sites[target].restart(&join, 3).await);
+        wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -667,34 +752,40 @@ fn timed_leaders_are_spread_and_hand_over_before_they_stop() {
 }
 
 #[test]
-fn who_has_no_disk_space_leads_nothing_while_others_have() {
-    run(async {
-        let (sites, join, mut nodes) = three(3).await;
+fn node_with_a_full_disk_does_not_lead_while_others_have_space() {
+    run_async_test(async {
+        let (sites, join, mut nodes) = start_three_nodes(3).await;
         nodes.remove(0).shutdown().await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let config = ReplicationConfig { min_free_bytes: Some(u64::MAX), ..sites[0].config(&join, 3) };
         nodes.insert(0, sites[0].start_with(listener, config).await);
-        ready(&nodes.iter().collect::<Vec<_>>()).await;
+        wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
+
         let status = nodes[1].status().await;
         let full: Vec<bool> = status.members.iter().map(|member| member.disk_full).collect();
         assert_eq!(full.iter().filter(|full| **full).count(), 1, "{full:?}");
-        // Said at once by whoever leads, here or elsewhere, not after tries that cannot succeed.
-        for asked in &nodes {
-            let refused = asked.transfer_leader(ShardId(1), sites[0].name.clone()).await.unwrap_err();
-            assert_eq!(refused.message, "the disk of node a is full");
+
+        // The leader, local or remote, rejects the transfer immediately instead of retrying in
+        // vain.
+        for node in &nodes {
+            let error = node.transfer_leader(ShardId(1), sites[0].name.clone()).await.unwrap_err();
+            assert_eq!(error.message, "the disk of node a is full");
         }
-        // The others go: it is elected, perhaps, and hands over as soon as there is somebody.
-        for gone in [1, 2] {
-            nodes.remove(gone).shutdown().await.unwrap();
-            until("somebody else leads everything", async || {
+
+        // Stop each other node in turn. The full node may win the election, but then transfers
+        // leadership as soon as it can.
+        for stopped in [1, 2] {
+            nodes.remove(stopped).shutdown().await.unwrap();
+            wait_until("the node with space leads all shards", async || {
                 let status = nodes[0].status().await;
-                status.shards.iter().all(|shard| shard.leader == Some(nodes[1].node()))
+                status.shards.iter().all(|shard| shard.leader == Some(nodes[1].node_id()))
             })
             .await;
-            write_through(&nodes[0], ShardId(1), 1, gone as i64).await;
-            nodes.insert(gone, sites[gone].restart(&join, 3).await);
-            ready(&nodes.iter().collect::<Vec<_>>()).await;
+            write_with_retry(&nodes[0], ShardId(1), 1, stopped as i64).await;
+            nodes.insert(stopped, sites[stopped].restart(&join, 3).await);
+            wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
         }
+
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -702,42 +793,50 @@ fn who_has_no_disk_space_leads_nothing_while_others_have() {
 }
 
 #[test]
-fn nodes_that_store_nothing_come_and_go() {
-    run(async {
-        let (_sites, join, nodes) = three(3).await;
+fn stateless_nodes_join_and_leave() {
+    run_async_test(async {
+        let (_sites, join, nodes) = start_three_nodes(3).await;
         let (site, listener) = Site::new("s").await;
-        let config = |site: &Site| ReplicationConfig { stores: false, ..site.config(&join, 1) };
+        let config = |site: &Site| ReplicationConfig { is_storage_node: false, ..site.config(&join, 1) };
         let first = site.start_with(listener, config(&site)).await;
-        ready(&[&first]).await;
-        write_through(&first, ShardId(1), 1, 0).await;
-        let storeless = async || {
+        wait_until_ready(&[&first]).await;
+        write_with_retry(&first, ShardId(1), 1, 0).await;
+
+        let stateless_members = async || {
             let status = nodes[0].status().await;
             assert!(status.shards.iter().all(|shard| shard.replicas.len() == 3));
-            status.members.iter().filter(|m| !m.stores).map(|m| m.node).collect::<Vec<_>>()
+            status.members.iter().filter(|m| !m.is_storage_node).map(|m| m.node).collect::<Vec<_>>()
         };
-        assert_eq!(storeless().await, [first.node()]);
+        assert_eq!(stateless_members().await, [first.node_id()]);
 
-        // Gone without a word: the next start is another node that takes its place.
-        let before = first.node();
-        first.abandon().await;
+        // After a crash, the restarted process has a new node id and replaces the old member.
+        let old_id = first.node_id();
+        first.simulate_kill().await;
         drop(first);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let second = site.start_with(listener, config(&site)).await;
-        ready(&[&second]).await;
-        assert_ne!(second.node(), before);
-        until("one has the place of the other", async || storeless().await == [second.node()]).await;
+        wait_until_ready(&[&second]).await;
+        assert_ne!(second.node_id(), old_id);
+        wait_until("the new node has replaced the old one", async || {
+            stateless_members().await == [second.node_id()]
+        })
+        .await;
 
-        // While it is there nobody else gets its name, and who stores nothing never that of one who does.
-        for (taken, how) in [("s", "still responds"), ("a", "a node named")] {
-            let (other, listener) = Site::new(taken).await;
+        // The name of a responding member cannot be taken, and a stateless node can never take a
+        // storage node's name.
+        for (taken_name, expected_reason) in [("s", "still responds"), ("a", "a node named")] {
+            let (other, listener) = Site::new(taken_name).await;
             let other = other.start_with(listener, config(&other)).await;
-            until("it is not let in", async || other.status().await.waits_for.contains(how)).await;
-            other.abandon().await;
+            wait_until("the join is rejected", async || {
+                other.status().await.waits_for.contains(expected_reason)
+            })
+            .await;
+            other.simulate_kill().await;
         }
 
-        // One that stops leaves.
+        // A stateless node leaves the cluster when it shuts down.
         second.shutdown().await.unwrap();
-        until("it has left", async || storeless().await.is_empty()).await;
+        wait_until("the node has left", async || stateless_members().await.is_empty()).await;
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -745,25 +844,28 @@ fn nodes_that_store_nothing_come_and_go() {
 }
 
 #[test]
-fn timed_who_stores_nothing_and_is_silent_is_forgotten() {
-    run(async {
+fn timed_unreachable_stateless_node_is_removed() {
+    run_async_test(async {
         let lease = Duration::from_millis(1500);
         let (_sites, join, nodes) =
-            three_with(3, |config| ReplicationConfig { storeless_lease: lease, ..config }).await;
+            start_three_nodes_with(3, |config| ReplicationConfig { stateless_lease: lease, ..config }).await;
         let (site, listener) = Site::new("s").await;
-        let config = ReplicationConfig { stores: false, ..site.config(&join, 1) };
+        let config = ReplicationConfig { is_storage_node: false, ..site.config(&join, 1) };
         let node = site.start_with(listener, config).await;
-        ready(&[&node]).await;
+        wait_until_ready(&[&node]).await;
         let members = async || nodes[0].status().await.members.len();
         assert_eq!(members().await, 4);
-        // Longer than the lease: who answers stays.
+
+        // A node that responds stays a member for longer than the lease.
         tokio::time::sleep(lease * 3).await;
         assert_eq!(members().await, 4);
-        node.stop_answering();
-        until("it is forgotten", async || members().await == 3).await;
-        let reason = tokio::time::timeout(TIMEOUT, node.forgotten()).await.unwrap();
+
+        node.close_peer_port();
+        wait_until("the node is removed", async || members().await == 3).await;
+        let reason = tokio::time::timeout(TIMEOUT, node.wait_until_removed()).await.unwrap();
         assert!(reason.contains("unreachable for too long"), "{reason}");
-        node.abandon().await;
+
+        node.simulate_kill().await;
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -771,29 +873,33 @@ fn timed_who_stores_nothing_and_is_silent_is_forgotten() {
 }
 
 #[test]
-fn timed_who_reaches_no_majority_says_so_within_two_seconds() {
-    run(async {
-        let (sites, join, mut nodes) = three(3).await;
+fn timed_write_without_quorum_fails_within_two_seconds() {
+    run_async_test(async {
+        let (sites, join, mut nodes) = start_three_nodes(3).await;
         let shard = ShardId(1);
         let status = nodes[0].status().await;
         let leader = status.shards.iter().find(|s| s.shard == shard).unwrap().leader.unwrap();
-        let gone = nodes.iter().position(|node| node.node() == leader).unwrap();
-        nodes.remove(gone).abandon().await;
-        // Two of three are there.
-        write_through(&nodes[0], shard, 1, 0).await;
-        nodes.pop().unwrap().abandon().await;
+        let leader_index = nodes.iter().position(|node| node.node_id() == leader).unwrap();
+        nodes.remove(leader_index).simulate_kill().await;
+        // Two of three nodes are still a quorum.
+        write_with_retry(&nodes[0], shard, 1, 0).await;
+
+        nodes.pop().unwrap().simulate_kill().await;
         let started = tokio::time::Instant::now();
-        let refused = nodes[0].write(shard, batch(0..1, 1)).await.unwrap_err();
-        let took = started.elapsed();
-        // Two, and what a busy machine adds: less than what is waited for an election.
-        assert!(took < Duration::from_millis(3_500), "{took:?}");
-        let model::seam::ShardWriteError::Failed(failure) = refused else { panic!("{refused:?}") };
+        let error = nodes[0].write(shard, test_batch(0..1, 1)).await.unwrap_err();
+        let elapsed = started.elapsed();
+
+        // Two seconds plus slack for a busy machine, which is still less than the wait for an
+        // election.
+        assert!(elapsed < Duration::from_millis(3_500), "{elapsed:?}");
+        let model::seam::ShardWriteError::Failed(failure) = error else { panic!("{error:?}") };
         assert_eq!(failure.code, model::Code::Unavailable);
         assert!(failure.message.contains("shard 1 has no quorum"), "{failure}");
-        // Longer than a router waits inside.
+        // The delay exceeds the longest one for which a router retries internally.
         assert!(failure.retry_after.is_some_and(|wait| wait > Duration::from_secs(1)), "{failure:?}");
-        let back = sites[gone].restart(&join, 3).await;
-        write_through(&nodes[0], shard, 1, 2).await;
-        drop(back);
+
+        let restarted = sites[leader_index].restart(&join, 3).await;
+        write_with_retry(&nodes[0], shard, 1, 2).await;
+        drop(restarted);
     });
 }

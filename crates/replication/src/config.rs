@@ -10,17 +10,19 @@ use storage::{SelectorTable, StoreConfig};
 /// The newest data format. It adds day files, retired sources and retention rules to format 2.
 pub const DATA_FORMAT: u32 = 3;
 
-/// What proves that another node belongs to the cluster.
+/// The source of the shared secret with which nodes prove that they belong to the cluster.
 #[derive(Clone, Default)]
 pub enum PeerSecret {
-    /// Nothing: whoever reaches the port may join. Only where that is this machine, and everybody on it may do what a node may.
+    /// No secret: any process that reaches the peer port may join. Only suitable if the port is
+    /// local to this machine and all its users are trusted like nodes.
     #[default]
     None,
-    /// This text: one secret, or two with an empty line between them.
+    /// The literal text: one secret, or two separated by an empty line.
     Text(Vec<u8>),
     /// The text in a file (`--cluster.secret-file`), which is read again when it changes.
     File(PathBuf),
-    /// A random one in the file `cluster.secret` of the data folder, made at the first start.
+    /// A random secret in the file `cluster.secret` in the data directory, generated at the first
+    /// start.
     Own,
 }
 
@@ -35,114 +37,132 @@ impl std::fmt::Debug for PeerSecret {
     }
 }
 
-/// Files of mutual TLS between nodes, PEM; read again when they change.
+/// The PEM files for mutual TLS between nodes. They are reloaded when they change.
 #[derive(Clone, Debug)]
 pub struct PeerTls {
     /// `--cluster.tls.cert-file`: this node's certificate, with the cluster's name among its DNS names.
     pub cert: PathBuf,
-    /// `--cluster.tls.key-file`: its key.
+    /// `--cluster.tls.key-file`: the certificate's private key.
     pub key: PathBuf,
     /// `--cluster.tls.ca-file`: the CAs that sign the cluster's certificates.
     pub ca: PathBuf,
 }
 
-/// Where and how a node meets its peers.
+/// The listener, address and credentials with which a node connects with its peers.
 #[derive(Debug)]
 pub struct Peering {
-    /// The peer port, bound.
+    /// The bound listener of the peer port.
     pub listener: tokio::net::TcpListener,
-    /// `--cluster.advertise-address`: where peers reach that port, `HOST:PORT`.
+    /// `--cluster.advertise-address`: the `HOST:PORT` at which peers reach the listener.
     pub advertise: String,
-    /// Where the cluster's secret is (`--cluster.secret-file`).
+    /// The source of the cluster secret (`--cluster.secret-file`).
     pub secret: PeerSecret,
     /// Certificates of the peer port; `None` = plain text.
     pub tls: Option<PeerTls>,
-    /// Bytes a second that this node sends of snapshots, to all peers together; 0 = no limit.
+    /// The rate limit for outgoing snapshots in bytes per second, shared by all peers; 0 = no
+    /// limit.
     pub snapshot_bytes_per_second: u64,
-    /// `--cluster.replace`: whether this node, when it joins, takes the place of a lost one of its name.
+    /// `--cluster.replace`: whether this node, when it joins, replaces a lost node of the same
+    /// name.
     pub replace: bool,
 }
 
-/// How a node's replicas are run. Not live-reloadable, except where a setter of `Replication` says so.
+/// The configuration of a node's replicas. Not reloadable, except through the setters of
+/// `Replication`.
 #[derive(Clone, Debug)]
 pub struct ReplicationConfig {
-    /// The data folder (`--storage.tsdb.path`), created when missing.
+    /// The data directory (`--storage.tsdb.path`), created if missing.
     pub data_dir: PathBuf,
-    /// `--cluster.name`; `None` = not given: the name in the folder, or `isobar` for a new one. It can be set once.
+    /// `--cluster.name`; `None` = the name stored in the data directory, or `isobar` for a new
+    /// directory. It can be set only once.
     pub cluster_name: Option<String>,
-    /// `--node.name`, for people; unique in the cluster. Empty = made of the node's id.
+    /// `--node.name`: a human-readable name, unique in the cluster. Empty = derived from the node
+    /// id.
     pub node_name: String,
     /// Whether no other process can have this node's name, as in a StatefulSet. An empty node then replaces an unreachable member
     /// of that name, and unlike with `--cluster.replace` can still bootstrap.
     pub owns_name: bool,
     /// `--node.zone`; replicas of a shard and voters are spread over zones. Empty = none.
     pub zone: String,
-    /// `--cluster.join`: addresses of nodes to look for a cluster at, `HOST:PORT`, or `dns+NAME:PORT` for all addresses
-    /// of a name. With any, a node never forms a cluster alone.
+    /// `--cluster.join`: the addresses at which to look for a cluster, as `HOST:PORT`, or
+    /// `dns+NAME:PORT` for all addresses of a name. A node with any such address never bootstraps
+    /// alone.
     pub join: Vec<String>,
-    /// `--cluster.bootstrap-expect`: how many empty nodes form a cluster. Default 1, at least 1.
+    /// `--cluster.bootstrap-expect`: how many empty nodes bootstrap a cluster. Default 1, at least
+    /// 1.
     pub bootstrap_expect: usize,
-    /// `--cluster.replication-factor` of a cluster that is formed now: 1, 3 or 5. `None` = 3 where that many form, else 1.
+    /// `--cluster.replication-factor` of a newly bootstrapped cluster: 1, 3 or 5. `None` = 3 if at
+    /// least three nodes bootstrap, otherwise 1.
     pub replication_factor: Option<usize>,
-    /// `--cluster.shards` of a cluster that is formed now; one that exists keeps its own. Default 8, at least 1.
+    /// `--cluster.shards` of a newly bootstrapped cluster; an existing cluster keeps its shard
+    /// count. Default 8, at least 1.
     pub shards: u32,
-    /// Whether this node may have copies of shards. One that may not takes part in everything else, and is a new node at every
-    /// start: its folder is emptied then. It joins a cluster and never forms one. Default true.
-    pub stores: bool,
-    /// How long a node without copies may be silent before the cluster forgets it. Default 2 min.
-    pub storeless_lease: Duration,
-    /// `--cluster.repair-after`: how long a node that stores may be silent before the others make its copies anew; the meta group's
-    /// leader decides by its own. Default 15 min.
+    /// Whether this node may hold replicas of shards. A stateless node takes part in everything
+    /// else. At every start its data directory is emptied and it becomes a new node. It joins a
+    /// cluster but never bootstraps one. Default true.
+    pub is_storage_node: bool,
+    /// How long a stateless node may be unreachable before the cluster removes it. Default 2 min.
+    pub stateless_lease: Duration,
+    /// `--cluster.repair-after`: how long a storage node may be unreachable before its replicas are
+    /// rebuilt on other nodes. The value on the meta group's leader applies. Default 15 min.
     pub repair_after: Duration,
-    /// How long nodes and settings must have been the same before copies move for the sake of balance. Default 1 min.
+    /// How long members and settings must be unchanged before replicas are rebalanced. Default 1
+    /// min.
     pub balance_after: Duration,
-    /// Free space of the file system below which writes are refused, bytes; `None` = min(5 %, 5 GiB).
+    /// The free disk space in bytes below which writes are rejected; `None` = min(5 %, 5 GiB).
     pub min_free_bytes: Option<u64>,
-    /// Bytes of batches that may wait to be proposed or committed before writes are refused. Default 128 MiB.
+    /// How many bytes of batches may wait to be proposed or committed before writes are rejected.
+    /// Default 128 MiB.
     pub max_waiting_bytes: usize,
     /// How long a write or read waits for a leader or for replay before it fails as unavailable. Default 5 s.
     pub leader_wait: Duration,
-    /// `--cluster.round-trip`: the longest time that a message to another node and its answer may take; heartbeats,
-    /// elections and what counts as silence follow from it. The same on all nodes. Default 150 ms; 15 ms to 2 s.
+    /// `--cluster.round-trip`: the longest time that a request to another node and its response may
+    /// take. The heartbeat interval and the election and unreachability timeouts derive from it.
+    /// Should be equal on all nodes. Default 150 ms; 15 ms to 2 s.
     pub round_trip: Duration,
-    /// Bytes of batches that make a proposal full. Default 256 KiB.
+    /// The size in bytes at which a proposal of batches is full. Default 256 KiB.
     pub entry_bytes: usize,
-    /// Between two ticks of the batch timer, at which busy shards propose what is not full; an idle shard proposes at once. At least
-    /// 1 ms. Default 5 ms.
+    /// The interval of the batch timer, on whose ticks busy shards propose partial entries; an idle
+    /// shard proposes immediately. At least 1 ms. Default 5 ms.
     pub linger: Duration,
-    /// How long a group must be idle before it hibernates: no heartbeats until something happens. Default 5 s.
+    /// How long a group must be idle before it hibernates and stops its heartbeats. Default 5 s.
     pub hibernate_after: Duration,
-    /// How often the leader of a shard has its state compared with the other replicas' (I7). Default 10 min.
+    /// How often a shard's leader compares its state with that of the other replicas (I7). Default
+    /// 10 min.
     pub compare_every: Duration,
-    /// `--storage.scrub-interval`: how often everything that is stored is read and compared with the other replicas; 0 = never.
-    /// Default 7 days.
+    /// `--storage.scrub-interval`: how often all stored data is read and compared with the other
+    /// replicas; 0 = never. Default 7 days.
     pub scrub_every: Duration,
     /// A shard with unflushed data is flushed at least this often. Default 5 min.
     pub flush_age: Duration,
-    /// Unflushed bytes over all shards that make the largest ones flush; fewer do on a node with few series. Default 64 MiB.
+    /// The unflushed bytes across all shards above which the largest shards are flushed. The
+    /// threshold is lower on a node with few series. Default 64 MiB.
     pub flush_bytes: u64,
-    /// Size of the node log that makes the shards that hold it back flush. Default 512 MiB.
+    /// The WAL size above which the shards that pin its oldest segments are flushed. Default 512
+    /// MiB.
     pub log_bytes: u64,
     /// Whether `log_bytes` is lowered to 5 % of the file system, though not below the default. Default false.
     pub log_follows_disk: bool,
-    /// `--storage.format`: the newest data format that this node agrees to. Default [`DATA_FORMAT`].
+    /// `--storage.format`: the newest data format that this node accepts. Default [`DATA_FORMAT`].
     pub format: u32,
-    /// `isobar.retention`, with times in ms. Live: `Replication::ask_settings`.
+    /// `isobar.retention`, with times in ms. Reloadable with `Replication::request_settings`.
     pub retention_rules: SelectorTable,
-    /// What this node's flags and file ask of the settings that must agree, by key; what is missing asks for nothing. They
-    /// seed a cluster that is formed now. Live: `Replication::ask_settings`.
+    /// The values that this node's flags and file request for cluster settings, by key; a missing
+    /// key requests nothing. They seed a newly bootstrapped cluster. Reloadable with
+    /// `Replication::request_settings`.
     pub settings: BTreeMap<String, String>,
-    /// Series without a sample for this long leave the head, ms. Default 3 h.
+    /// How long a series may be without samples before it is evicted from the head, in ms. Default
+    /// 3 h.
     pub idle_series_ms: i64,
     /// Threads that apply committed entries. Default 2.
     pub apply_threads: usize,
-    /// The node log's settings.
+    /// The WAL settings.
     pub log: LogConfig,
     /// Storage's settings.
     pub store: StoreConfig,
-    /// Whether the node passes for one of the version before.
+    /// Whether the node behaves like the previous version.
     #[cfg(test)]
-    pub(crate) is_older: bool,
+    pub(crate) is_previous_version: bool,
     /// The size of a simulated disk in bytes; 0 = the real file system.
     #[cfg(test)]
     pub(crate) simulated_disk: std::sync::Arc<std::sync::atomic::AtomicU64>,
@@ -160,8 +180,8 @@ impl Default for ReplicationConfig {
             replication_factor: None,
             owns_name: false,
             shards: 8,
-            stores: true,
-            storeless_lease: Duration::from_secs(120),
+            is_storage_node: true,
+            stateless_lease: Duration::from_secs(120),
             repair_after: Duration::from_secs(900),
             balance_after: Duration::from_secs(60),
             min_free_bytes: None,
@@ -185,7 +205,7 @@ impl Default for ReplicationConfig {
             log: LogConfig::default(),
             store: StoreConfig::default(),
             #[cfg(test)]
-            is_older: false,
+            is_previous_version: false,
             #[cfg(test)]
             simulated_disk: std::sync::Arc::default(),
         }

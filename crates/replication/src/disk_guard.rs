@@ -11,33 +11,33 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::config::ReplicationConfig;
-use crate::data_dir::{keep_reserve, release_reserve};
-use crate::error::RETRY;
+use crate::data_dir::{ensure_reserve, release_reserve};
+use crate::error::RETRY_AFTER;
 use crate::metrics::Metrics;
 
-/// For how long after the disk became full writes are tried again inside: by then a node with space leads, if there is one.
-const HANDING_OVER: Duration = Duration::from_secs(3);
+/// How long after the disk became full rejected writes are retried internally. By then a node with
+/// space is the leader, if there is one.
+const LEADER_HANDOVER_PERIOD: Duration = Duration::from_secs(3);
 
-/// File systems up to this size get half as much space reserved, bytes. No less: a segment of the node log is to take several of the
-/// largest entries after the disk has become full.
-const SMALL_DISK: u64 = 32 << 30;
+/// File systems up to this size in bytes reserve half as much space. They cannot reserve less,
+/// because a WAL segment must hold several of the largest entries after the disk has become full.
+const SMALL_DISK_BYTES: u64 = 32 << 30;
 
-/// The size of the node log's segments, no more than `wanted`, on a file system of `total` bytes.
+/// Returns the WAL segment size, at most `wanted`, for a file system of `total` bytes.
 pub(crate) fn segment_bytes(wanted: u64, total: u64) -> u64 {
-    if total <= SMALL_DISK { wanted.min(4 * MAX_ENTRY_BYTES as u64) } else { wanted }
+    if total <= SMALL_DISK_BYTES { wanted.min(4 * MAX_ENTRY_BYTES as u64) } else { wanted }
 }
 
-/// Refuses writes while the disk is full.
+/// Rejects writes while the disk is full.
 pub(crate) struct DiskGuard {
     dir: PathBuf,
-    min_free: Option<u64>,
+    configured_min_free: Option<u64>,
     segment_bytes: u64,
     full_since: Mutex<Option<Instant>>,
-    free: AtomicU64,
-    /// Size of the file system.
-    total: AtomicU64,
-    /// What has to stay free.
-    min: AtomicU64,
+    free_bytes: AtomicU64,
+    total_bytes: AtomicU64,
+    /// The bytes that must stay free: the configured value, or the default for this file system.
+    min_free_bytes: AtomicU64,
     metrics: Arc<Metrics>,
 }
 
@@ -45,29 +45,30 @@ impl DiskGuard {
     pub(crate) fn new(config: &ReplicationConfig, metrics: Arc<Metrics>) -> Arc<Self> {
         let guard = Self {
             dir: config.data_dir.clone(),
-            min_free: config.min_free_bytes,
+            configured_min_free: config.min_free_bytes,
             segment_bytes: config.log.segment_bytes,
             full_since: Mutex::new(None),
-            free: AtomicU64::new(u64::MAX),
-            total: AtomicU64::new(0),
-            min: AtomicU64::new(0),
+            free_bytes: AtomicU64::new(u64::MAX),
+            total_bytes: AtomicU64::new(0),
+            min_free_bytes: AtomicU64::new(0),
             metrics,
         };
-        guard.look(u64::MAX);
+        guard.refresh(u64::MAX);
         Arc::new(guard)
     }
 
-    /// Bytes of the file system of the data folder.
-    pub(crate) fn total(&self) -> u64 {
-        self.total.load(Ordering::Relaxed)
+    /// Returns the size of the file system that holds the data directory.
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.total_bytes.load(Ordering::Relaxed)
     }
 
-    /// Free bytes, including those that have to stay free.
-    pub(crate) fn free(&self) -> u64 {
-        self.free.load(Ordering::Relaxed)
+    /// Returns the free bytes, including those that must stay free.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Gives up the space that is reserved for a start on a full disk, because freeing space needs it.
+    /// Releases the space that is reserved for a start on a full disk, because work that frees
+    /// space needs it.
     pub(crate) fn release_reserve(&self) {
         if let Err(error) = release_reserve(&self.dir) {
             tracing::warn!(%error, "failed to release the reserved disk space");
@@ -79,34 +80,39 @@ impl DiskGuard {
         self.full_since.lock().is_some()
     }
 
-    /// Whether entries of other leaders would use up what the node log keeps for votes and the like: then they are not
-    /// taken, since a log that cannot go on has failed for good. `room` is what the log can still take.
-    pub(crate) fn refuses_entries(&self, room: impl Fn() -> u64) -> bool {
-        self.is_full() && self.is_starved(room(), self.free.load(Ordering::Relaxed))
+    /// Returns whether entries from remote leaders must be rejected because they would use up the
+    /// WAL space kept for votes and similar records. A WAL that runs out of space fails
+    /// permanently. `wal_room` returns how many bytes the WAL can still accept.
+    pub(crate) fn rejects_entries(&self, wal_room: impl Fn() -> u64) -> bool {
+        self.is_full() && self.is_wal_starved(wal_room(), self.free_bytes.load(Ordering::Relaxed))
     }
 
-    /// The log has space reserved; when that goes to its end, the next segment must fit.
-    fn is_starved(&self, room: u64, free: u64) -> bool {
-        room < (self.segment_bytes / 4).min(MAX_ENTRY_BYTES as u64) && free < self.segment_bytes
+    /// Returns whether the WAL's reserved space is nearly used up and the next segment would not
+    /// fit on the disk.
+    fn is_wal_starved(&self, wal_room: u64, free: u64) -> bool {
+        wal_room < (self.segment_bytes / 4).min(MAX_ENTRY_BYTES as u64) && free < self.segment_bytes
     }
 
     /// Fails while too little space is free.
-    pub(crate) fn check(&self) -> Result<(), Failure> {
+    pub(crate) fn check_writable(&self) -> Result<(), Failure> {
         let Some(since) = *self.full_since.lock() else { return Ok(()) };
-        self.metrics.refused_disk.inc();
-        let free = self.free.load(Ordering::Relaxed);
+        self.metrics.rejected_disk_full.inc();
+        let free = self.free_bytes.load(Ordering::Relaxed);
         let message = format!(
             "no space left for writes: {free} bytes are free on the file system of {} (--storage.min-free)",
             self.dir.display()
         );
-        let wait = if since.elapsed() < HANDING_OVER { RETRY } else { RETRY * 5 };
-        Err(Failure::unavailable(message, wait))
+        let retry_after =
+            if since.elapsed() < LEADER_HANDOVER_PERIOD { RETRY_AFTER } else { RETRY_AFTER * 5 };
+        Err(Failure::unavailable(message, retry_after))
     }
 
-    /// Fails where `bytes` more would leave too little space free, or there is too little already.
-    pub(crate) fn expect_room(&self, bytes: u64) -> Result<(), Failure> {
-        self.check()?;
-        let (free, min) = (self.free.load(Ordering::Relaxed), self.min.load(Ordering::Relaxed));
+    /// Fails if writing `bytes` more would leave too little free space, or if the disk is already
+    /// full.
+    pub(crate) fn check_space_for(&self, bytes: u64) -> Result<(), Failure> {
+        self.check_writable()?;
+        let (free, min) =
+            (self.free_bytes.load(Ordering::Relaxed), self.min_free_bytes.load(Ordering::Relaxed));
         if free.saturating_sub(min) >= bytes {
             return Ok(());
         }
@@ -115,16 +121,17 @@ impl DiskGuard {
              free (--storage.min-free)",
             self.dir.display()
         );
-        Err(Failure::unavailable(message, RETRY * 60))
+        Err(Failure::unavailable(message, RETRY_AFTER * 60))
     }
 
-    /// Free bytes above what has to stay free.
-    pub(crate) fn room(&self) -> u64 {
-        self.free.load(Ordering::Relaxed).saturating_sub(self.min.load(Ordering::Relaxed))
+    /// Returns the free bytes above the minimum that must stay free.
+    pub(crate) fn usable_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Relaxed).saturating_sub(self.min_free_bytes.load(Ordering::Relaxed))
     }
 
-    /// Looks at the file system; `room` is what the node log can still take.
-    pub(crate) fn look(&self, room: u64) {
+    /// Measures the file system and updates the guard and its metrics. `wal_room` is how many bytes
+    /// the WAL can still accept.
+    pub(crate) fn refresh(&self, wal_room: u64) {
         let stat = match rustix::fs::statvfs(&self.dir) {
             Ok(stat) => stat,
             Err(error) => {
@@ -132,25 +139,29 @@ impl DiskGuard {
                 return;
             }
         };
+
         let (free, total) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
-        let min = self.min_free.unwrap_or_else(|| (total / 20).min(5 << 30));
-        // Space that comes and goes with flushes must not have leaderships come and go.
-        let enough = if self.is_full() { min.saturating_add(min / 10) } else { min };
-        let full = free < enough || self.is_starved(room, free);
-        self.free.store(free, Ordering::Relaxed);
-        self.total.store(total, Ordering::Relaxed);
-        self.min.store(min, Ordering::Relaxed);
+        let min = self.configured_min_free.unwrap_or_else(|| (total / 20).min(5 << 30));
+        // Hysteresis: free space fluctuates with flushes, which must not make leaderships flap.
+        let threshold = if self.is_full() { min.saturating_add(min / 10) } else { min };
+        let is_full = free < threshold || self.is_wal_starved(wal_room, free);
+
+        self.free_bytes.store(free, Ordering::Relaxed);
+        self.total_bytes.store(total, Ordering::Relaxed);
+        self.min_free_bytes.store(min, Ordering::Relaxed);
         self.metrics.disk_free.set(i64::try_from(free).unwrap_or(i64::MAX));
-        self.metrics.disk_full.set(i64::from(full));
-        if !full && let Err(error) = keep_reserve(&self.dir, free, total <= SMALL_DISK) {
+        self.metrics.disk_full.set(i64::from(is_full));
+
+        if !is_full && let Err(error) = ensure_reserve(&self.dir, free, total <= SMALL_DISK_BYTES) {
             tracing::debug!(%error, "failed to reserve space for starting on a full disk");
         }
+
         let mut since = self.full_since.lock();
-        if since.is_some() == full {
+        if since.is_some() == is_full {
             return;
         }
-        *since = full.then(Instant::now);
-        if full {
+        *since = is_full.then(Instant::now);
+        if is_full {
             tracing::error!(
                 free,
                 min,
@@ -166,8 +177,8 @@ impl DiskGuard {
 mod tests {
     use super::*;
 
-    fn guard(dir: &std::path::Path, min_free: u64, segment_bytes: u64) -> Arc<DiskGuard> {
-        let mut config = crate::node_test::config(dir);
+    fn new_guard(dir: &std::path::Path, min_free: u64, segment_bytes: u64) -> Arc<DiskGuard> {
+        let mut config = crate::node_test::test_config(dir);
         config.min_free_bytes = Some(min_free);
         config.log.segment_bytes = segment_bytes;
         let mut registry = prometheus_client::registry::Registry::default();
@@ -175,16 +186,22 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_refuses_writes_and_at_the_end_of_the_log_entries_too() {
+    fn full_disk_rejects_writes_and_also_entries_once_the_wal_is_starved() {
         let dir = tempfile::tempdir().unwrap();
-        let spacious = guard(dir.path(), 0, 1 << 20);
-        assert!(!spacious.is_full() && spacious.check().is_ok() && !spacious.refuses_entries(|| 0));
-        // The next segment fits: the log can go on.
-        let full = guard(dir.path(), u64::MAX, 1 << 20);
-        assert!(full.is_full() && !full.refuses_entries(|| 0));
-        assert_eq!(full.check().unwrap_err().retry_after, Some(RETRY), "somebody else may lead soon");
-        // It does not.
-        let at_end = guard(dir.path(), u64::MAX, u64::MAX);
-        assert!(at_end.refuses_entries(|| 1 << 20) && !at_end.refuses_entries(|| u64::MAX));
+        let spacious = new_guard(dir.path(), 0, 1 << 20);
+        assert!(!spacious.is_full() && spacious.check_writable().is_ok() && !spacious.rejects_entries(|| 0));
+
+        // The next segment fits, so the WAL can continue.
+        let full = new_guard(dir.path(), u64::MAX, 1 << 20);
+        assert!(full.is_full() && !full.rejects_entries(|| 0));
+        assert_eq!(
+            full.check_writable().unwrap_err().retry_after,
+            Some(RETRY_AFTER),
+            "another node may lead soon"
+        );
+
+        // The next segment does not fit.
+        let starved = new_guard(dir.path(), u64::MAX, u64::MAX);
+        assert!(starved.rejects_entries(|| 1 << 20) && !starved.rejects_entries(|| u64::MAX));
     }
 }

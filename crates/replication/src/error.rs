@@ -7,56 +7,57 @@ use model::{Code, Failure};
 use storage::StorageError;
 use storage::log::LogError;
 
-/// When clients should come back while there is no leader.
-pub(crate) const RETRY: Duration = Duration::from_secs(1);
+/// The delay after which clients should retry while there is no leader.
+pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// An error of this crate.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {
-    /// The data folder is not one that may be opened: another cluster's, another program's, a newer version's.
+    /// The data directory must not be opened, for example because it belongs to another cluster,
+    /// another application or a newer version.
     #[error("data directory {dir}: {reason}")]
-    Refused {
-        /// The folder.
+    Rejected {
+        /// The path of the data directory.
         dir: String,
-        /// Why, and what to do.
+        /// The cause and the remedy.
         reason: String,
     },
-    /// The system refused something on the data folder.
+    /// An I/O operation on the data directory failed.
     #[error("data directory {dir}: {action}: {error}{}", permission_hint(.error))]
     Io {
-        /// The folder or file.
+        /// The path of the directory or file.
         dir: String,
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// What the system said.
+        /// The error from the operating system.
         error: io::Error,
     },
-    /// The node log.
+    /// An error of the WAL.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// Storage.
+    /// An error of the storage engine.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// A Raft group stopped or did not start.
     #[error("group {group}: {reason}")]
     Group {
-        /// Which group.
+        /// The name of the group.
         group: String,
-        /// What openraft said.
+        /// The error from openraft.
         reason: String,
     },
-    /// Of what a replica has, a part is lost.
+    /// Part of a replica's data is lost.
     #[error("group {group}: {reason}")]
-    Damaged {
-        /// Which group.
+    Corrupt {
+        /// The name of the replica's group.
         group: String,
-        /// What is missing.
+        /// A description of the missing data.
         reason: String,
     },
-    /// The peer port's secret or certificates.
+    /// The secret or the certificates of the peer port cannot be loaded.
     #[error("peer port: {0}")]
     Peering(#[from] rpc::SetupError),
-    /// State of the cluster does not decode or contradicts itself.
+    /// The cluster state cannot be decoded or is inconsistent.
     #[error("cluster state: {0}")]
     Meta(String),
 }
@@ -75,18 +76,18 @@ impl ReplicationError {
         move |error| Self::Io { dir, action, error }
     }
 
-    /// Whether there was no space on the disk: then a retry helps once there is.
+    /// Returns whether the disk was full, in which case a retry succeeds once there is space.
     pub(crate) fn is_disk_full(&self) -> bool {
         matches!(self, Self::Storage(error) if error.is_disk_full())
     }
 
-    /// Whether something stored is damaged or missing: other nodes may have it.
-    pub(crate) fn is_damage(&self) -> bool {
+    /// Returns whether stored data is corrupt or missing. Other nodes may still have it.
+    pub(crate) fn is_corruption(&self) -> bool {
         matches!(
             self,
-            Self::Log(LogError::Damaged { .. } | LogError::SegmentMissing { .. })
+            Self::Log(LogError::Corrupt { .. } | LogError::SegmentMissing { .. })
                 | Self::Storage(StorageError::Corrupt { .. })
-                | Self::Damaged { .. }
+                | Self::Corrupt { .. }
         )
     }
 
@@ -99,7 +100,7 @@ impl From<ReplicationError> for Failure {
     fn from(error: ReplicationError) -> Self {
         match error {
             ReplicationError::Storage(error) => error.into(),
-            ReplicationError::Log(LogError::Damaged { .. }) => Self::new(Code::Corrupt, error.to_string()),
+            ReplicationError::Log(LogError::Corrupt { .. }) => Self::new(Code::Corrupt, error.to_string()),
             _ => Self::internal(error.to_string()),
         }
     }

@@ -10,33 +10,35 @@ use crate::raft::encoding::{AppliedMark, decode_membership, encode_membership, l
 use crate::raft::types::RaftVote;
 use crate::raft::wire::{Message, RaftResponse};
 
-/// What decodes has bytes that decode to what has the same bytes.
-fn again<T>(data: &[u8], decode: impl Fn(&[u8]) -> Option<T>, encode: impl Fn(T) -> Vec<u8>) {
+/// Asserts that, if `data` decodes, the value's encoding is stable across another round trip.
+fn assert_round_trip<T>(data: &[u8], decode: impl Fn(&[u8]) -> Option<T>, encode: impl Fn(T) -> Vec<u8>) {
     let Some(value) = decode(data) else { return };
     let bytes = encode(value);
-    let back = decode(&bytes).unwrap_or_else(|| panic!("what was encoded decodes: {bytes:02x?}"));
-    assert_eq!(encode(back), bytes);
+    let decoded = decode(&bytes).unwrap_or_else(|| panic!("what was encoded decodes: {bytes:02x?}"));
+    assert_eq!(encode(decoded), bytes);
 }
 
-/// Reads `data` as each message and record; what decodes must encode to the same again. Panics on a defect.
-pub fn messages(data: &[u8]) {
+/// Decodes `data` as every kind of message and record, and checks the round trip of each that
+/// decodes. Panics on a defect.
+pub fn check_messages(data: &[u8]) {
     let copy = |data: &[u8]| Bytes::copy_from_slice(data);
-    again(data, |data| Message::decode(copy(data)).ok(), |message| message.encode().to_vec());
-    again(data, |data| RaftResponse::decode(copy(data)).ok(), |answer| answer.encode());
-    again(data, Command::decode, |command| command.encode());
-    again(data, decode_membership, |membership| encode_membership(&membership));
-    again(data, AppliedMark::decode, |mark| mark.encode());
-    again(data, Member::decode, |member| member.encode());
-    again(data, |data| Request::decode(data).ok(), |ask| ask.encode());
-    again(data, Response::decode, |reply| reply.encode());
+    assert_round_trip(data, |data| Message::decode(copy(data)).ok(), |message| message.encode().to_vec());
+    assert_round_trip(data, |data| RaftResponse::decode(copy(data)).ok(), |response| response.encode());
+    assert_round_trip(data, Command::decode, |command| command.encode());
+    assert_round_trip(data, decode_membership, |membership| encode_membership(&membership));
+    assert_round_trip(data, AppliedMark::decode, |mark| mark.encode());
+    assert_round_trip(data, Member::decode, |member| member.encode());
+    assert_round_trip(data, |data| Request::decode(data).ok(), |request| request.encode());
+    assert_round_trip(data, Response::decode, |reply| reply.encode());
+
     let mut status = storage::StatusSum::default();
     if status.add(data).and_then(|()| status.add(data)).is_ok() {
         assert!(status.finish(3).series_by_pair.len() <= 3);
     }
 }
 
-/// Some messages, to begin with: their names and bytes.
-pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
+/// Returns the seed corpus: the names and bytes of a few valid messages.
+pub fn seed_corpus() -> Vec<(&'static str, Vec<u8>)> {
     let vote = VoteRequest::new(RaftVote::new(3, 9), Some(log_id(2, 40)));
     let command = Command {
         expect: vec![(b"epoch".to_vec(), Some(vec![1])), (b"map".to_vec(), None)],

@@ -61,5 +61,5 @@ pub use node::{
     BackupTrigger, Operator, Progress, RecoveryOptions, Replication, RestoreDir, RestorePart, SalvageLine,
 };
 pub use shard::admission::{Exclusions, RejectedSeries, SeriesAdmission};
-pub use storage::scheduling::ask_for_short_slices;
+pub use storage::scheduling::request_short_time_slices;
 pub use storage::{SelectorTable, SeriesSelector};

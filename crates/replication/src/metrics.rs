@@ -12,29 +12,30 @@ use self::retention::RetentionMetrics;
 
 mod retention;
 
-/// A shard as a label.
+/// The metric label that identifies a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct ShardLabel {
     pub(crate) shard: u32,
 }
 
-/// How long commits take: all, and the mean of the last ones.
-pub(crate) struct CommitTime {
-    all: Histogram,
-    /// Their sum, s, and how many they are.
-    lately: Mutex<(f64, u32)>,
+/// Commit latencies, as a histogram and as a mean of the recent commits.
+pub(crate) struct CommitLatency {
+    histogram: Histogram,
+    /// The sum in seconds and the count of the latencies since the last `take_mean`.
+    recent: Mutex<(f64, u32)>,
 }
 
-impl CommitTime {
+impl CommitLatency {
     pub(crate) fn observe(&self, seconds: f64) {
-        self.all.observe(seconds);
-        let mut lately = self.lately.lock();
-        *lately = (lately.0 + seconds, lately.1.saturating_add(1));
+        self.histogram.observe(seconds);
+        let mut recent = self.recent.lock();
+        *recent = (recent.0 + seconds, recent.1.saturating_add(1));
     }
 
-    /// The mean of those since the last call, s; `None` where there were none.
+    /// Returns the mean commit latency since the last call, in seconds, or `None` if nothing was
+    /// committed.
     pub(crate) fn take_mean(&self) -> Option<f64> {
-        let (sum, count) = std::mem::take(&mut *self.lately.lock());
+        let (sum, count) = std::mem::take(&mut *self.recent.lock());
         (count > 0).then(|| sum / f64::from(count))
     }
 }
@@ -45,11 +46,11 @@ pub(crate) struct Metrics {
     pub(crate) proposals: Counter,
     pub(crate) proposed_bytes: Counter,
     pub(crate) batches: Counter,
-    pub(crate) commit_seconds: CommitTime,
+    pub(crate) commit_seconds: CommitLatency,
     pub(crate) transfer_limit: Gauge,
     pub(crate) waiting_bytes: Gauge,
-    pub(crate) refused_overload: Counter,
-    pub(crate) refused_disk: Counter,
+    pub(crate) rejected_overload: Counter,
+    pub(crate) rejected_disk_full: Counter,
     pub(crate) disk_free: Gauge,
     pub(crate) disk_full: Gauge,
     pub(crate) unready: Gauge,
@@ -59,77 +60,78 @@ pub(crate) struct Metrics {
     pub(crate) reads: Counter,
     pub(crate) read_probes: Counter,
     pub(crate) ready_groups: Gauge,
-    pub(crate) replay_left: Gauge,
+    pub(crate) replay_entries_left: Gauge,
     pub(crate) terms: Family<ShardLabel, Gauge>,
     pub(crate) hibernating: Gauge,
-    pub(crate) compared: Counter,
-    pub(crate) differing: Gauge,
+    pub(crate) compared_replicas: Counter,
+    pub(crate) differing_replicas: Gauge,
     pub(crate) quarantined: Gauge,
     pub(crate) quarantines: Counter,
     pub(crate) fetched_bytes: Counter,
     pub(crate) installed_snapshots: Counter,
-    pub(crate) restarted: Counter,
-    pub(crate) left: Counter,
-    pub(crate) healed: Counter,
-    pub(crate) damaged: Gauge,
-    pub(crate) scrubbed: Counter,
+    pub(crate) replicas_restarted: Counter,
+    pub(crate) replicas_moved_away: Counter,
+    pub(crate) corruption_repairs: Counter,
+    pub(crate) corrupt_replicas: Gauge,
+    pub(crate) scrubbed_bytes: Counter,
     pub(crate) members: Gauge,
     pub(crate) zones: Gauge,
     pub(crate) quorum_in_one_zone: Gauge,
     pub(crate) waiting_for_space: Gauge,
     pub(crate) settings_drift: Gauge,
-    pub(crate) leads: Gauge,
-    pub(crate) leaderless: Gauge,
-    pub(crate) short: Gauge,
+    pub(crate) led_shards: Gauge,
+    pub(crate) leaderless_shards: Gauge,
+    pub(crate) under_replicated_shards: Gauge,
     pub(crate) lag: Family<ShardLabel, Gauge>,
 }
 
 impl Metrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
-        let seconds = || Histogram::new(exponential_buckets(0.0005, 2.0, 16));
+        let latency_histogram = || Histogram::new(exponential_buckets(0.0005, 2.0, 16));
         let metrics = Self {
             retention: RetentionMetrics::new(registry),
             proposals: Counter::default(),
             proposed_bytes: Counter::default(),
             batches: Counter::default(),
-            commit_seconds: CommitTime { all: seconds(), lately: Mutex::default() },
+            commit_seconds: CommitLatency { histogram: latency_histogram(), recent: Mutex::default() },
             transfer_limit: Gauge::default(),
             waiting_bytes: Gauge::default(),
-            refused_overload: Counter::default(),
-            refused_disk: Counter::default(),
+            rejected_overload: Counter::default(),
+            rejected_disk_full: Counter::default(),
             disk_free: Gauge::default(),
             disk_full: Gauge::default(),
             unready: Gauge::default(),
             flushes: Counter::default(),
             flush_failures: Counter::default(),
-            flush_seconds: seconds(),
+            flush_seconds: latency_histogram(),
             reads: Counter::default(),
             read_probes: Counter::default(),
             ready_groups: Gauge::default(),
-            replay_left: Gauge::default(),
+            replay_entries_left: Gauge::default(),
             terms: Family::default(),
             hibernating: Gauge::default(),
-            compared: Counter::default(),
-            differing: Gauge::default(),
+            compared_replicas: Counter::default(),
+            differing_replicas: Gauge::default(),
             quarantined: Gauge::default(),
             quarantines: Counter::default(),
             fetched_bytes: Counter::default(),
             installed_snapshots: Counter::default(),
-            restarted: Counter::default(),
-            left: Counter::default(),
-            healed: Counter::default(),
-            damaged: Gauge::default(),
-            scrubbed: Counter::default(),
+            replicas_restarted: Counter::default(),
+            replicas_moved_away: Counter::default(),
+            corruption_repairs: Counter::default(),
+            corrupt_replicas: Gauge::default(),
+            scrubbed_bytes: Counter::default(),
             members: Gauge::default(),
             zones: Gauge::default(),
             quorum_in_one_zone: Gauge::default(),
             waiting_for_space: Gauge::default(),
             settings_drift: Gauge::default(),
-            leads: Gauge::default(),
-            leaderless: Gauge::default(),
-            short: Gauge::default(),
+            led_shards: Gauge::default(),
+            leaderless_shards: Gauge::default(),
+            under_replicated_shards: Gauge::default(),
             lag: Family::default(),
         };
+
         let r = registry.sub_registry_with_prefix("isobar_replication");
         let bytes = || Unit::Bytes;
         r.register("proposals", "Log entries proposed by this node's leaders", metrics.proposals.clone());
@@ -139,7 +141,7 @@ impl Metrics {
             "commit_duration",
             "Time from proposing an entry until it is applied",
             Unit::Seconds,
-            metrics.commit_seconds.all.clone(),
+            metrics.commit_seconds.histogram.clone(),
         );
         r.register_with_unit(
             "waiting",
@@ -150,12 +152,12 @@ impl Metrics {
         r.register(
             "refused_overload",
             "Writes rejected because too much data is waiting to be committed",
-            metrics.refused_overload.clone(),
+            metrics.rejected_overload.clone(),
         );
         r.register(
             "refused_disk_full",
             "Writes rejected because the disk is full",
-            metrics.refused_disk.clone(),
+            metrics.rejected_disk_full.clone(),
         );
         r.register_with_unit(
             "disk_free",
@@ -173,6 +175,7 @@ impl Metrics {
             "1 while a started node is not ready: its WAL has failed, or a replica is far behind",
             metrics.unready.clone(),
         );
+
         r.register("flushes", "Flushes of shards to the database", metrics.flushes.clone());
         r.register("flush_failures", "Flushes of shards that failed", metrics.flush_failures.clone());
         r.register_with_unit(
@@ -191,27 +194,33 @@ impl Metrics {
             "Leadership probes made for linearizable reads",
             metrics.read_probes.clone(),
         );
+
         r.register(
             "ready_groups",
             "Raft groups of this node that have a leader and have finished replay",
             metrics.ready_groups.clone(),
         );
-        r.register("replay_entries_left", "Log entries still to be replayed", metrics.replay_left.clone());
+        r.register(
+            "replay_entries_left",
+            "Log entries still to be replayed",
+            metrics.replay_entries_left.clone(),
+        );
         r.register("term", "Raft term of a shard that this node leads", metrics.terms.clone());
         r.register(
             "resting_groups",
             "Idle Raft groups of this node that are hibernating",
             metrics.hibernating.clone(),
         );
+
         r.register(
             "compared_replicas",
             "Replicas on other nodes whose state was compared with the leader on this node",
-            metrics.compared.clone(),
+            metrics.compared_replicas.clone(),
         );
         r.register(
             "differing_replicas",
             "Replicas of this node whose state differed from other replicas at the same log entry; expected to be 0",
-            metrics.differing.clone(),
+            metrics.differing_replicas.clone(),
         );
         r.register(
             "quarantined_replicas",
@@ -223,6 +232,7 @@ impl Metrics {
             "Times that a replica of this node was found to differ from the quorum",
             metrics.quarantines.clone(),
         );
+
         r.register_with_unit(
             "fetched",
             "Size of snapshots fetched from other nodes for replicas that could not catch up from the Raft log",
@@ -240,48 +250,51 @@ impl Metrics {
             "Snapshots from other nodes that replaced a replica's state",
             metrics.installed_snapshots.clone(),
         );
+
         r.register(
             "replicas_restarted",
             "Replicas of this node that stopped unexpectedly and were restarted",
-            metrics.restarted.clone(),
+            metrics.replicas_restarted.clone(),
         );
         r.register(
             "replicas_left",
             "Replicas that moved to other nodes and whose local data was deleted",
-            metrics.left.clone(),
+            metrics.replicas_moved_away.clone(),
         );
         r.register(
             "damage_healed",
             "Times that corrupt replicas of this node were replaced with replicas rebuilt from other nodes",
-            metrics.healed.clone(),
+            metrics.corruption_repairs.clone(),
         );
         r.register(
             "damaged_replicas",
             "Corrupt replicas of this node that have not been replaced yet",
-            metrics.damaged.clone(),
+            metrics.corrupt_replicas.clone(),
         );
         r.register_with_unit(
             "scrubbed",
             "Size of stored data that was read to detect corruption",
             bytes(),
-            metrics.scrubbed.clone(),
+            metrics.scrubbed_bytes.clone(),
         );
-        r.register("leaders", "Shards that this node leads", metrics.leads.clone());
+
+        r.register("leaders", "Shards that this node leads", metrics.led_shards.clone());
         r.register(
             "shards_without_leader",
             "Shards with a replica on this node and no known leader",
-            metrics.leaderless.clone(),
+            metrics.leaderless_shards.clone(),
         );
         r.register(
             "shards_short_of_replicas",
             "Shards led by this node that have fewer replicas than the replication factor, or lagging or unreachable replicas",
-            metrics.short.clone(),
+            metrics.under_replicated_shards.clone(),
         );
         r.register(
             "lag_entries",
             "Committed log entries that a local replica has not applied",
             metrics.lag.clone(),
         );
+
         let r = registry.sub_registry_with_prefix("isobar_cluster");
         r.register("members", "Nodes in the cluster", metrics.members.clone());
         r.register(
@@ -304,6 +317,7 @@ impl Metrics {
             "Settings in which this node's flags or configuration differ from the cluster's",
             metrics.settings_drift.clone(),
         );
+
         metrics
     }
 }

@@ -13,94 +13,99 @@ use model::{LogIndex, NodeId, ShardId};
 use rpc::convert::report::WriteResponse;
 use rpc::{Lane, PeerError, Peers, ReadRejection, ReadRequirement, RemoteReplica};
 
-/// Read indexes of shards, in the order of the question.
+/// The read indexes of shards, in the order of the request.
 pub(crate) type ReadIndexes = Vec<Result<LogIndex, ReadRejection>>;
 
-/// The pieces of a group's state, as they come.
+/// A stream of the pieces of a group's state.
 pub(crate) type SnapshotPieces = BoxStream<'static, Result<Bytes, PeerError>>;
 
-/// Calls to other nodes. What each does, and its limits, stands at the method of the same name of [`Peers`].
+/// Calls to other nodes. The corresponding methods of [`Peers`] document their behavior and limits.
 pub(crate) trait PeerCalls: Send + Sync + Debug {
     fn set_address(&self, node: NodeId, address: &str);
-    fn forget(&self, node: NodeId);
+    fn remove_peer(&self, node: NodeId);
 
-    /// What people call `node`, for messages.
+    /// Sets the display name of `node` for messages.
     fn set_name(&self, _node: NodeId, _name: &str) {}
 
     fn address(&self, node: NodeId) -> Option<Arc<str>>;
     fn nodes(&self) -> Vec<NodeId>;
-    fn silence(&self, node: NodeId) -> Duration;
+    fn time_since_last_response(&self, node: NodeId) -> Duration;
 
-    /// Whether some connection to `node` cannot be made.
-    fn is_refused(&self, _node: NodeId) -> bool {
+    /// Whether the last attempt to open a connection to `node` failed.
+    fn last_connect_failed(&self, _node: NodeId) -> bool {
         false
     }
 
-    /// Tries those connections again.
-    fn connect_again(&self, _node: NodeId) -> BoxFuture<'_, ()> {
+    /// Retries the failed connections to `node`.
+    fn retry_failed_connections(&self, _node: NodeId) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 
-    /// When this node's certificate runs out, s since 1970; `None` without one.
-    fn certificate_until(&self) -> Option<i64> {
+    /// Returns the expiry of this node's certificate in Unix seconds, or `None` without one.
+    fn certificate_expiry(&self) -> Option<i64> {
         None
     }
 
-    fn raft(
+    fn send_raft_message(
         &self,
         node: NodeId,
         lane: Lane,
         group: u64,
         message: Bytes,
-        patient: bool,
-        limit: Duration,
+        may_batch: bool,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, PeerError>>;
 
-    fn write(
+    fn write_batch(
         &self,
         node: NodeId,
         shard: ShardId,
         batch: Arc<ShardBatch>,
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<WriteResponse, PeerError>>;
 
     fn read_index<'a>(
         &'a self,
         node: NodeId,
         shards: &'a [ShardId],
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<ReadIndexes, PeerError>>;
 
-    fn fragment(
+    fn evaluate_fragment(
         &self,
         node: NodeId,
         fragment: Bytes,
-        limit: Duration,
+        idle_timeout: Duration,
     ) -> BoxFuture<'_, Result<Vec<u8>, PeerError>>;
 
-    fn meta(&self, node: NodeId, body: Bytes, limit: Duration) -> BoxFuture<'_, Result<Bytes, PeerError>>;
+    fn send_meta_request(
+        &self,
+        node: NodeId,
+        body: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, PeerError>>;
 
-    fn meta_at<'a>(
+    fn send_meta_request_to_address<'a>(
         &'a self,
         address: &'a str,
         body: Bytes,
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, PeerError>>;
 
-    fn snapshot(
+    fn fetch_snapshot(
         &self,
         node: NodeId,
-        what: Bytes,
-        limit: Duration,
+        descriptor: Bytes,
+        idle_timeout: Duration,
     ) -> BoxFuture<'_, Result<SnapshotPieces, PeerError>>;
 
-    /// Something to read a shard's replica on one of `nodes` from, as [`RemoteReplica`] does.
-    fn replica(
+    /// Returns a source that reads a shard's replica on one of `nodes`, like [`RemoteReplica`].
+    fn remote_replica(
         self: Arc<Self>,
         nodes: &[NodeId],
         shard: ShardId,
-        need: ReadRequirement,
-        silence: Duration,
+        requirement: ReadRequirement,
+        idle_timeout: Duration,
     ) -> Arc<dyn SeriesSource>;
 }
 
@@ -109,8 +114,8 @@ impl PeerCalls for Peers {
         Self::set_address(self, node, address);
     }
 
-    fn forget(&self, node: NodeId) {
-        Self::forget(self, node);
+    fn remove_peer(&self, node: NodeId) {
+        Self::remove_peer(self, node);
     }
 
     fn set_name(&self, node: NodeId, name: &str) {
@@ -125,98 +130,103 @@ impl PeerCalls for Peers {
         Self::nodes(self)
     }
 
-    fn silence(&self, node: NodeId) -> Duration {
-        Self::silence(self, node)
+    fn time_since_last_response(&self, node: NodeId) -> Duration {
+        Self::time_since_last_response(self, node)
     }
 
-    fn is_refused(&self, node: NodeId) -> bool {
-        Self::is_refused(self, node)
+    fn last_connect_failed(&self, node: NodeId) -> bool {
+        Self::last_connect_failed(self, node)
     }
 
-    fn connect_again(&self, node: NodeId) -> BoxFuture<'_, ()> {
-        Box::pin(Self::connect_again(self, node))
+    fn retry_failed_connections(&self, node: NodeId) -> BoxFuture<'_, ()> {
+        Box::pin(Self::retry_failed_connections(self, node))
     }
 
-    fn certificate_until(&self) -> Option<i64> {
-        Self::certificate_until(self)
+    fn certificate_expiry(&self) -> Option<i64> {
+        Self::certificate_expiry(self)
     }
 
-    fn raft(
+    fn send_raft_message(
         &self,
         node: NodeId,
         lane: Lane,
         group: u64,
         message: Bytes,
-        patient: bool,
-        limit: Duration,
+        may_batch: bool,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, PeerError>> {
-        Box::pin(Self::raft(self, node, lane, group, message, patient, limit))
+        Box::pin(Self::send_raft_message(self, node, lane, group, message, may_batch, timeout))
     }
 
-    fn write(
+    fn write_batch(
         &self,
         node: NodeId,
         shard: ShardId,
         batch: Arc<ShardBatch>,
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<WriteResponse, PeerError>> {
-        Box::pin(async move { Self::write(self, node, shard, &batch, limit).await })
+        Box::pin(async move { Self::write_batch(self, node, shard, &batch, timeout).await })
     }
 
     fn read_index<'a>(
         &'a self,
         node: NodeId,
         shards: &'a [ShardId],
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<ReadIndexes, PeerError>> {
-        Box::pin(Self::read_index(self, node, shards, limit))
+        Box::pin(Self::request_read_indexes(self, node, shards, timeout))
     }
 
-    fn fragment(
+    fn evaluate_fragment(
         &self,
         node: NodeId,
         fragment: Bytes,
-        limit: Duration,
+        idle_timeout: Duration,
     ) -> BoxFuture<'_, Result<Vec<u8>, PeerError>> {
-        Box::pin(Self::fragment(self, node, fragment, limit))
+        Box::pin(Self::evaluate_fragment(self, node, fragment, idle_timeout))
     }
 
-    fn meta(&self, node: NodeId, body: Bytes, limit: Duration) -> BoxFuture<'_, Result<Bytes, PeerError>> {
-        Box::pin(Self::meta(self, node, body, limit))
+    fn send_meta_request(
+        &self,
+        node: NodeId,
+        body: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, PeerError>> {
+        Box::pin(Self::send_meta_request(self, node, body, timeout))
     }
 
-    fn meta_at<'a>(
+    fn send_meta_request_to_address<'a>(
         &'a self,
         address: &'a str,
         body: Bytes,
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, PeerError>> {
-        Box::pin(async move { Ok(Self::meta_at(self, address, body, limit).await?.1) })
+        Box::pin(async move { Ok(Self::send_meta_request_to_address(self, address, body, timeout).await?.1) })
     }
 
-    fn snapshot(
+    fn fetch_snapshot(
         &self,
         node: NodeId,
-        what: Bytes,
-        limit: Duration,
+        descriptor: Bytes,
+        idle_timeout: Duration,
     ) -> BoxFuture<'_, Result<SnapshotPieces, PeerError>> {
         Box::pin(async move {
-            let snapshot = Self::snapshot(self, node, what, limit).await?;
+            let snapshot = Self::fetch_snapshot(self, node, descriptor, idle_timeout).await?;
             let next = |mut snapshot: rpc::Snapshot| async move {
-                let piece = snapshot.next().await.transpose()?;
+                let piece = snapshot.next_part().await.transpose()?;
                 Some((piece, snapshot))
             };
             Ok(futures::stream::unfold(snapshot, next).boxed())
         })
     }
 
-    fn replica(
+    fn remote_replica(
         self: Arc<Self>,
         nodes: &[NodeId],
         shard: ShardId,
-        need: ReadRequirement,
-        silence: Duration,
+        requirement: ReadRequirement,
+        idle_timeout: Duration,
     ) -> Arc<dyn SeriesSource> {
-        Arc::new(RemoteReplica::new(self, nodes, shard, need, silence))
+        Arc::new(RemoteReplica::new(self, nodes, shard, requirement, idle_timeout))
     }
 }

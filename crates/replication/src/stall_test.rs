@@ -16,37 +16,40 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::config::PeerSecret;
-use crate::node_test::{START, batch, config, expect, read, run};
+use crate::node_test::{START_MS, expected_samples, read_shard, run_async_test, test_batch, test_config};
 use crate::raft::group::Group;
 use crate::{Peering, Replication, ReplicationConfig};
 
-/// Longest wait for anything: these tests share the machine with others.
+/// The timeout of every wait. It is generous because these tests share the machine with others.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const SHARD: ShardId = ShardId(1);
 
-async fn until(what: &str, mut look: impl AsyncFnMut() -> bool) {
+async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while !look().await {
-        assert!(tokio::time::Instant::now() < deadline, "not within {TIMEOUT:?}: {what}");
+    while !condition().await {
+        assert!(tokio::time::Instant::now() < deadline, "not within {TIMEOUT:?}: {description}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// An address whose connections are passed on to `to`, with at most `rate` bytes a second each on the way there; 0 = no limit.
-async fn relay(to: SocketAddr, rate: Arc<AtomicU64>) -> String {
+/// Starts a TCP proxy for `to` and returns its address. Each connection sends at most `rate` bytes
+/// per second towards `to`; 0 means no limit.
+async fn start_throttling_proxy(to: SocketAddr, rate: Arc<AtomicU64>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
+
     tokio::spawn(async move {
         while let Ok((caller, _)) = listener.accept().await {
             let rate = Arc::clone(&rate);
             tokio::spawn(async move {
                 let Ok(callee) = TcpStream::connect(to).await else { return };
-                let ((mut asks, mut answered), (mut answers, mut asked)) =
+                let ((mut caller_reader, mut caller_writer), (mut callee_reader, mut callee_writer)) =
                     (caller.into_split(), callee.into_split());
-                let there = async {
+
+                let forward_requests = async {
                     let mut bytes = vec![0; 8 << 10];
-                    while let Ok(count @ 1..) = asks.read(&mut bytes).await {
-                        if asked.write_all(&bytes[..count]).await.is_err() {
+                    while let Ok(count @ 1..) = caller_reader.read(&mut bytes).await {
+                        if callee_writer.write_all(&bytes[..count]).await.is_err() {
                             break;
                         }
                         if let rate @ 1.. = rate.load(Ordering::Relaxed) {
@@ -54,10 +57,11 @@ async fn relay(to: SocketAddr, rate: Arc<AtomicU64>) -> String {
                         }
                     }
                 };
-                // One end that closes ends both.
+
+                // When one direction closes, close the other too.
                 tokio::select! {
-                    () = there => {}
-                    _ = tokio::io::copy(&mut answers, &mut answered) => {}
+                    () = forward_requests => {}
+                    _ = tokio::io::copy(&mut callee_reader, &mut caller_writer) => {}
                 }
             });
         }
@@ -65,66 +69,76 @@ async fn relay(to: SocketAddr, rate: Arc<AtomicU64>) -> String {
     address
 }
 
-/// Three nodes that have formed a cluster; the last one is reached at `rate`, see [`relay`].
-struct Three {
+/// A cluster of three nodes. Traffic to the last one is throttled to `rate` by
+/// [`start_throttling_proxy`].
+struct ThreeNodeCluster {
     nodes: Vec<Arc<Replication>>,
     rate: Arc<AtomicU64>,
     _dirs: Vec<TempDir>,
 }
 
-impl Three {
-    async fn start(change: impl Fn(ReplicationConfig) -> ReplicationConfig) -> Self {
-        Self::with_snapshot_rate(0, change).await
+impl ThreeNodeCluster {
+    async fn start(configure: impl Fn(ReplicationConfig) -> ReplicationConfig) -> Self {
+        Self::with_snapshot_rate(0, configure).await
     }
 
     async fn with_snapshot_rate(
         snapshot_bytes_per_second: u64,
-        change: impl Fn(ReplicationConfig) -> ReplicationConfig,
+        configure: impl Fn(ReplicationConfig) -> ReplicationConfig,
     ) -> Self {
         let rate = Arc::new(AtomicU64::new(0));
-        let (mut sites, mut dirs, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
-        for at in 0..3 {
+        let (mut listeners, mut dirs, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
+        for index in 0..3 {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let own = listener.local_addr().unwrap();
-            let advertise = if at == 2 { relay(own, Arc::clone(&rate)).await } else { own.to_string() };
-            sites.push((listener, advertise));
+            let address = listener.local_addr().unwrap();
+            let advertise = if index == 2 {
+                start_throttling_proxy(address, Arc::clone(&rate)).await
+            } else {
+                address.to_string()
+            };
+            listeners.push((listener, advertise));
         }
-        let join: Vec<String> = sites.iter().map(|(_, address)| address.clone()).collect();
-        for (at, (listener, advertise)) in sites.into_iter().enumerate() {
+
+        let join: Vec<String> = listeners.iter().map(|(_, address)| address.clone()).collect();
+        for (index, (listener, advertise)) in listeners.into_iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();
             let config = ReplicationConfig {
-                node_name: format!("n{at}"),
+                node_name: format!("n{index}"),
                 join: join.clone(),
                 bootstrap_expect: 3,
-                ..config(dir.path())
+                ..test_config(dir.path())
             };
+
             let secret = PeerSecret::Text(b"a secret of the tests".to_vec());
             let peering =
                 Peering { listener, advertise, secret, tls: None, snapshot_bytes_per_second, replace: false };
             let (clock, mut registry) = (Arc::new(SystemClock::new()), Registry::default());
-            nodes.push(Replication::open(change(config), peering, clock, &mut registry).await.unwrap());
+            nodes.push(Replication::open(configure(config), peering, clock, &mut registry).await.unwrap());
             dirs.push(dir);
         }
+
         for node in &nodes {
-            until("a node is ready", async || node.caught_up()).await;
+            wait_until("a node is ready", async || node.is_caught_up()).await;
         }
         Self { nodes, rate, _dirs: dirs }
     }
 
-    /// The node that leads the shard, not the last one: it hands over to another.
-    async fn leader(&self) -> usize {
+    /// Returns the index of the node that leads the shard. If the throttled last node leads,
+    /// transfers the leadership away from it first.
+    async fn unthrottled_leader(&self) -> usize {
         let mut found = None;
-        until("one of the first two nodes leads", async || {
-            let last = self.nodes[2].parts.context.replica_here(SHARD);
-            if let Some(group) = last.filter(|group| group.leading().is_some())
-                && let Some(to) = group.successor(|_| true)
+        wait_until("one of the first two nodes leads", async || {
+            let last = self.nodes[2].parts.context.local_shard_group(SHARD);
+            if let Some(group) = last.filter(|group| group.leader_term().is_some())
+                && let Some(to) = group.choose_successor(|_| true)
             {
-                // It may fail for now, and is tried again.
-                let _ = group.transfer(to, Duration::from_secs(3)).await;
+                // A failed transfer is retried on the next poll.
+                let _ = group.transfer_leadership(to, Duration::from_secs(3)).await;
             }
-            found = (0..2).find(|at| {
-                let group = self.nodes[*at].parts.context.replica_here(SHARD);
-                group.is_some_and(|group| group.leading().is_some())
+
+            found = (0..2).find(|index| {
+                let group = self.nodes[*index].parts.context.local_shard_group(SHARD);
+                group.is_some_and(|group| group.leader_term().is_some())
             });
             found.is_some()
         })
@@ -139,146 +153,181 @@ impl Three {
     }
 }
 
-/// Writes until it is acknowledged, as `ingest` does.
-async fn write(node: &Replication, batch: Arc<ShardBatch>) {
-    until("a write is acknowledged", async || node.write(SHARD, Arc::clone(&batch)).await.is_ok()).await;
+/// Retries a write until it is acknowledged, as `ingest` does.
+async fn write_until_acknowledged(node: &Replication, batch: Arc<ShardBatch>) {
+    wait_until("a write is acknowledged", async || node.write(SHARD, Arc::clone(&batch)).await.is_ok()).await;
 }
 
-/// Ends the Raft core of a group as a defect in it would.
-async fn break_core(group: &Group) {
-    let asked = group.raft().with_raft_state(|_| -> u64 { panic!("a test of panics") }).await;
-    assert!(asked.is_err());
-    until("the core has ended", async || group.has_ended()).await;
-}
-
-#[test]
-fn others_lead_while_a_core_that_has_ended_starts_again() {
-    run(async {
-        let three = Three::start(|config| config).await;
-        let leader = three.leader().await;
-        let node = &three.nodes[leader];
-        write(node, batch(0..3, 0)).await;
-        let group = node.parts.context.replica_here(SHARD).unwrap();
-        break_core(&group).await;
-        assert_eq!((group.leading(), group.leader()), (None, None), "who has ended leads no more");
-        until("it is told", async || node.unready().is_some_and(|why| why.contains("has stopped"))).await;
-        // Also through the node whose replica does not run.
-        write(node, batch(0..3, 1)).await;
-        let elsewhere = three.nodes.iter().filter(|other| !Arc::ptr_eq(other, node));
-        let leads = |node: &Arc<Replication>| {
-            node.parts.context.replica_here(SHARD).is_some_and(|group| group.leading().is_some())
-        };
-        assert!(elsewhere.clone().any(leads), "another one leads");
-        until("it runs again", async || node.unready().is_none() && node.caught_up()).await;
-        assert_eq!(node.parts.context.metrics.restarted.get(), 1);
-        for node in &three.nodes {
-            assert_eq!(read(node, SHARD).await, expect(3, 2));
-        }
-        three.stop().await;
-    });
+/// Makes the Raft core of a group panic, as a bug in it would.
+async fn panic_raft_core(group: &Group) {
+    let result = group.raft().with_raft_state(|_| -> u64 { panic!("a test of panics") }).await;
+    assert!(result.is_err());
+    wait_until("the core has ended", async || group.has_stopped()).await;
 }
 
 #[test]
-fn a_meta_group_whose_core_has_ended_starts_again_and_is_followed() {
-    run(async {
-        let three = Three::start(|config| config).await;
-        let node = &three.nodes[0];
-        let old = node.parts.context.meta_group().unwrap();
-        break_core(&old).await;
-        until("it is told", async || node.unready().is_some_and(|why| why.contains("meta group"))).await;
-        until("it runs again", async || node.unready().is_none() && node.caught_up()).await;
-        assert!(!Arc::ptr_eq(&old, &node.parts.context.meta_group().unwrap()));
-        let change = vec![("retention".to_owned(), "75d".to_owned())];
-        until("a setting is changed", async || three.nodes[1].change_settings(change.clone()).await.is_ok())
-            .await;
-        until("the node follows the cluster's state", async || {
-            let cluster = node.parts.context.cluster.load_full();
-            cluster.is_some_and(|cluster| cluster.settings.values.get("retention") == Some(&"75d".to_owned()))
+fn another_replica_leads_while_a_crashed_raft_core_restarts() {
+    run_async_test(async {
+        let cluster = ThreeNodeCluster::start(|config| config).await;
+        let leader = cluster.unthrottled_leader().await;
+        let node = &cluster.nodes[leader];
+        write_until_acknowledged(node, test_batch(0..3, 0)).await;
+
+        let group = node.parts.context.local_shard_group(SHARD).unwrap();
+        panic_raft_core(&group).await;
+        assert_eq!(
+            (group.leader_term(), group.known_leader()),
+            (None, None),
+            "a stopped replica no longer leads"
+        );
+        wait_until("the failure is reported", async || {
+            node.unready_reason().is_some_and(|reason| reason.contains("has stopped"))
         })
         .await;
-        three.stop().await;
+
+        // Writes also succeed through the node whose replica has stopped.
+        write_until_acknowledged(node, test_batch(0..3, 1)).await;
+        let other_nodes = cluster.nodes.iter().filter(|other| !Arc::ptr_eq(other, node));
+        let leads = |node: &Arc<Replication>| {
+            node.parts.context.local_shard_group(SHARD).is_some_and(|group| group.leader_term().is_some())
+        };
+        assert!(other_nodes.clone().any(leads), "another node leads");
+
+        wait_until("the replica has restarted", async || {
+            node.unready_reason().is_none() && node.is_caught_up()
+        })
+        .await;
+        assert_eq!(node.parts.context.metrics.replicas_restarted.get(), 1);
+        for node in &cluster.nodes {
+            assert_eq!(read_shard(node, SHARD).await, expected_samples(3, 2));
+        }
+        cluster.stop().await;
     });
 }
 
-/// Series that nobody has sent, with labels of 8 KiB: 160 KiB in all.
-fn heavy(step: usize) -> Arc<ShardBatch> {
-    let mut heavy = ShardBatch { series: Vec::new(), ..ShardBatch::clone(&batch(0..0, 0)) };
+#[test]
+fn meta_group_restarts_after_a_core_crash_and_applies_new_changes() {
+    run_async_test(async {
+        let cluster = ThreeNodeCluster::start(|config| config).await;
+        let node = &cluster.nodes[0];
+        let old = node.parts.context.meta_group().unwrap();
+
+        panic_raft_core(&old).await;
+        wait_until("the failure is reported", async || {
+            node.unready_reason().is_some_and(|reason| reason.contains("meta group"))
+        })
+        .await;
+        wait_until("the meta group has restarted", async || {
+            node.unready_reason().is_none() && node.is_caught_up()
+        })
+        .await;
+        assert!(!Arc::ptr_eq(&old, &node.parts.context.meta_group().unwrap()));
+
+        let change = vec![("retention".to_owned(), "75d".to_owned())];
+        wait_until("a setting is changed", async || {
+            cluster.nodes[1].change_settings(change.clone()).await.is_ok()
+        })
+        .await;
+        wait_until("the node follows the cluster's state", async || {
+            let state = node.parts.context.cluster.load_full();
+            state.is_some_and(|state| state.settings.values.get("retention") == Some(&"75d".to_owned()))
+        })
+        .await;
+        cluster.stop().await;
+    });
+}
+
+/// Builds a batch of 20 new series with labels of 8 KiB each, 160 KiB in total.
+fn large_batch(step: usize) -> Arc<ShardBatch> {
+    let mut large = ShardBatch { series: Vec::new(), ..ShardBatch::clone(&test_batch(0..0, 0)) };
     for n in 0..20 {
         let mut state = (step * 20 + n) as u64;
-        let long: String = (0..512)
+        let long_value: String = (0..512)
             .map(|_| {
                 state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
                 format!("{state:016x}")
             })
             .collect();
+
         let number = (step * 20 + n).to_string();
-        let labels = Labels::from_pairs([("__name__", "heavy"), ("long", &long), ("n", &number)]).unwrap();
+        let labels =
+            Labels::from_pairs([("__name__", "heavy"), ("long", &long_value), ("n", &number)]).unwrap();
         let key = topology::placement_key(&TenantId::anonymous(), &labels);
-        heavy.series.push(ShardSeries::New { labels, key });
-        heavy.samples.push(Sample { timestamp: START, value: 1.0 });
-        heavy.ends.push((heavy.samples.len() as u32, 0));
+        large.series.push(ShardSeries::New { labels, key });
+        large.samples.push(Sample { timestamp: START_MS, value: 1.0 });
+        large.ends.push((large.samples.len() as u32, 0));
     }
-    Arc::new(heavy)
+    Arc::new(large)
 }
 
 #[test]
-fn a_member_that_answers_slowly_does_not_keep_the_log_from_being_purged() {
-    const LOG: u64 = 2 << 20;
-    run(async {
-        let three = Three::start(|config| ReplicationConfig {
-            log_bytes: LOG,
+fn slow_member_does_not_prevent_log_purging() {
+    const MAX_LOG_BYTES: u64 = 2 << 20;
+    run_async_test(async {
+        let cluster = ThreeNodeCluster::start(|config| ReplicationConfig {
+            log_bytes: MAX_LOG_BYTES,
             log: LogConfig { segment_bytes: 256 << 10, ..config.log.clone() },
             ..config
         })
         .await;
-        let leader = &three.nodes[three.leader().await];
-        // It takes a tenth of what comes, and answers each time.
-        three.rate.store(150_000, Ordering::Relaxed);
+        let leader = &cluster.nodes[cluster.unthrottled_leader().await];
+
+        // The member receives about a tenth of the write rate, but responds to every request.
+        cluster.rate.store(150_000, Ordering::Relaxed);
         for step in 0..100 {
-            write(leader, heavy(step)).await;
+            write_until_acknowledged(leader, large_batch(step)).await;
         }
-        let (positions, last) = leader.parts.context.replica_here(SHARD).unwrap().positions();
-        let least = positions.values().min().copied().unwrap_or(0);
-        assert!(least + 20 < last, "the slow member is behind: {positions:?} of {last}");
-        until("the log is as short as it should be", async || leader.parts.context.log.size() <= LOG * 2)
-            .await;
-        // The snapshot below proves that the log was purged before the slow member had caught up.
-        three.rate.store(0, Ordering::Relaxed);
-        until("the slow member has state in place of the entries", async || {
-            three.nodes[2].parts.context.metrics.installed_snapshots.get() > 0
+
+        let (positions, last) = leader.parts.context.local_shard_group(SHARD).unwrap().matched_indexes();
+        let slowest = positions.values().min().copied().unwrap_or(0);
+        assert!(slowest + 20 < last, "the slow member is behind: {positions:?} of {last}");
+        wait_until("the log has been purged", async || {
+            leader.parts.context.log.disk_bytes() <= MAX_LOG_BYTES * 2
         })
         .await;
-        until("all replicas are equal", async || {
-            let states: Vec<_> = three.nodes.iter().map(|node| node.state_hashes()).collect();
+
+        // The snapshot below proves that the log was purged before the slow member had caught up.
+        cluster.rate.store(0, Ordering::Relaxed);
+        wait_until("the slow member has installed a snapshot", async || {
+            cluster.nodes[2].parts.context.metrics.installed_snapshots.get() > 0
+        })
+        .await;
+        wait_until("all replicas are equal", async || {
+            let states: Vec<_> = cluster.nodes.iter().map(|node| node.state_hashes()).collect();
             states.iter().all(|state| *state == states[0])
         })
         .await;
-        three.stop().await;
+        cluster.stop().await;
     });
 }
 
 #[test]
 fn a_catch_up_ends_under_sustained_writes_although_every_snapshot_outlasts_the_log() {
-    run(async {
-        let three = Three::with_snapshot_rate(1 << 20, |config| ReplicationConfig {
+    run_async_test(async {
+        let cluster = ThreeNodeCluster::with_snapshot_rate(1 << 20, |config| ReplicationConfig {
             log_bytes: 512 << 10,
             log: LogConfig { segment_bytes: 256 << 10, ..config.log.clone() },
             ..config
         })
         .await;
-        let leader = &three.nodes[three.leader().await];
-        let member = &three.nodes[2].parts.context;
-        three.rate.store(150_000, Ordering::Relaxed);
+        let leader = &cluster.nodes[cluster.unthrottled_leader().await];
+        let member = &cluster.nodes[2].parts.context;
+
+        cluster.rate.store(150_000, Ordering::Relaxed);
         for step in 0..60 {
-            write(leader, heavy(step)).await;
+            write_until_acknowledged(leader, large_batch(step)).await;
         }
-        until("the member fetches a snapshot", async || !member.fetching.all().is_empty()).await;
-        three.rate.store(0, Ordering::Relaxed);
+        wait_until("the member fetches a snapshot", async || {
+            !member.snapshot_transfers.progress_by_shard().is_empty()
+        })
+        .await;
+        cluster.rate.store(0, Ordering::Relaxed);
+
         let applied = |node: &Replication| {
             node.state_hashes().iter().find(|state| state.0 == SHARD).map_or(0, |state| state.1)
         };
         let mut writes = 0;
-        until("the member has caught up", async || {
+        wait_until("the member has caught up", async || {
             // Metadata fills the log without growing the state.
             writes += 1;
             let help = format!("{writes:08}").repeat(2000);
@@ -288,35 +337,45 @@ fn a_catch_up_ends_under_sustained_writes_although_every_snapshot_outlasts_the_l
                 help,
                 unit: String::new(),
             }];
-            write(leader, Arc::new(ShardBatch { metadata, ..ShardBatch::clone(&batch(0..1, 0)) })).await;
-            member.metrics.installed_snapshots.get() > 0 && applied(&three.nodes[2]) + 10 >= applied(leader)
+            write_until_acknowledged(
+                leader,
+                Arc::new(ShardBatch { metadata, ..ShardBatch::clone(&test_batch(0..1, 0)) }),
+            )
+            .await;
+            member.metrics.installed_snapshots.get() > 0 && applied(&cluster.nodes[2]) + 10 >= applied(leader)
         })
         .await;
+
         assert!(member.metrics.installed_snapshots.get() >= 2, "the first snapshot outlasted the log");
-        three.stop().await;
+        cluster.stop().await;
     });
 }
 
 #[test]
-fn what_is_proposed_to_a_shard_at_rest_asks_a_majority_first() {
-    run(async {
-        let three = Three::start(|config| config).await;
-        let leader = &three.nodes[three.leader().await];
-        write(leader, batch(0..1, 0)).await;
-        let handle = leader.parts.local.ready(SHARD).await.unwrap();
-        // Longer than a leader relies on what a majority said.
-        let heard = || {
+fn proposal_to_a_hibernating_shard_contacts_a_quorum_first() {
+    run_async_test(async {
+        let cluster = ThreeNodeCluster::start(|config| config).await;
+        let leader = &cluster.nodes[cluster.unthrottled_leader().await];
+        write_until_acknowledged(leader, test_batch(0..1, 0)).await;
+        let handle = leader.parts.local.wait_for_replica(SHARD).await.unwrap();
+
+        // Wait until the last quorum acknowledgement is too old for the leader to rely on.
+        let quorum_ack_age = || {
             let metrics = handle.group.raft().metrics();
             let metrics = metrics.borrow_watched();
             metrics.last_quorum_acked.as_ref().map_or(Duration::MAX, |at| at.elapsed())
         };
-        let long = leader.parts.context.raft.times.election.1 * 2;
-        until("it rests", async || handle.group.hibernates() && heard() > long).await;
-        let term = handle.group.leading().unwrap();
-        let entry = handle.shard.plan_retention(START - 1, START);
+        let stale_after = leader.parts.context.raft.timeouts.election.1 * 2;
+        wait_until("the group hibernates", async || {
+            handle.group.is_hibernating() && quorum_ack_age() > stale_after
+        })
+        .await;
+
+        let term = handle.group.leader_term().unwrap();
+        let entry = handle.shard.plan_retention(START_MS - 1, START_MS);
         assert!(!entry.is_empty());
         handle.propose(term, entry).await.unwrap();
-        assert_eq!(handle.shard.floor(), START - 1);
-        three.stop().await;
+        assert_eq!(handle.shard.retention_floor(), START_MS - 1);
+        cluster.stop().await;
     });
 }

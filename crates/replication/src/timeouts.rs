@@ -6,54 +6,60 @@
 
 use std::time::Duration;
 
-/// The least and the greatest round trip that the times are made for.
-pub(crate) const ROUND_TRIPS: (Duration, Duration) = (Duration::from_millis(15), Duration::from_secs(2));
+/// The minimum and maximum supported round-trip time.
+pub(crate) const ROUND_TRIP_RANGE: (Duration, Duration) = (Duration::from_millis(15), Duration::from_secs(2));
 
-/// How long things take and may take. By default, with round trips of up to 150 ms, as the comments say.
+/// The intervals and timeouts of a cluster. The values in the field comments are the defaults, for
+/// round trips of up to 150 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Timeouts {
-    /// Between two heartbeats of a leader: 200 ms. The answer to one may take three quarters of that.
+    /// The interval between a leader's heartbeats: 200 ms. The response to one may take three
+    /// quarters of that.
     pub(crate) heartbeat: Duration,
-    /// How long a member waits for its leader before it stands for election, at least and at most: 0.6 to 1 s. The longer
-    /// one is also for how long a leader relies on what a majority said.
+    /// The minimum and maximum time that a member waits for its leader before it campaigns: 0.6 to
+    /// 1 s. The maximum is also how long a leader relies on a quorum's acknowledgement.
     pub(crate) election: (Duration, Duration),
-    /// A member that is alive has answered its leader within this: 1 s.
-    pub(crate) lately: Duration,
-    /// How long a node may take to agree that groups hibernate: 300 ms.
-    pub(crate) agreement: Duration,
-    /// How often peers are looked at; one that has not answered anything since is asked: 250 ms.
-    pub(crate) look: Duration,
-    /// How long the answer to a short question may take: 1 s.
-    pub(crate) answer: Duration,
-    /// A peer that has said nothing for so long is out of reach: 1.2 s.
-    pub(crate) silence: Duration,
-    /// How long connecting to a peer may take, with name, TLS and handshake: 1 s.
-    pub(crate) connect: Duration,
-    /// How long a few entries may take to be on a member's disk; more have longer: 2 s.
-    pub(crate) append: Duration,
-    /// How long a node may take to answer a request that only the leader can, where nothing else tells whether it leads: 2 s.
-    pub(crate) one_try: Duration,
-    /// A replica that has not heard a leader for so long is not caught up with one: 5 s.
-    pub(crate) leaderless: Duration,
+    /// A member counts as alive if it has responded to its leader within this time: 1 s.
+    pub(crate) liveness_window: Duration,
+    /// How long a node may take to respond to a request to hibernate groups: 300 ms.
+    pub(crate) hibernate_timeout: Duration,
+    /// How often peers are checked. A peer that has not responded to anything in that time is
+    /// probed: 250 ms.
+    pub(crate) probe_interval: Duration,
+    /// How long the response to a short request may take: 1 s.
+    pub(crate) rpc_timeout: Duration,
+    /// A peer that has not responded for this long is unreachable: 1.2 s.
+    pub(crate) unreachable_after: Duration,
+    /// How long connecting to a peer may take, including name resolution, TLS and handshake: 1 s.
+    pub(crate) connect_timeout: Duration,
+    /// How long a member may take to write a few entries to disk; larger appends get more time: 2
+    /// s.
+    pub(crate) append_timeout: Duration,
+    /// How long one attempt at a request to a shard's presumed leader may take, if no local replica
+    /// can report a leader change: 2 s.
+    pub(crate) leader_attempt_timeout: Duration,
+    /// A replica that has not heard from a leader for this long no longer counts as caught up: 5 s.
+    pub(crate) leaderless_after: Duration,
 }
 
 impl Timeouts {
-    /// Those for round trips of up to `round_trip`, which is taken as the nearest that is possible.
-    pub(crate) fn of(round_trip: Duration) -> Self {
-        let heartbeat = round_trip.clamp(ROUND_TRIPS.0, ROUND_TRIPS.1) * 4 / 3;
-        let beats = |quarters: u32| heartbeat * quarters / 4;
+    /// Derives the timeouts for round trips of up to `round_trip`, which is clamped to
+    /// [`ROUND_TRIP_RANGE`].
+    pub(crate) fn from_round_trip(round_trip: Duration) -> Self {
+        let heartbeat = round_trip.clamp(ROUND_TRIP_RANGE.0, ROUND_TRIP_RANGE.1) * 4 / 3;
+        let quarter_heartbeats = |quarters: u32| heartbeat * quarters / 4;
         Self {
             heartbeat,
-            election: (beats(12), beats(20)),
-            lately: beats(20),
-            agreement: beats(6),
-            look: beats(5),
-            answer: beats(20),
-            silence: beats(24),
-            connect: beats(20),
-            append: beats(40),
-            one_try: beats(40),
-            leaderless: beats(100),
+            election: (quarter_heartbeats(12), quarter_heartbeats(20)),
+            liveness_window: quarter_heartbeats(20),
+            hibernate_timeout: quarter_heartbeats(6),
+            probe_interval: quarter_heartbeats(5),
+            rpc_timeout: quarter_heartbeats(20),
+            unreachable_after: quarter_heartbeats(24),
+            connect_timeout: quarter_heartbeats(20),
+            append_timeout: quarter_heartbeats(40),
+            leader_attempt_timeout: quarter_heartbeats(40),
+            leaderless_after: quarter_heartbeats(100),
         }
     }
 }
@@ -63,22 +69,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn by_default_times_are_those_that_are_documented() {
+    fn default_timeouts_match_the_documentation() {
         let ms = Duration::from_millis;
-        let times = Timeouts::of(crate::ReplicationConfig::default().round_trip);
-        assert_eq!((times.heartbeat, times.election), (ms(200), (ms(600), ms(1000))));
-        assert_eq!((times.look, times.answer, times.silence), (ms(250), ms(1000), ms(1200)));
-        assert_eq!((times.append, times.leaderless), (ms(2000), ms(5000)));
+        let timeouts = Timeouts::from_round_trip(crate::ReplicationConfig::default().round_trip);
+        assert_eq!((timeouts.heartbeat, timeouts.election), (ms(200), (ms(600), ms(1000))));
+        assert_eq!(
+            (timeouts.probe_interval, timeouts.rpc_timeout, timeouts.unreachable_after),
+            (ms(250), ms(1000), ms(1200))
+        );
+        assert_eq!((timeouts.append_timeout, timeouts.leaderless_after), (ms(2000), ms(5000)));
     }
 
     #[test]
-    fn whatever_is_set_openraft_takes_it_and_heartbeats_have_the_round_trip() {
+    fn any_round_trip_gives_valid_raft_settings_and_a_sufficient_heartbeat_timeout() {
         for ms in [0, 15, 40, 151, 700, 2_000, 60_000] {
-            let asked = Duration::from_millis(ms);
-            let times = Timeouts::of(asked);
-            crate::raft::group::settings("a test", &times).unwrap();
-            let given = openraft::network::RPCOption::new(times.heartbeat).soft_ttl();
-            assert!(given + Duration::from_millis(1) >= asked.min(ROUND_TRIPS.1), "{asked:?}: {given:?}");
+            let round_trip = Duration::from_millis(ms);
+            let timeouts = Timeouts::from_round_trip(round_trip);
+            crate::raft::group::raft_config("a test", &timeouts).unwrap();
+            let heartbeat_timeout = openraft::network::RPCOption::new(timeouts.heartbeat).soft_ttl();
+            assert!(
+                heartbeat_timeout + Duration::from_millis(1) >= round_trip.min(ROUND_TRIP_RANGE.1),
+                "{round_trip:?}: {heartbeat_timeout:?}"
+            );
         }
     }
 }

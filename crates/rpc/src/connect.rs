@@ -24,23 +24,25 @@ use crate::metrics::{Metrics, PeerLane};
 use crate::security::Security;
 use crate::wire::peer_client::PeerClient;
 
-/// What an idle connection waits before it makes sure that the other end is there.
-pub(crate) const PING_AFTER: Duration = Duration::from_secs(2);
-/// How long the answer to that may take.
-pub(crate) const PING_LIMIT: Duration = Duration::from_secs(3);
-/// Unread bytes of one stream.
+/// How long a connection is idle before it sends an HTTP/2 keep-alive ping.
+pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long to wait for the response to a keep-alive ping.
+pub(crate) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The HTTP/2 flow-control window of one stream, in bytes.
 pub(crate) const STREAM_WINDOW: u32 = 1 << 20;
-/// Unread bytes of one connection: never what holds a stream up, since those who do not read would stop the others.
+/// The HTTP/2 flow-control window of a connection, in bytes. It must never be the bottleneck, or a
+/// stalled reader would block all other streams.
 pub(crate) const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
-/// Bytes that one message may have, in requests: the largest entry that a log may hold, and what goes with it.
-pub(crate) const MAX_MESSAGE: usize = 33 << 20;
-/// Bytes that one answer to a look or fragment may have.
-pub(crate) const MAX_ANSWER: usize = 64 << 20;
+/// The maximum size of a request message: the largest possible log entry plus its overhead.
+pub(crate) const MAX_REQUEST_BYTES: usize = 33 << 20;
+/// The maximum size of one response message to a lookup or fragment request.
+pub(crate) const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// Makes calls over a connection.
+/// The gRPC client of one connection.
 pub(crate) type Client = PeerClient<Channel>;
 
-/// The sending side of a connection, as tonic's clients want it.
+/// Adapts the sending side of an HTTP/2 connection to the service interface that tonic clients
+/// need.
 #[derive(Clone)]
 pub(crate) struct Channel(SendRequest<Body>);
 
@@ -72,126 +74,143 @@ where
     }
 }
 
-/// What a connection is made with.
+/// The parameters for opening a connection to a peer.
 pub(crate) struct DialOptions<'a> {
-    pub(crate) me: Arc<Identity>,
+    pub(crate) local_identity: Arc<Identity>,
     pub(crate) security: &'a Security,
     pub(crate) lane: Lane,
-    /// Who must be at the other end; `None` = whoever it is.
-    pub(crate) expected: Option<NodeId>,
+    /// The node that must be at the other end. `None` accepts any node.
+    pub(crate) expected_node: Option<NodeId>,
     pub(crate) address: &'a str,
-    pub(crate) limit: Duration,
+    pub(crate) timeout: Duration,
     pub(crate) names: &'a NodeNames,
     pub(crate) metrics: &'a Metrics,
 }
 
 impl DialOptions<'_> {
-    pub(crate) fn peer(&self) -> String {
-        match self.expected {
-            Some(node) => self.names.at(node, self.address),
+    pub(crate) fn describe_peer(&self) -> String {
+        match self.expected_node {
+            Some(node) => self.names.name_with_address(node, self.address),
             None => self.address.to_owned(),
         }
     }
 
-    /// Connects, on the current runtime. Gives the client and who is at the other end.
+    /// Connects on the current runtime. Returns the client and the identity of the peer.
     pub(crate) async fn connect(&self) -> Result<(Client, Identity), PeerError> {
-        let connected = match tokio::time::timeout(self.limit, self.steps()).await {
+        let connected = match tokio::time::timeout(self.timeout, self.establish_connection()).await {
             Ok(connected) => connected,
-            Err(_) => Err(self.unreachable(&format!("no connection within {:?}", self.limit))),
+            Err(_) => Err(self.unreachable_error(&format!("no connection within {:?}", self.timeout))),
         };
-        if let Some(node) = self.expected {
-            let which = PeerLane::new(node, self.lane);
+        if let Some(node) = self.expected_node {
+            let labels = PeerLane::new(node, self.lane);
             match connected {
-                Ok(_) => self.metrics.connects.get_or_create(&which).inc(),
-                Err(_) => self.metrics.connect_failures.get_or_create(&which).inc(),
+                Ok(_) => self.metrics.connects.get_or_create(&labels).inc(),
+                Err(_) => self.metrics.connect_failures.get_or_create(&labels).inc(),
             };
         }
         connected
     }
 
-    fn unreachable(&self, reason: &(impl ToString + ?Sized)) -> PeerError {
-        PeerError::Unreachable { peer: self.peer(), reason: reason.to_string() }
+    fn unreachable_error(&self, reason: &(impl ToString + ?Sized)) -> PeerError {
+        PeerError::Unreachable { peer: self.describe_peer(), reason: reason.to_string() }
     }
 
-    async fn steps(&self) -> Result<(Client, Identity), PeerError> {
-        let stream = self.tcp().await.map_err(|error| self.unreachable(&error))?;
-        refresh(self.security, self.metrics).await;
+    async fn establish_connection(&self) -> Result<(Client, Identity), PeerError> {
+        let stream = self.connect_tcp().await.map_err(|error| self.unreachable_error(&error))?;
+        reload_credentials(self.security, self.metrics).await;
         let mut stream: Stream = match &self.security.tls {
             None => Box::new(stream),
             Some(tls) => {
                 let connector = TlsConnector::from(Arc::clone(&tls.current().client));
-                let stream = connector.connect(tls.name(), stream).await;
-                Box::new(stream.map_err(|error| self.unreachable(&format!("TLS: {error}")))?)
+                let stream = connector.connect(tls.server_name(), stream).await;
+                Box::new(stream.map_err(|error| self.unreachable_error(&format!("TLS: {error}")))?)
             }
         };
-        let met =
-            handshake::call(&mut stream, &self.me, &self.security.secret, self.lane, WIRE_VERSION).await;
-        let peer = met.map_err(|error| match error {
-            HandshakeError::Io(error) => self.unreachable(&format!("handshake: {error}")),
-            HandshakeError::Refused(reason) => PeerError::Refused { peer: self.peer(), reason },
+
+        let handshake_result = handshake::client_handshake(
+            &mut stream,
+            &self.local_identity,
+            &self.security.secret,
+            self.lane,
+            WIRE_VERSION,
+        )
+        .await;
+        let peer = handshake_result.map_err(|error| match error {
+            HandshakeError::Io(error) => self.unreachable_error(&format!("handshake: {error}")),
+            HandshakeError::Rejected(reason) => PeerError::Rejected { peer: self.describe_peer(), reason },
         })?;
-        if self.expected.is_some_and(|node| node != peer.node) {
-            let reason = format!("node {} is now at its address", self.names.of(peer.node));
-            return Err(PeerError::Refused { peer: self.peer(), reason });
+        if self.expected_node.is_some_and(|node| node != peer.node) {
+            let reason = format!("node {} is now at its address", self.names.display_name(peer.node));
+            return Err(PeerError::Rejected { peer: self.describe_peer(), reason });
         }
-        let which = PeerLane::new(peer.node, self.lane);
+
+        let labels = PeerLane::new(peer.node, self.lane);
         let counted = CountingStream {
             stream,
-            sent: self.metrics.sent.get_or_create_owned(&which),
-            received: self.metrics.received.get_or_create_owned(&which),
+            sent: self.metrics.sent_bytes.get_or_create_owned(&labels),
+            received: self.metrics.received_bytes.get_or_create_owned(&labels),
         };
-        let here = RuntimeExecutor(Handle::current());
-        let (sender, connection) = Builder::new(here.clone())
+
+        let executor = RuntimeExecutor(Handle::current());
+        let (sender, connection) = Builder::new(executor.clone())
             .timer(TokioTimer::new())
-            .keep_alive_interval(PING_AFTER)
-            .keep_alive_timeout(PING_LIMIT)
+            .keep_alive_interval(KEEP_ALIVE_INTERVAL)
+            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_frame_size(64 << 10)
             .handshake(TokioIo::new(counted))
             .await
-            .map_err(|error| self.unreachable(&error))?;
-        let open = self.metrics.connections.get_or_create_owned(&which);
-        let label = self.peer();
-        open.inc();
-        here.0.spawn(async move {
+            .map_err(|error| self.unreachable_error(&error))?;
+
+        let open_connections = self.metrics.connections.get_or_create_owned(&labels);
+        let peer_name = self.describe_peer();
+        open_connections.inc();
+        executor.0.spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(peer = %label, %error, "a connection to a peer ended");
+                tracing::debug!(peer = %peer_name, %error, "a connection to a peer ended");
             }
-            open.dec();
+            open_connections.dec();
         });
+
         let origin = Uri::from_static("http://peer");
         let client = PeerClient::with_origin(Channel(sender), origin)
-            .max_decoding_message_size(MAX_ANSWER)
-            .max_encoding_message_size(MAX_MESSAGE);
+            .max_decoding_message_size(MAX_RESPONSE_BYTES)
+            .max_encoding_message_size(MAX_REQUEST_BYTES);
         Ok((client, peer))
     }
 
-    /// The first address of the name that takes a connection; names are looked up each time, since they move.
-    async fn tcp(&self) -> io::Result<TcpStream> {
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the name resolves to no address");
+    /// Connects to the first resolved address that accepts. The name is resolved on every attempt,
+    /// because its addresses can change.
+    async fn connect_tcp(&self) -> io::Result<TcpStream> {
+        let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name resolves to no address");
         for address in tokio::net::lookup_host(self.address).await? {
             match TcpStream::connect(address).await {
                 Ok(stream) => {
                     stream.set_nodelay(true)?;
                     return Ok(stream);
                 }
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
-/// Takes changed certificates and secrets into use. Where they cannot be used the old ones stay, and somebody has to be told.
-pub(crate) async fn refresh(security: &Security, metrics: &Metrics) {
+/// Reloads the certificates and the secret if their files have changed. On failure, keeps the old
+/// ones and reports the error in the log and in metrics.
+pub(crate) async fn reload_credentials(security: &Security, metrics: &Metrics) {
     if security.tls.is_none() && !security.secret.has_file() {
         return;
     }
-    let looked_at = security.clone();
+
+    let task_security = security.clone();
     let refreshed = tokio::task::spawn_blocking(move || {
-        (looked_at.tls.as_ref().map_or(Ok(false), |tls| tls.refresh()), looked_at.secret.refresh())
+        (
+            task_security.tls.as_ref().map_or(Ok(false), |tls| tls.reload_if_changed()),
+            task_security.secret.reload_if_changed(),
+        )
     });
     let (certificates, secret) = match refreshed.await {
         Ok(refreshed) => refreshed,
@@ -199,6 +218,7 @@ pub(crate) async fn refresh(security: &Security, metrics: &Metrics) {
             return tracing::warn!(%error, "failed to check the certificate and secret files for changes");
         }
     };
+
     match certificates {
         Ok(true) => {
             metrics.certificate_reloads.inc();
@@ -210,6 +230,7 @@ pub(crate) async fn refresh(security: &Security, metrics: &Metrics) {
             tracing::warn!(%error, "failed to load the changed certificate files; keeping the previous ones");
         }
     }
+
     match secret {
         Ok(true) => {
             metrics.secret_reloads.inc();
@@ -222,7 +243,8 @@ pub(crate) async fn refresh(security: &Security, metrics: &Metrics) {
             tracing::warn!(%error, "failed to load the changed cluster secret file; keeping the previous secret");
         }
     }
+
     if let Some(tls) = &security.tls {
-        metrics.certificate_until.set(tls.until());
+        metrics.certificate_expiry.set(tls.certificate_expiry());
     }
 }

@@ -6,10 +6,11 @@ use model::{Code, Failure, NodeId};
 
 use crate::convert::Malformed;
 
-/// When callers should come back to a peer that cannot be reached.
-const RETRY: Duration = Duration::from_secs(1);
+/// The retry delay suggested to callers when a peer is unreachable or times out.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// A call that failed. Unless it says otherwise it is not known whether the peer carried the call out.
+/// The error of a call to a peer. Unless the variant states otherwise, the peer may or may not have
+/// executed the call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// No address is known for the node: nothing was sent.
@@ -18,36 +19,37 @@ pub enum PeerError {
     /// The peer could not be reached, or the connection broke.
     #[error("peer {peer} cannot be reached: {}", .reason.split(" (os error ").next().unwrap_or_default())]
     Unreachable {
-        /// Node and address.
+        /// The peer's name and address.
         peer: String,
-        /// What happened.
+        /// The cause of the connection failure.
         reason: String,
     },
-    /// The peer or this node refused the other in the handshake; a retry helps only after somebody changed a setting.
+    /// One side rejected the other in the handshake. A retry helps only after a configuration
+    /// change.
     #[error("peer {peer}: {reason}")]
-    Refused {
-        /// Node and address.
+    Rejected {
+        /// The peer's name and address.
         peer: String,
-        /// Which rule was broken.
+        /// The handshake check that failed.
         reason: String,
     },
-    /// No answer in time.
+    /// The peer did not respond in time.
     #[error("peer {peer} did not respond within {after:?}")]
     Timeout {
-        /// Node and address.
+        /// The peer's name and address.
         peer: String,
-        /// The limit of the call.
+        /// The timeout of the call.
         after: Duration,
     },
-    /// The answer does not decode.
+    /// The response could not be decoded.
     #[error("peer {peer}: {what}")]
     Malformed {
-        /// Node and address.
+        /// The peer's name and address.
         peer: String,
-        /// What is wrong with it.
+        /// The decoding error.
         what: Malformed,
     },
-    /// The peer's service answered with a failure.
+    /// The peer's service responded with a failure.
     #[error("{0}")]
     Failed(Failure),
 }
@@ -57,28 +59,28 @@ impl From<PeerError> for Failure {
         match error {
             PeerError::Failed(failure) => failure,
             PeerError::Timeout { .. } => {
-                Self { retry_after: Some(RETRY), ..Self::new(Code::Timeout, error.to_string()) }
+                Self { retry_after: Some(RETRY_AFTER), ..Self::new(Code::Timeout, error.to_string()) }
             }
             PeerError::Malformed { .. } => Self::internal(error.to_string()),
-            PeerError::UnknownNode(_) | PeerError::Unreachable { .. } | PeerError::Refused { .. } => {
-                Self::unavailable(error.to_string(), RETRY)
+            PeerError::UnknownNode(_) | PeerError::Unreachable { .. } | PeerError::Rejected { .. } => {
+                Self::unavailable(error.to_string(), RETRY_AFTER)
             }
         }
     }
 }
 
-/// Settings of the peer transport that cannot be used: files that are missing or do not fit each other.
+/// An invalid configuration of the peer transport, such as missing or mismatched files.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}: {reason}")]
 pub struct SetupError {
-    /// The file or setting.
+    /// The offending file or setting.
     pub what: String,
-    /// What is wrong with it.
+    /// Why the file or setting cannot be used.
     pub reason: String,
 }
 
 impl SetupError {
-    pub(crate) fn new(what: impl Into<String>, reason: &(impl ToString + ?Sized)) -> Self {
-        Self { what: what.into(), reason: reason.to_string() }
+    pub(crate) fn new(subject: impl Into<String>, reason: &(impl ToString + ?Sized)) -> Self {
+        Self { what: subject.into(), reason: reason.to_string() }
     }
 }

@@ -17,45 +17,50 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::convert::{batch, report, series, status};
 use crate::identity::Identity;
 use crate::rate_limit::RateLimiter;
-use crate::remote::{need_of, request_of};
+use crate::remote::{decode_read_requirement, from_wire_selector};
 use crate::service::{AdmissionKind, PeerService, ReadRejection};
 use crate::wire;
 use crate::wire::peer_server::Peer;
 
-/// Calls of one stream that are carried out at a time; more are not read meanwhile.
-const RUNNING: usize = 1024;
-/// Bytes of answers in one frame, about.
+/// The maximum number of concurrent calls per stream. At the limit, no further frames are read.
+const MAX_CONCURRENT_CALLS: usize = 1024;
+/// The approximate maximum size of a response frame.
 const FRAME_BYTES: usize = 1 << 20;
-/// Bytes of series in one part, about.
+/// The approximate size of one part of a streamed response.
 const PART_BYTES: usize = 128 << 10;
-/// Parts that are made ahead of a slow reader.
+/// The number of parts that are buffered ahead of a slow reader.
 const PARTS_AHEAD: usize = 2;
 
-/// Answers one connection.
+/// Serves the gRPC calls of one connection.
 pub(crate) struct GrpcHandler {
     pub(crate) service: Arc<dyn PeerService>,
-    /// Who is at the other end.
+    /// The authenticated identity of the peer.
     pub(crate) peer: Identity,
-    pub(crate) pace: Arc<RateLimiter>,
+    pub(crate) snapshot_rate_limiter: Arc<RateLimiter>,
 }
 
-type Parts<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type PartStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Peer for GrpcHandler {
     type ExchangeStream = ReceiverStream<Result<wire::AnswerFrame, Status>>;
-    type SelectStream = Parts<wire::SeriesPart>;
-    type SnapshotStream = Parts<wire::SnapshotPart>;
-    type FragmentStream = Parts<wire::FragmentPart>;
+    type SelectStream = PartStream<wire::SeriesPart>;
+    type SnapshotStream = PartStream<wire::SnapshotPart>;
+    type FragmentStream = PartStream<wire::FragmentPart>;
 
     async fn exchange(
         &self,
         request: Request<Streaming<wire::CallFrame>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let (sender, answers) = mpsc::channel(1);
+        let (sender, responses) = mpsc::channel(1);
         let (service, peer) = (Arc::clone(&self.service), self.peer.clone());
-        tokio::runtime::Handle::current().spawn(exchange(service, peer, request.into_inner(), sender));
-        Ok(Response::new(ReceiverStream::new(answers)))
+        tokio::runtime::Handle::current().spawn(serve_call_stream(
+            service,
+            peer,
+            request.into_inner(),
+            sender,
+        ));
+        Ok(Response::new(ReceiverStream::new(responses)))
     }
 
     async fn select(
@@ -64,17 +69,20 @@ impl Peer for GrpcHandler {
     ) -> Result<Response<Self::SelectStream>, Status> {
         self.expect_member()?;
         let request = request.into_inner();
-        let select = selector(request.selector, &*self.service)?;
-        let source = self.source(request.replica).await?;
+        let select = parse_selector(request.selector, &*self.service)?;
+        let source = self.open_replica(request.replica).await?;
+
         let (sender, parts) = mpsc::channel(PARTS_AHEAD);
-        // When nobody reads any more, what is under way stops at its next check.
+        // When the response stream is dropped, the running select stops at its next cancellation
+        // check.
         let guard = CancelOnDrop(Arc::clone(&select.budget));
         tokio::task::spawn_blocking(move || {
             if let Err(failure) = send_series(source.as_ref(), &select, &sender) {
-                // A reader that went away does not matter.
+                // Ignore the error if the reader has disconnected.
                 let _ = sender.blocking_send(Err(status::to_status(&failure)));
             }
         });
+
         let guarded = ReceiverStream::new(parts).map(move |part| {
             let _ = &guard;
             part
@@ -86,16 +94,18 @@ impl Peer for GrpcHandler {
         self.expect_member()?;
         let wire::LookRequest { replica, selector: selected, what, name, limit } = request.into_inner();
         let what = wire::Look::try_from(what).unwrap_or(wire::Look::Unknown);
-        let select = selector(selected, &*self.service)?;
-        let source = self.source(replica).await?;
+        let select = parse_selector(selected, &*self.service)?;
+        let source = self.open_replica(replica).await?;
+
         let guard = CancelOnDrop(Arc::clone(&select.budget));
-        let looked =
-            tokio::task::spawn_blocking(move || look(source.as_ref(), &select, what, &name, limit)).await;
+        let result =
+            tokio::task::spawn_blocking(move || execute_lookup(source.as_ref(), &select, what, &name, limit))
+                .await;
         drop(guard);
-        match looked {
-            Ok(Ok(answer)) => Ok(Response::new(answer)),
+        match result {
+            Ok(Ok(response)) => Ok(Response::new(response)),
             Ok(Err(failure)) => Err(status::to_status(&failure)),
-            Err(error) => Err(internal(format!("reading labels ended early: {error}"))),
+            Err(error) => Err(internal_status(format!("reading labels ended early: {error}"))),
         }
     }
 
@@ -104,9 +114,9 @@ impl Peer for GrpcHandler {
         request: Request<wire::FragmentRequest>,
     ) -> Result<Response<Self::FragmentStream>, Status> {
         self.expect_member()?;
-        let partial = self.service.fragment(self.peer.node, request.into_inner().fragment).await;
+        let partial = self.service.evaluate_fragment(self.peer.node, request.into_inner().fragment).await;
         let mut rest = Bytes::from(partial.map_err(|failure| status::to_status(&failure))?);
-        // Series that travel can be more than a message may hold.
+        // Split the result, because raw series can exceed the message size limit.
         let part = move || {
             let bytes = rest.split_to(rest.len().min(PART_BYTES));
             (!bytes.is_empty()).then_some(Ok(wire::FragmentPart { bytes }))
@@ -115,8 +125,8 @@ impl Peer for GrpcHandler {
     }
 
     async fn meta(&self, request: Request<wire::MetaRequest>) -> Result<Response<wire::MetaAnswer>, Status> {
-        let answered = self.service.meta(&self.peer, request.into_inner().body).await;
-        let body = answered.map_err(|failure| status::to_status(&failure))?.into();
+        let result = self.service.handle_meta_request(&self.peer, request.into_inner().body).await;
+        let body = result.map_err(|failure| status::to_status(&failure))?.into();
         Ok(Response::new(wire::MetaAnswer { body }))
     }
 
@@ -126,45 +136,48 @@ impl Peer for GrpcHandler {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         self.expect_member()?;
         let what = request.into_inner().what;
-        let parts = self.service.snapshot(self.peer.node, what).await;
+        let parts = self.service.open_snapshot(self.peer.node, what).await;
         let parts = parts.map_err(|failure| status::to_status(&failure))?;
+
         let (sender, receiver) = mpsc::channel(PARTS_AHEAD);
         tokio::task::spawn_blocking(move || {
             let mut number = 0;
-            let mut give = |bytes: Vec<u8>| {
+            let mut send_part = |bytes: Vec<u8>| {
                 let part = wire::SnapshotPart { number, bytes: bytes.into() };
                 number += 1;
                 sender.blocking_send(Ok(part)).is_ok()
             };
-            if let Err(failure) = parts(&mut give) {
-                // A receiver that went away does not matter.
+            if let Err(failure) = parts(&mut send_part) {
+                // Ignore the error if the receiver has disconnected.
                 let _ = sender.blocking_send(Err(status::to_status(&failure)));
             }
         });
-        let pace = Arc::clone(&self.pace);
-        let paced = ReceiverStream::new(receiver).then(move |part| {
-            let pace = Arc::clone(&pace);
+
+        let rate_limiter = Arc::clone(&self.snapshot_rate_limiter);
+        let throttled = ReceiverStream::new(receiver).then(move |part| {
+            let rate_limiter = Arc::clone(&rate_limiter);
             async move {
                 if let Ok(part) = &part {
-                    pace.take(part.bytes.len()).await;
+                    rate_limiter.acquire(part.bytes.len()).await;
                 }
                 part
             }
         });
-        Ok(Response::new(Box::pin(paced)))
+        Ok(Response::new(Box::pin(throttled)))
     }
 }
 
 impl GrpcHandler {
     fn expect_member(&self) -> Result<(), Status> {
         self.service
-            .admits(self.peer.node, AdmissionKind::Data)
+            .check_admission(self.peer.node, AdmissionKind::Data)
             .map_err(|failure| status::to_status(&failure))
     }
 
-    async fn source(&self, replica: Option<wire::Replica>) -> Result<Arc<dyn SeriesSource>, Status> {
-        let replica = replica.ok_or_else(|| invalid("the request names no replica"))?;
-        let source = self.service.replica(ShardId(replica.shard), need_of(&replica)).await;
+    async fn open_replica(&self, replica: Option<wire::Replica>) -> Result<Arc<dyn SeriesSource>, Status> {
+        let replica = replica.ok_or_else(|| invalid_status("the request names no replica"))?;
+        let source =
+            self.service.wait_for_replica(ShardId(replica.shard), decode_read_requirement(&replica)).await;
         source.map_err(|failure| status::to_status(&failure))
     }
 }
@@ -177,17 +190,20 @@ impl Drop for CancelOnDrop {
     }
 }
 
-fn invalid(message: &str) -> Status {
+fn invalid_status(message: &str) -> Status {
     status::to_status(&Failure::invalid(message))
 }
 
-fn internal(message: impl Into<String>) -> Status {
+fn internal_status(message: impl Into<String>) -> Status {
     status::to_status(&Failure::internal(message))
 }
 
-fn selector(selector: Option<wire::Selector>, service: &dyn PeerService) -> Result<SelectRequest, Status> {
-    let selector = selector.ok_or_else(|| invalid("the request has no selector"))?;
-    request_of(selector, service).map_err(|failure| status::to_status(&failure))
+fn parse_selector(
+    selector: Option<wire::Selector>,
+    service: &dyn PeerService,
+) -> Result<SelectRequest, Status> {
+    let selector = selector.ok_or_else(|| invalid_status("the request has no selector"))?;
+    from_wire_selector(selector, service).map_err(|failure| status::to_status(&failure))
 }
 
 fn send_series(
@@ -195,58 +211,63 @@ fn send_series(
     select: &SelectRequest,
     parts: &mpsc::Sender<Result<wire::SeriesPart, Status>>,
 ) -> Result<(), Failure> {
-    let gone = || Failure::new(Code::Cancelled, "the reader of a select disconnected");
+    let disconnected = || Failure::new(Code::Cancelled, "the reader of a select disconnected");
     let mut series = source.select(select)?;
     let mut data = SeriesData::default();
     let mut part = Vec::with_capacity(PART_BYTES + PART_BYTES / 4);
+
     while series.next_series(&mut data)? {
         let mut from = Some(0);
-        while let Some(at) = from {
-            from = series::encode(&data, at, &mut part);
+        while let Some(start) = from {
+            from = series::encode(&data, start, &mut part);
             if part.len() >= PART_BYTES {
                 let full = std::mem::replace(&mut part, Vec::with_capacity(PART_BYTES + PART_BYTES / 4));
-                parts.blocking_send(Ok(wire::SeriesPart { series: full.into() })).map_err(|_| gone())?;
+                parts
+                    .blocking_send(Ok(wire::SeriesPart { series: full.into() }))
+                    .map_err(|_| disconnected())?;
             }
         }
     }
+
     if !part.is_empty() {
-        parts.blocking_send(Ok(wire::SeriesPart { series: part.into() })).map_err(|_| gone())?;
+        parts.blocking_send(Ok(wire::SeriesPart { series: part.into() })).map_err(|_| disconnected())?;
     }
     Ok(())
 }
 
-fn look(
+fn execute_lookup(
     source: &dyn SeriesSource,
     select: &SelectRequest,
-    what: wire::Look,
+    kind: wire::Look,
     name: &str,
     limit: u64,
 ) -> Result<wire::LookAnswer, Failure> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let mut answer = wire::LookAnswer::default();
-    match what {
-        wire::Look::LabelNames => answer.texts = source.label_names(select, limit)?,
-        wire::Look::LabelValues => answer.texts = source.label_values(select, name, limit)?,
+    let mut response = wire::LookAnswer::default();
+
+    match kind {
+        wire::Look::LabelNames => response.texts = source.label_names(select, limit)?,
+        wire::Look::LabelValues => response.texts = source.label_values(select, name, limit)?,
         wire::Look::Series => {
             let series = source.series(select, limit)?;
-            answer.label_sets =
+            response.label_sets =
                 series.iter().map(|labels| Bytes::copy_from_slice(labels.as_bytes())).collect();
         }
         wire::Look::Metadata => {
             let family = (!name.is_empty()).then_some(name);
             let metadata = source.metadata(&select.tenant, family)?.into_iter();
-            answer.metadata = metadata
-                .map(|of| wire::Metadata {
-                    family: of.family,
-                    kind: of.kind as u32,
-                    help: of.help,
-                    unit: of.unit,
+            response.metadata = metadata
+                .map(|entry| wire::Metadata {
+                    family: entry.family,
+                    kind: entry.kind as u32,
+                    help: entry.help,
+                    unit: entry.unit,
                 })
                 .collect();
         }
         wire::Look::Exemplars => {
             let bytes = |labels: &Labels| Bytes::copy_from_slice(labels.as_bytes());
-            let all = source.exemplars(select)?.into_iter().map(|series| wire::SeriesExemplars {
+            let exemplars = source.exemplars(select)?.into_iter().map(|series| wire::SeriesExemplars {
                 labels: bytes(&series.labels),
                 exemplars: series
                     .exemplars
@@ -258,47 +279,48 @@ fn look(
                     })
                     .collect(),
             });
-            answer.exemplars = all.collect();
+            response.exemplars = exemplars.collect();
         }
         wire::Look::Unknown => {
             return Err(Failure::new(Code::Unimplemented, "unsupported lookup type"));
         }
     }
-    Ok(answer)
+    Ok(response)
 }
 
-/// Carries out the calls of one stream, many at a time, and answers them as they are done.
-async fn exchange(
+/// Executes the calls of one stream concurrently, and sends each response as soon as it is ready.
+async fn serve_call_stream(
     service: Arc<dyn PeerService>,
     peer: Identity,
     mut calls: Streaming<wire::CallFrame>,
-    answers: mpsc::Sender<Result<wire::AnswerFrame, Status>>,
+    responses: mpsc::Sender<Result<wire::AnswerFrame, Status>>,
 ) {
     let mut running: FuturesUnordered<BoxFuture<'_, wire::Answer>> = FuturesUnordered::new();
     let mut outbox: Vec<wire::Answer> = Vec::new();
+
     loop {
         tokio::select! {
             biased;
-            Some(answer) = running.next(), if !running.is_empty() => {
-                outbox.push(answer);
-                while let Some(Some(answer)) = running.next().now_or_never() {
-                    outbox.push(answer);
+            Some(response) = running.next(), if !running.is_empty() => {
+                outbox.push(response);
+                while let Some(Some(response)) = running.next().now_or_never() {
+                    outbox.push(response);
                 }
             }
-            permit = answers.reserve(), if !outbox.is_empty() => match permit {
-                Ok(permit) => permit.send(Ok(frame(&mut outbox))),
-                // The caller went away, and takes what runs with it.
+            permit = responses.reserve(), if !outbox.is_empty() => match permit {
+                Ok(permit) => permit.send(Ok(take_response_frame(&mut outbox))),
+                // The caller has disconnected. Returning cancels its running calls.
                 Err(_) => return,
             },
-            frame = calls.message(), if running.len() < RUNNING => match frame {
+            frame = calls.message(), if running.len() < MAX_CONCURRENT_CALLS => match frame {
                 Ok(Some(frame)) => {
                     for call in frame.calls {
-                        running.push(carry_out(service.as_ref(), &peer, call));
+                        running.push(execute_call(service.as_ref(), &peer, call));
                     }
                 }
                 Ok(None) => return,
                 Err(status) => {
-                    tracing::debug!(peer = service.name_of(peer.node), %status, "a peer's call stream ended");
+                    tracing::debug!(peer = service.node_name(peer.node), %status, "a peer's call stream ended");
                     return;
                 }
             },
@@ -306,69 +328,72 @@ async fn exchange(
     }
 }
 
-fn frame(outbox: &mut Vec<wire::Answer>) -> wire::AnswerFrame {
+fn take_response_frame(outbox: &mut Vec<wire::Answer>) -> wire::AnswerFrame {
     let mut bytes = 0;
-    let fits = outbox.iter().take_while(|answer| {
-        let first = bytes == 0;
-        bytes += answer.body.len() + 64;
-        first || bytes <= FRAME_BYTES
+    let fitting = outbox.iter().take_while(|response| {
+        let is_first = bytes == 0;
+        bytes += response.body.len() + 64;
+        is_first || bytes <= FRAME_BYTES
     });
-    let fits = fits.count();
-    wire::AnswerFrame { answers: outbox.drain(..fits).collect() }
+    let count = fitting.count();
+    wire::AnswerFrame { answers: outbox.drain(..count).collect() }
 }
 
-fn carry_out<'a>(
+fn execute_call<'a>(
     service: &'a dyn PeerService,
     peer: &'a Identity,
     call: wire::Call,
 ) -> BoxFuture<'a, wire::Answer> {
     let wire::Call { id, kind, group, body, limit_ms, origin } = call;
-    let limit = Duration::from_millis(limit_ms.into());
+    let timeout = Duration::from_millis(limit_ms.into());
     Box::pin(async move {
         let work = async {
             let kind = wire::Kind::try_from(kind);
-            service.admits(
+            service.check_admission(
                 peer.node,
                 if kind == Ok(wire::Kind::Raft) { AdmissionKind::Raft } else { AdmissionKind::Data },
             )?;
             match kind {
-                Ok(wire::Kind::Raft) => service.raft(peer.node, group, body).await.map(Bytes::from),
-                Ok(wire::Kind::Write) => write(service, peer, group, &body, origin, limit).await,
-                Ok(wire::Kind::ReadIndex) => read_index(service, body).await,
+                Ok(wire::Kind::Raft) => {
+                    service.handle_raft_message(peer.node, group, body).await.map(Bytes::from)
+                }
+                Ok(wire::Kind::Write) => handle_write(service, peer, group, &body, origin, timeout).await,
+                Ok(wire::Kind::ReadIndex) => handle_read_index(service, body).await,
                 Ok(wire::Kind::Unknown) | Err(_) => {
                     Err(Failure::new(Code::Unimplemented, "unsupported call type"))
                 }
             }
         };
-        // The caller does not wait any longer than this.
-        let late = || Err(Failure::new(Code::Timeout, "call deadline exceeded"));
-        let answer = tokio::time::timeout(limit, work).await.unwrap_or_else(|_| late());
-        match answer {
+
+        // Enforce the caller's timeout, after which it no longer waits for the response.
+        let timed_out = || Err(Failure::new(Code::Timeout, "call deadline exceeded"));
+        let result = tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| timed_out());
+        match result {
             Ok(body) => wire::Answer { id, body, failure: None },
             Err(failure) => wire::Answer { id, body: Bytes::new(), failure: Some(status::to_wire(&failure)) },
         }
     })
 }
 
-async fn write(
+async fn handle_write(
     service: &dyn PeerService,
     peer: &Identity,
     shard: u64,
     body: &[u8],
     origin: u32,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Bytes, Failure> {
     let shard = u32::try_from(shard).map_err(|_| Failure::invalid("there is no such shard"))?;
     let mut batch = batch::decode(body).map_err(|error| Failure::invalid(error.to_string()))?;
     batch.origin = batch::decode_origin(origin);
-    let written = service.write(peer.node, ShardId(shard), batch, limit).await;
+    let written = service.write_batch(peer.node, ShardId(shard), batch, timeout).await;
     Ok(report::encode(&written).into())
 }
 
-async fn read_index(service: &dyn PeerService, body: Bytes) -> Result<Bytes, Failure> {
+async fn handle_read_index(service: &dyn PeerService, body: Bytes) -> Result<Bytes, Failure> {
     let request = wire::ReadIndexRequest::decode(body)
         .map_err(|error| Failure::invalid(format!("read index request: {error}")))?;
-    let indexes = service.read_index(request.shards.into_iter().map(ShardId).collect()).await;
+    let indexes = service.read_indexes(request.shards.into_iter().map(ShardId).collect()).await;
     let indexes = indexes.into_iter().map(|index| match index {
         Ok(index) => wire::ReadIndex { index: index.0, ..Default::default() },
         Err(ReadRejection::NotLeader(leader)) => wire::ReadIndex {

@@ -1,19 +1,20 @@
 //! The handshake: four messages before any HTTP/2, which identify both nodes and prove that they know the secret.
 //!
 //! ```text
-//! caller                                             answerer
+//! client                                             server
 //!   hello: version, lane, cluster, node, nonce  ───►   rejects a newer version, another cluster
 //!   ◄─── challenge: version, cluster, node, nonce
 //!   proof: HMAC(secret, "caller", hello, challenge) ─► compares in constant time
 //!   ◄─── welcome: HMAC(secret, "answerer", hello, challenge)
 //! ```
 //!
-//! During secret rotation a node knows two secrets: the caller sends a proof for each, and the server responds with the one
-//! that it knows too.
+//! During secret rotation a node has two secrets. The client sends a proof for each, and the server
+//! responds with a proof for a secret that both share.
 //!
-//! Any response may instead be a rejection with its reason. The secret itself is never sent, and since both sides choose a
-//! nonce, a proof cannot be replayed on another connection. The caller proves first, so a client that only knows the port
-//! gets nothing to guess from. Each message is a 2-byte length and at most 1 KiB; all numbers are big-endian. The magic, the
+//! Any response may instead be a rejection with its reason. The secret itself is never sent, and
+//! since both sides choose a nonce, a proof cannot be replayed on another connection. The client
+//! sends its proof first, so an unauthenticated client gets no material for guessing the secret.
+//! Each message is a 2-byte length and at most 1 KiB; all numbers are big-endian. The magic, the
 //! version field and the format of a rejection are the same in all versions.
 
 use std::io;
@@ -23,23 +24,23 @@ use model::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::identity::{Identity, Lane, WIRE_VERSION};
-use crate::secret::{Key, MOST, Secret, SecretId};
+use crate::secret::{Key, MAX_SECRETS, Secret, SecretId};
 
 const MAGIC: &[u8; 8] = b"isobarpr";
-const NONCE: usize = 32;
-const PROOF: usize = 32;
-const MAX: usize = 1024;
+const NONCE_LEN: usize = 32;
+const PROOF_LEN: usize = 32;
+const MAX_MESSAGE_LEN: usize = 1024;
 
-const GO_ON: u8 = 0;
-const REFUSAL: u8 = 1;
+const STATUS_OK: u8 = 0;
+const STATUS_REJECTED: u8 = 1;
 
-/// How a handshake ended without a connection.
+/// The reason why a handshake failed.
 #[derive(Debug)]
 pub(crate) enum HandshakeError {
     /// The connection broke.
     Io(io::Error),
-    /// A rule was broken; the text goes to both sides.
-    Refused(String),
+    /// A handshake check failed. The server also sends this reason to the client.
+    Rejected(String),
 }
 
 impl From<io::Error> for HandshakeError {
@@ -48,140 +49,152 @@ impl From<io::Error> for HandshakeError {
     }
 }
 
-/// Greets the node at the other end; gives who it is. `version` is [`WIRE_VERSION`] except in tests.
-pub(crate) async fn call<S: AsyncRead + AsyncWrite + Unpin>(
+/// Performs the client side of the handshake and returns the server's identity. `version` is
+/// [`WIRE_VERSION`] except in tests.
+pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
-    me: &Identity,
+    local: &Identity,
     secret: &Secret,
     lane: Lane,
     version: u16,
 ) -> Result<Identity, HandshakeError> {
-    let hello = hello(me, lane, version)?;
-    send(stream, &hello).await?;
-    let challenge = answer(stream).await?;
+    let hello = build_hello(local, lane, version)?;
+    send_message(stream, &hello).await?;
+
+    let challenge = receive_response(stream).await?;
     let (peer_version, peer) =
-        parse_challenge(&challenge).ok_or_else(|| refused("failed to decode its challenge"))?;
-    same_cluster(me, peer_version, &peer)?;
+        parse_challenge(&challenge).ok_or_else(|| rejection("failed to decode its challenge"))?;
+    check_version_and_cluster(local, peer_version, &peer)?;
+
     let keys = secret.keys();
-    let proofs: Vec<u8> =
-        keys.iter().flat_map(|key| sign(key, b"caller", &hello, &challenge).as_ref().to_vec()).collect();
-    send(stream, &proofs).await?;
-    let welcome = answer(stream).await?;
-    if proven(&keys, b"answerer", &hello, &challenge, &welcome).is_none() {
-        return Err(refused("it does not know the cluster's secret (--cluster.secret-file)"));
+    let proofs: Vec<u8> = keys
+        .iter()
+        .flat_map(|key| compute_proof(key, b"caller", &hello, &challenge).as_ref().to_vec())
+        .collect();
+    send_message(stream, &proofs).await?;
+
+    let welcome = receive_response(stream).await?;
+    if find_proven_key(&keys, b"answerer", &hello, &challenge, &welcome).is_none() {
+        return Err(rejection("it does not know the cluster's secret (--cluster.secret-file)"));
     }
     Ok(peer)
 }
 
-/// A caller that was answered: who it is, what it wants, and by which secret it was known.
+/// An authenticated client: its identity, the lane it requested, and the secret it proved.
 pub(crate) type AcceptedPeer = (Identity, Lane, SecretId);
 
-/// Answers a caller's greeting. What breaks a rule is told to it.
-pub(crate) async fn answer_call<S: AsyncRead + AsyncWrite + Unpin>(
+/// Performs the server side of the handshake. If the client is rejected, sends it the reason.
+pub(crate) async fn server_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
-    me: &Identity,
+    local: &Identity,
     secret: &Secret,
 ) -> Result<AcceptedPeer, HandshakeError> {
-    let result = answer_steps(stream, me, secret).await;
-    if let Err(HandshakeError::Refused(reason)) = &result {
-        let mut message = vec![REFUSAL];
-        message.extend_from_slice(&reason.as_bytes()[..reason.floor_char_boundary(MAX - 1)]);
-        // It may be gone already; that it is refused stands.
-        let _ = send(stream, &message).await;
+    let result = authenticate_client(stream, local, secret).await;
+    if let Err(HandshakeError::Rejected(reason)) = &result {
+        let mut message = vec![STATUS_REJECTED];
+        message.extend_from_slice(&reason.as_bytes()[..reason.floor_char_boundary(MAX_MESSAGE_LEN - 1)]);
+        // The client may have disconnected already. It is rejected either way.
+        let _ = send_message(stream, &message).await;
         let _ = stream.shutdown().await;
     }
     result
 }
 
-async fn answer_steps<S: AsyncRead + AsyncWrite + Unpin>(
+async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
-    me: &Identity,
+    local: &Identity,
     secret: &Secret,
 ) -> Result<AcceptedPeer, HandshakeError> {
-    let hello = receive(stream).await?;
+    let hello = receive_message(stream).await?;
     let (version, lane, peer) =
-        parse_hello(&hello).ok_or_else(|| refused("this port is for nodes of an Isobar cluster"))?;
-    same_cluster(me, version, &peer)?;
+        parse_hello(&hello).ok_or_else(|| rejection("this port is for nodes of an Isobar cluster"))?;
+    check_version_and_cluster(local, version, &peer)?;
     let (Some(lane), true) = (lane, peer.node.0 != 0) else {
-        return Err(refused("the handshake names no node or an unknown kind of traffic"));
+        return Err(rejection("the handshake names no node or an unknown kind of traffic"));
     };
-    let challenge = challenge(me)?;
-    let mut message = vec![GO_ON];
+
+    let challenge = build_challenge(local)?;
+    let mut message = vec![STATUS_OK];
     message.extend_from_slice(&challenge);
-    send(stream, &message).await?;
-    let proofs = receive(stream).await?;
+    send_message(stream, &message).await?;
+
+    let proofs = receive_message(stream).await?;
     let keys = secret.keys();
-    let Some(key) = proven(&keys, b"caller", &hello, &challenge, &proofs) else {
-        return Err(refused("the caller does not know the cluster's secret (--cluster.secret-file)"));
+    let Some(key) = find_proven_key(&keys, b"caller", &hello, &challenge, &proofs) else {
+        return Err(rejection("the caller does not know the cluster's secret (--cluster.secret-file)"));
     };
-    let mut message = vec![GO_ON];
-    message.extend_from_slice(sign(key, b"answerer", &hello, &challenge).as_ref());
-    send(stream, &message).await?;
+
+    let mut message = vec![STATUS_OK];
+    message.extend_from_slice(compute_proof(key, b"answerer", &hello, &challenge).as_ref());
+    send_message(stream, &message).await?;
     Ok((peer, lane, key.id))
 }
 
-fn refused(reason: impl Into<String>) -> HandshakeError {
-    HandshakeError::Refused(reason.into())
+fn rejection(reason: impl Into<String>) -> HandshakeError {
+    HandshakeError::Rejected(reason.into())
 }
 
-/// The rules that need no secret.
-fn same_cluster(me: &Identity, version: u16, peer: &Identity) -> Result<(), HandshakeError> {
+/// Checks the peer's wire version, cluster name and cluster id. None of these checks needs the
+/// secret.
+fn check_version_and_cluster(local: &Identity, version: u16, peer: &Identity) -> Result<(), HandshakeError> {
     if version > WIRE_VERSION {
-        return Err(refused(format!(
+        return Err(rejection(format!(
             "node {} uses peer protocol version {version}, node {} supports up to {WIRE_VERSION}: upgrade that node first",
-            peer.node, me.node
+            peer.node, local.node
         )));
     }
     if version == 0 {
-        return Err(refused("peer protocol version 0 does not exist"));
+        return Err(rejection("peer protocol version 0 does not exist"));
     }
-    if peer.cluster_name != me.cluster_name {
-        return Err(refused(format!(
+
+    if peer.cluster_name != local.cluster_name {
+        return Err(rejection(format!(
             "node {} belongs to cluster {:?}, node {} to cluster {:?} (--cluster.name)",
-            peer.node, peer.cluster_name, me.node, me.cluster_name
+            peer.node, peer.cluster_name, local.node, local.cluster_name
         )));
     }
-    if peer.cluster_id != me.cluster_id && peer.cluster_id != 0 && me.cluster_id != 0 {
-        return Err(refused(format!(
+    if peer.cluster_id != local.cluster_id && peer.cluster_id != 0 && local.cluster_id != 0 {
+        return Err(rejection(format!(
             "nodes {} and {} belong to two clusters that are both named {:?} (ids {:016x} and {:016x})",
-            peer.node, me.node, me.cluster_name, peer.cluster_id, me.cluster_id
+            peer.node, local.node, local.cluster_name, peer.cluster_id, local.cluster_id
         )));
     }
     Ok(())
 }
 
-fn nonce() -> Result<[u8; NONCE], HandshakeError> {
-    let mut nonce = [0; NONCE];
+fn random_nonce() -> Result<[u8; NONCE_LEN], HandshakeError> {
+    let mut nonce = [0; NONCE_LEN];
     rand::fill(&mut nonce).map_err(|_| io::Error::other("failed to get random numbers from the system"))?;
     Ok(nonce)
 }
 
-fn hello(me: &Identity, lane: Lane, version: u16) -> Result<Vec<u8>, HandshakeError> {
+fn build_hello(local: &Identity, lane: Lane, version: u16) -> Result<Vec<u8>, HandshakeError> {
     let mut out = MAGIC.to_vec();
     out.extend_from_slice(&version.to_be_bytes());
-    out.push(lane.number());
-    put_identity(&mut out, me);
-    out.extend_from_slice(&nonce()?);
+    out.push(lane.to_number());
+    encode_identity(&mut out, local);
+    out.extend_from_slice(&random_nonce()?);
     Ok(out)
 }
 
-fn challenge(me: &Identity) -> Result<Vec<u8>, HandshakeError> {
+fn build_challenge(local: &Identity) -> Result<Vec<u8>, HandshakeError> {
     let mut out = WIRE_VERSION.to_be_bytes().to_vec();
-    put_identity(&mut out, me);
-    out.extend_from_slice(&nonce()?);
+    encode_identity(&mut out, local);
+    out.extend_from_slice(&random_nonce()?);
     Ok(out)
 }
 
-fn put_identity(out: &mut Vec<u8>, me: &Identity) {
-    out.extend_from_slice(&me.cluster_id.to_be_bytes());
-    out.extend_from_slice(&me.node.0.to_be_bytes());
-    let name = me.cluster_name.as_bytes();
+fn encode_identity(out: &mut Vec<u8>, identity: &Identity) {
+    out.extend_from_slice(&identity.cluster_id.to_be_bytes());
+    out.extend_from_slice(&identity.node.0.to_be_bytes());
+    let name = identity.cluster_name.as_bytes();
     let name = &name[..name.len().min(255)];
     out.push(name.len() as u8);
     out.extend_from_slice(name);
 }
 
-/// The version, and the rest unless the version is newer (then it may look otherwise).
+/// Parses a hello message into version, lane and identity. A newer version may have a different
+/// format, in which case only the version is meaningful.
 fn parse_hello(bytes: &[u8]) -> Option<(u16, Option<Lane>, Identity)> {
     let rest = bytes.strip_prefix(MAGIC)?;
     let (version, rest) = rest.split_first_chunk()?;
@@ -192,7 +205,7 @@ fn parse_hello(bytes: &[u8]) -> Option<(u16, Option<Lane>, Identity)> {
     };
     match parsed() {
         Some((lane, identity)) => Some((version, lane, identity)),
-        None if version > WIRE_VERSION => Some((version, None, unknown())),
+        None if version > WIRE_VERSION => Some((version, None, unknown_identity())),
         None => None,
     }
 }
@@ -202,12 +215,12 @@ fn parse_challenge(bytes: &[u8]) -> Option<(u16, Identity)> {
     let version = u16::from_be_bytes(*version);
     match parse_identity(rest) {
         Some(identity) => Some((version, identity)),
-        None if version > WIRE_VERSION => Some((version, unknown())),
+        None if version > WIRE_VERSION => Some((version, unknown_identity())),
         None => None,
     }
 }
 
-fn unknown() -> Identity {
+fn unknown_identity() -> Identity {
     Identity { cluster_name: String::new(), cluster_id: 0, node: NodeId(0) }
 }
 
@@ -216,7 +229,7 @@ fn parse_identity(bytes: &[u8]) -> Option<Identity> {
     let (node, rest) = rest.split_first_chunk()?;
     let (&len, rest) = rest.split_first()?;
     let (name, nonce) = rest.split_at_checked(len.into())?;
-    (nonce.len() == NONCE).then_some(())?;
+    (nonce.len() == NONCE_LEN).then_some(())?;
     Some(Identity {
         cluster_name: std::str::from_utf8(name).ok()?.to_owned(),
         cluster_id: u64::from_be_bytes(*cluster_id),
@@ -224,8 +237,9 @@ fn parse_identity(bytes: &[u8]) -> Option<Identity> {
     })
 }
 
-/// What is signed: each part with its length, so that no two different talks sign the same bytes.
-fn signed(role: &[u8], hello: &[u8], challenge: &[u8]) -> Vec<u8> {
+/// Builds the input of the HMAC. Each part is length-prefixed, so that different handshakes never
+/// sign the same bytes.
+fn signing_input(role: &[u8], hello: &[u8], challenge: &[u8]) -> Vec<u8> {
     let mut text = b"isobar peer ".to_vec();
     for part in [role, hello, challenge] {
         text.extend_from_slice(&(part.len() as u64).to_be_bytes());
@@ -234,27 +248,27 @@ fn signed(role: &[u8], hello: &[u8], challenge: &[u8]) -> Vec<u8> {
     text
 }
 
-fn sign(key: &Key, role: &[u8], hello: &[u8], challenge: &[u8]) -> hmac::Tag {
-    hmac::sign(&key.hmac, &signed(role, hello, challenge))
+fn compute_proof(key: &Key, role: &[u8], hello: &[u8], challenge: &[u8]) -> hmac::Tag {
+    hmac::sign(&key.hmac, &signing_input(role, hello, challenge))
 }
 
-/// The secret that one of `proofs` was made with.
-fn proven<'a>(
+/// Returns the key that verifies one of `proofs`, if any.
+fn find_proven_key<'a>(
     keys: &'a [Key],
     role: &[u8],
     hello: &[u8],
     challenge: &[u8],
     proofs: &[u8],
 ) -> Option<&'a Key> {
-    let (proofs, rest) = proofs.as_chunks::<PROOF>();
-    if !rest.is_empty() || proofs.len() > MOST {
+    let (proofs, rest) = proofs.as_chunks::<PROOF_LEN>();
+    if !rest.is_empty() || proofs.len() > MAX_SECRETS {
         return None;
     }
-    let text = signed(role, hello, challenge);
+    let text = signing_input(role, hello, challenge);
     keys.iter().find(|key| proofs.iter().any(|proof| hmac::verify(&key.hmac, &text, proof).is_ok()))
 }
 
-async fn send<S: AsyncWrite + Unpin>(stream: &mut S, message: &[u8]) -> io::Result<()> {
+async fn send_message<S: AsyncWrite + Unpin>(stream: &mut S, message: &[u8]) -> io::Result<()> {
     let len =
         u16::try_from(message.len()).map_err(|_| io::Error::other("a handshake message is too long"))?;
     let mut bytes = len.to_be_bytes().to_vec();
@@ -263,26 +277,29 @@ async fn send<S: AsyncWrite + Unpin>(stream: &mut S, message: &[u8]) -> io::Resu
     stream.flush().await
 }
 
-async fn receive<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, HandshakeError> {
+async fn receive_message<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, HandshakeError> {
     let len = usize::from(stream.read_u16().await?);
-    if len > MAX {
-        return Err(refused("this port is for nodes of an Isobar cluster"));
+    if len > MAX_MESSAGE_LEN {
+        return Err(rejection("this port is for nodes of an Isobar cluster"));
     }
     let mut message = vec![0; len];
     stream.read_exact(&mut message).await?;
     Ok(message)
 }
 
-/// An answer that goes on, without its first byte; a refusal is an error.
-async fn answer<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, HandshakeError> {
-    let mut message = receive(stream).await?;
+/// Receives a response from the server and strips its status byte. Returns an error for a
+/// rejection.
+async fn receive_response<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, HandshakeError> {
+    let mut message = receive_message(stream).await?;
     match message.first() {
-        Some(&GO_ON) => {
+        Some(&STATUS_OK) => {
             message.remove(0);
             Ok(message)
         }
-        Some(&REFUSAL) => Err(refused(format!("rejected: {}", String::from_utf8_lossy(&message[1..])))),
-        _ => Err(refused("it is not an Isobar node")),
+        Some(&STATUS_REJECTED) => {
+            Err(rejection(format!("rejected: {}", String::from_utf8_lossy(&message[1..]))))
+        }
+        _ => Err(rejection("it is not an Isobar node")),
     }
 }
 
@@ -290,7 +307,7 @@ async fn answer<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, Handsha
 mod tests {
     use super::*;
 
-    fn me(cluster: &str, cluster_id: u64, node: u64) -> Identity {
+    fn identity(cluster: &str, cluster_id: u64, node: u64) -> Identity {
         Identity { cluster_name: cluster.into(), cluster_id, node: NodeId(node) }
     }
 
@@ -298,116 +315,131 @@ mod tests {
         Secret::new(text.as_bytes()).unwrap()
     }
 
-    /// Both ends' results.
-    async fn meet(
-        caller: (&Identity, &Secret, u16),
-        answerer: (&Identity, &Secret),
+    /// Runs a handshake in memory. Returns the results of the client and the server.
+    async fn run_handshake(
+        client: (&Identity, &Secret, u16),
+        server: (&Identity, &Secret),
     ) -> (Result<Identity, String>, Result<(Identity, Lane), String>) {
         let (mut a, mut b) = tokio::io::duplex(4096);
-        let text = |error: HandshakeError| match error {
+        let error_text = |error: HandshakeError| match error {
             HandshakeError::Io(error) => error.to_string(),
-            HandshakeError::Refused(reason) => reason,
+            HandshakeError::Rejected(reason) => reason,
         };
-        let called = async {
-            let result = call(&mut a, caller.0, caller.1, Lane::Data, caller.2).await;
+
+        let client_side = async {
+            let result = client_handshake(&mut a, client.0, client.1, Lane::Data, client.2).await;
             drop(a);
-            result.map_err(text)
+            result.map_err(error_text)
         };
-        let answered = async {
-            let result = answer_call(&mut b, answerer.0, answerer.1).await;
+        let server_side = async {
+            let result = server_handshake(&mut b, server.0, server.1).await;
             drop(b);
-            result.map(|(peer, lane, _)| (peer, lane)).map_err(text)
+            result.map(|(peer, lane, _)| (peer, lane)).map_err(error_text)
         };
-        tokio::join!(called, answered)
+
+        tokio::join!(client_side, server_side)
     }
 
     #[tokio::test]
-    async fn nodes_of_a_cluster_meet() {
-        let (a, b, s) = (me("eu", 0, 1), me("eu", 9, 2), secret("a secret of 16+ bytes"));
-        let (called, answered) = meet((&a, &s, WIRE_VERSION), (&b, &s)).await;
-        assert_eq!(called, Ok(b));
-        assert_eq!(answered, Ok((a, Lane::Data)));
+    async fn nodes_of_the_same_cluster_complete_the_handshake() {
+        let (a, b, s) = (identity("eu", 0, 1), identity("eu", 9, 2), secret("a secret of 16+ bytes"));
+        let (client_result, server_result) = run_handshake((&a, &s, WIRE_VERSION), (&b, &s)).await;
+        assert_eq!(client_result, Ok(b));
+        assert_eq!(server_result, Ok((a, Lane::Data)));
     }
 
     #[tokio::test]
-    async fn who_breaks_a_rule_is_refused_with_the_reason() {
-        let (eu, s) = (me("eu", 7, 1), secret("a secret of 16+ bytes"));
+    async fn invalid_client_is_rejected_with_the_reason() {
+        let (eu, s) = (identity("eu", 7, 1), secret("a secret of 16+ bytes"));
         let wrong = secret("another secret, also long");
         let cases = [
-            (me("us", 0, 2), &s, WIRE_VERSION, "cluster \"us\""),
-            (me("eu", 8, 2), &s, WIRE_VERSION, "two clusters that are both named"),
-            (me("eu", 7, 2), &wrong, WIRE_VERSION, "does not know the cluster's secret"),
-            (me("eu", 7, 2), &s, WIRE_VERSION + 1, "upgrade that node first"),
-            (me("eu", 7, 2), &s, 0, "version 0"),
-            (me("eu", 7, 0), &s, WIRE_VERSION, "names no node"),
+            (identity("us", 0, 2), &s, WIRE_VERSION, "cluster \"us\""),
+            (identity("eu", 8, 2), &s, WIRE_VERSION, "two clusters that are both named"),
+            (identity("eu", 7, 2), &wrong, WIRE_VERSION, "does not know the cluster's secret"),
+            (identity("eu", 7, 2), &s, WIRE_VERSION + 1, "upgrade that node first"),
+            (identity("eu", 7, 2), &s, 0, "version 0"),
+            (identity("eu", 7, 0), &s, WIRE_VERSION, "names no node"),
         ];
+
         for (caller, secret, version, reason) in cases {
-            let (called, answered) = meet((&caller, secret, version), (&eu, &s)).await;
-            assert!(called.as_ref().is_err_and(|text| text.contains(reason)), "{called:?}");
-            assert!(answered.as_ref().is_err_and(|text| text.contains(reason)), "{answered:?}");
+            let (client_result, server_result) = run_handshake((&caller, secret, version), (&eu, &s)).await;
+            assert!(client_result.as_ref().is_err_and(|text| text.contains(reason)), "{client_result:?}");
+            assert!(server_result.as_ref().is_err_and(|text| text.contains(reason)), "{server_result:?}");
         }
     }
 
     #[tokio::test]
-    async fn a_secret_is_changed_node_by_node() {
-        let (a, b) = (me("eu", 7, 1), me("eu", 7, 2));
-        let [old, new, both, turned] = [
+    async fn secret_can_be_rotated_node_by_node() {
+        let (a, b) = (identity("eu", 7, 1), identity("eu", 7, 2));
+        let [old, new, both, reversed] = [
             "the old secret, 16+ bytes",
             "the new secret, 16+ bytes",
             "the old secret, 16+ bytes\n\nthe new secret, 16+ bytes",
             "the new secret, 16+ bytes\n\nthe old secret, 16+ bytes",
         ]
         .map(secret);
-        for (one, other, met) in [
+
+        for (first, second, succeeds) in [
             (&old, &both, true),
-            (&both, &turned, true),
+            (&both, &reversed, true),
             (&both, &new, true),
-            (&turned, &old, true),
+            (&reversed, &old, true),
             (&old, &new, false),
         ] {
-            for (caller, answerer) in [(one, other), (other, one)] {
-                let (called, answered) = meet((&a, caller, WIRE_VERSION), (&b, answerer)).await;
-                assert_eq!((called.is_ok(), answered.is_ok()), (met, met), "{called:?} {answered:?}");
+            for (client, server) in [(first, second), (second, first)] {
+                let (client_result, server_result) =
+                    run_handshake((&a, client, WIRE_VERSION), (&b, server)).await;
+                assert_eq!(
+                    (client_result.is_ok(), server_result.is_ok()),
+                    (succeeds, succeeds),
+                    "{client_result:?} {server_result:?}"
+                );
             }
         }
     }
 
     #[tokio::test]
-    async fn an_answerer_without_the_secret_is_found_out() {
-        // It lets any proof pass, and cannot make its own.
-        let (a, b) = (me("eu", 7, 1), me("eu", 7, 2));
-        let (mut near, mut far) = tokio::io::duplex(4096);
+    async fn server_without_the_secret_is_rejected() {
+        // The rogue server accepts any proof but cannot compute a valid one itself.
+        let (a, b) = (identity("eu", 7, 1), identity("eu", 7, 2));
+        let (mut client_stream, mut server_stream) = tokio::io::duplex(4096);
         let rogue = async {
-            receive(&mut far).await.unwrap();
-            let mut message = vec![GO_ON];
-            message.extend_from_slice(&challenge(&b).unwrap());
-            send(&mut far, &message).await.unwrap();
-            let mut echoed = vec![GO_ON];
-            echoed.extend_from_slice(&receive(&mut far).await.unwrap());
-            send(&mut far, &echoed).await.unwrap();
+            receive_message(&mut server_stream).await.unwrap();
+            let mut message = vec![STATUS_OK];
+            message.extend_from_slice(&build_challenge(&b).unwrap());
+            send_message(&mut server_stream, &message).await.unwrap();
+            let mut echoed = vec![STATUS_OK];
+            echoed.extend_from_slice(&receive_message(&mut server_stream).await.unwrap());
+            send_message(&mut server_stream, &echoed).await.unwrap();
         };
+
         let secret = secret("a secret of 16+ bytes");
-        let called = call(&mut near, &a, &secret, Lane::Control, WIRE_VERSION);
-        let (called, ()) = tokio::join!(called, rogue);
-        assert!(matches!(called, Err(HandshakeError::Refused(reason)) if reason.contains("does not know")));
+        let client_result = client_handshake(&mut client_stream, &a, &secret, Lane::Control, WIRE_VERSION);
+        let (client_result, ()) = tokio::join!(client_result, rogue);
+        assert!(
+            matches!(client_result, Err(HandshakeError::Rejected(reason)) if reason.contains("does not know"))
+        );
     }
 
     #[tokio::test]
-    async fn garbage_is_refused_or_broken_off_never_a_panic() {
-        let (eu, s) = (me("eu", 7, 1), secret("a secret of 16+ bytes"));
-        let mut whole = Vec::new();
-        let hello = hello(&eu, Lane::Data, 1).unwrap();
-        whole.extend_from_slice(&(hello.len() as u16).to_be_bytes());
-        whole.extend_from_slice(&hello);
-        let mut inputs: Vec<Vec<u8>> = (0..whole.len()).map(|cut| whole[..cut].to_vec()).collect();
+    async fn garbage_input_fails_without_panicking() {
+        let (eu, s) = (identity("eu", 7, 1), secret("a secret of 16+ bytes"));
+        let mut valid_hello = Vec::new();
+        let hello = build_hello(&eu, Lane::Data, 1).unwrap();
+        valid_hello.extend_from_slice(&(hello.len() as u16).to_be_bytes());
+        valid_hello.extend_from_slice(&hello);
+
+        let mut inputs: Vec<Vec<u8>> =
+            (0..valid_hello.len()).map(|cut| valid_hello[..cut].to_vec()).collect();
         inputs.push(b"GET / HTTP/1.1\r\n\r\n".to_vec());
         inputs.push(vec![0xff; 4096]);
         inputs.push(vec![0; 4096]);
+
         for input in inputs {
             let (mut a, mut b) = tokio::io::duplex(8192);
             a.write_all(&input).await.unwrap();
             drop(a);
-            assert!(answer_call(&mut b, &eu, &s).await.is_err());
+            assert!(server_handshake(&mut b, &eu, &s).await.is_err());
         }
     }
 }

@@ -7,61 +7,65 @@ use arc_swap::ArcSwap;
 use model::NodeId;
 use parking_lot::RwLock;
 
-/// The version of everything nodes say to each other. A node refuses peers with a newer one than its own, since only
-/// the newer program knows what changed.
+/// The version of the whole peer protocol. A node rejects peers with a newer version, because only
+/// the newer binary knows what changed.
 pub const WIRE_VERSION: u16 = 1;
 
-/// Who a node is.
+/// The identity that a node presents in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster's name: the same on all its nodes, and in their certificates' SAN.
+    /// The name of the cluster. It is the same on all nodes and appears in the SAN of their
+    /// certificates.
     pub cluster_name: String,
-    /// The cluster's id, made when it was formed; 0 = this node has not joined yet. Two clusters of the same name differ.
+    /// The id of the cluster, generated at bootstrap, or 0 if this node has not joined yet. It
+    /// distinguishes clusters of the same name.
     pub cluster_id: u64,
-    /// The node; never 0.
+    /// The id of the node, which is never 0.
     pub node: NodeId,
 }
 
 /// This node's identity, which changes once: when it joins.
 pub type LocalIdentity = Arc<ArcSwap<Identity>>;
 
-/// What people call the nodes: in messages and logs that stands instead of ids. Clones share what they hold.
+/// Human-readable node names, used instead of ids in messages and logs. Clones share the same map.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeNames(Arc<RwLock<HashMap<NodeId, Arc<str>>>>);
 
 impl NodeNames {
-    pub(crate) fn set(&self, node: NodeId, name: &str) {
+    pub(crate) fn set_name(&self, node: NodeId, name: &str) {
         if self.0.read().get(&node).is_none_or(|known| **known != *name) {
             self.0.write().insert(node, name.into());
         }
     }
 
-    /// Its name; its id while nobody has told the name.
-    pub(crate) fn of(&self, node: NodeId) -> String {
+    /// Returns the name of `node`, or its id if no name has been set.
+    pub(crate) fn display_name(&self, node: NodeId) -> String {
         self.0.read().get(&node).map_or_else(|| node.to_string(), |name| name.to_string())
     }
 
-    /// The same with where it is.
-    pub(crate) fn at(&self, node: NodeId, address: &str) -> String {
-        format!("{} at {address}", self.of(node))
+    /// Formats the name of `node` together with its address.
+    pub(crate) fn name_with_address(&self, node: NodeId, address: &str) -> String {
+        format!("{} at {address}", self.display_name(node))
     }
 }
 
-/// Traffic that has a TCP connection of its own to each peer, so that it never waits behind other traffic.
+/// A class of traffic with a separate TCP connection to each peer, so that it never waits behind
+/// other traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
-    /// Heartbeats, votes, transfers, read indexes, meta calls: small, and always soon.
+    /// Small, latency-sensitive calls: heartbeats, votes, leadership transfers, read indexes and
+    /// meta calls.
     Control,
-    /// Log entries.
+    /// Raft log entries.
     Data,
-    /// What clients cause: writes, selects, fragments; and snapshots.
+    /// Client traffic (writes, selects, fragments) and snapshots.
     Request,
 }
 
 impl Lane {
     pub(crate) const ALL: [Self; 3] = [Self::Control, Self::Data, Self::Request];
 
-    /// The word in metrics and messages.
+    /// Returns the name of the lane in metrics and messages.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Control => "control",
@@ -70,7 +74,7 @@ impl Lane {
         }
     }
 
-    pub(crate) fn number(self) -> u8 {
+    pub(crate) fn to_number(self) -> u8 {
         self as u8
     }
 

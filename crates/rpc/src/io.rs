@@ -7,15 +7,15 @@ use std::task::{Context, Poll};
 use prometheus_client::metrics::counter::Counter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Either kind of stream.
+/// A bidirectional byte stream, either plain TCP or TLS.
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 
-/// A stream of either kind.
+/// A boxed plain or TLS stream.
 pub(crate) type Stream = Box<dyn Duplex>;
 
-/// Counts what passes through a stream.
+/// Counts the bytes sent and received on a stream.
 pub(crate) struct CountingStream {
     pub(crate) stream: Stream,
     pub(crate) sent: Counter,

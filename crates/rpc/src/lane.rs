@@ -29,70 +29,71 @@ use crate::metrics::{Metrics, PeerLane};
 use crate::security::Security;
 use crate::wire;
 
-/// Bytes of calls in one frame, about.
+/// The approximate maximum size of a call frame.
 const FRAME_BYTES: usize = 1 << 20;
-/// Calls that may wait for the lane's task.
-const QUEUE: usize = 4096;
-/// What a call costs beside its body, bytes.
-const CALL_COST: usize = 64;
-/// How long to leave a peer alone after a connection failed: calls fail at once meanwhile.
-const BACKOFF: Duration = Duration::from_millis(100);
-/// How long nothing at all must have been heard before a late call tears the connection down.
-const SILENCE: Duration = Duration::from_secs(1);
-/// How long a patient call may wait for company.
-const PATIENCE: Duration = Duration::from_millis(20);
+/// The maximum number of requests queued for the lane's task.
+const QUEUE_CAPACITY: usize = 4096;
+/// The size that is accounted for a call in addition to its body.
+const CALL_OVERHEAD_BYTES: usize = 64;
+/// The delay before reconnecting after a failed connection attempt. Calls fail immediately during
+/// this time.
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
+/// The minimum time without any response before a timed-out call closes the connection.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(1);
+/// The maximum time that a call with `allow_delay` waits for other calls to share its frame.
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// A call to a peer.
 pub(crate) struct Call {
     pub(crate) kind: wire::Kind,
     pub(crate) group: u64,
     pub(crate) body: Bytes,
-    /// How long the caller waits.
-    pub(crate) limit: Duration,
-    /// It may wait a little for others to share its frame.
-    pub(crate) patient: bool,
-    /// Of a write; otherwise 0.
+    /// How long the caller waits for the response.
+    pub(crate) timeout: Duration,
+    /// Whether the call may be delayed briefly so that other calls can share its frame.
+    pub(crate) allow_delay: bool,
+    /// The encoded origin of a write, or 0 for other calls.
     pub(crate) origin: u32,
 }
 
-type Answer = Result<Bytes, PeerError>;
+type CallResult = Result<Bytes, PeerError>;
 
-/// A call on its way through the lane.
-struct Waiting {
+/// A call in the queue of the lane's task.
+struct QueuedCall {
     call: wire::Call,
     deadline: Instant,
-    limit: Duration,
-    patient: bool,
-    answer: oneshot::Sender<Answer>,
+    timeout: Duration,
+    allow_delay: bool,
+    response_sender: oneshot::Sender<CallResult>,
     budget: OwnedSemaphorePermit,
 }
 
-/// What the lane's task is asked.
-enum Request {
-    Call(Waiting),
-    /// The connection, for calls that have a stream of their own.
+/// A request to the lane's task.
+enum LaneRequest {
+    Call(QueuedCall),
+    /// Requests the connection's client, for calls that use a separate HTTP/2 stream.
     Client(oneshot::Sender<Result<Client, PeerError>>),
 }
 
-/// The way into a lane.
+/// The handle through which calls are sent on a lane.
 pub(crate) struct LaneHandle {
     node: NodeId,
     lane: Lane,
-    queue: mpsc::Sender<Request>,
+    queue: mpsc::Sender<LaneRequest>,
     budget: Arc<Semaphore>,
     budget_bytes: usize,
     address: watch::Receiver<Arc<str>>,
     names: NodeNames,
     metrics: Metrics,
-    refused: Arc<AtomicBool>,
+    connect_failed: Arc<AtomicBool>,
 }
 
-/// What all lanes are made with.
+/// The configuration and state shared by all lanes.
 #[derive(Clone)]
 pub(crate) struct LaneContext {
-    pub(crate) me: LocalIdentity,
+    pub(crate) local_identity: LocalIdentity,
     pub(crate) security: Security,
-    pub(crate) connect_limit: Duration,
+    pub(crate) connect_timeout: Duration,
     pub(crate) names: NodeNames,
     pub(crate) metrics: Metrics,
 }
@@ -107,211 +108,220 @@ impl LaneHandle {
         address: watch::Receiver<Arc<str>>,
         budget_bytes: usize,
     ) -> Self {
-        let (queue, requests) = mpsc::channel(QUEUE);
+        let (queue, requests) = mpsc::channel(QUEUE_CAPACITY);
         let (metrics, names) = (context.metrics.clone(), context.names.clone());
-        let refused = Arc::new(AtomicBool::new(false));
-        let runner = Runner {
-            which: PeerLane::new(node, lane),
+        let connect_failed = Arc::new(AtomicBool::new(false));
+
+        let runner = LaneTask {
+            metric_labels: PeerLane::new(node, lane),
             node,
             lane,
             context,
             address: address.clone(),
             requests,
-            failed: None,
-            refused: Arc::clone(&refused),
+            last_connect_error: None,
+            connect_failed: Arc::clone(&connect_failed),
         };
         runtime.spawn(runner.run());
+
         let budget = Arc::new(Semaphore::new(budget_bytes));
-        Self { node, lane, queue, budget, budget_bytes, address, names, metrics, refused }
+        Self { node, lane, queue, budget, budget_bytes, address, names, metrics, connect_failed }
     }
 
-    /// Whether the last try to connect it failed.
-    pub(crate) fn is_refused(&self) -> bool {
-        self.refused.load(Ordering::Relaxed)
+    /// Whether the last connection attempt on this lane failed.
+    pub(crate) fn last_connect_failed(&self) -> bool {
+        self.connect_failed.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn peer(&self) -> String {
-        self.names.at(self.node, &self.address.borrow())
+    pub(crate) fn describe_peer(&self) -> String {
+        self.names.name_with_address(self.node, &self.address.borrow())
     }
 
-    /// Makes the call. In order of being called, as far as the budget lets them through.
-    pub(crate) async fn call(&self, call: Call) -> Answer {
-        let limit = call.limit;
-        match tokio::time::timeout(limit, self.send(call)).await {
-            Ok(answer) => answer,
+    /// Sends `call` and waits for its response. Calls are sent in the order they are made, as the
+    /// byte budget allows.
+    pub(crate) async fn call(&self, call: Call) -> CallResult {
+        let timeout = call.timeout;
+        match tokio::time::timeout(timeout, self.enqueue_and_wait(call)).await {
+            Ok(result) => result,
             Err(_) => {
                 self.metrics.timeouts.get_or_create(&PeerLane::new(self.node, self.lane)).inc();
-                Err(PeerError::Timeout { peer: self.peer(), after: limit })
+                Err(PeerError::Timeout { peer: self.describe_peer(), after: timeout })
             }
         }
     }
 
-    async fn send(&self, call: Call) -> Answer {
-        let Call { kind, group, body, limit, patient, origin } = call;
-        let deadline = Instant::now() + limit;
-        let cost = (body.len() + CALL_COST).min(self.budget_bytes);
+    async fn enqueue_and_wait(&self, call: Call) -> CallResult {
+        let Call { kind, group, body, timeout, allow_delay, origin } = call;
+        let deadline = Instant::now() + timeout;
+        let cost = (body.len() + CALL_OVERHEAD_BYTES).min(self.budget_bytes);
         let budget =
             Arc::clone(&self.budget).acquire_many_owned(u32::try_from(cost).unwrap_or(u32::MAX)).await;
-        let budget = budget.map_err(|_| self.gone())?;
-        let (answer, wait) = oneshot::channel();
-        let limit_ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX);
+        let budget = budget.map_err(|_| self.node_removed_error())?;
+
+        let (response_sender, response_receiver) = oneshot::channel();
+        let limit_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let call = wire::Call { id: 0, kind: kind.into(), group, body, limit_ms, origin };
-        let waiting = Waiting { call, deadline, limit, patient, answer, budget };
-        self.queue.send(Request::Call(waiting)).await.map_err(|_| self.gone())?;
-        wait.await.unwrap_or_else(|_| Err(self.gone()))
+        let queued = QueuedCall { call, deadline, timeout, allow_delay, response_sender, budget };
+        self.queue.send(LaneRequest::Call(queued)).await.map_err(|_| self.node_removed_error())?;
+        response_receiver.await.unwrap_or_else(|_| Err(self.node_removed_error()))
     }
 
-    /// The connection, made if there is none.
-    pub(crate) async fn client(&self, limit: Duration) -> Result<Client, PeerError> {
-        let ask = async {
-            let (answer, wait) = oneshot::channel();
-            self.queue.send(Request::Client(answer)).await.map_err(|_| self.gone())?;
-            wait.await.unwrap_or_else(|_| Err(self.gone()))
+    /// Returns the client of the lane's connection, connecting first if necessary.
+    pub(crate) async fn get_or_connect_client(&self, timeout: Duration) -> Result<Client, PeerError> {
+        let request = async {
+            let (sender, receiver) = oneshot::channel();
+            self.queue.send(LaneRequest::Client(sender)).await.map_err(|_| self.node_removed_error())?;
+            receiver.await.unwrap_or_else(|_| Err(self.node_removed_error()))
         };
-        let late = || Err(PeerError::Timeout { peer: self.peer(), after: limit });
-        tokio::time::timeout(limit, ask).await.unwrap_or_else(|_| late())
+        let timed_out = || Err(PeerError::Timeout { peer: self.describe_peer(), after: timeout });
+        tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| timed_out())
     }
 
-    fn gone(&self) -> PeerError {
+    fn node_removed_error(&self) -> PeerError {
         PeerError::Unreachable {
-            peer: self.peer(),
+            peer: self.describe_peer(),
             reason: "the node was removed from the cluster".to_owned(),
         }
     }
 }
 
-struct Runner {
+struct LaneTask {
     node: NodeId,
     lane: Lane,
-    which: PeerLane,
+    metric_labels: PeerLane,
     context: LaneContext,
     address: watch::Receiver<Arc<str>>,
-    requests: mpsc::Receiver<Request>,
-    /// The last failure to connect, and until when it stands for the next one too.
-    failed: Option<(PeerError, Instant)>,
-    /// The same for others: whether there is one.
-    refused: Arc<AtomicBool>,
+    requests: mpsc::Receiver<LaneRequest>,
+    /// The last connection error, and the end of the backoff during which new requests fail with
+    /// it.
+    last_connect_error: Option<(PeerError, Instant)>,
+    /// Whether the last connection attempt failed. Shared with the [`LaneHandle`].
+    connect_failed: Arc<AtomicBool>,
 }
 
 /// A call that was sent, or is about to be.
-struct Pending {
-    sent: Instant,
-    limit: Duration,
-    answer: oneshot::Sender<Answer>,
+struct PendingCall {
+    sent_at: Instant,
+    timeout: Duration,
+    response_sender: oneshot::Sender<CallResult>,
     _budget: OwnedSemaphorePermit,
 }
 
 /// How a session ended.
-enum End {
-    /// Nobody can call any more.
+enum SessionEnd {
+    /// The lane's handle was dropped, so no more calls can arrive.
     Dropped,
-    /// The peer moved; what was under way fails with this.
+    /// The connection broke or the peer's address changed. Pending calls fail with this error.
     Broken(PeerError),
 }
 
-impl Runner {
+impl LaneTask {
     async fn run(mut self) {
         while let Some(first) = self.requests.recv().await {
-            if let Some((error, until)) = &self.failed
+            if let Some((error, until)) = &self.last_connect_error
                 && Instant::now() < *until
                 && !self.address.has_changed().unwrap_or(false)
             {
-                refuse(first, error);
+                fail_request(first, error);
                 continue;
             }
+
             let address = Arc::clone(&self.address.borrow_and_update());
             let dial = DialOptions {
-                me: self.context.me.load_full(),
+                local_identity: self.context.local_identity.load_full(),
                 security: &self.context.security,
                 lane: self.lane,
-                expected: Some(self.node),
+                expected_node: Some(self.node),
                 address: &address,
-                limit: self.context.connect_limit,
+                timeout: self.context.connect_timeout,
                 names: &self.context.names,
                 metrics: &self.context.metrics,
             };
-            let peer = dial.peer();
+            let peer = dial.describe_peer();
+
             match dial.connect().await {
                 Ok((client, _)) => {
-                    self.refused.store(false, Ordering::Relaxed);
-                    if self.failed.take().is_some() {
+                    self.connect_failed.store(false, Ordering::Relaxed);
+                    if self.last_connect_error.take().is_some() {
                         tracing::info!(%peer, lane = self.lane.as_str(), "a peer is reachable again");
                     }
-                    match self.session(client, &peer, first).await {
-                        End::Dropped => return,
-                        End::Broken(error) => {
+                    match self.run_session(client, &peer, first).await {
+                        SessionEnd::Dropped => return,
+                        SessionEnd::Broken(error) => {
                             tracing::info!(lane = self.lane.as_str(), %error, "lost the connection to a peer");
                         }
                     }
                 }
                 Err(error) => {
-                    self.refused.store(true, Ordering::Relaxed);
-                    if self.failed.is_none() {
+                    self.connect_failed.store(true, Ordering::Relaxed);
+                    if self.last_connect_error.is_none() {
                         tracing::warn!(lane = self.lane.as_str(), %error, "a peer is unreachable");
                     }
-                    refuse(first, &error);
-                    while let Ok(waiting) = self.requests.try_recv() {
-                        refuse(waiting, &error);
+                    fail_request(first, &error);
+                    while let Ok(queued) = self.requests.try_recv() {
+                        fail_request(queued, &error);
                     }
-                    self.failed = Some((error, Instant::now() + BACKOFF));
+                    self.last_connect_error = Some((error, Instant::now() + RECONNECT_BACKOFF));
                 }
             }
         }
     }
 
-    /// Sends and answers until the stream ends.
-    async fn session(&mut self, mut client: Client, peer: &str, first: Request) -> End {
+    /// Sends calls and dispatches their responses until the stream ends.
+    async fn run_session(&mut self, mut client: Client, peer: &str, first: LaneRequest) -> SessionEnd {
         let broken =
             |reason: &str| PeerError::Unreachable { peer: peer.to_owned(), reason: reason.to_owned() };
-        let mut stream = Session::new(client.clone());
-        stream.take(first);
+        let mut session = Session::new(client.clone());
+        session.accept_request(first);
+
         let (frames, outgoing) = mpsc::channel(1);
         let opening = client.exchange(ReceiverStream::new(outgoing));
-        let opened = tokio::time::timeout(self.context.connect_limit, opening).await;
-        let mut answers = match opened {
+        let opened = tokio::time::timeout(self.context.connect_timeout, opening).await;
+        let mut responses = match opened {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return stream.fail(broken(status.message())),
-            Err(_) => return stream.fail(broken("the call stream did not open in time")),
+            Ok(Err(status)) => return session.fail_all_calls(broken(status.message())),
+            Err(_) => return session.fail_all_calls(broken("the call stream did not open in time")),
         };
+
         let mut batch = Vec::new();
         loop {
-            let room = stream.outbox_bytes < FRAME_BYTES;
-            let due = stream.next_deadline();
-            let ready = stream.ready_at();
+            let outbox_has_space = session.outbox_bytes < FRAME_BYTES;
+            let deadline = session.next_deadline();
+            let send_at = session.next_send_time();
             tokio::select! {
                 biased;
-                frame = answers.message() => match frame {
-                    Ok(Some(frame)) => stream.answered(frame),
-                    Ok(None) => return stream.fail(broken("the peer closed the connection")),
-                    Err(status) => return stream.fail(broken(status.message())),
+                frame = responses.message() => match frame {
+                    Ok(Some(frame)) => session.dispatch_responses(frame),
+                    Ok(None) => return session.fail_all_calls(broken("the peer closed the connection")),
+                    Err(status) => return session.fail_all_calls(broken(status.message())),
                 },
-                () = at(due), if due.is_some() => {
-                    let late = stream.expire();
-                    self.context.metrics.timeouts.get_or_create(&self.which).inc_by(late.calls);
-                    if late.silent {
-                        return stream.fail(broken("the stream is unresponsive and was closed"));
+                () = sleep_until_or_forever(deadline), if deadline.is_some() => {
+                    let expired = session.expire_calls();
+                    self.context.metrics.timeouts.get_or_create(&self.metric_labels).inc_by(expired.count);
+                    if expired.is_unresponsive {
+                        return session.fail_all_calls(broken("the stream is unresponsive and was closed"));
                     }
                 },
                 changed = self.address.changed() => {
-                    return stream.fail(broken(if changed.is_ok() { "the peer's address has changed" } else { "the node was removed from the cluster" }));
+                    return session.fail_all_calls(broken(if changed.is_ok() { "the peer's address has changed" } else { "the node was removed from the cluster" }));
                 },
-                permit = frames.reserve(), if ready.is_some_and(|at| at <= Instant::now()) => match permit {
+                permit = frames.reserve(), if send_at.is_some_and(|at| at <= Instant::now()) => match permit {
                     Ok(permit) => {
-                        let frame = stream.frame();
-                        self.context.metrics.frames.get_or_create(&self.which).inc();
-                        self.context.metrics.calls.get_or_create(&self.which).inc_by(frame.calls.len() as u64);
+                        let frame = session.take_call_frame();
+                        self.context.metrics.frames.get_or_create(&self.metric_labels).inc();
+                        self.context.metrics.calls.get_or_create(&self.metric_labels).inc_by(frame.calls.len() as u64);
                         permit.send(frame);
                     }
-                    Err(_) => return stream.fail(broken("the call stream ended")),
+                    Err(_) => return session.fail_all_calls(broken("the call stream ended")),
                 },
-                () = at(ready), if ready.is_some_and(|at| at > Instant::now()) => {},
-                count = self.requests.recv_many(&mut batch, 256), if room => {
+                () = sleep_until_or_forever(send_at), if send_at.is_some_and(|at| at > Instant::now()) => {},
+                count = self.requests.recv_many(&mut batch, 256), if outbox_has_space => {
                     if count == 0 {
-                        stream.fail(broken("the node was removed from the cluster"));
-                        return End::Dropped;
+                        session.fail_all_calls(broken("the node was removed from the cluster"));
+                        return SessionEnd::Dropped;
                     }
                     for request in batch.drain(..) {
-                        stream.take(request);
+                        session.accept_request(request);
                     }
                 },
             }
@@ -319,44 +329,44 @@ impl Runner {
     }
 }
 
-async fn at(when: Option<Instant>) {
-    match when {
-        Some(when) => tokio::time::sleep_until(when).await,
+async fn sleep_until_or_forever(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }
 
-fn refuse(request: Request, error: &PeerError) {
-    // Callers that went away do not matter, here and below.
+fn fail_request(request: LaneRequest, error: &PeerError) {
+    // Send errors are ignored, here and below: they only mean that the caller has stopped waiting.
     match request {
-        Request::Call(waiting) => {
-            let _ = waiting.answer.send(Err(error.clone()));
+        LaneRequest::Call(queued) => {
+            let _ = queued.response_sender.send(Err(error.clone()));
         }
-        Request::Client(answer) => {
-            let _ = answer.send(Err(error.clone()));
+        LaneRequest::Client(sender) => {
+            let _ = sender.send(Err(error.clone()));
         }
     }
 }
 
-/// Calls of one connection.
+/// The state of the calls on one connection.
 struct Session {
     client: Client,
     next_id: u64,
     outbox: VecDeque<(Instant, wire::Call)>,
     outbox_bytes: usize,
-    /// Calls in the outbox that do not wait for company.
-    urgent: usize,
-    pending: HashMap<u64, Pending>,
+    /// The number of calls in the outbox that must be sent without delay.
+    urgent_calls: usize,
+    pending: HashMap<u64, PendingCall>,
     deadlines: BinaryHeap<Reverse<(Instant, u64)>>,
-    heard: Instant,
-    /// When the first late call was sent since something was heard.
-    unheard: Option<Instant>,
+    last_received_at: Instant,
+    /// The send time of the earliest call that timed out with nothing received since it was sent.
+    unresponsive_since: Option<Instant>,
 }
 
-/// What [`Session::expire`] found.
-struct Late {
-    calls: u64,
-    silent: bool,
+/// The result of [`Session::expire_calls`].
+struct ExpiredCalls {
+    count: u64,
+    is_unresponsive: bool,
 }
 
 impl Session {
@@ -366,48 +376,58 @@ impl Session {
             next_id: 1,
             outbox: VecDeque::new(),
             outbox_bytes: 0,
-            urgent: 0,
+            urgent_calls: 0,
             pending: HashMap::new(),
             deadlines: BinaryHeap::new(),
-            heard: Instant::now(),
-            unheard: None,
+            last_received_at: Instant::now(),
+            unresponsive_since: None,
         }
     }
 
-    fn take(&mut self, request: Request) {
+    fn accept_request(&mut self, request: LaneRequest) {
         match request {
-            Request::Client(answer) => {
-                let _ = answer.send(Ok(self.client.clone()));
+            LaneRequest::Client(sender) => {
+                let _ = sender.send(Ok(self.client.clone()));
             }
-            Request::Call(Waiting { mut call, deadline, limit, patient, answer, budget }) => {
+            LaneRequest::Call(QueuedCall {
+                mut call,
+                deadline,
+                timeout,
+                allow_delay,
+                response_sender,
+                budget,
+            }) => {
                 let now = Instant::now();
-                if answer.is_closed() {
+                if response_sender.is_closed() {
                     return;
                 }
+
                 call.id = self.next_id;
                 self.next_id += 1;
                 self.deadlines.push(Reverse((deadline, call.id)));
-                self.pending.insert(call.id, Pending { sent: now, limit, answer, _budget: budget });
-                self.outbox_bytes += call.body.len() + CALL_COST;
-                self.urgent += usize::from(!patient);
-                let ready = if patient { now + PATIENCE.min(limit / 4) } else { now };
-                self.outbox.push_back((ready, call));
+                self.pending
+                    .insert(call.id, PendingCall { sent_at: now, timeout, response_sender, _budget: budget });
+
+                self.outbox_bytes += call.body.len() + CALL_OVERHEAD_BYTES;
+                self.urgent_calls += usize::from(!allow_delay);
+                let send_at = if allow_delay { now + MAX_BATCH_DELAY.min(timeout / 4) } else { now };
+                self.outbox.push_back((send_at, call));
             }
         }
     }
 
-    /// When the next frame may go.
-    fn ready_at(&self) -> Option<Instant> {
+    /// Returns when the next frame may be sent, or `None` if the outbox is empty.
+    fn next_send_time(&self) -> Option<Instant> {
         let (first, _) = self.outbox.front()?;
-        let now = self.urgent > 0 || self.outbox_bytes >= FRAME_BYTES;
-        Some(if now { Instant::now() } else { *first })
+        let is_urgent = self.urgent_calls > 0 || self.outbox_bytes >= FRAME_BYTES;
+        Some(if is_urgent { Instant::now() } else { *first })
     }
 
-    fn frame(&mut self) -> wire::CallFrame {
+    fn take_call_frame(&mut self) -> wire::CallFrame {
         let mut calls = Vec::with_capacity(self.outbox.len().min(1024));
         let mut bytes = 0;
         while let Some((_, call)) = self.outbox.front() {
-            let size = call.body.len() + CALL_COST;
+            let size = call.body.len() + CALL_OVERHEAD_BYTES;
             if bytes > 0 && bytes + size > FRAME_BYTES {
                 break;
             }
@@ -416,27 +436,29 @@ impl Session {
                 calls.push(call);
             }
         }
+
         self.outbox_bytes -= bytes;
-        // What is left was too much for this frame: it goes with the next, whatever its patience.
-        self.urgent = self.outbox.len();
+        // The remaining calls did not fit in this frame. Send them with the next one, even if they
+        // allow a delay.
+        self.urgent_calls = self.outbox.len();
         wire::CallFrame { calls }
     }
 
-    fn answered(&mut self, frame: wire::AnswerFrame) {
-        self.heard = Instant::now();
-        self.unheard = None;
+    fn dispatch_responses(&mut self, frame: wire::AnswerFrame) {
+        self.last_received_at = Instant::now();
+        self.unresponsive_since = None;
         for wire::Answer { id, body, failure } in frame.answers {
-            // An answer that nobody waits for any more is late.
+            // Drop the response if its call has already timed out.
             let Some(pending) = self.pending.remove(&id) else { continue };
-            let answer = match failure {
+            let result = match failure {
                 None => Ok(body),
                 Some(failure) => Err(PeerError::Failed(status::from_wire(failure))),
             };
-            let _ = pending.answer.send(answer);
+            let _ = pending.response_sender.send(result);
         }
     }
 
-    /// When the first call that still waits is late.
+    /// Returns the earliest deadline of any pending call.
     fn next_deadline(&mut self) -> Option<Instant> {
         while let Some(Reverse((deadline, id))) = self.deadlines.peek() {
             if self.pending.contains_key(id) {
@@ -447,33 +469,37 @@ impl Session {
         None
     }
 
-    /// Lets go of calls that are late.
-    fn expire(&mut self) -> Late {
+    /// Fails the pending calls whose deadline has passed.
+    fn expire_calls(&mut self) -> ExpiredCalls {
         let now = Instant::now();
-        let mut late = Late { calls: 0, silent: false };
+        let mut expired = ExpiredCalls { count: 0, is_unresponsive: false };
+
         while let Some(Reverse((deadline, id))) = self.deadlines.peek().copied() {
             if deadline > now {
                 break;
             }
             self.deadlines.pop();
             let Some(pending) = self.pending.remove(&id) else { continue };
-            late.calls += 1;
-            if self.heard < pending.sent {
-                let since = self.unheard.map_or(pending.sent, |since| since.min(pending.sent));
-                self.unheard = Some(since);
-                late.silent |= now.duration_since(since) >= SILENCE;
+
+            expired.count += 1;
+            if self.last_received_at < pending.sent_at {
+                let since =
+                    self.unresponsive_since.map_or(pending.sent_at, |since| since.min(pending.sent_at));
+                self.unresponsive_since = Some(since);
+                expired.is_unresponsive |= now.duration_since(since) >= UNRESPONSIVE_AFTER;
             }
-            let after = pending.limit;
-            let _ = pending.answer.send(Err(PeerError::Timeout { peer: String::new(), after }));
+
+            let after = pending.timeout;
+            let _ = pending.response_sender.send(Err(PeerError::Timeout { peer: String::new(), after }));
         }
-        late
+        expired
     }
 
-    /// Fails every call.
-    fn fail(self, error: PeerError) -> End {
+    /// Fails every pending call with `error`.
+    fn fail_all_calls(self, error: PeerError) -> SessionEnd {
         for (_, pending) in self.pending {
-            let _ = pending.answer.send(Err(error.clone()));
+            let _ = pending.response_sender.send(Err(error.clone()));
         }
-        End::Broken(error)
+        SessionEnd::Broken(error)
     }
 }

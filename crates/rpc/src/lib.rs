@@ -7,7 +7,7 @@
 //! |---|---|
 //! | identify this node | [`Identity`] in a [`LocalIdentity`], which changes once: when the node joins |
 //! | secure connections | [`Security`]: a [`Secret`] and [`Tls`], both reloaded when their files change |
-//! | call peers | [`Peers`]: [`Peers::set_address`], [`Peers::forget`], and one method per request |
+//! | call peers | [`Peers`]: [`Peers::set_address`], [`Peers::remove_peer`], and one method per request |
 //! | read a remote replica | [`RemoteReplica`], a blocking `SeriesSource` |
 //! | serve peers | [`serve()`] with a [`PeerService`] |
 //!

@@ -10,7 +10,7 @@ use model::NodeId;
 
 use crate::identity::Lane;
 
-/// A peer and a lane.
+/// The metric labels that identify a peer and a lane.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct PeerLane {
     pub(crate) peer: String,
@@ -23,13 +23,14 @@ impl PeerLane {
     }
 }
 
-/// Why a handshake gave no connection.
+/// The metric label with the reason why an incoming connection was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct Reason {
+pub(crate) struct RejectionLabels {
     pub(crate) reason: &'static str,
 }
 
-/// Handles of this crate's metrics. Shared by both directions; made once a process.
+/// The metrics of the peer transport. They are created once per process and shared by client and
+/// server.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     pub(crate) connections: Family<PeerLane, Gauge>,
@@ -38,13 +39,13 @@ pub struct Metrics {
     pub(crate) frames: Family<PeerLane, Counter>,
     pub(crate) calls: Family<PeerLane, Counter>,
     pub(crate) timeouts: Family<PeerLane, Counter>,
-    pub(crate) sent: Family<PeerLane, Counter>,
-    pub(crate) received: Family<PeerLane, Counter>,
-    pub(crate) accepted: Gauge,
-    pub(crate) refused: Family<Reason, Counter>,
+    pub(crate) sent_bytes: Family<PeerLane, Counter>,
+    pub(crate) received_bytes: Family<PeerLane, Counter>,
+    pub(crate) accepted_connections: Gauge,
+    pub(crate) rejected_connections: Family<RejectionLabels, Counter>,
     pub(crate) certificate_reloads: Counter,
     pub(crate) certificate_errors: Counter,
-    pub(crate) certificate_until: Gauge,
+    pub(crate) certificate_expiry: Gauge,
     pub(crate) secret_reloads: Counter,
     pub(crate) secret_errors: Counter,
 }
@@ -54,6 +55,7 @@ impl Metrics {
     pub fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let r = registry.sub_registry_with_prefix("isobar_peer");
+
         r.register("connections", "Open connections made to a peer", metrics.connections.clone());
         r.register("connects", "Connections made to a peer", metrics.connects.clone());
         r.register(
@@ -61,6 +63,7 @@ impl Metrics {
             "Attempts to connect to a peer that failed",
             metrics.connect_failures.clone(),
         );
+
         r.register("frames", "Call frames sent to a peer", metrics.frames.clone());
         r.register(
             "calls",
@@ -68,19 +71,30 @@ impl Metrics {
             metrics.calls.clone(),
         );
         r.register("timeouts", "Calls to a peer that timed out", metrics.timeouts.clone());
-        r.register_with_unit("sent", "Bytes sent to a peer, before TLS", Unit::Bytes, metrics.sent.clone());
+        r.register_with_unit(
+            "sent",
+            "Bytes sent to a peer, before TLS",
+            Unit::Bytes,
+            metrics.sent_bytes.clone(),
+        );
         r.register_with_unit(
             "received",
             "Bytes received from a peer, after TLS",
             Unit::Bytes,
-            metrics.received.clone(),
+            metrics.received_bytes.clone(),
         );
-        r.register("accepted_connections", "Open connections from peers", metrics.accepted.clone());
+
+        r.register(
+            "accepted_connections",
+            "Open connections from peers",
+            metrics.accepted_connections.clone(),
+        );
         r.register(
             "handshakes_refused",
             "Connections to the peer port that were rejected",
-            metrics.refused.clone(),
+            metrics.rejected_connections.clone(),
         );
+
         r.register(
             "certificate_reloads",
             "Reloads of the certificate files after a change",
@@ -95,8 +109,9 @@ impl Metrics {
             "certificate_not_after_timestamp",
             "Expiry time of this node's peer certificate, as a Unix timestamp; 0 without TLS",
             Unit::Seconds,
-            metrics.certificate_until.clone(),
+            metrics.certificate_expiry.clone(),
         );
+
         r.register(
             "secret_reloads",
             "Reloads of the cluster secret file after a change",
@@ -107,10 +122,11 @@ impl Metrics {
             "Failed reloads of the cluster secret file; the previous secret stays in use",
             metrics.secret_errors.clone(),
         );
+
         metrics
     }
 
-    pub(crate) fn refuse(&self, reason: &'static str) {
-        self.refused.get_or_create(&Reason { reason }).inc();
+    pub(crate) fn count_rejection(&self, reason: &'static str) {
+        self.rejected_connections.get_or_create(&RejectionLabels { reason }).inc();
     }
 }

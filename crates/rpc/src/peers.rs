@@ -25,23 +25,23 @@ use crate::security::Security;
 use crate::service::ReadRejection;
 use crate::wire;
 
-/// How peers are called.
+/// The configuration of the peer clients.
 #[derive(Clone, Debug)]
 pub struct PeersConfig {
     /// How long name resolution, TCP, TLS and handshake may take together. Default 1 s.
-    pub connect_limit: Duration,
-    /// Bytes of unanswered calls to one peer: control lane. Default 8 MiB.
+    pub connect_timeout: Duration,
+    /// The maximum bytes of in-flight calls to one peer on the control lane. Default 8 MiB.
     pub control_bytes: usize,
-    /// The same for log entries. Default 32 MiB.
+    /// The maximum bytes of in-flight log entries to one peer. Default 32 MiB.
     pub data_bytes: usize,
-    /// The same for writes. Default 32 MiB.
+    /// The maximum bytes of in-flight writes to one peer. Default 32 MiB.
     pub request_bytes: usize,
 }
 
 impl Default for PeersConfig {
     fn default() -> Self {
         Self {
-            connect_limit: Duration::from_secs(1),
+            connect_timeout: Duration::from_secs(1),
             control_bytes: 8 << 20,
             data_bytes: 32 << 20,
             request_bytes: 32 << 20,
@@ -52,34 +52,35 @@ impl Default for PeersConfig {
 /// The runtimes that lanes run on.
 #[derive(Clone, Debug)]
 pub struct Runtimes {
-    /// Raft's own: the control lane, so that it never waits for data work.
+    /// Raft's dedicated runtime. It runs the control lane, so that control calls never wait for
+    /// data work.
     pub raft: Handle,
-    /// Everything else.
+    /// The runtime for the data and request lanes and all other work.
     pub data: Handle,
 }
 
-/// One peer.
+/// The address and the lanes of one peer.
 struct Peer {
     address: watch::Sender<Arc<str>>,
     lanes: [LaneHandle; 3],
-    /// When it last answered anything; before it did, since when it is known.
-    answered: Mutex<Instant>,
+    /// When the peer last responded to any call, or when it was added if it has not responded yet.
+    last_response_at: Mutex<Instant>,
 }
 
 impl Peer {
     fn lane(&self, lane: Lane) -> &LaneHandle {
-        &self.lanes[usize::from(lane.number())]
+        &self.lanes[usize::from(lane.to_number())]
     }
 
-    /// Notes that the peer answered, if it did.
-    fn note<T>(&self, outcome: &Result<T, PeerError>) {
+    /// Updates `last_response_at` if `outcome` came from the peer.
+    fn record_response<T>(&self, outcome: &Result<T, PeerError>) {
         if matches!(outcome, Ok(_) | Err(PeerError::Failed(_))) {
-            *self.answered.lock() = Instant::now();
+            *self.last_response_at.lock() = Instant::now();
         }
     }
 }
 
-/// All peers of this node. Connections are made when they are first needed.
+/// The clients of all peers of this node. Connections are opened on first use.
 pub struct Peers {
     context: LaneContext,
     config: PeersConfig,
@@ -96,33 +97,34 @@ impl std::fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// No peers yet.
+    /// Creates an empty set of peers.
     pub fn new(
-        me: LocalIdentity,
+        local_identity: LocalIdentity,
         security: Security,
         config: PeersConfig,
         runtimes: Runtimes,
         metrics: Metrics,
     ) -> Arc<Self> {
-        let (connect_limit, names) = (config.connect_limit, NodeNames::default());
-        let context = LaneContext { me, security, connect_limit, names, metrics };
+        let (connect_timeout, names) = (config.connect_timeout, NodeNames::default());
+        let context = LaneContext { local_identity, security, connect_timeout, names, metrics };
         Arc::new(Self { context, config, runtimes, peers: RwLock::default() })
     }
 
-    /// Where `node` is from now on ("host:port"; the host is looked up at each connect). Connections to another address
-    /// are dropped.
+    /// Sets the `host:port` address of `node`, and drops its connections to any previous address.
+    /// The host is resolved on every connection attempt.
     pub fn set_address(&self, node: NodeId, address: &str) {
         let mut peers = self.peers.write();
         if let Some(peer) = peers.get(&node) {
-            peer.address.send_if_modified(|now| {
-                let changed = **now != *address;
+            peer.address.send_if_modified(|current| {
+                let changed = **current != *address;
                 if changed {
-                    *now = address.into();
+                    *current = address.into();
                 }
                 changed
             });
             return;
         }
+
         let (sender, receiver) = watch::channel(Arc::from(address));
         let lanes = Lane::ALL.map(|lane| {
             let (runtime, budget) = match lane {
@@ -132,125 +134,148 @@ impl Peers {
             };
             LaneHandle::start(self.context.clone(), runtime, node, lane, receiver.clone(), budget)
         });
-        peers.insert(node, Arc::new(Peer { address: sender, lanes, answered: Mutex::new(Instant::now()) }));
+        peers.insert(
+            node,
+            Arc::new(Peer { address: sender, lanes, last_response_at: Mutex::new(Instant::now()) }),
+        );
     }
 
-    /// What people call `node`, for messages and logs. Known until the process ends, also of nodes that are forgotten.
+    /// Sets the human-readable name of `node` for messages and logs. The name is kept until the
+    /// process exits, even if the peer is removed.
     pub fn set_name(&self, node: NodeId, name: &str) {
-        self.context.names.set(node, name);
+        self.context.names.set_name(node, name);
     }
 
-    /// Drops the connections to `node` and its address.
-    pub fn forget(&self, node: NodeId) {
+    /// Removes `node` and closes the connections to it.
+    pub fn remove_peer(&self, node: NodeId) {
         self.peers.write().remove(&node);
     }
 
-    /// Where `node` is, as last set.
+    /// Returns the most recently set address of `node`.
     pub fn address(&self, node: NodeId) -> Option<Arc<str>> {
         self.peers.read().get(&node).map(|peer| peer.address.borrow().clone())
     }
 
-    /// The nodes that have an address.
+    /// Returns the nodes that have an address.
     pub fn nodes(&self) -> Vec<NodeId> {
         self.peers.read().keys().copied().collect()
     }
 
-    /// For how long `node` has not answered anything; 0 for a node without an address. Only a question tells whether it
-    /// would.
-    pub fn silence(&self, node: NodeId) -> Duration {
-        self.peers.read().get(&node).map_or(Duration::ZERO, |peer| peer.answered.lock().elapsed())
+    /// Returns the time since `node` last responded to any call, or zero for a node without an
+    /// address. The time also grows while no calls are made, so it does not prove that the node is
+    /// unreachable.
+    pub fn time_since_last_response(&self, node: NodeId) -> Duration {
+        self.peers.read().get(&node).map_or(Duration::ZERO, |peer| peer.last_response_at.lock().elapsed())
     }
 
-    /// Whether a connection to `node` could not be made when that was last tried. Others may be there from before: a certificate
-    /// that has run out ends none, and a filter only some.
-    pub fn is_refused(&self, node: NodeId) -> bool {
-        self.peers.read().get(&node).is_some_and(|peer| peer.lanes.iter().any(LaneHandle::is_refused))
+    /// Whether the last connection attempt to `node` failed on any lane. Older connections may
+    /// still be open: an expired certificate closes none, and a packet filter may affect only some.
+    pub fn last_connect_failed(&self, node: NodeId) -> bool {
+        self.peers
+            .read()
+            .get(&node)
+            .is_some_and(|peer| peer.lanes.iter().any(LaneHandle::last_connect_failed))
     }
 
-    /// Tries the connections to `node` again that could not be made.
-    pub async fn connect_again(&self, node: NodeId) {
-        let Ok(peer) = self.peer(node) else { return };
-        let refused = peer.lanes.iter().filter(|lane| lane.is_refused());
-        // Whether it went well is what `is_refused` says then.
-        futures::future::join_all(refused.map(|lane| lane.client(self.config.connect_limit))).await;
+    /// Retries the connections to `node` whose last attempt failed.
+    pub async fn retry_failed_connections(&self, node: NodeId) {
+        let Ok(peer) = self.find_peer(node) else { return };
+        let failed_lanes = peer.lanes.iter().filter(|lane| lane.last_connect_failed());
+        // Callers read the outcome from `last_connect_failed`.
+        futures::future::join_all(
+            failed_lanes.map(|lane| lane.get_or_connect_client(self.config.connect_timeout)),
+        )
+        .await;
     }
 
-    /// When this node's certificate, or one between it and the CA, runs out, s since 1970; `None` without TLS.
-    pub fn certificate_until(&self) -> Option<i64> {
-        self.context.security.tls.as_ref().map(|tls| tls.until())
+    /// Returns the earliest expiry time of this node's certificate and its intermediates, in Unix
+    /// seconds. Returns `None` without TLS.
+    pub fn certificate_expiry(&self) -> Option<i64> {
+        self.context.security.tls.as_ref().map(|tls| tls.certificate_expiry())
     }
 
     /// The runtime for work that is not Raft's control work.
-    pub(crate) fn data(&self) -> &Handle {
+    pub(crate) fn data_runtime(&self) -> &Handle {
         &self.runtimes.data
     }
 
-    fn peer(&self, node: NodeId) -> Result<Arc<Peer>, PeerError> {
+    fn find_peer(&self, node: NodeId) -> Result<Arc<Peer>, PeerError> {
         self.peers.read().get(&node).map(Arc::clone).ok_or(PeerError::UnknownNode(node))
     }
 
-    async fn call(&self, node: NodeId, lane: Lane, call: Call) -> Result<Bytes, PeerError> {
-        let peer = self.peer(node)?;
-        let named = || peer.lane(lane).peer();
-        let answer = peer.lane(lane).call(call).await;
-        peer.note(&answer);
-        answer.map_err(|error| match error {
+    async fn call_on_lane(&self, node: NodeId, lane: Lane, call: Call) -> Result<Bytes, PeerError> {
+        let peer = self.find_peer(node)?;
+        let peer_name = || peer.lane(lane).describe_peer();
+        let result = peer.lane(lane).call(call).await;
+        peer.record_response(&result);
+        result.map_err(|error| match error {
             PeerError::Timeout { peer, after } if peer.is_empty() => {
-                PeerError::Timeout { peer: named(), after }
+                PeerError::Timeout { peer: peer_name(), after }
             }
             error => error,
         })
     }
 
-    /// Sends a Raft message for `group`; the answer's bytes. `patient` ones (heartbeats) may wait some milliseconds for
-    /// others to share their frame. Messages of a lane arrive in the order in which this was called, as long as the
-    /// connection holds.
-    pub async fn raft(
+    /// Sends a Raft message for `group` and returns the encoded response. With `allow_delay`
+    /// (heartbeats), the message may wait some milliseconds for others to share its frame. Messages
+    /// on a lane arrive in call order, as long as the connection stays open.
+    pub async fn send_raft_message(
         &self,
         node: NodeId,
         lane: Lane,
         group: u64,
         message: Bytes,
-        patient: bool,
-        limit: Duration,
+        allow_delay: bool,
+        timeout: Duration,
     ) -> Result<Bytes, PeerError> {
-        let call = Call { kind: wire::Kind::Raft, group, body: message, limit, patient, origin: 0 };
-        self.call(node, lane, call).await
+        let call = Call { kind: wire::Kind::Raft, group, body: message, timeout, allow_delay, origin: 0 };
+        self.call_on_lane(node, lane, call).await
     }
 
-    /// Has `node` commit a batch, if it leads the shard. Nothing of the batch is kept here: the caller resends it.
-    pub async fn write(
+    /// Sends a batch to `node`, which commits it if it leads the shard. The batch is not buffered
+    /// here; retrying is up to the caller.
+    pub async fn write_batch(
         &self,
         node: NodeId,
         shard: ShardId,
         batch: &ShardBatch,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<WriteResponse, PeerError> {
         let body = Bytes::from(batch::encode(batch));
         let origin = batch::encode_origin(batch.origin);
-        let call =
-            Call { kind: wire::Kind::Write, group: shard.0.into(), body, limit, patient: false, origin };
-        let answer = self.call(node, Lane::Request, call).await?;
-        report::decode(&answer).map_err(|what| self.malformed(node, what))
+        let call = Call {
+            kind: wire::Kind::Write,
+            group: shard.0.into(),
+            body,
+            timeout,
+            allow_delay: false,
+            origin,
+        };
+        let response = self.call_on_lane(node, Lane::Request, call).await?;
+        report::decode(&response).map_err(|error| self.malformed_error(node, error))
     }
 
-    /// Asks `node` for read indexes of shards it should lead, in order.
-    pub async fn read_index(
+    /// Requests read indexes for `shards` from `node`, their presumed leader. The results are in
+    /// the order of `shards`.
+    pub async fn request_read_indexes(
         &self,
         node: NodeId,
         shards: &[ShardId],
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Result<LogIndex, ReadRejection>>, PeerError> {
         let request = wire::ReadIndexRequest { shards: shards.iter().map(|shard| shard.0).collect() };
         let body = Bytes::from(request.encode_to_vec());
-        let call = Call { kind: wire::Kind::ReadIndex, group: 0, body, limit, patient: false, origin: 0 };
-        let answer = self.call(node, Lane::Control, call).await?;
-        let answer = wire::ReadIndexAnswer::decode(answer)
-            .map_err(|_| self.malformed(node, Malformed("not a read index response")))?;
-        if answer.indexes.len() != shards.len() {
-            return Err(self.malformed(node, Malformed("the response is for other shards")));
+        let call =
+            Call { kind: wire::Kind::ReadIndex, group: 0, body, timeout, allow_delay: false, origin: 0 };
+        let response = self.call_on_lane(node, Lane::Control, call).await?;
+
+        let response = wire::ReadIndexAnswer::decode(response)
+            .map_err(|_| self.malformed_error(node, Malformed("not a read index response")))?;
+        if response.indexes.len() != shards.len() {
+            return Err(self.malformed_error(node, Malformed("the response is for other shards")));
         }
-        let indexes = answer.indexes.into_iter().map(|index| match index {
+
+        let indexes = response.indexes.into_iter().map(|index| match index {
             wire::ReadIndex { failure: Some(failure), .. } => {
                 Err(ReadRejection::Failed(status::from_wire(failure)))
             }
@@ -262,128 +287,159 @@ impl Peers {
         Ok(indexes.collect())
     }
 
-    /// Has `node` evaluate a plan fragment (opaque); the partial, of any size: whoever asks bounds it in the fragment.
-    /// `limit` bounds how long nothing may come. Dropping the future cancels the work there.
-    pub async fn fragment(
+    /// Evaluates an opaque plan fragment on `node` and returns the partial result. Its size is not
+    /// limited here; the caller sets a limit in the fragment. `idle_timeout` bounds the wait for
+    /// each part. Dropping the future cancels the remote work.
+    pub async fn evaluate_fragment(
         &self,
         node: NodeId,
         fragment: Bytes,
-        limit: Duration,
+        idle_timeout: Duration,
     ) -> Result<Vec<u8>, PeerError> {
         let request = wire::FragmentRequest { fragment };
-        let parts = self
-            .unary(node, Lane::Request, limit, |mut client| async move { client.fragment(request).await });
+        let parts = self.call_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
+            client.fragment(request).await
+        });
         let mut parts = parts.await?;
+
         let mut partial = Vec::new();
-        let late = || PeerError::Timeout { peer: self.name(node), after: limit };
+        let timed_out = || PeerError::Timeout { peer: self.describe_peer(node), after: idle_timeout };
         loop {
-            let part = tokio::time::timeout(limit, parts.message()).await.map_err(|_| late())?;
-            match part.map_err(|status| failed(&status, self.name(node)))? {
+            let part = tokio::time::timeout(idle_timeout, parts.message()).await.map_err(|_| timed_out())?;
+            match part.map_err(|status| status_to_peer_error(&status, self.describe_peer(node)))? {
                 Some(part) => partial.extend_from_slice(&part.bytes),
                 None => return Ok(partial),
             }
         }
     }
 
-    /// Asks `node` about the cluster (opaque).
-    pub async fn meta(&self, node: NodeId, body: Bytes, limit: Duration) -> Result<Bytes, PeerError> {
+    /// Sends an opaque request about the cluster to `node`.
+    pub async fn send_meta_request(
+        &self,
+        node: NodeId,
+        body: Bytes,
+        timeout: Duration,
+    ) -> Result<Bytes, PeerError> {
         let request = wire::MetaRequest { body };
-        let answer =
-            self.unary(node, Lane::Control, limit, |mut client| async move { client.meta(request).await });
-        Ok(answer.await?.body)
+        let response = self.call_on_new_stream(node, Lane::Control, timeout, |mut client| async move {
+            client.meta(request).await
+        });
+        Ok(response.await?.body)
     }
 
-    /// Asks whoever is at `address` about the cluster, over a connection of its own; who that is, and its answer.
-    pub async fn meta_at(
+    /// Sends an opaque request about the cluster to the node at `address`, over a new connection.
+    /// Returns that node's identity and its response.
+    pub async fn send_meta_request_to_address(
         &self,
         address: &str,
         body: Bytes,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<(Identity, Bytes), PeerError> {
         let dial = DialOptions {
-            me: self.context.me.load_full(),
+            local_identity: self.context.local_identity.load_full(),
             security: &self.context.security,
             lane: Lane::Control,
-            expected: None,
+            expected_node: None,
             address,
-            limit: self.config.connect_limit.min(limit),
+            timeout: self.config.connect_timeout.min(timeout),
             names: &self.context.names,
             metrics: &self.context.metrics,
         };
-        let ask = async {
+
+        let request = async {
             let (mut client, peer) = dial.connect().await?;
-            let answer = client.meta(wire::MetaRequest { body }).await;
-            let answer = answer.map_err(|status| failed(&status, address.to_owned()))?;
-            Ok((peer, answer.into_inner().body))
+            let response = client.meta(wire::MetaRequest { body }).await;
+            let response = response.map_err(|status| status_to_peer_error(&status, address.to_owned()))?;
+            Ok((peer, response.into_inner().body))
         };
-        let late = || Err(PeerError::Timeout { peer: address.to_owned(), after: limit });
-        tokio::time::timeout(limit, ask).await.unwrap_or_else(|_| late())
+        let timed_out = || Err(PeerError::Timeout { peer: address.to_owned(), after: timeout });
+        tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| timed_out())
     }
 
-    /// Begins to fetch the state that `what` (opaque) names from `node`; `limit` bounds how long nothing may come.
-    pub async fn snapshot(&self, node: NodeId, what: Bytes, limit: Duration) -> Result<Snapshot, PeerError> {
-        let request = wire::SnapshotRequest { what };
-        let parts = self
-            .unary(node, Lane::Request, limit, |mut client| async move { client.snapshot(request).await });
-        Ok(Snapshot { parts: parts.await?, next: 0, peer: self.name(node), silence: limit })
+    /// Starts to fetch the snapshot that the opaque `descriptor` identifies from `node`.
+    /// `idle_timeout` bounds the wait for each part.
+    pub async fn fetch_snapshot(
+        &self,
+        node: NodeId,
+        descriptor: Bytes,
+        idle_timeout: Duration,
+    ) -> Result<Snapshot, PeerError> {
+        let request = wire::SnapshotRequest { what: descriptor };
+        let parts = self.call_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
+            client.snapshot(request).await
+        });
+        Ok(Snapshot {
+            parts: parts.await?,
+            next_part_number: 0,
+            peer: self.describe_peer(node),
+            idle_timeout,
+        })
     }
 
-    pub(crate) async fn look(
+    pub(crate) async fn send_lookup(
         &self,
         node: NodeId,
         request: wire::LookRequest,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<wire::LookAnswer, PeerError> {
-        self.unary(node, Lane::Request, limit, |mut client| async move { client.look(request).await }).await
+        self.call_on_new_stream(node, Lane::Request, timeout, |mut client| async move {
+            client.look(request).await
+        })
+        .await
     }
 
-    pub(crate) async fn select(
+    pub(crate) async fn start_select(
         &self,
         node: NodeId,
         request: wire::SelectRequest,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<Streaming<wire::SeriesPart>, PeerError> {
-        self.unary(node, Lane::Request, limit, |mut client| async move { client.select(request).await }).await
+        self.call_on_new_stream(node, Lane::Request, timeout, |mut client| async move {
+            client.select(request).await
+        })
+        .await
     }
 
-    /// A call with an HTTP/2 stream of its own; dropping the future resets the stream.
-    async fn unary<T, F>(
+    /// Makes a call on a separate HTTP/2 stream. Dropping the future resets the stream.
+    async fn call_on_new_stream<T, F>(
         &self,
         node: NodeId,
         lane: Lane,
-        limit: Duration,
+        timeout: Duration,
         call: impl FnOnce(Client) -> F,
     ) -> Result<T, PeerError>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        let peer = self.peer(node)?;
+        let peer = self.find_peer(node)?;
         let lane = peer.lane(lane);
-        let ask = async {
-            let client = lane.client(limit).await?;
-            call(client).await.map_err(|status| failed(&status, lane.peer()))
+
+        let request = async {
+            let client = lane.get_or_connect_client(timeout).await?;
+            call(client).await.map_err(|status| status_to_peer_error(&status, lane.describe_peer()))
         };
-        let late = || Err(PeerError::Timeout { peer: lane.peer(), after: limit });
-        let answer = tokio::time::timeout(limit, ask).await.unwrap_or_else(|_| late());
-        peer.note(&answer);
-        Ok(answer?.into_inner())
+        let timed_out = || Err(PeerError::Timeout { peer: lane.describe_peer(), after: timeout });
+        let result = tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| timed_out());
+
+        peer.record_response(&result);
+        Ok(result?.into_inner())
     }
 
-    fn malformed(&self, node: NodeId, what: Malformed) -> PeerError {
-        PeerError::Malformed { peer: self.name(node), what }
+    fn malformed_error(&self, node: NodeId, what: Malformed) -> PeerError {
+        PeerError::Malformed { peer: self.describe_peer(node), what }
     }
 
-    /// The node and its address, for messages.
-    pub(crate) fn name(&self, node: NodeId) -> String {
+    /// Formats the name and address of `node` for messages.
+    pub(crate) fn describe_peer(&self, node: NodeId) -> String {
         match self.address(node) {
-            Some(address) => self.context.names.at(node, &address),
-            None => self.context.names.of(node),
+            Some(address) => self.context.names.name_with_address(node, &address),
+            None => self.context.names.display_name(node),
         }
     }
 }
 
-/// What a gRPC status says: the service's failure, or that the connection broke.
-pub(crate) fn failed(status: &Status, peer: String) -> PeerError {
+/// Converts a gRPC status to the failure that the peer's service sent, or to a transport error.
+pub(crate) fn status_to_peer_error(status: &Status, peer: String) -> PeerError {
     match status::from_status(status) {
         Some(failure) => PeerError::Failed(failure),
         None if status.code() == tonic::Code::OutOfRange
@@ -398,26 +454,29 @@ pub(crate) fn failed(status: &Status, peer: String) -> PeerError {
     }
 }
 
-/// A snapshot on its way here.
+/// An incoming snapshot stream.
 #[derive(Debug)]
 pub struct Snapshot {
     parts: Streaming<wire::SnapshotPart>,
-    next: u64,
+    next_part_number: u64,
     peer: String,
-    silence: Duration,
+    idle_timeout: Duration,
 }
 
 impl Snapshot {
-    /// The next part, `None` at the end: the sender said that there is no more.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, PeerError> {
-        let late = || PeerError::Timeout { peer: self.peer.clone(), after: self.silence };
-        let part = tokio::time::timeout(self.silence, self.parts.message()).await.map_err(|_| late())?;
-        let Some(part) = part.map_err(|status| failed(&status, self.peer.clone()))? else { return Ok(None) };
-        if part.number != self.next {
+    /// Returns the next part, or `None` once the sender has ended the stream.
+    pub async fn next_part(&mut self) -> Result<Option<Bytes>, PeerError> {
+        let timed_out = || PeerError::Timeout { peer: self.peer.clone(), after: self.idle_timeout };
+        let part =
+            tokio::time::timeout(self.idle_timeout, self.parts.message()).await.map_err(|_| timed_out())?;
+        let Some(part) = part.map_err(|status| status_to_peer_error(&status, self.peer.clone()))? else {
+            return Ok(None);
+        };
+        if part.number != self.next_part_number {
             let what = Malformed("parts of a snapshot are out of order");
             return Err(PeerError::Malformed { peer: self.peer.clone(), what });
         }
-        self.next += 1;
+        self.next_part_number += 1;
         Ok(Some(part.bytes))
     }
 }

@@ -1,9 +1,10 @@
 //! Remote replicas of a shard as a source of series.
 //!
-//! One replica is queried. If it fails or is silent for a while, the next one is queried too, and the first to respond
-//! serves the whole call. Tasks make the calls while the compute thread waits. A select reads a few parts ahead, whose bytes
-//! are charged to the query's budget until they are decoded. Cancelling the query or dropping the iterator stops the remote
-//! work.
+//! Requests are hedged: one replica is queried first, and if it fails or is slow to respond, the
+//! next one is queried too. The first to respond serves the whole call. Tasks make the calls while
+//! the compute thread waits. A select reads a few parts ahead, whose bytes are charged to the
+//! query's budget until they are decoded. Cancelling the query or dropping the iterator stops the
+//! remote work.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,20 +21,20 @@ use model::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use crate::convert::batch::labels;
+use crate::convert::batch::decode_labels;
 use crate::convert::{Malformed, series};
 use crate::error::PeerError;
-use crate::peers::{Peers, failed};
+use crate::peers::{Peers, status_to_peer_error};
 use crate::service::ReadRequirement;
 use crate::wire;
 
-/// Parts of a select that are read ahead.
+/// The number of parts of a select that are read ahead.
 const PARTS_AHEAD: usize = 2;
-/// How often a waiting call looks whether its query was stopped.
-const LOOK: Duration = Duration::from_millis(50);
+/// How often a waiting call checks whether its query was stopped.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a replica may say nothing before another one is asked as well.
-const HEDGE: Duration = Duration::from_millis(500);
+/// How long to wait for a replica's response before querying another replica as well.
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
 
 /// A shard's replicas on other nodes.
 #[derive(Clone, Debug)]
@@ -41,58 +42,64 @@ pub struct RemoteReplica {
     peers: Arc<Peers>,
     nodes: Arc<[NodeId]>,
     shard: ShardId,
-    need: ReadRequirement,
-    /// How long the peer may take to begin to answer, and between two parts.
-    silence: Duration,
+    requirement: ReadRequirement,
+    /// The maximum wait for the start of a response, and between two of its parts.
+    idle_timeout: Duration,
 }
 
 impl RemoteReplica {
-    /// The replicas of `shard` on `nodes`, best first (at least one), read once they have what is needed. Nothing is sent
-    /// before the first call, each of which fails when nothing is heard for `silence`. Its methods block: not for async
-    /// tasks.
+    /// Creates a reader for the replicas of `shard` on `nodes` (at least one, in order of
+    /// preference). A replica is read once it meets `requirement`.
+    ///
+    /// Nothing is sent before the first call, and a call fails if nothing is received for
+    /// `idle_timeout`. The methods block, so they must not be called from async tasks.
     pub fn new(
         peers: Arc<Peers>,
         nodes: &[NodeId],
         shard: ShardId,
-        need: ReadRequirement,
-        silence: Duration,
+        requirement: ReadRequirement,
+        idle_timeout: Duration,
     ) -> Self {
-        Self { peers, nodes: nodes.into(), shard, need, silence }
+        Self { peers, nodes: nodes.into(), shard, requirement, idle_timeout }
     }
 
-    /// Asks one node after the other, the next one when one fails or after [`HEDGE`]; the first answer, with its node.
-    async fn ask<T, F>(&self, ask: impl Fn(NodeId) -> F) -> Result<(NodeId, T), Failure>
+    /// Sends a request to the nodes in order, adding the next node after a failure or after
+    /// [`HEDGE_DELAY`]. Returns the first successful response and its node.
+    async fn hedged_request<T, F>(&self, send_request: impl Fn(NodeId) -> F) -> Result<(NodeId, T), Failure>
     where
         F: Future<Output = Result<T, PeerError>>,
     {
-        let begin = |node| ask(node).map(move |answer| (node, answer));
-        let mut left = self.nodes.iter().copied();
-        let mut asked = FuturesUnordered::new();
-        let mut failure = Failure::unavailable(format!("shard {} has no replica", self.shard), LOOK);
+        let start_request = |node| send_request(node).map(move |response| (node, response));
+        let mut remaining = self.nodes.iter().copied();
+        let mut in_flight = FuturesUnordered::new();
+        let mut failure =
+            Failure::unavailable(format!("shard {} has no replica", self.shard), CANCEL_POLL_INTERVAL);
+
         loop {
-            if asked.is_empty() {
-                let Some(node) = left.next() else { return Err(failure) };
-                asked.push(begin(node));
+            if in_flight.is_empty() {
+                let Some(node) = remaining.next() else { return Err(failure) };
+                in_flight.push(start_request(node));
             }
             tokio::select! {
-                Some((node, answer)) = asked.next() => match answer {
-                    Ok(answer) => return Ok((node, answer)),
+                Some((node, response)) = in_flight.next() => match response {
+                    Ok(response) => return Ok((node, response)),
                     Err(error) => failure = error.into(),
                 },
-                () = tokio::time::sleep(HEDGE), if left.len() > 0 => if let Some(node) = left.next() {
-                    asked.push(begin(node));
+                () = tokio::time::sleep(HEDGE_DELAY), if remaining.len() > 0 => if let Some(node) = remaining.next() {
+                    in_flight.push(start_request(node));
                 },
             }
         }
     }
 
-    fn malformed(&self, what: Malformed) -> Failure {
-        let nodes = self.nodes.iter().map(|node| self.peers.name(*node)).collect::<Vec<_>>().join(" or ");
+    fn malformed_failure(&self, what: Malformed) -> Failure {
+        let nodes =
+            self.nodes.iter().map(|node| self.peers.describe_peer(*node)).collect::<Vec<_>>().join(" or ");
         PeerError::Malformed { peer: nodes, what }.into()
     }
 
-    fn replica(&self) -> wire::Replica {
-        let (applied, max_staleness_ms) = match self.need {
+    fn to_wire_replica(&self) -> wire::Replica {
+        let (applied, max_staleness_ms) = match self.requirement {
             ReadRequirement::Applied(LogIndex(index)) => (index, 0),
             ReadRequirement::MaxStaleness(age) => {
                 (0, u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1))
@@ -101,76 +108,85 @@ impl RemoteReplica {
         wire::Replica { shard: self.shard.0, applied, max_staleness_ms }
     }
 
-    /// Asks, and waits on this thread; ends early when the query is stopped.
-    fn look(
+    /// Sends a lookup request and blocks this thread until the response arrives or the query is
+    /// stopped.
+    fn blocking_lookup(
         &self,
         selector: wire::Selector,
         budget: &Arc<QueryBudget>,
-        what: wire::Look,
+        kind: wire::Look,
         name: &str,
         limit: usize,
     ) -> Result<wire::LookAnswer, Failure> {
         let request = wire::LookRequest {
-            replica: Some(self.replica()),
+            replica: Some(self.to_wire_replica()),
             selector: Some(selector),
-            what: what.into(),
+            what: kind.into(),
             name: name.to_owned(),
             limit: limit as u64,
         };
+
         let (mut sender, receiver) = oneshot::channel();
-        let (this, stop) = (self.clone(), Arc::clone(budget));
-        self.peers.data().spawn(async move {
-            let answer = tokio::select! {
-                answer = this.ask(|node| this.peers.look(node, request.clone(), this.silence)) => answer.map(|(_, answer)| answer),
-                failure = stopped(&stop) => Err(failure),
+        let (this, task_budget) = (self.clone(), Arc::clone(budget));
+        self.peers.data_runtime().spawn(async move {
+            let response = tokio::select! {
+                response = this.hedged_request(|node| this.peers.send_lookup(node, request.clone(), this.idle_timeout)) => response.map(|(_, response)| response),
+                failure = wait_for_cancellation(&task_budget) => Err(failure),
                 () = sender.closed() => return,
             };
-            // Who waited for it may have gone.
-            let _ = sender.send(answer);
+            // The caller may have stopped waiting.
+            let _ = sender.send(response);
         });
-        let answer = receiver
+
+        let response = receiver
             .blocking_recv()
             .unwrap_or_else(|_| Err(Failure::internal("a task of the peer transport ended")))?;
-        let texts: usize = answer.texts.iter().map(|text| text.len() + 24).sum();
-        let sets: usize = answer.label_sets.iter().map(|set| set.len() + 24).sum();
-        let of_series = |series: &wire::SeriesExemplars| {
+
+        let text_bytes: usize = response.texts.iter().map(|text| text.len() + 24).sum();
+        let label_set_bytes: usize = response.label_sets.iter().map(|set| set.len() + 24).sum();
+        let series_bytes = |series: &wire::SeriesExemplars| {
             series.labels.len() + series.exemplars.iter().map(|e| e.labels.len() + 40).sum::<usize>()
         };
-        let exemplars: usize = answer.exemplars.iter().map(of_series).sum();
-        budget.count_received((texts + sets + exemplars) as u64);
-        Ok(answer)
+        let exemplar_bytes: usize = response.exemplars.iter().map(series_bytes).sum();
+        budget.count_received((text_bytes + label_set_bytes + exemplar_bytes) as u64);
+        Ok(response)
     }
 }
 
-/// Returns when the query is to stop, with the reason.
-async fn stopped(budget: &QueryBudget) -> Failure {
+/// Waits until the query must stop, and returns the reason.
+async fn wait_for_cancellation(budget: &QueryBudget) -> Failure {
     loop {
         if let Err(failure) = budget.check() {
             return failure;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
     }
 }
 
 impl SeriesSource for RemoteReplica {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         request.budget.check()?;
-        let call =
-            wire::SelectRequest { replica: Some(self.replica()), selector: Some(selector_of(request)) };
+        let call = wire::SelectRequest {
+            replica: Some(self.to_wire_replica()),
+            selector: Some(to_wire_selector(request)),
+        };
         let (sender, parts) = mpsc::channel(PARTS_AHEAD);
         let budget = Arc::clone(&request.budget);
-        self.peers.data().spawn(read_ahead(self.clone(), call, Arc::clone(&budget), sender));
-        Ok(Box::new(RemoteSeries { replica: self, budget, parts, part: Bytes::new(), ended: false }))
+        self.peers.data_runtime().spawn(read_ahead(self.clone(), call, Arc::clone(&budget), sender));
+        Ok(Box::new(RemoteSeries { replica: self, budget, parts, part: Bytes::new(), is_finished: false }))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        let answer = self.look(selector_of(request), &request.budget, wire::Look::Series, "", limit)?;
-        let sets = answer.label_sets.iter().map(|set| labels(set));
-        sets.collect::<Result<_, _>>().map_err(|what| self.malformed(what))
+        let response =
+            self.blocking_lookup(to_wire_selector(request), &request.budget, wire::Look::Series, "", limit)?;
+        let sets = response.label_sets.iter().map(|set| decode_labels(set));
+        sets.collect::<Result<_, _>>().map_err(|error| self.malformed_failure(error))
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        Ok(self.look(selector_of(request), &request.budget, wire::Look::LabelNames, "", limit)?.texts)
+        Ok(self
+            .blocking_lookup(to_wire_selector(request), &request.budget, wire::Look::LabelNames, "", limit)?
+            .texts)
     }
 
     fn label_values(
@@ -179,20 +195,30 @@ impl SeriesSource for RemoteReplica {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        Ok(self.look(selector_of(request), &request.budget, wire::Look::LabelValues, name, limit)?.texts)
+        Ok(self
+            .blocking_lookup(
+                to_wire_selector(request),
+                &request.budget,
+                wire::Look::LabelValues,
+                name,
+                limit,
+            )?
+            .texts)
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let answer = self.look(selector_of(request), &request.budget, wire::Look::Exemplars, "", 0)?;
-        let one = |e: wire::Exemplar| -> Result<Exemplar, Malformed> {
-            Ok(Exemplar { labels: labels(&e.labels)?, value: e.value, timestamp: e.timestamp })
+        let response =
+            self.blocking_lookup(to_wire_selector(request), &request.budget, wire::Look::Exemplars, "", 0)?;
+        let decode_exemplar = |e: wire::Exemplar| -> Result<Exemplar, Malformed> {
+            Ok(Exemplar { labels: decode_labels(&e.labels)?, value: e.value, timestamp: e.timestamp })
         };
-        let series = |series: wire::SeriesExemplars| -> Result<SeriesExemplars, Malformed> {
-            let exemplars = series.exemplars.into_iter().map(one).collect::<Result<_, _>>()?;
-            Ok(SeriesExemplars { labels: labels(&series.labels)?, exemplars })
+        let decode_series = |decode_series: wire::SeriesExemplars| -> Result<SeriesExemplars, Malformed> {
+            let exemplars =
+                decode_series.exemplars.into_iter().map(decode_exemplar).collect::<Result<_, _>>()?;
+            Ok(SeriesExemplars { labels: decode_labels(&decode_series.labels)?, exemplars })
         };
-        let all = answer.exemplars.into_iter().map(series).collect::<Result<_, _>>();
-        all.map_err(|what| self.malformed(what))
+        let decoded = response.exemplars.into_iter().map(decode_series).collect::<Result<_, _>>();
+        decoded.map_err(|error| self.malformed_failure(error))
     }
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
@@ -203,18 +229,21 @@ impl SeriesSource for RemoteReplica {
             ..Default::default()
         };
         let budget = QueryBudget::unlimited();
-        let answer = self.look(selector, &budget, wire::Look::Metadata, family.unwrap_or_default(), 0)?;
-        let metadata = answer.metadata.into_iter().map(|of| MetricMetadata {
-            family: of.family,
-            kind: MetricKind::from_number(of.kind.into()),
-            help: of.help,
-            unit: of.unit,
+        let response =
+            self.blocking_lookup(selector, &budget, wire::Look::Metadata, family.unwrap_or_default(), 0)?;
+
+        let metadata = response.metadata.into_iter().map(|entry| MetricMetadata {
+            family: entry.family,
+            kind: MetricKind::from_number(entry.kind.into()),
+            help: entry.help,
+            unit: entry.unit,
         });
         Ok(metadata.collect())
     }
 }
 
-/// Reads parts of a select into `parts` until its end, a failure, or nobody wants them.
+/// Reads the parts of a select into `parts` until the stream ends or fails, or the receiver is
+/// dropped.
 async fn read_ahead(
     replica: RemoteReplica,
     call: wire::SelectRequest,
@@ -222,88 +251,95 @@ async fn read_ahead(
     parts: mpsc::Sender<Result<Bytes, Failure>>,
 ) {
     let read = async {
-        // A replica has answered once it has something to say: its first part, or that there is none.
-        let begin = |node| {
+        // For hedging, a replica has responded once it has sent its first part or ended the stream.
+        let start_select = |node| {
             let (peers, call) = (&replica.peers, call.clone());
             async move {
-                let mut stream = peers.select(node, call, replica.silence).await?;
-                let peer = peers.name(node);
-                let late = || PeerError::Timeout { peer: peer.clone(), after: replica.silence };
-                let part =
-                    tokio::time::timeout(replica.silence, stream.message()).await.map_err(|_| late())?;
-                Ok((part.map_err(|status| failed(&status, peer.clone()))?, stream))
+                let mut stream = peers.start_select(node, call, replica.idle_timeout).await?;
+                let peer = peers.describe_peer(node);
+                let timed_out = || PeerError::Timeout { peer: peer.clone(), after: replica.idle_timeout };
+                let part = tokio::time::timeout(replica.idle_timeout, stream.message())
+                    .await
+                    .map_err(|_| timed_out())?;
+                Ok((part.map_err(|status| status_to_peer_error(&status, peer.clone()))?, stream))
             }
         };
-        let (node, (mut next, mut stream)) = replica.ask(begin).await?;
-        let peer = replica.peers.name(node);
+
+        let (node, (mut next, mut stream)) = replica.hedged_request(start_select).await?;
+        let peer = replica.peers.describe_peer(node);
         while let Some(part) = next {
             let len = part.series.len() as u64;
             budget.count_received(len);
-            if let Err(failure) = budget.charge(len) {
-                budget.release(len);
+            if let Err(failure) = budget.charge_memory(len) {
+                budget.release_memory(len);
                 return Err(failure);
             }
             if parts.send(Ok(part.series)).await.is_err() {
-                budget.release(len);
+                budget.release_memory(len);
                 return Ok(());
             }
-            let late = || PeerError::Timeout { peer: peer.clone(), after: replica.silence };
-            let part = tokio::time::timeout(replica.silence, stream.message()).await.map_err(|_| late())?;
-            next = part.map_err(|status| failed(&status, peer.clone()))?;
+
+            let timed_out = || PeerError::Timeout { peer: peer.clone(), after: replica.idle_timeout };
+            let part = tokio::time::timeout(replica.idle_timeout, stream.message())
+                .await
+                .map_err(|_| timed_out())?;
+            next = part.map_err(|status| status_to_peer_error(&status, peer.clone()))?;
         }
         Ok(())
     };
+
     let result: Result<(), Failure> = tokio::select! {
         result = read => result,
-        failure = stopped(&budget) => Err(failure),
+        failure = wait_for_cancellation(&budget) => Err(failure),
         () = parts.closed() => return,
     };
     if let Err(failure) = result {
-        // Whoever read may have gone.
+        // The reader may have been dropped.
         let _ = parts.send(Err(failure)).await;
     }
 }
 
-/// Series as they come.
+/// An iterator that decodes the series of a remote select as its parts arrive.
 struct RemoteSeries<'a> {
     replica: &'a RemoteReplica,
     budget: Arc<QueryBudget>,
     parts: mpsc::Receiver<Result<Bytes, Failure>>,
     part: Bytes,
-    ended: bool,
+    is_finished: bool,
 }
 
 impl SeriesIter for RemoteSeries<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
-        let mut within = false;
+        let mut is_continuation = false;
         out.clear();
         loop {
             if !self.part.is_empty() {
-                let mut left: &[u8] = &self.part;
-                let whole = series::decode(&mut left, within, out);
-                let used = self.part.len() - left.len();
+                let mut remaining: &[u8] = &self.part;
+                let is_complete = series::decode(&mut remaining, is_continuation, out);
+                let used = self.part.len() - remaining.len();
                 let _ = self.part.split_to(used);
-                self.budget.release(used as u64);
-                if whole.map_err(|what| self.replica.malformed(what))? {
+                self.budget.release_memory(used as u64);
+                if is_complete.map_err(|error| self.replica.malformed_failure(error))? {
                     return Ok(true);
                 }
-                within = true;
+                is_continuation = true;
             }
-            if self.ended {
+
+            if self.is_finished {
                 return Ok(false);
             }
             self.budget.check()?;
             match self.parts.blocking_recv() {
                 Some(Ok(part)) => self.part = part,
                 Some(Err(failure)) => {
-                    self.ended = true;
+                    self.is_finished = true;
                     return Err(failure);
                 }
                 None => {
-                    self.ended = true;
-                    if within {
-                        let what = Malformed("a select ended in the middle of a series");
-                        return Err(self.replica.malformed(what));
+                    self.is_finished = true;
+                    if is_continuation {
+                        let error = Malformed("a select ended in the middle of a series");
+                        return Err(self.replica.malformed_failure(error));
                     }
                     return Ok(false);
                 }
@@ -315,15 +351,15 @@ impl SeriesIter for RemoteSeries<'_> {
 impl Drop for RemoteSeries<'_> {
     fn drop(&mut self) {
         self.parts.close();
-        let mut left = self.part.len() as u64;
+        let mut unread_bytes = self.part.len() as u64;
         while let Ok(Ok(part)) = self.parts.try_recv() {
-            left += part.len() as u64;
+            unread_bytes += part.len() as u64;
         }
-        self.budget.release(left);
+        self.budget.release_memory(unread_bytes);
     }
 }
 
-fn selector_of(request: &SelectRequest) -> wire::Selector {
+fn to_wire_selector(request: &SelectRequest) -> wire::Selector {
     let matchers = request.matchers.iter().map(|matcher| wire::Matcher {
         name: matcher.name().to_owned(),
         op: match matcher.op() {
@@ -334,6 +370,7 @@ fn selector_of(request: &SelectRequest) -> wire::Selector {
         },
         value: matcher.value().to_owned(),
     });
+
     wire::Selector {
         tenant: request.tenant.as_str().to_owned(),
         matchers: matchers.collect(),
@@ -344,8 +381,8 @@ fn selector_of(request: &SelectRequest) -> wire::Selector {
     }
 }
 
-/// The request in a selector, with a budget from `service`.
-pub(crate) fn request_of(
+/// Converts a wire selector to a select request, with a budget from `service`.
+pub(crate) fn from_wire_selector(
     selector: wire::Selector,
     service: &dyn crate::PeerService,
 ) -> Result<SelectRequest, Failure> {
@@ -364,7 +401,9 @@ pub(crate) fn request_of(
         let matcher = Matcher::new(name, op, value).map_err(|error| Failure::invalid(error.to_string()))?;
         matchers.push(matcher);
     }
-    let limits = QueryLimits { is_rule: selector.is_rule, ..QueryLimits::of_memory(selector.memory_limit) };
+
+    let limits =
+        QueryLimits { is_rule: selector.is_rule, ..QueryLimits::from_memory_limit(selector.memory_limit) };
     Ok(SelectRequest {
         budget: service.read_budget(&tenant, limits),
         tenant,
@@ -373,8 +412,8 @@ pub(crate) fn request_of(
     })
 }
 
-/// What a replica must have reached, from the wire.
-pub(crate) fn need_of(replica: &wire::Replica) -> ReadRequirement {
+/// Decodes the read requirement from a request for a replica.
+pub(crate) fn decode_read_requirement(replica: &wire::Replica) -> ReadRequirement {
     match replica.max_staleness_ms {
         0 => ReadRequirement::Applied(LogIndex(replica.applied)),
         age => ReadRequirement::MaxStaleness(Duration::from_millis(age)),

@@ -18,13 +18,13 @@ use parking_lot::Mutex;
 use crate::SetupError;
 use crate::security::FileStamp;
 
-/// Secrets that are valid at a time, at most.
-pub(crate) const MOST: usize = 2;
+/// The maximum number of secrets that are valid at the same time.
+pub(crate) const MAX_SECRETS: usize = 2;
 
-/// Tells a secret from others without showing it.
+/// The SHA-256 hash of a secret, which identifies it without revealing it.
 pub(crate) type SecretId = [u8; 32];
 
-/// One secret.
+/// The HMAC key and the id derived from one secret.
 pub(crate) struct Key {
     pub(crate) id: SecretId,
     pub(crate) hmac: hmac::Key,
@@ -38,80 +38,92 @@ impl Key {
     }
 }
 
-struct Held {
+struct SecretState {
     keys: ArcSwap<Vec<Key>>,
     file: Option<PathBuf>,
-    seen: Mutex<Option<FileStamp>>,
+    loaded_stamp: Mutex<Option<FileStamp>>,
 }
 
-/// What the nodes of a cluster know and nobody else: one secret, or two while it is changed. Clones share what they hold.
+/// The secret that the nodes of a cluster share. During rotation, two secrets are valid. Clones
+/// share the same state.
 #[derive(Clone)]
-pub struct Secret(Arc<Held>);
+pub struct Secret(Arc<SecretState>);
 
 impl Secret {
-    /// The shortest secret, bytes.
+    /// The minimum length of a secret in bytes.
     pub const MIN_LEN: usize = 16;
 
-    fn with(keys: Vec<Key>, file: Option<PathBuf>, seen: Option<FileStamp>) -> Self {
-        Self(Arc::new(Held { keys: ArcSwap::from_pointee(keys), file, seen: Mutex::new(seen) }))
+    fn from_parts(keys: Vec<Key>, file: Option<PathBuf>, loaded_stamp: Option<FileStamp>) -> Self {
+        Self(Arc::new(SecretState {
+            keys: ArcSwap::from_pointee(keys),
+            file,
+            loaded_stamp: Mutex::new(loaded_stamp),
+        }))
     }
 
-    /// The secret of `text`, without white space around it (a file's last newline), or two with an empty line between them.
-    /// Fails when one is too short.
+    /// Parses one secret, or two separated by an empty line. Surrounding whitespace, such as a
+    /// file's final newline, is ignored. Fails if a secret is too short.
     pub fn new(text: &[u8]) -> Result<Self, SetupError> {
-        Ok(Self::with(parse(text, "cluster secret")?, None, None))
+        Ok(Self::from_parts(parse_secrets(text, "cluster secret")?, None, None))
     }
 
-    /// The secret in `file`, kept current with it.
-    pub fn file(file: PathBuf) -> Result<Self, SetupError> {
-        let seen = FileStamp::of(&file)?;
-        let keys = read(&file)?;
-        Ok(Self::with(keys, Some(file), Some(seen)))
+    /// Loads the secret from `file`. [`Secret::reload_if_changed`] picks up later changes.
+    pub fn from_file(file: PathBuf) -> Result<Self, SetupError> {
+        let stamp = FileStamp::from_path(&file)?;
+        let keys = read_secret_file(&file)?;
+        Ok(Self::from_parts(keys, Some(file), Some(stamp)))
     }
 
-    /// The secret in `file`, which is made with a random one, for its owner's eyes only, when it is not there.
-    pub fn own(file: PathBuf) -> Result<Self, SetupError> {
-        let failed =
+    /// Loads the secret from `file`. If the file does not exist, first creates it with a random
+    /// secret, readable only by its owner.
+    pub fn load_or_create(file: PathBuf) -> Result<Self, SetupError> {
+        let setup_error =
             |error: &dyn fmt::Display| SetupError::new(file.display().to_string(), &error.to_string());
+
         match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file) {
-            Ok(mut new) => {
+            Ok(mut new_file) => {
                 let mut random = [0_u8; 32];
                 rand::fill(&mut random)
-                    .map_err(|_| failed(&"failed to get random numbers from the system"))?;
+                    .map_err(|_| setup_error(&"failed to get random numbers from the system"))?;
                 let text: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
-                let written = new.write_all(format!("{text}\n").as_bytes()).and_then(|()| new.sync_all());
+
+                let written =
+                    new_file.write_all(format!("{text}\n").as_bytes()).and_then(|()| new_file.sync_all());
                 if let Err(error) = written {
-                    // Half a secret is none; the first error is the one to tell.
+                    // Remove the partially written file, and report the write error even if the
+                    // removal fails.
                     let _ = std::fs::remove_file(&file);
-                    return Err(failed(&error));
+                    return Err(setup_error(&error));
                 }
             }
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(failed(&error)),
+            Err(error) => return Err(setup_error(&error)),
         }
-        Self::file(file)
+
+        Self::from_file(file)
     }
 
-    /// No secret: the handshake then proves nothing. For nodes that listen on loopback alone.
+    /// Returns an empty secret, with which the handshake authenticates nothing. Meant for nodes
+    /// that listen only on loopback.
     pub fn none() -> Self {
-        Self::with(vec![Key::new(b"")], None, None)
+        Self::from_parts(vec![Key::new(b"")], None, None)
     }
 
-    /// Reads the file again if it changed; whether it did. On an error what was read before stays in use, and the next call
-    /// tries again. Blocks on the file system.
-    pub fn refresh(&self) -> Result<bool, SetupError> {
+    /// Reloads the file if it has changed, and returns whether it had. On an error the previous
+    /// secret stays in use, and the next call retries. Blocks on the file system.
+    pub fn reload_if_changed(&self) -> Result<bool, SetupError> {
         let Some(file) = &self.0.file else { return Ok(false) };
-        let mut seen = self.0.seen.lock();
-        let now = FileStamp::of(file)?;
-        if *seen == Some(now) {
+        let mut loaded_stamp = self.0.loaded_stamp.lock();
+        let current_stamp = FileStamp::from_path(file)?;
+        if *loaded_stamp == Some(current_stamp) {
             return Ok(false);
         }
-        self.0.keys.store(Arc::new(read(file)?));
-        *seen = Some(now);
+        self.0.keys.store(Arc::new(read_secret_file(file)?));
+        *loaded_stamp = Some(current_stamp);
         Ok(true)
     }
 
-    /// Whether there is a file to look at.
+    /// Whether the secret is backed by a file that can be reloaded.
     pub(crate) fn has_file(&self) -> bool {
         self.0.file.is_some()
     }
@@ -120,8 +132,8 @@ impl Secret {
         self.0.keys.load_full()
     }
 
-    /// Whether that secret is valid still.
-    pub(crate) fn holds(&self, id: &SecretId) -> bool {
+    /// Whether the secret with this id is still valid.
+    pub(crate) fn is_still_valid(&self, id: &SecretId) -> bool {
         self.0.keys.load().iter().any(|key| key.id == *id)
     }
 }
@@ -132,14 +144,14 @@ impl fmt::Debug for Secret {
     }
 }
 
-fn read(file: &Path) -> Result<Vec<Key>, SetupError> {
-    let at = file.display().to_string();
-    let text = std::fs::read(file).map_err(|error| SetupError::new(at.clone(), &error))?;
-    parse(&text, &at)
+fn read_secret_file(file: &Path) -> Result<Vec<Key>, SetupError> {
+    let path = file.display().to_string();
+    let text = std::fs::read(file).map_err(|error| SetupError::new(path.clone(), &error))?;
+    parse_secrets(&text, &path)
 }
 
-/// The secrets of `text`, which was found at `place`.
-fn parse(text: &[u8], place: &str) -> Result<Vec<Key>, SetupError> {
+/// Parses the secrets in `text`. `origin` names their source in error messages.
+fn parse_secrets(text: &[u8], origin: &str) -> Result<Vec<Key>, SetupError> {
     let mut secrets: Vec<Vec<u8>> = vec![Vec::new()];
     for line in text.trim_ascii().split_inclusive(|byte| *byte == b'\n') {
         match secrets.last_mut() {
@@ -148,17 +160,21 @@ fn parse(text: &[u8], place: &str) -> Result<Vec<Key>, SetupError> {
             _ => secrets.push(Vec::new()),
         }
     }
-    if secrets.len() > MOST {
-        let reason =
-            format!("it holds {} secrets separated by empty lines, the limit is {MOST}", secrets.len());
-        return Err(SetupError::new(place, &reason));
+
+    if secrets.len() > MAX_SECRETS {
+        let reason = format!(
+            "it holds {} secrets separated by empty lines, the limit is {MAX_SECRETS}",
+            secrets.len()
+        );
+        return Err(SetupError::new(origin, &reason));
     }
+
     let keys = secrets.iter().map(|secret| {
         let secret = secret.trim_ascii();
         if secret.len() < Secret::MIN_LEN {
             let reason =
                 format!("a secret has {} bytes, at least {} are needed", secret.len(), Secret::MIN_LEN);
-            return Err(SetupError::new(place, &reason));
+            return Err(SetupError::new(origin, &reason));
         }
         Ok(Key::new(secret))
     });
@@ -171,44 +187,55 @@ mod tests {
 
     use super::*;
 
-    fn ids(secret: &Secret) -> Vec<SecretId> {
+    fn secret_ids(secret: &Secret) -> Vec<SecretId> {
         secret.keys().iter().map(|key| key.id).collect()
     }
 
     #[test]
-    fn an_empty_line_makes_two_and_nothing_else_does() {
+    fn only_an_empty_line_separates_secrets() {
         let one = Secret::new(b"  a secret of 16+ bytes\n").unwrap();
-        assert_eq!(ids(&one), ids(&Secret::new(b"a secret of 16+ bytes").unwrap()));
-        assert_eq!(ids(&Secret::new(b"a secret of two\nlines that is one").unwrap()).len(), 1);
+        assert_eq!(secret_ids(&one), secret_ids(&Secret::new(b"a secret of 16+ bytes").unwrap()));
+        assert_eq!(secret_ids(&Secret::new(b"a secret of two\nlines that is one").unwrap()).len(), 1);
+
         let two = Secret::new(b"a secret of 16+ bytes\r\n \n\nanother one of 16+ bytes\n\n").unwrap();
-        assert_eq!((ids(&two).len(), ids(&two)[0]), (2, ids(&one)[0]));
-        for (text, told) in [
+        assert_eq!((secret_ids(&two).len(), secret_ids(&two)[0]), (2, secret_ids(&one)[0]));
+
+        for (text, expected_error) in [
             (&b"short\n"[..], "has 5 bytes, at least 16"),
             (b"", "has 0 bytes"),
             (b"a secret of 16+ bytes\n\nshort", "has 5 bytes"),
             (b"a secret of 16+ bytes\n\nanother of 16+ bytes\n\na third of 16+ bytes", "holds 3 secrets"),
         ] {
-            assert!(Secret::new(text).unwrap_err().to_string().contains(told), "{told}");
+            assert!(Secret::new(text).unwrap_err().to_string().contains(expected_error), "{expected_error}");
         }
     }
 
     #[test]
-    fn files_are_read_again_and_bad_ones_change_nothing() {
+    fn changed_file_is_reloaded_and_invalid_file_keeps_the_old_secret() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("secret");
-        let secret = Secret::own(file.clone()).unwrap();
+        let secret = Secret::load_or_create(file.clone()).unwrap();
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-        let (shared, first) = (secret.clone(), ids(&secret)[0]);
-        assert_eq!(ids(&Secret::own(file.clone()).unwrap()), [first], "what is there stays");
-        assert!(!secret.refresh().unwrap());
+        let (shared, first) = (secret.clone(), secret_ids(&secret)[0]);
+        assert_eq!(
+            secret_ids(&Secret::load_or_create(file.clone()).unwrap()),
+            [first],
+            "an existing file is not overwritten"
+        );
+        assert!(!secret.reload_if_changed().unwrap());
+
         std::fs::write(&file, "a secret of 16+ bytes").unwrap();
-        assert!(secret.refresh().unwrap() && !shared.holds(&first), "clones share what is read");
-        let second = ids(&secret);
+        assert!(
+            secret.reload_if_changed().unwrap() && !shared.is_still_valid(&first),
+            "clones see the reloaded secret"
+        );
+
+        let second = secret_ids(&secret);
         std::fs::write(&file, "").unwrap();
-        assert!(secret.refresh().unwrap_err().to_string().contains("secret: a secret has 0 bytes"));
+        assert!(secret.reload_if_changed().unwrap_err().to_string().contains("secret: a secret has 0 bytes"));
         std::fs::remove_file(&file).unwrap();
-        assert!(secret.refresh().is_err());
-        assert_eq!(ids(&secret), second);
+        assert!(secret.reload_if_changed().is_err());
+        assert_eq!(secret_ids(&secret), second);
         assert_eq!(format!("{secret:?}"), "<secret>");
     }
 }

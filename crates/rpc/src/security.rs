@@ -21,46 +21,46 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use crate::SetupError;
 use crate::secret::Secret;
 
-/// What both ends say they speak inside TLS.
+/// The ALPN protocol id that both sides negotiate in TLS.
 const ALPN: &[u8] = b"isobar-peer";
 
-/// What connections are protected by.
+/// The credentials that protect peer connections.
 #[derive(Clone, Debug)]
 pub struct Security {
     /// The cluster's secret.
     pub secret: Secret,
-    /// `None` = plain text on the wire.
+    /// The mutual TLS configuration, or `None` for plain text.
     pub tls: Option<Arc<Tls>>,
 }
 
-/// Where the certificates are; PEM files.
+/// The paths of the PEM files for mutual TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// This node's certificate, and those between it and the CA.
+    /// This node's certificate, followed by any intermediate certificates.
     pub cert: PathBuf,
-    /// Its key.
+    /// The private key of this node's certificate.
     pub key: PathBuf,
     /// The CAs that sign the cluster's certificates.
     pub ca: PathBuf,
 }
 
-/// Mutual TLS, kept current with its files.
+/// A mutual TLS configuration that is reloaded when its files change.
 pub struct Tls {
     files: TlsFiles,
     cluster: ServerName<'static>,
     current: ArcSwap<LoadedTls>,
-    seen: Mutex<Option<[FileStamp; 3]>>,
+    loaded_stamps: Mutex<Option<[FileStamp; 3]>>,
 }
 
-/// One reading of the files.
+/// The TLS configurations built from one version of the files.
 pub(crate) struct LoadedTls {
     pub(crate) server: Arc<ServerConfig>,
     pub(crate) client: Arc<ClientConfig>,
-    /// When the first of the chain's certificates runs out, s since 1970.
-    until: i64,
+    /// The earliest expiry time of any certificate in the chain, in Unix seconds.
+    expires_at: i64,
 }
 
-/// What tells that a file changed.
+/// The file metadata that is compared to detect a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileStamp {
     modified: Option<SystemTime>,
@@ -69,10 +69,10 @@ pub(crate) struct FileStamp {
 }
 
 impl FileStamp {
-    pub(crate) fn of(path: &Path) -> Result<Self, SetupError> {
-        let data =
+    pub(crate) fn from_path(path: &Path) -> Result<Self, SetupError> {
+        let metadata =
             std::fs::metadata(path).map_err(|error| SetupError::new(path.display().to_string(), &error))?;
-        Ok(Self { modified: data.modified().ok(), len: data.len(), inode: data.ino() })
+        Ok(Self { modified: metadata.modified().ok(), len: metadata.len(), inode: metadata.ino() })
     }
 }
 
@@ -83,8 +83,8 @@ impl fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Reads the files. Fails when one is missing or does not fit the others, or when `cluster_name` cannot stand in a
-    /// certificate.
+    /// Loads the files. Fails if one is missing or does not match the others, or if `cluster_name`
+    /// is not a valid DNS name for a certificate.
     pub fn load(files: TlsFiles, cluster_name: &str) -> Result<Arc<Self>, SetupError> {
         let cluster = ServerName::try_from(cluster_name.to_owned()).ok();
         let cluster = cluster.filter(|name| matches!(name, ServerName::DnsName(_))).ok_or_else(|| {
@@ -93,21 +93,22 @@ impl Tls {
                 "with TLS it must be a DNS name (letters, digits, hyphens, dots), because it appears in certificates",
             )
         })?;
-        let seen = stamps(&files).ok();
-        let current = ArcSwap::from_pointee(read(&files)?);
-        Ok(Arc::new(Self { files, cluster, current, seen: Mutex::new(seen) }))
+
+        let loaded_stamps = read_file_stamps(&files).ok();
+        let current = ArcSwap::from_pointee(load_tls_files(&files)?);
+        Ok(Arc::new(Self { files, cluster, current, loaded_stamps: Mutex::new(loaded_stamps) }))
     }
 
-    /// Reads the files again if they changed; whether they did. On an error what was read before stays in use, and the
-    /// next call tries again. Blocks on the file system.
-    pub fn refresh(&self) -> Result<bool, SetupError> {
-        let mut seen = self.seen.lock();
-        let now = stamps(&self.files)?;
-        if *seen == Some(now) {
+    /// Reloads the files if they have changed, and returns whether they had. On an error the
+    /// previous certificates stay in use, and the next call retries. Blocks on the file system.
+    pub fn reload_if_changed(&self) -> Result<bool, SetupError> {
+        let mut loaded_stamps = self.loaded_stamps.lock();
+        let current_stamps = read_file_stamps(&self.files)?;
+        if *loaded_stamps == Some(current_stamps) {
             return Ok(false);
         }
-        self.current.store(Arc::new(read(&self.files)?));
-        *seen = Some(now);
+        self.current.store(Arc::new(load_tls_files(&self.files)?));
+        *loaded_stamps = Some(current_stamps);
         Ok(true)
     }
 
@@ -115,18 +116,19 @@ impl Tls {
         self.current.load_full()
     }
 
-    /// When this node's certificate, or one between it and the CA, runs out, s since 1970.
-    pub fn until(&self) -> i64 {
-        self.current.load().until
+    /// Returns the earliest expiry time of this node's certificate and its intermediates, in Unix
+    /// seconds.
+    pub fn certificate_expiry(&self) -> i64 {
+        self.current.load().expires_at
     }
 
     /// The name that servers' certificates must have.
-    pub(crate) fn name(&self) -> ServerName<'static> {
+    pub(crate) fn server_name(&self) -> ServerName<'static> {
         self.cluster.clone()
     }
 
-    /// Whether a caller's certificate names the cluster.
-    pub(crate) fn check_caller(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<(), String> {
+    /// Checks that a client's certificate names this cluster.
+    pub(crate) fn verify_client_name(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<(), String> {
         let first = chain.and_then(<[_]>::first).ok_or("it presented no certificate")?;
         let parsed = ParsedCertificate::try_from(first).map_err(|error| error.to_string())?;
         rustls::client::verify_server_name(&parsed, &self.cluster)
@@ -134,64 +136,74 @@ impl Tls {
     }
 }
 
-fn stamps(files: &TlsFiles) -> Result<[FileStamp; 3], SetupError> {
-    Ok([FileStamp::of(&files.cert)?, FileStamp::of(&files.key)?, FileStamp::of(&files.ca)?])
+fn read_file_stamps(files: &TlsFiles) -> Result<[FileStamp; 3], SetupError> {
+    Ok([
+        FileStamp::from_path(&files.cert)?,
+        FileStamp::from_path(&files.key)?,
+        FileStamp::from_path(&files.ca)?,
+    ])
 }
 
-/// When the first of `chain` runs out, s since 1970.
-fn runs_out(chain: &[CertificateDer<'_>]) -> Result<i64, String> {
-    let mut until = i64::MAX;
+/// Returns the earliest expiry time of any certificate in `chain`, in Unix seconds.
+fn earliest_expiry(chain: &[CertificateDer<'_>]) -> Result<i64, String> {
+    let mut earliest = i64::MAX;
     for certificate in chain {
         let (_, parsed) =
             x509_parser::parse_x509_certificate(certificate).map_err(|error| error.to_string())?;
-        until = until.min(parsed.validity().not_after.timestamp());
+        earliest = earliest.min(parsed.validity().not_after.timestamp());
     }
-    Ok(until)
+    Ok(earliest)
 }
 
-fn read(files: &TlsFiles) -> Result<LoadedTls, SetupError> {
-    let at = |path: &PathBuf| path.display().to_string();
-    let certificates = |path: &PathBuf| {
+fn load_tls_files(files: &TlsFiles) -> Result<LoadedTls, SetupError> {
+    let path_text = |path: &PathBuf| path.display().to_string();
+    let read_certificates = |path: &PathBuf| {
         let read: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(|found| found.collect());
         match read {
             Ok(certificates) if certificates.is_empty() => {
-                Err(SetupError::new(at(path), "it holds no certificate"))
+                Err(SetupError::new(path_text(path), "it holds no certificate"))
             }
             Ok(certificates) => Ok(certificates),
-            Err(error) => Err(SetupError::new(at(path), &error)),
+            Err(error) => Err(SetupError::new(path_text(path), &error)),
         }
     };
-    let chain = certificates(&files.cert)?;
-    let key =
-        PrivateKeyDer::from_pem_file(&files.key).map_err(|error| SetupError::new(at(&files.key), &error))?;
+
+    let chain = read_certificates(&files.cert)?;
+    let key = PrivateKeyDer::from_pem_file(&files.key)
+        .map_err(|error| SetupError::new(path_text(&files.key), &error))?;
     let mut roots = RootCertStore::empty();
-    for ca in certificates(&files.ca)? {
-        roots.add(ca).map_err(|error| SetupError::new(at(&files.ca), &error))?;
+    for ca in read_certificates(&files.ca)? {
+        roots.add(ca).map_err(|error| SetupError::new(path_text(&files.ca), &error))?;
     }
-    let until = runs_out(&chain).map_err(|reason| SetupError::new(at(&files.cert), &reason))?;
+    let expires_at =
+        earliest_expiry(&chain).map_err(|reason| SetupError::new(path_text(&files.cert), &reason))?;
+
     let roots = Arc::new(roots);
     let provider = || Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
         .build()
-        .map_err(|error| SetupError::new(at(&files.ca), &error))?;
-    let mut server = versions(ServerConfig::builder_with_provider(provider()))?
+        .map_err(|error| SetupError::new(path_text(&files.ca), &error))?;
+
+    let mut server = require_tls13(ServerConfig::builder_with_provider(provider()))?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain.clone(), key.clone_key())
-        .map_err(|error| SetupError::new(at(&files.cert), &error))?;
+        .map_err(|error| SetupError::new(path_text(&files.cert), &error))?;
     server.alpn_protocols = vec![ALPN.to_vec()];
-    // A resumed session would skip the look at certificates.
+    // A resumed session would skip certificate verification.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
-    let mut client = versions(ClientConfig::builder_with_provider(provider()))?
+
+    let mut client = require_tls13(ClientConfig::builder_with_provider(provider()))?
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key)
-        .map_err(|error| SetupError::new(at(&files.cert), &error))?;
+        .map_err(|error| SetupError::new(path_text(&files.cert), &error))?;
     client.alpn_protocols = vec![ALPN.to_vec()];
     client.resumption = Resumption::disabled();
-    Ok(LoadedTls { server: Arc::new(server), client: Arc::new(client), until })
+
+    Ok(LoadedTls { server: Arc::new(server), client: Arc::new(client), expires_at })
 }
 
-fn versions<S: rustls::ConfigSide>(
+fn require_tls13<S: rustls::ConfigSide>(
     builder: rustls::ConfigBuilder<S, rustls::WantsVersions>,
 ) -> Result<rustls::ConfigBuilder<S, rustls::WantsVerifier>, SetupError> {
     builder.with_protocol_versions(&[&rustls::version::TLS13]).map_err(|error| SetupError::new("TLS", &error))

@@ -14,85 +14,100 @@ use model::{Failure, LogIndex, NodeId, ShardId, TenantId};
 
 use crate::identity::Identity;
 
-/// Why a node gave no read index for a shard.
+/// The reason why a node returned no read index for a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadRejection {
-    /// This node does not lead the shard, and takes that one for the leader.
+    /// The node does not lead the shard. Holds the leader that it knows of, if any.
     NotLeader(Option<NodeId>),
-    /// It leads, or should, and could not make sure in time.
+    /// The node leads the shard, or should, but could not confirm its leadership in time.
     Failed(Failure),
 }
 
-/// What a replica must have reached before it answers a read.
+/// How up to date a replica must be before it serves a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadRequirement {
-    /// This entry of the shard's log is applied: with a read index, the read is linearizable.
+    /// The replica has applied this entry of the shard's log. With a read index, the read is
+    /// linearizable.
     Applied(LogIndex),
-    /// The replica heard of its leader within this time.
+    /// The replica has had contact with its leader within this time.
     MaxStaleness(Duration),
 }
 
-/// Takes a part of a snapshot; false = nobody wants more.
+/// Sends one part of a snapshot. Returns `false` if the receiver has disconnected.
 pub type SnapshotPartSink<'a> = dyn FnMut(Vec<u8>) -> bool + 'a;
 
-/// Gives the parts of a snapshot one after the other until its end, a failure, or nobody wants more. Run on a blocking
-/// thread; giving a part waits while the receiver or the bound of bytes a second is behind.
+/// Passes the parts of a snapshot to a sink in order, until the end, a failure, or the sink returns
+/// `false`. It runs on a blocking thread, and the sink blocks on a slow receiver or on the rate
+/// limit.
 pub type SnapshotParts = Box<dyn FnOnce(&mut SnapshotPartSink<'_>) -> Result<(), Failure> + Send>;
 
-/// What a node is let in for.
+/// The kind of calls for which a peer's membership is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdmissionKind {
-    /// Raft messages, which a node that joined a moment ago may send before this one has heard of it.
+    /// Raft messages, which a newly joined node may send before this node has learned of it.
     Raft,
-    /// Writes, reads, parts of queries and states.
+    /// Writes, reads, query fragments and snapshots.
     Data,
 }
 
-/// Answers peers. Every method is cancelled by dropping its future when the caller goes away or its time is up.
+/// Handles requests from peers. A method is cancelled by dropping its future when the caller
+/// disconnects or its timeout expires.
 pub trait PeerService: Send + Sync + 'static {
-    /// Whether the node `from` may make such calls: asked before each one but [`PeerService::meta`], and every second of each
-    /// connection, which ends when the answer is no for [`AdmissionKind::Raft`]. So it must be quick.
-    fn admits(&self, from: NodeId, entry: AdmissionKind) -> Result<(), Failure>;
+    /// Checks whether the node `from` may make calls of this kind. Must be fast: it runs before
+    /// every call except [`PeerService::handle_meta_request`], and once a second for each
+    /// connection, which is closed if [`AdmissionKind::Raft`] is denied.
+    fn check_admission(&self, from: NodeId, kind: AdmissionKind) -> Result<(), Failure>;
 
-    /// What people call the node `from`, for the log.
-    fn name_of(&self, from: NodeId) -> String {
+    /// Returns the human-readable name of the node `from`, for logs.
+    fn node_name(&self, from: NodeId) -> String {
         from.to_string()
     }
 
-    /// A Raft message for `group`; its answer. Messages of one caller and lane come in the order they were sent.
-    fn raft(&self, from: NodeId, group: u64, message: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    /// Handles a Raft message for `group` and returns the encoded response. Messages from one
+    /// caller on one lane arrive in the order they were sent.
+    fn handle_raft_message(
+        &self,
+        from: NodeId,
+        group: u64,
+        message: Bytes,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 
     /// Commits a batch if this node leads the shard.
-    fn write(
+    fn write_batch(
         &self,
         from: NodeId,
         shard: ShardId,
         batch: ShardBatch,
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<ShardReport, ShardWriteError>>;
 
-    /// For each shard the log index up to which a replica must have applied to see everything acknowledged so far.
-    fn read_index(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>>;
+    /// Returns, for each shard, the log index that a replica must have applied to see all writes
+    /// acknowledged so far.
+    fn read_indexes(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>>;
 
-    /// This node's replica of the shard, once it is as far as needed.
-    fn replica(
+    /// Returns this node's replica of `shard` once it meets `requirement`.
+    fn wait_for_replica(
         &self,
         shard: ShardId,
-        need: ReadRequirement,
+        requirement: ReadRequirement,
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>>;
 
-    /// The budget for reading series or labels for a query of another node.
+    /// Returns the budget for reading series or labels on behalf of another node's query.
     fn read_budget(&self, _tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
         QueryBudget::new(limits.memory_bytes)
     }
 
-    /// Evaluates a plan fragment, which carries its own deadline, into a partial; both opaque here.
-    fn fragment(&self, from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    /// Evaluates a plan fragment, which carries its own deadline, and returns the partial result.
+    /// Both are opaque to this crate.
+    fn evaluate_fragment(&self, from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 
-    /// A request about the cluster (joining, status, settings, commands for the meta group); opaque here.
-    fn meta(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    /// Handles a request about the cluster (joining, status, settings, commands for the meta
+    /// group). The body is opaque to this crate.
+    fn handle_meta_request(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 
-    /// The parts of the state that `what` (opaque here) names. What a broken transfer left at the caller stands in
-    /// `what`, so that it need not be sent again.
-    fn snapshot(&self, from: NodeId, what: Bytes) -> BoxFuture<'_, Result<SnapshotParts, Failure>>;
+    /// Returns the parts of the snapshot that the opaque `descriptor` identifies. The descriptor
+    /// also lists the data that the caller kept from an interrupted transfer, which need not be
+    /// sent again.
+    fn open_snapshot(&self, from: NodeId, descriptor: Bytes)
+    -> BoxFuture<'_, Result<SnapshotParts, Failure>>;
 }

@@ -1,7 +1,7 @@
 //! Calls of every kind between two nodes over loopback, and their behaviour when one node becomes
 //! unreachable.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod common;
 
@@ -10,7 +10,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::{Echo, LARGE, Node, PARTS, pair, plain, series};
+use common::{
+    EchoService, LARGE_RESPONSE_BYTES, Node, SNAPSHOT_PARTS, plaintext_security, source_with_series,
+    start_node_pair,
+};
 use model::seam::{
     QueryBudget, SelectRequest, SeriesData, SeriesSource, ShardBatch, ShardSeries, ShardWriteError,
 };
@@ -19,9 +22,9 @@ use rpc::{Lane, PeerError, ReadRejection, ReadRequirement, RemoteReplica};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-fn batch(series: u64) -> ShardBatch {
+fn batch_with_series(series: u64) -> ShardBatch {
     ShardBatch {
         tenant: Some(TenantId::anonymous()),
         series: (0..series).map(|n| ShardSeries::Known(SeriesRef(n))).collect(),
@@ -32,55 +35,69 @@ fn batch(series: u64) -> ShardBatch {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_call_has_its_answer() {
-    let (a, b) = pair(plain(), Echo::default()).await;
+async fn every_kind_of_call_gets_its_response() {
+    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
     for lane in [Lane::Control, Lane::Data] {
-        let answer = a.peers.raft(b.id(), lane, 42, Bytes::from_static(b"hello"), false, LIMIT).await;
-        assert_eq!(answer.unwrap(), "1 42 5");
+        let response =
+            a.peers.send_raft_message(b.id(), lane, 42, Bytes::from_static(b"hello"), false, TIMEOUT).await;
+        assert_eq!(response.unwrap(), "1 42 5");
     }
-    let failed = a.peers.raft(b.id(), Lane::Data, 1, Bytes::from_static(b"fail"), false, LIMIT).await;
+    let failed =
+        a.peers.send_raft_message(b.id(), Lane::Data, 1, Bytes::from_static(b"fail"), false, TIMEOUT).await;
     assert_eq!(failed, Err(PeerError::Failed(Failure::unavailable("as asked", Duration::from_secs(3)))));
 
-    let report = a.peers.write(b.id(), ShardId(1), &batch(1000), LIMIT).await.unwrap().unwrap();
+    let report =
+        a.peers.write_batch(b.id(), ShardId(1), &batch_with_series(1000), TIMEOUT).await.unwrap().unwrap();
     assert_eq!((report.incarnation, report.refs.len(), report.written.samples), (5, 1000, 1000));
-    let refused = a.peers.write(b.id(), ShardId(2), &batch(1), LIMIT).await.unwrap();
-    assert!(matches!(refused, Err(ShardWriteError::NotLeader { leader: Some(NodeId(77)) })));
-    let refused = a.peers.write(b.id(), ShardId(3), &batch(1), LIMIT).await.unwrap();
-    assert!(matches!(refused, Err(ShardWriteError::UnknownRefs)));
+    let rejected = a.peers.write_batch(b.id(), ShardId(2), &batch_with_series(1), TIMEOUT).await.unwrap();
+    assert!(matches!(rejected, Err(ShardWriteError::NotLeader { leader: Some(NodeId(77)) })));
+    let rejected = a.peers.write_batch(b.id(), ShardId(3), &batch_with_series(1), TIMEOUT).await.unwrap();
+    assert!(matches!(rejected, Err(ShardWriteError::UnknownRefs)));
 
-    let indexes = a.peers.read_index(b.id(), &[ShardId(1), ShardId(2), ShardId(3)], LIMIT).await.unwrap();
+    let indexes =
+        a.peers.request_read_indexes(b.id(), &[ShardId(1), ShardId(2), ShardId(3)], TIMEOUT).await.unwrap();
     assert_eq!(indexes[0], Ok(LogIndex(1234)));
     assert_eq!(indexes[1], Err(ReadRejection::NotLeader(None)));
     assert_eq!(indexes[2], Err(ReadRejection::Failed(Failure::internal("no such shard"))));
 
-    assert_eq!(a.peers.fragment(b.id(), Bytes::from_static(b"abc"), LIMIT).await.unwrap(), b"cba");
-    let large = a.peers.fragment(b.id(), Bytes::from_static(b"large"), LIMIT).await.unwrap();
-    assert!(large.len() == LARGE && large.iter().enumerate().all(|(at, byte)| *byte == at as u8));
-    assert_eq!(a.peers.meta(b.id(), Bytes::from_static(b"status"), LIMIT).await.unwrap(), "1 status");
-    let (who, answer) = a.peers.meta_at(&b.address, Bytes::from_static(b"join"), LIMIT).await.unwrap();
-    assert_eq!((who, &*answer), ((**b.me.load()).clone(), &b"1 join"[..]));
+    assert_eq!(a.peers.evaluate_fragment(b.id(), Bytes::from_static(b"abc"), TIMEOUT).await.unwrap(), b"cba");
+    let large = a.peers.evaluate_fragment(b.id(), Bytes::from_static(b"large"), TIMEOUT).await.unwrap();
+    assert!(
+        large.len() == LARGE_RESPONSE_BYTES
+            && large.iter().enumerate().all(|(index, byte)| *byte == index as u8)
+    );
+    assert_eq!(
+        a.peers.send_meta_request(b.id(), Bytes::from_static(b"status"), TIMEOUT).await.unwrap(),
+        "1 status"
+    );
+    let (identity, response) =
+        a.peers.send_meta_request_to_address(&b.address, Bytes::from_static(b"join"), TIMEOUT).await.unwrap();
+    assert_eq!((identity, &*response), ((**b.identity.load()).clone(), &b"1 join"[..]));
 
-    let unknown = a.peers.meta(NodeId(3), Bytes::new(), LIMIT).await;
+    let unknown = a.peers.send_meta_request(NodeId(3), Bytes::new(), TIMEOUT).await;
     assert_eq!(unknown, Err(PeerError::UnknownNode(NodeId(3))));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_comes_whole_or_says_that_it_does_not() {
-    let (a, b) = pair(plain(), Echo::default()).await;
-    let mut whole = a.peers.snapshot(b.id(), Bytes::from_static(b"whole"), LIMIT).await.unwrap();
-    for number in 0..PARTS {
-        let bytes = whole.next().await.unwrap().unwrap();
-        assert_eq!((bytes.len(), bytes[0]), (common::PART, number as u8));
+async fn snapshot_arrives_complete_or_reports_a_failure() {
+    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+    let mut complete = a.peers.fetch_snapshot(b.id(), Bytes::from_static(b"whole"), TIMEOUT).await.unwrap();
+    for number in 0..SNAPSHOT_PARTS {
+        let bytes = complete.next_part().await.unwrap().unwrap();
+        assert_eq!((bytes.len(), bytes[0]), (common::SNAPSHOT_PART_BYTES, number as u8));
     }
-    assert_eq!(whole.next().await.unwrap(), None);
-    let mut damaged = a.peers.snapshot(b.id(), Bytes::from_static(b"damaged"), LIMIT).await.unwrap();
+    assert_eq!(complete.next_part().await.unwrap(), None);
+
+    let mut corrupt = a.peers.fetch_snapshot(b.id(), Bytes::from_static(b"damaged"), TIMEOUT).await.unwrap();
     for _ in 0..3 {
-        assert!(damaged.next().await.unwrap().is_some());
+        assert!(corrupt.next_part().await.unwrap().is_some());
     }
-    assert!(matches!(damaged.next().await, Err(PeerError::Failed(failure)) if failure.code == Code::Corrupt));
+    assert!(
+        matches!(corrupt.next_part().await, Err(PeerError::Failed(failure)) if failure.code == Code::Corrupt)
+    );
 }
 
-fn select(budget: &Arc<QueryBudget>) -> SelectRequest {
+fn select_request(budget: &Arc<QueryBudget>) -> SelectRequest {
     SelectRequest {
         tenant: TenantId::anonymous(),
         matchers: vec![Matcher::new("instance", model::MatchOp::Regex, "host-.*").unwrap()],
@@ -89,51 +106,62 @@ fn select(budget: &Arc<QueryBudget>) -> SelectRequest {
     }
 }
 
-fn read_all(source: &dyn SeriesSource, budget: &Arc<QueryBudget>) -> Vec<SeriesData> {
-    let mut all = Vec::new();
-    let mut iter = source.select(&select(budget)).unwrap();
+fn read_all_series(source: &dyn SeriesSource, budget: &Arc<QueryBudget>) -> Vec<SeriesData> {
+    let mut series = Vec::new();
+    let mut iter = source.select(&select_request(budget)).unwrap();
     let mut data = SeriesData::default();
     while iter.next_series(&mut data).unwrap() {
-        all.push(data.clone());
+        series.push(data.clone());
     }
-    all.sort_by(|a, b| a.labels.as_bytes().cmp(b.labels.as_bytes()));
-    all
+    series.sort_by(|a, b| a.labels.as_bytes().cmp(b.labels.as_bytes()));
+    series
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_remote_replica_reads_like_a_local_one() {
-    let local = Arc::new(series(3000));
-    let (a, b) = pair(plain(), Echo { series: Some(Arc::clone(&local)), ..Echo::default() }).await;
+    let local = Arc::new(source_with_series(3000));
+    let (a, b) = start_node_pair(
+        plaintext_security(),
+        EchoService { series: Some(Arc::clone(&local)), ..EchoService::default() },
+    )
+    .await;
     let remote = RemoteReplica::new(
         Arc::clone(&a.peers),
         &[b.id()],
         ShardId(1),
         ReadRequirement::Applied(LogIndex(7)),
-        LIMIT,
+        TIMEOUT,
     );
-    let elsewhere = RemoteReplica::new(
+    let missing_shard = RemoteReplica::new(
         Arc::clone(&a.peers),
         &[b.id()],
         ShardId(9),
         ReadRequirement::Applied(LogIndex(7)),
-        LIMIT,
+        TIMEOUT,
     );
+
     let compare = move || {
         let budget = QueryBudget::new(64 << 20);
-        let (far, near) = (read_all(&remote, &budget), read_all(local.as_ref(), &QueryBudget::unlimited()));
-        assert_eq!(far.len(), 3000);
-        for (far, near) in far.iter().zip(&near) {
-            assert_eq!((&far.labels, &far.stamps), (&near.labels, &near.stamps));
+        let (remote_series, local_series) =
+            (read_all_series(&remote, &budget), read_all_series(local.as_ref(), &QueryBudget::unlimited()));
+        assert_eq!(remote_series.len(), 3000);
+        for (remote_series, local_series) in remote_series.iter().zip(&local_series) {
+            assert_eq!(
+                (&remote_series.labels, &remote_series.timestamps),
+                (&local_series.labels, &local_series.timestamps)
+            );
             let bits = |data: &SeriesData| data.values.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
-            assert_eq!(bits(far), bits(near));
+            assert_eq!(bits(remote_series), bits(local_series));
         }
+
         assert!(budget.received_bytes() > 100_000, "{} bytes were counted", budget.received_bytes());
         assert!(
             budget.peak_bytes() < 2 << 20,
-            "only what is read ahead is held, not {}",
+            "only read-ahead parts are held, but the peak was {}",
             budget.peak_bytes()
         );
-        let request = select(&budget);
+
+        let request = select_request(&budget);
         assert_eq!(remote.series(&request, 10).unwrap().len(), 10);
         assert_eq!(remote.label_names(&request, 0).unwrap(), local.label_names(&request, 0).unwrap());
         assert_eq!(
@@ -142,81 +170,90 @@ async fn a_remote_replica_reads_like_a_local_one() {
         );
         assert!(remote.metadata(&TenantId::anonymous(), None).unwrap().is_empty());
 
-        // The first series only: what is left is given back.
+        // Read only the first series. Dropping the iterator releases the remaining parts.
         let mut iter = remote.select(&request).unwrap();
         assert!(iter.next_series(&mut SeriesData::default()).unwrap());
         drop(iter);
 
-        // A small budget ends the query, not the connection.
+        // Exceeding a small budget fails the query but keeps the connection open.
         let small = QueryBudget::new(1000);
-        let mut iter = remote.select(&select(&small)).unwrap();
+        let mut iter = remote.select(&select_request(&small)).unwrap();
         let failure = iter.next_series(&mut SeriesData::default()).unwrap_err();
         assert_eq!(failure.code, Code::TooMany, "{failure}");
 
-        let stopped = QueryBudget::unlimited();
-        let mut iter = remote.select(&select(&stopped)).unwrap();
+        let cancelled = QueryBudget::unlimited();
+        let mut iter = remote.select(&select_request(&cancelled)).unwrap();
         assert!(iter.next_series(&mut SeriesData::default()).unwrap());
-        stopped.cancel();
-        let ended = loop {
+        cancelled.cancel();
+        let failure_code = loop {
             match iter.next_series(&mut SeriesData::default()) {
                 Ok(true) => {}
                 Ok(false) => break None,
                 Err(failure) => break Some(failure.code),
             }
         };
-        assert_eq!(ended, Some(Code::Cancelled));
+        assert_eq!(failure_code, Some(Code::Cancelled));
 
-        let missing = elsewhere.select(&select(&budget)).unwrap().next_series(&mut SeriesData::default());
+        let missing =
+            missing_shard.select(&select_request(&budget)).unwrap().next_series(&mut SeriesData::default());
         assert_eq!(missing.unwrap_err().code, Code::NotFound);
     };
     tokio::task::spawn_blocking(compare).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dropped_fragment_is_cancelled_at_the_other_end() {
-    let (a, b) = pair(plain(), Echo::default()).await;
+async fn dropping_a_fragment_call_cancels_it_on_the_server() {
+    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
     let peers = Arc::clone(&a.peers);
     let to = b.id();
-    let call = tokio::spawn(async move { peers.fragment(to, Bytes::from_static(b"sleep"), LIMIT).await });
-    until(|| b.service.writing.load(Ordering::SeqCst) == 1).await;
+    let call =
+        tokio::spawn(async move { peers.evaluate_fragment(to, Bytes::from_static(b"sleep"), TIMEOUT).await });
+    wait_until(|| b.service.started_fragments.load(Ordering::SeqCst) == 1).await;
     call.abort();
-    until(|| b.service.cancelled.load(Ordering::SeqCst) == 1).await;
+    wait_until(|| b.service.cancelled_fragments.load(Ordering::SeqCst) == 1).await;
 }
 
-/// Waits for a condition, bounded.
-async fn until(condition: impl Fn() -> bool) {
+/// Polls until `condition` holds. Panics after [`TIMEOUT`].
+async fn wait_until(condition: impl Fn() -> bool) {
     let wait = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(LIMIT, wait).await.expect("the condition came true in time");
+    tokio::time::timeout(TIMEOUT, wait).await.expect("the condition came true in time");
 }
 
-async fn until_answered(a: &Node, to: NodeId) {
+async fn wait_until_reachable(a: &Node, to: NodeId) {
     let wait = async {
         loop {
-            let limit = Duration::from_millis(200);
-            if a.peers.raft(to, Lane::Data, 1, Bytes::from_static(b"x"), false, limit).await.is_ok() {
+            let call_timeout = Duration::from_millis(200);
+            if a.peers
+                .send_raft_message(to, Lane::Data, 1, Bytes::from_static(b"x"), false, call_timeout)
+                .await
+                .is_ok()
+            {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(LIMIT, wait).await.expect("the peer was found again in time");
+    tokio::time::timeout(TIMEOUT, wait).await.expect("the peer became reachable in time");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn timed_a_peer_that_returns_is_found_on_its_address_and_on_another() {
-    let (a, mut b) = pair(plain(), Echo::default()).await;
-    until_answered(&a, b.id()).await;
-    // Gone: calls fail soon, they do not hang.
+async fn timed_restarted_peer_is_reachable_at_its_old_and_at_a_new_address() {
+    let (a, mut b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+    wait_until_reachable(&a, b.id()).await;
+
+    // While the peer is down, calls fail quickly instead of hanging.
     let address = b.address.clone();
-    b.serving = None;
-    let begin = Instant::now();
-    let failed = a.peers.raft(b.id(), Lane::Data, 1, Bytes::from_static(b"x"), false, LIMIT).await;
-    assert!(failed.is_err() && begin.elapsed() < Duration::from_secs(3), "{failed:?}");
-    // Back on the same address.
+    b.server = None;
+    let started = Instant::now();
+    let failed =
+        a.peers.send_raft_message(b.id(), Lane::Data, 1, Bytes::from_static(b"x"), false, TIMEOUT).await;
+    assert!(failed.is_err() && started.elapsed() < Duration::from_secs(3), "{failed:?}");
+
+    // The peer restarts at the same address.
     let mut listener = None;
     for _ in 0..100 {
         listener = TcpListener::bind(&address).await.ok();
@@ -226,154 +263,180 @@ async fn timed_a_peer_that_returns_is_found_on_its_address_and_on_another() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     b.serve(listener.expect("the port is free again"));
-    until_answered(&a, b.id()).await;
-    // Moved.
+    wait_until_reachable(&a, b.id()).await;
+
+    // The peer moves to a new address.
     b.serve(TcpListener::bind("127.0.0.1:0").await.unwrap());
     assert_ne!(b.address, address);
-    a.knows(&b);
-    until_answered(&a, b.id()).await;
+    a.add_peer(&b);
+    wait_until_reachable(&a, b.id()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn timed_a_silent_stream_is_torn_down_at_its_first_timeout() {
-    // A listener that takes connections and says nothing, as a stopped process does; then the node in its place.
-    let a = Node::start(1, plain(), Echo::default()).await;
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    a.peers.set_address(NodeId(2), &silent.local_addr().unwrap().to_string());
-    let limit = Duration::from_millis(150);
-    let begin = Instant::now();
-    let late = a.peers.raft(NodeId(2), Lane::Control, 1, Bytes::from_static(b"x"), false, limit).await;
-    assert!(matches!(late, Err(PeerError::Timeout { .. })), "{late:?}");
-    assert!(begin.elapsed() < Duration::from_secs(2));
+async fn timed_call_to_unresponsive_peer_times_out_and_later_calls_succeed() {
+    // A listener that accepts connections but never responds, like a stopped process. A real node
+    // replaces it below.
+    let a = Node::start(1, plaintext_security(), EchoService::default()).await;
+    let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    a.peers.set_address(NodeId(2), &unresponsive.local_addr().unwrap().to_string());
+    let call_timeout = Duration::from_millis(150);
+    let started = Instant::now();
+    let timed_out = a
+        .peers
+        .send_raft_message(NodeId(2), Lane::Control, 1, Bytes::from_static(b"x"), false, call_timeout)
+        .await;
+    assert!(matches!(timed_out, Err(PeerError::Timeout { .. })), "{timed_out:?}");
+    assert!(started.elapsed() < Duration::from_secs(2));
 
-    let b = Node::start(2, plain(), Echo::default()).await;
-    a.knows(&b);
-    until_answered(&a, b.id()).await;
-    // One call that is never answered tears the stream down when nothing else is heard; the next ones go through.
-    let late = a.peers.raft(b.id(), Lane::Data, 1, Bytes::from_static(b"sleep"), false, limit).await;
-    assert!(matches!(late, Err(PeerError::Timeout { .. })), "{late:?}");
-    until_answered(&a, b.id()).await;
+    let b = Node::start(2, plaintext_security(), EchoService::default()).await;
+    a.add_peer(&b);
+    wait_until_reachable(&a, b.id()).await;
+
+    // A call that never gets a response times out, and later calls still succeed.
+    let timed_out = a
+        .peers
+        .send_raft_message(b.id(), Lane::Data, 1, Bytes::from_static(b"sleep"), false, call_timeout)
+        .await;
+    assert!(matches!(timed_out, Err(PeerError::Timeout { .. })), "{timed_out:?}");
+    wait_until_reachable(&a, b.id()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_wrong_node_at_an_address_is_refused() {
-    let (a, b) = pair(plain(), Echo::default()).await;
+async fn unexpected_node_at_an_address_is_rejected() {
+    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
     a.peers.set_address(NodeId(3), &b.address);
-    let refused = a.peers.meta(NodeId(3), Bytes::new(), LIMIT).await;
+    let rejected = a.peers.send_meta_request(NodeId(3), Bytes::new(), TIMEOUT).await;
     assert!(
-        matches!(&refused, Err(PeerError::Refused { reason, .. }) if reason.contains("is now at its address")),
-        "{refused:?}"
+        matches!(&rejected, Err(PeerError::Rejected { reason, .. }) if reason.contains("is now at its address")),
+        "{rejected:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn timed_control_calls_do_not_wait_behind_a_full_data_lane() {
-    let (a, b) = pair(plain(), Echo::default()).await;
-    until_answered(&a, b.id()).await;
+    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+    wait_until_reachable(&a, b.id()).await;
     let to = b.id();
+
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
-    let mut full = Vec::new();
+    let mut senders = Vec::new();
     for group in 0..64 {
         let (peers, stop) = (Arc::clone(&a.peers), Arc::clone(&stop));
-        full.push(tokio::spawn(async move {
+        senders.push(tokio::spawn(async move {
             let body = Bytes::from(vec![7; 1 << 20]);
             let mut sent = 0_u64;
             while !stop.load(Ordering::Relaxed) {
-                peers.raft(to, Lane::Data, group, body.clone(), false, LIMIT).await.unwrap();
+                peers.send_raft_message(to, Lane::Data, group, body.clone(), false, TIMEOUT).await.unwrap();
                 sent += 1;
             }
             sent
         }));
     }
-    let mut worst = Duration::ZERO;
+
+    let mut max_latency = Duration::ZERO;
     for _ in 0..200 {
-        let begin = Instant::now();
-        a.peers.raft(to, Lane::Control, 1, Bytes::from_static(b"x"), false, LIMIT).await.unwrap();
-        worst = worst.max(begin.elapsed());
+        let started = Instant::now();
+        a.peers
+            .send_raft_message(to, Lane::Control, 1, Bytes::from_static(b"x"), false, TIMEOUT)
+            .await
+            .unwrap();
+        max_latency = max_latency.max(started.elapsed());
     }
+
     stop.store(true, Ordering::Relaxed);
     let mut sent = 0;
-    for task in full {
+    for task in senders {
         sent += task.await.unwrap();
     }
-    println!("slowest of 200 control calls beside {sent} MiB of data: {worst:?}");
+
+    println!("slowest of 200 control calls beside {sent} MiB of data: {max_latency:?}");
     assert!(sent >= 64, "the data lane was full");
-    // 64 MiB waited for the data lane all the time; behind it a call would have waited for all of them.
-    assert!(worst < Duration::from_millis(500), "a control call took {worst:?}");
+    // 64 MiB were queued on the data lane throughout. On that lane, a control call would have
+    // waited for all of it.
+    assert!(max_latency < Duration::from_millis(500), "a control call took {max_latency:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_node_is_asked_at_every_call_and_its_connections_end() {
-    let (a, b) = pair(plain(), Echo::default()).await;
-    until_answered(&a, b.id()).await;
-    let call = |lane| a.peers.raft(b.id(), lane, 1, Bytes::from_static(b"x"), false, LIMIT);
-    let calls = b.service.messages.load(Ordering::SeqCst);
-    b.service.removed.store(a.id().0, Ordering::SeqCst);
-    let refused = Failure::unavailable("it was removed", Duration::from_secs(1));
-    // At once, over a connection that stands.
-    assert_eq!(call(Lane::Control).await, Err(PeerError::Failed(refused.clone())));
-    let written = a.peers.write(b.id(), ShardId(1), &batch(1), LIMIT).await;
-    assert_eq!(written.map(|_| ()), Err(PeerError::Failed(refused.clone())));
-    let read = a.peers.read_index(b.id(), &[ShardId(1)], LIMIT).await;
-    assert_eq!(read, Err(PeerError::Failed(refused.clone())));
-    let fragment = a.peers.fragment(b.id(), Bytes::from_static(b"abc"), LIMIT).await;
-    assert_eq!(fragment, Err(PeerError::Failed(refused.clone())));
-    let state = a.peers.snapshot(b.id(), Bytes::from_static(b"whole"), LIMIT).await;
-    assert_eq!(state.map(|_| ()), Err(PeerError::Failed(refused)));
-    assert_eq!(b.service.messages.load(Ordering::SeqCst), calls, "nothing came through");
-    // It may ask about the cluster, so that it hears why.
-    assert_eq!(a.peers.meta(b.id(), Bytes::from_static(b"status"), LIMIT).await.unwrap(), "1 status");
-    // A call that waits for its answer ends with the connection.
-    b.service.removed.store(0, Ordering::SeqCst);
-    let waiting = a.peers.raft(b.id(), Lane::Data, 1, Bytes::from_static(b"sleep"), false, LIMIT);
+async fn removed_node_is_rejected_on_every_call_and_its_connections_close() {
+    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+    wait_until_reachable(&a, b.id()).await;
+    let call = |lane| a.peers.send_raft_message(b.id(), lane, 1, Bytes::from_static(b"x"), false, TIMEOUT);
+    let calls = b.service.raft_messages.load(Ordering::SeqCst);
+
+    b.service.removed_node.store(a.id().0, Ordering::SeqCst);
+    let rejection = Failure::unavailable("it was removed", Duration::from_secs(1));
+    // Calls are rejected immediately, even on an established connection.
+    assert_eq!(call(Lane::Control).await, Err(PeerError::Failed(rejection.clone())));
+    let written = a.peers.write_batch(b.id(), ShardId(1), &batch_with_series(1), TIMEOUT).await;
+    assert_eq!(written.map(|_| ()), Err(PeerError::Failed(rejection.clone())));
+    let read = a.peers.request_read_indexes(b.id(), &[ShardId(1)], TIMEOUT).await;
+    assert_eq!(read, Err(PeerError::Failed(rejection.clone())));
+    let fragment = a.peers.evaluate_fragment(b.id(), Bytes::from_static(b"abc"), TIMEOUT).await;
+    assert_eq!(fragment, Err(PeerError::Failed(rejection.clone())));
+    let snapshot = a.peers.fetch_snapshot(b.id(), Bytes::from_static(b"whole"), TIMEOUT).await;
+    assert_eq!(snapshot.map(|_| ()), Err(PeerError::Failed(rejection)));
+    assert_eq!(b.service.raft_messages.load(Ordering::SeqCst), calls, "no Raft message reached the service");
+
+    // The removed node may still send meta requests, so that it can learn why it is rejected.
+    assert_eq!(
+        a.peers.send_meta_request(b.id(), Bytes::from_static(b"status"), TIMEOUT).await.unwrap(),
+        "1 status"
+    );
+
+    // A pending call fails when the connection is closed.
+    b.service.removed_node.store(0, Ordering::SeqCst);
+    let waiting =
+        a.peers.send_raft_message(b.id(), Lane::Data, 1, Bytes::from_static(b"sleep"), false, TIMEOUT);
     let removed = async {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        b.service.removed.store(a.id().0, Ordering::SeqCst);
+        b.service.removed_node.store(a.id().0, Ordering::SeqCst);
     };
     let (ended, ()) = tokio::join!(waiting, removed);
     assert!(matches!(ended, Err(PeerError::Unreachable { .. })), "{ended:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn timed_connections_that_say_nothing_keep_nobody_out() {
-    let (a, b) = pair(plain(), Echo::default()).await;
-    let mut silent = Vec::new();
+async fn timed_idle_connections_do_not_lock_out_peers() {
+    let (a, b) = start_node_pair(plaintext_security(), EchoService::default()).await;
+    let mut idle_connections = Vec::new();
     for _ in 0..300 {
-        silent.push(tokio::net::TcpStream::connect(&b.address).await.unwrap());
+        idle_connections.push(tokio::net::TcpStream::connect(&b.address).await.unwrap());
     }
-    let begin = Instant::now();
-    until_answered(&a, b.id()).await;
-    // The silent ones would have had two seconds each, 64 at a time.
-    assert!(begin.elapsed() < Duration::from_secs(2), "{:?}", begin.elapsed());
+    let started = Instant::now();
+    wait_until_reachable(&a, b.id()).await;
+    // Without eviction, the idle connections would each take two seconds to time out, 64 at a time.
+    assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_secret_is_changed_while_nodes_talk_and_the_old_one_ends() {
+async fn secret_rotation_keeps_nodes_connected_and_invalidates_the_old_secret() {
     let (old, new) = ("the old secret, 16+ bytes\n", "the new secret, of 16+ bytes\n");
     let dir = tempfile::tempdir().unwrap();
     let file = |n: u64| dir.path().join(n.to_string());
     let mut nodes = Vec::new();
     for n in [1, 2] {
         std::fs::write(file(n), old).unwrap();
-        let security = rpc::Security { secret: rpc::Secret::file(file(n)).unwrap(), tls: None };
-        nodes.push(Node::start(n, security, Echo::default()).await);
+        let security = rpc::Security { secret: rpc::Secret::from_file(file(n)).unwrap(), tls: None };
+        nodes.push(Node::start(n, security, EchoService::default()).await);
     }
     let [a, b] = &nodes[..] else { unreachable!("two nodes") };
-    a.knows(b);
-    let ask = || a.peers.meta_at(&b.address, Bytes::from_static(b"x"), LIMIT);
-    ask().await.unwrap();
+    a.add_peer(b);
+
+    let connect = || a.peers.send_meta_request_to_address(&b.address, Bytes::from_static(b"x"), TIMEOUT);
+    connect().await.unwrap();
     for texts in [[format!("{old}\n{new}"), old.to_owned()], [format!("{old}\n{new}"), new.to_owned()]] {
         for (n, text) in [1, 2].into_iter().zip(texts) {
             std::fs::write(file(n), text).unwrap();
         }
-        ask().await.unwrap();
+        connect().await.unwrap();
     }
-    until_answered(a, b.id()).await;
-    // The connection is made with the new secret by now, or ends; with the old one nobody gets in.
+    wait_until_reachable(a, b.id()).await;
+
+    // An open connection now either uses the new secret or gets closed. The old secret is rejected.
     std::fs::write(file(1), old).unwrap();
-    let refused = ask().await;
+    let rejected = connect().await;
     assert!(
-        matches!(&refused, Err(PeerError::Refused { reason, .. }) if reason.contains("does not know")),
-        "{refused:?}"
+        matches!(&rejected, Err(PeerError::Rejected { reason, .. }) if reason.contains("does not know")),
+        "{rejected:?}"
     );
 }

@@ -1,6 +1,6 @@
 //! Tests of mutual TLS between nodes: accepted and rejected peers, and certificate renewal under load.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod common;
 
@@ -10,20 +10,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use common::{Echo, Node, plain};
+use common::{EchoService, Node, plaintext_security};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, KeyUsagePurpose, date_time_ymd};
 use rpc::{Lane, PeerError, Security, Tls, TlsFiles};
 use tempfile::TempDir;
 
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A CA and its PEM.
+/// A certificate authority and its certificate in PEM.
 struct Ca {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-fn ca() -> Ca {
+fn generate_ca() -> Ca {
     let mut params = CertificateParams::new(Vec::default()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
@@ -32,24 +32,25 @@ fn ca() -> Ca {
     Ca { issuer: Issuer::new(params, key), pem }
 }
 
-/// Writes a certificate for `name`, its key, and the CA that its owner trusts.
-fn write(dir: &Path, signer: &Ca, trusted: &Ca, name: &str, until_year: i32) {
+/// Writes a certificate for `name`, its key, and the trusted CA certificate to `dir`.
+fn write_tls_files(dir: &Path, signer: &Ca, trusted: &Ca, name: &str, expiry_year: i32) {
     let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
     params.not_before = date_time_ymd(2020, 1, 1);
-    params.not_after = date_time_ymd(until_year, 1, 1);
+    params.not_after = date_time_ymd(expiry_year, 1, 1);
     let key = KeyPair::generate().unwrap();
     let cert = params.signed_by(&key, &signer.issuer).unwrap();
+
     for (file, text) in
         [("cert.pem", cert.pem()), ("key.pem", key.serialize_pem()), ("ca.pem", trusted.pem.clone())]
     {
-        // In place of the old one at once, as certificate managers do.
+        // Replace the file atomically, as certificate managers do.
         let new = dir.join(format!("{file}.new"));
         std::fs::write(&new, text).unwrap();
         std::fs::rename(&new, dir.join(file)).unwrap();
     }
 }
 
-fn files(dir: &TempDir) -> TlsFiles {
+fn tls_file_paths(dir: &TempDir) -> TlsFiles {
     TlsFiles {
         cert: dir.path().join("cert.pem"),
         key: dir.path().join("key.pem"),
@@ -57,71 +58,75 @@ fn files(dir: &TempDir) -> TlsFiles {
     }
 }
 
-fn security(dir: &TempDir) -> Security {
-    Security { tls: Some(Tls::load(files(dir), "eu").unwrap()), ..plain() }
+fn tls_security(dir: &TempDir) -> Security {
+    Security { tls: Some(Tls::load(tls_file_paths(dir), "eu").unwrap()), ..plaintext_security() }
 }
 
-/// A node with a certificate like this.
-async fn node(id: u64, signer: &Ca, trusted: &Ca, name: &str, until_year: i32) -> (Node, TempDir) {
+/// Starts a node with a new certificate for `name`, issued by `signer`.
+async fn start_tls_node(id: u64, signer: &Ca, trusted: &Ca, name: &str, expiry_year: i32) -> (Node, TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    write(dir.path(), signer, trusted, name, until_year);
-    (Node::start(id, security(&dir), Echo::default()).await, dir)
+    write_tls_files(dir.path(), signer, trusted, name, expiry_year);
+    (Node::start(id, tls_security(&dir), EchoService::default()).await, dir)
 }
 
-async fn ask(a: &Node, b: &Node) -> Result<Bytes, PeerError> {
-    a.knows(b);
-    a.peers.meta(b.id(), Bytes::from_static(b"x"), LIMIT).await
+async fn call_peer(a: &Node, b: &Node) -> Result<Bytes, PeerError> {
+    a.add_peer(b);
+    a.peers.send_meta_request(b.id(), Bytes::from_static(b"x"), TIMEOUT).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_certificates_of_this_cluster_get_in() {
-    let (own, foreign) = (ca(), ca());
-    let (a, _dir) = node(1, &own, &own, "eu", 4000).await;
-    let (b, _dir) = node(2, &own, &own, "eu", 4000).await;
-    assert_eq!(ask(&a, &b).await.unwrap(), "1 x");
-    for (what, signer, name, until) in [
-        ("another CA", &foreign, "eu", 4000),
-        ("another cluster of the same CA", &own, "us", 4000),
-        ("an expired certificate", &own, "eu", 2021),
+async fn only_certificates_of_this_cluster_are_accepted() {
+    let (cluster_ca, foreign_ca) = (generate_ca(), generate_ca());
+    let (a, _dir) = start_tls_node(1, &cluster_ca, &cluster_ca, "eu", 4000).await;
+    let (b, _dir) = start_tls_node(2, &cluster_ca, &cluster_ca, "eu", 4000).await;
+    assert_eq!(call_peer(&a, &b).await.unwrap(), "1 x");
+
+    for (case, signer, name, expiry_year) in [
+        ("another CA", &foreign_ca, "eu", 4000),
+        ("another cluster of the same CA", &cluster_ca, "us", 4000),
+        ("an expired certificate", &cluster_ca, "eu", 2021),
     ] {
-        // It trusts everybody's CA, so that only the other side's check is left when it calls.
-        let (c, _dir) = node(3, signer, &own, name, until).await;
-        let called = ask(&a, &c).await;
+        // The node trusts the cluster's CA, so when it calls, only the server's check can fail.
+        let (c, _dir) = start_tls_node(3, signer, &cluster_ca, name, expiry_year).await;
+        let as_server = call_peer(&a, &c).await;
         assert!(
-            matches!(&called, Err(PeerError::Unreachable { reason, .. }) if reason.contains("TLS")),
-            "calling {what}: {called:?}"
+            matches!(&as_server, Err(PeerError::Unreachable { reason, .. }) if reason.contains("TLS")),
+            "calling {case}: {as_server:?}"
         );
-        let calling = ask(&c, &b).await;
-        assert!(matches!(calling, Err(PeerError::Unreachable { .. })), "called by {what}: {calling:?}");
+        let as_client = call_peer(&c, &b).await;
+        assert!(matches!(as_client, Err(PeerError::Unreachable { .. })), "called by {case}: {as_client:?}");
     }
-    // Plain text gets no answer from a TLS port, and the other way round.
-    let plain = Node::start(4, plain(), Echo::default()).await;
-    assert!(ask(&plain, &b).await.is_err());
-    assert!(ask(&a, &plain).await.is_err());
-    assert_eq!(ask(&a, &b).await.unwrap(), "1 x");
+
+    // A plain-text client gets no response from a TLS port, and vice versa.
+    let plain = Node::start(4, plaintext_security(), EchoService::default()).await;
+    assert!(call_peer(&plain, &b).await.is_err());
+    assert!(call_peer(&a, &plain).await.is_err());
+    assert_eq!(call_peer(&a, &b).await.unwrap(), "1 x");
 }
 
 #[test]
-fn files_that_do_not_fit_are_named() {
+fn errors_name_the_invalid_tls_file() {
     let dir = tempfile::tempdir().unwrap();
-    let own = ca();
-    let load = |name: &str| Tls::load(files(&dir), name).map(|_| ()).unwrap_err().to_string();
+    let cluster_ca = generate_ca();
+    let load = |name: &str| Tls::load(tls_file_paths(&dir), name).map(|_| ()).unwrap_err().to_string();
     assert!(load("eu").contains("cert.pem"));
-    write(dir.path(), &own, &own, "eu", 4000);
-    Tls::load(files(&dir), "eu").unwrap();
+    write_tls_files(dir.path(), &cluster_ca, &cluster_ca, "eu", 4000);
+    Tls::load(tls_file_paths(&dir), "eu").unwrap();
     assert!(load("not a DNS name!").contains("must be a DNS name"));
+
     std::fs::write(dir.path().join("key.pem"), KeyPair::generate().unwrap().serialize_pem()).unwrap();
-    assert!(load("eu").contains("cert.pem"), "the key is of another certificate");
+    assert!(load("eu").contains("cert.pem"), "the key belongs to another certificate");
     std::fs::write(dir.path().join("ca.pem"), "nothing").unwrap();
     assert!(load("eu").contains("ca.pem: it holds no certificate"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_are_renewed_under_load() {
-    let (old, new) = (ca(), ca());
-    let (a, dir_a) = node(1, &old, &old, "eu", 4000).await;
-    let (b, dir_b) = node(2, &old, &old, "eu", 4000).await;
-    a.knows(&b);
+    let (old, new) = (generate_ca(), generate_ca());
+    let (a, dir_a) = start_tls_node(1, &old, &old, "eu", 4000).await;
+    let (b, dir_b) = start_tls_node(2, &old, &old, "eu", 4000).await;
+    a.add_peer(&b);
+
     let (peers, to) = (Arc::clone(&a.peers), b.id());
     let stop = Arc::new(AtomicBool::new(false));
     let load = {
@@ -129,22 +134,32 @@ async fn certificates_are_renewed_under_load() {
         tokio::spawn(async move {
             let mut calls = 0_u64;
             while !stop.load(Ordering::Relaxed) {
-                peers.raft(to, Lane::Data, 1, Bytes::from_static(b"x"), false, LIMIT).await?;
+                peers.send_raft_message(to, Lane::Data, 1, Bytes::from_static(b"x"), false, TIMEOUT).await?;
                 calls += 1;
             }
             Ok::<_, PeerError>(calls)
         })
     };
-    // Half written files keep the old ones in use.
+
+    // A partially written file leaves the old certificate in use.
     std::fs::write(dir_a.path().join("cert.pem"), "-----BEGIN CERT").unwrap();
-    a.peers.meta_at(&b.address, Bytes::new(), LIMIT).await.expect("the old certificate is still in use");
-    // Both move to a new CA; connections that are open stay, new ones use it.
-    write(dir_a.path(), &new, &new, "eu", 4000);
-    write(dir_b.path(), &new, &new, "eu", 4000);
-    a.peers.meta_at(&b.address, Bytes::new(), LIMIT).await.expect("both use the new certificates");
-    // Who still has one of the old CA gets in no more.
-    let (c, _dir) = node(3, &old, &old, "eu", 4000).await;
-    assert!(ask(&c, &b).await.is_err());
+    a.peers
+        .send_meta_request_to_address(&b.address, Bytes::new(), TIMEOUT)
+        .await
+        .expect("the old certificate is still in use");
+
+    // Both nodes switch to a new CA. Open connections stay, and new ones use the new certificates.
+    write_tls_files(dir_a.path(), &new, &new, "eu", 4000);
+    write_tls_files(dir_b.path(), &new, &new, "eu", 4000);
+    a.peers
+        .send_meta_request_to_address(&b.address, Bytes::new(), TIMEOUT)
+        .await
+        .expect("both use the new certificates");
+
+    // A node that still has a certificate from the old CA is rejected.
+    let (c, _dir) = start_tls_node(3, &old, &old, "eu", 4000).await;
+    assert!(call_peer(&c, &b).await.is_err());
+
     stop.store(true, Ordering::Relaxed);
     let calls = load.await.unwrap().expect("no call failed");
     assert!(calls > 0);

@@ -1,16 +1,17 @@
-//! Stream aggregation. Its outputs are a function of the stored inputs: an evaluation computes them for a range of intervals,
-//! compares them with the stored outputs, and writes the difference. New intervals, outages, history and samples that arrive
-//! late differ only in that range. Each entry is scheduled as a rule group.
+//! Stream aggregation. The outputs are a function of the stored inputs: an evaluation computes them
+//! for a range of intervals, compares them with the stored outputs, and writes the difference. New
+//! intervals, outages, history and late samples differ only in that range. Each configured
+//! aggregation is scheduled as a rule group.
 //!
 //! | module | job |
 //! |---|---|
 //! | `evaluate`, `history` | chooses the ranges of one evaluation |
-//! | `checkpoint`, `succession`, `relabeling` | what is aggregated from which inputs; what a new entry inherits |
+//! | `checkpoint`, `succession`, `relabeling` | progress and input summaries; the state that an edited aggregation inherits |
 //! | `sweep` | reads older inputs again, to find changes |
 //! | `fold`, `first_sample`, `renamed`, `sum` | inputs → values by interval |
 //! | `outputs` | values → changes of the stored outputs |
 //! | `expiry` | which inputs `keep_input_for` may delete |
-//! | `store`, `run` | the cluster, as the others see it; its implementation |
+//! | `store`, `run` | the interface to the cluster, and its implementation |
 
 mod checkpoint;
 mod evaluate;
@@ -35,7 +36,7 @@ use model::relabel::{self, Rule as RelabelRule};
 use model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher, TenantId};
 use promql::ParseOptions;
 
-pub(crate) use self::evaluate::Memory;
+pub(crate) use self::evaluate::AggregationCache;
 pub use self::expiry::retention_warnings;
 use crate::{Defaults, Group, GroupSpec, RuleFile, RuleSpec};
 
@@ -43,14 +44,15 @@ const MINUTE: i64 = 60_000;
 const HOUR: i64 = 60 * MINUTE;
 const DAY: i64 = 24 * HOUR;
 
-/// Shown as the file of these groups.
+/// The file name that is shown for the rule groups of aggregations.
 const FILE: &str = "isobar.stream_aggregation";
-/// Ends the name of the series in which earlier versions kept the final part of a total.
-const SETTLED: &str = ":settled";
-/// How long a total continues without an input sample, unless its interval is longer.
+/// The name suffix of the series in which earlier versions stored the settled part of a total.
+const SETTLED_SUFFIX: &str = ":settled";
+/// How long a total is still written after its last input sample, in ms, unless the aggregation
+/// interval is longer.
 const LINGER: i64 = 20 * MINUTE;
 
-/// What an aggregation writes. All but `SumLast` are defined by VictoriaMetrics.
+/// An output function of an aggregation. All but `SumLast` are defined by VictoriaMetrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are those of the configuration")]
 pub enum AggregationOutput {
@@ -72,7 +74,7 @@ pub enum AggregationOutput {
 }
 
 impl AggregationOutput {
-    /// With their names, in the order of the variants.
+    /// All outputs with their configuration names, in the order of the variants.
     pub const ALL: [(Self, &str); 15] = [
         (Self::Total, "total"),
         (Self::TotalPrometheus, "total_prometheus"),
@@ -111,29 +113,30 @@ impl AggregationOutput {
 /// An entry of `isobar.stream_aggregation`. Durations are in ms.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Aggregation {
-    /// The name of its rule group.
+    /// The name of the aggregation's rule group.
     pub name: String,
-    /// `None` is the default tenant.
+    /// The tenant whose series are aggregated, or `None` for the default tenant.
     pub tenant: Option<TenantId>,
-    /// Its selectors as PromQL, and their matchers; see [`Aggregation::inputs`].
+    /// The input selectors, as PromQL text and as matchers; see [`Aggregation::input_selectors`].
     pub selectors: Vec<(String, Vec<Matcher>)>,
-    /// Positive.
+    /// The aggregation interval. Must be positive.
     pub interval: i64,
-    /// The interval as written, for the names of outputs.
+    /// The interval as written in the configuration, which is part of the output names.
     pub interval_text: String,
-    /// Sorted, without the metric name; `None` keeps all labels but those of `without`.
+    /// The labels to keep, sorted and without the metric name. `None` keeps all labels except those
+    /// in `without`.
     pub by: Option<Vec<String>>,
-    /// Sorted, without the metric name.
+    /// The labels to aggregate away, sorted and without the metric name.
     pub without: Vec<String>,
-    /// Removed from the inputs first.
+    /// Labels that are removed from the inputs before relabeling.
     pub drop_input_labels: Vec<String>,
-    /// Applied to the inputs before they are grouped.
+    /// Relabeling rules that are applied to the inputs before they are grouped.
     pub input_relabeling: Vec<RelabelRule>,
-    /// Applied to the outputs.
+    /// Relabeling rules that are applied to the output series.
     pub output_relabeling: Vec<RelabelRule>,
-    /// Each once.
+    /// The output functions to compute, without duplicates.
     pub outputs: Vec<AggregationOutput>,
-    /// Those of [`AggregationOutput::Quantiles`].
+    /// The quantiles that [`AggregationOutput::Quantiles`] computes.
     pub quantiles: Vec<f64>,
     /// How long after its end an interval is evaluated.
     pub delay: i64,
@@ -141,27 +144,29 @@ pub struct Aggregation {
     pub settle: i64,
     /// Whether the configuration sets `settle`.
     pub is_settle_set: bool,
-    /// After a longer gap a series counts as new.
+    /// After a gap longer than this, an input series counts as new.
     pub staleness_interval: i64,
-    /// A larger first value of a counter counts only with evidence that the counter is new.
+    /// A counter's first value above this limit counts as an increase only with evidence that the
+    /// counter is new.
     pub max_initial_value: f64,
-    /// The retention of the inputs; 0 leaves it as it is.
+    /// The retention of the input series; 0 leaves their retention unchanged.
     pub keep_input_for: i64,
-    /// The [ids](Aggregation::id) of the other configured entries with the same suffix. It does not succeed those.
+    /// The [ids](Aggregation::id) of the other configured aggregations with the same suffix, which
+    /// are never treated as predecessors.
     pub siblings: Vec<String>,
-    /// The suffixes and ids of the entries whose outputs it reads.
+    /// The suffixes and ids of the aggregations whose outputs this one reads.
     pub upstream: Vec<(String, String)>,
 }
 
-fn hash_of(text: &str) -> String {
-    format!("{:032x}", Labels::empty().with("text", text).hash128())
+fn hex_hash(text: &str) -> String {
+    format!("{:032x}", Labels::empty().with_label("text", text).hash128())
 }
 
 fn matches_all(matchers: &[Matcher], labels: &Labels) -> bool {
     matchers.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default()))
 }
 
-/// False if no series can match both selectors.
+/// Returns `false` if no series can match both selectors.
 fn may_overlap(a: &[Matcher], b: &[Matcher]) -> bool {
     let excludes = |exact: &[Matcher], others: &[Matcher]| {
         exact.iter().filter(|matcher| matcher.op() == MatchOp::Equal).any(|exact| {
@@ -171,25 +176,25 @@ fn may_overlap(a: &[Matcher], b: &[Matcher]) -> bool {
     !excludes(a, b) && !excludes(b, a)
 }
 
-/// The metric that a selector names.
-fn exact_name(matchers: &[Matcher]) -> Option<&str> {
+/// Returns the metric name that a selector matches by equality, if any.
+fn exact_metric_name(matchers: &[Matcher]) -> Option<&str> {
     let is_exact = |matcher: &&Matcher| matcher.name() == METRIC_NAME && matcher.op() == MatchOp::Equal;
     matchers.iter().find(is_exact).map(Matcher::value)
 }
 
-/// Matches the names that aggregations give their outputs.
+/// Returns a regex that matches the metric names of aggregation outputs.
 fn output_name_pattern() -> String {
     let names = AggregationOutput::ALL.map(|(_, name)| name).join("|");
-    format!(".+:[0-9][0-9a-z]*(_(by|without)_.+)?_({names})({SETTLED})?")
+    format!(".+:[0-9][0-9a-z]*(_(by|without)_.+)?_({names})({SETTLED_SUFFIX})?")
 }
 
-/// The output of an aggregation is an input only where a selector names it.
-fn without_outputs(matchers: &[Matcher]) -> Vec<Matcher> {
+/// Adds a matcher that excludes aggregation outputs, unless the selector has an exact metric name.
+fn exclude_outputs(matchers: &[Matcher]) -> Vec<Matcher> {
     let no_output = || Matcher::new(METRIC_NAME, MatchOp::NotRegex, output_name_pattern()).ok();
-    matchers.iter().cloned().chain(exact_name(matchers).is_none().then(no_output).flatten()).collect()
+    matchers.iter().cloned().chain(exact_metric_name(matchers).is_none().then(no_output).flatten()).collect()
 }
 
-fn relabeled(rules: &[RelabelRule], labels: Labels) -> Option<Labels> {
+fn apply_relabeling(rules: &[RelabelRule], labels: Labels) -> Option<Labels> {
     if rules.is_empty() {
         return Some(labels);
     }
@@ -201,8 +206,9 @@ fn relabeled(rules: &[RelabelRule], labels: Labels) -> Option<Labels> {
 }
 
 impl Aggregation {
-    /// What follows the name of an input in those of its outputs: `:1m_without_instance_pod`.
-    pub fn suffix(&self) -> String {
+    /// Returns the text that follows the input's metric name in output names, such as
+    /// `:1m_without_instance_pod`.
+    pub fn name_suffix(&self) -> String {
         let part = |word: &str, names: &[String]| {
             if names.is_empty() { String::new() } else { format!("_{word}_{}", names.join("_")) }
         };
@@ -214,15 +220,16 @@ impl Aggregation {
         )
     }
 
-    /// A hash of all that decides its outputs. It names the stored state, which therefore survives any other edit.
+    /// Returns a hash of the settings that determine the outputs. The stored state is keyed by it,
+    /// and therefore survives edits of other settings.
     pub fn id(&self) -> String {
         let selectors = Vec::from_iter(self.selectors.iter().map(|(text, _)| text));
         let outputs = Vec::from_iter(self.outputs.iter().map(|output| output.name()));
-        hash_of(
+        hex_hash(
             &serde_json::json!([
                 selectors,
-                self.suffix(),
-                hash_of(&self.encode_relabeling().to_string()),
+                self.name_suffix(),
+                hex_hash(&self.encode_relabeling().to_string()),
                 outputs,
                 self.quantiles,
                 self.staleness_interval,
@@ -232,91 +239,105 @@ impl Aggregation {
         )
     }
 
-    /// Its part of [`Group::digest`], as earlier versions compute it. Nodes compare the rest by [`Self::id`].
+    /// Its part of [`Group::content_digest`], as earlier versions compute it. Nodes compare the rest by [`Self::id`].
     pub(crate) fn comparable_text(&self) -> String {
         const EARLIER_DEFAULT_SETTLE: i64 = 15 * MINUTE;
         let settle = if self.is_settle_set { self.settle } else { EARLIER_DEFAULT_SETTLE };
         format!("{settle} {}", self.staleness_interval)
     }
 
-    /// The selectors of its inputs.
-    pub fn inputs(&self) -> Vec<Vec<Matcher>> {
-        self.selectors.iter().map(|(_, matchers)| without_outputs(matchers)).collect()
+    /// Returns the selectors of the input series.
+    pub fn input_selectors(&self) -> Vec<Vec<Matcher>> {
+        self.selectors.iter().map(|(_, matchers)| exclude_outputs(matchers)).collect()
     }
 
     fn has_totals(&self) -> bool {
         self.outputs.iter().any(|output| output.is_total())
     }
 
-    fn linger(&self) -> i64 {
+    fn linger_ms(&self) -> i64 {
         LINGER.max(self.interval)
     }
 
-    /// How far before a range its inputs are read: far enough to see the totals that end in it.
-    fn lookback(&self) -> i64 {
-        self.linger() + self.interval
+    /// Returns how far before a range its inputs are read: far enough to detect the totals that end
+    /// in the range.
+    fn lookback_ms(&self) -> i64 {
+        self.linger_ms() + self.interval
     }
 
-    /// The end of the last interval that is over at `time`.
-    fn align(&self, time: i64) -> i64 {
+    /// Rounds `time` down to the end of the last complete interval.
+    fn align_to_interval(&self, time: i64) -> i64 {
         time - time.rem_euclid(self.interval)
     }
 
-    /// Whether `by` or `without` keeps a label. A sum over the buckets of a histogram means nothing, so `by` keeps `le`.
-    fn keeps(&self, name: &str) -> bool {
+    /// Returns whether `by` or `without` keeps a label. `by` always keeps `le`, because a sum over
+    /// histogram buckets is meaningless.
+    fn keeps_label(&self, name: &str) -> bool {
         match &self.by {
             Some(by) => name == METRIC_NAME || name == "le" || by.iter().any(|kept| kept == name),
             None => self.without.iter().all(|dropped| dropped != name),
         }
     }
 
-    /// Whether a selector names an output of `other`.
+    /// Returns whether one of the selectors names an output of `other`.
     pub fn reads_output_of(&self, other: &Self) -> bool {
         let is_output = |name: &str| {
             other
                 .outputs
                 .iter()
-                .any(|output| name.ends_with(&format!("{}_{}", other.suffix(), output.name())))
+                .any(|output| name.ends_with(&format!("{}_{}", other.name_suffix(), output.name())))
         };
-        self.selectors.iter().filter_map(|(_, matchers)| exact_name(matchers)).any(is_output)
+        self.selectors.iter().filter_map(|(_, matchers)| exact_metric_name(matchers)).any(is_output)
     }
 
-    /// The labels of an input that its outputs keep; `None` if relabeling drops it.
-    fn group_of(&self, labels: &Labels) -> Option<Labels> {
-        let is_kept = |name: &str| self.keeps(name);
+    /// Returns the labels of an input series that its outputs keep, or `None` if relabeling drops
+    /// the series.
+    fn group_labels(&self, labels: &Labels) -> Option<Labels> {
+        let is_kept = |name: &str| self.keeps_label(name);
         if self.drop_input_labels.is_empty() && self.input_relabeling.is_empty() {
-            return Some(labels.filtered(is_kept));
+            return Some(labels.filter_by_name(is_kept));
         }
-        let labels = labels.filtered(|name| self.drop_input_labels.iter().all(|dropped| dropped != name));
-        Some(relabeled(&self.input_relabeling, labels)?.filtered(is_kept))
+        let labels =
+            labels.filter_by_name(|name| self.drop_input_labels.iter().all(|dropped| dropped != name));
+        Some(apply_relabeling(&self.input_relabeling, labels)?.filter_by_name(is_kept))
     }
 
-    /// The labels of an output of a group; `None` if relabeling drops it.
+    /// Returns the labels of one output series of a group, or `None` if relabeling drops it.
     fn output_labels(&self, group: &Labels, output: AggregationOutput) -> Option<Labels> {
-        let name = format!("{}{}_{}", group.metric_name(), self.suffix(), output.name());
-        relabeled(&self.output_relabeling, group.with(METRIC_NAME, &name))
+        let name = format!("{}{}_{}", group.metric_name(), self.name_suffix(), output.name());
+        apply_relabeling(&self.output_relabeling, group.with_label(METRIC_NAME, &name))
     }
 
-    /// Whether relabeling gives an output the name of its input, as far as the configuration shows.
+    /// Returns whether relabeling gives an output the metric name of its input, as far as the
+    /// configuration shows.
     pub fn restores_input_name(&self) -> bool {
         self.selectors.iter().any(|(_, matchers)| {
-            let input = Labels::empty().with(METRIC_NAME, exact_name(matchers).unwrap_or("metric"));
-            let outputs =
-                self.outputs.iter().filter_map(|output| self.output_labels(&self.group_of(&input)?, *output));
+            let input =
+                Labels::empty().with_label(METRIC_NAME, exact_metric_name(matchers).unwrap_or("metric"));
+            let outputs = self
+                .outputs
+                .iter()
+                .filter_map(|output| self.output_labels(&self.group_labels(&input)?, *output));
             outputs.into_iter().any(|output| output.metric_name() == input.metric_name())
         })
     }
 
-    /// Its rule group, whose one rule shows the inputs, the outputs and the health.
-    pub fn group(&self, default_tenant: &TenantId) -> Result<Group, String> {
+    /// Builds the aggregation's rule group. Its single rule only serves to show the inputs, the
+    /// outputs and the health.
+    pub fn to_rule_group(&self, default_tenant: &TenantId) -> Result<Group, String> {
         let (mut rule, mut spec) = (RuleSpec::default(), GroupSpec::default());
         let outputs: Vec<&str> = self.outputs.iter().map(|output| output.name()).collect();
-        rule.record = format!("*{}_{}", self.suffix(), outputs.join("|"));
+        rule.record = format!("*{}_{}", self.name_suffix(), outputs.join("|"));
         rule.expr = self.selectors.iter().map(|(text, _)| text.as_str()).collect::<Vec<_>>().join("\nor ");
         (spec.name, spec.rules) = (self.name.clone(), vec![rule]);
+
         let defaults = Defaults { interval: self.interval, query_offset: self.delay };
-        let mut groups =
-            Group::all_of(FILE, &RuleFile { groups: vec![spec] }, defaults, &ParseOptions::default())?;
+        let mut groups = Group::from_rule_file(
+            FILE,
+            &RuleFile { groups: vec![spec] },
+            defaults,
+            &ParseOptions::default(),
+        )?;
         let tenant = self.tenant.as_ref().unwrap_or(default_tenant).clone();
         Ok(Group { tenant, aggregation: Some(Arc::new(self.clone())), ..groups.remove(0) })
     }

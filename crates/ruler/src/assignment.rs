@@ -1,8 +1,10 @@
 //! Assigns rule groups to nodes and records their progress.
 //!
-//! Every node publishes its groups. A hash picks the owner among the live nodes that have the group, so all nodes agree.
-//! Before an evaluation, the node claims its evaluation time by compare-and-set in a replicated table, so no time is claimed
-//! twice. A node that takes a group over continues from there and completes an evaluation that was claimed but not finished.
+//! Every node publishes the groups that it has loaded. A hash picks the owner among the live nodes
+//! that have the group, so all nodes agree. Before an evaluation, the owner claims its evaluation
+//! time by compare-and-set in the coordination store, so no time is claimed twice. A node that
+//! takes a group over continues from there and completes an evaluation that was claimed but not
+//! finished.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -10,125 +12,130 @@ use model::Failure;
 
 use crate::seam::CoordinationStore;
 
-/// Groups of a node: `HAS` and its id.
-const HAS: &str = "has/";
+/// The prefix of the keys under which nodes publish their groups. The node id follows it.
+const NODE_GROUPS_PREFIX: &str = "has/";
 
 /// A node that evaluates rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its id.
+    /// The node id.
     pub node: u64,
-    /// Tells this run of its process from others.
+    /// Distinguishes this run of the node's process from earlier and later runs.
     pub life: u64,
-    /// Since when it is there, ms.
+    /// The time since which the node has been live, in ms.
     pub since: i64,
 }
 
-/// How far a group is.
+/// The evaluation progress of a rule group, as recorded in the coordination store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Progress {
-    /// The last slot that somebody began, ms.
-    pub(crate) slot: i64,
-    /// Who.
+    /// The last evaluation time that a node has claimed, in ms.
+    pub(crate) eval_time: i64,
+    /// The id of the node that claimed the evaluation.
     pub(crate) node: u64,
-    /// In which run of its process.
-    pub(crate) life: u64,
-    /// Whether it is certain that it was ended. One that is followed by another slot was, too.
-    pub(crate) done: bool,
+    /// The incarnation of the node that claimed the evaluation.
+    pub(crate) incarnation: u64,
+    /// Whether the evaluation is known to be complete. A later claim also implies that.
+    pub(crate) is_done: bool,
 }
 
 impl Progress {
-    pub(crate) fn new(slot: i64, who: Peer) -> Self {
-        Self { slot, node: who.node, life: who.life, done: false }
+    pub(crate) fn new(eval_time: i64, claimant: Peer) -> Self {
+        Self { eval_time, node: claimant.node, incarnation: claimant.life, is_done: false }
     }
 
-    pub(crate) fn is_by(&self, who: Peer) -> bool {
-        (self.node, self.life) == (who.node, who.life)
+    pub(crate) fn is_claimed_by(&self, peer: Peer) -> bool {
+        (self.node, self.incarnation) == (peer.node, peer.life)
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let Self { slot, node, life, done } = self;
-        format!("{slot} {node:x} {life:x} {}", if *done { "done" } else { "begun" }).into_bytes()
+        let Self { eval_time, node, incarnation, is_done } = self;
+        format!("{eval_time} {node:x} {incarnation:x} {}", if *is_done { "done" } else { "begun" })
+            .into_bytes()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut words = std::str::from_utf8(bytes).ok()?.split(' ');
-        let slot = words.next()?.parse().ok()?;
+        let eval_time = words.next()?.parse().ok()?;
         let mut hex = || u64::from_str_radix(words.next()?, 16).ok();
-        let (node, life) = (hex()?, hex()?);
-        Some(Self { slot, node, life, done: words.next()? == "done" })
+        let (node, incarnation) = (hex()?, hex()?);
+        Some(Self { eval_time, node, incarnation, is_done: words.next()? == "done" })
     }
 }
 
-/// The key under which it stands how far a group is.
+/// Returns the key of a group's [`Progress`] in the coordination store.
 pub(crate) fn progress_key(group: u128) -> String {
     format!("slot/{group:032x}")
 }
 
-/// Who evaluates rules, and which groups each has.
+/// The live nodes that evaluate rules, and the groups that each has loaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Roster {
     peers: Vec<Peer>,
-    has: BTreeMap<u64, HashSet<u64>>,
+    groups_by_node: BTreeMap<u64, HashSet<u64>>,
 }
 
 impl Roster {
-    pub(crate) fn read(board: &dyn CoordinationStore) -> Result<Self, Failure> {
-        let mut has = BTreeMap::new();
-        for (key, value) in board.read(HAS)? {
-            let node = key.strip_prefix(HAS).and_then(|node| u64::from_str_radix(node, 16).ok());
+    pub(crate) fn read(coordination: &dyn CoordinationStore) -> Result<Self, Failure> {
+        let mut groups_by_node = BTreeMap::new();
+        for (key, value) in coordination.list_prefix(NODE_GROUPS_PREFIX)? {
+            let node =
+                key.strip_prefix(NODE_GROUPS_PREFIX).and_then(|node| u64::from_str_radix(node, 16).ok());
             let (groups, _) = value.as_chunks::<8>();
             if let Some(node) = node {
-                has.insert(node, groups.iter().map(|group| u64::from_le_bytes(*group)).collect());
+                groups_by_node.insert(node, groups.iter().map(|group| u64::from_le_bytes(*group)).collect());
             }
         }
-        let mut peers = board.peers();
+
+        let mut peers = coordination.live_peers();
         peers.sort_by_key(|peer| peer.node);
-        Ok(Self { peers, has })
+        Ok(Self { peers, groups_by_node })
     }
 
-    /// Who evaluates `group`; `None` while nobody does that has it.
+    /// Returns the node that evaluates `group`, or `None` if no live node has loaded it.
     pub(crate) fn owner(&self, group: u128) -> Option<&Peer> {
         self.peers
             .iter()
-            .filter(|peer| self.has(peer.node, group))
-            .max_by_key(|peer| weight(group, peer.node))
+            .filter(|peer| self.node_has_group(peer.node, group))
+            .max_by_key(|peer| rendezvous_weight(group, peer.node))
     }
 
-    /// Whether `owner` is `who`, in this run of its process.
-    pub(crate) fn is_of(&self, group: u128, who: Peer) -> bool {
-        self.owner(group).is_some_and(|peer| (peer.node, peer.life) == (who.node, who.life))
+    /// Returns whether `candidate`, in this incarnation, owns `group`.
+    pub(crate) fn is_owned_by(&self, group: u128, candidate: Peer) -> bool {
+        self.owner(group).is_some_and(|peer| (peer.node, peer.life) == (candidate.node, candidate.life))
     }
 
-    fn has(&self, node: u64, group: u128) -> bool {
-        self.has.get(&node).is_some_and(|groups| groups.contains(&(group as u64)))
+    fn node_has_group(&self, node: u64, group: u128) -> bool {
+        self.groups_by_node.get(&node).is_some_and(|groups| groups.contains(&(group as u64)))
     }
 
-    /// Whether somebody who is there has `group`.
-    pub(crate) fn knows(&self, group: u128) -> bool {
+    /// Returns whether some live node has loaded `group`.
+    pub(crate) fn has_owner(&self, group: u128) -> bool {
         self.owner(group).is_some()
     }
 
-    /// Whether who made `progress` is there.
-    pub(crate) fn is_there(&self, progress: &Progress) -> bool {
-        self.peers.iter().any(|peer| progress.is_by(*peer))
+    /// Returns whether the node incarnation that claimed `progress` is still live.
+    pub(crate) fn is_claimant_live(&self, progress: &Progress) -> bool {
+        self.peers.iter().any(|peer| progress.is_claimed_by(*peer))
     }
 
-    /// Since when somebody has been there, ms: what happened before was seen by nobody.
-    pub(crate) fn since(&self) -> i64 {
+    /// Returns since when the oldest peer has been live, in ms. No current peer has observed the
+    /// time before that.
+    pub(crate) fn earliest_live_since(&self) -> i64 {
         self.peers.iter().map(|peer| peer.since).min().unwrap_or(i64::MAX)
     }
 }
 
-/// What `node` tells of the groups that it has: key and value.
-pub(crate) fn told(node: u64, groups: impl Iterator<Item = u128>) -> (String, Vec<u8>) {
+/// Returns the key and value with which `node` publishes the groups that it has loaded.
+pub(crate) fn encode_node_groups(node: u64, groups: impl Iterator<Item = u128>) -> (String, Vec<u8>) {
     let mut groups: Vec<u64> = groups.map(|group| group as u64).collect();
     groups.sort_unstable();
-    (format!("{HAS}{node:016x}"), groups.into_iter().flat_map(u64::to_le_bytes).collect())
+    (format!("{NODE_GROUPS_PREFIX}{node:016x}"), groups.into_iter().flat_map(u64::to_le_bytes).collect())
 }
 
-/// Spreads groups evenly, and moves only those of a node that comes or goes.
-fn weight(group: u128, node: u64) -> u64 {
+/// Returns the rendezvous hashing weight. It spreads groups evenly, and moves only the groups of a
+/// node that joins or leaves.
+fn rendezvous_weight(group: u128, node: u64) -> u64 {
     // The last step of splitmix64.
     let mut mixed = (group as u64) ^ node.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -140,14 +147,14 @@ fn weight(group: u128, node: u64) -> u64 {
 mod tests {
     use super::*;
 
-    fn roster(nodes: std::ops::Range<u64>, groups: u64) -> Roster {
+    fn test_roster(nodes: std::ops::Range<u64>, groups: u64) -> Roster {
         let peers = nodes.clone().map(|node| Peer { node, life: 7, since: 100 - node as i64 }).collect();
-        Roster { peers, has: nodes.map(|node| (node, (0..groups).collect())).collect() }
+        Roster { peers, groups_by_node: nodes.map(|node| (node, (0..groups).collect())).collect() }
     }
 
     #[test]
     fn groups_are_spread_evenly_and_only_those_of_a_lost_node_move() {
-        let (three, two) = (roster(0..3, 3000), roster(0..2, 3000));
+        let (three, two) = (test_roster(0..3, 3000), test_roster(0..2, 3000));
         let mut counts = [0; 3];
         for group in 0..3000 {
             let owner = three.owner(group).unwrap();
@@ -156,24 +163,28 @@ mod tests {
                 assert_eq!(two.owner(group), Some(owner));
             }
         }
+
         assert!(counts.iter().all(|count| (900..1100).contains(count)), "{counts:?}");
         assert_eq!(three.owner(3000), None);
-        assert_eq!(three.since(), 98);
+        assert_eq!(three.earliest_live_since(), 98);
     }
 
     #[test]
-    fn only_who_has_a_group_evaluates_it() {
-        let mut roster = roster(0..3, 1);
-        roster.has.remove(&0);
-        roster.has.insert(1, HashSet::new());
-        assert!(roster.is_of(0, Peer { node: 2, life: 7, since: 0 }));
-        assert!(!roster.is_of(0, Peer { node: 2, life: 8, since: 0 }), "another run of its process");
+    fn only_a_node_that_has_loaded_a_group_owns_it() {
+        let mut roster = test_roster(0..3, 1);
+        roster.groups_by_node.remove(&0);
+        roster.groups_by_node.insert(1, HashSet::new());
+        assert!(roster.is_owned_by(0, Peer { node: 2, life: 7, since: 0 }));
+        assert!(
+            !roster.is_owned_by(0, Peer { node: 2, life: 8, since: 0 }),
+            "another incarnation is not the owner"
+        );
     }
 
     #[test]
-    fn progress_comes_back() {
-        for done in [true, false] {
-            let progress = Progress { slot: -5, node: u64::MAX, life: 3, done };
+    fn progress_round_trips() {
+        for is_done in [true, false] {
+            let progress = Progress { eval_time: -5, node: u64::MAX, incarnation: 3, is_done };
             assert_eq!(Progress::decode(&progress.encode()), Some(progress));
         }
         assert_eq!(Progress::decode(b"1 2"), None);

@@ -1,4 +1,4 @@
-//! `promtool check rules`: its output, its lint, its exit codes.
+//! Checks rule files with the output, lints and exit codes of `promtool check rules`.
 
 use std::fmt::Write as _;
 
@@ -7,61 +7,64 @@ use promql::ParseOptions;
 
 use crate::file::{RuleFile, parse};
 
-/// What a check says.
+/// The result of checking one rule file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckReport {
-    /// For standard output.
-    pub out: String,
-    /// For standard error.
-    pub err: String,
-    /// A file cannot be used.
-    pub broken: bool,
-    /// The lint found something.
-    pub linted: bool,
+    /// The text for standard output.
+    pub stdout: String,
+    /// The text for standard error.
+    pub stderr: String,
+    /// Whether the file is unreadable or invalid.
+    pub is_invalid: bool,
+    /// Whether the lint found duplicate rules.
+    pub has_lint_errors: bool,
 }
 
-/// Checks `text`; `name` stands before its findings, `shown` is what is being checked.
+/// Checks the text of a rule file. `display_name` appears in the heading, and `name` prefixes each
+/// error.
 pub fn check_text(
-    shown: &str,
+    display_name: &str,
     name: &str,
     text: Result<String, String>,
     lint: bool,
     lenient: bool,
     options: &ParseOptions,
 ) -> CheckReport {
-    let mut checked = CheckReport { out: format!("Checking {shown}\n"), ..CheckReport::default() };
-    let before = if name.is_empty() { String::new() } else { format!("{name}: ") };
-    if let Some(warning) = text.as_deref().ok().and_then(crate::file::ignored_content) {
-        checked.err = format!("  WARNING: {warning}\n");
+    let mut report = CheckReport { stdout: format!("Checking {display_name}\n"), ..CheckReport::default() };
+    let prefix = if name.is_empty() { String::new() } else { format!("{name}: ") };
+    if let Some(warning) = text.as_deref().ok().and_then(crate::file::ignored_content_warning) {
+        report.stderr = format!("  WARNING: {warning}\n");
     }
+
     let parsed = text.map_err(|error| vec![error]).and_then(|text| parse(&text, lenient, options));
     // Writing into a String cannot fail.
     match parsed {
         Err(errors) => {
-            checked.err.push_str("  FAILED:\n");
+            report.stderr.push_str("  FAILED:\n");
             for error in errors {
-                let _ = writeln!(checked.err, "{before}{error}");
+                let _ = writeln!(report.stderr, "{prefix}{error}");
             }
-            checked.broken = true;
+            report.is_invalid = true;
         }
         Ok(file) => {
-            match problems(&file).filter(|_| lint) {
+            match lint_duplicate_rules(&file).filter(|_| lint) {
                 Some(problem) => {
-                    let _ = write!(checked.err, "  FAILED:\n{problem}\n");
-                    checked.linted = true;
+                    let _ = write!(report.stderr, "  FAILED:\n{problem}\n");
+                    report.has_lint_errors = true;
                 }
                 None => {
                     let count: usize = file.groups.iter().map(|group| group.rules.len()).sum();
-                    let _ = writeln!(checked.out, "  SUCCESS: {count} rules found");
+                    let _ = writeln!(report.stdout, "  SUCCESS: {count} rules found");
                 }
             }
-            checked.out.push('\n');
+            report.stdout.push('\n');
         }
     }
-    checked
+    report
 }
 
-/// Checks files one after the other; `None` instead of a text is what could not be read.
+/// Checks files in order. Each item is a file name with its text, or with the error from reading
+/// it.
 pub fn check_files<'a>(
     files: impl IntoIterator<Item = (&'a str, Result<String, String>)>,
     lint: bool,
@@ -71,8 +74,9 @@ pub fn check_files<'a>(
     files.into_iter().map(|(name, text)| check_text(name, name, text, lint, lenient, options)).collect()
 }
 
-/// What the lint finds: rules that give the same series.
-pub fn problems(file: &RuleFile) -> Option<String> {
+/// Lints a rule file. Returns a message that lists the rules with the same name and labels, if
+/// there are any.
+pub fn lint_duplicate_rules(file: &RuleFile) -> Option<String> {
     let rules = file.groups.iter().flat_map(|group| {
         group.rules.iter().map(|rule| {
             let mut labels = group.labels.clone();
@@ -82,14 +86,16 @@ pub fn problems(file: &RuleFile) -> Option<String> {
     });
     let mut rules: Vec<(String, Labels)> = rules.collect();
     rules.sort();
-    let mut found: Vec<&(String, Labels)> =
+
+    let mut duplicates: Vec<&(String, Labels)> =
         rules.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| &pair[0]).collect();
-    found.dedup();
-    if found.is_empty() {
+    duplicates.dedup();
+    if duplicates.is_empty() {
         return None;
     }
-    let mut out = format!("lint error {} duplicate rule(s) found.\n", found.len());
-    for (name, labels) in found {
+
+    let mut out = format!("lint error {} duplicate rule(s) found.\n", duplicates.len());
+    for (name, labels) in duplicates {
         let _ = write!(out, "Metric: {name}\nLabel(s):\n");
         for (name, value) in labels {
             let _ = writeln!(out, "\t{name}: {value}");
@@ -104,22 +110,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn says_what_promtool_says() {
+    fn output_matches_promtool() {
         let check =
             |text: &str| check_text("f", "f", Ok(text.to_owned()), true, false, &ParseOptions::default());
+
         let good = check("groups: [{name: a, rules: [{record: a, expr: b}]}]");
-        assert_eq!((good.out.as_str(), good.err.as_str()), ("Checking f\n  SUCCESS: 1 rules found\n\n", ""));
+        assert_eq!(
+            (good.stdout.as_str(), good.stderr.as_str()),
+            ("Checking f\n  SUCCESS: 1 rules found\n\n", "")
+        );
+
         let bad = check("groups: [{name: a, rules: [{record: a}]}]");
         assert_eq!(
-            bad.err,
+            bad.stderr,
             "  FAILED:\nf: 1:28: group \"a\", rule 1, \"a\": field 'expr' must be set in rule\n"
         );
-        assert!(bad.broken && !bad.linted);
+        assert!(bad.is_invalid && !bad.has_lint_errors);
+
         let twice =
             check("groups: [{name: a, labels: {x: y}, rules: [{record: a, expr: b}, {record: a, expr: c}]}]");
-        assert!(twice.linted && !twice.broken);
+        assert!(twice.has_lint_errors && !twice.is_invalid);
         assert_eq!(
-            twice.err,
+            twice.stderr,
             "  FAILED:\nlint error 1 duplicate rule(s) found.\nMetric: a\nLabel(s):\n\tx: y\nMight cause inconsistency while \
              recording expressions\n"
         );

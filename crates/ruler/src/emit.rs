@@ -8,90 +8,100 @@ use model::time::format_duration;
 use crate::file::{GroupSpec, RuleSpec};
 
 impl GroupSpec {
-    /// The group alone, as [`crate::parse_group`] reads it.
+    /// Serializes the group as a standalone YAML document, which [`crate::parse_group`] can read.
     pub fn to_document(&self) -> String {
         self.to_yaml(0).lines().map(|line| format!("{}\n", line.get(2..).unwrap_or_default())).collect()
     }
 
-    /// The group as an item of a list, each line after `indent` spaces.
+    /// Serializes the group as a YAML list item that is indented by `indent` spaces.
     pub fn to_yaml(&self, indent: usize) -> String {
-        let mut out = Lines { out: String::new(), indent: indent + 2 };
-        out.text("name", &self.name);
+        let mut out = YamlWriter { out: String::new(), indent: indent + 2 };
+        out.write_string("name", &self.name);
         if self.interval != 0 {
-            out.plain("interval", &format_duration(self.interval));
+            out.write_plain("interval", &format_duration(self.interval));
         }
         if let Some(offset) = self.query_offset {
-            out.plain("query_offset", &format_duration(offset));
+            out.write_plain("query_offset", &format_duration(offset));
         }
         if self.limit != 0 {
-            out.plain("limit", &self.limit.to_string());
+            out.write_plain("limit", &self.limit.to_string());
         }
-        out.map("labels", &self.labels);
-        out.plain("rules", if self.rules.is_empty() { "[]" } else { "" });
+        out.write_map("labels", &self.labels);
+
+        out.write_plain("rules", if self.rules.is_empty() { "[]" } else { "" });
         for rule in &self.rules {
-            let inner = Lines { out: String::new(), indent: indent + 6 }.rule(rule);
-            out.out.push_str(&item(&inner, indent + 4));
+            let inner = YamlWriter { out: String::new(), indent: indent + 6 }.render_rule(rule);
+            out.out.push_str(&as_list_item(&inner, indent + 4));
         }
-        item(&out.out, indent)
+        as_list_item(&out.out, indent)
     }
 }
 
-/// Lines that begin with `indent` + 2 spaces as an item of a list.
-fn item(lines: &str, indent: usize) -> String {
+/// Turns lines that are indented by `indent` + 2 spaces into a YAML list item.
+fn as_list_item(lines: &str, indent: usize) -> String {
     format!("{:indent$}- {}", "", lines.get(indent + 2..).unwrap_or_default())
 }
 
-struct Lines {
+struct YamlWriter {
     out: String,
     indent: usize,
 }
 
-impl Lines {
-    /// Writing into a String cannot fail.
-    fn plain(&mut self, key: &str, value: &str) {
+impl YamlWriter {
+    /// Writes a key with an unquoted value. Writing into a `String` cannot fail.
+    fn write_plain(&mut self, key: &str, value: &str) {
         let space = if value.is_empty() { "" } else { " " };
         let _ = writeln!(self.out, "{:1$}{key}:{space}{value}", "", self.indent);
     }
 
-    fn text(&mut self, key: &str, value: &str) {
-        self.plain(key, &quoted(value));
+    fn write_string(&mut self, key: &str, value: &str) {
+        self.write_plain(key, &yaml_scalar(value));
     }
 
-    fn map(&mut self, key: &str, texts: &BTreeMap<String, String>) {
-        if texts.is_empty() {
+    fn write_map(&mut self, key: &str, entries: &BTreeMap<String, String>) {
+        if entries.is_empty() {
             return;
         }
-        self.plain(key, "");
-        for (name, value) in texts {
-            let _ = writeln!(self.out, "{:1$}{2}: {3}", "", self.indent + 2, quoted(name), quoted(value));
+        self.write_plain(key, "");
+        for (name, value) in entries {
+            let _ = writeln!(
+                self.out,
+                "{:1$}{2}: {3}",
+                "",
+                self.indent + 2,
+                yaml_scalar(name),
+                yaml_scalar(value)
+            );
         }
     }
 
-    fn rule(mut self, rule: &RuleSpec) -> String {
+    fn render_rule(mut self, rule: &RuleSpec) -> String {
         for (key, text) in [("record", &rule.record), ("alert", &rule.alert), ("expr", &rule.expr)] {
             if !text.is_empty() {
-                self.text(key, text);
+                self.write_string(key, text);
             }
         }
-        for (key, ms) in [("for", rule.hold), ("keep_firing_for", rule.keep_firing)] {
+        for (key, ms) in [("for", rule.for_duration), ("keep_firing_for", rule.keep_firing_for)] {
             if ms != 0 {
-                self.plain(key, &format_duration(ms));
+                self.write_plain(key, &format_duration(ms));
             }
         }
-        self.map("labels", &rule.labels);
-        self.map("annotations", &rule.annotations);
+        self.write_map("labels", &rule.labels);
+        self.write_map("annotations", &rule.annotations);
         self.out
     }
 }
 
-/// A text that every YAML reader takes for that text: plain where that is certain, else in quotes.
-pub fn quoted(text: &str) -> String {
-    let word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '/');
-    let meant = ["true", "false", "yes", "no", "on", "off", "null", "y", "n"]
+/// Formats `text` as a YAML scalar that every parser reads back unchanged: plain where that is
+/// safe, otherwise quoted.
+pub fn yaml_scalar(text: &str) -> String {
+    let is_word_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '/');
+    let is_reserved = ["true", "false", "yes", "no", "on", "off", "null", "y", "n"]
         .contains(&text.to_ascii_lowercase().as_str());
-    if text.starts_with(|c: char| c.is_ascii_alphabetic()) && text.chars().all(word) && !meant {
+    if text.starts_with(|c: char| c.is_ascii_alphabetic()) && text.chars().all(is_word_char) && !is_reserved {
         return text.to_owned();
     }
+
     let mut out = String::from("\"");
     for c in text.chars() {
         match c {
@@ -113,7 +123,7 @@ mod tests {
     use promql::ParseOptions;
 
     #[test]
-    fn groups_come_back() {
+    fn groups_round_trip_through_yaml() {
         let text = r#"
 name: "a: b"
 interval: 1m30s
@@ -131,20 +141,23 @@ rules:
   annotations: {summary: "{{ $labels.a }}\t#\u0007"}
 - {record: r, expr: 'up{a="b"}'}
 "#;
+
         let options = ParseOptions::default();
         let group = crate::parse_group(text, &options).unwrap();
         let yaml = group.to_yaml(2);
         let file = crate::parse(&format!("groups:\n{yaml}{yaml}").replacen("a: b", "c", 1), false, &options)
             .unwrap();
-        let again = file.groups[1].to_yaml(2);
-        assert_eq!(again, yaml);
+
+        let reserialized = file.groups[1].to_yaml(2);
+        assert_eq!(reserialized, yaml);
         let (a, b) = (&group.rules[0], &file.groups[1].rules[0]);
         assert_eq!(
-            (&a.expr, &a.labels, &a.annotations, a.hold),
-            (&b.expr, &b.labels, &b.annotations, b.hold)
+            (&a.expr, &a.labels, &a.annotations, a.for_duration),
+            (&b.expr, &b.labels, &b.annotations, b.for_duration)
         );
         assert_eq!(file.groups[1].labels["team"], "yes");
         assert!(yaml.starts_with("  - name: \"a: b\"\n    interval: 1m30s\n"), "{yaml}");
+
         assert!(crate::parse_group("name: a\nrules: [{record: a}]", &options).is_err());
         assert_eq!(crate::parse_group(&group.to_document(), &options).unwrap().to_yaml(2), yaml);
         let empty = crate::parse_group("name: a", &options).unwrap();

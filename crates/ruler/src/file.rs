@@ -1,4 +1,5 @@
-//! Rule files: YAML to checked groups. Findings are worded as `promtool check rules` words them and name line and column.
+//! Parses and validates rule files. Errors are worded as by `promtool check rules`, and include
+//! line and column.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,54 +13,55 @@ use crate::templates;
 /// The first document of a rule file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RuleFile {
-    /// Its groups, in order.
+    /// The groups, in file order.
     pub groups: Vec<GroupSpec>,
 }
 
-/// A group as written.
+/// A rule group as written in its file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct GroupSpec {
-    /// Unique in its file.
+    /// The group name, unique within its file.
     pub name: String,
-    /// How often it is evaluated, ms; 0 = as the configuration says.
+    /// The evaluation interval in ms, or 0 for the configured default.
     pub interval: i64,
-    /// How far back its expressions look, ms; `None` = as the configuration says.
+    /// How far in the past the expressions are evaluated, in ms, or `None` for the configured
+    /// default.
     pub query_offset: Option<i64>,
-    /// The most series or alerts that a rule may give; 0 = any number.
+    /// The maximum number of series or alerts that a rule may produce; 0 means unlimited.
     pub limit: i64,
-    /// Labels of all its rules.
+    /// Labels that are added to every rule of the group.
     pub labels: BTreeMap<String, String>,
-    /// Its rules, in order.
+    /// The rules, in file order.
     pub rules: Vec<RuleSpec>,
-    pub(crate) place: FilePosition,
+    pub(crate) position: FilePosition,
 }
 
-/// A rule as written: either `record` or `alert` is set.
+/// A rule as written in its file. Either `record` or `alert` is set.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RuleSpec {
-    /// The name of the series that it records.
+    /// The metric name of a recording rule.
     pub record: String,
-    /// The name of its alerts.
+    /// The alert name of an alerting rule.
     pub alert: String,
-    /// PromQL.
+    /// The PromQL expression.
     pub expr: String,
-    /// How long it must hold before an alert fires, ms.
-    pub hold: i64,
-    /// How long an alert fires on when it no longer holds, ms.
-    pub keep_firing: i64,
-    /// Labels to add; of alerts they are templates.
+    /// The rule's `for`: how long the condition must hold before an alert fires, in ms.
+    pub for_duration: i64,
+    /// How long an alert keeps firing after its condition has cleared, in ms.
+    pub keep_firing_for: i64,
+    /// Labels to add to the output. In alerting rules, the values are templates.
     pub labels: BTreeMap<String, String>,
-    /// Annotations: templates.
+    /// The annotation templates of an alerting rule.
     pub annotations: BTreeMap<String, String>,
-    pub(crate) places: Places,
+    pub(crate) positions: RulePositions,
 }
 
-/// Line and column.
+/// A line and a column in a file.
 type FilePosition = (u64, u64);
 
-/// Where the parts of a rule stand; what is not there, where the rule does.
+/// The file positions of a rule and its fields. A missing field has the position of the rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Places {
+pub(crate) struct RulePositions {
     rule: FilePosition,
     record: FilePosition,
     alert: FilePosition,
@@ -67,48 +69,50 @@ pub(crate) struct Places {
 }
 
 impl RuleSpec {
-    /// The name of what it records or alerts.
+    /// Returns the alert name or the recorded metric name.
     pub fn name(&self) -> &str {
         if self.alert.is_empty() { &self.record } else { &self.alert }
     }
 }
 
-/// The text of a rule or test file. Like go-yaml, this accepts UTF-16 with a byte-order mark.
+/// Reads a rule or test file as text. Like go-yaml, this accepts UTF-16 with a byte-order mark.
 pub fn read_text(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
     model::text::decode(&bytes).map(String::from).map_err(|error| error.to_string())
 }
 
-/// A warning if the file has content that Prometheus and [`parse`] ignore.
-pub(crate) fn ignored_content(text: &str) -> Option<String> {
+/// Returns a warning if the file has content that Prometheus and [`parse`] ignore.
+pub(crate) fn ignored_content_warning(text: &str) -> Option<String> {
     yaml::first_document(text)
         .1
         .map(|line| format!("line {line}: another document begins; only the first one is read"))
 }
 
-/// Reads a rule file. The error holds everything that is wrong, in order; `lenient` lets unknown fields pass.
+/// Parses and validates a rule file. Fails with all errors, in order. With `lenient`, unknown
+/// fields are ignored.
 pub fn parse(text: &str, lenient: bool, options: &ParseOptions) -> Result<RuleFile, Vec<String>> {
-    let root = yaml::parse_as(text, Version::V3).map_err(|error| vec![error.to_string()])?;
+    let root = yaml::parse_with_version(text, Version::V3).map_err(|error| vec![error.to_string()])?;
     let mut decoder = Decoder::new(lenient);
     let file = read_file(&mut decoder, &root);
     let mut errors = decoder.finish();
     if errors.is_empty() {
-        errors = check(&file, options);
+        errors = validate_file(&file, options);
     }
     if errors.is_empty() { Ok(file) } else { Err(errors) }
 }
 
-/// Reads one group that stands alone, as in Mimir's API. Fields that are not known pass.
+/// Parses and validates a single group, as in Mimir's API. Unknown fields are ignored.
 pub fn parse_group(text: &str, options: &ParseOptions) -> Result<GroupSpec, Vec<String>> {
-    let root = yaml::parse_as(text, Version::V3).map_err(|error| vec![error.to_string()])?;
+    let root = yaml::parse_with_version(text, Version::V3).map_err(|error| vec![error.to_string()])?;
     let mut decoder = Decoder::new(true);
     let group = read_group(&mut decoder, &root);
     let errors = decoder.finish();
     if !errors.is_empty() {
         return Err(errors);
     }
+
     let file = RuleFile { groups: vec![group] };
-    let errors = check(&file, options);
+    let errors = validate_file(&file, options);
     match file.groups.into_iter().next() {
         Some(group) if errors.is_empty() => Ok(group),
         _ => Err(errors),
@@ -116,20 +120,21 @@ pub fn parse_group(text: &str, options: &ParseOptions) -> Result<GroupSpec, Vec<
 }
 
 /// go-yaml v3 skips a null in a list of groups or rules, such as a `-` whose content is commented out.
-fn is_set(node: &&Node) -> bool {
+fn is_not_null(node: &&Node) -> bool {
     node.kind != Kind::Null
 }
 
 fn read_file(decoder: &mut Decoder, root: &Node) -> RuleFile {
     const TYPE: &str = "rulefmt.RuleGroups";
     let mut file = RuleFile::default();
-    for (key, value) in decoder.pairs(root, TYPE) {
+    for (key, value) in decoder.mapping_pairs(root, TYPE) {
         match key.text() {
             Some("groups") => {
-                let groups = decoder.items(value, "[]rulefmt.RuleGroup");
-                file.groups = groups.iter().filter(is_set).map(|group| read_group(decoder, group)).collect();
+                let groups = decoder.list_items(value, "[]rulefmt.RuleGroup");
+                file.groups =
+                    groups.iter().filter(is_not_null).map(|group| read_group(decoder, group)).collect();
             }
-            _ => decoder.unknown(key, TYPE),
+            _ => decoder.record_unknown_field(key, TYPE),
         }
     }
     file
@@ -137,21 +142,21 @@ fn read_file(decoder: &mut Decoder, root: &Node) -> RuleFile {
 
 fn read_group(decoder: &mut Decoder, node: &Node) -> GroupSpec {
     const TYPE: &str = "rulefmt.RuleGroup";
-    let mut group = GroupSpec { place: (node.line, node.column), ..GroupSpec::default() };
-    for (key, value) in decoder.pairs(node, TYPE) {
+    let mut group = GroupSpec { position: (node.line, node.column), ..GroupSpec::default() };
+    for (key, value) in decoder.mapping_pairs(node, TYPE) {
         match key.text().unwrap_or_default() {
-            "name" => group.name = decoder.text(value),
+            "name" => group.name = decoder.string(value),
             "interval" => group.interval = decoder.duration(value),
             "query_offset" => {
                 group.query_offset = (value.kind != Kind::Null).then(|| decoder.duration(value))
             }
             "limit" => group.limit = decoder.int(value),
-            "labels" => group.labels = decoder.texts(value),
+            "labels" => group.labels = decoder.string_map(value),
             "rules" => {
-                let rules = decoder.items(value, "[]rulefmt.Rule");
-                group.rules = rules.iter().filter(is_set).map(|rule| read_rule(decoder, rule)).collect();
+                let rules = decoder.list_items(value, "[]rulefmt.Rule");
+                group.rules = rules.iter().filter(is_not_null).map(|rule| read_rule(decoder, rule)).collect();
             }
-            _ => decoder.unknown(key, TYPE),
+            _ => decoder.record_unknown_field(key, TYPE),
         }
     }
     group
@@ -159,31 +164,32 @@ fn read_group(decoder: &mut Decoder, node: &Node) -> GroupSpec {
 
 fn read_rule(decoder: &mut Decoder, node: &Node) -> RuleSpec {
     const TYPE: &str = "rulefmt.Rule";
-    let place = (node.line, node.column);
-    // A field that is missing is missed here.
-    let places = Places { rule: place, record: place, alert: place, expr: place };
-    let mut rule = RuleSpec { places, ..RuleSpec::default() };
-    for (key, value) in decoder.pairs(node, TYPE) {
-        let place = (value.line, value.column);
+    let position = (node.line, node.column);
+    // Errors about a missing field are reported at the position of the rule.
+    let positions = RulePositions { rule: position, record: position, alert: position, expr: position };
+    let mut rule = RuleSpec { positions, ..RuleSpec::default() };
+
+    for (key, value) in decoder.mapping_pairs(node, TYPE) {
+        let position = (value.line, value.column);
         match key.text().unwrap_or_default() {
-            "record" => (rule.record, rule.places.record) = (decoder.text(value), place),
-            "alert" => (rule.alert, rule.places.alert) = (decoder.text(value), place),
-            "expr" => (rule.expr, rule.places.expr) = (decoder.text(value), place),
-            "for" => rule.hold = decoder.duration(value),
-            "keep_firing_for" => rule.keep_firing = decoder.duration(value),
-            "labels" => rule.labels = decoder.texts(value),
-            "annotations" => rule.annotations = decoder.texts(value),
-            _ => decoder.unknown(key, TYPE),
+            "record" => (rule.record, rule.positions.record) = (decoder.string(value), position),
+            "alert" => (rule.alert, rule.positions.alert) = (decoder.string(value), position),
+            "expr" => (rule.expr, rule.positions.expr) = (decoder.string(value), position),
+            "for" => rule.for_duration = decoder.duration(value),
+            "keep_firing_for" => rule.keep_firing_for = decoder.duration(value),
+            "labels" => rule.labels = decoder.string_map(value),
+            "annotations" => rule.annotations = decoder.string_map(value),
+            _ => decoder.record_unknown_field(key, TYPE),
         }
     }
     rule
 }
 
-fn check(file: &RuleFile, options: &ParseOptions) -> Vec<String> {
+fn validate_file(file: &RuleFile, options: &ParseOptions) -> Vec<String> {
     let mut errors = Vec::new();
     let mut names: Vec<&str> = Vec::new();
     for group in &file.groups {
-        let (line, column) = group.place;
+        let (line, column) = group.position;
         if group.name.is_empty() {
             errors.push(format!("{line}:{column}: Groupname must not be empty"));
         }
@@ -192,75 +198,87 @@ fn check(file: &RuleFile, options: &ParseOptions) -> Vec<String> {
                 .push(format!("{line}:{column}: groupname: \"{}\" is repeated in the same file", group.name));
         }
         names.push(&group.name);
-        let bad = group.labels.keys().filter_map(|name| bad_label(name));
-        errors.extend(bad.map(|message| format!("{line}:{column}: {message}")));
+
+        let label_errors = group.labels.keys().filter_map(|name| label_name_error(name));
+        errors.extend(label_errors.map(|message| format!("{line}:{column}: {message}")));
+
         for (index, rule) in group.rules.iter().enumerate() {
-            let place = |(line, column): FilePosition| format!("{line}:{column}: ");
-            for (places, message) in check_rule(rule, options) {
-                let places: String = places.into_iter().map(place).collect();
+            let format_position = |(line, column): FilePosition| format!("{line}:{column}: ");
+            for (positions, message) in validate_rule(rule, options) {
+                let positions: String = positions.into_iter().map(format_position).collect();
                 let (group, name) = (golang::quote(&group.name), golang::quote(rule.name()));
-                errors.push(format!("{places}group {group}, rule {}, {name}: {message}", index + 1));
+                errors.push(format!("{positions}group {group}, rule {}, {name}: {message}", index + 1));
             }
         }
     }
     errors
 }
 
-fn bad_label(name: &str) -> Option<String> {
+fn label_name_error(name: &str) -> Option<String> {
     (name.is_empty() || name == model::METRIC_NAME).then(|| format!("invalid label name: {name}"))
 }
 
-fn check_rule(rule: &RuleSpec, options: &ParseOptions) -> Vec<(Vec<FilePosition>, String)> {
-    let mut found: Vec<(Vec<FilePosition>, String)> = Vec::new();
-    let Places { rule: whole, record, alert, expr } = rule.places;
+fn validate_rule(rule: &RuleSpec, options: &ParseOptions) -> Vec<(Vec<FilePosition>, String)> {
+    let mut errors: Vec<(Vec<FilePosition>, String)> = Vec::new();
+    let RulePositions { rule: rule_position, record, alert, expr } = rule.positions;
     let is_record = !rule.record.is_empty();
+
     match (is_record, rule.alert.is_empty()) {
         (true, false) => {
-            found.push((vec![record, alert], "only one of 'record' and 'alert' must be set".into()))
+            errors.push((vec![record, alert], "only one of 'record' and 'alert' must be set".into()))
         }
-        (false, true) => found.push((vec![whole], "one of 'record' or 'alert' must be set".into())),
+        (false, true) => errors.push((vec![rule_position], "one of 'record' or 'alert' must be set".into())),
         _ => {}
     }
+
     if rule.expr.is_empty() {
-        found.push((vec![expr], "field 'expr' must be set in rule".into()));
+        errors.push((vec![expr], "field 'expr' must be set in rule".into()));
     } else if let Err(error) = promql::parse(&rule.expr, options) {
-        found.push((vec![expr], format!("could not parse expression: {error}")));
+        errors.push((vec![expr], format!("could not parse expression: {error}")));
     }
+
     if is_record {
-        let not_there = [
+        let alert_only_fields = [
             ("annotations", !rule.annotations.is_empty()),
-            ("for", rule.hold != 0),
-            ("keep_firing_for", rule.keep_firing != 0),
+            ("for", rule.for_duration != 0),
+            ("keep_firing_for", rule.keep_firing_for != 0),
         ];
-        for (field, _) in not_there.iter().filter(|(_, given)| *given) {
-            found.push((vec![record], format!("invalid field '{field}' in recording rule")));
+        for (field, _) in alert_only_fields.iter().filter(|(_, is_set)| *is_set) {
+            errors.push((vec![record], format!("invalid field '{field}' in recording rule")));
         }
         if rule.record.contains(['{', '}']) {
             let message = "braces present in the recording rule name; should it be in expr?";
-            found.push((vec![record], format!("{message}: {}", rule.record)));
+            errors.push((vec![record], format!("{message}: {}", rule.record)));
         }
     }
-    found.extend(rule.labels.keys().filter_map(|name| bad_label(name)).map(|message| (vec![whole], message)));
+
+    errors.extend(
+        rule.labels
+            .keys()
+            .filter_map(|name| label_name_error(name))
+            .map(|message| (vec![rule_position], message)),
+    );
     for name in rule.annotations.keys().filter(|name| name.is_empty()) {
-        found.push((vec![whole], format!("invalid annotation name: {name}")));
+        errors.push((vec![rule_position], format!("invalid annotation name: {name}")));
     }
+
     if !rule.alert.is_empty() {
         for (kind, texts) in [("label", &rule.labels), ("annotation", &rule.annotations)] {
             for (name, text) in texts {
-                if let Err(error) = templates::Text::new(&rule.alert, text) {
-                    found.push((vec![whole], format!("{kind} {}: {error}", golang::quote(name))));
+                if let Err(error) = templates::TemplateText::new(&rule.alert, text) {
+                    errors.push((vec![rule_position], format!("{kind} {}: {error}", golang::quote(name))));
                 }
             }
         }
     }
-    found
+    errors
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn errors(text: &str) -> Vec<String> {
+    fn parse_errors(text: &str) -> Vec<String> {
         parse(text, false, &ParseOptions::default()).unwrap_err()
     }
 
@@ -278,11 +296,15 @@ mod tests {
     fn content_after_the_first_document_is_reported() {
         let text = " groups: []\ngroups: [{name: ignored}]\n";
         let report = crate::check_text("f", "f", Ok(text.into()), false, false, &ParseOptions::default());
-        assert!(!report.broken && report.err.contains("WARNING: line 2: another document"), "{}", report.err);
+        assert!(
+            !report.is_invalid && report.stderr.contains("WARNING: line 2: another document"),
+            "{}",
+            report.stderr
+        );
     }
 
     #[test]
-    fn a_file_with_everything() {
+    fn all_fields_are_parsed() {
         let text = r#"
 groups:
 - name: g
@@ -302,17 +324,18 @@ groups:
     annotations: {summary: '{{ $labels.instance }} is {{ $value | humanize }}'}
 - name: empty
 "#;
+
         let file = parse(text, false, &ParseOptions::default()).unwrap();
         let group = &file.groups[0];
         assert_eq!((group.interval, group.query_offset, group.limit), (30_000, Some(60_000), 10));
         assert_eq!(group.labels["tier"], "1");
-        assert_eq!((group.rules[1].hold, group.rules[1].keep_firing), (300_000, 3_600_000));
+        assert_eq!((group.rules[1].for_duration, group.rules[1].keep_firing_for), (300_000, 3_600_000));
         assert_eq!(parse("", false, &ParseOptions::default()).unwrap(), RuleFile::default());
     }
 
     #[test]
-    fn findings_are_worded_as_promtool_words_them() {
-        let check = |text: &str, expected: &[&str]| assert_eq!(errors(text), expected, "{text}");
+    fn error_messages_match_promtool() {
+        let check = |text: &str, expected: &[&str]| assert_eq!(parse_errors(text), expected, "{text}");
         check(
             "groups: x",
             &["yaml: unmarshal errors:\n  line 1: cannot unmarshal !!str `x` into []rulefmt.RuleGroup"],
@@ -326,7 +349,9 @@ groups:
         check("groups:\n- name: a\n- name: a\n", &["3:3: groupname: \"a\" is repeated in the same file"]);
         check("groups:\n- rules: []\n", &["2:3: Groupname must not be empty"]);
         check("groups:\n- name: a\n  interval: 5x\n", &["3:13: unknown unit \"x\" in duration \"5x\""]);
-        let rule = |rule: &str| errors(&format!("groups:\n- name: a\n  rules:\n  - {rule}\n")).join("|");
+
+        let rule =
+            |rule: &str| parse_errors(&format!("groups:\n- name: a\n  rules:\n  - {rule}\n")).join("|");
         assert_eq!(
             rule("{record: a, expr: 'sum(', for: 1m}"),
             "4:23: group \"a\", rule 1, \"a\": could not parse expression: 1:5: parse error: unclosed left parenthesis\

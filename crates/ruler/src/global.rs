@@ -2,11 +2,11 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `evidence` | which regions an evaluation saw, and which an alert rests on |
+//! | `evidence` | which regions an evaluation read, and which an alert depends on |
 //! | `sources` | the series behind the recorded ones that a rule reads |
-//! | `outages` | regions that have returned, but may still be receiving their backlog |
+//! | `outages` | regions that have recovered, but may still be receiving their backlog |
 //! | `evaluate` | one rule at one evaluation time |
-//! | `schedule` | the rules of a group, none of which waits for a region that only another reads |
+//! | `schedule` | runs the rules of a group so that none waits for a region that only another rule reads |
 //! | `records` | firing alerts in the coordination store, for the node that resumes the group |
 
 mod evaluate;

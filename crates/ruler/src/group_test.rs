@@ -12,17 +12,17 @@ use crate::step::OutgoingAlert;
 use crate::templates::metric_text;
 use crate::{Defaults, Manager, Peer};
 
-type Answer = Result<Vec<(&'static str, f64)>, Failure>;
+type ScriptedResult = Result<Vec<(&'static str, f64)>, Failure>;
 
-/// Answers from a list, and keeps what was asked.
+/// A mock query engine that returns scripted results and records the queries.
 #[derive(Default)]
-struct Script {
-    answers: Mutex<VecDeque<Answer>>,
-    asked: Mutex<Vec<String>>,
+struct ScriptedQueries {
+    results: Mutex<VecDeque<ScriptedResult>>,
+    executed: Mutex<Vec<String>>,
 }
 
-impl Queries for Script {
-    fn scan<'a>(
+impl Queries for ScriptedQueries {
+    fn scan_series<'a>(
         &'a self,
         _: &'a TenantId,
         _: Vec<Vec<Matcher>>,
@@ -32,20 +32,20 @@ impl Queries for Script {
         unreachable!("only aggregations scan")
     }
 
-    fn instant<'a>(
+    fn instant_query<'a>(
         &'a self,
         _: &'a TenantId,
         expr: &'a str,
         time: i64,
         _: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>> {
-        self.asked.lock().push(format!("{expr}@{}", time / 1000));
-        let answer = self.answers.lock().pop_front().unwrap_or_else(|| Ok(vec![("up{i=\"1\"}", 1.0)]));
+        self.executed.lock().push(format!("{expr}@{}", time / 1000));
+        let result = self.results.lock().pop_front().unwrap_or_else(|| Ok(vec![("up{i=\"1\"}", 1.0)]));
         let sample = |(text, value): (&str, f64)| Sample {
             labels: promql::parse_metric(text, &ParseOptions::default()).unwrap(),
             value: SampleValue::Float(value),
         };
-        Box::pin(async move { answer.map(|samples| samples.into_iter().map(sample).collect()) })
+        Box::pin(async move { result.map(|samples| samples.into_iter().map(sample).collect()) })
     }
 
     fn last_samples<'a>(
@@ -59,28 +59,29 @@ impl Queries for Script {
 }
 
 #[derive(Default)]
-struct Taken(Mutex<Vec<OutgoingAlert>>);
+struct RecordingAlertSink(Mutex<Vec<OutgoingAlert>>);
 
-impl AlertSink for Taken {
-    fn send(&self, notices: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
-        self.0.lock().extend(notices);
+impl AlertSink for RecordingAlertSink {
+    fn send_alerts(&self, alerts: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
+        self.0.lock().extend(alerts);
         Box::pin(async {})
     }
 }
 
-/// A table on which nobody evaluates rules: these tests do it themselves.
-struct Nobody;
+/// A coordination store without peers, so that no group is scheduled and the tests trigger the
+/// evaluations.
+struct EmptyCoordinationStore;
 
-impl CoordinationStore for Nobody {
-    fn me(&self) -> Peer {
+impl CoordinationStore for EmptyCoordinationStore {
+    fn local_peer(&self) -> Peer {
         Peer { node: 1, life: 1, since: 0 }
     }
 
-    fn peers(&self) -> Vec<Peer> {
+    fn live_peers(&self) -> Vec<Peer> {
         Vec::new()
     }
 
-    fn read(&self, _: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+    fn list_prefix(&self, _: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
         Ok(Vec::new())
     }
 
@@ -88,7 +89,7 @@ impl CoordinationStore for Nobody {
         Ok(None)
     }
 
-    fn change(
+    fn compare_and_set(
         &self,
         _: String,
         _: Option<Vec<u8>>,
@@ -97,7 +98,7 @@ impl CoordinationStore for Nobody {
         Box::pin(async { Ok(true) })
     }
 
-    fn changes(&self) -> watch::Receiver<u64> {
+    fn watch_changes(&self) -> watch::Receiver<u64> {
         watch::channel(0).1
     }
 
@@ -105,26 +106,29 @@ impl CoordinationStore for Nobody {
         Box::pin(async { true })
     }
 
-    fn ask(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn fetch_group_views(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 }
 
-fn due(slot: i64) -> DueEvaluation {
-    DueEvaluation { slot, until: slot + 60_000, is_begun: false, claimed: Duration::MAX }
+fn due_at(eval_time: i64) -> DueEvaluation {
+    DueEvaluation { eval_time, retry_until: eval_time + 60_000, is_resumed: false, claimed_at: Duration::MAX }
 }
 
-struct Bench {
-    queries: Arc<Script>,
+struct Fixture {
+    queries: Arc<ScriptedQueries>,
     sink: Arc<RecordingSink>,
-    alerts: Arc<Taken>,
+    alerts: Arc<RecordingAlertSink>,
     clock: Arc<ManualClock>,
     manager: Manager,
 }
 
-fn bench() -> Bench {
-    let (queries, sink, alerts) =
-        (Arc::<Script>::default(), Arc::<RecordingSink>::default(), Arc::<Taken>::default());
+fn new_fixture() -> Fixture {
+    let (queries, sink, alerts) = (
+        Arc::<ScriptedQueries>::default(),
+        Arc::<RecordingSink>::default(),
+        Arc::<RecordingAlertSink>::default(),
+    );
     let clock = Arc::new(ManualClock::new(1_000_000));
     let mut registry = Registry::default();
     let manager = Manager::new(
@@ -132,72 +136,76 @@ fn bench() -> Bench {
         Arc::clone(&queries) as _,
         Arc::clone(&sink) as _,
         Arc::clone(&alerts) as _,
-        Arc::new(Nobody),
+        Arc::new(EmptyCoordinationStore),
         Arc::clone(&clock) as _,
         &mut registry,
     );
-    Bench { queries, sink, alerts, clock, manager }
+    Fixture { queries, sink, alerts, clock, manager }
 }
 
-fn groups(rules: &str) -> Vec<Group> {
+fn parse_groups(rules: &str) -> Vec<Group> {
     let file =
         crate::parse(&format!("groups:\n- name: g\n  rules:\n{rules}"), false, &ParseOptions::default())
             .unwrap();
     let defaults = Defaults { interval: 60_000, query_offset: 10_000 };
-    Group::all_of("f", &file, defaults, &ParseOptions::default()).unwrap()
+    Group::from_rule_file("f", &file, defaults, &ParseOptions::default()).unwrap()
 }
 
-impl Bench {
-    fn running(&self, rules: &str) -> RunningGroup {
-        let group = groups(rules).remove(0);
+impl Fixture {
+    fn running_group(&self, rules: &str) -> RunningGroup {
+        let group = parse_groups(rules).remove(0);
         let state = GroupState::new(&group, true);
         RunningGroup::new(group, state, &self.manager.shared_for_tests())
     }
 
-    fn written(&self) -> Vec<String> {
-        let batches = self.sink.take();
-        let floats = batches.iter().flat_map(RecordingSink::floats);
+    fn take_written_samples(&self) -> Vec<String> {
+        let batches = self.sink.take_batches();
+        let floats = batches.iter().flat_map(RecordingSink::float_samples);
         floats.map(|(labels, at, value)| format!("{}={value}@{}", metric_text(&labels), at / 1000)).collect()
     }
 }
 
 #[tokio::test]
-async fn results_are_written_at_the_time_they_are_of() {
-    let bench = bench();
-    let group = bench.running("  - {record: r, expr: up}\n");
-    group.evaluate(due(1_000_000), &mut []).await;
-    assert_eq!(*bench.queries.asked.lock(), ["up@990"]);
-    assert_eq!(bench.written(), [r#"r{i="1"}=1@990"#]);
-    bench.queries.answers.lock().push_back(Ok(vec![]));
-    group.evaluate(due(1_060_000), &mut []).await;
-    assert_eq!(bench.written(), [r#"r{i="1"}=NaN@1050"#]);
-    group.evaluate(due(1_120_000), &mut []).await;
-    assert_eq!(group.view().rules[0].health, Health::Ok);
-    assert_eq!(group.state().last_slot, Some(1_120_000));
+async fn results_are_written_at_the_evaluation_time_minus_the_query_offset() {
+    let fixture = new_fixture();
+    let group = fixture.running_group("  - {record: r, expr: up}\n");
+
+    group.evaluate_group(due_at(1_000_000), &mut []).await;
+    assert_eq!(*fixture.queries.executed.lock(), ["up@990"]);
+    assert_eq!(fixture.take_written_samples(), [r#"r{i="1"}=1@990"#]);
+
+    fixture.queries.results.lock().push_back(Ok(vec![]));
+    group.evaluate_group(due_at(1_060_000), &mut []).await;
+    assert_eq!(fixture.take_written_samples(), [r#"r{i="1"}=NaN@1050"#]);
+
+    group.evaluate_group(due_at(1_120_000), &mut []).await;
+    assert_eq!(group.to_view().rules[0].health, Health::Ok);
+    assert_eq!(group.snapshot_state().last_eval_time, Some(1_120_000));
 }
 
 #[tokio::test]
-async fn alerts_carry_external_labels_and_answers_to_their_templates() {
-    let bench = bench();
-    let around = TemplateEnvironment {
+async fn alerts_carry_external_labels_and_template_query_results() {
+    let fixture = new_fixture();
+    let template_env = TemplateEnvironment {
         external_labels: Labels::from_pairs([("region", "eu"), ("i", "x")]).unwrap(),
         ..TemplateEnvironment::default()
     };
-    *bench.manager.shared_for_tests().around.write() = Arc::new(around);
+    *fixture.manager.shared_for_tests().template_env.write() = Arc::new(template_env);
     let rule = r#"  - {alert: A, expr: up, annotations: {a: '{{ with query "load" }}{{ . | first | value }}{{ end }}'}}"#;
-    let group = bench.running(rule);
-    bench.queries.answers.lock().extend([Ok(vec![("up{i=\"1\"}", 1.0)]), Ok(vec![("load", 7.5)])]);
-    group.evaluate(due(1_000_000), &mut []).await;
-    assert_eq!(*bench.queries.asked.lock(), ["up@990", "load@1000"]);
-    let notice = bench.alerts.0.lock().pop().unwrap();
-    assert_eq!(metric_text(&notice.labels), r#"{alertname="A", i="1", region="eu"}"#);
-    assert_eq!(notice.annotations.get("a"), Some("7.5"));
-    assert_eq!(bench.written().len(), 2);
+    let group = fixture.running_group(rule);
+    fixture.queries.results.lock().extend([Ok(vec![("up{i=\"1\"}", 1.0)]), Ok(vec![("load", 7.5)])]);
+
+    group.evaluate_group(due_at(1_000_000), &mut []).await;
+    assert_eq!(*fixture.queries.executed.lock(), ["up@990", "load@1000"]);
+    let alert = fixture.alerts.0.lock().pop().unwrap();
+    assert_eq!(metric_text(&alert.labels), r#"{alertname="A", i="1", region="eu"}"#);
+    assert_eq!(alert.annotations.get("a"), Some("7.5"));
+    assert_eq!(fixture.take_written_samples().len(), 2);
 }
 
 #[tokio::test]
-async fn the_tenant_of_a_group_wins_over_the_label_of_a_series_or_rule() {
-    let bench = bench();
+async fn group_tenant_overrides_the_tenant_label_of_a_series_or_rule() {
+    let fixture = new_fixture();
     for (labels, series, expected) in [
         ("{}", "up", r#"{alertname="A", tenant="a"}"#),
         ("{}", r#"up{tenant="a"}"#, r#"{alertname="A", tenant="a"}"#),
@@ -208,50 +216,62 @@ async fn the_tenant_of_a_group_wins_over_the_label_of_a_series_or_rule() {
             r#"{alertname="A", exported_exported_tenant="c", exported_tenant="b", tenant="a"}"#,
         ),
     ] {
-        let group = groups(&format!("  - {{alert: A, expr: up, labels: {labels}}}")).remove(0);
-        let group = group.of(TenantId::new("a").unwrap());
+        let group = parse_groups(&format!("  - {{alert: A, expr: up, labels: {labels}}}")).remove(0);
+        let group = group.with_tenant(TenantId::new("a").unwrap());
         let state = GroupState::new(&group, true);
-        bench.queries.answers.lock().push_back(Ok(vec![(series, 1.0)]));
-        RunningGroup::new(group, state, &bench.manager.shared_for_tests())
-            .evaluate(due(1_000_000), &mut [])
+        fixture.queries.results.lock().push_back(Ok(vec![(series, 1.0)]));
+
+        RunningGroup::new(group, state, &fixture.manager.shared_for_tests())
+            .evaluate_group(due_at(1_000_000), &mut [])
             .await;
-        assert_eq!(metric_text(&bench.alerts.0.lock().pop().unwrap().labels), expected);
+        assert_eq!(metric_text(&fixture.alerts.0.lock().pop().unwrap().labels), expected);
     }
 }
 
 #[tokio::test]
-async fn a_query_without_all_data_is_asked_again_and_then_fails() {
-    let bench = bench();
-    let group = bench.running("  - {record: r, expr: up}\n");
-    let missing = || Err(Failure::unavailable("shard 3 has no leader", Duration::from_millis(1)));
-    bench.queries.answers.lock().extend([missing(), missing(), Ok(vec![("up", 1.0)])]);
-    group.evaluate(due(1_000_000), &mut []).await;
-    assert_eq!(bench.written(), ["r=1@990"]);
-    // The slot is over.
-    bench.clock.advance(Duration::from_secs(60));
-    bench.queries.answers.lock().extend([missing(), Ok(vec![("up", 1.0)])]);
-    group.evaluate(due(1_000_000), &mut []).await;
-    assert_eq!(bench.written(), Vec::<String>::new());
-    let rule = group.view().rules.remove(0);
+async fn query_with_unavailable_data_is_retried_until_the_deadline() {
+    let fixture = new_fixture();
+    let group = fixture.running_group("  - {record: r, expr: up}\n");
+    let unavailable = || Err(Failure::unavailable("shard 3 has no leader", Duration::from_millis(1)));
+
+    fixture.queries.results.lock().extend([unavailable(), unavailable(), Ok(vec![("up", 1.0)])]);
+    group.evaluate_group(due_at(1_000_000), &mut []).await;
+    assert_eq!(fixture.take_written_samples(), ["r=1@990"]);
+
+    // After the evaluation's deadline, the query is not retried.
+    fixture.clock.advance(Duration::from_secs(60));
+    fixture.queries.results.lock().extend([unavailable(), Ok(vec![("up", 1.0)])]);
+    group.evaluate_group(due_at(1_000_000), &mut []).await;
+    assert_eq!(fixture.take_written_samples(), Vec::<String>::new());
+    let rule = group.to_view().rules.remove(0);
     assert_eq!((rule.health, rule.last_error.as_str()), (Health::Err, "shard 3 has no leader"));
 }
 
 #[tokio::test]
-async fn groups_run_by_themselves_and_reload() {
-    let bench = bench();
+async fn reload_keeps_unchanged_groups_and_marks_removed_rules_stale() {
+    let fixture = new_fixture();
     let rules = "  - {record: r, expr: up}\n";
-    bench.manager.apply(groups(rules), TemplateEnvironment::default()).await;
-    assert_eq!(bench.manager.groups()[0].rules[0].health, Health::Unknown);
-    let before = Arc::clone(&bench.manager.running_for_tests()[0]);
-    bench.manager.apply(groups(rules), TemplateEnvironment::default()).await;
-    assert!(Arc::ptr_eq(&before, &bench.manager.running_for_tests()[0]), "an unchanged group goes on");
-    before.evaluate(due(1_000_000), &mut []).await;
-    bench.manager.apply(groups("  - {record: s, expr: up}\n"), TemplateEnvironment::default()).await;
-    let after = Arc::clone(&bench.manager.running_for_tests()[0]);
-    bench.written();
-    after.evaluate(due(1_060_000), &mut []).await;
-    assert_eq!(bench.written(), [r#"s{i="1"}=1@1050"#, r#"r{i="1"}=NaN@1050"#]);
-    bench.manager.apply(Vec::new(), TemplateEnvironment::default()).await;
-    assert!(bench.manager.groups().is_empty());
-    bench.manager.shutdown().await;
+    fixture.manager.apply_groups(parse_groups(rules), TemplateEnvironment::default()).await;
+    assert_eq!(fixture.manager.local_group_views()[0].rules[0].health, Health::Unknown);
+
+    let before = Arc::clone(&fixture.manager.running_for_tests()[0]);
+    fixture.manager.apply_groups(parse_groups(rules), TemplateEnvironment::default()).await;
+    assert!(
+        Arc::ptr_eq(&before, &fixture.manager.running_for_tests()[0]),
+        "an unchanged group keeps running"
+    );
+
+    before.evaluate_group(due_at(1_000_000), &mut []).await;
+    fixture
+        .manager
+        .apply_groups(parse_groups("  - {record: s, expr: up}\n"), TemplateEnvironment::default())
+        .await;
+    let after = Arc::clone(&fixture.manager.running_for_tests()[0]);
+    fixture.take_written_samples();
+    after.evaluate_group(due_at(1_060_000), &mut []).await;
+    assert_eq!(fixture.take_written_samples(), [r#"s{i="1"}=1@1050"#, r#"r{i="1"}=NaN@1050"#]);
+
+    fixture.manager.apply_groups(Vec::new(), TemplateEnvironment::default()).await;
+    assert!(fixture.manager.local_group_views().is_empty());
+    fixture.manager.shutdown().await;
 }

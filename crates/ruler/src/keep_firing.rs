@@ -1,8 +1,9 @@
-//! Alerts that fire only because of `keep_firing_for`, recorded in the cluster's table.
+//! Records the alerts that fire only because of `keep_firing_for` in the coordination store.
 //!
-//! Their deadline, value and annotations come from an evaluation that is past, so the node that resumes a group cannot compute
-//! them. A record is written when an alert's expression stops holding, and deleted when it holds again or the alert is resolved.
-//! The key is `kept/GROUP/RULE-ALERT` (hashes); the value is an [`AlertView`].
+//! Their deadline, value and annotations come from a past evaluation, so the node that resumes a
+//! group cannot recompute them. A record is written when an alert's condition clears, and deleted
+//! when the condition is true again or the alert resolves. The key is `kept/GROUP/RULE-ALERT`
+//! (hashes); the value is an [`AlertView`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -16,15 +17,17 @@ use crate::step::{Alert, AlertState};
 use crate::view::AlertView;
 use crate::wire;
 
-/// How long an evaluation waits for its records; what is not written by then is tried again after the next one.
+/// How long an evaluation waits for its records to be written. Unwritten records are retried after
+/// the next evaluation.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn prefix(group: &Group) -> String {
-    format!("kept/{:032x}/", group.hash())
+fn kept_alerts_prefix(group: &Group) -> String {
+    format!("kept/{:032x}/", group.id_hash())
 }
 
-/// The beginning of the keys under `prefix` of each rule that `has_records`, by its index. Rules are identified as a reload identifies them:
-/// by name and labels, and in order where several are alike.
+/// Returns the index and the key prefix, under `prefix`, of each rule for which `has_records` is
+/// true. Rules are identified as on a reload: by name and labels, and by their order where several
+/// are alike.
 pub(crate) fn rule_prefixes(
     group: &Group,
     prefix: &str,
@@ -32,8 +35,8 @@ pub(crate) fn rule_prefixes(
 ) -> Vec<(usize, String)> {
     let mut seen: HashMap<u128, usize> = HashMap::new();
     let rules = group.rules.iter().enumerate().filter(|(_, rule)| has_records(rule)).map(|(index, rule)| {
-        let labels = Labels::from_pairs(rule.written_labels()).unwrap_or_default();
-        let hash = labels.with("alertname", &rule.name).hash128();
+        let labels = Labels::from_pairs(rule.configured_labels()).unwrap_or_default();
+        let hash = labels.with_label("alertname", &rule.name).hash128();
         let nth = seen.entry(hash).and_modify(|nth| *nth += 1).or_default();
         (index, format!("{prefix}{hash:032x}.{nth}-"))
     });
@@ -41,19 +44,24 @@ pub(crate) fn rule_prefixes(
 }
 
 impl RunningGroup {
-    /// The alerts that were kept firing after the slot `last`, for each rule.
-    pub(crate) fn kept_alerts(&self, last: i64) -> Vec<BTreeMap<Labels, Alert>> {
+    /// Reads, for each rule, the alerts that `keep_firing_for` kept firing after the evaluation at
+    /// `last_eval_time`.
+    pub(crate) fn read_kept_alerts(&self, last_eval_time: i64) -> Vec<BTreeMap<Labels, Alert>> {
         let mut kept = vec![BTreeMap::new(); self.group.rules.len()];
-        for (index, prefix) in rule_prefixes(&self.group, &prefix(&self.group), |rule| rule.keep_firing() > 0)
+        for (index, prefix) in
+            rule_prefixes(&self.group, &kept_alerts_prefix(&self.group), |rule| rule.keep_firing_for() > 0)
         {
-            let records = self.shared.board.read(&prefix).unwrap_or_else(|error| {
+            let records = self.shared.coordination.list_prefix(&prefix).unwrap_or_else(|error| {
                 tracing::error!(group = %self.group.name, %error, "failed to restore keep_firing_for deadlines; they restart");
                 Vec::new()
             });
+
             let views = records.iter().filter_map(|(_, value)| wire::decode::<AlertView>(value));
-            for view in views.filter(|view| view.keep_firing_since <= Some(last)) {
+            for view in views.filter(|view| view.keep_firing_since <= Some(last_eval_time)) {
                 let AlertView { labels, annotations, state, active_at, keep_firing_since, value } = view;
-                let fired_at = Some(self.group.fired_at(&self.group.rules[index], active_at).min(last));
+                let fired_at = Some(
+                    self.group.firing_start_time(&self.group.rules[index], active_at).min(last_eval_time),
+                );
                 let (resolved_at, last_sent_at) = (None, None);
                 let alert = Alert {
                     state,
@@ -72,49 +80,56 @@ impl RunningGroup {
         kept
     }
 
-    /// Brings the records up to date with the state of the rules.
+    /// Updates the records in the coordination store to match the alerts that `keep_firing_for`
+    /// keeps firing.
     pub(crate) async fn record_kept_alerts(&self) {
-        let mut wanted = BTreeMap::new();
-        for (index, prefix) in rule_prefixes(&self.group, &prefix(&self.group), |rule| rule.keep_firing() > 0)
+        let mut records = BTreeMap::new();
+        for (index, prefix) in
+            rule_prefixes(&self.group, &kept_alerts_prefix(&self.group), |rule| rule.keep_firing_for() > 0)
         {
             let rule = self.rules[index].lock();
             for (labels, alert) in &rule.0.alerts {
                 if alert.state == AlertState::Firing && alert.keep_firing_since.is_some() {
                     let key = format!("{prefix}{:032x}", labels.hash128());
-                    wanted.insert(key, wire::encode(&AlertView::of(labels, alert)));
+                    records.insert(key, wire::encode(&AlertView::from_alert(labels, alert)));
                 }
             }
         }
-        self.replace_records(&prefix(&self.group), wanted, <[u8]>::eq).await;
+        self.replace_records(&kept_alerts_prefix(&self.group), records, <[u8]>::eq).await;
     }
 
-    /// Deletes the records of a group that is gone.
+    /// Deletes the `keep_firing_for` records of a removed group.
     pub(crate) async fn delete_kept_alerts(&self) {
-        self.replace_records(&prefix(&self.group), BTreeMap::new(), <[u8]>::eq).await;
+        self.replace_records(&kept_alerts_prefix(&self.group), BTreeMap::new(), <[u8]>::eq).await;
     }
 
-    /// Makes `wanted` the records under `prefix`. One that `is_same` as the stored one is not written.
+    /// Replaces the records under `prefix` with `records`. A record that `is_same` considers equal
+    /// to the stored one is not written.
     pub(crate) async fn replace_records(
         &self,
         prefix: &str,
-        mut wanted: BTreeMap<String, Vec<u8>>,
+        mut records: BTreeMap<String, Vec<u8>>,
         is_same: fn(&[u8], &[u8]) -> bool,
     ) {
-        let board = &self.shared.board;
+        let coordination = &self.shared.coordination;
         let write = async {
             let mut changes = Vec::new();
-            for (key, value) in board.read(prefix)? {
-                let after = wanted.remove(&key);
-                if after.as_ref().is_none_or(|after| !is_same(after, &value)) {
-                    changes.push(board.change(key, Some(value), after));
+            for (key, value) in coordination.list_prefix(prefix)? {
+                let new_value = records.remove(&key);
+                if new_value.as_ref().is_none_or(|new_value| !is_same(new_value, &value)) {
+                    changes.push(coordination.compare_and_set(key, Some(value), new_value));
                 }
             }
-            changes.extend(wanted.into_iter().map(|(key, value)| board.change(key, None, Some(value))));
-            // A change whose condition fails was computed from a table that lagged: the next evaluation repeats it.
+            changes.extend(
+                records.into_iter().map(|(key, value)| coordination.compare_and_set(key, None, Some(value))),
+            );
+            // A failed compare-and-set means that the local view of the store was stale. The next
+            // evaluation repeats the change.
             join_all(changes).await.into_iter().try_for_each(|changed| changed.map(drop))
         };
-        let late = |_| Err(Failure::unavailable("no quorum responded in time", WRITE_TIMEOUT));
-        if let Err(error) = tokio::time::timeout(WRITE_TIMEOUT, write).await.unwrap_or_else(late) {
+
+        let timeout_error = |_| Err(Failure::unavailable("no quorum responded in time", WRITE_TIMEOUT));
+        if let Err(error) = tokio::time::timeout(WRITE_TIMEOUT, write).await.unwrap_or_else(timeout_error) {
             tracing::warn!(group = %self.group.name, %error, "the state of firing alerts is not recorded yet");
         }
     }

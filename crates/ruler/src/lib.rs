@@ -40,21 +40,23 @@ mod wire;
 
 pub use aggregation::{Aggregation, AggregationOutput, retention_warnings};
 pub use assignment::Peer;
-pub use check::{CheckReport, check_files, check_text, problems};
-pub use emit::quoted as yaml_text;
+pub use check::{CheckReport, check_files, check_text, lint_duplicate_rules};
+pub use emit::yaml_scalar as yaml_text;
 pub use file::{GroupSpec, RuleFile, RuleSpec, parse, parse_group, read_text};
 pub use global::{Coverage, Evidence, Outages};
 pub use group::Settings;
 pub use manager::{LoadError, Manager, load_text};
-pub use restore::{GRACE_PERIOD, GroupState, LastSample, OUTAGE_TOLERANCE, restore, wanted};
+pub use restore::{
+    GRACE_PERIOD, GroupState, LastSample, OUTAGE_TOLERANCE, for_state_matchers, restore_for_state,
+};
 pub use rule::{Defaults, Group, Rule, RuleKind};
-pub use sample::{Sample, SampleValue, vector};
+pub use sample::{Sample, SampleValue, to_instant_vector};
 pub use scope::{RuleScope, check_global_names};
 pub use seam::{
     AlertSink, CoordinationStore, Queries, RegionFilter, RegionalResult, SeriesVisitor, TimedQueryResult,
 };
 pub use slo::{SLO_ID_LABEL, SLO_RETENTION, Slo, SloPeriod, parse_slos};
-pub use step::{Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, step};
-pub use templates::{TemplateEnvironment, TemplateQueryResults, Text};
+pub use step::{Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, evaluate_rule};
+pub use templates::{TemplateEnvironment, TemplateQueryResults, TemplateText};
 pub use view::{AlertView, AlertingView, GroupView, Health, RuleView};
 pub use warm_up::{RecordedWindows, WarmUp};

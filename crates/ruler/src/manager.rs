@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::assignment::{Progress, Roster, progress_key, told};
+use crate::assignment::{Progress, Roster, encode_node_groups, progress_key};
 use crate::global::{Recordings, completeness_key};
 use crate::group::{RunningGroup, Settings, Shared};
 use crate::metrics::Metrics;
@@ -27,21 +27,21 @@ use crate::templates::TemplateEnvironment;
 use crate::view::GroupView;
 use crate::wire;
 
-/// How long another node may take to show its groups.
-const ANSWER: Duration = Duration::from_secs(3);
+/// How long to wait for another node to return its group views.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long evaluations may go on once the node stops.
+/// How long running evaluations may continue after shutdown begins.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
-/// How long a configuration waits for the evaluations of groups that it changes. Slower ones are replaced when they end,
-/// so that they hold up no change of another tenant.
+/// How long a reload waits for the running evaluations of the groups that it changes. Slower groups
+/// are replaced when their evaluation ends, so that they do not delay the changes of other tenants.
 const REPLACE_GRACE: Duration = Duration::from_secs(1);
 
-/// Why rule files were not taken.
+/// The error returned when rule files cannot be loaded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.join("; "))]
 pub struct LoadError(
-    /// Everything that is wrong, each with its file.
+    /// All error messages, each prefixed with its file.
     pub Vec<String>,
 );
 
@@ -50,61 +50,68 @@ type GroupTask = (Arc<RunningGroup>, JoinHandle<()>);
 /// Groups with their tasks, by [`Group::id`].
 type Groups = BTreeMap<(String, String, String), GroupTask>;
 
-/// The rules of a node. Must be used inside a tokio runtime.
+/// Runs the rule groups of a node. Must be used inside a tokio runtime.
 pub struct Manager {
     shared: Arc<Shared>,
     groups: Mutex<Groups>,
-    /// One configuration is applied at a time; whether there was one before.
-    applying: tokio::sync::Mutex<bool>,
-    /// What the others are told of the groups that are here; `None` before there was a configuration.
-    has: watch::Sender<Option<Vec<u8>>>,
+    /// Serializes reloads. The value is whether a configuration has been applied before.
+    apply_lock: tokio::sync::Mutex<bool>,
+    /// The encoded list of loaded groups that this node publishes to its peers, or `None` before
+    /// the first configuration.
+    published_groups: watch::Sender<Option<Vec<u8>>>,
 }
 
 fn recorded_names(groups: &[Group]) -> BTreeMap<TenantId, Arc<BTreeSet<String>>> {
-    let mut all: BTreeMap<TenantId, Arc<BTreeSet<String>>> = BTreeMap::new();
+    let mut by_tenant: BTreeMap<TenantId, Arc<BTreeSet<String>>> = BTreeMap::new();
     for group in groups.iter().filter(|group| group.aggregation.is_none()) {
         let names = group.rules.iter().filter(|rule| !rule.is_alerting()).map(|rule| rule.name.clone());
-        Arc::make_mut(all.entry(group.tenant.clone()).or_default()).extend(names);
+        Arc::make_mut(by_tenant.entry(group.tenant.clone()).or_default()).extend(names);
     }
-    all
+    by_tenant
 }
 
 impl Manager {
-    /// A manager without rules.
+    /// Creates a manager without rule groups.
     pub fn new(
         settings: Settings,
         queries: Arc<dyn Queries>,
         sink: Arc<dyn SampleSink>,
         alerts: Arc<dyn AlertSink>,
-        board: Arc<dyn CoordinationStore>,
+        coordination: Arc<dyn CoordinationStore>,
         clock: Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
         let shared = Shared {
-            places: FairSemaphore::new(settings.concurrency),
+            eval_permits: FairSemaphore::new(settings.concurrency),
             has_selective_retention: false.into(),
             settings,
             queries,
             sink,
             alerts,
             clock,
-            board,
+            coordination,
             roster: watch::channel(Roster::default()).0,
             metrics: Metrics::new(registry),
-            around: RwLock::default(),
+            template_env: RwLock::default(),
             recorded_names: RwLock::default(),
             global_recordings: RwLock::default(),
-            backfill: tokio::sync::Mutex::default(),
+            backfill_lock: tokio::sync::Mutex::default(),
             shutdown: CancellationToken::new(),
         };
         let shared = Arc::new(shared);
-        let has = watch::channel(None).0;
-        tokio::spawn(follow(Arc::clone(&shared), has.subscribe()));
-        Self { shared, groups: Mutex::default(), applying: tokio::sync::Mutex::new(false), has }
+
+        let published_groups = watch::channel(None).0;
+        tokio::spawn(run_roster_sync(Arc::clone(&shared), published_groups.subscribe()));
+        Self {
+            shared,
+            groups: Mutex::default(),
+            apply_lock: tokio::sync::Mutex::new(false),
+            published_groups,
+        }
     }
 
-    /// Reads rule files. Fails with all findings.
-    pub fn load(
+    /// Reads and validates rule files. Fails with the errors of all files.
+    pub fn load_files(
         files: &[PathBuf],
         read: impl Fn(&Path) -> Result<String, String>,
         defaults: Defaults,
@@ -113,26 +120,29 @@ impl Manager {
         let (mut groups, mut errors) = (Vec::new(), Vec::new());
         for path in files {
             match load_file(path, read(path), defaults, options) {
-                Ok(found) => groups.extend(found),
-                Err(found) => errors.extend(found),
+                Ok(file_groups) => groups.extend(file_groups),
+                Err(file_errors) => errors.extend(file_errors),
             }
         }
         if errors.is_empty() { Ok(groups) } else { Err(LoadError(errors)) }
     }
 
-    /// Makes `groups` the ones that run. Groups that did not change go on untouched; of those that did, rules with the same name
-    /// and labels keep their state; series of rules that are gone end.
-    pub async fn apply(&self, groups: Vec<Group>, around: TemplateEnvironment) {
-        let mut applied = self.applying.lock().await;
+    /// Replaces the running groups with `groups`. Unchanged groups keep running. In changed groups,
+    /// rules with the same name and labels keep their state. The series of removed rules are marked
+    /// stale.
+    pub async fn apply_groups(&self, groups: Vec<Group>, template_env: TemplateEnvironment) {
+        let mut has_applied_before = self.apply_lock.lock().await;
         if self.shared.shutdown.is_cancelled() {
             return;
         }
-        *self.shared.around.write() = Arc::new(around);
+
+        *self.shared.template_env.write() = Arc::new(template_env);
         *self.shared.recorded_names.write() = recorded_names(&groups);
         *self.shared.global_recordings.write() = Recordings::new(&groups);
         for warning in crate::retention_warnings(&groups) {
             tracing::warn!("{warning}");
         }
+
         let mut running = std::mem::take(&mut *self.groups.lock());
         let mut next = BTreeMap::new();
         let deadline = tokio::time::Instant::now() + REPLACE_GRACE;
@@ -145,24 +155,28 @@ impl Manager {
                     next.insert(id, (old, task));
                     continue;
                 }
-                next.insert(id, self.replace((old, task), group, deadline).await);
+                next.insert(id, self.replace_group((old, task), group, deadline).await);
                 continue;
             }
-            // Only a first configuration has a time before it to look back to.
-            let state = GroupState::new(&group, *applied);
-            next.insert(id, self.start(group, state));
+            // Only the groups of the first configuration have state from before a restart to
+            // restore.
+            let state = GroupState::new(&group, *has_applied_before);
+            next.insert(id, self.start_group(group, state));
         }
-        let ids = next.values().map(|(group, _): &(Arc<RunningGroup>, _)| group.group.hash());
-        self.has.send_replace(Some(told(self.shared.board.me().node, ids).1));
+
+        let ids = next.values().map(|(group, _): &(Arc<RunningGroup>, _)| group.group.id_hash());
+        self.published_groups
+            .send_replace(Some(encode_node_groups(self.shared.coordination.local_peer().node, ids).1));
         *self.groups.lock() = next;
-        *applied = true;
+        *has_applied_before = true;
+
         for (old, task) in running.into_values() {
             old.stop.cancel();
             tokio::spawn(async move {
-                // It only waits for the present evaluation.
+                // The task ends after its current evaluation.
                 let _ = task.await;
-                old.forget();
-                old.end_all().await;
+                old.remove_metrics();
+                old.clean_up_removed_group().await;
             });
         }
     }
@@ -172,99 +186,112 @@ impl Manager {
         self.shared.has_selective_retention.store(is_selective, Ordering::Relaxed);
     }
 
-    fn start(&self, group: Group, state: GroupState) -> GroupTask {
+    fn start_group(&self, group: Group, state: GroupState) -> GroupTask {
         let running = Arc::new(RunningGroup::new(group, state, &self.shared));
         let task = tokio::spawn(Arc::clone(&running).run());
         (running, task)
     }
 
-    /// The present evaluation of the old group ends first, so that nothing is evaluated twice.
-    async fn replace(
+    /// Replaces a running group. The current evaluation of the old group finishes first, so that
+    /// nothing is evaluated twice.
+    async fn replace_group(
         &self,
         (old, task): GroupTask,
         group: Group,
         deadline: tokio::time::Instant,
     ) -> GroupTask {
         old.stop.cancel();
-        let state = old.state().carried_over(&old.group, &group);
+        let state = old.snapshot_state().carry_over(&old.group, &group);
         let running = Arc::new(RunningGroup::new(group, state, &self.shared));
+
         let (new, (started, has_started)) = (Arc::clone(&running), tokio::sync::oneshot::channel::<()>());
         let task = tokio::spawn(async move {
             if let Err(error) = task.await {
                 tracing::error!(group = %old.group.name, %error, "a rule group stopped unexpectedly");
             }
             if old.group.file != new.group.file {
-                old.forget();
+                old.remove_metrics();
             }
-            new.set_state(old.state().carried_over(&old.group, &new.group));
-            new.evaluated_at.store(new.last_slot().unwrap_or(0), Ordering::Relaxed);
+            new.set_state(old.snapshot_state().carry_over(&old.group, &new.group));
+            new.evaluated_at.store(new.last_eval_time().unwrap_or(0), Ordering::Relaxed);
             drop((old, started));
             new.run().await;
         });
-        // Whichever is first.
+
+        // Wait until the new group has started, but not beyond the deadline.
         let _ = tokio::time::timeout_at(deadline, has_started).await;
         (running, task)
     }
 
-    /// Whether some node has completed an evaluation of `group` for a time from `since` on, ms.
+    /// Returns whether some node has completed an evaluation of `group` for a time at or after
+    /// `since` (ms).
     pub fn has_evaluated_since(&self, group: &Group, since: i64) -> Result<bool, Failure> {
-        let progress = self.shared.board.get(&progress_key(group.hash()))?;
+        let progress = self.shared.coordination.get(&progress_key(group.id_hash()))?;
         let progress = progress.as_deref().and_then(Progress::decode);
-        Ok(progress
-            .is_some_and(|progress| progress.slot - if progress.done { 0 } else { group.interval } >= since))
+        Ok(progress.is_some_and(|progress| {
+            progress.eval_time - if progress.is_done { 0 } else { group.interval } >= since
+        }))
     }
 
-    /// Whether the alerting rules of a global group are up to date, and have read all their regions.
-    pub fn is_complete(&self, group: &Group) -> Result<bool, Failure> {
+    /// Returns whether the alerting rules of a global group are up to date and have read all their
+    /// regions.
+    pub fn is_global_group_complete(&self, group: &Group) -> Result<bool, Failure> {
         let is_recent = self.has_evaluated_since(group, self.shared.clock.now_ms() - 3 * group.interval)?;
-        Ok(is_recent && self.shared.board.get(&completeness_key(group))?.is_some())
+        Ok(is_recent && self.shared.coordination.get(&completeness_key(group))?.is_some())
     }
 
-    fn running(&self) -> Vec<Arc<RunningGroup>> {
+    fn running_groups(&self) -> Vec<Arc<RunningGroup>> {
         self.groups.lock().values().map(|(group, _)| Arc::clone(group)).collect()
     }
 
-    /// The groups that this node has, by tenant, file and name; those that another one evaluates as if nobody did.
-    pub fn groups(&self) -> Vec<GroupView> {
-        self.running().iter().map(|group| group.view()).collect()
+    /// Returns the groups that this node has loaded, sorted by tenant, file and name. Groups that
+    /// another node evaluates appear as not evaluated.
+    pub fn local_group_views(&self) -> Vec<GroupView> {
+        self.running_groups().iter().map(|group| group.to_view()).collect()
     }
 
-    /// What this node shows of the groups that it evaluates, for [`Manager::everywhere`] of others.
-    pub fn told(&self) -> Vec<u8> {
-        let running = self.running();
-        let here = running.iter().filter(|group| group.is_here.load(Ordering::Relaxed));
-        wire::encode(&here.map(|group| group.view()).collect::<Vec<_>>())
+    /// Encodes the views of the groups that this node evaluates, for
+    /// [`Manager::cluster_group_views`] on other nodes.
+    pub fn encode_owned_group_views(&self) -> Vec<u8> {
+        let running = self.running_groups();
+        let owned = running.iter().filter(|group| group.is_evaluated_locally.load(Ordering::Relaxed));
+        wire::encode(&owned.map(|group| group.to_view()).collect::<Vec<_>>())
     }
 
-    /// The groups of all nodes, by tenant, file and name, each as the node shows it that evaluates it; and which nodes did not say.
-    pub async fn everywhere(&self) -> (Vec<GroupView>, Vec<String>) {
-        let board = &self.shared.board;
-        let me = board.me();
-        let others = board.peers().into_iter().filter(|peer| peer.node != me.node);
-        let answers = others.map(|peer| async move {
-            let answer = tokio::time::timeout(ANSWER, board.ask(peer)).await;
-            let late = |_| Err(Failure::unavailable(format!("no response within {ANSWER:?}"), ANSWER));
-            let groups = answer.unwrap_or_else(late).map(|bytes| wire::decode::<Vec<GroupView>>(&bytes));
+    /// Returns the groups of all nodes, sorted by tenant, file and name, each as reported by its
+    /// owner. Also returns a warning for each node that did not respond.
+    pub async fn cluster_group_views(&self) -> (Vec<GroupView>, Vec<String>) {
+        let coordination = &self.shared.coordination;
+        let local_peer = coordination.local_peer();
+        let others = coordination.live_peers().into_iter().filter(|peer| peer.node != local_peer.node);
+        let responses = others.map(|peer| async move {
+            let response = tokio::time::timeout(PEER_TIMEOUT, coordination.fetch_group_views(peer)).await;
+            let timeout_error =
+                |_| Err(Failure::unavailable(format!("no response within {PEER_TIMEOUT:?}"), PEER_TIMEOUT));
+            let groups =
+                response.unwrap_or_else(timeout_error).map(|bytes| wire::decode::<Vec<GroupView>>(&bytes));
             match groups {
                 Ok(Some(groups)) => Ok(groups),
                 Ok(None) => Err("the response has an unsupported version".to_owned()),
                 Err(failure) => Err(failure.message),
             }
         });
-        let (mut all, mut missing) = (BTreeMap::new(), Vec::new());
-        let answers = join_all(answers).await;
-        // By identity: nodes may spell a file differently.
-        let mut add = |group: GroupView| all.insert(group.token.clone(), group);
-        self.groups().into_iter().for_each(|group| drop(add(group)));
-        for answer in answers {
-            match answer {
+
+        let (mut views, mut warnings) = (BTreeMap::new(), Vec::new());
+        let responses = join_all(responses).await;
+        // Groups are merged by token, because nodes may spell the same file differently.
+        let mut add = |group: GroupView| views.insert(group.token.clone(), group);
+        self.local_group_views().into_iter().for_each(|group| drop(add(group)));
+        for response in responses {
+            match response {
                 Ok(groups) => groups.into_iter().for_each(|group| drop(add(group))),
-                Err(error) => missing.push(format!("the rule state of another node is missing: {error}")),
+                Err(error) => warnings.push(format!("the rule state of another node is missing: {error}")),
             }
         }
-        let mut all: Vec<GroupView> = all.into_values().collect();
-        all.sort_by(|a, b| (&a.tenant, &a.file, &a.name).cmp(&(&b.tenant, &b.file, &b.name)));
-        (all, missing)
+
+        let mut views: Vec<GroupView> = views.into_values().collect();
+        views.sort_by(|a, b| (&a.tenant, &a.file, &a.name).cmp(&(&b.tenant, &b.file, &b.name)));
+        (views, warnings)
     }
 
     #[cfg(test)]
@@ -274,10 +301,10 @@ impl Manager {
 
     #[cfg(test)]
     pub(crate) fn running_for_tests(&self) -> Vec<Arc<RunningGroup>> {
-        self.running()
+        self.running_groups()
     }
 
-    /// Ends at once, as a kill would.
+    /// Aborts all group tasks at once, to simulate a crash.
     #[cfg(test)]
     pub(crate) fn kill_for_tests(&self) {
         for (_, task) in self.groups.lock().values() {
@@ -285,8 +312,8 @@ impl Manager {
         }
     }
 
-    /// Stops all groups after their present evaluations, which are cut short where they hang. Nothing ends: another node or a
-    /// restart goes on.
+    /// Stops all groups after their current evaluations, and aborts evaluations that hang. No
+    /// series or alert is ended, because another node or a restart continues them.
     pub async fn shutdown(&self) {
         self.shared.shutdown.cancel();
         let groups = std::mem::take(&mut *self.groups.lock());
@@ -306,45 +333,47 @@ impl Manager {
     }
 }
 
-/// Tells the others which groups are here, and follows what they tell, until the rules are shut down.
-async fn follow(shared: Arc<Shared>, mut has: watch::Receiver<Option<Vec<u8>>>) {
-    let mut changes = shared.board.changes();
-    let mut failed = false;
+/// Publishes this node's groups and keeps the roster up to date, until shutdown.
+async fn run_roster_sync(shared: Arc<Shared>, mut published_groups: watch::Receiver<Option<Vec<u8>>>) {
+    let mut changes = shared.coordination.watch_changes();
+    let mut is_failing = false;
     loop {
         changes.borrow_and_update();
-        let own = has.borrow_and_update().clone();
-        match look(&shared, own).await {
-            Ok(()) => failed = false,
-            Err(error) if !failed => {
-                failed = true;
+        let own_groups = published_groups.borrow_and_update().clone();
+        match sync_roster(&shared, own_groups).await {
+            Ok(()) => is_failing = false,
+            Err(error) if !is_failing => {
+                is_failing = true;
                 tracing::info!(%error, "rule group assignment pending");
             }
             Err(_) => {}
         }
-        // Changes come in groups.
+
+        // Debounce, because changes come in bursts.
         tokio::time::sleep(Duration::from_millis(50)).await;
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
-            changed = has.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(Duration::from_secs(1)), if failed => {}
+            changed = published_groups.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(Duration::from_secs(1)), if is_failing => {}
             () = shared.shutdown.cancelled() => return,
         }
     }
 }
 
-async fn look(shared: &Shared, own: Option<Vec<u8>>) -> Result<(), Failure> {
-    if let Some(own) = own {
-        let key = told(shared.board.me().node, std::iter::empty()).0;
-        let known = shared.board.get(&key)?;
-        if known.as_ref() != Some(&own) {
-            shared.board.change(key, known, Some(own)).await?;
+async fn sync_roster(shared: &Shared, own_groups: Option<Vec<u8>>) -> Result<(), Failure> {
+    if let Some(own_groups) = own_groups {
+        let key = encode_node_groups(shared.coordination.local_peer().node, std::iter::empty()).0;
+        let stored = shared.coordination.get(&key)?;
+        if stored.as_ref() != Some(&own_groups) {
+            shared.coordination.compare_and_set(key, stored, Some(own_groups)).await?;
         }
     }
-    let roster = Roster::read(&*shared.board)?;
-    shared.roster.send_if_modified(|now| {
-        let is_new = *now != roster;
-        *now = roster;
-        is_new
+
+    let roster = Roster::read(&*shared.coordination)?;
+    shared.roster.send_if_modified(|current| {
+        let is_changed = *current != roster;
+        *current = roster;
+        is_changed
     });
     Ok(())
 }
@@ -357,20 +386,20 @@ fn load_file(
 ) -> Result<Vec<Group>, Vec<String>> {
     let file = path.to_string_lossy();
     let text = text.map_err(|error| vec![format!("{file}: {error}")])?;
-    if let Some(warning) = crate::file::ignored_content(&text) {
+    if let Some(warning) = crate::file::ignored_content_warning(&text) {
         tracing::warn!(%file, %warning, "part of a rule file is ignored");
     }
     load_text(&file, &text, defaults, options)
 }
 
-/// Reads the text of a rule file called `file`. Fails with all findings.
+/// Parses the text of the rule file named `file` into groups. Fails with all errors.
 pub fn load_text(
     file: &str,
     text: &str,
     defaults: Defaults,
     options: &ParseOptions,
 ) -> Result<Vec<Group>, Vec<String>> {
-    let found = crate::parse(text, false, options)
+    let rule_file = crate::parse(text, false, options)
         .map_err(|errors| errors.into_iter().map(|error| format!("{file}: {error}")).collect::<Vec<_>>())?;
-    Group::all_of(file, &found, defaults, options).map_err(|error| vec![error])
+    Group::from_rule_file(file, &rule_file, defaults, options).map_err(|error| vec![error])
 }

@@ -1,4 +1,4 @@
-//! Rule metrics, with upstream's names.
+//! Rule metrics, named as in Prometheus.
 
 use std::sync::atomic::AtomicU64;
 
@@ -9,16 +9,16 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-/// The label of figures kept per group.
+/// The label of per-group metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct GroupLabel {
-    /// `FILE;NAME`.
+    /// The group, as `FILE;NAME`.
     pub(crate) rule_group: String,
 }
 
 type FloatGauge = Gauge<f64, AtomicU64>;
 
-/// Handles of all figures of this crate; cloning shares them.
+/// Handles to all rule metrics. Clones share the same metrics.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
     pub(crate) evaluations: Family<GroupLabel, Counter>,
@@ -43,7 +43,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Makes the figures and registers them.
+    /// Creates the metrics and registers them.
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             evaluations: Family::default(),
@@ -66,11 +66,13 @@ impl Metrics {
             renewed: Counter::default(),
             backfill_failures: Counter::default(),
         };
+
         registry.register(
             "isobar_slo_backfill_failures",
             "Failed attempts to backfill a time range of an SLO",
             metrics.backfill_failures.clone(),
         );
+
         let counters = [
             ("prometheus_rule_evaluations", "The total number of rule evaluations", &metrics.evaluations),
             (
@@ -112,6 +114,7 @@ impl Metrics {
         for (name, help, family) in counters {
             registry.register(name, help, family.clone());
         }
+
         let gauges = [
             ("prometheus_rule_group_interval_seconds", "The interval of a rule group", &metrics.interval),
             (
@@ -128,6 +131,7 @@ impl Metrics {
         for (name, help, family) in gauges {
             registry.register(name, help, family.clone());
         }
+
         registry.register(
             "isobar_aggregation_retained_days",
             "Days of inputs that are kept beyond keep_input_for because some of them have no stored output",
@@ -138,6 +142,7 @@ impl Metrics {
             "Global alerts that keep their state because a region that they rest on is missing",
             metrics.unconfirmed_alerts.clone(),
         );
+
         registry.register("prometheus_rule_group_rules", "The number of rules", metrics.rules.clone());
         registry.register(
             "prometheus_rule_group_last_evaluation_samples",
@@ -149,6 +154,7 @@ impl Metrics {
             "The duration for a rule to execute",
             metrics.duration.clone(),
         );
+
         registry.register(
             "isobar_rule_query_retries",
             "Rule queries that were retried within their interval because some data was unavailable",
@@ -159,11 +165,12 @@ impl Metrics {
             "Firing alerts that were resent unchanged because their rule could not be evaluated",
             metrics.renewed.clone(),
         );
+
         metrics
     }
 
-    /// Forgets a group that is gone.
-    pub(crate) fn forget(&self, label: &GroupLabel) {
+    /// Removes all metrics of a group.
+    pub(crate) fn remove_group(&self, label: &GroupLabel) {
         for family in [
             &self.evaluations,
             &self.failures,

@@ -1,8 +1,8 @@
 //! Discovers external Alertmanagers and sends them the alerts of rules, as Prometheus does.
 //!
-//! Each has its own queue, so an unresponsive one delays no other. A failed request is not retried, because rules keep
-//! resending firing alerts. A rejected request is split, so that only the offending alerts are lost. A full queue drops its
-//! oldest alerts.
+//! Each Alertmanager has its own queue, so an unresponsive one delays no other. A failed request is
+//! not retried, because rules keep resending firing alerts. A rejected request is split, so that
+//! only the offending alerts are lost. A full queue drops its oldest alerts.
 
 mod config;
 mod metrics;
@@ -27,103 +27,103 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::metrics::{Alertmanager, Metrics};
+use self::metrics::{AlertmanagerLabel, Metrics};
 use crate::OutgoingAlert;
 
 pub use self::config::{AlertingSection, AlertmanagerSet};
 
-/// The label that holds the path of requests while alertmanagers are relabelled.
-const PATH: &str = "__alerts_path__";
-/// What is sent.
-const JSON: &str = "application/json";
-/// How long a node that stops goes on sending what waits.
-const DRAIN: Duration = Duration::from_secs(10);
-/// Of an answer so much is read, to use the connection again.
-const ANSWER_LIMIT: usize = 64 << 10;
+/// The label that holds the request path while Alertmanagers are relabelled.
+const PATH_LABEL: &str = "__alerts_path__";
+const JSON_CONTENT_TYPE: &str = "application/json";
+/// How long a node keeps sending queued alerts during shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum number of response bytes that are read, so that the connection can be reused.
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
-/// Bytes of the texts in a request, unless a single alert has more. Proxies often accept 1 MiB.
+/// The maximum bytes of labels, annotations and links in a request, unless a single alert is
+/// larger. Proxies often accept up to 1 MiB.
 const BATCH_BYTES: usize = 512 << 10;
 
-/// What the flags say.
+/// The queue and batch limits, as set by command-line flags.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Alerts that wait for an alertmanager.
-    pub capacity: usize,
-    /// Alerts in a request.
-    pub batch: usize,
+    /// The maximum number of queued alerts per Alertmanager.
+    pub queue_capacity: usize,
+    /// The maximum number of alerts in one request.
+    pub max_batch_size: usize,
 }
 
-/// An alert as it is sent: its labels, the other fields, and the bytes of its texts.
-type Alert = Arc<(Labels, serde_json::Value, usize)>;
+/// A queued alert: its labels, its other fields as JSON, and its approximate size in bytes.
+type QueuedAlert = Arc<(Labels, serde_json::Value, usize)>;
 
-/// Whether an alert must not be sent yet.
+/// A predicate that returns whether an alert must not be sent yet.
 type HoldPredicate = Arc<dyn Fn(&OutgoingAlert) -> bool + Send + Sync>;
 
-/// One alertmanager.
-struct Receiver {
+/// One discovered Alertmanager and its queue.
+struct Endpoint {
     url: Secret,
-    /// The URL for metrics and the API.
-    shown: String,
-    /// Scheme and host, for the log.
+    /// The URL without credentials, for metrics and the API.
+    display_url: String,
+    /// The scheme and host of the URL, for logs.
     origin: String,
-    overflows: LogLimit,
-    failures: LogLimit,
-    queue: Mutex<VecDeque<Alert>>,
-    more: Notify,
+    overflow_log_limit: LogLimit,
+    failure_log_limit: LogLimit,
+    queue: Mutex<VecDeque<QueuedAlert>>,
+    alerts_queued: Notify,
     stop: CancellationToken,
 }
 
-/// Who is there by URL, and who was dropped by relabelling.
-type DiscoveredAlertmanagers = (BTreeMap<String, Arc<Receiver>>, Vec<String>);
+/// The active Alertmanagers by URL, and the URLs of those that relabelling dropped.
+type DiscoveredAlertmanagers = (BTreeMap<String, Arc<Endpoint>>, Vec<String>);
 
-/// Alertmanagers that are found and reached in the same way.
-struct Set {
+/// The runtime state of Alertmanagers that share their discovery and HTTP settings.
+struct RunningSet {
     config: AlertmanagerSet,
-    caller: Arc<RequestClient>,
-    found: Mutex<DiscoveredAlertmanagers>,
+    client: Arc<RequestClient>,
+    discovered: Mutex<DiscoveredAlertmanagers>,
     stop: CancellationToken,
 }
 
-/// The alertmanagers of a configuration.
+/// The alert relabelling rules and Alertmanager sets of the active configuration.
 #[derive(Default)]
-struct Current {
+struct ActiveConfig {
     relabel: Vec<model::relabel::Rule>,
-    sets: Vec<Arc<Set>>,
+    sets: Vec<Arc<RunningSet>>,
 }
 
-/// Sends alerts to alertmanagers outside. Must be used inside a runtime.
+/// Sends alerts to external Alertmanagers. Must be used inside a tokio runtime.
 pub struct Alertmanagers {
     hold: Mutex<HoldPredicate>,
-    current: Mutex<Arc<Current>>,
+    current: Mutex<Arc<ActiveConfig>>,
     limits: Limits,
     clock: Arc<dyn Clock>,
     metrics: Metrics,
     tasks: TaskTracker,
 }
 
-/// A configuration that was checked.
+/// A validated `alerting` configuration that is ready to be applied.
 pub struct PreparedNotifier {
     config: AlertingSection,
-    callers: Vec<Arc<RequestClient>>,
+    clients: Vec<Arc<RequestClient>>,
 }
 
-/// Where an alertmanager takes alerts.
-fn url_of(labels: &Labels) -> String {
+/// Builds the URL to which alerts are posted from the labels of an Alertmanager.
+fn url_from_labels(labels: &Labels) -> String {
     let part = |name| labels.get(name).unwrap_or_default();
-    let path = part(PATH);
+    let path = part(PATH_LABEL);
     let slash = if path.starts_with('/') || path.is_empty() { "" } else { "/" };
     format!("{}://{}{slash}{path}", part("__scheme__"), part("__address__"))
 }
 
-/// `url` without user, password and query, which relabelling may have put there.
-fn shown(url: &str) -> String {
+/// Returns `url` without user, password and query, which relabelling may have added.
+fn redact_url(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let host = authority.rsplit('@').next().unwrap_or_default();
     format!("{scheme}://{host}{path}").split('?').next().unwrap_or_default().to_owned()
 }
 
-/// Go's `path.Join("/", prefix, "/api/v2/alerts")`.
+/// Returns the path for posting alerts, like Go's `path.Join("/", prefix, "/api/v2/alerts")`.
 fn post_path(prefix: &str) -> String {
     let mut parts: Vec<String> = Vec::new();
     for part in Path::new(prefix).components() {
@@ -137,25 +137,27 @@ fn post_path(prefix: &str) -> String {
     format!("/{}", parts.join("/"))
 }
 
-/// The alertmanagers in `groups`, and those that relabelling drops.
-fn receivers(config: &AlertmanagerSet, groups: &[TargetGroup]) -> (Vec<String>, Vec<String>) {
+/// Relabels the targets in `groups`. Returns the URLs of the kept Alertmanagers and of the dropped
+/// ones.
+fn relabel_alertmanagers(config: &AlertmanagerSet, groups: &[TargetGroup]) -> (Vec<String>, Vec<String>) {
     let (mut kept, mut dropped) = (Vec::new(), Vec::new());
     for group in groups {
         for target in &group.targets {
             let mut labels = LabelsBuilder::new();
-            labels.set("__scheme__", &config.scheme).set(PATH, &post_path(&config.path_prefix));
+            labels.set("__scheme__", &config.scheme).set(PATH_LABEL, &post_path(&config.path_prefix));
             for (name, value) in &group.labels {
                 labels.set(name, value);
             }
             labels.set("__address__", target);
+
             let Ok(before) = labels.build() else { continue };
             if !relabel(&config.relabel, &mut labels) {
-                dropped.push(shown(&url_of(&before)));
+                dropped.push(redact_url(&url_from_labels(&before)));
                 continue;
             }
             let Ok(after) = labels.build() else { continue };
             match discovery::check_address(after.get("__address__").unwrap_or_default()) {
-                Ok(()) => kept.push(url_of(&after)),
+                Ok(()) => kept.push(url_from_labels(&after)),
                 Err(error) => tracing::error!(%error, "an Alertmanager cannot be used"),
             }
         }
@@ -163,8 +165,8 @@ fn receivers(config: &AlertmanagerSet, groups: &[TargetGroup]) -> (Vec<String>, 
     (kept, dropped)
 }
 
-/// The labels after `rules`; `None` when the alert is dropped.
-fn relabelled(rules: &[model::relabel::Rule], labels: &Labels) -> Option<Labels> {
+/// Applies `rules` to the labels of an alert. Returns `None` if the alert is dropped.
+fn relabel_alert(rules: &[model::relabel::Rule], labels: &Labels) -> Option<Labels> {
     if rules.is_empty() {
         return Some(labels.clone());
     }
@@ -172,18 +174,18 @@ fn relabelled(rules: &[model::relabel::Rule], labels: &Labels) -> Option<Labels>
     relabel(rules, &mut builder).then(|| builder.build().ok()).flatten()
 }
 
-fn moment(ms: i64) -> String {
+fn format_timestamp(ms: i64) -> String {
     let text = model::time::format_rfc3339(ms);
-    // Always with thousandths.
+    // Always print three fractional digits.
     let (seconds, fraction) =
         text.trim_end_matches('Z').split_once('.').unwrap_or((text.trim_end_matches('Z'), ""));
     format!("{seconds}.{fraction:0<3}Z")
 }
 
 impl Alertmanagers {
-    /// Without alertmanagers.
+    /// Creates a notifier without any Alertmanagers.
     pub fn new(limits: Limits, clock: Arc<dyn Clock>, registry: &mut Registry) -> Self {
-        let metrics = Metrics::new(registry, limits.capacity);
+        let metrics = Metrics::new(registry, limits.queue_capacity);
         Self {
             hold: Mutex::new(Arc::new(|_| false)),
             current: Mutex::default(),
@@ -194,60 +196,69 @@ impl Alertmanagers {
         }
     }
 
-    /// Checks a configuration. Reads the files that it names.
-    pub fn prepare(&self, config: &AlertingSection) -> Result<PreparedNotifier, String> {
-        let caller = |set: &AlertmanagerSet| {
-            let caller = RequestClient::new(&set.http, http_client::USER_AGENT, Arc::clone(&self.clock));
-            caller.check().map_err(|error| format!("alerting.alertmanagers: {error}"))?;
-            Ok(Arc::new(caller))
+    /// Validates a configuration, and reads the files that it refers to.
+    pub fn prepare_config(&self, config: &AlertingSection) -> Result<PreparedNotifier, String> {
+        let build_client = |set: &AlertmanagerSet| {
+            let client = RequestClient::new(&set.http, http_client::USER_AGENT, Arc::clone(&self.clock));
+            client.check_config().map_err(|error| format!("alerting.alertmanagers: {error}"))?;
+            Ok(Arc::new(client))
         };
-        let callers = config.sets.iter().map(caller).collect::<Result<_, String>>()?;
-        Ok(PreparedNotifier { config: config.clone(), callers })
+        let clients = config.sets.iter().map(build_client).collect::<Result<_, String>>()?;
+        Ok(PreparedNotifier { config: config.clone(), clients })
     }
 
-    /// Makes a configuration the one in force. Sets that did not change keep what waits.
-    pub fn apply(self: &Arc<Self>, prepared: PreparedNotifier, discovery: &discovery::Context) {
-        let before = Arc::clone(&self.current.lock());
-        let mut old: Vec<Arc<Set>> = before.sets.clone();
+    /// Activates a configuration. Unchanged Alertmanager sets keep their queues.
+    pub fn apply_config(self: &Arc<Self>, prepared: PreparedNotifier, discovery: &discovery::Context) {
+        let previous = Arc::clone(&self.current.lock());
+        let mut old: Vec<Arc<RunningSet>> = previous.sets.clone();
         let mut sets = Vec::new();
-        for (config, caller) in prepared.config.sets.into_iter().zip(prepared.callers) {
-            if let Some(at) = old.iter().position(|set| set.config == config) {
-                sets.push(old.swap_remove(at));
+
+        for (config, client) in prepared.config.sets.into_iter().zip(prepared.clients) {
+            if let Some(index) = old.iter().position(|set| set.config == config) {
+                sets.push(old.swap_remove(index));
                 continue;
             }
+
             let stop = CancellationToken::new();
             let groups = discovery.discover(&config.discovery, stop.clone());
-            let set = Arc::new(Set { config, caller, found: Mutex::default(), stop });
-            self.tasks.spawn(Arc::clone(self).follow(Arc::clone(&set), groups));
+            let set = Arc::new(RunningSet { config, client, discovered: Mutex::default(), stop });
+            self.tasks.spawn(Arc::clone(self).watch_discovery(Arc::clone(&set), groups));
             sets.push(set);
         }
-        *self.current.lock() = Arc::new(Current { relabel: prepared.config.relabel, sets });
+
+        *self.current.lock() = Arc::new(ActiveConfig { relabel: prepared.config.relabel, sets });
         for set in old {
-            self.end(&set);
+            self.stop_set(&set);
         }
-        self.count();
+        self.update_discovered_gauge();
     }
 
-    /// Leaves out the alerts that `hold` selects. Their rules resend them.
-    pub fn set_hold(&self, hold: HoldPredicate) {
+    /// Sets a predicate for alerts that must not be sent yet. Their rules resend them later.
+    pub fn set_hold_predicate(&self, hold: HoldPredicate) {
         *self.hold.lock() = hold;
     }
 
-    /// Follows which alertmanagers there are, until the set is stopped.
-    async fn follow(self: Arc<Self>, set: Arc<Set>, mut groups: watch::Receiver<Vec<TargetGroup>>) {
+    /// Starts and stops senders as service discovery updates the Alertmanagers of a set, until the
+    /// set is stopped.
+    async fn watch_discovery(
+        self: Arc<Self>,
+        set: Arc<RunningSet>,
+        mut groups: watch::Receiver<Vec<TargetGroup>>,
+    ) {
         loop {
-            let (kept, dropped) = receivers(&set.config, &groups.borrow_and_update());
+            let (kept, dropped) = relabel_alertmanagers(&set.config, &groups.borrow_and_update());
             {
-                let mut found = set.found.lock();
-                let mut old = std::mem::take(&mut found.0);
+                let mut discovered = set.discovered.lock();
+                let mut old = std::mem::take(&mut discovered.0);
                 for url in kept {
-                    let receiver = old.remove(&url).unwrap_or_else(|| self.start(&set, &url));
-                    found.0.insert(url, receiver);
+                    let endpoint = old.remove(&url).unwrap_or_else(|| self.start_sender(&set, &url));
+                    discovered.0.insert(url, endpoint);
                 }
-                found.1 = dropped;
-                old.values().for_each(|gone| self.stop(gone));
+                discovered.1 = dropped;
+                old.values().for_each(|removed| self.stop_sender(removed));
             }
-            self.count();
+
+            self.update_discovered_gauge();
             tokio::select! {
                 changed = groups.changed() => if changed.is_err() { return },
                 () = set.stop.cancelled() => return,
@@ -255,124 +266,145 @@ impl Alertmanagers {
         }
     }
 
-    fn start(self: &Arc<Self>, set: &Arc<Set>, url: &str) -> Arc<Receiver> {
-        let receiver = Arc::new(Receiver {
+    fn start_sender(self: &Arc<Self>, set: &Arc<RunningSet>, url: &str) -> Arc<Endpoint> {
+        let endpoint = Arc::new(Endpoint {
             url: Secret::new(url),
-            shown: shown(url),
-            origin: shown(url).splitn(4, '/').take(3).collect::<Vec<_>>().join("/"),
-            overflows: LogLimit::default(),
-            failures: LogLimit::default(),
+            display_url: redact_url(url),
+            origin: redact_url(url).splitn(4, '/').take(3).collect::<Vec<_>>().join("/"),
+            overflow_log_limit: LogLimit::default(),
+            failure_log_limit: LogLimit::default(),
             queue: Mutex::default(),
-            more: Notify::new(),
+            alerts_queued: Notify::new(),
             stop: CancellationToken::new(),
         });
-        self.metrics.begin(&receiver.shown);
-        let (this, set, sent) = (Arc::clone(self), Arc::clone(set), Arc::clone(&receiver));
-        self.tasks.spawn(async move { this.deliver(&set, &sent).await });
-        receiver
+
+        self.metrics.init_alertmanager(&endpoint.display_url);
+        let (this, set, task_endpoint) = (Arc::clone(self), Arc::clone(set), Arc::clone(&endpoint));
+        self.tasks.spawn(async move { this.run_sender(&set, &task_endpoint).await });
+        endpoint
     }
 
-    fn stop(&self, receiver: &Receiver) {
-        receiver.stop.cancel();
+    fn stop_sender(&self, endpoint: &Endpoint) {
+        endpoint.stop.cancel();
     }
 
-    fn end(&self, set: &Set) {
+    fn stop_set(&self, set: &RunningSet) {
         set.stop.cancel();
-        let gone = std::mem::take(&mut set.found.lock().0);
-        gone.values().for_each(|receiver| self.stop(receiver));
+        let removed = std::mem::take(&mut set.discovered.lock().0);
+        removed.values().for_each(|endpoint| self.stop_sender(endpoint));
     }
 
-    fn count(&self) {
+    fn update_discovered_gauge(&self) {
         let current = Arc::clone(&self.current.lock());
-        let count: usize = current.sets.iter().map(|set| set.found.lock().0.len()).sum();
+        let count: usize = current.sets.iter().map(|set| set.discovered.lock().0.len()).sum();
         self.metrics.discovered.set(count as i64);
     }
 
-    /// The rules for all alerts, and whether anybody outside may be told.
-    pub fn relabel(&self, notices: Vec<OutgoingAlert>) -> Vec<OutgoingAlert> {
+    /// Applies the global `alert_relabel_configs`, and removes the alerts that they drop.
+    pub fn relabel_alerts(&self, alerts: Vec<OutgoingAlert>) -> Vec<OutgoingAlert> {
         let current = Arc::clone(&self.current.lock());
-        let kept = notices.into_iter().filter_map(|notice| {
-            Some(OutgoingAlert { labels: relabelled(&current.relabel, &notice.labels)?, ..notice })
+        let kept = alerts.into_iter().filter_map(|alert| {
+            Some(OutgoingAlert { labels: relabel_alert(&current.relabel, &alert.labels)?, ..alert })
         });
         kept.collect()
     }
 
-    /// Puts alerts into the queues. `url` gives the link back to an expression.
-    pub fn send(&self, notices: &[OutgoingAlert], url: impl Fn(&OutgoingAlert) -> String) {
+    /// Queues alerts for every Alertmanager. `generator_url` returns the link to an alert's
+    /// expression.
+    pub fn enqueue_alerts(
+        &self,
+        outgoing: &[OutgoingAlert],
+        generator_url: impl Fn(&OutgoingAlert) -> String,
+    ) {
         let current = Arc::clone(&self.current.lock());
         if current.sets.is_empty() {
             return;
         }
+
         let is_held = Arc::clone(&self.hold.lock());
-        let notices: Vec<&OutgoingAlert> = notices.iter().filter(|notice| !is_held(notice)).collect();
-        let rest: Vec<serde_json::Value> = notices
+        let outgoing: Vec<&OutgoingAlert> = outgoing.iter().filter(|alert| !is_held(alert)).collect();
+        let fields: Vec<serde_json::Value> = outgoing
             .iter()
-            .map(|notice| {
+            .map(|alert| {
                 json!({
-                    "annotations": texts(&notice.annotations),
-                    "endsAt": moment(notice.ends_at),
-                    "startsAt": moment(notice.starts_at),
-                    "generatorURL": url(notice),
+                    "annotations": labels_to_json(&alert.annotations),
+                    "endsAt": format_timestamp(alert.ends_at),
+                    "startsAt": format_timestamp(alert.starts_at),
+                    "generatorURL": generator_url(alert),
                 })
             })
             .collect();
+
         for set in &current.sets {
-            let alerts = notices.iter().zip(&rest).filter_map(|(notice, rest)| {
-                let labels = relabelled(&set.config.alert_relabel, &notice.labels)?;
-                let link = rest["generatorURL"].as_str().map_or(0, str::len);
-                let bytes = labels.as_bytes().len() + notice.annotations.as_bytes().len() + link;
-                Some(Arc::new((labels, rest.clone(), bytes)))
+            let alerts = outgoing.iter().zip(&fields).filter_map(|(alert, fields)| {
+                let labels = relabel_alert(&set.config.alert_relabel, &alert.labels)?;
+                let link = fields["generatorURL"].as_str().map_or(0, str::len);
+                let bytes = labels.as_bytes().len() + alert.annotations.as_bytes().len() + link;
+                Some(Arc::new((labels, fields.clone(), bytes)))
             });
-            let alerts: Vec<Alert> = alerts.collect();
-            for receiver in set.found.lock().0.values() {
-                self.put(receiver, &alerts);
+            let alerts: Vec<QueuedAlert> = alerts.collect();
+            for endpoint in set.discovered.lock().0.values() {
+                self.push_to_queue(endpoint, &alerts);
             }
         }
     }
 
-    fn put(&self, receiver: &Receiver, alerts: &[Alert]) {
-        let mut queue = receiver.queue.lock();
+    fn push_to_queue(&self, endpoint: &Endpoint, alerts: &[QueuedAlert]) {
+        let mut queue = endpoint.queue.lock();
         queue.extend(alerts.iter().cloned());
-        let over = queue.len().saturating_sub(self.limits.capacity);
-        if over > 0 {
-            queue.drain(..over);
-            if let Some(dropped) = receiver.overflows.due(over, Instant::now().into_std()) {
-                tracing::warn!(alertmanager = %receiver.origin, dropped, "the alert queue is full; dropping the oldest alerts");
+        let overflow = queue.len().saturating_sub(self.limits.queue_capacity);
+        if overflow > 0 {
+            queue.drain(..overflow);
+            if let Some(dropped) =
+                endpoint.overflow_log_limit.record_and_take_if_due(overflow, Instant::now().into_std())
+            {
+                tracing::warn!(alertmanager = %endpoint.origin, dropped, "the alert queue is full; dropping the oldest alerts");
             }
-            self.metrics.dropped.get_or_create(&Alertmanager::of(&receiver.shown)).inc_by(over as u64);
+            self.metrics
+                .dropped
+                .get_or_create(&AlertmanagerLabel::from_url(&endpoint.display_url))
+                .inc_by(overflow as u64);
         }
-        self.metrics.waiting.get_or_create(&Alertmanager::of(&receiver.shown)).set(queue.len() as i64);
+
+        self.metrics
+            .queue_length
+            .get_or_create(&AlertmanagerLabel::from_url(&endpoint.display_url))
+            .set(queue.len() as i64);
         drop(queue);
-        receiver.more.notify_one();
+        endpoint.alerts_queued.notify_one();
     }
 
-    fn next(&self, receiver: &Receiver) -> Vec<Alert> {
-        let mut queue = receiver.queue.lock();
-        let most = batch_length(&queue, self.limits.batch);
-        let batch = queue.drain(..most).collect();
-        self.metrics.waiting.get_or_create(&Alertmanager::of(&receiver.shown)).set(queue.len() as i64);
+    fn take_batch(&self, endpoint: &Endpoint) -> Vec<QueuedAlert> {
+        let mut queue = endpoint.queue.lock();
+        let length = batch_length(&queue, self.limits.max_batch_size);
+        let batch = queue.drain(..length).collect();
+        self.metrics
+            .queue_length
+            .get_or_create(&AlertmanagerLabel::from_url(&endpoint.display_url))
+            .set(queue.len() as i64);
         batch
     }
 
-    /// Sends what comes into the queue, until it is stopped, and then what is left.
-    async fn deliver(&self, set: &Set, receiver: &Receiver) {
-        let label = Alertmanager::of(&receiver.shown);
+    /// Sends queued alerts until the endpoint is stopped, and then drains the queue.
+    async fn run_sender(&self, set: &RunningSet, endpoint: &Endpoint) {
+        let label = AlertmanagerLabel::from_url(&endpoint.display_url);
         loop {
-            let more = receiver.more.notified();
-            let batch = self.next(receiver);
+            let alerts_queued = endpoint.alerts_queued.notified();
+            let batch = self.take_batch(endpoint);
             if batch.is_empty() {
                 tokio::select! {
-                    () = more => continue,
-                    () = receiver.stop.cancelled() => if receiver.queue.lock().is_empty() { break } else { continue },
+                    () = alerts_queued => continue,
+                    () = endpoint.stop.cancelled() => if endpoint.queue.lock().is_empty() { break } else { continue },
                 }
             }
+
             let mut parts = vec![batch.as_slice()];
             while let Some(part) = parts.pop() {
-                let (started, count) = (self.clock.monotonic(), part.len() as u64);
-                let error = match post(set, receiver.url.expose(), part).await {
+                let (started, count) = (self.clock.monotonic_time(), part.len() as u64);
+                let error = match post_alerts(set, endpoint.url.expose(), part).await {
                     Ok(200..300) => {
-                        let took = self.clock.monotonic().saturating_sub(started);
-                        self.metrics.latency.get_or_create(&label).observe(took.as_secs_f64());
+                        let latency = self.clock.monotonic_time().saturating_sub(started);
+                        self.metrics.latency.get_or_create(&label).observe(latency.as_secs_f64());
                         self.metrics.sent.get_or_create(&label).inc_by(count);
                         continue;
                     }
@@ -384,50 +416,55 @@ impl Alertmanagers {
                     Ok(status) => format!("bad response status {status}"),
                     Err(error) => error,
                 };
+
                 self.metrics.errors.get_or_create(&label).inc_by(count);
                 self.metrics.dropped.get_or_create(&label).inc_by(count);
-                if let Some(alerts) = receiver.failures.due(part.len(), Instant::now().into_std()) {
-                    let alertname = model::text::shortened(part[0].0.get("alertname").unwrap_or_default());
-                    tracing::error!(alertmanager = %receiver.origin, alerts, alertname, %error, "failed to send alerts; those still firing will be resent");
+                if let Some(alerts) =
+                    endpoint.failure_log_limit.record_and_take_if_due(part.len(), Instant::now().into_std())
+                {
+                    let alertname =
+                        model::text::truncate_for_message(part[0].0.get("alertname").unwrap_or_default());
+                    tracing::error!(alertmanager = %endpoint.origin, alerts, alertname, %error, "failed to send alerts; those still firing will be resent");
                 }
             }
         }
-        self.metrics.end(&receiver.shown);
+
+        self.metrics.remove_alertmanager(&endpoint.display_url);
     }
 
-    /// The URLs of the alertmanagers that are told, and of those that relabelling dropped.
-    pub fn known(&self) -> (Vec<String>, Vec<String>) {
+    /// Returns the URLs of the active Alertmanagers, and of those that relabelling dropped.
+    pub fn active_and_dropped_urls(&self) -> (Vec<String>, Vec<String>) {
         let current = Arc::clone(&self.current.lock());
-        let (mut told, mut dropped) = (Vec::new(), Vec::new());
+        let (mut active, mut dropped) = (Vec::new(), Vec::new());
         for set in &current.sets {
-            let found = set.found.lock();
-            told.extend(found.0.values().map(|receiver| receiver.shown.clone()));
-            dropped.extend(found.1.iter().cloned());
+            let discovered = set.discovered.lock();
+            active.extend(discovered.0.values().map(|endpoint| endpoint.display_url.clone()));
+            dropped.extend(discovered.1.iter().cloned());
         }
-        (told, dropped)
+        (active, dropped)
     }
 
-    /// Sends what waits, for a bounded time, and stops.
+    /// Sends the queued alerts for a bounded time, and then stops.
     pub async fn shutdown(&self) {
         let current = std::mem::take(&mut *self.current.lock());
-        current.sets.iter().for_each(|set| self.end(set));
+        current.sets.iter().for_each(|set| self.stop_set(set));
         self.tasks.close();
-        if tokio::time::timeout(DRAIN, self.tasks.wait()).await.is_err() {
+        if tokio::time::timeout(DRAIN_TIMEOUT, self.tasks.wait()).await.is_err() {
             tracing::warn!("not all queued alerts were sent before shutdown");
         }
     }
 }
 
-/// How many alerts from the front of `queue` make a request: at most `count`.
-fn batch_length(queue: &VecDeque<Alert>, count: usize) -> usize {
-    let totals = queue.iter().take(count).scan(0, |total, alert| {
+/// Returns how many alerts from the front of `queue` fit in one request, at most `max_count`.
+fn batch_length(queue: &VecDeque<QueuedAlert>, max_count: usize) -> usize {
+    let totals = queue.iter().take(max_count).scan(0, |total, alert| {
         *total += alert.2;
         Some(*total)
     });
     totals.take_while(|total| *total <= BATCH_BYTES).count().max(1).min(queue.len())
 }
 
-fn texts(labels: &Labels) -> serde_json::Value {
+fn labels_to_json(labels: &Labels) -> serde_json::Value {
     labels
         .iter()
         .map(|(name, value)| (name.to_owned(), value.into()))
@@ -435,28 +472,30 @@ fn texts(labels: &Labels) -> serde_json::Value {
         .into()
 }
 
-/// Posts alerts. Returns the status: the body may repeat credentials, and is not shown.
-async fn post(set: &Set, url: &str, alerts: &[Alert]) -> Result<u16, String> {
+/// Posts alerts and returns the HTTP status. The response body is discarded, because it may echo
+/// credentials.
+async fn post_alerts(set: &RunningSet, url: &str, alerts: &[QueuedAlert]) -> Result<u16, String> {
     let body: Vec<serde_json::Value> = alerts
         .iter()
         .map(|alert| {
-            let (labels, rest, _) = &**alert;
-            let mut whole = rest.clone();
-            whole["labels"] = texts(labels);
-            whole
+            let (labels, fields, _) = &**alert;
+            let mut object = fields.clone();
+            object["labels"] = labels_to_json(labels);
+            object
         })
         .collect();
     let body = serde_json::to_string(&body).map_err(|error| error.to_string())?;
-    let call = OutboundRequest {
+
+    let request = OutboundRequest {
         method: Method::POST,
         url: &Secret::new(url),
-        headers: vec![(CONTENT_TYPE, HeaderValue::from_static(JSON))],
+        headers: vec![(CONTENT_TYPE, HeaderValue::from_static(JSON_CONTENT_TYPE))],
         body: body.into(),
-        answer_limit: ANSWER_LIMIT,
+        response_limit: MAX_RESPONSE_BYTES,
         timeout: set.config.timeout,
     };
-    let (reply, _) = set.caller.deliver(call).await.map_err(|error| error.to_string())?;
-    Ok(reply.status)
+    let (response, _) = set.client.deliver(request).await.map_err(|error| error.to_string())?;
+    Ok(response.status)
 }
 
 #[cfg(test)]
@@ -465,7 +504,7 @@ mod tests {
 
     use super::*;
 
-    fn rule(source: &str, regex: &str, action: &str, target: &str, replacement: &str) -> Rule {
+    fn relabel_rule(source: &str, regex: &str, action: &str, target: &str, replacement: &str) -> Rule {
         let config = RelabelConfig {
             source_labels: vec![source.into()],
             regex: regex.into(),
@@ -485,19 +524,21 @@ mod tests {
             path_prefix: "/am/../x/".into(),
             timeout: Duration::from_secs(1),
             relabel: vec![
-                rule("__address__", "old.*", "drop", "", ""),
-                rule("dc", "(.+)", "replace", PATH, "/$1/api/v2/alerts"),
+                relabel_rule("__address__", "old.*", "drop", "", ""),
+                relabel_rule("dc", "(.+)", "replace", PATH_LABEL, "/$1/api/v2/alerts"),
             ],
             alert_relabel: Vec::new(),
             discovery: Vec::new(),
         };
+
         let group = |targets: &[&str], labels: &[(&str, &str)]| TargetGroup {
             targets: targets.iter().map(|t| (*t).to_owned()).collect(),
             labels: labels.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect(),
             source: "0".into(),
         };
         let groups = [group(&["a:9093", "old:9093", "bad/path"], &[]), group(&["b:9093"], &[("dc", "eu")])];
-        let (kept, dropped) = receivers(&config, &groups);
+
+        let (kept, dropped) = relabel_alertmanagers(&config, &groups);
         assert_eq!(kept, ["https://a:9093/x/api/v2/alerts", "https://b:9093/eu/api/v2/alerts"]);
         assert_eq!(dropped, ["https://old:9093/x/api/v2/alerts"]);
         assert_eq!(post_path(""), "/api/v2/alerts");
@@ -506,7 +547,7 @@ mod tests {
     #[test]
     fn urls_are_shown_without_credentials() {
         assert_eq!(
-            shown("https://u:p@ss@am:9093/x/api/v2/alerts?token=t"),
+            redact_url("https://u:p@ss@am:9093/x/api/v2/alerts?token=t"),
             "https://am:9093/x/api/v2/alerts"
         );
     }
@@ -521,8 +562,8 @@ mod tests {
     }
 
     #[test]
-    fn times_have_thousandths() {
-        assert_eq!(moment(0), "1970-01-01T00:00:00.000Z");
-        assert_eq!(moment(1_050), "1970-01-01T00:00:01.050Z");
+    fn timestamps_always_have_milliseconds() {
+        assert_eq!(format_timestamp(0), "1970-01-01T00:00:00.000Z");
+        assert_eq!(format_timestamp(1_050), "1970-01-01T00:00:01.050Z");
     }
 }

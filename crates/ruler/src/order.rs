@@ -10,10 +10,10 @@ use promql::{Expr, ExprKind};
 
 use crate::rule::{Rule, RuleKind};
 
-/// Indexes of rules that may be evaluated at the same time, once all batches before are done.
+/// The indexes of rules that may be evaluated concurrently, once all earlier batches are done.
 pub(crate) type Batch = Vec<usize>;
 
-/// Series that stand for alerts.
+/// The metric names that alerting rules write.
 const ALERT_SERIES: [&str; 2] = ["ALERTS", "ALERTS_FOR_STATE"];
 
 /// The series that a rule writes: their metric name, and their `alertname` where that is known.
@@ -31,36 +31,41 @@ impl<'r> Input<'r> {
         self.name.filter(|matcher| matcher.op() == MatchOp::Equal).map(Matcher::value)
     }
 
-    fn matches(&self, (name, alertname): Output<'_>) -> bool {
+    fn may_read(&self, (name, alertname): Output<'_>) -> bool {
         self.name.is_none_or(|matcher| matcher.matches(name))
             && self.alertname.zip(alertname).is_none_or(|(matcher, value)| matcher.matches(value))
     }
 }
 
-/// The rules in batches, each in the order of the group.
-pub(crate) fn batches(rules: &[Rule]) -> Vec<Batch> {
+/// Splits the rules into batches. Within a batch, rules keep the order of the group.
+pub(crate) fn plan_batches(rules: &[Rule]) -> Vec<Batch> {
     let mut batches: Vec<Batch> = Vec::new();
-    // With the batch of each, by metric name: most selectors name one, so that large groups cost linear time.
+    // The outputs and inputs so far, each with its batch. They are indexed by metric name, which
+    // most selectors have, so that large groups take linear time.
     let mut written: HashMap<&str, Vec<(Output<'_>, usize)>> = HashMap::new();
     let mut read: HashMap<Option<&str>, Vec<(Input<'_>, usize)>> = HashMap::new();
+
     for (index, rule) in rules.iter().enumerate() {
-        let (inputs, outputs) = (inputs(rule), outputs(rule));
+        let (inputs, outputs) = (rule_inputs(rule), rule_outputs(rule));
         let mut batch = 0;
         for input in &inputs {
             let candidates: Vec<_> = match input.exact_name() {
                 Some(name) => written.get(name).into_iter().collect(),
                 None => written.values().collect(),
             };
-            let sources = candidates.into_iter().flatten().filter(|(output, _)| input.matches(*output));
+            let sources = candidates.into_iter().flatten().filter(|(output, _)| input.may_read(*output));
             batch = sources.fold(batch, |batch, (_, source)| batch.max(source + 1));
         }
+
         for output in &outputs {
             let readers = [Some(output.0), None].into_iter().filter_map(|name| read.get(&name)).flatten();
-            let readers = readers.filter(|(input, _)| input.matches(*output)).map(|(_, at)| *at);
+            let readers =
+                readers.filter(|(input, _)| input.may_read(*output)).map(|(_, batch_index)| *batch_index);
             let writers = written.get(output.0).into_iter().flatten();
-            let writers = writers.filter(|(other, _)| other == output).map(|(_, at)| *at);
+            let writers = writers.filter(|(other, _)| other == output).map(|(_, batch_index)| *batch_index);
             batch = readers.chain(writers).fold(batch, usize::max);
         }
+
         for input in inputs {
             read.entry(input.exact_name()).or_default().push((input, batch));
         }
@@ -73,20 +78,22 @@ pub(crate) fn batches(rules: &[Rule]) -> Vec<Batch> {
     batches
 }
 
-/// Whether `reader` may select a series that `writer` writes.
+/// Returns whether `reader` may select a series that `writer` writes.
 pub(crate) fn may_read_output(reader: &Rule, writer: &Rule) -> bool {
-    inputs(reader).iter().any(|input| outputs(writer).into_iter().any(|output| input.matches(output)))
+    rule_inputs(reader)
+        .iter()
+        .any(|input| rule_outputs(writer).into_iter().any(|output| input.may_read(output)))
 }
 
-fn outputs(rule: &Rule) -> Vec<Output<'_>> {
+fn rule_outputs(rule: &Rule) -> Vec<Output<'_>> {
     match rule.kind {
         RuleKind::Recording => vec![(&rule.name, None)],
         RuleKind::Alerting { .. } => ALERT_SERIES.map(|name| (name, Some(rule.name.as_str()))).into(),
     }
 }
 
-fn inputs(rule: &Rule) -> Vec<Input<'_>> {
-    if rule.texts().any(|text| text.may_query()) || calls_info(&rule.tree) {
+fn rule_inputs(rule: &Rule) -> Vec<Input<'_>> {
+    if rule.label_and_annotation_texts().any(|text| text.may_query()) || calls_info(&rule.tree) {
         return vec![Input::default()];
     }
     let selectors = rule.tree.selectors().into_iter().map(|(selector, _)| {
@@ -96,7 +103,7 @@ fn inputs(rule: &Rule) -> Vec<Input<'_>> {
     selectors.collect()
 }
 
-/// `info` reads series that no selector names.
+/// Returns whether `expr` calls `info`, which reads series that no selector names.
 fn calls_info(expr: &Expr) -> bool {
     matches!(&expr.kind, ExprKind::Call(call) if call.function.name == "info")
         || expr.children().into_iter().any(calls_info)
@@ -109,19 +116,19 @@ mod tests {
     use crate::{Defaults, Group};
 
     #[track_caller]
-    fn check(rules: &[&str], expected: &[&[usize]]) {
+    fn assert_batches(rules: &[&str], expected: &[&[usize]]) {
         let rules: Vec<String> = rules.iter().map(|rule| format!("  - {{{rule}}}\n")).collect();
         let text = format!("groups:\n- name: g\n  rules:\n{}", rules.concat());
         let options = ParseOptions { experimental_functions: true, ..ParseOptions::default() };
         let file = crate::parse(&text, false, &options).unwrap();
         let defaults = Defaults { interval: 1000, query_offset: 0 };
-        assert_eq!(Group::all_of("f", &file, defaults, &options).unwrap()[0].batches, expected);
+        assert_eq!(Group::from_rule_file("f", &file, defaults, &options).unwrap()[0].batches, expected);
     }
 
     #[test]
     fn a_rule_waits_for_the_earlier_rules_that_it_reads() {
-        check(&["record: a, expr: up", "record: b, expr: up"], &[&[0, 1]]);
-        check(
+        assert_batches(&["record: a, expr: up", "record: b, expr: up"], &[&[0, 1]]);
+        assert_batches(
             &[
                 "record: a, expr: up",
                 "record: b, expr: a * 2",
@@ -130,19 +137,31 @@ mod tests {
             ],
             &[&[0, 3], &[1], &[2]],
         );
-        check(&["alert: A, expr: up", "record: n, expr: 'count(ALERTS{alertname=\"A\"})'"], &[&[0], &[1]]);
-        check(&["alert: A, expr: up", "record: n, expr: 'count(ALERTS{alertname=\"B\"})'"], &[&[0, 1]]);
-        check(&["record: a, expr: up", "record: b, expr: '{job=\"x\"}'"], &[&[0], &[1]]);
-        check(&["record: a, expr: up", "record: b, expr: '{__name__=~\"a|c\"}'"], &[&[0], &[1]]);
-        check(&["record: target_info, expr: up", "record: b, expr: 'info(up)'"], &[&[0], &[1]]);
+        assert_batches(
+            &["alert: A, expr: up", "record: n, expr: 'count(ALERTS{alertname=\"A\"})'"],
+            &[&[0], &[1]],
+        );
+        assert_batches(
+            &["alert: A, expr: up", "record: n, expr: 'count(ALERTS{alertname=\"B\"})'"],
+            &[&[0, 1]],
+        );
+        assert_batches(&["record: a, expr: up", "record: b, expr: '{job=\"x\"}'"], &[&[0], &[1]]);
+        assert_batches(&["record: a, expr: up", "record: b, expr: '{__name__=~\"a|c\"}'"], &[&[0], &[1]]);
+        assert_batches(&["record: target_info, expr: up", "record: b, expr: 'info(up)'"], &[&[0], &[1]]);
     }
 
     #[test]
     fn a_rule_does_not_overtake_an_earlier_one_that_reads_it_or_writes_the_same() {
-        check(&["record: b, expr: a", "record: a, expr: up"], &[&[0, 1]]);
-        check(&["record: a, expr: up", "record: b, expr: a - c", "record: c, expr: up"], &[&[0], &[1, 2]]);
-        check(&["record: a, expr: up", "record: b, expr: a", "record: b, expr: up"], &[&[0], &[1, 2]]);
-        check(
+        assert_batches(&["record: b, expr: a", "record: a, expr: up"], &[&[0, 1]]);
+        assert_batches(
+            &["record: a, expr: up", "record: b, expr: a - c", "record: c, expr: up"],
+            &[&[0], &[1, 2]],
+        );
+        assert_batches(
+            &["record: a, expr: up", "record: b, expr: a", "record: b, expr: up"],
+            &[&[0], &[1, 2]],
+        );
+        assert_batches(
             &["record: a, expr: up", "record: b, expr: a + count(ALERTS)", "alert: A, expr: up"],
             &[&[0], &[1, 2]],
         );
@@ -152,11 +171,11 @@ mod tests {
     fn a_template_with_a_query_may_read_anything() {
         for texts in ["labels", "annotations"] {
             let alert = |text: &str| format!("alert: A, expr: up, {texts}: {{x: '{text}'}}");
-            let around = |alert: &str, expected: &[&[usize]]| {
-                check(&["record: a, expr: up", alert, "record: b, expr: up"], expected);
+            let check_between_records = |alert: &str, expected: &[&[usize]]| {
+                assert_batches(&["record: a, expr: up", alert, "record: b, expr: up"], expected);
             };
-            around(&alert(r#"{{ "a" | query | len }}"#), &[&[0], &[1, 2]]);
-            around(&alert("a slow query of {{ $labels.job | urlquery }}"), &[&[0, 1, 2]]);
+            check_between_records(&alert(r#"{{ "a" | query | len }}"#), &[&[0], &[1, 2]]);
+            check_between_records(&alert("a slow query of {{ $labels.job | urlquery }}"), &[&[0, 1, 2]]);
         }
     }
 }

@@ -3,41 +3,43 @@
 use super::*;
 
 impl World {
-    /// Stops `node`, which has the id 0, and starts it again after `away`.
-    async fn restart(self: &Arc<Self>, node: &Manager, away: Duration, rules: &str) -> Arc<Manager> {
+    /// Stops `node`, which must have the id 0, and starts it again after `downtime`.
+    async fn restart_node(self: &Arc<Self>, node: &Manager, downtime: Duration, rules: &str) -> Arc<Manager> {
         node.shutdown().await;
-        self.miss(0);
-        sleep(away).await;
-        self.join(0, 2, rules).await
+        self.remove_peer(0);
+        sleep(downtime).await;
+        self.start_node(0, 2, rules).await
     }
 
-    /// Fails if the alert was resolved, or had expired before it was resent, up to now.
+    /// Asserts that the alert has so far neither resolved nor expired before it was resent.
     fn assert_fired_throughout(&self) {
-        let told = self.told.lock();
-        let next = told.iter().skip(1).map(|(at, _)| *at).chain([self.clock.now_ms()]);
-        assert!(!told.is_empty());
-        assert!(told.iter().zip(next).all(|((_, notice), next)| notice.ends_at > next), "{told:#?}");
+        let sent = self.sent_alerts.lock();
+        let next = sent.iter().skip(1).map(|(at, _)| *at).chain([self.clock.now_ms()]);
+        assert!(!sent.is_empty());
+        assert!(sent.iter().zip(next).all(|((_, alert), next)| alert.ends_at > next), "{sent:#?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn evaluations_that_fell_into_an_outage_are_not_made_up() {
+async fn evaluations_during_an_ingestion_outage_are_not_caught_up() {
     let world = World::new();
-    let mut nodes = vec![world.join(0, 1, RULES).await, world.join(1, 1, RULES).await];
+    let mut nodes = vec![world.start_node(0, 1, RULES).await, world.start_node(1, 1, RULES).await];
     sleep(SECOND * 11).await;
-    let owner = here(&nodes)[0];
+    let owner = evaluating_nodes(&nodes)[0];
+
     nodes.remove(owner).kill_for_tests();
     let outage = world.clock.now_ms() + 10_000..world.clock.now_ms() + 30_000;
     *world.outage.lock() = outage.clone();
     sleep(SECOND * 40).await;
-    world.miss(owner as u64);
+    world.remove_peer(owner as u64);
     sleep(SECOND * 10).await;
-    let slots = world.slots(r#"r{i="1"}"#);
-    let (before, after): (Vec<_>, Vec<_>) = slots.iter().partition(|(at, _)| *at < outage.start);
+
+    let writes = world.writes_of_series(r#"r{i="1"}"#);
+    let (before, after): (Vec<_>, Vec<_>) = writes.iter().partition(|(at, _)| *at < outage.start);
     assert_no_gap(&before, 5_000);
     assert_no_gap(&after, 5_000);
-    assert!(before.last().unwrap().0 >= outage.start - 5_000, "{slots:?}");
-    assert!((outage.end..outage.end + 5_000).contains(&after[0].0), "{slots:?}");
+    assert!(before.last().unwrap().0 >= outage.start - 5_000, "{writes:?}");
+    assert!((outage.end..outage.end + 5_000).contains(&after[0].0), "{writes:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -45,20 +47,26 @@ async fn an_evaluation_that_outlasts_an_outage_records_nothing() {
     let rules = "groups: [{name: g, interval: 1m, rules: [{record: r, expr: x}]}]";
     for waits_for_claim in [false, true] {
         let world = World::new();
-        let _node = world.join(0, 1, rules).await;
+        let _node = world.start_node(0, 1, rules).await;
         sleep(SECOND * 61).await;
-        let next = world.slots(r#"r{i="1"}"#).last().unwrap().0 + 60_000;
+
+        let next = world.writes_of_series(r#"r{i="1"}"#).last().unwrap().0 + 60_000;
         *world.outage.lock() = next - 1..next + 30_000;
         if waits_for_claim {
-            *world.unanswered.lock() = Some((0, "begun", false));
+            *world.lost_response.lock() = Some((0, "begun", false));
         } else {
-            *world.failing.lock() = next + 30_000;
+            *world.failing_until.lock() = next + 30_000;
         }
         sleep(Duration::from_millis((next + 30_000 - world.clock.now_ms()) as u64)).await;
-        *world.unanswered.lock() = None;
+        *world.lost_response.lock() = None;
         sleep(SECOND * 40).await;
-        let later: Vec<i64> =
-            world.slots(r#"r{i="1"}"#).iter().map(|(at, _)| *at).filter(|at| *at >= next).collect();
+
+        let later: Vec<i64> = world
+            .writes_of_series(r#"r{i="1"}"#)
+            .iter()
+            .map(|(at, _)| *at)
+            .filter(|at| *at >= next)
+            .collect();
         assert_eq!(later, [next + 60_000]);
     }
 }
@@ -68,32 +76,36 @@ async fn an_alert_stays_firing_while_its_rule_cannot_be_evaluated() {
     for cause in ["query fails", "query hangs", "no quorum"] {
         let world = World::new();
         *world.resend_delay.lock() = 10_000;
-        let node = world.join(0, 1, RULES).await;
+        let node = world.start_node(0, 1, RULES).await;
         sleep(SECOND * 120).await;
         assert_eq!(node.shared_for_tests().metrics.renewed.get(), 0);
-        let broken = world.clock.now_ms();
+
+        let broken_at = world.clock.now_ms();
         match cause {
-            "query fails" => *world.failing.lock() = broken + 300_000,
-            "query hangs" => *world.stuck.lock() = Some(SECOND * 300),
-            _ => *world.unanswered.lock() = Some((0, "begun", false)),
+            "query fails" => *world.failing_until.lock() = broken_at + 300_000,
+            "query hangs" => *world.next_query_delay.lock() = Some(SECOND * 300),
+            _ => *world.lost_response.lock() = Some((0, "begun", false)),
         }
         sleep(SECOND * 290).await;
-        assert!(world.slots(r#"r{i="1"}"#).last().unwrap().0 <= broken, "{cause}");
+
+        assert!(world.writes_of_series(r#"r{i="1"}"#).last().unwrap().0 <= broken_at, "{cause}");
         world.assert_fired_throughout();
-        assert_eq!(world.told.lock().last().unwrap().1.annotations.get("i"), Some("of 1"));
+        assert_eq!(world.sent_alerts.lock().last().unwrap().1.annotations.get("i"), Some("of 1"));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn alerts_that_could_not_be_read_at_a_takeover_are_not_pending_again() {
+async fn alerts_unreadable_at_takeover_do_not_become_pending_again() {
     let world = World::new();
-    let node = world.join(0, 1, RULES).await;
+    let node = world.start_node(0, 1, RULES).await;
     sleep(SECOND * 61).await;
-    let back = world.clock.now_ms() + 90_000;
-    (*world.unreadable.lock(), *world.failing.lock()) = (back, back);
-    let node = world.restart(&node, SECOND, RULES).await;
+
+    let recovery_time = world.clock.now_ms() + 90_000;
+    (*world.unreadable_until.lock(), *world.failing_until.lock()) = (recovery_time, recovery_time);
+    let node = world.restart_node(&node, SECOND, RULES).await;
     sleep(SECOND * 101).await;
-    let alerts = node.groups().remove(0).rules.remove(1).alerting.unwrap().alerts;
+
+    let alerts = node.local_group_views().remove(0).rules.remove(1).alerting.unwrap().alerts;
     assert_eq!((alerts[0].state, alerts[0].annotations.get("i")), (crate::AlertState::Firing, Some("of 1")));
 }
 
@@ -108,21 +120,24 @@ async fn keep_firing_for_keeps_its_deadline_and_annotations_across_a_restart() {
   rules: [{{alert: A, expr: x < 0, keep_firing_for: 20m}}]",
         end / 1000
     );
-    for away in [1, 600] {
+
+    for downtime in [1, 600] {
         let world = World::new();
-        let node = world.join(0, 1, &rules).await;
+        let node = world.start_node(0, 1, &rules).await;
         sleep(SECOND * 180).await;
         let alerts = |node: &Manager| {
-            let rules = node.groups().into_iter().flat_map(|group| group.rules);
+            let rules = node.local_group_views().into_iter().flat_map(|group| group.rules);
             rules.flat_map(|rule| rule.alerting.unwrap().alerts).collect::<Vec<_>>()
         };
         let before = alerts(&node);
         assert_eq!(before[0].annotations.get("v"), Some("7"));
-        let node = world.restart(&node, SECOND * away, &rules).await;
+
+        let node = world.restart_node(&node, SECOND * downtime, &rules).await;
         sleep(SECOND * 6).await;
         assert_eq!(alerts(&node), before);
+
         sleep(SECOND * 1_200).await;
-        let (_, resolved) = world.told.lock().pop().unwrap();
+        let (_, resolved) = world.sent_alerts.lock().pop().unwrap();
         assert_eq!(resolved.ends_at, before[0].keep_firing_since.unwrap() + 1_200_000);
         assert_eq!(resolved.annotations.get("v"), Some("7"));
         assert!(!world.table.lock().keys().any(|key| key.starts_with("kept/")));
@@ -132,9 +147,9 @@ async fn keep_firing_for_keeps_its_deadline_and_annotations_across_a_restart() {
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_does_not_wait_for_a_query_that_hangs() {
     let world = World::new();
-    let node = world.join(0, 1, RULES).await;
-    *world.stuck.lock() = Some(SECOND * 300);
+    let node = world.start_node(0, 1, RULES).await;
+    *world.next_query_delay.lock() = Some(SECOND * 300);
     sleep(SECOND * 6).await;
-    assert!(world.stuck.lock().is_none());
+    assert!(world.next_query_delay.lock().is_none());
     tokio::time::timeout(SECOND * 5, node.shutdown()).await.unwrap();
 }

@@ -1,7 +1,8 @@
 //! Keeps alerts firing while their rule cannot be evaluated.
 //!
-//! A receiver considers an alert resolved once it has not been resent for a while. A query that fails, hangs or has no
-//! quorum says nothing about the incident, so such alerts are resent as last evaluated.
+//! An Alertmanager considers an alert resolved once it has not been resent for a while. A query
+//! that fails, hangs or lacks a quorum gives no information about the incident, so such alerts are
+//! resent as last evaluated.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,48 +13,57 @@ use crate::global::Evidence;
 use crate::group::RunningGroup;
 use crate::step::{AlertState, OutgoingAlert, VALID_PERIODS};
 
-/// A process that wakes up later than this was frozen, and does not know yet whether the group is still its own.
-const FROZEN: Duration = Duration::from_secs(2);
+/// A timer that fires later than this means that the process was frozen, so its view of the group's
+/// ownership may be stale.
+const FREEZE_THRESHOLD: Duration = Duration::from_secs(2);
 
 impl RunningGroup {
     /// Resends the firing alerts that evaluations have failed to resend, before they expire.
     pub(crate) async fn renew_alerts(&self) -> Infallible {
         let clock = &self.shared.clock;
         let period = self.group.interval.max(self.shared.settings.resend_delay);
-        let pause = Duration::from_millis((period / 2).max(100).unsigned_abs());
+        let check_interval = Duration::from_millis((period / 2).max(100).unsigned_abs());
         let started = clock.now_ms();
+
         loop {
-            let before = clock.monotonic();
-            tokio::time::sleep(pause).await;
-            if clock.monotonic().saturating_sub(before) > pause + FROZEN || !self.is_mine() {
+            let sleep_start = clock.monotonic_time();
+            tokio::time::sleep(check_interval).await;
+            if clock.monotonic_time().saturating_sub(sleep_start) > check_interval + FREEZE_THRESHOLD
+                || !self.is_owned_locally()
+            {
                 continue;
             }
-            let notices = self.overdue(period, started);
-            if !notices.is_empty() {
-                self.shared.metrics.renewed.inc_by(notices.len() as u64);
-                self.shared.alerts.send(notices).await;
+
+            let alerts = self.take_overdue_alerts(period, started);
+            if !alerts.is_empty() {
+                self.shared.metrics.renewed.inc_by(alerts.len() as u64);
+                self.shared.alerts.send_alerts(alerts).await;
             }
         }
     }
 
-    /// The firing alerts that are overdue, marked as sent. `started` is when this node took the group over.
-    fn overdue(&self, period: i64, started: i64) -> Vec<OutgoingAlert> {
-        let (now, around) = (self.shared.clock.now_ms(), Arc::clone(&self.shared.around.read()));
-        let mut notices = Vec::new();
+    /// Returns the firing alerts that are overdue for a resend, and marks them as sent. `started`
+    /// is when this node took the group over.
+    fn take_overdue_alerts(&self, period: i64, started: i64) -> Vec<OutgoingAlert> {
+        let (now, template_env) = (self.shared.clock.now_ms(), Arc::clone(&self.shared.template_env.read()));
+        let mut overdue = Vec::new();
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
             let state = &mut state.lock().0;
-            // Not now: should another node have resolved the alert since, that counts.
+            // Use the last evaluation time, not the current time, so that a later resolution by
+            // another node takes precedence.
             let evaluated_at =
-                if rule.is_global { state.last_slot } else { self.evaluated_at.load(Ordering::Relaxed) };
+                if rule.is_global { state.last_eval_time } else { self.evaluated_at.load(Ordering::Relaxed) };
             for (labels, alert) in &mut state.alerts {
-                // Evaluations resend within two periods. What another node sent last may be as old already.
-                let due =
+                // Evaluations resend within two periods. An alert that another node sent last may
+                // already be that old.
+                let resend_at =
                     alert.last_sent_at.map_or(started + self.group.interval, |sent| sent + period * 5 / 2);
-                if alert.state != AlertState::Firing || now < due {
+                if alert.state != AlertState::Firing || now < resend_at {
                     continue;
                 }
+
                 alert.last_sent_at = Some(now);
-                let notice = OutgoingAlert {
+                let outgoing = OutgoingAlert {
                     labels: labels.clone(),
                     annotations: alert.annotations.clone(),
                     starts_at: alert.fired_at.unwrap_or(alert.active_at),
@@ -66,9 +76,9 @@ impl RunningGroup {
                         .clone()
                         .map(|evidence| Evidence { is_current: false, ..evidence }),
                 };
-                notices.push(self.outgoing(notice, &around));
+                overdue.push(self.prepare_outgoing_alert(outgoing, &template_env));
             }
         }
-        notices
+        overdue
     }
 }

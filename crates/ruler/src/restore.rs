@@ -7,89 +7,112 @@ use model::{Labels, METRIC_NAME, Matcher, is_stale};
 use crate::rule::{Group, Rule, RuleKind};
 use crate::step::{AlertState, RuleState};
 
-/// How far back alerts are looked for, ms (`--rules.alert.for-outage-tolerance`).
+/// How far back to look for the `for` state of alerts after a restart, in ms
+/// (`--rules.alert.for-outage-tolerance`).
 pub const OUTAGE_TOLERANCE: i64 = 60 * 60 * 1000;
 
-/// The least time an alert waits after a restart before it fires, ms (`--rules.alert.for-grace-period`).
+/// The minimum time that a restored pending alert waits before it fires, in ms
+/// (`--rules.alert.for-grace-period`).
 pub const GRACE_PERIOD: i64 = 10 * 60 * 1000;
 
-/// The last sample of a series: labels, timestamp in ms, value (a staleness marker too).
+/// The last sample of a series: labels, timestamp in ms, and value, which may be a staleness
+/// marker.
 pub type LastSample = (Labels, i64, f64);
 
-/// The series that tell since when the alerts of `rule` hold; `None` when it makes none.
-pub fn wanted(rule: &Rule) -> Option<Vec<Matcher>> {
+/// Returns the matchers for the `ALERTS_FOR_STATE` series of `rule`, or `None` for a recording
+/// rule.
+pub fn for_state_matchers(rule: &Rule) -> Option<Vec<Matcher>> {
     if !rule.is_alerting() {
         return None;
     }
-    let fixed = rule.labels.iter().filter(|(name, text)| !text.is_template() && name != "alertname");
+    let static_labels = rule.labels.iter().filter(|(name, text)| !text.is_template() && name != "alertname");
     let mut matchers =
         vec![Matcher::equal(METRIC_NAME, "ALERTS_FOR_STATE"), Matcher::equal("alertname", &rule.name)];
-    matchers.extend(fixed.map(|(name, text)| Matcher::equal(name, text.as_str())));
+    matchers.extend(static_labels.map(|(name, text)| Matcher::equal(name, text.as_str())));
     Some(matchers)
 }
 
-/// Moves the beginnings of pending alerts back to where they were before the restart, the time in which nothing ran left out.
-pub fn restore(rule: &Rule, state: &mut RuleState, now_ms: i64, grace: i64, found: &[LastSample]) {
+/// Restores the `active_at` of pending alerts from before a restart. The downtime does not count
+/// towards `for`.
+pub fn restore_for_state(
+    rule: &Rule,
+    state: &mut RuleState,
+    now_ms: i64,
+    grace_period: i64,
+    last_samples: &[LastSample],
+) {
     state.restored = true;
-    let RuleKind::Alerting { hold, .. } = &rule.kind else { return };
-    for (labels, down_at, seconds) in found {
+    let RuleKind::Alerting { for_duration, .. } = &rule.kind else { return };
+
+    for (labels, down_at, seconds) in last_samples {
         if is_stale(*seconds) || !seconds.is_finite() {
             continue;
         }
-        let Some(alert) = state.alerts.get_mut(&labels.without(METRIC_NAME)) else { continue };
-        // Whole seconds since 1970: it fits.
-        let since = *seconds as i64 * 1000;
-        let remaining = hold - (down_at - since);
+        let Some(alert) = state.alerts.get_mut(&labels.without_label(METRIC_NAME)) else { continue };
+
+        // The value is whole seconds since the Unix epoch, so the cast cannot overflow.
+        let active_since = *seconds as i64 * 1000;
+        let remaining = for_duration - (down_at - active_since);
         alert.active_at = match remaining {
-            // It fired already, and does so again at once.
-            ..=0 => since,
-            // It waits anew, which is shorter than the grace period.
-            _ if *hold < grace => continue,
-            _ if remaining < grace => now_ms + grace - hold,
-            _ => since + (now_ms - down_at),
+            // The alert was already firing, and fires again at once.
+            ..=0 => active_since,
+            // `for` is shorter than the grace period, so the alert starts its wait again.
+            _ if *for_duration < grace_period => continue,
+            _ if remaining < grace_period => now_ms + grace_period - for_duration,
+            _ => active_since + (now_ms - down_at),
         };
     }
 }
 
-/// What a group remembers.
+/// The state that a group keeps between evaluations.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct GroupState {
-    /// States of its rules, in their order.
+    /// The state of each rule, in the order of the group.
     pub rules: Vec<RuleState>,
-    /// Series of rules that are gone: they end at the next evaluation.
+    /// The series of removed rules, which are marked stale at the next evaluation.
     pub orphans: BTreeSet<Labels>,
-    /// The last slot that was evaluated, ms.
-    pub last_slot: Option<i64>,
-    /// The slot whose alerts could not be read when the group was taken over.
-    pub unread_slot: Option<i64>,
+    /// The time of the last evaluation, in ms.
+    pub last_eval_time: Option<i64>,
+    /// The evaluation time whose alerts could not be read when the group was taken over.
+    pub unread_eval_time: Option<i64>,
 }
 
 impl GroupState {
-    /// The state of a group that has never run; `restored` when there is nothing to look for.
+    /// Creates the state of a group that has never run. `restored` means that there is no earlier
+    /// `for` state to restore.
     pub fn new(group: &Group, restored: bool) -> Self {
         let rule = || RuleState { restored, ..RuleState::default() };
         Self { rules: group.rules.iter().map(|_| rule()).collect(), ..Self::default() }
     }
 
-    /// The state with which `new` goes on from `old`: rules are the same when name and labels are, the first with the first
-    /// where several are alike.
-    pub fn carried_over(mut self, old: &Group, new: &Group) -> Self {
-        let mut known: Vec<Option<RuleState>> = self.rules.drain(..).map(Some).collect();
-        let restored = known.iter().flatten().all(|state| state.restored);
+    /// Carries the state over from group `old` to group `new` on a reload. Rules are matched by
+    /// name and labels, and by their order where several are alike.
+    pub fn carry_over(mut self, old: &Group, new: &Group) -> Self {
+        let mut old_states: Vec<Option<RuleState>> = self.rules.drain(..).map(Some).collect();
+        let restored = old_states.iter().flatten().all(|state| state.restored);
         let take = |rule: &Rule| {
-            let at =
-                old.rules.iter().zip(&known).position(|(was, state)| state.is_some() && rule.continues(was));
-            at.and_then(|at| known[at].take()).unwrap_or(RuleState { restored, ..RuleState::default() })
+            let index = old
+                .rules
+                .iter()
+                .zip(&old_states)
+                .position(|(old_rule, state)| state.is_some() && rule.inherits_state_from(old_rule));
+            index
+                .and_then(|index| old_states[index].take())
+                .unwrap_or(RuleState { restored, ..RuleState::default() })
         };
+
         self.rules = new.rules.iter().map(take).collect();
         self.orphans.extend(
-            known.into_iter().flatten().flat_map(|state| state.series.iter().cloned().collect::<Vec<_>>()),
+            old_states
+                .into_iter()
+                .flatten()
+                .flat_map(|state| state.series.iter().cloned().collect::<Vec<_>>()),
         );
         self
     }
 
-    /// How many alerts are at `state`.
-    pub fn count(&self, state: AlertState) -> usize {
+    /// Returns the number of alerts in `state`.
+    pub fn count_alerts(&self, state: AlertState) -> usize {
         self.rules.iter().flat_map(|rule| rule.alerts.values()).filter(|alert| alert.state == state).count()
     }
 }

@@ -1,8 +1,9 @@
 //! Resumes a group where another node, or an earlier run of this node, stopped.
 //!
-//! A rule's state follows from its output: `ALERTS` and `ALERTS_FOR_STATE` give the active alerts and their start times.
-//! Repeating the last evaluation without effects gives the rest: values, annotations and the series that the rule wrote.
-//! Only alerts that fire because of `keep_firing_for` need their own records (`keep_firing`).
+//! A rule's state follows from its output: `ALERTS` and `ALERTS_FOR_STATE` contain the active
+//! alerts and their start times. Repeating the last evaluation without effects yields the rest:
+//! values, annotations and the series that the rule wrote. Only alerts that fire because of
+//! `keep_firing_for` need separate records (`keep_firing`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,97 +21,136 @@ use crate::scope::RuleScope;
 use crate::step::{Alert, AlertState, Outcome, RuleState};
 use crate::view::Health;
 
-/// How long a node that goes on with a group tries to read its alerts at least, ms: the shards may have lost their leader with it.
+/// The minimum time for which a resuming node retries reading a group's alerts, in ms. The shards
+/// may have lost their leader along with the previous owner.
 const RESUME_TIMEOUT: i64 = 30_000;
 
 impl RunningGroup {
-    /// Finds out what the rules remembered after the slot `last`, which another node evaluated, or an earlier run of this one.
-    pub(crate) async fn resume(&self, last: i64) {
+    /// Rebuilds the state of the rules after the evaluation at `last_eval_time`, which another node
+    /// or an earlier run of this node performed.
+    pub(crate) async fn resume_state(&self, last_eval_time: i64) {
         let (group, shared) = (&self.group, &self.shared);
         if group.aggregation.is_some() {
-            // It continues from its checkpoint.
+            // An aggregation resumes from its checkpoint.
             return;
         }
         #[cfg(feature = "seeded_bugs")]
         if shared.settings.forgets {
-            self.set_state(GroupState { last_slot: Some(last), ..GroupState::new(group, true) });
+            self.set_state(GroupState {
+                last_eval_time: Some(last_eval_time),
+                ..GroupState::new(group, true)
+            });
             return;
         }
+
         let now = shared.clock.now_ms();
-        let until = now + group.interval;
-        let (found, unread_slot) = match self.read_alerts(last, until.max(now + RESUME_TIMEOUT)).await {
+        let retry_until = now + group.interval;
+        let (alert_samples, unread_eval_time) = match self
+            .read_alert_samples(last_eval_time, retry_until.max(now + RESUME_TIMEOUT))
+            .await
+        {
             Ok(samples) => (samples, None),
-            // The group that takes its place reads them.
+            // The group that replaces this one reads the alerts.
             Err(_) if self.stop.is_cancelled() => return,
             Err(error) => {
                 tracing::error!(group = %group.name, %error, "failed to read the group's alerts; retrying before each evaluation");
-                (Vec::new(), Some(last))
+                (Vec::new(), Some(last_eval_time))
             }
         };
+
         if group.scope != RuleScope::Local {
-            let rules = self.resume_global_rules(last, &found).await;
-            self.set_state(GroupState { rules, last_slot: Some(last), unread_slot, ..GroupState::default() });
+            let rules = self.resume_global_rules(last_eval_time, &alert_samples).await;
+            self.set_state(GroupState {
+                rules,
+                last_eval_time: Some(last_eval_time),
+                unread_eval_time,
+                ..GroupState::default()
+            });
             return;
         }
-        let due = DueEvaluation { slot: last, until, is_begun: true, claimed: shared.clock.monotonic() };
-        let rules = group.rules.iter().zip(self.kept_alerts(last));
-        let rules = rules.map(|(rule, kept)| self.resume_rule(rule, kept, &found, due));
+
+        let due = DueEvaluation {
+            eval_time: last_eval_time,
+            retry_until,
+            is_resumed: true,
+            claimed_at: shared.clock.monotonic_time(),
+        };
+        let rules = group.rules.iter().zip(self.read_kept_alerts(last_eval_time));
+        let rules = rules.map(|(rule, kept)| self.resume_rule(rule, kept, &alert_samples, due));
         let (rules, reports): (Vec<_>, Vec<_>) = join_all(rules).await.into_iter().unzip();
-        self.set_state(GroupState { rules, last_slot: Some(last), unread_slot, ..GroupState::default() });
-        // It is shown as the node before showed it.
+        self.set_state(GroupState {
+            rules,
+            last_eval_time: Some(last_eval_time),
+            unread_eval_time,
+            ..GroupState::default()
+        });
+
+        // Show the same health and last evaluation as the previous owner did.
         for (rule, report) in self.rules.iter().zip(reports) {
             rule.lock().1 = report;
         }
-        self.rest.lock().1 = last;
-        self.evaluated_at.store(last, Ordering::Relaxed);
+        self.group_state.lock().1 = last_eval_time;
+        self.evaluated_at.store(last_eval_time, Ordering::Relaxed);
     }
 
-    /// The same for one rule, of which `kept` fire by `keep_firing_for`.
+    /// Rebuilds the state of one rule by repeating its last evaluation. `kept` are its alerts that
+    /// fire only because of `keep_firing_for`.
     async fn resume_rule(
         &self,
         rule: &Rule,
         kept: BTreeMap<Labels, Alert>,
-        found: &[LastSample],
+        alert_samples: &[LastSample],
         due: DueEvaluation,
     ) -> (RuleState, EvaluationReport) {
-        let (group, last) = (&self.group, due.slot);
-        let _permit = self.shared.places.request(&group.tenant).granted().await;
-        let around = Arc::clone(&self.shared.around.read());
-        let mut before = alerts(group, rule, last, found);
-        before.alerts.extend(kept);
+        let (group, last_eval_time) = (&self.group, due.eval_time);
+        let _permit = self.shared.eval_permits.request_permit(&group.tenant).wait_until_granted().await;
+        let template_env = Arc::clone(&self.shared.template_env.read());
+        let mut stored_state = state_from_alert_series(group, rule, last_eval_time, alert_samples);
+        stored_state.alerts.extend(kept);
+
         let evaluated = async {
-            let asked = self.ask(&rule.expr, last - group.query_offset, due, rule, None).await;
-            let mut result = asked.map_err(|failure| failure.message)?;
-            let first = self.outcome(rule, &before, due, &around, (&result, None)).await?;
-            let lost =
-                own_alerts(group, rule, found).filter(|labels| !is_known(labels, &before, &first.state));
-            let given = result.len();
-            // Placeholders without a value: with them the next slot ends these alerts, for receivers and in their series.
+            let query_result = self
+                .query_with_retries(&rule.expr, last_eval_time - group.query_offset, due, rule, None)
+                .await;
+            let mut result = query_result.map_err(|failure| failure.message)?;
+            let first_outcome =
+                self.compute_outcome(rule, &stored_state, due, &template_env, (&result, None)).await?;
+
+            let lost = alerts_owned_by_rule(group, rule, alert_samples)
+                .filter(|labels| !is_alert_reproduced(labels, &stored_state, &first_outcome.state));
+            let original_len = result.len();
+            // Add placeholders without a value, so that the next evaluation resolves these alerts
+            // and marks their series stale.
             result.extend(lost.map(|labels| Sample { labels, value: SampleValue::Float(f64::NAN) }));
-            if result.len() == given {
-                Ok(first)
+            if result.len() == original_len {
+                Ok(first_outcome)
             } else {
-                self.outcome(rule, &before, due, &around, (&result, None)).await
+                self.compute_outcome(rule, &stored_state, due, &template_env, (&result, None)).await
             }
         };
+
         let (state, error) = match evaluated.await {
-            Ok(Outcome { error: Some(error), .. }) | Err(error) => (before, error),
-            Ok(outcome) => (remembered(&before, outcome), String::new()),
+            Ok(Outcome { error: Some(error), .. }) | Err(error) => (stored_state, error),
+            Ok(outcome) => (merge_resumed_state(&stored_state, outcome), String::new()),
         };
         let health = if error.is_empty() { Health::Ok } else { Health::Err };
-        (state, EvaluationReport { health, error, at: last, took: Duration::ZERO })
+        (state, EvaluationReport { health, error, started_at: last_eval_time, duration: Duration::ZERO })
     }
 
-    /// After an outage too long to go on from the slot `last`: only alerts whose `keep_firing_for` outlasts it are resumed, and
-    /// global alerts, which other regions may have seen firing all the time.
-    pub(crate) async fn resume_kept_only(&self, last: i64, outage: i64) {
+    /// Resumes a group after an outage that is too long to continue from `last_eval_time`. Restores
+    /// only the alerts whose `keep_firing_for` outlasts the outage, and global alerts, which may
+    /// have kept firing in other regions.
+    pub(crate) async fn resume_after_long_outage(&self, last_eval_time: i64, outage_ms: i64) {
         let mut state = GroupState::new(&self.group, false);
-        let is_kept = |rule: &Rule| rule.keep_firing() > outage || rule.is_global && rule.is_alerting();
+        let is_kept =
+            |rule: &Rule| rule.keep_firing_for() > outage_ms || rule.is_global && rule.is_alerting();
         if self.group.rules.iter().any(is_kept) {
-            self.resume(last).await;
-            for ((rule, new), old) in self.group.rules.iter().zip(&mut state.rules).zip(self.state().rules) {
+            self.resume_state(last_eval_time).await;
+            for ((rule, new), old) in
+                self.group.rules.iter().zip(&mut state.rules).zip(self.snapshot_state().rules)
+            {
                 if is_kept(rule) {
-                    (new.last_slot, new.outages) = (old.last_slot, old.outages);
+                    (new.last_eval_time, new.outages) = (old.last_eval_time, old.outages);
                     new.alerts.extend(
                         old.alerts.into_iter().filter(|(_, alert)| alert.state == AlertState::Firing),
                     );
@@ -120,38 +160,48 @@ impl RunningGroup {
         self.set_state(state);
     }
 
-    /// Adopts the firing alerts that [`RunningGroup::resume`] could not read, once they can be: they must not be pending again.
-    pub(crate) async fn resume_unread(&self) {
-        let Some(last) = self.rest.lock().0.unread_slot else { return };
+    /// Retries reading the firing alerts that [`RunningGroup::resume_state`] could not read, so
+    /// that they do not become pending again.
+    pub(crate) async fn resume_unread_alerts(&self) {
+        let Some(last_eval_time) = self.group_state.lock().0.unread_eval_time else { return };
         // The failure was logged when the group was taken over.
-        let Ok(found) = self.read_alerts(last, 0).await else { return };
-        self.rest.lock().0.unread_slot = None;
+        let Ok(alert_samples) = self.read_alert_samples(last_eval_time, 0).await else { return };
+        self.group_state.lock().0.unread_eval_time = None;
+
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
-            let mut before = alerts(&self.group, rule, last, &found).alerts;
-            let now = &mut state.lock().0.alerts;
-            for labels in own_alerts(&self.group, rule, &found) {
-                let is_new = now.get(&labels).is_none_or(|alert| alert.state == AlertState::Pending);
+            let mut stored_alerts =
+                state_from_alert_series(&self.group, rule, last_eval_time, &alert_samples).alerts;
+            let current_alerts = &mut state.lock().0.alerts;
+            for labels in alerts_owned_by_rule(&self.group, rule, &alert_samples) {
+                let is_new =
+                    current_alerts.get(&labels).is_none_or(|alert| alert.state == AlertState::Pending);
                 if let Some(alert) =
-                    before.remove(&labels).filter(|alert| is_new && alert.state == AlertState::Firing)
+                    stored_alerts.remove(&labels).filter(|alert| is_new && alert.state == AlertState::Firing)
                 {
-                    now.insert(labels, alert);
+                    current_alerts.insert(labels, alert);
                 }
             }
         }
     }
 
-    /// The last samples of the group's alert series up to the slot `last`; retries until `until`, ms.
-    async fn read_alerts(&self, last: i64, until: i64) -> Result<Vec<LastSample>, Failure> {
-        let Some(matchers) = wanted(&self.group) else { return Ok(Vec::new()) };
-        let at = last - self.group.query_offset;
-        let range = TimeRange::closed(at - self.shared.settings.outage_tolerance, at);
+    /// Reads the last samples of the group's alert series up to `last_eval_time`. Retries until
+    /// `deadline` (ms).
+    async fn read_alert_samples(
+        &self,
+        last_eval_time: i64,
+        deadline: i64,
+    ) -> Result<Vec<LastSample>, Failure> {
+        let Some(matchers) = alert_series_matchers(&self.group) else { return Ok(Vec::new()) };
+        let timestamp = last_eval_time - self.group.query_offset;
+        let range = TimeRange::closed(timestamp - self.shared.settings.outage_tolerance, timestamp);
         let read = || self.shared.queries.last_samples(&self.group.tenant, matchers.clone(), range);
-        self.persist(until, None, read).await
+        self.retry_until_deadline(deadline, None, read).await
     }
 }
 
-/// The series that tell of the alerts of a group; `None` when it makes none.
-fn wanted(group: &Group) -> Option<Vec<Matcher>> {
+/// Returns the matchers for a group's `ALERTS` and `ALERTS_FOR_STATE` series, or `None` if it has
+/// no alerting rules.
+fn alert_series_matchers(group: &Group) -> Option<Vec<Matcher>> {
     let mut names: Vec<String> =
         group.rules.iter().filter(|rule| rule.is_alerting()).map(|rule| regex::escape(&rule.name)).collect();
     names.sort();
@@ -159,71 +209,92 @@ fn wanted(group: &Group) -> Option<Vec<Matcher>> {
     if names.is_empty() {
         return None;
     }
-    // Quoted, names are valid expressions.
-    let any = Matcher::new("alertname", MatchOp::Regex, names.join("|")).ok()?;
+
+    // The names are escaped, so the regex is valid.
+    let any_alertname = Matcher::new("alertname", MatchOp::Regex, names.join("|")).ok()?;
     let series = Matcher::new(METRIC_NAME, MatchOp::Regex, "ALERTS|ALERTS_FOR_STATE").ok()?;
-    Some(vec![series, any])
+    Some(vec![series, any_alertname])
 }
 
-/// Whether an alert with `labels` can be one of `rule`.
-fn may_make(rule: &Rule, labels: &Labels) -> bool {
-    let mut fixed = rule.labels.iter().filter(|(name, text)| !text.is_template() && name != "alertname");
+/// Returns whether `rule` can produce an alert with `labels`.
+fn may_produce_alert(rule: &Rule, labels: &Labels) -> bool {
+    let mut static_labels =
+        rule.labels.iter().filter(|(name, text)| !text.is_template() && name != "alertname");
     rule.is_alerting()
         && labels.get("alertname") == Some(&rule.name)
-        && fixed.all(|(name, text)| labels.get(name).unwrap_or("") == text.as_str())
+        && static_labels.all(|(name, text)| labels.get(name).unwrap_or("") == text.as_str())
 }
 
-/// The alerts in `found` that are surely of `rule`: written at a slot of this group, in which no other rule could have made them.
-pub(crate) fn own_alerts(group: &Group, rule: &Rule, found: &[LastSample]) -> impl Iterator<Item = Labels> {
-    let is_own = move |labels: &Labels, slot: i64| {
-        group.slot_before(slot) == slot
-            && group.rules.iter().all(|other| may_make(other, labels) == std::ptr::eq(other, rule))
+/// Returns the alerts in `alert_samples` that certainly belong to `rule`: they were written at an
+/// evaluation time of this group, and no other rule of the group can produce them.
+pub(crate) fn alerts_owned_by_rule(
+    group: &Group,
+    rule: &Rule,
+    alert_samples: &[LastSample],
+) -> impl Iterator<Item = Labels> {
+    let is_own = move |labels: &Labels, eval_time: i64| {
+        group.eval_time_at_or_before(eval_time) == eval_time
+            && group.rules.iter().all(|other| may_produce_alert(other, labels) == std::ptr::eq(other, rule))
     };
-    found
+    alert_samples
         .iter()
         .filter(|(labels, _, since)| labels.metric_name() == "ALERTS_FOR_STATE" && since.is_finite())
-        .filter(move |(labels, at, _)| may_make(rule, labels) && is_own(labels, at + group.query_offset))
-        .map(|(labels, ..)| labels.without(METRIC_NAME))
+        .filter(move |(labels, at, _)| {
+            may_produce_alert(rule, labels) && is_own(labels, at + group.query_offset)
+        })
+        .map(|(labels, ..)| labels.without_label(METRIC_NAME))
 }
 
-/// Whether evaluating the last slot `again` gave this alert, or it has a record of `keep_firing_for`. If not, the expression has
-/// changed since, samples came late, or it is an alert of another rule of the same name.
-fn is_known(labels: &Labels, before: &RuleState, again: &RuleState) -> bool {
+/// Returns whether repeating the last evaluation produced this alert, or the alert has a
+/// `keep_firing_for` record. If not, the expression has changed, samples arrived late, or the alert
+/// belongs to another rule of the same name.
+fn is_alert_reproduced(labels: &Labels, stored_state: &RuleState, reevaluated: &RuleState) -> bool {
     let is_kept =
         |state: &RuleState| state.alerts.get(labels).is_some_and(|alert| alert.keep_firing_since.is_some());
-    let is_active = again.alerts.get(labels).is_some_and(|alert| alert.state != AlertState::Inactive);
-    is_kept(before) || is_active && !is_kept(again)
+    let is_active = reevaluated.alerts.get(labels).is_some_and(|alert| alert.state != AlertState::Inactive);
+    is_kept(stored_state) || is_active && !is_kept(reevaluated)
 }
 
-/// The alerts of `rule` as they were after the slot `last`, as far as series tell.
-pub(crate) fn alerts(group: &Group, rule: &Rule, last: i64, found: &[LastSample]) -> RuleState {
+/// Rebuilds the alerts of `rule` after the evaluation at `last_eval_time`, as far as the stored
+/// alert series show them.
+pub(crate) fn state_from_alert_series(
+    group: &Group,
+    rule: &Rule,
+    last_eval_time: i64,
+    alert_samples: &[LastSample],
+) -> RuleState {
     let mut state = RuleState { restored: true, ..RuleState::default() };
     if !rule.is_alerting() {
         return state;
     }
-    let of_rule = |labels: &Labels| may_make(rule, labels);
+
+    let of_rule = |labels: &Labels| may_produce_alert(rule, labels);
     let mut firing: BTreeMap<Labels, i64> = BTreeMap::new();
-    for (labels, at, value) in found {
+    for (labels, at, value) in alert_samples {
         if labels.get("alertstate") == Some(AlertState::Firing.as_str()) && !is_stale(*value) {
-            firing.insert(labels.without(METRIC_NAME).without("alertstate"), *at);
+            firing.insert(labels.without_label(METRIC_NAME).without_label("alertstate"), *at);
         }
     }
-    for (labels, at, seconds) in found {
-        let tells = labels.get(METRIC_NAME) == Some("ALERTS_FOR_STATE") && of_rule(labels);
-        if !tells || is_stale(*seconds) || !seconds.is_finite() {
+
+    for (labels, at, seconds) in alert_samples {
+        let is_for_state = labels.get(METRIC_NAME) == Some("ALERTS_FOR_STATE") && of_rule(labels);
+        if !is_for_state || is_stale(*seconds) || !seconds.is_finite() {
             continue;
         }
-        let labels = labels.without(METRIC_NAME);
-        // Whole seconds of the slot at which it began.
+
+        let labels = labels.without_label(METRIC_NAME);
+        // The value is the evaluation time at which the alert became active, truncated to seconds.
         let since = *seconds as i64 * 1000;
-        let active_at = Some(group.slot_before(since + 999)).filter(|slot| *slot >= since).unwrap_or(since);
-        let fires = firing.get(&labels) == Some(at);
+        let active_at = Some(group.eval_time_at_or_before(since + 999))
+            .filter(|eval_time| *eval_time >= since)
+            .unwrap_or(since);
+        let is_firing = firing.get(&labels) == Some(at);
         let alert = Alert {
-            state: if fires { AlertState::Firing } else { AlertState::Pending },
+            state: if is_firing { AlertState::Firing } else { AlertState::Pending },
             annotations: Labels::empty(),
             value: 0.0,
             active_at,
-            fired_at: fires.then_some(group.fired_at(rule, active_at).min(last)),
+            fired_at: is_firing.then_some(group.firing_start_time(rule, active_at).min(last_eval_time)),
             resolved_at: None,
             last_sent_at: None,
             keep_firing_since: None,
@@ -234,23 +305,26 @@ pub(crate) fn alerts(group: &Group, rule: &Rule, last: i64, found: &[LastSample]
     state
 }
 
-/// What a rule remembers after its last slot, given what `before` that slot was known, and what evaluating the slot once more
-/// gave.
-fn remembered(before: &RuleState, outcome: Outcome) -> RuleState {
+/// Returns the state of a rule after its last evaluation, from the state that was read from storage
+/// and the outcome of repeating that evaluation.
+fn merge_resumed_state(stored_state: &RuleState, outcome: Outcome) -> RuleState {
     let mut state = outcome.state;
-    // What is not known is of another rule of the same name; what is inactive had ended before.
-    let again = state.clone();
-    state
-        .alerts
-        .retain(|labels, alert| alert.state != AlertState::Inactive && is_known(labels, before, &again));
+    // Alerts that were not reproduced belong to another rule of the same name, and inactive ones
+    // had already resolved.
+    let reevaluated = state.clone();
+    state.alerts.retain(|labels, alert| {
+        alert.state != AlertState::Inactive && is_alert_reproduced(labels, stored_state, &reevaluated)
+    });
+
     let is_foreign = |series: &Labels| {
-        let alert = series.without(METRIC_NAME).without("alertstate");
-        again.alerts.contains_key(&alert) && !state.alerts.contains_key(&alert)
+        let alert = series.without_label(METRIC_NAME).without_label("alertstate");
+        reevaluated.alerts.contains_key(&alert) && !state.alerts.contains_key(&alert)
     };
     let series = outcome.samples.into_iter().map(|(labels, _)| labels);
     state.series = Arc::new(series.filter(|series| !is_foreign(series)).collect());
+
     for alert in state.alerts.values_mut() {
-        // Whoever was told may not know it yet: it is told again.
+        // The last send may not have reached the Alertmanager, so the alert is sent again.
         alert.last_sent_at = None;
     }
     state

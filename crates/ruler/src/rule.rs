@@ -1,4 +1,5 @@
-//! Groups ready to be evaluated: files' specs with defaults filled in, expressions and templates parsed.
+//! Rule groups that are ready for evaluation: defaults are filled in, and expressions and templates
+//! are parsed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,9 +10,9 @@ use promql::{Expr, ParseOptions};
 use crate::file::{GroupSpec, RuleFile, RuleSpec};
 use crate::order::{self, Batch};
 use crate::scope::RuleScope;
-use crate::templates::Text;
+use crate::templates::TemplateText;
 
-/// What groups take that do not say otherwise.
+/// The defaults for settings that a group does not specify.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Defaults {
     /// `global.evaluation_interval`, ms; positive.
@@ -23,62 +24,64 @@ pub struct Defaults {
 /// A group of rules.
 #[derive(Clone, Debug)]
 pub struct Group {
-    /// Whose series it reads and writes.
+    /// The tenant whose series the group reads and writes.
     pub tenant: TenantId,
-    /// The file it stands in, or the namespace.
+    /// The rule file or the namespace that contains the group.
     pub file: String,
-    /// What identifies that file or namespace in the whole cluster, however this node spells it.
+    /// A cluster-wide identifier of the file or namespace, independent of how this node spells the
+    /// path.
     pub source: String,
-    /// Whether a tenant stored it by the API.
-    pub stored: bool,
-    /// The data that it reads.
+    /// Whether a tenant created the group through the rules API.
+    pub is_from_api: bool,
+    /// Whether the group reads only this cluster or other regions too.
     pub scope: RuleScope,
-    /// Its name there.
+    /// The group name, unique within its file or namespace.
     pub name: String,
-    /// How often it is evaluated, ms; positive.
+    /// The evaluation interval in ms. Must be positive.
     pub interval: i64,
-    /// How far back its expressions look, ms.
+    /// How far in the past the expressions are evaluated, in ms.
     pub query_offset: i64,
-    /// The most series or alerts that a rule may give; `usize::MAX` = any number.
+    /// The maximum number of series or alerts that a rule may produce; `usize::MAX` means
+    /// unlimited.
     pub limit: usize,
-    /// Its rules, in order.
+    /// The rules, in file order.
     pub rules: Arc<[Rule]>,
-    /// The order in which they are evaluated.
+    /// The batches of rules, in the order of their evaluation.
     pub(crate) batches: Vec<Batch>,
-    /// Evaluated in place of the rules.
+    /// The stream aggregation that is evaluated instead of the rules, if any.
     pub(crate) aggregation: Option<Arc<crate::Aggregation>>,
-    /// How its past is computed, if it was expanded from an SLO.
+    /// The backfill definition, if the group was expanded from an SLO.
     pub(crate) slo: Option<Arc<crate::slo::History>>,
 }
 
-/// A rule.
+/// A parsed recording or alerting rule.
 #[derive(Clone, Debug)]
 pub struct Rule {
-    /// The name of what it records or alerts.
+    /// The alert name or the recorded metric name.
     pub name: String,
-    /// Its expression in canonical form.
+    /// The PromQL expression in canonical form.
     pub expr: String,
-    /// Labels that it sets, those of the group among them, by name.
-    pub labels: Vec<(String, Text)>,
-    /// What it does with what the expression gives.
+    /// The labels that the rule sets, including those of its group, sorted by name.
+    pub labels: Vec<(String, TemplateText)>,
+    /// Whether the rule records series or produces alerts.
     pub kind: RuleKind,
     pub(crate) tree: Expr,
     pub(crate) is_global: bool,
 }
 
-/// What a rule does.
+/// The kind of a rule, with the settings that are specific to it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RuleKind {
-    /// Writes series.
+    /// Writes the query result as new series.
     Recording,
-    /// Makes alerts.
+    /// Produces an alert for each sample of the query result.
     Alerting {
-        /// How long it must hold before an alert fires, ms.
-        hold: i64,
-        /// How long an alert fires on when it no longer holds, ms.
-        keep_firing: i64,
-        /// Annotations by name.
-        annotations: Vec<(String, Text)>,
+        /// The rule's `for`: how long the condition must hold before an alert fires, in ms.
+        for_duration: i64,
+        /// How long an alert keeps firing after its condition has cleared, in ms.
+        keep_firing_for: i64,
+        /// The annotation templates, sorted by name.
+        annotations: Vec<(String, TemplateText)>,
     },
 }
 
@@ -87,29 +90,35 @@ impl Rule {
         let tree = promql::parse(&spec.expr, options)
             .map_err(|error| format!("could not parse expression: {error}"))?;
         let is_alert = !spec.alert.is_empty();
-        let texts = |texts: &BTreeMap<String, String>| -> Result<Vec<(String, Text)>, String> {
+        let texts = |texts: &BTreeMap<String, String>| -> Result<Vec<(String, TemplateText)>, String> {
             let text = |text: &str| {
-                if is_alert { Text::new(&spec.alert, text).map_err(|e| e.0) } else { Ok(Text::plain(text)) }
+                if is_alert {
+                    TemplateText::new(&spec.alert, text).map_err(|e| e.0)
+                } else {
+                    Ok(TemplateText::from_literal(text))
+                }
             };
             texts.iter().map(|(name, value)| Ok((name.clone(), text(value)?))).collect()
         };
+
         let mut labels = group.labels.clone();
         labels.extend(spec.labels.clone());
         let kind = match is_alert {
             true => RuleKind::Alerting {
-                hold: spec.hold,
-                keep_firing: spec.keep_firing,
+                for_duration: spec.for_duration,
+                keep_firing_for: spec.keep_firing_for,
                 annotations: texts(&spec.annotations)?,
             },
             false => RuleKind::Recording,
         };
+
         let expr = tree.to_string();
         Ok(Self { name: spec.name().to_owned(), expr, labels: texts(&labels)?, kind, tree, is_global: false })
     }
 
-    /// The series that it records for an element of what its expression gives.
-    pub fn recorded(&self, labels: &Labels) -> Result<Labels, String> {
-        let mut builder = LabelsBuilder::from_labels(&self.inherited(labels));
+    /// Returns the labels of the series that the rule records for a result sample with `labels`.
+    pub fn recorded_labels(&self, labels: &Labels) -> Result<Labels, String> {
+        let mut builder = LabelsBuilder::from_labels(&self.inherited_labels(labels));
         builder.set(METRIC_NAME, &self.name);
         for (name, text) in &self.labels {
             builder.set(name, text.as_str());
@@ -117,13 +126,13 @@ impl Rule {
         builder.build().map_err(|error| error.to_string())
     }
 
-    /// Whether it makes alerts.
+    /// Returns whether this is an alerting rule.
     pub fn is_alerting(&self) -> bool {
         matches!(self.kind, RuleKind::Alerting { .. })
     }
 
-    /// Its labels and annotations.
-    pub(crate) fn texts(&self) -> impl Iterator<Item = &Text> {
+    /// Returns the values of the rule's labels and annotations.
+    pub(crate) fn label_and_annotation_texts(&self) -> impl Iterator<Item = &TemplateText> {
         let annotations = match &self.kind {
             RuleKind::Recording => &[][..],
             RuleKind::Alerting { annotations, .. } => annotations,
@@ -131,21 +140,23 @@ impl Rule {
         self.labels.iter().chain(annotations).map(|(_, text)| text)
     }
 
-    /// Its `keep_firing_for`, ms.
-    pub(crate) fn keep_firing(&self) -> i64 {
+    /// Returns the rule's `keep_firing_for` in ms, or 0 for a recording rule.
+    pub(crate) fn keep_firing_for(&self) -> i64 {
         match self.kind {
             RuleKind::Recording => 0,
-            RuleKind::Alerting { keep_firing, .. } => keep_firing,
+            RuleKind::Alerting { keep_firing_for, .. } => keep_firing_for,
         }
     }
 
-    /// Whether it goes on with the state of `other` after a reload: same name, kind and labels.
-    pub(crate) fn continues(&self, other: &Self) -> bool {
+    /// Returns whether the rule inherits the state of `other` on a reload, which requires the same
+    /// name, kind and labels.
+    pub(crate) fn inherits_state_from(&self, other: &Self) -> bool {
         (&self.name, &self.labels, self.is_alerting()) == (&other.name, &other.labels, other.is_alerting())
     }
 
-    /// Its labels as written, also those that it takes away with an empty value.
-    pub fn written_labels(&self) -> BTreeMap<String, String> {
+    /// Returns the rule's labels as written, including those with an empty value, which remove a
+    /// label.
+    pub fn configured_labels(&self) -> BTreeMap<String, String> {
         self.labels.iter().map(|(name, text)| (name.clone(), text.as_str().to_owned())).collect()
     }
 }
@@ -169,8 +180,8 @@ impl PartialEq for Group {
 }
 
 impl Group {
-    /// The groups of a file that has been read, of the anonymous tenant.
-    pub fn all_of(
+    /// Builds the groups of a parsed rule file, for the anonymous tenant.
+    pub fn from_rule_file(
         file: &str,
         rules: &RuleFile,
         defaults: Defaults,
@@ -181,17 +192,18 @@ impl Group {
                 spec.rules.iter().map(|rule| Rule::new(spec, rule, options)).collect();
             let rules =
                 rules.map_err(|error| format!("{file}: group {}: {error}", golang::quote(&spec.name)))?;
+
             Ok(Self {
                 tenant: TenantId::anonymous(),
                 file: file.to_owned(),
                 source: file.to_owned(),
-                stored: false,
+                is_from_api: false,
                 scope: RuleScope::Local,
                 name: spec.name.clone(),
                 interval: if spec.interval > 0 { spec.interval } else { defaults.interval },
                 query_offset: spec.query_offset.unwrap_or(defaults.query_offset),
                 limit: usize::try_from(spec.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX),
-                batches: order::batches(&rules),
+                batches: order::plan_batches(&rules),
                 rules: rules.into(),
                 aggregation: None,
                 slo: None,
@@ -200,25 +212,25 @@ impl Group {
         rules.groups.iter().map(group).collect()
     }
 
-    /// The same group as one of `tenant`.
+    /// Returns the group assigned to `tenant`.
     #[must_use]
-    pub fn of(self, tenant: TenantId) -> Self {
+    pub fn with_tenant(self, tenant: TenantId) -> Self {
         Self { tenant, ..self }
     }
 
-    /// The same group with another [`Group::source`].
+    /// Returns the group with another [`Group::source`].
     #[must_use]
-    pub fn identified_by(self, source: String) -> Self {
+    pub fn with_source(self, source: String) -> Self {
         Self { source, ..self }
     }
 
-    /// What tells it from all others: tenant, source and name.
+    /// Returns the group's unique identity: tenant, source and name.
     pub fn id(&self) -> (&str, &str, &str) {
         (self.tenant.as_str(), &self.source, &self.name)
     }
 
-    /// A hash of its id, the same on every node.
-    pub(crate) fn hash(&self) -> u128 {
+    /// Returns a hash of the group's id, which is the same on every node.
+    pub(crate) fn id_hash(&self) -> u128 {
         let id = Labels::from_pairs([
             ("file", self.source.as_str()),
             ("name", &self.name),
@@ -227,45 +239,50 @@ impl Group {
         id.unwrap_or_else(|_| Labels::empty()).hash128()
     }
 
-    /// A hash of all that decides its results, to compare nodes by.
-    pub fn digest(&self) -> u128 {
+    /// Returns a hash of everything that determines the group's results, for comparing nodes.
+    pub fn content_digest(&self) -> u128 {
         let rules = self.rules.iter().map(|rule| {
             let timing = match &rule.kind {
                 RuleKind::Recording => None,
-                RuleKind::Alerting { hold, keep_firing, annotations } => {
-                    Some((hold, keep_firing, annotations.iter().map(|(name, _)| name).collect::<Vec<_>>()))
-                }
+                RuleKind::Alerting { for_duration, keep_firing_for, annotations } => Some((
+                    for_duration,
+                    keep_firing_for,
+                    annotations.iter().map(|(name, _)| name).collect::<Vec<_>>(),
+                )),
             };
-            let texts: Vec<&str> = rule.texts().map(Text::as_str).collect();
+            let texts: Vec<&str> = rule.label_and_annotation_texts().map(TemplateText::as_str).collect();
             let names: Vec<&String> = rule.labels.iter().map(|(name, _)| name).collect();
             (&rule.name, &rule.expr, names, timing, texts)
         });
+
         // Only strings, numbers and standard containers: the text must not contain the name of a type or field.
-        let all =
+        let fields =
             (&self.source, &self.name, self.interval, self.query_offset, self.limit, Vec::from_iter(rules));
         let aggregation = self.aggregation.as_ref().map(|spec| spec.comparable_text());
         let partial = if self.scope == RuleScope::Partial { "partial" } else { "" };
         Labels::empty()
-            .with("group", &format!("{all:?}{partial}{}", aggregation.unwrap_or_default()))
+            .with_label("group", &format!("{fields:?}{partial}{}", aggregation.unwrap_or_default()))
             .hash128()
     }
 
-    /// The slot at which an alert of `rule` fires that is active since `active_at`.
-    pub(crate) fn fired_at(&self, rule: &Rule, active_at: i64) -> i64 {
-        let RuleKind::Alerting { hold, .. } = rule.kind else { return active_at };
-        active_at + (hold + self.interval - 1) / self.interval * self.interval
+    /// Returns the evaluation time at which an alert of `rule` starts firing if it has been active
+    /// since `active_at`.
+    pub(crate) fn firing_start_time(&self, rule: &Rule, active_at: i64) -> i64 {
+        let RuleKind::Alerting { for_duration, .. } = rule.kind else { return active_at };
+        active_at + (for_duration + self.interval - 1) / self.interval * self.interval
     }
 
-    /// The last moment up to `now_ms` at which it is due. Groups are spread over their interval by a hash of their id, so that
-    /// each node would choose the same moments.
-    pub fn slot_before(&self, now_ms: i64) -> i64 {
+    /// Returns the group's last evaluation time at or before `now_ms`. Groups are spread over their
+    /// interval by a hash of their id, so every node computes the same times.
+    pub fn eval_time_at_or_before(&self, now_ms: i64) -> i64 {
         // Regions may spell a file differently, but their samples only merge at equal timestamps.
         let hash = if self.scope == RuleScope::Local {
-            self.hash()
+            self.id_hash()
         } else {
-            Labels::empty().with("name", &self.name).hash128()
+            Labels::empty().with_label("name", &self.name).hash128()
         };
-        // An interval fits.
+
+        // The remainder is less than the interval, so it fits in an `i64`.
         let offset = (hash % u128::from(self.interval.unsigned_abs())) as i64;
         // The windows of an aggregation end at multiples of its interval.
         let offset = self.aggregation.as_ref().map_or(offset, |spec| spec.delay);
@@ -278,26 +295,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_are_an_interval_apart_and_never_ahead() {
+    fn eval_times_are_an_interval_apart_and_never_in_the_future() {
         let file = crate::parse(
             "groups: [{name: g, interval: 7s}, {name: h, limit: -1}]",
             false,
             &ParseOptions::default(),
         );
         let defaults = Defaults { interval: 60_000, query_offset: 0 };
-        let groups = Group::all_of("f", &file.unwrap(), defaults, &ParseOptions::default()).unwrap();
+        let groups = Group::from_rule_file("f", &file.unwrap(), defaults, &ParseOptions::default()).unwrap();
         assert_eq!((groups[0].interval, groups[1].interval, groups[1].limit), (7_000, 60_000, usize::MAX));
+
         for now in [-5, 0, 1_766_080_513_120, 1_766_080_513_121] {
-            let slot = groups[0].slot_before(now);
-            assert!(slot <= now && now - slot < 7_000, "{now}: {slot}");
-            assert_eq!(groups[0].slot_before(slot), slot);
-            assert_eq!(groups[0].slot_before(slot + 7_000), slot + 7_000);
+            let eval_time = groups[0].eval_time_at_or_before(now);
+            assert!(eval_time <= now && now - eval_time < 7_000, "{now}: {eval_time}");
+            assert_eq!(groups[0].eval_time_at_or_before(eval_time), eval_time);
+            assert_eq!(groups[0].eval_time_at_or_before(eval_time + 7_000), eval_time + 7_000);
         }
-        assert_ne!(groups[1].slot_before(0), groups[0].slot_before(0));
+        assert_ne!(groups[1].eval_time_at_or_before(0), groups[0].eval_time_at_or_before(0));
     }
 
     fn hash_text(text: &str) -> u128 {
-        Labels::empty().with("group", text).hash128()
+        Labels::empty().with_label("group", text).hash128()
     }
 
     #[test]
@@ -307,12 +325,12 @@ mod tests {
         let options = ParseOptions::default();
         let file = crate::parse(text, false, &options).unwrap();
         let defaults = Defaults { interval: 60_000, query_offset: 5 };
-        let mut group = Group::all_of("f", &file, defaults, &options).unwrap().remove(0);
+        let mut group = Group::from_rule_file("f", &file, defaults, &options).unwrap().remove(0);
 
         let expected = r#"("f", "g", 60000, 5, 3, [("r", "up", ["a"], None, ["b"]), ("A", "up", [], Some((1000, 2000, ["c"])), ["d"])])"#;
-        assert_eq!(group.digest(), hash_text(expected));
+        assert_eq!(group.content_digest(), hash_text(expected));
         group.scope = RuleScope::Partial;
-        assert_eq!(group.digest(), hash_text(&format!("{expected}partial")));
+        assert_eq!(group.content_digest(), hash_text(&format!("{expected}partial")));
     }
 
     #[test]
@@ -333,7 +351,7 @@ mod tests {
                 r#"("isobar.stream_aggregation", "n", 60000, 0, {}, [("*:1m_total", "m", [], None, [])])"#,
                 usize::MAX
             );
-            let digest = aggregation.group(&TenantId::anonymous()).unwrap().digest();
+            let digest = aggregation.to_rule_group(&TenantId::anonymous()).unwrap().content_digest();
             assert_eq!(digest, hash_text(&format!("{group}{settle} 7")));
         }
     }

@@ -16,8 +16,8 @@ pub enum SampleValue {
 }
 
 impl SampleValue {
-    /// The float; 0 for a histogram, as alerts have it.
-    pub fn float(&self) -> f64 {
+    /// Returns the float value, or 0 for a histogram, which is the value that alerts use.
+    pub fn float_or_zero(&self) -> f64 {
         match self {
             Self::Float(value) => *value,
             Self::Histogram(_) => 0.0,
@@ -25,25 +25,26 @@ impl SampleValue {
     }
 }
 
-/// One element of an instant vector. A scalar counts as one without labels.
+/// One sample of an instant vector. A scalar is represented as a sample without labels.
 #[derive(Clone, Debug)]
 pub struct Sample {
-    /// Its labels.
+    /// The labels of the series.
     pub labels: Labels,
-    /// Its value.
+    /// The float or histogram value.
     pub value: SampleValue,
 }
 
-/// What a value is to a rule.
-pub fn vector(value: Value) -> Result<Vec<Sample>, Failure> {
-    let of = |value| match value {
+/// Converts a query result to the samples that a rule uses. Fails unless it is a vector or a
+/// scalar.
+pub fn to_instant_vector(value: Value) -> Result<Vec<Sample>, Failure> {
+    let convert = |value| match value {
         engine::SampleValue::Float(value) => SampleValue::Float(value),
         engine::SampleValue::Histogram(histogram) => SampleValue::Histogram(histogram),
     };
     match value {
         Value::Vector(samples) => Ok(samples
             .into_iter()
-            .map(|sample| Sample { labels: sample.labels, value: of(sample.value) })
+            .map(|sample| Sample { labels: sample.labels, value: convert(sample.value) })
             .collect()),
         Value::Scalar(point) => {
             Ok(vec![Sample { labels: Labels::empty(), value: SampleValue::Float(point.value) }])

@@ -1,4 +1,4 @@
-//! The ruler's dependencies: a query engine and a sink for alerts.
+//! The ruler's dependencies: a query engine, a sink for alerts and a coordination store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,28 +15,31 @@ use crate::sample::Sample;
 use crate::scope::RuleScope;
 use crate::step::OutgoingAlert;
 
-/// The answer to one of several expressions, and how long it took.
+/// The result of one query of a batch, and its duration.
 pub type TimedQueryResult = (Result<Vec<Sample>, Failure>, Duration);
 
-/// The result of a global rule's expression, and the regions behind it. Those that were unavailable are known after an error too.
+/// The result of a global rule's query, and its region coverage. The unavailable regions are
+/// reported even after an error.
 pub type RegionalResult = (Result<Vec<Sample>, Failure>, Coverage);
 
 /// Selects regions by the value of their region label.
 pub type RegionFilter<'a> = dyn Fn(&str) -> bool + Sync + 'a;
 
-/// Gets the position of a selector, and a series that it matches.
+/// A callback that receives the index of a selector and a series that it matches.
 pub type SeriesVisitor = Box<dyn FnMut(usize, &SeriesData) + Send>;
 
-/// Answers queries, from all data or not at all: a part of it would make false series and false alerts.
+/// The query engine of the ruler. A query reads all data or fails, because partial data would
+/// produce wrong series and alerts.
 pub trait Queries: Send + Sync {
-    /// What evaluates the expressions of groups in this scope, if not `self`.
-    fn in_scope(&self, _: RuleScope) -> Option<Arc<dyn Queries>> {
+    /// Returns the engine for groups in this scope, or `None` to use `self`.
+    fn for_scope(&self, _: RuleScope) -> Option<Arc<dyn Queries>> {
         None
     }
 
-    /// The vector that `expr` gives at `time` (ms) over the series of `tenant`; a scalar as one sample without labels. Anything else is
-    /// [`model::Code::Invalid`]. `rule` names the asker in logs.
-    fn instant<'a>(
+    /// Evaluates `expr` at `time` (ms) over the series of `tenant`. A scalar is returned as one
+    /// sample without labels, and any other result that is not a vector fails with
+    /// [`to_metric_kind::Code::Invalid`]. `rule` names the calling rule in logs.
+    fn instant_query<'a>(
         &'a self,
         tenant: &'a TenantId,
         expr: &'a str,
@@ -44,31 +47,33 @@ pub trait Queries: Send + Sync {
         rule: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>>;
 
-    /// The same for several expressions that do not read what the others give, with how long each took.
-    fn instants<'a>(
+    /// Evaluates several independent expressions at `time`. Returns the result and duration of
+    /// each.
+    fn instant_queries<'a>(
         &'a self,
         tenant: &'a TenantId,
         exprs: Vec<&'a str>,
         time: i64,
     ) -> BoxFuture<'a, Vec<TimedQueryResult>> {
-        let one = move |expr| async move { (self.instant(tenant, expr, time, "").await, Duration::ZERO) };
-        Box::pin(join_all(exprs.into_iter().map(one)))
+        let run_query =
+            move |expr| async move { (self.instant_query(tenant, expr, time, "").await, Duration::ZERO) };
+        Box::pin(join_all(exprs.into_iter().map(run_query)))
     }
 
-    /// As [`Queries::instant`] for a global rule, whose result may lack regions. It does not depend on the regions
-    /// whose label `_depends_on` rejects.
-    fn instant_over_regions<'a>(
+    /// Like [`Queries::instant_query`], but for a global rule, whose result may lack regions. The
+    /// rule does not depend on the regions whose label `_depends_on` rejects.
+    fn instant_query_over_regions<'a>(
         &'a self,
         tenant: &'a TenantId,
         expr: &'a str,
         time: i64,
         _depends_on: &'a RegionFilter<'a>,
     ) -> BoxFuture<'a, RegionalResult> {
-        Box::pin(async move { (self.instant(tenant, expr, time, "").await, Coverage::default()) })
+        Box::pin(async move { (self.instant_query(tenant, expr, time, "").await, Coverage::default()) })
     }
 
-    /// The result of a range query at low priority, never a partial one.
-    fn range<'a>(
+    /// Runs a range query at low priority. The result is never partial.
+    fn range_query<'a>(
         &'a self,
         _: &'a TenantId,
         _: &'a str,
@@ -78,15 +83,16 @@ pub trait Queries: Send + Sync {
     }
 
     /// Visits the raw samples in the range, selector by selector.
-    fn scan<'a>(
+    fn scan_series<'a>(
         &'a self,
         tenant: &'a TenantId,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-        each: SeriesVisitor,
+        visit: SeriesVisitor,
     ) -> BoxFuture<'a, Result<(), Failure>>;
 
-    /// False if no series that matches one of the selectors has a sample in the range. Reads only indexes.
+    /// Returns `false` if no series that matches one of the selectors has a sample in the range.
+    /// Reads only indexes.
     fn may_have_samples<'a>(
         &'a self,
         _: &'a TenantId,
@@ -96,7 +102,8 @@ pub trait Queries: Send + Sync {
         Box::pin(std::future::ready(Err(Failure::internal("this source has no indexes"))))
     }
 
-    /// The last float of every series that matches and has one in the range, staleness markers included.
+    /// Returns the last float sample in the range of every matching series, including staleness
+    /// markers.
     fn last_samples<'a>(
         &'a self,
         tenant: &'a TenantId,
@@ -105,43 +112,48 @@ pub trait Queries: Send + Sync {
     ) -> BoxFuture<'a, Result<Vec<LastSample>, Failure>>;
 }
 
-/// Takes alerts. It keeps them until they are delivered, or says itself what it had to drop: rules send each again in any
-/// case.
+/// Receives the alerts of rules. An implementation keeps them until they are delivered, or reports
+/// those that it drops; rules resend their alerts in any case.
 pub trait AlertSink: Send + Sync {
-    /// Takes what fires and what has ended. Returns once that outlives this node, or after a moment at most; must not wait for
-    /// receivers.
-    fn send(&self, notices: Vec<OutgoingAlert>) -> BoxFuture<'_, ()>;
+    /// Accepts firing and resolved alerts. Returns once they would survive the loss of this node,
+    /// or after a short timeout. Must not wait for receivers.
+    fn send_alerts(&self, alerts: Vec<OutgoingAlert>) -> BoxFuture<'_, ()>;
 }
 
-/// What the nodes of a cluster tell each other about rules: who is there, and a small table that is the same on all of them.
+/// The cluster state through which nodes coordinate rule evaluation: the live peers, and a small
+/// replicated key-value table.
 pub trait CoordinationStore: Send + Sync {
-    /// This node.
-    fn me(&self) -> Peer;
+    /// Returns the identity of this node.
+    fn local_peer(&self) -> Peer;
 
-    /// The nodes that evaluate rules; without this one as long as the others do not know that it is there.
-    fn peers(&self) -> Vec<Peer>;
+    /// Returns the live nodes that evaluate rules. This node is included only once the others
+    /// consider it live.
+    fn live_peers(&self) -> Vec<Peer>;
 
-    /// All pairs whose key begins with `prefix`, as this node knows them.
-    fn read(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
+    /// Returns all entries whose key starts with `prefix`, from this node's possibly stale view of
+    /// the table.
+    fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
 
-    /// The value of `key`, as this node knows it.
+    /// Returns the value of `key`, from this node's possibly stale view of the table.
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure>;
 
-    /// Changes the value of `key` from `before` to `after` (`None` = it is not there); false when it is neither of them.
-    fn change(
+    /// Changes the value of `key` from `expected` to `new_value`, where `None` means absent.
+    /// Returns `false` if the current value is neither of them.
+    fn compare_and_set(
         &self,
         key: String,
-        before: Option<Vec<u8>>,
-        after: Option<Vec<u8>>,
+        expected: Option<Vec<u8>>,
+        new_value: Option<Vec<u8>>,
     ) -> BoxFuture<'_, Result<bool, Failure>>;
 
-    /// Counts on whenever something of it may have changed.
-    fn changes(&self) -> watch::Receiver<u64>;
+    /// Returns a counter that increases whenever the peers or the table may have changed.
+    fn watch_changes(&self) -> watch::Receiver<u64>;
 
-    /// Whether the cluster accepted samples at `at` (ms), as far as this node or another one saw. If it did not, senders may
-    /// still hold the samples of that time.
+    /// Returns whether the cluster accepted samples at time `at` (ms), as far as this or another
+    /// node has observed. If not, senders may still be buffering the samples of that time.
     fn was_ingesting(&self, at: i64) -> BoxFuture<'_, bool>;
 
-    /// Asks another node for what it shows of the groups that it evaluates: [`crate::Manager::told`] there.
-    fn ask(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    /// Requests the views of the groups that `peer` evaluates, as encoded by
+    /// [`crate::Manager::encode_owned_group_views`].
+    fn fetch_group_views(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 }

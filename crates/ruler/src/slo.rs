@@ -1,9 +1,9 @@
 //! Service level objectives in Sloth's format.
 //!
-//! `file` reads them, and `indicator`, `operands`, `filters` and `counting` rewrite their queries so that these count exactly the
-//! stored events. `inputs`, `buckets` and `groups` tell when there is data to count.
-//! `rules` and `alerts` expand each SLO to a rule group. `history` computes its past from stored samples, and `backfill` decides
-//! when. `expiry` notices samples that are gone.
+//! `file` parses them. `indicator`, `operands`, `filters` and `counting` rewrite their queries to
+//! count exactly the stored events. `inputs`, `buckets` and `groups` determine when there is data
+//! to count. `rules` and `alerts` expand each SLO to a rule group. `history` computes an SLO's past
+//! from stored samples, and `backfill` schedules that. `expiry` detects expired or deleted samples.
 
 mod alerts;
 mod backfill;
@@ -38,12 +38,12 @@ const DAY: i64 = 24 * HOUR;
 /// The label that identifies the SLO of a series.
 pub const SLO_ID_LABEL: &str = "sloth_id";
 
-/// How long the series of SLOs are kept at least, ms: the longest period, or a calendar month.
+/// The minimum retention of SLO series, in ms. It covers the longest period and a calendar month.
 pub const SLO_RETENTION: i64 = 31 * DAY;
 
-type Texts = BTreeMap<String, String>;
+type StringMap = BTreeMap<String, String>;
 
-/// The rolling time that an error budget covers.
+/// The rolling period that an error budget covers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SloPeriod {
     /// 7 days.
@@ -56,10 +56,13 @@ pub enum SloPeriod {
 }
 
 impl SloPeriod {
-    /// The period that is `ms` long.
+    /// Returns the period that is `ms` long. Fails if no supported period has that length.
     pub fn from_ms(ms: i64) -> Result<Self, &'static str> {
-        let known = [Self::Week, Self::FourWeeks, Self::Month];
-        known.into_iter().find(|period| period.ms() == ms).ok_or("the period must be 7d, 28d or 30d")
+        let supported = [Self::Week, Self::FourWeeks, Self::Month];
+        supported
+            .into_iter()
+            .find(|period| period.as_millis() == ms)
+            .ok_or("the period must be 7d, 28d or 30d")
     }
 
     fn days(self) -> i64 {
@@ -70,29 +73,29 @@ impl SloPeriod {
         }
     }
 
-    fn ms(self) -> i64 {
+    fn as_millis(self) -> i64 {
         self.days() * DAY
     }
 
-    /// As in Sloth's names: `1w`, `4w` or `30d`.
-    fn window(self) -> String {
-        model::time::format_duration(self.ms())
+    /// Formats the period as in Sloth's metric names: `1w`, `4w` or `30d`.
+    fn window_name(self) -> String {
+        model::time::format_duration(self.as_millis())
     }
 }
 
-/// A checked SLO.
+/// A validated service level objective.
 #[derive(Clone, Debug)]
 pub struct Slo {
     service: String,
     name: String,
     description: String,
-    /// In percent.
+    /// The target share of good events, in percent.
     objective: f64,
     period: SloPeriod,
-    labels: Texts,
-    /// With `{{.window}}`.
+    labels: StringMap,
+    /// The query templates, which contain `{{.window}}`.
     indicator: Indicator<String>,
-    /// The page and the ticket, unless disabled.
+    /// The settings of the page alert and the ticket alert, each `None` if disabled.
     alerts: [Option<AlertSettings>; 2],
     no_data: Option<NoDataAlert>,
 }
@@ -100,29 +103,29 @@ pub struct Slo {
 #[derive(Clone, Debug)]
 struct AlertSettings {
     name: String,
-    labels: Texts,
-    annotations: Texts,
+    labels: StringMap,
+    annotations: StringMap,
 }
 
 #[derive(Clone, Debug)]
 struct NoDataAlert {
     settings: AlertSettings,
-    /// A service without a sample in this time has no data, ms.
+    /// A service without a sample in this window counts as having no data, in ms.
     window: i64,
-    /// Its `for`, ms.
-    hold: i64,
-    /// How long a group without data is missed, ms. Zero if groups may disappear.
+    /// The alert's `for`, in ms.
+    for_duration: i64,
+    /// How long a group without data is reported as missing, in ms. Zero if groups may disappear.
     group_timeout: i64,
 }
 
 impl Slo {
-    /// The value of [`SLO_ID_LABEL`].
+    /// Returns the value of [`SLO_ID_LABEL`].
     pub fn id(&self) -> String {
         format!("{}-{}", self.service, self.name)
     }
 
-    /// What is valid, but may not be what its author meant.
-    pub fn warnings(&self, options: &ParseOptions) -> Vec<String> {
+    /// Returns warnings about settings that are valid, but probably unintended.
+    pub fn lint_warnings(&self, options: &ParseOptions) -> Vec<String> {
         let mut warnings = Vec::new();
         if self.objective <= 1.0 {
             warnings.push(format!(
@@ -130,8 +133,9 @@ impl Slo {
                 self.objective
             ));
         }
-        // An invalid query is an error of `rules`.
-        if let Ok((_, findings)) = self.indicator.normalized("5m", options) {
+
+        // Invalid queries are reported when the SLO is expanded to rules.
+        if let Ok((_, findings)) = self.indicator.normalize_for_window("5m", options) {
             let guards = findings.inventing_guards.iter();
             warnings.extend(
                 guards.map(|guard| format!("`{}` is ignored, since it would count as events", guard.text)),
@@ -140,6 +144,7 @@ impl Slo {
                 warnings.push("its series may be absent while it is healthy, so it has no no-data alert and no backfill".to_owned());
             }
         }
+
         warnings.into_iter().map(|warning| format!("SLO {}: {warning}", self.id())).collect()
     }
 }

@@ -9,27 +9,28 @@ use model::{Labels, LabelsBuilder, METRIC_NAME};
 use crate::global::{Coverage, Evidence, Outages};
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::{Sample, SampleValue};
-use crate::templates::{TemplateEnvironment, TemplateFunctions, TemplateQueryResults, Text};
+use crate::templates::{TemplateEnvironment, TemplateFunctions, TemplateQueryResults, TemplateText};
 
-/// A resolved alert is kept and sent again for so long, ms: the Alertmanager may have missed it.
+/// How long a resolved alert is kept and resent, in ms, in case the Alertmanager has missed it.
 const RESOLVED_RETENTION: i64 = 15 * 60 * 1000;
 
-/// For how many resend periods an alert is valid: two evaluations or two deliveries may fail before it is taken for resolved.
+/// The number of resend periods for which a sent alert is valid. Two evaluations or deliveries may
+/// fail before it is considered resolved.
 pub(crate) const VALID_PERIODS: i64 = 4;
 
-/// What an alert is at.
+/// The state of an alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AlertState {
-    /// It was firing and no longer holds.
+    /// The alert was firing and has resolved.
     Inactive,
-    /// It holds, but not yet for long enough.
+    /// The condition is true, but not yet for the rule's `for` duration.
     Pending,
-    /// It fires.
+    /// The condition has been true for the rule's `for` duration.
     Firing,
 }
 
 impl AlertState {
-    /// The word used in `ALERTS` and in the API.
+    /// Returns the name that is used in `ALERTS` and in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Inactive => "inactive",
@@ -39,32 +40,33 @@ impl AlertState {
     }
 }
 
-/// An alert of a rule; times in ms.
+/// An alert of an alerting rule. Times are in ms.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Alert {
-    /// What it is at.
+    /// Whether the alert is pending, firing or resolved.
     pub state: AlertState,
-    /// What else there is to say.
+    /// The expanded annotations.
     pub annotations: Labels,
     /// The value of the expression at the last evaluation.
     pub value: f64,
-    /// Since when it holds.
+    /// The time since which the condition has been true.
     pub active_at: i64,
-    /// Since when it fires.
+    /// When the alert started firing.
     pub fired_at: Option<i64>,
-    /// When it stopped.
+    /// When the alert resolved.
     pub resolved_at: Option<i64>,
-    /// When it was last sent.
+    /// When the alert was last sent.
     pub last_sent_at: Option<i64>,
-    /// Since when it only fires on because of `keep_firing_for`.
+    /// The time since which the alert has been firing only because of `keep_firing_for`.
     pub keep_firing_since: Option<i64>,
-    /// For an alert of a global rule, unless it was resumed without its record.
+    /// The regions that the alert depends on. Set for alerts of global rules, unless they were
+    /// resumed without their record.
     pub evidence: Option<Evidence>,
 }
 
 impl Alert {
-    /// One whose expression has held since `active_at`.
-    pub(crate) fn pending(annotations: Labels, value: f64, active_at: i64) -> Self {
+    /// Creates a pending alert whose condition has been true since `active_at`.
+    pub(crate) fn new_pending(annotations: Labels, value: f64, active_at: i64) -> Self {
         Self {
             state: AlertState::Pending,
             annotations,
@@ -79,136 +81,149 @@ impl Alert {
     }
 }
 
-/// What a rule remembers.
+/// The state that a rule keeps between evaluations.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RuleState {
-    /// The series of the last evaluation: those that are missing in the next end.
+    /// The series that the last evaluation wrote. Those missing from the next evaluation are marked
+    /// stale.
     pub series: Arc<BTreeSet<Labels>>,
     /// Alerts by their labels.
     pub alerts: BTreeMap<Labels, Alert>,
-    /// Whether alerts know since when they hold, also across a restart. Only then `ALERTS` is written.
+    /// Whether the `for` state from before a restart has been restored. `ALERTS` is written only
+    /// after that.
     pub restored: bool,
-    /// For a global rule: the slot of its last evaluation, ms, which may be behind that of its group.
-    pub last_slot: i64,
-    /// The regions behind that evaluation.
+    /// For a global rule: the time of its last evaluation in ms, which may be earlier than that of
+    /// its group.
+    pub last_eval_time: i64,
+    /// For a global rule: the region coverage of its last evaluation.
     pub coverage: Coverage,
     /// The regions that may still lack recent samples.
     pub outages: Outages,
 }
 
-/// An alert to be sent; times in ms.
+/// An alert to be sent to Alertmanagers. Times are in ms.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OutgoingAlert {
-    /// What it is known by.
+    /// The labels that identify the alert.
     pub labels: Labels,
-    /// What else there is to say.
+    /// The expanded annotations.
     pub annotations: Labels,
-    /// Since when it fires.
+    /// When the alert started firing.
     pub starts_at: i64,
-    /// When it ended, or until when it holds unless it is sent again.
+    /// When the alert resolved, or when it expires unless it is resent.
     pub ends_at: i64,
-    /// The expression, for a link back.
+    /// The rule's expression, for the generator URL.
     pub expr: String,
-    /// The slot whose evaluation says so: of two messages about an alert the later slot's counts, whichever comes last.
+    /// The time of the evaluation that produced this update. Of two updates of an alert, the one
+    /// evaluated later wins, regardless of arrival order.
     pub evaluated_at: i64,
-    /// The tenant of its rule. The group sets it, together with the external labels.
+    /// The tenant of the alert's rule. The group sets it together with the external labels.
     pub owner: Option<model::TenantId>,
     /// See [`Alert::evidence`].
     pub evidence: Option<Evidence>,
 }
 
-/// When an evaluation takes place.
+/// The time of an evaluation, with the resend delay and region coverage that apply to it.
 #[derive(Clone, Copy, Debug)]
 pub struct EvaluationTime<'c> {
-    /// The group's slot, ms.
-    pub slot: i64,
-    /// An alert is sent again after more than this, ms.
+    /// The evaluation time of the group, in ms.
+    pub eval_time: i64,
+    /// The minimum time before an alert is resent, in ms.
     pub resend_delay: i64,
     /// The regions that a global rule could read at that time.
     pub coverage: Option<&'c Coverage>,
 }
 
-/// What an evaluation makes.
+/// The result of one attempt to evaluate a rule.
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant, reason = "it is only returned, and nearly always the large one")]
 pub enum Step {
-    /// Templates ask these queries, at the slot's time; then evaluate again.
-    Asks(BTreeSet<String>),
-    /// Done.
+    /// Templates need the results of these queries. The caller runs them at the evaluation time and
+    /// evaluates the rule again.
+    NeedsQueries(BTreeSet<String>),
+    /// The evaluation is complete.
     Done(Outcome),
 }
 
 /// The effects of an evaluation.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// The state from now on. `series` is still that of before: it changes when the samples are stored.
+    /// The new state of the rule. Its `series` are still the old ones; they change when the samples
+    /// are stored.
     pub state: RuleState,
     /// Samples to write.
     pub samples: Vec<(Labels, SampleValue)>,
-    /// Series that end.
-    pub ended: Vec<Labels>,
-    /// The timestamp of both, ms.
+    /// The series to mark stale.
+    pub stale_series: Vec<Labels>,
+    /// The timestamp of the samples and staleness markers, in ms.
     pub timestamp: i64,
     /// Alerts to send.
-    pub notices: Vec<OutgoingAlert>,
-    /// Why the evaluation failed; nothing is written then, and no alert changes its state.
+    pub alerts_to_send: Vec<OutgoingAlert>,
+    /// The error if the evaluation failed. In that case nothing is written, and no alert changes
+    /// its state.
     pub error: Option<String>,
 }
 
-/// Evaluates `rule` of `group` with what its expression gave at the slot less the group's offset.
-pub fn step(
+/// Evaluates `rule` of `group`, given the `result` of its expression at the evaluation time minus
+/// the group's query offset.
+pub fn evaluate_rule(
     group: &Group,
     rule: &Rule,
     state: &RuleState,
-    moment: EvaluationTime<'_>,
+    timing: EvaluationTime<'_>,
     result: &[Sample],
-    around: &TemplateEnvironment,
-    answers: &TemplateQueryResults,
+    template_env: &TemplateEnvironment,
+    template_results: &TemplateQueryResults,
 ) -> Step {
-    let timestamp = moment.slot - group.query_offset;
-    let (state, samples, notices) = match &rule.kind {
-        RuleKind::Recording => match record(rule, result, group.limit) {
+    let timestamp = timing.eval_time - group.query_offset;
+    let (state, samples, alerts_to_send) = match &rule.kind {
+        RuleKind::Recording => match recorded_samples(rule, result, group.limit) {
             Ok(samples) => (state.clone(), samples, Vec::new()),
-            Err(error) => return failed(state.clone(), timestamp, error),
+            Err(error) => return failed_step(state.clone(), timestamp, error),
         },
-        RuleKind::Alerting { hold, keep_firing, annotations } => {
-            let tools = TemplateFunctions::new(moment.slot, around, answers);
-            let found = active(rule, annotations, result, moment, around, &tools);
-            let asks = tools.into_wanted();
-            if !asks.is_empty() {
-                return Step::Asks(asks);
+        RuleKind::Alerting { for_duration, keep_firing_for, annotations } => {
+            let functions = TemplateFunctions::new(timing.eval_time, template_env, template_results);
+            let new_alerts = alerts_from_result(rule, annotations, result, timing, template_env, &functions);
+            let missing_queries = functions.into_missing_queries();
+            if !missing_queries.is_empty() {
+                return Step::NeedsQueries(missing_queries);
             }
+
             let mut state = state.clone();
-            let outcome = found.and_then(|found| {
-                advance(&mut state.alerts, found, moment, *hold, *keep_firing);
-                let going = state.alerts.values().filter(|alert| alert.state != AlertState::Inactive).count();
-                if going > group.limit {
+            let outcome = new_alerts.and_then(|new_alerts| {
+                update_alert_states(&mut state.alerts, new_alerts, timing, *for_duration, *keep_firing_for);
+                let active_count =
+                    state.alerts.values().filter(|alert| alert.state != AlertState::Inactive).count();
+                if active_count > group.limit {
                     state.alerts.clear();
-                    return Err(format!("exceeded limit of {} with {going} alerts", group.limit));
+                    return Err(format!("exceeded limit of {} with {active_count} alerts", group.limit));
                 }
                 Ok(())
             });
             if let Err(error) = outcome {
-                return failed(state, timestamp, error);
+                return failed_step(state, timestamp, error);
             }
-            let samples = if state.restored { alert_series(rule, &state.alerts) } else { Vec::new() };
-            let notices = due(rule, &mut state.alerts, moment, group.interval);
-            (state, samples, notices)
+
+            let samples = if state.restored { alert_series_samples(rule, &state.alerts) } else { Vec::new() };
+            let alerts_to_send = take_alerts_to_send(rule, &mut state.alerts, timing, group.interval);
+            (state, samples, alerts_to_send)
         }
     };
-    let ended = {
-        let now: BTreeSet<&Labels> = samples.iter().map(|(labels, _)| labels).collect();
-        state.series.iter().filter(|labels| !now.contains(labels)).cloned().collect()
+
+    let stale_series = {
+        let current: BTreeSet<&Labels> = samples.iter().map(|(labels, _)| labels).collect();
+        state.series.iter().filter(|labels| !current.contains(labels)).cloned().collect()
     };
-    Step::Done(Outcome { state, samples, ended, timestamp, notices, error: None })
+    Step::Done(Outcome { state, samples, stale_series, timestamp, alerts_to_send, error: None })
 }
 
-/// The outcome of a global rule whose query has failed. Its alerts are resent as unconfirmed.
-pub(crate) fn without_result(
+/// Returns the outcome of a global rule whose query has failed. Its alerts are resent as
+/// unconfirmed.
+pub(crate) fn outcome_without_result(
     group: &Group,
     rule: &Rule,
     mut state: RuleState,
-    moment: EvaluationTime<'_>,
+    timing: EvaluationTime<'_>,
     error: String,
 ) -> Outcome {
     state
@@ -216,127 +231,150 @@ pub(crate) fn without_result(
         .values_mut()
         .filter(|alert| alert.state != AlertState::Inactive)
         .for_each(Alert::mark_unconfirmed);
-    let notices = due(rule, &mut state.alerts, moment, group.interval);
-    let timestamp = moment.slot - group.query_offset;
-    Outcome { state, samples: Vec::new(), ended: Vec::new(), timestamp, notices, error: Some(error) }
+    let alerts_to_send = take_alerts_to_send(rule, &mut state.alerts, timing, group.interval);
+    let timestamp = timing.eval_time - group.query_offset;
+    Outcome {
+        state,
+        samples: Vec::new(),
+        stale_series: Vec::new(),
+        timestamp,
+        alerts_to_send,
+        error: Some(error),
+    }
 }
 
-fn failed(state: RuleState, timestamp: i64, error: String) -> Step {
+fn failed_step(state: RuleState, timestamp: i64, error: String) -> Step {
     Step::Done(Outcome {
         state,
         samples: Vec::new(),
-        ended: Vec::new(),
+        stale_series: Vec::new(),
         timestamp,
-        notices: Vec::new(),
+        alerts_to_send: Vec::new(),
         error: Some(error),
     })
 }
 
-fn record(rule: &Rule, result: &[Sample], limit: usize) -> Result<Vec<(Labels, SampleValue)>, String> {
+fn recorded_samples(
+    rule: &Rule,
+    result: &[Sample],
+    limit: usize,
+) -> Result<Vec<(Labels, SampleValue)>, String> {
     let mut seen = BTreeSet::new();
     let mut samples = Vec::with_capacity(result.len());
     for sample in result {
-        let labels = rule.recorded(&sample.labels)?;
+        let labels = rule.recorded_labels(&sample.labels)?;
         if !seen.insert(labels.clone()) {
             return Err("vector contains metrics with the same labelset after applying rule labels".into());
         }
         samples.push((labels, sample.value.clone()));
     }
+
     if samples.len() > limit {
         return Err(format!("exceeded limit of {limit} with {} series", samples.len()));
     }
     Ok(samples)
 }
 
-/// The alerts that the result stands for, as if they were new.
-fn active(
+/// Builds a new pending alert for each sample of `result`, and expands its labels and annotations.
+fn alerts_from_result(
     rule: &Rule,
-    annotations: &[(String, Text)],
+    annotations: &[(String, TemplateText)],
     result: &[Sample],
-    EvaluationTime { slot, coverage, .. }: EvaluationTime<'_>,
-    around: &TemplateEnvironment,
-    tools: &TemplateFunctions<'_>,
+    EvaluationTime { eval_time, coverage, .. }: EvaluationTime<'_>,
+    template_env: &TemplateEnvironment,
+    functions: &TemplateFunctions<'_>,
 ) -> Result<BTreeMap<Labels, Alert>, String> {
-    let mut found = BTreeMap::new();
+    let mut alerts = BTreeMap::new();
     for sample in result {
-        let inherited = rule.inherited(&sample.labels);
-        // Templates get the region under both names.
+        let inherited = rule.inherited_labels(&sample.labels);
+        // Templates see the region as both `__region__` and `source_region`.
         let labels = sample
             .labels
             .get(REGION_LABEL)
-            .map_or_else(|| inherited.clone(), |region| inherited.with(REGION_LABEL, region));
-        let data = around.data(&Sample { labels, value: sample.value.clone() });
+            .map_or_else(|| inherited.clone(), |region| inherited.with_label(REGION_LABEL, region));
+        let data = template_env.template_data(&Sample { labels, value: sample.value.clone() });
+
         let mut builder = LabelsBuilder::from_labels(&inherited);
         builder.remove(METRIC_NAME);
         for (name, text) in &rule.labels {
-            builder.set(name, &text.expand(&data, tools));
+            builder.set(name, &text.expand(&data, functions));
         }
         builder.set("alertname", &rule.name);
         let labels = builder.build().map_err(|error| error.to_string())?;
+
         let mut builder = LabelsBuilder::new();
         for (name, text) in annotations {
-            builder.set(name, &text.expand(&data, tools));
+            builder.set(name, &text.expand(&data, functions));
         }
         let alert = Alert {
-            evidence: coverage.map(|coverage| coverage.evidence_for(&rule.tree, &sample.labels, slot)),
-            ..Alert::pending(builder.build().map_err(|error| error.to_string())?, sample.value.float(), slot)
+            evidence: coverage
+                .map(|coverage| coverage.evidence_for_sample(&rule.tree, &sample.labels, eval_time)),
+            ..Alert::new_pending(
+                builder.build().map_err(|error| error.to_string())?,
+                sample.value.float_or_zero(),
+                eval_time,
+            )
         };
-        if found.insert(labels, alert).is_some() {
+        if alerts.insert(labels, alert).is_some() {
             return Err("vector contains metrics with the same labelset after applying alert labels".into());
         }
     }
-    Ok(found)
+    Ok(alerts)
 }
 
-/// Takes the alerts that hold now into those that are known, and moves each on.
-fn advance(
+/// Merges the alerts of the current result into `alerts`, and advances the state of each alert.
+fn update_alert_states(
     alerts: &mut BTreeMap<Labels, Alert>,
-    found: BTreeMap<Labels, Alert>,
-    EvaluationTime { slot, coverage, .. }: EvaluationTime<'_>,
-    hold: i64,
-    keep_firing: i64,
+    new_alerts: BTreeMap<Labels, Alert>,
+    EvaluationTime { eval_time, coverage, .. }: EvaluationTime<'_>,
+    for_duration: i64,
+    keep_firing_for: i64,
 ) {
-    let holding: BTreeSet<Labels> = found.keys().cloned().collect();
-    for (labels, new) in found {
+    let in_result: BTreeSet<Labels> = new_alerts.keys().cloned().collect();
+    for (labels, new) in new_alerts {
         match alerts.get_mut(&labels) {
-            Some(known) if known.state != AlertState::Inactive => {
-                (known.value, known.annotations) = (new.value, new.annotations);
-                new.evidence.into_iter().for_each(|evidence| known.confirm(evidence));
+            Some(existing) if existing.state != AlertState::Inactive => {
+                (existing.value, existing.annotations) = (new.value, new.annotations);
+                new.evidence.into_iter().for_each(|evidence| existing.confirm_with_evidence(evidence));
             }
             _ => drop(alerts.insert(labels, new)),
         }
     }
+
     alerts.retain(|labels, alert| {
-        if holding.contains(labels) {
+        if in_result.contains(labels) {
             alert.keep_firing_since = None;
         } else {
             let is_active = alert.state != AlertState::Inactive;
-            if is_active && coverage.is_some_and(|coverage| !alert.accept_absence(coverage, slot)) {
+            if is_active && coverage.is_some_and(|coverage| !alert.accept_absence(coverage, eval_time)) {
                 return true;
             }
-            let mut keeps = false;
-            if alert.state == AlertState::Firing && keep_firing > 0 {
-                let since = *alert.keep_firing_since.get_or_insert(slot);
-                keeps = slot - since < keep_firing;
+
+            let mut keeps_firing = false;
+            if alert.state == AlertState::Firing && keep_firing_for > 0 {
+                let since = *alert.keep_firing_since.get_or_insert(eval_time);
+                keeps_firing = eval_time - since < keep_firing_for;
             }
-            if !keeps {
-                let old = alert.resolved_at.is_some_and(|at| slot - at > RESOLVED_RETENTION);
-                if alert.state == AlertState::Pending || old {
+            if !keeps_firing {
+                let is_past_retention =
+                    alert.resolved_at.is_some_and(|at| eval_time - at > RESOLVED_RETENTION);
+                if alert.state == AlertState::Pending || is_past_retention {
                     return false;
                 }
                 if alert.state != AlertState::Inactive {
                     alert.state = AlertState::Inactive;
-                    alert.resolved_at = Some(slot);
+                    alert.resolved_at = Some(eval_time);
                 }
                 return true;
             }
         }
-        match (alert.state, slot - alert.active_at >= hold) {
+
+        match (alert.state, eval_time - alert.active_at >= for_duration) {
             (AlertState::Pending, true) => {
                 alert.state = AlertState::Firing;
-                alert.fired_at = Some(slot);
+                alert.fired_at = Some(eval_time);
             }
-            // A reload made `for` longer.
+            // A reload has increased `for`.
             (AlertState::Firing, false) => {
                 alert.state = AlertState::Pending;
                 (alert.fired_at, alert.last_sent_at, alert.keep_firing_since) = (None, None, None);
@@ -347,8 +385,8 @@ fn advance(
     });
 }
 
-/// `ALERTS` and `ALERTS_FOR_STATE`.
-fn alert_series(rule: &Rule, alerts: &BTreeMap<Labels, Alert>) -> Vec<(Labels, SampleValue)> {
+/// Returns the `ALERTS` and `ALERTS_FOR_STATE` samples of the active alerts.
+fn alert_series_samples(rule: &Rule, alerts: &BTreeMap<Labels, Alert>) -> Vec<(Labels, SampleValue)> {
     let mut samples = Vec::new();
     for (labels, alert) in alerts.iter().filter(|(_, alert)| alert.state != AlertState::Inactive) {
         let mut builder = LabelsBuilder::new();
@@ -358,46 +396,48 @@ fn alert_series(rule: &Rule, alerts: &BTreeMap<Labels, Alert>) -> Vec<(Labels, S
         for (name, value) in labels {
             builder.set(name, value);
         }
+
         builder.set(METRIC_NAME, "ALERTS_FOR_STATE");
-        let since = builder.build();
+        let for_state_labels = builder.build();
         builder.set(METRIC_NAME, "ALERTS").set("alertstate", alert.state.as_str());
         let seconds = alert.active_at.div_euclid(1000) as f64;
-        for (labels, value) in [(builder.build(), 1.0), (since, seconds)] {
-            // They were a set before, and names are not empty.
+        for (labels, value) in [(builder.build(), 1.0), (for_state_labels, seconds)] {
+            // Building cannot fail: the labels were valid before, and no name is empty.
             samples.extend(labels.map(|labels| (labels, SampleValue::Float(value))));
         }
     }
     samples
 }
 
-/// The alerts to be sent now, marked as sent.
-fn due(
+/// Returns the alerts that are due to be sent, and marks them as sent.
+fn take_alerts_to_send(
     rule: &Rule,
     alerts: &mut BTreeMap<Labels, Alert>,
-    moment: EvaluationTime<'_>,
+    timing: EvaluationTime<'_>,
     interval: i64,
 ) -> Vec<OutgoingAlert> {
-    let EvaluationTime { slot, resend_delay, .. } = moment;
-    let mut notices = Vec::new();
+    let EvaluationTime { eval_time, resend_delay, .. } = timing;
+    let mut outgoing = Vec::new();
     for (labels, alert) in alerts.iter_mut().filter(|(_, alert)| alert.state != AlertState::Pending) {
-        let resolved_since =
+        let is_newly_resolved =
             alert.resolved_at.is_some_and(|at| alert.last_sent_at.is_none_or(|sent| at > sent));
-        if !resolved_since && alert.last_sent_at.is_some_and(|sent| sent + resend_delay >= slot) {
+        if !is_newly_resolved && alert.last_sent_at.is_some_and(|sent| sent + resend_delay >= eval_time) {
             continue;
         }
-        alert.last_sent_at = Some(slot);
-        notices.push(OutgoingAlert {
+
+        alert.last_sent_at = Some(eval_time);
+        outgoing.push(OutgoingAlert {
             labels: labels.clone(),
             annotations: alert.annotations.clone(),
             starts_at: alert.fired_at.unwrap_or(alert.active_at),
-            ends_at: alert.resolved_at.unwrap_or(slot + VALID_PERIODS * interval.max(resend_delay)),
+            ends_at: alert.resolved_at.unwrap_or(eval_time + VALID_PERIODS * interval.max(resend_delay)),
             expr: rule.expr.clone(),
-            evaluated_at: slot,
+            evaluated_at: eval_time,
             owner: None,
             evidence: alert.evidence.clone(),
         });
     }
-    notices
+    outgoing
 }
 
 #[cfg(test)]

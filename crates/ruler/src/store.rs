@@ -19,179 +19,217 @@ use crate::templates::TemplateEnvironment;
 
 type Samples = Vec<(Labels, SampleValue)>;
 
-/// What the samples of one write have in common.
+/// The timestamp and region mask that all samples of one write share.
 #[derive(Clone, Copy)]
-pub(crate) struct Stamp {
+pub(crate) struct SampleMetadata {
     timestamp: i64,
     /// The regions that a global rule could not read.
-    missing: RegionMask,
+    missing_regions: RegionMask,
 }
 
-impl From<i64> for Stamp {
+impl From<i64> for SampleMetadata {
     fn from(timestamp: i64) -> Self {
-        Self { timestamp, missing: RegionMask::default() }
+        Self { timestamp, missing_regions: RegionMask::default() }
     }
 }
 
-/// What a rule writes.
-struct Writing {
+/// The pending output of one rule, and the error from evaluating or storing it.
+struct RuleOutput {
     index: usize,
-    at: i64,
-    took: Duration,
+    started_at: i64,
+    duration: Duration,
     samples: Samples,
-    ended: Vec<Labels>,
+    stale_series: Vec<Labels>,
     error: String,
 }
 
 impl RunningGroup {
-    /// Makes the effects of evaluations take place that do not depend on each other. Gives how many samples they made.
-    pub(crate) async fn store(
+    /// Applies the effects of independent rule evaluations: sends their alerts and stores their
+    /// samples. Returns the number of samples.
+    pub(crate) async fn apply_results(
         &self,
-        computed: Vec<RuleResult>,
+        results: Vec<RuleResult>,
         due: DueEvaluation,
-        around: &TemplateEnvironment,
+        template_env: &TemplateEnvironment,
     ) -> usize {
-        let timestamp = due.slot - self.group.query_offset;
-        self.evaluated_at.store(due.slot, Ordering::Relaxed);
-        let mut missing = RegionMask::default();
-        let (mut notices, mut writing) = (Vec::new(), Vec::with_capacity(computed.len()));
-        for RuleResult { index, at, took, outcome } in computed {
-            let (samples, ended) = (Vec::new(), Vec::new());
-            let mut one = Writing { index, at, took, samples, ended, error: String::new() };
+        let timestamp = due.eval_time - self.group.query_offset;
+        self.evaluated_at.store(due.eval_time, Ordering::Relaxed);
+
+        let mut missing_regions = RegionMask::default();
+        let (mut alerts, mut outputs) = (Vec::new(), Vec::with_capacity(results.len()));
+        for RuleResult { index, started_at, duration, outcome } in results {
+            let (samples, stale_series) = (Vec::new(), Vec::new());
+            let mut output =
+                RuleOutput { index, started_at, duration, samples, stale_series, error: String::new() };
             match outcome {
-                Err(error) => one.error = error,
+                Err(error) => output.error = error,
                 Ok(outcome) => {
-                    // Global rules are stored one by one.
-                    missing = outcome.state.coverage.mask();
+                    // Global rules are stored one at a time, so a single mask is enough.
+                    missing_regions = outcome.state.coverage.missing_region_mask();
                     self.rules[index].lock().0 = outcome.state;
-                    notices.extend(outcome.notices.into_iter().map(|notice| self.outgoing(notice, around)));
-                    (one.samples, one.ended) = (outcome.samples, outcome.ended);
-                    one.error = outcome.error.unwrap_or_default();
+                    alerts.extend(
+                        outcome
+                            .alerts_to_send
+                            .into_iter()
+                            .map(|alert| self.prepare_outgoing_alert(alert, template_env)),
+                    );
+                    (output.samples, output.stale_series) = (outcome.samples, outcome.stale_series);
+                    output.error = outcome.error.unwrap_or_default();
                 }
             }
-            writing.push(one);
+            outputs.push(output);
         }
-        let stamp = Stamp { timestamp, missing };
+
+        let metadata = SampleMetadata { timestamp, missing_regions };
         let sent = async {
-            if !notices.is_empty() {
-                self.shared.alerts.send(notices).await;
+            if !alerts.is_empty() {
+                self.shared.alerts.send_alerts(alerts).await;
             }
         };
         let written = async {
-            self.write_all(&mut writing, stamp, due.is_begun).await;
-            self.end_all_of(&mut writing, stamp).await;
+            self.write_rule_samples(&mut outputs, metadata, due.is_resumed).await;
+            self.mark_missing_series_stale(&mut outputs, metadata).await;
         };
-        // The slot is done when both are: a resolved alert is found only once.
+        // The evaluation is complete only when both have finished, because a resolution is detected
+        // only once.
         futures::join!(sent, written);
+
         let mut count = 0;
-        for Writing { index, at, took, samples, error, .. } in writing {
+        for RuleOutput { index, started_at, duration, samples, error, .. } in outputs {
             count += if error.is_empty() { samples.len() } else { 0 };
-            self.report(index, at, took, due.slot, error);
+            self.record_rule_health(index, started_at, duration, due.eval_time, error);
         }
         count
     }
 
-    /// The alert with its owner, and with the server's external labels where it has none of these names itself.
-    pub(crate) fn outgoing(&self, mut notice: OutgoingAlert, around: &TemplateEnvironment) -> OutgoingAlert {
-        notice.owner = Some(self.group.tenant.clone());
+    /// Prepares an alert for sending: sets its tenant, and adds the external labels that it does
+    /// not already have.
+    pub(crate) fn prepare_outgoing_alert(
+        &self,
+        mut alert: OutgoingAlert,
+        template_env: &TemplateEnvironment,
+    ) -> OutgoingAlert {
+        alert.owner = Some(self.group.tenant.clone());
         if let Some(tenant) = self.tenant_label() {
-            notice.labels = tenant.label_alert(&notice.labels);
+            alert.labels = tenant.with_tenant_label(&alert.labels);
         }
         // Every region must send the same global alert.
-        if model::scope::is_global(&notice.labels) {
-            return notice;
+        if model::scope::is_global(&alert.labels) {
+            return alert;
         }
-        let mut builder = LabelsBuilder::from_labels(&notice.labels);
+
+        let mut builder = LabelsBuilder::from_labels(&alert.labels);
         for (name, value) in
-            around.external_labels.iter().filter(|(name, _)| notice.labels.get(name).is_none())
+            template_env.external_labels.iter().filter(|(name, _)| alert.labels.get(name).is_none())
         {
             builder.set(name, value);
         }
-        notice.labels = builder.build().unwrap_or(notice.labels);
-        notice
+        alert.labels = builder.build().unwrap_or(alert.labels);
+        alert
     }
 
-    /// The tenant that the label `tenant` of its alerts must name; `None` where that is a label like any other: without tenancy,
-    /// and in the operator's files as long as the default tenant has no name.
+    /// Returns the tenant that the `tenant` label of the group's alerts must name. Returns `None`
+    /// where that is an ordinary label: without tenancy, and in the operator's rule files while the
+    /// default tenant has no name.
     fn tenant_label(&self) -> Option<&TenantId> {
         let group = &self.group;
-        let is_tenants =
-            group.tenant != TenantId::anonymous() || group.stored && self.shared.settings.tenancy;
-        is_tenants.then_some(&group.tenant)
+        let belongs_to_tenant =
+            group.tenant != TenantId::anonymous() || group.is_from_api && self.shared.settings.tenancy;
+        belongs_to_tenant.then_some(&group.tenant)
     }
 
-    /// Stores the samples, and notes the series that rules have now.
-    async fn write_all(&self, writing: &mut [Writing], stamp: Stamp, is_begun: bool) {
-        let all: Vec<&(Labels, SampleValue)> = writing.iter().flat_map(|one| &one.samples).collect();
-        if all.is_empty() {
+    /// Stores the samples of all rules, and records which series each rule now has.
+    async fn write_rule_samples(
+        &self,
+        outputs: &mut [RuleOutput],
+        metadata: SampleMetadata,
+        is_resumed: bool,
+    ) {
+        let all_samples: Vec<&(Labels, SampleValue)> =
+            outputs.iter().flat_map(|output| &output.samples).collect();
+        if all_samples.is_empty() {
             return;
         }
-        let together = self.write(&all, stamp, is_begun).await;
-        for one in writing.iter_mut().filter(|one| !one.samples.is_empty()) {
-            let outcome = match &together {
+
+        let combined_result = self.write_samples(&all_samples, metadata, is_resumed).await;
+        for output in outputs.iter_mut().filter(|output| !output.samples.is_empty()) {
+            let outcome = match &combined_result {
                 Ok(None) => Ok(None),
-                Ok(Some(_)) => self.write(&one.samples.iter().collect::<Vec<_>>(), stamp, is_begun).await,
+                Ok(Some(_)) => {
+                    self.write_samples(&output.samples.iter().collect::<Vec<_>>(), metadata, is_resumed).await
+                }
                 Err(failure) => Err(failure.clone()),
             };
             match outcome {
                 Ok(rejected) => {
-                    // Those that end are still there.
-                    let series = one.samples.iter().map(|(labels, _)| labels).chain(&one.ended);
-                    self.rules[one.index].lock().0.series = Arc::new(series.cloned().collect());
-                    one.error = rejected.unwrap_or_default();
+                    // Stale series stay in the set until their markers are stored.
+                    let series = output.samples.iter().map(|(labels, _)| labels).chain(&output.stale_series);
+                    self.rules[output.index].lock().0.series = Arc::new(series.cloned().collect());
+                    output.error = rejected.unwrap_or_default();
                 }
-                // They are tried again at the next slot; what ended is found anew then.
+                // The next evaluation writes these series again, and detects the stale ones again.
                 Err(failure) => {
-                    one.error = format!("the samples were not stored: {failure}");
-                    one.ended.clear();
+                    output.error = format!("the samples were not stored: {failure}");
+                    output.stale_series.clear();
                 }
             }
         }
     }
 
-    /// Stores staleness markers for series that rules do not give any more.
-    async fn end_all_of(&self, writing: &mut [Writing], stamp: Stamp) {
-        let ended: Vec<Labels> = writing.iter().flat_map(|one| one.ended.iter().cloned()).collect();
-        if ended.is_empty() {
+    /// Stores staleness markers for the series that the rules no longer produce.
+    async fn mark_missing_series_stale(&self, outputs: &mut [RuleOutput], metadata: SampleMetadata) {
+        let stale_series: Vec<Labels> =
+            outputs.iter().flat_map(|output| output.stale_series.iter().cloned()).collect();
+        if stale_series.is_empty() {
             return;
         }
-        let outcome = self.end(&ended, stamp).await;
-        for one in writing.iter_mut().filter(|one| !one.ended.is_empty()) {
+
+        let outcome = self.write_stale_markers(&stale_series, metadata).await;
+        for output in outputs.iter_mut().filter(|output| !output.stale_series.is_empty()) {
             match &outcome {
                 Ok(()) => {
-                    let gone: BTreeSet<&Labels> = one.ended.iter().collect();
-                    let state = &mut self.rules[one.index].lock().0;
-                    let left = state.series.iter().filter(|labels| !gone.contains(labels)).cloned();
-                    state.series = Arc::new(left.collect());
+                    let marked: BTreeSet<&Labels> = output.stale_series.iter().collect();
+                    let state = &mut self.rules[output.index].lock().0;
+                    let remaining = state.series.iter().filter(|labels| !marked.contains(labels)).cloned();
+                    state.series = Arc::new(remaining.collect());
                 }
-                Err(failure) => one.error = format!("staleness markers were not stored: {failure}"),
+                Err(failure) => output.error = format!("staleness markers were not stored: {failure}"),
             }
         }
     }
 
-    /// Stores samples; gives why some were rejected. Of a slot that was begun before, those that are there stay.
-    pub(crate) async fn write(
+    /// Stores samples, and returns an error message if some were rejected. In a resumed evaluation,
+    /// samples that are already stored are kept and are not an error.
+    pub(crate) async fn write_samples(
         &self,
         samples: &[&(Labels, SampleValue)],
-        stamp: Stamp,
-        is_begun: bool,
+        metadata: SampleMetadata,
+        is_resumed: bool,
     ) -> Result<Option<String>, Failure> {
-        let report = self.shared.sink.write(batch(&self.group.tenant, samples, stamp)).await?;
-        let counts = |reason: &RejectReason| !is_begun || *reason != RejectReason::DuplicateTimestamp;
-        let rejected: u64 = report.rejected.iter().filter(|(reason, _)| counts(reason)).map(|(_, n)| n).sum();
-        let first = report.first_reasons.first().cloned().unwrap_or_default();
-        Ok((rejected > 0).then(|| format!("{rejected} of {} samples were rejected: {first}", samples.len())))
+        let report = self.shared.sink.write(build_write_batch(&self.group.tenant, samples, metadata)).await?;
+        let is_error = |reason: &RejectReason| !is_resumed || *reason != RejectReason::DuplicateTimestamp;
+        let rejected: u64 =
+            report.rejected.iter().filter(|(reason, _)| is_error(reason)).map(|(_, n)| n).sum();
+        let first_reason = report.first_reasons.first().cloned().unwrap_or_default();
+        Ok((rejected > 0)
+            .then(|| format!("{rejected} of {} samples were rejected: {first_reason}", samples.len())))
     }
 
-    /// Stores staleness markers. Where a series goes on elsewhere, its sample stays.
-    pub(crate) async fn end(&self, series: &[Labels], stamp: Stamp) -> Result<(), Failure> {
+    /// Stores staleness markers. If another writer has continued a series, its sample is kept.
+    pub(crate) async fn write_stale_markers(
+        &self,
+        series: &[Labels],
+        metadata: SampleMetadata,
+    ) -> Result<(), Failure> {
         let markers: Samples =
             series.iter().map(|labels| (labels.clone(), SampleValue::Float(stale_nan()))).collect();
         let markers: Vec<&(Labels, SampleValue)> = markers.iter().collect();
-        let report = self.shared.sink.write(batch(&self.group.tenant, &markers, stamp)).await?;
+        let report =
+            self.shared.sink.write(build_write_batch(&self.group.tenant, &markers, metadata)).await?;
+
         let expected = [RejectReason::DuplicateTimestamp, RejectReason::OutOfOrder, RejectReason::TooOld];
-        let other = report.rejected.iter().find(|(reason, _)| !expected.contains(reason));
-        match other {
+        let unexpected = report.rejected.iter().find(|(reason, _)| !expected.contains(reason));
+        match unexpected {
             Some((reason, count)) => {
                 Err(Failure::invalid(format!("{count} were rejected: {}", reason.as_str())))
             }
@@ -200,9 +238,13 @@ impl RunningGroup {
     }
 }
 
-/// A batch with one sample a series.
-pub(crate) fn batch(tenant: &TenantId, samples: &[&(Labels, SampleValue)], stamp: Stamp) -> WriteBatch {
-    let Stamp { timestamp, missing } = stamp;
+/// Builds a write batch with one sample per series.
+pub(crate) fn build_write_batch(
+    tenant: &TenantId,
+    samples: &[&(Labels, SampleValue)],
+    metadata: SampleMetadata,
+) -> WriteBatch {
+    let SampleMetadata { timestamp, missing_regions } = metadata;
     let mut batch = WriteBatch { origin: WriteOrigin::Rule, ..WriteBatch::new(tenant.clone()) };
     for (labels, value) in samples {
         match value {
@@ -212,9 +254,10 @@ pub(crate) fn batch(tenant: &TenantId, samples: &[&(Labels, SampleValue)], stamp
             }
         }
     }
-    if !missing.is_empty() {
-        batch.starts = vec![missing.to_start(); batch.samples.len()];
-        batch.histogram_starts = vec![missing.to_start(); batch.histograms.len()];
+
+    if !missing_regions.is_empty() {
+        batch.starts = vec![missing_regions.to_start_timestamp(); batch.samples.len()];
+        batch.histogram_starts = vec![missing_regions.to_start_timestamp(); batch.histograms.len()];
     }
     batch
 }

@@ -1,4 +1,5 @@
-//! Templates in labels and annotations: upstream's functions and variables over [`golang::Templates`].
+//! Templates in labels and annotations: the functions and variables of Prometheus on top of
+//! [`golang::Templates`].
 //!
 //! A template may run queries, but expansion stays pure: a query that is not yet in [`TemplateQueryResults`] is recorded, the caller runs
 //! it, and the template is expanded again.
@@ -15,41 +16,43 @@ use model::{Histogram, Labels};
 
 use crate::sample::{Sample, SampleValue};
 
-/// Declared before each text, as upstream does: places in messages count them.
+/// The variable declarations that are prepended to each template, as in Prometheus. Positions in
+/// error messages include them.
 const PRELUDE: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}\
                        {{$value := .Value}}";
 
-/// What one text may cost: a million steps are some 100 ms.
+/// The limits for expanding one template. A million steps take about 100 ms.
 const LIMITS: Limits = Limits { steps: 1_000_000, output: 1 << 20 };
 
-static DATA: Kind = Kind::plain(
+static DATA: Kind = Kind::without_methods(
     "struct { Labels map[string]string; ExternalLabels map[string]string; ExternalURL string; Value interface {} }",
     false,
 );
-static SAMPLE: Kind = Kind::plain("*template.sample", false);
-/// Its `String` is computed in advance and kept in a field of that name, which templates use as they would the method.
+static SAMPLE: Kind = Kind::without_methods("*template.sample", false);
+/// The template type of a histogram. The result of its `String` method is precomputed into a field
+/// of that name, which templates use like the method.
 static HISTOGRAM: Kind = Kind {
     show: Some(|histogram| histogram.field("String").and_then(Value::as_text).unwrap_or_default().to_owned()),
-    ..Kind::plain("*histogram.FloatHistogram", false)
+    ..Kind::without_methods("*histogram.FloatHistogram", false)
 };
-static RESULT: Kind = Kind::plain("template.queryResult", false);
+static RESULT: Kind = Kind::without_methods("template.queryResult", false);
 
-/// Answers to the queries of templates by their text; an error is worded for people.
+/// The results of template queries, by query text. Errors are human-readable messages.
 pub type TemplateQueryResults = BTreeMap<String, Result<Vec<Sample>, String>>;
 
-/// What templates can ask for beside their alert.
+/// The data that templates can use in addition to their alert.
 #[derive(Clone, Debug, Default)]
 pub struct TemplateEnvironment {
-    /// The server's URL as seen from outside.
+    /// The external URL of the server.
     pub external_url: String,
-    /// The labels that the server adds to what it sends.
+    /// The external labels, which the server adds to outgoing alerts.
     pub external_labels: Labels,
-    /// Shows a native histogram.
-    pub show_histogram: Option<fn(&Histogram) -> String>,
+    /// The function that formats a native histogram.
+    pub format_histogram: Option<fn(&Histogram) -> String>,
 }
 
 impl TemplateEnvironment {
-    fn value(&self, value: &SampleValue) -> Value {
+    fn to_template_value(&self, value: &SampleValue) -> Value {
         let histogram = match value {
             SampleValue::Float(value) => return Value::Float(*value),
             SampleValue::Histogram(histogram) => histogram,
@@ -63,46 +66,46 @@ impl TemplateEnvironment {
             (
                 "String",
                 "",
-                self.show_histogram.map_or_else(|| "<histogram>".into(), |show| show(histogram).into()),
+                self.format_histogram.map_or_else(|| "<histogram>".into(), |show| show(histogram).into()),
             ),
         ];
-        Value::record(&HISTOGRAM, fields)
+        Value::new_struct(&HISTOGRAM, fields)
     }
 
-    /// What `.` is in the templates of an alert.
-    pub(crate) fn data(&self, sample: &Sample) -> Value {
+    /// Returns the value of `.` in the templates of the alert for `sample`.
+    pub(crate) fn template_data(&self, sample: &Sample) -> Value {
         let fields = vec![
-            ("Labels", "", Value::texts(&STRING_MAP, &sample.labels)),
-            ("ExternalLabels", "", Value::texts(&STRING_MAP, &self.external_labels)),
+            ("Labels", "", Value::string_map(&STRING_MAP, &sample.labels)),
+            ("ExternalLabels", "", Value::string_map(&STRING_MAP, &self.external_labels)),
             ("ExternalURL", "", self.external_url.as_str().into()),
-            ("Value", "", self.value(&sample.value)),
+            ("Value", "", self.to_template_value(&sample.value)),
         ];
-        Value::record(&DATA, fields)
+        Value::new_struct(&DATA, fields)
     }
 
-    /// The path of the external URL.
-    fn path(&self) -> &str {
+    /// Returns the path of the external URL.
+    fn path_prefix(&self) -> &str {
         let url = self.external_url.split(['?', '#']).next().unwrap_or_default();
         let host = url.split_once("://").map_or(url, |(_, rest)| rest);
         host.find('/').map_or("", |at| &host[at..])
     }
 }
 
-/// A label or annotation: mostly just a text.
+/// The value of a label or annotation, which is plain text or a template.
 #[derive(Clone, Debug)]
-pub struct Text {
+pub struct TemplateText {
     text: String,
     template: Option<(String, Templates)>,
 }
 
-impl PartialEq for Text {
+impl PartialEq for TemplateText {
     fn eq(&self, other: &Self) -> bool {
         self.text == other.text
     }
 }
 
-impl Text {
-    /// The text as a template of alert `alert`. Fails when it is none.
+impl TemplateText {
+    /// Parses `text` as a template of the alert named `alert`. Fails if the template is invalid.
     pub fn new(alert: &str, text: &str) -> Result<Self, TemplateError> {
         let mut template = None;
         if text.contains("{{") {
@@ -114,76 +117,83 @@ impl Text {
         Ok(Self { text: text.to_owned(), template })
     }
 
-    /// A text in which nothing is a template.
-    pub(crate) fn plain(text: &str) -> Self {
+    /// Creates a value that is never expanded as a template.
+    pub(crate) fn from_literal(text: &str) -> Self {
         Self { text: text.to_owned(), template: None }
     }
 
-    /// As written.
+    /// Returns the unexpanded text.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// Whether its value depends on the alert.
+    /// Returns whether the text is a template, so that its value can depend on the alert.
     pub fn is_template(&self) -> bool {
         self.template.is_some()
     }
 
-    /// Whether expanding it may run a query. Errs on the side of yes: the word may stand between two actions.
+    /// Returns whether expanding the text may run a query. It can be a false positive, because the
+    /// word `query` may occur between two actions.
     pub(crate) fn may_query(&self) -> bool {
         let actions = self.text.find("{{").map_or("", |first| &self.text[first..]);
         self.is_template() && actions.split(|c: char| !c.is_alphanumeric()).any(|word| word == "query")
     }
 
-    /// The text for one alert. What goes wrong stands in the text itself, as upstream has it: better a broken annotation than
-    /// no alert.
-    pub(crate) fn expand(&self, data: &Value, tools: &TemplateFunctions<'_>) -> String {
+    /// Expands the template for one alert. As in Prometheus, an error is returned as the text
+    /// itself: a broken annotation is better than no alert.
+    pub(crate) fn expand(&self, data: &Value, functions: &TemplateFunctions<'_>) -> String {
         let Some((name, templates)) = &self.template else { return self.text.clone() };
-        match templates.run(name, data, tools, Mode::Text, &Budget::new(LIMITS)) {
+        match templates.run(name, data, functions, Mode::Text, &Budget::new(LIMITS)) {
             Ok(text) => text,
             Err(error) => format!("<error expanding template: error executing template {name}: {error}>"),
         }
     }
 }
 
-/// The functions for one evaluation.
+/// The template functions for one rule evaluation.
 #[derive(Default)]
 pub(crate) struct TemplateFunctions<'a> {
     now_ms: i64,
-    around: Option<&'a TemplateEnvironment>,
-    answers: Option<&'a TemplateQueryResults>,
-    wanted: RefCell<BTreeSet<String>>,
+    template_env: Option<&'a TemplateEnvironment>,
+    query_results: Option<&'a TemplateQueryResults>,
+    missing_queries: RefCell<BTreeSet<String>>,
     regexes: RefCell<BTreeMap<String, regex::Regex>>,
 }
 
 impl<'a> TemplateFunctions<'a> {
-    /// Functions whose present is `now_ms`.
+    /// Creates the functions for an evaluation at `now_ms`.
     pub(crate) fn new(
         now_ms: i64,
-        around: &'a TemplateEnvironment,
-        answers: &'a TemplateQueryResults,
+        template_env: &'a TemplateEnvironment,
+        query_results: &'a TemplateQueryResults,
     ) -> Self {
-        Self { now_ms, around: Some(around), answers: Some(answers), ..Self::default() }
+        Self {
+            now_ms,
+            template_env: Some(template_env),
+            query_results: Some(query_results),
+            ..Self::default()
+        }
     }
 
-    /// The queries that had no answer yet.
-    pub(crate) fn into_wanted(self) -> BTreeSet<String> {
-        self.wanted.into_inner()
+    /// Returns the queries that templates requested, but that have no result yet.
+    pub(crate) fn into_missing_queries(self) -> BTreeSet<String> {
+        self.missing_queries.into_inner()
     }
 
-    fn query(&self, text: &str) -> Result<Value, String> {
-        let answer = self.answers.and_then(|answers| answers.get(text));
-        let Some(answer) = answer else {
-            self.wanted.borrow_mut().insert(text.to_owned());
+    fn lookup_query_result(&self, text: &str) -> Result<Value, String> {
+        let result = self.query_results.and_then(|results| results.get(text));
+        let Some(result) = result else {
+            self.missing_queries.borrow_mut().insert(text.to_owned());
             return Err("not queried yet".into());
         };
-        let samples = answer.as_ref().map_err(Clone::clone)?;
+
+        let samples = result.as_ref().map_err(Clone::clone)?;
         let value = |sample: &Sample| {
-            let value = self.around.map_or(Value::Nil, |around| around.value(&sample.value));
-            Value::record(
+            let value = self.template_env.map_or(Value::Nil, |env| env.to_template_value(&sample.value));
+            Value::new_struct(
                 &SAMPLE,
                 vec![
-                    ("Labels", "Labels", Value::texts(&STRING_MAP, &sample.labels)),
+                    ("Labels", "Labels", Value::string_map(&STRING_MAP, &sample.labels)),
                     ("Value", "Value", value),
                 ],
             )
@@ -191,11 +201,11 @@ impl<'a> TemplateFunctions<'a> {
         Ok(Value::list(&RESULT, samples.iter().map(value).collect()))
     }
 
-    fn regex(&self, pattern: &str, budget: &Budget) -> Result<regex::Regex, String> {
+    fn cached_regex(&self, pattern: &str, budget: &Budget) -> Result<regex::Regex, String> {
         if let Some(regex) = self.regexes.borrow().get(pattern) {
             return Ok(regex.clone());
         }
-        // Some 10 ms for a large one.
+        // Compiling a large regex takes about 10 ms.
         budget.charge(20_000)?;
         let regex = regexp::compile(pattern).map_err(|error| error.0)?;
         self.regexes.borrow_mut().insert(pattern.to_owned(), regex.clone());
@@ -206,43 +216,44 @@ impl<'a> TemplateFunctions<'a> {
 const TEXT: &[Param] = &[Param::Text];
 const ANY: &[Param] = &[Param::Any];
 const RESULTS: &[Param] = &[Param::Of(&RESULT)];
-const ONE: &[Param] = &[Param::Of(&SAMPLE)];
-const NAME_AND_ONE: &[Param] = &[Param::Text, Param::Of(&SAMPLE)];
+const ONE_SAMPLE: &[Param] = &[Param::Of(&SAMPLE)];
+const NAME_AND_SAMPLE: &[Param] = &[Param::Text, Param::Of(&SAMPLE)];
 const NAME_AND_RESULTS: &[Param] = &[Param::Text, Param::Of(&RESULT)];
 
 impl Functions for TemplateFunctions<'_> {
     fn signature(&self, name: &str) -> Option<Signature> {
         Some(match name {
             "query" | "safeHtml" | "title" | "toUpper" | "toLower" | "graphLink" | "tableLink"
-            | "stripPort" | "stripDomain" | "parseDuration" | "urlQueryEscape" => Signature::of(TEXT),
-            "first" => Signature::of(RESULTS),
-            "label" => Signature::of(NAME_AND_ONE),
-            "value" | "strvalue" => Signature::of(ONE),
-            "sortByLabel" => Signature::of(NAME_AND_RESULTS),
-            "args" => Signature::many(ANY),
-            "reReplaceAll" => Signature::of(&[Param::Text, Param::Text, Param::Text]),
-            "match" => Signature::of(&[Param::Text, Param::Text]),
+            | "stripPort" | "stripDomain" | "parseDuration" | "urlQueryEscape" => Signature::fixed(TEXT),
+            "first" => Signature::fixed(RESULTS),
+            "label" => Signature::fixed(NAME_AND_SAMPLE),
+            "value" | "strvalue" => Signature::fixed(ONE_SAMPLE),
+            "sortByLabel" => Signature::fixed(NAME_AND_RESULTS),
+            "args" => Signature::variadic(ANY),
+            "reReplaceAll" => Signature::fixed(&[Param::Text, Param::Text, Param::Text]),
+            "match" => Signature::fixed(&[Param::Text, Param::Text]),
             "humanize" | "humanize1024" | "humanizeDuration" | "humanizePercentage" | "humanizeTimestamp"
-            | "toTime" | "toDuration" => Signature::of(ANY),
-            "now" | "pathPrefix" | "externalURL" => Signature::of(&[]),
+            | "toTime" | "toDuration" => Signature::fixed(ANY),
+            "now" | "pathPrefix" | "externalURL" => Signature::fixed(&[]),
             _ => return None,
         })
     }
 
     fn call(&self, name: &str, arguments: &[Value], budget: &Budget) -> Result<Value, String> {
-        let text = |at: usize| arguments.get(at).and_then(Value::as_text).unwrap_or_default();
+        let text = |index: usize| arguments.get(index).and_then(Value::as_text).unwrap_or_default();
         let number = || humanize::to_float(arguments.first().unwrap_or(&Value::Nil));
         let label = |sample: &Value, name: &str| -> String {
             let labels = sample.field("Labels").and_then(Value::entries);
             labels.and_then(|labels| labels.get(name)).and_then(Value::as_text).unwrap_or_default().to_owned()
         };
-        let sample = |at: usize| match arguments.get(at) {
+        let sample = |index: usize| match arguments.get(index) {
             Some(sample @ Value::Struct(_)) => Ok(sample),
             _ => Err("runtime error: invalid memory address or nil pointer dereference".to_owned()),
         };
         let link = |tab: u8| format!("/graph?g0.expr={}&g0.tab={tab}", golang::query_escape(text(0)));
+
         Ok(match name {
-            "query" => self.query(text(0))?,
+            "query" => self.lookup_query_result(text(0))?,
             "first" => match arguments.first().and_then(Value::items) {
                 Some([first, ..]) => first.clone(),
                 _ => return Err("first() called on vector with no elements".into()),
@@ -252,11 +263,13 @@ impl Functions for TemplateFunctions<'_> {
             "strvalue" => label(sample(0)?, "__value__").into(),
             "args" => {
                 let named =
-                    arguments.iter().enumerate().map(|(at, value)| (format!("arg{at}"), value.clone()));
+                    arguments.iter().enumerate().map(|(index, value)| (format!("arg{index}"), value.clone()));
                 Value::any_map(named.collect())
             }
-            "reReplaceAll" => regexp::replace_all(&self.regex(text(0), budget)?, text(2), text(1)).into(),
-            "match" => Value::Bool(self.regex(text(0), budget)?.is_match(text(1))),
+            "reReplaceAll" => {
+                regexp::replace_all(&self.cached_regex(text(0), budget)?, text(2), text(1)).into()
+            }
+            "match" => Value::Bool(self.cached_regex(text(0), budget)?.is_match(text(1))),
             "safeHtml" => Value::Markup(Markup::Html, text(0).into()),
             "title" => golang::title(text(0), false).into(),
             "toUpper" => golang::to_upper(text(0)).into(),
@@ -269,7 +282,7 @@ impl Functions for TemplateFunctions<'_> {
                 items.sort_by_cached_key(|item| label(item, text(0)));
                 Value::list(&RESULT, items)
             }
-            "stripPort" => split_host(text(0)).map_or(text(0), |(host, _)| host).into(),
+            "stripPort" => split_host_port(text(0)).map_or(text(0), |(host, _)| host).into(),
             "stripDomain" => strip_domain(text(0)).into(),
             "humanize" => humanize::humanize(number()?).into(),
             "humanize1024" => humanize::humanize_1024(number()?).into(),
@@ -277,11 +290,11 @@ impl Functions for TemplateFunctions<'_> {
             "humanizePercentage" => humanize::humanize_percentage(number()?).into(),
             "humanizeTimestamp" => humanize::humanize_timestamp(number()?)?.into(),
             "toTime" => Value::Time(humanize::to_time(number()?)?),
-            // Out of range saturates.
+            // The cast saturates if the value is out of range.
             "toDuration" => Value::Duration((number()? * 1e9) as i64),
             "now" => Value::Float(self.now_ms as f64 / 1000.0),
-            "pathPrefix" => self.around.map_or("", TemplateEnvironment::path).into(),
-            "externalURL" => self.around.map_or("", |around| &around.external_url).into(),
+            "pathPrefix" => self.template_env.map_or("", TemplateEnvironment::path_prefix).into(),
+            "externalURL" => self.template_env.map_or("", |env| &env.external_url).into(),
             "parseDuration" => {
                 let ms = model::time::parse_signed_duration(text(0)).map_err(|error| error.to_string())?;
                 Value::Float(ms as f64 / 1000.0)
@@ -291,20 +304,20 @@ impl Functions for TemplateFunctions<'_> {
     }
 }
 
-/// A label set as Go prints it: `{__name__="up", job="a"}`.
+/// Formats a label set as Prometheus prints it: `{__name__="up", job="a"}`.
 pub(crate) fn labels_text(labels: &Labels) -> String {
-    let legacy = |name: &str| {
+    let is_legacy_name = |name: &str| {
         let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
         name.chars().all(word) && !name.starts_with(|c: char| c.is_ascii_digit())
     };
     let pair = |(name, value): (&str, &str)| {
-        let name = if legacy(name) { name.to_owned() } else { golang::quote(name) };
+        let name = if is_legacy_name(name) { name.to_owned() } else { golang::quote(name) };
         format!("{name}={}", golang::quote(value))
     };
     format!("{{{}}}", labels.iter().map(pair).collect::<Vec<_>>().join(", "))
 }
 
-/// A metric as people write it: `up{job="a"}`.
+/// Formats a series in the usual PromQL notation: `up{job="a"}`.
 #[cfg(test)]
 pub(crate) fn metric_text(labels: &Labels) -> String {
     let name = labels.get("__name__").unwrap_or_default();
@@ -312,8 +325,9 @@ pub(crate) fn metric_text(labels: &Labels) -> String {
     if rest.is_empty() { name.to_owned() } else { format!("{name}{}", labels_text(&rest)) }
 }
 
-/// `host:port` and `[host]:port` in two; `None` for anything else (`net.SplitHostPort`).
-fn split_host(text: &str) -> Option<(&str, &str)> {
+/// Splits `host:port` or `[host]:port`, like Go's `net.SplitHostPort`. Returns `None` for anything
+/// else.
+fn split_host_port(text: &str) -> Option<(&str, &str)> {
     if let Some(rest) = text.strip_prefix('[') {
         let (host, port) = rest.split_once(']')?;
         return port.strip_prefix(':').filter(|port| !port.contains(':')).map(|port| (host, port));
@@ -322,7 +336,7 @@ fn split_host(text: &str) -> Option<(&str, &str)> {
 }
 
 fn strip_domain(text: &str) -> String {
-    let (host, port) = split_host(text).unwrap_or((text, ""));
+    let (host, port) = split_host_port(text).unwrap_or((text, ""));
     let address = host.split('%').next().unwrap_or_default();
     if address.parse::<std::net::IpAddr>().is_ok() {
         return text.to_owned();
@@ -339,28 +353,30 @@ fn strip_domain(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn sample(instance: &str, value: f64) -> Sample {
+    fn up_sample(instance: &str, value: f64) -> Sample {
         let labels = Labels::from_pairs([("__name__", "up"), ("instance", instance), ("job", "a")]).unwrap();
         Sample { labels, value: SampleValue::Float(value) }
     }
 
-    fn expand(text: &str) -> String {
-        let around = TemplateEnvironment {
+    fn expand_template(text: &str) -> String {
+        let template_env = TemplateEnvironment {
             external_url: "http://prom.example/sub".into(),
             external_labels: Labels::from_pairs([("region", "eu")]).unwrap(),
-            show_histogram: None,
+            format_histogram: None,
         };
-        let answers = TemplateQueryResults::from([
-            ("up".to_owned(), Ok(vec![sample("b:1", 1.0), sample("a:1", 0.5)])),
+        let query_results = TemplateQueryResults::from([
+            ("up".to_owned(), Ok(vec![up_sample("b:1", 1.0), up_sample("a:1", 0.5)])),
             ("none".to_owned(), Ok(vec![])),
             ("bad(".to_owned(), Err("parse error".to_owned())),
         ]);
-        let tools = TemplateFunctions::new(1_500_000, &around, &answers);
-        Text::new("A", text).unwrap().expand(&around.data(&sample("x.y:9", 1234.5)), &tools)
+        let functions = TemplateFunctions::new(1_500_000, &template_env, &query_results);
+        TemplateText::new("A", text)
+            .unwrap()
+            .expand(&template_env.template_data(&up_sample("x.y:9", 1234.5)), &functions)
     }
 
     #[test]
-    fn every_function_and_variable_of_the_documentation() {
+    fn all_documented_functions_and_variables_work() {
         for (text, expected) in [
             ("plain }}", "plain }}"),
             (
@@ -401,47 +417,52 @@ mod tests {
             ),
             (r#"{{ define "t" }}{{ .arg0 }}-{{ .arg1 }}{{ end }}{{ template "t" (args 1 "b") }}"#, "1-b"),
         ] {
-            assert_eq!(expand(text), expected, "{text}");
+            assert_eq!(expand_template(text), expected, "{text}");
         }
     }
 
     #[test]
-    fn what_goes_wrong_stands_in_the_text() {
+    fn expansion_errors_appear_in_the_expanded_text() {
         assert_eq!(
-            expand("{{ gt $value 1 }}"),
+            expand_template("{{ gt $value 1 }}"),
             "<error expanding template: error executing template __alert_A: template: __alert_A:1:115: executing \"__alert_A\" \
              at <gt $value 1>: error calling gt: incompatible types for comparison: float64 and int>"
         );
         assert!(
-            expand(r#"{{ query "none" | first }}"#).contains("first() called on vector with no elements")
+            expand_template(r#"{{ query "none" | first }}"#)
+                .contains("first() called on vector with no elements")
         );
         assert!(
-            expand("{{ call .Value }}").contains("error calling call: non-function .Value of type float64")
+            expand_template("{{ call .Value }}")
+                .contains("error calling call: non-function .Value of type float64")
         );
-        assert!(expand(r#"{{ query "bad(" }}"#).contains("parse error"));
-        assert!(expand("{{ range 100000000 }}{{ end }}").contains("more than 1000000 steps"));
-        assert!(expand(r#"{{ match "(a{1000}){1000}" "a" }}"#).contains("error calling match"));
+        assert!(expand_template(r#"{{ query "bad(" }}"#).contains("parse error"));
+        assert!(expand_template("{{ range 100000000 }}{{ end }}").contains("more than 1000000 steps"));
+        assert!(expand_template(r#"{{ match "(a{1000}){1000}" "a" }}"#).contains("error calling match"));
     }
 
     #[test]
     fn a_histogram_value_has_fields() {
         let environment =
-            TemplateEnvironment { show_histogram: Some(|_| "{shown}".into()), ..Default::default() };
+            TemplateEnvironment { format_histogram: Some(|_| "{shown}".into()), ..Default::default() };
         let histogram = Histogram { count: 4.0, sum: 2500.0, ..Histogram::default() };
-        let data = environment
-            .data(&Sample { labels: Labels::default(), value: SampleValue::Histogram(histogram.into()) });
-        let text = Text::new("A", "{{ $value }} {{ $value.Count }} {{ humanize $value.Sum }}").unwrap();
+        let data = environment.template_data(&Sample {
+            labels: Labels::default(),
+            value: SampleValue::Histogram(histogram.into()),
+        });
+        let text =
+            TemplateText::new("A", "{{ $value }} {{ $value.Count }} {{ humanize $value.Sum }}").unwrap();
         assert_eq!(text.expand(&data, &TemplateFunctions::default()), "{shown} 4 2.5k");
     }
 
     #[test]
-    fn queries_without_an_answer_are_asked_for() {
-        let (around, answers) = (TemplateEnvironment::default(), TemplateQueryResults::new());
-        let tools = TemplateFunctions::new(0, &around, &answers);
-        let data = around.data(&sample("a", 1.0));
+    fn queries_without_a_result_are_reported_as_missing() {
+        let (template_env, query_results) = (TemplateEnvironment::default(), TemplateQueryResults::new());
+        let functions = TemplateFunctions::new(0, &template_env, &query_results);
+        let data = template_env.template_data(&up_sample("a", 1.0));
         for text in [r#"{{ query "a" }}"#, r#"{{ query "b" }}{{ query "c" }}"#] {
-            Text::new("A", text).unwrap().expand(&data, &tools);
+            TemplateText::new("A", text).unwrap().expand(&data, &functions);
         }
-        assert_eq!(tools.into_wanted().into_iter().collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(functions.into_missing_queries().into_iter().collect::<Vec<_>>(), ["a", "b"]);
     }
 }

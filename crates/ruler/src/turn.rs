@@ -8,79 +8,87 @@ use crate::assignment::{Progress, progress_key};
 use crate::group::{DueEvaluation, RunningGroup};
 use crate::rule::Group;
 
-/// The most slots before a group was taken over that are made up for, and the most that come while that is done.
-const CATCH_UP: i64 = 40;
-/// Slots that an evaluation may be behind before some are left out: one that takes long now and then leaves no gap.
-const BEHIND: i64 = 2;
-/// When no node was there for no longer than this, ms, what rules remembered still holds: queries look back as far.
+/// The maximum number of missed evaluations that are caught up after a takeover. The same limit
+/// applies to those that become due meanwhile.
+const MAX_CATCH_UP_EVALS: i64 = 40;
+/// By how many intervals a group may lag before evaluations are skipped, so that an occasional slow
+/// evaluation leaves no gap.
+const MAX_LAG_INTERVALS: i64 = 2;
+/// The longest outage of all nodes after which the state of rules is still valid, in ms. Queries
+/// look back equally far.
 const SHORT_OUTAGE: i64 = 5 * 60_000;
-/// How long it may take to note that a slot is done.
-const NOTED: Duration = Duration::from_secs(3);
-/// Others go on with the groups of a node that is silent for longer than this.
-const MISSED: Duration = Duration::from_secs(2);
-/// An evaluation that starts later than this after its slot, ms, makes up for a missed one.
-const LATE: i64 = 1_000;
-/// Between two looks at a group that another node is not done with.
-const LOOK: Duration = Duration::from_secs(1);
+/// The timeout for recording that an evaluation is complete.
+const PROGRESS_WRITE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Other nodes may take over the groups of a node that is unreachable for longer than this.
+const TAKEOVER_AFTER: Duration = Duration::from_secs(2);
+/// An evaluation that starts more than this many ms after its evaluation time counts as a catch-up
+/// evaluation.
+const CATCH_UP_THRESHOLD: i64 = 1_000;
+/// The interval for polling the progress of a group while it is handed over between nodes.
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Where a node goes on with a group.
-struct Start {
-    /// How far the group is, as the table says.
-    known: Option<Progress>,
-    /// The first slot to evaluate, ms.
-    slot: i64,
-    /// The first slot that had not come yet. Those before it are made up for, one after the other.
-    present: i64,
+/// The point at which a node starts evaluating a group.
+struct StartPoint {
+    /// The group's progress as read from the coordination store.
+    progress: Option<Progress>,
+    /// The time of the first evaluation to run, in ms.
+    eval_time: i64,
+    /// The first evaluation time that was still in the future at the takeover. Earlier ones are
+    /// caught up in order.
+    first_future_time: i64,
 }
 
-/// What became of a claim.
+/// The outcome of claiming an evaluation time.
 enum Claim {
-    Made,
-    /// Another node went on with the group, or this one stops.
+    Acquired,
+    /// Another node has taken the group over, or this node is shutting down.
     Lost,
-    /// The table could not be changed in time.
-    Late,
-    /// Ingestion was unavailable at the slot.
+    /// The claim could not be written to the coordination store in time.
+    TimedOut,
+    /// Ingestion was unavailable at the evaluation time.
     InOutage,
 }
 
 impl RunningGroup {
-    /// Evaluates the group whenever that is this node's part, until it is stopped. Ends between two evaluations.
+    /// Evaluates the group whenever this node owns it, until the group is stopped. Returns only
+    /// between two evaluations.
     pub(crate) async fn run(self: Arc<Self>) {
-        let (id, me) = (self.group.hash(), self.shared.board.me());
+        let (id, local_peer) = (self.group.id_hash(), self.shared.coordination.local_peer());
         let mut roster = self.shared.roster.subscribe();
         while !self.stop.is_cancelled() {
-            let turn = async {
-                self.let_go().await;
-                roster.wait_for(|roster| roster.is_of(id, me)).await.is_ok()
+            let ownership = async {
+                self.hand_over_to_owner().await;
+                roster.wait_for(|roster| roster.is_owned_by(id, local_peer)).await.is_ok()
             };
             tokio::select! {
-                is_mine = turn => if !is_mine { return },
+                is_owner = ownership => if !is_owner { return },
                 () = self.stop.cancelled() => return,
             }
+
             let Some(start) = self.take_over().await else { continue };
-            self.measure();
-            self.is_here.store(true, Ordering::Relaxed);
+            self.init_metrics();
+            self.is_evaluated_locally.store(true, Ordering::Relaxed);
             tokio::select! {
-                () = self.evaluate_slots(start) => {}
+                () = self.run_evaluation_loop(start) => {}
                 never = self.renew_alerts() => match never {},
                 never = self.backfill_slo() => match never {},
             }
+
             if !self.stop.is_cancelled() {
-                self.is_here.store(false, Ordering::Relaxed);
-                self.forget();
+                self.is_evaluated_locally.store(false, Ordering::Relaxed);
+                self.remove_metrics();
             }
         }
     }
 
-    /// Whether this node is to evaluate the group.
-    pub(crate) fn is_mine(&self) -> bool {
-        self.shared.roster.borrow().is_of(self.group.hash(), self.shared.board.me())
+    /// Returns whether this node owns the group.
+    pub(crate) fn is_owned_locally(&self) -> bool {
+        self.shared.roster.borrow().is_owned_by(self.group.id_hash(), self.shared.coordination.local_peer())
     }
 
-    fn progress(&self) -> Option<Progress> {
-        let key = progress_key(self.group.hash());
-        match self.shared.board.get(&key) {
+    fn read_progress(&self) -> Option<Progress> {
+        let key = progress_key(self.group.id_hash());
+        match self.shared.coordination.get(&key) {
             Ok(value) => value.as_deref().and_then(Progress::decode),
             Err(error) => {
                 tracing::error!(group = %self.group.name, %error, "failed to read the rule group's progress; restarting its schedule");
@@ -89,255 +97,333 @@ impl RunningGroup {
         }
     }
 
-    /// Finds out where to go on; `None` when the group is another node's after all.
-    async fn take_over(&self) -> Option<Start> {
+    /// Determines where to continue the group, and rebuilds its state if needed. Returns `None` if
+    /// another node owns the group after all.
+    async fn take_over(&self) -> Option<StartPoint> {
         let (group, clock) = (&self.group, &self.shared.clock);
-        let mut changes = self.shared.board.changes();
+        let mut changes = self.shared.coordination.watch_changes();
         loop {
             changes.borrow_and_update();
-            let known = self.progress();
-            let present = group.slot_before(clock.now_ms()) + group.interval;
-            let anew = Start { known, slot: present, present };
-            let Some(progress) = known else { return Some(anew) };
-            let me = self.shared.board.me();
-            if progress.is_by(me) && self.last_slot() == Some(progress.slot) {
-                // What it remembers is here: after a reload, or when the group was to be another node's for a moment.
-                return Some(self.from(group.slot_before(progress.slot) + group.interval, known, present));
+            let stored_progress = self.read_progress();
+            let first_future_time = group.eval_time_at_or_before(clock.now_ms()) + group.interval;
+            let fresh_start =
+                StartPoint { progress: stored_progress, eval_time: first_future_time, first_future_time };
+            let Some(progress) = stored_progress else { return Some(fresh_start) };
+
+            let local_peer = self.shared.coordination.local_peer();
+            if progress.is_claimed_by(local_peer) && self.last_eval_time() == Some(progress.eval_time) {
+                // The state is still in memory: after a reload, or when the group was assigned to
+                // another node only briefly.
+                return Some(self.catch_up_from(
+                    group.eval_time_at_or_before(progress.eval_time) + group.interval,
+                    stored_progress,
+                    first_future_time,
+                ));
             }
-            let (since, is_there) = {
+
+            let (live_since, is_claimant_live) = {
                 let roster = self.shared.roster.borrow();
-                (roster.since(), roster.is_there(&progress))
+                (roster.earliest_live_since(), roster.is_claimant_live(&progress))
             };
-            if is_there && !progress.done && !progress.is_by(me) {
+            if is_claimant_live && !progress.is_done && !progress.is_claimed_by(local_peer) {
                 tokio::select! {
                     changed = changes.changed() => if changed.is_err() { return None },
-                    () = tokio::time::sleep(LOOK) => {}
+                    () = tokio::time::sleep(HANDOVER_POLL_INTERVAL) => {}
                     () = self.stop.cancelled() => return None,
                 }
-                if !self.is_mine() {
+                if !self.is_owned_locally() {
                     return None;
                 }
                 continue;
             }
-            let first = group.slot_before(progress.slot) + if progress.done { group.interval } else { 0 };
-            let is_seen = first > since;
-            let last = first - group.interval;
-            if !is_seen && present - first > SHORT_OUTAGE {
-                self.resume_kept_only(last, present - first).await;
-                return Some(anew);
+
+            let first_missed = group.eval_time_at_or_before(progress.eval_time)
+                + if progress.is_done { group.interval } else { 0 };
+            let had_live_peer = first_missed > live_since;
+            let last_eval_time = first_missed - group.interval;
+            if !had_live_peer && first_future_time - first_missed > SHORT_OUTAGE {
+                self.resume_after_long_outage(last_eval_time, first_future_time - first_missed).await;
+                return Some(fresh_start);
             }
-            // What is remembered need not be what the rules say now: after a reload before the first slot here, or when the one
-            // that took the group over did not end a slot.
-            let remembers = self.last_slot() == Some(last);
-            if !remembers || !progress.is_by(me) {
-                tracing::info!(group = %group.name, file = %group.file, slot = first, "resuming the rule group on this node");
+
+            // Prefer the state in memory, which evaluating the current rules again might not
+            // reproduce. It exists after a reload before the first evaluation here, or when the
+            // node that took the group over completed no evaluation.
+            let has_state = self.last_eval_time() == Some(last_eval_time);
+            if !has_state || !progress.is_claimed_by(local_peer) {
+                tracing::info!(group = %group.name, file = %group.file, slot = first_missed, "resuming the rule group on this node");
             }
-            if !remembers {
-                self.resume(last).await;
+            if !has_state {
+                self.resume_state(last_eval_time).await;
             }
-            if !is_seen {
-                if !remembers {
-                    // Nobody was there, so there may be no data of that time either.
-                    self.postpone(present - first);
-                    self.count_missed((present - first) / group.interval);
+
+            if !had_live_peer {
+                if !has_state {
+                    // No node was live, so there may be no data for that time either.
+                    self.postpone_pending_alerts(first_future_time - first_missed);
+                    self.count_missed_evaluations((first_future_time - first_missed) / group.interval);
                 }
-                return Some(anew);
+                return Some(fresh_start);
             }
-            return Some(self.from(first, known, present));
+            return Some(self.catch_up_from(first_missed, stored_progress, first_future_time));
         }
     }
 
-    /// A start at the slot `first`, or so many slots ago as are made up for.
-    fn from(&self, first: i64, known: Option<Progress>, present: i64) -> Start {
-        let slot = first.max(present - CATCH_UP * self.group.interval);
-        self.count_missed((slot - first) / self.group.interval);
-        Start { known, slot, present }
+    /// Returns a start at `first_missed`, or later if there are too many evaluations to catch up.
+    /// Counts the skipped ones as missed.
+    fn catch_up_from(
+        &self,
+        first_missed: i64,
+        progress: Option<Progress>,
+        first_future_time: i64,
+    ) -> StartPoint {
+        let eval_time = first_missed.max(first_future_time - MAX_CATCH_UP_EVALS * self.group.interval);
+        self.count_missed_evaluations((eval_time - first_missed) / self.group.interval);
+        StartPoint { progress, eval_time, first_future_time }
     }
 
-    async fn evaluate_slots(&self, start: Start) {
+    async fn run_evaluation_loop(&self, start: StartPoint) {
         let clock = Arc::clone(&self.shared.clock);
         let interval = self.group.interval;
-        let Start { mut known, mut slot, present } = start;
+        let StartPoint { mut progress, mut eval_time, first_future_time } = start;
         let mut roster = self.shared.roster.subscribe();
-        let me = self.shared.board.me();
-        let (mut count, mut skipped) = (0u64, 0u64);
-        let mut global = self.global_rules();
+        let local_peer = self.shared.coordination.local_peer();
+        let (mut completed, mut skipped) = (0u64, 0u64);
+        let mut global_rules = self.schedule_global_rules();
+
         loop {
             loop {
-                let wait = slot - clock.now_ms();
+                let wait = eval_time - clock.now_ms();
                 if wait <= 0 {
                     break;
                 }
                 if wait > interval {
                     // The clock was set back.
-                    slot = self.group.slot_before(clock.now_ms()) + interval;
+                    eval_time = self.group.eval_time_at_or_before(clock.now_ms()) + interval;
                 }
                 let wait = Duration::from_millis(wait.min(interval).unsigned_abs());
                 tokio::select! {
                     () = tokio::time::sleep(wait) => {}
-                    _ = roster.wait_for(|roster| !roster.is_of(self.group.hash(), me)) => return,
+                    _ = roster.wait_for(|roster| !roster.is_owned_by(self.group.id_hash(), local_peer)) => return,
                     () = self.stop.cancelled() => return,
                 }
             }
-            let is_begun = known.is_some_and(|known| known.slot == slot && !known.done);
-            let until = slot.max(clock.now_ms()) + interval;
-            let claimed = clock.monotonic();
-            match self.claim_new(&mut known, slot, until).await {
-                Claim::Made => {
+
+            let is_resumed =
+                progress.is_some_and(|progress| progress.eval_time == eval_time && !progress.is_done);
+            let retry_until = eval_time.max(clock.now_ms()) + interval;
+            let claimed_at = clock.monotonic_time();
+            match self.claim_unless_in_outage(&mut progress, eval_time, retry_until).await {
+                Claim::Acquired => {
                     if skipped > 0 {
                         let Group { file, name, .. } = &self.group;
                         let evaluations = std::mem::take(&mut skipped);
                         tracing::warn!(%file, group = %name, evaluations, "evaluations were skipped: ingestion was unavailable at their time");
                     }
-                    tracing::debug!(group = %self.group.name, slot, "evaluation started");
-                    self.resume_unread().await;
-                    self.evaluate(DueEvaluation { slot, until, is_begun, claimed }, &mut global).await;
-                    known = self.end_slot(known).await;
-                    count += 1;
-                    // Not after the first: the alerts may depend on series that rules only just begin to write.
-                    if count == 2 {
-                        self.restore().await;
+
+                    tracing::debug!(group = %self.group.name, slot = eval_time, "evaluation started");
+                    self.resume_unread_alerts().await;
+                    self.evaluate_group(
+                        DueEvaluation { eval_time, retry_until, is_resumed, claimed_at },
+                        &mut global_rules,
+                    )
+                    .await;
+                    progress = self.mark_evaluation_done(progress).await;
+                    completed += 1;
+                    // Restore after the second evaluation: alerts may depend on series that
+                    // recording rules have only just begun to write.
+                    if completed == 2 {
+                        self.restore_pending_alerts().await;
                     }
                 }
                 Claim::Lost => return,
-                Claim::Late => self.count_missed(1),
+                Claim::TimedOut => self.count_missed_evaluations(1),
                 Claim::InOutage => {
                     skipped += 1;
-                    self.count_missed(1);
+                    self.count_missed_evaluations(1);
                 }
             }
-            if self.stop.is_cancelled() || !self.is_mine() {
+
+            if self.stop.is_cancelled() || !self.is_owned_locally() {
                 return;
             }
-            let next = slot + interval;
-            // Those that come while others are made up for are so, too; and one that takes long now and then leaves no gap.
-            let behind = if next < present + CATCH_UP * interval { CATCH_UP } else { BEHIND };
-            // A region that is slow now is slow for the past too, and alerts must be about the present.
-            let waited = clock.monotonic().saturating_sub(claimed).as_millis() as i64;
-            let behind = if !global.is_empty() && waited > interval / 4 { 0 } else { behind };
-            slot = next.max(self.group.slot_before(clock.now_ms()) - behind * interval);
-            self.count_missed((slot - next) / interval);
+
+            let next = eval_time + interval;
+            // Evaluations that become due during a catch-up are caught up too. Otherwise, allow a
+            // small lag so that an occasional slow evaluation leaves no gap.
+            let max_lag = if next < first_future_time + MAX_CATCH_UP_EVALS * interval {
+                MAX_CATCH_UP_EVALS
+            } else {
+                MAX_LAG_INTERVALS
+            };
+            // Slow global groups do not catch up: a region that is slow now is slow for past times
+            // too, and alerts must reflect the present.
+            let waited = clock.monotonic_time().saturating_sub(claimed_at).as_millis() as i64;
+            let max_lag = if !global_rules.is_empty() && waited > interval / 4 { 0 } else { max_lag };
+            eval_time = next.max(self.group.eval_time_at_or_before(clock.now_ms()) - max_lag * interval);
+            self.count_missed_evaluations((eval_time - next) / interval);
         }
     }
 
-    pub(crate) fn count_missed(&self, slots: i64) {
-        if slots > 0 {
-            // Positive.
-            self.shared.metrics.missed.get_or_create(&self.label).inc_by(slots.unsigned_abs());
-            self.shared.metrics.iterations.get_or_create(&self.label).inc_by(slots.unsigned_abs());
+    pub(crate) fn count_missed_evaluations(&self, evaluations: i64) {
+        if evaluations > 0 {
+            self.shared.metrics.missed.get_or_create(&self.label).inc_by(evaluations.unsigned_abs());
+            self.shared.metrics.iterations.get_or_create(&self.label).inc_by(evaluations.unsigned_abs());
         }
     }
 
-    /// Whether `slot` is past and fell into an outage of ingestion. Evaluating it now would miss the samples that senders have
-    /// yet to deliver, and a gap is better than a wrong value.
-    pub(crate) async fn is_in_outage(&self, slot: i64) -> bool {
-        self.shared.clock.now_ms() - slot > LATE && !self.shared.board.was_ingesting(slot).await
+    /// Returns whether `eval_time` is in the past and fell into an ingestion outage. Evaluating it
+    /// now would miss the samples that senders have yet to deliver, and a gap is better than a
+    /// wrong value.
+    pub(crate) async fn is_in_ingestion_outage(&self, eval_time: i64) -> bool {
+        self.shared.clock.now_ms() - eval_time > CATCH_UP_THRESHOLD
+            && !self.shared.coordination.was_ingesting(eval_time).await
     }
 
-    /// Claims `slot` unless it fell into an outage, which may also be what the claim has waited for.
-    async fn claim_new(&self, known: &mut Option<Progress>, slot: i64, until: i64) -> Claim {
-        if self.is_in_outage(slot).await {
+    /// Claims `eval_time` unless it fell into an ingestion outage. Checks again afterwards, because
+    /// the claim may have waited for an outage to end.
+    async fn claim_unless_in_outage(
+        &self,
+        progress: &mut Option<Progress>,
+        eval_time: i64,
+        deadline: i64,
+    ) -> Claim {
+        if self.is_in_ingestion_outage(eval_time).await {
             return Claim::InOutage;
         }
-        match self.claim(known, slot, until).await {
-            Claim::Made if self.is_in_outage(slot).await => Claim::InOutage,
+        match self.claim_evaluation(progress, eval_time, deadline).await {
+            Claim::Acquired if self.is_in_ingestion_outage(eval_time).await => Claim::InOutage,
             claim => claim,
         }
     }
 
-    /// Notes for all nodes that this one evaluates `slot`.
-    async fn claim(&self, known: &mut Option<Progress>, slot: i64, until: i64) -> Claim {
+    /// Records in the coordination store that this node runs the evaluation at `eval_time`. Retries
+    /// until `deadline` is near.
+    async fn claim_evaluation(
+        &self,
+        progress: &mut Option<Progress>,
+        eval_time: i64,
+        deadline: i64,
+    ) -> Claim {
         let shared = &self.shared;
-        let claim = Progress::new(slot, shared.board.me());
+        let claim = Progress::new(eval_time, shared.coordination.local_peer());
         loop {
-            let noted = tokio::select! {
-                noted = self.note(*known, Some(claim)) => noted,
-                // Should it have been noted all the same, the next node ends the slot.
+            let result = tokio::select! {
+                result = self.compare_and_set_progress(*progress, Some(claim)) => result,
+                // If the write was committed anyway, the next owner completes the evaluation.
                 () = shared.shutdown.cancelled() => return Claim::Lost,
             };
-            match noted {
+
+            match result {
                 Ok(true) => {
-                    *known = Some(claim);
-                    return Claim::Made;
+                    *progress = Some(claim);
+                    return Claim::Acquired;
                 }
                 Ok(false) => {
-                    tracing::info!(group = %self.group.name, slot, "another node has taken over the rule group");
+                    tracing::info!(group = %self.group.name, slot = eval_time, "another node has taken over the rule group");
                     return Claim::Lost;
                 }
                 Err(error) => {
-                    if shared.clock.now_ms() + 1000 > until {
-                        tracing::warn!(group = %self.group.name, slot, %error, "skipping an evaluation: the cluster had no quorum at its time");
-                        return Claim::Late;
+                    if shared.clock.now_ms() + 1000 > deadline {
+                        tracing::warn!(group = %self.group.name, slot = eval_time, %error, "skipping an evaluation: the cluster had no quorum at its time");
+                        return Claim::TimedOut;
                     }
                 }
             }
+
             tokio::select! {
                 () = tokio::time::sleep(Duration::from_millis(200)) => {}
-                () = self.stop.cancelled() => return Claim::Late,
+                () = self.stop.cancelled() => return Claim::TimedOut,
             }
         }
     }
 
-    /// Whether the slot is this node's still. A process that was frozen does not know that others have gone on, so what took
-    /// long is claimed once more before anything comes of it.
-    pub(crate) async fn still_holds(&self, due: &mut DueEvaluation) -> bool {
-        let now = self.shared.clock.monotonic();
-        if now.saturating_sub(due.claimed) < MISSED {
+    /// Returns whether this node still holds the claim on the evaluation. A frozen process may have
+    /// missed a takeover, so a slow evaluation is claimed again before its effects are applied.
+    pub(crate) async fn confirm_claim(&self, due: &mut DueEvaluation) -> bool {
+        let now = self.shared.clock.monotonic_time();
+        if now.saturating_sub(due.claimed_at) < TAKEOVER_AFTER {
             return true;
         }
-        let mut known = Some(Progress::new(due.slot, self.shared.board.me()));
-        due.claimed = now;
-        matches!(self.claim(&mut known, due.slot, due.until).await, Claim::Made)
+        let mut progress = Some(Progress::new(due.eval_time, self.shared.coordination.local_peer()));
+        due.claimed_at = now;
+        matches!(self.claim_evaluation(&mut progress, due.eval_time, due.retry_until).await, Claim::Acquired)
     }
 
-    async fn note(&self, before: Option<Progress>, after: Option<Progress>) -> Result<bool, model::Failure> {
+    async fn compare_and_set_progress(
+        &self,
+        expected: Option<Progress>,
+        new_progress: Option<Progress>,
+    ) -> Result<bool, model::Failure> {
         let bytes = |progress: Option<Progress>| progress.map(|progress| progress.encode());
-        self.shared.board.change(progress_key(self.group.hash()), bytes(before), bytes(after)).await
+        self.shared
+            .coordination
+            .compare_and_set(progress_key(self.group.id_hash()), bytes(expected), bytes(new_progress))
+            .await
     }
 
-    /// Notes that the slot `known` is done: whoever takes over goes on with the next one. Otherwise it ends this one again, in
-    /// which what is there stays.
-    async fn end_slot(&self, known: Option<Progress>) -> Option<Progress> {
-        // A slot that was cut short is not done.
-        let done = Progress { done: true, ..known.filter(|known| self.last_slot() == Some(known.slot))? };
-        tracing::debug!(group = %self.group.name, slot = done.slot, "evaluation finished");
-        match tokio::time::timeout(NOTED, self.note(known, Some(done))).await {
+    /// Records that the claimed evaluation is complete, so that the next owner continues with the
+    /// following one. If this fails, the next owner repeats the evaluation, and samples that are
+    /// already stored are kept.
+    async fn mark_evaluation_done(&self, claimed: Option<Progress>) -> Option<Progress> {
+        // An interrupted evaluation is not complete.
+        let done = Progress {
+            is_done: true,
+            ..claimed.filter(|claimed| self.last_eval_time() == Some(claimed.eval_time))?
+        };
+        tracing::debug!(group = %self.group.name, slot = done.eval_time, "evaluation finished");
+        match tokio::time::timeout(PROGRESS_WRITE_TIMEOUT, self.compare_and_set_progress(claimed, Some(done)))
+            .await
+        {
             Ok(Ok(true)) => Some(done),
-            // What became of it shows with the next claim.
-            _ => known,
+            // The next claim reveals whether the write was committed.
+            _ => claimed,
         }
     }
 
-    /// Has the node that the group belongs to now not wait for a slot that the table shows as begun here. Ends when that node
-    /// goes on: whether this one's last notes were made may only show late.
-    pub(crate) async fn let_go(&self) {
-        let (id, me) = (self.group.hash(), self.shared.board.me());
+    /// Releases this node's unfinished claim, so that the group's new owner does not wait for it.
+    /// Returns once that owner has taken over, because this node's last writes may become visible
+    /// late.
+    pub(crate) async fn hand_over_to_owner(&self) {
+        let (id, local_peer) = (self.group.id_hash(), self.shared.coordination.local_peer());
         let mut roster = self.shared.roster.subscribe();
         loop {
             let owner = roster.borrow_and_update().owner(id).copied();
-            let Some(owner) = owner.filter(|owner| (owner.node, owner.life) != (me.node, me.life)) else {
+            let Some(owner) =
+                owner.filter(|owner| (owner.node, owner.life) != (local_peer.node, local_peer.life))
+            else {
                 return;
             };
-            let Some(known) = self.progress().filter(|known| !known.is_by(owner)) else { return };
-            if known.is_by(me) && !known.done {
-                let is_done = self.last_slot() == Some(known.slot);
-                // One that was cut short is nobody's, and the next owner ends it: no run of a process has this life.
-                let life = if is_done { known.life } else { 0 };
-                if let Err(error) =
-                    self.note(Some(known), Some(Progress { done: is_done, life, ..known })).await
+            let Some(progress) = self.read_progress().filter(|progress| !progress.is_claimed_by(owner))
+            else {
+                return;
+            };
+
+            if progress.is_claimed_by(local_peer) && !progress.is_done {
+                let is_done = self.last_eval_time() == Some(progress.eval_time);
+                // Incarnation 0 matches no process, so an interrupted evaluation has no live
+                // claimant and the next owner completes it.
+                let incarnation = if is_done { progress.incarnation } else { 0 };
+                if let Err(error) = self
+                    .compare_and_set_progress(
+                        Some(progress),
+                        Some(Progress { is_done, incarnation, ..progress }),
+                    )
+                    .await
                 {
                     tracing::info!(group = %self.group.name, %error, "failed to hand over the rule group; its next node has to wait");
                 }
             }
-            // Whichever is first.
-            let _ = tokio::time::timeout(LOOK, roster.changed()).await;
+
+            // Wait for a roster change, but no longer than the poll interval.
+            let _ = tokio::time::timeout(HANDOVER_POLL_INTERVAL, roster.changed()).await;
         }
     }
 
-    /// Forgets how far a group is that nobody has any more.
-    pub(crate) async fn strike(&self) {
-        let Some(known) = self.progress() else { return };
-        if let Err(error) = self.note(Some(known), None).await {
+    /// Deletes the progress of a group that no node has loaded any more.
+    pub(crate) async fn delete_progress(&self) {
+        let Some(progress) = self.read_progress() else { return };
+        if let Err(error) = self.compare_and_set_progress(Some(progress), None).await {
             tracing::info!(group = %self.group.name, %error, "failed to delete the state of a removed rule group");
         }
     }

@@ -1,4 +1,4 @@
-//! Tests of several nodes over one table and one store, with a mock clock.
+//! Tests of several nodes that share a coordination store and a series store, with a mock clock.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,47 +31,48 @@ mod outage;
 const START: i64 = 1_700_000_000_000;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The clock of the runtime.
-struct Ticks(Instant);
+/// A clock that follows the paused time of the tokio runtime.
+struct RuntimeClock(Instant);
 
-impl Clock for Ticks {
+impl Clock for RuntimeClock {
     fn now_ms(&self) -> i64 {
         START + self.0.elapsed().as_millis() as i64
     }
 
-    fn monotonic(&self) -> Duration {
+    fn monotonic_time(&self) -> Duration {
         self.0.elapsed()
     }
 }
 
-/// What all nodes see: series, the table, who is there.
+/// The state that all nodes share: the series, the coordination table and the live peers.
 struct World {
     data: Mutex<MemorySource>,
     /// How often each sample was written.
-    written: Mutex<BTreeMap<(String, i64), usize>>,
-    told: Mutex<Vec<(i64, OutgoingAlert)>>,
-    /// How long the next query takes.
-    stuck: Mutex<Option<Duration>>,
-    /// Until when series cannot be read, ms.
-    unreadable: Mutex<i64>,
+    write_counts: Mutex<BTreeMap<(String, i64), usize>>,
+    sent_alerts: Mutex<Vec<(i64, OutgoingAlert)>>,
+    /// A one-time duration for the next query, to simulate a hang.
+    next_query_delay: Mutex<Option<Duration>>,
+    /// The time until which reading the last samples of series fails, in ms.
+    unreadable_until: Mutex<i64>,
     table: Mutex<BTreeMap<String, Vec<u8>>>,
     peers: Mutex<Vec<Peer>>,
-    shown: Mutex<BTreeMap<u64, Arc<Manager>>>,
+    managers: Mutex<BTreeMap<u64, Arc<Manager>>>,
     version: watch::Sender<u64>,
-    clock: Arc<Ticks>,
-    /// How long a query takes.
-    pace: Mutex<Duration>,
-    /// A node that has no answer when it notes a slot so (the last word), and whether that is noted all the same.
-    unanswered: Mutex<Option<(u64, &'static str, bool)>>,
-    /// When no samples were accepted, ms.
+    clock: Arc<RuntimeClock>,
+    /// The duration of each query.
+    query_latency: Mutex<Duration>,
+    /// An injected fault: the node whose progress writes get no response, the suffix of the
+    /// affected values, and whether the writes are committed anyway.
+    lost_response: Mutex<Option<(u64, &'static str, bool)>>,
+    /// The period in which the cluster accepted no samples, in ms.
     outage: Mutex<Range<i64>>,
-    /// Until when expressions fail, ms.
-    failing: Mutex<i64>,
+    /// The time until which instant queries fail, in ms.
+    failing_until: Mutex<i64>,
     resend_delay: Mutex<i64>,
 }
 
 impl Queries for World {
-    fn scan<'a>(
+    fn scan_series<'a>(
         &'a self,
         _: &'a TenantId,
         _: Vec<Vec<Matcher>>,
@@ -81,21 +82,21 @@ impl Queries for World {
         unreachable!("only aggregations scan")
     }
 
-    fn instant<'a>(
+    fn instant_query<'a>(
         &'a self,
         _: &'a TenantId,
         expr: &'a str,
         time: i64,
         _: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>> {
-        if self.clock.now_ms() < *self.failing.lock() {
+        if self.clock.now_ms() < *self.failing_until.lock() {
             return Box::pin(async { Err(Failure::unavailable("no quorum", SECOND)) });
         }
-        let answer = Promql.instant(&self.data.lock(), expr, time, 60_000).map_err(Failure::invalid);
+        let result = Promql.evaluate_instant(&self.data.lock(), expr, time, 60_000).map_err(Failure::invalid);
         Box::pin(async move {
-            let (stuck, pace) = (self.stuck.lock().take(), *self.pace.lock());
-            sleep(stuck.unwrap_or(pace)).await;
-            answer
+            let (delay, latency) = (self.next_query_delay.lock().take(), *self.query_latency.lock());
+            sleep(delay.unwrap_or(latency)).await;
+            result
         })
     }
 
@@ -105,35 +106,46 @@ impl Queries for World {
         matchers: Vec<Matcher>,
         range: TimeRange,
     ) -> BoxFuture<'a, Result<Vec<LastSample>, Failure>> {
-        if self.clock.now_ms() < *self.unreadable.lock() {
+        if self.clock.now_ms() < *self.unreadable_until.lock() {
             return Box::pin(async { Err(Failure::unavailable("no leader", SECOND)) });
         }
+
         let request = SelectRequest {
             tenant: TenantId::anonymous(),
             matchers,
             range,
             budget: QueryBudget::unlimited(),
         };
+
         let data = self.data.lock();
-        let mut found = Vec::new();
+        let mut last_samples = Vec::new();
         let mut series = data.select(&request).unwrap();
-        let mut one = SeriesData::default();
-        while series.next_series(&mut one).unwrap() {
-            found.extend(
-                one.stamps.last().zip(one.values.last()).map(|(at, value)| (one.labels.clone(), *at, *value)),
+        let mut current = SeriesData::default();
+        while series.next_series(&mut current).unwrap() {
+            last_samples.extend(
+                current
+                    .timestamps
+                    .last()
+                    .zip(current.values.last())
+                    .map(|(at, value)| (current.labels.clone(), *at, *value)),
             );
         }
-        Box::pin(async move { Ok(found) })
+        Box::pin(async move { Ok(last_samples) })
     }
 }
 
 impl SampleSink for World {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         let mut report = WriteReport::default();
-        for (labels, at, value) in RecordingSink::floats(&batch) {
+        for (labels, at, value) in RecordingSink::float_samples(&batch) {
             let text = metric_text(&labels);
-            let times =
-                self.written.lock().entry((text, at)).and_modify(|times| *times += 1).or_insert(1).to_owned();
+            let times = self
+                .write_counts
+                .lock()
+                .entry((text, at))
+                .and_modify(|times| *times += 1)
+                .or_insert(1)
+                .to_owned();
             if times > 1 {
                 *report.rejected.entry(RejectReason::DuplicateTimestamp).or_default() += 1;
             } else {
@@ -145,26 +157,26 @@ impl SampleSink for World {
 }
 
 impl AlertSink for World {
-    fn send(&self, notices: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
+    fn send_alerts(&self, alerts: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
         let now = self.clock.now_ms();
-        self.told.lock().extend(notices.into_iter().map(|notice| (now, notice)));
+        self.sent_alerts.lock().extend(alerts.into_iter().map(|alert| (now, alert)));
         Box::pin(async {})
     }
 }
 
-/// The table as one node sees it.
-struct Seat(Arc<World>, Peer);
+/// The coordination store as one node sees it.
+struct NodeCoordination(Arc<World>, Peer);
 
-impl CoordinationStore for Seat {
-    fn me(&self) -> Peer {
+impl CoordinationStore for NodeCoordination {
+    fn local_peer(&self) -> Peer {
         self.1
     }
 
-    fn peers(&self) -> Vec<Peer> {
+    fn live_peers(&self) -> Vec<Peer> {
         self.0.peers.lock().clone()
     }
 
-    fn read(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+    fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
         let table = self.0.table.lock();
         Ok(table
             .iter()
@@ -177,27 +189,29 @@ impl CoordinationStore for Seat {
         Ok(self.0.table.lock().get(key).cloned())
     }
 
-    fn change(
+    fn compare_and_set(
         &self,
         key: String,
-        before: Option<Vec<u8>>,
-        after: Option<Vec<u8>>,
+        expected: Option<Vec<u8>>,
+        new_value: Option<Vec<u8>>,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
         Box::pin(async move {
             sleep(Duration::from_millis(3)).await;
-            let fault = self.0.unanswered.lock().filter(|(node, word, _)| {
-                *node == self.1.node && after.as_ref().is_some_and(|value| value.ends_with(word.as_bytes()))
+            let fault = self.0.lost_response.lock().filter(|(node, word, _)| {
+                *node == self.1.node
+                    && new_value.as_ref().is_some_and(|value| value.ends_with(word.as_bytes()))
             });
             let lost = || Failure::unavailable("no response", SECOND);
-            if fault.is_some_and(|(_, _, is_noted)| !is_noted) {
+            if fault.is_some_and(|(_, _, is_committed)| !is_committed) {
                 return Err(lost());
             }
+
             let mut table = self.0.table.lock();
-            let now = table.get(&key).cloned();
-            if now != before && now != after {
+            let current = table.get(&key).cloned();
+            if current != expected && current != new_value {
                 return Ok(false);
             }
-            match after {
+            match new_value {
                 Some(value) => drop(table.insert(key, value)),
                 None => drop(table.remove(&key)),
             }
@@ -206,7 +220,7 @@ impl CoordinationStore for Seat {
         })
     }
 
-    fn changes(&self) -> watch::Receiver<u64> {
+    fn watch_changes(&self) -> watch::Receiver<u64> {
         self.0.version.subscribe()
     }
 
@@ -214,9 +228,9 @@ impl CoordinationStore for Seat {
         Box::pin(async move { !self.0.outage.lock().contains(&at) })
     }
 
-    fn ask(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        let told = self.0.shown.lock().get(&peer.node).map(|manager| manager.told());
-        Box::pin(async move { told.ok_or_else(|| Failure::unavailable("gone", SECOND)) })
+    fn fetch_group_views(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        let views = self.0.managers.lock().get(&peer.node).map(|manager| manager.encode_owned_group_views());
+        Box::pin(async move { views.ok_or_else(|| Failure::unavailable("gone", SECOND)) })
     }
 }
 
@@ -229,65 +243,68 @@ impl World {
         }
         Arc::new(Self {
             data: Mutex::new(data),
-            written: Mutex::default(),
-            told: Mutex::default(),
-            stuck: Mutex::default(),
-            unreadable: Mutex::default(),
+            write_counts: Mutex::default(),
+            sent_alerts: Mutex::default(),
+            next_query_delay: Mutex::default(),
+            unreadable_until: Mutex::default(),
             table: Mutex::default(),
             peers: Mutex::default(),
-            shown: Mutex::default(),
+            managers: Mutex::default(),
             version: watch::channel(0).0,
-            clock: Arc::new(Ticks(Instant::now())),
-            pace: Mutex::new(Duration::from_millis(5)),
-            unanswered: Mutex::default(),
+            clock: Arc::new(RuntimeClock(Instant::now())),
+            query_latency: Mutex::new(Duration::from_millis(5)),
+            lost_response: Mutex::default(),
             outage: Mutex::default(),
-            failing: Mutex::default(),
+            failing_until: Mutex::default(),
             resend_delay: Mutex::new(3_600_000),
         })
     }
 
-    /// A node comes: its rules run.
-    async fn join(self: &Arc<Self>, node: u64, life: u64, rules: &str) -> Arc<Manager> {
-        let peer = Peer { node, life, since: self.clock.now_ms() };
+    /// Starts a node that has loaded `rules`.
+    async fn start_node(self: &Arc<Self>, node: u64, incarnation: u64, rules: &str) -> Arc<Manager> {
+        let peer = Peer { node, life: incarnation, since: self.clock.now_ms() };
         let settings = Settings { resend_delay: *self.resend_delay.lock(), ..Settings::default() };
         let this = || Arc::clone(self);
-        let seat = Arc::new(Seat(this(), peer));
+        let coordination = Arc::new(NodeCoordination(this(), peer));
         let clock = Arc::clone(&self.clock) as Arc<dyn Clock>;
-        let manager = Manager::new(settings, this(), this(), this(), seat, clock, &mut Registry::default());
+        let manager =
+            Manager::new(settings, this(), this(), this(), coordination, clock, &mut Registry::default());
+
         self.peers.lock().push(peer);
         self.version.send_modify(|version| *version += 1);
         let manager = Arc::new(manager);
-        self.shown.lock().insert(node, Arc::clone(&manager));
-        self.reload(&manager, rules).await;
+        self.managers.lock().insert(node, Arc::clone(&manager));
+        self.reload_rules(&manager, rules).await;
         manager
     }
 
-    /// From now on these are the rules of a node.
-    async fn reload(&self, manager: &Manager, rules: &str) {
+    /// Replaces the rules of a node.
+    async fn reload_rules(&self, manager: &Manager, rules: &str) {
         let file = crate::parse(rules, false, &ParseOptions::default()).unwrap();
         let defaults = Defaults { interval: 5_000, query_offset: 0 };
-        let groups = Group::all_of("f", &file, defaults, &ParseOptions::default()).unwrap();
-        manager.apply(groups, TemplateEnvironment::default()).await;
+        let groups = Group::from_rule_file("f", &file, defaults, &ParseOptions::default()).unwrap();
+        manager.apply_groups(groups, TemplateEnvironment::default()).await;
     }
 
-    /// The others notice that a node is gone.
-    fn miss(&self, node: u64) {
+    /// Removes a node from the live peers, as when the others detect its failure.
+    fn remove_peer(&self, node: u64) {
         self.peers.lock().retain(|peer| peer.node != node);
         self.version.send_modify(|version| *version += 1);
     }
 
-    /// Slots at which `series` has samples, with how often each was written.
-    fn slots(&self, series: &str) -> Vec<(i64, usize)> {
-        let written = self.written.lock();
+    /// Returns the timestamps at which `series` has samples, each with the number of times it was
+    /// written.
+    fn writes_of_series(&self, series: &str) -> Vec<(i64, usize)> {
+        let written = self.write_counts.lock();
         written.iter().filter(|((name, _), _)| name == series).map(|((_, at), times)| (*at, *times)).collect()
     }
 }
 
-fn here(managers: &[Arc<Manager>]) -> Vec<usize> {
+fn evaluating_nodes(managers: &[Arc<Manager>]) -> Vec<usize> {
     let running = |manager: &Arc<Manager>| {
-        manager.running_for_tests().iter().any(|g| g.is_here.load(Ordering::Relaxed))
+        manager.running_for_tests().iter().any(|g| g.is_evaluated_locally.load(Ordering::Relaxed))
     };
-    managers.iter().enumerate().filter(|(_, manager)| running(manager)).map(|(at, _)| at).collect()
+    managers.iter().enumerate().filter(|(_, manager)| running(manager)).map(|(index, _)| index).collect()
 }
 
 const RULES: &str = "
@@ -298,46 +315,51 @@ groups:
   - {alert: A, expr: x > 0, for: 40s, annotations: {i: 'of {{ $labels.i }}'}}
 ";
 
-fn assert_no_gap(slots: &[(i64, usize)], interval: i64) {
-    for pair in slots.windows(2) {
-        assert_eq!(pair[1].0 - pair[0].0, interval, "{slots:?}");
+fn assert_no_gap(writes: &[(i64, usize)], interval: i64) {
+    for pair in writes.windows(2) {
+        assert_eq!(pair[1].0 - pair[0].0, interval, "{writes:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_of_three_nodes_evaluates_a_group_and_another_one_goes_on_when_it_dies() {
+async fn one_of_three_nodes_evaluates_a_group_and_another_takes_over_when_it_dies() {
     let world = World::new();
     let mut nodes = Vec::new();
     for node in 0..3 {
-        nodes.push(world.join(node, 1, RULES).await);
+        nodes.push(world.start_node(node, 1, RULES).await);
     }
     sleep(SECOND * 22).await;
-    let owner = here(&nodes);
+
+    let owner = evaluating_nodes(&nodes);
     assert_eq!(owner.len(), 1, "{owner:?}");
-    let shown = nodes[owner[0]].everywhere().await;
-    assert_eq!(shown.0[0].rules[1].alerting.as_ref().unwrap().alerts.len(), 1);
+    let views = nodes[owner[0]].cluster_group_views().await;
+    assert_eq!(views.0[0].rules[1].alerting.as_ref().unwrap().alerts.len(), 1);
     for node in &nodes {
-        assert_eq!(node.everywhere().await, shown);
+        assert_eq!(node.cluster_group_views().await, views);
     }
+
     nodes.remove(owner[0]).kill_for_tests();
     sleep(SECOND * 12).await;
-    world.miss(owner[0] as u64);
+    world.remove_peer(owner[0] as u64);
     sleep(SECOND * 30).await;
-    assert_eq!(here(&nodes).len(), 1);
-    let slots = world.slots(r#"r{i="1"}"#);
-    assert!(slots.len() >= 12 && slots.iter().all(|(_, times)| *times == 1), "{slots:?}");
-    assert_no_gap(&slots, 5_000);
-    // The alert fires when it would have without the death, and says since when.
-    let told = world.told.lock().clone();
-    let (at, notice) = &told[0];
-    let began = slots[0].0;
-    assert_eq!((notice.starts_at, told.len()), (began + 40_000, 1));
-    assert!(at - notice.starts_at < 5_000, "told {} ms late", at - notice.starts_at);
-    assert_eq!(notice.annotations.get("i"), Some("of 1"));
-    // A firing alert ends for whoever was told of it.
-    let last = here(&nodes)[0];
+    assert_eq!(evaluating_nodes(&nodes).len(), 1);
+    let writes = world.writes_of_series(r#"r{i="1"}"#);
+    assert!(writes.len() >= 12 && writes.iter().all(|(_, times)| *times == 1), "{writes:?}");
+    assert_no_gap(&writes, 5_000);
+
+    // The alert fires at the same time as without the failover, and has the correct start time.
+    let sent = world.sent_alerts.lock().clone();
+    let (sent_at, alert) = &sent[0];
+    let active_at = writes[0].0;
+    assert_eq!((alert.starts_at, sent.len()), (active_at + 40_000, 1));
+    assert!(sent_at - alert.starts_at < 5_000, "sent {} ms late", sent_at - alert.starts_at);
+    assert_eq!(alert.annotations.get("i"), Some("of 1"));
+
+    // An alert that fired before a failover is resolved by the next owner.
+    let last = evaluating_nodes(&nodes)[0];
     nodes.remove(last).kill_for_tests();
-    world.miss(if owner[0] <= last { last as u64 + 1 } else { last as u64 });
+    world.remove_peer(if owner[0] <= last { last as u64 + 1 } else { last as u64 });
+
     let labels = Labels::from_pairs([("__name__", "x"), ("i", "1")]).unwrap();
     let mut changed = MemorySource::new();
     let now = world.clock.now_ms();
@@ -345,15 +367,19 @@ async fn one_of_three_nodes_evaluates_a_group_and_another_one_goes_on_when_it_di
         changed.push(&labels, now + minute * 60_000, 1.0);
     }
     changed.push(&labels, now + 10_000, 0.0);
-    for (series, at) in world.written.lock().keys() {
-        let value = if series.starts_with("ALERTS_FOR") { (began / 1000) as f64 } else { 1.0 };
+    for (series, at) in world.write_counts.lock().keys() {
+        let value = if series.starts_with("ALERTS_FOR") { (active_at / 1000) as f64 } else { 1.0 };
         changed.push(&promql::parse_metric(series, &ParseOptions::default()).unwrap(), *at, value);
     }
     *world.data.lock() = changed;
+
     sleep(SECOND * 30).await;
-    let told = world.told.lock();
-    let end = &told.last().unwrap().1;
-    assert!(end.ends_at > now && end.ends_at < now + 20_000 && end.starts_at == began + 40_000, "{told:?}");
+    let sent = world.sent_alerts.lock();
+    let resolved = &sent.last().unwrap().1;
+    assert!(
+        resolved.ends_at > now && resolved.ends_at < now + 20_000 && resolved.starts_at == active_at + 40_000,
+        "{sent:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -362,178 +388,204 @@ async fn a_group_moves_to_a_new_node_without_a_gap() {
     let rules: String =
         (0..12).map(|n| format!("- {{name: g{n}, rules: [{{record: r{n}, expr: x}}]}}\n")).collect();
     let rules = format!("groups:\n{rules}");
-    let mut nodes = vec![world.join(0, 1, &rules).await];
+
+    let mut nodes = vec![world.start_node(0, 1, &rules).await];
     sleep(SECOND * 21).await;
-    nodes.push(world.join(1, 1, &rules).await);
+    nodes.push(world.start_node(1, 1, &rules).await);
     sleep(SECOND * 21).await;
+
     let running = |node: &Arc<Manager>| {
-        node.running_for_tests().iter().filter(|group| group.is_here.load(Ordering::Relaxed)).count()
+        node.running_for_tests()
+            .iter()
+            .filter(|group| group.is_evaluated_locally.load(Ordering::Relaxed))
+            .count()
     };
     let counts: Vec<usize> = nodes.iter().map(running).collect();
     assert!(counts.iter().sum::<usize>() == 12 && counts.iter().all(|count| *count > 1), "{counts:?}");
-    // It goes in order: all are back, and again nothing is missed.
+
+    // After a graceful shutdown, all groups move back, again without a missed evaluation.
     nodes.pop().unwrap().shutdown().await;
-    world.miss(1);
+    world.remove_peer(1);
     sleep(SECOND * 21).await;
     assert_eq!(running(&nodes[0]), 12);
+
     for n in 0..12 {
-        let slots = world.slots(&format!("r{n}{{i=\"1\"}}"));
-        assert!(slots.len() >= 12 && slots.iter().all(|(_, times)| *times == 1), "{slots:?}");
-        assert_no_gap(&slots, 5_000);
+        let writes = world.writes_of_series(&format!("r{n}{{i=\"1\"}}"));
+        assert!(writes.len() >= 12 && writes.iter().all(|(_, times)| *times == 1), "{writes:?}");
+        assert_no_gap(&writes, 5_000);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_group_moves_while_its_owner_hardly_reaches_the_table() {
+async fn a_group_moves_while_the_progress_writes_of_its_owner_get_no_response() {
     let rules: String =
         (0..12).map(|n| format!("- {{name: g{n}, rules: [{{record: r{n}, expr: x}}]}}\n")).collect();
     let rules = format!("groups:\n{rules}");
-    for (word, is_noted) in [("done", false), ("done", true), ("begun", false), ("begun", true)] {
+
+    for (word, is_committed) in [("done", false), ("done", true), ("begun", false), ("begun", true)] {
         // The first node keeps some of the groups, or gives up all of them.
         for keeps in [true, false] {
             let world = World::new();
-            let mut nodes = vec![world.join(0, 1, &rules).await];
+            let mut nodes = vec![world.start_node(0, 1, &rules).await];
             sleep(SECOND * 21).await;
-            *world.unanswered.lock() = Some((0, word, is_noted));
-            nodes.push(world.join(1, 1, &rules).await);
+
+            *world.lost_response.lock() = Some((0, word, is_committed));
+            nodes.push(world.start_node(1, 1, &rules).await);
             if !keeps {
-                world.reload(&nodes[0], "groups: []").await;
+                world.reload_rules(&nodes[0], "groups: []").await;
             }
             sleep(SECOND * 12).await;
-            *world.unanswered.lock() = None;
+            *world.lost_response.lock() = None;
             sleep(SECOND * 21).await;
-            let late: Vec<_> = (0..12)
-                .map(|n| world.slots(&format!("r{n}{{i=\"1\"}}")).last().unwrap().0)
+
+            let lags: Vec<_> = (0..12)
+                .map(|n| world.writes_of_series(&format!("r{n}{{i=\"1\"}}")).last().unwrap().0)
                 .map(|last| world.clock.now_ms() - last)
                 .collect();
-            assert!(late.iter().all(|ms| *ms < 6_000), "{word} {is_noted} {keeps}: {late:?}");
+            assert!(lags.iter().all(|ms| *ms < 6_000), "{word} {is_committed} {keeps}: {lags:?}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_short_stop_of_everything_resets_no_alert_and_makes_nothing_up() {
+async fn short_full_outage_resets_no_alert_and_is_not_caught_up() {
     let world = World::new();
-    let node = world.join(0, 1, RULES).await;
+    let node = world.start_node(0, 1, RULES).await;
     sleep(SECOND * 31).await;
+
     node.shutdown().await;
-    world.miss(0);
-    let stopped = world.slots(r#"r{i="1"}"#);
+    world.remove_peer(0);
+    let writes_before_stop = world.writes_of_series(r#"r{i="1"}"#);
     sleep(SECOND * 60).await;
-    let node = world.join(0, 2, RULES).await;
+    let node = world.start_node(0, 2, RULES).await;
     sleep(SECOND * 20).await;
-    let slots = world.slots(r#"r{i="1"}"#);
-    assert!(slots[stopped.len()].0 - stopped.last().unwrap().0 > 55_000, "{slots:?}");
-    // 40 s in which something ran.
-    let told = world.told.lock().clone();
-    assert_eq!(told.len(), 1, "{told:?}");
-    let away = slots[stopped.len()].0 - stopped.last().unwrap().0 - 5_000;
-    assert_eq!(told[0].1.starts_at, slots[0].0 + 40_000 + away);
+
+    let writes = world.writes_of_series(r#"r{i="1"}"#);
+    assert!(writes[writes_before_stop.len()].0 - writes_before_stop.last().unwrap().0 > 55_000, "{writes:?}");
+
+    // The alert fires after 40 s of uptime; the downtime does not count towards `for`.
+    let sent = world.sent_alerts.lock().clone();
+    assert_eq!(sent.len(), 1, "{sent:?}");
+    let downtime = writes[writes_before_stop.len()].0 - writes_before_stop.last().unwrap().0 - 5_000;
+    assert_eq!(sent[0].1.starts_at, writes[0].0 + 40_000 + downtime);
     node.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slot_that_was_begun_is_ended_by_the_next_node() {
+async fn interrupted_evaluation_is_completed_by_the_next_owner() {
     let world = World::new();
-    let mut nodes = vec![world.join(0, 1, RULES).await, world.join(1, 1, RULES).await];
+    let mut nodes = vec![world.start_node(0, 1, RULES).await, world.start_node(1, 1, RULES).await];
     sleep(SECOND * 11).await;
-    let owner = here(&nodes)[0];
+    let owner = evaluating_nodes(&nodes)[0];
     let node = nodes.remove(owner);
     let group = node.running_for_tests().remove(0);
-    let begun = group.last_slot().unwrap() + 5_000;
+    let interrupted_time = group.last_eval_time().unwrap() + 5_000;
     node.kill_for_tests();
-    // It died after it had written one series of two rules.
-    let progress = Progress::new(begun, Peer { node: owner as u64, life: 1, since: 0 });
-    world.table.lock().insert(progress_key(group.group.hash()), progress.encode());
-    world.written.lock().insert((r#"r{i="1"}"#.into(), begun), 1);
+
+    // Simulate a crash after only the first of the two rules has written its series.
+    let progress = Progress::new(interrupted_time, Peer { node: owner as u64, life: 1, since: 0 });
+    world.table.lock().insert(progress_key(group.group.id_hash()), progress.encode());
+    world.write_counts.lock().insert((r#"r{i="1"}"#.into(), interrupted_time), 1);
     sleep(SECOND * 6).await;
-    world.miss(owner as u64);
+    world.remove_peer(owner as u64);
     sleep(SECOND * 6).await;
-    let slots = world.slots(r#"r{i="1"}"#);
-    assert_no_gap(&slots, 5_000);
-    assert!(slots.contains(&(begun, 2)), "{slots:?}");
-    assert!(world.slots(r#"ALERTS_FOR_STATE{alertname="A", i="1"}"#).contains(&(begun, 1)));
-    let view = nodes[0].groups().remove(0);
+
+    let writes = world.writes_of_series(r#"r{i="1"}"#);
+    assert_no_gap(&writes, 5_000);
+    assert!(writes.contains(&(interrupted_time, 2)), "{writes:?}");
+    assert!(
+        world.writes_of_series(r#"ALERTS_FOR_STATE{alertname="A", i="1"}"#).contains(&(interrupted_time, 1))
+    );
+    let view = nodes[0].local_group_views().remove(0);
     assert!(view.rules.iter().all(|rule| rule.last_error.is_empty()), "{view:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_node_had_begun_is_dropped_when_another_one_has_gone_on() {
+async fn results_of_a_frozen_node_are_dropped_after_a_takeover() {
     let world = World::new();
-    let nodes = vec![world.join(0, 1, RULES).await, world.join(1, 1, RULES).await];
+    let nodes = vec![world.start_node(0, 1, RULES).await, world.start_node(1, 1, RULES).await];
     sleep(SECOND * 52).await;
-    let owner = here(&nodes)[0];
-    assert_eq!(world.told.lock().len(), 1);
-    // As a process that is frozen in the middle of a slot: the others miss it, and it wakes up later.
-    *world.stuck.lock() = Some(SECOND * 30);
+    let owner = evaluating_nodes(&nodes)[0];
+    assert_eq!(world.sent_alerts.lock().len(), 1);
+
+    // Simulate a process that freezes during an evaluation, is considered dead, and wakes up later.
+    *world.next_query_delay.lock() = Some(SECOND * 30);
     sleep(SECOND * 9).await;
-    assert!(world.stuck.lock().is_none());
-    world.miss(owner as u64);
+    assert!(world.next_query_delay.lock().is_none());
+    world.remove_peer(owner as u64);
     sleep(SECOND * 60).await;
-    assert_eq!(here(&nodes), [1 - owner]);
+
+    assert_eq!(evaluating_nodes(&nodes), [1 - owner]);
     for series in [r#"r{i="1"}"#, r#"ALERTS_FOR_STATE{alertname="A", i="1"}"#] {
-        let slots = world.slots(series);
-        assert!(slots.len() >= 20 && slots.iter().all(|(_, times)| *times == 1), "{slots:?}");
-        assert_no_gap(&slots, 5_000);
+        let writes = world.writes_of_series(series);
+        assert!(writes.len() >= 20 && writes.iter().all(|(_, times)| *times == 1), "{writes:?}");
+        assert_no_gap(&writes, 5_000);
     }
-    // The next one tells again what fires; the one that woke up tells nothing.
-    let told = world.told.lock();
-    assert_eq!(told.len(), 2, "{told:?}");
+
+    // The new owner resends the firing alert, and the node that woke up sends nothing.
+    let sent = world.sent_alerts.lock();
+    assert_eq!(sent.len(), 2, "{sent:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reload_just_after_a_start_still_ends_alerts() {
+async fn reload_just_after_a_start_still_resolves_alerts() {
     let world = World::new();
-    let node = world.join(0, 1, RULES).await;
+    let node = world.start_node(0, 1, RULES).await;
     sleep(SECOND * 61).await;
     node.shutdown().await;
-    world.miss(0);
+    world.remove_peer(0);
     sleep(SECOND * 20).await;
-    let node = world.join(0, 2, RULES).await;
-    // It knows of the alert and has evaluated nothing yet.
+    let node = world.start_node(0, 2, RULES).await;
+
+    // The node has resumed the alert, but has not run an evaluation yet.
     sleep(Duration::from_millis(100)).await;
-    assert_eq!(here(std::slice::from_ref(&node)), [0]);
-    let before = world.told.lock().len();
-    world.reload(&node, &RULES.replace("x > 0", "x < 0")).await;
+    assert_eq!(evaluating_nodes(std::slice::from_ref(&node)), [0]);
+
+    let sent_before = world.sent_alerts.lock().len();
+    world.reload_rules(&node, &RULES.replace("x > 0", "x < 0")).await;
     sleep(SECOND * 11).await;
-    let told = world.told.lock().clone();
-    assert_eq!((before, told.len()), (1, 2), "{told:?}");
-    assert!(told[1].1.ends_at <= world.clock.now_ms(), "{told:?}");
+    let sent = world.sent_alerts.lock().clone();
+    assert_eq!((sent_before, sent.len()), (1, 2), "{sent:?}");
+    assert!(sent[1].1.ends_at <= world.clock.now_ms(), "{sent:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn slots_that_come_while_others_are_made_up_for_are_not_left_out() {
+async fn evaluations_that_become_due_during_a_catch_up_are_not_skipped() {
     let world = World::new();
-    let mut nodes = vec![world.join(0, 1, RULES).await, world.join(1, 1, RULES).await];
+    let mut nodes = vec![world.start_node(0, 1, RULES).await, world.start_node(1, 1, RULES).await];
     sleep(SECOND * 11).await;
-    let owner = here(&nodes)[0];
+    let owner = evaluating_nodes(&nodes)[0];
     nodes.remove(owner).kill_for_tests();
     sleep(SECOND * 41).await;
-    // Eight slots with two queries each: two more come before that is done.
-    *world.pace.lock() = Duration::from_millis(700);
-    world.miss(owner as u64);
+
+    // Eight evaluations with two queries each must be caught up, and two more become due meanwhile.
+    *world.query_latency.lock() = Duration::from_millis(700);
+    world.remove_peer(owner as u64);
     sleep(SECOND * 40).await;
-    let slots = world.slots(r#"r{i="1"}"#);
-    assert_no_gap(&slots, 5_000);
-    assert!(world.clock.now_ms() - slots.last().unwrap().0 < 7_000, "{slots:?}");
+
+    let writes = world.writes_of_series(r#"r{i="1"}"#);
+    assert_no_gap(&writes, 5_000);
+    assert!(world.clock.now_ms() - writes.last().unwrap().0 < 7_000, "{writes:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_goes_on_with_a_changed_rule_ends_its_alerts_and_no_others() {
+async fn takeover_with_a_changed_rule_resolves_only_the_alerts_of_that_rule() {
     let rules = format!("{RULES}- {{name: h, rules: [{{alert: A, expr: vector(1)}}]}}\n");
-    for unreadable in [0, 12_000] {
+    for unreadable_ms in [0, 12_000] {
         let world = World::new();
-        let node = world.join(0, 1, &rules).await;
+        let node = world.start_node(0, 1, &rules).await;
         sleep(SECOND * 61).await;
         node.shutdown().await;
-        world.miss(0);
-        *world.unreadable.lock() = world.clock.now_ms() + unreadable;
-        let _next = world.join(1, 1, &rules.replace("x > 0", "x < 0")).await;
+        world.remove_peer(0);
+
+        *world.unreadable_until.lock() = world.clock.now_ms() + unreadable_ms;
+        let _next = world.start_node(1, 1, &rules.replace("x > 0", "x < 0")).await;
         sleep(SECOND * 30).await;
-        let (now, told) = (world.clock.now_ms(), world.told.lock().clone());
-        let ends = told.iter().filter(|(_, notice)| notice.ends_at <= now);
-        assert_eq!(ends.map(|(_, end)| end.annotations.get("i")).collect::<Vec<_>>(), [Some("of 1")]);
-        let left = world.instant(&TenantId::anonymous(), "ALERTS", now, "").await.unwrap();
-        assert_eq!(left.iter().map(|alert| alert.labels.get("i")).collect::<Vec<_>>(), [None]);
+
+        let (now, sent) = (world.clock.now_ms(), world.sent_alerts.lock().clone());
+        let resolved = sent.iter().filter(|(_, alert)| alert.ends_at <= now);
+        assert_eq!(resolved.map(|(_, alert)| alert.annotations.get("i")).collect::<Vec<_>>(), [Some("of 1")]);
+        let remaining = world.instant_query(&TenantId::anonymous(), "ALERTS", now, "").await.unwrap();
+        assert_eq!(remaining.iter().map(|alert| alert.labels.get("i")).collect::<Vec<_>>(), [None]);
     }
 }

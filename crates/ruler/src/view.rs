@@ -6,20 +6,20 @@ use model::Labels;
 
 use crate::step::{Alert, AlertState};
 
-/// How the last evaluation of a rule went.
+/// The health of a rule, according to its last evaluation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Health {
-    /// There was none yet.
+    /// The rule has not been evaluated yet.
     #[default]
     Unknown,
-    /// Well.
+    /// The last evaluation succeeded.
     Ok,
-    /// It failed.
+    /// The last evaluation failed.
     Err,
 }
 
 impl Health {
-    /// The word used in the API.
+    /// Returns the name that is used in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
@@ -29,84 +29,84 @@ impl Health {
     }
 }
 
-/// A group.
+/// A rule group as the API and the web UI show it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GroupView {
-    /// Whose it is.
+    /// The tenant that owns the group.
     pub tenant: String,
-    /// Its name.
+    /// The group name, unique within its file or namespace.
     pub name: String,
-    /// The file it stands in, or the namespace.
+    /// The rule file or the namespace that contains the group.
     pub file: String,
-    /// What pages of a long list name it by.
+    /// The token that identifies the group in paginated listings.
     pub token: String,
-    /// How often it is evaluated.
+    /// The evaluation interval, in seconds.
     pub interval: f64,
-    /// The most series or alerts that a rule may give; 0 = any number.
+    /// The maximum number of series or alerts that a rule may produce; 0 means unlimited.
     pub limit: usize,
-    /// Its rules, in order.
+    /// The rules, in file order.
     pub rules: Vec<RuleView>,
-    /// When it was last evaluated; 0 = not yet.
+    /// When the group was last evaluated, in ms, or 0 if never.
     pub last_evaluation: i64,
-    /// How long that took.
+    /// The duration of the last evaluation, in seconds.
     pub evaluation_time: f64,
 }
 
-/// A rule.
+/// A rule as the API and the web UI show it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RuleView {
-    /// Its name.
+    /// The alert name or the recorded metric name.
     pub name: String,
-    /// Its expression.
+    /// The PromQL expression.
     pub query: String,
-    /// Its labels as written, those of the group among them.
+    /// The rule's labels as written, including those of its group.
     pub labels: BTreeMap<String, String>,
-    /// How the last evaluation went.
+    /// Whether the last evaluation succeeded.
     pub health: Health,
-    /// Why it failed, or empty.
+    /// The error of the last evaluation, a description of its missing regions, or empty.
     pub last_error: String,
-    /// When it was last evaluated; 0 = not yet.
+    /// When the rule was last evaluated, in ms, or 0 if never.
     pub last_evaluation: i64,
-    /// How long that took.
+    /// The duration of the last evaluation, in seconds.
     pub evaluation_time: f64,
-    /// What only alerting rules have.
+    /// The alerting details, or `None` for a recording rule.
     pub alerting: Option<AlertingView>,
 }
 
-/// What only alerting rules have.
+/// The part of a rule's view that only alerting rules have.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AlertingView {
-    /// What the furthest of its alerts is at; `None` = not evaluated yet.
+    /// The highest state among the rule's alerts, or `None` if the rule has not been evaluated yet.
     pub state: Option<AlertState>,
-    /// `for`.
+    /// The rule's `for`, in seconds.
     pub duration: f64,
-    /// `keep_firing_for`.
+    /// The rule's `keep_firing_for`, in seconds.
     pub keep_firing_for: f64,
-    /// Annotations as written.
+    /// The unexpanded annotation templates.
     pub annotations: Labels,
-    /// Alerts that are pending or fire.
+    /// The pending and firing alerts.
     pub alerts: Vec<AlertView>,
 }
 
-/// An alert.
+/// An alert as the API and the web UI show it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AlertView {
-    /// Its labels.
+    /// The labels that identify the alert.
     pub labels: Labels,
-    /// Its annotations.
+    /// The expanded annotations.
     pub annotations: Labels,
-    /// What it is at.
+    /// Whether the alert is pending or firing.
     pub state: AlertState,
-    /// Since when it holds.
+    /// The time since which the condition has been true, in ms.
     pub active_at: i64,
-    /// Since when it only fires on because of `keep_firing_for`.
+    /// The time since which the alert has been firing only because of `keep_firing_for`, in ms.
     pub keep_firing_since: Option<i64>,
     /// The value of the expression.
     pub value: f64,
 }
 
 impl AlertView {
-    pub(crate) fn of(labels: &Labels, alert: &Alert) -> Self {
+    pub(crate) fn from_alert(labels: &Labels, alert: &Alert) -> Self {
         Self {
             labels: labels.clone(),
             annotations: alert.annotations.clone(),

@@ -1,4 +1,4 @@
-//! How long after a gap in its samples an alerting rule undercounts.
+//! Computes how long an alerting rule undercounts after a gap in its samples.
 //!
 //! `rate(requests[10m])` is too low until its window has filled. A rule that tests for a high value then resolves too early,
 //! and one that tests for a low value fires. A ratio of such values is not affected.
@@ -16,52 +16,52 @@ const ACCUMULATING: [&str; 7] =
     ["rate", "increase", "delta", "changes", "resets", "count_over_time", "sum_over_time"];
 /// Functions that divide parts of their input by each other.
 const NORMALIZING: [&str; 3] = ["histogram_quantile", "histogram_fraction", "histogram_avg"];
-/// How many recording rules in a chain are followed.
+/// The maximum length of a chain of recording rules that is followed.
 const MAX_DEPTH: usize = 5;
 
-/// The times after a gap during which a rule's result may be wrong, in ms.
+/// How long after a gap a rule's result may be wrong, in ms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WarmUp {
-    /// It may resolve although the condition holds.
+    /// How long an alert may resolve although its condition is true.
     pub false_resolution: i64,
-    /// It may fire although the condition does not hold.
+    /// How long an alert may fire although its condition is false.
     pub false_firing: i64,
 }
 
-/// The windows behind the metrics that recording rules write.
+/// The warm-up window of each metric that recording rules write, by tenant, in ms.
 #[derive(Debug, Default)]
 pub struct RecordedWindows(BTreeMap<TenantId, BTreeMap<String, i64>>);
 
 impl RecordedWindows {
     /// Analyses the recording rules of all tenants.
     pub fn new(groups: &[Group]) -> Self {
-        let mut known = Self::default();
+        let mut windows = Self::default();
         for _ in 0..MAX_DEPTH {
             let mut next = Self::default();
             for group in groups {
                 for rule in group.rules.iter().filter(|rule| !rule.is_alerting()) {
-                    let of_tenant = next.0.entry(group.tenant.clone()).or_default();
-                    let longest = of_tenant.entry(rule.name.clone()).or_default();
-                    *longest = known.window(&group.tenant, &rule.tree).max(*longest);
+                    let tenant_windows = next.0.entry(group.tenant.clone()).or_default();
+                    let longest = tenant_windows.entry(rule.name.clone()).or_default();
+                    *longest = windows.undercount_window(&group.tenant, &rule.tree).max(*longest);
                 }
             }
-            known = next;
+            windows = next;
         }
-        known
+        windows
     }
 
-    /// The warm-up of an alerting rule of `tenant`.
+    /// Returns the warm-up times of an alerting rule of `tenant`.
     pub fn warm_up(&self, tenant: &TenantId, rule: &Rule) -> WarmUp {
         WarmUp {
-            false_resolution: self.window(tenant, &rule.tree),
-            false_firing: self.lower_bound_window(tenant, &rule.tree),
+            false_resolution: self.undercount_window(tenant, &rule.tree),
+            false_firing: self.false_firing_window(tenant, &rule.tree),
         }
     }
 
-    /// How long the value of `expr` is too low.
-    fn window(&self, tenant: &TenantId, expr: &Expr) -> i64 {
+    /// Returns how long after a gap the value of `expr` is too low, in ms.
+    fn undercount_window(&self, tenant: &TenantId, expr: &Expr) -> i64 {
         let children: Vec<i64> =
-            expr.children().into_iter().map(|child| self.window(tenant, child)).collect();
+            expr.children().into_iter().map(|child| self.undercount_window(tenant, child)).collect();
         let longest = children.iter().copied().max().unwrap_or(0);
         let recorded = |name: &str| self.0.get(tenant).and_then(|windows| windows.get(name)).copied();
 
@@ -70,15 +70,15 @@ impl RecordedWindows {
             ExprKind::Matrix(matrix) => recorded(&matrix.selector.name).unwrap_or(0),
             ExprKind::Call(call) if NORMALIZING.contains(&call.function.name) => 0,
             ExprKind::Call(call) if ACCUMULATING.contains(&call.function.name) => {
-                longest.saturating_add(call.args.first().map_or(0, range_of))
+                longest.saturating_add(call.args.first().map_or(0, range_ms_of))
             }
             ExprKind::Binary(binary) if binary.op == BinaryOp::Div && children == [longest, longest] => 0,
             _ => longest,
         }
     }
 
-    /// The longest window of a value that `expr` requires to be low.
-    fn lower_bound_window(&self, tenant: &TenantId, expr: &Expr) -> i64 {
+    /// Returns the longest undercount window of any value that `expr` compares as the lower side.
+    fn false_firing_window(&self, tenant: &TenantId, expr: &Expr) -> i64 {
         let operands = match &expr.kind {
             ExprKind::Binary(binary) => match binary.op {
                 BinaryOp::Lt | BinaryOp::Le => Some((&binary.lhs, &binary.rhs)),
@@ -88,20 +88,23 @@ impl RecordedWindows {
             _ => None,
         };
         // Two sides with the same window are too low by the same factor.
-        let own = operands.map_or(0, |(low, high)| {
-            let window = self.window(tenant, low);
-            if window > self.window(tenant, high) { window } else { 0 }
+        let own_window = operands.map_or(0, |(low, high)| {
+            let window = self.undercount_window(tenant, low);
+            if window > self.undercount_window(tenant, high) { window } else { 0 }
         });
 
-        expr.children().into_iter().map(|child| self.lower_bound_window(tenant, child)).fold(own, i64::max)
+        expr.children()
+            .into_iter()
+            .map(|child| self.false_firing_window(tenant, child))
+            .fold(own_window, i64::max)
     }
 }
 
-fn range_of(expr: &Expr) -> i64 {
+fn range_ms_of(expr: &Expr) -> i64 {
     match &expr.kind {
         ExprKind::Matrix(matrix) => matrix.range_ms,
         ExprKind::Subquery(subquery) => subquery.range_ms,
-        ExprKind::Paren(inner) => range_of(inner),
+        ExprKind::Paren(inner) => range_ms_of(inner),
         _ => 0,
     }
 }
@@ -128,8 +131,8 @@ mod tests {
             ("predict_linear(free[6h], 3600) < 0", 0, 0),
         ] {
             let expr = promql::parse(query, &promql::ParseOptions::default()).unwrap();
-            assert_eq!(windows.window(&tenant, &expr), false_resolution, "{query}");
-            assert_eq!(windows.lower_bound_window(&tenant, &expr), false_firing, "{query}");
+            assert_eq!(windows.undercount_window(&tenant, &expr), false_resolution, "{query}");
+            assert_eq!(windows.false_firing_window(&tenant, &expr), false_firing, "{query}");
         }
     }
 }

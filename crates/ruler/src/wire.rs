@@ -7,10 +7,11 @@ use model::Labels;
 use crate::step::AlertState;
 use crate::view::{AlertView, AlertingView, GroupView, Health, RuleView};
 
-/// Nodes of other versions have another one.
+/// The version of the encoding. Data with any other version is rejected.
 const VERSION: u8 = 1;
 
-/// A value that has bytes. Reading takes them off the front; `None` when they are damaged.
+/// A value with a binary encoding. `take` consumes it from the front of `input`, and returns `None`
+/// if the bytes are corrupt.
 pub(crate) trait Wire: Sized {
     fn put(&self, out: &mut Vec<u8>);
     fn take(input: &mut &[u8]) -> Option<Self>;
@@ -55,7 +56,7 @@ structs! {
     AlertView { labels, annotations, state, active_at, keep_firing_since, value }
 }
 
-/// Values that are one of a few.
+/// Implements [`Wire`] for fieldless enums, which are encoded as the index of the variant.
 macro_rules! choices {
     ($($type:ty: $($value:path),*;)*) => {$(
         impl Wire for $type {
@@ -154,19 +155,21 @@ impl<T: Wire> Wire for Vec<T> {
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
-        // Nothing is allocated for a count alone: each value has a byte at least.
+        // A corrupt count cannot cause a large allocation, because each value consumes at least one
+        // byte.
         (0..u32::take(input)?).map(|_| T::take(input)).collect()
     }
 }
 
-/// The bytes of `value`.
+/// Encodes `value`, preceded by the version byte.
 pub(crate) fn encode(value: &impl Wire) -> Vec<u8> {
     let mut out = vec![VERSION];
     value.put(&mut out);
     out
 }
 
-/// Reads them back; `None` when they are damaged, or of another version.
+/// Decodes the output of [`encode`]. Returns `None` if the bytes are corrupt or have another
+/// version.
 pub(crate) fn decode<T: Wire>(bytes: &[u8]) -> Option<T> {
     let (&VERSION, mut rest) = bytes.split_first()? else { return None };
     let value = T::take(&mut rest)?;
@@ -178,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn views_come_back_and_cut_ones_do_not() {
+    fn views_round_trip_and_truncated_input_is_rejected() {
         let labels = Labels::from_pairs([("a", "b"), ("c", "ü")]).unwrap();
         let alert = AlertView {
             labels: labels.clone(),
@@ -216,13 +219,15 @@ mod tests {
             last_evaluation: 6,
             evaluation_time: 0.5,
         };
+
         let groups = vec![group.clone(), group];
         let bytes = encode(&groups);
         assert_eq!(decode(&bytes), Some(groups));
+
         for cut in 0..bytes.len() {
             assert_eq!(decode::<Vec<GroupView>>(&bytes[..cut]), None, "cut at {cut}");
         }
-        // A count that no memory would hold.
+        // A huge element count is rejected without allocating.
         assert_eq!(decode::<Vec<GroupView>>(&[VERSION, 255, 255, 255, 255]), None);
     }
 }

@@ -1,14 +1,15 @@
 //! Turns the body of one scrape into series and samples: cache, target labels, metric relabelling and limits.
 //!
-//! A function of its arguments. Its counts, and the errors that fail a scrape, follow upstream's `scrapeLoop.append`.
+//! The module keeps no state of its own. Its counts, and the errors that fail a scrape, follow
+//! upstream's `scrapeLoop.append`.
 
 use std::sync::Arc;
 
 use formats::buckets::{MAX_SCHEMA, limit_buckets, reduce_resolution, schema_for_factor};
 use formats::negotiate::ExpositionFormat;
-use formats::protobuf::{self, Histograms, Item, ParsedExemplar, Value};
-use formats::text::custom::{ConvertedEntry, CustomBuckets};
-use formats::text::{Entry, ExemplarEntry, Parser, SeriesEntry, TextFormat, series_labels};
+use formats::protobuf::{self, HistogramOptions, Item, ParsedExemplar, Value};
+use formats::text::custom::{ConvertedEntry, CustomBucketsParser};
+use formats::text::{Entry, ExemplarEntry, Parser, SeriesEntry, TextFormat, decode_series_labels};
 use model::relabel::{NameScheme, relabel};
 use model::seam::{BatchSeries, Shared};
 use model::{
@@ -18,38 +19,38 @@ use model::{
 
 use crate::cache::{MAX_LABEL_BYTES, SeriesCache, SeriesResolution};
 use crate::config::JobConfig;
-use crate::steady::{CachedBody, Lines};
+use crate::steady::{CachedBody, SampleLines};
 
-/// Samples further ahead than this are refused, ms.
+/// Samples further ahead of the scrape time than this are rejected, in milliseconds.
 pub(crate) const MAX_AHEAD_MS: i64 = 10 * 60 * 1000;
 
-/// Why a body is not stored.
+/// An error that fails a scrape, so that none of its samples is stored.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AppendError {
-    /// The text does not parse.
+    /// The body cannot be parsed.
     #[error(transparent)]
     Parse(#[from] formats::DecodeError),
-    /// A series' labels do not form a set.
+    /// The labels of a series are not a valid label set.
     #[error("{error} in series {series}")]
     Labels {
-        /// The series as exposed, cut.
+        /// The series text as exposed, truncated.
         series: String,
-        /// What is wrong.
+        /// The reason why the labels are invalid.
         error: model::LabelError,
     },
     /// A series has no name after relabelling.
     #[error("missing metric name (__name__ label)")]
     NoName,
-    /// A name that the job does not accept.
+    /// A metric or label name is invalid under the job's name scheme.
     #[error("invalid metric name or label names: {0}")]
     BadName(String),
-    /// A label limit.
+    /// A series exceeds a limit on the number or length of its labels.
     #[error("{0}")]
     LabelLimit(String),
-    /// More samples than `sample_limit`.
+    /// The scrape has more samples than `sample_limit`.
     #[error("sample limit exceeded")]
     SampleLimit,
-    /// A native histogram with more buckets than `native_histogram_bucket_limit`, however coarse.
+    /// A native histogram exceeds `native_histogram_bucket_limit` even at the lowest resolution.
     #[error("histogram bucket limit exceeded")]
     BucketLimit,
     /// The labels of all series together are too large.
@@ -57,22 +58,22 @@ pub(crate) enum AppendError {
     LabelBytes,
 }
 
-/// What a body held.
+/// The series, samples and counts parsed from one scrape body.
 #[derive(Debug, Default)]
 pub(crate) struct AppendStats {
     /// Series with ranges into the cache's label bytes.
     pub(crate) series: Shared<BatchSeries>,
-    /// The scrape was recognised: `series` are those of the whole batch, the report's too.
+    /// Whether the scrape took the fast path. If so, `series` already includes the report series.
     pub(crate) is_steady: bool,
-    /// By what the next scrape can be recognised.
-    pub(crate) known: Option<CachedBody>,
+    /// The template with which the next scrape can take the fast path.
+    pub(crate) cached_body: Option<CachedBody>,
     /// Samples of all series.
     pub(crate) samples: Vec<Sample>,
-    /// Start timestamps of `samples`, one each; 0 = not stated.
+    /// The start timestamp of each of `samples`; 0 if the target exposes none.
     pub(crate) starts: Vec<i64>,
     /// Native histograms of all series.
     pub(crate) histograms: Vec<(i64, Arc<Histogram>)>,
-    /// Their start timestamps, or empty.
+    /// The start timestamp of each of `histograms`; empty if the target exposes none.
     pub(crate) histogram_starts: Vec<i64>,
     /// Exemplars of all series.
     pub(crate) exemplars: Vec<Exemplar>,
@@ -80,61 +81,64 @@ pub(crate) struct AppendStats {
     pub(crate) scraped: u64,
     /// Samples after relabelling.
     pub(crate) after_relabelling: u64,
-    /// Series that the scrape before did not have.
+    /// The number of series that the previous scrape did not have.
     pub(crate) series_added: u64,
-    /// Samples left out because the scrape had their series already.
+    /// The number of samples skipped because their series already appeared in this scrape.
     pub(crate) duplicates: u64,
-    /// Samples left out because they lie too far ahead.
+    /// The number of samples skipped because their timestamp is too far in the future.
     pub(crate) out_of_bounds: u64,
 }
 
-/// What is read, and for whom.
+/// A scraped body and the settings of the target that it came from.
 pub(crate) struct ScrapeInput<'a> {
-    /// The body.
+    /// The decompressed response body.
     pub(crate) body: &'a [u8],
-    /// What it is.
+    /// The exposition format of the body.
     pub(crate) format: ExpositionFormat,
-    /// When it was scraped, ms.
+    /// The scrape time in milliseconds.
     pub(crate) timestamp: i64,
-    /// Which forms of histograms the target gives.
-    pub(crate) histograms: Histograms,
+    /// The forms in which the target's histograms are ingested.
+    pub(crate) histograms: HistogramOptions,
     /// The target's labels.
     pub(crate) target: &'a Labels,
-    /// Series get the labels `__type__` and `__unit__`.
-    pub(crate) typed: bool,
+    /// Whether series get the labels `__type__` and `__unit__`.
+    pub(crate) type_and_unit_labels: bool,
 }
 
-/// Begins a scrape of `cache`, unless it is recognised, and reads what was scraped. On an error, the counts say how far it came and
-/// nothing of it may be stored.
-pub(crate) fn append(
-    scraped: &ScrapeInput<'_>,
+/// Parses a scraped body. Begins a scrape in `cache` unless the fast path applies. On an error, the
+/// counts cover the part that was parsed, and no sample may be stored.
+pub(crate) fn append_scrape(
+    input: &ScrapeInput<'_>,
     job: &JobConfig,
     cache: &mut SeriesCache,
 ) -> (AppendStats, Result<(), AppendError>) {
-    if let Some(steady) = cache.steady().and_then(|steady| steady.read(scraped)) {
+    if let Some(steady) = cache.steady_scrape().and_then(|steady| steady.try_parse(input)) {
         return (steady, Ok(()));
     }
-    cache.begin();
-    let hint = cache.len_hint() + 16;
-    let out = AppendStats { samples: Vec::with_capacity(hint), ..AppendStats::default() };
-    let mut reader = Reader {
+
+    cache.begin_scrape();
+    let capacity = cache.len_hint() + 16;
+    let out = AppendStats { samples: Vec::with_capacity(capacity), ..AppendStats::default() };
+    let mut reader = BodyReader {
         job,
-        scraped,
+        input,
         max_schema: schema_for_factor(job.native_histogram_min_bucket_factor),
         cache,
         out,
-        series: Vec::with_capacity(hint),
+        series: Vec::with_capacity(capacity),
         lines: None,
         builder: LabelsBuilder::new(),
-        family: scraped.typed.then(Family::default),
-        over_limit: None,
+        family: input.type_and_unit_labels.then(Family::default),
+        limit_error: None,
     };
-    let result = match scraped.format {
-        ExpositionFormat::Prometheus => reader.text(TextFormat::Prometheus),
-        ExpositionFormat::OpenMetrics => reader.text(TextFormat::OpenMetrics),
-        ExpositionFormat::Protobuf => reader.protobuf(),
+
+    let result = match input.format {
+        ExpositionFormat::Prometheus => reader.read_text(TextFormat::Prometheus),
+        ExpositionFormat::OpenMetrics => reader.read_text(TextFormat::OpenMetrics),
+        ExpositionFormat::Protobuf => reader.read_protobuf(),
     };
-    let result = result.and(reader.over_limit.map_or(Ok(()), Err));
+    let result = result.and(reader.limit_error.map_or(Ok(()), Err));
+
     let mut out = reader.out;
     out.series = reader.series.into();
     if out.starts.iter().all(|start| *start == 0) {
@@ -143,42 +147,44 @@ pub(crate) fn append(
     if out.histogram_starts.iter().all(|start| *start == 0) {
         out.histogram_starts = Vec::new();
     }
+
     if let Some(lines) = reader.lines.filter(|_| result.is_ok()) {
-        out.known = CachedBody::new(scraped, lines, &out);
+        out.cached_body = CachedBody::new(input, lines, &out);
     }
     (out, result)
 }
 
-struct Reader<'a> {
+struct BodyReader<'a> {
     job: &'a JobConfig,
-    scraped: &'a ScrapeInput<'a>,
+    input: &'a ScrapeInput<'a>,
     max_schema: i8,
     cache: &'a mut SeriesCache,
     out: AppendStats,
     series: Vec<BatchSeries>,
-    /// As long as all of them have nothing but a value.
-    lines: Option<Lines>,
+    /// The sample lines so far; `None` once a sample has a timestamp or an exemplar.
+    lines: Option<SampleLines>,
     builder: LabelsBuilder,
-    /// With labels of types and units, the family that the last metadata was of.
+    /// The metric family of the latest metadata; `None` unless type and unit labels are enabled.
     family: Option<Family>,
-    /// A limit that fails the scrape, though it is read to its end.
-    over_limit: Option<AppendError>,
+    /// The error of an exceeded limit. It fails the scrape, but the body is still parsed to the
+    /// end.
+    limit_error: Option<AppendError>,
 }
 
-/// What the labels `__type__` and `__unit__` of the next series say.
+/// The metric family that supplies the labels `__type__` and `__unit__` for the following series.
 #[derive(Debug, Default)]
 struct Family {
     name: String,
-    /// Holds until another type is stated, of whatever family (upstream's habit).
+    /// Applies until the next type declaration, even across families, as in upstream.
     kind: MetricKind,
     unit: String,
-    /// Scratch for keys of the cache.
+    /// A reusable buffer for building cache keys.
     key: String,
 }
 
 impl Family {
-    /// Takes note that metadata of family `name` comes.
-    fn enter(&mut self, name: &str) -> &mut Self {
+    /// Makes `name` the current family, and clears the unit if the family has changed.
+    fn switch_to(&mut self, name: &str) -> &mut Self {
         if self.name != name {
             name.clone_into(&mut self.name);
             self.unit.clear();
@@ -186,7 +192,7 @@ impl Family {
         self
     }
 
-    /// Adds the labels; what a target states itself under their names gives way.
+    /// Sets the type and unit labels, overriding exposed labels of the same names.
     fn add_labels(&self, builder: &mut LabelsBuilder) {
         if self.kind != MetricKind::Unknown {
             builder.set(TYPE_LABEL, self.kind.as_str());
@@ -197,7 +203,7 @@ impl Family {
     }
 }
 
-/// A sample of either kind of format.
+/// A sample from a text or protobuf exposition.
 struct ScrapedSample<'a> {
     series: &'a str,
     /// Decides how `le` and `quantile` of the series are normalised.
@@ -208,29 +214,30 @@ struct ScrapedSample<'a> {
     exemplars: Exemplars<'a>,
 }
 
-/// Exemplars, not decoded before it is clear that they are wanted.
+/// The exemplars of a sample. Text exemplars are decoded only if the sample is kept.
 enum Exemplars<'a> {
     Text(Option<ExemplarEntry<'a>>),
-    /// Of a histogram: those without a timestamp do not count.
+    /// The exemplars of a converted histogram. Those without a timestamp are ignored.
     Texts(Vec<ExemplarEntry<'a>>),
     Decoded(Vec<ParsedExemplar>),
 }
 
-impl Reader<'_> {
-    fn text(&mut self, format: TextFormat) -> Result<(), AppendError> {
-        let parser = Parser::new(self.scraped.body, format);
-        let Histograms { convert, keep_classic, .. } = self.scraped.histograms;
+impl BodyReader<'_> {
+    fn read_text(&mut self, format: TextFormat) -> Result<(), AppendError> {
+        let parser = Parser::new(self.input.body, format);
+        let HistogramOptions { convert, keep_classic, .. } = self.input.histograms;
         if convert {
-            return self.converted(CustomBuckets::new(parser, keep_classic));
+            return self.read_converted_text(CustomBucketsParser::new(parser, keep_classic));
         }
+
         let mut parser = parser;
-        self.lines = Some(Lines::default());
+        self.lines = Some(SampleLines::default());
         while let Some(entry) = parser.next()? {
-            let before = self.out.samples.len();
-            self.entry(&entry)?;
+            let samples_before = self.out.samples.len();
+            self.append_entry(&entry)?;
             if let (Entry::Series(series), Some(lines)) = (entry, &mut self.lines) {
                 lines.ends.push(parser.offset() as u32);
-                lines.taken.push(self.out.samples.len() > before);
+                lines.appended.push(self.out.samples.len() > samples_before);
                 if series.timestamp.is_some() || series.exemplar.is_some() {
                     self.lines = None;
                 }
@@ -239,12 +246,12 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn converted(&mut self, mut parser: CustomBuckets<'_>) -> Result<(), AppendError> {
+    fn read_converted_text(&mut self, mut parser: CustomBucketsParser<'_>) -> Result<(), AppendError> {
         while let Some(converted) = parser.next()? {
             match converted {
-                ConvertedEntry::Entry(entry) => self.entry(&entry)?,
+                ConvertedEntry::Entry(entry) => self.append_entry(&entry)?,
                 ConvertedEntry::Histogram { series, histogram, timestamp, exemplars } => {
-                    self.series(ScrapedSample {
+                    self.append_sample(ScrapedSample {
                         series: &series,
                         kind: MetricKind::Unknown,
                         value: Value::Histogram(Arc::new(histogram)),
@@ -258,10 +265,10 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn entry(&mut self, entry: &Entry<'_>) -> Result<(), AppendError> {
+    fn append_entry(&mut self, entry: &Entry<'_>) -> Result<(), AppendError> {
         match entry {
             Entry::Series(SeriesEntry { series, kind, value, timestamp, exemplar }) => {
-                return self.series(ScrapedSample {
+                return self.append_sample(ScrapedSample {
                     series,
                     kind: *kind,
                     value: Value::Float(*value),
@@ -271,47 +278,55 @@ impl Reader<'_> {
                 });
             }
             Entry::Type { family, kind } => {
-                let name = family.text();
+                let name = family.unescaped();
                 if let Some(family) = &mut self.family {
-                    family.enter(&name).kind = *kind;
+                    family.switch_to(&name).kind = *kind;
                 }
-                self.cache.note(&name, |m| m.kind == *kind, |m| m.kind = *kind);
+                self.cache.record_metadata(&name, |m| m.kind == *kind, |m| m.kind = *kind);
             }
             Entry::Help { family, help } => {
-                let help = help.text();
-                if let Some(known) = &mut self.family {
-                    known.enter(&family.text());
+                let help = help.unescaped();
+                if let Some(current_family) = &mut self.family {
+                    current_family.switch_to(&family.unescaped());
                 }
-                self.cache.note(&family.text(), |m| m.help == help, |m| m.help = help.to_string());
+                self.cache.record_metadata(
+                    &family.unescaped(),
+                    |m| m.help == help,
+                    |m| m.help = help.to_string(),
+                );
             }
             Entry::Unit { family, unit } => {
-                if let Some(known) = &mut self.family {
-                    (*unit).clone_into(&mut known.enter(&family.text()).unit);
+                if let Some(current_family) = &mut self.family {
+                    (*unit).clone_into(&mut current_family.switch_to(&family.unescaped()).unit);
                 }
-                self.cache.note(&family.text(), |m| m.unit == *unit, |m| m.unit = (*unit).to_owned());
+                self.cache.record_metadata(
+                    &family.unescaped(),
+                    |m| m.unit == *unit,
+                    |m| m.unit = (*unit).to_owned(),
+                );
             }
         }
         Ok(())
     }
 
-    fn protobuf(&mut self) -> Result<(), AppendError> {
-        protobuf::read(self.scraped.body, self.scraped.histograms, |item| match item {
+    fn read_protobuf(&mut self) -> Result<(), AppendError> {
+        protobuf::read(self.input.body, self.input.histograms, |item| match item {
             Item::Family { name, kind, help, unit } => {
                 if let Some(family) = &mut self.family {
-                    family.enter(name).kind = kind;
+                    family.switch_to(name).kind = kind;
                     unit.clone_into(&mut family.unit);
                 }
-                let known = |m: &MetricMetadata| m.kind == kind && m.help == help && m.unit == unit;
-                self.cache.note(name, known, |m| {
+                let is_current = |m: &MetricMetadata| m.kind == kind && m.help == help && m.unit == unit;
+                self.cache.record_metadata(name, is_current, |m| {
                     m.kind = kind;
                     help.clone_into(&mut m.help);
                     unit.clone_into(&mut m.unit);
                 });
                 Ok(())
             }
-            Item::Found(protobuf::ParsedSample { series, value, timestamp, start, exemplars }) => {
+            Item::Sample(protobuf::ParsedSample { series, value, timestamp, start, exemplars }) => {
                 let exemplars = Exemplars::Decoded(exemplars);
-                self.series(ScrapedSample {
+                self.append_sample(ScrapedSample {
                     series,
                     kind: MetricKind::Unknown,
                     value,
@@ -323,29 +338,31 @@ impl Reader<'_> {
         })
     }
 
-    fn series(&mut self, found: ScrapedSample<'_>) -> Result<(), AppendError> {
-        let Some(family) = &mut self.family else { return self.keyed(found.series, found) };
-        // The same text with another type or unit is another series.
+    fn append_sample(&mut self, sample: ScrapedSample<'_>) -> Result<(), AppendError> {
+        let Some(family) = &mut self.family else { return self.append_keyed_sample(sample.series, sample) };
+
+        // The same series text with a different type or unit is a different series.
         let mut key = std::mem::take(&mut family.key);
         key.clear();
-        for part in [found.series, "\0", family.kind.as_str(), "\0", &family.unit] {
+        for part in [sample.series, "\0", family.kind.as_str(), "\0", &family.unit] {
             key.push_str(part);
         }
-        let result = self.keyed(&key, found);
+
+        let result = self.append_keyed_sample(&key, sample);
         if let Some(family) = &mut self.family {
             family.key = key;
         }
         result
     }
 
-    /// Takes a sample whose series the cache knows as `key`.
-    fn keyed(&mut self, key: &str, found: ScrapedSample<'_>) -> Result<(), AppendError> {
+    /// Appends a sample whose series has the cache key `key`.
+    fn append_keyed_sample(&mut self, key: &str, sample: ScrapedSample<'_>) -> Result<(), AppendError> {
         self.out.scraped += 1;
-        let own = if self.job.honor_timestamps { found.timestamp } else { None };
-        let known = self.cache.get(key, found.kind);
-        let labels = match known {
+        let exposed_timestamp = if self.job.honor_timestamps { sample.timestamp } else { None };
+        let cached = self.cache.get(key, sample.kind);
+        let labels = match cached {
             Some(SeriesResolution::Dropped) => return Ok(()),
-            Some(SeriesResolution::Kept { repeated: true, .. }) if own.is_none() => {
+            Some(SeriesResolution::Kept { repeated: true, .. }) if exposed_timestamp.is_none() => {
                 self.out.after_relabelling += 1;
                 self.out.duplicates += 1;
                 return Ok(());
@@ -353,65 +370,73 @@ impl Reader<'_> {
             Some(SeriesResolution::Kept { start, end, .. }) => Some(start..end),
             None => None,
         };
-        // A series that is new and is then refused is not remembered: it owes no staleness marker.
+
+        // A new series whose sample is rejected is not cached: it needs no staleness marker.
         let new_labels = match &labels {
             Some(_) => None,
-            None => match self.new_labels(found.series, found.kind)? {
+            None => match self.build_series_labels(sample.series, sample.kind)? {
                 Some(labels) => Some(labels),
                 None => {
-                    self.cache.insert(key, found.kind, None).ok_or(AppendError::LabelBytes)?;
+                    self.cache.insert(key, sample.kind, None).ok_or(AppendError::LabelBytes)?;
                     return Ok(());
                 }
             },
         };
+
         self.out.after_relabelling += 1;
-        let timestamp = own.unwrap_or(self.scraped.timestamp);
-        let taken = self.out.samples.len() + self.out.histograms.len();
-        if self.job.sample_limit > 0 && taken as u64 + self.out.out_of_bounds >= self.job.sample_limit {
-            self.over_limit = Some(AppendError::SampleLimit);
+        let timestamp = exposed_timestamp.unwrap_or(self.input.timestamp);
+        let appended_count = self.out.samples.len() + self.out.histograms.len();
+        if self.job.sample_limit > 0
+            && appended_count as u64 + self.out.out_of_bounds >= self.job.sample_limit
+        {
+            self.limit_error = Some(AppendError::SampleLimit);
             return Ok(());
         }
-        if timestamp > self.scraped.timestamp.saturating_add(MAX_AHEAD_MS) {
+        if timestamp > self.input.timestamp.saturating_add(MAX_AHEAD_MS) {
             self.out.out_of_bounds += 1;
             return Ok(());
         }
-        let Some(value) = self.within_bucket_limit(found.value) else {
-            self.over_limit.get_or_insert(AppendError::BucketLimit);
+        let Some(value) = self.apply_bucket_limit(sample.value) else {
+            self.limit_error.get_or_insert(AppendError::BucketLimit);
             return Ok(());
         };
+
         let labels = match (labels, new_labels) {
             (Some(labels), _) => labels,
             (None, new) => {
                 self.out.series_added += 1;
-                self.cache.insert(key, found.kind, new.as_ref()).ok_or(AppendError::LabelBytes)?
+                self.cache.insert(key, sample.kind, new.as_ref()).ok_or(AppendError::LabelBytes)?
             }
         };
+
         let (first_sample, first_histogram) = (self.out.samples.len(), self.out.histograms.len());
         match value {
             Value::Float(value) => {
                 self.out.samples.push(Sample { timestamp, value });
-                self.out.starts.push(found.start);
+                self.out.starts.push(sample.start);
             }
             Value::Histogram(histogram) => {
                 self.out.histograms.push((timestamp, histogram));
-                self.out.histogram_starts.push(found.start);
+                self.out.histogram_starts.push(sample.start);
             }
         }
+
         let first_exemplar = self.out.exemplars.len();
-        self.exemplars(found.exemplars, timestamp);
+        self.append_exemplars(sample.exemplars, timestamp);
         let range = |first: usize, end: usize| first as u32..end as u32;
         self.series.push(BatchSeries {
             labels,
             samples: range(first_sample, self.out.samples.len()),
             histograms: range(first_histogram, self.out.histograms.len()),
             exemplars: range(first_exemplar, self.out.exemplars.len()),
-            untracked: own.is_some() && !self.job.track_timestamps_staleness,
+            untracked: exposed_timestamp.is_some() && !self.job.track_timestamps_staleness,
         });
         Ok(())
     }
 
-    /// `value` as coarse as the job wants it; `None` when it has too many buckets in any resolution.
-    fn within_bucket_limit(&self, value: Value) -> Option<Value> {
+    /// Reduces the resolution of a histogram to fit the job's limits. Returns `None` if it has too
+    /// many buckets at every resolution.
+    fn apply_bucket_limit(&self, value: Value) -> Option<Value> {
         let limit = usize::try_from(self.job.native_histogram_bucket_limit).unwrap_or(usize::MAX);
         if limit == 0 && self.max_schema == MAX_SCHEMA {
             return Some(value);
@@ -425,36 +450,40 @@ impl Reader<'_> {
         Some(Value::Histogram(histogram))
     }
 
-    /// A bad exemplar does not fail a scrape, as upstream.
-    fn exemplars(&mut self, exemplars: Exemplars<'_>, now: i64) {
+    /// Appends the exemplars of a sample. As in upstream, an invalid one does not fail the scrape.
+    fn append_exemplars(&mut self, exemplars: Exemplars<'_>, now: i64) {
         let out = &mut self.out.exemplars;
-        let from = out.len();
+        let first_new = out.len();
+
         match exemplars {
             Exemplars::Text(entry) => out.extend(entry.and_then(|entry| entry.decode(now).ok())),
             Exemplars::Texts(entries) => {
-                let timed = entries.into_iter().filter(|entry| entry.timestamp.is_some());
-                out.extend(timed.filter_map(|entry| entry.decode(now).ok()));
+                let timestamped = entries.into_iter().filter(|entry| entry.timestamp.is_some());
+                out.extend(timestamped.filter_map(|entry| entry.decode(now).ok()));
             }
-            Exemplars::Decoded(found) => {
-                out.extend(found.into_iter().map(|ParsedExemplar { labels, value, timestamp }| Exemplar {
+            Exemplars::Decoded(parsed) => {
+                out.extend(parsed.into_iter().map(|ParsedExemplar { labels, value, timestamp }| Exemplar {
                     labels,
                     value,
                     timestamp: timestamp.unwrap_or(now),
                 }));
             }
         }
-        out[from..].sort_by_key(|exemplar| exemplar.timestamp);
+
+        out[first_new..].sort_by_key(|exemplar| exemplar.timestamp);
     }
 
-    /// The labels of a series that the cache does not know; `None` when it is dropped.
-    fn new_labels(&mut self, series: &str, kind: MetricKind) -> Result<Option<Labels>, AppendError> {
+    /// Builds and validates the labels of an uncached series. Returns `None` if relabelling drops
+    /// it.
+    fn build_series_labels(&mut self, series: &str, kind: MetricKind) -> Result<Option<Labels>, AppendError> {
         let error = |error| AppendError::Labels { series: series.chars().take(200).collect(), error };
-        series_labels(series, kind, &mut self.builder).map_err(error)?;
+        decode_series_labels(series, kind, &mut self.builder).map_err(error)?;
         if let Some(family) = &self.family {
             family.add_labels(&mut self.builder);
         }
         let exposed = self.builder.build().map_err(error)?;
-        let labels = final_labels(&exposed, &self.builder, self.scraped.target, self.job);
+
+        let labels = merge_and_relabel(&exposed, &self.builder, self.input.target, self.job);
         let Some(labels) = labels.map_err(error)? else {
             return Ok(None);
         };
@@ -464,23 +493,25 @@ impl Reader<'_> {
     }
 }
 
-/// Exposed labels with the target's added and metric relabelling done; `None` when the series is dropped. `stated` has them
-/// as the target wrote them: an empty one is none, but where labels are honoured it keeps the target's away.
-fn final_labels(
+/// Adds the target's labels to the exposed ones and applies metric relabelling. Returns `None` if
+/// the series is dropped. `raw_exposed` also has the exposed labels with empty values: these count
+/// as absent, but with `honor_labels` they suppress the target's label of that name.
+fn merge_and_relabel(
     exposed: &Labels,
-    stated: &LabelsBuilder,
+    raw_exposed: &LabelsBuilder,
     target: &Labels,
     job: &JobConfig,
 ) -> Result<Option<Labels>, model::LabelError> {
     let mut builder = LabelsBuilder::from_labels(exposed);
     let mut conflicts: Vec<(&str, &str)> = Vec::new();
     for (name, value) in target {
-        if job.honor_labels && stated.get(name).is_some() {
+        if job.honor_labels && raw_exposed.get(name).is_some() {
             continue;
         }
-        conflicts.extend(exposed.get(name).map(|own| (name, own)));
+        conflicts.extend(exposed.get(name).map(|exposed_value| (name, exposed_value)));
         builder.set(name, value);
     }
+
     // The shortest first, so that `exported_x` is free for `x` before an exposed `exported_x` needs a new name.
     conflicts.sort_by_key(|(name, _)| name.len());
     for (name, value) in conflicts {
@@ -490,6 +521,7 @@ fn final_labels(
         }
         builder.set(&renamed, value);
     }
+
     if !relabel(&job.metric_relabel, &mut builder) {
         return Ok(None);
     }
@@ -510,10 +542,11 @@ fn check_names(labels: &Labels, scheme: NameScheme) -> Result<(), AppendError> {
 }
 
 fn check_label_limits(labels: &Labels, job: &JobConfig) -> Result<(), AppendError> {
-    let cut = |text: &str| text.chars().take(50).collect::<String>();
-    let metric = || cut(labels.metric_name());
-    let over = |len: usize, limit: u64| limit > 0 && len as u64 > limit;
-    if over(labels.len(), job.label_limit) {
+    let truncate = |text: &str| text.chars().take(50).collect::<String>();
+    let metric = || truncate(labels.metric_name());
+    let exceeds = |len: usize, limit: u64| limit > 0 && len as u64 > limit;
+
+    if exceeds(labels.len(), job.label_limit) {
         return Err(AppendError::LabelLimit(format!(
             "label_limit exceeded (metric: {}, number of labels: {}, limit: {})",
             metric(),
@@ -521,22 +554,23 @@ fn check_label_limits(labels: &Labels, job: &JobConfig) -> Result<(), AppendErro
             job.label_limit
         )));
     }
+
     for (name, value) in labels {
-        if over(name.len(), job.label_name_length_limit) {
+        if exceeds(name.len(), job.label_name_length_limit) {
             return Err(AppendError::LabelLimit(format!(
                 "label_name_length_limit exceeded (metric: {}, label name: {}, length: {}, limit: {})",
                 metric(),
-                cut(name),
+                truncate(name),
                 name.len(),
                 job.label_name_length_limit
             )));
         }
-        if over(value.len(), job.label_value_length_limit) {
+        if exceeds(value.len(), job.label_value_length_limit) {
             return Err(AppendError::LabelLimit(format!(
                 "label_value_length_limit exceeded (metric: {}, label name: {}, value: {:?}, length: {}, limit: {})",
                 metric(),
-                cut(name),
-                cut(value),
+                truncate(name),
+                truncate(value),
                 value.len(),
                 job.label_value_length_limit
             )));

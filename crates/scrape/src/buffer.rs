@@ -15,22 +15,22 @@ use tokio::time::Instant;
 use crate::metrics::{DropReason, Metrics};
 use crate::shared::Shared;
 
-/// Between two attempts to store a scrape, and the same during a shutdown.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(200));
-/// How long a scrape waits for its outcome at most, and during a shutdown.
-const WAIT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1));
-/// Between two log lines about the same thing.
+/// The delay between attempts to store a scrape: normally, and during a shutdown.
+const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(200));
+/// The longest time a scrape waits for its write result: normally, and during a shutdown.
+const WRITE_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1));
+/// The minimum time between two log lines about the same kind of failure.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What became of a scrape.
+/// The result of an attempt to store a scrape.
 #[derive(Debug)]
 pub(crate) enum Delivery {
     Stored(WriteReport),
-    /// Another node has the target.
+    /// Storage rejected the scrape because another node owns the target.
     Fenced,
-    /// It is stored later; why not now.
-    Held(String),
-    /// It is never stored; why.
+    /// The scrape is buffered and will be stored later. Contains the reason for the delay.
+    Buffered(String),
+    /// The scrape will never be stored. Contains the reason.
     Dropped(String),
 }
 
@@ -40,117 +40,133 @@ pub(crate) struct Buffer(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// By target, oldest first, with their sizes. A task writes the first of each.
+    /// The scrapes of each target with their sizes, oldest first. One task per target writes the
+    /// oldest.
     queues: HashMap<u64, VecDeque<(WriteBatch, usize)>>,
     bytes: usize,
-    /// Why the last write failed, until the buffer has been empty.
-    failure: Option<String>,
-    /// When each kind of trouble was last logged; `None` is a failure that is retried.
-    logged: HashMap<Option<DropReason>, Instant>,
+    /// The last write error that was logged; cleared when the buffer becomes empty.
+    last_error: Option<String>,
+    /// When each kind of failure was last logged. The key `None` stands for a retryable failure.
+    last_logged: HashMap<Option<DropReason>, Instant>,
 }
 
 impl State {
     fn may_log(&mut self, kind: Option<DropReason>) -> bool {
-        let is_due = self.logged.get(&kind).is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
+        let is_due = self.last_logged.get(&kind).is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if is_due {
-            self.logged.insert(kind, Instant::now());
+            self.last_logged.insert(kind, Instant::now());
         }
         is_due
     }
 
     fn count_dropped(&mut self, metrics: &Metrics, reason: DropReason, scrapes: usize, error: &str) {
-        let total = metrics.dropped(reason).inc_by(scrapes as u64) + scrapes as u64;
+        let total = metrics.dropped_counter(reason).inc_by(scrapes as u64) + scrapes as u64;
         if self.may_log(Some(reason)) {
             tracing::error!(reason = reason.as_str(), total, %error, "scrapes were dropped without being stored");
         }
     }
 }
 
-/// Stores a scrape of `target`, now or later, and gives it to the receivers of remote write. It waits for storage for no longer than
-/// half of `interval`, so that the next scrape is on time.
-pub(crate) async fn deliver(
+/// Stores a scrape of `target`, now or later, and forwards it to remote write. Waits for storage
+/// for at most half of `interval`, so that the next scrape is on time.
+pub(crate) async fn deliver_scrape(
     shared: &Arc<Shared>,
     target: u64,
     batch: WriteBatch,
     interval: Duration,
 ) -> Delivery {
-    let copy = shared.options.forward.as_ref().map(|sink| (sink, batch.clone()));
-    let delivery = match enqueue(shared, target, batch) {
+    let forward = shared.options.forward.as_ref().map(|sink| (sink, batch.clone()));
+    let delivery = match enqueue_scrape(shared, target, batch) {
         Err(delivery) => delivery,
         Ok(outcome) => {
-            let late = async {
-                shared.hurry.cancelled().await;
-                tokio::time::sleep(WAIT.1).await;
+            let shutdown_timeout = async {
+                shared.draining.cancelled().await;
+                tokio::time::sleep(WRITE_TIMEOUTS.1).await;
             };
             let outcome = tokio::select! {
                 biased;
                 outcome = outcome => outcome.ok(),
-                () = tokio::time::sleep(WAIT.0.min(interval / 2)) => None,
-                () = late => None,
+                () = tokio::time::sleep(WRITE_TIMEOUTS.0.min(interval / 2)) => None,
+                () = shutdown_timeout => None,
             };
-            outcome.unwrap_or_else(|| Delivery::Held("storage is slow to respond".into()))
+            outcome.unwrap_or_else(|| Delivery::Buffered("storage is slow to respond".into()))
         }
     };
-    // The node that has the target sends its own samples.
-    if let Some((sink, copy)) = copy.filter(|_| !matches!(delivery, Delivery::Fenced)) {
-        // The sink counts and logs what it cannot take.
+
+    // A fenced scrape is not forwarded: the target's owner forwards its own samples.
+    if let Some((sink, copy)) = forward.filter(|_| !matches!(delivery, Delivery::Fenced)) {
+        // The sink counts and logs the samples that it rejects.
         let _ = sink.write(copy).await;
     }
     delivery
 }
 
-/// Gives the outcome of the first attempt where that begins at once.
-fn enqueue(
+/// Queues a scrape. Returns a receiver for the result of the first write attempt if that starts
+/// immediately; otherwise returns the buffered or dropped status as `Err`.
+fn enqueue_scrape(
     shared: &Arc<Shared>,
     target: u64,
     batch: WriteBatch,
 ) -> Result<oneshot::Receiver<Delivery>, Delivery> {
     let mut state = shared.buffer.0.lock();
-    let before = state.queues.get(&target).and_then(VecDeque::back).map(|(before, _)| before);
-    let (is_first, bytes) = (before.is_none(), size(&batch, before));
-    let why =
-        |state: &State| state.failure.clone().unwrap_or_else(|| "earlier scrapes are not stored yet".into());
-    // The first one is in memory anyway, and the end of a target must not get lost.
+    let previous = state.queues.get(&target).and_then(VecDeque::back).map(|(previous, _)| previous);
+    let (is_first, bytes) = (previous.is_none(), batch_memory_size(&batch, previous));
+    let reason = |state: &State| {
+        state.last_error.clone().unwrap_or_else(|| "earlier scrapes are not stored yet".into())
+    };
+
+    // The limit exempts a target's first queued scrape, which is in memory anyway, and its end
+    // marker, which must not be lost.
     if !is_first && !batch.series.is_empty() && state.bytes + bytes > shared.options.buffer_bytes {
-        let why = why(&state);
-        state.count_dropped(&shared.metrics, DropReason::BufferFull, 1, &why);
-        return Err(Delivery::Dropped(format!("the scrape buffer is full: {why}")));
+        let reason = reason(&state);
+        state.count_dropped(&shared.metrics, DropReason::BufferFull, 1, &reason);
+        return Err(Delivery::Dropped(format!("the scrape buffer is full: {reason}")));
     }
+
     state.queues.entry(target).or_default().push_back((batch, bytes));
     state.bytes += bytes;
     shared.metrics.buffer_bytes.set(state.bytes as i64);
     if !is_first {
-        return Err(Delivery::Held(why(&state)));
+        return Err(Delivery::Buffered(reason(&state)));
     }
-    let (done, outcome) = oneshot::channel();
-    shared.spawn(shared.storing.track_future(store_all(Arc::clone(shared), target, done)));
+
+    let (outcome_sender, outcome) = oneshot::channel();
+    shared.spawn(shared.pending_writes.track_future(drain_target_queue(
+        Arc::clone(shared),
+        target,
+        outcome_sender,
+    )));
     Ok(outcome)
 }
 
-/// Stores the scrapes of `target` until none is left. `first` gets the outcome of the first attempt.
-async fn store_all(shared: Arc<Shared>, target: u64, first: oneshot::Sender<Delivery>) {
-    let mut first = Some(first);
+/// Stores the scrapes of `target` until its queue is empty. Sends the result of the first attempt
+/// to `first_outcome`.
+async fn drain_target_queue(shared: Arc<Shared>, target: u64, first_outcome: oneshot::Sender<Delivery>) {
+    let mut first_outcome = Some(first_outcome);
     loop {
         let oldest = shared.buffer.0.lock().queues.get(&target).and_then(|queue| queue.front().cloned());
         let Some((batch, _)) = oldest else { return };
-        let delivery = judge(&shared, shared.sink.write(batch).await);
-        let is_held = matches!(delivery, Delivery::Held(_));
-        let is_last = !is_held && remove_first(&shared, target);
-        if let Some(first) = first.take() {
-            // The scrape may have stopped waiting.
-            let _ = first.send(delivery);
+
+        let delivery = classify_write_result(&shared, shared.sink.write(batch).await);
+        let is_buffered = matches!(delivery, Delivery::Buffered(_));
+        let is_last = !is_buffered && remove_oldest_scrape(&shared, target);
+        if let Some(first_outcome) = first_outcome.take() {
+            // The scrape loop may have stopped waiting for the result.
+            let _ = first_outcome.send(delivery);
         }
+
         if is_last {
             return;
         }
-        if is_held {
-            tokio::time::sleep(if shared.hurry.is_cancelled() { RETRY.1 } else { RETRY.0 }).await;
+        if is_buffered {
+            tokio::time::sleep(if shared.draining.is_cancelled() { RETRY_DELAYS.1 } else { RETRY_DELAYS.0 })
+                .await;
         }
     }
 }
 
-/// Counts and logs the outcome of an attempt.
-fn judge(shared: &Shared, outcome: Result<WriteReport, Failure>) -> Delivery {
+/// Classifies the result of a write attempt, and counts and logs it.
+fn classify_write_result(shared: &Shared, outcome: Result<WriteReport, Failure>) -> Delivery {
     let metrics = &shared.metrics;
     let failure = match outcome {
         Ok(report) if report.rejected.contains_key(&RejectReason::Fenced) => {
@@ -163,22 +179,24 @@ fn judge(shared: &Shared, outcome: Result<WriteReport, Failure>) -> Delivery {
         }
         Err(failure) => failure,
     };
+
     metrics.write_failures.inc();
     let (mut state, error) = (shared.buffer.0.lock(), failure.to_string());
     if !matches!(failure.code, Code::Unavailable | Code::Timeout | Code::WrongOwner) {
         state.count_dropped(metrics, DropReason::Rejected, 1, &error);
         return Delivery::Dropped(error);
     }
+
     if state.may_log(None) {
         let scrapes: usize = state.queues.values().map(VecDeque::len).sum();
         tracing::warn!(scrapes, bytes = state.bytes, %error, "storage is unavailable: scrapes are held in memory");
-        state.failure = Some(error.clone());
+        state.last_error = Some(error.clone());
     }
-    Delivery::Held(error)
+    Delivery::Buffered(error)
 }
 
-/// Gives whether it was the last of its target.
-fn remove_first(shared: &Shared, target: u64) -> bool {
+/// Removes the oldest queued scrape of `target`. Returns whether the queue is now empty.
+fn remove_oldest_scrape(shared: &Shared, target: u64) -> bool {
     let mut state = shared.buffer.0.lock();
     let Some(queue) = state.queues.get_mut(&target) else { return true };
     let (bytes, is_last) = (queue.pop_front().map_or(0, |(_, bytes)| bytes), queue.is_empty());
@@ -187,31 +205,33 @@ fn remove_first(shared: &Shared, target: u64) -> bool {
     if is_last {
         state.queues.remove(&target);
     }
-    if state.queues.is_empty() && state.failure.take().is_some() {
+    if state.queues.is_empty() && state.last_error.take().is_some() {
         tracing::info!("storage is available again: no scrapes are held any more");
     }
     is_last
 }
 
-/// At the end of a shutdown: counts and logs what is left.
-pub(crate) fn abandon(shared: &Shared) {
+/// Discards the remaining scrapes at the end of a shutdown, and counts and logs them.
+pub(crate) fn discard_remaining(shared: &Shared) {
     let mut state = shared.buffer.0.lock();
     let scrapes = std::mem::take(&mut state.queues).values().map(VecDeque::len).sum();
     if scrapes > 0 {
-        let error = state.failure.take().unwrap_or_else(|| "storage did not respond in time".into());
+        let error = state.last_error.take().unwrap_or_else(|| "storage did not respond in time".into());
         state.count_dropped(&shared.metrics, DropReason::Shutdown, scrapes, &error);
     }
 }
 
-/// The memory of `batch`, without the labels that it shares with the scrape `before`.
-fn size(batch: &WriteBatch, before: Option<&WriteBatch>) -> usize {
-    let labels = match before.is_some_and(|before| batch.has_series(&before.met_series())) {
+/// Returns the memory size of `batch` in bytes, excluding labels shared with the `previous` scrape.
+fn batch_memory_size(batch: &WriteBatch, previous: Option<&WriteBatch>) -> usize {
+    let labels = match previous.is_some_and(|previous| batch.has_same_series(&previous.weak_series_ref())) {
         true => 0,
         false => batch.buffer.len() + batch.series.len() * size_of::<BatchSeries>(),
     };
-    let histograms = batch.histograms.iter().map(|(_, histogram)| 24 + histogram.memory());
-    let exemplars = batch.exemplars.iter().map(|one| size_of_val(one) + one.labels.as_bytes().len());
-    let metadata = batch.metadata.iter().map(|one| size_of_val(one) + one.family.len() + one.help.len());
+    let histograms = batch.histograms.iter().map(|(_, histogram)| 24 + histogram.memory_bytes());
+    let exemplars =
+        batch.exemplars.iter().map(|exemplar| size_of_val(exemplar) + exemplar.labels.as_bytes().len());
+    let metadata =
+        batch.metadata.iter().map(|entry| size_of_val(entry) + entry.family.len() + entry.help.len());
     let floats = batch.samples.capacity() * size_of::<model::Sample>() + size_of_val(&batch.starts[..]);
     size_of_val(batch) + labels + floats + histograms.chain(exemplars).chain(metadata).sum::<usize>()
 }

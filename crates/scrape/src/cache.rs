@@ -19,21 +19,21 @@ use crate::steady::{CachedBody, SteadyScrape};
 /// limit must not take the node's memory by the labels that are added to each series.
 pub(crate) const MAX_LABEL_BYTES: usize = 256 << 20;
 
-/// Scrapes for which metadata is kept after it was last seen.
-const METADATA_SCRAPES: u64 = 10;
+/// The number of scrapes for which metadata is kept after it was last seen.
+const METADATA_RETENTION_SCRAPES: u64 = 10;
 
-/// What a series text means.
+/// The cached result for a series text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SeriesResolution {
-    /// Metric relabelling drops it.
+    /// Metric relabelling drops the series.
     Dropped,
-    /// A series: where its labels lie.
+    /// The series is kept, and its labels are at this byte range.
     Kept {
-        /// Start in [`SeriesCache::label_bytes`].
+        /// The start offset in [`SeriesCache::label_bytes`].
         start: u32,
-        /// End.
+        /// The end offset, exclusive.
         end: u32,
-        /// Whether this scrape had it already.
+        /// Whether the series already appeared in this scrape.
         repeated: bool,
     },
 }
@@ -46,28 +46,29 @@ struct Entry {
     last_scrape: u64,
 }
 
-/// See the module's header.
+/// The cache of one target's series labels and metric metadata.
 #[derive(Default)]
 pub(crate) struct SeriesCache {
-    scrape: u64,
+    scrape_number: u64,
     /// Whether a scrape has begun and not ended.
-    begun: bool,
+    is_scraping: bool,
     entries: Vec<Entry>,
     index: HashTable<u32>,
     hasher: DefaultHashBuilder,
-    /// Entries in the order of the last scrape, and of this one.
+    /// The entry indexes in the order of the previous scrape (`order`) and the current one
+    /// (`new_order`).
     order: Vec<u32>,
     new_order: Vec<u32>,
-    at: usize,
-    /// Entries seen in this scrape.
-    seen: usize,
+    order_cursor: usize,
+    /// The number of entries seen in this scrape.
+    seen_count: usize,
     label_bytes: Shared<u8>,
-    /// How many of them are not of entries; they come first.
-    own_bytes: usize,
-    count_at_success: usize,
+    /// The length of the prefix of `label_bytes` that belongs to no entry.
+    prefix_len: usize,
+    len_at_last_success: usize,
     metadata: HashMap<String, Metadata, DefaultHashBuilder>,
-    unsent: bool,
-    /// What the last scrape was, if the next can be recognised by it.
+    has_unsent_metadata: bool,
+    /// The previous scrape, if the next one can use it for the fast path.
     steady: Option<SteadyScrape>,
 }
 
@@ -77,7 +78,7 @@ struct Metadata {
     sent: bool,
 }
 
-/// The kinds under which the same text means different labels.
+/// Groups metric kinds by how they affect the labels parsed from the same series text.
 fn kind_class(kind: MetricKind) -> u8 {
     match kind {
         MetricKind::Histogram => 1,
@@ -87,41 +88,44 @@ fn kind_class(kind: MetricKind) -> u8 {
 }
 
 impl SeriesCache {
-    /// An empty cache whose label bytes begin with `own`.
-    pub(crate) fn new(own: &[u8]) -> Self {
-        Self { label_bytes: own.to_vec().into(), own_bytes: own.len(), ..Self::default() }
+    /// Creates an empty cache whose label bytes begin with `prefix`.
+    pub(crate) fn new(prefix: &[u8]) -> Self {
+        Self { label_bytes: prefix.to_vec().into(), prefix_len: prefix.len(), ..Self::default() }
     }
 
-    /// The last scrape, if it says what one that differs in the values alone is.
-    pub(crate) fn steady(&self) -> Option<&SteadyScrape> {
+    /// Returns the previous scrape, if it can serve as the template for the fast path.
+    pub(crate) fn steady_scrape(&self) -> Option<&SteadyScrape> {
         self.steady.as_ref()
     }
 
-    /// Has the next scrape read in full.
+    /// Forces the next scrape to be parsed in full.
     pub(crate) fn forget_steady(&mut self) {
         self.steady = None;
     }
 
-    /// Before the end of a good scrape whose batch has `series`: the next one may be recognised by what is `known` of this. Not
-    /// where something vanished: labels are about to move then, and metadata to go.
-    pub(crate) fn keep_steady(&mut self, known: CachedBody, series: &Shared<BatchSeries>) {
-        let is_all = self.seen == self.entries.len();
-        if is_all && self.metadata.values().all(|metadata| metadata.last_scrape == self.scrape) {
-            self.steady = Some(known.with(series.clone()));
+    /// Saves `body` and the batch's `series` for the fast path. Call it before finishing a
+    /// successful scrape. Does nothing if a series or metadata has disappeared, since labels are
+    /// then about to move and metadata to be evicted.
+    pub(crate) fn keep_steady(&mut self, body: CachedBody, series: &Shared<BatchSeries>) {
+        let all_entries_seen = self.seen_count == self.entries.len();
+        if all_entries_seen
+            && self.metadata.values().all(|metadata| metadata.last_scrape == self.scrape_number)
+        {
+            self.steady = Some(body.with_series(series.clone()));
         }
     }
 
-    /// Begins a scrape.
-    pub(crate) fn begin(&mut self) {
+    /// Begins a scrape, and discards the fast-path template.
+    pub(crate) fn begin_scrape(&mut self) {
         self.forget_steady();
-        self.begun = true;
-        self.scrape += 1;
-        self.at = 0;
-        self.seen = 0;
+        self.is_scraping = true;
+        self.scrape_number += 1;
+        self.order_cursor = 0;
+        self.seen_count = 0;
         self.new_order.clear();
     }
 
-    /// How many series the last scrape had, about.
+    /// Returns the approximate number of series in the previous scrape.
     pub(crate) fn len_hint(&self) -> usize {
         self.order.len()
     }
@@ -131,35 +135,41 @@ impl SeriesCache {
         &self.label_bytes
     }
 
-    /// What `text` means, if an earlier scrape or an earlier line had it.
+    /// Looks up a series text and marks it as seen. Returns `None` if it is not cached.
     pub(crate) fn get(&mut self, text: &str, kind: MetricKind) -> Option<SeriesResolution> {
         let class = kind_class(kind);
-        let is = |entry: &Entry| entry.kind == class && *entry.text == *text;
-        let predicted = self.order.get(self.at).copied();
+        let is_match = |entry: &Entry| entry.kind == class && *entry.text == *text;
+        let predicted = self.order.get(self.order_cursor).copied();
         let slot = match predicted {
-            Some(slot) if is(&self.entries[slot as usize]) => slot,
+            Some(slot) if is_match(&self.entries[slot as usize]) => slot,
             _ => {
                 let hash = self.hasher.hash_one((class, text));
-                let found = self.index.find(hash, |slot| is(&self.entries[*slot as usize])).copied()?;
-                // The target may have left series out or put some in: go on after the one found.
-                if let Some(ahead) =
-                    self.order[self.at.min(self.order.len())..].iter().take(64).position(|s| *s == found)
+                let found = self.index.find(hash, |slot| is_match(&self.entries[*slot as usize])).copied()?;
+                // The target may have removed or added series: continue predicting after the entry
+                // found.
+                if let Some(ahead) = self.order[self.order_cursor.min(self.order.len())..]
+                    .iter()
+                    .take(64)
+                    .position(|s| *s == found)
                 {
-                    self.at += ahead;
+                    self.order_cursor += ahead;
                 }
                 found
             }
         };
-        if self.order.get(self.at) == Some(&slot) {
-            self.at += 1;
+
+        if self.order.get(self.order_cursor) == Some(&slot) {
+            self.order_cursor += 1;
         }
+
         let entry = &mut self.entries[slot as usize];
-        let repeated = entry.last_scrape == self.scrape;
-        entry.last_scrape = self.scrape;
+        let repeated = entry.last_scrape == self.scrape_number;
+        entry.last_scrape = self.scrape_number;
         if !repeated {
-            self.seen += 1;
+            self.seen_count += 1;
             self.new_order.push(slot);
         }
+
         let Range { start, end } = entry.labels;
         Some(if entry.dropped {
             SeriesResolution::Dropped
@@ -168,8 +178,8 @@ impl SeriesCache {
         })
     }
 
-    /// Remembers that `text` means `labels`, or (with `None`) that it is dropped. `None` when there is no room for
-    /// the labels.
+    /// Caches `labels` for `text`, or marks the series as dropped if they are `None`. Returns the
+    /// byte range of the labels, or `None` if they would exceed `MAX_LABEL_BYTES`.
     pub(crate) fn insert(
         &mut self,
         text: &str,
@@ -180,9 +190,11 @@ impl SeriesCache {
         if self.label_bytes.len() + bytes.len() > MAX_LABEL_BYTES {
             return None;
         }
+
         let start = self.label_bytes.len() as u32;
         self.label_bytes.extend_from_slice(bytes);
         let range = start..self.label_bytes.len() as u32;
+
         let slot = self.entries.len() as u32;
         let class = kind_class(kind);
         self.entries.push(Entry {
@@ -190,46 +202,52 @@ impl SeriesCache {
             kind: class,
             dropped: labels.is_none(),
             labels: range.clone(),
-            last_scrape: self.scrape,
+            last_scrape: self.scrape_number,
         });
+
         let entries = &self.entries;
         let hasher = &self.hasher;
         let rehash =
             |slot: &u32| hasher.hash_one((entries[*slot as usize].kind, &*entries[*slot as usize].text));
         self.index.insert_unique(hasher.hash_one((class, text)), slot, rehash);
-        self.seen += 1;
+
+        self.seen_count += 1;
         self.new_order.push(slot);
         Some(range)
     }
 
-    /// Ends a scrape, if one was begun. After a good one (`flush`), what it did not have is forgotten; after a bad one only when
-    /// the cache has grown beyond measure. True when it was flushed for that.
-    pub(crate) fn finish(&mut self, flush: bool) -> bool {
-        if !std::mem::take(&mut self.begun) {
+    /// Ends the current scrape, if any, and evicts the entries that it did not see: always after a
+    /// successful scrape (`flush`), and after a failed one only if the cache has grown too large.
+    /// Returns `true` for such a forced flush.
+    pub(crate) fn finish_scrape(&mut self, flush: bool) -> bool {
+        if !std::mem::take(&mut self.is_scraping) {
             return false;
         }
+
         let count = self.entries.len() + self.metadata.len();
-        let forced = !flush && count > self.count_at_success * 2 + 1000;
+        let forced = !flush && count > self.len_at_last_success * 2 + 1000;
         if flush {
-            self.count_at_success = count;
+            self.len_at_last_success = count;
         }
+
         if flush || forced {
             std::mem::swap(&mut self.order, &mut self.new_order);
-            let scrape = self.scrape;
-            self.metadata.retain(|_, metadata| scrape - metadata.last_scrape <= METADATA_SCRAPES);
-            if self.seen < self.entries.len() {
-                self.forget_unseen();
+            let scrape = self.scrape_number;
+            self.metadata.retain(|_, metadata| scrape - metadata.last_scrape <= METADATA_RETENTION_SCRAPES);
+            if self.seen_count < self.entries.len() {
+                self.evict_unseen();
             }
         }
         forced
     }
 
-    /// Keeps the entries of this scrape only, in its order.
-    fn forget_unseen(&mut self) {
+    /// Keeps only the entries of this scrape, in scrape order.
+    fn evict_unseen(&mut self) {
         let mut old: Vec<Option<Entry>> = std::mem::take(&mut self.entries).into_iter().map(Some).collect();
         let old_bytes = std::mem::take(&mut self.label_bytes);
-        let mut bytes = old_bytes[..self.own_bytes].to_vec();
+        let mut bytes = old_bytes[..self.prefix_len].to_vec();
         self.index.clear();
+
         for slot in &mut self.order {
             let Some(mut entry) = old[*slot as usize].take() else { continue };
             let start = bytes.len() as u32;
@@ -239,6 +257,7 @@ impl SeriesCache {
             self.entries.push(entry);
         }
         self.label_bytes = bytes.into();
+
         let (entries, hasher) = (&self.entries, &self.hasher);
         let rehash =
             |slot: &u32| hasher.hash_one((entries[*slot as usize].kind, &*entries[*slot as usize].text));
@@ -248,35 +267,37 @@ impl SeriesCache {
         self.index.shrink_to_fit(rehash);
     }
 
-    /// Notes a piece of metadata of `family`: `known` says whether it is there already, `change` puts it in.
-    pub(crate) fn note(
+    /// Records metadata of `family`, calling `update` unless `is_current` finds it up to date.
+    pub(crate) fn record_metadata(
         &mut self,
         family: &str,
-        known: impl FnOnce(&MetricMetadata) -> bool,
-        change: impl FnOnce(&mut MetricMetadata),
+        is_current: impl FnOnce(&MetricMetadata) -> bool,
+        update: impl FnOnce(&mut MetricMetadata),
     ) {
         let Some(metadata) = self.metadata.get_mut(family) else {
             let mut value = MetricMetadata { family: family.to_owned(), ..MetricMetadata::default() };
-            if !known(&value) {
-                change(&mut value);
+            if !is_current(&value) {
+                update(&mut value);
             }
-            let metadata = Metadata { value: Arc::new(value), last_scrape: self.scrape, sent: false };
+            let metadata = Metadata { value: Arc::new(value), last_scrape: self.scrape_number, sent: false };
             self.metadata.insert(family.to_owned(), metadata);
-            self.unsent = true;
+            self.has_unsent_metadata = true;
             return;
         };
-        metadata.last_scrape = self.scrape;
-        if !known(&metadata.value) {
-            // What the targets page holds of it stays as it was until it asks again.
-            change(Arc::make_mut(&mut metadata.value));
+
+        metadata.last_scrape = self.scrape_number;
+        if !is_current(&metadata.value) {
+            // Copy on write: the targets page keeps the old value until it reads the metadata
+            // again.
+            update(Arc::make_mut(&mut metadata.value));
             metadata.sent = false;
-            self.unsent = true;
+            self.has_unsent_metadata = true;
         }
     }
 
-    /// The metadata that has not been taken since it changed.
-    pub(crate) fn take_unsent(&mut self) -> Vec<MetricMetadata> {
-        if !std::mem::take(&mut self.unsent) {
+    /// Returns the metadata that changed since the last call, and marks it as sent.
+    pub(crate) fn take_unsent_metadata(&mut self) -> Vec<MetricMetadata> {
+        if !std::mem::take(&mut self.has_unsent_metadata) {
             return Vec::new();
         }
         let unsent = self.metadata.values_mut().filter(|metadata| !metadata.sent);
@@ -288,24 +309,24 @@ impl SeriesCache {
             .collect()
     }
 
-    /// How many families have metadata.
+    /// Returns the number of families that have metadata.
     pub(crate) fn metadata_len(&self) -> usize {
         self.metadata.len()
     }
 
-    /// The metadata of all families, by family.
-    pub(crate) fn metadata(&self) -> Vec<Arc<MetricMetadata>> {
-        let mut all: Vec<_> = self.metadata.values().map(|metadata| Arc::clone(&metadata.value)).collect();
-        all.sort_by(|a, b| a.family.cmp(&b.family));
-        all
+    /// Returns the metadata of all families, sorted by family name.
+    pub(crate) fn all_metadata(&self) -> Vec<Arc<MetricMetadata>> {
+        let mut sorted: Vec<_> = self.metadata.values().map(|metadata| Arc::clone(&metadata.value)).collect();
+        sorted.sort_by(|a, b| a.family.cmp(&b.family));
+        sorted
     }
 
-    /// All metadata has to be sent again: a write failed.
+    /// Marks all metadata as unsent, after a failed write.
     pub(crate) fn resend_metadata(&mut self) {
         for metadata in self.metadata.values_mut() {
             metadata.sent = false;
         }
-        self.unsent = !self.metadata.is_empty();
+        self.has_unsent_metadata = !self.metadata.is_empty();
     }
 }
 
@@ -315,8 +336,8 @@ mod tests {
 
     const KIND: MetricKind = MetricKind::Gauge;
 
-    fn scrape(cache: &mut SeriesCache, texts: &[&str], good: bool) -> String {
-        cache.begin();
+    fn scrape(cache: &mut SeriesCache, texts: &[&str], succeeded: bool) -> String {
+        cache.begin_scrape();
         let mut out = Vec::new();
         for text in texts {
             match cache.get(text, KIND) {
@@ -334,12 +355,12 @@ mod tests {
                 }
             }
         }
-        cache.finish(good);
+        cache.finish_scrape(succeeded);
         out.join(" ")
     }
 
     #[test]
-    fn texts_are_known_from_the_scrape_before() {
+    fn series_of_previous_scrape_are_cached() {
         let mut cache = SeriesCache::default();
         assert_eq!(scrape(&mut cache, &["a", "b", "c", "d"], true), "new new new new");
         assert_eq!(scrape(&mut cache, &["a", "b", "c", "d"], true), "known known known -");
@@ -350,17 +371,17 @@ mod tests {
     }
 
     #[test]
-    fn bad_scrapes_do_not_make_it_grow_without_bound() {
+    fn failed_scrapes_do_not_grow_cache_without_bound() {
         let mut cache = SeriesCache::default();
         let mut forced = 0;
         for round in 0..50 {
-            cache.begin();
+            cache.begin_scrape();
             for i in 0..100 {
                 let text = format!("m{round}_{i}");
                 let labels = Labels::from_pairs([(model::METRIC_NAME, &text)]).unwrap();
                 cache.insert(&text, KIND, Some(&labels)).unwrap();
             }
-            forced += usize::from(cache.finish(false));
+            forced += usize::from(cache.finish_scrape(false));
         }
         assert!(forced > 0 && cache.entries.len() <= 1100, "{forced} {}", cache.entries.len());
         assert_eq!(cache.index.len(), cache.entries.len());
@@ -370,10 +391,10 @@ mod tests {
     fn metadata_is_sent_when_it_changes() {
         let mut cache = SeriesCache::default();
         let help = |cache: &mut SeriesCache, text: &str| {
-            cache.begin();
-            cache.note("m", |m| m.help == text, |m| m.help = text.to_owned());
-            cache.finish(true);
-            cache.take_unsent().len()
+            cache.begin_scrape();
+            cache.record_metadata("m", |m| m.help == text, |m| m.help = text.to_owned());
+            cache.finish_scrape(true);
+            cache.take_unsent_metadata().len()
         };
         assert_eq!(help(&mut cache, "x"), 1);
         assert_eq!(help(&mut cache, "x"), 0);

@@ -1,6 +1,7 @@
 //! Merges the targets that all nodes report, and serves the requests of peers.
 //!
-//! A node that does not respond is named. Those of its targets that this node also discovers are still shown.
+//! The result names each node that does not respond. Its targets are still listed if this node also
+//! discovers them.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -16,21 +17,21 @@ use crate::pool::target_updates::{TargetsRequest, TargetsResponse as Findings};
 use crate::share::CoordinationStore;
 use crate::wire::{Wire, decode, encode};
 
-/// How long another node may take to tell its targets.
-const ANSWER: Duration = Duration::from_secs(3);
+/// The timeout of a request for another node's targets.
+const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Dropped targets of a job, and how many there are.
-type Dropped = (String, u64, Vec<TargetStatus>);
+/// A job's name, its number of dropped targets, and the dropped targets that were retained.
+type DroppedTargets = (String, u64, Vec<TargetStatus>);
 
-/// What a node tells of its targets.
+/// The targets and jobs that one node reports.
 #[derive(Debug, Default)]
 struct NodeTargets {
     active: Vec<TargetStatus>,
-    /// Its jobs, and a hash of what each says.
+    /// The configuration fingerprint of each of the node's jobs, by job name.
     pools: BTreeMap<String, u64>,
 }
 
-const HEALTH: [&str; 3] = ["unknown", "up", "down"];
+const HEALTH_NAMES: [&str; 3] = ["unknown", "up", "down"];
 
 impl Wire for TargetStatus {
     fn put(&self, out: &mut Vec<u8>) {
@@ -42,12 +43,12 @@ impl Wire for TargetStatus {
             &self.global_url,
             &self.last_error,
             &self.last_warning,
-            &self.why,
+            &self.node_reason,
         ];
         texts.into_iter().for_each(|text| text.put(out));
         (self.last_scrape_ms, self.last_scrape_duration).put(out);
         (self.interval_ms, self.timeout_ms).put(out);
-        (HEALTH.iter().position(|health| *health == self.health).unwrap_or(0) as u8).put(out);
+        (HEALTH_NAMES.iter().position(|health| *health == self.health).unwrap_or(0) as u8).put(out);
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
@@ -56,7 +57,8 @@ impl Wire for TargetStatus {
         let (last_error, last_warning, why) = Wire::take(input)?;
         let (last_scrape_ms, last_scrape_duration) = Wire::take(input)?;
         let (interval_ms, timeout_ms) = Wire::take(input)?;
-        let health = HEALTH.get(usize::from(u8::take(input)?))?;
+        let health = HEALTH_NAMES.get(usize::from(u8::take(input)?))?;
+
         Some(Self {
             discovered_labels,
             labels,
@@ -71,7 +73,7 @@ impl Wire for TargetStatus {
             interval_ms,
             timeout_ms,
             node: String::new(),
-            why,
+            node_reason: why,
         })
     }
 }
@@ -100,8 +102,8 @@ impl Wire for MetricMetadata {
     }
 }
 
-/// What a target is known by.
-fn key(target: &TargetStatus) -> u64 {
+/// Returns a hash that identifies a target across nodes.
+fn target_key(target: &TargetStatus) -> u64 {
     let mut bytes = target.labels.as_bytes().to_vec();
     target.scrape_pool.put(&mut bytes);
     target.scrape_url.put(&mut bytes);
@@ -109,72 +111,82 @@ fn key(target: &TargetStatus) -> u64 {
 }
 
 impl Manager {
-    /// The answer to what another node asks by [`CoordinationStore::ask`].
-    pub async fn answer(&self, question: &[u8]) -> Result<Vec<u8>, Failure> {
-        let is = |known: PeerRequest| question == known.encode();
-        if is(PeerRequest::Loads) {
-            Ok(encode(VERSION, &self.loads()))
-        } else if is(PeerRequest::Targets) {
-            Ok(encode(VERSION, &self.own_targets()))
-        } else if is(PeerRequest::Metadata) {
-            let all = self.metadata().into_iter();
-            let all =
-                all.map(|(labels, of)| (labels, of.iter().map(|item| (**item).clone()).collect::<Vec<_>>()));
-            Ok(encode(VERSION, &all.collect::<Vec<_>>()))
-        } else if let Some(wanted) = PeerRequest::Found.of::<TargetsRequest>(question) {
-            let pool = self.all_pools().into_values().find(|pool| pool.id() == wanted.job);
-            let told = match pool {
-                Some(pool) => pool.answer(&wanted).await,
-                None => Findings::Cannot,
+    /// Handles a request that another node sent with [`CoordinationStore::send_request`], and
+    /// returns the encoded response.
+    pub async fn handle_peer_request(&self, request: &[u8]) -> Result<Vec<u8>, Failure> {
+        let is_request = |kind: PeerRequest| request == kind.encode();
+        if is_request(PeerRequest::Loads) {
+            Ok(encode(VERSION, &self.bucket_loads()))
+        } else if is_request(PeerRequest::Targets) {
+            Ok(encode(VERSION, &self.local_targets()))
+        } else if is_request(PeerRequest::Metadata) {
+            let metadata = self.target_metadata().into_iter();
+            let metadata = metadata.map(|(labels, families)| {
+                (labels, families.iter().map(|item| (**item).clone()).collect::<Vec<_>>())
+            });
+            Ok(encode(VERSION, &metadata.collect::<Vec<_>>()))
+        } else if let Some(targets_request) =
+            PeerRequest::Discovered.decode_payload::<TargetsRequest>(request)
+        {
+            let pool = self.all_pools().into_values().find(|pool| pool.id() == targets_request.job);
+            let response = match pool {
+                Some(pool) => pool.handle_targets_request(&targets_request).await,
+                None => Findings::Unavailable,
             };
-            Ok(encode(VERSION, &told))
-        } else if let Some(shown) = PeerRequest::Unshown.of::<Vec<u64>>(question) {
-            Ok(encode(VERSION, &self.unshown(&shown.into_iter().collect())))
-        } else if is(PeerRequest::Dropped) {
-            let all = self.all_pools().into_iter().map(|(name, pool)| {
-                let (dropped, count) = pool.dropped();
+            Ok(encode(VERSION, &response))
+        } else if let Some(shown) = PeerRequest::Unlisted.decode_payload::<Vec<u64>>(request) {
+            Ok(encode(VERSION, &self.unlisted_targets(&shown.into_iter().collect())))
+        } else if is_request(PeerRequest::Dropped) {
+            let dropped_by_job = self.all_pools().into_iter().map(|(name, pool)| {
+                let (dropped, count) = pool.dropped_targets();
                 (name, count as u64, dropped)
             });
-            Ok(encode(VERSION, &all.collect::<Vec<Dropped>>()))
+            Ok(encode(VERSION, &dropped_by_job.collect::<Vec<DroppedTargets>>()))
         } else {
             Err(Failure::invalid("unsupported request about scrape targets"))
         }
     }
 
-    fn own_targets(&self) -> NodeTargets {
+    fn local_targets(&self) -> NodeTargets {
         let pools = self.all_pools();
         NodeTargets {
-            active: pools.values().flat_map(|pool| pool.owned()).collect(),
+            active: pools.values().flat_map(|pool| pool.owned_targets()).collect(),
             pools: pools.into_iter().map(|(name, pool)| (name, pool.fingerprint())).collect(),
         }
     }
 
-    /// The targets that are found here for other nodes and that are not `shown`, with those nodes.
-    fn unshown(&self, shown: &HashSet<u64>) -> Vec<(Option<NodeId>, TargetStatus)> {
+    /// Returns the targets that this node discovers for other nodes and that are not in `listed`,
+    /// each with its owner.
+    fn unlisted_targets(&self, listed: &HashSet<u64>) -> Vec<(Option<NodeId>, TargetStatus)> {
         let pools = self.all_pools();
-        let all = pools.values().flat_map(|pool| pool.of_others());
-        all.filter(|(_, target)| !shown.contains(&key(target))).collect()
+        let remote_targets = pools.values().flat_map(|pool| pool.targets_of_other_nodes());
+        remote_targets.filter(|(_, target)| !listed.contains(&target_key(target))).collect()
     }
 
-    /// Asks those who find the targets of some jobs for this node. Who does not answer is named elsewhere.
-    async fn ask_finders<T: Wire>(&self, question: &[u8]) -> Vec<(NodeId, T)> {
-        let Some(board) = self.board() else { return Vec::new() };
-        let finders: BTreeSet<NodeId> =
-            self.all_pools().values().filter_map(|pool| pool.found_by()).collect();
-        let asked = finders.into_iter().map(|node| async move {
-            let answer = tokio::time::timeout(ANSWER, board.ask(node, question.to_vec())).await;
-            Some((node, decode(VERSION, &answer.ok()?.ok()?)?))
+    /// Sends `request` to the nodes that run discovery for this node's jobs. Skips nodes that do
+    /// not respond; those are reported elsewhere.
+    async fn query_discovery_nodes<T: Wire>(&self, request: &[u8]) -> Vec<(NodeId, T)> {
+        let Some(store) = self.coordination_store() else { return Vec::new() };
+        let discovery_nodes: BTreeSet<NodeId> =
+            self.all_pools().values().filter_map(|pool| pool.discovery_node()).collect();
+        let requests = discovery_nodes.into_iter().map(|node| async move {
+            let response =
+                tokio::time::timeout(RPC_TIMEOUT, store.send_request(node, request.to_vec())).await;
+            Some((node, decode(VERSION, &response.ok()?.ok()?)?))
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// The targets that relabelling drops, of all jobs of this node.
-    pub(crate) async fn all_dropped(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>) {
-        let (mut targets, mut counts) = self.dropped();
+    /// Returns the targets that relabelling drops, and their count per job, for all jobs of this
+    /// node.
+    pub(crate) async fn cluster_dropped_targets(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>) {
+        let (mut targets, mut counts) = self.dropped_targets();
         let pools = self.all_pools();
-        for (node, told) in self.ask_finders::<Vec<Dropped>>(&PeerRequest::Dropped.encode()).await {
-            for (name, count, dropped) in told {
-                if pools.get(&name).is_some_and(|pool| pool.found_by() == Some(node)) {
+        for (node, response) in
+            self.query_discovery_nodes::<Vec<DroppedTargets>>(&PeerRequest::Dropped.encode()).await
+        {
+            for (name, count, dropped) in response {
+                if pools.get(&name).is_some_and(|pool| pool.discovery_node() == Some(node)) {
                     counts.insert(name, count as usize);
                     targets.extend(dropped);
                 }
@@ -184,15 +196,16 @@ impl Manager {
         (targets, counts)
     }
 
-    /// Asks all other nodes. Gives answers by node, and a sentence on each node that gives none.
-    async fn ask<T: Wire>(
+    /// Sends `request` to all other nodes. Returns the responses by node, and a warning for each
+    /// node that did not respond.
+    async fn query_other_nodes<T: Wire>(
         &self,
-        board: &dyn CoordinationStore,
-        question: PeerRequest,
+        store: &dyn CoordinationStore,
+        request: PeerRequest,
     ) -> (Vec<(NodeId, T)>, Vec<String>) {
-        let (me, peers) = (board.me(), board.peers());
-        let others = board.members().into_iter().filter(|(node, _)| *node != me);
-        let asked = others.map(|(node, name)| {
+        let (local_node, peers) = (store.node_id(), store.peers());
+        let others = store.members().into_iter().filter(|(node, _)| *node != local_node);
+        let requests = others.map(|(node, name)| {
             let peers = &peers;
             async move {
                 if !peers.contains(&node) {
@@ -200,11 +213,14 @@ impl Manager {
                         "node {name} is unreachable: the targets that only it scrapes are missing"
                     ));
                 }
-                let late = |_| Err(Failure::unavailable(format!("no response within {ANSWER:?}"), ANSWER));
-                let answer = tokio::time::timeout(ANSWER, board.ask(node, question.encode())).await;
-                let told = answer.unwrap_or_else(late).map(|bytes| decode(VERSION, &bytes));
-                match told {
-                    Ok(Some(told)) => Ok((node, told)),
+
+                let timeout_error =
+                    |_| Err(Failure::unavailable(format!("no response within {RPC_TIMEOUT:?}"), RPC_TIMEOUT));
+                let result =
+                    tokio::time::timeout(RPC_TIMEOUT, store.send_request(node, request.encode())).await;
+                let response = result.unwrap_or_else(timeout_error).map(|bytes| decode(VERSION, &bytes));
+                match response {
+                    Ok(Some(response)) => Ok((node, response)),
                     Ok(None) => {
                         Err(format!("the targets of node {name} are missing: it runs another version"))
                     }
@@ -212,71 +228,88 @@ impl Manager {
                 }
             }
         });
-        let (mut all, mut missing) = (Vec::new(), Vec::new());
-        for answer in join_all(asked.collect::<Vec<_>>()).await {
-            match answer {
-                Ok(told) => all.push(told),
-                Err(why) => missing.push(why),
+
+        let (mut responses, mut warnings) = (Vec::new(), Vec::new());
+        for result in join_all(requests.collect::<Vec<_>>()).await {
+            match result {
+                Ok(response) => responses.push(response),
+                Err(warning) => warnings.push(warning),
             }
         }
-        (all, missing)
+        (responses, warnings)
     }
 
-    /// The targets of all nodes.
-    pub(crate) async fn targets_everywhere(&self) -> ClusterTargets {
-        let own = self.own_targets();
-        let names = self.board().map(|board| board.members()).unwrap_or_default();
-        let Some(board) = self.board().filter(|_| names.len() > 1) else {
-            let active = own.active.into_iter().map(|target| TargetStatus { why: String::new(), ..target });
+    /// Returns the merged targets of all nodes.
+    pub(crate) async fn cluster_targets(&self) -> ClusterTargets {
+        let local = self.local_targets();
+        let names = self.coordination_store().map(|store| store.members()).unwrap_or_default();
+        let Some(store) = self.coordination_store().filter(|_| names.len() > 1) else {
+            let active =
+                local.active.into_iter().map(|target| TargetStatus { node_reason: String::new(), ..target });
             return ClusterTargets {
                 active: active.collect(),
-                pools: own.pools.into_keys().collect(),
+                pools: local.pools.into_keys().collect(),
                 notes: Vec::new(),
             };
         };
+
         let names: BTreeMap<NodeId, String> = names.into_iter().collect();
         let name = |node: NodeId| names.get(&node).cloned().unwrap_or_else(|| node.to_string());
-        let (mut all, mut notes) = self.ask::<NodeTargets>(&**board, PeerRequest::Targets).await;
-        for (node, told) in &all {
-            let differs = |(job, hash): &(&String, &u64)| own.pools.get(*job).is_some_and(|own| own != *hash);
-            let jobs: Vec<&str> = told.pools.iter().filter(differs).map(|(job, _)| job.as_str()).collect();
+        let (mut reports, mut notes) =
+            self.query_other_nodes::<NodeTargets>(&**store, PeerRequest::Targets).await;
+
+        for (node, report) in &reports {
+            let differs =
+                |(job, hash): &(&String, &u64)| local.pools.get(*job).is_some_and(|local| local != *hash);
+            let jobs: Vec<&str> = report.pools.iter().filter(differs).map(|(job, _)| job.as_str()).collect();
             if !jobs.is_empty() {
-                let (there, jobs) = (name(*node), jobs.join(", "));
-                notes.push(format!("the configuration of node {there} differs for these jobs: {jobs}"));
+                let (node_name, jobs) = (name(*node), jobs.join(", "));
+                notes.push(format!("the configuration of node {node_name} differs for these jobs: {jobs}"));
             }
         }
-        let answered: HashSet<NodeId> = all.iter().map(|(node, _)| *node).chain([board.me()]).collect();
-        all.push((board.me(), own));
+
+        let responding_nodes: HashSet<NodeId> =
+            reports.iter().map(|(node, _)| *node).chain([store.node_id()]).collect();
+        reports.push((store.node_id(), local));
         let mut pools = BTreeSet::new();
         let mut active = Vec::new();
-        for (node, told) in all {
-            pools.extend(told.pools.into_keys());
-            active.extend(told.active.into_iter().map(|target| TargetStatus { node: name(node), ..target }));
+        for (node, report) in reports {
+            pools.extend(report.pools.into_keys());
+            active
+                .extend(report.active.into_iter().map(|target| TargetStatus { node: name(node), ..target }));
         }
-        // What is found and shown by nobody.
-        let mut shown: HashSet<u64> = active.iter().map(key).collect();
-        let question = PeerRequest::Unshown.with(&shown.iter().copied().collect::<Vec<_>>());
-        let told = self
-            .ask_finders::<Vec<(Option<NodeId>, TargetStatus)>>(&question)
+
+        // Add the targets that are discovered but that no node has reported.
+        let mut listed: HashSet<u64> = active.iter().map(target_key).collect();
+        let request = PeerRequest::Unlisted.encode_with_payload(&listed.iter().copied().collect::<Vec<_>>());
+        let unlisted = self
+            .query_discovery_nodes::<Vec<(Option<NodeId>, TargetStatus)>>(&request)
             .await
             .into_iter()
-            .flat_map(|(_, told)| told);
-        for (owner, mut target) in self.unshown(&shown).into_iter().chain(told.collect::<Vec<_>>()) {
-            if !shown.insert(key(&target)) {
+            .flat_map(|(_, report)| report);
+
+        for (owner, mut target) in
+            self.unlisted_targets(&listed).into_iter().chain(unlisted.collect::<Vec<_>>())
+        {
+            if !listed.insert(target_key(&target)) {
                 continue;
             }
-            let there = owner.map_or_else(|| "no node".to_owned(), |owner| format!("node {}", name(owner)));
+            let node_name =
+                owner.map_or_else(|| "no node".to_owned(), |owner| format!("node {}", name(owner)));
             target.node = owner.map(name).unwrap_or_default();
             target.last_error = match owner {
-                Some(owner) if answered.contains(&owner) => {
+                Some(owner) if responding_nodes.contains(&owner) => {
                     format!(
-                        "{there} is assigned this target but does not discover it: its files or its network differ"
+                        "{node_name} is assigned this target but does not discover it: its files or its network differ"
                     )
                 }
-                _ => format!("{there} was last known to scrape it: another node takes over within seconds"),
+                _ => {
+                    format!("{node_name} was last known to scrape it: another node takes over within seconds")
+                }
             };
             active.push(target);
         }
+
         active.sort_by(|a, b| {
             (&a.scrape_pool, &a.scrape_url, &a.labels, &a.node).cmp(&(
                 &b.scrape_pool,
@@ -288,16 +321,21 @@ impl Manager {
         ClusterTargets { active, pools: pools.into_iter().collect(), notes }
     }
 
-    /// Metadata of the targets of all nodes.
-    pub(crate) async fn all_metadata(&self) -> (TargetMetadata, Vec<String>) {
-        let mut all = self.metadata();
-        let Some(board) = self.board() else { return (all, Vec::new()) };
-        type NodeTargets = Vec<(Labels, Vec<MetricMetadata>)>;
-        let (told, notes) = self.ask::<NodeTargets>(&**board, PeerRequest::Metadata).await;
-        let others = told.into_iter().flat_map(|(_, told)| told);
-        all.extend(others.map(|(labels, of)| (labels, of.into_iter().map(std::sync::Arc::new).collect())));
-        all.sort_by(|a, b| a.0.cmp(&b.0));
-        (all, notes)
+    /// Returns the metadata of the targets of all nodes, and a warning for each node that did not
+    /// respond.
+    pub(crate) async fn cluster_metadata(&self) -> (TargetMetadata, Vec<String>) {
+        let mut metadata = self.target_metadata();
+        let Some(store) = self.coordination_store() else { return (metadata, Vec::new()) };
+        type NodeMetadata = Vec<(Labels, Vec<MetricMetadata>)>;
+        let (responses, notes) =
+            self.query_other_nodes::<NodeMetadata>(&**store, PeerRequest::Metadata).await;
+        let others = responses.into_iter().flat_map(|(_, response)| response);
+        metadata.extend(
+            others
+                .map(|(labels, families)| (labels, families.into_iter().map(std::sync::Arc::new).collect())),
+        );
+        metadata.sort_by(|a, b| a.0.cmp(&b.0));
+        (metadata, notes)
     }
 }
 
@@ -306,7 +344,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_come_back() {
+    fn node_targets_round_trip() {
         let labels = |value: &str| Labels::from_pairs([("instance", value), ("job", "j")]).unwrap();
         let target = TargetStatus {
             discovered_labels: labels("a"),
@@ -322,12 +360,13 @@ mod tests {
             interval_ms: 1,
             timeout_ms: 2,
             node: String::new(),
-            why: "y".into(),
+            node_reason: "y".into(),
         };
-        let told = NodeTargets { active: vec![target], pools: [("j".into(), 7)].into() };
-        let bytes = encode(VERSION, &told);
-        let back: NodeTargets = decode(VERSION, &bytes).unwrap();
-        assert_eq!(format!("{back:?}"), format!("{told:?}"));
+        let targets = NodeTargets { active: vec![target], pools: [("j".into(), 7)].into() };
+
+        let bytes = encode(VERSION, &targets);
+        let decoded: NodeTargets = decode(VERSION, &bytes).unwrap();
+        assert_eq!(format!("{decoded:?}"), format!("{targets:?}"));
         assert!((0..bytes.len()).all(|cut| decode::<NodeTargets>(VERSION, &bytes[..cut]).is_none()));
         assert!(decode::<NodeTargets>(VERSION + 1, &bytes).is_none());
     }

@@ -10,7 +10,7 @@ use formats::negotiate::ScrapeProtocol;
 use http_client::HttpConfig;
 use model::relabel::{NameScheme, Rule};
 
-/// Everything that one reload replaces.
+/// The scrape configuration, which a reload replaces as a whole.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Config {
     /// The jobs; their names are unique.
@@ -20,10 +20,10 @@ pub struct Config {
 /// The body limit of jobs that set none: one hostile target must not take the node's memory.
 pub const DEFAULT_BODY_LIMIT: u64 = 64 << 20;
 
-/// One job: what is scraped, how, and what becomes of the labels. [`JobConfig::new`] has upstream's defaults.
+/// The configuration of one scrape job. [`JobConfig::new`] has upstream's defaults.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobConfig {
-    /// The value of label `job`, unless discovery or relabelling says otherwise.
+    /// The value of the label `job`, unless discovery or relabelling overrides it.
     pub job_name: String,
     /// Keep scraped labels that collide with the target's.
     pub honor_labels: bool,
@@ -35,62 +35,66 @@ pub struct JobConfig {
     pub params: BTreeMap<String, Vec<String>>,
     /// Time between scrapes; positive.
     pub interval: Duration,
-    /// Longest time of one scrape; at most `interval`.
+    /// The timeout of one scrape; at most `interval`.
     pub timeout: Duration,
-    /// Formats to ask for, the most wanted first; never empty.
+    /// The formats to request, in order of preference; never empty.
     pub protocols: Vec<ScrapeProtocol>,
-    /// The format to assume when the target does not say a known one.
+    /// The format to assume if the target's `Content-Type` is missing or unknown.
     pub fallback_protocol: Option<ScrapeProtocol>,
-    /// URL path.
+    /// The path of the scrape URL.
     pub metrics_path: String,
     /// `http` or `https`.
     pub scheme: String,
-    /// Ask for gzip.
+    /// Whether to request gzip compression.
     pub enable_compression: bool,
-    /// Most bytes of a decoded body; 0 means [`DEFAULT_BODY_LIMIT`].
+    /// The maximum size of a decoded body in bytes; 0 means [`DEFAULT_BODY_LIMIT`].
     pub body_size_limit: u64,
-    /// Most samples after metric relabelling; 0 = no limit.
+    /// The maximum number of samples after metric relabelling; 0 = no limit.
     pub sample_limit: u64,
-    /// Most targets of the job; beyond it all scrapes of the job fail; 0 = no limit.
+    /// The maximum number of targets, above which all scrapes of the job fail; 0 = no limit.
     pub target_limit: u64,
-    /// Most labels of a series; 0 = no limit.
+    /// The maximum number of labels of a series; 0 = no limit.
     pub label_limit: u64,
-    /// Longest label name, bytes; 0 = no limit.
+    /// The maximum length of a label name in bytes; 0 = no limit.
     pub label_name_length_limit: u64,
-    /// Longest label value, bytes; 0 = no limit.
+    /// The maximum length of a label value in bytes; 0 = no limit.
     pub label_value_length_limit: u64,
-    /// How many dropped targets are kept for the page; 0 = all.
+    /// The number of dropped targets kept for the targets page; 0 = all.
     pub keep_dropped_targets: u64,
     /// Which metric and label names are accepted.
     pub name_scheme: NameScheme,
-    /// How targets are asked to write names that are not legacy names.
+    /// The escaping scheme requested from targets for names that are not valid legacy names.
     pub escaping: Escaping,
     /// Also store `scrape_timeout_seconds`, `scrape_sample_limit` and `scrape_body_size_bytes`.
     pub extra_scrape_metrics: bool,
-    /// Value of the label `__scrape_native_histograms__`: native histograms are read as such.
+    /// Value of the label `__scrape_native_histograms__`: whether native histograms are ingested.
     pub scrape_native_histograms: bool,
-    /// Value of the label `__always_scrape_classic_histograms__`: classic series are kept beside what they become.
+    /// Value of the label `__always_scrape_classic_histograms__`: whether classic series are kept
+    /// in addition to the native histogram.
     pub always_scrape_classic_histograms: bool,
     /// Value of the label `__convert_classic_histograms_to_nhcb__`: classic histograms become native ones with custom
     /// buckets.
     pub convert_classic_histograms: bool,
-    /// Most buckets of a native histogram: a finer one is made coarser, or else fails the scrape; 0 = no limit.
+    /// The maximum number of buckets of a native histogram; 0 = no limit. A histogram with more has
+    /// its resolution reduced, and fails the scrape if that is not enough.
     pub native_histogram_bucket_limit: u64,
-    /// By what factor buckets of a native histogram grow at least: a finer one is made coarser; 0 = as they come.
+    /// The minimum growth factor between native histogram buckets. A finer histogram has its
+    /// resolution reduced; 0 = no minimum.
     pub native_histogram_min_bucket_factor: f64,
-    /// The job's targets are this node: its metrics are taken in the process. Only the built-in configuration has such a
-    /// job; a file names addresses, and what is there is asked as anybody is.
+    /// Whether the job scrapes this node's own metrics in-process. Only the built-in configuration
+    /// has such a job; addresses in a configuration file are always scraped over HTTP.
     pub own: bool,
-    /// What label `instance` calls this node where a target's address is loopback (`localhost`, `127.0.0.1`, `[::1]`), so
-    /// that nodes of one cluster tell what they scrape of themselves apart; absent = the address as it is.
+    /// The name that replaces a loopback host (`localhost`, `127.0.0.1`, `[::1]`) in the label
+    /// `instance`, so that the local targets of different nodes are distinct. `None` keeps the
+    /// address.
     pub loopback_name: Option<String>,
     /// How to connect and authenticate.
     pub http: HttpConfig,
-    /// Rules for targets.
+    /// The relabelling rules for targets.
     pub relabel: Vec<Rule>,
-    /// Rules for scraped series.
+    /// The relabelling rules for scraped series.
     pub metric_relabel: Vec<Rule>,
-    /// Where targets come from.
+    /// The service discovery configurations.
     pub discovery: Vec<Discovery>,
 }
 
@@ -135,22 +139,22 @@ impl JobConfig {
     }
 }
 
-/// How a target shall write names that are not legacy names.
+/// The scheme with which a target escapes names that are not valid legacy names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Escaping {
-    /// As they are.
+    /// Names are not escaped.
     #[default]
     AllowUtf8,
-    /// Other characters as `_`.
+    /// Invalid characters become `_`.
     Underscores,
-    /// Dots as `_dot_`, and so on.
+    /// Dots become `_dot_`, and other invalid characters become underscores.
     Dots,
-    /// Other characters as `U__…` codes.
+    /// Invalid characters are encoded as code points, in a name with the prefix `U__`.
     Values,
 }
 
 impl Escaping {
-    /// The word used in configurations and in the `Accept` header.
+    /// Returns the name of the scheme in configurations and in the `Accept` header.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::AllowUtf8 => "allow-utf-8",
@@ -160,7 +164,7 @@ impl Escaping {
         }
     }
 
-    /// The escaping that configurations call `name`.
+    /// Parses the name of an escaping scheme. Returns `None` if it is unknown.
     pub fn parse(name: &str) -> Option<Self> {
         [Self::AllowUtf8, Self::Underscores, Self::Dots, Self::Values]
             .into_iter()
@@ -169,11 +173,12 @@ impl Escaping {
 }
 
 impl JobConfig {
-    /// Whether one node can find the targets for all. Where there are files too, each node reads its own.
-    pub(crate) fn is_found_once(&self) -> bool {
+    /// Returns whether one node can run discovery for all nodes. If the job also uses file
+    /// discovery, each node runs its own.
+    pub(crate) fn can_share_discovery(&self) -> bool {
         let is_static = |source: &&Discovery| matches!(source, Discovery::Static(_));
-        let mut others = self.discovery.iter().filter(|source| !is_static(source)).peekable();
-        others.peek().is_some() && others.all(Discovery::is_common)
+        let mut dynamic_sources = self.discovery.iter().filter(|source| !is_static(source)).peekable();
+        dynamic_sources.peek().is_some() && dynamic_sources.all(Discovery::is_same_on_all_nodes)
     }
 }
 
@@ -184,30 +189,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_node_asks_what_answers_all_alike() {
+    fn discovery_is_shared_only_for_node_independent_sources() {
         let http = |url: &str| Discovery::Http {
             url: Secret::new(url),
             refresh: Duration::from_secs(1),
             http: Box::new(HttpConfig::default()),
         };
-        let (fixed, file) = (
+        let (static_source, file) = (
             Discovery::Static(Vec::new()),
             Discovery::File { patterns: Vec::new(), refresh: Duration::from_secs(1) },
         );
-        let there = http("https://u:p@sd.example.org:80/targets?a=b");
-        for (sources, is_once) in [
+        let remote = http("https://u:p@sd.example.org:80/targets?a=b");
+
+        for (sources, is_shared) in [
             (vec![], false),
-            (vec![fixed.clone()], false),
+            (vec![static_source.clone()], false),
             (vec![file.clone()], false),
-            (vec![there.clone()], true),
-            (vec![fixed.clone(), there.clone()], true),
-            (vec![there.clone(), file], false),
-            (vec![there, http("http://localhost:8080/")], false),
+            (vec![remote.clone()], true),
+            (vec![static_source.clone(), remote.clone()], true),
+            (vec![remote.clone(), file], false),
+            (vec![remote, http("http://localhost:8080/")], false),
             (vec![http("http://u:p@127.0.0.1/x")], false),
         ] {
             let mut job = JobConfig::new("j");
             job.discovery = sources;
-            assert_eq!(job.is_found_once(), is_once, "{:?}", job.discovery);
+            assert_eq!(job.can_share_discovery(), is_shared, "{:?}", job.discovery);
         }
     }
 }

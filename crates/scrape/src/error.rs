@@ -1,6 +1,6 @@
-//! Why a configuration cannot be applied.
+//! Errors of applying a scrape configuration.
 
-/// A failure to apply a configuration; what ran before goes on.
+/// A failure to apply a configuration. The previous configuration keeps running.
 #[derive(Debug, thiserror::Error)]
 pub enum ScrapeError {
     /// Two jobs have the same name.

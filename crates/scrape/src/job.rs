@@ -11,15 +11,15 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::config::JobConfig;
 use crate::shared::Shared;
 
-/// What changes with a reload of a job.
-pub(crate) struct Runtime {
+/// The state of a job that a reload replaces.
+pub(crate) struct JobRuntime {
     pub(crate) job: Arc<JobConfig>,
     pub(crate) client: HttpClient,
-    /// Tells what the job says from what it says elsewhere.
+    /// A hash of the job's configuration, to detect whether it differs between nodes.
     pub(crate) fingerprint: u64,
 }
 
-impl Runtime {
+impl JobRuntime {
     pub(crate) fn new(job: &JobConfig, shared: &Shared) -> Self {
         let fingerprint = fingerprint_job(job);
         Self { job: Arc::new(job.clone()), client: HttpClient::new(&job.http, &shared.client), fingerprint }
@@ -31,15 +31,15 @@ impl Runtime {
 fn fingerprint_job(job: &JobConfig) -> u64 {
     // Secrets are not in it, nor what follows from the node.
     let everywhere = JobConfig { loopback_name: None, ..job.clone() };
-    let servers = job.discovery.iter().flat_map(Discovery::servers).map(without_passwords);
+    let servers = job.discovery.iter().flat_map(Discovery::server_urls).map(without_passwords);
     let servers: Vec<_> = servers.collect();
     xxh3_64(format!("{everywhere:?} {servers:?}").as_bytes())
 }
 
-/// What the loops of a job's targets see of it.
+/// The state of a job that its scrape loops share.
 pub(crate) struct PoolShared {
     pub(crate) name: String,
-    pub(crate) runtime: ArcSwap<Runtime>,
+    pub(crate) runtime: ArcSwap<JobRuntime>,
     pub(crate) forced_error: ArcSwapOption<String>,
 }
 
@@ -48,12 +48,12 @@ impl PoolShared {
     pub(crate) fn for_tests(job: &JobConfig, shared: &Shared) -> Arc<Self> {
         Arc::new(Self {
             name: job.job_name.clone(),
-            runtime: ArcSwap::from_pointee(Runtime::new(job, shared)),
+            runtime: ArcSwap::from_pointee(JobRuntime::new(job, shared)),
             forced_error: ArcSwapOption::empty(),
         })
     }
 
-    /// Why all scrapes of the job fail just now.
+    /// Returns the error with which all scrapes of the job currently fail, if any.
     pub(crate) fn forced_error(&self) -> Option<String> {
         self.forced_error.load().as_deref().cloned()
     }

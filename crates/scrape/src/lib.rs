@@ -1,4 +1,4 @@
-//! Scraping: discovers targets, fetches their metrics, and passes each scrape to a [`model::seam::SampleSink`] as one
+//! Scraping: discovers targets, fetches their metrics, and passes each scrape to a [`to_metric_kind::seam::SampleSink`] as one
 //! complete batch.
 //!
 //! Path of a scrape: the crate `discovery` → `target` (labels) → `pool` (which targets run) → `target_loop` (when) → `http_client`

@@ -14,22 +14,22 @@ use crate::config::Config;
 use crate::error::ScrapeError;
 use crate::options::Options;
 use crate::pool::{Pool, PreparedJob};
-use crate::share::{self, CoordinationStore, Loads, job_id};
+use crate::share::{self, BucketLoads, CoordinationStore, job_id};
 use crate::shared::Shared;
 
-/// How long a stop waits for scrapes that are being stored.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a shutdown waits for scrapes that are being stored.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The scraper of a node. Must be used inside a tokio runtime.
 pub struct Manager {
     shared: Arc<Shared>,
     pools: Mutex<BTreeMap<String, Arc<Pool>>>,
-    /// One configuration is applied at a time.
-    applying: tokio::sync::Mutex<()>,
+    /// Ensures that one configuration is applied at a time.
+    apply_lock: tokio::sync::Mutex<()>,
 }
 
 impl Manager {
-    /// A scraper without jobs that writes to `sink`.
+    /// Creates a scrape manager without jobs that writes to `sink`.
     pub fn new(
         options: Options,
         sink: Arc<dyn SampleSink>,
@@ -37,50 +37,55 @@ impl Manager {
         registry: &mut Registry,
     ) -> Self {
         let shared = Shared::new(options, sink, clock, registry);
-        Self { shared: Arc::new(shared), pools: Mutex::default(), applying: tokio::sync::Mutex::new(()) }
+        Self { shared: Arc::new(shared), pools: Mutex::default(), apply_lock: tokio::sync::Mutex::new(()) }
     }
 
-    /// Shares the targets with the other nodes of `board`, if there are any: from now on this one scrapes those that it is
-    /// given, and its own. To be called once, before there is a configuration.
-    pub fn share(&self, board: Arc<dyn CoordinationStore>) {
-        if self.shared.board.set(Arc::clone(&board)).is_ok() {
-            self.shared.share.begin(board.me(), board.seed());
-            self.shared.spawn(share::follow(Arc::clone(&self.shared), Arc::clone(&board)));
-            self.shared.spawn(share::divide(Arc::clone(&self.shared), board));
+    /// Shards the targets across the nodes of `store`. This node then scrapes only the targets
+    /// assigned to it and its node-local ones. Call it once, before the first configuration is
+    /// applied.
+    pub fn enable_sharding(&self, store: Arc<dyn CoordinationStore>) {
+        if self.shared.coordination_store.set(Arc::clone(&store)).is_ok() {
+            self.shared.share.enable_sharding(store.node_id(), store.cluster_seed());
+            self.shared.spawn(share::watch_assignments(Arc::clone(&self.shared), Arc::clone(&store)));
+            self.shared.spawn(share::run_assigner(Arc::clone(&self.shared), store));
         }
     }
 
-    /// The discovery context, for others that discover targets: they share its Kubernetes watches.
-    pub fn discovery(&self) -> &discovery::Context {
+    /// Returns the discovery context, so that other components can share its Kubernetes watches.
+    pub fn discovery_context(&self) -> &discovery::Context {
         &self.shared.discovery
     }
 
-    pub(crate) fn board(&self) -> Option<&Arc<dyn CoordinationStore>> {
-        self.shared.board.get()
+    pub(crate) fn coordination_store(&self) -> Option<&Arc<dyn CoordinationStore>> {
+        self.shared.coordination_store.get()
     }
 
-    /// Makes `config` the running configuration, wholly or (on an error) not at all. Jobs that did not change go on
-    /// untouched; of those that did, targets that stay the same keep their schedule. A job whose proxy, certificates or
-    /// headers cannot be used runs too: its scrapes fail, and say why, until that is mended.
-    pub async fn apply(&self, config: Config) -> Result<(), ScrapeError> {
-        let _one_at_a_time = self.applying.lock().await;
+    /// Applies `config` atomically: on an error, nothing changes. Unchanged jobs keep running, and
+    /// unchanged targets of changed jobs keep their schedule. A job with an unusable proxy,
+    /// certificate or header also runs, but its scrapes fail with that error until it is fixed.
+    pub async fn apply_config(&self, config: Config) -> Result<(), ScrapeError> {
+        let _apply_guard = self.apply_lock.lock().await;
         if self.shared.shutdown.is_cancelled() {
             return Err(ScrapeError::ShutDown);
         }
+
         let mut names: BTreeMap<&str, ()> = BTreeMap::new();
         for job in &config.jobs {
             if names.insert(&job.job_name, ()).is_some() {
                 return Err(ScrapeError::DuplicateJob(job.job_name.clone()));
             }
         }
+
         let running = self.pools.lock().clone();
         let changed: Vec<_> = config
             .jobs
             .iter()
-            .filter(|job| running.get(&job.job_name).is_none_or(|pool| *pool.job() != **job))
+            .filter(|job| running.get(&job.job_name).is_none_or(|pool| *pool.job_config() != **job))
             .cloned()
             .collect();
-        // Reading files and building TLS settings takes a while: not on a thread that serves others.
+
+        // Reading files and building TLS settings blocks, so it must not run on an async worker
+        // thread.
         let shared = Arc::clone(&self.shared);
         let runtime = tokio::runtime::Handle::current();
         let prepare = move || {
@@ -101,40 +106,43 @@ impl Manager {
                 }
             }
         }
+
         for (name, pool) in running {
             if !names.contains_key(name.as_str()) {
                 self.pools.lock().remove(&name);
                 pool.stop();
             }
         }
-        let shared = config.jobs.iter().filter(|job| !job.own);
-        self.shared.share.tell(shared.map(|job| job_id(&job.job_name)).collect());
+
+        let sharded_jobs = config.jobs.iter().filter(|job| !job.own);
+        self.shared.share.set_jobs(sharded_jobs.map(|job| job_id(&job.job_name)).collect());
         Ok(())
     }
 
-    /// The jobs that run, by name.
+    /// Returns the pools of the running jobs, by job name.
     pub(crate) fn all_pools(&self) -> BTreeMap<String, Arc<Pool>> {
         self.pools.lock().clone()
     }
 
-    /// What the targets cost that this node scrapes, by bucket.
-    pub(crate) fn loads(&self) -> Loads {
+    /// Returns the scrape load of this node's targets, by bucket.
+    pub(crate) fn bucket_loads(&self) -> BucketLoads {
         let mut loads: BTreeMap<u16, (u64, u8)> = BTreeMap::new();
-        for (bucket, load) in self.all_pools().values().flat_map(|pool| pool.loads()) {
+        for (bucket, load) in self.all_pools().values().flat_map(|pool| pool.target_loads()) {
             let sum = loads.entry(bucket).or_insert((0, 1));
             match load {
                 Ok(samples) => sum.0 += samples,
-                Err(guess) => *sum = (sum.0 + guess, 0),
+                Err(estimate) => *sum = (sum.0 + estimate, 0),
             }
         }
-        loads.into_iter().map(|(bucket, (load, is_certain))| (bucket, load, is_certain)).collect()
+        loads.into_iter().map(|(bucket, (load, is_measured))| (bucket, load, is_measured)).collect()
     }
 
-    /// Before a stop: hands the targets over to the other nodes, if there are any. Takes some seconds at most.
-    pub async fn leave(&self) {
-        self.shared.hurry.cancel();
-        if let Some(board) = self.board() {
-            share::leave(&self.shared, &**board).await;
+    /// Hands the targets over to the other nodes, if any, before a shutdown. Takes a few seconds at
+    /// most.
+    pub async fn hand_over_targets(&self) {
+        self.shared.draining.cancel();
+        if let Some(store) = self.coordination_store() {
+            share::hand_over_buckets(&self.shared, &**store).await;
         }
     }
 
@@ -143,44 +151,44 @@ impl Manager {
         Arc::clone(&self.shared)
     }
 
-    /// Stops everything and waits for it. What is scraped by then is stored, if that takes no longer than two seconds. Writes no
-    /// staleness markers: another node or a restart goes on.
+    /// Stops all tasks and waits for them. Waits up to two seconds for pending scrapes to be
+    /// stored. Writes no staleness markers, since another node or a restart continues the series.
     pub async fn shutdown(&self) {
-        self.shared.hurry.cancel();
-        self.shared.storing.close();
-        // What takes longer is counted below.
-        let _ = tokio::time::timeout(PATIENCE, self.shared.storing.wait()).await;
+        self.shared.draining.cancel();
+        self.shared.pending_writes.close();
+        // Scrapes that are not stored in time are counted as dropped below.
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.shared.pending_writes.wait()).await;
         self.shared.shutdown.cancel();
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
-        buffer::abandon(&self.shared);
+        buffer::discard_remaining(&self.shared);
     }
 }
 
 impl TargetsView for Manager {
-    fn active(&self) -> Vec<TargetStatus> {
+    fn active_targets(&self) -> Vec<TargetStatus> {
         let pools = self.pools.lock().clone();
-        pools.values().flat_map(|pool| pool.active()).collect()
+        pools.values().flat_map(|pool| pool.active_targets()).collect()
     }
 
-    fn dropped(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>) {
+    fn dropped_targets(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>) {
         let pools = self.pools.lock().clone();
         let (mut targets, mut counts) = (Vec::new(), BTreeMap::new());
         for (name, pool) in pools {
-            let (kept, count) = pool.dropped();
+            let (kept, count) = pool.dropped_targets();
             targets.extend(kept);
             counts.insert(name, count);
         }
         (targets, counts)
     }
 
-    fn pools(&self) -> Vec<String> {
+    fn scrape_pools(&self) -> Vec<String> {
         self.pools.lock().keys().cloned().collect()
     }
 
-    fn metadata(&self) -> TargetMetadata {
+    fn target_metadata(&self) -> TargetMetadata {
         let pools = self.pools.lock().clone();
-        pools.values().flat_map(|pool| pool.metadata()).collect()
+        pools.values().flat_map(|pool| pool.target_metadata()).collect()
     }
 
     fn relabel_rules(&self, pool: &str) -> Option<Vec<Rule>> {
@@ -188,16 +196,16 @@ impl TargetsView for Manager {
         Some(pool.relabel_rules())
     }
 
-    fn everywhere(&self) -> BoxFuture<'_, ClusterTargets> {
-        Box::pin(self.targets_everywhere())
+    fn targets_on_all_nodes(&self) -> BoxFuture<'_, ClusterTargets> {
+        Box::pin(self.cluster_targets())
     }
 
-    fn dropped_everywhere(&self) -> BoxFuture<'_, (Vec<TargetStatus>, BTreeMap<String, usize>)> {
-        Box::pin(self.all_dropped())
+    fn dropped_targets_on_all_nodes(&self) -> BoxFuture<'_, (Vec<TargetStatus>, BTreeMap<String, usize>)> {
+        Box::pin(self.cluster_dropped_targets())
     }
 
-    fn metadata_everywhere(&self) -> BoxFuture<'_, (TargetMetadata, Vec<String>)> {
-        Box::pin(self.all_metadata())
+    fn metadata_on_all_nodes(&self) -> BoxFuture<'_, (TargetMetadata, Vec<String>)> {
+        Box::pin(self.cluster_metadata())
     }
 }
 

@@ -8,18 +8,18 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-/// The label of figures kept per job.
+/// The label of per-job metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct JobLabel {
-    /// The job.
+    /// The name of the job.
     pub(crate) scrape_job: String,
 }
 
-/// Why a scrape is never stored.
+/// The reason why a scrape was dropped without being stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum DropReason {
     BufferFull,
-    /// Storage failed it with an error that a retry does not cure.
+    /// Storage returned an error that is not retryable.
     Rejected,
     Shutdown,
 }
@@ -34,10 +34,10 @@ impl DropReason {
     }
 }
 
-/// Handles of all figures of this crate; cloning shares them.
+/// Handles to all metrics of this crate. Clones share the same values.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
-    /// Scrapes by outcome: (result).
+    /// All scrapes, whether they succeeded or not.
     pub(crate) scrapes: Counter,
     pub(crate) failures: Counter,
     pub(crate) write_failures: Counter,
@@ -62,7 +62,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// Makes the figures and registers them.
+    /// Creates and registers the metrics.
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self {
             scrapes: Counter::default(),
@@ -87,9 +87,10 @@ impl Metrics {
             syncs: Family::default(),
             sync_failures: Family::default(),
         };
+
         metrics.register(registry);
         for reason in [DropReason::BufferFull, DropReason::Rejected, DropReason::Shutdown] {
-            metrics.dropped(reason);
+            metrics.dropped_counter(reason);
         }
         metrics
     }
@@ -154,6 +155,7 @@ impl Metrics {
         for (name, help, counter) in counters {
             registry.register(name, help, counter.clone());
         }
+
         registry.register(
             "isobar_scrape_buffer_bytes",
             "Memory used by scrapes that are not stored yet",
@@ -191,7 +193,7 @@ impl Metrics {
         );
     }
 
-    pub(crate) fn dropped(&self, reason: DropReason) -> Counter {
+    pub(crate) fn dropped_counter(&self, reason: DropReason) -> Counter {
         self.dropped.get_or_create(&[("reason", reason.as_str())]).clone()
     }
 

@@ -9,28 +9,28 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::self_scrape::OwnMetrics;
 
-/// Memory for scrapes that wait for storage: about 15 million samples.
-const BUFFER_BYTES: usize = 256 << 20;
+/// The default memory limit for scrapes that wait for storage: about 15 million samples.
+const DEFAULT_BUFFER_BYTES: usize = 256 << 20;
 
-/// What does not change with a reload.
+/// The scraper settings that are fixed at startup.
 #[derive(Clone)]
 pub struct Options {
-    /// Whose series the scraped ones are.
+    /// The tenant that owns the scraped series.
     pub tenant: TenantId,
-    /// Moves the phases of targets that only this node scrapes, so that nodes do not at the same times: see
-    /// [`Options::seed_of`].
+    /// Shifts the scrape offsets of targets that are not sharded, so that nodes do not scrape at
+    /// the same times. See [`Options::seed_from_node_name`].
     pub offset_seed: u64,
     /// How this node is reached from outside, for links on the targets page.
     pub external_url: Option<ExternalUrl>,
     /// Value of the `User-Agent` header.
     pub user_agent: String,
-    /// Series get the labels `__type__` and `__unit__` of their family.
+    /// Whether series get the labels `__type__` and `__unit__` of their family.
     pub type_and_unit_labels: bool,
-    /// This node's metrics, for jobs that are [`crate::JobConfig::own`].
-    pub own: Option<OwnMetrics>,
-    /// Gets each scrape once, whether storage is available or not: the queue of remote write.
+    /// The source of this node's metrics, for jobs that set [`crate::JobConfig::own`].
+    pub own_metrics: Option<OwnMetrics>,
+    /// The remote write queue. It receives each scrape once, whether or not storage is available.
     pub forward: Option<Arc<dyn SampleSink>>,
-    /// Memory for scrapes that wait for storage, bytes.
+    /// The memory limit in bytes for scrapes that wait for storage.
     pub buffer_bytes: usize,
 }
 
@@ -39,14 +39,14 @@ pub struct Options {
 pub struct ExternalUrl {
     /// `http` or `https`.
     pub scheme: String,
-    /// Host, with the port where it is not the scheme's.
+    /// The host, with the port unless it is the scheme's default.
     pub host: String,
     /// The port on which this node listens itself.
     pub own_port: u16,
 }
 
 impl Default for Options {
-    /// The anonymous tenant, no seed, links as scraped, no metrics of one's own.
+    /// Uses the anonymous tenant, and no seed, external URL or self-scraping.
     fn default() -> Self {
         Self {
             tenant: TenantId::anonymous(),
@@ -54,16 +54,16 @@ impl Default for Options {
             external_url: None,
             user_agent: http_client::USER_AGENT.into(),
             type_and_unit_labels: false,
-            own: None,
+            own_metrics: None,
             forward: None,
-            buffer_bytes: BUFFER_BYTES,
+            buffer_bytes: DEFAULT_BUFFER_BYTES,
         }
     }
 }
 
 impl Options {
-    /// A seed from a node's name: the same after each restart.
-    pub fn seed_of(node_name: &str) -> u64 {
+    /// Derives an offset seed from a node's name, so that it is stable across restarts.
+    pub fn seed_from_node_name(node_name: &str) -> u64 {
         xxh3_64(node_name.as_bytes())
     }
 
@@ -77,6 +77,7 @@ impl Options {
         if !is_loopback(host) {
             return url.to_owned();
         }
+
         if port.parse() == Ok(external.own_port) {
             return format!("{}://{}{path}", external.scheme, external.host);
         }

@@ -2,24 +2,25 @@
 
 use crate::wire::Wire;
 
-/// Version of the answers.
+/// The encoding version of peer requests and responses.
 pub(crate) const VERSION: u8 = 1;
 
-/// What nodes ask each other.
+/// The kind of a request between the scrapers of two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum PeerRequest {
-    /// What its targets cost: `crate::share::Loads`.
+    /// Requests the scrape load of the peer's targets (`crate::share::BucketLoads`).
     Loads = 1,
-    /// Its targets: `NodeTargets`.
+    /// Requests the peer's targets (`NodeTargets`).
     Targets = 2,
-    /// What they expose: metadata by labels.
+    /// Requests the metric metadata of the peer's targets, by target labels.
     Metadata = 3,
-    /// What it finds for others, see `TargetsRequest`.
-    Found = 4,
-    /// What it finds for others and none of them shows: with what is shown (`key`).
-    Unshown = 5,
-    /// What relabelling drops of what it finds: `Dropped`.
+    /// Requests the targets that the peer discovers for other nodes; see `TargetsRequest`.
+    Discovered = 4,
+    /// Requests the discovered targets that no node has reported. The payload has the keys
+    /// (`target_key`) of the reported ones.
+    Unlisted = 5,
+    /// Requests the discovered targets that relabelling drops (`DroppedTargets`).
     Dropped = 6,
 }
 
@@ -28,16 +29,17 @@ impl PeerRequest {
         vec![VERSION, self as u8]
     }
 
-    /// The question with what belongs to it.
-    pub(crate) fn with(self, more: &impl Wire) -> Vec<u8> {
-        let mut question = self.encode();
-        more.put(&mut question);
-        question
+    /// Encodes the request followed by `payload`.
+    pub(crate) fn encode_with_payload(self, payload: &impl Wire) -> Vec<u8> {
+        let mut request = self.encode();
+        payload.put(&mut request);
+        request
     }
 
-    /// What belongs to `question`, if it is this one.
-    pub(crate) fn of<T: Wire>(self, question: &[u8]) -> Option<T> {
-        let mut rest = question.strip_prefix(&*self.encode())?;
+    /// Decodes the payload of `request`. Returns `None` if the request is of another kind or
+    /// malformed.
+    pub(crate) fn decode_payload<T: Wire>(self, request: &[u8]) -> Option<T> {
+        let mut rest = request.strip_prefix(&*self.encode())?;
         T::take(&mut rest).filter(|_| rest.is_empty())
     }
 }

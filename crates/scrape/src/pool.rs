@@ -14,210 +14,224 @@ use model::{Labels, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use topology::buckets::bucket;
+use topology::buckets::bucket_of_key;
 use topology::placement_key;
 
 use crate::config::JobConfig;
-use crate::job::{PoolShared, Runtime};
+use crate::job::{JobRuntime, PoolShared};
 use crate::metrics::JobLabel;
 use crate::share::{Ownership, job_id};
 use crate::shared::Shared;
-use crate::target::{Outcome, Target, targets_of};
-use crate::target_loop::{Health, OwnershipPeriod, TargetLoop, end};
+use crate::target::{RelabelOutcome, Target, build_group_targets};
+use crate::target_loop::{Health, OwnershipPeriod, TargetLoop, write_end_marker};
 use target_updates::RemovedTarget;
 
-/// A job's new configuration, with its clients made.
+/// A job's new configuration, with its HTTP client and discovery sources built.
 pub(crate) struct PreparedJob {
-    runtime: Runtime,
+    runtime: JobRuntime,
     sources: Vec<Source>,
 }
 
 impl PreparedJob {
-    /// Builds the clients of `job`, which reads the files that they need. What cannot be used is told and fails the scrapes
-    /// later, so that one job's mistake stops no other.
+    /// Builds the clients of `job`, reading the files that they need. Unusable settings are logged
+    /// and fail the scrapes later, so that an error in one job does not stop the others.
     pub(crate) fn new(job: &JobConfig, shared: &Shared) -> Self {
-        let runtime = Runtime::new(job, shared);
+        let runtime = JobRuntime::new(job, shared);
         let sources: Vec<Source> = job.discovery.iter().map(|d| Source::new(d, &shared.discovery)).collect();
-        let checks = sources.iter().map(Source::check);
-        for error in std::iter::once(runtime.client.check()).chain(checks).filter_map(Result::err) {
+        let checks = sources.iter().map(Source::check_client_config);
+        for error in std::iter::once(runtime.client.check_config()).chain(checks).filter_map(Result::err) {
             tracing::error!(job = %job.job_name, %error, "the job's scrapes or discovery will fail until this is fixed");
         }
         Self { runtime, sources }
     }
 }
 
-/// One job that runs.
+/// The scrape pool of one running job.
 pub(crate) struct Pool {
     shared: Arc<Shared>,
-    common: Arc<PoolShared>,
-    /// The job as other nodes know it.
+    pool_shared: Arc<PoolShared>,
+    /// The job's ID, which is the same on all nodes.
     id: u64,
     state: Mutex<State>,
-    /// The job has ended.
-    ended: CancellationToken,
-    /// Counts on whenever other nodes may be told something else.
+    /// Cancelled when the job is stopped.
+    stopped: CancellationToken,
+    /// Incremented whenever the targets reported to other nodes may have changed.
     changes: watch::Sender<u64>,
-    /// The same for configurations.
+    /// Incremented on each reload of the job's configuration.
     reloads: watch::Sender<u64>,
 }
 
 #[derive(Default)]
 struct State {
-    /// What discovery finds, here or on the node that finds the targets for this one, by [`Target::key`].
-    known: HashMap<u64, DiscoveredTarget>,
-    /// What of it this node scrapes.
-    active: HashMap<u64, Active>,
+    /// The targets discovered by this node or received from the discovery node, by [`Target::key`].
+    discovered: HashMap<u64, DiscoveredTarget>,
+    /// The discovered targets that this node scrapes.
+    active: HashMap<u64, ActiveTarget>,
     dropped: Vec<Labels>,
     dropped_count: usize,
-    /// This node finds the targets itself: the fingerprint of the configuration by which it does.
-    finds: Option<u64>,
-    /// The last groups of each source; `None` before it gave any.
+    /// The fingerprint of the configuration with which this node runs discovery; `None` if it does
+    /// not run discovery.
+    discovery_fingerprint: Option<u64>,
+    /// The latest target groups of each source; `None` until the source has reported.
     groups: Vec<Option<Vec<TargetGroup>>>,
-    /// How each source does.
-    conditions: Vec<SourceHealth>,
-    /// Ends the discovery tasks of the present configuration.
-    discovery: CancellationToken,
-    /// All targets are known, those of other nodes too.
-    is_whole: bool,
-    /// The node that finds the targets for this one.
-    finder: Option<NodeId>,
-    /// What it told of them, by hash: the key of a known target, or `None` where there is none.
-    told: HashMap<u64, Option<u64>>,
-    /// Targets that have vanished lately.
-    vanished: Vec<RemovedTarget>,
+    /// The health of each discovery source.
+    source_health: Vec<SourceHealth>,
+    /// Cancels the discovery tasks of the current configuration.
+    stop_discovery: CancellationToken,
+    /// Whether this node has all targets of the job, including those of other nodes.
+    has_all_targets: bool,
+    /// The node that runs discovery on behalf of this node.
+    discovery_node: Option<NodeId>,
+    /// The hashes received from the discovery node, each with the key of its discovered target, or
+    /// `None` if there is no such target.
+    received: HashMap<u64, Option<u64>>,
+    /// The targets that recently disappeared from discovery.
+    removed: Vec<RemovedTarget>,
 }
 
-/// A target that discovery finds.
+/// A target returned by service discovery.
 struct DiscoveredTarget {
     target: Arc<Target>,
-    /// The bucket that says which node scrapes it; `None` when each node does.
+    /// The bucket that determines which node scrapes the target; `None` if every node scrapes its
+    /// own.
     bucket: Option<u16>,
-    /// See [`target_updates::hash`].
+    /// See [`target_updates::target_hash`].
     hash: u64,
-    /// Another node told of it, and this one has not found it itself.
-    is_told: bool,
+    /// Whether the target was received from another node and not discovered locally.
+    is_from_peer: bool,
 }
 
-struct Active {
+struct ActiveTarget {
     target: Arc<Target>,
-    /// Since when, and until when, it is this node's.
-    tenure: Arc<OwnershipPeriod>,
+    /// The period during which this node owns the target.
+    ownership: Arc<OwnershipPeriod>,
     health: Arc<Mutex<Health>>,
     stop: CancellationToken,
 }
 
 impl Pool {
-    /// Starts a job.
+    /// Creates the pool of a job and starts its background tasks.
     pub(crate) fn start(prepared: PreparedJob, shared: &Arc<Shared>) -> Arc<Self> {
         let PreparedJob { runtime, sources } = prepared;
-        let common = Arc::new(PoolShared {
+        let pool_shared = Arc::new(PoolShared {
             name: runtime.job.job_name.clone(),
             runtime: ArcSwap::from_pointee(runtime),
             forced_error: ArcSwapOption::empty(),
         });
         let pool = Arc::new(Self {
             shared: Arc::clone(shared),
-            id: job_id(&common.name),
-            common,
+            id: job_id(&pool_shared.name),
+            pool_shared,
             state: Mutex::default(),
-            ended: CancellationToken::new(),
+            stopped: CancellationToken::new(),
             changes: watch::Sender::default(),
             reloads: watch::Sender::default(),
         });
-        if !pool.is_found_once() {
-            pool.discover(sources, Vec::new());
+
+        if !pool.uses_shared_discovery() {
+            pool.start_discovery(sources, Vec::new());
         }
-        if let Some(board) = shared.board.get() {
-            shared.spawn(Arc::clone(&pool).follow_finder(Arc::clone(board)));
+        if let Some(store) = shared.coordination_store.get() {
+            shared.spawn(Arc::clone(&pool).run_shared_discovery(Arc::clone(store)));
         }
-        let (of, mut holds) = (Arc::clone(&pool), shared.share.follow());
+
+        let (task_pool, mut owned_buckets) = (Arc::clone(&pool), shared.share.subscribe());
         shared.spawn(async move {
             loop {
                 tokio::select! {
-                    () = of.ended.cancelled() => return,
-                    changed = holds.changed() => if changed.is_err() { return },
+                    () = task_pool.stopped.cancelled() => return,
+                    changed = owned_buckets.changed() => if changed.is_err() { return },
                 }
-                holds.borrow_and_update();
-                let mut state = of.state.lock();
-                if !of.ended.is_cancelled() {
-                    of.settle(&mut state);
-                    of.count(&state);
+                owned_buckets.borrow_and_update();
+                let mut state = task_pool.state.lock();
+                if !task_pool.stopped.is_cancelled() {
+                    task_pool.reconcile_ownership(&mut state);
+                    task_pool.update_target_gauge(&state);
                 }
             }
         });
+
         pool
     }
 
-    /// A hash of what the job's configuration says.
+    /// Returns the hash of the job's configuration.
     pub(crate) fn fingerprint(&self) -> u64 {
-        self.common.runtime.load().fingerprint
+        self.pool_shared.runtime.load().fingerprint
     }
 
     /// The job's configuration.
-    pub(crate) fn job(&self) -> Arc<JobConfig> {
-        Arc::clone(&self.common.runtime.load().job)
+    pub(crate) fn job_config(&self) -> Arc<JobConfig> {
+        Arc::clone(&self.pool_shared.runtime.load().job)
     }
 
-    /// Whether one node finds the targets for all that have the job.
-    fn is_found_once(&self) -> bool {
-        self.shared.board.get().is_some() && self.job().is_found_once()
+    /// Returns whether one node runs discovery for all nodes that have the job.
+    fn uses_shared_discovery(&self) -> bool {
+        self.shared.coordination_store.get().is_some() && self.job_config().can_share_discovery()
     }
 
-    /// Goes on with a new configuration. Targets that stay the same keep their schedule.
+    /// Applies a new configuration. Unchanged targets keep their schedule.
     pub(crate) fn reload(self: &Arc<Self>, prepared: PreparedJob) {
         let PreparedJob { runtime, sources } = prepared;
-        let old = self.job();
+        let old = self.job_config();
         let new = Arc::clone(&runtime.job);
-        self.common.runtime.store(Arc::new(runtime));
-        // Sources that did not change are started anew but keep their groups until they report.
-        let kept = {
+        self.pool_shared.runtime.store(Arc::new(runtime));
+
+        // Unchanged sources are restarted, but keep their groups until they report again.
+        let kept_groups = {
             let state = self.state.lock();
-            let groups_of = |config| match state.finds {
+            let groups_of = |config| match state.discovery_fingerprint {
                 None => None,
                 Some(_) => {
-                    let at = old.discovery.iter().position(|old| old == config);
-                    Some(at.and_then(|at| state.groups.get(at).cloned().flatten()).unwrap_or_default())
+                    let index = old.discovery.iter().position(|old| old == config);
+                    Some(
+                        index
+                            .and_then(|index| state.groups.get(index).cloned().flatten())
+                            .unwrap_or_default(),
+                    )
                 }
             };
-            let kept: Vec<_> = new.discovery.iter().map(groups_of).collect();
-            (state.finds.is_some() || !self.is_found_once()).then_some(kept)
+            let kept_groups: Vec<_> = new.discovery.iter().map(groups_of).collect();
+            (state.discovery_fingerprint.is_some() || !self.uses_shared_discovery()).then_some(kept_groups)
         };
-        if let Some(kept) = kept {
-            self.discover(sources, kept);
-            self.sync();
+
+        if let Some(kept_groups) = kept_groups {
+            self.start_discovery(sources, kept_groups);
+            self.sync_targets();
         }
         self.reloads.send_modify(|count| *count += 1);
     }
 
-    /// Ends the job: its targets end too.
+    /// Stops the job and ends all its targets.
     pub(crate) fn stop(&self) {
-        self.ended.cancel();
+        self.stopped.cancel();
         let mut state = self.state.lock();
-        state.discovery.cancel();
-        self.vanish(&mut state, |_, _| false);
-        let label = self.label();
+        state.stop_discovery.cancel();
+        self.retain_targets(&mut state, |_, _| false);
+        let label = self.job_label();
         self.shared.metrics.targets.remove(&label);
         self.shared.metrics.syncs.remove(&label);
         self.shared.metrics.sync_failures.remove(&label);
     }
 
-    /// Runs `sources` instead of those before; `groups` are known of them already.
-    fn discover(self: &Arc<Self>, sources: Vec<Source>, mut groups: Vec<Option<Vec<TargetGroup>>>) {
+    /// Replaces the running discovery sources with `sources`, whose initial groups are `groups`.
+    fn start_discovery(self: &Arc<Self>, sources: Vec<Source>, mut groups: Vec<Option<Vec<TargetGroup>>>) {
         groups.resize(sources.len(), None);
         let stop = CancellationToken::new();
         {
             let mut state = self.state.lock();
-            state.discovery.cancel();
-            state.discovery = stop.clone();
+            state.stop_discovery.cancel();
+            state.stop_discovery = stop.clone();
             state.groups = groups;
-            state.conditions = sources.iter().map(Source::condition).collect();
-            state.finds = Some(self.fingerprint());
-            state.finder = None;
+            state.source_health = sources.iter().map(Source::health).collect();
+            state.discovery_fingerprint = Some(self.fingerprint());
+            state.discovery_node = None;
         }
+
         let (sender, mut receiver) = mpsc::channel::<Update>(16);
         for (i, source) in sources.into_iter().enumerate() {
             self.shared.spawn(source.run(i, sender.clone(), stop.clone()));
         }
+
         let pool = Arc::clone(self);
         self.shared.spawn(async move {
             loop {
@@ -230,32 +244,34 @@ impl Pool {
                 if let Some(groups) = pool.state.lock().groups.get_mut(update.source) {
                     *groups = Some(update.groups);
                 }
-                pool.sync();
+                pool.sync_targets();
             }
         });
+
         // Dropping the last sender ends the task above when all sources are done (static ones).
         drop(sender);
     }
 
-    /// Makes the running targets those that the groups say.
-    fn sync(&self) {
-        let job = self.job();
-        let label = self.label();
+    /// Updates the running targets to match the discovered groups.
+    fn sync_targets(&self) {
+        let job = self.job_config();
+        let label = self.job_label();
         let metrics = &self.shared.metrics;
         let mut state = self.state.lock();
-        if state.finds.is_none() {
-            // Another node finds them by now.
+        if state.discovery_fingerprint.is_none() {
+            // Another node has taken over discovery.
             return;
         }
+
         let mut wanted: HashMap<u64, Arc<Target>> = HashMap::new();
         let (mut dropped, mut dropped_count) = (Vec::new(), 0usize);
         for group in state.groups.iter().flatten().flatten() {
-            for outcome in targets_of(group, &job) {
+            for outcome in build_group_targets(group, &job) {
                 match outcome {
-                    Ok(Outcome::Kept(target)) => {
+                    Ok(RelabelOutcome::Kept(target)) => {
                         wanted.entry(target.key).or_insert(target);
                     }
-                    Ok(Outcome::Dropped(labels)) => {
+                    Ok(RelabelOutcome::Dropped(labels)) => {
                         dropped_count += 1;
                         if job.keep_dropped_targets == 0 || (dropped.len() as u64) < job.keep_dropped_targets
                         {
@@ -270,128 +286,157 @@ impl Pool {
             }
         }
         (state.dropped, state.dropped_count) = (dropped, dropped_count);
+
         let count = wanted.len() as u64;
-        let over = job.target_limit > 0 && count > job.target_limit;
-        if over {
+        let exceeds_limit = job.target_limit > 0 && count > job.target_limit;
+        if exceeds_limit {
             metrics.target_limit.inc();
         }
         let limit = job.target_limit;
-        let text = || Arc::new(format!("target_limit exceeded (number of targets: {count}, limit: {limit})"));
-        self.common.forced_error.store(over.then(text));
+        let limit_error =
+            || Arc::new(format!("target_limit exceeded (number of targets: {count}, limit: {limit})"));
+        self.pool_shared.forced_error.store(exceeds_limit.then(limit_error));
 
         for target in wanted.values() {
-            self.know(&mut state, Arc::clone(target), target_updates::hash(target), false);
+            self.upsert_target(&mut state, Arc::clone(target), target_updates::target_hash(target), false);
         }
-        let is_whole = state.groups.iter().all(Option::is_some);
-        state.is_whole |= is_whole;
-        // New ones are counted as active before old ones end, so that a target that only changed its interval is
-        // never taken for ended.
-        self.settle(&mut state);
-        // What another node told of stays until all sources here have said what there is.
-        self.vanish(&mut state, |key, known| wanted.contains_key(key) || known.is_told && !is_whole);
-        self.count(&state);
+        let all_sources_reported = state.groups.iter().all(Option::is_some);
+        state.has_all_targets |= all_sources_reported;
+
+        // Activate new targets before ending old ones, so that a target whose interval changed is
+        // never marked as ended.
+        self.reconcile_ownership(&mut state);
+        // Targets received from another node are kept until all local sources have reported.
+        self.retain_targets(&mut state, |key, entry| {
+            wanted.contains_key(key) || entry.is_from_peer && !all_sources_reported
+        });
+
+        self.update_target_gauge(&state);
         metrics.syncs.get_or_create(&label).inc();
         drop(state);
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// Takes `target` up, or what is new about one that is known.
-    fn know(&self, state: &mut State, target: Arc<Target>, hash: u64, is_told: bool) {
-        match state.known.get_mut(&target.key) {
-            Some(known) => {
-                known.target.discovered.lock().clone_from(&target.discovered.lock());
-                (known.hash, known.is_told) = (hash, is_told);
+    /// Adds `target` to the discovered targets, or updates its existing entry.
+    fn upsert_target(&self, state: &mut State, target: Arc<Target>, hash: u64, is_from_peer: bool) {
+        match state.discovered.get_mut(&target.key) {
+            Some(entry) => {
+                entry.target.discovered.lock().clone_from(&target.discovered.lock());
+                (entry.hash, entry.is_from_peer) = (hash, is_from_peer);
             }
             None => {
-                let bucket = self.bucket_of(&target);
-                state.known.insert(target.key, DiscoveredTarget { target, bucket, hash, is_told });
+                let bucket = self.target_bucket(&target);
+                state.discovered.insert(target.key, DiscoveredTarget { target, bucket, hash, is_from_peer });
             }
         }
     }
 
-    /// The bucket that says which node scrapes `target`; `None` when each node does.
-    fn bucket_of(&self, target: &Target) -> Option<u16> {
-        (!target.is_own).then(|| bucket(placement_key(&self.shared.options.tenant, &target.labels)))
+    /// Returns the bucket that determines which node scrapes `target`, or `None` if every node
+    /// scrapes its own.
+    fn target_bucket(&self, target: &Target) -> Option<u16> {
+        (!target.is_node_local)
+            .then(|| bucket_of_key(placement_key(&self.shared.options.tenant, &target.labels)))
     }
 
-    /// Scrapes what of the known targets is this node's, and hands over what is not any more.
-    fn settle(&self, state: &mut State) {
-        let holds = self.shared.share.holds();
-        let State { known, active, .. } = state;
-        for (key, DiscoveredTarget { target, bucket, .. }) in &*known {
-            let whose = bucket.map(|bucket| holds.whose(self.id, bucket));
-            match (active.get(key), whose) {
-                (Some(active), Some(Ownership::Own(since))) => active.tenure.renew(since),
-                (None, Some(Ownership::Own(since))) => {
-                    let token = bucket.filter(|_| holds.is_shared());
-                    active
-                        .insert(*key, self.activate(Arc::clone(target), OwnershipPeriod::new(token, since)));
+    /// Starts scraping the discovered targets that this node owns, and hands over those that it no
+    /// longer owns.
+    fn reconcile_ownership(&self, state: &mut State) {
+        let owned_buckets = self.shared.share.owned_buckets();
+        let State { discovered, active, .. } = state;
+        for (key, DiscoveredTarget { target, bucket, .. }) in &*discovered {
+            let ownership = bucket.map(|bucket| owned_buckets.ownership(self.id, bucket));
+            match (active.get(key), ownership) {
+                (Some(active), Some(Ownership::Local(since))) => active.ownership.update_epoch(since),
+                (None, Some(Ownership::Local(since))) => {
+                    let fenced_bucket = bucket.filter(|_| owned_buckets.is_sharded());
+                    active.insert(
+                        *key,
+                        self.start_target_loop(
+                            Arc::clone(target),
+                            OwnershipPeriod::new(fenced_bucket, since),
+                        ),
+                    );
                 }
                 (None, None) => {
-                    active.insert(*key, self.activate(Arc::clone(target), OwnershipPeriod::own()));
+                    active.insert(
+                        *key,
+                        self.start_target_loop(Arc::clone(target), OwnershipPeriod::node_local()),
+                    );
                 }
-                (Some(_), Some(Ownership::Other(from))) => {
+                (Some(_), Some(Ownership::Remote(from))) => {
                     if let Some(active) = active.remove(key) {
-                        active.tenure.end(from, self.shared.clock.now_ms());
-                        self.shared.deactivate(active.target.id);
+                        active.ownership.end_at(from, self.shared.clock.now_ms());
+                        self.shared.unregister_active_target(active.target.id);
                     }
                 }
-                (Some(_), None | Some(Ownership::Unsettled))
-                | (None, Some(Ownership::Unsettled | Ownership::Other(_))) => {}
+                (Some(_), None | Some(Ownership::Pending))
+                | (None, Some(Ownership::Pending | Ownership::Remote(_))) => {}
             }
         }
     }
 
-    fn count(&self, state: &State) {
+    fn update_target_gauge(&self, state: &State) {
         let count = i64::try_from(state.active.len()).unwrap_or(i64::MAX);
-        self.shared.metrics.targets.get_or_create(&self.label()).set(count);
+        self.shared.metrics.targets.get_or_create(&self.job_label()).set(count);
     }
 
-    /// Ends all known targets that do not stay. Those of other nodes too, where this one has found them: who has one by the
-    /// time that it counts as ended says so.
-    fn vanish(&self, state: &mut State, stays: impl Fn(&u64, &DiscoveredTarget) -> bool) {
-        let (holds, now) = (self.shared.share.holds(), self.shared.clock.monotonic());
-        let tells = state.finds.is_some() && self.is_found_once();
-        let State { known, active, finds, vanished, .. } = state;
-        vanished.retain(|ended| finds.is_none() || ended.until > now);
-        known.retain(|key, one| {
-            if stays(key, one) {
+    /// Removes and ends the discovered targets for which `keep` returns false. This includes the
+    /// targets of other nodes if this node discovered them: the node that owns a target when its
+    /// end marker is due writes the marker.
+    fn retain_targets(&self, state: &mut State, keep: impl Fn(&u64, &DiscoveredTarget) -> bool) {
+        let (owned_buckets, now) = (self.shared.share.owned_buckets(), self.shared.clock.monotonic_time());
+        let serves_peers = state.discovery_fingerprint.is_some() && self.uses_shared_discovery();
+        let State { discovered, active, discovery_fingerprint, removed, .. } = state;
+        removed.retain(|target| discovery_fingerprint.is_none() || target.expires_at > now);
+
+        discovered.retain(|key, entry| {
+            if keep(key, entry) {
                 return true;
             }
-            let DiscoveredTarget { target, bucket, .. } = one;
-            let is_others =
-                || bucket.is_some_and(|bucket| matches!(holds.whose(self.id, bucket), Ownership::Other(_)));
+
+            let DiscoveredTarget { target, bucket, .. } = entry;
+            let is_owned_by_peer = || {
+                bucket.is_some_and(|bucket| {
+                    matches!(owned_buckets.ownership(self.id, bucket), Ownership::Remote(_))
+                })
+            };
             if let Some(active) = active.remove(key) {
-                self.shared.deactivate(active.target.id);
+                self.shared.unregister_active_target(active.target.id);
                 active.stop.cancel();
-            } else if finds.is_some() || !is_others() {
-                self.mark_ended(target, *bucket);
+            } else if discovery_fingerprint.is_some() || !is_owned_by_peer() {
+                self.schedule_end_marker(target, *bucket);
             }
-            if let Some(bucket) = bucket.filter(|_| tells) {
-                vanished.push(RemovedTarget::new(target, bucket, now));
+            if let Some(bucket) = bucket.filter(|_| serves_peers) {
+                removed.push(RemovedTarget::new(target, bucket, now));
             }
             false
         });
     }
 
-    /// Has a target that this node does not scrape marked as ended, if it is this node's by then.
-    fn mark_ended(&self, target: &Arc<Target>, bucket: Option<u16>) {
-        if bucket.is_some() && self.shared.share.holds().is_shared() {
+    /// Schedules the end marker of a target that this node does not scrape. It is written only if
+    /// this node owns the target by then.
+    fn schedule_end_marker(&self, target: &Arc<Target>, bucket: Option<u16>) {
+        if bucket.is_some() && self.shared.share.owned_buckets().is_sharded() {
             let (shared, name, target) =
-                (Arc::clone(&self.shared), self.common.name.clone(), Arc::clone(target));
-            self.shared.spawn(async move { end(&shared, &name, &target, bucket).await });
+                (Arc::clone(&self.shared), self.pool_shared.name.clone(), Arc::clone(target));
+            self.shared.spawn(async move { write_end_marker(&shared, &name, &target, bucket).await });
         }
     }
 
-    fn activate(&self, target: Arc<Target>, tenure: OwnershipPeriod) -> Active {
-        self.shared.activate(target.id);
-        let tenure = Arc::new(tenure);
-        let active = Active { target, tenure, health: Arc::default(), stop: CancellationToken::new() };
+    fn start_target_loop(&self, target: Arc<Target>, ownership: OwnershipPeriod) -> ActiveTarget {
+        self.shared.register_active_target(target.id);
+        let tenure = Arc::new(ownership);
+        let active = ActiveTarget {
+            target,
+            ownership: tenure,
+            health: Arc::default(),
+            stop: CancellationToken::new(),
+        };
         let target_loop = TargetLoop {
             shared: Arc::clone(&self.shared),
-            pool: Arc::clone(&self.common),
+            pool: Arc::clone(&self.pool_shared),
             target: Arc::clone(&active.target),
-            tenure: Arc::clone(&active.tenure),
+            ownership: Arc::clone(&active.ownership),
             health: Arc::clone(&active.health),
             stop: active.stop.clone(),
         };
@@ -399,7 +444,7 @@ impl Pool {
         active
     }
 
-    fn label(&self) -> JobLabel {
-        JobLabel { scrape_job: self.common.name.clone() }
+    fn job_label(&self) -> JobLabel {
+        JobLabel { scrape_job: self.pool_shared.name.clone() }
     }
 }

@@ -1,4 +1,4 @@
-//! The series that every scrape makes about itself, and the batch of a whole scrape.
+//! The report series (`up` and others) that describe each scrape, and the batch of a whole scrape.
 //!
 //! Source: upstream `scrapeLoop.report` and
 //! <https://prometheus.io/docs/concepts/jobs_instances/#automatically-generated-labels-and-time-series>.
@@ -11,29 +11,29 @@ use model::{LabelError, Labels, LabelsBuilder, METRIC_NAME, SCRAPE_REPORT_NAMES 
 use crate::append::AppendStats;
 use crate::cache::SeriesCache;
 
-/// What a scrape says of itself.
+/// The values of the report series of one scrape.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Report {
-    /// It went well.
+    /// Whether the scrape succeeded.
     pub(crate) up: bool,
-    /// Time it took, seconds.
+    /// The duration of the scrape in seconds.
     pub(crate) duration: f64,
-    /// See [`AppendStats`].
+    /// The number of samples in the body.
     pub(crate) scraped: u64,
-    /// See [`AppendStats`].
+    /// The number of samples after metric relabelling.
     pub(crate) after_relabelling: u64,
-    /// See [`AppendStats`].
+    /// The number of series that the previous scrape did not have.
     pub(crate) series_added: u64,
     /// Set with `extra_scrape_metrics`.
     pub(crate) extra: Option<ExtraReport>,
 }
 
-/// What `extra_scrape_metrics` adds.
+/// The values of the series that `extra_scrape_metrics` adds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ExtraReport {
-    /// Timeout, seconds.
+    /// The scrape timeout in seconds.
     pub(crate) timeout: f64,
-    /// `sample_limit`.
+    /// The job's `sample_limit`.
     pub(crate) sample_limit: u64,
     /// Decoded bytes of the body; −1 when it was over its limit.
     pub(crate) body_bytes: f64,
@@ -47,7 +47,7 @@ pub(crate) struct ReportLabels {
 }
 
 impl ReportLabels {
-    /// Those of a target with `target` labels.
+    /// Builds the report labels from the labels of a target.
     pub(crate) fn new(target: &Labels) -> Result<Self, LabelError> {
         let mut bytes = Vec::new();
         let mut ranges: [Range<u32>; NAMES.len()] = Default::default();
@@ -60,14 +60,15 @@ impl ReportLabels {
         Ok(Self { bytes, ranges })
     }
 
-    /// An empty cache for the target.
-    pub(crate) fn cache(&self) -> SeriesCache {
+    /// Creates an empty series cache that starts with the report labels.
+    pub(crate) fn new_cache(&self) -> SeriesCache {
         SeriesCache::new(&self.bytes)
     }
 }
 
-/// The batch of one scrape: what it found (`appended` over `label_bytes`) and its report.
-pub(crate) fn batch(
+/// Builds the batch of one scrape from its samples and its report. The label ranges in `appended`
+/// point into `label_bytes`.
+pub(crate) fn build_scrape_batch(
     tenant: &TenantId,
     (mark, token): (ScrapeMark, Option<FencingToken>),
     label_bytes: &Shared<u8>,
@@ -85,6 +86,7 @@ pub(crate) fn batch(
         exemplars,
         ..
     } = appended;
+
     let mut values = vec![
         f64::from(u8::from(report.up)),
         report.duration,
@@ -95,11 +97,12 @@ pub(crate) fn batch(
     if let Some(extra) = report.extra {
         values.extend([extra.timeout, extra.sample_limit as f64, extra.body_bytes]);
     }
+
     if !is_steady {
-        let own = labels.ranges.iter().take(values.len()).zip(samples.len() as u32..);
-        series.extend(own.map(|(range, at)| BatchSeries {
+        let report_series = labels.ranges.iter().take(values.len()).zip(samples.len() as u32..);
+        series.extend(report_series.map(|(range, index)| BatchSeries {
             labels: range.clone(),
-            samples: at..at + 1,
+            samples: index..index + 1,
             ..BatchSeries::default()
         }));
     }
@@ -107,6 +110,7 @@ pub(crate) fn batch(
     if !starts.is_empty() {
         starts.resize(samples.len(), 0);
     }
+
     WriteBatch {
         series,
         samples,
@@ -115,11 +119,15 @@ pub(crate) fn batch(
         histogram_starts,
         exemplars,
         buffer: label_bytes.clone(),
-        ..ended_batch(tenant, mark, token)
+        ..end_marker_batch(tenant, mark, token)
     }
 }
 
-/// The batch that says that a target has ended: its whole scrape has no series.
-pub(crate) fn ended_batch(tenant: &TenantId, mark: ScrapeMark, token: Option<FencingToken>) -> WriteBatch {
+/// Builds a target's end marker: a complete scrape without series.
+pub(crate) fn end_marker_batch(
+    tenant: &TenantId,
+    mark: ScrapeMark,
+    token: Option<FencingToken>,
+) -> WriteBatch {
     WriteBatch { scrape: Some(mark), token, ..WriteBatch::new(tenant.clone()) }
 }

@@ -3,29 +3,29 @@
 use std::fmt;
 use std::sync::Arc;
 
-/// What a scrape of this node would answer.
+/// The response to an in-process scrape of this node.
 #[derive(Clone, Debug)]
 pub struct SelfScrapeResponse {
     /// Value of `Content-Type`.
     pub content_type: String,
-    /// The exposition.
+    /// The metrics in the exposition format.
     pub body: Vec<u8>,
 }
 
-/// How the answer is made, of the value of `Accept`; an error is shown as that of the scrape.
-type Ask = dyn Fn(&str) -> Result<SelfScrapeResponse, String> + Send + Sync;
+/// Renders the response for the value of an `Accept` header. An error becomes the scrape's error.
+type RenderFn = dyn Fn(&str) -> Result<SelfScrapeResponse, String> + Send + Sync;
 
-/// Gives what this node's `/metrics` shows; see [`crate::JobConfig::own`].
+/// An in-process source of this node's `/metrics`; see [`crate::JobConfig::own`].
 #[derive(Clone)]
-pub struct OwnMetrics(Arc<Ask>);
+pub struct OwnMetrics(Arc<RenderFn>);
 
 impl OwnMetrics {
-    /// Own metrics as `ask` gives them.
-    pub fn new(ask: impl Fn(&str) -> Result<SelfScrapeResponse, String> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(ask))
+    /// Creates a source that calls `render` with the `Accept` header of each scrape.
+    pub fn new(render: impl Fn(&str) -> Result<SelfScrapeResponse, String> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(render))
     }
 
-    pub(crate) fn ask(&self, accept: &str) -> Result<SelfScrapeResponse, String> {
+    pub(crate) fn render(&self, accept: &str) -> Result<SelfScrapeResponse, String> {
         (self.0)(accept)
     }
 }

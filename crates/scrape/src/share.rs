@@ -5,7 +5,8 @@
 //! rejects the former owner's writes from that time on. A target thus has one owner at any point of its interval, whatever a
 //! frozen or partitioned node still believes.
 //!
-//! A scraper that does not share ([`crate::Manager::share`] was not called) owns all targets.
+//! A scraper without sharding ([`crate::Manager::enable_sharding`] was not called) owns all
+//! targets.
 
 mod assigner;
 mod coordination;
@@ -21,244 +22,270 @@ use model::{Failure, NodeId};
 use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub(crate) use assigner::{Loads, divide};
+pub(crate) use assigner::{BucketLoads, run_assigner};
 pub use coordination::CoordinationStore;
 use table::AssignmentTable;
-pub(crate) use table::{LEAD_MS, OwnedSince};
+pub(crate) use table::{HANDOVER_DELAY_MS, OwnedSince};
 
 use crate::shared::Shared;
 
-/// The key of the table.
-const TABLE: &str = "owners";
-/// Jobs of a node: `JOBS` and its id.
-const JOBS: &str = "jobs/";
-/// Version of the bytes of jobs.
-const VERSION: u8 = 1;
-/// Changes come in groups.
-const GATHER: Duration = Duration::from_millis(20);
-/// How long a node waits for all shards to take its fence. One that has no leader just now stores nothing either.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// Between two tries.
-const AGAIN: Duration = Duration::from_secs(1);
-/// How long a node that stops waits for others to have its targets.
-const FAREWELL: Duration = Duration::from_secs(3);
+/// The key of the assignment table in the coordination store.
+const TABLE_KEY: &str = "owners";
+/// The prefix of the key that lists a node's jobs. The node ID follows it.
+const JOBS_KEY_PREFIX: &str = "jobs/";
+/// The encoding version of a node's job list.
+const JOBS_VERSION: u8 = 1;
+/// The delay for batching changes, which arrive in bursts.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
+/// How long a node waits for all shards to accept its fence. A shard without a leader stores no
+/// samples either.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay before a failed operation is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a stopping node waits for other nodes to take over its targets.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How jobs are called in the table.
+/// Returns the ID of the job `name` in the assignment table.
 pub(crate) fn job_id(name: &str) -> u64 {
     xxh3_64(name.as_bytes())
 }
 
-/// Whose a target is.
+/// The owner of a target, from this node's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ownership {
-    /// This node's, from that moment on and under that epoch.
-    Own(OwnedSince),
-    /// This node's as soon as storage knows, or not known yet.
-    Unsettled,
-    /// Another one's, from that moment on (ms).
-    Other(i64),
+    /// This node owns the target, since the given time and under the given epoch.
+    Local(OwnedSince),
+    /// The owner is not known yet, or it is this node as soon as storage has the fence.
+    Pending,
+    /// Another node owns the target from the given time, in milliseconds.
+    Remote(i64),
 }
 
-/// What this node has.
+/// The current assignment table, and the buckets that this node owns under it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OwnedBuckets {
-    /// This node, with the common seed; `None` when it shares with nobody.
-    me: Option<(NodeId, u64)>,
+    /// This node's ID and the cluster-wide seed; `None` if sharding is disabled.
+    membership: Option<(NodeId, u64)>,
     table: Arc<AssignmentTable>,
-    /// The buckets in which storage lets this node write, and since when.
+    /// The buckets for which storage accepts this node's writes, each with its epoch and start
+    /// time.
     terms: BTreeMap<u16, OwnedSince>,
 }
 
 impl OwnedBuckets {
-    /// Whose the targets of `job` in `bucket` are.
-    pub(crate) fn whose(&self, job: u64, bucket: u16) -> Ownership {
-        let Some((me, _)) = self.me else { return Ownership::Own(OwnedSince { epoch: 0, from: i64::MIN }) };
-        let (Some(since), Some(owner)) = (self.table.since(bucket), self.table.owner(job, bucket)) else {
-            return Ownership::Unsettled;
+    /// Returns the ownership of the targets of `job` in `bucket`.
+    pub(crate) fn ownership(&self, job: u64, bucket: u16) -> Ownership {
+        let Some((local_node, _)) = self.membership else {
+            return Ownership::Local(OwnedSince { epoch: 0, from: i64::MIN });
         };
-        if owner != me {
-            return Ownership::Other(since.from);
+        let (Some(since), Some(owner)) = (self.table.owned_since(bucket), self.table.owner(job, bucket))
+        else {
+            return Ownership::Pending;
+        };
+        if owner != local_node {
+            return Ownership::Remote(since.from);
         }
         let term = self.terms.get(&bucket).filter(|term| term.epoch == since.epoch);
-        term.map_or(Ownership::Unsettled, |term| Ownership::Own(*term))
+        term.map_or(Ownership::Pending, |term| Ownership::Local(*term))
     }
 
-    /// Whether there are others to share with.
-    pub(crate) fn is_shared(&self) -> bool {
-        self.me.is_some()
+    /// Returns whether targets are sharded across nodes.
+    pub(crate) fn is_sharded(&self) -> bool {
+        self.membership.is_some()
     }
 
-    /// What moves the phases of shared targets; `own` where nothing is shared.
-    pub(crate) fn seed(&self, own: u64) -> u64 {
-        self.me.map_or(own, |(_, seed)| seed)
+    /// Returns the seed for the scrape offsets of sharded targets, or `local_seed` if sharding is
+    /// disabled.
+    pub(crate) fn offset_seed(&self, local_seed: u64) -> u64 {
+        self.membership.map_or(local_seed, |(_, seed)| seed)
     }
 
-    /// Who has `job`, where not all nodes do.
-    pub(crate) fn holders(&self, job: u64) -> Option<&[NodeId]> {
-        self.table.holders(job)
+    /// Returns the nodes that have `job`, or `None` if all nodes do.
+    pub(crate) fn nodes_with_job(&self, job: u64) -> Option<&[NodeId]> {
+        self.table.nodes_with_job(job)
     }
 
-    /// Who scrapes the targets of `job` in `bucket`.
+    /// Returns the node that scrapes the targets of `job` in `bucket`.
     pub(crate) fn owner(&self, job: u64, bucket: u16) -> Option<NodeId> {
         self.table.owner(job, bucket)
     }
 }
 
-/// The share of a node, which others follow.
+/// This node's share of the targets, to which the pools subscribe.
 #[derive(Debug)]
 pub(crate) struct TargetShare {
-    holds: watch::Sender<Arc<OwnedBuckets>>,
-    /// Names of this node's jobs, by [`job_id`]; `None` before there was a configuration.
+    owned_buckets: watch::Sender<Arc<OwnedBuckets>>,
+    /// The [`job_id`] of each of this node's jobs; `None` before the first configuration.
     jobs: watch::Sender<Option<BTreeSet<u64>>>,
 }
 
 impl Default for TargetShare {
     fn default() -> Self {
-        Self { holds: watch::channel(Arc::default()).0, jobs: watch::channel(None).0 }
+        Self { owned_buckets: watch::channel(Arc::default()).0, jobs: watch::channel(None).0 }
     }
 }
 
 impl TargetShare {
-    pub(crate) fn holds(&self) -> Arc<OwnedBuckets> {
-        Arc::clone(&self.holds.borrow())
+    pub(crate) fn owned_buckets(&self) -> Arc<OwnedBuckets> {
+        Arc::clone(&self.owned_buckets.borrow())
     }
 
-    pub(crate) fn follow(&self) -> watch::Receiver<Arc<OwnedBuckets>> {
-        self.holds.subscribe()
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<OwnedBuckets>> {
+        self.owned_buckets.subscribe()
     }
 
-    /// Which jobs this node has.
-    pub(crate) fn tell(&self, jobs: BTreeSet<u64>) {
+    /// Sets this node's jobs, which are then published to the other nodes.
+    pub(crate) fn set_jobs(&self, jobs: BTreeSet<u64>) {
         self.jobs.send_replace(Some(jobs));
     }
 
-    /// From now on this node has only what the table gives it.
-    pub(crate) fn begin(&self, me: NodeId, seed: u64) {
-        self.holds.send_replace(Arc::new(OwnedBuckets { me: Some((me, seed)), ..OwnedBuckets::default() }));
+    /// Restricts this node to the targets that the assignment table gives it.
+    pub(crate) fn enable_sharding(&self, local_node: NodeId, seed: u64) {
+        self.owned_buckets.send_replace(Arc::new(OwnedBuckets {
+            membership: Some((local_node, seed)),
+            ..OwnedBuckets::default()
+        }));
     }
 
-    fn change(&self, change: impl FnOnce(&mut OwnedBuckets)) {
-        self.holds.send_modify(|holds| change(Arc::make_mut(holds)));
+    fn update_owned_buckets(&self, change: impl FnOnce(&mut OwnedBuckets)) {
+        self.owned_buckets.send_modify(|owned| change(Arc::make_mut(owned)));
     }
 }
 
-/// Follows the table, until the scraper is shut down.
-pub(crate) async fn follow(shared: Arc<Shared>, board: Arc<dyn CoordinationStore>) {
-    let mut changes = board.changes();
+/// Applies each change of the assignment table, until the scraper is shut down.
+pub(crate) async fn watch_assignments(shared: Arc<Shared>, store: Arc<dyn CoordinationStore>) {
+    let mut changes = store.subscribe_changes();
     let mut jobs = shared.share.jobs.subscribe();
-    let mut known = Vec::new();
+    let mut applied_table = Vec::new();
     let mut failed = false;
+
     loop {
         changes.borrow_and_update();
-        let own = jobs.borrow_and_update().clone();
-        let outcome = look(&shared, &board, own, &mut known).await;
+        let local_jobs = jobs.borrow_and_update().clone();
+        let outcome = sync_assignments(&shared, &store, local_jobs, &mut applied_table).await;
         if let Err(error) = &outcome
             && !failed
         {
             tracing::info!(%error, "target assignment pending");
         }
         failed = outcome.is_err();
-        tokio::time::sleep(GATHER).await;
+
+        tokio::time::sleep(DEBOUNCE_DELAY).await;
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
             changed = jobs.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(AGAIN), if failed => {}
+            () = tokio::time::sleep(RETRY_DELAY), if failed => {}
         }
     }
 }
 
-/// Tells which jobs are here, and takes over what the table says; `known` are the bytes of the one before.
-async fn look(
+/// Publishes this node's jobs, and applies the current assignment table. `applied_table` holds the
+/// encoding of the table that was last applied.
+async fn sync_assignments(
     shared: &Arc<Shared>,
-    board: &Arc<dyn CoordinationStore>,
+    store: &Arc<dyn CoordinationStore>,
     jobs: Option<BTreeSet<u64>>,
-    known: &mut Vec<u8>,
+    applied_table: &mut Vec<u8>,
 ) -> Result<(), Failure> {
     if let Some(jobs) = jobs {
-        let key = format!("{JOBS}{:016x}", board.me().0);
-        let value = crate::wire::encode(VERSION, &jobs.into_iter().collect::<Vec<_>>());
-        if board.read(&key)?.first().map(|(_, known)| known) != Some(&value) {
-            board.tell(key, value).await?;
+        let key = format!("{JOBS_KEY_PREFIX}{:016x}", store.node_id().0);
+        let value = crate::wire::encode(JOBS_VERSION, &jobs.into_iter().collect::<Vec<_>>());
+        if store.read(&key)?.first().map(|(_, stored)| stored) != Some(&value) {
+            store.write_node_key(key, value).await?;
         }
     }
-    let Some((_, bytes)) = board.read(TABLE)?.into_iter().next() else { return Ok(()) };
-    if bytes == *known {
+
+    let Some((_, bytes)) = store.read(TABLE_KEY)?.into_iter().next() else { return Ok(()) };
+    if bytes == *applied_table {
         return Ok(());
     }
-    let other = || Failure::internal("the target assignment table is corrupt or from a newer version");
-    let table = Arc::new(AssignmentTable::decode(&bytes).ok_or_else(other)?);
-    let mine = table.buckets_of(board.me());
-    // First of all it stops what is another one's.
+    let decode_error = || Failure::internal("the target assignment table is corrupt or from a newer version");
+    let table = Arc::new(AssignmentTable::decode(&bytes).ok_or_else(decode_error)?);
+    let assigned = table.buckets_owned_by(store.node_id());
+
+    // First stop scraping the buckets that now belong to other nodes.
     let mut gained: BTreeMap<OwnedSince, Vec<u16>> = BTreeMap::new();
-    shared.share.change(|holds| {
-        holds.me = Some((board.me(), board.seed()));
-        holds.terms.retain(|bucket, _| mine.binary_search(bucket).is_ok());
-        for bucket in &mine {
-            if let Some(since) = table.since(*bucket)
-                && holds.terms.get(bucket).is_none_or(|term| term.epoch != since.epoch)
+    shared.share.update_owned_buckets(|owned| {
+        owned.membership = Some((store.node_id(), store.cluster_seed()));
+        owned.terms.retain(|bucket, _| assigned.binary_search(bucket).is_ok());
+        for bucket in &assigned {
+            if let Some(since) = table.owned_since(*bucket)
+                && owned.terms.get(bucket).is_none_or(|term| term.epoch != since.epoch)
             {
                 gained.entry(since).or_default().push(*bucket);
             }
         }
-        holds.table = Arc::clone(&table);
+        owned.table = Arc::clone(&table);
     });
+
     let fences = gained.into_iter().map(|(since, buckets)| {
-        // The clock of who divides may be wrong: nobody waits for that.
-        let from = since.from.min(shared.clock.now_ms() + LEAD_MS);
+        // The assigner's clock may be wrong, so the wait for the start time is capped.
+        let from = since.from.min(shared.clock.now_ms() + HANDOVER_DELAY_MS);
         Fence { buckets, epoch: since.epoch, from }
     });
     let fences: Vec<Fence> = fences.collect();
-    join_all(fences.iter().map(|fence| put_up(shared, board, fence))).await;
+    join_all(fences.iter().map(|fence| install_fence(shared, store, fence))).await;
+
     let now = shared.clock.now_ms();
-    shared.share.change(|holds| {
+    shared.share.update_owned_buckets(|owned| {
         for Fence { buckets, epoch, from } in &fences {
-            // What the former owner wrote before the fence was there stands: this one goes on after it.
+            // Samples that the former owner wrote before the fence remain valid, so this node
+            // starts after them.
             let since = OwnedSince { epoch: *epoch, from: now.max(*from) };
-            holds.terms.extend(buckets.iter().map(|bucket| (*bucket, since)));
+            owned.terms.extend(buckets.iter().map(|bucket| (*bucket, since)));
         }
     });
-    shared.metrics.buckets.set(mine.len() as i64);
-    *known = bytes;
+
+    shared.metrics.buckets.set(assigned.len() as i64);
+    *applied_table = bytes;
     Ok(())
 }
 
-/// Puts up a fence. Where a shard does not answer it is tried again in the background.
-async fn put_up(shared: &Arc<Shared>, board: &Arc<dyn CoordinationStore>, fence: &Fence) {
-    let late = || Failure::unavailable(format!("not all shards responded within {PATIENCE:?}"), AGAIN);
-    let done = tokio::time::timeout(PATIENCE, board.fence(fence)).await.unwrap_or_else(|_| Err(late()));
-    let Err(error) = done else { return };
+/// Installs a fence on all shards. If a shard does not respond, retries in the background.
+async fn install_fence(shared: &Arc<Shared>, store: &Arc<dyn CoordinationStore>, fence: &Fence) {
+    let timeout_error =
+        || Failure::unavailable(format!("not all shards responded within {FENCE_TIMEOUT:?}"), RETRY_DELAY);
+    let result = tokio::time::timeout(FENCE_TIMEOUT, store.install_fence(fence))
+        .await
+        .unwrap_or_else(|_| Err(timeout_error()));
+    let Err(error) = result else { return };
+
     tracing::warn!(%error, "failed to notify a shard that targets have a new owner; will retry");
-    let (board, fence) = (Arc::clone(board), fence.clone());
+    let (store, fence) = (Arc::clone(store), fence.clone());
     shared.spawn(async move {
         loop {
-            tokio::time::sleep(AGAIN).await;
-            if board.fence(&fence).await.is_ok() {
+            tokio::time::sleep(RETRY_DELAY).await;
+            if store.install_fence(&fence).await.is_ok() {
                 return;
             }
         }
     });
 }
 
-/// Hands everything over, as far as others are there to take it.
-pub(crate) async fn leave(shared: &Shared, board: &dyn CoordinationStore) {
-    let me = board.me();
-    let others = board.peers().into_iter().any(|node| node != me);
-    let deadline = tokio::time::Instant::now() + FAREWELL;
-    board.leave().await;
-    if !others {
+/// Hands all buckets over to the other nodes, if there are any.
+pub(crate) async fn hand_over_buckets(shared: &Shared, store: &dyn CoordinationStore) {
+    let local_node = store.node_id();
+    let has_peers = store.peers().into_iter().any(|node| node != local_node);
+    let deadline = tokio::time::Instant::now() + HANDOVER_TIMEOUT;
+    store.announce_leave().await;
+    if !has_peers {
         return;
     }
-    let mut holds = shared.share.follow();
-    let is_free = |holds: &Arc<OwnedBuckets>| holds.table.buckets_of(me).is_empty();
-    let gone = async {
-        if let Ok(holds) = holds.wait_for(is_free).await.map(|holds| Arc::clone(&holds)) {
-            // Until the others begin.
-            let from = (0..).map_while(|bucket| holds.table.since(bucket)).map(|since| since.from).max();
-            let left = from.unwrap_or(0).saturating_sub(shared.clock.now_ms()).clamp(0, LEAD_MS);
-            tokio::time::sleep(Duration::from_millis(left.unsigned_abs())).await;
+
+    let mut owned = shared.share.subscribe();
+    let owns_no_buckets = |owned: &Arc<OwnedBuckets>| owned.table.buckets_owned_by(local_node).is_empty();
+    let handover = async {
+        if let Ok(owned) = owned.wait_for(owns_no_buckets).await.map(|owned| Arc::clone(&owned)) {
+            // Keep scraping until the new owners start.
+            let from =
+                (0..).map_while(|bucket| owned.table.owned_since(bucket)).map(|since| since.from).max();
+            let remaining_ms =
+                from.unwrap_or(0).saturating_sub(shared.clock.now_ms()).clamp(0, HANDOVER_DELAY_MS);
+            tokio::time::sleep(Duration::from_millis(remaining_ms.unsigned_abs())).await;
         }
     };
-    if tokio::time::timeout_at(deadline, gone).await.is_err() {
+
+    if tokio::time::timeout_at(deadline, handover).await.is_err() {
         tracing::info!(
             "failed to hand over scrape targets; other nodes take them over once this node is unreachable"
         );

@@ -16,10 +16,10 @@ use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::share::{CoordinationStore, TargetShare};
 
-/// Memory for bodies larger than 1 MiB that are being read or parsed, all together.
+/// The total memory budget for bodies larger than 1 MiB that are being read or parsed.
 const BODY_BUDGET: usize = 512 << 20;
 
-/// What pools and loops share.
+/// The state shared by all pools and scrape loops of a node.
 pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) sink: Arc<dyn SampleSink>,
@@ -27,23 +27,23 @@ pub(crate) struct Shared {
     pub(crate) metrics: Metrics,
     pub(crate) client: http_client::ClientContext,
     pub(crate) discovery: discovery::Context,
-    /// Large bodies parsed at a time, and huge ones.
-    pub(crate) parse_slots: Semaphore,
-    pub(crate) huge_slots: Semaphore,
-    /// Cancelled at shutdown: everything stops where it is and writes nothing more.
+    /// Limit how many large bodies, and how many huge ones, are parsed concurrently.
+    pub(crate) large_parse_permits: Semaphore,
+    pub(crate) huge_parse_permits: Semaphore,
+    /// Cancelled at shutdown: all tasks stop immediately and write nothing more.
     pub(crate) shutdown: CancellationToken,
     pub(crate) tasks: TaskTracker,
-    /// Scrapes that wait to be stored together, or are being stored.
-    pub(crate) storing: TaskTracker,
+    /// Tracks the scrapes that are waiting for the next write tick or are being stored.
+    pub(crate) pending_writes: TaskTracker,
     pub(crate) buffer: Buffer,
-    /// Cancelled before a stop: nothing waits any more.
-    pub(crate) hurry: CancellationToken,
-    /// Which targets are this node's.
+    /// Cancelled before a shutdown, to cut delays and timeouts short.
+    pub(crate) draining: CancellationToken,
+    /// This node's share of the targets.
     pub(crate) share: TargetShare,
-    /// How often each target is active, by `Target::id`.
-    active: Mutex<HashMap<u64, usize>>,
-    /// The other nodes, if there may be some.
-    pub(crate) board: OnceLock<Arc<dyn CoordinationStore>>,
+    /// The number of active loops of each target, by `Target::id`.
+    active_loop_counts: Mutex<HashMap<u64, usize>>,
+    /// The interface to the other nodes; unset if sharding is disabled.
+    pub(crate) coordination_store: OnceLock<Arc<dyn CoordinationStore>>,
 }
 
 impl Shared {
@@ -56,7 +56,7 @@ impl Shared {
         let metrics = Metrics::new(registry);
         let user_agent = http_client::user_agent(&options.user_agent);
         let client = http_client::ClientContext {
-            common: http_client::ConnectionContext {
+            connection: http_client::ConnectionContext {
                 user_agent,
                 firewall: http_client::Firewall::default(),
                 clock: Arc::clone(&clock),
@@ -64,6 +64,7 @@ impl Shared {
             budget: Arc::new(BodyBudget::new(BODY_BUDGET)),
         };
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+
         Self {
             options,
             sink,
@@ -71,20 +72,20 @@ impl Shared {
             metrics,
             discovery: discovery::Context::new(client.clone(), registry),
             client,
-            parse_slots: Semaphore::new(cpus),
-            huge_slots: Semaphore::new(1),
+            large_parse_permits: Semaphore::new(cpus),
+            huge_parse_permits: Semaphore::new(1),
             shutdown: CancellationToken::new(),
             tasks: TaskTracker::new(),
-            storing: TaskTracker::new(),
+            pending_writes: TaskTracker::new(),
             buffer: Buffer::default(),
-            hurry: CancellationToken::new(),
+            draining: CancellationToken::new(),
             share: TargetShare::default(),
-            active: Mutex::default(),
-            board: OnceLock::new(),
+            active_loop_counts: Mutex::default(),
+            coordination_store: OnceLock::new(),
         }
     }
 
-    /// Runs `task`; shutdown waits for it.
+    /// Spawns `task`. A shutdown cancels it and waits until it has stopped.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let shutdown = self.shutdown.clone();
         self.tasks.spawn(async move {
@@ -95,12 +96,12 @@ impl Shared {
         });
     }
 
-    pub(crate) fn activate(&self, id: u64) {
-        *self.active.lock().entry(id).or_default() += 1;
+    pub(crate) fn register_active_target(&self, id: u64) {
+        *self.active_loop_counts.lock().entry(id).or_default() += 1;
     }
 
-    pub(crate) fn deactivate(&self, id: u64) {
-        let mut active = self.active.lock();
+    pub(crate) fn unregister_active_target(&self, id: u64) {
+        let mut active = self.active_loop_counts.lock();
         if let Some(count) = active.get_mut(&id) {
             *count -= 1;
             if *count == 0 {
@@ -109,14 +110,15 @@ impl Shared {
         }
     }
 
-    /// What moves the phase of a target in `bucket`; of one that is this node's alone without.
-    pub(crate) fn seed(&self, bucket: Option<u16>) -> u64 {
-        let own = self.options.offset_seed;
-        bucket.map_or(own, |_| self.share.holds().seed(own))
+    /// Returns the seed for the scrape offset of a target in `bucket`, or of a node-local target if
+    /// that is `None`.
+    pub(crate) fn offset_seed(&self, bucket: Option<u16>) -> u64 {
+        let local_seed = self.options.offset_seed;
+        bucket.map_or(local_seed, |_| self.share.owned_buckets().offset_seed(local_seed))
     }
 
-    /// Whether some loop scrapes that target.
+    /// Returns whether any loop scrapes the target `id`.
     pub(crate) fn is_active(&self, id: u64) -> bool {
-        self.active.lock().contains_key(&id)
+        self.active_loop_counts.lock().contains_key(&id)
     }
 }

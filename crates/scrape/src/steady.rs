@@ -8,68 +8,71 @@ use model::seam::{BatchSeries, Shared};
 
 use crate::append::{AppendStats, ScrapeInput};
 
-/// The lines of samples in a body, where none has a timestamp or an exemplar.
+/// The sample lines of a body in which no sample has a timestamp or an exemplar.
 #[derive(Debug, Default)]
-pub(crate) struct Lines {
-    /// Where each ends.
+pub(crate) struct SampleLines {
+    /// The end offset of each line.
     pub(crate) ends: Vec<u32>,
-    /// Whether its value was taken.
-    pub(crate) taken: Vec<bool>,
+    /// Whether the sample of each line was appended.
+    pub(crate) appended: Vec<bool>,
 }
 
-/// A body without its values, and what was made of it.
+/// A body without its values, and the counts from parsing it.
 #[derive(Clone, Debug)]
 pub(crate) struct CachedBody {
     template: Template,
     format: ExpositionFormat,
-    taken: Vec<bool>,
+    appended: Vec<bool>,
     scraped: u64,
     after_relabelling: u64,
     duplicates: u64,
 }
 
-/// The same with the series of its batch.
+/// A cached body together with the series of its batch.
 #[derive(Debug)]
 pub(crate) struct SteadyScrape {
-    known: CachedBody,
+    body: CachedBody,
     series: Shared<BatchSeries>,
 }
 
 impl CachedBody {
-    /// What is known from a body with these `lines`, of which all was `appended`.
-    pub(crate) fn new(scraped: &ScrapeInput<'_>, lines: Lines, appended: &AppendStats) -> Option<Self> {
-        let AppendStats { scraped: count, after_relabelling, duplicates, .. } = *appended;
-        let template = Template::new(scraped.body, &lines.ends)?;
-        let (format, taken) = (scraped.format, lines.taken);
-        Some(Self { template, format, taken, scraped: count, after_relabelling, duplicates })
+    /// Builds the template of a body that was parsed without error, from its sample `lines`.
+    pub(crate) fn new(input: &ScrapeInput<'_>, lines: SampleLines, stats: &AppendStats) -> Option<Self> {
+        let AppendStats { scraped: count, after_relabelling, duplicates, .. } = *stats;
+        let template = Template::new(input.body, &lines.ends)?;
+        let (format, appended) = (input.format, lines.appended);
+        Some(Self { template, format, appended, scraped: count, after_relabelling, duplicates })
     }
 
-    /// `series` are those of the whole batch, the report's too.
-    pub(crate) fn with(self, series: Shared<BatchSeries>) -> SteadyScrape {
-        SteadyScrape { known: self, series }
+    /// Attaches the `series` of the whole batch, including the report series.
+    pub(crate) fn with_series(self, series: Shared<BatchSeries>) -> SteadyScrape {
+        SteadyScrape { body: self, series }
     }
 }
 
 impl SteadyScrape {
-    /// What was `scraped`, if it differs in the values alone.
-    pub(crate) fn read(&self, scraped: &ScrapeInput<'_>) -> Option<AppendStats> {
-        let known = &self.known;
-        if scraped.format != known.format {
+    /// Parses `input` on the fast path. Returns `None` if it differs from the cached body in more
+    /// than its values.
+    pub(crate) fn try_parse(&self, input: &ScrapeInput<'_>) -> Option<AppendStats> {
+        let cached = &self.body;
+        if input.format != cached.format {
             return None;
         }
+
         let mut samples = Vec::with_capacity(self.series.len());
-        let mut taken = known.taken.iter();
-        let is_same = known.template.read(scraped.body, |value| {
-            if taken.next() == Some(&true) {
-                samples.push(Sample { timestamp: scraped.timestamp, value });
+        let mut appended = cached.appended.iter();
+        let matches_template = cached.template.read_values(input.body, |value| {
+            if appended.next() == Some(&true) {
+                samples.push(Sample { timestamp: input.timestamp, value });
             }
         });
-        is_same.then(|| AppendStats {
+
+        matches_template.then(|| AppendStats {
             series: self.series.clone(),
             samples,
-            scraped: known.scraped,
-            after_relabelling: known.after_relabelling,
-            duplicates: known.duplicates,
+            scraped: cached.scraped,
+            after_relabelling: cached.after_relabelling,
+            duplicates: cached.duplicates,
             is_steady: true,
             ..AppendStats::default()
         })
@@ -78,25 +81,25 @@ impl SteadyScrape {
 
 #[cfg(test)]
 mod tests {
-    use formats::protobuf::Histograms;
+    use formats::protobuf::HistogramOptions;
     use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
     use model::seam::{ScrapeMark, WriteBatch};
     use model::{Labels, TenantId};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::append::append;
+    use crate::append::append_scrape;
     use crate::cache::SeriesCache;
     use crate::config::JobConfig;
-    use crate::report::{Report, ReportLabels, batch};
+    use crate::report::{Report, ReportLabels, build_scrape_batch};
 
-    /// A target as its loop scrapes it.
+    /// Scrapes one target with the same steps as a scrape loop.
     struct Scraper {
         job: JobConfig,
         target: Labels,
         labels: ReportLabels,
         cache: SeriesCache,
-        /// Scrapes that were recognised.
+        /// The number of scrapes that took the fast path.
         steady: usize,
     }
 
@@ -109,25 +112,28 @@ mod tests {
             job.metric_relabel = vec![Rule::new(name, NameScheme::Utf8).unwrap()];
             let target = Labels::from_pairs([("job", "j"), ("instance", "i")]).unwrap();
             let labels = ReportLabels::new(&target).unwrap();
-            Self { job, target, cache: labels.cache(), labels, steady: 0 }
+            Self { job, target, cache: labels.new_cache(), labels, steady: 0 }
         }
 
-        /// What a scrape's batch has, with what is known of metadata then; and the batch.
+        /// Scrapes `body`. Returns a text rendering of the batch and the cached metadata, and the
+        /// batch itself.
         fn scrape(&mut self, body: &str, timestamp: i64) -> (String, WriteBatch) {
-            let scraped = ScrapeInput {
+            let input = ScrapeInput {
                 body: body.as_bytes(),
                 format: ExpositionFormat::Prometheus,
                 timestamp,
-                histograms: Histograms::default(),
+                histograms: HistogramOptions::default(),
                 target: &self.target,
-                typed: false,
+                type_and_unit_labels: false,
             };
-            let (mut appended, result) = append(&scraped, &self.job, &mut self.cache);
+
+            let (mut appended, result) = append_scrape(&input, &self.job, &mut self.cache);
             self.steady += usize::from(appended.is_steady);
             if result.is_err() {
                 appended = AppendStats::default();
             }
-            let known = appended.known.take();
+
+            let cached_body = appended.cached_body.take();
             let report = Report {
                 up: result.is_ok(),
                 scraped: appended.scraped,
@@ -135,20 +141,28 @@ mod tests {
                 series_added: appended.series_added,
                 ..Report::default()
             };
-            let left_out = appended.duplicates;
+            let duplicates = appended.duplicates;
+
             let mark = ScrapeMark { target: 1, timestamp };
             let tenant = TenantId::anonymous();
-            let batch =
-                batch(&tenant, (mark, None), self.cache.label_bytes(), appended, &self.labels, &report);
-            if let Some(known) = known {
+            let batch = build_scrape_batch(
+                &tenant,
+                (mark, None),
+                self.cache.label_bytes(),
+                appended,
+                &self.labels,
+                &report,
+            );
+
+            if let Some(known) = cached_body {
                 self.cache.keep_steady(known, &batch.series);
             }
-            self.cache.finish(report.up);
-            (format!("{} {left_out} {:?}", shown(&batch), self.cache.metadata()), batch)
+            self.cache.finish_scrape(report.up);
+            (format!("{} {duplicates} {:?}", format_batch(&batch), self.cache.all_metadata()), batch)
         }
     }
 
-    fn shown(batch: &WriteBatch) -> String {
+    fn format_batch(batch: &WriteBatch) -> String {
         let series = batch.series.iter().map(|series| {
             let region = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
             let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
@@ -158,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_scrape_is_recognised_and_has_the_list_of_the_first() {
+    fn second_scrape_takes_fast_path_and_reuses_series_list() {
         let mut scraper = Scraper::new();
         let mut scrape = |body: &str| {
             let (_, batch) = scraper.scrape(body, 5);
@@ -166,12 +180,12 @@ mod tests {
         };
         let (_, first) = scrape("a 1\nb 2\n");
         let (steady, second) = scrape("a 3\nb 2e1\n");
-        assert!(steady == 1 && second.has_series(&first.met_series()));
+        assert!(steady == 1 && second.has_same_series(&first.weak_series_ref()));
         assert_eq!(scrape("a 3\n").0, 1);
     }
 
     proptest! {
-        /// A scrape comes to the same whether it is recognised or read.
+        /// The fast path gives the same result as a full parse.
         #[test]
         fn recognised_scrapes_are_as_if_they_were_read(
             texts in proptest::collection::vec(
@@ -182,7 +196,7 @@ mod tests {
         ) {
             let (mut steady, mut read) = (Scraper::new(), Scraper::new());
             for (at, (text, values)) in scrapes.into_iter().enumerate() {
-                // Mostly the same text again.
+                // Repeat the first text most of the time.
                 let lines = texts[text / 7].iter().zip(&values);
                 let line = |(text, value): (&String, &String)| match text.starts_with('#') {
                     true => format!("{text}\n"),

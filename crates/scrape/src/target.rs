@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use discovery::{GroupLabels, TargetGroup, check_address, is_loopback, is_loopback_address};
-use formats::protobuf::Histograms;
+use formats::protobuf::HistogramOptions;
 use http_client::{
     MASK, Redactor, is_secret_label, is_secret_parameter, redact_url, redact_urls, redacted_address,
 };
@@ -37,70 +37,77 @@ const BOOL_LABELS: [(&str, &str); 3] = [
     (NATIVE, "scrape native histograms"),
 ];
 
-/// Something that is scraped: its identity and where it is.
+/// A scrape target: its identity, URL and scrape settings.
 #[derive(Debug)]
 pub(crate) struct Target {
-    /// Labels that its series get: those after relabelling that do not start with `__`.
+    /// The labels added to the target's series: those after relabelling that do not start with
+    /// `__`.
     pub(crate) labels: Labels,
-    /// Tells targets of one job apart: all labels after relabelling, and the URL.
+    /// Identifies the target within its job: a hash of the URL and all labels after relabelling.
     pub(crate) key: u64,
-    /// Identity for staleness ([`model::seam::ScrapeMark`]): as `key`, without what only says when to scrape, and
-    /// with the job's name. The same on every node.
+    /// The identity for staleness ([`to_metric_kind::seam::ScrapeMark`]): like `key`, but without the
+    /// interval and timeout, and with the job's name. It is the same on every node.
     pub(crate) id: u64,
-    /// It is what a node finds on its own loopback, and its labels say which node: each one scrapes its own.
-    pub(crate) is_own: bool,
-    /// What is fetched.
+    /// Whether this is a loopback target whose labels identify the node, so that each node scrapes
+    /// its own.
+    pub(crate) is_node_local: bool,
+    /// The scrape URL.
     pub(crate) url: String,
     /// Time between scrapes.
     pub(crate) interval: Duration,
-    /// Longest time of one scrape.
+    /// The timeout of one scrape.
     pub(crate) timeout: Duration,
-    /// Which forms of histograms it gives, by its labels.
-    pub(crate) histograms: Histograms,
-    /// Why it cannot be scraped at all.
-    pub(crate) unsupported: Option<String>,
-    /// Labels before relabelling, for the page; a later discovery may change them.
+    /// The forms in which the target's histograms are ingested, as set by its labels.
+    pub(crate) histograms: HistogramOptions,
+    /// The reason why the target cannot be scraped at all, if any.
+    pub(crate) unsupported_reason: Option<String>,
+    /// The labels before relabelling, for the targets page. A later discovery may change them.
     pub(crate) discovered: Mutex<Labels>,
 }
 
-/// What one address of a group became.
-pub(crate) enum Outcome {
-    /// A target.
+/// The result of relabelling one address of a target group.
+pub(crate) enum RelabelOutcome {
+    /// Relabelling kept the target.
     Kept(Arc<Target>),
-    /// Relabelling dropped it; its discovered labels.
+    /// Relabelling dropped the target. Contains its discovered labels.
     Dropped(Labels),
 }
 
-/// The targets of `group` in job `job`; each address that cannot be one gives a text.
-pub(crate) fn targets_of(group: &TargetGroup, job: &JobConfig) -> Vec<Result<Outcome, String>> {
+/// Builds the targets of `group` for `job`. Each invalid address yields an error message.
+pub(crate) fn build_group_targets(
+    group: &TargetGroup,
+    job: &JobConfig,
+) -> Vec<Result<RelabelOutcome, String>> {
     let mut outcomes = Vec::with_capacity(group.targets.len());
     for (i, address) in group.targets.iter().enumerate() {
-        let outcome = target_of(address, &group.labels, job);
+        let outcome = build_target(address, &group.labels, job);
         outcomes.push(outcome.map_err(|e| format!("instance {i} in group {}: {e}", group.source)));
     }
     outcomes
 }
 
-/// What another node has found on its own loopback as this one finds it on its: the target that these labels before relabelling
-/// make here, if they make one.
-pub(crate) fn found_again(discovered: &Labels, job: &JobConfig) -> Option<Arc<Target>> {
+/// Builds this node's version of a loopback target that another node discovered, from its labels
+/// before relabelling. Returns `None` if the target is dropped or invalid.
+pub(crate) fn rebuild_node_local_target(discovered: &Labels, job: &JobConfig) -> Option<Arc<Target>> {
     let group = discovered.iter().filter(|(name, _)| *name != ADDRESS).collect();
-    match target_of(discovered.get(ADDRESS)?, &group, job) {
-        Ok(Outcome::Kept(target)) => Some(target),
-        Ok(Outcome::Dropped(_)) | Err(_) => None,
+    match build_target(discovered.get(ADDRESS)?, &group, job) {
+        Ok(RelabelOutcome::Kept(target)) => Some(target),
+        Ok(RelabelOutcome::Dropped(_)) | Err(_) => None,
     }
 }
 
-fn target_of(address: &str, group: &GroupLabels, job: &JobConfig) -> Result<Outcome, String> {
+fn build_target(address: &str, group: &GroupLabels, job: &JobConfig) -> Result<RelabelOutcome, String> {
     let (discovered, labels) = populate_labels(address, group, job)?;
     match labels {
-        None => Ok(Outcome::Dropped(discovered)),
-        Some(labels) => Target::new(&labels, discovered, job).map(|target| Outcome::Kept(Arc::new(target))),
+        None => Ok(RelabelOutcome::Dropped(discovered)),
+        Some(labels) => {
+            Target::new(&labels, discovered, job).map(|target| RelabelOutcome::Kept(Arc::new(target)))
+        }
     }
 }
 
-/// The labels of a discovered address before relabelling, and after it (`None` = dropped). Fails on what upstream
-/// refuses as a target.
+/// Returns the labels of a discovered address before and after relabelling (`None` if it is
+/// dropped). Fails for targets that upstream rejects.
 pub fn populate_labels(
     address: &str,
     group: &GroupLabels,
@@ -111,10 +118,11 @@ pub fn populate_labels(
     if !relabel(&job.relabel, &mut builder) {
         return Ok((discovered, None));
     }
+
     let address = builder.get(ADDRESS).unwrap_or("").to_owned();
     check_address(&address)?;
-    let interval = positive_duration(builder.get(INTERVAL).unwrap_or(""), "interval")?;
-    let timeout = positive_duration(builder.get(TIMEOUT).unwrap_or(""), "timeout")?;
+    let interval = parse_positive_duration(builder.get(INTERVAL).unwrap_or(""), "interval")?;
+    let timeout = parse_positive_duration(builder.get(TIMEOUT).unwrap_or(""), "timeout")?;
     if timeout > interval {
         let text = |name| builder.get(name).unwrap_or("").to_owned();
         return Err(format!(
@@ -123,15 +131,17 @@ pub fn populate_labels(
             text(INTERVAL)
         ));
     }
-    for (name, what) in BOOL_LABELS {
+
+    for (name, description) in BOOL_LABELS {
         if let Some(value) = builder.get(name)
             && !is_go_bool(value)
         {
             return Err(format!(
-                "error parsing {what}: strconv.ParseBool: parsing {value:?}: invalid syntax"
+                "error parsing {description}: strconv.ParseBool: parsing {value:?}: invalid syntax"
             ));
         }
     }
+
     let meta: Vec<String> = builder
         .pairs()
         .map(|(name, _)| name)
@@ -141,14 +151,16 @@ pub fn populate_labels(
     for name in meta {
         builder.remove(&name);
     }
+
     if builder.get(INSTANCE).is_none() {
-        builder.set(INSTANCE, &instance_of(&address, job.loopback_name.as_deref()));
+        builder.set(INSTANCE, &default_instance_label(&address, job.loopback_name.as_deref()));
     }
     builder.build().map(|labels| (discovered, Some(labels))).map_err(|e| e.to_string())
 }
 
-/// The label `instance` of a target that got none: its address, with the node's name for a loopback host.
-fn instance_of(address: &str, node: Option<&str>) -> String {
+/// Returns the default `instance` label: the address, with a loopback host replaced by the node's
+/// name.
+fn default_instance_label(address: &str, node: Option<&str>) -> String {
     let Some(node) = node else { return address.to_owned() };
     match address.rsplit_once(':') {
         _ if is_loopback(address) => node.to_owned(),
@@ -163,34 +175,36 @@ fn discovered_labels(address: &str, group: &GroupLabels, job: &JobConfig) -> Lab
         builder.set(name, value);
     }
     builder.set(ADDRESS, address);
+
     let duration = |d: Duration| format_duration(i64::try_from(d.as_millis()).unwrap_or(i64::MAX));
-    let mut default = |name: &str, value: &str| {
+    let mut set_default = |name: &str, value: &str| {
         if builder.get(name).is_none() {
             builder.set(name, value);
         }
     };
-    default("job", &job.job_name);
-    default(INTERVAL, &duration(job.interval));
-    default(TIMEOUT, &duration(job.timeout));
-    default(METRICS_PATH, &job.metrics_path);
-    default(SCHEME, &job.scheme);
+    set_default("job", &job.job_name);
+    set_default(INTERVAL, &duration(job.interval));
+    set_default(TIMEOUT, &duration(job.timeout));
+    set_default(METRICS_PATH, &job.metrics_path);
+    set_default(SCHEME, &job.scheme);
+
     let flags =
         [job.convert_classic_histograms, job.always_scrape_classic_histograms, job.scrape_native_histograms];
     for ((name, _), flag) in BOOL_LABELS.iter().zip(flags) {
-        default(name, if flag { "true" } else { "false" });
+        set_default(name, if flag { "true" } else { "false" });
     }
     for (name, values) in &job.params {
         if let Some(first) = values.first() {
-            default(&format!("{PARAM_PREFIX}{name}"), first);
+            set_default(&format!("{PARAM_PREFIX}{name}"), first);
         }
     }
     builder
 }
 
-fn positive_duration(text: &str, what: &str) -> Result<i64, String> {
+fn parse_positive_duration(text: &str, setting_name: &str) -> Result<i64, String> {
     match parse_duration(text) {
-        Err(error) => Err(format!("error parsing scrape {what}: {error}")),
-        Ok(0) => Err(format!("scrape {what} cannot be 0")),
+        Err(error) => Err(format!("error parsing scrape {setting_name}: {error}")),
+        Ok(0) => Err(format!("scrape {setting_name} cannot be 0")),
         Ok(ms) => Ok(ms),
     }
 }
@@ -199,53 +213,56 @@ fn is_go_bool(text: &str) -> bool {
     matches!(text, "1" | "t" | "T" | "TRUE" | "true" | "True" | "0" | "f" | "F" | "FALSE" | "false" | "False")
 }
 
-/// Whether a boolean label says yes; [`populate_labels`] has checked its text.
-fn is_set(labels: &Labels, name: &str) -> bool {
+/// Returns whether a boolean label is true. [`populate_labels`] has validated its value.
+fn is_label_true(labels: &Labels, name: &str) -> bool {
     labels.get(name).is_some_and(|text| matches!(text, "1" | "t" | "T" | "TRUE" | "true" | "True"))
 }
 
-/// Labels for the page: URLs, parameters and addresses in them without secrets.
-pub(crate) fn shown_labels(labels: &Labels) -> Labels {
-    let shown = labels.iter().map(|(name, value)| match name {
+/// Returns the labels for display, with secrets in URLs, parameters and addresses redacted.
+pub(crate) fn redacted_labels(labels: &Labels) -> Labels {
+    let redacted = labels.iter().map(|(name, value)| match name {
         ADDRESS => (name, redacted_address(value)),
         "__meta_url" => (name, redact_url(value).into()),
         _ if is_secret_label(name) => (name, MASK.into()),
         _ => (name, redact_urls(value)),
     });
     match labels.iter().any(|(name, value)| is_secret_label(name) || value.contains(['@', '%', '?'])) {
-        true => Labels::from_pairs(shown).unwrap_or_else(|_| Labels::empty()),
+        true => Labels::from_pairs(redacted).unwrap_or_else(|_| Labels::empty()),
         false => labels.clone(),
     }
 }
 
 impl Target {
-    /// Its URL as it may be shown.
-    pub(crate) fn shown_url(&self) -> String {
+    /// Returns the scrape URL with its secrets redacted.
+    pub(crate) fn redacted_url(&self) -> String {
         redact_urls(&self.url).into_owned()
     }
 
-    /// An error without the secrets of the URL. One of the parser quotes the body, which may repeat them.
-    pub(crate) fn redact(&self, error: &str, job: &JobConfig) -> String {
+    /// Removes the URL's secrets from `error`. A parser error quotes the body, which may repeat
+    /// them.
+    pub(crate) fn redact_error(&self, error: &str, job: &JobConfig) -> String {
         let mut redactor = Redactor::new([], &job.http);
         let pairs = self.url.split(['?', '&']).skip(1).filter_map(|pair| pair.split_once('='));
-        pairs.filter(|(name, _)| is_secret_parameter(name)).for_each(|(_, value)| redactor.add(value));
+        pairs.filter(|(name, _)| is_secret_parameter(name)).for_each(|(_, value)| redactor.add_secret(value));
         redactor.redact(&redact_urls(error))
     }
 
     fn new(labels: &Labels, discovered: Labels, job: &JobConfig) -> Result<Self, String> {
-        let url = url_of(labels, &job.params);
+        let url = build_scrape_url(labels, &job.params);
         let duration = |name| -> Result<Duration, String> {
-            let ms = positive_duration(labels.get(name).unwrap_or(""), name)?;
+            let ms = parse_positive_duration(labels.get(name).unwrap_or(""), name)?;
             Ok(Duration::from_millis(ms.unsigned_abs()))
         };
+
         let scheme = labels.get(SCHEME).unwrap_or("");
-        let unsupported = if labels.get(UNIX_SOCKET).is_some() {
+        let unsupported_reason = if labels.get(UNIX_SOCKET).is_some() {
             Some("scraping over unix domain sockets is not supported yet".to_owned())
         } else if scheme != "http" && scheme != "https" {
             Some(format!("unsupported protocol scheme {scheme:?}"))
         } else {
             None
         };
+
         let hash = |labels: &Labels, job: &str| {
             let mut bytes = labels.as_bytes().to_vec();
             for part in [url.as_str(), job] {
@@ -255,29 +272,32 @@ impl Target {
             xxh3_64(&bytes)
         };
         let address = labels.get(ADDRESS).unwrap_or("");
-        let named = instance_of(address, job.loopback_name.as_deref());
-        let timeless = labels.filtered(|name| name != INTERVAL && name != TIMEOUT);
+        let default_instance = default_instance_label(address, job.loopback_name.as_deref());
+        let without_timing = labels.filter_by_name(|name| name != INTERVAL && name != TIMEOUT);
+
         Ok(Self {
             key: hash(labels, ""),
-            id: hash(&timeless, &job.job_name),
-            labels: labels.filtered(|name| !name.starts_with("__")),
-            is_own: job.own || is_loopback_address(address) && labels.get(INSTANCE) == Some(&named),
+            id: hash(&without_timing, &job.job_name),
+            labels: labels.filter_by_name(|name| !name.starts_with("__")),
+            is_node_local: job.own
+                || is_loopback_address(address) && labels.get(INSTANCE) == Some(&default_instance),
             interval: duration(INTERVAL)?,
             timeout: duration(TIMEOUT)?,
             url,
-            histograms: Histograms {
-                native: is_set(labels, NATIVE),
-                keep_classic: is_set(labels, KEEP_CLASSIC),
-                convert: is_set(labels, CONVERT),
+            histograms: HistogramOptions {
+                native: is_label_true(labels, NATIVE),
+                keep_classic: is_label_true(labels, KEEP_CLASSIC),
+                convert: is_label_true(labels, CONVERT),
             },
-            unsupported,
+            unsupported_reason,
             discovered: Mutex::new(discovered),
         })
     }
 }
 
-/// The URL that a target's labels and the job's parameters say, written as Go's `url.URL` writes it.
-fn url_of(labels: &Labels, params: &BTreeMap<String, Vec<String>>) -> String {
+/// Builds the scrape URL from a target's labels and the job's parameters, formatted like Go's
+/// `url.URL`.
+fn build_scrape_url(labels: &Labels, params: &BTreeMap<String, Vec<String>>) -> String {
     let mut params: BTreeMap<&str, Vec<&str>> = params
         .iter()
         .map(|(name, values)| (name.as_str(), values.iter().map(String::as_str).collect()))
@@ -290,10 +310,13 @@ fn url_of(labels: &Labels, params: &BTreeMap<String, Vec<String>>) -> String {
             None => values.push(value),
         }
     }
+
     let get = |name| labels.get(name).unwrap_or("");
     let path = get(METRICS_PATH);
     let slash = if path.is_empty() || path.starts_with('/') { "" } else { "/" };
-    let mut url = format!("{}://{}{slash}{}", get(SCHEME), get(ADDRESS), escape(path, b"-_.~$&+,/:;=@"));
+    let mut url =
+        format!("{}://{}{slash}{}", get(SCHEME), get(ADDRESS), percent_encode(path, b"-_.~$&+,/:;=@"));
+
     let mut separator = '?';
     for (name, values) in &params {
         for value in values {
@@ -303,17 +326,17 @@ fn url_of(labels: &Labels, params: &BTreeMap<String, Vec<String>>) -> String {
                 if i > 0 {
                     url.push('=');
                 }
-                url.push_str(&escape(part, b"-_.~ ").replace(' ', "+"));
+                url.push_str(&percent_encode(part, b"-_.~ ").replace(' ', "+"));
             }
         }
     }
     url
 }
 
-fn escape(text: &str, kept: &[u8]) -> String {
+fn percent_encode(text: &str, unescaped: &[u8]) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || kept.contains(&byte) {
+        if byte.is_ascii_alphanumeric() || unescaped.contains(&byte) {
             out.push(char::from(byte));
         } else {
             out.push_str(&format!("%{byte:02X}"));
@@ -327,13 +350,13 @@ mod tests {
     use super::*;
     use model::relabel::{NameScheme, RelabelConfig, Rule};
 
-    fn job(change: impl FnOnce(&mut JobConfig)) -> JobConfig {
+    fn job_config(configure: impl FnOnce(&mut JobConfig)) -> JobConfig {
         let mut job = JobConfig::new("node");
-        change(&mut job);
+        configure(&mut job);
         job
     }
 
-    fn rule(source: &str, regex: &str, target: &str, replacement: &str) -> Rule {
+    fn replace_rule(source: &str, regex: &str, target: &str, replacement: &str) -> Rule {
         let config = RelabelConfig {
             source_labels: vec![source.into()],
             regex: regex.into(),
@@ -344,25 +367,25 @@ mod tests {
         Rule::new(config, NameScheme::Utf8).unwrap()
     }
 
-    /// `url labels` of the one target, `dropped`, or the error.
-    fn check(job: &JobConfig, address: &str, group: &[(&str, &str)], want: &str) {
+    /// Asserts that `address` yields `want`: the target's `url labels`, `dropped`, or the error.
+    fn assert_target(job: &JobConfig, address: &str, group: &[(&str, &str)], want: &str) {
         let labels = group.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
         let group = TargetGroup { targets: vec![address.into()], labels, source: "0".into() };
-        let got = match targets_of(&group, job).remove(0) {
-            Ok(Outcome::Kept(target)) => {
+        let got = match build_group_targets(&group, job).remove(0) {
+            Ok(RelabelOutcome::Kept(target)) => {
                 let pairs: Vec<String> = target.labels.iter().map(|(n, v)| format!("{n}={v}")).collect();
                 format!("{} {}", target.url, pairs.join(","))
             }
-            Ok(Outcome::Dropped(_)) => "dropped".into(),
+            Ok(RelabelOutcome::Dropped(_)) => "dropped".into(),
             Err(error) => error,
         };
         assert_eq!(got, want);
     }
 
     #[test]
-    fn a_plain_target() {
-        check(
-            &job(|_| ()),
+    fn target_gets_default_url_and_labels() {
+        assert_target(
+            &job_config(|_| ()),
             "a:80",
             &[("env", "prod")],
             "http://a:80/metrics env=prod,instance=a:80,job=node",
@@ -370,31 +393,37 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_of_several_scrapes_of_itself_has_its_name() {
-        let job = job(|job| job.loopback_name = Some("n1".into()));
-        check(&job, "localhost:80", &[], "http://localhost:80/metrics instance=n1:80,job=node");
-        check(&job, "[::1]:80", &[], "http://[::1]:80/metrics instance=n1:80,job=node");
-        check(&job, "127.0.0.1", &[], "http://127.0.0.1/metrics instance=n1,job=node");
-        check(&job, "localhost:80", &[("instance", "x")], "http://localhost:80/metrics instance=x,job=node");
-        check(&job, "a:80", &[], "http://a:80/metrics instance=a:80,job=node");
+    fn loopback_target_gets_node_name_as_instance() {
+        let job = job_config(|job| job.loopback_name = Some("n1".into()));
+        assert_target(&job, "localhost:80", &[], "http://localhost:80/metrics instance=n1:80,job=node");
+        assert_target(&job, "[::1]:80", &[], "http://[::1]:80/metrics instance=n1:80,job=node");
+        assert_target(&job, "127.0.0.1", &[], "http://127.0.0.1/metrics instance=n1,job=node");
+        assert_target(
+            &job,
+            "localhost:80",
+            &[("instance", "x")],
+            "http://localhost:80/metrics instance=x,job=node",
+        );
+        assert_target(&job, "a:80", &[], "http://a:80/metrics instance=a:80,job=node");
     }
 
     #[test]
-    fn labels_say_scheme_path_parameters_and_instance() {
-        let job = job(|job| {
+    fn labels_set_scheme_path_parameters_and_instance() {
+        let job = job_config(|job| {
             job.params = BTreeMap::from([
                 ("module".into(), vec!["http_2xx".into(), "b c".into()]),
                 ("x".into(), vec!["1".into()]),
             ]);
             job.relabel = vec![
-                rule("__address__", "(.*)", "__param_target", "https://$1/?q=1"),
-                rule("__param_target", "(.*)", "instance", "$1"),
-                rule("nothing", "(.*)", "__address__", "prober:9115"),
-                rule("nothing", "(.*)", "__metrics_path__", "/probe me"),
-                rule("nothing", "(.*)", "__scheme__", "https"),
+                replace_rule("__address__", "(.*)", "__param_target", "https://$1/?q=1"),
+                replace_rule("__param_target", "(.*)", "instance", "$1"),
+                replace_rule("nothing", "(.*)", "__address__", "prober:9115"),
+                replace_rule("nothing", "(.*)", "__metrics_path__", "/probe me"),
+                replace_rule("nothing", "(.*)", "__scheme__", "https"),
             ];
         });
-        check(
+
+        assert_target(
             &job,
             "example.org",
             &[("__meta_x", "1"), ("job", "own")],
@@ -404,29 +433,31 @@ mod tests {
     }
 
     #[test]
-    fn targets_that_cannot_be() {
-        let plain = job(|_| ());
-        check(
+    fn invalid_or_dropped_addresses_yield_no_target() {
+        let plain = job_config(|_| ());
+        assert_target(
             &plain,
             "http://a/metrics",
             &[],
             "instance 0 in group 0: \"http://a/metrics\" is not a valid hostname",
         );
-        check(&plain, "", &[], "instance 0 in group 0: no address");
+        assert_target(&plain, "", &[], "instance 0 in group 0: no address");
+
         let interval = ("__scrape_interval__", "5s");
-        check(
+        assert_target(
             &plain,
             "a",
             &[interval],
             "instance 0 in group 0: scrape timeout cannot be greater than scrape interval (\"10s\" > \"5s\")",
         );
-        check(
+        assert_target(
             &plain,
             "a",
             &[("__scrape_timeout__", "0")],
             "instance 0 in group 0: scrape timeout cannot be 0",
         );
-        let drop = job(|job| {
+
+        let drop = job_config(|job| {
             job.relabel = vec![
                 Rule::new(
                     RelabelConfig {
@@ -439,11 +470,11 @@ mod tests {
                 .unwrap(),
             ];
         });
-        check(&drop, "a", &[], "dropped");
+        assert_target(&drop, "a", &[], "dropped");
     }
 
     #[test]
-    fn identity_is_of_labels_and_url_but_staleness_not_of_the_interval() {
+    fn interval_changes_target_key_but_not_staleness_id() {
         let make = |interval: &str, path: &str| {
             let group = TargetGroup {
                 targets: vec!["a".into()],
@@ -453,11 +484,12 @@ mod tests {
                 ]),
                 source: String::new(),
             };
-            match targets_of(&group, &job(|_| ())).remove(0) {
-                Ok(Outcome::Kept(target)) => target,
+            match build_group_targets(&group, &job_config(|_| ())).remove(0) {
+                Ok(RelabelOutcome::Kept(target)) => target,
                 _ => panic!("kept"),
             }
         };
+
         let (a, b, c) = (make("30s", "/m"), make("1m", "/m"), make("30s", "/n"));
         assert!(a.key != b.key && a.id == b.id);
         assert!(a.key != c.key && a.id != c.id);

@@ -1,4 +1,5 @@
-//! The life of one target: wait for its phase, scrape at every interval, end.
+//! The scrape loop of one target: waits for its offset, scrapes at every interval, and ends the
+//! target.
 //!
 //! A failed scrape writes `up` 0 and nothing else: the batch is complete, so the leader marks the rest stale. A
 //! removed target writes an empty complete batch, later, and only when it has not come back. At shutdown, and when another
@@ -18,98 +19,101 @@ use model::seam::{FencingToken, RejectReason, ScrapeMark, WriteReport};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::append::{AppendError, AppendStats, ScrapeInput, append};
-use crate::buffer::{Delivery, deliver};
+use crate::append::{AppendError, AppendStats, ScrapeInput, append_scrape};
+use crate::buffer::{Delivery, deliver_scrape};
 use crate::cache::SeriesCache;
 use crate::config::{DEFAULT_BODY_LIMIT, JobConfig};
-use crate::job::{PoolShared, Runtime};
-use crate::report::{ExtraReport, Report, ReportLabels, batch, ended_batch};
+use crate::job::{JobRuntime, PoolShared};
+use crate::report::{ExtraReport, Report, ReportLabels, build_scrape_batch, end_marker_batch};
 use crate::schedule::Schedule;
 use crate::self_scrape::{OwnMetrics, SelfScrapeResponse};
-use crate::share::{LEAD_MS, OwnedSince, Ownership, job_id};
+use crate::share::{HANDOVER_DELAY_MS, OwnedSince, Ownership, job_id};
 use crate::shared::Shared;
 use crate::target::Target;
 
-/// Bodies up to this size are parsed where they arrive (about a millisecond); larger ones on a blocking thread.
+/// Bodies up to this size are parsed inline (about a millisecond); larger ones on a blocking
+/// thread.
 const INLINE_BYTES: usize = 128 << 10;
 /// Bodies over this size are parsed one at a time on a node.
 const HUGE_BYTES: usize = 4 << 20;
 
-/// Scrapes are stored at the same moments, so far apart at most: what an entry of the log, its way to the disk and the wake-ups of
-/// threads cost is then shared by all that have come since.
-const TOGETHER: Duration = Duration::from_secs(1);
+/// The maximum time between write ticks. Scrapes are stored together at these ticks, so that they
+/// share the cost of a log entry, its disk write and the thread wake-ups.
+const MAX_WRITE_TICK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Bytes that are read of a body while its target is known for bodies over the limit: more than most targets have.
-const GLANCE_BYTES: u64 = 1 << 20;
-/// Scrapes between the first body over the limit and the next reading up to the limit.
-const FIRST_PAUSE: u32 = 8;
-/// The most scrapes between two such readings.
-const MAX_PAUSE: u32 = 32;
+/// The body limit in bytes while a target is in backoff for oversized bodies. Most targets expose
+/// less.
+const BACKOFF_BODY_LIMIT: u64 = 1 << 20;
+/// The number of scrapes between the first oversized body and the next full read.
+const INITIAL_BACKOFF_SCRAPES: u32 = 8;
+/// The maximum number of scrapes between two full reads.
+const MAX_BACKOFF_SCRAPES: u32 = 32;
 
-/// Whether a target is known for bodies over the limit, or for large ones that do not come in time. Reading so much at
-/// each scrape would cost the scrapes of others, so of such a target that is done only once in a while; in between a
-/// scrape fails as soon as the body is no small one.
+/// The backoff for a target whose bodies exceed the limit, or are large and time out. Reading such
+/// a body at every scrape would harm the scrapes of other targets, so it is read in full only
+/// occasionally. In between, a scrape fails as soon as the body exceeds `BACKOFF_BODY_LIMIT`.
 #[derive(Debug, Default)]
-struct Oversize {
-    /// Large bodies in a row that did not come in time.
-    late: u32,
-    /// Scrapes between readings; 0 when it is not known for anything.
-    pause: u32,
-    /// Scrapes left until the next reading.
-    left: u32,
-    /// Why the last reading failed.
-    why: String,
+struct OversizeBackoff {
+    /// The number of consecutive large bodies that timed out.
+    timeouts: u32,
+    /// The number of scrapes between full reads; 0 if there is no backoff.
+    backoff_scrapes: u32,
+    /// The number of scrapes until the next full read.
+    remaining_scrapes: u32,
+    /// The error of the last full read.
+    last_error: String,
 }
 
-impl Oversize {
-    /// How much of a body is read now, under the job's `limit`.
-    fn limit(&self, limit: u64) -> u64 {
-        if self.left > 0 { limit.min(GLANCE_BYTES) } else { limit }
+impl OversizeBackoff {
+    /// Returns the body limit for the next scrape, given the job's `limit`.
+    fn effective_body_limit(&self, limit: u64) -> u64 {
+        if self.remaining_scrapes > 0 { limit.min(BACKOFF_BODY_LIMIT) } else { limit }
     }
 
-    /// Whether it is likely to be too large again.
-    fn is_known(&self) -> bool {
-        self.pause > 0
+    /// Returns whether the target is in backoff, so that its body is likely to be too large again.
+    fn is_active(&self) -> bool {
+        self.backoff_scrapes > 0
     }
 
-    /// Takes note of a scrape that failed, and gives the text of its error. A single large body that is late may be one of
-    /// a network that stalled, so it counts for nothing yet.
-    fn failed(&mut self, error: &FetchError) -> String {
+    /// Records a failed fetch and returns the error message to report. A single timeout of a large
+    /// body does not start a backoff, since the network may have stalled.
+    fn record_failure(&mut self, error: &FetchError) -> String {
         let too_large = matches!(error, FetchError::TooLarge);
-        let late =
-            matches!(error, FetchError::Timeout { read, .. } if self.is_known() || *read > GLANCE_BYTES);
-        if too_large && self.left > 0 {
-            self.left -= 1;
-            return self.why.clone();
+        let timed_out = matches!(error, FetchError::Timeout { read, .. } if self.is_active() || *read > BACKOFF_BODY_LIMIT);
+
+        if too_large && self.remaining_scrapes > 0 {
+            self.remaining_scrapes -= 1;
+            return self.last_error.clone();
         }
-        if too_large || late {
-            self.late += u32::from(late);
-            self.why = error.to_string();
-            self.pause = match self.pause {
-                0 if too_large => FIRST_PAUSE,
-                0 => u32::from(self.late > 1),
-                pause => (pause * 2).min(MAX_PAUSE),
+
+        if too_large || timed_out {
+            self.timeouts += u32::from(timed_out);
+            self.last_error = error.to_string();
+            self.backoff_scrapes = match self.backoff_scrapes {
+                0 if too_large => INITIAL_BACKOFF_SCRAPES,
+                0 => u32::from(self.timeouts > 1),
+                scrapes => (scrapes * 2).min(MAX_BACKOFF_SCRAPES),
             };
-            self.left = self.pause;
+            self.remaining_scrapes = self.backoff_scrapes;
         }
         error.to_string()
     }
 }
 
-/// What the last scrape of a target was like.
+/// The result of a target's last scrape.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Health {
     /// Start of the last scrape, ms; 0 = none yet.
     pub(crate) last_scrape_ms: i64,
-    /// How long it took, seconds.
+    /// The duration of the last scrape in seconds.
     pub(crate) duration: f64,
-    /// How many samples the last good one had; `None` before there was one.
+    /// The number of samples in the last successful scrape; `None` before the first.
     pub(crate) samples: Option<u64>,
-    /// What went wrong, empty when nothing did.
+    /// The error of the last scrape; empty if it succeeded.
     pub(crate) error: String,
-    /// What of it was not stored though it went well, and why; empty when all was.
+    /// Describes the samples of a successful scrape that were not stored; empty if all were.
     pub(crate) warning: String,
-    /// Metadata of its families, by family.
+    /// The metadata of the target's metric families, sorted by family name.
     pub(crate) metadata: Vec<Arc<MetricMetadata>>,
 }
 
@@ -119,16 +123,17 @@ pub(crate) struct TargetLoop {
     pub(crate) pool: Arc<PoolShared>,
     pub(crate) target: Arc<Target>,
     pub(crate) health: Arc<Mutex<Health>>,
-    /// When it is this node's.
-    pub(crate) tenure: Arc<OwnershipPeriod>,
-    /// The target has been removed.
+    /// The period during which this node owns the target.
+    pub(crate) ownership: Arc<OwnershipPeriod>,
+    /// Cancelled when the target is removed.
     pub(crate) stop: CancellationToken,
 }
 
-/// Since when and until when a target is this node's, and under which right it writes what it finds.
+/// The period during which this node owns a target, and the epoch under which it writes the
+/// samples.
 #[derive(Debug)]
 pub(crate) struct OwnershipPeriod {
-    /// The bucket of the target; `None` where no other node could have it.
+    /// The bucket of the target; `None` if no other node can own it.
     bucket: Option<u16>,
     from: i64,
     epoch: AtomicU64,
@@ -136,45 +141,50 @@ pub(crate) struct OwnershipPeriod {
 }
 
 impl OwnershipPeriod {
-    /// That of a target which is this node's alone.
-    pub(crate) fn own() -> Self {
+    /// Creates the unlimited period of a node-local target.
+    pub(crate) fn node_local() -> Self {
         Self::new(None, OwnedSince { epoch: 0, from: i64::MIN })
     }
 
-    /// One that begins as `since` says.
+    /// Creates an open-ended period with the start time and epoch of `since`.
     pub(crate) fn new(bucket: Option<u16>, since: OwnedSince) -> Self {
         let (epoch, until) = (AtomicU64::new(since.epoch), AtomicI64::new(i64::MAX));
         Self { bucket, from: since.from, epoch, until }
     }
 
-    /// The bucket was divided anew, and the target stayed.
-    pub(crate) fn renew(&self, since: OwnedSince) {
+    /// Updates the epoch after a reassignment of the bucket that left the target on this node.
+    pub(crate) fn update_epoch(&self, since: OwnedSince) {
         self.epoch.store(since.epoch, Ordering::Relaxed);
     }
 
-    /// Another node has the target from `from` on, ms; at `now` it is heard of. A clock that is far ahead keeps nothing here.
-    pub(crate) fn end(&self, from: i64, now: i64) {
-        self.until.store(from.min(now.saturating_add(LEAD_MS)), Ordering::Relaxed);
+    /// Ends the period at `from` (ms), when another node takes over. The end is capped relative to
+    /// `now`, so that a clock that is far ahead cannot keep the target here.
+    pub(crate) fn end_at(&self, from: i64, now: i64) {
+        self.until.store(from.min(now.saturating_add(HANDOVER_DELAY_MS)), Ordering::Relaxed);
     }
 
-    /// Whether what is due then is another node's.
+    /// Returns whether the scrape scheduled for `due` belongs to another node.
     fn has_ended(&self, due: i64) -> bool {
         due >= self.until.load(Ordering::Relaxed)
     }
 
-    fn token(&self, due: i64) -> Option<FencingToken> {
+    fn fencing_token(&self, due: i64) -> Option<FencingToken> {
         let epoch = self.epoch.load(Ordering::Relaxed);
         self.bucket.map(|bucket| FencingToken { bucket, epoch, due })
     }
 }
 
 impl TargetLoop {
-    /// Scrapes until the target is removed, or another node has it. At shutdown it is dropped wherever it is.
+    /// Scrapes until the target is removed or another node owns it. At shutdown, the future is
+    /// dropped at any await point.
     pub(crate) async fn run(self) {
         let clock = &self.shared.clock;
-        let schedule =
-            Schedule::new(self.target.interval, self.target.key, self.shared.seed(self.tenure.bucket));
-        let mut next = schedule.first(self.tenure.from.max(clock.now_ms()));
+        let schedule = Schedule::new(
+            self.target.interval,
+            self.target.key,
+            self.shared.offset_seed(self.ownership.bucket),
+        );
+        let mut next = schedule.first_at_or_after(self.ownership.from.max(clock.now_ms()));
         let mut scraper = match Scraper::new(&self) {
             Ok(scraper) => scraper,
             Err(error) => {
@@ -182,123 +192,135 @@ impl TargetLoop {
                 return;
             }
         };
-        // Another node may have scraped it before.
-        let mut scraped = self.tenure.bucket.is_some();
+
+        // Another node may have scraped the target before.
+        let mut needs_end_marker = self.ownership.bucket.is_some();
         loop {
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => break,
                 () = sleep_until(&self.shared, next) => {}
             }
+
             let now = clock.now_ms();
-            let due = schedule.due(now);
-            // A stop waits for scrapes that are being stored; new ones would only be cut off.
-            if self.tenure.has_ended(due) || self.shared.storing.is_closed() {
+            let due = schedule.scheduled_time(now);
+            // A shutdown waits for scrapes that are being stored; a new one would only be
+            // cancelled.
+            if self.ownership.has_ended(due) || self.shared.pending_writes.is_closed() {
                 return;
             }
-            let (timestamp, token) = (schedule.timestamp(now), self.tenure.token(due));
+
+            let (timestamp, token) = (schedule.aligned_timestamp(now), self.ownership.fencing_token(due));
             let scrape = std::panic::AssertUnwindSafe(scraper.scrape(timestamp, token)).catch_unwind().await;
-            (scraped, next) = (true, schedule.next(due, clock.now_ms()));
+            (needs_end_marker, next) = (true, schedule.next_scrape_time(due, clock.now_ms()));
             if scrape.is_err() {
                 self.shared.metrics.failures.inc();
-                tracing::error!(job = %self.pool.name, url = %self.target.shown_url(), "a scrape panicked; its cache is dropped");
+                tracing::error!(job = %self.pool.name, url = %self.target.redacted_url(), "a scrape panicked; its cache is dropped");
                 self.health.lock().error = "internal error: the scrape panicked".into();
-                scraper.cache = scraper.labels.cache();
+                scraper.cache = scraper.report_labels.new_cache();
             }
         }
-        if scraped {
-            end(&self.shared, &self.pool.name, &self.target, self.tenure.bucket).await;
+
+        if needs_end_marker {
+            write_end_marker(&self.shared, &self.pool.name, &self.target, self.ownership.bucket).await;
         }
     }
 }
 
-/// Waits until the clock shows `at`, ms.
-async fn sleep_until(shared: &Shared, at: i64) {
-    tokio::time::sleep(Duration::from_millis((at - shared.clock.now_ms()).max(0).unsigned_abs())).await;
+/// Sleeps until the wall clock reaches `deadline_ms`.
+async fn sleep_until(shared: &Shared, deadline_ms: i64) {
+    tokio::time::sleep(Duration::from_millis((deadline_ms - shared.clock.now_ms()).max(0).unsigned_abs()))
+        .await;
 }
 
-/// Writes the mark of an ended target of `job`, as upstream a little more than two intervals later: until then it may come
-/// back. Where it is in a `bucket` of the cluster's, only the node does so that has this by then.
-pub(crate) async fn end(shared: &Arc<Shared>, job: &str, target: &Target, bucket: Option<u16>) {
+/// Writes the end marker of a removed target of `job`. As in upstream, it waits a little over two
+/// intervals, since the target may come back. If the target is in a `bucket`, only the node that
+/// owns the bucket by then writes the marker.
+pub(crate) async fn write_end_marker(shared: &Arc<Shared>, job: &str, target: &Target, bucket: Option<u16>) {
     let interval = target.interval;
-    let schedule = Schedule::new(interval, target.key, shared.seed(bucket));
-    sleep_until(shared, schedule.first(schedule.due(shared.clock.now_ms()) + 1)).await;
+    let schedule = Schedule::new(interval, target.key, shared.offset_seed(bucket));
+    sleep_until(shared, schedule.first_at_or_after(schedule.scheduled_time(shared.clock.now_ms()) + 1)).await;
     let timestamp = shared.clock.now_ms();
     tokio::time::sleep(interval + interval / 10).await;
     if shared.is_active(target.id) {
         return;
     }
-    let token = match bucket.map(|bucket| (bucket, shared.share.holds().whose(job_id(job), bucket))) {
-        None => None,
-        Some((bucket, Ownership::Own(since))) => {
-            Some(FencingToken { bucket, epoch: since.epoch, due: timestamp })
-        }
-        Some((_, Ownership::Unsettled | Ownership::Other(_))) => return,
-    };
+
+    let token =
+        match bucket.map(|bucket| (bucket, shared.share.owned_buckets().ownership(job_id(job), bucket))) {
+            None => None,
+            Some((bucket, Ownership::Local(since))) => {
+                Some(FencingToken { bucket, epoch: since.epoch, due: timestamp })
+            }
+            Some((_, Ownership::Pending | Ownership::Remote(_))) => return,
+        };
+
     let mark = ScrapeMark { target: target.id, timestamp };
-    deliver(shared, target.id, ended_batch(&shared.options.tenant, mark, token), interval).await;
+    deliver_scrape(shared, target.id, end_marker_batch(&shared.options.tenant, mark, token), interval).await;
 }
 
-/// What one target needs for a scrape, kept from scrape to scrape.
+/// The state of one target that is kept between scrapes.
 pub(crate) struct Scraper {
     shared: Arc<Shared>,
     pool: Arc<PoolShared>,
     target: Arc<Target>,
     health: Arc<Mutex<Health>>,
-    runtime: Arc<Runtime>,
-    /// Or why its address cannot be one.
+    runtime: Arc<JobRuntime>,
+    /// The scrape URL, or the error from parsing it.
     url: Result<Url, String>,
     headers: Vec<(HeaderName, HeaderValue)>,
-    labels: ReportLabels,
+    report_labels: ReportLabels,
     cache: SeriesCache,
-    oversize: Oversize,
-    /// For which reasons samples of the last scrape were not stored: another set is worth a line in the log.
-    lost: Vec<RejectReason>,
+    oversize_backoff: OversizeBackoff,
+    /// The reasons why samples of the last scrape were rejected. A change is logged.
+    last_reject_reasons: Vec<RejectReason>,
 }
 
-/// A body as read, or why there is none, and how large it was.
-struct Outcome {
+/// The parsed samples or the error of one fetch, and the size of the body.
+struct ScrapeOutcome {
     appended: AppendStats,
     error: Option<String>,
     body_bytes: f64,
 }
 
 impl Scraper {
-    /// A scraper with an empty cache; fails on a target whose labels cannot be used at all.
-    pub(crate) fn new(of: &TargetLoop) -> Result<Self, String> {
-        let runtime = of.pool.runtime.load_full();
-        let labels = ReportLabels::new(&of.target.labels).map_err(|e| e.to_string())?;
+    /// Creates a scraper with an empty cache. Fails if the target's labels are unusable.
+    pub(crate) fn new(target_loop: &TargetLoop) -> Result<Self, String> {
+        let runtime = target_loop.pool.runtime.load_full();
+        let report_labels = ReportLabels::new(&target_loop.target.labels).map_err(|e| e.to_string())?;
         Ok(Self {
-            shared: Arc::clone(&of.shared),
-            pool: Arc::clone(&of.pool),
-            target: Arc::clone(&of.target),
-            health: Arc::clone(&of.health),
-            url: Url::parse(&of.target.url),
-            headers: headers(&runtime.job, of.target.timeout)?,
-            cache: labels.cache(),
-            labels,
-            oversize: Oversize::default(),
-            lost: Vec::new(),
+            shared: Arc::clone(&target_loop.shared),
+            pool: Arc::clone(&target_loop.pool),
+            target: Arc::clone(&target_loop.target),
+            health: Arc::clone(&target_loop.health),
+            url: Url::parse(&target_loop.target.url),
+            headers: build_request_headers(&runtime.job, target_loop.target.timeout)?,
+            cache: report_labels.new_cache(),
+            report_labels,
+            oversize_backoff: OversizeBackoff::default(),
+            last_reject_reasons: Vec::new(),
             runtime,
         })
     }
 
-    /// One scrape: fetches, reads, reports, writes, with `token` where other nodes could have the target.
+    /// Performs one scrape: fetches and parses the body, adds the report, and writes the batch.
+    /// `token` is set if other nodes could own the target.
     pub(crate) async fn scrape(&mut self, timestamp: i64, token: Option<FencingToken>) {
-        self.follow_reload();
+        self.apply_reloaded_config();
         let shared = Arc::clone(&self.shared);
-        let started = shared.clock.monotonic();
+        let started = shared.clock.monotonic_time();
         let mut outcome = self.fetch_and_append(timestamp).await;
-        let duration = (shared.clock.monotonic() - started).as_secs_f64();
+        let duration = (shared.clock.monotonic_time() - started).as_secs_f64();
+
         shared.metrics.scrapes.inc();
         shared.metrics.duration.observe(duration);
-        let left_out = match outcome.error {
+        let skipped = match outcome.error {
             None => (outcome.appended.duplicates, outcome.appended.out_of_bounds),
             Some(_) => (0, 0),
         };
-        shared.metrics.duplicates.inc_by(left_out.0);
-        shared.metrics.out_of_bounds.inc_by(left_out.1);
-        shared.metrics.rejected.inc_by(left_out.0 + left_out.1);
+        shared.metrics.duplicates.inc_by(skipped.0);
+        shared.metrics.out_of_bounds.inc_by(skipped.1);
+        shared.metrics.rejected.inc_by(skipped.0 + skipped.1);
 
         let job = &self.runtime.job;
         let report = Report {
@@ -313,90 +335,99 @@ impl Scraper {
                 body_bytes: outcome.body_bytes,
             }),
         };
+
         if let Some(error) = &mut outcome.error {
-            *error = self.target.redact(error, job);
+            *error = self.target.redact_error(error, job);
             shared.metrics.failures.inc();
-            tracing::debug!(job = %self.pool.name, url = %self.target.shown_url(), %error, "scrape failed");
+            tracing::debug!(job = %self.pool.name, url = %self.target.redacted_url(), %error, "scrape failed");
             outcome.appended = AppendStats::default();
         }
-        let known = outcome.appended.known.take();
+
+        let cached_body = outcome.appended.cached_body.take();
         {
             let mut health = self.health.lock();
             (health.last_scrape_ms, health.duration) = (timestamp, duration);
             health.samples = if report.up { Some(report.scraped) } else { health.samples };
             health.error = outcome.error.take().unwrap_or_default();
         }
+
         let mark = ScrapeMark { target: self.target.id, timestamp };
-        let mut batch = batch(
+        let mut batch = build_scrape_batch(
             &shared.options.tenant,
             (mark, token),
             self.cache.label_bytes(),
             outcome.appended,
-            &self.labels,
+            &self.report_labels,
             &report,
         );
         if report.up {
-            batch.metadata = self.cache.take_unsent();
+            batch.metadata = self.cache.take_unsent_metadata();
         }
-        if let Some(known) = known {
-            self.cache.keep_steady(known, &batch.series);
+
+        if let Some(cached_body) = cached_body {
+            self.cache.keep_steady(cached_body, &batch.series);
         }
-        // The cache is settled only now: the batch has the labels that it is about to move.
-        if self.cache.finish(report.up) {
+        // Finish the cache only after the batch is built, since eviction moves the labels that the
+        // batch refers to.
+        if self.cache.finish_scrape(report.up) {
             shared.metrics.cache_flushes.inc();
         }
         if !batch.metadata.is_empty() || self.health.lock().metadata.len() != self.cache.metadata_len() {
-            let metadata = self.cache.metadata();
+            let metadata = self.cache.all_metadata();
             self.health.lock().metadata = metadata;
         }
+
         let sent = (batch.samples.len() + batch.histograms.len()) as u64;
-        let _storing = shared.storing.token();
-        self.gather().await;
-        let warning = match deliver(&shared, self.target.id, batch, self.target.interval).await {
+        let _storing = shared.pending_writes.token();
+        self.wait_for_write_tick().await;
+        let warning = match deliver_scrape(&shared, self.target.id, batch, self.target.interval).await {
             Delivery::Stored(written) => {
                 // A limit that rejects series may have dropped their metadata too.
                 if written.rejected.contains_key(&RejectReason::SeriesLimit) {
                     self.cache.resend_metadata();
                 }
-                self.lost_samples(written, sent, left_out)
+                self.report_rejected_samples(written, sent, skipped)
             }
-            Delivery::Held(why) => format!("the scrape is held until it can be stored: {why}"),
+            Delivery::Buffered(reason) => format!("the scrape is held until it can be stored: {reason}"),
             Delivery::Fenced => {
                 self.cache.resend_metadata();
                 "nothing of the scrape was stored: another node has the target now".to_owned()
             }
-            Delivery::Dropped(why) => {
+            Delivery::Dropped(reason) => {
                 self.cache.resend_metadata();
-                format!("nothing of the scrape was stored: {why}")
+                format!("nothing of the scrape was stored: {reason}")
             }
         };
         self.health.lock().warning = warning;
     }
 
-    /// Waits for the next moment at which scrapes are stored.
-    async fn gather(&self) {
-        let every = TOGETHER.min(self.target.interval / 15).as_millis().max(1) as i64;
-        let left = every - self.shared.clock.now_ms().rem_euclid(every);
+    /// Waits for the next tick at which scrapes are stored together.
+    async fn wait_for_write_tick(&self) {
+        let tick_ms = MAX_WRITE_TICK_INTERVAL.min(self.target.interval / 15).as_millis().max(1) as i64;
+        let remaining_ms = tick_ms - self.shared.clock.now_ms().rem_euclid(tick_ms);
         tokio::select! {
-            () = tokio::time::sleep(Duration::from_millis(left.unsigned_abs())) => {}
-            () = self.shared.hurry.cancelled() => {}
+            () = tokio::time::sleep(Duration::from_millis(remaining_ms.unsigned_abs())) => {}
+            () = self.shared.draining.cancelled() => {}
         }
     }
 
-    /// Takes over the job's configuration when it was reloaded. Labels may now differ, so the cache starts anew.
-    fn follow_reload(&mut self) {
+    /// Switches to the job's new configuration after a reload. Resets the cache if the series
+    /// labels may differ.
+    fn apply_reloaded_config(&mut self) {
         let runtime = self.pool.runtime.load_full();
         if Arc::ptr_eq(&runtime, &self.runtime) {
             return;
         }
+
         self.cache.forget_steady();
-        if !same_labels(&runtime.job, &self.runtime.job) {
-            self.cache = self.labels.cache();
+        if !yields_same_labels(&runtime.job, &self.runtime.job) {
+            self.cache = self.report_labels.new_cache();
         }
         if runtime.job.body_size_limit != self.runtime.job.body_size_limit {
-            self.oversize = Oversize::default();
+            self.oversize_backoff = OversizeBackoff::default();
         }
-        match headers(&runtime.job, self.target.timeout) {
+
+        match build_request_headers(&runtime.job, self.target.timeout) {
             Ok(headers) => self.headers = headers,
             Err(error) => {
                 tracing::warn!(job = %self.pool.name, %error, "failed to build the headers of a scrape")
@@ -405,94 +436,102 @@ impl Scraper {
         self.runtime = runtime;
     }
 
-    async fn fetch_and_append(&mut self, timestamp: i64) -> Outcome {
-        let failed = |error: String, body_bytes: f64| Outcome {
+    async fn fetch_and_append(&mut self, timestamp: i64) -> ScrapeOutcome {
+        let failed = |error: String, body_bytes: f64| ScrapeOutcome {
             appended: AppendStats::default(),
             error: Some(error),
             body_bytes,
         };
-        if let Some(error) = self.target.unsupported.clone().or_else(|| self.pool.forced_error()) {
+
+        if let Some(error) = self.target.unsupported_reason.clone().or_else(|| self.pool.forced_error()) {
             return failed(error, 0.0);
         }
         let url = match &self.url {
             Ok(url) => url,
             Err(error) => return failed(format!("the address cannot be scraped: {error}"), 0.0),
         };
+
         let job = Arc::clone(&self.runtime.job);
         let body_limit = if job.body_size_limit == 0 { DEFAULT_BODY_LIMIT } else { job.body_size_limit };
         let fetch = FetchRequest {
             url,
             headers: &self.headers,
-            body_limit: self.oversize.limit(body_limit),
-            paced: self.oversize.is_known(),
+            body_limit: self.oversize_backoff.effective_body_limit(body_limit),
+            paced: self.oversize_backoff.is_active(),
             timeout: self.target.timeout,
         };
-        let fetched = match self.shared.options.own.as_ref().filter(|_| job.own) {
-            Some(own) => self.ask(own),
+        let fetched = match self.shared.options.own_metrics.as_ref().filter(|_| job.own) {
+            Some(own_metrics) => self.fetch_own_metrics(own_metrics),
             None => self.runtime.client.fetch(&fetch).await,
         };
-        let answer = match fetched {
-            Ok(answer) => {
-                self.oversize = Oversize::default();
-                answer
+
+        let response = match fetched {
+            Ok(response) => {
+                self.oversize_backoff = OversizeBackoff::default();
+                response
             }
             Err(error) => {
                 let too_large = matches!(error, FetchError::TooLarge);
-                let mut text = self.oversize.failed(&error);
+                let mut message = self.oversize_backoff.record_failure(&error);
                 if too_large && job.body_size_limit == 0 {
-                    text.push_str(&format!(
+                    message.push_str(&format!(
                         ": {} MiB when the job sets no body_size_limit",
                         DEFAULT_BODY_LIMIT >> 20
                     ));
                 }
                 self.shared.metrics.body_limit.inc_by(u64::from(too_large));
-                return failed(text, if too_large { -1.0 } else { 0.0 });
+                return failed(message, if too_large { -1.0 } else { 0.0 });
             }
         };
-        let body_bytes = answer.body.len() as f64;
-        match self.append(answer, timestamp, job).await {
-            Ok((appended, error)) => Outcome { appended, error, body_bytes },
+
+        let body_bytes = response.body.len() as f64;
+        match self.parse_response(response, timestamp, job).await {
+            Ok((appended, error)) => ScrapeOutcome { appended, error, body_bytes },
             Err(error) => failed(error, body_bytes),
         }
     }
 
-    /// What the node's own `/metrics` shows.
-    fn ask(&self, own: &OwnMetrics) -> Result<FetchResponse, FetchError> {
+    /// Scrapes this node's `/metrics` in-process.
+    fn fetch_own_metrics(&self, own_metrics: &OwnMetrics) -> Result<FetchResponse, FetchError> {
         let accept = self.headers.iter().find(|(name, _)| name == ACCEPT);
         let accept = accept.and_then(|(_, value)| value.to_str().ok()).unwrap_or("");
-        let SelfScrapeResponse { content_type, body } = own.ask(accept).map_err(FetchError::Own)?;
-        Ok(FetchResponse::own(content_type, body))
+        let SelfScrapeResponse { content_type, body } =
+            own_metrics.render(accept).map_err(FetchError::SelfScrape)?;
+        Ok(FetchResponse::from_local_body(content_type, body))
     }
 
-    /// Reads a body: at once when it is small, else on a blocking thread, so that it delays no other target.
-    async fn append(
+    /// Parses a body: inline if it is small, otherwise on a blocking thread so that it does not
+    /// delay other targets.
+    async fn parse_response(
         &mut self,
-        answer: FetchResponse,
+        response: FetchResponse,
         timestamp: i64,
         job: Arc<JobConfig>,
     ) -> Result<(AppendStats, Option<String>), String> {
-        if answer.body.is_empty() {
-            // A whole scrape without series.
-            self.cache.begin();
+        if response.body.is_empty() {
+            // An empty body is a complete scrape without series.
+            self.cache.begin_scrape();
             return Ok((AppendStats::default(), None));
         }
+
         let (format, warning) =
-            scrape_format(&answer.content_type, job.fallback_protocol).map_err(|e| e.to_string())?;
+            scrape_format(&response.content_type, job.fallback_protocol).map_err(|e| e.to_string())?;
         if let Some(warning) = warning {
-            tracing::debug!(job = %self.pool.name, url = %self.target.shown_url(), %warning, "unusual content type");
+            tracing::debug!(job = %self.pool.name, url = %self.target.redacted_url(), %warning, "unusual content type");
         }
+
         let metrics = self.shared.metrics.clone();
-        let typed = self.shared.options.type_and_unit_labels;
-        let read = move |cache: &mut SeriesCache, target: &Target, answer: &FetchResponse| {
-            let scraped = ScrapeInput {
-                body: &answer.body,
+        let type_and_unit_labels = self.shared.options.type_and_unit_labels;
+        let parse = move |cache: &mut SeriesCache, target: &Target, response: &FetchResponse| {
+            let input = ScrapeInput {
+                body: &response.body,
                 format,
                 timestamp,
                 histograms: target.histograms,
                 target: &target.labels,
-                typed,
+                type_and_unit_labels,
             };
-            let (appended, result) = append(&scraped, &job, cache);
+            let (appended, result) = append_scrape(&input, &job, cache);
             let error = result.err().map(|error| {
                 match error {
                     AppendError::SampleLimit => metrics.sample_limit.inc(),
@@ -504,66 +543,76 @@ impl Scraper {
             });
             (appended, error)
         };
-        if answer.body.len() <= INLINE_BYTES {
-            return Ok(read(&mut self.cache, &self.target, &answer));
+
+        if response.body.len() <= INLINE_BYTES {
+            return Ok(parse(&mut self.cache, &self.target, &response));
         }
-        let huge = answer.body.len() > HUGE_BYTES;
-        let slots = if huge { &self.shared.huge_slots } else { &self.shared.parse_slots };
-        let _slot = slots.acquire().await.map_err(|e| e.to_string())?;
+
+        let is_huge = response.body.len() > HUGE_BYTES;
+        let permits =
+            if is_huge { &self.shared.huge_parse_permits } else { &self.shared.large_parse_permits };
+        let _permit = permits.acquire().await.map_err(|e| e.to_string())?;
         let mut cache = std::mem::take(&mut self.cache);
         let target = Arc::clone(&self.target);
         let work = tokio::task::spawn_blocking(move || {
-            let outcome = read(&mut cache, &target, &answer);
+            let outcome = parse(&mut cache, &target, &response);
             (cache, outcome)
         });
+
         let (cache, outcome) = match work.await {
             Ok((cache, outcome)) => (cache, Ok(outcome)),
-            Err(error) => (self.labels.cache(), Err(format!("internal error: {error}"))),
+            Err(error) => (self.report_labels.new_cache(), Err(format!("internal error: {error}"))),
         };
         self.cache = cache;
         outcome
     }
 
-    /// What the targets page says of samples that were not stored, `sent` of them to the sink and others `left_out` before
-    /// (repeated, too far ahead); empty when none is lost. The log says it when the reasons change. Exemplars do not count:
-    /// targets give old ones again and again.
-    fn lost_samples(&mut self, written: WriteReport, sent: u64, left_out: (u64, u64)) -> String {
+    /// Returns the warning for the targets page about samples that were not stored; empty if all
+    /// were. `sent` samples went to the sink, and `skipped` counts those skipped before
+    /// (duplicates, too far ahead). Logs the warning when the reasons change. Exemplars are
+    /// ignored, since targets keep exposing old ones.
+    fn report_rejected_samples(&mut self, written: WriteReport, sent: u64, skipped: (u64, u64)) -> String {
         let (mut rejected, mut texts) = (written.rejected, written.first_reasons);
         for (reason, count, text) in [
-            (RejectReason::DuplicateTimestamp, left_out.0, "a series appears more than once in the scrape"),
-            (RejectReason::TooFarAhead, left_out.1, "a timestamp is more than 10 minutes ahead"),
+            (RejectReason::DuplicateTimestamp, skipped.0, "a series appears more than once in the scrape"),
+            (RejectReason::TooFarAhead, skipped.1, "a timestamp is more than 10 minutes ahead"),
         ] {
             if count > 0 {
                 *rejected.entry(reason).or_default() += count;
                 texts.push(text.into());
             }
         }
-        rejected.retain(|reason, _| !reason.is_of_exemplars());
+        rejected.retain(|reason, _| !reason.is_exemplar_reason());
+
         let reasons: Vec<RejectReason> = rejected.keys().copied().collect();
-        let changed = std::mem::replace(&mut self.lost, reasons.clone()) != reasons;
+        let changed = std::mem::replace(&mut self.last_reject_reasons, reasons.clone()) != reasons;
         if reasons.is_empty() {
             return String::new();
         }
-        let (lost, all) = (rejected.values().sum::<u64>(), sent + left_out.0 + left_out.1);
+
+        let (lost, total) = (rejected.values().sum::<u64>(), sent + skipped.0 + skipped.1);
         let names: Vec<&str> = reasons.iter().map(|reason| reason.as_str()).collect();
         let first = texts.iter().find(|text| !text.starts_with("exemplar")).map_or("", String::as_str);
         let colon = if first.is_empty() { "" } else { ": " };
-        let text = format!("{lost} of {all} samples were not stored ({}){colon}{first}", names.join(", "));
+        let text = format!("{lost} of {total} samples were not stored ({}){colon}{first}", names.join(", "));
         if changed {
-            tracing::warn!(job = %self.pool.name, url = %self.target.shown_url(), "{text}");
+            tracing::warn!(job = %self.pool.name, url = %self.target.redacted_url(), "{text}");
         }
         text
     }
 }
 
-/// Whether the same exposed text gives the same labels under both configurations.
-fn same_labels(a: &JobConfig, b: &JobConfig) -> bool {
+/// Returns whether the same exposed text yields the same labels under both configurations.
+fn yields_same_labels(a: &JobConfig, b: &JobConfig) -> bool {
     (a.honor_labels, a.name_scheme, &a.metric_relabel) == (b.honor_labels, b.name_scheme, &b.metric_relabel)
         && (a.label_limit, a.label_name_length_limit, a.label_value_length_limit)
             == (b.label_limit, b.label_name_length_limit, b.label_value_length_limit)
 }
 
-fn headers(job: &JobConfig, timeout: Duration) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
+fn build_request_headers(
+    job: &JobConfig,
+    timeout: Duration,
+) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
     let value = |text: &str| HeaderValue::from_str(text).map_err(|e| e.to_string());
     Ok(vec![
         (ACCEPT, value(&accept_header(&job.protocols, job.escaping.as_str()))?),

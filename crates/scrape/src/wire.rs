@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use model::{Labels, NodeId};
 
-/// A value that has bytes. Reading takes them off the front; `None` when they are damaged.
+/// A value with a binary encoding. `put` appends it to `out`. `take` consumes it from the front of
+/// `input`, and returns `None` if the bytes are corrupt.
 pub(crate) trait Wire: Sized {
     fn put(&self, out: &mut Vec<u8>);
     fn take(input: &mut &[u8]) -> Option<Self>;
@@ -97,7 +98,7 @@ impl<T: Wire> Wire for Vec<T> {
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
-        // Not reserved: the length may be damaged.
+        // Do not preallocate: the length may be corrupt.
         (0..u32::take(input)?).map(|_| T::take(input)).collect()
     }
 }
@@ -141,14 +142,14 @@ impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
     }
 }
 
-/// The bytes of `value` after the number of their version.
+/// Encodes `value`, prefixed with a version byte.
 pub(crate) fn encode(version: u8, value: &impl Wire) -> Vec<u8> {
     let mut out = vec![version];
     value.put(&mut out);
     out
 }
 
-/// Reads them back; `None` when they are damaged or of another version.
+/// Decodes the output of [`encode`]. Returns `None` if it is corrupt or has another version.
 pub(crate) fn decode<T: Wire>(version: u8, bytes: &[u8]) -> Option<T> {
     let mut rest = bytes.strip_prefix(&[version])?;
     T::take(&mut rest).filter(|_| rest.is_empty())

@@ -1,4 +1,5 @@
-//! `isobar`: reads the command line, then serves or runs one command. Exit codes as prometheus and promtool.
+//! The `isobar` binary: parses the command line, then serves or runs one command. Exit codes match
+//! those of prometheus and promtool.
 
 use std::process::ExitCode;
 
@@ -6,9 +7,10 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Freed pages go back to the system within a second, not ten: under load these were a quarter of a node's memory.
+/// Makes jemalloc return freed pages to the system within one second instead of ten. Under load,
+/// such pages were a quarter of a node's memory.
 #[allow(unsafe_code, reason = "jemalloc reads its settings from this symbol before `main`")]
-// SAFETY: it is the pointer to a C string that jemalloc declares, weakly, under this name.
+// SAFETY: jemalloc declares this symbol, weakly, as a pointer to a C string, and this value is one.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[used]
 static ALLOCATOR_SETTINGS: &[u8; 20] = b"dirty_decay_ms:1000\0";

@@ -3,8 +3,8 @@
 
 use std::ops::{Index, IndexMut};
 
-/// Values of a block.
-const BLOCK: usize = 256;
+/// The number of values in a block.
+const BLOCK_LEN: usize = 256;
 
 #[derive(Clone, Debug)]
 struct Block<T> {
@@ -12,83 +12,88 @@ struct Block<T> {
     used: usize,
 }
 
-/// Values by position.
+/// A slab of values, addressed by position.
 #[derive(Clone, Debug)]
 pub(crate) struct Blocks<T> {
     blocks: Vec<Option<Block<T>>>,
-    /// Positions without a value in the blocks that are there, the next one last.
+    /// The free positions in allocated blocks. The last one is used next.
     free: Vec<u32>,
-    /// All blocks before this one are there.
-    full: usize,
+    /// All blocks before this index are allocated.
+    allocated_until: usize,
     len: usize,
 }
 
 impl<T> Default for Blocks<T> {
     fn default() -> Self {
-        Self { blocks: Vec::new(), free: Vec::new(), full: 0, len: 0 }
+        Self { blocks: Vec::new(), free: Vec::new(), allocated_until: 0, len: 0 }
     }
 }
 
 impl<T> Blocks<T> {
-    /// Adds a value; gives its position.
+    /// Inserts a value and returns its position.
     pub(crate) fn insert(&mut self, value: T) -> u32 {
         self.insert_with(|_| value)
     }
 
-    /// The same for one that is made of its position.
-    pub(crate) fn insert_with(&mut self, value: impl FnOnce(u32) -> T) -> u32 {
-        let at = self.free.pop().unwrap_or_else(|| self.add_block());
+    /// Inserts the value that `make_value` builds from its position, and returns that position.
+    pub(crate) fn insert_with(&mut self, make_value: impl FnOnce(u32) -> T) -> u32 {
+        let position = self.free.pop().unwrap_or_else(|| self.allocate_block());
         self.len += 1;
-        if let Some(block) = &mut self.blocks[at as usize / BLOCK] {
-            block.values[at as usize % BLOCK] = Some(value(at));
+        if let Some(block) = &mut self.blocks[position as usize / BLOCK_LEN] {
+            block.values[position as usize % BLOCK_LEN] = Some(make_value(position));
             block.used += 1;
         }
-        at
+        position
     }
 
-    /// Makes the first block that is not there; gives its first position, and has the others come next.
+    /// Allocates the first missing block and returns its first position. Its other positions are
+    /// used next.
     #[allow(clippy::cast_possible_truncation, reason = "2^32 values would not fit into memory")]
-    fn add_block(&mut self) -> u32 {
-        let missing = self.blocks[self.full..].iter().position(Option::is_none);
-        let number = missing.map_or(self.blocks.len(), |at| self.full + at);
+    fn allocate_block(&mut self) -> u32 {
+        let missing = self.blocks[self.allocated_until..].iter().position(Option::is_none);
+        let number = missing.map_or(self.blocks.len(), |at| self.allocated_until + at);
         if number == self.blocks.len() {
             self.blocks.push(None);
         }
-        self.full = number + 1;
-        self.blocks[number] = Some(Block { values: (0..BLOCK).map(|_| None).collect(), used: 0 });
-        let first = (number * BLOCK) as u32;
-        self.free.extend((first + 1..first + BLOCK as u32).rev());
+
+        self.allocated_until = number + 1;
+        self.blocks[number] = Some(Block { values: (0..BLOCK_LEN).map(|_| None).collect(), used: 0 });
+        let first = (number * BLOCK_LEN) as u32;
+        self.free.extend((first + 1..first + BLOCK_LEN as u32).rev());
         first
     }
 
-    /// Takes the value at a position out. Its memory is given back by [`Self::tidy`].
-    pub(crate) fn remove(&mut self, at: u32) -> Option<T> {
-        let block = self.blocks.get_mut(at as usize / BLOCK)?.as_mut()?;
-        let value = block.values[at as usize % BLOCK].take()?;
+    /// Removes and returns the value at a position. Its memory is released by [`Self::shrink`].
+    pub(crate) fn remove(&mut self, position: u32) -> Option<T> {
+        let block = self.blocks.get_mut(position as usize / BLOCK_LEN)?.as_mut()?;
+        let value = block.values[position as usize % BLOCK_LEN].take()?;
         block.used -= 1;
         self.len -= 1;
-        self.free.push(at);
+        self.free.push(position);
         Some(value)
     }
 
-    /// After removals: frees the blocks without a value, and has the next values fill the first ones, so that more become so.
-    pub(crate) fn tidy(&mut self) {
+    /// Frees empty blocks after removals. Later inserts fill the lowest positions first, so that
+    /// more blocks become empty.
+    pub(crate) fn shrink(&mut self) {
         self.blocks
             .iter_mut()
             .filter(|block| block.as_ref().is_some_and(|b| b.used == 0))
             .for_each(|b| *b = None);
-        let there = self.blocks.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
-        self.blocks.truncate(there);
-        self.full = 0;
+        let n_blocks = self.blocks.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
+        self.blocks.truncate(n_blocks);
+        self.allocated_until = 0;
+
         let blocks = &self.blocks;
-        self.free.retain(|at| blocks.get(*at as usize / BLOCK).is_some_and(Option::is_some));
+        self.free.retain(|at| blocks.get(*at as usize / BLOCK_LEN).is_some_and(Option::is_some));
         self.free.sort_unstable_by(|a, b| b.cmp(a));
         self.free.shrink_to(self.free.len() * 2);
     }
 
     #[inline]
-    pub(crate) fn get(&self, at: u32) -> Option<&T> {
-        self.blocks.get(at as usize / BLOCK)?.as_ref()?.values[at as usize % BLOCK].as_ref()
+    pub(crate) fn get(&self, position: u32) -> Option<&T> {
+        self.blocks.get(position as usize / BLOCK_LEN)?.as_ref()?.values[position as usize % BLOCK_LEN]
+            .as_ref()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
@@ -103,10 +108,10 @@ impl<T> Blocks<T> {
         self.len
     }
 
-    /// Bytes of memory, without what the values have elsewhere.
+    /// Returns the memory in use in bytes, excluding heap memory that the values own.
     pub(crate) fn memory(&self) -> usize {
-        let of_blocks = self.blocks.iter().flatten().count() * BLOCK * size_of::<Option<T>>();
-        of_blocks + self.blocks.capacity() * size_of::<Option<Block<T>>>() + self.free.capacity() * 4
+        let block_bytes = self.blocks.iter().flatten().count() * BLOCK_LEN * size_of::<Option<T>>();
+        block_bytes + self.blocks.capacity() * size_of::<Option<Block<T>>>() + self.free.capacity() * 4
     }
 }
 
@@ -122,8 +127,8 @@ impl<T> Index<u32> for Blocks<T> {
 impl<T> IndexMut<u32> for Blocks<T> {
     #[inline]
     fn index_mut(&mut self, at: u32) -> &mut T {
-        let block = self.blocks.get_mut(at as usize / BLOCK).and_then(Option::as_mut);
-        let value = block.and_then(|block| block.values[at as usize % BLOCK].as_mut());
+        let block = self.blocks.get_mut(at as usize / BLOCK_LEN).and_then(Option::as_mut);
+        let value = block.and_then(|block| block.values[at as usize % BLOCK_LEN].as_mut());
         value.unwrap_or_else(|| panic!("position {at} has no value"))
     }
 }
@@ -133,24 +138,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_value_that_stays_holds_one_block() {
-        let mut all = Blocks::default();
+    fn surviving_value_pins_only_its_block() {
+        let mut slab = Blocks::default();
         for n in 0..100_000u64 {
-            assert_eq!(u64::from(all.insert(n)), n);
+            assert_eq!(u64::from(slab.insert(n)), n);
         }
-        let full = all.memory();
+        let full_memory = slab.memory();
+
         for at in (0..100_000).filter(|at| *at != 70_000 && *at != 99_999) {
-            assert_eq!(all.remove(at), Some(u64::from(at)));
-            assert_eq!(all.remove(at), None);
+            assert_eq!(slab.remove(at), Some(u64::from(at)));
+            assert_eq!(slab.remove(at), None);
         }
-        all.tidy();
-        assert_eq!((all.len(), all[70_000], all[99_999]), (2, 70_000, 99_999));
-        assert_eq!(all.iter().copied().collect::<Vec<_>>(), [70_000, 99_999]);
-        assert!(all.memory() < full / 50, "{} of {full} bytes", all.memory());
-        let next: Vec<u32> = (0..2 * BLOCK as u64).map(|n| all.insert(n)).collect();
-        let around = 70_000 / BLOCK as u32 * BLOCK as u32;
-        assert_eq!((next[0], next[BLOCK - 2], next[BLOCK - 1]), (around, around + BLOCK as u32 - 1, 99_840));
-        assert_eq!(next.last(), Some(&1), "then blocks that were freed, the first one first");
-        assert_eq!((all.len(), all.get(2)), (2 + 2 * BLOCK, None));
+        slab.shrink();
+        assert_eq!((slab.len(), slab[70_000], slab[99_999]), (2, 70_000, 99_999));
+        assert_eq!(slab.iter().copied().collect::<Vec<_>>(), [70_000, 99_999]);
+        assert!(slab.memory() < full_memory / 50, "{} of {full_memory} bytes", slab.memory());
+
+        let next: Vec<u32> = (0..2 * BLOCK_LEN as u64).map(|n| slab.insert(n)).collect();
+        let block_start = 70_000 / BLOCK_LEN as u32 * BLOCK_LEN as u32;
+        assert_eq!(
+            (next[0], next[BLOCK_LEN - 2], next[BLOCK_LEN - 1]),
+            (block_start, block_start + BLOCK_LEN as u32 - 1, 99_840)
+        );
+        assert_eq!(next.last(), Some(&1), "freed blocks are reused afterwards, lowest first");
+        assert_eq!((slab.len(), slab.get(2)), (2 + 2 * BLOCK_LEN, None));
     }
 }

@@ -41,14 +41,14 @@ pub(crate) use cache::{DayCache, LoadedIndex};
 pub(crate) use read::{DayReader, SeriesScan};
 pub(crate) use write::DayWriter;
 
-/// The end of the name of a complete file.
+/// The file name suffix of a complete day file.
 pub(crate) const SUFFIX: &str = ".day";
 const VERSION: u8 = 1;
 
-/// Source, slot and ref of a series.
+/// The source, slot and ref of a series.
 pub(crate) type SeriesLocation = (u32, u32, u64);
 
-/// What a day file stores about a series besides its samples.
+/// The tenant, labels and location that a day file stores for a series.
 #[derive(Clone, Debug)]
 pub(crate) struct SeriesIdentity {
     pub(crate) tenant: u32,
@@ -59,20 +59,20 @@ pub(crate) struct SeriesIdentity {
 /// Identifies the contents of a day file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FileId {
-    /// xxh3-128 of its bytes.
+    /// The xxh3-128 hash of the file.
     pub hash: u128,
-    /// Their number.
+    /// The size of the file in bytes.
     pub size: u64,
 }
 
 impl FileId {
-    pub(crate) fn put(self, out: &mut Vec<u8>) {
+    pub(crate) fn encode_into(self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.hash.to_le_bytes());
         put_varint(out, self.size);
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(Self { hash: reader.u128()?, size: reader.varint()? })
+        Ok(Self { hash: reader.read_u128()?, size: reader.read_varint()? })
     }
 }
 
@@ -87,32 +87,32 @@ pub(crate) struct FileRecord {
 impl FileRecord {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        self.id.put(&mut out);
+        self.id.encode_into(&mut out);
         put_varint(&mut out, self.sequence);
         seal_record(VERSION, &out)
     }
 
     pub(crate) fn decode(record: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(open_record(VERSION, record)?);
-        Ok(Self { id: FileId::read(&mut reader)?, sequence: reader.varint()? })
+        Ok(Self { id: FileId::read(&mut reader)?, sequence: reader.read_varint()? })
     }
 }
 
-/// The date of a day, such as `2026-01-31`.
-pub(crate) fn date(day: i64) -> String {
+/// Formats a day number as a date, such as `2026-01-31`.
+pub(crate) fn format_date(day: i64) -> String {
     model::time::format_rfc3339(day.saturating_mul(DAY_MS)).chars().take_while(|c| *c != 'T').collect()
 }
 
-/// The beginning of the names of a shard's files.
+/// Returns the common prefix of a shard's file names.
 pub(crate) fn name_prefix(shard: ShardId) -> String {
     format!("{shard}_")
 }
 
 pub(crate) fn file_name(shard: ShardId, day: i64, id: FileId) -> String {
-    format!("{}{}_{:032x}{SUFFIX}", name_prefix(shard), date(day), id.hash)
+    format!("{}{}_{:032x}{SUFFIX}", name_prefix(shard), format_date(day), id.hash)
 }
 
-/// What the day files of one replica share.
+/// The state shared by all day files of one replica.
 #[derive(Debug)]
 pub(crate) struct ShardFiles {
     pub(crate) shard: ShardId,
@@ -123,7 +123,8 @@ pub(crate) struct ShardFiles {
     pub(crate) corruption: Mutex<Option<String>>,
     /// The first corruption in each day file, by its day and hash.
     pub(crate) corrupt_files: Mutex<BTreeMap<(i64, u128), String>>,
-    /// The replica has left the node, so a missing file is no corruption.
+    /// Whether the replica was removed from this node, in which case a missing file is not
+    /// corruption.
     pub(crate) is_removed: AtomicBool,
 }
 
@@ -145,16 +146,16 @@ impl ShardFiles {
         })
     }
 
-    /// Counts and remembers corruption, and returns it as an error.
-    pub(crate) fn corrupt(&self, what: &str, message: String) -> StorageError {
+    /// Counts and records corruption, and returns it as an error.
+    pub(crate) fn report_corruption(&self, location: &str, message: String) -> StorageError {
         self.corruptions.inc();
-        let error = StorageError::corrupt(format!("shard {}: {what}", self.shard), message);
+        let error = StorageError::corrupt(format!("shard {}: {location}", self.shard), message);
         self.corruption.lock().get_or_insert_with(|| error.to_string());
         error
     }
 }
 
-/// A day file. It is not deleted while somebody holds this.
+/// A handle to a day file. The file is not deleted while a handle exists.
 #[derive(Debug)]
 pub(crate) struct DayFile {
     shard: Arc<ShardFiles>,
@@ -164,34 +165,42 @@ pub(crate) struct DayFile {
 }
 
 impl DayFile {
-    /// Reads nothing.
+    /// Creates a handle without reading the file.
     pub(crate) fn new(shard: &Arc<ShardFiles>, day: i64, record: FileRecord) -> Arc<Self> {
         Arc::new(Self { shard: Arc::clone(shard), day, record, name: file_name(shard.shard, day, record.id) })
     }
 
-    pub(crate) fn corrupt(&self, reason: &dyn std::fmt::Display) -> StorageError {
+    pub(crate) fn report_corruption(&self, reason: &dyn std::fmt::Display) -> StorageError {
         self.shard.corruptions.inc();
-        let what = format!("shard {}: day file {}", self.shard.shard, self.name);
-        let error = StorageError::corrupt(what, reason.to_string());
+        let location = format!("shard {}: day file {}", self.shard.shard, self.name);
+        let error = StorageError::corrupt(location, reason.to_string());
 
         let key = (self.day, self.record.id.hash);
         self.shard.corrupt_files.lock().entry(key).or_insert_with(|| error.to_string());
         error
     }
 
-    /// Bytes of the file, not verified.
-    pub(crate) fn read_at(&self, offset: u64, len: usize, ahead: u64) -> Result<Vec<u8>, StorageError> {
-        self.shard.files.read(&self.name, offset, len, ahead).map_err(|error| self.read_error(&error))
+    /// Reads `len` bytes at `offset` without verifying checksums.
+    pub(crate) fn read_at(
+        &self,
+        offset: u64,
+        len: usize,
+        readahead_bytes: u64,
+    ) -> Result<Vec<u8>, StorageError> {
+        self.shard
+            .files
+            .read(&self.name, offset, len, readahead_bytes)
+            .map_err(|error| self.classify_read_error(&error))
     }
 
-    fn read_error(&self, error: &std::io::Error) -> StorageError {
+    fn classify_read_error(&self, error: &std::io::Error) -> StorageError {
         match error.kind() {
             _ if self.shard.is_removed.load(Ordering::SeqCst) => {
                 let reason = format!("shard {} has left this node", self.shard.shard);
                 Failure::unavailable(reason, Duration::from_secs(1)).into()
             }
-            ErrorKind::NotFound => self.corrupt(&"it is missing"),
-            ErrorKind::UnexpectedEof => self.corrupt(&"it is truncated"),
+            ErrorKind::NotFound => self.report_corruption(&"it is missing"),
+            ErrorKind::UnexpectedEof => self.report_corruption(&"it is truncated"),
             _ => StorageError::io(format!("read day file {}", self.name), error),
         }
     }

@@ -2,53 +2,54 @@
 
 use model::{Code, Failure};
 
-/// A failure of storage.
+/// An error of the storage layer.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// The disk or the database refused. A retry may succeed when `full` is set (no space left).
+    /// A disk or database operation failed. A retry may succeed when `full` is set (no space left).
     #[error("{what}: {message}")]
     Io {
-        /// What was being done, and where.
+        /// The operation that failed and its target.
         what: String,
-        /// What the system said.
+        /// The error message of the OS or the database.
         message: String,
         /// Whether the reason is a full disk.
         full: bool,
     },
-    /// Stored bytes failed their checksum or do not decode; the place is named.
+    /// Stored data failed its checksum or cannot be decoded.
     #[error("{place} is corrupt: {message}")]
     Corrupt {
-        /// Which record.
+        /// The corrupt record or file.
         place: String,
-        /// What is wrong with it.
+        /// A description of the corruption.
         message: String,
     },
-    /// A log entry does not fit the state it is applied to: this replica or the proposer has diverged. Final.
+    /// A log entry is inconsistent with the state it is applied to: this replica or the proposer
+    /// has diverged. Not retryable.
     #[error("log entry {index} is inconsistent with the state of shard {shard}: {message}")]
     Diverged {
         /// The shard.
         shard: u32,
         /// The log index.
         index: u64,
-        /// What does not fit.
+        /// A description of the inconsistency.
         message: String,
     },
-    /// Data written by a newer version, or by something else.
+    /// The data was written by a newer version, or not by Isobar.
     #[error("{place} has format version {found}, this binary supports {known}: upgrade this node")]
     Version {
-        /// Which record.
+        /// The record or file with the unsupported version.
         place: String,
-        /// What was found.
+        /// The format version of the data.
         found: u32,
-        /// What this program can read.
+        /// The format version that this binary supports.
         known: u32,
     },
-    /// The folder is not one that this program may open.
+    /// This binary cannot open the directory.
     #[error("failed to open {path}: {message}")]
     Open {
-        /// The folder.
+        /// The path of the directory.
         path: String,
-        /// Why not.
+        /// The reason why the directory cannot be opened.
         message: String,
     },
     /// A failure that a seam reported (budget, cancellation).
@@ -57,17 +58,17 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Damage at `place`.
+    /// Creates a corruption error for the record or file named by `place`.
     pub fn corrupt(place: impl Into<String>, message: impl Into<String>) -> Self {
         Self::Corrupt { place: place.into(), message: message.into() }
     }
 
-    /// A failure of the file system.
+    /// Creates an error from a failed file system operation.
     pub(crate) fn io(what: String, error: &std::io::Error) -> Self {
         Self::Io { what, message: error.to_string(), full: error.kind() == std::io::ErrorKind::StorageFull }
     }
 
-    /// Whether the reason is a full disk.
+    /// Returns whether the error was caused by a full disk.
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Self::Io { full: true, .. })
     }

@@ -13,13 +13,15 @@ const MIN_SCHEMA: i8 = -4;
 /// Populated buckets by index.
 type Buckets = BTreeMap<i64, f64>;
 
-/// `None` if the two have different custom bounds, or only one has custom bounds.
-pub(crate) fn sum(total: &Histogram, delta: &Histogram) -> Option<Histogram> {
+/// Returns the sum of `total` and `delta`, or `None` if their custom bounds differ or only one has
+/// custom bounds.
+pub(crate) fn add_delta(total: &Histogram, delta: &Histogram) -> Option<Histogram> {
     let is_custom = total.has_custom_buckets();
     let bounds = |histogram: &Histogram| histogram.custom_values.clone().unwrap_or_default();
     if is_custom != delta.has_custom_buckets() || bounds(total) != bounds(delta) {
         return None;
     }
+
     let mut out = Histogram {
         integer: total.integer && delta.integer,
         schema: total.schema.min(delta.schema),
@@ -29,28 +31,39 @@ pub(crate) fn sum(total: &Histogram, delta: &Histogram) -> Option<Histogram> {
         sum: total.sum + delta.sum,
         ..empty_like(total)
     };
+
     let mut sides = [Buckets::new(), Buckets::new()];
     for part in [total, delta] {
-        let coarser = part.schema - out.schema;
-        add(&mut sides[0], indexed(&part.positive_spans, &part.positive_buckets), coarser);
-        add(&mut sides[1], indexed(&part.negative_spans, &part.negative_buckets), coarser);
+        let schema_reduction = part.schema - out.schema;
+        add_buckets(
+            &mut sides[0],
+            indexed_buckets(&part.positive_spans, &part.positive_buckets),
+            schema_reduction,
+        );
+        add_buckets(
+            &mut sides[1],
+            indexed_buckets(&part.negative_spans, &part.negative_buckets),
+            schema_reduction,
+        );
     }
+
     while !is_custom && out.schema > MIN_SCHEMA && sides.iter().any(is_too_wide) {
         out.schema -= 1;
         for side in &mut sides {
             let finer = std::mem::take(side);
-            add(side, finer, 1);
+            add_buckets(side, finer, 1);
         }
     }
     if total.zero_threshold != delta.zero_threshold {
         widen_zero_bucket(&mut out, &mut sides);
     }
-    (out.positive_spans, out.positive_buckets) = layout(&sides[0])?;
-    (out.negative_spans, out.negative_buckets) = layout(&sides[1])?;
+
+    (out.positive_spans, out.positive_buckets) = to_spans_and_counts(&sides[0])?;
+    (out.negative_spans, out.negative_buckets) = to_spans_and_counts(&sides[1])?;
     Some(out)
 }
 
-/// A histogram of the same kind without observations.
+/// Returns a histogram of the same kind as `histogram` without observations.
 pub(crate) fn empty_like(histogram: &Histogram) -> Histogram {
     Histogram {
         integer: histogram.integer,
@@ -62,7 +75,7 @@ pub(crate) fn empty_like(histogram: &Histogram) -> Histogram {
     }
 }
 
-fn indexed<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<Item = (i64, f64)> + 'a {
+fn indexed_buckets<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<Item = (i64, f64)> + 'a {
     let mut end = 0;
     let indexes = spans.iter().flat_map(move |span| {
         let start = end + i64::from(span.offset);
@@ -72,10 +85,10 @@ fn indexed<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<Item = (i6
     indexes.zip(counts.iter().copied())
 }
 
-/// Adds buckets whose schema is finer by `coarser`.
-fn add(side: &mut Buckets, buckets: impl IntoIterator<Item = (i64, f64)>, coarser: i8) {
+/// Adds `buckets`, whose schema is higher than that of `side` by `schema_reduction`.
+fn add_buckets(side: &mut Buckets, buckets: impl IntoIterator<Item = (i64, f64)>, schema_reduction: i8) {
     for (index, count) in buckets.into_iter().filter(|(_, count)| *count != 0.0) {
-        *side.entry(((index - 1) >> coarser) + 1).or_default() += count;
+        *side.entry(((index - 1) >> schema_reduction) + 1).or_default() += count;
     }
 }
 
@@ -83,7 +96,8 @@ fn is_too_wide(side: &Buckets) -> bool {
     side.keys().next().zip(side.keys().next_back()).is_some_and(|(first, last)| last - first >= MAX_BUCKETS)
 }
 
-/// Moves the buckets that begin inside the zero bucket into it, and its threshold to the end of these.
+/// Merges the buckets that begin inside the zero bucket into it, and raises its threshold to their
+/// upper bound.
 fn widen_zero_bucket(out: &mut Histogram, sides: &mut [Buckets; 2]) {
     let (schema, threshold) = (out.schema, out.zero_threshold);
     for side in sides {
@@ -96,7 +110,7 @@ fn widen_zero_bucket(out: &mut Histogram, sides: &mut [Buckets; 2]) {
     }
 }
 
-fn layout(side: &Buckets) -> Option<(Vec<Span>, Vec<f64>)> {
+fn to_spans_and_counts(side: &Buckets) -> Option<(Vec<Span>, Vec<f64>)> {
     let (mut spans, mut end) = (Vec::<Span>::new(), 0);
     for index in side.keys() {
         match spans.last_mut() {
@@ -115,7 +129,8 @@ mod tests {
     use super::*;
 
     fn histogram(schema: i8, buckets: &[(i64, f64)]) -> Histogram {
-        let (positive_spans, positive_buckets) = layout(&buckets.iter().copied().collect()).unwrap();
+        let (positive_spans, positive_buckets) =
+            to_spans_and_counts(&buckets.iter().copied().collect()).unwrap();
         let count = positive_buckets.iter().sum();
         Histogram {
             integer: true,
@@ -129,8 +144,8 @@ mod tests {
     }
 
     fn assert_sum(total: &Histogram, delta: &Histogram, expected: &Histogram) {
-        for found in [sum(total, delta).unwrap(), sum(delta, total).unwrap()] {
-            assert!(found.same_bits(expected), "{found:?}");
+        for found in [add_delta(total, delta).unwrap(), add_delta(delta, total).unwrap()] {
+            assert!(found.is_bitwise_equal(expected), "{found:?}");
         }
     }
 
@@ -143,9 +158,9 @@ mod tests {
 
     #[test]
     fn a_total_that_is_too_wide_loses_resolution() {
-        let one = |index| histogram(8, &[(index, 1.0)]);
-        assert_sum(&one(1), &one(160), &histogram(8, &[(1, 1.0), (160, 1.0)]));
-        assert_sum(&one(1), &one(1024), &histogram(5, &[(1, 1.0), (128, 1.0)]));
+        let single_bucket = |index| histogram(8, &[(index, 1.0)]);
+        assert_sum(&single_bucket(1), &single_bucket(160), &histogram(8, &[(1, 1.0), (160, 1.0)]));
+        assert_sum(&single_bucket(1), &single_bucket(1024), &histogram(5, &[(1, 1.0), (128, 1.0)]));
     }
 
     #[test]
@@ -164,6 +179,8 @@ mod tests {
         };
         let total = custom(1.0, &[(0, 1.0)]);
         assert_sum(&total, &custom(1.0, &[(0, 1.0), (1, 2.0)]), &custom(1.0, &[(0, 2.0), (1, 2.0)]));
-        assert!(sum(&total, &custom(2.0, &[])).is_none() && sum(&total, &histogram(0, &[])).is_none());
+        assert!(
+            add_delta(&total, &custom(2.0, &[])).is_none() && add_delta(&total, &histogram(0, &[])).is_none()
+        );
     }
 }

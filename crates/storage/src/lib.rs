@@ -1,9 +1,10 @@
 //! Storage of one node: the WAL, the shards' state machines (head, pages, index) and the meta group's table.
 //!
-//! Reading order: [`entry`] (log entries), [`head`] (data in memory), [`page`], [`index`] and `day_file` (data on disk), [`kv`] (the
-//! only module that uses RocksDB), [`shard`] (plan, apply, flush, read), [`store`] (one node's shards over one database),
-//! [`transfer`] (snapshot transfer), [`log`] (the shared, segmented WAL). The crate knows nothing of Raft, tenant policy or
-//! PromQL, and starts no threads.
+//! Reading order: [`entry`] (log entries), [`head`] (data in memory), [`page`], [`index`] and
+//! `day_file` (data on disk), [`kv`] (the only module that uses RocksDB), [`shard`] (plan, apply,
+//! flush, read), [`store`] (one node's shards over one database), [`transfer`] (snapshot transfer),
+//! [`log`] (the shared, segmented WAL). The crate is independent of Raft, tenant policy and PromQL,
+//! and starts no threads.
 
 mod blocks;
 mod codec;
@@ -36,7 +37,7 @@ pub use meta::{MetaPair, MetaTable, MetaWrite};
 pub use pieces::BatchPieces;
 pub use retention::{SelectorTable, SeriesFloors, SeriesSelector};
 pub use shard::{
-    CheckedUpTo, CleanupStats, CorruptDayFile, Digest, DigestBuilder, FlushStats, MergeProgress, Plan,
+    CheckedUpTo, CleanupStats, CorruptDayFile, Digest, DigestBuilder, FlushStats, MaintenanceProgress, Plan,
     PlannedBatch, Shard,
 };
 pub use status::StatusSum;

@@ -4,30 +4,30 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// Handles of the storage metrics of one node; clones share the same figures.
+/// The handles of one node's storage metrics. Clones share the same values.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics {
     /// Entries applied.
     pub entries: Counter,
-    /// Samples stored or found to be there already, staleness markers not included.
+    /// Samples stored or found to be stored already, excluding staleness markers.
     pub samples: Counter,
-    /// Histograms stored or found to be there already.
+    /// Histograms stored or found to be stored already.
     pub histograms: Counter,
-    /// Exemplars stored or found to be there already.
+    /// Exemplars stored or found to be stored already.
     pub exemplars: Counter,
-    /// Samples rejected by apply because another value is there.
+    /// Samples rejected by apply because a different value is stored.
     pub duplicates: Counter,
-    /// Samples that came when their slot already had a newer one.
-    pub late_samples: Counter,
+    /// Samples that arrived when their slot already had a newer one.
+    pub out_of_order_samples: Counter,
     /// Out-of-order samples that fell between samples of their series, in shards that this node leads.
     pub interleaved: Counter,
     /// Out-of-order staleness markers that shards led by this node dropped.
     pub dropped_markers: Counter,
-    /// Staleness markers made for series missing from a scrape.
+    /// Staleness markers created for series missing from a scrape.
     pub staleness_markers: Counter,
     /// Series created.
     pub series_created: Counter,
-    /// Series that take samples, over all shards.
+    /// Active series, over all shards.
     pub series: Gauge,
     /// Flushes that succeeded.
     pub flushes: Counter,
@@ -35,9 +35,9 @@ pub struct Metrics {
     pub flush_failures: Counter,
     /// Bytes of pages written by flushes.
     pub flushed_bytes: Counter,
-    /// Bytes of pages written by background merges.
-    pub merged_bytes: Counter,
-    /// Damaged records met; each fails the read that met it.
+    /// Bytes of pages written by background compactions.
+    pub compacted_bytes: Counter,
+    /// Corrupt records encountered. Each fails the read that found it.
     pub corruptions: Counter,
     /// Day files written.
     pub day_files_written: Counter,
@@ -62,7 +62,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Registers the figures.
+    /// Creates the metrics and registers them.
     pub fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let sub = registry.sub_registry_with_prefix("isobar_storage");
@@ -84,7 +84,11 @@ impl Metrics {
                 "Samples rejected because a different value is stored",
                 &metrics.duplicates,
             ),
-            ("late_samples", "Samples older than the newest one of their series", &metrics.late_samples),
+            (
+                "late_samples",
+                "Samples older than the newest one of their series",
+                &metrics.out_of_order_samples,
+            ),
             (
                 "staleness_markers",
                 "Staleness markers created for series missing from a scrape",
@@ -104,7 +108,7 @@ impl Metrics {
             ("flushes", "Flushes to the database", &metrics.flushes),
             ("flush_failures", "Flushes to the database that failed", &metrics.flush_failures),
             ("flushed_bytes", "Bytes of pages written by flushes", &metrics.flushed_bytes),
-            ("merged_bytes", "Bytes of pages written by compactions", &metrics.merged_bytes),
+            ("merged_bytes", "Bytes of pages written by compactions", &metrics.compacted_bytes),
             ("corruptions", "Corrupt records encountered when reading", &metrics.corruptions),
             ("day_files_written", "Day files written", &metrics.day_files_written),
             ("day_file_failures", "Attempts to write a day file that failed", &metrics.day_file_failures),
@@ -120,6 +124,7 @@ impl Metrics {
             sub.register(name, help, counter.clone());
         }
         sub.register("series", "Active series", metrics.series.clone());
+
         let sub = registry.sub_registry_with_prefix("isobar_ha");
         for (name, help, counter) in [
             (

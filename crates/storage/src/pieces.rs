@@ -1,10 +1,13 @@
-//! A batch whose entry would be too large, as several batches that are committed one after another.
+//! Splits a batch whose entry would be too large into several batches that are committed one after
+//! another.
 //!
-//! First come its samples and histograms, then its exemplars, whose series exist by then, and its metadata. The mark of a
-//! scrape comes last, with every series of the scrape by its ref: a series without samples in a marked batch counts as
-//! seen, so none gets a staleness marker for having come in another piece.
+//! The samples and histograms come first, then the exemplars, whose series exist by then, and the
+//! metadata. The scrape mark comes last and lists every series of the scrape by its ref. A series
+//! without samples in a marked batch counts as seen, so no series gets a staleness marker because
+//! its samples were in another piece.
 //!
-//! Known series are checked all together (`ShardBatch::known_check`), so a piece that has samples of one names all.
+//! Known series are checked together (`ShardBatch::known_check`), so a piece with samples of one
+//! known series lists all of them.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -16,177 +19,202 @@ use model::{Failure, Histogram, MetricMetadata};
 
 use crate::histogram_sum;
 
-/// Bytes of an entry beside what is counted below.
-const ENTRY: usize = 256;
-/// Of the definitions of a series and its source, beside their texts.
-const SERIES: usize = 64;
-/// Of a row, beside its samples.
-const ROW: usize = 36;
-/// Of a sample in a row.
-const SAMPLE: usize = 14;
-/// Of a start timestamp.
-const START: usize = 24;
-/// Of a histogram beside its buckets, of an exemplar or of metadata beside their texts.
-const RECORD: usize = 80;
-/// Of a span, a bucket or a bound of a histogram.
-const NUMBER: usize = 11;
-/// When to send a batch again whose shard changed its leader between two pieces.
-const RETRY: Duration = Duration::from_millis(100);
+/// The fixed overhead of an entry in bytes.
+const ENTRY_BYTES: usize = 256;
+/// The size in bytes of the definitions of a series and its source, excluding their texts.
+const SERIES_BYTES: usize = 64;
+/// The size in bytes of a row, excluding its samples.
+const ROW_BYTES: usize = 36;
+/// The size in bytes of a sample in a row.
+const SAMPLE_BYTES: usize = 14;
+/// The size in bytes of a start timestamp.
+const START_BYTES: usize = 24;
+/// The size in bytes of a histogram excluding its buckets, or of an exemplar or metadata excluding
+/// their texts.
+const RECORD_BYTES: usize = 80;
+/// The size in bytes of a span, bucket or bound of a histogram.
+const NUMBER_BYTES: usize = 11;
+/// The delay before retrying a batch whose shard changed its leader between two pieces.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Positions in a batch's lists of samples and histograms.
 type BatchOffsets = (usize, usize);
 
-/// What a piece holds.
+/// The part of the batch that one piece holds.
 #[derive(Clone, Debug)]
-enum Step {
-    /// Samples and histograms from the first place to the second.
+enum PieceContent {
+    /// The samples and histograms from the first offsets up to the second.
     Samples(BatchOffsets, BatchOffsets),
     Exemplars(Range<usize>),
     Metadata(Range<usize>),
     Mark,
 }
 
-/// The pieces of a batch. Each is planned only when the one before is applied.
+/// The pieces of a batch. Each piece is planned only after the previous one is applied.
 #[derive(Debug)]
 pub struct BatchPieces {
     batch: Arc<ShardBatch>,
-    steps: VecDeque<Step>,
-    /// Of the piece that was given last: which series of the batch its series are.
+    pending: VecDeque<PieceContent>,
+    /// For each series of the last returned piece, its position in the batch.
     origins: Vec<usize>,
     report: ShardReport,
 }
 
 impl BatchPieces {
-    /// Cuts `batch` into pieces whose entries have about `max_bytes` at most; `None` when it fits as it is. Known series
-    /// are taken to share rows; where each of them has a source of its own, an entry may have three times as much.
+    /// Splits `batch` into pieces whose entries have at most about `max_bytes`. Returns `None` if
+    /// it fits into one entry. Known series are assumed to share rows; if each has a separate
+    /// source, an entry may be three times as large.
     ///
-    /// A label set, histogram or exemplar that is larger by itself is rejected, and the rest is stored.
-    pub fn of(batch: &Arc<ShardBatch>, max_bytes: usize) -> Option<Self> {
-        let tenant = batch.tenant.as_ref().map_or(0, |tenant| tenant.as_str().len());
-        let max = max_bytes.saturating_sub(ENTRY + 2 * tenant).max(1);
-        // Nearly all batches are floats and metadata alone, and fit even if each has a row of its own.
-        let floats =
-            batch.samples.len() * (SAMPLE + ROW + START) + batch.series.iter().map(definition).sum::<usize>();
-        let described =
-            |item: &MetricMetadata| RECORD + item.family.len() + item.help.len() + item.unit.len();
-        if floats + batch.metadata.iter().map(described).sum::<usize>() <= max
+    /// A label set, histogram or exemplar that exceeds the limit by itself is rejected, and the
+    /// rest is stored.
+    pub fn split_if_too_large(batch: &Arc<ShardBatch>, max_bytes: usize) -> Option<Self> {
+        let tenant_len = batch.tenant.as_ref().map_or(0, |tenant_len| tenant_len.as_str().len());
+        let limit = max_bytes.saturating_sub(ENTRY_BYTES + 2 * tenant_len).max(1);
+
+        // Nearly all batches have only floats and metadata, and fit even if each sample has a
+        // separate row.
+        let float_bytes = batch.samples.len() * (SAMPLE_BYTES + ROW_BYTES + START_BYTES)
+            + batch.series.iter().map(max_definition_size).sum::<usize>();
+        let metadata_bytes =
+            |item: &MetricMetadata| RECORD_BYTES + item.family.len() + item.help.len() + item.unit.len();
+        if float_bytes + batch.metadata.iter().map(metadata_bytes).sum::<usize>() <= limit
             && batch.histograms.is_empty()
             && batch.exemplars.is_empty()
         {
             return None;
         }
-        let mut cutter = Cutter { max, steps: Vec::new(), used: 0, total: 0 };
+
+        let mut splitter =
+            Splitter { max_bytes: limit, pieces: Vec::new(), last_piece_bytes: 0, total_bytes: 0 };
         let mut report = ShardReport { refs: vec![None; batch.series.len()], ..ShardReport::default() };
-        cut_samples(batch, &mut cutter, &mut report);
-        for (at, (series, exemplar)) in batch.exemplars.iter().enumerate() {
-            let of = *series as usize;
-            if batch.series.get(of).is_some_and(|series| definition(series) > max) {
-                reject(&mut report, of, exemplar.timestamp, RejectReason::ExemplarWithoutSeries);
-            } else if !cutter.add(Step::Exemplars(at..at + 1), RECORD + exemplar.labels.as_bytes().len()) {
-                reject(&mut report, of, exemplar.timestamp, RejectReason::ExemplarLabels);
+        split_samples(batch, &mut splitter, &mut report);
+        for (index, (series, exemplar)) in batch.exemplars.iter().enumerate() {
+            let series_index = *series as usize;
+            if batch.series.get(series_index).is_some_and(|series| max_definition_size(series) > limit) {
+                record_rejection(
+                    &mut report,
+                    series_index,
+                    exemplar.timestamp,
+                    RejectReason::ExemplarWithoutSeries,
+                );
+            } else if !splitter.try_add(
+                PieceContent::Exemplars(index..index + 1),
+                RECORD_BYTES + exemplar.labels.as_bytes().len(),
+            ) {
+                record_rejection(&mut report, series_index, exemplar.timestamp, RejectReason::ExemplarLabels);
             }
         }
-        for (at, item) in batch.metadata.iter().enumerate() {
-            let bytes = described(item);
-            if !cutter.add(Step::Metadata(at..at + 1), bytes) {
-                tracing::warn!(family = %item.family, bytes, max, "metadata is too long to be stored");
+
+        for (index, item) in batch.metadata.iter().enumerate() {
+            let bytes = metadata_bytes(item);
+            if !splitter.try_add(PieceContent::Metadata(index..index + 1), bytes) {
+                tracing::warn!(family = %item.family, bytes, max = limit, "metadata is too long to be stored");
             }
         }
-        if cutter.total <= max && report.rejected.is_empty() {
+
+        if splitter.total_bytes <= limit && report.rejected.is_empty() {
             return None;
         }
-        let mut steps = VecDeque::from(cutter.steps);
-        steps.extend(batch.scrape.map(|_| Step::Mark));
-        Some(Self { batch: Arc::clone(batch), steps, origins: Vec::new(), report })
+        let mut steps = VecDeque::from(splitter.pieces);
+        steps.extend(batch.scrape.map(|_| PieceContent::Mark));
+        Some(Self { batch: Arc::clone(batch), pending: steps, origins: Vec::new(), report })
     }
 
-    /// The next piece to commit; `None` when all are.
+    /// Returns the next piece to commit, or `None` when all are committed.
     #[allow(
         clippy::should_implement_trait,
-        reason = "what comes next depends on the report of the one before"
+        reason = "the next piece depends on the report of the previous one"
     )]
     pub fn next(&mut self) -> Option<Arc<ShardBatch>> {
-        let step = self.steps.pop_front()?;
+        let content = self.pending.pop_front()?;
         let batch = Arc::clone(&self.batch);
-        let mut piece = match step {
-            Step::Samples(from, until) => self.samples(&batch, from, until),
-            Step::Exemplars(range) => {
+
+        let mut piece = match content {
+            PieceContent::Samples(from, until) => self.samples_piece(&batch, from, until),
+            PieceContent::Exemplars(range) => {
                 let mut wanted = vec![false; batch.series.len()];
                 for (series, _) in &batch.exemplars[range.clone()] {
                     if let Some(wanted) = wanted.get_mut(*series as usize) {
                         *wanted = true;
                     }
                 }
-                let mut piece = self.list(|at| wanted[at]);
+                let mut piece = self.piece_with_series(|index| wanted[index]);
                 let exemplars = batch.exemplars[range].iter().filter_map(|(series, exemplar)| {
-                    let at = self.origins.binary_search(&(*series as usize)).ok()?;
-                    Some((at as u32, exemplar.clone()))
+                    let index = self.origins.binary_search(&(*series as usize)).ok()?;
+                    Some((index as u32, exemplar.clone()))
                 });
                 piece.exemplars = exemplars.collect();
                 piece
             }
-            Step::Metadata(range) => {
-                let mut piece = self.list(|_| false);
+            PieceContent::Metadata(range) => {
+                let mut piece = self.piece_with_series(|_| false);
                 piece.metadata = batch.metadata[range].to_vec();
                 piece
             }
-            Step::Mark => {
+            PieceContent::Mark => {
                 let refs = std::mem::take(&mut self.report.refs);
                 self.report.refs = refs.clone();
-                // What has no ref was rejected as a whole.
-                let mut piece =
-                    self.list(|at| refs[at].is_some() || matches!(batch.series[at], ShardSeries::Known(_)));
+                // A series without a ref was rejected entirely.
+                let mut piece = self.piece_with_series(|index| {
+                    refs[index].is_some() || matches!(batch.series[index], ShardSeries::Known(_))
+                });
                 piece.scrape = batch.scrape;
-                let untracked = |at: &usize| batch.untracked.get(*at).copied().unwrap_or(false);
+                let untracked = |index: &usize| batch.untracked.get(*index).copied().unwrap_or(false);
                 piece.untracked = self.origins.iter().map(untracked).collect();
                 piece
             }
         };
+
         piece.ends.resize(piece.series.len(), (piece.samples.len() as u32, piece.histograms.len() as u32));
         Some(Arc::new(piece))
     }
 
-    /// Takes the report of the piece given last.
-    pub fn done(&mut self, report: ShardReport) {
-        let all = &mut self.report;
-        all.incarnation = report.incarnation;
+    /// Merges the report of the last returned piece into the report of the batch.
+    pub fn merge_report(&mut self, report: ShardReport) {
+        let merged = &mut self.report;
+        merged.incarnation = report.incarnation;
         for (origin, reference) in self.origins.iter().zip(report.refs) {
-            all.refs[*origin] = reference.or(all.refs[*origin]);
+            merged.refs[*origin] = reference.or(merged.refs[*origin]);
         }
-        all.written += report.written;
-        all.exceeded_limit = all.exceeded_limit.take().or(report.exceeded_limit);
+        merged.written += report.written;
+        merged.exceeded_limit = merged.exceeded_limit.take().or(report.exceeded_limit);
         for (reason, count) in report.rejected {
-            *all.rejected.entry(reason).or_default() += count;
+            *merged.rejected.entry(reason).or_default() += count;
         }
-        let origin = |at: u32| self.origins.get(at as usize).map_or(0, |origin| *origin as u32);
-        all.rejections.extend(report.rejections.into_iter().map(|(at, time, why)| (origin(at), time, why)));
+
+        let origin = |index: u32| self.origins.get(index as usize).map_or(0, |origin| *origin as u32);
+        merged
+            .rejections
+            .extend(report.rejections.into_iter().map(|(index, time, reason)| (origin(index), time, reason)));
         let totals = report.totals.into_iter();
-        all.totals.extend(totals.map(|total| RunningTotal { series: origin(total.series), ..total }));
+        merged.totals.extend(totals.map(|total| RunningTotal { series: origin(total.series), ..total }));
     }
 
-    /// What the error of the piece given last says of the batch: refs that only the pieces before made known were lost with
-    /// the leader, and the batch is to be sent again as it is.
-    pub fn error(&self, error: ShardWriteError) -> ShardWriteError {
+    /// Converts the error of the last returned piece into an error of the batch. If refs that only
+    /// earlier pieces had introduced were lost with the leader, the batch must be resent unchanged.
+    pub fn to_batch_error(&self, error: ShardWriteError) -> ShardWriteError {
         let had_refs = self.batch.series.iter().any(|series| matches!(series, ShardSeries::Known(_)));
         match error {
             ShardWriteError::UnknownRefs if !had_refs => ShardWriteError::Failed(Failure::unavailable(
                 "the shard leader changed while a large write was being stored in parts",
-                RETRY,
+                RETRY_DELAY,
             )),
             error => error,
         }
     }
 
-    /// The report of the whole batch, once every piece is committed.
+    /// Returns the report of the whole batch, once every piece is committed.
     pub fn finish(self) -> ShardReport {
         self.report
     }
 
-    /// The samples and histograms between two places.
-    fn samples(&mut self, batch: &ShardBatch, from: BatchOffsets, until: BatchOffsets) -> ShardBatch {
-        let part = |at: usize| {
-            let (first, end) =
-                (at.checked_sub(1).map_or((0, 0), |before| end(batch, before)), end(batch, at));
+    /// Builds a piece with the samples and histograms between two offsets.
+    fn samples_piece(&mut self, batch: &ShardBatch, from: BatchOffsets, until: BatchOffsets) -> ShardBatch {
+        let ranges_of = |index: usize| {
+            let (first, end) = (
+                index.checked_sub(1).map_or((0, 0), |before| series_end_offsets(batch, before)),
+                series_end_offsets(batch, index),
+            );
             let samples = first.0.max(from.0)..end.0.min(until.0);
             let histograms = first.1.max(from.1)..end.1.min(until.1);
             (
@@ -194,12 +222,13 @@ impl BatchPieces {
                 histograms.start..histograms.end.max(histograms.start),
             )
         };
-        let mut piece = self.list(|at| {
-            let (samples, histograms) = part(at);
+
+        let mut piece = self.piece_with_series(|index| {
+            let (samples, histograms) = ranges_of(index);
             !samples.is_empty() || !histograms.is_empty()
         });
-        for at in &self.origins {
-            let (samples, histograms) = part(*at);
+        for index in &self.origins {
+            let (samples, histograms) = ranges_of(*index);
             piece.starts.extend_from_slice(batch.starts.get(samples.clone()).unwrap_or_default());
             piece.samples.extend_from_slice(batch.samples.get(samples).unwrap_or_default());
             let starts = batch.histogram_starts.get(histograms.clone()).unwrap_or_default();
@@ -210,11 +239,13 @@ impl BatchPieces {
         piece
     }
 
-    /// A batch of the series that are `wanted`, with nothing of them yet; by ref where a piece before made it known.
-    fn list(&mut self, wanted: impl Fn(usize) -> bool) -> ShardBatch {
+    /// Builds a piece that lists the series passing `is_wanted`, without any data yet. A series
+    /// whose ref an earlier piece returned is listed by that ref.
+    fn piece_with_series(&mut self, is_wanted: impl Fn(usize) -> bool) -> ShardBatch {
         let batch = &self.batch;
-        let is_known = |at: usize| matches!(batch.series[at], ShardSeries::Known(_));
-        let with_known = (0..batch.series.len()).any(|at| is_known(at) && wanted(at));
+        let is_known = |index: usize| matches!(batch.series[index], ShardSeries::Known(_));
+        let has_known_series = (0..batch.series.len()).any(|index| is_known(index) && is_wanted(index));
+
         let mut piece = ShardBatch {
             tenant: batch.tenant.clone(),
             epoch: batch.epoch,
@@ -227,20 +258,21 @@ impl BatchPieces {
             is_relayed: batch.is_relayed,
             ..ShardBatch::default()
         };
-        if with_known {
+        if has_known_series {
             (piece.incarnation, piece.known_check) = (batch.incarnation, batch.known_check);
         }
+
         self.origins.clear();
-        for (at, series) in batch.series.iter().enumerate() {
-            if !(wanted(at) || with_known && is_known(at)) {
+        for (index, series) in batch.series.iter().enumerate() {
+            if !(is_wanted(index) || has_known_series && is_known(index)) {
                 continue;
             }
-            self.origins.push(at);
-            piece.replicas.extend(batch.replicas.get(at).cloned());
-            piece.series.push(match (series, self.report.refs[at]) {
+            self.origins.push(index);
+            piece.replicas.extend(batch.replicas.get(index).cloned());
+            piece.series.push(match (series, self.report.refs[index]) {
                 (ShardSeries::New { labels, .. }, Some(reference)) => {
                     piece.known_check ^= labels.hash128();
-                    if !with_known {
+                    if !has_known_series {
                         piece.incarnation = self.report.incarnation;
                     }
                     ShardSeries::Known(reference)
@@ -252,102 +284,124 @@ impl BatchPieces {
     }
 }
 
-/// Gathers steps up to a bound.
-struct Cutter {
-    max: usize,
-    steps: Vec<Step>,
-    /// Bytes of the last step.
-    used: usize,
-    total: usize,
+/// Groups the items of a batch into pieces of bounded size.
+struct Splitter {
+    max_bytes: usize,
+    pieces: Vec<PieceContent>,
+    /// The size of the last piece in bytes.
+    last_piece_bytes: usize,
+    total_bytes: usize,
 }
 
-impl Cutter {
-    /// Adds what costs `bytes` to the last step, or as a new one; false when it is too large for any.
-    fn add(&mut self, step: Step, bytes: usize) -> bool {
-        if bytes > self.max {
+impl Splitter {
+    /// Adds an item of size `bytes` to the last piece, or starts a new piece. Returns `false` if
+    /// the item is too large for any piece.
+    fn try_add(&mut self, item: PieceContent, bytes: usize) -> bool {
+        if bytes > self.max_bytes {
             return false;
         }
-        self.total += bytes;
-        let fits = self.used + bytes <= self.max;
-        match (self.steps.last_mut(), step) {
-            (Some(Step::Samples(_, until)), Step::Samples(from, more)) if fits && *until == from => {
-                *until = more
+
+        self.total_bytes += bytes;
+        let fits = self.last_piece_bytes + bytes <= self.max_bytes;
+        match (self.pieces.last_mut(), item) {
+            (Some(PieceContent::Samples(_, until)), PieceContent::Samples(from, added))
+                if fits && *until == from =>
+            {
+                *until = added
             }
-            (Some(Step::Exemplars(all)), Step::Exemplars(more)) if fits && all.end == more.start => {
-                all.end = more.end
+            (Some(PieceContent::Exemplars(range)), PieceContent::Exemplars(added))
+                if fits && range.end == added.start =>
+            {
+                range.end = added.end
             }
-            (Some(Step::Metadata(all)), Step::Metadata(more)) if fits && all.end == more.start => {
-                all.end = more.end
+            (Some(PieceContent::Metadata(range)), PieceContent::Metadata(added))
+                if fits && range.end == added.start =>
+            {
+                range.end = added.end
             }
-            (_, step) => {
-                self.steps.push(step);
-                self.used = 0;
+            (_, item) => {
+                self.pieces.push(item);
+                self.last_piece_bytes = 0;
             }
         }
-        self.used += bytes;
+        self.last_piece_bytes += bytes;
         true
     }
 }
 
-fn cut_samples(batch: &ShardBatch, cutter: &mut Cutter, report: &mut ShardReport) {
-    let start = if batch.starts.is_empty() { 0 } else { START };
+fn split_samples(batch: &ShardBatch, splitter: &mut Splitter, report: &mut ShardReport) {
+    let start_bytes = if batch.starts.is_empty() { 0 } else { START_BYTES };
     // The entry holds a delta's running total, which has more buckets.
-    let growth = if batch.is_delta { 2 * NUMBER * histogram_sum::MAX_BUCKETS as usize } else { 0 };
+    let growth = if batch.is_delta { 2 * NUMBER_BYTES * histogram_sum::MAX_BUCKETS as usize } else { 0 };
+
     let mut last_timestamp = None;
-    let mut at: BatchOffsets = (0, 0);
+    let mut offsets: BatchOffsets = (0, 0);
     for (number, series) in batch.series.iter().enumerate() {
-        let until = end(batch, number);
-        let too_large = definition(series) > cutter.max;
-        let mut definition = definition(series);
-        while at.0 < until.0 {
-            let timestamp = batch.samples.get(at.0).map(|sample| sample.timestamp);
-            let row = if timestamp == last_timestamp { 0 } else { ROW };
+        let until = series_end_offsets(batch, number);
+        let too_large = max_definition_size(series) > splitter.max_bytes;
+        let mut definition_bytes = max_definition_size(series);
+
+        while offsets.0 < until.0 {
+            let timestamp = batch.samples.get(offsets.0).map(|sample| sample.timestamp);
+            let row_bytes = if timestamp == last_timestamp { 0 } else { ROW_BYTES };
             last_timestamp = timestamp;
-            let next = (at.0 + 1, at.1);
-            if too_large || !cutter.add(Step::Samples(at, next), definition + SAMPLE + row + start) {
-                reject(report, number, timestamp.unwrap_or(0), RejectReason::LabelLimit);
+            let next = (offsets.0 + 1, offsets.1);
+            if too_large
+                || !splitter.try_add(
+                    PieceContent::Samples(offsets, next),
+                    definition_bytes + SAMPLE_BYTES + row_bytes + start_bytes,
+                )
+            {
+                record_rejection(report, number, timestamp.unwrap_or(0), RejectReason::LabelLimit);
             }
-            (at, definition) = (next, 0);
+            (offsets, definition_bytes) = (next, 0);
         }
-        while at.1 < until.1 {
-            let next = (at.0, at.1 + 1);
-            if let Some((timestamp, histogram)) = batch.histograms.get(at.1)
-                && (too_large || !cutter.add(Step::Samples(at, next), definition + size(histogram) + growth))
+
+        while offsets.1 < until.1 {
+            let next = (offsets.0, offsets.1 + 1);
+            if let Some((timestamp, histogram)) = batch.histograms.get(offsets.1)
+                && (too_large
+                    || !splitter.try_add(
+                        PieceContent::Samples(offsets, next),
+                        definition_bytes + max_histogram_size(histogram) + growth,
+                    ))
             {
                 let reason =
                     if too_large { RejectReason::LabelLimit } else { RejectReason::InvalidHistogram };
-                reject(report, number, *timestamp, reason);
+                record_rejection(report, number, *timestamp, reason);
             } else {
-                definition = 0;
+                definition_bytes = 0;
             }
-            at = next;
+            offsets = next;
         }
     }
 }
 
-/// Bytes of a series' definition with its first sample, at most.
-fn definition(series: &ShardSeries) -> usize {
+/// Returns an upper bound on the size in bytes of a series' definition with its first sample.
+fn max_definition_size(series: &ShardSeries) -> usize {
     match series {
-        ShardSeries::New { labels, .. } => SERIES + ROW + SAMPLE + START + labels.as_bytes().len(),
+        ShardSeries::New { labels, .. } => {
+            SERIES_BYTES + ROW_BYTES + SAMPLE_BYTES + START_BYTES + labels.as_bytes().len()
+        }
         ShardSeries::Known(_) => 0,
     }
 }
 
-/// Where the samples and histograms of a series end.
-fn end(batch: &ShardBatch, series: usize) -> BatchOffsets {
+/// Returns the offsets at which the samples and histograms of a series end.
+fn series_end_offsets(batch: &ShardBatch, series: usize) -> BatchOffsets {
     let end = batch.ends.get(series).or(batch.ends.last());
     end.map_or((0, 0), |end| (end.0 as usize, end.1 as usize))
 }
 
-/// About how many bytes a histogram has in an entry, at most.
-fn size(histogram: &Histogram) -> usize {
+/// Returns an approximate upper bound on the size of a histogram in an entry, in bytes.
+fn max_histogram_size(histogram: &Histogram) -> usize {
     let spans = histogram.positive_spans.len() + histogram.negative_spans.len();
     let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
     let bounds = histogram.custom_values.as_ref().map_or(0, |bounds| bounds.len());
-    RECORD + NUMBER * (spans + buckets + bounds)
+    RECORD_BYTES + NUMBER_BYTES * (spans + buckets + bounds)
 }
 
-fn reject(report: &mut ShardReport, series: usize, timestamp: i64, reason: RejectReason) {
+fn record_rejection(report: &mut ShardReport, series: usize, timestamp: i64, reason: RejectReason) {
     *report.rejected.entry(reason).or_default() += 1;
     if report.rejections.len() < 100 {
         report.rejections.push((series as u32, timestamp, reason));

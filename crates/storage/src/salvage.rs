@@ -16,93 +16,100 @@ use crate::day_file::{self, FileRecord};
 use crate::index::SealedIndex;
 use crate::kv::{Batch, Family, Kv, RocksConfig, RocksKv};
 use crate::page::{PageReader, PageScratch};
-use crate::shard::{PageKey, RecordName, describe_state, file_key, file_of_key};
+use crate::shard::{PageKey, StateRecordKind, describe_state, file_key, parse_file_key};
 
-/// Bytes of one write while readable records are copied.
-const BATCH: usize = 4 << 20;
-/// Bytes of the front of an index key: class, day, shard.
-const DAY: usize = 9;
+/// The batch size in bytes when copying readable records.
+const COPY_BATCH_BYTES: usize = 4 << 20;
+/// The length in bytes of an index key's prefix: retention class, day and shard.
+const DAY_PREFIX_LEN: usize = 9;
 
-/// A damaged record.
+/// A corrupt record found by a salvage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SalvagedRecord {
-    /// What it was.
+    /// A human-readable description of the record.
     pub name: String,
-    /// What is wrong with it, or why it had to go with another.
+    /// How the record is corrupt, or which other corrupt record makes it unusable.
     pub reason: String,
-    /// Whether it was moved; what a shard cannot live without stays, and the shard goes on refusing to open.
+    /// Whether the record was quarantined. A record that the shard requires stays in place, and the
+    /// shard still fails to open.
     pub moved: bool,
 }
 
-/// What a salvage found.
+/// The findings of a salvage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SalvageReport {
-    /// Records read.
+    /// The number of records read.
     pub records: u64,
-    /// Bytes read.
+    /// The number of bytes read.
     pub bytes: u64,
-    /// What was damaged.
-    pub damaged: Vec<SalvagedRecord>,
-    /// Stretches of records that the database cannot read, in words.
+    /// The corrupt records.
+    pub corrupt: Vec<SalvagedRecord>,
+    /// Descriptions of the key ranges that the database cannot read.
     pub unreadable: Vec<String>,
-    /// Where the old database was put, if a new one was made.
-    pub kept: Option<PathBuf>,
+    /// The path to which the old database was moved, if it was rebuilt.
+    pub old_database: Option<PathBuf>,
 }
 
-/// Reads everything in the closed database in `dir`, which must be there; with `repair`, moves what is damaged into
-/// quarantine, and puts a new database into the place of one that has blocks that cannot be read.
+/// Reads every record of the closed database in `dir`, which must exist. With `repair`, quarantines
+/// corrupt records, and replaces the database with a rebuilt one if it has unreadable blocks.
 pub fn salvage(dir: &Path, repair: bool) -> Result<SalvageReport, StorageError> {
     let config = RocksConfig::default();
-    let old = RocksKv::open_damaged(dir, &config)?;
+    let old = RocksKv::open_for_salvage(dir, &config)?;
     let report = salvage_kv(&old, false)?;
-    if !repair || report.damaged.is_empty() && report.unreadable.is_empty() {
+    if !repair || report.corrupt.is_empty() && report.unreadable.is_empty() {
         return Ok(report);
     }
     if report.unreadable.is_empty() {
         return salvage_kv(&old, true);
     }
-    let io = |what: &str, path: &Path| {
-        let what = format!("{what} {}", path.display());
+
+    let io_error = |action: &str, path: &Path| {
+        let what = format!("{action} {}", path.display());
         move |e: std::io::Error| StorageError::Io {
             what,
             message: e.to_string(),
             full: e.kind() == std::io::ErrorKind::StorageFull,
         }
     };
-    let beside = |suffix: &str| {
+    let sibling_path = |suffix: &str| {
         let mut name = dir.as_os_str().to_owned();
         name.push(suffix);
         PathBuf::from(name)
     };
-    let new_dir = beside(".salvaged");
-    if new_dir.try_exists().map_err(io("check existence", &new_dir))? {
-        std::fs::remove_dir_all(&new_dir).map_err(io("remove", &new_dir))?;
+
+    let new_dir = sibling_path(".salvaged");
+    if new_dir.try_exists().map_err(io_error("check existence", &new_dir))? {
+        std::fs::remove_dir_all(&new_dir).map_err(io_error("remove", &new_dir))?;
     }
     let new = RocksKv::open(&new_dir, &config)?;
     let gaps = copy_readable(&old, &new)?;
     old.link_day_files(&new_dir)?;
-    let rest_dir = beside(".rest");
-    copy_covered(&old, &gaps, &rest_dir, &config, &new)?;
-    std::fs::remove_dir_all(&rest_dir).map_err(io("remove", &rest_dir))?;
+    let intact_files_dir = sibling_path(".rest");
+    copy_records_from_newer_files(&old, &gaps, &intact_files_dir, &config, &new)?;
+    std::fs::remove_dir_all(&intact_files_dir).map_err(io_error("remove", &intact_files_dir))?;
     let salvaged = salvage_records(&new, true, gaps.iter().any(|(family, _)| *family == Family::Index))?;
+
     drop((old, new));
     let mut number = 0;
-    let kept = loop {
-        let path = beside(&format!(".damaged-{number}"));
-        if !path.try_exists().map_err(io("check existence", &path))? {
+    let old_database = loop {
+        let path = sibling_path(&format!(".damaged-{number}"));
+        if !path.try_exists().map_err(io_error("check existence", &path))? {
             break path;
         }
         number += 1;
     };
-    std::fs::rename(dir, &kept).map_err(io("rename", dir))?;
-    std::fs::rename(&new_dir, dir).map_err(io("rename", &new_dir))?;
+
+    std::fs::rename(dir, &old_database).map_err(io_error("rename", dir))?;
+    std::fs::rename(&new_dir, dir).map_err(io_error("rename", &new_dir))?;
     if let Some(parent) = dir.parent() {
-        std::fs::File::open(parent).and_then(|parent| parent.sync_all()).map_err(io("fsync", parent))?;
+        std::fs::File::open(parent)
+            .and_then(|parent| parent.sync_all())
+            .map_err(io_error("fsync", parent))?;
     }
-    Ok(SalvageReport { damaged: salvaged.damaged, kept: Some(kept), ..report })
+    Ok(SalvageReport { corrupt: salvaged.corrupt, old_database: Some(old_database), ..report })
 }
 
-/// Records that cannot be read: those after one key and before another.
+/// A range of unreadable records, between two readable keys.
 #[derive(Debug)]
 struct Gap {
     after: Option<Vec<u8>>,
@@ -110,24 +117,27 @@ struct Gap {
     reason: String,
 }
 
-/// Gives all records of a family that can be read, ascending, and tells where some are that cannot.
+/// Calls `visit` for each readable record of a column family in key order. Returns the unreadable
+/// ranges.
 fn scan_readable(
     kv: &dyn Kv,
     family: Family,
-    mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
 ) -> Result<Vec<Gap>, StorageError> {
     let mut gaps = Vec::new();
     let mut last: Option<Vec<u8>> = None;
     let mut cursor = kv.cursor(family);
     cursor.seek(&[]);
+
     loop {
         while let Some((key, value)) = cursor.entry() {
-            each(key, value)?;
+            visit(key, value)?;
             last = Some(key.to_vec());
             cursor.advance();
         }
-        let Err(error) = cursor.check() else { return Ok(gaps) };
-        let next = next_readable(kv, family, last.as_deref().unwrap_or(&[]));
+        let Err(error) = cursor.check_status() else { return Ok(gaps) };
+
+        let next = next_readable_key(kv, family, last.as_deref().unwrap_or(&[]));
         cursor = kv.cursor(family);
         let mut before = None;
         if let Some(next) = &next {
@@ -141,24 +151,29 @@ fn scan_readable(
     }
 }
 
-/// About the lowest key above `from` from which on the database can be read; `None` when there is none.
-fn next_readable(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>> {
+/// Returns approximately the lowest key above `from` at which the database is readable again, or
+/// `None` if there is no such key.
+fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>> {
     let is_readable = |key: &[u8]| {
         let mut cursor = kv.cursor(family);
         cursor.seek(key);
-        cursor.check().is_ok()
+        cursor.check_status().is_ok()
     };
-    // The smallest steps first: a byte of the key after the other grows, the last one first.
-    for at in (0..=from.len()).rev() {
-        let first = from.get(at).map_or(0, |byte| usize::from(*byte) + 1);
-        let with = |byte: usize| [&from[..at], &[byte as u8]].concat();
-        let Some(mut high) = (first..256).find(|byte| is_readable(&with(*byte))) else { continue };
+
+    // Try the smallest steps first: increment one byte of the key at a time, starting with the
+    // last.
+    for position in (0..=from.len()).rev() {
+        let first = from.get(position).map_or(0, |byte| usize::from(*byte) + 1);
+        let key_with_byte = |byte: usize| [&from[..position], &[byte as u8]].concat();
+        let Some(mut high) = (first..256).find(|byte| is_readable(&key_with_byte(*byte))) else { continue };
         if high == first {
-            return Some(with(high));
+            return Some(key_with_byte(high));
         }
-        // What lies just below is finer than this byte: find its next ones by halving.
-        let mut key = with(high);
-        let mut below = with(high - 1);
+
+        // Longer keys just below this one may be readable too: find their following bytes by binary
+        // search.
+        let mut key = key_with_byte(high);
+        let mut below = key_with_byte(high - 1);
         for _ in 0..from.len().max(16) {
             let (mut low, mut top) = (0usize, 256usize);
             while low < top {
@@ -182,46 +197,49 @@ fn next_readable(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>> {
     None
 }
 
-/// Gives where records are left out that cannot be read.
+/// Copies all readable records. Returns the unreadable ranges that were skipped.
 fn copy_readable(from: &dyn Kv, to: &dyn Kv) -> Result<Vec<(Family, Gap)>, StorageError> {
     let mut gaps = Vec::new();
     for family in Family::ALL {
         let (mut batch, mut bytes) = (Batch::default(), 0);
-        let unread = scan_readable(from, family, |key, value| {
+        let unreadable = scan_readable(from, family, |key, value| {
             bytes += key.len() + value.len();
             batch.put(family, key.to_vec(), value.to_vec());
-            if bytes >= BATCH {
+            if bytes >= COPY_BATCH_BYTES {
                 bytes = 0;
                 to.write(std::mem::take(&mut batch))?;
             }
             Ok(())
         })?;
         to.write(batch)?;
-        gaps.extend(unread.into_iter().map(|gap| (family, gap)));
+        gaps.extend(unreadable.into_iter().map(|gap| (family, gap)));
     }
+
     to.flush()?;
     Ok(gaps)
 }
 
-/// Copies the records in `gaps` that newer files than the damaged ones hold. A scan stops at a damaged block whatever else there
-/// is; looking a key up does not, if a newer file has it. Which keys there are tells a copy without the damaged files, in `dir`.
-fn copy_covered(
+/// Copies the records in `gaps` that are stored in files newer than the corrupt ones. A scan always
+/// stops at a corrupt block, but a point lookup succeeds if a newer file has the key. The keys are
+/// listed from a copy of the database without the corrupt files, created in `dir`.
+fn copy_records_from_newer_files(
     from: &RocksKv,
     gaps: &[(Family, Gap)],
     dir: &Path,
     config: &RocksConfig,
     to: &dyn Kv,
 ) -> Result<(), StorageError> {
-    let rest =
-        from.without_files(dir, config, |name| gaps.iter().any(|(_, gap)| gap.reason.contains(name)))?;
+    let intact =
+        from.clone_without_files(dir, config, |name| gaps.iter().any(|(_, gap)| gap.reason.contains(name)))?;
+
     for (family, gap) in gaps {
-        let mut cursor = rest.cursor(*family);
+        let mut cursor = intact.cursor(*family);
         cursor.seek(gap.after.as_deref().unwrap_or(&[]));
         while let Some((key, _)) = cursor.entry() {
             if gap.before.as_deref().is_some_and(|before| key >= before) {
                 break;
             }
-            // Where the damaged block would have to say whether a record was replaced, it stays given up.
+            // A record stays lost if only the corrupt block could show whether it was overwritten.
             if let Ok(Some(value)) = from.get(*family, key) {
                 let mut batch = Batch::default();
                 batch.put(*family, key.to_vec(), value);
@@ -233,7 +251,7 @@ fn copy_covered(
     to.flush()
 }
 
-/// Damaged records, and what is to be done with them.
+/// The corrupt records found so far, and the batch that quarantines them.
 #[derive(Default)]
 struct Findings {
     report: SalvageReport,
@@ -242,32 +260,33 @@ struct Findings {
 }
 
 impl Findings {
-    fn count(&mut self, value: &[u8]) {
+    fn count_record(&mut self, value: &[u8]) {
         self.report.records += 1;
         self.report.bytes += value.len() as u64;
     }
 
-    /// Takes note of a damaged record, which is moved into quarantine unless the shard cannot live without it.
-    fn damaged(
+    /// Reports a corrupt record and, if `should_quarantine` is set, moves it into quarantine.
+    /// Records that the shard requires are not moved.
+    fn add_corrupt_record(
         &mut self,
         (family, key, value): (Family, &[u8], &[u8]),
         name: String,
         reason: String,
-        moved: bool,
+        should_quarantine: bool,
     ) {
-        self.report.damaged.push(SalvagedRecord { name, reason, moved });
-        if moved {
-            let mut place = vec![family as u8];
-            place.extend_from_slice(key);
-            self.batch.put(Family::Quarantine, place, value.to_vec());
+        self.report.corrupt.push(SalvagedRecord { name, reason, moved: should_quarantine });
+        if should_quarantine {
+            let mut quarantine_key = vec![family as u8];
+            quarantine_key.extend_from_slice(key);
+            self.batch.put(Family::Quarantine, quarantine_key, value.to_vec());
             self.batch.delete(family, key.to_vec());
         }
     }
 
-    fn gaps(&mut self, family: Family, gaps: &[Gap]) {
+    fn add_gaps(&mut self, family: Family, gaps: &[Gap]) {
         for Gap { after, before, reason } in gaps {
-            let name = |key: &Option<Vec<u8>>, none: &str| {
-                key.as_deref().map_or(none.into(), |key| name_of(family, key))
+            let name = |key: &Option<Vec<u8>>, fallback: &str| {
+                key.as_deref().map_or(fallback.into(), |key| describe_record(family, key))
             };
             let (after, before) = (name(after, "the beginning"), name(before, "the end"));
             let family = family.name();
@@ -276,10 +295,10 @@ impl Findings {
     }
 }
 
-/// What people call a record.
-pub(crate) fn name_of(family: Family, key: &[u8]) -> String {
+/// Returns a human-readable description of the record with this key.
+pub(crate) fn describe_record(family: Family, key: &[u8]) -> String {
     match family {
-        Family::Pages => PageKey::decode(key).map_or_else(|| format!("page {key:02x?}"), |k| k.name()),
+        Family::Pages => PageKey::decode(key).map_or_else(|| format!("page {key:02x?}"), |k| k.describe()),
         Family::State => describe_state(key).0,
         Family::Index => format!("label index {key:02x?}"),
         Family::Meta => format!("meta record {:?}", String::from_utf8_lossy(key)),
@@ -287,112 +306,134 @@ pub(crate) fn name_of(family: Family, key: &[u8]) -> String {
     }
 }
 
-/// The same over any key-value store; what cannot be read is told and left.
+/// Like [`salvage`], but for any key-value store. Unreadable ranges are reported and left in place.
 pub fn salvage_kv(kv: &dyn Kv, repair: bool) -> Result<SalvageReport, StorageError> {
     salvage_records(kv, repair, false)
 }
 
-/// `has_lost_records`: records of day files may be missing.
+/// Checks all records and day files. `has_lost_records` means that records of day files may be
+/// missing.
 fn salvage_records(kv: &dyn Kv, repair: bool, has_lost_records: bool) -> Result<SalvageReport, StorageError> {
-    let mut found = Findings::default();
+    let mut findings = Findings::default();
     let gaps = scan_readable(kv, Family::Pages, |key, value| {
-        found.count(value);
+        findings.count_record(value);
         if let Err(reason) = check_page(value) {
-            found.damaged((Family::Pages, key, value), name_of(Family::Pages, key), reason, true);
+            findings.add_corrupt_record(
+                (Family::Pages, key, value),
+                describe_record(Family::Pages, key),
+                reason,
+                true,
+            );
         }
         Ok(())
     })?;
-    found.gaps(Family::Pages, &gaps);
-    check_state(kv, &mut found)?;
-    check_indexes(kv, &mut found)?;
+    findings.add_gaps(Family::Pages, &gaps);
+
+    check_state_records(kv, &mut findings)?;
+    check_indexes(kv, &mut findings)?;
+
     let gaps = scan_readable(kv, Family::Meta, |key, value| {
-        found.count(value);
+        findings.count_record(value);
         if let Err(error) = open_record(1, value) {
-            let name = name_of(Family::Meta, key);
-            found.damaged((Family::Meta, key, value), name, error.to_string(), key != [0]);
+            let name = describe_record(Family::Meta, key);
+            findings.add_corrupt_record((Family::Meta, key, value), name, error.to_string(), key != [0]);
         }
         Ok(())
     })?;
-    found.gaps(Family::Meta, &gaps);
-    let Findings { mut report, mut batch, mut files } = found;
+    findings.add_gaps(Family::Meta, &gaps);
+
+    let Findings { mut report, mut batch, mut files } = findings;
     if has_lost_records || batch.changes.iter().any(|change| change.family() == Family::Index) {
-        // Otherwise they would be deleted as unused.
-        for file @ (shard, day, record) in day_file::salvage::unrecorded(kv, &files)? {
+        // Record the day files that lost their record, or they would be deleted as unused.
+        for file @ (shard, day, record) in day_file::salvage::find_unrecorded_files(kv, &files)? {
             batch.put(Family::Index, file_key(day, shard), record.encode());
             files.push(file);
         }
     }
+
     if repair && !batch.changes.is_empty() {
         kv.write(batch)?;
         kv.flush()?;
     } else if !repair {
-        report.damaged.iter_mut().for_each(|record| record.moved = false);
+        report.corrupt.iter_mut().for_each(|record| record.moved = false);
     }
+
     for file in files {
         report.bytes += file.2.id.size;
-        report.damaged.extend(day_file::salvage::salvage(kv, file, repair)?);
+        report.corrupt.extend(day_file::salvage::salvage_file(kv, file, repair)?);
     }
     Ok(report)
 }
 
-fn check_state(kv: &dyn Kv, found: &mut Findings) -> Result<(), StorageError> {
+fn check_state_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageError> {
     let mut marks: BTreeSet<u32> = BTreeSet::new();
     let mut without_mark: BTreeSet<u32> = BTreeSet::new();
     let mut sources: BTreeSet<(u32, u32)> = BTreeSet::new();
+
     // A shard's mark comes first, then its sources, then its series.
     let gaps = scan_readable(kv, Family::State, |key, value| {
-        found.count(value);
+        findings.count_record(value);
         let (name, kind) = describe_state(key);
         let shard = key.first_chunk().map_or(0, |shard| u32::from_be_bytes(*shard));
-        if kind == RecordName::Mark {
+        if kind == StateRecordKind::Mark {
             marks.insert(shard);
         } else if !marks.contains(&shard) {
             without_mark.insert(shard);
         }
+
         let record = (Family::State, key, value);
         if let Err(error) = open_record(crate::shard::STATE_VERSION, value) {
-            found.damaged(record, name, error.to_string(), kind != RecordName::Mark);
+            findings.add_corrupt_record(record, name, error.to_string(), kind != StateRecordKind::Mark);
             return Ok(());
         }
         match kind {
-            RecordName::Source { shard, source } => {
+            StateRecordKind::Source { shard, source } => {
                 sources.insert((shard, source));
             }
-            RecordName::Series { shard } => {
+            StateRecordKind::Series { shard } => {
                 let source = crate::shard::source_of_series(value);
                 if let Some(source) = source.filter(|source| !sources.contains(&(shard, *source))) {
-                    found.damaged(record, name, format!("its source {source} is lost"), true);
+                    findings.add_corrupt_record(record, name, format!("its source {source} is lost"), true);
                 }
             }
-            RecordName::Mark | RecordName::Other => {}
+            StateRecordKind::Mark | StateRecordKind::Other => {}
         }
         Ok(())
     })?;
-    found.gaps(Family::State, &gaps);
+    findings.add_gaps(Family::State, &gaps);
+
     for shard in without_mark {
         let (name, reason) =
             (format!("mark of shard {shard}"), "it is lost: the shard cannot be opened".to_owned());
-        found.report.damaged.push(SalvagedRecord { name, reason, moved: false });
+        findings.report.corrupt.push(SalvagedRecord { name, reason, moved: false });
     }
     Ok(())
 }
 
-fn check_indexes(kv: &dyn Kv, found: &mut Findings) -> Result<(), StorageError> {
+fn check_indexes(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageError> {
     let mut lost_days: BTreeSet<Vec<u8>> = BTreeSet::new();
     let gaps = scan_readable(kv, Family::Index, |key, value| {
-        found.count(value);
+        findings.count_record(value);
         if let Err(reason) = check_index(key, value) {
-            lost_days.insert(key.get(..DAY).unwrap_or(key).to_vec());
-            found.damaged((Family::Index, key, value), name_of(Family::Index, key), reason, true);
+            lost_days.insert(key.get(..DAY_PREFIX_LEN).unwrap_or(key).to_vec());
+            findings.add_corrupt_record(
+                (Family::Index, key, value),
+                describe_record(Family::Index, key),
+                reason,
+                true,
+            );
         }
-        if let (Some((shard, day)), Ok(record)) = (file_of_key(key), FileRecord::decode(value)) {
-            found.files.push((shard, day, record));
+        if let (Some((shard, day)), Ok(record)) = (parse_file_key(key), FileRecord::decode(value)) {
+            findings.files.push((shard, day, record));
         }
         Ok(())
     })?;
-    found.gaps(Family::Index, &gaps);
-    // A day whose index is damaged or may lack parts is no longer sealed: it is indexed anew from its pages.
-    let day_of = |key: &Option<Vec<u8>>| key.as_deref().map(|key| key.get(..DAY).unwrap_or(key).to_vec());
+    findings.add_gaps(Family::Index, &gaps);
+
+    // Unseal each day whose index is corrupt or may be incomplete, so that the index is rebuilt
+    // from its pages.
+    let day_of =
+        |key: &Option<Vec<u8>>| key.as_deref().map(|key| key.get(..DAY_PREFIX_LEN).unwrap_or(key).to_vec());
     let is_lost = |day: &[u8]| {
         let in_gap = |gap: &Gap| {
             day_of(&gap.after).is_none_or(|after| *after <= *day)
@@ -400,11 +441,19 @@ fn check_indexes(kv: &dyn Kv, found: &mut Findings) -> Result<(), StorageError> 
         };
         lost_days.contains(day) || gaps.iter().any(in_gap)
     };
+
     scan_readable(kv, Family::Index, |key, value| {
-        let seal = key.get(DAY..DAY + 4) == Some(&[0xff; 4][..]) && file_of_key(key).is_none();
-        if seal && open_record(1, value).is_ok() && is_lost(&key[..DAY]) {
-            let text = (format!("seal of a day {key:02x?}"), "an index of the day is corrupt".to_owned());
-            found.damaged((Family::Index, key, value), text.0, text.1, true);
+        let is_seal = key.get(DAY_PREFIX_LEN..DAY_PREFIX_LEN + 4) == Some(&[0xff; 4][..])
+            && parse_file_key(key).is_none();
+        if is_seal && open_record(1, value).is_ok() && is_lost(&key[..DAY_PREFIX_LEN]) {
+            let name_and_reason =
+                (format!("seal of a day {key:02x?}"), "an index of the day is corrupt".to_owned());
+            findings.add_corrupt_record(
+                (Family::Index, key, value),
+                name_and_reason.0,
+                name_and_reason.1,
+                true,
+            );
         }
         Ok(())
     })?;
@@ -414,7 +463,9 @@ fn check_indexes(kv: &dyn Kv, found: &mut Findings) -> Result<(), StorageError> 
 /// Checks a record of a day's label index.
 pub(crate) fn check_index(key: &[u8], value: &[u8]) -> Result<(), String> {
     // {day prefix of 9 bytes, tenant u32, part u32}
-    let is_index = key.len() == DAY + 8 && key[DAY + 4..] == [0; 4] && key[DAY..DAY + 4] != [0xff; 4];
+    let is_index = key.len() == DAY_PREFIX_LEN + 8
+        && key[DAY_PREFIX_LEN + 4..] == [0; 4]
+        && key[DAY_PREFIX_LEN..DAY_PREFIX_LEN + 4] != [0xff; 4];
     if is_index {
         SealedIndex::open(value).map(|_| ()).map_err(|e| e.to_string())
     } else {
@@ -422,14 +473,14 @@ pub(crate) fn check_index(key: &[u8], value: &[u8]) -> Result<(), String> {
     }
 }
 
-/// Reads a page to its end.
+/// Checks a page by decoding all its series.
 pub(crate) fn check_page(value: &[u8]) -> Result<(), String> {
     let page = PageReader::open(value).map_err(|e| e.to_string())?;
     let mut scratch = PageScratch::new();
     let mut data = SeriesData::default();
-    for at in 0..page.len() {
+    for position in 0..page.len() {
         data.clear();
-        page.read(at, TimeRange::ALL, &mut scratch, &mut data).map_err(|e| e.to_string())?;
+        page.read(position, TimeRange::ALL, &mut scratch, &mut data).map_err(|e| e.to_string())?;
     }
     Ok(())
 }

@@ -1,8 +1,9 @@
 //! The TSDB status over several shards. A label value may be in any number of them, so each shard lists all of its label
 //! pairs and the lists are merged: neither distinct values nor the largest counts follow from the shards' own totals.
 //!
-//! A shard's status is bytes, since it may come from another node: version u8, series varint, chunks varint, oldest and
-//! newest timestamp zigzag, then to the end name, value and series of each label pair.
+//! A shard's status is encoded, since it may come from another node: version u8, series varint,
+//! chunks varint, oldest and newest timestamp zigzag, and then the name, value and series count of
+//! each label pair until the end.
 
 use hashbrown::HashMap;
 use model::METRIC_NAME;
@@ -13,7 +14,7 @@ use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_varint};
 
 const VERSION: u8 = 1;
 
-/// The figures of a status that are no lists.
+/// The scalar statistics of a status.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Totals {
     pub(crate) series: u64,
@@ -28,7 +29,7 @@ impl Default for Totals {
     }
 }
 
-/// The status of one shard.
+/// Encodes the status of one shard.
 pub(crate) fn encode<'a>(totals: Totals, pairs: impl Iterator<Item = (&'a str, &'a str, u64)>) -> Vec<u8> {
     let mut out = vec![VERSION];
     put_varint(&mut out, totals.series);
@@ -43,59 +44,66 @@ pub(crate) fn encode<'a>(totals: Totals, pairs: impl Iterator<Item = (&'a str, &
     out
 }
 
-/// The sum of what [`crate::Shard::status`] gives for several shards.
+/// Merges the results of [`crate::Shard::tsdb_status`] from several shards.
 #[derive(Debug, Default)]
 pub struct StatusSum {
     totals: Totals,
-    /// Series by label name and value.
+    /// The number of series by label name and value.
     labels: HashMap<String, HashMap<String, u64>>,
 }
 
 impl StatusSum {
-    /// Adds a shard. After an error the sum is of no use.
+    /// Adds the encoded status of a shard. After an error the sum is invalid.
     pub fn add(&mut self, status: &[u8]) -> Result<(), StorageError> {
-        self.read(&mut Reader::new(status))
+        self.decode_and_add(&mut Reader::new(status))
             .map_err(|error| StorageError::corrupt("the status of a shard", error.to_string()))
     }
 
-    fn read(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
-        match reader.byte()? {
+    fn decode_and_add(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+        match reader.read_u8()? {
             VERSION => {}
             other => return Err(DecodeError::Version(other)),
         }
+
         let totals = &mut self.totals;
-        totals.series = totals.series.saturating_add(reader.varint()?);
-        totals.chunks = totals.chunks.saturating_add(reader.varint()?);
-        totals.min_time = totals.min_time.min(reader.signed()?);
-        totals.max_time = totals.max_time.max(reader.signed()?);
+        totals.series = totals.series.saturating_add(reader.read_varint()?);
+        totals.chunks = totals.chunks.saturating_add(reader.read_varint()?);
+        totals.min_time = totals.min_time.min(reader.read_signed()?);
+        totals.max_time = totals.max_time.max(reader.read_signed()?);
+
         while !reader.is_empty() {
-            let (name, value) = (reader.text()?, reader.text()?);
+            let (name, value) = (reader.read_str()?, reader.read_str()?);
             let series = self.labels.entry_ref(name).or_default().entry_ref(value).or_default();
-            *series = series.saturating_add(reader.varint()?);
+            *series = series.saturating_add(reader.read_varint()?);
         }
         Ok(())
     }
 
-    /// The status, each list cut to `limit`.
+    /// Returns the merged status, with each list truncated to `limit` entries.
     pub fn finish(self, limit: usize) -> StorageStatus {
         let Totals { series, chunks, min_time, max_time } = self.totals;
         let owned = |list: Vec<(&String, u64)>| list.into_iter().map(|(name, n)| (name.clone(), n)).collect();
         let by_label = |count: fn(&HashMap<String, u64>) -> usize| {
-            owned(largest(self.labels.iter().map(|(name, values)| (name, count(values) as u64)), limit))
+            owned(largest_counts(
+                self.labels.iter().map(|(name, values)| (name, count(values) as u64)),
+                limit,
+            ))
         };
+
         let metrics = self.labels.get(METRIC_NAME).into_iter().flatten().map(|(name, n)| (name, *n));
         let pairs = self
             .labels
             .iter()
             .flat_map(|(name, values)| values.iter().map(move |(value, n)| ((name, value), *n)));
-        let pairs = largest(pairs, limit).into_iter();
+        let pairs = largest_counts(pairs, limit).into_iter();
+
         StorageStatus {
             series,
             label_pairs: self.labels.values().map(|values| values.len() as u64).sum(),
             chunks,
             min_time,
             max_time,
-            series_by_metric: owned(largest(metrics, limit)),
+            series_by_metric: owned(largest_counts(metrics, limit)),
             values_by_label: by_label(HashMap::len),
             memory_by_label: by_label(|values| values.keys().map(String::len).sum()),
             series_by_pair: pairs.map(|((name, value), n)| (format!("{name}={value}"), n)).collect(),
@@ -104,14 +112,14 @@ impl StatusSum {
     }
 }
 
-/// The `limit` largest counts, largest first, equal ones by name.
-fn largest<T: Ord>(all: impl Iterator<Item = (T, u64)>, limit: usize) -> Vec<(T, u64)> {
+/// Returns the `limit` largest counts, largest first. Ties are ordered by name.
+fn largest_counts<T: Ord>(counts: impl Iterator<Item = (T, u64)>, limit: usize) -> Vec<(T, u64)> {
     let order = |a: &(T, u64), b: &(T, u64)| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0));
-    let mut all: Vec<_> = all.collect();
-    if limit < all.len() {
-        all.select_nth_unstable_by(limit, order);
-        all.truncate(limit);
+    let mut counts: Vec<_> = counts.collect();
+    if limit < counts.len() {
+        counts.select_nth_unstable_by(limit, order);
+        counts.truncate(limit);
     }
-    all.sort_unstable_by(order);
-    all
+    counts.sort_unstable_by(order);
+    counts
 }

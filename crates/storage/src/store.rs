@@ -14,11 +14,11 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
 use crate::day_file::DayCache;
-use crate::head::exemplars::Budget;
+use crate::head::exemplars::ExemplarBudget;
 use crate::kv::{Kv, RocksConfig, RocksKv};
 use crate::log::Wal;
 use crate::metrics::Metrics;
-use crate::out_of_order::OutOfOrder;
+use crate::out_of_order::OutOfOrderPolicy;
 use crate::shard::{PageCache, Shard, SharedCompaction};
 use crate::transfer::{IncomingState, Subject};
 use crate::{MetaTable, StatusSum, StorageError};
@@ -26,27 +26,30 @@ use crate::{MetaTable, StatusSum, StorageError};
 /// Settings of [`Store::open`].
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
-    /// Bytes of samples that are cached for reads: half for pages, half for day files. Default 128 MiB.
+    /// The size in bytes of the sample cache for reads: half for pages, half for day files. Default
+    /// 128 MiB.
     pub cache_bytes: usize,
-    /// Bytes of label indexes of sealed days that are cached. Default 128 MiB.
+    /// The size in bytes of the cache for label indexes of sealed days. Default 128 MiB.
     pub index_cache_bytes: usize,
     /// Threads for the database's compactions. Default 1.
     pub compaction_threads: usize,
     /// Bytes that one column family may hold in memory before it is flushed. Default 32 MiB.
     pub write_buffer_bytes: usize,
-    /// Late samples in memory of one shard from which on batches with further ones must wait for a flush, which is due at
-    /// half as many. Default 1,000,000.
-    pub max_late_samples: usize,
+    /// The number of unflushed out-of-order samples in a shard at which batches with further ones
+    /// must wait for a flush. A flush becomes urgent at half this number. Default 1,000,000.
+    pub max_out_of_order_samples: usize,
     /// `storage.tsdb.out_of_order_time_window`, ms. Default none: out-of-order samples of any age are accepted.
     pub out_of_order_window_ms: Option<i64>,
     /// `--query.lookback-delta`, ms: a series has continued after a staleness marker if a sample follows within it. Default 5 min.
     pub lookback_ms: i64,
     /// How long after its end a day's index is sealed, ms. Default 2 h.
     pub late_window_ms: i64,
-    /// Exemplars that the shards of the node keep together for queries; they share them fairly. Default 100,000.
+    /// The maximum number of exemplars kept for queries, shared fairly among the node's shards.
+    /// Default 100,000.
     pub max_exemplars: usize,
-    /// The log that holds the entries: what they made of a shard is stored only once they are on the disk there, since a
-    /// state ahead of its log looks as if part of the log had been lost. Default none.
+    /// The WAL that holds the entries. A shard's state is flushed only once its entries are durable
+    /// in the WAL, because a state ahead of its log looks as if part of the log had been lost.
+    /// Default none.
     pub log: Option<Arc<Wal>>,
 }
 
@@ -57,7 +60,7 @@ impl Default for StoreConfig {
             index_cache_bytes: 128 << 20,
             compaction_threads: 1,
             write_buffer_bytes: 32 << 20,
-            max_late_samples: 1_000_000,
+            max_out_of_order_samples: 1_000_000,
             out_of_order_window_ms: None,
             lookback_ms: 300_000,
             late_window_ms: 2 * 3_600_000,
@@ -67,7 +70,7 @@ impl Default for StoreConfig {
     }
 }
 
-/// Sizes that are read when they are scraped.
+/// Collects the store's size metrics at scrape time.
 #[derive(Debug)]
 struct StoreSizes(Weak<Store>);
 
@@ -85,7 +88,7 @@ impl Collector for StoreSizes {
             (
                 "isobar_storage_cache_bytes",
                 "Memory used by the read caches",
-                memory.cache + shared.page_cache.memory() + shared.day_cache.memory(),
+                memory.cache + shared.page_cache.memory_bytes() + shared.day_cache.memory(),
             ),
             ("isobar_storage_day_file_bytes", "Size of the day files", store.day_file_bytes()),
             (
@@ -101,15 +104,15 @@ impl Collector for StoreSizes {
     }
 }
 
-/// What the shards of a node share.
+/// The resources shared by all shards of a node.
 #[derive(Clone, Debug)]
-pub(crate) struct SharedParts {
+pub(crate) struct SharedResources {
     pub(crate) config: StoreConfig,
     pub(crate) metrics: Metrics,
-    pub(crate) exemplars: Arc<Budget>,
+    pub(crate) exemplars: Arc<ExemplarBudget>,
     pub(crate) page_cache: Arc<PageCache>,
     pub(crate) day_cache: Arc<DayCache>,
-    pub(crate) out_of_order: Arc<OutOfOrder>,
+    pub(crate) out_of_order: Arc<OutOfOrderPolicy>,
     pub(crate) compaction: Arc<SharedCompaction>,
 }
 
@@ -117,18 +120,20 @@ pub(crate) struct SharedParts {
 #[derive(Debug)]
 pub struct Store {
     kv: Arc<dyn Kv>,
-    shared: SharedParts,
+    shared: SharedResources,
     meta: MetaTable,
     shards: Mutex<BTreeMap<ShardId, (ReplicaId, Arc<Shard>)>>,
-    /// By shard, held while it is loaded or removed. Different shards load in parallel.
-    loading: Mutex<BTreeMap<ShardId, Arc<Mutex<()>>>>,
+    /// A lock for each shard, held while it is loaded or removed. Different shards load in
+    /// parallel.
+    load_locks: Mutex<BTreeMap<ShardId, Arc<Mutex<()>>>>,
 }
 
 impl Store {
-    /// Opens (or makes) the database in `dir`, which the caller has locked.
+    /// Opens or creates the database in `dir`, which the caller has locked.
     pub fn open(dir: &Path, config: StoreConfig, registry: &mut Registry) -> Result<Arc<Self>, StorageError> {
         let rocks = RocksConfig {
-            // Mostly the indexes of its files: queries bypass this cache.
+            // This cache mostly holds the indexes of the database's files, because queries bypass
+            // it.
             cache_bytes: (config.cache_bytes / 8).max(64 << 20),
             write_buffer_bytes: config.write_buffer_bytes,
             compaction_threads: config.compaction_threads,
@@ -136,25 +141,27 @@ impl Store {
         Self::with_kv(Arc::new(RocksKv::open(dir, &rocks)?), config, registry)
     }
 
-    /// The same over any key-value store.
+    /// Like [`Store::open`], but on any key-value store.
     pub fn with_kv(
         kv: Arc<dyn Kv>,
         config: StoreConfig,
         registry: &mut Registry,
     ) -> Result<Arc<Self>, StorageError> {
-        // What can fail comes first: whoever opens another store then has each figure once.
+        // Do the fallible work before registering metrics, so that opening another store after a
+        // failure does not register them twice.
         let meta = MetaTable::open(Arc::clone(&kv))?;
         let metrics = Metrics::new(registry);
-        let shared = SharedParts {
+        let shared = SharedResources {
             page_cache: PageCache::new(config.cache_bytes / 2),
             day_cache: DayCache::new(config.index_cache_bytes, config.cache_bytes / 2, &metrics),
-            exemplars: Budget::new(config.max_exemplars),
-            out_of_order: Arc::new(OutOfOrder::new(&config, metrics.clone())),
+            exemplars: ExemplarBudget::new(config.max_exemplars),
+            out_of_order: Arc::new(OutOfOrderPolicy::new(&config, metrics.clone())),
             compaction: Arc::default(),
             config,
             metrics,
         };
-        let store = Arc::new(Self { kv, shared, meta, shards: Mutex::default(), loading: Mutex::default() });
+        let store =
+            Arc::new(Self { kv, shared, meta, shards: Mutex::default(), load_locks: Mutex::default() });
         registry.register_collector(Box::new(StoreSizes(Arc::downgrade(&store))));
         Ok(store)
     }
@@ -163,8 +170,8 @@ impl Store {
         self.shards.lock().values().map(|(_, shard)| Arc::clone(shard)).collect()
     }
 
-    fn loading(&self, shard: ShardId) -> Arc<Mutex<()>> {
-        Arc::clone(self.loading.lock().entry(shard).or_default())
+    fn load_lock(&self, shard: ShardId) -> Arc<Mutex<()>> {
+        Arc::clone(self.load_locks.lock().entry(shard).or_default())
     }
 
     /// Seals days into files from now on. Versions before data format 3 cannot read them.
@@ -172,10 +179,11 @@ impl Store {
         self.shared.compaction.writes_day_files.store(true, Ordering::Relaxed);
     }
 
-    /// Sets the disk space that writing day files may take: `room` bytes, or all `free` ones where that frees space.
-    pub fn set_disk_space(&self, room: u64, free: u64) {
+    /// Sets the disk space that writing day files may use: `available` bytes, or all `free` bytes
+    /// for rewrites that free space.
+    pub fn set_disk_space(&self, available: u64, free: u64) {
         let space = &self.shared.compaction.space;
-        space.room.store(room, Ordering::Relaxed);
+        space.available.store(available, Ordering::Relaxed);
         space.free.store(free, Ordering::Relaxed);
     }
 
@@ -184,9 +192,10 @@ impl Store {
         self.shared.compaction.space.is_exhausted.swap(false, Ordering::Relaxed)
     }
 
-    /// Frees the disk space of the pages that day files have replaced, if there are about `min_bytes`. Blocks.
-    pub fn reclaim(&self, min_bytes: u64) -> Result<(), StorageError> {
-        self.shared.compaction.reclaim(&*self.kv, min_bytes)
+    /// Frees the disk space of the pages that day files have replaced, if they amount to about
+    /// `min_bytes`. Blocks.
+    pub fn reclaim_space(&self, min_bytes: u64) -> Result<(), StorageError> {
+        self.shared.compaction.reclaim_space(&*self.kv, min_bytes)
     }
 
     /// Stages the day files that the local replica of `shard` has, if there is one, so that they are not transferred.
@@ -197,31 +206,33 @@ impl Store {
         }
     }
 
-    /// The replica of `shard` on this node, with its durable state loaded (empty when it is new). The same handle for
-    /// the same shard. Fails when the data belongs to another replica id.
+    /// Returns the replica of `shard` on this node, with its durable state loaded (empty if it is
+    /// new). Repeated calls return the same handle. Fails if the data belongs to another replica
+    /// id.
     pub fn shard(&self, shard: ShardId, replica: ReplicaId) -> Result<Arc<Shard>, StorageError> {
-        let loading = self.loading(shard);
-        let _one = loading.lock();
-        if let Some((known, handle)) = self.shards.lock().get(&shard) {
-            if *known == replica {
+        let load_lock = self.load_lock(shard);
+        let _guard = load_lock.lock();
+        if let Some((open_replica, handle)) = self.shards.lock().get(&shard) {
+            if *open_replica == replica {
                 return Ok(Arc::clone(handle));
             }
             return Err(StorageError::Open {
                 path: format!("data of shard {shard}"),
-                message: format!("it is open as replica {known}, not {replica}"),
+                message: format!("it is open as replica {open_replica}, not {replica}"),
             });
         }
+
         let handle = Arc::new(Shard::open(shard, replica, Arc::clone(&self.kv), self.shared.clone())?);
         self.shards.lock().insert(shard, (replica, Arc::clone(&handle)));
         Ok(handle)
     }
 
-    /// The replicas that are open.
+    /// Returns the shard and replica id of each open replica.
     pub fn open_replicas(&self) -> Vec<(ShardId, ReplicaId)> {
         self.shards.lock().iter().map(|(shard, (replica, _))| (*shard, *replica)).collect()
     }
 
-    /// The replica whose state of the shard is here, open or not.
+    /// Returns the replica whose state of `shard` is stored here, whether or not it is open.
     pub fn replica_of(&self, shard: ShardId) -> Result<Option<ReplicaId>, StorageError> {
         match self.shards.lock().get(&shard) {
             Some((replica, _)) => Ok(Some(*replica)),
@@ -229,31 +240,37 @@ impl Store {
         }
     }
 
-    /// Deletes the state that `replica` has of the shard, if it is that one's; durable when it returns, and to be done again
-    /// after a crash. Whoever still reads it is told `reason`. Blocks, at its end for as long as writing what lies beside it anew
-    /// takes: that gives the space back.
-    pub fn remove(&self, shard: ShardId, replica: ReplicaId, reason: &str) -> Result<(), StorageError> {
-        let loading = self.loading(shard);
-        let one = loading.lock();
+    /// Deletes the shard's state if it belongs to `replica`. Durable on return; must be repeated
+    /// after a crash. Remaining readers fail with `reason`. Blocks, at the end while the database
+    /// compacts the affected files to free the space.
+    pub fn remove_replica(
+        &self,
+        shard: ShardId,
+        replica: ReplicaId,
+        reason: &str,
+    ) -> Result<(), StorageError> {
+        let load_lock = self.load_lock(shard);
+        let guard = load_lock.lock();
         let open = self.shards.lock().get(&shard).cloned();
         let days = match open {
-            Some((known, handle)) if known == replica => {
+            Some((open_replica, handle)) if open_replica == replica => {
                 let days = handle.clear(replica, reason.to_owned())?;
                 self.shards.lock().remove(&shard);
                 days
             }
             None if crate::shard::stored_replica(&*self.kv, shard)? == Some(replica) => {
-                crate::shard::remove(&*self.kv, shard)?
+                crate::shard::remove_shard_data(&*self.kv, shard)?
             }
             Some(_) | None => return Ok(()),
         };
-        drop(one);
-        let ranges = days.iter().flat_map(|day| crate::shard::ranges(shard, *day));
+        drop(guard);
+
+        let ranges = days.iter().flat_map(|day| crate::shard::day_key_ranges(shard, *day));
         for (family, from, until) in
             ranges.filter(|(family, from, until)| self.kv.range_bytes(*family, from, until) > 0)
         {
-            // What is not given back now is when the database next writes these files anew.
-            if let Err(error) = self.kv.compact(family, &from, &until) {
+            // Space that is not freed now is freed when the database next compacts these files.
+            if let Err(error) = self.kv.compact_range(family, &from, &until) {
                 tracing::warn!(shard = shard.0, %error, "disk space of a deleted shard will be reclaimed later");
                 break;
             }
@@ -261,9 +278,10 @@ impl Store {
         Ok(())
     }
 
-    /// Replaces the state of what `incoming` is of by what it holds, whether or not the shard is open; a shard's becomes
-    /// the state of `replica`. Durable when it returns; to be done again after a crash.
-    pub fn install(
+    /// Replaces the state of `subject` with the snapshot in `incoming`, whether or not the shard is
+    /// open. A shard's state then belongs to `replica`. Durable on return; must be repeated after a
+    /// crash.
+    pub fn install_snapshot(
         &self,
         subject: Subject,
         replica: ReplicaId,
@@ -272,12 +290,12 @@ impl Store {
         match subject {
             Subject::Meta => self.meta.install(incoming),
             Subject::Shard(shard) => {
-                let loading = self.loading(shard);
-                let _one = loading.lock();
+                let load_lock = self.load_lock(shard);
+                let _guard = load_lock.lock();
                 let open = self.shards.lock().get(&shard).map(|(_, handle)| Arc::clone(handle));
                 match open {
-                    Some(handle) => handle.install(replica, incoming),
-                    None => crate::shard::replace(&*self.kv, shard, replica, incoming),
+                    Some(handle) => handle.install_snapshot(replica, incoming),
+                    None => crate::shard::replace_shard_records(&*self.kv, shard, replica, incoming),
                 }
             }
         }
@@ -293,12 +311,12 @@ impl Store {
         self.shared.out_of_order.set_window(window_ms);
     }
 
-    /// What the shards here noticed about out-of-order samples while they led.
+    /// Returns the out-of-order warnings that the local shards recorded as leaders.
     pub fn order_warnings(&self) -> Vec<OrderWarning> {
         self.shared.out_of_order.warnings()
     }
 
-    /// The HA pairs that wrote to the shards here while they led.
+    /// Returns the status of the HA pairs that wrote to the local shards while they were leaders.
     pub fn ha_pairs(&self, now_ms: i64) -> Vec<HaPairStatus> {
         self.open_shards().iter().flat_map(|shard| shard.ha_pairs(now_ms)).collect()
     }
@@ -308,12 +326,14 @@ impl Store {
         &self.meta
     }
 
-    /// Flushes several shards (and the meta table) with one flush of the database: cheaper than one by one.
+    /// Flushes several shards and the meta table with a single database flush, which is cheaper
+    /// than flushing each separately.
     pub fn flush(&self, shards: &[Arc<Shard>]) -> Result<(), StorageError> {
-        let meta = self.meta.before_flush();
+        let meta = self.meta.mark_to_flush();
         let mut pending = Vec::with_capacity(shards.len());
         let mut failed = None;
-        // In order of ids, so that two callers cannot wait for each other.
+
+        // Lock shards in id order, so that two callers cannot deadlock.
         let ordered: BTreeMap<ShardId, &Arc<Shard>> = shards.iter().map(|s| (s.id(), s)).collect();
         for shard in ordered.into_values() {
             match shard.begin_flush() {
@@ -324,10 +344,12 @@ impl Store {
                 }
             }
         }
+
         let flushed = self.kv.flush();
         if flushed.is_ok() {
-            self.meta.after_flush(meta);
+            self.meta.record_flushed_mark(meta);
         }
+
         let message = flushed.as_ref().err().map(|e| (e.to_string(), e.is_disk_full()));
         for flush in pending {
             let result = match &message {
@@ -336,41 +358,43 @@ impl Store {
                     Err(StorageError::Io { what: "flush".into(), message: message.clone(), full: *full })
                 }
             };
-            // The first failure is given below.
-            let _ = flush.end(result);
+            // The first error is returned below.
+            let _ = flush.finish(result);
         }
         flushed?;
         failed.map_or(Ok(()), Err)
     }
 
-    /// Figures of one tenant over all shards opened so far, each list cut to `limit`.
+    /// Returns the TSDB status of one tenant over all open shards, with each list truncated to
+    /// `limit` entries.
     pub fn status(&self, tenant: &TenantId, limit: usize) -> Result<StorageStatus, StorageError> {
         let mut sum = StatusSum::default();
         for shard in self.open_shards() {
-            sum.add(&shard.status(tenant)?)?;
+            sum.add(&shard.tsdb_status(tenant)?)?;
         }
         Ok(sum.finish(limit))
     }
 
-    /// Makes a copy of the database in `dir`, which must not be there: of everything that was flushed before this call,
-    /// and consistent. It shares files with this one, so it costs next to nothing and must lie on the same file system.
+    /// Creates a consistent checkpoint of the database in `dir`, which must not exist, with
+    /// everything flushed before this call. The checkpoint shares files with the database, so it is
+    /// nearly free and must be on the same file system.
     pub fn checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
-        self.kv.checkpoint(dir)
+        self.kv.create_checkpoint(dir)
     }
 
-    /// Why the database takes nothing more until the node is started again, if so: its background work met an error that is
-    /// final (a damaged block, a failed fsync). A full disk is no such reason. Reads may go on.
-    pub fn failure(&self) -> Option<String> {
-        self.kv.failure()
+    /// Returns the fatal background error (a corrupt block, a failed fsync) that makes the database
+    /// reject writes until the node restarts, if any. A full disk is not fatal. Reads may continue.
+    pub fn fatal_error(&self) -> Option<String> {
+        self.kv.fatal_error()
     }
 
-    /// The first damaged block of the database's files, or record of the meta table, that was met, if one was: all that is stored beside it is on borrowed time,
-    /// since whatever merges these files stops the database.
-    pub fn damage(&self) -> Option<String> {
-        self.kv.damage().or_else(|| self.meta.damage())
+    /// Returns the first corrupt database block or meta table record that was found, if any. All
+    /// data in the database is then at risk, because any compaction of the affected files stops it.
+    pub fn first_corruption(&self) -> Option<String> {
+        self.kv.first_corruption().or_else(|| self.meta.first_corruption())
     }
 
-    /// Bytes of the database's files.
+    /// Returns the size of the database's files and the day files, in bytes.
     pub fn disk_bytes(&self) -> u64 {
         self.kv.disk_bytes() + self.day_file_bytes()
     }

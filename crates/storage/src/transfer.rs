@@ -25,15 +25,15 @@ use crate::day_file::{DayFile, FileId};
 use crate::kv::{Batch, Family, Kv};
 
 pub(crate) use files::send_file;
-pub use piece::{Piece, partial_file};
+pub use piece::{Piece, partial_file_hash};
 
-/// Version of pieces and of the note of their order.
+/// The format version of pieces and of the order file.
 const VERSION: u8 = 1;
-/// Bytes of records that make a piece full.
-const PIECE: usize = 1 << 20;
-/// Bytes of one write while state is taken over.
-const BATCH: usize = 4 << 20;
-const ORDER: &str = "COMPLETE";
+/// The size in bytes at which a piece of records is full.
+const PIECE_BYTES: usize = 1 << 20;
+/// The size in bytes of one database write while a snapshot is installed.
+const INSTALL_BATCH_BYTES: usize = 4 << 20;
+const ORDER_FILE: &str = "COMPLETE";
 
 const BEGIN: u8 = 0;
 const RECORDS: u8 = 1;
@@ -42,10 +42,10 @@ const END: u8 = 3;
 const FILE: u8 = 4;
 const FILES: u8 = 5;
 
-/// Takes pieces; false = no more are wanted.
+/// A callback that receives the pieces of a snapshot, and returns false to stop the transfer.
 pub type PieceSink<'a> = dyn FnMut(Vec<u8>) -> bool + 'a;
 
-/// What state is of.
+/// The Raft group that a snapshot belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
     /// A shard.
@@ -62,7 +62,7 @@ impl Subject {
             .map_or(Some(Self::Meta), |shard| Some(Self::Shard(ShardId(shard.try_into().ok()?))))
     }
 
-    /// 0 for the meta group, n + 1 for shard n.
+    /// Returns 0 for the meta group, and n + 1 for shard n.
     pub fn number(self) -> u64 {
         match self {
             Self::Shard(shard) => u64::from(shard.0) + 1,
@@ -71,126 +71,132 @@ impl Subject {
     }
 }
 
-/// Makes pieces of records.
+/// Packs database records into the pieces of a snapshot.
 pub(crate) struct Packer<'a> {
-    give: &'a mut PieceSink<'a>,
-    known: &'a HashSet<u128>,
+    sink: &'a mut PieceSink<'a>,
+    known_hashes: &'a HashSet<u128>,
     family: Family,
     body: Vec<u8>,
-    pieces: u64,
-    wanted: bool,
+    piece_count: u64,
+    wants_more: bool,
 }
 
 impl<'a> Packer<'a> {
-    /// Begins with the mark that the records stand at. Pieces in `known` are only named.
+    /// Starts a snapshot by sending the mark at which its records are read. For pieces in
+    /// `known_hashes`, only the hash is sent.
     pub(crate) fn begin(
         subject: Subject,
         mark: &(LogIndex, Vec<u8>),
-        known: &'a HashSet<u128>,
-        give: &'a mut PieceSink<'a>,
+        known_hashes: &'a HashSet<u128>,
+        sink: &'a mut PieceSink<'a>,
     ) -> Self {
         let mut body = vec![BEGIN];
         put_varint(&mut body, subject.number());
         put_varint(&mut body, mark.0.0);
         put_bytes(&mut body, &mark.1);
-        let wanted = give(seal_record(VERSION, &body));
-        Self { give, known, family: Family::Pages, body: Vec::new(), pieces: 0, wanted }
+        let wants_more = sink(seal_record(VERSION, &body));
+        Self { sink, known_hashes, family: Family::Pages, body: Vec::new(), piece_count: 0, wants_more }
     }
 
-    /// Whether the receiver wants more.
-    pub(crate) fn wanted(&self) -> bool {
-        self.wanted
+    /// Returns whether the receiver accepts more pieces.
+    pub(crate) fn receiver_wants_more(&self) -> bool {
+        self.wants_more
     }
 
-    /// Records of `family` follow, of a part that no piece shares with another.
-    pub(crate) fn part(&mut self, family: Family) {
-        self.cut();
+    /// Starts a new section with records of `family`. No piece spans two sections.
+    pub(crate) fn begin_section(&mut self, family: Family) {
+        self.finish_piece();
         self.family = family;
     }
 
-    pub(crate) fn record(&mut self, key: &[u8], value: &[u8]) {
+    pub(crate) fn add_record(&mut self, key: &[u8], value: &[u8]) {
         put_bytes(&mut self.body, key);
         put_bytes(&mut self.body, value);
-        while self.body.len() > PIECE * 2 {
-            let rest = self.body.split_off(PIECE);
-            self.piece(true);
+        while self.body.len() > PIECE_BYTES * 2 {
+            let rest = self.body.split_off(PIECE_BYTES);
+            self.send_piece(true);
             self.body = rest;
         }
-        if self.body.len() >= PIECE {
-            self.cut();
+        if self.body.len() >= PIECE_BYTES {
+            self.finish_piece();
         }
     }
 
-    /// Ends the piece.
-    fn cut(&mut self) {
+    /// Sends the buffered records, if any, as a complete piece.
+    fn finish_piece(&mut self) {
         if !self.body.is_empty() {
-            self.piece(false);
+            self.send_piece(false);
         }
     }
 
-    /// `goes_on`: the last record continues in the next piece.
-    fn piece(&mut self, goes_on: bool) {
-        if !self.wanted {
+    /// Sends the buffered bytes as a piece. `is_continued` means that the last record continues in
+    /// the next piece.
+    fn send_piece(&mut self, is_continued: bool) {
+        if !self.wants_more {
             self.body.clear();
             return;
         }
-        let mut body = vec![RECORDS, family_number(self.family), u8::from(goes_on)];
+
+        let mut body = vec![RECORDS, family_number(self.family), u8::from(is_continued)];
         body.append(&mut self.body);
         let hash = xxh3_128(&body);
-        if self.known.contains(&hash) {
+        if self.known_hashes.contains(&hash) {
             body = vec![SAME];
             body.extend_from_slice(&hash.to_le_bytes());
         }
-        self.pieces += 1;
-        self.wanted = (self.give)(seal_record(VERSION, &body));
+        self.piece_count += 1;
+        self.wants_more = (self.sink)(seal_record(VERSION, &body));
     }
 
     /// Sends a day file that was written since the others were sent.
-    pub(crate) fn file(&mut self, file: &DayFile) -> Result<(), StorageError> {
-        self.wanted = self.wanted && send_file(file, self.known, self.give)?;
+    pub(crate) fn send_day_file(&mut self, file: &DayFile) -> Result<(), StorageError> {
+        self.wants_more = self.wants_more && send_file(file, self.known_hashes, self.sink)?;
         Ok(())
     }
 
-    /// Lists the day files of the state. Without any, the transfer is one that data format 2 knows.
+    /// Sends the list of the snapshot's day files. Sends nothing if there are none, which keeps the
+    /// transfer compatible with data format 2.
     pub(crate) fn list_files(&mut self, files: &[FileId]) {
-        if self.wanted && !files.is_empty() {
+        if self.wants_more && !files.is_empty() {
             let mut body = vec![FILES];
             put_varint(&mut body, files.len() as u64);
-            files.iter().for_each(|file| file.put(&mut body));
-            self.wanted = (self.give)(seal_record(VERSION, &body));
+            files.iter().for_each(|file| file.encode_into(&mut body));
+            self.wants_more = (self.sink)(seal_record(VERSION, &body));
         }
     }
 
     /// Ends the transfer.
-    pub(crate) fn end(mut self) {
-        self.cut();
-        if self.wanted {
+    pub(crate) fn finish(mut self) {
+        self.finish_piece();
+        if self.wants_more {
             let mut body = vec![END];
-            put_varint(&mut body, self.pieces);
-            (self.give)(seal_record(VERSION, &body));
+            put_varint(&mut body, self.piece_count);
+            (self.sink)(seal_record(VERSION, &body));
         }
     }
 }
 
 fn family_number(family: Family) -> u8 {
-    Family::ALL.iter().position(|known| *known == family).unwrap_or_default() as u8
+    Family::ALL.iter().position(|candidate| *candidate == family).unwrap_or_default() as u8
 }
 
-/// State that arrives, in a folder of its own.
+/// A snapshot that is being received, staged in its own directory.
 #[derive(Debug)]
 pub struct IncomingState {
     dir: PathBuf,
     subject: Subject,
     staged: HashSet<u128>,
-    /// The hashes of the complete day files, and the [`partial_file`]s that were found at the beginning.
+    /// The hashes of the complete day files, and the [`partial_file_hash`] of each partial one
+    /// found when the directory was opened.
     files: HashSet<u128>,
     mark: Option<(LogIndex, Vec<u8>)>,
     order: Vec<u128>,
-    complete: bool,
+    is_complete: bool,
 }
 
 impl IncomingState {
-    /// Opens `dir`, making it when it is missing; pieces of an earlier attempt are kept. Complete when all had arrived.
+    /// Opens `dir`, creating it if it is missing. Pieces from an earlier attempt are kept, and the
+    /// snapshot is complete if all of them had arrived.
     pub fn open(dir: &Path, subject: Subject) -> Result<Self, StorageError> {
         let mut incoming = Self {
             dir: dir.to_path_buf(),
@@ -199,35 +205,39 @@ impl IncomingState {
             files: HashSet::new(),
             mark: None,
             order: Vec::new(),
-            complete: false,
+            is_complete: false,
         };
-        std::fs::create_dir_all(dir).map_err(|e| incoming.io("make", &e))?;
-        for entry in std::fs::read_dir(dir).map_err(|e| incoming.io("list", &e))? {
-            let name = entry.map_err(|e| incoming.io("list", &e))?.file_name();
+
+        std::fs::create_dir_all(dir).map_err(|e| incoming.io_error("make", &e))?;
+        for entry in std::fs::read_dir(dir).map_err(|e| incoming.io_error("list", &e))? {
+            let name = entry.map_err(|e| incoming.io_error("list", &e))?.file_name();
             let hash = name.to_str().filter(|name| name.len() == 32);
             incoming.staged.extend(hash.and_then(|name| u128::from_str_radix(name, 16).ok()));
-            incoming.note_staged(&name.to_string_lossy()).map_err(|e| incoming.io("list", &e))?;
+            incoming
+                .register_staged_file(&name.to_string_lossy())
+                .map_err(|e| incoming.io_error("list", &e))?;
         }
-        match std::fs::read(dir.join(ORDER)) {
-            Ok(note) => incoming.read_order(&note)?,
+
+        match std::fs::read(dir.join(ORDER_FILE)) {
+            Ok(order_file) => incoming.read_order(&order_file)?,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => return Err(incoming.io("read", &error)),
+            Err(error) => return Err(incoming.io_error("read", &error)),
         }
         Ok(incoming)
     }
 
-    /// Whether all pieces are there.
+    /// Returns whether all pieces have been received.
     pub fn is_complete(&self) -> bool {
-        self.complete
+        self.is_complete
     }
 
-    /// The mark that the state stands at, once the first piece has come.
+    /// Returns the mark of the snapshot, once the first piece has arrived.
     pub fn mark(&self) -> Option<&(LogIndex, Vec<u8>)> {
         self.mark.as_ref()
     }
 
-    /// The pieces that are there.
-    pub fn known(&self) -> Vec<u128> {
+    /// Returns the hashes of the staged pieces and day files, which the sender can skip.
+    pub fn staged_hashes(&self) -> Vec<u128> {
         self.staged.iter().chain(&self.files).copied().collect()
     }
 
@@ -236,77 +246,79 @@ impl IncomingState {
         !self.files.is_empty()
     }
 
-    /// Starts over with the pieces that are there: another transfer follows.
+    /// Prepares for another transfer, keeping the staged pieces.
     pub fn restart(&mut self) -> Result<(), StorageError> {
-        if self.complete {
-            std::fs::remove_file(self.dir.join(ORDER))
-                .map_err(|e| self.io("remove the order file of", &e))?;
+        if self.is_complete {
+            std::fs::remove_file(self.dir.join(ORDER_FILE))
+                .map_err(|e| self.io_error("remove the order file of", &e))?;
         }
-        (self.complete, self.mark) = (false, None);
+        (self.is_complete, self.mark) = (false, None);
         self.order.clear();
         Ok(())
     }
 
-    /// Keeps a piece; true when it was the last one, and all are on the disk. Fails for pieces that are damaged, out of
-    /// order, or of another state.
-    pub fn take(&mut self, piece: &[u8]) -> Result<bool, StorageError> {
-        let misfit = |what| Err(StorageError::corrupt("a state chunk from another node", what));
+    /// Stages a piece. Returns true if it was the last one and all pieces are on disk. Fails if the
+    /// piece is corrupt, out of order, or from another snapshot.
+    pub fn receive_piece(&mut self, piece: &[u8]) -> Result<bool, StorageError> {
+        let invalid = |reason| Err(StorageError::corrupt("a state chunk from another node", reason));
         match (Piece::decode(piece)?, self.mark.is_some()) {
-            (Piece::File(id, offset, bytes), _) => self.take_file(id, offset, bytes)?,
+            (Piece::File(id, offset, bytes), _) => self.receive_file_bytes(id, offset, bytes)?,
             (Piece::Begin(subject, ..), false) if subject != self.subject => {
-                return misfit("it belongs to another shard");
+                return invalid("it belongs to another shard");
             }
             (Piece::Begin(_, index, mark), false) => self.mark = Some((index, mark.to_vec())),
-            (Piece::Begin(..), true) | (_, false) => return misfit("it is out of order"),
+            (Piece::Begin(..), true) | (_, false) => return invalid("it is out of order"),
             (Piece::Records(hash), _) => {
                 if !self.staged.contains(&hash) {
-                    self.write(&format!("{hash:032x}"), piece)?;
+                    self.write_atomically(&format!("{hash:032x}"), piece)?;
                     self.staged.insert(hash);
                 }
                 self.order.push(hash);
             }
             (Piece::Same(hash), _) if self.staged.contains(&hash) => self.order.push(hash),
             (Piece::Files(files), _) if files.iter().all(|file| self.has_file(*file)) => {
-                File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(|e| self.io("sync", &e))?;
+                File::open(&self.dir)
+                    .and_then(|dir| dir.sync_all())
+                    .map_err(|e| self.io_error("sync", &e))?;
             }
             (Piece::Same(_) | Piece::Files(_), _) => {
-                return misfit("it was expected to exist locally but does not");
+                return invalid("it was expected to exist locally but does not");
             }
             (Piece::End(pieces), _) if pieces == self.order.len() as u64 => {
                 self.write_order()?;
-                self.complete = true;
+                self.is_complete = true;
             }
-            (Piece::End(_), _) => return misfit("chunks are missing before the end"),
+            (Piece::End(_), _) => return invalid("chunks are missing before the end"),
         }
-        Ok(self.complete)
+        Ok(self.is_complete)
     }
 
-    /// Removes the folder.
+    /// Removes the staging directory.
     pub fn remove(&self) -> Result<(), StorageError> {
-        // The note goes first: without it nothing here counts.
-        match std::fs::remove_file(self.dir.join(ORDER)) {
+        // Remove the order file first, because the snapshot counts as incomplete without it.
+        match std::fs::remove_file(self.dir.join(ORDER_FILE)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(self.io("remove", &error));
+                return Err(self.io_error("remove", &error));
             }
             _ => {}
         }
-        std::fs::remove_dir_all(&self.dir).map_err(|e| self.io("remove", &e))
+        std::fs::remove_dir_all(&self.dir).map_err(|e| self.io_error("remove", &e))
     }
 
-    fn io(&self, action: &str, error: &std::io::Error) -> StorageError {
+    fn io_error(&self, action: &str, error: &std::io::Error) -> StorageError {
         StorageError::io(format!("{action} {}", self.dir.display()), error)
     }
 
-    fn write(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
-        let new = self.dir.join(format!("{name}.new"));
+    fn write_atomically(&self, name: &str, bytes: &[u8]) -> Result<(), StorageError> {
+        let temp_path = self.dir.join(format!("{name}.new"));
         let write = || {
-            let mut file = File::create(&new)?;
+            let mut file = File::create(&temp_path)?;
             file.write_all(bytes)?;
             file.sync_all()?;
-            std::fs::rename(&new, self.dir.join(name))?;
+            std::fs::rename(&temp_path, self.dir.join(name))?;
             File::open(&self.dir)?.sync_all()
         };
-        write().map_err(|e| self.io("write to", &e))
+        write().map_err(|e| self.io_error("write to", &e))
     }
 
     fn write_order(&self) -> Result<(), StorageError> {
@@ -319,88 +331,96 @@ impl IncomingState {
         for hash in &self.order {
             body.extend_from_slice(&hash.to_le_bytes());
         }
-        self.write(ORDER, &seal_record(VERSION, &body))
+        self.write_atomically(ORDER_FILE, &seal_record(VERSION, &body))
     }
 
-    fn read_order(&mut self, note: &[u8]) -> Result<(), StorageError> {
-        let bad = |e: DecodeError| {
-            StorageError::corrupt(format!("{}", self.dir.join(ORDER).display()), e.to_string())
+    fn read_order(&mut self, order_file: &[u8]) -> Result<(), StorageError> {
+        let corrupt = |e: DecodeError| {
+            StorageError::corrupt(format!("{}", self.dir.join(ORDER_FILE).display()), e.to_string())
         };
-        let mut reader = Reader::new(open_record(VERSION, note).map_err(bad)?);
-        let subject = reader.varint().map_err(bad)?;
-        let index = LogIndex(reader.varint().map_err(bad)?);
-        let mark = reader.bytes().map_err(bad)?.to_vec();
+
+        let mut reader = Reader::new(open_record(VERSION, order_file).map_err(corrupt)?);
+        let subject = reader.read_varint().map_err(corrupt)?;
+        let index = LogIndex(reader.read_varint().map_err(corrupt)?);
+        let mark = reader.read_bytes().map_err(corrupt)?.to_vec();
         let mut order = Vec::new();
-        for _ in 0..reader.count(16).map_err(bad)? {
-            order.push(reader.u128().map_err(bad)?);
+        for _ in 0..reader.read_count(16).map_err(corrupt)? {
+            order.push(reader.read_u128().map_err(corrupt)?);
         }
-        let complete =
+
+        let is_complete =
             subject == self.subject.number() && order.iter().all(|hash| self.staged.contains(hash));
-        (self.mark, self.order, self.complete) = (complete.then_some((index, mark)), order, complete);
+        (self.mark, self.order, self.is_complete) =
+            (is_complete.then_some((index, mark)), order, is_complete);
         Ok(())
     }
 
     /// Appends the records of a staged piece to `out`. Returns their family, and whether the last one continues in the next piece.
     fn read_piece(&self, hash: u128, out: &mut Vec<u8>) -> Result<(Family, bool), StorageError> {
         let path = self.dir.join(format!("{hash:032x}"));
-        let bad = |message: String| StorageError::corrupt(format!("{}", path.display()), message);
+        let corrupt = |message: String| StorageError::corrupt(format!("{}", path.display()), message);
         let mut piece = Vec::new();
-        File::open(&path).and_then(|mut f| f.read_to_end(&mut piece)).map_err(|e| self.io("read", &e))?;
+        File::open(&path)
+            .and_then(|mut f| f.read_to_end(&mut piece))
+            .map_err(|e| self.io_error("read", &e))?;
 
-        let body = open_record(VERSION, &piece).map_err(|e| bad(e.to_string()))?;
+        let body = open_record(VERSION, &piece).map_err(|e| corrupt(e.to_string()))?;
         if xxh3_128(body) != hash {
-            return Err(bad("its content does not match its name".to_owned()));
+            return Err(corrupt("its content does not match its name".to_owned()));
         }
         let [RECORDS, family, is_continued, records @ ..] = body else {
-            return Err(bad("it holds no records".to_owned()));
+            return Err(corrupt("it holds no records".to_owned()));
         };
-        let family = *Family::ALL.get(usize::from(*family)).ok_or_else(|| bad("an unknown family".into()))?;
+        let family =
+            *Family::ALL.get(usize::from(*family)).ok_or_else(|| corrupt("an unknown family".into()))?;
 
         out.extend_from_slice(records);
         Ok((family, *is_continued != 0))
     }
 
-    /// All records, in order: family, key, value.
-    pub(crate) fn each(
+    /// Calls `visit` with the family, key and value of each record, in order.
+    pub(crate) fn for_each_record(
         &self,
-        mut each: impl FnMut(Family, &[u8], &[u8]) -> Result<(), StorageError>,
+        mut visit: impl FnMut(Family, &[u8], &[u8]) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let mut held: Vec<u8> = Vec::new();
+        let mut buffer: Vec<u8> = Vec::new();
         for hash in &self.order {
             let path = self.dir.join(format!("{hash:032x}"));
-            let bad = |message: String| StorageError::corrupt(format!("{}", path.display()), message);
-            let (family, is_continued) = self.read_piece(*hash, &mut held)?;
+            let corrupt = |message: String| StorageError::corrupt(format!("{}", path.display()), message);
+            let (family, is_continued) = self.read_piece(*hash, &mut buffer)?;
             if is_continued {
                 continue;
             }
-            let mut reader = Reader::new(&held);
+
+            let mut reader = Reader::new(&buffer);
             while !reader.is_empty() {
-                let key = reader.bytes().map_err(|e| bad(e.to_string()))?;
-                let value = reader.bytes().map_err(|e| bad(e.to_string()))?;
-                each(family, key, value)?;
+                let key = reader.read_bytes().map_err(|e| corrupt(e.to_string()))?;
+                let value = reader.read_bytes().map_err(|e| corrupt(e.to_string()))?;
+                visit(family, key, value)?;
             }
-            held.clear();
+            buffer.clear();
         }
         Ok(())
     }
 }
 
-/// Writes what `incoming` holds into `kv`, in writes of a few MiB. `change` may rewrite a value.
-pub(crate) fn write_all(
+/// Writes the records of `incoming` into `kv`, in batches of a few MiB. `map_value` may rewrite a
+/// value.
+pub(crate) fn write_snapshot_records(
     kv: &dyn Kv,
     incoming: &IncomingState,
     allowed: &[Family],
-    change: impl Fn(Family, &[u8], &[u8]) -> Result<Vec<u8>, StorageError>,
+    map_value: impl Fn(Family, &[u8], &[u8]) -> Result<Vec<u8>, StorageError>,
 ) -> Result<(), StorageError> {
     let mut batch = Batch::default();
     let mut bytes = 0;
-    incoming.each(|family, key, value| {
+    incoming.for_each_record(|family, key, value| {
         if !allowed.contains(&family) {
             return Err(StorageError::corrupt("state from another node", "a record of an unexpected family"));
         }
         bytes += key.len() + value.len();
-        batch.put(family, key.to_vec(), change(family, key, value)?);
-        if bytes >= BATCH {
+        batch.put(family, key.to_vec(), map_value(family, key, value)?);
+        if bytes >= INSTALL_BATCH_BYTES {
             bytes = 0;
             kv.write(std::mem::take(&mut batch))?;
         }
@@ -415,27 +435,30 @@ mod tests {
     use crate::page::example;
 
     #[test]
-    fn the_example_of_format_md_is_what_is_written_and_read() {
+    fn pieces_match_the_example_in_format_md() {
         let known = HashSet::new();
         let mut pieces = Vec::new();
-        let mut give = |piece| {
+        let mut sink = |piece| {
             pieces.push(piece);
             true
         };
+
         let mark = (LogIndex(5), b"m".to_vec());
-        let mut packer = Packer::begin(Subject::Meta, &mark, &known, &mut give);
-        packer.part(Family::Meta);
-        packer.record(&[1, b'a'], b"xyz");
-        packer.end();
-        assert_eq!(pieces[1], example::example("state piece"));
+        let mut packer = Packer::begin(Subject::Meta, &mark, &known, &mut sink);
+        packer.begin_section(Family::Meta);
+        packer.add_record(&[1, b'a'], b"xyz");
+        packer.finish();
+        assert_eq!(pieces[1], example::example_bytes("state piece"));
+
         let dir = tempfile::tempdir().unwrap();
         let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();
-        let done: Vec<bool> = pieces.iter().map(|piece| incoming.take(piece).unwrap()).collect();
+        let done: Vec<bool> = pieces.iter().map(|piece| incoming.receive_piece(piece).unwrap()).collect();
         assert_eq!(done, [false, false, true]);
         assert_eq!(incoming.mark(), Some(&mark));
+
         let mut records = Vec::new();
         incoming
-            .each(|family, key, value| {
+            .for_each_record(|family, key, value| {
                 records.push((family, key.to_vec(), value.to_vec()));
                 Ok(())
             })
@@ -444,29 +467,32 @@ mod tests {
     }
 
     #[test]
-    fn a_record_larger_than_a_piece_goes_on_in_the_next() {
+    fn record_larger_than_a_piece_continues_in_the_next() {
         let known = HashSet::new();
-        let large: Vec<u8> = (0..5 * PIECE).map(|i| (i * 7 % 251) as u8).collect();
+        let large: Vec<u8> = (0..5 * PIECE_BYTES).map(|i| (i * 7 % 251) as u8).collect();
         let mut pieces = Vec::new();
-        let mut give = |piece: Vec<u8>| {
-            assert!(piece.len() < 3 * PIECE, "{} bytes", piece.len());
+        let mut sink = |piece: Vec<u8>| {
+            assert!(piece.len() < 3 * PIECE_BYTES, "{} bytes", piece.len());
             pieces.push(piece);
             true
         };
-        let mut packer = Packer::begin(Subject::Meta, &(LogIndex(5), Vec::new()), &known, &mut give);
-        packer.part(Family::Meta);
-        packer.record(b"k", &large);
-        packer.record(b"l", b"small");
-        packer.end();
+
+        let mut packer = Packer::begin(Subject::Meta, &(LogIndex(5), Vec::new()), &known, &mut sink);
+        packer.begin_section(Family::Meta);
+        packer.add_record(b"k", &large);
+        packer.add_record(b"l", b"small");
+        packer.finish();
         assert!(pieces.len() > 4);
+
         let dir = tempfile::tempdir().unwrap();
         let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();
         for piece in &pieces {
-            incoming.take(piece).unwrap();
+            incoming.receive_piece(piece).unwrap();
         }
+
         let mut found = Vec::new();
         incoming
-            .each(|_, key, value| {
+            .for_each_record(|_, key, value| {
                 found.push((key.to_vec(), value == large));
                 Ok(())
             })

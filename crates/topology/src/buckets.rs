@@ -1,34 +1,37 @@
-//! Which scraper has which targets: these are in buckets, and buckets are given to scrapers by a consistent hash that is
-//! weighted, bounded and sticky.
+//! Assigns scrape targets to scrapers. Targets are grouped into buckets, and buckets are assigned
+//! by a consistent hash that is weighted, bounded and sticky.
 //!
-//! A target's bucket is the top of its placement key, so that the writes of a bucket's owner go to one shard
-//! or two. Each bucket prefers one scraper, by a hash of both (rendezvous hashing), and stays where it is
-//! while it can:
+//! A target's bucket is the top bits of its placement key, so the writes for a bucket go to one or
+//! two shards. Each bucket has a preferred scraper (rendezvous hashing) and keeps its current owner
+//! where possible:
 //!
-//! - a scraper that is gone gives up its buckets, and only those move;
-//! - a new one gets those that prefer it, its even share;
-//! - then a scraper with more than [`MOST`] percent of the mean gives some away, as few as will do.
+//! - when a scraper leaves, only its buckets move;
+//! - a new scraper gets the buckets that prefer it, which is an even share;
+//! - then a scraper with more than [`MAX_LOAD_PERCENT`] percent of the mean load sheds as few
+//!   buckets as necessary.
 
 use std::cmp::Reverse;
 
 use model::NodeId;
 
-/// How many buckets there are.
+/// The number of scrape target buckets.
 pub const BUCKETS: usize = 4096;
 
-/// What a scraper may have of the load, in percent of the mean, as far as whole buckets allow.
-pub const MOST: u64 = 115;
+/// The maximum load of a scraper, in percent of the mean, as far as whole buckets allow.
+pub const MAX_LOAD_PERCENT: u64 = 115;
 
-/// What all load together weighs: enough that buckets without any, which weigh 1, hardly count beside it.
-const ALL: u128 = BUCKETS as u128 * 100;
+/// The weight that the total load is scaled to. It is large enough that idle buckets, which weigh
+/// 1, are negligible.
+const TOTAL_WEIGHT: u128 = BUCKETS as u128 * 100;
 
-/// The bucket of the placement key `key`.
-pub fn bucket(key: u64) -> u16 {
+/// Returns the bucket of the placement key `key`.
+pub fn bucket_of_key(key: u64) -> u16 {
     (key >> 52) as u16
 }
 
-/// How much `bucket` prefers `node`: the highest one wins.
-fn preference(bucket: usize, node: NodeId) -> (u64, NodeId) {
+/// Returns the rendezvous hash of `bucket` and `node`. A bucket prefers the node with the highest
+/// score.
+fn rendezvous_score(bucket: usize, node: NodeId) -> (u64, NodeId) {
     // The last step of splitmix64.
     let mut mixed = (bucket as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ node.0;
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -36,100 +39,111 @@ fn preference(bucket: usize, node: NodeId) -> (u64, NodeId) {
     (mixed ^ (mixed >> 31), node)
 }
 
-/// Which of `nodes` the bucket prefers.
-pub fn preferred(bucket: u16, nodes: &[NodeId]) -> Option<NodeId> {
-    nodes.iter().copied().max_by_key(|node| preference(usize::from(bucket), *node))
+/// Returns the node that `bucket` prefers, or `None` if `nodes` is empty.
+pub fn preferred_node(bucket: u16, nodes: &[NodeId]) -> Option<NodeId> {
+    nodes.iter().copied().max_by_key(|node| rendezvous_score(usize::from(bucket), *node))
 }
 
-/// The owner of each bucket, given those before (none at first) and what each bucket costs, in any unit; a missing one
-/// costs nothing. Nobody owns anything when there are no `nodes`.
-pub fn assign(before: &[NodeId], nodes: &[NodeId], loads: &[u64]) -> Vec<NodeId> {
+/// Returns the owner of each bucket, given the previous owners (initially empty) and the load of
+/// each bucket in any unit. A missing load counts as zero. Returns an empty list if `nodes` is
+/// empty.
+pub fn assign_buckets(previous_owners: &[NodeId], nodes: &[NodeId], loads: &[u64]) -> Vec<NodeId> {
     if nodes.is_empty() {
         return Vec::new();
     }
-    let mut shares = Shares::new(nodes, loads);
-    let is_new: Vec<bool> = nodes.iter().map(|node| !before.contains(node)).collect();
-    let mut left = Vec::new();
+
+    let mut assignment = Assignment::new(nodes, loads);
+    let is_new: Vec<bool> = nodes.iter().map(|node| !previous_owners.contains(node)).collect();
+    let mut unassigned = Vec::new();
     for bucket in 0..BUCKETS {
-        let first = shares.by_preference(bucket)[0];
-        let owner = before.get(bucket).and_then(|owner| nodes.iter().position(|node| node == owner));
+        let preferred = assignment.nodes_by_preference(bucket)[0];
+        let owner = previous_owners.get(bucket).and_then(|owner| nodes.iter().position(|node| node == owner));
         match owner {
-            _ if is_new[first] => shares.give(bucket, first),
-            Some(owner) => shares.give(bucket, owner),
-            None => left.push(bucket),
+            _ if is_new[preferred] => assignment.assign_bucket(bucket, preferred),
+            Some(owner) => assignment.assign_bucket(bucket, owner),
+            None => unassigned.push(bucket),
         }
     }
-    // The heavy ones first, while there is room everywhere.
-    left.sort_by_key(|bucket| Reverse(shares.weights[*bucket]));
-    for bucket in left {
-        let order = shares.by_preference(bucket);
-        let has_room = |node: &&usize| shares.sums[**node] + shares.weights[bucket] <= shares.most;
-        let node = order.iter().find(has_room).copied().unwrap_or_else(|| shares.least());
-        shares.give(bucket, node);
+
+    // Assign heavy buckets first, while every node still has spare capacity.
+    unassigned.sort_by_key(|bucket| Reverse(assignment.weights[*bucket]));
+    for bucket in unassigned {
+        let order = assignment.nodes_by_preference(bucket);
+        let has_capacity = |node: &&usize| {
+            assignment.node_weights[**node] + assignment.weights[bucket] <= assignment.max_weight
+        };
+        let node = order.iter().find(has_capacity).copied().unwrap_or_else(|| assignment.least_loaded_node());
+        assignment.assign_bucket(bucket, node);
     }
-    shares.level();
-    shares.owners.iter().map(|owner| nodes[*owner]).collect()
+
+    assignment.rebalance();
+    assignment.owners.iter().map(|owner| nodes[*owner]).collect()
 }
 
-/// Buckets on their way to owners, which are positions in `nodes`.
-struct Shares<'a> {
+/// An assignment of buckets under construction. Owners are indexes into `nodes`.
+struct Assignment<'a> {
     nodes: &'a [NodeId],
     weights: Vec<u64>,
     owners: Vec<usize>,
-    /// What each node has.
-    sums: Vec<u64>,
-    mean: u64,
-    most: u64,
+    /// The total weight of each node's buckets.
+    node_weights: Vec<u64>,
+    mean_weight: u64,
+    max_weight: u64,
 }
 
-impl<'a> Shares<'a> {
+impl<'a> Assignment<'a> {
     fn new(nodes: &'a [NodeId], loads: &[u64]) -> Self {
-        let all: u128 = loads.iter().take(BUCKETS).map(|load| u128::from(*load)).sum();
+        let total_load: u128 = loads.iter().take(BUCKETS).map(|load| u128::from(*load)).sum();
         let load = |bucket: usize| u128::from(loads.get(bucket).copied().unwrap_or(0));
-        let weight = |bucket| 1 + (load(bucket) * ALL).checked_div(all).unwrap_or(0) as u64;
+        let weight = |bucket| 1 + (load(bucket) * TOTAL_WEIGHT).checked_div(total_load).unwrap_or(0) as u64;
         let weights: Vec<u64> = (0..BUCKETS).map(weight).collect();
         let mean = weights.iter().sum::<u64>() / nodes.len() as u64;
+
         Self {
             nodes,
             weights,
             owners: vec![0; BUCKETS],
-            sums: vec![0; nodes.len()],
-            mean,
-            most: mean * MOST / 100,
+            node_weights: vec![0; nodes.len()],
+            mean_weight: mean,
+            max_weight: mean * MAX_LOAD_PERCENT / 100,
         }
     }
 
-    fn by_preference(&self, bucket: usize) -> Vec<usize> {
+    fn nodes_by_preference(&self, bucket: usize) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.nodes.len()).collect();
-        order.sort_by_key(|node| Reverse(preference(bucket, self.nodes[*node])));
+        order.sort_by_key(|node| Reverse(rendezvous_score(bucket, self.nodes[*node])));
         order
     }
 
-    fn give(&mut self, bucket: usize, node: usize) {
+    fn assign_bucket(&mut self, bucket: usize, node: usize) {
         self.owners[bucket] = node;
-        self.sums[node] += self.weights[bucket];
+        self.node_weights[node] += self.weights[bucket];
     }
 
-    fn least(&self) -> usize {
-        (0..self.sums.len()).min_by_key(|node| (self.sums[*node], *node)).unwrap_or(0)
+    fn least_loaded_node(&self) -> usize {
+        (0..self.node_weights.len()).min_by_key(|node| (self.node_weights[*node], *node)).unwrap_or(0)
     }
 
-    /// Has who has too much give to who has least, for as long as that brings them closer to each other.
-    fn level(&mut self) {
+    /// Moves buckets from the most to the least loaded node while the former exceeds `max_weight`
+    /// and a move narrows the gap.
+    fn rebalance(&mut self) {
         loop {
-            let from = (0..self.sums.len()).max_by_key(|node| (self.sums[*node], *node)).unwrap_or(0);
-            let to = self.least();
-            let apart = self.sums[from] - self.sums[to];
-            if self.sums[from] <= self.most {
+            let from = (0..self.node_weights.len())
+                .max_by_key(|node| (self.node_weights[*node], *node))
+                .unwrap_or(0);
+            let to = self.least_loaded_node();
+            let gap = self.node_weights[from] - self.node_weights[to];
+            if self.node_weights[from] <= self.max_weight {
                 return;
             }
-            let gain = |bucket: usize| self.weights[bucket].min(apart.saturating_sub(self.weights[bucket]));
+
+            let gain = |bucket: usize| self.weights[bucket].min(gap.saturating_sub(self.weights[bucket]));
             let owned = (0..BUCKETS).filter(|bucket| self.owners[*bucket] == from);
             let best = owned.max_by_key(|bucket| (gain(*bucket), Reverse(*bucket)));
-            // Where whole buckets cannot be divided better, moving empty ones is of no use.
-            let Some(bucket) = best.filter(|bucket| gain(*bucket) > self.mean / 2000) else { return };
-            self.sums[from] -= self.weights[bucket];
-            self.give(bucket, to);
+            // If whole buckets cannot be divided more evenly, moving empty buckets is pointless.
+            let Some(bucket) = best.filter(|bucket| gain(*bucket) > self.mean_weight / 2000) else { return };
+            self.node_weights[from] -= self.weights[bucket];
+            self.assign_bucket(bucket, to);
         }
     }
 }
@@ -138,54 +152,63 @@ impl<'a> Shares<'a> {
 mod tests {
     use super::*;
 
-    fn nodes(ids: std::ops::Range<u64>) -> Vec<NodeId> {
-        // Ids of nodes are random.
+    fn node_ids(ids: std::ops::Range<u64>) -> Vec<NodeId> {
+        // Real node ids are random.
         ids.map(|id| NodeId((id + 1).wrapping_mul(0xd134_2543_de82_ef95))).collect()
     }
 
-    fn moved(before: &[NodeId], after: &[NodeId], loads: &[u64]) -> f64 {
-        let differs = (0..BUCKETS).filter(|at| before[*at] != after[*at]);
-        differs.map(|at| loads[at]).sum::<u64>() as f64 / loads.iter().sum::<u64>() as f64
+    fn moved_load_fraction(before: &[NodeId], after: &[NodeId], loads: &[u64]) -> f64 {
+        let moved_buckets = (0..BUCKETS).filter(|index| before[*index] != after[*index]);
+        moved_buckets.map(|index| loads[index]).sum::<u64>() as f64 / loads.iter().sum::<u64>() as f64
     }
 
-    /// The largest share, as a multiple of the mean.
-    fn largest(owners: &[NodeId], nodes: &[NodeId], loads: &[u64]) -> f64 {
-        let of =
-            |node: &NodeId| (0..BUCKETS).filter(|at| owners[*at] == *node).map(|at| loads[at]).sum::<u64>();
-        let all: u64 = loads.iter().sum();
-        nodes.iter().map(of).max().unwrap_or(0) as f64 * nodes.len() as f64 / all as f64
+    /// Returns the highest load of any node, as a multiple of the mean.
+    fn max_relative_load(owners: &[NodeId], nodes: &[NodeId], loads: &[u64]) -> f64 {
+        let node_load = |node: &NodeId| {
+            (0..BUCKETS).filter(|index| owners[*index] == *node).map(|index| loads[index]).sum::<u64>()
+        };
+        let total: u64 = loads.iter().sum();
+        nodes.iter().map(node_load).max().unwrap_or(0) as f64 * nodes.len() as f64 / total as f64
     }
 
-    /// `targets` equal ones in buckets that follow from nothing.
-    fn loads(targets: u64) -> Vec<u64> {
+    /// Returns the bucket loads of `targets` equally heavy targets in pseudo-random buckets.
+    fn random_loads(targets: u64) -> Vec<u64> {
         let mut loads = vec![0; BUCKETS];
         for target in 0..targets {
             let key = (target + 7).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            loads[usize::from(bucket(key ^ key << 31))] += 500;
+            loads[usize::from(bucket_of_key(key ^ key << 31))] += 500;
         }
         loads
     }
 
     #[test]
-    fn nobody_has_much_more_than_the_mean_and_one_of_n_moves_an_nth() {
+    fn load_is_bounded_and_adding_or_removing_a_node_moves_only_its_share() {
         for targets in [100, 1000, 10_000] {
-            let loads = loads(targets);
+            let loads = random_loads(targets);
             for n in [1, 2, 3, 4, 7, 12] {
-                let (few, more) = (nodes(0..n), nodes(0..n + 1));
-                let before = assign(&[], &few, &loads);
-                let grown = assign(&before, &more, &loads);
-                let back = assign(&grown, &few, &loads);
-                for (owners, nodes) in [(&before, &few), (&grown, &more), (&back, &few)] {
+                let (few, more) = (node_ids(0..n), node_ids(0..n + 1));
+                let before = assign_buckets(&[], &few, &loads);
+                let grown = assign_buckets(&before, &more, &loads);
+                let shrunk = assign_buckets(&grown, &few, &loads);
+
+                for (owners, nodes) in [(&before, &few), (&grown, &more), (&shrunk, &few)] {
                     // A single target cannot be divided.
                     let bound = 1.16 + nodes.len() as f64 / targets as f64;
-                    let most = largest(owners, nodes, &loads);
-                    assert!(most <= bound, "{targets} targets, {} nodes: {most}", nodes.len());
+                    let max_load = max_relative_load(owners, nodes, &loads);
+                    assert!(max_load <= bound, "{targets} targets, {} nodes: {max_load}", nodes.len());
                 }
-                let nth = 1.0 / (n + 1) as f64;
-                for share in [moved(&before, &grown, &loads), moved(&grown, &back, &loads)] {
-                    assert!(share < nth * 1.5 + 0.05, "{targets} targets, {n} nodes and one: {share} moved");
+
+                let even_share = 1.0 / (n + 1) as f64;
+                for share in [
+                    moved_load_fraction(&before, &grown, &loads),
+                    moved_load_fraction(&grown, &shrunk, &loads),
+                ] {
+                    assert!(
+                        share < even_share * 1.5 + 0.05,
+                        "{targets} targets, {n} nodes and one: {share} moved"
+                    );
                 }
-                assert_eq!(assign(&before, &few, &loads), before, "nothing moves without a reason");
+                assert_eq!(assign_buckets(&before, &few, &loads), before, "nothing moves without a reason");
             }
         }
     }
@@ -193,33 +216,42 @@ mod tests {
     #[test]
     fn few_targets_are_divided_as_evenly_as_possible() {
         for targets in [3, 10, 12] {
-            let loads = loads(targets);
-            let three = nodes(0..3);
-            let owners = assign(&[], &three, &loads);
-            let of =
-                |node| (0..BUCKETS).filter(|at| owners[*at] == node).map(|at| loads[at] / 500).sum::<u64>();
-            let counts: Vec<u64> = three.iter().map(|node| of(*node)).collect();
+            let loads = random_loads(targets);
+            let three = node_ids(0..3);
+            let owners = assign_buckets(&[], &three, &loads);
+            let target_count = |node| {
+                (0..BUCKETS)
+                    .filter(|index| owners[*index] == node)
+                    .map(|index| loads[index] / 500)
+                    .sum::<u64>()
+            };
+            let counts: Vec<u64> = three.iter().map(|node| target_count(*node)).collect();
             assert_eq!(counts.iter().sum::<u64>(), targets);
             assert!(counts.iter().all(|count| count.abs_diff(targets / 3) <= 1), "{counts:?}");
         }
-        assert_eq!(assign(&[], &[], &[]), []);
+        assert_eq!(assign_buckets(&[], &[], &[]), []);
     }
 
     #[test]
-    fn load_that_shifts_moves_no_more_than_it_must() {
-        let three = nodes(0..3);
-        let mut loads = loads(3000);
-        let before = assign(&[], &three, &loads);
-        // What one node has becomes a tenth heavier: within the bound.
-        let mut more = loads.clone();
-        (0..BUCKETS).filter(|at| before[*at] == three[0]).for_each(|at| more[at] += more[at] / 10);
-        assert_eq!(assign(&before, &three, &more), before);
-        (0..BUCKETS).filter(|at| before[*at] == three[0]).for_each(|at| loads[at] *= 2);
-        let after = assign(&before, &three, &loads);
-        assert!(largest(&after, &three, &loads) <= 1.16);
-        assert!(moved(&before, &after, &loads) < 0.2);
+    fn load_shift_moves_only_necessary_buckets() {
+        let three = node_ids(0..3);
+        let mut loads = random_loads(3000);
+        let before = assign_buckets(&[], &three, &loads);
+
+        // One node's load grows by a tenth, which is within the bound.
+        let mut heavier = loads.clone();
+        (0..BUCKETS)
+            .filter(|index| before[*index] == three[0])
+            .for_each(|index| heavier[index] += heavier[index] / 10);
+        assert_eq!(assign_buckets(&before, &three, &heavier), before);
+
+        (0..BUCKETS).filter(|index| before[*index] == three[0]).for_each(|index| loads[index] *= 2);
+        let after = assign_buckets(&before, &three, &loads);
+        assert!(max_relative_load(&after, &three, &loads) <= 1.16);
+        assert!(moved_load_fraction(&before, &after, &loads) < 0.2);
+
         for bucket in 0..BUCKETS as u16 {
-            assert_eq!(preferred(bucket, &[]), None);
+            assert_eq!(preferred_node(bucket, &[]), None);
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Placement: the placement key of a series, the source of its rows, and the shard map from key and sample time to shard. It
 //! also decides which nodes get replicas, votes, leaderships and scrape targets.
 //!
-//! Everything is a pure function. Storing and distributing the shard map and carrying out placements happen elsewhere; this
-//! crate knows neither Raft nor the network.
+//! The crate consists of pure functions and depends on neither Raft nor the network. Other crates
+//! store and distribute the shard map and carry out placements.
 //!
-//! Reading order: [`placement`] (labels to key), [`shard_map`] (key and time to shard), [`encoding`] (the map as
-//! bytes), [`replicas`] (shards to nodes), [`moves`] (to other nodes), [`space`] (room for them),
-//! [`buckets`] (scrape targets to nodes).
+//! Reading order: [`group_shards_by_node`] (labels to key), [`shard_map`] (key and time to shard),
+//! [`encoding`] (the map as bytes), [`replicas`] (shards to nodes), [`moves`] (moving replicas
+//! between nodes), [`space`] (disk space for replicas), [`buckets`] (scrape targets to nodes).
 
 pub mod buckets;
 pub mod encoding;
@@ -16,22 +16,22 @@ pub mod replicas;
 pub mod shard_map;
 pub mod space;
 
-pub use placement::{Placement, SourceKey, family_key, place, placement_key, source_key};
+pub use placement::{Placement, SourceKey, family_key, place_series, placement_key, source_key};
 pub use shard_map::{KeyRange, MapVersion, ShardMap, day_of};
 
-/// Why a shard map, or its bytes, is not accepted.
+/// An error from validating or decoding a shard map.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TopologyError {
-    /// The bytes end early or hold an impossible number.
+    /// The encoded map is truncated or holds an out-of-range number at this byte offset.
     #[error("shard map bytes are corrupt at offset {0}")]
-    Damaged(usize),
-    /// Bytes follow the end of the map.
+    Corrupt(usize),
+    /// This number of extra bytes follows the encoded map.
     #[error("shard map has {0} trailing bytes")]
-    Trailing(usize),
-    /// The map was made under a placement scheme that this build does not know.
+    TrailingBytes(usize),
+    /// The map uses a placement scheme that this build does not support.
     #[error("unknown placement scheme {0}, this binary supports {known}", known = shard_map::SCHEME)]
     UnknownScheme(u32),
-    /// The list of versions is empty, not ascending, or does not begin with the beginning of time.
+    /// The list of versions is empty, is not ascending, or does not start at day `i64::MIN`.
     #[error("shard map version {0} is out of order")]
     VersionOrder(usize),
     /// The ranges of a version do not begin at key 0 or are not strictly ascending.
@@ -39,7 +39,7 @@ pub enum TopologyError {
     RangeOrder {
         /// Index of the version.
         version: usize,
-        /// Index of the range in it.
+        /// Index of the range within the version.
         range: usize,
     },
 }

@@ -12,188 +12,200 @@ use model::{NodeId, ShardId};
 use crate::replicas::Site;
 use crate::space::Space;
 
-/// Steps for balance narrow the spread of loads by at least so much of what a node has on average.
-const SLACK: f64 = 0.1;
+/// A balancing move must narrow the load gap by at least this fraction of the mean node load.
+const BALANCE_TOLERANCE: f64 = 0.1;
 
-/// What a node may have of copies.
+/// Whether a node can receive and keep replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeCapacity {
-    /// It gets copies.
+    /// The node can receive replicas.
     Open,
-    /// It keeps what it has and gets nothing more just now.
+    /// The node keeps its replicas but currently receives no new ones.
     Closed,
-    /// What it has goes to others, and is as good as any until then.
+    /// The node's replicas move to other nodes, and remain fully valid until then.
     Drained,
-    /// It is gone: what it has counts as lost.
+    /// The node is gone, and its replicas count as lost.
     Lost,
 }
 
-/// The copies of a shard.
+/// The placement of one shard's replicas.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ShardReplicas {
-    /// Nodes with a copy that stays.
-    pub on: BTreeSet<NodeId>,
-    /// Nodes whose copy goes once others have arrived: until then only what is lost changes. They can keep it.
+    /// The nodes with a replica that is not leaving.
+    pub nodes: BTreeSet<NodeId>,
+    /// The nodes whose replica is removed once its replacement has arrived. Until then, only lost
+    /// replicas of the shard are replaced. A leaving node may be chosen to keep its replica.
     pub leaving: BTreeSet<NodeId>,
-    /// Whether nobody leads the shard: then nothing can change who has copies.
-    pub stuck: bool,
-    /// What a copy costs its node: the shard's part of everything, where all shards together are 1.
+    /// Whether the shard has no leader, in which case its membership cannot change.
+    pub is_leaderless: bool,
+    /// The load that one replica puts on its node. The weights of all shards sum to 1.
     pub weight: f64,
 }
 
 impl ShardReplicas {
-    /// Whether copies are on their way.
-    pub fn moves(&self) -> bool {
+    /// Whether a replica move is in progress.
+    pub fn is_moving(&self) -> bool {
         !self.leaving.is_empty()
     }
 }
 
-/// A copy that comes, goes, or both.
+/// The addition, removal or move of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaChange {
-    /// The shard.
+    /// The shard whose replicas change.
     pub shard: ShardId,
-    /// Who has a copy no more.
+    /// The node that loses its replica, if any.
     pub from: Option<NodeId>,
-    /// Who gets one.
+    /// The node that receives a replica, if any.
     pub to: Option<NodeId>,
 }
 
-/// What nodes have, in parts of everything.
+/// The load of each node: the sum of the weights of its replicas.
 pub type Loads = BTreeMap<NodeId, f64>;
 
-/// Who has what.
+/// The placement of all replicas on nodes, which is the input for planning moves.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Layout {
-    /// The nodes that store.
+    /// The nodes with the `store` role.
     pub nodes: BTreeMap<NodeId, (Site, NodeCapacity)>,
-    /// All shards.
+    /// The replicas of every shard.
     pub shards: BTreeMap<ShardId, ShardReplicas>,
-    /// How many copies a shard should have.
-    pub factor: usize,
-    /// Copies on their way to nodes.
-    pub arriving: BTreeMap<NodeId, usize>,
-    /// How many may be on their way to one.
-    pub at_once: usize,
-    /// The sizes of nodes and shards; `None` plans without regard to them.
+    /// The desired number of replicas per shard.
+    pub replication_factor: usize,
+    /// The number of replicas that are being transferred to each node.
+    pub incoming_transfers: BTreeMap<NodeId, usize>,
+    /// The maximum number of concurrent transfers to one node.
+    pub max_incoming_transfers: usize,
+    /// The sizes of nodes and shards. With `None`, planning ignores disk space.
     pub space: Option<Space>,
 }
 
 impl Layout {
-    /// What every shard weighs, of its bytes and active series: the mean of its parts of both and of the number of shards.
-    pub fn weigh(&mut self, loads: &BTreeMap<ShardId, (u64, u64)>) {
+    /// Sets the weight of each shard from its (bytes, active series) in `loads`. The weight is the
+    /// mean of the shard's shares of all bytes, of all series and of the number of shards.
+    pub fn set_shard_weights(&mut self, loads: &BTreeMap<ShardId, (u64, u64)>) {
         let load = |shard: &ShardId| loads.get(shard).copied().unwrap_or_default();
         let sum =
-            |part: fn((u64, u64)) -> u64| self.shards.keys().map(|shard| part(load(shard)) as f64).sum();
+            |field: fn((u64, u64)) -> u64| self.shards.keys().map(|shard| field(load(shard)) as f64).sum();
         let (bytes, series): (f64, f64) = (sum(|load| load.0), sum(|load| load.1));
-        let even = 1.0 / self.shards.len().max(1) as f64;
-        let part = |of: u64, all: f64| if all > 0.0 { of as f64 / all } else { even };
-        for (shard, copies) in &mut self.shards {
-            let (own_bytes, own_series) = load(shard);
-            copies.weight = (part(own_bytes, bytes) + part(own_series, series) + even) / 3.0;
+
+        let even_share = 1.0 / self.shards.len().max(1) as f64;
+        let share = |amount: u64, total: f64| if total > 0.0 { amount as f64 / total } else { even_share };
+        for (shard, replicas) in &mut self.shards {
+            let (shard_bytes, shard_series) = load(shard);
+            replicas.weight = (share(shard_bytes, bytes) + share(shard_series, series) + even_share) / 3.0;
         }
     }
 
-    fn room(&self, node: NodeId) -> NodeCapacity {
-        // Who is no member any more has nothing.
-        self.nodes.get(&node).map_or(NodeCapacity::Lost, |(_, room)| *room)
+    fn node_capacity(&self, node: NodeId) -> NodeCapacity {
+        // A node that is no longer a member counts as lost.
+        self.nodes.get(&node).map_or(NodeCapacity::Lost, |(_, capacity)| *capacity)
     }
 
-    /// How many of `nodes` are in the zone of `node`.
-    fn crowd(&self, node: NodeId, nodes: &BTreeSet<NodeId>) -> usize {
+    /// Counts the other members of `nodes` that are in the same zone as `node`.
+    fn replicas_in_same_zone(&self, node: NodeId, nodes: &BTreeSet<NodeId>) -> usize {
         let site = |node: &NodeId| self.nodes.get(node).map(|(site, _)| site);
-        let Some(own) = site(&node) else {
+        let Some(node_site) = site(&node) else {
             return nodes.iter().filter(|other| site(other).is_none()).count();
         };
         nodes
             .iter()
-            .filter(|other| **other != node && site(other).is_some_and(|site| own.is_beside(site)))
+            .filter(|other| {
+                **other != node && site(other).is_some_and(|site| node_site.is_in_same_zone(site))
+            })
             .count()
     }
 
-    /// What each node has.
-    pub fn loads(&self) -> Loads {
+    /// Returns the load of each node.
+    pub fn node_loads(&self) -> Loads {
         let mut loads: Loads = self.nodes.keys().map(|node| (*node, 0.0)).collect();
-        for copies in self.shards.values() {
-            for node in &copies.on {
-                *loads.entry(*node).or_default() += copies.weight;
+        for replicas in self.shards.values() {
+            for node in &replicas.nodes {
+                *loads.entry(*node).or_default() += replicas.weight;
             }
         }
         loads
     }
 
-    fn has_free_transfer(&self, node: NodeId) -> bool {
-        self.arriving.get(&node).copied().unwrap_or(0) < self.at_once
+    fn can_start_transfer(&self, node: NodeId) -> bool {
+        self.incoming_transfers.get(&node).copied().unwrap_or(0) < self.max_incoming_transfers
     }
 
-    /// Whether `node` is open and has room for `shard`. A replica that is still there needs none.
-    pub fn accepts(&self, shard: ShardId, node: NodeId) -> bool {
-        let is_there = self.shards.get(&shard).is_some_and(|replicas| replicas.leaving.contains(&node));
+    /// Whether `node` is open and has space for `shard`. A node that still holds a leaving replica
+    /// needs no extra space.
+    pub fn can_accept_replica(&self, shard: ShardId, node: NodeId) -> bool {
+        let holds_replica = self.shards.get(&shard).is_some_and(|replicas| replicas.leaving.contains(&node));
 
-        self.room(node) == NodeCapacity::Open
-            && (is_there || self.space.as_ref().is_none_or(|space| space.fits(shard, node)))
+        self.node_capacity(node) == NodeCapacity::Open
+            && (holds_replica || self.space.as_ref().is_none_or(|space| space.replica_fits(shard, node)))
     }
 
-    /// The nodes in the best zones for a replica that joins those `on` other nodes, or replaces the one on `from`. Includes
-    /// nodes that cannot take it now.
-    fn candidates(&self, on: &BTreeSet<NodeId>, from: Option<NodeId>) -> Vec<NodeId> {
-        let others = on.iter().copied().filter(|node| Some(*node) != from).collect();
+    /// Returns the nodes in the best zones for a replica that joins the replicas on `current`, or
+    /// replaces the one on `from`. Includes nodes that cannot accept it right now.
+    fn candidates_in_best_zones(&self, current: &BTreeSet<NodeId>, from: Option<NodeId>) -> Vec<NodeId> {
+        let others = current.iter().copied().filter(|node| Some(*node) != from).collect();
         let ranked: Vec<(usize, NodeId)> = self
             .nodes
             .iter()
-            .filter(|(node, (_, capacity))| *capacity < NodeCapacity::Drained && !on.contains(node))
-            .map(|(node, _)| (self.crowd(*node, &others), *node))
+            .filter(|(node, (_, capacity))| *capacity < NodeCapacity::Drained && !current.contains(node))
+            .map(|(node, _)| (self.replicas_in_same_zone(*node, &others), *node))
             .collect();
 
-        let best = ranked.iter().map(|(crowd, _)| *crowd).min();
-        ranked.into_iter().filter(|(crowd, _)| Some(*crowd) == best).map(|(_, node)| node).collect()
+        let best = ranked.iter().map(|(same_zone, _)| *same_zone).min();
+        ranked.into_iter().filter(|(same_zone, _)| Some(*same_zone) == best).map(|(_, node)| node).collect()
     }
 
-    /// The node that can take the replica of `shard` from node `from` now.
-    fn target(&self, shard: ShardId, from: NodeId, loads: &Loads) -> Option<NodeId> {
+    /// Picks a node that can take over the replica of `shard` from node `from` right now.
+    fn pick_move_target(&self, shard: ShardId, from: NodeId, loads: &Loads) -> Option<NodeId> {
         let replicas = self.shards.get(&shard)?;
         let needs_transfer = |node: &NodeId| !replicas.leaving.contains(node);
 
-        self.candidates(&replicas.on, Some(from))
+        self.candidates_in_best_zones(&replicas.nodes, Some(from))
             .into_iter()
-            .filter(|node| self.has_free_transfer(*node) && self.accepts(shard, *node))
+            .filter(|node| self.can_start_transfer(*node) && self.can_accept_replica(shard, *node))
             .min_by(|a, b| needs_transfer(a).cmp(&needs_transfer(b)).then(loads[a].total_cmp(&loads[b])))
     }
 
-    /// Whether a shard has too few replicas although there are enough nodes. Its moves end first.
+    /// Whether a shard has too few replicas although there are enough nodes. Moves in progress must
+    /// finish first.
     fn lacks_replicas(&self, replicas: &ShardReplicas) -> bool {
         let usable = self.nodes.values().filter(|(_, capacity)| *capacity < NodeCapacity::Drained);
 
-        replicas.on.len() < self.factor
-            && !replicas.moves()
-            && !replicas.stuck
-            && usable.count() >= self.factor
+        replicas.nodes.len() < self.replication_factor
+            && !replicas.is_moving()
+            && !replicas.is_leaderless
+            && usable.count() >= self.replication_factor
     }
 
-    /// The nodes for all missing replicas of `shard`, or `None`: two voters are less available than one.
-    fn targets_for_missing(&self, shard: ShardId) -> Option<Vec<NodeId>> {
-        let loads = self.loads();
-        let mut on = self.shards.get(&shard)?.on.clone();
+    /// Picks nodes for all missing replicas of `shard`. Returns `None` rather than a partial
+    /// result, because two voters are less available than one.
+    fn pick_targets_for_missing_replicas(&self, shard: ShardId) -> Option<Vec<NodeId>> {
+        let loads = self.node_loads();
+        let mut nodes = self.shards.get(&shard)?.nodes.clone();
         let mut targets = Vec::new();
 
-        while on.len() < self.factor {
-            let accepting = self.candidates(&on, None).into_iter().filter(|node| self.accepts(shard, *node));
+        while nodes.len() < self.replication_factor {
+            let accepting = self
+                .candidates_in_best_zones(&nodes, None)
+                .into_iter()
+                .filter(|node| self.can_accept_replica(shard, *node));
             let target = accepting.min_by(|a, b| loads[a].total_cmp(&loads[b]))?;
-            on.insert(target);
+            nodes.insert(target);
             targets.push(target);
         }
         Some(targets)
     }
 
-    /// Adds the missing replicas for which there is room, and returns them. Shards with the fewest replicas come first.
-    pub fn add_missing(&mut self) -> Vec<(ShardId, NodeId)> {
+    /// Adds the missing replicas for which there is space, and returns them. Shards with the fewest
+    /// replicas come first.
+    pub fn add_missing_replicas(&mut self) -> Vec<(ShardId, NodeId)> {
         let lacking = self.shards.iter().filter(|(_, replicas)| self.lacks_replicas(replicas));
-        let lacking: BTreeSet<_> = lacking.map(|(shard, replicas)| (replicas.on.len(), *shard)).collect();
+        let lacking: BTreeSet<_> = lacking.map(|(shard, replicas)| (replicas.nodes.len(), *shard)).collect();
 
         let mut added = Vec::new();
         for (_, shard) in lacking {
-            for node in self.targets_for_missing(shard).unwrap_or_default() {
-                self.apply(&ReplicaChange { shard, from: None, to: Some(node) }, false);
+            for node in self.pick_targets_for_missing_replicas(shard).unwrap_or_default() {
+                self.apply_change(&ReplicaChange { shard, from: None, to: Some(node) }, false);
                 added.push((shard, node));
             }
         }
@@ -204,153 +216,190 @@ impl Layout {
     pub fn needs_changes(&self) -> bool {
         self.shards.values().any(|replicas| {
             self.lacks_replicas(replicas)
-                || replicas.on.len() > self.factor
+                || replicas.nodes.len() > self.replication_factor
                 || !self.candidates_for_eviction(replicas).is_empty()
         })
     }
 
-    /// The shards that need a new replica for which no node in the best zones is known to have room.
-    pub fn waiting_for_space(&self) -> Vec<ShardId> {
+    /// Returns the shards that need a new replica for which no node in the best zones is known to
+    /// have space.
+    pub fn shards_waiting_for_space(&self) -> Vec<ShardId> {
         let waiting = self.shards.iter().filter(|(shard, replicas)| {
             if self.lacks_replicas(replicas) {
-                return self.targets_for_missing(**shard).is_none();
+                return self.pick_targets_for_missing_replicas(**shard).is_none();
             }
             let candidates = self.candidates_for_eviction(replicas);
-            !replicas.stuck
+            !replicas.is_leaderless
                 && !candidates.is_empty()
-                && !candidates.iter().any(|node| self.accepts(**shard, *node))
+                && !candidates.iter().any(|node| self.can_accept_replica(**shard, *node))
         });
         waiting.map(|(shard, _)| *shard).collect()
     }
 
-    /// The lost or drained node whose replica moves next.
+    /// Returns the lost or drained node whose replica moves next.
     fn next_eviction(&self, replicas: &ShardReplicas) -> Option<NodeId> {
-        let least = if replicas.moves() { NodeCapacity::Lost } else { NodeCapacity::Drained };
+        let threshold = if replicas.is_moving() { NodeCapacity::Lost } else { NodeCapacity::Drained };
         replicas
-            .on
+            .nodes
             .iter()
             .copied()
-            .filter(|node| self.room(*node) >= least)
-            .max_by_key(|node| self.room(*node))
+            .filter(|node| self.node_capacity(*node) >= threshold)
+            .max_by_key(|node| self.node_capacity(*node))
     }
 
     fn candidates_for_eviction(&self, replicas: &ShardReplicas) -> Vec<NodeId> {
-        self.next_eviction(replicas).map(|from| self.candidates(&replicas.on, Some(from))).unwrap_or_default()
+        self.next_eviction(replicas)
+            .map(|from| self.candidates_in_best_zones(&replicas.nodes, Some(from)))
+            .unwrap_or_default()
     }
 
-    /// The number of zones with nodes that are not drained. A node without a zone counts as one.
-    pub fn zones(&self) -> usize {
+    /// Counts the zones with nodes that are not drained. A node without a zone counts as a separate
+    /// zone.
+    pub fn zone_count(&self) -> usize {
         let in_use = self.nodes.values().filter(|(_, capacity)| *capacity != NodeCapacity::Drained);
         in_use.map(|(site, _)| site.zone_key()).collect::<BTreeSet<_>>().len()
     }
 
-    /// The replicated shards that have a quorum in one of several zones, and so fail with that zone.
-    pub fn with_quorum_in_one_zone(&self) -> Vec<ShardId> {
-        if self.zones() < 2 {
+    /// Returns the replicated shards that have a quorum in one of several zones, and so fail with
+    /// that zone.
+    pub fn shards_with_quorum_in_one_zone(&self) -> Vec<ShardId> {
+        if self.zone_count() < 2 {
             return Vec::new();
         }
 
-        let exposed = self.shards.iter().filter(|(_, ShardReplicas { on, .. })| {
-            on.len() > 1 && on.iter().any(|node| (self.crowd(*node, on) + 1) * 2 > on.len())
+        let exposed = self.shards.iter().filter(|(_, ShardReplicas { nodes: on, .. })| {
+            on.len() > 1 && on.iter().any(|node| (self.replicas_in_same_zone(*node, on) + 1) * 2 > on.len())
         });
         exposed.map(|(shard, _)| *shard).collect()
     }
 
-    /// The next changes that do not wait for quiet times, all of one shard: shards with the fewest copies left first.
-    pub fn due(&self) -> Vec<ReplicaChange> {
-        let alive = |copies: &ShardReplicas| {
-            copies.on.iter().filter(|node| self.room(**node) != NodeCapacity::Lost).count()
+    /// Returns the next changes that, unlike balancing, do not wait for a quiet cluster. They all
+    /// concern one shard; shards with the fewest live replicas come first.
+    pub fn next_required_changes(&self) -> Vec<ReplicaChange> {
+        let live_replicas = |replicas: &ShardReplicas| {
+            replicas.nodes.iter().filter(|node| self.node_capacity(**node) != NodeCapacity::Lost).count()
         };
-        // Mostly none: what follows looks at each closely.
-        let may = |copies: &ShardReplicas| {
-            let leaves = || copies.on.iter().any(|node| self.room(*node) >= NodeCapacity::Drained);
-            !copies.stuck && (copies.on.len() > self.factor || leaves())
+
+        // A cheap filter before the detailed check below. Usually no shard passes it.
+        let may_need_change = |replicas: &ShardReplicas| {
+            let needs_eviction =
+                || replicas.nodes.iter().any(|node| self.node_capacity(*node) >= NodeCapacity::Drained);
+            !replicas.is_leaderless && (replicas.nodes.len() > self.replication_factor || needs_eviction())
         };
-        let mut shards: Vec<_> = self.shards.iter().filter(|(_, copies)| may(copies)).collect();
+        let mut shards: Vec<_> =
+            self.shards.iter().filter(|(_, replicas)| may_need_change(replicas)).collect();
         if shards.is_empty() {
             return Vec::new();
         }
-        shards.sort_by_cached_key(|(shard, copies)| (alive(copies), **shard));
-        let loads = self.loads();
-        let due = shards.into_iter().map(|(shard, copies)| self.due_of(*shard, copies, &loads));
-        due.into_iter().find(|changes| !changes.is_empty()).unwrap_or_default()
+
+        shards.sort_by_cached_key(|(shard, replicas)| (live_replicas(replicas), **shard));
+        let loads = self.node_loads();
+        let per_shard = shards
+            .into_iter()
+            .map(|(shard, replicas)| self.required_changes_for_shard(*shard, replicas, &loads));
+        per_shard.into_iter().find(|changes| !changes.is_empty()).unwrap_or_default()
     }
 
-    fn due_of(&self, shard: ShardId, copies: &ShardReplicas, loads: &Loads) -> Vec<ReplicaChange> {
+    fn required_changes_for_shard(
+        &self,
+        shard: ShardId,
+        replicas: &ShardReplicas,
+        loads: &Loads,
+    ) -> Vec<ReplicaChange> {
         let change = |from, to| ReplicaChange { shard, from: Some(from), to };
-        if copies.on.len() > self.factor && !copies.moves() {
-            let (mut on, mut gone) = (copies.on.clone(), Vec::new());
-            while on.len() > self.factor.max(1) {
-                let worst = on.iter().copied().max_by(|a, b| {
-                    let key = |node: NodeId| (self.room(node), self.crowd(node, &on));
+
+        if replicas.nodes.len() > self.replication_factor && !replicas.is_moving() {
+            let (mut remaining, mut removals) = (replicas.nodes.clone(), Vec::new());
+            while remaining.len() > self.replication_factor.max(1) {
+                let worst = remaining.iter().copied().max_by(|a, b| {
+                    let key = |node: NodeId| {
+                        (self.node_capacity(node), self.replicas_in_same_zone(node, &remaining))
+                    };
                     let load = |node: &NodeId| loads.get(node).copied().unwrap_or(0.0);
                     key(*a).cmp(&key(*b)).then(load(a).total_cmp(&load(b))).then(a.cmp(b))
                 });
                 let Some(worst) = worst else { break };
-                on.remove(&worst);
-                gone.push(change(worst, None));
+                remaining.remove(&worst);
+                removals.push(change(worst, None));
             }
-            return gone;
+            return removals;
         }
-        let Some(from) = self.next_eviction(copies) else { return Vec::new() };
-        self.target(shard, from, loads).map(|to| change(from, Some(to))).into_iter().collect()
+
+        let Some(from) = self.next_eviction(replicas) else { return Vec::new() };
+        self.pick_move_target(shard, from, loads).map(|to| change(from, Some(to))).into_iter().collect()
     }
 
-    /// The next copy that moves for the sake of zones or balance; `None` when all is well. While a node is not open for lack of
-    /// health nobody should ask.
-    pub fn balancing(&self) -> Option<ReplicaChange> {
-        self.apart().or_else(|| self.even())
+    /// Returns the next move that improves zone spread or load balance, or `None` if none is
+    /// needed. Do not call this while a node is closed because it is unhealthy.
+    pub fn next_balancing_move(&self) -> Option<ReplicaChange> {
+        self.next_zone_spreading_move().or_else(|| self.next_load_balancing_move())
     }
 
-    /// A copy that shares a zone with another one and need not.
-    fn apart(&self) -> Option<ReplicaChange> {
-        let open = self.nodes.values().filter(|(_, room)| *room == NodeCapacity::Open);
+    /// Returns a move for a replica that needlessly shares a zone with another replica of its
+    /// shard.
+    fn next_zone_spreading_move(&self) -> Option<ReplicaChange> {
+        let open = self.nodes.values().filter(|(_, capacity)| *capacity == NodeCapacity::Open);
         let zones = open.map(|(site, _)| site.zone_key()).collect::<BTreeSet<_>>().len();
-        let loads = self.loads();
-        let free = self.shards.iter().filter(|(_, copies)| !copies.moves() && !copies.stuck);
-        free.into_iter().find_map(|(shard, copies)| {
-            let from = copies.on.iter().copied().max_by_key(|node| self.crowd(*node, &copies.on))?;
-            // Copies in as many zones as there are can be no further apart.
-            let sites = copies.on.iter().filter_map(|node| self.nodes.get(node));
-            if self.crowd(from, &copies.on) == 0
+        let loads = self.node_loads();
+
+        let movable =
+            self.shards.iter().filter(|(_, replicas)| !replicas.is_moving() && !replicas.is_leaderless);
+        movable.into_iter().find_map(|(shard, replicas)| {
+            let from = replicas
+                .nodes
+                .iter()
+                .copied()
+                .max_by_key(|node| self.replicas_in_same_zone(*node, &replicas.nodes))?;
+            // Replicas that already cover every zone cannot be spread further.
+            let sites = replicas.nodes.iter().filter_map(|node| self.nodes.get(node));
+            if self.replicas_in_same_zone(from, &replicas.nodes) == 0
                 || sites.map(|(site, _)| site.zone_key()).collect::<BTreeSet<_>>().len() >= zones
             {
                 return None;
             }
-            let (to, others) = (self.target(*shard, from, &loads)?, without(&copies.on, from));
-            let better = self.crowd(to, &others) < self.crowd(from, &others);
-            better.then_some(ReplicaChange { shard: *shard, from: Some(from), to: Some(to) })
+
+            let (to, others) =
+                (self.pick_move_target(*shard, from, &loads)?, without_node(&replicas.nodes, from));
+            let improves_spread =
+                self.replicas_in_same_zone(to, &others) < self.replicas_in_same_zone(from, &others);
+            improves_spread.then_some(ReplicaChange { shard: *shard, from: Some(from), to: Some(to) })
         })
     }
 
-    /// A copy that goes from a node with much to one with little.
-    fn even(&self) -> Option<ReplicaChange> {
-        let loads = self.loads();
-        let is_open = |node: &NodeId| self.room(*node) == NodeCapacity::Open;
+    /// Returns a move from a heavily loaded node to a lightly loaded one.
+    fn next_load_balancing_move(&self) -> Option<ReplicaChange> {
+        let loads = self.node_loads();
+        let is_open = |node: &NodeId| self.node_capacity(*node) == NodeCapacity::Open;
         let mut nodes: Vec<(NodeId, f64)> = loads.into_iter().filter(|(node, _)| is_open(node)).collect();
         nodes.sort_by(|a, b| a.1.total_cmp(&b.1).then(a.0.cmp(&b.0)));
-        let slack = SLACK * nodes.iter().map(|(_, load)| load).sum::<f64>() / nodes.len().max(1) as f64;
-        for (to, least) in &nodes {
-            if !self.has_free_transfer(*to) {
+        let tolerance =
+            BALANCE_TOLERANCE * nodes.iter().map(|(_, load)| load).sum::<f64>() / nodes.len().max(1) as f64;
+
+        for (to, to_load) in &nodes {
+            if !self.can_start_transfer(*to) {
                 continue;
             }
-            for (from, most) in nodes.iter().rev() {
-                let apart = most - least;
-                if apart <= slack {
+            for (from, from_load) in nodes.iter().rev() {
+                let gap = from_load - to_load;
+                if gap <= tolerance {
                     break;
                 }
-                let may = self.shards.iter().filter(|(shard, copies)| {
-                    let fits = copies.on.contains(from)
-                        && !copies.on.contains(to)
-                        && !(copies.moves() || copies.stuck)
-                        && copies.weight + slack < apart
-                        && self.accepts(**shard, *to);
-                    let others = || without(&copies.on, *from);
-                    fits && self.crowd(*to, &others()) <= self.crowd(*from, &others())
+
+                let movable = self.shards.iter().filter(|(shard, replicas)| {
+                    let fits = replicas.nodes.contains(from)
+                        && !replicas.nodes.contains(to)
+                        && !(replicas.is_moving() || replicas.is_leaderless)
+                        && replicas.weight + tolerance < gap
+                        && self.can_accept_replica(**shard, *to);
+                    let others = || without_node(&replicas.nodes, *from);
+                    fits && self.replicas_in_same_zone(*to, &others())
+                        <= self.replicas_in_same_zone(*from, &others())
                 });
-                // The one that brings the two closest together.
-                let off = |copies: &ShardReplicas| (apart / 2.0 - copies.weight).abs();
-                let best = may.min_by(|(a, x), (b, y)| off(x).total_cmp(&off(y)).then(a.cmp(b)));
+
+                // Pick the shard whose move leaves the two nodes' loads closest together.
+                let imbalance = |replicas: &ShardReplicas| (gap / 2.0 - replicas.weight).abs();
+                let best =
+                    movable.min_by(|(a, x), (b, y)| imbalance(x).total_cmp(&imbalance(y)).then(a.cmp(b)));
                 if let Some((shard, _)) = best {
                     return Some(ReplicaChange { shard: *shard, from: Some(*from), to: Some(*to) });
                 }
@@ -359,95 +408,104 @@ impl Layout {
         None
     }
 
-    /// As it is once `change` is under way; or once it is done, if `done`.
-    pub fn apply(&mut self, change: &ReplicaChange, done: bool) {
-        let Some(copies) = self.shards.get_mut(&change.shard) else { return };
+    /// Updates the layout as if `change` were in progress, or complete if `is_done` is set.
+    pub fn apply_change(&mut self, change: &ReplicaChange, is_done: bool) {
+        let Some(replicas) = self.shards.get_mut(&change.shard) else { return };
         if let Some(space) = &mut self.space {
-            if let Some(to) = change.to.filter(|to| !copies.leaving.contains(to)) {
+            if let Some(to) = change.to.filter(|to| !replicas.leaving.contains(to)) {
                 space.reserve(change.shard, to);
             }
-            if let Some(from) = change.from.filter(|_| done) {
+            if let Some(from) = change.from.filter(|_| is_done) {
                 space.release(change.shard, from);
             }
         }
 
         if let Some(from) = change.from {
-            copies.on.remove(&from);
-            copies.leaving.extend((!done).then_some(from));
+            replicas.nodes.remove(&from);
+            replicas.leaving.extend((!is_done).then_some(from));
         }
-        copies.on.extend(change.to);
-        copies.leaving.retain(|node| change.to != Some(*node));
-        if let (Some(to), false) = (change.to, done) {
-            *self.arriving.entry(to).or_default() += 1;
+        replicas.nodes.extend(change.to);
+        replicas.leaving.retain(|node| change.to != Some(*node));
+        if let (Some(to), false) = (change.to, is_done) {
+            *self.incoming_transfers.entry(to).or_default() += 1;
         }
     }
 
-    /// The changes that may begin now, after which the layout is as they leave it: what is due, and, if it `balances` and all nodes
-    /// are well, what load asks for.
-    pub fn begin(&mut self, balances: bool) -> Vec<ReplicaChange> {
-        let is_well = self.nodes.values().all(|(_, room)| *room != NodeCapacity::Closed);
-        let mut begun = Vec::new();
-        // As many as there are shards at most, since what moves is left alone; lost copies go once.
+    /// Returns the changes that may start now, and marks them as in progress in the layout. These
+    /// are the required changes, plus balancing moves if `allow_balancing` is set and no node is
+    /// closed.
+    pub fn start_changes(&mut self, allow_balancing: bool) -> Vec<ReplicaChange> {
+        let is_healthy = self.nodes.values().all(|(_, capacity)| *capacity != NodeCapacity::Closed);
+        let mut started = Vec::new();
+
+        // The loop ends because moving shards are skipped, and each lost replica is replaced only
+        // once.
         for _ in 0..self.shards.len() * 2 {
-            let mut next = self.due();
-            if next.is_empty() && balances && is_well {
-                next.extend(self.balancing());
+            let mut next = self.next_required_changes();
+            if next.is_empty() && allow_balancing && is_healthy {
+                next.extend(self.next_balancing_move());
             }
             if next.is_empty() {
                 break;
             }
-            next.iter().for_each(|change| self.apply(change, false));
-            begun.extend(next);
+            next.iter().for_each(|change| self.apply_change(change, false));
+            started.extend(next);
         }
-        begun
+        started
     }
 
-    /// All changes that are to come, in order, as if each were done before the next one: what is due, then balance.
-    pub fn plan(mut self) -> Vec<ReplicaChange> {
-        self.at_once = usize::MAX;
-        for (shard, copies) in &mut self.shards {
+    /// Returns all future changes in order, assuming that each completes before the next starts:
+    /// required changes first, then balancing.
+    pub fn plan_all_changes(mut self) -> Vec<ReplicaChange> {
+        self.max_incoming_transfers = usize::MAX;
+        for (shard, replicas) in &mut self.shards {
             if let Some(space) = &mut self.space {
-                copies.leaving.iter().for_each(|node| space.release(*shard, *node));
+                replicas.leaving.iter().for_each(|node| space.release(*shard, *node));
             }
-            copies.leaving.clear();
-            copies.stuck = false;
+            replicas.leaving.clear();
+            replicas.is_leaderless = false;
         }
+
         let mut plan = Vec::new();
-        // Each step ends something; the bound is for what nobody thought of.
-        let most = self.shards.len() * self.nodes.len() + 1;
-        while plan.len() < most {
-            let mut next = self.due();
+        // Every step makes progress, so this bound is only a safeguard against an endless loop.
+        let max_changes = self.shards.len() * self.nodes.len() + 1;
+        while plan.len() < max_changes {
+            let mut next = self.next_required_changes();
             if next.is_empty() {
-                next.extend(self.balancing());
+                next.extend(self.next_balancing_move());
             }
             if next.is_empty() {
                 break;
             }
-            next.iter().for_each(|change| self.apply(change, true));
+            next.iter().for_each(|change| self.apply_change(change, true));
             plan.extend(next);
         }
         plan
     }
 
-    /// Why `node` cannot be emptied, if it cannot. `fewer_zones` = copies may be in fewer zones afterwards.
-    pub fn cannot_drain(&self, node: NodeId, fewer_zones: bool) -> Option<String> {
-        let stay = |not: Option<NodeId>| {
-            let stay = self
-                .nodes
-                .iter()
-                .filter(move |(id, (_, room))| Some(**id) != not && *room < NodeCapacity::Drained);
-            stay.map(|(_, (site, _))| site)
+    /// Returns the reason why `node` cannot be drained, or `None` if it can. `allow_fewer_zones`
+    /// permits replicas to span fewer zones afterwards.
+    pub fn drain_rejection_reason(&self, node: NodeId, allow_fewer_zones: bool) -> Option<String> {
+        let remaining_sites = |excluded: Option<NodeId>| {
+            let remaining_sites = self.nodes.iter().filter(move |(id, (_, capacity))| {
+                Some(**id) != excluded && *capacity < NodeCapacity::Drained
+            });
+            remaining_sites.map(|(_, (site, _))| site)
         };
-        let (left, factor) = (stay(Some(node)).count(), self.factor);
+
+        let (left, factor) = (remaining_sites(Some(node)).count(), self.replication_factor);
         if left < factor.max(1) {
             return Some(format!(
                 "each shard has {factor} replicas, which need {factor} nodes, and {left} would be left: add a node first, or \
                  lower the replication factor (isobar cluster settings replication-factor=N)"
             ));
         }
-        let zones = |not| stay(not).map(Site::zone_key).collect::<BTreeSet<_>>().len().min(factor);
+
+        let zones = |excluded| {
+            remaining_sites(excluded).map(Site::zone_key).collect::<BTreeSet<_>>().len().min(factor)
+        };
         let (before, after) = (zones(None), zones(Some(node)));
-        (after < before && !fewer_zones).then(|| {
+        (after < before && !allow_fewer_zones).then(|| {
             format!(
                 "the replicas of a shard are in {before} zones and would be in {after}: add a node in zone {:?} first, or allow \
                  this with --fewer-zones",
@@ -457,8 +515,8 @@ impl Layout {
     }
 }
 
-fn without(nodes: &BTreeSet<NodeId>, one: NodeId) -> BTreeSet<NodeId> {
-    nodes.iter().copied().filter(|node| *node != one).collect()
+fn without_node(nodes: &BTreeSet<NodeId>, excluded: NodeId) -> BTreeSet<NodeId> {
+    nodes.iter().copied().filter(|node| *node != excluded).collect()
 }
 
 #[cfg(test)]
@@ -466,8 +524,9 @@ mod tests {
     use super::*;
     use crate::space::{HEADROOM, NodeSpace};
 
-    /// Nodes 1, 2, … in these zones, and shards with `factor` copies each, spread as a new cluster spreads them.
-    fn spread(zones: &[&str], weights: &[u64], factor: usize) -> Layout {
+    /// Builds a layout with nodes 1, 2, … in `zones` and `factor` replicas per shard, placed as in
+    /// a new cluster.
+    fn initial_layout(zones: &[&str], weights: &[u64], factor: usize) -> Layout {
         let sites: Vec<Site> = (1..)
             .zip(zones)
             .map(|(node, zone)| Site { node: NodeId(node), zone: (*zone).to_owned() })
@@ -476,122 +535,157 @@ mod tests {
             (1..).zip(weights).map(|(shard, _)| (ShardId(shard), ShardReplicas::default())).collect();
         let empty = (1..).zip(weights).map(|(shard, _)| (ShardId(shard), Vec::new())).collect();
         let nodes = sites.iter().map(|site| (site.node, (site.clone(), NodeCapacity::Open))).collect();
-        let mut layout = Layout { nodes, shards, factor, at_once: 2, ..Layout::default() };
+
+        let mut layout = Layout {
+            nodes,
+            shards,
+            replication_factor: factor,
+            max_incoming_transfers: 2,
+            ..Layout::default()
+        };
         for (shard, node) in crate::replicas::missing_replicas(&sites, &empty, factor) {
-            layout.apply(&ReplicaChange { shard, from: None, to: Some(node) }, true);
+            layout.apply_change(&ReplicaChange { shard, from: None, to: Some(node) }, true);
         }
-        layout.weigh(&(1..).zip(weights).map(|(shard, bytes)| (ShardId(shard), (*bytes, *bytes))).collect());
+        layout.set_shard_weights(
+            &(1..).zip(weights).map(|(shard, bytes)| (ShardId(shard), (*bytes, *bytes))).collect(),
+        );
         layout
     }
 
-    fn join(layout: &mut Layout, node: u64, zone: &str) {
+    fn add_node(layout: &mut Layout, node: u64, zone: &str) {
         let site = Site { node: NodeId(node), zone: zone.to_owned() };
         layout.nodes.insert(site.node, (site, NodeCapacity::Open));
     }
 
-    fn after(layout: &Layout, plan: &[ReplicaChange]) -> Layout {
+    fn layout_after(layout: &Layout, plan: &[ReplicaChange]) -> Layout {
         let mut after = layout.clone();
-        plan.iter().for_each(|change| after.apply(change, true));
+        plan.iter().for_each(|change| after.apply_change(change, true));
         after
     }
 
     #[test]
-    fn one_more_node_gets_its_share_and_little_else_moves() {
+    fn new_node_gets_its_share_and_little_else_moves() {
         for count in [3, 4, 7, 11_usize] {
             for seed in 0..4_u64 {
                 // Some shards are five times as large as others.
                 let weights: Vec<u64> = (0..64).map(|n| 100 + (n * 7919 + seed * 104_729) % 400).collect();
-                let mut layout = spread(&vec![""; count], &weights, 3);
-                // Balanced by weight first, as it would be by then.
-                layout = after(&layout, &layout.clone().plan());
-                assert_eq!(layout.clone().plan(), [], "it is at rest");
-                join(&mut layout, 100, "");
-                let plan = layout.clone().plan();
+                let mut layout = initial_layout(&vec![""; count], &weights, 3);
+                // Balance by weight first, as a running cluster would have done.
+                layout = layout_after(&layout, &layout.clone().plan_all_changes());
+                assert_eq!(layout.clone().plan_all_changes(), [], "the layout is balanced");
+
+                add_node(&mut layout, 100, "");
+                let plan = layout.clone().plan_all_changes();
                 let moved: f64 = plan.iter().map(|change| layout.shards[&change.shard].weight).sum();
                 assert!(moved / 3.0 <= 1.2 / count as f64, "{count} nodes, seed {seed}: {moved}");
-                let after = after(&layout, &plan);
+
+                let after = layout_after(&layout, &plan);
                 let mean = 3.0 / (count + 1) as f64;
                 assert!(
-                    after.loads().values().all(|load| (0.75 * mean..1.25 * mean).contains(load)),
+                    after.node_loads().values().all(|load| (0.75 * mean..1.25 * mean).contains(load)),
                     "{after:?}"
                 );
-                assert_eq!(after.plan(), []);
+                assert_eq!(after.plan_all_changes(), []);
             }
         }
     }
 
     #[test]
-    fn the_shards_with_the_fewest_copies_come_first_and_nothing_moves_in_vain() {
-        let mut layout = spread(&[""; 6], &[1; 12], 3);
+    fn shards_with_fewest_replicas_move_first_and_no_move_is_wasted() {
+        let mut layout = initial_layout(&[""; 6], &[1; 12], 3);
         layout.nodes.get_mut(&NodeId(1)).unwrap().1 = NodeCapacity::Drained;
         layout.nodes.get_mut(&NodeId(2)).unwrap().1 = NodeCapacity::Lost;
-        let lost =
-            |layout: &Layout| layout.shards.values().filter(|copies| copies.on.contains(&NodeId(2))).count();
+
+        let lost = |layout: &Layout| {
+            layout.shards.values().filter(|replicas| replicas.nodes.contains(&NodeId(2))).count()
+        };
         let mut moves = 0;
         while lost(&layout) > 0 {
-            let next = layout.due();
+            let next = layout.next_required_changes();
             assert!(next.len() == 1 && next[0].from == Some(NodeId(2)), "{next:?}");
-            layout.apply(&next[0], true);
+            layout.apply_change(&next[0], true);
             moves += 1;
         }
         assert_eq!(moves, 6);
-        let plan = layout.clone().plan();
-        let after = after(&layout, &plan);
+
+        let plan = layout.clone().plan_all_changes();
+        let after = layout_after(&layout, &plan);
         assert!(
-            after.shards.values().all(|copies| copies.on.len() == 3 && copies.on.iter().all(|n| n.0 > 2))
+            after
+                .shards
+                .values()
+                .all(|replicas| replicas.nodes.len() == 3 && replicas.nodes.iter().all(|n| n.0 > 2))
         );
-        // With four left of which one is lost there is still a place; with three there is none.
-        for (room, places) in [(NodeCapacity::Open, true), (NodeCapacity::Lost, false)] {
-            let mut few = spread(&[""; 4], &[1], 3);
-            let on = few.shards[&ShardId(1)].on.clone();
+
+        // With one of four nodes lost, there is a target for its replica. If the spare node is lost
+        // too, there is none.
+        for (capacity, has_target) in [(NodeCapacity::Open, true), (NodeCapacity::Lost, false)] {
+            let mut few = initial_layout(&[""; 4], &[1], 3);
+            let on = few.shards[&ShardId(1)].nodes.clone();
             few.nodes.get_mut(on.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
             let spare = few.nodes.keys().copied().find(|node| !on.contains(node)).unwrap();
-            few.nodes.get_mut(&spare).unwrap().1 = room;
-            assert_eq!(!few.due().is_empty(), places);
+            few.nodes.get_mut(&spare).unwrap().1 = capacity;
+            assert_eq!(!few.next_required_changes().is_empty(), has_target);
         }
-        // The node that was to get a copy is lost: another one gets it. Without a leader nobody does.
-        let mut lost = spread(&[""; 5], &[1], 3);
-        let on = lost.shards[&ShardId(1)].on.clone();
+
+        // A replica is lost during a move, so the leaving node is chosen again. Without a leader,
+        // nothing changes.
+        let mut lost = initial_layout(&[""; 5], &[1], 3);
+        let on = lost.shards[&ShardId(1)].nodes.clone();
         lost.nodes.get_mut(on.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
-        let copies = lost.shards.get_mut(&ShardId(1)).unwrap();
-        let back = NodeId(copies.on.last().unwrap().0 % 5 + 1);
-        copies.leaving.insert(back);
-        assert_eq!(lost.due()[0].to, Some(back), "who still has it keeps it");
-        lost.shards.get_mut(&ShardId(1)).unwrap().stuck = true;
-        assert_eq!(lost.due(), []);
+        let replicas = lost.shards.get_mut(&ShardId(1)).unwrap();
+        let leaving_node = NodeId(replicas.nodes.last().unwrap().0 % 5 + 1);
+        replicas.leaving.insert(leaving_node);
+        assert_eq!(
+            lost.next_required_changes()[0].to,
+            Some(leaving_node),
+            "the node that still holds the replica keeps it"
+        );
+        lost.shards.get_mut(&ShardId(1)).unwrap().is_leaderless = true;
+        assert_eq!(lost.next_required_changes(), []);
     }
 
     #[test]
-    fn no_node_gets_more_at_a_time_than_it_may() {
-        let mut layout = spread(&[""; 3], &[1; 12], 3);
-        join(&mut layout, 4, "");
-        assert_eq!(layout.begin(false), []);
-        assert_eq!(layout.begin(true).len(), 2);
-        assert_eq!(layout.begin(true), []);
+    fn incoming_transfers_per_node_are_limited() {
+        let mut layout = initial_layout(&[""; 3], &[1; 12], 3);
+        add_node(&mut layout, 4, "");
+        assert_eq!(layout.start_changes(false), []);
+        assert_eq!(layout.start_changes(true).len(), 2);
+        assert_eq!(layout.start_changes(true), []);
     }
 
     #[test]
-    fn zones_come_before_load_and_too_many_copies_go_where_they_are_worth_least() {
-        let mut layout = spread(&["a", "a", "b"], &[1; 6], 3);
-        join(&mut layout, 4, "c");
-        let apart = after(&layout, &layout.clone().plan());
-        for copies in apart.shards.values() {
-            assert!(copies.on.contains(&NodeId(3)) && copies.on.contains(&NodeId(4)), "{copies:?}");
+    fn zones_take_precedence_over_load_and_least_useful_surplus_replicas_are_removed() {
+        let mut layout = initial_layout(&["a", "a", "b"], &[1; 6], 3);
+        add_node(&mut layout, 4, "c");
+        let spread_out = layout_after(&layout, &layout.clone().plan_all_changes());
+        for replicas in spread_out.shards.values() {
+            assert!(
+                replicas.nodes.contains(&NodeId(3)) && replicas.nodes.contains(&NodeId(4)),
+                "{replicas:?}"
+            );
         }
-        layout.factor = 1;
+
+        layout.replication_factor = 1;
         layout.nodes.get_mut(&NodeId(3)).unwrap().1 = NodeCapacity::Drained;
-        let one = after(&layout, &layout.clone().plan());
-        assert!(one.shards.values().all(|copies| copies.on.len() == 1 && !copies.on.contains(&NodeId(3))));
-        assert!(one.loads().values().all(|load| *load < 0.51), "{one:?}");
+        let unreplicated = layout_after(&layout, &layout.clone().plan_all_changes());
+        assert!(
+            unreplicated
+                .shards
+                .values()
+                .all(|replicas| replicas.nodes.len() == 1 && !replicas.nodes.contains(&NodeId(3)))
+        );
+        assert!(unreplicated.node_loads().values().all(|load| *load < 0.51), "{unreplicated:?}");
     }
 
-    const SIX: [&str; 6] = ["a", "b", "c", "a", "b", "c"];
+    const SIX_NODES_IN_THREE_ZONES: [&str; 6] = ["a", "b", "c", "a", "b", "c"];
 
     fn set_capacity(layout: &mut Layout, node: u64, capacity: NodeCapacity) {
         layout.nodes.get_mut(&NodeId(node)).unwrap().1 = capacity;
     }
 
-    /// Gives every shard 100 bytes, and every node this disk and limit.
+    /// Returns `layout` with 100 bytes per shard, and with this disk capacity and size limit on
+    /// every node.
     fn with_sizes(layout: &Layout, capacity: u64, limit: Option<u64>) -> Layout {
         let empty = NodeSpace { used: 0, capacity, limit, headroom: HEADROOM };
         let mut space = Space {
@@ -599,7 +693,7 @@ mod tests {
             shards: layout.shards.keys().map(|shard| (*shard, 100)).collect(),
         };
         for (shard, replicas) in &layout.shards {
-            replicas.on.iter().for_each(|node| space.reserve(*shard, *node));
+            replicas.nodes.iter().for_each(|node| space.reserve(*shard, *node));
         }
         space.reduce_headroom_to_fullest_node();
         Layout { space: Some(space), ..layout.clone() }
@@ -608,23 +702,23 @@ mod tests {
     #[test]
     fn a_move_waits_for_a_busy_or_closed_node_in_its_zone() {
         for capacity in [NodeCapacity::Drained, NodeCapacity::Lost] {
-            let mut layout = spread(&SIX, &[1; 24], 3);
+            let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 24], 3);
             set_capacity(&mut layout, 1, capacity);
             set_capacity(&mut layout, 4, NodeCapacity::Closed);
-            assert_eq!(layout.begin(false), []);
+            assert_eq!(layout.start_changes(false), []);
 
             set_capacity(&mut layout, 4, NodeCapacity::Open);
-            let targets: Vec<_> = layout.begin(false).iter().map(|change| change.to).collect();
+            let targets: Vec<_> = layout.start_changes(false).iter().map(|change| change.to).collect();
             assert_eq!(targets, [Some(NodeId(4)); 2]);
-            assert_eq!(layout.waiting_for_space(), []);
-            assert_eq!(layout.with_quorum_in_one_zone(), []);
+            assert_eq!(layout.shards_waiting_for_space(), []);
+            assert_eq!(layout.shards_with_quorum_in_one_zone(), []);
         }
     }
 
     #[test]
     fn repair_counts_moves_in_flight_and_keeps_headroom() {
         // Each node has 400 bytes.
-        let mut layout = spread(&SIX, &[1; 8], 3);
+        let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 8], 3);
         set_capacity(&mut layout, 3, NodeCapacity::Lost);
         set_capacity(&mut layout, 6, NodeCapacity::Lost);
 
@@ -632,55 +726,59 @@ mod tests {
             [(9000, Some(500), 0), (9000, Some(600), 4), (520, None, 0), (600, None, 4), (9000, None, 8)]
         {
             let mut layout = with_sizes(&layout, capacity, limit);
-            assert_eq!(layout.begin(true).len(), moves, "{capacity} {limit:?}");
-            assert_eq!(layout.waiting_for_space().len(), 8 - moves);
-            assert_eq!(layout.with_quorum_in_one_zone().len(), moves);
+            assert_eq!(layout.start_changes(true).len(), moves, "{capacity} {limit:?}");
+            assert_eq!(layout.shards_waiting_for_space().len(), 8 - moves);
+            assert_eq!(layout.shards_with_quorum_in_one_zone().len(), moves);
         }
     }
 
     #[test]
-    fn unknown_sizes_are_no_room() {
-        let mut layout = spread(&SIX, &[1; 8], 3);
+    fn unknown_sizes_count_as_no_space() {
+        let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 8], 3);
         set_capacity(&mut layout, 1, NodeCapacity::Lost);
         let Space { nodes, shards } = with_sizes(&layout, 9000, None).space.unwrap();
 
         for space in [Space { nodes, ..Space::default() }, Space { shards, ..Space::default() }] {
             layout.space = Some(space);
-            assert_eq!(layout.begin(true), []);
-            assert_eq!(layout.waiting_for_space().len(), 4);
+            assert_eq!(layout.start_changes(true), []);
+            assert_eq!(layout.shards_waiting_for_space().len(), 4);
         }
     }
 
     #[test]
     fn a_cluster_at_its_limit_fills_an_empty_node() {
-        let mut layout = spread(&SIX[..3], &[1; 8], 3);
-        join(&mut layout, 4, "a");
-        assert_eq!(with_sizes(&layout, 1000, Some(801)).plan().len(), 4);
+        let mut layout = initial_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 8], 3);
+        add_node(&mut layout, 4, "a");
+        assert_eq!(with_sizes(&layout, 1000, Some(801)).plan_all_changes().len(), 4);
 
         set_capacity(&mut layout, 1, NodeCapacity::Drained);
-        assert_eq!(with_sizes(&layout, 1000, Some(801)).plan().len(), 8);
+        assert_eq!(with_sizes(&layout, 1000, Some(801)).plan_all_changes().len(), 8);
     }
 
     #[test]
     fn a_higher_replication_factor_waits_for_space() {
-        let layout = Layout { factor: 3, ..spread(&SIX[..3], &[1; 6], 1) };
-        assert_eq!(with_sizes(&layout, 9000, None).add_missing().len(), 12);
+        let layout =
+            Layout { replication_factor: 3, ..initial_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 6], 1) };
+        assert_eq!(with_sizes(&layout, 9000, None).add_missing_replicas().len(), 12);
 
         let mut layout = with_sizes(&layout, 9000, Some(500));
-        assert_eq!(layout.add_missing().len(), 6);
-        assert_eq!(layout.waiting_for_space().len(), 3);
+        assert_eq!(layout.add_missing_replicas().len(), 6);
+        assert_eq!(layout.shards_waiting_for_space().len(), 3);
     }
 
     #[test]
-    fn what_cannot_be_emptied_is_told_why() {
-        let layout = spread(&["a", "b", "c", "c"], &[1; 4], 3);
-        assert!(layout.cannot_drain(NodeId(1), false).unwrap().contains("in 3 zones and would be in 2"));
-        assert_eq!(layout.cannot_drain(NodeId(1), true), None);
-        assert_eq!(layout.cannot_drain(NodeId(4), false), None);
-        let three = spread(&[""; 3], &[1], 3);
+    fn rejected_drain_reports_the_reason() {
+        let layout = initial_layout(&["a", "b", "c", "c"], &[1; 4], 3);
+        assert!(
+            layout.drain_rejection_reason(NodeId(1), false).unwrap().contains("in 3 zones and would be in 2")
+        );
+        assert_eq!(layout.drain_rejection_reason(NodeId(1), true), None);
+        assert_eq!(layout.drain_rejection_reason(NodeId(4), false), None);
+
+        let three = initial_layout(&[""; 3], &[1], 3);
         assert!(
             three
-                .cannot_drain(NodeId(1), true)
+                .drain_rejection_reason(NodeId(1), true)
                 .unwrap()
                 .contains("3 replicas, which need 3 nodes, and 2 would be left")
         );

@@ -1,5 +1,6 @@
-//! From labels to the placement key (which shard) and the source key (which rows), by a hash that must stay the
-//! same for ever: xxh3 of length-prefixed parts. The golden values in the tests guard it.
+//! Maps labels to the placement key (which selects the shard) and the source key (which selects the
+//! rows). The hash, xxh3 of length-prefixed parts, must never change. The golden values in the
+//! tests guard it.
 //!
 //! | series | high 40 bits of the key | low 24 bits |
 //! |---|---|---|
@@ -15,46 +16,48 @@ use model::labels::push_pair;
 use model::{Labels, METRIC_NAME, TenantId};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-/// How many low bits of a placement key tell the series of one target apart.
+/// The number of low bits of a placement key that distinguish the series of one target.
 pub const LOW_BITS: u32 = 24;
 
-/// First byte of what is hashed, so that hashes of different things never agree by construction.
+/// The first byte of each hash input, which keeps the inputs of different kinds of hashes distinct.
 mod domain {
     pub(super) const TARGET: u8 = 1;
     pub(super) const WITHIN_TARGET: u8 = 2;
     pub(super) const WHOLE_SERIES: u8 = 3;
-    pub(super) const LOOSE_SOURCE: u8 = 4;
+    pub(super) const SOURCE_WITHOUT_INSTANCE: u8 = 4;
     pub(super) const FAMILY: u8 = 5;
 }
 
-/// The identity of a row source: what the series of one target have in common. Equal for equal (tenant, `job`,
-/// `instance`); for series without `instance`, for equal (tenant, `job`, top 8 bits of the placement key).
-/// A stable 128-bit hash. Sources in ascending order are also in ascending order of their placement keys' high
-/// bits (8 of them for series without `instance`, [`LOW_BITS`] less than all for others).
+/// A stable 128-bit hash that identifies a source. Series share a source if they have the same
+/// (tenant, `job`, `instance`), or, without `instance`, the same (tenant, `job`, top 8 bits of the
+/// placement key).
+///
+/// Source keys sort in the same order as the high bits of their placement keys: the top 8 bits for
+/// series without `instance`, all but the [`LOW_BITS`] for other series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SourceKey(pub u128);
 
-/// Both answers for one series.
+/// The placement key and the source of one series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The placement key: [`crate::ShardMap::route`] takes it.
+    /// The placement key, as passed to [`crate::ShardMap::route`].
     pub key: u64,
     /// The source of the series.
     pub source: SourceKey,
 }
 
-/// The placement key of the series `labels` of `tenant`.
+/// Returns the placement key of the series `labels` of `tenant`.
 pub fn placement_key(tenant: &TenantId, labels: &Labels) -> u64 {
-    place(tenant, labels).key
+    place_series(tenant, labels).key
 }
 
-/// The source of the series `labels` of `tenant`.
+/// Returns the source of the series `labels` of `tenant`.
 pub fn source_key(tenant: &TenantId, labels: &Labels) -> SourceKey {
-    place(tenant, labels).source
+    place_series(tenant, labels).source
 }
 
-/// Placement key and source together, for the price of one.
-pub fn place(tenant: &TenantId, labels: &Labels) -> Placement {
+/// Computes the placement key and the source of a series in one pass.
+pub fn place_series(tenant: &TenantId, labels: &Labels) -> Placement {
     let mut job = "";
     let mut instance = "";
     let mut rest = Vec::with_capacity(labels.as_bytes().len() + 16);
@@ -67,23 +70,25 @@ pub fn place(tenant: &TenantId, labels: &Labels) -> Placement {
             _ => push_pair(&mut rest, name, value),
         }
     }
+
     if instance.is_empty() {
         let key = whole_series_key(tenant, job, &rest[1..]);
-        return Placement { key, source: loose_source(tenant, job, key) };
+        return Placement { key, source: source_without_instance(tenant, job, key) };
     }
+
     let target = target_hash(tenant, job, instance);
     let low = xxh3_64(&rest) >> (64 - LOW_BITS);
     Placement { key: high_bits(target) | low, source: SourceKey(target) }
 }
 
-/// The first and last key that series of the target (tenant, `job`, `instance`) can have; `instance` is not
-/// empty, `job` is empty for series without one.
-pub fn target_keys(tenant: &TenantId, job: &str, instance: &str) -> (u64, u64) {
+/// Returns the first and last placement key that series of the target (tenant, `job`, `instance`)
+/// can have. `instance` must not be empty; `job` is empty for series without that label.
+pub fn target_key_range(tenant: &TenantId, job: &str, instance: &str) -> (u64, u64) {
     let first = high_bits(target_hash(tenant, job, instance));
     (first, first | ((1 << LOW_BITS) - 1))
 }
 
-/// The key by which metadata of metric family `family` is routed.
+/// Returns the key by which the metadata of the metric family `family` is routed.
 pub fn family_key(tenant: &TenantId, family: &str) -> u64 {
     let mut bytes = vec![domain::FAMILY];
     push_pair(&mut bytes, tenant.as_str(), family);
@@ -102,7 +107,8 @@ fn target_hash(tenant: &TenantId, job: &str, instance: &str) -> u128 {
     xxh3_128(&bytes)
 }
 
-/// `rest` holds the pairs other than the left-out ones and `job`, which comes first here.
+/// Returns the placement key of a series without `instance`. `rest` holds the encoded label pairs
+/// other than `job` and the excluded labels.
 fn whole_series_key(tenant: &TenantId, job: &str, rest: &[u8]) -> u64 {
     let mut bytes = Vec::with_capacity(8 + tenant.as_str().len() + job.len() + rest.len());
     bytes.push(domain::WHOLE_SERIES);
@@ -111,9 +117,9 @@ fn whole_series_key(tenant: &TenantId, job: &str, rest: &[u8]) -> u64 {
     xxh3_64(&bytes)
 }
 
-fn loose_source(tenant: &TenantId, job: &str, key: u64) -> SourceKey {
+fn source_without_instance(tenant: &TenantId, job: &str, key: u64) -> SourceKey {
     let top = (key >> 56) as u8;
-    let mut bytes = vec![domain::LOOSE_SOURCE, top];
+    let mut bytes = vec![domain::SOURCE_WITHOUT_INSTANCE, top];
     push_pair(&mut bytes, tenant.as_str(), job);
     let hash = xxh3_128(&bytes);
     SourceKey(hash >> 8 | u128::from(top) << 120)
@@ -128,21 +134,22 @@ mod tests {
         TenantId::new(name).unwrap()
     }
 
-    /// `{a="x",b="y"}` without quotes: `a=x,b=y`.
-    fn labels(text: &str) -> Labels {
+    /// Parses labels written as `a=x,b=y`.
+    fn parse_labels(text: &str) -> Labels {
         Labels::from_pairs(text.split(',').filter(|p| !p.is_empty()).map(|p| p.split_once('=').unwrap()))
             .unwrap()
     }
 
-    fn key(text: &str) -> u64 {
-        placement_key(&TenantId::anonymous(), &labels(text))
+    fn key_of_labels(text: &str) -> u64 {
+        placement_key(&TenantId::anonymous(), &parse_labels(text))
     }
 
-    /// If one of these changes, data that is already stored is looked for in the wrong place: do not change them.
+    /// Do not change these values: already stored data would be looked up in the wrong shard or
+    /// source.
     #[test]
-    fn the_hash_is_the_same_for_ever() {
+    fn hashes_match_golden_values() {
         let check = |tenant_name: &str, text: &str, expected: &str| {
-            let Placement { key, source } = place(&tenant(tenant_name), &labels(text));
+            let Placement { key, source } = place_series(&tenant(tenant_name), &parse_labels(text));
             assert_eq!(format!("{key:016x} {:032x}", source.0), expected, "{tenant_name} {text}");
         };
         check("anonymous", "", "affdc09c28bebfb5 af35254704bd1a9e491fa00c4f95fa18");
@@ -176,16 +183,21 @@ mod tests {
     }
 
     #[test]
-    fn series_of_a_target_are_neighbours_and_of_one_source() {
-        let a = place(&TenantId::anonymous(), &labels("__name__=up,instance=a:80,job=api"));
-        let b = place(&TenantId::anonymous(), &labels("__name__=x,instance=a:80,job=api,code=500,path=/"));
-        let c = place(&TenantId::anonymous(), &labels("__name__=up,instance=b:80,job=api"));
+    fn series_of_a_target_have_adjacent_keys_and_share_a_source() {
+        let a = place_series(&TenantId::anonymous(), &parse_labels("__name__=up,instance=a:80,job=api"));
+        let b = place_series(
+            &TenantId::anonymous(),
+            &parse_labels("__name__=x,instance=a:80,job=api,code=500,path=/"),
+        );
+        let c = place_series(&TenantId::anonymous(), &parse_labels("__name__=up,instance=b:80,job=api"));
+
         assert_eq!(a.key >> LOW_BITS, b.key >> LOW_BITS);
         assert_ne!(a.key, b.key);
         assert_eq!(a.source, b.source);
         assert_ne!(a.source, c.source);
         assert_ne!(a.key >> LOW_BITS, c.key >> LOW_BITS);
-        let (first, last) = target_keys(&TenantId::anonymous(), "api", "a:80");
+
+        let (first, last) = target_key_range(&TenantId::anonymous(), "api", "a:80");
         assert!(
             (first..=last).contains(&a.key)
                 && (first..=last).contains(&b.key)
@@ -196,21 +208,25 @@ mod tests {
     #[test]
     fn buckets_quantiles_and_both_sides_of_a_ratio_share_a_key() {
         for target in ["instance=a:80,job=api,", "job=api,", ""] {
-            let bucket = key(&format!("{target}__name__=h_bucket,le=0.5,code=200"));
-            assert_eq!(bucket, key(&format!("{target}__name__=h_bucket,le=+Inf,code=200")));
-            assert_eq!(bucket, key(&format!("{target}__name__=h_sum,code=200")));
-            assert_eq!(bucket, key(&format!("{target}__name__=s,quantile=0.9,code=200")));
-            assert_eq!(bucket, key(&format!("{target}__name__=g,__type__=gauge,__unit__=s,code=200")));
-            assert_ne!(bucket, key(&format!("{target}__name__=h_sum,code=500")));
+            let bucket = key_of_labels(&format!("{target}__name__=h_bucket,le=0.5,code=200"));
+            assert_eq!(bucket, key_of_labels(&format!("{target}__name__=h_bucket,le=+Inf,code=200")));
+            assert_eq!(bucket, key_of_labels(&format!("{target}__name__=h_sum,code=200")));
+            assert_eq!(bucket, key_of_labels(&format!("{target}__name__=s,quantile=0.9,code=200")));
+            assert_eq!(
+                bucket,
+                key_of_labels(&format!("{target}__name__=g,__type__=gauge,__unit__=s,code=200"))
+            );
+            assert_ne!(bucket, key_of_labels(&format!("{target}__name__=h_sum,code=500")));
         }
     }
 
     #[test]
-    fn tenant_job_and_instance_never_run_together() {
-        let of = |tenant_name: &str, text: &str| place(&tenant(tenant_name), &labels(text));
-        assert_ne!(of("ab", "job=c,instance=d"), of("a", "job=bc,instance=d"));
-        assert_ne!(of("a", "job=cd,instance=d"), of("a", "job=c,instance=dd"));
-        assert_ne!(of("a", "job=cd").key, of("a", "job=c,d=d").key);
+    fn tenant_job_and_instance_are_delimited_in_the_hash() {
+        let placement =
+            |tenant_name: &str, text: &str| place_series(&tenant(tenant_name), &parse_labels(text));
+        assert_ne!(placement("ab", "job=c,instance=d"), placement("a", "job=bc,instance=d"));
+        assert_ne!(placement("a", "job=cd,instance=d"), placement("a", "job=c,instance=dd"));
+        assert_ne!(placement("a", "job=cd").key, placement("a", "job=c,d=d").key);
     }
 
     proptest! {
@@ -223,7 +239,7 @@ mod tests {
                 Labels::from_pairs([("job", job), ("instance", instance), ("zone", zone), ("__name__", "x")]).unwrap()
             };
             let (x, y) = (make(&a, &zone), make(&b, &other));
-            let (x, y) = (place(&TenantId::anonymous(), &x), place(&TenantId::anonymous(), &y));
+            let (x, y) = (place_series(&TenantId::anonymous(), &x), place_series(&TenantId::anonymous(), &y));
             let shift = if with { LOW_BITS } else { 56 };
             prop_assert_eq!(x.key >> shift, (x.source.0 >> 64) as u64 >> shift);
             if x.key >> shift < y.key >> shift {

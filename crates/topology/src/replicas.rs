@@ -7,18 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{NodeId, ShardId};
 
-/// A node as placement sees it.
+/// A node and its zone, as used for placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Site {
-    /// The node.
+    /// The id of the node.
     pub node: NodeId,
-    /// Its zone; nodes without one count as zones of their own.
+    /// The zone of the node. A node with an empty zone counts as a separate zone.
     pub zone: String,
 }
 
 impl Site {
-    /// Whether what takes the zone of one away takes the other too.
-    pub(crate) fn is_beside(&self, other: &Self) -> bool {
+    /// Whether both sites are in the same failure domain.
+    pub(crate) fn is_in_same_zone(&self, other: &Self) -> bool {
         if self.zone.is_empty() { self.node == other.node } else { self.zone == other.zone }
     }
 
@@ -27,9 +27,11 @@ impl Site {
     }
 }
 
-/// The replicas that are missing so that each shard has `factor` of them (or one on every site, when there are fewer):
-/// (shard, node), in order of shards. `placed` are the replicas there are; it names every shard. Zones that a shard is
-/// not in yet come first, then nodes with the fewest replicas, then the lowest node id.
+/// Returns the (shard, node) pairs to add so that each shard has `factor` replicas, or one on every
+/// site if there are fewer sites. The result is ordered by shard.
+///
+/// `placed` holds the existing replicas and must list every shard. Zones without a replica of the
+/// shard are preferred, then nodes with the fewest replicas, then the lowest node id.
 pub fn missing_replicas(
     sites: &[Site],
     placed: &BTreeMap<ShardId, Vec<NodeId>>,
@@ -41,17 +43,19 @@ pub fn missing_replicas(
     }
     let zones: BTreeMap<NodeId, (String, u64)> =
         sites.iter().map(|site| (site.node, site.zone_key())).collect();
+
     let mut missing = Vec::new();
     for (shard, nodes) in placed {
         let mut nodes: BTreeSet<NodeId> = nodes.iter().copied().collect();
         while nodes.len() < factor {
-            let used: BTreeSet<_> = nodes.iter().filter_map(|node| zones.get(node)).collect();
-            let free = sites.iter().filter(|site| !nodes.contains(&site.node));
-            let best = free.min_by_key(|site| {
-                let crowded = used.contains(&zones[&site.node]);
-                (crowded, load.get(&site.node).copied().unwrap_or(0), site.node)
+            let used_zones: BTreeSet<_> = nodes.iter().filter_map(|node| zones.get(node)).collect();
+            let candidates = sites.iter().filter(|site| !nodes.contains(&site.node));
+            let best = candidates.min_by_key(|site| {
+                let is_zone_used = used_zones.contains(&zones[&site.node]);
+                (is_zone_used, load.get(&site.node).copied().unwrap_or(0), site.node)
             });
             let Some(best) = best else { break };
+
             nodes.insert(best.node);
             *load.entry(best.node).or_default() += 1;
             missing.push((*shard, best.node));
@@ -60,7 +64,8 @@ pub fn missing_replicas(
     missing
 }
 
-/// How many voters the meta group of `nodes` nodes has: an even number survives no more than the odd one below it.
+/// Returns the number of voters in a meta group of `nodes` nodes. It is odd, because an even number
+/// tolerates no more failures than the odd number below it.
 fn voter_count(nodes: usize) -> usize {
     match nodes {
         0 => 0,
@@ -70,13 +75,14 @@ fn voter_count(nodes: usize) -> usize {
     }
 }
 
-/// Who votes in the meta group, spread over zones. Those in `current` stay where that does no harm.
+/// Chooses the voters of the meta group, spread over zones. Voters in `current` are kept unless
+/// that worsens the spread.
 pub fn meta_voters(sites: &[Site], current: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let mut voters: BTreeSet<NodeId> = BTreeSet::new();
     let mut zones: BTreeMap<(String, u64), usize> = BTreeMap::new();
     while voters.len() < voter_count(sites.len()) {
-        let free = sites.iter().filter(|site| !voters.contains(&site.node));
-        let best = free.min_by_key(|site| {
+        let candidates = sites.iter().filter(|site| !voters.contains(&site.node));
+        let best = candidates.min_by_key(|site| {
             let in_zone = zones.get(&site.zone_key()).copied().unwrap_or(0);
             (in_zone, !current.contains(&site.node), site.node)
         });
@@ -87,19 +93,23 @@ pub fn meta_voters(sites: &[Site], current: &BTreeSet<NodeId>) -> BTreeSet<NodeI
     voters
 }
 
-/// One leadership that node `from` should hand over so that leaders are spread more evenly: (shard, to which node). `None`
-/// when no move helps. `led` has the shards that it leads, each with the other nodes that could; `load` says how many
-/// leaderships each node has, none where a node is not in it. Each move makes the spread smaller, so that moves end,
-/// provided that `load` counts **all** shards: of what some nodes see of each other, there may be no end.
-pub fn next_transfer(
+/// Returns one leadership transfer, as (shard, new leader), with which node `from` spreads leaders
+/// more evenly. Returns `None` if no transfer helps.
+///
+/// `led_shards` maps each shard that `from` leads to its other eligible nodes. `load` holds the
+/// number of leaderships per node; a missing node has none. Each transfer reduces the spread, so
+/// transfers terminate, provided that `load` counts **all** shards. With a partial view of the
+/// cluster they may never end.
+pub fn next_leadership_transfer(
     from: NodeId,
-    led: &BTreeMap<ShardId, Vec<NodeId>>,
+    led_shards: &BTreeMap<ShardId, Vec<NodeId>>,
     load: &BTreeMap<NodeId, usize>,
 ) -> Option<(ShardId, NodeId)> {
     let load = |node: &NodeId| load.get(node).copied().unwrap_or(0);
-    let moves = led.iter().flat_map(|(shard, nodes)| nodes.iter().map(|node| (load(node), *shard, *node)));
-    let (least, shard, node) = moves.min()?;
-    (least + 2 <= load(&from)).then_some((shard, node))
+    let moves =
+        led_shards.iter().flat_map(|(shard, nodes)| nodes.iter().map(|node| (load(node), *shard, *node)));
+    let (min_load, shard, node) = moves.min()?;
+    (min_load + 2 <= load(&from)).then_some((shard, node))
 }
 
 #[cfg(test)]
@@ -110,30 +120,32 @@ mod tests {
         (1..).zip(zones).map(|(node, zone)| Site { node: NodeId(node), zone: (*zone).to_owned() }).collect()
     }
 
-    fn empty(shards: u32) -> BTreeMap<ShardId, Vec<NodeId>> {
+    fn unplaced_shards(shards: u32) -> BTreeMap<ShardId, Vec<NodeId>> {
         (1..=shards).map(|shard| (ShardId(shard), Vec::new())).collect()
     }
 
     #[test]
     fn replicas_are_spread_over_zones_first_and_evenly() {
         let sites = sites(&["a", "a", "b", "c", ""]);
-        let missing = missing_replicas(&sites, &empty(10), 3);
+        let missing = missing_replicas(&sites, &unplaced_shards(10), 3);
         assert_eq!(missing.len(), 30);
+
         let mut by_shard: BTreeMap<ShardId, Vec<NodeId>> = BTreeMap::new();
         let mut by_node: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (shard, node) in &missing {
             by_shard.entry(*shard).or_default().push(*node);
             *by_node.entry(*node).or_default() += 1;
         }
+
         for nodes in by_shard.values() {
             assert!(!(nodes.contains(&NodeId(1)) && nodes.contains(&NodeId(2))), "two of zone a: {nodes:?}");
         }
         assert!(by_node.values().all(|count| (3..=8).contains(count)), "{by_node:?}");
-        assert!(missing_replicas(&sites, &by_shard, 3).is_empty(), "what is placed stays");
+        assert!(missing_replicas(&sites, &by_shard, 3).is_empty(), "existing replicas are kept");
     }
 
     #[test]
-    fn growing_adds_and_fewer_nodes_than_copies_is_what_there_is() {
+    fn new_nodes_get_missing_replicas_up_to_one_per_node() {
         let placed: BTreeMap<_, _> = (1..=8).map(|shard| (ShardId(shard), vec![NodeId(1)])).collect();
         let missing = missing_replicas(&sites(&["", "", ""]), &placed, 3);
         assert_eq!(missing.len(), 16);
@@ -155,10 +167,12 @@ mod tests {
 
     #[test]
     fn transfers_end_in_balance() {
-        // Each shard on three of five nodes; at first the lowest of them leads.
+        // Each shard has replicas on three of five nodes. Initially the node with the lowest id
+        // leads.
         let replicas = |shard: u64| [0, 1, 3].map(|step| NodeId((shard + step) % 5 + 1));
         let mut leaders: BTreeMap<u64, NodeId> =
             (1..=16).map(|shard| (shard, replicas(shard).into_iter().min().unwrap())).collect();
+
         let load = |leaders: &BTreeMap<u64, NodeId>| {
             let count = |node| (node, leaders.values().filter(|leader| **leader == node).count());
             (1..=5).map(|n| count(NodeId(n))).collect::<BTreeMap<_, _>>()
@@ -167,14 +181,16 @@ mod tests {
             let led = leaders.iter().filter(|(_, leader)| **leader == from);
             let others = |shard| replicas(shard).into_iter().filter(|node| *node != from).collect();
             let led = led.map(|(shard, _)| (ShardId(*shard as u32), others(*shard))).collect();
-            next_transfer(from, &led, &load(leaders))
+            next_leadership_transfer(from, &led, &load(leaders))
         };
+
         let mut moves = 0;
         while let Some((shard, node)) = (1..=5).find_map(|from| next(&leaders, NodeId(from))) {
             leaders.insert(shard.0.into(), node);
             moves += 1;
             assert!(moves <= 16, "does not settle");
         }
+
         assert!(load(&leaders).values().all(|led| (3..=4).contains(led)), "{leaders:?}");
     }
 }

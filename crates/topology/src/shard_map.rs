@@ -7,15 +7,16 @@
 use model::{Epoch, MatchOp, Matcher, ShardId, TenantId, TimeRange};
 
 use crate::TopologyError;
-use crate::placement::target_keys;
+use crate::placement::target_key_range;
 
-/// The placement scheme of this build: how labels become keys. See [`crate::placement`].
+/// The version of the mapping from labels to placement keys in this build. See
+/// [`crate::group_shards_by_node`].
 pub const SCHEME: u32 = 1;
 
-/// Length of a partition, ms.
+/// The length of a partition in milliseconds.
 pub const DAY_MS: i64 = 86_400_000;
 
-/// The partition (days since 1970-01-01 UTC) that a timestamp in ms lies in.
+/// Returns the partition (days since 1970-01-01 UTC) that contains a timestamp in milliseconds.
 pub fn day_of(timestamp: i64) -> i64 {
     timestamp.div_euclid(DAY_MS)
 }
@@ -23,13 +24,13 @@ pub fn day_of(timestamp: i64) -> i64 {
 /// A range of placement keys: from `first` up to the next range's `first`, or to the last key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyRange {
-    /// The first key.
+    /// The first placement key of the range.
     pub first: u64,
-    /// Who holds it.
+    /// The shard that holds the range.
     pub shard: ShardId,
 }
 
-/// The cut that holds from one day until the next version's day.
+/// The division of keys into shards that applies from one day until the next version's first day.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MapVersion {
     valid_from_day: i64,
@@ -37,38 +38,40 @@ pub struct MapVersion {
 }
 
 impl MapVersion {
-    /// A version; [`ShardMap::new`] checks it. `valid_from_day` is `i64::MIN` for the first of a map.
+    /// Creates a version without validating it; [`ShardMap::new`] does that. `valid_from_day` is
+    /// `i64::MIN` for the first version of a map.
     pub fn new(valid_from_day: i64, ranges: Vec<KeyRange>) -> Self {
         Self { valid_from_day, ranges }
     }
 
-    /// The first day it holds for; `i64::MIN` = from the beginning of time.
+    /// The first day to which this version applies. `i64::MIN` means no lower bound.
     pub fn valid_from_day(&self) -> i64 {
         self.valid_from_day
     }
 
-    /// The ranges, ascending, the first one from key 0.
+    /// The key ranges in ascending order. The first one starts at key 0.
     pub fn ranges(&self) -> &[KeyRange] {
         &self.ranges
     }
 
-    /// The first timestamp it holds for, ms.
+    /// The first timestamp to which this version applies, in milliseconds.
     pub fn first_timestamp(&self) -> i64 {
         self.valid_from_day.saturating_mul(DAY_MS)
     }
 
-    /// The shard of `key`.
+    /// Returns the shard that holds `key`.
     pub fn shard_of(&self, key: u64) -> ShardId {
-        self.ranges[self.index_of(key)].shard
+        self.ranges[self.range_index(key)].shard
     }
 
-    /// The ranges begin at 0, so there is always one at or before `key`.
-    fn index_of(&self, key: u64) -> usize {
+    /// Returns the index of the range that contains `key`. One always exists, because the ranges
+    /// start at key 0.
+    fn range_index(&self, key: u64) -> usize {
         self.ranges.partition_point(|range| range.first <= key) - 1
     }
 }
 
-/// Which shard holds which keys when. See the module's header.
+/// Maps a placement key and a sample time to a shard. See the module documentation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardMap {
     epoch: Epoch,
@@ -77,8 +80,9 @@ pub struct ShardMap {
 }
 
 impl ShardMap {
-    /// The map of `versions`, ascending in time, the first one valid from `i64::MIN`. Fails when they are out of
-    /// order, when a version's ranges do not cover all keys in ascending order, or when the scheme is unknown.
+    /// Creates a map from `versions`, which must ascend in time and start at `i64::MIN`. Fails if
+    /// they are out of order, if a version's ranges do not cover all keys in ascending order, or if
+    /// the scheme is unknown.
     pub fn new(epoch: Epoch, scheme: u32, versions: Vec<MapVersion>) -> Result<Self, TopologyError> {
         if scheme != SCHEME {
             return Err(TopologyError::UnknownScheme(scheme));
@@ -86,28 +90,31 @@ impl ShardMap {
         if versions.is_empty() {
             return Err(TopologyError::VersionOrder(0));
         }
+
         let mut previous = None;
-        for (at, version) in versions.iter().enumerate() {
+        for (index, version) in versions.iter().enumerate() {
             let in_order = match previous {
                 None => version.valid_from_day == i64::MIN,
                 Some(day) => version.valid_from_day > day,
             };
             if !in_order {
-                return Err(TopologyError::VersionOrder(at));
+                return Err(TopologyError::VersionOrder(index));
             }
             previous = Some(version.valid_from_day);
+
             if version.ranges.first().is_none_or(|range| range.first != 0) {
-                return Err(TopologyError::RangeOrder { version: at, range: 0 });
+                return Err(TopologyError::RangeOrder { version: index, range: 0 });
             }
             if let Some(bad) = version.ranges.windows(2).position(|pair| pair[0].first >= pair[1].first) {
-                return Err(TopologyError::RangeOrder { version: at, range: bad + 1 });
+                return Err(TopologyError::RangeOrder { version: index, range: bad + 1 });
             }
         }
+
         Ok(Self { epoch, scheme, versions })
     }
 
-    /// The first map of a cluster: `n_shards` equal ranges (at least one), shards 1 to `n_shards`, epoch 1. Shard
-    /// id 0 is never given to data.
+    /// Creates the first map of a cluster: `n_shards` equal ranges (at least one) for shards 1 to
+    /// `n_shards`, at epoch 1. Shard id 0 is never used for data.
     pub fn initial(n_shards: u32) -> Self {
         let n = n_shards.max(1);
         let first_key = |i: u32| ((u128::from(i) << 64) / u128::from(n)) as u64;
@@ -115,23 +122,24 @@ impl ShardMap {
         Self { epoch: Epoch(1), scheme: SCHEME, versions: vec![MapVersion::new(i64::MIN, ranges)] }
     }
 
-    /// Counts changes of the map.
+    /// The epoch, which increases with every change of the map.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The placement scheme that keys were made by.
+    /// The placement scheme with which the keys were computed.
     pub fn scheme(&self) -> u32 {
         self.scheme
     }
 
-    /// The versions, ascending in time; at least one.
+    /// The versions in ascending order of time. There is at least one.
     pub fn versions(&self) -> &[MapVersion] {
         &self.versions
     }
 
-    /// The index in [`ShardMap::versions`] of the version that holds at `timestamp`, and the range of timestamps
-    /// that it holds for. Callers with many samples keep the answer while samples stay in that range.
+    /// Returns the index in [`ShardMap::versions`] of the version that applies at `timestamp`, and
+    /// the time range in which it applies. Callers can reuse the result for all samples in that
+    /// range.
     pub fn version_at(&self, timestamp: i64) -> (usize, TimeRange) {
         let day = day_of(timestamp);
         let next = self.versions.partition_point(|version| version.valid_from_day <= day);
@@ -140,46 +148,53 @@ impl ShardMap {
         (next - 1, TimeRange { after, until })
     }
 
-    /// The shard that holds `key` at sample time `timestamp`.
+    /// Returns the shard that holds `key` at sample time `timestamp`.
     pub fn route(&self, key: u64, timestamp: i64) -> ShardId {
         self.versions[self.version_at(timestamp).0].shard_of(key)
     }
 
-    /// All shards that hold anything in `range`, ascending, each once.
-    pub fn shards(&self, range: TimeRange) -> Vec<ShardId> {
-        self.shards_of_keys(0, u64::MAX, range)
+    /// Returns the shards that may hold samples in `range`, sorted and deduplicated.
+    pub fn shards_in_time_range(&self, range: TimeRange) -> Vec<ShardId> {
+        self.shards_in_key_range(0, u64::MAX, range)
     }
 
-    /// Every shard of the map, ascending, each once.
+    /// Returns every shard of the map, sorted and deduplicated.
     pub fn all_shards(&self) -> Vec<ShardId> {
-        self.shards(TimeRange::ALL)
+        self.shards_in_time_range(TimeRange::ALL)
     }
 
-    /// The shards that may hold series of `tenant` that satisfy `matchers`, in `range`; ascending, each once.
-    /// Equality on `job` and `instance` (not empty) together names the shards of one target, commonly one.
-    pub fn candidates(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
-        let equal = |name: &str| {
+    /// Returns the shards that may hold series of `tenant` that satisfy `matchers` in `range`,
+    /// sorted and deduplicated. Equality matchers on both `job` and a non-empty `instance` narrow
+    /// the result to the shards of one target, usually a single shard.
+    pub fn candidate_shards(
+        &self,
+        tenant: &TenantId,
+        matchers: &[Matcher],
+        range: TimeRange,
+    ) -> Vec<ShardId> {
+        let equality_value = |name: &str| {
             matchers.iter().find(|m| m.op() == MatchOp::Equal && m.name() == name).map(Matcher::value)
         };
-        match (equal("job"), equal("instance")) {
+        match (equality_value("job"), equality_value("instance")) {
             (Some(job), Some(instance)) if !instance.is_empty() => {
-                let (first, last) = target_keys(tenant, job, instance);
-                self.shards_of_keys(first, last, range)
+                let (first, last) = target_key_range(tenant, job, instance);
+                self.shards_in_key_range(first, last, range)
             }
-            _ => self.shards(range),
+            _ => self.shards_in_time_range(range),
         }
     }
 
-    /// The shards that hold any key from `first` to `last` (both included) in `range`.
-    fn shards_of_keys(&self, first: u64, last: u64, range: TimeRange) -> Vec<ShardId> {
+    /// Returns the shards that hold any key in `first..=last` during `range`.
+    fn shards_in_key_range(&self, first: u64, last: u64, range: TimeRange) -> Vec<ShardId> {
         if range.after >= range.until {
             return Vec::new();
         }
+
         let oldest = self.version_at(range.after.saturating_add(1)).0;
         let newest = self.version_at(range.until).0;
         let mut shards: Vec<ShardId> = self.versions[oldest..=newest]
             .iter()
-            .flat_map(|version| &version.ranges[version.index_of(first)..=version.index_of(last)])
+            .flat_map(|version| &version.ranges[version.range_index(first)..=version.range_index(last)])
             .map(|range| range.shard)
             .collect();
         shards.sort_unstable();
@@ -195,12 +210,12 @@ mod tests {
     use model::Labels;
     use proptest::prelude::*;
 
-    fn ranges(list: &[(u64, u32)]) -> Vec<KeyRange> {
+    fn key_ranges(list: &[(u64, u32)]) -> Vec<KeyRange> {
         list.iter().map(|(first, shard)| KeyRange { first: *first, shard: ShardId(*shard) }).collect()
     }
 
-    fn map(versions: &[(i64, &[(u64, u32)])]) -> Result<ShardMap, TopologyError> {
-        let versions = versions.iter().map(|(day, list)| MapVersion::new(*day, ranges(list))).collect();
+    fn build_map(versions: &[(i64, &[(u64, u32)])]) -> Result<ShardMap, TopologyError> {
+        let versions = versions.iter().map(|(day, list)| MapVersion::new(*day, key_ranges(list))).collect();
         ShardMap::new(Epoch(3), SCHEME, versions)
     }
 
@@ -218,8 +233,9 @@ mod tests {
     }
 
     #[test]
-    fn a_later_version_holds_from_its_day_only() {
-        let map = map(&[(i64::MIN, &[(0, 1)]), (10, &[(0, 1), (1 << 63, 2)]), (20, &[(0, 3)])]).unwrap();
+    fn later_version_applies_only_from_its_first_day() {
+        let map =
+            build_map(&[(i64::MIN, &[(0, 1)]), (10, &[(0, 1), (1 << 63, 2)]), (20, &[(0, 3)])]).unwrap();
         let high = u64::MAX;
         let check = |timestamp: i64, shard: u32| {
             assert_eq!(map.route(high, timestamp), ShardId(shard), "{timestamp}")
@@ -230,8 +246,10 @@ mod tests {
         check(20 * DAY_MS - 1, 2);
         check(20 * DAY_MS, 3);
         check(i64::MAX, 3);
-        let shards =
-            |after, until| map.shards(TimeRange { after, until }).iter().map(|s| s.0).collect::<Vec<_>>();
+
+        let shards = |after, until| {
+            map.shards_in_time_range(TimeRange { after, until }).iter().map(|s| s.0).collect::<Vec<_>>()
+        };
         assert_eq!(shards(0, 5), [1]);
         assert_eq!(shards(10 * DAY_MS - 2, 10 * DAY_MS - 1), [1]);
         assert_eq!(shards(10 * DAY_MS - 1, 10 * DAY_MS), [1, 2]);
@@ -240,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_names_its_shard() {
+    fn job_and_instance_matchers_select_a_single_shard() {
         let map = ShardMap::initial(8);
         let tenant = TenantId::anonymous();
         let both =
@@ -249,40 +267,48 @@ mod tests {
             Labels::from_pairs([("job", "api"), ("instance", "a:80"), ("x", "y"), ("__name__", "up")])
                 .unwrap();
         let shard = map.route(placement_key(&tenant, &labels), 0);
-        assert_eq!(map.candidates(&tenant, &both, TimeRange::ALL), [shard]);
-        assert_eq!(map.candidates(&tenant, &both[1..], TimeRange::ALL).len(), 8);
+        assert_eq!(map.candidate_shards(&tenant, &both, TimeRange::ALL), [shard]);
+        assert_eq!(map.candidate_shards(&tenant, &both[1..], TimeRange::ALL).len(), 8);
+
         let absent = [Matcher::equal("job", "api"), Matcher::equal("instance", "")];
-        assert_eq!(map.candidates(&tenant, &absent, TimeRange::ALL).len(), 8);
+        assert_eq!(map.candidate_shards(&tenant, &absent, TimeRange::ALL).len(), 8);
+
         let without_job = [Matcher::equal("job", ""), Matcher::equal("instance", "a:80")];
         let labels = Labels::from_pairs([("instance", "a:80"), ("__name__", "up")]).unwrap();
         assert_eq!(
-            map.candidates(&tenant, &without_job, TimeRange::ALL),
+            map.candidate_shards(&tenant, &without_job, TimeRange::ALL),
             [map.route(placement_key(&tenant, &labels), 0)]
         );
     }
 
     #[test]
-    fn maps_out_of_order_are_refused() {
-        assert_eq!(map(&[]), Err(TopologyError::VersionOrder(0)));
-        assert_eq!(map(&[(0, &[(0, 1)])]), Err(TopologyError::VersionOrder(0)));
-        assert_eq!(map(&[(i64::MIN, &[(0, 1)]), (i64::MIN, &[(0, 1)])]), Err(TopologyError::VersionOrder(1)));
-        assert_eq!(map(&[(i64::MIN, &[])]), Err(TopologyError::RangeOrder { version: 0, range: 0 }));
-        assert_eq!(map(&[(i64::MIN, &[(1, 1)])]), Err(TopologyError::RangeOrder { version: 0, range: 0 }));
+    fn unordered_maps_are_rejected() {
+        assert_eq!(build_map(&[]), Err(TopologyError::VersionOrder(0)));
+        assert_eq!(build_map(&[(0, &[(0, 1)])]), Err(TopologyError::VersionOrder(0)));
         assert_eq!(
-            map(&[(i64::MIN, &[(0, 1), (0, 2)])]),
+            build_map(&[(i64::MIN, &[(0, 1)]), (i64::MIN, &[(0, 1)])]),
+            Err(TopologyError::VersionOrder(1))
+        );
+        assert_eq!(build_map(&[(i64::MIN, &[])]), Err(TopologyError::RangeOrder { version: 0, range: 0 }));
+        assert_eq!(
+            build_map(&[(i64::MIN, &[(1, 1)])]),
+            Err(TopologyError::RangeOrder { version: 0, range: 0 })
+        );
+        assert_eq!(
+            build_map(&[(i64::MIN, &[(0, 1), (0, 2)])]),
             Err(TopologyError::RangeOrder { version: 0, range: 1 })
         );
         assert_eq!(ShardMap::new(Epoch(1), 9, vec![]), Err(TopologyError::UnknownScheme(9)));
     }
 
     proptest! {
-        /// Against a scan through versions and ranges.
+        /// Compares routing with a linear scan through versions and ranges.
         #[test]
         fn routing_agrees_with_a_scan(
             days in proptest::collection::btree_set(-50i64..50, 0..4),
             cuts in proptest::collection::vec(proptest::collection::btree_set(1u64.., 0..5), 5),
             keys in proptest::collection::vec(any::<u64>(), 8),
-            stamps in proptest::collection::vec(-60 * DAY_MS..60 * DAY_MS, 8),
+            timestamps in proptest::collection::vec(-60 * DAY_MS..60 * DAY_MS, 8),
         ) {
             let days: Vec<i64> = std::iter::once(i64::MIN).chain(days).collect();
             let mut shard = 0;
@@ -294,16 +320,17 @@ mod tests {
                 MapVersion::new(*day, ranges.collect())
             }).collect();
             let map = ShardMap::new(Epoch(1), SCHEME, versions).unwrap();
-            for (key, stamp) in keys.iter().zip(&stamps) {
-                let version = map.versions().iter().rfind(|v| v.valid_from_day() <= day_of(*stamp)).unwrap();
+
+            for (key, timestamp) in keys.iter().zip(&timestamps) {
+                let version = map.versions().iter().rfind(|v| v.valid_from_day() <= day_of(*timestamp)).unwrap();
                 let expected = version.ranges().iter().rfind(|r| r.first <= *key).unwrap().shard;
-                prop_assert_eq!(map.route(*key, *stamp), expected);
-                let (at, range) = map.version_at(*stamp);
-                prop_assert_eq!(&map.versions()[at], version);
-                prop_assert!(range.contains(*stamp) || *stamp == i64::MIN);
-                prop_assert!(map.shards(TimeRange::closed(*stamp, *stamp)).contains(&expected));
-                let again = crate::encoding::decode(&crate::encoding::encode(&map)).unwrap();
-                prop_assert_eq!(&again, &map);
+                prop_assert_eq!(map.route(*key, *timestamp), expected);
+                let (index, range) = map.version_at(*timestamp);
+                prop_assert_eq!(&map.versions()[index], version);
+                prop_assert!(range.contains(*timestamp) || *timestamp == i64::MIN);
+                prop_assert!(map.shards_in_time_range(TimeRange::closed(*timestamp, *timestamp)).contains(&expected));
+                let decoded = crate::encoding::decode(&crate::encoding::encode(&map)).unwrap();
+                prop_assert_eq!(&decoded, &map);
             }
         }
     }

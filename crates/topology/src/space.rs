@@ -1,18 +1,20 @@
-//! Decides whether a node has room for another replica.
+//! Decides whether a node has space for another replica.
 //!
-//! A node that exceeds the size limit deletes history in the whole cluster, so placement must never take it there.
+//! A node that exceeds the size limit deletes history in the whole cluster, so placement must never
+//! push a node over that limit.
 
 use std::collections::BTreeMap;
 
 use model::{NodeId, ShardId};
 
-/// The least share of the size limit that moves leave unused, for growth and for samples that are not flushed yet. The same share
-/// of a node's data stays free on its disk, for compaction.
+/// The minimum fraction of the size limit that moves leave unused, for growth and for samples that
+/// are not flushed yet. The same fraction of a node's data size is kept free on its disk, for
+/// compaction.
 pub const HEADROOM: f64 = 0.1;
 
-/// The share of the size limit that moves leave unused with this retention (ms; 0 = for ever). Whole days expire, so the data
-/// grows by one day's worth before any does.
-pub fn headroom(retention_ms: i64) -> f64 {
+/// Returns the fraction of the size limit that moves leave unused for this retention (0 =
+/// unlimited). Only whole days expire, so the data grows by one day's worth before any is deleted.
+pub fn headroom_for_retention(retention_ms: i64) -> f64 {
     const DAY_MS: f64 = 86_400_000.0;
     if retention_ms == 0 {
         return HEADROOM;
@@ -23,27 +25,28 @@ pub fn headroom(retention_ms: i64) -> f64 {
 /// The space of one node, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct NodeSpace {
-    /// The size of its replicas, including those that are arriving or leaving.
+    /// The size of the node's replicas, including those that are arriving or leaving.
     pub used: u64,
-    /// The data that its disk can hold: what it has now, plus the free space.
+    /// The amount of data that the node's disk can hold: its current data plus the free space.
     pub capacity: u64,
-    /// Its size limit, if there is one.
+    /// The node's size limit, if it has one.
     pub limit: Option<u64>,
-    /// The share of the limit that moves leave unused.
+    /// The fraction of the size limit that moves leave unused.
     pub headroom: f64,
 }
 
 impl NodeSpace {
-    /// Whether `bytes` more fit on the disk and within the limit.
-    pub fn fits(&self, bytes: u64) -> bool {
-        let after = self.used.saturating_add(bytes) as f64;
-        let within_limit = |limit: u64| after <= (limit as f64 * (1.0 - self.headroom)).round();
+    /// Whether `bytes` additional bytes fit on the disk and within the size limit.
+    pub fn has_space_for(&self, bytes: u64) -> bool {
+        let used_after = self.used.saturating_add(bytes) as f64;
+        let within_limit = |limit: u64| used_after <= (limit as f64 * (1.0 - self.headroom)).round();
 
-        after * (1.0 + HEADROOM) <= self.capacity as f64 && self.limit.is_none_or(within_limit)
+        used_after * (1.0 + HEADROOM) <= self.capacity as f64 && self.limit.is_none_or(within_limit)
     }
 }
 
-/// The known sizes of a cluster. A node that is missing has no room, and a shard that is missing fits nowhere.
+/// The known node and shard sizes of a cluster. An unlisted node has no space, and an unlisted
+/// shard fits on no node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Space {
     /// The space of each node.
@@ -53,13 +56,17 @@ pub struct Space {
 }
 
 impl Space {
-    /// Whether `node` has room for a replica of `shard`.
-    pub fn fits(&self, shard: ShardId, node: NodeId) -> bool {
-        self.nodes.get(&node).zip(self.shards.get(&shard)).is_some_and(|(space, bytes)| space.fits(*bytes))
+    /// Whether `node` has space for a replica of `shard`.
+    pub fn replica_fits(&self, shard: ShardId, node: NodeId) -> bool {
+        self.nodes
+            .get(&node)
+            .zip(self.shards.get(&shard))
+            .is_some_and(|(space, bytes)| space.has_space_for(*bytes))
     }
 
-    /// Lets every node become as full as the fullest one is, up to the limit. That brings no deletion closer, and a cluster
-    /// that is bounded by size could not fill an empty node otherwise.
+    /// Lets every node become as full as the fullest node, up to the size limit. This does not
+    /// cause earlier deletion, and without it a cluster that is bounded by size could not fill an
+    /// empty node.
     pub fn reduce_headroom_to_fullest_node(&mut self) {
         let shares = self.nodes.values().filter_map(|space| Some(space.used as f64 / space.limit? as f64));
         let unused = 1.0 - shares.fold(0.0, f64::max).min(1.0);
@@ -69,14 +76,15 @@ impl Space {
         }
     }
 
-    /// How much a node with the size limit `limit` may take over from a lost one. In a cluster that is bounded by size, the
-    /// estimates can exceed the limit. A node that is no fuller than another one deletes nothing that this one keeps.
+    /// Returns how many bytes a node with the size limit `limit` may take over from a lost node. In
+    /// a cluster that is bounded by size, the estimates can exceed the limit. That is safe: a node
+    /// that is no fuller than another deletes nothing that the other keeps.
     pub fn replacement_limit(&self, limit: u64) -> u64 {
-        let as_full_as = |space: &NodeSpace| {
+        let scaled_usage = |space: &NodeSpace| {
             let scaled = (u128::from(space.used) * u128::from(limit)).checked_div(space.limit?.into())?;
             u64::try_from(scaled).ok()
         };
-        self.nodes.values().filter_map(as_full_as).fold(limit, u64::max)
+        self.nodes.values().filter_map(scaled_usage).fold(limit, u64::max)
     }
 
     pub(crate) fn reserve(&mut self, shard: ShardId, node: NodeId) {
@@ -97,8 +105,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_retention_needs_room_for_a_whole_day() {
-        let days = |days: i64| headroom(days * 86_400_000);
+    fn short_retention_needs_headroom_for_a_whole_day() {
+        let days = |days: i64| headroom_for_retention(days * 86_400_000);
         assert_eq!([days(0), days(15), days(3), days(1)], [HEADROOM, HEADROOM, 0.25, 0.5]);
     }
 

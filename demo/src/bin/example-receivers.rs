@@ -2,7 +2,8 @@
 //! services do, also to requests that those would reject. Used by `make demo`; nothing here is part of the
 //! product.
 //!
-//! Usage: `example-receivers [PORT [PORT]]`; port 0 takes a free one. The addresses are printed first, one a line.
+//! Usage: `example-receivers [PORT [PORT]]`. Port 0 picks a free port. The addresses are printed
+//! first, one per line.
 
 use std::io::{BufRead as _, BufReader, Error, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -10,51 +11,57 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// Larger requests are refused: PagerDuty's own limit.
-const MOST_BYTES: usize = 512 << 10;
+/// The maximum request size, which is PagerDuty's own limit.
+const MAX_BODY_BYTES: usize = 512 << 10;
 
-/// What a service says to a body.
-type Judge = fn(&Value) -> Verdict;
+/// The request handler of a mock service.
+type Handler = fn(&Value) -> Outcome;
 
-/// What a service makes of a message: what it prints, if the message is good; status and body of its answer.
-type Verdict = (Option<String>, &'static str, String);
+/// The result of handling a message: the line to print if the message is valid, and the status and
+/// body of the response.
+type Outcome = (Option<String>, &'static str, String);
 
-/// Incoming webhooks of Slack.
-fn slack(message: &Value) -> Verdict {
+/// Handles a message like a Slack incoming webhook.
+fn handle_slack_message(message: &Value) -> Outcome {
     let attachment = &message["attachments"][0];
     let texts = [&attachment["title"], &attachment["text"], &message["text"]];
-    let said: Vec<&str> =
+    let parts: Vec<&str> =
         texts.iter().filter_map(|text| text.as_str()).filter(|text| !text.is_empty()).collect();
-    if said.is_empty() {
+    if parts.is_empty() {
         return (None, "400 Bad Request", "no_text".into());
     }
     let channel = message["channel"].as_str().unwrap_or("its own channel");
-    (Some(format!("{channel}: {}", said.join(" · "))), "200 OK", "ok".into())
+    (Some(format!("{channel}: {}", parts.join(" · "))), "200 OK", "ok".into())
 }
 
-/// PagerDuty's Events API v2.
-fn pagerduty(event: &Value) -> Verdict {
+/// Handles an event like PagerDuty's Events API v2.
+fn handle_pagerduty_event(event: &Value) -> Outcome {
     let text = |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
     let action = text(&event["event_action"]);
     let payload = &event["payload"];
-    let is_whole = ["summary", "source", "severity"].iter().all(|field| text(&payload[field]).is_some());
+    let has_required_fields =
+        ["summary", "source", "severity"].iter().all(|field| text(&payload[field]).is_some());
+
     match (text(&event["routing_key"]), action.as_deref()) {
-        (Some(_), Some("trigger")) if is_whole => {}
+        (Some(_), Some("trigger")) if has_required_fields => {}
         (Some(_), Some("acknowledge" | "resolve")) if text(&event["dedup_key"]).is_some() => {}
         _ => {
-            let answer = json!({"status": "invalid event", "message": "Event object is invalid"});
-            return (None, "400 Bad Request", answer.to_string());
+            let response = json!({"status": "invalid event", "message": "Event object is invalid"});
+            return (None, "400 Bad Request", response.to_string());
         }
     }
-    let answer = json!({"status": "success", "message": "Event processed", "dedup_key": event["dedup_key"]});
+
+    let response =
+        json!({"status": "success", "message": "Event processed", "dedup_key": event["dedup_key"]});
     let summary = text(&payload["summary"]).unwrap_or_default();
-    (Some(format!("{}: {summary}", action.unwrap_or_default())), "202 Accepted", answer.to_string())
+    (Some(format!("{}: {summary}", action.unwrap_or_default())), "202 Accepted", response.to_string())
 }
 
-/// The body of a request.
-fn read(stream: &TcpStream) -> std::io::Result<Vec<u8>> {
+/// Reads an HTTP request and returns its body.
+fn read_request_body(stream: &TcpStream) -> std::io::Result<Vec<u8>> {
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
     let mut reader = BufReader::new(stream);
+
     let mut length = 0;
     loop {
         let mut line = String::new();
@@ -66,7 +73,8 @@ fn read(stream: &TcpStream) -> std::io::Result<Vec<u8>> {
             _ => {}
         }
     }
-    if length > MOST_BYTES {
+
+    if length > MAX_BODY_BYTES {
         return Err(Error::other(format!("a message of {length} bytes")));
     }
     let mut body = vec![0; length];
@@ -75,17 +83,17 @@ fn read(stream: &TcpStream) -> std::io::Result<Vec<u8>> {
 }
 
 #[allow(clippy::print_stdout, reason = "a program of its own")]
-fn serve(name: &str, mut stream: TcpStream, judge: Judge) -> std::io::Result<()> {
-    let body = read(&stream)?;
-    let (said, status, answer) = match serde_json::from_slice(&body) {
-        Ok(message) => judge(&message),
+fn serve_request(name: &str, mut stream: TcpStream, handler: Handler) -> std::io::Result<()> {
+    let body = read_request_body(&stream)?;
+    let (summary, status, response) = match serde_json::from_slice(&body) {
+        Ok(message) => handler(&message),
         Err(_) => (None, "400 Bad Request", "invalid_payload".into()),
     };
-    println!("{name} {}", said.unwrap_or_else(|| format!("refuses a message: {answer}")));
+    println!("{name} {}", summary.unwrap_or_else(|| format!("refuses a message: {response}")));
     write!(
         stream,
-        "HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{answer}",
-        answer.len()
+        "HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{response}",
+        response.len()
     )
 }
 
@@ -100,19 +108,22 @@ fn main() -> std::io::Result<()> {
     for default in [8010, 8011].into_iter().skip(ports.len()) {
         ports.push(default);
     }
-    let services: [(&'static str, Judge); 2] = [("Slack", slack), ("PagerDuty", pagerduty)];
+
+    let services: [(&'static str, Handler); 2] =
+        [("Slack", handle_slack_message), ("PagerDuty", handle_pagerduty_event)];
     let mut threads = Vec::new();
-    for ((name, judge), port) in services.into_iter().zip(ports) {
+    for ((name, handler), port) in services.into_iter().zip(ports) {
         let listener = TcpListener::bind(("127.0.0.1", port))?;
         println!("{name} {}", listener.local_addr()?);
         threads.push(std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                if let Err(error) = serve(name, stream, judge) {
+                if let Err(error) = serve_request(name, stream, handler) {
                     eprintln!("{name}: a request failed: {error}");
                 }
             }
         }));
     }
+
     for thread in threads {
         let _ = thread.join();
     }

@@ -1,16 +1,17 @@
-//! YAML and templates.
+//! Fuzz targets for YAML and Go templates.
 
 use golang::yaml::{self, Version};
 use golang::{Budget, Functions, Limits, Mode, Signature, Templates, Time, Value};
 
-/// A document that parses prints to a text that parses to the same. An error has a position.
+/// Checks that a valid YAML document round-trips through printing, and that every error has a
+/// position.
 pub(crate) fn yaml(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     assert!(text.starts_with(yaml::first_document(text).0));
     for version in [Version::V2, Version::V3] {
-        match yaml::parse_as(text, version).map(|node| node.to_flow()) {
-            Ok(flow) => match yaml::parse_as(&flow, version) {
-                Ok(again) => assert_eq!(again.to_flow(), flow, "{text:?}"),
+        match yaml::parse_with_version(text, version).map(|node| node.to_flow()) {
+            Ok(flow) => match yaml::parse_with_version(&flow, version) {
+                Ok(reparsed) => assert_eq!(reparsed.to_flow(), flow, "{text:?}"),
                 // Null keys print as empty strings, and a key without `?` has a limited length.
                 Err(error) => assert!(flow.contains("\"\": ") || flow.len() > 1024, "{text:?}: {error}"),
             },
@@ -19,20 +20,21 @@ pub(crate) fn yaml(data: &[u8]) {
     }
 }
 
-struct Dates;
+struct DateFunctions;
 
-impl Functions for Dates {
+impl Functions for DateFunctions {
     fn signature(&self, name: &str) -> Option<Signature> {
-        (name == "toDate").then_some(Signature::of(&[golang::Param::Text; 2]))
+        (name == "toDate").then_some(Signature::fixed(&[golang::Param::Text; 2]))
     }
 
     fn call(&self, _: &str, arguments: &[Value], _: &Budget) -> Result<Value, String> {
-        let text = |at: usize| arguments[at].as_text().unwrap_or_default();
+        let text = |i: usize| arguments[i].as_text().unwrap_or_default();
         Time::parse(text(0), text(1)).map(Value::Time)
     }
 }
 
-/// A template terminates within its limits, and tracking its constants does not change what it renders.
+/// Checks that a template terminates within its limits, and that tracking its constants does not
+/// change its output.
 pub(crate) fn template(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let limits = Limits { steps: 20_000, output: 10_000 };
@@ -45,8 +47,11 @@ pub(crate) fn template(data: &[u8]) {
         .map(|(name, value)| (name.to_owned(), value))
         .into(),
     );
-    let [plain, html, tracked] = [Mode::Text, Mode::Html, Mode::Escaped(str::to_owned)]
-        .map(|mode| Templates::default().execute("t", text, &data, &Dates, mode, &Budget::new(limits)));
+
+    let [plain, html, tracked] = [Mode::Text, Mode::Html, Mode::Escaped(str::to_owned)].map(|mode| {
+        Templates::default().execute("t", text, &data, &DateFunctions, mode, &Budget::new(limits))
+    });
+
     assert!(plain.0.len() <= limits.output && html.0.len() <= limits.output);
     // U+FDD0 is reserved for the tracking.
     if plain.1.is_ok()

@@ -1,8 +1,8 @@
-//! Fuzz targets: a function for every decoder of bytes or text that the product does not make itself in the
-//! same process. Each takes any bytes, and panics when the result is invalid.
+//! Fuzz targets: one function for every decoder of bytes or text that come from outside the
+//! process. Each accepts arbitrary bytes and panics if the result is invalid.
 //!
-//! `tests/corpus.rs` replays the files of `fuzz/corpus` and mutations of them under an allocator that counts; the
-//! package `fuzz` looks for new inputs. Its README says how.
+//! `tests/corpus.rs` replays the files in `fuzz/corpus`, and mutations of them, under a counting
+//! allocator. The `fuzz` package searches for new inputs, as its README describes.
 //!
 //! | file | decoders |
 //! |---|---|
@@ -15,8 +15,8 @@
 //! | `stored.rs` | pages, indexes, entries, the WAL, state from other nodes |
 //! | `peers.rs` | messages between nodes |
 //!
-//! The last three, and the seeds that the encoders make, need nearly all of the product: the feature `whole` (on unless
-//! switched off) has them. Without it a fuzzer is built in a few minutes.
+//! The last three files and the generated seeds depend on nearly all of the product, so they are
+//! behind the default feature `whole`. Without that feature, a fuzzer builds in a few minutes.
 
 mod blocks;
 mod columns;
@@ -39,11 +39,11 @@ pub use seeds::seeds;
 /// A decoder under test.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// Its name, which is that of its folder of the corpus too.
+    /// The name of the target, which is also the name of its corpus directory.
     pub name: &'static str,
-    /// Runs it on an input; panics on a defect.
+    /// Runs the decoder on an input, and panics on a defect.
     pub run: fn(&[u8]),
-    /// The memory that it may take beside 64 bytes a byte of input, MiB.
+    /// The memory allowance in MiB, in addition to 64 bytes per input byte.
     pub memory_mib: usize,
 }
 
@@ -51,38 +51,39 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
     Target { name, run, memory_mib: 4 }
 }
 
-/// One that takes more: an expression may become an automaton of 10 MB, a log reserves its segments.
-const fn large(name: &'static str, run: fn(&[u8])) -> Target {
+/// Defines a target with a higher memory allowance: a regex may compile to a 10 MB automaton, and
+/// the WAL reserves its segments.
+const fn large_target(name: &'static str, run: fn(&[u8])) -> Target {
     Target { name, run, memory_mib: 32 }
 }
 
-const SMALL: &[Target] = &[
+const BASE_TARGETS: &[Target] = &[
     target("text", outside::text),
     target("openmetrics", outside::openmetrics),
     target("protobuf_scrape", outside::protobuf_scrape),
     target("remote_write_v1", outside::remote_write_v1),
     target("remote_write_v2", outside::remote_write_v2),
     target("remote_read", outside::remote_read),
-    target("remote_read_frame", blocks::frame),
-    target("tsdb_chunk", blocks::chunk),
-    target("tsdb_index", blocks::index),
-    target("tsdb_tombstones", blocks::tombstones),
-    target("tsdb_meta", blocks::meta),
-    target("import_request", blocks::request),
+    target("remote_read_frame", blocks::fuzz_remote_read_frame),
+    target("tsdb_chunk", blocks::fuzz_chunk),
+    target("tsdb_index", blocks::fuzz_index),
+    target("tsdb_tombstones", blocks::fuzz_tombstones),
+    target("tsdb_meta", blocks::fuzz_meta_json),
+    target("import_request", blocks::fuzz_import_request),
     target("otlp_protobuf", outside::otlp_protobuf),
     target("otlp_json", outside::otlp_json),
     target("snappy", outside::snappy),
     target("gzip", outside::gzip),
     target("headers", outside::headers),
-    large("promql", text::promql),
-    large("selector", text::selector),
-    large("regex", text::regex),
+    large_target("promql", text::promql),
+    large_target("selector", text::selector),
+    large_target("regex", text::regex),
     target("numbers", text::numbers),
-    large("relabel", text::relabel),
-    large("yaml", go::yaml),
-    large("template", go::template),
-    target("chunk_decode", columns::chunk_decode),
-    target("chunk_round_trip", columns::chunk_round_trip),
+    large_target("relabel", text::relabel),
+    large_target("yaml", go::yaml),
+    large_target("template", go::template),
+    target("chunk_decode", columns::fuzz_chunk_decode),
+    target("chunk_round_trip", columns::fuzz_chunk_round_trip),
 ];
 
 #[cfg(not(feature = "whole"))]
@@ -90,39 +91,39 @@ const WHOLE: &[Target] = &[];
 
 #[cfg(feature = "whole")]
 const WHOLE: &[Target] = &[
-    large("promql_eval", product::promql_eval),
+    large_target("promql_eval", product::promql_eval),
     target("http_params", product::http_params),
     target("json_text", product::json_text),
     target("aws_profiles", product::aws_profiles),
-    large("config", product::config),
-    large("web_config", product::web_config),
+    large_target("config", product::config),
+    large_target("web_config", product::web_config),
     target("email_addresses", product::email_addresses),
     target("smtp", alert::fuzz_smtp),
-    target("posted_alerts", api::fuzz::posted_alerts),
-    target("page", stored::page),
-    target("index", stored::index),
+    target("posted_alerts", api::fuzz::fuzz_posted_alerts),
+    target("page", stored::fuzz_page),
+    target("index", stored::fuzz_index),
     target("day_file", storage::fuzz_day_file),
-    target("entry", stored::entry),
-    large("log", stored::log),
+    target("entry", stored::fuzz_log_entry),
+    large_target("log", stored::fuzz_wal_corruption),
     target("state_transfer", stored::state_transfer),
-    target("shard_map", peers::shard_map),
-    target("handshake", peers::handshake),
-    target("peer_batch", peers::batch),
-    target("peer_series", peers::series),
-    target("peer_report", peers::report),
-    target("peer_failure", peers::failure),
-    target("raft", peers::raft),
-    target("remote_order", remote::fuzz),
-    target("fragment", peers::fragment),
-    large("partial", peers::partial),
+    target("shard_map", peers::fuzz_shard_map),
+    target("handshake", peers::fuzz_handshake),
+    target("peer_batch", peers::fuzz_shard_batch),
+    target("peer_series", peers::fuzz_select_series),
+    target("peer_report", peers::fuzz_shard_report),
+    target("peer_failure", peers::fuzz_failure),
+    target("raft", peers::fuzz_raft_messages),
+    target("remote_order", remote::fuzz_status_messages),
+    target("fragment", peers::fuzz_fragment),
+    large_target("partial", peers::fuzz_partial),
 ];
 
-/// All of them.
+/// Returns all fuzz targets that the enabled features include.
 pub fn targets() -> impl Iterator<Item = &'static Target> {
-    SMALL.iter().chain(WHOLE)
+    BASE_TARGETS.iter().chain(WHOLE)
 }
 
-/// The target of that name.
+/// Returns the fuzz target with the given name.
 pub fn find(name: &str) -> Option<&'static Target> {
     targets().find(|target| target.name == name)
 }

@@ -1,66 +1,68 @@
-//! External input: expositions, remote write and read, OTLP, compression, headers.
+//! Fuzz targets for external input: expositions, remote write and read, OTLP, compression and
+//! headers.
 
 use formats::otlp::{Context, OtlpEncoding, Settings, Strategy, translate};
-use formats::protobuf::{self, Histograms, Item, Value};
-use formats::text::custom::{ConvertedEntry, CustomBuckets};
-use formats::text::{Entry, Parser, TextFormat, series_labels};
+use formats::protobuf::{self, HistogramOptions, Item, Value};
+use formats::text::custom::{ConvertedEntry, CustomBucketsParser};
+use formats::text::{Entry, Parser, TextFormat, decode_series_labels};
 use formats::{DecodeError, RequestLimits, gzip, negotiate, remote_read, remote_write, snappy};
 use model::seam::WriteBatch;
 use model::{Histogram, LabelsBuilder, TenantId};
 
-/// What the limits of a small request are, so that small inputs reach them.
+/// Low request limits, so that small inputs can reach them.
 const LIMITS: RequestLimits = RequestLimits { max_bytes: 8 << 10 };
-/// The most bytes that compressed inputs may become.
+/// The maximum decompressed size of an input in bytes.
 const MAX_DECOMPRESSED: usize = 1 << 20;
 
-/// Prometheus's text format, with and without conversion of classic histograms.
+/// Fuzzes the Prometheus text format, with and without conversion of classic histograms.
 pub(crate) fn text(data: &[u8]) {
-    exposition(data, TextFormat::Prometheus);
+    check_exposition(data, TextFormat::Prometheus);
 }
 
-/// OpenMetrics.
+/// Fuzzes the OpenMetrics text format.
 pub(crate) fn openmetrics(data: &[u8]) {
-    exposition(data, TextFormat::OpenMetrics);
+    check_exposition(data, TextFormat::OpenMetrics);
 }
 
-fn exposition(data: &[u8], format: TextFormat) {
+fn check_exposition(data: &[u8], format: TextFormat) {
     let mut builder = LabelsBuilder::new();
     let mut parser = Parser::new(data, format);
     let mut entries = 0;
     while let Ok(Some(entry)) = parser.next() {
         entries += 1;
-        assert!(entries <= data.len() + 1, "every entry takes a byte");
+        assert!(entries <= data.len() + 1, "every entry consumes at least one byte");
         if let Entry::Series(series) = entry {
-            assert!(!model::is_stale(series.value), "no text is a staleness marker");
-            let decoded = series_labels(series.series, series.kind, &mut builder);
-            assert!(decoded.is_ok(), "what was parsed decodes: {:?}", series.series);
+            assert!(!model::is_stale(series.value), "text never parses to a staleness marker");
+            let decoded = decode_series_labels(series.series, series.kind, &mut builder);
+            assert!(decoded.is_ok(), "a parsed series must decode: {:?}", series.series);
             if let Some(exemplar) = series.exemplar {
                 let _ = exemplar.decode(0);
             }
         }
     }
-    let mut converted = CustomBuckets::new(Parser::new(data, format), true);
-    while let Ok(Some(piece)) = converted.next() {
-        if let ConvertedEntry::Histogram { series, histogram, .. } = piece {
-            assert!(series_labels(&series, model::MetricKind::Unknown, &mut builder).is_ok());
+
+    let mut converted = CustomBucketsParser::new(Parser::new(data, format), true);
+    while let Ok(Some(entry)) = converted.next() {
+        if let ConvertedEntry::Histogram { series, histogram, .. } = entry {
+            assert!(decode_series_labels(&series, model::MetricKind::Unknown, &mut builder).is_ok());
             check_histogram(&histogram);
         }
     }
 }
 
-/// Delimited `MetricFamily` messages, in all forms of histograms.
+/// Fuzzes delimited `MetricFamily` messages with every combination of histogram options.
 pub(crate) fn protobuf_scrape(data: &[u8]) {
     let mut builder = LabelsBuilder::new();
     for bits in 0..8 {
         let histograms =
-            Histograms { native: bits & 1 != 0, keep_classic: bits & 2 != 0, convert: bits & 4 != 0 };
+            HistogramOptions { native: bits & 1 != 0, keep_classic: bits & 2 != 0, convert: bits & 4 != 0 };
         let _: Result<(), DecodeError> = protobuf::read(data, histograms, |item| {
-            if let Item::Found(found) = item {
-                let decoded = series_labels(found.series, model::MetricKind::Unknown, &mut builder);
-                assert!(decoded.is_ok(), "what was written decodes: {:?}", found.series);
-                match found.value {
+            if let Item::Sample(sample) = item {
+                let decoded = decode_series_labels(sample.series, model::MetricKind::Unknown, &mut builder);
+                assert!(decoded.is_ok(), "an emitted series must decode: {:?}", sample.series);
+                match sample.value {
                     Value::Float(value) => {
-                        assert!(!model::is_stale(value), "no target writes staleness markers")
+                        assert!(!model::is_stale(value), "a scrape never yields staleness markers")
                     }
                     Value::Histogram(histogram) => check_histogram(&histogram),
                 }
@@ -70,23 +72,23 @@ pub(crate) fn protobuf_scrape(data: &[u8]) {
     }
 }
 
-/// Remote write 1.0, decompressed.
+/// Fuzzes decompressed remote write 1.0 requests.
 pub(crate) fn remote_write_v1(data: &[u8]) {
-    if let Ok(found) = remote_write::decode_v1_limited(data.to_vec(), TenantId::anonymous(), &LIMITS) {
-        check_batch(&found.batch);
+    if let Ok(decoded) = remote_write::decode_v1_limited(data.to_vec(), TenantId::anonymous(), &LIMITS) {
+        check_batch(&decoded.batch);
     }
 }
 
-/// Remote write 2.0, decompressed.
+/// Fuzzes decompressed remote write 2.0 requests.
 pub(crate) fn remote_write_v2(data: &[u8]) {
     for typed in [false, true] {
-        if let Ok(found) = remote_write::decode_v2(data, TenantId::anonymous(), &LIMITS, typed) {
-            check_batch(&found.batch);
+        if let Ok(decoded) = remote_write::decode_v2(data, TenantId::anonymous(), &LIMITS, typed) {
+            check_batch(&decoded.batch);
         }
     }
 }
 
-/// A remote read request, decompressed.
+/// Fuzzes decompressed remote read requests.
 pub(crate) fn remote_read(data: &[u8]) {
     if let Ok(request) = remote_read::decode(data) {
         assert!(request.queries.len() <= remote_read::MAX_QUERIES);
@@ -94,36 +96,40 @@ pub(crate) fn remote_read(data: &[u8]) {
     }
 }
 
-/// `Accept` and `Content-Type`.
+/// Fuzzes the parsing of the `Accept` and `Content-Type` headers.
 pub(crate) fn headers(data: &[u8]) {
     let Ok(header) = std::str::from_utf8(data) else { return };
-    let _ = negotiate::exposition_for(header);
+    let _ = negotiate::negotiate_text_format(header);
     let fallback = negotiate::ScrapeProtocol::PrometheusText0_0_4;
-    assert!(negotiate::scrape_format(header, Some(fallback)).is_ok(), "the fallback always holds");
-    for result in [negotiate::scrape_format(header, None).err(), negotiate::write_protocol(header).err()] {
+    assert!(negotiate::scrape_format(header, Some(fallback)).is_ok(), "the fallback always applies");
+    for result in
+        [negotiate::scrape_format(header, None).err(), negotiate::parse_write_protocol(header).err()]
+    {
         assert!(result.is_none_or(|error| error.to_string().len() < 2_000), "messages are short");
     }
 }
 
-/// OTLP in protobuf.
+/// Fuzzes OTLP requests in protobuf encoding.
 pub(crate) fn otlp_protobuf(data: &[u8]) {
-    otlp(data, OtlpEncoding::Protobuf);
+    check_otlp(data, OtlpEncoding::Protobuf);
 }
 
-/// OTLP in JSON.
+/// Fuzzes OTLP requests in JSON encoding.
 pub(crate) fn otlp_json(data: &[u8]) {
-    otlp(data, OtlpEncoding::Json);
+    check_otlp(data, OtlpEncoding::Json);
 }
 
-fn otlp(data: &[u8], coding: OtlpEncoding) {
+fn check_otlp(data: &[u8], encoding: OtlpEncoding) {
     for (strategy, convert_histograms) in
         [(Strategy::UnderscoreEscapingWithSuffixes, false), (Strategy::NoTranslation, true)]
     {
         let settings = Settings { strategy, convert_histograms, promote_scope: true, ..Settings::default() };
         let context = Context { tenant: TenantId::anonymous(), now_ms: 1_700_000_000_000, limits: LIMITS };
-        let Ok(translated) = translate(data, coding, &context, &settings) else { continue };
+        let Ok(translated) = translate(data, encoding, &context, &settings) else { continue };
+
         assert!(translated.rejected <= translated.points);
         check_batch(&translated.batch);
+
         let mut builder = LabelsBuilder::new();
         for series in &translated.batch.series {
             let region = &translated.batch.buffer[series.labels.start as usize..series.labels.end as usize];
@@ -133,14 +139,14 @@ fn otlp(data: &[u8], coding: OtlpEncoding) {
     }
 }
 
-/// Snappy blocks.
+/// Fuzzes the decompression of snappy blocks.
 pub(crate) fn snappy(data: &[u8]) {
     if let Ok(out) = snappy::decompress(data, MAX_DECOMPRESSED) {
         assert!(out.len() <= MAX_DECOMPRESSED);
     }
 }
 
-/// Gzip streams.
+/// Fuzzes the decompression of gzip streams.
 pub(crate) fn gzip(data: &[u8]) {
     if let Ok(out) = gzip::decompress(data, MAX_DECOMPRESSED) {
         assert!(out.len() <= MAX_DECOMPRESSED);
@@ -148,25 +154,29 @@ pub(crate) fn gzip(data: &[u8]) {
     let _ = gzip::declared_length(data);
 }
 
-/// A batch whose ranges lie inside it, within the limits.
+/// Checks that all ranges of a batch are in bounds, and that the batch is within the request
+/// limits.
 fn check_batch(batch: &WriteBatch) {
-    let inside = |range: &std::ops::Range<u32>, length: usize| {
+    let assert_in_bounds = |range: &std::ops::Range<u32>, length: usize| {
         assert!(range.start <= range.end && range.end as usize <= length, "{range:?} of {length}");
     };
+
     for series in &batch.series {
-        inside(&series.labels, batch.buffer.len());
-        inside(&series.samples, batch.samples.len());
-        inside(&series.histograms, batch.histograms.len());
-        inside(&series.exemplars, batch.exemplars.len());
-        let _ = batch.labels(series, &mut LabelsBuilder::new());
+        assert_in_bounds(&series.labels, batch.buffer.len());
+        assert_in_bounds(&series.samples, batch.samples.len());
+        assert_in_bounds(&series.histograms, batch.histograms.len());
+        assert_in_bounds(&series.exemplars, batch.exemplars.len());
+        let _ = batch.series_labels(series, &mut LabelsBuilder::new());
     }
+
     assert!(batch.starts.is_empty() || batch.starts.len() == batch.samples.len());
     assert!(
-        16 * (batch.series.len() + batch.samples.len() + batch.histograms.len()) <= LIMITS.decoded_bytes()
+        16 * (batch.series.len() + batch.samples.len() + batch.histograms.len())
+            <= LIMITS.max_decoded_bytes()
     );
 }
 
-/// A histogram whose spans and counts fit each other.
+/// Checks that a histogram's spans match its bucket counts, and that it is not a staleness marker.
 fn check_histogram(histogram: &Histogram) {
     for (spans, counts) in [
         (&histogram.positive_spans, &histogram.positive_buckets),
@@ -175,5 +185,5 @@ fn check_histogram(histogram: &Histogram) {
         let covered: u64 = spans.iter().map(|span| u64::from(span.length)).sum();
         assert_eq!(covered, counts.len() as u64);
     }
-    assert!(!model::is_stale(histogram.sum), "no target writes staleness markers");
+    assert!(!model::is_stale(histogram.sum), "a scrape never yields staleness markers");
 }

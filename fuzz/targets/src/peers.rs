@@ -1,4 +1,5 @@
-//! Messages between nodes. The peer has proved that it knows the secret, and is still not trusted.
+//! Fuzz targets for messages between nodes. A peer's input is untrusted even after it has
+//! authenticated with the cluster secret.
 
 use std::sync::LazyLock;
 
@@ -8,99 +9,108 @@ use model::seam::{QueryBudget, SeriesData};
 use model::{StepGrid, TenantId};
 use promql::ParseOptions;
 use rpc::convert;
-use tests::random_query::{Random, TIMES, series as some_series};
+use tests::random_query::{Random, TIME_RANGE_MS, random_series as some_series};
 
-/// What decodes has bytes that decode to what has the same bytes.
-fn again<T, E>(data: &[u8], decode: impl Fn(&[u8]) -> Result<T, E>, encode: impl Fn(&T) -> Vec<u8>) {
+/// If `data` decodes, checks that its re-encoding is stable over another round trip.
+fn check_round_trip<T, E>(
+    data: &[u8],
+    decode: impl Fn(&[u8]) -> Result<T, E>,
+    encode: impl Fn(&T) -> Vec<u8>,
+) {
     let Ok(value) = decode(data) else { return };
     let bytes = encode(&value);
-    let back = decode(&bytes).unwrap_or_else(|_| panic!("what was encoded decodes: {bytes:02x?}"));
-    assert_eq!(encode(&back), bytes);
+    let decoded = decode(&bytes).unwrap_or_else(|_| panic!("an encoded value must decode: {bytes:02x?}"));
+    assert_eq!(encode(&decoded), bytes);
 }
 
-/// The shard map.
-pub(crate) fn shard_map(data: &[u8]) {
-    again(data, topology::encoding::decode, topology::encoding::encode);
+/// Fuzzes the encoding of the shard map.
+pub(crate) fn fuzz_shard_map(data: &[u8]) {
+    check_round_trip(data, topology::encoding::decode, topology::encoding::encode);
 }
 
-/// The messages before any HTTP/2.
-pub(crate) fn handshake(data: &[u8]) {
-    rpc::fuzz::handshake(data);
+/// Fuzzes the handshake messages that precede HTTP/2.
+pub(crate) fn fuzz_handshake(data: &[u8]) {
+    rpc::fuzz::fuzz_handshake(data);
 }
 
-/// A batch for a shard.
-pub(crate) fn batch(data: &[u8]) {
-    again(data, convert::batch::decode, convert::batch::encode);
+/// Fuzzes the encoding of a write batch for a shard.
+pub(crate) fn fuzz_shard_batch(data: &[u8]) {
+    check_round_trip(data, convert::batch::decode, convert::batch::encode);
 }
 
-/// Series of a select, in parts.
-pub(crate) fn series(data: &[u8]) {
+/// Fuzzes the decoder of the series in a part of a select response.
+pub(crate) fn fuzz_select_series(data: &[u8]) {
     let mut part = data;
-    let mut found = SeriesData::default();
-    while let Ok(true) = convert::series::decode(&mut part, false, &mut found) {
-        assert_eq!(found.stamps.len(), found.values.len());
-        assert!(found.starts.is_empty() || found.starts.len() == found.stamps.len());
-        assert!(found.histograms.iter().all(|(at, _)| (*at as usize) < found.stamps.len()));
+    let mut decoded = SeriesData::default();
+    while let Ok(true) = convert::series::decode(&mut part, false, &mut decoded) {
+        assert_eq!(decoded.timestamps.len(), decoded.values.len());
+        assert!(decoded.starts.is_empty() || decoded.starts.len() == decoded.timestamps.len());
+        assert!(decoded.histograms.iter().all(|(index, _)| (*index as usize) < decoded.timestamps.len()));
     }
 }
 
-/// The answer to a batch.
-pub(crate) fn report(data: &[u8]) {
-    again(data, convert::report::decode, convert::report::encode);
+/// Fuzzes the encoding of the response to a write batch.
+pub(crate) fn fuzz_shard_report(data: &[u8]) {
+    check_round_trip(data, convert::report::decode, convert::report::encode);
 }
 
-/// A failure.
-pub(crate) fn failure(data: &[u8]) {
-    again(data, convert::status::decode, convert::status::encode);
+/// Fuzzes the encoding of a `Failure`.
+pub(crate) fn fuzz_failure(data: &[u8]) {
+    check_round_trip(data, convert::status::decode, convert::status::encode);
 }
 
-/// Raft's messages and their answers, commands and records of the meta state, marks, talk about membership.
-pub(crate) fn raft(data: &[u8]) {
-    replication::fuzz::messages(data);
+/// Fuzzes Raft messages and responses, commands and records of the meta state, applied marks, and
+/// membership messages.
+pub(crate) fn fuzz_raft_messages(data: &[u8]) {
+    replication::fuzz::check_messages(data);
 }
 
-/// Parts of a query.
-pub(crate) fn fragment(data: &[u8]) {
-    again(data, Fragment::decode, Fragment::encode);
+/// Fuzzes the encoding of query fragments.
+pub(crate) fn fuzz_fragment(data: &[u8]) {
+    check_round_trip(data, Fragment::decode, Fragment::encode);
 }
 
-/// Of each kind one part, and what a node answers to them.
-static PARTS: LazyLock<Vec<Vec<Part>>> = LazyLock::new(|| {
+/// The planned parts of a few example queries, which cover each kind of part.
+static EXAMPLE_PARTS: LazyLock<Vec<Vec<Part>>> = LazyLock::new(|| {
     ["g", "sum by (job) (rate(c_total[5m]))", "topk(2, h)", "g + on (job) group_left c_total"]
-        .map(parts_of)
+        .map(plan_query_parts)
         .to_vec()
 });
 
-fn parts_of(text: &str) -> Vec<Part> {
-    let expr = promql::parse(text, &ParseOptions::ALL).expect("an expression");
-    let grid = StepGrid::range(TIMES.1 / 2, TIMES.1, TIMES.1 / 8);
-    let plan = plan(&expr, grid, &context(), Pushdown::Everything).expect("it can be planned");
+fn plan_query_parts(text: &str) -> Vec<Part> {
+    let expr = promql::parse(text, &ParseOptions::ALL).expect("the query is valid");
+    let grid = StepGrid::range(TIME_RANGE_MS.1 / 2, TIME_RANGE_MS.1, TIME_RANGE_MS.1 / 8);
+    let plan = plan(&expr, grid, &eval_context(), Pushdown::Everything).expect("the query can be planned");
     plan.parts().to_vec()
 }
 
-fn context() -> EvalContext {
-    EvalContext::range(TenantId::anonymous(), TIMES.1, QueryBudget::unlimited())
+fn eval_context() -> EvalContext {
+    EvalContext::range(TenantId::anonymous(), TIME_RANGE_MS.1, QueryBudget::unlimited())
 }
 
-/// The answers to the parts, for the seeds.
-pub(crate) fn some_partials() -> Vec<Vec<u8>> {
+/// Returns the encoded partial results of the example queries, as seeds.
+pub(crate) fn seed_partials() -> Vec<Vec<u8>> {
     let source = some_series(&mut Random::new(1));
-    let run = |parts: &Vec<Part>| run(parts, &source, &context(), 0).expect("memory can be read").encode();
-    PARTS.iter().map(run).collect()
+    let run = |parts: &Vec<Part>| {
+        run(parts, &source, &eval_context(), 0).expect("reading from memory succeeds").encode()
+    };
+    EXAMPLE_PARTS.iter().map(run).collect()
 }
 
-/// The parts of a query, for the seeds.
-pub(crate) fn some_parts() -> Vec<Part> {
-    PARTS.concat()
+/// Returns the parts of all example queries, for a seed.
+pub(crate) fn seed_parts() -> Vec<Part> {
+    EXAMPLE_PARTS.concat()
 }
 
-/// What a caller begins with, for the seeds: {magic, version, lane, cluster id, node, name, nonce}.
-pub(crate) fn some_hello() -> Vec<u8> {
+/// Returns a seed with a client's opening handshake message: {magic, version, lane, cluster id,
+/// node, name, nonce}.
+pub(crate) fn seed_hello() -> Vec<u8> {
     let mut hello = [&b"isobarpr"[..], &rpc::WIRE_VERSION.to_be_bytes(), &[1]].concat();
     hello.extend_from_slice(&7u64.to_be_bytes());
     hello.extend_from_slice(&2u64.to_be_bytes());
     hello.extend_from_slice(b"\x04fuzz");
     hello.extend_from_slice(&[9; 32]);
+
     let mut out = vec![0, hello.len() as u8];
     out.append(&mut hello);
     out.extend_from_slice(&[0, 32]);
@@ -108,10 +118,10 @@ pub(crate) fn some_hello() -> Vec<u8> {
     out
 }
 
-/// What a node answers to the parts.
-pub(crate) fn partial(data: &[u8]) {
+/// Fuzzes the encoding of a node's partial results for the example queries.
+pub(crate) fn fuzz_partial(data: &[u8]) {
     let budget = QueryBudget::unlimited();
-    for parts in PARTS.iter() {
-        again(data, |bytes| Partial::decode(bytes, parts, &budget), Partial::encode);
+    for parts in EXAMPLE_PARTS.iter() {
+        check_round_trip(data, |bytes| Partial::decode(bytes, parts, &budget), Partial::encode);
     }
 }

@@ -17,7 +17,7 @@ use topology::ShardMap;
 
 use crate::{peers, stored};
 
-fn histogram() -> Histogram {
+fn example_histogram() -> Histogram {
     Histogram {
         count: 7.0,
         sum: 12.5,
@@ -29,16 +29,16 @@ fn histogram() -> Histogram {
     }
 }
 
-fn labels(pairs: &[(&str, &str)]) -> Labels {
+fn labels_from_pairs(pairs: &[(&str, &str)]) -> Labels {
     Labels::from_pairs(pairs.iter().copied()).unwrap_or_else(|_| Labels::empty())
 }
 
 const NOW: i64 = 1_700_000_000_000;
 
-/// A batch with each kind of sample.
-fn batch() -> ShardBatch {
+/// Returns a batch with each kind of sample.
+fn example_batch() -> ShardBatch {
     let series = ["up", "h"].map(|name| ShardSeries::New {
-        labels: labels(&[("__name__", name), ("job", "a"), ("instance", "b:80")]),
+        labels: labels_from_pairs(&[("__name__", name), ("job", "a"), ("instance", "b:80")]),
         key: 77,
     });
     ShardBatch {
@@ -47,20 +47,23 @@ fn batch() -> ShardBatch {
         ends: vec![(2, 0), (2, 1)],
         samples: vec![Sample { timestamp: NOW, value: 1.0 }, Sample { timestamp: NOW + 15_000, value: 1.5 }],
         starts: vec![0, NOW - 1],
-        histograms: vec![(NOW, Arc::new(histogram()))],
-        exemplars: vec![(0, Exemplar { labels: labels(&[("trace_id", "x")]), value: 0.5, timestamp: NOW })],
+        histograms: vec![(NOW, Arc::new(example_histogram()))],
+        exemplars: vec![(
+            0,
+            Exemplar { labels: labels_from_pairs(&[("trace_id", "x")]), value: 0.5, timestamp: NOW },
+        )],
         min_timestamp: 0,
         max_timestamp: i64::MAX,
         ..ShardBatch::default()
     }
 }
 
-fn series() -> Vec<u8> {
+fn seed_series() -> Vec<u8> {
     let data = SeriesData {
-        labels: labels(&[("__name__", "h")]),
-        stamps: vec![NOW, NOW + 15_000],
+        labels: labels_from_pairs(&[("__name__", "h")]),
+        timestamps: vec![NOW, NOW + 15_000],
         values: vec![1.0, 0.0],
-        histograms: vec![(1, Arc::new(histogram()))],
+        histograms: vec![(1, Arc::new(example_histogram()))],
         ..SeriesData::default()
     };
     let mut out = Vec::new();
@@ -68,38 +71,39 @@ fn series() -> Vec<u8> {
     out
 }
 
-fn page() -> Vec<u8> {
+fn seed_page() -> Vec<u8> {
     let mut builder = PageBuilder::new();
-    builder.begin(PageMeta::in_order(LogIndex(5)));
-    let stamps = [NOW, NOW + 15_000, NOW + 30_000];
-    let histograms = [(1, Arc::new(histogram()))];
-    let input = |slot, stamps, histograms| SeriesInput {
+    builder.begin_page(PageMeta::in_order(LogIndex(5)));
+    let timestamps = [NOW, NOW + 15_000, NOW + 30_000];
+    let histograms = [(1, Arc::new(example_histogram()))];
+    let input = |slot, timestamps, histograms| SeriesInput {
         slot,
-        stamps,
+        timestamps,
         values: &[1.0, 2.5, 2.5],
         histograms,
         starts: &[],
     };
+
     let mut out = Vec::new();
-    let made = builder
-        .add(&input(3, &stamps, &[]))
-        .and_then(|()| builder.add(&input(9, &stamps, &histograms)))
+    let result = builder
+        .add_series(&input(3, &timestamps, &[]))
+        .and_then(|()| builder.add_series(&input(9, &timestamps, &histograms)))
         .and_then(|()| builder.finish(&mut out));
-    made.expect("a page of good series");
+    result.expect("the series are valid");
     out.truncate(out.len() - 4);
     out
 }
 
-fn columns() -> [Vec<u8>; 3] {
+fn seed_columns() -> [Vec<u8>; 3] {
     let mut encoder = chunk::Encoder::new();
-    let mut all = [vec![1], vec![1], vec![1]];
-    encoder.values(&[1.5, 2.25, 2.25, 1e300, f64::NAN], &mut all[0]);
-    encoder.stamps(&[NOW, NOW + 15_000, NOW + 30_000, NOW + 45_001, NOW], &mut all[1]);
-    encoder.histograms(&vec![histogram(); 5], &mut all[2]);
-    all
+    let mut columns = [vec![1], vec![1], vec![1]];
+    encoder.encode_values(&[1.5, 2.25, 2.25, 1e300, f64::NAN], &mut columns[0]);
+    encoder.encode_timestamps(&[NOW, NOW + 15_000, NOW + 30_000, NOW + 45_001, NOW], &mut columns[1]);
+    encoder.encode_histograms(&vec![example_histogram(); 5], &mut columns[2]);
+    columns
 }
 
-fn fragment() -> Vec<u8> {
+fn seed_fragment() -> Vec<u8> {
     Fragment {
         tenant: TenantId::anonymous(),
         shards: vec![ShardId(0), ShardId(5)],
@@ -110,79 +114,90 @@ fn fragment() -> Vec<u8> {
         is_rule: false,
         lookback_ms: 300_000,
         features: Features::default(),
-        steps: Some(StepGrid::range(0, 600_000, 60_000)),
-        parts: peers::some_parts(),
-        label: None,
+        step_count_grid: Some(StepGrid::range(0, 600_000, 60_000)),
+        parts: peers::seed_parts(),
+        extra_label: None,
     }
     .encode()
 }
 
-/// Without the checksum that the target makes.
-fn entry() -> Vec<u8> {
-    let mut entry = stored::some_entry(batch());
+/// Returns a log entry without its checksum, which the fuzz target computes.
+fn seed_log_entry() -> Vec<u8> {
+    let mut entry = stored::plan_write_entry(example_batch());
     entry.drain(2..6);
     entry
 }
 
-/// A frame's message and a request of an import, with floats and a histogram.
-fn imports() -> [Vec<u8>; 2] {
-    let series = |stamps: [i64; 4]| SeriesData {
+/// Returns the message of a remote read frame and an import request, both with floats and a
+/// histogram.
+fn seed_import_messages() -> [Vec<u8>; 2] {
+    let series = |timestamps: [i64; 4]| SeriesData {
         omitted: Vec::new(),
-        labels: labels(&[("__name__", "h")]),
-        stamps: stamps.to_vec(),
+        labels: labels_from_pairs(&[("__name__", "h")]),
+        timestamps: timestamps.to_vec(),
         values: vec![1.0, model::stale_nan(), 0.0, 2.5],
-        histograms: vec![(2, Arc::new(histogram()))],
+        histograms: vec![(2, Arc::new(example_histogram()))],
         starts: vec![0, 5, 5, 7],
     };
-    let (mut frame, chunks) = (Vec::new(), formats::remote_read::chunks(&series([10, 20, 30, 41])));
+
+    let (mut frame, chunks) = (Vec::new(), formats::remote_read::encode_chunks(&series([10, 20, 30, 41])));
     formats::remote_read::put_frames(&mut frame, &[("__name__", "h")], &chunks, 0, 1 << 20);
-    let header = model::varint::read(&frame).expect("a length").1 + 4;
+    let header_len = model::varint::read(&frame).expect("a length").1 + 4;
+
     let range = model::TimeRange::closed(0, 99);
     let request = [[10, 20, 30, 41], [10, 25, 30, 60]]
-        .map(|stamps| formats::import::Series { range, data: series(stamps) });
-    [frame.split_off(header), formats::import::encode(&request)]
+        .map(|timestamps| formats::import::Series { range, data: series(timestamps) });
+    [frame.split_off(header_len), formats::import::encode(&request)]
 }
 
-/// For each target that needs bytes: its name, and what of it and the bytes are.
+/// Returns the generated seeds as (target name, seed name, bytes).
 pub fn seeds() -> Vec<(&'static str, String, Vec<u8>)> {
-    let mut all: Vec<(&str, &str, Vec<u8>)> = Vec::new();
-    for (name, column) in ["values", "stamps", "histograms"].into_iter().zip(columns()) {
-        all.push(("chunk_decode", name, column));
+    let mut seeds: Vec<(&str, &str, Vec<u8>)> = Vec::new();
+    for (name, column) in ["values", "stamps", "histograms"].into_iter().zip(seed_columns()) {
+        seeds.push(("chunk_decode", name, column));
     }
-    all.push(("chunk_round_trip", "distances", [&[8u8; 1][..], &[60; 40], &[0, 1, 255, 60]].concat()));
-    all.push(("chunk_round_trip", "bits", [&[0u8; 1][..], &f64::NAN.to_le_bytes(), &[7; 24]].concat()));
-    let [frame, request] = imports();
-    all.push(("remote_read_frame", "three_chunks", frame));
-    all.push(("import_request", "two_series", request));
-    all.push((
+    seeds.push(("chunk_round_trip", "distances", [&[8u8; 1][..], &[60; 40], &[0, 1, 255, 60]].concat()));
+    seeds.push(("chunk_round_trip", "bits", [&[0u8; 1][..], &f64::NAN.to_le_bytes(), &[7; 24]].concat()));
+
+    let [frame, request] = seed_import_messages();
+    seeds.push(("remote_read_frame", "three_chunks", frame));
+    seeds.push(("import_request", "two_series", request));
+    seeds.push((
         "tsdb_index",
         "two_chunks",
         b"\x0a\0\0\0\x03\0\x01a\x02bc\x01\x01\x02\x02\x14\x05\x08\x01\x05\x20".to_vec(),
     ));
-    all.push(("tsdb_tombstones", "two_ranges", vec![1, 2, 8, 1, 20, 40]));
+    seeds.push(("tsdb_tombstones", "two_ranges", vec![1, 2, 8, 1, 20, 40]));
     let meta = r#"{"version":1,"ulid":"x","minTime":1,"maxTime":2,"thanos":{"labels":{"a":"b"},"downsample":{"resolution":0}}}"#;
-    all.push(("tsdb_meta", "thanos", meta.into()));
-    all.push(("page", "two_series", page()));
-    all.push(("index", "three_series", stored::some_index()));
-    all.push(("entry", "write", entry()));
-    all.push(("state_transfer", "shard", stored::some_transfer(batch())));
-    all.push(("log", "header_of_the_second_record", [&[0x20, 0x10, 4][..], &[0xff; 4]].concat()));
-    all.push(("shard_map", "eight_shards", topology::encoding::encode(&ShardMap::initial(8))));
-    all.push(("handshake", "hello", peers::some_hello()));
-    all.push(("peer_batch", "each_kind", convert::batch::encode(&batch())));
-    all.push(("peer_series", "floats_and_a_histogram", series()));
-    all.push(("peer_report", "report", convert::report::encode(&Ok(ShardReport::default()))));
-    let refused = ShardWriteError::Failed(Failure::new(Code::Unavailable, "no leader"));
-    all.push(("peer_report", "failure", convert::report::encode(&Err(refused))));
-    all.push(("peer_failure", "unavailable", convert::status::encode(&Failure::new(Code::Unavailable, "x"))));
-    all.push(("fragment", "two_shards", fragment()));
-    for (name, bytes) in replication::fuzz::seeds() {
-        all.push(("raft", name, bytes));
+    seeds.push(("tsdb_meta", "thanos", meta.into()));
+
+    seeds.push(("page", "two_series", seed_page()));
+    seeds.push(("index", "three_series", stored::seed_index()));
+    seeds.push(("entry", "write", seed_log_entry()));
+    seeds.push(("state_transfer", "shard", stored::seed_state_transfer(example_batch())));
+    seeds.push(("log", "header_of_the_second_record", [&[0x20, 0x10, 4][..], &[0xff; 4]].concat()));
+
+    seeds.push(("shard_map", "eight_shards", topology::encoding::encode(&ShardMap::initial(8))));
+    seeds.push(("handshake", "hello", peers::seed_hello()));
+    seeds.push(("peer_batch", "each_kind", convert::batch::encode(&example_batch())));
+    seeds.push(("peer_series", "floats_and_a_histogram", seed_series()));
+    seeds.push(("peer_report", "report", convert::report::encode(&Ok(ShardReport::default()))));
+    let failure = ShardWriteError::Failed(Failure::new(Code::Unavailable, "no leader"));
+    seeds.push(("peer_report", "failure", convert::report::encode(&Err(failure))));
+    seeds.push((
+        "peer_failure",
+        "unavailable",
+        convert::status::encode(&Failure::new(Code::Unavailable, "x")),
+    ));
+    seeds.push(("fragment", "two_shards", seed_fragment()));
+    for (name, bytes) in replication::fuzz::seed_corpus() {
+        seeds.push(("raft", name, bytes));
     }
-    let mut all: Vec<_> =
-        all.into_iter().map(|(target, name, bytes)| (target, name.to_owned(), bytes)).collect();
-    for (at, bytes) in peers::some_partials().into_iter().enumerate() {
-        all.push(("partial", format!("of_query_{at}"), bytes));
+
+    let mut seeds: Vec<_> =
+        seeds.into_iter().map(|(target, name, bytes)| (target, name.to_owned(), bytes)).collect();
+    for (i, bytes) in peers::seed_partials().into_iter().enumerate() {
+        seeds.push(("partial", format!("of_query_{i}"), bytes));
     }
-    all
+    seeds
 }

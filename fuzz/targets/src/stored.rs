@@ -1,5 +1,5 @@
-//! Data on disk. Checksums are corrected first, so that the code behind them is reached: they detect
-//! corruption, not a bug in the writer.
+//! Fuzz targets for on-disk data. Checksums are corrected first so that the input reaches the
+//! decoders: a checksum detects corruption, but not a bug in the writer.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -16,26 +16,28 @@ use storage::log::{FaultyFiles, GroupId, LogConfig, LogEntry, LogError, LogFiles
 use storage::page::{PageReader, PageScratch};
 use storage::{IncomingState, Shard, Store, StoreConfig, Subject};
 
-/// A page without its checksum.
-pub(crate) fn page(data: &[u8]) {
+/// Fuzzes the page reader. The input is a page without its checksum.
+pub(crate) fn fuzz_page(data: &[u8]) {
     let mut bytes = data.to_vec();
     bytes.extend_from_slice(&crc32c::crc32c(data).to_le_bytes());
     let Ok(page) = PageReader::open(bytes) else { return };
     assert!(page.min_time() <= page.max_time());
+
     let (mut scratch, mut series) = (PageScratch::new(), SeriesData::default());
-    let known: Vec<_> = page.series().collect();
-    for (at, entry) in known.iter().enumerate() {
-        assert_eq!(page.find(entry.slot), Some(at));
+    let entries: Vec<_> = page.series().collect();
+    for (i, entry) in entries.iter().enumerate() {
+        assert_eq!(page.find_slot(entry.slot), Some(i));
         series.clear();
-        if page.read(at, TimeRange::ALL, &mut scratch, &mut series).is_ok() {
-            assert!(series.stamps.len() <= entry.rows);
-            assert_eq!(series.stamps.len(), series.values.len());
+        if page.read(i, TimeRange::ALL, &mut scratch, &mut series).is_ok() {
+            assert!(series.timestamps.len() <= entry.rows);
+            assert_eq!(series.timestamps.len(), series.values.len());
         }
     }
 }
 
-/// An index block, whose length and checksum are made right.
-pub(crate) fn index(data: &[u8]) {
+/// Fuzzes the sealed index. The input is an index block, whose length and checksum are corrected
+/// first.
+pub(crate) fn fuzz_index(data: &[u8]) {
     let mut bytes = data.to_vec();
     if bytes.len() >= 12 {
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
@@ -43,82 +45,88 @@ pub(crate) fn index(data: &[u8]) {
         let sum = crc32c::crc32c(&bytes[8..]);
         bytes[4..8].copy_from_slice(&sum.to_le_bytes());
     }
+
     let Ok(index) = SealedIndex::open(bytes) else { return };
-    let _ = index.witnesses(Terms::Names, None, &|_| true);
-    let _ = index.witnesses(Terms::ValuesOf("job"), None, &|_| true);
-    let _ = index.having(Terms::Names, "job");
+    let _ = index.find_witnesses(Terms::Names, None, &|_| true);
+    let _ = index.find_witnesses(Terms::ValuesOf("job"), None, &|_| true);
+    let _ = index.series_with_term(Terms::Names, "job");
     for matcher in [Matcher::equal("job", "a"), Matcher::equal("job", "")] {
         if let Ok(found) = index.select(&[matcher]) {
-            let _ = index.witnesses(Terms::Names, Some(&found), &|_| true);
+            let _ = index.find_witnesses(Terms::Names, Some(&found), &|_| true);
         }
     }
-    let mut all = 0u64;
+
+    let mut visited = 0u64;
     if let Ok(everything) = index.select(&[])
-        && index.visit_labels(&everything, &mut |_, _| count(&mut all)).is_ok()
+        && index.visit_labels(&everything, &mut |_, _| count_and_continue(&mut visited)).is_ok()
     {
-        assert!(all <= index.len());
+        assert!(visited <= index.len());
     }
 }
 
-fn count(all: &mut u64) -> bool {
-    *all += 1;
+fn count_and_continue(counter: &mut u64) -> bool {
+    *counter += 1;
     true
 }
 
-/// An index of a few series, for the seeds.
-pub(crate) fn some_index() -> Vec<u8> {
+/// Returns a sealed index of a few series, as a seed.
+pub(crate) fn seed_index() -> Vec<u8> {
     let mut index = MemIndex::new();
     for (ordinal, job) in (0..).zip(["a", "a", "b"]) {
         let labels = Labels::from_pairs([("__name__", "up"), ("job", job)]).expect("a label set");
         index.insert(ordinal, &labels);
     }
     let mut out = Vec::new();
-    index.seal(&mut out).expect("memory is written");
+    index.seal_into(&mut out).expect("writing to memory succeeds");
     out
 }
 
-/// An entry that writes `batch`, for the seeds.
-pub(crate) fn some_entry(batch: ShardBatch) -> Vec<u8> {
+/// Returns a log entry that writes `batch`, for a seed.
+pub(crate) fn plan_write_entry(batch: ShardBatch) -> Vec<u8> {
     let shard = empty_shard();
     shard.begin_term(1);
     shard.plan(&[Arc::new(batch)], 1_700_000_000_000).entry
 }
 
-/// The state of a shard that holds `batch`, as the target reads it, for the seeds.
-pub(crate) fn some_transfer(batch: ShardBatch) -> Vec<u8> {
+/// Returns a seed with the exported state of a shard that holds `batch`, in the input format of
+/// `state_transfer`.
+pub(crate) fn seed_state_transfer(batch: ShardBatch) -> Vec<u8> {
     let shard = empty_shard();
     shard.begin_term(1);
     let plan = shard.plan(&[Arc::new(batch)], 1_700_000_000_000);
-    shard.apply(LogIndex(1), &plan.entry, b"mark").expect("what was planned applies");
+    shard.apply(LogIndex(1), &plan.entry, b"mark").expect("a planned entry applies");
+
     let mut out = Vec::new();
-    let mut give = |mut piece: Vec<u8>| {
+    let mut append_piece = |mut piece: Vec<u8>| {
         piece.drain(1..5);
         out.extend_from_slice(&(piece.len() as u16).to_le_bytes());
         out.append(&mut piece);
         true
     };
-    shard.export(&HashSet::new(), &mut give).expect("memory is read");
+    shard.export_snapshot(&HashSet::new(), &mut append_piece).expect("reading from memory succeeds");
     out
 }
 
 fn empty_shard() -> Arc<Shard> {
     let kv = Arc::new(MemoryKv::new()) as Arc<dyn Kv>;
     let store = Store::with_kv(kv, StoreConfig::default(), &mut Registry::default());
-    store.and_then(|store| store.shard(ShardId(0), ReplicaId(1))).expect("memory opens")
+    store.and_then(|store| store.shard(ShardId(0), ReplicaId(1))).expect("an in-memory store opens")
 }
 
-/// An entry of a shard's log without its checksum: {version, kind, body}; applied to an empty shard, twice.
-pub(crate) fn entry(data: &[u8]) {
+/// Fuzzes applying a log entry to an empty shard, twice. The input is an entry without its
+/// checksum: {version, kind, body}.
+pub(crate) fn fuzz_log_entry(data: &[u8]) {
     let Some((head, body)) = data.split_first_chunk::<2>() else { return };
     let mut bytes = head.to_vec();
     bytes.extend_from_slice(&crc32c::crc32c_append(crc32c::crc32c(head), body).to_le_bytes());
     bytes.extend_from_slice(body);
+
     let shard = empty_shard();
     if shard.apply(LogIndex(1), &bytes, b"").is_ok() {
         let hash = shard.state_hash();
         assert!(
             shard.apply(LogIndex(1), &bytes, b"").is_ok_and(|reports| reports.is_empty()),
-            "applied once"
+            "an entry is applied only once"
         );
         assert_eq!(shard.state_hash(), hash);
         let _ = shard.apply(LogIndex(2), &bytes, b"");
@@ -127,13 +135,14 @@ pub(crate) fn entry(data: &[u8]) {
 
 const GROUPS: [GroupId; 2] = [GroupId(7), GroupId(9)];
 
-fn log_entry(group: GroupId, index: u64) -> LogEntry {
-    let bytes: Vec<u8> = (0..index * 9 + group.0).map(|at| (at * index) as u8).collect();
+fn expected_log_entry(group: GroupId, index: u64) -> LogEntry {
+    let bytes: Vec<u8> = (0..index * 9 + group.0).map(|i| (i * index) as u8).collect();
     LogEntry { id: LogId { term: 1 + index / 3, index }, tag: 1, bytes: Bytes::from(bytes) }
 }
 
-/// Damage to a log of two groups, in pieces of {place, 2 bytes; length, 1 byte; bytes}. No damaged entry is ever given.
-pub(crate) fn log(data: &[u8]) {
+/// Corrupts a WAL of two groups and checks that it never returns a corrupt entry. The input is a
+/// list of patches: {offset (2 bytes), length (1 byte), bytes}.
+pub(crate) fn fuzz_wal_corruption(data: &[u8]) {
     let config = LogConfig { segment_bytes: 16 << 10, ..LogConfig::default() };
     let open = |files: &FaultyFiles| {
         Wal::open(
@@ -143,36 +152,45 @@ pub(crate) fn log(data: &[u8]) {
             &mut Registry::default(),
         )
     };
+
     let files = FaultyFiles::new();
     let log = open(&files).expect("an empty log opens");
     for index in 1..6 {
         for group in GROUPS {
-            log.append_wait(group, vec![log_entry(group, index)]).expect("memory is written");
+            log.append_wait(group, vec![expected_log_entry(group, index)])
+                .expect("writing to memory succeeds");
         }
     }
-    log.close().expect("memory is written");
-    let files = files.killed();
-    let name = files.list().expect("memory lists").into_iter().max().unwrap_or_default();
-    files.damage(&name, |bytes| {
+    log.close().expect("writing to memory succeeds");
+
+    let files = files.after_kill();
+    let name = files.list().expect("listing in-memory files succeeds").into_iter().max().unwrap_or_default();
+    files.corrupt_file(&name, |bytes| {
         let mut rest = data;
         while let [low, high, length, tail @ ..] = rest {
-            let (piece, after) = tail.split_at(usize::from(*length).min(tail.len()));
-            let at = usize::from(u16::from_le_bytes([*low, *high])) % bytes.len().max(1);
-            let end = (at + piece.len()).min(bytes.len());
-            bytes[at..end].copy_from_slice(&piece[..end - at]);
+            let (patch, after) = tail.split_at(usize::from(*length).min(tail.len()));
+            let offset = usize::from(u16::from_le_bytes([*low, *high])) % bytes.len().max(1);
+            let end = (offset + patch.len()).min(bytes.len());
+            bytes[offset..end].copy_from_slice(&patch[..end - offset]);
             rest = after;
         }
     });
+
     let log = match open(&files) {
         Ok(log) => log,
         Err(error) => return assert!(!error.to_string().is_empty()),
     };
+
     for group in GROUPS {
         for index in 1..6 {
             match log.read(group, index, index + 1, 1 << 20) {
-                Ok(found) => {
-                    for entry in found {
-                        assert_eq!(entry, log_entry(group, index), "an entry is given whole or not at all");
+                Ok(entries) => {
+                    for entry in entries {
+                        assert_eq!(
+                            entry,
+                            expected_log_entry(group, index),
+                            "an entry is returned intact or not at all"
+                        );
                     }
                 }
                 Err(LogError::Failed { .. }) => panic!("the log failed while it was read"),
@@ -183,35 +201,42 @@ pub(crate) fn log(data: &[u8]) {
     let _ = log.close();
 }
 
-/// Pieces of state from another node, each after its length (2 bytes), without their checksums.
+/// Fuzzes state transfer from another node. The input is a list of pieces without their checksums,
+/// each prefixed with its length (2 bytes).
 pub(crate) fn state_transfer(data: &[u8]) {
-    let Ok(folder) = tempfile::tempdir() else { return };
+    let Ok(dir) = tempfile::tempdir() else { return };
     let subject = Subject::Shard(ShardId(0));
-    let Ok(mut incoming) = IncomingState::open(&folder.path().join("in"), subject) else { return };
+    let Ok(mut incoming) = IncomingState::open(&dir.path().join("in"), subject) else { return };
+
     let mut rest = data;
-    let mut taken = 0;
+    let mut accepted = 0;
     while let [low, high, tail @ ..] = rest {
         let length = usize::from(u16::from_le_bytes([*low, *high]));
         let (piece, after) = tail.split_at(length.min(tail.len()));
         rest = after;
+
         let Some((version, body)) = piece.split_first() else { continue };
-        let mut sealed = vec![*version];
-        sealed.extend_from_slice(&crc32c::crc32c_append(crc32c::crc32c(&[*version]), body).to_le_bytes());
-        sealed.extend_from_slice(body);
-        match incoming.take(&sealed) {
-            Ok(complete) => assert_eq!(complete, incoming.is_complete()),
+        let mut with_checksum = vec![*version];
+        with_checksum
+            .extend_from_slice(&crc32c::crc32c_append(crc32c::crc32c(&[*version]), body).to_le_bytes());
+        with_checksum.extend_from_slice(body);
+
+        match incoming.receive_piece(&with_checksum) {
+            Ok(is_complete) => assert_eq!(is_complete, incoming.is_complete()),
             Err(_) => break,
         }
-        taken += 1;
+        accepted += 1;
     }
-    assert!(incoming.known().len() <= taken);
+
+    assert!(incoming.staged_hashes().len() <= accepted);
     if incoming.is_complete() {
-        let again = IncomingState::open(&folder.path().join("in"), subject).expect("what was taken opens");
-        assert!(again.is_complete());
+        let reopened =
+            IncomingState::open(&dir.path().join("in"), subject).expect("the received state reopens");
+        assert!(reopened.is_complete());
         let kv = Arc::new(MemoryKv::new()) as Arc<dyn Kv>;
         let store = Store::with_kv(kv, StoreConfig::default(), &mut Registry::default());
-        let store = store.expect("memory opens");
-        if store.install(subject, ReplicaId(2), &again).is_ok() {
+        let store = store.expect("an in-memory store opens");
+        if store.install_snapshot(subject, ReplicaId(2), &reopened).is_ok() {
             let _ = store.shard(ShardId(0), ReplicaId(2));
         }
     }

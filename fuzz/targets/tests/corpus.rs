@@ -1,6 +1,7 @@
-//! Replays the corpora of the fuzz targets, and mutations of them, under an allocator that counts.
+//! Replays the corpora of the fuzz targets, and mutations of them, under a counting allocator.
 //!
-//! One test allocates much; the others next to nothing, so that they may run meanwhile.
+//! Only one test allocates a significant amount of memory, so the others can run concurrently with
+//! it.
 
 use std::path::{Path, PathBuf};
 
@@ -10,136 +11,153 @@ use peak_alloc::PeakAlloc;
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// The most memory that an input of `length` bytes may take.
-fn most_memory(target: &Target, length: usize) -> usize {
+/// Returns the maximum memory in bytes that an input of `length` bytes may use.
+fn memory_limit(target: &Target, length: usize) -> usize {
     (target.memory_mib << 20) + 64 * length
 }
 
-/// The files of a target and the seeds that are made for it, by name.
-fn corpus(target: &str) -> Vec<(String, Vec<u8>)> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").join(target);
-    let mut files: Vec<PathBuf> = match std::fs::read_dir(&folder) {
-        Ok(entries) => entries.map(|entry| entry.expect("a readable folder").path()).collect(),
+/// Returns the corpus files and generated seeds of a target, with their names.
+fn load_corpus(target: &str) -> Vec<(String, Vec<u8>)> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").join(target);
+    let mut files: Vec<PathBuf> = match std::fs::read_dir(&dir) {
+        Ok(entries) => entries.map(|entry| entry.expect("a readable directory").path()).collect(),
         Err(_) => Vec::new(),
     };
     files.sort();
+
     let read = |path: PathBuf| (path.display().to_string(), std::fs::read(&path).expect("a readable file"));
-    let made = seeds().into_iter().filter(|(of, ..)| *of == target).map(|(_, name, bytes)| (name, bytes));
-    files.into_iter().map(read).chain(made).collect()
+    let generated = seeds()
+        .into_iter()
+        .filter(|(seed_target, ..)| *seed_target == target)
+        .map(|(_, name, bytes)| (name, bytes));
+    files.into_iter().map(read).chain(generated).collect()
 }
 
-/// A small generator with a fixed seed, so that a failure comes again.
+/// A small random number generator with a fixed seed, so that failures are reproducible.
 struct Random(u64);
 
 impl Random {
-    fn below(&mut self, end: usize) -> usize {
+    fn next_below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % end.max(1)
     }
 }
 
-/// `input` with a few bytes changed, left out or repeated.
-fn mutated(input: &[u8], random: &mut Random) -> Vec<u8> {
-    const NASTY: [u8; 8] = [0, 1, 0x7f, 0x80, 0xff, b'"', b'\\', b'{'];
+/// Returns a copy of `input` with a few bytes changed, cut off or repeated.
+fn mutate_input(input: &[u8], random: &mut Random) -> Vec<u8> {
+    const SPECIAL_BYTES: [u8; 8] = [0, 1, 0x7f, 0x80, 0xff, b'"', b'\\', b'{'];
     let mut out = input.to_vec();
-    for _ in 0..=random.below(4) {
+    for _ in 0..=random.next_below(4) {
         if out.is_empty() {
             break;
         }
-        let at = random.below(out.len());
-        match random.below(4) {
-            0 => out[at] ^= 1 << random.below(8),
-            1 => out[at] = NASTY[random.below(NASTY.len())],
-            2 => out.truncate(at),
+        let offset = random.next_below(out.len());
+        match random.next_below(4) {
+            0 => out[offset] ^= 1 << random.next_below(8),
+            1 => out[offset] = SPECIAL_BYTES[random.next_below(SPECIAL_BYTES.len())],
+            2 => out.truncate(offset),
             _ => {
-                let end = (at + random.below(20)).min(out.len());
-                let piece = out[at..end].to_vec();
-                out.splice(at..at, piece);
+                let end = (offset + random.next_below(20)).min(out.len());
+                let piece = out[offset..end].to_vec();
+                out.splice(offset..offset, piece);
             }
         }
     }
     out
 }
 
-fn check(target: &Target, input: &[u8], about: &str) {
+fn run_within_memory_limit(target: &Target, input: &[u8], description: &str) {
     MEMORY.reset_peak_usage();
     let before = MEMORY.current_usage();
     (target.run)(input);
-    let taken = MEMORY.peak_usage().saturating_sub(before);
-    let (name, most) = (target.name, most_memory(target, input.len()));
-    assert!(taken <= most, "{name}: {about}: {taken} bytes for {} of input, the most is {most}", input.len());
+    let used = MEMORY.peak_usage().saturating_sub(before);
+    let (name, limit) = (target.name, memory_limit(target, input.len()));
+    assert!(
+        used <= limit,
+        "{name}: {description}: {used} bytes for {} of input, the limit is {limit}",
+        input.len()
+    );
 }
 
-/// Goes on with mutations of mutations for as many seconds as `ISOBAR_FUZZ_SECONDS` says: not led by what they reach, as
-/// the fuzzer is, and without a build of its own.
+/// Keeps mutating earlier mutations for `ISOBAR_FUZZ_SECONDS` seconds. Unlike the fuzzer, this has
+/// no coverage guidance and needs no separate build.
 #[allow(
     clippy::disallowed_methods,
     clippy::print_stdout,
-    reason = "the environment says how long; it tells its count"
+    reason = "reads the duration from the environment and prints the input count"
 )]
-fn wander(target: &Target, files: Vec<(String, Vec<u8>)>, random: &mut Random) {
+fn run_repeated_mutations(target: &Target, files: Vec<(String, Vec<u8>)>, random: &mut Random) {
     let seconds = std::env::var("ISOBAR_FUZZ_SECONDS").ok().map_or(0, |text| text.parse().expect("a number"));
-    let end = std::time::Instant::now() + std::time::Duration::from_secs(seconds);
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(seconds);
     let mut pool: Vec<Vec<u8>> = files.into_iter().map(|(_, input)| input).collect();
     let mut count = 0;
-    while std::time::Instant::now() < end {
-        let from = random.below(pool.len());
-        let changed = mutated(&pool[from], random);
-        check(target, &changed, &format!("mutation {changed:02x?}"));
+
+    while std::time::Instant::now() < deadline {
+        let from = random.next_below(pool.len());
+        let mutated = mutate_input(&pool[from], random);
+        run_within_memory_limit(target, &mutated, &format!("mutation {mutated:02x?}"));
         count += 1;
+
         if pool.len() < 200 {
-            pool.push(changed);
-        } else if random.below(10) == 0 {
-            let to = random.below(pool.len());
-            pool[to] = changed;
+            pool.push(mutated);
+        } else if random.next_below(10) == 0 {
+            let to = random.next_below(pool.len());
+            pool[to] = mutated;
         }
     }
+
     if seconds > 0 {
         println!("{}: {count} inputs in {seconds} s", target.name);
     }
 }
 
 #[test]
-fn corpora_and_mutations_of_them() {
+fn corpora_and_mutations_pass_within_memory_limits() {
     let mut random = Random(42);
     for target in targets() {
-        let files = corpus(target.name);
+        let files = load_corpus(target.name);
         assert!(!files.is_empty(), "{} has a corpus", target.name);
-        // What is made once and kept is not of this input.
+
+        // Warm up, so that lazily initialized state is not counted against an input.
         (target.run)(&files[0].1);
+
         for (name, input) in &files {
-            check(target, input, name);
+            run_within_memory_limit(target, input, name);
             for round in 0..100 {
-                let changed = mutated(input, &mut random);
-                check(target, &changed, &format!("{name} mutation {round}: {changed:02x?}"));
+                let mutated = mutate_input(input, &mut random);
+                run_within_memory_limit(
+                    target,
+                    &mutated,
+                    &format!("{name} mutation {round}: {mutated:02x?}"),
+                );
             }
         }
-        wander(target, files, &mut random);
+        run_repeated_mutations(target, files, &mut random);
     }
 }
 
 #[test]
-fn every_folder_and_seed_is_of_a_target() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus");
-    let folders =
-        std::fs::read_dir(folder).expect("the corpus").map(|entry| entry.expect("an entry").file_name());
-    let folders = folders.map(|name| name.into_string().expect("a plain name"));
-    for name in folders.chain(seeds().into_iter().map(|(target, ..)| target.to_owned())) {
-        assert!(find(&name).is_some(), "{name} is no target");
+fn every_corpus_directory_and_seed_belongs_to_a_target() {
+    let corpus_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus");
+    let dir_names =
+        std::fs::read_dir(corpus_dir).expect("the corpus").map(|entry| entry.expect("an entry").file_name());
+    let dir_names = dir_names.map(|name| name.into_string().expect("a plain name"));
+    for name in dir_names.chain(seeds().into_iter().map(|(target, ..)| target.to_owned())) {
+        assert!(find(&name).is_some(), "{name} is not a fuzz target");
     }
 }
 
-/// `ISOBAR_SEEDS` names a folder that the seeds are written to, for the fuzzer.
+/// Writes the seeds for the fuzzer to the directory that `ISOBAR_SEEDS` names.
 #[test]
-#[allow(clippy::disallowed_methods, reason = "the environment names the folder")]
-fn seeds_are_written_where_asked() {
-    let Ok(folder) = std::env::var("ISOBAR_SEEDS") else {
+#[allow(clippy::disallowed_methods, reason = "the environment names the directory")]
+fn seeds_are_written_to_the_requested_directory() {
+    let Ok(dir) = std::env::var("ISOBAR_SEEDS") else {
         println!("skipped: tier fuzz: ISOBAR_SEEDS names no directory to write the seed corpus to");
         return;
     };
     for (target, name, bytes) in seeds() {
-        let folder = Path::new(&folder).join(target);
-        std::fs::create_dir_all(&folder).expect("a folder");
-        std::fs::write(folder.join(name), bytes).expect("a file");
+        let dir = Path::new(&dir).join(target);
+        std::fs::create_dir_all(&dir).expect("the directory is created");
+        std::fs::write(dir.join(name), bytes).expect("the seed is written");
     }
 }

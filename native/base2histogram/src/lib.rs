@@ -1,5 +1,5 @@
-//! Histograms that keep nothing. openraft records into them always, but gives them out only with its feature `runtime-stats`, which
-//! is off: whoever turns that on takes this patch out.
+//! No-op histograms. openraft always records into them, but only exposes them with its
+//! `runtime-stats` feature, which is off. Remove this patch when enabling that feature.
 
 use std::fmt;
 use std::marker::PhantomData;

@@ -1,4 +1,5 @@
-//! jemalloc's C interface as far as `tikv-jemallocator` and `tikv-jemalloc-ctl` use it. See jemalloc's manual for each.
+//! The parts of jemalloc's C interface that `tikv-jemallocator` and `tikv-jemalloc-ctl` use. See
+//! jemalloc's manual for each function.
 #![no_std]
 #![allow(non_snake_case, missing_docs)]
 

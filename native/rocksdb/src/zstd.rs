@@ -10,7 +10,7 @@ unsafe extern "C" {
     safe fn ZSTD_isError(result: usize) -> c_uint;
 }
 
-/// One frame with `bytes`; `None` if it would be longer than `max_len`.
+/// Compresses `bytes` into one frame. Returns `None` if the frame would be longer than `max_len`.
 pub fn compress(bytes: &[u8], max_len: usize) -> Option<Vec<u8>> {
     let mut out = vec![0; max_len];
     // SAFETY: both buffers are valid for the lengths that are passed, and do not overlap.
@@ -19,10 +19,11 @@ pub fn compress(bytes: &[u8], max_len: usize) -> Option<Vec<u8>> {
     (ZSTD_isError(len) == 0).then_some(out)
 }
 
-/// The contents of `frame`; `None` unless it is valid and has exactly `len` bytes.
+/// Decompresses `frame`. Returns `None` unless it is valid and its content is exactly `len` bytes
+/// long.
 pub fn decompress(frame: &[u8], len: usize) -> Option<Vec<u8>> {
     let mut out = vec![0; len];
-    // SAFETY: as above.
+    // SAFETY: both buffers are valid for the lengths that are passed, and do not overlap.
     let found = unsafe { ZSTD_decompress(out.as_mut_ptr(), out.len(), frame.as_ptr(), frame.len()) };
     (found == len).then_some(out)
 }

@@ -9,99 +9,115 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{Fault, clocks, pause, resumes, until};
+use super::{Fault, clocks, run_load_for, run_load_until, wait_for_progress};
 use crate::alerts::PATH;
-use crate::proxy::Condition;
-use crate::receivers::{Manner, Received, Receivers};
-use crate::scenario::{HEAL, Scenario};
+use crate::proxy::LinkCondition;
+use crate::receivers::{Received, ReceiverBehavior, Receivers};
+use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
 
-/// Something is told at least once in so long.
-const NEWS: Duration = Duration::from_secs(40);
-/// How long messages between nodes take meanwhile, and how much longer.
-const STRETCH: (Duration, Duration) = (Duration::from_millis(60), Duration::from_millis(30));
-/// For how long who tells people has a wrong clock: several alerts begin and end meanwhile.
-const WRONG: u64 = 12_000;
+/// The longest time between two notifications.
+const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(40);
+/// The delay and the jitter of messages between nodes, which stretch the steps of an evaluation.
+const STEP_DELAY_AND_JITTER: (Duration, Duration) = (Duration::from_millis(60), Duration::from_millis(30));
+/// How long the notifying node has a wrong clock. Several alerts fire and resolve in that time.
+const WRONG_CLOCK_MS: u64 = 12_000;
 
 /// A step of the evaluation of a rule group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// The slot is claimed, its rules are evaluated.
+    /// The evaluation time is claimed, and the rules are being evaluated.
     Evaluate,
-    /// What they gave is stored, and handed to who tells people.
+    /// The results are being stored and passed to the notifying node.
     Store,
-    /// All of it took place; that is noted.
-    Note,
+    /// The evaluation has finished, and its completion is being recorded.
+    RecordCompletion,
 }
 
 impl Step {
-    /// What the log says when it begins.
-    fn line(self) -> &'static str {
+    /// Returns the log message that marks the start of this step.
+    fn log_message(self) -> &'static str {
         match self {
             Self::Evaluate => "msg=\"evaluation started\"",
             Self::Store => "msg=\"storing rule results\"",
-            Self::Note => "msg=\"evaluation finished\"",
+            Self::RecordCompletion => "msg=\"evaluation finished\"",
         }
     }
 }
 
-/// The value of a field of a log line.
-fn field(line: &str, name: &str) -> Result<String> {
+/// Returns the value of the field `name` in a log line.
+fn log_field(line: &str, name: &str) -> Result<String> {
     let rest = line.split(&format!(" {name}=")).nth(1).with_context(|| format!("{name} in {line}"))?;
     Ok(rest.split(' ').next().unwrap_or(rest).to_owned())
 }
 
-/// Lets the load go on until a running node logs a line after `marks` of which `wanted` holds.
-fn line(
+/// Lets the load run until a running node logs a line after `positions` that satisfies `predicate`.
+fn wait_for_log_line(
     s: &mut Scenario,
-    marks: &[usize],
-    limit: Duration,
-    what: &str,
-    wanted: impl Fn(&str) -> bool,
+    positions: &[usize],
+    timeout: Duration,
+    description: &str,
+    predicate: impl Fn(&str) -> bool,
 ) -> Result<(usize, String)> {
-    let deadline = s.clock.monotonic() + limit;
+    let deadline = s.clock.monotonic_time() + timeout;
     loop {
-        if let Some(found) = s.cluster.next_line(marks, &wanted) {
+        if let Some(found) = s.cluster.find_log_line_after(positions, &predicate) {
             return Ok(found);
         }
-        ensure!(s.clock.monotonic() < deadline, "no node said within {limit:?}: {what}");
+        ensure!(s.clock.monotonic_time() < deadline, "no node logged within {timeout:?}: {description}");
         s.load.run_for(Duration::from_millis(1));
     }
 }
 
-/// Applies `strike` to a node that is at `step` of a slot, and waits until another node resumes that slot. Returns false if the
-/// signal arrived only after the evaluation had finished.
-fn at_step(
+/// Applies `inject` to a node that is at `step` of an evaluation, and waits until another node
+/// resumes that evaluation. Returns false if the signal arrived only after the evaluation had
+/// finished.
+fn interrupt_evaluation(
     s: &mut Scenario,
     step: Step,
-    strike: impl Fn(&mut Scenario, usize) -> Result<()>,
+    inject: impl Fn(&mut Scenario, usize) -> Result<()>,
 ) -> Result<bool> {
-    let (delay, jitter) = STRETCH;
-    s.cluster.proxy.set_standing(&Condition::slow(delay, jitter));
-    pause(s, 1_000, 2_000);
-    let marks = s.cluster.marks();
-    let begun = line(s, &marks, HEAL, step.line(), |line| line.contains(step.line()));
-    let struck = begun.and_then(|(at, line)| strike(s, at).map(|()| line));
-    s.cluster.proxy.set_standing(&Condition::default());
-    let begun = struck?;
-    let (group, slot) = (field(&begun, "group")?, field(&begun, "slot")?.parse::<i64>()?);
-    let is_next = |line: &str| {
+    let (delay, jitter) = STEP_DELAY_AND_JITTER;
+    s.cluster.proxy.set_baseline(&LinkCondition::delayed(delay, jitter));
+    run_load_for(s, 1_000, 2_000);
+
+    let positions = s.cluster.log_positions();
+    let step_line = wait_for_log_line(s, &positions, RECOVERY_TIMEOUT, step.log_message(), |line| {
+        line.contains(step.log_message())
+    });
+    let injected = step_line.and_then(|(node, line)| inject(s, node).map(|()| line));
+    s.cluster.proxy.set_baseline(&LinkCondition::default());
+    let step_line = injected?;
+
+    let (group, eval_time) =
+        (log_field(&step_line, "group")?, log_field(&step_line, "slot")?.parse::<i64>()?);
+    let is_takeover = |line: &str| {
         line.contains("resuming the rule group on this node")
-            && field(line, "group").is_ok_and(|of| of == group)
+            && log_field(line, "group").is_ok_and(|name| name == group)
     };
-    let (_, next) = line(s, &marks, HEAL, "it goes on with the group of the one that is gone", is_next)?;
-    let went_on: i64 = field(&next, "slot")?.parse()?;
-    // What was to be noted may have been.
-    let noted = step == Step::Note && went_on > slot;
-    let finished = format!("{} group={group} slot={slot}", Step::Note.line());
-    if !noted && went_on > slot && s.cluster.logs().contains(&finished) {
+    let (_, takeover_line) = wait_for_log_line(
+        s,
+        &positions,
+        RECOVERY_TIMEOUT,
+        "another node takes over the rule group",
+        is_takeover,
+    )?;
+    let resumed_time: i64 = log_field(&takeover_line, "slot")?.parse()?;
+
+    // The completion may have been recorded before the fault hit.
+    let was_recorded = step == Step::RecordCompletion && resumed_time > eval_time;
+    let finished = format!("{} group={group} slot={eval_time}", Step::RecordCompletion.log_message());
+    if !was_recorded && resumed_time > eval_time && s.cluster.logs().contains(&finished) {
         return Ok(false);
     }
-    ensure!(went_on == slot || noted, "{step:?}: {group} resumed at slot {went_on} instead of {slot}");
+    ensure!(
+        resumed_time == eval_time || was_recorded,
+        "{step:?}: {group} resumed at slot {resumed_time} instead of {eval_time}"
+    );
     Ok(true)
 }
 
 /// Injects a fault until it hits its step, which a signal can miss on a busy machine. Any error ends the test.
-fn until_hit(mut inject: impl FnMut() -> Result<bool>) -> Result<u64> {
+fn retry_until_hit(mut inject: impl FnMut() -> Result<bool>) -> Result<u64> {
     for _ in 0..5 {
         if inject()? {
             return Ok(1);
@@ -110,197 +126,225 @@ fn until_hit(mut inject: impl FnMut() -> Result<bool>) -> Result<u64> {
     anyhow::bail!("the fault never interrupted an evaluation")
 }
 
-/// A node dies at `step` of a slot, and another one ends that.
+/// Kills a node at `step` of an evaluation, which another node must then complete.
 pub(super) fn kill_ruler(s: &mut Scenario, step: Step) -> Result<u64> {
-    until_hit(|| {
-        let is_hit = at_step(s, step, |s, at| s.cluster.kill(at))?;
-        resumes(s)?;
-        s.cluster.restart()?;
+    retry_until_hit(|| {
+        let is_hit = interrupt_evaluation(s, step, |s, node| s.cluster.kill(node))?;
+        wait_for_progress(s)?;
+        s.cluster.restart_stopped()?;
         Ok(is_hit)
     })
 }
 
-/// A node is frozen when it is about to store what rules gave, and wakes when others have gone on for a while.
+/// Freezes a node that is about to store rule results, and resumes it some time after another node
+/// has taken over.
 pub(super) fn freeze_ruler(s: &mut Scenario) -> Result<u64> {
-    until_hit(|| {
-        let is_hit = at_step(s, Step::Store, |s, at| s.cluster.node(at)?.signal("STOP"));
+    retry_until_hit(|| {
+        let is_hit = interrupt_evaluation(s, Step::Store, |s, index| s.cluster.node(index)?.signal("STOP"));
         if is_hit.is_ok() {
-            pause(s, 5_000, 2_000);
+            run_load_for(s, 5_000, 2_000);
         }
-        for node in s.cluster.running() {
+        for node in s.cluster.running_nodes() {
             s.cluster.node(node)?.signal("CONT")?;
         }
         let is_hit = is_hit?;
-        resumes(s)?;
+        wait_for_progress(s)?;
         Ok(is_hit)
     })
 }
 
-pub(super) fn receivers(s: &Scenario) -> Result<Receivers> {
+pub(super) fn alert_receivers(s: &Scenario) -> Result<Receivers> {
     Ok(s.cluster.alerts.as_ref().context("a cluster with alerts")?.receivers.clone())
 }
 
-/// The node that tells people, as it says itself; of several one that `is_other`.
-pub(super) fn notifier(s: &Scenario, is_other: impl Fn(usize) -> bool) -> Result<usize> {
+/// Waits until a node that satisfies `is_candidate` reports that it sends the notifications, and
+/// returns its index.
+pub(super) fn find_notifier(s: &Scenario, is_candidate: impl Fn(usize) -> bool) -> Result<usize> {
     let mut found = None;
-    until(s, "a node tells people", |s| {
-        for at in s.cluster.running().into_iter().filter(|at| is_other(*at)) {
-            // One that does not answer is not it.
-            let metrics = s.cluster.node(at)?.get("/metrics").map(|(_, text)| text).unwrap_or_default();
+    run_load_until(s, "a node sends the notifications", |s| {
+        for node in s.cluster.running_nodes().into_iter().filter(|node| is_candidate(*node)) {
+            // A node that does not respond is not the notifier.
+            let metrics = s.cluster.node(node)?.get("/metrics").map(|(_, text)| text).unwrap_or_default();
             if metrics.lines().any(|line| line == "isobar_alerting_here 1") {
-                found = Some(at);
+                found = Some(node);
                 return Ok(true);
             }
         }
         Ok(false)
     })?;
-    found.context("a node tells people")
+    found.context("no node sends the notifications")
 }
 
-/// Lets the load go on until `count` messages that were not there before are as `wanted`; gives them.
-fn messages(
+/// Lets the load run until `count` notifications after the first `skip` satisfy `predicate`, and
+/// returns them.
+fn wait_for_notifications(
     s: &Scenario,
-    before: usize,
+    skip: usize,
     count: usize,
-    what: &str,
-    wanted: impl Fn(&Received) -> bool,
+    description: &str,
+    predicate: impl Fn(&Received) -> bool,
 ) -> Result<Vec<Received>> {
-    let deadline = s.clock.monotonic() + NEWS;
+    let deadline = s.clock.monotonic_time() + NOTIFICATION_TIMEOUT;
     loop {
-        let new = receivers(s)?.got(PATH).into_iter().skip(before).filter(&wanted);
-        let new: Vec<Received> = new.collect();
-        if new.len() >= count {
-            return Ok(new);
+        let matching = alert_receivers(s)?.received(PATH).into_iter().skip(skip).filter(&predicate);
+        let matching: Vec<Received> = matching.collect();
+        if matching.len() >= count {
+            return Ok(matching);
         }
+
         ensure!(
-            s.clock.monotonic() < deadline,
-            "not within {NEWS:?}: {what} ({} of {count}, {} messages in all)",
-            new.len(),
-            receivers(s)?.got(PATH).len() - before
+            s.clock.monotonic_time() < deadline,
+            "not within {NOTIFICATION_TIMEOUT:?}: {description} ({} of {count}, {} messages in all)",
+            matching.len(),
+            alert_receivers(s)?.received(PATH).len() - skip
         );
         s.load.run_for(Duration::from_millis(5));
     }
 }
 
-fn key(message: &Received) -> String {
+fn idempotency_key(message: &Received) -> String {
     message.headers.get("idempotency-key").cloned().unwrap_or_default()
 }
 
-/// Who tells people dies while it waits for an answer: before there is one, or when it is on its way (`taken`). Another one says the
-/// same again, and says that it is the same.
-pub(super) fn kill_notifier(s: &mut Scenario, taken: bool) -> Result<u64> {
-    let people = receivers(s)?;
-    let before = people.got(PATH).len();
-    people.set(PATH, Manner::Held);
-    let told = messages(s, before, 1, "somebody is told", |_| true);
-    let killed = told.and_then(|told| {
-        let at = notifier(s, |_| true)?;
+/// Kills the notifying node while it waits for a receiver's response: before the response is sent
+/// or, with `after_response`, while it is in flight. Another node must repeat the notification with
+/// the same idempotency key.
+pub(super) fn kill_notifier(s: &mut Scenario, after_response: bool) -> Result<u64> {
+    let receiver = alert_receivers(s)?;
+    let before = receiver.received(PATH).len();
+    receiver.set_behavior(PATH, ReceiverBehavior::Held);
+
+    let held = wait_for_notifications(s, before, 1, "a notification arrives", |_| true);
+    let interrupted_key = held.and_then(|held| {
+        let node = find_notifier(s, |_| true)?;
         let from = s.clock.now_ms();
-        if taken {
-            s.cluster.node(at)?.signal("STOP")?;
-            people.set(PATH, Manner::Status(200));
-            messages(s, before, 1, "the answer is on its way", |message| message.status == 200)?;
+        if after_response {
+            s.cluster.node(node)?.signal("STOP")?;
+            receiver.set_behavior(PATH, ReceiverBehavior::Status(200));
+            wait_for_notifications(s, before, 1, "the response is in flight", |message| {
+                message.status == 200
+            })?;
         }
-        s.cluster.kill(at)?;
-        // What the next one says is known to have been said.
-        s.struck = Some((from, s.clock.now_ms()));
-        Ok(key(&told[0]))
+        s.cluster.kill(node)?;
+        // Allow repeats only for this period, because the next notifier records its deliveries.
+        s.disruption_window = Some((from, s.clock.now_ms()));
+        Ok(idempotency_key(&held[0]))
     });
-    people.set(PATH, Manner::Status(200));
-    let killed = killed?;
-    messages(s, before, 2, "the same is said again", |message| key(message) == killed)?;
-    resumes(s)?;
-    s.cluster.restart()?;
+
+    receiver.set_behavior(PATH, ReceiverBehavior::Status(200));
+    let interrupted_key = interrupted_key?;
+
+    wait_for_notifications(s, before, 2, "the notification is repeated", |message| {
+        idempotency_key(message) == interrupted_key
+    })?;
+    wait_for_progress(s)?;
+    s.cluster.restart_stopped()?;
     Ok(1)
 }
 
-/// Who tells people is frozen while it waits for an answer, until another one tells them, and wakes up.
+/// Freezes the notifying node while it waits for a receiver's response, and resumes it after
+/// another node has taken over.
 pub(super) fn freeze_notifier(s: &mut Scenario) -> Result<u64> {
-    let people = receivers(s)?;
-    let before = people.got(PATH).len();
-    people.set(PATH, Manner::Held);
-    let told = messages(s, before, 1, "somebody is told", |_| true);
-    let frozen = told.and_then(|_| {
-        let at = notifier(s, |_| true)?;
+    let receiver = alert_receivers(s)?;
+    let before = receiver.received(PATH).len();
+    receiver.set_behavior(PATH, ReceiverBehavior::Held);
+
+    let held = wait_for_notifications(s, before, 1, "a notification arrives", |_| true);
+    let frozen = held.and_then(|_| {
+        let node = find_notifier(s, |_| true)?;
         let from = s.clock.now_ms();
-        s.cluster.node(at)?.signal("STOP")?;
-        Ok((at, from))
+        s.cluster.node(node)?.signal("STOP")?;
+        Ok((node, from))
     });
-    people.set(PATH, Manner::Status(200));
-    let (at, from) = frozen?;
-    let next = notifier(s, |other| other != at);
-    if next.is_ok() {
-        pause(s, 3_000, 3_000);
+    receiver.set_behavior(PATH, ReceiverBehavior::Status(200));
+    let (node, from) = frozen?;
+
+    let successor = find_notifier(s, |other| other != node);
+    if successor.is_ok() {
+        run_load_for(s, 3_000, 3_000);
     }
-    s.cluster.node(at)?.signal("CONT")?;
-    s.struck = Some((from, s.clock.now_ms()));
-    next?;
-    resumes(s)?;
-    until(s, "the one that was frozen tells nobody any more", |s| {
-        let (_, text) = s.cluster.node(at)?.get("/metrics")?;
+    s.cluster.node(node)?.signal("CONT")?;
+    s.disruption_window = Some((from, s.clock.now_ms()));
+    successor?;
+
+    wait_for_progress(s)?;
+    run_load_until(s, "the resumed node no longer sends notifications", |s| {
+        let (_, text) = s.cluster.node(node)?.get("/metrics")?;
         Ok(text.lines().any(|line| line == "isobar_alerting_here 0"))
     })?;
     Ok(1)
 }
 
-/// Who tells people has a clock that is an hour ahead, then one that is an hour late.
-pub(super) fn wrong_clock(s: &mut Scenario) -> Result<u64> {
-    let at = notifier(s, |_| true)?;
+/// Sets the clock of the notifying node an hour ahead, then an hour behind.
+pub(super) fn skew_notifier_clock(s: &mut Scenario) -> Result<u64> {
+    let node = find_notifier(s, |_| true)?;
     for fault in [Fault::ClockAhead, Fault::ClockBehind] {
-        clocks::wrong_for(s, fault, at, WRONG)?;
+        clocks::skew_clock_for(s, fault, node, WRONG_CLOCK_MS)?;
     }
     Ok(2)
 }
 
-/// A receiver that answers `manner` for a while; gives how many messages met that.
-pub(super) fn receiver(s: &mut Scenario, manner: Manner) -> Result<u64> {
-    let people = receivers(s)?;
-    let before = people.got(PATH).len();
-    people.set(PATH, manner);
-    let met = messages(s, before, 3, "messages are answered so", |message| message.status != 0);
-    people.set(PATH, Manner::Status(200));
-    let met = met?;
-    if let Manner::Busy(seconds) = manner {
-        let again = met.iter().skip(1).find(|message| key(message) == key(&met[0]));
-        let wait = again.context("it is tried again")?.at - met[0].at;
-        ensure!(wait >= i64::from(seconds) * 1000, "it was to wait for {seconds} s, not {wait} ms");
+/// Makes the receiver respond with `behavior` for a while, and checks that rejected notifications
+/// are retried. Returns the number of affected notifications.
+pub(super) fn degrade_receiver(s: &mut Scenario, behavior: ReceiverBehavior) -> Result<u64> {
+    let receiver = alert_receivers(s)?;
+    let before = receiver.received(PATH).len();
+    receiver.set_behavior(PATH, behavior);
+    let affected = wait_for_notifications(s, before, 3, "notifications get the faulty response", |message| {
+        message.status != 0
+    });
+    receiver.set_behavior(PATH, ReceiverBehavior::Status(200));
+    let affected = affected?;
+
+    if let ReceiverBehavior::Busy(seconds) = behavior {
+        let retry =
+            affected.iter().skip(1).find(|message| idempotency_key(message) == idempotency_key(&affected[0]));
+        let waited_ms =
+            retry.context("the notification was not retried")?.received_ms - affected[0].received_ms;
+        ensure!(
+            waited_ms >= i64::from(seconds) * 1000,
+            "the retry should wait for {seconds} s, not {waited_ms} ms"
+        );
     }
-    let refused = |message: &&Received| message.status != 200;
-    let keys: BTreeSet<String> = met.iter().filter(refused).map(key).collect();
-    for lost in keys {
-        messages(s, before, 1, "what was refused is taken", |message| {
-            key(message) == lost && message.status == 200
+
+    let is_rejected = |message: &&Received| message.status != 200;
+    let keys: BTreeSet<String> = affected.iter().filter(is_rejected).map(idempotency_key).collect();
+    for rejected_key in keys {
+        wait_for_notifications(s, before, 1, "the rejected notification is delivered", |message| {
+            idempotency_key(message) == rejected_key && message.status == 200
         })?;
     }
-    Ok(met.len() as u64)
+    Ok(affected.len() as u64)
 }
 
-/// The receiver's TLS is broken for a while; gives how often it was tried.
-pub(super) fn broken_tls(s: &mut Scenario) -> Result<u64> {
-    let people = receivers(s)?;
-    let before = people.handshakes();
-    tell_by(s, "https")?;
-    let met = until_within(s, NEWS, "it is tried", |_| Ok(people.handshakes() >= before + 2));
-    tell_by(s, "http")?;
-    met?;
-    Ok(people.handshakes() - before)
+/// Breaks the receiver's TLS for a while. Returns the number of attempted handshakes.
+pub(super) fn break_receiver_tls(s: &mut Scenario) -> Result<u64> {
+    let receiver = alert_receivers(s)?;
+    let before = receiver.tls_handshakes();
+    reload_webhook_scheme(s, "https")?;
+    let attempted = run_load_until_within(s, NOTIFICATION_TIMEOUT, "a TLS handshake is attempted", |_| {
+        Ok(receiver.tls_handshakes() >= before + 2)
+    });
+    reload_webhook_scheme(s, "http")?;
+    attempted?;
+    Ok(receiver.tls_handshakes() - before)
 }
 
-/// All nodes read that people are told by this scheme.
-fn tell_by(s: &Scenario, scheme: &str) -> Result<()> {
-    s.cluster.alerts.as_ref().context("a cluster with alerts")?.tell_by(scheme)?;
-    s.cluster.running().into_iter().try_for_each(|at| s.cluster.configure(at, ""))
+/// Changes the scheme of the webhook URL and makes all running nodes reload it.
+fn reload_webhook_scheme(s: &Scenario, scheme: &str) -> Result<()> {
+    s.cluster.alerts.as_ref().context("a cluster with alerts")?.set_webhook_scheme(scheme)?;
+    s.cluster.running_nodes().into_iter().try_for_each(|node| s.cluster.configure(node, ""))
 }
 
-fn until_within(
+fn run_load_until_within(
     s: &Scenario,
-    limit: Duration,
-    what: &str,
-    look: impl Fn(&Scenario) -> Result<bool>,
+    timeout: Duration,
+    description: &str,
+    condition: impl Fn(&Scenario) -> Result<bool>,
 ) -> Result<()> {
-    let deadline = s.clock.monotonic() + limit;
-    while !look(s)? {
-        ensure!(s.clock.monotonic() < deadline, "not within {limit:?}: {what}");
+    let deadline = s.clock.monotonic_time() + timeout;
+    while !condition(s)? {
+        ensure!(s.clock.monotonic_time() < deadline, "not within {timeout:?}: {description}");
         s.load.run_for(Duration::from_millis(50));
     }
     Ok(())

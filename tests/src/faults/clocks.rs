@@ -1,188 +1,203 @@
-//! F10: wall clocks that are wrong, on a leader and on another node, under load.
+//! F10: wrong wall clocks on a leader and on another node, under load.
 
 use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
 
-use super::{Fault, pause, resumes};
-use crate::oracle::write_body;
-use crate::scenario::{Scenario, all_shards, instance_in};
-use benches::http::{Client, encoded};
+use super::{Fault, run_load_for, wait_for_progress};
+use crate::oracle::encode_write_request;
+use crate::scenario::{Scenario, all_shards, find_instance_in_shard};
+use benches::http::{Client, percent_encode};
 
-/// An hour, ms.
-const HOUR: i64 = 3_600_000;
-/// How exactly an hour is an hour: answers take their time.
-const SLACK: i64 = 60_000;
+const HOUR_MS: i64 = 3_600_000;
+/// The tolerance of a measured clock offset, which includes the latency of the query.
+const TOLERANCE_MS: i64 = 60_000;
 
-/// Makes the clocks of `which` wrong, one after the other; gives how many were seen to be.
-pub(super) fn wrong(s: &mut Scenario, fault: Fault, which: &[usize]) -> Result<u64> {
-    for at in which {
-        let outcome = one(s, fault, *at);
-        clocks(s)?.set(*at, "+0")?;
-        outcome.with_context(|| format!("the clock of node {at}"))?;
-        // It goes back, or forth.
-        resumes(s)?;
+/// Applies a clock fault to each of `nodes` in turn. Returns the number of clocks that were
+/// verified to be wrong.
+pub(super) fn skew_each_clock(s: &mut Scenario, fault: Fault, nodes: &[usize]) -> Result<u64> {
+    for node in nodes {
+        let outcome = apply_clock_fault(s, fault, *node);
+        node_clocks(s)?.set(*node, "+0")?;
+        outcome.with_context(|| format!("the clock of node {node}"))?;
+        // Correcting the clock is another jump, backwards or forwards.
+        wait_for_progress(s)?;
     }
-    Ok(which.len() as u64)
+    Ok(nodes.len() as u64)
 }
 
-/// Makes the clock of a node wrong for `ms` more than it takes to see that.
-pub(super) fn wrong_for(s: &mut Scenario, fault: Fault, at: usize, ms: u64) -> Result<()> {
-    let outcome = one(s, fault, at).map(|()| pause(s, ms, 1));
-    clocks(s)?.set(at, "+0")?;
-    outcome.with_context(|| format!("the clock of node {at}"))?;
-    resumes(s)
+/// Applies a clock fault to a node, and keeps it for `duration_ms` after it has been verified.
+pub(super) fn skew_clock_for(s: &mut Scenario, fault: Fault, node: usize, duration_ms: u64) -> Result<()> {
+    let outcome = apply_clock_fault(s, fault, node).map(|()| run_load_for(s, duration_ms, 1));
+    node_clocks(s)?.set(node, "+0")?;
+    outcome.with_context(|| format!("the clock of node {node}"))?;
+    wait_for_progress(s)
 }
 
-/// Machines whose clocks have no battery: `one` node, then all, start 40 days ahead, and are set right once they have
-/// served for longer than retention takes to look at the time. Gives how many clocks were seen to be ahead.
-pub(super) fn ahead_at_start(s: &mut Scenario, one: usize) -> Result<u64> {
-    let all: Vec<usize> = (0..s.cluster.len()).collect();
-    let mut seen = 0;
-    for which in [vec![one], all] {
-        s.cluster.kill_together(&which)?;
-        which.iter().try_for_each(|at| clocks(s)?.set(*at, "+3456000"))?;
-        s.cluster.restart()?;
-        for at in &which {
-            let ahead = ahead(s, *at)?;
+/// Simulates machines without a clock battery: first the node `first`, then all nodes start 40 days
+/// ahead. The clocks are corrected once the nodes have served long enough for a retention check.
+/// Returns the number of clocks that were verified to be ahead.
+pub(super) fn start_with_clocks_ahead(s: &mut Scenario, first: usize) -> Result<u64> {
+    let all_nodes: Vec<usize> = (0..s.cluster.len()).collect();
+    let mut verified = 0;
+    for nodes in [vec![first], all_nodes] {
+        s.cluster.kill_together(&nodes)?;
+        nodes.iter().try_for_each(|node| node_clocks(s)?.set(*node, "+3456000"))?;
+        s.cluster.restart_stopped()?;
+
+        for node in &nodes {
+            let offset_ms = clock_offset_ms(s, *node)?;
             ensure!(
-                (ahead - 40 * 24 * HOUR).abs() < SLACK,
-                "node {at} started {ahead} ms ahead, not 40 days"
+                (offset_ms - 40 * 24 * HOUR_MS).abs() < TOLERANCE_MS,
+                "node {node} started {offset_ms} ms ahead, not 40 days"
             );
-            seen += 1;
+            verified += 1;
         }
-        resumes(s)?;
-        pause(s, 4_000, 1);
-        resumes(s)?;
-        which.iter().try_for_each(|at| clocks(s)?.set(*at, "+0"))?;
-        resumes(s)?;
+
+        wait_for_progress(s)?;
+        run_load_for(s, 4_000, 1);
+        wait_for_progress(s)?;
+        nodes.iter().try_for_each(|node| node_clocks(s)?.set(*node, "+0"))?;
+        wait_for_progress(s)?;
     }
-    Ok(seen)
+    Ok(verified)
 }
 
-/// All nodes' clocks are wrong in different ways, until [`right`].
-pub(super) fn all_wrong(s: &Scenario) -> Result<()> {
-    let ways = ["+3600", "-3600", "+0 x10"];
-    (0..s.cluster.len()).try_for_each(|at| clocks(s)?.set(at, ways[at % ways.len()]))
+/// Makes the clocks of all nodes wrong in different ways, until [`correct_all_clocks`].
+pub(super) fn skew_all_clocks(s: &Scenario) -> Result<()> {
+    let settings = ["+3600", "-3600", "+0 x10"];
+    (0..s.cluster.len()).try_for_each(|node| node_clocks(s)?.set(node, settings[node % settings.len()]))
 }
 
-/// Gives how many clocks were wrong, and makes all right.
-pub(super) fn right(s: &Scenario) -> Result<u64> {
-    let mut wrong = 0;
-    for at in 0..s.cluster.len() {
-        wrong += u64::from(ahead(s, at)?.abs() > 1_000);
-        clocks(s)?.set(at, "+0")?;
+/// Corrects all clocks, and returns how many were wrong.
+pub(super) fn correct_all_clocks(s: &Scenario) -> Result<u64> {
+    let mut wrong_clocks = 0;
+    for node in 0..s.cluster.len() {
+        wrong_clocks += u64::from(clock_offset_ms(s, node)?.abs() > 1_000);
+        node_clocks(s)?.set(node, "+0")?;
     }
-    Ok(wrong)
+    Ok(wrong_clocks)
 }
 
-fn clocks(s: &Scenario) -> Result<&crate::clock::Clocks> {
-    s.cluster.clocks.as_ref().context("nodes have clocks of their own")
+fn node_clocks(s: &Scenario) -> Result<&crate::clock::Clocks> {
+    s.cluster.clocks.as_ref().context("the nodes have no fake clocks")
 }
 
-/// How far a node's clock is ahead, ms.
-fn ahead(s: &Scenario, at: usize) -> Result<i64> {
-    let answer = s.cluster.node(at)?.query("time()", None)?;
-    let seconds: f64 = answer[1].as_str().context("a scalar")?.parse()?;
+/// Measures how far a node's clock is ahead, in milliseconds.
+fn clock_offset_ms(s: &Scenario, node: usize) -> Result<i64> {
+    let result = s.cluster.node(node)?.query("time()", None)?;
+    let seconds: f64 = result[1].as_str().context("a scalar")?.parse()?;
     Ok((seconds * 1000.0) as i64 - s.clock.now_ms())
 }
 
-fn one(s: &mut Scenario, fault: Fault, at: usize) -> Result<()> {
-    let set = |s: &Scenario, wrong: &str| clocks(s)?.set(at, wrong);
-    let is = |s: &Scenario, what: &str, right: fn(i64) -> bool| -> Result<()> {
-        let ahead = ahead(s, at)?;
-        ensure!(right(ahead), "the clock should {what}, but it is {ahead} ms ahead");
+fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> {
+    let set_clock = |s: &Scenario, setting: &str| node_clocks(s)?.set(node, setting);
+    let check_offset = |s: &Scenario, expectation: &str, is_expected: fn(i64) -> bool| -> Result<()> {
+        let offset_ms = clock_offset_ms(s, node)?;
+        ensure!(is_expected(offset_ms), "the clock should {expectation}, but it is {offset_ms} ms ahead");
         Ok(())
     };
+
     match fault {
         Fault::ClockAhead => {
-            set(s, "+3600")?;
-            is(s, "be an hour ahead", |ahead| (ahead - HOUR).abs() < SLACK)?;
-            resumes(s)
+            set_clock(s, "+3600")?;
+            check_offset(s, "be an hour ahead", |offset_ms| (offset_ms - HOUR_MS).abs() < TOLERANCE_MS)?;
+            wait_for_progress(s)
         }
         Fault::ClockBehind => {
-            set(s, "-3600")?;
-            is(s, "be an hour late", |ahead| (ahead + HOUR).abs() < SLACK)?;
-            resumes(s)?;
-            future_limit(s, at)
+            set_clock(s, "-3600")?;
+            check_offset(s, "be an hour behind", |offset_ms| (offset_ms + HOUR_MS).abs() < TOLERANCE_MS)?;
+            wait_for_progress(s)?;
+            check_future_limit(s, node)
         }
         Fault::ClockFrozen => {
-            // To the second, without the zone.
+            // libfaketime expects whole seconds and no time zone.
             let now = format_rfc3339(s.clock.now_ms()).replace('T', " ");
-            set(s, now.get(..19).context("a date and a time")?)?;
-            pause(s, 2_500, 1);
-            is(s, "stand still", |ahead| ahead < -1_000)?;
-            resumes(s)
+            set_clock(s, now.get(..19).context("a date and a time")?)?;
+            run_load_for(s, 2_500, 1);
+            check_offset(s, "stand still", |offset_ms| offset_ms < -1_000)?;
+            wait_for_progress(s)
         }
         Fault::ClockFast => {
-            let before = ahead(s, at)?;
-            set(s, "+0 x10")?;
-            pause(s, 1_000, 1);
-            let first = ahead(s, at)?;
-            pause(s, 1_000, 1);
-            let gained = ahead(s, at)? - first;
+            let before = clock_offset_ms(s, node)?;
+            set_clock(s, "+0 x10")?;
+            run_load_for(s, 1_000, 1);
+            let first = clock_offset_ms(s, node)?;
+            run_load_for(s, 1_000, 1);
+            let gained = clock_offset_ms(s, node)? - first;
             ensure!(
                 gained > 5_000 && first > before,
-                "a second should be ten: {gained} ms were gained in one"
+                "the clock should run ten times as fast: {gained} ms were gained in one second"
             );
-            resumes(s)
+            wait_for_progress(s)
         }
         _ => {
-            let (mut early, mut late) = (0, 0);
+            let (mut times_ahead, mut times_behind) = (0, 0);
             for step in ["+90", "-90", "+1", "-1", "+7200", "-7200"].iter().cycle().take(18) {
-                set(s, step)?;
-                pause(s, 50, 100);
-                let ahead = ahead(s, at)?;
-                early += u32::from(ahead > 80_000);
-                late += u32::from(ahead < -80_000);
+                set_clock(s, step)?;
+                run_load_for(s, 50, 100);
+                let offset_ms = clock_offset_ms(s, node)?;
+                times_ahead += u32::from(offset_ms > 80_000);
+                times_behind += u32::from(offset_ms < -80_000);
             }
-            ensure!(early > 3 && late > 3, "the clock should step: {early} times early, {late} times late");
-            resumes(s)
+            ensure!(
+                times_ahead > 3 && times_behind > 3,
+                "the clock should step: {times_ahead} times ahead, {times_behind} times behind"
+            );
+            wait_for_progress(s)
         }
     }
 }
 
-/// What lies too far in the future is judged once, by the node that is asked, and by the cluster's time: one whose clock is an
-/// hour late takes what is sent now, and refuses what lies an hour ahead. What was refused is nowhere (I3, I18).
-fn future_limit(s: &mut Scenario, late: usize) -> Result<()> {
-    let right = (late + 1) % s.cluster.len();
-    let leaders = s.cluster.leaders(right)?;
-    let led = all_shards().into_iter().zip(&leaders).find(|(_, leader)| **leader == late);
-    let shard = led.map_or_else(|| all_shards()[0], |(shard, _)| shard);
+/// Checks that the limit on future timestamps is applied once, by the node that receives the write,
+/// and in cluster time. A node whose clock is an hour behind must accept current samples and reject
+/// those an hour ahead. No node may store a rejected sample (I3, I18).
+fn check_future_limit(s: &mut Scenario, slow_node: usize) -> Result<()> {
+    let correct_node = (slow_node + 1) % s.cluster.len();
+    let leaders = s.cluster.shard_leaders(correct_node)?;
+    let led_shard = all_shards().into_iter().zip(&leaders).find(|(_, leader)| **leader == slow_node);
+    let shard = led_shard.map_or_else(|| all_shards()[0], |(shard, _)| shard);
     let now = s.clock.now_ms();
-    let send = |at: usize, name: &str, time: i64| -> Result<(u16, String)> {
+
+    let send = |node: usize, name: &str, time: i64| -> Result<(u16, String)> {
         let labels = vec![
             ("__name__", "oracle".to_owned()),
             ("future", name.to_owned()),
-            ("instance", instance_in(shard)?),
+            ("instance", find_instance_in_shard(shard)?),
             ("job", "oracle".to_owned()),
         ];
-        let body = write_body([(labels, vec![(time, 1.0)])]);
+        let body = encode_write_request([(labels, vec![(time, 1.0)])]);
         let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
-        let mut client = Client::new(&s.cluster.addresses[at]);
+        let mut client = Client::new(&s.cluster.addresses[node]);
         let (status, text) = client.request("POST", "/api/v1/write", &headers, &body)?;
         Ok((status, String::from_utf8_lossy(&text).into_owned()))
     };
-    let (taken, refused) = (format!("taken-{now}"), format!("refused-{now}"));
-    let (status, text) = send(late, &refused, now + HOUR)?;
+
+    let (accepted, rejected) = (format!("taken-{now}"), format!("refused-{now}"));
+    let (status, text) = send(slow_node, &rejected, now + HOUR_MS)?;
     ensure!(
         status == 400 && text.contains("future"),
-        "I18: a node that is late refuses what is an hour ahead: {status} {text}"
+        "I18: a node whose clock is behind must reject a sample an hour ahead: {status} {text}"
     );
-    for at in [late, right] {
-        let (status, text) = send(at, &taken, now)?;
+
+    for node in [slow_node, correct_node] {
+        let (status, text) = send(node, &accepted, now)?;
         ensure!(
             status < 300,
-            "I18: node {at} takes what is sent now, led by one that is late: {status} {text}"
+            "I18: node {node} must accept a current sample although the leader's clock is behind: {status} {text}"
         );
     }
-    for at in 0..s.cluster.len() {
-        for (name, there) in [(&taken, true), (&refused, false)] {
+
+    for node in 0..s.cluster.len() {
+        for (name, is_expected) in [(&accepted, true), (&rejected, false)] {
             let query = format!("count_over_time(oracle{{future=\"{name}\"}}[2h])");
-            let path =
-                format!("/api/v1/query?query={}&time={}", encoded(&query), (now + HOUR) as f64 / 1000.0);
-            let body = Client::new(&s.cluster.addresses[at]).get(&path)?;
+            let path = format!(
+                "/api/v1/query?query={}&time={}",
+                percent_encode(&query),
+                (now + HOUR_MS) as f64 / 1000.0
+            );
+            let body = Client::new(&s.cluster.addresses[node]).get(&path)?;
             let found = String::from_utf8_lossy(&body).contains(",\"1\"]");
-            ensure!(found == there, "I18: {name} at node {at}: {}", String::from_utf8_lossy(&body));
+            ensure!(found == is_expected, "I18: {name} at node {node}: {}", String::from_utf8_lossy(&body));
         }
     }
     Ok(())

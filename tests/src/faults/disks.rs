@@ -1,146 +1,171 @@
-//! F2, F6, F7: disks that are full, that lose power, and that fail: fsync, reads, renames, all writes.
+//! F2, F6, F7: full disks, power loss, and I/O errors in fsync, reads, renames or all writes.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use benches::http::Client;
 
-use super::{number, pause, resumes, until, until_injected};
-use crate::node::Launch;
+use super::{read_metric, run_load_for, run_load_until, wait_for_injections, wait_for_progress};
+use crate::node::LaunchOptions;
 use crate::scenario::{Scenario, all_shards};
-use crate::trace::{Traced, lines_touched};
+use crate::trace::{SyscallInjector, count_injected_calls};
 
-/// Within which time writes must go on when the disk of a leader is full: others lead within 3 s, and machines are busy.
-const HANDED_OVER: Duration = Duration::from_secs(6);
+/// The time within which writes must resume when a leader's disk is full: 3 s for the leadership
+/// transfer, plus a margin for busy machines.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Fills the disks of `which`, among which one that leads: writes go on, led by the others, until there is space again and
-/// leaderships are spread as before.
-pub(super) fn full_disks(s: &mut Scenario, which: &[usize]) -> Result<u64> {
-    fill(s, which)?;
-    let handed_over = s.load.wait(&s.load.mark(), 1, 1, s.cluster.bound(HANDED_OVER)).and_then(|()| {
-        until(s, "who has no space leads nothing", |s| {
-            let lead = which.iter().map(|at| number(s, *at, "isobar_replication_leaders"));
-            Ok(lead.sum::<Result<u64>>()? == 0)
-        })?;
-        let status = s.cluster.status(which[0])?;
-        let full =
-            status["members"].as_array().into_iter().flatten().filter(|m| m["diskFull"] == true).count();
-        ensure!(full == which.len(), "I15: the status shows {full} full disks, not {}", which.len());
-        resumes(s)
-    });
-    for at in which {
-        s.cluster.disks[*at].free()?;
+/// Fills the disks of `nodes`, which include a leader. The other nodes must take over and writes
+/// must continue. Once there is space again, leadership must be rebalanced.
+pub(super) fn fill_some_disks(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
+    fill_disks_and_wait(s, nodes)?;
+    let handover_result = s
+        .load
+        .wait_for_progress(&s.load.progress(), 1, 1, s.cluster.latency_bound(HANDOVER_TIMEOUT))
+        .and_then(|()| {
+            run_load_until(s, "nodes with full disks lead no shard", |s| {
+                let led_shards = nodes.iter().map(|node| read_metric(s, *node, "isobar_replication_leaders"));
+                Ok(led_shards.sum::<Result<u64>>()? == 0)
+            })?;
+            let status = s.cluster.status(nodes[0])?;
+            let full =
+                status["members"].as_array().into_iter().flatten().filter(|m| m["diskFull"] == true).count();
+            ensure!(full == nodes.len(), "I15: the status shows {full} full disks, not {}", nodes.len());
+            wait_for_progress(s)
+        });
+
+    for node in nodes {
+        s.cluster.disks[*node].remove_filler()?;
     }
-    handed_over.context("I15: writes must go on while others have space")?;
-    resumes(s)?;
-    until(s, "it leads again once there is space", |s| {
+    handover_result.context("I15: writes must continue while other nodes have space")?;
+
+    wait_for_progress(s)?;
+    run_load_until(s, "the node leads again once there is space", |s| {
         // With more nodes than shards, leaderships are evenly spread when some nodes lead nothing.
         let may_lead_nothing = s.cluster.len() > all_shards().len();
-        Ok(may_lead_nothing || number(s, which[0], "isobar_replication_leaders")? > 0)
+        Ok(may_lead_nothing || read_metric(s, nodes[0], "isobar_replication_leaders")? > 0)
     })?;
-    Ok(which.len() as u64)
+    Ok(nodes.len() as u64)
 }
 
-/// Fills all disks: a write is refused with the reason, and when there is space writes go on by themselves.
-pub(super) fn all_disks_full(s: &mut Scenario, all: &[usize]) -> Result<u64> {
-    fill(s, all)?;
-    let mut probe = s.probe(None)?;
+/// Fills all disks. A write must be rejected with the reason, and writes must resume automatically
+/// once there is space.
+pub(super) fn fill_all_disks(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
+    fill_disks_and_wait(s, nodes)?;
+    let mut probe = s.new_probe_writer(None)?;
     let reply = probe.send(&s.cluster.addresses[0]);
-    for at in all {
-        s.cluster.disks[*at].free()?;
+    for node in nodes {
+        s.cluster.disks[*node].remove_filler()?;
     }
-    let reply = reply.context("a node whose disk is full answers")?;
+
+    let reply = reply.context("a node whose disk is full must respond")?;
     ensure!(
         reply.status == 503 && reply.headers.contains("retry-after:") && reply.body.contains("no space left"),
-        "I15: a write for which nobody has space must be refused with 503, Retry-After and the reason: {reply:?}"
+        "I15: a write for which no node has space must be rejected with 503, Retry-After and the reason: {reply:?}"
     );
-    resumes(s)?;
-    all.iter().map(|at| number(s, *at, "isobar_replication_refused_disk_full_total")).sum()
+
+    wait_for_progress(s)?;
+    nodes.iter().map(|node| read_metric(s, *node, "isobar_replication_refused_disk_full_total")).sum()
 }
 
-/// Fills disks to the last byte; returns once their nodes have noticed.
-fn fill(s: &mut Scenario, which: &[usize]) -> Result<()> {
+/// Fills the disks of `nodes` completely, and waits until the nodes have detected it.
+fn fill_disks_and_wait(s: &mut Scenario, nodes: &[usize]) -> Result<()> {
     let filled: u64 =
-        which.iter().map(|at| s.cluster.disks[*at].fill()).collect::<Result<Vec<_>>>()?.iter().sum();
+        nodes.iter().map(|node| s.cluster.disks[*node].fill()).collect::<Result<Vec<_>>>()?.iter().sum();
     ensure!(filled > 1 << 20, "the disks were full before");
-    let noticed = until(s, "nodes notice that their disks are full", |s| {
-        let full = which.iter().map(|at| number(s, *at, "isobar_replication_disk_full"));
+
+    let noticed = run_load_until(s, "nodes notice that their disks are full", |s| {
+        let full = nodes.iter().map(|node| read_metric(s, *node, "isobar_replication_disk_full"));
         Ok(full.collect::<Result<Vec<_>>>()?.iter().all(|full| *full == 1))
     });
     if noticed.is_err() {
-        which.iter().try_for_each(|at| s.cluster.disks[*at].free())?;
+        nodes.iter().try_for_each(|node| s.cluster.disks[*node].remove_filler())?;
     }
     noticed
 }
 
-/// Fsyncs of a node fail from one moment on, all (`"fdatasync:error=EIO"`) or only the first: it may acknowledge nothing more,
-/// the others go on; a restart mends it.
-pub(super) fn fsync_fails(s: &mut Scenario, at: usize, inject: &str) -> Result<u64> {
-    let traced = Traced::inject(s.cluster.node(at)?.pid(), inject)?;
-    until_injected(s, &traced, 1)?;
-    let outcome = resumes(s);
-    let injected = traced.injected()?;
+/// Makes a node's fsyncs fail: all of them (`"fdatasync:error=EIO"`) or only the first. The node
+/// must acknowledge nothing more, the others must continue, and a restart must repair it.
+pub(super) fn fail_fsyncs(s: &mut Scenario, node: usize, inject: &str) -> Result<u64> {
+    let traced = SyscallInjector::inject(s.cluster.node(node)?.pid(), inject)?;
+    wait_for_injections(s, &traced, 1)?;
+    let outcome = wait_for_progress(s);
+    let injected = traced.injected_calls()?;
     drop(traced);
     outcome?;
-    log_failed(s, at)?;
-    s.cluster.kill(at)?;
-    s.cluster.restart()?;
+
+    check_wal_failed(s, node)?;
+    s.cluster.kill(node)?;
+    s.cluster.restart_stopped()?;
     Ok(injected as u64)
 }
 
-/// The log of a node has failed for good, and the node says so; its clients are served by the others, through it (I16).
-fn log_failed(s: &mut Scenario, at: usize) -> Result<()> {
-    until(s, "I16: a log that fails has failed for good", |s| Ok(number(s, at, "isobar_log_failed")? == 1))?;
-    let (code, why) = s.cluster.node(at)?.get("/-/ready")?;
-    ensure!(code == 503 && why.contains("WAL"), "a node whose log has failed is not ready: {code} {why}");
-    let mut probe = s.probe(None)?;
-    let reply = probe.send(&s.cluster.addresses[at]).context("a node whose log has failed answers")?;
-    ensure!(reply.status < 300, "I16: the shard goes on, also for clients of that node: {reply:?}");
+/// Checks that a node reports the permanent failure of its WAL, and that the other nodes still
+/// serve writes sent through it (I16).
+fn check_wal_failed(s: &mut Scenario, node: usize) -> Result<()> {
+    run_load_until(s, "I16: the WAL failure is permanent", |s| {
+        Ok(read_metric(s, node, "isobar_log_failed")? == 1)
+    })?;
+    let (code, reason) = s.cluster.node(node)?.get("/-/ready")?;
+    ensure!(
+        code == 503 && reason.contains("WAL"),
+        "a node whose WAL has failed must not be ready: {code} {reason}"
+    );
+
+    let mut probe = s.new_probe_writer(None)?;
+    let reply = probe.send(&s.cluster.addresses[node]).context("a node whose WAL has failed must respond")?;
+    ensure!(reply.status < 300, "I16: the shard must accept writes sent through the failed node: {reply:?}");
     Ok(())
 }
 
-/// The file system of a node is read-only from one moment on, as the kernel makes it on errors.
-pub(super) fn read_only(s: &mut Scenario, at: usize) -> Result<u64> {
-    pause(s, 0, 300);
-    s.cluster.disks.get(at).context("a disk of its own")?.abort()?;
-    resumes(s)?;
-    log_failed(s, at)?;
-    s.cluster.kill(at)?;
-    s.cluster.disks[at].restore()?;
-    s.cluster.restart()?;
-    resumes(s)?;
+/// Makes a node's file system read-only, as the kernel does after I/O errors.
+pub(super) fn make_disk_read_only(s: &mut Scenario, node: usize) -> Result<u64> {
+    run_load_for(s, 0, 300);
+    s.cluster.disks.get(node).context("the node has no disk of its own")?.force_read_only()?;
+    wait_for_progress(s)?;
+    check_wal_failed(s, node)?;
+
+    s.cluster.kill(node)?;
+    s.cluster.disks[node].remount()?;
+    s.cluster.restart_stopped()?;
+    wait_for_progress(s)?;
     Ok(1)
 }
 
-/// Reads of a node's files fail: what it cannot read it does not answer, and the others go on; then it is restarted.
-pub(super) fn reads_fail(s: &mut Scenario, at: usize) -> Result<u64> {
-    let traced = Traced::inject(s.cluster.node(at)?.pid(), "pread64:error=EIO")?;
-    let address = s.cluster.node(at)?.address.clone();
-    // What it holds in memory needs no reads: merging what lies on the disk does.
-    let touched = until(s, "reads fail", |_| {
+/// Makes reads of a node's files fail, then restarts it. The node must not serve results for data
+/// that it cannot read, and the others must continue.
+pub(super) fn fail_reads(s: &mut Scenario, node: usize) -> Result<u64> {
+    let traced = SyscallInjector::inject(s.cluster.node(node)?.pid(), "pread64:error=EIO")?;
+    let address = s.cluster.node(node)?.address.clone();
+
+    // Data in memory needs no reads, so trigger a compaction of the data on disk.
+    let read_failed = run_load_until(s, "reads fail", |_| {
         let cleaned = Client::new(&address).request("POST", "/api/v1/admin/tsdb/clean_tombstones", &[], &[]);
-        // It may say that it could not.
+        // An error status is acceptable.
         cleaned.map(|_| ())?;
-        Ok(traced.injected()? > 0)
+        Ok(traced.injected_calls()? > 0)
     });
-    let outcome = touched.and_then(|()| resumes(s));
-    let injected = traced.injected()?;
+
+    let outcome = read_failed.and_then(|()| wait_for_progress(s));
+    let injected = traced.injected_calls()?;
     drop(traced);
     outcome?;
-    s.cluster.kill(at)?;
-    s.cluster.restart()?;
-    resumes(s)?;
+
+    s.cluster.kill(node)?;
+    s.cluster.restart_stopped()?;
+    wait_for_progress(s)?;
     Ok(injected as u64)
 }
 
-/// A node is started while its files cannot be renamed: it serves, or says why it does not start; the others go on.
-pub(super) fn renames_fail(s: &mut Scenario, at: usize) -> Result<u64> {
-    s.cluster.kill(at)?;
-    let folder = tempfile::tempdir()?;
-    let trace = folder.path().join("trace");
+/// Starts a node while renames fail. It must either serve or report why it cannot start, and the
+/// others must continue.
+pub(super) fn fail_renames(s: &mut Scenario, node: usize) -> Result<u64> {
+    s.cluster.kill(node)?;
+
+    let dir = tempfile::tempdir()?;
+    let trace = dir.path().join("trace");
     let inject = "inject=rename,renameat,renameat2:error=EIO";
-    // With -D strace is the child of what it traces.
-    let words = [
+    // With -D, strace is a child of the traced process instead of its parent.
+    let strace_args = [
         "strace",
         "-D",
         "-f",
@@ -152,22 +177,28 @@ pub(super) fn renames_fail(s: &mut Scenario, at: usize) -> Result<u64> {
         inject,
         "-o",
     ];
-    let under = words.iter().map(|word| (*word).to_owned()).chain([trace.display().to_string()]).collect();
-    match s.cluster.spawn_as(at, &Launch { under, ..Launch::default() }) {
+    let wrapper =
+        strace_args.iter().map(|word| (*word).to_owned()).chain([trace.display().to_string()]).collect();
+
+    match s.cluster.spawn_node_with(node, &LaunchOptions { wrapper, ..LaunchOptions::default() }) {
         Ok(()) => {
-            resumes(s)?;
-            s.cluster.kill(at)?;
+            wait_for_progress(s)?;
+            s.cluster.kill(node)?;
         }
         Err(error) => {
             let text = format!("{error:#}");
-            ensure!(text.contains("Input/output error"), "a node that does not start must say why: {text}");
+            ensure!(
+                text.contains("Input/output error"),
+                "a node that does not start must report why: {text}"
+            );
             ensure!(!text.contains("panicked at"), "{text}");
-            resumes(s)?;
+            wait_for_progress(s)?;
         }
     }
-    let injected = lines_touched(&trace)?;
+
+    let injected = count_injected_calls(&trace)?;
     ensure!(injected > 0, "no rename failed");
-    s.cluster.restart()?;
-    resumes(s)?;
+    s.cluster.restart_stopped()?;
+    wait_for_progress(s)?;
     Ok(injected as u64)
 }

@@ -6,62 +6,73 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{pause, resumes};
-use crate::scenario::{HEAL, Scenario};
+use super::{run_load_for, wait_for_progress};
+use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
 
-/// What a node says of a folder that is not its latest.
-const TOLD: &str = "is a stale state of this node";
+/// The text that a node logs when it detects a stale data directory.
+const STALE_DIR_MESSAGE: &str = "is a stale state of this node";
 
-/// Copies a folder with all that is in it.
+/// Copies a directory recursively.
 ///
 /// # Errors
 /// `cp` fails.
-pub fn copy(from: &Path, to: &Path) -> Result<()> {
+pub fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     let status = Command::new("cp").arg("-a").arg("--sparse=always").arg(from).arg(to).status()?;
     ensure!(status.success(), "cp failed");
     Ok(())
 }
 
-/// Node `at` is killed, and its folder replaced by a copy from before writes that it acknowledged; gives how often it noticed.
+/// Kills `node` and rolls its data directory back to before writes that it acknowledged. Returns
+/// how often the node logged that the directory is stale.
 ///
-/// Of three nodes only `knows` has those writes, too; the third one was away. Then `knows` goes and the third one comes: the two
-/// that are there have both forgotten, and must not be a majority.
-pub(super) fn put_back(s: &mut Scenario, at: usize, knows: usize) -> Result<u64> {
-    let before = s.cluster.says(at, TOLD);
-    let data = s.cluster.data(at);
+/// In a cluster of three, only `witness` also has those writes, because the third node was down.
+/// Then `witness` stops and the third node returns. Both running nodes lack the writes, and must
+/// not form a quorum.
+pub(super) fn roll_back_data_dir(s: &mut Scenario, node: usize, witness: usize) -> Result<u64> {
+    let detections_before = s.cluster.count_log_lines(node, STALE_DIR_MESSAGE);
+    let data = s.cluster.data_dir(node);
     let backup = data.with_extension("before");
-    s.cluster.kill(at)?;
-    copy(&data, &backup)?;
-    s.cluster.restart()?;
-    s.cluster.wait_whole(HEAL)?;
-    resumes(s)?;
-    let three = s.cluster.len() == 3;
-    let away = (0..s.cluster.len()).find(|node| *node != at && *node != knows).context("a third node")?;
-    if three {
-        s.cluster.kill(away)?;
-        resumes(s)?;
-        s.cluster.kill_together(&[at, knows])?;
+
+    s.cluster.kill(node)?;
+    copy_dir(&data, &backup)?;
+    s.cluster.restart_stopped()?;
+    s.cluster.wait_until_healthy(RECOVERY_TIMEOUT)?;
+    wait_for_progress(s)?;
+
+    let has_three_nodes = s.cluster.len() == 3;
+    let third =
+        (0..s.cluster.len()).find(|index| *index != node && *index != witness).context("a third node")?;
+    if has_three_nodes {
+        s.cluster.kill(third)?;
+        wait_for_progress(s)?;
+        s.cluster.kill_together(&[node, witness])?;
     } else {
-        s.cluster.kill(at)?;
+        s.cluster.kill(node)?;
     }
+
     std::fs::remove_dir_all(&data)?;
     std::fs::rename(&backup, &data)?;
-    if three {
-        s.cluster.start_again(&[at, away])?;
-        let mark = s.load.mark();
+
+    if has_three_nodes {
+        s.cluster.spawn_nodes(&[node, third])?;
+        let mark = s.load.progress();
         // Three times as long as an election takes.
-        pause(s, 3_000, 500);
+        run_load_for(s, 3_000, 500);
         ensure!(
             s.load.acked_since(&mark) == 0,
-            "I13: rounds were acknowledged by nodes that have forgotten others"
+            "I13: rounds were acknowledged by nodes that lack earlier acknowledged rounds"
         );
-        ensure!(s.cluster.node(at)?.get("/-/ready")?.0 == 503, "a node with an older folder is ready");
+        ensure!(
+            s.cluster.node(node)?.get("/-/ready")?.0 == 503,
+            "a node with a stale data directory is ready"
+        );
     } else {
-        resumes(s)?;
+        wait_for_progress(s)?;
     }
-    s.cluster.restart()?;
-    resumes(s)?;
-    let known = s.cluster.says(at, TOLD) - before;
-    ensure!(known > 0, "the node took its old folder for the latest");
-    Ok(known)
+
+    s.cluster.restart_stopped()?;
+    wait_for_progress(s)?;
+    let detections = s.cluster.count_log_lines(node, STALE_DIR_MESSAGE) - detections_before;
+    ensure!(detections > 0, "the node did not detect its stale data directory");
+    Ok(detections)
 }

@@ -1,34 +1,37 @@
 //! The list of faults, with the requirements of each, the invariants it tests and the faults it cannot be
 //! combined with.
 
-/// What can go wrong. Names of the list in docs/internals/faults.md.
+/// A fault that can be injected into a cluster. The F numbers refer to docs/internals/faults.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
-    /// F1: SIGKILL of the node that leads most.
+    /// F1: SIGKILL of the node that leads the most shards, called "the leader" in the other
+    /// variants.
     KillLeader,
-    /// F1: SIGKILL of the node that leads least.
+    /// F1: SIGKILL of the node that leads the fewest shards.
     KillFollower,
-    /// F1: SIGKILL of two nodes: no majority is left, so nothing may be acknowledged.
+    /// F1: SIGKILL of two nodes. No quorum is left, so no write may be acknowledged.
     KillTwo,
     /// F1: SIGKILL of all nodes at once.
     KillAll,
-    /// F2: power cut of the node that leads most.
+    /// F2: power cut of the leader.
     PowerCutLeader,
-    /// F2: power cut of all nodes at one moment.
+    /// F2: simultaneous power cut of all nodes.
     PowerCutAll,
-    /// F2 with F9: power cut of all nodes at one moment while every fsync takes 300 ms longer, so that much is under way.
+    /// F2 with F9: simultaneous power cut of all nodes while every fsync takes 300 ms longer, so
+    /// that many writes are in flight.
     PowerCutSlowDisks,
-    /// F3: the node that leads most is frozen until others lead, and wakes up.
+    /// F3: the leader is frozen until other nodes take over, then resumed.
     FreezeLeader,
-    /// F4: nothing passes between the node that leads most and the others.
+    /// F4: the leader is partitioned from the other nodes in both directions.
     IsolateLeader,
-    /// F4: the node that leads most hears nobody; it is heard.
+    /// F4: the leader can send to the other nodes, but receives nothing from them.
     DeafLeader,
-    /// F4: nobody hears the node that leads most; it hears.
+    /// F4: the leader receives from the other nodes, but cannot send to them.
     MuteLeader,
-    /// F4: now this node is alone, now that one.
+    /// F4: random nodes are isolated briefly, one after the other.
     Flapping,
-    /// F4: nothing passes between the node that leads most and one other, one way or both; a third one reaches both.
+    /// F4: the link between the leader and one other node is broken, in one or both directions. A
+    /// third node reaches both.
     BrokenLink,
     /// F5: every message between nodes takes 75 ± 50 ms.
     SlowNetwork,
@@ -38,92 +41,100 @@ pub enum Fault {
     Resets,
     /// F5: requests of clients are cut in the middle of their bodies.
     CutBodies,
-    /// F6: the disk of the node that leads most is full: others lead, until it has space again.
+    /// F6: the leader's disk is full. Other nodes lead until it has space again.
     FullDiskLeader,
-    /// F6: the disks of two nodes are full: those with space lead, until there is space again.
+    /// F6: the disks of two nodes are full. Nodes with space lead until the disks are freed.
     FullDiskMajority,
-    /// F6: the disks of all nodes are full, and get space again.
+    /// F6: the disks of all nodes are full, then freed.
     FullDiskAll,
-    /// F7: every fsync of the node that leads most fails from one moment on; then the node is restarted.
+    /// F7: all fsyncs of the leader start to fail; then it is restarted.
     FsyncFails,
-    /// F7: one fsync of each thread of the node that leads most fails, later ones succeed.
+    /// F7: one fsync in each thread of the leader fails, and later ones succeed.
     FsyncFailsOnce,
-    /// F7: reads of the files of the node that leads most fail; then it is restarted.
+    /// F7: reads of the leader's files fail; then it is restarted.
     ReadsFail,
     /// F7: a node is started while no file can be renamed.
     RenamesFail,
-    /// F7: the file system of the node that leads most becomes read-only.
+    /// F7: the leader's file system becomes read-only.
     ReadOnlyDisk,
-    /// F12: the data folder of the node that leads most is replaced by a copy from before, while the only other node that has what
-    /// was acknowledged since is away.
+    /// F12: the leader's data directory is rolled back, while the only other node with the writes
+    /// acknowledged since then is down.
     OldFolder,
-    /// F9: every fsync of the node that leads most takes 300 ms longer.
+    /// F9: every fsync of the leader takes 300 ms longer.
     SlowFsync,
-    /// F10: the wall clock of the node that leads most, then that of another one, is an hour ahead, and right again.
+    /// F10: the wall clock of the leader, then of another node, is set an hour ahead and corrected
+    /// again.
     ClockAhead,
-    /// F10: the same, an hour late.
+    /// F10: the wall clock of the leader, then of another node, is an hour behind.
     ClockBehind,
-    /// F10: the same, standing still.
+    /// F10: the wall clock of the leader, then of another node, stands still.
     ClockFrozen,
-    /// F10: the same, stepping forth and back, by seconds, minutes and hours.
+    /// F10: the wall clock of the leader, then of another node, jumps back and forth by seconds,
+    /// minutes and hours.
     ClockSteps,
-    /// F10: the same, ten times as fast.
+    /// F10: the wall clock of the leader, then of another node, runs ten times as fast.
     ClockFast,
-    /// F10: the node that leads most, then all nodes, start 40 days ahead, and are set right some seconds later.
+    /// F10: the leader, then all nodes, start with clocks 40 days ahead, which are corrected a few
+    /// seconds later.
     ClockAheadAtStart,
-    /// F15: more than ten times the writes.
+    /// F15: more than ten times the usual write load.
     WriteStorm,
     /// F15: thirty clients with large queries.
     QueryStorm,
-    /// F15: clients that send half a request, and slowly, or do not read answers.
+    /// F15: clients that slowly send half a request, or do not read responses.
     SlowClients,
-    /// F15: ten thousand connections that do nothing.
+    /// F15: ten thousand idle connections.
     IdleClients,
-    /// F15: clients that connect for each request, and hang up, with or without an answer.
+    /// F15: clients that connect for each request, and disconnect with or without a response.
     Reconnects,
-    /// F16: a target whose scrape is larger than an entry of the log and than a message between nodes.
+    /// F16: a target whose scrape is larger than a Raft log entry and than a message between nodes.
     GiantScrape,
-    /// F16: requests of that size, to each node.
+    /// F16: each node gets a write request that is larger than a Raft log entry and than a message
+    /// between nodes.
     GiantWrites,
     /// F16: tens of thousands of series are deleted with one request.
     MassDelete,
-    /// F17: the node that leads most gets a fifth of the CPU: it runs for 20 ms, is frozen for 80 ms, again and again.
+    /// F17: the leader gets a fifth of the CPU time: it repeatedly runs for 20 ms and is frozen for
+    /// 80 ms.
     StarvedLeader,
-    /// F17: it gets less CPU than it uses, at most a fifth of a core, by a quota of its control group.
+    /// F17: a cgroup quota gives the leader less CPU than it uses, at most a fifth of a core.
     CpuQuota,
-    /// F17: a node gets less memory than it needs, is killed for that, and started again.
+    /// F17: a node gets less memory than it needs, is OOM-killed, and is restarted.
     OutOfMemory,
-    /// F18: SIGTERM of the node that leads most, under load.
+    /// F18: SIGTERM of the leader under load.
     Terminate,
-    /// F18: the same while all other nodes are frozen: nothing that it has begun can end.
+    /// F18: SIGTERM of the leader while all other nodes are frozen, so that its pending operations
+    /// cannot complete.
     TerminateStuck,
-    /// F5 below TCP: every node loses a fifth of the packets of the others.
+    /// F5 below TCP: every node loses a fifth of the packets from other nodes.
     PacketLoss,
-    /// F4 below TCP: no packet passes between the node that leads most and the others.
+    /// F4 below TCP: all packets between the leader and the other nodes are dropped.
     PacketPartition,
-    /// F13: SIGKILL of a node that evaluates the slot of a rule group.
+    /// F13: SIGKILL of a node while it evaluates a rule group.
     KillRulerAtEvaluation,
-    /// F13: the same while it stores what the rules gave.
+    /// F13: SIGKILL of a node while it stores rule results.
     KillRulerAtStore,
-    /// F13: the same while it notes that the slot is done.
+    /// F13: SIGKILL of a node while it records that an evaluation is complete.
     KillRulerAtNote,
-    /// F3 with F13: a node that is about to store what rules gave is frozen until others have gone on, and wakes up.
+    /// F3 with F13: a node that is about to store rule results is frozen until another node takes
+    /// over, then resumed.
     FreezeRuler,
-    /// F13: SIGKILL of the node that tells people, while it waits for an answer.
+    /// F13: SIGKILL of the notifying node while it waits for a receiver's response.
     KillNotifierBefore,
-    /// F13: the same after the answer was sent, which it never reads.
+    /// F13: SIGKILL of the notifying node after a receiver has sent its response, but before the
+    /// node reads it.
     KillNotifierAfter,
-    /// F3 with F13: the node that tells people is frozen until another one does, and wakes up.
+    /// F3 with F13: the notifying node is frozen until another node takes over, then resumed.
     FreezeNotifier,
-    /// F10: the clock of the node that tells people is an hour ahead, then an hour late.
+    /// F10: the clock of the notifying node is an hour ahead, then an hour behind.
     WrongClockNotifier,
-    /// F13: a receiver takes three seconds for each answer.
+    /// F13: a receiver takes three seconds for each response.
     SlowReceiver,
-    /// F13: a receiver answers 500.
+    /// F13: a receiver responds with 500.
     FailingReceiver,
-    /// F13: a receiver answers 429, and that it wants to be left alone for three seconds.
+    /// F13: a receiver responds with 429 and a `Retry-After` of three seconds.
     BusyReceiver,
-    /// F13: a receiver answers 200, and the connection ends before the body.
+    /// F13: a receiver responds with 200, but closes the connection before the body.
     CuttingReceiver,
     /// F13: the TLS of a receiver is broken.
     BrokenTlsReceiver,
@@ -133,43 +144,45 @@ pub enum Fault {
     RollingConfiguration,
 }
 
-/// What a fault needs of the machine and of the cluster's [`Options`](crate::cluster::Options).
+/// A requirement of a fault on the machine and on the cluster's
+/// [`Options`](crate::cluster::Options).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum Requirement {
     /// Nodes with disks of their own.
     Disks,
-    /// strace.
+    /// The `strace` tool, to inject system call errors and delays.
     Strace,
     /// Nodes with wall clocks of their own.
     Clocks,
-    /// Control groups.
+    /// Control groups, to limit memory and CPU.
     Limits,
-    /// Nodes with networks of their own.
+    /// A network namespace for each node.
     Namespaces,
-    /// Alerts, and people who are told.
+    /// Scheduled alerts, and a receiver for their notifications.
     Alerts,
 }
 
-impl Need {
-    /// All of them.
+impl Requirement {
+    /// All requirements.
     pub const ALL: [Self; 6] =
         [Self::Disks, Self::Strace, Self::Clocks, Self::Limits, Self::Namespaces, Self::Alerts];
 
-    /// Whether this machine has it; says so, once for each call, when not ([`crate::tier`]).
-    pub fn met(self) -> bool {
+    /// Whether this machine meets the requirement. If not, each call prints the reason
+    /// ([`crate::tier`]).
+    pub fn is_met(self) -> bool {
         match self {
-            Self::Disks => crate::tier("root", crate::power::missing()),
-            Self::Strace => crate::tier("tools", crate::trace::missing()),
-            Self::Clocks => crate::tier("tools", crate::clock::missing()),
-            Self::Limits => crate::tier("root", crate::limits::missing()),
-            Self::Namespaces => crate::tier("root", crate::packets::missing()),
+            Self::Disks => crate::tier("root", crate::power::missing_prerequisite()),
+            Self::Strace => crate::tier("tools", crate::trace::missing_prerequisite()),
+            Self::Clocks => crate::tier("tools", crate::clock::missing_prerequisite()),
+            Self::Limits => crate::tier("root", crate::limits::missing_prerequisite()),
+            Self::Namespaces => crate::tier("root", crate::packets::missing_prerequisite()),
             Self::Alerts => true,
         }
     }
 }
 
 impl Fault {
-    /// All of them.
+    /// All faults.
     pub const ALL: [Self; 63] = [
         Self::KillLeader,
         Self::KillFollower,
@@ -236,8 +249,8 @@ impl Fault {
         Self::RollingConfiguration,
     ];
 
-    /// The invariants that it puts to the test beside I1 to I6, which hold in every scenario, and I22 to I24, which hold wherever
-    /// there are alerts.
+    /// Returns the invariants that this fault tests. I1 to I6 hold in every scenario, and I22 to
+    /// I24 in every scenario with alerts.
     pub fn invariants(self) -> &'static str {
         match self {
             Self::KillLeader | Self::KillFollower | Self::Terminate => "I1 to I6, I12",
@@ -296,7 +309,7 @@ impl Fault {
         }
     }
 
-    /// Whether it makes others lead, surely.
+    /// Whether this fault always causes a leader change.
     pub fn replaces_leaders(self) -> bool {
         matches!(
             self,
@@ -311,30 +324,30 @@ impl Fault {
         )
     }
 
-    /// What it needs.
-    pub fn needs(self) -> &'static [Need] {
+    /// Returns the requirements for injecting this fault.
+    pub fn requirements(self) -> &'static [Requirement] {
         match self {
             Self::PowerCutLeader
             | Self::PowerCutAll
             | Self::FullDiskLeader
             | Self::FullDiskMajority
             | Self::FullDiskAll
-            | Self::ReadOnlyDisk => &[Need::Disks],
-            Self::PowerCutSlowDisks => &[Need::Disks, Need::Strace],
+            | Self::ReadOnlyDisk => &[Requirement::Disks],
+            Self::PowerCutSlowDisks => &[Requirement::Disks, Requirement::Strace],
             Self::FsyncFails
             | Self::FsyncFailsOnce
             | Self::ReadsFail
             | Self::RenamesFail
-            | Self::SlowFsync => &[Need::Strace],
+            | Self::SlowFsync => &[Requirement::Strace],
             Self::ClockAhead
             | Self::ClockBehind
             | Self::ClockFrozen
             | Self::ClockSteps
             | Self::ClockFast
-            | Self::ClockAheadAtStart => &[Need::Clocks],
-            Self::CpuQuota | Self::OutOfMemory => &[Need::Limits],
-            Self::PacketLoss | Self::PacketPartition => &[Need::Namespaces],
-            Self::WrongClockNotifier => &[Need::Alerts, Need::Clocks],
+            | Self::ClockAheadAtStart => &[Requirement::Clocks],
+            Self::CpuQuota | Self::OutOfMemory => &[Requirement::Limits],
+            Self::PacketLoss | Self::PacketPartition => &[Requirement::Namespaces],
+            Self::WrongClockNotifier => &[Requirement::Alerts, Requirement::Clocks],
             Self::KillRulerAtEvaluation
             | Self::KillRulerAtStore
             | Self::KillRulerAtNote
@@ -348,22 +361,24 @@ impl Fault {
             | Self::CuttingReceiver
             | Self::BrokenTlsReceiver
             | Self::QuorumLossWithAlerts
-            | Self::RollingConfiguration => &[Need::Alerts],
+            | Self::RollingConfiguration => &[Requirement::Alerts],
             _ => &[],
         }
     }
 
-    /// Whether it cannot be made while `standing` goes on: both are done to the same thing, or waiting takes too long.
-    pub fn disturbs(self, standing: Self) -> bool {
-        match standing {
-            Self::SlowNetwork => self.needs_relay() && self != Self::IsolateLeader || self.is_storm(),
-            Self::SlowFsync => self.needs().contains(&Need::Strace) || self.is_storm(),
-            _ => self.needs().contains(&Need::Clocks),
+    /// Whether this fault cannot be injected during the fault `background`, because both use the
+    /// same mechanism or the combination would take too long.
+    pub fn conflicts_with(self, background: Self) -> bool {
+        match background {
+            Self::SlowNetwork => self.needs_proxy() && self != Self::IsolateLeader || self.is_overload(),
+            Self::SlowFsync => self.requirements().contains(&Requirement::Strace) || self.is_overload(),
+            _ => self.requirements().contains(&Requirement::Clocks),
         }
     }
 
-    /// Whether it is done to nodes, or between them: what one of them had just sent may come once more then.
-    pub fn strikes_nodes(self) -> bool {
+    /// Whether this fault affects nodes or the links between them, so that a notification sent just
+    /// before may be repeated.
+    pub fn affects_nodes(self) -> bool {
         !matches!(
             self,
             Self::SlowReceiver
@@ -374,8 +389,8 @@ impl Fault {
         )
     }
 
-    /// Whether no quorum is there for some of it, or no node knows the time.
-    pub fn ends_all(self) -> bool {
+    /// Whether the cluster has no quorum, or no node has the correct time, for part of this fault.
+    pub fn causes_outage(self) -> bool {
         matches!(
             self,
             Self::KillTwo
@@ -389,8 +404,8 @@ impl Fault {
         )
     }
 
-    /// Whether it is made by many clients.
-    fn is_storm(self) -> bool {
+    /// Whether this fault consists of heavy client load.
+    fn is_overload(self) -> bool {
         matches!(
             self,
             Self::WriteStorm
@@ -404,8 +419,8 @@ impl Fault {
         )
     }
 
-    /// Whether it is made by the relay between nodes, which those with networks of their own do not have.
-    pub fn needs_relay(self) -> bool {
+    /// Whether this fault needs the proxy, which nodes in their own network namespaces bypass.
+    pub fn needs_proxy(self) -> bool {
         matches!(
             self,
             Self::IsolateLeader

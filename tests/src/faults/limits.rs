@@ -1,71 +1,77 @@
-//! F17: too little memory and too little CPU, by control groups.
+//! F17: memory and CPU shortage, enforced by control groups.
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::{RESUME, resumes, until};
-use crate::limits::{Group, cpu_of, memory_of};
+use super::{RESUME_TIMEOUT, run_load_until, wait_for_progress};
+use crate::limits::{Cgroup, process_cpu_time, process_memory_bytes};
 use crate::scenario::Scenario;
 
-/// How often the process must have been killed.
-const KILLED: u64 = 2;
-/// For how long it is looked how much CPU a node uses, and whether a quota is little enough.
-const MEASURED: Duration = Duration::from_secs(2);
-/// In how many periods a node must have had to wait.
-const THROTTLED: u64 = 10;
-/// How long it may live under its limit before it gets a lower one.
-const LIFE: Duration = Duration::from_secs(3);
+/// How often the node must be OOM-killed.
+const REQUIRED_OOM_KILLS: u64 = 2;
+/// How long a node's CPU usage is measured, and how long each quota is tried before it is lowered.
+const MEASUREMENT_WINDOW: Duration = Duration::from_secs(2);
+/// The number of scheduler periods in which the node must be throttled.
+const REQUIRED_THROTTLED_PERIODS: u64 = 10;
+/// How long a node may survive a memory limit before the limit is lowered.
+const MAX_SURVIVAL_TIME: Duration = Duration::from_secs(3);
 
-/// Starts a node with less memory than it needs, again whenever it is killed, as a supervisor does; the others go on. Then
-/// it gets what it needs.
-pub(super) fn out_of_memory(s: &mut Scenario, at: usize) -> Result<u64> {
-    let need = memory_of(s.cluster.node(at)?.pid())?;
-    s.cluster.kill(at)?;
-    let (mut killed, mut percent) = (0, 60);
-    while killed < KILLED {
-        ensure!(percent > 0, "no limit on {need} bytes of memory had the node killed");
-        let group = Group::memory(need * percent / 100)?;
-        // One that is killed before it answers does not come up.
-        if s.cluster.spawn_as(at, &group.launch()).is_ok() {
-            let deadline = s.clock.monotonic() + LIFE;
-            while s.cluster.runs(at)? && s.clock.monotonic() < deadline {
+/// Starts a node with too little memory and restarts it after each OOM kill, as a supervisor does,
+/// while the others continue. Finally restarts it without a limit.
+pub(super) fn force_oom_kills(s: &mut Scenario, node: usize) -> Result<u64> {
+    let needed_bytes = process_memory_bytes(s.cluster.node(node)?.pid())?;
+    s.cluster.kill(node)?;
+
+    let (mut total_kills, mut percent) = (0, 60);
+    while total_kills < REQUIRED_OOM_KILLS {
+        ensure!(percent > 0, "no limit on {needed_bytes} bytes of memory had the node killed");
+        let group = Cgroup::with_memory_limit(needed_bytes * percent / 100)?;
+        // The start fails if the node is killed before it serves HTTP.
+        if s.cluster.spawn_node_with(node, &group.launch_options()).is_ok() {
+            let deadline = s.clock.monotonic_time() + MAX_SURVIVAL_TIME;
+            while s.cluster.is_running(node)? && s.clock.monotonic_time() < deadline {
                 s.load.run_for(Duration::from_millis(100));
             }
-            s.cluster.kill(at)?;
+            s.cluster.kill(node)?;
         }
-        let times = group.killed()?;
-        killed += times;
-        if times == 0 {
+
+        let kills = group.oom_kills()?;
+        total_kills += kills;
+        if kills == 0 {
             percent -= 10;
         }
-        s.load.wait(&s.load.mark(), 1, 1, RESUME)?;
+        s.load.wait_for_progress(&s.load.progress(), 1, 1, RESUME_TIMEOUT)?;
     }
-    resumes(s)?;
-    s.cluster.restart()?;
-    resumes(s)?;
-    Ok(killed)
+
+    wait_for_progress(s)?;
+    s.cluster.restart_stopped()?;
+    wait_for_progress(s)?;
+    Ok(total_kills)
 }
 
-/// Gives a node a fifth of a core, or half of what it uses where that is less, and less still until it has to wait: how
-/// much a node needs depends on how it was built.
-pub(super) fn little_cpu(s: &mut Scenario, at: usize) -> Result<u64> {
-    let pid = s.cluster.node(at)?.pid();
-    let (begun, before) = (s.clock.monotonic(), cpu_of(pid)?);
-    s.load.run_for(MEASURED);
-    let used = (cpu_of(pid)? - before).as_secs_f64() / (s.clock.monotonic() - begun).as_secs_f64();
-    let mut percent = ((used * 50.0) as u64).clamp(1, 20);
-    let group = Group::cpu(percent)?;
-    group.take(pid)?;
-    let mut lower_at = s.clock.monotonic() + MEASURED;
-    until(s, "the node has to wait", |s| {
-        if s.clock.monotonic() >= lower_at && percent > 1 {
+/// Limits a node to a fifth of a core, or to half its current usage if that is less, and lowers the
+/// quota until the node is throttled. The CPU that a node needs depends on the build profile.
+pub(super) fn throttle_cpu(s: &mut Scenario, node: usize) -> Result<u64> {
+    let pid = s.cluster.node(node)?.pid();
+    let (started, cpu_before) = (s.clock.monotonic_time(), process_cpu_time(pid)?);
+    s.load.run_for(MEASUREMENT_WINDOW);
+    let used_cores = (process_cpu_time(pid)? - cpu_before).as_secs_f64()
+        / (s.clock.monotonic_time() - started).as_secs_f64();
+
+    let mut percent = ((used_cores * 50.0) as u64).clamp(1, 20);
+    let group = Cgroup::with_cpu_limit(percent)?;
+    group.add_process(pid)?;
+    let mut lower_at = s.clock.monotonic_time() + MEASUREMENT_WINDOW;
+    run_load_until(s, "the node is throttled", |s| {
+        if s.clock.monotonic_time() >= lower_at && percent > 1 {
             percent /= 2;
-            group.set_cpu(percent)?;
-            lower_at = s.clock.monotonic() + MEASURED;
+            group.set_cpu_limit(percent)?;
+            lower_at = s.clock.monotonic_time() + MEASUREMENT_WINDOW;
         }
-        Ok(group.throttled()? >= THROTTLED)
+        Ok(group.throttled_periods()? >= REQUIRED_THROTTLED_PERIODS)
     })?;
-    resumes(s)?;
-    group.throttled()
+
+    wait_for_progress(s)?;
+    group.throttled_periods()
 }

@@ -1,136 +1,151 @@
-//! F4, F5: faults that the relay injects into peer and client links: holes, single broken links, delays,
-//! resets.
+//! F4, F5: faults that the proxy injects into peer and client links: partitions, single broken
+//! links, delays and resets.
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::{RESUME, is_refused, pause, resumes};
-use crate::proxy::{Condition, Counters, End};
+use super::{RESUME_TIMEOUT, check_write_rejected, run_load_for, wait_for_progress};
+use crate::proxy::{Counters, LinkCondition, LinkEnd};
 use crate::scenario::{Scenario, all_shards};
 
-pub(super) fn partition(s: &mut Scenario, at: usize, links: &[(End, End)]) -> Result<u64> {
-    let both_ways = links.len() == s.cluster.links(at).len();
-    let before = s.cluster.proxy.counters().held;
-    pause(s, 0, 300);
+pub(super) fn partition_node(s: &mut Scenario, node: usize, links: &[(LinkEnd, LinkEnd)]) -> Result<u64> {
+    let both_ways = links.len() == s.cluster.peer_links(node).len();
+    let held_before = s.cluster.proxy.counters().held;
+    run_load_for(s, 0, 300);
+
     for (from, to) in links {
-        s.cluster.proxy.set(*from, *to, Condition::hole());
+        s.cluster.proxy.set_condition(*from, *to, LinkCondition::blocked());
     }
-    resumes(s)?;
+    wait_for_progress(s)?;
     if both_ways {
-        is_refused(s, at)?;
+        check_write_rejected(s, node)?;
     }
-    let held = s.cluster.proxy.counters().held - before;
+
+    let held = s.cluster.proxy.counters().held - held_before;
     s.cluster.proxy.heal();
-    resumes(s)?;
-    ensure!(held > 0, "nothing met the hole");
+    wait_for_progress(s)?;
+    ensure!(held > 0, "the partition affected no traffic");
     Ok(held)
 }
 
-/// Nothing passes between two of the nodes: writes to each shard are taken through each node all the same.
-pub(super) fn broken_link(s: &mut Scenario, one: usize, two: usize) -> Result<u64> {
-    let (there, back) = ((End::Node(one), End::Node(two)), (End::Node(two), End::Node(one)));
-    let before = s.cluster.proxy.counters().held;
-    for broken in [&[there, back][..], &[there], &[back]] {
+/// Breaks the link between two nodes, in both directions and then in each one. Both nodes must
+/// still accept writes to every shard.
+pub(super) fn break_link(s: &mut Scenario, first: usize, second: usize) -> Result<u64> {
+    let (forward, backward) =
+        ((LinkEnd::Node(first), LinkEnd::Node(second)), (LinkEnd::Node(second), LinkEnd::Node(first)));
+    let held_before = s.cluster.proxy.counters().held;
+
+    for broken in [&[forward, backward][..], &[forward], &[backward]] {
         for (from, to) in broken {
-            s.cluster.proxy.set(*from, *to, Condition::hole());
+            s.cluster.proxy.set_condition(*from, *to, LinkCondition::blocked());
         }
-        let deadline = s.clock.monotonic() + RESUME;
-        for at in [one, two] {
+
+        let deadline = s.clock.monotonic_time() + RESUME_TIMEOUT;
+        for node in [first, second] {
             for shard in all_shards() {
-                let mut probe = s.probe(Some(shard))?;
-                while !probe.send_or_retry(&s.cluster.addresses[at]).is_ok_and(|reply| reply.status < 300) {
-                    let late = s.clock.monotonic() >= deadline;
+                let mut probe = s.new_probe_writer(Some(shard))?;
+                while !probe.send_or_retry(&s.cluster.addresses[node]).is_ok_and(|reply| reply.status < 300) {
+                    let timed_out = s.clock.monotonic_time() >= deadline;
                     ensure!(
-                        !late,
-                        "I12: node {at} takes no writes to shard {shard} within {RESUME:?}, {broken:?} broken"
+                        !timed_out,
+                        "I12: node {node} accepts no writes to shard {shard} within {RESUME_TIMEOUT:?}, {broken:?} broken"
                     );
                     s.load.run_for(Duration::from_millis(50));
                 }
             }
         }
-        resumes(s)?;
+
+        wait_for_progress(s)?;
         s.cluster.proxy.heal();
-        resumes(s)?;
+        wait_for_progress(s)?;
     }
-    let held = s.cluster.proxy.counters().held - before;
-    ensure!(held > 0, "nothing met the hole");
+
+    let held = s.cluster.proxy.counters().held - held_before;
+    ensure!(held > 0, "the broken link affected no traffic");
     Ok(held)
 }
 
-pub(super) fn flap(s: &mut Scenario) -> Result<u64> {
-    let before = s.cluster.proxy.counters().held;
+pub(super) fn isolate_random_nodes(s: &mut Scenario) -> Result<u64> {
+    let held_before = s.cluster.proxy.counters().held;
     for _ in 0..4 {
-        let at = s.random.below(s.cluster.len());
-        for (from, to) in s.cluster.links(at) {
-            s.cluster.proxy.set(from, to, Condition::hole());
+        let node = s.random.below(s.cluster.len());
+        for (from, to) in s.cluster.peer_links(node) {
+            s.cluster.proxy.set_condition(from, to, LinkCondition::blocked());
         }
-        pause(s, 1_000, 1_500);
+        run_load_for(s, 1_000, 1_500);
         s.cluster.proxy.heal();
-        pause(s, 100, 500);
+        run_load_for(s, 100, 500);
     }
-    let held = s.cluster.proxy.counters().held - before;
-    ensure!(held > 0, "nothing met the hole");
-    resumes(s)?;
+
+    let held = s.cluster.proxy.counters().held - held_before;
+    ensure!(held > 0, "the partitions affected no traffic");
+    wait_for_progress(s)?;
     Ok(held)
 }
 
-/// Writes go on while `links` are in `condition`; gives how much more `counted` has.
-pub(super) fn under(
+/// Checks that writes continue while `links` are in `condition`. Returns the increase of the proxy
+/// counter that `counter` selects.
+pub(super) fn degrade_links(
     s: &mut Scenario,
-    links: &[(End, End)],
-    condition: &Condition,
-    counted: fn(&Counters) -> u64,
+    links: &[(LinkEnd, LinkEnd)],
+    condition: &LinkCondition,
+    counter: fn(&Counters) -> u64,
 ) -> Result<u64> {
-    let before = counted(&s.cluster.proxy.counters());
+    let before = counter(&s.cluster.proxy.counters());
     for (from, to) in links {
-        s.cluster.proxy.set(*from, *to, condition.clone());
+        s.cluster.proxy.set_condition(*from, *to, condition.clone());
     }
-    // The first rounds after the change may still have gone before it.
-    resumes(s)?;
-    resumes(s)?;
-    let touched = counted(&s.cluster.proxy.counters()) - before;
+
+    // Wait twice, because the first rounds may have been sent before the change.
+    wait_for_progress(s)?;
+    wait_for_progress(s)?;
+
+    let affected = counter(&s.cluster.proxy.counters()) - before;
     s.cluster.proxy.heal();
-    ensure!(touched > 0, "nothing met {condition:?}");
-    Ok(touched)
+    ensure!(affected > 0, "no traffic was affected by {condition:?}");
+    Ok(affected)
 }
 
-pub(super) fn resets(s: &mut Scenario) -> Result<u64> {
+pub(super) fn reset_peer_connections(s: &mut Scenario) -> Result<u64> {
     let before = s.cluster.proxy.counters();
     let count = s.cluster.len();
     for turn in 0..12 {
         let from = s.random.below(count);
         let to = (from + 1 + s.random.below(count - 1)) % count;
         if turn % 2 == 0 {
-            s.cluster.proxy.reset(End::Node(from), End::Node(to));
+            s.cluster.proxy.reset_connections(LinkEnd::Node(from), LinkEnd::Node(to));
         } else {
             let bytes = s.random.below(30_000) as u64;
-            s.cluster.proxy.cut_after(End::Node(from), End::Node(to), bytes);
+            s.cluster.proxy.cut_after(LinkEnd::Node(from), LinkEnd::Node(to), bytes);
         }
-        pause(s, 100, 200);
+        run_load_for(s, 100, 200);
     }
-    resumes(s)?;
+
+    wait_for_progress(s)?;
     s.cluster.proxy.heal();
+
     let after = s.cluster.proxy.counters();
     let (resets, cuts) = (after.resets - before.resets, after.cuts - before.cuts);
     ensure!(resets > 0 && cuts > 0, "{resets} connections were reset, {cuts} cut in the middle");
     Ok(resets + cuts)
 }
 
-pub(super) fn cut_bodies(s: &mut Scenario) -> Result<u64> {
+pub(super) fn cut_client_connections(s: &mut Scenario) -> Result<u64> {
     let before = s.cluster.proxy.counters().cuts;
     for turn in 0..20 {
-        // A request has a head of some 200 bytes and a body of some 1,500; answers are short.
-        let (from, to) = (End::Client, End::Node(turn % s.cluster.len()));
+        // A request has about 200 bytes of headers and 1,500 bytes of body; responses are short.
+        let (from, to) = (LinkEnd::Client, LinkEnd::Node(turn % s.cluster.len()));
         if s.random.once_in(4) {
             s.cluster.proxy.cut_after(to, from, s.random.below(400) as u64);
         } else {
             s.cluster.proxy.cut_after(from, to, 250 + s.random.below(4_000) as u64);
         }
-        pause(s, 50, 100);
+        run_load_for(s, 50, 100);
     }
+
     s.cluster.proxy.heal();
-    resumes(s)?;
+    wait_for_progress(s)?;
     let cuts = s.cluster.proxy.counters().cuts - before;
     ensure!(cuts > 0, "no connection of a client was cut");
     Ok(cuts)

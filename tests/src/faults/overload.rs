@@ -1,6 +1,6 @@
-//! F15: ten times the writes or queries, clients that are slow or do nothing, and storms of new connections.
-//! The load continues meanwhile; excess requests are rejected immediately with `Retry-After`; no node exits
-//! or grows without bound (I25, I11).
+//! F15: ten times the writes or queries, slow or idle clients, and storms of new connections. The
+//! regular load continues meanwhile; excess requests are rejected immediately with `Retry-After`;
+//! no node exits or grows without bound (I25, I11).
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -8,107 +8,125 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 
-use super::{RESUME, number, resumes};
-use crate::limits::memory_of;
-use crate::oracle::write_body;
+use super::{RESUME_TIMEOUT, read_metric, wait_for_progress};
+use crate::limits::process_memory_bytes;
+use crate::oracle::encode_write_request;
 use crate::scenario::Scenario;
 
-/// Clients of a storm, for all nodes together.
+/// The number of clients in a storm, across all nodes.
 const CLIENTS: usize = 30;
-/// How long a storm lasts at least.
-const STORM: Duration = Duration::from_secs(2);
-/// Within which time everything is refused that is refused: writes wait for 10 s at most, and a node may be busy.
-const REFUSED: Duration = Duration::from_secs(15);
-/// More memory than any node may have in a storm.
-const MOST_MEMORY: u64 = 1 << 30;
-/// Connections that do nothing, for all nodes together.
-const IDLE: usize = 10_000;
-/// Connections that a node may have at a time (`--web.max-connections`).
-const MOST_CONNECTIONS: u64 = 512;
-/// Connections with half a request, a node.
-const SLOW: usize = 200;
-/// Connections whose answers are not read, a node.
-const UNREAD: usize = 5;
-/// Series of one request of a storm of writes.
+const MIN_STORM_DURATION: Duration = Duration::from_secs(2);
+/// The time within which a rejection must arrive: writes wait for at most 10 s, and the node may be
+/// busy.
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// The bound on the memory of each node in a storm.
+const MAX_MEMORY_BYTES: u64 = 1 << 30;
+/// The number of idle connections, across all nodes.
+const IDLE_CONNECTIONS: usize = 10_000;
+/// The limit on concurrent connections to a node (`--web.max-connections`).
+const MAX_CONNECTIONS: u64 = 512;
+/// The number of connections per node for each kind of incomplete request.
+const SLOW_CONNECTIONS: usize = 200;
+/// The number of connections per node whose responses are not read.
+const UNREAD_CONNECTIONS: usize = 5;
+/// The number of series in each request of a write storm.
 const SERIES: u64 = 500;
 
-/// What clients of a storm were told.
+/// The numbers of successful and rejected requests in a storm.
 #[derive(Debug, Default)]
-struct Told {
-    done: AtomicU64,
-    refused: AtomicU64,
+struct StormCounts {
+    succeeded: AtomicU64,
+    rejected: AtomicU64,
 }
 
-/// Has `client` called by many threads, with the number of the thread and of the call, until the load has gone on; gives what
-/// they were told. A client gives the status of an answer, and whether it says when to come again.
-fn storm(s: &Scenario, client: impl Fn(&mut Client, u64, u64) -> Result<(u16, bool)> + Sync) -> Result<Told> {
-    let (told, over) = (Told::default(), AtomicBool::new(false));
-    let bound = s.cluster.bound(REFUSED);
+/// Calls `request` repeatedly from many threads, with the thread number and the call number, while
+/// the regular load must make progress. `request` returns the response status and whether it has
+/// `Retry-After`.
+fn run_storm(
+    s: &Scenario,
+    request: impl Fn(&mut Client, u64, u64) -> Result<(u16, bool)> + Sync,
+) -> Result<StormCounts> {
+    let (counts, should_stop) = (StormCounts::default(), AtomicBool::new(false));
+    let bound = s.cluster.latency_bound(REJECTION_TIMEOUT);
     let addresses: Vec<String> =
-        (0..s.cluster.len()).map(|at| Ok(s.cluster.node(at)?.address.clone())).collect::<Result<_>>()?;
+        (0..s.cluster.len()).map(|node| Ok(s.cluster.node(node)?.address.clone())).collect::<Result<_>>()?;
+
     let outcome = std::thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS)
             .map(|thread| {
-                let (told, over, client) = (&told, &over, &client);
+                let (counts, should_stop, request) = (&counts, &should_stop, &request);
                 let address = &addresses[thread % addresses.len()];
                 scope.spawn(move || -> Result<()> {
                     let clock = SystemClock::new();
-                    let mut connection = Client::new(address).with_patience(REFUSED * 2);
+                    let mut connection = Client::new(address).with_read_timeout(REJECTION_TIMEOUT * 2);
                     for call in 0.. {
-                        if over.load(Ordering::Relaxed) {
+                        if should_stop.load(Ordering::Relaxed) {
                             break;
                         }
-                        let asked = clock.monotonic();
-                        // A connection may be closed for others; that is no answer.
-                        let Ok((status, again)) = client(&mut connection, thread as u64, call) else {
+                        let sent_at = clock.monotonic_time();
+                        // The node may close a connection to make room for others, which is not a
+                        // response.
+                        let Ok((status, has_retry_after)) = request(&mut connection, thread as u64, call)
+                        else {
                             continue;
                         };
-                        let took = clock.monotonic() - asked;
+
+                        let elapsed = clock.monotonic_time() - sent_at;
                         match status {
-                            200..300 => told.done.fetch_add(1, Ordering::Relaxed),
-                            503 if again => told.refused.fetch_add(1, Ordering::Relaxed),
-                            _ => anyhow::bail!("I25: it was answered {status}, when to come again: {again}"),
+                            200..300 => counts.succeeded.fetch_add(1, Ordering::Relaxed),
+                            503 if has_retry_after => counts.rejected.fetch_add(1, Ordering::Relaxed),
+                            _ => anyhow::bail!(
+                                "I25: unexpected status {status}, with Retry-After: {has_retry_after}"
+                            ),
                         };
-                        ensure!(status < 300 || took < bound, "I11: it was refused after {took:?}");
+                        ensure!(
+                            status < 300 || elapsed < bound,
+                            "I11: a request was rejected after {elapsed:?}"
+                        );
                     }
                     Ok(())
                 })
             })
             .collect();
-        let begun = s.clock.monotonic();
+
+        let started = s.clock.monotonic_time();
         let mut outcome = Ok(());
-        while outcome.is_ok() && s.clock.monotonic() - begun < STORM {
-            outcome = s.load.wait(&s.load.mark(), 1, 1, RESUME);
+        while outcome.is_ok() && s.clock.monotonic_time() - started < MIN_STORM_DURATION {
+            outcome = s.load.wait_for_progress(&s.load.progress(), 1, 1, RESUME_TIMEOUT);
         }
-        over.store(true, Ordering::Relaxed);
-        let ended = clients
+
+        should_stop.store(true, Ordering::Relaxed);
+        let client_results = clients
             .into_iter()
             .map(|thread| thread.join().unwrap_or_else(|_| Err(anyhow::anyhow!("a client panicked"))));
-        outcome.and(ended.collect::<Result<()>>())
+        outcome.and(client_results.collect::<Result<()>>())
     });
     outcome?;
-    Ok(told)
+    Ok(counts)
 }
 
-/// Nodes run and have not grown too large; the load goes on as before.
-fn is_well(s: &mut Scenario) -> Result<()> {
-    for at in 0..s.cluster.len() {
-        ensure!(s.cluster.runs(at)?, "I25: node {at} has ended");
-        let memory = memory_of(s.cluster.node(at)?.pid())?;
-        ensure!(memory < MOST_MEMORY, "I25: node {at} has {memory} bytes of memory");
+/// Checks that all nodes are running within the memory bound, and that the load makes progress.
+fn check_nodes_survived(s: &mut Scenario) -> Result<()> {
+    for node in 0..s.cluster.len() {
+        ensure!(s.cluster.is_running(node)?, "I25: node {node} has exited");
+        let memory = process_memory_bytes(s.cluster.node(node)?.pid())?;
+        ensure!(memory < MAX_MEMORY_BYTES, "I25: node {node} has {memory} bytes of memory");
     }
-    resumes(s)
+    wait_for_progress(s)
 }
 
-/// Ten times the samples of the load, and more: gives how many requests were stored or refused.
-pub(super) fn writes(s: &mut Scenario) -> Result<u64> {
-    let before = s.load.mark();
-    // Early enough for nodes whose clocks are an hour slow: what is far ahead of a clock is refused for good.
-    let from = s.clock.now_ms() - 3 * 3_600_000;
-    let told = storm(s, |client, thread, call| {
+/// Writes more than ten times the samples of the regular load. Returns the number of stored or
+/// rejected requests.
+pub(super) fn run_write_storm(s: &mut Scenario) -> Result<u64> {
+    let before = s.load.progress();
+    // Old enough for nodes whose clocks are an hour behind, because samples far in the future are
+    // rejected permanently.
+    let start_ms = s.clock.now_ms() - 3 * 3_600_000;
+
+    let counts = run_storm(s, |client, thread, call| {
         let series = (0..SERIES).map(|n| {
             let labels = vec![
                 ("__name__", "storm".to_owned()),
@@ -116,109 +134,138 @@ pub(super) fn writes(s: &mut Scenario) -> Result<u64> {
                 ("job", "storm".to_owned()),
                 ("n", format!("{thread}-{n}")),
             ];
-            (labels, (0..4).map(|at| (from + (call * 4 + at) as i64 * 100, (call + n) as f64)).collect())
+            (
+                labels,
+                (0..4).map(|index| (start_ms + (call * 4 + index) as i64 * 100, (call + n) as f64)).collect(),
+            )
         });
         let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
-        let answer = client.exchange("POST", "/api/v1/write", &headers, &write_body(series))?;
-        Ok((answer.status, answer.header("retry-after").is_some()))
+        let response =
+            client.send_request("POST", "/api/v1/write", &headers, &encode_write_request(series))?;
+        Ok((response.status, response.header("retry-after").is_some()))
     })?;
-    let (done, refused) = (told.done.into_inner(), told.refused.into_inner());
-    let usual = s.load.acked_since(&before) * 14;
-    let stormed = done * SERIES * 4;
+
+    let (succeeded, rejected) = (counts.succeeded.into_inner(), counts.rejected.into_inner());
+    let regular_samples = s.load.acked_since(&before) * 14;
+    let storm_samples = succeeded * SERIES * 4;
     ensure!(
-        stormed > usual * 10 || refused > 0,
-        "{stormed} samples in a storm, {usual} beside it, none refused"
+        storm_samples > regular_samples * 10 || rejected > 0,
+        "{storm_samples} samples in a storm, {regular_samples} in the regular load, none rejected"
     );
-    is_well(s)?;
-    Ok(done + refused)
+
+    check_nodes_survived(s)?;
+    Ok(succeeded + rejected)
 }
 
-/// Thirty clients that ask for much: gives how many queries were answered or refused.
-pub(super) fn queries(s: &mut Scenario) -> Result<u64> {
+/// Sends expensive queries from thirty clients. Returns the number of successful or rejected
+/// queries.
+pub(super) fn run_query_storm(s: &mut Scenario) -> Result<u64> {
     let end = s.clock.now_ms() / 1000;
-    let query = encoded("sum by (n) (rate(oracle[5m])) / count(oracle)");
+    let query = percent_encode("sum by (n) (rate(oracle[5m])) / count(oracle)");
     let path = format!("/api/v1/query_range?query={query}&start={}&end={end}&step=3", end - 9_000);
-    let before = s.load.mark().reads;
-    let told = storm(s, |client, _, _| {
-        let answer = client.exchange("GET", &path, &[], &[])?;
-        Ok((answer.status, answer.header("retry-after").is_some()))
+
+    let reads_before = s.load.progress().reads;
+    let counts = run_storm(s, |client, _, _| {
+        let response = client.send_request("GET", &path, &[], &[])?;
+        Ok((response.status, response.header("retry-after").is_some()))
     })?;
-    let (done, refused) = (told.done.into_inner(), told.refused.into_inner());
-    let usual = s.load.mark().reads - before;
-    ensure!(done + refused > usual, "{done} queries answered, {refused} refused, {usual} beside them");
-    is_well(s)?;
-    Ok(done + refused)
+
+    let (succeeded, rejected) = (counts.succeeded.into_inner(), counts.rejected.into_inner());
+    let regular_reads = s.load.progress().reads - reads_before;
+    ensure!(
+        succeeded + rejected > regular_reads,
+        "{succeeded} queries succeeded, {rejected} rejected, {regular_reads} in the regular load"
+    );
+    check_nodes_survived(s)?;
+    Ok(succeeded + rejected)
 }
 
 /// Opens `count` connections to each node, and sends `text` over each.
-fn open(s: &Scenario, count: usize, text: &str) -> Result<Vec<TcpStream>> {
-    let mut all = Vec::new();
-    for at in 0..s.cluster.len() {
-        let address = &s.cluster.node(at)?.address;
+fn open_connections(s: &Scenario, count: usize, text: &str) -> Result<Vec<TcpStream>> {
+    let mut streams = Vec::new();
+    for node in 0..s.cluster.len() {
+        let address = &s.cluster.node(node)?.address;
         for _ in 0..count {
             let mut stream = TcpStream::connect(address)?;
             stream.set_write_timeout(Some(Duration::from_secs(5)))?;
-            // The node may have closed it for others already.
+            // The node may already have closed the connection to make room for others.
             let _ = stream.write_all(text.as_bytes());
-            all.push(stream);
+            streams.push(stream);
         }
     }
-    Ok(all)
+    Ok(streams)
 }
 
-/// Clients that send half a head, half a body, or do not read their answers, and a byte now and then.
-pub(super) fn slow_clients(s: &mut Scenario) -> Result<u64> {
-    let mut slow = open(s, SLOW, "GET /api/v1/query?query=up HTTP/1.1\r\nHost: ")?;
-    slow.extend(open(s, SLOW, "POST /api/v1/write HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\n")?);
-    // Few: until nothing more fits between the two ends each of them costs as much as a client that reads.
-    slow.extend(open(s, UNREAD, &"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".repeat(200))?);
+/// Opens connections that send half the headers or half a body, or do not read their responses, and
+/// sends an occasional byte over each.
+pub(super) fn run_slow_clients(s: &mut Scenario) -> Result<u64> {
+    let mut slow = open_connections(s, SLOW_CONNECTIONS, "GET /api/v1/query?query=up HTTP/1.1\r\nHost: ")?;
+    slow.extend(open_connections(
+        s,
+        SLOW_CONNECTIONS,
+        "POST /api/v1/write HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\n",
+    )?);
+    // Only a few, because each costs as much as a reading client until the socket buffers are full.
+    slow.extend(open_connections(
+        s,
+        UNREAD_CONNECTIONS,
+        &"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".repeat(200),
+    )?);
+
     for _ in 0..3 {
         for stream in &mut slow {
             stream.set_nonblocking(true)?;
-            // What is full or closed takes none.
+            // The write fails on connections that are full or closed.
             let _ = stream.write(b"x");
         }
-        resumes(s)?;
+        wait_for_progress(s)?;
     }
+
     let count = slow.len() as u64;
     drop(slow);
-    is_well(s)?;
+    check_nodes_survived(s)?;
     Ok(count)
 }
 
-/// Ten thousand connections on which nothing is asked: others get in all the same.
-pub(super) fn idle_clients(s: &mut Scenario) -> Result<u64> {
-    let idle = open(s, IDLE / s.cluster.len(), "")?;
-    resumes(s)?;
-    for at in 0..s.cluster.len() {
-        let open = number(s, at, "isobar_http_connections")?;
-        ensure!(open <= MOST_CONNECTIONS, "node {at} has {open} connections");
+/// Opens ten thousand idle connections. Other clients must still be served.
+pub(super) fn run_idle_clients(s: &mut Scenario) -> Result<u64> {
+    let idle = open_connections(s, IDLE_CONNECTIONS / s.cluster.len(), "")?;
+    wait_for_progress(s)?;
+
+    for node in 0..s.cluster.len() {
+        let connections = read_metric(s, node, "isobar_http_connections")?;
+        ensure!(connections <= MAX_CONNECTIONS, "node {node} has {connections} connections");
     }
+
     let count = idle.len() as u64;
     drop(idle);
-    is_well(s)?;
+    check_nodes_survived(s)?;
     Ok(count)
 }
 
-/// Clients that connect, ask, and hang up, again and again; every third does not wait for the answer.
-pub(super) fn reconnects(s: &mut Scenario) -> Result<u64> {
+/// Runs clients that repeatedly connect, send a request and disconnect. Every third request does
+/// not wait for the response.
+pub(super) fn run_reconnect_storm(s: &mut Scenario) -> Result<u64> {
     let addresses: Vec<String> =
-        (0..s.cluster.len()).map(|at| Ok(s.cluster.node(at)?.address.clone())).collect::<Result<_>>()?;
-    let told = storm(s, |_, thread, call| {
+        (0..s.cluster.len()).map(|node| Ok(s.cluster.node(node)?.address.clone())).collect::<Result<_>>()?;
+
+    let counts = run_storm(s, |_, thread, call| {
         let mut stream = TcpStream::connect(&addresses[thread as usize % addresses.len()])?;
-        stream.set_read_timeout(Some(REFUSED))?;
+        stream.set_read_timeout(Some(REJECTION_TIMEOUT))?;
         stream.write_all(b"GET /api/v1/labels HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")?;
         if call % 3 == 0 {
             stream.shutdown(Shutdown::Both)?;
-            anyhow::bail!("nobody waits for the answer");
+            anyhow::bail!("the client does not wait for the response");
         }
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        let status = answer.split(' ').nth(1).unwrap_or("0").parse()?;
-        Ok((status, answer.to_ascii_lowercase().contains("retry-after:")))
+
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        let status = response.split(' ').nth(1).unwrap_or("0").parse()?;
+        Ok((status, response.to_ascii_lowercase().contains("retry-after:")))
     })?;
-    let (done, refused) = (told.done.into_inner(), told.refused.into_inner());
-    ensure!(done > 0, "no client of the storm was answered, {refused} were refused");
-    is_well(s)?;
-    Ok(done + refused)
+
+    let (succeeded, rejected) = (counts.succeeded.into_inner(), counts.rejected.into_inner());
+    ensure!(succeeded > 0, "no client of the storm succeeded, {rejected} were rejected");
+    check_nodes_survived(s)?;
+    Ok(succeeded + rejected)
 }

@@ -1,39 +1,39 @@
-//! F4 and F5 below TCP: packets between nodes that are lost, some or all.
+//! F4 and F5 below TCP: partial or total packet loss between nodes.
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::{is_refused, pause, resumes};
-use crate::packets::Packets;
+use super::{check_write_rejected, run_load_for, wait_for_progress};
+use crate::packets::PacketNetwork;
 use crate::scenario::Scenario;
 
-/// How many of a hundred packets are lost.
-const LOSS: u8 = 20;
+const LOSS_PERCENT: u8 = 20;
 
-fn packets(s: &Scenario) -> Result<&Packets> {
-    s.cluster.packets.as_ref().context("nodes have networks of their own")
+fn packet_network(s: &Scenario) -> Result<&PacketNetwork> {
+    s.cluster.packets.as_ref().context("the nodes have no network namespaces")
 }
 
-/// Every node loses a fifth of what others send it.
-pub(super) fn lossy(s: &mut Scenario) -> Result<u64> {
-    let all = 0..s.cluster.len();
-    all.clone().try_for_each(|at| packets(s)?.drop_some(at, LOSS))?;
-    let outcome = resumes(s).and_then(|()| resumes(s));
-    let dropped = all.clone().map(|at| packets(s)?.dropped(at)).sum::<Result<u64>>()?;
-    all.clone().try_for_each(|at| packets(s)?.heal(at))?;
+/// Makes every node drop a fifth of the packets from other nodes.
+pub(super) fn inject_packet_loss(s: &mut Scenario) -> Result<u64> {
+    let nodes = 0..s.cluster.len();
+    nodes.clone().try_for_each(|node| packet_network(s)?.set_packet_loss(node, LOSS_PERCENT))?;
+    let outcome = wait_for_progress(s).and_then(|()| wait_for_progress(s));
+    let dropped = nodes.clone().map(|node| packet_network(s)?.dropped_packets(node)).sum::<Result<u64>>()?;
+    nodes.clone().try_for_each(|node| packet_network(s)?.heal(node))?;
     outcome?;
     ensure!(dropped > 20, "only {dropped} packets were lost");
     Ok(dropped)
 }
 
-/// A node loses everything that others send it, and they what it sends.
-pub(super) fn partition(s: &mut Scenario, at: usize) -> Result<u64> {
-    pause(s, 0, 300);
-    packets(s)?.isolate(at)?;
-    let outcome = resumes(s).and_then(|()| is_refused(s, at));
-    let dropped = packets(s)?.dropped(at)?;
-    packets(s)?.heal(at)?;
+/// Drops all packets between a node and the others, in both directions.
+pub(super) fn partition_node(s: &mut Scenario, node: usize) -> Result<u64> {
+    run_load_for(s, 0, 300);
+    packet_network(s)?.isolate(node)?;
+    let outcome = wait_for_progress(s).and_then(|()| check_write_rejected(s, node));
+    let dropped = packet_network(s)?.dropped_packets(node)?;
+    packet_network(s)?.heal(node)?;
+
     outcome?;
-    resumes(s)?;
-    ensure!(dropped > 0, "no packet met the hole");
+    wait_for_progress(s)?;
+    ensure!(dropped > 0, "no packet was dropped");
     Ok(dropped)
 }

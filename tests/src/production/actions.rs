@@ -5,12 +5,12 @@ use serde_json::{Value, json};
 
 use super::client::Api;
 use super::config::merge;
-use super::placement::{check_replicas, check_zones, member};
+use super::placement::{check_replicas, check_zones, find_member};
 use super::size_limit::RETENTION_INTERVAL_MS;
 use super::wait::{now_ms, observe_until, wait_for};
 use super::workloads::history;
 use super::{NODES, Production, ZONES, backups, expiry, recovery, second_region};
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{CLUSTER_TIMEOUT, Cluster};
 
 /// A step of the schedule.
 #[derive(Clone, Copy)]
@@ -19,7 +19,7 @@ pub struct Action {
     pub name: &'static str,
     /// Whether each node needs a file system of its own, which requires root.
     pub needs_disks: bool,
-    /// Whether the schedule of `make test` omits it.
+    /// Whether the action is omitted from the schedule of `make test`.
     pub soak_only: bool,
     pub(super) run: fn(&mut Production) -> Result<()>,
 }
@@ -30,7 +30,7 @@ impl Action {
     }
 }
 
-/// Every run starts with it, so only long runs repeat it.
+/// The action that starts every run. Only long runs repeat it.
 pub(super) const ROLLING_RESTART: Action =
     Action { soak_only: true, ..Action::new("rolling-restart", restart_each_node) };
 
@@ -57,7 +57,7 @@ fn restart_each_node(production: &mut Production) -> Result<()> {
     let first = production.random.below(NODES);
     for node in (first..NODES).chain(0..first) {
         production.cluster.stop(node)?;
-        production.cluster.restart()?;
+        production.cluster.restart_stopped()?;
     }
     Ok(())
 }
@@ -65,7 +65,9 @@ fn restart_each_node(production: &mut Production) -> Result<()> {
 /// Kills the nodes of a zone and waits until their repair is due.
 fn kill_zone(production: &mut Production) -> Result<()> {
     let count_lost = |cluster: &mut Cluster| -> u64 {
-        (0..NODES).map(|node| cluster.says(node, "unreachable for too long and is considered lost")).sum()
+        (0..NODES)
+            .map(|node| cluster.count_log_lines(node, "unreachable for too long and is considered lost"))
+            .sum()
     };
     let zone = production.random.below(ZONES);
     let nodes: Vec<usize> = (0..NODES).filter(|node| production.cluster.zone(*node) == Some(zone)).collect();
@@ -84,7 +86,7 @@ fn lose_zone_without_space(production: &mut Production) -> Result<()> {
     observe_until(production.size_limit.effective_ms());
     kill_zone(production)?;
 
-    let api = production.api();
+    let api = production.random_api();
     let is_rebuilt = wait_for("the repair waits for space or is complete", || {
         let status = api.status()?;
         if status["notes"].to_string().contains("waiting for space") {
@@ -93,29 +95,30 @@ fn lose_zone_without_space(production: &mut Production) -> Result<()> {
         check_replicas(&status).map(|()| true)
     })?;
     if is_rebuilt {
-        // Only right if the replicas fit. One interval to exceed the limit, and one for the shards to delete.
-        production.report("the lost replicas were rebuilt despite the size limit");
+        // A rebuild is only correct if the replicas fit. Wait one interval to exceed the limit, and
+        // one for the shards to delete.
+        production.print_progress("the lost replicas were rebuilt despite the size limit");
         observe_until(now_ms() + 2 * RETENTION_INTERVAL_MS);
     }
 
     production.checkpoint()?;
-    production.cluster.restart()
+    production.cluster.restart_stopped()
 }
 
 fn lose_zone_with_space(production: &mut Production) -> Result<()> {
     production.size_limit.relax(&production.cluster)?;
     kill_zone(production)?;
 
-    let api = production.api();
+    let api = production.random_api();
     wait_for("the replicas are rebuilt in the other zones", || check_replicas(&api.status()?))?;
     production.checkpoint()?;
-    production.cluster.restart()
+    production.cluster.restart_stopped()
 }
 
 fn drain_node(production: &mut Production) -> Result<()> {
     let name = production.cluster.name(production.random.below(NODES));
-    let api = production.api();
-    ensure!(member(&api.status()?, name)?["replicas"] != 0, "node {name} has nothing to drain");
+    let api = production.random_api();
+    ensure!(find_member(&api.status()?, name)?["replicas"] != 0, "node {name} has nothing to drain");
 
     // The other node of the zone has to hold all shards.
     production.size_limit.relax(&production.cluster)?;
@@ -125,7 +128,7 @@ fn drain_node(production: &mut Production) -> Result<()> {
     let status = wait_for("the node is drained", || {
         let status = api.status()?;
         if check_zones(&status).is_ok() {
-            ensure!(member(&status, name)?["replicas"] == 0, "{status}");
+            ensure!(find_member(&status, name)?["replicas"] == 0, "{status}");
             check_replicas(&status)?;
         }
         Ok(status)
@@ -138,7 +141,7 @@ fn drain_node(production: &mut Production) -> Result<()> {
 
 fn replace_node(production: &mut Production) -> Result<()> {
     let node = production.random.below(NODES);
-    let api = Api::of(&production.cluster, node);
+    let api = Api::for_node(&production.cluster, node);
     let old_id = api.status()?["node"].take();
 
     production.cluster.kill(node)?;
@@ -160,17 +163,17 @@ fn edit_and_revert_config(production: &mut Production) -> Result<()> {
         }),
     );
 
-    roll_out(production, &edited.to_string(), true)?;
+    roll_out_config(production, &edited.to_string(), true)?;
     production.checkpoint()?;
-    roll_out(production, &original, false)
+    roll_out_config(production, &original, false)
 }
 
-fn roll_out(production: &mut Production, config: &str, deletes_history: bool) -> Result<()> {
+fn roll_out_config(production: &mut Production, config: &str, deletes_history: bool) -> Result<()> {
     for node in 0..NODES {
         production.cluster.configure(node, config)?;
     }
 
-    let api = production.api();
+    let api = production.random_api();
     wait_for("the status shows whether a deletion is pending", || {
         let notes = api.status()?["notes"].to_string();
         ensure!(notes.contains("isobar.retention deletes") == deletes_history, "{notes}");
@@ -184,19 +187,19 @@ fn fill_disk(production: &mut Production) -> Result<()> {
 
     let node = production.random.below(NODES);
     let name = production.cluster.name(node);
-    let api = Api::of(&production.cluster, node);
+    let api = Api::for_node(&production.cluster, node);
     let disk = production.cluster.disks.get(node).context("the node has no disk of its own")?;
 
     disk.fill_except(REMAINING_BYTES)?;
     wait_for("the full node leads no shard", || {
         let status = api.status()?;
-        let member = member(&status, name)?;
+        let member = find_member(&status, name)?;
         ensure!(member["diskFull"] == true && member["leads"] == 0, "{member}");
         Ok(())
     })?;
     production.checkpoint()?;
 
-    production.cluster.disks[node].free()?;
+    production.cluster.disks[node].remove_filler()?;
     wait_for("the node has space again", || {
         ensure!(api.metric("isobar_replication_disk_full")? == 0.0);
         Ok(())
@@ -208,7 +211,7 @@ fn flip_bit(production: &mut Production) -> Result<()> {
     // A running node would keep serving the intact block from its cache.
     production.cluster.kill(node)?;
 
-    let files = history::day_files(&production.cluster.data(node))?;
+    let files = history::day_files(&production.cluster.data_dir(node))?;
     ensure!(!files.is_empty(), "the node has no day files");
     let path = &files[production.random.below(files.len())];
     let mut corrupt = std::fs::read(path)?;
@@ -216,11 +219,11 @@ fn flip_bit(production: &mut Production) -> Result<()> {
     corrupt[middle] ^= 1 << production.random.below(8);
     std::fs::write(path, &corrupt)?;
 
-    production.cluster.restart()?;
-    production.cluster.wait_whole(PATIENCE)?;
+    production.cluster.restart_stopped()?;
+    production.cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
 
     // Queries detect the corruption. They may fail until it is repaired, but a wrong result ends the wait.
-    let api = Api::of(&production.cluster, node);
+    let api = Api::for_node(&production.cluster, node);
     wait_for("the corrupt file is replaced", || {
         let checked = production.check_workloads(&api, now_ms());
         let is_corrupt = path.try_exists()? && std::fs::read(path)? == corrupt;

@@ -15,7 +15,7 @@ use super::client::Api;
 use super::config::{Config, merge};
 use super::size_limit::{RETENTION_INTERVAL_MS, list_files};
 use super::wait::{now_ms, observe_until, wait_for};
-use crate::node::{Node, binary};
+use crate::node::{Node, binary_path};
 
 const REPOSITORY: &str = "backup";
 
@@ -43,8 +43,8 @@ fn wait_for_backup_after(config: &Config, time_ms: i64) -> Result<()> {
     })
 }
 
-fn restore(config: &Config, data: &Path, flags: &[&str]) -> Result<()> {
-    let output = Command::new(binary())
+fn restore_newest_backup(config: &Config, data: &Path, flags: &[&str]) -> Result<()> {
+    let output = Command::new(binary_path())
         .args(["tsdb", "restore", &format!("--storage.tsdb.path={}", data.display())])
         .args(flags)
         .arg(file_url(&config.path(REPOSITORY)))
@@ -56,10 +56,11 @@ fn restore(config: &Config, data: &Path, flags: &[&str]) -> Result<()> {
 /// Requires a backup from the last minute whose objects are all present and intact.
 pub(super) fn check_newest_restores(config: &Config) -> Result<()> {
     wait_for_backup_after(config, now_ms() - 60_000)?;
-    restore(config, &tempfile::tempdir()?.path().join("data"), &[])
+    restore_newest_backup(config, &tempfile::tempdir()?.path().join("data"), &[])
 }
 
-/// Starts a drill on the newest backup. It must have all data, and must not notify, forward or back up.
+/// Starts a restore drill on the newest backup. The restored node must have all data, and must not
+/// notify, forward or back up.
 pub(super) fn run_restore_drill(production: &mut Production) -> Result<()> {
     let endpoint = TcpListener::bind("127.0.0.1:0")?;
     endpoint.set_nonblocking(true)?;
@@ -99,8 +100,9 @@ struct RestoredNode {
 }
 
 impl RestoredNode {
-    /// Runs with the configuration `document`, and an alert and a backup destination that only this node has. The workloads
-    /// check its data, and would report that alert as a false page.
+    /// Restores the newest backup and starts a node on it with the configuration `document`, plus
+    /// an alert and a backup destination that only this node has. The workloads check its data, and
+    /// would report a notification of that alert as a false page.
     fn start_and_check(
         production: &mut Production,
         restore_flags: &[&str],
@@ -112,7 +114,7 @@ impl RestoredNode {
 
         let directory = tempfile::tempdir()?;
         let data = directory.path().join("data");
-        restore(config, &data, restore_flags)?;
+        restore_newest_backup(config, &data, restore_flags)?;
 
         let rule = json!({"alert": "RestoredNodeNotifies", "expr": "vector(1)"});
         let rules = json!({"groups": [{"name": "restored", "interval": "1s", "rules": [rule]}]});

@@ -1,12 +1,12 @@
 //! Authenticated requests to one node. Broken connections and 5xx responses are retried, as real clients do.
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use serde_json::Value;
 
 use super::wait::wait_for;
 use crate::cluster::Cluster;
-use crate::remote_write::{Series, body_v1};
+use crate::remote_write::{Series, encode_v1};
 use crate::tls::User;
 
 pub(super) struct Request {
@@ -26,7 +26,7 @@ impl Request {
     }
 
     pub(super) fn remote_write(series: &[Series]) -> Result<Self> {
-        let body = snap::raw::Encoder::new().compress_vec(&body_v1(series))?;
+        let body = snap::raw::Encoder::new().compress_vec(&encode_v1(series))?;
         let mut request = Self::post("/api/v1/write", "application/x-protobuf", body);
         request.headers.push(("Content-Encoding", "snappy"));
         Ok(request)
@@ -52,7 +52,7 @@ impl Api {
         Self { address: address.to_owned(), user: User::Operator }
     }
 
-    pub(super) fn of(cluster: &Cluster, node: usize) -> Self {
+    pub(super) fn for_node(cluster: &Cluster, node: usize) -> Self {
         Self::new(&cluster.addresses[node])
     }
 
@@ -88,20 +88,20 @@ impl Api {
         self.send(&Request::remote_write(series)?).map(drop)
     }
 
-    fn data(&self, request: &Request) -> Result<Value> {
+    fn send_and_parse_data(&self, request: &Request) -> Result<Value> {
         let mut response: Value = serde_json::from_str(&self.send(request)?)?;
         Ok(response["data"].take())
     }
 
     pub(super) fn post(&self, path: &str) -> Result<Value> {
-        self.data(&Request::post(path, "application/x-www-form-urlencoded", Vec::new()))
+        self.send_and_parse_data(&Request::post(path, "application/x-www-form-urlencoded", Vec::new()))
     }
 
     pub(super) fn status(&self) -> Result<Value> {
-        self.data(&Request::get("/api/v1/cluster/status"))
+        self.send_and_parse_data(&Request::get("/api/v1/cluster/status"))
     }
 
-    /// One of the node's own metrics.
+    /// Returns the value of one of the node's own metrics.
     pub(super) fn metric(&self, name: &str) -> Result<f64> {
         let text = self.send(&Request::get("/metrics"))?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -110,12 +110,13 @@ impl Api {
 
     /// Evaluates an instant query that returns a vector or a matrix.
     pub(super) fn query(&self, expression: &str, time_ms: i64) -> Result<Vec<ResultSeries>> {
-        let path = format!("/api/v1/query?query={}&time={}", encoded(expression), time_ms as f64 / 1000.0);
-        let data = self.data(&Request::get(&path))?;
+        let path =
+            format!("/api/v1/query?query={}&time={}", percent_encode(expression), time_ms as f64 / 1000.0);
+        let data = self.send_and_parse_data(&Request::get(&path))?;
 
         let mut result = Vec::new();
         for series in data["result"].as_array().context("no result")? {
-            let samples = items(&series["values"]).iter().chain(series.get("value")).map(parse_sample);
+            let samples = array_items(&series["values"]).iter().chain(series.get("value")).map(parse_sample);
             // The workloads write to one region, and have the same results while a second one is listed.
             let mut labels = series["metric"].as_object().context("no labels")?.clone();
             labels.remove("__region__");
@@ -125,15 +126,15 @@ impl Api {
         Ok(result)
     }
 
-    /// The samples of a query that returns at most one series.
-    pub(super) fn samples(&self, expression: &str, time_ms: i64) -> Result<Vec<(i64, f64)>> {
+    /// Returns the samples of a query that has at most one result series.
+    pub(super) fn query_samples(&self, expression: &str, time_ms: i64) -> Result<Vec<(i64, f64)>> {
         let mut result = self.query(expression, time_ms)?;
         ensure!(result.len() <= 1, "I2 doubled: {expression} returns {} series", result.len());
         Ok(result.pop().map(|series| series.samples).unwrap_or_default())
     }
 
-    pub(super) fn value(&self, expression: &str, time_ms: i64) -> Result<Option<f64>> {
-        Ok(self.samples(expression, time_ms)?.pop().map(|(_, value)| value))
+    pub(super) fn query_value(&self, expression: &str, time_ms: i64) -> Result<Option<f64>> {
+        Ok(self.query_samples(expression, time_ms)?.pop().map(|(_, value)| value))
     }
 }
 
@@ -143,6 +144,6 @@ fn parse_sample(pair: &Value) -> Result<(i64, f64)> {
 }
 
 /// The elements of a JSON array; none for other values.
-pub(super) fn items(value: &Value) -> &[Value] {
+pub(super) fn array_items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }

@@ -5,24 +5,24 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::client::{Api, items};
+use super::client::{Api, array_items};
 use super::wait::wait_for;
 use super::{NODES, ZONES};
-use crate::cluster::shows_whole;
+use crate::cluster::is_healthy_status;
 
-pub(super) fn member<'a>(status: &'a Value, name: &str) -> Result<&'a Value> {
-    let member = items(&status["members"]).iter().find(|member| member["name"] == name);
+pub(super) fn find_member<'a>(status: &'a Value, name: &str) -> Result<&'a Value> {
+    let member = array_items(&status["members"]).iter().find(|member| member["name"] == name);
     member.with_context(|| format!("node {name} is not a member"))
 }
 
 /// Requires that each shard keeps a replica in each zone once the current moves are complete.
 pub(super) fn check_zones(status: &Value) -> Result<()> {
     for shard in status["shards"].as_array().context("no shards")? {
-        let zones: BTreeSet<&str> = items(&shard["replicas"])
+        let zones: BTreeSet<&str> = array_items(&shard["replicas"])
             .iter()
             .filter(|replica| replica["leaving"] == false)
             .filter_map(|replica| {
-                items(&status["members"]).iter().find(|member| member["node"] == replica["node"])
+                array_items(&status["members"]).iter().find(|member| member["node"] == replica["node"])
             })
             .filter_map(|member| member["zone"].as_str())
             .collect();
@@ -33,9 +33,10 @@ pub(super) fn check_zones(status: &Value) -> Result<()> {
 
 /// Requires that all replicas serve and none is moving.
 pub(super) fn check_replicas(status: &Value) -> Result<()> {
-    let mut replicas = items(&status["shards"]).iter().flat_map(|shard| items(&shard["replicas"]));
+    let mut replicas =
+        array_items(&status["shards"]).iter().flat_map(|shard| array_items(&shard["replicas"]));
     let all_serve = replicas.all(|replica| replica["state"] == "leader" || replica["state"] == "follower");
-    ensure!(all_serve && items(&status["moves"]).is_empty(), "{status}");
+    ensure!(all_serve && array_items(&status["moves"]).is_empty(), "{status}");
     Ok(())
 }
 
@@ -43,11 +44,11 @@ pub(super) fn check_replicas(status: &Value) -> Result<()> {
 pub(super) fn wait_until_balanced(api: &Api) -> Result<()> {
     wait_for("the cluster is healthy and balanced", || {
         let status = api.status()?;
-        ensure!(shows_whole(&status, NODES), "{status}");
+        ensure!(is_healthy_status(&status, NODES), "{status}");
         check_replicas(&status)?;
 
         let started = api.post("/api/v1/cluster/rebalance")?;
-        ensure!(items(&started["moves"]).is_empty(), "{started}");
+        ensure!(array_items(&started["moves"]).is_empty(), "{started}");
         check_zones(&status)
     })
 }

@@ -1,22 +1,22 @@
 //! The permanent loss of two nodes that share a shard, and `isobar cluster recover`.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use benches::http::encoded;
+use benches::http::percent_encode;
 use model::time::format_rfc3339;
 use serde_json::Value;
 
-use super::client::{Api, items};
-use super::placement::member;
+use super::client::{Api, array_items};
+use super::placement::find_member;
 use super::wait::now_ms;
 use super::{NODES, Production, SHARDS};
 
 pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()> {
-    let status = production.api().status()?;
+    let status = production.random_api().status()?;
     let shard = &status["shards"][production.random.below(SHARDS as usize)];
-    let [first, second, survivor] = nodes_of(production, &status, shard)?[..] else {
+    let [first, second, survivor] = replica_nodes(production, &status, shard)?[..] else {
         bail!("expected three replicas: {shard}");
     };
-    let api = Api::of(&production.cluster, survivor);
+    let api = Api::for_node(&production.cluster, survivor);
 
     // A repair between the two failures would save the quorum.
     pause_repair_until(&api, now_ms() + 3_600_000)?;
@@ -29,7 +29,8 @@ pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()>
 
     let lost = [first, second].map(|node| production.cluster.name(node)).join(",");
     let report = api.post(&format!("/api/v1/cluster/recover?lost={lost}&accept_data_loss=true"))?;
-    let recovered = production.cluster.says(survivor, "recovered a group from the replica on this node");
+    let recovered =
+        production.cluster.count_log_lines(survivor, "recovered a group from the replica on this node");
     ensure!(recovered > 0, "no shard had lost its quorum: {report}");
     production.checkpoint()?;
 
@@ -38,18 +39,21 @@ pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()>
     production.cluster.replace(second)
 }
 
-fn nodes_of(production: &Production, status: &Value, shard: &Value) -> Result<Vec<usize>> {
+fn replica_nodes(production: &Production, status: &Value, shard: &Value) -> Result<Vec<usize>> {
     let node_of = |replica: &Value| {
         let has_replica = |node: &usize| {
-            member(status, production.cluster.name(*node))
+            find_member(status, production.cluster.name(*node))
                 .is_ok_and(|member| member["node"] == replica["node"])
         };
         (0..NODES).find(has_replica).with_context(|| format!("no node has the replica {replica}"))
     };
-    items(&shard["replicas"]).iter().map(node_of).collect()
+    array_items(&shard["replicas"]).iter().map(node_of).collect()
 }
 
 fn pause_repair_until(api: &Api, time_ms: i64) -> Result<()> {
-    api.post(&format!("/api/v1/cluster/settings?maintenance-until={}", encoded(&format_rfc3339(time_ms))))
-        .map(drop)
+    api.post(&format!(
+        "/api/v1/cluster/settings?maintenance-until={}",
+        percent_encode(&format_rfc3339(time_ms))
+    ))
+    .map(drop)
 }

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use super::wait::POLL_INTERVAL;
 
-/// Begins a request to evaluate a part of a query. Probes use GET.
-const QUERY: &[u8] = b"POST /api/v1/region?";
+/// The start of a request that evaluates a part of a query. Probes use GET instead.
+const QUERY_REQUEST_PREFIX: &[u8] = b"POST /api/v1/region?";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum LinkState {
@@ -25,7 +25,7 @@ pub(super) enum LinkState {
 #[derive(Default)]
 struct Shared {
     state: LinkState,
-    /// Requests and responses that have met the current state, if that is a fault.
+    /// The number of requests and responses that the current fault has affected.
     affected: usize,
 }
 
@@ -44,7 +44,7 @@ impl RegionLink {
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 // The client sees an error as a closed connection.
-                relay(client, &upstream, &shared).ok();
+                relay_connection(client, &upstream, &shared).ok();
             }
         });
         Ok(link)
@@ -57,26 +57,27 @@ impl RegionLink {
     /// Requires that the current fault has affected traffic.
     pub(super) fn check_affected(&self) -> Result<()> {
         let shared = self.shared.lock();
-        ensure!(shared.affected > 0, "no request has met the state {:?}", shared.state);
+        ensure!(shared.affected > 0, "no request was affected by the state {:?}", shared.state);
         Ok(())
     }
 }
 
-fn relay(client: TcpStream, upstream: &str, shared: &Arc<Mutex<Shared>>) -> Result<()> {
+fn relay_connection(client: TcpStream, upstream: &str, shared: &Arc<Mutex<Shared>>) -> Result<()> {
     let server = TcpStream::connect(upstream)?;
     for (mut from, mut to) in [(client.try_clone()?, server.try_clone()?), (server, client)] {
         to.set_nodelay(true)?;
         let shared = Arc::clone(shared);
         std::thread::spawn(move || {
-            // However it ends, the peer learns of it by the shutdown, unless it has left already.
-            copy(&mut from, &mut to, &shared).ok();
+            // Whatever ends the copy, the shutdown informs the peer, unless it has already
+            // disconnected.
+            copy_until_fault(&mut from, &mut to, &shared).ok();
             to.shutdown(Shutdown::Both).ok();
         });
     }
     Ok(())
 }
 
-fn copy(from: &mut TcpStream, to: &mut TcpStream, shared: &Mutex<Shared>) -> Result<()> {
+fn copy_until_fault(from: &mut TcpStream, to: &mut TcpStream, shared: &Mutex<Shared>) -> Result<()> {
     let mut buffer = vec![0; 16 << 10];
     loop {
         let length = from.read(&mut buffer)?;
@@ -85,7 +86,8 @@ fn copy(from: &mut TcpStream, to: &mut TcpStream, shared: &Mutex<Shared>) -> Res
         }
 
         let state = shared.lock().state;
-        if state == LinkState::Partitioned || state == LinkState::Slow && buffer[..length].starts_with(QUERY)
+        if state == LinkState::Partitioned
+            || state == LinkState::Slow && buffer[..length].starts_with(QUERY_REQUEST_PREFIX)
         {
             shared.lock().affected += 1;
             while shared.lock().state == LinkState::Slow {

@@ -1,5 +1,6 @@
-//! A second region, us, joins the cluster, which is eu. Both evaluate a global rule. The link between them becomes slow, is
-//! partitioned and returns, while incidents begin and end in both.
+//! A second region, `us`, joins the cluster, which is the region `eu`. Both evaluate a global rule.
+//! The link between them becomes slow, is partitioned and recovers, while incidents begin and end
+//! in both.
 
 mod incidents;
 
@@ -8,7 +9,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use self::incidents::{ALERT, Incidents};
-use super::client::{Api, Request, items};
+use super::client::{Api, Request, array_items};
 use super::config::merge;
 use super::region_link::{LinkState, RegionLink};
 use super::wait::{now_ms, observe_until, wait_for};
@@ -24,9 +25,9 @@ const OBSERVATION_MS: i64 = 3_000;
 
 struct TwoRegions {
     us: Node,
-    /// Of eu and us.
+    /// The APIs of `eu` and `us`.
     apis: [Api; 2],
-    /// To eu and to us, from the other.
+    /// The links to `eu` and to `us`, each from the other region.
     links: [RegionLink; 2],
     incidents: Incidents,
     _directory: TempDir,
@@ -35,7 +36,7 @@ struct TwoRegions {
 pub(super) fn degrade_and_restore(production: &mut Production) -> Result<()> {
     let mut regions = TwoRegions::start(production)?;
     let outcome = regions.run(production);
-    let us_log = regions.us.end()?.join("\n");
+    let us_log = regions.us.kill_and_take_log()?.join("\n");
     outcome.with_context(|| format!("with a second region, whose log is:\n{us_log}"))?;
 
     configure_cluster(production, &production.config.document)
@@ -45,8 +46,9 @@ fn configure_cluster(production: &Production, document: &Value) -> Result<()> {
     (0..NODES).try_for_each(|node| production.cluster.configure(node, &document.to_string()))
 }
 
-/// The rule file and the cluster's `alertmanager.yml` with a route to `receivers`, as a part of the configuration of both regions.
-fn global_alerting(production: &Production, receivers: &Receivers) -> Result<Value> {
+/// Writes the global rule file and a copy of the cluster's `alertmanager.yml` with a route to
+/// `receivers`. Returns the configuration fragment that loads them in both regions.
+fn global_alerting_config(production: &Production, receivers: &Receivers) -> Result<Value> {
     let config = &production.config;
     let rule = json!({"alert": ALERT, "expr": "region_incident == 1"});
     let rules = json!({"groups": [{"name": "global", "interval": "1s", "rules": [rule]}]});
@@ -65,11 +67,12 @@ fn global_alerting(production: &Production, receivers: &Receivers) -> Result<Val
     Ok(json!({"isobar": {"alertmanager_file": routing, "federation": {"rule_files": [rule_file]}}}))
 }
 
-/// The regions as `own` lists them.
-fn listed_regions(own: usize, address: &str, links: &[RegionLink; 2]) -> Value {
+/// Returns the configuration fragment that lists both regions, for the region `local_region` at
+/// `address`.
+fn regions_config(local_region: usize, address: &str, links: &[RegionLink; 2]) -> Value {
     let regions = [EU, US].map(|region| {
         let name = NAMES[region];
-        if region == own {
+        if region == local_region {
             return json!({"name": name, "endpoints": [format!("http://{address}")]});
         }
         let endpoint = format!("http://{}", links[region].address);
@@ -87,15 +90,15 @@ impl TwoRegions {
             &directory.path().join("data"),
             &[&config_flag, "--cluster.shards=1", "--web.enable-lifecycle"],
         )?;
-        let apis = [production.api(), Api::new(&us.address)];
+        let apis = [production.random_api(), Api::new(&us.address)];
         let links = [RegionLink::start(&apis[EU].address)?, RegionLink::start(&apis[US].address)?];
 
         let receivers = Receivers::start()?;
-        let alerting = global_alerting(production, &receivers)?;
+        let alerting = global_alerting_config(production, &receivers)?;
         let mut documents = [production.config.document.clone(), json!({})];
         for (region, document) in documents.iter_mut().enumerate() {
             merge(document, alerting.clone());
-            merge(document, listed_regions(region, &apis[region].address, &links));
+            merge(document, regions_config(region, &apis[region].address, &links));
         }
         configure_cluster(production, &documents[EU])?;
         production.config.write_file("us.yml", &documents[US])?;
@@ -111,12 +114,12 @@ impl TwoRegions {
         }
         self.wait_until_regions_agree()?;
 
-        production.report("us is slow");
+        production.print_progress("us is slow");
         self.set_links(LinkState::Slow)?;
         self.incidents.begin("eu-while-slow", EU);
         self.incidents.wait_for_notifications()?;
 
-        production.report("the regions are partitioned");
+        production.print_progress("the regions are partitioned");
         self.set_links(LinkState::Partitioned)?;
         self.incidents.begin("us-while-partitioned", US);
         let silence = self.create_silence()?;
@@ -124,21 +127,22 @@ impl TwoRegions {
         self.incidents.wait_for_notifications()?;
         self.check_regions_miss_each_other(production)?;
 
-        // Each region keeps firing for the other's, and must not page for it when it returns.
-        production.report("two incidents end");
+        // Each region keeps firing for the other's incident, and must not page for it when the link
+        // recovers.
+        production.print_progress("two incidents end");
         self.incidents.end("eu-ending")?;
         self.incidents.end("us-ending")?;
-        self.observe()?;
+        self.observe_and_check()?;
 
-        production.report("us returns");
+        production.print_progress("us returns");
         self.set_links(LinkState::Healthy)?;
         self.wait_until_regions_agree()?;
         wait_for("us has the silence that it missed", || self.apis[US].send(&Request::get(&silence)))?;
 
-        production.report("all incidents end");
+        production.print_progress("all incidents end");
         self.incidents.end_all()?;
         self.wait_until_regions_agree()?;
-        self.observe()
+        self.observe_and_check()
     }
 
     /// Changes both directions, and waits until a fault has affected them.
@@ -156,10 +160,12 @@ impl TwoRegions {
             self.incidents.wait_until(&format!("{region} fires for the live incidents"), || {
                 let path = format!("/api/v2/alerts?filter=alertname%3D{ALERT}");
                 let alerts: Value = serde_json::from_str(&api.send(&Request::get(&path))?)?;
-                let mut firing: Vec<&str> =
-                    items(&alerts).iter().filter_map(|one| one["labels"]["instance"].as_str()).collect();
+                let mut firing: Vec<&str> = array_items(&alerts)
+                    .iter()
+                    .filter_map(|alert| alert["labels"]["instance"].as_str())
+                    .collect();
                 firing.sort_unstable();
-                ensure!(firing == self.incidents.live(), "it fires for {firing:?}");
+                ensure!(firing == self.incidents.ongoing_names(), "it fires for {firing:?}");
                 Ok(())
             })?;
         }
@@ -173,12 +179,13 @@ impl TwoRegions {
                 .is_ok_and(|count| count > 0.0)
         };
         ensure!(has_missed(&self.apis[US], "eu"), "the rule of us has not missed eu");
-        let mut nodes = (0..NODES).map(|node| Api::of(&production.cluster, node));
+        let mut nodes = (0..NODES).map(|node| Api::for_node(&production.cluster, node));
         ensure!(nodes.any(|api| has_missed(&api, "us")), "the rule of eu has not missed us");
         Ok(())
     }
 
-    /// Creates a silence of all regions that reaches only eu, and returns its path. It matches no alert.
+    /// Creates a silence for all regions that reaches only `eu`, and returns its URL path. It
+    /// matches no alert.
     fn create_silence(&self) -> Result<String> {
         let silence = json!({
             "matchers": [{"name": "alertname", "value": "Maintenance", "isRegex": false}],
@@ -197,7 +204,7 @@ impl TwoRegions {
         Ok(format!("/api/v2/silence/{}", report["silenceID"].as_str().context("no ID")?))
     }
 
-    fn observe(&self) -> Result<()> {
+    fn observe_and_check(&self) -> Result<()> {
         observe_until(now_ms() + OBSERVATION_MS);
         self.incidents.check()
     }

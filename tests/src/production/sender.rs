@@ -17,7 +17,7 @@ pub(super) const INTERVAL_MS: i64 = 2_000;
 
 #[derive(Clone, Copy)]
 pub(super) struct Round {
-    /// Counts from 0.
+    /// The zero-based number of the round.
     pub(super) number: usize,
     pub(super) time_ms: i64,
 }
@@ -31,7 +31,7 @@ struct Progress {
     failure: Option<String>,
 }
 
-/// The thread ends when this is dropped.
+/// The handle of a sender thread, which ends when the handle is dropped.
 #[derive(Default)]
 pub(super) struct Sender {
     start_ms: i64,
@@ -47,7 +47,8 @@ impl Sender {
         encode: impl Fn(&[Round]) -> Result<Request> + Send + 'static,
     ) -> Self {
         let sender = Self { start_ms, ..Self::default() };
-        let nodes: Vec<Api> = (0..cluster.len()).map(|node| Api::of(cluster, node).with_user(user)).collect();
+        let nodes: Vec<Api> =
+            (0..cluster.len()).map(|node| Api::for_node(cluster, node).with_user(user)).collect();
         let progress = Arc::downgrade(&sender.progress);
 
         std::thread::spawn(move || {
@@ -60,14 +61,17 @@ impl Sender {
         sender
     }
 
-    /// The rounds that may be stored.
-    pub(super) fn sent(&self) -> Vec<Round> {
-        rounds(self.start_ms, 0..self.progress.lock().sent)
+    /// Returns the rounds that were sent, and so may be stored.
+    pub(super) fn sent_rounds(&self) -> Vec<Round> {
+        rounds_in_range(self.start_ms, 0..self.progress.lock().sent)
     }
 
-    /// The rounds that must be stored since `time_ms`.
+    /// Returns the rounds that were acknowledged before `time_ms`, and so must be stored.
     pub(super) fn acknowledged_before(&self, time_ms: i64) -> Vec<Round> {
-        rounds(self.start_ms, 0..self.progress.lock().acknowledged_ms.partition_point(|time| *time < time_ms))
+        rounds_in_range(
+            self.start_ms,
+            0..self.progress.lock().acknowledged_ms.partition_point(|time| *time < time_ms),
+        )
     }
 
     /// Waits until a round has been acknowledged since the previous call.
@@ -79,7 +83,7 @@ impl Sender {
     /// Starts no further round, waits for the acknowledgement of all others, and returns their number.
     pub(super) fn stop(&self) -> Result<usize> {
         self.progress.lock().is_stopped = true;
-        self.wait_for_rounds(self.sent().len())
+        self.wait_for_rounds(self.sent_rounds().len())
     }
 
     fn wait_for_rounds(&self, count: usize) -> Result<usize> {
@@ -104,11 +108,11 @@ impl Sender {
         as_of_ms: i64,
         value: impl Fn(usize) -> f64,
     ) -> Result<()> {
-        let stored = api.samples(&format!("{selector}[1d]"), now_ms())?;
+        let stored = api.query_samples(&format!("{selector}[1d]"), now_ms())?;
         let required = self.acknowledged_before(as_of_ms).len();
         ensure!(stored.len() >= required, "I1 lost: {selector} has {} of {required} samples", stored.len());
 
-        let mut sent = self.sent().into_iter().map(|round| (round.time_ms, value(round.number)));
+        let mut sent = self.sent_rounds().into_iter().map(|round| (round.time_ms, value(round.number)));
         for sample in stored {
             let expected = sent.next();
             ensure!(
@@ -120,7 +124,7 @@ impl Sender {
     }
 }
 
-fn rounds(start_ms: i64, numbers: Range<usize>) -> Vec<Round> {
+fn rounds_in_range(start_ms: i64, numbers: Range<usize>) -> Vec<Round> {
     numbers.map(|number| Round { number, time_ms: start_ms + number as i64 * INTERVAL_MS }).collect()
 }
 
@@ -135,14 +139,14 @@ fn send_rounds(
         let pending = {
             let mut progress = progress.lock();
             if progress.sent == progress.acknowledged_ms.len() && !progress.is_stopped {
-                let due = (now_ms() - start_ms).div_euclid(INTERVAL_MS) + 1;
-                progress.sent = progress.sent.max(due.max(0) as usize);
+                let due_rounds = (now_ms() - start_ms).div_euclid(INTERVAL_MS) + 1;
+                progress.sent = progress.sent.max(due_rounds.max(0) as usize);
             }
             progress.acknowledged_ms.len()..progress.sent
         };
 
         if !pending.is_empty() {
-            let request = encode(&rounds(start_ms, pending.clone()))?;
+            let request = encode(&rounds_in_range(start_ms, pending.clone()))?;
             attempts += 1;
             if let Ok((status, body)) = nodes[attempts % nodes.len()].try_send(&request) {
                 ensure!(status < 300, "I4 rejected: rounds {pending:?}: {status} {body}");

@@ -1,7 +1,7 @@
 //! Keeps `retention-size` just above the data of the fullest node.
 //!
-//! What the workloads send always fits, so every deletion by size is a bug. The replicas of a lost zone do not fit, and
-//! neither does the whole cluster on a restored node.
+//! The data of the workloads always fits, so every deletion by size is a bug. The replicas of a
+//! lost zone do not fit, and neither does the whole cluster on a restored node.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ const HEADROOM_PERCENT: u64 = 30;
 
 #[derive(Default)]
 pub(super) struct SizeLimit {
-    /// `None` while there is ample space.
+    /// When the limit was tightened, or `None` while there is ample space.
     tightened_ms: Option<i64>,
     is_measured: bool,
 }
@@ -28,21 +28,21 @@ impl SizeLimit {
         for node in 0..cluster.len() {
             // A compaction can delete a file between the listing and the reading of its size.
             fullest = fullest.max(wait_for("the data is measured", || {
-                data_bytes(&cluster.data(node), !self.is_measured)
+                data_bytes(&cluster.data_dir(node), !self.is_measured)
             })?);
         }
 
         let kibibytes = fullest * (100 + HEADROOM_PERCENT) / 100 / 1024;
-        Api::of(cluster, 0).post(&format!("/api/v1/cluster/settings?retention-size={kibibytes}KiB"))?;
+        Api::for_node(cluster, 0).post(&format!("/api/v1/cluster/settings?retention-size={kibibytes}KiB"))?;
         self.is_measured = true;
         self.tightened_ms.get_or_insert_with(now_ms);
         Ok(())
     }
 
-    /// Sets the chart's default, which has room for all replicas on one node.
+    /// Sets the limit to the Helm chart's default, which has room for all replicas on one node.
     pub(super) fn relax(&mut self, cluster: &Cluster) -> Result<()> {
         self.tightened_ms = None;
-        Api::of(cluster, 0).post("/api/v1/cluster/settings?retention-size=80%25").map(drop)
+        Api::for_node(cluster, 0).post("/api/v1/cluster/settings?retention-size=80%25").map(drop)
     }
 
     /// The time by which the tight limit is expected to be in force.
@@ -51,7 +51,8 @@ impl SizeLimit {
     }
 }
 
-/// An upper bound of what counts against the limit. At the first measurement, the history has only just been sealed.
+/// Returns an upper bound of the bytes that count against the limit. At the first measurement, the
+/// history has only just been sealed.
 fn data_bytes(data: &Path, is_first: bool) -> Result<u64> {
     let total = |directory: &str, extension: &str| -> Result<u64> {
         Ok(list_files(&data.join(directory), extension)?.iter().map(|(_, bytes)| bytes).sum())

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use model::seam::{Clock as _, SystemClock};
 
-use crate::cluster::PATIENCE;
+use crate::cluster::CLUSTER_TIMEOUT;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -19,7 +19,7 @@ pub(super) fn wait_for<T>(state: &str, mut attempt: impl FnMut() -> Result<T>) -
     loop {
         match attempt() {
             Ok(value) => return Ok(value),
-            Err(error) if clock.monotonic() > PATIENCE => {
+            Err(error) if clock.monotonic_time() > CLUSTER_TIMEOUT => {
                 return Err(error.context(format!("timed out waiting until {state}")));
             }
             Err(_) => std::thread::park_timeout(POLL_INTERVAL),
@@ -27,7 +27,8 @@ pub(super) fn wait_for<T>(state: &str, mut attempt: impl FnMut() -> Result<T>) -
     }
 }
 
-/// Gives something that must not happen the time to happen. On a slow machine this can miss a bug, but cannot fail a run.
+/// Waits until `time_ms`, to give a forbidden event the time to occur. On a slow machine this can
+/// miss a bug, but cannot fail a run.
 pub(super) fn observe_until(time_ms: i64) {
     while now_ms() < time_ms {
         std::thread::park_timeout(POLL_INTERVAL);

@@ -36,15 +36,15 @@ pub(super) trait Workload {
         Ok(())
     }
 
-    /// Requires everything that was acknowledged before `as_of_ms`, and nothing that was not sent. It must not write or wait
-    /// for results, because `api` may belong to a restored backup.
+    /// Checks that all data acknowledged before `as_of_ms` is stored, and no data that was not
+    /// sent. It must not write or wait for results, because `api` may belong to a restored backup.
     fn check(&self, api: &Api, as_of_ms: i64) -> Result<()>;
 
     /// Waits for the final results on the healthy cluster, and returns a summary.
     fn finish(&mut self, api: &Api) -> Result<String>;
 }
 
-pub(super) fn all(plan: &Plan, security: &Security) -> Result<Vec<Box<dyn Workload>>> {
+pub(super) fn create_all(plan: &Plan, security: &Security) -> Result<Vec<Box<dyn Workload>>> {
     let mut workloads: Vec<Box<dyn Workload>> = vec![
         Box::new(history::History::new(plan)),
         Box::new(samples::Samples::new(plan.seed)),

@@ -3,14 +3,15 @@
 use model::{Histogram, Labels};
 use promql::series::SeriesValue;
 
-use super::answer::{self, Found, Number, Row, Value};
-use super::script::{Eval, Expected, Text};
+use super::answer::{self, MatrixSeries, ResultHistogram, SampleValue, Value};
+use super::script::{Eval, Expected, MessageMatcher};
 
-/// Relative difference allowed.
+/// The allowed relative difference between two floats.
 const EPSILON: f64 = 0.000_001;
 
-/// Equal up to the allowed difference; NaNs are equal, staleness markers only to each other.
-pub(super) fn almost(a: f64, b: f64) -> bool {
+/// Whether two floats are equal within [`EPSILON`]. NaNs equal each other, but a staleness marker
+/// only equals another one.
+pub(super) fn almost_equal(a: f64, b: f64) -> bool {
     if model::is_stale(a) || model::is_stale(b) {
         return model::is_stale(a) && model::is_stale(b);
     }
@@ -25,45 +26,47 @@ pub(super) fn almost(a: f64, b: f64) -> bool {
     difference / sum.min(f64::MAX) < EPSILON
 }
 
-fn same_histogram(expected: &Histogram, actual: &Found, with_hint: bool) -> bool {
+fn histogram_matches(expected: &Histogram, actual: &ResultHistogram, with_hint: bool) -> bool {
     let actual = match actual {
-        Found::Whole(actual) => actual,
-        Found::Shown(actual) => {
-            let expected = answer::shown(&engine::histograms::compacted(expected));
-            let same = |e: &(u8, f64, f64, f64), a: &(u8, f64, f64, f64)| {
-                e.0 == a.0 && almost(e.1, a.1) && almost(e.2, a.2) && almost(e.3, a.3)
+        ResultHistogram::Complete(actual) => actual,
+        ResultHistogram::Json(actual) => {
+            let expected = answer::to_json_histogram(&engine::histograms::compacted(expected));
+            let bucket_matches = |e: &(u8, f64, f64, f64), a: &(u8, f64, f64, f64)| {
+                e.0 == a.0 && almost_equal(e.1, a.1) && almost_equal(e.2, a.2) && almost_equal(e.3, a.3)
             };
-            return almost(expected.count, actual.count)
-                && almost(expected.sum, actual.sum)
+            return almost_equal(expected.count, actual.count)
+                && almost_equal(expected.sum, actual.sum)
                 && expected.buckets.len() == actual.buckets.len()
-                && expected.buckets.iter().zip(&actual.buckets).all(|(e, a)| same(e, a));
+                && expected.buckets.iter().zip(&actual.buckets).all(|(e, a)| bucket_matches(e, a));
         }
     };
+
     let (e, a) = (engine::histograms::compacted(expected), engine::histograms::compacted(actual));
-    let all = |x: &[f64], y: &[f64]| x.len() == y.len() && x.iter().zip(y).all(|(x, y)| almost(*x, *y));
+    let all_almost_equal =
+        |x: &[f64], y: &[f64]| x.len() == y.len() && x.iter().zip(y).all(|(x, y)| almost_equal(*x, *y));
     let bounds = |h: &Histogram| h.custom_values.as_deref().unwrap_or(&[]).to_vec();
     e.schema == a.schema
-        && almost(e.count, a.count)
-        && almost(e.sum, a.sum)
+        && almost_equal(e.count, a.count)
+        && almost_equal(e.sum, a.sum)
         && (!e.has_custom_buckets() || bounds(&e) == bounds(&a))
         && e.zero_threshold == a.zero_threshold
-        && almost(e.zero_count, a.zero_count)
+        && almost_equal(e.zero_count, a.zero_count)
         && e.negative_spans == a.negative_spans
         && e.positive_spans == a.positive_spans
-        && all(&e.negative_buckets, &a.negative_buckets)
-        && all(&e.positive_buckets, &a.positive_buckets)
+        && all_almost_equal(&e.negative_buckets, &a.negative_buckets)
+        && all_almost_equal(&e.positive_buckets, &a.positive_buckets)
         && (!with_hint || e.reset_hint == a.reset_hint)
 }
 
-fn show_found(found: &Found) -> String {
-    match found {
-        Found::Whole(h) => show(h),
-        Found::Shown(shown) => format!("{shown:?}"),
+fn format_result_histogram(histogram: &ResultHistogram) -> String {
+    match histogram {
+        ResultHistogram::Complete(h) => format_histogram(h),
+        ResultHistogram::Json(json) => format!("{json:?}"),
     }
 }
 
-/// A histogram in few words, for messages.
-fn show(h: &Histogram) -> String {
+/// Formats a histogram compactly for failure messages.
+fn format_histogram(h: &Histogram) -> String {
     format!(
         "schema:{} count:{} sum:{} zero:{}/{} +{:?}{:?} -{:?}{:?} custom:{:?} {:?}",
         h.schema,
@@ -80,28 +83,28 @@ fn show(h: &Histogram) -> String {
     )
 }
 
-fn find<'e>(eval: &'e Eval, labels: &Labels) -> Result<&'e Expected, String> {
+fn find_expected_series<'e>(eval: &'e Eval, labels: &Labels) -> Result<&'e Expected, String> {
     eval.series
         .iter()
         .rfind(|e| e.labels == *labels)
         .ok_or_else(|| format!("unexpected metric {labels:?} in result"))
 }
 
-fn missing(eval: &Eval, found: &[&Labels]) -> Result<(), String> {
+fn check_no_series_missing(eval: &Eval, found: &[&Labels]) -> Result<(), String> {
     match eval.series.iter().find(|e| !found.contains(&&e.labels)) {
         None => Ok(()),
         Some(e) => Err(format!("expected metric {:?} not found", e.labels)),
     }
 }
 
-/// Compares the answer of a query.
-pub(super) fn value(eval: &Eval, value: &Value) -> Result<(), String> {
+/// Checks the value of a query against the expectation of `eval`.
+pub(super) fn check_value(eval: &Eval, value: &Value) -> Result<(), String> {
     match value {
-        Value::Matrix(series) => matrix(eval, series),
-        Value::Vector(samples) => vector(eval, samples),
+        Value::Matrix(series) => check_matrix(eval, series),
+        Value::Vector(samples) => check_vector(eval, samples),
         Value::Scalar(value) => match eval.scalar {
             None => Err(format!("expected vector or matrix result, but got scalar {value}")),
-            Some(expected) if almost(expected, *value) => Ok(()),
+            Some(expected) if almost_equal(expected, *value) => Ok(()),
             Some(expected) => Err(format!("expected scalar {expected} but got {value}")),
         },
         Value::String(text) => {
@@ -115,7 +118,7 @@ pub(super) fn value(eval: &Eval, value: &Value) -> Result<(), String> {
     }
 }
 
-fn matrix(eval: &Eval, series: &[Row]) -> Result<(), String> {
+fn check_matrix(eval: &Eval, series: &[MatrixSeries]) -> Result<(), String> {
     if eval.ordered {
         return Err("expected ordered result, but query returned a matrix".into());
     }
@@ -125,8 +128,9 @@ fn matrix(eval: &Eval, series: &[Row]) -> Result<(), String> {
     if !series.is_sorted_by(|a, b| a.labels <= b.labels) {
         return Err("matrix is not sorted by labels".into());
     }
+
     for s in series {
-        let expected = find(eval, &s.labels)?;
+        let expected = find_expected_series(eval, &s.labels)?;
         let mut floats = s.floats.iter();
         let mut histograms = s.histograms.iter();
         for (at, value) in expected.values.iter().enumerate() {
@@ -134,77 +138,88 @@ fn matrix(eval: &Eval, series: &[Row]) -> Result<(), String> {
             match value {
                 SeriesValue::Omitted => {}
                 SeriesValue::Float(value) => match floats.next() {
-                    Some((at, found)) if *at == time && almost(*found, *value) => {}
+                    Some((at, actual)) if *at == time && almost_equal(*actual, *value) => {}
                     other => {
                         return Err(format!("{:?} at {time}: expected {value}, got {other:?}", s.labels));
                     }
                 },
                 SeriesValue::Histogram { histogram, hint_set } => match histograms.next() {
-                    Some((at, found)) if *at == time && same_histogram(histogram, found, *hint_set) => {}
+                    Some((at, actual)) if *at == time && histogram_matches(histogram, actual, *hint_set) => {}
                     other => {
-                        let got = other.map(|(at, found)| (at, show_found(found)));
-                        let wanted = show(histogram);
-                        return Err(format!("{:?} at {time}: expected {wanted}, got {got:?}", s.labels));
+                        let got = other.map(|(at, actual)| (at, format_result_histogram(actual)));
+                        let expected_text = format_histogram(histogram);
+                        return Err(format!(
+                            "{:?} at {time}: expected {expected_text}, got {got:?}",
+                            s.labels
+                        ));
                     }
                 },
             }
         }
+
         if let Some(extra) = floats.next() {
             return Err(format!("{:?}: unexpected {extra:?}", s.labels));
         }
         if let Some((at, extra)) = histograms.next() {
-            return Err(format!("{:?}: unexpected {} at {at}", s.labels, show_found(extra)));
+            return Err(format!("{:?}: unexpected {} at {at}", s.labels, format_result_histogram(extra)));
         }
     }
-    missing(eval, &series.iter().map(|s| &s.labels).collect::<Vec<_>>())
+
+    check_no_series_missing(eval, &series.iter().map(|s| &s.labels).collect::<Vec<_>>())
 }
 
-fn vector(eval: &Eval, samples: &[(Labels, Number)]) -> Result<(), String> {
+fn check_vector(eval: &Eval, samples: &[(Labels, SampleValue)]) -> Result<(), String> {
     if eval.scalar.is_some() {
         return Err("expected scalar result, but got vector".into());
     }
-    for (at, (labels, value)) in samples.iter().enumerate() {
-        let expected = find(eval, labels).map_err(|e| format!("{e}, has {}", shown(value)))?;
+
+    for (index, (labels, value)) in samples.iter().enumerate() {
+        let expected = find_expected_series(eval, labels)
+            .map_err(|e| format!("{e}, has {}", format_sample_value(value)))?;
         let position = eval.series.iter().rposition(|e| std::ptr::eq(e, expected));
-        if eval.ordered && position != Some(at) {
-            return Err(format!("{labels:?} is at position {at}, expected at {position:?}"));
+        if eval.ordered && position != Some(index) {
+            return Err(format!("{labels:?} is at position {index}, expected at {position:?}"));
         }
-        let ok = match (expected.values.first(), value) {
-            (Some(SeriesValue::Float(e)), Number::Float(a)) => almost(*e, *a),
-            (Some(SeriesValue::Histogram { histogram, hint_set }), Number::Histogram(a)) => {
-                same_histogram(histogram, a, *hint_set)
+
+        let is_match = match (expected.values.first(), value) {
+            (Some(SeriesValue::Float(e)), SampleValue::Float(a)) => almost_equal(*e, *a),
+            (Some(SeriesValue::Histogram { histogram, hint_set }), SampleValue::Histogram(a)) => {
+                histogram_matches(histogram, a, *hint_set)
             }
-            (Some(SeriesValue::Omitted) | None, Number::Float(a)) => almost(0.0, *a),
+            (Some(SeriesValue::Omitted) | None, SampleValue::Float(a)) => almost_equal(0.0, *a),
             _ => false,
         };
-        if !ok {
-            let wanted = match expected.values.first() {
-                Some(SeriesValue::Histogram { histogram, .. }) => show(histogram),
+        if !is_match {
+            let expected_text = match expected.values.first() {
+                Some(SeriesValue::Histogram { histogram, .. }) => format_histogram(histogram),
                 other => format!("{other:?}"),
             };
-            return Err(format!("{labels:?}: expected {wanted}, got {}", shown(value)));
+            return Err(format!("{labels:?}: expected {expected_text}, got {}", format_sample_value(value)));
         }
     }
-    missing(eval, &samples.iter().map(|(labels, _)| labels).collect::<Vec<_>>())
+
+    check_no_series_missing(eval, &samples.iter().map(|(labels, _)| labels).collect::<Vec<_>>())
 }
 
-fn shown(value: &Number) -> String {
+fn format_sample_value(value: &SampleValue) -> String {
     match value {
-        Number::Float(v) => v.to_string(),
-        Number::Histogram(h) => show_found(h),
+        SampleValue::Float(v) => v.to_string(),
+        SampleValue::Histogram(h) => format_result_histogram(h),
     }
 }
 
-/// Compares annotations as they are rendered.
-pub(super) fn annotations(eval: &Eval, warnings: &[String], infos: &[String]) -> Result<(), String> {
+/// Checks the rendered warning and info annotations against the expectation of `eval`.
+pub(super) fn check_annotations(eval: &Eval, warnings: &[String], infos: &[String]) -> Result<(), String> {
     if eval.any_warning && warnings.is_empty() {
         return Err("expected warnings but got none".into());
     }
     if eval.any_info && infos.is_empty() {
         return Err("expected info annotations but got none".into());
     }
-    of_kind("warn", &eval.warnings, warnings)?;
-    of_kind("info", &eval.infos, infos)?;
+
+    check_annotations_of_kind("warn", &eval.warnings, warnings)?;
+    check_annotations_of_kind("info", &eval.infos, infos)?;
+
     if eval.no_warning && !warnings.is_empty() {
         return Err(format!("unexpected warnings {warnings:?}"));
     }
@@ -214,12 +229,16 @@ pub(super) fn annotations(eval: &Eval, warnings: &[String], infos: &[String]) ->
     Ok(())
 }
 
-fn of_kind(kind: &str, expected: &[Text], actual: &[String]) -> Result<(), String> {
+fn check_annotations_of_kind(
+    kind: &str,
+    expected: &[MessageMatcher],
+    actual: &[String],
+) -> Result<(), String> {
     if expected.is_empty() {
         return Ok(());
     }
     if let Some(e) = expected.iter().find(|e| !actual.iter().any(|a| e.matches(a))) {
-        return Err(format!("expected {kind} annotation {:?}, found {actual:?}", e.show()));
+        return Err(format!("expected {kind} annotation {:?}, found {actual:?}", e.as_str()));
     }
     match actual.iter().find(|a| !expected.iter().any(|e| e.matches(a))) {
         None => Ok(()),
@@ -227,10 +246,10 @@ fn of_kind(kind: &str, expected: &[Text], actual: &[String]) -> Result<(), Strin
     }
 }
 
-/// Compares the error of a query that is to fail.
-pub(super) fn error(expected: &[Text], actual: &str) -> Result<(), String> {
+/// Checks the error message of a query that is expected to fail.
+pub(super) fn check_error(expected: &[MessageMatcher], actual: &str) -> Result<(), String> {
     match expected.iter().find(|e| !e.matches(actual)) {
         None => Ok(()),
-        Some(e) => Err(format!("expected error {:?}, got {actual:?}", e.show())),
+        Some(e) => Err(format!("expected error {:?}, got {actual:?}", e.as_str())),
     }
 }

@@ -1,19 +1,20 @@
-//! Scripts against running nodes, queried in turn: samples go in by remote write 2.0, a tenant for each
-//! `clear`, with the times they have in the script (from 1970); queries are sent to `/api/v1/query` and
-//! `query_range`.
+//! Runs scripts against running nodes, which are used in turn. Samples are written by remote write
+//! 2.0 with their timestamps from the script (counted from 1970), to a new tenant after each
+//! `clear`. Queries are sent to `/api/v1/query` and `query_range`.
 
 use std::collections::VecDeque;
 
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use promql::series::SeriesValue;
 
-use super::answer::{self, Answer};
-use super::run::{Outcome, Store, run_in};
+use super::answer::{self, QueryResult};
+use super::run::{Outcome, Store, run_on_store};
 use super::script::{Eval, Load};
 use crate::remote_write::{self, Series, Version};
 
-/// The flags that nodes must be started with. Not `type-and-unit-labels`, which is off in upstream's runs too: with it
-/// `rate` tells counters by their types, and says so of the two evals whose series have none.
+/// The flags that nodes must be started with. `type-and-unit-labels` is off, as in upstream's runs:
+/// with it, `rate` recognizes counters by their type, and annotates the two evals whose series have
+/// none.
 pub const FLAGS: &[&str] = &[
     "--tenancy.enabled",
     "--storage.tsdb.retention.time=0s",
@@ -22,69 +23,71 @@ pub const FLAGS: &[&str] = &[
     "--enable-feature=promql-unquoted-utf8-names,promql-per-step-stats,query-cost,st-storage",
 ];
 
-/// Samples in one request.
+/// The number of samples at which a write request is sent.
 const MAX_SAMPLES: usize = 5_000;
-/// The most points of a range that the API answers.
+/// The maximum number of points per series that the API returns for a range query.
 const MAX_POINTS: i64 = 11_000;
 
 /// Nodes that scripts are run against.
 #[derive(Debug)]
-pub struct Remote {
-    /// The next one to ask is the first.
+pub struct RemoteRunner {
+    /// One client per node. The first is used next.
     clients: VecDeque<Client>,
-    /// Counts the tenants so far.
+    /// The number of tenants used so far, which also names the current one.
     tenants: usize,
-    /// Why the tenant's data is not what the script says, if it is not.
-    spoiled: Option<String>,
+    /// The reason why the current tenant's data differs from the script, if a write was rejected.
+    write_error: Option<String>,
 }
 
-impl Remote {
-    /// The nodes of one cluster at `addresses` (`host:port`), started with [`FLAGS`].
+impl RemoteRunner {
+    /// Creates a runner for the nodes of one cluster at `addresses` (`host:port`), which were
+    /// started with [`FLAGS`].
     pub fn new<'a>(addresses: impl IntoIterator<Item = &'a str>) -> Self {
-        Self { clients: addresses.into_iter().map(Client::new).collect(), tenants: 0, spoiled: None }
+        Self { clients: addresses.into_iter().map(Client::new).collect(), tenants: 0, write_error: None }
     }
 
-    /// The node that is next.
-    fn client(&mut self) -> &mut Client {
+    /// Returns the client of the next node, in round-robin order.
+    fn next_client(&mut self) -> &mut Client {
         self.clients.rotate_left(1);
         self.clients.back_mut().expect("there is a node")
     }
 
-    /// Runs the script `text`. An error means that the script cannot be read, or that the node does not answer.
+    /// Runs the script `text`. An error means that the script cannot be parsed, or that a node does
+    /// not respond.
     pub fn run(&mut self, text: &str) -> Result<Outcome, String> {
-        run_in(self, text)
+        run_on_store(self, text)
     }
 
-    fn tenant(&self) -> String {
+    fn current_tenant(&self) -> String {
         format!("script-{}", self.tenants)
     }
 
-    fn send(&mut self, series: &[Series]) -> Result<(), String> {
-        let tenant = self.tenant();
-        let body = remote_write::body_v2(series);
-        let answer = remote_write::send(self.client(), Version::V2, Some(&tenant), &body)
+    fn write_series(&mut self, series: &[Series]) -> Result<(), String> {
+        let tenant = self.current_tenant();
+        let body = remote_write::encode_v2(series);
+        let response = remote_write::send(self.next_client(), Version::V2, Some(&tenant), &body)
             .map_err(|e| format!("{e:#}"))?;
-        match answer.status {
+        match response.status {
             204 => Ok(()),
             400 => {
-                self.spoiled = Some(answer.text);
+                self.write_error = Some(response.text);
                 Ok(())
             }
-            code => Err(format!("remote write: {code} {}", answer.text)),
+            code => Err(format!("remote write: {code} {}", response.text)),
         }
     }
 }
 
-impl Store for Remote {
+impl Store for RemoteRunner {
     fn clear(&mut self) {
         self.tenants += 1;
-        self.spoiled = None;
+        self.write_error = None;
     }
 
     fn load(&mut self, load: &Load) -> Result<(), String> {
-        let mut waiting: Vec<Series> = Vec::new();
+        let mut batch: Vec<Series> = Vec::new();
         let mut count = 0;
-        for (labels, samples) in load.all()? {
+        for (labels, samples) in load.all_series()? {
             for part in samples.chunks(MAX_SAMPLES) {
                 let mut series = Series { labels: labels.clone(), ..Series::default() };
                 for (time, value, start) in part {
@@ -96,19 +99,22 @@ impl Store for Remote {
                         }
                     }
                 }
+
                 if series.samples.is_empty() && series.histograms.is_empty() {
                     continue;
                 }
+
                 count += series.samples.len() + series.histograms.len();
-                waiting.push(series);
+                batch.push(series);
                 if count >= MAX_SAMPLES {
-                    self.send(&waiting)?;
-                    waiting.clear();
+                    self.write_series(&batch)?;
+                    batch.clear();
                     count = 0;
                 }
             }
         }
-        if waiting.is_empty() { Ok(()) } else { self.send(&waiting) }
+
+        if batch.is_empty() { Ok(()) } else { self.write_series(&batch) }
     }
 
     fn query(
@@ -117,32 +123,36 @@ impl Store for Remote {
         start: i64,
         end: i64,
         step: Option<i64>,
-    ) -> Result<Result<Answer, String>, String> {
+    ) -> Result<Result<QueryResult, String>, String> {
         let seconds = |ms: i64| format!("{}", ms as f64 / 1000.0);
-        let (path, rest) = match step {
+        let (path, time_params) = match step {
             None => ("/api/v1/query", format!("time={}", seconds(start))),
             Some(step) => (
                 "/api/v1/query_range",
                 format!("start={}&end={}&step={}", seconds(start), seconds(end), seconds(step)),
             ),
         };
-        let form = format!("query={}&{rest}", encoded(text));
-        let tenant = self.tenant();
+
+        let form = format!("query={}&{time_params}", percent_encode(text));
+        let tenant = self.current_tenant();
         let headers =
             [("Content-Type", "application/x-www-form-urlencoded"), ("X-Scope-OrgID", tenant.as_str())];
-        let (status, body) =
-            self.client().request("POST", path, &headers, form.as_bytes()).map_err(|e| format!("{e:#}"))?;
+        let (status, body) = self
+            .next_client()
+            .request("POST", path, &headers, form.as_bytes())
+            .map_err(|e| format!("{e:#}"))?;
         let body = serde_json::from_slice(&body)
             .map_err(|e| format!("{status} {}: {e}", String::from_utf8_lossy(&body)))?;
-        answer::of_json(&body)
+        answer::parse_response(&body)
     }
 
-    fn refuses(&self, eval: &Eval) -> Option<String> {
-        if let Some(reason) = &self.spoiled {
+    fn skip_reason(&self, eval: &Eval) -> Option<String> {
+        if let Some(reason) = &self.write_error {
             return Some(format!("its series cannot be written: {reason}"));
         }
-        let points = if eval.range { (eval.end - eval.start).checked_div(eval.step).unwrap_or(0) } else { 0 };
+        let points =
+            if eval.is_range { (eval.end - eval.start).checked_div(eval.step).unwrap_or(0) } else { 0 };
         (points >= MAX_POINTS)
-            .then(|| format!("{points} points are more than the API answers ({MAX_POINTS})"))
+            .then(|| format!("{points} points are more than the API returns ({MAX_POINTS})"))
     }
 }

@@ -1,10 +1,11 @@
 //! A runner of PromQL test scripts, in upstream's script language (`promql/promqltest/README.md`), over series in
 //! memory, or over HTTP against a running node.
 //!
-//! `script.rs` reads a script, `run.rs` carries it out with all re-runs that upstream's runner does (instant
-//! queries again with `@` on every selector, at other times, and as range queries), `http.rs` queries a node,
-//! `answer.rs` holds the result, `compare.rs` checks it, `nhcb.rs` makes custom-bucket histograms of classic
-//! ones. Each `eval` is counted by itself, so that one failure does not hide the others.
+//! `script.rs` parses a script, and `run.rs` executes it with all re-runs that upstream's runner
+//! does (instant queries again with `@` on every selector, at other times, and as range queries).
+//! `http.rs` queries a node, `answer.rs` holds the result, `compare.rs` checks it, and `nhcb.rs`
+//! converts classic histograms to custom-bucket ones. Each `eval` is counted separately, so that
+//! one failure does not hide the others.
 
 mod answer;
 mod compare;
@@ -13,5 +14,5 @@ mod nhcb;
 mod run;
 mod script;
 
-pub use http::{FLAGS, Remote};
+pub use http::{FLAGS, RemoteRunner};
 pub use run::{Failure, Mode, Outcome, run};

@@ -1,4 +1,4 @@
-//! `load_with_nhcb`: native histograms with custom buckets out of classic ones.
+//! Converts classic histograms to native histograms with custom buckets, for `load_with_nhcb`.
 
 use std::collections::BTreeMap;
 
@@ -6,26 +6,29 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span};
 use model::{Histogram, Labels, LabelsBuilder, METRIC_NAME};
 use promql::series::SeriesValue;
 
-use super::script::Loaded;
+use super::script::LoadedSeries;
 
-/// What is known of a classic histogram at one time.
+/// The samples of a classic histogram at one timestamp.
 #[derive(Default)]
-struct Classic {
-    /// (upper bound, cumulative count).
+struct ClassicHistogram {
+    /// The upper bound and the cumulative count of each bucket.
     buckets: Vec<(f64, f64)>,
     count: Option<f64>,
     sum: f64,
 }
 
-/// The native twins of all classic histograms in `series`, by series and time.
-pub(super) fn convert(series: &[Loaded]) -> Result<Vec<(Labels, i64, Histogram)>, String> {
-    let mut all: BTreeMap<Labels, BTreeMap<i64, Classic>> = BTreeMap::new();
+/// Converts all classic histograms in `series` to native ones, ordered by series and time.
+pub(super) fn convert_classic_histograms(
+    series: &[LoadedSeries],
+) -> Result<Vec<(Labels, i64, Histogram)>, String> {
+    let mut by_series: BTreeMap<Labels, BTreeMap<i64, ClassicHistogram>> = BTreeMap::new();
     for (labels, samples) in series {
         let name = labels.metric_name();
         let Some((base, suffix)) = name.rsplit_once('_') else { continue };
         if !matches!(suffix, "bucket" | "sum" | "count") {
             continue;
         }
+
         let upper = if suffix == "bucket" {
             match model::number::parse_float(labels.get("le").unwrap_or("")) {
                 Ok(upper) if !upper.is_nan() => upper,
@@ -34,9 +37,10 @@ pub(super) fn convert(series: &[Loaded]) -> Result<Vec<(Labels, i64, Histogram)>
         } else {
             0.0
         };
+
         let mut builder = LabelsBuilder::from_labels(labels);
         builder.set(METRIC_NAME, base).remove("le");
-        let by_time = all.entry(builder.build().map_err(|e| e.to_string())?).or_default();
+        let by_time = by_series.entry(builder.build().map_err(|e| e.to_string())?).or_default();
         for (time, value, _) in samples {
             let SeriesValue::Float(value) = value else { continue };
             let classic = by_time.entry(*time).or_default();
@@ -47,16 +51,17 @@ pub(super) fn convert(series: &[Loaded]) -> Result<Vec<(Labels, i64, Histogram)>
             }
         }
     }
-    let mut made = Vec::new();
-    for (labels, by_time) in all {
+
+    let mut converted = Vec::new();
+    for (labels, by_time) in by_series {
         for (time, classic) in by_time {
-            made.push((labels.clone(), time, native(classic)?));
+            converted.push((labels.clone(), time, to_native_histogram(classic)?));
         }
     }
-    Ok(made)
+    Ok(converted)
 }
 
-fn native(mut classic: Classic) -> Result<Histogram, String> {
+fn to_native_histogram(mut classic: ClassicHistogram) -> Result<Histogram, String> {
     classic.buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
     classic.buckets.dedup_by(|next, kept| next.0 == kept.0);
     let last = classic.buckets.last().copied();
@@ -64,7 +69,8 @@ fn native(mut classic: Classic) -> Result<Histogram, String> {
     if last.is_none_or(|b| b.0 != f64::INFINITY) {
         classic.buckets.push((f64::INFINITY, count));
     }
-    let mut before = 0.0;
+
+    let mut previous = 0.0;
     let mut h = Histogram {
         schema: CUSTOM_BUCKETS_SCHEMA,
         count,
@@ -72,16 +78,18 @@ fn native(mut classic: Classic) -> Result<Histogram, String> {
         positive_spans: vec![Span { offset: 0, length: classic.buckets.len() as u32 }],
         ..Histogram::default()
     };
+
     for (_, cumulative) in &classic.buckets {
-        if *cumulative < before {
-            return Err(format!("count is not cumulative: {cumulative} < {before}"));
+        if *cumulative < previous {
+            return Err(format!("count is not cumulative: {cumulative} < {previous}"));
         }
-        h.positive_buckets.push(cumulative - before);
-        before = *cumulative;
+        h.positive_buckets.push(cumulative - previous);
+        previous = *cumulative;
     }
-    if before != count {
-        return Err(format!("count mismatch: count={count} != {before}"));
+    if previous != count {
+        return Err(format!("count mismatch: count={count} != {previous}"));
     }
+
     let bounds: Vec<f64> = classic.buckets.iter().map(|b| b.0).filter(|b| b.is_finite()).collect();
     h.custom_values = Some(bounds.into());
     Ok(engine::histograms::compacted(&h))

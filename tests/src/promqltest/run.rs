@@ -1,4 +1,4 @@
-//! Carries out a script: every `eval`, and the re-runs that must give the same.
+//! Executes a script: every `eval`, and the re-runs that must return the same result.
 
 use std::sync::Arc;
 
@@ -13,72 +13,74 @@ use promql::series::SeriesValue;
 use promql::{ParseOptions, parse};
 use regex::Regex;
 
-use super::answer::{Answer, Number, Value};
+use super::answer::{QueryResult, SampleValue, Value};
 use super::compare;
 use super::script::{self, Command, Eval, Load};
-use crate::spread::{Spread, local, same};
+use crate::spread::{SimulatedCluster, check_same_outcome, evaluate_locally};
 
-/// An `eval` that did not give what it should.
+/// An `eval` that did not return the expected result.
 #[derive(Clone, Debug)]
 pub struct Failure {
     /// Line of the script.
     pub line: usize,
     /// The query, as it was run.
     pub query: String,
-    /// What was wrong.
+    /// A description of the mismatch.
     pub message: String,
 }
 
-/// What became of the evals of a script.
+/// The results of all evals of a script.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// How many gave what they should, in every re-run.
+    /// The number of evals that returned the expected result in every re-run.
     pub passed: usize,
-    /// Those that did not.
+    /// The evals that failed.
     pub failures: Vec<Failure>,
-    /// Those that the store cannot be asked: line and reason.
+    /// The line and the reason of each eval that the store cannot run.
     pub skipped: Vec<(usize, String)>,
 }
 
-/// Where the series of a script are, and who answers its queries.
+/// The backend that stores the series of a script and evaluates its queries.
 pub(super) trait Store {
-    /// Forgets everything.
+    /// Removes all series.
     fn clear(&mut self);
     /// Adds samples. The error is a failure of the store, not of the script.
     fn load(&mut self, load: &Load) -> Result<(), String>;
-    /// The answer to an instant query (at `start`), or to a range query if there is a step. The outer error is that there
-    /// is no answer.
+    /// Evaluates an instant query at `start`, or a range query if `step` is set. The inner error is
+    /// the query's own; the outer error means that no valid response arrived.
     fn query(
         &mut self,
         text: &str,
         start: i64,
         end: i64,
         step: Option<i64>,
-    ) -> Result<Result<Answer, String>, String>;
-    /// Why a query that ends at the latest at `end` cannot be asked, if it cannot.
-    fn refuses(&self, eval: &Eval) -> Option<String>;
+    ) -> Result<Result<QueryResult, String>, String>;
+    /// Returns the reason why this store cannot run `eval`, if any.
+    fn skip_reason(&self, eval: &Eval) -> Option<String>;
 }
 
 /// How the queries of a script over series in memory are evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Over all series at once.
+    /// Evaluates over all series at once.
     Local,
-    /// Over all series at once, and by parts over this many shards in so many places: both must give the same bits.
+    /// Evaluates over all series at once, and also by parts over simulated shards and nodes. Both
+    /// results must be bit-identical.
     Spread {
-        /// Shards.
+        /// The number of shards.
         shards: usize,
-        /// Places that the shards are in.
-        places: usize,
+        /// The number of simulated nodes that hold the shards.
+        nodes: usize,
     },
 }
 
-/// Runs the script `text` over series in memory. An error means that the script itself cannot be read.
+/// Runs the script `text` over series in memory. An error means that the script itself cannot be
+/// parsed.
 pub fn run(text: &str, mode: Mode) -> Result<Outcome, String> {
-    run_in(&mut Memory { source: MemorySource::new(), mode, spread: None }, text)
+    run_on_store(&mut MemoryStore { source: MemorySource::new(), mode, spread: None }, text)
 }
 
-pub(super) fn run_in(store: &mut impl Store, text: &str) -> Result<Outcome, String> {
+pub(super) fn run_on_store(store: &mut impl Store, text: &str) -> Result<Outcome, String> {
     store.clear();
     let mut outcome = Outcome::default();
     for command in script::parse(text)? {
@@ -86,7 +88,7 @@ pub(super) fn run_in(store: &mut impl Store, text: &str) -> Result<Outcome, Stri
             Command::Clear => store.clear(),
             Command::Load(load) => store.load(&load)?,
             Command::Eval(eval) => {
-                if let Some(reason) = store.refuses(&eval) {
+                if let Some(reason) = store.skip_reason(&eval) {
                     outcome.skipped.push((eval.line, reason));
                     continue;
                 }
@@ -103,14 +105,14 @@ pub(super) fn run_in(store: &mut impl Store, text: &str) -> Result<Outcome, Stri
 }
 
 /// Series in memory, evaluated in this process.
-struct Memory {
+struct MemoryStore {
     source: MemorySource,
     mode: Mode,
-    /// The same series spread, made when first asked for after a change.
-    spread: Option<Spread>,
+    /// The same series distributed over shards, built on first use after a change.
+    spread: Option<SimulatedCluster>,
 }
 
-impl Store for Memory {
+impl Store for MemoryStore {
     fn clear(&mut self) {
         self.source = MemorySource::new();
         self.spread = None;
@@ -118,18 +120,18 @@ impl Store for Memory {
 
     fn load(&mut self, load: &Load) -> Result<(), String> {
         self.spread = None;
-        for (labels, samples) in load.all()? {
-            let mut stored = Stored::default();
+        for (labels, samples) in load.all_series()? {
+            let mut hints = ResetHintTracker::default();
             for (time, value, start) in samples {
                 match value {
                     SeriesValue::Omitted => {}
                     SeriesValue::Float(value) => {
-                        stored = Stored::default();
-                        self.source.push_any(&labels, time, value, None, start);
+                        hints = ResetHintTracker::default();
+                        self.source.push_with_start(&labels, time, value, None, start);
                     }
                     SeriesValue::Histogram { histogram, .. } => {
-                        let histogram = stored.next(&histogram);
-                        self.source.push_any(&labels, time, 0.0, Some(histogram), start);
+                        let histogram = hints.assign_hint(&histogram);
+                        self.source.push_with_start(&labels, time, 0.0, Some(histogram), start);
                     }
                 }
             }
@@ -143,8 +145,8 @@ impl Store for Memory {
         start: i64,
         end: i64,
         step: Option<i64>,
-    ) -> Result<Result<Answer, String>, String> {
-        let mut evaluated = || -> Result<Answer, String> {
+    ) -> Result<Result<QueryResult, String>, String> {
+        let mut evaluate = || -> Result<QueryResult, String> {
             let expr = parse(text, &ParseOptions::ALL).map_err(|e| e.to_string())?;
             let grid =
                 step.map_or_else(|| StepGrid::instant(start), |step| StepGrid::range(start, end, step));
@@ -158,39 +160,45 @@ impl Store for Memory {
                 },
                 ..EvalContext::instant(TenantId::anonymous(), start, QueryBudget::unlimited())
             };
-            let answer = local(&expr, grid, &self.source, &ctx);
-            if let Mode::Spread { shards, places } = self.mode {
-                let spread = self.spread.get_or_insert_with(|| Spread::of(&self.source, shards, places));
-                same(&answer, &spread.evaluate(&expr, grid, &ctx), text)
+
+            let result = evaluate_locally(&expr, grid, &self.source, &ctx);
+            if let Mode::Spread { shards, nodes } = self.mode {
+                let spread = self
+                    .spread
+                    .get_or_insert_with(|| SimulatedCluster::from_source(&self.source, shards, nodes));
+                check_same_outcome(&result, &spread.evaluate(&expr, grid, &ctx), text)
                     .map_err(|e| format!("by parts: {e}"))?;
             }
-            let answer = answer?;
-            let warnings = answer.annotations.warnings().map(|a| a.render(text)).collect();
-            let infos = answer.annotations.infos().map(|a| a.render(text)).collect();
-            Ok(Answer { value: answer.value.into(), warnings, infos })
+
+            let result = result?;
+            let warnings = result.annotations.warnings().map(|a| a.render(text)).collect();
+            let infos = result.annotations.infos().map(|a| a.render(text)).collect();
+            Ok(QueryResult { value: result.value.into(), warnings, infos })
         };
-        Ok(evaluated())
+        Ok(evaluate())
     }
 
-    fn refuses(&self, _: &Eval) -> Option<String> {
+    fn skip_reason(&self, _: &Eval) -> Option<String> {
         None
     }
 }
 
-/// The hints that upstream's store gives to the histograms of a series: those that go on from the one before say so,
-/// all others (the first, those after a reset or a change of layout) say nothing.
+/// Assigns counter reset hints to the histograms of a series as upstream's storage does: `NotReset`
+/// if a histogram continues the previous one, and `Unknown` for the first one and after a reset or
+/// a layout change.
 #[derive(Default)]
-struct Stored {
+struct ResetHintTracker {
     previous: Option<Histogram>,
 }
 
-impl Stored {
-    fn next(&mut self, histogram: &Histogram) -> Arc<Histogram> {
+impl ResetHintTracker {
+    fn assign_hint(&mut self, histogram: &Histogram) -> Arc<Histogram> {
         let mut h = histogram.clone();
         if h.is_stale() {
             self.previous = None;
             return Arc::new(h);
         }
+
         let layout = |h: &Histogram| (h.schema, h.zero_threshold.to_bits(), h.custom_values.clone());
         h.reset_hint = match (h.reset_hint, &self.previous) {
             (ResetHint::Gauge, _) => ResetHint::Gauge,
@@ -201,46 +209,50 @@ impl Stored {
             }
             _ => ResetHint::Unknown,
         };
+
         self.previous = Some(h.clone());
         Arc::new(h)
     }
 }
 
-/// Checks an outcome against what is expected; the value when it is to be looked at further.
-fn check(eval: &Eval, answered: Result<Answer, String>) -> Result<Option<Value>, String> {
-    match (answered, &eval.fail) {
-        (Err(error), Some(expected)) => compare::error(expected, &error).map(|()| None),
+/// Checks the outcome of a query against the expectation of `eval`. Returns the value for further
+/// checks, or `None` if the query failed as expected.
+fn check_outcome(eval: &Eval, outcome: Result<QueryResult, String>) -> Result<Option<Value>, String> {
+    match (outcome, &eval.fail) {
+        (Err(error), Some(expected)) => compare::check_error(expected, &error).map(|()| None),
         (Err(error), None) => Err(format!("failed: {error}")),
         (Ok(_), Some(_)) => Err("expected an error but got none".into()),
-        (Ok(answer), None) => {
-            compare::annotations(eval, &answer.warnings, &answer.infos)?;
-            compare::value(eval, &answer.value)?;
-            Ok(Some(answer.value))
+        (Ok(result), None) => {
+            compare::check_annotations(eval, &result.warnings, &result.infos)?;
+            compare::check_value(eval, &result.value)?;
+            Ok(Some(result.value))
         }
     }
 }
 
 fn run_eval(eval: &Eval, store: &mut impl Store) -> Result<(), (String, String)> {
-    if eval.range {
-        let answered = store.query(&eval.expr, eval.start, eval.end, Some(eval.step));
-        let checked = answered.and_then(|answered| check(eval, answered));
+    if eval.is_range {
+        let outcome = store.query(&eval.expr, eval.start, eval.end, Some(eval.step));
+        let checked = outcome.and_then(|outcome| check_outcome(eval, outcome));
         return checked.map(|_| ()).map_err(|e| (eval.expr.clone(), e));
     }
-    let mut queries = vec![(eval.expr.clone(), eval.at)];
-    queries.extend(with_at(&eval.expr, eval.at).map_err(|e| (eval.expr.clone(), e))?);
+
+    let mut queries = vec![(eval.expr.clone(), eval.eval_time)];
+    queries.extend(pinned_query_variants(&eval.expr, eval.eval_time).map_err(|e| (eval.expr.clone(), e))?);
     for (text, time) in queries {
-        instant(eval, store, &text, time).map_err(|e| (format!("{text} at {time} ms"), e))?;
+        check_instant_query(eval, store, &text, time).map_err(|e| (format!("{text} at {time} ms"), e))?;
     }
     Ok(())
 }
 
-/// An instant query, and the same as the middle step of a range query.
-fn instant(eval: &Eval, store: &mut impl Store, text: &str, time: i64) -> Result<(), String> {
-    let Some(value) = check(eval, store.query(text, time, time, None)?)? else { return Ok(()) };
-    let own_times = Regex::new(r"(start|end|range|step)\(\)").map_err(|e| e.to_string())?;
-    if eval.only_instant || own_times.is_match(text) {
+/// Checks an instant query, then checks it again as the middle step of a range query.
+fn check_instant_query(eval: &Eval, store: &mut impl Store, text: &str, time: i64) -> Result<(), String> {
+    let Some(value) = check_outcome(eval, store.query(text, time, time, None)?)? else { return Ok(()) };
+    let range_dependent_call = Regex::new(r"(start|end|range|step)\(\)").map_err(|e| e.to_string())?;
+    if eval.only_instant || range_dependent_call.is_match(text) {
         return Ok(());
     }
+
     let range = store
         .query(text, time - 60_000, time + 60_000, Some(60_000))?
         .map_err(|e| format!("as a range query: failed: {e}"))?
@@ -248,27 +260,34 @@ fn instant(eval: &Eval, store: &mut impl Store, text: &str, time: i64) -> Result
     if eval.ordered {
         return Ok(());
     }
+
     let Value::Matrix(series) = range else { return Err("as a range query: not a matrix".into()) };
     let mut samples = Vec::new();
     for row in series {
-        let float = row.floats.iter().find(|(at, _)| *at == time).map(|(_, value)| Number::Float(*value));
-        let histogram = row.histograms.into_iter().find(|(at, _)| *at == time);
-        let histogram = histogram.map(|(_, found)| Number::Histogram(found));
-        if let Some(number) = float.or(histogram) {
-            samples.push((row.labels, number));
+        let float = row
+            .floats
+            .iter()
+            .find(|(timestamp, _)| *timestamp == time)
+            .map(|(_, value)| SampleValue::Float(*value));
+        let histogram = row.histograms.into_iter().find(|(timestamp, _)| *timestamp == time);
+        let histogram = histogram.map(|(_, found)| SampleValue::Histogram(found));
+        if let Some(sample) = float.or(histogram) {
+            samples.push((row.labels, sample));
         }
     }
+
     let middle = match (&value, samples.first()) {
-        (Value::Scalar(_), Some((_, Number::Float(value)))) => Value::Scalar(*value),
+        (Value::Scalar(_), Some((_, SampleValue::Float(value)))) => Value::Scalar(*value),
         _ => Value::Vector(samples),
     };
-    compare::value(eval, &middle).map_err(|e| format!("as a range query: {e}"))
+    compare::check_value(eval, &middle).map_err(|e| format!("as a range query: {e}"))
 }
 
-/// The query with `@ time` on all selectors, to be run at several times; none where the time of evaluation matters.
-fn with_at(text: &str, time: i64) -> Result<Vec<(String, i64)>, String> {
+/// Returns the query with `@ time` on all selectors, paired with several evaluation times. Returns
+/// nothing if the result depends on the evaluation time.
+fn pinned_query_variants(text: &str, time: i64) -> Result<Vec<(String, i64)>, String> {
     let mut expr = parse(text, &ParseOptions::ALL).map_err(|e| e.to_string())?;
-    if pin(&mut expr, time) {
+    if pin_selectors(&mut expr, time) {
         return Ok(Vec::new());
     }
     let text = expr.to_string();
@@ -276,27 +295,30 @@ fn with_at(text: &str, time: i64) -> Result<Vec<(String, i64)>, String> {
     Ok(times.into_iter().map(|t| (text.clone(), t)).collect())
 }
 
-/// Pins all selectors to `time`; true when a function's result depends on the step all the same.
-fn pin(expr: &mut Expr, time: i64) -> bool {
+/// Pins all selectors to `time`. Returns true if the result of a function still depends on the
+/// evaluation time.
+fn pin_selectors(expr: &mut Expr, time: i64) -> bool {
     let set = |at: &mut Option<At>| {
         if !matches!(at, Some(At::Time(_))) {
             *at = Some(At::Time(time));
         }
     };
+
     match &mut expr.kind {
         ExprKind::Selector(s) => set(&mut s.modifiers.at),
         ExprKind::Matrix(m) => set(&mut m.selector.modifiers.at),
         ExprKind::Subquery(s) => {
-            // What is inside is evaluated relative to the pinned subquery.
+            // The inner expression is evaluated relative to the pinned subquery.
             set(&mut s.modifiers.at);
             return false;
         }
         _ => {}
     }
-    let unsafe_call = matches!(&expr.kind, ExprKind::Call(call) if matches!(
+
+    let depends_on_time = matches!(&expr.kind, ExprKind::Call(call) if matches!(
         call.function.name,
         "days_in_month" | "day_of_month" | "day_of_week" | "day_of_year" | "end" | "hour" | "minute" | "month"
             | "year" | "predict_linear" | "range" | "start" | "step" | "time" | "timestamp"
     ));
-    expr.children_mut().into_iter().fold(unsafe_call, |found, child| pin(child, time) || found)
+    expr.children_mut().into_iter().fold(depends_on_time, |found, child| pin_selectors(child, time) || found)
 }

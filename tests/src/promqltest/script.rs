@@ -1,4 +1,4 @@
-//! Script text to commands.
+//! Parses the text of a PromQL test script into commands.
 
 use model::time::parse_duration;
 use model::{Histogram, Labels};
@@ -8,46 +8,48 @@ use regex::Regex;
 
 use super::nhcb;
 
-/// One command.
+/// A command of a test script.
 pub(super) enum Command {
     Clear,
     Load(Load),
     Eval(Box<Eval>),
 }
 
-/// Samples of a series: time, value, start timestamp (0 = unknown).
-pub(super) type Loaded = (Labels, Vec<(i64, SeriesValue, i64)>);
+/// The labels of a series and its samples, each as timestamp, value and start timestamp (0 =
+/// unknown).
+pub(super) type LoadedSeries = (Labels, Vec<(i64, SeriesValue, i64)>);
 
-/// `load`.
+/// A `load` or `load_with_nhcb` command.
 pub(super) struct Load {
-    pub(super) series: Vec<Loaded>,
+    pub(super) series: Vec<LoadedSeries>,
     pub(super) with_nhcb: bool,
 }
 
 impl Load {
-    /// The samples by series, those of `load_with_nhcb` with their native twins.
-    pub(super) fn all(&self) -> Result<Vec<Loaded>, String> {
-        let mut all = self.series.clone();
+    /// Returns the series to load. For `load_with_nhcb`, they include the native versions of
+    /// classic histograms.
+    pub(super) fn all_series(&self) -> Result<Vec<LoadedSeries>, String> {
+        let mut series = self.series.clone();
         if self.with_nhcb {
-            for (labels, time, histogram) in nhcb::convert(&self.series)? {
+            for (labels, time, histogram) in nhcb::convert_classic_histograms(&self.series)? {
                 let value = SeriesValue::Histogram { histogram: Box::new(histogram), hint_set: false };
-                match all.last_mut() {
+                match series.last_mut() {
                     Some((last, samples)) if *last == labels => samples.push((time, value, 0)),
-                    _ => all.push((labels, vec![(time, value, 0)])),
+                    _ => series.push((labels, vec![(time, value, 0)])),
                 }
             }
         }
-        Ok(all)
+        Ok(series)
     }
 }
 
-/// What an `expect` line matches.
-pub(super) enum Text {
+/// The message that an `expect` line matches, exactly or by regular expression.
+pub(super) enum MessageMatcher {
     Exact(String),
     Pattern(Regex),
 }
 
-impl Text {
+impl MessageMatcher {
     pub(super) fn matches(&self, text: &str) -> bool {
         match self {
             Self::Exact(exact) => exact == text,
@@ -55,7 +57,7 @@ impl Text {
         }
     }
 
-    pub(super) fn show(&self) -> &str {
+    pub(super) fn as_str(&self) -> &str {
         match self {
             Self::Exact(exact) => exact,
             Self::Pattern(pattern) => pattern.as_str(),
@@ -69,78 +71,82 @@ pub(super) struct Expected {
     pub(super) values: Vec<SeriesValue>,
 }
 
-/// `eval`.
+/// An `eval` command with its expectations.
 pub(super) struct Eval {
     pub(super) line: usize,
     pub(super) expr: String,
-    pub(super) range: bool,
+    pub(super) is_range: bool,
     /// Evaluation time of an instant query.
-    pub(super) at: i64,
+    pub(super) eval_time: i64,
     /// Grid of a range query, or of the expected range vector.
     pub(super) start: i64,
     pub(super) end: i64,
     pub(super) step: i64,
     pub(super) ordered: bool,
-    pub(super) fail: Option<Vec<Text>>,
+    pub(super) fail: Option<Vec<MessageMatcher>>,
     pub(super) any_warning: bool,
     pub(super) any_info: bool,
-    pub(super) warnings: Vec<Text>,
-    pub(super) infos: Vec<Text>,
+    pub(super) warnings: Vec<MessageMatcher>,
+    pub(super) infos: Vec<MessageMatcher>,
     pub(super) no_warning: bool,
     pub(super) no_info: bool,
     pub(super) scalar: Option<f64>,
     pub(super) string: Option<String>,
     pub(super) series: Vec<Expected>,
-    /// Its result is not one sample a series: no re-run as a range query.
+    /// Whether the result is a range vector or a string, so that the query is not re-run as a range
+    /// query.
     pub(super) only_instant: bool,
 }
 
 /// Adds (or subtracts) histograms for sequences such as `{{…}}+{{…}}x3`.
-fn combine(a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String> {
-    engine::histograms::combine(a, b, subtract).map_err(|e| e.to_string())
+fn combine_histograms(a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String> {
+    engine::histograms::add_or_subtract(a, b, subtract).map_err(|e| e.to_string())
 }
 
-fn values(line: &str) -> Result<(Labels, Vec<SeriesValue>), String> {
+fn parse_series_line(line: &str) -> Result<(Labels, Vec<SeriesValue>), String> {
     let series = parse_series(line, &ParseOptions::ALL).map_err(|e| e.to_string())?;
-    let values = series.expand(&mut combine)?;
+    let values = series.expand(&mut combine_histograms)?;
     Ok((series.labels, values))
 }
 
-/// The commands of `text`, with the line each begins on. An error names the line.
+/// Parses the commands of a script. An error includes the line number.
 pub(super) fn parse(text: &str) -> Result<Vec<Command>, String> {
     let lines: Vec<&str> =
         text.lines().map(str::trim).map(|l| if l.starts_with('#') { "" } else { l }).collect();
     let mut commands = Vec::new();
-    let mut at = 0;
-    while at < lines.len() {
-        let line = lines[at];
+    let mut index = 0;
+
+    while index < lines.len() {
+        let line = lines[index];
         let word = line.split_whitespace().next().unwrap_or("").to_lowercase();
-        let body_end = (at + 1..lines.len()).find(|i| lines[*i].is_empty()).unwrap_or(lines.len());
-        let body = &lines[at + 1..body_end];
-        let located = |e: String| format!("line {}: {e}", at + 1);
+        let body_end = (index + 1..lines.len()).find(|i| lines[*i].is_empty()).unwrap_or(lines.len());
+        let body = &lines[index + 1..body_end];
+        let with_line_number = |e: String| format!("line {}: {e}", index + 1);
+
         if word.is_empty() {
-            at += 1;
+            index += 1;
         } else if word == "clear" {
             commands.push(Command::Clear);
-            at += 1;
+            index += 1;
         } else if word.starts_with("load") {
-            commands.push(Command::Load(load(line, body).map_err(located)?));
-            at = body_end;
+            commands.push(Command::Load(parse_load(line, body).map_err(with_line_number)?));
+            index = body_end;
         } else if word.starts_with("eval") {
-            let (eval, used) = eval(line, body, at + 1).map_err(located)?;
+            let (eval, lines_used) = parse_eval(line, body, index + 1).map_err(with_line_number)?;
             commands.push(Command::Eval(Box::new(eval)));
-            at += 1 + used;
+            index += 1 + lines_used;
         } else {
-            return Err(located(format!("invalid command {line:?}")));
+            return Err(with_line_number(format!("invalid command {line:?}")));
         }
     }
     Ok(commands)
 }
 
-fn load(line: &str, body: &[&str]) -> Result<Load, String> {
+fn parse_load(line: &str, body: &[&str]) -> Result<Load, String> {
     let (word, step) = line.split_once(char::is_whitespace).ok_or("invalid load command")?;
     let step = parse_duration(step.trim()).map_err(|e| e.to_string())?;
-    let mut series: Vec<Loaded> = Vec::new();
+
+    let mut series: Vec<LoadedSeries> = Vec::new();
     let mut pending: Option<(Labels, Vec<Option<i64>>)> = None;
     for line in body {
         if let Some(starts) = parse_start_timestamps(line, &ParseOptions::ALL) {
@@ -148,37 +154,43 @@ fn load(line: &str, body: &[&str]) -> Result<Load, String> {
             pending = Some((starts.labels, starts.offsets));
             continue;
         }
-        let (labels, values) = values(line)?;
+
+        let (labels, values) = parse_series_line(line)?;
         let offsets = match pending.take() {
             None => Vec::new(),
-            Some((of, offsets)) if of == labels && offsets.len() == values.len() => offsets,
+            Some((start_labels, offsets)) if start_labels == labels && offsets.len() == values.len() => {
+                offsets
+            }
             Some(_) => return Err(format!("@st line does not fit the line after it: {line}")),
         };
-        let timed = values.into_iter().enumerate().map(|(at, value)| {
-            let time = at as i64 * step;
-            let start = offsets.get(at).copied().flatten().map_or(0, |offset| time + offset);
+
+        let samples = values.into_iter().enumerate().map(|(index, value)| {
+            let time = index as i64 * step;
+            let start = offsets.get(index).copied().flatten().map_or(0, |offset| time + offset);
             (time, value, start)
         });
+
         // A series written twice has the values of its last line.
         series.retain(|(other, _)| *other != labels);
-        series.push((labels, timed.collect()));
+        series.push((labels, samples.collect()));
     }
     Ok(Load { series, with_nhcb: word == "load_with_nhcb" })
 }
 
-/// An `eval` and how many lines of the body belong to it.
-fn eval(line: &str, body: &[&str], number: usize) -> Result<(Eval, usize), String> {
+/// Parses an `eval` command. Also returns how many lines of `body` belong to it.
+fn parse_eval(line: &str, body: &[&str], line_number: usize) -> Result<(Eval, usize), String> {
     let instant = Regex::new(r"^eval(?:_(fail|warn|ordered|info))?\s+instant\s+(?:at\s+(.+?))?\s+(.+)$")
         .map_err(|e| e.to_string())?;
     let range =
         Regex::new(r"^eval(?:_(fail|warn|info))?\s+range\s+from\s+(.+)\s+to\s+(.+)\s+step\s+(.+?)\s+(.+)$")
             .map_err(|e| e.to_string())?;
     let time = |text: &str| parse_duration(text).map_err(|e| e.to_string());
+
     let mut eval = Eval {
-        line: number,
+        line: line_number,
         expr: String::new(),
-        range: false,
-        at: 0,
+        is_range: false,
+        eval_time: 0,
         start: 0,
         end: 0,
         step: 0,
@@ -195,37 +207,40 @@ fn eval(line: &str, body: &[&str], number: usize) -> Result<(Eval, usize), Strin
         series: Vec::new(),
         only_instant: false,
     };
-    let word;
+
+    let suffix;
     if let Some(parts) = instant.captures(line) {
-        word = parts.get(1).map(|m| m.as_str().to_owned());
-        eval.at = time(parts.get(2).map_or("", |m| m.as_str()))?;
+        suffix = parts.get(1).map(|m| m.as_str().to_owned());
+        eval.eval_time = time(parts.get(2).map_or("", |m| m.as_str()))?;
         eval.expr = parts[3].to_owned();
-        (eval.start, eval.end) = (eval.at, eval.at);
+        (eval.start, eval.end) = (eval.eval_time, eval.eval_time);
     } else if let Some(parts) = range.captures(line) {
-        word = parts.get(1).map(|m| m.as_str().to_owned());
-        eval.range = true;
+        suffix = parts.get(1).map(|m| m.as_str().to_owned());
+        eval.is_range = true;
         (eval.start, eval.end, eval.step) = (time(&parts[2])?, time(&parts[3])?, time(&parts[4])?);
         eval.expr = parts[5].to_owned();
     } else {
         return Err(format!("invalid evaluation command {line:?}"));
     }
-    match word.as_deref() {
+
+    match suffix.as_deref() {
         Some("ordered") => eval.ordered = true,
         Some("fail") => eval.fail = Some(Vec::new()),
         Some("warn") => eval.any_warning = true,
         Some("info") => eval.any_info = true,
         _ => {}
     }
-    for (at, line) in body.iter().enumerate() {
-        if expectation(&mut eval, line)? {
+
+    for (index, line) in body.iter().enumerate() {
+        if parse_expectation(&mut eval, line)? {
             continue;
         }
-        if let Some(value) = number_of(line) {
+        if let Some(value) = parse_scalar_line(line) {
             eval.scalar = Some(value);
-            return Ok((eval, at + 1));
+            return Ok((eval, index + 1));
         }
-        let (labels, values) = values(line)?;
-        if values.len() > 1 && !eval.range && !eval.only_instant {
+        let (labels, values) = parse_series_line(line)?;
+        if values.len() > 1 && !eval.is_range && !eval.only_instant {
             return Err(format!("more than one value in an instant evaluation: {line}"));
         }
         eval.series.push(Expected { labels, values });
@@ -233,22 +248,26 @@ fn eval(line: &str, body: &[&str], number: usize) -> Result<(Eval, usize), Strin
     Ok((eval, body.len()))
 }
 
-/// A line that is only a number: the expected scalar.
-fn number_of(line: &str) -> Option<f64> {
-    model::number::parse_int_auto(line).map(|n| n as f64).or_else(|| model::number::parse_float(line).ok())
+/// Parses a line that contains only a number, which is the expected scalar.
+fn parse_scalar_line(line: &str) -> Option<f64> {
+    model::number::parse_int_with_base_prefix(line)
+        .map(|n| n as f64)
+        .or_else(|| model::number::parse_float(line).ok())
 }
 
-/// Takes an `expect…` line; false when it is none.
-fn expectation(eval: &mut Eval, line: &str) -> Result<bool, String> {
+/// Applies an `expect…` line to `eval`. Returns false if the line is not an expectation.
+fn parse_expectation(eval: &mut Eval, line: &str) -> Result<bool, String> {
     if let Some(message) = line.strip_prefix("expected_fail_message") {
-        eval.fail.get_or_insert_default().push(Text::Exact(message.trim().to_owned()));
+        eval.fail.get_or_insert_default().push(MessageMatcher::Exact(message.trim().to_owned()));
         return Ok(true);
     }
+
     if let Some(pattern) = line.strip_prefix("expected_fail_regexp") {
         let pattern = Regex::new(pattern.trim()).map_err(|e| e.to_string())?;
-        eval.fail.get_or_insert_default().push(Text::Pattern(pattern));
+        eval.fail.get_or_insert_default().push(MessageMatcher::Pattern(pattern));
         return Ok(true);
     }
+
     if let Some(rest) = line.strip_prefix("expect range vector") {
         let words: Vec<&str> = rest.split_whitespace().collect();
         let ["from", from, "to", to, "step", step] = words[..] else {
@@ -256,10 +275,11 @@ fn expectation(eval: &mut Eval, line: &str) -> Result<bool, String> {
         };
         let time = |text: &str| parse_duration(text).map_err(|e| e.to_string());
         (eval.start, eval.end, eval.step) = (time(from)?, time(to)?, time(step)?);
-        eval.at = eval.end;
+        eval.eval_time = eval.end;
         eval.only_instant = true;
         return Ok(true);
     }
+
     if let Some(text) = line.strip_prefix("expect string ") {
         let ast = promql::parse(text, &ParseOptions::ALL).map_err(|e| e.to_string())?;
         let promql::ExprKind::String(text) = ast.kind else { return Err("expected a string literal".into()) };
@@ -267,24 +287,27 @@ fn expectation(eval: &mut Eval, line: &str) -> Result<bool, String> {
         eval.only_instant = true;
         return Ok(true);
     }
+
     let mut words = line.splitn(2, char::is_whitespace);
     if words.next() != Some("expect") {
         return Ok(false);
     }
+
     let rest = words.next().unwrap_or("").trim();
     let (kind, rest) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
     let rest = rest.trim();
-    let text = if let Some(message) = rest.strip_prefix("msg:") {
-        Text::Exact(message.trim().to_owned())
+    let matcher = if let Some(message) = rest.strip_prefix("msg:") {
+        MessageMatcher::Exact(message.trim().to_owned())
     } else {
         let pattern = rest.strip_prefix("regex:").map_or("^.*$", str::trim);
-        Text::Pattern(Regex::new(pattern).map_err(|e| e.to_string())?)
+        MessageMatcher::Pattern(Regex::new(pattern).map_err(|e| e.to_string())?)
     };
+
     match kind {
         "ordered" => eval.ordered = true,
-        "fail" => eval.fail.get_or_insert_default().push(text),
-        "warn" => eval.warnings.push(text),
-        "info" => eval.infos.push(text),
+        "fail" => eval.fail.get_or_insert_default().push(matcher),
+        "warn" => eval.warnings.push(matcher),
+        "info" => eval.infos.push(matcher),
         "no_warn" => eval.no_warning = true,
         "no_info" => eval.no_info = true,
         _ => return Err(format!("invalid expect statement {line:?}")),

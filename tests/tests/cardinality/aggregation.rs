@@ -5,12 +5,17 @@ use model::Histogram;
 use model::histogram::Span;
 use tests::remote_write::Series;
 
-use crate::support::{Api, TIMEOUT, cluster, eventually, node, node_with, now, reload, series};
+use crate::support::{
+    ApiClient, TIMEOUT, eventually, find_node_with_metric, generate_series, now_ms, reload_config,
+    start_cluster, start_node,
+};
 
-/// The sample `step` of a pod that adds 3 in each: as a counter, a bucket and a native histogram.
-fn sample(pod: u32, step: i64, start: i64) -> Vec<Series> {
+/// Returns sample number `step` of a pod whose count grows by 3 per step, as a counter, a bucket
+/// and a native histogram.
+fn pod_samples(pod: u32, step: i64, start: i64) -> Vec<Series> {
     let (pod, time, count) = (pod.to_string(), start + step * 1000, 3.0 * step as f64);
-    let of = |name, le| Series::of(&[("__name__", name), ("instance", &pod), ("le", le), ("pod", &pod)]);
+    let new_series =
+        |name, le| Series::from_labels(&[("__name__", name), ("instance", &pod), ("le", le), ("pod", &pod)]);
     let (positive_spans, positive_buckets) = (vec![Span { offset: 0, length: 1 }], vec![count]);
     let histogram = Histogram {
         integer: true,
@@ -21,41 +26,45 @@ fn sample(pod: u32, step: i64, start: i64) -> Vec<Series> {
         ..Histogram::default()
     };
     vec![
-        of("h_count", "").float(time, count),
-        of("h_bucket", "1").float(time, count),
-        of("h", "").histogram(time, histogram),
+        new_series("h_count", "").with_float(time, count),
+        new_series("h_bucket", "1").with_float(time, count),
+        new_series("h", "").with_histogram(time, histogram),
     ]
 }
 
 #[test]
 fn a_total_is_exact_with_delays_retries_and_killed_nodes() -> Result<()> {
     let entry = "{match: '{__name__=~\"h.*\"}', tenant: a, interval: 1s, delay: 1s, without: [pod, instance], outputs: [total]}";
-    let mut cluster = cluster(&format!("isobar: {{stream_aggregation: [{entry}]}}"))?;
+    let mut cluster = start_cluster(&format!("isobar: {{stream_aggregation: [{entry}]}}"))?;
     let outputs = ["h_count:SUFFIX", "h_bucket:SUFFIX{le='1'}", "h:SUFFIX"]
         .map(|name| name.replace("SUFFIX", "1s_without_instance_pod_total"));
+
     for round in 1..=3 {
-        let owner = node_with(&cluster, "isobar_aggregation_late_samples_total{")?;
-        let (api, start) = (Api::of(cluster.node((owner + 1) % 3)?, "a"), now() - 600_000);
+        let owner = find_node_with_metric(&cluster, "isobar_aggregation_late_samples_total{")?;
+        let (api, start) = (ApiClient::for_tenant(cluster.node((owner + 1) % 3)?, "a"), now_ms() - 600_000);
         for step in [2, 4, 1, 4, 5, 3, 2] {
-            let pods = (round * 10..round * 10 + 10).flat_map(|pod| sample(pod, step, start));
+            let pods = (round * 10..round * 10 + 10).flat_map(|pod| pod_samples(pod, step, start));
             assert_eq!(api.write(&Vec::from_iter(pods))?, "");
             if step == 1 && round > 1 {
                 cluster.kill(owner)?;
             }
         }
+
         eventually(|| {
             for query in [&outputs[0], &outputs[1], &format!("histogram_count({})", outputs[2])] {
-                let total = api.value(query)?;
+                let total = api.query_value(query)?;
                 ensure!(total == f64::from(round * 150), "{query} is {total} in round {round}");
             }
             Ok(())
         })?;
-        cluster.restart()?;
-        cluster.wait_whole(TIMEOUT)?;
+
+        cluster.restart_stopped()?;
+        cluster.wait_until_healthy(TIMEOUT)?;
     }
+
     for output in outputs {
         assert_eq!(
-            Api::of(cluster.node(0)?, "a").value(&format!("1 + resets({output}[1h])"))?,
+            ApiClient::for_tenant(cluster.node(0)?, "a").query_value(&format!("1 + resets({output}[1h])"))?,
             1.0,
             "{output}"
         );
@@ -69,13 +78,14 @@ fn a_total_outlives_its_inputs_and_a_restart() -> Result<()> {
     let config =
         "isobar: {stream_aggregation: [{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}]}";
     for round in 1..=2 {
-        let node = node(dir.path(), config, &["--web.enable-admin-api"])?;
-        let api = Api::of(&node, "");
-        api.expect(204, "POST", "/api/v1/admin/tsdb/delete_series?match[]=m", "")?;
+        let node = start_node(dir.path(), config, &["--web.enable-admin-api"])?;
+        let api = ApiClient::for_tenant(&node, "");
+
+        api.expect_status(204, "POST", "/api/v1/admin/tsdb/delete_series?match[]=m", "")?;
         // Ahead of the clock, because the deletion makes the outputs up to now final.
-        assert_eq!(api.write(&series("m", round * 10..round * 10 + 10, 10, now() + 3000))?, "");
+        assert_eq!(api.write(&generate_series("m", round * 10..round * 10 + 10, 10, now_ms() + 3000))?, "");
         eventually(|| {
-            let total = api.value("min_over_time(m:1s_by_job_total[3s])")?;
+            let total = api.query_value("min_over_time(m:1s_by_job_total[3s])")?;
             ensure!(total == f64::from(round * 10), "{total} in round {round}");
             Ok(())
         })?;
@@ -89,32 +99,35 @@ fn queries_see_no_gap_while_a_lagging_sender_is_aggregated() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config =
         "isobar: {stream_aggregation: [{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}]}";
-    let node = node(dir.path(), config, &[])?;
-    let api = Api::of(&node, "");
-    let (mut sent, mut seen) = (0, 0.0);
+    let node = start_node(dir.path(), config, &[])?;
+    let api = ApiClient::for_tenant(&node, "");
+    let (mut sent, mut previous_total) = (0, 0.0);
+
     let revisions = || -> Result<u64> {
         let (_, metrics) = node.get("/metrics")?;
         let line = metrics.lines().find(|line| line.starts_with("isobar_aggregation_revised_series_total"));
         Ok(line.and_then(|line| line.rsplit(' ').next()).map_or(Ok(0), str::parse)?)
     };
+
     while revisions()? < 6 {
         sent += 1;
-        assert_eq!(api.write(&series("m", sent..sent + 1, 1, now() - 600_000))?, "");
+        assert_eq!(api.write(&generate_series("m", sent..sent + 1, 1, now_ms() - 600_000))?, "");
         for _ in 0..10 {
-            let total = api.value("m:1s_by_job_total")?;
-            assert!(total >= seen, "{total} after {seen}");
-            seen = total;
+            let total = api.query_value("m:1s_by_job_total")?;
+            assert!(total >= previous_total, "{total} after {previous_total}");
+            previous_total = total;
         }
         assert!(sent < 20_000, "the outputs are not revised");
     }
+
     eventually(|| {
-        ensure!(api.value("m:1s_by_job_total offset 5m")? == f64::from(sent));
+        ensure!(api.query_value("m:1s_by_job_total offset 5m")? == f64::from(sent));
         Ok(())
     })
 }
 
 #[test]
-fn inputs_expire_behind_their_aggregated_history_and_other_series_stay() -> Result<()> {
+fn inputs_expire_after_their_history_is_aggregated_and_other_series_stay() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let rules = "groups: [{name: g, rules: [{record: recorded, expr: 'vector(1) > 1'}]}]";
     std::fs::write(dir.path().join("rules.yml"), rules)?;
@@ -124,25 +137,28 @@ isobar:
   retention: [{match: 'long', time: 30d}]
   tenancy: {limits: {max_series: 3}}
 "#;
-    let node = node(dir.path(), config, &["--web.enable-admin-api"])?;
-    let api = Api::of(&node, "");
-    let (names, time) = (["m", "long", "recorded", "up"], now());
+    let node = start_node(dir.path(), config, &["--web.enable-admin-api"])?;
+    let api = ApiClient::for_tenant(&node, "");
+
+    let (names, time) = (["m", "long", "recorded", "up"], now_ms());
     for name in names {
-        let one = Series::of(&[("__name__", name), ("job", "shop"), ("pod", "a")]);
-        let one =
-            (0..100).fold(one, |one, hour| one.float(time - (99 - hour) * 3_600_000, (hour + 1) as f64));
-        assert_eq!(api.write(&[one])?, "");
+        let series = Series::from_labels(&[("__name__", name), ("job", "shop"), ("pod", "a")]);
+        let series = (0..100).fold(series, |series, hour| {
+            series.with_float(time - (99 - hour) * 3_600_000, (hour + 1) as f64)
+        });
+        assert_eq!(api.write(&[series])?, "");
     }
 
-    api.expect(200, "POST", "/api/v1/cluster/settings?retention-delay=1s", "")?;
+    api.expect_status(200, "POST", "/api/v1/cluster/settings?retention-delay=1s", "")?;
     let entry = "{match: '{job=\"shop\"}', interval: 2s, delay: 1s, without: [pod], outputs: [increase], keep_input_for: 1d}";
-    reload(&node, dir.path(), &format!("{config}  stream_aggregation: [{entry}]\n"))?;
-    let stored = |name: &str| api.value(&format!("count_over_time({name}[10d])"));
+    reload_config(&node, dir.path(), &format!("{config}  stream_aggregation: [{entry}]\n"))?;
+
+    let stored = |name: &str| api.query_value(&format!("count_over_time({name}[10d])"));
     eventually(|| {
         ensure!(stored("m")? < 55.0, "the inputs have not expired");
         Ok(())
     })?;
-    assert_eq!(api.value("sum_over_time(m:2s_without_pod_increase[10d])")?, 100.0);
+    assert_eq!(api.query_value("sum_over_time(m:2s_without_pod_increase[10d])")?, 100.0);
     for name in &names[1..] {
         assert_eq!(stored(name)?, 100.0, "{name}");
     }
@@ -150,30 +166,33 @@ isobar:
 }
 
 #[test]
-fn a_counter_that_a_limit_kept_out_adds_only_its_later_increase() -> Result<()> {
+fn a_counter_rejected_by_a_limit_adds_only_its_later_increase() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config = |limit: u32| {
         let entry = "{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}";
         format!("isobar: {{tenancy: {{limits: {{max_series: {limit}}}}}, stream_aggregation: [{entry}]}}")
     };
-    let node = node(dir.path(), &config(1), &[])?;
-    let api = Api::of(&node, "");
+    let node = start_node(dir.path(), &config(1), &[])?;
+    let api = ApiClient::for_tenant(&node, "");
     let write = |pod: &str, value: f64| {
-        api.write(&[Series::of(&[("__name__", "m"), ("job", "shop"), ("pod", pod)]).float(now(), value)])
+        api.write(&[Series::from_labels(&[("__name__", "m"), ("job", "shop"), ("pod", pod)])
+            .with_float(now_ms(), value)])
     };
+
     assert_eq!(write("admitted", 5.0)?, "");
     assert!(write("kept-out", 900.0)?.contains("max_series"));
 
-    reload(&node, dir.path(), &config(10))?;
+    reload_config(&node, dir.path(), &config(10))?;
     eventually(|| {
         ensure!(write("kept-out", 901.0)?.is_empty());
         Ok(())
     })?;
-    let later =
-        Series::of(&[("__name__", "m"), ("job", "shop"), ("pod", "kept-out")]).float(now() + 1000, 903.0);
+
+    let later = Series::from_labels(&[("__name__", "m"), ("job", "shop"), ("pod", "kept-out")])
+        .with_float(now_ms() + 1000, 903.0);
     assert_eq!(api.write(&[later])?, "");
     eventually(|| {
-        let total = api.value("m:1s_by_job_total")?;
+        let total = api.query_value("m:1s_by_job_total")?;
         ensure!(total == 7.0, "{total}");
         Ok(())
     })

@@ -5,155 +5,174 @@ use model::time::format_rfc3339;
 use serde_json::{Value, json};
 use tests::receivers::Receivers;
 
-use crate::support::{Api, cluster, eventually, node, node_with, now, series};
+use crate::support::{
+    ApiClient, eventually, find_node_with_metric, generate_series, now_ms, start_cluster, start_node,
+};
 
-fn alerts(labels: &[Value]) -> String {
+fn alerts_json(labels: &[Value]) -> String {
     Value::from_iter(
-        labels.iter().map(|labels| json!({"labels": labels, "endsAt": format_rfc3339(now() + 3_600_000)})),
+        labels.iter().map(|labels| json!({"labels": labels, "endsAt": format_rfc3339(now_ms() + 3_600_000)})),
     )
     .to_string()
 }
 
-fn silence(id: &str, name: &str) -> String {
-    let (start, end) = (format_rfc3339(now()), format_rfc3339(now() + 3_600_000));
-    let matchers = [json!({"name": "alertname", "value": name, "isRegex": false})];
+fn silence_json(id: &str, alert_name: &str) -> String {
+    let (start, end) = (format_rfc3339(now_ms()), format_rfc3339(now_ms() + 3_600_000));
+    let matchers = [json!({"name": "alertname", "value": alert_name, "isRegex": false})];
     json!({"id": id, "matchers": matchers, "startsAt": start, "endsAt": end, "createdBy": "a", "comment": "b"}).to_string()
 }
 
-/// `tenant name state` of the alerts that a client sees.
-fn seen(api: &Api) -> Result<Vec<String>> {
+/// Returns the alerts that are visible to a client, as sorted `tenant name state` lines.
+fn visible_alerts(api: &ApiClient) -> Result<Vec<String>> {
     let line = |a: &Value| {
         format!("{} {} {}", a["labels"]["tenant"], a["labels"]["alertname"], a["status"]["state"])
             .replace('"', "")
     };
-    let mut all: Vec<String> =
-        api.json("/api/v2/alerts")?.as_array().context("a list")?.iter().map(line).collect();
-    all.sort();
-    Ok(all)
+    let mut lines: Vec<String> =
+        api.get_json("/api/v2/alerts")?.as_array().context("a list")?.iter().map(line).collect();
+    lines.sort();
+    Ok(lines)
 }
 
-fn alertmanager(integrations: &str) -> String {
+fn alertmanager_config(integrations: &str) -> String {
     format!(
         "route: {{receiver: r, group_wait: 0s, group_interval: 1s}}\nreceivers: [{{name: r, {integrations}}}]\n\
          inhibit_rules: [{{source_matchers: [alertname=Down], target_matchers: [alertname=Slow]}}]"
     )
 }
 
-fn document(integrations: &str) -> String {
+fn tenant_config_json(integrations: &str) -> String {
     let templates = json!({"t.tmpl": "{{ define \"own\" }}from the template{{ end }}"});
-    json!({"alertmanager_config": alertmanager(integrations), "template_files": templates}).to_string()
+    json!({"alertmanager_config": alertmanager_config(integrations), "template_files": templates}).to_string()
 }
 
 #[test]
-fn alerts_silences_and_configurations_are_a_tenants_own_also_after_a_failover() -> Result<()> {
+fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover() -> Result<()> {
     let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
     let hook = |path: &str| format!("webhook_configs: [{{url: 'http://{}/{path}'}}]", receivers.address);
     let file = dir.path().join("alertmanager.yml");
-    std::fs::write(&file, alertmanager(&hook("operator")))?;
+    std::fs::write(&file, alertmanager_config(&hook("operator")))?;
     let limits = "limits: {max_alerts: 2, max_silences: 1}, overrides: {a: {allowed_receiver_networks: [127.0.0.0/8]}}";
-    let mut cluster = cluster(&format!("isobar: {{alertmanager_file: {file:?}, tenancy: {{{limits}}}}}"))?;
-    let holder = node_with(&cluster, "isobar_alerting_here 1")?;
-    let [operator, a, b, default] =
-        ["", "a", "b", "anonymous"].map(|tenant| Api::of(cluster.node((holder + 1) % 3).unwrap(), tenant));
-    let own = document(&format!(
+    let mut cluster =
+        start_cluster(&format!("isobar: {{alertmanager_file: {file:?}, tenancy: {{{limits}}}}}"))?;
+    let holder = find_node_with_metric(&cluster, "isobar_alerting_here 1")?;
+    let [operator, a, b, default] = ["", "a", "b", "anonymous"]
+        .map(|tenant| ApiClient::for_tenant(cluster.node((holder + 1) % 3).unwrap(), tenant));
+
+    let tenant_config = tenant_config_json(&format!(
         "slack_configs: [{{api_url: 'http://{}/a', title: '{{{{ template \"own\" . }}}}'}}], {}",
         receivers.address,
         hook("own")
     ));
-    a.expect(201, "POST", "/api/v1/alerts", &own)?;
-    for at in 0..3 {
-        let api = Api::of(cluster.node(at)?, "a");
-        eventually(|| api.json("/api/v2/receivers")?.get(0).map(drop).context("the tenant's receiver"))?;
-        assert_eq!(api.with("Accept", "application/yaml").expect(200, "GET", "/api/v1/alerts", "")?, own);
+    a.expect_status(201, "POST", "/api/v1/alerts", &tenant_config)?;
+    for i in 0..3 {
+        let api = ApiClient::for_tenant(cluster.node(i)?, "a");
+        eventually(|| api.get_json("/api/v2/receivers")?.get(0).map(drop).context("the tenant's receiver"))?;
+        assert_eq!(
+            api.with_header("Accept", "application/yaml").expect_status(200, "GET", "/api/v1/alerts", "")?,
+            tenant_config
+        );
     }
-    b.with("Accept", "application/yaml").expect(404, "GET", "/api/v1/alerts", "")?;
-    assert_eq!(b.json("/api/v2/receivers")?, json!([]));
+    b.with_header("Accept", "application/yaml").expect_status(404, "GET", "/api/v1/alerts", "")?;
+    assert_eq!(b.get_json("/api/v2/receivers")?, json!([]));
 
-    let post = |api: &Api, labels: Value| api.expect(200, "POST", "/api/v2/alerts", &alerts(&[labels]));
+    let post = |api: &ApiClient, labels: Value| {
+        api.expect_status(200, "POST", "/api/v2/alerts", &alerts_json(&[labels]))
+    };
     post(&a, json!({"alertname": "Slow", "tenant": "b"}))?;
     post(&b, json!({"alertname": "Slow"}))?;
     post(&default, json!({"alertname": "Down"}))?;
     eventually(|| {
         receivers
-            .find("/a", |body| body.to_string().contains("from the template"))
+            .find_body("/a", |body| body.to_string().contains("from the template"))
             .context("the tenant's notification")
     })?;
     eventually(|| {
-        b.json("/api/v1/notification_log")?["data"].get(0).map(drop).context("an entry of the tenant")
+        b.get_json("/api/v1/notification_log")?["data"].get(0).map(drop).context("an entry of the tenant")
     })?;
-    assert!(!b.json("/api/v1/notification_log")?.to_string().contains("slack"));
+    assert!(!b.get_json("/api/v1/notification_log")?.to_string().contains("slack"));
 
     let id = eventually(|| {
-        Ok(serde_json::from_str::<Value>(&default.expect(
+        Ok(serde_json::from_str::<Value>(&default.expect_status(
             200,
             "POST",
             "/api/v2/silences",
-            &silence("", "Slow"),
+            &silence_json("", "Slow"),
         )?)?)
     })?;
     let id = id["silenceID"].as_str().unwrap();
     assert!(
-        default.expect(400, "POST", "/api/v2/silences", &silence("", "X"))?.contains("max_silences is 1")
+        default
+            .expect_status(400, "POST", "/api/v2/silences", &silence_json("", "X"))?
+            .contains("max_silences is 1")
     );
-    b.expect(404, "POST", "/api/v2/silences", &silence(id, "Slow"))?;
-    b.expect(404, "DELETE", &format!("/api/v2/silence/{id}"), "")?;
-    assert_eq!(b.json("/api/v2/silences")?, json!([]));
-    a.expect(200, "POST", "/api/v2/silences", &silence("", "Slow"))?;
+    b.expect_status(404, "POST", "/api/v2/silences", &silence_json(id, "Slow"))?;
+    b.expect_status(404, "DELETE", &format!("/api/v2/silence/{id}"), "")?;
+    assert_eq!(b.get_json("/api/v2/silences")?, json!([]));
+    a.expect_status(200, "POST", "/api/v2/silences", &silence_json("", "Slow"))?;
 
-    cluster.kill(node_with(&cluster, "isobar_alerting_here 1")?)?;
-    let holder = node_with(&cluster, "isobar_alerting_here 1")?;
+    cluster.kill(find_node_with_metric(&cluster, "isobar_alerting_here 1")?)?;
+    let holder = find_node_with_metric(&cluster, "isobar_alerting_here 1")?;
     let [operator, a, b, default] =
-        [operator, a, b, default].map(|api| api.at(cluster.node(holder).unwrap()));
-    assert_eq!(seen(&operator)?, ["a Slow suppressed", "b Slow active", "null Down active"]);
-    assert_eq!((seen(&b)?, seen(&default)?), (vec!["b Slow active".into()], vec!["null Down active".into()]));
-    let storm = alerts(&[json!({"alertname": "Second"}), json!({"alertname": "Third"})]);
+        [operator, a, b, default].map(|api| api.with_node(cluster.node(holder).unwrap()));
+    assert_eq!(visible_alerts(&operator)?, ["a Slow suppressed", "b Slow active", "null Down active"]);
+    assert_eq!(
+        (visible_alerts(&b)?, visible_alerts(&default)?),
+        (vec!["b Slow active".into()], vec!["null Down active".into()])
+    );
+
+    let storm = alerts_json(&[json!({"alertname": "Second"}), json!({"alertname": "Third"})]);
     assert!(
-        a.expect(503, "POST", "/api/v2/alerts", &storm)?
+        a.expect_status(503, "POST", "/api/v2/alerts", &storm)?
             .contains("1 new alerts were dropped: the tenant has reached max_alerts")
     );
     let has_second = |body: &Value| body.to_string().contains("Second");
-    eventually(|| receivers.find("/own", has_second).context("a notification from the new lease holder"))?;
-    assert_eq!(receivers.find("/operator", |body| body.to_string().contains(r#""tenant":"a""#)), None);
-    a.expect(200, "DELETE", "/api/v1/alerts", "")?;
-    eventually(|| receivers.find("/operator", has_second).map(drop).context("the operator's route"))
+    eventually(|| {
+        receivers.find_body("/own", has_second).context("a notification from the new lease holder")
+    })?;
+    assert_eq!(receivers.find_body("/operator", |body| body.to_string().contains(r#""tenant":"a""#)), None);
+
+    a.expect_status(200, "DELETE", "/api/v1/alerts", "")?;
+    eventually(|| receivers.find_body("/operator", has_second).map(drop).context("the operator's route"))
 }
 
 #[test]
-fn the_operators_alerts_about_a_tenant_stay_the_operators_and_the_tenants_failures_its_own() -> Result<()> {
+fn operator_alerts_and_tenant_notification_failures_stay_with_their_owners() -> Result<()> {
     let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
     let hook = |path: &str| format!("webhook_configs: [{{url: 'http://{}/{path}'}}]", receivers.address);
     let group = json!({"name": "g", "interval": "1s", "rules": [{"alert": "Rule", "expr": "m"}]});
-    std::fs::write(dir.path().join("alertmanager.yml"), alertmanager(&hook("operator")))?;
+    std::fs::write(dir.path().join("alertmanager.yml"), alertmanager_config(&hook("operator")))?;
     std::fs::write(dir.path().join("rules.yml"), json!({"groups": [group]}).to_string())?;
     // Not even the operator's relabelling moves an alert to another tenant.
     let config = "rule_files: [rules.yml]
 alerting: {alert_relabel_configs: [{target_label: tenant, replacement: a}]}
 isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {allowed_receiver_networks: [127.0.0.0/8]}}}";
-    let mut node = node(dir.path(), config, &[])?;
-    let [operator, a, b] = ["", "a", "b"].map(|tenant| Api::of(&node, tenant));
-    receivers.refuse("/a", 400);
-    eventually(|| a.expect(201, "POST", "/api/v1/alerts", &document(&hook("a"))))?;
+    let mut node = start_node(dir.path(), config, &[])?;
+    let [operator, a, b] = ["", "a", "b"].map(|tenant| ApiClient::for_tenant(&node, tenant));
+
+    receivers.set_status("/a", 400);
+    eventually(|| a.expect_status(201, "POST", "/api/v1/alerts", &tenant_config_json(&hook("a"))))?;
     for name in ["Rule", "Posted"] {
-        eventually(|| a.expect(200, "POST", "/api/v2/silences", &silence("", name)))?;
+        eventually(|| a.expect_status(200, "POST", "/api/v2/silences", &silence_json("", name)))?;
     }
 
-    operator.expect(
+    operator.expect_status(
         200,
         "POST",
         "/api/v2/alerts",
-        &alerts(&[json!({"alertname": "Posted", "tenant": "a"})]),
+        &alerts_json(&[json!({"alertname": "Posted", "tenant": "a"})]),
     )?;
-    b.expect(202, "POST", "/config/v1/rules/n", &group.to_string())?;
+    b.expect_status(202, "POST", "/config/v1/rules/n", &group.to_string())?;
     for api in [&operator, &b] {
-        api.write(&series("m", 0..1, 1, now()))?;
+        api.write(&generate_series("m", 0..1, 1, now_ms()))?;
     }
     let has_all = |body: &Value| body["alerts"].as_array().is_some_and(|all| all.len() == 3);
-    eventually(|| receivers.find("/operator", has_all).context("three alerts, two with equal labels"))?;
-    assert_eq!((seen(&a)?, seen(&b)?), (vec![], vec!["a Rule active".to_owned()]));
-    assert!(receivers.got("/a").is_empty());
+    eventually(|| receivers.find_body("/operator", has_all).context("three alerts, two with equal labels"))?;
+    assert_eq!((visible_alerts(&a)?, visible_alerts(&b)?), (vec![], vec!["a Rule active".to_owned()]));
+    assert!(receivers.received("/a").is_empty());
 
-    a.expect(200, "POST", "/api/v2/alerts", &alerts(&[json!({"alertname": "Own"})]))?;
-    assert!(node.wait_for("failed to deliver a notification")?.contains("tenant=a"));
+    a.expect_status(200, "POST", "/api/v2/alerts", &alerts_json(&[json!({"alertname": "Own"})]))?;
+    assert!(node.wait_for_log("failed to deliver a notification")?.contains("tenant=a"));
     let (_, metrics) = node.get("/metrics")?;
     assert!(
         metrics.contains(
@@ -167,73 +186,84 @@ isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {
 #[test]
 fn receivers_of_a_tenant_do_not_reach_loopback() -> Result<()> {
     let (dir, listener) = (tempfile::tempdir()?, std::net::TcpListener::bind("127.0.0.1:0")?);
-    let node = node(dir.path(), "", &["--tenancy.enabled"])?;
-    let (api, port) = (Api::of(&node, "a"), listener.local_addr()?.port());
+    let node = start_node(dir.path(), "", &["--tenancy.enabled"])?;
+    let (api, port) = (ApiClient::for_tenant(&node, "a"), listener.local_addr()?.port());
     let integrations = format!(
         "email_configs: [{{to: a@b.c, from: a@b.c, smarthost: 'localhost:{port}'}}], webhook_configs: [
            {{url: 'http://127.0.0.1:{port}'}}, {{url: 'http://localhost:{port}'}}, {{url: 'http://[::ffff:127.0.0.1]:{port}'}},
            {{url: 'http://a.invalid', http_config: {{proxy_url: 'http://127.0.0.1:{port}'}}}},
            {{url: 'http://localhost:{port}', http_config: {{oauth2: {{client_id: a, client_secret: b, token_url: 'http://127.0.0.1:{port}'}}}}}}]"
     );
+
     assert!(
-        api.expect(400, "POST", "/api/v1/alerts", &document("webhook_configs: [{url_file: x}]"))?
-            .contains("url_file is not allowed")
+        api.expect_status(
+            400,
+            "POST",
+            "/api/v1/alerts",
+            &tenant_config_json("webhook_configs: [{url_file: x}]")
+        )?
+        .contains("url_file is not allowed")
     );
-    api.expect(201, "POST", "/api/v1/alerts", &document(&integrations))?;
-    api.expect(200, "POST", "/api/v2/alerts", &alerts(&[json!({"alertname": "A"})]))?;
+    api.expect_status(201, "POST", "/api/v1/alerts", &tenant_config_json(&integrations))?;
+    api.expect_status(200, "POST", "/api/v2/alerts", &alerts_json(&[json!({"alertname": "A"})]))?;
+
     eventually(|| {
-        let log = api.json("/api/v1/notification_log?search=allowed_receiver_networks")?.to_string();
-        ensure!(
-            log.contains("email[0]") && (0..5).all(|at| log.contains(&format!("webhook[{at}]"))),
-            "{log}"
-        );
+        let log = api.get_json("/api/v1/notification_log?search=allowed_receiver_networks")?.to_string();
+        ensure!(log.contains("email[0]") && (0..5).all(|i| log.contains(&format!("webhook[{i}]"))), "{log}");
         Ok(())
     })?;
+
     listener.set_nonblocking(true)?;
     assert!(listener.accept().is_err(), "a connection was made");
     Ok(())
 }
 
 #[test]
-fn stored_rules_are_limited_and_slow_ones_do_not_stop_those_of_another_tenant() -> Result<()> {
+fn stored_rules_are_limited_and_slow_ones_do_not_block_other_tenants() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config = "isobar: {tenancy: {enabled: true, limits: {max_rule_groups: 2, max_rules_per_group: 50}}}";
-    let node = node(dir.path(), config, &["--rules.max-concurrent-evals=1"])?;
-    let (a, b) = (Api::of(&node, "a"), Api::of(&node, "b"));
-    let store = |api: &Api, status, name: &str, interval: &str, count: usize, expr: &str| {
+    let node = start_node(dir.path(), config, &["--rules.max-concurrent-evals=1"])?;
+    let (a, b) = (ApiClient::for_tenant(&node, "a"), ApiClient::for_tenant(&node, "b"));
+    let store_group = |api: &ApiClient, status, name: &str, interval: &str, count: usize, expr: &str| {
         let rules =
-            Value::from_iter((0..count).map(|at| json!({"record": format!("{name}{at}"), "expr": expr})));
-        api.expect(
+            Value::from_iter((0..count).map(|i| json!({"record": format!("{name}{i}"), "expr": expr})));
+        api.expect_status(
             status,
             "POST",
             "/config/v1/rules/n",
             &json!({"name": name, "interval": interval, "rules": rules}).to_string(),
         )
     };
-    assert!(store(&a, 400, "g", "1ms", 1, "1")?.contains("1ms is below min_rule_interval of 1s"));
-    assert!(store(&a, 400, "g", "1s", 51, "1")?.contains("51 rules exceed max_rules_per_group of 50"));
+
+    assert!(store_group(&a, 400, "g", "1ms", 1, "1")?.contains("1ms is below min_rule_interval of 1s"));
+    assert!(store_group(&a, 400, "g", "1s", 51, "1")?.contains("51 rules exceed max_rules_per_group of 50"));
     let slow = "sum_over_time(quantile_over_time(0.5, vector(time() % 7)[1d:1s])[1d:1s])";
-    store(&a, 202, "first", "1h", 1, "1")?;
-    store(&a, 202, "slow", "1s", 50, slow)?;
-    assert!(store(&a, 400, "third", "1s", 1, "1")?.contains("max_rule_groups of 2 is reached"));
-    let running = || {
-        a.json("/api/v1/status/active_queries")?["data"]
+    store_group(&a, 202, "first", "1h", 1, "1")?;
+    store_group(&a, 202, "slow", "1s", 50, slow)?;
+    assert!(store_group(&a, 400, "third", "1s", 1, "1")?.contains("max_rule_groups of 2 is reached"));
+
+    let running_query_id = || {
+        a.get_json("/api/v1/status/active_queries")?["data"]
             .get(0)
             .map(|query| query["id"].clone())
             .context("no evaluation")
     };
-    let before = eventually(running)?;
-    store(&a, 202, "slow", "1s", 49, slow)?;
-    store(&b, 202, "beat", "1s", 1, "1")?;
+    let slow_query_id = eventually(running_query_id)?;
+    store_group(&a, 202, "slow", "1s", 49, slow)?;
+    store_group(&b, 202, "beat", "1s", 1, "1")?;
     eventually(|| {
-        (b.value("count_over_time(beat0[1h])")? >= 3.0).then_some(()).context("three evaluations")
+        (b.query_value("count_over_time(beat0[1h])")? >= 3.0).then_some(()).context("three evaluations")
     })?;
-    assert_eq!(running()?, before, "the slow evaluation has held the only permit all the time");
+    assert_eq!(
+        running_query_id()?,
+        slow_query_id,
+        "the slow evaluation has held the only permit all the time"
+    );
     Ok(())
 }
 
 #[test]
-fn a_role_allows_only_its_own_requests() -> Result<()> {
+fn each_role_permits_only_the_matching_requests() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let web = "isobar:
       bearer_tokens:
@@ -244,27 +274,32 @@ fn a_role_allows_only_its_own_requests() -> Result<()> {
       user_tenants: {sender: [a]}";
     std::fs::write(dir.path().join("web.yml"), web)?;
     let file = format!("--web.config.file={}", dir.path().join("web.yml").display());
-    let node = node(dir.path(), "", &["--tenancy.enabled", "--web.enable-admin-api", &file])?;
-    let [reader, sender, owner, wrong] = ["Bearer r", "Bearer w", "Bearer a", "Bearer x"]
-        .map(|token| Api::of(&node, "a").with("Authorization", token));
-    wrong.expect(401, "GET", "/-/ready", "")?;
-    Api::of(&node, "a").expect(401, "GET", "/-/ready", "")?;
-    assert_eq!(sender.write(&series("m", 0..1, 1, now()))?, "");
-    assert_eq!(Api::of(&node, "b").with("Authorization", "Bearer w").write_once(&[])?.0, 403);
-    assert_eq!((reader.value("m")?, reader.write_once(&[])?.0), (1.0, 403));
-    reader.with("Accept", "application/yaml").expect(403, "GET", "/api/v1/alerts", "")?;
-    reader.expect(403, "POST", "/api/v2/silences", &silence("", "A"))?;
-    eventually(|| owner.expect(200, "POST", "/api/v2/silences", &silence("", "A")))?;
-    let open = ["/write", "/push", "/receive", "/v1/metrics", "/import/samples", "/v2/alerts"];
+    let node = start_node(dir.path(), "", &["--tenancy.enabled", "--web.enable-admin-api", &file])?;
+    let [reader, sender, owner, unknown] = ["Bearer r", "Bearer w", "Bearer a", "Bearer x"]
+        .map(|token| ApiClient::for_tenant(&node, "a").with_header("Authorization", token));
+
+    unknown.expect_status(401, "GET", "/-/ready", "")?;
+    ApiClient::for_tenant(&node, "a").expect_status(401, "GET", "/-/ready", "")?;
+    assert_eq!(sender.write(&generate_series("m", 0..1, 1, now_ms()))?, "");
+    assert_eq!(
+        ApiClient::for_tenant(&node, "b").with_header("Authorization", "Bearer w").write_once(&[])?.0,
+        403
+    );
+    assert_eq!((reader.query_value("m")?, reader.write_once(&[])?.0), (1.0, 403));
+    reader.with_header("Accept", "application/yaml").expect_status(403, "GET", "/api/v1/alerts", "")?;
+    reader.expect_status(403, "POST", "/api/v2/silences", &silence_json("", "A"))?;
+    eventually(|| owner.expect_status(200, "POST", "/api/v2/silences", &silence_json("", "A")))?;
+
+    let write_paths = ["/write", "/push", "/receive", "/v1/metrics", "/import/samples", "/v2/alerts"];
     for endpoint in
-        api::endpoints().iter().filter(|endpoint| !["/-/ready", "/-/healthy"].contains(&&*endpoint.path))
+        api::all_endpoints().iter().filter(|endpoint| !["/-/ready", "/-/healthy"].contains(&&*endpoint.path))
     {
         let path = endpoint.path.replace(['{', '}', '*'], "");
         for method in endpoint.methods {
-            let is_write = *method == "POST" && open.iter().any(|end| path.ends_with(end));
+            let is_write = *method == "POST" && write_paths.iter().any(|suffix| path.ends_with(suffix));
             assert_eq!(sender.request(method, &path, &[])?.0 != 403, is_write, "{method} {path}");
             if is_write || matches!(*method, "DELETE" | "PUT") || path.contains("/admin/") {
-                reader.expect(403, method, &path, "")?;
+                reader.expect_status(403, method, &path, "")?;
             }
         }
     }

@@ -5,43 +5,57 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Result, ensure};
 use tests::remote_write::Series;
 
-use crate::support::{Api, cluster, eventually, node, node_with, now, reload, series};
+use crate::support::{
+    ApiClient, eventually, find_node_with_metric, generate_series, now_ms, reload_config, start_cluster,
+    start_node,
+};
 
-fn limits(text: &str) -> String {
+fn config_with_limits(text: &str) -> String {
     format!("isobar: {{tenancy: {{limits: {{{text}}}}}}}")
 }
 
 #[test]
-fn a_flood_stays_within_the_limit_while_the_leader_that_counts_is_killed() -> Result<()> {
+fn a_series_flood_stays_within_the_limit_when_the_counting_leader_is_killed() -> Result<()> {
     const LIMIT: u32 = 40_000;
-    let mut cluster = cluster(&limits(&format!("max_series: {LIMIT}")))?;
-    assert_eq!(Api::of(cluster.node(0)?, "calm").write(&series("steady", 0..50, 50, now()))?, "");
-    let victim = node_with(&cluster, "isobar_tenant_limit_usage{")?;
+    let mut cluster = start_cluster(&config_with_limits(&format!("max_series: {LIMIT}")))?;
+    assert_eq!(
+        ApiClient::for_tenant(cluster.node(0)?, "calm").write(&generate_series(
+            "steady",
+            0..50,
+            50,
+            now_ms()
+        ))?,
+        ""
+    );
+    let victim = find_node_with_metric(&cluster, "isobar_tenant_limit_usage{")?;
     let [noisy, calm] = [(1, "noisy"), (2, "calm")]
-        .map(|(at, tenant)| Api::of(cluster.node((victim + at) % 3).unwrap(), tenant));
-    calm.expect(
+        .map(|(offset, tenant)| ApiClient::for_tenant(cluster.node((victim + offset) % 3).unwrap(), tenant));
+    calm.expect_status(
         202,
         "POST",
         "/config/v1/rules/n",
         "{name: g, interval: 1s, rules: [{record: beat, expr: count(steady)}]}",
     )?;
-    let (next, mut rounds) = (AtomicU32::new(0), 0);
+
+    let (next_id, mut rounds) = (AtomicU32::new(0), 0);
     std::thread::scope(|scope| -> Result<()> {
         let flood = || -> Result<String> {
-            let ids = std::iter::repeat_with(|| next.fetch_add(1000, Ordering::Relaxed))
+            let ids = std::iter::repeat_with(|| next_id.fetch_add(1000, Ordering::Relaxed))
                 .take_while(|id| *id < 5 * LIMIT);
-            ids.map(|id| noisy.write(&series("flood", id..id + 1000, 50, now()))).collect()
+            ids.map(|id| noisy.write(&generate_series("flood", id..id + 1000, 50, now_ms()))).collect()
         };
         let senders = [scope.spawn(flood), scope.spawn(flood), scope.spawn(flood)];
-        while next.load(Ordering::Relaxed) < LIMIT / 3 && !senders[0].is_finished() {
+
+        while next_id.load(Ordering::Relaxed) < LIMIT / 3 && !senders[0].is_finished() {
             std::thread::yield_now();
         }
         cluster.kill(victim)?;
-        assert!(next.load(Ordering::Relaxed) < 5 * LIMIT, "the node was killed during the flood");
+        assert!(next_id.load(Ordering::Relaxed) < 5 * LIMIT, "the node was killed during the flood");
         while senders.iter().any(|sender| !sender.is_finished()) {
             rounds += 1;
-            assert_eq!(calm.write(&series("steady", 0..50 + rounds, 50, now()))?, "");
+            assert_eq!(calm.write(&generate_series("steady", 0..50 + rounds, 50, now_ms()))?, "");
         }
+
         let rejections: String =
             senders.into_iter().map(|sender| sender.join().unwrap()).collect::<Result<_>>()?;
         assert!(
@@ -52,11 +66,12 @@ fn a_flood_stays_within_the_limit_while_the_leader_that_counts_is_killed() -> Re
         );
         Ok(())
     })?;
-    let stored = noisy.value("count(last_over_time(flood[1h]))")? / f64::from(LIMIT);
+
+    let stored = noisy.query_value("count(last_over_time(flood[1h]))")? / f64::from(LIMIT);
     assert!((0.9..1.01).contains(&stored), "{stored} of the limit");
-    assert_eq!(noisy.write(&series("flood", 0..1000, 50, now()))?, "");
+    assert_eq!(noisy.write(&generate_series("flood", 0..1000, 50, now_ms()))?, "");
     eventually(|| {
-        ensure!(calm.value("beat")? == f64::from(50 + rounds), "the rule has not seen all series");
+        ensure!(calm.query_value("beat")? == f64::from(50 + rounds), "the rule has not seen all series");
         Ok(())
     })
 }
@@ -64,33 +79,37 @@ fn a_flood_stays_within_the_limit_while_the_leader_that_counts_is_killed() -> Re
 #[test]
 fn one_target_uses_the_whole_limit_and_existing_series_lose_nothing() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let node = node(dir.path(), &limits("max_series: 100"), &[])?;
-    let (api, start) = (Api::of(&node, ""), now() - 10_000);
+    let node = start_node(dir.path(), &config_with_limits("max_series: 100"), &[])?;
+    let (api, start) = (ApiClient::for_tenant(&node, ""), now_ms() - 10_000);
     assert!(
-        api.write(&series("m", 0..150, 1, start))?
+        api.write(&generate_series("m", 0..150, 1, start))?
             .starts_with("50 samples were not stored (50 series_limit), 100 were")
     );
     let usage = r#"isobar_tenant_limit_usage{tenant="anonymous",limit="max_series",scope=""} 100"#;
     assert!(node.get("/metrics")?.1.contains(usage));
 
-    reload(&node, dir.path(), &limits("max_series: 10"))?;
-    assert!(api.write(&series("m", 0..101, 1, start + 1))?.contains("(1 series_limit), 100 were"));
+    reload_config(&node, dir.path(), &config_with_limits("max_series: 10"))?;
+    assert!(api.write(&generate_series("m", 0..101, 1, start + 1))?.contains("(1 series_limit), 100 were"));
     for reserved in ["up", "scrape_duration_seconds", "ALERTS_FOR_STATE"] {
-        assert_eq!(api.write(&series(reserved, 0..20, 20, start))?, "");
+        assert_eq!(api.write(&generate_series(reserved, 0..20, 20, start))?, "");
     }
-    assert!(api.write(&series("scrape_pages_total", 0..20, 20, start))?.contains("(20 series_limit)"));
-    let ended =
-        series("m", 0..95, 1, start + 2).into_iter().map(|one| one.float(start + 3, model::stale_nan()));
-    assert_eq!(api.write(&Vec::from_iter(ended))?, "");
+    assert!(
+        api.write(&generate_series("scrape_pages_total", 0..20, 20, start))?.contains("(20 series_limit)")
+    );
+
+    let stale = generate_series("m", 0..95, 1, start + 2)
+        .into_iter()
+        .map(|series| series.with_float(start + 3, model::stale_nan()));
+    assert_eq!(api.write(&Vec::from_iter(stale))?, "");
     eventually(|| {
-        let text = api.write(&series("other", 0..20, 20, start))?;
+        let text = api.write(&generate_series("other", 0..20, 20, start))?;
         ensure!(text.contains("(15 series_limit), 5 were"), "{text}");
         Ok(())
     })
 }
 
 #[test]
-fn each_limit_is_named_and_the_daily_one_survives_a_restart() -> Result<()> {
+fn rejections_name_the_limit_and_the_daily_limit_survives_a_restart() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config = "isobar: {tenancy: {enabled: true, overrides: {
         metric: {max_series_per_metric: 10},
@@ -98,33 +117,42 @@ fn each_limit_is_named_and_the_daily_one_survives_a_restart() -> Result<()> {
         daily: {max_new_series_per_day: 10},
         labels: {max_label_value_length: 8},
         rate: {max_samples_per_second: 1, max_samples_burst: 1000}}}}";
-    let (first, day) = (node(dir.path(), config, &[])?, now() / 86_400_000);
+    let (first, day) = (start_node(dir.path(), config, &[])?, now_ms() / 86_400_000);
+
     for (tenant, expected) in [
         ("metric", "max_series_per_metric of 10 for long_name"),
         ("set", r#"limits_per_label_set of 10 for {job="shop"}"#),
         ("daily", "max_new_series_per_day of 10"),
         ("labels", "the limit is 8 (max_label_value_length)"),
     ] {
-        let api = Api::of(&first, tenant);
-        let text = api.write(&series("long_name", 0..30, 1, now()))?;
+        let api = ApiClient::for_tenant(&first, tenant);
+        let text = api.write(&generate_series("long_name", 0..30, 1, now_ms()))?;
         assert!(text.contains(expected), "{text}");
         assert!(
             tenant == "daily"
-                || api.write(&[Series::of(&[("__name__", "other")]).float(now(), 1.0)])?.is_empty()
+                || api
+                    .write(&[Series::from_labels(&[("__name__", "other")]).with_float(now_ms(), 1.0)])?
+                    .is_empty()
         );
     }
-    let (rate, samples) = (Api::of(&first, "rate"), series("m", 0..1000, 1, now()));
+
+    let (rate, samples) = (ApiClient::for_tenant(&first, "rate"), generate_series("m", 0..1000, 1, now_ms()));
     assert_eq!(rate.write_once(&samples)?.0, 204);
     let (status, text) = rate.write_once(&samples)?;
     assert!(status == 503 && text.contains("max_samples_per_second of 1"), "{status} {text}");
-    assert_eq!(Api::of(&first, "unlimited").write(&samples)?, "");
+    assert_eq!(ApiClient::for_tenant(&first, "unlimited").write(&samples)?, "");
 
     first.kill()?;
-    let second = node(dir.path(), config, &[])?;
+    let second = start_node(dir.path(), config, &[])?;
     for tenant in ["metric", "set", "daily"] {
-        let text = Api::of(&second, tenant).write(&series("long_name", 0..30, 1, now()))?;
+        let text = ApiClient::for_tenant(&second, tenant).write(&generate_series(
+            "long_name",
+            0..30,
+            1,
+            now_ms(),
+        ))?;
         assert!(
-            text.contains("(20 series_limit), 10 were") || tenant == "daily" && now() / 86_400_000 > day,
+            text.contains("(20 series_limit), 10 were") || tenant == "daily" && now_ms() / 86_400_000 > day,
             "{tenant}: {text}"
         );
     }
@@ -134,27 +162,32 @@ fn each_limit_is_named_and_the_daily_one_survives_a_restart() -> Result<()> {
 #[test]
 fn a_node_above_its_memory_limit_accepts_only_existing_series() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let first = node(dir.path(), "", &[])?;
-    assert_eq!(Api::of(&first, "").write(&series("m", 0..10, 5, now()))?, "");
+    let first = start_node(dir.path(), "", &[])?;
+    assert_eq!(ApiClient::for_tenant(&first, "").write(&generate_series("m", 0..10, 5, now_ms()))?, "");
     first.stop()?;
-    let second = node(dir.path(), "", &["--ingest.memory-limit=1MiB"])?;
+
+    let second = start_node(dir.path(), "", &["--ingest.memory-limit=1MiB"])?;
     // Memory is measured periodically.
     let mut id = 0;
     eventually(|| {
         id += 1;
-        let text = Api::of(&second, "").write(&series("probe", id..id + 1, 1, now()))?;
+        let text =
+            ApiClient::for_tenant(&second, "").write(&generate_series("probe", id..id + 1, 1, now_ms()))?;
         ensure!(!text.is_empty(), "new series are accepted");
         Ok(())
     })?;
 
-    let text = Api::of(&second, "").write(&series("m", 0..30, 5, now()))?;
+    let text = ApiClient::for_tenant(&second, "").write(&generate_series("m", 0..30, 5, now_ms()))?;
     assert!(
         text.contains("(20 series_limit), 10 were") && text.contains("--ingest.memory-limit of 1MiB"),
         "{text}"
     );
     assert!(second.get("/metrics")?.1.contains("isobar_ingest_memory_limit_exceeded 1"));
 
-    let text = Api::of(&second, "").write(&series("up", 0..6000, 5, now()))?;
-    assert!(text.contains("(1000 series_limit), 5000 were"), "reports have a bounded reserve: {text}");
+    let text = ApiClient::for_tenant(&second, "").write(&generate_series("up", 0..6000, 5, now_ms()))?;
+    assert!(
+        text.contains("(1000 series_limit), 5000 were"),
+        "scrape report series have a bounded reserve: {text}"
+    );
     Ok(())
 }

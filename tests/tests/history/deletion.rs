@@ -4,116 +4,126 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use tests::cluster::{self, PATIENCE};
+use tests::cluster::{self, CLUSTER_TIMEOUT};
 use tests::node::Node;
 use tests::power::{self, Disk};
 use tests::three;
 
 use crate::support::*;
 
-/// Writes a configuration with one retention rule, and returns its flag.
-fn keep(dir: &Path, metric: &str, time: &str) -> Result<String> {
+/// Writes a configuration with one retention rule, and returns the flag that loads it.
+fn write_retention_rule(dir: &Path, metric: &str, time: &str) -> Result<String> {
     let file = dir.join("config.yml");
     std::fs::write(&file, format!("isobar: {{retention: [{{match: {metric}, time: {time}}}]}}"))?;
     Ok(format!("--config.file={}", file.display()))
 }
 
-fn count(node: &Node, metric: &str) -> Result<f64> {
-    Ok(node.value(&format!("sum(count_over_time({metric}[30d]))"), None)?.unwrap_or(0.0))
+fn count_samples(node: &Node, metric: &str) -> Result<f64> {
+    Ok(node.query_value(&format!("sum(count_over_time({metric}[30d]))"), None)?.unwrap_or(0.0))
 }
 
-fn file_bytes(data: &Path) -> Result<u64> {
+fn day_file_bytes(data: &Path) -> Result<u64> {
     day_files(data).iter().map(|name| Ok(std::fs::metadata(data.join("db/days").join(name))?.len())).sum()
 }
 
 #[test]
-fn the_size_limit_takes_from_the_shortest_retention_and_says_so() -> Result<()> {
+fn the_size_limit_deletes_series_with_the_shortest_retention_and_reports_it() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let data = dir.path().join("data");
-    let mut node =
-        History::new(8).sealed_node(&data, &[&keep(dir.path(), "latency", "2y")?, ADMIN, TWO_SHARDS])?;
-    let long = count(&node, "latency")?;
-    let short = count(&node, "temperature")?;
+    let mut node = History::new(8).start_sealed_node(
+        &data,
+        &[&write_retention_rule(dir.path(), "latency", "2y")?, ADMIN, TWO_SHARDS],
+    )?;
+    let long_retention_samples = count_samples(&node, "latency")?;
+    let short_retention_samples = count_samples(&node, "temperature")?;
 
-    let limit = file_bytes(&data)? * 3 / 4;
-    cluster::command(&node, &["settings", &format!("retention-size={limit}B")])?;
+    let limit = day_file_bytes(&data)? * 3 / 4;
+    cluster::run_cluster_command(&node, &["settings", &format!("retention-size={limit}B")])?;
     wait_for_banner(&mut node, "A deletion is pending")?;
-    ensure!(metric(&node, "isobar_retention_pending_deletion{cause=\"size\"}")? == 1.0);
-    ensure!(count(&node, "temperature")? == short);
+    ensure!(metric_value(&node, "isobar_retention_pending_deletion{cause=\"size\"}")? == 1.0);
+    ensure!(count_samples(&node, "temperature")? == short_retention_samples);
 
-    cluster::command(&node, &["settings", "retention-delay=0s"])?;
+    cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
     wait_for_banner(&mut node, "of series with a retention of up to 15d")?;
-    node.eventually(PATIENCE, "the data is within the limit", |node| {
-        Ok((metric(node, "isobar_retention_size_used_bytes")? <= limit as f64).then_some(()))
+    node.eventually(CLUSTER_TIMEOUT, "the data is within the limit", |node| {
+        Ok((metric_value(node, "isobar_retention_size_used_bytes")? <= limit as f64).then_some(()))
     })?;
-    ensure!(metric(&node, "isobar_retention_size_deletions_total")? >= 1.0);
-    ensure!(count(&node, "latency")? == long);
-    let left = count(&node, "temperature")?;
-    ensure!(short / 3.0 < left && left < short, "{left} of {short}");
+    ensure!(metric_value(&node, "isobar_retention_size_deletions_total")? >= 1.0);
+    ensure!(count_samples(&node, "latency")? == long_retention_samples);
+    let left = count_samples(&node, "temperature")?;
+    ensure!(
+        short_retention_samples / 3.0 < left && left < short_retention_samples,
+        "{left} of {short_retention_samples}"
+    );
     Ok(())
 }
 
 #[test]
 fn a_shorter_retention_frees_a_completely_full_disk() -> Result<()> {
-    if !tests::tier("root", power::missing()) {
+    if !tests::tier("root", power::missing_prerequisite()) {
         return Ok(());
     }
     // Whole days expire with the shorter rule; with the longer one their files are rewritten.
     for (initial, time) in [("15d", "3d"), ("2y", "2y")] {
         let dir = tempfile::tempdir()?;
         let mut disk = Disk::new(256)?;
-        let data = disk.root().join("data");
-        let config = keep(dir.path(), "latency", initial)?;
-        let mut node = History::new(8).sealed_node(&data, &[&config, ADMIN, TWO_SHARDS])?;
-        let before = file_bytes(&data)?;
+        let data = disk.mount_point().join("data");
+        let config = write_retention_rule(dir.path(), "latency", initial)?;
+        let mut node = History::new(8).start_sealed_node(&data, &[&config, ADMIN, TWO_SHARDS])?;
+        let before = day_file_bytes(&data)?;
 
         disk.fill()?;
-        node.eventually(PATIENCE, "the disk is full", |node| {
-            Ok((metric(node, "isobar_replication_disk_free_bytes")? < 1e6).then_some(()))
+        node.eventually(CLUSTER_TIMEOUT, "the disk is full", |node| {
+            Ok((metric_value(node, "isobar_replication_disk_free_bytes")? < 1e6).then_some(()))
         })?;
-        keep(dir.path(), "latency", time)?;
+        write_retention_rule(dir.path(), "latency", time)?;
         node.signal("HUP")?;
-        cluster::command(&node, &["settings", "retention=3d", "retention-delay=0s"])?;
-        node.eventually(PATIENCE, "space is freed", |_| Ok((file_bytes(&data)? < before / 2).then_some(())))?;
+        cluster::run_cluster_command(&node, &["settings", "retention=3d", "retention-delay=0s"])?;
+        node.eventually(CLUSTER_TIMEOUT, "space is freed", |_| {
+            Ok((day_file_bytes(&data)? < before / 2).then_some(()))
+        })?;
 
-        disk.cut(node.pid())?;
+        disk.cut_power(node.pid())?;
         drop(node);
-        disk.restore()?;
-        disk.free()?;
+        disk.remount()?;
+        disk.remove_filler()?;
         let node = Node::start(&data, &[&config, TWO_SHARDS])?;
-        ensure!(count(&node, "temperature")? > 6.0 * 1440.0 && count(&node, "latency")? > 0.0);
-        ensure!(metric(&node, "isobar_storage_corruptions_total")? == 0.0);
+        ensure!(
+            count_samples(&node, "temperature")? > 6.0 * 1440.0 && count_samples(&node, "latency")? > 0.0
+        );
+        ensure!(metric_value(&node, "isobar_storage_corruptions_total")? == 0.0);
     }
     Ok(())
 }
 
 #[test]
 fn a_smaller_disk_lowers_a_limit_in_percent_only_after_the_delay() -> Result<()> {
-    if !tests::tier("root", power::missing()) {
+    if !tests::tier("root", power::missing_prerequisite()) {
         return Ok(());
     }
     let large = Disk::new(1024)?;
     let small = Disk::new(256)?;
     let flags = [NO_CONFIG, ADMIN, TWO_SHARDS];
-    let data = large.root().join("data");
-    let mut node = History::new(8).sealed_node(&data, &flags)?;
-    let samples = count(&node, "temperature")?;
+    let data = large.mount_point().join("data");
+    let mut node = History::new(8).start_sealed_node(&data, &flags)?;
+    let samples = count_samples(&node, "temperature")?;
 
-    // Twice the data on the large disk, and half of it on the small one.
-    let percent = 200.0 * file_bytes(&data)? as f64 / f64::from(1 << 30);
-    cluster::command(&node, &["settings", &format!("retention-size={percent:.5}%")])?;
-    node.eventually(PATIENCE, "the limit applies", |node| {
-        Ok((metric(node, "isobar_retention_size_limit_bytes")? > 0.0).then_some(()))
+    // Choose a percentage that allows twice the data on the large disk, but only half of it on the
+    // small one.
+    let percent = 200.0 * day_file_bytes(&data)? as f64 / f64::from(1 << 30);
+    cluster::run_cluster_command(&node, &["settings", &format!("retention-size={percent:.5}%")])?;
+    node.eventually(CLUSTER_TIMEOUT, "the limit applies", |node| {
+        Ok((metric_value(node, "isobar_retention_size_limit_bytes")? > 0.0).then_some(()))
     })?;
     node.stop()?;
-    ensure!(Command::new("cp").arg("--archive").arg(&data).arg(small.root()).status()?.success());
+    ensure!(Command::new("cp").arg("--archive").arg(&data).arg(small.mount_point()).status()?.success());
 
-    let mut node = Node::start(&small.root().join("data"), &flags)?;
+    let mut node = Node::start(&small.mount_point().join("data"), &flags)?;
     wait_for_banner(&mut node, "this node's disk has")?;
-    ensure!(metric(&node, "isobar_retention_pending_deletion{cause=\"disk\"}")? == 1.0);
-    ensure!(count(&node, "temperature")? == samples);
+    ensure!(metric_value(&node, "isobar_retention_pending_deletion{cause=\"disk\"}")? == 1.0);
+    ensure!(count_samples(&node, "temperature")? == samples);
 
-    cluster::command(&node, &["settings", "retention-delay=0s"])?;
+    cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
     wait_for_banner(&mut node, "has deleted")
 }
 
@@ -121,33 +131,36 @@ fn a_smaller_disk_lowers_a_limit_in_percent_only_after_the_delay() -> Result<()>
 fn a_replica_that_missed_a_shorter_rule_and_its_reversal_has_the_same_samples() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(6);
-    let flags = [&keep(dir.path(), "temperature", "2y")?, ADMIN, TWO_SHARDS];
+    let flags = [&write_retention_rule(dir.path(), "temperature", "2y")?, ADMIN, TWO_SHARDS];
     let (mut nodes, address) = three::start(dir.path(), &flags)?;
     history.write(&nodes[0])?;
-    cluster::command(&nodes[0], &["settings", "retention-delay=0s"])?;
+    cluster::run_cluster_command(&nodes[0], &["settings", "retention-delay=0s"])?;
     nodes.remove(2).stop()?;
 
     let first_day = |node: &Node| {
-        node.value("sum(count_over_time(temperature[1d]))", Some(history.start as f64 / 1e3 + 86_000.0))
+        node.query_value("sum(count_over_time(temperature[1d]))", Some(history.start as f64 / 1e3 + 86_000.0))
     };
-    keep(dir.path(), "temperature", "3d")?;
+    write_retention_rule(dir.path(), "temperature", "3d")?;
     nodes.iter().try_for_each(|node| node.signal("HUP"))?;
-    nodes[0]
-        .eventually(PATIENCE, "old samples expire", |node| Ok(first_day(node)?.is_none().then_some(())))?;
+    nodes[0].eventually(CLUSTER_TIMEOUT, "old samples expire", |node| {
+        Ok(first_day(node)?.is_none().then_some(()))
+    })?;
 
-    keep(dir.path(), "temperature", "2y")?;
+    write_retention_rule(dir.path(), "temperature", "2y")?;
     nodes.iter().try_for_each(|node| node.signal("HUP"))?;
-    let again = Vec::from_iter((0..6).map(|target| {
+    let old_samples = Vec::from_iter((0..6).map(|target| {
         let labels =
             [("__name__", "temperature"), ("job", "history"), ("instance", &format!("host-{target}"))];
-        tests::remote_write::Series::of(&labels).float(history.start + 30_000, 1.0)
+        tests::remote_write::Series::from_labels(&labels).with_float(history.start + 30_000, 1.0)
     }));
-    nodes[0].eventually(PATIENCE, "old samples are accepted again", |node| write(node, &again).map(Some))?;
+    nodes[0].eventually(CLUSTER_TIMEOUT, "old samples are accepted again", |node| {
+        write_series(node, &old_samples).map(Some)
+    })?;
 
     nodes.push(three::spawn(dir.path(), "c", Some(&address), &flags)?.0);
     nodes[2].wait_until_ready()?;
     for node in &mut nodes {
-        let found = node.eventually(PATIENCE, "the query succeeds", first_day)?;
+        let found = node.eventually(CLUSTER_TIMEOUT, "the query succeeds", first_day)?;
         ensure!(found == 6.0, "{found} samples");
     }
     Ok(())

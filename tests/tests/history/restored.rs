@@ -1,15 +1,16 @@
-//! A restored cluster: in parts, above the size limit, before its senders return, and as a drill.
+//! A cluster restored from a backup: in parts, above the size limit, before its senders resume, and
+//! as a drill.
 
 use anyhow::{Result, ensure};
 use model::seam::{Clock as _, SystemClock};
-use tests::cluster::{self, PATIENCE, is_whole};
+use tests::cluster::{self, CLUSTER_TIMEOUT, poll_healthy};
 use tests::node::Node;
 use tests::receivers::Receivers;
 use tests::remote_write::Series;
 use tests::sink::Sink;
 use tests::three;
 
-use crate::backup::{fails_with, restore, server, tsdb};
+use crate::backup::{ensure_fails_with, run_restore, run_tsdb, server_flag};
 use crate::support::*;
 
 #[test]
@@ -21,14 +22,15 @@ fn parts_form_one_cluster_and_replicate_again() -> Result<()> {
     std::fs::create_dir(dir.path().join("original"))?;
     let (original, _) = three::start(&dir.path().join("original"), &flags)?;
     history.write(&original[0])?;
-    let expected = history.results(&original[0])?;
-    tsdb(&["backup", &server(&original[0]), &location])?;
+    let expected = history.query_results(&original[0])?;
+    run_tsdb(&["backup", &server_flag(&original[0]), &location])?;
     drop(original);
 
-    let backup = format!("--backup={}", tsdb(&["restore", "--list", &location])?.trim());
-    let restore_into =
-        |name: &str, part: &[&str]| restore(&dir.path().join(name), &[part, &[&backup, &location]].concat());
-    fails_with(restore_into("a", &["--part=4/3"]), "expected K/N")?;
+    let backup = format!("--backup={}", run_tsdb(&["restore", "--list", &location])?.trim());
+    let restore_into = |name: &str, part: &[&str]| {
+        run_restore(&dir.path().join(name), &[part, &[&backup, &location]].concat())
+    };
+    ensure_fails_with(restore_into("a", &["--part=4/3"]), "expected K/N")?;
     restore_into("a", &["--part=1/3"])?;
     restore_into("b", &["--part=2/3"])?;
     restore_into("c", &["--pod=isobar-2", "--pods=3"])?;
@@ -39,16 +41,18 @@ fn parts_form_one_cluster_and_replicate_again() -> Result<()> {
     let (first, address) = three::spawn(dir.path(), "a", None, &flags)?;
     let (mut second, _) = three::spawn(dir.path(), "b", Some(&address), &flags)?;
     second.wait_for_http()?;
-    second.eventually(PATIENCE, "only the third part is missing", |node| {
+    second.eventually(CLUSTER_TIMEOUT, "only the third part is missing", |node| {
         Ok(node.get("/-/ready")?.1.contains("waiting for the other parts, restored-part-3").then_some(()))
     })?;
 
     let mut nodes = vec![first, second, three::spawn(dir.path(), "c", Some(&address), &flags)?.0];
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
-    ensure!(cluster::status(&nodes[0])?["settings"]["replication-factor"] == "3");
-    nodes[1].eventually(PATIENCE, "every shard has three replicas", is_whole)?;
+    ensure!(cluster::fetch_status(&nodes[0])?["settings"]["replication-factor"] == "3");
+    nodes[1].eventually(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
     nodes.remove(0).stop()?;
-    nodes[0].eventually(PATIENCE, "the history is whole", |node| history.check(node, &expected).map(Some))
+    nodes[0].eventually(CLUSTER_TIMEOUT, "the history is complete", |node| {
+        history.check_results(node, &expected).map(Some)
+    })
 }
 
 #[test]
@@ -56,20 +60,20 @@ fn two_restores_in_parts_of_one_backup_do_not_share_a_destination() -> Result<()
     let dir = tempfile::tempdir()?;
     let location = format!("file://{}/backups", dir.path().display());
     let original = Node::start(&dir.path().join("original"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
-    tsdb(&["backup", &server(&original), &location])?;
-    let backup = format!("--backup={}", tsdb(&["restore", "--list", &location])?.trim());
+    run_tsdb(&["backup", &server_flag(&original), &location])?;
+    let backup = format!("--backup={}", run_tsdb(&["restore", "--list", &location])?.trim());
 
-    let restore_and_back_up = |copy: &str| -> Result<String> {
-        let root = dir.path().join(copy);
+    let restore_and_back_up = |cluster_name: &str| -> Result<String> {
+        let root = dir.path().join(cluster_name);
         for (name, part) in [("a", "--part=1/3"), ("b", "--part=2/3"), ("c", "--part=3/3")] {
-            restore(&root.join(name), &[part, &backup, &location])?;
+            run_restore(&root.join(name), &[part, &backup, &location])?;
         }
         let (mut nodes, _) = three::start(&root, &[ADMIN, TWO_SHARDS])?;
-        nodes[0].eventually(PATIENCE, "every shard has three replicas", is_whole)?;
-        tsdb(&["backup", &server(&nodes[0]), "--keep=1", &format!("{location}-new")])
+        nodes[0].eventually(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
+        run_tsdb(&["backup", &server_flag(&nodes[0]), "--keep=1", &format!("{location}-new")])
     };
     restore_and_back_up("production")?;
-    fails_with(restore_and_back_up("staging"), "another cluster")
+    ensure_fails_with(restore_and_back_up("staging"), "another cluster")
 }
 
 #[test]
@@ -77,32 +81,33 @@ fn the_size_limit_waits_until_the_restored_data_fits() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let location = format!("file://{}/backups", dir.path().display());
-    let original = history.sealed_node(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
-    cluster::command(&original, &["settings", "retention-size=1GB", "retention-delay=0s"])?;
-    tsdb(&["backup", &server(&original), &location])?;
+    let original = history.start_sealed_node(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    cluster::run_cluster_command(&original, &["settings", "retention-size=1GB", "retention-delay=0s"])?;
+    run_tsdb(&["backup", &server_flag(&original), &location])?;
 
-    restore(&dir.path().join("copy"), &[&location])?;
-    let mut copy =
+    run_restore(&dir.path().join("copy"), &[&location])?;
+    let mut restored =
         Node::start(&dir.path().join("copy"), &[NO_CONFIG, ADMIN, "--storage.tsdb.retention.size=10KB"])?;
-    wait_for_banner(&mut copy, "is suspended after a restore")?;
-    cluster::command(&copy, &["settings", "retention-size=1GB"])?;
-    copy.eventually(PATIENCE, "the limit applies again", |node| {
-        Ok((metric(node, "isobar_retention_size_limit_bytes")? > 1e9).then_some(()))
+    wait_for_banner(&mut restored, "is suspended after a restore")?;
+    cluster::run_cluster_command(&restored, &["settings", "retention-size=1GB"])?;
+    restored.eventually(CLUSTER_TIMEOUT, "the limit applies again", |node| {
+        Ok((metric_value(node, "isobar_retention_size_limit_bytes")? > 1e9).then_some(()))
     })?;
-    history.check(&copy, &history.results(&original)?)
+    history.check_results(&restored, &history.query_results(&original)?)
 }
 
 const RULES: &str = "groups: [{name: g, interval: 1s, rules: [\
     {alert: Outage, expr: 'last_over_time(errors[20s]) > 0'}, {alert: NoSamples, expr: 'absent_over_time(errors[20s])'}]}]";
 
 #[test]
-fn a_copy_notifies_once_its_samples_arrive_and_a_drill_never() -> Result<()> {
+fn a_restored_cluster_notifies_once_samples_arrive_and_a_drill_never_does() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let receivers = Receivers::start()?;
     let sink = Sink::start()?;
     let location = format!("file://{}/backups", dir.path().display());
     std::fs::write(dir.path().join("rules.yml"), RULES)?;
-    let start = |name: &str| {
+
+    let start_node = |name: &str| {
         let root = dir.path().display();
         let hook = &receivers.address;
         let routes = format!(
@@ -121,47 +126,60 @@ fn a_copy_notifies_once_its_samples_arrive_and_a_drill_never() -> Result<()> {
         std::fs::write(dir.path().join(format!("{name}.yml")), config)?;
         Node::start(&dir.path().join(name), &[&format!("--config.file={root}/{name}.yml"), ADMIN, TWO_SHARDS])
     };
-    let send = |node: &Node, errors| {
-        write(node, &[Series::of(&[("__name__", "errors")]).float(SystemClock::new().now_ms(), errors)])
+
+    let write_errors = |node: &Node, errors| {
+        write_series(
+            node,
+            &[Series::from_labels(&[("__name__", "errors")]).with_float(SystemClock::new().now_ms(), errors)],
+        )
     };
-    let outage = |path: &str, status: &str| {
-        receivers.find(path, |body| body["groupLabels"]["alertname"] == "Outage" && body["status"] == status)
+    let outage_notification = |path: &str, status: &str| {
+        receivers
+            .find_body(path, |body| body["groupLabels"]["alertname"] == "Outage" && body["status"] == status)
     };
     let is_quiet = |path: &str| {
-        receivers.got(path).is_empty() && receivers.got(&format!("{path}/api/v2/alerts")).is_empty()
+        receivers.received(path).is_empty() && receivers.received(&format!("{path}/api/v2/alerts")).is_empty()
     };
 
-    let mut original = start("original")?;
-    original.eventually(PATIENCE, "the outage has paged, and that is recorded", |node| {
-        send(node, 1.0)?;
+    let mut original = start_node("original")?;
+    original.eventually(CLUSTER_TIMEOUT, "the outage has paged, and that is recorded", |node| {
+        write_errors(node, 1.0)?;
         let is_recorded = node.get("/api/v1/notification_log")?.1.contains("Outage");
-        Ok(outage("/original", "firing").filter(|_| is_recorded))
+        Ok(outage_notification("/original", "firing").filter(|_| is_recorded))
     })?;
-    tsdb(&["backup", &server(&original), &location])?;
+    run_tsdb(&["backup", &server_flag(&original), &location])?;
     drop(original);
 
-    restore(&dir.path().join("copy"), &[&location])?;
-    restore(&dir.path().join("drill"), &["--drill", &location])?;
-    let mut copy = start("copy")?;
-    let mut drill = start("drill")?;
-    wait_for_banner(&mut copy, "notifications are held")?;
+    run_restore(&dir.path().join("copy"), &[&location])?;
+    run_restore(&dir.path().join("drill"), &["--drill", &location])?;
+    let mut restored = start_node("copy")?;
+    let mut drill = start_node("drill")?;
+    wait_for_banner(&mut restored, "notifications are held")?;
     wait_for_banner(&mut drill, "restore drill")?;
-    copy.eventually(PATIENCE, "the copy has missed its samples for several evaluations", |node| {
-        node.value("count_over_time(ALERTS{alertname='NoSamples'}[15s]) >= 4 unless on () ALERTS{alertname='Outage'}", None)
+    restored.eventually(CLUSTER_TIMEOUT, "the restored node has missed its samples for several evaluations", |node| {
+        node.query_value("count_over_time(ALERTS{alertname='NoSamples'}[15s]) >= 4 unless on () ALERTS{alertname='Outage'}", None)
     })?;
     ensure!(is_quiet("/copy"));
-    ensure!(metric(&copy, "isobar_restore_notifications_held{tenant=\"anonymous\"}")? == 1.0);
-    ensure!(metric(&copy, "isobar_restore_withheld_alerts_total")? >= 1.0);
+    ensure!(metric_value(&restored, "isobar_restore_notifications_held{tenant=\"anonymous\"}")? == 1.0);
+    ensure!(metric_value(&restored, "isobar_restore_withheld_alerts_total")? >= 1.0);
 
-    copy.eventually(PATIENCE, "the copy resolves the outage and forwards samples", |node| {
-        send(node, 0.0)?;
-        send(&drill, 0.0)?;
-        Ok(outage("/copy", "resolved").filter(|_| !sink.samples("errors", &[("from", "copy")]).is_empty()))
-    })?;
-    copy.wait_for("notifications are no longer held")?;
-    ensure!(receivers.find("/copy", |body| body["status"] == "firing").is_none());
+    restored.eventually(
+        CLUSTER_TIMEOUT,
+        "the restored node resolves the outage and forwards samples",
+        |node| {
+            write_errors(node, 0.0)?;
+            write_errors(&drill, 0.0)?;
+            Ok(outage_notification("/copy", "resolved")
+                .filter(|_| !sink.samples("errors", &[("from", "copy")]).is_empty()))
+        },
+    )?;
+    restored.wait_for_log("notifications are no longer held")?;
+    ensure!(receivers.find_body("/copy", |body| body["status"] == "firing").is_none());
 
     ensure!(is_quiet("/drill") && sink.samples("errors", &[("from", "drill")]).is_empty());
     ensure!(dir.path().join("copy-backups").try_exists()? && !dir.path().join("drill-backups").try_exists()?);
-    fails_with(cluster::command(&drill, &["settings", "restore-mode=off"]), "a drill stays a drill")
+    ensure_fails_with(
+        cluster::run_cluster_command(&drill, &["settings", "restore-mode=off"]),
+        "a drill stays a drill",
+    )
 }

@@ -17,16 +17,18 @@ pub(crate) struct S3Server {
     filer: String,
     address: String,
     relay: String,
-    /// Requests that the relay still passes on; negative once it has held one back.
+    /// The number of requests that the relay will still forward. It is negative once a request has
+    /// been held back.
     pub(crate) requests_left: Arc<AtomicI64>,
 }
 
 impl S3Server {
-    /// Returns before it is ready.
+    /// Starts the server and its relay, without waiting until the server is ready.
     pub(crate) fn spawn(weed: &str, dir: &Path) -> Result<Self> {
         std::fs::create_dir(dir)?;
         let user = json!({"name": "test", "credentials": [{"accessKey": "key", "secretKey": "secret"}], "actions": ["Admin"]});
         std::fs::write(dir.join("users.json"), json!({"identities": [user]}).to_string())?;
+
         let mut command = Command::new(weed);
         command.current_dir(dir).args([
             "-logtostderr",
@@ -43,24 +45,27 @@ impl S3Server {
             "-s3.localSocket=s3.sock",
             "-filer.localSocket=filer.sock",
         ]);
-        let mut listen = |part: &str| -> Result<String> {
+
+        let mut listen = |component: &str| -> Result<String> {
             let addresses = [free_address()?, free_address()?];
             for (flag, address) in ["port", "port.grpc"].iter().zip(&addresses) {
-                command.arg(format!("-{part}.{flag}={}", address.rsplit_once(':').context("a port")?.1));
+                command.arg(format!("-{component}.{flag}={}", address.rsplit_once(':').context("a port")?.1));
             }
             Ok(addresses[0].clone())
         };
         let (_, _, filer, address) = (listen("master")?, listen("volume")?, listen("filer")?, listen("s3")?);
+
         let (listener, requests_left) =
             (TcpListener::bind("127.0.0.1:0")?, Arc::new(AtomicI64::new(i64::MAX)));
-        let (relay, to, left) =
+        let (relay, upstream, left) =
             (listener.local_addr()?.to_string(), address.clone(), Arc::clone(&requests_left));
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let (to, left) = (to.clone(), Arc::clone(&left));
-                std::thread::spawn(move || forward(&client, &TcpStream::connect(to)?, &left));
+                let (upstream, left) = (upstream.clone(), Arc::clone(&left));
+                std::thread::spawn(move || relay_connection(&client, &TcpStream::connect(upstream)?, &left));
             }
         });
+
         let process =
             command.stdout(Stdio::null()).stderr(std::fs::File::create(dir.join("log"))?).spawn()?;
         Ok(Self { process, filer, address, relay, requests_left })
@@ -73,13 +78,13 @@ impl S3Server {
         ensure!(status < 300, "{status} {}", String::from_utf8_lossy(&body));
         ensure!(
             Client::new(&self.address).request("GET", "/backups", &[], &[])?.0 == 403,
-            "it checks signatures"
+            "the server checks signatures"
         );
         Ok(())
     }
 
-    /// Its configuration in the format of Thanos.
-    pub(crate) fn config(&self, secret: &str) -> String {
+    /// Returns an object store configuration in Thanos format that points at the relay.
+    pub(crate) fn objstore_config(&self, secret: &str) -> String {
         let config = json!({"bucket": "backups", "endpoint": self.relay, "insecure": true, "access_key": "key", "secret_key": secret});
         json!({"type": "S3", "config": config}).to_string()
     }
@@ -92,7 +97,11 @@ impl Drop for S3Server {
     }
 }
 
-fn forward(mut client: &TcpStream, mut server: &TcpStream, requests_left: &AtomicI64) -> std::io::Result<()> {
+fn relay_connection(
+    mut client: &TcpStream,
+    mut server: &TcpStream,
+    requests_left: &AtomicI64,
+) -> std::io::Result<()> {
     client.set_nodelay(true).and_then(|()| server.set_nodelay(true))?;
     std::thread::scope(|scope| {
         scope.spawn(move || std::io::copy(&mut server, &mut client));

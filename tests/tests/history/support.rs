@@ -1,14 +1,15 @@
-//! Days of samples, and queries whose results must not depend on how they are stored.
+//! Several days of test samples, and queries whose results must not depend on how the samples are
+//! stored.
 
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
-use benches::http::encoded;
+use benches::http::percent_encode;
 use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
-use tests::cluster::PATIENCE;
+use tests::cluster::CLUSTER_TIMEOUT;
 use tests::node::Node;
-use tests::remote_write::{Series, Version, body_v2, send};
+use tests::remote_write::{Series, Version, encode_v2, send};
 
 pub(crate) const NO_CONFIG: &str = "--config.file=/dev/null";
 pub(crate) const ADMIN: &str = "--web.enable-admin-api";
@@ -16,7 +17,7 @@ pub(crate) const TWO_SHARDS: &str = "--cluster.shards=2";
 pub(crate) const OLD_FORMAT: &str = "--storage.format=2";
 const DAY_MS: i64 = 86_400_000;
 
-/// Each with its step, s.
+/// Range queries, each with its step in seconds.
 const QUERIES: [(&str, i64); 12] = [
     ("rate(requests_total[5m])", 3607),
     ("rate(requests_total[1d1m])", 86_400),
@@ -32,7 +33,7 @@ const QUERIES: [(&str, i64); 12] = [
     ("histogram_count(increase(latency[1d]))", 90_000),
 ];
 
-/// Whole days that ended at least a day ago.
+/// A test history that covers whole days and ended at least a day ago.
 pub(crate) struct History {
     pub(crate) start: i64,
     days: i64,
@@ -43,16 +44,21 @@ impl History {
         Self { start: (SystemClock::new().now_ms() / DAY_MS - 1 - days) * DAY_MS, days }
     }
 
-    /// A sample a minute of six targets, with resets, gaps, staleness markers, histograms and out-of-order samples. Recent
-    /// samples follow.
+    /// Writes one sample per minute for six targets, with resets, gaps, staleness markers,
+    /// histograms and out-of-order samples. It ends with some recent samples.
     pub(crate) fn write(&self, node: &Node) -> Result<()> {
         for target in 0..6 {
-            let of = |name| {
-                Series::of(&[("__name__", name), ("job", "history"), ("instance", &format!("host-{target}"))])
+            let new_series = |name| {
+                Series::from_labels(&[
+                    ("__name__", name),
+                    ("job", "history"),
+                    ("instance", &format!("host-{target}")),
+                ])
             };
             let (mut counter, mut gauge, mut latency) =
-                (of("requests_total"), of("temperature"), of("latency"));
+                (new_series("requests_total"), new_series("temperature"), new_series("latency"));
             let (rows, now) = (self.days * 1440, SystemClock::new().now_ms());
+
             for row in 0..rows + 100 {
                 let time = if row < rows {
                     self.start + row * 60_000 + row * target % 4
@@ -61,9 +67,9 @@ impl History {
                 };
                 let since_reset = (row % (1000 + target * target * 1500)) as f64;
                 if target != 2 || row % 2000 != 960 {
-                    counter = counter.float(time, since_reset * 1.3 + (row * row % 7) as f64 / 10.0);
+                    counter = counter.with_float(time, since_reset * 1.3 + (row * row % 7) as f64 / 10.0);
                 }
-                gauge = gauge.float(
+                gauge = gauge.with_float(
                     time,
                     if row % 3000 == 2999 { model::stale_nan() } else { (row as f64 / 99.0).sin() },
                 );
@@ -73,17 +79,19 @@ impl History {
                         zero_count: since_reset,
                         ..Default::default()
                     };
-                    latency = latency.histogram(time, histogram);
+                    latency = latency.with_histogram(time, histogram);
                 }
             }
-            write(node, &[counter, gauge, latency])?;
-            write(node, &[of("temperature").float(self.start + DAY_MS / 2 + 777, 40.0)])?;
+
+            write_series(node, &[counter, gauge, latency])?;
+            write_series(node, &[new_series("temperature").with_float(self.start + DAY_MS / 2 + 777, 40.0)])?;
         }
         Ok(())
     }
 
-    /// A node with two shards whose history is in day files.
-    pub(crate) fn sealed_node(&self, data: &Path, flags: &[&str]) -> Result<Node> {
+    /// Starts a node, writes the history and waits until it is sealed into day files. `flags` must
+    /// select two shards.
+    pub(crate) fn start_sealed_node(&self, data: &Path, flags: &[&str]) -> Result<Node> {
         let node = Node::start(data, flags)?;
         self.write(&node)?;
         // A restart ends the wait for further delayed samples.
@@ -93,10 +101,10 @@ impl History {
         Ok(node)
     }
 
-    /// Deletes the `nth` ten minutes of one target's first day.
-    pub(crate) fn delete(&self, node: &Node, nth: i64) -> Result<()> {
-        let (start, selector) = (self.start / 1000 + nth * 600, encoded("{instance='host-1'}"));
-        post(
+    /// Deletes the `nth` ten-minute interval of one target's first day.
+    pub(crate) fn delete_interval(&self, node: &Node, nth: i64) -> Result<()> {
+        let (start, selector) = (self.start / 1000 + nth * 600, percent_encode("{instance='host-1'}"));
+        post_json(
             node,
             &format!("/api/v1/admin/tsdb/delete_series?match[]={selector}&start={start}&end={}", start + 599),
             "",
@@ -104,12 +112,14 @@ impl History {
         .map(drop)
     }
 
-    pub(crate) fn results(&self, node: &Node) -> Result<Vec<Value>> {
+    pub(crate) fn query_results(&self, node: &Node) -> Result<Vec<Value>> {
         let range =
             format!("start={}&end={}", self.start / 1000 + 17, (self.start + self.days * DAY_MS) / 1000);
         let result = |(query, step): &(&str, i64)| {
-            let result = node
-                .api(&format!("/api/v1/query_range?query={}&step={step}&{range}", encoded(query)))?["result"]
+            let result = node.get_api_data(&format!(
+                "/api/v1/query_range?query={}&step={step}&{range}",
+                percent_encode(query)
+            ))?["result"]
                 .take();
             ensure!(result.get(0).is_some(), "{query} has no result");
             Ok(result)
@@ -117,21 +127,21 @@ impl History {
         QUERIES.iter().map(result).collect()
     }
 
-    pub(crate) fn check(&self, node: &Node, expected: &[Value]) -> Result<()> {
-        for ((found, expected), (query, _)) in self.results(node)?.iter().zip(expected).zip(QUERIES) {
+    pub(crate) fn check_results(&self, node: &Node, expected: &[Value]) -> Result<()> {
+        for ((found, expected), (query, _)) in self.query_results(node)?.iter().zip(expected).zip(QUERIES) {
             ensure!(found == expected, "{query}: {expected} became {found}");
         }
         Ok(())
     }
 }
 
-pub(crate) fn write(node: &Node, series: &[Series]) -> Result<()> {
-    let response = send(&mut node.client(), Version::V2, None, &body_v2(series))?;
+pub(crate) fn write_series(node: &Node, series: &[Series]) -> Result<()> {
+    let response = send(&mut node.client(), Version::V2, None, &encode_v2(series))?;
     ensure!(response.status == 204, "{} {}", response.status, response.text);
     Ok(())
 }
 
-pub(crate) fn post(node: &Node, path: &str, body: &str) -> Result<String> {
+pub(crate) fn post_json(node: &Node, path: &str, body: &str) -> Result<String> {
     let (status, response) =
         node.client().request("POST", path, &[("Content-Type", "application/json")], body.as_bytes())?;
     let response = String::from_utf8(response)?;
@@ -139,7 +149,7 @@ pub(crate) fn post(node: &Node, path: &str, body: &str) -> Result<String> {
     Ok(response)
 }
 
-pub(crate) fn metric(node: &Node, series: &str) -> Result<f64> {
+pub(crate) fn metric_value(node: &Node, series: &str) -> Result<f64> {
     let (_, text) = node.get("/metrics")?;
     Ok(text
         .lines()
@@ -148,7 +158,7 @@ pub(crate) fn metric(node: &Node, series: &str) -> Result<f64> {
         .parse()?)
 }
 
-/// Their names, sorted.
+/// Returns the sorted names of the day files in the data directory.
 pub(crate) fn day_files(data: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(data.join("db/days")).into_iter().flatten().flatten();
     let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
@@ -161,19 +171,20 @@ pub(crate) fn has_new_format(data: &Path) -> Result<bool> {
     Ok(std::fs::read_to_string(data.join("NODE"))?.starts_with("isobar-data 3"))
 }
 
-/// Waits until the node uses that many day files.
+/// Waits until the node has exactly `files` day files and uses all of them.
 pub(crate) fn wait_until_sealed(node: &mut Node, data: &Path, files: usize) -> Result<()> {
-    node.eventually(PATIENCE, "the days are sealed", |node| {
+    node.eventually(CLUSTER_TIMEOUT, "the days are sealed", |node| {
         let names = day_files(data);
         let sizes =
             names.iter().map(|name| Ok(std::fs::metadata(data.join("db/days").join(name))?.len() as f64));
         ensure!(names.len() == files, "{names:?}");
-        Ok((sizes.sum::<Result<f64>>()? == metric(node, "isobar_storage_day_file_bytes")?).then_some(()))
+        Ok((sizes.sum::<Result<f64>>()? == metric_value(node, "isobar_storage_day_file_bytes")?)
+            .then_some(()))
     })
 }
 
 pub(crate) fn wait_for_banner(node: &mut Node, text: &str) -> Result<()> {
-    node.eventually(PATIENCE, text, |node| {
+    node.eventually(CLUSTER_TIMEOUT, text, |node| {
         Ok(node.get("/api/v1/notifications")?.1.contains(text).then_some(()))
     })
 }

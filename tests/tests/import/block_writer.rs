@@ -1,5 +1,5 @@
-//! Writes blocks that promtool cannot: with staleness markers and overlapping chunks. They have no postings, which the importer
-//! does not read.
+//! Writes blocks that promtool cannot create, with staleness markers and overlapping chunks. They
+//! have no postings, because the importer does not read them.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 /// A series in PromQL's notation, and the samples of each of its chunks.
 pub(crate) type BlockSeries<'a> = (&'a str, Vec<Vec<(i64, f64)>>);
 
-fn put_unsigned(out: &mut Vec<u8>, mut number: u64) {
+fn put_uvarint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
         number >>= 7;
@@ -18,8 +18,8 @@ fn put_unsigned(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-fn put_signed(out: &mut Vec<u8>, number: i64) {
-    put_unsigned(out, ((number << 1) ^ (number >> 63)) as u64);
+fn put_varint(out: &mut Vec<u8>, number: i64) {
+    put_uvarint(out, ((number << 1) ^ (number >> 63)) as u64);
 }
 
 fn put_with_checksum(out: &mut Vec<u8>, bytes: &[u8]) {
@@ -32,24 +32,28 @@ fn put_chunks(entry: &mut Vec<u8>, segment: &mut Vec<u8>, parts: &[Vec<(i64, f64
     let mut chunks = Vec::new();
     for samples in parts {
         let (stamps, values) = samples.iter().copied().unzip();
-        chunks.extend(formats::remote_read::chunks(&SeriesData { stamps, values, ..SeriesData::default() }));
+        chunks.extend(formats::remote_read::encode_chunks(&SeriesData {
+            timestamps: stamps,
+            values,
+            ..SeriesData::default()
+        }));
     }
 
-    put_unsigned(entry, chunks.len() as u64);
+    put_uvarint(entry, chunks.len() as u64);
     let mut previous: Option<(i64, usize)> = None;
     for chunk in chunks {
         match previous {
-            None => put_signed(entry, chunk.min_time),
-            Some((end, _)) => put_unsigned(entry, (chunk.min_time - end) as u64),
+            None => put_varint(entry, chunk.min_time),
+            Some((end, _)) => put_uvarint(entry, (chunk.min_time - end) as u64),
         }
-        put_unsigned(entry, chunk.max_time.abs_diff(chunk.min_time));
+        put_uvarint(entry, chunk.max_time.abs_diff(chunk.min_time));
         match previous {
-            None => put_unsigned(entry, segment.len() as u64),
-            Some((_, offset)) => put_signed(entry, (segment.len() - offset) as i64),
+            None => put_uvarint(entry, segment.len() as u64),
+            Some((_, offset)) => put_varint(entry, (segment.len() - offset) as i64),
         }
         previous = Some((chunk.max_time, segment.len()));
 
-        put_unsigned(segment, chunk.bytes.len() as u64);
+        put_uvarint(segment, chunk.bytes.len() as u64);
         put_with_checksum(segment, &[&[chunk.kind as u8][..], &chunk.bytes].concat());
     }
 }
@@ -64,9 +68,9 @@ pub(crate) fn write_block(bucket: &Path, external: &Value, series: &[BlockSeries
         let labels = promql::parse_metric(text, &promql::ParseOptions::default()).ok().context("a series")?;
         let mut entry = vec![labels.len() as u8];
         for symbol in labels.iter().flat_map(|(name, value)| [name, value]) {
-            put_unsigned(&mut symbols, symbol.len() as u64);
+            put_uvarint(&mut symbols, symbol.len() as u64);
             symbols.extend(symbol.as_bytes());
-            put_unsigned(&mut entry, symbol_count.into());
+            put_uvarint(&mut entry, symbol_count.into());
             symbol_count += 1;
         }
         put_chunks(&mut entry, &mut segment, chunks);
@@ -79,16 +83,16 @@ pub(crate) fn write_block(bucket: &Path, external: &Value, series: &[BlockSeries
     let sections = [5, index.len() as u64, 0, 0, 0, 0];
     for entry in entries {
         index.resize(index.len().next_multiple_of(16), 0);
-        put_unsigned(&mut index, entry.len() as u64);
+        put_uvarint(&mut index, entry.len() as u64);
         put_with_checksum(&mut index, &entry);
     }
     put_with_checksum(&mut index, &sections.map(u64::to_be_bytes).concat());
 
     std::fs::create_dir_all(bucket)?;
     let id = format!("{:026}", std::fs::read_dir(bucket)?.count());
-    let stamps = series.iter().flat_map(|(_, chunks)| chunks.concat()).map(|(timestamp, _)| timestamp);
-    let end = stamps.clone().max().context("a sample")? + 1;
-    let meta = json!({"version": 1, "ulid": id, "minTime": stamps.min(), "maxTime": end, "thanos": {"labels": external}});
+    let timestamps = series.iter().flat_map(|(_, chunks)| chunks.concat()).map(|(timestamp, _)| timestamp);
+    let end = timestamps.clone().max().context("a sample")? + 1;
+    let meta = json!({"version": 1, "ulid": id, "minTime": timestamps.min(), "maxTime": end, "thanos": {"labels": external}});
 
     let dir = bucket.join(id);
     std::fs::create_dir_all(dir.join("chunks"))?;

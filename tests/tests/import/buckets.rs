@@ -1,4 +1,5 @@
-//! Buckets as Thanos leaves them. Each is imported correctly, or rejected before anything is written.
+//! Imports of buckets written by Thanos. Each is imported correctly, or rejected before anything is
+//! written.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,66 +10,67 @@ use tempfile::TempDir;
 use tests::node::Node;
 
 use crate::block_writer::{BlockSeries, write_block};
-use crate::support::{Bits, HOUR, MINUTE, contents, import, midnight, start_node};
+use crate::support::{Bits, HOUR, MINUTE, read_contents, recent_midnight_ms, run_import, start_node};
 
 struct Migration {
     node: Node,
     dir: TempDir,
-    start: i64,
+    start_ms: i64,
 }
 
 impl Migration {
     fn new(config: &str) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let node = start_node(&dir.path().join("node"), config, &["--tenancy.enabled"])?;
-        Ok(Self { node, dir, start: midnight() })
+        Ok(Self { node, dir, start_ms: recent_midnight_ms() })
     }
 
-    fn samples(&self, offset: i64, interval: i64, count: i64) -> Vec<(i64, f64)> {
-        (0..count).map(|step| (self.start + offset + step * interval, 1.0)).collect()
+    fn regular_samples(&self, offset: i64, interval: i64, count: i64) -> Vec<(i64, f64)> {
+        (0..count).map(|step| (self.start_ms + offset + step * interval, 1.0)).collect()
     }
 
-    fn block(&self, external: &Value, series: &[BlockSeries<'_>]) -> Result<PathBuf> {
-        write_block(&self.dir.path().join("bucket"), external, series)
+    fn add_block(&self, external_labels: &Value, series: &[BlockSeries<'_>]) -> Result<PathBuf> {
+        write_block(&self.dir.path().join("bucket"), external_labels, series)
     }
 
     /// Writes one block for each period of `length` that has samples.
     fn split_into_blocks(
         &self,
-        external: &Value,
+        external_labels: &Value,
         series: &[(&str, Vec<(i64, f64)>)],
         length: i64,
     ) -> Result<()> {
-        let period = |sample: &(i64, f64)| (sample.0 - self.start) / length;
+        let period = |sample: &(i64, f64)| (sample.0 - self.start_ms) / length;
         let mut blocks: BTreeMap<i64, Vec<BlockSeries<'_>>> = BTreeMap::new();
         for (name, samples) in series {
             for part in samples.chunk_by(|a, b| period(a) == period(b)) {
                 blocks.entry(period(&part[0])).or_default().push((name, vec![part.to_vec()]));
             }
         }
-        blocks.values().try_for_each(|series| self.block(external, series).map(drop))
+        blocks.values().try_for_each(|series| self.add_block(external_labels, series).map(drop))
     }
 
-    /// Imports into `tenant`, which must then have exactly the `expected` series and numbers of values.
-    fn check(
+    /// Imports the bucket into `tenant`, which must then have exactly the `expected` series and
+    /// sample counts.
+    fn check_import(
         &self,
         tenant: &str,
         flags: &[&str],
-        code: i32,
-        text: &str,
+        exit_code: i32,
+        expected_text: &str,
         expected: &[(&str, usize)],
     ) -> Result<()> {
         let header = format!("--header=X-Scope-OrgID={tenant}");
-        let output = import(
+        let output = run_import(
             self.dir.path(),
             &self.node.address,
             &[flags, &[&header, "bucket"]].concat(),
-            code,
-            &[text],
+            exit_code,
+            &[expected_text],
         )?;
-        ensure!(output.contains("Verified") == (code == 0), "{output}");
+        ensure!(output.contains("Verified") == (exit_code == 0), "{output}");
 
-        let stored = contents(&self.node.address, Some(tenant))?;
+        let stored = read_contents(&self.node.address, Some(tenant))?;
         ensure!(stored.len() == expected.len(), "{:?}", stored.keys());
         for (series, count) in expected {
             let labels = promql::parse_metric(series, &promql::ParseOptions::default()).unwrap_or_default();
@@ -84,7 +86,7 @@ impl Migration {
 #[test]
 fn replica_labels_inside_series_are_merged_unless_they_are_ambiguous() -> Result<()> {
     let migration = Migration::new("isobar: {ha: {enabled: true, replica_label: sender}}")?;
-    let [a, b] = [0, 11_000].map(|offset| vec![migration.samples(offset, MINUTE, 300)]);
+    let [a, b] = [0, 11_000].map(|offset| vec![migration.regular_samples(offset, MINUTE, 300)]);
     for receiver in ["0", "1"] {
         let series = [
             ("usual{prometheus_replica='a'}", a.clone()),
@@ -94,11 +96,11 @@ fn replica_labels_inside_series_are_merged_unless_they_are_ambiguous() -> Result
             ("lag{replica='a'}", a.clone()),
             ("lag{replica='b'}", b.clone()),
         ];
-        migration.block(&json!({"receive_replica": receiver}), &series)?;
+        migration.add_block(&json!({"receive_replica": receiver}), &series)?;
     }
 
-    migration.check("a", &[], 1, "may name a replica", &[])?;
-    migration.check(
+    migration.check_import("a", &[], 1, "may name a replica", &[])?;
+    migration.check_import(
         "a",
         &["--match=usual", "--match=custom"],
         0,
@@ -107,95 +109,107 @@ fn replica_labels_inside_series_are_merged_unless_they_are_ambiguous() -> Result
     )?;
 
     let flags = ["--match=lag", "--replica-label=receive_replica", "--replica-label=replica"];
-    migration.check("b", &flags, 0, "900 samples were left out", &[("lag", 300)])?;
+    migration.check_import("b", &flags, 0, "900 samples were left out", &[("lag", 300)])?;
     let removing = [flags[0], flags[1], "--remove-label=replica=a", "--remove-label=replica=b"];
-    migration.check("c", &removing, 1, "would both become lag{}", &[])?;
-    migration.check("c", &flags[..2], 0, "", &[("lag{replica='a'}", 300), ("lag{replica='b'}", 300)])
+    migration.check_import("c", &removing, 1, "would both become lag{}", &[])?;
+    migration.check_import("c", &flags[..2], 0, "", &[("lag{replica='a'}", 300), ("lag{replica='b'}", 300)])
 }
 
 #[test]
-fn tenants_of_receive_are_imported_one_at_a_time() -> Result<()> {
+fn thanos_receive_tenants_are_imported_one_at_a_time() -> Result<()> {
     let migration = Migration::new("")?;
     for tenant in ["shop", "payroll"] {
-        migration
-            .block(&json!({"tenant_id": tenant}), &[(tenant, vec![migration.samples(0, MINUTE, 10)])])?;
+        migration.add_block(
+            &json!({"tenant_id": tenant}),
+            &[(tenant, vec![migration.regular_samples(0, MINUTE, 10)])],
+        )?;
     }
 
-    migration.check("shop", &[], 1, "several tenants", &[])?;
-    migration.check("shop", &["--source.tenant=typo"], 1, "no samples", &[])?;
-    migration.check("shop", &["--source.tenant=shop"], 0, "", &[("shop", 10)])
+    migration.check_import("shop", &[], 1, "several tenants", &[])?;
+    migration.check_import("shop", &["--source.tenant=typo"], 1, "no samples", &[])?;
+    migration.check_import("shop", &["--source.tenant=shop"], 0, "", &[("shop", 10)])
 }
 
 #[test]
 fn series_collide_only_at_the_same_time() -> Result<()> {
     let migration = Migration::new("")?;
-    let [early, shifted, late] = [0, 7000, HOUR].map(|offset| vec![migration.samples(offset, MINUTE, 10)]);
-    let of_eu = [
+    let [early, shifted, late] =
+        [0, 7000, HOUR].map(|offset| vec![migration.regular_samples(offset, MINUTE, 10)]);
+    let eu_series = [
         ("both{cluster='db'}", early.clone()),
         ("one", early.clone()),
         ("renamed", early),
         ("renamed{cluster='eu'}", late),
     ];
-    migration.block(&json!({"cluster": "eu"}), &of_eu)?;
-    migration.block(
+    migration.add_block(&json!({"cluster": "eu"}), &eu_series)?;
+    migration.add_block(
         &json!({"cluster": "us"}),
         &[("both{cluster='db'}", shifted.clone()), ("one{cluster='eu'}", shifted)],
     )?;
 
-    migration.check("a", &["--match=both"], 1, "would both become both{cluster=\"db\"}", &[])?;
-    migration.check("a", &["--match=one"], 1, "would both become one{cluster=\"eu\"}", &[])?;
-    migration.check("a", &["--match=renamed"], 0, "", &[("renamed{cluster='eu'}", 20)])?;
+    migration.check_import("a", &["--match=both"], 1, "would both become both{cluster=\"db\"}", &[])?;
+    migration.check_import("a", &["--match=one"], 1, "would both become one{cluster=\"eu\"}", &[])?;
+    migration.check_import("a", &["--match=renamed"], 0, "", &[("renamed{cluster='eu'}", 20)])?;
     let separate = [("both{cluster='eu'}", 10), ("both{cluster='us'}", 10)];
-    migration.check("b", &["--match=both", "--prefer-external-labels"], 0, "", &separate)
+    migration.check_import("b", &["--match=both", "--prefer-external-labels"], 0, "", &separate)
 }
 
 #[test]
 fn slow_series_are_not_doubled_and_failed_scrapes_leave_no_gap() -> Result<()> {
     let migration = Migration::new("")?;
     for replica in [0, 1] {
-        let every =
-            |interval: i64| migration.samples(replica * interval * 2 / 5, interval, 24 * HOUR / interval);
-        let mut flaky = every(MINUTE);
+        let samples_every = |interval: i64| {
+            migration.regular_samples(replica * interval * 2 / 5, interval, 24 * HOUR / interval)
+        };
+        let mut flaky = samples_every(MINUTE);
         for sample in flaky.iter_mut().skip(3 + 3 * replica as usize).step_by(7) {
             sample.1 = model::stale_nan();
         }
+
         let series = [
             ("flaky", flaky),
-            ("slow", every(10 * MINUTE)),
-            ("slower", every(90 * MINUTE)),
-            ("slowest", every(6 * HOUR)),
+            ("slow", samples_every(10 * MINUTE)),
+            ("slower", samples_every(90 * MINUTE)),
+            ("slowest", samples_every(6 * HOUR)),
         ];
-        migration.block(
+        migration.add_block(
             &json!({"replica": replica.to_string()}),
             &series.map(|(name, samples)| (name, vec![samples])),
         )?;
     }
 
-    migration.check("a", &[], 0, "", &[("flaky", 1440), ("slow", 144), ("slower", 16), ("slowest", 4)])
+    migration.check_import("a", &[], 0, "", &[("flaky", 1440), ("slow", 144), ("slower", 16), ("slowest", 4)])
 }
 
 #[test]
 fn overlapping_chunks_are_merged_and_conflicts_are_reported() -> Result<()> {
     let migration = Migration::new("")?;
-    let chunks = [10, 10, 0, 15].map(|minute| migration.samples(minute * MINUTE, MINUTE, 10));
-    let conflicting = [1.0, 2.0].map(|value| vec![(migration.start, value)]);
-    migration.block(&json!({}), &[("repeated", chunks.into()), ("conflicting", conflicting.into())])?;
+    let chunks = [10, 10, 0, 15].map(|minute| migration.regular_samples(minute * MINUTE, MINUTE, 10));
+    let conflicting = [1.0, 2.0].map(|value| vec![(migration.start_ms, value)]);
+    migration.add_block(&json!({}), &[("repeated", chunks.into()), ("conflicting", conflicting.into())])?;
 
-    migration.check("a", &["--match=repeated"], 0, "", &[("repeated", 25)])?;
-    migration.check("a", &[], 4, "the first is of conflicting{}", &[("repeated", 25), ("conflicting", 1)])
+    migration.check_import("a", &["--match=repeated"], 0, "", &[("repeated", 25)])?;
+    migration.check_import(
+        "a",
+        &[],
+        4,
+        "the first is of conflicting{}",
+        &[("repeated", 25), ("conflicting", 1)],
+    )
 }
 
 #[test]
 fn samples_beyond_their_retention_rule_are_never_verified() -> Result<()> {
     let migration = Migration::new("isobar: {retention: [{tenant: a, match: slo, time: 2y}]}")?;
-    let chunks = vec![migration.samples(-2400 * HOUR, MINUTE, 10), migration.samples(0, MINUTE, 10)];
-    migration.block(&json!({}), &[("slo", chunks.clone()), ("other", chunks)])?;
+    let chunks =
+        vec![migration.regular_samples(-2400 * HOUR, MINUTE, 10), migration.regular_samples(0, MINUTE, 10)];
+    migration.add_block(&json!({}), &[("slo", chunks.clone()), ("other", chunks)])?;
 
-    migration.check("a", &[], 1, "samples of other{} before", &[])?;
-    migration.check("b", &["--match=slo"], 1, "Nothing was written", &[])?;
-    migration.check("a", &["--match=slo"], 0, "", &[("slo", 20)])?;
+    migration.check_import("a", &[], 1, "samples of other{} before", &[])?;
+    migration.check_import("b", &["--match=slo"], 1, "Nothing was written", &[])?;
+    migration.check_import("a", &["--match=slo"], 0, "", &[("slo", 20)])?;
     for flag in ["--skip-expired", "--verify-only"] {
-        migration.check("a", &[flag], 4, "10 samples are older", &[("slo", 20), ("other", 10)])?;
+        migration.check_import("a", &[flag], 4, "10 samples are older", &[("slo", 20), ("other", 10)])?;
     }
     Ok(())
 }
@@ -205,27 +219,28 @@ fn slow_series_are_not_doubled_in_blocks_of_any_length() -> Result<()> {
     const DAYS: i64 = 8;
     for block_length in [2 * HOUR, 24 * HOUR, DAYS * 24 * HOUR] {
         let mut migration = Migration::new("")?;
-        migration.start -= DAYS * 24 * HOUR;
+        migration.start_ms -= DAYS * 24 * HOUR;
 
         for replica in [0, 1] {
-            let every = |interval: i64| {
-                migration.samples(replica * interval * 2 / 5, interval, DAYS * 24 * HOUR / interval)
+            let samples_every = |interval: i64| {
+                migration.regular_samples(replica * interval * 2 / 5, interval, DAYS * 24 * HOUR / interval)
             };
-            let mut interrupted = every(6 * HOUR);
-            let mut flaky = every(6 * HOUR);
+            let mut interrupted = samples_every(6 * HOUR);
+            let mut flaky = samples_every(6 * HOUR);
             if replica == 0 {
                 interrupted.drain(10..15);
                 flaky[10].1 = model::stale_nan();
             }
+
             let sporadic_hours = if replica == 0 { [1, 50] } else { [9, 120] };
             let series = [
-                ("every_96m", every(96 * MINUTE)),
-                ("every_3h", every(3 * HOUR)),
-                ("every_24h", every(24 * HOUR)),
-                ("every_64h", every(64 * HOUR)),
+                ("every_96m", samples_every(96 * MINUTE)),
+                ("every_3h", samples_every(3 * HOUR)),
+                ("every_24h", samples_every(24 * HOUR)),
+                ("every_64h", samples_every(64 * HOUR)),
                 ("interrupted", interrupted),
                 ("flaky", flaky),
-                ("sporadic", sporadic_hours.map(|hour| (migration.start + hour * HOUR, 1.0)).into()),
+                ("sporadic", sporadic_hours.map(|hour| (migration.start_ms + hour * HOUR, 1.0)).into()),
             ];
             migration.split_into_blocks(&json!({"replica": replica.to_string()}), &series, block_length)?;
         }
@@ -240,7 +255,7 @@ fn slow_series_are_not_doubled_in_blocks_of_any_length() -> Result<()> {
             ("sporadic", 4),
         ];
         migration
-            .check("a", &[], 0, "", &expected)
+            .check_import("a", &[], 0, "", &expected)
             .with_context(|| format!("blocks of {block_length} ms"))?;
     }
     Ok(())
@@ -249,7 +264,7 @@ fn slow_series_are_not_doubled_in_blocks_of_any_length() -> Result<()> {
 #[test]
 fn a_corrupt_chunk_in_the_last_block_is_found_before_anything_is_written() -> Result<()> {
     let migration = Migration::new("")?;
-    let series = ["intact", "broken"].map(|name| (name, migration.samples(0, MINUTE, 360)));
+    let series = ["intact", "broken"].map(|name| (name, migration.regular_samples(0, MINUTE, 360)));
     migration.split_into_blocks(&json!({}), &series, 2 * HOUR)?;
 
     let segment = migration.dir.path().join(format!("bucket/{:026}/chunks/000001", 2));
@@ -257,17 +272,19 @@ fn a_corrupt_chunk_in_the_last_block_is_found_before_anything_is_written() -> Re
     *bytes.last_mut().context("an empty segment")? ^= 1;
     std::fs::write(&segment, bytes)?;
 
-    migration.check("a", &[], 1, "in the series broken{} from", &[])?;
-    migration.check("a", &["--match=intact"], 0, "selected by --match", &[("intact", 360)])
+    migration.check_import("a", &[], 1, "in the series broken{} from", &[])?;
+    migration.check_import("a", &["--match=intact"], 0, "selected by --match", &[("intact", 360)])
 }
 
 #[test]
 fn filling_a_gap_creates_no_counter_reset() -> Result<()> {
     let migration = Migration::new("")?;
     let counter = |offset: i64, lag: i64| -> Vec<(i64, f64)> {
-        let stamps = migration.samples(offset, MINUTE, 480).into_iter().map(|(timestamp, _)| timestamp);
-        stamps.map(|timestamp| (timestamp, (timestamp - lag) as f64)).collect()
+        let timestamps =
+            migration.regular_samples(offset, MINUTE, 480).into_iter().map(|(timestamp, _)| timestamp);
+        timestamps.map(|timestamp| (timestamp, (timestamp - lag) as f64)).collect()
     };
+
     // One scrape fails within a window, one at the end of a window, and one at the start of another.
     let mut preferred = counter(1000, 0);
     for step in [50, 119, 240] {
@@ -278,20 +295,20 @@ fn filling_a_gap_creates_no_counter_reset() -> Result<()> {
 
     let lags =
         [("exact_total", 0), ("behind_total", 50_000), ("ahead_total", -50_000), ("own_total", 9 * HOUR)];
-    let mut of_a: Vec<_> = lags.iter().map(|(name, _)| (*name, preferred.clone())).collect();
-    let mut of_b: Vec<_> = lags.iter().map(|(name, lag)| (*name, counter(21_000, *lag))).collect();
-    of_a.push(("handed_over_total", ending));
-    of_b.push(("handed_over_total", counter(21_000, 9 * HOUR)));
-    migration.split_into_blocks(&json!({"replica": "a"}), &of_a, 2 * HOUR)?;
-    migration.split_into_blocks(&json!({"replica": "b"}), &of_b, 2 * HOUR)?;
+    let mut series_a: Vec<_> = lags.iter().map(|(name, _)| (*name, preferred.clone())).collect();
+    let mut series_b: Vec<_> = lags.iter().map(|(name, lag)| (*name, counter(21_000, *lag))).collect();
+    series_a.push(("handed_over_total", ending));
+    series_b.push(("handed_over_total", counter(21_000, 9 * HOUR)));
+    migration.split_into_blocks(&json!({"replica": "a"}), &series_a, 2 * HOUR)?;
+    migration.split_into_blocks(&json!({"replica": "b"}), &series_b, 2 * HOUR)?;
 
-    let run = |selector: &str, code: i32, text: &str| {
+    let run_importer = |selector: &str, code: i32, text: &str| {
         let args = ["--header=X-Scope-OrgID=a", selector, "bucket"];
-        import(migration.dir.path(), &migration.node.address, &args, code, &[text])
+        run_import(migration.dir.path(), &migration.node.address, &args, code, &[text])
     };
-    run("--match={__name__=~'(exact|behind|ahead|own)_total'}", 0, "Verified.")?;
-    for (labels, samples) in contents(&migration.node.address, Some("a"))? {
-        // The bits of positive floats are ordered as their values are.
+    run_importer("--match={__name__=~'(exact|behind|ahead|own)_total'}", 0, "Verified.")?;
+    for (labels, samples) in read_contents(&migration.node.address, Some("a"))? {
+        // The bit patterns of positive floats sort in the same order as their values.
         let values: Vec<u64> = samples
             .values()
             .filter_map(|bits| if let Bits::Float(bits) = bits { Some(*bits) } else { None })
@@ -303,20 +320,21 @@ fn filling_a_gap_creates_no_counter_reset() -> Result<()> {
             values.len()
         );
     }
-    run("--match=handed_over_total", 4, "that no replica has").map(drop)
+
+    run_importer("--match=handed_over_total", 4, "that no replica has").map(drop)
 }
 
 #[test]
 fn a_replica_label_of_a_target_is_not_merged() -> Result<()> {
     let migration = Migration::new("isobar: {ha: {enabled: true, replica_label: replica}}")?;
-    let current = migration.samples(0, MINUTE, 10);
+    let current = migration.regular_samples(0, MINUTE, 10);
     let lagging = current.iter().map(|(timestamp, _)| (*timestamp, 900.0)).collect();
     migration
-        .block(&json!({}), &[("lag{replica='1'}", vec![current]), ("lag{replica='2'}", vec![lagging])])?;
+        .add_block(&json!({}), &[("lag{replica='1'}", vec![current]), ("lag{replica='2'}", vec![lagging])])?;
 
-    migration.check("a", &[], 1, "not replicas of an HA pair", &[])?;
-    migration.check("a", &["--replica-label=replica"], 1, "not replicas of an HA pair", &[])?;
-    migration.check(
+    migration.check_import("a", &[], 1, "not replicas of an HA pair", &[])?;
+    migration.check_import("a", &["--replica-label=replica"], 1, "not replicas of an HA pair", &[])?;
+    migration.check_import(
         "a",
         &["--replica-label=other", "--match={replica='1'}"],
         0,
@@ -333,18 +351,18 @@ fn edit_meta(block: &Path, edit: impl FnOnce(&mut Value)) -> Result<()> {
 }
 
 #[test]
-fn blocks_that_are_left_out_are_never_verified() -> Result<()> {
+fn skipped_blocks_are_never_reported_as_verified() -> Result<()> {
     let migration = Migration::new("")?;
-    let series = [("up", vec![migration.samples(0, MINUTE, 10)])];
-    let check = |code: i32, text: &str| migration.check("a", &[], code, text, &[("up", 10)]);
-    let imported = migration.block(&json!({"replica": "a"}), &series)?;
+    let series = [("up", vec![migration.regular_samples(0, MINUTE, 10)])];
+    let check = |code: i32, text: &str| migration.check_import("a", &[], code, text, &[("up", 10)]);
+    let imported = migration.add_block(&json!({"replica": "a"}), &series)?;
 
     let nested = migration.dir.path().join("bucket/us");
     write_block(&nested.join("prefix"), &json!({}), &series)?;
     check(4, "import each on its own: us")?;
     std::fs::remove_dir_all(nested)?;
 
-    let other = migration.block(&json!({"replica": "b"}), &series)?;
+    let other = migration.add_block(&json!({"replica": "b"}), &series)?;
     edit_meta(&other, |meta| meta["thanos"]["downsample"] = json!({"resolution": 300_000}))?;
     check(4, "raw blocks do NOT cover")?;
 
@@ -358,32 +376,34 @@ fn blocks_that_are_left_out_are_never_verified() -> Result<()> {
 }
 
 #[test]
-fn tenants_stay_apart_on_a_server_without_tenancy() -> Result<()> {
+fn tenants_stay_separate_on_a_server_without_tenancy() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = start_node(&dir.path().join("node"), "", &[])?;
-    let series = [("up", vec![vec![(midnight(), 1.0)]])];
+    let series = [("up", vec![vec![(recent_midnight_ms(), 1.0)]])];
     for tenant in ["shop", "payroll"] {
         write_block(&dir.path().join("bucket"), &json!({"tenant_id": tenant}), &series)?;
     }
 
     for flag in ["--source.tenant=shop", "--source.tenant=payroll"] {
-        import(dir.path(), &node.address, &[flag, "bucket"], 0, &["tenant_id is kept"])?;
+        run_import(dir.path(), &node.address, &[flag, "bucket"], 0, &["tenant_id is kept"])?;
     }
-    ensure!(contents(&node.address, None)?.len() == 2);
+    ensure!(read_contents(&node.address, None)?.len() == 2);
     Ok(())
 }
 
 #[test]
 fn every_write_is_kept_when_receivers_hold_parts_of_a_series() -> Result<()> {
     let migration = Migration::new("")?;
-    // The first sample after the move is a little early, and the writes of the other series are irregular.
-    let moved = [migration.samples(0, MINUTE, 30), migration.samples(30 * MINUTE - 5, MINUTE, 30)];
+    // The first sample after the series moves to another receiver is slightly early, and the series
+    // `spread` has irregular intervals.
+    let moved =
+        [migration.regular_samples(0, MINUTE, 30), migration.regular_samples(30 * MINUTE - 5, MINUTE, 30)];
     let spread = [[0, 100, 130], [20, 105, 300]]
-        .map(|seconds| seconds.map(|second| (migration.start + second * 1000, 1.0)).to_vec());
+        .map(|seconds| seconds.map(|second| (migration.start_ms + second * 1000, 1.0)).to_vec());
     for (receiver, (moved, spread)) in moved.into_iter().zip(spread).enumerate() {
         let external = json!({"receive_replica": receiver.to_string()});
-        migration.block(&external, &[("moved", vec![moved]), ("spread", vec![spread])])?;
+        migration.add_block(&external, &[("moved", vec![moved]), ("spread", vec![spread])])?;
     }
 
-    migration.check("a", &[], 0, "", &[("moved", 60), ("spread", 6)])
+    migration.check_import("a", &[], 0, "", &[("moved", 60), ("spread", 6)])
 }

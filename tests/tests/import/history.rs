@@ -1,4 +1,5 @@
-//! Ten hours of samples that take every branch of the chunk encodings, and the blocks that Prometheus 3 makes of them.
+//! Ten hours of samples that cover every branch of the chunk encodings, and the blocks that
+//! Prometheus 3 writes for them.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -10,28 +11,29 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span};
 use model::{Histogram, stale_nan};
 use tests::remote_write::Series;
 
-use crate::support::{self, Bits, Contents, HOUR, MINUTE, Prometheus, subdirectories, write};
+use crate::support::{self, Bits, Contents, HOUR, MINUTE, Prometheus, list_subdirectories, remote_write};
 
 const INTERVAL: i64 = 15_000;
 const STEPS: i64 = 10 * HOUR / INTERVAL;
 const TARGETS: u64 = 6;
-/// Of each target, with random bits as values.
+/// The number of series per target whose values are random bits.
 const RANDOM_SERIES: u64 = 12;
 
-fn random(a: u64, b: i64) -> u64 {
+fn pseudo_random(a: u64, b: i64) -> u64 {
     let mixed = (a.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ b as u64).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     (mixed ^ mixed >> 31).wrapping_mul(0x94d0_49bb_1331_11eb)
 }
 
-/// When a target is scraped: regularly, with jitter, or with outages of any length.
-fn timestamp(start: i64, target: u64, step: i64) -> Option<i64> {
+/// Returns the scrape time of `target` at `step`, or `None` during an outage. Targets are scraped
+/// regularly, with jitter, or with outages of varying length.
+fn scrape_timestamp(start: i64, target: u64, step: i64) -> Option<i64> {
     let is_down =
         target % 3 == 2 && [7..8, 20..29, 50..95, 130..420].iter().any(|gap| gap.contains(&(step % 700)));
-    let jitter = random(target, step) % [1, 30, 9_000][target as usize % 3];
+    let jitter = pseudo_random(target, step) % [1, 30, 9_000][target as usize % 3];
     (!is_down).then_some(start + step * INTERVAL + target as i64 * 700 + jitter as i64)
 }
 
-fn histogram(kind: &str, step: i64) -> Histogram {
+fn histogram_at_step(kind: &str, step: i64) -> Histogram {
     // Counters are reset every 333 steps.
     let level = (step % 333) as f64;
     let mut out = Histogram {
@@ -46,12 +48,15 @@ fn histogram(kind: &str, step: i64) -> Histogram {
         negative_buckets: vec![level * level, 3.0],
         ..Histogram::default()
     };
+
     match kind {
         "growing" => {
             out.positive_spans[1].length += step as u32 % 333 / 50;
             out.positive_buckets.resize(2 + out.positive_spans[1].length as usize, 2.0);
         }
-        "gauge" => (out.reset_hint, out.zero_count) = (ResetHint::Gauge, (random(1, step) >> 14) as f64),
+        "gauge" => {
+            (out.reset_hint, out.zero_count) = (ResetHint::Gauge, (pseudo_random(1, step) >> 14) as f64)
+        }
         "float" => (out.integer, out.zero_threshold, out.zero_count) = (false, 0.001, level / 7.0),
         "float_gauge" => (out.integer, out.reset_hint, out.schema) = (false, ResetHint::Gauge, -4),
         "custom" => {
@@ -67,44 +72,54 @@ fn histogram(kind: &str, step: i64) -> Histogram {
         }
         _ => {}
     }
+
     out.count = out.zero_count + out.positive_buckets.iter().chain(&out.negative_buckets).sum::<f64>();
     out
 }
 
-/// The samples of `steps`. Series of the job `starts` have start timestamps, and keep one layout of buckets.
-fn samples(start: i64, job: &str, steps: Range<i64>) -> Vec<Series> {
-    let mut all = Vec::new();
+/// Generates the samples of `steps`. Series of the job `starts` have start timestamps and keep one
+/// bucket layout.
+fn generate_series(start: i64, job: &str, steps: Range<i64>) -> Vec<Series> {
+    let mut all_series = Vec::new();
     for target in 0..TARGETS {
         let instance = format!("host-{target}.example:80 (\"é\")");
-        let named = |name: &str| Series::of(&[("__name__", name), ("job", job), ("instance", &instance)]);
+        let series_named =
+            |name: &str| Series::from_labels(&[("__name__", name), ("job", job), ("instance", &instance)]);
         let scrapes: Vec<(i64, i64, i64)> = (steps.clone())
             .filter_map(|step| {
-                let at = timestamp(start, target, step)?;
-                // Constant, changing with each reset, changing with each sample, and known only later.
-                let starts = [
+                let scraped_at = scrape_timestamp(start, target, step)?;
+                // The start timestamp is constant, changes with each reset, changes with each
+                // sample, or is initially unknown.
+                let start_timestamps = [
                     start - 5,
                     start + step / 333 * 333 * INTERVAL - 1,
-                    at - 1_000,
+                    scraped_at - 1_000,
                     step / 40 % 2 * (start - 9),
                 ];
-                Some((step, at, if job == "starts" { starts[target as usize % 4] } else { 0 }))
+                Some((
+                    step,
+                    scraped_at,
+                    if job == "starts" { start_timestamps[target as usize % 4] } else { 0 },
+                ))
             })
             .collect();
-        let floats = |name: &str, value: &dyn Fn(i64) -> f64| Series {
+
+        let float_series = |name: &str, value: &dyn Fn(i64) -> f64| Series {
             samples: scrapes.iter().map(|(step, at, start)| (*at, value(*step), *start)).collect(),
-            ..named(name)
+            ..series_named(name)
         };
         let special =
             [f64::NAN, stale_nan(), -0.0, f64::INFINITY, 5e-324, f64::from_bits(0xfff8_0000_dead_beef), 1.0];
-        all.push(floats("special", &|step| special[(step / 2) as usize % special.len()]));
-        all.push(floats("flapping", &|step| if step % 3 == 0 { stale_nan() } else { 1.0 }));
-        all.push(floats("counter", &|step| (step * step / 50) as f64));
-        all.push(floats("constant", &|_| 1.0));
+        all_series.push(float_series("special", &|step| special[(step / 2) as usize % special.len()]));
+        all_series.push(float_series("flapping", &|step| if step % 3 == 0 { stale_nan() } else { 1.0 }));
+        all_series.push(float_series("counter", &|step| (step * step / 50) as f64));
+        all_series.push(float_series("constant", &|_| 1.0));
         for number in 0..RANDOM_SERIES {
-            all.push(floats(&format!("random_{number}"), &|step| {
-                f64::from_bits(random(target * 100 + number, step))
+            all_series.push(float_series(&format!("random_{number}"), &|step| {
+                f64::from_bits(pseudo_random(target * 100 + number, step))
             }));
         }
+
         for kind in [
             "integer",
             "gauge",
@@ -113,42 +128,49 @@ fn samples(start: i64, job: &str, steps: Range<i64>) -> Vec<Series> {
             "custom",
             if job == "starts" { "" } else { "growing" },
         ] {
-            let value = |step: i64| match histogram(kind, step) {
-                before if step % 211 > 208 => Histogram { integer: before.integer, ..Histogram::stale() },
-                whole => whole,
+            let value = |step: i64| match histogram_at_step(kind, step) {
+                original if step % 211 > 208 => {
+                    Histogram { integer: original.integer, ..Histogram::stale_marker() }
+                }
+                original => original,
             };
             let histograms =
                 scrapes.iter().map(|(step, at, start)| (*at, Arc::new(value(*step)), *start)).collect();
-            all.push(Series { histograms, ..named(&format!("histogram_{kind}")) });
+            all_series.push(Series { histograms, ..series_named(&format!("histogram_{kind}")) });
         }
-        let mut mixed = floats("mixed", &|step| step as f64);
+
+        let mut mixed = float_series("mixed", &|step| step as f64);
         if steps.start / 120 % 2 == 1 {
             mixed.histograms = mixed
                 .samples
                 .drain(..)
-                .map(|(at, _, start)| (at, Arc::new(histogram("", 9)), start))
+                .map(|(at, _, start)| (at, Arc::new(histogram_at_step("", 9)), start))
                 .collect();
         }
-        all.push(mixed);
+        all_series.push(mixed);
     }
-    all.retain(|series| !series.samples.is_empty() || !series.histograms.is_empty());
-    all
+
+    all_series.retain(|series| !series.samples.is_empty() || !series.histograms.is_empty());
+    all_series
 }
 
-/// Sends half an hour at a time, since Prometheus rejects what is older than an hour.
-pub(crate) fn send(address: &str, start: i64, job: &str, steps: Range<i64>) -> Result<()> {
-    steps.step_by(120).try_for_each(|step| write(address, None, &samples(start, job, step..step + 120)))
+/// Sends the samples half an hour at a time, because Prometheus rejects samples older than an hour.
+pub(crate) fn send_history(address: &str, start: i64, job: &str, steps: Range<i64>) -> Result<()> {
+    steps
+        .step_by(120)
+        .try_for_each(|step| remote_write(address, None, &generate_series(start, job, step..step + 120)))
 }
 
-/// What Prometheus has stored. Its response with samples turns -0 into 0, which the series `special` never has.
-pub(crate) fn contents(prometheus: &Prometheus) -> Result<Contents> {
-    let mut all = support::contents(&prometheus.address, None)?;
-    let special = all.iter_mut().filter(|(labels, _)| labels.metric_name() == "special");
+/// Reads all samples stored in Prometheus. Restores -0 in the series `special`: the response turns
+/// it into 0, a value that this series never has.
+pub(crate) fn read_prometheus_contents(prometheus: &Prometheus) -> Result<Contents> {
+    let mut contents = support::read_contents(&prometheus.address, None)?;
+    let special = contents.iter_mut().filter(|(labels, _)| labels.metric_name() == "special");
     for bits in special.flat_map(|(_, samples)| samples.values_mut()).filter(|bits| **bits == Bits::Float(0))
     {
         *bits = Bits::Float((-0f64).to_bits());
     }
-    Ok(all)
+    Ok(contents)
 }
 
 /// The steps of the job `starts`.
@@ -158,20 +180,27 @@ pub(crate) const STARTS_STEPS: Range<i64> = 720..1440;
 pub(crate) fn prometheus_with_blocks(binary: &str, dir: &Path, start: i64) -> Result<(Prometheus, PathBuf)> {
     let data = dir.join("all/data");
     std::fs::create_dir_all(&data)?;
-    let newer = ["--enable-feature=st-storage"];
-    let parts =
-        [(&[][..], "plain", 0..1440), (&newer, "plain", 1200..STEPS), (&newer, "starts", STARTS_STEPS)];
+
+    let start_timestamp_flags = ["--enable-feature=st-storage"];
+    let parts = [
+        (&[][..], "plain", 0..1440),
+        (&start_timestamp_flags, "plain", 1200..STEPS),
+        (&start_timestamp_flags, "starts", STARTS_STEPS),
+    ];
     for (number, (flags, job, steps)) in parts.into_iter().enumerate() {
         let prometheus = Prometheus::start(binary, &dir.join(number.to_string()), "", flags)?;
-        send(&prometheus.address, start, job, steps)?;
-        for block in subdirectories(&prometheus.snapshot()?)? {
+        send_history(&prometheus.address, start, job, steps)?;
+        for block in list_subdirectories(&prometheus.take_snapshot()?)? {
             std::fs::rename(&block, data.join(block.file_name().context("a name")?))?;
         }
     }
+
     let flags = ["--no-storage.tsdb.allow-overlapping-compaction"];
     let prometheus = Prometheus::start(binary, &dir.join("all"), "", &flags)?;
+
     let seconds = |offset: i64| (start + offset) / 1000;
-    // Where two blocks overlap, the layouts of these depend on the block that a store prefers.
+    // Where two blocks overlap, the bucket layouts of `histogram_growing` depend on which block a
+    // store prefers.
     let overlap = (seconds(5 * HOUR - MINUTE), seconds(6 * HOUR + MINUTE));
     let deletions = [
         ("histogram_growing", overlap),
@@ -179,13 +208,15 @@ pub(crate) fn prometheus_with_blocks(binary: &str, dir: &Path, start: i64) -> Re
         ("random_0", (0, seconds(11 * HOUR))),
     ];
     for (name, (from, to)) in deletions {
-        prometheus
-            .admin(&format!("delete_series?match[]={name}%7Bjob=%22plain%22%7D&start={from}&end={to}"))?;
+        prometheus.post_admin_request(&format!(
+            "delete_series?match[]={name}%7Bjob=%22plain%22%7D&start={from}&end={to}"
+        ))?;
     }
-    let snapshot = prometheus.snapshot()?;
+
+    let snapshot = prometheus.take_snapshot()?;
 
     let (mut encodings, mut tombstones) = (BTreeSet::new(), 0);
-    for block in subdirectories(&snapshot)? {
+    for block in list_subdirectories(&snapshot)? {
         // A file without tombstones has 9 bytes.
         tombstones += usize::from(block.join("tombstones").metadata()?.len() > 9);
         let Ok(segment) = std::fs::read(block.join("chunks/000001")) else { continue };

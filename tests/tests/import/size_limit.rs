@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use tests::cluster::{self, PATIENCE};
+use tests::cluster::{self, CLUSTER_TIMEOUT};
 
 use crate::block_writer::write_block;
-use crate::support::{HOUR, contents, count, import, midnight, start_node};
+use crate::support::{HOUR, count_samples, read_contents, recent_midnight_ms, run_import, start_node};
 
 const SAMPLES: i64 = 50_000;
 
@@ -15,18 +15,18 @@ fn an_import_that_does_not_fit_stops_and_resumes_after_the_limit_is_raised() -> 
     let flags = ["--web.enable-admin-api", "--storage.tsdb.retention.size=100KB"];
     let node = start_node(&dir.path().join("node"), "", &flags)?;
 
-    let start = midnight();
+    let start = recent_midnight_ms();
     let samples = (0..SAMPLES).map(|step| (start + step * 100, (step as f64).sin())).collect();
     write_block(&dir.path().join("bucket"), &json!({}), &[("noise", vec![samples])])?;
 
-    import(dir.path(), &node.address, &["bucket"], 1, &["90% of retention-size"])?;
+    run_import(dir.path(), &node.address, &["bucket"], 1, &["90% of retention-size"])?;
     let metrics = node.get("/metrics")?.1;
     ensure!(metrics.contains("isobar_retention_size_rejected_imports_total 1"));
     ensure!(metrics.contains("isobar_retention_size_deletions_total 0"));
 
-    cluster::command(&node, &["settings", "retention-size=1GB"])?;
-    import(dir.path(), &node.address, &["bucket"], 0, &["Verified"])?;
-    ensure!(count(&contents(&node.address, None)?) == SAMPLES as usize);
+    cluster::run_cluster_command(&node, &["settings", "retention-size=1GB"])?;
+    run_import(dir.path(), &node.address, &["bucket"], 0, &["Verified"])?;
+    ensure!(count_samples(&read_contents(&node.address, None)?) == SAMPLES as usize);
     Ok(())
 }
 
@@ -39,8 +39,8 @@ fn an_import_that_grows_when_it_is_sealed_suspends_the_limit() -> Result<()> {
     let flags = ["--storage.tsdb.retention.size=200KB", "--cluster.shards=1"];
     let node = start_node(&dir.path().join("node"), "", &flags)?;
 
-    // A day file repeats the labels, which do not compress, for one sample.
-    let start = midnight() - DAYS * 24 * HOUR;
+    // Each day file repeats the incompressible labels of a series for a single sample.
+    let start = recent_midnight_ms() - DAYS * 24 * HOUR;
     let samples: Vec<_> = (0..DAYS).map(|day| (start + day * 24 * HOUR, 1.0)).collect();
     let digits = |seed: u64| format!("{:x}", (seed as f64).sin().to_bits());
     let name = |series: u64| {
@@ -49,15 +49,15 @@ fn an_import_that_grows_when_it_is_sealed_suspends_the_limit() -> Result<()> {
     let names: Vec<String> = (0..SERIES).map(name).collect();
     let series: Vec<_> = names.iter().map(|name| (name.as_str(), vec![samples.clone()])).collect();
     write_block(&dir.path().join("bucket"), &json!({}), &series)?;
-    import(dir.path(), &node.address, &["bucket"], 0, &["Verified"])?;
+    run_import(dir.path(), &node.address, &["bucket"], 0, &["Verified"])?;
 
-    // A restart ends the wait for further delayed samples.
+    // A restart ends the wait for more delayed samples.
     node.stop()?;
     let mut node = start_node(&dir.path().join("node"), "", &flags)?;
-    node.wait_for("after an import; suspending the limit")?;
-    node.eventually(PATIENCE, "the suspension is reported", |node| {
+    node.wait_for_log("after an import; suspending the limit")?;
+    node.eventually(CLUSTER_TIMEOUT, "the suspension is reported", |node| {
         Ok(node.get("/metrics")?.1.contains("isobar_retention_size_suspended 1").then_some(()))
     })?;
-    ensure!(node.value("sum(count_over_time(cost[30d]))", None)? == Some(SERIES as f64 * DAYS as f64));
+    ensure!(node.query_value("sum(count_over_time(cost[30d]))", None)? == Some(SERIES as f64 * DAYS as f64));
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use super::support::{Bits, MINUTE, contents, import, start_node};
+use super::support::{Bits, MINUTE, read_contents, run_import, start_node};
 
 const START_MS: i64 = 1_797_811_200_000;
 
@@ -17,11 +17,11 @@ fn blocks_of_sidecar_receive_and_compactor_become_one_series_each() -> Result<()
 
     let node = start_node(&dir.path().join("node"), "", &["--storage.tsdb.retention.time=100y"])?;
     let texts = ["it is downsampled to 5m, and raw blocks cover", "Verified."];
-    import(dir.path(), &node.address, &["bucket"], 0, &texts)?;
+    run_import(dir.path(), &node.address, &["bucket"], 0, &texts)?;
 
-    let all = contents(&node.address, None)?;
-    ensure!(all.len() == 2, "{:?}", all.keys());
-    for ((labels, samples), (count, interval)) in all.iter().zip([(695, 5 * MINUTE), (60, MINUTE)]) {
+    let stored = read_contents(&node.address, None)?;
+    ensure!(stored.len() == 2, "{:?}", stored.keys());
+    for ((labels, samples), (count, interval)) in stored.iter().zip([(695, 5 * MINUTE), (60, MINUTE)]) {
         ensure!(labels.iter().all(|(name, _)| !name.contains("replica")), "{labels:?}");
         ensure!(samples.len() == count, "{labels:?}: {}", samples.len());
 

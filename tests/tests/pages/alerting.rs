@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use tests::node::{Node, binary};
-use tests::peer::{Helper, script};
+use tests::node::{Node, binary_path};
+use tests::peer::{ChildGuard, script_path};
 
 use super::browser::{self, Browser};
-use super::{config, first, named, shows};
+use super::{element_with_text, expect_page, first_element, write_config};
 
 const RULES: &str = r#"
 groups:
@@ -32,29 +32,33 @@ groups:
     for: 1h
 "#;
 
-/// The demo's stand-ins for Slack and PagerDuty: their process, their addresses, and what they say of what they are told.
-fn receivers() -> Result<(Helper, [String; 2], Receiver<String>)> {
-    let program = binary().with_file_name("example-receivers");
-    let mut child = Command::new(&program)
+/// Starts the demo's mock Slack and PagerDuty receivers. Returns their process, their addresses,
+/// and a channel with the lines that they print for notifications.
+fn start_mock_receivers() -> Result<(ChildGuard, [String; 2], Receiver<String>)> {
+    let executable = binary_path().with_file_name("example-receivers");
+    let mut child = Command::new(&executable)
         .args(["0", "0"])
         .stdout(Stdio::piped())
         .spawn()
-        .with_context(|| format!("starting {}", program.display()))?;
+        .with_context(|| format!("starting {}", executable.display()))?;
     let mut lines = BufReader::new(child.stdout.take().context("standard output is piped")?).lines();
-    let child = Helper(child);
+    let child = ChildGuard(child);
+
     let mut address = || -> Result<String> {
         let line = lines.next().context("an address")??;
         Ok(line.split_once(' ').context("a name and an address")?.1.to_owned())
     };
     let addresses = [address()?, address()?];
-    let (sender, said) = channel();
+
+    let (sender, output_lines) = channel();
     std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
-    Ok((child, addresses, said))
+    Ok((child, addresses, output_lines))
 }
 
-/// A node that tells three receivers: one has Slack and PagerDuty, the others cannot be reached, and for one of them the first is told.
-fn start(folder: &Path, [slack, pagerduty]: &[String; 2]) -> Result<Node> {
-    std::fs::write(folder.join("rules.yml"), RULES)?;
+/// Starts a node with three receivers. `team` has Slack and PagerDuty; `gone` and `spared` are
+/// unreachable, and `spared` falls back to `team`.
+fn start_alerting_node(dir: &Path, [slack, pagerduty]: &[String; 2]) -> Result<Node> {
+    std::fs::write(dir.join("rules.yml"), RULES)?;
     let text = format!(
         "route: {{receiver: team, group_by: [alertname], group_wait: 0s, group_interval: 1s, routes: [{{receiver: gone, continue: true}}, {{receiver: spared, continue: true}}, {{receiver: team}}]}}
 receivers:
@@ -67,33 +71,36 @@ receivers:
   pagerduty_configs: [{{url: 'http://{pagerduty}/v2/enqueue', routing_key: k, description: '{{{{ .CommonLabels.alertname }}}}'}}]
 "
     );
-    std::fs::write(folder.join("am.yml"), text)?;
-    let flag = config(
-        folder,
+    std::fs::write(dir.join("am.yml"), text)?;
+
+    let flag = write_config(
+        dir,
         "global: {evaluation_interval: 1s}\nrule_files: [rules.yml]\nisobar: {alertmanager_file: am.yml, alerting: {fallback: {spared: [team], after: 1s}}}\n",
     )?;
-    Node::start(&folder.join("data"), &[&flag])
+    Node::start(&dir.join("data"), &[&flag])
 }
 
-/// The silences of a state, as Alertmanager's API has them.
-fn silences(node: &Node, state: &str) -> Result<Vec<Value>> {
-    let all: Vec<Value> = serde_json::from_str(&node.get("/api/v2/silences")?.1)?;
-    Ok(all.into_iter().filter(|one| one["status"]["state"] == state).collect())
+/// Returns the silences in `state`, as listed by the Alertmanager API.
+fn silences_in_state(node: &Node, state: &str) -> Result<Vec<Value>> {
+    let silences: Vec<Value> = serde_json::from_str(&node.get("/api/v2/silences")?.1)?;
+    Ok(silences.into_iter().filter(|silence| silence["status"]["state"] == state).collect())
 }
 
-/// What somebody else does shows by itself, at once when the page is looked at again: a silence of `n=VALUE`.
-fn make_silence(browser: &mut Browser, value: &str, hours: &Value) -> Result<Value> {
+/// Creates a silence for `n=<value>` through the API, as another user would, and triggers the
+/// refresh that a page does when it becomes visible again.
+fn create_silence_via_api(browser: &mut Browser, value: &str, time_intervals: &Value) -> Result<Value> {
     let matchers = json!([{"name": "n", "value": value, "isRegex": false, "isEqual": true}]);
     let silence = json!({"matchers": matchers, "startsAt": "2026-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z",
-        "createdBy": "b", "comment": "", "timeIntervals": hours});
-    let how = json!({"method": "POST", "headers": {"content-type": "application/json"}, "body": silence.to_string()});
-    let made = browser.js(&format!("fetch('api/v2/silences', {how}).then((answer) => answer.json())"))?;
-    browser.js("document.dispatchEvent(new Event('visibilitychange'))")?;
-    Ok(made)
+        "createdBy": "b", "comment": "", "timeIntervals": time_intervals});
+    let fetch_options = json!({"method": "POST", "headers": {"content-type": "application/json"}, "body": silence.to_string()});
+    let response = browser
+        .eval_js(&format!("fetch('api/v2/silences', {fetch_options}).then((answer) => answer.json())"))?;
+    browser.eval_js("document.dispatchEvent(new Event('visibilitychange'))")?;
+    Ok(response)
 }
 
-/// Two clicks and a look at what they mute; then back.
-fn silences_alerts(browser: &mut Browser, node: &Node) -> Result<()> {
+/// Silences alerts with two clicks, checks the preview of the muted alerts, and undoes the silence.
+fn check_silencing_from_alerts_page(browser: &mut Browser, node: &Node) -> Result<()> {
     browser.open(&format!("http://{}/alerts", node.address))?;
     for text in [
         "2 firing",
@@ -104,129 +111,145 @@ fn silences_alerts(browser: &mut Browser, node: &Node) -> Result<()> {
         "notified team at",
         "notified team instead of spared",
     ] {
-        browser.shows(text)?;
+        browser.wait_for_text(text)?;
     }
-    browser.until("document.title.startsWith('(2) Alerts')")?;
-    browser.click(&named("button", "Silence all 2"), 0)?;
-    browser.shows("Mutes 2 alerts that fire now:")?;
-    browser.click(&named("dialog button", "Silence 2 alerts"), 0)?;
-    browser.shows("Silenced until")?;
-    browser.shows("0 firing")?;
-    browser.shows("2 muted")?;
-    let made = silences(node, "active")?;
+    browser.wait_until("document.title.startsWith('(2) Alerts')")?;
+
+    browser.click(&element_with_text("button", "Silence all 2"), 0)?;
+    browser.wait_for_text("Mutes 2 alerts that fire now:")?;
+    browser.click(&element_with_text("dialog button", "Silence 2 alerts"), 0)?;
+    browser.wait_for_text("Silenced until")?;
+    browser.wait_for_text("0 firing")?;
+    browser.wait_for_text("2 muted")?;
+    let created = silences_in_state(node, "active")?;
     let matcher = json!([{"name": "alertname", "value": "Down", "isRegex": false, "isEqual": true}]);
-    ensure!(made.len() == 1 && made[0]["matchers"] == matcher, "{made:?}");
-    browser.click(&named("button", "Undo"), 0)?;
-    browser.shows("2 firing")?;
-    ensure!(silences(node, "active")?.is_empty());
-    // One alert alone, and wider by a click; the second click is a key.
-    browser.click(&named("td button", "Silence"), 0)?;
-    browser.shows("Mutes 1 alert that fires now:")?;
-    browser.click(&named(".chip", "n="), 0)?;
-    browser.shows("Mutes 2 alerts that fire now:")?;
-    browser.press("Escape", 0)?;
-    browser.until("!document.querySelector('dialog')")?;
-    ensure!(silences(node, "active")?.is_empty());
-    let made = make_silence(browser, "a", &Value::Null)?;
-    browser.shows("1 muted")?;
-    let id = made["silenceID"].as_str().context("a silence")?;
-    browser
-        .js(&format!("fetch('api/v2/silence/{id}', {{method: 'DELETE'}}).then((answer) => answer.status)"))?;
-    browser.is_content()
+    ensure!(created.len() == 1 && created[0]["matchers"] == matcher, "{created:?}");
+
+    browser.click(&element_with_text("button", "Undo"), 0)?;
+    browser.wait_for_text("2 firing")?;
+    ensure!(silences_in_state(node, "active")?.is_empty());
+
+    // Silence a single alert, widen the silence with a click, and cancel it with Escape.
+    browser.click(&element_with_text("td button", "Silence"), 0)?;
+    browser.wait_for_text("Mutes 1 alert that fires now:")?;
+    browser.click(&element_with_text(".chip", "n="), 0)?;
+    browser.wait_for_text("Mutes 2 alerts that fire now:")?;
+    browser.press_key("Escape", 0)?;
+    browser.wait_until("!document.querySelector('dialog')")?;
+    ensure!(silences_in_state(node, "active")?.is_empty());
+
+    let created = create_silence_via_api(browser, "a", &Value::Null)?;
+    browser.wait_for_text("1 muted")?;
+    let id = created["silenceID"].as_str().context("a silence")?;
+    browser.eval_js(&format!(
+        "fetch('api/v2/silence/{id}', {{method: 'DELETE'}}).then((answer) => answer.status)"
+    ))?;
+    browser.ensure_no_errors()
 }
 
-/// Silences are made by hand, changed and ended.
-fn keeps_silences(browser: &mut Browser, node: &Node) -> Result<()> {
+/// Creates, edits and expires silences on the silences page.
+fn check_silences_page(browser: &mut Browser, node: &Node) -> Result<()> {
     browser.open(&format!("http://{}/silences", node.address))?;
-    browser.shows("Nothing is silenced.")?;
-    browser.click(&named("button", "New silence"), 0)?;
-    browser.write("n=~a|b, severity")?;
-    browser.press("Enter", 0)?;
-    browser.shows("A matcher looks like this")?;
-    browser.write("!=info")?;
-    browser.press("Enter", 0)?;
-    browser.shows("Mutes 2 alerts that fire now:")?;
-    browser.click(&first("input[aria-label=Comment]"), 0)?;
-    browser.write("moving")?;
-    browser.click(&named("dialog button", "Silence 2 alerts"), 0)?;
+    browser.wait_for_text("Nothing is silenced.")?;
+    browser.click(&element_with_text("button", "New silence"), 0)?;
+    browser.type_text("n=~a|b, severity")?;
+    browser.press_key("Enter", 0)?;
+    browser.wait_for_text("A matcher looks like this")?;
+    browser.type_text("!=info")?;
+    browser.press_key("Enter", 0)?;
+    browser.wait_for_text("Mutes 2 alerts that fire now:")?;
+
+    browser.click(&first_element("input[aria-label=Comment]"), 0)?;
+    browser.type_text("moving")?;
+    browser.click(&element_with_text("dialog button", "Silence 2 alerts"), 0)?;
     for text in ["n=~\"a|b\"", "severity!=\"info\"", "moving", "2 alerts", "1h 59m left"] {
-        browser.shows(text)?;
+        browser.wait_for_text(text)?;
     }
-    let id = silences(node, "active")?.first().context("a silence")?["id"].clone();
-    browser.click(&named("button", "Edit"), 0)?;
-    browser.click(&named("dialog button", "8h"), 0)?;
-    browser.click(&named("dialog button", "Update silence"), 0)?;
-    browser.shows("7h 59m left")?;
-    let changed = silences(node, "active")?;
+
+    let id = silences_in_state(node, "active")?.first().context("a silence")?["id"].clone();
+    browser.click(&element_with_text("button", "Edit"), 0)?;
+    browser.click(&element_with_text("dialog button", "8h"), 0)?;
+    browser.click(&element_with_text("dialog button", "Update silence"), 0)?;
+    browser.wait_for_text("7h 59m left")?;
+    let changed = silences_in_state(node, "active")?;
     ensure!(changed.len() == 1 && changed[0]["id"] == id, "{changed:?}");
-    browser.click(&named("button", "Expire"), 0)?;
-    browser.shows("Nothing is silenced.")?;
-    browser.shows("Expired (")?;
-    ensure!(silences(node, "active")?.is_empty());
-    // One that comes again keeps its hours when it is made anew.
-    let hours = json!([{"weekdays": ["sunday"], "times": [{"start_time": "02:00", "end_time": "04:00"}], "location": "Europe/Berlin"}]);
-    make_silence(browser, "c", &hours)?;
-    browser.shows("only sunday 02:00–04:00 Europe/Berlin")?;
-    browser.click(&named("button", "Expire"), 0)?;
-    browser.click(&named("button", "Silence again"), 0)?;
-    browser.shows("No firing alert matches")?;
-    browser.click(&named("dialog button", "Silence"), 0)?;
-    browser.shows("Silenced until")?;
-    let again: Vec<Value> = [silences(node, "active")?, silences(node, "pending")?].concat();
-    ensure!(again.len() == 1 && again[0]["timeIntervals"] == hours, "{again:?}");
-    browser.is_content()
+
+    browser.click(&element_with_text("button", "Expire"), 0)?;
+    browser.wait_for_text("Nothing is silenced.")?;
+    browser.wait_for_text("Expired (")?;
+    ensure!(silences_in_state(node, "active")?.is_empty());
+
+    // A recurring silence keeps its time intervals when it is recreated.
+    let time_intervals = json!([{"weekdays": ["sunday"], "times": [{"start_time": "02:00", "end_time": "04:00"}], "location": "Europe/Berlin"}]);
+    create_silence_via_api(browser, "c", &time_intervals)?;
+    browser.wait_for_text("only sunday 02:00–04:00 Europe/Berlin")?;
+    browser.click(&element_with_text("button", "Expire"), 0)?;
+    browser.click(&element_with_text("button", "Silence again"), 0)?;
+    browser.wait_for_text("No firing alert matches")?;
+    browser.click(&element_with_text("dialog button", "Silence"), 0)?;
+    browser.wait_for_text("Silenced until")?;
+    let recreated: Vec<Value> =
+        [silences_in_state(node, "active")?, silences_in_state(node, "pending")?].concat();
+    ensure!(recreated.len() == 1 && recreated[0]["timeIntervals"] == time_intervals, "{recreated:?}");
+    browser.ensure_no_errors()
 }
 
-/// Links in messages, as Alertmanager's own texts and people's templates have them.
-fn opens_links_of_messages(browser: &mut Browser, node: &Node) -> Result<()> {
+/// Checks the links that Alertmanager's default templates and custom templates put into
+/// notifications.
+fn check_notification_links(browser: &mut Browser, node: &Node) -> Result<()> {
     browser.open(&format!("http://{}/#/alerts?receiver=gone", node.address))?;
-    browser.shows("Only alerts of receiver gone.")?;
-    browser.shows("failed to notify gone")?;
+    browser.wait_for_text("Only alerts of receiver gone.")?;
+    browser.wait_for_text("failed to notify gone")?;
     browser.open(&format!("http://{}/#/silences/new?filter=%7Balertname%3D%22Down%22%7D", node.address))?;
-    browser.shows("Mutes 2 alerts that fire now:")?;
-    browser.is_content()
+    browser.wait_for_text("Mutes 2 alerts that fire now:")?;
+    browser.ensure_no_errors()
 }
 
 #[test]
-fn pages_of_alerting_do_their_work() -> Result<()> {
-    if !tests::tier("browser", browser::missing()) {
+fn alerting_pages_work() -> Result<()> {
+    if !tests::tier("browser", browser::unavailable_reason()) {
         return Ok(());
     }
-    let folder = tempfile::tempdir()?;
-    let (_receivers, addresses, said) = receivers()?;
-    let mut node = start(folder.path(), &addresses)?;
+
+    let dir = tempfile::tempdir()?;
+    let (_receivers, addresses, output_lines) = start_mock_receivers()?;
+    let mut node = start_alerting_node(dir.path(), &addresses)?;
     node.eventually(Duration::from_secs(30), "both alerts fire", |node| {
         let alerts: Vec<Value> = serde_json::from_str(&node.get("/api/v2/alerts")?.1)?;
         Ok((alerts.len() == 2).then_some(()))
     })?;
-    let mut wanted = vec!["Slack #ops: Down · 2 <!channel>", "PagerDuty trigger: Down"];
-    while !wanted.is_empty() {
-        let line =
-            said.recv_timeout(Duration::from_secs(20)).with_context(|| format!("waiting for {wanted:?}"))?;
+
+    let mut expected = vec!["Slack #ops: Down · 2 <!channel>", "PagerDuty trigger: Down"];
+    while !expected.is_empty() {
+        let line = output_lines
+            .recv_timeout(Duration::from_secs(20))
+            .with_context(|| format!("waiting for {expected:?}"))?;
         ensure!(!line.contains("refuses"), "{line}");
-        wanted.retain(|one| line != *one);
+        expected.retain(|pending| line != *pending);
     }
+
     let mut browser = Browser::start()?;
     let rules = ["1 failing", "2 series: 1 … 3", "2 alerts: 1 … 3", "many-to-many", "for 1h", "pending"];
-    shows(&mut browser, &node, "rules", &rules)?;
-    shows(&mut browser, &node, "rules?problems=1&search=broken", &["demo:broken"])?;
-    shows(
+    expect_page(&mut browser, &node, "rules", &rules)?;
+    expect_page(&mut browser, &node, "rules?problems=1&search=broken", &["demo:broken"])?;
+    expect_page(
         &mut browser,
         &node,
         "notifications",
         &["first notification", "2 firing", "slack[0]", "failed", "127.0.0.1:1"],
     )?;
-    silences_alerts(&mut browser, &node).context("alerts")?;
-    keeps_silences(&mut browser, &node).context("silences")?;
-    opens_links_of_messages(&mut browser, &node).context("links")
+
+    check_silencing_from_alerts_page(&mut browser, &node).context("alerts")?;
+    check_silences_page(&mut browser, &node).context("silences")?;
+    check_notification_links(&mut browser, &node).context("links")
 }
 
-/// What `make demo` starts with, and the pictures of the manual show, is good.
+/// The configuration and rules that `make demo` and the manual's screenshots use are valid.
 #[test]
-fn files_of_the_demo_are_good() -> Result<()> {
-    let root = script("..");
+fn demo_files_are_valid() -> Result<()> {
+    let root = script_path("..");
     for args in [["check", "config", "demo/isobar.yml"], ["check", "rules", "demo/rules.yml"]] {
-        let output = Command::new(binary()).args(args).current_dir(&root).output()?;
+        let output = Command::new(binary_path()).args(args).current_dir(&root).output()?;
         ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
     Ok(())

@@ -1,15 +1,16 @@
-//! The pages that explain what a cluster does: slow queries, usage, routing, external Alertmanagers, a failed reload, the manual.
+//! The diagnostic pages: slow queries, usage, routing, external Alertmanagers, a failed reload, and
+//! the manual.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use tests::node::Node;
-use tests::remote_write::{Version, body_v2, send};
+use tests::remote_write::{Version, encode_v2, send};
 use tests::three;
 
 use super::browser::{self, Browser, CTRL};
-use super::{config, demo, first, named, shows};
+use super::{demo_series, element_with_text, expect_page, first_element, write_config};
 
 const RULES: &str = "groups: [{name: a, interval: 1s, rules: [
   {alert: Urgent, expr: vector(1), labels: {severity: critical}, annotations: {impact: No payments, runbook_url: 'docs/operate/runbooks.md#isobarnodedown'}},
@@ -22,21 +23,22 @@ fn query_costs_and_usage_cover_all_nodes_and_one_tenant() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (nodes, _) = three::start(dir.path(), &["--tenancy.enabled", "--cluster.replication-factor=1"])?;
     let now = SystemClock::new().now_ms();
-    ensure!(send(&mut nodes[0].client(), Version::V2, None, &body_v2(&demo(now)))?.status == 204);
+    ensure!(send(&mut nodes[0].client(), Version::V2, None, &encode_v2(&demo_series(now)))?.status == 204);
+
     let path = format!(
         "/api/v1/query_explain?analyze=true&time={}&query=max(sum+by(method)(rate(demo_requests_total[5m])))",
         now / 1_000
     );
-    let analysis = nodes[1].api(&path)?["analysis"].take();
-    let series = |list: &str| {
+    let analysis = nodes[1].get_api_data(&path)?["analysis"].take();
+    let series_counts = |list: &str| {
         Vec::from_iter(
             analysis[list].as_array().into_iter().flatten().filter_map(|row| row["cost"]["series"].as_u64()),
         )
     };
     ensure!(
-        series("steps") == [1, 2, 3]
-            && series("shards").len() > 1
-            && series("shards").iter().sum::<u64>() == 3,
+        series_counts("steps") == [1, 2, 3]
+            && series_counts("shards").len() > 1
+            && series_counts("shards").iter().sum::<u64>() == 3,
         "{analysis}"
     );
 
@@ -45,18 +47,21 @@ fn query_costs_and_usage_cover_all_nodes_and_one_tenant() -> Result<()> {
         nodes[2].client().request("GET", "/api/v1/query?query=secret", &[("X-Scope-OrgID", "shop")], b"")?.0
             == 200
     );
-    let top = nodes[0].api("/api/v1/status/top_queries")?;
+    let top = nodes[0].get_api_data("/api/v1/status/top_queries")?;
     ensure!(
         top["mostFrequent"][0]["count"] == 3
             && top["mostFrequent"][0]["address"] == "127.0.0.1"
             && !top.to_string().contains("secret"),
         "{top}"
     );
-    ensure!(nodes[0].api("/api/v1/status/top_queries?all_tenants=true")?.to_string().contains("secret"));
+    ensure!(
+        nodes[0].get_api_data("/api/v1/status/top_queries?all_tenants=true")?.to_string().contains("secret")
+    );
+
     for node in &nodes {
-        ensure!(node.api("/api/v1/routes?label[]=a%3Db")?["matched"] == true);
+        ensure!(node.get_api_data("/api/v1/routes?label[]=a%3Db")?["matched"] == true);
     }
-    let usage = nodes[0].api("/api/v1/status/usage")?;
+    let usage = nodes[0].get_api_data("/api/v1/status/usage")?;
     ensure!(
         ["a", "b", "c"].iter().all(|name| usage[name]["disk"]["usedBytes"].as_u64() > Some(0)),
         "{usage}"
@@ -64,45 +69,47 @@ fn query_costs_and_usage_cover_all_nodes_and_one_tenant() -> Result<()> {
     Ok(())
 }
 
-fn filters_alerts(browser: &mut Browser, node: &Node) -> Result<()> {
+fn check_alert_filters(browser: &mut Browser, node: &Node) -> Result<()> {
     for path in [
         "alerts?search=severity%3Dcritical",
         "alerts?search=payments+severity!~i.*",
         "#/alerts?filter={alertname=\"Urgent\",severity=~\"c.*\"}",
     ] {
         browser.open(&format!("http://{}/{path}", node.address))?;
-        browser.shows("impact: No payments")?;
-        ensure!(browser.js("document.body.innerText.includes('Minor')")? == false, "{path}");
+        browser.wait_for_text("impact: No payments")?;
+        ensure!(browser.eval_js("document.body.innerText.includes('Minor')")? == false, "{path}");
     }
-    browser.until(&named("a", "Graph"))?;
-    browser.until(&first("a[href='manual?page=operate/runbooks.md#isobarnodedown']")).map(drop)
+    browser.wait_until(&element_with_text("a", "Graph"))?;
+    browser.wait_until(&first_element("a[href='manual?page=operate/runbooks.md#isobarnodedown']")).map(drop)
 }
 
-fn explains_and_completes(browser: &mut Browser, node: &Node) -> Result<()> {
-    shows(browser, node, "graph", &["Execute"])?;
-    browser.press(" ", CTRL)?;
-    browser.until("document.querySelector('[role=option]').textContent.startsWith('up')")?;
-    browser.write("topk(3, ")?;
-    browser.until("document.querySelector('.signature b').textContent === 'vector'")?;
-    browser.write("rate(up[")?;
-    browser.until(&named("[role=option]", "15m"))?;
-    shows(
+fn check_completion_and_explain(browser: &mut Browser, node: &Node) -> Result<()> {
+    expect_page(browser, node, "graph", &["Execute"])?;
+    browser.press_key(" ", CTRL)?;
+    browser.wait_until("document.querySelector('[role=option]').textContent.startsWith('up')")?;
+    browser.type_text("topk(3, ")?;
+    browser.wait_until("document.querySelector('.signature b').textContent === 'vector'")?;
+    browser.type_text("rate(up[")?;
+    browser.wait_until(&element_with_text("[role=option]", "15m"))?;
+
+    expect_page(
         browser,
         node,
         "graph?g0.expr=sum(ALERTS)&g0.tab=explain",
         &["Peak memory", "The query on each shard alone"],
     )?;
-    shows(browser, node, "top-queries", &["Most frequent", "count(ALERTS)", "127.0.0.1"])
+    expect_page(browser, node, "top-queries", &["Most frequent", "count(ALERTS)", "127.0.0.1"])
 }
 
-/// The help of each page is a section of the manual.
-fn links_to_the_manual(browser: &mut Browser, node: &Node) -> Result<()> {
+/// Checks that the help link of each page points to a section of the manual.
+fn check_manual_links(browser: &mut Browser, node: &Node) -> Result<()> {
     let (_, script) = node.get("/ui/app.js")?;
     let links: Vec<&str> = script.split('"').filter(|text| text.contains(".md")).collect();
     ensure!(links.len() > 20);
+
     for link in links {
         let (page, anchor) = link.split_once('#').unwrap_or((link, ""));
-        let text = node.api(&format!("/api/v1/manual?page={page}"))?;
+        let text = node.get_api_data(&format!("/api/v1/manual?page={page}"))?;
         ensure!(
             text.as_str()
                 .context(link.to_owned())?
@@ -112,55 +119,69 @@ fn links_to_the_manual(browser: &mut Browser, node: &Node) -> Result<()> {
             "{link}"
         );
     }
-    shows(browser, node, "manual", &["Isobar documentation"])?;
-    browser.until(&first("td a[href='manual?page=operate/slos.md']")).map(drop)
+
+    expect_page(browser, node, "manual", &["Isobar documentation"])?;
+    browser.wait_until(&first_element("td a[href='manual?page=operate/slos.md']")).map(drop)
 }
 
 #[test]
-fn pages_say_where_alerts_go_and_why_something_failed() -> Result<()> {
-    if !tests::tier("browser", browser::missing()) {
+fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
+    if !tests::tier("browser", browser::unavailable_reason()) {
         return Ok(());
     }
-    let (dir, closed) = (tempfile::tempdir()?, "static_configs: [{targets: ['127.0.0.1:1']}]");
+
+    let (dir, unreachable_target) = (tempfile::tempdir()?, "static_configs: [{targets: ['127.0.0.1:1']}]");
     std::fs::write(dir.path().join("rules.yml"), RULES)?;
     std::fs::write(dir.path().join("am.yml"), ROUTES)?;
     let common = format!(
-        "rule_files: [rules.yml]\nscrape_configs: [{{job_name: a, scrape_interval: 1s, {closed}}}]\n"
+        "rule_files: [rules.yml]\nscrape_configs: [{{job_name: a, scrape_interval: 1s, {unreachable_target}}}]\n"
     );
-    let flag = config(dir.path(), &format!("{common}alerting: {{alertmanagers: [{{{closed}}}]}}"))?;
+    let flag = write_config(
+        dir.path(),
+        &format!("{common}alerting: {{alertmanagers: [{{{unreachable_target}}}]}}"),
+    )?;
     let mut node = Node::start(&dir.path().join("data"), &[&flag, "--rules.alert.resend-delay=1s"])?;
-    let wait = |node: &mut Node, path: &str, text: &str| {
+
+    let wait_for_body = |node: &mut Node, path: &str, text: &str| {
         node.eventually(Duration::from_secs(60), text, |node| {
             Ok(node.get(path)?.1.contains(text).then_some(()))
         })
     };
-    wait(&mut node, "/api/v1/query?query=count(ALERTS)*count(up)", "\"2\"")?;
-    wait(&mut node, "/api/v1/alertmanagers", "127.0.0.1:1")?;
+    wait_for_body(&mut node, "/api/v1/query?query=count(ALERTS)*count(up)", "\"2\"")?;
+    wait_for_body(&mut node, "/api/v1/alertmanagers", "127.0.0.1:1")?;
+
     let mut browser = Browser::start()?;
-    shows(&mut browser, &node, "alerts", &["sent to an external Alertmanager", "Minor"])?;
-    ensure!(browser.js("document.body.innerText.includes('No notifications')")? == false);
-    shows(&mut browser, &node, "silences?new=1", &["have no effect"])?;
-    browser.until(&format!(
+    expect_page(&mut browser, &node, "alerts", &["sent to an external Alertmanager", "Minor"])?;
+    ensure!(browser.eval_js("document.body.innerText.includes('No notifications')")? == false);
+    expect_page(&mut browser, &node, "silences?new=1", &["have no effect"])?;
+    browser.wait_until(&format!(
         "{}.disabled && !document.querySelector('dialog')",
-        named("button", "New silence")
+        element_with_text("button", "New silence")
     ))?;
-    shows(
+
+    expect_page(
         &mut browser,
         &node,
         "targets",
         &["1 job, 1 target", "\": failed to connect: Connection refused (nothing listens on that port)"],
     )?;
-    shows(&mut browser, &node, "tsdb-status", &["Samples per second", " free of "])?;
-    explains_and_completes(&mut browser, &node)?;
-    links_to_the_manual(&mut browser, &node)?;
-    filters_alerts(&mut browser, &node)?;
+    expect_page(&mut browser, &node, "tsdb-status", &["Samples per second", " free of "])?;
+    check_completion_and_explain(&mut browser, &node)?;
+    check_manual_links(&mut browser, &node)?;
+    check_alert_filters(&mut browser, &node)?;
 
-    config(dir.path(), &format!("{common}isobar: {{alertmanager_file: am.yml}}"))?;
+    write_config(dir.path(), &format!("{common}isobar: {{alertmanager_file: am.yml}}"))?;
     node.signal("HUP")?;
-    wait(&mut node, "/api/v2/alerts/groups", "pager")?;
-    shows(&mut browser, &node, "routing?labels=severity%3Dcritical,team%3Ddb", &["Receivers: pager, db"])?;
-    filters_alerts(&mut browser, &node)?;
-    config(dir.path(), "rule_file: []")?;
+    wait_for_body(&mut node, "/api/v2/alerts/groups", "pager")?;
+    expect_page(
+        &mut browser,
+        &node,
+        "routing?labels=severity%3Dcritical,team%3Ddb",
+        &["Receivers: pager, db"],
+    )?;
+    check_alert_filters(&mut browser, &node)?;
+
+    write_config(dir.path(), "rule_file: []")?;
     node.signal("HUP")?;
-    shows(&mut browser, &node, "flags", &["prometheus.yml:1:1", "did you mean rule_files"])
+    expect_page(&mut browser, &node, "flags", &["prometheus.yml:1:1", "did you mean rule_files"])
 }

@@ -1,4 +1,5 @@
-//! Dashboard transformations, applied in the browser to small frames. `dashboards` covers the others with whole panels.
+//! Dashboard transformations, applied in the browser to small frames. The `dashboards` module
+//! covers the remaining transformations with complete panels.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -6,8 +7,9 @@ use tests::node::Node;
 
 use super::browser::{self, Browser};
 
-/// The input frames, the transformation, its options, and the name and values of each resulting field.
-fn cases() -> Vec<(Value, &'static str, Value, Value)> {
+/// Returns the test cases: the input frames, the transformation, its options, and the name and
+/// values of each resulting field.
+fn transformation_cases() -> Vec<(Value, &'static str, Value, Value)> {
     let hosts = json!([
         {"name": "host", "type": "string", "values": ["a", "b", "c"]},
         {"name": "zone", "type": "string", "values": ["x", "y", "x"]},
@@ -92,20 +94,21 @@ fn cases() -> Vec<(Value, &'static str, Value, Value)> {
 
 #[test]
 fn transformations_return_the_expected_fields() -> Result<()> {
-    if !tests::tier("browser", browser::missing()) {
+    if !tests::tier("browser", browser::unavailable_reason()) {
         return Ok(());
     }
+
     let directory = tempfile::tempdir()?;
     let node = Node::start(&directory.path().join("data"), &["--config.file=/dev/null"])?;
     let mut browser = Browser::start()?;
-    super::shows(&mut browser, &node, "dashboards?uid=isobar-overview", &["Refresh"])?;
-    let module = browser.until(
+    super::expect_page(&mut browser, &node, "dashboards?uid=isobar-overview", &["Refresh"])?;
+    let module = browser.wait_until(
         "performance.getEntriesByType('resource').find(({ name }) => name.includes('/transform.js'))?.name",
     )?;
 
-    for (frames, id, options, expected) in cases() {
+    for (frames, id, options, expected) in transformation_cases() {
         let steps = json!([{"id": id, "options": options}]);
-        let result = browser.js(&format!(
+        let result = browser.eval_js(&format!(
             "import({module}).then(({{ transformer }}) => transformer({steps})({frames})
                 .map((frame) => frame.map(({{ name, values }}) => [name, ...values])))"
         ))?;

@@ -1,37 +1,43 @@
-//! Where other stores differ from Isobar.
+//! Regions that are not Isobar, where their behaviour differs from Isobar's.
 
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tests::peer::{prometheus, start_prometheus};
-use tests::sink::mock;
+use tests::peer::{debian_prometheus, start_prometheus};
+use tests::sink::start_mock_server;
 use tests::tier;
 use tests::wire::WriteRequest;
 
-use super::{asking, frontend, listed, write_to};
+use super::{query_path, region_entry, start_frontend, write_to_address};
 
 #[test]
-fn external_labels_of_a_prometheus_are_labels_like_others() -> Result<()> {
-    let program = prometheus();
-    if !tier("peers", program.as_ref().err().cloned()) {
+fn external_labels_of_a_prometheus_behave_like_other_labels() -> Result<()> {
+    let binary = debian_prometheus();
+    if !tier("peers", binary.as_ref().err().cloned()) {
         return Ok(());
     }
-    let (Ok(program), folder) = (program, tempfile::tempdir()?) else { return Ok(()) };
-    let home = folder.path().join("p");
-    let (_prometheus, address) = start_prometheus(&program, &home, "--web.enable-lifecycle")?;
+
+    let (Ok(binary), dir) = (binary, tempfile::tempdir()?) else { return Ok(()) };
+    let home = dir.path().join("p");
+    let (_prometheus, address) = start_prometheus(&binary, &home, "--web.enable-lifecycle")?;
     std::fs::write(home.join("prometheus.yml"), "global: {external_labels: {cluster: eu}}")?;
     ensure!(Client::new(&address).request("POST", "/-/reload", &[], &[])?.0 == 200);
+
     let now = SystemClock::new().now_ms() - 1_000;
-    let request = WriteRequest::default().series(&[("__name__", "m"), ("job", "a")], &[(now, 1.0)], None);
-    write_to(
+    let request =
+        WriteRequest::default().with_series(&[("__name__", "m"), ("job", "a")], &[(now, 1.0)], None);
+    write_to_address(
         &address,
-        &request.series(&[("__name__", "m"), ("cluster", "us"), ("job", "b")], &[(now, 1.0)], None).body(),
+        &request
+            .with_series(&[("__name__", "m"), ("cluster", "us"), ("job", "b")], &[(now, 1.0)], None)
+            .body(),
     )?;
-    let node = frontend(folder.path(), "frontend", &[listed("old", &address, "kind: prometheus")])?;
+
+    let node = start_frontend(dir.path(), "frontend", &[region_entry("old", &address, "kind: prometheus")])?;
     for (selector, clusters) in [
         ("m", &["eu", "us"][..]),
         ("{cluster='eu'}", &["eu"]),
@@ -41,8 +47,9 @@ fn external_labels_of_a_prometheus_are_labels_like_others() -> Result<()> {
         ("m{cluster=''}", &[]),
     ] {
         let count = Some(clusters.len() as f64).filter(|count| *count > 0.0);
-        ensure!(node.value(&format!("count({selector})"), None)? == count, "{selector}");
-        let list = |path: &str| node.api(&format!("/api/v1/{path}?match[]={}", encoded(selector)));
+        ensure!(node.query_value(&format!("count({selector})"), None)? == count, "{selector}");
+        let list =
+            |path: &str| node.get_api_data(&format!("/api/v1/{path}?match[]={}", percent_encode(selector)));
         ensure!(list("label/cluster/values")? == json!(clusters), "{selector}");
         ensure!(list("series")?.as_array().map(Vec::len) == Some(clusters.len()), "{selector}");
         ensure!(list("labels")?.to_string().contains("cluster") != clusters.is_empty(), "{selector}");
@@ -51,30 +58,36 @@ fn external_labels_of_a_prometheus_are_labels_like_others() -> Result<()> {
 }
 
 #[test]
-fn markers_warnings_and_tenants_of_other_stores() -> Result<()> {
-    let (folder, now) = (tempfile::tempdir()?, SystemClock::new().now_ms() / 1_000);
-    let seen = Arc::new(Mutex::new(String::new()));
-    let last = Arc::clone(&seen);
-    let store = mock(move |head, body| {
-        *last.lock() = format!("{head}{}", String::from_utf8_lossy(body));
-        let series = |pod, last| json!({"metric": {"__name__": "m", "pod": pod}, "values": [[now - 20, "1"], [now - 10, last]]});
+fn stale_markers_warnings_and_tenant_headers_of_other_stores_are_handled() -> Result<()> {
+    let (dir, now) = (tempfile::tempdir()?, SystemClock::new().now_ms() / 1_000);
+    let last_request = Arc::new(Mutex::new(String::new()));
+    let recorded_request = Arc::clone(&last_request);
+    let store = start_mock_server(move |head, body| {
+        *recorded_request.lock() = format!("{head}{}", String::from_utf8_lossy(body));
+        let series = |pod, last_value| json!({"metric": {"__name__": "m", "pod": pod}, "values": [[now - 20, "1"], [now - 10, last_value]]});
         let matrix = json!({"result": [series("runs", "2"), series("ended", "NaN")]});
         let data = if head.contains("/api/v1/query") { matrix } else { json!([]) };
         (200, json!({"data": data, "warnings": ["a store is slow"]}).to_string())
     })?;
+
     let keys = "kind: victoriametrics, http_headers: {X-Scope-OrgID: {values: [prod]}}";
-    let inner = frontend(folder.path(), "inner", &[listed("vm", &store, keys)])?;
-    ensure!(inner.value("sum(m)", None)? == Some(2.0));
-    let outer = frontend(folder.path(), "outer", &[listed("west", &inner.address, "kind: federation")])?;
+    let inner = start_frontend(dir.path(), "inner", &[region_entry("vm", &store, keys)])?;
+    ensure!(inner.query_value("sum(m)", None)? == Some(2.0));
+    let outer =
+        start_frontend(dir.path(), "outer", &[region_entry("west", &inner.address, "kind: federation")])?;
     for (node, warning) in
         [(&inner, "region vm: a store is slow"), (&outer, "region west: region vm: a store is slow")]
     {
-        for path in [&asking("m"), "/api/v1/labels"] {
-            let answer: Value = serde_json::from_str(&node.get(path)?.1)?;
-            ensure!(answer["warnings"] == json!([warning]) && answer["missingRegions"].is_null(), "{answer}");
+        for path in [&query_path("m"), "/api/v1/labels"] {
+            let response: Value = serde_json::from_str(&node.get(path)?.1)?;
+            ensure!(
+                response["warnings"] == json!([warning]) && response["missingRegions"].is_null(),
+                "{response}"
+            );
         }
     }
-    let request = seen.lock().to_ascii_lowercase();
+
+    let request = last_request.lock().to_ascii_lowercase();
     let tenants: Vec<&str> = request.lines().filter(|line| line.starts_with("x-scope-orgid")).collect();
     ensure!(tenants == ["x-scope-orgid: prod"] && request.contains("start=1.000"), "{request}");
     Ok(())

@@ -4,38 +4,39 @@ use std::ops::Range;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tests::node::Node;
-use tests::peer::{Helper, of_prometheus3, start_prometheus};
+use tests::peer::{ChildGuard, prometheus3_binary, start_prometheus};
 use tests::tier;
 use tests::wire::WriteRequest;
 
-use super::{PATIENCE, asking, listed, metric, standalone_frontend, write_to};
+use super::{TIMEOUT, metric_value, query_path, region_entry, start_standalone_frontend, write_to_address};
 
 const INTERVAL_MS: i64 = 15_000;
 const SCRAPES: i64 = 200;
 
 struct Prometheus {
-    _process: Helper,
+    _process: ChildGuard,
     address: String,
 }
 
 fn prometheus_binary() -> Option<String> {
-    let binary = of_prometheus3("prometheus");
+    let binary = prometheus3_binary("prometheus");
     tier("peers", binary.as_ref().err().cloned()).then(|| binary.ok()).flatten()
 }
 
-fn start(binary: &str, dir: &Path, config: &str) -> Result<Prometheus> {
+fn start_configured_prometheus(binary: &str, dir: &Path, config: &str) -> Result<Prometheus> {
     let (process, address) = start_prometheus(binary, dir, "--web.enable-lifecycle")?;
     std::fs::write(dir.join("prometheus.yml"), config)?;
     ensure!(Client::new(&address).request("POST", "/-/reload", &[], &[])?.0 == 200);
     Ok(Prometheus { _process: process, address })
 }
 
-/// Writes a counter that grows by 10 a second for each target, without the scrapes of its gap. The server's clock is
-/// `skew_ms` behind, and it scrapes half as much later than the full interval.
+/// Writes a counter that grows by 10 per second for each target, omitting the scrapes in the
+/// target's gap. The server's clock is `skew_ms` behind, and its scrapes are delayed by half of
+/// `skew_ms`.
 fn write_counters(server: &Prometheus, start_ms: i64, skew_ms: i64, gaps: [Range<i64>; 2]) -> Result<()> {
     let mut request = WriteRequest::default();
     for (instance, gap) in ["one", "two"].into_iter().zip(gaps) {
@@ -43,19 +44,19 @@ fn write_counters(server: &Prometheus, start_ms: i64, skew_ms: i64, gaps: [Range
         let samples: Vec<_> =
             times.map(|time| (start_ms + time - skew_ms, 1e6 + time as f64 / 100.0)).collect();
         let labels = [("__name__", "orders_total"), ("instance", instance), ("service.name", "shop")];
-        request = request.series(&labels, &samples, None);
+        request = request.with_series(&labels, &samples, None);
     }
-    write_to(&server.address, &request.body())
+    write_to_address(&server.address, &request.body())
 }
 
-fn pair(a: &Prometheus, b: &Prometheus) -> String {
+fn ha_pair_entry(a: &Prometheus, b: &Prometheus) -> String {
     format!(
         "{{name: eu, kind: prometheus, hedge_after: 20s, timeout: 1m, endpoints: ['http://{}', 'http://{}']}}",
         a.address, b.address
     )
 }
 
-fn response(frontend: &Node, path: &str) -> Result<Value> {
+fn get_json(frontend: &Node, path: &str) -> Result<Value> {
     Ok(serde_json::from_str(&frontend.get(path)?.1)?)
 }
 
@@ -65,40 +66,41 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
     let dir = tempfile::tempdir()?;
     let replica = |name| {
         let config = format!("global: {{external_labels: {{cluster: eu, prometheus_replica: {name}}}}}");
-        start(&binary, &dir.path().join(name), &config)
+        start_configured_prometheus(&binary, &dir.path().join(name), &config)
     };
     let (a, b) = (replica("a")?, replica("b")?);
 
-    // From scrape 60 to 80, each replica misses another target.
+    // From scrape 60 to 80, the two replicas miss different targets.
     let start_s = SystemClock::new().now_ms() / 1_000 - SCRAPES * 15;
     write_counters(&a, start_s * 1_000, 0, [40..80, 120..160])?;
     write_counters(&b, start_s * 1_000, 2_000, [0..0, 60..100])?;
 
-    let copies = [
-        listed("a", &a.address, "kind: prometheus"),
-        listed("b", &b.address, "kind: prometheus, copies_of: [a]"),
+    let replica_regions = [
+        region_entry("a", &a.address, "kind: prometheus"),
+        region_entry("b", &b.address, "kind: prometheus, copies_of: [a]"),
     ];
     let file = dir.path().join("copies.yml");
-    let regions = copies.join(", ");
+    let regions = replica_regions.join(", ");
     std::fs::write(
         &file,
         format!("isobar: {{ha: {{enabled: true}}, federation: {{regions: [{regions}]}}}}"),
     )?;
-    let of_copies = Node::start(
+    let replicas_frontend = Node::start(
         &dir.path().join("unused"),
         &["--role=query", &format!("--config.file={}", file.display())],
     )?;
-    let of_pair = standalone_frontend(dir.path(), &[pair(&a, &b)], &[])?;
+    let pair_frontend = start_standalone_frontend(dir.path(), &[ha_pair_entry(&a, &b)], &[])?;
 
     let times = format!("start={}&end={}&step=20", start_s + 300, start_s + 2_900);
-    for frontend in [&of_pair, &of_copies] {
+    for frontend in [&pair_frontend, &replicas_frontend] {
         for (query, expected) in [
             ("sum(rate(orders_total[2m]))", 19.0..=21.0),
             ("avg(rate(orders_total[2m] offset 1m))", 9.0..=10.5),
             ("sum(count_over_time(orders_total[2m]))", 14.0..=18.0),
             ("count(orders_total)", 2.0..=2.0),
         ] {
-            let data = frontend.api(&format!("/api/v1/query_range?{times}&query={}", encoded(query)))?;
+            let data = frontend
+                .get_api_data(&format!("/api/v1/query_range?{times}&query={}", percent_encode(query)))?;
             let points = data["result"][0]["values"].as_array().into_iter().flatten();
             let values: Vec<f64> = points.filter_map(|point| point[1].as_str()?.parse().ok()).collect();
             ensure!(
@@ -107,17 +109,17 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
             );
         }
     }
-    ensure!(of_pair.api("/api/v1/label/U__service_2e_name/values")? == json!(["shop"]));
+    ensure!(pair_frontend.get_api_data("/api/v1/label/U__service_2e_name/values")? == json!(["shop"]));
 
-    let query = asking("orders_total{instance='one'}");
-    let before = response(&of_pair, &query)?;
+    let query = query_path("orders_total{instance='one'}");
+    let before = get_json(&pair_frontend, &query)?;
     drop(a);
-    let after = response(&of_pair, &query)?;
+    let after = get_json(&pair_frontend, &query)?;
     let labels = &before["data"]["result"][0]["metric"];
     ensure!(labels["cluster"] == "eu" && labels["prometheus_replica"].is_null(), "{before}");
     ensure!(before["warnings"].is_null() && after["data"]["result"][0]["metric"] == *labels, "{after}");
     ensure!(after["warnings"][0].to_string().contains("a replica was not read"), "{after}");
-    ensure!(metric(&of_pair, "isobar_region_failures_total{region=\"eu\"}")? < 1.0);
+    ensure!(metric_value(&pair_frontend, "isobar_region_failures_total{region=\"eu\"}")? < 1.0);
     Ok(())
 }
 
@@ -129,25 +131,29 @@ fn aggregations_see_the_scrapes_of_both_replicas_and_a_targets_own_replica_label
 
     let replica = |number: i64, outage: Range<i64>| -> Result<Prometheus> {
         let config = format!("global: {{external_labels: {{replica: '{number}'}}}}");
-        let server = start(&binary, &dir.path().join(number.to_string()), &config)?;
+        let server = start_configured_prometheus(&binary, &dir.path().join(number.to_string()), &config)?;
         let scrapes = |gap: &Range<i64>, value: fn(i64) -> f64| -> Vec<(i64, f64)> {
             let numbers = (0..40).filter(|n| !gap.contains(n));
             numbers.map(|n| (end_ms - (39 - n) * INTERVAL_MS - 1_000, value(n))).collect()
         };
 
         let probes = scrapes(&outage, |n| if (21..27).contains(&n) { 0.0 } else { 1.0 });
-        let mut request = WriteRequest::default().series(&[("__name__", "probe_success")], &probes, None);
+        let mut request =
+            WriteRequest::default().with_series(&[("__name__", "probe_success")], &probes, None);
         for (target, name) in [(0, "0"), (1, "1")] {
             let missed = if target == number { 38..39 } else { 0..0 };
             let orders = scrapes(&missed, |n| 150.0 * n as f64);
-            request = request.series(&[("__name__", "orders_total"), ("instance", name)], &orders, None);
-            request = request.series(&[("__name__", "lag"), ("replica", name)], &[(end_ms, 10.0)], None);
+            request = request.with_series(&[("__name__", "orders_total"), ("instance", name)], &orders, None);
+            request = request.with_series(&[("__name__", "lag"), ("replica", name)], &[(end_ms, 10.0)], None);
         }
-        write_to(&server.address, &request.series(&[("__name__", "lag")], &[(end_ms, 1.0)], None).body())?;
+        write_to_address(
+            &server.address,
+            &request.with_series(&[("__name__", "lag")], &[(end_ms, 1.0)], None).body(),
+        )?;
         Ok(server)
     };
     let servers = [replica(0, 20..28)?, replica(1, 8..16)?];
-    let frontend = standalone_frontend(dir.path(), &[pair(&servers[0], &servers[1])], &[])?;
+    let frontend = start_standalone_frontend(dir.path(), &[ha_pair_entry(&servers[0], &servers[1])], &[])?;
 
     for (query, expected) in [
         ("min(min_over_time(probe_success[10m]))", 0.0),
@@ -158,11 +164,11 @@ fn aggregations_see_the_scrapes_of_both_replicas_and_a_targets_own_replica_label
         ("sum(lag{replica!='0'})", 11.0),
         ("sum(lag{replica=''})", 1.0),
     ] {
-        let data = frontend.api(&format!("{}&time={}", asking(query), end_ms / 1_000))?;
+        let data = frontend.get_api_data(&format!("{}&time={}", query_path(query), end_ms / 1_000))?;
         let value: f64 = data["result"][0]["value"][1].as_str().unwrap_or("NaN").parse()?;
         ensure!((value - expected).abs() < 1e-9, "{query}: {data}");
     }
-    ensure!(frontend.api("/api/v1/series?match[]=lag")?.as_array().map(Vec::len) == Some(3));
+    ensure!(frontend.get_api_data("/api/v1/series?match[]=lag")?.as_array().map(Vec::len) == Some(3));
     Ok(())
 }
 
@@ -175,12 +181,13 @@ fn a_targets_own_replica_label_is_kept_on_servers_with_a_remote_store() -> Resul
         let mut request = WriteRequest::default();
         for (name, replica) in series {
             let labels = [("__name__", *name), ("replica", *replica)];
-            request = request.series(&labels[..2 - usize::from(replica.is_empty())], &[(now_ms, 10.0)], None);
+            request =
+                request.with_series(&labels[..2 - usize::from(replica.is_empty())], &[(now_ms, 10.0)], None);
         }
-        write_to(&server.address, &request.body())
+        write_to_address(&server.address, &request.body())
     };
 
-    let archive = start(&binary, &dir.path().join("archive"), "")?;
+    let archive = start_configured_prometheus(&binary, &dir.path().join("archive"), "")?;
     write(&archive, &[("archived", "0"), ("archived", "1"), ("both", "0"), ("both", "1")])?;
     let replica = |name: &str, is_filtered: bool| -> Result<Prometheus> {
         let config = format!(
@@ -188,13 +195,14 @@ fn a_targets_own_replica_label_is_kept_on_servers_with_a_remote_store() -> Resul
 remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true, filter_external_labels: {is_filtered}}}]",
             archive.address
         );
-        let server = start(&binary, &dir.path().join(format!("{name}-{is_filtered}")), &config)?;
+        let server =
+            start_configured_prometheus(&binary, &dir.path().join(format!("{name}-{is_filtered}")), &config)?;
         write(&server, &[("lag", "0"), ("lag", "1"), ("lag", "2"), ("plain", "")])?;
         write(&server, &[("both", "0"), ("both", "1"), ("both", "2")])?;
         Ok(server)
     };
     let servers = [replica("0", true)?, replica("1", true)?];
-    let frontend = standalone_frontend(dir.path(), &[pair(&servers[0], &servers[1])], &[])?;
+    let frontend = start_standalone_frontend(dir.path(), &[ha_pair_entry(&servers[0], &servers[1])], &[])?;
 
     for (query, expected) in [
         ("sum(lag)", "30"),
@@ -205,20 +213,22 @@ remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true, filter_external
         ("sum(archived{replica!='2'})", "10"),
         ("sum(both{replica='2'})", "10"),
     ] {
-        let response = response(&frontend, &asking(query))?;
+        let response = get_json(&frontend, &query_path(query))?;
         let value = &response["data"]["result"][0]["value"][1];
         ensure!(value == expected && response["warnings"].is_null(), "{query}: {response}");
     }
 
-    // Each server reads one of these back from the archive, and removes its label.
-    let (status, body) = frontend.get(&asking("sum(both)"))?;
+    // Each server reads one of the `both` series back from the archive and removes its `replica`
+    // label.
+    let (status, body) = frontend.get(&query_path("sum(both)"))?;
     ensure!(status != 200 && body.contains("a name or value that no target uses"), "{status} {body}");
 
-    // These servers show the archive's labels as the series' own.
+    // These servers do not filter external labels, so they return the archived series with their
+    // labels intact.
     let servers = [replica("0", false)?, replica("1", false)?];
-    let frontend = standalone_frontend(dir.path(), &[pair(&servers[0], &servers[1])], &[])?;
+    let frontend = start_standalone_frontend(dir.path(), &[ha_pair_entry(&servers[0], &servers[1])], &[])?;
     for (query, expected) in [("sum(archived)", 20.0), ("sum(both)", 30.0), ("sum(plain)", 10.0)] {
-        ensure!(frontend.value(query, None)? == Some(expected), "{query}");
+        ensure!(frontend.query_value(query, None)? == Some(expected), "{query}");
     }
     Ok(())
 }
@@ -232,19 +242,23 @@ fn the_alertmanager_api_lists_the_firing_alerts_of_a_prometheus() -> Result<()> 
         dir.path().join("rules.yml"),
         format!("groups: [{{name: g, interval: 1s, rules: {rules}}}]"),
     )?;
-    let server = start(&binary, &dir.path().join("eu"), "rule_files: [../rules.yml]")?;
-    let mut frontend =
-        standalone_frontend(dir.path(), &[listed("eu", &server.address, "kind: prometheus")], &[])?;
 
-    let alerts = frontend.eventually(PATIENCE, "the alert fires", |frontend| {
-        Ok(Some(response(frontend, "/api/v2/alerts")?).filter(|alerts| alerts[0].is_object()))
+    let server = start_configured_prometheus(&binary, &dir.path().join("eu"), "rule_files: [../rules.yml]")?;
+    let mut frontend = start_standalone_frontend(
+        dir.path(),
+        &[region_entry("eu", &server.address, "kind: prometheus")],
+        &[],
+    )?;
+
+    let alerts = frontend.eventually(TIMEOUT, "the alert fires", |frontend| {
+        Ok(Some(get_json(frontend, "/api/v2/alerts")?).filter(|alerts| alerts[0].is_object()))
     })?;
     ensure!(alerts[0]["labels"] == json!({"alertname": "Down", "__region__": "eu"}), "{alerts}");
     ensure!(alerts[0]["external"] == true && alerts[1].is_null(), "{alerts}");
-    let groups = response(&frontend, "/api/v2/alerts/groups")?;
+    let groups = get_json(&frontend, "/api/v2/alerts/groups")?;
     ensure!(groups[0]["alerts"][0]["fingerprint"] == alerts[0]["fingerprint"], "{groups}");
     for filter in ["filter=alertname%3DOther", "filter=__region__%3Dus", "active=false", "receiver=team"] {
-        ensure!(response(&frontend, &format!("/api/v2/alerts?{filter}"))? == json!([]), "{filter}");
+        ensure!(get_json(&frontend, &format!("/api/v2/alerts?{filter}"))? == json!([]), "{filter}");
     }
 
     drop(server);
@@ -253,30 +267,36 @@ fn the_alertmanager_api_lists_the_firing_alerts_of_a_prometheus() -> Result<()> 
 }
 
 #[test]
-fn servers_that_are_not_what_the_list_says_are_errors_and_warnings_are_passed_on() -> Result<()> {
+fn misconfigured_regions_are_errors_and_warnings_are_forwarded() -> Result<()> {
     let Some(binary) = prometheus_binary() else { return Ok(()) };
     let dir = tempfile::tempdir()?;
-    let archive = start(&binary, &dir.path().join("archive"), "global: {external_labels: {cluster: us}}")?;
+    let archive = start_configured_prometheus(
+        &binary,
+        &dir.path().join("archive"),
+        "global: {external_labels: {cluster: us}}",
+    )?;
     let config =
         format!("remote_read: [{{url: 'http://{}/api/v1/read', read_recent: true}}]", archive.address);
-    let eu = start(&binary, &dir.path().join("eu"), &config)?;
+    let eu = start_configured_prometheus(&binary, &dir.path().join("eu"), &config)?;
 
-    let twice = ["a", "b"].map(|name| listed(name, &eu.address, "kind: prometheus"));
-    for (regions, error) in
-        [(&[pair(&eu, &archive)][..], "are not replicas"), (&twice, "the same cluster as region")]
-    {
-        let (status, body) = standalone_frontend(dir.path(), regions, &[])?.get(&asking("sum(up)"))?;
+    let duplicates = ["a", "b"].map(|name| region_entry(name, &eu.address, "kind: prometheus"));
+    for (regions, error) in [
+        (&[ha_pair_entry(&eu, &archive)][..], "are not replicas"),
+        (&duplicates, "the same cluster as region"),
+    ] {
+        let (status, body) =
+            start_standalone_frontend(dir.path(), regions, &[])?.get(&query_path("sum(up)"))?;
         ensure!(status == 503 && body.contains(error), "{status} {body}");
     }
 
-    let frontend = standalone_frontend(dir.path(), &twice[..1], &["--query.lookback-delta=1m"])?;
-    let status = frontend.api("/api/v1/federation/status")?;
+    let frontend = start_standalone_frontend(dir.path(), &duplicates[..1], &["--query.lookback-delta=1m"])?;
+    let status = frontend.get_api_data("/api/v1/federation/status")?;
     ensure!(status["regions"][0]["warnings"][0].to_string().contains("lookback delta is 5m"), "{status}");
 
-    ensure!(response(&frontend, &asking("up"))?["warnings"].is_null());
+    ensure!(get_json(&frontend, &query_path("up"))?["warnings"].is_null());
     drop(archive);
     for query in ["sum(up)", "up"] {
-        let response = response(&frontend, &asking(query))?;
+        let response = get_json(&frontend, &query_path(query))?;
         ensure!(response["warnings"][0].to_string().contains("region a: "), "{query}: {response}");
     }
     Ok(())

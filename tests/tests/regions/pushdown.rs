@@ -1,19 +1,22 @@
-//! What other stores and other versions evaluate, and when raw series are fetched instead.
+//! Pushdown of queries to other stores and other versions, and the fallback to fetching raw series.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 
 use anyhow::{Result, ensure};
-use benches::http::{Client, encoded};
+use benches::http::{Client, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
-use tests::peer::{of_prometheus3, start_prometheus};
-use tests::sink::mock;
+use tests::peer::{prometheus3_binary, start_prometheus};
+use tests::sink::start_mock_server;
 use tests::tier;
 
-use super::{REGIONS, alone, body, compare, listed, metric, standalone_frontend, write, write_to};
+use super::{
+    REGIONS, ensure_same_results, metric_value, region_entry, region_write_body, start_single_node,
+    start_standalone_frontend, write_to_address, write_to_node,
+};
 
-const PUSHED: [&str; 9] = [
+const PUSHDOWN_QUERIES: [&str; 9] = [
     "sum by (job) (rate(req_total[1m]))",
     "avg by (path) (increase(req_total[50s] offset 10s))",
     "sum by (region, __region__) (irate(req_total[1m]) * 8)",
@@ -39,38 +42,41 @@ fn is_close(a: &Value, b: &Value) -> bool {
 }
 
 #[test]
-fn prometheus_aggregates_to_the_result_over_its_raw_series() -> Result<()> {
-    let program = of_prometheus3("prometheus");
-    let (true, Ok(program)) = (tier("peers", program.as_ref().err().cloned()), program) else {
+fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
+    let binary = prometheus3_binary("prometheus");
+    let (true, Ok(binary)) = (tier("peers", binary.as_ref().err().cloned()), binary) else {
         return Ok(());
     };
+
     let (dir, now, mut servers) = (tempfile::tempdir()?, SystemClock::new().now_ms() / 1_000, Vec::new());
     for region in &REGIONS[..2] {
         let home = dir.path().join(region.0);
-        let (process, address) = start_prometheus(&program, &home, "--web.enable-lifecycle")?;
+        let (process, address) = start_prometheus(&binary, &home, "--web.enable-lifecycle")?;
         std::fs::write(home.join("prometheus.yml"), "global: {external_labels: {region: external}}")?;
         ensure!(Client::new(&address).request("POST", "/-/reload", &[], &[])?.0 == 200);
         // Half of the series have their own value of the external label.
-        [false, true]
-            .into_iter()
-            .try_for_each(|own| write_to(&address, &body(*region, own, now * 1_000, 0.1)))?;
+        [false, true].into_iter().try_for_each(|with_region_label| {
+            write_to_address(&address, &region_write_body(*region, with_region_label, now * 1_000, 0.1))
+        })?;
         servers.push((region.0, address, process));
     }
+
     let start = |keys| {
-        standalone_frontend(
+        start_standalone_frontend(
             dir.path(),
-            &Vec::from_iter(servers.iter().map(|(name, address, _)| listed(name, address, keys))),
+            &Vec::from_iter(servers.iter().map(|(name, address, _)| region_entry(name, address, keys))),
             &[],
         )
     };
     let (pushed, raw) = (start("kind: prometheus")?, start("kind: prometheus, pushdown: never")?);
-    for query in PUSHED {
+
+    for query in PUSHDOWN_QUERIES {
         for times in [
             format!("query?time={now}"),
             format!("query_range?start={}&end={}&step=12.5&lookback_delta=30s", now - 320, now + 80),
         ] {
-            let path = format!("/api/v1/{times}&stats=true&query={}", encoded(query));
-            let (found, expected) = (pushed.api(&path)?, raw.api(&path)?);
+            let path = format!("/api/v1/{times}&stats=true&query={}", percent_encode(query));
+            let (found, expected) = (pushed.get_api_data(&path)?, raw.get_api_data(&path)?);
             ensure!(
                 is_close(&found["result"], &expected["result"]) && found["result"][0].is_object(),
                 "{query}:\n{found}\n{expected}"
@@ -79,12 +85,13 @@ fn prometheus_aggregates_to_the_result_over_its_raw_series() -> Result<()> {
             ensure!(samples(&found) < samples(&expected), "{query} is not pushed down: {found}");
         }
     }
-    ensure!(metric(&pushed, "isobar_region_pushdown_fallbacks_total{region=\"eu\"}")? < 1.0);
+    ensure!(metric_value(&pushed, "isobar_region_pushdown_fallbacks_total{region=\"eu\"}")? < 1.0);
     Ok(())
 }
 
-/// A relay after which each query fragment has a language version that no node supports.
-fn from_the_future(upstream: String) -> Result<String> {
+/// Starts a relay to `upstream` that gives each query fragment a language version that no node
+/// supports. Returns its address.
+fn start_unsupported_version_relay(upstream: String) -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?.to_string();
     let relay = move |client: TcpStream| -> std::io::Result<()> {
@@ -92,6 +99,7 @@ fn from_the_future(upstream: String) -> Result<String> {
         server.set_nodelay(true)?;
         let (mut from, mut to) = (server.try_clone()?, client.try_clone()?);
         std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+
         let mut sent = Vec::new();
         for byte in std::io::BufReader::new(client).bytes() {
             // The body of a fragment begins with the version of its encoding.
@@ -100,6 +108,7 @@ fn from_the_future(upstream: String) -> Result<String> {
         }
         Ok(())
     };
+
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let relay = relay.clone();
@@ -112,25 +121,34 @@ fn from_the_future(upstream: String) -> Result<String> {
 #[test]
 fn a_region_with_another_language_version_returns_raw_series() -> Result<()> {
     let (dir, now) = (tempfile::tempdir()?, SystemClock::new().now_ms());
-    let (whole, eu, us) = (alone(dir.path(), "whole")?, alone(dir.path(), "eu")?, alone(dir.path(), "us")?);
+    let (reference, eu, us) = (
+        start_single_node(dir.path(), "whole")?,
+        start_single_node(dir.path(), "eu")?,
+        start_single_node(dir.path(), "us")?,
+    );
     for (node, region) in [(&eu, REGIONS[1]), (&us, REGIONS[2])] {
-        write(node, &body(region, false, now, 0.1))?;
-        write(&whole, &body(region, true, now, 0.1))?;
+        write_to_node(node, &region_write_body(region, false, now, 0.1))?;
+        write_to_node(&reference, &region_write_body(region, true, now, 0.1))?;
     }
-    let regions = [listed("eu", &from_the_future(eu.address.clone())?, ""), listed("us", &us.address, "")];
-    let frontend = standalone_frontend(dir.path(), &regions, &[])?;
-    compare(&whole, &frontend, now)?;
-    let fallbacks =
-        |region| metric(&frontend, &format!("isobar_region_pushdown_fallbacks_total{{region=\"{region}\"}}"));
+
+    let regions = [
+        region_entry("eu", &start_unsupported_version_relay(eu.address.clone())?, ""),
+        region_entry("us", &us.address, ""),
+    ];
+    let frontend = start_standalone_frontend(dir.path(), &regions, &[])?;
+    ensure_same_results(&reference, &frontend, now)?;
+    let fallbacks = |region| {
+        metric_value(&frontend, &format!("isobar_region_pushdown_fallbacks_total{{region=\"{region}\"}}"))
+    };
     ensure!(fallbacks("eu")? > 10.0 && fallbacks("us")? < 1.0);
     Ok(())
 }
 
 #[test]
-fn thanos_aggregates_over_its_own_deduplication_only_if_told_to() -> Result<()> {
+fn thanos_aggregates_over_its_own_deduplication_only_if_configured() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let now = SystemClock::new().now_ms() / 1_000;
-    let thanos = mock(move |head, body| {
+    let thanos = start_mock_server(move |head, body| {
         let form = String::from_utf8_lossy(body);
         let replica = |name| json!({"metric": {"__name__": "x", "replica": name}, "values": [[now, "1"]]});
         let data = if head.contains("/status/flags") {
@@ -138,7 +156,7 @@ fn thanos_aggregates_over_its_own_deduplication_only_if_told_to() -> Result<()> 
         } else if form.contains("dedup=false") {
             json!({"result": [replica("a"), replica("b")]})
         } else {
-            // This also passes the test of its PromQL version.
+            // This response also satisfies the frontend's check of the PromQL version.
             let time = form.split('&').find_map(|field| field.strip_prefix("time=")?.parse::<f64>().ok());
             json!({"result": [{"metric": {}, "value": [time, "2"]}]})
         };
@@ -146,8 +164,9 @@ fn thanos_aggregates_over_its_own_deduplication_only_if_told_to() -> Result<()> 
     })?;
 
     for (keys, expected) in [("kind: thanos", "1"), ("kind: thanos, pushdown: always", "2")] {
-        let frontend = standalone_frontend(dir.path(), &[listed("eu", &thanos, keys)], &[])?;
-        let data = frontend.api(&format!("/api/v1/query?time={now}&query={}", encoded("sum(x)")))?;
+        let frontend = start_standalone_frontend(dir.path(), &[region_entry("eu", &thanos, keys)], &[])?;
+        let data =
+            frontend.get_api_data(&format!("/api/v1/query?time={now}&query={}", percent_encode("sum(x)")))?;
         ensure!(data["result"][0]["value"][1] == expected, "{keys}: {data}");
     }
     Ok(())

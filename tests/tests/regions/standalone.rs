@@ -6,24 +6,32 @@ use serde_json::{Value, json};
 use tests::node::Node;
 
 use super::{
-    PATIENCE, REGIONS, alone, body, call, configure, listed, silence_of, standalone_frontend, write,
+    REGIONS, TIMEOUT, region_entry, region_write_body, request_json, silence_matching, start_single_node,
+    start_standalone_frontend, write_frontend_config, write_to_node,
 };
 
 #[test]
 fn a_standalone_frontend_stores_nothing_and_reloads_its_regions() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (region, samples) =
-        (alone(dir.path(), "eu")?, body(REGIONS[1], false, SystemClock::new().now_ms(), 1.0));
-    write(&region, &samples)?;
-    let frontend =
-        standalone_frontend(dir.path(), &[listed("eu", "127.0.0.1:1", "")], &["--web.enable-lifecycle"])?;
+    let (region, samples) = (
+        start_single_node(dir.path(), "eu")?,
+        region_write_body(REGIONS[1], false, SystemClock::new().now_ms(), 1.0),
+    );
+    write_to_node(&region, &samples)?;
+    let frontend = start_standalone_frontend(
+        dir.path(),
+        &[region_entry("eu", "127.0.0.1:1", "")],
+        &["--web.enable-lifecycle"],
+    )?;
     ensure!(frontend.get("/api/v1/query?query=mem")?.0 == 503);
-    for (regions, status) in [(vec![listed("eu", &region.address, "")], 200), (Vec::new(), 500)] {
-        configure(dir.path(), &regions)?;
-        ensure!(call(&frontend, "", "POST", "/-/reload", &Value::Null)?.0 == status);
-        ensure!(frontend.value("count(mem)", None)? == Some(20.0));
+
+    for (regions, status) in [(vec![region_entry("eu", &region.address, "")], 200), (Vec::new(), 500)] {
+        write_frontend_config(dir.path(), &regions)?;
+        ensure!(request_json(&frontend, "", "POST", "/-/reload", &Value::Null)?.0 == status);
+        ensure!(frontend.query_value("count(mem)", None)? == Some(20.0));
     }
-    let error = write(&frontend, &samples).unwrap_err().to_string();
+
+    let error = write_to_node(&frontend, &samples).unwrap_err().to_string();
     ensure!(error.starts_with("503") && error.contains("standalone frontend"), "{error}");
     ensure!(frontend.stop()?.0.success() && !dir.path().join("unused").try_exists()?);
     Ok(())
@@ -36,24 +44,28 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
         let mut node =
             Node::start(&dir.path().join(name), &["--config.file=/dev/null", "--tenancy.enabled"])?;
         let alerts = json!([{"labels": {"alertname": "Down"}}]);
-        node.eventually(PATIENCE, "it accepts alerts", |node| {
-            Ok((call(node, "a", "POST", "/api/v2/alerts", &alerts)?.0 == 200).then_some(()))
+        node.eventually(TIMEOUT, "the node accepts alerts", |node| {
+            Ok((request_json(node, "a", "POST", "/api/v2/alerts", &alerts)?.0 == 200).then_some(()))
         })?;
         Ok(node)
     };
+
     let (eu, us) = (start("eu")?, start("us")?);
-    let regions = [listed("eu", &eu.address, ""), listed("us", &us.address, "")];
+    let regions = [region_entry("eu", &eu.address, ""), region_entry("us", &us.address, "")];
     let (plain, inner) = (
-        standalone_frontend(dir.path(), &regions, &[])?,
-        standalone_frontend(dir.path(), &regions, &["--tenancy.enabled"])?,
+        start_standalone_frontend(dir.path(), &regions, &[])?,
+        start_standalone_frontend(dir.path(), &regions, &["--tenancy.enabled"])?,
     );
-    let outer = standalone_frontend(
+    let outer = start_standalone_frontend(
         dir.path(),
-        &[listed("west", &inner.address, "kind: federation")],
+        &[region_entry("west", &inner.address, "kind: federation")],
         &["--tenancy.enabled"],
     )?;
+
     let list = |node: &Node, tenant: &str, path: &str| -> Result<Vec<Value>> {
-        Ok(serde_json::from_value(call(node, tenant, "GET", &format!("/api/v2/{path}"), &Value::Null)?.1)?)
+        Ok(serde_json::from_value(
+            request_json(node, tenant, "GET", &format!("/api/v2/{path}"), &Value::Null)?.1,
+        )?)
     };
     for (node, tenant, count) in [
         (&inner, "a", 2),
@@ -65,17 +77,20 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
     ] {
         ensure!(list(node, tenant, "alerts")?.len() == count, "tenant {tenant:?}");
     }
+
     for node in [&inner, &outer] {
-        let post = |silence: &Value| call(node, "a", "POST", "/api/v2/silences", silence);
+        let post = |silence: &Value| request_json(node, "a", "POST", "/api/v2/silences", silence);
         let unmuted = || -> Result<Value> {
             Ok(list(node, "a", "alerts?silenced=false")?
                 .iter()
-                .map(|one| one["labels"]["__region__"].clone())
+                .map(|alert| alert["labels"]["__region__"].clone())
                 .collect())
         };
-        ensure!(post(&silence_of(&[("alertname", "Down"), ("__region__", "nowhere")]))?.0 == 404);
-        post(&silence_of(&[("alertname", "Down"), ("__region__", "eu")]))?;
+
+        ensure!(post(&silence_matching(&[("alertname", "Down"), ("__region__", "nowhere")]))?.0 == 404);
+        post(&silence_matching(&[("alertname", "Down"), ("__region__", "eu")]))?;
         ensure!(unmuted()? == json!(["us"]));
+
         let mut silence = list(node, "a", "silences?expired=false")?.remove(0);
         silence["comment"] = "edited".into();
         ensure!(post(&silence)?.1["silenceID"] == silence["id"] && unmuted()? == json!(["us"]));
@@ -85,32 +100,43 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
             unmuted()? == json!([]) && list(node, "a", "silences?expired=false")?.len() == 1,
             "{widened}"
         );
+
         let path = format!("/api/v2/silence/{}", widened["silenceID"].as_str().context("an ID")?);
-        ensure!(call(node, "b", "DELETE", &path, &Value::Null)?.0 == 404);
+        ensure!(request_json(node, "b", "DELETE", &path, &Value::Null)?.0 == 404);
         ensure!(
-            call(node, "a", "DELETE", &path, &Value::Null)?.0 == 200 && unmuted()? == json!(["eu", "us"])
+            request_json(node, "a", "DELETE", &path, &Value::Null)?.0 == 200
+                && unmuted()? == json!(["eu", "us"])
         );
     }
+
     eu.kill()?;
-    let post = |pairs| call(&outer, "a", "POST", "/api/v2/silences", &silence_of(pairs));
+    let post = |pairs| request_json(&outer, "a", "POST", "/api/v2/silences", &silence_matching(pairs));
     ensure!(post(&[("alertname", "Down")])?.1["missingRegions"] == json!(["eu"]));
     ensure!(post(&[("__region__", "eu")])?.0 == 503);
     Ok(())
 }
 
 #[test]
-fn a_region_gets_the_changes_of_silences_that_it_missed_from_another_frontend() -> Result<()> {
+fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (eu, mut us) = (alone(dir.path(), "eu")?, alone(dir.path(), "us")?);
+    let (eu, mut us) = (start_single_node(dir.path(), "eu")?, start_single_node(dir.path(), "us")?);
     for node in [&eu, &us] {
         ensure!(node.get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
     }
+
     let frontend = |us_address: &str| {
-        standalone_frontend(dir.path(), &[listed("eu", &eu.address, ""), listed("us", us_address, "")], &[])
+        start_standalone_frontend(
+            dir.path(),
+            &[region_entry("eu", &eu.address, ""), region_entry("us", us_address, "")],
+            &[],
+        )
     };
-    let get = |node: &Node, path: &str| Ok::<_, anyhow::Error>(call(node, "", "GET", path, &Value::Null)?.1);
+    let get = |node: &Node, path: &str| {
+        Ok::<_, anyhow::Error>(request_json(node, "", "GET", path, &Value::Null)?.1)
+    };
     let create = |node: &Node| -> Result<String> {
-        let (_, report) = call(node, "", "POST", "/api/v2/silences", &silence_of(&[("job", "db")]))?;
+        let (_, report) =
+            request_json(node, "", "POST", "/api/v2/silences", &silence_matching(&[("job", "db")]))?;
         Ok(format!("/api/v2/silence/{}", report["silenceID"].as_str().context("an ID")?))
     };
 
@@ -122,25 +148,28 @@ fn a_region_gets_the_changes_of_silences_that_it_missed_from_another_frontend() 
     let created = create(&cut_off)?;
     let mut silence = get(&cut_off, &extended)?;
     silence["endsAt"] = "2101-01-01T00:00:00.000Z".into();
-    let (_, report) = call(&cut_off, "", "POST", "/api/v2/silences", &silence)?;
+    let (_, report) = request_json(&cut_off, "", "POST", "/api/v2/silences", &silence)?;
     ensure!(report["silenceID"] == silence["id"] && report["missingRegions"] == json!(["us"]), "{report}");
-    ensure!(call(&cut_off, "", "DELETE", &expired, &Value::Null)?.0 == 200);
+    ensure!(request_json(&cut_off, "", "DELETE", &expired, &Value::Null)?.0 == 200);
     cut_off.kill()?;
 
-    // The administrators of eu could have written these, so the credentials for us need trust in eu.
+    // The administrators of eu could have written these silences, so the frontend uses its
+    // credentials for us only if eu is trusted.
     let with_credentials = |us: &Node, trust: &str| {
-        let regions =
-            [listed("eu", &eu.address, trust), listed("us", &us.address, "authorization: {credentials: x}")];
-        standalone_frontend(dir.path(), &regions, &[])
+        let regions = [
+            region_entry("eu", &eu.address, trust),
+            region_entry("us", &us.address, "authorization: {credentials: x}"),
+        ];
+        start_standalone_frontend(dir.path(), &regions, &[])
     };
-    let mut wary = with_credentials(&us, "")?;
-    wary.wait_for("it lacks 2 silences")?;
+    let mut distrusting = with_credentials(&us, "")?;
+    distrusting.wait_for_log("it lacks 2 silences")?;
     ensure!(get(&us, &expired)?["status"]["state"] == "expired");
     ensure!(us.get(&created)?.0 == 404 && get(&us, &extended)?["endsAt"] != silence["endsAt"]);
-    wary.kill()?;
+    distrusting.kill()?;
 
     let connected = with_credentials(&us, "trust_silences: true")?;
-    us.eventually(PATIENCE, "us has all three changes", |us| {
+    us.eventually(TIMEOUT, "us has all three changes", |us| {
         let has_all = get(us, &created)?["status"]["state"] == "active"
             && get(us, &extended)?["endsAt"] == silence["endsAt"]
             && get(us, &expired)?["status"]["state"] == "expired";
@@ -155,29 +184,30 @@ fn a_region_gets_the_changes_of_silences_that_it_missed_from_another_frontend() 
 }
 
 #[test]
-fn a_silence_is_listed_with_what_it_mutes_and_keeps_that_when_it_is_edited_or_recreated() -> Result<()> {
+fn a_silence_is_listed_with_its_scope_and_keeps_it_when_edited_or_recreated() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let za = alone(dir.path(), "za")?;
+    let za = start_single_node(dir.path(), "za")?;
     let address = tests::node::free_address()?;
-    let regions = [listed("eu", &address, ""), listed("za", &za.address, "")].join(", ");
+    let regions = [region_entry("eu", &address, ""), region_entry("za", &za.address, "")].join(", ");
     std::fs::write(
         dir.path().join("global.yml"),
         "groups: [{name: g, rules: [{alert: E, expr: absent_metric}]}]",
     )?;
     let config = format!("isobar: {{federation: {{regions: [{regions}], rule_files: [global.yml]}}}}");
     std::fs::write(dir.path().join("eu.yml"), config)?;
+
     let mut eu = Node::start(&dir.path().join("eu"), &["--config.file=eu.yml", "--region=eu"])?;
-    let regions = [listed("eu", &eu.address, ""), listed("za", &za.address, "")];
-    let frontend = standalone_frontend(dir.path(), &regions, &[])?;
+    let regions = [region_entry("eu", &eu.address, ""), region_entry("za", &za.address, "")];
+    let frontend = start_standalone_frontend(dir.path(), &regions, &[])?;
 
     ensure!(za.get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
-    eu.eventually(PATIENCE, "eu knows its global alerts", |eu| {
+    eu.eventually(TIMEOUT, "eu lists its global alerts", |eu| {
         Ok(eu.get("/api/v1/region/silences")?.1.contains(r#"["E"]"#).then_some(()))
     })?;
     let create = |node: &Node, silence: &Value| -> Result<Value> {
-        let (_, report) = call(node, "", "POST", "/api/v2/silences", silence)?;
+        let (_, report) = request_json(node, "", "POST", "/api/v2/silences", silence)?;
         let id = report["silenceID"].as_str().with_context(|| report.to_string())?;
-        Ok(call(&frontend, "", "GET", &format!("/api/v2/silence/{id}"), &Value::Null)?.1)
+        Ok(request_json(&frontend, "", "GET", &format!("/api/v2/silence/{id}"), &Value::Null)?.1)
     };
 
     for (node, matcher, added) in [
@@ -187,10 +217,10 @@ fn a_silence_is_listed_with_what_it_mutes_and_keeps_that_when_it_is_edited_or_re
         (&za, ("alertname", "E"), &["__scope__=global", "__region__=za"]),
         (&frontend, ("alertname", "E"), &[]),
     ] {
-        let mut silence = create(node, &silence_of(&[matcher]))?;
-        let text = |one: &Value| format!("{}={}", one["name"], one["value"]).replace('"', "");
+        let mut silence = create(node, &silence_matching(&[matcher]))?;
+        let format_matcher = |entry: &Value| format!("{}={}", entry["name"], entry["value"]).replace('"', "");
         let shown: Vec<_> =
-            silence["matchers"].as_array().context("matchers")?[1..].iter().map(text).collect();
+            silence["matchers"].as_array().context("matchers")?[1..].iter().map(format_matcher).collect();
         ensure!(shown == added, "{silence}");
 
         silence["comment"] = "edited".into();

@@ -13,12 +13,12 @@ use crate::fields::MappingReader;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Smarthost {
     host: String,
-    /// A number or the name of a service.
+    /// A port number or a service name.
     pub port: String,
 }
 
 impl Smarthost {
-    /// Accepts what Go's `net.SplitHostPort` does.
+    /// Parses `host:port`, accepting the same input as Go's `net.SplitHostPort`.
     fn parse(text: &str) -> Result<Self, &'static str> {
         let (host, port) = text.rsplit_once(':').ok_or("missing port in address")?;
         let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
@@ -36,12 +36,12 @@ impl Smarthost {
     }
 
     fn read(fields: &mut MappingReader<'_>, key: &str) -> Option<Self> {
-        let text = fields.non_empty(key)?;
+        let text = fields.read_non_empty(key)?;
         let parsed =
-            Self::parse(&text).map_err(|error| fields.error(key, format!("address {text}: {error}")));
+            Self::parse(&text).map_err(|error| fields.report_error(key, format!("address {text}: {error}")));
         parsed.ok().inspect(|smarthost| {
-            if Self::known_port(&smarthost.port).is_none() {
-                fields.warn(
+            if Self::resolve_well_known_port(&smarthost.port).is_none() {
+                fields.report_warning(
                     key,
                     format!("{key}: emails fail unless /etc/services has the port {:?}", smarthost.port),
                 );
@@ -49,13 +49,13 @@ impl Smarthost {
         })
     }
 
-    /// The host; an address without one means this machine.
+    /// Returns the host, or `localhost` if the address has none.
     pub fn host(&self) -> &str {
         if self.host.is_empty() { "localhost" } else { &self.host }
     }
 
-    /// The number of a port that needs no `/etc/services`, which container images often lack.
-    pub(crate) fn known_port(port: &str) -> Option<u16> {
+    /// Resolves a port without `/etc/services`, which container images often lack.
+    pub(crate) fn resolve_well_known_port(port: &str) -> Option<u16> {
         match port.to_ascii_lowercase().as_str() {
             "smtp" | "mail" => Some(25),
             "smtps" | "ssmtp" | "submissions" => Some(465),
@@ -89,21 +89,21 @@ pub(super) struct SmtpDefaults {
 impl SmtpDefaults {
     pub(super) fn read(fields: &mut MappingReader<'_>) -> Self {
         Self {
-            from: fields.template("smtp_from").unwrap_or_default(),
-            hello: fields.non_empty("smtp_hello").unwrap_or_else(|| "localhost".into()),
+            from: fields.read_template("smtp_from").unwrap_or_default(),
+            hello: fields.read_non_empty("smtp_hello").unwrap_or_else(|| "localhost".into()),
             smarthost: Smarthost::read(fields, "smtp_smarthost"),
-            username: fields.text("smtp_auth_username").unwrap_or_default(),
-            password: fields.source("smtp_auth_password", "smtp_auth_password_file"),
-            secret: fields.source("smtp_auth_secret", "smtp_auth_secret_file"),
-            identity: fields.text("smtp_auth_identity").unwrap_or_default(),
-            require_tls: fields.bool_or("smtp_require_tls", true),
-            implicit_tls: fields.bool("smtp_force_implicit_tls"),
-            tls: tls(fields, "smtp_tls_config").unwrap_or_else(|| Ok(TlsConfig::default())),
+            username: fields.read_string("smtp_auth_username").unwrap_or_default(),
+            password: fields.read_secret_source("smtp_auth_password", "smtp_auth_password_file"),
+            secret: fields.read_secret_source("smtp_auth_secret", "smtp_auth_secret_file"),
+            identity: fields.read_string("smtp_auth_identity").unwrap_or_default(),
+            require_tls: fields.read_bool_or("smtp_require_tls", true),
+            implicit_tls: fields.read_bool("smtp_force_implicit_tls"),
+            tls: read_tls_config(fields, "smtp_tls_config").unwrap_or_else(|| Ok(TlsConfig::default())),
         }
     }
 }
 
-pub(super) fn email(
+pub(super) fn read_email(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
@@ -112,76 +112,86 @@ pub(super) fn email(
     let keys = [("to", ""), ("from", ""), ("html", r#"{{ template "email.default.html" . }}"#), ("text", "")];
     let mut texts = TemplateFields::read(fields, &keys);
     if texts.get("to").is_empty() {
-        fields.error("to", "missing to address in email config");
+        fields.report_error("to", "missing to address in email config");
     }
     if texts.get("from").is_empty() {
         if smtp.from.is_empty() {
-            fields.error("from", "no global SMTP from set");
+            fields.report_error("from", "no global SMTP from set");
         }
         texts.0.insert("from", smtp.from.clone());
     }
+
     let mut headers = BTreeMap::new();
-    for (name, value) in fields.template_map("headers") {
-        let name = canonical_header(&name);
+    for (name, value) in fields.read_template_map("headers") {
+        let name = canonical_header_name(&name);
         if headers.insert(name.clone(), value).is_some() {
-            fields.error("headers", format!("duplicate header {} in email config", golang::quote(&name)));
+            fields.report_error(
+                "headers",
+                format!("duplicate header {} in email config", golang::quote(&name)),
+            );
         }
     }
-    let threading = threading(fields, &headers);
+
+    let threading = read_threading(fields, &headers);
     let smarthost = Smarthost::read(fields, "smarthost").or(smtp.smarthost.clone());
     if smarthost.is_none() {
-        fields.error("smarthost", "no global SMTP smarthost set");
+        fields.report_error("smarthost", "no global SMTP smarthost set");
     }
+
     Some(Service::Email(Box::new(Email {
         texts,
         headers,
         threading,
-        hello: fields.non_empty("hello").unwrap_or_else(|| smtp.hello.clone()),
-        username: fields.non_empty("auth_username").unwrap_or_else(|| smtp.username.clone()),
-        password: credential(fields, "auth_password").or(smtp.password.clone()),
-        secret: credential(fields, "auth_secret").or(smtp.secret.clone()),
-        identity: fields.non_empty("auth_identity").unwrap_or_else(|| smtp.identity.clone()),
-        require_tls: fields.bool("require_tls").unwrap_or(smtp.require_tls),
-        implicit_tls: fields.bool("force_implicit_tls").or(smtp.implicit_tls),
-        tls: tls(fields, "tls_config").unwrap_or_else(|| smtp.tls.clone()),
+        hello: fields.read_non_empty("hello").unwrap_or_else(|| smtp.hello.clone()),
+        username: fields.read_non_empty("auth_username").unwrap_or_else(|| smtp.username.clone()),
+        password: read_credential(fields, "auth_password").or(smtp.password.clone()),
+        secret: read_credential(fields, "auth_secret").or(smtp.secret.clone()),
+        identity: fields.read_non_empty("auth_identity").unwrap_or_else(|| smtp.identity.clone()),
+        require_tls: fields.read_bool("require_tls").unwrap_or(smtp.require_tls),
+        implicit_tls: fields.read_bool("force_implicit_tls").or(smtp.implicit_tls),
+        tls: read_tls_config(fields, "tls_config").unwrap_or_else(|| smtp.tls.clone()),
         smarthost: smarthost?,
     })))
 }
 
-/// Unlike elsewhere, both `key` and its file may be set. The file wins.
-fn credential(fields: &mut MappingReader<'_>, key: &str) -> Option<Source> {
-    let (inline, file) = (fields.secret(key), fields.path(&format!("{key}_file")));
+/// Reads a secret. Unlike elsewhere, both `key` and its `_file` variant may be set; the file takes
+/// precedence.
+fn read_credential(fields: &mut MappingReader<'_>, key: &str) -> Option<Source> {
+    let (inline, file) = (fields.read_secret(key), fields.read_path(&format!("{key}_file")));
     if inline.is_some() && file.is_some() {
-        fields.warn(key, format!("{key} is ignored, because {key}_file is set"));
+        fields.report_warning(key, format!("{key} is ignored, because {key}_file is set"));
     }
     file.map(Source::File).or(inline.map(Source::Inline))
 }
 
-/// `None` if the section is absent. An error does not stop the file from loading, but fails each connection with TLS.
-fn tls(fields: &mut MappingReader<'_>, key: &str) -> Option<Result<TlsConfig, String>> {
-    let mut tls = fields.section(key, "config.plain")?;
+/// Reads a TLS section. Returns `None` if it is absent. An `Err` does not stop the file from
+/// loading, but fails every TLS connection.
+fn read_tls_config(fields: &mut MappingReader<'_>, key: &str) -> Option<Result<TlsConfig, String>> {
+    let mut tls = fields.read_section(key, "config.plain")?;
     let mut unsupported = None;
     let [ca, cert, key] = ["ca", "cert", "key"].map(|key| {
-        let (inline, file) = (tls.non_empty(key), tls.path(&format!("{key}_file")));
+        let (inline, file) = (tls.read_non_empty(key), tls.read_path(&format!("{key}_file")));
         if inline.is_some() && file.is_some() {
-            tls.error(key, format!("at most one of {key}, {key}_file & {key}_ref must be configured"));
+            tls.report_error(key, format!("at most one of {key}, {key}_file & {key}_ref must be configured"));
         }
         let reference = format!("{key}_ref");
-        if tls.non_empty(&reference).is_some() {
-            tls.warn(
+        if tls.read_non_empty(&reference).is_some() {
+            tls.report_warning(
                 &reference,
                 unsupported.insert(format!("{reference}: secret managers are not supported")),
             );
         }
         inline.map(Pem::Inline).or(file.map(Pem::File))
     });
+
     if unsupported.is_none() && cert.is_some() != key.is_some() {
-        let (missing, given) = if cert.is_some() { ("key", "certificate") } else { ("cert", "key") };
+        let (missing, configured) = if cert.is_some() { ("key", "certificate") } else { ("cert", "key") };
         let message = format!(
-            "exactly one of {missing} or {missing}_file must be configured when a client {given} is configured"
+            "exactly one of {missing} or {missing}_file must be configured when a client {configured} is configured"
         );
-        tls.error(missing, message);
+        tls.report_error(missing, message);
     }
+
     let config = TlsConfig {
         ca,
         cert,
@@ -189,30 +199,30 @@ fn tls(fields: &mut MappingReader<'_>, key: &str) -> Option<Result<TlsConfig, St
             Pem::Inline(text) => Source::Inline(Secret::new(text)),
             Pem::File(path) => Source::File(path),
         }),
-        server_name: tls.text("server_name").unwrap_or_default(),
-        insecure_skip_verify: tls.bool_or("insecure_skip_verify", false),
-        min_version: tls_version(&mut tls, "min_version"),
-        max_version: tls_version(&mut tls, "max_version"),
+        server_name: tls.read_string("server_name").unwrap_or_default(),
+        insecure_skip_verify: tls.read_bool_or("insecure_skip_verify", false),
+        min_version: read_tls_version(&mut tls, "min_version"),
+        max_version: read_tls_version(&mut tls, "max_version"),
     };
-    tls.finish();
+    tls.report_unknown_keys();
     Some(unsupported.map_or(Ok(config), Err))
 }
 
-fn tls_version(tls: &mut MappingReader<'_>, key: &str) -> Option<TlsVersion> {
-    match tls.non_empty(key)?.as_str() {
+fn read_tls_version(tls: &mut MappingReader<'_>, key: &str) -> Option<TlsVersion> {
+    match tls.read_non_empty(key)?.as_str() {
         "TLS10" => Some(TlsVersion::Tls10),
         "TLS11" => Some(TlsVersion::Tls11),
         "TLS12" => Some(TlsVersion::Tls12),
         "TLS13" => Some(TlsVersion::Tls13),
         other => {
-            tls.error(key, format!("unknown TLS version: {other}"));
+            tls.report_error(key, format!("unknown TLS version: {other}"));
             None
         }
     }
 }
 
-/// `message-id` as `Message-Id`.
-fn canonical_header(name: &str) -> String {
+/// Canonicalizes a header name: `message-id` becomes `Message-Id`.
+fn canonical_header_name(name: &str) -> String {
     let word = |word: &str| {
         let mut chars = word.chars();
         let first = chars.next().map(|c| c.to_ascii_uppercase());
@@ -221,24 +231,26 @@ fn canonical_header(name: &str) -> String {
     name.split('-').map(word).collect::<Vec<_>>().join("-")
 }
 
-fn threading(fields: &mut MappingReader<'_>, headers: &BTreeMap<String, String>) -> EmailThreading {
-    let Some(mut inner) = fields.section("threading", "config.ThreadingConfig") else {
+fn read_threading(fields: &mut MappingReader<'_>, headers: &BTreeMap<String, String>) -> EmailThreading {
+    let Some(mut inner) = fields.read_section("threading", "config.ThreadingConfig") else {
         return EmailThreading::Off;
     };
-    let enabled = inner.bool("enabled").unwrap_or(false);
-    let by = inner.text("thread_by_date").unwrap_or_default();
+
+    let enabled = inner.read_bool("enabled").unwrap_or(false);
+    let thread_by_date = inner.read_string("thread_by_date").unwrap_or_default();
     if enabled {
         for header in ["References", "In-Reply-To"].iter().filter(|header| headers.contains_key(**header)) {
             let message =
                 format!("conflicting configuration: threading.enabled conflicts with custom {header} header");
-            inner.error("enabled", message);
+            inner.report_error("enabled", message);
         }
-        if !matches!(by.as_str(), "none" | "daily") {
-            inner.error("thread_by_date", "threading.thread_by_date must be either 'none' or 'daily'");
+        if !matches!(thread_by_date.as_str(), "none" | "daily") {
+            inner.report_error("thread_by_date", "threading.thread_by_date must be either 'none' or 'daily'");
         }
     }
-    inner.finish();
-    match (enabled, by.as_str()) {
+
+    inner.report_unknown_keys();
+    match (enabled, thread_by_date.as_str()) {
         (false, _) => EmailThreading::Off,
         (true, "daily") => EmailThreading::Daily,
         (true, _) => EmailThreading::ByGroup,

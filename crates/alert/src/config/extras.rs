@@ -4,34 +4,45 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Config;
 
-/// Settings by the names of receivers.
+/// Isobar's additional receiver settings, by receiver name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Extras {
-    /// Who is told instead when a receiver cannot be reached: the first of them that can.
+    /// The fallbacks of each receiver. If the receiver is unreachable, the first reachable fallback
+    /// is notified instead.
     pub fallback: BTreeMap<String, Vec<String>>,
-    /// For how long a receiver is tried before, ms.
+    /// How long a receiver is tried before its fallbacks, in milliseconds.
     pub fallback_after: i64,
-    /// Receivers that are rather told never than twice, when nobody knows whether a notification has arrived.
+    /// The receivers with at-most-once delivery: a notification whose outcome is unknown is not
+    /// sent again.
     pub no_duplicate: BTreeSet<String>,
 }
 
-/// The least time for each receiver that stands in for another, ms.
-pub(crate) const STAND_IN: i64 = 30_000;
+/// The minimum time allowed for each fallback receiver, in milliseconds.
+pub(crate) const FALLBACK_TIMEOUT_MS: i64 = 30_000;
 
 impl Extras {
-    /// For how long it is tried to tell a receiver or who stands in for it, if it is `usual` for others.
-    pub(crate) fn time_for(&self, receiver: &str, usual: i64) -> i64 {
-        let others = self.fallback.get(receiver).map_or(0, Vec::len) as i64;
-        if others == 0 { usual } else { usual.max(self.fallback_after + others * STAND_IN) }
+    /// Returns the time in milliseconds allowed for notifying `receiver` and its fallbacks; at
+    /// least `default_timeout`.
+    pub(crate) fn delivery_timeout(&self, receiver: &str, default_timeout: i64) -> i64 {
+        let fallback_count = self.fallback.get(receiver).map_or(0, Vec::len) as i64;
+        if fallback_count == 0 {
+            default_timeout
+        } else {
+            default_timeout.max(self.fallback_after + fallback_count * FALLBACK_TIMEOUT_MS)
+        }
     }
 }
 
 impl Config {
-    /// Adds `extras`. Fails with everything that names no receiver.
-    pub fn with(self, extras: Extras) -> Result<Self, String> {
-        let named = extras.fallback.iter().flat_map(|(name, others)| std::iter::once(name).chain(others));
-        let unknown: BTreeSet<&String> =
-            named.chain(&extras.no_duplicate).filter(|name| !self.receivers.contains_key(*name)).collect();
+    /// Adds `extras`. Fails if they name an undefined receiver, or make a receiver its own
+    /// fallback.
+    pub fn with_extras(self, extras: Extras) -> Result<Self, String> {
+        let referenced =
+            extras.fallback.iter().flat_map(|(name, others)| std::iter::once(name).chain(others));
+        let unknown: BTreeSet<&String> = referenced
+            .chain(&extras.no_duplicate)
+            .filter(|name| !self.receivers.contains_key(*name))
+            .collect();
         if let Some(name) = unknown.first() {
             let others =
                 if unknown.len() > 1 { format!(" (and {} more)", unknown.len() - 1) } else { String::new() };

@@ -8,10 +8,10 @@ use super::receiver::{
     IncidentIo, Jira, JiraText, LegacyTeams, Mattermost, MattermostAttachment, Payload, Pushover,
     RocketAction, RocketChat, Service, SlackField, Sns, TemplateFields, VictorOps, Webex, Wechat,
 };
-use super::services::{GlobalDefaults, IntegrationOptions, api_url, items, webhook_url};
-use crate::fields::{AUTHORIZATION, MappingReader};
+use super::services::{GlobalDefaults, IntegrationOptions, read_api_url, read_list_items, read_webhook_url};
+use crate::fields::{AUTHORIZATION_KEYS, MappingReader};
 
-/// What these receivers take from `global`.
+/// The defaults in `global` for the less common integrations.
 pub(super) struct ReceiverGlobals {
     victorops_url: Option<String>,
     victorops_key: Option<Source>,
@@ -29,47 +29,50 @@ pub(super) struct ReceiverGlobals {
 impl ReceiverGlobals {
     pub(super) fn read(fields: &mut MappingReader<'_>) -> Self {
         Self {
-            victorops_url: fields.url_or(
+            victorops_url: fields.read_url_or(
                 "victorops_api_url",
                 "https://alert.victorops.com/integrations/generic/20131114/alert/",
             ),
-            webex_url: fields.url_or("webex_api_url", "https://webexapis.com/v1/messages"),
-            wechat_url: fields.url_or("wechat_api_url", "https://qyapi.weixin.qq.com/cgi-bin/"),
+            webex_url: fields.read_url_or("webex_api_url", "https://webexapis.com/v1/messages"),
+            wechat_url: fields.read_url_or("wechat_api_url", "https://qyapi.weixin.qq.com/cgi-bin/"),
             rocketchat_url: fields
-                .url("rocketchat_api_url")
+                .read_url("rocketchat_api_url")
                 .unwrap_or_else(|| "https://open.rocket.chat/".into()),
-            jira_url: fields.url("jira_api_url"),
-            victorops_key: fields.source("victorops_api_key", "victorops_api_key_file"),
-            wechat_secret: fields.source("wechat_api_secret", "wechat_api_secret_file"),
-            wechat_corp: fields.non_empty("wechat_api_corp_id"),
-            rocketchat_token: rocketchat_token(fields, "rocketchat_token"),
-            rocketchat_user: rocketchat_token(fields, "rocketchat_token_id"),
-            mattermost_url: fields.secret_url("mattermost_webhook_url", "mattermost_webhook_url_file"),
+            jira_url: fields.read_url("jira_api_url"),
+            victorops_key: fields.read_secret_source("victorops_api_key", "victorops_api_key_file"),
+            wechat_secret: fields.read_secret_source("wechat_api_secret", "wechat_api_secret_file"),
+            wechat_corp: fields.read_non_empty("wechat_api_corp_id"),
+            rocketchat_token: read_rocketchat_token(fields, "rocketchat_token"),
+            rocketchat_user: read_rocketchat_token(fields, "rocketchat_token_id"),
+            mattermost_url: fields.read_secret_url("mattermost_webhook_url", "mattermost_webhook_url_file"),
         }
     }
 }
 
-/// A value that must be there.
-fn needed<T>(fields: &MappingReader<'_>, key: &str, value: Option<T>, message: &str) -> Option<T> {
+/// Passes `value` through, and reports the error `message` at `key` if it is missing.
+fn require_value<T>(fields: &MappingReader<'_>, key: &str, value: Option<T>, message: &str) -> Option<T> {
     if value.is_none() {
-        fields.error(key, message);
+        fields.report_error(key, message);
     }
     value
 }
 
-pub(super) fn pushover(
+pub(super) fn read_pushover(
     fields: &mut MappingReader<'_>,
     _: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
-    let user = fields.source("user_key", "user_key_file");
-    let user = needed(fields, "user_key", user, "one of user_key or user_key_file must be configured");
-    let token = fields.source("token", "token_file");
-    let token = needed(fields, "token", token, "one of token or token_file must be configured");
-    let (html, monospace) = (fields.bool("html").unwrap_or(false), fields.bool("monospace").unwrap_or(false));
+    let user = fields.read_secret_source("user_key", "user_key_file");
+    let user = require_value(fields, "user_key", user, "one of user_key or user_key_file must be configured");
+    let token = fields.read_secret_source("token", "token_file");
+    let token = require_value(fields, "token", token, "one of token or token_file must be configured");
+
+    let (html, monospace) =
+        (fields.read_bool("html").unwrap_or(false), fields.read_bool("monospace").unwrap_or(false));
     if html && monospace {
-        fields.error("monospace", "at most one of monospace & html must be configured");
+        fields.report_error("monospace", "at most one of monospace & html must be configured");
     }
+
     let texts = TemplateFields::read(
         fields,
         &[
@@ -82,19 +85,20 @@ pub(super) fn pushover(
             ("priority", r#"{{ if eq .Status "firing" }}2{{ else }}0{{ end }}"#),
         ],
     );
+
     Some(Service::Pushover(Box::new(Pushover {
         texts,
         html,
         monospace,
-        retry: fields.go_duration("retry").unwrap_or(60_000) / 1000,
-        expire: fields.go_duration("expire").unwrap_or(3_600_000) / 1000,
-        ttl: fields.timeout("ttl").unwrap_or(0) / 1000,
+        retry: fields.read_go_duration("retry").unwrap_or(60_000) / 1000,
+        expire: fields.read_go_duration("expire").unwrap_or(3_600_000) / 1000,
+        ttl: fields.read_timeout("ttl").unwrap_or(0) / 1000,
         user: user?,
         token: token?,
     })))
 }
 
-/// Keys of a VictorOps event that the configuration's own fields may not have.
+/// The keys of a VictorOps event that `custom_fields` must not use.
 const VICTOROPS_RESERVED: [&str; 7] = [
     "routing_key",
     "message_type",
@@ -105,13 +109,15 @@ const VICTOROPS_RESERVED: [&str; 7] = [
     "entity_state",
 ];
 
-pub(super) fn victorops(
+pub(super) fn read_victorops(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
-    let key = fields.source("api_key", "api_key_file").or(global.more.victorops_key.clone());
-    let key = needed(fields, "api_key", key, "no global VictorOps API Key set");
+    let key =
+        fields.read_secret_source("api_key", "api_key_file").or(global.other_receivers.victorops_key.clone());
+    let key = require_value(fields, "api_key", key, "no global VictorOps API Key set");
+
     let texts = TemplateFields::read(
         fields,
         &[
@@ -123,20 +129,22 @@ pub(super) fn victorops(
         ],
     );
     if texts.get("routing_key").is_empty() {
-        fields.error("routing_key", "missing Routing key in VictorOps config");
+        fields.report_error("routing_key", "missing Routing key in VictorOps config");
     }
-    let custom = fields.template_map("custom_fields");
+
+    let custom = fields.read_template_map("custom_fields");
     for name in VICTOROPS_RESERVED.iter().filter(|name| custom.contains_key(**name)) {
         let message = format!(
             "victorOps config contains custom field {name} which cannot be used as it conflicts with the fixed/static fields"
         );
-        fields.error("custom_fields", message);
+        fields.report_error("custom_fields", message);
     }
-    let url = api_url(fields, "api_url", global.more.victorops_url.as_ref(), "VictorOps");
-    Some(Service::VictorOps(Box::new(VictorOps { url, texts, custom, key: key? })))
+
+    let url = read_api_url(fields, "api_url", global.other_receivers.victorops_url.as_ref(), "VictorOps");
+    Some(Service::VictorOps(Box::new(VictorOps { url, texts, custom_fields: custom, key: key? })))
 }
 
-pub(super) fn webex(
+pub(super) fn read_webex(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
@@ -146,25 +154,28 @@ pub(super) fn webex(
         &[("message", r#"{{ template "webex.default.message" . }}"#), ("room_id", "")],
     );
     if texts.get("room_id").is_empty() {
-        fields.error("room_id", "missing room_id on webex_config");
+        fields.report_error("room_id", "missing room_id on webex_config");
     }
     if !fields.has_authorization() {
-        fields.error("http_config", "missing webex_configs.http_config.authorization");
+        fields.report_error("http_config", "missing webex_configs.http_config.authorization");
     }
-    let url = api_url(fields, "api_url", global.more.webex_url.as_ref(), "Webex");
+    let url = read_api_url(fields, "api_url", global.other_receivers.webex_url.as_ref(), "Webex");
     Some(Service::Webex(Webex { url, texts }))
 }
 
-pub(super) fn wechat(
+pub(super) fn read_wechat(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
-    let secret = fields.source("api_secret", "api_secret_file").or(global.more.wechat_secret.clone());
+    let secret = fields
+        .read_secret_source("api_secret", "api_secret_file")
+        .or(global.other_receivers.wechat_secret.clone());
     let missing = "no global Wechat Api Secret set either inline or in a file";
-    let secret = needed(fields, "api_secret", secret, missing);
-    let corp = fields.non_empty("corp_id").or(global.more.wechat_corp.clone());
-    let corp = needed(fields, "corp_id", corp, "no global Wechat CorpID set");
+    let secret = require_value(fields, "api_secret", secret, missing);
+    let corp = fields.read_non_empty("corp_id").or(global.other_receivers.wechat_corp.clone());
+    let corp = require_value(fields, "corp_id", corp, "no global Wechat CorpID set");
+
     let texts = TemplateFields::read(
         fields,
         &[
@@ -175,18 +186,20 @@ pub(super) fn wechat(
             ("agent_id", r#"{{ template "wechat.default.agent_id" . }}"#),
         ],
     );
-    let kind = fields.non_empty("message_type").unwrap_or_else(|| "text".into());
+
+    let kind = fields.read_non_empty("message_type").unwrap_or_else(|| "text".into());
     if !matches!(kind.as_str(), "text" | "markdown") {
         let quoted = golang::quote(&kind);
         let message = format!("weChat message type {quoted} does not match valid options ^(text|markdown)$");
-        fields.error("message_type", message);
+        fields.report_error("message_type", message);
     }
-    let url = api_url(fields, "api_url", global.more.wechat_url.as_ref(), "Wechat");
+
+    let url = read_api_url(fields, "api_url", global.other_receivers.wechat_url.as_ref(), "Wechat");
     let is_markdown = kind == "markdown";
-    Some(Service::Wechat(Box::new(Wechat { url, texts, is_markdown, secret: secret?, corp: corp? })))
+    Some(Service::Wechat(Box::new(Wechat { url, texts, is_markdown, secret: secret?, corp_id: corp? })))
 }
 
-pub(super) fn old_teams(
+pub(super) fn read_legacy_teams(
     fields: &mut MappingReader<'_>,
     _: &GlobalDefaults,
     _: &mut IntegrationOptions,
@@ -197,75 +210,80 @@ pub(super) fn old_teams(
         ("text", r#"{{ template "msteams.default.text" . }}"#),
     ];
     let texts = TemplateFields::read(fields, &keys);
-    Some(Service::OldTeams(LegacyTeams { texts, url: webhook_url(fields)? }))
+    Some(Service::OldTeams(LegacyTeams { texts, url: read_webhook_url(fields)? }))
 }
 
-pub(super) fn incidentio(
+pub(super) fn read_incidentio(
     fields: &mut MappingReader<'_>,
     _: &GlobalDefaults,
-    common: &mut IntegrationOptions,
+    options: &mut IntegrationOptions,
 ) -> Option<Service> {
-    common.timeout = fields.timeout("timeout");
-    let max_alerts = usize::try_from(fields.int("max_alerts")).unwrap_or(0);
-    let url = fields.secret_url("url", "url_file");
-    let url = needed(fields, "url", url, "one of url or url_file must be configured");
-    let token = fields.source("alert_source_token", "alert_source_token_file");
+    options.timeout = fields.read_timeout("timeout");
+    let max_alerts = usize::try_from(fields.read_int("max_alerts")).unwrap_or(0);
+    let url = fields.read_secret_url("url", "url_file");
+    let url = require_value(fields, "url", url, "one of url or url_file must be configured");
+
+    let token = fields.read_secret_source("alert_source_token", "alert_source_token_file");
     match (fields.has_authorization(), &token) {
-        (true, Some(_)) => fields.error(
+        (true, Some(_)) => fields.report_error(
             "alert_source_token",
             "cannot specify alert_source_token or alert_source_token_file when using http_config.authorization",
         ),
-        // The global `http_config` may authorize.
-        (false, None) if fields.get("http_config").is_some() => fields.error(
+        // Without an `http_config` of its own, the integration may get its authorization from the
+        // global one.
+        (false, None) if fields.get("http_config").is_some() => fields.report_error(
             "alert_source_token",
             "at least one of alert_source_token, alert_source_token_file or http_config.authorization must be configured",
         ),
-        (false, Some(_)) => common.http.remove(&AUTHORIZATION),
+        (false, Some(_)) => options.http.remove_keys(&AUTHORIZATION_KEYS),
         _ => {}
     }
-    let metadata = fields.template_map("metadata");
+
+    let metadata = fields.read_template_map("metadata");
     Some(Service::IncidentIo(IncidentIo { token, metadata, max_alerts, url: url? }))
 }
 
-/// A field of an attachment. `short` is the default of the key of that name.
-fn attachment_field(inner: &mut MappingReader<'_>, short: bool) -> SlackField {
+/// Reads a field of an attachment. `short` is the default for its `short` key.
+fn read_attachment_field(inner: &mut MappingReader<'_>, short: bool) -> SlackField {
     let texts = TemplateFields::read(inner, &[("title", ""), ("value", "")]);
-    SlackField { texts, short: inner.bool("short").unwrap_or(short) }
+    SlackField { texts, short: inner.read_bool("short").unwrap_or(short) }
 }
 
-fn mattermost_fields(fields: &mut MappingReader<'_>) -> Vec<SlackField> {
-    items(fields, "fields", |inner| {
-        let field = attachment_field(inner, false);
+fn read_mattermost_fields(fields: &mut MappingReader<'_>) -> Vec<SlackField> {
+    read_list_items(fields, "fields", |inner| {
+        let field = read_attachment_field(inner, false);
         for key in ["title", "value"].iter().filter(|key| field.texts.get(key).is_empty()) {
-            inner.error(key, format!("missing {key} in Mattermost field configuration"));
+            inner.report_error(key, format!("missing {key} in Mattermost field configuration"));
         }
         field
     })
 }
 
-/// A token of Rocket.Chat. Unlike other secrets, an empty one counts as set.
-fn rocketchat_token(fields: &mut MappingReader<'_>, key: &str) -> Option<Source> {
-    let source = fields.source(key, &format!("{key}_file"));
+/// Reads a Rocket.Chat token. Unlike other secrets, an empty one counts as set.
+fn read_rocketchat_token(fields: &mut MappingReader<'_>, key: &str) -> Option<Source> {
+    let source = fields.read_secret_source(key, &format!("{key}_file"));
     source.or_else(|| fields.get(key).map(|_| Source::Inline(http_client::Secret::default())))
 }
 
-pub(super) fn rocketchat(
+pub(super) fn read_rocketchat(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
     let user = fields
-        .source("token_id", "token_id_file")
-        .or(global.more.rocketchat_user.clone())
-        .or_else(|| rocketchat_token(fields, "token_id"));
+        .read_secret_source("token_id", "token_id_file")
+        .or(global.other_receivers.rocketchat_user.clone())
+        .or_else(|| read_rocketchat_token(fields, "token_id"));
     let missing = "no global Rocketchat TokenID set either inline or in a file";
-    let user = needed(fields, "token_id", user, missing);
+    let user = require_value(fields, "token_id", user, missing);
+
     let token = fields
-        .source("token", "token_file")
-        .or(global.more.rocketchat_token.clone())
-        .or_else(|| rocketchat_token(fields, "token"));
+        .read_secret_source("token", "token_file")
+        .or(global.other_receivers.rocketchat_token.clone())
+        .or_else(|| read_rocketchat_token(fields, "token"));
     let missing = "no global Rocketchat Token set either inline or in a file";
-    let token = needed(fields, "token", token, missing);
+    let token = require_value(fields, "token", token, missing);
+
     let texts = TemplateFields::read(
         fields,
         &[
@@ -281,10 +299,11 @@ pub(super) fn rocketchat(
             ("message_text", ""),
         ],
     );
-    let short = fields.bool("short_fields").unwrap_or(false);
-    // Alertmanager accepts and ignores it too.
+    let short = fields.read_bool("short_fields").unwrap_or(false);
+    // Alertmanager also accepts and ignores `link_names`.
     fields.get("link_names");
-    let actions = items(fields, "actions", |inner| {
+
+    let actions = read_list_items(fields, "actions", |inner| {
         // Alertmanager ignores these. Its documentation spells them with underscores, and its loader without.
         for key in [
             "type",
@@ -299,10 +318,11 @@ pub(super) fn rocketchat(
         }
         RocketAction(TemplateFields::read(inner, &[("text", ""), ("url", ""), ("msg", "")]))
     });
+
     Some(Service::RocketChat(Box::new(RocketChat {
-        url: fields.url("api_url").unwrap_or_else(|| global.more.rocketchat_url.clone()),
+        url: fields.read_url("api_url").unwrap_or_else(|| global.other_receivers.rocketchat_url.clone()),
         texts,
-        fields: items(fields, "fields", |inner| attachment_field(inner, short)),
+        fields: read_list_items(fields, "fields", |inner| read_attachment_field(inner, short)),
         actions,
         user: user?,
         token: token?,
@@ -325,14 +345,17 @@ const MATTERMOST_ATTACHMENT: [(&str, &str); 13] = [
     ("image_url", ""),
 ];
 
-pub(super) fn mattermost(
+pub(super) fn read_mattermost(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
-    let url = fields.secret_url("webhook_url", "webhook_url_file").or(global.more.mattermost_url.clone());
+    let url = fields
+        .read_secret_url("webhook_url", "webhook_url_file")
+        .or(global.other_receivers.mattermost_url.clone());
     let missing = "missing webhook_url or webhook_url_file on mattermost_config";
-    let url = needed(fields, "webhook_url", url, missing);
+    let url = require_value(fields, "webhook_url", url, missing);
+
     let texts = TemplateFields::read(
         fields,
         &[
@@ -343,7 +366,8 @@ pub(super) fn mattermost(
             ("type", ""),
         ],
     );
-    let own = MATTERMOST_ATTACHMENT.map(|(key, default)| {
+
+    let default_texts = MATTERMOST_ATTACHMENT.map(|(key, default)| {
         let default = match key {
             "text" => r#"{{ template "mattermost.default.text" . }}"#,
             "fallback" => r#"{{ template "mattermost.default.fallback" . }}"#,
@@ -354,26 +378,31 @@ pub(super) fn mattermost(
         };
         (key, default)
     });
-    let own =
-        MattermostAttachment { texts: TemplateFields::read(fields, &own), fields: mattermost_fields(fields) };
-    let attachments = items(fields, "attachments", |inner| MattermostAttachment {
+    let default_attachment = MattermostAttachment {
+        texts: TemplateFields::read(fields, &default_texts),
+        fields: read_mattermost_fields(fields),
+    };
+    let attachments = read_list_items(fields, "attachments", |inner| MattermostAttachment {
         texts: TemplateFields::read(inner, &MATTERMOST_ATTACHMENT),
-        fields: mattermost_fields(inner),
+        fields: read_mattermost_fields(inner),
     });
-    let card = fields.section("props", "config.plain").map(|mut props| {
-        let card = props.template("card").unwrap_or_default();
-        props.finish();
+
+    let card = fields.read_section("props", "config.plain").map(|mut props| {
+        let card = props.read_template("card").unwrap_or_default();
+        props.report_unknown_keys();
         card
     });
-    let priority = fields.section("priority", "config.plain").map(|mut priority| {
-        let text = priority.template("priority").unwrap_or_default();
-        let (ack, persistent) = (priority.bool("requested_ack"), priority.bool("persistent_notifications"));
-        priority.finish();
+    let priority = fields.read_section("priority", "config.plain").map(|mut priority| {
+        let text = priority.read_template("priority").unwrap_or_default();
+        let (ack, persistent) =
+            (priority.read_bool("requested_ack"), priority.read_bool("persistent_notifications"));
+        priority.report_unknown_keys();
         (text, ack == Some(true), persistent == Some(true))
     });
+
     Some(Service::Mattermost(Box::new(Mattermost {
         texts,
-        own,
+        default_attachment,
         attachments,
         card: card.unwrap_or_default(),
         priority: priority.filter(|(text, ..)| !text.is_empty()),
@@ -381,31 +410,34 @@ pub(super) fn mattermost(
     })))
 }
 
-/// A text of an issue: in place, or with `enable_update: false` when it stays as people have changed it.
-fn jira_text(fields: &mut MappingReader<'_>, key: &'static str, default: &str) -> JiraText {
+/// Reads the summary or description of an issue: a plain template, or a section in which
+/// `enable_update: false` preserves manual edits.
+fn read_jira_text(fields: &mut MappingReader<'_>, key: &'static str, default: &str) -> JiraText {
     let is_section = fields.get(key).is_some_and(|node| matches!(node.kind, Kind::Map(_)));
     if !is_section {
         return JiraText {
-            template: fields.template(key).unwrap_or_else(|| default.to_owned()),
-            update: true,
+            template: fields.read_template(key).unwrap_or_else(|| default.to_owned()),
+            enable_update: true,
         };
     }
-    let mut text = JiraText { template: default.to_owned(), update: true };
-    if let Some(mut inner) = fields.section(key, "config.plain") {
-        text.template = inner.template("template").unwrap_or(text.template);
-        text.update = inner.bool("enable_update").unwrap_or(true);
-        inner.finish();
+
+    let mut text = JiraText { template: default.to_owned(), enable_update: true };
+    if let Some(mut inner) = fields.read_section(key, "config.plain") {
+        text.template = inner.read_template("template").unwrap_or(text.template);
+        text.enable_update = inner.read_bool("enable_update").unwrap_or(true);
+        inner.report_unknown_keys();
     }
     text
 }
 
-pub(super) fn jira(
+pub(super) fn read_jira(
     fields: &mut MappingReader<'_>,
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
-    let url = fields.url("api_url").or(global.more.jira_url.clone());
-    let url = needed(fields, "api_url", url, "no global Jira Cloud URL set");
+    let url = fields.read_url("api_url").or(global.other_receivers.jira_url.clone());
+    let url = require_value(fields, "api_url", url, "no global Jira Cloud URL set");
+
     let texts = TemplateFields::read(
         fields,
         &[
@@ -418,32 +450,34 @@ pub(super) fn jira(
         ],
     );
     for key in ["project", "issue_type"].iter().filter(|key| texts.get(key).is_empty()) {
-        fields.error(key, format!("missing {key} in jira_config"));
+        fields.report_error(key, format!("missing {key} in jira_config"));
     }
-    let kind = fields.text("api_type").unwrap_or_else(|| "auto".into());
+
+    let kind = fields.read_string("api_type").unwrap_or_else(|| "auto".into());
     if !matches!(kind.as_str(), "auto" | "cloud" | "datacenter") {
-        fields.error("api_type", "unknown api_type on jira_config, must be auto, cloud or datacenter");
+        fields.report_error("api_type", "unknown api_type on jira_config, must be auto, cloud or datacenter");
     }
-    let labels = fields.texts("labels").unwrap_or_default();
+    let labels = fields.read_strings("labels").unwrap_or_default();
     labels.iter().for_each(|label| fields.check_template("labels", "labels", label));
+
     let url = url?;
     let host = url.split("://").nth(1).and_then(|rest| rest.split('/').next()).unwrap_or_default().to_owned();
     Some(Service::Jira(Box::new(Jira {
         is_cloud: kind == "cloud" || kind == "auto" && host.ends_with("atlassian.net"),
         url,
         texts,
-        summary: jira_text(fields, "summary", r#"{{ template "jira.default.summary" . }}"#),
-        description: jira_text(fields, "description", r#"{{ template "jira.default.description" . }}"#),
+        summary: read_jira_text(fields, "summary", r#"{{ template "jira.default.summary" . }}"#),
+        description: read_jira_text(fields, "description", r#"{{ template "jira.default.description" . }}"#),
         labels,
-        reopen_minutes: fields.duration("reopen_duration").unwrap_or(0) / 60_000,
-        custom: Payload::read_map(fields, "fields"),
+        reopen_minutes: fields.read_duration("reopen_duration").unwrap_or(0) / 60_000,
+        custom_fields: Payload::read_map(fields, "fields"),
     })))
 }
 
-pub(super) fn sns(
+pub(super) fn read_sns(
     fields: &mut MappingReader<'_>,
     _: &GlobalDefaults,
-    common: &mut IntegrationOptions,
+    options: &mut IntegrationOptions,
 ) -> Option<Service> {
     let texts = TemplateFields::read(
         fields,
@@ -456,25 +490,28 @@ pub(super) fn sns(
             ("message", r#"{{ template "sns.default.message" . }}"#),
         ],
     );
+
     let targets = ["topic_arn", "phone_number", "target_arn"];
     // Alertmanager also loads a receiver with all three.
     if matches!(targets.iter().filter(|key| !texts.get(key).is_empty()).count(), 0 | 2) {
         let message = "must provide either a Target ARN, Topic ARN, or Phone Number for SNS config";
-        fields.error("topic_arn", message);
+        fields.report_error("topic_arn", message);
     }
-    // There is one HTTP client here.
+
+    // The key is accepted and ignored, since Isobar has only one HTTP client.
     fields.get("use_aws_http_client");
     let sigv4 = fields.get("sigv4");
-    common.http.sign(sigv4);
+    options.http.enable_sigv4(sigv4);
     if sigv4.is_some_and(|sigv4| sigv4.get("service_name").is_some()) {
-        fields.reader.not_active("sns_configs: sigv4.service_name");
+        fields.reader.record_inactive_setting("sns_configs: sigv4.service_name");
     }
     // The signature occupies the Authorization header.
     for key in ["basic_auth", "authorization", "oauth2", "bearer_token", "bearer_token_file"] {
         if fields.get("http_config").is_some_and(|http| http.get(key).is_some()) {
-            fields.reader.not_active(format!("sns_configs: http_config.{key}"));
+            fields.reader.record_inactive_setting(format!("sns_configs: http_config.{key}"));
         }
     }
-    let attributes = fields.template_map("attributes");
+
+    let attributes = fields.read_template_map("attributes");
     Some(Service::Sns(Box::new(Sns { texts, attributes })))
 }

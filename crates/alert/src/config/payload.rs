@@ -29,9 +29,11 @@ impl Payload {
                     if let Kind::Text(name) = &name.kind {
                         entries.insert(name.clone(), read(value));
                     } else {
-                        let message =
-                            format!("{key}: the key {} is omitted unless it is quoted", name.described());
-                        fields.reader.warn(name, message);
+                        let message = format!(
+                            "{key}: the key {} is omitted unless it is quoted",
+                            name.describe_for_error()
+                        );
+                        fields.reader.report_warning_at(name, message);
                     }
                 }
                 Value::any_map(entries)
@@ -43,9 +45,9 @@ impl Payload {
         })
     }
 
-    /// Reads a mapping whose own keys are strings however they are written.
+    /// Reads a mapping whose top-level keys are treated as strings, whatever their YAML type.
     pub(super) fn read_map(fields: &mut MappingReader<'_>, key: &str) -> BTreeMap<String, Self> {
-        let pairs = fields.pairs(key).iter();
+        let pairs = fields.read_pairs(key).iter();
         pairs
             .map(|(name, value)| (name.text().unwrap_or_default().to_owned(), Self::read(fields, key, value)))
             .collect()

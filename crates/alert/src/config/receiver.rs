@@ -12,13 +12,13 @@ use crate::fields::MappingReader;
 
 /// The effective `http_config`, and the `sigv4` block of SNS, as YAML on one line, which the transport parses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct HttpConfigYaml(Option<Hidden>, Option<Hidden>);
+pub struct HttpConfigYaml(Option<SecretYaml>, Option<SecretYaml>);
 
-/// It may hold passwords.
+/// YAML text that is hidden from `Debug` output, since it may contain passwords.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Hidden(String);
+struct SecretYaml(String);
 
-impl std::fmt::Debug for Hidden {
+impl std::fmt::Debug for SecretYaml {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("<secret>")
     }
@@ -27,15 +27,16 @@ impl std::fmt::Debug for Hidden {
 impl HttpConfigYaml {
     pub(super) fn read(fields: &mut MappingReader<'_>, key: &str) -> Self {
         let dir = &fields.reader.dir;
-        Self(fields.get(key).map(|node| Hidden(with_whole_paths(node, dir).to_flow())), None)
+        Self(fields.get(key).map(|node| SecretYaml(resolve_paths(node, dir).to_flow())), None)
     }
 
-    pub(super) fn or(self, other: &Self) -> Self {
-        if self.0.is_some() { self } else { other.clone() }
+    pub(super) fn or_inherit(self, global: &Self) -> Self {
+        if self.0.is_some() { self } else { global.clone() }
     }
 
-    /// The keys and values. The text was written from a tree, so it parses.
-    fn pairs(&self) -> Option<Vec<(Node, Node)>> {
+    /// Returns the top-level keys and values. The text was generated from a YAML tree, so it always
+    /// parses.
+    fn parse_pairs(&self) -> Option<Vec<(Node, Node)>> {
         match golang::yaml::parse(self.yaml()).ok()?.kind {
             Kind::Map(pairs) => Some(pairs),
             _ => None,
@@ -43,11 +44,11 @@ impl HttpConfigYaml {
     }
 
     fn set_pairs(&mut self, pairs: Vec<(Node, Node)>) {
-        self.0 = Some(Hidden(Node { kind: Kind::Map(pairs), line: 0, column: 0 }.to_flow()));
+        self.0 = Some(SecretYaml(Node { kind: Kind::Map(pairs), line: 0, column: 0 }.to_flow()));
     }
 
-    pub(super) fn remove(&mut self, keys: &[&str]) {
-        let Some(mut pairs) = self.pairs() else { return };
+    pub(super) fn remove_keys(&mut self, keys: &[&str]) {
+        let Some(mut pairs) = self.parse_pairs() else { return };
         if pairs.extract_if(.., |(key, _)| keys.contains(&key.text().unwrap_or_default())).count() > 0 {
             self.set_pairs(pairs);
         }
@@ -55,15 +56,17 @@ impl HttpConfigYaml {
 
     /// Takes `proxy_url` from `global`, unless this configuration selects a proxy itself.
     pub(super) fn inherit_proxy(&mut self, global: &Self) {
-        let is = |(key, value): &(Node, Node), name| key.text() == Some(name) && value.kind != Kind::Null;
-        let Some(proxy) = global.pairs().into_iter().flatten().find(|pair| is(pair, "proxy_url")) else {
+        let is_set = |(key, value): &(Node, Node), name| key.text() == Some(name) && value.kind != Kind::Null;
+        let Some(proxy) = global.parse_pairs().into_iter().flatten().find(|pair| is_set(pair, "proxy_url"))
+        else {
             return;
         };
-        let Some(mut pairs) = self.pairs() else { return };
+
+        let Some(mut pairs) = self.parse_pairs() else { return };
         let is_on = |value: &Node| matches!(value.kind, Kind::Bool(true, _));
         if !pairs
             .iter()
-            .any(|pair| is(pair, "proxy_url") || is(pair, "proxy_from_environment") && is_on(&pair.1))
+            .any(|pair| is_set(pair, "proxy_url") || is_set(pair, "proxy_from_environment") && is_on(&pair.1))
         {
             pairs.retain(|(key, _)| key.text() != Some("proxy_url"));
             pairs.push(proxy);
@@ -71,9 +74,10 @@ impl HttpConfigYaml {
         }
     }
 
-    /// Signs requests as `sigv4` says, or else with the default AWS credentials.
-    pub(super) fn sign(&mut self, sigv4: Option<&Node>) {
-        self.1 = Some(Hidden(sigv4.map_or_else(|| "{}".into(), Node::to_flow)));
+    /// Enables request signing with the `sigv4` settings, or with the default AWS credentials if
+    /// there are none.
+    pub(super) fn enable_sigv4(&mut self, sigv4: Option<&Node>) {
+        self.1 = Some(SecretYaml(sigv4.map_or_else(|| "{}".into(), Node::to_flow)));
     }
 
     /// The `sigv4` block as YAML, if requests are signed.
@@ -81,29 +85,30 @@ impl HttpConfigYaml {
         self.1.as_ref().map(|hidden| hidden.0.as_str())
     }
 
-    /// The YAML; `{}` when there is nothing.
+    /// Returns the `http_config` as YAML; `{}` if there is none.
     pub fn yaml(&self) -> &str {
         self.0.as_ref().map_or("{}", |hidden| &hidden.0)
     }
 }
 
-/// `node` with the paths in it no longer relative to the configuration's directory.
-fn with_whole_paths(node: &Node, dir: &Path) -> Node {
-    let whole = |value: &Node| match &value.kind {
+/// Returns `node` with its file paths resolved against the configuration directory `dir`.
+fn resolve_paths(node: &Node, dir: &Path) -> Node {
+    let resolve = |value: &Node| match &value.kind {
         Kind::Text(path) if !path.is_empty() => {
             Node { kind: Kind::Text(dir.join(path).to_string_lossy().into_owned()), ..value.clone() }
         }
         _ => value.clone(),
     };
+
     let kind = match &node.kind {
         Kind::Map(pairs) => {
             let pair = |(name, value): &(Node, Node)| {
                 let value = match (name.text().unwrap_or_default(), &value.kind) {
                     ("files", Kind::List(paths)) => {
-                        Node { kind: Kind::List(paths.iter().map(whole).collect()), ..value.clone() }
+                        Node { kind: Kind::List(paths.iter().map(resolve).collect()), ..value.clone() }
                     }
-                    (key, Kind::Text(_)) if key.ends_with("_file") => whole(value),
-                    _ => with_whole_paths(value, dir),
+                    (key, Kind::Text(_)) if key.ends_with("_file") => resolve(value),
+                    _ => resolve_paths(value, dir),
                 };
                 (name.clone(), value)
             };
@@ -114,51 +119,51 @@ fn with_whole_paths(node: &Node, dir: &Path) -> Node {
     Node { kind, ..node.clone() }
 }
 
-/// Texts of a notification by their keys in the configuration: all templates.
+/// The templates of a notification's texts, by configuration key.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TemplateFields(pub(super) BTreeMap<&'static str, String>);
 
 impl TemplateFields {
     pub(super) fn read(fields: &mut MappingReader<'_>, keys: &[(&'static str, &str)]) -> Self {
         let text = |(key, default): &(&'static str, &str)| {
-            (*key, fields.template(key).unwrap_or_else(|| (*default).to_owned()))
+            (*key, fields.read_template(key).unwrap_or_else(|| (*default).to_owned()))
         };
         Self(keys.iter().map(text).collect())
     }
 
-    /// The template of `key`.
+    /// Returns the template of `key`, or an empty string if there is none.
     pub fn get(&self, key: &str) -> &str {
         self.0.get(key).map_or("", String::as_str)
     }
 }
 
-/// Who is told.
+/// A named destination of notifications.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Receiver {
-    /// Its name.
+    /// The name by which routes refer to the receiver.
     pub name: String,
-    /// For filters.
+    /// The labels by which receivers can be filtered.
     pub labels: BTreeMap<String, String>,
-    /// The ways in which it is told, all of them each time.
+    /// The integrations, all of which get each notification.
     pub integrations: Vec<Integration>,
 }
 
-/// One way of telling.
+/// One notification channel of a receiver.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Integration {
-    /// Its kind and place: `slack[0]`.
+    /// The kind and index of the integration, such as `slack[0]`.
     pub name: String,
-    /// Whether it is told when alerts end.
+    /// Whether to notify about resolved alerts.
     pub send_resolved: bool,
-    /// The most time for one attempt, ms.
+    /// The timeout of one attempt in milliseconds.
     pub timeout: Option<i64>,
-    /// How to reach the server.
+    /// The HTTP client settings.
     pub http: HttpConfigYaml,
-    /// What is sent where.
+    /// The service-specific settings.
     pub service: Service,
 }
 
-/// What is sent where.
+/// The service that an integration notifies, with its settings.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "each is the service of that name")]
 pub enum Service {
@@ -185,78 +190,78 @@ pub enum Service {
 /// A generic webhook.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Webhook {
-    /// A template.
+    /// The template of the URL to post to.
     pub url: Source,
-    /// The most alerts in a message; 0 = any number.
+    /// The maximum number of alerts in a message; 0 = no limit.
     pub max_alerts: usize,
-    /// Instead of the usual body: every text in it is a template.
+    /// A custom body that replaces the default one. Every string in it is a template.
     pub payload: Option<Payload>,
 }
 
-/// Slack, by a webhook or as an app.
+/// The settings of a Slack integration, which uses a webhook or an app.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Slack {
-    /// Where to post.
+    /// The URL to post to.
     pub url: Source,
     /// The app's token.
     pub token: Option<Source>,
-    /// The texts that `SLACK_TEXTS` names.
+    /// The templates for the keys in `SLACK_TEXTS`.
     pub texts: TemplateFields,
     /// Fields of the attachment.
     pub fields: Vec<SlackField>,
-    /// Buttons.
+    /// The buttons below the message.
     pub actions: Vec<SlackAction>,
-    /// Names of channels and people become links.
+    /// Whether channel and user names become links.
     pub link_names: bool,
-    /// Which texts are markup.
+    /// The fields that Slack formats as markup.
     pub mrkdwn_in: Vec<String>,
-    /// Later notifications of a group change its message; apps only.
-    pub updates: bool,
+    /// Whether later notifications of a group update its message; only for apps.
+    pub update_message: bool,
 }
 
 /// A field of a Slack attachment.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SlackField {
-    /// `title` and `value`.
+    /// The templates for `title` and `value`.
     pub texts: TemplateFields,
-    /// It may stand beside another.
+    /// Whether the field may be displayed next to another.
     pub short: bool,
 }
 
 /// A button below a Slack message.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SlackAction {
-    /// `type`, `text`, `url`, `style`, `name`, `value`.
+    /// The templates for `type`, `text`, `url`, `style`, `name` and `value`.
     pub texts: TemplateFields,
-    /// `title`, `text`, `ok_text`, `dismiss_text` of the question before it acts.
+    /// The templates for `title`, `text`, `ok_text` and `dismiss_text` of the confirmation dialog.
     pub confirm: Option<TemplateFields>,
 }
 
-/// PagerDuty, by its Events API v2, or v1 with a service key.
+/// The settings of a PagerDuty integration, which uses Events API v2, or v1 with a service key.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PagerDuty {
-    /// Where to post.
+    /// The URL to post to.
     pub url: String,
-    /// The key.
+    /// The routing key or service key.
     pub key: Source,
-    /// The key is a service key: API v1.
+    /// Whether `key` is a service key, which selects API v1.
     pub is_v1: bool,
-    /// The texts that `PAGERDUTY_TEXTS` names.
+    /// The templates for the keys in `PAGERDUTY_TEXTS`.
     pub texts: TemplateFields,
-    /// Details: every text in them is a template.
+    /// The custom details. Every string in them is a template.
     pub details: BTreeMap<String, Payload>,
-    /// `src`, `alt`, `href` each.
+    /// The templates for `src`, `alt` and `href` of each image.
     pub images: Vec<TemplateFields>,
-    /// `href`, `text` each.
+    /// The templates for `href` and `text` of each link.
     pub links: Vec<TemplateFields>,
 }
 
-/// Mail.
+/// The settings of an email integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Email {
-    /// `to`, `from`, `html`, `text`.
+    /// The templates for `to`, `from`, `html` and `text`.
     pub texts: TemplateFields,
-    /// Name in the greeting.
+    /// The host name sent in the SMTP greeting.
     pub hello: String,
     /// Host and port of the server.
     pub smarthost: Smarthost,
@@ -268,248 +273,253 @@ pub struct Email {
     pub secret: Option<Source>,
     /// Identity for PLAIN.
     pub identity: String,
-    /// Further headers: templates.
+    /// The templates of additional headers, by header name.
     pub headers: BTreeMap<String, String>,
-    /// Fails without STARTTLS.
+    /// Whether delivery fails if the server does not offer STARTTLS.
     pub require_tls: bool,
-    /// TLS from the first byte; `None` = on port 465.
+    /// Whether to use TLS from the first byte; `None` means only on port 465.
     pub implicit_tls: Option<bool>,
     /// The TLS settings, or why they cannot be used.
     pub tls: Result<TlsConfig, String>,
-    /// Whether mails of a group are one thread.
+    /// How the emails of an alert group are threaded.
     pub threading: EmailThreading,
 }
 
-/// Whether mails of a group are one thread.
+/// How the emails of an alert group are threaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EmailThreading {
-    /// No.
+    /// Emails are not threaded.
     Off,
-    /// Yes.
+    /// All emails of a group form one thread.
     ByGroup,
-    /// Those of one day.
+    /// The emails of a group form one thread per day.
     Daily,
 }
 
-/// Microsoft Teams, by a workflow's webhook.
+/// The settings of a Microsoft Teams integration, which uses a workflow's webhook.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Teams {
-    /// Where to post.
+    /// The URL to post to.
     pub url: Source,
-    /// `title` and `text`.
+    /// The templates for `title` and `text`.
     pub texts: TemplateFields,
 }
 
-/// Telegram.
+/// The settings of a Telegram integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Telegram {
-    /// The API.
+    /// The base URL of the API.
     pub url: String,
     /// The bot's token.
     pub token: Source,
-    /// A number.
-    pub chat: Source,
+    /// The numeric ID of the chat.
+    pub chat_id: Source,
     /// The topic within the chat; 0 = none.
-    pub thread: i64,
-    /// `message`.
+    pub thread_id: i64,
+    /// The template for `message`.
     pub texts: TemplateFields,
-    /// Without a sound.
+    /// Whether the message is delivered without a sound.
     pub silent: bool,
     /// `Markdown`, `MarkdownV2`, `HTML` or empty.
     pub parse_mode: String,
 }
 
-/// Opsgenie.
+/// The settings of an Opsgenie integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Opsgenie {
-    /// The API, with a `/` at its end.
+    /// The base URL of the API, with a trailing `/`.
     pub url: String,
-    /// A template.
+    /// The template of the API key.
     pub key: Source,
-    /// The texts that `OPSGENIE_TEXTS` names.
+    /// The templates for the keys in `OPSGENIE_TEXTS`.
     pub texts: TemplateFields,
-    /// Templates.
+    /// The templates of the custom details, by name.
     pub details: BTreeMap<String, String>,
-    /// `id`, `name`, `username`, `type` each.
+    /// The templates for `id`, `name`, `username` and `type` of each responder.
     pub responders: Vec<TemplateFields>,
-    /// Known alerts get new texts.
-    pub update: bool,
+    /// Whether the texts of existing Opsgenie alerts are updated.
+    pub update_alerts: bool,
 }
 
-/// Discord.
+/// The settings of a Discord integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Discord {
-    /// Where to post.
+    /// The URL to post to.
     pub url: Source,
-    /// `title`, `message`, `content`.
+    /// The templates for `title`, `message` and `content`.
     pub texts: TemplateFields,
-    /// Shown as the author.
+    /// The name displayed as the author.
     pub username: String,
-    /// A picture of the author.
-    pub avatar: String,
+    /// The URL of the author's avatar.
+    pub avatar_url: String,
 }
 
-/// Pushover. Durations in s.
+/// The settings of a Pushover integration. Durations are in seconds.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Pushover {
-    /// Who gets it.
+    /// The user key of the recipient.
     pub user: Source,
     /// The application's token.
     pub token: Source,
-    /// `title`, `message`, `url`, `url_title`, `device`, `sound`, `priority`.
+    /// The templates for `title`, `message`, `url`, `url_title`, `device`, `sound` and `priority`.
     pub texts: TemplateFields,
-    /// The message is a page.
+    /// Whether the message is HTML.
     pub html: bool,
-    /// In a fixed-width font.
+    /// Whether the message is displayed in a monospace font.
     pub monospace: bool,
-    /// An emergency is shown again so often until somebody confirms it.
+    /// The interval at which an emergency notification is repeated until it is acknowledged.
     pub retry: i64,
-    /// Until when.
+    /// How long an emergency notification is repeated.
     pub expire: i64,
-    /// The message is deleted after so long; 0 = never.
+    /// The time after which the message is deleted; 0 = never.
     pub ttl: i64,
 }
 
-/// VictorOps (Splunk On-Call).
+/// The settings of a VictorOps (Splunk On-Call) integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VictorOps {
-    /// Where to post; the key and the routing key follow.
+    /// The base URL, to which the API key and the routing key are appended.
     pub url: String,
-    /// The key.
+    /// The API key.
     pub key: Source,
-    /// `routing_key`, `message_type`, `state_message`, `entity_display_name`, `monitoring_tool`.
+    /// The templates for `routing_key`, `message_type`, `state_message`, `entity_display_name` and
+    /// `monitoring_tool`.
     pub texts: TemplateFields,
-    /// Further fields: templates.
-    pub custom: BTreeMap<String, String>,
+    /// The templates of the custom fields, by name.
+    pub custom_fields: BTreeMap<String, String>,
 }
 
-/// Webex, by a bot whose token stands in `http_config`.
+/// The settings of a Webex integration. The bot's token is in `http_config`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Webex {
-    /// Where to post.
+    /// The URL to post to.
     pub url: String,
-    /// `message` and `room_id`.
+    /// The templates for `message` and `room_id`.
     pub texts: TemplateFields,
 }
 
-/// WeChat Work.
+/// The settings of a WeChat Work integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Wechat {
-    /// The API.
+    /// The base URL of the API.
     pub url: String,
     /// The application's secret.
     pub secret: Source,
-    /// The company: a template.
-    pub corp: String,
-    /// `message`, `to_user`, `to_party`, `to_tag`, `agent_id`.
+    /// The template of the corporation ID.
+    pub corp_id: String,
+    /// The templates for `message`, `to_user`, `to_party`, `to_tag` and `agent_id`.
     pub texts: TemplateFields,
-    /// The message is Markdown.
+    /// Whether the message is Markdown.
     pub is_markdown: bool,
 }
 
-/// Microsoft Teams by the old connectors.
+/// The settings of a Microsoft Teams integration that uses the legacy connectors.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LegacyTeams {
-    /// Where to post.
+    /// The URL to post to.
     pub url: Source,
-    /// `title`, `summary`, `text`.
+    /// The templates for `title`, `summary` and `text`.
     pub texts: TemplateFields,
 }
 
-/// incident.io.
+/// The settings of an incident.io integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct IncidentIo {
-    /// Where to post.
+    /// The URL to post to.
     pub url: Source,
-    /// The alert source's token, unless `http_config` authorizes.
+    /// The alert source's token, unless `http_config` provides the authorization.
     pub token: Option<Source>,
-    /// Additional values: templates.
+    /// The templates of additional metadata, by name.
     pub metadata: BTreeMap<String, String>,
-    /// The most alerts in a message; 0 = any number.
+    /// The maximum number of alerts in a message; 0 = no limit.
     pub max_alerts: usize,
 }
 
-/// Rocket.Chat.
+/// The settings of a Rocket.Chat integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RocketChat {
-    /// The server.
+    /// The base URL of the server.
     pub url: String,
     /// The user's id.
     pub user: Source,
     /// The user's token.
     pub token: Source,
-    /// `channel`, `color`, `title`, `title_link`, `text`, `emoji`, `icon_url`, `image_url`, `thumb_url`, `message_text`.
+    /// The templates for `channel`, `color`, `title`, `title_link`, `text`, `emoji`, `icon_url`,
+    /// `image_url`, `thumb_url` and `message_text`.
     pub texts: TemplateFields,
     /// Fields of the attachment.
     pub fields: Vec<SlackField>,
-    /// Buttons.
+    /// The buttons below the message.
     pub actions: Vec<RocketAction>,
 }
 
-/// A button: `text`, `url`, `msg`.
+/// A Rocket.Chat button, with the templates for `text`, `url` and `msg`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RocketAction(pub TemplateFields);
 
-/// Mattermost, by an incoming webhook.
+/// The settings of a Mattermost integration, which uses an incoming webhook.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mattermost {
-    /// Where to post.
+    /// The URL to post to.
     pub url: Source,
-    /// `channel`, `username`, `icon_url`, `icon_emoji`, `type`.
+    /// The templates for `channel`, `username`, `icon_url`, `icon_emoji` and `type`.
     pub texts: TemplateFields,
-    /// The attachment when no others are listed.
-    pub own: MattermostAttachment,
-    /// Attachments.
+    /// The attachment that is sent if `attachments` is empty.
+    pub default_attachment: MattermostAttachment,
+    /// The explicitly configured attachments.
     pub attachments: Vec<MattermostAttachment>,
-    /// Shown beside the message on demand: a template.
+    /// The template of the card that can be opened next to the message.
     pub card: String,
-    /// Priority (a template), whether somebody must confirm it, whether it is shown until then.
+    /// The priority template, whether an acknowledgement is requested, and whether notifications
+    /// persist until then.
     pub priority: Option<(String, bool, bool)>,
 }
 
-/// An attachment of Mattermost.
+/// An attachment of a Mattermost message.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MattermostAttachment {
-    /// By the names that Mattermost has for them.
+    /// The templates of the attachment's texts, by their Mattermost names.
     pub texts: TemplateFields,
-    /// Its fields.
+    /// The title and value pairs displayed in the attachment.
     pub fields: Vec<SlackField>,
 }
 
-/// Jira: an issue for each group.
+/// The settings of a Jira integration, which keeps one issue per alert group.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Jira {
-    /// The API, `https://HOST/rest/api/2`.
+    /// The base URL of the API, such as `https://HOST/rest/api/2`.
     pub url: String,
-    /// It is Atlassian's, which searches otherwise.
+    /// Whether the server is Jira Cloud, which has a different search API.
     pub is_cloud: bool,
-    /// `project`, `issue_type`, `priority`, `reopen_transition`, `resolve_transition`, `wont_fix_resolution`.
+    /// The templates for `project`, `issue_type`, `priority`, `reopen_transition`,
+    /// `resolve_transition` and `wont_fix_resolution`.
     pub texts: TemplateFields,
     /// The issue's title.
     pub summary: JiraText,
-    /// Its text; with API v3 a document as JSON.
+    /// The issue's description; with API v3, a JSON document.
     pub description: JiraText,
-    /// Templates.
+    /// The templates of the issue's labels.
     pub labels: Vec<String>,
-    /// An issue that was closed no longer ago is opened again, minutes.
+    /// An issue that was closed at most this many minutes ago is reopened.
     pub reopen_minutes: i64,
-    /// Further fields: every text in them is a template.
-    pub custom: BTreeMap<String, Payload>,
+    /// The custom fields. Every string in them is a template.
+    pub custom_fields: BTreeMap<String, Payload>,
 }
 
-/// A text of an issue.
+/// The summary or description of a Jira issue.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JiraText {
-    /// A template.
+    /// The template that renders the text.
     pub template: String,
-    /// A known issue gets the new text.
-    pub update: bool,
+    /// Whether the text of an existing issue is updated.
+    pub enable_update: bool,
 }
 
-/// Amazon SNS.
+/// The settings of an Amazon SNS integration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sns {
-    /// `api_url`, `topic_arn`, `phone_number`, `target_arn`, `subject`, `message`.
+    /// The templates for `api_url`, `topic_arn`, `phone_number`, `target_arn`, `subject` and
+    /// `message`.
     pub texts: TemplateFields,
     /// Attributes of the message: names and values are templates.
     pub attributes: BTreeMap<String, String>,

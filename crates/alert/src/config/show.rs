@@ -10,10 +10,11 @@ pub(crate) const MASK: &str = "<secret>";
 /// The mask of a `url`: amtool before 0.26 requires a valid URL there.
 const MASKED_URL: &str = "http://secret.invalid/";
 /// Sections whose keys are label names, and which hold no secrets.
-const ROUTING: [&str; 4] = ["route", "inhibit_rules", "time_intervals", "mute_time_intervals"];
+const ROUTING_SECTIONS: [&str; 4] = ["route", "inhibit_rules", "time_intervals", "mute_time_intervals"];
 
-/// Whether everything below `key` is secret. A webhook's URL is, because it lets anybody post.
-fn is_secret(key: &str, parents: &[&str]) -> bool {
+/// Returns whether all values below `key` are secret. A webhook's URL is secret, because it allows
+/// anyone to post.
+fn is_secret_key(key: &str, parents: &[&str]) -> bool {
     let inside = |names: &[&str]| parents.iter().any(|parent| names.contains(parent));
     match key {
         "url" => inside(&["webhook_configs", "incidentio_configs", "webhook_outputs"]),
@@ -21,38 +22,41 @@ fn is_secret(key: &str, parents: &[&str]) -> bool {
         "values" | "secrets" => inside(&["http_headers", "tracing"]),
         "slack_api_url" | "webhook_url" | "mattermost_webhook_url" | "proxy_url" | "token_url" => true,
         "endpoint_params" | "proxy_connect_header" | "key" | "token_id" | "rocketchat_token_id" => true,
-        _ => ["password", "secret", "token", "_key", "credentials"].iter().any(|end| key.ends_with(end)),
+        _ => {
+            ["password", "secret", "token", "_key", "credentials"].iter().any(|suffix| key.ends_with(suffix))
+        }
     }
 }
 
-/// `root` as YAML.
-pub(super) fn masked(root: &Node) -> String {
-    let mut writer = Writer::default();
-    writer.node(root, 0, false);
+/// Formats `root` as YAML, with secrets masked.
+pub(super) fn to_masked_yaml(root: &Node) -> String {
+    let mut writer = MaskedYamlWriter::default();
+    writer.write_node(root, 0, false);
     writer.out
 }
 
 #[derive(Default)]
-struct Writer<'n> {
+struct MaskedYamlWriter<'n> {
     out: String,
     /// The keys that lead to the current node.
     path: Vec<&'n str>,
 }
 
-impl<'n> Writer<'n> {
+impl<'n> MaskedYamlWriter<'n> {
     /// Writes a node after a key's colon, after a dash and its space, or at the start.
-    fn node(&mut self, node: &'n Node, indent: usize, is_secret: bool) {
+    fn write_node(&mut self, node: &'n Node, indent: usize, is_secret: bool) {
         match &node.kind {
             Kind::Map(pairs) if !pairs.is_empty() => {
                 for (key, value) in pairs {
                     let name = key.text().unwrap_or_default();
-                    let is_secret = is_secret || !self.is_routing() && self::is_secret(name, &self.path);
+                    let is_secret =
+                        is_secret || !self.is_in_routing_section() && is_secret_key(name, &self.path);
                     self.start_line(indent);
-                    self.out.push_str(&key_text(key));
+                    self.out.push_str(&format_key(key));
                     self.out.push(':');
                     self.path.push(name);
                     let is_list = matches!(value.kind, Kind::List(_));
-                    self.node(value, if is_list { indent } else { indent + 2 }, is_secret);
+                    self.write_node(value, if is_list { indent } else { indent + 2 }, is_secret);
                     self.path.pop();
                 }
             }
@@ -63,30 +67,30 @@ impl<'n> Writer<'n> {
                     match item.kind {
                         // amtool crashes on a null route.
                         Kind::Null if self.path.last() == Some(&"routes") => self.out.push_str("{}\n"),
-                        _ => self.node(item, indent + 2, is_secret),
+                        _ => self.write_node(item, indent + 2, is_secret),
                     }
                 }
             }
             _ => {
-                let text = self.scalar(node, is_secret);
+                let text = self.format_scalar(node, is_secret);
                 let space = if self.out.ends_with(':') { " " } else { "" };
                 self.out.extend([space, text.as_str(), "\n"]);
             }
         }
     }
 
-    fn scalar(&self, node: &Node, is_secret: bool) -> String {
+    fn format_scalar(&self, node: &Node, is_secret: bool) -> String {
         // The URL of Slack's API is public, and `update_message` is valid only with it.
         let is_masked = is_secret && !matches!(node.text(), None | Some("" | SLACK_APP_URL));
         match &node.kind {
             _ if is_masked => if self.path.last() == Some(&"url") { MASKED_URL } else { MASK }.into(),
             Kind::Bool(_, text) | Kind::Number(text) => text.clone(),
-            // Isobar accepts it quoted; amtool does not.
+            // Isobar accepts a quoted `chat_id`; amtool does not.
             Kind::Text(text) if self.path.last() == Some(&"chat_id") && text.parse::<i64>().is_ok() => {
                 text.clone()
             }
             // Go's escapes are valid in YAML, and cover the characters that YAML forbids.
-            Kind::Text(text) if self.is_routing() => golang::quote(text),
+            Kind::Text(text) if self.is_in_routing_section() => golang::quote(text),
             Kind::Text(text) => golang::quote(&model::text::without_passwords(text)),
             Kind::Null => "null".into(),
             Kind::Map(_) => "{}".into(),
@@ -94,11 +98,12 @@ impl<'n> Writer<'n> {
         }
     }
 
-    fn is_routing(&self) -> bool {
-        self.path.first().is_some_and(|section| ROUTING.contains(section))
+    fn is_in_routing_section(&self) -> bool {
+        self.path.first().is_some_and(|section| ROUTING_SECTIONS.contains(section))
     }
 
-    /// The first entry of a list item stays on the line of its dash.
+    /// Starts an indented line, except for the first entry of a list item, which stays on the line
+    /// of its dash.
     fn start_line(&mut self, indent: usize) {
         if self.out.ends_with(':') {
             self.out.push('\n');
@@ -109,7 +114,7 @@ impl<'n> Writer<'n> {
     }
 }
 
-fn key_text(key: &Node) -> String {
+fn format_key(key: &Node) -> String {
     let name = key.text().unwrap_or_default();
     let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-')

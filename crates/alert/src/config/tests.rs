@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::*;
 
-fn errors(text: &str) -> Vec<String> {
+fn parse_errors(text: &str) -> Vec<String> {
     Config::parse(text, Path::new("/etc/am")).unwrap_err().0
 }
 
@@ -63,16 +63,18 @@ receivers:
 "#;
 
 #[test]
-fn the_example_of_alertmanager_loads() {
+fn alertmanager_example_config_loads() {
     let config = Config::parse(EXAMPLE, Path::new("/etc/am")).unwrap();
     assert_eq!(config.templates, ["/etc/am/templates/*.tmpl"]);
-    let routes = config.route.all();
-    // As upstream's `Route.ID`.
+
+    let routes = config.route.routes_by_id();
+    // The route IDs have the format of upstream's `Route.ID`.
     let pager = routes[r#"{}/{service=~"foo1|foo2|baz"}/0/{severity="critical"}/0"#];
     assert_eq!(pager.key, r#"{}/{service=~"foo1|foo2|baz"}/{severity="critical"}"#);
     assert_eq!(pager.timers.repeat, 3 * 3_600_000);
     assert_eq!(routes[r#"{}/{owner="team-X",service=~"^(?:a.*)$"}/1"#].group_by, None);
     assert_eq!(routes.len(), 4);
+
     let pager = &config.receivers["team-X-pager"];
     let names: Vec<&str> = pager.integrations.iter().map(|integration| integration.name.as_str()).collect();
     assert_eq!(names, ["webhook[0]", "slack[0]", "pagerduty[0]", "victorops[0]"]);
@@ -82,24 +84,24 @@ fn the_example_of_alertmanager_loads() {
         r#"{"basic_auth": {"username": "me", "password": "canary-http"}}"#
     );
     assert!(!pager.integrations[1].send_resolved && pager.integrations[2].send_resolved);
-    assert!(config.not_active.is_empty());
+    assert!(config.inactive_settings.is_empty());
 }
 
 #[test]
-fn secrets_are_never_shown() {
+fn secrets_are_masked_in_yaml_and_debug_output() {
     let config = Config::parse(EXAMPLE, Path::new("/etc/am")).unwrap();
-    for shown in [config.shown.clone(), format!("{config:?}")] {
-        assert!(!shown.contains("canary"), "{shown}");
+    for output in [config.masked_yaml.clone(), format!("{config:?}")] {
+        assert!(!output.contains("canary"), "{output}");
     }
     assert!(
-        config.shown.contains("slack_api_url: <secret>")
-            && config.shown.contains("severity=\\\"critical\\\"")
+        config.masked_yaml.contains("slack_api_url: <secret>")
+            && config.masked_yaml.contains("severity=\\\"critical\\\"")
     );
-    assert_eq!(Config::parse(&config.shown, Path::new("/etc/am")).unwrap().route, config.route);
+    assert_eq!(Config::parse(&config.masked_yaml, Path::new("/etc/am")).unwrap().route, config.route);
 }
 
 #[test]
-fn the_shown_configuration_keeps_types_and_routes() {
+fn masked_configuration_keeps_types_and_routes() {
     let text = r#"
 global:
   http_config:
@@ -119,32 +121,34 @@ receivers:
 event_recorder: {webhook_outputs: [{url: 'http://canary'}]}
 tracing: {headers: {C: {secrets: [canary]}}}
 "#;
+
     let config = Config::parse(text, Path::new("")).unwrap();
-    let shown = &config.shown;
+    let masked = &config.masked_yaml;
     for part in
         ["chat_id: -100\n", "max_alerts: 2\n", "message: null\n", "values:\n        - <secret>\n", "- {}\n"]
     {
-        assert!(shown.contains(part) && !shown.contains("canary"), "{part}\n{shown}");
+        assert!(masked.contains(part) && !masked.contains("canary"), "{part}\n{masked}");
     }
-    let again = Config::parse(shown, Path::new("")).unwrap();
-    assert_eq!((again.route, &again.shown), (config.route, shown));
-    assert!(Config::parse(&Config::nobody().shown, Path::new("")).is_ok());
+
+    let reparsed = Config::parse(masked, Path::new("")).unwrap();
+    assert_eq!((reparsed.route, &reparsed.masked_yaml), (config.route, masked));
+    assert!(Config::parse(&Config::without_receivers().masked_yaml, Path::new("")).is_ok());
 }
 
-/// A file with these keys in `global` and in the only receiver.
-fn file(global: &str, receiver: &str) -> String {
+/// Builds a configuration with the given keys in `global` and in its only receiver.
+fn config_yaml(global: &str, receiver: &str) -> String {
     format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\nglobal: {{{global}}}\n")
 }
 
-fn integration(global: &str, receiver: &str) -> Integration {
-    let config = Config::parse(&file(global, receiver), Path::new("/etc/am"));
+fn parse_integration(global: &str, receiver: &str) -> Integration {
+    let config = Config::parse(&config_yaml(global, receiver), Path::new("/etc/am"));
     config.unwrap_or_else(|error| panic!("{receiver}: {error}")).receivers["a"].integrations[0].clone()
 }
 
-fn email(global: &str, keys: &str) -> Email {
+fn parse_email(global: &str, keys: &str) -> Email {
     let global = format!("smtp_from: g@x, smtp_smarthost: 'g:25', {global}");
     let Service::Email(email) =
-        integration(&global, &format!("email_configs: [{{to: a@x, {keys}}}]")).service
+        parse_integration(&global, &format!("email_configs: [{{to: a@x, {keys}}}]")).service
     else {
         panic!("{keys}")
     };
@@ -153,16 +157,21 @@ fn email(global: &str, keys: &str) -> Email {
 
 #[test]
 fn null_replaces_a_default_with_the_zero_value() {
-    assert!(!integration("", "webhook_configs: [{url: 'http://x', send_resolved: null}]").send_resolved);
-    assert_eq!(email("", "html: null").texts.get("html"), "");
-    assert!(!email("smtp_require_tls: ~", "").require_tls);
-    let telegram = integration("", "telegram_configs: [{bot_token: x, chat_id: 0x10, parse_mode: null}]");
+    assert!(
+        !parse_integration("", "webhook_configs: [{url: 'http://x', send_resolved: null}]").send_resolved
+    );
+    assert_eq!(parse_email("", "html: null").texts.get("html"), "");
+    assert!(!parse_email("smtp_require_tls: ~", "").require_tls);
+    let telegram =
+        parse_integration("", "telegram_configs: [{bot_token: x, chat_id: 0x10, parse_mode: null}]");
     assert!(matches!(telegram.service, Service::Telegram(telegram) if telegram.parse_mode.is_empty()));
-    let pushover = integration("", "pushover_configs: [{user_key: u, token: t, retry: null}]");
+    let pushover = parse_integration("", "pushover_configs: [{user_key: u, token: t, retry: null}]");
     assert!(matches!(pushover.service, Service::Pushover(it) if (it.retry, it.expire) == (0, 3600)));
     let jira = "jira_configs: [{api_url: 'http://j', project: p, issue_type: t, summary: null}]";
-    assert!(matches!(integration("", jira).service, Service::Jira(jira) if jira.summary.template.is_empty()));
-    let config = Config::parse(&file("resolve_timeout: null", ""), Path::new("")).unwrap();
+    assert!(
+        matches!(parse_integration("", jira).service, Service::Jira(jira) if jira.summary.template.is_empty())
+    );
+    let config = Config::parse(&config_yaml("resolve_timeout: null", ""), Path::new("")).unwrap();
     assert_eq!((config.resolve_timeout, config.warnings.len()), (0, 1));
 }
 
@@ -170,8 +179,11 @@ fn null_replaces_a_default_with_the_zero_value() {
 fn null_inherits_what_an_absent_key_inherits() {
     let global = "smtp_hello: h, smtp_tls_config: {ca_file: ca.pem}, smtp_force_implicit_tls: true";
     let keys = "from: null, hello: null, smarthost: null, require_tls: null, tls_config: null, force_implicit_tls: ~";
-    assert_eq!(email(global, keys), email(global, ""));
-    assert_eq!(email(global, "").tls.unwrap().ca, Some(http_client::Pem::File("/etc/am/ca.pem".into())));
+    assert_eq!(parse_email(global, keys), parse_email(global, ""));
+    assert_eq!(
+        parse_email(global, "").tls.unwrap().ca,
+        Some(http_client::Pem::File("/etc/am/ca.pem".into()))
+    );
     let text = "route: {receiver: a, group_wait: 1s, group_by: [x], routes: [{receiver: ~, group_wait: ~, group_by: ~}]}";
     let root = Config::parse(&format!("{text}\nreceivers: [{{name: a}}]"), Path::new("")).unwrap().route;
     let child = &root.routes[0];
@@ -182,7 +194,7 @@ fn null_inherits_what_an_absent_key_inherits() {
 }
 
 #[test]
-fn files_that_alertmanager_loads_are_loaded() {
+fn edge_cases_accepted_by_alertmanager_are_accepted() {
     for receiver in [
         "webhook_configs: [{url: 'HTTP://x'}]",
         "discord_configs: [{webhook_url: <secret>}]",
@@ -192,20 +204,23 @@ fn files_that_alertmanager_loads_are_loaded() {
         "rocketchat_configs: [{token: '', token_id: i, fields: [{title: a}], actions: [{iswebview: true}]}]",
         "slack_configs: [{app_token: t, update_message: true, post_updates_to_thread: true, fields: [null]}]",
     ] {
-        integration("", receiver);
+        parse_integration("", receiver);
     }
+
     for (smarthost, host, port) in
         [("relay:smtp", "relay", "smtp"), ("[::1]:25", "::1", "25"), (":25", "localhost", "25")]
     {
-        let parsed = email("", &format!("smarthost: '{smarthost}'")).smarthost;
+        let parsed = parse_email("", &format!("smarthost: '{smarthost}'")).smarthost;
         assert_eq!((parsed.host(), parsed.port.as_str()), (host, port));
     }
-    let password = email("", "from: '', auth_password: a, auth_password_file: b").password;
+
+    let password = parse_email("", "from: '', auth_password: a, auth_password_file: b").password;
     assert_eq!(password, Some(http_client::Source::File("/etc/am/b".into())));
     assert_eq!(
-        email("", "tls_config: {ca_ref: a}").tls,
+        parse_email("", "tls_config: {ca_ref: a}").tls,
         Err("ca_ref: secret managers are not supported".into())
     );
+
     let text =
         "route: {receiver: b, matchers: [], match: {}, mute_time_intervals: [], group_by: ['...', '...']}
 receivers: [{name: b}, null, {name: a}]\ntime_intervals: [null, {name: t, time_intervals: [{times: [null], months: [null]}]}]\ntemplates: ['']";
@@ -216,25 +231,30 @@ receivers: [{name: b}, null, {name: a}]\ntime_intervals: [null, {name: t, time_i
 #[test]
 fn an_invalid_inline_template_is_a_warning() {
     let receiver = "slack_configs: [{api_url: 'http://x', title: '{{ nope }}'}]";
-    let warnings = Config::parse(&file("", receiver), Path::new("")).unwrap().warnings;
+    let warnings = Config::parse(&config_yaml("", receiver), Path::new("")).unwrap().warnings;
     assert_eq!(warnings, ["4:48: title will fail to render: template: :1: function \"nope\" not defined"]);
 }
 
 #[test]
-fn two_integrations_adjust_the_global_http_config() {
+fn teams_and_incidentio_adjust_the_global_http_config() {
     let global = "http_config: {proxy_url: 'http://p', bearer_token: t}";
-    let teams = integration(global, "msteamsv2_configs: [{webhook_url: 'http://x', http_config: {}}]");
-    let incidentio = integration(global, "incidentio_configs: [{url: 'http://x', alert_source_token: s}]");
+    let teams = parse_integration(global, "msteamsv2_configs: [{webhook_url: 'http://x', http_config: {}}]");
+    let incidentio =
+        parse_integration(global, "incidentio_configs: [{url: 'http://x', alert_source_token: s}]");
     assert_eq!([teams.http.yaml(), incidentio.http.yaml()], [r#"{"proxy_url": "http://p"}"#; 2]);
 }
 
 #[test]
 fn payloads_omit_keys_that_are_not_strings() {
-    let mut root = tree(&file("", "webhook_configs: [{url: 'http://x', payload: {a: 1, b: 2}}]")).unwrap();
-    let webhook = &mut list(&mut list(&mut root, "receivers")[0], "webhook_configs")[0];
-    let Kind::Map(pairs) = &mut entry(webhook, "payload").unwrap().kind else { panic!("a mapping") };
+    let mut root =
+        parse_yaml(&config_yaml("", "webhook_configs: [{url: 'http://x', payload: {a: 1, b: 2}}]")).unwrap();
+    let webhook =
+        &mut get_or_insert_list(&mut get_or_insert_list(&mut root, "receivers")[0], "webhook_configs")[0];
+    let Kind::Map(pairs) = &mut mapping_value_mut(webhook, "payload").unwrap().kind else {
+        panic!("a mapping")
+    };
     pairs[1].0.kind = Kind::Bool(false, "n".into());
-    let config = Config::of(&root, Path::new("")).unwrap();
+    let config = Config::from_yaml(&root, Path::new("")).unwrap();
     let Service::Webhook(webhook) = &config.receivers["a"].integrations[0].service else {
         panic!("a webhook")
     };
@@ -243,11 +263,11 @@ fn payloads_omit_keys_that_are_not_strings() {
 }
 
 #[test]
-fn alerts_find_their_receivers() {
+fn alerts_are_routed_to_their_receivers() {
     let config = Config::parse(EXAMPLE, Path::new("")).unwrap();
     let receivers = |pairs: &[(&str, &str)]| -> Vec<String> {
         let labels = model::Labels::from_pairs(pairs.iter().copied()).unwrap();
-        config.route.find(&labels).iter().map(|route| route.receiver.clone()).collect()
+        config.route.matching_routes(&labels).iter().map(|route| route.receiver.clone()).collect()
     };
     assert_eq!(receivers(&[]), ["team-X-mails"]);
     assert_eq!(receivers(&[("service", "foo1"), ("severity", "critical")]), ["team-X-pager"]);
@@ -256,35 +276,35 @@ fn alerts_find_their_receivers() {
 
 #[test]
 fn errors_have_the_text_of_amtool_and_a_position() {
-    let with = |receiver: &str| file("", receiver);
+    let with_receiver = |receiver: &str| config_yaml("", receiver);
     for (text, expected) in [
         ("", "1:1: no route provided in config"),
         ("route: {receiver: a}", "1:19: undefined receiver \"a\" used in route"),
         ("rout: {}", "yaml: unmarshal errors:\n  line 1: field rout not found in type config.plain"),
         (
-            &with("slack_configs: [{channel: x}]"),
+            &with_receiver("slack_configs: [{channel: x}]"),
             "4:19: no Slack API URL nor App token set either inline or in a file",
         ),
-        (&with("email_configs: [{to: x}]"), "4:19: no global SMTP from set"),
-        (&with("webhook_configs: [{url: 'ftp://x'}]"), "4:27: unsupported scheme \"ftp\" for URL"),
+        (&with_receiver("email_configs: [{to: x}]"), "4:19: no global SMTP from set"),
+        (&with_receiver("webhook_configs: [{url: 'ftp://x'}]"), "4:27: unsupported scheme \"ftp\" for URL"),
         (
-            &with("webhook_configs: [{url: 'http://x', url_file: y}]"),
+            &with_receiver("webhook_configs: [{url: 'http://x', url_file: y}]"),
             "4:49: at most one of url & url_file must be configured",
         ),
         (
-            &with("telegram_configs: [{bot_token: x, chat_id: 1, parse_mode: RTF}]"),
+            &with_receiver("telegram_configs: [{bot_token: x, chat_id: 1, parse_mode: RTF}]"),
             "4:61: unknown parse_mode on telegram_config, must be Markdown, MarkdownV2, HTML or empty string",
         ),
-        (&with("webhook_configs: [{url: 'http://x/{{ end }}'}]"), "4:27: invalid template syntax"),
-        (&with("webhook_configs: [null]"), "4:21: missing webhook config"),
+        (&with_receiver("webhook_configs: [{url: 'http://x/{{ end }}'}]"), "4:27: invalid template syntax"),
+        (&with_receiver("webhook_configs: [null]"), "4:21: missing webhook config"),
         (
-            &file("pagerduty_url: null", "pagerduty_configs: [{routing_key: k}]"),
+            &config_yaml("pagerduty_url: null", "pagerduty_configs: [{routing_key: k}]"),
             "4:23: no global PagerDuty URL set",
         ),
-        (&file("smtp_smarthost: relay", ""), "5:26: address relay: missing port in address"),
-        (&file("smtp_tls_config: {min_version: TLS1}", ""), "5:41: unknown TLS version: TLS1"),
+        (&config_yaml("smtp_smarthost: relay", ""), "5:26: address relay: missing port in address"),
+        (&config_yaml("smtp_tls_config: {min_version: TLS1}", ""), "5:41: unknown TLS version: TLS1"),
         (
-            &with("email_configs: [{tls_config: {insecure: true}}]"),
+            &with_receiver("email_configs: [{tls_config: {insecure: true}}]"),
             "yaml: unmarshal errors:\n  line 4: field insecure not found in type config.plain",
         ),
         ("route: {receiver: ''}", "1:19: root route must specify a default receiver"),
@@ -313,21 +333,22 @@ fn errors_have_the_text_of_amtool_and_a_position() {
             "2:24: notification config name \"a\" is not unique",
         ),
     ] {
-        let found = errors(text);
+        let errors = parse_errors(text);
         assert!(
-            found.iter().any(|error| error == expected),
-            "{text}\n  expected {expected}\n  got {found:?}"
+            errors.iter().any(|error| error == expected),
+            "{text}\n  expected {expected}\n  got {errors:?}"
         );
     }
 }
 
 #[test]
-fn parts_from_the_operator_are_added() {
+fn operator_fragments_are_merged_into_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("am.yml");
     let text = "global: {resolve_timeout: 1m}\nroute: {receiver: a, routes: [{receiver: a, matchers: [x=y]}]}\nreceivers: [{name: a}]\n";
     std::fs::write(&file, text).unwrap();
-    let part = |name: &str| {
+
+    let fragment = |name: &str| {
         format!(
             "{{route: {{receiver: {name}, continue: true, matchers: ['namespace={name}']}}, receivers: [{{name: {name}}}], \
              inhibit_rules: [{{source_matchers: [s=t], target_matchers: [u=v]}}], time_intervals: []}}"
@@ -336,14 +357,21 @@ fn parts_from_the_operator_are_added() {
     let receivers = |config: &Config| -> Vec<String> {
         config.route.routes.iter().map(|route| route.receiver.clone()).collect()
     };
-    let config = Config::load_with(Some(&file), &[part("b"), part("c")], Config::read_text).unwrap();
+
+    let config =
+        Config::load_with_fragments(Some(&file), &[fragment("b"), fragment("c")], Config::read_text).unwrap();
     assert_eq!(receivers(&config), ["b", "c", "a"], "added routes come first");
     assert_eq!((config.receivers.len(), config.inhibit_rules.len(), config.resolve_timeout), (3, 2, 60_000));
-    let alone = Config::load_with(None, &[part("b")], Config::read_text).unwrap();
-    assert_eq!((receivers(&alone), alone.receivers.len()), (vec!["b".to_owned()], 2));
-    assert!(Config::load_with(None, &[], Config::read_text).unwrap().receivers.is_empty());
-    let wrong =
-        Config::load_with(Some(&file), &[part("b").replace("{name: b}", "{name: x}")], Config::read_text)
-            .unwrap_err();
-    assert!(wrong.to_string().contains("undefined receiver \"b\""), "{wrong}");
+
+    let fragment_only = Config::load_with_fragments(None, &[fragment("b")], Config::read_text).unwrap();
+    assert_eq!((receivers(&fragment_only), fragment_only.receivers.len()), (vec!["b".to_owned()], 2));
+    assert!(Config::load_with_fragments(None, &[], Config::read_text).unwrap().receivers.is_empty());
+
+    let error = Config::load_with_fragments(
+        Some(&file),
+        &[fragment("b").replace("{name: b}", "{name: x}")],
+        Config::read_text,
+    )
+    .unwrap_err();
+    assert!(error.to_string().contains("undefined receiver \"b\""), "{error}");
 }

@@ -8,14 +8,18 @@ use super::cram_md5::hmac_md5;
 use super::smtp::{Session, SmtpError};
 use crate::config::Email;
 
-/// No mechanism needs more challenges.
+/// The maximum number of challenges that any supported mechanism needs.
 const MAX_CHALLENGES: usize = 2;
 
-/// Uses the first advertised mechanism that has a secret. Does nothing without a user name, or if the server lacks `AUTH`.
+/// Authenticates with the first advertised mechanism for which a secret is configured. Does nothing
+/// without a user name, or if the server lacks `AUTH`.
 pub(super) async fn authenticate(email: &Email, session: &mut Session) -> Result<(), SmtpError> {
     let user = email.username.as_str();
-    let Some(offered) = session.extension("AUTH").filter(|_| !user.is_empty()) else { return Ok(()) };
-    let (mechanism, secret) = select(email, offered)?;
+    let Some(offered) = session.extension_parameters("AUTH").filter(|_| !user.is_empty()) else {
+        return Ok(());
+    };
+    let (mechanism, secret) = select_mechanism(email, offered)?;
+
     let plain = format!("{}\0{user}\0{secret}", email.identity);
     let mut command = format!("AUTH {mechanism}");
     if mechanism == "PLAIN" {
@@ -24,7 +28,8 @@ pub(super) async fn authenticate(email: &Email, session: &mut Session) -> Result
         }
         command = format!("{command} {}", BASE64.encode(&plain));
     }
-    let mut reply = session.command(&command).await?;
+
+    let mut reply = session.send_command(&command).await?;
     for step in 0..MAX_CHALLENGES {
         if reply.code != 334 {
             break;
@@ -41,16 +46,17 @@ pub(super) async fn authenticate(email: &Email, session: &mut Session) -> Result
             (_, Ok(challenge)) => format!("{user} {}", hmac_md5(secret.as_bytes(), &challenge)),
             (_, Err(_)) => return Err(SmtpError::Permanent("CRAM-MD5 auth: malformed challenge".into())),
         };
-        reply = session.command(&BASE64.encode(response)).await?;
+        reply = session.send_command(&BASE64.encode(response)).await?;
     }
-    reply.expect(2, &format!("{mechanism} auth")).map(drop)
+
+    reply.expect_class(2, &format!("{mechanism} auth")).map(drop)
 }
 
-/// The mechanism and its secret.
-fn select(email: &Email, offered: &str) -> Result<(String, String), SmtpError> {
+/// Returns the first of the `offered` mechanisms for which a secret is configured, and that secret.
+fn select_mechanism(email: &Email, offered: &str) -> Result<(String, String), SmtpError> {
     let mut errors = Vec::new();
     for mechanism in offered.split_whitespace() {
-        let (source, what) = match mechanism {
+        let (source, secret_name) = match mechanism {
             "CRAM-MD5" => (&email.secret, "secret"),
             "PLAIN" | "LOGIN" => (&email.password, "password"),
             _ => {
@@ -60,7 +66,7 @@ fn select(email: &Email, offered: &str) -> Result<(String, String), SmtpError> {
         };
         match source.as_ref().map(Source::load).transpose() {
             Ok(Some(secret)) if !secret.is_empty() => return Ok((mechanism.to_owned(), secret)),
-            Ok(_) => errors.push(format!("missing {what} for {mechanism} auth mechanism")),
+            Ok(_) => errors.push(format!("missing {secret_name} for {mechanism} auth mechanism")),
             Err(error) => errors.push(format!("could not read {error}")),
         }
     }

@@ -2,18 +2,18 @@
 
 use md5::{Digest as _, Md5};
 
-const BLOCK: usize = 64;
+const BLOCK_SIZE: usize = 64;
 
-/// The HMAC of `text` with `key`, in hexadecimal.
+/// Returns the HMAC-MD5 of `text` with `key`, in hexadecimal.
 pub(super) fn hmac_md5(key: &[u8], text: &[u8]) -> String {
-    let mut block = [0; BLOCK];
-    if key.len() > BLOCK {
+    let mut block = [0; BLOCK_SIZE];
+    if key.len() > BLOCK_SIZE {
         block[..16].copy_from_slice(&Md5::digest(key));
     } else {
         block[..key.len()].copy_from_slice(key);
     }
-    let with = |pad: u8, rest: &[u8]| Md5::digest([&block.map(|byte| byte ^ pad), rest].concat());
-    with(0x5c, &with(0x36, text)).iter().map(|byte| format!("{byte:02x}")).collect()
+    let digest_with_pad = |pad: u8, rest: &[u8]| Md5::digest([&block.map(|byte| byte ^ pad), rest].concat());
+    digest_with_pad(0x5c, &digest_with_pad(0x36, text)).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]
@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_examples_of_the_rfcs_match() {
+    fn hmac_matches_the_rfc_test_vectors() {
         // RFC 2195.
         let challenge = b"<1896.697170952@postoffice.reston.mci.net>";
         assert_eq!(hmac_md5(b"tanstaaftanstaaf", challenge), "b913a602c7eda7a495b4e6e7334d3890");

@@ -9,7 +9,7 @@ use tokio::io::{
 };
 
 /// The size limit of a reply, in bytes.
-const MAX_REPLY: u64 = 256 << 10;
+const MAX_REPLY_BYTES: u64 = 256 << 10;
 
 /// Why a message was not delivered.
 #[derive(Debug, PartialEq)]
@@ -36,22 +36,26 @@ pub(super) struct Reply {
 }
 
 impl Reply {
-    /// Like Go, accepts bare line feeds, and lines without a code inside a multiline reply.
-    async fn read(from: impl AsyncBufRead + Unpin) -> Result<Self, SmtpError> {
-        let (mut from, mut first, mut lines) = (from.take(MAX_REPLY), None, Vec::new());
+    /// Reads one reply. Like Go, accepts bare line feeds, and lines without a code inside a
+    /// multiline reply.
+    async fn read(reader: impl AsyncBufRead + Unpin) -> Result<Self, SmtpError> {
+        let (mut reader, mut first_code, mut lines) = (reader.take(MAX_REPLY_BYTES), None, Vec::new());
         loop {
             let mut line = Vec::new();
-            from.read_until(b'\n', &mut line).await?;
+            reader.read_until(b'\n', &mut line).await?;
             if !line.ends_with(b"\n") {
-                return Err(SmtpError::Io(match from.limit() {
-                    0 => format!("the reply exceeds {MAX_REPLY} bytes"),
+                return Err(SmtpError::Io(match reader.limit() {
+                    0 => format!("the reply exceeds {MAX_REPLY_BYTES} bytes"),
                     _ => "the server closed the connection".into(),
                 }));
             }
+
             let line = String::from_utf8_lossy(line.trim_ascii_end());
-            match (status(&line), first) {
-                (Some((code, is_last, text)), _) if first.is_none_or(|first| first == code) => {
-                    first = Some(code);
+            match (parse_reply_line(&line), first_code) {
+                (Some((code, is_last, text)), _)
+                    if first_code.is_none_or(|first_code| first_code == code) =>
+                {
+                    first_code = Some(code);
                     lines.push(text.to_owned());
                     if is_last {
                         return Ok(Self { code, lines });
@@ -64,7 +68,7 @@ impl Reply {
     }
 
     /// Fails unless the code's first digit is `class`. `step` names the command in the error.
-    pub(super) fn expect(self, class: u16, step: &str) -> Result<Self, SmtpError> {
+    pub(super) fn expect_class(self, class: u16, step: &str) -> Result<Self, SmtpError> {
         let error = || format!("{step}: {} {}", self.code, self.lines.join(" "));
         match self.code / 100 {
             found if found == class => Ok(self),
@@ -74,8 +78,8 @@ impl Reply {
     }
 }
 
-/// The code of a line, whether the line ends the reply, and its text.
-fn status(line: &str) -> Option<(u16, bool, &str)> {
+/// Parses a reply line into its code, whether it is the last line of the reply, and its text.
+fn parse_reply_line(line: &str) -> Option<(u16, bool, &str)> {
     let (code, rest) = line.split_at_checked(3)?;
     let code = code.parse().ok().filter(|code| *code >= 100)?;
     match rest.split_at_checked(1) {
@@ -88,7 +92,7 @@ trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
-/// A connection to a server.
+/// A connection to an SMTP server.
 pub(super) struct Session {
     stream: BufReader<Box<dyn Stream>>,
     /// The parameters of each advertised extension, in upper case.
@@ -108,13 +112,13 @@ impl Session {
     }
 
     /// Starts TLS. Buffered input and the extensions are discarded, because they were not protected.
-    pub(super) async fn encrypt(self, tls: &TlsClient) -> Result<Self, SmtpError> {
+    pub(super) async fn start_tls(self, tls: &TlsClient) -> Result<Self, SmtpError> {
         let stream = tls.connect(self.stream.into_inner()).await;
         let stream = stream.map_err(|error| SmtpError::Io(format!("TLS handshake: {error}")))?;
         Ok(Self { is_encrypted: true, ..Self::new(stream) })
     }
 
-    pub(super) fn extension(&self, name: &str) -> Option<&str> {
+    pub(super) fn extension_parameters(&self, name: &str) -> Option<&str> {
         self.extensions.get(name).map(String::as_str)
     }
 
@@ -123,37 +127,39 @@ impl Session {
         self.has_sent_message
     }
 
-    pub(super) async fn command(&mut self, line: &str) -> Result<Reply, SmtpError> {
+    pub(super) async fn send_command(&mut self, line: &str) -> Result<Reply, SmtpError> {
         if line.contains(['\r', '\n']) {
             return Err(SmtpError::Permanent("smtp: A line must not contain CR or LF".into()));
         }
-        self.exchange(format!("{line}\r\n").as_bytes()).await
+        self.write_and_read_reply(format!("{line}\r\n").as_bytes()).await
     }
 
-    async fn exchange(&mut self, bytes: &[u8]) -> Result<Reply, SmtpError> {
+    async fn write_and_read_reply(&mut self, bytes: &[u8]) -> Result<Reply, SmtpError> {
         self.stream.write_all(bytes).await?;
         self.stream.flush().await?;
         Reply::read(&mut self.stream).await
     }
 
     /// Waits for the server's greeting, then introduces the client.
-    pub(super) async fn greet(&mut self, name: &str) -> Result<(), SmtpError> {
-        Reply::read(&mut self.stream).await?.expect(2, "greeting")?;
-        self.hello(name).await
+    pub(super) async fn exchange_greetings(&mut self, name: &str) -> Result<(), SmtpError> {
+        Reply::read(&mut self.stream).await?.expect_class(2, "greeting")?;
+        self.send_hello(name).await
     }
 
     /// Sends `EHLO`, or `HELO` to a server that rejects it.
-    pub(super) async fn hello(&mut self, name: &str) -> Result<(), SmtpError> {
-        let reply = match self.command(&format!("EHLO {name}")).await?.expect(2, "send EHLO command") {
-            Ok(reply) => reply,
-            Err(rejection) => {
-                return match self.command(&format!("HELO {name}")).await {
-                    Ok(reply) => reply.expect(2, "send HELO command").map(drop),
-                    // The rejection explains why the server closed the connection.
-                    Err(_) => Err(rejection),
-                };
-            }
-        };
+    pub(super) async fn send_hello(&mut self, name: &str) -> Result<(), SmtpError> {
+        let reply =
+            match self.send_command(&format!("EHLO {name}")).await?.expect_class(2, "send EHLO command") {
+                Ok(reply) => reply,
+                Err(rejection) => {
+                    return match self.send_command(&format!("HELO {name}")).await {
+                        Ok(reply) => reply.expect_class(2, "send HELO command").map(drop),
+                        // The rejection explains why the server closed the connection.
+                        Err(_) => Err(rejection),
+                    };
+                }
+            };
+
         for line in reply.lines.iter().skip(1).map(|line| line.to_ascii_uppercase()) {
             let (name, parameters) = line.split_once(' ').unwrap_or((&line, ""));
             self.extensions.insert(name.to_owned(), parameters.to_owned());
@@ -161,32 +167,41 @@ impl Session {
         Ok(())
     }
 
-    /// Submits a message.
-    pub(super) async fn send(&mut self, from: &str, to: &[&str], message: &[u8]) -> Result<(), SmtpError> {
-        let mut mail = format!("MAIL FROM:<{from}>");
-        // Only where they are needed: a relay bounces a message whose next hop lacks the extension.
+    /// Submits a message with the commands `MAIL`, `RCPT` and `DATA`.
+    pub(super) async fn send_message(
+        &mut self,
+        from: &str,
+        to: &[&str],
+        message: &[u8],
+    ) -> Result<(), SmtpError> {
+        let mut mail_command = format!("MAIL FROM:<{from}>");
+        // These extensions are requested only if needed, because a relay bounces a message whose
+        // next hop lacks them.
         let is_ascii = message.is_ascii() && from.is_ascii() && to.iter().all(|to| to.is_ascii());
         for (extension, parameter) in [("8BITMIME", " BODY=8BITMIME"), ("SMTPUTF8", " SMTPUTF8")] {
-            if !is_ascii && self.extension(extension).is_some() {
-                mail.push_str(parameter);
+            if !is_ascii && self.extension_parameters(extension).is_some() {
+                mail_command.push_str(parameter);
             }
         }
-        self.command(&mail).await?.expect(2, "send MAIL command")?;
+
+        self.send_command(&mail_command).await?.expect_class(2, "send MAIL command")?;
         for to in to {
-            self.command(&format!("RCPT TO:<{to}>")).await?.expect(2, "send RCPT command")?;
+            self.send_command(&format!("RCPT TO:<{to}>")).await?.expect_class(2, "send RCPT command")?;
         }
-        self.command("DATA").await?.expect(3, "send DATA command")?;
+
+        self.send_command("DATA").await?.expect_class(3, "send DATA command")?;
         self.has_sent_message = true;
-        self.exchange(&data(message)).await?.expect(2, "delivery failure").map(drop)
+        self.write_and_read_reply(&encode_data(message)).await?.expect_class(2, "delivery failure").map(drop)
     }
 }
 
-/// `message` with CRLF after each line, leading dots doubled, and the terminating dot.
-fn data(message: &[u8]) -> Vec<u8> {
+/// Encodes `message` for `DATA`: ends each line with CRLF, doubles leading dots and appends the
+/// terminating dot.
+fn encode_data(message: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(message.len() + 8);
     for line in message.split_inclusive(|byte| *byte == b'\n') {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
-        // Some servers take a bare CR for the end of a line, so it becomes one.
+        // Some servers treat a bare CR as a line ending, so it is converted to CRLF.
         for line in line.strip_suffix(b"\r").unwrap_or(line).split(|byte| *byte == b'\r') {
             out.extend(line.first().filter(|byte| **byte == b'.'));
             out.extend_from_slice(line);
@@ -204,7 +219,7 @@ pub fn fuzz(bytes: &[u8]) {
     if let Some(Ok(reply)) = Reply::read(bytes).now_or_never() {
         assert!((100..1000).contains(&reply.code) && !reply.lines.is_empty(), "{reply:?}");
     }
-    let data = data(bytes);
+    let data = encode_data(bytes);
     let lines = data.split(|byte| matches!(byte, b'\r' | b'\n'));
     assert_eq!(lines.filter(|line| *line == b".").count(), 1, "only the terminator ends the message");
 }
@@ -238,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn no_line_of_a_message_ends_it() {
-        assert_eq!(data(b".\r\na\n.b\r.\r\n\r\nc"), b"..\r\na\r\n..b\r\n..\r\n\r\nc\r\n.\r\n");
+    fn dot_stuffing_prevents_early_end_of_message() {
+        assert_eq!(encode_data(b".\r\na\n.b\r.\r\n\r\nc"), b"..\r\na\r\n..b\r\n..\r\n\r\nc\r\n.\r\n");
     }
 }

@@ -1,4 +1,4 @@
-//! A region's side of the repair of silences by frontends.
+//! The endpoints in a region through which frontends poll and repair silences.
 
 use model::{Failure, TenantId};
 use serde::{Deserialize, Serialize};
@@ -6,41 +6,43 @@ use serde::{Deserialize, Serialize};
 use super::Alerting;
 use crate::silence::{RegionSilences, Silence};
 
-/// What a region responds to a frontend that polls its silences.
+/// A region's response to a frontend that polls its silences.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RegionSilencesResponse {
     /// A hash of the state.
     pub version: String,
-    /// Omitted if the frontend has this version.
+    /// The region's silences. Omitted if the frontend already has this version.
     pub state: Option<RegionSilences>,
 }
 
 impl Alerting {
-    /// The response to a frontend that has the version `known`. Global rules belong to the tenant `owner`.
+    /// Builds the response to a frontend that already has `known_version` of the silences. Global
+    /// rules belong to the tenant `owner`.
     pub async fn region_silences(
         &self,
         owner: &TenantId,
-        known: &str,
+        known_version: &str,
     ) -> Result<RegionSilencesResponse, Failure> {
         let tenant = self.tenant.clone();
         let is_owner = tenant.as_ref().is_none_or(|tenant| tenant == owner);
         let global_alerts =
-            self.with_global(|global| is_owner.then(|| global.names.clone())).unwrap_or_default();
+            self.with_global_alerts(|global| is_owner.then(|| global.names.clone())).unwrap_or_default();
 
         let silences =
             self.shared.with_core(move |_, core, _| core.state.frontend_silences(tenant.as_ref())).await;
         let state = RegionSilences { silences, global_alerts };
 
         let encoded = serde_json::to_vec(&state).map_err(|error| Failure::internal(error.to_string()))?;
-        let version = crate::encoding::hash(encoded);
-        Ok(RegionSilencesResponse { state: (version != known).then_some(state), version })
+        let version = crate::encoding::sha256_hex(encoded);
+        Ok(RegionSilencesResponse { state: (version != known_version).then_some(state), version })
     }
 
-    /// Stores those of `silences` that are newer than this region's. Fails with the first that is rejected, after trying all.
+    /// Stores each of `silences` that is newer than this region's version. Tries all of them, then
+    /// returns the first error.
     pub async fn repair_silences(&self, silences: Vec<Silence>) -> Result<(), Failure> {
         let tenant = self.tenant.clone();
         let outcomes: Vec<Result<(), String>> = self
-            .change(move |_, core, now| {
+            .update_and_persist(move |_, core, now| {
                 let repair =
                     |silence| core.state.repair_silence(silence, tenant.as_ref(), &core.loaded.config, now);
                 silences.into_iter().map(repair).collect()

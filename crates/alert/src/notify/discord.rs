@@ -2,45 +2,54 @@
 
 use golang::Value;
 
-use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, object, truncated};
+use super::{
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, json_object, truncate_chars,
+};
 use crate::config::Discord;
 
 const RED: i64 = 0x99_2d22;
 const GREEN: i64 = 0x2e_cc71;
 
-pub(super) fn build(discord: &Discord, ask: &MessageContext<'_>) -> Result<Request, String> {
-    let text = |key: &str, limit: usize| {
-        let text = ask.texts.text(discord.texts.get(key)).map_err(|error| format!("{key}: {error}"))?;
-        Ok::<String, String>(truncated(&text, limit))
+pub(super) fn build_request(discord: &Discord, context: &MessageContext<'_>) -> Result<Request, String> {
+    let render_field = |key: &str, limit: usize| {
+        let text = context
+            .renderer
+            .render_text(discord.texts.get(key))
+            .map_err(|error| format!("{key}: {error}"))?;
+        Ok::<String, String>(truncate_chars(&text, limit))
     };
-    let embed = object([
-        ("title", text("title", 256)?.into()),
-        ("description", text("message", 4096)?.into()),
-        ("color", Value::Int(if ask.told.status() == "firing" { RED } else { GREEN })),
+
+    let embed = json_object([
+        ("title", render_field("title", 256)?.into()),
+        ("description", render_field("message", 4096)?.into()),
+        ("color", Value::Int(if context.data.status() == "firing" { RED } else { GREEN })),
     ]);
-    let body = object([
-        ("content", text("content", 2000)?.into()),
+    let body = json_object([
+        ("content", render_field("content", 2000)?.into()),
         ("embeds", Value::any_list(vec![embed])),
-        ("username", truncated(&discord.username, 80).into()),
-        ("avatar_url", discord.avatar.as_str().into()),
+        ("username", truncate_chars(&discord.username, 80).into()),
+        ("avatar_url", discord.avatar_url.as_str().into()),
     ]);
+
     let url = discord.url.load().map_err(|error| format!("read webhook_url_file: {error}"))?;
-    ask.post(url, &body)
+    context.post_json(url, &body)
 }
 
-/// Discord says in the body how long to wait, in seconds with a fraction.
-pub(super) fn judge(reply: &ServiceResponse) -> RetryDecision {
-    let verdict = by_status(reply, &reply.text());
-    if reply.status != 429 {
-        return verdict;
+/// Classifies a Discord response. With status 429, the body has the retry delay in fractional
+/// seconds.
+pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
+    let decision = classify_by_status(response, &response.body_text());
+    if response.status != 429 {
+        return decision;
     }
-    let json = reply.json();
-    let after = json.entries().and_then(|entries| entries.get("retry_after")).map(golang::humanize::to_float);
-    match (verdict, after) {
-        (RetryDecision::Again(_, error), Some(Ok(seconds))) if seconds >= 0.0 => {
-            // Saturates.
-            RetryDecision::Again(Some((seconds * 1000.0).ceil() as i64), error)
+    let json = response.body_json();
+    let retry_after =
+        json.entries().and_then(|entries| entries.get("retry_after")).map(golang::humanize::to_float);
+    match (decision, retry_after) {
+        (RetryDecision::Retry(_, error), Some(Ok(seconds))) if seconds >= 0.0 => {
+            // The cast to `i64` saturates.
+            RetryDecision::Retry(Some((seconds * 1000.0).ceil() as i64), error)
         }
-        (verdict, _) => verdict,
+        (decision, _) => decision,
     }
 }

@@ -1,12 +1,12 @@
 //! Form-encoded bodies (`a=b&c=d`).
 
-/// Their media type.
-pub(super) const MEDIA: &str = "application/x-www-form-urlencoded";
+/// The media type of form-encoded bodies.
+pub(super) const CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
 
-/// The pairs whose values are not empty.
+/// Form-encodes the pairs whose values are not empty.
 pub(super) fn encode<N: AsRef<str>, V: AsRef<str>>(pairs: &[(N, V)]) -> String {
-    let given = pairs.iter().filter(|(_, value)| !value.as_ref().is_empty());
-    given
+    let non_empty = pairs.iter().filter(|(_, value)| !value.as_ref().is_empty());
+    non_empty
         .map(|(name, value)| {
             format!("{}={}", golang::query_escape(name.as_ref()), golang::query_escape(value.as_ref()))
         })

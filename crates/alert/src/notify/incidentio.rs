@@ -1,4 +1,4 @@
-//! incident.io: the webhook's JSON, version 1, to an alert source.
+//! incident.io: sends the webhook JSON, with version 1, to an alert source.
 
 use std::collections::BTreeMap;
 
@@ -9,37 +9,45 @@ use super::{MessageContext, Request};
 use crate::config::IncidentIo;
 use crate::data::TemplateData;
 
-/// Bytes of an event.
-const MAX_EVENT: usize = 512 << 10;
+/// The maximum size of an incident.io event in bytes.
+const MAX_EVENT_BYTES: usize = 512 << 10;
 
-pub(super) fn build(incidentio: &IncidentIo, ask: &MessageContext<'_>) -> Result<Request, String> {
-    let told = ask.told;
+pub(super) fn build_request(
+    incidentio: &IncidentIo,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
+    let data = context.data;
     let url = incidentio.url.load().map_err(|error| format!("read url_file: {error}"))?;
+
     let mut metadata = BTreeMap::new();
     for (name, template) in &incidentio.metadata {
-        let text = ask
-            .texts
-            .text(template)
+        let text = context
+            .renderer
+            .render_text(template)
             .map_err(|error| format!("failed to render metadata templates: {error}"))?;
         metadata.insert(name.clone(), Value::from(text));
     }
-    let event = |most: usize| {
-        let alerts = &told.alerts[..told.alerts.len().min(most)];
+
+    let build_event = |max_alerts: usize| {
+        let alerts = &data.alerts[..data.alerts.len().min(max_alerts)];
         let mut fields = vec![
             ("", "version", "1".into()),
-            ("", "groupKey", ask.group_key.into()),
-            ("", "truncatedAlerts", Value::Int((told.alerts.len() - alerts.len()) as i64)),
+            ("", "groupKey", context.group_key.into()),
+            ("", "truncatedAlerts", Value::Int((data.alerts.len() - alerts.len()) as i64)),
         ];
         if !metadata.is_empty() {
             fields.push(("", "metadata", Value::any_map(metadata.clone())));
         }
-        ask.post(url.as_str(), &TemplateData { alerts, ..told.clone() }.value(fields))
+        context.post_json(url.as_str(), &TemplateData { alerts, ..data.clone() }.to_template_value(fields))
     };
-    let mut request = event(if incidentio.max_alerts == 0 { usize::MAX } else { incidentio.max_alerts })?;
-    if request.body.len() > MAX_EVENT {
-        // It makes one alert of the group in any case.
-        request = event(1)?;
+
+    let mut request =
+        build_event(if incidentio.max_alerts == 0 { usize::MAX } else { incidentio.max_alerts })?;
+    if request.body.len() > MAX_EVENT_BYTES {
+        // incident.io turns the whole group into one alert anyway.
+        request = build_event(1)?;
     }
+
     if let Some(token) = &incidentio.token {
         let token = token.load().map_err(|error| format!("alert_source_token_file: {error}"))?;
         request.headers.push(("authorization", Secret::new(format!("Bearer {token}"))));

@@ -5,183 +5,201 @@ use std::collections::BTreeMap;
 
 use golang::Value;
 
-use super::{MessageContext, Request, RetryDecision, ServiceResponse, object, truncated};
+use super::{MessageContext, Request, RetryDecision, ServiceResponse, json_object, truncate_chars};
 use crate::config::Jira;
 
-/// The requests, by the answers.
+/// The sequence of Jira requests for one notification. Each response determines the next request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JiraExchange {
-    at: Step,
-    api: String,
-    fires: bool,
+    step: Step,
+    api_url: String,
+    is_firing: bool,
     search: Request,
     create: Request,
-    /// Its URL still lacks the issue's key.
+    /// The request that updates the issue. Its URL is set once the issue's key is known.
     update: Request,
-    /// The names of the transitions for an issue that is opened again, and for one that is closed; empty = none.
+    /// The names of the transitions that reopen and that resolve an issue. An empty name means no
+    /// transition.
     transitions: (String, String),
 }
 
 #[derive(Clone, Debug, PartialEq)]
 enum Step {
     Search,
-    Found,
-    /// The issue's key, and the transition that it is to go through.
-    Updated(String, String),
-    Transitions(String, String),
-    Over,
+    SearchSent,
+    /// The update was sent. Holds the issue's key and the name of the transition to apply.
+    UpdateSent(String, String),
+    TransitionsRequested(String, String),
+    Finished,
 }
 
-pub(super) fn build(jira: &Jira, ask: &MessageContext<'_>) -> Result<JiraExchange, String> {
-    let render =
-        |key: &str, text: &str| ask.texts.text(text).map_err(|error| format!("{key} template: {error}"));
-    let text = |key: &str| render(key, jira.texts.get(key));
-    let api = jira.url.trim_end_matches('/').to_owned();
-    let (project, label) = (text("project")?, format!("ALERT{{{}}}", ask.key));
-    let fires = ask.told.status() == "firing";
+pub(super) fn build_exchange(jira: &Jira, context: &MessageContext<'_>) -> Result<JiraExchange, String> {
+    let render = |key: &str, text: &str| {
+        context.renderer.render_text(text).map_err(|error| format!("{key} template: {error}"))
+    };
+    let render_field = |key: &str| render(key, jira.texts.get(key));
+    let api_url = jira.url.trim_end_matches('/').to_owned();
+    let (project, label) = (render_field("project")?, format!("ALERT{{{}}}", context.group_key_hash));
+    let is_firing = context.data.status() == "firing";
 
     let mut jql = String::new();
-    let reopen = text("reopen_transition")?;
-    let wont_fix = text("wont_fix_resolution")?;
+    let reopen = render_field("reopen_transition")?;
+    let wont_fix = render_field("wont_fix_resolution")?;
     if !wont_fix.is_empty() {
         jql.push_str(&format!("(resolution is EMPTY or resolution != {}) and ", golang::quote(&wont_fix)));
     }
-    if fires && !reopen.is_empty() && jira.reopen_minutes > 0 {
+    if is_firing && !reopen.is_empty() && jira.reopen_minutes > 0 {
         let minutes = jira.reopen_minutes;
         jql.push_str(&format!("(resolutiondate is EMPTY OR resolutiondate >= -{minutes}m) and "));
     } else {
         jql.push_str("statusCategory != Done and ");
     }
-    let (quoted, label_quoted) = (golang::quote(&project), golang::quote(&label));
+    let (project_quoted, label_quoted) = (golang::quote(&project), golang::quote(&label));
     jql.push_str(&format!(
-        "project={quoted} and labels={label_quoted} order by status ASC,resolutiondate DESC"
+        "project={project_quoted} and labels={label_quoted} order by status ASC,resolutiondate DESC"
     ));
-    let search = object([
+
+    let search = json_object([
         ("jql", jql.into()),
         ("maxResults", Value::Int(2)),
         ("fields", Value::any_list(vec!["status".into()])),
     ]);
     let search_url = match jira.is_cloud {
-        true => format!("{}/search/jql", api.replace("/rest/api/2", "/rest/api/3")),
-        false => format!("{api}/search"),
+        true => format!("{}/search/jql", api_url.replace("/rest/api/2", "/rest/api/3")),
+        false => format!("{api_url}/search"),
     };
 
     let mut fields = BTreeMap::new();
-    for (name, value) in &jira.custom {
+    for (name, value) in &jira.custom_fields {
         fields.insert(
             name.clone(),
-            ask.texts.deep(&value.0).map_err(|error| format!("fields: {name}: {error}"))?,
+            context.renderer.render_value(&value.0).map_err(|error| format!("fields: {name}: {error}"))?,
         );
     }
+
     let mut labels = vec![label];
     for label in &jira.labels {
         labels.push(render("labels", label)?);
     }
     labels.sort();
-    let named = |name: String| if name.is_empty() { Value::Nil } else { object([("name", name.into())]) };
-    let description = truncated(&render("description", &jira.description.template)?, 32_767);
-    let description = match api.ends_with("/3") && !description.trim().is_empty() {
+    let name_object =
+        |name: String| if name.is_empty() { Value::Nil } else { json_object([("name", name.into())]) };
+
+    let description = truncate_chars(&render("description", &jira.description.template)?, 32_767);
+    let description = match api_url.ends_with("/3") && !description.trim().is_empty() {
         false => description.into(),
-        // The newer API takes documents.
+        // API v3 expects the description as a JSON document.
         true => match golang::yaml::parse(&description).map(|node| node.to_value()) {
             Ok(document @ Value::Map(_)) => document,
             _ => return Err("description template: invalid JSON for API v3".into()),
         },
     };
-    let texts = [
-        ("summary", truncated(&render("summary", &jira.summary.template)?, 255).into(), jira.summary.update),
-        ("description", description, jira.description.update),
+
+    let text_fields = [
+        (
+            "summary",
+            truncate_chars(&render("summary", &jira.summary.template)?, 255).into(),
+            jira.summary.enable_update,
+        ),
+        ("description", description, jira.description.enable_update),
     ];
-    let own = [
-        ("project", object([("key", project.into())])),
-        ("issuetype", named(text("issue_type")?)),
-        ("priority", named(text("priority")?)),
+    let standard_fields = [
+        ("project", json_object([("key", project.into())])),
+        ("issuetype", name_object(render_field("issue_type")?)),
+        ("priority", name_object(render_field("priority")?)),
         ("labels", Value::any_list(labels.into_iter().map(Value::from).collect())),
     ];
-    let issue = |known: bool| {
-        let texts = texts.iter().filter(|(.., update)| !known || *update);
-        let all = own.iter().cloned().chain(texts.map(|(name, value, _)| (*name, value.clone())));
-        let mut all = object(all).entries().cloned().unwrap_or_default();
-        all.extend(fields.clone());
-        object([("fields", Value::any_map(all))])
+
+    let issue = |is_update: bool| {
+        let text_fields = text_fields.iter().filter(|(.., update)| !is_update || *update);
+        let issue_fields =
+            standard_fields.iter().cloned().chain(text_fields.map(|(name, value, _)| (*name, value.clone())));
+        let mut issue_fields = json_object(issue_fields).entries().cloned().unwrap_or_default();
+        issue_fields.extend(fields.clone());
+        json_object([("fields", Value::any_map(issue_fields))])
     };
+
     Ok(JiraExchange {
-        at: Step::Search,
-        fires,
-        search: ask.post(search_url, &search)?,
-        create: ask.post(format!("{api}/issue"), &issue(false))?,
-        update: Request { method: "PUT", ..ask.post(api.as_str(), &issue(true))? },
-        transitions: (reopen, text("resolve_transition")?),
-        api,
+        step: Step::Search,
+        is_firing,
+        search: context.post_json(search_url, &search)?,
+        create: context.post_json(format!("{api_url}/issue"), &issue(false))?,
+        update: Request { method: "PUT", ..context.post_json(api_url.as_str(), &issue(true))? },
+        transitions: (reopen, render_field("resolve_transition")?),
+        api_url,
     })
 }
 
 impl JiraExchange {
-    fn request(&self, path: &str, method: &'static str, body: &Value) -> Result<Request, RetryDecision> {
+    fn api_request(&self, path: &str, method: &'static str, body: &Value) -> Result<Request, RetryDecision> {
         let body = if method == "GET" {
             String::new()
         } else {
             golang::to_json(body).map_err(RetryDecision::Failed)?
         };
-        let url = http_client::Secret::new(format!("{}/{path}", self.api));
+        let url = http_client::Secret::new(format!("{}/{path}", self.api_url));
         Ok(Request { method, url, body, ..self.create.clone() })
     }
 
-    pub(super) fn next(
+    pub(super) fn next_request(
         &mut self,
-        answer: Option<&ServiceResponse>,
+        response: Option<&ServiceResponse>,
     ) -> Result<Option<Request>, RetryDecision> {
-        let json = answer.map(ServiceResponse::json).unwrap_or_default();
+        let json = response.map(ServiceResponse::body_json).unwrap_or_default();
         let field = |value: &Value, path: &[&str]| -> Option<Value> {
             path.iter().try_fold(value.clone(), |value, name| value.entries()?.get(*name).cloned())
         };
         let text = |value: &Value, path: &[&str]| -> String {
             field(value, path).as_ref().and_then(Value::as_text).unwrap_or_default().to_owned()
         };
-        let first = |name: &str, wanted: &dyn Fn(&Value) -> bool| -> Option<Value> {
-            field(&json, &[name])?.items()?.iter().find(|item| wanted(item)).cloned()
+        let find_item = |name: &str, predicate: &dyn Fn(&Value) -> bool| -> Option<Value> {
+            field(&json, &[name])?.items()?.iter().find(|item| predicate(item)).cloned()
         };
-        match std::mem::replace(&mut self.at, Step::Over) {
+
+        match std::mem::replace(&mut self.step, Step::Finished) {
             Step::Search => {
-                self.at = Step::Found;
+                self.step = Step::SearchSent;
                 Ok(Some(self.search.clone()))
             }
-            // Taking this for "no issue" would create a second one.
-            Step::Found if json.entries().is_none() => {
-                Err(RetryDecision::Again(None, "the response to the search for the issue is not JSON".into()))
+            // Treating an unparsable response as "no issue found" would create a duplicate issue.
+            Step::SearchSent if json.entries().is_none() => {
+                Err(RetryDecision::Retry(None, "the response to the search for the issue is not JSON".into()))
             }
-            Step::Found => {
-                let Some(issue) = first("issues", &|_| true) else {
-                    // Of what is over before there was an issue there is nothing to say.
-                    return Ok(self.fires.then(|| self.create.clone()));
+            Step::SearchSent => {
+                let Some(issue) = find_item("issues", &|_| true) else {
+                    // No issue is created for a group that has already resolved.
+                    return Ok(self.is_firing.then(|| self.create.clone()));
                 };
+
                 let (key, status) =
                     (text(&issue, &["key"]), text(&issue, &["fields", "status", "statusCategory", "key"]));
-                let transition = match (self.fires, status == "done") {
+                let transition = match (self.is_firing, status == "done") {
                     (true, true) => self.transitions.0.clone(),
                     (false, false) => self.transitions.1.clone(),
                     _ => String::new(),
                 };
-                let url = http_client::Secret::new(format!("{}/issue/{key}", self.api));
-                self.at = if transition.is_empty() { Step::Over } else { Step::Updated(key, transition) };
+
+                let url = http_client::Secret::new(format!("{}/issue/{key}", self.api_url));
+                self.step =
+                    if transition.is_empty() { Step::Finished } else { Step::UpdateSent(key, transition) };
                 Ok(Some(Request { url, ..self.update.clone() }))
             }
-            Step::Updated(key, transition) => {
-                let request = self.request(&format!("issue/{key}/transitions"), "GET", &Value::Nil)?;
-                self.at = Step::Transitions(key, transition);
+            Step::UpdateSent(key, transition) => {
+                let request = self.api_request(&format!("issue/{key}/transitions"), "GET", &Value::Nil)?;
+                self.step = Step::TransitionsRequested(key, transition);
                 Ok(Some(request))
             }
-            Step::Transitions(key, transition) => {
-                let found = first("transitions", &|item| text(item, &["name"]) == transition);
+            Step::TransitionsRequested(key, transition) => {
+                let found = find_item("transitions", &|item| text(item, &["name"]) == transition);
                 let Some(found) = found else {
                     return Err(RetryDecision::Failed(format!(
                         "can't find transition {transition} for issue {key}"
                     )));
                 };
-                let body = object([("transition", object([("id", text(&found, &["id"]).into())]))]);
-                self.request(&format!("issue/{key}/transitions"), "POST", &body).map(Some)
+                let body = json_object([("transition", json_object([("id", text(&found, &["id"]).into())]))]);
+                self.api_request(&format!("issue/{key}/transitions"), "POST", &body).map(Some)
             }
-            Step::Over => Ok(None),
+            Step::Finished => Ok(None),
         }
     }
 }

@@ -2,13 +2,13 @@
 
 use golang::Value;
 
-use super::{MessageContext, Request, object, truncated};
+use super::{MessageContext, Request, json_object, truncate_chars};
 use crate::config::{Mattermost, MattermostAttachment};
 
-/// Characters of a text.
-const MAX_TEXT: usize = 16_383;
+/// The maximum length of a Mattermost text in characters.
+const MAX_TEXT_CHARS: usize = 16_383;
 
-const ATTACHMENT: [&str; 13] = [
+const ATTACHMENT_KEYS: [&str; 13] = [
     "text",
     "fallback",
     "color",
@@ -24,59 +24,76 @@ const ATTACHMENT: [&str; 13] = [
     "image_url",
 ];
 
-fn attachment(given: &MattermostAttachment, ask: &MessageContext<'_>) -> Result<Value, String> {
+fn render_attachment(config: &MattermostAttachment, context: &MessageContext<'_>) -> Result<Value, String> {
     let mut pairs = Vec::new();
-    for key in ATTACHMENT {
-        let text = ask.texts.text(given.texts.get(key)).map_err(|error| format!("{key}: {error}"))?;
-        pairs.push((key, truncated(&text, MAX_TEXT).into()));
+    for key in ATTACHMENT_KEYS {
+        let text =
+            context.renderer.render_text(config.texts.get(key)).map_err(|error| format!("{key}: {error}"))?;
+        pairs.push((key, truncate_chars(&text, MAX_TEXT_CHARS).into()));
     }
+
     let mut fields = Vec::new();
-    for field in &given.fields {
-        fields.push(object([
-            ("title", ask.texts.text(field.texts.get("title"))?.into()),
-            ("value", ask.texts.text(field.texts.get("value"))?.into()),
+    for field in &config.fields {
+        fields.push(json_object([
+            ("title", context.renderer.render_text(field.texts.get("title"))?.into()),
+            ("value", context.renderer.render_text(field.texts.get("value"))?.into()),
             ("short", Value::Bool(field.short)),
         ]));
     }
+
     pairs.push(("fields", if fields.is_empty() { Value::Nil } else { Value::any_list(fields) }));
-    Ok(object(pairs))
+    Ok(json_object(pairs))
 }
 
-pub(super) fn build(mattermost: &Mattermost, ask: &MessageContext<'_>) -> Result<Request, String> {
-    let text = |key: &str| {
-        ask.texts.text(mattermost.texts.get(key)).map(Value::from).map_err(|error| format!("{key}: {error}"))
+pub(super) fn build_request(
+    mattermost: &Mattermost,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
+    let render_field = |key: &str| {
+        context
+            .renderer
+            .render_text(mattermost.texts.get(key))
+            .map(Value::from)
+            .map_err(|error| format!("{key}: {error}"))
     };
+
     let (attachments, message) = match mattermost.attachments.as_slice() {
-        [] => (vec![attachment(&mattermost.own, ask)?], String::new()),
-        // Then the text stands above them.
-        given => {
-            let attachments = given.iter().map(|given| attachment(given, ask)).collect::<Result<_, _>>()?;
-            (attachments, ask.texts.text(mattermost.own.texts.get("text"))?)
+        [] => (vec![render_attachment(&mattermost.default_attachment, context)?], String::new()),
+        // With explicit attachments, `text` is the message shown above them.
+        configured => {
+            let attachments = configured
+                .iter()
+                .map(|config| render_attachment(config, context))
+                .collect::<Result<_, _>>()?;
+            (attachments, context.renderer.render_text(mattermost.default_attachment.texts.get("text"))?)
         }
     };
+
     let mut priority = Value::Nil;
     if let Some((template, ack, persistent)) = &mattermost.priority {
-        let word = ask.texts.text(template)?.to_lowercase();
-        let word = if matches!(word.as_str(), "urgent" | "important") { word } else { "standard".into() };
-        // What the server would refuse with a lower priority is left out.
-        priority = object([
-            ("requested_ack", Value::Bool(*ack && word != "standard")),
-            ("persistent_notifications", Value::Bool(*persistent && word == "urgent")),
-            ("priority", word.into()),
+        let level = context.renderer.render_text(template)?.to_lowercase();
+        let level = if matches!(level.as_str(), "urgent" | "important") { level } else { "standard".into() };
+        // Options that the server would reject at a lower priority are turned off.
+        priority = json_object([
+            ("requested_ack", Value::Bool(*ack && level != "standard")),
+            ("persistent_notifications", Value::Bool(*persistent && level == "urgent")),
+            ("priority", level.into()),
         ]);
     }
-    let card = ask.texts.text(&mattermost.card)?;
-    let body = object([
-        ("text", truncated(&message, MAX_TEXT).into()),
-        ("channel", text("channel")?),
-        ("username", text("username")?),
-        ("icon_url", text("icon_url")?),
-        ("icon_emoji", text("icon_emoji")?),
-        ("type", text("type")?),
+
+    let card = context.renderer.render_text(&mattermost.card)?;
+    let body = json_object([
+        ("text", truncate_chars(&message, MAX_TEXT_CHARS).into()),
+        ("channel", render_field("channel")?),
+        ("username", render_field("username")?),
+        ("icon_url", render_field("icon_url")?),
+        ("icon_emoji", render_field("icon_emoji")?),
+        ("type", render_field("type")?),
         ("attachments", Value::any_list(attachments)),
-        ("props", if card.is_empty() { Value::Nil } else { object([("card", card.into())]) }),
+        ("props", if card.is_empty() { Value::Nil } else { json_object([("card", card.into())]) }),
         ("priority", priority),
     ]);
+
     let url = mattermost.url.load().map_err(|error| format!("webhook_url_file: {error}"))?;
-    ask.post(url, &body)
+    context.post_json(url, &body)
 }

@@ -31,99 +31,104 @@ use http_client::Secret;
 
 use crate::config::{Integration, Service};
 use crate::data::TemplateData;
-use crate::encoding::hash;
+use crate::encoding::sha256_hex;
 use crate::templates::{NotificationTemplates, Renderer};
 
-/// A request to a service; the answer decides whether the next one follows.
+/// An HTTP request to a notification service. Its response decides whether another request follows.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Request {
     /// `POST`, `PUT` or `GET`.
     pub method: &'static str,
-    /// Where; it may hold keys.
+    /// The URL, which may contain credentials.
     pub url: Secret,
-    /// Headers beside those that the transport adds; their names are lower case.
+    /// Headers in addition to those that the transport adds, with lowercase names.
     pub headers: Vec<(&'static str, Secret)>,
-    /// The same for each try of one notification: a receiver can tell by it that it has had it.
+    /// A key that is the same for every attempt of one notification, so that a receiver can detect
+    /// duplicates.
     pub idempotency_key: String,
-    /// What the body is.
+    /// The media type of the body.
     pub content_type: &'static str,
-    /// The body.
+    /// The encoded request body.
     pub body: String,
 }
 
-/// What a service gets. A notification that is tried again begins anew.
+/// A rendered notification for one service. A retry restarts a WeChat or Jira exchange from its
+/// first request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Message {
-    /// Requests, one after the other.
+    /// HTTP requests that are sent in order.
     Http(Vec<Request>),
-    /// A conversation with WeChat.
+    /// A token request and a message request to WeChat.
     Wechat(Box<wechat::WechatExchange>),
-    /// A conversation with Jira.
+    /// A sequence of Jira requests, each of which depends on the previous response.
     Jira(Box<jira::JiraExchange>),
-    /// A mail.
+    /// An email, sent over SMTP.
     Mail(Box<Mail>),
 }
 
 impl Message {
-    /// The request that follows `answer` (`None` at the beginning), `None` when all is said. The error says how it ends instead.
-    pub(crate) fn next(
+    /// Returns the request that follows `response` (`None` for the first request), or `None` if the
+    /// message is complete. An error ends the attempt with that decision.
+    pub(crate) fn next_request(
         &mut self,
-        answer: Option<&ServiceResponse>,
+        response: Option<&ServiceResponse>,
     ) -> Result<Option<Request>, RetryDecision> {
         match self {
             Self::Http(requests) if requests.is_empty() => Ok(None),
             Self::Http(requests) => Ok(Some(requests.remove(0))),
-            Self::Wechat(talk) => talk.next(answer),
-            Self::Jira(talk) => talk.next(answer),
+            Self::Wechat(exchange) => exchange.next_request(response),
+            Self::Jira(exchange) => exchange.next_request(response),
             Self::Mail(_) => Ok(None),
         }
     }
 }
 
-/// A service's answer.
+/// The HTTP response of a notification service.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ServiceResponse {
-    /// HTTP status.
+    /// The HTTP status code.
     pub status: u16,
-    /// `Content-Type`, or empty.
+    /// The `Content-Type` header, or empty.
     pub content_type: String,
-    /// `Retry-After`, or empty.
+    /// The `Retry-After` header, or empty.
     pub retry_after: String,
-    /// The first [`MAX_REPLY`] bytes of the body.
+    /// The first [`MAX_RESPONSE_BYTES`] bytes of the body.
     pub body: Vec<u8>,
     /// The credentials that the transport added to the request: the body may repeat them.
     pub credentials: Vec<Secret>,
 }
 
-/// More of an answer is not read. Slack repeats the message in it, at six bytes a character.
-pub const MAX_REPLY: usize = 1 << 20;
+/// The maximum number of bytes read from a response body. Slack echoes the message in its response,
+/// at six bytes per character.
+pub const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// What to do after an answer.
+/// Whether a delivery attempt succeeded and, if not, whether to retry it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RetryDecision {
-    /// It was taken.
+    /// The service accepted the message.
     Done,
-    /// It was accepted, but the response does not confirm it or a part is missing. Sending it again could duplicate it.
+    /// The service accepted the message, but the response does not confirm that or a part of the
+    /// message is missing. A retry could duplicate it.
     Unconfirmed(String),
-    /// Try again, after so many ms if the service says so.
-    Again(Option<i64>, String),
-    /// Trying again would change nothing.
+    /// A temporary error. Holds the retry delay in ms, if the service specified one, and the error.
+    Retry(Option<i64>, String),
+    /// A permanent error, which a retry would not fix.
     Failed(String),
 }
 
-/// What building needs beside the integration.
+/// The inputs for building a message, other than the integration's configuration.
 pub(crate) struct MessageContext<'a> {
-    pub(crate) told: &'a TemplateData<'a>,
-    pub(crate) texts: &'a Renderer<'a>,
-    /// The group's key, hashed: services tell by it which messages belong together.
-    pub(crate) key: &'a str,
+    pub(crate) data: &'a TemplateData<'a>,
+    pub(crate) renderer: &'a Renderer<'a>,
+    /// The hash of the group key, by which services relate the messages of one group.
+    pub(crate) group_key_hash: &'a str,
     pub(crate) group_key: &'a str,
     pub(crate) idempotency_key: &'a str,
 }
 
 impl MessageContext<'_> {
-    /// A request without a body.
-    fn request(&self, url: impl Into<String>) -> Request {
+    /// Returns a `POST` request to `url` with an empty body.
+    fn empty_request(&self, url: impl Into<String>) -> Request {
         Request {
             method: "POST",
             url: Secret::new(url),
@@ -134,106 +139,126 @@ impl MessageContext<'_> {
         }
     }
 
-    fn post(&self, url: impl Into<String>, body: &Value) -> Result<Request, String> {
-        Ok(Request { body: golang::to_json(body)?, ..self.request(url) })
+    fn post_json(&self, url: impl Into<String>, body: &Value) -> Result<Request, String> {
+        Ok(Request { body: golang::to_json(body)?, ..self.empty_request(url) })
     }
 }
 
-/// What `integration` gets of a notification. Reads the files that hold its secrets: blocks. The error names what is wrong with
-/// the configuration or a template.
-pub fn build(
+/// Builds the message that `integration` sends for a notification. Blocks to read secret files. The
+/// error describes the faulty setting or template.
+pub fn build_message(
     integration: &Integration,
-    told: &TemplateData<'_>,
+    data: &TemplateData<'_>,
     group_key: &str,
-    texts: &NotificationTemplates,
+    templates: &NotificationTemplates,
 ) -> Result<Message, String> {
-    let key = hash(group_key);
-    let news = told.alerts.iter().map(|alert| {
-        let sign = if alert.is_resolved(told.now) { '-' } else { '+' };
+    let group_key_hash = sha256_hex(group_key);
+    let alert_states = data.alerts.iter().map(|alert| {
+        let sign = if alert.is_resolved(data.now) { '-' } else { '+' };
         format!("{sign}{:x}", alert.fingerprint())
     });
-    let news: String = news.collect();
-    let idempotency_key =
-        hash(format!("{group_key} {} {} {} {news}", told.receiver, integration.name, told.since));
+    let alert_states: String = alert_states.collect();
+    let idempotency_key = sha256_hex(format!(
+        "{group_key} {} {} {} {alert_states}",
+        data.receiver, integration.name, data.since
+    ));
+
     // A webhook's `max_alerts` applies to its templates too.
     let limit = match &integration.service {
-        Service::Webhook(webhook) if webhook.max_alerts > 0 => webhook.max_alerts.min(told.alerts.len()),
-        _ => told.alerts.len(),
+        Service::Webhook(webhook) if webhook.max_alerts > 0 => webhook.max_alerts.min(data.alerts.len()),
+        _ => data.alerts.len(),
     };
-    let data = TemplateData { alerts: &told.alerts[..limit], ..told.clone() };
-    let renderer = texts.renderer(data.value(Vec::new()), told.now);
-    let ask =
-        MessageContext { told, texts: &renderer, key: &key, group_key, idempotency_key: &idempotency_key };
-    let one = |request: Result<Request, String>| request.map(|request| Message::Http(vec![request]));
+    let limited_data = TemplateData { alerts: &data.alerts[..limit], ..data.clone() };
+    let renderer = templates.new_renderer(limited_data.to_template_value(Vec::new()), data.now);
+    let context = MessageContext {
+        data,
+        renderer: &renderer,
+        group_key_hash: &group_key_hash,
+        group_key,
+        idempotency_key: &idempotency_key,
+    };
+
+    let single = |request: Result<Request, String>| request.map(|request| Message::Http(vec![request]));
     match &integration.service {
-        Service::Webhook(webhook) => one(webhook::build(webhook, &ask)),
-        Service::Slack(slack) => one(slack::build(slack, &ask)),
-        Service::PagerDuty(pagerduty) => one(pagerduty::build(pagerduty, &ask)),
-        Service::Teams(teams) => one(teams::build(teams, &ask)),
-        Service::Telegram(telegram) => one(telegram::build(telegram, &ask)),
-        Service::Discord(discord) => one(discord::build(discord, &ask)),
-        Service::Opsgenie(opsgenie) => opsgenie::build(opsgenie, &ask).map(Message::Http),
-        Service::Email(email) => email::build(email, &ask).map(|mail| Message::Mail(Box::new(mail))),
-        Service::Pushover(pushover) => one(pushover::build(pushover, &ask)),
-        Service::VictorOps(victorops) => one(victorops::build(victorops, &ask)),
-        Service::Webex(webex) => one(webex::build(webex, &ask)),
-        Service::OldTeams(teams) => one(teams::build_old(teams, &ask)),
-        Service::IncidentIo(incidentio) => one(incidentio::build(incidentio, &ask)),
-        Service::RocketChat(rocketchat) => one(rocketchat::build(rocketchat, &ask)),
-        Service::Mattermost(mattermost) => one(mattermost::build(mattermost, &ask)),
-        Service::Wechat(wechat) => wechat::build(wechat, &ask).map(|talk| Message::Wechat(Box::new(talk))),
-        Service::Jira(jira) => jira::build(jira, &ask).map(|talk| Message::Jira(Box::new(talk))),
-        Service::Sns(sns) => one(sns::build(sns, &ask)),
+        Service::Webhook(webhook) => single(webhook::build_request(webhook, &context)),
+        Service::Slack(slack) => single(slack::build_request(slack, &context)),
+        Service::PagerDuty(pagerduty) => single(pagerduty::build_request(pagerduty, &context)),
+        Service::Teams(teams) => single(teams::build_request(teams, &context)),
+        Service::Telegram(telegram) => single(telegram::build_request(telegram, &context)),
+        Service::Discord(discord) => single(discord::build_request(discord, &context)),
+        Service::Opsgenie(opsgenie) => opsgenie::build_requests(opsgenie, &context).map(Message::Http),
+        Service::Email(email) => {
+            email::build_email(email, &context).map(|mail| Message::Mail(Box::new(mail)))
+        }
+        Service::Pushover(pushover) => single(pushover::build_request(pushover, &context)),
+        Service::VictorOps(victorops) => single(victorops::build_request(victorops, &context)),
+        Service::Webex(webex) => single(webex::build_request(webex, &context)),
+        Service::OldTeams(teams) => single(teams::build_legacy_request(teams, &context)),
+        Service::IncidentIo(incidentio) => single(incidentio::build_request(incidentio, &context)),
+        Service::RocketChat(rocketchat) => single(rocketchat::build_request(rocketchat, &context)),
+        Service::Mattermost(mattermost) => single(mattermost::build_request(mattermost, &context)),
+        Service::Wechat(wechat) => {
+            wechat::build_exchange(wechat, &context).map(|exchange| Message::Wechat(Box::new(exchange)))
+        }
+        Service::Jira(jira) => {
+            jira::build_exchange(jira, &context).map(|exchange| Message::Jira(Box::new(exchange)))
+        }
+        Service::Sns(sns) => single(sns::build_request(sns, &context)),
     }
 }
 
-/// What a service's answer means.
-pub fn judge(service: &Service, reply: &ServiceResponse) -> RetryDecision {
+/// Decides from a service's response whether the delivery succeeded, should be retried or failed
+/// permanently.
+pub fn classify_response(service: &Service, response: &ServiceResponse) -> RetryDecision {
     match service {
-        Service::Slack(_) => slack::judge(reply),
-        Service::PagerDuty(pagerduty) => pagerduty::judge(pagerduty, reply),
-        Service::Telegram(_) => telegram::judge(reply),
-        Service::Discord(_) => discord::judge(reply),
-        Service::IncidentIo(_) => by_status(reply, &reply.errors()),
-        Service::Pushover(_) => pushover::judge(reply),
-        Service::RocketChat(_) => rocketchat::judge(reply),
-        Service::Wechat(_) => wechat::judge(reply),
-        Service::Sns(_) => sns::judge(reply),
-        _ => by_status(reply, &reply.text()),
+        Service::Slack(_) => slack::classify_response(response),
+        Service::PagerDuty(pagerduty) => pagerduty::classify_response(pagerduty, response),
+        Service::Telegram(_) => telegram::classify_response(response),
+        Service::Discord(_) => discord::classify_response(response),
+        Service::IncidentIo(_) => classify_by_status(response, &response.error_details()),
+        Service::Pushover(_) => pushover::classify_response(response),
+        Service::RocketChat(_) => rocketchat::classify_response(response),
+        Service::Wechat(_) => wechat::classify_response(response),
+        Service::Sns(_) => sns::classify_response(response),
+        _ => classify_by_status(response, &response.body_text()),
     }
 }
 
-/// By what the service knows the message that it has taken; empty where it cannot be changed.
-pub(crate) fn named(service: &Service, reply: &ServiceResponse) -> String {
+/// Returns the ID of the message that the service accepted, or an empty string if the integration
+/// does not update messages.
+pub(crate) fn accepted_message_id(service: &Service, response: &ServiceResponse) -> String {
     match service {
-        Service::Slack(slack) if slack.updates => slack::named(reply).unwrap_or_default(),
+        Service::Slack(slack) if slack.update_message => {
+            slack::accepted_message_id(response).unwrap_or_default()
+        }
         _ => String::new(),
     }
 }
 
 impl ServiceResponse {
-    /// The body, for errors. They are shortened only after redaction, which might miss a secret that is cut in two.
-    fn text(&self) -> String {
+    /// Returns the whole body as text, for errors. Errors are truncated only after redaction, which
+    /// could miss a secret that is cut in two.
+    fn body_text(&self) -> String {
         String::from_utf8_lossy(&self.body).trim().to_owned()
     }
 
-    /// The verdict on a 2xx response that is not what the service documents.
-    fn unconfirmed(&self) -> RetryDecision {
+    /// Returns the decision for a 2xx response whose body is not the documented one.
+    fn unconfirmed_decision(&self) -> RetryDecision {
         RetryDecision::Unconfirmed(format!(
             "unexpected response with status code {}: {}",
             self.status,
-            self.text()
+            self.body_text()
         ))
     }
 
-    /// The body as JSON.
-    fn json(&self) -> Value {
-        serde_json::from_str(&String::from_utf8_lossy(&self.body)).map(value_of).unwrap_or_default()
+    /// Parses the body as JSON. Returns nil if it is invalid.
+    fn body_json(&self) -> Value {
+        serde_json::from_str(&String::from_utf8_lossy(&self.body)).map(json_to_value).unwrap_or_default()
     }
 
-    /// What the body names as wrong, where it is JSON with `message`, `error` and a list of `errors`.
-    fn errors(&self) -> String {
-        let json = self.json();
+    /// Joins the fields `message`, `error` and `errors` of a JSON body into one error text.
+    fn error_details(&self) -> String {
+        let json = self.body_json();
         let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
         let text = |name: &str| field(name).and_then(Value::as_text).map(str::to_owned);
         let errors = field("errors").and_then(Value::items).unwrap_or_default();
@@ -244,7 +269,7 @@ impl ServiceResponse {
     }
 }
 
-fn value_of(json: serde_json::Value) -> Value {
+fn json_to_value(json: serde_json::Value) -> Value {
     use serde_json::Value as Json;
     match json {
         Json::Null => Value::Nil,
@@ -253,39 +278,40 @@ fn value_of(json: serde_json::Value) -> Value {
             n.as_i64().map_or_else(|| Value::Float(n.as_f64().unwrap_or_default()), Value::Int)
         }
         Json::String(text) => text.into(),
-        Json::Array(items) => Value::any_list(items.into_iter().map(value_of).collect()),
+        Json::Array(items) => Value::any_list(items.into_iter().map(json_to_value).collect()),
         Json::Object(map) => {
-            Value::any_map(map.into_iter().map(|(key, value)| (key, value_of(value))).collect())
+            Value::any_map(map.into_iter().map(|(key, value)| (key, json_to_value(value))).collect())
         }
     }
 }
 
-/// 2xx is success, 5xx and 429 are tried again, anything else not.
-fn by_status(reply: &ServiceResponse, details: &str) -> RetryDecision {
+/// Classifies a response by its status: 2xx is a success, 429 and 5xx are retried, and any other is
+/// a permanent failure.
+fn classify_by_status(response: &ServiceResponse, details: &str) -> RetryDecision {
     let colon = if details.is_empty() { "" } else { ": " };
-    let error = format!("unexpected status code {}{colon}{details}", reply.status);
-    match reply.status {
+    let error = format!("unexpected status code {}{colon}{details}", response.status);
+    match response.status {
         200..300 => RetryDecision::Done,
         429 | 500..600 => {
-            // Seconds; a date is as good as nothing.
-            let seconds = reply.retry_after.trim().parse::<i64>().ok().filter(|seconds| *seconds >= 0);
-            RetryDecision::Again(seconds.map(|seconds| seconds.saturating_mul(1000)), error)
+            // `Retry-After` is read as seconds. The date form is ignored.
+            let seconds = response.retry_after.trim().parse::<i64>().ok().filter(|seconds| *seconds >= 0);
+            RetryDecision::Retry(seconds.map(|seconds| seconds.saturating_mul(1000)), error)
         }
         _ => RetryDecision::Failed(error),
     }
 }
 
-/// At most `limit` characters; an ellipsis stands for what is missing.
-pub(crate) fn truncated(text: &str, limit: usize) -> String {
+/// Truncates `text` to at most `limit` characters, ending with an ellipsis if anything was cut.
+pub(crate) fn truncate_chars(text: &str, limit: usize) -> String {
     match text.char_indices().nth(limit) {
         None => text.to_owned(),
         Some(_) => text.chars().take(limit - 1).chain(['…']).collect(),
     }
 }
 
-/// A JSON object; empty texts are left out.
-fn object<'a>(pairs: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
-    let given =
+/// Builds a JSON object from `pairs`, omitting empty strings and nil values.
+fn json_object<'a>(pairs: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
+    let non_empty =
         pairs.into_iter().filter(|(_, value)| value.as_text() != Some("") && !matches!(value, Value::Nil));
-    Value::any_map(given.map(|(name, value)| (name.to_owned(), value)).collect())
+    Value::any_map(non_empty.map(|(name, value)| (name.to_owned(), value)).collect())
 }

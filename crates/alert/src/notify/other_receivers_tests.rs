@@ -1,76 +1,86 @@
-//! Like `tests`, for the less common integrations.
+//! Tests of the messages and response handling of the less common integrations.
 
 use serde_json::{Value as Json, json};
 
-use super::tests::{NOW, alert, length, long, message_of, one, reply};
+use super::tests::{
+    NOW, build_for_receiver, build_single_request, char_count, mock_response, oversized_alerts, test_alert,
+};
 use super::*;
 use crate::alert::Alert;
 
-fn pairs(request: &Request) -> Vec<(String, String)> {
-    let pair = |pair: &str| {
-        let (name, value) = pair.split_once('=').unwrap();
+fn decode_form(request: &Request) -> Vec<(String, String)> {
+    let decode_pair = |decode_pair: &str| {
+        let (name, value) = decode_pair.split_once('=').unwrap();
         (golang::query_unescape(name).unwrap(), golang::query_unescape(value).unwrap())
     };
-    request.body.split('&').map(pair).collect()
+    request.body.split('&').map(decode_pair).collect()
 }
 
-fn value<'p>(pairs: &'p [(String, String)], name: &str) -> &'p str {
-    pairs.iter().find(|(known, _)| known == name).map_or("", |(_, value)| value)
+fn form_value<'p>(pairs: &'p [(String, String)], name: &str) -> &'p str {
+    pairs.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
 }
 
-/// Sends all requests to `service`. Returns the outcome and the requests.
-fn talk(
+/// Sends all requests of a notification to the mock `service`. Returns the outcome and the
+/// requests.
+fn run_exchange(
     receiver: &str,
     alerts: &[Alert],
     service: impl Fn(&Request) -> ServiceResponse,
 ) -> (RetryDecision, Vec<String>) {
-    let (kind, message) = message_of(receiver, alerts);
+    let (kind, message) = build_for_receiver(receiver, alerts);
     let (mut message, mut response, mut requests) = (message.unwrap(), None, Vec::new());
     loop {
-        let request = match message.next(response.as_ref()) {
+        let request = match message.next_request(response.as_ref()) {
             Ok(Some(request)) => request,
             Ok(None) => return (RetryDecision::Done, requests),
-            Err(verdict) => return (verdict, requests),
+            Err(decision) => return (decision, requests),
         };
         requests.push(format!("{} {} {}", request.method, request.url.expose(), request.body));
-        let reply = service(&request);
-        match judge(&kind, &reply) {
-            RetryDecision::Done => response = Some(reply),
+        let service_response = service(&request);
+        match classify_response(&kind, &service_response) {
+            RetryDecision::Done => response = Some(service_response),
             other => return (other, requests),
         }
     }
 }
 
 #[test]
-fn pushover_gets_a_form_within_its_limits() {
+fn pushover_form_respects_length_limits() {
     let receiver = "pushover_configs: [{user_key: u, token: t, retry: 10s, expire: 9h, html: true}]";
-    for alerts in [vec![alert("a<b", i64::MAX)], long()] {
-        let (_, message) = message_of(receiver, &alerts);
+    for alerts in [vec![test_alert("a<b", i64::MAX)], oversized_alerts()] {
+        let (_, message) = build_for_receiver(receiver, &alerts);
         let Ok(Message::Http(requests)) = message else { panic!("{message:?}") };
         assert_eq!(requests[0].content_type, "application/x-www-form-urlencoded");
         assert!(!requests[0].url.expose().contains('?'), "no URL contains a secret");
-        let pairs = pairs(&requests[0]);
-        let count = |name: &str| value(&pairs, name).chars().count();
+
+        let pairs = decode_form(&requests[0]);
+        let count = |name: &str| form_value(&pairs, name).chars().count();
         assert!((1..=1024).contains(&count("message")) && count("title") <= 250 && count("url") <= 512);
         assert_eq!(
-            (value(&pairs, "priority"), value(&pairs, "retry"), value(&pairs, "expire")),
+            (form_value(&pairs, "priority"), form_value(&pairs, "retry"), form_value(&pairs, "expire")),
             ("2", "30", "10800")
         );
-        assert_eq!(value(&pairs, "user"), "u");
-        // Markup that was cut would be shown as it is.
+        assert_eq!(form_value(&pairs, "user"), "u");
+
+        // Truncated HTML would be shown literally, so a long message is sent as plain text.
         let html = if alerts.len() == 1 { "1" } else { "" };
-        assert_eq!((value(&pairs, "html"), value(&pairs, "message").contains("&lt;")), (html, html == "1"));
+        assert_eq!(
+            (form_value(&pairs, "html"), form_value(&pairs, "message").contains("&lt;")),
+            (html, html == "1")
+        );
     }
 }
 
-/// The response of Pushover's messages API within the monthly quota.
-fn pushover(request: &Request) -> ServiceResponse {
-    let pairs = pairs(request);
-    let count = |name: &str| value(&pairs, name).chars().count();
-    let number = |name: &str| value(&pairs, name).parse::<i64>().ok();
-    let is_key = |name: &str| count(name) == 30 && value(&pairs, name).chars().all(char::is_alphanumeric);
-    let is_emergency = value(&pairs, "priority") == "2";
-    let flag = |name: &str| ["", "1"].contains(&value(&pairs, name));
+/// Mocks Pushover's messages API for an application that is within its monthly quota.
+fn mock_pushover(request: &Request) -> ServiceResponse {
+    let pairs = decode_form(request);
+    let count = |name: &str| form_value(&pairs, name).chars().count();
+    let number = |name: &str| form_value(&pairs, name).parse::<i64>().ok();
+    let is_key =
+        |name: &str| count(name) == 30 && form_value(&pairs, name).chars().all(char::is_alphanumeric);
+    let is_emergency = form_value(&pairs, "priority") == "2";
+    let is_flag = |name: &str| ["", "1"].contains(&form_value(&pairs, name));
+
     let errors: Vec<&str> = [
         (is_key("token"), "application token is invalid"),
         (is_key("user"), "user identifier is not a valid user, group, or subscribed user key"),
@@ -78,22 +88,26 @@ fn pushover(request: &Request) -> ServiceResponse {
         (count("message") <= 1024, "message is too long"),
         (count("title") <= 250, "title is too long"),
         (count("url") <= 512 && count("url_title") <= 100, "url is too long"),
-        (["", "-2", "-1", "0", "1", "2"].contains(&value(&pairs, "priority")), "priority is invalid"),
+        (["", "-2", "-1", "0", "1", "2"].contains(&form_value(&pairs, "priority")), "priority is invalid"),
         (!is_emergency || number("retry").is_some_and(|s| s >= 30), "retry must be at least 30 seconds"),
         (
             !is_emergency || number("expire").is_some_and(|s| (1..=10_800).contains(&s)),
             "expire must be supplied with priority=2, and at most 10800 seconds",
         ),
         (count("ttl") == 0 || number("ttl").is_some_and(|s| s > 0), "ttl must be positive"),
-        (flag("html") && flag("monospace") && count("html") + count("monospace") < 2, "html or monospace"),
+        (
+            is_flag("html") && is_flag("monospace") && count("html") + count("monospace") < 2,
+            "html or monospace",
+        ),
     ]
     .into_iter()
-    .filter_map(|(good, error)| (!good).then_some(error))
+    .filter_map(|(is_valid, error)| (!is_valid).then_some(error))
     .collect();
+
     match errors.as_slice() {
-        [] if is_emergency => reply(200, r#"{"status":1,"request":"r","receipt":"e"}"#),
-        [] => reply(200, r#"{"status":1,"request":"r"}"#),
-        errors => reply(400, &json!({"status": 0, "request": "r", "errors": errors}).to_string()),
+        [] if is_emergency => mock_response(200, r#"{"status":1,"request":"r","receipt":"e"}"#),
+        [] => mock_response(200, r#"{"status":1,"request":"r"}"#),
+        errors => mock_response(400, &json!({"status": 0, "request": "r", "errors": errors}).to_string()),
     }
 }
 
@@ -101,7 +115,7 @@ fn pushover(request: &Request) -> ServiceResponse {
 fn pushover_accepts_every_message() {
     let keys = format!("user_key: {}, token: {}", "u".repeat(30), "T1".repeat(15));
     let long_text = format!("'{}'", "ü<".repeat(2000));
-    let more = format!("title: {long_text}, url: {long_text}, url_title: {long_text}");
+    let long_fields = format!("title: {long_text}, url: {long_text}, url_title: {long_text}");
     for extras in [
         "",
         "retry: 1s, expire: 1s",
@@ -109,80 +123,95 @@ fn pushover_accepts_every_message() {
         "html: true",
         "monospace: true, priority: '-1', sound: bike, device: phone",
         "message: '{{ \"\" }}'",
-        &more,
+        &long_fields,
     ] {
         let receiver = format!("pushover_configs: [{{{keys}, {extras}}}]");
-        for alerts in [vec![alert("a<b", i64::MAX)], vec![alert("a", NOW - 1)], long()] {
-            assert_eq!(talk(&receiver, &alerts, pushover).0, RetryDecision::Done, "{extras}");
+        for alerts in [vec![test_alert("a<b", i64::MAX)], vec![test_alert("a", NOW - 1)], oversized_alerts()]
+        {
+            assert_eq!(run_exchange(&receiver, &alerts, mock_pushover).0, RetryDecision::Done, "{extras}");
         }
     }
-    let emergency = |alerts: &[Alert]| {
-        let (_, requests) = talk(&format!("pushover_configs: [{{{keys}}}]"), alerts, pushover);
+
+    let is_emergency = |alerts: &[Alert]| {
+        let (_, requests) = run_exchange(&format!("pushover_configs: [{{{keys}}}]"), alerts, mock_pushover);
         requests[0].contains("priority=2")
     };
-    assert!(emergency(&[alert("a", i64::MAX)]) && !emergency(&[alert("a", NOW - 1)]), "only while it fires");
-    let rejected = |receiver: &str, service: &dyn Fn(&Request) -> ServiceResponse| {
-        talk(receiver, &[alert("a", i64::MAX)], service).0
+    assert!(
+        is_emergency(&[test_alert("a", i64::MAX)]) && !is_emergency(&[test_alert("a", NOW - 1)]),
+        "emergency priority is used only for firing alerts"
+    );
+
+    let decision_for = |receiver: &str, service: &dyn Fn(&Request) -> ServiceResponse| {
+        run_exchange(receiver, &[test_alert("a", i64::MAX)], service).0
     };
-    let wrong = rejected("pushover_configs: [{user_key: u, token: t, priority: high}]", &pushover);
+    let decision =
+        decision_for("pushover_configs: [{user_key: u, token: t, priority: high}]", &mock_pushover);
     let error = "unexpected status code 400: application token is invalid, user identifier is not a valid user, group, or subscribed user key, priority is invalid";
-    assert_eq!(wrong, RetryDecision::Failed(error.into()));
+    assert_eq!(decision, RetryDecision::Failed(error.into()));
+
     // The monthly quota is exhausted; a server error requires a backoff.
     let receiver = format!("pushover_configs: [{{{keys}}}]");
-    let used_up = r#"{"status":0,"errors":["application has reached its limit"]}"#;
-    let again =
-        |after, error: &str| RetryDecision::Again(Some(after), format!("unexpected status code {error}"));
+    let quota_exceeded = r#"{"status":0,"errors":["application has reached its limit"]}"#;
+    let retry_after =
+        |after, error: &str| RetryDecision::Retry(Some(after), format!("unexpected status code {error}"));
     assert_eq!(
-        rejected(&receiver, &|_| reply(429, used_up)),
-        again(60_000, "429: application has reached its limit")
+        decision_for(&receiver, &|_| mock_response(429, quota_exceeded)),
+        retry_after(60_000, "429: application has reached its limit")
     );
-    assert_eq!(rejected(&receiver, &|_| reply(502, "<html>")), again(5_000, "502"));
+    assert_eq!(decision_for(&receiver, &|_| mock_response(502, "<html>")), retry_after(5_000, "502"));
 }
 
 #[test]
-fn chats_and_pagers_get_their_json() {
-    let alerts = [alert("a", i64::MAX)];
-    let (_, request, json) = one(
+fn victorops_and_chat_payloads_have_the_expected_json() {
+    let alerts = [test_alert("a", i64::MAX)];
+    let (_, request, json) = build_single_request(
         "victorops_configs: [{api_key: k, routing_key: team, message_type: loud, custom_fields: {x: '{{ .Status }}'}}]",
         &alerts,
     );
     assert!(request.url.expose().ends_with("/alert/k/team"));
     assert_eq!((&json["message_type"], &json["x"]), (&json!("CRITICAL"), &json!("firing")));
+
     let webex = "webex_configs: [{room_id: r, http_config: {authorization: {credentials: x}}}]";
-    for alerts in [alerts.to_vec(), long()] {
-        let (.., json) = one(webex, &alerts);
+    for alerts in [alerts.to_vec(), oversized_alerts()] {
+        let (.., json) = build_single_request(webex, &alerts);
         assert!(json["markdown"].as_str().unwrap().len() <= 7439 && json["roomId"] == "r");
-        let (_, request, json) = one("msteams_configs: [{webhook_url: 'http://t'}]", &alerts);
+        let (_, request, json) =
+            build_single_request("msteams_configs: [{webhook_url: 'http://t'}]", &alerts);
         assert!(request.body.len() <= 28_000 && json["@type"] == "MessageCard", "{}", request.body.len());
-        let (.., json) = one(
+        let (.., json) = build_single_request(
             "mattermost_configs: [{webhook_url: 'http://m', channel: c, priority: {priority: urgent, requested_ack: true}}]",
             &alerts,
         );
-        assert!(length(&json["attachments"][0]["text"]) <= 16_383);
+        assert!(char_count(&json["attachments"][0]["text"]) <= 16_383);
         assert_eq!(
             json["priority"],
             json!({"priority": "urgent", "requested_ack": true, "persistent_notifications": false})
         );
     }
-    let (service, request, json) =
-        one("rocketchat_configs: [{token: t, token_id: u, channel: '#x', api_url: 'http://r/'}]", &alerts);
+
+    let (service, request, json) = build_single_request(
+        "rocketchat_configs: [{token: t, token_id: u, channel: '#x', api_url: 'http://r/'}]",
+        &alerts,
+    );
     assert_eq!(request.url.expose(), "http://r/api/v1/chat.postMessage");
     assert_eq!(request.headers, [("x-auth-token", Secret::new("t")), ("x-user-id", Secret::new("u"))]);
     assert_eq!((&json["channel"], &json["attachments"][0]["color"]), (&json!("#x"), &json!("red")));
-    assert_eq!(judge(&service, &reply(200, r#"{"success":true}"#)), RetryDecision::Done);
-    let rejected = judge(&service, &reply(200, r#"{"success":false,"error":"error-not-allowed"}"#));
+
+    assert_eq!(classify_response(&service, &mock_response(200, r#"{"success":true}"#)), RetryDecision::Done);
+    let rejected =
+        classify_response(&service, &mock_response(200, r#"{"success":false,"error":"error-not-allowed"}"#));
     assert_eq!(rejected, RetryDecision::Failed("error response from Rocketchat: error-not-allowed".into()));
 }
 
 #[test]
 fn incidentio_gets_one_alert_if_all_exceed_the_limit() {
     let receiver = "incidentio_configs: [{url: 'http://i', alert_source_token: t}]";
-    let many: Vec<Alert> = (0..200).flat_map(|_| long().into_iter().take(1)).collect();
-    let (service, request, json) = one(receiver, &many);
+    let many_alerts: Vec<Alert> = (0..200).flat_map(|_| oversized_alerts().into_iter().take(1)).collect();
+    let (service, request, json) = build_single_request(receiver, &many_alerts);
     assert!(request.body.len() <= 512 << 10);
     assert_eq!((json["alerts"].as_array().map(Vec::len), &json["truncatedAlerts"]), (Some(1), &json!(199)));
     assert_eq!(request.headers, [("authorization", Secret::new("Bearer t"))]);
-    let rejected = judge(&service, &reply(401, r#"{"message":"no","errors":["a","b"]}"#));
+    let rejected = classify_response(&service, &mock_response(401, r#"{"message":"no","errors":["a","b"]}"#));
     assert_eq!(rejected, RetryDecision::Failed("unexpected status code 401: no: a, b".into()));
 }
 
@@ -191,39 +220,44 @@ fn wechat_requests_a_token_first() {
     let receiver =
         "wechat_configs: [{api_secret: s, corp_id: c, to_user: '@all', agent_id: '1', api_url: 'http://w/'}]";
     let service = |request: &Request| match request.method {
-        "GET" => reply(200, r#"{"errcode":0,"errmsg":"ok","access_token":"T+"}"#),
-        _ => reply(200, r#"{"errcode":0,"errmsg":"ok"}"#),
+        "GET" => mock_response(200, r#"{"errcode":0,"errmsg":"ok","access_token":"T+"}"#),
+        _ => mock_response(200, r#"{"errcode":0,"errmsg":"ok"}"#),
     };
-    let (verdict, requests) = talk(receiver, &long(), service);
+
+    let (decision, requests) = run_exchange(receiver, &oversized_alerts(), service);
     assert_eq!(
-        (verdict, requests[0].as_str()),
+        (decision, requests[0].as_str()),
         (RetryDecision::Done, "GET http://w/gettoken?corpid=c&corpsecret=s ")
     );
+
     let (url, body) = requests[1].split_once(" {").unwrap();
     assert_eq!(url, "POST http://w/message/send?access_token=T%2B");
     let json: Json = serde_json::from_str(&format!("{{{body}")).unwrap();
     assert!(json["text"]["content"].as_str().unwrap().len() <= 2048 && json["touser"] == "@all");
-    let (verdict, _) =
-        talk(receiver, &long(), |_| reply(200, r#"{"errcode":40001,"errmsg":"invalid credential"}"#));
-    assert_eq!(verdict, RetryDecision::Failed("40001: invalid credential".into()));
+
+    let (decision, _) = run_exchange(receiver, &oversized_alerts(), |_| {
+        mock_response(200, r#"{"errcode":40001,"errmsg":"invalid credential"}"#)
+    });
+    assert_eq!(decision, RetryDecision::Failed("40001: invalid credential".into()));
 }
 
 #[test]
-fn jira_has_one_issue_for_a_group() {
+fn jira_creates_resolves_and_reopens_one_issue_per_group() {
     let receiver = "jira_configs: [{api_url: 'http://j/rest/api/2', project: OPS, issue_type: Bug, labels: [x], resolve_transition: Done, reopen_transition: Reopen, reopen_duration: 1h, summary: {enable_update: false}, fields: {customfield_1: {value: '{{ .Status }}'}}}]";
-    let service = |state: &'static str| {
+    let service = |search_result: &'static str| {
         move |request: &Request| match (request.method, request.url.expose().ends_with("/transitions")) {
             ("GET", _) => {
-                reply(200, r#"{"transitions":[{"id":"5","name":"Done"},{"id":"6","name":"Reopen"}]}"#)
+                mock_response(200, r#"{"transitions":[{"id":"5","name":"Done"},{"id":"6","name":"Reopen"}]}"#)
             }
-            ("PUT", _) | (_, true) => reply(204, ""),
-            _ if request.url.expose().ends_with("/search") => reply(200, state),
-            _ => reply(201, r#"{"key":"OPS-1"}"#),
+            ("PUT", _) | (_, true) => mock_response(204, ""),
+            _ if request.url.expose().ends_with("/search") => mock_response(200, search_result),
+            _ => mock_response(201, r#"{"key":"OPS-1"}"#),
         }
     };
-    let (firing, resolved) = ([alert("a", i64::MAX)], [alert("a", NOW - 1)]);
-    let (verdict, requests) = talk(receiver, &firing, service(r#"{"issues":[]}"#));
-    assert_eq!((verdict, requests.len()), (RetryDecision::Done, 2));
+
+    let (firing, resolved) = ([test_alert("a", i64::MAX)], [test_alert("a", NOW - 1)]);
+    let (decision, requests) = run_exchange(receiver, &firing, service(r#"{"issues":[]}"#));
+    assert_eq!((decision, requests.len()), (RetryDecision::Done, 2));
     assert!(
         requests[0].contains(r"resolutiondate \u003e= -60m")
             && requests[1].starts_with("POST http://j/rest/api/2/issue {")
@@ -233,52 +267,57 @@ fn jira_has_one_issue_for_a_group() {
         "{}",
         requests[1]
     );
+
     let open = r#"{"issues":[{"key":"OPS-1","fields":{"status":{"statusCategory":{"key":"new"}}}}]}"#;
-    let (verdict, requests) = talk(receiver, &resolved, service(open));
-    assert_eq!(verdict, RetryDecision::Done);
+    let (decision, requests) = run_exchange(receiver, &resolved, service(open));
+    assert_eq!(decision, RetryDecision::Done);
     assert!(
         requests[1].starts_with("PUT http://j/rest/api/2/issue/OPS-1 {")
             && !requests[1].contains("\"summary\"")
     );
     assert_eq!(requests[3], r#"POST http://j/rest/api/2/issue/OPS-1/transitions {"transition":{"id":"5"}}"#);
+
     let closed = r#"{"issues":[{"key":"OPS-1","fields":{"status":{"statusCategory":{"key":"done"}}}}]}"#;
-    assert!(talk(receiver, &firing, service(closed)).1[3].ends_with(r#"{"id":"6"}}"#));
-    assert_eq!(talk(receiver, &resolved, service(r#"{"issues":[]}"#)).1.len(), 1);
+    assert!(run_exchange(receiver, &firing, service(closed)).1[3].ends_with(r#"{"id":"6"}}"#));
+    assert_eq!(run_exchange(receiver, &resolved, service(r#"{"issues":[]}"#)).1.len(), 1);
 }
 
 #[test]
-fn sns_gets_a_form() {
+fn sns_request_is_a_publish_form() {
     let sigv4 = "sigv4: {region: eu-west-1, access_key: A, secret_key: canary}";
     let receiver =
         format!("sns_configs: [{{topic_arn: 'arn:aws:sns:x:t.fifo', attributes: {{a: b}}, {sigv4}}}]");
-    let (service, message) = message_of(&receiver, &[alert("a", i64::MAX)]);
+    let (service, message) = build_for_receiver(&receiver, &[test_alert("a", i64::MAX)]);
     let mut message = message.unwrap();
-    let request = message.next(None).unwrap().unwrap();
-    assert!(request.url.is_empty(), "the transport knows the endpoint");
-    let pairs = pairs(&request);
+    let request = message.next_request(None).unwrap().unwrap();
+
+    assert!(request.url.is_empty(), "the transport selects the endpoint");
+    let pairs = decode_form(&request);
     for (name, expected) in [
         ("Action", "Publish"),
         ("TopicArn", "arn:aws:sns:x:t.fifo"),
         ("Subject", "[FIRING:1] HighLoad (a critical)"),
         ("MessageAttributes.entry.1.Value.StringValue", "b"),
     ] {
-        assert_eq!(value(&pairs, name), expected, "{name}");
+        assert_eq!(form_value(&pairs, name), expected, "{name}");
     }
-    assert!(!value(&pairs, "MessageDeduplicationId").is_empty());
-    assert_eq!(message.next(None), Ok(None));
+    assert!(!form_value(&pairs, "MessageDeduplicationId").is_empty());
+    assert_eq!(message.next_request(None), Ok(None));
+
     let error = "<ErrorResponse><Error><Code>NotFound</Code><Message>Topic does not exist</Message></Error></ErrorResponse>";
-    let refused = RetryDecision::Failed("unexpected status code 404: Topic does not exist".into());
-    assert_eq!(judge(&service, &reply(404, error)), refused);
+    let rejected = RetryDecision::Failed("unexpected status code 404: Topic does not exist".into());
+    assert_eq!(classify_response(&service, &mock_response(404, error)), rejected);
 }
 
 #[test]
-fn sns_cuts_an_sms_at_1600_bytes() {
-    for (whole, expected) in [("a".repeat(1601), "a".repeat(1600)), ("€".repeat(600), "€".repeat(533))] {
-        let receiver = format!("sns_configs: [{{phone_number: '+1', message: {whole}}}]");
-        let message = message_of(&receiver, &[alert("a", i64::MAX)]).1;
+fn sns_truncates_an_sms_at_1600_bytes() {
+    for (full_text, expected) in [("a".repeat(1601), "a".repeat(1600)), ("€".repeat(600), "€".repeat(533))]
+    {
+        let receiver = format!("sns_configs: [{{phone_number: '+1', message: {full_text}}}]");
+        let message = build_for_receiver(&receiver, &[test_alert("a", i64::MAX)]).1;
         let Ok(Message::Http(requests)) = message else { panic!("{message:?}") };
-        let pairs = pairs(&requests[0]);
-        assert_eq!(value(&pairs, "Message"), expected);
-        assert_eq!(value(&pairs, "MessageAttributes.entry.1.Name"), "truncated");
+        let pairs = decode_form(&requests[0]);
+        assert_eq!(form_value(&pairs, "Message"), expected);
+        assert_eq!(form_value(&pairs, "MessageAttributes.entry.1.Name"), "truncated");
     }
 }

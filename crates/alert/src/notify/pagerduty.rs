@@ -1,122 +1,140 @@
-//! PagerDuty: events of the API v2, or of v1 for a service key. The key of the group makes them one incident, however often an
-//! event is sent.
+//! PagerDuty: sends Events API v2 events, or v1 events for a service key. The hashed group key
+//! deduplicates all events of a group into one incident.
 
 use std::collections::BTreeMap;
 
 use golang::Value;
 
-use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, object, truncated};
+use super::{
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, json_object, truncate_chars,
+};
 use crate::config::{PagerDuty, TemplateFields};
 
-/// Characters of a summary, and of a description of API v1.
-const MAX_SUMMARY: usize = 1024;
-/// Bytes of an event.
-const MAX_EVENT: usize = 512_000;
-/// Where events of API v1 go.
+/// The maximum length of a summary, or of an API v1 description, in characters.
+const MAX_SUMMARY_CHARS: usize = 1024;
+/// The maximum size of a PagerDuty event in bytes.
+const MAX_EVENT_BYTES: usize = 512_000;
+/// The endpoint of PagerDuty's Events API v1.
 const V1_URL: &str = "https://events.pagerduty.com/generic/2010-04-15/create_event.json";
-/// The severities that there are.
+/// The severities that PagerDuty accepts.
 const SEVERITIES: [&str; 4] = ["critical", "error", "warning", "info"];
 
-pub(super) fn build(pagerduty: &PagerDuty, ask: &MessageContext<'_>) -> Result<Request, String> {
-    let text = |key: &str| {
-        ask.texts
-            .text(pagerduty.texts.get(key))
+pub(super) fn build_request(pagerduty: &PagerDuty, context: &MessageContext<'_>) -> Result<Request, String> {
+    let render_field = |key: &str| {
+        context
+            .renderer
+            .render_text(pagerduty.texts.get(key))
             .map_err(|error| format!("failed to template PagerDuty message: {key}: {error}"))
     };
+
     let mut details = BTreeMap::new();
     for (name, value) in &pagerduty.details {
-        let value =
-            ask.texts.deep(&value.0).map_err(|error| format!("failed to render details: {name}: {error}"))?;
+        let value = context
+            .renderer
+            .render_value(&value.0)
+            .map_err(|error| format!("failed to render details: {name}: {error}"))?;
         details.insert(name.clone(), value);
     }
-    let file = if pagerduty.is_v1 { "service_key_file" } else { "routing_key_file" };
-    let key = ask.texts.text(&pagerduty.key.load().map_err(|error| format!("{file}: {error}"))?)?;
+
+    let file_setting = if pagerduty.is_v1 { "service_key_file" } else { "routing_key_file" };
+    let key = context
+        .renderer
+        .render_text(&pagerduty.key.load().map_err(|error| format!("{file_setting}: {error}"))?)?;
     if key.is_empty() {
         return Err(format!(
             "{} cannot be empty",
             if pagerduty.is_v1 { "service key" } else { "routing key" }
         ));
     }
-    let action = if ask.told.status() == "resolved" { "resolve" } else { "trigger" };
-    let summary = match truncated(&text("description")?, MAX_SUMMARY) {
-        // PagerDuty takes no event without.
-        summary if summary.trim().is_empty() => ask.group_key.chars().take(MAX_SUMMARY).collect(),
+
+    let action = if context.data.status() == "resolved" { "resolve" } else { "trigger" };
+    let summary = match truncate_chars(&render_field("description")?, MAX_SUMMARY_CHARS) {
+        // PagerDuty rejects an event without a summary.
+        summary if summary.trim().is_empty() => context.group_key.chars().take(MAX_SUMMARY_CHARS).collect(),
         summary => summary,
     };
-    let event = |details: Value| -> Result<Value, String> {
+
+    let build_event = |details: Value| -> Result<Value, String> {
         if pagerduty.is_v1 {
-            let client = |key: &str| if action == "trigger" { text(key) } else { Ok(String::new()) };
-            return Ok(object([
+            let client = |key: &str| if action == "trigger" { render_field(key) } else { Ok(String::new()) };
+            return Ok(json_object([
                 ("service_key", key.as_str().into()),
                 ("event_type", action.into()),
-                ("incident_key", ask.key.into()),
+                ("incident_key", context.group_key_hash.into()),
                 ("description", summary.as_str().into()),
                 ("client", client("client")?.into()),
                 ("client_url", client("client_url")?.into()),
                 ("details", details),
             ]));
         }
-        let severity = match text("severity")?.to_lowercase() {
-            known if SEVERITIES.contains(&known.as_str()) => known,
-            // An unknown one would have the event refused: better a wrong colour than no call.
+
+        let severity = match render_field("severity")?.to_lowercase() {
+            valid if SEVERITIES.contains(&valid.as_str()) => valid,
+            // PagerDuty would reject an unknown severity, and a wrong severity is better than no
+            // page.
             _ => "error".to_owned(),
         };
-        let source = text("source")?;
-        let payload = object([
+        let source = render_field("source")?;
+        let payload = json_object([
             ("summary", summary.as_str().into()),
             ("source", if source.is_empty() { "isobar" } else { &source }.into()),
             ("severity", severity.into()),
-            ("class", text("class")?.into()),
-            ("component", text("component")?.into()),
-            ("group", text("group")?.into()),
+            ("class", render_field("class")?.into()),
+            ("component", render_field("component")?.into()),
+            ("group", render_field("group")?.into()),
             ("custom_details", details),
         ]);
-        Ok(object([
+
+        Ok(json_object([
             ("routing_key", key.as_str().into()),
             ("event_action", action.into()),
-            ("dedup_key", ask.key.into()),
-            ("client", text("client")?.into()),
-            ("client_url", text("client_url")?.into()),
+            ("dedup_key", context.group_key_hash.into()),
+            ("client", render_field("client")?.into()),
+            ("client_url", render_field("client_url")?.into()),
             ("payload", payload),
-            ("images", media(ask, &pagerduty.images, "src", &["src", "alt", "href"])?),
-            ("links", media(ask, &pagerduty.links, "href", &["href", "text"])?),
+            ("images", render_media(context, &pagerduty.images, "src", &["src", "alt", "href"])?),
+            ("links", render_media(context, &pagerduty.links, "href", &["href", "text"])?),
         ]))
     };
+
     let url = if pagerduty.is_v1 { V1_URL } else { &pagerduty.url };
-    let request = ask.post(url, &event(Value::any_map(details))?)?;
-    if request.body.len() <= MAX_EVENT {
+    let request = context.post_json(url, &build_event(Value::any_map(details))?)?;
+    if request.body.len() <= MAX_EVENT_BYTES {
         return Ok(request);
     }
+
     let size = request.body.len();
-    let note = format!("omitted: the event is {size} bytes with details, the PagerDuty limit is {MAX_EVENT}");
-    ask.post(url, &event(object([("error", note.into())]))?)
+    let note =
+        format!("omitted: the event is {size} bytes with details, the PagerDuty limit is {MAX_EVENT_BYTES}");
+    context.post_json(url, &build_event(json_object([("error", note.into())]))?)
 }
 
-/// Images or links; those without `needed` are left out.
-fn media(
-    ask: &MessageContext<'_>,
-    all: &[TemplateFields],
-    needed: &str,
+/// Renders a list of images or links, omitting those whose `required_key` is empty.
+fn render_media(
+    context: &MessageContext<'_>,
+    configs: &[TemplateFields],
+    required_key: &str,
     keys: &[&'static str],
 ) -> Result<Value, String> {
     let mut items = Vec::new();
-    for texts in all {
+    for templates in configs {
         let mut pairs = Vec::new();
         for key in keys {
-            pairs.push((*key, Value::from(ask.texts.text(texts.get(key))?)));
+            pairs.push((*key, Value::from(context.renderer.render_text(templates.get(key))?)));
         }
-        if pairs.iter().any(|(key, value)| *key == needed && value.as_text() != Some("")) {
-            items.push(object(pairs));
+        if pairs.iter().any(|(key, value)| *key == required_key && value.as_text() != Some("")) {
+            items.push(json_object(pairs));
         }
     }
     Ok(if items.is_empty() { Value::Nil } else { Value::any_list(items) })
 }
 
-/// An invalid event is explained in the body; v1 says 403 when there are too many.
-pub(super) fn judge(pagerduty: &PagerDuty, reply: &ServiceResponse) -> RetryDecision {
+/// Classifies a PagerDuty response. The body of a 400 explains why the event is invalid, and API v1
+/// signals rate limiting with 403.
+pub(super) fn classify_response(pagerduty: &PagerDuty, response: &ServiceResponse) -> RetryDecision {
     let mut details = String::new();
-    if reply.status == 400 {
-        let json = reply.json();
+    if response.status == 400 {
+        let json = response.body_json();
         let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
         let errors = field("errors").and_then(Value::items).unwrap_or_default();
         let errors: Vec<&str> = errors.iter().filter_map(Value::as_text).collect();
@@ -126,8 +144,9 @@ pub(super) fn judge(pagerduty: &PagerDuty, reply: &ServiceResponse) -> RetryDeci
             errors.join(",")
         );
     }
-    if pagerduty.is_v1 && reply.status == 403 {
-        return RetryDecision::Again(None, "unexpected status code 403: too many events".into());
+
+    if pagerduty.is_v1 && response.status == 403 {
+        return RetryDecision::Retry(None, "unexpected status code 403: too many events".into());
     }
-    by_status(reply, &details)
+    classify_by_status(response, &details)
 }

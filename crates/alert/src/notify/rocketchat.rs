@@ -3,14 +3,20 @@
 use golang::Value;
 use http_client::Secret;
 
-use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, object, truncated};
+use super::{
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, json_object, truncate_chars,
+};
 use crate::config::RocketChat;
 
-pub(super) fn build(rocketchat: &RocketChat, ask: &MessageContext<'_>) -> Result<Request, String> {
-    let render = |text: &str| ask.texts.text(text);
-    let text = |key: &str| {
+pub(super) fn build_request(
+    rocketchat: &RocketChat,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
+    let render = |text: &str| context.renderer.render_text(text);
+    let render_field = |key: &str| {
         render(rocketchat.texts.get(key)).map(Value::from).map_err(|error| format!("{key}: {error}"))
     };
+
     let mut fields = Vec::new();
     for field in &rocketchat.fields {
         let pairs = [
@@ -18,37 +24,41 @@ pub(super) fn build(rocketchat: &RocketChat, ask: &MessageContext<'_>) -> Result
             ("value", render(field.texts.get("value"))?.into()),
             ("short", Value::Bool(field.short)),
         ];
-        fields.push(object(pairs));
+        fields.push(json_object(pairs));
     }
+
     let mut actions = Vec::new();
     for action in &rocketchat.actions {
         let mut pairs = vec![("type", "button".into())];
         for key in ["text", "url", "msg"] {
             pairs.push((key, render(action.0.get(key))?.into()));
         }
-        actions.push(object(pairs));
+        actions.push(json_object(pairs));
     }
-    let list = |items: Vec<Value>| if items.is_empty() { Value::Nil } else { Value::any_list(items) };
+
+    let list_or_nil = |items: Vec<Value>| if items.is_empty() { Value::Nil } else { Value::any_list(items) };
     let title = render(rocketchat.texts.get("title")).map_err(|error| format!("title: {error}"))?;
-    let attachment = object([
-        ("title", truncated(&title, 1024).into()),
-        ("title_link", text("title_link")?),
-        ("text", text("text")?),
-        ("image_url", text("image_url")?),
-        ("thumb_url", text("thumb_url")?),
-        ("color", text("color")?),
-        ("fields", list(fields)),
-        ("actions", list(actions)),
+    let attachment = json_object([
+        ("title", truncate_chars(&title, 1024).into()),
+        ("title_link", render_field("title_link")?),
+        ("text", render_field("text")?),
+        ("image_url", render_field("image_url")?),
+        ("thumb_url", render_field("thumb_url")?),
+        ("color", render_field("color")?),
+        ("fields", list_or_nil(fields)),
+        ("actions", list_or_nil(actions)),
     ]);
-    let body = object([
-        ("channel", text("channel")?),
-        ("text", text("message_text")?),
-        ("emoji", text("emoji")?),
-        ("avatar", text("icon_url")?),
+
+    let body = json_object([
+        ("channel", render_field("channel")?),
+        ("text", render_field("message_text")?),
+        ("emoji", render_field("emoji")?),
+        ("avatar", render_field("icon_url")?),
         ("attachments", Value::any_list(vec![attachment])),
     ]);
+
     let url = format!("{}/api/v1/chat.postMessage", rocketchat.url.trim_end_matches('/'));
-    let mut request = ask.post(url, &body)?;
+    let mut request = context.post_json(url, &body)?;
     for (name, source) in [("x-auth-token", &rocketchat.token), ("x-user-id", &rocketchat.user)] {
         let value = source.load().map_err(|error| format!("could not read {error}"))?;
         request.headers.push((name, Secret::new(value)));
@@ -56,17 +66,18 @@ pub(super) fn build(rocketchat: &RocketChat, ask: &MessageContext<'_>) -> Result
     Ok(request)
 }
 
-/// It also answers 200 to what it did not take.
-pub(super) fn judge(reply: &ServiceResponse) -> RetryDecision {
-    let json = reply.json();
+/// Classifies a Rocket.Chat response. Rocket.Chat may return status 200 even if it rejects the
+/// message.
+pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
+    let json = response.body_json();
     let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
-    match (by_status(reply, &reply.text()), field("success")) {
+    match (classify_by_status(response, &response.body_text()), field("success")) {
         (RetryDecision::Done, Some(Value::Bool(true))) => RetryDecision::Done,
         (RetryDecision::Done, Some(Value::Bool(false))) => {
             let error = field("error").and_then(Value::as_text).unwrap_or_default();
             RetryDecision::Failed(format!("error response from Rocketchat: {error}"))
         }
-        (RetryDecision::Done, _) => reply.unconfirmed(),
+        (RetryDecision::Done, _) => response.unconfirmed_decision(),
         (other, _) => other,
     }
 }

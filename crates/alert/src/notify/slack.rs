@@ -6,35 +6,41 @@
 use golang::{Mode, Value};
 use http_client::Secret;
 
-use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, object, truncated};
+use super::{
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, json_object, truncate_chars,
+};
 use crate::config::{Slack, TemplateFields};
 use crate::data::TemplateData;
 
-/// Characters of a title.
-const MAX_TITLE: usize = 1024;
-/// Characters of a text; Slack cuts longer ones.
-const MAX_TEXT: usize = 40_000;
+/// The maximum length of a Slack title in characters.
+const MAX_TITLE_CHARS: usize = 1024;
+/// The maximum length of a text in characters. Slack truncates longer ones.
+const MAX_TEXT_CHARS: usize = 40_000;
 
-/// What may follow a `<` in values: links to pages, mails, people, groups of people and channels.
-const LINKS: [&str; 8] = ["<http://", "<https://", "<mailto:", "<tel:", "<@", "<#", "<!subteam^", "<!date^"];
+/// The Slack markup that alert values may contain: links to URLs, email addresses, phone numbers,
+/// users, channels and user groups, and dates.
+const LINK_PREFIXES: [&str; 8] =
+    ["<http://", "<https://", "<mailto:", "<tel:", "<@", "<#", "<!subteam^", "<!date^"];
 
 /// The keys whose text Slack shows as markup. URLs, names and the values of buttons are not escaped.
 const MARKUP_KEYS: [&str; 5] = ["title", "pretext", "text", "fallback", "footer"];
 
 /// Escapes each `<` that does not start a link.
-fn escape(value: &str) -> String {
+fn escape_angle_brackets(value: &str) -> String {
     if !value.contains('<') {
         return value.to_owned();
     }
+
     let mut out = String::with_capacity(value.len());
     let mut rest = value;
-    while let Some(at) = rest.find('<') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at..];
+    while let Some(start) = rest.find('<') {
+        out.push_str(&rest[..start]);
+        rest = &rest[start..];
+
         // A link ends before the next `<`, so that it cannot hide a mention.
         let end = rest[1..].find(['<', '>']).map(|len| len + 1).filter(|end| rest[*end..].starts_with('>'));
-        let closed = end.filter(|_| LINKS.iter().any(|link| rest.starts_with(link)));
-        match closed {
+        let link_end = end.filter(|_| LINK_PREFIXES.iter().any(|link| rest.starts_with(link)));
+        match link_end {
             Some(end) => {
                 out.push_str(&rest[..=end]);
                 rest = &rest[end + 1..];
@@ -45,6 +51,7 @@ fn escape(value: &str) -> String {
             }
         }
     }
+
     out.push_str(rest);
     out
 }
@@ -58,30 +65,37 @@ struct FieldRenderer<'a> {
 }
 
 impl FieldRenderer<'_> {
-    fn render(&mut self, texts: &TemplateFields, key: &str, is_markup: bool) -> String {
+    fn render_field(&mut self, templates: &TemplateFields, key: &str, is_markup: bool) -> String {
         if self.has_failed {
             return String::new();
         }
-        let (text, error) =
-            self.context.texts.partial(texts.get(key), if is_markup { self.markup_mode } else { Mode::Text });
+        let (text, error) = self
+            .context
+            .renderer
+            .render_partial(templates.get(key), if is_markup { self.markup_mode } else { Mode::Text });
         if let Some(error) = error {
-            let receiver = self.context.told.receiver;
+            let receiver = self.context.data.receiver;
             tracing::error!(%receiver, field = key, %error, "failed to render a Slack field; later fields are left out");
             self.has_failed = true;
         }
         text
     }
 
-    /// Renders `keys` in order.
-    fn pairs<'k>(&mut self, texts: &TemplateFields, keys: &[&'k str]) -> Vec<(&'k str, Value)> {
+    /// Renders the fields `keys` in order, and returns each key with its truncated text.
+    fn render_fields<'k>(&mut self, templates: &TemplateFields, keys: &[&'k str]) -> Vec<(&'k str, Value)> {
         let pair = |key: &&'k str| {
-            (*key, truncated(&self.render(texts, key, MARKUP_KEYS.contains(key)), MAX_TEXT).into())
+            (
+                *key,
+                truncate_chars(&self.render_field(templates, key, MARKUP_KEYS.contains(key)), MAX_TEXT_CHARS)
+                    .into(),
+            )
         };
         keys.iter().map(pair).collect()
     }
 }
 
-/// Route labels are rendered beforehand. A `<` in one is the configuration's own if no alert has any.
+/// Selects whether markup fields escape values. Route labels are already rendered, so a `<` in one
+/// is trusted as part of the configuration only if no alert contains a `<`.
 fn markup_mode(data: &TemplateData<'_>) -> Mode {
     let mut values = data.alerts.iter().flat_map(|alert| {
         alert
@@ -95,13 +109,15 @@ fn markup_mode(data: &TemplateData<'_>) -> Mode {
     {
         Mode::Text
     } else {
-        Mode::Escaped(escape)
+        Mode::Escaped(escape_angle_brackets)
     }
 }
 
-fn attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> Value {
-    let mut pairs =
-        vec![("title", truncated(&renderer.render(&slack.texts, "title", true), MAX_TITLE).into())];
+fn render_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> Value {
+    let mut pairs = vec![(
+        "title",
+        truncate_chars(&renderer.render_field(&slack.texts, "title", true), MAX_TITLE_CHARS).into(),
+    )];
     let keys = [
         "title_link",
         "pretext",
@@ -113,58 +129,69 @@ fn attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> Value {
         "footer",
         "color",
     ];
-    pairs.extend(renderer.pairs(&slack.texts, &keys));
+    pairs.extend(renderer.render_fields(&slack.texts, &keys));
+
     let mut fields = Vec::new();
     for field in &slack.fields {
         let [title, value] =
-            ["title", "value"].map(|key| (key, renderer.render(&field.texts, key, true).into()));
-        fields.push(object([title, value, ("short", Value::Bool(field.short))]));
+            ["title", "value"].map(|key| (key, renderer.render_field(&field.texts, key, true).into()));
+        fields.push(json_object([title, value, ("short", Value::Bool(field.short))]));
     }
+
     let mut actions = Vec::new();
     for action in &slack.actions {
-        let mut pairs = renderer.pairs(&action.texts, &["type", "text", "url", "style", "name", "value"]);
+        let mut pairs =
+            renderer.render_fields(&action.texts, &["type", "text", "url", "style", "name", "value"]);
         if let Some(confirm) = &action.confirm {
             pairs.push((
                 "confirm",
-                object(renderer.pairs(confirm, &["title", "text", "ok_text", "dismiss_text"])),
+                json_object(renderer.render_fields(confirm, &["title", "text", "ok_text", "dismiss_text"])),
             ));
         }
-        actions.push(object(pairs));
+        actions.push(json_object(pairs));
     }
-    let markup: Vec<&str> = match slack.mrkdwn_in.as_slice() {
+
+    let markup_fields: Vec<&str> = match slack.mrkdwn_in.as_slice() {
         [] => vec!["fallback", "pretext", "text"],
-        given => given.iter().map(String::as_str).collect(),
+        configured => configured.iter().map(String::as_str).collect(),
     };
-    let markup = markup.into_iter().map(Value::from).collect();
-    for (key, items) in [("fields", fields), ("actions", actions), ("mrkdwn_in", markup)] {
+    let markup_fields = markup_fields.into_iter().map(Value::from).collect();
+    for (key, items) in [("fields", fields), ("actions", actions), ("mrkdwn_in", markup_fields)] {
         pairs.push((key, Value::any_list(items)));
     }
-    // Alertmanager sends these even if they are empty.
+
+    // Empty fields are omitted, except for those that Alertmanager always sends.
     pairs.retain(|(key, value)| {
         value.is_true() || ["text", "fallback", "callback_id", "footer"].contains(key)
     });
     Value::any_map(pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
 }
 
-pub(super) fn build(slack: &Slack, context: &MessageContext<'_>) -> Result<Request, String> {
-    let mut renderer = FieldRenderer { context, markup_mode: markup_mode(context.told), has_failed: false };
-    let mut pairs = vec![("attachments", Value::any_list(vec![attachment(slack, &mut renderer)]))];
-    pairs.extend(renderer.pairs(&slack.texts, &["channel", "username", "icon_emoji", "icon_url"]));
-    pairs.push(("text", truncated(&renderer.render(&slack.texts, "message_text", true), MAX_TEXT).into()));
+pub(super) fn build_request(slack: &Slack, context: &MessageContext<'_>) -> Result<Request, String> {
+    let mut renderer = FieldRenderer { context, markup_mode: markup_mode(context.data), has_failed: false };
+    let mut pairs = vec![("attachments", Value::any_list(vec![render_attachment(slack, &mut renderer)]))];
+    pairs.extend(renderer.render_fields(&slack.texts, &["channel", "username", "icon_emoji", "icon_url"]));
+    pairs.push((
+        "text",
+        truncate_chars(&renderer.render_field(&slack.texts, "message_text", true), MAX_TEXT_CHARS).into(),
+    ));
     if slack.link_names {
         pairs.push(("link_names", Value::Bool(true)));
     }
+
     // A message is identified by its channel and timestamp.
-    let before = context.told.message.split_once(' ').filter(|_| slack.updates);
-    if let Some((channel, timestamp)) = before {
+    let previous_message = context.data.previous_message_id.split_once(' ').filter(|_| slack.update_message);
+    if let Some((channel, timestamp)) = previous_message {
         pairs.extend([("channel", channel.into()), ("ts", timestamp.into())]);
     }
-    let body = object(pairs);
+    let body = json_object(pairs);
+
     let mut url = slack.url.load().map_err(|error| format!("api_url_file: {error}"))?;
-    if before.is_some() {
+    if previous_message.is_some() {
         url = url.replace("/chat.postMessage", "/chat.update");
     }
-    let mut request = context.post(url, &body)?;
+
+    let mut request = context.post_json(url, &body)?;
     if let Some(token) = &slack.token {
         let token = token.load().map_err(|error| format!("app_token_file: {error}"))?;
         request.headers.push(("authorization", Secret::new(format!("Bearer {token}"))));
@@ -172,16 +199,18 @@ pub(super) fn build(slack: &Slack, context: &MessageContext<'_>) -> Result<Reque
     Ok(request)
 }
 
-/// Slack also responds with 200 when it rejects a message. Success is `ok` from a webhook, and `"ok": true` from the API.
-pub(super) fn judge(reply: &ServiceResponse) -> RetryDecision {
-    match by_status(reply, &reply.text()) {
+/// Classifies a Slack response. Slack also returns 200 when it rejects a message: success is `ok`
+/// from a webhook, and `"ok": true` from the API.
+pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
+    match classify_by_status(response, &response.body_text()) {
         RetryDecision::Done => {}
         other => return other,
     }
-    if reply.body.trim_ascii() == b"ok" {
+    if response.body.trim_ascii() == b"ok" {
         return RetryDecision::Done;
     }
-    let json = reply.json();
+
+    let json = response.body_json();
     let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
     match field("ok") {
         Some(Value::Bool(true)) => RetryDecision::Done,
@@ -189,18 +218,18 @@ pub(super) fn judge(reply: &ServiceResponse) -> RetryDecision {
             let error = field("error").and_then(Value::as_text).unwrap_or_default();
             match error {
                 "ratelimited" | "rate_limited" => {
-                    RetryDecision::Again(None, format!("error response from Slack: {error}"))
+                    RetryDecision::Retry(None, format!("error response from Slack: {error}"))
                 }
                 _ => RetryDecision::Failed(format!("error response from Slack: {error}")),
             }
         }
-        _ => reply.unconfirmed(),
+        _ => response.unconfirmed_decision(),
     }
 }
 
-/// The channel and timestamp of an accepted message.
-pub(super) fn named(reply: &ServiceResponse) -> Option<String> {
-    let json = reply.json();
+/// Returns the ID of an accepted Slack message: its channel and timestamp.
+pub(super) fn accepted_message_id(response: &ServiceResponse) -> Option<String> {
+    let json = response.body_json();
     let text = |name: &str| json.entries()?.get(name).and_then(Value::as_text).map(str::to_owned);
     Some(format!("{} {}", text("channel")?, text("ts")?))
 }
@@ -210,7 +239,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::notify::tests::{alert, one};
+    use crate::notify::tests::{build_single_request, test_alert};
 
     #[test]
     fn values_keep_links_but_cannot_mention_a_channel() {
@@ -222,18 +251,18 @@ mod tests {
             ("vec<u8>", "vec&lt;u8>"),
             ("<http://x <!here>", "&lt;http://x &lt;!here>"),
         ] {
-            assert_eq!(escape(value), expected);
+            assert_eq!(escape_angle_brackets(value), expected);
         }
     }
 
-    fn message(keys: serde_json::Value) -> serde_json::Value {
-        let mut config = keys;
+    fn render_message(settings: serde_json::Value) -> serde_json::Value {
+        let mut config = settings;
         config["api_url"] = "http://s/".into();
-        one(&format!("slack_configs: [{config}]"), &[alert("<!channel>", i64::MAX)]).2
+        build_single_request(&format!("slack_configs: [{config}]"), &[test_alert("<!channel>", i64::MAX)]).2
     }
 
     #[test]
-    fn constants_of_the_template_are_not_escaped() {
+    fn template_literals_are_not_escaped() {
         for (template, expected) in [
             (r#"{{ $who := "" }}{{ if .Status }}{{ $who = "<!here>" }}{{ end }}{{ $who }}"#, "<!here>"),
             (r#"{{ printf "<!here> %s" .CommonAnnotations.summary }}"#, "<!here> &lt;!channel>"),
@@ -242,9 +271,13 @@ mod tests {
             (r#"{{ reReplaceAll "<!(.*)>" "<slack://$1>" .CommonLabels.instance }}"#, "<slack://channel>"),
             (r#"{{ urlUnescape "%3C!here> %EF%B7%90!here>" }}"#, "&lt;!here> \u{fffd}!here>"),
         ] {
-            assert_eq!(message(json!({"text": template}))["attachments"][0]["text"], expected, "{template}");
+            assert_eq!(
+                render_message(json!({"text": template}))["attachments"][0]["text"],
+                expected,
+                "{template}"
+            );
         }
-        let linked = message(json!({"title_link": "http://x/{{ .CommonLabels.instance }}"}));
+        let linked = render_message(json!({"title_link": "http://x/{{ .CommonLabels.instance }}"}));
         assert_eq!(linked["attachments"][0]["title_link"], "http://x/<!channel>");
     }
 
@@ -258,10 +291,10 @@ mod tests {
                 route_labels: &route_labels,
                 reason: "",
                 external_url: "",
-                alerts: &[alert(summary, i64::MAX)],
+                alerts: &[test_alert(summary, i64::MAX)],
                 now: 0,
                 since: 0,
-                message: "",
+                previous_message_id: "",
             });
             matches!(mode, Mode::Escaped(_))
         };
@@ -269,8 +302,8 @@ mod tests {
     }
 
     #[test]
-    fn a_failing_field_ends_the_rendering_but_not_the_message() {
-        let sent = message(
+    fn failing_field_stops_rendering_but_the_message_is_sent() {
+        let sent = render_message(
             json!({"title": "t", "title_link": "", "text": "before {{ .Nope }} after", "channel": "c"}),
         );
         let attachment = json!({

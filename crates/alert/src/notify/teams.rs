@@ -2,19 +2,22 @@
 
 use golang::Value;
 
-use super::{MessageContext, Request, object, truncated};
+use super::{MessageContext, Request, json_object, truncate_chars};
 use crate::config::{LegacyTeams, Teams};
 
-/// Bytes of a message that Teams takes, less what surrounds the text.
-const MAX_MESSAGE: usize = 27_000;
+/// The maximum size of a request body in bytes: the limit of Teams, minus a margin for overhead.
+const MAX_MESSAGE_BYTES: usize = 27_000;
 
-pub(super) fn build(teams: &Teams, ask: &MessageContext<'_>) -> Result<Request, String> {
-    let text = |key: &str| ask.texts.text(teams.texts.get(key)).map_err(|error| format!("{key}: {error}"));
-    let (title, mut text) = (truncated(&text("title")?, 1000), text("text")?);
-    let color = if ask.told.status() == "firing" { "Attention" } else { "Good" };
+pub(super) fn build_request(teams: &Teams, context: &MessageContext<'_>) -> Result<Request, String> {
+    let render_field = |key: &str| {
+        context.renderer.render_text(teams.texts.get(key)).map_err(|error| format!("{key}: {error}"))
+    };
+    let (title, mut text) = (truncate_chars(&render_field("title")?, 1000), render_field("text")?);
+    let color = if context.data.status() == "firing" { "Attention" } else { "Good" };
     let url = teams.url.load().map_err(|error| format!("read webhook_url_file: {error}"))?;
+
     loop {
-        let heading = object([
+        let heading = json_object([
             ("type", "TextBlock".into()),
             ("text", title.as_str().into()),
             ("weight", "Bolder".into()),
@@ -23,55 +26,68 @@ pub(super) fn build(teams: &Teams, ask: &MessageContext<'_>) -> Result<Request, 
             ("style", "heading".into()),
             ("color", color.into()),
         ]);
-        let block = object([
+        let block = json_object([
             ("type", "TextBlock".into()),
             ("text", text.as_str().into()),
             ("wrap", Value::Bool(true)),
         ]);
-        let card = object([
+
+        let card = json_object([
             ("$schema", "http://adaptivecards.io/schemas/adaptive-card.json".into()),
             ("type", "AdaptiveCard".into()),
             ("version", "1.2".into()),
             ("body", Value::any_list(vec![heading, block])),
-            ("msteams", object([("width", "full".into())])),
+            ("msteams", json_object([("width", "full".into())])),
         ]);
-        let attachment =
-            object([("contentType", "application/vnd.microsoft.card.adaptive".into()), ("content", card)]);
-        let body = object([("type", "message".into()), ("attachments", Value::any_list(vec![attachment]))]);
-        let request = ask.post(url.as_str(), &body)?;
-        let excess = request.body.len().saturating_sub(MAX_MESSAGE);
+        let attachment = json_object([
+            ("contentType", "application/vnd.microsoft.card.adaptive".into()),
+            ("content", card),
+        ]);
+        let body =
+            json_object([("type", "message".into()), ("attachments", Value::any_list(vec![attachment]))]);
+
+        let request = context.post_json(url.as_str(), &body)?;
+        let excess = request.body.len().saturating_sub(MAX_MESSAGE_BYTES);
         if excess == 0 || text.is_empty() {
             return Ok(request);
         }
-        // Escaped characters are longer than they look, so it may take more than one turn; each is shorter.
-        let kept = text.chars().count().saturating_sub(excess.div_ceil(6).max(1) + 1);
-        text = if kept < 2 { String::new() } else { truncated(&text, kept) };
+        // JSON escaping makes a character up to six bytes long, so several iterations may be
+        // needed. Each one shortens the text.
+        let kept_chars = text.chars().count().saturating_sub(excess.div_ceil(6).max(1) + 1);
+        text = if kept_chars < 2 { String::new() } else { truncate_chars(&text, kept_chars) };
     }
 }
 
-/// A card of the old kind; texts are cut so that it fits.
-pub(super) fn build_old(teams: &LegacyTeams, ask: &MessageContext<'_>) -> Result<Request, String> {
-    let text = |key: &str, limit: usize| {
-        let text = ask.texts.text(teams.texts.get(key)).map_err(|error| format!("{key}: {error}"))?;
-        Ok::<String, String>(truncated(&text, limit))
+/// Builds the request for a legacy connector's message card, truncating the text until the card
+/// fits.
+pub(super) fn build_legacy_request(
+    teams: &LegacyTeams,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
+    let render_field = |key: &str, limit: usize| {
+        let text =
+            context.renderer.render_text(teams.texts.get(key)).map_err(|error| format!("{key}: {error}"))?;
+        Ok::<String, String>(truncate_chars(&text, limit))
     };
-    let color = if ask.told.status() == "firing" { "8C1A1A" } else { "2DC72D" };
+    let color = if context.data.status() == "firing" { "8C1A1A" } else { "2DC72D" };
     let url = teams.url.load().map_err(|error| format!("read webhook_url_file: {error}"))?;
-    let mut most = MAX_MESSAGE;
+
+    let mut max_text_chars = MAX_MESSAGE_BYTES;
     loop {
-        let card = object([
+        let card = json_object([
             ("@context", "http://schema.org/extensions".into()),
             ("@type", "MessageCard".into()),
             ("type", "MessageCard".into()),
-            ("title", text("title", 1000)?.into()),
-            ("summary", text("summary", 1000)?.into()),
-            ("text", text("text", most)?.into()),
+            ("title", render_field("title", 1000)?.into()),
+            ("summary", render_field("summary", 1000)?.into()),
+            ("text", render_field("text", max_text_chars)?.into()),
             ("themeColor", color.into()),
         ]);
-        let request = ask.post(url.as_str(), &card)?;
-        if request.body.len() <= MAX_MESSAGE || most < 100 {
+
+        let request = context.post_json(url.as_str(), &card)?;
+        if request.body.len() <= MAX_MESSAGE_BYTES || max_text_chars < 100 {
             return Ok(request);
         }
-        most /= 2;
+        max_text_chars /= 2;
     }
 }

@@ -12,7 +12,7 @@ use crate::config::Config;
 
 pub(super) const NOW: i64 = 1_766_080_600_000;
 
-pub(crate) fn alert(summary: &str, ends_at: i64) -> Alert {
+pub(crate) fn test_alert(summary: &str, ends_at: i64) -> Alert {
     Alert {
         labels: Labels::from_pairs([
             ("alertname", "HighLoad"),
@@ -32,21 +32,26 @@ pub(crate) fn alert(summary: &str, ends_at: i64) -> Alert {
     }
 }
 
-/// The message that a receiver gets for these alerts.
-pub(super) fn message_of(receiver: &str, alerts: &[Alert]) -> (Service, Result<Message, String>) {
+/// Parses a receiver's configuration. Returns its service and the message built for `alerts`.
+pub(super) fn build_for_receiver(receiver: &str, alerts: &[Alert]) -> (Service, Result<Message, String>) {
     let text = format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\n");
     let config = Config::parse(&text, Path::new("")).unwrap_or_else(|error| panic!("{error}"));
     let integration = &config.receivers["a"].integrations[0];
-    (integration.service.clone(), built(integration, alerts))
+    (integration.service.clone(), build_for_integration(integration, alerts))
 }
 
-/// The message that an integration gets for these alerts.
-pub(crate) fn built(integration: &Integration, alerts: &[Alert]) -> Result<Message, String> {
-    built_after(integration, alerts, "")
+/// Builds the message that `integration` sends for `alerts`.
+pub(crate) fn build_for_integration(integration: &Integration, alerts: &[Alert]) -> Result<Message, String> {
+    build_with_message_id(integration, alerts, "")
 }
 
-/// The same where the service knows the message before by that name.
-fn built_after(integration: &Integration, alerts: &[Alert], message: &str) -> Result<Message, String> {
+/// Builds the message for `alerts`, as an update of the earlier message `message_id` unless that is
+/// empty.
+fn build_with_message_id(
+    integration: &Integration,
+    alerts: &[Alert],
+    message_id: &str,
+) -> Result<Message, String> {
     let data = TemplateData {
         receiver: "a",
         group_labels: &Labels::from_pairs([("alertname", "HighLoad")]).unwrap(),
@@ -56,13 +61,13 @@ fn built_after(integration: &Integration, alerts: &[Alert], message: &str) -> Re
         alerts,
         now: NOW,
         since: NOW,
-        message,
+        previous_message_id: message_id,
     };
-    build(integration, &data, "{}:{alertname=\"HighLoad\"}", &NotificationTemplates::new([]).unwrap())
+    build_message(integration, &data, "{}:{alertname=\"HighLoad\"}", &NotificationTemplates::new([]).unwrap())
 }
 
-fn requests(receiver: &str, alerts: &[Alert]) -> (Service, Vec<(Request, Json)>) {
-    let (service, message) = message_of(receiver, alerts);
+fn build_json_requests(receiver: &str, alerts: &[Alert]) -> (Service, Vec<(Request, Json)>) {
+    let (service, message) = build_for_receiver(receiver, alerts);
     let Ok(Message::Http(requests)) = message else { panic!("{message:?}") };
     let with_json = |request: Request| {
         let json = serde_json::from_str(&request.body).unwrap();
@@ -71,14 +76,14 @@ fn requests(receiver: &str, alerts: &[Alert]) -> (Service, Vec<(Request, Json)>)
     (service, requests.into_iter().map(with_json).collect())
 }
 
-pub(super) fn one(receiver: &str, alerts: &[Alert]) -> (Service, Request, Json) {
-    let (service, mut requests) = requests(receiver, alerts);
+pub(super) fn build_single_request(receiver: &str, alerts: &[Alert]) -> (Service, Request, Json) {
+    let (service, mut requests) = build_json_requests(receiver, alerts);
     assert_eq!(requests.len(), 1);
     let (request, json) = requests.remove(0);
     (service, request, json)
 }
 
-pub(super) fn reply(status: u16, body: &str) -> ServiceResponse {
+pub(super) fn mock_response(status: u16, body: &str) -> ServiceResponse {
     let content_type = if body.starts_with('{') { "application/json; charset=utf-8" } else { "text/plain" };
     ServiceResponse {
         status,
@@ -88,20 +93,21 @@ pub(super) fn reply(status: u16, body: &str) -> ServiceResponse {
     }
 }
 
-pub(super) fn length(json: &Json) -> usize {
+pub(super) fn char_count(json: &Json) -> usize {
     json.as_str().unwrap_or_default().chars().count()
 }
 
-/// Alerts with very much text.
-pub(super) fn long() -> Vec<Alert> {
-    (0..50).map(|i| alert(&format!("{i} {}", "ü<&".repeat(1000)), i64::MAX)).collect()
+/// Returns alerts whose text exceeds the size limits of the services.
+pub(super) fn oversized_alerts() -> Vec<Alert> {
+    (0..50).map(|i| test_alert(&format!("{i} {}", "ü<&".repeat(1000)), i64::MAX)).collect()
 }
 
 #[test]
-fn webhook_gets_the_json_of_alertmanager() {
-    let alerts = [alert("a", i64::MAX), alert("b", NOW - 1000)];
+fn webhook_payload_matches_alertmanager() {
+    let alerts = [test_alert("a", i64::MAX), test_alert("b", NOW - 1000)];
     let (service, request, json) =
-        one("webhook_configs: [{url: 'http://w/{{ .Status }}', max_alerts: 1}]", &alerts);
+        build_single_request("webhook_configs: [{url: 'http://w/{{ .Status }}', max_alerts: 1}]", &alerts);
+
     assert_eq!(request.url.expose(), "http://w/firing");
     let expected = json!({
         "receiver": "a", "status": "firing", "version": "4", "truncatedAlerts": 1,
@@ -117,14 +123,16 @@ fn webhook_gets_the_json_of_alertmanager() {
         }],
     });
     assert_eq!(json, expected);
-    assert_eq!(judge(&service, &reply(204, "")), RetryDecision::Done);
+
+    assert_eq!(classify_response(&service, &mock_response(204, "")), RetryDecision::Done);
     assert!(
-        matches!(judge(&service, &reply(503, "busy")), RetryDecision::Again(None, error) if error == "unexpected status code 503: busy")
+        matches!(classify_response(&service, &mock_response(503, "busy")), RetryDecision::Retry(None, error) if error == "unexpected status code 503: busy")
     );
-    assert!(matches!(judge(&service, &reply(404, "")), RetryDecision::Failed(_)));
-    let slow = ServiceResponse { retry_after: "7".into(), ..reply(429, "") };
-    assert!(matches!(judge(&service, &slow), RetryDecision::Again(Some(7000), _)));
-    let (.., json) = one(
+    assert!(matches!(classify_response(&service, &mock_response(404, "")), RetryDecision::Failed(_)));
+    let rate_limited = ServiceResponse { retry_after: "7".into(), ..mock_response(429, "") };
+    assert!(matches!(classify_response(&service, &rate_limited), RetryDecision::Retry(Some(7000), _)));
+
+    let (.., json) = build_single_request(
         "webhook_configs: [{url: 'http://w', max_alerts: 1, payload: {s: '{{ .Status }}', count: '{{ len .Alerts }}'}}]",
         &alerts,
     );
@@ -132,87 +140,104 @@ fn webhook_gets_the_json_of_alertmanager() {
 }
 
 #[test]
-fn slack_within_its_limits() {
+fn slack_message_respects_limits_and_responses_are_classified() {
     let receiver = "slack_configs: [{api_url: 'http://s/', channel: '#ops', text: '{{ range .Alerts }}{{ .Annotations.summary }}{{ end }}', actions: [{type: button, text: go, url: 'http://x'}]}]";
-    let (service, request, json) = one(receiver, &[alert("<!channel> a<b", i64::MAX)]);
+    let (service, request, json) = build_single_request(receiver, &[test_alert("<!channel> a<b", i64::MAX)]);
     let attachment = &json["attachments"][0];
     assert_eq!(attachment["title"], "[FIRING:1] HighLoad (<!channel> a<b critical)".replace('<', "&lt;"));
     assert_eq!(attachment["text"], "&lt;!channel> a&lt;b");
     assert_eq!((&json["channel"], &attachment["color"]), (&json!("#ops"), &json!("danger")));
     assert!(request.headers.is_empty());
-    let (.., json) = one(receiver, &long());
+
+    let (.., json) = build_single_request(receiver, &oversized_alerts());
     assert!(
-        length(&json["attachments"][0]["text"]) <= 40_000 && length(&json["attachments"][0]["title"]) <= 1024
+        char_count(&json["attachments"][0]["text"]) <= 40_000
+            && char_count(&json["attachments"][0]["title"]) <= 1024
     );
-    for (answer, expected) in [
-        (reply(200, "ok"), RetryDecision::Done),
-        (reply(200, r#"{"ok": true, "ts": "1"}"#), RetryDecision::Done),
+
+    for (response, expected) in [
+        (mock_response(200, "ok"), RetryDecision::Done),
+        (mock_response(200, r#"{"ok": true, "ts": "1"}"#), RetryDecision::Done),
         (
-            reply(200, r#"{"ok": false, "error": "channel_not_found"}"#),
+            mock_response(200, r#"{"ok": false, "error": "channel_not_found"}"#),
             RetryDecision::Failed("error response from Slack: channel_not_found".into()),
         ),
         (
-            reply(200, "no_text"),
+            mock_response(200, "no_text"),
             RetryDecision::Unconfirmed("unexpected response with status code 200: no_text".into()),
         ),
-        (reply(404, "no_service"), RetryDecision::Failed("unexpected status code 404: no_service".into())),
+        (
+            mock_response(404, "no_service"),
+            RetryDecision::Failed("unexpected status code 404: no_service".into()),
+        ),
     ] {
-        assert_eq!(judge(&service, &answer), expected);
+        assert_eq!(classify_response(&service, &response), expected);
     }
-    let (_, request, _) = one("slack_configs: [{app_token: xoxb-1}]", &[alert("a", i64::MAX)]);
+
+    let (_, request, _) =
+        build_single_request("slack_configs: [{app_token: xoxb-1}]", &[test_alert("a", i64::MAX)]);
     assert_eq!(request.url.expose(), "https://slack.com/api/chat.postMessage");
     assert_eq!(request.headers, [("authorization", Secret::new("Bearer xoxb-1"))]);
 }
 
 #[test]
-fn slack_changes_the_message_that_it_knows() {
+fn slack_updates_the_previous_message() {
     let receiver = "slack_configs: [{api_url: 'https://slack.com/api/chat.postMessage', channel: '#a', update_message: true, http_config: {authorization: {credentials: xoxb-1}}}]";
-    let (service, request, json) = one(receiver, &[alert("a", i64::MAX)]);
+    let (service, request, json) = build_single_request(receiver, &[test_alert("a", i64::MAX)]);
     assert!(request.url.expose().ends_with("/chat.postMessage") && json["channel"] == "#a");
-    let name = named(&service, &reply(200, r#"{"ok": true, "channel": "C1", "ts": "17.5"}"#));
-    assert_eq!(name, "C1 17.5");
+
+    let message_id =
+        accepted_message_id(&service, &mock_response(200, r#"{"ok": true, "channel": "C1", "ts": "17.5"}"#));
+    assert_eq!(message_id, "C1 17.5");
+
     let text = format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\n");
     let config = Config::parse(&text, Path::new("")).unwrap();
-    let changed = built_after(&config.receivers["a"].integrations[0], &[alert("a", NOW - 1)], &name);
-    let Ok(Message::Http(requests)) = changed else { panic!("{changed:?}") };
+    let update = build_with_message_id(
+        &config.receivers["a"].integrations[0],
+        &[test_alert("a", NOW - 1)],
+        &message_id,
+    );
+    let Ok(Message::Http(requests)) = update else { panic!("{update:?}") };
+
     let json: Json = serde_json::from_str(&requests[0].body).unwrap();
     assert_eq!(requests[0].url.expose(), "https://slack.com/api/chat.update");
     assert_eq!((&json["channel"], &json["ts"]), (&json!("C1"), &json!("17.5")));
 }
 
-/// The response of the Events API v2.
-fn pagerduty(request: &Request, event: &Json) -> ServiceResponse {
+/// Mocks PagerDuty's Events API v2: validates an event and returns the response.
+fn mock_pagerduty(request: &Request, event: &Json) -> ServiceResponse {
     let mut errors = Vec::new();
     let payload = &event["payload"];
-    for (good, error) in [
+    for (is_valid, error) in [
         (
-            length(&event["routing_key"]) == 32,
+            char_count(&event["routing_key"]) == 32,
             "Length of 'routing_key' is incorrect (should be 32 characters)",
         ),
         (
             ["trigger", "resolve"].contains(&event["event_action"].as_str().unwrap_or("")),
             "'event_action' is invalid",
         ),
-        ((1..=255).contains(&length(&event["dedup_key"])), "'dedup_key' is invalid"),
+        ((1..=255).contains(&char_count(&event["dedup_key"])), "'dedup_key' is invalid"),
         (
-            (1..=1024).contains(&length(&payload["summary"])),
+            (1..=1024).contains(&char_count(&payload["summary"])),
             "'payload.summary' is missing, blank or too long",
         ),
-        (length(&payload["source"]) > 0, "'payload.source' is missing or blank"),
+        (char_count(&payload["source"]) > 0, "'payload.source' is missing or blank"),
         (
             ["critical", "error", "warning", "info"].contains(&payload["severity"].as_str().unwrap_or("")),
             "'payload.severity' is invalid",
         ),
         (request.body.len() <= 512_000, "event too large"),
     ] {
-        if !good {
+        if !is_valid {
             errors.push(error);
         }
     }
+
     if errors.is_empty() {
-        return reply(202, r#"{"status":"success","message":"Event processed","dedup_key":"x"}"#);
+        return mock_response(202, r#"{"status":"success","message":"Event processed","dedup_key":"x"}"#);
     }
-    reply(
+    mock_response(
         400,
         &json!({"status": "invalid event", "message": "Event object is invalid", "errors": errors})
             .to_string(),
@@ -222,121 +247,153 @@ fn pagerduty(request: &Request, event: &Json) -> ServiceResponse {
 #[test]
 fn pagerduty_accepts_every_event() {
     let receiver = "pagerduty_configs: [{routing_key: 0123456789abcdef0123456789abcdef, severity: '{{ .CommonLabels.severity }}', links: [{href: 'http://x', text: y}, {text: none}]}]";
-    let (service, request, first) = one(receiver, &[alert("a", i64::MAX)]);
-    assert_eq!(judge(&service, &pagerduty(&request, &first)), RetryDecision::Done);
+    let (service, request, first) = build_single_request(receiver, &[test_alert("a", i64::MAX)]);
+    assert_eq!(classify_response(&service, &mock_pagerduty(&request, &first)), RetryDecision::Done);
     assert_eq!(first["payload"]["custom_details"]["num_firing"], 1);
     assert_eq!(first["payload"]["custom_details"]["firing"][0]["labels"]["instance"], "a");
     assert_eq!(first["links"], json!([{"href": "http://x", "text": "y"}]));
-    let (_, request, resolved) = one(receiver, &[alert("a", NOW - 1)]);
-    assert_eq!(judge(&service, &pagerduty(&request, &resolved)), RetryDecision::Done);
+
+    let (_, request, resolved) = build_single_request(receiver, &[test_alert("a", NOW - 1)]);
+    assert_eq!(classify_response(&service, &mock_pagerduty(&request, &resolved)), RetryDecision::Done);
     assert_eq!((&resolved["event_action"], &resolved["dedup_key"]), (&json!("resolve"), &first["dedup_key"]));
-    let odd = receiver.replace("{{ .CommonLabels.severity }}", "page");
-    for alerts in [long(), vec![alert("", i64::MAX)]] {
-        let (_, request, event) = one(&odd, &alerts);
-        assert_eq!(judge(&service, &pagerduty(&request, &event)), RetryDecision::Done);
+
+    let invalid_severity = receiver.replace("{{ .CommonLabels.severity }}", "page");
+    for alerts in [oversized_alerts(), vec![test_alert("", i64::MAX)]] {
+        let (_, request, event) = build_single_request(&invalid_severity, &alerts);
+        assert_eq!(classify_response(&service, &mock_pagerduty(&request, &event)), RetryDecision::Done);
     }
-    let (service, request, event) = one("pagerduty_configs: [{routing_key: short}]", &[alert("a", i64::MAX)]);
+
+    let (service, request, event) =
+        build_single_request("pagerduty_configs: [{routing_key: short}]", &[test_alert("a", i64::MAX)]);
     let error = "unexpected status code 400: Event object is invalid: Length of 'routing_key' is incorrect (should be 32 characters)";
-    assert_eq!(judge(&service, &pagerduty(&request, &event)), RetryDecision::Failed(error.into()));
-    let (service, request, event) = one("pagerduty_configs: [{service_key: k}]", &[alert("a", i64::MAX)]);
+    assert_eq!(
+        classify_response(&service, &mock_pagerduty(&request, &event)),
+        RetryDecision::Failed(error.into())
+    );
+
+    let (service, request, event) =
+        build_single_request("pagerduty_configs: [{service_key: k}]", &[test_alert("a", i64::MAX)]);
     assert!(
         request.url.expose().ends_with("create_event.json") && event["incident_key"] == first["dedup_key"]
     );
-    assert!(matches!(judge(&service, &reply(403, "")), RetryDecision::Again(..)));
+    assert!(matches!(classify_response(&service, &mock_response(403, "")), RetryDecision::Retry(..)));
 }
 
 #[test]
-fn a_failing_template_stops_only_what_it_stops_in_alertmanager() {
-    let (firing, resolved) = ([alert("a", i64::MAX)], [alert("a", NOW - 1)]);
+fn template_errors_fail_the_same_notifications_as_in_alertmanager() {
+    let (firing, resolved) = ([test_alert("a", i64::MAX)], [test_alert("a", NOW - 1)]);
     let pagerduty = "pagerduty_configs: [{service_key: k, client: '{{ nope }}'}]";
-    assert!(message_of(pagerduty, &firing).1.unwrap_err().contains("\"nope\" not defined"));
-    assert_eq!(one(pagerduty, &resolved).2["event_type"], "resolve");
-    let (.., webex) =
-        one("webex_configs: [{room_id: '{{ nope }}', http_config: {bearer_token: t}}]", &firing);
-    assert!(webex.get("roomId").is_none() && length(&webex["markdown"]) > 0);
+    assert!(build_for_receiver(pagerduty, &firing).1.unwrap_err().contains("\"nope\" not defined"));
+    assert_eq!(build_single_request(pagerduty, &resolved).2["event_type"], "resolve");
+
+    let (.., webex) = build_single_request(
+        "webex_configs: [{room_id: '{{ nope }}', http_config: {bearer_token: t}}]",
+        &firing,
+    );
+    assert!(webex.get("roomId").is_none() && char_count(&webex["markdown"]) > 0);
+
     assert!(
-        message_of("discord_configs: [{webhook_url: 'http://d', content: '{{ nope }}'}]", &firing).1.is_err()
+        build_for_receiver("discord_configs: [{webhook_url: 'http://d', content: '{{ nope }}'}]", &firing)
+            .1
+            .is_err()
     );
 }
 
 #[test]
 fn incidentio_metadata_and_rocketchat_message_text_are_rendered() {
-    let alerts = [alert("a", i64::MAX)];
-    let (.., json) = one("incidentio_configs: [{url: 'http://i', metadata: {s: '{{ .Status }}'}}]", &alerts);
+    let alerts = [test_alert("a", i64::MAX)];
+    let (.., json) = build_single_request(
+        "incidentio_configs: [{url: 'http://i', metadata: {s: '{{ .Status }}'}}]",
+        &alerts,
+    );
     assert_eq!(json["metadata"], json!({"s": "firing"}));
-    let (.., json) =
-        one("rocketchat_configs: [{token: t, token_id: i, message_text: '{{ .Status }}'}]", &alerts);
+    let (.., json) = build_single_request(
+        "rocketchat_configs: [{token: t, token_id: i, message_text: '{{ .Status }}'}]",
+        &alerts,
+    );
     assert_eq!(json["text"], "firing");
 }
 
 #[test]
-fn teams_cards_fit() {
-    for alerts in [vec![alert("a", i64::MAX)], long()] {
-        let (_, request, json) = one("msteamsv2_configs: [{webhook_url: 'http://t/'}]", &alerts);
+fn teams_cards_respect_the_size_limit() {
+    for alerts in [vec![test_alert("a", i64::MAX)], oversized_alerts()] {
+        let (_, request, json) =
+            build_single_request("msteamsv2_configs: [{webhook_url: 'http://t/'}]", &alerts);
         assert!(request.body.len() <= 28_000, "{}", request.body.len());
         let card = &json["attachments"][0]["content"];
         assert_eq!(json["attachments"][0]["contentType"], "application/vnd.microsoft.card.adaptive");
         assert_eq!((&card["type"], &card["body"][0]["color"]), (&json!("AdaptiveCard"), &json!("Attention")));
-        assert!(length(&card["body"][1]["text"]) > 0);
+        assert!(char_count(&card["body"][1]["text"]) > 0);
     }
 }
 
 #[test]
-fn telegram_texts_fit_and_are_escaped() {
+fn telegram_messages_are_truncated_and_escaped() {
     let receiver = "telegram_configs: [{bot_token: '1:a', chat_id: -100, message_thread_id: 3}]";
-    let (service, request, json) = one(receiver, &[alert("a<b>&", i64::MAX)]);
+    let (service, request, json) = build_single_request(receiver, &[test_alert("a<b>&", i64::MAX)]);
     assert_eq!(request.url.expose(), "https://api.telegram.org/bot1:a/sendMessage");
     assert_eq!((&json["chat_id"], &json["parse_mode"]), (&json!(-100), &json!("HTML")));
     assert!(json["text"].as_str().unwrap().contains("a&lt;b&gt;&amp;"));
-    let (.., json) = one(receiver, &long());
-    assert!((1..=4096).contains(&length(&json["text"])) && json.get("parse_mode").is_none());
+
+    let (.., json) = build_single_request(receiver, &oversized_alerts());
+    assert!((1..=4096).contains(&char_count(&json["text"])) && json.get("parse_mode").is_none());
     assert!(!json["text"].as_str().unwrap().contains("&lt;"));
-    let flood = r#"{"ok":false,"error_code":429,"description":"Too Many Requests: retry after 5","parameters":{"retry_after":5}}"#;
+
+    let rate_limited = r#"{"ok":false,"error_code":429,"description":"Too Many Requests: retry after 5","parameters":{"retry_after":5}}"#;
     assert!(
-        matches!(judge(&service, &reply(429, flood)), RetryDecision::Again(Some(5000), error) if error.contains("Too Many Requests"))
+        matches!(classify_response(&service, &mock_response(429, rate_limited)), RetryDecision::Retry(Some(5000), error) if error.contains("Too Many Requests"))
     );
-    assert_eq!(judge(&service, &reply(200, r#"{"ok":true,"result":{}}"#)), RetryDecision::Done);
+    assert_eq!(
+        classify_response(&service, &mock_response(200, r#"{"ok":true,"result":{}}"#)),
+        RetryDecision::Done
+    );
 }
 
 #[test]
-fn discord_embeds_fit() {
-    let (service, _, json) =
-        one("discord_configs: [{webhook_url: 'http://d/', content: '{{ len .Alerts }}'}]", &long());
+fn discord_embeds_respect_length_limits() {
+    let (service, _, json) = build_single_request(
+        "discord_configs: [{webhook_url: 'http://d/', content: '{{ len .Alerts }}'}]",
+        &oversized_alerts(),
+    );
     let embed = &json["embeds"][0];
     assert!(
-        length(&embed["title"]) <= 256
-            && length(&embed["description"]) <= 4096
-            && length(&json["content"]) <= 2000
+        char_count(&embed["title"]) <= 256
+            && char_count(&embed["description"]) <= 4096
+            && char_count(&json["content"]) <= 2000
     );
-    assert!(length(&embed["title"]) + length(&embed["description"]) <= 6000);
+    assert!(char_count(&embed["title"]) + char_count(&embed["description"]) <= 6000);
+
     assert!(matches!(
-        judge(&service, &reply(429, r#"{"retry_after": 0.25, "global": false}"#)),
-        RetryDecision::Again(Some(250), _)
+        classify_response(&service, &mock_response(429, r#"{"retry_after": 0.25, "global": false}"#)),
+        RetryDecision::Retry(Some(250), _)
     ));
-    assert_eq!(judge(&service, &reply(204, "")), RetryDecision::Done);
+    assert_eq!(classify_response(&service, &mock_response(204, "")), RetryDecision::Done);
 }
 
 #[test]
-fn opsgenie_alerts_fit() {
+fn opsgenie_alerts_respect_length_limits() {
     let receiver = "opsgenie_configs: [{api_key: k, tags: 'a,b,,c', priority: P9, update_alerts: true, details: {x: '{{ .Status }}'}, responders: [{name: 'x,y', type: teams}, {name: '{{ .CommonLabels.nobody }}', type: user}]}]";
-    for alerts in [vec![alert("a", i64::MAX)], long()] {
-        let (_, requests) = requests(receiver, &alerts);
+    for alerts in [vec![test_alert("a", i64::MAX)], oversized_alerts()] {
+        let (_, requests) = build_json_requests(receiver, &alerts);
         let json = &requests[0].1;
         for (key, limit) in
             [("message", 130), ("alias", 512), ("description", 15_000), ("source", 100), ("note", 25_000)]
         {
-            assert!(length(&json[key]) <= limit, "{key}");
+            assert!(char_count(&json[key]) <= limit, "{key}");
         }
+
         let details: usize =
-            json["details"].as_object().unwrap().iter().map(|(k, v)| k.chars().count() + length(v)).sum();
+            json["details"].as_object().unwrap().iter().map(|(k, v)| k.chars().count() + char_count(v)).sum();
         assert!(details <= 8000 && json.get("priority").is_none());
         assert_eq!(json["tags"], json!(["a", "b", "c"]));
         assert_eq!(json["responders"], json!([{"name": "x", "type": "team"}, {"name": "y", "type": "team"}]));
+
         let methods: Vec<&str> = requests.iter().map(|(request, _)| request.method).collect();
         assert_eq!(methods, ["POST", "PUT", "PUT"]);
         assert_eq!(requests[2].0.headers, [("authorization", Secret::new("GenieKey k"))]);
     }
-    let (_, requests) = requests(receiver, &[alert("a", NOW - 1)]);
+
+    let (_, requests) = build_json_requests(receiver, &[test_alert("a", NOW - 1)]);
     let url = requests[0].0.url.expose();
     assert!(
         url.starts_with("https://api.opsgenie.com/v2/alerts/")
@@ -348,9 +405,10 @@ fn opsgenie_alerts_fit() {
 #[test]
 fn emails_have_all_headers_and_parts() {
     let receiver = "email_configs: [{to: 'a@x.org, Ops <b@x.org>', from: c@x.org, smarthost: 'm:25', text: '{{ .Status }}', headers: {x-team: 'ö', subject: \"a\\nb {{ .Status }}\"}, threading: {enabled: true, thread_by_date: daily}}]";
-    let (_, message) = message_of(receiver, &[alert("ü<b>", i64::MAX)]);
+    let (_, message) = build_for_receiver(receiver, &[test_alert("ü<b>", i64::MAX)]);
     let Ok(Message::Mail(mail)) = message else { panic!("{message:?}") };
-    let text = String::from_utf8(mail.formatted()).unwrap();
+    let text = String::from_utf8(mail.to_wire_format()).unwrap();
+
     for part in [
         "From: c@x.org\r\n",
         "To: a@x.org, Ops <b@x.org>\r\n",
@@ -363,19 +421,26 @@ fn emails_have_all_headers_and_parts() {
     ] {
         assert!(text.contains(part), "{part}\n{text}");
     }
+
     assert_eq!(
-        message_of(receiver, &[alert("ü<b>", i64::MAX)]).1,
+        build_for_receiver(receiver, &[test_alert("ü<b>", i64::MAX)]).1,
         Ok(Message::Mail(mail)),
-        "each try is the same mail"
+        "every attempt builds the same email"
     );
-    let bad = "email_configs: [{to: 'nobody', from: c@x.org, smarthost: 'm:25'}]";
-    assert!(message_of(bad, &[alert("a", i64::MAX)]).1.unwrap_err().starts_with("parse 'to' addresses"));
+
+    let invalid_recipient = "email_configs: [{to: 'nobody', from: c@x.org, smarthost: 'm:25'}]";
+    assert!(
+        build_for_receiver(invalid_recipient, &[test_alert("a", i64::MAX)])
+            .1
+            .unwrap_err()
+            .starts_with("parse 'to' addresses")
+    );
 }
 
 #[test]
-fn broken_templates_and_files_are_named() {
-    let alerts = [alert("a", i64::MAX)];
-    let error = |receiver: &str| message_of(receiver, &alerts).1.unwrap_err();
+fn errors_name_the_broken_template_or_file() {
+    let alerts = [test_alert("a", i64::MAX)];
+    let error = |receiver: &str| build_for_receiver(receiver, &alerts).1.unwrap_err();
     assert!(
         error("discord_configs: [{webhook_url_file: /none, title: x}]")
             .starts_with("read webhook_url_file: /none: ")

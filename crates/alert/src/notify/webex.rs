@@ -1,22 +1,26 @@
 //! Webex: a message in Markdown to a room.
 
-use super::{MessageContext, Request, object};
+use super::{MessageContext, Request, json_object};
 use crate::config::Webex;
 
-/// Bytes of a message.
-const MAX_MESSAGE: usize = 7439;
+/// The maximum size of a Webex message in bytes.
+const MAX_MESSAGE_BYTES: usize = 7439;
 
-pub(super) fn build(webex: &Webex, ask: &MessageContext<'_>) -> Result<Request, String> {
-    let text = |key: &str| ask.texts.text(webex.texts.get(key)).map_err(|error| format!("{key}: {error}"));
-    let mut message = text("message")?;
-    if message.len() > MAX_MESSAGE {
-        message.truncate(message.floor_char_boundary(MAX_MESSAGE - "…".len()));
+pub(super) fn build_request(webex: &Webex, context: &MessageContext<'_>) -> Result<Request, String> {
+    let render_field = |key: &str| {
+        context.renderer.render_text(webex.texts.get(key)).map_err(|error| format!("{key}: {error}"))
+    };
+    let mut message = render_field("message")?;
+    if message.len() > MAX_MESSAGE_BYTES {
+        message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES - "…".len()));
         message.push('…');
     }
-    // Alertmanager too sends the message without a room.
-    let room = text("room_id").unwrap_or_else(|error| {
-        tracing::error!(receiver = %ask.told.receiver, %error, "failed to render a field; it is left out");
+
+    // As in Alertmanager, the message is sent without a room if `room_id` fails to render.
+    let room = render_field("room_id").unwrap_or_else(|error| {
+        tracing::error!(receiver = %context.data.receiver, %error, "failed to render a field; it is left out");
         String::new()
     });
-    ask.post(webex.url.as_str(), &object([("markdown", message.into()), ("roomId", room.into())]))
+    context
+        .post_json(webex.url.as_str(), &json_object([("markdown", message.into()), ("roomId", room.into())]))
 }

@@ -1,83 +1,98 @@
-//! WeChat Work: first a token, then the message.
+//! WeChat Work: requests an access token, then sends the message.
 
 use golang::Value;
 use http_client::Secret;
 
-use super::{MessageContext, Request, RetryDecision, ServiceResponse, by_status, object, truncated};
+use super::{
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, json_object, truncate_chars,
+};
 use crate::config::Wechat;
 
-/// Characters of a message; it takes 2048 bytes of UTF-8.
-const MAX_MESSAGE: usize = 2048;
+/// The maximum size of a WeChat message in bytes of UTF-8.
+const MAX_MESSAGE_BYTES: usize = 2048;
 
-/// The two requests.
+/// The token request and the message request of one WeChat notification. Each is `None` once it was
+/// sent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WechatExchange {
     token: Option<Request>,
     message: Option<Request>,
 }
 
-pub(super) fn build(wechat: &Wechat, ask: &MessageContext<'_>) -> Result<WechatExchange, String> {
-    let render = |text: &str| ask.texts.text(text).map_err(|error| format!("templating error: {error}"));
-    let text = |key: &str| render(wechat.texts.get(key)).map(Value::from);
+pub(super) fn build_exchange(
+    wechat: &Wechat,
+    context: &MessageContext<'_>,
+) -> Result<WechatExchange, String> {
+    let render =
+        |text: &str| context.renderer.render_text(text).map_err(|error| format!("templating error: {error}"));
+    let render_field = |key: &str| render(wechat.texts.get(key)).map(Value::from);
     let mut message = render(wechat.texts.get("message"))?;
-    if message.len() > MAX_MESSAGE {
-        // Each character is at most 4 bytes.
-        message =
-            truncated(&message, message[..message.floor_char_boundary(MAX_MESSAGE - 3)].chars().count());
+    if message.len() > MAX_MESSAGE_BYTES {
+        // Leaves 3 bytes for the ellipsis.
+        message = truncate_chars(
+            &message,
+            message[..message.floor_char_boundary(MAX_MESSAGE_BYTES - 3)].chars().count(),
+        );
     }
-    let kind = if wechat.is_markdown { "markdown" } else { "text" };
-    let body = object([
-        (kind, object([("content", message.into())])),
-        ("touser", text("to_user")?),
-        ("toparty", text("to_party")?),
-        ("totag", text("to_tag")?),
-        ("agentid", text("agent_id")?),
+
+    let message_type = if wechat.is_markdown { "markdown" } else { "text" };
+    let body = json_object([
+        (message_type, json_object([("content", message.into())])),
+        ("touser", render_field("to_user")?),
+        ("toparty", render_field("to_party")?),
+        ("totag", render_field("to_tag")?),
+        ("agentid", render_field("agent_id")?),
         ("safe", "0".into()),
-        ("msgtype", kind.into()),
+        ("msgtype", message_type.into()),
     ]);
+
     let secret = render(&wechat.secret.load().map_err(|error| format!("api_secret_file: {error}"))?)?;
-    let api = wechat.url.trim_end_matches('/');
-    let (corp, secret) = (golang::query_escape(&render(&wechat.corp)?), golang::query_escape(&secret));
-    let token = ask.request(format!("{api}/gettoken?corpid={corp}&corpsecret={secret}"));
+    let api_url = wechat.url.trim_end_matches('/');
+    let (corp, secret) = (golang::query_escape(&render(&wechat.corp_id)?), golang::query_escape(&secret));
+    let token_request =
+        context.empty_request(format!("{api_url}/gettoken?corpid={corp}&corpsecret={secret}"));
     Ok(WechatExchange {
-        token: Some(Request { method: "GET", ..token }),
-        message: Some(ask.post(format!("{api}/message/send?access_token="), &body)?),
+        token: Some(Request { method: "GET", ..token_request }),
+        message: Some(context.post_json(format!("{api_url}/message/send?access_token="), &body)?),
     })
 }
 
 impl WechatExchange {
-    pub(super) fn next(
+    pub(super) fn next_request(
         &mut self,
-        answer: Option<&ServiceResponse>,
+        response: Option<&ServiceResponse>,
     ) -> Result<Option<Request>, RetryDecision> {
         if let Some(token) = self.token.take() {
             return Ok(Some(token));
         }
+
         let Some(message) = self.message.take() else { return Ok(None) };
-        let json = answer.map(ServiceResponse::json).unwrap_or_default();
+        let json = response.map(ServiceResponse::body_json).unwrap_or_default();
         let token = json.entries().and_then(|entries| entries.get("access_token")).and_then(Value::as_text);
         let Some(token) = token.filter(|token| !token.is_empty()) else {
             return Err(RetryDecision::Failed("invalid APISecret for the CorpID".into()));
         };
+
         let url = format!("{}{}", message.url.expose(), golang::query_escape(token));
         Ok(Some(Request { url: Secret::new(url), ..message }))
     }
 }
 
-/// Errors have status 200 and a code.
-pub(super) fn judge(reply: &ServiceResponse) -> RetryDecision {
-    let json = reply.json();
+/// Classifies a WeChat response. WeChat reports errors with status 200 and a non-zero `errcode`.
+pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
+    let json = response.body_json();
     let field = |name: &str| json.entries().and_then(|entries| entries.get(name));
-    match (by_status(reply, &reply.text()), field("errcode")) {
+    match (classify_by_status(response, &response.body_text()), field("errcode")) {
         (RetryDecision::Done, Some(Value::Int(code))) if *code != 0 => {
             let error = format!("{code}: {}", field("errmsg").and_then(Value::as_text).unwrap_or_default());
-            // Busy, too often, a token that has just ended.
+            // Retryable codes: the server is busy, the rate limit is exceeded, or the token has
+            // just expired.
             if matches!(code, -1 | 45009 | 42001) {
-                RetryDecision::Again(None, error)
+                RetryDecision::Retry(None, error)
             } else {
                 RetryDecision::Failed(error)
             }
         }
-        (verdict, _) => verdict,
+        (decision, _) => decision,
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the changes of silences that regions have missed.
+//! Finds the silence changes that regions have missed.
 //!
 //! A frontend stores nothing: each silence names its regions, and its latest version in any of them is the right one. So any
 //! frontend can repair any region at any time, and repeating a repair does no harm.
@@ -12,7 +12,7 @@ use super::{Silence, SilenceState};
 /// The silences that frontends have created in a region, without the matchers that confine them to tenants.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RegionSilences {
-    /// Includes expired ones.
+    /// The silences, including expired ones.
     pub silences: Vec<Silence>,
     /// The names of the global alerts that the region evaluates.
     pub global_alerts: BTreeSet<String>,
@@ -23,37 +23,42 @@ pub struct RegionSilences {
 pub struct LatestSilences(BTreeMap<(Option<String>, String), (String, Silence)>);
 
 impl Silence {
-    /// Whether passing it on from `region` mutes no alert about another region. Any administrator there may have written it.
+    /// Whether propagating this silence from `region` cannot mute alerts about another region. Any
+    /// administrator of `region` may have written it.
     pub fn is_harmless_from(&self, region: &str, now: i64) -> bool {
         let scope = self.scope();
-        let is_own = scope.regions == [region] && scope.source_regions.is_some_and(|names| names == [region]);
-        is_own || self.span(now) == SilenceState::Expired
+        let is_limited_to_region =
+            scope.regions == [region] && scope.source_regions.is_some_and(|names| names == [region]);
+        is_limited_to_region || self.state_ignoring_schedule(now) == SilenceState::Expired
     }
 }
 
 impl LatestSilences {
-    /// Considers the versions of `region` for a frontend that has tenants or not.
-    pub fn add(&mut self, region: &str, silences: &[Silence], has_tenants: bool) {
+    /// Adds the `silences` of `region`, keeping the latest version of each. `has_tenants` is
+    /// whether the frontend has multi-tenancy enabled.
+    pub fn add_region(&mut self, region: &str, silences: &[Silence], has_tenants: bool) {
         for silence in silences {
             let scope = silence.scope();
             let is_in_scope = silence.is_copy() || scope.regions.iter().any(|name| name == region);
-            // A tenant can write any annotation, and must not reach the alerts of others by it.
-            let is_of_owner = match has_tenants {
+            // A tenant can write any annotation, and must not be able to mute other tenants' alerts
+            // that way.
+            let has_valid_tenant = match has_tenants {
                 true => silence.tenant.is_none() || silence.tenant == scope.tenant,
                 false => scope.tenant.is_none(),
             };
-            if !is_in_scope || !is_of_owner {
+            if !is_in_scope || !has_valid_tenant {
                 continue;
             }
 
             let key = (scope.tenant, silence.id.clone());
-            if self.0.get(&key).is_none_or(|(_, known)| known.updated_at < silence.updated_at) {
-                self.0.insert(key, (region.to_owned(), Silence { tenant: None, ..silence.original() }));
+            if self.0.get(&key).is_none_or(|(_, latest)| latest.updated_at < silence.updated_at) {
+                self.0.insert(key, (region.to_owned(), Silence { tenant: None, ..silence.to_original() }));
             }
         }
     }
 
-    /// What `region` must store, by tenant. Global alerts belong to `default_tenant`.
+    /// Returns the silence versions that `region` has missed and must store, by tenant. Global
+    /// alerts belong to `default_tenant`.
     pub fn missed_by(
         &self,
         region: &str,
@@ -61,22 +66,27 @@ impl LatestSilences {
         default_tenant: &str,
         now: i64,
     ) -> BTreeMap<Option<String>, Vec<Silence>> {
-        let by_id: BTreeMap<&String, &Silence> = stored.silences.iter().map(|one| (&one.id, one)).collect();
+        let by_id: BTreeMap<&String, &Silence> =
+            stored.silences.iter().map(|silence| (&silence.id, silence)).collect();
         let mut missed = BTreeMap::<_, Vec<_>>::new();
+
         for ((tenant, id), (origin, latest)) in &self.0 {
             let is_in_scope = latest.scope().regions.iter().any(|name| name == region);
             let is_missed = match by_id.get(id) {
-                Some(own) if own.is_copy() && is_in_scope => own.updated_at <= latest.updated_at,
-                Some(own) => own.updated_at < latest.updated_at,
-                None if latest.span(now) == SilenceState::Expired => false,
-                None if latest.may_be_forgotten(now) => false,
+                Some(existing) if existing.is_copy() && is_in_scope => {
+                    existing.updated_at <= latest.updated_at
+                }
+                Some(existing) => existing.updated_at < latest.updated_at,
+                None if latest.state_ignoring_schedule(now) == SilenceState::Expired => false,
+                None if latest.may_be_deleted_elsewhere(now) => false,
                 None => {
                     let has_global_alerts = tenant.as_ref().is_none_or(|tenant| tenant == default_tenant);
                     is_in_scope || has_global_alerts && latest.may_mute_global(&stored.global_alerts)
                 }
             };
+
             if is_missed {
-                let silence = if is_in_scope { latest.clone() } else { latest.copied_from(origin) };
+                let silence = if is_in_scope { latest.clone() } else { latest.to_global_copy(origin) };
                 missed.entry(tenant.clone()).or_default().push(silence);
             }
         }

@@ -1,24 +1,27 @@
-//! For how long an expired silence is kept.
+//! The retention of expired silences.
 //!
-//! A region that has missed an expiry still has the silence, until the end that it knows. So the other regions keep the
-//! expired version until then, however long that is: it ends the silence in the returning region, which cannot revive it.
+//! A region that has missed an expiry keeps the silence active until the end time that it knows.
+//! The other regions therefore keep the expired version until then, however long that takes, so
+//! that it ends the silence in the returning region and is not revived by it.
 
 use super::Silence;
-use crate::state::SILENCE_RETENTION;
+use crate::state::SILENCE_RETENTION_MS;
 
 impl Silence {
-    /// Whether lists of silences show it.
+    /// Whether the silence is recent enough to appear in lists of silences.
     pub fn is_listed(&self, now: i64) -> bool {
-        self.ends_at + SILENCE_RETENTION > now
+        self.ends_at + SILENCE_RETENTION_MS > now
     }
 
-    /// Until when a version of it may be active in some region, ms.
+    /// Returns the latest time at which a version of this silence may be active in any region, in
+    /// ms.
     pub(crate) fn latest_end(&self) -> i64 {
         self.scope().latest_end.map_or(self.ends_at, |end| end.max(self.ends_at))
     }
 
-    /// Notes that another version of it ends at `end`, if other regions may have it.
-    pub(crate) fn note_end(&mut self, end: i64) {
+    /// Records that another version of this silence ends at `end`, if other regions may have the
+    /// silence.
+    pub(crate) fn extend_latest_end(&mut self, end: i64) {
         let mut scope = self.scope();
         if let Some(latest) = &mut scope.latest_end {
             *latest = end.max(self.ends_at).max(*latest);
@@ -26,8 +29,9 @@ impl Silence {
         }
     }
 
-    /// Whether a region that lacks it may have expired and forgotten it. That is so for an old one without a latest end.
-    pub(crate) fn may_be_forgotten(&self, now: i64) -> bool {
-        self.updated_at + SILENCE_RETENTION <= now && self.scope().latest_end.is_none()
+    /// Whether a region that lacks this silence may have expired and deleted it. True for an old
+    /// silence without a `latest_end`.
+    pub(crate) fn may_be_deleted_elsewhere(&self, now: i64) -> bool {
+        self.updated_at + SILENCE_RETENTION_MS <= now && self.scope().latest_end.is_none()
     }
 }

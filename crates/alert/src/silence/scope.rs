@@ -1,7 +1,8 @@
 //! The regions that a silence is about, and which global alerts it therefore mutes.
 //!
-//! The scope is an annotation, so that regions of an earlier version store it too. They do not understand it: a silence of
-//! certain regions also has the matcher `__scope__!="global"`, so that it mutes too few global alerts there and not too many.
+//! The scope is stored as an annotation, so that regions on an earlier Isobar version keep it too.
+//! Because they ignore it, a silence for specific regions also has the matcher
+//! `__scope__!="global"`, so that it mutes too few global alerts there rather than too many.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use model::{Labels, MatchOp, Matcher};
 use serde::{Deserialize, Serialize};
 
 use super::Silence;
-use crate::matcher::{matches, matches_value};
+use crate::matcher::{matches_all, matches_value};
 use crate::state::COPIED_FROM;
 
 /// The annotation that holds a [`SilenceScope`] as JSON.
@@ -20,30 +21,34 @@ const SCOPE_ANNOTATION: &str = "isobar_scope";
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SilenceScope {
-    /// The regions for which a frontend created it; none if it was created in a region itself.
+    /// The regions for which a frontend created the silence. Empty if it was created directly in a
+    /// region.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub regions: Vec<String>,
-    /// It mutes only global alerts with one of these values of `source_region`.
+    /// If set, the silence mutes only those global alerts whose `source_region` is one of these
+    /// values.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_regions: Option<Vec<String>>,
-    /// Its tenant on that frontend.
+    /// The tenant of the silence on the frontend that created it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Whether its author wrote `__scope__="global"`, which otherwise marks a copy.
+    /// Whether the author wrote the matcher `__scope__="global"`, which otherwise marks a copy.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     only_global: bool,
-    /// The latest end of any of its versions, ms. Silences of earlier versions of Isobar have none.
+    /// The latest end time of any version of the silence, in ms. `None` for silences from earlier
+    /// versions of Isobar.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) latest_end: Option<i64>,
 }
 
-fn only_global() -> Matcher {
+fn global_scope_matcher() -> Matcher {
     Matcher::equal(SCOPE_LABEL, GLOBAL)
 }
 
-/// A matcher of exactly these values of a label. `None` only if they are too many for a regular expression.
-pub fn matcher_of_any(name: &str, values: &[String]) -> Option<Matcher> {
-    let escaped = |value: &String| -> String {
+/// Returns a matcher that matches exactly these values of the label `name`. Returns `None` only if
+/// there are too many for a regular expression.
+pub fn matcher_for_values(name: &str, values: &[String]) -> Option<Matcher> {
+    let escape_value = |value: &String| -> String {
         let escape = |c: char| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]);
         value.chars().flat_map(escape).collect()
     };
@@ -51,20 +56,21 @@ pub fn matcher_of_any(name: &str, values: &[String]) -> Option<Matcher> {
         [] => Some(Matcher::equal(name, "")),
         [only] => Some(Matcher::equal(name, only.as_str())),
         _ => {
-            Matcher::new(name, MatchOp::Regex, values.iter().map(escaped).collect::<Vec<_>>().join("|")).ok()
+            Matcher::new(name, MatchOp::Regex, values.iter().map(escape_value).collect::<Vec<_>>().join("|"))
+                .ok()
         }
     }
 }
 
-fn is_not_global(matcher: &Matcher) -> bool {
+fn is_global_exclusion(matcher: &Matcher) -> bool {
     matcher.name() == SCOPE_LABEL && matcher.op() == MatchOp::NotEqual && matcher.value() == GLOBAL
 }
 
 impl Silence {
-    /// Its scope; the default if it has none.
+    /// Returns the scope from the silence's annotation, or the default scope if there is none.
     pub fn scope(&self) -> SilenceScope {
         let text = self.annotations.get(SCOPE_ANNOTATION);
-        // Clients of an earlier version could write any annotation.
+        // Clients of an earlier version could write any annotation, so invalid JSON is ignored.
         text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
@@ -72,52 +78,57 @@ impl Silence {
         self.annotations.insert(SCOPE_ANNOTATION.to_owned(), serde_json::json!(scope).to_string());
     }
 
-    /// Removes what a client has taken over from another silence, and must not choose.
+    /// Removes the scope and copy annotations, which a client may have copied from another silence
+    /// but must not set.
     pub fn clear_scope(&mut self) {
         self.annotations.remove(SCOPE_ANNOTATION);
         self.annotations.remove(COPIED_FROM);
     }
 
-    /// Makes it a silence of `regions`. With `source_regions`, it mutes only the global alerts about those.
+    /// Scopes the silence to `regions`. With `source_regions`, it mutes only the global alerts
+    /// about those regions.
     pub fn assign_to_regions(
         &mut self,
         regions: Vec<String>,
         source_regions: Option<Vec<String>>,
         tenant: Option<String>,
     ) {
-        let source_regions = source_regions.filter(|_| self.allows(SCOPE_LABEL, GLOBAL));
+        let source_regions = source_regions.filter(|_| self.allows_label_value(SCOPE_LABEL, GLOBAL));
         let is_restricted = source_regions.is_some();
         let scope = SilenceScope {
             source_regions,
             regions,
             tenant,
-            only_global: self.matchers.contains(&only_global()),
+            only_global: self.matchers.contains(&global_scope_matcher()),
             latest_end: Some(self.ends_at),
         };
+
         self.set_scope(&scope);
         if is_restricted {
             self.matchers.extend(Matcher::new(SCOPE_LABEL, MatchOp::NotEqual, GLOBAL));
         }
     }
 
-    /// For a silence that is created in `region` itself: it mutes global alerts about other regions only if it names them.
-    pub fn spare_other_regions(&mut self, region: &str) {
+    /// Scopes a silence that is created directly in `region`: it mutes global alerts about other
+    /// regions only if its matchers name them explicitly.
+    pub fn scope_to_local_region(&mut self, region: &str) {
         let names_alerts = |matcher: &Matcher| match (matcher.name(), matcher.op()) {
             (SCOPE_LABEL | SOURCE_REGION_LABEL, _) | ("alertname", MatchOp::Equal) => true,
-            // Not `.+`.
+            // A catch-all such as `.+` does not name specific alerts.
             ("alertname", MatchOp::Regex) => !matches_value(matcher, "?"),
             _ => false,
         };
-        let spares_others = !self.matchers.iter().any(names_alerts);
+        let excludes_other_regions = !self.matchers.iter().any(names_alerts);
         self.set_scope(&SilenceScope {
-            source_regions: spares_others.then(|| vec![region.to_owned(), String::new()]),
+            source_regions: excludes_other_regions.then(|| vec![region.to_owned(), String::new()]),
             latest_end: Some(self.ends_at),
             ..SilenceScope::default()
         });
     }
 
-    /// What other evaluating regions get. If it was created in a region, a matcher repeats which global alerts it spares:
-    /// an earlier version ignores the scope, and would mute more than this region does.
+    /// Returns the silence as it is sent to other regions that evaluate global rules. If it was
+    /// created directly in a region, a matcher on `source_region` repeats its scope, because an
+    /// earlier Isobar version ignores the scope and would mute more than this region does.
     pub(crate) fn for_peers(self: &Arc<Self>) -> Arc<Self> {
         let scope = self.scope();
         let is_direct = scope.regions.is_empty() && !self.is_copy();
@@ -125,82 +136,89 @@ impl Silence {
 
         let mut shared = Self::clone(self);
         // The matcher on the tenant must stay last.
-        shared.matchers.splice(..0, matcher_of_any(SOURCE_REGION_LABEL, &regions));
+        shared.matchers.splice(..0, matcher_for_values(SOURCE_REGION_LABEL, &regions));
         Arc::new(shared)
     }
 
-    /// Whether it is a copy, which mutes only global alerts.
+    /// Whether the silence is a copy from another region, which mutes only global alerts.
     pub fn is_copy(&self) -> bool {
         self.annotations.contains_key(COPIED_FROM)
     }
 
-    /// Its copy for a region that only evaluates global rules.
-    pub(crate) fn copied_from(&self, region: &str) -> Self {
+    /// Returns a copy of this silence from `region` that mutes only global alerts, for a region
+    /// that merely evaluates global rules.
+    pub(crate) fn to_global_copy(&self, region: &str) -> Self {
         let mut copy = self.clone();
-        if !copy.matchers.contains(&only_global()) {
-            copy.matchers.insert(0, only_global());
+        if !copy.matchers.contains(&global_scope_matcher()) {
+            copy.matchers.insert(0, global_scope_matcher());
         }
         copy.annotations.entry(COPIED_FROM.to_owned()).or_insert_with(|| region.to_owned());
         copy
     }
 
-    /// What a frontend's silence is in the regions of its scope, even if this is a copy.
-    pub(crate) fn original(&self) -> Self {
+    /// Returns a frontend's silence in the form that it has in the regions of its scope, even if
+    /// `self` is a copy.
+    pub(crate) fn to_original(&self) -> Self {
         let mut original = self.clone();
         if original.annotations.remove(COPIED_FROM).is_some() && !self.scope().only_global {
-            original.matchers.retain(|matcher| *matcher != only_global());
+            original.matchers.retain(|matcher| *matcher != global_scope_matcher());
         }
         original
     }
 
-    /// The matchers that its author wrote, apart from those on the region.
+    /// Returns the matchers that the author wrote, except for those on the region.
     pub fn authored_matchers(&self) -> Vec<Matcher> {
         let scope = self.scope();
         if scope.regions.is_empty() {
             return self.matchers.clone();
         }
-        let mut matchers = self.original().matchers;
-        matchers.retain(|matcher| scope.source_regions.is_none() || !is_not_global(matcher));
+        let mut matchers = self.to_original().matchers;
+        matchers.retain(|matcher| scope.source_regions.is_none() || !is_global_exclusion(matcher));
         matchers
     }
 
-    fn allows(&self, name: &str, value: &str) -> bool {
+    fn allows_label_value(&self, name: &str, value: &str) -> bool {
         self.matchers.iter().all(|matcher| matcher.name() != name || matches_value(matcher, value))
     }
 
-    /// Whether it may mute a global alert with one of these names.
+    /// Whether the silence may mute a global alert with one of these names.
     pub fn may_mute_global<'n>(&self, names: impl IntoIterator<Item = &'n String>) -> bool {
-        self.allows_global() && names.into_iter().any(|name| self.allows("alertname", name))
+        self.allows_global() && names.into_iter().any(|name| self.allows_label_value("alertname", name))
     }
 
-    /// Whether its author has not excluded global alerts.
+    /// Whether the silence's author has not excluded global alerts.
     pub fn allows_global(&self) -> bool {
-        self.allows(SCOPE_LABEL, GLOBAL) || self.scope().source_regions.is_some()
+        self.allows_label_value(SCOPE_LABEL, GLOBAL) || self.scope().source_regions.is_some()
     }
 
-    /// Whether `matchers`, which are this silence's, select an alert within its scope.
-    pub(super) fn selects(&self, matchers: &[Matcher], labels: &Labels) -> bool {
+    /// Whether `matchers`, which must be this silence's, match an alert with `labels` within the
+    /// silence's scope.
+    pub(super) fn matches_within_scope(&self, matchers: &[Matcher], labels: &Labels) -> bool {
         let Some(regions) = is_global(labels).then(|| self.scope().source_regions).flatten() else {
-            return matches(matchers, labels);
+            return matches_all(matchers, labels);
         };
         let label = |name: &str| labels.get(name).unwrap_or_default();
         regions.iter().any(|region| region == label(SOURCE_REGION_LABEL))
-            && matchers.iter().all(|one| is_not_global(one) || matches_value(one, label(one.name())))
+            && matchers
+                .iter()
+                .all(|matcher| is_global_exclusion(matcher) || matches_value(matcher, label(matcher.name())))
     }
 
-    /// Takes over from `known` what an update in place must not change.
-    pub fn keep_scope_of(&mut self, known: &Self) {
+    /// Copies the scope and copy annotations from `existing`, because an in-place update must not
+    /// change them.
+    pub fn keep_scope_of(&mut self, existing: &Self) {
         for name in [SCOPE_ANNOTATION, COPIED_FROM] {
-            match known.annotations.get(name) {
+            match existing.annotations.get(name) {
                 Some(value) => self.annotations.insert(name.to_owned(), value.clone()),
                 None => self.annotations.remove(name),
             };
         }
-        self.note_end(known.ends_at);
+        self.extend_latest_end(existing.ends_at);
     }
 
-    /// The `updated_at` of its next version. The latest version wins between regions, whose clocks may differ.
-    pub(crate) fn next_update(&self, now: i64) -> i64 {
+    /// Returns the `updated_at` for the next version of the silence. With a scope it always
+    /// increases, because the latest version wins between regions, whose clocks may differ.
+    pub(crate) fn next_updated_at(&self, now: i64) -> i64 {
         if self.annotations.contains_key(SCOPE_ANNOTATION) { now.max(self.updated_at + 1) } else { now }
     }
 }

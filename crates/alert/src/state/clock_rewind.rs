@@ -3,15 +3,17 @@
 use super::{GroupId, LogEntry, State};
 use crate::config::Config;
 
-/// How far times may lie ahead without a clock being wrong, ms: nodes' clocks differ a little.
-const SLACK: i64 = 60_000;
+/// How far a timestamp may lie in the future before it is corrected, in ms. Allows for clock skew
+/// between nodes.
+const MAX_CLOCK_SKEW_MS: i64 = 60_000;
 
 impl State {
-    /// Moves what is dated later than `now` into the present, with its ends and deadlines. Until that time came nobody would be told
-    /// anything, and what had ended since would go on.
-    pub fn turn_back(&mut self, config: &Config, now: i64) {
-        let is_ahead = |at: i64| at > now + SLACK;
-        self.alerts.change(
+    /// Moves timestamps that lie in the future back to `now`, together with their ends and
+    /// deadlines. Otherwise no notification would be sent until that time, and alerts that resolved
+    /// meanwhile would keep firing.
+    pub fn rewind_future_timestamps(&mut self, config: &Config, now: i64) {
+        let is_ahead = |timestamp: i64| timestamp > now + MAX_CLOCK_SKEW_MS;
+        self.alerts.update_where(
             |_, alert| is_ahead(alert.updated_at),
             |alert| {
                 alert.ends_at -= alert.updated_at - now;
@@ -19,32 +21,36 @@ impl State {
                 alert.updated_at = now;
             },
         );
-        let redate = |entry: &mut LogEntry| {
-            let by = entry.at - now;
-            entry.expires_at -= by;
+
+        let rewind_entry = |entry: &mut LogEntry| {
+            let shift = entry.at - now;
+            entry.expires_at -= shift;
             entry.at = now;
-            by
+            shift
         };
-        self.log.change(
+        self.log.update_where(
             |_, entry| is_ahead(entry.at),
             |entry| {
-                redate(entry);
+                rewind_entry(entry);
             },
         );
-        self.intents.change(
+        self.intents.update_where(
             |_, intent| is_ahead(intent.entry.at),
-            |intent| intent.deadline = (intent.deadline - redate(&mut intent.entry)).max(0),
+            |intent| intent.deadline = (intent.deadline - rewind_entry(&mut intent.entry)).max(0),
         );
-        // No group waits longer than its route says.
+
+        // A timer is ahead if it is further away than the route's `group_wait` and `group_interval`
+        // allow.
         let routes = config.all_routes();
-        let longest = |id: &GroupId| {
+        let longest_wait = |id: &GroupId| {
             routes.get(id.0.as_str()).map_or(0, |route| route.timers.wait.max(route.timers.interval))
         };
-        self.timers.change(|id, next| is_ahead(*next - longest(id)), |next| *next = now);
+        self.timers.update_where(|id, next| is_ahead(*next - longest_wait(id)), |next| *next = now);
+
         for group in self.groups.values_mut() {
             for (fingerprint, alert) in &mut group.alerts {
-                if let Some(known) = self.alerts.get(fingerprint).filter(|_| is_ahead(alert.updated_at)) {
-                    alert.clone_from(known);
+                if let Some(corrected) = self.alerts.get(fingerprint).filter(|_| is_ahead(alert.updated_at)) {
+                    alert.clone_from(corrected);
                 }
             }
         }

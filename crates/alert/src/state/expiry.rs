@@ -4,12 +4,15 @@ use super::State;
 use crate::alert::{Alert, Expiry};
 use crate::config::Config;
 
-/// The longest it takes to notice that the quorum is lost, ms: an earlier observation proves nothing about an alert's end.
-const DETECTION: i64 = 5_000;
-/// A longer pause between two observations of the quorum is an outage, ms: this process may have been frozen.
-const GAP: u64 = 2_000;
-/// The least time that rules get to resend their alerts after an outage, ms: nodes replay their logs, and groups move.
-const RECOVERY: i64 = 60_000;
+/// The maximum time to detect the loss of the quorum, in ms. The quorum must be seen this long
+/// after an alert's end for the alert to expire.
+const QUORUM_LOSS_DETECTION_MS: i64 = 5_000;
+/// The maximum gap between two observations of the quorum, in ms. A longer gap counts as an outage,
+/// because this process may have been frozen.
+const MAX_OBSERVATION_GAP_MS: u64 = 2_000;
+/// The minimum time that rules get to resend their alerts after an outage, in ms. Nodes must replay
+/// their logs, and rule groups move.
+const MIN_RECOVERY_MS: i64 = 60_000;
 
 /// The latest period in which this node has seen the quorum without interruption, ms.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,9 +22,9 @@ pub struct QuorumSpan {
 }
 
 impl QuorumSpan {
-    /// The cluster has its quorum at `now`.
-    pub fn extend(&mut self, now: i64) {
-        if now.abs_diff(self.until) > GAP {
+    /// Records that the cluster has a quorum at `now`. Starts a new span after a gap.
+    pub fn record_quorum_at(&mut self, now: i64) {
+        if now.abs_diff(self.until) > MAX_OBSERVATION_GAP_MS {
             self.since = now;
         }
         self.until = now;
@@ -29,62 +32,66 @@ impl QuorumSpan {
 
     /// Whether the quorum was seen just now.
     pub(crate) fn is_current(self, now: i64) -> bool {
-        now.abs_diff(self.until) <= GAP
+        now.abs_diff(self.until) <= MAX_OBSERVATION_GAP_MS
     }
 
-    /// When it began; `now` if it is over.
+    /// Returns the start of the span, or `now` if the span has ended.
     pub fn running_since(self, now: i64) -> i64 {
         if self.is_current(now) { self.since } else { now }
     }
 
-    /// Whether the rule of a held alert has had its time to resend it.
-    fn outlasts(self, alert: &Alert) -> bool {
-        let recovered = self.since.saturating_add(alert.validity().max(RECOVERY));
-        let end = if alert.updated_at < self.since { recovered } else { alert.ends_at };
-        end <= self.until - DETECTION
+    /// Whether the quorum has lasted long enough for the rule of a held alert to have resent it.
+    fn covers_resend_deadline(self, alert: &Alert) -> bool {
+        let recovery_deadline = self.since.saturating_add(alert.validity_ms().max(MIN_RECOVERY_MS));
+        let deadline = if alert.updated_at < self.since { recovery_deadline } else { alert.ends_at };
+        deadline <= self.until - QUORUM_LOSS_DETECTION_MS
     }
 }
 
 impl State {
-    /// Ends the alerts that were not resent in time, and records that.
-    pub fn expire(&mut self, config: &Config, quorum: QuorumSpan, now: i64) {
+    /// Resolves the alerts that were not resent in time, and marks them for persistence.
+    pub fn expire_alerts(&mut self, config: &Config, quorum: QuorumSpan, now: i64) {
         self.running_since = quorum.running_since(now);
-        let is_over = |alert: &Alert| match alert.expiry {
+        let has_expired = |alert: &Alert| match alert.expiry {
             _ if alert.ends_at > now => false,
-            Expiry::Held => quorum.outlasts(alert),
+            Expiry::Held => quorum.covers_resend_deadline(alert),
             expiry => expiry != Expiry::Ended,
         };
-        let mut released = Vec::new();
-        self.alerts.change(
-            |_, alert| is_over(alert),
+
+        let mut expired_rule_alerts = Vec::new();
+        self.alerts.update_where(
+            |_, alert| has_expired(alert),
             |alert| {
                 if std::mem::replace(&mut alert.expiry, Expiry::Ended) == Expiry::Held {
-                    released.push(alert.clone());
+                    expired_rule_alerts.push(alert.clone());
                 }
             },
         );
-        for alert in released {
-            self.place(config, alert.fingerprint(), &alert, now);
+
+        for alert in expired_rule_alerts {
+            self.add_to_groups(config, alert.fingerprint(), &alert, now);
         }
     }
 
-    /// Gives external senders time to resend what fired when the last lease holder was `last_seen`.
+    /// Extends the alerts that were firing when the previous lease holder was `last_seen`, to give
+    /// external senders time to resend them.
     pub(super) fn resume_expiry(&mut self, config: &Config, last_seen: i64, now: i64) {
         for (fingerprint, mut alert) in (*self.alerts).clone() {
-            let validity = alert.validity();
-            let end = alert.ends_at.max(now + validity.min(config.resolve_timeout));
+            let validity = alert.validity_ms();
+            let extended_end = alert.ends_at.max(now + validity.min(config.resolve_timeout));
             match alert.expiry {
                 Expiry::Held | Expiry::Ended => continue,
                 Expiry::Unknown if alert.ends_at <= last_seen => continue,
-                Expiry::Unknown | Expiry::Open(_) => alert.ends_at = end,
+                Expiry::Unknown | Expiry::Open(_) => alert.ends_at = extended_end,
                 Expiry::Renewed => (alert.updated_at, alert.ends_at) = (now, now.saturating_add(validity)),
             }
-            self.alerts.insert_unrecorded(fingerprint, alert);
+            self.alerts.insert_untracked(fingerprint, alert);
         }
     }
 
-    /// Records the current end of each firing alert. Versions that do not know [`Expiry`] go by that.
-    pub(crate) fn record_ends(&mut self, now: i64) {
-        self.alerts.change(|_, alert| alert.ends_at > now, |_| {});
+    /// Marks each firing alert for persistence with its current `ends_at`, on which versions
+    /// without [`Expiry`] rely.
+    pub(crate) fn record_alert_ends(&mut self, now: i64) {
+        self.alerts.update_where(|_, alert| alert.ends_at > now, |_| {});
     }
 }

@@ -6,19 +6,24 @@ use super::{State, group_key};
 use crate::config::Config;
 
 impl State {
-    /// Makes what was remembered the present. Alerts that fired when somebody last looked fire on, until whoever sends them has had
-    /// time to say otherwise. Of notifications without a known outcome, those are sent again at once whose receivers are rather
-    /// told twice than never; the key by which a receiver can tell is the same.
-    pub fn take_over(&mut self, config: &Config, now: i64) {
-        self.turn_back(config, now);
+    /// Resumes from restored state.
+    ///
+    /// Alerts that were firing under the previous lease holder keep firing until their senders have
+    /// had time to resend them. Notifications without a known outcome are resent at once with the
+    /// same idempotency key, except to `no_duplicate` receivers.
+    pub fn resume_after_takeover(&mut self, config: &Config, now: i64) {
+        self.rewind_future_timestamps(config, now);
+
         let updates = self.alerts.values().map(|alert| alert.updated_at);
-        let told = self.log.values().chain(self.intents.values().map(|intent| &intent.entry));
-        let last_seen = updates.chain(told.map(|entry| entry.at)).max().unwrap_or(now);
+        let entries = self.log.values().chain(self.intents.values().map(|intent| &intent.entry));
+        let last_seen = updates.chain(entries.map(|entry| entry.at)).max().unwrap_or(now);
         self.resume_expiry(config, last_seen, now);
-        let mut open = BTreeSet::new();
+
+        let mut unfinished_groups = BTreeSet::new();
         for (key, mut intent) in (*self.intents).clone() {
-            open.insert(key.group.clone());
-            if intent.deadline != 0 && config.of_route(&key.group).extras.no_duplicate.contains(&key.receiver)
+            unfinished_groups.insert(key.group.clone());
+            if intent.deadline != 0
+                && config.for_route(&key.group).extras.no_duplicate.contains(&key.receiver)
             {
                 self.intents.remove(&key);
                 self.log.insert(key, intent.entry);
@@ -27,14 +32,19 @@ impl State {
                 self.intents.insert(key, intent);
             }
         }
-        self.regroup(config, now);
+
+        self.rebuild_groups(config, now);
         let routes = config.all_routes();
-        let known = |id: &super::GroupId| routes.get(id.0.as_str()).map(|route| group_key(route, &id.1));
-        let due: Vec<_> =
-            self.groups.keys().filter(|id| known(id).is_some_and(|key| open.contains(&key))).collect();
+        let key_of = |id: &super::GroupId| routes.get(id.0.as_str()).map(|route| group_key(route, &id.1));
+        let due: Vec<_> = self
+            .groups
+            .keys()
+            .filter(|id| key_of(id).is_some_and(|key| unfinished_groups.contains(&key)))
+            .collect();
         for id in due {
             self.timers.insert(id.clone(), now);
         }
+
         let groups = &self.groups;
         self.timers.retain(|id, _| groups.contains_key(id));
     }

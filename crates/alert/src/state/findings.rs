@@ -1,10 +1,11 @@
-//! What the rules of other regions have found about global alerts, and what that means for this region's notifications.
+//! Findings: the state of global alerts in other regions, and its effect on this region's
+//! notifications.
 //!
 //! Regions that evaluate the same rules may see different regions. Whichever has the better evidence decides:
 //!
 //! | here | in another region | result |
 //! |---|---|---|
-//! | firing | resolved later, with all regions that it rests on here | it is muted until it is confirmed again |
+//! | firing | resolved later, with data from all regions that the alert is based on here | the alert is muted until it is confirmed again |
 //! | firing on a partial result | not firing on a complete one | it is not notified while that region responds |
 //! | firing | unknown, and that region is unreachable | its group is repeated early, in case that region has resolved it |
 //! | resolved, or unknown | firing, on a region that was missing here | its group is not reported as resolved |
@@ -15,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{ALERT_RETENTION, GroupId, LogEntry, State};
+use super::{ALERT_RETENTION_MS, GroupId, LogEntry, State};
 use crate::alert::{Alert, Evidence, fingerprint};
 
 /// The state of a global alert in one region. Times in ms.
@@ -23,9 +24,9 @@ use crate::alert::{Alert, Evidence, fingerprint};
 pub(super) enum Finding {
     Firing {
         since: i64,
-        /// [`Evidence::regions`].
+        /// The regions whose data the alert is based on; see [`Evidence::regions`].
         regions: BTreeSet<String>,
-        /// The [hashes](group_hash) of its groups.
+        /// The [hashes](group_hash) of the alert's groups.
         groups: Vec<u64>,
         /// Set by the receiving region once it has resolved the alert on evidence that is at least as complete.
         #[serde(default)]
@@ -33,7 +34,7 @@ pub(super) enum Finding {
     },
     Resolved {
         at: i64,
-        /// [`Evidence::missing`].
+        /// The regions whose data the resolving evaluation lacked; see [`Evidence::missing`].
         missing: BTreeSet<String>,
     },
 }
@@ -42,23 +43,25 @@ pub(super) enum Finding {
 pub(super) type Findings = BTreeMap<u64, Finding>;
 
 fn group_hash((route, labels): &GroupId) -> u64 {
-    fingerprint(&labels.with("__route__", route))
+    fingerprint(&labels.with_label("__route__", route))
 }
 
 impl Alert {
-    /// The evaluation that resolved it. An alert that has merely expired has none.
+    /// Returns the evidence of the evaluation that resolved the alert. An alert that merely expired
+    /// has none.
     fn resolving_evidence(&self, now: i64) -> Option<&Evidence> {
         self.evidence.as_deref().filter(|evidence| self.is_resolved(now) && evidence.at >= self.ends_at)
     }
 }
 
 impl Finding {
-    fn overrules(&self, alert: &Alert, now: i64) -> bool {
+    fn overrules_alert(&self, alert: &Alert, now: i64) -> bool {
         let (Self::Resolved { at, missing }, Some(evidence)) = (self, &alert.evidence) else { return false };
         !alert.is_resolved(now) && *at > evidence.at && missing.is_disjoint(&evidence.regions)
     }
 
-    /// Whether it is firing, and `alert` has been resolved since with all the regions that it rests on.
+    /// Whether this finding is firing, and `alert` has since been resolved with data from all
+    /// regions that the finding is based on.
     fn is_overruled_by(&self, alert: &Alert, now: i64) -> bool {
         let (Self::Firing { since, regions, .. }, Some(evidence)) = (self, alert.resolving_evidence(now))
         else {
@@ -67,7 +70,7 @@ impl Finding {
         evidence.at > *since && evidence.missing.is_disjoint(regions)
     }
 
-    /// Whether both are the same finding of the other region.
+    /// Whether two findings are equal apart from `is_overruled`, which is set locally.
     fn is_same_report(&self, other: &Self) -> bool {
         match (self, other) {
             (
@@ -80,13 +83,14 @@ impl Finding {
 }
 
 impl State {
-    /// This region's findings.
+    /// Returns this region's findings, for other regions to merge.
     pub(super) fn own_findings(&self, now: i64) -> Findings {
         let mut groups: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for (id, group) in self.groups.iter().filter(|(id, _)| model::scope::is_global(&id.1)) {
             let hash = group_hash(id);
             group.alerts.keys().for_each(|fingerprint| groups.entry(*fingerprint).or_default().push(hash));
         }
+
         let findings = self.alerts.iter().filter_map(|(fingerprint, alert)| {
             let finding = if alert.is_resolved(now) {
                 Finding::Resolved {
@@ -110,31 +114,35 @@ impl State {
 
     /// Replaces the findings of `region`.
     pub(super) fn merge_findings(&mut self, region: &str, findings: &Findings, now: i64) {
-        // The other region forgets a resolved alert, which this one may go on resending for days.
+        // Keeps a finding that overrules a local alert: the other region deletes a resolved alert,
+        // which this region may keep resending for days.
         let alerts = &self.alerts;
-        self.findings.retain(|(fingerprint, from), known| {
-            from != region
+        self.findings.retain(|(fingerprint, finding_region), existing| {
+            finding_region != region
                 || findings.contains_key(fingerprint)
-                || alerts.get(fingerprint).is_some_and(|alert| known.overrules(alert, now))
+                || alerts.get(fingerprint).is_some_and(|alert| existing.overrules_alert(alert, now))
         });
+
         for (fingerprint, finding) in findings {
             let key = (*fingerprint, region.to_owned());
-            if self.findings.get(&key).is_none_or(|known| !known.is_same_report(finding)) {
+            if self.findings.get(&key).is_none_or(|existing| !existing.is_same_report(finding)) {
                 self.findings.insert(key, finding.clone());
             }
         }
         self.overrule_findings(now);
     }
 
-    /// Forgets the findings of regions that have been retired, or no longer evaluate global rules.
+    /// Removes the findings of all regions other than `regions`, such as retired ones and those
+    /// that no longer evaluate global rules.
     pub fn retain_findings(&mut self, regions: &BTreeSet<String>) {
         self.findings.retain(|(_, region), _| regions.contains(region));
     }
 
-    /// Marks the firing findings that this region knows better, before it forgets its resolved alert.
+    /// Marks the firing findings that a locally resolved alert overrules, so that they stay
+    /// overruled after that alert is deleted.
     fn overrule_findings(&mut self, now: i64) {
         let alerts = &self.alerts;
-        self.findings.change(
+        self.findings.update_where(
             |(fingerprint, _), finding| {
                 matches!(finding, Finding::Firing { is_overruled: false, .. })
                     && alerts.get(fingerprint).is_some_and(|alert| finding.is_overruled_by(alert, now))
@@ -147,19 +155,20 @@ impl State {
         );
     }
 
-    /// Whether the alert fires here only because this region has missed its end.
+    /// Whether the alert fires here only because this region has missed its resolution.
     pub(super) fn is_overruled(&self, fingerprint: u64, now: i64) -> bool {
-        let of_alert = self
+        let entries = self
             .findings
             .range((fingerprint, String::new())..)
             .take_while(|((other, _), _)| *other == fingerprint);
-        let mut findings = of_alert.map(|(_, finding)| finding);
+        let mut findings = entries.map(|(_, finding)| finding);
         self.alerts
             .get(&fingerprint)
-            .is_some_and(|alert| findings.any(|finding| finding.overrules(alert, now)))
+            .is_some_and(|alert| findings.any(|finding| finding.overrules_alert(alert, now)))
     }
 
-    /// For each of `due`, the alerts that another region knows to be firing although they do not fire here.
+    /// Returns, for each group in `due`, the alerts that fire in another region but not in this
+    /// one.
     pub(super) fn disputed_alerts(&mut self, due: &[GroupId], now: i64) -> BTreeMap<GroupId, BTreeSet<u64>> {
         let global: BTreeMap<u64, &GroupId> =
             due.iter().filter(|id| model::scope::is_global(&id.1)).map(|id| (group_hash(id), id)).collect();
@@ -167,6 +176,7 @@ impl State {
         if global.is_empty() {
             return disputed;
         }
+
         self.overrule_findings(now);
         for ((fingerprint, _), finding) in self.findings.iter() {
             let Finding::Firing { groups, is_overruled: false, .. } = finding else { continue };
@@ -181,7 +191,8 @@ impl State {
         disputed
     }
 
-    /// Whether an evaluation has confirmed the alert since this region's last outage, and none has failed to. True for local alerts.
+    /// Whether an evaluation has confirmed the alert since this region's last outage, and no later
+    /// one has failed to confirm it. Always true for local alerts.
     pub(super) fn is_confirmed(&self, alert: &Alert) -> bool {
         alert
             .evidence
@@ -189,7 +200,8 @@ impl State {
             .is_none_or(|evidence| evidence.is_current && evidence.at >= self.running_since)
     }
 
-    /// Whether the alert fires on a partial result, and not in a region that has a complete one.
+    /// Whether the alert fires here on a partial result, but does not fire in a region that has a
+    /// complete result.
     pub(super) fn is_refuted(&self, fingerprint: u64, alert: &Alert, now: i64) -> bool {
         let is_partial = alert.evidence.as_ref().is_some_and(|evidence| !evidence.missing.is_empty());
         let name = alert.labels.get("alertname").unwrap_or_default();
@@ -200,9 +212,11 @@ impl State {
         is_partial && !alert.is_resolved(now) && self.complete_elsewhere.iter().any(refutes)
     }
 
-    /// Whether an unreachable region may resolve the alert's `group`, because it does not know of the alert.
+    /// Whether an unreachable region may report `group` as resolved, because that region does not
+    /// have `alert`.
     pub(super) fn may_be_resolved_elsewhere(&self, group: &GroupId, alert: &Alert) -> bool {
-        // Only a region that can read the source region resolves its group, and then it sees this alert too.
+        // A group with a `source_region` label is resolved only by a region that can read that
+        // source, and such a region sees this alert too.
         if !model::scope::is_global(&group.1) || group.1.get(model::scope::SOURCE_REGION_LABEL).is_some() {
             return false;
         }
@@ -220,12 +234,18 @@ impl State {
             && alert.updated_at < self.running_since
     }
 
-    /// Whether the alert is news to the receiver with the log entry `known`, but so old that other regions would have forgotten its end.
-    pub(super) fn is_too_old_to_notify(&self, alert: &Alert, known: Option<&LogEntry>, now: i64) -> bool {
-        let is_old = alert.evidence.as_ref().is_some_and(|evidence| now - evidence.at > ALERT_RETENTION);
+    /// Whether an unconfirmed alert is new to the receiver with the log entry `last_entry`, but so
+    /// old that other regions would have deleted its resolution.
+    pub(super) fn is_too_old_to_notify(
+        &self,
+        alert: &Alert,
+        last_entry: Option<&LogEntry>,
+        now: i64,
+    ) -> bool {
+        let is_old = alert.evidence.as_ref().is_some_and(|evidence| now - evidence.at > ALERT_RETENTION_MS);
         is_old
             && !alert.is_resolved(now)
             && !self.is_confirmed(alert)
-            && known.is_none_or(|entry| !entry.firing.contains(&alert.fingerprint()))
+            && last_entry.is_none_or(|entry| !entry.firing.contains(&alert.fingerprint()))
     }
 }

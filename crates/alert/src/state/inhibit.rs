@@ -6,20 +6,22 @@ use model::Labels;
 
 use crate::alert::Alert;
 use crate::config::{Config, InhibitRule};
-use crate::matcher::matches;
+use crate::matcher::matches_all;
 
-/// Fingerprints by the labels that must be equal: of the sources that are no targets, and of those that are.
-type ByEqual = BTreeMap<Labels, [Vec<u64>; 2]>;
+/// The fingerprints of source alerts, by their `equal` labels. The first list has the sources that
+/// are not also targets, the second those that are.
+type SourcesByEqualLabels = BTreeMap<Labels, [Vec<u64>; 2]>;
 
-/// The alerts that fire and are sources of a rule.
+/// An index of the firing alerts that match the source matchers of an inhibit rule.
 pub(crate) struct InhibitSources<'a> {
     pub(super) config: &'a Config,
-    by_tenant: BTreeMap<&'a str, Vec<(&'a InhibitRule, ByEqual)>>,
+    by_tenant: BTreeMap<&'a str, Vec<(&'a InhibitRule, SourcesByEqualLabels)>>,
 }
 
-/// The labels of `rule.equal`; those that are not there are empty, and so equal.
-fn equal(rule: &InhibitRule, labels: &Labels) -> Labels {
-    labels.filtered(|name| rule.equal.iter().any(|equal| equal == name))
+/// Returns the labels that `rule.equal` names. A missing label counts as empty, so two alerts that
+/// both lack it are equal.
+fn equal_labels(rule: &InhibitRule, labels: &Labels) -> Labels {
+    labels.filter_by_name(|name| rule.equal.iter().any(|equal| equal == name))
 }
 
 impl<'a> InhibitSources<'a> {
@@ -27,26 +29,33 @@ impl<'a> InhibitSources<'a> {
         let mut by_tenant: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (fingerprint, alert) in alerts.iter().filter(|(_, alert)| !alert.is_resolved(now)) {
             let labels = &alert.labels;
-            let rules =
-                || config.of_alert(alert).inhibit_rules.iter().map(|rule| (rule, ByEqual::new())).collect();
-            for (rule, sources) in by_tenant.entry(config.tenants.owner(alert)).or_insert_with(rules) {
-                if matches(&rule.source, labels) {
-                    let is_target = usize::from(matches(&rule.target, labels));
-                    sources.entry(equal(rule, labels)).or_default()[is_target].push(*fingerprint);
+            let rules = || {
+                config
+                    .for_alert(alert)
+                    .inhibit_rules
+                    .iter()
+                    .map(|rule| (rule, SourcesByEqualLabels::new()))
+                    .collect()
+            };
+            for (rule, sources) in by_tenant.entry(config.tenants.owner_of(alert)).or_insert_with(rules) {
+                if matches_all(&rule.source, labels) {
+                    let is_target = usize::from(matches_all(&rule.target, labels));
+                    sources.entry(equal_labels(rule, labels)).or_default()[is_target].push(*fingerprint);
                 }
             }
         }
         Self { config, by_tenant }
     }
 
-    /// The alerts that inhibit `alert`, once for each rule by which they do.
-    pub(crate) fn inhibit(&self, alert: &Alert) -> impl Iterator<Item = u64> {
+    /// Returns the fingerprints of the alerts that inhibit `alert`, once for each rule that
+    /// applies.
+    pub(crate) fn inhibitors_of(&self, alert: &Alert) -> impl Iterator<Item = u64> {
         let labels = &alert.labels;
-        let rules = self.by_tenant.get(self.config.tenants.owner(alert)).into_iter().flatten();
-        rules.filter(|(rule, _)| matches(&rule.target, labels)).flat_map(|(rule, sources)| {
-            // Two that are both source and target do not hold each other back.
-            let lists = if matches(&rule.source, labels) { 1 } else { 2 };
-            sources.get(&equal(rule, labels)).into_iter().flatten().take(lists).flatten().copied()
+        let rules = self.by_tenant.get(self.config.tenants.owner_of(alert)).into_iter().flatten();
+        rules.filter(|(rule, _)| matches_all(&rule.target, labels)).flat_map(|(rule, sources)| {
+            // Two alerts that each match both source and target do not inhibit each other.
+            let list_count = if matches_all(&rule.source, labels) { 1 } else { 2 };
+            sources.get(&equal_labels(rule, labels)).into_iter().flatten().take(list_count).flatten().copied()
         })
     }
 }

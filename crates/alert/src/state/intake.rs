@@ -1,4 +1,5 @@
-//! Intake of alerts: which ones fit into the table, and which ones change their record.
+//! Ingestion of alerts: enforces the limits of the alert table, and decides which updates must be
+//! persisted.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -8,161 +9,185 @@ use super::State;
 use crate::alert::{Alert, Expiry};
 use crate::config::Config;
 
-/// The most alerts.
+/// The capacity of the alert table.
 pub(super) const MAX_ALERTS: usize = 100_000;
-/// Further room that only tenants with few alerts get, so that one tenant's storm does not keep the others' alerts out.
-const RESERVE: usize = 10_000;
-/// How many alerts are few.
-pub(super) const FEW: usize = 1_000;
+/// Extra capacity for tenants with few alerts, so that one tenant's alert storm does not lock out
+/// the others.
+const RESERVE_CAPACITY: usize = 10_000;
+/// The maximum number of firing alerts with which a tenant may use the reserve capacity.
+pub(super) const SMALL_TENANT_MAX_ALERTS: usize = 1_000;
 
-/// The labels of the alerts that were dropped because the table is full.
+/// The labels of the alerts that were dropped because of a limit.
 #[derive(Debug, Default)]
 pub struct Overflow {
-    /// New alerts that were not taken.
-    pub left_out: Vec<Labels>,
+    /// New alerts that were rejected because the table was full.
+    pub table_full: Vec<Labels>,
     /// New alerts beyond their tenant's `max_alerts`.
     pub over_limit: Vec<Labels>,
-    /// Resolved alerts that gave way.
+    /// Resolved alerts that were evicted to make room for new ones.
     pub evicted: Vec<Labels>,
 }
 
-/// What a full table holds.
-struct Census {
-    /// The resolved alerts; the last is the first to give way.
+/// The eviction candidates and the per-tenant counts of firing alerts in a full alert table.
+struct TableUsage {
+    /// The fingerprints of the resolved alerts. The last one is evicted first.
     resolved: Vec<u64>,
-    by_tenant: HashMap<String, usize>,
+    firing_by_tenant: HashMap<String, usize>,
 }
 
-fn tenant(alert: &Alert) -> &str {
+fn tenant_of(alert: &Alert) -> &str {
     alert.owner.as_deref().or_else(|| alert.labels.get("tenant")).unwrap_or_default()
 }
 
 impl State {
-    /// Takes alerts in: new ones, and news of known ones.
-    pub fn take(&mut self, config: &Config, alerts: Vec<Alert>, now: i64) -> Overflow {
-        let (mut overflow, mut census) = (Overflow::default(), None);
-        let mut firing = HashMap::new();
+    /// Inserts new alerts and merges updates of existing ones. Returns the alerts that were
+    /// dropped.
+    pub fn insert_alerts(&mut self, config: &Config, alerts: Vec<Alert>, now: i64) -> Overflow {
+        let (mut overflow, mut usage) = (Overflow::default(), None);
+        let mut firing_counts = HashMap::new();
         for alert in alerts {
-            let mut alert = alert.bounded();
+            let mut alert = alert.with_truncated_annotations();
             alert.expiry = match alert.expiry {
                 Expiry::Held => Expiry::Held,
                 _ if alert.ends_at <= now => Expiry::Ended,
                 _ => Expiry::Open(alert.ends_at),
             };
-            let fingerprint = self.identify(config, &mut alert, now);
-            let begins = !alert.is_resolved(now)
-                && self.alerts.get(&fingerprint).is_none_or(|known| known.is_resolved(now));
-            if begins && !self.is_within_limit(config, &alert, &mut firing, now) {
+
+            let fingerprint = self.disambiguate_labels(config, &mut alert, now);
+            let starts_firing = !alert.is_resolved(now)
+                && self.alerts.get(&fingerprint).is_none_or(|existing| existing.is_resolved(now));
+            if starts_firing && !self.is_within_limit(config, &alert, &mut firing_counts, now) {
                 overflow.over_limit.push(alert.labels);
                 continue;
             }
+
             let mut is_recorded = false;
-            if let Some(known) = self.alerts.get(&fingerprint) {
-                alert = known.clone().merged(alert);
-                is_recorded = renew(known, &mut alert, config, now) && known.owner == alert.owner;
-                // An earlier version routed it by its label.
-                if config.tenants.owner(known) != config.tenants.owner(&alert) {
-                    self.remove_from_groups(config, &known.clone());
+            if let Some(existing) = self.alerts.get(&fingerprint) {
+                alert = existing.clone().merge(alert);
+                is_recorded =
+                    renew_expiry(existing, &mut alert, config, now) && existing.owner == alert.owner;
+                // The owner differs if an earlier Isobar version routed the alert by its `tenant`
+                // label.
+                if config.tenants.owner_of(existing) != config.tenants.owner_of(&alert) {
+                    self.remove_from_groups(config, &existing.clone());
                 }
             } else if self.alerts.len() >= MAX_ALERTS {
-                let census = census.get_or_insert_with(|| self.census(now));
-                if alert.is_resolved(now) || !self.make_room(config, census, &alert, &mut overflow, now) {
-                    overflow.left_out.push(alert.labels);
+                let usage = usage.get_or_insert_with(|| self.table_usage(now));
+                if alert.is_resolved(now)
+                    || !self.make_room_for_alert(config, usage, &alert, &mut overflow, now)
+                {
+                    overflow.table_full.push(alert.labels);
                     continue;
                 }
             }
-            self.place(config, fingerprint, &alert, now);
+
+            self.add_to_groups(config, fingerprint, &alert, now);
             match is_recorded {
-                true => self.alerts.insert_unrecorded(fingerprint, alert),
+                true => self.alerts.insert_untracked(fingerprint, alert),
                 false => self.alerts.insert(fingerprint, alert),
             }
         }
         overflow
     }
 
-    /// Whether the tenant of `alert` may have one more. `firing` keeps the counts, by tenant, for one batch.
+    /// Whether the tenant of `alert` may have one more firing alert. `firing_counts` caches the
+    /// counts by tenant for one batch.
     fn is_within_limit(
         &self,
         config: &Config,
         alert: &Alert,
-        firing: &mut HashMap<String, usize>,
+        firing_counts: &mut HashMap<String, usize>,
         now: i64,
     ) -> bool {
-        let tenant = config.tenants.owner(alert);
+        let tenant = config.tenants.owner_of(alert);
         let limit = config.tenants.max_alerts(tenant);
         if self.alerts.len() < limit {
             return true;
         }
-        let is_own = |other: &&Alert| !other.is_resolved(now) && config.tenants.owner(other) == tenant;
-        let count =
-            firing.entry(tenant.to_owned()).or_insert_with(|| self.alerts.values().filter(is_own).count());
+
+        let is_firing_for_tenant =
+            |other: &&Alert| !other.is_resolved(now) && config.tenants.owner_of(other) == tenant;
+        let count = firing_counts
+            .entry(tenant.to_owned())
+            .or_insert_with(|| self.alerts.values().filter(is_firing_for_tenant).count());
         *count += 1;
         *count <= limit
     }
 
-    fn census(&self, now: i64) -> Census {
+    fn table_usage(&self, now: i64) -> TableUsage {
         let notified = self.notified_as_firing();
         let (mut resolved, mut by_tenant) = (Vec::new(), HashMap::<&str, usize>::new());
         for (fingerprint, alert) in &*self.alerts {
             match alert.is_resolved(now) {
-                // Those whose end a receiver still has to learn stay longest.
+                // Alerts whose resolution has yet to be notified are evicted last.
                 true => resolved.push((notified.contains(fingerprint), alert.ends_at, *fingerprint)),
-                false => *by_tenant.entry(tenant(alert)).or_default() += 1,
+                false => *by_tenant.entry(tenant_of(alert)).or_default() += 1,
             }
         }
+
         resolved.sort_unstable();
-        Census {
+        TableUsage {
             resolved: resolved.into_iter().rev().map(|(.., fingerprint)| fingerprint).collect(),
-            by_tenant: by_tenant.into_iter().map(|(tenant, count)| (tenant.to_owned(), count)).collect(),
+            firing_by_tenant: by_tenant
+                .into_iter()
+                .map(|(tenant, count)| (tenant.to_owned(), count))
+                .collect(),
         }
     }
 
-    /// Whether the full table takes `alert`, if need be in the place of a resolved one.
-    fn make_room(
+    /// Makes room for `alert` in the full table, by evicting a resolved alert or else using the
+    /// reserve. Returns whether there is room.
+    fn make_room_for_alert(
         &mut self,
         config: &Config,
-        census: &mut Census,
+        usage: &mut TableUsage,
         alert: &Alert,
         overflow: &mut Overflow,
         now: i64,
     ) -> bool {
-        let count = census.by_tenant.entry(tenant(alert).to_owned()).or_default();
+        let count = usage.firing_by_tenant.entry(tenant_of(alert).to_owned()).or_default();
         *count += 1;
-        // One may have begun to fire again since the census.
+
+        // A candidate may have started firing again since `usage` was computed.
         let is_resolved =
             |fingerprint: &u64| self.alerts.get(fingerprint).is_some_and(|a| a.is_resolved(now));
-        let found = std::iter::from_fn(|| census.resolved.pop()).find(is_resolved);
-        let Some(old) = found.and_then(|fingerprint| self.alerts.remove(&fingerprint)) else {
-            return *count <= FEW && self.alerts.len() < MAX_ALERTS + RESERVE;
+        let candidate = std::iter::from_fn(|| usage.resolved.pop()).find(is_resolved);
+        let Some(evicted) = candidate.and_then(|fingerprint| self.alerts.remove(&fingerprint)) else {
+            return *count <= SMALL_TENANT_MAX_ALERTS && self.alerts.len() < MAX_ALERTS + RESERVE_CAPACITY;
         };
-        self.remove_from_groups(config, &old);
-        overflow.evicted.push(old.labels);
+
+        self.remove_from_groups(config, &evicted);
+        overflow.evicted.push(evicted.labels);
         true
     }
 }
 
-fn regions(alert: &Alert) -> Option<&BTreeSet<String>> {
+fn evidence_regions(alert: &Alert) -> Option<&BTreeSet<String>> {
     alert.evidence.as_ref().map(|evidence| &evidence.regions)
 }
 
-/// Sets the expiry of `new`, which follows `known`. Returns whether the record of `known` serves the next lease holder as well.
-fn renew(known: &Alert, new: &mut Alert, config: &Config, now: i64) -> bool {
-    let is_same = (&known.annotations, known.starts_at, known.timeout, &known.generator_url)
+/// Sets the expiry of `new`, an update of `existing`. Returns whether the persisted record of
+/// `existing` is still sufficient for the next lease holder.
+fn renew_expiry(existing: &Alert, new: &mut Alert, config: &Config, now: i64) -> bool {
+    let is_same = (&existing.annotations, existing.starts_at, existing.timeout, &existing.generator_url)
         == (&new.annotations, new.starts_at, new.timeout, &new.generator_url)
-        && regions(new) == regions(known)
-        && new.ends_at >= known.ends_at
-        && new.validity() / 2 <= known.validity();
-    match (known.expiry, new.expiry) {
-        (Expiry::Ended, Expiry::Ended) => known.ends_at == new.ends_at,
+        && evidence_regions(new) == evidence_regions(existing)
+        && new.ends_at >= existing.ends_at
+        && new.validity_ms() / 2 <= existing.validity_ms();
+
+    match (existing.expiry, new.expiry) {
+        (Expiry::Ended, Expiry::Ended) => existing.ends_at == new.ends_at,
         (Expiry::Held, Expiry::Held) => is_same,
         (Expiry::Renewed, Expiry::Open(_)) if is_same => {
             new.expiry = Expiry::Renewed;
             true
         }
         (Expiry::Open(recorded), Expiry::Open(_)) if is_same => {
-            // A new holder waits for `resolve_timeout` anyway. A sender that needs longer is noted once, in time.
-            let suffices = new.validity() <= config.resolve_timeout || recorded - now > new.validity() / 2;
-            new.expiry = if suffices { known.expiry } else { Expiry::Renewed };
+            // A new lease holder waits for `resolve_timeout` anyway. An alert with a longer
+            // validity is persisted once as `Renewed`, before its recorded end.
+            let suffices =
+                new.validity_ms() <= config.resolve_timeout || recorded - now > new.validity_ms() / 2;
+            new.expiry = if suffices { existing.expiry } else { Expiry::Renewed };
             suffices
         }
         _ => false,

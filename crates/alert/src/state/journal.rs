@@ -9,52 +9,55 @@ use serde::{Deserialize, Serialize};
 use super::{LogKey, NotifyReason, State};
 use crate::encoding::labels;
 
-/// Deliveries that are remembered.
-const MOST: usize = 10_000;
-/// In a full journal, a tenant with more deliveries than this replaces its own.
-const SHARE: usize = MOST / 10;
-/// For how long, ms.
-const RETENTION: i64 = 30 * 24 * 3_600_000;
-/// Bytes of an error.
-const MAX_ERROR: usize = 1000;
+/// The maximum number of deliveries in the journal.
+const MAX_DELIVERIES: usize = 10_000;
+/// When the journal is full, a tenant with more deliveries than this evicts its own oldest one.
+const TENANT_SHARE: usize = MAX_DELIVERIES / 10;
+/// How long deliveries are kept, in ms.
+const RETENTION_MS: i64 = 30 * 24 * 3_600_000;
+/// The maximum size of a stored error in bytes.
+const MAX_ERROR_BYTES: usize = 1000;
 
-/// A delivery.
+/// A journal entry: the outcome of one notification to one integration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Delivery {
-    /// When it ended, ms.
+    /// The time at which the delivery ended, in ms.
     pub at: i64,
-    /// Who was told of which group.
+    /// The group key, receiver and integration.
     pub key: LogKey,
-    /// Why.
+    /// The change or timer that triggered the notification.
     pub reason: NotifyReason,
-    /// What the group's alerts have in common by the route.
+    /// The `group_by` labels that the group's alerts share.
     #[serde(with = "labels")]
     pub labels: Labels,
-    /// How many of its alerts fired.
+    /// The number of firing alerts in the notification.
     pub firing: usize,
-    /// How many had ended.
+    /// The number of resolved alerts in the notification.
     pub resolved: usize,
-    /// How often it was tried.
+    /// The number of delivery attempts.
     pub attempts: u32,
-    /// Why it was not delivered; empty = it was.
+    /// The delivery error, or empty on success.
     pub error: String,
-    /// The receiver that could not be reached, when this one was told instead.
+    /// For a fallback delivery, the original receiver that was unreachable. Otherwise empty.
     #[serde(default)]
     pub instead_of: String,
-    /// With multi-tenancy: `firing` and `resolved` by tenant.
+    /// The numbers of firing and resolved alerts by tenant. Empty without multi-tenancy.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tenants: BTreeMap<String, [usize; 2]>,
 }
 
 impl State {
     /// Adds a delivery to the journal.
-    pub fn note(&mut self, mut delivery: Delivery) {
-        delivery.error.truncate(delivery.error.floor_char_boundary(MAX_ERROR));
+    pub fn record_delivery(&mut self, mut delivery: Delivery) {
+        delivery.error.truncate(delivery.error.floor_char_boundary(MAX_ERROR_BYTES));
         let number = self.journal.last_key_value().map_or(0, |(last, _)| last + 1);
-        if self.journal.len() >= MOST {
-            let mut own =
+        if self.journal.len() >= MAX_DELIVERIES {
+            let mut same_tenants =
                 self.journal.iter().filter(|(_, other)| other.tenants.keys().eq(delivery.tenants.keys()));
-            let oldest = own.next().filter(|_| own.nth(SHARE).is_some()).or(self.journal.first_key_value());
+            let oldest = same_tenants
+                .next()
+                .filter(|_| same_tenants.nth(TENANT_SHARE).is_some())
+                .or(self.journal.first_key_value());
             if let Some(oldest) = oldest.map(|(number, _)| *number) {
                 self.journal.remove(&oldest);
             }
@@ -63,6 +66,6 @@ impl State {
     }
 
     pub(super) fn clean_journal(&mut self, now: i64) {
-        self.journal.retain(|_, delivery| delivery.at + RETENTION > now);
+        self.journal.retain(|_, delivery| delivery.at + RETENTION_MS > now);
     }
 }

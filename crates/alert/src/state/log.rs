@@ -7,61 +7,63 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::fingerprints;
 
-/// Who was told of what: the group's key, the receiver, and its integration.
+/// The key of the notification log: a group, a receiver and one of its integrations.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogKey {
-    /// The group.
+    /// The group key: the route's key and the group labels.
     pub group: String,
     /// The receiver's name.
     pub receiver: String,
-    /// Kind and place of the integration: `slack[0]`.
+    /// The type and index of the integration, such as `slack[0]`.
     pub integration: String,
 }
 
-/// What somebody was last told.
+/// The last notification of a group that was delivered to an integration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEntry {
     /// Fingerprints of the alerts that fired.
     #[serde(with = "fingerprints")]
     pub firing: BTreeSet<u64>,
-    /// Fingerprints of those that had ended.
+    /// Fingerprints of the alerts that were resolved.
     #[serde(with = "fingerprints")]
     pub resolved: BTreeSet<u64>,
-    /// When, ms.
+    /// The time of the notification, in ms.
     pub at: i64,
-    /// When it can be forgotten, ms.
+    /// The time after which the entry may be removed, in ms.
     pub expires_at: i64,
-    /// By what the service knows the message, where it can be changed.
+    /// The service's ID of the message, if the integration updates messages.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
 
-/// A notification that may have been sent: written down before, taken away once it was taken.
+/// A notification that may have been sent. It is persisted before sending and removed after a
+/// successful delivery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotificationIntent {
-    /// What the log will say if it succeeds.
+    /// The log entry to store if the delivery succeeds.
     pub entry: LogEntry,
-    /// Until when it is tried, ms. Later nobody tries any more, whatever became of who did. 0 = it was not taken.
+    /// The time at which retries stop, in ms. After it, the notification is no longer in flight,
+    /// even if its node has failed. 0 means that the delivery failed.
     pub deadline: i64,
 }
 
-/// Why somebody is told.
+/// The reason for sending a notification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotifyReason {
-    /// Nobody was told of the group yet, or last that all is over.
+    /// The group has not been notified yet, or was last notified as fully resolved.
     First,
-    /// Further alerts fire.
+    /// Additional alerts are firing.
     NewAlerts,
-    /// Some have ended.
+    /// Some alerts of the group have resolved.
     SomeResolved,
-    /// All have ended.
+    /// All alerts of the group have resolved.
     AllResolved,
-    /// It is time to remind.
+    /// The `repeat_interval` has elapsed.
     Repeat,
 }
 
 impl NotifyReason {
-    /// The words that templates and webhooks get.
+    /// Returns the text that templates and webhooks receive for this reason.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::First => "first notification",
@@ -73,8 +75,9 @@ impl NotifyReason {
     }
 }
 
-/// Why somebody who knows `entry` is to be told that `firing` fire and `resolved` have ended; `None` = not now.
-pub(super) fn reason(
+/// Returns the reason to notify of the `firing` and `resolved` alerts, given the last log `entry`,
+/// or `None` if no notification is due.
+pub(super) fn notify_reason(
     entry: Option<&LogEntry>,
     firing: &BTreeSet<u64>,
     resolved: &BTreeSet<u64>,
@@ -87,7 +90,8 @@ pub(super) fn reason(
         return Some(if entry.firing.is_empty() { NotifyReason::First } else { NotifyReason::NewAlerts });
     }
     if firing.is_empty() {
-        // Of alerts that began and ended in between nobody knows.
+        // Alerts that fired and resolved between two flushes were never notified, so their
+        // resolution is not either.
         return (!entry.firing.is_empty()).then_some(NotifyReason::AllResolved);
     }
     if send_resolved && !resolved.is_subset(&entry.resolved) {

@@ -11,11 +11,12 @@ use crate::{Config, Silence, SilenceState};
 
 /// The annotation of a silence that was copied from another region, and mutes only global alerts.
 pub const COPIED_FROM: &str = "copied_from_region";
-/// The most expired silences that are kept for other regions only. They must not take the room of new ones.
+/// The maximum number of expired silences that are kept only for other regions, so that they do not
+/// crowd out new silences.
 const MAX_UNLISTED: usize = MAX_SILENCES / 10;
 
 impl State {
-    /// The visible silences that may match a global alert with one of these names.
+    /// Returns the visible silences that may match a global alert with one of these names.
     pub(super) fn shared_silences(
         &self,
         names: &BTreeSet<String>,
@@ -25,43 +26,55 @@ impl State {
         self.silences.values().filter(may_match).map(Silence::for_peers).collect()
     }
 
-    /// Takes over the silences that are newer in `region`. Returns the number for which there is no room.
+    /// Merges the silences that are newer in `region`. Returns the number that were rejected
+    /// because of the silence limit.
     pub(super) fn merge_silences(&mut self, region: &str, silences: &[Arc<Silence>], now: i64) -> usize {
-        let mut left_out = 0;
+        let mut rejected = 0;
         for silence in silences {
             let merged = match self.silences.get(&silence.id) {
-                Some(own) if own.updated_at >= silence.updated_at => continue,
-                Some(own) => {
+                Some(existing) if existing.updated_at >= silence.updated_at => continue,
+                Some(existing) => {
                     let mut merged = Silence {
-                        matchers: own.matchers.clone(),
-                        tenant: own.tenant.clone(),
+                        matchers: existing.matchers.clone(),
+                        tenant: existing.tenant.clone(),
                         ..Silence::clone(silence)
                     };
-                    merged.keep_scope_of(own);
-                    merged.note_end(silence.latest_end());
+                    merged.keep_scope_of(existing);
+                    merged.extend_latest_end(silence.latest_end());
                     merged
                 }
-                None if silence.span(now) == SilenceState::Expired || silence.may_be_forgotten(now) => {
+                None if silence.state_ignoring_schedule(now) == SilenceState::Expired
+                    || silence.may_be_deleted_elsewhere(now) =>
+                {
                     continue;
                 }
                 None if self.silences.len() >= MAX_SILENCES => {
-                    left_out += 1;
+                    rejected += 1;
                     continue;
                 }
-                None => silence.copied_from(region),
+                None => silence.to_global_copy(region),
             };
+
             self.silences.insert(merged.id.clone(), Arc::new(merged));
             self.index.reset();
         }
-        left_out
+        rejected
     }
 
-    /// The silences that frontends have created, for [`crate::RegionSilences`]; those of `tenant`, if there is one.
+    /// Returns the silences that frontends have created, for [`crate::RegionSilences`]. With a
+    /// `tenant`, returns only that tenant's.
     pub(crate) fn frontend_silences(&self, tenant: Option<&TenantId>) -> Vec<Silence> {
-        let is_visible =
-            |one: &&Arc<Silence>| tenant.is_none_or(|tenant| one.tenant.as_deref() == Some(tenant.as_str()));
-        let created = self.silences.values().filter(is_visible).filter(|one| !one.scope().regions.is_empty());
-        created.map(|one| Silence { matchers: one.own_matchers().to_vec(), ..Silence::clone(one) }).collect()
+        let is_visible = |silence: &&Arc<Silence>| {
+            tenant.is_none_or(|tenant| silence.tenant.as_deref() == Some(tenant.as_str()))
+        };
+        let created =
+            self.silences.values().filter(is_visible).filter(|silence| !silence.scope().regions.is_empty());
+        created
+            .map(|silence| Silence {
+                matchers: silence.matchers_without_tenant().to_vec(),
+                ..Silence::clone(silence)
+            })
+            .collect()
     }
 
     /// Stores a version of a silence of `tenant`, unless this region has a later one.
@@ -73,31 +86,33 @@ impl State {
         now: i64,
     ) -> Result<(), String> {
         silence.tenant = None;
-        silence.check()?;
-        tenant.iter().try_for_each(|tenant| silence.confine_to(tenant))?;
+        silence.validate()?;
+        tenant.iter().try_for_each(|tenant| silence.confine_to_tenant(tenant))?;
 
-        let rank = |one: &Silence| (one.updated_at, !one.is_copy());
+        let rank = |version: &Silence| (version.updated_at, !version.is_copy());
         match self.silences.get(&silence.id) {
-            Some(own) if own.tenant != silence.tenant => {
+            Some(existing) if existing.tenant != silence.tenant => {
                 return Err(format!("silence {} belongs to another tenant", silence.id));
             }
-            Some(own) if rank(own) >= rank(&silence) => return Ok(()),
+            Some(existing) if rank(existing) >= rank(&silence) => return Ok(()),
             None if self.silences.len() >= MAX_SILENCES => {
                 return Err(format!("exceeded maximum number of silences: limit {MAX_SILENCES}"));
             }
-            _ if silence.span(now) == SilenceState::Expired => {}
-            _ => self.make_room_for(&silence, config, now)?,
+            _ if silence.state_ignoring_schedule(now) == SilenceState::Expired => {}
+            _ => self.make_room_for_silence(&silence, config, now)?,
         }
-        if let Some(own) = self.silences.get(&silence.id) {
-            silence.note_end(own.latest_end());
+
+        if let Some(existing) = self.silences.get(&silence.id) {
+            silence.extend_latest_end(existing.latest_end());
         }
         self.silences.insert(silence.id.clone(), Arc::new(silence));
         self.index.reset();
         Ok(())
     }
 
-    /// Forgets the silences that are no longer listed, unless another region may have yet to learn of their end.
-    pub(super) fn clean_silences(&mut self, now: i64) {
+    /// Removes the silences that are no longer listed, unless another region may have yet to learn
+    /// of their expiry.
+    pub(super) fn remove_old_silences(&mut self, now: i64) {
         self.silences.retain(|_, silence| silence.is_listed(now) || silence.latest_end() > now);
 
         let unlisted = self.silences.values().filter(|silence| !silence.is_listed(now));

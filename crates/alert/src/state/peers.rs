@@ -11,24 +11,24 @@ use model::scope::{GLOBAL, SCOPE_LABEL};
 use serde::{Deserialize, Serialize};
 
 use super::findings::Findings;
-use super::log::reason;
+use super::log::notify_reason;
 use super::{GroupId, LogEntry, LogKey, State, group_key};
 use crate::{Alert, Config, Route, Silence, Standby};
 
-/// How often a deferred flush looks at the notification log, ms.
-const RECHECK: i64 = 1_000;
+/// How often a deferred flush checks the notification log, in ms.
+const RECHECK_INTERVAL_MS: i64 = 1_000;
 
-/// What a region shares about its global alerts.
+/// The state of global alerts that a region shares with the other regions.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SharedState {
     log: Vec<(LogKey, LogEntry)>,
     silences: Vec<Arc<Silence>>,
-    /// Earlier versions have none.
+    /// Empty if the region runs an earlier Isobar version.
     #[serde(default)]
     findings: Findings,
 }
 
-/// When a group became due, ms, and its alerts at that time.
+/// The time at which a group became due, in ms, and its alerts at that time.
 pub(super) type DueAlerts = (i64, BTreeMap<u64, Alert>);
 
 pub(super) fn is_global_group(key: &LogKey) -> bool {
@@ -36,15 +36,17 @@ pub(super) fn is_global_group(key: &LogKey) -> bool {
 }
 
 impl State {
-    /// Takes over the result of the last poll of the other regions.
+    /// Applies the result of the last poll of the other regions.
     pub fn set_standby(&mut self, standby: &Standby) {
         self.standby_delay = standby.delay;
         self.complete_elsewhere = Arc::clone(&standby.complete_elsewhere);
         self.unreachable_regions = Arc::clone(&standby.unreachable);
     }
 
-    /// The log of global groups, the state of their alerts, and the visible silences that may match a global alert with one of these names.
-    pub fn shared(
+    /// Returns the state to share with other regions: the log of global groups, the findings about
+    /// their alerts, and the visible silences that may match a global alert with one of these
+    /// `names`.
+    pub fn shared_state(
         &self,
         names: &BTreeSet<String>,
         is_visible: impl Fn(&Silence) -> bool,
@@ -58,8 +60,9 @@ impl State {
         }
     }
 
-    /// Takes over what is newer in `region`. Returns the number of silences for which there is no room.
-    pub fn merge(&mut self, region: &str, peer: &SharedState, now: i64) -> usize {
+    /// Merges the findings and the newer log entries and silences of `region`. Returns the number
+    /// of silences that were rejected because of the silence limit.
+    pub fn merge_peer_state(&mut self, region: &str, peer: &SharedState, now: i64) -> usize {
         self.merge_findings(region, &peer.findings, now);
         for (key, entry) in &peer.log {
             if is_global_group(key) && entry.expires_at > now && self.is_superseded_by(key, entry, now) {
@@ -69,26 +72,37 @@ impl State {
         self.merge_silences(region, &peer.silences, now)
     }
 
+    /// Whether another region's log `entry` should replace this region's entry for `key`.
     fn is_superseded_by(&self, key: &LogKey, entry: &LogEntry, now: i64) -> bool {
-        let firing = |fingerprint: &u64| {
+        let firing_alert = |fingerprint: &u64| {
             self.alerts
                 .get(fingerprint)
                 .filter(|alert| !alert.is_resolved(now) && !self.is_overruled(*fingerprint, now))
         };
+
         // This region has yet to evaluate the alert's end, and would report it as firing again.
-        let is_behind = entry.resolved.iter().filter_map(firing).any(|alert| alert.confirmed_at() < entry.at);
+        let is_behind =
+            entry.resolved.iter().filter_map(firing_alert).any(|alert| alert.confirmed_at() < entry.at);
         // Regions with different alerts in one group would otherwise overwrite each other's entries forever.
         let is_covered =
-            |id: &u64| entry.firing.contains(id) || entry.resolved.contains(id) || firing(id).is_none();
-        let Some(own) = self.log.get(key) else { return !is_behind };
-        // During a partition, the other region has closed the group without knowing of an alert. That must be notified again.
+            |id: &u64| entry.firing.contains(id) || entry.resolved.contains(id) || firing_alert(id).is_none();
+
+        let Some(local_entry) = self.log.get(key) else { return !is_behind };
+        // During a partition, the other region reported the group as resolved without having one of
+        // its alerts. That alert must be notified again.
         let is_closed_wrongly = entry.firing.is_empty()
-            && own.firing.iter().filter_map(firing).any(|alert| alert.confirmed_at() >= entry.at);
-        own.at < entry.at && (is_closed_wrongly || !is_behind && own.firing.iter().all(is_covered))
+            && local_entry
+                .firing
+                .iter()
+                .filter_map(firing_alert)
+                .any(|alert| alert.confirmed_at() >= entry.at);
+        local_entry.at < entry.at
+            && (is_closed_wrongly || !is_behind && local_entry.firing.iter().all(is_covered))
     }
 
-    /// The alerts with which a due global group is flushed; `None` while it waits for another region.
-    pub(super) fn after_standby(
+    /// Returns the alerts with which to flush a due global group, or `None` while the group waits
+    /// for another region.
+    pub(super) fn alerts_after_standby(
         &mut self,
         config: &Config,
         route: &Route,
@@ -97,12 +111,13 @@ impl State {
         now: i64,
     ) -> Option<DueAlerts> {
         let group = self.groups.get_mut(id)?;
-        let (at, due) = group.deferred.take().unwrap_or_else(|| (now, group.alerts.clone()));
+        let (due_at, due_alerts) = group.deferred.take().unwrap_or_else(|| (now, group.alerts.clone()));
         let group = self.groups.get(id)?;
+
         let is_logged = |alerts: &BTreeMap<u64, Alert>, since: i64| {
             let unmuted = alerts.keys().filter(|fingerprint| !muted.contains(fingerprint));
             let (resolved, firing): (BTreeSet<u64>, BTreeSet<u64>) =
-                unmuted.partition(|one| alerts[one].is_resolved(now));
+                unmuted.partition(|fingerprint| alerts[fingerprint].is_resolved(now));
             config.receivers.get(&route.receiver).into_iter().flat_map(|receiver| &receiver.integrations).all(
                 |integration| {
                     let key = LogKey {
@@ -112,7 +127,7 @@ impl State {
                     };
                     let entry = self.log.get(&key);
                     entry.map_or(i64::MIN, |entry| entry.at) >= since
-                        && reason(
+                        && notify_reason(
                             entry,
                             &firing,
                             &resolved,
@@ -124,23 +139,31 @@ impl State {
                 },
             )
         };
-        // The other region may have notified twice since.
-        let newest = due.values().map(|alert| alert.starts_at).max().unwrap_or(now);
-        if is_logged(&group.alerts, newest) {
-            return Some((at, group.alerts.clone()));
+
+        // The other region may have notified twice since the group became due, so the current
+        // alerts are checked first.
+        let latest_start = due_alerts.values().map(|alert| alert.starts_at).max().unwrap_or(now);
+        if is_logged(&group.alerts, latest_start) {
+            return Some((due_at, group.alerts.clone()));
         }
-        if due.keys().all(|one| muted.contains(one)) || is_logged(&due, i64::MIN) {
-            return Some((at.min(now), due));
+        if due_alerts.keys().all(|fingerprint| muted.contains(fingerprint))
+            || is_logged(&due_alerts, i64::MIN)
+        {
+            return Some((due_at.min(now), due_alerts));
         }
-        if !(at..at + self.standby_delay).contains(&now) {
-            // Of the state before the wait, only a page that would otherwise be lost is still worth sending.
+
+        if !(due_at..due_at + self.standby_delay).contains(&now) {
+            // Of the alerts from before the wait, only confirmed firing ones are still sent,
+            // because their page would otherwise be lost.
             let mut alerts = group.alerts.clone();
-            let is_page = |(_, alert): &(u64, Alert)| !alert.is_resolved(now) && self.is_confirmed(alert);
-            alerts.extend(due.into_iter().filter(is_page));
-            return Some((at.min(now), alerts));
+            let is_confirmed_firing =
+                |(_, alert): &(u64, Alert)| !alert.is_resolved(now) && self.is_confirmed(alert);
+            alerts.extend(due_alerts.into_iter().filter(is_confirmed_firing));
+            return Some((due_at.min(now), alerts));
         }
-        self.groups.get_mut(id)?.deferred = Some((at, due));
-        self.timers.insert_unrecorded(id.clone(), now + RECHECK);
+
+        self.groups.get_mut(id)?.deferred = Some((due_at, due_alerts));
+        self.timers.insert_untracked(id.clone(), now + RECHECK_INTERVAL_MS);
         None
     }
 }

@@ -12,20 +12,20 @@ use serde::{Deserialize, Serialize};
 use super::findings::Finding;
 use super::tracked_map::TrackedMap;
 use super::{GroupId, LogEntry, LogKey, NotificationIntent, State};
-use crate::encoding::{hash, labels};
+use crate::encoding::{labels, sha256_hex};
 
-/// A record: its key, and its bytes or `None` when it is to be forgotten.
+/// A change to a persisted record: its key, and its new value or `None` to delete it.
 pub type RecordChange = (Vec<u8>, Option<Vec<u8>>);
 
-/// Keys begin with these. What a receiver knows is written before what it is being sent is taken away, should one write not hold
-/// both.
-const ALERT: &str = "alert/";
-const DELIVERY: &str = "delivery/";
-const FINDING: &str = "finding/";
-const KNOWN: &str = "known/";
-const SENDING: &str = "sending/";
-const SILENCE: &str = "silence/";
-const TIMER: &str = "timer/";
+/// The key prefixes of the records. `known/` sorts before `sending/`, so a log entry is written
+/// before its intent is deleted if the two do not fit in one write.
+const ALERT_PREFIX: &str = "alert/";
+const DELIVERY_PREFIX: &str = "delivery/";
+const FINDING_PREFIX: &str = "finding/";
+const LOG_PREFIX: &str = "known/";
+const INTENT_PREFIX: &str = "sending/";
+const SILENCE_PREFIX: &str = "silence/";
+const TIMER_PREFIX: &str = "timer/";
 
 #[derive(Serialize, Deserialize)]
 struct KeyedRecord<K, V> {
@@ -34,114 +34,132 @@ struct KeyedRecord<K, V> {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Timer {
+struct TimerRecord {
     route: String,
     #[serde(with = "labels")]
     labels: model::Labels,
     next: i64,
 }
 
-fn log_key(key: &LogKey) -> String {
-    hash(format!("{}\0{}\0{}", key.group, key.receiver, key.integration))
+fn hash_log_key(key: &LogKey) -> String {
+    sha256_hex(format!("{}\0{}\0{}", key.group, key.receiver, key.integration))
 }
 
 /// The stored key of a group's timer. It must not change, or the timers of earlier versions are never deleted.
 fn timer_key(route: &str, labels: &model::Labels) -> String {
     let pairs: Vec<String> = labels.iter().map(|(name, value)| format!("{name:?}: {value:?}")).collect();
-    hash(format!("{route}\0{{{}}}", pairs.join(", ")))
+    sha256_hex(format!("{route}\0{{{}}}", pairs.join(", ")))
 }
 
-fn push<T: Serialize>(into: &mut Vec<RecordChange>, key: String, value: Option<T>) {
-    // Nothing that is remembered can fail to be JSON: its maps have texts as keys.
+fn push_change<T: Serialize>(changes: &mut Vec<RecordChange>, key: String, value: Option<T>) {
+    // Serialization cannot fail, because all persisted maps have string keys.
     let value = value.and_then(|value| serde_json::to_vec(&value).ok());
-    into.push((key.into_bytes(), value));
+    changes.push((key.into_bytes(), value));
 }
 
 impl State {
-    /// What has changed since the last call.
-    pub fn changes(&mut self) -> Vec<RecordChange> {
-        let mut all = Vec::new();
-        for (fingerprint, alert) in self.alerts.changes() {
-            push(&mut all, format!("{ALERT}{fingerprint:016x}"), alert);
+    /// Returns the records that have changed since the last call.
+    pub fn take_changes(&mut self) -> Vec<RecordChange> {
+        let mut changes = Vec::new();
+        for (fingerprint, alert) in self.alerts.take_changes() {
+            push_change(&mut changes, format!("{ALERT_PREFIX}{fingerprint:016x}"), alert);
         }
-        for (number, delivery) in self.journal.changes() {
-            push(&mut all, format!("{DELIVERY}{number:016x}"), delivery);
+        for (number, delivery) in self.journal.take_changes() {
+            push_change(&mut changes, format!("{DELIVERY_PREFIX}{number:016x}"), delivery);
         }
-        for (key, value) in self.findings.changes() {
-            let id = format!("{FINDING}{:016x}/{}", key.0, key.1);
-            push(&mut all, id, value.map(|value| KeyedRecord { key, value }));
+        for (key, value) in self.findings.take_changes() {
+            let id = format!("{FINDING_PREFIX}{:016x}/{}", key.0, key.1);
+            push_change(&mut changes, id, value.map(|value| KeyedRecord { key, value }));
         }
-        for (key, value) in self.log.changes() {
-            let id = log_key(&key);
-            push(&mut all, format!("{KNOWN}{id}"), value.map(|value| KeyedRecord { key, value }));
+
+        for (key, value) in self.log.take_changes() {
+            let id = hash_log_key(&key);
+            push_change(
+                &mut changes,
+                format!("{LOG_PREFIX}{id}"),
+                value.map(|value| KeyedRecord { key, value }),
+            );
         }
-        for (key, value) in self.intents.changes() {
-            let id = log_key(&key);
-            push(&mut all, format!("{SENDING}{id}"), value.map(|value| KeyedRecord { key, value }));
+        for (key, value) in self.intents.take_changes() {
+            let id = hash_log_key(&key);
+            push_change(
+                &mut changes,
+                format!("{INTENT_PREFIX}{id}"),
+                value.map(|value| KeyedRecord { key, value }),
+            );
         }
-        for (id, silence) in self.silences.changes() {
-            push(&mut all, format!("{SILENCE}{id}"), silence);
+
+        for (id, silence) in self.silences.take_changes() {
+            push_change(&mut changes, format!("{SILENCE_PREFIX}{id}"), silence);
         }
-        for ((route, labels), next) in self.timers.changes() {
+        for ((route, labels), next) in self.timers.take_changes() {
             let id = timer_key(&route, &labels);
-            push(&mut all, format!("{TIMER}{id}"), next.map(|next| Timer { route, labels, next: *next }));
+            push_change(
+                &mut changes,
+                format!("{TIMER_PREFIX}{id}"),
+                next.map(|next| TimerRecord { route, labels, next: *next }),
+            );
         }
-        all
+
+        changes
     }
 
-    /// What was remembered. Records that cannot be read are left out, the error names them.
-    pub fn remembered(records: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> (Self, Vec<String>) {
+    /// Decodes the state from persisted records. Skips unreadable records and returns an error for
+    /// each.
+    pub fn from_records(records: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> (Self, Vec<String>) {
         let (mut alerts, mut silences, mut journal) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let (mut log, mut intents, mut timers) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let mut findings = BTreeMap::new();
         let mut errors = Vec::new();
+
         for (key, value) in records {
             let name = String::from_utf8_lossy(&key);
-            let (kind, id) = name.split_at(name.find('/').map_or(0, |at| at + 1));
-            let read = match kind {
-                ALERT => read(&value, |alert: crate::Alert| {
+            let (kind, id) = name.split_at(name.find('/').map_or(0, |slash| slash + 1));
+            let decoded = match kind {
+                ALERT_PREFIX => decode_record(&value, |alert: crate::Alert| {
                     alerts.insert(alert.fingerprint(), alert);
                 }),
-                DELIVERY => {
+                DELIVERY_PREFIX => {
                     u64::from_str_radix(id, 16).map_err(|error| error.to_string()).and_then(|number| {
-                        read(&value, |delivery| {
+                        decode_record(&value, |delivery| {
                             journal.insert(number, delivery);
                         })
                     })
                 }
-                FINDING => read(&value, |known: KeyedRecord<(u64, String), Finding>| {
-                    findings.insert(known.key, known.value);
+                FINDING_PREFIX => decode_record(&value, |record: KeyedRecord<(u64, String), Finding>| {
+                    findings.insert(record.key, record.value);
                 }),
-                KNOWN => read(&value, |known: KeyedRecord<LogKey, LogEntry>| {
-                    log.insert(known.key, known.value);
+                LOG_PREFIX => decode_record(&value, |record: KeyedRecord<LogKey, LogEntry>| {
+                    log.insert(record.key, record.value);
                 }),
-                SENDING => read(&value, |known: KeyedRecord<LogKey, NotificationIntent>| {
-                    intents.insert(known.key, known.value);
+                INTENT_PREFIX => decode_record(&value, |record: KeyedRecord<LogKey, NotificationIntent>| {
+                    intents.insert(record.key, record.value);
                 }),
-                SILENCE => read(&value, |silence: crate::Silence| {
+                SILENCE_PREFIX => decode_record(&value, |silence: crate::Silence| {
                     silences.insert(silence.id.clone(), Arc::new(silence));
                 }),
-                TIMER => read(&value, |timer: Timer| {
+                TIMER_PREFIX => decode_record(&value, |timer: TimerRecord| {
                     let id: GroupId = (timer.route, timer.labels);
                     timers.insert(id, timer.next);
                 }),
                 _ => Err("unknown record kind".to_owned()),
             };
-            if let Err(error) = read {
+            if let Err(error) = decoded {
                 errors.push(format!("{name}: {error}"));
             }
         }
+
         let state = Self {
-            alerts: TrackedMap::known(alerts),
+            alerts: TrackedMap::from_persisted(alerts),
             groups: BTreeMap::new(),
-            timers: TrackedMap::known(timers),
-            silences: TrackedMap::known(silences),
+            timers: TrackedMap::from_persisted(timers),
+            silences: TrackedMap::from_persisted(silences),
             index: Default::default(),
-            log: TrackedMap::known(log),
-            intents: TrackedMap::known(intents),
-            journal: TrackedMap::known(journal),
+            log: TrackedMap::from_persisted(log),
+            intents: TrackedMap::from_persisted(intents),
+            journal: TrackedMap::from_persisted(journal),
             standby_delay: 0,
-            findings: TrackedMap::known(findings),
+            findings: TrackedMap::from_persisted(findings),
             running_since: 0,
             complete_elsewhere: Arc::default(),
             unreachable_regions: Arc::default(),
@@ -150,8 +168,8 @@ impl State {
     }
 }
 
-fn read<T: DeserializeOwned>(bytes: &[u8], found: impl FnOnce(T)) -> Result<(), String> {
-    serde_json::from_slice(bytes).map(found).map_err(|error| error.to_string())
+fn decode_record<T: DeserializeOwned>(bytes: &[u8], on_decoded: impl FnOnce(T)) -> Result<(), String> {
+    serde_json::from_slice(bytes).map(on_decoded).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -160,7 +178,7 @@ mod tests {
 
     #[test]
     fn the_key_of_a_timer_is_stable() {
-        let labels = model::Labels::empty().with("a", "\"é\n").with("b", "c");
+        let labels = model::Labels::empty().with_label("a", "\"é\n").with_label("b", "c");
         assert_eq!(
             timer_key("{}/0", &labels),
             "177a13cd0a109e8b365991566445ef0d1959e175f6721d0826e1614edd921253"

@@ -12,33 +12,34 @@ use crate::silence::{Silence, SilenceState};
 
 type Silences = Vec<Arc<Silence>>;
 
-/// The silences that had not expired when it was built.
+/// An index of the silences that had not expired when the index was built.
 #[derive(Debug, Default)]
 pub(crate) struct SilenceIndex {
     built_at: i64,
-    by_label: HashMap<String, ByValue>,
-    /// Those whose matchers all accept a missing label.
-    others: Silences,
+    by_label: HashMap<String, SilencesByValue>,
+    /// The silences that cannot be indexed, because all their matchers accept a missing label.
+    unindexed: Silences,
 }
 
-/// The silences that need a certain label.
+/// The silences that require a certain label, by the value that they require.
 #[derive(Debug, Default)]
-struct ByValue {
+struct SilencesByValue {
     exact: HashMap<String, Silences>,
-    /// By what the value must begin with, which may be nothing.
+    /// The silences by the prefix that the value must have, which may be empty.
     prefixes: HashMap<String, Silences>,
     prefix_lengths: BTreeSet<usize>,
 }
 
-/// What a label's value must be, or begin with.
+/// The exact value or the prefix that a matcher requires of a label.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Key<'a> {
     Exact(&'a str),
     Prefix(&'a str),
 }
 
-/// An alert that `matcher` matches fits one of these keys. None if it need not have the label.
-fn keys(matcher: &Matcher) -> Vec<Key<'_>> {
+/// Returns index keys such that any value that `matcher` matches fits one of them. Returns no keys
+/// if the matcher accepts a missing label.
+fn index_keys(matcher: &Matcher) -> Vec<Key<'_>> {
     match (matcher.op(), matcher.regex()) {
         _ if matcher.matches_empty() => Vec::new(),
         (MatchOp::Equal, _) => vec![Key::Exact(matcher.value())],
@@ -52,20 +53,25 @@ fn keys(matcher: &Matcher) -> Vec<Key<'_>> {
 
 impl SilenceIndex {
     fn new(silences: &[&Arc<Silence>], now: i64) -> Self {
-        let mut uses: HashMap<(&str, Key<'_>), usize> = HashMap::new();
-        for matcher in silences.iter().flat_map(|silence| silence.own_matchers()) {
-            keys(matcher).into_iter().for_each(|key| *uses.entry((matcher.name(), key)).or_default() += 1);
+        let mut key_counts: HashMap<(&str, Key<'_>), usize> = HashMap::new();
+        for matcher in silences.iter().flat_map(|silence| silence.matchers_without_tenant()) {
+            index_keys(matcher)
+                .into_iter()
+                .for_each(|key| *key_counts.entry((matcher.name(), key)).or_default() += 1);
         }
+
         let mut index = Self { built_at: now, ..Self::default() };
         for silence in silences {
-            let choices = silence.own_matchers().iter().map(|matcher| (matcher.name(), keys(matcher)));
+            let choices =
+                silence.matchers_without_tenant().iter().map(|matcher| (matcher.name(), index_keys(matcher)));
             let best = choices.filter(|(_, keys)| !keys.is_empty()).min_by_key(|(name, keys)| {
-                (keys[0] == Key::Prefix(""), keys.iter().map(|key| uses[&(*name, *key)]).max())
+                (keys[0] == Key::Prefix(""), keys.iter().map(|key| key_counts[&(*name, *key)]).max())
             });
             let Some((name, keys)) = best else {
-                index.others.push(Arc::clone(silence));
+                index.unindexed.push(Arc::clone(silence));
                 continue;
             };
+
             let by_value = index.by_label.entry(name.to_owned()).or_default();
             for key in keys {
                 let list = match key {
@@ -81,10 +87,11 @@ impl SilenceIndex {
         index
     }
 
-    /// The silences that may match `labels`.
-    fn candidates<'a>(&'a self, labels: &'a Labels) -> impl Iterator<Item = &'a Arc<Silence>> {
-        let known = labels.iter().filter_map(|(name, value)| Some((self.by_label.get(name)?, value)));
-        let lists = known.flat_map(|(by_value, value)| {
+    /// Returns the silences that may match `labels`.
+    fn candidate_silences<'a>(&'a self, labels: &'a Labels) -> impl Iterator<Item = &'a Arc<Silence>> {
+        let indexed_labels =
+            labels.iter().filter_map(|(name, value)| Some((self.by_label.get(name)?, value)));
+        let lists = indexed_labels.flat_map(|(by_value, value)| {
             let prefixes =
                 by_value.prefix_lengths.range(..=value.len()).filter_map(|length| value.get(..*length));
             by_value
@@ -93,21 +100,22 @@ impl SilenceIndex {
                 .into_iter()
                 .chain(prefixes.filter_map(|prefix| by_value.prefixes.get(prefix)))
         });
-        lists.flatten().chain(&self.others)
+        lists.flatten().chain(&self.unindexed)
     }
 
-    /// The silences that [mute](Silence::mutes) an alert at `now`.
-    pub(crate) fn muting<'a>(
+    /// Returns the silences that [mute](Silence::mutes_alert) an alert at `now`.
+    pub(crate) fn muting_silences<'a>(
         &'a self,
         labels: &'a Labels,
         owner: Option<&'a str>,
         now: i64,
     ) -> impl Iterator<Item = &'a Arc<Silence>> {
-        self.candidates(labels).filter(move |silence| silence.mutes(labels, owner, now))
+        self.candidate_silences(labels).filter(move |silence| silence.mutes_alert(labels, owner, now))
     }
 }
 
-/// The index, once it was needed. It follows from the silences, so it makes no difference between two states.
+/// A silence index that is built on first use. It is derived from the silences, so it is ignored
+/// when states are compared.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LazySilenceIndex(Option<Arc<SilenceIndex>>);
 
@@ -124,11 +132,14 @@ impl LazySilenceIndex {
 }
 
 impl State {
-    /// The index of the silences, valid from `now` on.
+    /// Returns an index of the silences that is valid from `now` on, building it if necessary.
     pub(crate) fn silence_index(&mut self, now: i64) -> Arc<SilenceIndex> {
         self.index.0.take_if(|index| index.built_at > now);
         Arc::clone(self.index.0.get_or_insert_with(|| {
-            let live = self.silences.values().filter(|silence| silence.span(now) != SilenceState::Expired);
+            let live = self
+                .silences
+                .values()
+                .filter(|silence| silence.state_ignoring_schedule(now) != SilenceState::Expired);
             Arc::new(SilenceIndex::new(&live.collect::<Vec<_>>(), now))
         }))
     }
@@ -138,18 +149,19 @@ impl State {
 mod tests {
     use super::*;
     use crate::matcher::parse_matchers;
-    use crate::state::tests::{START, maintenance};
+    use crate::state::tests::{START, maintenance_silence};
 
-    fn index(matchers: impl Iterator<Item = String>) -> (Silences, SilenceIndex) {
-        let silence =
-            |id: String| Arc::new(Silence { matchers: parse_matchers(&id).unwrap(), id, ..maintenance() });
+    fn build_index(matchers: impl Iterator<Item = String>) -> (Silences, SilenceIndex) {
+        let silence = |id: String| {
+            Arc::new(Silence { matchers: parse_matchers(&id).unwrap(), id, ..maintenance_silence() })
+        };
         let silences: Silences = matchers.map(silence).collect();
         let index = SilenceIndex::new(&silences.iter().collect::<Vec<_>>(), START);
         (silences, index)
     }
 
     #[test]
-    fn it_finds_what_trying_every_silence_finds() {
+    fn index_finds_the_same_silences_as_a_full_scan() {
         let values =
             ["", "x", "xy", "X", "é", "x|xy", "x|", "x.*", "xy.+", ".*y", ".+", ".*", "(?i)x.*", "[xé]y?"];
         let matchers = |name: &'static str| {
@@ -157,31 +169,32 @@ mod tests {
             ops.flat_map(move |op| values.map(|value| format!("{name}{op}\"{value}\"")))
         };
         let (silences, index) =
-            index(matchers("a").flat_map(|a| matchers("b").map(move |b| format!("{a},{b}"))));
+            build_index(matchers("a").flat_map(|a| matchers("b").map(move |b| format!("{a},{b}"))));
+
         let values = ["", "x", "xy", "xyz", "Xy", "é", "éy"];
         for (a, b) in values.iter().flat_map(|a| values.map(|b| (*a, b))) {
             let labels = Labels::from_pairs([("a", a), ("b", b)]).unwrap();
-            let all: BTreeSet<_> =
-                silences.iter().filter(|s| s.mutes(&labels, None, START)).map(|s| &s.id).collect();
-            assert!(!all.is_empty());
+            let expected: BTreeSet<_> =
+                silences.iter().filter(|s| s.mutes_alert(&labels, None, START)).map(|s| &s.id).collect();
+            assert!(!expected.is_empty());
             assert_eq!(
-                index.muting(&labels, None, START).map(|s| &s.id).collect::<BTreeSet<_>>(),
-                all,
+                index.muting_silences(&labels, None, START).map(|s| &s.id).collect::<BTreeSet<_>>(),
+                expected,
                 "{labels:?}"
             );
         }
     }
 
     #[test]
-    fn an_alert_meets_only_the_silences_of_its_values() {
-        let (_, index) = index((0..3000).map(|i| match i % 3 {
+    fn only_silences_with_matching_values_are_candidates() {
+        let (_, index) = build_index((0..3000).map(|i| match i % 3 {
             0 => format!("alertname=Down,instance=h{i}"),
             1 => format!("alertname=Down,instance=~\"h{i}|g{i}\""),
             _ => format!("alertname=Down,instance=~\"h{i}:.*\""),
         }));
         for (instance, count) in [("h3", 1), ("g4", 1), ("h5:9100", 1), ("other", 0)] {
             let labels = Labels::from_pairs([("alertname", "Down"), ("instance", instance)]).unwrap();
-            assert_eq!(index.candidates(&labels).count(), count, "{instance}");
+            assert_eq!(index.candidate_silences(&labels).count(), count, "{instance}");
         }
     }
 }

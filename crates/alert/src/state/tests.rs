@@ -7,20 +7,20 @@ mod region_silences;
 use std::path::Path;
 
 use super::*;
-use crate::alert::{Expiry, MAX_ANNOTATION, MAX_ANNOTATIONS};
+use crate::alert::{Expiry, MAX_ANNOTATION_BYTES, MAX_TOTAL_ANNOTATION_BYTES};
 use crate::config::Extras;
 use crate::matcher::parse_matchers;
 
 const MINUTE: i64 = 60_000;
-/// Some afternoon.
+/// The start time of the tests: 17:55 UTC, in ms.
 pub(super) const START: i64 = 1_766_080_500_000;
 
-/// A state that is driven minute by minute.
-struct Bench {
+/// A test harness that drives a `State` minute by minute.
+struct Harness {
     config: Config,
     state: State,
     /// The notifications in flight.
-    sent: Vec<Notification>,
+    in_flight: Vec<Notification>,
 }
 
 const CONFIG: &str = "
@@ -50,19 +50,19 @@ time_intervals:
   time_intervals: [{times: [{start_time: '08:00', end_time: '20:00'}]}]
 ";
 
-fn bench() -> Bench {
+fn new_harness() -> Harness {
     let config = Config::parse(CONFIG, Path::new("")).unwrap();
-    Bench { config, state: State::default(), sent: Vec::new() }
+    Harness { config, state: State::default(), in_flight: Vec::new() }
 }
 
-fn alert(text: &str, minute: i64, ends: i64) -> Alert {
+fn test_alert(text: &str, start_minute: i64, end_minute: i64) -> Alert {
     let pairs = text.split(' ').map(|pair| pair.split_once('=').unwrap());
     Alert {
         labels: Labels::from_pairs(pairs).unwrap(),
         annotations: Labels::empty(),
-        starts_at: START + minute * MINUTE,
-        ends_at: START + ends * MINUTE,
-        updated_at: START + minute * MINUTE,
+        starts_at: START + start_minute * MINUTE,
+        ends_at: START + end_minute * MINUTE,
+        updated_at: START + start_minute * MINUTE,
         timeout: false,
         expiry: Expiry::Unknown,
         owner: None,
@@ -71,135 +71,147 @@ fn alert(text: &str, minute: i64, ends: i64) -> Alert {
     }
 }
 
-impl Bench {
-    fn fire(&mut self, minute: i64, texts: &[&str]) {
-        let alerts = texts.iter().map(|text| alert(text, minute, minute + 1000)).collect();
-        self.state.take(&self.config, alerts, START + minute * MINUTE);
+impl Harness {
+    fn fire_alerts(&mut self, minute: i64, label_sets: &[&str]) {
+        let alerts = label_sets.iter().map(|text| test_alert(text, minute, minute + 1000)).collect();
+        self.state.insert_alerts(&self.config, alerts, START + minute * MINUTE);
     }
 
-    fn resolve(&mut self, minute: i64, text: &str, began: i64) {
-        let alert = Alert { updated_at: START + minute * MINUTE, ..alert(text, began, minute) };
-        self.state.take(&self.config, vec![alert], START + minute * MINUTE);
+    fn resolve_alert(&mut self, minute: i64, text: &str, start_minute: i64) {
+        let alert = Alert { updated_at: START + minute * MINUTE, ..test_alert(text, start_minute, minute) };
+        self.state.insert_alerts(&self.config, vec![alert], START + minute * MINUTE);
     }
 
-    /// The notifications of a minute: receiver, firing and resolved alerts, and reason.
-    fn flush(&mut self, minute: i64) -> Vec<String> {
+    /// Flushes at `minute`, and describes each notification by its receiver, its numbers of firing
+    /// and resolved alerts, and its reason.
+    fn flush_at(&mut self, minute: i64) -> Vec<String> {
         let now = START + minute * MINUTE;
-        let sent = self.state.flush(&self.config, now);
-        let shown = sent.iter().map(|n| {
+        let sent = self.state.flush_due_groups(&self.config, now);
+        let descriptions = sent.iter().map(|n| {
             let resolved = n.alerts.iter().filter(|alert| alert.is_resolved(now)).count();
             format!("{} {}+{resolved} {}", n.key.receiver, n.alerts.len() - resolved, n.reason.as_str())
         });
-        let shown = shown.collect();
-        self.sent.extend(sent);
-        shown
+        let descriptions = descriptions.collect();
+        self.in_flight.extend(sent);
+        descriptions
     }
 
-    fn outcome(&mut self, delivered: bool) {
-        for notification in self.sent.drain(..) {
-            self.state.finish(&notification, delivered);
+    fn finish_all(&mut self, delivered: bool) {
+        for notification in self.in_flight.drain(..) {
+            self.state.finish_notification(&notification, delivered);
         }
     }
 }
 
 #[test]
-fn many_alerts_are_one_notification() {
-    let mut bench = bench();
+fn many_alerts_are_grouped_into_one_notification() {
+    let mut harness = new_harness();
     let texts: Vec<String> = (0..1000).map(|i| format!("alertname=A i={i}")).collect();
-    bench.fire(0, &texts.iter().map(String::as_str).collect::<Vec<_>>());
-    assert_eq!(bench.flush(0), Vec::<String>::new(), "it waits for more");
-    assert_eq!(bench.flush(1), ["slack 1000+0 first notification"]);
-    assert_eq!(bench.state.intents.len(), 1);
-    bench.outcome(true);
-    assert!(bench.state.intents.is_empty());
-    assert_eq!(bench.flush(6), Vec::<String>::new(), "nothing is new");
-    bench.fire(7, &["alertname=A i=new"]);
-    assert_eq!(bench.flush(10), Vec::<String>::new(), "not before its interval is over");
-    assert_eq!(bench.flush(11), ["slack 1001+0 new alerts added"]);
-    bench.outcome(true);
-    assert_eq!(bench.flush(66), Vec::<String>::new());
-    assert_eq!(bench.flush(72), ["slack 1001+0 repeat interval elapsed"]);
+    harness.fire_alerts(0, &texts.iter().map(String::as_str).collect::<Vec<_>>());
+
+    assert_eq!(harness.flush_at(0), Vec::<String>::new(), "group_wait has not elapsed");
+    assert_eq!(harness.flush_at(1), ["slack 1000+0 first notification"]);
+    assert_eq!(harness.state.intents.len(), 1);
+    harness.finish_all(true);
+    assert!(harness.state.intents.is_empty());
+    assert_eq!(harness.flush_at(6), Vec::<String>::new(), "nothing is new");
+
+    harness.fire_alerts(7, &["alertname=A i=new"]);
+    assert_eq!(harness.flush_at(10), Vec::<String>::new(), "group_interval has not elapsed");
+    assert_eq!(harness.flush_at(11), ["slack 1001+0 new alerts added"]);
+    harness.finish_all(true);
+
+    assert_eq!(harness.flush_at(66), Vec::<String>::new());
+    assert_eq!(harness.flush_at(72), ["slack 1001+0 repeat interval elapsed"]);
 }
 
 #[test]
 fn resolved_alerts_are_notified_with_send_resolved() {
-    let mut bench = bench();
-    bench.fire(0, &["alertname=A severity=critical"]);
-    assert_eq!(bench.flush(1), ["pager 1+0 first notification"]);
-    bench.outcome(true);
-    bench.resolve(3, "alertname=A severity=critical", 0);
-    assert_eq!(bench.flush(6), ["pager 0+1 all alerts resolved"]);
-    assert_eq!(bench.state.groups.len(), 1, "until it is delivered");
-    bench.outcome(true);
-    assert!(bench.state.groups.is_empty());
+    let mut harness = new_harness();
+    harness.fire_alerts(0, &["alertname=A severity=critical"]);
+    assert_eq!(harness.flush_at(1), ["pager 1+0 first notification"]);
+    harness.finish_all(true);
+
+    harness.resolve_alert(3, "alertname=A severity=critical", 0);
+    assert_eq!(harness.flush_at(6), ["pager 0+1 all alerts resolved"]);
+    assert_eq!(harness.state.groups.len(), 1, "the group is kept until the delivery");
+    harness.finish_all(true);
+    assert!(harness.state.groups.is_empty());
+
     // Slack gets no resolved notification, but the log records one.
-    bench.fire(10, &["alertname=B"]);
-    bench.flush(11);
-    bench.outcome(true);
-    bench.resolve(12, "alertname=B", 10);
-    assert_eq!(bench.flush(16), Vec::<String>::new());
-    assert!(bench.state.groups.is_empty());
-    bench.fire(20, &["alertname=B"]);
-    assert_eq!(bench.flush(21), ["slack 1+0 first notification"]);
+    harness.fire_alerts(10, &["alertname=B"]);
+    harness.flush_at(11);
+    harness.finish_all(true);
+    harness.resolve_alert(12, "alertname=B", 10);
+    assert_eq!(harness.flush_at(16), Vec::<String>::new());
+    assert!(harness.state.groups.is_empty());
+
+    harness.fire_alerts(20, &["alertname=B"]);
+    assert_eq!(harness.flush_at(21), ["slack 1+0 first notification"]);
 }
 
 #[test]
 fn a_failed_notification_is_retried_at_the_next_flush() {
-    let mut bench = bench();
-    bench.fire(0, &["alertname=A severity=critical"]);
-    bench.flush(1);
-    bench.outcome(false);
-    assert_eq!(bench.flush(6), ["pager 1+0 first notification"]);
-    bench.outcome(true);
-    bench.resolve(7, "alertname=A severity=critical", 0);
-    assert_eq!(bench.flush(11).len(), 1);
-    bench.outcome(false);
-    assert_eq!(bench.flush(16), ["pager 0+1 all alerts resolved"], "the resolved alert is kept");
+    let mut harness = new_harness();
+    harness.fire_alerts(0, &["alertname=A severity=critical"]);
+    harness.flush_at(1);
+    harness.finish_all(false);
+    assert_eq!(harness.flush_at(6), ["pager 1+0 first notification"]);
+    harness.finish_all(true);
+
+    harness.resolve_alert(7, "alertname=A severity=critical", 0);
+    assert_eq!(harness.flush_at(11).len(), 1);
+    harness.finish_all(false);
+    assert_eq!(harness.flush_at(16), ["pager 0+1 all alerts resolved"], "the resolved alert is kept");
 }
 
 #[test]
 fn a_notification_in_flight_is_not_duplicated() {
-    let mut bench = bench();
-    bench.fire(0, &["alertname=A"]);
-    assert_eq!(bench.flush(1).len(), 1);
+    let mut harness = new_harness();
+    harness.fire_alerts(0, &["alertname=A"]);
+    assert_eq!(harness.flush_at(1).len(), 1);
+
     // As after a takeover or a reload: the groups are rebuilt, and the intent is restored.
-    bench.state.reroute(&bench.config, START + 2 * MINUTE);
-    assert_eq!(bench.flush(2), Vec::<String>::new());
-    bench.outcome(true);
-    assert_eq!(bench.flush(7), Vec::<String>::new());
-    // Without an outcome, it is retried after its deadline.
-    let mut lost = self::bench();
-    lost.fire(0, &["alertname=A"]);
-    lost.flush(1);
-    lost.sent.clear();
-    assert_eq!(lost.flush(6), ["slack 1+0 first notification"]);
+    harness.state.reroute_alerts(&harness.config, START + 2 * MINUTE);
+    assert_eq!(harness.flush_at(2), Vec::<String>::new());
+    harness.finish_all(true);
+    assert_eq!(harness.flush_at(7), Vec::<String>::new());
+
+    // A notification without an outcome is retried after its deadline.
+    let mut lost = new_harness();
+    lost.fire_alerts(0, &["alertname=A"]);
+    lost.flush_at(1);
+    lost.in_flight.clear();
+    assert_eq!(lost.flush_at(6), ["slack 1+0 first notification"]);
 }
 
-/// The state that another node would restore from the records of `bench`.
-fn successor(bench: &mut Bench, records: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> State {
-    for (key, value) in bench.state.changes() {
+/// Applies the pending changes to `records`, and returns the state that the next lease holder would
+/// restore from them.
+fn persist_and_restore(harness: &mut Harness, records: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> State {
+    for (key, value) in harness.state.take_changes() {
         match value {
             Some(value) => records.insert(key, value),
             None => records.remove(&key),
         };
     }
-    let (state, errors) = State::remembered(records.clone());
+    let (state, errors) = State::from_records(records.clone());
     assert!(errors.is_empty(), "{errors:?}");
     state
 }
 
 #[test]
 fn the_whole_state_is_persisted() {
-    let (mut bench, mut records) = (bench(), BTreeMap::new());
-    bench.fire(0, &["alertname=A i=1", "alertname=A i=2", "alertname=B severity=critical ü=\"\n"]);
-    assert_eq!(bench.flush(1).len(), 2);
-    let again = successor(&mut bench, &mut records);
-    assert_eq!((&*again.intents, &*again.timers), (&*bench.state.intents, &*bench.state.timers));
-    bench.outcome(true);
-    bench.state.note(Delivery {
+    let (mut harness, mut records) = (new_harness(), BTreeMap::new());
+    harness.fire_alerts(0, &["alertname=A i=1", "alertname=A i=2", "alertname=B severity=critical ü=\"\n"]);
+    assert_eq!(harness.flush_at(1).len(), 2);
+    let restored = persist_and_restore(&mut harness, &mut records);
+    assert_eq!((&*restored.intents, &*restored.timers), (&*harness.state.intents, &*harness.state.timers));
+
+    harness.finish_all(true);
+    harness.state.record_delivery(Delivery {
         tenants: BTreeMap::new(),
         at: START,
-        key: bench.state.log.keys().next().unwrap().clone(),
+        key: harness.state.log.keys().next().unwrap().clone(),
         reason: NotifyReason::First,
         labels: Labels::empty(),
         firing: 2,
@@ -208,83 +220,99 @@ fn the_whole_state_is_persisted() {
         error: "é".repeat(1000),
         instead_of: String::new(),
     });
-    let silence = parse_matchers("a=\"1\",b!=\"\\\"\",c=~\"x|y\",d!~\"z\"").unwrap();
-    bench.state.set_silence(Silence { matchers: silence, ..maintenance() }, "id", START).unwrap();
-    let mut next = successor(&mut bench, &mut records);
-    assert_eq!(next.journal.values().next().unwrap().error.len(), 1000);
-    assert!(next.changes().is_empty());
-    // It differs only in the groups, which follow from the rest.
-    next.take_over(&bench.config, START + 2 * MINUTE);
-    assert_eq!(next.groups.keys().collect::<Vec<_>>(), bench.state.groups.keys().collect::<Vec<_>>());
-    next.groups.clone_from(&bench.state.groups);
-    next.changes();
-    assert_eq!(next, bench.state);
+
+    let matchers = parse_matchers("a=\"1\",b!=\"\\\"\",c=~\"x|y\",d!~\"z\"").unwrap();
+    harness.state.set_silence(Silence { matchers, ..maintenance_silence() }, "id", START).unwrap();
+    let mut successor = persist_and_restore(&mut harness, &mut records);
+    assert_eq!(successor.journal.values().next().unwrap().error.len(), 1000);
+    assert!(successor.take_changes().is_empty());
+
+    // The restored state differs only in the groups, which are derived from the rest.
+    successor.resume_after_takeover(&harness.config, START + 2 * MINUTE);
+    assert_eq!(successor.groups.keys().collect::<Vec<_>>(), harness.state.groups.keys().collect::<Vec<_>>());
+    successor.groups.clone_from(&harness.state.groups);
+    successor.take_changes();
+    assert_eq!(successor, harness.state);
+
     // Deletions are persisted too.
-    bench.state.clean(START + 9000 * MINUTE);
-    bench.resolve(3, "alertname=A i=1", 0);
-    assert_eq!(successor(&mut bench, &mut records).silences.len(), 0);
+    harness.state.collect_garbage(START + 9000 * MINUTE);
+    harness.resolve_alert(3, "alertname=A i=1", 0);
+    assert_eq!(persist_and_restore(&mut harness, &mut records).silences.len(), 0);
 }
 
 #[test]
 fn a_takeover_neither_repeats_nor_loses_notifications() {
-    let (mut bench, mut records) = (bench(), BTreeMap::new());
-    bench.fire(0, &["alertname=A severity=critical", "alertname=B severity=critical", "alertname=C"]);
-    bench.flush(1);
-    // The outcome of one is known, that of the others is not.
-    let pager = bench.sent.iter().position(|sent| sent.key.receiver == "pager").unwrap();
-    let sent = bench.sent.remove(pager);
-    bench.state.finish(&sent, true);
-    let since = bench.sent[0].since;
+    let (mut harness, mut records) = (new_harness(), BTreeMap::new());
+    harness
+        .fire_alerts(0, &["alertname=A severity=critical", "alertname=B severity=critical", "alertname=C"]);
+    harness.flush_at(1);
+
+    // One notification has a known outcome, and the others do not.
+    let pager = harness.in_flight.iter().position(|sent| sent.key.receiver == "pager").unwrap();
+    let sent = harness.in_flight.remove(pager);
+    harness.state.finish_notification(&sent, true);
+    let since = harness.in_flight[0].since;
+
     let extras = Extras { no_duplicate: BTreeSet::from(["slack".to_owned()]), ..Extras::default() };
-    bench.config = bench.config.clone().with(extras).unwrap();
-    bench.state = successor(&mut bench, &mut records);
-    bench.sent.clear();
-    bench.state.take_over(&bench.config, START + 2 * MINUTE);
-    // It is resent at once, with the same idempotency key.
-    assert_eq!(bench.flush(2), ["pager 1+0 first notification"]);
-    assert_eq!(bench.sent[0].since, since);
-    bench.outcome(true);
-    assert_eq!(bench.flush(7), Vec::<String>::new());
-    assert_eq!(bench.state.log.len(), 3, "a no_duplicate receiver counts as notified");
+    harness.config = harness.config.clone().with_extras(extras).unwrap();
+    harness.state = persist_and_restore(&mut harness, &mut records);
+    harness.in_flight.clear();
+    harness.state.resume_after_takeover(&harness.config, START + 2 * MINUTE);
+
+    // The unfinished notification is resent at once, with the same idempotency key.
+    assert_eq!(harness.flush_at(2), ["pager 1+0 first notification"]);
+    assert_eq!(harness.in_flight[0].since, since);
+    harness.finish_all(true);
+    assert_eq!(harness.flush_at(7), Vec::<String>::new());
+    assert_eq!(harness.state.log.len(), 3, "a no_duplicate receiver counts as notified");
 }
 
 #[test]
 fn alerts_survive_a_period_without_a_lease_holder() {
-    let (mut bench, mut records) = (bench(), BTreeMap::new());
+    let (mut harness, mut records) = (new_harness(), BTreeMap::new());
     let alerts = vec![
         // Renewed every minute, valid for four.
-        Alert { updated_at: START + 10 * MINUTE, ..alert("alertname=A severity=critical", 0, 14) },
-        Alert { updated_at: START + 9 * MINUTE, ..alert("alertname=B severity=critical", 0, 9) },
+        Alert { updated_at: START + 10 * MINUTE, ..test_alert("alertname=A severity=critical", 0, 14) },
+        Alert { updated_at: START + 9 * MINUTE, ..test_alert("alertname=B severity=critical", 0, 9) },
     ];
-    bench.state.take(&bench.config, alerts, START + 10 * MINUTE);
-    bench.state = successor(&mut bench, &mut records);
-    bench.state.take_over(&bench.config, START + 60 * MINUTE);
-    assert_eq!(bench.flush(61), ["pager 1+0 first notification"], "A; nobody knew of B");
-    bench.outcome(true);
-    assert_eq!(bench.flush(66), ["pager 0+1 all alerts resolved"], "nobody renews it any more");
+    harness.state.insert_alerts(&harness.config, alerts, START + 10 * MINUTE);
+
+    harness.state = persist_and_restore(&mut harness, &mut records);
+    harness.state.resume_after_takeover(&harness.config, START + 60 * MINUTE);
+    assert_eq!(
+        harness.flush_at(61),
+        ["pager 1+0 first notification"],
+        "only A: B resolved before it was notified"
+    );
+    harness.finish_all(true);
+    assert_eq!(harness.flush_at(66), ["pager 0+1 all alerts resolved"], "A is no longer resent");
 }
 
 #[test]
-fn alerts_that_resolve_before_their_first_notification() {
-    let mut bench = bench();
-    bench.fire(0, &["alertname=A severity=critical i=1", "alertname=A severity=critical i=2"]);
-    bench.resolve(1, "alertname=A severity=critical i=1", 0);
-    assert_eq!(bench.flush(1), ["pager 1+1 first notification"], "it is notified with the others");
-    let mut alone = self::bench();
-    alone.fire(0, &["alertname=A severity=critical"]);
-    alone.resolve(1, "alertname=A severity=critical", 0);
-    assert_eq!(alone.flush(1), Vec::<String>::new());
+fn alert_resolved_before_first_flush_is_sent_only_with_firing_alerts() {
+    let mut harness = new_harness();
+    harness.fire_alerts(0, &["alertname=A severity=critical i=1", "alertname=A severity=critical i=2"]);
+    harness.resolve_alert(1, "alertname=A severity=critical i=1", 0);
+    assert_eq!(
+        harness.flush_at(1),
+        ["pager 1+1 first notification"],
+        "the resolved alert is sent with the firing one"
+    );
+    let mut alone = new_harness();
+    alone.fire_alerts(0, &["alertname=A severity=critical"]);
+    alone.resolve_alert(1, "alertname=A severity=critical", 0);
+    assert_eq!(alone.flush_at(1), Vec::<String>::new());
 }
 
 #[test]
 fn old_alerts_skip_group_wait() {
-    let mut bench = bench();
-    let old = alert("alertname=A", -10, 1000);
-    bench.state.take(&bench.config, vec![old], START);
-    assert_eq!(bench.flush(0), ["slack 1+0 first notification"]);
+    let mut harness = new_harness();
+    let old = test_alert("alertname=A", -10, 1000);
+    harness.state.insert_alerts(&harness.config, vec![old], START);
+    assert_eq!(harness.flush_at(0), ["slack 1+0 first notification"]);
 }
 
-pub(crate) fn maintenance() -> Silence {
+pub(crate) fn maintenance_silence() -> Silence {
     Silence {
         tenant: None,
         id: String::new(),
@@ -300,147 +328,166 @@ pub(crate) fn maintenance() -> Silence {
 }
 
 #[test]
-fn silences_mute_and_leave_no_trace() {
-    let mut bench = bench();
-    let silence = maintenance();
-    let id = bench.state.set_silence(silence.clone(), "id-1", START).unwrap();
-    bench.fire(0, &["alertname=A i=1", "alertname=A i=3"]);
-    let suppressed = bench.state.suppressed(&bench.config, &alert("alertname=A i=1", 0, 1), START);
+fn silences_mute_alerts_until_they_are_replaced() {
+    let mut harness = new_harness();
+    let silence = maintenance_silence();
+    let id = harness.state.set_silence(silence.clone(), "id-1", START).unwrap();
+    harness.fire_alerts(0, &["alertname=A i=1", "alertname=A i=3"]);
+
+    let suppressed =
+        harness.state.suppression_of(&harness.config, &test_alert("alertname=A i=1", 0, 1), START);
     assert_eq!(suppressed.silenced_by, ["id-1"]);
-    assert_eq!(bench.flush(1), ["slack 1+0 first notification"]);
-    bench.outcome(true);
-    // Longer: the same silence. Other matchers: a new one, the old one ends.
+    assert_eq!(harness.flush_at(1), ["slack 1+0 first notification"]);
+    harness.finish_all(true);
+
+    // Extending a silence keeps its ID. Changing its matchers expires it and creates a new one.
     let longer = Silence { id: id.clone(), ends_at: START + 60 * MINUTE, ..silence.clone() };
-    assert_eq!(bench.state.set_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
+    assert_eq!(harness.state.set_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
     let other = Silence { id, matchers: parse_matchers("a=b").unwrap(), ..silence.clone() };
-    assert_eq!(bench.state.set_silence(other, "id-2", START + MINUTE).unwrap(), "id-2");
-    assert_eq!(bench.state.silences["id-1"].state(START + MINUTE), SilenceState::Expired);
-    assert_eq!(bench.flush(6), ["slack 2+0 new alerts added"]);
+    assert_eq!(harness.state.set_silence(other, "id-2", START + MINUTE).unwrap(), "id-2");
+    assert_eq!(harness.state.silences["id-1"].state(START + MINUTE), SilenceState::Expired);
+    assert_eq!(harness.flush_at(6), ["slack 2+0 new alerts added"]);
+
     let empty = Silence { matchers: parse_matchers("a=~\".*\"").unwrap(), ..silence };
-    let error = bench.state.set_silence(empty, "id-3", START).unwrap_err();
+    let error = harness.state.set_silence(empty, "id-3", START).unwrap_err();
     assert_eq!(error, "invalid silence: matcher set 0: at least one matcher must not match the empty string");
 }
 
 #[test]
-fn silences_recur() {
-    let mut bench = bench();
+fn scheduled_silences_mute_only_within_their_intervals() {
+    let mut harness = new_harness();
     // START is at 17:55.
     let evening = r#"[{"times": [{"start_time": "18:00", "end_time": "19:00"}]}]"#;
     let schedule = Some(crate::Schedule::parse(evening).unwrap());
-    let silence = Silence { ends_at: START + 9000 * MINUTE, schedule, ..maintenance() };
-    let id = bench.state.set_silence(silence.clone(), "id-1", START).unwrap();
-    bench.fire(0, &["alertname=A"]);
+    let silence = Silence { ends_at: START + 9000 * MINUTE, schedule, ..maintenance_silence() };
+    let id = harness.state.set_silence(silence.clone(), "id-1", START).unwrap();
+    harness.fire_alerts(0, &["alertname=A"]);
+
     let day = 24 * 60;
     for (minute, muted) in [(0, false), (5, true), (64, true), (65, false), (day + 5, true), (day, false)] {
-        let alert = alert("alertname=A", 0, 1);
-        let by = bench.state.suppressed(&bench.config, &alert, START + minute * MINUTE).silenced_by;
-        assert_eq!(!by.is_empty(), muted, "{minute}");
+        let alert = test_alert("alertname=A", 0, 1);
+        let silenced_by =
+            harness.state.suppression_of(&harness.config, &alert, START + minute * MINUTE).silenced_by;
+        assert_eq!(!silenced_by.is_empty(), muted, "{minute}");
     }
+
     // An update without a schedule keeps the existing one.
     let longer = Silence { id: id.clone(), schedule: None, ends_at: START + 9999 * MINUTE, ..silence };
-    assert_eq!(bench.state.set_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
-    assert!(bench.state.silences[&id].schedule.is_some());
-    assert!(bench.state.expire_silence(&id, START + 2 * MINUTE));
-    assert_eq!(bench.state.silences[&id].state(START + 3 * MINUTE), SilenceState::Expired);
+    assert_eq!(harness.state.set_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
+    assert!(harness.state.silences[&id].schedule.is_some());
+    assert!(harness.state.expire_silence(&id, START + 2 * MINUTE));
+    assert_eq!(harness.state.silences[&id].state(START + 3 * MINUTE), SilenceState::Expired);
 }
 
 #[test]
 fn a_source_alert_inhibits_its_targets() {
-    let mut bench = bench();
-    bench.fire(
+    let mut harness = new_harness();
+    harness.fire_alerts(
         0,
         &["alertname=Outage zone=a", "alertname=Slow zone=a", "alertname=Slow zone=b", "alertname=Bare"],
     );
-    assert_eq!(bench.flush(1), ["slack 1+0 first notification"; 3]);
-    bench.outcome(true);
-    // Labels that both lack are equal.
-    bench.fire(2, &["alertname=Outage", "alertname=Bare i=1"]);
-    let bare = alert("alertname=Bare i=1", 0, 1);
-    let suppressed = bench.state.suppressed(&bench.config, &bare, START + 2 * MINUTE);
+    assert_eq!(harness.flush_at(1), ["slack 1+0 first notification"; 3]);
+    harness.finish_all(true);
+
+    // A label that both alerts lack counts as equal.
+    harness.fire_alerts(2, &["alertname=Outage", "alertname=Bare i=1"]);
+    let bare = test_alert("alertname=Bare i=1", 0, 1);
+    let suppressed = harness.state.suppression_of(&harness.config, &bare, START + 2 * MINUTE);
     assert_eq!(suppressed.inhibited_by.len(), 1);
 }
 
 #[test]
 fn time_intervals_mute_routes() {
-    let mut bench = bench();
-    bench.fire(0, &["alertname=A team=night"]);
-    assert_eq!(bench.flush(1), Vec::<String>::new());
-    assert_eq!(bench.state.groups.values().next().unwrap().muted_by, ["day"]);
-    // 17:55 and three hours more.
-    assert_eq!(bench.flush(181), ["slack 1+0 first notification"]);
+    let mut harness = new_harness();
+    harness.fire_alerts(0, &["alertname=A team=night"]);
+    assert_eq!(harness.flush_at(1), Vec::<String>::new());
+    assert_eq!(harness.state.groups.values().next().unwrap().muted_by, ["day"]);
+    // Three hours after 17:55, the interval `day` has ended.
+    assert_eq!(harness.flush_at(181), ["slack 1+0 first notification"]);
 }
 
 #[test]
 fn long_annotations_are_truncated_and_old_state_expires() {
-    let mut bench = bench();
+    let mut harness = new_harness();
     let annotations = Labels::from_pairs([("a", "é".repeat(500_000))]).unwrap();
-    let long = Alert { annotations, ..alert("alertname=A", 0, 5) };
-    bench.state.take(&bench.config, vec![long], START);
-    let text = bench.state.alerts.values().next().unwrap().annotations.get("a").unwrap().to_owned();
+    let long = Alert { annotations, ..test_alert("alertname=A", 0, 5) };
+    harness.state.insert_alerts(&harness.config, vec![long], START);
+    let text = harness.state.alerts.values().next().unwrap().annotations.get("a").unwrap().to_owned();
     assert!(
-        text.len() < MAX_ANNOTATION + 100
+        text.len() < MAX_ANNOTATION_BYTES + 100
             && text.ends_with("(cut: it has 1000000 bytes, the limit is 65536)")
     );
-    let cut = bench.state.alerts.values().next().unwrap();
-    assert_eq!(&cut.clone().bounded(), cut, "the lease holder does not cut again what a node has cut");
+
+    let truncated = harness.state.alerts.values().next().unwrap();
+    assert_eq!(
+        &truncated.clone().with_truncated_annotations(),
+        truncated,
+        "an annotation is not truncated a second time"
+    );
+
     let annotations = Labels::from_pairs((0..1000).map(|i| (format!("a{i}"), "x".repeat(5000)))).unwrap();
-    let many = Alert { annotations, ..alert("alertname=A", 0, 5) };
-    bench.state.take(&bench.config, vec![many], START);
-    let left = &bench.state.alerts.values().next().unwrap().annotations;
-    assert!(left.as_bytes().len() < MAX_ANNOTATIONS + 2000 && left.len() > 40, "{}", left.len());
-    bench.flush(1);
-    bench.outcome(true);
-    bench.flush(6);
-    bench.state.clean(START + 40 * MINUTE);
-    assert!(bench.state.alerts.is_empty());
-    bench.state.clean(START + 200 * MINUTE);
-    assert!(bench.state.log.is_empty());
+    let many = Alert { annotations, ..test_alert("alertname=A", 0, 5) };
+    harness.state.insert_alerts(&harness.config, vec![many], START);
+    let kept = &harness.state.alerts.values().next().unwrap().annotations;
+    assert!(kept.as_bytes().len() < MAX_TOTAL_ANNOTATION_BYTES + 2000 && kept.len() > 40, "{}", kept.len());
+
+    harness.flush_at(1);
+    harness.finish_all(true);
+    harness.flush_at(6);
+    harness.state.collect_garbage(START + 40 * MINUTE);
+    assert!(harness.state.alerts.is_empty());
+    harness.state.collect_garbage(START + 200 * MINUTE);
+    assert!(harness.state.log.is_empty());
 }
 
 #[test]
-fn a_clock_that_was_ahead_delays_nothing() {
-    let mut bench = bench();
+fn clock_rewind_does_not_delay_notifications() {
+    let mut harness = new_harness();
     let ahead = 40 * 24 * 60;
     // One alert is older, one was notified while the clock was ahead, and one started then.
-    bench.fire(0, &["alertname=A"]);
-    bench.fire(ahead, &["alertname=A", "alertname=B"]);
-    assert_eq!(bench.flush(ahead), ["slack 1+0 first notification"]);
-    bench.outcome(true);
-    assert_eq!(bench.flush(ahead + 1), ["slack 1+0 first notification"]);
+    harness.fire_alerts(0, &["alertname=A"]);
+    harness.fire_alerts(ahead, &["alertname=A", "alertname=B"]);
+    assert_eq!(harness.flush_at(ahead), ["slack 1+0 first notification"]);
+    harness.finish_all(true);
+    assert_eq!(harness.flush_at(ahead + 1), ["slack 1+0 first notification"]);
 
     // The clock is corrected with one notification in flight, with and without a restart.
-    let mut restarted = Bench { state: bench.state.clone(), ..self::bench() };
-    restarted.state.take_over(&restarted.config, START + 3 * MINUTE);
-    bench.state.turn_back(&bench.config, START + 3 * MINUTE);
-    for bench in [&mut bench, &mut restarted] {
-        bench.outcome(true);
-        bench.resolve(4, "alertname=A", 0);
-        bench.fire(4, &["alertname=B", "alertname=C"]);
-        let sent = [bench.flush(4), bench.flush(9)].concat();
+    let mut restarted = Harness { state: harness.state.clone(), ..new_harness() };
+    restarted.state.resume_after_takeover(&restarted.config, START + 3 * MINUTE);
+    harness.state.rewind_future_timestamps(&harness.config, START + 3 * MINUTE);
+    for harness in [&mut harness, &mut restarted] {
+        harness.finish_all(true);
+        harness.resolve_alert(4, "alertname=A", 0);
+        harness.fire_alerts(4, &["alertname=B", "alertname=C"]);
+        let sent = [harness.flush_at(4), harness.flush_at(9)].concat();
         assert!(sent.contains(&"slack 1+0 first notification".to_owned()), "C is notified: {sent:?}");
         let alert =
-            |name: &str| bench.state.alerts.values().find(|a| a.labels.get("alertname") == Some(name));
+            |name: &str| harness.state.alerts.values().find(|a| a.labels.get("alertname") == Some(name));
         assert!(alert("A").is_none_or(|alert| alert.is_resolved(START + 5 * MINUTE)), "A has ended");
         assert!(alert("B").is_some_and(|alert| alert.starts_at <= START + 4 * MINUTE));
-        assert!(bench.state.timers.values().all(|next| *next < START + 60 * MINUTE));
-        assert!(bench.state.log.values().all(|entry| entry.at < START + 60 * MINUTE));
+        assert!(harness.state.timers.values().all(|next| *next < START + 60 * MINUTE));
+        assert!(harness.state.log.values().all(|entry| entry.at < START + 60 * MINUTE));
     }
 }
 
-/// A message of `minute` about an alert that began at the start, valid for `validity` minutes.
-fn resent(name: &str, expiry: Expiry, minute: i64, validity: i64) -> Alert {
-    let alert = alert(&format!("alertname={name} severity=critical"), 0, minute + validity);
+/// Returns an alert that started at `START` and is resent at `minute`, valid for `validity`
+/// minutes.
+fn resent_alert(name: &str, expiry: Expiry, minute: i64, validity: i64) -> Alert {
+    let alert = test_alert(&format!("alertname={name} severity=critical"), 0, minute + validity);
     Alert { updated_at: START + minute * MINUTE, expiry, ..alert }
 }
 
-impl Bench {
-    /// The names of the alerts that fire in `minute`, when the quorum has been there since the minute `quorum_since`.
-    fn firing(&mut self, minute: i64, quorum_since: Option<i64>) -> String {
+impl Harness {
+    /// Expires alerts at `minute`, given a quorum since the minute `quorum_since`. Returns the
+    /// names of the alerts that still fire.
+    fn firing_after_expiry(&mut self, minute: i64, quorum_since: Option<i64>) -> String {
         let (now, mut quorum) = (START + minute * MINUTE, QuorumSpan::default());
-        for at in quorum_since.into_iter().flat_map(|since| (START + since * MINUTE..=now).step_by(1000)) {
-            quorum.extend(at);
+        for timestamp in
+            quorum_since.into_iter().flat_map(|since| (START + since * MINUTE..=now).step_by(1000))
+        {
+            quorum.record_quorum_at(timestamp);
         }
-        self.state.expire(&self.config, quorum, now);
+        self.state.expire_alerts(&self.config, quorum, now);
         let firing = self.state.alerts.values().filter(|alert| !alert.is_resolved(now));
         let names: BTreeSet<&str> = firing.filter_map(|alert| alert.labels.get("alertname")).collect();
         Vec::from_iter(names).join(" ")
@@ -449,69 +496,82 @@ impl Bench {
 
 #[test]
 fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
-    let (mut bench, mut records) = (bench(), BTreeMap::new());
-    let alerts = vec![resent("Rule", Expiry::Held, 0, 4), resent("Posted", Expiry::Unknown, 0, 4)];
-    bench.state.take(&bench.config, alerts, START);
-    assert_eq!(bench.flush(1).len(), 2);
-    bench.outcome(true);
-    assert_eq!(bench.firing(6, None), "Rule");
-    assert_eq!(bench.flush(6), ["pager 0+1 all alerts resolved"]);
-    bench.outcome(true);
-    // The quorum returns, and another node has the lease: the rule gets its four minutes.
-    bench.state = successor(&mut bench, &mut records);
-    bench.state.take_over(&bench.config, START + 50 * MINUTE);
-    assert_eq!(bench.firing(54, Some(50)), "Rule");
-    assert_eq!(bench.flush(54), Vec::<String>::new());
-    assert_eq!(bench.firing(59, Some(50)), "");
-    assert_eq!(bench.flush(59), ["pager 0+1 all alerts resolved"]);
+    let (mut harness, mut records) = (new_harness(), BTreeMap::new());
+    let alerts =
+        vec![resent_alert("Rule", Expiry::Held, 0, 4), resent_alert("Posted", Expiry::Unknown, 0, 4)];
+    harness.state.insert_alerts(&harness.config, alerts, START);
+    assert_eq!(harness.flush_at(1).len(), 2);
+    harness.finish_all(true);
+
+    assert_eq!(harness.firing_after_expiry(6, None), "Rule");
+    assert_eq!(harness.flush_at(6), ["pager 0+1 all alerts resolved"]);
+    harness.finish_all(true);
+
+    // The quorum returns, and another node takes the lease: the rule gets four more minutes to
+    // resend its alert.
+    harness.state = persist_and_restore(&mut harness, &mut records);
+    harness.state.resume_after_takeover(&harness.config, START + 50 * MINUTE);
+    assert_eq!(harness.firing_after_expiry(54, Some(50)), "Rule");
+    assert_eq!(harness.flush_at(54), Vec::<String>::new());
+    assert_eq!(harness.firing_after_expiry(59, Some(50)), "");
+    assert_eq!(harness.flush_at(59), ["pager 0+1 all alerts resolved"]);
 }
 
 #[test]
 fn a_rule_resolves_its_held_alert_at_once() {
-    let mut bench = bench();
-    bench.state.take(&bench.config, vec![resent("Rule", Expiry::Held, 0, 4)], START);
-    bench.resolve(9, "alertname=Rule severity=critical", 0);
-    assert_eq!(bench.firing(9, None), "");
+    let mut harness = new_harness();
+    harness.state.insert_alerts(&harness.config, vec![resent_alert("Rule", Expiry::Held, 0, 4)], START);
+    harness.resolve_alert(9, "alertname=Rule severity=critical", 0);
+    assert_eq!(harness.firing_after_expiry(9, None), "");
 }
 
 #[test]
-fn resends_are_not_recorded_and_survive_a_takeover() {
-    let (mut bench, mut records) = (bench(), BTreeMap::new());
+fn resends_are_not_persisted_but_alerts_survive_a_takeover() {
+    let (mut harness, mut records) = (new_harness(), BTreeMap::new());
     let mut writes = Vec::new();
     for minute in 0..100 {
         let mut alerts = vec![
-            resent("Rule", Expiry::Held, minute, 4),
-            resent("Posted", Expiry::Unknown, minute, 4),
-            resent("Slow", Expiry::Unknown, minute, 60),
+            resent_alert("Rule", Expiry::Held, minute, 4),
+            resent_alert("Posted", Expiry::Unknown, minute, 4),
+            resent_alert("Slow", Expiry::Unknown, minute, 60),
         ];
-        alerts.extend((minute < 10).then(|| resent("Gone", Expiry::Unknown, minute, 4)));
-        bench.state.take(&bench.config, alerts, START + minute * MINUTE);
-        bench.firing(minute, None);
+        alerts.extend((minute < 10).then(|| resent_alert("Gone", Expiry::Unknown, minute, 4)));
+
+        harness.state.insert_alerts(&harness.config, alerts, START + minute * MINUTE);
+        harness.firing_after_expiry(minute, None);
         writes.extend(
-            bench
+            harness
                 .state
                 .clone()
-                .changes()
+                .take_changes()
                 .iter()
                 .filter(|(key, _)| key.starts_with(b"alert/"))
                 .map(|_| minute),
         );
-        successor(&mut bench, &mut records);
+        persist_and_restore(&mut harness, &mut records);
     }
-    assert_eq!(writes, [0, 0, 0, 0, 13, 30], "four begin, Gone expires, Slow turns out to be renewed");
-    let changed =
-        Alert { annotations: Labels::empty().with("a", "b"), ..resent("Rule", Expiry::Held, 99, 4) };
-    bench.state.take(&bench.config, vec![changed], START + 99 * MINUTE);
-    bench.state = successor(&mut bench, &mut records);
-    assert!(bench.state.alerts.values().any(|alert| !alert.annotations.is_empty()));
-    bench.state.take_over(&bench.config, START + 100 * MINUTE);
-    assert_eq!(bench.firing(103, Some(100)), "Posted Rule Slow");
-    assert_eq!(bench.firing(159, Some(100)), "Slow");
-    assert_eq!(bench.firing(160, Some(100)), "");
+    assert_eq!(
+        writes,
+        [0, 0, 0, 0, 13, 30],
+        "four alerts start, Gone expires, and Slow is persisted as renewed"
+    );
+
+    let changed = Alert {
+        annotations: Labels::empty().with_label("a", "b"),
+        ..resent_alert("Rule", Expiry::Held, 99, 4)
+    };
+    harness.state.insert_alerts(&harness.config, vec![changed], START + 99 * MINUTE);
+    harness.state = persist_and_restore(&mut harness, &mut records);
+    assert!(harness.state.alerts.values().any(|alert| !alert.annotations.is_empty()));
+
+    harness.state.resume_after_takeover(&harness.config, START + 100 * MINUTE);
+    assert_eq!(harness.firing_after_expiry(103, Some(100)), "Posted Rule Slow");
+    assert_eq!(harness.firing_after_expiry(159, Some(100)), "Slow");
+    assert_eq!(harness.firing_after_expiry(160, Some(100)), "");
 }
 
 #[test]
-fn records_without_expiry_are_judged_by_their_end() {
+fn records_without_an_expiry_field_expire_by_ends_at() {
     let record = |name: &str, updated_at: i64, ends_at: i64| {
         let (updated_at, ends_at) = (START + updated_at * MINUTE, START + ends_at * MINUTE);
         let text = format!(
@@ -519,36 +579,39 @@ fn records_without_expiry_are_judged_by_their_end() {
         );
         (format!("alert/{name}").into_bytes(), text.into_bytes())
     };
-    let (state, errors) = State::remembered([record("Firing", 10, 14), record("Expired", 0, 4)]);
-    let mut bench = Bench { state, ..bench() };
-    bench.state.take_over(&bench.config, START + 20 * MINUTE);
-    assert_eq!((bench.firing(21, None).as_str(), errors), ("Firing", Vec::new()));
+    let (state, errors) = State::from_records([record("Firing", 10, 14), record("Expired", 0, 4)]);
+    let mut harness = Harness { state, ..new_harness() };
+    harness.state.resume_after_takeover(&harness.config, START + 20 * MINUTE);
+    assert_eq!((harness.firing_after_expiry(21, None).as_str(), errors), ("Firing", Vec::new()));
 }
 
 #[test]
 fn resolved_alerts_are_evicted_and_small_tenants_have_a_reserve() {
-    let mut bench = bench();
-    bench.fire(0, &["alertname=Known severity=critical"]);
-    bench.flush(1);
-    bench.outcome(true);
-    bench.resolve(2, "alertname=Known severity=critical", 0);
-    bench.resolve(3, "alertname=Unknown", 0);
-    let mut take = |tenant: &str, range: std::ops::Range<usize>| {
-        let alerts = range.map(|i| alert(&format!("alertname=Storm tenant={tenant} i={i}"), 4, 99)).collect();
-        let overflow = bench.state.take(&bench.config, alerts, START + 4 * MINUTE);
+    let mut harness = new_harness();
+    harness.fire_alerts(0, &["alertname=Known severity=critical"]);
+    harness.flush_at(1);
+    harness.finish_all(true);
+    harness.resolve_alert(2, "alertname=Known severity=critical", 0);
+    harness.resolve_alert(3, "alertname=Unknown", 0);
+
+    let mut insert_storm = |tenant: &str, range: std::ops::Range<usize>| {
+        let alerts =
+            range.map(|i| test_alert(&format!("alertname=Storm tenant={tenant} i={i}"), 4, 99)).collect();
+        let overflow = harness.state.insert_alerts(&harness.config, alerts, START + 4 * MINUTE);
         let names = overflow.evicted.iter().map(|labels| labels.get("alertname").unwrap().to_owned());
-        (names.collect::<Vec<_>>().join(" "), overflow.left_out.len())
+        (names.collect::<Vec<_>>().join(" "), overflow.table_full.len())
     };
-    let most = intake::MAX_ALERTS;
+
+    let capacity = intake::MAX_ALERTS;
     assert_eq!(
-        take("a", 0..most - 1),
+        insert_storm("a", 0..capacity - 1),
         ("Unknown".into(), 0),
-        "first the one that needs no resolved notification"
+        "the alert that needs no resolved notification is evicted first"
     );
-    assert_eq!(take("a", most - 2..most + 3), ("Known".into(), 3));
-    assert_eq!(take("b", 0..intake::FEW + 2), (String::new(), 2));
+    assert_eq!(insert_storm("a", capacity - 2..capacity + 3), ("Known".into(), 3));
+    assert_eq!(insert_storm("b", 0..intake::SMALL_TENANT_MAX_ALERTS + 2), (String::new(), 2));
     assert_eq!(
-        bench.state.groups.values().map(|group| group.alerts.len()).sum::<usize>(),
-        most + intake::FEW
+        harness.state.groups.values().map(|group| group.alerts.len()).sum::<usize>(),
+        capacity + intake::SMALL_TENANT_MAX_ALERTS
     );
 }

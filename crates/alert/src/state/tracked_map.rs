@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
-/// Reads as a map; each change is noted.
+/// A map that records the key of every changed entry. Dereferences to a `BTreeMap` for reading.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TrackedMap<K, V> {
     map: BTreeMap<K, V>,
@@ -25,8 +25,8 @@ impl<K, V> Deref for TrackedMap<K, V> {
 }
 
 impl<K: Ord + Clone, V> TrackedMap<K, V> {
-    /// Entries that are written down already.
-    pub(super) fn known(map: BTreeMap<K, V>) -> Self {
+    /// Wraps entries that are already persisted, so none is marked as changed.
+    pub(super) fn from_persisted(map: BTreeMap<K, V>) -> Self {
         Self { map, changed: BTreeSet::new() }
     }
 
@@ -35,8 +35,8 @@ impl<K: Ord + Clone, V> TrackedMap<K, V> {
         self.map.insert(key, value);
     }
 
-    /// Changes an entry in memory only: its record stays good enough.
-    pub(super) fn insert_unrecorded(&mut self, key: K, value: V) {
+    /// Inserts an entry without marking it as changed, for updates that need not be persisted.
+    pub(super) fn insert_untracked(&mut self, key: K, value: V) {
         self.map.insert(key, value);
     }
 
@@ -46,9 +46,13 @@ impl<K: Ord + Clone, V> TrackedMap<K, V> {
         Some(value)
     }
 
-    /// Changes the entries that are `wanted`.
-    pub(super) fn change(&mut self, wanted: impl Fn(&K, &V) -> bool, mut change: impl FnMut(&mut V)) {
-        for (key, value) in self.map.iter_mut().filter(|(key, value)| wanted(key, value)) {
+    /// Applies `update` to the entries that satisfy `predicate`, and marks them as changed.
+    pub(super) fn update_where(
+        &mut self,
+        predicate: impl Fn(&K, &V) -> bool,
+        mut change: impl FnMut(&mut V),
+    ) {
+        for (key, value) in self.map.iter_mut().filter(|(key, value)| predicate(key, value)) {
             change(value);
             self.changed.insert(key.clone());
         }
@@ -63,16 +67,17 @@ impl<K: Ord + Clone, V> TrackedMap<K, V> {
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&K, &V) -> bool) {
         let Self { map, changed } = self;
         map.retain(|key, value| {
-            let stays = keep(key, value);
-            if !stays {
+            let is_kept = keep(key, value);
+            if !is_kept {
                 changed.insert(key.clone());
             }
-            stays
+            is_kept
         });
     }
 
-    /// What has changed since the last call, with the value that it has now.
-    pub(super) fn changes(&mut self) -> Vec<(K, Option<&V>)> {
+    /// Returns the keys that have changed since the last call, each with its current value or
+    /// `None` if it was removed.
+    pub(super) fn take_changes(&mut self) -> Vec<(K, Option<&V>)> {
         let changed = std::mem::take(&mut self.changed);
         changed.into_iter().map(|key| (key.clone(), self.map.get(&key))).collect()
     }

@@ -4,28 +4,29 @@ use model::number;
 use query::{NetworkStats, QueryStats, Sample, Series, StepSamples, Value};
 
 use super::{
-    ELEMENT_BYTES, push_list, push_missing, push_notes, push_sample, push_series, push_string, push_time,
-    push_unsigned, push_value,
+    ELEMENT_BYTES, push_list, push_missing_regions, push_sample, push_series, push_string, push_time,
+    push_unsigned, push_value, push_warnings_and_infos,
 };
 
-/// Something that is written piece by piece.
+/// Encodes a response body in chunks.
 pub(crate) trait ChunkedEncoder {
-    /// Appends to `out` until it holds at least `target` bytes or nothing is left; true when nothing is left.
-    fn fill(&mut self, out: &mut String, target: usize) -> bool;
+    /// Appends to `out` until it holds at least `target` bytes or the body is complete. Returns
+    /// whether the body is complete.
+    fn fill_chunk(&mut self, out: &mut String, target: usize) -> bool;
 
-    /// How many series or elements are not written yet.
-    fn left(&self) -> usize;
+    /// Returns the number of series or elements that have not been encoded yet.
+    fn remaining_items(&self) -> usize;
 }
 
-/// Writes the answer to a query piece by piece.
+/// Encodes a query result in chunks.
 pub(crate) struct ResultEncoder {
-    rest: Rest,
-    begun: bool,
-    /// Everything after the result.
+    remaining: RemainingResult,
+    has_started: bool,
+    /// The encoded JSON that follows the result.
     tail: String,
 }
 
-enum Rest {
+enum RemainingResult {
     Text(String),
     Vector(std::vec::IntoIter<Sample>),
     Matrix(std::vec::IntoIter<Series>),
@@ -33,7 +34,7 @@ enum Rest {
 }
 
 impl ResultEncoder {
-    /// The encoder of `value` with the figures of `stats`, if given, and the texts of warnings and infos.
+    /// Creates an encoder for `value`, followed by optional query statistics, warnings and infos.
     pub(crate) fn new(
         value: Value,
         stats: Option<&QueryStats>,
@@ -46,63 +47,65 @@ impl ResultEncoder {
             text.push(',');
             write(&mut text);
             text.push(']');
-            Rest::Text(text)
+            RemainingResult::Text(text)
         };
-        let rest = match value {
+        let remaining = match value {
             Value::Scalar(point) => scalar("scalar", point.timestamp, &|out| push_value(out, point.value)),
             Value::String(text, timestamp) => scalar("string", timestamp, &|out| push_string(out, &text)),
-            Value::Vector(samples) => Rest::Vector(samples.into_iter()),
-            Value::Matrix(series) => Rest::Matrix(series.into_iter()),
+            Value::Vector(samples) => RemainingResult::Vector(samples.into_iter()),
+            Value::Matrix(series) => RemainingResult::Matrix(series.into_iter()),
         };
+
         let mut tail = String::new();
         if let Some(stats) = stats {
             push_stats(&mut tail, stats);
         }
         tail.push('}');
-        push_notes(&mut tail, warnings, infos);
+        push_warnings_and_infos(&mut tail, warnings, infos);
         tail.push('}');
-        Self { rest, begun: false, tail }
+        Self { remaining, has_started: false, tail }
     }
 
-    /// The same, saying that it is without these regions.
-    pub(crate) fn lacking(mut self, regions: &[String]) -> Self {
+    /// Adds the regions that are missing from the result to the response.
+    pub(crate) fn with_missing_regions(mut self, regions: &[String]) -> Self {
         self.tail.pop();
-        push_missing(&mut self.tail, regions);
+        push_missing_regions(&mut self.tail, regions);
         self.tail.push('}');
         self
     }
 }
 
 impl ChunkedEncoder for ResultEncoder {
-    fn left(&self) -> usize {
-        match &self.rest {
-            Rest::Vector(samples) => samples.len(),
-            Rest::Matrix(all) => all.len(),
-            Rest::Text(_) | Rest::Done => 0,
+    fn remaining_items(&self) -> usize {
+        match &self.remaining {
+            RemainingResult::Vector(samples) => samples.len(),
+            RemainingResult::Matrix(series) => series.len(),
+            RemainingResult::Text(_) | RemainingResult::Done => 0,
         }
     }
 
-    fn fill(&mut self, out: &mut String, target: usize) -> bool {
-        if !self.begun {
+    fn fill_chunk(&mut self, out: &mut String, target: usize) -> bool {
+        if !self.has_started {
             out.push_str(r#"{"status":"success","data":{"resultType":"#);
-            out.push_str(match &self.rest {
-                Rest::Text(text) => text,
-                Rest::Vector(_) => r#""vector","result":["#,
-                Rest::Matrix(_) | Rest::Done => r#""matrix","result":["#,
+            out.push_str(match &self.remaining {
+                RemainingResult::Text(text) => text,
+                RemainingResult::Vector(_) => r#""vector","result":["#,
+                RemainingResult::Matrix(_) | RemainingResult::Done => r#""matrix","result":["#,
             });
         }
-        let comma = |begun: &mut bool, out: &mut String| {
-            if *begun {
+
+        let comma = |has_started: &mut bool, out: &mut String| {
+            if *has_started {
                 out.push(',');
             }
-            *begun = true;
+            *has_started = true;
         };
-        match &mut self.rest {
-            Rest::Done => return true,
-            Rest::Text(_) => {}
-            Rest::Vector(samples) => {
+        match &mut self.remaining {
+            RemainingResult::Done => return true,
+            RemainingResult::Text(_) => {}
+            RemainingResult::Vector(samples) => {
                 for sample in samples {
-                    comma(&mut self.begun, out);
+                    comma(&mut self.has_started, out);
                     push_sample(out, &sample);
                     if out.len() >= target {
                         return false;
@@ -110,9 +113,9 @@ impl ChunkedEncoder for ResultEncoder {
                 }
                 out.push(']');
             }
-            Rest::Matrix(all) => {
-                for series in all {
-                    comma(&mut self.begun, out);
+            RemainingResult::Matrix(matrix) => {
+                for series in matrix {
+                    comma(&mut self.has_started, out);
                     push_series(out, &series);
                     if out.len() >= target {
                         return false;
@@ -121,57 +124,61 @@ impl ChunkedEncoder for ResultEncoder {
                 out.push(']');
             }
         }
-        self.begun = true;
-        self.rest = Rest::Done;
+
+        self.has_started = true;
+        self.remaining = RemainingResult::Done;
         out.push_str(&self.tail);
         true
     }
 }
 
-/// Writes an answer that is a list piece by piece.
+/// Encodes a list response in chunks.
 pub(crate) struct ListEncoder<I, F> {
-    rest: I,
-    one: F,
-    begun: bool,
-    /// Everything after the last element.
+    remaining: I,
+    push_item: F,
+    has_started: bool,
+    /// The encoded JSON that follows the last element.
     tail: String,
 }
 
 impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ListEncoder<I, F> {
-    /// The encoder of `all`, whose elements `one` writes, of an answer that is without these `regions`.
+    /// Creates an encoder that writes each of `items` with `push_item`. `regions` are those missing
+    /// from the response.
     pub(crate) fn new(
-        all: impl IntoIterator<IntoIter = I>,
-        one: F,
+        items: impl IntoIterator<IntoIter = I>,
+        push_item: F,
         warnings: &[String],
         regions: &[String],
     ) -> Self {
         let mut tail = String::from("]");
-        push_missing(&mut tail, regions);
-        push_notes(&mut tail, warnings, &[]);
+        push_missing_regions(&mut tail, regions);
+        push_warnings_and_infos(&mut tail, warnings, &[]);
         tail.push('}');
-        Self { rest: all.into_iter(), one, begun: false, tail }
+        Self { remaining: items.into_iter(), push_item, has_started: false, tail }
     }
 }
 
 impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ChunkedEncoder for ListEncoder<I, F> {
-    fn left(&self) -> usize {
-        self.rest.len()
+    fn remaining_items(&self) -> usize {
+        self.remaining.len()
     }
 
-    fn fill(&mut self, out: &mut String, target: usize) -> bool {
-        if !self.begun {
-            out.reserve((self.rest.len() * ELEMENT_BYTES).min(target));
+    fn fill_chunk(&mut self, out: &mut String, target: usize) -> bool {
+        if !self.has_started {
+            out.reserve((self.remaining.len() * ELEMENT_BYTES).min(target));
             out.push_str(r#"{"status":"success","data":["#);
         }
-        for element in &mut self.rest {
-            if std::mem::replace(&mut self.begun, true) {
+
+        for element in &mut self.remaining {
+            if std::mem::replace(&mut self.has_started, true) {
                 out.push(',');
             }
-            (self.one)(out, &element);
+            (self.push_item)(out, &element);
             if out.len() >= target {
                 return false;
             }
         }
+
         out.push_str(&self.tail);
         true
     }
@@ -180,7 +187,7 @@ impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ChunkedEncoder for List
 fn push_stats(out: &mut String, stats: &QueryStats) {
     let timings = &stats.timings;
     out.push_str(r#","stats":{"timings":{"#);
-    let all = [
+    let fields = [
         ("evalTotalTime", timings.eval_total),
         ("resultSortTime", timings.result_sort),
         ("queryPreparationTime", timings.preparation),
@@ -188,83 +195,87 @@ fn push_stats(out: &mut String, stats: &QueryStats) {
         ("execQueueTime", timings.queue),
         ("execTotalTime", timings.exec_total),
     ];
-    for (at, (name, seconds)) in all.into_iter().enumerate() {
-        if at > 0 {
+    for (index, (name, seconds)) in fields.into_iter().enumerate() {
+        if index > 0 {
             out.push(',');
         }
         push_string(out, name);
         out.push(':');
         number::push_api_float(out, seconds);
     }
+
     out.push_str(r#"},"samples":{"#);
-    let of_steps = |of: fn(&StepSamples) -> u64| {
-        if stats.steps.is_empty() { stats.samples } else { stats.steps.iter().map(of).sum() }
+    let sum_steps = |count: fn(&StepSamples) -> u64| {
+        if stats.steps.is_empty() { stats.samples } else { stats.steps.iter().map(count).sum() }
     };
-    push_steps(out, "totalQueryableSamplesPerStep", &stats.steps, |step| step.all);
+    push_steps(out, "totalQueryableSamplesPerStep", &stats.steps, |step| step.total);
     out.push_str(r#""totalQueryableSamples":"#);
-    push_unsigned(out, of_steps(|step| step.all));
+    push_unsigned(out, sum_steps(|step| step.total));
     out.push(',');
     push_steps(out, "samplesReadPerStep", &stats.steps, |step| step.new);
     out.push_str(r#""samplesRead":"#);
-    push_unsigned(out, of_steps(|step| step.new));
+    push_unsigned(out, sum_steps(|step| step.new));
     out.push_str(r#","peakSamples":"#);
     push_unsigned(out, stats.peak_bytes / 16);
+
     out.push_str(r#"},"isobar":{"shards":"#);
     push_unsigned(out, stats.shards);
     out.push_str(r#","peakBytes":"#);
     push_unsigned(out, stats.peak_bytes);
-    push_between(out, &stats.between);
+    push_network_stats(out, &stats.network);
     out.push_str("}}");
 }
 
 /// Appends `"name":[[time,samples],…],`, unless there are no steps.
-fn push_steps(out: &mut String, name: &str, steps: &[StepSamples], of: fn(&StepSamples) -> u64) {
+fn push_steps(out: &mut String, name: &str, steps: &[StepSamples], count: fn(&StepSamples) -> u64) {
     if steps.is_empty() {
         return;
     }
     push_string(out, name);
     out.push_str(":[");
-    for (at, step) in steps.iter().enumerate() {
-        out.push_str(if at > 0 { ",[" } else { "[" });
+    for (index, step) in steps.iter().enumerate() {
+        out.push_str(if index > 0 { ",[" } else { "[" });
         push_time(out, step.time);
         out.push(',');
-        push_unsigned(out, of(step));
+        push_unsigned(out, count(step));
         out.push(']');
     }
     out.push_str("],");
 }
 
-/// Appends what went between nodes for a query, when anything did.
-fn push_between(out: &mut String, between: &NetworkStats) {
-    if *between == NetworkStats::default() {
+/// Appends the statistics of a query's traffic between nodes, if there was any.
+fn push_network_stats(out: &mut String, network: &NetworkStats) {
+    if *network == NetworkStats::default() {
         return;
     }
-    let all = [
-        ("nodes", between.nodes),
-        ("fragments", between.fragments),
-        ("fragmentBytes", between.fragment_bytes),
-        ("partialBytes", between.partial_bytes),
-        ("movedSeries", between.moved_series),
-        ("movedBytes", between.moved_bytes),
-        ("retries", between.retries),
-        ("evaluations", 1 + u64::from(between.again)),
+
+    let fields = [
+        ("nodes", network.nodes),
+        ("fragments", network.fragments),
+        ("fragmentBytes", network.fragment_bytes),
+        ("partialBytes", network.partial_bytes),
+        ("movedSeries", network.moved_series),
+        ("movedBytes", network.moved_bytes),
+        ("retries", network.retries),
+        ("evaluations", 1 + u64::from(network.was_reevaluated)),
     ];
-    for (name, value) in all {
+    for (name, value) in fields {
         out.push(',');
         push_string(out, name);
         out.push(':');
         push_unsigned(out, value);
     }
-    if !between.regions.is_empty() {
+
+    if !network.regions.is_empty() {
         out.push_str(r#","regions":"#);
-        push_list(out, &between.regions, |out, (name, cost)| {
-            let one = serde_json::json!({
+        push_list(out, &network.regions, |out, (name, cost)| {
+            let region = serde_json::json!({
                 "name": name,
                 "fragmentBytes": cost.fragment_bytes,
                 "partialBytes": cost.partial_bytes,
                 "seconds": cost.waited.as_secs_f64(),
             });
-            out.push_str(&one.to_string());
+            out.push_str(&region.to_string());
         });
     }
 }
@@ -275,40 +286,40 @@ mod tests {
     use query::{Point, SampleValue};
 
     use super::*;
-    use crate::encode::tests::text;
+    use crate::encode::tests::encode_to_string;
 
     #[test]
-    fn lists_are_the_same_in_pieces_of_any_size() {
-        let whole = |all: &[&'static str], target| {
-            let one = |out: &mut String, text: &&str| push_string(out, text);
-            let mut list = ListEncoder::new(all.to_vec(), one, &["cut".into()], &["eu".into()]);
-            text(|out| while !list.fill(out, target) {})
+    fn list_encoding_is_independent_of_chunk_size() {
+        let encode_list = |items: &[&'static str], target| {
+            let push_item = |out: &mut String, text: &&str| push_string(out, text);
+            let mut list = ListEncoder::new(items.to_vec(), push_item, &["cut".into()], &["eu".into()]);
+            encode_to_string(|out| while !list.fill_chunk(out, target) {})
         };
-        let around = |data| {
+        let envelope = |data| {
             format!(r#"{{"status":"success","data":{data},"missingRegions":["eu"],"warnings":["cut"]}}"#)
         };
         for target in [1, 1000] {
-            assert_eq!(whole(&[], target), around("[]"));
-            assert_eq!(whole(&["a", "b"], target), around(r#"["a","b"]"#));
+            assert_eq!(encode_list(&[], target), envelope("[]"));
+            assert_eq!(encode_list(&["a", "b"], target), envelope(r#"["a","b"]"#));
         }
     }
 
-    fn encode(value: Value, target: usize) -> (String, usize) {
+    fn encode_in_chunks(value: Value, target: usize) -> (String, usize) {
         let mut encoder = ResultEncoder::new(value, None, &["w".into()], &[]);
-        let (mut whole, mut pieces) = (String::new(), 0);
+        let (mut whole, mut chunk_count) = (String::new(), 0);
         loop {
-            let mut piece = String::new();
-            let done = encoder.fill(&mut piece, target);
-            whole.push_str(&piece);
-            pieces += 1;
+            let mut chunk = String::new();
+            let done = encoder.fill_chunk(&mut chunk, target);
+            whole.push_str(&chunk);
+            chunk_count += 1;
             if done {
-                return (whole, pieces);
+                return (whole, chunk_count);
             }
         }
     }
 
     #[test]
-    fn results_are_the_same_in_one_piece_or_many() {
+    fn result_encoding_is_independent_of_chunk_size() {
         let labels = |job: &str| Labels::from_pairs([("__name__", "up"), ("job", job)]).unwrap();
         let series = |job: &str| Series {
             labels: labels(job),
@@ -322,23 +333,25 @@ mod tests {
             r#"{"metric":{"__name__":"up","job":"b"},"values":[[1,"1"],[2.500,"NaN"]]}"#,
             r#"]},"warnings":["w"]}"#
         );
-        assert_eq!(encode(matrix(), 1 << 20), (expected.to_owned(), 1));
-        assert_eq!(encode(matrix(), 1), (expected.to_owned(), 3));
+
+        assert_eq!(encode_in_chunks(matrix(), 1 << 20), (expected.to_owned(), 1));
+        assert_eq!(encode_in_chunks(matrix(), 1), (expected.to_owned(), 3));
+
         let sample = Sample { labels: labels("a"), timestamp: 5, value: SampleValue::Float(2.0) };
         assert_eq!(
-            encode(Value::Vector(vec![sample]), 1 << 20).0,
+            encode_in_chunks(Value::Vector(vec![sample]), 1 << 20).0,
             r#"{"status":"success","data":{"resultType":"vector","result":[{"metric":{"__name__":"up","job":"a"},"value":[0.005,"2"]}]},"warnings":["w"]}"#
         );
         assert_eq!(
-            encode(Value::Scalar(Point { timestamp: 0, value: 2.0 }), 1).0,
+            encode_in_chunks(Value::Scalar(Point { timestamp: 0, value: 2.0 }), 1).0,
             r#"{"status":"success","data":{"resultType":"scalar","result":[0,"2"]},"warnings":["w"]}"#
         );
         assert_eq!(
-            encode(Value::Matrix(Vec::new()), 1).0,
+            encode_in_chunks(Value::Matrix(Vec::new()), 1).0,
             r#"{"status":"success","data":{"resultType":"matrix","result":[]},"warnings":["w"]}"#
         );
         assert_eq!(
-            encode(Value::String("x\"".into(), 1_000), 1).0,
+            encode_in_chunks(Value::String("x\"".into(), 1_000), 1).0,
             r#"{"status":"success","data":{"resultType":"string","result":[1,"x\""]},"warnings":["w"]}"#
         );
     }

@@ -19,126 +19,139 @@ use axum::routing::{MethodFilter, get};
 use bytes::Bytes;
 use http::{HeaderValue, StatusCode, header};
 use model::regex::Regex;
-use model::text::shortened;
+use model::text::truncate_for_message;
 use model::{Code, Failure, Labels, Matcher, time};
 use serde::de::DeserializeOwned;
 
-use self::forward::at_holder;
+use self::forward::on_lease_holder;
 use crate::encode::{push_labels, push_list, push_pairs, push_string, push_strings};
-use crate::endpoints::{GET, Parameter, READ, ResponseMedia, RouteTable, in_path, optional};
+use crate::endpoints::{GET, GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_param, path_param};
 use crate::error::ApiError;
 use crate::http::access::AccessScope;
-use crate::http::body::{json_text, read_limited};
-use crate::http::offload::compute;
+use crate::http::body::{json_response, read_limited};
+use crate::http::offload::run_on_query_thread;
 use crate::params::{Params, alerting_tenant};
 use crate::state::{ApiState, SharedState};
 
-const FILTER: &[Parameter] = &[
-    optional("filter", "a=b"),
-    optional("all_regions", "true"),
-    optional("receiver", "team"),
-    optional("receiver_matchers", "owner=x"),
-    optional("active", "true"),
-    optional("silenced", "true"),
-    optional("inhibited", "true"),
+const ALERTS_PARAMS: &[Parameter] = &[
+    optional_param("filter", "a=b"),
+    optional_param("all_regions", "true"),
+    optional_param("receiver", "team"),
+    optional_param("receiver_matchers", "owner=x"),
+    optional_param("active", "true"),
+    optional_param("silenced", "true"),
+    optional_param("inhibited", "true"),
 ];
-const GROUPS: &[Parameter] = &[
-    optional("filter", "a=b"),
-    optional("all_regions", "true"),
-    optional("receiver", "team"),
-    optional("receiver_matchers", "owner=x"),
-    optional("active", "true"),
-    optional("silenced", "true"),
-    optional("inhibited", "true"),
-    optional("muted", "true"),
+const GROUPS_PARAMS: &[Parameter] = &[
+    optional_param("filter", "a=b"),
+    optional_param("all_regions", "true"),
+    optional_param("receiver", "team"),
+    optional_param("receiver_matchers", "owner=x"),
+    optional_param("active", "true"),
+    optional_param("silenced", "true"),
+    optional_param("inhibited", "true"),
+    optional_param("muted", "true"),
 ];
-const RECEIVERS: &[Parameter] = &[optional("receiver_matchers", "owner=x")];
-const SILENCES: &[Parameter] = &[
-    optional("filter", "a=b"),
-    optional("all_regions", "true"),
-    optional("active", "true"),
-    optional("pending", "true"),
-    optional("expired", "true"),
+const RECEIVERS_PARAMS: &[Parameter] = &[optional_param("receiver_matchers", "owner=x")];
+const SILENCES_PARAMS: &[Parameter] = &[
+    optional_param("filter", "a=b"),
+    optional_param("all_regions", "true"),
+    optional_param("active", "true"),
+    optional_param("pending", "true"),
+    optional_param("expired", "true"),
 ];
-const ID: &[Parameter] = &[in_path("id", "00000000-0000-4000-8000-000000000000")];
+const SILENCE_ID_PARAMS: &[Parameter] = &[path_param("id", "00000000-0000-4000-8000-000000000000")];
 
-const READS: MethodFilter = MethodFilter::GET.or(MethodFilter::POST);
+const GET_OR_POST_FILTER: MethodFilter = MethodFilter::GET.or(MethodFilter::POST);
 
-/// Adds the paths of the API, and the same below `/alertmanager`, where Mimir's clients look for them.
-pub(crate) fn paths(table: RouteTable) -> RouteTable {
+/// Adds the Alertmanager API routes, both at the root and under `/alertmanager`, where Mimir's
+/// clients expect them.
+pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
     ["", "/alertmanager"].into_iter().fold(table, |table, prefix| {
         let path = |path: &str| format!("{prefix}/api/v2/{path}");
         table
-            .about(AccessScope::Changes)
-            .add(
+            .with_scope(AccessScope::TenantAdmin)
+            .add_route(
                 &path("status"),
                 GET,
                 &[],
                 ResponseMedia::Json,
                 "The active Alertmanager configuration",
-                get(status),
+                get(get_status),
             )
-            .add(&path("receivers"), GET, RECEIVERS, ResponseMedia::Json, "Receivers", get(receivers))
-            .add(
+            .add_route(
+                &path("receivers"),
+                GET,
+                RECEIVERS_PARAMS,
+                ResponseMedia::Json,
+                "Receivers",
+                get(list_receivers),
+            )
+            .add_route(
                 &path("silences"),
-                READ,
-                SILENCES,
+                GET_OR_POST,
+                SILENCES_PARAMS,
                 ResponseMedia::Json,
                 "Silences; POST creates or updates one",
-                at_holder(READS, get(silences::list).post(silences::set)),
+                on_lease_holder(
+                    GET_OR_POST_FILTER,
+                    get(silences::list_silences).post(silences::post_silence),
+                ),
             )
-            .add_with(
+            .add_route_with_status(
                 404,
                 &path("silence/{id}"),
                 &["GET", "DELETE"],
-                ID,
+                SILENCE_ID_PARAMS,
                 ResponseMedia::Json,
                 "A silence; DELETE expires it. An unknown ID is not found",
-                at_holder(
+                on_lease_holder(
                     MethodFilter::GET.or(MethodFilter::DELETE),
-                    get(silences::show).delete(silences::expire),
+                    get(silences::get_silence).delete(silences::expire_silence),
                 ),
             )
-            .add(
+            .add_route(
                 &path("alerts/groups"),
                 GET,
-                GROUPS,
+                GROUPS_PARAMS,
                 ResponseMedia::Json,
                 "Alerts by group and receiver",
-                at_holder(MethodFilter::GET, get(groups)),
+                on_lease_holder(MethodFilter::GET, get(list_alert_groups)),
             )
-            .about(AccessScope::Stores)
-            .add(
+            .with_scope(AccessScope::TenantWrite)
+            .add_route(
                 &path("alerts"),
-                READ,
-                FILTER,
+                GET_OR_POST,
+                ALERTS_PARAMS,
                 ResponseMedia::Json,
                 "Firing alerts; POST accepts alerts, including those of Prometheus",
-                at_holder(READS, get(alerts).post(post_alerts::take)),
+                on_lease_holder(GET_OR_POST_FILTER, get(list_alerts).post(post_alerts::post_alerts)),
             )
     })
 }
 
-/// Go's zero time in ms: what its programs send for "none".
+/// Go's zero time in ms, which Go clients send for an unset time.
 const ZERO_TIME: i64 = -62_135_596_800_000;
 
-/// What is wrong with a request.
+/// The reason why a request to the Alertmanager API is rejected.
 #[derive(Debug)]
 pub(crate) enum RequestRejection {
-    /// With the whole interface's words: limits, tenants.
+    /// An error in the format of the Prometheus API, such as an exceeded limit or an invalid
+    /// tenant.
     Api(ApiError),
-    /// Status and a text, which is a JSON string.
-    Said(StatusCode, String),
-    /// What the schema says; a code from 600 on answers 422.
+    /// A status code and a message that is sent as a JSON string.
+    Message(StatusCode, String),
+    /// A schema validation error with its code and message. Codes from 600 up are sent with status
+    /// 422.
     Schema(u16, String),
 }
 
 impl RequestRejection {
-    pub(crate) fn bad(message: impl Into<String>) -> Self {
-        Self::Said(StatusCode::BAD_REQUEST, message.into())
+    pub(crate) fn bad_request(message: impl Into<String>) -> Self {
+        Self::Message(StatusCode::BAD_REQUEST, message.into())
     }
 
-    fn required(field: &str) -> Self {
+    fn missing_field(field: &str) -> Self {
         Self::Schema(602, format!("{field} in body is required"))
     }
 }
@@ -152,7 +165,7 @@ impl From<ApiError> for RequestRejection {
 impl From<Failure> for RequestRejection {
     fn from(failure: Failure) -> Self {
         match failure.code {
-            Code::Invalid => Self::bad(failure.message),
+            Code::Invalid => Self::bad_request(failure.message),
             _ => Self::Api(failure.into()),
         }
     }
@@ -163,7 +176,7 @@ impl IntoResponse for RequestRejection {
         let mut out = String::new();
         let status = match self {
             Self::Api(error) => return error.into_response(),
-            Self::Said(status, text) => {
+            Self::Message(status, text) => {
                 push_string(&mut out, &text);
                 status
             }
@@ -177,18 +190,20 @@ impl IntoResponse for RequestRejection {
                     .unwrap_or(StatusCode::UNPROCESSABLE_ENTITY)
             }
         };
+
         let json = HeaderValue::from_static("application/json");
         (status, [(header::CONTENT_TYPE, json)], out).into_response()
     }
 }
 
-/// The alerting as a request sees it; `None` in a process without any.
-pub(super) fn alerting(state: &ApiState, params: &Params) -> Option<Alerting> {
-    Some(state.rules.as_ref()?.alerting.of_tenant(params.alerting_tenant.clone()))
+/// Returns the alerting handle for the request's tenant, or `None` if this process has no alerting.
+pub(super) fn tenant_alerting(state: &ApiState, params: &Params) -> Option<Alerting> {
+    Some(state.rules.as_ref()?.alerting.for_tenant(params.alerting_tenant.clone()))
 }
 
-/// As [`alerting`], for requests that would change something.
-pub(super) fn changed(
+/// Returns the alerting handle for a request that changes state. Unlike [`tenant_alerting`], fails
+/// if this process has no alerting.
+pub(super) fn require_alerting(
     state: &ApiState,
     request: &http::request::Parts,
 ) -> Result<Alerting, RequestRejection> {
@@ -198,22 +213,24 @@ pub(super) fn changed(
         .as_ref()
         .ok_or_else(|| ApiError::not_implemented("alerting on this node"))?
         .alerting
-        .of_tenant(tenant))
+        .for_tenant(tenant))
 }
 
-/// A switch that is on unless it says otherwise; any other word means off.
-pub(crate) fn is_on(params: &Params, name: &str) -> bool {
+/// Returns the value of a boolean parameter that defaults to true. An unrecognized value means
+/// false.
+pub(crate) fn flag_or_true(params: &Params, name: &str) -> bool {
     let text = params.get(name).to_lowercase();
-    let on = ["", "true", "1", "yes", "ok", "y", "on", "selected", "checked", "t", "enabled"];
-    on.contains(&text.as_str())
+    let true_values = ["", "true", "1", "yes", "ok", "y", "on", "selected", "checked", "t", "enabled"];
+    true_values.contains(&text.as_str())
 }
 
-/// The matchers of a parameter that may be repeated.
-fn matchers(params: &Params, name: &str) -> Result<Vec<Matcher>, String> {
-    params.all(name).map(alert::parse_matcher).collect()
+/// Parses each value of the repeatable parameter `name` as a matcher.
+fn parse_matchers_param(params: &Params, name: &str) -> Result<Vec<Matcher>, String> {
+    params.get_all(name).map(alert::parse_matcher).collect()
 }
 
-/// Whether all match. A missing label counts as empty.
+/// Returns whether all `matchers` match the values returned by `label`. A missing label counts as
+/// empty.
 fn match_all<'l>(matchers: &[Matcher], label: impl Fn(&str) -> Option<&'l str>) -> bool {
     matchers.iter().all(|matcher| matches_value(matcher, label(matcher.name()).unwrap_or_default()))
 }
@@ -221,8 +238,8 @@ fn match_all<'l>(matchers: &[Matcher], label: impl Fn(&str) -> Option<&'l str>) 
 /// The labels of each receiver.
 type Receivers = BTreeMap<String, BTreeMap<String, String>>;
 
-/// Which alerts are asked for.
-struct Wanted {
+/// The filter parameters of a request for alerts or alert groups.
+struct AlertFilter {
     active: bool,
     silenced: bool,
     inhibited: bool,
@@ -231,22 +248,24 @@ struct Wanted {
     receiver_labels: Vec<Matcher>,
 }
 
-impl Wanted {
-    fn read(params: &Params) -> Result<Self, RequestRejection> {
+impl AlertFilter {
+    fn from_params(params: &Params) -> Result<Self, RequestRejection> {
         let receiver = match params.get("receiver") {
             "" => None,
             text => Some(Regex::anchored(text).map_err(|error| {
-                RequestRejection::bad(format!("failed to parse receiver param: {error}"))
+                RequestRejection::bad_request(format!("failed to parse receiver param: {error}"))
             })?),
         };
-        let wrong = |why| RequestRejection::bad(format!("failed to parse receiver_matchers param: {why}"));
+        let to_rejection = |error| {
+            RequestRejection::bad_request(format!("failed to parse receiver_matchers param: {error}"))
+        };
         Ok(Self {
-            active: is_on(params, "active"),
-            silenced: is_on(params, "silenced"),
-            inhibited: is_on(params, "inhibited"),
-            filter: matchers(params, "filter").map_err(RequestRejection::bad)?,
+            active: flag_or_true(params, "active"),
+            silenced: flag_or_true(params, "silenced"),
+            inhibited: flag_or_true(params, "inhibited"),
+            filter: parse_matchers_param(params, "filter").map_err(RequestRejection::bad_request)?,
             receiver,
-            receiver_labels: matchers(params, "receiver_matchers").map_err(wrong)?,
+            receiver_labels: parse_matchers_param(params, "receiver_matchers").map_err(to_rejection)?,
         })
     }
 
@@ -260,15 +279,15 @@ impl Wanted {
             && (self.receiver_labels.is_empty() || names.any(has_labels))
     }
 
-    fn takes(&self, found: &AlertStatus) -> bool {
+    fn allows_state(&self, status: &AlertStatus) -> bool {
         let (silenced, inhibited) =
-            (!found.suppressed.silenced_by.is_empty(), !found.suppressed.inhibited_by.is_empty());
+            (!status.suppressed.silenced_by.is_empty(), !status.suppressed.inhibited_by.is_empty());
         (self.active || silenced || inhibited)
             && (self.silenced || !silenced)
             && (self.inhibited || !inhibited)
     }
 
-    fn matches(&self, labels: &Labels) -> bool {
+    fn matches_labels(&self, labels: &Labels) -> bool {
         match_all(&self.filter, |name| labels.get(name))
     }
 }
@@ -291,21 +310,22 @@ fn push_field(out: &mut String, name: &str, value: &str) {
     push_string(out, value);
 }
 
-/// A time with three digits of the second, as upstream's models have it.
-pub(crate) fn moment(ms: i64) -> String {
+/// Formats a timestamp as RFC 3339 with exactly three fractional digits, as Alertmanager does.
+pub(crate) fn format_date_time(ms: i64) -> String {
     let text = time::format_rfc3339(ms - ms.rem_euclid(1000));
     format!("{}.{:03}Z", text.trim_end_matches('Z'), ms.rem_euclid(1000))
 }
 
-fn push_alert(out: &mut String, found: &AlertStatus, muted_by: &[String]) {
-    let AlertStatus { alert, suppressed, receivers } = found;
+fn push_alert(out: &mut String, status: &AlertStatus, muted_by: &[String]) {
+    let AlertStatus { alert, suppressed, receivers } = status;
     out.push_str(r#"{"annotations":"#);
     push_labels(out, &alert.annotations);
-    push_field(out, "endsAt", &moment(alert.ends_at));
+    push_field(out, "endsAt", &format_date_time(alert.ends_at));
     push_field(out, "fingerprint", &format!("{:016x}", alert.fingerprint()));
     out.push_str(r#","receivers":"#);
     push_list(out, receivers, |out, name| push_name(out, name));
-    push_field(out, "startsAt", &moment(alert.starts_at));
+    push_field(out, "startsAt", &format_date_time(alert.starts_at));
+
     out.push_str(r#","status":{"inhibitedBy":"#);
     push_strings(out, suppressed.inhibited_by.iter().map(|by| format!("{by:016x}")));
     out.push_str(r#","mutedBy":"#);
@@ -316,7 +336,8 @@ fn push_alert(out: &mut String, found: &AlertStatus, muted_by: &[String]) {
         suppressed.silenced_by.is_empty() && suppressed.inhibited_by.is_empty() && muted_by.is_empty();
     push_field(out, "state", if is_active { "active" } else { "suppressed" });
     out.push('}');
-    push_field(out, "updatedAt", &moment(alert.updated_at));
+
+    push_field(out, "updatedAt", &format_date_time(alert.updated_at));
     if !alert.generator_url.is_empty() {
         push_field(out, "generatorURL", &alert.generator_url);
     }
@@ -325,24 +346,30 @@ fn push_alert(out: &mut String, found: &AlertStatus, muted_by: &[String]) {
     out.push('}');
 }
 
-pub(crate) async fn alerts(State(state): SharedState, params: Params) -> Result<Response, RequestRejection> {
-    let wanted = Wanted::read(&params)?;
-    let Some(alerting) = alerting(&state, &params) else { return Ok(json_text("[]".into())) };
+pub(crate) async fn list_alerts(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, RequestRejection> {
+    let filter = AlertFilter::from_params(&params)?;
+    let Some(alerting) = tenant_alerting(&state, &params) else { return Ok(json_response("[]".into())) };
     let snapshot = alerting.snapshot().await;
-    let text = compute(move || {
-        let receivers = Receivers::from_iter(alerting.receivers());
-        let mut found = snapshot.alerts(|labels| wanted.matches(labels));
-        found.retain(|found| wanted.takes(found) && wanted.has_receiver(&found.receivers, &receivers));
+
+    let text = run_on_query_thread(move || {
+        let receivers = Receivers::from_iter(alerting.list_receivers());
+        let mut alerts = snapshot.list_alerts(|labels| filter.matches_labels(labels));
+        alerts.retain(|status| {
+            filter.allows_state(status) && filter.has_receiver(&status.receivers, &receivers)
+        });
         let mut out = String::new();
-        push_list(&mut out, &found, |out, found| push_alert(out, found, &[]));
+        push_list(&mut out, &alerts, |out, status| push_alert(out, status, &[]));
         out
     });
-    Ok(json_text(text.await?))
+    Ok(json_response(text.await?))
 }
 
 fn push_group(out: &mut String, group: &GroupStatus) {
     out.push_str(r#"{"alerts":"#);
-    push_list(out, &group.alerts, |out, found| push_alert(out, found, &group.muted_by));
+    push_list(out, &group.alerts, |out, status| push_alert(out, status, &group.muted_by));
     out.push_str(r#","labels":"#);
     push_labels(out, &group.labels);
     out.push_str(r#","receiver":"#);
@@ -352,51 +379,61 @@ fn push_group(out: &mut String, group: &GroupStatus) {
     out.push('}');
 }
 
-pub(crate) async fn groups(State(state): SharedState, params: Params) -> Result<Response, RequestRejection> {
-    let wanted = Wanted::read(&params)?;
-    let muted = is_on(&params, "muted");
-    let Some(alerting) = alerting(&state, &params) else { return Ok(json_text("[]".into())) };
+pub(crate) async fn list_alert_groups(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, RequestRejection> {
+    let filter = AlertFilter::from_params(&params)?;
+    let muted = flag_or_true(&params, "muted");
+    let Some(alerting) = tenant_alerting(&state, &params) else { return Ok(json_response("[]".into())) };
     let snapshot = alerting.snapshot().await;
-    let text = compute(move || {
-        let receivers = Receivers::from_iter(alerting.receivers());
-        let mut groups =
-            snapshot.groups(|labels| wanted.matches(labels), |name| wanted.has_receiver(&[name], &receivers));
+
+    let text = run_on_query_thread(move || {
+        let receivers = Receivers::from_iter(alerting.list_receivers());
+        let mut groups = snapshot.list_groups(
+            |labels| filter.matches_labels(labels),
+            |name| filter.has_receiver(&[name], &receivers),
+        );
         groups.retain_mut(|group| {
-            group.alerts.retain(|found| wanted.takes(found));
+            group.alerts.retain(|status| filter.allows_state(status));
             !group.alerts.is_empty() && (muted || group.muted_by.is_empty())
         });
         let mut out = String::new();
         push_list(&mut out, &groups, push_group);
         out
     });
-    Ok(json_text(text.await?))
+    Ok(json_response(text.await?))
 }
 
-pub(crate) async fn receivers(
+pub(crate) async fn list_receivers(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, RequestRejection> {
-    let wrong = |why| RequestRejection::bad(format!("failed to parse receiver_matchers param: {why}"));
-    let wanted = matchers(&params, "receiver_matchers").map_err(wrong)?;
-    let mut all = alerting(&state, &params).as_ref().map(Alerting::receivers).unwrap_or_default();
-    all.retain(|(_, labels)| match_all(&wanted, |name| labels.get(name).map(String::as_str)));
+    let to_rejection =
+        |error| RequestRejection::bad_request(format!("failed to parse receiver_matchers param: {error}"));
+    let matchers = parse_matchers_param(&params, "receiver_matchers").map_err(to_rejection)?;
+    let mut receivers =
+        tenant_alerting(&state, &params).as_ref().map(Alerting::list_receivers).unwrap_or_default();
+    receivers.retain(|(_, labels)| match_all(&matchers, |name| labels.get(name).map(String::as_str)));
+
     let mut out = String::new();
-    push_list(&mut out, &all, |out, (name, labels)| {
+    push_list(&mut out, &receivers, |out, (name, labels)| {
         out.push_str(r#"{"labels":"#);
         push_map(out, labels);
         push_field(out, "name", name);
         out.push('}');
     });
-    Ok(json_text(out))
+    Ok(json_response(out))
 }
 
-/// Versions and the configuration, secrets masked.
-pub(crate) async fn status(State(state): SharedState, params: Params) -> Response {
-    let config = alerting(&state, &params).as_ref().map(Alerting::config_text).unwrap_or_default();
+/// Returns the version information and the configuration, with secrets masked.
+pub(crate) async fn get_status(State(state): SharedState, params: Params) -> Response {
+    let config = tenant_alerting(&state, &params).as_ref().map(Alerting::config_text).unwrap_or_default();
     let mut out = String::from(r#"{"cluster":{"status":"disabled","peers":[]},"config":{"original":"#);
     push_string(&mut out, &config);
     out.push('}');
-    push_field(&mut out, "uptime", &moment((state.runtime)().start_ms));
+    push_field(&mut out, "uptime", &format_date_time((state.runtime_info)().start_ms));
+
     let build = &state.build;
     out.push_str(r#","versionInfo":{"version":"#);
     push_string(&mut out, &build.isobar_version);
@@ -410,15 +447,15 @@ pub(crate) async fn status(State(state): SharedState, params: Params) -> Respons
         push_field(&mut out, name, value);
     }
     out.push_str("}}");
-    json_text(out)
+    json_response(out)
 }
 
-/// A body that is declared as JSON.
-pub(super) async fn json_bytes(state: &ApiState, request: Request) -> Result<Bytes, RequestRejection> {
+/// Reads a request body. Fails if its content type is set and is not JSON.
+pub(super) async fn read_json_body(state: &ApiState, request: Request) -> Result<Bytes, RequestRejection> {
     let media =
         request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or("");
     let kind = media.split(';').next().unwrap_or("").trim();
-    // Also keeps forms of foreign pages out, which can send no JSON.
+    // This also blocks cross-site HTML forms, which cannot send JSON.
     if !kind.is_empty() && !kind.eq_ignore_ascii_case("application/json") {
         let message = format!("unsupported media type {media:?}, only [application/json] are allowed");
         return Err(RequestRejection::Schema(415, message));
@@ -427,24 +464,25 @@ pub(super) async fn json_bytes(state: &ApiState, request: Request) -> Result<Byt
     Ok(read_limited(request.into_body(), settings.max_write_bytes, settings.body_timeout).await?)
 }
 
-fn parsed<T: DeserializeOwned>(body: &[u8], what: &str) -> Result<T, RequestRejection> {
+fn parse_json_body<T: DeserializeOwned>(body: &[u8], body_name: &str) -> Result<T, RequestRejection> {
     if body.trim_ascii().is_empty() {
-        return Err(RequestRejection::required(what));
+        return Err(RequestRejection::missing_field(body_name));
     }
-    let wrong =
-        |why| RequestRejection::Schema(400, format!("parsing {what} body from \"\" failed, because {why}"));
-    go_json::decode(body).map_err(wrong)
+    let to_rejection = |error| {
+        RequestRejection::Schema(400, format!("parsing {body_name} body from \"\" failed, because {error}"))
+    };
+    go_json::decode(body).map_err(to_rejection)
 }
 
-/// A posted time in ms. An absent or empty one and Go's zero time are 0.
-fn moment_of(text: Option<&str>, what: &str) -> Result<i64, RequestRejection> {
+/// Parses a posted time into ms. Returns 0 for an absent or empty value and for Go's zero time.
+fn parse_posted_time(text: Option<&str>, body_name: &str) -> Result<i64, RequestRejection> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(0) };
     let Some(ms) = alert::parse_date_time(text) else {
-        let shown = shortened(text);
-        let why = format!("parsing time {shown:?}: not in RFC 3339 format");
+        let shown = truncate_for_message(text);
+        let reason = format!("parsing time {shown:?}: not in RFC 3339 format");
         return Err(RequestRejection::Schema(
             400,
-            format!("parsing {what} body from \"\" failed, because {why}"),
+            format!("parsing {body_name} body from \"\" failed, because {reason}"),
         ));
     };
     Ok(if ms == ZERO_TIME { 0 } else { ms })

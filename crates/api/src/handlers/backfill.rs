@@ -9,26 +9,26 @@ use ruler::{Defaults, Group, Rule, RuleScope};
 
 use crate::encode::{push_string, push_unsigned};
 use crate::error::ApiError;
-use crate::http::body::success;
+use crate::http::body::success_response;
 use crate::params::{Params, parse_duration_ns};
 use crate::state::{ApiState, SharedState};
 
-/// Where groups say no interval, ms: promtool's default.
-const INTERVAL: i64 = 60_000;
-/// Samples that are written at once, about.
-const BATCH: usize = 50_000;
+/// The evaluation interval in ms of groups that set none. This is promtool's default.
+const DEFAULT_INTERVAL_MS: i64 = 60_000;
+/// The approximate number of samples per write.
+const BATCH_SAMPLES: usize = 50_000;
 
-/// What came of it.
+/// The totals of a backfill.
 #[derive(Debug, Default)]
-struct Done {
+struct BackfillReport {
     rules: u64,
     samples: u64,
     rejected: u64,
     first_reason: String,
 }
 
-impl Done {
-    fn add(&mut self, report: &WriteReport) {
+impl BackfillReport {
+    fn add_write_report(&mut self, report: &WriteReport) {
         self.samples += report.written.samples + report.written.histograms;
         self.rejected += report.rejected.values().sum::<u64>();
         if self.first_reason.is_empty() {
@@ -37,85 +37,102 @@ impl Done {
     }
 }
 
-/// Takes the text of a rule file (`rules` or `global_rules`), `start`, `end` and `interval`, the interval of groups that say none.
-pub(crate) async fn backfill(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let (start, end) = (params.time("start")?, params.time("end")?);
+/// Backfills the recording rules in the parameter `rules` or `global_rules`, the text of a rule
+/// file, from `start` to `end`. `interval` applies to groups that set none.
+pub(crate) async fn backfill_rules(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    let (start, end) = (params.required_time("start")?, params.required_time("end")?);
     if end < start {
-        return Err(ApiError::parameter("end", "end timestamp must not be before start time"));
+        return Err(ApiError::invalid_parameter("end", "end timestamp must not be before start time"));
     }
     let interval = match params.get("interval") {
-        "" => INTERVAL,
-        text => parse_duration_ns(text).map_err(|why| ApiError::parameter("interval", why))? / 1_000_000,
+        "" => DEFAULT_INTERVAL_MS,
+        text => {
+            parse_duration_ns(text).map_err(|error| ApiError::invalid_parameter("interval", error))?
+                / 1_000_000
+        }
     };
     if interval <= 0 {
-        return Err(ApiError::parameter("interval", "must be positive"));
+        return Err(ApiError::invalid_parameter("interval", "must be positive"));
     }
+
     let options = &state.frontend.config().parser;
     let (name, scope) = match params.get("global_rules") {
         "" => ("rules", RuleScope::Local),
         _ if state.federation.regions().is_empty() => {
-            return Err(ApiError::parameter("global_rules", "this node has no isobar.federation.regions"));
+            return Err(ApiError::invalid_parameter(
+                "global_rules",
+                "this node has no isobar.federation.regions",
+            ));
         }
         _ => ("global_rules", RuleScope::Global),
     };
     let file = ruler::parse(params.get(name), false, options)
-        .map_err(|errors| ApiError::parameter(name, errors.join("; ")))?;
+        .map_err(|errors| ApiError::invalid_parameter(name, errors.join("; ")))?;
     let defaults = Defaults { interval, query_offset: 0 };
-    let groups = Group::all_of(params.get("file"), &file, defaults, options).map_err(ApiError::bad_data)?;
-    let groups: Vec<Group> = groups.into_iter().map(|group| group.in_scope(scope)).collect();
+    let groups =
+        Group::from_rule_file(params.get("file"), &file, defaults, options).map_err(ApiError::bad_data)?;
+    let groups: Vec<Group> = groups.into_iter().map(|group| group.with_scope(scope)).collect();
     ruler::check_global_names(&groups).map_err(ApiError::bad_data)?;
-    let mut done = Done::default();
+
+    let mut report = BackfillReport::default();
     for group in &groups {
         for rule in group.rules.iter().filter(|rule| !rule.is_alerting()) {
-            record(&state, &params.tenant(), group, rule, (start, end), &mut done).await?;
-            done.rules += 1;
+            backfill_rule(&state, &params.tenant(), group, rule, (start, end), &mut report).await?;
+            report.rules += 1;
         }
     }
-    Ok(success(|out| {
-        for (before, count) in
-            [("{\"rules\":", done.rules), (",\"samples\":", done.samples), (",\"rejected\":", done.rejected)]
-        {
-            out.push_str(before);
+
+    Ok(success_response(|out| {
+        for (prefix, count) in [
+            ("{\"rules\":", report.rules),
+            (",\"samples\":", report.samples),
+            (",\"rejected\":", report.rejected),
+        ] {
+            out.push_str(prefix);
             push_unsigned(out, count);
         }
         out.push_str(",\"firstReason\":");
-        push_string(out, &done.first_reason);
+        push_string(out, &report.first_reason);
         out.push('}');
     }))
 }
 
-async fn record(
+async fn backfill_rule(
     state: &ApiState,
     tenant: &TenantId,
     group: &Group,
     rule: &Rule,
     (start, end): (i64, i64),
-    done: &mut Done,
+    report: &mut BackfillReport,
 ) -> Result<(), ApiError> {
-    let first = group.slot_before(start - 1) + group.interval;
+    let first = group.eval_time_at_or_before(start - 1) + group.interval;
     if first > end {
         return Ok(());
     }
-    let local = state.own.for_rules(std::sync::Arc::clone(&state.federation));
+
+    let local = state.local_frontend.for_rules(std::sync::Arc::clone(&state.federation));
     let frontend = if group.scope == RuleScope::Local { &local } else { &state.frontend };
-    let found = frontend.range(&rule.expr, first, end, group.interval, &Options::of(tenant.clone())).await?;
-    let Value::Matrix(matrix) = found.value else {
+    let outcome = frontend
+        .range_query(&rule.expr, first, end, group.interval, &Options::for_tenant(tenant.clone()))
+        .await?;
+    let Value::Matrix(matrix) = outcome.value else {
         return Err(ApiError::bad_data(format!("rule {:?} produces no series", rule.name)));
     };
-    let new = || WriteBatch { backfill: true, ..WriteBatch::new(tenant.clone()) };
-    let mut batch = new();
+
+    let new_batch = || WriteBatch { backfill: true, ..WriteBatch::new(tenant.clone()) };
+    let mut batch = new_batch();
     for series in matrix {
-        let labels = rule.recorded(&series.labels).map_err(ApiError::bad_data)?;
+        let labels = rule.recorded_labels(&series.labels).map_err(ApiError::bad_data)?;
         let floats = series.floats.iter();
         let floats = floats.map(|point| Sample { timestamp: point.timestamp, value: point.value });
         let histograms = series.histograms.iter().map(|point| (point.timestamp, point.histogram.clone()));
         batch.push(&labels, floats, histograms);
-        if batch.samples.len() + batch.histograms.len() >= BATCH {
-            done.add(&state.sink.write(std::mem::replace(&mut batch, new())).await?);
+        if batch.samples.len() + batch.histograms.len() >= BATCH_SAMPLES {
+            report.add_write_report(&state.sink.write(std::mem::replace(&mut batch, new_batch())).await?);
         }
     }
     if !batch.series.is_empty() {
-        done.add(&state.sink.write(batch).await?);
+        report.add_write_report(&state.sink.write(batch).await?);
     }
     Ok(())
 }

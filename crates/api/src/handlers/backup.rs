@@ -10,74 +10,79 @@ use axum::routing::post;
 use http::StatusCode;
 use model::seam::BackupSource;
 
-use crate::endpoints::{POST, Parameter, ResponseMedia, RouteTable, required};
+use crate::endpoints::{POST, Parameter, ResponseMedia, RouteTable, required_param};
 use crate::error::ApiError;
 use crate::http::access::AccessScope;
-use crate::http::body::{read_limited, success};
+use crate::http::body::{read_limited, success_response};
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
-/// A million hashes, which stand for a terabyte of one shard outside its day files.
-const MAX_KNOWN_BYTES: usize = 16 << 20;
+/// The maximum size of the hash list of an export request: a million hashes, enough for a terabyte
+/// of one shard outside its day files.
+const MAX_KNOWN_HASHES_BYTES: usize = 16 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) fn paths(table: RouteTable) -> RouteTable {
-    const GROUP: &[Parameter] = &[required("group", "0")];
+pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
+    const GROUP: &[Parameter] = &[required_param("group", "0")];
     table
-        .about(AccessScope::Node)
-        .add(
+        .with_scope(AccessScope::Node)
+        .add_route(
             "/api/v1/admin/tsdb/backup/plan",
             POST,
             &[],
             ResponseMedia::Json,
             "The Raft groups that a backup exports (--web.enable-admin-api)",
-            post(plan),
+            post(plan_backup),
         )
-        .add(
+        .add_route(
             "/api/v1/admin/tsdb/backup/export",
             POST,
             GROUP,
             ResponseMedia::Bytes,
             "Exports a Raft group for a backup (--web.enable-admin-api)",
-            post(export),
+            post(export_group),
         )
-        .add_with(
+        .add_route_with_status(
             204,
             "/api/v1/admin/tsdb/backup/complete",
             POST,
             &[],
-            ResponseMedia::Nothing,
+            ResponseMedia::Empty,
             "Records that a backup is complete (--web.enable-admin-api)",
-            post(complete),
+            post(complete_backup),
         )
 }
 
-fn source(state: &ApiState) -> Result<&dyn BackupSource, ApiError> {
-    super::admin::check(state)?;
+fn backup_source(state: &ApiState) -> Result<&dyn BackupSource, ApiError> {
+    super::admin::require_admin_api(state)?;
     state.storage.backup_source().ok_or_else(|| ApiError::bad_data("this node belongs to no cluster"))
 }
 
-async fn plan(State(state): SharedState) -> Result<Response, ApiError> {
-    let plan = source(&state)?.plan().await?;
-    Ok(success(|out| {
+async fn plan_backup(State(state): SharedState) -> Result<Response, ApiError> {
+    let plan = backup_source(&state)?.backup_plan().await?;
+    Ok(success_response(|out| {
         *out += &serde_json::json!({"clusterId": plan.cluster_id, "groups": plan.groups}).to_string()
     }))
 }
 
-/// The request has hashes of 16 bytes. The response has frames: a kind (0 a piece, 1 the text of an error), a length of
-/// four bytes, and the content. All numbers are little-endian.
-async fn export(State(state): SharedState, url: http::Uri, body: Body) -> Result<Response, ApiError> {
-    let source = source(&state)?;
-    let group = Params::of_url(&url)?
+/// Streams the data of a Raft group. The request body is a list of 16-byte hashes. The response is
+/// a sequence of frames: a kind byte (0 for a piece, 1 for an error message), a four-byte length,
+/// and the content. All numbers are little-endian.
+async fn export_group(State(state): SharedState, url: http::Uri, body: Body) -> Result<Response, ApiError> {
+    let source = backup_source(&state)?;
+    let group = Params::from_url(&url)?
         .get("group")
         .parse()
-        .map_err(|_| ApiError::parameter("group", "must be a number"))?;
-    let body = read_limited(body, MAX_KNOWN_BYTES, READ_TIMEOUT).await?;
-    let (known, []) = body.as_chunks() else {
+        .map_err(|_| ApiError::invalid_parameter("group", "must be a number"))?;
+    let body = read_limited(body, MAX_KNOWN_HASHES_BYTES, READ_TIMEOUT).await?;
+    let (known_hashes, []) = body.as_chunks() else {
         return Err(ApiError::bad_data("the body must consist of 16-byte hashes"));
     };
-    let pieces = source.export(group, known.iter().copied().map(u128::from_le_bytes).collect()).await?;
+
+    let pieces =
+        source.export_group(group, known_hashes.iter().copied().map(u128::from_le_bytes).collect()).await?;
     tracing::info!(group, "exporting a group for a backup");
+
     let frames = futures::stream::unfold(Some(pieces), |pieces| async {
         let mut pieces = pieces?;
         let (kind, content, rest) = match pieces.next().await.transpose()? {
@@ -93,7 +98,7 @@ async fn export(State(state): SharedState, url: http::Uri, body: Body) -> Result
         .into_response())
 }
 
-async fn complete(State(state): SharedState) -> Result<Response, ApiError> {
-    source(&state)?.record_manual_backup().await?;
+async fn complete_backup(State(state): SharedState) -> Result<Response, ApiError> {
+    backup_source(&state)?.record_manual_backup().await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -11,7 +11,7 @@ use axum::routing::get;
 use model::seam::{CardinalityReport, CardinalityRequest};
 use model::{Matcher, TimeRange};
 
-use crate::endpoints::{Parameter, READ, ResponseMedia, RouteTable, optional, required};
+use crate::endpoints::{GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_param, required_param};
 use crate::error::ApiError;
 use crate::http::access::AccessScope;
 use crate::params::Params;
@@ -19,69 +19,88 @@ use crate::state::ApiState;
 
 const DAY_MS: i64 = 86_400_000;
 /// The default and the largest `limit`, as in Mimir.
-const ROWS: (usize, usize) = (20, 500);
+const DEFAULT_AND_MAX_ROWS: (usize, usize) = (20, 500);
 
-const SELECTOR: Parameter = optional("selector", "up");
-const METHOD: Parameter = optional("count_method", "active");
-const LIMIT: Parameter = optional("limit", "20");
-const NAMES: &[Parameter] = &[SELECTOR, METHOD, LIMIT];
-const VALUES: &[Parameter] = &[required("label_names[]", "job"), SELECTOR, METHOD, LIMIT];
-const ACTIVE: &[Parameter] = &[required("selector", "up")];
-const EXPLORE: &[Parameter] =
-    &[SELECTOR, optional("date", "2026-01-31"), optional("label", "pod"), optional("sort", "growth"), LIMIT];
-const READS: &[Parameter] = &[optional("le", "0"), optional("match_pattern", "node_"), LIMIT];
+const SELECTOR: Parameter = optional_param("selector", "up");
+const METHOD: Parameter = optional_param("count_method", "active");
+const LIMIT: Parameter = optional_param("limit", "20");
+const LABEL_NAMES_PARAMS: &[Parameter] = &[SELECTOR, METHOD, LIMIT];
+const LABEL_VALUES_PARAMS: &[Parameter] = &[required_param("label_names[]", "job"), SELECTOR, METHOD, LIMIT];
+const ACTIVE_SERIES_PARAMS: &[Parameter] = &[required_param("selector", "up")];
+const EXPLORER_PARAMS: &[Parameter] = &[
+    SELECTOR,
+    optional_param("date", "2026-01-31"),
+    optional_param("label", "pod"),
+    optional_param("sort", "growth"),
+    LIMIT,
+];
+const READ_STATS_PARAMS: &[Parameter] =
+    &[optional_param("le", "0"), optional_param("match_pattern", "node_"), LIMIT];
 
-pub(crate) fn paths(table: RouteTable) -> RouteTable {
+pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
     let rows = [
         (
             "cardinality/label_names",
-            NAMES,
+            LABEL_NAMES_PARAMS,
             "Label names by their number of values, as in Mimir",
-            get(mimir::label_names).post(mimir::label_names),
+            get(mimir::label_names_cardinality).post(mimir::label_names_cardinality),
         ),
         (
             "cardinality/label_values",
-            VALUES,
+            LABEL_VALUES_PARAMS,
             "Label values by their number of series, as in Mimir",
-            get(mimir::label_values).post(mimir::label_values),
+            get(mimir::label_values_cardinality).post(mimir::label_values_cardinality),
         ),
         (
             "cardinality/active_series",
-            ACTIVE,
+            ACTIVE_SERIES_PARAMS,
             "Label sets of active series, as in Mimir",
-            get(mimir::active_series).post(mimir::active_series),
+            get(mimir::list_active_series).post(mimir::list_active_series),
         ),
         (
             "cardinality/active_native_histogram_metrics",
-            ACTIVE,
+            ACTIVE_SERIES_PARAMS,
             "Bucket counts of active native histograms, as in Mimir",
-            get(mimir::histograms).post(mimir::histograms),
+            get(mimir::active_histogram_metrics).post(mimir::active_histogram_metrics),
         ),
         (
             "status/cardinality",
-            EXPLORE,
+            EXPLORER_PARAMS,
             "Series of a day and the day before, by metric, label and job",
-            get(explorer::explore).post(explorer::explore),
+            get(explorer::explore_cardinality).post(explorer::explore_cardinality),
         ),
         (
             "status/metric_names_stats",
-            READS,
+            READ_STATS_PARAMS,
             "Reads by metric name, as in VictoriaMetrics",
-            get(reads::statistics).post(reads::statistics),
+            get(reads::metric_names_stats).post(reads::metric_names_stats),
         ),
     ];
-    rows.into_iter().fold(table.about(AccessScope::Answers), |table, (path, parameters, summary, handler)| {
-        table.add(&format!("/api/v1/{path}"), READ, parameters, ResponseMedia::Json, summary, handler)
-    })
+    rows.into_iter().fold(
+        table.with_scope(AccessScope::TenantRead),
+        |table, (path, parameters, summary, handler)| {
+            table.add_route(
+                &format!("/api/v1/{path}"),
+                GET_OR_POST,
+                parameters,
+                ResponseMedia::Json,
+                summary,
+                handler,
+            )
+        },
+    )
 }
 
-fn selector(state: &ApiState, params: &Params) -> Result<Vec<Matcher>, ApiError> {
+fn parse_selector_param(state: &ApiState, params: &Params) -> Result<Vec<Matcher>, ApiError> {
     let matchers = match params.get("selector").trim() {
         "" | "{}" => Vec::new(),
-        text => state.own.parse_selector(text).map_err(|error| ApiError::parameter("selector", error))?,
+        text => state
+            .local_frontend
+            .parse_selector(text)
+            .map_err(|error| ApiError::invalid_parameter("selector", error))?,
     };
     if matchers.iter().any(|matcher| matcher.name() == query::REGION_LABEL) {
-        return Err(ApiError::parameter(
+        return Err(ApiError::invalid_parameter(
             "selector",
             "cardinality statistics cover this cluster only; request them from the region",
         ));
@@ -89,17 +108,23 @@ fn selector(state: &ApiState, params: &Params) -> Result<Vec<Matcher>, ApiError>
     Ok(matchers)
 }
 
-fn rows(params: &Params) -> Result<usize, ApiError> {
-    match params.limit("limit")? {
-        _ if params.get("limit").is_empty() => Ok(ROWS.0),
-        limit if limit > ROWS.1 => Err(ApiError::parameter("limit", format!("must not exceed {}", ROWS.1))),
+fn parse_row_limit(params: &Params) -> Result<usize, ApiError> {
+    match params.parse_limit("limit")? {
+        _ if params.get("limit").is_empty() => Ok(DEFAULT_AND_MAX_ROWS.0),
+        limit if limit > DEFAULT_AND_MAX_ROWS.1 => {
+            Err(ApiError::invalid_parameter("limit", format!("must not exceed {}", DEFAULT_AND_MAX_ROWS.1)))
+        }
         limit => Ok(limit),
     }
 }
 
-/// A request for the number of selected series alone.
-fn request(state: &ApiState, params: &Params, range: TimeRange) -> Result<CardinalityRequest, ApiError> {
-    let (tenant, matchers) = (params.tenant(), selector(state, params)?);
+/// Builds a request that only counts the selected series, without any breakdown.
+fn series_count_request(
+    state: &ApiState,
+    params: &Params,
+    range: TimeRange,
+) -> Result<CardinalityRequest, ApiError> {
+    let (tenant, matchers) = (params.tenant(), parse_selector_param(state, params)?);
     Ok(CardinalityRequest {
         tenant,
         matchers,
@@ -111,20 +136,20 @@ fn request(state: &ApiState, params: &Params, range: TimeRange) -> Result<Cardin
     })
 }
 
-async fn count(state: &ApiState, request: CardinalityRequest) -> Result<CardinalityReport, ApiError> {
+async fn count_series(state: &ApiState, request: CardinalityRequest) -> Result<CardinalityReport, ApiError> {
     match &state.cardinality {
-        Some(source) => Ok(source.count(request).await?),
+        Some(source) => Ok(source.count_series(request).await?),
         None => Ok(CardinalityReport::default()),
     }
 }
 
-/// The `limit` names with the highest rank, descending; equal ones by name.
-fn top<'n, R: Ord>(ranked: impl Iterator<Item = (&'n str, R)>, limit: usize) -> Vec<(&'n str, R)> {
-    let mut all: Vec<_> = ranked.map(|(name, rank)| (Reverse(rank), name)).collect();
-    if all.len() > limit {
-        all.select_nth_unstable(limit);
-        all.truncate(limit);
+/// Returns the `limit` names with the highest rank, in descending order. Ties are ordered by name.
+fn top_ranked<'n, R: Ord>(ranked: impl Iterator<Item = (&'n str, R)>, limit: usize) -> Vec<(&'n str, R)> {
+    let mut entries: Vec<_> = ranked.map(|(name, rank)| (Reverse(rank), name)).collect();
+    if entries.len() > limit {
+        entries.select_nth_unstable(limit);
+        entries.truncate(limit);
     }
-    all.sort_unstable();
-    all.into_iter().map(|(Reverse(rank), name)| (name, rank)).collect()
+    entries.sort_unstable();
+    entries.into_iter().map(|(Reverse(rank), name)| (name, rank)).collect()
 }

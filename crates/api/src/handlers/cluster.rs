@@ -1,4 +1,5 @@
-//! The cluster: its status, its settings, leaderships. Changes need `--web.enable-admin-api`.
+//! Endpoints for the status, settings, membership and shard leaders of the cluster. Changes need
+//! `--web.enable-admin-api`.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -7,7 +8,7 @@ use model::{Failure, NodeId, ShardId};
 
 use crate::encode::{push_list, push_string, push_strings, push_unsigned};
 use crate::error::ApiError;
-use crate::http::body::success;
+use crate::http::body::success_response;
 use crate::params::Params;
 use crate::state::{RecoverRequest, SharedState};
 
@@ -35,20 +36,21 @@ fn push_member(out: &mut String, member: &MemberStatus) {
     push_text(out, "name", &member.name);
     push_text(out, "zone", &member.zone);
     push_text(out, "address", &member.address);
-    push_flag(out, "answers", member.answers);
+    push_flag(out, "answers", member.is_reachable);
     push_flag(out, "metaVoter", member.meta_voter);
     push_flag(out, "metaLeader", member.meta_leader);
     push_number(out, "replicas", member.replicas as u64);
-    push_number(out, "leads", member.leads as u64);
-    push_flag(out, "stores", member.stores);
+    push_number(out, "leads", member.led_shards as u64);
+    push_flag(out, "stores", member.is_storage_node);
     push_flag(out, "drained", member.drained);
     push_flag(out, "diskFull", member.disk_full);
+
     out.push_str(",\"drift\":");
-    push_list(out, &member.drift, |out, (key, own, cluster)| {
+    push_list(out, &member.drift, |out, (key, node_value, cluster_value)| {
         out.push_str("{\"setting\":");
         push_string(out, key);
-        push_text(out, "node", own);
-        push_text(out, "cluster", cluster);
+        push_text(out, "node", node_value);
+        push_text(out, "cluster", cluster_value);
         out.push('}');
     });
     out.push('}');
@@ -59,16 +61,18 @@ fn push_replica(out: &mut String, replica: &ReplicaStatus) {
     push_unsigned(out, replica.replica.0);
     out.push_str(",\"node\":");
     push_node(out, replica.node);
+
     let view = replica.view.unwrap_or_default();
     let state = match replica.view {
         None => "unknown",
         Some(view) if view.quarantined => "quarantined",
         Some(view) if view.failed => "failed",
-        Some(view) if view.leads => "leader",
-        Some(view) if !view.votes => "learner",
+        Some(view) if view.is_leader => "leader",
+        Some(view) if !view.is_voter => "learner",
         Some(view) if view.ready => "follower",
         Some(_) => "catching up",
     };
+
     push_text(out, "state", state);
     push_number(out, "applied", view.applied);
     push_number(out, "lag", replica.lag);
@@ -90,15 +94,15 @@ fn push_shard(out: &mut String, shard: &ShardStatus) {
     out.push('}');
 }
 
-fn push_under_way(out: &mut String, under_way: &MoveStatus) {
+fn push_move_status(out: &mut String, status: &MoveStatus) {
     out.push_str("{\"shard\":");
-    push_unsigned(out, u64::from(under_way.shard.0));
-    push_text(out, "from", &under_way.from);
-    push_text(out, "to", &under_way.to);
-    push_number(out, "bytes", under_way.bytes);
-    push_number(out, "total", under_way.total);
+    push_unsigned(out, u64::from(status.shard.0));
+    push_text(out, "from", &status.from);
+    push_text(out, "to", &status.to);
+    push_number(out, "bytes", status.bytes);
+    push_number(out, "total", status.total);
     out.push_str(",\"secondsLeft\":");
-    match under_way.seconds_left {
+    match status.seconds_left {
         Some(seconds) => push_unsigned(out, seconds),
         None => out.push_str("null"),
     }
@@ -113,88 +117,92 @@ fn push_status(out: &mut String, status: &ClusterStatus, notes: &[String]) {
     push_text(out, "waitsFor", &status.waits_for);
     out.push_str(",\"notes\":");
     push_strings(out, notes);
+
     let without_leader = status.shards.iter().filter(|shard| shard.leader.is_none()).count();
     push_number(out, "shardsWithoutLeader", without_leader as u64);
-    let under = status.shards.iter().filter(|shard| shard.missing > 0).count();
-    push_number(out, "underReplicatedShards", under as u64);
+    let under_replicated = status.shards.iter().filter(|shard| shard.missing > 0).count();
+    push_number(out, "underReplicatedShards", under_replicated as u64);
     push_text(out, "scrub", &status.scrub);
+
     push_number(out, "settingsVersion", status.settings_version);
     out.push_str(",\"settings\":{");
-    for (at, (key, value)) in status.settings.iter().enumerate() {
-        if at > 0 {
+    for (index, (key, value)) in status.settings.iter().enumerate() {
+        if index > 0 {
             out.push(',');
         }
         push_string(out, key);
         out.push(':');
         push_string(out, value);
     }
+
     out.push_str("},\"members\":");
     push_list(out, &status.members, push_member);
     out.push_str(",\"moves\":");
-    push_list(out, &status.moves, push_under_way);
+    push_list(out, &status.moves, push_move_status);
     out.push_str(",\"shards\":");
     push_list(out, &status.shards, push_shard);
     out.push('}');
 }
 
-/// The cluster as this node sees it. Answers also while the node starts or looks for its cluster.
-pub(crate) async fn status(State(state): SharedState) -> Response {
+/// Returns this node's view of the cluster. Also responds while the node is starting or discovering
+/// its cluster.
+pub(crate) async fn get_cluster_status(State(state): SharedState) -> Response {
     let status = state.cluster.status().await;
-    let notes = state.cluster.notes();
-    success(|out| push_status(out, &status, &notes))
+    let notes = state.cluster.operator_notices();
+    success_response(|out| push_status(out, &status, &notes))
 }
 
-fn expect_admin(admin: bool) -> Result<(), ApiError> {
-    if admin { Ok(()) } else { Err(ApiError::switched_off("admin APIs disabled")) }
+fn require_admin_api(is_enabled: bool) -> Result<(), ApiError> {
+    if is_enabled { Ok(()) } else { Err(ApiError::feature_disabled("admin APIs disabled")) }
 }
 
-/// `POST cluster/settings?KEY=VALUE&…`: changes settings that must agree.
-pub(crate) async fn settings(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    expect_admin(state.settings.admin)?;
+/// `POST cluster/settings?KEY=VALUE&…`: changes settings that must be equal on all nodes.
+pub(crate) async fn change_settings(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    require_admin_api(state.settings.admin)?;
     let changes: Vec<(String, String)> = params.pairs().to_vec();
     if changes.is_empty() {
         return Err(Failure::invalid("no setting provided: cluster/settings?KEY=VALUE").into());
     }
     state.cluster.change_settings(changes).await?;
-    Ok(success(|out| out.push_str("{}")))
+    Ok(success_response(|out| out.push_str("{}")))
 }
 
-fn shard_of(params: &Params) -> Result<ShardId, Failure> {
+fn parse_shard_param(params: &Params) -> Result<ShardId, Failure> {
     let shard = params.get("shard");
-    let bad = |_| Failure::invalid(format!("parameter shard: {shard:?} is not a shard number"));
-    shard.parse().map(ShardId).map_err(bad)
+    let to_failure = |_| Failure::invalid(format!("parameter shard: {shard:?} is not a shard number"));
+    shard.parse().map(ShardId).map_err(to_failure)
 }
 
 /// `POST cluster/transfer_leader?shard=N&node=NAME`.
 pub(crate) async fn transfer_leader(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    expect_admin(state.settings.admin)?;
-    let shard = shard_of(&params)?;
+    require_admin_api(state.settings.admin)?;
+    let shard = parse_shard_param(&params)?;
     let node = params.get("node").to_owned();
     state.cluster.transfer_leader(shard, node).await?;
-    Ok(success(|out| out.push_str("{}")))
+    Ok(success_response(|out| out.push_str("{}")))
 }
 
 /// `POST cluster/remove?node=NAME`.
-pub(crate) async fn remove(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    expect_admin(state.settings.admin)?;
+pub(crate) async fn remove_node(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    require_admin_api(state.settings.admin)?;
     state.cluster.remove_node(params.get("node").to_owned()).await?;
-    Ok(success(|out| out.push_str("{}")))
+    Ok(success_response(|out| out.push_str("{}")))
 }
 
 /// `POST cluster/replace?node=NAME`.
-pub(crate) async fn replace(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    expect_admin(state.settings.admin)?;
+pub(crate) async fn replace_node(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    require_admin_api(state.settings.admin)?;
     state.cluster.replace_node(params.get("node").to_owned()).await?;
-    Ok(success(|out| out.push_str("{}")))
+    Ok(success_response(|out| out.push_str("{}")))
 }
 
 /// `POST cluster/recover?lost=NAME,NAME&accept_data_loss=BOOL&allow_empty_shards=BOOL`.
-pub(crate) async fn recover(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    expect_admin(state.settings.admin)?;
+pub(crate) async fn recover_cluster(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    require_admin_api(state.settings.admin)?;
     let request = RecoverRequest {
         lost: params.get("lost").split(',').map(|name| name.trim().to_owned()).collect(),
-        accept_data_loss: params.flag("accept_data_loss")?,
-        allow_empty_shards: params.flag("allow_empty_shards")?,
+        accept_data_loss: params.parse_flag("accept_data_loss")?,
+        allow_empty_shards: params.parse_flag("allow_empty_shards")?,
     };
     if request.lost.iter().any(String::is_empty) {
         return Err(Failure::invalid("parameter lost: expected node names, separated by commas").into());
@@ -203,7 +211,7 @@ pub(crate) async fn recover(State(state): SharedState, params: Params) -> Result
     let recover =
         state.recover.as_ref().ok_or_else(|| Failure::invalid("this process belongs to no cluster"))?;
     let steps = recover(request).await?;
-    Ok(success(|out| {
+    Ok(success_response(|out| {
         out.push_str("{\"steps\":");
         push_list(out, &steps, |out, step| push_string(out, step));
         out.push('}');
@@ -211,40 +219,44 @@ pub(crate) async fn recover(State(state): SharedState, params: Params) -> Result
 }
 
 /// `POST cluster/move?shard=N&from=NAME&to=NAME`.
-pub(crate) async fn move_copy(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    expect_admin(state.settings.admin)?;
+pub(crate) async fn move_replica(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    require_admin_api(state.settings.admin)?;
     let (from, to) = (params.get("from").to_owned(), params.get("to").to_owned());
-    state.cluster.move_copy(shard_of(&params)?, from, to).await?;
-    Ok(success(|out| out.push_str("{}")))
+    state.cluster.start_replica_move(parse_shard_param(&params)?, from, to).await?;
+    Ok(success_response(|out| out.push_str("{}")))
 }
 
 /// `POST cluster/drain?node=NAME&fewer_zones=BOOL`.
-pub(crate) async fn drain(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    expect_admin(state.settings.admin)?;
-    let fewer_zones = params.flag("fewer_zones")?;
-    state.cluster.drain(params.get("node").to_owned(), true, fewer_zones).await?;
-    Ok(success(|out| out.push_str("{}")))
+pub(crate) async fn drain_node(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    require_admin_api(state.settings.admin)?;
+    let fewer_zones = params.parse_flag("fewer_zones")?;
+    state.cluster.set_drained(params.get("node").to_owned(), true, fewer_zones).await?;
+    Ok(success_response(|out| out.push_str("{}")))
 }
 
 /// `POST cluster/undrain?node=NAME`.
-pub(crate) async fn undrain(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    expect_admin(state.settings.admin)?;
-    state.cluster.drain(params.get("node").to_owned(), false, false).await?;
-    Ok(success(|out| out.push_str("{}")))
+pub(crate) async fn undrain_node(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    require_admin_api(state.settings.admin)?;
+    state.cluster.set_drained(params.get("node").to_owned(), false, false).await?;
+    Ok(success_response(|out| out.push_str("{}")))
 }
 
-/// `POST cluster/rebalance?dry_run=BOOL`: what moves, or would.
-pub(crate) async fn rebalance(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    expect_admin(state.settings.admin)?;
-    let moves = state.cluster.rebalance(params.flag("dry_run")?).await?;
-    Ok(success(|out| {
+/// `POST cluster/rebalance?dry_run=BOOL`: returns the replica moves that were started, or that a
+/// dry run would start.
+pub(crate) async fn rebalance_replicas(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    require_admin_api(state.settings.admin)?;
+    let moves = state.cluster.rebalance(params.parse_flag("dry_run")?).await?;
+    Ok(success_response(|out| {
         out.push_str("{\"moves\":");
-        push_list(out, &moves, push_move);
+        push_list(out, &moves, push_planned_move);
         out.push('}');
     }))
 }
 
-fn push_move(out: &mut String, planned: &PlannedMove) {
+fn push_planned_move(out: &mut String, planned: &PlannedMove) {
     out.push_str("{\"shard\":");
     push_unsigned(out, u64::from(planned.shard.0));
     push_text(out, "from", &planned.from);

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::error::ApiError;
-use crate::http::body::{success, success_with};
+use crate::http::body::{success_response, success_with_warnings};
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
@@ -23,22 +23,22 @@ const BUILT_IN: [&str; 3] = [
     include_str!("../../../../deploy/grafana/isobar-writes.json"),
 ];
 
-/// The configuration in force, as far as the web UI needs it.
+/// Provides the parts of the active configuration that the web UI needs.
 pub trait UiSource: Send + Sync {
-    /// The mappings of service metrics and the URL template of traces.
-    fn settings(&self) -> Value;
-    /// The Markdown of a page of the documentation, by its path below `docs/`.
-    fn manual(&self, page: &str) -> Option<&'static str>;
-    /// The current dashboards.
-    fn dashboards(&self) -> BoxFuture<'_, Result<Vec<DashboardFile>, Failure>>;
+    /// Returns the mappings of service metrics and the URL template of traces.
+    fn ui_settings(&self) -> Value;
+    /// Returns the Markdown of a documentation page, by its path under `docs/`.
+    fn manual_page(&self, page: &str) -> Option<&'static str>;
+    /// Returns the current dashboard files.
+    fn load_dashboards(&self) -> BoxFuture<'_, Result<Vec<DashboardFile>, Failure>>;
 }
 
 /// A dashboard as JSON.
 #[derive(Clone, Debug)]
 pub struct DashboardFile {
-    /// Its path, or its ConfigMap and key.
+    /// The path of the file, or its ConfigMap and key.
     pub source: String,
-    /// Its content, or why that cannot be read.
+    /// The content of the file, or the error from reading it.
     pub text: Result<Arc<str>, String>,
 }
 
@@ -60,8 +60,8 @@ pub struct DashboardSummary {
 }
 
 impl DashboardFile {
-    /// Fails unless the file is a dashboard.
-    pub fn summary(&self) -> Result<DashboardSummary, String> {
+    /// Parses the file and returns its list entry. Fails if it is not a dashboard.
+    pub fn parse_summary(&self) -> Result<DashboardSummary, String> {
         let mut outer: DashboardSummary =
             serde_json::from_str(self.text.as_ref()?).map_err(|error| error.to_string())?;
         let summary = outer.dashboard.take().map_or(outer, |inner| *inner);
@@ -70,12 +70,13 @@ impl DashboardFile {
                 "no panels or rows found; export the dashboard in Grafana's classic JSON model".into()
             );
         }
-        let or_name = |text: Option<String>| {
+
+        let or_file_name = |text: Option<String>| {
             text.filter(|text| !text.is_empty()).or_else(|| self.source.rsplit('/').next().map(str::to_owned))
         };
         Ok(DashboardSummary {
-            uid: or_name(summary.uid),
-            title: or_name(summary.title),
+            uid: or_file_name(summary.uid),
+            title: or_file_name(summary.title),
             source: self.source.clone(),
             ..summary
         })
@@ -84,22 +85,24 @@ impl DashboardFile {
 
 type Catalog = BTreeMap<String, (DashboardSummary, Arc<str>)>;
 
-/// The dashboards by UID, and a warning for each file that is skipped. A file replaces the built-in dashboard with its UID.
-async fn catalog(state: &ApiState) -> Result<(Catalog, Vec<String>), Failure> {
+/// Returns the dashboards by UID, and a warning for each skipped file. A file replaces the built-in
+/// dashboard with the same UID.
+async fn load_catalog(state: &ApiState) -> Result<(Catalog, Vec<String>), Failure> {
     let mut files = match &state.ui {
-        Some(ui) => ui.dashboards().await?,
+        Some(ui) => ui.load_dashboards().await?,
         None => Vec::new(),
     };
     files
         .extend(BUILT_IN.map(|text| DashboardFile { source: BUILT_IN_SOURCE.into(), text: Ok(text.into()) }));
+
     let parse = move || {
-        let (mut all, mut warnings) = (Catalog::new(), Vec::new());
+        let (mut catalog, mut warnings) = (Catalog::new(), Vec::new());
         for file in files {
-            let added = file.summary().and_then(|summary| {
+            let added = file.parse_summary().and_then(|summary| {
                 let uid = summary.uid.clone().unwrap_or_default();
-                match all.get(&uid) {
+                match catalog.get(&uid) {
                     Some((other, _)) => Err(format!("{} has the same uid", other.source)),
-                    None => Ok(all.insert(uid, (summary, file.text?))),
+                    None => Ok(catalog.insert(uid, (summary, file.text?))),
                 }
             });
             warnings.extend(
@@ -109,32 +112,32 @@ async fn catalog(state: &ApiState) -> Result<(Catalog, Vec<String>), Failure> {
                     .map(|error| format!("{}: {error}", file.source)),
             );
         }
-        (all, warnings)
+        (catalog, warnings)
     };
     tokio::task::spawn_blocking(parse).await.map_err(|error| Failure::internal(error.to_string()))
 }
 
-/// The list, or with `uid` one dashboard.
-pub(crate) async fn get(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let (all, warnings) = catalog(&state).await?;
+/// Returns the list of dashboards, or the one selected by `uid`.
+pub(crate) async fn get_dashboards(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    let (catalog, warnings) = load_catalog(&state).await?;
     let uid = params.get("uid");
     if uid.is_empty() {
-        let list: Vec<_> = all.values().map(|(summary, _)| summary).collect();
-        return Ok(success_with(&warnings, |out| out.push_str(&json!(list).to_string())));
+        let list: Vec<_> = catalog.values().map(|(summary, _)| summary).collect();
+        return Ok(success_with_warnings(&warnings, |out| out.push_str(&json!(list).to_string())));
     }
-    let (_, text) = all.get(uid).ok_or_else(|| {
-        ApiError::parameter(
+    let (_, text) = catalog.get(uid).ok_or_else(|| {
+        ApiError::invalid_parameter(
             "uid",
             "no such dashboard; the list of dashboards names the files that failed to load",
         )
     })?;
-    Ok(success(|out| out.push_str(text)))
+    Ok(success_response(|out| out.push_str(text)))
 }
 
-pub(crate) async fn settings(State(state): SharedState) -> Response {
-    let mut settings = state.ui.as_ref().map_or(json!({}), |ui| ui.settings());
-    // Routes can match them, and the page of SLOs predicts routes.
+pub(crate) async fn get_ui_settings(State(state): SharedState) -> Response {
+    let mut settings = state.ui.as_ref().map_or(json!({}), |ui| ui.ui_settings());
+    // Alert routes can match external labels, and the SLO page predicts the route of an alert.
     let labels = (state.external_labels)();
     settings["externalLabels"] = labels.iter().map(|(name, value)| (name, json!(value))).collect();
-    success(|out| out.push_str(&settings.to_string()))
+    success_response(|out| out.push_str(&settings.to_string()))
 }

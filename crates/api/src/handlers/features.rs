@@ -6,14 +6,14 @@ use axum::response::Response;
 use formats::otlp::DeltaMode;
 use serde_json::{Map, Value, json};
 
-use crate::http::body::success;
+use crate::http::body::success_response;
 use crate::state::SharedState;
 
-pub(crate) async fn features(State(state): SharedState) -> Response {
+pub(crate) async fn list_features(State(state): SharedState) -> Response {
     let settings = &state.settings;
     let parser = &state.frontend.config().parser;
     let engine = &state.frontend.config().features;
-    let all = json!({
+    let features = json!({
         "api": {
             "admin": settings.admin,
             "exclude_alerts": false,
@@ -68,16 +68,21 @@ pub(crate) async fn features(State(state): SharedState) -> Response {
             "use_start_timestamps": engine.use_start_timestamps,
             "without": true,
         },
-        "promql_functions": switches(state.frontend.functions()),
-        "promql_operators": switches(state.frontend.operators()),
+        "promql_functions": flags_to_json(state.frontend.function_features()),
+        "promql_operators": flags_to_json(state.frontend.operator_features()),
         "rules": {},
         "tsdb": {
             "out_of_order": true,
         },
     });
-    success(|out| out.push_str(&all.to_string()))
+    success_response(|out| out.push_str(&features.to_string()))
 }
 
-fn switches(names: Vec<(&'static str, bool)>) -> Value {
-    Value::Object(names.into_iter().map(|(name, on)| (name.to_owned(), on.into())).collect::<Map<_, _>>())
+fn flags_to_json(names: Vec<(&'static str, bool)>) -> Value {
+    Value::Object(
+        names
+            .into_iter()
+            .map(|(name, is_enabled)| (name.to_owned(), is_enabled.into()))
+            .collect::<Map<_, _>>(),
+    )
 }

@@ -13,87 +13,103 @@ use model::{Histogram, Labels, TimeRange, is_stale};
 use query::{QueryError, RawSelection};
 
 use crate::error::ApiError;
-use crate::http::held::held;
-use crate::http::offload::compute;
-use crate::options::options;
+use crate::http::held::hold_query_memory;
+use crate::http::offload::run_on_query_thread;
+use crate::options::parse_query_options;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
 pub(crate) async fn federate(State(state): SharedState, headers: HeaderMap, params: Params) -> Response {
-    match answer(&state, &headers, &params).await {
+    match federate_response(&state, &headers, &params).await {
         Ok(response) => response,
-        Err(error) => error.into_text(),
+        Err(error) => error.into_text_response(),
     }
 }
 
-enum Newest {
+enum LatestValue {
     Float(f64),
     Histogram(Arc<Histogram>),
 }
 
-/// By metric name, then labels: the order of the answer, each series once.
-type FederatedSeries = BTreeMap<(String, Labels), (i64, Newest)>;
+/// The latest sample of each series, ordered like the response: by metric name, then by labels.
+type FederatedSeries = BTreeMap<(String, Labels), (i64, LatestValue)>;
 
-async fn answer(state: &ApiState, headers: &HeaderMap, params: &Params) -> Result<Response, ApiError> {
+async fn federate_response(
+    state: &ApiState,
+    headers: &HeaderMap,
+    params: &Params,
+) -> Result<Response, ApiError> {
     let accept = headers.get_all(header::ACCEPT).iter().filter_map(|v| v.to_str().ok());
     let accept = accept.collect::<Vec<_>>().join(",");
     let mut exposition = Exposition::new(expose::negotiate(&accept));
     let content_type = exposition.content_type();
+
     let now = state.clock.now_ms();
     let range = TimeRange::closed(now.saturating_sub(state.frontend.config().lookback_ms), now);
-    let mut wanted = Vec::new();
-    for text in params.selectors()? {
+    let mut selections = Vec::new();
+    for text in params.selector_texts()? {
         let matchers = state.frontend.parse_selector(text).map_err(|error| match error {
-            QueryError::Parse(why) => ApiError::bad_data(why),
+            QueryError::Parse(message) => ApiError::bad_data(message),
             other => other.into(),
         })?;
-        wanted.push(RawSelection { matchers, range });
+        selections.push(RawSelection { matchers, range });
     }
-    let (mut found, options) = (FederatedSeries::new(), options(params)?);
-    if !wanted.is_empty() {
-        found = state.frontend.select("federate", wanted, &options, found, keep).await?;
+
+    let (mut series, options) = (FederatedSeries::new(), parse_query_options(params)?);
+    if !selections.is_empty() {
+        series =
+            state.frontend.select_raw("federate", selections, &options, series, record_latest_sample).await?;
     }
+
     let external = external_labels(state);
-    let text = compute(move || {
-        for ((name, labels), (timestamp, newest)) in found {
-            let own = labels.iter().filter(|(label, _)| *label != model::METRIC_NAME);
-            let further = external.iter().filter(|(label, _)| labels.get(label).is_none());
-            let pairs = own.chain(further.map(|(name, value)| (name.as_str(), value.as_str())));
+    let text = run_on_query_thread(move || {
+        for ((name, labels), (timestamp, newest)) in series {
+            let series_labels = labels.iter().filter(|(label, _)| *label != model::METRIC_NAME);
+            let added_labels = external.iter().filter(|(label, _)| labels.get(label).is_none());
+            let pairs =
+                series_labels.chain(added_labels.map(|(name, value)| (name.as_str(), value.as_str())));
             let value = match &newest {
-                Newest::Float(value) => Value::Float(*value),
-                Newest::Histogram(histogram) => Value::Histogram(histogram),
+                LatestValue::Float(value) => Value::Float(*value),
+                LatestValue::Histogram(histogram) => Value::Histogram(histogram),
             };
-            exposition.add(&name, pairs, value, timestamp);
-            query::give_way_after_piece();
+            exposition.add_series(&name, pairs, value, timestamp);
+            query::yield_if_slice_expired();
         }
         exposition.finish()
     });
-    held(([(header::CONTENT_TYPE, content_type)], text.await?).into_response(), &options.memory)
+    hold_query_memory(([(header::CONTENT_TYPE, content_type)], text.await?).into_response(), &options.memory)
 }
 
-/// The external labels in order; an empty `instance` among them, so that the scraper does not put in its own.
+/// Returns the sorted external labels. They include an empty `instance` by default, so that the
+/// scraper does not add its own.
 fn external_labels(state: &ApiState) -> BTreeMap<String, String> {
     let labels = (state.external_labels)();
-    let mut all: BTreeMap<String, String> =
+    let mut sorted: BTreeMap<String, String> =
         labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
-    all.entry("instance".to_owned()).or_default();
-    all
+    sorted.entry("instance".to_owned()).or_default();
+    sorted
 }
 
-/// Keeps the newest sample of a series; a staleness marker means that there is none.
-fn keep(found: &mut FederatedSeries, _: usize, data: &SeriesData) -> Result<u64, QueryError> {
-    let Some(last) = data.stamps.len().checked_sub(1) else { return Ok(0) };
+/// Records the latest sample of a series, unless it is a staleness marker. Returns the bytes to
+/// account for.
+fn record_latest_sample(
+    series: &mut FederatedSeries,
+    _: usize,
+    data: &SeriesData,
+) -> Result<u64, QueryError> {
+    let Some(last) = data.timestamps.len().checked_sub(1) else { return Ok(0) };
     let name = data.labels.metric_name();
     if name.is_empty() {
         return Ok(0);
     }
+
     let newest = match data.histograms.last().filter(|(position, _)| *position as usize == last) {
         Some((_, histogram)) if histogram.is_stale() => return Ok(0),
-        Some((_, histogram)) => Newest::Histogram(Arc::clone(histogram)),
+        Some((_, histogram)) => LatestValue::Histogram(Arc::clone(histogram)),
         None if is_stale(data.values[last]) => return Ok(0),
-        None => Newest::Float(data.values[last]),
+        None => LatestValue::Float(data.values[last]),
     };
-    found.insert((name.to_owned(), data.labels.clone()), (data.stamps[last], newest));
+    series.insert((name.to_owned(), data.labels.clone()), (data.timestamps[last], newest));
     // The labels are held twice while the response is encoded.
     Ok((2 * (name.len() + data.labels.as_bytes().len()) + 128) as u64)
 }

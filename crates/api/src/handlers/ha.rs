@@ -1,4 +1,5 @@
-//! `/api/v1/status/ha`: the HA pairs that write to the cluster, merged from what the leaders of all shards know.
+//! `/api/v1/status/ha`: the HA pairs that write to the cluster, merged from the state of all shard
+//! leaders.
 
 use std::collections::BTreeMap;
 
@@ -12,23 +13,23 @@ use serde_json::{Value, json};
 
 use super::rejections::list::{NodeResponse, visible_tenants};
 use crate::error::ApiError;
-use crate::http::body::success_with;
+use crate::http::body::success_with_warnings;
 use crate::state::SharedState;
 
-/// The nodes of a cluster.
+/// Provides the HA settings and collects the HA pairs from the nodes of a cluster.
 pub trait HaPeers: Send + Sync {
-    /// The HA settings of `tenant` on this node.
-    fn config(&self, tenant: &TenantId) -> HaConfig;
+    /// Returns the HA settings of `tenant` on this node.
+    fn ha_config(&self, tenant: &TenantId) -> HaConfig;
 
-    /// What [`export_ha_pairs`] returns on every node, this one too.
-    fn collect(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
+    /// Returns the output of [`export_ha_pairs`] from every node, including this one.
+    fn collect_pairs(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
 }
 
 type PairLabels = BTreeMap<String, String>;
-/// Time, former and new active replica.
+/// The time of a failover, the former active replica and the new one.
 type Failover = (i64, Option<String>, String);
 
-/// A [`HaPairStatus`] between nodes.
+/// The wire format of a [`HaPairStatus`] between nodes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct ShardView {
@@ -63,45 +64,48 @@ struct MergedPair {
 }
 
 impl MergedPair {
-    fn add(&mut self, view: ShardView) {
-        let seen = view.replicas.iter().map(|(_, seen)| *seen).max().unwrap_or(i64::MIN);
-        if let Some(shard) = view.shard.filter(|shard| self.shards.get(shard).is_none_or(|old| old.0 < seen))
+    fn merge_view(&mut self, view: ShardView) {
+        let last_seen = view.replicas.iter().map(|(_, last_seen)| *last_seen).max().unwrap_or(i64::MIN);
+        if let Some(shard) =
+            view.shard.filter(|shard| self.shards.get(shard).is_none_or(|old| old.0 < last_seen))
         {
-            self.shards.insert(shard, (seen, view.active));
+            self.shards.insert(shard, (last_seen, view.active));
         }
-        for (name, seen) in view.replicas {
-            let last = self.replicas.entry(name).or_insert(seen);
-            *last = seen.max(*last);
+        for (name, last_seen) in view.replicas {
+            let last = self.replicas.entry(name).or_insert(last_seen);
+            *last = last_seen.max(*last);
         }
         self.last_failover = self.last_failover.take().max(view.last_failover);
     }
 
     fn to_json(&self, (tenant, labels, deduplicated): &(String, PairLabels, bool)) -> Value {
-        let active_in =
+        let active_shard_count =
             |name: &str| self.shards.values().filter(|(_, active)| active.as_deref() == Some(name)).count();
-        let candidates = self.replicas.iter().filter(|(name, _)| active_in(name) > 0);
-        let active = candidates.max_by_key(|(name, seen)| (active_in(name), **seen)).map(|(name, _)| name);
+        let candidates = self.replicas.iter().filter(|(name, _)| active_shard_count(name) > 0);
+        let active =
+            candidates.max_by_key(|(name, seen)| (active_shard_count(name), **seen)).map(|(name, _)| name);
         let replicas = self.replicas.iter().map(|(name, seen)| {
-            json!({"name": name, "lastSeen": format_rfc3339(*seen), "activeShards": active_in(name)})
+            json!({"name": name, "lastSeen": format_rfc3339(*seen), "activeShards": active_shard_count(name)})
         });
         let failover = self.last_failover.as_ref();
         json!({
             "tenant": tenant, "labels": labels, "deduplicated": deduplicated, "activeReplica": active,
             "shards": self.shards.len(), "replicas": replicas.collect::<Value>(),
-            "lastFailover": failover.map(|(at, from, to)| json!({"time": format_rfc3339(*at), "from": from, "to": to})),
+            "lastFailover": failover.map(|(time_ms, from, to)| json!({"time": format_rfc3339(*time_ms), "from": from, "to": to})),
         })
     }
 }
 
-pub(crate) async fn status(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn list_ha_pairs(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
     let tenants = visible_tenants(&request.into_parts().0, &state)?;
     let is_visible = |view: &ShardView| {
         tenants.as_ref().is_none_or(|tenants| tenants.iter().any(|tenant| tenant.as_str() == view.tenant))
     };
     let (enabled, nodes) = match &state.ha {
-        Some(peers) => (peers.config(&state.settings.default_tenant).enabled, peers.collect().await),
+        Some(peers) => (peers.ha_config(&state.settings.default_tenant).enabled, peers.collect_pairs().await),
         None => (false, Vec::new()),
     };
+
     let (mut pairs, mut warnings) = (BTreeMap::<_, MergedPair>::new(), Vec::new());
     for (node, exported) in nodes {
         let decode =
@@ -110,15 +114,18 @@ pub(crate) async fn status(State(state): SharedState, request: Request) -> Resul
             Ok(views) => {
                 for view in views.into_iter().filter(is_visible) {
                     let key = (view.tenant.clone(), view.pair.clone(), view.shard.is_some());
-                    pairs.entry(key).or_default().add(view);
+                    pairs.entry(key).or_default().merge_view(view);
                 }
             }
             Err(reason) => warnings.push(format!("the HA pairs of node {node} are missing: {reason}")),
         }
     }
+
     if pairs.iter().any(|((_, _, deduplicated), pair)| !deduplicated && pair.replicas.len() > 1) {
         warnings.push("several replicas of a pair are stored side by side, so sums double: set isobar.ha.enabled on every node".into());
     }
     let pairs: Value = pairs.iter().map(|(key, pair)| pair.to_json(key)).collect();
-    Ok(success_with(&warnings, |out| out.push_str(&json!({"enabled": enabled, "pairs": pairs}).to_string())))
+    Ok(success_with_warnings(&warnings, |out| {
+        out.push_str(&json!({"enabled": enabled, "pairs": pairs}).to_string())
+    }))
 }

@@ -8,15 +8,15 @@ use model::limits::LimitUsage;
 use model::time::format_duration;
 use serde_json::{Map, Value, json};
 
-use crate::http::body::success_with;
+use crate::http::body::success_with_warnings;
 use crate::params::Params;
 use crate::state::SharedState;
 
-pub(crate) async fn status(State(state): SharedState, params: Params) -> Response {
+pub(crate) async fn get_tenant_limits(State(state): SharedState, params: Params) -> Response {
     let tenant = params.tenant();
     // A process that belongs to no cluster enforces no limits.
     let (limits, usage) = match &state.cardinality {
-        Some(source) => (to_json(&source.limits(&tenant)), source.limit_usage(&tenant).await),
+        Some(source) => (limits_to_json(&source.tenant_limits(&tenant)), source.limit_usage(&tenant).await),
         None => (json!({}), Ok(Vec::new())),
     };
     let warnings =
@@ -25,11 +25,11 @@ pub(crate) async fn status(State(state): SharedState, params: Params) -> Respons
         json!({"limit": key, "scope": scope, "used": used, "max": limit})
     });
     let data = json!({"tenant": tenant.as_str(), "limits": limits, "usage": usage.collect::<Value>()});
-    success_with(&warnings, |out| out.push_str(&data.to_string()))
+    success_with_warnings(&warnings, |out| out.push_str(&data.to_string()))
 }
 
-/// By configuration key.
-fn to_json(limits: &TenantLimits) -> Value {
+/// Returns the limits as a JSON object, keyed as in the configuration.
+fn limits_to_json(limits: &TenantLimits) -> Value {
     let label_sets = limits.limits_per_label_set.iter().map(|(set, limit)| {
         let set: Map<String, Value> =
             set.iter().map(|(name, value)| (name.to_owned(), value.into())).collect();

@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use formats::negotiate::{ExpositionFormat, content_type, exposition_for};
+use formats::negotiate::{ExpositionFormat, content_type, negotiate_text_format};
 use http::{HeaderMap, StatusCode, header};
 use prometheus_client::registry::Registry;
 
@@ -11,71 +11,79 @@ use crate::error::{ApiError, ErrorKind};
 use crate::exposition::to_prometheus_text;
 use crate::state::{ReadyState, SharedState};
 
-pub(crate) async fn healthy() -> &'static str {
+pub(crate) async fn health_check() -> &'static str {
     "Isobar is Healthy.\n"
 }
 
-pub(crate) async fn ready(State(state): SharedState) -> Response {
-    let serving = state.readiness.get();
-    match (state.unready)() {
-        None if serving == ReadyState::Ready => "Isobar is Ready.\n".into_response(),
-        why => unavailable(serving, why),
+pub(crate) async fn readiness_check(State(state): SharedState) -> Response {
+    let ready_state = state.readiness.get();
+    match (state.not_ready_reason)() {
+        None if ready_state == ReadyState::Ready => "Isobar is Ready.\n".into_response(),
+        reason => unavailable_response(ready_state, reason),
     }
 }
 
-/// The answer of a node that does not serve.
-pub(crate) fn unready(state: ReadyState) -> Option<Response> {
-    (state != ReadyState::Ready).then(|| unavailable(state, None))
+/// Returns the 503 response of a node that is not ready, or `None` if it is ready.
+pub(crate) fn response_if_not_ready(state: ReadyState) -> Option<Response> {
+    (state != ReadyState::Ready).then(|| unavailable_response(state, None))
 }
 
-/// Upstream's answer of a server that is not ready, with the header that tells starting from stopping, and `why`.
-fn unavailable(state: ReadyState, why: Option<String>) -> Response {
+/// Returns Prometheus's response of a server that is not ready, with an optional `reason`. A header
+/// distinguishes startup from shutdown.
+fn unavailable_response(state: ReadyState, reason: Option<String>) -> Response {
     let stopping = if state == ReadyState::Stopping { "true" } else { "false" };
     let headers = [("x-prometheus-stopping", stopping), (header::RETRY_AFTER.as_str(), "1")];
-    let text = why.map_or("Service Unavailable".to_owned(), |why| format!("Service Unavailable: {why}\n"));
+    let text =
+        reason.map_or("Service Unavailable".to_owned(), |reason| format!("Service Unavailable: {reason}\n"));
     (StatusCode::SERVICE_UNAVAILABLE, headers, text).into_response()
 }
 
-fn switched_off() -> Response {
+fn lifecycle_disabled_response() -> Response {
     (StatusCode::FORBIDDEN, "Lifecycle API is not enabled.").into_response()
 }
 
-pub(crate) async fn reload(State(state): SharedState) -> Response {
+pub(crate) async fn reload_config(State(state): SharedState) -> Response {
     if !state.settings.lifecycle {
-        return switched_off();
+        return lifecycle_disabled_response();
     }
     match (state.reload)().await {
         Ok(()) => StatusCode::OK.into_response(),
-        Err(why) => {
-            (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to reload config: {why}\n")).into_response()
+        Err(error) => {
+            (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to reload config: {error}\n")).into_response()
         }
     }
 }
 
-pub(crate) async fn quit(State(state): SharedState) -> Response {
+pub(crate) async fn request_shutdown(State(state): SharedState) -> Response {
     if !state.settings.lifecycle {
-        return switched_off();
+        return lifecycle_disabled_response();
     }
     (state.quit)();
     "Requesting termination... Goodbye!".into_response()
 }
 
-pub(crate) async fn only_post() -> Response {
+pub(crate) async fn only_post_or_put_allowed() -> Response {
     (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "POST, PUT")], "Only POST or PUT requests allowed")
         .into_response()
 }
 
-pub(crate) async fn metrics(State(state): SharedState, headers: HeaderMap) -> Result<Response, ApiError> {
+pub(crate) async fn serve_own_metrics(
+    State(state): SharedState,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
     let accept = headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).unwrap_or("");
-    let (media, text) = own_metrics(&state.registry, accept)
+    let (media, text) = encode_own_metrics(&state.registry, accept)
         .map_err(|e| ApiError::new(ErrorKind::Internal, format!("error writing metrics: {e}")))?;
     Ok(([(header::CONTENT_TYPE, media)], text).into_response())
 }
 
-/// What `/metrics` shows of `registry` to whoever sends this `Accept`: its media type and text. Fails when a metric of
-/// the registry cannot be written; a retry does not help.
-pub fn own_metrics(registry: &Registry, accept: &str) -> Result<(&'static str, String), std::fmt::Error> {
-    let format = exposition_for(accept);
+/// Encodes `registry` for `/metrics` in the format that the `Accept` header selects, and returns
+/// the media type and the text. Fails if a metric cannot be encoded; a retry does not help.
+pub fn encode_own_metrics(
+    registry: &Registry,
+    accept: &str,
+) -> Result<(&'static str, String), std::fmt::Error> {
+    let format = negotiate_text_format(accept);
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, registry)?;
     if format != ExpositionFormat::OpenMetrics {
@@ -84,7 +92,7 @@ pub fn own_metrics(registry: &Registry, accept: &str) -> Result<(&'static str, S
     Ok((content_type(format), text))
 }
 
-pub(crate) async fn version(State(state): SharedState) -> Response {
+pub(crate) async fn get_version(State(state): SharedState) -> Response {
     let build = &state.build;
     let mut out = String::from("{");
     let fields = [
@@ -95,8 +103,9 @@ pub(crate) async fn version(State(state): SharedState) -> Response {
         ("goVersion", &build.compiler),
         ("isobarVersion", &build.isobar_version),
     ];
-    for (at, (name, value)) in fields.into_iter().enumerate() {
-        if at > 0 {
+
+    for (index, (name, value)) in fields.into_iter().enumerate() {
+        if index > 0 {
             out.push(',');
         }
         push_string(&mut out, name);
@@ -104,5 +113,5 @@ pub(crate) async fn version(State(state): SharedState) -> Response {
         push_string(&mut out, value);
     }
     out.push_str("}\n");
-    crate::http::body::json_text(out)
+    crate::http::body::json_response(out)
 }

@@ -13,10 +13,10 @@ use tokio::sync::broadcast::error::RecvError;
 
 use crate::banner::Notification;
 use crate::encode::{push_list, push_string};
-use crate::http::body::{Uncompressed, success};
+use crate::http::body::{Uncompressed, success_response};
 use crate::state::SharedState;
 
-fn push(out: &mut String, notification: &Notification) {
+fn push_notification(out: &mut String, notification: &Notification) {
     out.push_str(r#"{"text":"#);
     push_string(out, &notification.text);
     out.push_str(r#","date":"#);
@@ -24,36 +24,40 @@ fn push(out: &mut String, notification: &Notification) {
     out.push_str(if notification.active { r#","active":true}"# } else { r#","active":false}"# });
 }
 
-pub(crate) async fn list(State(state): SharedState) -> Response {
-    success(|out| push_list(out, state.notifications.list(), |out, n| push(out, &n)))
+pub(crate) async fn list_notifications(State(state): SharedState) -> Response {
+    success_response(|out| {
+        push_list(out, state.notifications.list_active(), |out, n| push_notification(out, &n))
+    })
 }
 
-fn event(notification: &Notification) -> Bytes {
+fn encode_event(notification: &Notification) -> Bytes {
     let mut out = String::from("data: ");
-    push(&mut out, notification);
+    push_notification(&mut out, notification);
     out.push_str("\n\n");
     out.into()
 }
 
-pub(crate) async fn live(State(state): SharedState) -> Response {
-    let Some((now, receiver, subscriber)) = state.notifications.subscribe() else {
+pub(crate) async fn stream_notifications(State(state): SharedState) -> Response {
+    let Some((active, receiver, subscriber)) = state.notifications.subscribe() else {
         return StatusCode::NO_CONTENT.into_response();
     };
-    // A comment first, so that the head of the answer goes out at once.
+
+    // Start with an SSE comment, so that the response headers are sent immediately.
     let first = futures::stream::iter(
         std::iter::once(Bytes::from_static(b": notifications\n\n"))
-            .chain(now.iter().map(event).collect::<Vec<_>>()),
+            .chain(active.iter().map(encode_event).collect::<Vec<_>>()),
     );
+
     let notifications = Arc::clone(&state.notifications);
     let rest = futures::stream::unfold(
         (receiver, subscriber, notifications),
-        async |(mut receiver, subscriber, all)| {
-            let piece = match receiver.recv().await {
-                Ok(notification) => event(&notification),
-                Err(RecvError::Lagged(_)) => all
-                    .list()
+        async |(mut receiver, subscriber, notifications)| {
+            let chunk = match receiver.recv().await {
+                Ok(notification) => encode_event(&notification),
+                Err(RecvError::Lagged(_)) => notifications
+                    .list_active()
                     .iter()
-                    .map(event)
+                    .map(encode_event)
                     .fold(Vec::new(), |mut out, e| {
                         out.extend_from_slice(&e);
                         out
@@ -61,9 +65,10 @@ pub(crate) async fn live(State(state): SharedState) -> Response {
                     .into(),
                 Err(RecvError::Closed) => return None,
             };
-            Some((piece, (receiver, subscriber, all)))
+            Some((chunk, (receiver, subscriber, notifications)))
         },
     );
+
     let body = Body::from_stream(first.chain(rest).map(Ok::<_, std::convert::Infallible>));
     let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-cache")];
     let mut response = (headers, body).into_response();

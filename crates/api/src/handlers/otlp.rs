@@ -1,5 +1,5 @@
 //! The OTLP receiver. Responses follow OTLP/HTTP: 200 with the counts of rejected data, or a status in the encoding of the
-//! request. Only 503 with Retry-After means that the client should retry. [`grpc`] carries the same over gRPC.
+//! request. Only 503 with Retry-After means that the client should retry. [`grpc_routes`] carries the same over gRPC.
 //!
 //! Not here: translation (`formats::otlp`), decompression (`formats::gzip`), routing and accumulation of samples.
 
@@ -8,50 +8,55 @@ pub(crate) mod grpc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use formats::otlp::response::{StatusCode as RpcCode, partial_success, status};
-use formats::otlp::{Context, OtlpEncoding, Settings, TranslatedRequest, coding_of, translate};
+use formats::otlp::response::{StatusCode as RpcCode, encode_partial_success, encode_status};
+use formats::otlp::{
+    Context, OtlpEncoding, Settings, TranslatedRequest, encoding_from_content_type, translate,
+};
 use formats::{DecodeError, gzip};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use model::TenantId;
 use model::seam::{WriteBatch, WriteReport};
-use model::text::shortened;
+use model::text::truncate_for_message;
 
 use super::rejections::{Protocol, Sender};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::read_write_request;
 use crate::metrics::ReasonLabel;
-use crate::params::tenant;
+use crate::params::request_tenant;
 use crate::state::SharedState;
 
-/// Above this many bytes a body is decoded on a thread of its own, so that it delays no other request.
-const DECODE_ASIDE_BYTES: usize = 256 << 10;
+/// A body of more than this many bytes is decoded on a blocking thread, so that it does not delay
+/// other requests.
+const OFFLOAD_DECODE_BYTES: usize = 256 << 10;
 
-pub(crate) async fn metrics(State(state): SharedState, request: Request) -> Response {
+pub(crate) async fn receive_metrics(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let sender = Sender { state: &state, request: &parts, protocol: Protocol::Otlp };
-    let encoding = match text(&parts.headers, &header::CONTENT_TYPE)
-        .and_then(|kind| coding_of(kind).map_err(|error| unsupported(error.to_string())))
-    {
+    let encoding = match header_text(&parts.headers, &header::CONTENT_TYPE).and_then(|kind| {
+        encoding_from_content_type(kind).map_err(|error| unsupported_media(error.to_string()))
+    }) {
         Ok(encoding) => encoding,
         Err(error) => {
             count_failure(&sender, &error);
-            return error.into_text();
+            return error.into_text_response();
         }
     };
+
     let export = async {
         let (is_gzip, tenant) =
-            (is_gzip(&parts.headers, &header::CONTENT_ENCODING)?, tenant(&parts, &state)?);
+            (is_gzip(&parts.headers, &header::CONTENT_ENCODING)?, request_tenant(&parts, &state)?);
         let body = read_write_request(body, &state.settings).await?;
-        store(&sender, tenant, Message { body, is_gzip, encoding }).await
+        store_message(&sender, tenant, Message { body, is_gzip, encoding }).await
     };
     let (response, body) = match export.await {
         Ok(body) => (StatusCode::OK.into_response(), body),
         Err(error) => {
             count_failure(&sender, &error);
-            let body = status(encoding, rpc_code(&error), &error.message);
-            (error.into_text(), body)
+            let body = encode_status(encoding, rpc_code(&error), &error.message);
+            (error.into_text_response(), body)
         }
     };
+
     let (mut parts, _) = response.into_parts();
     parts.headers.remove(header::CONTENT_LENGTH);
     parts.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(encoding.media_type()));
@@ -70,8 +75,8 @@ fn rpc_code(error: &ApiError) -> RpcCode {
 }
 
 fn count_failure(sender: &Sender<'_>, error: &ApiError) {
-    sender.state.metrics.otlp.failures.get_or_create(&ReasonLabel { reason: error.reason() }).inc();
-    sender.failed(error);
+    sender.state.metrics.otlp.failures.get_or_create(&ReasonLabel { reason: error.reason_label() }).inc();
+    sender.record_failure(error);
 }
 
 /// An `ExportMetricsServiceRequest` as it was received.
@@ -83,65 +88,77 @@ struct Message {
 }
 
 impl Message {
-    /// `None` if it decompresses to more than `most` bytes.
-    fn translate(
+    /// Decompresses and translates the message. Returns `None` if it decompresses to more than
+    /// `max_bytes`.
+    fn decompress_and_translate(
         self,
-        most: usize,
+        max_bytes: usize,
         context: &Context,
         settings: &Settings,
     ) -> Result<Option<TranslatedRequest>, ApiError> {
-        let undecodable = |error| ApiError::undecodable(&error);
-        let body = match self.is_gzip.then(|| gzip::decompress(&self.body, most)) {
+        let to_api_error = |error| ApiError::from_decode_error(&error);
+        let body = match self.is_gzip.then(|| gzip::decompress(&self.body, max_bytes)) {
             None => self.body,
             Some(Err(DecodeError::TooLarge { .. })) => return Ok(None),
-            Some(result) => result.map_err(undecodable)?.into(),
+            Some(result) => result.map_err(to_api_error)?.into(),
         };
-        translate(&body, self.encoding, context, settings).map(Some).map_err(undecodable)
+        translate(&body, self.encoding, context, settings).map(Some).map_err(to_api_error)
     }
 }
 
 /// Stores the points of a message and returns the `ExportMetricsServiceResponse`.
-async fn store(sender: &Sender<'_>, tenant: TenantId, message: Message) -> Result<Vec<u8>, ApiError> {
+async fn store_message(sender: &Sender<'_>, tenant: TenantId, message: Message) -> Result<Vec<u8>, ApiError> {
     let state = sender.state;
     let limits = state.settings.write_limits;
     let context = Context { tenant, now_ms: state.clock.now_ms(), limits };
-    let decode = async |most: usize| {
-        let (message, context, settings) = (message.clone(), context.clone(), (state.otlp)());
-        let work = move || message.translate(most, &context, &settings);
-        if most > DECODE_ASIDE_BYTES { state.writes.decode_aside(work).await } else { work() }
+    let decode = async |max_bytes: usize| {
+        let (message, context, settings) = (message.clone(), context.clone(), (state.otlp_settings)());
+        let work = move || message.decompress_and_translate(max_bytes, &context, &settings);
+        if max_bytes > OFFLOAD_DECODE_BYTES {
+            state.write_permits.decode_on_blocking_thread(work).await
+        } else {
+            work()
+        }
     };
+
     // Memory is reserved for the size that the gzip trailer declares. That covers only the last of several members.
     let received = message.body.len();
     let largest = received.saturating_mul(gzip::MAX_RATIO).min(limits.max_bytes);
     let declared = gzip::declared_length(&message.body).filter(|_| message.is_gzip).unwrap_or(0);
     let expected = (declared as usize).max(received).min(largest);
-    let mut held =
-        state.writes.take(expected as u64, state.settings.max_writes_held_bytes, &state.metrics)?;
+    let mut reservation = state.write_permits.reserve_memory(
+        expected as u64,
+        state.settings.max_writes_held_bytes,
+        &state.metrics,
+    )?;
+
     let mut translated = decode(expected).await?;
     if translated.is_none() && expected < largest {
-        held.grow((largest - expected) as u64)?;
+        reservation.grow((largest - expected) as u64)?;
         translated = decode(largest).await?;
     }
-    let TranslatedRequest { batch, deltas, points, rejected, reasons, left_out, bytes } =
+    let TranslatedRequest { batch, deltas, points, rejected, reasons, skipped: left_out, bytes } =
         translated.ok_or_else(|| ApiError::write_too_large(limits))?;
-    held.grow(bytes as u64)?;
+    reservation.grow(bytes as u64)?;
 
     let write = async |batch: WriteBatch| match batch.series.is_empty() && batch.metadata.is_empty() {
         true => Ok(WriteReport::default()),
         false => state.sink.write(batch).await,
     };
-    // Both run to their end, so that whatever is stored is also forwarded.
-    let (report, of_deltas) = futures::join!(write(batch), write(deltas));
-    let report = merged(report?, of_deltas?);
-    sender
-        .partly_rejected(&report, left_out.iter().map(|(reason, (count, text))| (*reason, *count, &**text)));
-    let (rejected, text) = rejections(points, rejected, reasons, &report);
+    // Both writes run to completion, so that whatever is stored is also forwarded.
+    let (report, deltas_report) = futures::join!(write(batch), write(deltas));
+    let report = merge_reports(report?, deltas_report?);
+    sender.record_partial_rejection(
+        &report,
+        left_out.iter().map(|(reason, (count, text))| (*reason, *count, &**text)),
+    );
+    let (rejected, text) = summarize_rejections(points, rejected, reasons, &report);
     state.metrics.otlp.samples.inc_by(report.written.samples + report.written.histograms);
     state.metrics.otlp.rejected.inc_by(rejected);
-    Ok(partial_success(message.encoding, rejected, &text))
+    Ok(encode_partial_success(message.encoding, rejected, &text))
 }
 
-fn merged(mut report: WriteReport, other: WriteReport) -> WriteReport {
+fn merge_reports(mut report: WriteReport, other: WriteReport) -> WriteReport {
     report.written.samples += other.written.samples;
     report.written.histograms += other.written.histograms;
     for (reason, count) in other.rejected {
@@ -152,8 +169,14 @@ fn merged(mut report: WriteReport, other: WriteReport) -> WriteReport {
     report
 }
 
-/// The count and the message of a partial success: invalid points, and the samples that storage rejected.
-fn rejections(points: u64, rejected: u64, reasons: Vec<String>, report: &WriteReport) -> (u64, String) {
+/// Returns the rejected count and the message of a partial success, covering invalid points and
+/// samples that storage rejected.
+fn summarize_rejections(
+    points: u64,
+    rejected: u64,
+    reasons: Vec<String>,
+    report: &WriteReport,
+) -> (u64, String) {
     let not_stored: u64 = report.rejected.values().sum();
     let mut parts = Vec::new();
     if rejected > 0 {
@@ -166,31 +189,32 @@ fn rejections(points: u64, rejected: u64, reasons: Vec<String>, report: &WriteRe
         parts.push(format!("{not_stored} samples were not stored ({})", counts.join(", ")));
         parts.extend(report.first_reasons.iter().cloned());
     }
+
     // One point may be many samples, but no more points can be lost than there are.
     ((rejected + not_stored).min(points.max(rejected)), parts.join("; "))
 }
 
 fn is_gzip(headers: &HeaderMap, name: &header::HeaderName) -> Result<bool, ApiError> {
     if headers.get_all(name).iter().count() > 1 {
-        return Err(unsupported(format!("more than one {name} header")));
+        return Err(unsupported_media(format!("more than one {name} header")));
     }
-    match text(headers, name)?.trim().to_ascii_lowercase().as_str() {
+    match header_text(headers, name)?.trim().to_ascii_lowercase().as_str() {
         "" | "identity" => Ok(false),
         "gzip" => Ok(true),
         other => {
-            let shown = shortened(other);
-            Err(unsupported(format!(
+            let shown = truncate_for_message(other);
+            Err(unsupported_media(format!(
                 "unsupported compression: {shown}. Only \"gzip\" or no compression supported"
             )))
         }
     }
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &header::HeaderName) -> Result<&'a str, ApiError> {
+fn header_text<'a>(headers: &'a HeaderMap, name: &header::HeaderName) -> Result<&'a str, ApiError> {
     let value = headers.get(name).map_or(Ok(""), HeaderValue::to_str);
-    value.map_err(|_| unsupported(format!("header {name} is not printable ASCII")))
+    value.map_err(|_| unsupported_media(format!("header {name} is not printable ASCII")))
 }
 
-fn unsupported(message: String) -> ApiError {
+fn unsupported_media(message: String) -> ApiError {
     ApiError::new(ErrorKind::UnsupportedMedia, message)
 }

@@ -7,49 +7,55 @@ use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 use model::seam::SeriesExemplars;
-use model::text::shortened;
+use model::text::truncate_for_message;
 use model::{MetricMetadata, TimeRange, time};
 use query::{Annotation, AnnotationKind, MissingRegions, Options, QueryOutcome, Value};
 
-use super::region::{for_frontend, success_lacking, with_missing};
+use super::region::{frontend_for_region_request, partial_success_response, with_missing_regions_header};
 use super::top_queries::QueryTimer;
 use crate::encode::chunked::{ListEncoder, ResultEncoder};
 use crate::encode::{push_labels, push_list, push_string, push_time, push_unsigned, push_value};
 use crate::error::{ApiError, ErrorKind};
-use crate::http::body::{stream_json, success};
-use crate::http::held::held;
-use crate::options::{lacks, options, parsed_selectors, selectors};
+use crate::http::body::{stream_json, success_response};
+use crate::http::held::hold_query_memory;
+use crate::options::{missing_regions_of, parse_query_options, parse_selectors, parse_selectors_with};
 use crate::params::{Params, parse_duration_ns};
 use crate::state::{ApiState, SharedState};
 
 const TRUNCATED: &str = "results truncated due to limit";
 
-/// Warnings (and as many infos) that an answer lists; upstream counts the rest, and so do we.
-const MAX_NOTES: usize = 10;
+/// The maximum number of warnings, and of infos, in a response. As in Prometheus, the rest are only
+/// counted.
+const MAX_ANNOTATIONS: usize = 10;
 
-pub(crate) async fn query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let limit = params.limit("limit")?;
+pub(crate) async fn instant_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    let limit = params.parse_limit("limit")?;
     let time_ms = params.time_or("time", state.clock.now_ms())?;
-    let options = options(&params)?;
+    let options = parse_query_options(&params)?;
     let text = params.get("query");
     let timer = QueryTimer::start(&state, &params, 0);
-    let outcome = state.frontend.instant(text, time_ms, &options).await?;
-    timer.succeeded(outcome.stats.samples);
-    held(answer(&state, outcome, text, limit, params.get("stats"), &lacks(&options)), &options.memory)
+    let outcome = state.frontend.instant_query(text, time_ms, &options).await?;
+    timer.record_success(outcome.stats.samples);
+    hold_query_memory(
+        query_response(&state, outcome, text, limit, params.get("stats"), &missing_regions_of(&options)),
+        &options.memory,
+    )
 }
 
 pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let limit = params.limit("limit")?;
-    let start = params.time("start")?;
-    let end = params.time("end")?;
+    let limit = params.parse_limit("limit")?;
+    let start = params.required_time("start")?;
+    let end = params.required_time("end")?;
     if end < start {
-        return Err(ApiError::parameter("end", "end timestamp must not be before start time"));
+        return Err(ApiError::invalid_parameter("end", "end timestamp must not be before start time"));
     }
-    let step_ns = parse_duration_ns(params.get("step")).map_err(|why| ApiError::parameter("step", why))?;
+    let step_ns = parse_duration_ns(params.get("step"))
+        .map_err(|reason| ApiError::invalid_parameter("step", reason))?;
     if step_ns <= 0 {
-        let why = "zero or negative query resolution step widths are not accepted. Try a positive integer";
-        return Err(ApiError::parameter("step", why));
+        let reason = "zero or negative query resolution step widths are not accepted. Try a positive integer";
+        return Err(ApiError::invalid_parameter("step", reason));
     }
+
     let span_ns = (i128::from(end) - i128::from(start)) * 1_000_000;
     if span_ns / i128::from(step_ns) > i128::from(state.frontend.config().max_points) {
         return Err(ApiError::bad_data(
@@ -57,42 +63,51 @@ pub(crate) async fn query_range(State(state): SharedState, params: Params) -> Re
              (?step=XX)",
         ));
     }
-    let options = options(&params)?;
+
+    let options = parse_query_options(&params)?;
     let text = params.get("query");
     let timer = QueryTimer::start(&state, &params, end.saturating_sub(start));
-    let outcome = state.frontend.range(text, start, end, (step_ns / 1_000_000).max(1), &options).await?;
-    timer.succeeded(outcome.stats.samples);
-    held(answer(&state, outcome, text, limit, params.get("stats"), &lacks(&options)), &options.memory)
+    let outcome =
+        state.frontend.range_query(text, start, end, (step_ns / 1_000_000).max(1), &options).await?;
+    timer.record_success(outcome.stats.samples);
+    hold_query_memory(
+        query_response(&state, outcome, text, limit, params.get("stats"), &missing_regions_of(&options)),
+        &options.memory,
+    )
 }
 
-fn answer(
+fn query_response(
     state: &ApiState,
     outcome: QueryOutcome,
     text: &str,
     limit: usize,
     stats: &str,
-    lacks: &MissingRegions,
+    missing_regions: &MissingRegions,
 ) -> Response {
-    let QueryOutcome { mut value, annotations, stats: figures } = outcome;
-    let (mut warnings, mut infos) = notes(&annotations, text);
-    warnings.extend(lacks.list());
+    let QueryOutcome { mut value, annotations, stats: query_stats } = outcome;
+    let (mut warnings, mut infos) = render_annotations(&annotations, text);
+    warnings.extend(missing_regions.warning_messages());
     if is_empty(&value) {
         infos.extend(state.federation.explain_empty_result(text));
     }
-    if limit > 0 && truncate(&mut value, limit) {
+    if limit > 0 && truncate_result(&mut value, limit) {
         warnings.push(TRUNCATED.into());
     }
     if !matches!(stats, "" | "true" | "all") {
-        let shown = shortened(stats);
+        let shown = truncate_for_message(stats);
         warnings.push(format!(
             "value {shown:?} for parameter \"stats\" is deprecated and will be rejected in the next major release, \
              use \"true\" or \"all\""
         ));
     }
-    let figures = (!stats.is_empty()).then_some(&figures);
-    with_missing(
-        stream_json(ResultEncoder::new(value, figures, &warnings, &infos).lacking(&lacks.regions())),
-        lacks,
+
+    let query_stats = (!stats.is_empty()).then_some(&query_stats);
+    with_missing_regions_header(
+        stream_json(
+            ResultEncoder::new(value, query_stats, &warnings, &infos)
+                .with_missing_regions(&missing_regions.region_names()),
+        ),
+        missing_regions,
     )
 }
 
@@ -104,7 +119,7 @@ fn is_empty(value: &Value) -> bool {
     }
 }
 
-fn truncate(value: &mut Value, limit: usize) -> bool {
+fn truncate_result(value: &mut Value, limit: usize) -> bool {
     match value {
         Value::Vector(samples) if samples.len() > limit => samples.truncate(limit),
         Value::Matrix(series) if series.len() > limit => series.truncate(limit),
@@ -113,67 +128,76 @@ fn truncate(value: &mut Value, limit: usize) -> bool {
     true
 }
 
-/// The texts of warnings and infos, at most ten of each and the number of the others.
-fn notes(annotations: &[Annotation], text: &str) -> (Vec<String>, Vec<String>) {
-    let of = |kind: AnnotationKind, word: &str| {
-        let all: Vec<&Annotation> = annotations.iter().filter(|a| a.kind == kind).collect();
-        let mut texts: Vec<String> = all.iter().take(MAX_NOTES).map(|a| a.render(text)).collect();
-        if all.len() > MAX_NOTES {
-            texts.push(format!("{} more {word} annotations omitted", all.len() - MAX_NOTES));
+/// Renders the warnings and the infos: at most ten of each, followed by the number of omitted ones.
+fn render_annotations(annotations: &[Annotation], text: &str) -> (Vec<String>, Vec<String>) {
+    let render_kind = |kind: AnnotationKind, kind_name: &str| {
+        let matching: Vec<&Annotation> = annotations.iter().filter(|a| a.kind == kind).collect();
+        let mut texts: Vec<String> = matching.iter().take(MAX_ANNOTATIONS).map(|a| a.render(text)).collect();
+        if matching.len() > MAX_ANNOTATIONS {
+            texts.push(format!("{} more {kind_name} annotations omitted", matching.len() - MAX_ANNOTATIONS));
         }
         texts
     };
-    (of(AnnotationKind::Warning, "warning"), of(AnnotationKind::Info, "info"))
+    (render_kind(AnnotationKind::Warning, "warning"), render_kind(AnnotationKind::Info, "info"))
 }
 
-/// What storage is asked for, so that a cut can be told from an exact fit.
-fn one_more(limit: usize) -> usize {
+/// Returns the limit to pass to storage: one more than `limit`, so that truncation can be detected.
+/// 0 means no limit.
+fn limit_plus_one(limit: usize) -> usize {
     if limit == 0 { 0 } else { limit.saturating_add(1) }
 }
 
-fn list_answer<T>(
-    all: impl ExactSizeIterator<Item = T> + Send + Unpin + 'static,
+fn list_response<T>(
+    items: impl ExactSizeIterator<Item = T> + Send + Unpin + 'static,
     limit: usize,
     options: &Options,
-    one: impl Fn(&mut String, &T) + Send + Unpin + 'static,
+    push_item: impl Fn(&mut String, &T) + Send + Unpin + 'static,
 ) -> Result<Response, ApiError> {
     let mut warnings = Vec::new();
     let kept = if limit > 0 { limit } else { usize::MAX };
-    if all.len() > kept {
+    if items.len() > kept {
         warnings.push(TRUNCATED.into());
     }
-    let lacks = lacks(options);
-    warnings.extend(lacks.list());
-    let response = stream_json(ListEncoder::new(all.take(kept), one, &warnings, &lacks.regions()));
-    held(with_missing(response, &lacks), &options.memory)
+    let missing = missing_regions_of(options);
+    warnings.extend(missing.warning_messages());
+    let response =
+        stream_json(ListEncoder::new(items.take(kept), push_item, &warnings, &missing.region_names()));
+    hold_query_memory(with_missing_regions_header(response, &missing), &options.memory)
 }
 
-fn texts_answer(all: model::StringList, limit: usize, options: &Options) -> Result<Response, ApiError> {
-    list_answer(0..all.len(), limit, options, move |out, at| push_string(out, &all[*at]))
+fn string_list_response(
+    strings: model::StringList,
+    limit: usize,
+    options: &Options,
+) -> Result<Response, ApiError> {
+    list_response(0..strings.len(), limit, options, move |out, index| push_string(out, &strings[*index]))
 }
 
-pub(crate) async fn series(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    if params.all("match[]").next().is_none() {
+pub(crate) async fn list_series(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    if params.get_all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
-    let limit = params.limit("limit")?;
-    let range = params.range()?;
-    let sets = selectors(&state, &params)?;
-    let options = options(&params)?;
-    let all = state.frontend.series(sets, range, one_more(limit), &options).await?;
-    list_answer(all.into_iter(), limit, &options, push_labels)
+    let limit = params.parse_limit("limit")?;
+    let range = params.time_range()?;
+    let sets = parse_selectors(&state, &params)?;
+    let options = parse_query_options(&params)?;
+    let series = state.frontend.series(sets, range, limit_plus_one(limit), &options).await?;
+    list_response(series.into_iter(), limit, &options, push_labels)
 }
 
-pub(crate) async fn labels(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let limit = params.limit("limit")?;
-    let range = params.range()?;
-    let sets = parsed_selectors(&state, &params, true)?;
-    let options = options(&params)?;
-    let all = state.frontend.label_names(sets, range, one_more(limit), &options).await?;
-    texts_answer(all, limit, &options)
+pub(crate) async fn list_label_names(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let limit = params.parse_limit("limit")?;
+    let range = params.time_range()?;
+    let sets = parse_selectors_with(&state, &params, true)?;
+    let options = parse_query_options(&params)?;
+    let names = state.frontend.label_names(sets, range, limit_plus_one(limit), &options).await?;
+    string_list_response(names, limit, &options)
 }
 
-pub(crate) async fn label_values(
+pub(crate) async fn list_label_values(
     State(state): SharedState,
     Path(name): Path<String>,
     params: Params,
@@ -182,59 +206,64 @@ pub(crate) async fn label_values(
     if name.is_empty() {
         return Err(ApiError::bad_data("invalid label name: \"\""));
     }
-    let limit = params.limit("limit")?;
-    let range = params.range()?;
-    let sets = parsed_selectors(&state, &params, true)?;
-    let options = options(&params)?;
-    let all = state.frontend.label_values(&name, sets, range, one_more(limit), &options).await?;
-    texts_answer(all, limit, &options)
+    let limit = params.parse_limit("limit")?;
+    let range = params.time_range()?;
+    let sets = parse_selectors_with(&state, &params, true)?;
+    let options = parse_query_options(&params)?;
+    let values = state.frontend.label_values(&name, sets, range, limit_plus_one(limit), &options).await?;
+    string_list_response(values, limit, &options)
 }
 
-/// A name as clients escape UTF-8 names in paths: `U__` before it, `__` for `_`, `_<hex>_` for other characters. A
-/// name that is not escaped rightly stands for itself, as upstream's `model.UnescapeName` has it.
+/// Unescapes a UTF-8 name from a path: the prefix `U__`, `__` for `_`, and `_<hex>_` for other
+/// characters. An incorrectly escaped name is returned unchanged, as by Prometheus's
+/// `model.UnescapeName`.
 fn unescape_name(name: &str) -> String {
     let Some(escaped) = name.strip_prefix("U__") else { return name.to_owned() };
     let mut out = String::with_capacity(escaped.len());
     let mut rest = escaped;
-    while let Some(at) = rest.find('_') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+
+    while let Some(index) = rest.find('_') {
+        out.push_str(&rest[..index]);
+        rest = &rest[index + 1..];
         if let Some(after) = rest.strip_prefix('_') {
             out.push('_');
             rest = after;
             continue;
         }
+
         let Some(end) = rest.find('_') else { return name.to_owned() };
         let code = rest[..end].bytes().all(|b| b.is_ascii_hexdigit()).then_some(&rest[..end]);
-        let Some(found) = code.and_then(|hex| u32::from_str_radix(hex, 16).ok()).and_then(char::from_u32)
+        let Some(character) = code.and_then(|hex| u32::from_str_radix(hex, 16).ok()).and_then(char::from_u32)
         else {
             return name.to_owned();
         };
-        out.push(found);
+        out.push(character);
         rest = &rest[end + 1..];
     }
     out.push_str(rest);
     out
 }
 
-pub(crate) async fn metadata(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let limit = params.signed("limit")?;
-    let per_metric = params.signed("limit_per_metric")?;
+pub(crate) async fn list_metadata(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+    let limit = params.parse_signed("limit")?;
+    let per_metric = params.parse_signed("limit_per_metric")?;
     let family = Some(params.get("metric")).filter(|name| !name.is_empty());
-    let options = options(&params)?;
-    let all = state.frontend.metadata(family, &options).await?;
+    let options = parse_query_options(&params)?;
+    let metadata = state.frontend.metadata(family, &options).await?;
+
     let mut families: BTreeMap<&str, Vec<&MetricMetadata>> = BTreeMap::new();
-    for entry in &all {
+    for entry in &metadata {
         let entries = families.entry(&entry.family).or_default();
         if per_metric <= 0 || (entries.len() as i64) < per_metric {
             entries.push(entry);
         }
     }
-    let shown = usize::try_from(limit).unwrap_or(usize::MAX);
-    let response = success_lacking(&lacks(&options), Vec::new(), |out| {
+
+    let max_families = usize::try_from(limit).unwrap_or(usize::MAX);
+    let response = partial_success_response(&missing_regions_of(&options), Vec::new(), |out| {
         out.push('{');
-        for (at, (family, entries)) in families.into_iter().take(shown).enumerate() {
-            if at > 0 {
+        for (index, (family, entries)) in families.into_iter().take(max_families).enumerate() {
+            if index > 0 {
                 out.push(',');
             }
             push_string(out, family);
@@ -251,37 +280,45 @@ pub(crate) async fn metadata(State(state): SharedState, params: Params) -> Resul
         }
         out.push('}');
     });
-    held(response, &options.memory)
+    hold_query_memory(response, &options.memory)
 }
 
 pub(crate) async fn format_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let text = state.frontend.format(params.get("query"))?;
-    Ok(success(|out| push_string(out, &text)))
+    let text = state.frontend.format_query(params.get("query"))?;
+    Ok(success_response(|out| push_string(out, &text)))
 }
 
 pub(crate) async fn parse_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let tree = state.frontend.syntax_tree(params.get("query"))?;
-    Ok(success(|out| out.push_str(&tree.to_string())))
+    Ok(success_response(|out| out.push_str(&tree.to_string())))
 }
 
-/// Over all regions, or with `own` over this cluster alone, for a frontend that asks several.
+/// Returns exemplars from all regions, or with `own` from this cluster only, for a frontend that
+/// queries several.
 pub(crate) async fn query_exemplars(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let TimeRange { after, until } = params.range()?;
+    let TimeRange { after, until } = params.time_range()?;
     if until < after.saturating_add(1) && after != i64::MIN {
         return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
     }
-    let sets =
-        state.frontend.selectors(params.get("query")).map_err(|e| ApiError::bad_data(e.to_string()))?;
+    let sets = state
+        .frontend
+        .extract_selectors(params.get("query"))
+        .map_err(|e| ApiError::bad_data(e.to_string()))?;
+
     let memory = query::ResultMemory::default();
-    let all = if sets.is_empty() {
+    let exemplars = if sets.is_empty() {
         Vec::new()
     } else {
-        let asked = for_frontend(&state, &params)?;
-        let frontend = asked.unwrap_or(&state.frontend);
-        let options = Options { for_frontend: asked.is_some(), memory: memory.clone(), ..options(&params)? };
+        let region_frontend = frontend_for_region_request(&state, &params)?;
+        let frontend = region_frontend.unwrap_or(&state.frontend);
+        let options = Options {
+            for_frontend: region_frontend.is_some(),
+            memory: memory.clone(),
+            ..parse_query_options(&params)?
+        };
         frontend.exemplars(sets, TimeRange { after, until }, &options).await?
     };
-    held(stream_json(ListEncoder::new(all, push_exemplars, &[], &[])), &memory)
+    hold_query_memory(stream_json(ListEncoder::new(exemplars, push_exemplars, &[], &[])), &memory)
 }
 
 fn push_exemplars(out: &mut String, series: &SeriesExemplars) {
@@ -300,13 +337,16 @@ fn push_exemplars(out: &mut String, series: &SeriesExemplars) {
     out.push('}');
 }
 
-pub(crate) async fn active_queries(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn list_active_queries(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let tenancy = state.settings.tenancy;
     let tenant = params.tenant();
-    let all: Vec<_> =
-        state.frontend.active().into_iter().filter(|q| !tenancy || q.tenant == tenant).collect();
-    Ok(success(|out| {
-        push_list(out, all, |out, active| {
+    let queries: Vec<_> =
+        state.frontend.active_queries().into_iter().filter(|q| !tenancy || q.tenant == tenant).collect();
+    Ok(success_response(|out| {
+        push_list(out, queries, |out, active| {
             out.push_str(r#"{"id":"#);
             push_unsigned(out, active.id);
             out.push_str(r#","kind":"#);
@@ -334,12 +374,12 @@ pub(crate) async fn cancel_query(
     params: Params,
 ) -> Result<Response, ApiError> {
     let shown: String = id.chars().take(32).collect();
-    let missing = || ApiError::new(ErrorKind::NotFound, format!("no active query with ID {shown:?}"));
-    let id: u64 = id.parse().map_err(|_| missing())?;
+    let not_found = || ApiError::new(ErrorKind::NotFound, format!("no active query with ID {shown:?}"));
+    let id: u64 = id.parse().map_err(|_| not_found())?;
     let tenant = params.tenant();
-    let owned = |q: &query::ActiveQuery| q.id == id && (!state.settings.tenancy || q.tenant == tenant);
-    if !state.frontend.active().iter().any(owned) || !state.frontend.cancel(id) {
-        return Err(missing());
+    let is_own_query = |q: &query::ActiveQuery| q.id == id && (!state.settings.tenancy || q.tenant == tenant);
+    if !state.frontend.active_queries().iter().any(is_own_query) || !state.frontend.cancel(id) {
+        return Err(not_found());
     }
     Ok(StatusCode::NO_CONTENT.into_response())
 }
@@ -349,7 +389,7 @@ mod tests {
     use super::unescape_name;
 
     #[test]
-    fn escaped_names_come_back() {
+    fn escaped_names_are_unescaped() {
         for (escaped, name) in [
             ("job", "job"),
             ("U__http_2e_status", "http.status"),

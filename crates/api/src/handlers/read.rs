@@ -19,64 +19,68 @@ use query::{Frontend, Options, QueryError, RawSelection};
 
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{Uncompressed, read_limited};
-use crate::http::held::held;
-use crate::http::offload::{ComputedBody, compute};
-use crate::params::{Params, tenant};
+use crate::http::held::hold_query_memory;
+use crate::http::offload::{ComputedBody, run_on_query_thread};
+use crate::params::{Params, request_tenant};
 use crate::state::{ApiState, SharedState};
 
-/// Bytes of a streamed piece: the frames of several small series go together.
-const PIECE_BYTES: usize = 64 << 10;
+/// The target size of a streamed body chunk. The frames of several small series share one.
+const BODY_CHUNK_BYTES: usize = 64 << 10;
 
-pub(crate) async fn read(State(state): SharedState, request: Request) -> Response {
+pub(crate) async fn remote_read(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    match answer(&state, &parts, body).await {
+    match read_response(&state, &parts, body).await {
         Ok(response) => response,
-        Err(error) => error.into_text(),
+        Err(error) => error.into_text_response(),
     }
 }
 
-async fn answer(
+async fn read_response(
     state: &Arc<ApiState>,
     parts: &http::request::Parts,
     body: Body,
 ) -> Result<Response, ApiError> {
     let settings = &state.settings;
-    let tenant = tenant(parts, state)?;
-    let asked = super::region::for_frontend(state, &Params::of_url(&parts.uri)?)?;
-    let own = asked.is_some();
+    let tenant = request_tenant(parts, state)?;
+    let region_frontend = super::region::frontend_for_region_request(state, &Params::from_url(&parts.uri)?)?;
+    let is_from_frontend = region_frontend.is_some();
+
     let limit = settings.max_form_bytes;
-    let packed = read_limited(body, limit, settings.body_timeout).await?;
-    let refused = |error: DecodeError| match error {
+    let compressed = read_limited(body, limit, settings.body_timeout).await?;
+    let to_api_error = |error: DecodeError| match error {
         DecodeError::TooLarge { what: "decompressed body in bytes", .. } => ApiError::too_large(limit),
         _ => ApiError::bad_data(error.to_string()),
     };
-    let body = snappy::decompress(&packed, limit).map_err(refused)?;
-    let request = remote_read::decode(&body).map_err(refused)?;
-    // A frontend's own reads, which wait for this one, may have all permits here.
-    let _permit = match own {
+    let body = snappy::decompress(&compressed, limit).map_err(to_api_error)?;
+    let request = remote_read::decode(&body).map_err(to_api_error)?;
+
+    // A request from a frontend takes no permit: the frontend's own reads, which wait for this one,
+    // may hold all of them.
+    let _permit = match is_from_frontend {
         true => None,
         false => Some(
             state
-                .reads
+                .read_permits
                 .acquire(selected_regions(state, &request.queries))
                 .await
-                .map_err(|_| ApiError::stopping())?,
+                .map_err(|_| ApiError::shutting_down())?,
         ),
     };
-    let (frontend, external) = match asked {
+
+    let (frontend, external) = match region_frontend {
         Some(frontend) => (frontend, Labels::empty()),
         None => (&state.frontend, external_labels(state, &tenant, &request.queries)),
     };
-    let question = Question::new(request.queries, external);
-    let options = Options { for_frontend: own, ..Options::of(tenant) };
+    let plan = ReadPlan::new(request.queries, external);
+    let options = Options { for_frontend: is_from_frontend, ..Options::for_tenant(tenant) };
     let response = match request.response {
-        ResponseKind::Samples => samples(state, frontend, &options, question).await?,
-        ResponseKind::Chunks => chunks(state, frontend, &options, question).await?,
+        ResponseKind::Samples => samples_response(state, frontend, &options, plan).await?,
+        ResponseKind::Chunks => chunks_response(state, frontend, &options, plan).await?,
     };
-    held(response, &options.memory)
+    hold_query_memory(response, &options.memory)
 }
 
-/// The regions that some of `queries` may read.
+/// Returns the regions that any of `queries` may read.
 fn selected_regions(state: &ApiState, queries: &[ReadQuery]) -> Vec<String> {
     let selects = |query: &ReadQuery, label: &str| {
         query.matchers.iter().all(|matcher| matcher.name() != query::REGION_LABEL || matcher.matches(label))
@@ -87,149 +91,166 @@ fn selected_regions(state: &ApiState, queries: &[ReadQuery]) -> Vec<String> {
     state.federation.regions().into_iter().filter(is_selected).map(|region| region.name).collect()
 }
 
-/// The external labels, and the replica label that `queries` select. A Prometheus selects its own external labels, and
-/// would otherwise find none of the series that were stored without that one.
+/// Returns the external labels, plus the replica label that `queries` select. A Prometheus selects
+/// its own external labels, and would otherwise not find the series that were stored without the
+/// replica label.
 fn external_labels(state: &ApiState, tenant: &model::TenantId, queries: &[ReadQuery]) -> Labels {
     let external = (state.external_labels)();
-    let Some(ha) = state.ha.as_ref().map(|peers| peers.config(tenant)).filter(|ha| ha.enabled) else {
+    let Some(ha) = state.ha.as_ref().map(|peers| peers.ha_config(tenant)).filter(|ha| ha.enabled) else {
         return external;
     };
     let selects_replica = |matcher: &&Matcher| {
         matcher.op() == MatchOp::Equal && ha.replica_labels().any(|name| name == matcher.name())
     };
     let replicas = queries.iter().flat_map(|query| &query.matchers).filter(selects_replica);
-    replicas.fold(external, |labels, matcher| labels.with(matcher.name(), matcher.value()))
+    replicas.fold(external, |labels, matcher| labels.with_label(matcher.name(), matcher.value()))
 }
 
-/// What is asked for. External labels are not stored, and every series that has no such label of its own is shown, and
-/// matched, as if it had them.
-struct Question {
+/// The queries of a remote read, split into the matchers for storage and those applied afterwards.
+/// External labels are not stored: a series without such a label is returned, and matched, as if it
+/// had it.
+struct ReadPlan {
     external: Labels,
-    /// For storage: all that may match.
-    wanted: Vec<RawSelection>,
-    /// By query: what storage cannot tell.
-    left: Vec<Vec<Matcher>>,
+    /// The selections for storage. They cover every series that may match.
+    selections: Vec<RawSelection>,
+    /// For each query, the matchers on external labels, which storage cannot evaluate.
+    post_filters: Vec<Vec<Matcher>>,
 }
 
-impl Question {
+impl ReadPlan {
     fn new(queries: Vec<ReadQuery>, external: Labels) -> Self {
-        let (mut all, mut left) = (Vec::new(), Vec::new());
+        let (mut selections, mut post_filters) = (Vec::new(), Vec::new());
         for ReadQuery { range, matchers } in queries {
-            let (mut stored, mut rest) = (Vec::new(), Vec::new());
+            let (mut stored, mut post_filter) = (Vec::new(), Vec::new());
             for matcher in matchers {
                 match external.get(matcher.name()) {
                     None => stored.push(matcher),
-                    Some(value) if matcher.matches(value) => rest.push(matcher),
+                    Some(value) if matcher.matches(value) => post_filter.push(matcher),
                     Some(_) => {
-                        // Only series with another value of their own.
+                        // The external value does not match, so only series that have the label
+                        // themselves can.
                         stored.extend(Matcher::new(matcher.name(), MatchOp::NotEqual, ""));
                         stored.push(matcher);
                     }
                 }
             }
+
             if stored.is_empty() {
                 stored.extend(Matcher::new(model::METRIC_NAME, MatchOp::Regex, ".*"));
             }
-            all.push(RawSelection { matchers: stored, range });
-            left.push(rest);
+            selections.push(RawSelection { matchers: stored, range });
+            post_filters.push(post_filter);
         }
-        Self { external, wanted: all, left }
+        Self { external, selections, post_filters }
     }
 }
 
-/// The labels that a series is shown with, when it matches all of `left` so.
-fn shown(labels: &Labels, external: &Labels, left: &[Matcher]) -> Option<Labels> {
+/// Adds the external labels to the labels of a series. Returns `None` unless the result matches all
+/// of `post_filter`.
+fn with_external_if_matching(labels: &Labels, external: &Labels, post_filter: &[Matcher]) -> Option<Labels> {
     if external.is_empty() {
         return Some(labels.clone());
     }
-    let all = Labels::from_pairs(remote_read::with_external(labels, external)).ok()?;
-    left.iter().all(|matcher| matcher.matches(all.get(matcher.name()).unwrap_or(""))).then_some(all)
+    let merged = Labels::from_pairs(remote_read::merge_external_labels(labels, external)).ok()?;
+    post_filter
+        .iter()
+        .all(|matcher| matcher.matches(merged.get(matcher.name()).unwrap_or("")))
+        .then_some(merged)
 }
 
 /// Encoded series of each query, by labels.
 type Encoded<T> = Vec<Vec<(Labels, T)>>;
 
-fn sorted<T>(mut all: Encoded<T>) -> Encoded<T> {
-    for series in &mut all {
+fn sort_by_labels<T>(mut results: Encoded<T>) -> Encoded<T> {
+    for series in &mut results {
         series.sort_unstable_by(|a, b| a.0.cmp(&b.0));
     }
-    all
+    results
 }
 
-fn empty<T>(queries: usize) -> Encoded<T> {
+fn empty_results<T>(queries: usize) -> Encoded<T> {
     std::iter::repeat_with(Vec::new).take(queries).collect()
 }
 
-async fn samples(
+async fn samples_response(
     state: &Arc<ApiState>,
     frontend: &Frontend,
     options: &Options,
-    question: Question,
+    plan: ReadPlan,
 ) -> Result<Response, ApiError> {
-    let Question { external, wanted, left } = question;
+    let ReadPlan { external, selections, post_filters } = plan;
     let limit = state.settings.max_read_samples;
     let mut count = 0u64;
-    let into: Encoded<Vec<u8>> = empty(wanted.len());
-    let each = move |all: &mut Encoded<Vec<u8>>, index: usize, data: &model::seam::SeriesData| {
-        let Some(labels) = shown(&data.labels, &external, &left[index]) else { return Ok(0) };
-        count += data.stamps.len() as u64;
+    let initial: Encoded<Vec<u8>> = empty_results(selections.len());
+
+    let visit = move |results: &mut Encoded<Vec<u8>>, index: usize, data: &model::seam::SeriesData| {
+        let Some(labels) = with_external_if_matching(&data.labels, &external, &post_filters[index]) else {
+            return Ok(0);
+        };
+        count += data.timestamps.len() as u64;
         if limit > 0 && count > limit {
             let why = format!("{SAMPLE_LIMIT_EXCEEDED} ({limit}, --storage.remote.read-sample-limit)");
             return Err(QueryError::Invalid(why));
         }
-        let series = remote_read::time_series(data, &external);
-        // Twice, because it is copied into the response.
-        let kept = 2 * series.len() + labels.as_bytes().len();
-        all[index].push((labels, series));
-        Ok(kept as u64)
+        let series = remote_read::encode_time_series(data, &external);
+        // The series counts twice, because it is copied into the response.
+        let retained_bytes = 2 * series.len() + labels.as_bytes().len();
+        results[index].push((labels, series));
+        Ok(retained_bytes as u64)
     };
-    let found = frontend.select("remote_read", wanted, options, into, each).await?;
-    let packed = compute(move || {
+
+    let encoded = frontend.select_raw("remote_read", selections, options, initial, visit).await?;
+    let compressed = run_on_query_thread(move || {
         let strip = |series: Vec<(Labels, Vec<u8>)>| series.into_iter().map(|(_, bytes)| bytes).collect();
-        let results: Vec<Vec<Vec<u8>>> = sorted(found).into_iter().map(strip).collect();
-        let response = remote_read::response(&results);
+        let results: Vec<Vec<Vec<u8>>> = sort_by_labels(encoded).into_iter().map(strip).collect();
+        let response = remote_read::encode_response(&results);
         drop(results);
         snappy::compress(&response)
     })
     .await?
     .map_err(|error| ApiError::new(ErrorKind::Execution, format!("the response is too large: {error}")))?;
+
     let headers =
         [(header::CONTENT_TYPE, remote_read::SAMPLES_CONTENT_TYPE), (header::CONTENT_ENCODING, "snappy")];
-    Ok((headers, packed).into_response())
+    Ok((headers, compressed).into_response())
 }
 
-async fn chunks(
+async fn chunks_response(
     state: &Arc<ApiState>,
     frontend: &Frontend,
     options: &Options,
-    question: Question,
+    plan: ReadPlan,
 ) -> Result<Response, ApiError> {
-    let Question { external, wanted, left } = question;
-    let into: Encoded<Vec<Chunk>> = empty(wanted.len());
-    let each = move |all: &mut Encoded<Vec<Chunk>>, index: usize, data: &model::seam::SeriesData| {
-        let Some(labels) = shown(&data.labels, &external, &left[index]) else { return Ok(0) };
-        let chunks = remote_read::chunks(data);
+    let ReadPlan { external, selections, post_filters } = plan;
+    let initial: Encoded<Vec<Chunk>> = empty_results(selections.len());
+    let visit = move |results: &mut Encoded<Vec<Chunk>>, index: usize, data: &model::seam::SeriesData| {
+        let Some(labels) = with_external_if_matching(&data.labels, &external, &post_filters[index]) else {
+            return Ok(0);
+        };
+        let chunks = remote_read::encode_chunks(data);
         let bytes: usize = chunks.iter().map(|chunk| chunk.bytes.len() + size_of::<Chunk>()).sum();
-        let kept = bytes + labels.as_bytes().len();
-        all[index].push((labels, chunks));
-        Ok(kept as u64)
+        let retained_bytes = bytes + labels.as_bytes().len();
+        results[index].push((labels, chunks));
+        Ok(retained_bytes as u64)
     };
-    let found = frontend.select("remote_read", wanted, options, into, each).await?;
+    let encoded = frontend.select_raw("remote_read", selections, options, initial, visit).await?;
+
     let frame_bytes = state.settings.max_read_frame_bytes;
     let mut series =
-        compute(|| sorted(found)).await?.into_iter().enumerate().flat_map(|(index, series)| {
-            series.into_iter().map(move |(labels, chunks)| (index, labels, chunks))
-        });
-    let pieces = std::iter::from_fn(move || {
-        let mut piece = Vec::new();
-        while piece.len() < PIECE_BYTES {
+        run_on_query_thread(|| sort_by_labels(encoded)).await?.into_iter().enumerate().flat_map(
+            |(index, series)| series.into_iter().map(move |(labels, chunks)| (index, labels, chunks)),
+        );
+    let body_chunks = std::iter::from_fn(move || {
+        let mut body_chunk = Vec::new();
+        while body_chunk.len() < BODY_CHUNK_BYTES {
             let Some((index, labels, chunks)) = series.next() else { break };
             let labels: Vec<(&str, &str)> = labels.iter().collect();
-            remote_read::put_frames(&mut piece, &labels, &chunks, index, frame_bytes);
+            remote_read::put_frames(&mut body_chunk, &labels, &chunks, index, frame_bytes);
         }
-        (!piece.is_empty()).then(|| Ok::<_, std::convert::Infallible>(Bytes::from(piece)))
+        (!body_chunk.is_empty()).then(|| Ok::<_, std::convert::Infallible>(Bytes::from(body_chunk)))
     });
-    let body = Body::from_stream(futures::stream::iter(pieces));
+
+    let body = Body::from_stream(futures::stream::iter(body_chunks));
     let mut response = ([(header::CONTENT_TYPE, remote_read::CHUNKS_CONTENT_TYPE)], body).into_response();
     response.extensions_mut().insert(Uncompressed);
     response.extensions_mut().insert(ComputedBody);
@@ -241,15 +262,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn series_are_in_the_order_of_the_labels_that_they_are_shown_with() {
+    fn series_are_sorted_by_labels_including_external_ones() {
         let labels = |pairs: &[(&str, &str)]| Labels::from_pairs(pairs.iter().copied()).unwrap();
         let external = labels(&[("b", "0")]);
-        // By their own labels the first comes first.
-        let own = [labels(&[("b", "5"), ("n", "x")]), labels(&[("d", "1"), ("n", "x")])];
-        assert!(own[0] < own[1]);
-        let found = own.iter().map(|one| (shown(one, &external, &[]).unwrap(), ())).collect();
+        // Without the external label, the first series sorts first.
+        let stored = [labels(&[("b", "5"), ("n", "x")]), labels(&[("d", "1"), ("n", "x")])];
+        assert!(stored[0] < stored[1]);
+        let series = stored
+            .iter()
+            .map(|stored_labels| (with_external_if_matching(stored_labels, &external, &[]).unwrap(), ()))
+            .collect();
         let order: Vec<Labels> =
-            sorted(vec![found]).remove(0).into_iter().map(|(labels, ())| labels).collect();
-        assert_eq!(order, [labels(&[("b", "0"), ("d", "1"), ("n", "x")]), own[0].clone()]);
+            sort_by_labels(vec![series]).remove(0).into_iter().map(|(labels, ())| labels).collect();
+        assert_eq!(order, [labels(&[("b", "0"), ("d", "1"), ("n", "x")]), stored[0].clone()]);
     }
 }

@@ -8,165 +8,173 @@ use axum::routing::get;
 use http::{StatusCode, header};
 use model::TenantId;
 
-use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, in_path};
+use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, path_param};
 use crate::error::ApiError;
 use crate::http::body::read_limited;
-use crate::params::tenant;
+use crate::params::request_tenant;
 use crate::state::{ApiState, Namespaces, RuleStore, SharedState};
 
-/// The most bytes of a name: it becomes a part of a key.
-const MAX_NAME: usize = 1024;
+/// The maximum length of a namespace or group name in bytes. The name becomes part of a key.
+const MAX_NAME_BYTES: usize = 1024;
 
-const NAMESPACE: &[Parameter] = &[in_path("namespace", "team")];
-const GROUP: &[Parameter] = &[in_path("namespace", "team"), in_path("group", "g")];
+const NAMESPACE: &[Parameter] = &[path_param("namespace", "team")];
+const GROUP: &[Parameter] = &[path_param("namespace", "team"), path_param("group", "g")];
 
-/// Adds the paths of the API, and the same below `/prometheus`, where `mimirtool` looks for them.
-pub(crate) fn paths(table: RouteTable) -> RouteTable {
+/// Adds the rule group API routes, both at the root and under `/prometheus`, where `mimirtool`
+/// expects them.
+pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
     ["", "/prometheus"].into_iter().fold(table, |table, prefix| {
         let path = |path: &str| format!("{prefix}/config/v1/rules{path}");
         table
-            .add(
+            .add_route(
                 &path(""),
                 GET,
                 &[],
                 ResponseMedia::Yaml,
                 "Rule groups stored through the API, by namespace, as in Mimir",
-                get(all),
+                get(list_rule_groups),
             )
-            .add(
+            .add_route(
                 &path("/{namespace}"),
                 &["GET", "POST", "DELETE"],
                 NAMESPACE,
                 ResponseMedia::Yaml,
                 "The rule groups of a namespace; POST stores one group, DELETE removes all",
-                get(of_namespace).post(set).delete(remove_namespace),
+                get(get_namespace).post(set_rule_group).delete(remove_namespace),
             )
-            .add(
+            .add_route(
                 &path("/{namespace}/{group}"),
                 &["GET", "DELETE"],
                 GROUP,
                 ResponseMedia::Yaml,
                 "A rule group stored through the API; DELETE removes it",
-                get(one).delete(remove_group),
+                get(get_rule_group).delete(remove_group),
             )
     })
 }
 
-fn plain(status: StatusCode, text: &str) -> Response {
+fn text_response(status: StatusCode, text: &str) -> Response {
     (status, [(header::CONTENT_TYPE, "text/plain; charset=utf-8")], format!("{text}\n")).into_response()
 }
 
-fn accepted() -> Response {
+fn accepted_response() -> Response {
     let body = r#"{"status":"success","data":null,"errorType":"","error":""}"#;
     (StatusCode::ACCEPTED, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-fn yaml(text: String) -> Response {
+fn yaml_response(text: String) -> Response {
     ([(header::CONTENT_TYPE, "application/yaml")], text).into_response()
 }
 
-/// A name that a path could not take for another one.
-fn check(what: &str, name: &str) -> Result<(), ApiError> {
-    let climbs = name.split('/').any(|part| part == "..") || name.starts_with('/');
-    if name.is_empty() || climbs {
-        return Err(ApiError::bad_data(format!("invalid {what}: path traversal not allowed")));
+/// Fails if `name` is empty, too long, or could be used for path traversal.
+fn validate_name(kind: &str, name: &str) -> Result<(), ApiError> {
+    let is_traversal = name.split('/').any(|part| part == "..") || name.starts_with('/');
+    if name.is_empty() || is_traversal {
+        return Err(ApiError::bad_data(format!("invalid {kind}: path traversal not allowed")));
     }
-    if name.len() > MAX_NAME {
-        return Err(ApiError::bad_data(format!("invalid {what}: longer than {MAX_NAME} bytes")));
+    if name.len() > MAX_NAME_BYTES {
+        return Err(ApiError::bad_data(format!("invalid {kind}: longer than {MAX_NAME_BYTES} bytes")));
     }
     Ok(())
 }
 
-/// The store and whose request this is.
-fn asked<'s>(
+/// Returns the rule store and the tenant of the request.
+fn rule_store_and_tenant<'s>(
     state: &'s ApiState,
     request: &http::request::Parts,
 ) -> Result<(&'s dyn RuleStore, TenantId), ApiError> {
     let rules =
         state.rules.as_ref().ok_or_else(|| ApiError::not_implemented("rule evaluation on this node"))?;
-    Ok((&*rules.store, tenant(request, state)?))
+    Ok((&*rules.store, request_tenant(request, state)?))
 }
 
-/// The groups of whoever asks; `None` where no rules are evaluated.
-fn groups(state: &ApiState, request: Request) -> Result<Option<Namespaces>, ApiError> {
+/// Returns the rule groups of the request's tenant, or `None` if this node evaluates no rules.
+fn tenant_rule_groups(state: &ApiState, request: Request) -> Result<Option<Namespaces>, ApiError> {
     if state.rules.is_none() {
         return Ok(None);
     }
-    let (store, tenant) = asked(state, &request.into_parts().0)?;
-    Ok(Some(store.list(&tenant)?))
+    let (store, tenant) = rule_store_and_tenant(state, &request.into_parts().0)?;
+    Ok(Some(store.list_groups(&tenant)?))
 }
 
-fn listed(namespaces: &Namespaces) -> Response {
+fn namespaces_response(namespaces: &Namespaces) -> Response {
     let mut out = String::new();
     for (namespace, groups) in namespaces {
         out.push_str(&ruler::yaml_text(namespace));
         out.push_str(":\n");
         groups.iter().for_each(|group| out.push_str(&group.to_yaml(2)));
     }
-    yaml(if out.is_empty() { "{}\n".to_owned() } else { out })
+    yaml_response(if out.is_empty() { "{}\n".to_owned() } else { out })
 }
 
-pub(crate) async fn all(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
-    Ok(listed(&groups(&state, request)?.unwrap_or_default()))
+pub(crate) async fn list_rule_groups(
+    State(state): SharedState,
+    request: Request,
+) -> Result<Response, ApiError> {
+    Ok(namespaces_response(&tenant_rule_groups(&state, request)?.unwrap_or_default()))
 }
 
-pub(crate) async fn of_namespace(
+pub(crate) async fn get_namespace(
     State(state): SharedState,
     Path(namespace): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let mut all = groups(&state, request)?.unwrap_or_default();
-    all.retain(|name, _| *name == namespace);
-    Ok(listed(&all))
+    let mut namespaces = tenant_rule_groups(&state, request)?.unwrap_or_default();
+    namespaces.retain(|name, _| *name == namespace);
+    Ok(namespaces_response(&namespaces))
 }
 
-pub(crate) async fn one(
+pub(crate) async fn get_rule_group(
     State(state): SharedState,
     Path((namespace, name)): Path<(String, String)>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let Some(mut all) = groups(&state, request)? else { return Ok(listed(&Namespaces::new())) };
-    let found = all.remove(&namespace).unwrap_or_default();
-    Ok(match found.iter().find(|group| group.name == name) {
-        Some(group) => yaml(group.to_document()),
-        None => plain(StatusCode::NOT_FOUND, "group does not exist"),
+    let Some(mut namespaces) = tenant_rule_groups(&state, request)? else {
+        return Ok(namespaces_response(&Namespaces::new()));
+    };
+    let groups = namespaces.remove(&namespace).unwrap_or_default();
+    Ok(match groups.iter().find(|group| group.name == name) {
+        Some(group) => yaml_response(group.to_document()),
+        None => text_response(StatusCode::NOT_FOUND, "group does not exist"),
     })
 }
 
-pub(crate) async fn set(
+pub(crate) async fn set_rule_group(
     State(state): SharedState,
     Path(namespace): Path<String>,
     request: Request<Body>,
 ) -> Result<Response, ApiError> {
-    check("namespace", &namespace)?;
+    validate_name("namespace", &namespace)?;
     let (parts, body) = request.into_parts();
-    let (store, tenant) = asked(&state, &parts)?;
+    let (store, tenant) = rule_store_and_tenant(&state, &parts)?;
+
     let settings = &state.settings;
     let body = read_limited(body, settings.max_form_bytes, settings.body_timeout).await?;
     let Ok(text) = std::str::from_utf8(&body) else {
-        return Ok(plain(StatusCode::BAD_REQUEST, "unable to decode rule group"));
+        return Ok(text_response(StatusCode::BAD_REQUEST, "unable to decode rule group"));
     };
     let group = match ruler::parse_group(text, &state.frontend.config().parser) {
         Ok(group) => group,
-        Err(errors) => return Ok(plain(StatusCode::BAD_REQUEST, &errors.join(", "))),
+        Err(errors) => return Ok(text_response(StatusCode::BAD_REQUEST, &errors.join(", "))),
     };
-    check("groupname", &group.name)?;
-    store.set(&tenant, &namespace, group).await?;
-    Ok(accepted())
+
+    validate_name("groupname", &group.name)?;
+    store.set_group(&tenant, &namespace, group).await?;
+    Ok(accepted_response())
 }
 
-async fn remove(
+async fn remove_rules(
     state: &ApiState,
     request: Request,
     namespace: &str,
     group: Option<&str>,
 ) -> Result<Response, ApiError> {
-    let (store, tenant) = asked(state, &request.into_parts().0)?;
-    if store.remove(&tenant, namespace, group).await? {
-        return Ok(accepted());
+    let (store, tenant) = rule_store_and_tenant(state, &request.into_parts().0)?;
+    if store.remove_groups(&tenant, namespace, group).await? {
+        return Ok(accepted_response());
     }
-    let what = if group.is_some() { "group does not exist" } else { "group namespace does not exist" };
-    Ok(plain(StatusCode::NOT_FOUND, what))
+    let message = if group.is_some() { "group does not exist" } else { "group namespace does not exist" };
+    Ok(text_response(StatusCode::NOT_FOUND, message))
 }
 
 pub(crate) async fn remove_namespace(
@@ -174,7 +182,7 @@ pub(crate) async fn remove_namespace(
     Path(namespace): Path<String>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    remove(&state, request, &namespace, None).await
+    remove_rules(&state, request, &namespace, None).await
 }
 
 pub(crate) async fn remove_group(
@@ -182,5 +190,5 @@ pub(crate) async fn remove_group(
     Path((namespace, name)): Path<(String, String)>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    remove(&state, request, &namespace, Some(&name)).await
+    remove_rules(&state, request, &namespace, Some(&name)).await
 }

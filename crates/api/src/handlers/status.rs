@@ -11,18 +11,18 @@ use model::time;
 use crate::encode::{push_list, push_string, push_strings, push_unsigned};
 use crate::error::ApiError;
 use crate::http::access::Caller;
-use crate::http::body::{success, success_with};
+use crate::http::body::{success_response, success_with_warnings};
 use crate::http::web::Role;
 use crate::params::Params;
 use crate::state::SharedState;
 
-/// Longest list that `status/tsdb` gives.
+/// The maximum `limit` of `status/tsdb`.
 const MAX_TSDB_LIMIT: i64 = 10_000;
 
 fn push_object(out: &mut String, fields: &[(&str, &str)]) {
     out.push('{');
-    for (at, (name, value)) in fields.iter().enumerate() {
-        if at > 0 {
+    for (index, (name, value)) in fields.iter().enumerate() {
+        if index > 0 {
             out.push(',');
         }
         push_string(out, name);
@@ -32,9 +32,9 @@ fn push_object(out: &mut String, fields: &[(&str, &str)]) {
     out.push('}');
 }
 
-pub(crate) async fn build_info(State(state): SharedState) -> Response {
+pub(crate) async fn get_build_info(State(state): SharedState) -> Response {
     let build = &state.build;
-    success(|out| {
+    success_response(|out| {
         push_object(
             out,
             &[
@@ -50,16 +50,16 @@ pub(crate) async fn build_info(State(state): SharedState) -> Response {
     })
 }
 
-pub(crate) async fn runtime_info(State(state): SharedState) -> Response {
-    let info = (state.runtime)();
-    let moment = |ms: i64| time::format_rfc3339(ms);
-    success(|out| {
+pub(crate) async fn get_runtime_info(State(state): SharedState) -> Response {
+    let info = (state.runtime_info)();
+    let format_time = |ms: i64| time::format_rfc3339(ms);
+    success_response(|out| {
         let texts = [
-            ("startTime", moment(info.start_ms)),
+            ("startTime", format_time(info.start_ms)),
             ("CWD", info.working_dir),
             ("hostname", info.hostname),
-            ("serverTime", moment(state.clock.now_ms())),
-            ("lastConfigTime", moment(info.last_config_ms)),
+            ("serverTime", format_time(state.clock.now_ms())),
+            ("lastConfigTime", format_time(info.last_config_ms)),
             ("GOGC", String::new()),
             ("GODEBUG", String::new()),
             ("storageRetention", info.retention),
@@ -74,27 +74,27 @@ pub(crate) async fn runtime_info(State(state): SharedState) -> Response {
     })
 }
 
-pub(crate) async fn config(State(state): SharedState) -> Response {
+pub(crate) async fn get_config(State(state): SharedState) -> Response {
     let text = (state.config_text)();
-    success(|out| push_object(out, &[("yaml", &text)]))
+    success_response(|out| push_object(out, &[("yaml", &text)]))
 }
 
-pub(crate) async fn flags(State(state): SharedState) -> Response {
+pub(crate) async fn get_flags(State(state): SharedState) -> Response {
     let flags: Vec<(&str, Cow<'_, str>)> =
         state.flags.iter().map(|(n, v)| (n.as_str(), without_passwords(v))).collect();
     let flags: Vec<(&str, &str)> = flags.iter().map(|(name, value)| (*name, &**value)).collect();
-    success(|out| push_object(out, &flags))
+    success_response(|out| push_object(out, &flags))
 }
 
-/// What the configuration asks for and this version does not do yet.
-pub(crate) async fn not_active(State(state): SharedState) -> Response {
-    let lines = (state.not_active)();
-    success(|out| push_strings(out, lines))
+/// Lists the configured settings that have no effect in this version.
+pub(crate) async fn list_inactive_settings(State(state): SharedState) -> Response {
+    let lines = (state.inactive_settings)();
+    success_response(|out| push_strings(out, lines))
 }
 
-/// The log is replayed before the node listens: always at its end.
-pub(crate) async fn wal_replay() -> Response {
-    success(|out| out.push_str(r#"{"min":0,"max":0,"current":0}"#))
+/// Always reports a finished replay, because the WAL is replayed before the node listens.
+pub(crate) async fn get_wal_replay_status() -> Response {
+    success_response(|out| out.push_str(r#"{"min":0,"max":0,"current":0}"#))
 }
 
 fn push_counts(out: &mut String, name: &str, counts: &[NamedCount]) {
@@ -110,7 +110,7 @@ fn push_counts(out: &mut String, name: &str, counts: &[NamedCount]) {
     });
 }
 
-pub(crate) async fn tsdb(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn get_tsdb_status(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = match params.get("limit") {
         "" => 10,
         text => text
@@ -122,8 +122,9 @@ pub(crate) async fn tsdb(State(state): SharedState, params: Params) -> Result<Re
     if limit > MAX_TSDB_LIMIT {
         return Err(ApiError::bad_data(format!("limit must not exceed {MAX_TSDB_LIMIT}")));
     }
+
     let status = state.storage.status(&params.tenant(), limit as usize).await?;
-    Ok(success_with(&status.warnings, |out| {
+    Ok(success_with_warnings(&status.warnings, |out| {
         out.push_str(&format!(
             r#"{{"headStats":{{"numSeries":{},"numLabelPairs":{},"chunkCount":{},"minTime":{},"maxTime":{}}}"#,
             status.series, status.label_pairs, status.chunks, status.min_time, status.max_time
@@ -136,19 +137,24 @@ pub(crate) async fn tsdb(State(state): SharedState, params: Params) -> Result<Re
     }))
 }
 
-/// The disk use and ingestion rate of each node.
-pub(crate) async fn usage(State(state): SharedState) -> Response {
+/// Returns the disk usage and ingestion rate of each node.
+pub(crate) async fn get_node_usage(State(state): SharedState) -> Response {
     let nodes = match &state.usage {
-        Some(peers) => peers.collect().await,
+        Some(peers) => peers.collect_lists().await,
         None => Vec::new(),
     };
-    let (nodes, warnings) = super::rejections::list::decoded::<serde_json::Value>(nodes, "usage figures");
-    success_with(&warnings, |out| out.push_str(&serde_json::Value::from_iter(nodes).to_string()))
+    let (nodes, warnings) =
+        super::rejections::list::decode_node_responses::<serde_json::Value>(nodes, "usage figures");
+    success_with_warnings(&warnings, |out| out.push_str(&serde_json::Value::from_iter(nodes).to_string()))
 }
 
-/// Why the last reload failed. The error can quote the file, so it takes the role that may reload.
-pub(crate) async fn reload_error(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
-    request.extensions().get::<Caller>().map_or(Ok(()), |caller| caller.require(Role::Admin))?;
-    let error = (state.runtime)().reload_error;
-    Ok(success(|out| push_object(out, &[("error", &without_passwords(&error))])))
+/// Returns the error of the last reload. It can quote the configuration file, so the caller needs
+/// the role that may reload.
+pub(crate) async fn get_reload_error(
+    State(state): SharedState,
+    request: Request,
+) -> Result<Response, ApiError> {
+    request.extensions().get::<Caller>().map_or(Ok(()), |caller| caller.require_role(Role::Admin))?;
+    let error = (state.runtime_info)().reload_error;
+    Ok(success_response(|out| push_object(out, &[("error", &without_passwords(&error))])))
 }

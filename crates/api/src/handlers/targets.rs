@@ -1,7 +1,7 @@
-//! Scrape targets: `targets`, `scrape_pools`, and the paths beside them.
+//! Endpoints for scrape targets: `targets`, `scrape_pools` and their subpaths.
 //!
-//! Targets belong to the tenant that their series are written to; to other tenants there are none. Any node shows those of
-//! the whole cluster.
+//! Targets belong to the tenant that their series are written to, and are invisible to other
+//! tenants. Every node shows the targets of the whole cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use model::{Labels, LabelsBuilder, MetricMetadata, number, time};
 
 use crate::encode::{push_labels, push_list, push_string, push_strings, push_unsigned};
 use crate::error::ApiError;
-use crate::http::body::{success, success_with};
+use crate::http::body::{success_response, success_with_warnings};
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
-/// Go's zero time: what a target that was never scraped shows.
+/// Go's zero time, shown for a target that was never scraped.
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
 fn push_field(out: &mut String, name: &str, value: &str) {
@@ -28,7 +28,7 @@ fn push_field(out: &mut String, name: &str, value: &str) {
     push_string(out, value);
 }
 
-fn push_active(out: &mut String, target: &TargetStatus) {
+fn push_active_target(out: &mut String, target: &TargetStatus) {
     out.push_str(r#"{"discoveredLabels":"#);
     push_labels(out, &target.discovered_labels);
     out.push_str(r#","labels":"#);
@@ -37,10 +37,11 @@ fn push_active(out: &mut String, target: &TargetStatus) {
     push_field(out, "scrapeUrl", &target.scrape_url);
     push_field(out, "globalUrl", &target.global_url);
     push_field(out, "lastError", &target.last_error);
-    // What a scrape lost that went well.
+    // A warning reports data that a successful scrape dropped.
     if !target.last_warning.is_empty() {
         push_field(out, "lastWarning", &target.last_warning);
     }
+
     let last = target.last_scrape_ms;
     let last = if last == 0 { NEVER.to_owned() } else { time::format_rfc3339(last) };
     push_field(out, "lastScrape", &last);
@@ -50,15 +51,16 @@ fn push_active(out: &mut String, target: &TargetStatus) {
     push_field(out, "health", target.health);
     push_field(out, "scrapeInterval", &time::format_duration(target.interval_ms));
     push_field(out, "scrapeTimeout", &time::format_duration(target.timeout_ms));
-    // Who scrapes it, where there are several nodes.
+
+    // In a cluster of several nodes, name the one that scrapes the target.
     if !target.node.is_empty() {
         push_field(out, "node", &target.node);
-        push_field(out, "nodeReason", &target.why);
+        push_field(out, "nodeReason", &target.node_reason);
     }
     out.push('}');
 }
 
-fn push_dropped(out: &mut String, target: &TargetStatus) {
+fn push_dropped_target(out: &mut String, target: &TargetStatus) {
     out.push_str(r#"{"discoveredLabels":"#);
     push_labels(out, &target.discovered_labels);
     push_field(out, "scrapePool", &target.scrape_pool);
@@ -70,30 +72,35 @@ fn owns_targets(state: &ApiState, params: &Params) -> bool {
     !state.settings.tenancy || params.tenant() == state.settings.default_tenant
 }
 
-pub(crate) async fn targets(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let owned = owns_targets(&state, &params);
-    let wanted = params.get("state").to_ascii_lowercase();
-    let any = wanted.is_empty() || wanted == "any";
+pub(crate) async fn list_local_targets(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let is_owner = owns_targets(&state, &params);
+    let requested_state = params.get("state").to_ascii_lowercase();
+    let is_any_state = requested_state.is_empty() || requested_state == "any";
     let pool = params.get("scrapePool");
     let in_pool = |target: &TargetStatus| pool.is_empty() || target.scrape_pool == pool;
-    let all = if owned && (any || wanted == "active") {
-        state.targets.everywhere().await
+
+    let targets = if is_owner && (is_any_state || requested_state == "active") {
+        state.targets.targets_on_all_nodes().await
     } else {
         ClusterTargets::default()
     };
-    let (dropped, counts) = if owned && (any || wanted == "dropped") {
-        state.targets.dropped_everywhere().await
+    let (dropped, counts) = if is_owner && (is_any_state || requested_state == "dropped") {
+        state.targets.dropped_targets_on_all_nodes().await
     } else {
         (Vec::new(), Default::default())
     };
-    Ok(success_with(&all.notes, |out| {
+
+    Ok(success_with_warnings(&targets.notes, |out| {
         out.push_str(r#"{"activeTargets":"#);
-        push_list(out, all.active.iter().filter(|t| in_pool(t)), push_active);
+        push_list(out, targets.active.iter().filter(|t| in_pool(t)), push_active_target);
         out.push_str(r#","droppedTargets":"#);
-        push_list(out, dropped.iter().filter(|t| in_pool(t)), push_dropped);
+        push_list(out, dropped.iter().filter(|t| in_pool(t)), push_dropped_target);
         out.push_str(r#","droppedTargetCounts":{"#);
-        for (at, (name, count)) in counts.iter().enumerate() {
-            if at > 0 {
+        for (index, (name, count)) in counts.iter().enumerate() {
+            if index > 0 {
                 out.push(',');
             }
             push_string(out, name);
@@ -104,13 +111,16 @@ pub(crate) async fn targets(State(state): SharedState, params: Params) -> Result
     }))
 }
 
-pub(crate) async fn scrape_pools(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let all = match owns_targets(&state, &params) {
-        true => state.targets.everywhere().await,
+pub(crate) async fn list_local_scrape_pools(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let targets = match owns_targets(&state, &params) {
+        true => state.targets.targets_on_all_nodes().await,
         false => ClusterTargets::default(),
     };
-    let pools = all.pools;
-    Ok(success_with(&all.notes, |out| {
+    let pools = targets.pools;
+    Ok(success_with_warnings(&targets.notes, |out| {
         out.push_str(r#"{"scrapePools":"#);
         push_strings(out, pools);
         out.push('}');
@@ -122,8 +132,9 @@ fn pool_not_found(pool: &str) -> ApiError {
     ApiError::bad_data(format!("error retrieving scrape config: scrape pool {shown:?} not found"))
 }
 
-/// The parameter `scrapePool`, which must name a pool of the request's tenant.
-fn pool<'p>(state: &ApiState, params: &'p Params) -> Result<&'p str, ApiError> {
+/// Returns the parameter `scrapePool`. Fails if it is missing or the request's tenant owns no
+/// targets.
+fn scrape_pool_param<'p>(state: &ApiState, params: &'p Params) -> Result<&'p str, ApiError> {
     let pool = params.get("scrapePool");
     if pool.is_empty() {
         return Err(ApiError::bad_data("no scrapePool parameter provided"));
@@ -138,18 +149,18 @@ pub(crate) async fn scrape_pool_config(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let pool = pool(&state, &params)?;
+    let pool = scrape_pool_param(&state, &params)?;
     let yaml = (state.pool_config)(pool).ok_or_else(|| pool_not_found(pool))?;
-    Ok(success(|out| {
+    Ok(success_response(|out| {
         out.push_str(r#"{"yaml":"#);
         push_string(out, &yaml);
         out.push('}');
     }))
 }
 
-/// What each relabelling rule of a pool makes of a set of labels.
+/// Returns the labels after each relabelling rule of a scrape pool.
 pub(crate) async fn relabel_steps(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let pool = pool(&state, &params)?;
+    let pool = scrape_pool_param(&state, &params)?;
     let text = params.get("labels");
     if text.is_empty() {
         return Err(ApiError::bad_data("no labels parameter provided"));
@@ -157,79 +168,88 @@ pub(crate) async fn relabel_steps(State(state): SharedState, params: Params) -> 
     let labels: BTreeMap<String, String> = serde_json::from_str(text)
         .map_err(|error| ApiError::bad_data(format!("error parsing labels: {error}")))?;
     let rules = state.targets.relabel_rules(pool).ok_or_else(|| pool_not_found(pool))?;
+
     let mut builder = LabelsBuilder::new();
     for (name, value) in &labels {
         builder.set(name, value);
     }
+
     let mut keep = true;
     let mut steps = String::new();
     push_list(&mut steps, &rules, |out, rule| {
         keep = keep && rule.apply(&mut builder);
         let labels = if keep { builder.build().unwrap_or_default() } else { Labels::empty() };
         out.push_str(r#"{"rule":"#);
-        push_rule(out, rule.config());
+        push_relabel_rule(out, rule.config());
         out.push_str(r#","output":"#);
         push_labels(out, &labels);
         out.push_str(if keep { r#","keep":true}"# } else { r#","keep":false}"# });
     });
-    Ok(success(|out| {
+
+    Ok(success_response(|out| {
         out.push_str(r#"{"steps":"#);
         out.push_str(&steps);
         out.push('}');
     }))
 }
 
-/// A rule with the names that its YAML has, what is at its default left out.
-fn push_rule(out: &mut String, rule: &RelabelConfig) {
+/// Appends a relabelling rule with its YAML field names, omitting empty fields.
+fn push_relabel_rule(out: &mut String, rule: &RelabelConfig) {
     let mut fields = serde_json::Map::new();
     if !rule.source_labels.is_empty() {
         fields.insert("source_labels".into(), rule.source_labels.clone().into());
     }
-    let mut text = |name: &str, value: &str| {
+
+    let mut insert_text = |name: &str, value: &str| {
         if !value.is_empty() {
             fields.insert(name.into(), value.into());
         }
     };
-    text("separator", &rule.separator);
-    text("regex", &rule.regex);
-    text("target_label", &rule.target_label);
-    text("replacement", &rule.replacement);
-    text("action", rule.action.as_str());
+    insert_text("separator", &rule.separator);
+    insert_text("regex", &rule.regex);
+    insert_text("target_label", &rule.target_label);
+    insert_text("replacement", &rule.replacement);
+    insert_text("action", rule.action.as_str());
     if rule.modulus != 0 {
         fields.insert("modulus".into(), rule.modulus.into());
     }
+
     out.push_str(&serde_json::Value::Object(fields).to_string());
 }
 
-/// Metadata of families as targets expose them.
+/// Lists the metadata of metric families by the target that exposes them.
 pub(crate) async fn target_metadata(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     let limit = match params.get("limit") {
         "" => usize::MAX,
-        _ => usize::try_from(params.signed("limit")?).unwrap_or(usize::MAX),
+        _ => usize::try_from(params.parse_signed("limit")?).unwrap_or(usize::MAX),
     };
     let matchers = match params.get("match_target") {
         "" => Vec::new(),
-        text => state.frontend.parse_selector(text).map_err(|e| ApiError::parameter("match_target", e))?,
+        text => {
+            state.frontend.parse_selector(text).map_err(|e| ApiError::invalid_parameter("match_target", e))?
+        }
     };
     let metric = params.get("metric");
-    let mut found: Vec<(Labels, Arc<MetricMetadata>)> = Vec::new();
-    let mut notes = Vec::new();
+
+    let mut results: Vec<(Labels, Arc<MetricMetadata>)> = Vec::new();
+    let mut warnings = Vec::new();
     if owns_targets(&state, &params) {
-        let (all, missing) = state.targets.metadata_everywhere().await;
-        notes = missing;
-        for (labels, entries) in all {
+        let (by_target, missing) = state.targets.metadata_on_all_nodes().await;
+        warnings = missing;
+        for (labels, entries) in by_target {
             let matches = |m: &model::Matcher| m.matches(labels.get(m.name()).unwrap_or(""));
             if !matchers.iter().all(matches) {
                 continue;
             }
-            let wanted = entries.iter().filter(|entry| metric.is_empty() || entry.family == metric);
-            found.extend(
-                wanted.take(limit.saturating_sub(found.len())).map(|e| (labels.clone(), Arc::clone(e))),
+            let matching = entries.iter().filter(|entry| metric.is_empty() || entry.family == metric);
+            results.extend(
+                matching.take(limit.saturating_sub(results.len())).map(|e| (labels.clone(), Arc::clone(e))),
             );
         }
     }
-    Ok(success_with(&notes, |out| {
-        push_list(out, found, |out, (labels, entry)| {
+
+    Ok(success_with_warnings(&warnings, |out| {
+        push_list(out, results, |out, (labels, entry)| {
             out.push_str(r#"{"target":"#);
             push_labels(out, &labels);
             if metric.is_empty() {

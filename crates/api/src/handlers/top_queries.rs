@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::response::Response;
-use model::text::beginning;
+use model::text::first_chars;
 use model::{Failure, TenantId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -15,16 +15,17 @@ use serde_json::json;
 
 use super::rejections::list::{PeerLists, visible_tenants};
 use crate::error::ApiError;
-use crate::http::body::success_with;
+use crate::http::body::success_with_warnings;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
-/// The current generation and the one before it are reported.
+/// The time span of one generation of entries. The current generation and the previous one are
+/// reported.
 const GENERATION: Duration = Duration::from_secs(1_800);
 /// Entries per generation.
 const CAPACITY: usize = 1_000;
 const MAX_QUERY_CHARS: usize = 4_000;
-const SHOWN: usize = 50;
+const MAX_SHOWN: usize = 50;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -43,18 +44,18 @@ pub(crate) struct Client {
     address: String,
     user: String,
     user_agent: String,
-    /// The UID that Grafana sends.
+    /// The dashboard UID that Grafana sends.
     dashboard: String,
 }
 
 impl Client {
-    pub(crate) fn of(request: &http::request::Parts, address: &str) -> Self {
+    pub(crate) fn from_request(request: &http::request::Parts, address: &str) -> Self {
         let header = |name| {
             request
                 .headers
                 .get(name)
                 .and_then(|value| value.to_str().ok())
-                .map(|text| beginning(text, 120).to_owned())
+                .map(|text| first_chars(text, 120).to_owned())
         };
         let caller = request.extensions.get::<crate::http::access::Caller>();
         Self {
@@ -71,7 +72,7 @@ impl Client {
 #[serde(rename_all = "camelCase")]
 struct QueryCost {
     count: u64,
-    /// Including the queries that their client gave up.
+    /// The number of failed queries, including those that their client cancelled.
     failures: u64,
     total_microseconds: u64,
     max_microseconds: u64,
@@ -97,11 +98,11 @@ const RANKINGS: [(&str, Ranking); 3] = [
     ("mostTime", |cost| cost.total_microseconds),
 ];
 
-fn top(costs: &Costs, by: Ranking, count: usize) -> Vec<(&QueryKey, &QueryCost)> {
-    let mut all: Vec<_> = costs.iter().collect();
-    all.sort_unstable_by_key(|(_, cost)| Reverse(by(cost)));
-    all.truncate(count);
-    all
+fn top_queries_by(costs: &Costs, ranking: Ranking, count: usize) -> Vec<(&QueryKey, &QueryCost)> {
+    let mut entries: Vec<_> = costs.iter().collect();
+    entries.sort_unstable_by_key(|(_, cost)| Reverse(ranking(cost)));
+    entries.truncate(count);
+    entries
 }
 
 /// The recent queries of this node.
@@ -112,27 +113,29 @@ pub struct RecentQueries {
 }
 
 impl RecentQueries {
-    /// For a node that reports those of its `peers` too.
+    /// Creates the list for a node that also reports the queries of its `peers`.
     pub fn with_peers(peers: Arc<dyn PeerLists>) -> Self {
         Self { peers: Some(peers), ..Self::default() }
     }
 
-    fn record(&self, key: QueryKey, cost: QueryCost, now: Duration) {
-        let number = now.as_secs() / GENERATION.as_secs();
-        let (known, costs) = &mut self.generations.lock()[usize::from(number % 2 == 1)];
-        if std::mem::replace(known, number) != number {
+    fn record_query(&self, key: QueryKey, cost: QueryCost, now: Duration) {
+        let generation = now.as_secs() / GENERATION.as_secs();
+        let (stored_generation, costs) = &mut self.generations.lock()[usize::from(generation % 2 == 1)];
+        if std::mem::replace(stored_generation, generation) != generation {
             costs.clear();
         }
+
         if costs.len() >= CAPACITY {
-            let leaders = RANKINGS.iter().flat_map(|(_, by)| top(costs, *by, CAPACITY / 5));
+            let leaders =
+                RANKINGS.iter().flat_map(|(_, ranking)| top_queries_by(costs, *ranking, CAPACITY / 5));
             let kept: HashSet<QueryKey> = leaders.map(|(key, _)| key.clone()).collect();
             costs.retain(|key, _| kept.contains(key));
         }
         costs.entry(key).or_default().add(cost);
     }
 
-    /// The entries at the monotonic time `now`, for another node.
-    pub fn export(&self, now: Duration) -> Result<Vec<u8>, Failure> {
+    /// Encodes the entries that are recent at the monotonic time `now`, for another node.
+    pub fn export_entries(&self, now: Duration) -> Result<Vec<u8>, Failure> {
         let generations = self.generations.lock().clone();
         let recent =
             generations.into_iter().filter(|(number, _)| number + 1 >= now.as_secs() / GENERATION.as_secs());
@@ -141,7 +144,8 @@ impl RecentQueries {
     }
 }
 
-/// Records a query when dropped, so that one that outlasts its client's patience is recorded too.
+/// Times a query and records it on drop, so that a query whose client has disconnected is recorded
+/// too.
 pub(crate) struct QueryTimer<'s> {
     state: &'s ApiState,
     key: QueryKey,
@@ -151,33 +155,41 @@ pub(crate) struct QueryTimer<'s> {
 
 impl<'s> QueryTimer<'s> {
     pub(crate) fn start(state: &'s ApiState, params: &Params, range_ms: i64) -> Self {
-        let query = beginning(params.get("query"), MAX_QUERY_CHARS).to_owned();
+        let query = first_chars(params.get("query"), MAX_QUERY_CHARS).to_owned();
         let key = QueryKey {
             tenant: params.tenant().to_string(),
             query,
             range_seconds: range_ms / 1_000,
             client: params.client.clone(),
         };
-        Self { state, key, started: state.clock.monotonic(), samples: None }
+        Self { state, key, started: state.clock.monotonic_time(), samples: None }
     }
 
-    pub(crate) fn succeeded(mut self, samples: u64) {
+    pub(crate) fn record_success(mut self, samples: u64) {
         self.samples = Some(samples);
     }
 }
 
 impl Drop for QueryTimer<'_> {
     fn drop(&mut self) {
-        let now = self.state.clock.monotonic();
-        let took = now.saturating_sub(self.started).as_micros() as u64;
+        let now = self.state.clock.monotonic_time();
+        let elapsed_us = now.saturating_sub(self.started).as_micros() as u64;
         let (failures, max_samples) = (self.samples.is_none().into(), self.samples.unwrap_or(0));
-        let cost =
-            QueryCost { count: 1, failures, total_microseconds: took, max_microseconds: took, max_samples };
-        self.state.recent_queries.record(std::mem::take(&mut self.key), cost, now);
+        let cost = QueryCost {
+            count: 1,
+            failures,
+            total_microseconds: elapsed_us,
+            max_microseconds: elapsed_us,
+            max_samples,
+        };
+        self.state.recent_queries.record_query(std::mem::take(&mut self.key), cost, now);
     }
 }
 
-pub(crate) async fn list(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn list_top_queries(
+    State(state): SharedState,
+    request: Request,
+) -> Result<Response, ApiError> {
     #[derive(Serialize)]
     struct Row<'a> {
         #[serde(flatten)]
@@ -185,24 +197,33 @@ pub(crate) async fn list(State(state): SharedState, request: Request) -> Result<
         #[serde(flatten)]
         cost: &'a QueryCost,
     }
+
     let tenants = visible_tenants(&request.into_parts().0, &state)?;
     let nodes = match &state.recent_queries.peers {
-        Some(peers) => peers.collect().await,
-        None => vec![(String::new(), state.recent_queries.export(state.clock.monotonic()))],
+        Some(peers) => peers.collect_lists().await,
+        None => vec![(String::new(), state.recent_queries.export_entries(state.clock.monotonic_time()))],
     };
-    let (lists, warnings) = super::rejections::list::decoded::<Vec<(QueryKey, QueryCost)>>(nodes, "queries");
-    let mut all = Costs::new();
+    let (lists, warnings) =
+        super::rejections::list::decode_node_responses::<Vec<(QueryKey, QueryCost)>>(nodes, "queries");
+
+    let mut costs = Costs::new();
     for (key, cost) in lists.into_iter().flat_map(|(_, entries)| entries) {
         if tenants
             .as_ref()
             .is_none_or(|tenants| tenants.iter().map(TenantId::as_str).any(|tenant| tenant == key.tenant))
         {
-            all.entry(key).or_default().add(cost);
+            costs.entry(key).or_default().add(cost);
         }
     }
-    let rows = |by| top(&all, by, SHOWN).into_iter().map(|(key, cost)| Row { key, cost }).collect::<Vec<_>>();
-    let ranked = HashMap::from(RANKINGS.map(|(name, by)| (name, rows(by))));
-    Ok(success_with(&warnings, |out| out.push_str(&json!(ranked).to_string())))
+
+    let rows = |ranking| {
+        top_queries_by(&costs, ranking, MAX_SHOWN)
+            .into_iter()
+            .map(|(key, cost)| Row { key, cost })
+            .collect::<Vec<_>>()
+    };
+    let ranked = HashMap::from(RANKINGS.map(|(name, ranking)| (name, rows(ranking))));
+    Ok(success_with_warnings(&warnings, |out| out.push_str(&json!(ranked).to_string())))
 }
 
 #[cfg(test)]
@@ -214,16 +235,22 @@ mod tests {
         let recent = RecentQueries::default();
         let record = |query: &str, max_microseconds| {
             let cost = QueryCost { count: 1, max_microseconds, ..QueryCost::default() };
-            recent.record(QueryKey { query: query.into(), ..QueryKey::default() }, cost, Duration::ZERO);
+            recent.record_query(
+                QueryKey { query: query.into(), ..QueryKey::default() },
+                cost,
+                Duration::ZERO,
+            );
         };
+
         [("slow", 9), ("frequent", 1), ("frequent", 1)]
             .into_iter()
             .for_each(|(query, took)| record(query, took));
-        (0..10 * CAPACITY).for_each(|at| record(&at.to_string(), 2));
-        let kept = String::from_utf8(recent.export(GENERATION).unwrap()).unwrap();
+        (0..10 * CAPACITY).for_each(|index| record(&index.to_string(), 2));
+
+        let kept = String::from_utf8(recent.export_entries(GENERATION).unwrap()).unwrap();
         assert!(
             kept.contains("slow") && kept.contains("frequent") && kept.matches("count").count() <= CAPACITY
         );
-        assert_eq!(recent.export(2 * GENERATION).unwrap(), b"[]");
+        assert_eq!(recent.export_entries(2 * GENERATION).unwrap(), b"[]");
     }
 }

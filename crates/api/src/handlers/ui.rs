@@ -11,7 +11,7 @@ use axum::routing::get;
 use http::{HeaderMap, StatusCode, header};
 
 use super::{dashboards, status, top_queries};
-use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, optional};
+use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, optional_param};
 use crate::http::access::AccessScope;
 
 use crate::params::Params;
@@ -22,7 +22,8 @@ const ICON: &str = include_str!("../../ui/favicon.svg");
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 const IMAGE: &str = "image/svg+xml";
 
-/// The pages: path, and what it is. `app.js` has the same paths, with what draws them.
+/// The path and description of each page of the web UI. `app.js` maps the same paths to their
+/// views.
 pub(crate) const PAGES: [(&str, &str); 23] = [
     ("/dashboards", "Web UI: dashboards"),
     ("/services", "Web UI: golden signals"),
@@ -135,7 +136,8 @@ const FILES: &[(&str, &str, &str)] = &[
     script!("why.js"),
 ];
 
-/// The document. Its scripts import each other; since it names them all, they come at once and not one after the other.
+/// The HTML document. It preloads all scripts, so that the browser fetches them in parallel instead
+/// of following their imports.
 static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
     let scripts = FILES.iter().filter(|(path, media, _)| *media == SCRIPT && *path != "/ui/load.js");
     let links: String =
@@ -143,77 +145,92 @@ static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
     PAGE.replace("</head>", &(links + "</head>"))
 });
 
-/// Scripts, styles and requests only from this server; nothing inline; no frames around the page from elsewhere.
+/// The Content-Security-Policy: scripts, styles and requests only from this server, nothing inline,
+/// and no framing by other origins.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'self'";
 
-/// The endpoints that exist for the pages.
-pub(crate) fn paths(table: RouteTable) -> RouteTable {
-    const UID: &[Parameter] = &[optional("uid", "isobar-overview")];
-    const MANUAL: &[Parameter] = &[optional("page", "README.md")];
-    const TENANTS: &[Parameter] = &[optional("all_tenants", "true")];
+/// Adds the endpoints that exist only for the web UI.
+pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
+    const UID: &[Parameter] = &[optional_param("uid", "isobar-overview")];
+    const MANUAL: &[Parameter] = &[optional_param("page", "README.md")];
+    const TENANTS: &[Parameter] = &[optional_param("all_tenants", "true")];
     let json = ResponseMedia::Json;
     table
-        .about(AccessScope::Answers)
-        .add(
+        .with_scope(AccessScope::TenantRead)
+        .add_route(
             "/api/v1/dashboards",
             GET,
             UID,
             json,
             "The list of dashboards, or one of them",
-            get(dashboards::get),
+            get(dashboards::get_dashboards),
         )
-        .add("/api/v1/manual", GET, MANUAL, json, "A page of the documentation, as Markdown", get(manual))
-        .add("/api/v1/status/ui", GET, &[], json, "Settings of the web UI", get(dashboards::settings))
-        .add(
+        .add_route(
+            "/api/v1/manual",
+            GET,
+            MANUAL,
+            json,
+            "A page of the documentation, as Markdown",
+            get(get_manual_page),
+        )
+        .add_route(
+            "/api/v1/status/ui",
+            GET,
+            &[],
+            json,
+            "Settings of the web UI",
+            get(dashboards::get_ui_settings),
+        )
+        .add_route(
             "/api/v1/status/top_queries",
             GET,
             TENANTS,
             json,
             "The slowest and most frequent recent queries",
-            get(top_queries::list),
+            get(top_queries::list_top_queries),
         )
-        .about(AccessScope::Node)
-        .add(
+        .with_scope(AccessScope::Node)
+        .add_route(
             "/api/v1/status/usage",
             GET,
             &[],
             json,
             "Disk use and ingestion rate of each node",
-            get(status::usage),
+            get(status::get_node_usage),
         )
-        .add(
+        .add_route(
             "/api/v1/status/reload",
             GET,
             &[],
             json,
             "The error of the last reload",
-            get(status::reload_error),
+            get(status::get_reload_error),
         )
-        .about(AccessScope::Changes)
+        .with_scope(AccessScope::TenantAdmin)
 }
 
-/// Null if there is no such page.
-async fn manual(State(state): State<Arc<ApiState>>, params: Params) -> Response {
-    let text = state.ui.as_ref().and_then(|ui| ui.manual(params.get("page")));
-    crate::http::body::success(|out| out.push_str(&serde_json::json!(text).to_string()))
+/// Returns a documentation page as Markdown, or null if there is no such page.
+async fn get_manual_page(State(state): State<Arc<ApiState>>, params: Params) -> Response {
+    let text = state.ui.as_ref().and_then(|ui| ui.manual_page(params.get("page")));
+    crate::http::body::success_response(|out| out.push_str(&serde_json::json!(text).to_string()))
 }
 
-/// The files that the pages are made of.
-pub(crate) fn files() -> Router<Arc<ApiState>> {
+/// Returns the router for the static assets of the web UI.
+pub(crate) fn asset_router() -> Router<Arc<ApiState>> {
     FILES.iter().copied().chain([("/favicon.ico", IMAGE, ICON)]).fold(
         Router::new(),
         |router, (path, media, text)| {
             let mut hasher = DefaultHasher::new();
             text.hash(&mut hasher);
-            let tag = format!("W/\"{:x}\"", hasher.finish());
-            router.route(path, get(async move |headers: HeaderMap| file(&headers, media, text, tag)))
+            let etag = format!("W/\"{:x}\"", hasher.finish());
+            router.route(path, get(async move |headers: HeaderMap| serve_asset(&headers, media, text, etag)))
         },
     )
 }
 
-/// Sends the browser to page `name`, with the query string that it came with.
-pub(crate) fn to_page(state: &ApiState, name: &str, query: Option<&str>) -> Redirect {
+/// Redirects to the page `name` of the web UI, keeping the query string.
+pub(crate) fn redirect_to_page(state: &ApiState, name: &str, query: Option<&str>) -> Redirect {
     let path = format!("{}/{name}", state.settings.external_path);
     match query {
         Some(query) => Redirect::to(&format!("{path}?{query}")),
@@ -221,11 +238,14 @@ pub(crate) fn to_page(state: &ApiState, name: &str, query: Option<&str>) -> Redi
     }
 }
 
-pub(crate) async fn home(State(state): State<Arc<ApiState>>, RawQuery(query): RawQuery) -> Redirect {
-    to_page(&state, "graph", query.as_deref())
+pub(crate) async fn redirect_to_home(
+    State(state): State<Arc<ApiState>>,
+    RawQuery(query): RawQuery,
+) -> Redirect {
+    redirect_to_page(&state, "graph", query.as_deref())
 }
 
-pub(crate) async fn page() -> Response {
+pub(crate) async fn serve_document() -> Response {
     let headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
         (header::CONTENT_SECURITY_POLICY, POLICY),
@@ -235,13 +255,19 @@ pub(crate) async fn page() -> Response {
     (headers, DOCUMENT.as_str()).into_response()
 }
 
-/// A file; browsers ask each time whether it is still the one with their `tag`, so that a new version is seen at once.
-fn file(request: &HeaderMap, media: &'static str, text: &'static str, tag: String) -> Response {
-    let known = request.get_all(header::IF_NONE_MATCH).iter().any(|tags| tags.as_bytes() == tag.as_bytes());
+/// Serves a static asset. Browsers revalidate it by its `etag` on every use, so that a new version
+/// takes effect immediately.
+fn serve_asset(request: &HeaderMap, media: &'static str, text: &'static str, etag: String) -> Response {
+    let is_cached =
+        request.get_all(header::IF_NONE_MATCH).iter().any(|tags| tags.as_bytes() == etag.as_bytes());
     let headers = [
         (header::CONTENT_TYPE, media.to_owned()),
         (header::CACHE_CONTROL, "no-cache".into()),
-        (header::ETAG, tag),
+        (header::ETAG, etag),
     ];
-    if known { (StatusCode::NOT_MODIFIED, headers).into_response() } else { (headers, text).into_response() }
+    if is_cached {
+        (StatusCode::NOT_MODIFIED, headers).into_response()
+    } else {
+        (headers, text).into_response()
+    }
 }

@@ -6,22 +6,23 @@ use axum::response::{IntoResponse, Response};
 use http::header;
 
 use crate::error::ApiError;
-use crate::http::body::success;
+use crate::http::body::success_response;
 
 pub(crate) async fn empty_list() -> Response {
-    success(|out| out.push_str("[]"))
+    success_response(|out| out.push_str("[]"))
 }
 
-pub(crate) async fn blocks() -> Response {
-    success(|out| out.push_str(r#"{"blocks":[]}"#))
+pub(crate) async fn empty_block_list() -> Response {
+    success_response(|out| out.push_str(r#"{"blocks":[]}"#))
 }
 
-/// What Go programs profile, by the names of `net/http/pprof`.
+/// The profile names of Go's `net/http/pprof`.
 const PROFILES: [&str; 7] = ["allocs", "block", "goroutine", "heap", "mutex", "profile", "threadcreate"];
 
-/// An index of profiles, and profiles without samples whose comment says so: `promtool debug all` collects them with all
-/// else. Any other path, such as that of Go's traces, answers 501.
-pub(crate) async fn profiles(request: Request) -> Response {
+/// Serves a profile index and empty profiles with an explanatory comment, because
+/// `promtool debug all` collects them. Any other path, such as that of Go's traces, responds with
+/// 501.
+pub(crate) async fn serve_empty_profile(request: Request) -> Response {
     const COMMENT: &str = "Isobar does not collect profiles yet: this profile has no samples.";
     let path = request.uri().path();
     let name = path.strip_prefix("/debug/pprof").map(|name| name.trim_start_matches('/'));
@@ -34,6 +35,6 @@ pub(crate) async fn profiles(request: Request) -> Response {
             profile.extend_from_slice(&[13 << 3, 1]);
             ([(header::CONTENT_TYPE, "application/x-protobuf")], profile).into_response()
         }
-        _ => ApiError::not_implemented(path).into_text(),
+        _ => ApiError::not_implemented(path).into_text_response(),
     }
 }

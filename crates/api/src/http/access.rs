@@ -1,5 +1,5 @@
-//! The identity and origin of a request. The guard (`web`) records them on admission, and endpoints that write, change or
-//! show the whole node check them.
+//! The identity and origin of a request. The `guard` middleware records them on admission, and
+//! endpoints that write, change or show the whole node check them.
 //!
 //! Three kinds of request are rejected here: one that the user's roles do not allow, one of a tenant-bound user to an endpoint
 //! that spans tenants, and a change requested by a browser on behalf of another site, which would carry the user's password or
@@ -14,129 +14,137 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, Method, StatusCode, header};
 use model::TenantId;
-use model::text::beginning;
+use model::text::first_chars;
 use parking_lot::Mutex;
 
-use super::bucket::Bucket;
+use super::bucket::TokenBucket;
 use super::web::Role;
 use crate::error::{ApiError, ErrorKind};
 use crate::handlers::alertmanager::conventions::is_proxied_silence;
 use crate::state::ApiState;
 
-/// Characters of a request's parameters that a line of the log shows.
-const SHOWN: usize = 500;
+/// The maximum number of characters of a request's path or parameters in a log line.
+const MAX_LOGGED_CHARS: usize = 500;
 
-/// What a path is about; what that demands of who asks, beside what the guard demands of everybody.
+/// The kind of access that an endpoint gives. It determines the authorization checks that follow
+/// authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AccessScope {
-    /// Answers, by POST too: about the data of one tenant, or what is no secret.
-    Answers,
-    /// Takes samples of one tenant.
-    Stores,
-    /// Changes something of one tenant, but by GET.
-    Changes,
+    /// Reads the data of one tenant or public information, also by POST.
+    TenantRead,
+    /// Ingests samples or alerts of one tenant.
+    TenantWrite,
+    /// Changes the state of one tenant. GET requests only read it.
+    TenantAdmin,
     /// Shows the whole node, or changes it.
     Node,
 }
 
-/// Among the extensions of a request that is about the whole node, not about a tenant's data.
+/// A request extension that marks a request about the whole node rather than a tenant's data.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeWide;
 
-/// Who asks, among the extensions of a request.
+/// A request extension with the identity and origin of the client.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
-    /// The user whose password was right, else the name in the client's certificate; empty = nobody was asked.
+    /// The authenticated user, or else the name in the client certificate. Empty if authentication
+    /// is not required.
     pub(crate) name: Arc<str>,
-    /// The tenants that the user is tied to; all when absent.
+    /// The tenants to which the user is restricted; `None` allows all.
     pub(crate) tenants: Option<Arc<[TenantId]>>,
     /// The roles of the user; all when absent.
     pub(crate) roles: Option<Vec<Role>>,
-    /// Address and port, and what a proxy says of who is behind it.
+    /// The client's address and port, and the `X-Forwarded-For` header if there is one.
     pub(crate) client: Arc<str>,
-    /// The page of another site that has a browser ask.
-    pub(crate) foreign: Option<String>,
-    pub(crate) journal: Arc<AccessLog>,
+    /// The origin of a cross-site browser request.
+    pub(crate) cross_site_origin: Option<String>,
+    pub(crate) access_log: Arc<AccessLog>,
 }
 
-/// Lines of the log about access, bounded so that nobody fills a disk with them.
+/// The audit log of changes and rejected requests, rate-limited so that clients cannot fill the
+/// disk.
 #[derive(Debug)]
 pub(crate) struct AccessLog {
-    changes: Bucket,
-    rejections: Bucket,
+    changes: TokenBucket,
+    rejections: TokenBucket,
 }
 
 impl Default for AccessLog {
     fn default() -> Self {
         Self {
-            changes: Bucket::new(Duration::from_millis(100), 200),
-            rejections: Bucket::new(Duration::from_secs(1), 50),
+            changes: TokenBucket::new(Duration::from_millis(100), 200),
+            rejections: TokenBucket::new(Duration::from_secs(1), 50),
         }
     }
 }
 
 impl AccessLog {
     /// Logs that a user, or a client that claims to be one, was rejected.
-    pub(crate) fn rejected(&self, user: &str, client: &str, method: &Method, path: &str, why: &str) {
-        if let Some(left_out) = self.rejections.take() {
-            tracing::warn!(user = %cut(user, 100), client, %method, path = %cut(path, SHOWN), left_out, "request rejected: {why}");
+    pub(crate) fn log_rejection(&self, user: &str, client: &str, method: &Method, path: &str, reason: &str) {
+        if let Some(suppressed) = self.rejections.try_take_token() {
+            tracing::warn!(user = %truncate_with_ellipsis(user, 100), client, %method, path = %truncate_with_ellipsis(path, MAX_LOGGED_CHARS), left_out = suppressed, "request rejected: {reason}");
         }
     }
 }
 
-/// The parameters of a request for a change, noted by whoever reads them.
+/// The parameters of a change request, recorded for the audit log by the code that decodes them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AuditedParams(Arc<Mutex<String>>);
 
 impl AuditedParams {
-    pub(crate) fn note(&self, pairs: &[(String, String)]) {
+    pub(crate) fn record_params(&self, pairs: &[(String, String)]) {
         let mut text = String::new();
         for (name, value) in pairs {
-            if text.len() > SHOWN {
+            if text.len() > MAX_LOGGED_CHARS {
                 break;
             }
             let separator = if text.is_empty() { "" } else { " " };
             // Writing into a String cannot fail.
             let _ = write!(text, "{separator}{name}={value}");
         }
-        *self.0.lock() = cut(&text, SHOWN);
+        *self.0.lock() = truncate_with_ellipsis(&text, MAX_LOGGED_CHARS);
     }
 }
 
-/// The beginning of `text`, with a mark where it was cut.
-fn cut(text: &str, most: usize) -> String {
-    let shown = beginning(text, most);
+/// Truncates `text` to `max_chars` characters, and appends an ellipsis if it was longer.
+fn truncate_with_ellipsis(text: &str, max_chars: usize) -> String {
+    let shown = first_chars(text, max_chars);
     if shown.len() < text.len() { format!("{shown}…") } else { shown.to_owned() }
 }
 
-fn forbidden(message: String) -> ApiError {
+fn forbidden_error(message: String) -> ApiError {
     ApiError::new(ErrorKind::Forbidden, message)
 }
 
 impl Caller {
-    pub(crate) fn require(&self, role: Role) -> Result<(), ApiError> {
-        if self.roles.as_ref().is_none_or(|own| own.contains(&role) || own.contains(&Role::Admin)) {
+    pub(crate) fn require_role(&self, role: Role) -> Result<(), ApiError> {
+        if self.roles.as_ref().is_none_or(|roles| roles.contains(&role) || roles.contains(&Role::Admin)) {
             return Ok(());
         }
         let (name, role) = (&self.name, role.as_str());
-        Err(forbidden(format!(
+        Err(forbidden_error(format!(
             "user {name:?} lacks the role {role} (isobar.user_roles of the web configuration)"
         )))
     }
 
-    /// The tenant that a request is about which names `named`; `default` is that of requests that name none.
-    pub(crate) fn tenant(&self, named: Option<TenantId>, default: &TenantId) -> Result<TenantId, ApiError> {
-        let Some(own) = &self.tenants else { return Ok(named.unwrap_or_else(|| default.clone())) };
-        let list = || own.iter().map(TenantId::as_str).collect::<Vec<_>>().join(", ");
-        match (named, &own[..]) {
-            (Some(named), own) if own.contains(&named) => Ok(named),
-            (Some(named), _) => Err(forbidden(format!(
+    /// Returns the tenant of a request that names `named`, or `default` if it names none. Fails if
+    /// the user may not use that tenant or the choice is ambiguous.
+    pub(crate) fn resolve_tenant(
+        &self,
+        named: Option<TenantId>,
+        default: &TenantId,
+    ) -> Result<TenantId, ApiError> {
+        let Some(allowed) = &self.tenants else { return Ok(named.unwrap_or_else(|| default.clone())) };
+        let list = || allowed.iter().map(TenantId::as_str).collect::<Vec<_>>().join(", ");
+        match (named, &allowed[..]) {
+            (Some(named), allowed) if allowed.contains(&named) => Ok(named),
+            (Some(named), _) => Err(forbidden_error(format!(
                 "user {:?} may not use tenant {named}, only {} (isobar.user_tenants of the web configuration)",
                 self.name,
                 list()
             ))),
             (None, [only]) => Ok(only.clone()),
-            (None, own) if own.contains(default) => Ok(default.clone()),
+            (None, allowed) if allowed.contains(default) => Ok(default.clone()),
             (None, _) => Err(ApiError::bad_data(format!(
                 "user {:?} has several tenants: select one of {} with the X-Scope-OrgID header",
                 self.name,
@@ -146,64 +154,73 @@ impl Caller {
     }
 }
 
-/// The page of another site that has a browser send a request with these `headers`, if it is one: by `Sec-Fetch-Site`, else
-/// by an `Origin` that is not the host that was asked. Pages that `--web.cors.origin` allows, and that of
-/// `--web.external-url`, are no strangers.
-pub(crate) fn foreign_page(headers: &HeaderMap, authority: Option<&str>, state: &ApiState) -> Option<String> {
+/// Returns the origin of a cross-site browser request, or `None` for any other request. It is
+/// detected by `Sec-Fetch-Site`, or else by an `Origin` that differs from the requested host.
+/// Origins allowed by `--web.cors.origin` and that of `--web.external-url` are not cross-site.
+pub(crate) fn detect_cross_site_origin(
+    headers: &HeaderMap,
+    authority: Option<&str>,
+    state: &ApiState,
+) -> Option<String> {
     let text = |name: header::HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let site = headers.get("sec-fetch-site").map(|value| value.to_str().unwrap_or("?"));
     let origin = headers.get(header::ORIGIN).map(|value| value.to_str().unwrap_or("?"));
+
     let host_of =
         |url: &str| url.split_once("://").map(|(_, rest)| rest.split('/').next().unwrap_or("").to_owned());
-    let is_own = |origin: &str| {
+    let is_same_host = |origin: &str| {
         let Some(host) = host_of(origin) else { return false };
-        let asked = text(header::HOST).or(authority);
-        // What a proxy was asked for. No page can have a browser send that header to another site unasked.
+        let requested = text(header::HOST).or(authority);
+        // The host that a proxy received. A page cannot make a browser send this header to another
+        // site without a preflight.
         let forwarded = headers.get("x-forwarded-host").and_then(|value| value.to_str().ok());
-        let outside = state.flags.get("web.external-url").and_then(|url| host_of(url));
-        [asked, forwarded, outside.as_deref()]
+        let external = state.flags.get("web.external-url").and_then(|url| host_of(url));
+        [requested, forwarded, external.as_deref()]
             .into_iter()
             .flatten()
-            .any(|own| own.eq_ignore_ascii_case(&host))
+            .any(|candidate| candidate.eq_ignore_ascii_case(&host))
     };
+
     match (site, origin) {
         (Some("same-origin" | "none"), _) | (None, None) => return None,
-        (None, Some(origin)) if is_own(origin) => return None,
+        (None, Some(origin)) if is_same_host(origin) => return None,
         _ => {}
     }
-    let allowed =
+
+    let is_allowed =
         |origin: &str| state.settings.cors_origin.as_ref().is_some_and(|regex| regex.is_match(origin));
     match origin {
-        Some(origin) if allowed(origin) => None,
-        Some(origin) => Some(cut(origin, 200)),
+        Some(origin) if is_allowed(origin) => None,
+        Some(origin) => Some(truncate_with_ellipsis(origin, 200)),
         None => Some("origin not disclosed".into()),
     }
 }
 
-/// `None` for health checks.
+/// Returns the role that a request needs, or `None` for health checks.
 fn required_role(scope: AccessScope, method: &Method, path: &str) -> Option<Role> {
     match scope {
-        AccessScope::Answers if path.ends_with("/-/healthy") || path.ends_with("/-/ready") => None,
+        AccessScope::TenantRead if path.ends_with("/-/healthy") || path.ends_with("/-/ready") => None,
         _ if path.contains("/api/v1/admin/") => Some(Role::Admin),
         _ if matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) => Some(Role::Read),
-        AccessScope::Answers => Some(Role::Read),
-        AccessScope::Stores => Some(Role::Write),
-        AccessScope::Changes | AccessScope::Node => Some(Role::Admin),
+        AccessScope::TenantRead => Some(Role::Read),
+        AccessScope::TenantWrite => Some(Role::Write),
+        AccessScope::TenantAdmin | AccessScope::Node => Some(Role::Admin),
     }
 }
 
-/// What stands before the handler of a path with this `reach`.
-pub(crate) async fn check(reach: AccessScope, mut request: Request, next: Next) -> Response {
+/// Middleware that authorizes a request to an endpoint with the given `scope`, and logs changes.
+pub(crate) async fn authorize_request(scope: AccessScope, mut request: Request, next: Next) -> Response {
     let Some(caller) = request.extensions().get::<Caller>().cloned() else { return next.run(request).await };
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-    let reject = |why: &str, message: String| {
-        caller.journal.rejected(&caller.name, &caller.client, &method, &path, why);
-        forbidden(message).into_response()
+    let reject = |reason: &str, message: String| {
+        caller.access_log.log_rejection(&caller.name, &caller.client, &method, &path, reason);
+        forbidden_error(message).into_response()
     };
-    if let Some(Err(error)) = required_role(reach, &method, &path).map(|role| caller.require(role)) {
+
+    if let Some(Err(error)) = required_role(scope, &method, &path).map(|role| caller.require_role(role)) {
         return reject("the user lacks the required role", error.message);
     }
-    if reach == AccessScope::Node && caller.tenants.is_some() {
+    if scope == AccessScope::Node && caller.tenants.is_some() {
         let message = format!(
             "user {:?} is restricted to tenants (isobar.user_tenants of the web configuration), and this endpoint covers the \
              whole node",
@@ -211,30 +228,33 @@ pub(crate) async fn check(reach: AccessScope, mut request: Request, next: Next) 
         );
         return reject("a tenant-restricted user requested a node-wide endpoint", message);
     }
-    if reach == AccessScope::Node {
+
+    if scope == AccessScope::Node {
         request.extensions_mut().insert(NodeWide);
     }
-    if reach == AccessScope::Answers || matches!(method, Method::GET | Method::HEAD | Method::OPTIONS) {
+    if scope == AccessScope::TenantRead || matches!(method, Method::GET | Method::HEAD | Method::OPTIONS) {
         return next.run(request).await;
     }
-    if let Some(page) = caller.foreign.as_ref().filter(|_| !is_proxied_silence(&request)) {
+
+    if let Some(origin) = caller.cross_site_origin.as_ref().filter(|_| !is_proxied_silence(&request)) {
         let message = format!(
-            "rejected a cross-site request for a change from another site ({page}); --web.cors.origin sets the allowed origins"
+            "rejected a cross-site request for a change from another site ({origin}); --web.cors.origin sets the allowed origins"
         );
         return reject("cross-site request for a change", message);
     }
-    if reach == AccessScope::Stores {
+    if scope == AccessScope::TenantWrite {
         return next.run(request).await;
     }
-    let asked = AuditedParams::default();
-    request.extensions_mut().insert(asked.clone());
+
+    let audited = AuditedParams::default();
+    request.extensions_mut().insert(audited.clone());
     let response = next.run(request).await;
     if response.status() != StatusCode::METHOD_NOT_ALLOWED
-        && let Some(left_out) = caller.journal.changes.take()
+        && let Some(suppressed) = caller.access_log.changes.try_take_token()
     {
         let (user, client, status) = (&caller.name, &caller.client, response.status().as_u16());
-        let parameters = asked.0.lock().clone();
-        tracing::info!(%user, %client, %method, %path, %parameters, status, left_out, "change requested");
+        let parameters = audited.0.lock().clone();
+        tracing::info!(%user, %client, %method, %path, %parameters, status, left_out = suppressed, "change requested");
     }
     response
 }

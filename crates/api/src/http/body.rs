@@ -1,4 +1,4 @@
-//! Bodies: reading with a limit of bytes and time, streaming in pieces, gzip.
+//! Request and response bodies: reading within size and time limits, streaming in chunks, gzip.
 
 use std::io::Write;
 use std::pin::Pin;
@@ -17,17 +17,19 @@ use http_body_util::BodyExt;
 
 use super::offload::ComputedBody;
 use crate::encode::chunked::ChunkedEncoder;
-use crate::encode::push_notes;
+use crate::encode::push_warnings_and_infos;
 use crate::error::{ApiError, ErrorKind};
 use crate::state::Settings;
 
-/// Size that pieces of a streamed answer aim at.
-const PIECE_BYTES: usize = 64 << 10;
-/// The largest answer that is written where the request is handled: in less time than a remote write is decoded in.
-const IN_PLACE_BYTES: usize = 256 << 10;
-/// The beginning of an answer from which its size is estimated.
-const SAMPLE_BYTES: usize = 8 << 10;
-/// Bytes that are compressed at a time, in about 0.1 ms; an answer that has no more is compressed where it is sent.
+/// The target size of the chunks of a streamed response.
+const CHUNK_BYTES: usize = 64 << 10;
+/// The largest response that is encoded on the request's own thread. That takes less time than
+/// decoding a remote write.
+const MAX_INLINE_BYTES: usize = 256 << 10;
+/// The number of leading bytes from which the size of a response is estimated.
+const ESTIMATE_BYTES: usize = 8 << 10;
+/// The number of bytes compressed in one step of about 0.1 ms. A response of at most this size is
+/// compressed inline.
 const GZIP_STEP_BYTES: usize = 16 << 10;
 
 /// Reads a whole body: at most `limit` bytes within `timeout`.
@@ -37,26 +39,27 @@ pub(crate) async fn read_limited(mut body: Body, limit: usize, timeout: Duration
     }
     let read = async {
         let mut first: Option<Bytes> = None;
-        let mut all: Vec<u8> = Vec::new();
+        let mut buffer: Vec<u8> = Vec::new();
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|e| ApiError::bad_data(format!("error reading request body: {e}")))?;
             let Ok(data) = frame.into_data() else { continue };
-            let held = all.len() + first.as_ref().map_or(0, Bytes::len);
-            if held + data.len() > limit {
+            let received = buffer.len() + first.as_ref().map_or(0, Bytes::len);
+            if received + data.len() > limit {
                 return Err(ApiError::too_large(limit));
             }
             match first.take() {
-                None if all.is_empty() => first = Some(data),
+                None if buffer.is_empty() => first = Some(data),
                 Some(before) => {
-                    all.reserve(before.len() + data.len());
-                    all.extend_from_slice(&before);
-                    all.extend_from_slice(&data);
+                    buffer.reserve(before.len() + data.len());
+                    buffer.extend_from_slice(&before);
+                    buffer.extend_from_slice(&data);
                 }
-                None => all.extend_from_slice(&data),
+                None => buffer.extend_from_slice(&data),
             }
         }
-        Ok(first.unwrap_or_else(|| all.into()))
+        Ok(first.unwrap_or_else(|| buffer.into()))
     };
+
     match tokio::time::timeout(timeout, read).await {
         Ok(result) => result,
         Err(_) => Err(ApiError::new(
@@ -66,57 +69,59 @@ pub(crate) async fn read_limited(mut body: Body, limit: usize, timeout: Duration
     }
 }
 
-/// Reads the body of a write request. One that came too slowly or broke off may arrive the next time.
+/// Reads the body of a write request. A slow or aborted body is a retryable error.
 pub(crate) async fn read_write_request(body: Body, settings: &Settings) -> Result<Bytes, ApiError> {
     let read = read_limited(body, settings.write_limits.max_bytes, settings.body_timeout).await;
     read.map_err(|error| match error.kind {
         ErrorKind::TooLarge => ApiError::write_too_large(settings.write_limits),
-        _ => error.retryable(),
+        _ => error.into_retryable(),
     })
 }
 
-/// A JSON answer from `pieces`: with a length when it fits one piece, else streamed.
-pub(crate) fn stream_json(mut pieces: impl ChunkedEncoder + Send + Unpin + 'static) -> Response {
-    let (mut first, all) = (String::with_capacity(1 << 10), pieces.left());
-    if pieces.fill(&mut first, SAMPLE_BYTES) {
-        return json_text(first);
+/// Builds a JSON response from `encoder`. A small one has a known length; a large one is streamed.
+pub(crate) fn stream_json(mut encoder: impl ChunkedEncoder + Send + Unpin + 'static) -> Response {
+    let (mut first, total_items) = (String::with_capacity(1 << 10), encoder.remaining_items());
+    if encoder.fill_chunk(&mut first, ESTIMATE_BYTES) {
+        return json_response(first);
     }
-    let expected = first.len().saturating_mul(all) / (all - pieces.left()).max(1);
-    if expected <= IN_PLACE_BYTES {
+
+    let expected = first.len().saturating_mul(total_items) / (total_items - encoder.remaining_items()).max(1);
+    if expected <= MAX_INLINE_BYTES {
         first.reserve(expected);
-        if pieces.fill(&mut first, IN_PLACE_BYTES) {
-            return json_text(first);
+        if encoder.fill_chunk(&mut first, MAX_INLINE_BYTES) {
+            return json_response(first);
         }
     }
-    let body = Body::new(PiecesBody { first: Some(first), pieces: Some(pieces) });
+
+    let body = Body::new(ChunkedBody { first: Some(first), encoder: Some(encoder) });
     ([(header::CONTENT_TYPE, "application/json")], Extension(ComputedBody), body).into_response()
 }
 
-/// A JSON answer from a whole text.
-pub(crate) fn json_text(text: String) -> Response {
+/// Builds a response from complete JSON text.
+pub(crate) fn json_response(text: String) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], text).into_response()
 }
 
-/// `{"status":"success","data":…}` around what `data` appends.
-pub(crate) fn success(data: impl FnOnce(&mut String)) -> Response {
-    success_with(&[], data)
+/// Builds a `{"status":"success","data":…}` response around the JSON that `data` appends.
+pub(crate) fn success_response(data: impl FnOnce(&mut String)) -> Response {
+    success_with_warnings(&[], data)
 }
 
-/// [`success`] with warnings.
-pub(crate) fn success_with(warnings: &[String], data: impl FnOnce(&mut String)) -> Response {
+/// Like [`success_response`], with warnings.
+pub(crate) fn success_with_warnings(warnings: &[String], data: impl FnOnce(&mut String)) -> Response {
     let mut out = String::from(r#"{"status":"success","data":"#);
     data(&mut out);
-    push_notes(&mut out, warnings, &[]);
+    push_warnings_and_infos(&mut out, warnings, &[]);
     out.push('}');
-    json_text(out)
+    json_response(out)
 }
 
-struct PiecesBody<P> {
+struct ChunkedBody<P> {
     first: Option<String>,
-    pieces: Option<P>,
+    encoder: Option<P>,
 }
 
-impl<P: ChunkedEncoder + Unpin> HttpBody for PiecesBody<P> {
+impl<P: ChunkedEncoder + Unpin> HttpBody for ChunkedBody<P> {
     type Data = Bytes;
     type Error = std::convert::Infallible;
 
@@ -127,28 +132,29 @@ impl<P: ChunkedEncoder + Unpin> HttpBody for PiecesBody<P> {
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(Ok(Frame::data(first.into()))));
         }
-        let Some(pieces) = &mut self.pieces else { return Poll::Ready(None) };
-        let mut piece = String::with_capacity(PIECE_BYTES + PIECE_BYTES / 8);
-        if pieces.fill(&mut piece, PIECE_BYTES) {
-            self.pieces = None;
+        let Some(encoder) = &mut self.encoder else { return Poll::Ready(None) };
+        let mut chunk = String::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 8);
+        if encoder.fill_chunk(&mut chunk, CHUNK_BYTES) {
+            self.encoder = None;
         }
-        Poll::Ready(Some(Ok(Frame::data(piece.into()))))
+        Poll::Ready(Some(Ok(Frame::data(chunk.into()))))
     }
 }
 
-/// Put into the extensions of an answer that must go out as it is: a stream that is flushed piece by piece, or bytes
-/// that are dense already.
+/// A response extension that disables gzip, for streams that are flushed chunk by chunk and for
+/// bodies that are already compact.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Uncompressed;
 
-/// The same answer compressed, when it is worth it and not compressed yet.
-pub(crate) fn gzipped(response: Response) -> Response {
+/// Compresses `response` with gzip, unless it is small, already encoded or marked [`Uncompressed`].
+pub(crate) fn gzip_response(response: Response) -> Response {
     let size = HttpBody::size_hint(response.body());
-    let small = size.exact().is_some_and(|bytes| bytes < 1_024);
-    let as_it_is = response.extensions().get::<Uncompressed>().is_some();
-    if small || as_it_is || response.headers().contains_key(header::CONTENT_ENCODING) {
+    let is_small = size.exact().is_some_and(|bytes| bytes < 1_024);
+    let is_exempt = response.extensions().get::<Uncompressed>().is_some();
+    if is_small || is_exempt || response.headers().contains_key(header::CONTENT_ENCODING) {
         return response;
     }
+
     let (mut parts, body) = response.into_parts();
     parts.headers.remove(header::CONTENT_LENGTH);
     parts.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
@@ -187,7 +193,7 @@ impl HttpBody for GzipBody {
                         if let Err(error) = encoder.write_all(step) {
                             return Poll::Ready(Some(Err(axum::Error::new(error))));
                         }
-                        query::give_way_after_piece();
+                        query::yield_if_slice_expired();
                     }
                     std::mem::take(encoder.get_mut())
                 }
@@ -216,11 +222,11 @@ mod tests {
     struct Numbers(u32);
 
     impl ChunkedEncoder for Numbers {
-        fn left(&self) -> usize {
+        fn remaining_items(&self) -> usize {
             self.0 as usize
         }
 
-        fn fill(&mut self, out: &mut String, target: usize) -> bool {
+        fn fill_chunk(&mut self, out: &mut String, target: usize) -> bool {
             while self.0 > 0 {
                 if out.len() >= target {
                     return false;
@@ -232,49 +238,58 @@ mod tests {
         }
     }
 
-    async fn text(response: Response) -> Vec<u8> {
+    async fn body_bytes(response: Response) -> Vec<u8> {
         response.into_body().collect().await.unwrap().to_bytes().to_vec()
     }
 
     #[tokio::test]
-    async fn large_answers_stream_and_compress_to_the_same_text() {
-        let plain = text(stream_json(Numbers(50_000))).await;
+    async fn large_responses_stream_and_compress_losslessly() {
+        let plain = body_bytes(stream_json(Numbers(50_000))).await;
         assert_eq!(plain.len(), 500_000);
-        let packed = gzipped(stream_json(Numbers(50_000)));
-        assert_eq!(packed.headers()[header::CONTENT_ENCODING], "gzip");
-        let packed = text(packed).await;
-        assert!(packed.len() < plain.len() / 2);
-        let mut unpacked = Vec::new();
-        flate2::read::GzDecoder::new(packed.as_slice()).read_to_end(&mut unpacked).unwrap();
-        assert!(unpacked == plain);
-        let small = gzipped(stream_json(Numbers(1)));
+
+        let compressed = gzip_response(stream_json(Numbers(50_000)));
+        assert_eq!(compressed.headers()[header::CONTENT_ENCODING], "gzip");
+        let compressed = body_bytes(compressed).await;
+        assert!(compressed.len() < plain.len() / 2);
+        let mut decompressed = Vec::new();
+        flate2::read::GzDecoder::new(compressed.as_slice()).read_to_end(&mut decompressed).unwrap();
+        assert!(decompressed == plain);
+
+        let small = gzip_response(stream_json(Numbers(1)));
         assert!(!small.headers().contains_key(header::CONTENT_ENCODING));
     }
 
     #[test]
-    fn what_takes_long_to_write_or_to_compress_is_computed_aside() {
-        let is_aside = |response: Response| response.extensions().get::<ComputedBody>().is_some();
-        let both = |count| [stream_json(Numbers(count)), gzipped(stream_json(Numbers(count)))].map(is_aside);
+    fn large_encoding_and_compression_are_offloaded() {
+        let is_offloaded = |response: Response| response.extensions().get::<ComputedBody>().is_some();
+        let both = |count| {
+            [stream_json(Numbers(count)), gzip_response(stream_json(Numbers(count)))].map(is_offloaded)
+        };
         assert_eq!([1_000, 10_000, 50_000].map(both), [[false, false], [false, true], [true, true]]);
     }
 
     #[tokio::test]
-    async fn of_a_large_answer_only_a_sample_is_written_in_place() {
+    async fn only_the_start_of_a_large_response_is_encoded_inline() {
         let first = stream_json(Numbers(50_000)).into_body().frame().await.unwrap().unwrap();
-        assert_eq!(first.into_data().unwrap().len(), SAMPLE_BYTES.next_multiple_of(10));
+        assert_eq!(first.into_data().unwrap().len(), ESTIMATE_BYTES.next_multiple_of(10));
     }
 
     #[tokio::test]
-    async fn reading_stops_at_the_limit_and_at_the_time() {
-        let limit = Duration::from_secs(1);
-        assert_eq!(read_limited(Body::from("12345"), 5, limit).await.unwrap(), "12345");
-        assert_eq!(read_limited(Body::from("123456"), 5, limit).await.unwrap_err().kind, ErrorKind::TooLarge);
+    async fn reading_stops_at_the_size_limit_and_the_timeout() {
+        let timeout = Duration::from_secs(1);
+        assert_eq!(read_limited(Body::from("12345"), 5, timeout).await.unwrap(), "12345");
+        assert_eq!(
+            read_limited(Body::from("123456"), 5, timeout).await.unwrap_err().kind,
+            ErrorKind::TooLarge
+        );
+
         let chunks = |n: usize| {
             let chunk = |_| Ok::<_, std::io::Error>(Bytes::from_static(b"abc"));
             Body::from_stream(futures::stream::iter((0..n).map(chunk)))
         };
-        assert_eq!(read_limited(chunks(3), 9, limit).await.unwrap(), "abcabcabc");
-        assert_eq!(read_limited(chunks(4), 9, limit).await.unwrap_err().kind, ErrorKind::TooLarge);
+        assert_eq!(read_limited(chunks(3), 9, timeout).await.unwrap(), "abcabcabc");
+        assert_eq!(read_limited(chunks(4), 9, timeout).await.unwrap_err().kind, ErrorKind::TooLarge);
+
         let never = Body::from_stream(futures::stream::pending::<Result<Bytes, std::io::Error>>());
         assert_eq!(
             read_limited(never, 9, Duration::from_millis(5)).await.unwrap_err().kind,

@@ -5,9 +5,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A bucket that fills with time.
+/// A token bucket that refills at a constant rate.
 #[derive(Debug)]
-pub(crate) struct Bucket(Mutex<State>);
+pub(crate) struct TokenBucket(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
@@ -15,24 +15,27 @@ struct State {
     burst: f64,
     tokens: f64,
     filled: Instant,
-    /// Refused since the last that was admitted.
+    /// The number of failed attempts since a token was last taken.
     refused: u64,
 }
 
-impl Bucket {
-    /// A full bucket that holds `burst` and takes one in each `interval`, which must not be zero.
+impl TokenBucket {
+    /// Creates a full bucket that holds `burst` tokens and gains one per `interval`, which must not
+    /// be zero.
     pub(crate) fn new(interval: Duration, burst: u64) -> Self {
         let tokens = burst as f64;
         Self(Mutex::new(State { interval, burst: tokens, tokens, filled: Instant::now(), refused: 0 }))
     }
 
-    /// Takes one out, and says how many were refused since the last time; `None` when there is none.
-    pub(crate) fn take(&self) -> Option<u64> {
+    /// Takes a token and returns the number of failed attempts since the last success. Returns
+    /// `None` if the bucket is empty.
+    pub(crate) fn try_take_token(&self) -> Option<u64> {
         let mut state = self.0.lock();
         let now = Instant::now();
-        let since = now.saturating_duration_since(state.filled);
+        let elapsed = now.saturating_duration_since(state.filled);
         state.filled = now;
-        state.tokens = (state.tokens + since.as_secs_f64() / state.interval.as_secs_f64()).min(state.burst);
+        state.tokens = (state.tokens + elapsed.as_secs_f64() / state.interval.as_secs_f64()).min(state.burst);
+
         if state.tokens >= 1.0 {
             state.tokens -= 1.0;
             Some(std::mem::take(&mut state.refused))
@@ -48,12 +51,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_bucket_gives_its_burst_and_then_one_an_interval() {
-        let bucket = Bucket::new(Duration::from_millis(100), 2);
+    async fn bucket_allows_its_burst_then_one_token_per_interval() {
+        let bucket = TokenBucket::new(Duration::from_millis(100), 2);
         let mut taken = Vec::new();
-        for pause in [0, 0, 0, 50, 50, 20, 9_880, 0, 0] {
-            tokio::time::advance(Duration::from_millis(pause)).await;
-            taken.push(bucket.take());
+        for delay in [0, 0, 0, 50, 50, 20, 9_880, 0, 0] {
+            tokio::time::advance(Duration::from_millis(delay)).await;
+            taken.push(bucket.try_take_token());
         }
         let expected = [Some(0), Some(0), None, None, Some(2), None, Some(1), Some(0), None];
         assert_eq!(taken, expected);

@@ -19,65 +19,66 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// How fast a client has to take an answer.
+/// The minimum speed at which a client must read a response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MinTransferRate {
-    /// For each piece.
-    pub(crate) least: Duration,
-    /// Bytes that may take a second more.
-    pub(crate) rate: u64,
+    /// The base time allowed for each chunk.
+    pub(crate) base_timeout: Duration,
+    /// A chunk is allowed one more second for each multiple of this many bytes.
+    pub(crate) bytes_per_second: u64,
 }
 
 /// All open connections of this process's listeners.
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
     open: Mutex<HashMap<u64, Arc<State>>>,
-    /// Counts connections and ends of requests: what happened later has the higher number.
-    turn: AtomicU64,
+    /// A logical clock that advances with each accepted connection and each start and end of a
+    /// request.
+    sequence: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Requests that are not answered to the end.
+    /// The number of requests whose responses have not been sent completely.
     requests: AtomicUsize,
-    /// The turn of the accept, or of the end of the last request.
+    /// The sequence number at which the connection was accepted or its last request ended.
     idle_since: AtomicU64,
     close: Notify,
-    /// By request: when the piece of its answer that was given last must have been taken.
+    /// By request, the deadline for the client to read the latest chunk of the response.
     due: Mutex<BTreeMap<u64, Instant>>,
 }
 
-/// An open connection; it is not counted any more once dropped.
+/// An open connection, which is unregistered on drop.
 #[derive(Debug)]
 pub(crate) struct Connection {
-    of: Arc<Connections>,
-    number: u64,
+    connections: Arc<Connections>,
+    id: u64,
     state: Arc<State>,
 }
 
-/// A request under way.
+/// A request whose response has not been sent completely.
 #[derive(Debug)]
 pub(crate) struct InFlightRequest {
-    of: Arc<Connections>,
+    connections: Arc<Connections>,
     state: Arc<State>,
-    number: u64,
+    id: u64,
 }
 
 impl Connections {
-    /// A connection that was just accepted.
-    pub(crate) fn open(self: &Arc<Self>) -> Connection {
-        let number = self.turn.fetch_add(1, Ordering::Relaxed);
-        let state = Arc::new(State { idle_since: AtomicU64::new(number), ..State::default() });
-        self.open.lock().insert(number, Arc::clone(&state));
-        Connection { of: Arc::clone(self), number, state }
+    /// Registers a newly accepted connection.
+    pub(crate) fn register_connection(self: &Arc<Self>) -> Connection {
+        let id = self.sequence.fetch_add(1, Ordering::Relaxed);
+        let state = Arc::new(State { idle_since: AtomicU64::new(id), ..State::default() });
+        self.open.lock().insert(id, Arc::clone(&state));
+        Connection { connections: Arc::clone(self), id, state }
     }
 
-    /// Has the connection closed that had no request for longest, if there is one without.
-    pub(crate) fn close_one(&self) {
+    /// Signals the longest-idle connection to close, if any is idle.
+    pub(crate) fn close_longest_idle(&self) {
         let open = self.open.lock();
         let idle = open.values().filter(|state| state.is_idle());
         if let Some(longest) = idle.min_by_key(|state| state.idle_since.load(Ordering::Relaxed)) {
-            // Stays if nobody waits for it just now.
+            // The notification is stored if no task is waiting for it yet.
             longest.close.notify_one();
         }
     }
@@ -90,29 +91,30 @@ impl State {
 }
 
 impl Connection {
-    /// A request begins; it is over when the value is dropped.
-    pub(crate) fn begin(&self) -> InFlightRequest {
+    /// Registers a request, which is in flight until the returned value is dropped.
+    pub(crate) fn begin_request(&self) -> InFlightRequest {
         self.state.requests.fetch_add(1, Ordering::AcqRel);
-        let number = self.of.turn.fetch_add(1, Ordering::Relaxed);
-        InFlightRequest { of: Arc::clone(&self.of), state: Arc::clone(&self.state), number }
+        let id = self.connections.sequence.fetch_add(1, Ordering::Relaxed);
+        InFlightRequest { connections: Arc::clone(&self.connections), state: Arc::clone(&self.state), id }
     }
 
-    /// Returns when the client has not taken a piece of an answer in time; looked at a few times in `limit`.
-    pub(crate) async fn unread(&self, limit: Duration) {
+    /// Resolves when the client has missed the deadline for reading a response chunk. Checks four
+    /// times per `limit`.
+    pub(crate) async fn wait_for_read_timeout(&self, limit: Duration) {
         loop {
             tokio::time::sleep(limit / 4).await;
             let now = Instant::now();
-            if self.state.due.lock().values().any(|due| *due < now) {
+            if self.state.due.lock().values().any(|deadline| *deadline < now) {
                 return;
             }
         }
     }
 
-    /// Returns when the connection shall be closed for others.
-    pub(crate) async fn closed(&self) {
+    /// Resolves when this idle connection should be closed to make room for another.
+    pub(crate) async fn wait_for_eviction(&self) {
         loop {
             self.state.close.notified().await;
-            // A request may have begun since it was chosen.
+            // A request may have started since the connection was selected.
             if self.state.is_idle() {
                 return;
             }
@@ -122,42 +124,48 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.of.open.lock().remove(&self.number);
+        self.connections.open.lock().remove(&self.id);
     }
 }
 
 impl InFlightRequest {
-    /// The client shall take `bytes` of the answer.
-    fn given(&self, bytes: usize, pace: MinTransferRate) {
-        let due = Instant::now() + pace.least + Duration::from_secs(bytes as u64 / pace.rate.max(1));
-        self.state.due.lock().insert(self.number, due);
+    /// Sets the deadline for the client to read a chunk of `bytes` bytes.
+    fn set_read_deadline(&self, bytes: usize, min_rate: MinTransferRate) {
+        let deadline = Instant::now()
+            + min_rate.base_timeout
+            + Duration::from_secs(bytes as u64 / min_rate.bytes_per_second.max(1));
+        self.state.due.lock().insert(self.id, deadline);
     }
 
-    /// It has, or its connection has room for more.
-    fn taken(&self) {
-        self.state.due.lock().remove(&self.number);
+    /// Clears the deadline, because the client has read the chunk or the connection can buffer
+    /// more.
+    fn clear_read_deadline(&self) {
+        self.state.due.lock().remove(&self.id);
     }
 }
 
 impl Drop for InFlightRequest {
     fn drop(&mut self) {
-        self.taken();
-        self.state.idle_since.store(self.of.turn.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
+        self.clear_read_deadline();
+        self.state
+            .idle_since
+            .store(self.connections.sequence.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
         self.state.requests.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-/// The body of an answer, whose request is under way until it has been sent.
+/// A response body that keeps its request in flight until the body has been sent.
 pub(crate) struct TrackedBody {
     body: Body,
     request: InFlightRequest,
-    pace: MinTransferRate,
+    min_rate: MinTransferRate,
 }
 
 impl TrackedBody {
-    /// The body of the answer to `request`, of which the client must take each piece in time.
-    pub(crate) fn new(body: Body, request: InFlightRequest, pace: MinTransferRate) -> Self {
-        Self { body, request, pace }
+    /// Wraps the response body of `request`. The client must read each chunk at `min_rate` or
+    /// faster.
+    pub(crate) fn new(body: Body, request: InFlightRequest, min_rate: MinTransferRate) -> Self {
+        Self { body, request, min_rate }
     }
 }
 
@@ -169,12 +177,12 @@ impl HttpBody for TrackedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        self.request.taken();
+        self.request.clear_read_deadline();
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(data) = frame.data_ref()
         {
-            self.request.given(data.len(), self.pace);
+            self.request.set_read_deadline(data.len(), self.min_rate);
         }
         polled
     }
@@ -193,43 +201,63 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_piece_that_is_not_taken_is_waited_for_in_vain() {
-        const LEAST: Duration = Duration::from_secs(30);
-        const PACE: MinTransferRate = MinTransferRate { least: LEAST, rate: 1024 };
-        let all = Arc::new(Connections::default());
-        let (slow, stuck) = (all.open(), all.open());
-        let of_slow = slow.begin();
-        let begun = Instant::now();
-        // A stream that has nothing to say for an hour, then is read slowly, but is.
-        assert!(tokio::time::timeout(Duration::from_secs(3600), slow.unread(LEAST)).await.is_err());
-        let of_stuck = stuck.begin();
-        of_stuck.given(10 << 10, PACE);
+    async fn only_an_unread_chunk_times_out() {
+        const BASE_TIMEOUT: Duration = Duration::from_secs(30);
+        const MIN_RATE: MinTransferRate =
+            MinTransferRate { base_timeout: BASE_TIMEOUT, bytes_per_second: 1024 };
+        let connections = Arc::new(Connections::default());
+        let (slow, stuck) = (connections.register_connection(), connections.register_connection());
+        let slow_request = slow.begin_request();
+        let started = Instant::now();
+
+        // A stream that produces nothing for an hour, and is then read slowly but in time.
+        assert!(
+            tokio::time::timeout(Duration::from_secs(3600), slow.wait_for_read_timeout(BASE_TIMEOUT))
+                .await
+                .is_err()
+        );
+        let stuck_request = stuck.begin_request();
+        stuck_request.set_read_deadline(10 << 10, MIN_RATE);
         for _ in 0..10 {
-            of_slow.given(10 << 10, PACE);
-            assert!(tokio::time::timeout(Duration::from_secs(39), slow.unread(LEAST)).await.is_err());
-            of_slow.taken();
+            slow_request.set_read_deadline(10 << 10, MIN_RATE);
+            assert!(
+                tokio::time::timeout(Duration::from_secs(39), slow.wait_for_read_timeout(BASE_TIMEOUT))
+                    .await
+                    .is_err()
+            );
+            slow_request.clear_read_deadline();
         }
-        assert!(begun.elapsed() >= Duration::from_secs(3600 + 390));
-        stuck.unread(LEAST).await;
+
+        assert!(started.elapsed() >= Duration::from_secs(3600 + 390));
+        stuck.wait_for_read_timeout(BASE_TIMEOUT).await;
     }
 
     #[tokio::test]
-    async fn the_one_without_a_request_for_longest_is_closed() {
-        let all = Arc::new(Connections::default());
-        let (busy, first, second) = (all.open(), all.open(), all.open());
-        let under_way = busy.begin();
-        drop(first.begin());
-        // The second has had no request since before the first one's ended.
-        all.close_one();
-        second.closed().await;
+    async fn longest_idle_connection_is_closed() {
+        let connections = Arc::new(Connections::default());
+        let (busy, first, second) = (
+            connections.register_connection(),
+            connections.register_connection(),
+            connections.register_connection(),
+        );
+        let in_flight = busy.begin_request();
+        drop(first.begin_request());
+
+        // The second connection has been idle since before the request of the first one ended.
+        connections.close_longest_idle();
+        second.wait_for_eviction().await;
         drop(second);
-        all.close_one();
-        first.closed().await;
+        connections.close_longest_idle();
+        first.wait_for_eviction().await;
         drop(first);
-        all.close_one();
-        assert!(futures::FutureExt::now_or_never(busy.closed()).is_none(), "it has a request under way");
-        drop(under_way);
-        all.close_one();
-        busy.closed().await;
+
+        connections.close_longest_idle();
+        assert!(
+            futures::FutureExt::now_or_never(busy.wait_for_eviction()).is_none(),
+            "a connection with a request in flight stays open"
+        );
+        drop(in_flight);
+        connections.close_longest_idle();
+        busy.wait_for_eviction().await;
     }
 }

@@ -7,18 +7,19 @@ use bytes::Bytes;
 
 use crate::error::ApiError;
 
-/// How the body of a request states parameters.
+/// The encoding of the parameters in a request body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
     /// `a=b&c=d`.
     UrlEncoded,
-    /// Parts between lines with this text.
-    Parts(String),
+    /// `multipart/form-data` with this boundary.
+    Multipart(String),
 }
 
 impl Form {
-    /// The form that a `Content-Type` announces, if it is one. Fails where the text between parts is missing.
-    pub(crate) fn of(content_type: &str) -> Result<Option<Self>, ApiError> {
+    /// Returns the form encoding that a `Content-Type` declares, if any. Fails for a multipart form
+    /// without a boundary.
+    pub(crate) fn from_content_type(content_type: &str) -> Result<Option<Self>, ApiError> {
         let media = content_type.split(';').next().unwrap_or("").trim();
         if media.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
             return Ok(Some(Self::UrlEncoded));
@@ -28,7 +29,7 @@ impl Form {
         }
         let boundary = multer::parse_boundary(content_type)
             .map_err(|_| ApiError::bad_data("no multipart boundary param in Content-Type"))?;
-        Ok(Some(Self::Parts(boundary)))
+        Ok(Some(Self::Multipart(boundary)))
     }
 }
 
@@ -40,65 +41,68 @@ pub(crate) fn decode_form(text: &[u8], into: &mut Vec<(String, String)>) -> Resu
                 "error parsing form values: invalid semicolon separator in query",
             ));
         }
-        let cut = pair.iter().position(|b| *b == b'=').unwrap_or(pair.len());
-        let name = unescape(&pair[..cut])?;
-        let value = unescape(pair.get(cut + 1..).unwrap_or(&[]))?;
+        let separator = pair.iter().position(|b| *b == b'=').unwrap_or(pair.len());
+        let name = percent_decode(&pair[..separator])?;
+        let value = percent_decode(pair.get(separator + 1..).unwrap_or(&[]))?;
         into.push((name, value));
     }
     Ok(())
 }
 
-/// Decodes a form in parts. Files and parts without a name are no parameters.
-pub(crate) async fn decode_parts(
+/// Decodes a multipart form. Files and parts without a name are ignored.
+pub(crate) async fn decode_multipart(
     body: Bytes,
     boundary: String,
     into: &mut Vec<(String, String)>,
 ) -> Result<(), ApiError> {
-    let broken = |error: multer::Error| ApiError::bad_data(format!("error parsing multipart form: {error}"));
+    let to_api_error =
+        |error: multer::Error| ApiError::bad_data(format!("error parsing multipart form: {error}"));
     let whole = futures::stream::once(async move { Ok::<_, Infallible>(body) });
     let mut parts = multer::Multipart::new(whole, boundary);
-    while let Some(part) = parts.next_field().await.map_err(broken)? {
+    while let Some(part) = parts.next_field().await.map_err(to_api_error)? {
         let is_file = part.file_name().is_some_and(|name| !name.is_empty());
         let name = part.name().unwrap_or("").to_owned();
-        let value = part.bytes().await.map_err(broken)?;
+        let value = part.bytes().await.map_err(to_api_error)?;
         if !is_file && !name.is_empty() {
-            into.push((name, text(value.to_vec())?));
+            into.push((name, into_utf8_string(value.to_vec())?));
         }
     }
     Ok(())
 }
 
-fn unescape(text: &[u8]) -> Result<String, ApiError> {
+fn percent_decode(text: &[u8]) -> Result<String, ApiError> {
     let hex = |b: u8| char::from(b).to_digit(16).map(|digit| digit as u8);
     let mut out = Vec::with_capacity(text.len());
-    let mut at = 0;
-    while at < text.len() {
-        match text[at] {
+    let mut index = 0;
+
+    while index < text.len() {
+        match text[index] {
             b'%' => {
-                let high = text.get(at + 1).copied().and_then(hex);
-                let low = text.get(at + 2).copied().and_then(hex);
+                let high = text.get(index + 1).copied().and_then(hex);
+                let low = text.get(index + 2).copied().and_then(hex);
                 let (Some(high), Some(low)) = (high, low) else {
-                    let shown = String::from_utf8_lossy(&text[at..text.len().min(at + 3)]).into_owned();
+                    let shown = String::from_utf8_lossy(&text[index..text.len().min(index + 3)]).into_owned();
                     let message = format!("error parsing form values: invalid URL escape {shown:?}");
                     return Err(ApiError::bad_data(message));
                 };
                 out.push(high << 4 | low);
-                at += 3;
+                index += 3;
             }
             b'+' => {
                 out.push(b' ');
-                at += 1;
+                index += 1;
             }
             byte => {
                 out.push(byte);
-                at += 1;
+                index += 1;
             }
         }
     }
-    self::text(out)
+
+    into_utf8_string(out)
 }
 
-fn text(bytes: Vec<u8>) -> Result<String, ApiError> {
+fn into_utf8_string(bytes: Vec<u8>) -> Result<String, ApiError> {
     String::from_utf8(bytes).map_err(|_| ApiError::bad_data("error parsing form values: not valid UTF-8"))
 }
 
@@ -108,8 +112,8 @@ mod tests {
 
     type Pairs = Vec<(String, String)>;
 
-    fn pairs(all: &[(&str, &str)]) -> Pairs {
-        all.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    fn owned_pairs(pairs: &[(&str, &str)]) -> Pairs {
+        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
     }
 
     #[test]
@@ -119,10 +123,10 @@ mod tests {
             let result = decode_form(text.as_bytes(), &mut pairs);
             result.map(|()| pairs).map_err(|e| e.message)
         };
-        let found = check("query=a%2Bb+c&match[]=x&match%5B%5D=%C3%A9&&empty&n=").unwrap();
+        let decoded = check("query=a%2Bb+c&match[]=x&match%5B%5D=%C3%A9&&empty&n=").unwrap();
         assert_eq!(
-            found,
-            pairs(&[("query", "a+b c"), ("match[]", "x"), ("match[]", "é"), ("empty", ""), ("n", "")])
+            decoded,
+            owned_pairs(&[("query", "a+b c"), ("match[]", "x"), ("match[]", "é"), ("empty", ""), ("n", "")])
         );
         assert!(check("a=%zz").unwrap_err().contains("invalid URL escape \"%zz\""));
         assert!(check("a=%2").unwrap_err().contains("invalid URL escape"));
@@ -130,14 +134,14 @@ mod tests {
         assert!(check("a=%ff").unwrap_err().contains("UTF-8"));
     }
 
-    async fn parts(body: &str) -> Result<Pairs, String> {
+    async fn parse_multipart(body: &str) -> Result<Pairs, String> {
         let mut pairs = Vec::new();
         let body = Bytes::from(body.to_owned());
-        decode_parts(body, "x".into(), &mut pairs).await.map(|()| pairs).map_err(|e| e.message)
+        decode_multipart(body, "x".into(), &mut pairs).await.map(|()| pairs).map_err(|e| e.message)
     }
 
     #[tokio::test]
-    async fn parts_are_parameters_and_files_are_none() {
+    async fn multipart_fields_are_parameters_and_files_are_ignored() {
         let part = |head: &str, value: &str| {
             format!("--x\r\nContent-Disposition: form-data; {head}\r\n\r\n{value}\r\n")
         };
@@ -149,18 +153,25 @@ mod tests {
             "--x--\r\n".to_owned(),
         ]
         .concat();
-        assert_eq!(parts(&body).await.unwrap(), pairs(&[("query", "up{a=\"b\"}\n+ 1"), ("match[]", "é")]));
+
+        assert_eq!(
+            parse_multipart(&body).await.unwrap(),
+            owned_pairs(&[("query", "up{a=\"b\"}\n+ 1"), ("match[]", "é")])
+        );
         for bad in ["", "--x\r\n", "--x\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\nno end"] {
-            assert!(parts(bad).await.unwrap_err().starts_with("error parsing multipart form: "), "{bad}");
+            assert!(
+                parse_multipart(bad).await.unwrap_err().starts_with("error parsing multipart form: "),
+                "{bad}"
+            );
         }
     }
 
     #[test]
-    fn media_types_of_forms() {
-        let of = |media: &str| Form::of(media).map_err(|e| e.message);
-        assert_eq!(of("Application/X-WWW-Form-urlencoded; charset=utf-8"), Ok(Some(Form::UrlEncoded)));
-        assert_eq!(of("multipart/form-data; boundary=\"a b\""), Ok(Some(Form::Parts("a b".into()))));
-        assert_eq!(of("application/json"), Ok(None));
-        assert!(of("multipart/form-data").unwrap_err().contains("no multipart boundary"));
+    fn form_encoding_is_detected_from_content_type() {
+        let detect = |media: &str| Form::from_content_type(media).map_err(|e| e.message);
+        assert_eq!(detect("Application/X-WWW-Form-urlencoded; charset=utf-8"), Ok(Some(Form::UrlEncoded)));
+        assert_eq!(detect("multipart/form-data; boundary=\"a b\""), Ok(Some(Form::Multipart("a b".into()))));
+        assert_eq!(detect("application/json"), Ok(None));
+        assert!(detect("multipart/form-data").unwrap_err().contains("no multipart boundary"));
     }
 }

@@ -14,32 +14,35 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::error::ApiError;
 
-/// Responses up to this size are not accounted for: the buffer of their connection takes them.
+/// Responses up to this size are not accounted for, because they fit in the connection's buffer.
 const SMALL_BYTES: u64 = 256 << 10;
-/// Larger frames are passed on in copies of `PIECE_BYTES`, or the connection would keep all of one after an abort.
+/// Larger frames are sent as copies of `CHUNK_BYTES` each. Otherwise the connection would retain
+/// the whole frame after an abort.
 const LARGE_FRAME_BYTES: usize = 128 << 10;
-const PIECE_BYTES: usize = 64 << 10;
-/// The pieces between the encoder and the socket.
+const CHUNK_BYTES: usize = 64 << 10;
+/// The allowance for chunks buffered between the encoder and the socket.
 const BUFFER_BYTES: u64 = 2 << 20;
 
-/// `response`, which now holds the `memory` of the result that it is made from.
-pub(crate) fn held(response: Response, memory: &ResultMemory) -> Result<Response, ApiError> {
+/// Makes `response` hold the `memory` of its query result until the body has been sent or aborted.
+pub(crate) fn hold_query_memory(response: Response, memory: &ResultMemory) -> Result<Response, ApiError> {
     let size = HttpBody::size_hint(response.body()).exact();
     if size.is_some_and(|bytes| bytes <= SMALL_BYTES) {
         return Ok(response);
     }
-    let Some(result) = memory.hold(size, BUFFER_BYTES)? else { return Ok(response) };
+    let Some(result) = memory.hold_for_response(size, BUFFER_BYTES)? else { return Ok(response) };
     Ok(response.map(|body| {
         let unsent = Arc::new(Mutex::new(Some(Unsent { body, frame: Bytes::new() })));
         let guard = AbortOnDropHandle::new(tokio::spawn(drop_on_yield(result, Arc::clone(&unsent))));
-        Body::new(HeldBody { unsent, left: size, _guard: guard })
+        Body::new(HeldBody { unsent, remaining_bytes: size, _guard: guard })
     }))
 }
 
-/// A task of its own, because nothing polls the body of a client that does not read.
+/// Drops the unsent body when other queries need its memory. Runs as a separate task, because the
+/// body is not polled while its client does not read.
 async fn drop_on_yield(result: HeldResult, unsent: Arc<Mutex<Option<Unsent>>>) {
-    result.yielded().await;
-    // The lock may be held for the encoding of a piece, and freeing takes time too.
+    result.wait_for_yield().await;
+    // Drop on a query thread: the lock may be held while a chunk is encoded, and freeing takes time
+    // too.
     query::spawn(move || {
         drop(unsent.lock().take());
         drop(result);
@@ -53,15 +56,15 @@ struct Unsent {
 }
 
 struct HeldBody {
-    /// `None` once it is aborted.
+    /// `None` once the response has been aborted.
     unsent: Arc<Mutex<Option<Unsent>>>,
-    /// Bytes, if they are known.
-    left: Option<u64>,
+    /// The number of unsent bytes, if known.
+    remaining_bytes: Option<u64>,
     _guard: AbortOnDropHandle<()>,
 }
 
 impl Unsent {
-    fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         if self.frame.is_empty() {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) if frame.data_ref().is_some_and(|data| data.len() > LARGE_FRAME_BYTES) => {
@@ -70,9 +73,9 @@ impl Unsent {
                 other => return Poll::Ready(other),
             }
         }
-        let piece = Bytes::copy_from_slice(&self.frame[..self.frame.len().min(PIECE_BYTES)]);
-        self.frame.advance(piece.len());
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        let chunk = Bytes::copy_from_slice(&self.frame[..self.frame.len().min(CHUNK_BYTES)]);
+        self.frame.advance(chunk.len());
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 }
 
@@ -84,17 +87,17 @@ impl HttpBody for HeldBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let piece = match &mut *self.unsent.lock() {
-            Some(unsent) => ready!(unsent.poll_piece(cx)),
+        let chunk = match &mut *self.unsent.lock() {
+            Some(unsent) => ready!(unsent.poll_chunk(cx)),
             None => Some(Err(axum::Error::new("the response was aborted to free query memory"))),
         };
-        if let (Some(left), Some(Ok(frame))) = (&mut self.left, &piece) {
-            *left = left.saturating_sub(frame.data_ref().map_or(0, |data| data.len() as u64));
+        if let (Some(remaining), Some(Ok(frame))) = (&mut self.remaining_bytes, &chunk) {
+            *remaining = remaining.saturating_sub(frame.data_ref().map_or(0, |data| data.len() as u64));
         }
-        Poll::Ready(piece)
+        Poll::Ready(chunk)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.left.map_or_else(SizeHint::default, SizeHint::with_exact)
+        self.remaining_bytes.map_or_else(SizeHint::default, SizeHint::with_exact)
     }
 }

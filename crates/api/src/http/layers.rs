@@ -10,17 +10,21 @@ use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
-use super::body::gzipped;
-use super::offload::computed_aside;
+use super::body::gzip_response;
+use super::offload::offload_body;
 use crate::error::{ApiError, ErrorKind};
 use crate::handlers::alertmanager::conventions::ApiV2Request;
-use crate::handlers::management::unready;
+use crate::handlers::management::response_if_not_ready;
 use crate::metrics::{HandlerLabel, RequestLabels};
-use crate::params::accepted;
+use crate::params::parse_accept_header;
 use crate::state::ApiState;
 
 /// Counts and times the request by its route, and turns a panic into a 500.
-pub(crate) async fn observe(State(state): State<Arc<ApiState>>, request: Request, next: Next) -> Response {
+pub(crate) async fn observe_request(
+    State(state): State<Arc<ApiState>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let matched = request.extensions().get::<MatchedPath>();
     let handler: Arc<str> = matched.map_or("unknown", MatchedPath::as_str).into();
     let started = tokio::time::Instant::now();
@@ -33,6 +37,7 @@ pub(crate) async fn observe(State(state): State<Arc<ApiState>>, request: Request
                 .into_response()
         }
     };
+
     let metrics = &state.metrics;
     let labels = RequestLabels { handler: Arc::clone(&handler), code: response.status().as_u16() };
     metrics.requests.get_or_create(&labels).inc();
@@ -40,17 +45,24 @@ pub(crate) async fn observe(State(state): State<Arc<ApiState>>, request: Request
     response
 }
 
-/// CORS, gzip, and headers that keep browsers from guessing.
-pub(crate) async fn headers(State(state): State<Arc<ApiState>>, request: Request, next: Next) -> Response {
-    let wants_gzip =
-        accepted(request.headers(), header::ACCEPT_ENCODING).iter().any(|(m, _)| m == "gzip" || m == "*");
+/// Middleware that applies CORS and gzip, and disables content type sniffing.
+pub(crate) async fn apply_response_headers(
+    State(state): State<Arc<ApiState>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let wants_gzip = parse_accept_header(request.headers(), header::ACCEPT_ENCODING)
+        .iter()
+        .any(|(m, _)| m == "gzip" || m == "*");
     let allowed = allowed_origin(request.headers(), &state);
-    let api_v2 = ApiV2Request::of(&request, &state.settings.route_prefix);
+    let api_v2 = ApiV2Request::from_request(&request, &state.settings.route_prefix);
+
     let mut response = next.run(request).await;
     if wants_gzip && response.status() == StatusCode::OK {
-        response = gzipped(response);
+        response = gzip_response(response);
     }
-    response = computed_aside(response);
+    response = offload_body(response);
+
     let headers = response.headers_mut();
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     if let Some(origin) = allowed {
@@ -63,10 +75,12 @@ pub(crate) async fn headers(State(state): State<Arc<ApiState>>, request: Request
             headers.insert(name, HeaderValue::from_static(value));
         }
     }
-    // Also where no origin is allowed: a cache may not give that answer to a page that is.
+
+    // Set even if the origin is not allowed, so that a cache does not serve this response to an
+    // allowed origin.
     headers.append(header::VARY, HeaderValue::from_static("Origin"));
     match api_v2 {
-        Some(request) => request.finish(response),
+        Some(request) => request.adapt_response(response),
         None => response,
     }
 }
@@ -80,12 +94,17 @@ fn allowed_origin(headers: &HeaderMap, state: &ApiState) -> Option<HeaderValue> 
     origin.to_str().is_ok_and(|text| regex.is_match(text)).then(|| origin.clone())
 }
 
-/// 503 until the node serves, and again once it stops. `OPTIONS` is answered here for all paths.
-pub(crate) async fn gate(State(state): State<Arc<ApiState>>, request: Request, next: Next) -> Response {
+/// Middleware that responds with 503 during startup and shutdown. It also handles `OPTIONS` for all
+/// paths.
+pub(crate) async fn require_ready(
+    State(state): State<Arc<ApiState>>,
+    request: Request,
+    next: Next,
+) -> Response {
     if request.method() == Method::OPTIONS {
         return StatusCode::NO_CONTENT.into_response();
     }
-    match unready(state.readiness.get()) {
+    match response_if_not_ready(state.readiness.get()) {
         Some(response) => response,
         None => next.run(request).await,
     }

@@ -18,44 +18,50 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tokio::sync::oneshot;
 
-/// How long the rest is read after the answer, which does not wait for that.
+/// How long the rest of the body is drained in the background after the response.
 const LINGER: Duration = Duration::from_secs(5);
-/// The largest body after which the connection stays open, as with Go's servers; senders of larger ones are told to stop.
+/// The largest unread body after which the connection stays open, as in Go's server. Larger ones
+/// get `Connection: close`.
 const KEEP_ALIVE_BYTES: u64 = 256 << 10;
 
-/// Gives `request` to `answer`, and takes care of what that leaves of its body.
-pub(crate) async fn around<E, F: Future<Output = Result<Response, E>>>(
+/// Passes `request` to `handler`, then drains whatever it left unread of the body.
+pub(crate) async fn serve_and_drain<E, F: Future<Output = Result<Response, E>>>(
     request: Request<Incoming>,
-    answer: impl FnOnce(Request<Body>) -> F,
+    handler: impl FnOnce(Request<Body>) -> F,
 ) -> Result<Response, E> {
-    // Those of HTTP/2 end with their stream.
+    // HTTP/2 bodies end with their stream and need no draining.
     if request.version() >= Version::HTTP_2 || request.body().is_end_stream() {
-        return answer(request.map(Body::new)).await;
+        return handler(request.map(Body::new)).await;
     }
+
     let awaits_continue = request.headers().contains_key(header::EXPECT);
-    let (back, mut left) = oneshot::channel();
-    let mut response =
-        answer(request.map(|body| Body::new(Lent { rest: Some((body, back)), is_begun: false }))).await?;
-    let Ok((mut rest, is_begun)) = left.try_recv() else { return Ok(response) };
+    let (sender, mut receiver) = oneshot::channel();
+    let mut response = handler(
+        request.map(|body| Body::new(ReclaimableBody { rest: Some((body, sender)), has_started: false })),
+    )
+    .await?;
+
+    let Ok((mut rest, has_started)) = receiver.try_recv() else { return Ok(response) };
     let is_small = rest.size_hint().upper().is_some_and(|bytes| bytes <= KEEP_ALIVE_BYTES);
-    if is_begun || awaits_continue || !is_small {
+    if has_started || awaits_continue || !is_small {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
-    // Reading would ask for a body that is not on its way.
-    if is_begun || !awaits_continue {
+    // Reading would send `100 Continue` and request a body that the client has not started to send.
+    if has_started || !awaits_continue {
         let drop_rest = async move { while let Some(Ok(_)) = rest.frame().await {} };
         tokio::spawn(tokio::time::timeout(LINGER, drop_rest));
     }
     Ok(response)
 }
 
-/// A body that is sent back, with whether reading began, when it is dropped before its end.
-struct Lent {
+/// A request body that, if dropped before its end, is returned through a channel together with
+/// whether reading had started.
+struct ReclaimableBody {
     rest: Option<(Incoming, oneshot::Sender<(Incoming, bool)>)>,
-    is_begun: bool,
+    has_started: bool,
 }
 
-impl HttpBody for Lent {
+impl HttpBody for ReclaimableBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -63,7 +69,7 @@ impl HttpBody for Lent {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        self.is_begun = true;
+        self.has_started = true;
         let Some((body, _)) = &mut self.rest else { return Poll::Ready(None) };
         let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
         if !matches!(frame, Some(Ok(_))) || body.is_end_stream() {
@@ -81,11 +87,11 @@ impl HttpBody for Lent {
     }
 }
 
-impl Drop for Lent {
+impl Drop for ReclaimableBody {
     fn drop(&mut self) {
-        if let Some((body, back)) = self.rest.take() {
-            // Nobody takes it where the connection has ended.
-            back.send((body, self.is_begun)).ok();
+        if let Some((body, sender)) = self.rest.take() {
+            // The receiver is gone if the connection has ended.
+            sender.send((body, self.has_started)).ok();
         }
     }
 }

@@ -25,44 +25,47 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
-use super::bucket::Bucket;
+use super::bucket::TokenBucket;
 use super::connections::{Connection, Connections, MinTransferRate, TrackedBody};
 use super::linger;
 use super::raw_urls::RawUrls;
 use crate::metrics::{ApiMetrics, ReasonLabel};
 
-/// The TLS settings for the next handshake; asked for each, so that new certificates take effect at once.
+/// Returns the TLS configuration. It is called for each handshake, so that new certificates take
+/// effect immediately.
 pub type TlsSource = Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>;
 
-/// The address of the other end of a request's connection, among the request's extensions.
+/// A request extension with the peer address of the connection.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientAddress(pub SocketAddr);
 
-/// The name in the certificate that the client showed, among the request's extensions.
+/// A request extension with the name in the client's certificate.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientCertificate(pub(crate) Arc<str>);
 
-/// Most headers of a request.
+/// The maximum number of headers in a request.
 const MAX_HEADERS: usize = 500;
 
 /// Limits on connections.
 #[derive(Clone, Copy, Debug)]
 pub struct ListenLimits {
-    /// Most connections at a time over all listeners. When one more comes, the one without a request for longest is
-    /// closed; while all have requests under way it waits. Default 512.
+    /// The maximum number of connections over all listeners. At the limit, a new connection closes
+    /// the longest-idle one, or waits if all have requests in flight. Default 512.
     pub max_connections: usize,
-    /// Longest time for the head of a request, the wait for the next one on an open connection, and a TLS
-    /// handshake. Default 5 m for the head; a handshake gets at most 10 s.
+    /// The timeout for reading the request headers, for waiting for the next request on an open
+    /// connection, and for a TLS handshake. Default 5 m; a handshake gets at most 10 s.
     pub head_timeout: Duration,
-    /// Longest time for a client to take a piece of an answer (64 KiB as a rule), beside what `answer_rate` gives it.
-    /// Default 30 s.
-    pub answer_timeout: Duration,
-    /// Bytes of such a piece that may take a second more. Default 1 KiB.
-    pub answer_rate: u64,
-    /// Largest head, bytes. Default 512 KiB: a URL can name 10,000 pods.
+    /// The time that a client has to read a response chunk (usually 64 KiB), in addition to the
+    /// time allowed by `min_response_rate`. Default 30 s.
+    pub response_timeout: Duration,
+    /// A client gets one more second for each multiple of this many bytes in a response chunk.
+    /// Default 1 KiB.
+    pub min_response_rate: u64,
+    /// The maximum size of the request line and headers in bytes. Default 512 KiB, so that a URL
+    /// can name 10,000 pods.
     pub max_head_bytes: usize,
-    /// How long requests may go on once shutdown began. Default 10 s.
-    pub drain: Duration,
+    /// How long in-flight requests may continue after shutdown has begun. Default 10 s.
+    pub drain_timeout: Duration,
 }
 
 impl Default for ListenLimits {
@@ -70,10 +73,10 @@ impl Default for ListenLimits {
         Self {
             max_connections: 512,
             head_timeout: Duration::from_secs(300),
-            answer_timeout: Duration::from_secs(30),
-            answer_rate: 1 << 10,
+            response_timeout: Duration::from_secs(30),
+            min_response_rate: 1 << 10,
             max_head_bytes: 512 << 10,
-            drain: Duration::from_secs(10),
+            drain_timeout: Duration::from_secs(10),
         }
     }
 }
@@ -83,30 +86,31 @@ struct Shared {
     tls: Option<TlsSource>,
     limits: ListenLimits,
     metrics: ApiMetrics,
-    slots: Arc<Semaphore>,
-    open: Arc<Connections>,
-    /// Lines of the log about handshakes that failed.
-    handshakes: Bucket,
+    permits: Arc<Semaphore>,
+    connections: Arc<Connections>,
+    /// Rate-limits the log lines about failed TLS handshakes.
+    handshake_log_limiter: TokenBucket,
     shutdown: CancellationToken,
     tasks: TaskTracker,
 }
 
-/// Listens on `address`. An address for all interfaces (`0.0.0.0`, `::`) takes IPv4 and IPv6, as Go's servers do, and IPv4
-/// alone where the machine has no IPv6.
+/// Listens on `address`. A wildcard address (`0.0.0.0`, `::`) accepts IPv4 and IPv6, as in Go's
+/// servers, or only IPv4 if the machine has no IPv6.
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    const WAITING: u32 = 1024;
+    const LISTEN_BACKLOG: u32 = 1024;
     let listen = |socket: TcpSocket, address: SocketAddr| {
-        // So that a restarted node need not wait for connections of the one before.
+        // Lets a restarted node bind without waiting for the connections of the previous process.
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
-        socket.listen(WAITING)
+        socket.listen(LISTEN_BACKLOG)
     };
+
     if address.ip().is_unspecified()
         && let Ok(socket) = TcpSocket::new_v6()
         && SockRef::from(&socket).set_only_v6(false).is_ok()
     {
         match listen(socket, (Ipv6Addr::UNSPECIFIED, address.port()).into()) {
-            // IPv6 is there and switched off.
+            // IPv6 is supported but disabled.
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
             outcome => return outcome,
         }
@@ -115,11 +119,12 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     listen(if address.is_ipv6() { TcpSocket::new_v6()? } else { TcpSocket::new_v4()? }, address)
 }
 
-/// Serves `router` on all `listeners` until `shutdown` is cancelled; then stops accepting, lets requests under way
-/// end for the drain time, and returns. With `tls` every connection must speak TLS.
+/// Serves `router` on all `listeners` until `shutdown` is cancelled. Then stops accepting, gives
+/// in-flight requests the drain timeout to finish, and returns. With `tls`, every connection must
+/// use TLS.
 ///
 /// # Errors
-/// When a listener is broken for good.
+/// Fails if a listener is permanently broken.
 pub async fn serve(
     listeners: Vec<TcpListener>,
     router: Router,
@@ -134,17 +139,19 @@ pub async fn serve(
         tls,
         limits,
         metrics,
-        slots: Arc::new(Semaphore::new(limits.max_connections.clamp(1, Semaphore::MAX_PERMITS))),
-        open: Arc::default(),
-        handshakes: Bucket::new(Duration::from_secs(1), 20),
+        permits: Arc::new(Semaphore::new(limits.max_connections.clamp(1, Semaphore::MAX_PERMITS))),
+        connections: Arc::default(),
+        handshake_log_limiter: TokenBucket::new(Duration::from_secs(1), 20),
         shutdown: shutdown.clone(),
         tasks: tasks.clone(),
     });
+
     let accepting = listeners.into_iter().map(|listener| accept_loop(Arc::clone(&shared), listener));
     let result = futures::future::try_join_all(accepting).await;
+
     shutdown.cancel();
     tasks.close();
-    if tokio::time::timeout(limits.drain, tasks.wait()).await.is_err() {
+    if tokio::time::timeout(limits.drain_timeout, tasks.wait()).await.is_err() {
         tracing::warn!(connections = tasks.len(), "in-flight requests were aborted at shutdown");
     }
     result.map(|_| ())
@@ -158,18 +165,19 @@ async fn accept_loop(shared: Arc<Shared>, listener: TcpListener) -> io::Result<(
         };
         match accepted {
             Ok((stream, client)) => {
-                // Clients of IPv4 come so over a socket of both.
+                // IPv4 clients of a dual-stack socket appear as IPv4-mapped IPv6 addresses.
                 let client = SocketAddr::new(client.ip().to_canonical(), client.port());
-                let slot = tokio::select! {
+                let permit = tokio::select! {
                     () = shared.shutdown.cancelled() => return Ok(()),
-                    slot = slot(&shared) => slot,
+                    permit = acquire_connection_permit(&shared) => permit,
                 };
-                let task = connection(Arc::clone(&shared), stream, client, slot);
+                let task = handle_connection(Arc::clone(&shared), stream, client, permit);
                 shared.tasks.spawn(task);
             }
-            Err(error) if is_of_connection(&error) => {}
+            Err(error) if is_connection_error(&error) => {}
             Err(error) => {
-                // Out of file descriptors, most likely: closing connections heals it.
+                // Most likely the process is out of file descriptors, which resolves as connections
+                // close.
                 tracing::warn!(%error, "failed to accept a connection");
                 shared.metrics.connections_refused.get_or_create(&ReasonLabel { reason: "accept" }).inc();
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -178,62 +186,77 @@ async fn accept_loop(shared: Arc<Shared>, listener: TcpListener) -> io::Result<(
     }
 }
 
-/// A place for one more connection; others are closed for it where they have no request.
-async fn slot(shared: &Shared) -> OwnedSemaphorePermit {
-    const AGAIN: Duration = Duration::from_millis(100);
+/// Waits for a permit for a new connection, closing idle connections to free one.
+async fn acquire_connection_permit(shared: &Shared) -> OwnedSemaphorePermit {
+    const RETRY_INTERVAL: Duration = Duration::from_millis(100);
     loop {
-        if let Ok(slot) = Arc::clone(&shared.slots).try_acquire_owned() {
-            return slot;
+        if let Ok(permit) = Arc::clone(&shared.permits).try_acquire_owned() {
+            return permit;
         }
-        shared.open.close_one();
-        // With none to close: until a request is over, which nobody tells.
-        if let Ok(Ok(slot)) = tokio::time::timeout(AGAIN, Arc::clone(&shared.slots).acquire_owned()).await {
-            return slot;
+        shared.connections.close_longest_idle();
+        // If no connection is idle, poll: there is no notification when a request ends.
+        if let Ok(Ok(permit)) =
+            tokio::time::timeout(RETRY_INTERVAL, Arc::clone(&shared.permits).acquire_owned()).await
+        {
+            return permit;
         }
     }
 }
 
-fn is_of_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
-async fn connection(shared: Arc<Shared>, stream: TcpStream, client: SocketAddr, _slot: OwnedSemaphorePermit) {
-    struct Open<'a>(&'a ApiMetrics);
-    impl Drop for Open<'_> {
+async fn handle_connection(
+    shared: Arc<Shared>,
+    stream: TcpStream,
+    client: SocketAddr,
+    _permit: OwnedSemaphorePermit,
+) {
+    struct ConnectionGaugeGuard<'a>(&'a ApiMetrics);
+    impl Drop for ConnectionGaugeGuard<'_> {
         fn drop(&mut self) {
             self.0.connections.dec();
         }
     }
+
     shared.metrics.connections.inc();
-    let _open = Open(&shared.metrics);
+    let _gauge_guard = ConnectionGaugeGuard(&shared.metrics);
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "failed to set TCP_NODELAY on a connection");
     }
-    let open = Arc::new(shared.open.open());
+
+    let connection = Arc::new(shared.connections.register_connection());
     let reason = tokio::select! {
-        () = talk(&shared, stream, client, &open) => return,
-        () = open.closed() => "idle",
-        () = open.unread(shared.limits.answer_timeout) => "unread",
+        () = handshake_and_serve(&shared, stream, client, &connection) => return,
+        () = connection.wait_for_eviction() => "idle",
+        () = connection.wait_for_read_timeout(shared.limits.response_timeout) => "unread",
     };
     shared.metrics.connections_refused.get_or_create(&ReasonLabel { reason }).inc();
 }
 
-async fn talk(shared: &Shared, stream: TcpStream, client: SocketAddr, open: &Arc<Connection>) {
-    let Some(tls) = &shared.tls else { return speak(shared, stream, client, None, open).await };
+async fn handshake_and_serve(
+    shared: &Shared,
+    stream: TcpStream,
+    client: SocketAddr,
+    connection: &Arc<Connection>,
+) {
+    let Some(tls) = &shared.tls else { return serve_http(shared, stream, client, None, connection).await };
     let timeout = shared.limits.head_timeout.min(Duration::from_secs(10));
     match tokio::time::timeout(timeout, TlsAcceptor::from(tls()).accept(stream)).await {
         Ok(Ok(stream)) => {
-            let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let certificate = shown.map(|der| ClientCertificate(certs::name_of(der).into()));
-            speak(shared, stream, client, certificate, open).await;
+            let peer_certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            let certificate = peer_certificate.map(|der| ClientCertificate(certs::display_name(der).into()));
+            serve_http(shared, stream, client, certificate, connection).await;
         }
         Ok(Err(error)) => {
-            // Of the library: a certificate or version that was refused. Else the client left, as those do that only look.
-            let refused = error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>());
-            match shared.handshakes.take() {
-                Some(left_out) if refused => {
-                    tracing::warn!(%client, %error, left_out, "TLS handshake failed");
+            // A rustls error means a rejected certificate or version. Otherwise the client
+            // disconnected, as probes do.
+            let is_rejected = error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>());
+            match shared.handshake_log_limiter.try_take_token() {
+                Some(suppressed) if is_rejected => {
+                    tracing::warn!(%client, %error, left_out = suppressed, "TLS handshake failed");
                 }
                 _ => tracing::debug!(%client, %error, "TLS handshake failed"),
             }
@@ -245,12 +268,12 @@ async fn talk(shared: &Shared, stream: TcpStream, client: SocketAddr, open: &Arc
     }
 }
 
-async fn speak<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     shared: &Shared,
     stream: S,
     client: SocketAddr,
     certificate: Option<ClientCertificate>,
-    open: &Arc<Connection>,
+    tracked: &Arc<Connection>,
 ) {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     let head_bytes = shared.limits.max_head_bytes.max(8 << 10);
@@ -267,20 +290,25 @@ async fn speak<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         .max_header_list_size(u32::try_from(head_bytes).unwrap_or(u32::MAX))
         .max_concurrent_streams(250)
         .keep_alive_interval(Some(Duration::from_secs(60)));
+
     let router = shared.router.clone();
-    let open = Arc::clone(open);
-    let pace = MinTransferRate { least: shared.limits.answer_timeout, rate: shared.limits.answer_rate };
+    let tracked = Arc::clone(tracked);
+    let min_rate = MinTransferRate {
+        base_timeout: shared.limits.response_timeout,
+        bytes_per_second: shared.limits.min_response_rate,
+    };
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         request.extensions_mut().insert(ClientAddress(client));
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
-        let (under_way, router) = (open.begin(), router.clone());
+        let (in_flight, router) = (tracked.begin_request(), router.clone());
         async move {
-            let response = linger::around(request, |request| router.oneshot(request)).await?;
-            Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, under_way, pace)))
+            let response = linger::serve_and_drain(request, |request| router.oneshot(request)).await?;
+            Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, in_flight, min_rate)))
         }
     });
+
     let connection = builder.serve_connection(TokioIo::new(RawUrls::new(stream)), service);
     tokio::pin!(connection);
     let result = tokio::select! {

@@ -18,10 +18,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use requests::RequestScanner;
 use resets::ResetScanner;
 
-/// Holds the end of a URL that is too long for the HTTP library, followed by the rest of the request line.
+/// The header that carries the end of a URL that is too long for the HTTP library, followed by the
+/// rest of the request line.
 const REST_HEADER: &str = "x-isobar-url-rest";
 
-/// The query string of a request, including what was moved into a header.
+/// Returns the query string of a request, including any part that was moved into [`REST_HEADER`].
 pub(crate) fn query_string(request: &http::request::Parts) -> Cow<'_, [u8]> {
     let query = request.uri.query().unwrap_or("").as_bytes();
     match request.headers.get(REST_HEADER).and_then(|rest| rest.as_bytes().split(|byte| *byte == b' ').next())
@@ -31,15 +32,16 @@ pub(crate) fn query_string(request: &http::request::Parts) -> Cow<'_, [u8]> {
     }
 }
 
-/// A connection whose clients may write URLs raw.
+/// Wraps a connection so that its client may send URLs without percent-encoding.
 #[derive(Debug)]
 pub(crate) struct RawUrls<S> {
     stream: S,
     requests: RequestScanner,
     resets: ResetScanner,
-    /// What was read and made longer than the reader has room for, from `given` on.
-    held: Vec<u8>,
-    given: usize,
+    /// Escaped input that did not fit into the reader's buffer. The bytes from `pending_offset` on
+    /// are still to be delivered.
+    pending: Vec<u8>,
+    pending_offset: usize,
 }
 
 impl<S> RawUrls<S> {
@@ -48,17 +50,17 @@ impl<S> RawUrls<S> {
             stream,
             requests: RequestScanner::default(),
             resets: ResetScanner::default(),
-            held: Vec::new(),
-            given: 0,
+            pending: Vec::new(),
+            pending_offset: 0,
         }
     }
 
-    fn give(&mut self, to: &mut ReadBuf<'_>) {
-        let count = to.remaining().min(self.held.len() - self.given);
-        to.put_slice(&self.held[self.given..self.given + count]);
-        self.given += count;
-        if self.given == self.held.len() {
-            (self.held, self.given) = (Vec::new(), 0);
+    fn deliver_pending(&mut self, to: &mut ReadBuf<'_>) {
+        let count = to.remaining().min(self.pending.len() - self.pending_offset);
+        to.put_slice(&self.pending[self.pending_offset..self.pending_offset + count]);
+        self.pending_offset += count;
+        if self.pending_offset == self.pending.len() {
+            (self.pending, self.pending_offset) = (Vec::new(), 0);
         }
     }
 }
@@ -69,16 +71,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for RawUrls<S> {
         cx: &mut Context<'_>,
         to: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.held.is_empty() {
+        if self.pending.is_empty() {
             let before = to.filled().len();
             ready!(Pin::new(&mut self.stream).poll_read(cx, to))?;
-            let Some(escaped) = self.requests.escape(&to.filled()[before..]) else {
+            let Some(escaped) = self.requests.escape_urls(&to.filled()[before..]) else {
                 return Poll::Ready(Ok(()));
             };
             to.set_filled(before);
-            self.held = escaped;
+            self.pending = escaped;
         }
-        self.give(to);
+        self.deliver_pending(to);
         Poll::Ready(Ok(()))
     }
 }
@@ -97,16 +99,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for RawUrls<S> {
         if !this.requests.is_http2() {
             return Pin::new(&mut this.stream).poll_write_vectored(cx, slices);
         }
-        let written = match this.resets.find(slices) {
+        let written = match this.resets.find_protocol_error(slices) {
             None => ready!(Pin::new(&mut this.stream).poll_write_vectored(cx, slices))?,
             Some(0) => ready!(Pin::new(&mut this.stream).poll_write(cx, &[resets::HTTP_1_1_REQUIRED]))?,
-            Some(at) => {
-                // Up to the byte to be changed, which is the first of the next call.
+            Some(offset) => {
+                // Write only up to the byte to be replaced, which is then the first byte of the
+                // next call.
                 let first = slices.iter().find(|slice| !slice.is_empty()).map_or(&[][..], |slice| slice);
-                ready!(Pin::new(&mut this.stream).poll_write(cx, &first[..first.len().min(at)]))?
+                ready!(Pin::new(&mut this.stream).poll_write(cx, &first[..first.len().min(offset)]))?
             }
         };
-        this.resets.written(slices, written);
+        this.resets.record_written(slices, written);
         Poll::Ready(Ok(written))
     }
 

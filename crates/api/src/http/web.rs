@@ -1,9 +1,9 @@
 //! Access control as configured by exporter-toolkit's web configuration file: TLS, client certificates, basic
 //! authentication, response headers and the request rate limit.
 //!
-//! [`WebSettings`] are plain values, read from the file elsewhere. [`Web`] is built from them and may be replaced at run
-//! time. This module has the layer for every request. Submodules: [`users`] (passwords), [`tls`] (handshakes),
-//! [`replace`](fn@replace) (which reloads are allowed).
+//! [`WebSettings`] are plain values, read from the file elsewhere. [`Web`] is built from them and
+//! may be replaced at run time. Submodules: [`users`] (passwords), [`tls`] (handshakes) and
+//! `replace` (which reloads are allowed).
 
 mod replace;
 mod tls;
@@ -19,12 +19,12 @@ use http::{HeaderName, HeaderValue};
 use model::TenantId;
 use tokio_rustls::rustls::ServerConfig;
 
-use super::bucket::Bucket;
+use super::bucket::TokenBucket;
 use replace::ReloadReporter;
 use users::{AuthRejection, Users};
 
-pub use replace::replace;
-pub use tls::{ClientAuth, TlsServerSettings, TlsVersion, suite_is_known};
+pub use replace::apply_reloaded_config;
+pub use tls::{ClientAuth, TlsServerSettings, TlsVersion, is_known_cipher_suite};
 pub use users::check_hash;
 
 /// Headers that the file may set, with the values allowed for those that have a list; upstream's `extraHTTPHeaders`.
@@ -36,15 +36,15 @@ const HEADERS: [(&str, &[&str]); 5] = [
     ("Content-Security-Policy", &[]),
 ];
 
-/// What the web configuration file states, with the texts of the files that it names. All of it is live-reloadable,
-/// but not whether there is TLS at all.
+/// The content of the web configuration file, including the files that it references. Everything
+/// can be reloaded at run time, except whether TLS is enabled.
 #[derive(Clone, PartialEq, Default)]
 pub struct WebSettings {
     /// TLS; plain HTTP when absent.
     pub tls: Option<TlsServerSettings>,
-    /// Refuse HTTP/2 over TLS. Default false.
+    /// Disables HTTP/2 over TLS. Default false.
     pub no_http2: bool,
-    /// Headers of every answer.
+    /// Headers that are added to every response.
     pub headers: Vec<(String, String)>,
     /// bcrypt hashes by user.
     pub users: BTreeMap<String, String>,
@@ -52,20 +52,21 @@ pub struct WebSettings {
     pub tokens: BTreeMap<String, String>,
     /// Roles by user; a user that is not listed has all.
     pub user_roles: BTreeMap<String, Vec<Role>>,
-    /// Tenants by user, at least one each, for those users that are tied to some; the others have all.
+    /// The tenants of each user that is restricted to some, at least one each. Other users may use
+    /// all tenants.
     pub user_tenants: BTreeMap<String, Vec<TenantId>>,
-    /// Time between two requests, over all clients, and how many may come at once; no limit when absent.
+    /// The interval between requests over all clients, and the burst size. `None` means no limit.
     pub rate_limit: Option<(Duration, u64)>,
 }
 
-/// What a user may do.
+/// The permissions of a user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Query, and view status, rules and alerts.
     Read,
     /// Send samples and alerts.
     Write,
-    /// Everything.
+    /// Use every endpoint, including those that change state.
     Admin,
 }
 
@@ -73,7 +74,7 @@ impl Role {
     /// All roles.
     pub const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
 
-    /// Its name in the file.
+    /// Returns the name of the role in the web configuration file.
     pub fn as_str(self) -> &'static str {
         ["read", "write", "admin"][self as usize]
     }
@@ -101,9 +102,10 @@ impl fmt::Debug for WebSettings {
     }
 }
 
-/// What is wrong with a header of the file, in upstream's words.
+/// Checks that the web configuration may set this header and value. The error messages are
+/// exporter-toolkit's.
 pub fn check_header(name: &str, value: &str) -> Result<(), String> {
-    let Some((_, allowed)) = HEADERS.iter().find(|(known, _)| *known == name) else {
+    let Some((_, allowed)) = HEADERS.iter().find(|(header, _)| *header == name) else {
         return Err(format!("HTTP header {name:?} can not be configured"));
     };
     if !allowed.is_empty() && !allowed.contains(&value) {
@@ -114,7 +116,7 @@ pub fn check_header(name: &str, value: &str) -> Result<(), String> {
         .map_err(|_| format!("the value of {name} is not a valid header value"))
 }
 
-/// The web configuration in force.
+/// The active web configuration.
 pub struct Web {
     settings: WebSettings,
     tls: Option<Arc<ServerConfig>>,
@@ -122,9 +124,9 @@ pub struct Web {
     pub(crate) users: Option<Users>,
     names_by_token: BTreeMap<String, String>,
     pub(crate) tenants: BTreeMap<String, Arc<[TenantId]>>,
-    pub(crate) rate: Option<Bucket>,
-    /// Of this and of all that were in force before.
-    reports: Arc<ReloadReporter>,
+    pub(crate) rate: Option<TokenBucket>,
+    /// Reports the outcome of reloads. It is shared with all earlier configurations.
+    reload_reporter: Arc<ReloadReporter>,
 }
 
 impl fmt::Debug for Web {
@@ -134,12 +136,14 @@ impl fmt::Debug for Web {
 }
 
 impl Web {
-    /// Builds what `settings` state. Fails on certificates, keys, hashes and headers that cannot be used, naming them.
+    /// Builds the configuration from `settings`. Fails on an invalid certificate, key, hash or
+    /// header, and names it in the error.
     pub fn new(settings: WebSettings) -> Result<Self, String> {
         let tls = match &settings.tls {
             None => None,
             Some(tls) => Some(Arc::new(tls::server_config(tls, !settings.no_http2)?)),
         };
+
         let mut headers = Vec::new();
         for (name, value) in &settings.headers {
             check_header(name, value)?;
@@ -148,45 +152,62 @@ impl Web {
                 HeaderName::from_bytes(name.as_bytes()).map_err(|_| format!("bad header name {name:?}"))?;
             headers.push((name, HeaderValue::from_str(value).map_err(bad)?));
         }
+
         let users = if settings.users.is_empty() { None } else { Some(Users::new(&settings.users)?) };
         let rate = settings.rate_limit.filter(|(interval, _)| !interval.is_zero());
-        let rate = rate.map(|(interval, burst)| Bucket::new(interval, burst));
-        if let Some((user, _)) =
-            settings.user_tenants.iter().find(|(user, own)| own.is_empty() || !settings.has_user(user))
+        let rate = rate.map(|(interval, burst)| TokenBucket::new(interval, burst));
+
+        if let Some((user, _)) = settings
+            .user_tenants
+            .iter()
+            .find(|(user, user_tenants)| user_tenants.is_empty() || !settings.has_user(user))
         {
             return Err(format!(
                 "user {user:?} is listed with tenants, but has no password or an empty tenant list"
             ));
         }
-        let tenants = settings.user_tenants.iter().map(|(user, own)| (user.clone(), own.as_slice().into()));
+
+        let tenants = settings
+            .user_tenants
+            .iter()
+            .map(|(user, user_tenants)| (user.clone(), user_tenants.as_slice().into()));
         let tenants = tenants.collect();
         let names_by_token =
             settings.tokens.iter().map(|(name, hash)| (hash.clone(), name.clone())).collect();
-        Ok(Self { settings, tls, headers, users, names_by_token, tenants, rate, reports: Arc::default() })
+        Ok(Self {
+            settings,
+            tls,
+            headers,
+            users,
+            names_by_token,
+            tenants,
+            rate,
+            reload_reporter: Arc::default(),
+        })
     }
 
-    /// The user whom the value of an `Authorization` header authenticates.
+    /// Returns the user that the value of an `Authorization` header authenticates.
     pub(crate) async fn authenticate(&self, header: Option<&[u8]>) -> Result<String, AuthRejection> {
         match (header.and_then(users::token_hash), &self.users) {
             // Hashes are compared, so the time that it takes reveals nothing about a token.
             (Some(hash), _) => self.names_by_token.get(&hash).cloned().ok_or(AuthRejection::Unauthorized),
-            (None, Some(users)) => users.check(header).await,
+            (None, Some(users)) => users.verify_credentials(header).await,
             (None, None) => Err(AuthRejection::Unauthorized),
         }
     }
 
-    /// The settings it was built from.
+    /// Returns the settings from which this configuration was built.
     pub fn settings(&self) -> &WebSettings {
         &self.settings
     }
 
-    /// TLS for the next handshake, when it is on.
+    /// Returns the TLS configuration for the next handshake, if TLS is enabled.
     pub fn tls(&self) -> Option<Arc<ServerConfig>> {
         self.tls.clone()
     }
 }
 
-/// Where the web configuration in force is found and replaced.
+/// A shared handle through which the active web configuration is read and replaced.
 pub type WebSource = Arc<ArcSwap<Web>>;
 
 #[cfg(test)]
@@ -194,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_upstreams_headers_with_their_values() {
+    fn only_exporter_toolkit_headers_and_values_are_allowed() {
         assert!(check_header("X-Frame-Options", "deny").is_ok());
         let bad = check_header("X-Frame-Options", "allow").unwrap_err();
         assert_eq!(

@@ -8,16 +8,17 @@ use query::MetricReads;
 /// Statistics of this cluster, not of other regions.
 pub trait CardinalitySource: Send + Sync {
     /// Counts series over all shards.
-    fn count(&self, request: CardinalityRequest) -> BoxFuture<'_, Result<CardinalityReport, Failure>>;
+    fn count_series(&self, request: CardinalityRequest) -> BoxFuture<'_, Result<CardinalityReport, Failure>>;
 
-    /// The limits of `tenant` on this node.
-    fn limits(&self, tenant: &TenantId) -> TenantLimits;
+    /// Returns the limits of `tenant` on this node.
+    fn tenant_limits(&self, tenant: &TenantId) -> TenantLimits;
 
-    /// Its usage of the series and rate limits.
+    /// Returns how much of its series and rate limits `tenant` uses.
     fn limit_usage<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, Result<Vec<LimitUsage>, Failure>>;
 
-    /// The reads on all nodes, and a warning for each node that is missing.
-    fn reads<'a>(
+    /// Returns the metric read counts of `tenant` from all nodes, and a warning for each node that
+    /// is missing.
+    fn metric_reads<'a>(
         &'a self,
         tenant: &'a TenantId,
     ) -> BoxFuture<'a, Result<(MetricReads, Vec<String>), Failure>>;

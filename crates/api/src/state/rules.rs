@@ -8,10 +8,10 @@ use model::seam::BoxFuture;
 use model::{Failure, TenantId};
 use ruler::GroupSpec;
 
-/// The rules of a node, and who tells people of their alerts.
+/// The rule evaluation and alerting components of a node.
 #[derive(Clone)]
 pub struct Rules {
-    /// The rules.
+    /// The manager that evaluates the rule groups.
     pub rules: Arc<ruler::Manager>,
     /// Alerts, silences, notifications.
     pub alerting: Alerting,
@@ -19,10 +19,11 @@ pub struct Rules {
     pub store: Arc<dyn RuleStore>,
     /// The Alertmanager configurations of tenants.
     pub configs: Arc<dyn AlertmanagerConfigStore>,
-    /// URLs of alertmanagers outside: those that are told, and those that relabelling dropped.
+    /// Returns the URLs of the external Alertmanagers: the active ones, and those that relabelling
+    /// dropped.
     pub alertmanagers: Arc<dyn Fn() -> (Vec<String>, Vec<String>) + Send + Sync>,
-    /// The node that knows of them, when it is not this one.
-    pub holder: Arc<dyn AlertingLeaseHolder>,
+    /// Forwards requests to the holder of the alerting lease when that is another node.
+    pub lease_holder: Arc<dyn AlertingLeaseHolder>,
 }
 
 /// Groups by namespace.
@@ -30,19 +31,20 @@ pub type Namespaces = BTreeMap<String, Vec<GroupSpec>>;
 
 /// Rule groups that were stored over HTTP.
 pub trait RuleStore: Send + Sync {
-    /// All groups of `tenant`.
-    fn list(&self, tenant: &TenantId) -> Result<Namespaces, Failure>;
+    /// Returns all rule groups of `tenant`.
+    fn list_groups(&self, tenant: &TenantId) -> Result<Namespaces, Failure>;
 
-    /// Stores a group, in the place of one with its name. Fails with [`model::Code::Invalid`] when it cannot be used.
-    fn set<'a>(
+    /// Stores a group, replacing any with the same name. Fails with [`to_metric_kind::Code::Invalid`] if the
+    /// group is invalid.
+    fn set_group<'a>(
         &'a self,
         tenant: &'a TenantId,
         namespace: &'a str,
         group: GroupSpec,
     ) -> BoxFuture<'a, Result<(), Failure>>;
 
-    /// Removes a group, or all of the namespace; false when there is none.
-    fn remove<'a>(
+    /// Removes a group, or with `None` the whole namespace. Returns false if it does not exist.
+    fn remove_groups<'a>(
         &'a self,
         tenant: &'a TenantId,
         namespace: &'a str,
@@ -52,19 +54,22 @@ pub trait RuleStore: Send + Sync {
 
 /// The Alertmanager configurations that tenants have stored, as documents of Mimir's API.
 pub trait AlertmanagerConfigStore: Send + Sync {
-    /// The document of `tenant`, with its secrets.
-    fn get(&self, tenant: &TenantId) -> Result<Option<Vec<u8>>, Failure>;
+    /// Returns the configuration document of `tenant`, including its secrets.
+    fn get_config(&self, tenant: &TenantId) -> Result<Option<Vec<u8>>, Failure>;
 
-    /// Stores or deletes it. Fails with [`model::Code::Invalid`] when it cannot be used.
-    fn set(
+    /// Stores the configuration document of `tenant`, or deletes it with `None`. Fails with
+    /// [`to_metric_kind::Code::Invalid`] if the document is invalid.
+    fn set_config(
         self: Arc<Self>,
         tenant: TenantId,
         document: Option<Vec<u8>>,
     ) -> BoxFuture<'static, Result<(), Failure>>;
 }
 
-/// The node that does the alerting, when it is another one.
+/// A client for the node that holds the alerting lease.
 pub trait AlertingLeaseHolder: Send + Sync {
-    /// Has it answer a question made by [`question`](crate::question).
-    fn ask(&self, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    /// Sends the lease holder a request encoded by
+    /// [`encode_forwarded_request`](crate::encode_forwarded_request), and returns the encoded
+    /// response.
+    fn send_request(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 }

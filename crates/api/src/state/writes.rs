@@ -1,4 +1,4 @@
-//! The memory and the threads that write requests of all paths share.
+//! Limits the memory and the decoding threads that all write endpoints share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,12 +9,13 @@ use tokio::sync::Semaphore;
 use crate::error::{ApiError, ErrorKind};
 use crate::metrics::ApiMetrics;
 
-/// The memory and the threads that write requests of all paths share.
+/// The memory budget and the decoding threads that all write endpoints share.
 #[derive(Clone, Debug)]
 pub struct WritePermits {
-    /// Bytes taken by requests under way.
+    /// The bytes reserved by in-flight requests.
     bytes: Arc<AtomicU64>,
-    /// What a request is decoded to is counted only afterwards, so few are decoded at a time.
+    /// Limits concurrent decoding, because the decoded size of a request is only accounted for
+    /// afterwards.
     decoders: Arc<Semaphore>,
 }
 
@@ -25,33 +26,35 @@ impl Default for WritePermits {
     }
 }
 
-/// Bytes taken from the memory for requests; given back when dropped.
+/// Bytes reserved from the memory budget of write requests, released on drop.
 pub(crate) struct MemoryReservation<'a> {
-    places: &'a WritePermits,
+    permits: &'a WritePermits,
     metrics: &'a ApiMetrics,
     bytes: u64,
     limit: u64,
 }
 
 impl WritePermits {
-    /// Takes `bytes`, unless all together would be over `limit`; one request may always be there.
-    pub(crate) fn take<'a>(
+    /// Reserves `bytes`. Fails if the total would exceed `limit`, unless this is the only request
+    /// in flight.
+    pub(crate) fn reserve_memory<'a>(
         &'a self,
         bytes: u64,
         limit: u64,
         metrics: &'a ApiMetrics,
     ) -> Result<MemoryReservation<'a>, ApiError> {
-        let mut held = MemoryReservation { places: self, metrics, bytes: 0, limit };
-        held.grow(bytes)?;
-        Ok(held)
+        let mut reservation = MemoryReservation { permits: self, metrics, bytes: 0, limit };
+        reservation.grow(bytes)?;
+        Ok(reservation)
     }
 
-    /// Decodes a large request on a thread of its own, so that it delays no other request.
-    pub(crate) async fn decode_aside<T: Send + 'static>(
+    /// Decodes a large request on a blocking thread, so that it does not delay other requests.
+    pub(crate) async fn decode_on_blocking_thread<T: Send + 'static>(
         &self,
         decode: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let permit = Arc::clone(&self.decoders).acquire_owned().await.map_err(|_| ApiError::stopping())?;
+        let permit =
+            Arc::clone(&self.decoders).acquire_owned().await.map_err(|_| ApiError::shutting_down())?;
         let decoded = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             decode()
@@ -63,14 +66,15 @@ impl WritePermits {
 }
 
 impl MemoryReservation<'_> {
-    /// Takes `bytes` more, by the same rule.
+    /// Reserves `bytes` more. Fails if the total exceeds the limit, unless this is the only request
+    /// in flight.
     pub(crate) fn grow(&mut self, bytes: u64) -> Result<(), ApiError> {
-        let others = self.places.bytes.fetch_add(bytes, Ordering::Relaxed) - self.bytes;
+        let others = self.permits.bytes.fetch_add(bytes, Ordering::Relaxed) - self.bytes;
         self.metrics.writes_held_bytes.inc_by(bytes as i64);
         self.bytes += bytes;
         if others > 0 && others + self.bytes > self.limit {
             let message = format!("too many write requests in flight: limit {} bytes of memory", self.limit);
-            return Err(ApiError::busy(message, Duration::from_secs(1)));
+            return Err(ApiError::unavailable(message, Duration::from_secs(1)));
         }
         Ok(())
     }
@@ -78,7 +82,7 @@ impl MemoryReservation<'_> {
 
 impl Drop for MemoryReservation<'_> {
     fn drop(&mut self) {
-        self.places.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.permits.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.metrics.writes_held_bytes.dec_by(self.bytes as i64);
     }
 }

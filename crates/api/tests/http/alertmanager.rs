@@ -6,9 +6,9 @@ use http::Request;
 use model::regex::Regex;
 use serde_json::json;
 
-use crate::support::{Answer, Server, server, server_with};
+use crate::support::{Server, TestResponse, default_server, server_with};
 
-async fn send(server: &Server, method: &str, path: &str, headers: &[(&str, &str)]) -> Answer {
+async fn send_request(server: &Server, method: &str, path: &str, headers: &[(&str, &str)]) -> TestResponse {
     let request = Request::builder().method(method).uri(path);
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     server.send(request.body(Body::empty()).unwrap()).await
@@ -23,12 +23,14 @@ async fn unknown_paths_and_methods_get_a_code_and_a_message() {
         let response = server.get(&path).await;
         assert_eq!(response.json(), json!({"code": 404, "message": format!("path {path} was not found")}));
         assert_eq!((response.status.as_u16(), response.header("content-type")), (404, "application/json"));
-        let response = server.call("PUT", &format!("{prefix}/api/v2/alerts")).await;
+
+        let response = server.send_without_body("PUT", &format!("{prefix}/api/v2/alerts")).await;
         assert_eq!(
             response.json(),
             json!({"code": 405, "message": "method PUT is not allowed, but [GET,POST] are"})
         );
         assert_eq!((response.status.as_u16(), response.header("cache-control")), (405, "no-store"));
+
         let response =
             server.get(&format!("{prefix}/api/v2/silence/00000000-0000-4000-8000-000000000000")).await;
         assert_eq!((response.status.as_u16(), response.text()), (404, ""));
@@ -40,7 +42,8 @@ async fn a_dashboard_changes_silences_through_its_proxy_or_from_an_allowed_origi
     const SILENCE: &str = "/api/v2/silence/00000000-0000-4000-8000-000000000000";
     let (origin, proxy) = (("origin", "http://karma.example"), ("x-forwarded-for", "192.0.2.1"));
     let json = ("content-type", "application/json");
-    let server = server();
+    let server = default_server();
+
     for (method, path, headers, is_allowed) in [
         ("POST", "/api/v2/silences", &[origin, proxy, json][..], true),
         ("DELETE", SILENCE, &[origin, proxy], true),
@@ -51,14 +54,18 @@ async fn a_dashboard_changes_silences_through_its_proxy_or_from_an_allowed_origi
         ("POST", "/api/v2/alerts", &[origin, proxy, json], false),
     ] {
         assert_eq!(
-            send(&server, method, path, headers).await.status != 403,
+            send_request(&server, method, path, headers).await.status != 403,
             is_allowed,
             "{method} {headers:?}"
         );
     }
-    assert_eq!(send(&server, "OPTIONS", SILENCE, &[origin]).await.header("access-control-allow-origin"), "");
+
+    assert_eq!(
+        send_request(&server, "OPTIONS", SILENCE, &[origin]).await.header("access-control-allow-origin"),
+        ""
+    );
     let cors_origin = Some(Regex::anchored("http://karma.example").unwrap());
     let server = server_with(Settings { cors_origin, ..Settings::default() }, Default::default());
-    let preflight = send(&server, "OPTIONS", SILENCE, &[origin]).await;
+    let preflight = send_request(&server, "OPTIONS", SILENCE, &[origin]).await;
     assert!(preflight.header("access-control-allow-methods").contains("DELETE"));
 }

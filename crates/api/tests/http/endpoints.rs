@@ -2,27 +2,27 @@
 
 use std::path::Path;
 
-use api::{ParameterLocation, ResponseMedia, endpoints, markdown};
+use api::{ParameterLocation, ResponseMedia, all_endpoints, render_markdown_table};
 use axum::body::Body;
 use http::Request;
 
-use crate::support::{Answer, Server, server_with};
+use crate::support::{Server, TestResponse, server_with};
 
-fn everything_on() -> Server {
+fn server_with_all_apis() -> Server {
     let settings = api::Settings { admin: true, lifecycle: true, ..api::Settings::default() };
     server_with(settings, Default::default())
 }
 
-/// Asks a path of the table with the examples of its parameters.
-async fn ask(server: &Server, endpoint: &api::Endpoint, method: &str) -> Answer {
+/// Requests an endpoint with the example values of its parameters.
+async fn request_with_examples(server: &Server, endpoint: &api::Endpoint, method: &str) -> TestResponse {
     let mut path = endpoint.path.replace("{*", "{");
     let mut query = Vec::new();
     for parameter in endpoint.parameters {
-        match parameter.place {
+        match parameter.location {
             ParameterLocation::Path => {
                 path = path.replace(&format!("{{{}}}", parameter.name), parameter.example)
             }
-            // Alone it is refused, as upstream does.
+            // As in Prometheus, `sort_dir` is rejected without `sort_by`.
             ParameterLocation::Query if parameter.name == "sort_dir" => {
                 query.push(format!("sort_dir={}", parameter.example))
             }
@@ -32,6 +32,7 @@ async fn ask(server: &Server, endpoint: &api::Endpoint, method: &str) -> Answer 
             }
         }
     }
+
     if path.ends_with("/read") {
         let empty = formats::snappy::compress(&[]).unwrap();
         return server.send(Request::post(path).body(Body::from(empty)).unwrap()).await;
@@ -51,68 +52,76 @@ async fn ask(server: &Server, endpoint: &api::Endpoint, method: &str) -> Answer 
         let empty = formats::snappy::compress(&[]).unwrap();
         return server.send(Request::post(path).body(Body::from(empty)).unwrap()).await;
     }
+
     let separator = if query.is_empty() { "" } else { "?" };
-    server.call(method, &format!("{path}{separator}{}", query.join("&"))).await
+    server.send_without_body(method, &format!("{path}{separator}{}", query.join("&"))).await
 }
 
 #[tokio::test]
-async fn every_path_answers_as_the_table_says() {
-    let server = everything_on();
-    let all = endpoints();
-    assert!(all.len() > 60, "{}", all.len());
-    for endpoint in &all {
+async fn every_endpoint_responds_as_declared() {
+    let server = server_with_all_apis();
+    let declared = all_endpoints();
+    assert!(declared.len() > 60, "{}", declared.len());
+    for endpoint in &declared {
         if endpoint.media == ResponseMedia::Events {
             continue;
         }
-        for (at, method) in endpoint.methods.iter().enumerate() {
-            let answer = ask(&server, endpoint, method).await;
-            let about = format!("{method} {}", endpoint.path);
-            let code = answer.status.as_u16();
+        for (index, method) in endpoint.methods.iter().enumerate() {
+            let response = request_with_examples(&server, endpoint, method).await;
+            let context = format!("{method} {}", endpoint.path);
+            let code = response.status.as_u16();
             let expected: &[u16] = match endpoint.media {
-                ResponseMedia::Page => &[200, 303],
+                ResponseMedia::Html => &[200, 303],
                 // There is no such query.
                 _ if endpoint.path.contains("active_queries/") => &[404],
-                // The second method of a path may be a change that is not there yet.
-                _ if at > 0 && endpoint.code == 200 => &[200, 501],
+                // A further method of an endpoint may be a change that this server does not
+                // implement.
+                _ if index > 0 && endpoint.code == 200 => &[200, 501],
                 ResponseMedia::Protobuf if endpoint.code == 501 => &[501, 400, 415],
                 _ => &[endpoint.code],
             };
-            assert!(expected.contains(&code), "{about}: {code} {:?}", String::from_utf8_lossy(&answer.body));
+            assert!(
+                expected.contains(&code),
+                "{context}: {code} {:?}",
+                String::from_utf8_lossy(&response.body)
+            );
             if code == 200
                 && let Some(media) = endpoint.media.as_str()
             {
-                let found = answer.header("content-type");
-                assert!(found.starts_with(media), "{about}: {found}");
+                let content_type = response.header("content-type");
+                assert!(content_type.starts_with(media), "{context}: {content_type}");
             }
         }
-        // Any other method is refused, and says which there are.
+
+        // Any other method is rejected with the list of allowed ones.
         for method in ["GET", "POST", "PUT", "DELETE", "PATCH", "TRACE", "BREW"] {
             if endpoint.methods.contains(&method) || endpoint.path.starts_with("/debug") {
                 continue;
             }
-            let answer = ask_plainly(&server, endpoint, method).await;
-            assert_eq!(answer.status, 405, "{method} {}", endpoint.path);
-            assert!(!answer.header("allow").is_empty(), "{method} {}", endpoint.path);
+            let response = request_without_parameters(&server, endpoint, method).await;
+            assert_eq!(response.status, 405, "{method} {}", endpoint.path);
+            assert!(!response.header("allow").is_empty(), "{method} {}", endpoint.path);
         }
     }
 }
 
-async fn ask_plainly(server: &Server, endpoint: &api::Endpoint, method: &str) -> Answer {
+async fn request_without_parameters(server: &Server, endpoint: &api::Endpoint, method: &str) -> TestResponse {
     let path = endpoint.path.replace("{name}", "job").replace(['{', '}', '*'], "");
-    server.call(method, &path).await
+    server.send_without_body(method, &path).await
 }
 
 #[tokio::test]
 async fn openapi_has_every_path_and_method() {
-    let server = everything_on();
-    let answer = server.get("/api/v1/openapi.yaml").await;
-    assert_eq!(answer.header("content-type"), "application/yaml; charset=utf-8");
-    let text = answer.text();
+    let server = server_with_all_apis();
+    let response = server.get("/api/v1/openapi.yaml").await;
+    assert_eq!(response.header("content-type"), "application/yaml; charset=utf-8");
+    let text = response.text();
     assert!(text.starts_with("openapi: 3.1.0\n"));
-    for endpoint in endpoints() {
+
+    for endpoint in all_endpoints() {
         let path = format!("\n  {}:\n", serde_json::json!(endpoint.path.replace("{*", "{")));
-        let at = text.find(&path).unwrap_or_else(|| panic!("{} is missing", endpoint.path));
-        let rest = &text[at + path.len()..];
+        let start = text.find(&path).unwrap_or_else(|| panic!("{} is missing", endpoint.path));
+        let rest = &text[start + path.len()..];
         let part = &rest[..rest.find("\n  \"/").unwrap_or(rest.len())];
         for method in endpoint.methods {
             assert!(part.contains(&format!("    {}:\n", method.to_ascii_lowercase())), "{path} {method}");
@@ -124,9 +133,9 @@ async fn openapi_has_every_path_and_method() {
 }
 
 #[test]
-fn the_documentation_has_the_table() {
+fn api_reference_contains_the_route_table() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/api.md");
     let text = std::fs::read_to_string(&file).unwrap();
-    let table = markdown(&endpoints());
+    let table = render_markdown_table(&all_endpoints());
     assert!(text.contains(&table), "docs/reference/api.md does not have this table; put it in:\n\n{table}");
 }

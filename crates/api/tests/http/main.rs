@@ -1,5 +1,5 @@
-//! The HTTP interface from outside: requests in, codes, headers and texts out, over series in memory and a sink that
-//! records. Each call goes through the whole router.
+//! Black-box tests of the HTTP interface: they send requests through the whole router, backed by
+//! in-memory series and a recording sink, and check status codes, headers and bodies.
 
 #![allow(clippy::unwrap_used, reason = "helpers of tests may panic like tests")]
 

@@ -10,12 +10,12 @@ use model::seam::{RejectReason, WriteReport};
 use model::{Failure, Histogram};
 use tower::ServiceExt as _;
 
-use super::support::{Answer, NOW, Server, server, server_with};
+use super::support::{NOW, Server, TestResponse, default_server, server_with};
 
 const PATH: &str = "/api/v1/otlp/v1/metrics";
 const JSON: &[(&str, &str)] = &[("content-type", "application/json")];
 
-async fn send(server: &Server, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> Answer {
+async fn post_body(server: &Server, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> TestResponse {
     let mut request = Request::post(path);
     for (name, value) in headers {
         request = request.header(*name, *value);
@@ -23,7 +23,7 @@ async fn send(server: &Server, path: &str, headers: &[(&str, &str)], body: Vec<u
     server.send(request.body(Body::from(body)).unwrap()).await
 }
 
-fn gauge(value: f64) -> Vec<u8> {
+fn gauge_request(value: f64) -> Vec<u8> {
     format!(
         r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{{"key":"service.name","value":{{"stringValue":"shop"}}}}]}},
             "scopeMetrics":[{{"metrics":[{{"name":"room.temp","gauge":{{"dataPoints":[
@@ -38,68 +38,74 @@ fn gzip(body: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-fn stored(server: &Server) -> Vec<String> {
+fn take_stored_samples(server: &Server) -> Vec<String> {
     let batches = std::mem::take(&mut *server.sink.batches.lock());
-    let floats = batches.iter().flat_map(RecordingSink::floats);
-    floats.map(|(labels, at, value)| format!("{labels:?} {value} {at}")).collect()
+    let floats = batches.iter().flat_map(RecordingSink::float_samples);
+    floats.map(|(labels, timestamp, value)| format!("{labels:?} {value} {timestamp}")).collect()
 }
 
-/// After whatever came before, a good request is stored.
-async fn still_takes(server: &Server) {
+/// Asserts that a valid request is still stored.
+async fn assert_valid_request_is_stored(server: &Server) {
     server.sink.batches.lock().clear();
-    let answer = send(server, PATH, JSON, gauge(1.0)).await;
-    assert_eq!((answer.status.as_u16(), answer.text()), (200, "{}"));
-    assert_eq!(stored(server), [format!("{{\"__name__\": \"room_temp\", \"job\": \"shop\"}} 1 {NOW}")]);
+    let response = post_body(server, PATH, JSON, gauge_request(1.0)).await;
+    assert_eq!((response.status.as_u16(), response.text()), (200, "{}"));
+    assert_eq!(
+        take_stored_samples(server),
+        [format!("{{\"__name__\": \"room_temp\", \"job\": \"shop\"}} 1 {NOW}")]
+    );
 }
 
 #[tokio::test]
-async fn both_codings_and_both_paths() {
-    let server = server();
-    still_takes(&server).await;
-    let packed = [JSON, &[("content-encoding", "gzip")]].concat();
-    let answer = send(&server, "/otlp/v1/metrics", &packed, gzip(&gauge(2.0))).await;
-    assert_eq!((answer.status.as_u16(), answer.header("content-type")), (200, "application/json"));
-    assert!(stored(&server)[0].contains(" 2 "));
+async fn json_and_protobuf_are_accepted_at_both_paths() {
+    let server = default_server();
+    assert_valid_request_is_stored(&server).await;
+    let gzip_headers = [JSON, &[("content-encoding", "gzip")]].concat();
+    let response = post_body(&server, "/otlp/v1/metrics", &gzip_headers, gzip(&gauge_request(2.0))).await;
+    assert_eq!((response.status.as_u16(), response.header("content-type")), (200, "application/json"));
+    assert!(take_stored_samples(&server)[0].contains(" 2 "));
+
     // resource_metrics { scope_metrics { metrics { name: "a" gauge { data_points { as_double: 0 } } } } }
     let binary = b"\x0a\x0c\x12\x0a\x12\x08\x0a\x01a\x2a\x03\x0a\x01\x40".to_vec();
-    let answer = send(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
-    assert_eq!(answer.status, 400, "a flag without a value: {}", answer.text());
+    let response = post_body(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
+    assert_eq!(response.status, 400, "a flag without a value: {}", response.text());
     let binary = b"\x0a\x0d\x12\x0b\x12\x09\x0a\x01a\x2a\x04\x0a\x02\x40\x00".to_vec();
-    let answer = send(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
-    assert!(answer.status == 200 && answer.text().contains("has no value"), "{}", answer.text());
+    let response = post_body(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
+    assert!(response.status == 200 && response.text().contains("has no value"), "{}", response.text());
     let binary = b"\x0a\x14\x12\x12\x12\x10\x0a\x01a\x2a\x0b\x0a\x09\x21\0\0\0\0\0\0\0\0".to_vec();
-    let answer = send(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
-    assert_eq!((answer.status.as_u16(), answer.body.len()), (200, 0));
-    assert_eq!(answer.header("content-type"), "application/x-protobuf");
-    assert_eq!(stored(&server), ["{\"__name__\": \"a\"} 0 0"]);
-    let empty = send(&server, PATH, JSON, b"{}".to_vec()).await;
+    let response = post_body(&server, PATH, &[("content-type", "application/x-protobuf")], binary).await;
+    assert_eq!((response.status.as_u16(), response.body.len()), (200, 0));
+    assert_eq!(response.header("content-type"), "application/x-protobuf");
+    assert_eq!(take_stored_samples(&server), ["{\"__name__\": \"a\"} 0 0"]);
+
+    let empty = post_body(&server, PATH, JSON, b"{}".to_vec()).await;
     assert_eq!((empty.status.as_u16(), empty.text()), (200, "{}"));
     assert!(server.sink.batches.lock().is_empty(), "nothing to write is not written");
     assert!(server.get("/metrics").await.text().contains("isobar_otlp_samples_total 3\n"));
 }
 
 #[tokio::test]
-async fn refusals_say_why() {
-    let server = server();
+async fn rejections_include_the_reason() {
+    let server = default_server();
     let check = async |headers: &[(&str, &str)], body: Vec<u8>, code: u16, text: &str| {
-        let answer = send(&server, PATH, headers, body).await;
-        assert_eq!(answer.status, code, "{headers:?}: {}", String::from_utf8_lossy(&answer.body));
-        let shown = String::from_utf8_lossy(&answer.body);
+        let response = post_body(&server, PATH, headers, body).await;
+        assert_eq!(response.status, code, "{headers:?}: {}", String::from_utf8_lossy(&response.body));
+        let shown = String::from_utf8_lossy(&response.body);
         assert!(shown.contains(text), "{headers:?}: {shown}");
     };
-    check(&[], gauge(1.0), 415, "Only application/x-protobuf and application/json").await;
-    check(&[("content-type", "text/plain")], gauge(1.0), 415, "unsupported content type").await;
+
+    check(&[], gauge_request(1.0), 415, "Only application/x-protobuf and application/json").await;
+    check(&[("content-type", "text/plain")], gauge_request(1.0), 415, "unsupported content type").await;
     check(
         &[JSON, &[("content-encoding", "zstd")]].concat(),
-        gauge(1.0),
+        gauge_request(1.0),
         415,
         "unsupported compression: zstd",
     )
     .await;
-    check(&[JSON, &[("content-encoding", "gzip")]].concat(), gauge(1.0), 400, "gzip: ").await;
+    check(&[JSON, &[("content-encoding", "gzip")]].concat(), gauge_request(1.0), 400, "gzip: ").await;
     check(
         &[JSON, &[("content-encoding", "gzip"), ("content-encoding", "gzip")]].concat(),
-        gauge(1.0),
+        gauge_request(1.0),
         415,
         "more than one",
     )
@@ -107,53 +113,55 @@ async fn refusals_say_why() {
     check(JSON, b"{\"resourceMetrics\":5}".to_vec(), 400, "\"code\":3").await;
     check(&[("content-type", "application/x-protobuf")], vec![0xff; 20], 400, "protobuf: ").await;
     check(JSON, vec![b' '; 33 << 20], 413, "33554432").await;
+
     let bomb = gzip(&vec![b' '; 40 << 20]);
     assert!(bomb.len() < 100_000);
     check(&[JSON, &[("content-encoding", "gzip")]].concat(), bomb.clone(), 413, "limit of 33554432").await;
-    // Also when its trailer declares less.
-    let mut liar = bomb;
-    let end = liar.len();
-    liar[end - 4..].copy_from_slice(&1000u32.to_le_bytes());
-    check(&[JSON, &[("content-encoding", "gzip")]].concat(), liar, 413, "limit of 33554432").await;
+    // The body is also rejected if its gzip trailer declares a smaller size.
+    let mut understated = bomb;
+    let end = understated.len();
+    understated[end - 4..].copy_from_slice(&1000u32.to_le_bytes());
+    check(&[JSON, &[("content-encoding", "gzip")]].concat(), understated, 413, "limit of 33554432").await;
+
     assert!(server.sink.batches.lock().is_empty());
-    still_takes(&server).await;
+    assert_valid_request_is_stored(&server).await;
     let text = server.get("/metrics").await.text().to_owned();
     assert!(text.contains("isobar_otlp_failures_total{reason=\"media_type\"} 4\n"), "{text}");
 }
 
 #[tokio::test]
-async fn what_was_not_stored_is_counted() {
-    let server = server();
+async fn rejected_points_are_reported_as_partial_success() {
+    let server = default_server();
     let unspecified = br#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
         {"name":"d","sum":{"aggregationTemporality":0,"dataPoints":[{"asInt":1},{"asInt":2}]}},
         {"name":"g","gauge":{"dataPoints":[{"asInt":1}]}}]}]}]}"#;
-    let answer = send(&server, PATH, JSON, unspecified.to_vec()).await;
-    assert_eq!(answer.status, 200);
-    let json = answer.json();
+    let response = post_body(&server, PATH, JSON, unspecified.to_vec()).await;
+    assert_eq!(response.status, 200);
+    let json = response.json();
     assert_eq!(json["partialSuccess"]["rejectedDataPoints"], "2");
     let message = json["partialSuccess"]["errorMessage"].as_str().unwrap();
     assert_eq!(
         message,
         "2 of 3 data points were not stored; metric \"d\": aggregation temporality is unspecified"
     );
-    assert_eq!(stored(&server).len(), 1);
+    assert_eq!(take_stored_samples(&server).len(), 1);
 
     let mut report = WriteReport::default();
     report.rejected.insert(RejectReason::OutOfOrder, 1);
     report.first_reasons.push("g at 0: too late".into());
-    *server.sink.answer.lock() = Some(Ok(report));
-    let answer = send(&server, PATH, JSON, gauge(1.0)).await;
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.json()["partialSuccess"]["rejectedDataPoints"], "1");
-    assert!(answer.text().contains("1 samples were not stored (1 out_of_order); g at 0: too late"));
+    *server.sink.result.lock() = Some(Ok(report));
+    let response = post_body(&server, PATH, JSON, gauge_request(1.0)).await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.json()["partialSuccess"]["rejectedDataPoints"], "1");
+    assert!(response.text().contains("1 samples were not stored (1 out_of_order); g at 0: too late"));
 
     let busy = Failure::unavailable("shard 3 has no leader", std::time::Duration::from_millis(1500));
-    *server.sink.answer.lock() = Some(Err(busy));
-    let answer = send(&server, PATH, JSON, gauge(1.0)).await;
-    assert_eq!((answer.status.as_u16(), answer.header("retry-after")), (503, "2"));
-    assert_eq!(answer.text(), r#"{"code":14,"message":"shard 3 has no leader"}"#);
-    *server.sink.answer.lock() = None;
-    still_takes(&server).await;
+    *server.sink.result.lock() = Some(Err(busy));
+    let response = post_body(&server, PATH, JSON, gauge_request(1.0)).await;
+    assert_eq!((response.status.as_u16(), response.header("retry-after")), (503, "2"));
+    assert_eq!(response.text(), r#"{"code":14,"message":"shard 3 has no leader"}"#);
+    *server.sink.result.lock() = None;
+    assert_valid_request_is_stored(&server).await;
 }
 
 #[tokio::test]
@@ -163,11 +171,12 @@ async fn histograms_and_tenants_reach_the_sink() {
         "aggregationTemporality":2,"dataPoints":[{"startTimeUnixNano":"1000000","timeUnixNano":"2000000","count":"3",
         "scale":2,"positive":{"offset":1,"bucketCounts":["3"]}}]}}]}]}]}"#;
     let headers = [JSON, &[("x-scope-orgid", "team-a")]].concat();
-    assert_eq!(send(&server, PATH, &headers, body.to_vec()).await.status, 200);
+    assert_eq!(post_body(&server, PATH, &headers, body.to_vec()).await.status, 200);
+
     let batch = server.sink.batches.lock().pop().unwrap();
     assert_eq!(batch.tenant.as_str(), "team-a");
-    let (at, histogram) = &batch.histograms[0];
-    let want = Histogram {
+    let (timestamp, histogram) = &batch.histograms[0];
+    let expected = Histogram {
         integer: true,
         schema: 2,
         zero_threshold: 1e-128,
@@ -176,21 +185,22 @@ async fn histograms_and_tenants_reach_the_sink() {
         positive_buckets: vec![3.0],
         ..Histogram::default()
     };
-    assert!(*at == 2 && histogram.same_bits(&want), "{histogram:?}");
+    assert!(*timestamp == 2 && histogram.is_bitwise_equal(&expected), "{histogram:?}");
+
     let bad = [JSON, &[("x-scope-orgid", "../x")]].concat();
-    assert_eq!(send(&server, PATH, &bad, gauge(1.0)).await.status, 400);
+    assert_eq!(post_body(&server, PATH, &bad, gauge_request(1.0)).await.status, 400);
 }
 
 #[tokio::test]
 async fn gzip_may_have_several_members() {
-    let server = server();
-    let body = [vec![b' '; 100_000], gauge(3.0)].concat();
+    let server = default_server();
+    let body = [vec![b' '; 100_000], gauge_request(3.0)].concat();
     let (first, last) = body.split_at(body.len() - 10);
     let headers = [JSON, &[("content-encoding", "gzip")]].concat();
     let response =
-        send(&server, "/v1/metrics", &headers, [gzip(first), gzip(last), gzip(b"")].concat()).await;
+        post_body(&server, "/v1/metrics", &headers, [gzip(first), gzip(last), gzip(b"")].concat()).await;
     assert_eq!((response.status.as_u16(), response.text()), (200, "{}"));
-    assert!(stored(&server)[0].contains(" 3 "));
+    assert!(take_stored_samples(&server)[0].contains(" 3 "));
 }
 
 #[tokio::test]
@@ -214,16 +224,18 @@ async fn grpc_has_its_status_in_trailers_and_ignores_the_route_prefix() {
         let text = |name| status.get(name).map_or("", |value| value.to_str().unwrap()).to_owned();
         (format!("{} {}", text("grpc-status"), text("grpc-message")), body.to_bytes().to_vec())
     };
+
     let gauge = b"\x0a\x14\x12\x12\x12\x10\x0a\x01a\x2a\x0b\x0a\x09\x21\0\0\0\0\0\0\0\0";
     for (flag, encoding, message) in
         [(0, "identity", gauge.to_vec()), (0, "gzip", gauge.to_vec()), (1, "gzip", gzip(gauge))]
     {
         assert_eq!(call(flag, encoding, &message).await, ("0 ".into(), vec![0; 5]));
-        assert_eq!(stored(&server), ["{\"__name__\": \"a\"} 0 0"]);
+        assert_eq!(take_stored_samples(&server), ["{\"__name__\": \"a\"} 0 0"]);
     }
+
     assert!(call(1, "identity", gauge).await.0.starts_with("3 gRPC: compression flag 1"));
     assert!(call(1, "zstd", gauge).await.0.starts_with("12 unsupported compression: zstd"));
     let busy = Failure::unavailable("100% büsy", std::time::Duration::from_secs(1));
-    *server.sink.answer.lock() = Some(Err(busy));
+    *server.sink.result.lock() = Some(Err(busy));
     assert_eq!(call(0, "", gauge).await, ("14 100%25 b%C3%BCsy".into(), Vec::new()));
 }

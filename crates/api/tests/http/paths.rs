@@ -1,13 +1,14 @@
-//! Paths that clients call and that are not there yet: never 404, never a false success.
+//! Tests of endpoints that clients call but that may lack data or an implementation: they never
+//! return 404 or a false success.
 
 use api::Settings;
 use model::{TenantId, TimeRange};
 
-use crate::support::{assert_refused, server, server_with};
+use crate::support::{assert_rejected, default_server, server_with};
 
 #[tokio::test]
-async fn reads_answer_empty_and_well_formed() {
-    let server = server();
+async fn reads_return_empty_well_formed_responses() {
+    let server = default_server();
     for (path, data) in [
         ("rules", r#"{"groups":[]}"#),
         ("alerts", r#"{"alerts":[]}"#),
@@ -18,11 +19,12 @@ async fn reads_answer_empty_and_well_formed() {
         ("status/walreplay", r#"{"min":0,"max":0,"current":0}"#),
         ("query_exemplars?query=up", "[]"),
     ] {
-        let found = server.data(&format!("/api/v1/{path}")).await;
-        assert_eq!(found, serde_json::from_str::<serde_json::Value>(data).unwrap(), "{path}");
+        let actual = server.get_data(&format!("/api/v1/{path}")).await;
+        assert_eq!(actual, serde_json::from_str::<serde_json::Value>(data).unwrap(), "{path}");
     }
-    let features = server.data("/api/v1/features").await;
-    for (category, name, on) in [
+
+    let features = server.get_data("/api/v1/features").await;
+    for (category, name, is_enabled) in [
         ("api", "remote_write_receiver", true),
         ("promql", "duration_expr", true),
         ("promql", "smoothed", true),
@@ -32,8 +34,9 @@ async fn reads_answer_empty_and_well_formed() {
         ("promql_operators", ">/", true),
         ("promql_operators", "limitk", false),
     ] {
-        assert_eq!(features[category][name], on, "{category} {name}");
+        assert_eq!(features[category][name], is_enabled, "{category} {name}");
     }
+
     for path in [
         "/api/v1/cardinality/label_names",
         "/api/v1/cardinality/label_values",
@@ -54,16 +57,16 @@ async fn reads_answer_empty_and_well_formed() {
 }
 
 #[tokio::test]
-async fn changes_answer_501() {
-    let server = server();
+async fn unimplemented_changes_return_501() {
+    let server = default_server();
     for (method, path) in [
         ("POST", "/api/v2/alerts"),
         ("POST", "/api/v2/silences"),
         ("POST", "/config/v1/rules/team"),
         ("DELETE", "/config/v1/rules/team/group"),
     ] {
-        let answer = server.call(method, path).await;
-        assert_refused(&answer, 501, "not_implemented", "is not implemented yet", path);
+        let response = server.send_without_body(method, path).await;
+        assert_rejected(&response, 501, "not_implemented", "is not implemented yet", path);
     }
     assert_eq!(server.get("/debug/pprof/trace?seconds=1").await.status, 501);
     let profile = server.get("/debug/pprof/profile?seconds=30").await;
@@ -72,23 +75,31 @@ async fn changes_answer_501() {
 }
 
 #[tokio::test]
-async fn the_admin_api_is_off_or_deletes_cleans_and_copies() {
-    let off = server();
+async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
+    let off = default_server();
     let on = server_with(Settings { admin: true, ..Settings::default() }, Default::default());
     for path in ["delete_series?match[]=up", "clean_tombstones", "snapshot"] {
         for method in ["POST", "PUT"] {
             let path = format!("/api/v1/admin/tsdb/{path}");
-            assert_refused(&off.call(method, &path).await, 500, "unavailable", "admin APIs disabled", &path);
+            assert_rejected(
+                &off.send_without_body(method, &path).await,
+                500,
+                "unavailable",
+                "admin APIs disabled",
+                &path,
+            );
         }
         let path = format!("/api/v1/admin/tsdb/{path}");
-        assert_refused(&on.get(&path).await, 405, "bad_data", "this path accepts only POST, PUT", &path);
+        assert_rejected(&on.get(&path).await, 405, "bad_data", "this path accepts only POST, PUT", &path);
     }
-    assert_eq!(on.call("POST", "/api/v1/admin/tsdb/clean_tombstones").await.status, 204);
+
+    assert_eq!(on.send_without_body("POST", "/api/v1/admin/tsdb/clean_tombstones").await.status, 204);
     let snapshot = "/api/v1/admin/tsdb/snapshot";
     let name = r#"{"status":"success","data":{"name":"20260102T030405Z-000000000000002a"}}"#;
-    assert_eq!(on.call("PUT", &format!("{snapshot}?skip_head=true")).await.text(), name);
-    let wrong = "invalid parameter \"skip_head\": unable to parse boolean";
-    assert_refused(&on.form(snapshot, "skip_head=si").await, 400, "bad_data", wrong, snapshot);
+    assert_eq!(on.send_without_body("PUT", &format!("{snapshot}?skip_head=true")).await.text(), name);
+    let message = "invalid parameter \"skip_head\": unable to parse boolean";
+    assert_rejected(&on.post_form(snapshot, "skip_head=si").await, 400, "bad_data", message, snapshot);
+
     let delete = "/api/v1/admin/tsdb/delete_series";
     for (query, text) in [
         ("", "no match[] parameter provided"),
@@ -96,10 +107,17 @@ async fn the_admin_api_is_off_or_deletes_cleans_and_copies() {
         ("?match[]=up&start=10&end=5", "end timestamp must not be before start timestamp"),
         ("?match[]=up%7B", "invalid parameter \"match[]\""),
     ] {
-        assert_refused(&on.call("POST", &format!("{delete}{query}")).await, 400, "bad_data", text, query);
+        assert_rejected(
+            &on.send_without_body("POST", &format!("{delete}{query}")).await,
+            400,
+            "bad_data",
+            text,
+            query,
+        );
     }
     assert!(on.deleted.lock().is_empty());
-    let done = on.form(delete, "match[]=up&match[]=down&start=1&end=2").await;
+
+    let done = on.post_form(delete, "match[]=up&match[]=down&start=1&end=2").await;
     assert_eq!((done.status.as_u16(), done.text()), (204, ""));
     let deleted = on.deleted.lock().clone();
     assert_eq!(deleted, [(TenantId::anonymous(), 2, TimeRange::closed(1_000, 2_000))]);
@@ -110,7 +128,7 @@ async fn doubled_and_trailing_slashes_redirect_to_the_clean_path() {
     let (route_prefix, external_path) = ("/inner".to_owned(), "/outer".to_owned());
     let prefixed =
         server_with(Settings { route_prefix, external_path, ..Settings::default() }, Default::default());
-    let plain = server();
+    let plain = default_server();
     for (server, method, path, location) in [
         (&plain, "GET", "//api/v1//query?query=a//b", "/api/v1/query?query=a//b"),
         (&plain, "POST", "/api/v1/write/", "/api/v1/write"),
@@ -120,7 +138,7 @@ async fn doubled_and_trailing_slashes_redirect_to_the_clean_path() {
         (&plain, "GET", "//other.example/graph", "/other.example/graph"),
         (&prefixed, "GET", "/inner//api/v1/labels/", "/outer/api/v1/labels"),
     ] {
-        let response = server.call(method, path).await;
+        let response = server.send_without_body(method, path).await;
         assert_eq!((response.status.as_u16(), response.header("location")), (307, location), "{path}");
     }
     assert_eq!(plain.get("/\\other.example/").await.status, 404);

@@ -6,9 +6,9 @@ use model::Labels;
 
 use api::Settings;
 
-use crate::support::{Answer, NOW, Server, labels, server, server_with};
+use crate::support::{NOW, Server, TestResponse, default_server, labels, server_with};
 
-fn varint(out: &mut Vec<u8>, mut value: u64) {
+fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
         value >>= 7;
@@ -16,31 +16,31 @@ fn varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
-fn field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
+fn put_field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     out.push(number << 3 | 2);
-    varint(out, bytes.len() as u64);
+    put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
 /// Start, end, and matchers of (kind, name, value).
 type Query<'a> = (i64, i64, &'a [(u8, &'a str, &'a str)]);
 
-/// A read request of one query for each of `queries`.
-fn request(queries: &[Query<'_>], accepted: &[u8]) -> Vec<u8> {
+/// Encodes a remote read request with `queries` and the `accepted` response types.
+fn encode_read_request(queries: &[Query<'_>], accepted: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     for (start, end, matchers) in queries {
         let mut query = Vec::new();
         for (number, value) in [(1u8, start), (2, end)] {
             query.push(number << 3);
-            varint(&mut query, *value as u64);
+            put_varint(&mut query, *value as u64);
         }
         for (kind, name, value) in *matchers {
             let mut matcher = vec![1 << 3, *kind];
-            field(&mut matcher, 2, name.as_bytes());
-            field(&mut matcher, 3, value.as_bytes());
-            field(&mut query, 3, &matcher);
+            put_field(&mut matcher, 2, name.as_bytes());
+            put_field(&mut matcher, 3, value.as_bytes());
+            put_field(&mut query, 3, &matcher);
         }
-        field(&mut out, 1, &query);
+        put_field(&mut out, 1, &query);
     }
     for kind in accepted {
         out.extend([2 << 3, *kind]);
@@ -48,14 +48,15 @@ fn request(queries: &[Query<'_>], accepted: &[u8]) -> Vec<u8> {
     out
 }
 
-async fn read(server: &Server, body: &[u8]) -> Answer {
-    let packed = formats::snappy::compress(body).unwrap();
-    server.send(Request::post("/api/v1/read").body(Body::from(packed)).unwrap()).await
+async fn send_read_request(server: &Server, body: &[u8]) -> TestResponse {
+    let compressed = formats::snappy::compress(body).unwrap();
+    server.send(Request::post("/api/v1/read").body(Body::from(compressed)).unwrap()).await
 }
 
-/// The fields of a message: (number, bytes of length-delimited ones or the varint).
-fn fields(mut bytes: &[u8]) -> Vec<(u64, Vec<u8>)> {
-    let take = |bytes: &mut &[u8]| {
+/// Decodes a protobuf message into its field numbers and values. A varint is returned as
+/// little-endian bytes.
+fn decode_fields(mut bytes: &[u8]) -> Vec<(u64, Vec<u8>)> {
+    let read_varint = |bytes: &mut &[u8]| {
         let mut value = 0u64;
         for shift in (0..).step_by(7) {
             let (first, rest) = bytes.split_first().unwrap();
@@ -67,17 +68,18 @@ fn fields(mut bytes: &[u8]) -> Vec<(u64, Vec<u8>)> {
         }
         value
     };
+
     let mut out = Vec::new();
     while !bytes.is_empty() {
-        let key = take(&mut bytes);
+        let key = read_varint(&mut bytes);
         match key & 7 {
-            0 => out.push((key >> 3, take(&mut bytes).to_le_bytes().to_vec())),
+            0 => out.push((key >> 3, read_varint(&mut bytes).to_le_bytes().to_vec())),
             1 => {
                 out.push((key >> 3, bytes[..8].to_vec()));
                 bytes = &bytes[8..];
             }
             2 => {
-                let length = take(&mut bytes) as usize;
+                let length = read_varint(&mut bytes) as usize;
                 out.push((key >> 3, bytes[..length].to_vec()));
                 bytes = &bytes[length..];
             }
@@ -87,21 +89,21 @@ fn fields(mut bytes: &[u8]) -> Vec<(u64, Vec<u8>)> {
     out
 }
 
-/// The label pairs of a time series or a chunked series, as `name=value` joined.
-fn names(series: &[(u64, Vec<u8>)]) -> String {
+/// Formats the labels of a time series or a chunked series as comma-separated `name=value` pairs.
+fn format_labels(series: &[(u64, Vec<u8>)]) -> String {
     let pair = |bytes: &[u8]| {
-        let parts = fields(bytes);
+        let parts = decode_fields(bytes);
         format!("{}={}", String::from_utf8_lossy(&parts[0].1), String::from_utf8_lossy(&parts[1].1))
     };
     series.iter().filter(|(n, _)| *n == 1).map(|(_, b)| pair(b)).collect::<Vec<_>>().join(",")
 }
 
 #[tokio::test]
-async fn samples_of_each_query_with_external_labels() {
-    let server = server();
-    *server.external.lock() = labels(&[("region", "eu"), ("job", "never seen")]);
+async fn each_query_returns_samples_with_external_labels() {
+    let server = default_server();
+    *server.external_labels.lock() = labels(&[("region", "eu"), ("job", "never seen")]);
     let minute = (NOW - 60_000, NOW);
-    let body = request(
+    let body = encode_read_request(
         &[
             (minute.0, minute.1, &[(0, "__name__", "up"), (2, "instance", "a.*|b.*")]),
             (minute.0, minute.1, &[(0, "__name__", "nothing")]),
@@ -110,32 +112,36 @@ async fn samples_of_each_query_with_external_labels() {
         ],
         &[],
     );
-    let answer = read(&server, &body).await;
-    assert_eq!(answer.status, 200, "{:?}", String::from_utf8_lossy(&answer.body));
+
+    let response = send_read_request(&server, &body).await;
+    assert_eq!(response.status, 200, "{:?}", String::from_utf8_lossy(&response.body));
     assert_eq!(
-        (answer.header("content-type"), answer.header("content-encoding")),
+        (response.header("content-type"), response.header("content-encoding")),
         ("application/x-protobuf", "snappy")
     );
-    let plain = formats::snappy::decompress(&answer.body, 1 << 20).unwrap();
-    let results: Vec<Vec<(u64, Vec<u8>)>> = fields(&plain).iter().map(|(_, b)| fields(b)).collect();
+
+    let plain = formats::snappy::decompress(&response.body, 1 << 20).unwrap();
+    let results: Vec<Vec<(u64, Vec<u8>)>> =
+        decode_fields(&plain).iter().map(|(_, b)| decode_fields(b)).collect();
     assert_eq!(results.iter().map(Vec::len).collect::<Vec<_>>(), [2, 0, 0, 1]);
-    let first = fields(&results[0][0].1);
-    assert_eq!(names(&first), "__name__=up,instance=a:1,job=x,region=eu");
+    let first = decode_fields(&results[0][0].1);
+    assert_eq!(format_labels(&first), "__name__=up,instance=a:1,job=x,region=eu");
     assert_eq!(first.iter().filter(|(n, _)| *n == 2).count(), 5, "both ends are included");
-    let latency = fields(&results[3][0].1);
-    assert_eq!(names(&latency), "__name__=latency,job=x,region=eu");
+    let latency = decode_fields(&results[3][0].1);
+    assert_eq!(format_labels(&latency), "__name__=latency,job=x,region=eu");
     assert_eq!(latency.iter().filter(|(n, _)| *n == 4).count(), 2, "histograms");
 }
 
 #[tokio::test]
 async fn external_labels_match_as_if_series_had_them() {
-    let server = server();
-    *server.external.lock() = labels(&[("region", "eu")]);
+    let server = default_server();
+    *server.external_labels.lock() = labels(&[("region", "eu")]);
     let (ups, late) = (
         ["__name__=up,instance=a:1,job=x,region=eu", "__name__=up,instance=b:1,job=x,region=eu"],
         "__name__=late,region=own",
     );
     let all = [late, ups[0], ups[1]];
+
     for (operator, value, expected) in [
         (0, "eu", &ups[..]),
         (0, "own", &[late]),
@@ -148,72 +154,87 @@ async fn external_labels_match_as_if_series_had_them() {
         (3, "|x", &all),
     ] {
         let series: &[(u8, &str, &str)] = &[(2, "__name__", "up|late"), (operator, "region", value)];
-        let answer = read(&server, &request(&[(NOW - 60_000, NOW, series)], &[])).await;
-        let plain = formats::snappy::decompress(&answer.body, 1 << 20).unwrap();
-        let found: Vec<String> =
-            fields(&fields(&plain)[0].1).iter().map(|(_, one)| names(&fields(one))).collect();
-        assert_eq!(found, expected, "operator {operator} {value:?}");
+        let response =
+            send_read_request(&server, &encode_read_request(&[(NOW - 60_000, NOW, series)], &[])).await;
+        let plain = formats::snappy::decompress(&response.body, 1 << 20).unwrap();
+        let actual: Vec<String> = decode_fields(&decode_fields(&plain)[0].1)
+            .iter()
+            .map(|(_, encoded)| format_labels(&decode_fields(encoded)))
+            .collect();
+        assert_eq!(actual, expected, "operator {operator} {value:?}");
     }
-    // No other matcher: everything that is not another region's.
-    let answer = read(&server, &request(&[(NOW - 60_000, NOW, &[(0, "region", "eu")])], &[])).await;
-    let plain = formats::snappy::decompress(&answer.body, 1 << 20).unwrap();
-    assert!(fields(&fields(&plain)[0].1).len() > 3);
+
+    // With only a matcher on the external label, all series match except those with another region.
+    let response =
+        send_read_request(&server, &encode_read_request(&[(NOW - 60_000, NOW, &[(0, "region", "eu")])], &[]))
+            .await;
+    let plain = formats::snappy::decompress(&response.body, 1 << 20).unwrap();
+    assert!(decode_fields(&decode_fields(&plain)[0].1).len() > 3);
 }
 
 #[tokio::test]
-async fn streamed_chunks_in_order_of_labels() {
-    let server = server();
-    let body = request(&[(0, NOW, &[(2, "__name__", "up|latency")])], &[1, 0]);
-    let packed = formats::snappy::compress(&body).unwrap();
-    let ask =
-        Request::post("/api/v1/read").header("accept-encoding", "gzip").body(Body::from(packed)).unwrap();
-    let answer = server.send(ask).await;
-    assert_eq!(answer.status, 200);
+async fn streamed_chunks_are_sorted_by_labels() {
+    let server = default_server();
+    let body = encode_read_request(&[(0, NOW, &[(2, "__name__", "up|latency")])], &[1, 0]);
+    let compressed = formats::snappy::compress(&body).unwrap();
+    let http_request =
+        Request::post("/api/v1/read").header("accept-encoding", "gzip").body(Body::from(compressed)).unwrap();
+    let response = server.send(http_request).await;
+    assert_eq!(response.status, 200);
     assert_eq!(
-        answer.header("content-type"),
+        response.header("content-type"),
         "application/x-streamed-protobuf; proto=prometheus.ChunkedReadResponse"
     );
-    assert_eq!(answer.header("content-encoding"), "", "a stream goes out as it is");
-    let mut rest = answer.body.as_slice();
-    let mut found = Vec::new();
+    assert_eq!(response.header("content-encoding"), "", "a stream is not compressed");
+
+    let mut rest = response.body.as_slice();
+    let mut actual = Vec::new();
     while !rest.is_empty() {
         let end = rest.iter().position(|b| b & 0x80 == 0).unwrap();
         let length = rest[..=end].iter().rev().fold(0usize, |sum, b| sum << 7 | usize::from(b & 0x7f));
         let start = end + 5;
-        for (number, series) in fields(&rest[start..start + length]) {
+        for (number, series) in decode_fields(&rest[start..start + length]) {
             assert_eq!(number, 1);
-            let series = fields(&series);
+            let series = decode_fields(&series);
             let kinds: Vec<u8> =
-                series.iter().filter(|(n, _)| *n == 2).map(|(_, c)| fields(c)[2].1[0]).collect();
-            found.push((names(&series), kinds));
+                series.iter().filter(|(n, _)| *n == 2).map(|(_, c)| decode_fields(c)[2].1[0]).collect();
+            actual.push((format_labels(&series), kinds));
         }
         rest = &rest[start + length..];
     }
+
     let expected = [
         ("__name__=latency,job=x".to_owned(), vec![2]),
         ("__name__=up,instance=a:1,job=x".to_owned(), vec![1, 1, 1]),
         ("__name__=up,instance=b:1,job=x".to_owned(), vec![1, 1, 1]),
     ];
-    assert_eq!(found, expected);
+    assert_eq!(actual, expected);
 }
 
 #[tokio::test]
-async fn bad_reads_are_refused_in_plain_text_and_cost_nothing() {
+async fn invalid_reads_are_rejected_in_plain_text_and_later_reads_work() {
     let server = server_with(Settings { max_read_samples: 10, ..Settings::default() }, Default::default());
     let up: &[(u8, &str, &str)] = &[(0, "__name__", "up")];
     let many = vec![(0, 0, &[] as &[(u8, &str, &str)]); 101];
     for (body, text) in [
-        (request(&[(0, NOW, up)], &[]), "exceeded sample limit (10, --storage.remote.read-sample-limit)"),
-        (request(&[(0, NOW, up)], &[9]), "server does not support any of the requested response types: [9]"),
-        (request(&[(0, NOW, &[(2, "a", "(")])], &[]), "matcher of label \"a\""),
-        (request(&many, &[]), "queries of a read request: 101 is over the limit of 100"),
+        (
+            encode_read_request(&[(0, NOW, up)], &[]),
+            "exceeded sample limit (10, --storage.remote.read-sample-limit)",
+        ),
+        (
+            encode_read_request(&[(0, NOW, up)], &[9]),
+            "server does not support any of the requested response types: [9]",
+        ),
+        (encode_read_request(&[(0, NOW, &[(2, "a", "(")])], &[]), "matcher of label \"a\""),
+        (encode_read_request(&many, &[]), "queries of a read request: 101 is over the limit of 100"),
         (vec![0x0a, 0xff], "protobuf: "),
     ] {
-        let answer = read(&server, &body).await;
-        assert_eq!(answer.status, 400, "{text}");
-        assert!(answer.text().contains(text), "{}", answer.text());
-        assert!(answer.header("content-type").starts_with("text/plain"));
+        let response = send_read_request(&server, &body).await;
+        assert_eq!(response.status, 400, "{text}");
+        assert!(response.text().contains(text), "{}", response.text());
+        assert!(response.header("content-type").starts_with("text/plain"));
     }
+
     let raw = async |body: &[u8]| {
         server.send(Request::post("/api/v1/read").body(Body::from(body.to_vec())).unwrap()).await
     };
@@ -222,22 +243,23 @@ async fn bad_reads_are_refused_in_plain_text_and_cost_nothing() {
     assert_eq!(raw(&[0xff, 0xff, 0xff, 0xff, 0x0f]).await.status, 413);
     assert_eq!(raw(&vec![0; 5 << 20]).await.status, 413);
     assert_eq!(server.get("/api/v1/read").await.status, 405);
-    let good = read(&server, &request(&[(NOW - 15_000, NOW, up)], &[])).await;
+
+    let good = send_read_request(&server, &encode_read_request(&[(NOW - 15_000, NOW, up)], &[])).await;
     assert_eq!(good.status, 200);
     let plain = formats::snappy::decompress(&good.body, 1 << 20).unwrap();
-    assert_eq!(fields(&fields(&plain)[0].1).len(), 2);
+    assert_eq!(decode_fields(&decode_fields(&plain)[0].1).len(), 2);
 }
 
-async fn federate(server: &Server, query: &str, accept: &str) -> Answer {
+async fn get_federate(server: &Server, query: &str, accept: &str) -> TestResponse {
     let request = Request::get(format!("/federate?{query}")).header("accept", accept);
     server.send(request.body(Body::empty()).unwrap()).await
 }
 
 #[tokio::test]
-async fn federation_gives_the_newest_samples_sorted_with_external_labels() {
-    let server = server();
+async fn federation_returns_sorted_latest_samples_with_external_labels() {
+    let server = default_server();
     let selectors = "match[]=up&match[]=%7B__name__%3D~%22up|late|gone|latency|sizes%22%7D";
-    let plain = federate(&server, selectors, "").await;
+    let plain = get_federate(&server, selectors, "").await;
     assert_eq!(plain.status, 200);
     assert_eq!(
         plain.header("content-type"),
@@ -253,24 +275,27 @@ async fn federation_gives_the_newest_samples_sorted_with_external_labels() {
     );
     assert_eq!(plain.text(), expected);
 
-    *server.external.lock() = labels(&[("region", "eu"), ("instance", "me")]);
-    let up = federate(&server, "match[]=up%7Binstance%3D%22a:1%22%7D", "").await;
+    *server.external_labels.lock() = labels(&[("region", "eu"), ("instance", "me")]);
+    let up = get_federate(&server, "match[]=up%7Binstance%3D%22a:1%22%7D", "").await;
     assert_eq!(
         up.text(),
         format!("# TYPE up untyped\nup{{instance=\"a:1\",job=\"x\",region=\"eu\"}} 1 {now}\n")
     );
-    *server.external.lock() = Labels::empty();
+
+    *server.external_labels.lock() = Labels::empty();
     let protobuf = "application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited;q=0.9,text/plain;q=0.1";
-    let native = federate(&server, "match[]=latency", protobuf).await;
+    let native = get_federate(&server, "match[]=latency", protobuf).await;
     assert!(native.header("content-type").starts_with("application/vnd.google.protobuf"));
-    let family = fields(&native.body[1..]);
+    let family = decode_fields(&native.body[1..]);
     assert_eq!(family[0].1, b"latency");
-    assert_eq!(federate(&server, "match[]=latency", "").await.text(), "");
-    let none = federate(&server, "", "").await;
+    assert_eq!(get_federate(&server, "match[]=latency", "").await.text(), "");
+
+    let none = get_federate(&server, "", "").await;
     assert_eq!((none.status.as_u16(), none.text()), (200, ""));
-    let bad = federate(&server, "match[]=up%7B", "").await;
+    let bad = get_federate(&server, "match[]=up%7B", "").await;
     assert_eq!(bad.status, 400);
     assert!(bad.text().contains("parse error"), "{}", bad.text());
-    let open = federate(&server, "match[]=late", "application/openmetrics-text;version=1.0.0").await;
-    assert!(open.text().ends_with("# EOF\n"), "{}", open.text());
+    let openmetrics =
+        get_federate(&server, "match[]=late", "application/openmetrics-text;version=1.0.0").await;
+    assert!(openmetrics.text().ends_with("# EOF\n"), "{}", openmetrics.text());
 }

@@ -12,27 +12,38 @@ use model::TenantId;
 use model::seam::{RejectReason, WriteReport};
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Server, server, server_with};
-use crate::write::{field, packed};
+use crate::support::{Server, TestResponse, default_server, server_with};
+use crate::write::{encode_field, snappy_compress};
 
 const WRITE: &str = "/api/v1/write";
 const OTLP: &str = "/api/v1/otlp/v1/metrics";
 const LIST: &str = "/api/v1/status/rejections";
 const JSON: (&str, &str) = ("content-type", "application/json");
 
-async fn call(server: &Server, method: &str, path: &str, headers: &[(&str, &str)], body: Body) -> Answer {
+async fn send_request(
+    server: &Server,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: Body,
+) -> TestResponse {
     let request = Request::builder().method(method).uri(path);
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     server.send(request.body(body).unwrap()).await
 }
 
-async fn post(server: &Server, path: &str, headers: &[(&str, &str)], body: impl Into<Body>) -> u16 {
-    call(server, "POST", path, headers, body.into()).await.status.as_u16()
+async fn post_for_status(
+    server: &Server,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: impl Into<Body>,
+) -> u16 {
+    send_request(server, "POST", path, headers, body.into()).await.status.as_u16()
 }
 
-/// These fields of each entry, sorted.
-async fn listed(server: &Server, path: &str, headers: &[(&str, &str)], fields: &[&str]) -> Value {
-    let list = call(server, "GET", path, headers, Body::empty()).await.json();
+/// Returns the given `fields` of each listed rejection, sorted.
+async fn listed_rejections(server: &Server, path: &str, headers: &[(&str, &str)], fields: &[&str]) -> Value {
+    let list = send_request(server, "GET", path, headers, Body::empty()).await.json();
     let entries = list["data"].as_array().unwrap().iter();
     let mut rows: Vec<Value> =
         entries.map(|entry| fields.iter().map(|name| entry[name].clone()).collect()).collect();
@@ -50,20 +61,30 @@ async fn assert_counted(server: &Server, remote_write: u64, otlp: u64) {
 
 #[tokio::test]
 async fn every_kind_of_rejection_is_listed_and_counted() {
-    let server = server();
+    let server = default_server();
     assert_counted(&server, 0, 0).await;
     let report = WriteReport {
         rejected: [(RejectReason::TooOld, 2), (RejectReason::OutOfOrder, 1)].into(),
         examples: [(RejectReason::TooOld, "old".into()), (RejectReason::OutOfOrder, "late".into())].into(),
         ..WriteReport::default()
     };
-    *server.sink.answer.lock() = Some(Ok(report));
+    *server.sink.result.lock() = Some(Ok(report));
+
     let sender = [("user-agent", "vmagent"), ("x-forwarded-for", "192.0.2.1")];
     for _ in 0..2 {
-        assert_eq!(post(&server, WRITE, &sender, packed(&field(1, &field(2, b"")))).await, 400);
+        assert_eq!(
+            post_for_status(
+                &server,
+                WRITE,
+                &sender,
+                snappy_compress(&encode_field(1, &encode_field(2, b"")))
+            )
+            .await,
+            400
+        );
     }
     assert_eq!(
-        listed(
+        listed_rejections(
             &server,
             LIST,
             &[],
@@ -76,16 +97,16 @@ async fn every_kind_of_rejection_is_listed_and_counted() {
         ])
     );
 
-    assert_eq!(post(&server, WRITE, &[], "not snappy").await, 400);
-    assert_eq!(post(&server, WRITE, &[], vec![0xff, 0xff, 0xff, 0x7f]).await, 413);
-    assert_eq!(post(&server, WRITE, &[JSON], "").await, 415);
-    assert_eq!(post(&server, OTLP, &[], "").await, 415);
+    assert_eq!(post_for_status(&server, WRITE, &[], "not snappy").await, 400);
+    assert_eq!(post_for_status(&server, WRITE, &[], vec![0xff, 0xff, 0xff, 0x7f]).await, 413);
+    assert_eq!(post_for_status(&server, WRITE, &[JSON], "").await, 415);
+    assert_eq!(post_for_status(&server, OTLP, &[], "").await, 415);
     let points = r#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
         {"name":"a","sum":{"aggregationTemporality":0,"dataPoints":[{"asInt":1},{"asInt":2}]}},
         {"name":"b","gauge":{"dataPoints":[{"asDouble":null}]}}]}]}]}"#;
-    assert_eq!(post(&server, OTLP, &[JSON], points).await, 200);
+    assert_eq!(post_for_status(&server, OTLP, &[JSON], points).await, 200);
     assert_eq!(
-        listed(&server, LIST, &[], &["protocol", "reason", "samples"]).await,
+        listed_rejections(&server, LIST, &[], &["protocol", "reason", "samples"]).await,
         json!([
             ["otlp", "media_type", 0],
             ["otlp", "no_value", 1],
@@ -108,6 +129,7 @@ async fn a_user_sees_the_rejections_of_their_tenants_only() {
     server
         .web
         .store(Arc::new(Web::new(WebSettings { users, user_tenants, ..WebSettings::default() }).unwrap()));
+
     let basic = |user| {
         format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(format!("{user}:secret")))
     };
@@ -115,7 +137,7 @@ async fn a_user_sees_the_rejections_of_their_tenants_only() {
     let (alice, admin) = (("authorization", &*alice), ("authorization", &*admin));
     let (a, b) = (("x-scope-orgid", "a"), ("x-scope-orgid", "b"));
     for (headers, status) in [(&[alice][..], 400), (&[admin, b], 400), (&[alice, b], 403), (&[a], 401)] {
-        assert_eq!(post(&server, WRITE, headers, "not snappy").await, status);
+        assert_eq!(post_for_status(&server, WRITE, headers, "not snappy").await, status);
     }
 
     let all = &format!("{LIST}?all_tenants=true");
@@ -126,43 +148,53 @@ async fn a_user_sees_the_rejections_of_their_tenants_only() {
         (all, &[admin, b], json!([["b", "admin"]])),
         (all, &[admin], json!([["", ""], ["", "alice"], ["a", "alice"], ["b", "admin"]])),
     ] {
-        assert_eq!(listed(&server, path, headers, &["tenant", "user"]).await, expected, "{path} {headers:?}");
+        assert_eq!(
+            listed_rejections(&server, path, headers, &["tenant", "user"]).await,
+            expected,
+            "{path} {headers:?}"
+        );
     }
-    assert_eq!(call(&server, "GET", all, &[alice, b], Body::empty()).await.status, 403);
+    assert_eq!(send_request(&server, "GET", all, &[alice, b], Body::empty()).await.status, 403);
 }
 
 #[tokio::test]
-async fn a_body_that_breaks_off_and_the_rate_limit_ask_for_a_retry() {
-    let server = server();
+async fn aborted_body_and_rate_limit_are_retryable() {
+    let server = default_server();
     let rate_limit = Some((Duration::from_secs(3_600), 2));
     server.web.store(Arc::new(Web::new(WebSettings { rate_limit, ..WebSettings::default() }).unwrap()));
-    for words in ["error reading request body", "rate_limit"] {
+
+    for message in ["error reading request body", "rate_limit"] {
         for (path, headers) in [(WRITE, &[][..]), (OTLP, &[JSON])] {
             let broken = futures::stream::iter([Err::<Vec<u8>, _>(std::io::Error::other("reset"))]);
-            let response = call(&server, "POST", path, headers, Body::from_stream(broken)).await;
+            let response = send_request(&server, "POST", path, headers, Body::from_stream(broken)).await;
             assert_eq!((response.status.as_u16(), response.header("retry-after")), (503, "1"), "{path}");
-            assert!(response.text().contains(words), "{}", response.text());
+            assert!(response.text().contains(message), "{}", response.text());
         }
     }
+
     server.web.store(Arc::new(Web::new(WebSettings::default()).unwrap()));
-    assert_eq!(listed(&server, LIST, &[], &["reason"]).await, Value::from(vec![json!(["unavailable"]); 4]));
+    assert_eq!(
+        listed_rejections(&server, LIST, &[], &["reason"]).await,
+        Value::from(vec![json!(["unavailable"]); 4])
+    );
     assert_counted(&server, 0, 0).await;
 }
 
 #[tokio::test]
-async fn a_request_that_is_too_large_is_told_the_flag() {
+async fn oversized_request_error_names_the_flag() {
     let write_limits = formats::RequestLimits { max_bytes: 1_000 };
     let server = server_with(Settings { write_limits, ..Settings::default() }, Default::default());
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
     std::io::Write::write_all(&mut gzip, &[b' '; 1_001]).unwrap();
+
     for (path, headers, body) in [
         (WRITE, &[][..], vec![0; 1_001]),
-        (WRITE, &[], packed(&[0; 1_001])),
-        (WRITE, &[], packed(&field(1, &field(4, b"").repeat(400)))),
+        (WRITE, &[], snappy_compress(&[0; 1_001])),
+        (WRITE, &[], snappy_compress(&encode_field(1, &encode_field(4, b"").repeat(400)))),
         (OTLP, &[JSON], vec![b' '; 1_001]),
         (OTLP, &[JSON, ("content-encoding", "gzip")], gzip.finish().unwrap()),
     ] {
-        let response = call(&server, "POST", path, headers, body.into()).await;
+        let response = send_request(&server, "POST", path, headers, body.into()).await;
         assert_eq!(response.status, 413, "{}", response.text());
         assert!(response.text().contains("--web.max-write-request-size"), "{}", response.text());
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use api::web::{Web, WebSettings, WebSource};
 use api::{
     ApiMetrics, ApiState, BuildInfo, Notifications, Readiness, ReadyState, RuntimeInfo, Settings,
-    WritePermits, router,
+    WritePermits, build_router,
 };
 use arc_swap::ArcSwap;
 use axum::Router;
@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tower::ServiceExt;
 
-/// "Now" of all tests, ms.
+/// The current time of the manual clock in all tests, in ms.
 pub(crate) const NOW: i64 = 1_700_000_000_000;
 
 pub(crate) fn labels(pairs: &[(&str, &str)]) -> Labels {
@@ -50,16 +50,22 @@ pub(crate) fn histogram(count: u32) -> Histogram {
     }
 }
 
-/// Two shards of series: `up` of two instances, `requests_total`, each sampled every 15 s of the last hour.
-fn shards() -> Vec<Arc<MemorySource>> {
+/// Builds two shards with `up` of two instances and `requests_total`, each sampled every 15 s over
+/// the last hour.
+fn build_test_shards() -> Vec<Arc<MemorySource>> {
     let mut first = MemorySource::new();
     let mut second = MemorySource::new();
     for step in 0..=240i64 {
-        let at = NOW - 3_600_000 + step * 15_000;
-        first.push(&labels(&[("__name__", "up"), ("instance", "a:1"), ("job", "x")]), at, 1.0);
-        second.push(&labels(&[("__name__", "up"), ("instance", "b:1"), ("job", "x")]), at, 0.0);
-        first.push(&labels(&[("__name__", "requests_total"), ("http.status", "200")]), at, step as f64);
+        let timestamp = NOW - 3_600_000 + step * 15_000;
+        first.push(&labels(&[("__name__", "up"), ("instance", "a:1"), ("job", "x")]), timestamp, 1.0);
+        second.push(&labels(&[("__name__", "up"), ("instance", "b:1"), ("job", "x")]), timestamp, 0.0);
+        first.push(
+            &labels(&[("__name__", "requests_total"), ("http.status", "200")]),
+            timestamp,
+            step as f64,
+        );
     }
+
     // A native histogram, one with custom buckets, a stale series, one whose newest sample is a minute old.
     let latency = labels(&[("__name__", "latency"), ("job", "x")]);
     first.push_histogram(&latency, NOW - 30_000, Arc::new(histogram(3)));
@@ -74,6 +80,7 @@ fn shards() -> Vec<Arc<MemorySource>> {
     second.push(&gone, NOW - 30_000, 1.0);
     second.push(&gone, NOW - 15_000, model::stale_nan());
     second.push(&labels(&[("__name__", "late"), ("region", "own")]), NOW - 60_000, 2.5);
+
     first.push_metadata(MetricMetadata {
         family: "requests_total".into(),
         kind: MetricKind::Counter,
@@ -85,7 +92,7 @@ fn shards() -> Vec<Arc<MemorySource>> {
 
 pub(crate) struct Reader {
     shards: Vec<Arc<MemorySource>>,
-    pub(crate) down: AtomicBool,
+    pub(crate) is_down: AtomicBool,
 }
 
 impl ShardReader for Reader {
@@ -98,7 +105,7 @@ impl ShardReader for Reader {
         shard: ShardId,
         _: ReadLevel,
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
-        let down = self.down.load(Ordering::Relaxed) && shard.0 == 1;
+        let down = self.is_down.load(Ordering::Relaxed) && shard.0 == 1;
         let source = Arc::clone(&self.shards[shard.0 as usize]);
         Box::pin(async move {
             if down {
@@ -108,16 +115,16 @@ impl ShardReader for Reader {
         })
     }
 
-    fn overlapping(&self, _: TimeRange) -> bool {
+    fn shards_may_overlap(&self, _: TimeRange) -> bool {
         false
     }
 }
 
-/// A sink that keeps batches and answers as told.
+/// A sink that records batches and returns a configurable result.
 #[derive(Default)]
 pub(crate) struct Sink {
     pub(crate) batches: Mutex<Vec<WriteBatch>>,
-    pub(crate) answer: Mutex<Option<Result<WriteReport, Failure>>>,
+    pub(crate) result: Mutex<Option<Result<WriteReport, Failure>>>,
     /// Writes wait until this lock is free.
     pub(crate) gate: tokio::sync::Mutex<()>,
 }
@@ -128,10 +135,10 @@ impl SampleSink for Sink {
         report.written.samples = batch.samples.len() as u64;
         assert!(!batch.samples.iter().any(|s| s.value == 666.0), "a sink that panics on this value");
         self.batches.lock().push(batch);
-        let answer = self.answer.lock().clone().unwrap_or(Ok(report));
+        let result = self.result.lock().clone().unwrap_or(Ok(report));
         Box::pin(async move {
             drop(self.gate.lock().await);
-            answer
+            result
         })
     }
 }
@@ -139,8 +146,8 @@ impl SampleSink for Sink {
 struct Targets;
 
 impl TargetsView for Targets {
-    fn active(&self) -> Vec<TargetStatus> {
-        let one = |pool: &str, health: &'static str, error: &str, last: i64| TargetStatus {
+    fn active_targets(&self) -> Vec<TargetStatus> {
+        let target = |pool: &str, health: &'static str, error: &str, last: i64| TargetStatus {
             discovered_labels: labels(&[("__address__", "a:1")]),
             labels: labels(&[("instance", "a:1"), ("job", pool)]),
             scrape_pool: pool.into(),
@@ -155,23 +162,23 @@ impl TargetsView for Targets {
             last_warning: if pool == "y" { "2 series too long".into() } else { String::new() },
             ..TargetStatus::default()
         };
-        vec![one("x", "up", "", NOW), one("y", "unknown", "", 0)]
+        vec![target("x", "up", "", NOW), target("y", "unknown", "", 0)]
     }
 
-    fn dropped(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>) {
-        let one = TargetStatus {
+    fn dropped_targets(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>) {
+        let target = TargetStatus {
             discovered_labels: labels(&[("__address__", "c:1")]),
             scrape_pool: "x".into(),
             ..TargetStatus::default()
         };
-        (vec![one], [("x".to_owned(), 1), ("y".to_owned(), 0)].into())
+        (vec![target], [("x".to_owned(), 1), ("y".to_owned(), 0)].into())
     }
 
-    fn pools(&self) -> Vec<String> {
+    fn scrape_pools(&self) -> Vec<String> {
         vec!["x".into(), "y".into()]
     }
 
-    fn metadata(&self) -> Vec<(Labels, Vec<Arc<MetricMetadata>>)> {
+    fn target_metadata(&self) -> Vec<(Labels, Vec<Arc<MetricMetadata>>)> {
         let entry = |family: &str| {
             let help = format!("help of {family}");
             Arc::new(MetricMetadata {
@@ -202,7 +209,7 @@ impl TargetsView for Targets {
     }
 }
 
-/// What was deleted: tenant, number of selectors, range.
+/// The recorded deletions: tenant, number of selectors and time range.
 type Deleted = Arc<Mutex<Vec<(TenantId, usize, TimeRange)>>>;
 
 struct Storage(Deleted);
@@ -216,11 +223,11 @@ impl model::seam::PieceStream for NoPieces {
 }
 
 impl model::seam::BackupSource for Storage {
-    fn plan(&self) -> BoxFuture<'_, Result<model::seam::BackupPlan, Failure>> {
+    fn backup_plan(&self) -> BoxFuture<'_, Result<model::seam::BackupPlan, Failure>> {
         Box::pin(async { Ok(model::seam::BackupPlan { cluster_id: "1".into(), groups: vec![0] }) })
     }
 
-    fn export(
+    fn export_group(
         &self,
         _: u64,
         _: Vec<u128>,
@@ -252,7 +259,7 @@ impl StorageView for Storage {
         Box::pin(async { Ok(()) })
     }
 
-    fn snapshot(&self) -> BoxFuture<'_, Result<String, Failure>> {
+    fn create_snapshot(&self) -> BoxFuture<'_, Result<String, Failure>> {
         Box::pin(async { Ok("20260102T030405Z-000000000000002a".to_owned()) })
     }
 
@@ -278,7 +285,7 @@ impl StorageView for Storage {
     }
 }
 
-/// Two nodes, one of which is silent; a shard with a copy on each.
+/// A fake cluster of two nodes, one of them unreachable, and one shard with a replica on each.
 struct Cluster;
 
 impl ClusterView for Cluster {
@@ -288,25 +295,26 @@ impl ClusterView for Cluster {
             name: format!("n{n}"),
             zone: "z".into(),
             address: format!("h{n}:9095"),
-            answers: n == 1,
+            is_reachable: n == 1,
             meta_voter: n == 1,
             meta_leader: n == 1,
             replicas: 1,
-            leads: usize::from(n == 1),
-            stores: true,
+            led_shards: usize::from(n == 1),
+            is_storage_node: true,
             drained: n == 2,
             disk_full: n == 1,
             drift: vec![("retention".into(), "30d".into(), "15d".into())],
         };
+
         let view = ReplicaView {
             quarantined: false,
             applied: 9,
             committed: 9,
-            leads: true,
+            is_leader: true,
             ready: true,
             failed: false,
-            votes: true,
-            full: true,
+            is_voter: true,
+            disk_full: true,
         };
         let replica = |n: u64, view: Option<ReplicaView>| ReplicaStatus {
             replica: ReplicaId(n + 10),
@@ -321,6 +329,7 @@ impl ClusterView for Cluster {
             replicas: vec![replica(1, Some(view)), replica(2, None)],
             missing: 1,
         };
+
         Box::pin(std::future::ready(ClusterStatus {
             name: "eu".into(),
             id: 7,
@@ -343,15 +352,15 @@ impl ClusterView for Cluster {
     }
 
     fn change_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
-        let good = changes == [("replication-factor".to_owned(), "3".to_owned())];
-        let result = if good { Ok(()) } else { Err(Failure::invalid("there is no such setting")) };
+        let is_valid = changes == [("replication-factor".to_owned(), "3".to_owned())];
+        let result = if is_valid { Ok(()) } else { Err(Failure::invalid("there is no such setting")) };
         Box::pin(std::future::ready(result))
     }
 
     fn transfer_leader(&self, shard: ShardId, node: String) -> BoxFuture<'_, Result<(), Failure>> {
-        let good = (shard, node.as_str()) == (ShardId(1), "n1");
-        let late = || Failure::unavailable("it is behind", std::time::Duration::from_secs(1));
-        Box::pin(std::future::ready(if good { Ok(()) } else { Err(late()) }))
+        let is_valid = (shard, node.as_str()) == (ShardId(1), "n1");
+        let lagging = || Failure::unavailable("it is behind", std::time::Duration::from_secs(1));
+        Box::pin(std::future::ready(if is_valid { Ok(()) } else { Err(lagging()) }))
     }
 
     fn remove_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
@@ -359,7 +368,7 @@ impl ClusterView for Cluster {
         Box::pin(std::future::ready(result))
     }
 
-    fn notes(&self) -> Vec<String> {
+    fn operator_notices(&self) -> Vec<String> {
         vec!["the certificate of n2 runs out".into()]
     }
 
@@ -368,15 +377,25 @@ impl ClusterView for Cluster {
         Box::pin(std::future::ready(result))
     }
 
-    fn move_copy(&self, shard: ShardId, from: String, to: String) -> BoxFuture<'_, Result<(), Failure>> {
-        let good = (shard, from.as_str(), to.as_str()) == (ShardId(1), "n1", "n2");
-        let result = if good { Ok(()) } else { Err(Failure::invalid("it has no copy")) };
+    fn start_replica_move(
+        &self,
+        shard: ShardId,
+        from: String,
+        to: String,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
+        let is_valid = (shard, from.as_str(), to.as_str()) == (ShardId(1), "n1", "n2");
+        let result = if is_valid { Ok(()) } else { Err(Failure::invalid("it has no copy")) };
         Box::pin(std::future::ready(result))
     }
 
-    fn drain(&self, node: String, drained: bool, fewer_zones: bool) -> BoxFuture<'_, Result<(), Failure>> {
-        let good = node == "n2" && (fewer_zones || !drained);
-        let result = if good { Ok(()) } else { Err(Failure::invalid("too few would be left")) };
+    fn set_drained(
+        &self,
+        node: String,
+        drained: bool,
+        fewer_zones: bool,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
+        let is_valid = node == "n2" && (fewer_zones || !drained);
+        let result = if is_valid { Ok(()) } else { Err(Failure::invalid("too few would be left")) };
         Box::pin(std::future::ready(result))
     }
 
@@ -386,13 +405,13 @@ impl ClusterView for Cluster {
     }
 }
 
-/// A router and what is behind it.
+/// The router under test, with handles to the fakes behind it.
 pub(crate) struct Server {
     pub(crate) router: Router,
     pub(crate) sink: Arc<Sink>,
     pub(crate) reader: Arc<Reader>,
     pub(crate) readiness: Arc<Readiness>,
-    pub(crate) unready: Arc<Mutex<Option<String>>>,
+    pub(crate) not_ready_reason: Arc<Mutex<Option<String>>>,
     pub(crate) frontend: query::Frontend,
     pub(crate) metrics: ApiMetrics,
     pub(crate) reloads: Arc<Mutex<Vec<Result<(), String>>>>,
@@ -400,17 +419,17 @@ pub(crate) struct Server {
     pub(crate) deleted: Deleted,
     pub(crate) web: WebSource,
     pub(crate) notifications: Arc<Notifications>,
-    pub(crate) external: Arc<Mutex<Labels>>,
+    pub(crate) external_labels: Arc<Mutex<Labels>>,
 }
 
-/// An answer, read to its end.
-pub(crate) struct Answer {
+/// A response with its whole body.
+pub(crate) struct TestResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
+impl TestResponse {
     pub(crate) fn text(&self) -> &str {
         std::str::from_utf8(&self.body).unwrap()
     }
@@ -424,35 +443,37 @@ impl Answer {
     }
 }
 
-pub(crate) fn server() -> Server {
+pub(crate) fn default_server() -> Server {
     server_with(Settings::default(), query::Config::default())
 }
 
 pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
     let mut registry = Registry::default();
-    let reader = Arc::new(Reader { shards: shards(), down: AtomicBool::new(false) });
+    let reader = Arc::new(Reader { shards: build_test_shards(), is_down: AtomicBool::new(false) });
     let clock = Arc::new(ManualClock::new(NOW));
     let frontend =
         query::Frontend::new(Arc::clone(&reader) as _, config, Arc::clone(&clock) as _, &mut registry);
     let metrics = ApiMetrics::register(&mut registry);
+
     let sink = Arc::new(Sink::default());
     let readiness = Arc::new(Readiness::default());
     readiness.set(ReadyState::Ready);
-    let unready: Arc<Mutex<Option<String>>> = Arc::default();
-    let why = Arc::clone(&unready);
+    let not_ready_reason: Arc<Mutex<Option<String>>> = Arc::default();
+    let shared_reason = Arc::clone(&not_ready_reason);
     let reloads: Arc<Mutex<Vec<Result<(), String>>>> = Arc::default();
     let quits = Arc::new(AtomicBool::new(false));
     let deleted = Deleted::default();
     let web: WebSource = Arc::new(ArcSwap::from_pointee(Web::new(WebSettings::default()).unwrap()));
     let notifications = Arc::new(Notifications::default());
     let external: Arc<Mutex<Labels>> = Arc::default();
-    let shown_external = Arc::clone(&external);
+    let shared_external = Arc::clone(&external);
     let (next_reload, quit) = (Arc::clone(&reloads), Arc::clone(&quits));
+
     let state = ApiState {
         cardinality: None,
         import_space: None,
         frontend: frontend.clone(),
-        own: frontend.clone(),
+        local_frontend: frontend.clone(),
         federation: Arc::new(query::Federation::new(Arc::clone(&reader) as _)),
         sink: Arc::clone(&sink) as _,
         targets: Arc::new(Targets),
@@ -469,22 +490,22 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
             ..BuildInfo::default()
         },
         flags: [("config.file".to_owned(), "prometheus.yml".to_owned())].into(),
-        not_active: Arc::new(|| vec!["rule_files: rules are not evaluated yet".into()]),
+        inactive_settings: Arc::new(|| vec!["rule_files: rules are not evaluated yet".into()]),
         config_text: Arc::new(|| "global:\n  scrape_interval: 15s\n".into()),
         pool_config: Arc::new(|pool| (pool == "x").then(|| "job_name: x\n".to_owned())),
-        external_labels: Arc::new(move || shown_external.lock().clone()),
+        external_labels: Arc::new(move || shared_external.lock().clone()),
         web: Arc::clone(&web),
         notifications: Arc::clone(&notifications),
-        reads: api::ReadPermits::new(2),
-        writes: WritePermits::default(),
+        read_permits: api::ReadPermits::new(2),
+        write_permits: WritePermits::default(),
         rejections: Arc::default(),
         ha: None,
         recent_queries: Arc::default(),
         recover: Some(Arc::new(|request| Box::pin(async move { Ok(request.lost) }))),
         usage: None,
         ui: None,
-        otlp: Arc::new(Arc::default),
-        runtime: Arc::new(|| RuntimeInfo {
+        otlp_settings: Arc::new(Arc::default),
+        runtime_info: Arc::new(|| RuntimeInfo {
             start_ms: NOW,
             working_dir: "/x".into(),
             retention: "15d".into(),
@@ -492,20 +513,21 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
             ..RuntimeInfo::default()
         }),
         readiness: Arc::clone(&readiness),
-        unready: Arc::new(move || why.lock().clone()),
+        not_ready_reason: Arc::new(move || shared_reason.lock().clone()),
         reload: Arc::new(move || {
             let outcome = next_reload.lock().pop().unwrap_or(Ok(()));
             Box::pin(async move { outcome })
         }),
         quit: Arc::new(move || quit.store(true, Ordering::Relaxed)),
     };
-    let router = router(state);
+
+    let router = build_router(state);
     Server {
         router,
         sink,
         reader,
         readiness,
-        unready,
+        not_ready_reason,
         frontend,
         metrics,
         reloads,
@@ -513,54 +535,55 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
         deleted,
         web,
         notifications,
-        external,
+        external_labels: external,
     }
 }
 
 impl Server {
-    pub(crate) async fn send(&self, request: Request<Body>) -> Answer {
+    pub(crate) async fn send(&self, request: Request<Body>) -> TestResponse {
         let response = self.router.clone().oneshot(request).await.unwrap();
         let (parts, body) = response.into_parts();
         let body = body.collect().await.unwrap().to_bytes().to_vec();
-        Answer { status: parts.status, headers: parts.headers, body }
+        TestResponse { status: parts.status, headers: parts.headers, body }
     }
 
-    pub(crate) async fn call(&self, method: &str, path: &str) -> Answer {
+    pub(crate) async fn send_without_body(&self, method: &str, path: &str) -> TestResponse {
         self.send(Request::builder().method(method).uri(path).body(Body::empty()).unwrap()).await
     }
 
-    pub(crate) async fn get(&self, path: &str) -> Answer {
-        self.call("GET", path).await
+    pub(crate) async fn get(&self, path: &str) -> TestResponse {
+        self.send_without_body("GET", path).await
     }
 
-    pub(crate) async fn form(&self, path: &str, form: &str) -> Answer {
+    pub(crate) async fn post_form(&self, path: &str, form: &str) -> TestResponse {
         let request = Request::post(path).header("content-type", "application/x-www-form-urlencoded");
         self.send(request.body(Body::from(form.to_owned())).unwrap()).await
     }
 
-    /// Asks and expects 200 with `data`.
-    pub(crate) async fn data(&self, path: &str) -> serde_json::Value {
-        let answer = self.get(path).await;
-        assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-        assert_eq!(answer.header("content-type"), "application/json", "{path}");
-        let json = answer.json();
+    /// Sends a GET request, asserts success, and returns the `data` field.
+    pub(crate) async fn get_data(&self, path: &str) -> serde_json::Value {
+        let response = self.get(path).await;
+        assert_eq!(response.status, 200, "{path}: {}", response.text());
+        assert_eq!(response.header("content-type"), "application/json", "{path}");
+        let json = response.json();
         assert_eq!(json["status"], "success");
         json["data"].clone()
     }
 
-    /// Asks and expects an error of that code and type with that text; then a plain query still works.
-    pub(crate) async fn refused(&self, path: &str, code: u16, kind: &str, text: &str) {
-        let answer = self.get(path).await;
-        assert_refused(&answer, code, kind, text, path);
+    /// Sends a GET request and asserts an error with the given status, type and text. Then asserts
+    /// that a simple query still works.
+    pub(crate) async fn assert_get_rejected(&self, path: &str, code: u16, kind: &str, text: &str) {
+        let response = self.get(path).await;
+        assert_rejected(&response, code, kind, text, path);
         assert_eq!(self.get("/api/v1/query?query=1").await.status, 200, "after {path}");
     }
 }
 
-pub(crate) fn assert_refused(answer: &Answer, code: u16, kind: &str, text: &str, about: &str) {
-    assert_eq!(answer.status, code, "{about}: {}", answer.text());
-    let json = answer.json();
-    assert_eq!((&json["status"], &json["errorType"]), (&"error".into(), &kind.into()), "{about}: {json}");
+pub(crate) fn assert_rejected(response: &TestResponse, code: u16, kind: &str, text: &str, context: &str) {
+    assert_eq!(response.status, code, "{context}: {}", response.text());
+    let json = response.json();
+    assert_eq!((&json["status"], &json["errorType"]), (&"error".into(), &kind.into()), "{context}: {json}");
     let message = json["error"].as_str().unwrap();
-    assert!(message.contains(text), "{about}: {message}");
+    assert!(message.contains(text), "{context}: {message}");
     assert!(json.get("data").is_none());
 }

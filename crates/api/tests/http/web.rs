@@ -1,75 +1,80 @@
-//! The web configuration: users, headers, rate; secrets never shown.
+//! Tests of the web configuration: users, response headers, the rate limit, and that secrets are
+//! never shown.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::Settings;
-use api::web::{Web, WebSettings, replace};
+use api::web::{Web, WebSettings, apply_reloaded_config};
 use axum::body::Body;
 use http::Request;
 use model::TenantId;
 use model::regex::Regex;
 
-use crate::support::{Answer, Server, assert_refused, server, server_with};
+use crate::support::{Server, TestResponse, assert_rejected, default_server, server_with};
 
-fn put(server: &Server, settings: WebSettings) {
+fn set_web_settings(server: &Server, settings: WebSettings) {
     server.web.store(Arc::new(Web::new(settings).unwrap()));
 }
 
-/// `alice` with the password `secret`, at the lowest cost.
-fn alice() -> WebSettings {
+/// Returns settings with the user `alice` and the password `secret`, hashed at the lowest cost.
+fn settings_with_alice() -> WebSettings {
     let hash = bcrypt::hash("secret", 4).unwrap();
     WebSettings { users: [("alice".to_owned(), hash)].into(), ..WebSettings::default() }
 }
 
-async fn ask(server: &Server, path: &str, authorization: &str) -> Answer {
+async fn get_with_authorization(server: &Server, path: &str, authorization: &str) -> TestResponse {
     let request = Request::get(path).header("authorization", authorization);
     server.send(request.body(Body::empty()).unwrap()).await
 }
 
-/// `alice:secret`, and `alice:wrong`.
-const GOOD: &str = "Basic YWxpY2U6c2VjcmV0";
-const BAD: &str = "Basic YWxpY2U6d3Jvbmc=";
+/// The authorization headers for `alice:secret` and `alice:wrong`.
+const VALID_AUTH: &str = "Basic YWxpY2U6c2VjcmV0";
+const INVALID_AUTH: &str = "Basic YWxpY2U6d3Jvbmc=";
 
 #[tokio::test]
-async fn with_users_every_path_wants_a_password_and_a_reload_changes_that() {
-    let server = server();
+async fn configured_users_make_every_path_require_a_password() {
+    let server = default_server();
     assert_eq!(server.get("/api/v1/query?query=1").await.status, 200);
-    put(&server, alice());
+
+    set_web_settings(&server, settings_with_alice());
     for path in
         ["/", "/-/healthy", "/metrics", "/api/v1/query?query=1", "/federate", "/nothing", "/ui/app.js"]
     {
-        for answer in [server.get(path).await, ask(&server, path, BAD).await] {
-            assert_eq!((answer.status.as_u16(), answer.text()), (401, "Unauthorized\n"), "{path}");
-            assert_eq!(answer.header("www-authenticate"), "Basic");
+        for response in [server.get(path).await, get_with_authorization(&server, path, INVALID_AUTH).await] {
+            assert_eq!((response.status.as_u16(), response.text()), (401, "Unauthorized\n"), "{path}");
+            assert_eq!(response.header("www-authenticate"), "Basic");
         }
-        assert_ne!(ask(&server, path, GOOD).await.status, 401, "{path}");
+        assert_ne!(get_with_authorization(&server, path, VALID_AUTH).await.status, 401, "{path}");
     }
-    assert_eq!(server.call("POST", "/api/v1/write").await.status, 401);
-    assert_eq!(server.call("OPTIONS", "/api/v1/query").await.status, 401);
-    put(&server, WebSettings::default());
+    assert_eq!(server.send_without_body("POST", "/api/v1/write").await.status, 401);
+    assert_eq!(server.send_without_body("OPTIONS", "/api/v1/query").await.status, 401);
+
+    set_web_settings(&server, WebSettings::default());
     assert_eq!(server.get("/api/v1/query?query=1").await.status, 200);
 }
 
 #[tokio::test]
-async fn headers_are_put_on_every_answer() {
-    let server = server();
+async fn configured_headers_are_added_to_every_response() {
+    let server = default_server();
     let headers = [("X-Frame-Options", "deny"), ("Strict-Transport-Security", "max-age=1")];
     let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
-    put(&server, WebSettings { headers, ..alice() });
-    for answer in
-        [server.get("/metrics").await, ask(&server, "/metrics", GOOD).await, ask(&server, "/no", GOOD).await]
-    {
-        assert_eq!(answer.header("x-frame-options"), "deny");
-        assert_eq!(answer.header("strict-transport-security"), "max-age=1");
+    set_web_settings(&server, WebSettings { headers, ..settings_with_alice() });
+    for response in [
+        server.get("/metrics").await,
+        get_with_authorization(&server, "/metrics", VALID_AUTH).await,
+        get_with_authorization(&server, "/no", VALID_AUTH).await,
+    ] {
+        assert_eq!(response.header("x-frame-options"), "deny");
+        assert_eq!(response.header("strict-transport-security"), "max-age=1");
     }
 }
 
 #[tokio::test]
 async fn requests_over_the_rate_get_429() {
-    let server = server();
+    let server = default_server();
     let rate_limit = Some((Duration::from_secs(3_600), 2));
-    put(&server, WebSettings { rate_limit, ..WebSettings::default() });
+    set_web_settings(&server, WebSettings { rate_limit, ..WebSettings::default() });
     let mut codes = Vec::new();
     for _ in 0..3 {
         codes.push(server.get("/-/healthy").await.status.as_u16());
@@ -80,21 +85,21 @@ async fn requests_over_the_rate_get_429() {
 #[test]
 fn settings_and_errors_show_no_secret() {
     let hash = bcrypt::hash("secret", 4).unwrap();
-    assert!(!format!("{:?}", Web::new(alice()).unwrap()).contains("$2"));
+    assert!(!format!("{:?}", Web::new(settings_with_alice()).unwrap()).contains("$2"));
     let short = hash[..50].to_owned();
     let bad = WebSettings { users: [("alice".to_owned(), short.clone())].into(), ..WebSettings::default() };
     let error = Web::new(bad).unwrap_err();
     assert!(error.contains("alice") && !error.contains(&short[..20]), "{error}");
 }
 
-async fn post_with(server: &Server, path: &str, headers: &[(&str, &str)]) -> Answer {
+async fn post_with_headers(server: &Server, path: &str, headers: &[(&str, &str)]) -> TestResponse {
     let request =
         headers.iter().fold(Request::post(path), |request, (name, value)| request.header(*name, *value));
     server.send(request.body(Body::empty()).unwrap()).await
 }
 
 #[tokio::test]
-async fn pages_of_other_sites_change_nothing() {
+async fn cross_site_changes_are_rejected() {
     let settings = Settings { admin: true, lifecycle: true, ..Settings::default() };
     let server = server_with(settings.clone(), Default::default());
     let changes = [
@@ -105,74 +110,82 @@ async fn pages_of_other_sites_change_nothing() {
         "/api/v1/otlp/v1/metrics",
         "/api/v2/silences",
     ];
-    const OWN: (&str, &str) = ("host", "isobar.example:9090");
-    let foreign: [&[(&str, &str)]; 6] = [
-        &[OWN, ("sec-fetch-site", "cross-site"), ("origin", "https://evil.example")],
-        &[OWN, ("sec-fetch-site", "cross-site")],
+
+    const HOST: (&str, &str) = ("host", "isobar.example:9090");
+    let cross_site: [&[(&str, &str)]; 6] = [
+        &[HOST, ("sec-fetch-site", "cross-site"), ("origin", "https://evil.example")],
+        &[HOST, ("sec-fetch-site", "cross-site")],
         // Another port of the same machine.
-        &[OWN, ("sec-fetch-site", "same-site"), ("origin", "http://isobar.example:3000")],
-        &[OWN, ("origin", "http://evil.example")],
-        &[OWN, ("origin", "null")],
-        &[OWN, ("origin", "http://isobar.example:9090.evil.example")],
+        &[HOST, ("sec-fetch-site", "same-site"), ("origin", "http://isobar.example:3000")],
+        &[HOST, ("origin", "http://evil.example")],
+        &[HOST, ("origin", "null")],
+        &[HOST, ("origin", "http://isobar.example:9090.evil.example")],
     ];
-    let own: [&[(&str, &str)]; 5] = [
-        &[OWN],
-        &[OWN, ("sec-fetch-site", "same-origin"), ("origin", "http://isobar.example:9090")],
-        &[OWN, ("sec-fetch-site", "none")],
-        &[OWN, ("origin", "http://isobar.example:9090")],
+    let same_site: [&[(&str, &str)]; 5] = [
+        &[HOST],
+        &[HOST, ("sec-fetch-site", "same-origin"), ("origin", "http://isobar.example:9090")],
+        &[HOST, ("sec-fetch-site", "none")],
+        &[HOST, ("origin", "http://isobar.example:9090")],
         &[
             ("host", "10.0.0.1:9090"),
             ("x-forwarded-host", "isobar.example"),
             ("origin", "http://isobar.example"),
         ],
     ];
+
     for path in changes {
-        for headers in foreign {
-            let answer = post_with(&server, path, headers).await;
-            assert_refused(&answer, 403, "forbidden", "from another site", &format!("{path} {headers:?}"));
+        for headers in cross_site {
+            let response = post_with_headers(&server, path, headers).await;
+            assert_rejected(&response, 403, "forbidden", "from another site", &format!("{path} {headers:?}"));
         }
-        for headers in own {
-            assert_ne!(post_with(&server, path, headers).await.status, 403, "{path} {headers:?}");
+        for headers in same_site {
+            assert_ne!(post_with_headers(&server, path, headers).await.status, 403, "{path} {headers:?}");
         }
     }
-    assert_eq!(server.deleted.lock().len(), own.len());
-    // Questions change nothing, by POST neither.
-    assert_eq!(post_with(&server, "/api/v1/query?query=1", foreign[0]).await.status, 200);
+    assert_eq!(server.deleted.lock().len(), same_site.len());
+
+    // Queries change nothing, so they are allowed cross-site even by POST.
+    assert_eq!(post_with_headers(&server, "/api/v1/query?query=1", cross_site[0]).await.status, 200);
+
     let cors_origin = Some(Regex::anchored("https://evil\\.example").unwrap());
     let allowed = server_with(Settings { cors_origin, ..settings }, Default::default());
-    assert_eq!(post_with(&allowed, changes[0], foreign[0]).await.status, 204);
-    assert_eq!(post_with(&allowed, changes[0], foreign[3]).await.status, 403);
+    assert_eq!(post_with_headers(&allowed, changes[0], cross_site[0]).await.status, 204);
+    assert_eq!(post_with_headers(&allowed, changes[0], cross_site[3]).await.status, 403);
 }
 
-fn tenants(names: &[&str]) -> Vec<TenantId> {
+fn tenant_ids(names: &[&str]) -> Vec<TenantId> {
     names.iter().map(|name| TenantId::new(name).unwrap()).collect()
 }
 
 #[tokio::test]
-async fn users_have_their_tenants_only() {
+async fn users_are_restricted_to_their_tenants() {
     let settings = Settings { admin: true, lifecycle: true, tenancy: true, ..Settings::default() };
     let server = server_with(settings.clone(), Default::default());
-    let tie =
-        |own: &[&str]| WebSettings { user_tenants: [("alice".to_owned(), tenants(own))].into(), ..alice() };
+    let restricted_to = |names: &[&str]| WebSettings {
+        user_tenants: [("alice".to_owned(), tenant_ids(names))].into(),
+        ..settings_with_alice()
+    };
     let delete = "/api/v1/admin/tsdb/delete_series?match[]=up";
-    let named = |tenant: &'static str| vec![("authorization", GOOD), ("x-scope-orgid", tenant)];
+    let headers_for = |tenant: &'static str| vec![("authorization", VALID_AUTH), ("x-scope-orgid", tenant)];
 
-    put(&server, tie(&["a"]));
+    set_web_settings(&server, restricted_to(&["a"]));
     let empty = formats::snappy::compress(&[]).unwrap();
     let bodies =
         [("/api/v1/write", &empty), ("/api/v1/read", &empty), ("/api/v1/query?query=1", &Vec::new())];
     for (path, body) in bodies {
-        for (tenant, refused) in [("a", false), ("b", true), ("anonymous", true)] {
-            let request = Request::post(path).header("authorization", GOOD).header("x-scope-orgid", tenant);
-            let answer = server.send(request.body(Body::from(body.clone())).unwrap()).await;
+        for (tenant, is_rejected) in [("a", false), ("b", true), ("anonymous", true)] {
+            let request =
+                Request::post(path).header("authorization", VALID_AUTH).header("x-scope-orgid", tenant);
+            let response = server.send(request.body(Body::from(body.clone())).unwrap()).await;
             assert_eq!(
-                answer.status == 403,
-                refused,
+                response.status == 403,
+                is_rejected,
                 "{path} {tenant}: {:?}",
-                String::from_utf8_lossy(&answer.body)
+                String::from_utf8_lossy(&response.body)
             );
         }
     }
+
     for path in [
         "/api/v1/labels",
         "/api/v1/status/tsdb",
@@ -180,20 +193,22 @@ async fn users_have_their_tenants_only() {
         "/federate?match[]=up",
         "/api/v1/metadata",
     ] {
-        let request = Request::get(path).header("authorization", GOOD).header("thanos-tenant", "b");
-        let answer = server.send(request.body(Body::empty()).unwrap()).await;
-        assert_eq!(answer.status, 403, "{path}");
-        assert!(answer.text().contains("may not use tenant b"), "{path}: {}", answer.text());
+        let request = Request::get(path).header("authorization", VALID_AUTH).header("thanos-tenant", "b");
+        let response = server.send(request.body(Body::empty()).unwrap()).await;
+        assert_eq!(response.status, 403, "{path}");
+        assert!(response.text().contains("may not use tenant b"), "{path}: {}", response.text());
     }
-    // Who names none means the only one.
-    assert_eq!(post_with(&server, delete, &[("authorization", GOOD)]).await.status, 204);
-    assert_eq!(server.deleted.lock().last().unwrap().0, tenants(&["a"])[0]);
 
-    put(&server, tie(&["a", "b"]));
-    assert_eq!(post_with(&server, delete, &named("b")).await.status, 204);
-    let unnamed = post_with(&server, delete, &[("authorization", GOOD)]).await;
-    assert_refused(&unnamed, 400, "bad_data", "select one of a, b with the X-Scope-OrgID header", delete);
-    // What is about the whole node is nothing for them; what everybody may know is.
+    // A request without a tenant uses the user's only tenant.
+    assert_eq!(post_with_headers(&server, delete, &[("authorization", VALID_AUTH)]).await.status, 204);
+    assert_eq!(server.deleted.lock().last().unwrap().0, tenant_ids(&["a"])[0]);
+
+    set_web_settings(&server, restricted_to(&["a", "b"]));
+    assert_eq!(post_with_headers(&server, delete, &headers_for("b")).await.status, 204);
+    let unnamed = post_with_headers(&server, delete, &[("authorization", VALID_AUTH)]).await;
+    assert_rejected(&unnamed, 400, "bad_data", "select one of a, b with the X-Scope-OrgID header", delete);
+
+    // A restricted user may not use node-wide endpoints, but may use public ones.
     for path in [
         "/metrics",
         "/api/v1/status/config",
@@ -201,7 +216,7 @@ async fn users_have_their_tenants_only() {
         "/api/v1/cluster/status",
         "/debug/pprof/heap",
     ] {
-        assert_eq!(ask(&server, path, GOOD).await.status, 403, "{path}");
+        assert_eq!(get_with_authorization(&server, path, VALID_AUTH).await.status, 403, "{path}");
     }
     for path in [
         "/-/reload",
@@ -210,42 +225,46 @@ async fn users_have_their_tenants_only() {
         "/api/v1/admin/tsdb/backup/export?group=0",
         "/api/v1/cluster/remove?node=n2",
     ] {
-        assert_eq!(post_with(&server, path, &named("a")).await.status, 403, "{path}");
+        assert_eq!(post_with_headers(&server, path, &headers_for("a")).await.status, 403, "{path}");
     }
     for path in ["/-/healthy", "/api/v1/status/buildinfo", "/graph", "/ui/app.js"] {
-        assert_eq!(ask(&server, path, GOOD).await.status, 200, "{path}");
+        assert_eq!(get_with_authorization(&server, path, VALID_AUTH).await.status, 200, "{path}");
     }
-    put(&server, alice());
-    assert_eq!(post_with(&server, delete, &named("c")).await.status, 204);
-    assert_eq!(ask(&server, "/metrics", GOOD).await.status, 200);
 
-    // Without tenancy there is one tenant, and it is not theirs.
+    set_web_settings(&server, settings_with_alice());
+    assert_eq!(post_with_headers(&server, delete, &headers_for("c")).await.status, 204);
+    assert_eq!(get_with_authorization(&server, "/metrics", VALID_AUTH).await.status, 200);
+
+    // Without tenancy there is only the anonymous tenant, which the user must be allowed to use.
     let off = server_with(Settings { tenancy: false, ..settings }, Default::default());
-    put(&off, tie(&["a"]));
-    assert_eq!(post_with(&off, delete, &named("a")).await.status, 403);
-    put(&off, tie(&["anonymous"]));
-    assert_eq!(post_with(&off, delete, &named("a")).await.status, 204);
+    set_web_settings(&off, restricted_to(&["a"]));
+    assert_eq!(post_with_headers(&off, delete, &headers_for("a")).await.status, 403);
+    set_web_settings(&off, restricted_to(&["anonymous"]));
+    assert_eq!(post_with_headers(&off, delete, &headers_for("a")).await.status, 204);
 }
 
 #[tokio::test]
-async fn a_reload_that_lets_everybody_in_is_refused_and_shown() {
-    let (server, users) = (server(), alice());
+async fn reload_that_removes_authentication_is_rejected_and_reported() {
+    let (server, users) = (default_server(), settings_with_alice());
     let metric = async || {
-        let text = ask(&server, "/metrics", GOOD).await.text().to_owned();
+        let text = get_with_authorization(&server, "/metrics", VALID_AUTH).await.text().to_owned();
         text.lines()
             .find_map(|line| line.strip_prefix("isobar_web_config_last_reload_successful "))
             .unwrap()
             .to_owned()
     };
-    assert_eq!(replace(&server.web, Web::new(users.clone())), Ok(true));
-    assert_eq!((metric().await.as_str(), server.notifications.list().len()), ("1", 0));
-    let emptied = replace(&server.web, Web::new(WebSettings::default())).unwrap_err();
+
+    assert_eq!(apply_reloaded_config(&server.web, Web::new(users.clone())), Ok(true));
+    assert_eq!((metric().await.as_str(), server.notifications.list_active().len()), ("1", 0));
+
+    let emptied = apply_reloaded_config(&server.web, Web::new(WebSettings::default())).unwrap_err();
     assert!(
         emptied.contains("basic_auth_users is missing") && emptied.contains("restart the node"),
         "{emptied}"
     );
     assert_eq!(server.get("/api/v1/query?query=1").await.status, 401);
-    assert_eq!((metric().await.as_str(), server.notifications.list().len()), ("0", 1));
-    assert_eq!(replace(&server.web, Web::new(users.clone())), Ok(false));
-    assert_eq!((metric().await.as_str(), server.notifications.list().len()), ("1", 0));
+    assert_eq!((metric().await.as_str(), server.notifications.list_active().len()), ("0", 1));
+
+    assert_eq!(apply_reloaded_config(&server.web, Web::new(users.clone())), Ok(false));
+    assert_eq!((metric().await.as_str(), server.notifications.list_active().len()), ("1", 0));
 }

@@ -5,16 +5,16 @@ use model::seam::fake::RecordingSink;
 use model::seam::{Counts, RejectReason, WriteReport};
 use model::{Failure, Labels};
 
-use crate::support::{Answer, Server, labels, server};
-use crate::write::{field, packed};
+use crate::support::{Server, TestResponse, default_server, labels};
+use crate::write::{encode_field, snappy_compress};
 
-const V2: &[(&str, &str)] = &[
+const V2_HEADERS: &[(&str, &str)] = &[
     ("content-type", "application/x-protobuf;proto=io.prometheus.write.v2.Request"),
     ("content-encoding", "snappy"),
     ("x-prometheus-remote-write-version", "2.0.0"),
 ];
 
-fn varint(number: u8, value: u64) -> Vec<u8> {
+fn varint_field(number: u8, value: u64) -> Vec<u8> {
     let mut out = Vec::new();
     for mut rest in [u64::from(number) << 3, value] {
         while rest >= 0x80 {
@@ -26,74 +26,90 @@ fn varint(number: u8, value: u64) -> Vec<u8> {
     out
 }
 
-fn double(number: u8, value: f64) -> Vec<u8> {
+fn double_field(number: u8, value: f64) -> Vec<u8> {
     [vec![number << 3 | 1], value.to_le_bytes().to_vec()].concat()
 }
 
-fn symbols(all: &[&str]) -> Vec<u8> {
-    all.iter().flat_map(|symbol| field(4, symbol.as_bytes())).collect()
+fn encode_symbols(symbols: &[&str]) -> Vec<u8> {
+    symbols.iter().flat_map(|symbol| encode_field(4, symbol.as_bytes())).collect()
 }
 
-fn series(refs: &[u8], parts: &[Vec<u8>]) -> Vec<u8> {
-    field(5, &[field(1, refs), parts.concat()].concat())
+fn encode_series(refs: &[u8], parts: &[Vec<u8>]) -> Vec<u8> {
+    encode_field(5, &[encode_field(1, refs), parts.concat()].concat())
 }
 
-fn sample(value: f64, timestamp: u64) -> Vec<u8> {
-    field(2, &[double(1, value), varint(2, timestamp)].concat())
+fn encode_sample(value: f64, timestamp: u64) -> Vec<u8> {
+    encode_field(2, &[double_field(1, value), varint_field(2, timestamp)].concat())
 }
 
 const SYMBOLS: [&str; 7] = ["", "__name__", "up", "job", "x", "trace", "Whether it is up."];
 const UP: &[u8] = &[1, 2, 3, 4];
 
-fn one_sample() -> Vec<u8> {
-    [symbols(&SYMBOLS), series(UP, &[sample(1.0, 1_000)])].concat()
+fn single_sample_request() -> Vec<u8> {
+    [encode_symbols(&SYMBOLS), encode_series(UP, &[encode_sample(1.0, 1_000)])].concat()
 }
 
-async fn send(server: &Server, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+async fn send_write(server: &Server, headers: &[(&str, &str)], body: &[u8]) -> TestResponse {
     let mut request = Request::post("/api/v1/write");
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    server.send(request.body(axum::body::Body::from(packed(body))).unwrap()).await
+    server.send(request.body(axum::body::Body::from(snappy_compress(body))).unwrap()).await
 }
 
-/// The three headers of what is stored, "" where one is missing.
-fn written(answer: &Answer) -> [&str; 3] {
+/// Returns the three response headers with the written counts; a missing one is empty.
+fn written_headers(response: &TestResponse) -> [&str; 3] {
     ["samples", "histograms", "exemplars"].map(|kind| match kind {
-        "samples" => answer.header("x-prometheus-remote-write-samples-written"),
-        "histograms" => answer.header("x-prometheus-remote-write-histograms-written"),
-        _ => answer.header("x-prometheus-remote-write-exemplars-written"),
+        "samples" => response.header("x-prometheus-remote-write-samples-written"),
+        "histograms" => response.header("x-prometheus-remote-write-histograms-written"),
+        _ => response.header("x-prometheus-remote-write-exemplars-written"),
     })
 }
 
-async fn still_writes(server: &Server) {
-    *server.sink.answer.lock() = None;
-    let answer = send(server, V2, &one_sample()).await;
-    assert_eq!((answer.status.as_u16(), written(&answer)), (204, ["1", "0", "0"]), "{}", answer.text());
+async fn assert_write_succeeds(server: &Server) {
+    *server.sink.result.lock() = None;
+    let response = send_write(server, V2_HEADERS, &single_sample_request()).await;
+    assert_eq!(
+        (response.status.as_u16(), written_headers(&response)),
+        (204, ["1", "0", "0"]),
+        "{}",
+        response.text()
+    );
 }
 
 #[tokio::test]
-async fn all_kinds_reach_the_sink() {
-    let server = server();
-    let histogram = field(
+async fn samples_histograms_exemplars_and_metadata_reach_the_sink() {
+    let server = default_server();
+    let histogram = encode_field(
         3,
-        &[varint(1, 3), double(3, 4.5), varint(4, 2), varint(6, 3), varint(15, 1_000), varint(17, 400)]
-            .concat(),
+        &[
+            varint_field(1, 3),
+            double_field(3, 4.5),
+            varint_field(4, 2),
+            varint_field(6, 3),
+            varint_field(15, 1_000),
+            varint_field(17, 400),
+        ]
+        .concat(),
     );
-    let exemplar = field(4, &[field(1, &[5, 4]), double(2, 0.5), varint(3, 900)].concat());
-    let metadata = field(5, &[varint(1, 2), varint(3, 6)].concat());
-    let start = field(2, &[double(1, 7.0), varint(2, 2_000), varint(3, 500)].concat());
+    let exemplar =
+        encode_field(4, &[encode_field(1, &[5, 4]), double_field(2, 0.5), varint_field(3, 900)].concat());
+    let metadata = encode_field(5, &[varint_field(1, 2), varint_field(3, 6)].concat());
+    let start =
+        encode_field(2, &[double_field(1, 7.0), varint_field(2, 2_000), varint_field(3, 500)].concat());
     let body = [
-        symbols(&SYMBOLS),
-        series(UP, &[sample(1.0, 1_000), start, exemplar, metadata]),
-        series(&[1, 4], &[histogram]),
+        encode_symbols(&SYMBOLS),
+        encode_series(UP, &[encode_sample(1.0, 1_000), start, exemplar, metadata]),
+        encode_series(&[1, 4], &[histogram]),
     ]
     .concat();
-    let answer = send(&server, V2, &body).await;
-    assert_eq!((answer.status.as_u16(), answer.text()), (204, ""));
+
+    let response = send_write(&server, V2_HEADERS, &body).await;
+    assert_eq!((response.status.as_u16(), response.text()), (204, ""));
+
     let batch = server.sink.batches.lock().pop().unwrap();
     let up = labels(&[("__name__", "up"), ("job", "x")]);
-    assert_eq!(RecordingSink::floats(&batch), [(up.clone(), 1_000, 1.0), (up, 2_000, 7.0)]);
+    assert_eq!(RecordingSink::float_samples(&batch), [(up.clone(), 1_000, 1.0), (up, 2_000, 7.0)]);
     assert_eq!(batch.starts, [0, 500]);
     assert_eq!((batch.histograms[0].0, batch.histograms[0].1.count), (1_000, 3.0));
     assert_eq!(batch.histogram_starts, [400]);
@@ -102,111 +118,126 @@ async fn all_kinds_reach_the_sink() {
         (batch.metadata[0].family.as_str(), batch.metadata[0].help.as_str()),
         ("up", "Whether it is up.")
     );
-    still_writes(&server).await;
+    assert_write_succeeds(&server).await;
 }
 
 #[tokio::test]
-async fn broken_requests_store_nothing_and_say_so() {
-    let server = server();
-    let with = |refs: &[u8], parts: &[Vec<u8>]| [symbols(&SYMBOLS), series(refs, parts)].concat();
-    let metadata = |number: u8, value| field(5, &varint(number, value));
+async fn malformed_requests_store_nothing_and_report_zero_written() {
+    let server = default_server();
+    let request_with =
+        |refs: &[u8], parts: &[Vec<u8>]| [encode_symbols(&SYMBOLS), encode_series(refs, parts)].concat();
+    let metadata = |number: u8, value| encode_field(5, &varint_field(number, value));
     for (body, code, text) in [
-        (with(&[1, 99], &[sample(1.0, 1)]), 400, "label reference beyond the symbols"),
-        (with(&[1, 2, 3], &[sample(1.0, 1)]), 400, "odd number of label references"),
+        (request_with(&[1, 99], &[encode_sample(1.0, 1)]), 400, "label reference beyond the symbols"),
+        (request_with(&[1, 2, 3], &[encode_sample(1.0, 1)]), 400, "odd number of label references"),
         (
-            [symbols(&["up"]), series(&[0, 0], &[sample(1.0, 1)])].concat(),
+            [encode_symbols(&["up"]), encode_series(&[0, 0], &[encode_sample(1.0, 1)])].concat(),
             400,
             "first symbol that is not empty",
         ),
-        (with(UP, &[sample(1.0, 1), metadata(4, 77)]), 400, "metadata reference beyond the symbols"),
-        (with(UP, &[sample(1.0, 1), metadata(3, 77)]), 400, "metadata reference beyond the symbols"),
+        (
+            request_with(UP, &[encode_sample(1.0, 1), metadata(4, 77)]),
+            400,
+            "metadata reference beyond the symbols",
+        ),
+        (
+            request_with(UP, &[encode_sample(1.0, 1), metadata(3, 77)]),
+            400,
+            "metadata reference beyond the symbols",
+        ),
         (b"no protobuf at all".to_vec(), 400, "protobuf"),
     ] {
-        let answer = send(&server, V2, &body).await;
-        assert_eq!(answer.status, code, "{text}: {}", answer.text());
-        assert!(answer.text().contains(text), "{text}: {}", answer.text());
-        assert_eq!(written(&answer), ["0", "0", "0"], "{text}");
+        let response = send_write(&server, V2_HEADERS, &body).await;
+        assert_eq!(response.status, code, "{text}: {}", response.text());
+        assert!(response.text().contains(text), "{text}: {}", response.text());
+        assert_eq!(written_headers(&response), ["0", "0", "0"], "{text}");
         assert!(server.sink.batches.lock().is_empty(), "{text}");
-        still_writes(&server).await;
+        assert_write_succeeds(&server).await;
         server.sink.batches.lock().clear();
     }
 }
 
 #[tokio::test]
-async fn a_small_body_does_not_become_a_large_one() {
-    let server = server();
-    // A value of 64 KiB that each of 10,000 series names: 640 MB of labels out of 150 KB.
+async fn symbol_expansion_is_limited() {
+    let server = default_server();
+    // A 64 KiB value referenced by each of 10,000 series expands 150 KB to 640 MB of labels.
     let long = "v".repeat(64 << 10);
-    let mut body = symbols(&["", "__name__", &long]);
-    let one = series(&[1, 2], &[sample(1.0, 1)]);
+    let mut body = encode_symbols(&["", "__name__", &long]);
+    let encoded = encode_series(&[1, 2], &[encode_sample(1.0, 1)]);
     for _ in 0..10_000 {
-        body.extend_from_slice(&one);
+        body.extend_from_slice(&encoded);
     }
-    let answer = send(&server, V2, &body).await;
-    assert_eq!(answer.status, 413, "{}", answer.text());
-    assert!(answer.text().contains("bytes after expansion"), "{}", answer.text());
-    assert_eq!(written(&answer), ["0", "0", "0"]);
+
+    let response = send_write(&server, V2_HEADERS, &body).await;
+    assert_eq!(response.status, 413, "{}", response.text());
+    assert!(response.text().contains("bytes after expansion"), "{}", response.text());
+    assert_eq!(written_headers(&response), ["0", "0", "0"]);
+
     // Symbols that take many times their bytes in memory.
-    let mut many = symbols(&[""]);
-    many.extend(field(4, b"x").repeat(9_000_000));
-    assert_eq!(send(&server, V2, &many).await.status, 413);
-    still_writes(&server).await;
+    let mut many = encode_symbols(&[""]);
+    many.extend(encode_field(4, b"x").repeat(9_000_000));
+    assert_eq!(send_write(&server, V2_HEADERS, &many).await.status, 413);
+    assert_write_succeeds(&server).await;
 }
 
 #[tokio::test]
-async fn a_series_that_holds_nothing_is_told_and_the_rest_is_stored() {
-    let server = server();
-    let exemplar = field(4, &[field(1, &[5, 4]), double(2, 0.5), varint(3, 900)].concat());
-    let body = [one_sample(), series(&[1, 4], &[]), series(&[1, 6], &[exemplar])].concat();
-    let answer = send(&server, V2, &body).await;
-    assert_eq!((answer.status.as_u16(), written(&answer)), (400, ["1", "0", "0"]));
+async fn empty_series_is_reported_and_the_rest_is_stored() {
+    let server = default_server();
+    let exemplar =
+        encode_field(4, &[encode_field(1, &[5, 4]), double_field(2, 0.5), varint_field(3, 900)].concat());
+    let body =
+        [single_sample_request(), encode_series(&[1, 4], &[]), encode_series(&[1, 6], &[exemplar])].concat();
+    let response = send_write(&server, V2_HEADERS, &body).await;
+    assert_eq!((response.status.as_u16(), written_headers(&response)), (400, ["1", "0", "0"]));
     assert!(
-        answer.text().contains("TimeSeries must contain at least one sample or histogram for series x"),
+        response.text().contains("TimeSeries must contain at least one sample or histogram for series x"),
         "{}",
-        answer.text()
+        response.text()
     );
+
     let batch = server.sink.batches.lock().pop().unwrap();
     assert_eq!(batch.samples.len(), 1);
-    // An exemplar alone is how Prometheus sends it; whether its series is there, the sink knows.
+    // Prometheus sends exemplars in series of their own; the sink decides whether such a series
+    // exists.
     assert_eq!((batch.exemplars.len(), batch.series[2].exemplars.clone()), (1, 0..1));
-    still_writes(&server).await;
+    assert_write_succeeds(&server).await;
 }
 
 #[tokio::test]
-async fn headers_tell_what_is_stored_also_when_not_all_is() {
-    let server = server();
+async fn written_headers_report_partial_writes() {
+    let server = default_server();
     let stored = Counts { samples: 7, histograms: 2, exemplars: 1 };
     let mut report = WriteReport { written: stored, ..WriteReport::default() };
     report.rejected.insert(RejectReason::InvalidHistogram, 1);
-    *server.sink.answer.lock() = Some(Ok(report));
-    let answer = send(&server, V2, &one_sample()).await;
-    assert_eq!((answer.status.as_u16(), written(&answer)), (400, ["7", "2", "1"]));
-    assert_eq!(answer.text(), "1 samples were not stored (1 invalid_histogram), 9 were\n");
+    *server.sink.result.lock() = Some(Ok(report));
+    let response = send_write(&server, V2_HEADERS, &single_sample_request()).await;
+    assert_eq!((response.status.as_u16(), written_headers(&response)), (400, ["7", "2", "1"]));
+    assert_eq!(response.text(), "1 samples were not stored (1 invalid_histogram), 9 were\n");
 
-    // Of a request that may be stored or not, nothing is claimed.
-    *server.sink.answer.lock() =
+    // If the outcome is unknown, the response has no written counts.
+    *server.sink.result.lock() =
         Some(Err(Failure::unavailable("no leader", std::time::Duration::from_secs(1))));
-    let answer = send(&server, V2, &one_sample()).await;
-    assert_eq!((answer.status.as_u16(), written(&answer)), (503, ["", "", ""]));
-    still_writes(&server).await;
+    let response = send_write(&server, V2_HEADERS, &single_sample_request()).await;
+    assert_eq!((response.status.as_u16(), written_headers(&response)), (503, ["", "", ""]));
+    assert_write_succeeds(&server).await;
 }
 
 #[tokio::test]
-async fn exemplars_out_of_order_are_no_failure_of_a_1_0_request() {
-    let server = server();
+async fn out_of_order_exemplars_do_not_fail_a_1_0_request() {
+    let server = default_server();
     let mut report = WriteReport::default();
     report.rejected.insert(RejectReason::OutOfOrderExemplar, 1);
-    *server.sink.answer.lock() = Some(Ok(report));
-    assert_eq!(send(&server, V2, &one_sample()).await.status, 400);
+    *server.sink.result.lock() = Some(Ok(report));
+    assert_eq!(send_write(&server, V2_HEADERS, &single_sample_request()).await.status, 400);
     let v1 = [("content-type", "application/x-protobuf"), ("content-encoding", "snappy")];
-    let answer = send(&server, &v1, b"").await;
-    assert_eq!((answer.status.as_u16(), written(&answer)), (204, ["", "", ""]));
-    still_writes(&server).await;
+    let response = send_write(&server, &v1, b"").await;
+    assert_eq!((response.status.as_u16(), written_headers(&response)), (204, ["", "", ""]));
+    assert_write_succeeds(&server).await;
 }
 
 #[tokio::test]
 async fn the_message_is_negotiated_by_the_media_type() {
-    let server = server();
+    let server = default_server();
     for (content_type, encoding, code) in [
         ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "snappy", 204),
         ("application/x-protobuf; proto=io.prometheus.write.v2.Request", "snappy", 204),
@@ -217,8 +248,8 @@ async fn the_message_is_negotiated_by_the_media_type() {
         ("text/plain;proto=io.prometheus.write.v2.Request", "snappy", 415),
     ] {
         let headers = [("content-type", content_type), ("content-encoding", encoding)];
-        let answer = send(&server, &headers, &one_sample()).await;
-        assert_eq!(answer.status, code, "{content_type} {encoding}: {}", answer.text());
-        assert_eq!(written(&answer)[0], if code == 204 { "1" } else { "" });
+        let response = send_write(&server, &headers, &single_sample_request()).await;
+        assert_eq!(response.status, code, "{content_type} {encoding}: {}", response.text());
+        assert_eq!(written_headers(&response)[0], if code == 204 { "1" } else { "" });
     }
 }

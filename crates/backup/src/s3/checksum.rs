@@ -3,11 +3,11 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use config::backup::ChecksumAlgorithm;
 
-/// With its bits reversed.
+/// The CRC-64/NVME polynomial in reversed bit order.
 const CRC64_NVME_POLYNOMIAL: u64 = 0x9a6c_9329_ac4b_c9b5;
 
-/// The name and value of the header.
-pub(super) fn header(algorithm: ChecksumAlgorithm, body: &[u8]) -> (&'static str, String) {
+/// Returns the name and value of the checksum header for `body`.
+pub(super) fn checksum_header(algorithm: ChecksumAlgorithm, body: &[u8]) -> (&'static str, String) {
     match algorithm {
         ChecksumAlgorithm::Sha256 => {
             ("x-amz-checksum-sha256", BASE64_STANDARD.encode(http_client::auth::aws::sha256(body)))

@@ -6,32 +6,32 @@ use std::time::Duration;
 use bytes::Bytes;
 use config::backup::S3Config;
 use http::{HeaderMap, Method};
-use http_client::api::{ApiError, text};
+use http_client::api::{ApiError, scalar_text};
 use http_client::auth::aws::{S3Service, S3Signer};
 use http_client::{HttpConfig, OutboundRequest, OutboundResponse, RequestClient, Secret, xml};
 use model::seam::{Clock, SystemClock};
-use model::text::beginning;
+use model::text::first_chars;
 use serde_json::Value;
 use tokio::sync::Mutex;
 
 use super::{endpoint, headers};
 
-/// Of each attempt. Enough for four parts at a time at 2 Mbit/s.
+/// The timeout of each attempt, long enough for four concurrent parts at 2 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
-/// Far above a part, and the manifest of any cluster.
+/// The response size limit, far above the size of a part or of any cluster's manifest.
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
-/// With the backoff, this outlasts an outage of more than a minute.
+/// The default number of retries. With the backoff, it covers an outage of more than a minute.
 const DEFAULT_RETRIES: u64 = 10;
-/// Missing credentials are rarely an outage.
+/// The number of retries for credential errors, which are rarely transient.
 const CREDENTIAL_RETRIES: u64 = 3;
 const FIRST_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
-/// A request that can be repeated.
+/// An unsigned S3 request that can be retried.
 #[derive(Default)]
 pub(super) struct S3Request {
     pub(super) method: Method,
-    /// What follows the bucket's URL: an escaped path, or a query.
+    /// The suffix appended to the bucket's URL: an escaped path or a query string.
     pub(super) target: String,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
@@ -45,13 +45,13 @@ struct BucketLocation {
 
 struct AttemptError {
     message: String,
-    /// How many retries an error of this kind is worth.
-    retries: u64,
+    /// The maximum number of retries for this kind of error.
+    max_retries: u64,
 }
 
 impl From<ApiError> for AttemptError {
     fn from(error: ApiError) -> Self {
-        Self { message: format!("failed to get credentials: {error}"), retries: CREDENTIAL_RETRIES }
+        Self { message: format!("failed to get credentials: {error}"), max_retries: CREDENTIAL_RETRIES }
     }
 }
 
@@ -69,10 +69,10 @@ impl S3Client {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
         let settings = HttpConfig { follow_redirects: false, enable_http2: false, ..config.http.clone() };
         let http = RequestClient::new(&settings, http_client::USER_AGENT, Arc::clone(&clock));
-        http.check().map_err(|error| error.to_string())?;
+        http.check_config().map_err(|error| error.to_string())?;
 
         let service = if config.is_directory_bucket { S3Service::Express } else { S3Service::Standard };
-        if config.is_directory_bucket && endpoint::zone_of(&config.bucket).is_none() {
+        if config.is_directory_bucket && endpoint::parse_zone(&config.bucket).is_none() {
             return Err("with AWS_S3_EXPRESS, the name of the bucket must end in --ZONE--x-s3".to_owned());
         }
 
@@ -80,20 +80,21 @@ impl S3Client {
             config: config.clone(),
             http,
             signer: S3Signer::new(config.account.clone(), service, settings.proxy, clock),
-            common_headers: headers::for_all(config)?,
+            common_headers: headers::common_headers(config)?,
             max_retries: config.max_retries.unwrap_or(DEFAULT_RETRIES),
             location: Mutex::default(),
         })
     }
 
-    /// The body of the response; `None` if the object does not exist.
+    /// Sends a request with retries and returns the response body, or `None` if the object does not
+    /// exist.
     pub(super) async fn send(&self, request: &S3Request) -> Result<Option<Bytes>, String> {
         let mut backoff = FIRST_BACKOFF;
         let mut retries = 0;
         loop {
-            match Box::pin(self.attempt(request)).await {
+            match Box::pin(self.send_once(request)).await {
                 Ok(body) => return Ok(body),
-                Err(error) if retries >= error.retries => return Err(error.message),
+                Err(error) if retries >= error.max_retries => return Err(error.message),
                 Err(error) => {
                     tracing::warn!(error = error.message, "an S3 request failed; retrying in {backoff:?}")
                 }
@@ -104,23 +105,24 @@ impl S3Client {
         }
     }
 
-    async fn attempt(&self, request: &S3Request) -> Result<Option<Bytes>, AttemptError> {
+    async fn send_once(&self, request: &S3Request) -> Result<Option<Bytes>, AttemptError> {
         let location = self.current_location().await?;
-        let mut response = self.exchange(request, &location).await?;
+        let mut response = self.sign_and_send(request, &location).await?;
 
-        if let Some(region) = self.corrected_region(&response, &location).await? {
-            let location = self.location_in(region).await?;
+        if let Some(region) = self.discover_region(&response, &location).await? {
+            let location = self.location_in_region(region).await?;
             *self.location.lock().await = Some(location.clone());
-            response = self.exchange(request, &location).await?;
+            response = self.sign_and_send(request, &location).await?;
         }
         if (200..300).contains(&response.status) {
             return Ok(Some(response.body.into()));
         }
 
-        // The other fields repeat the request, with its session token.
-        let document = document(&response);
-        let code = text(&document["Code"]);
-        let message = format!("status {} {code} {}", response.status, text(&document["Message"]));
+        // Use only the code and the message. The other fields echo the request, including its
+        // session token.
+        let document = parse_xml_body(&response);
+        let code = scalar_text(&document["Code"]);
+        let message = format!("status {} {code} {}", response.status, scalar_text(&document["Message"]));
         let retries = match (response.status, code.as_str()) {
             (404, "" | "NoSuchKey") => return Ok(None),
             (408 | 429 | 500 | 502..=504, _)
@@ -131,10 +133,10 @@ impl S3Client {
             }
             _ => 0,
         };
-        Err(AttemptError { message: beginning(message.trim(), 500).to_owned(), retries })
+        Err(AttemptError { message: first_chars(message.trim(), 500).to_owned(), max_retries: retries })
     }
 
-    async fn exchange(
+    async fn sign_and_send(
         &self,
         request: &S3Request,
         location: &BucketLocation,
@@ -154,40 +156,40 @@ impl S3Client {
             url: &Secret::new(url),
             headers: headers.iter().map(|(name, value)| (name.clone(), value.clone())).collect(),
             body: request.body.clone(),
-            answer_limit: MAX_RESPONSE_BYTES,
+            response_limit: MAX_RESPONSE_BYTES,
             timeout: REQUEST_TIMEOUT,
         };
         let response = self.http.call(signed).await;
-        response.map_err(|error| AttemptError { message: error.to_string(), retries: self.max_retries })
+        response.map_err(|error| AttemptError { message: error.to_string(), max_retries: self.max_retries })
     }
 
     async fn current_location(&self) -> Result<BucketLocation, ApiError> {
         let mut location = self.location.lock().await;
-        if let Some(known) = &*location {
-            return Ok(known.clone());
+        if let Some(cached) = &*location {
+            return Ok(cached.clone());
         }
 
-        let in_host = self.config.endpoint.as_deref().and_then(endpoint::region_of);
-        let region = match self.config.region.as_deref().or(in_host) {
+        let region_in_host = self.config.endpoint.as_deref().and_then(endpoint::parse_region);
+        let region = match self.config.region.as_deref().or(region_in_host) {
             Some(region) => region.to_owned(),
             None => {
                 self.signer.default_region().await?.unwrap_or_else(|| endpoint::DEFAULT_REGION.to_owned())
             }
         };
-        Ok(location.insert(self.location_in(region).await?).clone())
+        Ok(location.insert(self.location_in_region(region).await?).clone())
     }
 
-    async fn location_in(&self, region: String) -> Result<BucketLocation, ApiError> {
+    async fn location_in_region(&self, region: String) -> Result<BucketLocation, ApiError> {
         let S3Config { bucket, insecure, is_virtual_hosted, .. } = &self.config;
         let scheme = if *insecure { "http" } else { "https" };
         let server = match &self.config.endpoint {
-            Some(host) => format!("{scheme}://{}", endpoint::in_region(host, &region)),
+            Some(host) => format!("{scheme}://{}", endpoint::regional_endpoint(host, &region)),
             None => self.signer.default_endpoint(&region).await?,
         };
 
-        let zone = endpoint::zone_of(bucket).filter(|_| self.config.is_directory_bucket);
-        let zonal_server = zone.and_then(|zone| endpoint::in_zone(&server, zone));
-        // The endpoint in a variable may include the bucket already.
+        let zone = endpoint::parse_zone(bucket).filter(|_| self.config.is_directory_bucket);
+        let zonal_server = zone.and_then(|zone| endpoint::zonal_endpoint(&server, zone));
+        // An endpoint from an environment variable may already include the bucket.
         let has_bucket = self.config.endpoint.is_none() && server.contains(&format!("://{bucket}."));
 
         let url = match zonal_server {
@@ -199,8 +201,9 @@ impl S3Client {
         Ok(BucketLocation { region, url })
     }
 
-    /// The bucket's region, if none is configured and `response` rejects the one that was assumed.
-    async fn corrected_region(
+    /// Returns the bucket's actual region if no region is configured and `response` rejects the
+    /// assumed one.
+    async fn discover_region(
         &self,
         response: &OutboundResponse,
         assumed: &BucketLocation,
@@ -209,30 +212,31 @@ impl S3Client {
             return Ok(None);
         }
 
-        let mut region = stated_region(response);
+        let mut region = region_from_response(response);
         if region.is_none() {
             let request = S3Request { target: "?location".to_owned(), ..S3Request::default() };
-            let response = self.exchange(&request, assumed).await?;
-            region = match document(&response).as_str().filter(|_| response.status == 200) {
+            let response = self.sign_and_send(&request, assumed).await?;
+            region = match parse_xml_body(&response).as_str().filter(|_| response.status == 200) {
                 Some("") => Some(endpoint::DEFAULT_REGION.to_owned()),
                 Some("EU") => Some("eu-west-1".to_owned()),
                 Some(region) => Some(region.to_owned()),
-                None => stated_region(&response),
+                None => region_from_response(&response),
             };
         }
-        // It can become part of a host name.
+
+        // Validate the region, because it can become part of a host name.
         let is_valid = |region: &str| region.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
         Ok(region.filter(|region| *region != assumed.region && is_valid(region)))
     }
 }
 
-/// Null if the body is not XML, like the error pages of proxies.
-fn document(response: &OutboundResponse) -> Value {
+/// Parses the response body as XML. Returns null if it is not XML, such as a proxy's error page.
+fn parse_xml_body(response: &OutboundResponse) -> Value {
     xml::parse(&String::from_utf8_lossy(&response.body)).unwrap_or_default()
 }
 
-fn stated_region(response: &OutboundResponse) -> Option<String> {
+fn region_from_response(response: &OutboundResponse) -> Option<String> {
     let header = response.headers.get("x-amz-bucket-region").and_then(|value| value.to_str().ok());
-    let region = header.map_or_else(|| text(&document(response)["Region"]), str::to_owned);
+    let region = header.map_or_else(|| scalar_text(&parse_xml_body(response)["Region"]), str::to_owned);
     (!region.is_empty()).then_some(region)
 }

@@ -1,42 +1,47 @@
-//! Regions in the host names of AWS. Thanos needs no `region` beside one.
+//! Regions in AWS host names. As in Thanos, `region` need not be configured if the endpoint
+//! includes it.
 
 const GLOBAL_HOST: &str = "s3.amazonaws.com";
 pub(super) const DEFAULT_REGION: &str = "us-east-1";
 
-fn host_of(endpoint: &str) -> &str {
+fn strip_port(endpoint: &str) -> &str {
     endpoint.split_once(':').map_or(endpoint, |(host, _)| host)
 }
 
-/// The region in `HOST[:PORT]`, if that is an endpoint of AWS.
-pub(super) fn region_of(endpoint: &str) -> Option<&str> {
-    let labels = host_of(endpoint).trim_end_matches(".cn").strip_suffix(".amazonaws.com")?;
+/// Extracts the region from `HOST[:PORT]`, if that is an AWS endpoint.
+pub(super) fn parse_region(endpoint: &str) -> Option<&str> {
+    let labels = strip_port(endpoint).trim_end_matches(".cn").strip_suffix(".amazonaws.com")?;
     let label = labels.trim_end_matches(".vpce").rsplit('.').next()?;
     let region = label.trim_start_matches("s3-").trim_start_matches("fips-");
     (region.matches('-').count() >= 2 && region.ends_with(|c: char| c.is_ascii_digit())).then_some(region)
 }
 
-/// The endpoint for a bucket in `region`. A public endpoint of AWS serves only the buckets of its own region.
-pub(super) fn in_region(endpoint: &str, region: &str) -> String {
-    if host_of(endpoint) == GLOBAL_HOST && region != DEFAULT_REGION {
+/// Returns the endpoint for a bucket in `region`. A public AWS endpoint serves only the buckets of
+/// its own region.
+pub(super) fn regional_endpoint(endpoint: &str, region: &str) -> String {
+    if strip_port(endpoint) == GLOBAL_HOST && region != DEFAULT_REGION {
         return format!("s3.{region}.amazonaws.com");
     }
-    match region_of(endpoint) {
-        Some(named) if named != region && endpoint.starts_with("s3") => {
-            // Newer regions have no name with a dash.
-            endpoint.replace(&format!("-{named}"), &format!(".{named}")).replace(named, region)
+    match parse_region(endpoint) {
+        Some(endpoint_region) if endpoint_region != region && endpoint.starts_with("s3") => {
+            // Newer regions do not support the `s3-REGION` form of the host name.
+            endpoint
+                .replace(&format!("-{endpoint_region}"), &format!(".{endpoint_region}"))
+                .replace(endpoint_region, region)
         }
         _ => endpoint.to_owned(),
     }
 }
 
-/// The availability zone in the name of a directory bucket, or of an access point to one.
-pub(super) fn zone_of(bucket: &str) -> Option<&str> {
+/// Extracts the availability zone from the name of a directory bucket or of an access point to one.
+pub(super) fn parse_zone(bucket: &str) -> Option<&str> {
     let base = bucket.strip_suffix("--x-s3").or_else(|| bucket.strip_suffix("--xa-s3"))?;
     base.rsplit_once("--").map(|(_, zone)| zone)
 }
 
-/// The URL for directory buckets in `zone`, if `server` is the URL of a public endpoint of AWS.
-pub(super) fn in_zone(server: &str, zone: &str) -> Option<String> {
+/// Returns the URL for directory buckets in `zone`, if `server` is the URL of a public AWS
+/// endpoint.
+pub(super) fn zonal_endpoint(server: &str, zone: &str) -> Option<String> {
     let domain = server.strip_prefix("https://s3.").filter(|domain| domain.ends_with(".amazonaws.com"))?;
     Some(format!("https://s3express-{zone}.{domain}"))
 }
@@ -58,28 +63,28 @@ mod tests {
             ("s3.amazonaws.com", None),
             ("minio:9000", None),
         ] {
-            assert_eq!(region_of(endpoint), region, "{endpoint}");
+            assert_eq!(parse_region(endpoint), region, "{endpoint}");
         }
     }
 
     #[test]
     fn directory_buckets_have_the_endpoint_of_their_zone() {
-        let zone = zone_of("metrics--usw2-az1--x-s3").unwrap();
+        let zone = parse_zone("metrics--usw2-az1--x-s3").unwrap();
         assert_eq!(
-            in_zone("https://s3.us-west-2.amazonaws.com", zone).as_deref(),
+            zonal_endpoint("https://s3.us-west-2.amazonaws.com", zone).as_deref(),
             Some("https://s3express-usw2-az1.us-west-2.amazonaws.com")
         );
-        assert_eq!(in_zone("https://s3.example.org", zone), None);
-        assert_eq!(zone_of("metrics"), None);
+        assert_eq!(zonal_endpoint("https://s3.example.org", zone), None);
+        assert_eq!(parse_zone("metrics"), None);
     }
 
     #[test]
-    fn only_public_endpoints_follow_the_bucket() {
+    fn only_public_endpoints_are_rewritten_to_the_bucket_region() {
         for endpoint in ["s3.amazonaws.com", "s3-us-west-2.amazonaws.com", "s3.us-west-2.amazonaws.com"] {
-            assert_eq!(in_region(endpoint, "eu-north-1"), "s3.eu-north-1.amazonaws.com");
+            assert_eq!(regional_endpoint(endpoint, "eu-north-1"), "s3.eu-north-1.amazonaws.com");
         }
         for endpoint in ["s3.example.org", "bucket.vpce-1.s3.us-east-2.vpce.amazonaws.com"] {
-            assert_eq!(in_region(endpoint, "eu-north-1"), endpoint);
+            assert_eq!(regional_endpoint(endpoint, "eu-north-1"), endpoint);
         }
     }
 }

@@ -7,7 +7,8 @@ use md5::{Digest as _, Md5};
 
 const SSE: &str = "x-amz-server-side-encryption";
 const CUSTOMER_KEY_BYTES: usize = 32;
-/// Keys of `put_user_metadata` that are sent without the prefix `x-amz-meta-`, besides those that begin with `x-amz-`.
+/// Keys of `put_user_metadata` that are sent without the prefix `x-amz-meta-`, in addition to those
+/// that begin with `x-amz-`.
 const STANDARD_HEADERS: [&str; 5] =
     ["cache-control", "content-disposition", "content-language", "content-type", "expires"];
 
@@ -23,7 +24,7 @@ pub(super) fn md5_base64(bytes: &[u8]) -> String {
     BASE64_STANDARD.encode(Md5::digest(bytes))
 }
 
-pub(super) fn for_all(config: &S3Config) -> Result<HeaderMap, String> {
+pub(super) fn common_headers(config: &S3Config) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     if let (Some(token), Some(_)) = (&config.session_token, &config.account.keys) {
         insert(&mut headers, "x-amz-security-token", token.expose())?;
@@ -37,7 +38,7 @@ pub(super) fn for_all(config: &S3Config) -> Result<HeaderMap, String> {
     Ok(headers)
 }
 
-/// The key of SSE-C, if that is configured.
+/// Reads the SSE-C key, if one is configured.
 fn read_customer_key(config: &S3Config) -> Result<Option<Vec<u8>>, String> {
     let (origin, key) = match &config.encryption {
         Some(Encryption::CustomerKeyFile(path)) => {
@@ -58,7 +59,7 @@ fn read_customer_key(config: &S3Config) -> Result<Option<Vec<u8>>, String> {
     Ok(Some(key))
 }
 
-pub(super) fn for_get(config: &S3Config) -> Result<HeaderMap, String> {
+pub(super) fn for_get_requests(config: &S3Config) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     if let Some(key) = read_customer_key(config)? {
         insert(&mut headers, &format!("{SSE}-customer-algorithm"), "AES256")?;
@@ -68,8 +69,8 @@ pub(super) fn for_get(config: &S3Config) -> Result<HeaderMap, String> {
     Ok(headers)
 }
 
-pub(super) fn for_put(config: &S3Config) -> Result<HeaderMap, String> {
-    let mut headers = for_get(config)?;
+pub(super) fn for_put_requests(config: &S3Config) -> Result<HeaderMap, String> {
+    let mut headers = for_get_requests(config)?;
     if let Some(content_type) = &config.default_content_type {
         insert(&mut headers, "content-type", content_type)?;
     }

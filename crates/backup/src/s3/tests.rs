@@ -1,15 +1,16 @@
-//! The S3 client against mocks on loopback. The `history` tests check its signatures against a real server.
+//! Tests of the S3 client against mock servers on loopback. The `history` tests check its
+//! signatures against a real server.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use config::backup::Destination;
-use http_client::test_server::{Server, TestResponse, text};
+use http_client::test_server::{Server, TestResponse, text_response};
 
 use super::*;
 
 const KEYS: &str = "access_key: key, secret_key: secret";
 
-fn store(server: &Server, settings: &str, variables: &[(&str, &str)]) -> S3Store {
+fn open_store(server: &Server, settings: &str, variables: &[(&str, &str)]) -> S3Store {
     let file = tempfile::NamedTempFile::new().unwrap();
     let yaml = format!(
         "{{type: S3, config: {{bucket: b, endpoint: '{}', insecure: true, {settings}}}}}",
@@ -19,7 +20,7 @@ fn store(server: &Server, settings: &str, variables: &[(&str, &str)]) -> S3Store
 
     let environment = |name: &str| match name {
         "AWS_EC2_METADATA_DISABLED" => Some("true".to_owned()),
-        _ => variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned()),
+        _ => variables.iter().find(|(variable, _)| *variable == name).map(|(_, value)| (*value).to_owned()),
     };
     match Destination::with_environment(None, Some(file.path()), &environment).unwrap().0 {
         Destination::S3(config) => S3Store::open(&config).unwrap(),
@@ -27,20 +28,20 @@ fn store(server: &Server, settings: &str, variables: &[(&str, &str)]) -> S3Store
     }
 }
 
-fn error(status: u16, fields: &str) -> TestResponse {
-    let mut response = text(format!("<Error>{fields}</Error>"));
+fn error_response(status: u16, fields: &str) -> TestResponse {
+    let mut response = text_response(format!("<Error>{fields}</Error>"));
     *response.status_mut() = status.try_into().unwrap();
     response
 }
 
 #[tokio::test]
 async fn uploads_have_the_configured_headers() {
-    let server = Server::start(|_| text("")).await;
+    let server = Server::start(|_| text_response("")).await;
     let settings = "access_key: $(KEY), secret_key: s, session_token: t, put_user_metadata: {X-Amz-Acl: private, Team: db}, \
                     sse_config: {type: SSE-KMS, kms_key_id: k, kms_encryption_context: {a: b}}";
-    store(&server, settings, &[("KEY", "expanded")]).put("a b", "abc".into()).await.unwrap();
+    open_store(&server, settings, &[("KEY", "expanded")]).put("a b", "abc".into()).await.unwrap();
 
-    let request = server.take().remove(0);
+    let request = server.take_requests().remove(0);
     assert_eq!(request.uri, "/b/a%20b");
     assert!(request.header("authorization").contains("Credential=expanded/"));
     for (name, value) in [
@@ -55,9 +56,9 @@ async fn uploads_have_the_configured_headers() {
 }
 
 #[tokio::test]
-async fn a_profile_signs_and_the_file_names_the_endpoint() {
-    let server = Server::start(|_| text("")).await;
-    let other = Server::start(|_| text("")).await;
+async fn credentials_come_from_the_profile_and_the_endpoint_from_the_config_file() {
+    let server = Server::start(|_| text_response("")).await;
+    let other = Server::start(|_| text_response("")).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "[metrics]\naws_access_key_id = PROFILE\naws_secret_access_key = x\n").unwrap();
     let variables = [
@@ -66,12 +67,12 @@ async fn a_profile_signs_and_the_file_names_the_endpoint() {
         ("AWS_ENDPOINT_URL_S3", &other.url("")),
     ];
 
-    store(&server, "", &variables).delete("a").await.unwrap();
-    assert!(server.take()[0].header("authorization").contains("Credential=PROFILE/"));
+    open_store(&server, "", &variables).delete("a").await.unwrap();
+    assert!(server.take_requests()[0].header("authorization").contains("Credential=PROFILE/"));
 
-    let failure = store(&server, "", &variables[..1]).delete("a").await.unwrap_err();
+    let failure = open_store(&server, "", &variables[..1]).delete("a").await.unwrap_err();
     assert!(failure.contains("profile \"metrics\""), "{failure}");
-    assert!(server.take().is_empty() && other.take().is_empty());
+    assert!(server.take_requests().is_empty() && other.take_requests().is_empty());
 }
 
 #[tokio::test]
@@ -79,17 +80,17 @@ async fn the_region_is_discovered_once() {
     for (hint, requests) in [("<Region>eu-west-2</Region>", 3), ("", 4)] {
         let server = Server::start(move |request| match request.header("authorization") {
             _ if request.uri.contains("?location") => {
-                text("<LocationConstraint>eu-west-2</LocationConstraint>")
+                text_response("<LocationConstraint>eu-west-2</LocationConstraint>")
             }
-            signature if signature.contains("/eu-west-2/") => text(""),
-            _ => error(400, hint),
+            signature if signature.contains("/eu-west-2/") => text_response(""),
+            _ => error_response(400, hint),
         })
         .await;
 
-        let store = store(&server, KEYS, &[]);
+        let store = open_store(&server, KEYS, &[]);
         store.delete("a").await.unwrap();
         store.delete("b").await.unwrap();
-        assert_eq!(server.take().len(), requests);
+        assert_eq!(server.take_requests().len(), requests);
     }
 }
 
@@ -97,7 +98,7 @@ async fn the_region_is_discovered_once() {
 async fn a_listing_is_complete_or_fails() {
     let server = Server::start(|request| {
         let is_last = request.uri.contains("marker=d%2F1") && request.uri.contains("prefix=d");
-        text(format!(
+        text_response(format!(
             "<R><IsTruncated>{}</IsTruncated><Contents><Key>d/{}</Key><Size>1</Size>\
              <LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents></R>",
             !is_last,
@@ -107,10 +108,10 @@ async fn a_listing_is_complete_or_fails() {
     .await;
 
     for version in ["v1", "v2"] {
-        let store = store(&server, &format!("{KEYS}, list_objects_version: {version}"), &[]);
+        let store = open_store(&server, &format!("{KEYS}, list_objects_version: {version}"), &[]);
         assert_eq!(store.list("d").await.unwrap().into_keys().collect::<Vec<_>>(), ["d/1", "d/2"]);
         assert!(store.list("endless").await.unwrap_err().contains("truncated"));
-        assert_eq!(server.take()[0].uri.contains("list-type=2"), version == "v2");
+        assert_eq!(server.take_requests()[0].uri.contains("list-type=2"), version == "v2");
     }
 }
 
@@ -119,18 +120,18 @@ async fn retries_follow_max_retries() {
     for (max_retries, succeeds) in [(1, false), (2, true)] {
         let requests = AtomicUsize::new(0);
         let server = Server::start(move |_| match requests.fetch_add(1, Ordering::SeqCst) {
-            0 | 1 => error(503, "<Code>SlowDown</Code>"),
-            _ => error(404, "<Code>NoSuchKey</Code>"),
+            0 | 1 => error_response(503, "<Code>SlowDown</Code>"),
+            _ => error_response(404, "<Code>NoSuchKey</Code>"),
         })
         .await;
 
-        let result = store(&server, &format!("{KEYS}, max_retries: {max_retries}"), &[]).get("a").await;
+        let result = open_store(&server, &format!("{KEYS}, max_retries: {max_retries}"), &[]).get("a").await;
         assert_eq!(result == Ok(None), succeeds, "{result:?}");
     }
 }
 
 #[tokio::test]
-async fn the_variables_of_earlier_versions_apply() {
+async fn legacy_environment_variables_are_honored() {
     const SSE: &str = "x-amz-server-side-encryption";
     const KMS_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
     const CUSTOMER_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
@@ -168,13 +169,13 @@ async fn the_variables_of_earlier_versions_apply() {
         ),
     ];
 
-    let server = Server::start(|_| text("")).await;
+    let server = Server::start(|_| text_response("")).await;
     for (settings, variables, expected) in cases {
         let keys = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")];
-        let store = store(&server, settings, &[&keys[..], variables].concat());
+        let store = open_store(&server, settings, &[&keys[..], variables].concat());
         store.put("a", "123456789".into()).await.unwrap();
 
-        let request = server.take().remove(0);
+        let request = server.take_requests().remove(0);
         for (name, value) in *expected {
             assert_eq!(request.header(name), *value, "{name} with {settings:?} and {variables:?}");
         }

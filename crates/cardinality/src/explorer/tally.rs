@@ -1,5 +1,5 @@
-//! The counts of one shard, and their sum. Shards share label values, so distinct values travel as 64-bit hashes and are
-//! merged as sets.
+//! Series counts per shard, and their sum. The same label value can occur in several shards, so
+//! distinct values are sent as 64-bit hashes and merged as sets.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use storage::Shard;
 use storage::index::LabelTable;
 
-const EXAMPLES: usize = 5;
-/// About what a series takes in a day's index, bytes.
+const MAX_EXAMPLES: usize = 5;
+/// The approximate size of a series in a day's index, in bytes.
 const INDEX_BYTES: u64 = 16;
 
-/// As in [`model::seam::CardinalityRequest`].
+/// The counting options of a [`to_metric_kind::seam::CardinalityRequest`].
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct TallyOptions {
     pub(super) count_by: Vec<String>,
@@ -27,7 +27,7 @@ pub(super) struct TallyOptions {
 pub(super) struct Tally {
     series: u64,
     by_value: Vec<(String, Vec<(String, u64)>)>,
-    /// Name, series and values.
+    /// For each label, its name, its number of series and the hashes of its values.
     labels: Vec<(String, u64, Vec<u64>)>,
     bytes_by_metric: Vec<(String, u64)>,
     without_focus: Vec<u64>,
@@ -35,7 +35,8 @@ pub(super) struct Tally {
     examples: BTreeSet<String>,
 }
 
-/// The size of a metric, from the 1st, 4th, 16th, … of its series: measuring all would read the whole day.
+/// Estimates the size of a metric from its 1st, 4th, 16th, … series, because measuring all of them
+/// would read the whole day.
 #[derive(Default)]
 struct SizeEstimate {
     series: u64,
@@ -44,32 +45,35 @@ struct SizeEstimate {
 }
 
 impl Tally {
-    /// Blocks.
-    pub(super) fn of(
+    /// Counts the series of `shard` that match `selection`. Blocks the calling thread.
+    pub(super) fn from_shard(
         shard: &Shard,
         selection: &SelectRequest,
         options: &TallyOptions,
     ) -> Result<Self, Failure> {
-        let (mut tally, mut series_by_label, mut names) = (Self::default(), Vec::<u64>::new(), None);
+        let (mut tally, mut series_by_label, mut name_indexes) = (Self::default(), Vec::<u64>::new(), None);
         let mut sizes = HashMap::<String, SizeEstimate>::new();
-        let (mut by_job, mut without) = (HashMap::<String, Vec<u64>>::new(), HashSet::new());
+        let (mut by_job, mut without_focus) = (HashMap::<String, Vec<u64>>::new(), HashSet::new());
+
         let table = shard.visit_series(selection, &mut |table, row, stored_bytes| {
-            let [metric, job, focus] = *names.get_or_insert_with(|| {
+            let [metric, job, focus] = *name_indexes.get_or_insert_with(|| {
                 series_by_label = vec![0; table.labels.len()];
                 [METRIC_NAME, "job", options.focus.as_deref().unwrap_or_default()]
                     .map(|wanted| table.names.iter().position(|name| name == wanted))
             });
-            let find = |name: Option<usize>| {
+
+            let find_label = |name: Option<usize>| {
                 row.iter()
                     .map(|number| &table.labels[*number as usize])
                     .find(|label| Some(label.name) == name)
             };
-            let value = |name| find(name).map_or("", |label| table.value(label));
+            let value = |name| find_label(name).map_or("", |label| table.label_value(label));
+
             tally.series += 1;
             row.iter().for_each(|number| series_by_label[*number as usize] += 1);
             if options.focus.is_some() {
-                let focus = find(focus);
-                without.insert(table.hash_of(row).wrapping_sub(focus.map_or(0, |label| label.hash)));
+                let focus = find_label(focus);
+                without_focus.insert(table.row_hash(row).wrapping_sub(focus.map_or(0, |label| label.hash)));
                 by_job.entry_ref(value(job)).or_default().extend(focus.map(|label| label.hash));
             }
             if options.with_bytes {
@@ -82,28 +86,31 @@ impl Tally {
             }
             Ok(())
         })?;
+
         tally.add_labels(&table, series_by_label, options);
         Ok(Self {
             bytes_by_metric: sizes
                 .into_iter()
                 .map(|(name, size)| (name, size.bytes * size.series / u64::from(size.measured)))
                 .collect(),
-            without_focus: Vec::from_iter(without),
-            focus_by_job: by_job.into_iter().map(|(job, values)| (job, distinct(values))).collect(),
+            without_focus: Vec::from_iter(without_focus),
+            focus_by_job: by_job.into_iter().map(|(job, values)| (job, sort_and_dedup(values))).collect(),
             ..tally
         })
     }
 
-    /// A value may be added more than once: [`TallySum`] merges them.
+    /// Adds the per-label counts. A value may be added more than once, and [`TallySum`] merges the
+    /// duplicates.
     fn add_labels(&mut self, table: &LabelTable, series_by_label: Vec<u64>, options: &TallyOptions) {
         let mut by_name = vec![Vec::new(); table.names.len()];
         for (label, series) in table.labels.iter().zip(series_by_label).filter(|(_, series)| *series > 0) {
             by_name[label.name].push((label, series));
         }
+
         for (name, labels) in table.names.iter().zip(by_name).filter(|(_, labels)| !labels.is_empty()) {
-            let values = labels.iter().map(|(label, series)| (table.value(label).to_owned(), *series));
+            let values = labels.iter().map(|(label, series)| (table.label_value(label).to_owned(), *series));
             if options.focus.as_ref() == Some(name) {
-                self.examples = values.clone().map(|(value, _)| value).take(EXAMPLES).collect();
+                self.examples = values.clone().map(|(value, _)| value).take(MAX_EXAMPLES).collect();
             }
             if options.count_by.contains(name) {
                 self.by_value.push((name.clone(), values.collect()));
@@ -116,7 +123,7 @@ impl Tally {
     }
 }
 
-fn distinct(mut hashes: Vec<u64>) -> Vec<u64> {
+fn sort_and_dedup(mut hashes: Vec<u64>) -> Vec<u64> {
     hashes.sort_unstable();
     hashes.dedup();
     hashes
@@ -133,39 +140,45 @@ pub(super) struct TallySum {
 }
 
 impl TallySum {
-    pub(super) fn with(mut self, tally: Tally) -> Self {
+    pub(super) fn add_tally(mut self, tally: Tally) -> Self {
         self.report.series += tally.series;
         for (name, values) in tally.by_value {
             let sum = self.by_value.entry(name).or_default();
             sum.reserve(values.len());
             values.into_iter().for_each(|(value, series)| *sum.entry(value).or_default() += series);
         }
+
         for (name, series, values) in tally.labels {
             let sum = self.labels.entry(name).or_default();
             sum.0 += series;
             sum.1.extend(values);
         }
+
         for (name, bytes) in tally.bytes_by_metric {
             *self.report.bytes_by_metric.entry(name).or_default() += bytes;
         }
         for (job, values) in tally.focus_by_job {
             self.focus_by_job.entry(job).or_default().extend(values);
         }
+
         self.without_focus.extend(tally.without_focus);
         self.examples.extend(tally.examples);
         self
     }
 
     pub(super) fn finish(self) -> CardinalityReport {
-        let (mut report, count) = (self.report, |hashes| distinct(hashes).len() as u64);
+        let (mut report, count_distinct) = (self.report, |hashes| sort_and_dedup(hashes).len() as u64);
         report.by_value =
             self.by_value.into_iter().map(|(name, values)| (name, Vec::from_iter(values))).collect();
-        report.labels =
-            self.labels.into_iter().map(|(name, (series, values))| (name, (series, count(values)))).collect();
-        report.focus.series_without = count(self.without_focus);
+        report.labels = self
+            .labels
+            .into_iter()
+            .map(|(name, (series, values))| (name, (series, count_distinct(values))))
+            .collect();
+        report.focus.series_without = count_distinct(self.without_focus);
         report.focus.values_by_job =
-            self.focus_by_job.into_iter().map(|(job, values)| (job, count(values))).collect();
-        report.focus.examples = self.examples.into_iter().take(EXAMPLES).collect();
+            self.focus_by_job.into_iter().map(|(job, values)| (job, count_distinct(values))).collect();
+        report.focus.examples = self.examples.into_iter().take(MAX_EXAMPLES).collect();
         report
     }
 }

@@ -1,4 +1,5 @@
-//! Finds the series of a batch that need room: those that it would create, and inactive ones that it would bring back.
+//! Finds the series of a batch that need admission: new series, and inactive series that it would
+//! reactivate.
 
 use std::collections::BTreeSet;
 
@@ -13,16 +14,16 @@ use storage::Shard;
 use super::origins::SeriesOrigins;
 use super::reserves::Reserve;
 
-/// A series that needs room.
+/// A new or returning series that needs admission.
 #[derive(Debug)]
 pub(super) struct Candidate {
-    /// In the batch.
+    /// The position of the series in the batch.
     pub(super) position: usize,
     pub(super) labels: Labels,
-    /// The same for the series of a classic histogram or summary.
+    /// A grouping key shared by all series of one classic histogram or summary.
     pub(super) key: u64,
     pub(super) origin: WriteOrigin,
-    /// `None` for a new series.
+    /// The previous state of a returning series, or `None` for a new series.
     pub(super) returning: Option<Returning>,
 }
 
@@ -30,31 +31,34 @@ pub(super) struct Candidate {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Returning {
     pub(super) reference: u64,
-    /// The timestamp of its newest sample.
+    /// The timestamp of the series' newest sample.
     pub(super) last_ms: i64,
 }
 
 impl Candidate {
-    pub(super) fn reserve(&self) -> Option<Reserve> {
-        Reserve::of(self.origin, self.labels.metric_name())
+    pub(super) fn assigned_reserve(&self) -> Option<Reserve> {
+        Reserve::for_series(self.origin, self.labels.metric_name())
     }
 }
 
-/// What every write of a limited tenant consults. Unlike the shard's account, it is never locked during a request.
+/// The shard state that every write of a limited tenant reads. Unlike the shard's account, it is
+/// never locked during a request to the ledger.
 #[derive(Debug, Default)]
 pub(super) struct KnownSeries {
     /// The term of the last recount.
     pub(super) term: u64,
-    /// The series that it did not count.
+    /// The series that the last recount found inactive.
     pub(super) inactive: RoaringTreemap,
     pub(super) origins: SeriesOrigins,
-    /// The times of recent scrapes that brought the shard at most a report, as failed ones do.
+    /// The timestamps of recent scrapes that sent this shard at most a scrape report, as failed
+    /// scrapes do.
     pub(super) empty_scrapes: BTreeSet<i64>,
-    /// Tenants whose rules have filled their reserve. Existing series that they write to keep counting against the limits.
+    /// Tenants whose rules have filled their reserve. Existing series that those rules write to
+    /// keep counting against the tenant's limits.
     pub(super) full_reserves: HashSet<TenantId>,
 }
 
-/// A batch, with the refs of the series that exist.
+/// A batch, with the refs of those of its series that already exist in the shard.
 pub(super) struct ResolvedBatch<'a> {
     shard: &'a Shard,
     tenant: &'a TenantId,
@@ -68,7 +72,7 @@ impl<'a> ResolvedBatch<'a> {
             ShardSeries::New { labels, .. } => Some(labels),
             ShardSeries::Known(_) => None,
         });
-        let mut found = shard.refs_of(tenant, &labelled.collect::<Vec<_>>()).into_iter();
+        let mut found = shard.lookup_refs(tenant, &labelled.collect::<Vec<_>>()).into_iter();
         let refs = batch.series.iter().map(|series| match series {
             ShardSeries::New { .. } => found.next().flatten(),
             ShardSeries::Known(reference) => Some(reference.0),
@@ -76,8 +80,9 @@ impl<'a> ResolvedBatch<'a> {
         Self { shard, tenant, batch, refs: refs.collect() }
     }
 
-    /// The origin of one series. The scraper appends its report, so an earlier `up` is the target's own.
-    fn origin(&self, position: usize) -> WriteOrigin {
+    /// Returns the origin of the series at `position`. The scraper appends its report last, so an
+    /// `up` earlier in the batch was exposed by the target.
+    fn origin_at(&self, position: usize) -> WriteOrigin {
         match self.batch.origin {
             WriteOrigin::Scrape if position + SCRAPE_REPORT_NAMES.len() < self.refs.len() => {
                 WriteOrigin::External
@@ -86,11 +91,12 @@ impl<'a> ResolvedBatch<'a> {
         }
     }
 
-    fn existing(&self) -> impl Iterator<Item = (usize, u64)> {
+    fn existing_series(&self) -> impl Iterator<Item = (usize, u64)> {
         self.refs.iter().enumerate().filter_map(|(position, reference)| Some((position, (*reference)?)))
     }
 
-    /// For each sample of a series that is accepted from `oldest` on, its timestamp and whether it is a staleness marker.
+    /// Yields (timestamp, is staleness marker) for each sample of a series that is within the
+    /// batch's accepted time range and not before `oldest`.
     fn accepted_samples(&self, position: usize, oldest: i64) -> impl Iterator<Item = (i64, bool)> {
         let ShardBatch { ends, samples, histograms, min_timestamp, max_timestamp, .. } = self.batch;
         let from = position.checked_sub(1).and_then(|before| ends.get(before)).copied().unwrap_or_default();
@@ -104,39 +110,43 @@ impl<'a> ResolvedBatch<'a> {
             .filter(move |(timestamp, _)| times.contains(timestamp))
     }
 
-    /// The series that would be created: those with samples, and those with nothing but staleness markers.
+    /// Returns the series that the batch would create, as two lists: those with values, and those
+    /// with only staleness markers.
     pub(super) fn new_series(&self) -> (Vec<Candidate>, Vec<Candidate>) {
         let (mut with_samples, mut with_markers) = (Vec::new(), Vec::new());
         if self.refs.iter().all(Option::is_some) {
             return (with_samples, with_markers);
         }
-        let floor_of = self.shard.retention_floors(self.tenant);
+
+        let retention_floor = self.shard.retention_floors(self.tenant);
         for (position, (series, reference)) in self.batch.series.iter().zip(&self.refs).enumerate() {
             let (ShardSeries::New { labels, key }, None) = (series, reference) else { continue };
             let Some(only_markers) = self
-                .accepted_samples(position, floor_of(labels))
+                .accepted_samples(position, retention_floor(labels))
                 .map(|(_, is_marker)| is_marker)
                 .reduce(|a, b| a && b)
             else {
                 continue;
             };
-            let origin = self.origin(position);
-            // An import is verified sample by sample, markers included.
-            let is_lone = only_markers && origin != WriteOrigin::Import;
-            let list = if is_lone { &mut with_markers } else { &mut with_samples };
+
+            let origin = self.origin_at(position);
+            // Imports are verified sample by sample, so their staleness markers must be stored.
+            let is_lone_marker = only_markers && origin != WriteOrigin::Import;
+            let list = if is_lone_marker { &mut with_markers } else { &mut with_samples };
             list.push(Candidate { position, labels: labels.clone(), key: *key, origin, returning: None });
         }
         (with_samples, with_markers)
     }
 
-    pub(super) fn note_empty_scrape(&self, known: &Mutex<KnownSeries>) {
+    pub(super) fn record_empty_scrape(&self, known: &Mutex<KnownSeries>) {
         if let Some(mark) = self.batch.scrape.filter(|_| self.refs.len() <= SCRAPE_REPORT_NAMES.len()) {
             known.lock().empty_scrapes.insert(mark.timestamp);
         }
     }
 
-    /// Learns the origins of existing series: they may predate this leader or the tenant's limits.
-    pub(super) fn note_origins(&self, known: &Mutex<KnownSeries>) {
+    /// Records the origins of the batch's existing series, which may predate this leader or the
+    /// tenant's limits.
+    pub(super) fn record_origins(&self, known: &Mutex<KnownSeries>) {
         if !matches!(self.batch.origin, WriteOrigin::Rule | WriteOrigin::Scrape) {
             return;
         }
@@ -144,15 +154,17 @@ impl<'a> ResolvedBatch<'a> {
         if self.batch.origin == WriteOrigin::Rule && known.full_reserves.contains(self.tenant) {
             return;
         }
-        for (position, reference) in self.existing() {
-            let origin = self.origin(position);
+
+        for (position, reference) in self.existing_series() {
+            let origin = self.origin_at(position);
             if origin != WriteOrigin::External {
                 known.origins.set(reference, origin);
             }
         }
     }
 
-    /// The series that would become active again. Samples up to `since` (ms) keep none active.
+    /// Returns the inactive series that the batch would reactivate. Samples at or before `since`
+    /// (milliseconds) do not keep a series active.
     pub(super) fn returning_series(
         &self,
         known: &Mutex<KnownSeries>,
@@ -161,27 +173,32 @@ impl<'a> ResolvedBatch<'a> {
     ) -> Vec<Candidate> {
         let (positions, refs): (Vec<usize>, Vec<u64>) = {
             let known = known.lock();
-            self.existing()
+            self.existing_series()
                 .filter(|(_, reference)| known.term != term || known.inactive.contains(*reference))
                 .unzip()
         };
+
         let inactive = self.shard.inactive_series(self.tenant, &refs, since);
-        let candidate = |((position, reference), series): ((usize, u64), Option<(Labels, i64)>)| {
+        let to_candidate = |((position, reference), series): ((usize, u64), Option<(Labels, i64)>)| {
             let (labels, last_ms) = series?;
             let (next_ms, _) = self
                 .accepted_samples(position, last_ms.saturating_add(1))
                 .find(|(_, is_marker)| !is_marker)?;
-            // The backlog of an outage or of a lagging sender shows that the series never paused.
+
+            // Backlog from an outage or a lagging sender that continues the series without a gap
+            // shows that it was never inactive.
             let has_ended =
                 || self.shard.inactive_series(self.tenant, &[reference], i64::MIN).pop().flatten().is_some();
             if next_ms.saturating_sub(last_ms) <= ACTIVE_MS && !has_ended() {
                 return None;
             }
-            let key =
-                labels.filtered(|name| ![METRIC_NAME, "le", "quantile"].contains(&name)).hash128() as u64;
+
+            let key = labels.filter_by_name(|name| ![METRIC_NAME, "le", "quantile"].contains(&name)).hash128()
+                as u64;
             let returning = Some(Returning { reference, last_ms });
-            Some(Candidate { position, labels, key, origin: self.origin(position), returning })
+            Some(Candidate { position, labels, key, origin: self.origin_at(position), returning })
         };
-        positions.into_iter().zip(refs).zip(inactive).filter_map(candidate).collect()
+
+        positions.into_iter().zip(refs).zip(inactive).filter_map(to_candidate).collect()
     }
 }

@@ -1,14 +1,15 @@
-//! Which limits a series counts against, and which candidates fit into the room that these leave.
+//! Determines which limits a series counts against, and which candidates fit within the remaining
+//! headroom.
 
 use hashbrown::HashMap;
-use model::text::shortened;
+use model::text::truncate_for_message;
 use model::{Labels, TenantLimits};
 use serde::{Deserialize, Serialize};
 
 use super::candidates::Candidate;
-use super::reserves::{Reserve, ReserveScope, share_of};
+use super::reserves::{Reserve, ReserveScope, share_key};
 
-/// What one limit counts of a tenant.
+/// The subset of a tenant's series or metadata that one limit counts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(from = "WireScope", into = "WireScope")]
 pub(super) enum Scope {
@@ -21,13 +22,13 @@ pub(super) enum Scope {
 }
 
 impl Scope {
-    pub(super) fn of_label_set(set: &Labels) -> Self {
+    pub(super) fn from_label_set(set: &Labels) -> Self {
         let pairs: Vec<String> = set.iter().map(|(name, value)| format!("{name}={value:?}")).collect();
         Self::LabelSet(format!("{{{}}}", pairs.join(", ")))
     }
 
-    /// The configuration key.
-    pub(super) fn key(&self) -> &'static str {
+    /// Returns the configuration key of the limit.
+    pub(super) fn config_key(&self) -> &'static str {
         match self {
             Self::All => "max_series",
             Self::Metric(_) => "max_series_per_metric",
@@ -38,22 +39,23 @@ impl Scope {
         }
     }
 
-    /// The metric, label set or reserve; empty if the key has one scope.
+    /// Returns the name of the metric, label set or reserve. It is empty for limits that have a
+    /// single scope.
     pub(super) fn name(&self) -> String {
         match self {
             Self::All | Self::CreatedToday | Self::Metadata => String::new(),
-            Self::Metric(name) => shortened(name).to_owned(),
+            Self::Metric(name) => truncate_for_message(name).to_owned(),
             Self::LabelSet(labels) => labels.clone(),
             Self::Reserve(ReserveScope { reserve, metric, is_daily }) => {
                 let separator = if metric.is_empty() { "" } else { "/" };
                 let period = if *is_daily { " today" } else { "" };
-                format!("{}{separator}{}{period}", reserve.name(), shortened(metric))
+                format!("{}{separator}{}{period}", reserve.name(), truncate_for_message(metric))
             }
         }
     }
 
-    /// The metric, if it counts the series of only one.
-    pub(super) fn metric(&self) -> Option<&str> {
+    /// Returns the metric name if the scope covers a single metric.
+    pub(super) fn metric_name(&self) -> Option<&str> {
         match self {
             Self::Metric(metric) | Self::Reserve(ReserveScope { metric, .. }) if !metric.is_empty() => {
                 Some(metric)
@@ -62,14 +64,15 @@ impl Scope {
         }
     }
 
-    /// Whether it counts created series instead of active ones.
+    /// Returns whether the scope counts the series created today instead of the active ones.
     pub(super) fn is_daily(&self) -> bool {
         matches!(self, Self::CreatedToday | Self::Reserve(ReserveScope { is_daily: true, .. }))
     }
 }
 
-/// The scopes that the ledger of an older node knows. It adds up any label set, so the other scopes are sent as such; the text
-/// of a real one begins with a brace.
+/// The wire form of [`Scope`], limited to the variants that older nodes support. Their ledger sums
+/// any label set, so newer scopes are encoded as label sets. A real label set is recognizable by
+/// its opening brace.
 #[derive(Serialize, Deserialize)]
 enum WireScope {
     All,
@@ -114,59 +117,69 @@ fn parse_reserve(text: &str) -> Option<ReserveScope> {
     Some(ReserveScope { reserve, metric: metric.to_owned(), is_daily: is_daily.parse().ok()? })
 }
 
-/// The scopes of a series, with their limits. One in a `reserve` counts against nothing else.
-pub(super) fn scopes_of(
+/// Returns the scopes that a series counts against, with their limits. A series in a `reserve`
+/// counts only against that reserve.
+pub(super) fn scopes_for_series(
     limits: &TenantLimits,
     labels: &Labels,
     reserve: Option<Reserve>,
 ) -> Vec<(Scope, u64)> {
     if let Some(reserve) = reserve {
-        let scopes = ReserveScope::all(reserve, &share_of(labels)).map(|scope| (scope.limit(limits), scope));
+        let scopes = ReserveScope::all_for_metric(reserve, &share_key(labels))
+            .map(|scope| (scope.series_limit(limits), scope));
         let limited = scopes.into_iter().filter(|(limit, _)| *limit > 0);
         return limited.map(|(limit, scope)| (Scope::Reserve(scope), limit)).collect();
     }
+
     let mut scopes = Vec::new();
     if limits.max_series_per_metric > 0 {
         scopes.push((Scope::Metric(labels.metric_name().to_owned()), limits.max_series_per_metric));
     }
+
     let sets = &limits.limits_per_label_set;
-    let has =
+    let matches_set =
         |set: &Labels| !set.is_empty() && set.iter().all(|(name, value)| labels.get(name) == Some(value));
-    let is_rest = !sets.iter().any(|(set, _)| has(set));
-    let own = sets.iter().filter(|(set, _)| if is_rest { set.is_empty() } else { has(set) });
-    scopes.extend(own.map(|(set, limit)| (Scope::of_label_set(set), *limit)));
+    let matches_no_set = !sets.iter().any(|(set, _)| matches_set(set));
+    let matching =
+        sets.iter().filter(|(set, _)| if matches_no_set { set.is_empty() } else { matches_set(set) });
+    scopes.extend(matching.map(|(set, limit)| (Scope::from_label_set(set), *limit)));
+
     scopes.extend([(Scope::All, limits.max_series), (Scope::CreatedToday, limits.max_new_series_per_day)]);
     scopes.retain(|(_, limit)| *limit > 0);
     scopes
 }
 
-/// The room that the candidates of a batch need.
+/// The capacity that the candidates of a batch request in each scope.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Claims {
-    /// With their limits.
+    /// The claimed scopes, with their limits.
     pub(super) scopes: Vec<(Scope, u64)>,
-    /// For each set of series that is admitted whole or not at all: the scopes of each of them, by position.
+    /// One entry per unit, a set of series that is admitted or rejected together. Each entry lists
+    /// an index into `scopes` for every scope of every series in the unit.
     pub(super) units: Vec<Vec<usize>>,
 }
 
 impl Claims {
-    /// Also returns the unit of each series.
-    pub(super) fn of(limits: &TenantLimits, series: &[&Candidate]) -> (Self, Vec<usize>) {
+    /// Builds the claims for `series`, and returns them with the unit index of each series.
+    pub(super) fn from_candidates(limits: &TenantLimits, series: &[&Candidate]) -> (Self, Vec<usize>) {
         let mut claims = Self::default();
         let (mut scopes, mut families, mut seen) = (HashMap::new(), HashMap::new(), HashMap::new());
         let mut units = Vec::with_capacity(series.len());
+
         for candidate in series {
             let Candidate { labels, key, returning, .. } = *candidate;
             units.push(*seen.entry(labels).or_insert_with(|| {
                 let name = labels.metric_name();
-                let family = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end));
+                let family =
+                    ["_bucket", "_sum", "_count"].iter().find_map(|suffix| name.strip_suffix(suffix));
                 let unit = *families.entry((family.unwrap_or(name), *key)).or_insert_with(|| {
                     claims.units.push(Vec::new());
                     claims.units.len() - 1
                 });
-                let mut own = scopes_of(limits, labels, candidate.reserve());
-                own.retain(|(scope, _)| returning.is_none() || !scope.is_daily());
-                for (scope, limit) in own {
+
+                let mut series_scopes = scopes_for_series(limits, labels, candidate.assigned_reserve());
+                series_scopes.retain(|(scope, _)| returning.is_none() || !scope.is_daily());
+                for (scope, limit) in series_scopes {
                     claims.units[unit].push(*scopes.entry(scope).or_insert_with_key(|scope| {
                         claims.scopes.push((scope.clone(), limit));
                         claims.scopes.len() - 1
@@ -178,25 +191,25 @@ impl Claims {
         (claims, units)
     }
 
-    /// Admits units in order while they fit into `rooms`, one for each scope. The ledger and the shard's leader both compute
-    /// this, so only the rooms are sent.
-    pub(super) fn allot(&self, rooms: &[u64]) -> Allotment {
+    /// Admits units in order if they fit within `headroom`, which has one entry per scope. The
+    /// ledger and the shard's leader both run this computation, so only the headroom is sent.
+    pub(super) fn allot_headroom(&self, headroom: &[u64]) -> Allotment {
         let mut granted = vec![0; self.scopes.len()];
-        let fit = |unit: &Vec<usize>| {
+        let try_admit = |unit: &Vec<usize>| {
             unit.iter().for_each(|scope| granted[*scope] += 1);
-            let full = *unit.iter().find(|scope| granted[**scope] > rooms[**scope])?;
+            let full = *unit.iter().find(|scope| granted[**scope] > headroom[**scope])?;
             unit.iter().for_each(|scope| granted[*scope] -= 1);
             Some(full)
         };
-        Allotment { full: self.units.iter().map(fit).collect(), granted }
+        Allotment { exceeded_scopes: self.units.iter().map(try_admit).collect(), granted }
     }
 }
 
-/// The decision on [`Claims`].
+/// The admission decision for a set of [`Claims`].
 pub(super) struct Allotment {
-    /// For each unit that is rejected: a scope without room for it.
-    pub(super) full: Vec<Option<usize>>,
-    /// Admitted series, for each scope.
+    /// For each unit, the index of a scope that it would exceed, or `None` if it is admitted.
+    pub(super) exceeded_scopes: Vec<Option<usize>>,
+    /// The number of admitted series in each scope.
     pub(super) granted: Vec<u64>,
 }
 
@@ -207,25 +220,28 @@ mod tests {
     use super::*;
     use crate::limits::candidates::Returning;
 
-    fn candidate(&(name, le, key): &(&str, &str, u64)) -> Candidate {
-        let labels = Labels::empty().with("__name__", name).with("le", le);
+    fn new_candidate(&(name, le, key): &(&str, &str, u64)) -> Candidate {
+        let labels = Labels::empty().with_label("__name__", name).with_label("le", le);
         Candidate { position: 0, labels, key, origin: WriteOrigin::External, returning: None }
     }
 
-    /// The key of the limit that rejects each series in an empty cluster.
-    fn verdicts_of(limits: &TenantLimits, series: &[Candidate]) -> Vec<&'static str> {
-        let (claims, units) = Claims::of(limits, &Vec::from_iter(series));
-        let full = claims.allot(&claims.scopes.iter().map(|(_, limit)| *limit).collect::<Vec<_>>()).full;
-        units.iter().map(|unit| full[*unit].map_or("", |scope| claims.scopes[scope].0.key())).collect()
+    /// For each series, returns the key of the limit that rejects it in an empty cluster, or an
+    /// empty string.
+    fn rejecting_limits(limits: &TenantLimits, series: &[Candidate]) -> Vec<&'static str> {
+        let (claims, units) = Claims::from_candidates(limits, &Vec::from_iter(series));
+        let full = claims
+            .allot_headroom(&claims.scopes.iter().map(|(_, limit)| *limit).collect::<Vec<_>>())
+            .exceeded_scopes;
+        units.iter().map(|unit| full[*unit].map_or("", |scope| claims.scopes[scope].0.config_key())).collect()
     }
 
-    /// The same for new series of a client: name, `le` and placement key.
-    fn verdicts(limits: &TenantLimits, series: &[(&str, &str, u64)]) -> Vec<&'static str> {
-        verdicts_of(limits, &series.iter().map(candidate).collect::<Vec<_>>())
+    /// Like `rejecting_limits`, for new external series described by name, `le` and placement key.
+    fn rejecting_limits_for_new(limits: &TenantLimits, series: &[(&str, &str, u64)]) -> Vec<&'static str> {
+        rejecting_limits(limits, &series.iter().map(new_candidate).collect::<Vec<_>>())
     }
 
     #[test]
-    fn a_runaway_rule_takes_room_from_no_other_rule_reserve_or_limit() {
+    fn runaway_rule_does_not_affect_other_rules_reserves_or_limits() {
         let limits = TenantLimits {
             max_series: 1,
             max_series_per_metric: 1,
@@ -234,43 +250,56 @@ mod tests {
             reserved_series: 4,
             ..TenantLimits::default()
         };
-        let of_rule = |series| Candidate { origin: WriteOrigin::Rule, ..candidate(&series) };
+
+        let rule_candidate = |series| Candidate { origin: WriteOrigin::Rule, ..new_candidate(&series) };
         let rules =
             [("r", "1", 1), ("r", "2", 2), ("r", "3", 3), ("s", "1", 4), ("t", "1", 5), ("u", "1", 6)];
-        let mut series = Vec::from(rules.map(of_rule));
-        series.extend([of_rule(("ALERTS", "", 7)), candidate(&("up", "", 8)), candidate(&("m", "", 9))]);
+        let mut series = Vec::from(rules.map(rule_candidate));
+        series.extend([
+            rule_candidate(("ALERTS", "", 7)),
+            new_candidate(&("up", "", 8)),
+            new_candidate(&("m", "", 9)),
+        ]);
+
         assert_eq!(
-            verdicts_of(&limits, &series),
+            rejecting_limits(&limits, &series),
             ["", "", "reserved_series", "", "", "reserved_series", "", "", ""]
         );
     }
 
     #[test]
-    fn a_runaway_alerting_rule_leaves_room_for_the_state_of_others() {
+    fn runaway_alerting_rule_leaves_headroom_for_other_alerts() {
         let limits = TenantLimits { max_series: 1, reserved_series: 4, ..TenantLimits::default() };
         let state = |(key, (name, alert)): (u64, (&str, &str))| {
-            let series = candidate(&(name, &key.to_string(), key));
-            Candidate { origin: WriteOrigin::Rule, labels: series.labels.with("alertname", alert), ..series }
+            let series = new_candidate(&(name, &key.to_string(), key));
+            Candidate {
+                origin: WriteOrigin::Rule,
+                labels: series.labels.with_label("alertname", alert),
+                ..series
+            }
         };
         let pair = |alert| [("ALERTS", alert), ("ALERTS_FOR_STATE", alert)];
         let series =
             Vec::from_iter((0..).zip([pair("Noisy"), pair("Noisy"), pair("Down")].concat()).map(state));
-        assert_eq!(verdicts_of(&limits, &series), ["", "", "reserved_series", "reserved_series", "", ""]);
+        assert_eq!(
+            rejecting_limits(&limits, &series),
+            ["", "", "reserved_series", "reserved_series", "", ""]
+        );
     }
 
     #[test]
-    fn a_returning_series_is_active_but_not_new() {
+    fn returning_series_counts_as_active_but_not_as_new() {
         let limits = TenantLimits { max_series: 2, max_new_series_per_day: 1, ..TenantLimits::default() };
         let returning = Some(Returning { reference: 1, last_ms: 0 });
         let series = [("a", "", 1), ("b", "", 2), ("c", "", 3)]
-            .map(|series| Candidate { returning, ..candidate(&series) });
-        assert_eq!(verdicts_of(&limits, &series), ["", "", "max_series"]);
+            .map(|series| Candidate { returning, ..new_candidate(&series) });
+        assert_eq!(rejecting_limits(&limits, &series), ["", "", "max_series"]);
     }
 
     #[test]
     fn an_older_ledger_decodes_every_scope() {
-        let reserves = ReserveScope::all(Reserve::Rules, "a/b").map(Scope::Reserve);
-        let label_set = Scope::of_label_set(&Labels::empty().with("a", "/true/"));
+        let reserves = ReserveScope::all_for_metric(Reserve::Rules, "a/b").map(Scope::Reserve);
+        let label_set = Scope::from_label_set(&Labels::empty().with_label("a", "/true/"));
         for scope in reserves.into_iter().chain([Scope::Metadata, label_set]) {
             let text = serde_json::to_string(&scope).unwrap();
             assert!(text.starts_with(r#"{"LabelSet":""#), "{text}");
@@ -290,22 +319,28 @@ mod tests {
             ("h_sum", "", 1),
             ("c", "", 1),
         ];
-        assert_eq!(verdicts(&limits, &series), ["", "", "max_series", "", "max_series", "max_series", ""]);
+        assert_eq!(
+            rejecting_limits_for_new(&limits, &series),
+            ["", "", "max_series", "", "max_series", "max_series", ""]
+        );
     }
 
     #[test]
-    fn a_series_that_one_limit_rejects_takes_no_room_from_another() {
+    fn series_rejected_by_one_limit_does_not_count_against_another() {
         let limits =
             TenantLimits { max_series_per_metric: 1, max_new_series_per_day: 2, ..TenantLimits::default() };
         let series = [("a", "1", 1), ("a", "2", 2), ("b", "", 3), ("c", "", 4)];
-        assert_eq!(verdicts(&limits, &series), ["", "max_series_per_metric", "", "max_new_series_per_day"]);
+        assert_eq!(
+            rejecting_limits_for_new(&limits, &series),
+            ["", "max_series_per_metric", "", "max_new_series_per_day"]
+        );
     }
 
     #[test]
-    fn the_empty_label_set_counts_the_series_of_no_other() {
-        let limits_per_label_set = vec![(Labels::empty(), 1), (Labels::empty().with("le", "1"), 0)];
+    fn empty_label_set_counts_only_series_that_match_no_other_set() {
+        let limits_per_label_set = vec![(Labels::empty(), 1), (Labels::empty().with_label("le", "1"), 0)];
         let limits = TenantLimits { limits_per_label_set, ..TenantLimits::default() };
         let series = [("a", "1", 1), ("b", "1", 2), ("c", "2", 3), ("d", "", 4)];
-        assert_eq!(verdicts(&limits, &series), ["", "", "", "limits_per_label_set"]);
+        assert_eq!(rejecting_limits_for_new(&limits, &series), ["", "", "", "limits_per_label_set"]);
     }
 }

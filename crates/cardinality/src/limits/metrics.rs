@@ -1,4 +1,4 @@
-//! The limits of tenants and their usage, as metrics of the node that keeps the ledger.
+//! Exports tenant limits and their usage as metrics, on the node that keeps the ledger.
 
 use std::sync::Weak;
 
@@ -14,16 +14,16 @@ pub(super) struct UsageCollector(pub(super) Weak<Limiter>);
 
 impl Collector for UsageCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        let usage = self.0.upgrade().and_then(|limiter| limiter.usage(None).ok()).unwrap_or_default();
+        let usage = self.0.upgrade().and_then(|limiter| limiter.collect_usage(None).ok()).unwrap_or_default();
         let families = [
             ("isobar_tenant_limit_usage", "A tenant's usage of a limit in the whole cluster"),
             ("isobar_tenant_limit", "A limit of a tenant"),
         ];
-        for (at, (name, help)) in families.into_iter().enumerate() {
+        for (index, (name, help)) in families.into_iter().enumerate() {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for (tenant, LimitUsage { key, scope, used, limit }) in &usage {
                 let labels = [("tenant", tenant.as_str()), ("limit", key), ("scope", scope)];
-                family.encode_family(&labels)?.encode_gauge(&(*[used, limit][at] as f64))?;
+                family.encode_family(&labels)?.encode_gauge(&(*[used, limit][index] as f64))?;
             }
         }
         Ok(())

@@ -1,13 +1,14 @@
-//! Which series of a shard were written by rules or by the scraper.
+//! Tracks which series of a shard were written by rules or by the scraper.
 //!
-//! A shard does not store origins. Its leader learns them from the writes, and saves them in the coordination store, so that the
-//! next leader does not count rule output against the tenant's limits. What the record lacks is learned from the next write.
+//! A shard does not store origins. Its leader derives them from writes and saves them in the
+//! coordination store, so that the next leader does not count rule output against the tenant's
+//! limits. An origin missing from the saved record is restored by the next write.
 
 use model::seam::WriteOrigin;
 use model::{Failure, ShardId};
 use roaring::RoaringTreemap;
 
-/// Sets of refs.
+/// The refs of the series written by rules and by the scraper. All other series are external.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct SeriesOrigins {
     rules: RoaringTreemap,
@@ -15,12 +16,12 @@ pub(super) struct SeriesOrigins {
 }
 
 impl SeriesOrigins {
-    /// Of the shard's record in the coordination store.
-    pub(super) fn key(shard: ShardId) -> Vec<u8> {
+    /// Returns the key of the shard's record in the coordination store.
+    pub(super) fn store_key(shard: ShardId) -> Vec<u8> {
         format!("limits/origins/{}", shard.0).into_bytes()
     }
 
-    pub(super) fn of(&self, reference: u64) -> WriteOrigin {
+    pub(super) fn get(&self, reference: u64) -> WriteOrigin {
         if self.rules.contains(reference) {
             WriteOrigin::Rule
         } else if self.scrapes.contains(reference) {
@@ -31,8 +32,10 @@ impl SeriesOrigins {
     }
 
     pub(super) fn set(&mut self, reference: u64, origin: WriteOrigin) {
-        for (refs, own) in [(&mut self.rules, WriteOrigin::Rule), (&mut self.scrapes, WriteOrigin::Scrape)] {
-            if origin == own {
+        for (refs, refs_origin) in
+            [(&mut self.rules, WriteOrigin::Rule), (&mut self.scrapes, WriteOrigin::Scrape)]
+        {
+            if origin == refs_origin {
                 refs.insert(reference);
             } else {
                 refs.remove(reference);
@@ -60,11 +63,11 @@ impl SeriesOrigins {
     }
 
     pub(super) fn decode(mut bytes: &[u8]) -> Result<Self, Failure> {
-        let mut next = || {
+        let mut read_bitmap = || {
             RoaringTreemap::deserialize_from(&mut bytes)
                 .map_err(|error| Failure::internal(format!("invalid record of series origins: {error}")))
         };
-        Ok(Self { rules: next()?, scrapes: next()? })
+        Ok(Self { rules: read_bitmap()?, scrapes: read_bitmap()? })
     }
 }
 
@@ -83,7 +86,7 @@ mod tests {
         assert!(record.len() < 200, "{} bytes", record.len());
         let restored = SeriesOrigins::decode(&record).unwrap();
         let expected = [WriteOrigin::Rule, WriteOrigin::Scrape, WriteOrigin::External];
-        assert_eq!([1, 2, 3].map(|reference| restored.of(reference)), expected);
+        assert_eq!([1, 2, 3].map(|reference| restored.get(reference)), expected);
         assert!(SeriesOrigins::decode(&record[..20]).is_err());
     }
 }

@@ -8,14 +8,14 @@ use model::seam::{BoxFuture, SampleSink, WriteBatch, WriteReport};
 use serde::{Deserialize, Serialize};
 
 use super::{Limiter, Request};
-use crate::running;
+use crate::upgrade_if_running;
 
-/// The default burst, in seconds of the rate.
+/// The default burst size, as the number of seconds' worth of samples at the rate limit.
 const BURST_SECONDS: u64 = 10;
-/// The time constant of the reported rate, s.
-const SMOOTHING: f64 = 60.0;
+/// The time constant for smoothing the reported rate, in seconds.
+const SMOOTHING_SECONDS: f64 = 60.0;
 
-/// Samples that are to be written, with their limit.
+/// A number of samples to write, with the rate limit and burst size that apply to them.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct SampleClaim {
     samples: f64,
@@ -25,66 +25,73 @@ pub(super) struct SampleClaim {
 
 #[derive(Debug, Default)]
 pub(super) struct TokenBucket {
-    at: Duration,
+    updated_at: Duration,
     spent: f64,
     rate: f64,
 }
 
 impl TokenBucket {
-    /// Takes the tokens, or returns after how many seconds there are enough. A request above the burst needs a full
-    /// bucket, and later ones wait for the rest: it could otherwise never be retried with success.
-    pub(super) fn take(&mut self, claim: SampleClaim, now: Duration) -> Option<u64> {
-        self.spent = (self.spent - now.saturating_sub(self.at).as_secs_f64() * claim.per_second).max(0.0);
-        (self.rate, self.at) = (self.rate(now), now);
-        let lacking = self.spent + claim.samples.min(claim.burst) - claim.burst;
-        if lacking > 0.0 {
-            return Some((lacking / claim.per_second).ceil() as u64);
+    /// Takes tokens for the claim, or returns the number of seconds until enough are available. A
+    /// request larger than the burst size is accepted when the bucket is full, and later requests
+    /// wait off the excess. Otherwise it could never succeed.
+    pub(super) fn take_tokens(&mut self, claim: SampleClaim, now: Duration) -> Option<u64> {
+        self.spent =
+            (self.spent - now.saturating_sub(self.updated_at).as_secs_f64() * claim.per_second).max(0.0);
+        (self.rate, self.updated_at) = (self.smoothed_rate(now), now);
+
+        let deficit = self.spent + claim.samples.min(claim.burst) - claim.burst;
+        if deficit > 0.0 {
+            return Some((deficit / claim.per_second).ceil() as u64);
         }
+
         self.spent += claim.samples;
-        self.rate += claim.samples / SMOOTHING;
+        self.rate += claim.samples / SMOOTHING_SECONDS;
         None
     }
 
-    /// Accepted samples per second.
-    pub(super) fn rate(&self, now: Duration) -> f64 {
-        self.rate * (-now.saturating_sub(self.at).as_secs_f64() / SMOOTHING).exp()
+    /// Returns the smoothed rate of accepted samples per second.
+    pub(super) fn smoothed_rate(&self, now: Duration) -> f64 {
+        self.rate * (-now.saturating_sub(self.updated_at).as_secs_f64() / SMOOTHING_SECONDS).exp()
     }
 }
 
 impl Limiter {
-    /// `sink` behind `max_samples_per_second`. Backfills are exempt.
-    pub fn rate_limited(self: &Arc<Self>, sink: Arc<dyn SampleSink>) -> Arc<dyn SampleSink> {
+    /// Wraps `sink` to enforce `max_samples_per_second`. Backfills are exempt.
+    pub fn with_rate_limit(self: &Arc<Self>, sink: Arc<dyn SampleSink>) -> Arc<dyn SampleSink> {
         Arc::new(RateLimitedSink(Arc::clone(self), sink))
     }
 
     async fn admit_samples(&self, batch: &WriteBatch) -> Result<(), Failure> {
         let (table, tenant) = (self.limits.load_full(), batch.tenant.as_str());
-        let (rate, burst) = (table.of(tenant).max_samples_per_second, table.of(tenant).max_samples_burst);
+        let (rate, burst) =
+            (table.for_tenant(tenant).max_samples_per_second, table.for_tenant(tenant).max_samples_burst);
         let samples = batch.samples.len() + batch.histograms.len();
         if rate == 0 || samples == 0 || batch.backfill {
             return Ok(());
         }
+
         let burst = if burst == 0 { rate.saturating_mul(BURST_SECONDS) } else { burst };
         let claim = SampleClaim { samples: samples as f64, per_second: rate as f64, burst: burst as f64 };
-        let wait = match self.request(Request::Samples(tenant.to_owned(), claim)).await {
+        let wait = match self.send_to_ledger(Request::Samples(tenant.to_owned(), claim)).await {
             Ok(wait) => wait.first().copied(),
             Err(error) => {
-                self.note_fallback(&error);
-                let nodes = running(&self.replication)?.members().len().max(1) as f64;
+                self.record_fallback(&error);
+                let nodes = upgrade_if_running(&self.replication)?.member_names().len().max(1) as f64;
                 let share = SampleClaim { samples: claim.samples * nodes, ..claim };
                 self.local_buckets
                     .lock()
                     .entry(batch.tenant.clone())
                     .or_default()
-                    .take(share, self.clock.monotonic())
+                    .take_tokens(share, self.clock.monotonic_time())
             }
         };
+
         let Some(seconds) = wait else { return Ok(()) };
         self.count_rejected(tenant, "max_samples_per_second", samples);
         let message = format!(
             "tenant {tenant} has reached max_samples_per_second of {rate} with max_samples_burst of {burst}"
         );
-        // Not longer: the limit may be raised meanwhile.
+        // Cap the retry delay, since the limit may be raised in the meantime.
         Err(Failure::unavailable(message, Duration::from_secs(seconds.min(BURST_SECONDS))))
     }
 }
@@ -105,10 +112,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_above_the_burst_is_accepted_in_time_and_paid_for() {
+    fn request_above_the_burst_is_eventually_accepted_and_delays_later_ones() {
         let mut bucket = TokenBucket::default();
         let mut take = |samples, second| {
-            bucket.take(SampleClaim { samples, per_second: 10.0, burst: 100.0 }, Duration::from_secs(second))
+            bucket.take_tokens(
+                SampleClaim { samples, per_second: 10.0, burst: 100.0 },
+                Duration::from_secs(second),
+            )
         };
         assert_eq!([take(60.0, 0), take(60.0, 0), take(60.0, 2)], [None, Some(2), None]);
         assert_eq!([take(300.0, 2), take(300.0, 12), take(10.0, 12)], [Some(10), None, Some(21)]);

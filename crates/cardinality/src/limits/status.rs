@@ -1,4 +1,4 @@
-//! The limits of one tenant and its usage of them, on any node.
+//! Provides a tenant's limits and its usage of them on any node.
 
 use std::sync::Weak;
 
@@ -7,30 +7,32 @@ use model::seam::BoxFuture;
 use model::{Failure, TenantId, TenantLimits};
 use replication::coordination::Responder;
 
-use super::{Limiter, TIMEOUT};
-use crate::{RETRY, decode, encode, running};
+use super::{Limiter, REQUEST_TIMEOUT};
+use crate::{RETRY_AFTER, decode, encode, upgrade_if_running};
 
 pub(super) const TOPIC: &str = "limit-usage";
 
-/// A [`LimitUsage`] between nodes.
+/// The wire form of a [`LimitUsage`].
 type WireUsage = (String, String, u64, u64);
 
 impl Limiter {
-    /// The limits of `tenant` on this node.
-    pub fn limits_of(&self, tenant: &TenantId) -> TenantLimits {
-        self.limits.load().of(tenant.as_str()).clone()
+    /// Returns the limits of `tenant` as configured on this node.
+    pub fn tenant_limits(&self, tenant: &TenantId) -> TenantLimits {
+        self.limits.load().for_tenant(tenant.as_str()).clone()
     }
 
     /// Requests the usage of `tenant` from the ledger.
-    pub async fn usage_of(&self, tenant: &TenantId) -> Result<Vec<LimitUsage>, Failure> {
-        let replication = running(&self.replication)?;
+    pub async fn fetch_tenant_usage(&self, tenant: &TenantId) -> Result<Vec<LimitUsage>, Failure> {
+        let replication = upgrade_if_running(&self.replication)?;
         let (node, _) = replication
             .meta_leader()
-            .ok_or_else(|| Failure::unavailable("the meta group has no leader", RETRY))?;
-        let store = replication.duties();
-        let late = |_| Failure::unavailable("the meta group's leader does not respond", RETRY);
-        let response = tokio::time::timeout(TIMEOUT, store.ask_node(node, TOPIC, encode(&tenant.as_str())?));
-        let usage: Vec<WireUsage> = decode(&response.await.map_err(late)??)?;
+            .ok_or_else(|| Failure::unavailable("the meta group has no leader", RETRY_AFTER))?;
+
+        let store = replication.coordinator();
+        let timed_out = |_| Failure::unavailable("the meta group's leader does not respond", RETRY_AFTER);
+        let response =
+            tokio::time::timeout(REQUEST_TIMEOUT, store.request_node(node, TOPIC, encode(&tenant.as_str())?));
+        let usage: Vec<WireUsage> = decode(&response.await.map_err(timed_out)??)?;
         Ok(usage
             .into_iter()
             .map(|(key, scope, used, limit)| LimitUsage { key, scope, used, limit })
@@ -41,12 +43,12 @@ impl Limiter {
 pub(super) struct UsageResponder(pub(super) Weak<Limiter>);
 
 impl Responder for UsageResponder {
-    fn answer(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let tenant: String = decode(&request)?;
-            let usage = running(&self.0)?.usage(Some(&tenant))?.into_iter();
+            let usage = upgrade_if_running(&self.0)?.collect_usage(Some(&tenant))?.into_iter();
             let usage: Vec<WireUsage> =
-                usage.map(|(_, one)| (one.key, one.scope, one.used, one.limit)).collect();
+                usage.map(|(_, entry)| (entry.key, entry.scope, entry.used, entry.limit)).collect();
             encode(&usage)
         })
     }

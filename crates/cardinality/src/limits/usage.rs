@@ -1,4 +1,4 @@
-//! The series of one tenant in a shard, as its leader counts them between two recounts.
+//! A shard leader's count of one tenant's series, maintained between recounts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,18 +13,19 @@ use storage::Shard;
 use storage::head::DAY_MS;
 
 use super::candidates::{KnownSeries, Returning};
-use super::claims::{Claims, Scope, scopes_of};
+use super::claims::{Claims, Scope, scopes_for_series};
 use super::origins::SeriesOrigins;
 use super::reserves::{ALERT_NAME, Reserve};
 
-/// An admitted series that is not stored after so long never will be: its samples were invalid, or its write failed.
-const IN_FLIGHT: Duration = Duration::from_secs(30);
-/// A ledger that is unavailable for longer is not merely being replaced.
-pub(super) const FAILOVER: Duration = Duration::from_secs(30);
-/// During a failover, all shards together admit at most this fraction of a limit.
-pub(super) const TOLERANCE: u64 = 250;
+/// An admitted series that is not stored within this time never will be, because its samples were
+/// invalid or its write failed.
+const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(30);
+/// A ledger outage is treated as a leader failover for this long.
+pub(super) const FAILOVER_PERIOD: Duration = Duration::from_secs(30);
+/// During a failover, all shards together admit at most a limit divided by this number.
+pub(super) const TOLERANCE_DIVISOR: u64 = 250;
 
-/// A series that has room, but that no recount has seen active yet.
+/// A series that was admitted but has not yet been seen active by a recount.
 #[derive(Debug)]
 pub(super) struct Admitted {
     pub(super) since: Duration,
@@ -32,36 +33,38 @@ pub(super) struct Admitted {
     pub(super) returning: Option<Returning>,
 }
 
-/// One recount of a shard, over all its tenants.
+/// The state of one recount of a shard, across all its tenants.
 pub(super) struct Recount<'a> {
     pub(super) shard: &'a Shard,
     pub(super) now_ms: i64,
     pub(super) now: Duration,
-    /// Series from this ref on are created meanwhile.
+    /// Series with this ref or a higher one were created after the recount began.
     pub(super) next_ref: u64,
     pub(super) origins: SeriesOrigins,
     /// See [`KnownSeries::empty_scrapes`].
     pub(super) empty_scrapes: BTreeSet<i64>,
     /// The origins of the series that have not been found in memory so far.
     pub(super) missing: SeriesOrigins,
-    /// The series that were found and not counted.
+    /// The series that were found inactive and therefore not counted.
     pub(super) inactive: RoaringTreemap,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct TenantUsage {
-    /// Active and admitted series. The daily scopes of reserves count those that this leader has created on `day`.
+    /// The number of active and admitted series per scope. The daily scopes of reserves count the
+    /// series that this leader created on `day`.
     pub(super) counts: HashMap<Scope, u64>,
     day: Option<i64>,
     pub(super) admitted: HashMap<Labels, Admitted>,
-    /// The room that the ledger last reported, and the series admitted without it since.
-    rooms: HashMap<Scope, (u64, u64)>,
+    /// For each scope, the headroom that the ledger last reported, and the number of series
+    /// admitted locally since then.
+    headroom: HashMap<Scope, (u64, u64)>,
 }
 
 impl TenantUsage {
-    /// Records the origins of the admitted series that are stored by now.
-    pub(super) fn note_origins(&self, shard: &Shard, tenant: &TenantId, known: &Mutex<KnownSeries>) {
-        let refs = shard.refs_of(tenant, &self.admitted.keys().collect::<Vec<_>>());
+    /// Records the origins of the admitted series that have been stored.
+    pub(super) fn record_origins(&self, shard: &Shard, tenant: &TenantId, known: &Mutex<KnownSeries>) {
+        let refs = shard.lookup_refs(tenant, &self.admitted.keys().collect::<Vec<_>>());
         let mut known = known.lock();
         for (admitted, reference) in self.admitted.values().zip(refs) {
             if let Some(reference) = reference {
@@ -70,66 +73,77 @@ impl TenantUsage {
         }
     }
 
-    /// Blocks.
-    pub(super) fn recount(&mut self, recount: &mut Recount<'_>, tenant: &TenantId, limits: &TenantLimits) {
-        let in_sets =
+    /// Recounts the tenant's active and admitted series per scope. Blocks the calling thread.
+    pub(super) fn recount_series(
+        &mut self,
+        recount: &mut Recount<'_>,
+        tenant: &TenantId,
+        limits: &TenantLimits,
+    ) {
+        let label_set_names =
             limits.limits_per_label_set.iter().flat_map(|(set, _)| set.iter().map(|(name, _)| name));
-        let names: Vec<String> = in_sets.chain([METRIC_NAME, ALERT_NAME]).map(str::to_owned).collect();
-        let mut kinds: HashMap<(Labels, WriteOrigin), u64> = HashMap::new();
+        let names: Vec<String> =
+            label_set_names.chain([METRIC_NAME, ALERT_NAME]).map(str::to_owned).collect();
+        let mut group_counts: HashMap<(Labels, WriteOrigin), u64> = HashMap::new();
+
         let Recount { shard, now_ms, next_ref, origins, empty_scrapes, missing, inactive, .. } =
             &mut *recount;
-        let has_failed = |time: i64| empty_scrapes.contains(&time);
+        let was_failed_scrape = |time: i64| empty_scrapes.contains(&time);
         shard.visit_activity(
             tenant,
             (*now_ms - ACTIVE_MS, *next_ref),
             &names,
-            &has_failed,
+            &was_failed_scrape,
             &mut |reference, labels| {
-                let origin = origins.of(reference);
+                let origin = origins.get(reference);
                 if origin != WriteOrigin::External {
                     missing.set(reference, WriteOrigin::External);
                 }
                 match labels {
-                    Some(labels) => *kinds.entry((labels, origin)).or_default() += 1,
+                    Some(labels) => *group_counts.entry((labels, origin)).or_default() += 1,
                     None => drop(inactive.insert(reference)),
                 }
             },
         );
+
         self.retain_uncounted(recount, tenant);
         for (labels, admitted) in &self.admitted {
-            *kinds.entry((labels.clone(), admitted.origin)).or_default() += 1;
+            *group_counts.entry((labels.clone(), admitted.origin)).or_default() += 1;
         }
 
         let today = recount.now_ms.div_euclid(DAY_MS);
         let is_same_day = self.day.replace(today).is_none_or(|day| day == today);
         self.counts.retain(|scope, _| is_same_day && scope.is_daily());
-        for ((labels, origin), count) in &kinds {
-            let scopes = scopes_of(limits, labels, Reserve::of(*origin, labels.metric_name()));
+        for ((labels, origin), count) in &group_counts {
+            let scopes =
+                scopes_for_series(limits, labels, Reserve::for_series(*origin, labels.metric_name()));
             for (scope, _) in scopes.into_iter().filter(|(scope, _)| !scope.is_daily()) {
                 *self.counts.entry(scope).or_default() += count;
             }
         }
         self.counts.insert(Scope::Metadata, recount.shard.metadata_count(tenant));
-        self.rooms.retain(|scope, _| scope.metric().is_none() || self.counts.contains_key(scope));
+        self.headroom.retain(|scope, _| scope.metric_name().is_none() || self.counts.contains_key(scope));
     }
 
-    /// Keeps the admitted series that the recount has missed because their write was still in flight.
+    /// Keeps only the admitted series that the recount missed because their write was still in
+    /// flight.
     fn retain_uncounted(&mut self, recount: &Recount<'_>, tenant: &TenantId) {
         let Recount { shard, now_ms, now, next_ref, inactive, .. } = recount;
         let admitted: Vec<_> = std::mem::take(&mut self.admitted).into_iter().collect();
-        let refs = shard.refs_of(tenant, &admitted.iter().map(|(labels, _)| labels).collect::<Vec<_>>());
-        let has_ended_again = |before: Returning| {
+        let refs = shard.lookup_refs(tenant, &admitted.iter().map(|(labels, _)| labels).collect::<Vec<_>>());
+        let has_ended_again = |previous: Returning| {
             let state =
-                shard.inactive_series(tenant, &[before.reference], now_ms - ACTIVE_MS).pop().flatten();
-            state.is_some_and(|(_, last_ms)| last_ms > before.last_ms)
+                shard.inactive_series(tenant, &[previous.reference], now_ms - ACTIVE_MS).pop().flatten();
+            state.is_some_and(|(_, last_ms)| last_ms > previous.last_ms)
         };
+
         for ((labels, admitted), reference) in admitted.into_iter().zip(refs) {
-            let is_recent = now.saturating_sub(admitted.since) < IN_FLIGHT;
+            let is_recent = now.saturating_sub(admitted.since) < IN_FLIGHT_TIMEOUT;
             let is_uncounted = match (reference, admitted.returning) {
                 (None, _) => is_recent,
                 (Some(reference), None) => reference >= *next_ref,
-                (Some(reference), Some(before)) => {
-                    is_recent && inactive.contains(reference) && !has_ended_again(before)
+                (Some(reference), Some(previous)) => {
+                    is_recent && inactive.contains(reference) && !has_ended_again(previous)
                 }
             };
             if is_uncounted {
@@ -138,33 +152,42 @@ impl TenantUsage {
         }
     }
 
-    pub(super) fn count(&self, scope: &Scope) -> u64 {
+    pub(super) fn scope_count(&self, scope: &Scope) -> u64 {
         self.counts.get(scope).copied().unwrap_or(0)
     }
 
-    fn known_room(&self, (scope, limit): &(Scope, u64)) -> (u64, u64) {
-        self.rooms.get(scope).copied().unwrap_or((limit.saturating_sub(self.count(scope)), 0))
+    fn last_known_headroom(&self, (scope, limit): &(Scope, u64)) -> (u64, u64) {
+        self.headroom.get(scope).copied().unwrap_or((limit.saturating_sub(self.scope_count(scope)), 0))
     }
 
-    /// The rooms without a ledger: an equal share of what was left, and during a failover only the tolerance. Reserves
-    /// get their share at once, since alerts must not wait for the failover.
-    pub(super) fn local_rooms(&self, claims: &Claims, shards: u64, outage: Duration) -> Vec<u64> {
-        let room = |scope: &(Scope, u64)| {
-            let (left, taken) = self.known_room(scope);
-            let is_tight = outage < FAILOVER && !matches!(scope.0, Scope::Reserve(_));
-            let left = if is_tight { left.min(scope.1 / TOLERANCE) } else { left };
-            (left / shards).saturating_sub(taken)
+    /// Returns the headroom of each claimed scope while the ledger is unavailable: this shard's
+    /// equal share of the last known headroom, capped to the tolerance during a failover. Reserves
+    /// get their full share immediately, since alerts must not wait for the failover.
+    pub(super) fn fallback_headroom(&self, claims: &Claims, shard_count: u64, outage: Duration) -> Vec<u64> {
+        let scope_headroom = |scope: &(Scope, u64)| {
+            let (remaining, admitted_locally) = self.last_known_headroom(scope);
+            let is_capped = outage < FAILOVER_PERIOD && !matches!(scope.0, Scope::Reserve(_));
+            let remaining = if is_capped { remaining.min(scope.1 / TOLERANCE_DIVISOR) } else { remaining };
+            (remaining / shard_count).saturating_sub(admitted_locally)
         };
-        claims.scopes.iter().map(room).collect()
+        claims.scopes.iter().map(scope_headroom).collect()
     }
 
-    /// Counts the series that were `granted` in each scope, out of the ledger's `rooms` or without it.
-    pub(super) fn book(&mut self, claims: &Claims, granted: &[u64], rooms: Option<&[u64]>) {
-        for (at, (scope, granted)) in claims.scopes.iter().zip(granted).enumerate() {
-            let (left, taken) = self.known_room(scope);
-            self.rooms.insert(
+    /// Counts the series that were `granted` in each scope. `ledger_headroom` is `None` if they
+    /// were admitted without the ledger.
+    pub(super) fn record_granted(
+        &mut self,
+        claims: &Claims,
+        granted: &[u64],
+        ledger_headroom: Option<&[u64]>,
+    ) {
+        for (index, (scope, granted)) in claims.scopes.iter().zip(granted).enumerate() {
+            let (remaining, admitted_locally) = self.last_known_headroom(scope);
+            self.headroom.insert(
                 scope.0.clone(),
-                rooms.map_or((left, taken + granted), |rooms| (rooms[at] - granted, 0)),
+                ledger_headroom.map_or((remaining, admitted_locally + granted), |ledger_headroom| {
+                    (ledger_headroom[index] - granted, 0)
+                }),
             );
             if *granted > 0 && scope.0 != Scope::CreatedToday {
                 *self.counts.entry(scope.0.clone()).or_default() += granted;
@@ -181,11 +204,12 @@ mod tests {
     fn without_a_ledger_a_shard_admits_the_tolerance_and_later_its_share() {
         let claims = Claims { scopes: vec![(Scope::All, 100_000)], units: Vec::new() };
         let mut usage = TenantUsage::default();
-        usage.book(&claims, &[1000], Some(&[9000]));
-        assert_eq!(usage.local_rooms(&claims, 8, Duration::ZERO), [50]);
-        usage.book(&claims, &[50], None);
-        assert_eq!(usage.local_rooms(&claims, 8, FAILOVER / 2), [0]);
-        assert_eq!(usage.local_rooms(&claims, 8, FAILOVER), [950]);
-        assert_eq!(usage.count(&Scope::All), 1050);
+
+        usage.record_granted(&claims, &[1000], Some(&[9000]));
+        assert_eq!(usage.fallback_headroom(&claims, 8, Duration::ZERO), [50]);
+        usage.record_granted(&claims, &[50], None);
+        assert_eq!(usage.fallback_headroom(&claims, 8, FAILOVER_PERIOD / 2), [0]);
+        assert_eq!(usage.fallback_headroom(&claims, 8, FAILOVER_PERIOD), [950]);
+        assert_eq!(usage.scope_count(&Scope::All), 1050);
     }
 }

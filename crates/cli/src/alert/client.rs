@@ -4,57 +4,60 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use config::load_client_file;
+use config::load_http_client_file;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method};
 use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret};
 use model::seam::SystemClock;
 use serde_json::Value;
 
-use super::Common;
+use super::CommonFlags;
 
-/// Why a request failed: the status (0 = no answer), and what the server says.
+/// A failed request: the HTTP status (0 if there was no usable response) and the error message.
 pub(super) struct RequestFailure {
     pub(super) status: u16,
     pub(super) message: String,
 }
 
 impl From<RequestFailure> for String {
-    fn from(refusal: RequestFailure) -> Self {
-        refusal.message
+    fn from(failure: RequestFailure) -> Self {
+        failure.message
     }
 }
 
-/// A server.
+/// A client for the Alertmanager API of one server.
 pub(super) struct Client {
-    caller: RequestClient,
-    base: String,
+    http: RequestClient,
+    base_url: String,
     timeout: Duration,
 }
 
 impl Client {
-    pub(super) fn new(common: &Common) -> Result<Self, String> {
+    pub(super) fn new(common: &CommonFlags) -> Result<Self, String> {
         let config = match &common.http_config {
             None => HttpConfig::default(),
-            Some(file) => load_client_file(file).map_err(|error| error.to_string())?,
+            Some(file) => load_http_client_file(file).map_err(|error| error.to_string())?,
         };
         let timeout = model::time::parse_duration(&common.timeout);
         let timeout = timeout.map_err(|error| format!("--timeout: {error}"))?;
+
         let base = common.url.trim_end_matches('/');
         let scheme = if base.contains("://") { "" } else { "http://" };
+
         Ok(Self {
-            caller: RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new())),
-            base: format!("{scheme}{base}"),
+            http: RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new())),
+            base_url: format!("{scheme}{base}"),
             timeout: Duration::from_millis(timeout.unsigned_abs()),
         })
     }
 
-    /// The answer to a GET.
+    /// Sends a GET request and returns the JSON response.
     pub(super) async fn get(&self, path: &str) -> Result<Value, String> {
         Ok(self.send(Method::GET, path, None).await?)
     }
 
-    /// Sends JSON, or nothing; gives the answer, which may be nothing too.
+    /// Sends a request with an optional JSON body. Returns the JSON response, or `Null` if it is
+    /// empty.
     #[allow(clippy::print_stderr, reason = "this is the command line")]
     pub(super) async fn send(
         &self,
@@ -63,29 +66,35 @@ impl Client {
         body: Option<&Value>,
     ) -> Result<Value, RequestFailure> {
         let json = (CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        let call = OutboundRequest {
+        let request = OutboundRequest {
             method,
-            url: &Secret::new(format!("{}{path}", self.base)),
+            url: &Secret::new(format!("{}{path}", self.base_url)),
             headers: body.map(|_| json).into_iter().collect(),
             body: body.map_or_else(Bytes::new, |body| body.to_string().into()),
-            answer_limit: usize::MAX,
+            response_limit: usize::MAX,
             timeout: self.timeout,
         };
-        let unanswered = |message: String| RequestFailure { status: 0, message };
-        let reply = self.caller.call(call).await.map_err(|error| unanswered(error.to_string()))?;
+
+        let no_response = |message: String| RequestFailure { status: 0, message };
+        let reply = self.http.call(request).await.map_err(|error| no_response(error.to_string()))?;
         let text = String::from_utf8_lossy(&reply.body);
-        let answer: Option<Value> = serde_json::from_slice(&reply.body).ok();
+        let response: Option<Value> = serde_json::from_slice(&reply.body).ok();
+
         if reply.status != 200 {
-            // A text, or an object with a message.
-            let said = answer.as_ref().and_then(|said| {
-                said.as_str().or_else(|| said["message"].as_str()).or_else(|| said["error"].as_str())
+            // The error is a JSON string or an object with a message.
+            let detail = response.as_ref().and_then(|detail| {
+                detail.as_str().or_else(|| detail["message"].as_str()).or_else(|| detail["error"].as_str())
             });
-            let said = said.unwrap_or(text.trim());
-            let message =
-                format!("{path}: status {}{}{said}", reply.status, if said.is_empty() { "" } else { ": " });
+            let detail = detail.unwrap_or(text.trim());
+            let message = format!(
+                "{path}: status {}{}{detail}",
+                reply.status,
+                if detail.is_empty() { "" } else { ": " }
+            );
             return Err(RequestFailure { status: reply.status, message });
         }
-        if let Some(warnings) = answer.as_ref().and_then(|answer| answer["warnings"].as_array()) {
+
+        if let Some(warnings) = response.as_ref().and_then(|response| response["warnings"].as_array()) {
             warnings
                 .iter()
                 .filter_map(Value::as_str)
@@ -96,10 +105,11 @@ impl Client {
                 String::from_utf8_lossy(regions.as_bytes())
             );
         }
-        match answer {
-            Some(answer) => Ok(answer),
+
+        match response {
+            Some(response) => Ok(response),
             None if reply.body.is_empty() => Ok(Value::Null),
-            None => Err(unanswered(format!("{path}: the response is not JSON"))),
+            None => Err(no_response(format!("{path}: the response is not JSON"))),
         }
     }
 }

@@ -1,21 +1,24 @@
-//! How alerts and silences are printed: amtool's columns.
+//! Prints alerts and silences in amtool's columns.
 
 use std::fmt::Write as _;
 
 use model::{MatchOp, Matcher};
-use promql::quote::printable;
+use promql::quote::escape_for_terminal;
 use serde_json::Value;
 
-use super::{Common, Output, ms_of};
+use super::{CommonFlags, Output, timestamp_ms};
 
-/// Lines of cells; each column is as wide as its widest cell, and two blanks.
-fn table(out: &mut String, rows: &[Vec<String>]) {
-    let rows: Vec<Vec<String>> =
-        rows.iter().map(|row| row.iter().map(|cell| printable(cell).replace('\n', " ")).collect()).collect();
+/// Writes `rows` as a table. Each column is as wide as its widest cell plus two spaces.
+fn write_table(out: &mut String, rows: &[Vec<String>]) {
+    let rows: Vec<Vec<String>> = rows
+        .iter()
+        .map(|row| row.iter().map(|cell| escape_for_terminal(cell).replace('\n', " ")).collect())
+        .collect();
     let width = |column: usize| {
         rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0) + 2
     };
     let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
+
     for row in &rows {
         for (cell, width) in row.iter().zip(&widths) {
             out.push_str(cell);
@@ -25,168 +28,191 @@ fn table(out: &mut String, rows: &[Vec<String>]) {
     }
 }
 
-fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
+fn table_row<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.map(str::to_owned).to_vec()
 }
 
-fn text(value: &Value) -> String {
+fn string_or_empty(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-fn items(value: Value) -> Vec<Value> {
+fn into_array(value: Value) -> Vec<Value> {
     if let Value::Array(items) = value { items } else { Vec::new() }
 }
 
-fn json(out: &mut String, value: &Value) {
+fn write_json(out: &mut String, value: &Value) {
     out.push_str(&value.to_string());
     out.push('\n');
 }
 
-pub(super) fn alerts(out: &mut String, common: &Common, alerts: Value) -> Result<(), String> {
-    let mut alerts = items(alerts);
+pub(super) fn write_alerts(out: &mut String, common: &CommonFlags, alerts: Value) -> Result<(), String> {
+    let mut alerts = into_array(alerts);
     if common.output == Output::Json {
-        json(out, &Value::Array(alerts));
+        write_json(out, &Value::Array(alerts));
         return Ok(());
     }
-    alerts.sort_by_key(|alert| ms_of(&alert["startsAt"]));
-    let pairs = |set: &Value| {
+
+    alerts.sort_by_key(|alert| timestamp_ms(&alert["startsAt"]));
+    let format_pairs = |set: &Value| {
         let pairs = set.as_object().into_iter().flatten();
         let mut pairs: Vec<String> =
-            pairs.map(|(name, value)| format!("{name}=\"{}\"", text(value))).collect();
+            pairs.map(|(name, value)| format!("{name}=\"{}\"", string_or_empty(value))).collect();
         pairs.sort();
         pairs.join(" ")
     };
+
     let mut rows = Vec::new();
     if common.output == Output::Simple {
-        rows.push(row(["Alertname", "Starts At", "Summary", "State"]));
+        rows.push(table_row(["Alertname", "Starts At", "Summary", "State"]));
     } else {
-        rows.push(row(["Labels", "Annotations", "Starts At", "Ends At", "Generator URL", "State"]));
+        rows.push(table_row(["Labels", "Annotations", "Starts At", "Ends At", "Generator URL", "State"]));
     }
+
     for alert in &alerts {
-        let (starts, state) = (common.date(&alert["startsAt"]), text(&alert["status"]["state"]));
+        let (starts, state) =
+            (common.format_date(&alert["startsAt"]), string_or_empty(&alert["status"]["state"]));
         rows.push(match common.output {
             Output::Simple => {
                 vec![
-                    text(&alert["labels"]["alertname"]),
+                    string_or_empty(&alert["labels"]["alertname"]),
                     starts,
-                    text(&alert["annotations"]["summary"]),
+                    string_or_empty(&alert["annotations"]["summary"]),
                     state,
                 ]
             }
             _ => vec![
-                pairs(&alert["labels"]),
-                pairs(&alert["annotations"]),
+                format_pairs(&alert["labels"]),
+                format_pairs(&alert["annotations"]),
                 starts,
-                common.date(&alert["endsAt"]),
-                text(&alert["generatorURL"]),
+                common.format_date(&alert["endsAt"]),
+                string_or_empty(&alert["generatorURL"]),
                 state,
             ],
         });
     }
-    table(out, &rows);
+
+    write_table(out, &rows);
     Ok(())
 }
 
-/// The matchers of a silence.
-fn matchers(silence: &Value) -> Vec<Matcher> {
-    let matcher = |matcher: &Value| {
-        let (is_regex, is_equal) =
-            (matcher["isRegex"].as_bool().unwrap_or(false), matcher["isEqual"].as_bool().unwrap_or(true));
+/// Parses the matchers of a silence, skipping invalid ones.
+fn silence_matchers(silence: &Value) -> Vec<Matcher> {
+    let parse_matcher = |parse_matcher: &Value| {
+        let (is_regex, is_equal) = (
+            parse_matcher["isRegex"].as_bool().unwrap_or(false),
+            parse_matcher["isEqual"].as_bool().unwrap_or(true),
+        );
         let op = match (is_equal, is_regex) {
             (true, false) => MatchOp::Equal,
             (false, false) => MatchOp::NotEqual,
             (true, true) => MatchOp::Regex,
             (false, true) => MatchOp::NotRegex,
         };
-        Matcher::new(text(&matcher["name"]), op, text(&matcher["value"])).ok()
+        Matcher::new(string_or_empty(&parse_matcher["name"]), op, string_or_empty(&parse_matcher["value"]))
+            .ok()
     };
-    silence["matchers"].as_array().into_iter().flatten().filter_map(matcher).collect()
+    silence["matchers"].as_array().into_iter().flatten().filter_map(parse_matcher).collect()
 }
 
-/// The hours of a silence that comes again, such as `sunday 02:00-04:00 Europe/Berlin`.
-fn hours(intervals: &Value) -> String {
-    let one = |interval: &Value| {
+/// Formats the time intervals of a recurring silence, such as `sunday 02:00-04:00 Europe/Berlin`.
+fn format_time_intervals(intervals: &Value) -> String {
+    let format_interval = |interval: &Value| {
         let part = |key: &str| match &interval[key] {
             Value::Array(items) => {
-                let time =
-                    |item: &Value| format!("{}-{}", text(&item["start_time"]), text(&item["end_time"]));
+                let time = |item: &Value| {
+                    format!("{}-{}", string_or_empty(&item["start_time"]), string_or_empty(&item["end_time"]))
+                };
                 items.iter().map(|item| item.as_str().map_or_else(|| time(item), str::to_owned)).collect()
             }
-            other => vec![text(other)],
+            other => vec![string_or_empty(other)],
         };
         let parts = ["years", "months", "days_of_month", "weekdays", "times", "location"]
             .map(|key| part(key).join(","));
         parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
     };
-    intervals.as_array().into_iter().flatten().map(one).collect::<Vec<_>>().join(" or ")
+    intervals.as_array().into_iter().flatten().map(format_interval).collect::<Vec<_>>().join(" or ")
 }
 
-pub(super) fn silences(out: &mut String, common: &Common, mut silences: Vec<Value>) {
+pub(super) fn write_silences(out: &mut String, common: &CommonFlags, mut silences: Vec<Value>) {
     if common.output == Output::Json {
-        return json(out, &Value::Array(silences));
+        return write_json(out, &Value::Array(silences));
     }
-    silences.sort_by_key(|silence| ms_of(&silence["endsAt"]));
+
+    silences.sort_by_key(|silence| timestamp_ms(&silence["endsAt"]));
     let mut rows = Vec::new();
     if common.output == Output::Simple {
-        rows.push(row(["ID", "Matchers", "Ends At", "Created By", "Comment"]));
+        rows.push(table_row(["ID", "Matchers", "Ends At", "Created By", "Comment"]));
     } else {
-        rows.push(row(["ID", "Matchers", "Starts At", "Ends At", "Updated At", "Created By", "Comment"]));
+        rows.push(table_row([
+            "ID",
+            "Matchers",
+            "Starts At",
+            "Ends At",
+            "Updated At",
+            "Created By",
+            "Comment",
+        ]));
     }
+
     for silence in &silences {
-        let (id, matchers) = (text(&silence["id"]), matchers(silence));
-        let (by, mut comment) = (text(&silence["createdBy"]), text(&silence["comment"]));
+        let (id, matchers) = (string_or_empty(&silence["id"]), silence_matchers(silence));
+        let (author, mut comment) =
+            (string_or_empty(&silence["createdBy"]), string_or_empty(&silence["comment"]));
         if !silence["timeIntervals"].is_null() {
             // Writing into a String cannot fail.
-            let _ = write!(comment, " (only {})", hours(&silence["timeIntervals"]));
+            let _ = write!(comment, " (only {})", format_time_intervals(&silence["timeIntervals"]));
         }
-        let ends = common.date(&silence["endsAt"]);
+        let ends = common.format_date(&silence["endsAt"]);
         rows.push(match common.output {
             Output::Simple => {
                 let matchers: Vec<String> = matchers.iter().map(alert::matcher_text).collect();
-                vec![id, matchers.join(" "), ends, by, comment]
+                vec![id, matchers.join(" "), ends, author, comment]
             }
             _ => {
                 let (starts, updated) =
-                    (common.date(&silence["startsAt"]), common.date(&silence["updatedAt"]));
-                vec![id, alert::matchers_text(&matchers), starts, ends, updated, by, comment]
+                    (common.format_date(&silence["startsAt"]), common.format_date(&silence["updatedAt"]));
+                vec![id, alert::matchers_text(&matchers), starts, ends, updated, author, comment]
             }
         });
     }
-    table(out, &rows);
+
+    write_table(out, &rows);
 }
 
-pub(super) fn config(out: &mut String, output: Output, status: &Value) {
+pub(super) fn write_config(out: &mut String, output: Output, status: &Value) {
     if output == Output::Json {
-        return json(out, status);
+        return write_json(out, status);
     }
-    out.push_str(&text(&status["config"]["original"]));
+    out.push_str(&string_or_empty(&status["config"]["original"]));
     out.push('\n');
     if output == Output::Extended {
         for name in ["buildUser", "goVersion", "revision", "version", "branch", "buildDate"] {
-            let _ = writeln!(out, "{name} {}", text(&status["versionInfo"][name]));
+            let _ = writeln!(out, "{name} {}", string_or_empty(&status["versionInfo"][name]));
         }
-        let _ = writeln!(out, "uptime {}", text(&status["uptime"]));
+        let _ = writeln!(out, "uptime {}", string_or_empty(&status["uptime"]));
     }
 }
 
-/// Who was told of which alerts.
-pub(super) fn log(out: &mut String, common: &Common, log: &Value) {
+/// Writes the notification log, one row per delivery attempt.
+pub(super) fn write_notification_log(out: &mut String, common: &CommonFlags, log: &Value) {
     if common.output == Output::Json {
-        return json(out, log);
+        return write_json(out, log);
     }
-    let mut rows = vec![row(["Time", "Receiver", "Integration", "Group", "Why", "Alerts", "Outcome"])];
+
+    let mut rows = vec![table_row(["Time", "Receiver", "Integration", "Group", "Why", "Alerts", "Outcome"])];
     for delivery in log.as_array().into_iter().flatten() {
-        let (instead, error) = (text(&delivery["insteadOf"]), text(&delivery["error"]));
-        let receiver = text(&delivery["receiver"]);
+        let (instead, error) = (string_or_empty(&delivery["insteadOf"]), string_or_empty(&delivery["error"]));
+        let receiver = string_or_empty(&delivery["receiver"]);
         rows.push(vec![
-            common.date(&delivery["time"]),
+            common.format_date(&delivery["time"]),
             if instead.is_empty() { receiver } else { format!("{receiver} (instead of {instead})") },
-            text(&delivery["integration"]),
-            text(&delivery["groupKey"]),
-            text(&delivery["reason"]),
+            string_or_empty(&delivery["integration"]),
+            string_or_empty(&delivery["groupKey"]),
+            string_or_empty(&delivery["reason"]),
             format!("{} firing, {} resolved", delivery["firing"], delivery["resolved"]),
             if error.is_empty() { "delivered".into() } else { error },
         ]);
     }
-    table(out, &rows);
+
+    write_table(out, &rows);
 }

@@ -1,4 +1,5 @@
-//! `isobar alert config routes` and `check-config`: where alerts go, without sending any.
+//! `isobar alert config routes` and `check-config`: show how alerts are routed, without sending
+//! any.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +9,7 @@ use config::alertmanager;
 use model::Labels;
 
 use super::client::Client;
-use super::pairs;
+use super::parse_pairs;
 
 #[derive(Args, Debug)]
 pub(super) struct Routes {
@@ -16,11 +17,11 @@ pub(super) struct Routes {
     #[arg(long = "config.file", value_name = "FILE", global = true)]
     file: Option<PathBuf>,
     #[command(subcommand)]
-    what: Option<What>,
+    what: Option<RoutesSubcommand>,
 }
 
 #[derive(Subcommand, Debug)]
-enum What {
+enum RoutesSubcommand {
     /// Show the routing tree.
     Show,
     /// Show the receivers of an alert.
@@ -45,35 +46,38 @@ pub(super) async fn run(routes: Routes, client: &Client, out: &mut String) -> Re
             Config::parse(text, Path::new("")).map_err(|error| error.to_string())?
         }
     };
-    match routes.what.unwrap_or(What::Show) {
-        What::Show => {
+
+    match routes.what.unwrap_or(RoutesSubcommand::Show) {
+        RoutesSubcommand::Show => {
             out.push_str("Routing tree:\n.\n");
-            branch(out, "", true, &config.route, &|route| {
-                (slug(route, true, true), route.routes.iter().collect())
+            write_route_tree(out, "", true, &config.route, &|route| {
+                (describe_route(route, true, true), route.routes.iter().collect())
             });
             out.push('\n');
             Ok(())
         }
-        What::Test { verify, tree, labels } => {
-            let labels = pairs(labels, "Labels")?;
+        RoutesSubcommand::Test { verify, tree, labels } => {
+            let labels = parse_pairs(labels, "Labels")?;
             let labels = labels.iter().map(|(name, value)| (name, value.as_str().unwrap_or_default()));
             let labels = Labels::from_pairs(labels).map_err(|error| error.to_string())?;
+
             if tree {
                 out.push_str("Matching routes:\n.\n");
-                branch(out, "", true, &config.route, &|route| {
-                    let below = matching(route, &labels);
-                    (slug(route, false, below.is_empty()), below)
+                write_route_tree(out, "", true, &config.route, &|route| {
+                    let children = matching_children(route, &labels);
+                    (describe_route(route, false, children.is_empty()), children)
                 });
                 out.push_str("\n\n");
             }
+
             let found: Vec<&str> =
-                config.route.find(&labels).iter().map(|route| route.receiver.as_str()).collect();
+                config.route.matching_routes(&labels).iter().map(|route| route.receiver.as_str()).collect();
             let found = found.join(",");
             out.push_str(&format!("{found}\n"));
             match verify {
-                Some(wanted) if wanted != found => {
+                Some(expected) if expected != found => {
                     out.push_str("WARNING: Expected receivers did not match resolved receivers.\n");
-                    Err(format!("the receivers are {found}, not {wanted}"))
+                    Err(format!("the receivers are {found}, not {expected}"))
                 }
                 _ => Ok(()),
             }
@@ -81,59 +85,59 @@ pub(super) async fn run(routes: Routes, client: &Client, out: &mut String) -> Re
     }
 }
 
-/// The routes directly below that an alert with `labels` goes through.
-fn matching<'r>(route: &'r Route, labels: &Labels) -> Vec<&'r Route> {
+/// Returns the direct children of `route` that an alert with `labels` is routed through.
+fn matching_children<'r>(route: &'r Route, labels: &Labels) -> Vec<&'r Route> {
     let mut found = Vec::new();
-    for below in route.routes.iter().filter(|below| !below.find(labels).is_empty()) {
-        found.push(below);
-        if !below.goes_on {
+    for child in route.routes.iter().filter(|child| !child.matching_routes(labels).is_empty()) {
+        found.push(child);
+        if !child.continue_matching {
             break;
         }
     }
     found
 }
 
-fn slug(route: &Route, goes_on: bool, receiver: bool) -> String {
+fn describe_route(route: &Route, show_continue: bool, show_receiver: bool) -> String {
     let mut text = if route.matchers.is_empty() {
         "default-route".into()
     } else {
         alert::matchers_text(&route.matchers)
     };
-    if goes_on && route.goes_on {
+    if show_continue && route.continue_matching {
         text.push_str("  continue: true");
     }
-    if receiver {
+    if show_receiver {
         text.push_str("  receiver: ");
         text.push_str(&route.receiver);
     }
     text
 }
 
-/// What a route shows, and the routes that are shown below it.
-type Shown<'r> = (String, Vec<&'r Route>);
+/// The text of a route in the tree, and the children to show below it.
+type TreeNode<'r> = (String, Vec<&'r Route>);
 
-/// A route with those below it, as a tree of lines.
-fn branch<'r>(
+/// Writes `route` and its descendants as a tree, one route per line.
+fn write_route_tree<'r>(
     out: &mut String,
     indent: &str,
     is_last: bool,
     route: &'r Route,
-    show: &dyn Fn(&'r Route) -> Shown<'r>,
+    show: &dyn Fn(&'r Route) -> TreeNode<'r>,
 ) {
-    let (text, below) = show(route);
+    let (text, children) = show(route);
     out.push_str(&format!("{indent}{} {text}\n", if is_last { "└──" } else { "├──" }));
     let indent = format!("{indent}{}", if is_last { "    " } else { "│   " });
-    for (at, route) in below.iter().enumerate() {
-        branch(out, &indent, at + 1 == below.len(), route, show);
+    for (index, route) in children.iter().enumerate() {
+        write_route_tree(out, &indent, index + 1 == children.len(), route, show);
     }
 }
 
-/// Checks files with their templates.
-pub(super) fn check(files: &[PathBuf], out: &mut String) -> Result<(), String> {
+/// Validates Alertmanager configuration files and their templates.
+pub(super) fn check_config_files(files: &[PathBuf], out: &mut String) -> Result<(), String> {
     let mut failed = 0;
     for file in files {
         out.push_str(&format!("Checking '{}'", file.display()));
-        match alertmanager::read(Some(file), &[]) {
+        match alertmanager::load_config(Some(file), &[]) {
             Err(error) => {
                 failed += 1;
                 out.push_str(&format!("  FAILED: {error}\n"));
@@ -145,8 +149,8 @@ pub(super) fn check(files: &[PathBuf], out: &mut String) -> Result<(), String> {
                     config.receivers.len(),
                     config.templates.len()
                 ));
-                for what in &config.not_active {
-                    out.push_str(&format!("  NOTE: {what} is accepted but has no effect yet\n"));
+                for setting in &config.inactive_settings {
+                    out.push_str(&format!("  NOTE: {setting} is accepted but has no effect yet\n"));
                 }
                 for warning in &config.warnings {
                     out.push_str(&format!("  WARNING: {warning}\n"));
@@ -158,5 +162,6 @@ pub(super) fn check(files: &[PathBuf], out: &mut String) -> Result<(), String> {
         }
         out.push('\n');
     }
+
     if failed > 0 { Err(format!("failed to validate {failed} file(s)")) } else { Ok(()) }
 }

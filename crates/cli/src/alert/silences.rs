@@ -11,10 +11,10 @@ use model::time::{format_rfc3339, parse_duration, parse_rfc3339};
 use serde_json::{Map, Value, json};
 
 use super::client::Client;
-use super::{Common, ms_of, named, now, pairs, print, push_filter};
+use super::{CommonFlags, append_filter_params, expand_alert_name, now_ms, parse_pairs, print, timestamp_ms};
 
 #[derive(Subcommand, Debug)]
-pub(super) enum Silences {
+pub(super) enum SilenceCommand {
     /// Add a silence and print its ID.
     Add {
         /// Author of the silence; defaults to the current user.
@@ -119,8 +119,8 @@ pub(super) struct RecurringHours {
 }
 
 impl RecurringHours {
-    /// As the API takes them.
-    fn json(&self) -> Result<Option<Value>, String> {
+    /// Converts the flags into the API's `timeIntervals`. Returns `None` if no flag is set.
+    fn to_time_intervals(&self) -> Result<Option<Value>, String> {
         let mut interval = Map::new();
         let time = |text: &String| {
             let (from, to) = text
@@ -129,6 +129,7 @@ impl RecurringHours {
             Ok(json!({"start_time": from, "end_time": to}))
         };
         let times = self.times.iter().map(time).collect::<Result<Vec<Value>, String>>()?;
+
         for (key, value) in [
             ("times", json!(times)),
             ("weekdays", json!(self.weekdays)),
@@ -138,6 +139,7 @@ impl RecurringHours {
                 interval.insert(key.to_owned(), value);
             }
         }
+
         match (interval.is_empty(), &self.location) {
             (true, None) => return Ok(None),
             (true, Some(_)) => {
@@ -150,32 +152,39 @@ impl RecurringHours {
     }
 }
 
-/// From when until when, ms.
-fn span(start: i64, end: Option<&str>, duration: Option<&str>, known: i64) -> Result<i64, String> {
+/// Returns the end of a silence in milliseconds: `end` if set, else `start` plus `duration`, else
+/// `default_end`.
+fn resolve_end_time(
+    start: i64,
+    end: Option<&str>,
+    duration: Option<&str>,
+    default_end: i64,
+) -> Result<i64, String> {
     let end = match (end, duration) {
-        (Some(end), _) => time_of(end)?,
+        (Some(end), _) => parse_time(end)?,
         (None, Some(duration)) => match parse_duration(duration).map_err(|error| error.to_string())? {
             0 => return Err("silence duration must be greater than 0".into()),
             ms => start + ms,
         },
-        (None, None) => known,
+        (None, None) => default_end,
     };
     if start > end { Err("silence cannot start after it ends".into()) } else { Ok(end) }
 }
 
-fn time_of(text: &str) -> Result<i64, String> {
+fn parse_time(text: &str) -> Result<i64, String> {
     parse_rfc3339(text).ok_or_else(|| format!("cannot parse {text:?} as an RFC 3339 time"))
 }
 
-/// Who runs this: as the environment says, which cron and containers may leave empty, or the list of accounts.
+/// Returns the current user's name from the environment. Falls back to `/etc/passwd`, because cron
+/// and containers may leave the variables empty.
 #[allow(clippy::disallowed_methods, reason = "the command line reads the environment")]
-fn user() -> String {
-    let mut told = ["USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
-    told.find(|name| !name.is_empty()).or_else(account).unwrap_or_default()
+fn current_user() -> String {
+    let mut names = ["USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
+    names.find(|name| !name.is_empty()).or_else(user_from_passwd).unwrap_or_default()
 }
 
-/// The name of the account that runs this.
-fn account() -> Option<String> {
+/// Looks up the owner of this process in `/etc/passwd`.
+fn user_from_passwd() -> Option<String> {
     let id = std::fs::metadata("/proc/self").ok()?.uid().to_string();
     let accounts = std::fs::read_to_string("/etc/passwd").ok()?;
     let mut accounts = accounts.lines().map(|line| line.split(':').collect::<Vec<_>>());
@@ -183,13 +192,13 @@ fn account() -> Option<String> {
 }
 
 pub(super) async fn run(
-    command: Silences,
+    command: SilenceCommand,
     client: &Client,
-    common: &Common,
+    common: &CommonFlags,
     out: &mut String,
 ) -> Result<(), String> {
     match command {
-        Silences::Add {
+        SilenceCommand::Add {
             author,
             comment,
             no_require_comment,
@@ -203,74 +212,87 @@ pub(super) async fn run(
             if comment.is_empty() && !no_require_comment {
                 return Err("comment required by config".into());
             }
-            let start = start.map_or(Ok(now()), |start| time_of(&start))?;
-            let end = span(start, end.as_deref(), Some(&duration), 0)?;
-            let matchers = named(matchers).iter().map(|text| matcher(text)).collect::<Result<Vec<_>, _>>()?;
+
+            let start = start.map_or(Ok(now_ms()), |start| parse_time(&start))?;
+            let end = resolve_end_time(start, end.as_deref(), Some(&duration), 0)?;
+            let matchers = expand_alert_name(matchers)
+                .iter()
+                .map(|text| parse_api_matcher(text))
+                .collect::<Result<Vec<_>, _>>()?;
             let mut silence = json!({
                 "matchers": matchers,
                 "startsAt": format_rfc3339(start),
                 "endsAt": format_rfc3339(end),
-                "createdBy": author.unwrap_or_else(user),
+                "createdBy": author.unwrap_or_else(current_user),
                 "comment": comment,
-                "annotations": pairs(annotation, "annotations")?,
+                "annotations": parse_pairs(annotation, "annotations")?,
             });
-            if let Some(hours) = hours.json()? {
+            if let Some(hours) = hours.to_time_intervals()? {
                 silence["timeIntervals"] = hours;
             }
-            let id = set(client, &silence).await?;
+
+            let id = post_silence(client, &silence).await?;
             out.push_str(&format!("{id}\n"));
         }
-        Silences::Query { expired, quiet, created_by, id, within, matchers } => {
+        SilenceCommand::Query { expired, quiet, created_by, id, within, matchers } => {
             let mut path = "/api/v2/silences?".to_owned();
-            push_filter(&mut path, matchers);
+            append_filter_params(&mut path, matchers);
             let within =
                 within.map(|text| parse_duration(&text).map_err(|error| format!("--within: {error}")));
-            let (now, within) = (now(), within.transpose()?.unwrap_or(i64::MAX / 2));
+            let (now, within) = (now_ms(), within.transpose()?.unwrap_or(i64::MAX / 2));
+
             let mut found = client.get(&path).await?.as_array().cloned().unwrap_or_default();
-            let is = |value: &Value, wanted: &Option<String>| {
+            let matches_flag = |value: &Value, wanted: &Option<String>| {
                 wanted.as_deref().is_none_or(|wanted| value.as_str() == Some(wanted))
             };
             found.retain(|silence| {
-                let ends = ms_of(&silence["endsAt"]);
+                let ends = timestamp_ms(&silence["endsAt"]);
                 (ends <= now) == expired
                     && (ends - now).abs() <= within
-                    && is(&silence["createdBy"], &created_by)
-                    && is(&silence["id"], &id)
+                    && matches_flag(&silence["createdBy"], &created_by)
+                    && matches_flag(&silence["id"], &id)
             });
-            show(found, quiet, common, out);
+
+            show_silences(found, quiet, common, out);
         }
-        Silences::Expire { ids } => {
+        SilenceCommand::Expire { ids } => {
             for id in ids {
-                client.send(Method::DELETE, &path_of(&id), None).await?;
+                client.send(Method::DELETE, &silence_path(&id), None).await?;
             }
         }
-        Silences::Update { quiet, duration, start, end, comment, ids } => {
+        SilenceCommand::Update { quiet, duration, start, end, comment, ids } => {
             let mut changed = Vec::new();
             for id in ids {
-                let mut silence = client.get(&path_of(&id)).await?;
-                let starts = start.as_deref().map_or(Ok(ms_of(&silence["startsAt"])), time_of)?;
-                let ends = span(starts, end.as_deref(), duration.as_deref(), ms_of(&silence["endsAt"]))?;
+                let mut silence = client.get(&silence_path(&id)).await?;
+                let starts = start.as_deref().map_or(Ok(timestamp_ms(&silence["startsAt"])), parse_time)?;
+                let ends = resolve_end_time(
+                    starts,
+                    end.as_deref(),
+                    duration.as_deref(),
+                    timestamp_ms(&silence["endsAt"]),
+                )?;
                 silence["startsAt"] = format_rfc3339(starts).into();
                 silence["endsAt"] = format_rfc3339(ends).into();
                 if let Some(comment) = &comment {
                     silence["comment"] = comment.as_str().into();
                 }
-                silence["id"] = set(client, &silence).await?.into();
+
+                silence["id"] = post_silence(client, &silence).await?.into();
                 changed.push(silence);
             }
-            show(changed, quiet, common, out);
+            show_silences(changed, quiet, common, out);
         }
-        Silences::Import { force, file } => import(force, file, client, out).await?,
+        SilenceCommand::Import { force, file } => import_silences(force, file, client, out).await?,
     }
     Ok(())
 }
 
-fn path_of(id: &str) -> String {
-    format!("/api/v2/silence/{}", super::escape(id))
+fn silence_path(id: &str) -> String {
+    format!("/api/v2/silence/{}", super::percent_encode(id))
 }
 
-/// A matcher as the API takes it.
-fn matcher(text: &str) -> Result<Value, String> {
+/// Parses a matcher into the JSON form of the API.
+fn parse_api_matcher(text: &str) -> Result<Value, String> {
     let matcher = alert::parse_matcher(text)?;
     Ok(json!({
         "name": matcher.name(),
@@ -280,9 +302,9 @@ fn matcher(text: &str) -> Result<Value, String> {
     }))
 }
 
-fn show(silences: Vec<Value>, quiet: bool, common: &Common, out: &mut String) {
+fn show_silences(silences: Vec<Value>, quiet: bool, common: &CommonFlags, out: &mut String) {
     if !quiet {
-        return print::silences(out, common, silences);
+        return print::write_silences(out, common, silences);
     }
     for silence in silences {
         out.push_str(silence["id"].as_str().unwrap_or_default());
@@ -290,12 +312,17 @@ fn show(silences: Vec<Value>, quiet: bool, common: &Common, out: &mut String) {
     }
 }
 
-async fn set(client: &Client, silence: &Value) -> Result<String, super::client::RequestFailure> {
-    let answer = client.send(Method::POST, "/api/v2/silences", Some(silence)).await?;
-    Ok(answer["silenceID"].as_str().unwrap_or_default().to_owned())
+async fn post_silence(client: &Client, silence: &Value) -> Result<String, super::client::RequestFailure> {
+    let response = client.send(Method::POST, "/api/v2/silences", Some(silence)).await?;
+    Ok(response["silenceID"].as_str().unwrap_or_default().to_owned())
 }
 
-async fn import(force: bool, file: Option<PathBuf>, client: &Client, out: &mut String) -> Result<(), String> {
+async fn import_silences(
+    force: bool,
+    file: Option<PathBuf>,
+    client: &Client,
+    out: &mut String,
+) -> Result<(), String> {
     let text = match file {
         Some(file) => {
             std::fs::read_to_string(&file).map_err(|error| format!("{}: {error}", file.display()))?
@@ -308,23 +335,26 @@ async fn import(force: bool, file: Option<PathBuf>, client: &Client, out: &mut S
     };
     let silences: Vec<Value> = serde_json::from_str(&text)
         .map_err(|error| format!("couldn't unmarshal input data, is it JSON?: {error}"))?;
+
     let (count, mut errors) = (silences.len(), Vec::new());
     for mut silence in silences {
         let id = silence["id"].as_str().unwrap_or_default().to_owned();
         if force {
             silence["id"] = "".into();
         }
-        let mut made = set(client, &silence).await;
-        if made.as_ref().is_err_and(|refusal| refusal.status == 404) {
-            // It is not there: a new one.
+
+        let mut result = post_silence(client, &silence).await;
+        if result.as_ref().is_err_and(|failure| failure.status == 404) {
+            // The server has no silence with this ID, so create a new one.
             silence["id"] = "".into();
-            made = set(client, &silence).await;
+            result = post_silence(client, &silence).await;
         }
-        match made {
+        match result {
             Ok(id) => out.push_str(&format!("{id}\n")),
-            Err(refusal) => errors.push(format!("silence {id:?}: {}", refusal.message)),
+            Err(failure) => errors.push(format!("silence {id:?}: {}", failure.message)),
         }
     }
+
     match errors.as_slice() {
         [] => Ok(()),
         _ => Err(format!("couldn't import {} out of {count} silences\n{}", errors.len(), errors.join("\n"))),
@@ -336,18 +366,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hours_are_intervals_of_the_api() {
+    fn recurring_hours_convert_to_api_time_intervals() {
         let hours = RecurringHours {
             times: vec!["02:00-04:00".into()],
             weekdays: vec!["monday:friday".into()],
             location: Some("Europe/Berlin".into()),
             ..RecurringHours::default()
         };
-        let json = hours.json().unwrap().unwrap();
+        let json = hours.to_time_intervals().unwrap().unwrap();
         alert::Schedule::parse(&json.to_string()).unwrap();
-        assert!(RecurringHours::default().json().unwrap().is_none());
-        assert!(RecurringHours { location: Some("UTC".into()), ..RecurringHours::default() }.json().is_err());
-        assert_eq!(span(5, None, Some("1s"), 0), Ok(1005));
-        assert!(span(5, None, None, 4).is_err());
+        assert!(RecurringHours::default().to_time_intervals().unwrap().is_none());
+        assert!(
+            RecurringHours { location: Some("UTC".into()), ..RecurringHours::default() }
+                .to_time_intervals()
+                .is_err()
+        );
+        assert_eq!(resolve_end_time(5, None, Some("1s"), 0), Ok(1005));
+        assert!(resolve_end_time(5, None, None, 4).is_err());
     }
 }

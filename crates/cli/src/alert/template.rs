@@ -11,7 +11,7 @@ use model::time::parse_rfc3339;
 use serde_json::{Value, json};
 
 #[derive(Subcommand, Debug)]
-pub(super) enum Templates {
+pub(super) enum TemplateCommand {
     /// Render a template.
     Render {
         /// Template files; the last path element may contain `*`.
@@ -35,23 +35,23 @@ pub(super) enum Kind {
     Html,
 }
 
-pub(super) fn run(command: Templates, now: i64, out: &mut String) -> Result<(), String> {
-    let Templates::Render { files, text, kind, data } = command;
+pub(super) fn run(command: TemplateCommand, now: i64, out: &mut String) -> Result<(), String> {
+    let TemplateCommand::Render { files, text, kind, data } = command;
     let patterns: Vec<String> = files.iter().map(|file| file.to_string_lossy().into_owned()).collect();
-    let texts = alertmanager::texts(&config::ConfigSources::default(), &patterns)?;
-    let data = data.as_deref().map_or_else(|| Ok(example()), read)?;
-    out.push_str(&render(&texts, &text, kind, &data, now)?);
+    let templates = alertmanager::load_templates(&config::ConfigSources::default(), &patterns)?;
+    let data = data.as_deref().map_or_else(|| Ok(example_data()), read_template_data)?;
+    out.push_str(&render_template(&templates, &text, kind, &data, now)?);
     out.push('\n');
     Ok(())
 }
 
-fn read(file: &Path) -> Result<Value, String> {
-    let named = |error: String| format!("{}: {error}", file.display());
-    let text = std::fs::read_to_string(file).map_err(|error| named(error.to_string()))?;
-    serde_json::from_str(&text).map_err(|error| named(error.to_string()))
+fn read_template_data(file: &Path) -> Result<Value, String> {
+    let with_file_name = |error: String| format!("{}: {error}", file.display());
+    let text = std::fs::read_to_string(file).map_err(|error| with_file_name(error.to_string()))?;
+    serde_json::from_str(&text).map_err(|error| with_file_name(error.to_string()))
 }
 
-fn example() -> Value {
+fn example_data() -> Value {
     let labels =
         json!({"alertname": "InstanceDown", "instance": "web-1:9100", "job": "node", "severity": "page"});
     json!({
@@ -62,8 +62,8 @@ fn example() -> Value {
     })
 }
 
-fn render(
-    texts: &NotificationTemplates,
+fn render_template(
+    templates: &NotificationTemplates,
     text: &str,
     kind: Kind,
     data: &Value,
@@ -76,27 +76,29 @@ fn render(
             .map_err(|error| error.to_string())
     };
     let time = |value: &Value| value.as_str().and_then(parse_rfc3339);
-    let alert = |one: &Value| {
-        let resolved = one["status"] == "resolved";
+
+    let parse_alert = |fields: &Value| {
+        let resolved = fields["status"] == "resolved";
         Ok(Alert {
-            labels: labels(&one["labels"])?,
-            annotations: labels(&one["annotations"])?,
-            starts_at: time(&one["startsAt"]).unwrap_or(now),
-            ends_at: if resolved { time(&one["endsAt"]).unwrap_or(now).min(now) } else { i64::MAX },
+            labels: labels(&fields["labels"])?,
+            annotations: labels(&fields["annotations"])?,
+            starts_at: time(&fields["startsAt"]).unwrap_or(now),
+            ends_at: if resolved { time(&fields["endsAt"]).unwrap_or(now).min(now) } else { i64::MAX },
             updated_at: now,
             timeout: false,
             expiry: alert::Expiry::Unknown,
             owner: None,
             evidence: None,
-            generator_url: text_of(&one["generatorURL"]),
+            generator_url: text_of(&fields["generatorURL"]),
         })
     };
-    let alerts = data["alerts"].as_array().into_iter().flatten().map(alert);
+    let alerts = data["alerts"].as_array().into_iter().flatten().map(parse_alert);
     let alerts: Vec<Alert> = alerts.collect::<Result<_, String>>()?;
+
     let route_labels: BTreeMap<String, String> =
         labels(&data["routeLabels"])?.iter().map(|(name, value)| (name.into(), value.into())).collect();
     let (receiver, external_url) = (text_of(&data["receiver"]), text_of(&data["externalURL"]));
-    let told = TemplateData {
+    let template_data = TemplateData {
         receiver: &receiver,
         group_labels: &labels(&data["groupLabels"])?,
         route_labels: &route_labels,
@@ -105,9 +107,9 @@ fn render(
         alerts: &alerts,
         now,
         since: now,
-        message: "",
+        previous_message_id: "",
     };
-    texts.render_payload(text, kind == Kind::Html, &told, data)
+    templates.render_payload(text, kind == Kind::Html, &template_data, data)
 }
 
 #[cfg(test)]
@@ -115,24 +117,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_gives_what_a_notification_would_have() {
-        let texts = NotificationTemplates::new([(
+    fn template_renders_as_in_a_notification() {
+        let templates = NotificationTemplates::new([(
             "own",
             "{{ define \"mine\" }}{{ .CommonLabels.job }} {{ len .Alerts.Resolved }}{{ end }}",
         )]);
-        let texts = texts.unwrap();
-        let shown = |text, kind, data: &Value| render(&texts, text, kind, data, 1_700_000_000_000);
+        let templates = templates.unwrap();
+        let render =
+            |text, kind, data: &Value| render_template(&templates, text, kind, data, 1_700_000_000_000);
+
         assert_eq!(
-            shown("{{ template \"slack.default.title\" . }}", Kind::Text, &example()).unwrap(),
+            render("{{ template \"slack.default.title\" . }}", Kind::Text, &example_data()).unwrap(),
             "[FIRING:1] InstanceDown (web-1:9100 node page)"
         );
+
         let data =
             json!({"alerts": [{"labels": {"job": "<a>"}, "status": "resolved"}, {"labels": {"job": "<a>"}}]});
-        assert_eq!(shown("{{ template \"mine\" . }}", Kind::Text, &data).unwrap(), "<a> 1");
-        assert_eq!(shown("{{ template \"mine\" . }}", Kind::Html, &data).unwrap(), "&lt;a&gt; 1");
+        assert_eq!(render("{{ template \"mine\" . }}", Kind::Text, &data).unwrap(), "<a> 1");
+        assert_eq!(render("{{ template \"mine\" . }}", Kind::Html, &data).unwrap(), "&lt;a&gt; 1");
+
         let payload = json!({"commonLabels": {"job": "given"}, "alerts": [{"startsAt": "2026-01-05T01:30:15.25+09:00"}]});
         let text = "{{ .CommonLabels.job }} {{ (index .Alerts 0).StartsAt }}";
-        assert_eq!(shown(text, Kind::Text, &payload).unwrap(), "given 2026-01-05 01:30:15.25 +0900 +0900");
-        assert!(shown("{{ nope }}", Kind::Text, &data).unwrap_err().contains("nope"));
+        assert_eq!(render(text, Kind::Text, &payload).unwrap(), "given 2026-01-05 01:30:15.25 +0900 +0900");
+        assert!(render("{{ nope }}", Kind::Text, &data).unwrap_err().contains("nope"));
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use formats::DecodeError;
-use formats::text::{Entry, Parser, TextFormat, series_labels};
+use formats::text::{Entry, Parser, TextFormat, decode_series_labels};
 use model::{Labels, LabelsBuilder, METRIC_NAME, MetricKind};
 
 /// The samples of one metric name. Those of a histogram or summary include `_sum`, `_count` and `_bucket`.
@@ -15,28 +15,31 @@ pub(super) struct Family {
     pub(super) has_help: bool,
     /// How often each label set occurs. A histogram or summary counts once, without `le` or `quantile`.
     pub(super) metrics: BTreeMap<Labels, usize>,
-    /// Samples.
+    /// The number of samples in the exposition.
     pub(super) series: usize,
 }
 
-/// The families that have samples, by name. The error names the line.
-pub(super) fn read(text: &[u8]) -> Result<BTreeMap<String, Family>, String> {
+/// Parses an exposition and returns the families that have samples, by name. Errors include the
+/// line number.
+pub(super) fn parse_families(text: &[u8]) -> Result<BTreeMap<String, Family>, String> {
     let at_line = |line: usize, problem: &str| format!("text format parsing error in line {line}: {problem}");
     let at_offset = |offset: usize, problem: &str| {
         let before = &text[..offset.min(text.len()).saturating_sub(1)];
         at_line(before.split(|byte| *byte == b'\n').count(), problem)
     };
+
     let (mut parser, mut families) = (Parser::new(text, TextFormat::Prometheus), BTreeMap::new());
     loop {
         match parser.next() {
             Ok(Some(entry)) => {
-                add(&mut families, &entry).map_err(|problem| at_offset(parser.offset(), &problem))?
+                add_entry(&mut families, &entry).map_err(|problem| at_offset(parser.offset(), &problem))?
             }
             Ok(None) => break,
             Err(DecodeError::Text { line, problem }) => return Err(at_line(line, &problem)),
             Err(error) => return Err(error.to_string()),
         }
     }
+
     if !text.rsplit(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii().is_empty() {
         return Err(at_offset(text.len(), "unexpected end of input stream"));
     }
@@ -44,16 +47,16 @@ pub(super) fn read(text: &[u8]) -> Result<BTreeMap<String, Family>, String> {
     Ok(families)
 }
 
-fn add(families: &mut BTreeMap<String, Family>, entry: &Entry<'_>) -> Result<(), String> {
+fn add_entry(families: &mut BTreeMap<String, Family>, entry: &Entry<'_>) -> Result<(), String> {
     match entry {
         Entry::Help { family, help } if !help.raw().trim().is_empty() => {
-            let (name, family) = family_of(families, &family.text());
+            let (name, family) = get_or_create_family(families, &family.unescaped());
             if std::mem::replace(&mut family.has_help, true) {
                 return Err(format!("second HELP line for metric name {name:?}"));
             }
         }
         Entry::Type { family, kind } => {
-            let (name, family) = family_of(families, &family.text());
+            let (name, family) = get_or_create_family(families, &family.unescaped());
             if family.kind.replace(*kind).is_some() {
                 return Err(format!(
                     "second TYPE line for metric name {name:?}, or TYPE reported after samples"
@@ -62,10 +65,11 @@ fn add(families: &mut BTreeMap<String, Family>, entry: &Entry<'_>) -> Result<(),
         }
         Entry::Series(series) => {
             let mut builder = LabelsBuilder::new();
-            series_labels(series.series, MetricKind::Unknown, &mut builder)
+            decode_series_labels(series.series, MetricKind::Unknown, &mut builder)
                 .map_err(|error| error.to_string())?;
             let labels = builder.build().map_err(|error| error.to_string())?;
-            let (_, family) = family_of(families, labels.metric_name());
+            let (_, family) = get_or_create_family(families, labels.metric_name());
+
             let boundary = match *family.kind.get_or_insert(MetricKind::Unknown) {
                 MetricKind::Histogram => "le",
                 MetricKind::Summary => "quantile",
@@ -76,9 +80,10 @@ fn add(families: &mut BTreeMap<String, Family>, entry: &Entry<'_>) -> Result<(),
             {
                 return Err(format!("expected float as value for '{boundary}' label, got {value:?}"));
             }
+
             let count = family
                 .metrics
-                .entry(labels.filtered(|name| name != METRIC_NAME && name != boundary))
+                .entry(labels.filter_by_name(|name| name != METRIC_NAME && name != boundary))
                 .or_default();
             *count = if boundary.is_empty() { *count + 1 } else { 1 };
             family.series += 1;
@@ -88,8 +93,12 @@ fn add(families: &mut BTreeMap<String, Family>, entry: &Entry<'_>) -> Result<(),
     Ok(())
 }
 
-/// The family that `name` belongs to, with its name.
-fn family_of<'a>(families: &'a mut BTreeMap<String, Family>, name: &str) -> (String, &'a mut Family) {
+/// Returns the name and the entry of the family that metric `name` belongs to, creating the family
+/// if needed.
+fn get_or_create_family<'a>(
+    families: &'a mut BTreeMap<String, Family>,
+    name: &str,
+) -> (String, &'a mut Family) {
     let base = name.rsplit_once('_').filter(|(base, suffix)| {
         let kind = families.get(*base).and_then(|family| family.kind);
         matches!(

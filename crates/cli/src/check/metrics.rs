@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use model::MetricKind;
 
-use super::LINT;
+use super::LINT_EXIT_CODE;
 use super::families::{self, Family};
 
 /// Each base unit, followed by the units that it should replace.
@@ -46,47 +46,50 @@ pub(super) fn run(args: Vec<String>) -> ExitCode {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    let lints = options.lint != "none";
-    if !lints && !options.extended {
+
+    let should_lint = options.lint != "none";
+    if !should_lint && !options.extended {
         eprintln!("error: at least one of --extended or linting must be enabled");
         return ExitCode::FAILURE;
     }
+
     let mut text = Vec::new();
     let read = std::io::stdin().read_to_end(&mut text).map_err(|error| error.to_string());
-    let families = match read.and_then(|_| families::read(&text)) {
+    let families = match read.and_then(|_| families::parse_families(&text)) {
         Ok(families) => families,
         Err(error) => {
             eprintln!(
                 "error while {}: {error}",
-                if lints { "linting" } else { "parsing text to metric families" }
+                if should_lint { "linting" } else { "parsing text to metric families" }
             );
             return ExitCode::FAILURE;
         }
     };
-    let report = if lints { lint(&families) } else { String::new() };
+
+    let report = if should_lint { lint_families(&families) } else { String::new() };
     eprint!("{report}");
     if options.extended {
-        print!("{}", cardinality(&families));
+        print!("{}", render_cardinality_table(&families));
     }
-    if report.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(LINT) }
+    if report.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(LINT_EXIT_CODE) }
 }
 
-/// One line per problem.
-fn lint(families: &BTreeMap<String, Family>) -> String {
+/// Returns the lint report, with one line per problem.
+fn lint_families(families: &BTreeMap<String, Family>) -> String {
     let mut report = String::new();
     for (name, family) in families {
-        let mut problems = problems(name, family);
+        let mut problems = find_problems(name, family);
         problems.sort();
         report.extend(problems.iter().map(|problem| format!("{name} {problem}\n")));
     }
     report
 }
 
-fn problems(name: &str, family: &Family) -> Vec<String> {
+fn find_problems(name: &str, family: &Family) -> Vec<String> {
     let kind = family.kind.unwrap_or_default();
     let is_typed = kind != MetricKind::Unknown;
     let [counter, histogram, summary] =
-        [MetricKind::Counter, MetricKind::Histogram, MetricKind::Summary].map(|wanted| kind == wanted);
+        [MetricKind::Counter, MetricKind::Histogram, MetricKind::Summary].map(|candidate| kind == candidate);
     let lowercase = name.to_lowercase();
     let has_word = |word: &str| lowercase.split('_').skip(1).any(|part| part == word);
     let mut found = Vec::new();
@@ -100,6 +103,7 @@ fn problems(name: &str, family: &Family) -> Vec<String> {
         &format!("metric name should not include type '{}'", kind.as_str()),
     );
     check(counter && !name.ends_with("_total"), "counter metrics should have \"_total\" suffix");
+
     for (suffix, is_allowed, others) in [
         ("_total", counter, "non-counter"),
         ("_bucket", histogram, "non-histogram"),
@@ -111,12 +115,14 @@ fn problems(name: &str, family: &Family) -> Vec<String> {
             &format!("{others} metrics should not have {suffix:?} suffix"),
         );
     }
+
     if let Some((unit, base)) = name.split('_').find_map(|word| Some((word, base_unit(word)?))) {
         check(unit != base, &format!("use base unit {base:?} instead of {unit:?}"));
     }
     for abbreviation in UNIT_ABBREVIATIONS.split(' ') {
         check(has_word(abbreviation), "metric names should not contain abbreviated units");
     }
+
     for (labels, count) in &family.metrics {
         for repetition in 0..*count {
             check(repetition > 0, "metric not unique");
@@ -142,11 +148,12 @@ fn base_unit(word: &str) -> Option<&'static str> {
     UNITS.iter().find(|units| units.split(' ').any(|known| known == unit))?.split(' ').next()
 }
 
-/// The table of `--extended`, largest family first.
-fn cardinality(families: &BTreeMap<String, Family>) -> String {
+/// Renders the cardinality table of `--extended`, largest family first.
+fn render_cardinality_table(families: &BTreeMap<String, Family>) -> String {
     let total: usize = families.values().map(|family| family.series).sum();
     let mut sorted: Vec<_> = families.iter().collect();
     sorted.sort_by_key(|(_, family)| std::cmp::Reverse(family.series));
+
     let mut rows = vec![["Metric", "Cardinality", "Percentage"].map(String::from)];
     for (name, Family { series, .. }) in sorted {
         rows.push([
@@ -156,6 +163,7 @@ fn cardinality(families: &BTreeMap<String, Family>) -> String {
         ]);
     }
     rows.push(["Total".into(), total.to_string(), "100%".into()]);
+
     let widths =
         [0, 1, 2].map(|column| rows.iter().map(|row| row[column].chars().count() + 4).max().unwrap_or(0));
     let mut table = String::new();
@@ -177,9 +185,9 @@ mod tests {
         let text = "# HELP a_seconds A.\n# TYPE a_seconds histogram\na_seconds_bucket{le=\"1\"} 1\n\
             a_seconds_bucket{le=\"+Inf\"} 1\na_seconds_sum 1\na_seconds_count 1\n\
             # HELP b B.\n# TYPE b summary\nb{quantile=\"0.5\"} 1\n# TYPE without_samples counter\n";
-        let families = families::read(text.as_bytes()).unwrap();
-        assert_eq!(lint(&families), "");
-        let table = cardinality(&families);
+        let families = families::parse_families(text.as_bytes()).unwrap();
+        assert_eq!(lint_families(&families), "");
+        let table = render_cardinality_table(&families);
         let rows: Vec<&str> = table.lines().map(str::trim_end).collect();
         assert_eq!(
             rows[1..],
@@ -202,7 +210,7 @@ mod tests {
             z_counter_ms metric names should not contain abbreviated units\n\
             z_counter_ms no help text\n\
             z_counter_ms non-histogram metrics should not have \"le\" label\n";
-        assert_eq!(lint(&families::read(text.as_bytes()).unwrap()), expected);
+        assert_eq!(lint_families(&families::parse_families(text.as_bytes()).unwrap()), expected);
     }
 
     #[test]
@@ -215,7 +223,7 @@ mod tests {
             ("a 1\nb x\n", "line 2: "),
             ("a 1\nb 1", "line 2: unexpected end of input stream"),
         ] {
-            let found = families::read(text.as_bytes()).unwrap_err();
+            let found = families::parse_families(text.as_bytes()).unwrap_err();
             assert!(found.contains(error), "{text:?}: {found}");
         }
     }

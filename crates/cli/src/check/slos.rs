@@ -29,11 +29,13 @@ pub(super) fn run(args: Vec<String>) -> ExitCode {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    let (enabled, warnings) = config::features::enable(&options.enable_feature);
+
+    let (enabled, warnings) = config::features::parse_feature_names(&options.enable_feature);
     warnings.iter().for_each(|warning| eprintln!("isobar: {warning}"));
+
     let (mut defined_in, mut rules, mut is_valid) = (BTreeMap::new(), String::new(), true);
     for file in &options.files {
-        match expand(file, &mut defined_in, &enabled.parser) {
+        match expand_slo_file(file, &mut defined_in, &enabled.parser) {
             Ok(groups) if options.print_rules => rules.extend(groups.iter().map(|group| group.to_yaml(0))),
             Ok(groups) => println!(
                 "{} SUCCESS: {} SLO{}",
@@ -47,6 +49,7 @@ pub(super) fn run(args: Vec<String>) -> ExitCode {
             }
         }
     }
+
     if is_valid && options.print_rules {
         print!("groups:\n{rules}");
     }
@@ -54,12 +57,12 @@ pub(super) fn run(args: Vec<String>) -> ExitCode {
 }
 
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-fn expand<'p>(
+fn expand_slo_file<'p>(
     file: &'p Path,
     defined_in: &mut BTreeMap<String, &'p Path>,
     parser: &ParseOptions,
 ) -> Result<Vec<GroupSpec>, Vec<String>> {
-    let text = config::read(file).map_err(|error| vec![error])?;
+    let text = config::read_text_file(file).map_err(|error| vec![error])?;
     let slos = ruler::parse_slos(&text, SloPeriod::default(), parser)?;
     for warning in config::slo_file_warnings(&slos, parser) {
         eprintln!("{} WARNING: {warning}", file.display());
@@ -67,7 +70,7 @@ fn expand<'p>(
 
     let groups = slos.iter().map(|slo| match defined_in.insert(slo.id(), file) {
         Some(other) => Err(format!("the SLO {} is also defined in {}", slo.id(), other.display())),
-        None => slo.rules(RuleScope::Local, parser),
+        None => slo.to_group_spec(RuleScope::Local, parser),
     });
     groups.collect::<Result<_, _>>().map_err(|error| vec![error])
 }

@@ -6,8 +6,8 @@ use clap::Parser;
 use http::Method;
 use serde_json::Value;
 
-use super::render::{list, size, table, text};
-use super::{At, call, run_as};
+use super::render::{array_field, format_bytes, render_table, str_field};
+use super::{ServerFlags, parse_and_run, request_data};
 
 #[derive(Parser, Debug)]
 #[command(
@@ -19,7 +19,7 @@ enum Command {
     /// Probe every endpoint of every region, and show request and traffic statistics.
     Status {
         #[command(flatten)]
-        at: At,
+        at: ServerFlags,
         /// Print the API response as JSON.
         #[arg(long)]
         json: bool,
@@ -28,27 +28,29 @@ enum Command {
 
 /// Runs `isobar federation` with the arguments after it.
 pub fn run(args: Vec<String>) -> ExitCode {
-    run_as("isobar federation", args, async |Command::Status { at, json }| {
-        let status = call(&at, &Method::GET, "federation/status", "").await?;
-        Ok(if json { format!("{status:#}\n") } else { draw(list(&status, "regions")) })
+    parse_and_run("isobar federation", args, async |Command::Status { at: server, json }| {
+        let status = request_data(&server, &Method::GET, "federation/status", "").await?;
+        Ok(if json { format!("{status:#}\n") } else { render_regions(array_field(&status, "regions")) })
     })
 }
 
-fn draw(regions: &[Value]) -> String {
+fn render_regions(regions: &[Value]) -> String {
     if regions.is_empty() {
         return "this node serves only its own cluster: its configuration has no isobar.federation\n"
             .to_owned();
     }
+
     let (mut rows, mut endpoints) = (Vec::new(), Vec::new());
     let mut warnings = String::new();
     for region in regions {
-        let name = text(region, "name").to_owned();
-        let bytes = |key: &str| size(region[key].as_u64().unwrap_or(0));
-        let copies = region["copiesOf"].as_str().map(|of| format!(", replica of {of}")).unwrap_or_default();
+        let name = str_field(region, "name").to_owned();
+        let bytes = |key: &str| format_bytes(region[key].as_u64().unwrap_or(0));
+        let replica_of =
+            region["copiesOf"].as_str().map(|primary| format!(", replica of {primary}")).unwrap_or_default();
         rows.push(vec![
             name.clone(),
             if region["available"] == true { "available" } else { "UNAVAILABLE" }.to_owned(),
-            format!("{}{copies}", text(region, "kind")),
+            format!("{}{replica_of}", str_field(region, "kind")),
             if region["required"] == true { "yes" } else { "no" }.to_owned(),
             region["requests"].to_string(),
             region["failures"].to_string(),
@@ -56,18 +58,24 @@ fn draw(regions: &[Value]) -> String {
             bytes("receivedBytes"),
             region["digestAgeSeconds"].as_f64().map_or("-".to_owned(), |age| format!("{age:.0} s old")),
         ]);
-        for warning in list(region, "warnings").iter().filter_map(Value::as_str) {
+
+        for warning in array_field(region, "warnings").iter().filter_map(Value::as_str) {
             warnings.push_str(&format!("warning: region {name}: {warning}\n"));
         }
-        for endpoint in list(region, "endpoints") {
+        for endpoint in array_field(region, "endpoints") {
             let outcome = match endpoint["seconds"].as_f64() {
                 Some(seconds) => format!("responded in {:.1} ms", seconds * 1e3),
-                // It may hold what the other side sent.
-                None => format!("FAILED: {}", text(endpoint, "error").replace(char::is_control, " ")),
+                // The error may contain text from the remote server.
+                None => format!("FAILED: {}", str_field(endpoint, "error").replace(char::is_control, " ")),
             };
-            endpoints.push(vec![name.clone(), text(endpoint, "url").to_owned(), outcome]);
+            endpoints.push(vec![name.clone(), str_field(endpoint, "url").to_owned(), outcome]);
         }
     }
-    let head = ["REGION", "STATE", "KIND", "REQUIRED", "REQUESTS", "FAILED", "SENT", "RECEIVED", "DIGEST"];
-    format!("{}\n{}{warnings}", table(&head, &rows), table(&["REGION", "ENDPOINT", "PROBE"], &endpoints))
+
+    let header = ["REGION", "STATE", "KIND", "REQUIRED", "REQUESTS", "FAILED", "SENT", "RECEIVED", "DIGEST"];
+    format!(
+        "{}\n{}{warnings}",
+        render_table(&header, &rows),
+        render_table(&["REGION", "ENDPOINT", "PROBE"], &endpoints)
+    )
 }

@@ -5,29 +5,30 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-pub(super) fn text<'a>(value: &'a Value, key: &str) -> &'a str {
+pub(super) fn str_field<'a>(value: &'a Value, key: &str) -> &'a str {
     value[key].as_str().unwrap_or("")
 }
 
-fn number(value: &Value, key: &str) -> u64 {
+fn u64_field(value: &Value, key: &str) -> u64 {
     value[key].as_u64().unwrap_or(0)
 }
 
-pub(super) fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
+pub(super) fn array_field<'a>(value: &'a Value, key: &str) -> &'a [Value] {
     value[key].as_array().map_or(&[], Vec::as_slice)
 }
 
-/// Lines of cells under a head, in columns.
-pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
-    let mut widths: Vec<usize> = head.iter().map(|cell| cell.chars().count()).collect();
+/// Renders a header and rows as aligned columns.
+pub(crate) fn render_table(header: &[&str], rows: &[Vec<String>]) -> String {
+    let mut widths: Vec<usize> = header.iter().map(|cell| cell.chars().count()).collect();
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = (*width).max(cell.chars().count());
         }
     }
+
     let mut out = String::new();
-    let head: Vec<String> = head.iter().map(|cell| (*cell).to_owned()).collect();
-    for row in std::iter::once(&head).chain(rows) {
+    let header: Vec<String> = header.iter().map(|cell| (*cell).to_owned()).collect();
+    for row in std::iter::once(&header).chain(rows) {
         let mut line = String::new();
         for (width, cell) in widths.iter().zip(row) {
             // Writing to a string does not fail.
@@ -39,31 +40,31 @@ pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
     out
 }
 
-/// To two digits or three.
-pub(super) fn size(bytes: u64) -> String {
+/// Formats a byte count in the largest binary unit that leaves at least two digits.
+pub(super) fn format_bytes(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut unit = 0;
-    let mut left = bytes;
-    while left >= 10 * 1024 && unit + 1 < units.len() {
-        left /= 1024;
+    let mut scaled = bytes;
+    while scaled >= 10 * 1024 && unit + 1 < units.len() {
+        scaled /= 1024;
         unit += 1;
     }
-    format!("{left} {}", units[unit])
+    format!("{scaled} {}", units[unit])
 }
 
-/// What the node has to say beside.
-fn notes(status: &Value) -> String {
-    let notes = list(status, "notes").iter().filter_map(Value::as_str);
+/// Renders the notes in the cluster status, one per line.
+fn render_notes(status: &Value) -> String {
+    let notes = array_field(status, "notes").iter().filter_map(Value::as_str);
     notes.map(|note| format!("NOTE: {note}\n")).collect()
 }
 
-/// The settings, a line each.
-pub(super) fn settings(status: &Value) -> String {
-    let mut out = format!("version {}\n", number(status, "settingsVersion"));
+/// Renders the cluster settings, one per line.
+pub(super) fn render_settings(status: &Value) -> String {
+    let mut out = format!("version {}\n", u64_field(status, "settingsVersion"));
     for (key, value) in status["settings"].as_object().into_iter().flatten() {
         out += &format!("{key}={}\n", value.as_str().unwrap_or(""));
     }
-    out + &notes(status)
+    out + &render_notes(status)
 }
 
 fn member_row(member: &Value) -> Vec<String> {
@@ -73,12 +74,12 @@ fn member_row(member: &Value) -> Vec<String> {
         _ => "learner",
     };
     vec![
-        text(member, "name").to_owned(),
-        text(member, "zone").to_owned(),
-        text(member, "address").to_owned(),
+        str_field(member, "name").to_owned(),
+        str_field(member, "zone").to_owned(),
+        str_field(member, "address").to_owned(),
         match (&member["answers"], &member["diskFull"]) {
             (Value::Bool(true), Value::Bool(true)) => "DISK FULL",
-            (Value::Bool(true), _) if member["drained"] == true && number(member, "replicas") > 0 => {
+            (Value::Bool(true), _) if member["drained"] == true && u64_field(member, "replicas") > 0 => {
                 "draining"
             }
             (Value::Bool(true), _) if member["drained"] == true => "drained",
@@ -87,98 +88,113 @@ fn member_row(member: &Value) -> Vec<String> {
         }
         .to_owned(),
         meta.to_owned(),
-        // Of a version that does not say it, all store.
-        if member["stores"] == false { "-".to_owned() } else { number(member, "replicas").to_string() },
-        number(member, "leads").to_string(),
+        // If the server's version does not report `stores`, every node stores data.
+        if member["stores"] == false { "-".to_owned() } else { u64_field(member, "replicas").to_string() },
+        u64_field(member, "leads").to_string(),
     ]
 }
 
 fn move_row(m: &Value) -> Vec<String> {
-    let or = |name: &str| if name.is_empty() { "-".to_owned() } else { name.to_owned() };
-    let (bytes, total) = (number(m, "bytes"), number(m, "total"));
-    let came = if total == 0 { "-".to_owned() } else { format!("{} of {}", size(bytes), size(total)) };
-    let left = m["secondsLeft"].as_i64().map(|s| model::time::format_duration(s * 1000));
+    let name_or_dash = |name: &str| if name.is_empty() { "-".to_owned() } else { name.to_owned() };
+    let (bytes, total) = (u64_field(m, "bytes"), u64_field(m, "total"));
+    let transferred = if total == 0 {
+        "-".to_owned()
+    } else {
+        format!("{} of {}", format_bytes(bytes), format_bytes(total))
+    };
+    let time_left = m["secondsLeft"].as_i64().map(|s| model::time::format_duration(s * 1000));
     vec![
-        number(m, "shard").to_string(),
-        or(text(m, "from")),
-        or(text(m, "to")),
-        came,
-        left.unwrap_or_else(|| "-".to_owned()),
+        u64_field(m, "shard").to_string(),
+        name_or_dash(str_field(m, "from")),
+        name_or_dash(str_field(m, "to")),
+        transferred,
+        time_left.unwrap_or_else(|| "-".to_owned()),
     ]
 }
 
-/// The whole status.
-pub(super) fn status(status: &Value) -> String {
-    let waits = text(status, "waitsFor");
-    if !waits.is_empty() {
-        return format!("node {} is not in its cluster: {waits}\n", text(status, "node"));
+/// Renders the output of `isobar cluster status`.
+pub(super) fn render_status(status: &Value) -> String {
+    let waits_for = str_field(status, "waitsFor");
+    if !waits_for.is_empty() {
+        return format!("node {} is not in its cluster: {waits_for}\n", str_field(status, "node"));
     }
-    let members = list(status, "members");
-    let shards = list(status, "shards");
-    let names: BTreeMap<&str, &str> = members.iter().map(|m| (text(m, "node"), text(m, "name"))).collect();
+
+    let members = array_field(status, "members");
+    let shards = array_field(status, "shards");
+    let names: BTreeMap<&str, &str> =
+        members.iter().map(|m| (str_field(m, "node"), str_field(m, "name"))).collect();
     let name = |node: &str| names.get(node).map_or_else(|| node.to_owned(), |name| (*name).to_owned());
-    let (lost, under) = (number(status, "shardsWithoutLeader"), number(status, "underReplicatedShards"));
-    let silent = members.iter().filter(|m| m["answers"] != true).count();
-    let health = if lost == 0 && under == 0 && silent == 0 { "healthy" } else { "NOT HEALTHY" };
+
+    let (leaderless, under_replicated) =
+        (u64_field(status, "shardsWithoutLeader"), u64_field(status, "underReplicatedShards"));
+    let unreachable = members.iter().filter(|m| m["answers"] != true).count();
+    let health =
+        if leaderless == 0 && under_replicated == 0 && unreachable == 0 { "healthy" } else { "NOT HEALTHY" };
     let mut out = format!(
-        "cluster {} ({health}): {} nodes, {silent} unreachable; {} shards, {lost} without leader, {under} under-replicated\n\n",
-        text(status, "name"),
+        "cluster {} ({health}): {} nodes, {unreachable} unreachable; {} shards, {leaderless} without leader, {under_replicated} under-replicated\n\n",
+        str_field(status, "name"),
         members.len(),
         shards.len()
     );
+
     let rows: Vec<_> = members.iter().map(member_row).collect();
-    out += &table(&["NODE", "ZONE", "ADDRESS", "STATE", "META", "REPLICAS", "LEADS"], &rows);
+    out += &render_table(&["NODE", "ZONE", "ADDRESS", "STATE", "META", "REPLICAS", "LEADS"], &rows);
     out.push('\n');
+
     let rows: Vec<Vec<String>> = shards
         .iter()
         .map(|shard| {
-            let replicas = list(shard, "replicas").iter().map(|replica| {
-                let (state, lag) = (text(replica, "state"), number(replica, "lag"));
+            let replicas = array_field(shard, "replicas").iter().map(|replica| {
+                let (state, lag) = (str_field(replica, "state"), u64_field(replica, "lag"));
                 let behind = if lag > 0 { format!(" -{lag}") } else { String::new() };
                 let leaves = if replica["leaving"] == true { " leaving" } else { "" };
-                format!("{}:{state}{behind}{leaves}", name(text(replica, "node")))
+                format!("{}:{state}{behind}{leaves}", name(str_field(replica, "node")))
             });
             let leader = shard["leader"].as_str().map_or_else(|| "NONE".to_owned(), name);
-            let missing = number(shard, "missing");
+            let missing = u64_field(shard, "missing");
             vec![
-                number(shard, "shard").to_string(),
+                u64_field(shard, "shard").to_string(),
                 leader,
                 if missing == 0 { "ok".to_owned() } else { format!("{missing} MISSING") },
                 replicas.collect::<Vec<_>>().join("  "),
             ]
         })
         .collect();
-    out += &table(&["SHARD", "LEADER", "REPLICATION", "REPLICAS (entries behind)"], &rows);
+    out += &render_table(&["SHARD", "LEADER", "REPLICATION", "REPLICAS (entries behind)"], &rows);
     out.push('\n');
-    let moves = list(status, "moves");
+
+    let moves = array_field(status, "moves");
     if !moves.is_empty() {
-        out += &table(
+        out += &render_table(
             &["MOVES", "FROM", "TO", "TRANSFERRED", "LEFT"],
             &moves.iter().map(move_row).collect::<Vec<_>>(),
         );
         out.push('\n');
     }
-    out += &format!("settings version {}:", number(status, "settingsVersion"));
+
+    out += &format!("settings version {}:", u64_field(status, "settingsVersion"));
     for (key, value) in status["settings"].as_object().into_iter().flatten() {
         out += &format!(" {key}={}", value.as_str().unwrap_or(""));
     }
     out.push('\n');
-    let scrub = text(status, "scrub");
+
+    let scrub = str_field(status, "scrub");
     if !scrub.is_empty() {
-        out += &format!("stored data of {}: {scrub}\n", name(text(status, "node")));
+        out += &format!("stored data of {}: {scrub}\n", name(str_field(status, "node")));
     }
     for member in members {
-        for drift in list(member, "drift") {
+        for drift in array_field(member, "drift") {
             out += &format!(
                 "DRIFT: {} has {}={}, the cluster {}\n",
-                text(member, "name"),
-                text(drift, "setting"),
-                text(drift, "node"),
-                text(drift, "cluster")
+                str_field(member, "name"),
+                str_field(drift, "setting"),
+                str_field(drift, "node"),
+                str_field(drift, "cluster")
             );
         }
     }
-    out + &notes(status)
+
+    out + &render_notes(status)
 }
 
 #[cfg(test)]
@@ -187,14 +203,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_cluster_on_one_screen() {
+    fn renders_nodes_shards_moves_and_problems() {
         let member = |node: &str, name: &str, up: bool, leads: u64| {
             json!({"node": node, "name": name, "zone": "z", "address": "h:1", "answers": up, "metaVoter": true,
                    "metaLeader": leads > 0, "replicas": 1, "leads": leads,
                    "drift": [{"setting": "retention", "node": "30d", "cluster": "15d"}]})
         };
         let replica = |node: &str, state: &str, lag: u64| json!({"replica": 4, "node": node, "state": state, "applied": 9, "lag": lag});
-        let status_of = json!({
+        let response = json!({
             "name": "eu", "id": "07", "node": "0a", "waitsFor": "", "shardsWithoutLeader": 0,
             "notes": ["a certificate runs out"], "underReplicatedShards": 1, "scrub": "1 of 2 parts read", "settingsVersion": 2, "settings": {"replication-factor": "3"},
             "members": [member("0a", "a", true, 1), member("0b", "b", false, 0)],
@@ -203,7 +219,8 @@ mod tests {
             "moves": [{"shard": 1, "from": "b", "to": "a", "bytes": 20 << 20, "total": 1 << 30, "secondsLeft": 90},
                       {"shard": 1, "from": "", "to": "b", "bytes": 0, "total": 0, "secondsLeft": null}],
         });
-        let drawn = status(&status_of);
+
+        let rendered = render_status(&response);
         let expected = "\
 cluster eu (NOT HEALTHY): 2 nodes, 1 unreachable; 1 shards, 0 without leader, 1 under-replicated
 
@@ -224,9 +241,13 @@ DRIFT: a has retention=30d, the cluster 15d
 DRIFT: b has retention=30d, the cluster 15d
 NOTE: a certificate runs out
 ";
-        assert_eq!(drawn, expected);
-        assert_eq!(settings(&status_of), "version 2\nreplication-factor=3\nNOTE: a certificate runs out\n");
+        assert_eq!(rendered, expected);
+        assert_eq!(
+            render_settings(&response),
+            "version 2\nreplication-factor=3\nNOTE: a certificate runs out\n"
+        );
+
         let waiting = json!({"node": "0a", "waitsFor": "1 of 3 nodes to form a cluster are here"});
-        assert!(status(&waiting).contains("not in its cluster: 1 of 3"));
+        assert!(render_status(&waiting).contains("not in its cluster: 1 of 3"));
     }
 }

@@ -9,14 +9,14 @@ use std::time::{Duration, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use discovery::kubernetes::ApiClient;
-use http_client::api::escape;
+use http_client::api::percent_encode;
 use model::seam::{Clock as _, SystemClock};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// The annotation with the name in the certificate.
-const CLUSTER_NAME: &str = "isobar/cluster-name";
+/// The annotation that records the cluster name in the certificate.
+const CLUSTER_NAME_ANNOTATION: &str = "isobar/cluster-name";
 
 #[derive(clap::Args, Debug)]
 pub(super) struct SecretOptions {
@@ -29,7 +29,7 @@ pub(super) struct SecretOptions {
     #[arg(long = "cluster.name", value_name = "NAME", default_value = "isobar")]
     cluster: String,
     /// Label of the Secret; may be repeated.
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::assignment)]
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = super::parse_assignment)]
     labels: Vec<(String, String)>,
     /// Kubeconfig file; defaults to the pod's service account.
     #[arg(long, value_name = "FILE")]
@@ -39,24 +39,26 @@ pub(super) struct SecretOptions {
     dry_run: bool,
 }
 
-pub(super) async fn create(options: &SecretOptions) -> anyhow::Result<String> {
+pub(super) async fn create_secret(options: &SecretOptions) -> anyhow::Result<String> {
     let SecretOptions { name, namespace, cluster, labels, kubeconfig, dry_run } = options;
     let labels: BTreeMap<_, _> = labels.iter().cloned().collect();
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret",
-        "metadata": {"name": name, "namespace": namespace, "labels": labels, "annotations": {CLUSTER_NAME: cluster}},
-        "data": generate(cluster)?,
+        "metadata": {"name": name, "namespace": namespace, "labels": labels, "annotations": {CLUSTER_NAME_ANNOTATION: cluster}},
+        "data": generate_credentials(cluster)?,
     });
     if *dry_run {
         return Ok(format!("{secret:#}\n"));
     }
+
     let client = ApiClient::from_environment(kubeconfig.as_deref())?;
-    let path = format!("/api/v1/namespaces/{}/secrets", escape(namespace));
+    let path = format!("/api/v1/namespaces/{}/secrets", percent_encode(namespace));
     if client.create(&path, &secret).await? {
         return Ok(format!("created Secret {namespace}/{name}\n"));
     }
-    let existing = client.get(&format!("{path}/{}", escape(name))).await?;
-    match existing["metadata"]["annotations"][CLUSTER_NAME].as_str() {
+
+    let existing = client.get(&format!("{path}/{}", percent_encode(name))).await?;
+    match existing["metadata"]["annotations"][CLUSTER_NAME_ANNOTATION].as_str() {
         Some(other) if other != cluster => anyhow::bail!(
             "Secret {namespace}/{name} belongs to cluster {other:?}, not {cluster:?}; delete it if that cluster no longer exists"
         ),
@@ -64,8 +66,9 @@ pub(super) async fn create(options: &SecretOptions) -> anyhow::Result<String> {
     }
 }
 
-/// The CA's key is discarded, so no other certificate can be issued.
-fn generate(cluster: &str) -> anyhow::Result<Value> {
+/// Generates the Secret's data: a cluster secret, a CA certificate and a node certificate with its
+/// key. The CA's key is discarded, so no other certificate can be issued.
+fn generate_credentials(cluster: &str) -> anyhow::Result<Value> {
     let now = UNIX_EPOCH + Duration::from_millis(SystemClock::new().now_ms().unsigned_abs());
     let parameters = |subject: &str, names: Vec<String>| {
         let mut parameters = CertificateParams::new(names)?;
@@ -73,12 +76,15 @@ fn generate(cluster: &str) -> anyhow::Result<Value> {
         (parameters.not_before, parameters.not_after) = ((now - DAY).into(), (now + 3650 * DAY).into());
         anyhow::Ok(parameters)
     };
+
     let mut ca = parameters("isobar peers", Vec::new())?;
     ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     let (ca, key) = (CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?, KeyPair::generate()?);
     let certificate = parameters("isobar node", vec![cluster.to_owned()])?.signed_by(&key, &ca)?;
+
     let mut secret = [0; 32];
     aws_lc_rs::rand::fill(&mut secret)?;
+
     let files = [
         ("secret", STANDARD.encode(secret)),
         ("ca.crt", ca.pem()),

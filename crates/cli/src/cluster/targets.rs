@@ -5,11 +5,11 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use super::render::{list, table, text};
+use super::render::{array_field, render_table, str_field};
 
-/// How ill a target is: what comes first has the lowest number.
-fn rank(target: &Value) -> u8 {
-    match (text(target, "health"), text(target, "lastWarning")) {
+/// Returns the sort order of a target by health: 0 down, 1 up with a warning, 2 unknown, 3 up.
+fn health_rank(target: &Value) -> u8 {
+    match (str_field(target, "health"), str_field(target, "lastWarning")) {
         ("down", _) => 0,
         ("up", "") => 3,
         ("up", _) => 1,
@@ -17,52 +17,64 @@ fn rank(target: &Value) -> u8 {
     }
 }
 
-/// Draws an answer of `/api/v1/targets`.
-pub(super) fn draw(answer: &Value, unhealthy: bool) -> String {
-    let all = list(&answer["data"], "activeTargets");
-    let up = all.iter().filter(|target| rank(target) == 3).count();
-    let mut out = format!("{} targets, {up} up", all.len());
+/// Renders a response of `/api/v1/targets`.
+pub(super) fn render_targets(response: &Value, only_unhealthy: bool) -> String {
+    let targets = array_field(&response["data"], "activeTargets");
+    let up = targets.iter().filter(|target| health_rank(target) == 3).count();
+    let mut out = format!("{} targets, {up} up", targets.len());
+
     let mut nodes: BTreeMap<&str, usize> = BTreeMap::new();
-    for target in all {
-        *nodes.entry(text(target, "node")).or_default() += 1;
+    for target in targets {
+        *nodes.entry(str_field(target, "node")).or_default() += 1;
     }
-    let shared = nodes.keys().any(|node| !node.is_empty());
-    if shared {
-        let of = |(node, count): (&&str, &usize)| match *node {
+    let has_assignments = nodes.keys().any(|node| !node.is_empty());
+    if has_assignments {
+        let format_count = |(node, count): (&&str, &usize)| match *node {
             "" => format!("unassigned {count}"),
             node => format!("{node} {count}"),
         };
         // Writing to a string does not fail, here and below.
-        let _ = write!(out, "; by node: {}", nodes.iter().map(of).collect::<Vec<_>>().join(", "));
+        let _ = write!(out, "; by node: {}", nodes.iter().map(format_count).collect::<Vec<_>>().join(", "));
     }
     out.push('\n');
-    for note in list(answer, "warnings").iter().filter_map(Value::as_str) {
+
+    for note in array_field(response, "warnings").iter().filter_map(Value::as_str) {
         let _ = writeln!(out, "NOTE: {note}");
     }
-    let mut shown: Vec<&Value> = all.iter().filter(|target| !unhealthy || rank(target) < 3).collect();
-    shown.sort_by_key(|target| (rank(target), text(target, "scrapePool"), text(target, "scrapeUrl")));
+
+    let mut shown: Vec<&Value> =
+        targets.iter().filter(|target| !only_unhealthy || health_rank(target) < 3).collect();
+    shown.sort_by_key(|target| {
+        (health_rank(target), str_field(target, "scrapePool"), str_field(target, "scrapeUrl"))
+    });
     if shown.is_empty() {
         return out;
     }
+
     let rows: Vec<Vec<String>> = shown
         .into_iter()
         .map(|target| {
-            let said = [text(target, "lastError"), text(target, "lastWarning")];
-            let said = said.into_iter().find(|text| !text.is_empty());
-            let cells = [text(target, "health"), text(target, "scrapePool"), text(target, "scrapeUrl")];
+            let problem = [str_field(target, "lastError"), str_field(target, "lastWarning")];
+            let problem = problem.into_iter().find(|text| !text.is_empty());
+            let cells = [
+                str_field(target, "health"),
+                str_field(target, "scrapePool"),
+                str_field(target, "scrapeUrl"),
+            ];
             let mut row: Vec<String> = cells.map(str::to_owned).into();
-            if shared {
-                row.extend([text(target, "node"), text(target, "nodeReason")].map(str::to_owned));
+            if has_assignments {
+                row.extend([str_field(target, "node"), str_field(target, "nodeReason")].map(str::to_owned));
             }
-            row.push(said.unwrap_or("").to_owned());
+            row.push(problem.unwrap_or("").to_owned());
             row
         })
         .collect();
-    let head: &[&str] = match shared {
+
+    let header: &[&str] = match has_assignments {
         true => &["STATE", "JOB", "TARGET", "NODE", "ASSIGNMENT", "LAST ERROR OR WARNING"],
         false => &["STATE", "JOB", "TARGET", "LAST ERROR OR WARNING"],
     };
-    out + "\n" + &table(head, &rows)
+    out + "\n" + &render_table(header, &rows)
 }
 
 #[cfg(test)]
@@ -71,12 +83,12 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn targets_by_node_with_the_ill_ones_first() {
+    fn counts_targets_by_node_and_lists_unhealthy_first() {
         let target = |url: &str, health: &str, error: &str, node: &str| {
             json!({"scrapePool": "j", "scrapeUrl": url, "health": health, "lastError": error, "node": node,
                    "nodeReason": "has bucket 7"})
         };
-        let answer = json!({"warnings": ["node c does not answer"], "data": {"activeTargets": [
+        let response = json!({"warnings": ["node c does not answer"], "data": {"activeTargets": [
             target("http://x/m", "up", "", "a"), target("http://y/m", "down", "refused", "b"),
             target("http://z/m", "up", "", "a"),
         ]}});
@@ -89,12 +101,13 @@ down   j    http://y/m  b     has bucket 7  refused
 up     j    http://x/m  a     has bucket 7
 up     j    http://z/m  a     has bucket 7
 ";
-        assert_eq!(draw(&answer, false), expected);
-        assert_eq!(draw(&answer, true).lines().count(), 5);
-        let alone =
+        assert_eq!(render_targets(&response, false), expected);
+        assert_eq!(render_targets(&response, true).lines().count(), 5);
+
+        let single_node =
             json!({"data": {"activeTargets": [{"health": "up", "scrapePool": "j", "scrapeUrl": "u"}]}});
         assert_eq!(
-            draw(&alone, false),
+            render_targets(&single_node, false),
             "1 targets, 1 up\n\nSTATE  JOB  TARGET  LAST ERROR OR WARNING\nup     j    u\n"
         );
     }

@@ -10,8 +10,8 @@ use formats::text::write::TextWriter;
 use formats::{NORMAL_NAN, format_float};
 use model::{Histogram, Labels, METRIC_NAME, Sample, is_stale};
 
-/// How many metrics the report names for each kind of loss.
-const NAMED: usize = 10;
+/// The maximum number of metrics that the report lists for each kind of loss.
+const MAX_LISTED_METRICS: usize = 10;
 
 /// Samples of one kind that the dump cannot carry.
 #[derive(Default)]
@@ -28,21 +28,21 @@ impl Loss {
         }
     }
 
-    fn line(&self, what: &str) -> Option<String> {
-        let mut names: Vec<&str> = self.metrics.iter().take(NAMED).map(String::as_str).collect();
-        let more = format!("and {} more", self.metrics.len().saturating_sub(NAMED));
-        if self.metrics.len() > NAMED {
+    fn report_line(&self, description: &str) -> Option<String> {
+        let mut names: Vec<&str> = self.metrics.iter().take(MAX_LISTED_METRICS).map(String::as_str).collect();
+        let more = format!("and {} more", self.metrics.len().saturating_sub(MAX_LISTED_METRICS));
+        if self.metrics.len() > MAX_LISTED_METRICS {
             names.push(&more);
         }
-        (self.samples > 0).then(|| format!("{what}: {} ({})", self.samples, names.join(", ")))
+        (self.samples > 0).then(|| format!("{description}: {} ({})", self.samples, names.join(", ")))
     }
 }
 
-/// One dump.
+/// Writes one dump, and counts the samples that it omits or alters.
 pub(super) struct Writer<W> {
     out: W,
     samples: u64,
-    markers: Loss,
+    stale_markers: Loss,
     histograms: Loss,
     before_epoch: Loss,
     nan_payloads: Loss,
@@ -51,16 +51,16 @@ pub(super) struct Writer<W> {
 impl<W: Write> Writer<W> {
     pub(super) fn new(out: W) -> Self {
         let [markers, histograms, before_epoch, nan_payloads] = Default::default();
-        Self { out, samples: 0, markers, histograms, before_epoch, nan_payloads }
+        Self { out, samples: 0, stale_markers: markers, histograms, before_epoch, nan_payloads }
     }
 
-    /// The number of samples written.
-    pub(super) fn samples(&self) -> u64 {
+    /// Returns the number of samples written.
+    pub(super) fn samples_written(&self) -> u64 {
         self.samples
     }
 
     /// Writes samples of a series, which must be newer than those written for it before.
-    pub(super) fn series(
+    pub(super) fn write_series(
         &mut self,
         labels: &Labels,
         samples: &[Sample],
@@ -68,24 +68,28 @@ impl<W: Write> Writer<W> {
     ) -> io::Result<()> {
         let name = labels.metric_name();
         for (_, histogram) in histograms {
-            if histogram.is_stale() { &mut self.markers } else { &mut self.histograms }.add(name);
+            if histogram.is_stale() { &mut self.stale_markers } else { &mut self.histograms }.add(name);
         }
-        // Both text formats spell a series alike, so it is cut from a line of the other one.
+
+        // OpenMetrics and the Prometheus text format spell a series alike, so cut it from a line in
+        // the Prometheus format.
         let mut line = TextWriter::new();
-        line.sample(name, labels.iter().filter(|(label, _)| *label != METRIC_NAME), 0.0, None);
+        line.write_sample(name, labels.iter().filter(|(label, _)| *label != METRIC_NAME), 0.0, None);
         let line = line.finish();
         let series = line.rsplit_once(' ').map_or(&*line, |(series, _)| series);
+
         for &Sample { timestamp, value } in samples {
             if is_stale(value) {
-                self.markers.add(name);
+                self.stale_markers.add(name);
             } else if timestamp < 0 {
                 self.before_epoch.add(name);
             } else {
                 if value.is_nan() && value.to_bits() != NORMAL_NAN.to_bits() {
                     self.nan_payloads.add(name);
                 }
-                let (seconds, ms, nudge) = (timestamp / 1000, timestamp % 1000, nudge(timestamp));
-                writeln!(self.out, "{series} {} {seconds}.{ms:03}{nudge}", format_float(value))?;
+                let (seconds, ms, extra_digit) =
+                    (timestamp / 1000, timestamp % 1000, truncation_guard_digit(timestamp));
+                writeln!(self.out, "{series} {} {seconds}.{ms:03}{extra_digit}", format_float(value))?;
                 self.samples += 1;
             }
         }
@@ -101,17 +105,18 @@ impl<W: Write> Writer<W> {
                 "wrote {} samples; a dump has no exemplars, metadata or start timestamps",
                 self.samples
             )),
-            self.markers.line("omitted staleness markers, which OpenMetrics cannot carry"),
-            self.histograms.line("omitted native histogram samples, which OpenMetrics cannot carry"),
-            self.before_epoch.line("omitted samples before 1970, which promtool would drop"),
-            self.nan_payloads.line("NaN values written without their payload bits"),
+            self.stale_markers.report_line("omitted staleness markers, which OpenMetrics cannot carry"),
+            self.histograms.report_line("omitted native histogram samples, which OpenMetrics cannot carry"),
+            self.before_epoch.report_line("omitted samples before 1970, which promtool would drop"),
+            self.nan_payloads.report_line("NaN values written without their payload bits"),
         ];
         Ok(lines.into_iter().flatten().collect())
     }
 }
 
-/// A further digit for a timestamp in seconds. promtool multiplies by 1000 and truncates, so it would read 1.001 as 1000 ms.
-fn nudge(timestamp: i64) -> &'static str {
+/// Returns an extra digit to append to a timestamp in seconds, if one is needed. promtool
+/// multiplies by 1000 and truncates, so it would read 1.001 as 1000 ms.
+fn truncation_guard_digit(timestamp: i64) -> &'static str {
     if (timestamp as f64 / 1000.0 * 1000.0) as i64 == timestamp { "" } else { "1" }
 }
 
@@ -123,7 +128,12 @@ mod tests {
     fn timestamps_survive_truncation_and_rounding() {
         for base in [0, 1_080_000_000_000, 1_790_000_000_000, 2_150_000_000_000] {
             for timestamp in base..base + 3000 {
-                let text = format!("{}.{:03}{}", timestamp / 1000, timestamp % 1000, nudge(timestamp));
+                let text = format!(
+                    "{}.{:03}{}",
+                    timestamp / 1000,
+                    timestamp % 1000,
+                    truncation_guard_digit(timestamp)
+                );
                 let read = text.parse::<f64>().unwrap() * 1000.0;
                 assert_eq!((read as i64, read.round() as i64), (timestamp, timestamp), "{text}");
             }
@@ -131,10 +141,10 @@ mod tests {
     }
 
     #[test]
-    fn a_report_names_the_first_metrics() {
+    fn loss_report_lists_only_the_first_metrics() {
         let mut loss = Loss::default();
-        assert_eq!(loss.line("lost"), None);
+        assert_eq!(loss.report_line("lost"), None);
         ('a'..='l').chain(['a']).for_each(|name| loss.add(&name.to_string()));
-        assert_eq!(loss.line("lost").unwrap(), "lost: 13 (a, b, c, d, e, f, g, h, i, j, and 2 more)");
+        assert_eq!(loss.report_line("lost").unwrap(), "lost: 13 (a, b, c, d, e, f, g, h, i, j, and 2 more)");
     }
 }

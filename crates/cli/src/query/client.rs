@@ -1,13 +1,14 @@
-//! A client of Prometheus's HTTP API for the commands. It keeps its connections, and its errors have promtool's texts.
+//! A client for the Prometheus HTTP API, used by the commands. It reuses connections, and its
+//! errors use promtool's wording.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use config::load_client_file;
+use config::load_http_client_file;
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
-use http_client::api::escape;
+use http_client::api::percent_encode;
 use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret};
 use model::seam::SystemClock;
 use model::text::without_passwords;
@@ -15,7 +16,7 @@ use serde_json::Value;
 
 use super::Server;
 
-/// How long a server may take, as promtool waits.
+/// The request timeout, the same as promtool's.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Percent-encoded parameters.
@@ -27,16 +28,16 @@ impl Form {
         if !self.0.is_empty() {
             self.0.push('&');
         }
-        self.0.push_str(&escape(name));
+        self.0.push_str(&percent_encode(name));
         self.0.push('=');
-        self.0.push_str(&escape(value));
+        self.0.push_str(&percent_encode(value));
     }
 }
 
-/// Why a call of the API has no result.
+/// A failed API call.
 #[derive(Debug)]
 pub(crate) struct ApiError {
-    /// What promtool would print.
+    /// The error message, in promtool's wording.
     pub(crate) message: String,
     /// The server rejected the query itself, so a retry would fail too.
     pub(crate) is_rejection: bool,
@@ -48,9 +49,9 @@ impl From<String> for ApiError {
     }
 }
 
-/// The client of one server.
+/// An API client for one server.
 pub(crate) struct Client {
-    base: String,
+    base_url: String,
     headers: Vec<(HeaderName, HeaderValue)>,
     http: RequestClient,
 }
@@ -60,6 +61,7 @@ impl Client {
     pub(crate) fn new(server: &Server) -> Result<Self, String> {
         let base = server.server.trim_end_matches('/');
         let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
+
         let mut headers = Vec::new();
         for header in &server.headers {
             let pair = header.split_once('=').and_then(|(name, value)| {
@@ -67,27 +69,30 @@ impl Client {
             });
             headers.push(pair.ok_or_else(|| format!("header {header:?} is not of the form name=value"))?);
         }
+
         let config = match &server.http_config {
             None => HttpConfig::default(),
-            Some(file) => load_client_file(file).map_err(|error| error.to_string())?,
+            Some(file) => load_http_client_file(file).map_err(|error| error.to_string())?,
         };
         let http = RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new()));
-        Ok(Self { base, headers, http })
+        Ok(Self { base_url: base, headers, http })
     }
 
-    /// The URL of `path` below `/api/v1/`.
-    pub(crate) fn url(&self, path: &str) -> String {
-        format!("{}/api/v1/{path}", self.base)
+    /// Returns the URL of `path` below `/api/v1/`.
+    pub(crate) fn api_url(&self, path: &str) -> String {
+        format!("{}/api/v1/{path}", self.base_url)
     }
 
-    /// The parsed, successful response of the endpoint `path`.
-    pub(crate) async fn call(&self, method: Method, path: &str, form: &Form) -> Result<Value, ApiError> {
-        let url = self.url(path);
-        let (mut status, mut body) = self.send(&method, &url, &form.0).await?;
+    /// Calls the endpoint `path` and returns its parsed response. Falls back to GET if the server
+    /// does not support POST.
+    pub(crate) async fn call_api(&self, method: Method, path: &str, form: &Form) -> Result<Value, ApiError> {
+        let url = self.api_url(path);
+        let (mut status, mut body) = self.send_form(&method, &url, &form.0).await?;
         let unsupported = matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED);
         if unsupported && method == Method::POST {
-            (status, body) = self.send(&Method::GET, &url, &form.0).await?;
+            (status, body) = self.send_form(&Method::GET, &url, &form.0).await?;
         }
+
         let detail = |kind: &str| {
             let text = String::from_utf8_lossy(&body).trim().to_owned();
             let kind = format!("{kind}_error: {kind} error: {}", status.as_u16());
@@ -103,6 +108,7 @@ impl Client {
         if status.is_server_error() {
             return Err(detail("server").into());
         }
+
         let response: Value = serde_json::from_slice(&body)
             .map_err(|e| format!("query error: bad_response: {e} (status {})", status.as_u16()))?;
         if response["status"] != "success" {
@@ -114,27 +120,33 @@ impl Client {
     }
 
     /// Sends a form and returns the status and the body.
-    pub(super) async fn send(
+    pub(super) async fn send_form(
         &self,
         method: &Method,
         url: &str,
         form: &str,
     ) -> Result<(StatusCode, Bytes), String> {
-        let posted = *method == Method::POST;
-        let sent = if posted {
+        let is_post = *method == Method::POST;
+        let sent = if is_post {
             let form_type = (CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
-            self.request(method, url, vec![form_type], Bytes::copy_from_slice(form.as_bytes()), usize::MAX)
-                .await
+            self.send_request(
+                method,
+                url,
+                vec![form_type],
+                Bytes::copy_from_slice(form.as_bytes()),
+                usize::MAX,
+            )
+            .await
         } else {
             let target = if form.is_empty() { url.to_owned() } else { format!("{url}?{form}") };
-            self.request(method, &target, Vec::new(), Bytes::new(), usize::MAX).await
+            self.send_request(method, &target, Vec::new(), Bytes::new(), usize::MAX).await
         };
-        let name = if posted { "Post" } else { "Get" };
-        sent.map_err(|why| format!("query error: {name} {:?}: {why}", without_passwords(url)))
+        let name = if is_post { "Post" } else { "Get" };
+        sent.map_err(|error| format!("query error: {name} {:?}: {error}", without_passwords(url)))
     }
 
     /// Sends any request and returns the status and the body, which is cut after `limit` bytes.
-    pub(crate) async fn request(
+    pub(crate) async fn send_request(
         &self,
         method: &Method,
         url: &str,
@@ -144,15 +156,16 @@ impl Client {
     ) -> Result<(StatusCode, Bytes), String> {
         headers.extend(self.headers.iter().cloned());
         let url = &Secret::new(url.to_owned());
-        let call = OutboundRequest {
+        let request = OutboundRequest {
             method: method.clone(),
             url,
             headers,
             body,
-            answer_limit: limit,
+            response_limit: limit,
             timeout: TIMEOUT,
         };
-        let response = self.http.call(call).await.map_err(|error| error.reason)?;
+
+        let response = self.http.call(request).await.map_err(|error| error.reason)?;
         let status = StatusCode::from_u16(response.status).map_err(|error| error.to_string())?;
         Ok((status, response.body.into()))
     }

@@ -1,5 +1,5 @@
 //! `isobar query compare OLD NEW FILE...`: evaluates the expressions of rule files and dashboards on two servers, checks
-//! the past of the metrics that they read, and reports the differences.
+//! the history of the metrics that they read, and reports the differences.
 //!
 //! | module | content |
 //! |---|---|
@@ -22,20 +22,20 @@ use http::Method;
 use model::seam::{Clock, SystemClock};
 use model::{METRIC_NAME, MatchOp, Matcher, number, time};
 use promql::ast::Selector;
-use promql::quote::printable;
+use promql::quote::escape_for_terminal;
 use promql::{Expr, ExprKind, ParseOptions};
 
 use super::client::{ApiError, Client, Form};
-use super::{Server, seconds};
-use crate::backfill::{interval, moment};
+use super::{Server, format_seconds};
+use crate::backfill::{parse_interval_flag, parse_timestamp_flag};
 use report::{Outcome, Report, Subject};
 use results::{IgnoredLabel, Results, Tolerance};
 
-/// Steps of an expression, unless `--step` is given.
-const STEPS: i64 = 60;
-/// Steps of a metric's past: hourly for the default of `--history`.
+/// The number of steps per expression, unless `--step` is set.
+const DEFAULT_STEPS: i64 = 60;
+/// The number of steps in a history comparison: hourly for the default of `--history`.
 const HISTORY_STEPS: i64 = 360;
-/// The most steps that servers accept.
+/// The maximum number of steps that servers accept.
 const MAX_STEPS: i64 = 11_000;
 
 #[derive(Args, Debug)]
@@ -48,40 +48,40 @@ pub(super) struct Compare {
     #[arg(required = true)]
     files: Vec<PathBuf>,
     /// Start (RFC 3339 or unix seconds); defaults to 1 hour before the end.
-    #[arg(long, value_parser = moment)]
+    #[arg(long, value_parser = parse_timestamp_flag)]
     start: Option<i64>,
     /// End (RFC 3339 or unix seconds); defaults to 1 minute plus the time tolerance ago.
-    #[arg(long, value_parser = moment)]
+    #[arg(long, value_parser = parse_timestamp_flag)]
     end: Option<i64>,
     /// Step; defaults to a sixtieth of the range.
-    #[arg(long, value_name = "DURATION", value_parser = interval)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_interval_flag)]
     step: Option<i64>,
     /// How far before the end to compare the number of series of each metric; 0s disables this.
-    #[arg(long, value_name = "DURATION", default_value = "15d", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "15d", value_parser = parse_duration_flag)]
     history: i64,
     /// Relative difference up to which values are equal.
-    #[arg(long, value_name = "RATIO", default_value = "0.01", value_parser = tolerance)]
+    #[arg(long, value_name = "RATIO", default_value = "0.01", value_parser = parse_tolerance_flag)]
     tolerance: f64,
     /// Absolute difference up to which values are equal.
-    #[arg(long = "absolute-tolerance", value_name = "NUMBER", default_value = "0", value_parser = tolerance)]
+    #[arg(long = "absolute-tolerance", value_name = "NUMBER", default_value = "0", value_parser = parse_tolerance_flag)]
     absolute_tolerance: f64,
     /// How much earlier or later the other server may show a value; at least the scrape interval for replicas of a pair.
-    #[arg(long = "time-tolerance", value_name = "DURATION", default_value = "1m", value_parser = duration)]
+    #[arg(long = "time-tolerance", value_name = "DURATION", default_value = "1m", value_parser = parse_duration_flag)]
     time_tolerance: i64,
     /// Label to remove from the results of both servers, or only where it has the given value; may be repeated.
     #[arg(long = "ignore-label", value_name = "NAME[=VALUE]")]
     ignored: Vec<IgnoredLabel>,
     /// Value of a dashboard variable, or All; may be repeated.
-    #[arg(long = "var", value_name = "NAME=VALUE", value_parser = variable)]
+    #[arg(long = "var", value_name = "NAME=VALUE", value_parser = parse_variable_flag)]
     variables: Vec<(String, String)>,
     /// Header to send to both servers; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
     /// Matchers to add to every selector on the old server, such as {cluster="eu"}. Labels matched with = are ignored.
-    #[arg(long = "old.match", value_name = "SELECTOR", value_parser = added_matchers)]
+    #[arg(long = "old.match", value_name = "SELECTOR", value_parser = parse_added_matchers)]
     old_matchers: Option<AddedMatchers>,
     /// The same for the new server.
-    #[arg(long = "new.match", value_name = "SELECTOR", value_parser = added_matchers)]
+    #[arg(long = "new.match", value_name = "SELECTOR", value_parser = parse_added_matchers)]
     new_matchers: Option<AddedMatchers>,
     /// Header to send to the old server; may be repeated.
     #[arg(long = "old.header", value_name = "NAME=VALUE")]
@@ -100,7 +100,7 @@ pub(super) struct Compare {
 #[derive(Clone, Debug, Default)]
 struct AddedMatchers(Vec<Matcher>);
 
-fn added_matchers(text: &str) -> Result<AddedMatchers, String> {
+fn parse_added_matchers(text: &str) -> Result<AddedMatchers, String> {
     let matchers =
         promql::parse_selector(text, &ParseOptions::default()).map_err(|error| error.to_string())?;
     if matchers.iter().any(|matcher| matcher.name() == METRIC_NAME) {
@@ -109,21 +109,21 @@ fn added_matchers(text: &str) -> Result<AddedMatchers, String> {
     Ok(AddedMatchers(matchers))
 }
 
-fn duration(text: &str) -> Result<i64, String> {
+fn parse_duration_flag(text: &str) -> Result<i64, String> {
     time::parse_duration(text).map_err(|error| error.to_string())
 }
 
-fn tolerance(text: &str) -> Result<f64, String> {
+fn parse_tolerance_flag(text: &str) -> Result<f64, String> {
     let value = number::parse_float(text).ok().filter(|value| value.is_finite() && *value >= 0.0);
     value.ok_or_else(|| "must be a number that is not negative".to_owned())
 }
 
-fn variable(text: &str) -> Result<(String, String), String> {
+fn parse_variable_flag(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("must be of the form name=value")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// The times of a range query, ms.
+/// The evaluation times of a range query, in milliseconds.
 #[derive(Clone, Copy, Debug)]
 struct Grid {
     start: i64,
@@ -132,8 +132,8 @@ struct Grid {
 }
 
 impl Grid {
-    /// About `steps` steps of whole seconds, the last of them at `end`.
-    fn before(end: i64, length: i64, steps: i64) -> Self {
+    /// Returns a grid of about `steps` steps of whole seconds, the last of them at `end`.
+    fn ending_at(end: i64, length: i64, steps: i64) -> Self {
         let step = (length / steps / 1000).max(1) * 1000;
         Self { start: end - length / step * step, end, step }
     }
@@ -142,30 +142,32 @@ impl Grid {
 /// Runs the command. It succeeds if nothing differs or fails, and at least one expression has equal, non-empty results.
 #[allow(clippy::print_stderr, reason = "this is the command line")]
 pub(super) fn run(command: &Compare, http_config: Option<&Path>, json: bool) -> ExitCode {
-    match crate::block_on(compare(command, http_config, json)) {
+    match crate::block_on(compare_servers(command, http_config, json)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("isobar: {}", printable(&error));
+            eprintln!("isobar: {}", escape_for_terminal(&error));
             ExitCode::FAILURE
         }
     }
 }
 
-async fn compare(command: &Compare, http_config: Option<&Path>, json: bool) -> Result<(), String> {
-    let grid = command.grid(SystemClock::new().now_ms())?;
+async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bool) -> Result<(), String> {
+    let grid = command.evaluation_grid(SystemClock::new().now_ms())?;
     let mut inputs = Vec::new();
     for file in &command.files {
-        let read = inputs::read(file, &command.variables, grid);
-        inputs.extend(read.map_err(|why| format!("{}: {why}", file.display()))?);
+        let read = inputs::read_expressions(file, &command.variables, grid);
+        inputs.extend(read.map_err(|error| format!("{}: {error}", file.display()))?);
     }
-    let pair = Pair::connect(command, http_config).await?;
+
+    let servers = ServerPair::connect(command, http_config).await?;
     let mut report = Report::new(json);
     let (mut compared, mut selectors) = (BTreeSet::new(), BTreeSet::new());
     let mut metrics = Vec::new();
+
     for input in &inputs {
         match &input.expr {
             Err(reason) => {
-                report.add(
+                report.record_outcome(
                     Subject::Expression,
                     &input.origin,
                     &input.text,
@@ -175,57 +177,67 @@ async fn compare(command: &Compare, http_config: Option<&Path>, json: bool) -> R
             Ok(expr) => {
                 let text = expr.to_string();
                 if compared.insert(text.clone()) {
-                    report.add(Subject::Expression, &input.origin, &text, pair.compare(expr, grid).await)?;
+                    report.record_outcome(
+                        Subject::Expression,
+                        &input.origin,
+                        &text,
+                        servers.compare_expression(expr, grid).await,
+                    )?;
                 }
             }
         }
-        let new = input.selectors().into_iter().filter(|selector| selectors.insert(selector.clone()));
-        metrics.extend(new.map(|selector| (&input.origin, selector)));
+
+        let unseen = input.selectors().into_iter().filter(|selector| selectors.insert(selector.clone()));
+        metrics.extend(unseen.map(|selector| (&input.origin, selector)));
     }
+
     if command.history > 0 {
-        // An alert that fires on neither server hides a missing metric, and so does any recent range a missing past.
-        let past = Grid::before(grid.end, command.history, HISTORY_STEPS);
+        // Compare the series counts too: an alert that fires on neither server hides a missing
+        // metric, and a recent range hides missing history.
+        let history_grid = Grid::ending_at(grid.end, command.history, HISTORY_STEPS);
         for (origin, selector) in metrics {
             let text = format!("count by (__name__) ({selector})");
-            let outcome = match inputs::parse(&text) {
-                Ok(expr) => pair.compare(&expr, past).await,
+            let outcome = match inputs::parse_range_expression(&text) {
+                Ok(expr) => servers.compare_expression(&expr, history_grid).await,
                 Err(reason) => Outcome::Skipped(reason),
             };
-            report.add(Subject::History, origin, &text, outcome)?;
+            report.record_outcome(Subject::History, origin, &text, outcome)?;
         }
     }
+
     report.finish()
 }
 
 impl Compare {
-    fn grid(&self, now: i64) -> Result<Grid, String> {
+    fn evaluation_grid(&self, now: i64) -> Result<Grid, String> {
         // The newest samples may still be on their way through remote write.
         let end = self.end.unwrap_or((now - 60_000 - self.time_tolerance) / 1000 * 1000);
         let start = self.start.unwrap_or(end - 3_600_000);
         if start > end {
             return Err("the start time is after the end time".to_owned());
         }
+
         let length = end.saturating_sub(start);
         match self.step {
             Some(step) if length / step > MAX_STEPS => {
                 Err(format!("more than {MAX_STEPS} steps; increase --step"))
             }
             Some(step) => Ok(Grid { start, end, step }),
-            None => Ok(Grid::before(end, length, STEPS)),
+            None => Ok(Grid::ending_at(end, length, DEFAULT_STEPS)),
         }
     }
 }
 
-/// One of the two servers.
-struct Side {
+/// One of the two servers under comparison.
+struct ComparedServer {
     name: &'static str,
     client: Client,
     matchers: Vec<Matcher>,
 }
 
-impl Side {
+impl ComparedServer {
     /// Evaluates `expr` at the times of `grid` plus `shift`; the points have the times of `grid`.
-    async fn query(
+    async fn query_range(
         &self,
         expr: &Expr,
         grid: Grid,
@@ -233,13 +245,17 @@ impl Side {
         ignored: &[IgnoredLabel],
     ) -> Result<Results, ApiError> {
         let mut expr = expr.clone();
-        each_selector(&mut expr, &mut |selector| selector.matchers.extend(self.matchers.iter().cloned()));
+        for_each_selector_mut(&mut expr, &mut |selector| {
+            selector.matchers.extend(self.matchers.iter().cloned())
+        });
+
         let mut form = Form::default();
         form.add("query", &expr.to_string());
-        form.add("start", &seconds(grid.start + shift));
-        form.add("end", &seconds(grid.end + shift));
-        form.add("step", &seconds(grid.step));
-        let response = self.client.call(Method::POST, "query_range", &form).await;
+        form.add("start", &format_seconds(grid.start + shift));
+        form.add("end", &format_seconds(grid.end + shift));
+        form.add("step", &format_seconds(grid.step));
+
+        let response = self.client.call_api(Method::POST, "query_range", &form).await;
         let results = response.and_then(|response| {
             Results::parse(&response["data"], shift, ignored)
                 .ok_or_else(|| "the response is not a matrix".to_owned().into())
@@ -251,16 +267,16 @@ impl Side {
     }
 }
 
-/// Both servers, and what counts as equal between them.
-struct Pair {
-    old: Side,
-    new: Side,
+/// The old and the new server, and the tolerances within which their results are equal.
+struct ServerPair {
+    old: ComparedServer,
+    new: ComparedServer,
     ignored: Vec<IgnoredLabel>,
     tolerance: Tolerance,
     time_tolerance: i64,
 }
 
-impl Pair {
+impl ServerPair {
     /// Fails unless both servers respond to a query.
     async fn connect(command: &Compare, http_config: Option<&Path>) -> Result<Self, String> {
         let side = |name,
@@ -271,9 +287,10 @@ impl Pair {
             let http_config = file.or(http_config).map(Path::to_owned);
             let server =
                 Server { http_config, server: url.to_owned(), headers: [&command.headers, headers].concat() };
-            let client = Client::new(&server).map_err(|why| format!("{name} server: {why}"))?;
-            Ok::<_, String>(Side { name, client, matchers: added.cloned().unwrap_or_default().0 })
+            let client = Client::new(&server).map_err(|error| format!("{name} server: {error}"))?;
+            Ok::<_, String>(ComparedServer { name, client, matchers: added.cloned().unwrap_or_default().0 })
         };
+
         let old = side(
             "old",
             &command.old,
@@ -288,23 +305,25 @@ impl Pair {
             &command.new_headers,
             command.new_matchers.as_ref(),
         )?;
-        let probe = inputs::parse("vector(1)")?;
+
+        let probe = inputs::parse_range_expression("vector(1)")?;
         let mut ignored = command.ignored.clone();
         for side in [&old, &new] {
-            side.query(&probe, Grid { start: 0, end: 0, step: 1000 }, 0, &[])
+            side.query_range(&probe, Grid { start: 0, end: 0, step: 1000 }, 0, &[])
                 .await
                 .map_err(|error| error.message)?;
             let selected = side.matchers.iter().filter(|matcher| matcher.op() == MatchOp::Equal);
             ignored.extend(selected.map(|matcher| IgnoredLabel::with_value(matcher.name(), matcher.value())));
         }
+
         let tolerance = Tolerance { relative: command.tolerance, absolute: command.absolute_tolerance };
         Ok(Self { old, new, ignored, tolerance, time_tolerance: command.time_tolerance })
     }
 
-    async fn query(&self, expr: &Expr, grid: Grid, shift: i64) -> Result<(Results, Results), Outcome> {
+    async fn query_both(&self, expr: &Expr, grid: Grid, shift: i64) -> Result<(Results, Results), Outcome> {
         let (old, new) = tokio::join!(
-            self.old.query(expr, grid, shift, &self.ignored),
-            self.new.query(expr, grid, shift, &self.ignored)
+            self.old.query_range(expr, grid, shift, &self.ignored),
+            self.new.query_range(expr, grid, shift, &self.ignored)
         );
         match (old, new) {
             (Ok(old), Ok(new)) => Ok((old, new)),
@@ -316,23 +335,26 @@ impl Pair {
         }
     }
 
-    async fn compare(&self, expr: &Expr, grid: Grid) -> Outcome {
+    async fn compare_expression(&self, expr: &Expr, grid: Grid) -> Outcome {
         let compared = async {
-            let (mut old, mut new) = self.query(expr, grid, 0).await?;
+            let (mut old, mut new) = self.query_both(expr, grid, 0).await?;
             if old.is_empty() && new.is_empty() {
                 return Ok(Outcome::Empty);
             }
-            let mut differences = results::differences(&old, &new, self.tolerance);
+
+            let mut differences = results::find_differences(&old, &new, self.tolerance);
             if !differences.is_empty() && self.time_tolerance > 0 {
                 for shift in [-self.time_tolerance, self.time_tolerance] {
-                    let (near_old, near_new) = self.query(expr, grid, shift).await?;
+                    let (near_old, near_new) = self.query_both(expr, grid, shift).await?;
                     old.add_nearby(near_old);
                     new.add_nearby(near_new);
                 }
-                differences = results::differences(&old, &new, self.tolerance);
+                differences = results::find_differences(&old, &new, self.tolerance);
             }
+
             Ok(match differences.is_empty() {
-                // Series at the edge of the range are tolerated, but they show no agreement.
+                // Series at the edge of the range are tolerated, but they are no evidence that the
+                // servers agree.
                 true if old.is_empty() || new.is_empty() => Outcome::Empty,
                 true => Outcome::Equal,
                 false => Outcome::Different(differences),
@@ -342,10 +364,10 @@ impl Pair {
     }
 }
 
-fn each_selector(expr: &mut Expr, change: &mut impl FnMut(&mut Selector)) {
+fn for_each_selector_mut(expr: &mut Expr, change: &mut impl FnMut(&mut Selector)) {
     match &mut expr.kind {
         ExprKind::Selector(selector) => change(selector),
         ExprKind::Matrix(matrix) => change(&mut matrix.selector),
-        _ => expr.children_mut().into_iter().for_each(|child| each_selector(child, change)),
+        _ => expr.children_mut().into_iter().for_each(|child| for_each_selector_mut(child, change)),
     }
 }

@@ -4,61 +4,64 @@
 use std::fmt::Write as _;
 
 use model::regex::is_printable;
-use promql::quote::{printable, quote};
+use promql::quote::{escape_for_terminal, quote};
 use serde_json::{Map, Value};
 
-/// The text for the data of a query.
-pub(super) fn value(data: &Value, json: bool) -> String {
+/// Renders the `data` of an instant or range query response.
+pub(super) fn render_query_result(data: &Value, json: bool) -> String {
     let result = &data["result"];
     if json {
-        return one_line(result);
+        return render_json_line(result);
     }
     let mut out = match data["resultType"].as_str() {
-        Some("scalar") => format!("scalar: {} @[{}]", shown(&result[1]), stamp(&result[0])),
-        Some("string") => printable(text(&result[1])),
-        Some("vector") => lines(list(result).iter().map(sample)),
+        Some("scalar") => {
+            format!("scalar: {} @[{}]", printable_str(&result[1]), format_timestamp(&result[0]))
+        }
+        Some("string") => escape_for_terminal(str_or_empty(&result[1])),
+        Some("vector") => join_lines(array_or_empty(result).iter().map(format_vector_sample)),
         _ => {
-            let mut all: Vec<&Value> = list(result).iter().collect();
-            all.sort_by_cached_key(|one| pairs(&one["metric"]));
-            lines(all.into_iter().map(stream))
+            let mut series_list: Vec<&Value> = array_or_empty(result).iter().collect();
+            series_list.sort_by_cached_key(|item| label_pairs(&item["metric"]));
+            join_lines(series_list.into_iter().map(format_matrix_series))
         }
     };
     out.push('\n');
     out
 }
 
-/// The text for a list of label sets.
-pub(super) fn series(data: &Value, json: bool) -> String {
+/// Renders a list of label sets.
+pub(super) fn render_label_sets(data: &Value, json: bool) -> String {
     if json {
-        return one_line(data);
+        return render_json_line(data);
     }
-    let set = |one: &Value| format!("{{{}}}\n", label_list(pairs(one).iter()));
-    list(data).iter().map(set).collect()
+    let format_set = |labels: &Value| format!("{{{}}}\n", format_labels(label_pairs(labels).iter()));
+    array_or_empty(data).iter().map(format_set).collect()
 }
 
-/// The text for a list of label values.
-pub(super) fn label_values(data: &Value, json: bool) -> String {
+/// Renders a list of label values.
+pub(super) fn render_label_values(data: &Value, json: bool) -> String {
     if json {
-        return one_line(data);
+        return render_json_line(data);
     }
-    list(data).iter().map(|one| format!("{}\n", shown(one))).collect()
+    array_or_empty(data).iter().map(|item| format!("{}\n", printable_str(item))).collect()
 }
 
-fn list(value: &Value) -> &[Value] {
+fn array_or_empty(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn text(value: &Value) -> &str {
+fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or("")
 }
 
-/// A text as it may be printed.
-fn shown(value: &Value) -> String {
-    printable(text(value))
+/// Returns a JSON string with its unprintable characters escaped.
+fn printable_str(value: &Value) -> String {
+    escape_for_terminal(str_or_empty(value))
 }
 
-/// JSON whose strings have escapes for all that is not printable, where JSON itself wants fewer.
-pub(super) fn one_line(value: &Value) -> String {
+/// Renders `value` as one line of JSON. Escapes all unprintable characters, which is more than JSON
+/// requires.
+pub(super) fn render_json_line(value: &Value) -> String {
     let mut out = String::new();
     for c in value.to_string().chars() {
         if c == ' ' || is_printable(c) {
@@ -74,74 +77,80 @@ pub(super) fn one_line(value: &Value) -> String {
     out
 }
 
-fn stamp(value: &Value) -> String {
+fn format_timestamp(value: &Value) -> String {
     value.as_f64().map(model::number::format_float).unwrap_or_default()
 }
 
-fn lines(all: impl Iterator<Item = String>) -> String {
-    all.collect::<Vec<_>>().join("\n")
+fn join_lines(lines: impl Iterator<Item = String>) -> String {
+    lines.collect::<Vec<_>>().join("\n")
 }
 
-fn pairs(metric: &Value) -> Vec<(String, String)> {
+fn label_pairs(metric: &Value) -> Vec<(String, String)> {
     let empty = Map::new();
     let map = metric.as_object().unwrap_or(&empty);
-    map.iter().map(|(name, value)| (name.clone(), text(value).to_owned())).collect()
+    map.iter().map(|(name, value)| (name.clone(), str_or_empty(value).to_owned())).collect()
 }
 
-fn label_list<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> String {
-    let mut all: Vec<String> =
-        pairs.map(|(name, value)| format!("{}={}", printable(name), quote(value))).collect();
-    all.sort_unstable();
-    all.join(", ")
+fn format_labels<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> String {
+    let mut formatted: Vec<String> =
+        pairs.map(|(name, value)| format!("{}={}", escape_for_terminal(name), quote(value))).collect();
+    formatted.sort_unstable();
+    formatted.join(", ")
 }
 
-fn metric(value: &Value) -> String {
-    let all = pairs(value);
-    let name = all.iter().find(|(name, _)| name == "__name__").map_or("", |(_, value)| value);
-    let labels = label_list(all.iter().filter(|(name, _)| name != "__name__"));
+fn format_metric(value: &Value) -> String {
+    let pairs = label_pairs(value);
+    let name = pairs.iter().find(|(name, _)| name == "__name__").map_or("", |(_, value)| value);
+    let labels = format_labels(pairs.iter().filter(|(name, _)| name != "__name__"));
     match (name, labels.as_str()) {
         ("", "") => "{}".into(),
-        (name, "") => printable(name),
-        (name, labels) => format!("{}{{{labels}}}", printable(name)),
+        (name, "") => escape_for_terminal(name),
+        (name, labels) => format!("{}{{{labels}}}", escape_for_terminal(name)),
     }
 }
 
-fn sample(one: &Value) -> String {
-    let shown = match one.get("histogram") {
-        Some(pair) => histogram_pair(pair),
-        None => pair(&one["value"]),
+fn format_vector_sample(sample: &Value) -> String {
+    let point = match sample.get("histogram") {
+        Some(pair) => format_histogram_point(pair),
+        None => format_float_point(&sample["value"]),
     };
-    format!("{} => {shown}", metric(&one["metric"]))
+    format!("{} => {point}", format_metric(&sample["metric"]))
 }
 
-fn stream(one: &Value) -> String {
-    let floats = list(&one["values"]).iter().map(pair);
-    let histograms = list(&one["histograms"]).iter().map(histogram_pair);
-    format!("{} =>\n{}", metric(&one["metric"]), lines(floats.chain(histograms)))
+fn format_matrix_series(series: &Value) -> String {
+    let floats = array_or_empty(&series["values"]).iter().map(format_float_point);
+    let histograms = array_or_empty(&series["histograms"]).iter().map(format_histogram_point);
+    format!("{} =>\n{}", format_metric(&series["metric"]), join_lines(floats.chain(histograms)))
 }
 
-fn pair(pair: &Value) -> String {
-    format!("{} @[{}]", shown(&pair[1]), stamp(&pair[0]))
+fn format_float_point(pair: &Value) -> String {
+    format!("{} @[{}]", printable_str(&pair[1]), format_timestamp(&pair[0]))
 }
 
-fn histogram_pair(pair: &Value) -> String {
+fn format_histogram_point(pair: &Value) -> String {
     let histogram = &pair[1];
-    let float = |value: &Value| model::number::parse_float(text(value)).unwrap_or(f64::NAN);
-    let bucket = |one: &Value| {
-        let bounds = one[0].as_u64().unwrap_or(0);
+    let float = |value: &Value| model::number::parse_float(str_or_empty(value)).unwrap_or(f64::NAN);
+    let format_bucket = |bucket: &Value| {
+        let bounds = bucket[0].as_u64().unwrap_or(0);
         let (open, close) = (
             if bounds == 1 || bounds == 3 { '[' } else { '(' },
             if bounds == 0 || bounds == 3 { ']' } else { ')' },
         );
-        format!("{open}{},{}{close}:{}", shown(&one[1]), shown(&one[2]), shown(&one[3]))
+        format!(
+            "{open}{},{}{close}:{}",
+            printable_str(&bucket[1]),
+            printable_str(&bucket[2]),
+            printable_str(&bucket[3])
+        )
     };
-    let buckets: Vec<String> = list(&histogram["buckets"]).iter().map(bucket).collect();
+
+    let buckets: Vec<String> = array_or_empty(&histogram["buckets"]).iter().map(format_bucket).collect();
     format!(
         "Count: {}, Sum: {}, Buckets: [{}] @[{}]",
         model::number::format_fixed(float(&histogram["count"]), 6),
         model::number::format_fixed(float(&histogram["sum"]), 6),
         buckets.join(" "),
-        stamp(&pair[0])
+        format_timestamp(&pair[0])
     )
 }
 
@@ -152,7 +161,7 @@ mod tests {
 
     #[test]
     fn values_print_as_promtool_prints_them() {
-        let check = |data: Value, expected: &str| assert_eq!(value(&data, false), expected);
+        let check = |data: Value, expected: &str| assert_eq!(render_query_result(&data, false), expected);
         check(json!({"resultType": "scalar", "result": [1.5, "2"]}), "scalar: 2 @[1.5]\n");
         check(json!({"resultType": "string", "result": [1, "a b"]}), "a b\n");
         check(json!({"resultType": "vector", "result": []}), "\n");
@@ -172,27 +181,33 @@ mod tests {
             ]}),
             "{job=\"a\"} =>\n3 @[1]\n{job=\"b\"} =>\n1 @[1]\n2 @[2]\n",
         );
-        assert_eq!(value(&json!({"resultType": "scalar", "result": [1, "2"]}), true), "[1,\"2\"]\n");
+        assert_eq!(
+            render_query_result(&json!({"resultType": "scalar", "result": [1, "2"]}), true),
+            "[1,\"2\"]\n"
+        );
     }
 
     #[test]
-    fn lists() {
-        assert_eq!(series(&json!([{"__name__": "up", "a": "1"}]), false), "{__name__=\"up\", a=\"1\"}\n");
-        assert_eq!(label_values(&json!(["a", "b"]), false), "a\nb\n");
-        assert_eq!(label_values(&json!(["a"]), true), "[\"a\"]\n");
+    fn series_and_label_values_print_one_per_line() {
+        assert_eq!(
+            render_label_sets(&json!([{"__name__": "up", "a": "1"}]), false),
+            "{__name__=\"up\", a=\"1\"}\n"
+        );
+        assert_eq!(render_label_values(&json!(["a", "b"]), false), "a\nb\n");
+        assert_eq!(render_label_values(&json!(["a"]), true), "[\"a\"]\n");
     }
 
     #[test]
-    fn nothing_that_a_server_says_drives_the_terminal() {
-        let evil = "\u{1b}]0;x\u{7}\u{9b}2J\u{7f}\u{202e}\n";
-        let metric = json!({"__name__": evil, evil: evil});
-        let vector = json!({"resultType": "vector", "result": [{"metric": metric, "value": [1, evil]}]});
+    fn control_characters_from_the_server_are_escaped() {
+        let hostile = "\u{1b}]0;x\u{7}\u{9b}2J\u{7f}\u{202e}\n";
+        let metric = json!({"__name__": hostile, hostile: hostile});
+        let vector = json!({"resultType": "vector", "result": [{"metric": metric, "value": [1, hostile]}]});
         for json in [false, true] {
             for printed in [
-                value(&vector, json),
-                value(&json!({"resultType": "string", "result": [1, evil]}), json),
-                series(&json!([metric]), json),
-                label_values(&json!([evil]), json),
+                render_query_result(&vector, json),
+                render_query_result(&json!({"resultType": "string", "result": [1, hostile]}), json),
+                render_label_sets(&json!([metric]), json),
+                render_label_values(&json!([hostile]), json),
             ] {
                 let line = printed.strip_suffix('\n').unwrap();
                 assert!(line.chars().all(|c| c == ' ' || is_printable(c)), "{line:?}");

@@ -7,10 +7,10 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use http::Method;
-use promql::quote::printable;
+use promql::quote::escape_for_terminal;
 use serde_json::Value;
 
-use crate::cluster::render::table;
+use crate::cluster::render::render_table;
 use crate::query::Server;
 use crate::query::client::{Client, Form};
 
@@ -48,17 +48,19 @@ struct AnalyzeCommand {
 }
 
 pub(super) fn run(args: Vec<String>) -> ExitCode {
-    match crate::parse("isobar tsdb analyze", args, 2).map(|command| crate::block_on(analyze(command))) {
+    match crate::parse("isobar tsdb analyze", args, 2)
+        .map(|command| crate::block_on(analyze_cardinality(command)))
+    {
         Ok(Ok(())) => ExitCode::SUCCESS,
         Ok(Err(error)) => {
-            eprintln!("isobar: {}", printable(&error));
+            eprintln!("isobar: {}", escape_for_terminal(&error));
             ExitCode::FAILURE
         }
         Err(code) => code,
     }
 }
 
-async fn analyze(command: AnalyzeCommand) -> Result<(), String> {
+async fn analyze_cardinality(command: AnalyzeCommand) -> Result<(), String> {
     let AnalyzeCommand { server, http_config, tenant, selector, label, date, sort, limit } = command;
     let headers = tenant.iter().map(|tenant| format!("X-Scope-OrgID={tenant}")).collect();
     let (client, mut form) = (Client::new(&Server { http_config, server, headers })?, Form::default());
@@ -71,46 +73,65 @@ async fn analyze(command: AnalyzeCommand) -> Result<(), String> {
     ] {
         form.add(name, &value.unwrap_or_default());
     }
+
     let response =
-        client.call(Method::GET, "status/cardinality", &form).await.map_err(|error| error.message)?;
-    items(&response["warnings"]).for_each(|warning| eprintln!("warning: {}", text(warning)));
-    match std::io::stdout().write_all(render(&response["data"], label.as_deref()).as_bytes()) {
+        client.call_api(Method::GET, "status/cardinality", &form).await.map_err(|error| error.message)?;
+    array_items(&response["warnings"]).for_each(|warning| eprintln!("warning: {}", display_value(warning)));
+    match std::io::stdout().write_all(render_report(&response["data"], label.as_deref()).as_bytes()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.to_string()),
         _ => Ok(()),
     }
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+fn array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn text(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), printable)
+fn display_value(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), escape_for_terminal)
 }
 
-fn render(data: &Value, label: Option<&str>) -> String {
+fn render_report(data: &Value, label: Option<&str>) -> String {
     let number = |value: &Value| value.as_f64().unwrap_or(0.0);
     let change = |row: &Value, key: &str| format!("{:+}", number(&row[key]) - number(&row["previous"]));
     let share =
         |row: &Value, key: &str| format!("{:.1}%", 100.0 * number(&row[key]) / number(&data[key]).max(1.0));
     let disk = |row: &Value| format!("{:.2}MiB", number(&row["bytes"]) / f64::from(1 << 20));
+
     let series = |row: &Value| {
-        vec![text(&row["name"]), text(&row["series"]), change(row, "series"), share(row, "series")]
+        vec![
+            display_value(&row["name"]),
+            display_value(&row["series"]),
+            change(row, "series"),
+            share(row, "series"),
+        ]
     };
     let metrics = |list: &Value| {
-        let rows = items(list)
-            .map(|row| [series(row), vec![disk(row), share(row, "bytes"), text(&row["reads"])]].concat());
-        table(&["METRIC", "SERIES", "CHANGE", "SHARE", "DISK", "DISK SHARE", "READS"], &Vec::from_iter(rows))
+        let rows = array_items(list).map(|row| {
+            [series(row), vec![disk(row), share(row, "bytes"), display_value(&row["reads"])]].concat()
+        });
+        render_table(
+            &["METRIC", "SERIES", "CHANGE", "SHARE", "DISK", "DISK SHARE", "READS"],
+            &Vec::from_iter(rows),
+        )
     };
-    let labels = items(&data["labels"]).map(|row| {
-        vec![text(&row["name"]), text(&row["values"]), change(row, "values"), text(&row["series"])]
+
+    let labels = array_items(&data["labels"]).map(|row| {
+        vec![
+            display_value(&row["name"]),
+            display_value(&row["values"]),
+            change(row, "values"),
+            display_value(&row["series"]),
+        ]
     });
-    let jobs = items(&data["jobs"])
-        .map(|row| series(row).into_iter().chain(label.map(|_| text(&row["labelValues"]))).collect());
-    let of_label = label.map(|label| format!("VALUES OF {label}"));
-    let job_head =
-        Vec::from_iter(["JOB", "SERIES", "CHANGE", "SHARE"].into_iter().chain(of_label.as_deref()));
-    let (date, unread) = (text(&data["date"]), &data["unread"]);
+    let jobs = array_items(&data["jobs"]).map(|row| {
+        series(row).into_iter().chain(label.map(|_| display_value(&row["labelValues"]))).collect()
+    });
+    let label_column = label.map(|label| format!("VALUES OF {label}"));
+    let job_header =
+        Vec::from_iter(["JOB", "SERIES", "CHANGE", "SHARE"].into_iter().chain(label_column.as_deref()));
+
+    let (date, unread) = (display_value(&data["date"]), &data["unread"]);
     let mut parts = vec![
         format!(
             "{} series on {date}, {} since the day before. About {} per replica on disk.\n",
@@ -119,25 +140,27 @@ fn render(data: &Value, label: Option<&str>) -> String {
             disk(data)
         ),
         metrics(&data["metrics"]),
-        table(&["LABEL", "VALUES", "CHANGE", "SERIES"], &Vec::from_iter(labels)),
-        table(&job_head, &Vec::from_iter(jobs)),
+        render_table(&["LABEL", "VALUES", "CHANGE", "SERIES"], &Vec::from_iter(labels)),
+        render_table(&job_header, &Vec::from_iter(jobs)),
     ];
-    if unread["count"] != 0 && items(&data["metrics"]).count() > 1 {
-        let (since, share) = (text(&unread["since"]), share(unread, "series"));
+
+    if unread["count"] != 0 && array_items(&data["metrics"]).count() > 1 {
+        let (since, share) = (display_value(&unread["since"]), share(unread, "series"));
         parts.push(format!(
             "Metrics not read since {since}: {}, with {share} of the series.\n{}",
             unread["count"],
             metrics(&unread["metrics"])
         ));
     }
-    parts.extend(items(&data["suggestions"]).map(|rule| {
+
+    parts.extend(array_items(&data["suggestions"]).map(|rule| {
         let lines = rule["yaml"].as_str().unwrap_or_default().lines();
-        let yaml: String = lines.map(|line| format!("{}\n", printable(line))).collect();
+        let yaml: String = lines.map(|line| format!("{}\n", escape_for_terminal(line))).collect();
         format!(
             "# {}: saves {} series.\n# {}\n{yaml}",
-            text(&rule["title"]),
+            display_value(&rule["title"]),
             rule["seriesSaved"],
-            text(&rule["note"])
+            display_value(&rule["note"])
         )
     }));
     parts.join("\n")

@@ -12,7 +12,7 @@ use clap::{Args, Parser};
 use config::backup::Destination;
 use model::Failure;
 use model::seam::{BackupSource as _, Clock as _, SystemClock};
-use promql::quote::printable;
+use promql::quote::escape_for_terminal;
 use replication::{RestoreDir, RestoreMode, RestorePart};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -93,29 +93,30 @@ fn pod_ordinal(name: &str) -> Result<u32, &'static str> {
         .ok_or("expected a pod's name, such as isobar-0")
 }
 
-pub(super) fn back_up(args: Vec<String>) -> ExitCode {
+pub(super) fn run_backup(args: Vec<String>) -> ExitCode {
     let command: BackupCommand = match crate::parse("isobar tsdb backup", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    run(&command.destination, async |destination| {
+
+    run_with_location(&command.destination, async |destination| {
         let server =
             client::BackupClient::new(&command.server, command.http_config.as_deref(), &command.headers)?;
         let repository = Repository::create(destination)?;
         let verify_share = if command.verify { 1.0 } else { 0.0 };
         let now_ms = SystemClock::new().now_ms();
 
-        let done =
+        let result =
             backup::back_up(&server, &repository, now_ms, verify_share, &mut progress_printer()).await?;
-        println!("backup {} is complete: {}", done.progress.name, done.progress);
+        println!("backup {} is complete: {}", result.progress.name, result.progress);
         server.record_manual_backup().await?;
 
-        for name in repository.prune(&done.progress.name, command.keep).await? {
-            println!("deleted backup {}", printable(&name));
+        for name in repository.prune(&result.progress.name, command.keep).await? {
+            println!("deleted backup {}", escape_for_terminal(&name));
         }
 
         if command.verify {
-            let problems = done.verify_others(&repository, &mut progress_printer()).await?;
+            let problems = result.verify_other_backups(&repository, &mut progress_printer()).await?;
             if !problems.is_empty() {
                 let problems = problems.join("; ");
                 return Err(Failure::internal(format!(
@@ -128,11 +129,12 @@ pub(super) fn back_up(args: Vec<String>) -> ExitCode {
     })
 }
 
-pub(super) fn restore(args: Vec<String>) -> ExitCode {
+pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
     let command: RestoreCommand = match crate::parse("isobar tsdb restore", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
+
     let pod = command.pod.zip(command.pods);
     if let Some((ordinal, pods)) = pod
         && (ordinal >= pods || command.data_dir.as_deref().is_some_and(RestoreDir::is_in_use))
@@ -140,12 +142,18 @@ pub(super) fn restore(args: Vec<String>) -> ExitCode {
         println!("nothing to restore: this pod has data already, or no part of the backup");
         return ExitCode::SUCCESS;
     }
-    run(&command.source, async |source| {
+
+    run_with_location(&command.source, async |source| {
         let repository = Repository::open(source)?;
         let Some(dir) = &command.data_dir else {
-            repository.backups().await?.iter().for_each(|name| println!("{}", printable(name)));
+            repository
+                .list_backups()
+                .await?
+                .iter()
+                .for_each(|name| println!("{}", escape_for_terminal(name)));
             return Ok(());
         };
+
         let part = match pod {
             Some((ordinal, pods)) => RestorePart::new(ordinal + 1, pods).map_err(Failure::invalid)?,
             None => command.part.unwrap_or_default(),
@@ -157,11 +165,11 @@ pub(super) fn restore(args: Vec<String>) -> ExitCode {
             part,
             mode,
         };
-        let done = backup::restore(&repository, options, dir, &mut progress_printer()).await?;
+        let result = backup::restore(&repository, options, dir, &mut progress_printer()).await?;
 
-        let extent = if done.skipped.is_empty() { "" } else { " IN PART" };
-        println!("backup {} is restored{extent}: {done}", printable(&done.name));
-        for skipped in &done.skipped {
+        let extent = if result.skipped.is_empty() { "" } else { " IN PART" };
+        println!("backup {} is restored{extent}: {result}", escape_for_terminal(&result.name));
+        for skipped in &result.skipped {
             println!("skipped in {skipped}");
         }
         println!("retention-size, if it is set, deletes nothing until every node is within it");
@@ -178,11 +186,15 @@ pub(super) fn restore(args: Vec<String>) -> ExitCode {
     })
 }
 
-fn run(location: &LocationArgs, command: impl AsyncFnOnce(&Destination) -> Result<(), Failure>) -> ExitCode {
+fn run_with_location(
+    location: &LocationArgs,
+    command: impl AsyncFnOnce(&Destination) -> Result<(), Failure>,
+) -> ExitCode {
     let fail = |code: u8, error: &str| {
-        eprintln!("isobar: {}", printable(error));
+        eprintln!("isobar: {}", escape_for_terminal(error));
         ExitCode::from(code)
     };
+
     let (destination, ignored) =
         match Destination::new(location.location.as_deref(), location.objstore_config.as_deref()) {
             Ok(found) => found,
@@ -191,6 +203,7 @@ fn run(location: &LocationArgs, command: impl AsyncFnOnce(&Destination) -> Resul
     if !ignored.is_empty() {
         eprintln!("warning: these keys of --objstore.config-file have no effect: {}", ignored.join(", "));
     }
+
     crate::logging::init("warn", "logfmt");
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     match runtime.map(|runtime| runtime.block_on(command(&destination))) {
@@ -202,10 +215,10 @@ fn run(location: &LocationArgs, command: impl AsyncFnOnce(&Destination) -> Resul
 
 fn progress_printer() -> impl FnMut(&BackupProgress) + Send {
     let clock = SystemClock::new();
-    let mut printed = clock.monotonic();
+    let mut last_printed = clock.monotonic_time();
     move |progress| {
-        if clock.monotonic() >= printed + PROGRESS_INTERVAL {
-            printed = clock.monotonic();
+        if clock.monotonic_time() >= last_printed + PROGRESS_INTERVAL {
+            last_printed = clock.monotonic_time();
             eprintln!("{progress}");
         }
     }

@@ -1,9 +1,12 @@
 //! `isobar tsdb import`: copies history from TSDB blocks or a remote read endpoint to a server, and verifies it.
 //!
-//! A `source` (`blocks`, or `remote`) is read in windows of two hours, oldest first, and within a window target by target. So
-//! memory does not depend on its size, samples of a series arrive in order, and one timestamp is enough to resume. The same
-//! pass serves `dry_run`, `send` and `verify`. Before it, a survey rejects `collisions` and what the `retention` would drop,
-//! and a check of the samples rejects corrupt ones.
+//! A `source` (`blocks` or `remote`) is read in windows of two hours, oldest first, and target by
+//! target within a window. Memory use therefore does not depend on the size of the source, the
+//! samples of a series arrive in order, and one timestamp is enough to resume. `dry_run`, `send`
+//! and `verify` all read the source this way.
+//!
+//! Beforehand, a survey rejects label `collisions` and samples that the `retention` would drop, and
+//! a check of the samples rejects corrupt ones.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
 
@@ -37,10 +40,10 @@ use std::time::Duration;
 use clap::Parser;
 use model::time::{self, format_rfc3339};
 use model::{Matcher, TimeRange};
-use promql::quote::printable;
+use promql::quote::escape_for_terminal;
 use tokio::runtime::Runtime;
 
-use crate::backfill::moment;
+use crate::backfill::parse_timestamp_flag;
 use batches::Pipeline;
 use checkpoint::Checkpoint;
 use client::{Client, Endpoint, Limits};
@@ -48,7 +51,7 @@ use label_policy::LabelPolicy;
 use retention::RetentionCheck;
 use selection::Selection;
 use source::{Purpose, Source};
-use verify::{Scope, Verdict};
+use verify::{Verdict, VerificationScope};
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -70,10 +73,10 @@ struct Import {
     #[arg(long = "http.config.file", value_name = "FILE")]
     http_config: Option<PathBuf>,
     /// Label to add to series that lack it, as external_labels do; may be repeated.
-    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = selection::pair)]
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = selection::parse_label_flag)]
     labels: Vec<(String, String)>,
     /// Label to remove from series that have it with this value; may be repeated.
-    #[arg(long = "remove-label", value_name = "NAME=VALUE", value_parser = selection::pair)]
+    #[arg(long = "remove-label", value_name = "NAME=VALUE", value_parser = selection::parse_label_flag)]
     removed: Vec<(String, String)>,
     /// Label of blocks or series that distinguishes replicas; may be repeated [default: replica, prometheus_replica,
     /// `__replica__`, receive_replica, rule_replica, thanos_ruler_replica].
@@ -92,16 +95,16 @@ struct Import {
     #[arg(long = "skip-expired")]
     skip_expired: bool,
     /// Import only series that match this selector, with the labels that they get; may be repeated.
-    #[arg(long = "match", value_name = "SELECTOR", value_parser = selector)]
+    #[arg(long = "match", value_name = "SELECTOR", value_parser = parse_match_flag)]
     selectors: Vec<Selector>,
     /// First timestamp to import (RFC 3339 or unix seconds); required for remote read.
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, value_name = "TIME", value_parser = parse_timestamp_flag)]
     start: Option<i64>,
     /// Last timestamp to import; required for remote read.
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, value_name = "TIME", value_parser = parse_timestamp_flag)]
     end: Option<i64>,
     /// When live writes to the server began. From then on, other samples than the source's are expected there.
-    #[arg(long = "live-since", value_name = "TIME", value_parser = moment)]
+    #[arg(long = "live-since", value_name = "TIME", value_parser = parse_timestamp_flag)]
     live_since: Option<i64>,
     /// Read the source and print its series, samples and time range, without contacting the server.
     #[arg(long = "dry-run")]
@@ -116,7 +119,7 @@ struct Import {
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
     concurrency: u8,
     /// How long a request is retried while a server is unavailable.
-    #[arg(long = "retry-timeout", value_name = "DURATION", default_value = "10m", value_parser = duration)]
+    #[arg(long = "retry-timeout", value_name = "DURATION", default_value = "10m", value_parser = parse_duration_flag)]
     retry_timeout: Duration,
     /// As --header, for the remote read endpoint.
     #[arg(long = "source.header", value_name = "NAME=VALUE")]
@@ -131,13 +134,13 @@ struct Import {
 #[derive(Clone, Debug)]
 struct Selector(Vec<Matcher>);
 
-fn selector(text: &str) -> Result<Selector, String> {
+fn parse_match_flag(text: &str) -> Result<Selector, String> {
     promql::parse_selector(text, &promql::ParseOptions::default())
         .map(Selector)
         .map_err(|error| error.to_string())
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_duration_flag(text: &str) -> Result<Duration, String> {
     let ms = time::parse_duration(text).map_err(|error| error.to_string())?;
     Ok(Duration::from_millis(ms.unsigned_abs()))
 }
@@ -157,22 +160,22 @@ impl Import {
         }
     }
 
-    fn scope(&self, omissions: Vec<String>) -> Scope {
+    fn verification_scope(&self, omissions: Vec<String>) -> VerificationScope {
         let flags = [
             self.start.map(|_| "--start"),
             self.end.map(|_| "--end"),
             self.selectors.first().map(|_| "--match"),
             self.source_tenant.as_ref().map(|_| "--source.tenant"),
         ];
-        Scope {
+        VerificationScope {
             live_since: self.live_since,
             omissions,
             selecting_flags: flags.into_iter().flatten().collect(),
         }
     }
 
-    /// Fails on flags that contradict each other.
-    fn selection(&self) -> Result<Selection, String> {
+    /// Builds the selection from the flags. Fails if they contradict each other.
+    fn build_selection(&self) -> Result<Selection, String> {
         if self.is_remote() && (self.start.is_none() || self.end.is_none()) {
             return Err("a remote read source requires --start and --end".to_owned());
         }
@@ -183,6 +186,7 @@ impl Import {
         if end < start {
             return Err("--end is before --start".to_owned());
         }
+
         let added = model::Labels::from_pairs(self.labels.iter().cloned());
         Ok(Selection {
             range: TimeRange::closed(start, end),
@@ -194,30 +198,30 @@ impl Import {
     }
 }
 
-/// Runs the command with the arguments after it.
+/// Runs the command with the arguments after `tsdb import`.
 pub(super) fn run(args: Vec<String>) -> ExitCode {
     let command: Import = match crate::parse("isobar tsdb import", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    let result = command.selection().map_err(|error| (2, error));
-    match result.and_then(|selection| import(&command, selection).map_err(|error| (1, error))) {
+    let result = command.build_selection().map_err(|error| (2, error));
+    match result.and_then(|selection| import_and_verify(&command, selection).map_err(|error| (1, error))) {
         Ok(Verdict::Equal) => ExitCode::SUCCESS,
         Ok(Verdict::Missing) => ExitCode::FAILURE,
         Ok(Verdict::OtherSender) => ExitCode::from(3),
         Ok(Verdict::Incomplete) => ExitCode::from(4),
         Err((code, error)) => {
-            eprintln!("isobar: {}", printable(&error));
+            eprintln!("isobar: {}", escape_for_terminal(&error));
             ExitCode::from(code)
         }
     }
 }
 
-fn import(command: &Import, selection: Selection) -> Result<Verdict, String> {
+fn import_and_verify(command: &Import, selection: Selection) -> Result<Verdict, String> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(|error| format!("starting: {error}"))?;
     if command.dry_run {
-        let (mut source, _) = open(command, selection, &command.label_policy(None), &runtime)?;
+        let (mut source, _) = open_source(command, selection, &command.label_policy(None), &runtime)?;
         let plan = source.survey(&mut RetentionCheck::default())?;
         source.check_samples(Purpose::Read)?;
         return dry_run::run(&mut *source, &plan).map(|()| Verdict::Equal);
@@ -225,7 +229,7 @@ fn import(command: &Import, selection: Selection) -> Result<Verdict, String> {
 
     let endpoint = Endpoint::new(command.http_config.as_deref(), &command.headers, command.retry_timeout)?;
     let client = Arc::new(Client::new(endpoint, &command.server));
-    let limits = runtime.block_on(client.first_limits())?;
+    let limits = runtime.block_on(client.fetch_limits_once())?;
     let pipeline = Pipeline::new(&runtime, command.concurrency.into(), limits.max_request_bytes);
 
     let policy = command.label_policy(Some(&limits));
@@ -237,8 +241,8 @@ fn import(command: &Import, selection: Selection) -> Result<Verdict, String> {
         selection.identity(),
         policy.identity()
     );
-    let (mut source, omissions) = open(command, selection, &policy, &runtime)?;
-    let scope = command.scope(omissions);
+    let (mut source, omissions) = open_source(command, selection, &policy, &runtime)?;
+    let scope = command.verification_scope(omissions);
     if command.verify_only {
         let plan = source.survey(&mut RetentionCheck::default())?;
         source.check_samples(Purpose::Read)?;
@@ -247,15 +251,15 @@ fn import(command: &Import, selection: Selection) -> Result<Verdict, String> {
 
     let checkpoint =
         Checkpoint::new(command.progress_file.clone(), &format!("{identity} {}", source.identity()));
-    let done = checkpoint.load()?;
-    if let Some(done) = done {
-        eprintln!("resuming after {}, as recorded in {checkpoint}", format_rfc3339(done));
+    let imported_until = checkpoint.load()?;
+    if let Some(imported_until) = imported_until {
+        eprintln!("resuming after {}, as recorded in {checkpoint}", format_rfc3339(imported_until));
     }
 
     let mut retention_check = if command.skip_expired {
         RetentionCheck::default()
     } else {
-        RetentionCheck::new(limits.retention.clone(), done)
+        RetentionCheck::new(limits.retention.clone(), imported_until)
     };
     let plan = source.survey(&mut retention_check)?;
     retention_check.finish()?;
@@ -266,18 +270,20 @@ fn import(command: &Import, selection: Selection) -> Result<Verdict, String> {
         )
     })?;
 
-    let rest = done.map_or_else(|| plan.clone(), |done| plan.after(done));
-    send::run(&mut *source, &rest, &pipeline, &client, &limits.retention, &checkpoint)?;
+    let remaining_plan =
+        imported_until.map_or_else(|| plan.clone(), |imported_until| plan.remaining_after(imported_until));
+    send::run(&mut *source, &remaining_plan, &pipeline, &client, &limits.retention, &checkpoint)?;
     let verdict = verify::run(&mut *source, &plan, &pipeline, &client, scope)?;
-    // With --live-since the next run only has to verify. After missing samples it has to send again.
+    // Keep the checkpoint if a rerun with --live-since only has to verify. After missing samples, a
+    // rerun has to send again.
     if verdict != Verdict::OtherSender {
         checkpoint.remove()?;
     }
     Ok(verdict)
 }
 
-/// The source, and what it has that will not be imported.
-fn open(
+/// Opens the source. Also returns descriptions of its data that will not be imported.
+fn open_source(
     command: &Import,
     selection: Selection,
     policy: &LabelPolicy,
@@ -286,7 +292,7 @@ fn open(
     if command.is_remote() {
         let config = command.source_http_config.as_deref();
         let endpoint = Endpoint::new(config, &command.source_headers, command.retry_timeout)?;
-        let replica_labels = policy.named_replica_labels();
+        let replica_labels = policy.configured_replica_labels();
         let source = remote::RemoteRead::new(
             endpoint,
             &command.source,
@@ -297,12 +303,12 @@ fn open(
         return Ok((Box::new(source), Vec::new()));
     }
 
-    let found = catalog::find(command.source.as_ref(), policy, selection.range)?;
-    for note in &found.notes {
-        eprintln!("{}", printable(note));
+    let source_catalog = catalog::find_blocks(command.source.as_ref(), policy, selection.range)?;
+    for note in &source_catalog.notes {
+        eprintln!("{}", escape_for_terminal(note));
     }
-    for omission in &found.omissions {
-        eprintln!("warning: {}", printable(omission));
+    for omission in &source_catalog.omissions {
+        eprintln!("warning: {}", escape_for_terminal(omission));
     }
-    Ok((Box::new(blocks::Blocks::new(found.blocks, selection)), found.omissions))
+    Ok((Box::new(blocks::Blocks::new(source_catalog.blocks, selection)), source_catalog.omissions))
 }

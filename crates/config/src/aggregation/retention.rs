@@ -1,18 +1,20 @@
 //! Merges `keep_input_for` into the retention rules.
 //!
-//! It shortens the default retention and that of a whole tenant. A rule with a `match` and a longer time wins.
+//! `keep_input_for` shortens the default retention and tenant-wide retention. A rule with a `match`
+//! and a longer time takes precedence over it.
 
 use model::{Matcher, TenantId};
 use ruler::Aggregation;
 
 use crate::isobar::RetentionRule;
 
-fn yields_to_inputs(rule: &RetentionRule, keep_input_for: i64) -> bool {
+fn is_overridden_by_keep_input_for(rule: &RetentionRule, keep_input_for: i64) -> bool {
     rule.matchers.is_empty() || rule.time_ms <= keep_input_for
 }
 
-/// The rules in the order in which they apply.
-pub(crate) fn merge(
+/// Returns the retention rules, including those derived from `keep_input_for`, in order of
+/// precedence.
+pub(crate) fn merge_retention_rules(
     entries: &[Aggregation],
     rules: &[RetentionRule],
     default_tenant: &TenantId,
@@ -22,8 +24,9 @@ pub(crate) fn merge(
     for entry in entries.iter().filter(|entry| entry.keep_input_for > 0) {
         let tenant = tenant_of(entry);
         for matchers in entry.expiring_inputs() {
-            let readers =
-                entries.iter().filter(|reader| tenant_of(reader) == tenant && reader.may_use(&matchers));
+            let readers = entries
+                .iter()
+                .filter(|reader| tenant_of(reader) == tenant && reader.may_read_or_write(&matchers));
             let waits_for = readers.map(|reader| reader.watermark_key(&tenant)).collect();
             inputs.push(RetentionRule {
                 tenant: Some(tenant.clone()),
@@ -37,22 +40,25 @@ pub(crate) fn merge(
 
     let mut merged = Vec::new();
     for rule in rules {
-        let of_tenant = inputs.iter().filter(|input| rule.tenant.is_none() || rule.tenant == input.tenant);
-        merged.extend(of_tenant.filter(|input| yields_to_inputs(rule, input.time_ms)).map(|input| {
-            RetentionRule { matchers: [&input.matchers[..], &rule.matchers].concat(), ..input.clone() }
-        }));
+        let tenant_inputs =
+            inputs.iter().filter(|input| rule.tenant.is_none() || rule.tenant == input.tenant);
+        merged.extend(
+            tenant_inputs.filter(|input| is_overridden_by_keep_input_for(rule, input.time_ms)).map(|input| {
+                RetentionRule { matchers: [&input.matchers[..], &rule.matchers].concat(), ..input.clone() }
+            }),
+        );
         merged.push(rule.clone());
     }
     merged.extend(inputs);
     merged
 }
 
-/// Why `keep_input_for` of `entry` deletes nothing.
-pub(super) fn warning(entry: &Aggregation, rules: &[RetentionRule]) -> Option<String> {
+/// Returns a warning if the `keep_input_for` of `entry` would delete nothing.
+pub(super) fn ineffective_retention_warning(entry: &Aggregation, rules: &[RetentionRule]) -> Option<String> {
     let is_kept = |input: &Vec<Matcher>| {
         rules.iter().any(|rule| {
             (rule.tenant.is_none() || rule.tenant == entry.tenant)
-                && !yields_to_inputs(rule, entry.keep_input_for)
+                && !is_overridden_by_keep_input_for(rule, entry.keep_input_for)
                 && rule.matchers.iter().all(|matcher| input.contains(matcher))
         })
     };
@@ -85,21 +91,25 @@ isobar:
   - {match: '{job="search"}', interval: 1h, outputs: [total]}
   - {match: 'up{job="db"}', interval: 2m, outputs: [min], keep_input_for: 2d}
 "#;
+
         let loaded = crate::load_str(text, "f", "".as_ref(), &|_| None).unwrap();
         let rules = loaded.isobar.retention_rules(&TenantId::anonymous());
-        let kept = |name: &str, tier: &str| {
-            let labels = Labels::empty().with("__name__", name).with("job", "shop").with("tier", tier);
+        let days_and_watermarks = |name: &str, tier: &str| {
+            let labels = Labels::empty()
+                .with_label("__name__", name)
+                .with_label("job", "shop")
+                .with_label("tier", tier);
             let matches = |matcher: &Matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default());
             let rule = rules.iter().find(|rule| rule.matchers.iter().all(matches)).unwrap();
             (rule.time_ms / DAY, rule.waits_for.len())
         };
 
-        assert_eq!(kept("orders", "basic"), (2, 2));
-        assert_eq!(kept("scrape_pages_total", "basic"), (2, 2));
-        assert_eq!(kept("orders", "test"), (2, 2));
-        assert_eq!(kept("orders", "gold"), (30, 0));
+        assert_eq!(days_and_watermarks("orders", "basic"), (2, 2));
+        assert_eq!(days_and_watermarks("scrape_pages_total", "basic"), (2, 2));
+        assert_eq!(days_and_watermarks("orders", "test"), (2, 2));
+        assert_eq!(days_and_watermarks("orders", "gold"), (30, 0));
         for name in ["up", "scrape_duration_seconds", "ALERTS", "job:errors:rate5m", "orders:1m_total"] {
-            assert_eq!(kept(name, "basic"), (90, 0), "{name}");
+            assert_eq!(days_and_watermarks(name, "basic"), (90, 0), "{name}");
         }
         assert!(
             matches!(&loaded.warnings[..], [only] if only.contains("keep_input_for has no effect")),

@@ -3,10 +3,11 @@
 use std::iter::Peekable;
 use std::str::CharIndices;
 
-/// Rejects a malformed pattern. Go finds an error after a `*` only if a file matches up to there, so only then is it one.
-pub(super) fn check(pattern: &str) -> Result<(), String> {
-    let Some(at) = first_error(pattern) else { return Ok(()) };
-    let valid = &pattern[..at];
+/// Rejects a malformed pattern. As in Go, a syntax error after a `*` counts only if some file
+/// matches the pattern up to that point.
+pub(super) fn check_glob_pattern(pattern: &str) -> Result<(), String> {
+    let Some(error_offset) = first_error_offset(pattern) else { return Ok(()) };
+    let valid = &pattern[..error_offset];
     if valid.contains('*') {
         let reached = &valid[..valid.rfind(['*', '/']).map_or(0, |at| at + 1)];
         if discovery::glob::glob(&format!("{reached}*")).is_ok_and(|paths| paths.is_empty()) {
@@ -16,13 +17,13 @@ pub(super) fn check(pattern: &str) -> Result<(), String> {
     Err(format!("templates: {pattern}: syntax error in pattern"))
 }
 
-/// The start of the first malformed class or escape.
-fn first_error(pattern: &str) -> Option<usize> {
+/// Returns the offset of the first malformed character class or escape.
+fn first_error_offset(pattern: &str) -> Option<usize> {
     let mut chars = pattern.char_indices().peekable();
     while let Some((at, c)) = chars.next() {
         let is_valid = match c {
             '\\' => chars.next().is_some(),
-            '[' => class(&mut chars).is_some(),
+            '[' => skip_char_class(&mut chars).is_some(),
             _ => true,
         };
         if !is_valid {
@@ -32,18 +33,18 @@ fn first_error(pattern: &str) -> Option<usize> {
     None
 }
 
-/// Skips a class after its opening bracket.
-fn class(chars: &mut Peekable<CharIndices<'_>>) -> Option<()> {
-    let bound = |chars: &mut Peekable<CharIndices<'_>>| match chars.next()?.1 {
+/// Skips a character class after its opening bracket. Returns `None` if it is malformed.
+fn skip_char_class(chars: &mut Peekable<CharIndices<'_>>) -> Option<()> {
+    let skip_bound = |chars: &mut Peekable<CharIndices<'_>>| match chars.next()?.1 {
         '-' | ']' => None,
         '\\' => chars.next().map(drop),
         _ => Some(()),
     };
     chars.next_if(|(_, c)| *c == '^');
     loop {
-        bound(chars)?;
+        skip_bound(chars)?;
         if chars.next_if(|(_, c)| *c == '-').is_some() {
-            bound(chars)?;
+            skip_bound(chars)?;
         }
         if chars.next_if(|(_, c)| *c == ']').is_some() {
             return Some(());
@@ -56,10 +57,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn malformed_patterns_are_rejected_as_by_go() {
+    fn malformed_patterns_are_rejected_as_in_go() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("a.tmpl"), "").unwrap();
-        let check = |pattern: &str| check(&format!("{}/{pattern}", directory.path().display()));
+        let check = |pattern: &str| check_glob_pattern(&format!("{}/{pattern}", directory.path().display()));
         for pattern in ["*.tmpl", r"[^a-c\]x].?", r"\[", "a]", "missing/*.[", "b*["] {
             assert_eq!(check(pattern), Ok(()), "{pattern}");
         }

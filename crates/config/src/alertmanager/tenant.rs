@@ -5,45 +5,51 @@ use std::path::Path;
 use alert::{Config, NotificationTemplates};
 use golang::yaml::{self, Kind, Node};
 
-/// Keys of an integration below which the user chooses the names.
-const FREE_FORM: [&str; 7] =
+/// Integration keys whose nested keys are user-defined.
+const FREE_FORM_KEYS: [&str; 7] =
     ["attributes", "custom_fields", "details", "fields", "headers", "metadata", "payload"];
 
-/// Reads a document of Mimir's API. All its `template_files` are loaded, whatever `templates` lists.
-pub fn read_of_tenant(document: &str) -> Result<(Config, NotificationTemplates), String> {
+/// Loads a tenant's configuration from a document of Mimir's API. All its `template_files` are
+/// loaded, regardless of `templates`.
+pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplates), String> {
     let parts = crate::load_block(document, "request", Path::new(""), &|_| None, |top| {
-        (top.text("alertmanager_config"), top.text_map("template_files"))
+        (top.read_text("alertmanager_config"), top.read_text_map("template_files"))
     });
     let (text, files) = parts.map_err(|error| error.to_string())?;
     let text = text.ok_or("alertmanager_config is empty")?;
+
     let root = yaml::parse(&text).map_err(|error| error.to_string())?;
-    for (key, value) in pairs(&root) {
+    for (key, value) in map_entries(&root) {
         match key {
-            "global" => check_settings(value, &[])?,
-            "receivers" => items(value)
-                .flat_map(pairs)
-                .try_for_each(|(kind, all)| items(all).try_for_each(|one| check_integration(kind, one)))?,
+            "global" => reject_node_resources(value, &[])?,
+            "receivers" => list_items(value).flat_map(map_entries).try_for_each(|(kind, integrations)| {
+                list_items(integrations).try_for_each(|integration| check_integration(kind, integration))
+            })?,
             _ => {}
         }
     }
+
     let config = Config::parse(&text, Path::new("")).map_err(|error| error.to_string())?;
-    // The client reads its settings from a text of their own, in which no value may have become a key.
-    for text in super::clients(&config).flat_map(|(_, http)| [http.yaml(), http.sigv4().unwrap_or_default()])
+    // HTTP client settings are parsed again from separate YAML text. Check that text too, in case a
+    // value has turned into a key there.
+    for text in
+        super::http_configs(&config).flat_map(|(_, http)| [http.yaml(), http.sigv4().unwrap_or_default()])
     {
-        check_settings(&yaml::parse(text).map_err(|error| error.to_string())?, &[])?;
+        reject_node_resources(&yaml::parse(text).map_err(|error| error.to_string())?, &[])?;
     }
-    super::check(&config)?;
+    super::check_http_configs(&config)?;
+
     let templates =
         NotificationTemplates::new(files.iter().map(|(name, text)| (name.as_str(), text.as_str())));
     Ok((config, templates.map_err(|error| error.to_string())?))
 }
 
-fn pairs(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
+fn map_entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
     let pairs = if let Kind::Map(pairs) = &node.kind { &pairs[..] } else { &[] };
     pairs.iter().map(|(key, value)| (key.text().unwrap_or_default(), value))
 }
 
-fn items(node: &Node) -> impl Iterator<Item = &Node> {
+fn list_items(node: &Node) -> impl Iterator<Item = &Node> {
     if let Kind::List(items) = &node.kind { items.iter() } else { [].iter() }
 }
 
@@ -59,12 +65,13 @@ fn check_integration(kind: &str, integration: &Node) -> Result<(), String> {
             "{line}:{column}: sns_configs of a tenant require sigv4 with region, access_key and secret_key"
         ));
     }
-    check_settings(integration, &FREE_FORM)
+    reject_node_resources(integration, &FREE_FORM_KEYS)
 }
 
-fn check_settings(node: &Node, skipped: &[&str]) -> Result<(), String> {
-    for (key, value) in pairs(node).filter(|(key, value)| !skipped.contains(key) && is_set(value)) {
-        if ["_file", "_path", "_ref"].iter().any(|end| key.ends_with(end))
+fn reject_node_resources(node: &Node, skipped_keys: &[&str]) -> Result<(), String> {
+    for (key, value) in map_entries(node).filter(|(key, value)| !skipped_keys.contains(key) && is_set(value))
+    {
+        if ["_file", "_path", "_ref"].iter().any(|suffix| key.ends_with(suffix))
             || matches!(key, "files" | "profile")
             || key == "proxy_from_environment" && !matches!(value.kind, Kind::Bool(false, _))
         {
@@ -73,22 +80,22 @@ fn check_settings(node: &Node, skipped: &[&str]) -> Result<(), String> {
                 "{line}:{column}: {key} is not allowed: a tenant cannot use the node's files or environment"
             ));
         }
-        check_settings(value, &[])?;
+        reject_node_resources(value, &[])?;
     }
-    items(node).try_for_each(|item| check_settings(item, &[]))
+    list_items(node).try_for_each(|item| reject_node_resources(item, &[]))
 }
 
 #[cfg(test)]
 mod tests {
-    fn read(global: &str, integrations: &str) -> Result<(), String> {
+    fn load_tenant(global: &str, integrations: &str) -> Result<(), String> {
         let text = format!(
             "{{global: {{{global}}}, route: {{receiver: a}}, receivers: [{{name: a, {integrations}}}]}}"
         );
-        super::read_of_tenant(&format!("alertmanager_config: {text:?}")).map(drop)
+        super::load_tenant_config(&format!("alertmanager_config: {text:?}")).map(drop)
     }
 
     #[test]
-    fn files_and_credentials_of_the_node_are_out_of_reach() {
+    fn tenants_cannot_use_node_files_or_credentials() {
         for client in [
             "bearer_token_file: x",
             "<<: {tls_config: {ca_file: false}}",
@@ -97,20 +104,24 @@ mod tests {
             "proxy_from_environment: true",
         ] {
             let client = format!("http_config: {{{client}}}");
-            for result in
-                [read(&client, ""), read("", &format!("webhook_configs: [{{url: 'http://a', {client}}}]"))]
-            {
+            for result in [
+                load_tenant(&client, ""),
+                load_tenant("", &format!("webhook_configs: [{{url: 'http://a', {client}}}]")),
+            ] {
                 assert!(result.unwrap_err().contains("is not allowed"), "{client}");
             }
         }
+
         assert!(
-            read("", "webhook_configs: [{url_file: x}]").unwrap_err().contains("url_file is not allowed")
+            load_tenant("", "webhook_configs: [{url_file: x}]")
+                .unwrap_err()
+                .contains("url_file is not allowed")
         );
         assert!(
-            read("", "sns_configs: [{topic_arn: a, sigv4: {region: b}}]")
+            load_tenant("", "sns_configs: [{topic_arn: a, sigv4: {region: b}}]")
                 .unwrap_err()
                 .contains("require sigv4")
         );
-        assert_eq!(read("", "pagerduty_configs: [{routing_key: a, details: {log_file: b}}]"), Ok(()));
+        assert_eq!(load_tenant("", "pagerduty_configs: [{routing_key: a, details: {log_file: b}}]"), Ok(()));
     }
 }

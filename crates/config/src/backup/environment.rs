@@ -2,18 +2,18 @@
 //! earlier versions used.
 
 use http_client::auth::aws::Account;
-use http_client::auth::environment::LookUp;
+use http_client::auth::environment::EnvLookup;
 use http_client::{ProxyConfig, Secret};
 
 use super::{ChecksumAlgorithm, Encryption, S3Config};
 
 impl S3Config {
-    pub(super) fn read_environment(&mut self, env: LookUp<'_>) -> Result<(), String> {
+    pub(super) fn read_environment(&mut self, env: EnvLookup<'_>) -> Result<(), String> {
         let variable = |name: &str| env(name).filter(|value| !value.is_empty());
         self.http.proxy = ProxyConfig::from_environment(env);
         self.read_sdk_variables(&variable);
 
-        // A file with its own keys describes another account than the environment does.
+        // A file with its own access keys describes a different account than the environment does.
         if self.account.keys.is_none() {
             self.read_request_variables(&variable)?;
             self.read_encryption_variables(&variable)?;
@@ -22,7 +22,7 @@ impl S3Config {
     }
 
     /// Passes the variables on to the credential chain, under the SDK's names.
-    fn read_sdk_variables(&mut self, env: LookUp<'_>) {
+    fn read_sdk_variables(&mut self, env: EnvLookup<'_>) {
         let look_up = |name: &str| match name {
             "AWS_SESSION_TOKEN" => {
                 let configured = self.session_token.as_ref().map(|token| token.expose().to_owned());
@@ -31,7 +31,8 @@ impl S3Config {
             "AWS_ENDPOINT_URL_S3" => {
                 env(name).or_else(|| env("AWS_ENDPOINT_URL")).or_else(|| env("AWS_ENDPOINT"))
             }
-            // It names the bucket's server, which must not get the web identity token that is meant for STS.
+            // This variable names the bucket's server, which must not receive the web identity
+            // token meant for STS.
             "AWS_ENDPOINT_URL" => None,
             "AWS_ENDPOINT_URL_STS" => self.sts_endpoint.clone().or_else(|| env(name)),
             "AWS_EC2_METADATA_SERVICE_ENDPOINT" => env(name).or_else(|| env("AWS_METADATA_ENDPOINT")),
@@ -44,15 +45,15 @@ impl S3Config {
         self.account.environment = Account::new(&look_up).environment;
     }
 
-    fn read_request_variables(&mut self, env: LookUp<'_>) -> Result<(), String> {
-        self.skip_signature = read_bool(env, "AWS_SKIP_SIGNATURE")?.unwrap_or(false);
-        self.unsigned_payload = read_bool(env, "AWS_UNSIGNED_PAYLOAD")?.unwrap_or(false);
-        self.is_directory_bucket = read_bool(env, "AWS_S3_EXPRESS")?.unwrap_or(false);
+    fn read_request_variables(&mut self, env: EnvLookup<'_>) -> Result<(), String> {
+        self.skip_signature = read_bool_variable(env, "AWS_SKIP_SIGNATURE")?.unwrap_or(false);
+        self.unsigned_payload = read_bool_variable(env, "AWS_UNSIGNED_PAYLOAD")?.unwrap_or(false);
+        self.is_directory_bucket = read_bool_variable(env, "AWS_S3_EXPRESS")?.unwrap_or(false);
         self.default_content_type = env("AWS_DEFAULT_CONTENT_TYPE");
 
         self.requester_pays = match env("AWS_REQUEST_PAYER") {
             Some(payer) if payer.eq_ignore_ascii_case("requester") => true,
-            _ => read_bool(env, "AWS_REQUEST_PAYER")?.unwrap_or(false),
+            _ => read_bool_variable(env, "AWS_REQUEST_PAYER")?.unwrap_or(false),
         };
         self.checksum = match env("AWS_CHECKSUM_ALGORITHM").map(|name| name.to_ascii_lowercase()).as_deref() {
             None => None,
@@ -63,10 +64,10 @@ impl S3Config {
         Ok(())
     }
 
-    /// The keys of `sse_config` take precedence one by one.
-    fn read_encryption_variables(&mut self, env: LookUp<'_>) -> Result<(), String> {
+    /// Reads the encryption variables. Each key of `sse_config` takes precedence over its variable.
+    fn read_encryption_variables(&mut self, env: EnvLookup<'_>) -> Result<(), String> {
         self.kms_key_id = self.kms_key_id.take().or_else(|| env("AWS_SSE_KMS_KEY_ID"));
-        self.bucket_key_enabled = read_bool(env, "AWS_SSE_BUCKET_KEY_ENABLED")?;
+        self.bucket_key_enabled = read_bool_variable(env, "AWS_SSE_BUCKET_KEY_ENABLED")?;
         if self.encryption.is_some() {
             return Ok(());
         }
@@ -99,7 +100,7 @@ fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// `None` if the variable is not set.
-fn read_bool(env: LookUp<'_>, name: &str) -> Result<Option<bool>, String> {
+/// Reads a boolean environment variable. Returns `None` if it is not set.
+fn read_bool_variable(env: EnvLookup<'_>, name: &str) -> Result<Option<bool>, String> {
     env(name).map(|text| parse_bool(&text).ok_or_else(|| format!("{name} must be true or false"))).transpose()
 }

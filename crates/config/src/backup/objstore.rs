@@ -3,15 +3,15 @@
 use std::path::Path;
 
 use http_client::Secret;
-use http_client::auth::environment::LookUp;
+use http_client::auth::environment::EnvLookup;
 
 use super::{Destination, Encryption, S3Config};
-use crate::section::{Reader, Section, parse};
-use crate::{ConfigError, read};
+use crate::section::{Reader, Section, parse_yaml};
+use crate::{ConfigError, read_text_file};
 
 /// Keys of an S3 configuration, and of its `http_config`, that tune Thanos's client and have no effect here.
-const TUNING: [&str; 4] = ["disable_dualstack", "disable_multipart", "part_size", "trace"];
-const HTTP_TUNING: [&str; 8] = [
+const TUNING_KEYS: [&str; 4] = ["disable_dualstack", "disable_multipart", "part_size", "trace"];
+const HTTP_TUNING_KEYS: [&str; 8] = [
     "disable_compression",
     "expect_continue_timeout",
     "idle_conn_timeout",
@@ -22,43 +22,50 @@ const HTTP_TUNING: [&str; 8] = [
     "tls_handshake_timeout",
 ];
 
-/// The destination, and the keys that have no effect.
-pub(super) fn load(path: &Path, env: LookUp<'_>) -> Result<(Destination, Vec<String>), ConfigError> {
+/// Loads an object storage configuration file. Returns the destination and the keys that have no
+/// effect.
+pub(super) fn load_objstore_file(
+    path: &Path,
+    env: EnvLookup<'_>,
+) -> Result<(Destination, Vec<String>), ConfigError> {
     let file = path.to_string_lossy().into_owned();
-    let text = read(path)
+    let text = read_text_file(path)
         .and_then(|text| expand_variables(&text, env))
-        .map_err(|message| ConfigError::whole(&file, message))?;
-    let tree = parse(&text).map_err(|problem| ConfigError { file: file.clone(), problems: vec![problem] })?;
+        .map_err(|message| ConfigError::for_whole_file(&file, message))?;
+    let tree =
+        parse_yaml(&text).map_err(|problem| ConfigError { file: file.clone(), problems: vec![problem] })?;
     let reader = Reader::new(path.parent().unwrap_or(Path::new("")), &|_| None);
     let mut top = Section::new(&reader, &tree, "");
-    let (kind, prefix) = (top.text_or("type", ""), top.text_or("prefix", ""));
-    let mut config = top.section("config").unwrap_or_else(|| top.empty_section("config"));
+
+    let (kind, prefix) = (top.read_text_or("type", ""), top.read_text_or("prefix", ""));
+    let mut config = top.subsection("config").unwrap_or_else(|| top.empty_subsection("config"));
     let destination = match kind.to_uppercase().as_str() {
-        "S3" => Destination::S3(Box::new(s3(&mut config, prefix))),
-        "FILESYSTEM" if config.has("directory") => Destination::Directory(
-            reader.join(&config.text_or("directory", "")).join(prefix.trim_start_matches('/')),
+        "S3" => Destination::S3(Box::new(read_s3_config(&mut config, prefix))),
+        "FILESYSTEM" if config.has_value("directory") => Destination::Directory(
+            reader.resolve_path(&config.read_text_or("directory", "")).join(prefix.trim_start_matches('/')),
         ),
         "GCS" => {
             let message = "type \"GCS\" is not supported: write `type: S3` with `endpoint: storage.googleapis.com`, and an HMAC key \
                            of the service account as `access_key` and `secret_key`";
-            return Err(ConfigError::whole(&file, message));
+            return Err(ConfigError::for_whole_file(&file, message));
         }
         _ => {
-            return Err(ConfigError::whole(
+            return Err(ConfigError::for_whole_file(
                 &file,
                 format!("type {kind:?}: expected S3, or FILESYSTEM with config.directory"),
             ));
         }
     };
+
     config.finish();
-    ignore(&mut top, &["hedging_config"]);
+    ignore_keys(&mut top, &["hedging_config"]);
     top.finish();
     let (problems, ignored, _) = reader.finish();
     if problems.is_empty() { Ok((destination, ignored)) } else { Err(ConfigError { file, problems }) }
 }
 
-/// Replaces `$(NAME)` by the environment variable, before the text is parsed.
-fn expand_variables(text: &str, env: LookUp<'_>) -> Result<String, String> {
+/// Replaces each `$(NAME)` with the value of that environment variable, before the text is parsed.
+fn expand_variables(text: &str, env: EnvLookup<'_>) -> Result<String, String> {
     let is_name =
         |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     let mut expanded = String::new();
@@ -82,86 +89,97 @@ fn expand_variables(text: &str, env: LookUp<'_>) -> Result<String, String> {
     Ok(expanded)
 }
 
-fn ignore(section: &mut Section<'_>, keys: &[&str]) {
+fn ignore_keys(section: &mut Section<'_>, keys: &[&str]) {
     for key in keys {
-        section.not_active(key);
+        section.mark_inactive(key);
         section.get(key);
     }
 }
 
-fn s3(config: &mut Section<'_>, prefix: String) -> S3Config {
+fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
     // A value from a Kubernetes Secret often ends in a newline, which no header may have.
     let [bucket, endpoint, region, access_key, secret_key, session_token, sts_endpoint] =
-        ["bucket", "endpoint", "region", "access_key", "secret_key", "session_token", "sts_endpoint"]
-            .map(|key| config.raw(key).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty()));
+        ["bucket", "endpoint", "region", "access_key", "secret_key", "session_token", "sts_endpoint"].map(
+            |key| {
+                config.read_raw_text(key).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
+            },
+        );
     let endpoint = endpoint.map(|endpoint| endpoint.trim_end_matches('/').to_owned());
+
     if access_key.is_some() != secret_key.is_some() {
-        config.problem("access_key", "access_key and secret_key must be set together");
+        config.report_problem("access_key", "access_key and secret_key must be set together");
     }
     if endpoint
         .as_ref()
         .is_some_and(|endpoint| !endpoint.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c)))
     {
-        config.problem("endpoint", "endpoint must be HOST or HOST:PORT; `insecure: true` selects HTTP");
+        config
+            .report_problem("endpoint", "endpoint must be HOST or HOST:PORT; `insecure: true` selects HTTP");
     }
-    if config.flag("signature_version2") {
-        config.problem("signature_version2", "signature version 2 is not supported");
+    if config.read_flag("signature_version2") {
+        config.report_problem("signature_version2", "signature version 2 is not supported");
     }
-    // Without keys, the SDK's chain is always used.
-    config.flag("aws_sdk_auth");
+    // Without access keys, the AWS SDK's credential chain is always used.
+    config.read_flag("aws_sdk_auth");
 
-    let is_virtual_hosted = match config.text_or("bucket_lookup_type", "auto").to_lowercase().as_str() {
+    let is_virtual_hosted = match config.read_text_or("bucket_lookup_type", "auto").to_lowercase().as_str() {
         "virtual-hosted" => true,
         "path" => false,
         // Alibaba Cloud rejects buckets in the path.
         "auto" | "" => endpoint.as_ref().is_some_and(|endpoint| endpoint.ends_with(".aliyuncs.com")),
         _ => {
-            config.problem("bucket_lookup_type", "bucket_lookup_type must be auto, virtual-hosted or path");
+            config.report_problem(
+                "bucket_lookup_type",
+                "bucket_lookup_type must be auto, virtual-hosted or path",
+            );
             false
         }
     };
+
     let mut s3 = S3Config {
         bucket: bucket.unwrap_or_default(),
         prefix,
         endpoint,
         region,
-        insecure: config.flag("insecure"),
+        insecure: config.read_flag("insecure"),
         is_virtual_hosted,
         sts_endpoint,
-        put_user_metadata: config.text_map("put_user_metadata"),
-        omit_content_md5: !config.bool_or("send_content_md5", true),
-        list_objects_v1: config.one_of("list_objects_version", &["", "v1", "v2"]).as_deref() == Some("v1"),
-        max_retries: config.raw_number("max_retries").filter(|retries| *retries > 0),
+        put_user_metadata: config.read_text_map("put_user_metadata"),
+        omit_content_md5: !config.read_bool_or("send_content_md5", true),
+        list_objects_v1: config.read_one_of("list_objects_version", &["", "v1", "v2"]).as_deref()
+            == Some("v1"),
+        max_retries: config.read_raw_number("max_retries").filter(|retries| *retries > 0),
         session_token: session_token.map(Secret::new),
         ..S3Config::default()
     };
     s3.account.keys = access_key.map(Secret::new).zip(secret_key.map(Secret::new));
-    ignore(config, &TUNING);
+    ignore_keys(config, &TUNING_KEYS);
 
-    if let Some(mut http) = config.section("http_config") {
-        s3.http.tls = crate::http::tls(&mut http);
-        s3.http.tls.insecure_skip_verify |= http.flag("insecure_skip_verify");
-        ignore(&mut http, &HTTP_TUNING);
+    if let Some(mut http) = config.subsection("http_config") {
+        s3.http.tls = crate::http::read_tls_config(&mut http);
+        s3.http.tls.insecure_skip_verify |= http.read_flag("insecure_skip_verify");
+        ignore_keys(&mut http, &HTTP_TUNING_KEYS);
         http.finish();
     }
-    if let Some(mut sse) = config.section("sse_config") {
-        s3.kms_key_id = sse.raw("kms_key_id").filter(|id| !id.is_empty());
-        s3.kms_context = sse.text_map("kms_encryption_context");
-        s3.encryption = encryption(&mut sse);
+
+    if let Some(mut sse) = config.subsection("sse_config") {
+        s3.kms_key_id = sse.read_raw_text("kms_key_id").filter(|id| !id.is_empty());
+        s3.kms_context = sse.read_text_map("kms_encryption_context");
+        s3.encryption = read_encryption(&mut sse);
         sse.finish();
     }
     s3
 }
 
-fn encryption(sse: &mut Section<'_>) -> Option<Encryption> {
-    let key_file = sse.file("encryption_key", "SSE-C key");
+fn read_encryption(sse: &mut Section<'_>) -> Option<Encryption> {
+    let key_file = sse.read_file_path("encryption_key", "SSE-C key");
 
-    match sse.one_of("type", &["", "SSE-S3", "SSE-KMS", "SSE-C"])?.as_str() {
+    match sse.read_one_of("type", &["", "SSE-S3", "SSE-KMS", "SSE-C"])?.as_str() {
         "SSE-S3" => Some(Encryption::S3),
         "SSE-KMS" => Some(Encryption::Kms),
         "SSE-C" => {
             if key_file.is_none() {
-                sse.problem("type", "SSE-C requires encryption_key");
+                sse.report_problem("type", "SSE-C requires encryption_key");
             }
             key_file.map(Encryption::CustomerKeyFile)
         }

@@ -1,4 +1,4 @@
-//! Every authentication key is either used or reported. Nothing here sends a request.
+//! Tests that every authentication key is either used or reported. No test sends a request.
 
 use std::path::Path;
 
@@ -9,18 +9,19 @@ use super::*;
 use crate::{LoadedConfig, load_str};
 
 fn load(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, String> {
-    let env =
-        |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
+    let env = |name: &str| {
+        variables.iter().find(|(variable, _)| *variable == name).map(|(_, value)| (*value).to_owned())
+    };
     load_str(text, "prometheus.yml", Path::new("/etc/p"), &env).map_err(|error| error.to_string())
 }
 
-fn remote(keys: &str) -> Result<LoadedConfig, String> {
+fn load_remote_write(keys: &str) -> Result<LoadedConfig, String> {
     load(&format!("remote_write: [{{url: 'http://h/', {keys}}}]"), &[("HTTPS_PROXY", "http://proxy")])
 }
 
-fn provider(keys: &str) -> Provider {
-    let mut loaded = remote(keys).unwrap();
-    assert_eq!((loaded.not_active.len(), loaded.unsupported.len()), (0, 0), "{keys}");
+fn load_provider(keys: &str) -> Provider {
+    let mut loaded = load_remote_write(keys).unwrap();
+    assert_eq!((loaded.inactive_keys.len(), loaded.unsupported.len()), (0, 0), "{keys}");
     assert!(!format!("{} {:?}", loaded.to_yaml(), loaded.remote_write).contains("canary"), "{keys}");
     let Auth::Cloud(auth) = loaded.remote_write.remove(0).http.auth else { panic!("{keys}") };
     assert!(auth.http.proxy.is_some());
@@ -28,24 +29,28 @@ fn provider(keys: &str) -> Provider {
 }
 
 #[test]
-fn sigv4_has_all_its_keys() {
+fn all_sigv4_keys_are_read() {
     let keys = "sigv4: {region: r, access_key: a, secret_key: canary, profile: p, role_arn: o, external_id: e, \
                 use_fips_sts_endpoint: true, service_name: s}";
     let [region, profile, role_arn, external_id] = ["r", "p", "o", "e"].map(String::from);
     let pair = Some((Secret::new("a"), Secret::new("canary")));
     let account = Account { region, keys: pair, profile, role_arn, external_id, ..Account::default() };
-    assert_eq!(provider(keys), Provider::Aws(Sigv4 { account, service: "s".into(), fips_sts: Some(true) }));
-    assert!(matches!(provider("sigv4: {}"), Provider::Aws(sigv4) if sigv4.service == "aps"));
+    assert_eq!(
+        load_provider(keys),
+        Provider::Aws(Sigv4 { account, service: "s".into(), fips_sts: Some(true) })
+    );
+    assert!(matches!(load_provider("sigv4: {}"), Provider::Aws(sigv4) if sigv4.service == "aps"));
     let loaded = load("alerting: {alertmanagers: [{sigv4: {role_arn: o}}]}", &[]).unwrap();
-    assert!(loaded.not_active.is_empty() && loaded.to_yaml().contains("role_arn: o"));
+    assert!(loaded.inactive_keys.is_empty() && loaded.to_yaml().contains("role_arn: o"));
 }
 
 #[test]
-fn azuread_and_google_iam_have_all_their_keys() {
-    let azure = |keys: &str| match provider(&format!("azuread: {{{keys}}}")) {
+fn all_azuread_and_google_iam_keys_are_read() {
+    let azure = |keys: &str| match load_provider(&format!("azuread: {{{keys}}}")) {
         Provider::Azure(azure) => azure,
         other => panic!("{other:?}"),
     };
+
     let ids = "client_id: c, tenant_id: t";
     let certificate =
         Certificate { files: vec!["a".into(), "b".into()], has_password: false, send_chain: true };
@@ -74,17 +79,20 @@ fn azuread_and_google_iam_have_all_their_keys() {
         assert_eq!(format!("{}/{}", azure.client_id, azure.tenant_id), expected_ids);
         assert_eq!((azure.credential, &*azure.scope), (credential, AZURE_CLOUDS[0].2));
     }
+
     let china = azure("sdk: {}, cloud: AzureChina, scope: 'api://x/.default'");
     assert_eq!((&*china.login, &*china.scope), (AZURE_CLOUDS[1].1, "api://x/.default"));
-    let pkcs12 =
-        remote(&format!("azuread: {{certificate: {{{ids}, certificate_path: a, certificate_password: p}}}}"));
+    let pkcs12 = load_remote_write(&format!(
+        "azuread: {{certificate: {{{ids}, certificate_path: a, certificate_password: p}}}}"
+    ));
     assert!(pkcs12.unwrap().unsupported[0].contains("PKCS#12"));
-    let google = provider("google_iam: {credentials_file: key.json}");
+
+    let google = load_provider("google_iam: {credentials_file: key.json}");
     assert!(matches!(google, Provider::Google(google) if google.credentials_file == Some("key.json".into())));
 }
 
 #[test]
-fn contradictions_are_rejected_as_by_prometheus() {
+fn invalid_cloud_auth_is_rejected_as_in_prometheus() {
     for (keys, expected) in [
         ("sigv4: {access_key: a}", "must provide a AWS SigV4 Access key and Secret Key"),
         ("sigv4: {external_id: e}", "external_id can only be used with role_arn"),
@@ -97,24 +105,29 @@ fn contradictions_are_rejected_as_by_prometheus() {
         ("azuread: {sdk: {}, cloud: Other}", "must provide a cloud"),
         ("google_iam: {file: f}", "field file not found"),
     ] {
-        let error = remote(keys).err().unwrap_or_default();
+        let error = load_remote_write(keys).err().unwrap_or_default();
         assert!(error.contains(expected), "{keys}: {error}");
     }
     assert!(load("alerting: {alertmanagers: [{sigv4: {}, bearer_token: t}]}", &[]).is_err());
 }
 
 #[test]
-fn oauth2_has_the_jwt_bearer_grant() {
-    let oauth2 = |keys: &str| remote(&format!("oauth2: {{client_id: c, token_url: 'http://t/', {keys}}}"));
+fn oauth2_supports_the_jwt_bearer_grant() {
+    let oauth2 =
+        |keys: &str| load_remote_write(&format!("oauth2: {{client_id: c, token_url: 'http://t/', {keys}}}"));
     let keys = "client_certificate_key_file: k, client_certificate_key_id: i, signature_algorithm: RS384, iss: s, \
                 audience: a, claims: {n: [1, x]}";
     let mut loaded = oauth2(&format!("grant_type: '{JWT_BEARER}', {keys}")).unwrap();
-    assert!(loaded.not_active.is_empty(), "{:?}", loaded.not_active);
+    assert!(loaded.inactive_keys.is_empty(), "{:?}", loaded.inactive_keys);
     let Auth::OAuth2(settings) = loaded.remote_write.remove(0).http.auth else { panic!("oauth2") };
     let jwt = settings.jwt.unwrap();
     assert_eq!([&*jwt.key_id, &jwt.algorithm, &jwt.issuer, &jwt.audience], ["i", "RS384", "s", "a"]);
     assert_eq!((jwt.key, jwt.claims.expose()), (Source::File("/etc/p/k".into()), r#"{"n":[1,"x"]}"#));
-    assert_eq!(oauth2(keys).unwrap().not_active.len(), 6, "they need the grant type");
+    assert_eq!(
+        oauth2(keys).unwrap().inactive_keys.len(),
+        6,
+        "the JWT keys are inactive without the grant type"
+    );
     assert!(oauth2(&format!("grant_type: '{JWT_BEARER}', signature_algorithm: HS256")).is_err());
 }
 
@@ -131,9 +144,9 @@ fn unused_credentials_of_discovery_are_listed() {
     ] {
         let loaded = load(&format!("scrape_configs: [{{job_name: j, {keys}}}]"), &[]).unwrap();
         assert!(
-            matches!(&loaded.not_active[..], [key] if key.ends_with(expected)),
+            matches!(&loaded.inactive_keys[..], [key] if key.ends_with(expected)),
             "{:?}",
-            loaded.not_active
+            loaded.inactive_keys
         );
     }
 }
@@ -144,12 +157,16 @@ fn consul_falls_back_to_the_environment() {
         let text =
             format!("scrape_configs: [{{job_name: j, consul_sd_configs: [{{allow_stale: false, {keys}}}]}}]");
         let loaded = load(&text, variables).unwrap();
-        let Discovery::Refreshed(found) = &loaded.scrape.jobs[0].discovery[0] else { panic!("{keys}") };
-        let Kind::Consul(consul) = &found.kind else { panic!("{keys}") };
-        (found.http.headers.get("X-Consul-Token").cloned(), format!("{} {:?}", consul.server, consul.options))
+        let Discovery::Refreshed(refreshed) = &loaded.scrape.jobs[0].discovery[0] else { panic!("{keys}") };
+        let Kind::Consul(consul) = &refreshed.kind else { panic!("{keys}") };
+        (
+            refreshed.http.headers.get("X-Consul-Token").cloned(),
+            format!("{} {:?}", consul.server, consul.options),
+        )
     };
+
     let inline = |token: &str| Some(vec![Source::Inline(Secret::new(token))]);
-    let all = [
+    let all_variables = [
         ("CONSUL_HTTP_TOKEN", "env"),
         ("CONSUL_HTTP_TOKEN_FILE", "/token"),
         ("CONSUL_NAMESPACE", "n"),
@@ -157,14 +174,16 @@ fn consul_falls_back_to_the_environment() {
         ("CONSUL_HTTP_SSL", "1"),
         ("CONSUL_HTTP_ADDR", "unused:1"),
     ];
+
     assert_eq!(consul("", &[]).0, None);
-    assert_eq!(consul("", &all[..1]).0, inline("env"));
+    assert_eq!(consul("", &all_variables[..1]).0, inline("env"));
     let from_file = Some(vec![Source::File("/token".into())]);
     assert_eq!(
-        consul("", &all),
+        consul("", &all_variables),
         (from_file, r#"http://localhost:8500 [("ns", "n"), ("partition", "p")]"#.into())
     );
-    let configured = consul("token: own, namespace: a, partition: b, scheme: ''", &all);
+
+    let configured = consul("token: own, namespace: a, partition: b, scheme: ''", &all_variables);
     assert_eq!(
         configured,
         (inline("own"), r#"https://localhost:8500 [("ns", "a"), ("partition", "b")]"#.into())
@@ -172,20 +191,23 @@ fn consul_falls_back_to_the_environment() {
 }
 
 #[test]
-fn sns_is_signed_through_its_own_client() {
+fn sns_signing_uses_the_receivers_http_client() {
     let text = "{route: {receiver: r}, receivers: [{name: r, sns_configs: [{topic_arn: t, sigv4: {role_arn: o}, \
                 http_config: {proxy_url: 'http://proxy'}}, {topic_arn: t}]}]}";
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, text).unwrap();
-    let (config, _) = crate::alertmanager::read(Some(file.path()), &[]).unwrap();
-    assert!(config.not_active.is_empty());
+    let (config, _) = crate::alertmanager::load_config(Some(file.path()), &[]).unwrap();
+    assert!(config.inactive_settings.is_empty());
+
     let summary = |(_, http): (String, _)| {
-        let Auth::Cloud(auth) = crate::alertmanager::settings(http).unwrap().auth else { panic!("unsigned") };
+        let Auth::Cloud(auth) = crate::alertmanager::parse_http_config(http).unwrap().auth else {
+            panic!("unsigned")
+        };
         let Provider::Aws(sigv4) = auth.provider else { panic!("not AWS") };
         format!("{} {} {}", sigv4.service, sigv4.account.role_arn, auth.http.proxy.is_some())
     };
     assert_eq!(
-        crate::alertmanager::clients(&config).map(summary).collect::<Vec<_>>(),
+        crate::alertmanager::http_configs(&config).map(summary).collect::<Vec<_>>(),
         ["sns o true", "sns  false"]
     );
 }

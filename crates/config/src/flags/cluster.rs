@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{Bytes, Millis, byte_size};
+use super::{Bytes, Millis, parse_byte_size};
 
 /// `--node.*` and `--cluster.*`.
 #[derive(Args, Debug, Clone)]
@@ -23,14 +23,14 @@ pub struct ClusterFlags {
     #[arg(long = "cluster.secret-file", value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
     /// Address to listen on for other nodes.
-    #[arg(long = "cluster.listen-address", value_name = "ADDR", default_value = "127.0.0.1:9095", value_parser = super::listen_address)]
+    #[arg(long = "cluster.listen-address", value_name = "ADDR", default_value = "127.0.0.1:9095", value_parser = super::parse_listen_address)]
     pub peer_listen: std::net::SocketAddr,
     /// Address at which other nodes reach this node, HOST:PORT; defaults to the listen address.
-    #[arg(long = "cluster.advertise-address", value_name = "ADDR", value_parser = host_port)]
+    #[arg(long = "cluster.advertise-address", value_name = "ADDR", value_parser = parse_host_port)]
     pub advertise: Option<String>,
     /// Nodes to bootstrap a cluster with or to join: HOST:PORT,… or dns+NAME:PORT for all addresses of a name; may be repeated. A
     /// node with this flag never bootstraps a cluster alone.
-    #[arg(long = "cluster.join", value_name = "ADDRS", value_delimiter = ',', value_parser = join_entry)]
+    #[arg(long = "cluster.join", value_name = "ADDRS", value_delimiter = ',', value_parser = parse_join_entry)]
     pub join: Vec<String>,
     /// Replace the lost node that had this node's name; its replicas are rebuilt from the other nodes with new IDs. Applies only
     /// to the first start with an empty data directory.
@@ -38,17 +38,17 @@ pub struct ClusterFlags {
     pub replace: bool,
     /// The Kubernetes StatefulSet whose pod this storage node is; --node.name must be the pod's name. The node then delays its
     /// shutdown while a quorum depends on it, is drained on a scale-down, and replaces itself on an empty volume.
-    #[arg(long = "cluster.statefulset", value_name = "NAMESPACE/NAME", value_parser = crate::operator::namespaced_name)]
+    #[arg(long = "cluster.statefulset", value_name = "NAMESPACE/NAME", value_parser = crate::operator::parse_namespaced_name)]
     pub statefulset: Option<(String, String)>,
     /// Kubeconfig file for --cluster.statefulset; defaults to the pod's service account.
     #[arg(long = "cluster.kubeconfig-file", value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
     /// Number of empty nodes that bootstrap the cluster together.
-    #[arg(long = "cluster.bootstrap-expect", value_name = "N", default_value_t = 1, value_parser = expect)]
+    #[arg(long = "cluster.bootstrap-expect", value_name = "N", default_value_t = 1, value_parser = parse_bootstrap_expect)]
     pub bootstrap_expect: usize,
     /// Replicas of each shard at bootstrap: 1, 3, 5, or auto (1 until the cluster has three storage nodes, then 3).
-    #[arg(long = "cluster.replication-factor", value_name = "N", default_value = "auto", value_parser = factor)]
-    pub replication_factor: Factor,
+    #[arg(long = "cluster.replication-factor", value_name = "N", default_value = "auto", value_parser = parse_replication_factor)]
+    pub replication_factor: ReplicationFactorFlag,
     /// Number of shards at bootstrap.
     #[arg(long = "cluster.shards", value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub shards: u32,
@@ -66,31 +66,31 @@ pub struct ClusterFlags {
     pub insecure: bool,
     /// Maximum round-trip time between nodes; heartbeat, election and failure detection timeouts are derived from it. Must be the
     /// same on all nodes.
-    #[arg(long = "cluster.round-trip", value_name = "DURATION", default_value = "150ms", value_parser = round_trip)]
+    #[arg(long = "cluster.round-trip", value_name = "DURATION", default_value = "150ms", value_parser = parse_round_trip)]
     pub round_trip: Millis,
     /// How long a storage node may be unreachable before its replicas are rebuilt on other nodes; 0 = never. Must be the same on
     /// all nodes.
-    #[arg(long = "cluster.repair-after", value_name = "DURATION", default_value = "15m", value_parser = super::duration)]
+    #[arg(long = "cluster.repair-after", value_name = "DURATION", default_value = "15m", value_parser = super::parse_duration_flag)]
     pub repair_after: Millis,
     /// Bandwidth limit for snapshot transfers, in bytes per second; 0 = no limit.
-    #[arg(long = "cluster.snapshot-rate", value_name = "SIZE", default_value = "64MiB", value_parser = byte_size)]
+    #[arg(long = "cluster.snapshot-rate", value_name = "SIZE", default_value = "64MiB", value_parser = parse_byte_size)]
     pub snapshot_rate: Bytes,
 }
 
 /// A replication factor; `None` = auto.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Factor(pub Option<usize>);
+pub struct ReplicationFactorFlag(pub Option<usize>);
 
-fn factor(text: &str) -> Result<Factor, String> {
+fn parse_replication_factor(text: &str) -> Result<ReplicationFactorFlag, String> {
     match text {
-        "auto" => Ok(Factor(None)),
-        "1" | "3" | "5" => Ok(Factor(text.parse().ok())),
+        "auto" => Ok(ReplicationFactorFlag(None)),
+        "1" | "3" | "5" => Ok(ReplicationFactorFlag(text.parse().ok())),
         _ => Err(format!("{text:?} is not 1, 3, 5 or auto")),
     }
 }
 
-fn round_trip(text: &str) -> Result<Millis, String> {
-    let Millis(ms) = super::duration(text)?;
+fn parse_round_trip(text: &str) -> Result<Millis, String> {
+    let Millis(ms) = super::parse_duration_flag(text)?;
     if (15..=2000).contains(&ms) {
         Ok(Millis(ms))
     } else {
@@ -98,13 +98,13 @@ fn round_trip(text: &str) -> Result<Millis, String> {
     }
 }
 
-fn expect(text: &str) -> Result<usize, String> {
+fn parse_bootstrap_expect(text: &str) -> Result<usize, String> {
     let number: usize = text.parse().map_err(|_| format!("{text:?} is not a number of nodes"))?;
     if (1..=1000).contains(&number) { Ok(number) } else { Err(format!("{number} is not between 1 and 1000")) }
 }
 
-/// `HOST:PORT`, checked as far as that can be without looking it up.
-fn host_port(text: &str) -> Result<String, String> {
+/// Validates the syntax of `HOST:PORT` without resolving the host.
+fn parse_host_port(text: &str) -> Result<String, String> {
     let (host, port) =
         text.rsplit_once(':').ok_or_else(|| format!("{text:?} is not of the form HOST:PORT"))?;
     match port.parse::<u16>() {
@@ -113,14 +113,14 @@ fn host_port(text: &str) -> Result<String, String> {
     }
 }
 
-fn join_entry(text: &str) -> Result<String, String> {
-    host_port(text.strip_prefix("dns+").unwrap_or(text))?;
+fn parse_join_entry(text: &str) -> Result<String, String> {
+    parse_host_port(text.strip_prefix("dns+").unwrap_or(text))?;
     Ok(text.to_owned())
 }
 
 impl ClusterFlags {
-    /// The flags as `/api/v1/status/flags` shows them.
-    pub fn values(&self) -> Vec<(&'static str, String)> {
+    /// Returns the flags as `/api/v1/status/flags` shows them.
+    pub fn flag_values(&self) -> Vec<(&'static str, String)> {
         let path = |path: &Option<PathBuf>| path.as_ref().map_or(String::new(), |p| p.display().to_string());
         vec![
             ("node.name", self.node_name.clone().unwrap_or_default()),
@@ -160,10 +160,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trips_that_nobody_can_be_held_to_are_refused() {
-        assert!(["15ms", "150ms", "2s"].into_iter().all(|text| round_trip(text).is_ok()));
+    fn out_of_range_round_trips_are_rejected() {
+        assert!(["15ms", "150ms", "2s"].into_iter().all(|text| parse_round_trip(text).is_ok()));
         for text in ["10ms", "5s", "soon"] {
-            assert!(round_trip(text).is_err(), "{text}");
+            assert!(parse_round_trip(text).is_err(), "{text}");
         }
     }
 }

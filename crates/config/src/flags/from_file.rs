@@ -1,5 +1,5 @@
-//! Flags that the configuration file sets (`isobar.cluster`, `isobar.query`). Their values pass through the parsers of the command
-//! line, so that both accept the same.
+//! Flags that the configuration file sets (`isobar.cluster`, `isobar.query`). Their values go
+//! through the command-line parsers, so that the file and the command line accept the same values.
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -10,8 +10,8 @@ use clap::{CommandFactory as _, Parser as _};
 use super::ServeFlags;
 use crate::ConfigSources;
 
-/// Fails when `value` is not valid for `flag`. Resolves no names.
-pub(crate) fn check_value(flag: &str, value: &str) -> Result<(), String> {
+/// Fails if `value` is not valid for `flag`. Does not resolve host names.
+pub(crate) fn check_flag_value(flag: &str, value: &str) -> Result<(), String> {
     if flag == "cluster.listen-address" {
         let has_port = value.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         return if has_port { Ok(()) } else { Err(format!("{value:?} is not of the form HOST:PORT")) };
@@ -24,7 +24,8 @@ pub(crate) fn check_value(flag: &str, value: &str) -> Result<(), String> {
     }
 }
 
-/// Adds the values of the configuration file to `flags`, which were parsed from `args`. Logs those that have no effect.
+/// Merges the flag values of the configuration file into `flags`, which were parsed from `args`.
+/// Logs the values that have no effect.
 pub fn with_file_values(flags: ServeFlags, args: &[String]) -> Result<ServeFlags, String> {
     let Some(path) = flags.config_path() else { return Ok(flags) };
     let file = path.to_string_lossy();
@@ -32,29 +33,32 @@ pub fn with_file_values(flags: ServeFlags, args: &[String]) -> Result<ServeFlags
     let env = |name: &str| std::env::var(name).ok();
     let dir = path.parent().unwrap_or("".as_ref());
     let load = |sources: ConfigSources| {
-        let text = sources.text(&path, crate::read).map_err(|error| format!("{file}: {error}"))?;
-        crate::load_main(&text, &file, dir, &env).map_err(|error| error.to_string())
+        let text =
+            sources.cached_text(&path, crate::read_text_file).map_err(|error| format!("{file}: {error}"))?;
+        crate::load_main_file(&text, &file, dir, &env).map_err(|error| error.to_string())
     };
+
     // The node reports the error when it loads the whole configuration.
     let (loaded, _) = load(ConfigSources::default()).or_else(|error| {
-        ConfigSources::last_good(&flags.data_dir, &path).and_then(|saved| load(saved).ok()).ok_or(error)
+        ConfigSources::load_last_good(&flags.data_dir, &path).and_then(|saved| load(saved).ok()).ok_or(error)
     })?;
-    merge(args, loaded.isobar.flags, &flags).map_err(|error| format!("{file}: {error}"))
+    merge_flag_values(args, loaded.isobar.flags, &flags).map_err(|error| format!("{file}: {error}"))
 }
 
-/// Fails when a node would not start with the file's `values` and no flags.
+/// Fails if a node would not start with the file's flag `values` and an empty command line.
 pub fn check_file_values(values: &BTreeMap<&'static str, String>) -> Result<(), String> {
-    merge(&[], values.clone(), &ServeFlags::parse_from(["isobar serve"])).map(drop)
+    merge_flag_values(&[], values.clone(), &ServeFlags::parse_from(["isobar serve"])).map(drop)
 }
 
-fn merge(
+fn merge_flag_values(
     args: &[String],
     values: BTreeMap<&'static str, String>,
-    given: &ServeFlags,
+    command_line: &ServeFlags,
 ) -> Result<ServeFlags, String> {
-    let joins = !given.cluster.join.is_empty() || values.contains_key("cluster.join");
-    let is_agent = given.agent || (given.role == "scrape" && !joins);
-    let mut all = vec!["isobar serve".to_owned()];
+    let joins = !command_line.cluster.join.is_empty() || values.contains_key("cluster.join");
+    let is_agent = command_line.agent || (command_line.role == "scrape" && !joins);
+
+    let mut argv = vec!["isobar serve".to_owned()];
     for (flag, value) in &values {
         let long = format!("--{flag}");
         if args.iter().any(|arg| arg.split('=').next() == Some(&long)) {
@@ -62,13 +66,14 @@ fn merge(
         } else if is_agent && flag.starts_with("cluster.") {
             tracing::warn!(flag = long, "an agent ignores the cluster settings of the configuration file");
         } else if *flag == "cluster.insecure" {
-            all.push(long);
+            argv.push(long);
         } else {
-            all.push(format!("{long}={value}"));
+            argv.push(format!("{long}={value}"));
         }
     }
-    all.extend_from_slice(args);
-    let flags = ServeFlags::try_parse_from(all).map_err(|error| match error.kind() {
+    argv.extend_from_slice(args);
+
+    let flags = ServeFlags::try_parse_from(argv).map_err(|error| match error.kind() {
         ErrorKind::MissingRequiredArgument => {
             "isobar.cluster: tls_cert_file, tls_key_file and tls_ca_file must be set together".to_owned()
         }
@@ -82,17 +87,17 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::flags::{Bytes, Factor, Millis};
+    use crate::flags::{Bytes, Millis, ReplicationFactorFlag};
 
     fn load(block: &str) -> Result<crate::LoadedConfig, String> {
         crate::load_str(&format!("isobar: {block}"), "p.yml", Path::new("/etc"), &|_| None)
             .map_err(|error| error.to_string())
     }
 
-    fn flags(block: &str, args: &[&str]) -> Result<ServeFlags, String> {
-        let given = ServeFlags::parse_from(["isobar"].iter().chain(args));
+    fn merged_flags(block: &str, args: &[&str]) -> Result<ServeFlags, String> {
+        let command_line = ServeFlags::parse_from(["isobar"].iter().chain(args));
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-        merge(&args, load(block).unwrap().isobar.flags, &given)
+        merge_flag_values(&args, load(block).unwrap().isobar.flags, &command_line)
     }
 
     #[test]
@@ -100,16 +105,18 @@ mod tests {
         let block = "{cluster: {name: c, listen_address: ':1', advertise_address: 'a:1', join: ['a:1', 'dns+b:2'], bootstrap_expect: 3, \
             replication_factor: 3, shards: 16, insecure: true, secret_file: s, tls_cert_file: c, tls_key_file: k, tls_ca_file: /ca}, \
             query: {timeout: 5s, lookback_delta: 1m, max_memory: 2MiB, max_concurrency: 7, max_text_bytes: 100}}";
-        assert_eq!(load(block).unwrap().not_active, [""; 0]);
-        let flags = flags(block, &[]).unwrap();
+        assert_eq!(load(block).unwrap().inactive_keys, [""; 0]);
+
+        let flags = merged_flags(block, &[]).unwrap();
         let cluster = flags.cluster;
         assert_eq!((cluster.name.unwrap(), cluster.advertise.unwrap()), ("c".into(), "a:1".into()));
         assert_eq!((cluster.peer_listen.port(), cluster.bootstrap_expect, cluster.shards), (1, 3, 16));
-        assert_eq!((cluster.replication_factor, cluster.insecure), (Factor(Some(3)), true));
+        assert_eq!((cluster.replication_factor, cluster.insecure), (ReplicationFactorFlag(Some(3)), true));
         assert_eq!(cluster.join, ["a:1", "dns+b:2"]);
         let files =
             [cluster.secret_file, cluster.tls_cert, cluster.tls_key, cluster.tls_ca].map(Option::unwrap);
         assert_eq!(files, ["/etc/s", "/etc/c", "/etc/k", "/ca"].map(Path::new));
+
         assert_eq!((flags.query_timeout, flags.lookback), (Millis(5_000), Millis(60_000)));
         assert_eq!(
             (flags.query_memory, flags.query_concurrency, flags.query_length),
@@ -120,12 +127,12 @@ mod tests {
     #[test]
     fn the_command_line_wins_and_an_agent_joins_no_cluster() {
         let block = "{cluster: {join: 'a:1', shards: 16}, query: {timeout: 5s, max_memory: 0}}";
-        let given = flags(block, &["--cluster.join", "b:1", "--query.timeout=1s"]).unwrap();
-        assert_eq!((given.cluster.join, given.cluster.shards), (vec!["b:1".to_owned()], 16));
-        assert_eq!((given.query_timeout, given.query_memory), (Millis(1_000), Bytes(1 << 30)));
-        assert!(flags(block, &["--agent"]).unwrap().cluster.join.is_empty());
-        assert_eq!(flags(block, &["--role=scrape"]).unwrap().cluster.join, ["a:1"]);
-        assert_eq!(flags("{cluster: {name: c}}", &["--role=scrape"]).unwrap().cluster.name, None);
+        let merged = merged_flags(block, &["--cluster.join", "b:1", "--query.timeout=1s"]).unwrap();
+        assert_eq!((merged.cluster.join, merged.cluster.shards), (vec!["b:1".to_owned()], 16));
+        assert_eq!((merged.query_timeout, merged.query_memory), (Millis(1_000), Bytes(1 << 30)));
+        assert!(merged_flags(block, &["--agent"]).unwrap().cluster.join.is_empty());
+        assert_eq!(merged_flags(block, &["--role=scrape"]).unwrap().cluster.join, ["a:1"]);
+        assert_eq!(merged_flags("{cluster: {name: c}}", &["--role=scrape"]).unwrap().cluster.name, None);
     }
 
     #[test]
@@ -139,7 +146,7 @@ mod tests {
         let values = load("{cluster: {tls_cert_file: c}}").unwrap().isobar.flags;
         assert!(check_file_values(&values).unwrap_err().ends_with("must be set together"));
         assert_eq!(
-            load("{query: {timeout: 1s, max_series: 5}}").unwrap().not_active,
+            load("{query: {timeout: 1s, max_series: 5}}").unwrap().inactive_keys,
             ["isobar.query.max_series"]
         );
     }

@@ -4,35 +4,35 @@ use std::path::Path;
 
 use clap::Args;
 
-use super::{Bytes, byte_size};
+use super::{Bytes, parse_byte_size};
 
 const MIB: u64 = 1 << 20;
-/// Assumed if the kernel does not report the memory.
+/// The memory size that is assumed if the kernel does not report one.
 const FALLBACK_MEMORY: u64 = 4 << 30;
 
 /// The flags that override [`NodeSizes`].
 #[derive(Args, Debug, Clone, Default)]
 pub struct SizeFlags {
     /// Memory for routing series to their shards, about 100 bytes per active series [default: 1/8 of the memory].
-    #[arg(long = "ingest.series-cache-size", value_name = "SIZE", value_parser = size)]
+    #[arg(long = "ingest.series-cache-size", value_name = "SIZE", value_parser = parse_size_flag)]
     pub series_cache: Option<Bytes>,
     /// Memory use above which a storage node's shards accept no new series [default: 80 % of the memory].
-    #[arg(long = "ingest.memory-limit", value_name = "SIZE", value_parser = size)]
+    #[arg(long = "ingest.memory-limit", value_name = "SIZE", value_parser = parse_size_flag)]
     pub memory_limit: Option<Bytes>,
     /// Memory that all queries of the node share, including their unsent results [default: 40 % of the memory].
-    #[arg(long = "query.memory-budget", value_name = "SIZE", value_parser = size)]
+    #[arg(long = "query.memory-budget", value_name = "SIZE", value_parser = parse_size_flag)]
     pub query_budget: Option<Bytes>,
     /// Memory for caching stored samples [default: 1/16 of the memory].
-    #[arg(long = "storage.cache-size", value_name = "SIZE", value_parser = size)]
+    #[arg(long = "storage.cache-size", value_name = "SIZE", value_parser = parse_size_flag)]
     pub sample_cache: Option<Bytes>,
     /// Memory for caching the label indexes of sealed days [default: 1/32 of the memory].
-    #[arg(long = "storage.index-cache-size", value_name = "SIZE", value_parser = size)]
+    #[arg(long = "storage.index-cache-size", value_name = "SIZE", value_parser = parse_size_flag)]
     pub index_cache: Option<Bytes>,
     /// Unflushed data above which shards are flushed; a restart replays up to this much [default: 1/64 of the memory, 16MiB to 1GiB].
-    #[arg(long = "storage.flush-size", value_name = "SIZE", value_parser = size)]
+    #[arg(long = "storage.flush-size", value_name = "SIZE", value_parser = parse_size_flag)]
     pub flush_size: Option<Bytes>,
     /// WAL size above which entries are purged although a replica lacks them [default: 1/16 of the memory or 5 % of the disk if that is less, 512MiB to 8GiB].
-    #[arg(long = "storage.wal-size", value_name = "SIZE", value_parser = wal_size)]
+    #[arg(long = "storage.wal-size", value_name = "SIZE", value_parser = parse_wal_size)]
     pub wal_size: Option<Bytes>,
     /// Threads that apply committed writes [default: half of the cores, 2 to 32].
     #[arg(long = "storage.apply-threads", value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
@@ -42,8 +42,8 @@ pub struct SizeFlags {
     pub compaction_threads: Option<u8>,
 }
 
-fn size(text: &str) -> Result<Bytes, String> {
-    let size = byte_size(text)?;
+fn parse_size_flag(text: &str) -> Result<Bytes, String> {
+    let size = parse_byte_size(text)?;
     if (MIB..=1 << 40).contains(&size.0) {
         Ok(size)
     } else {
@@ -51,18 +51,19 @@ fn size(text: &str) -> Result<Bytes, String> {
     }
 }
 
-/// The WAL is purged in segments of 64 MiB, down to half of its size.
-fn wal_size(text: &str) -> Result<Bytes, String> {
-    Some(size(text)?)
+/// Parses the WAL size. The minimum exists because the WAL is purged in segments of 64 MiB, down to
+/// half of its size.
+fn parse_wal_size(text: &str) -> Result<Bytes, String> {
+    Some(parse_size_flag(text)?)
         .filter(|size| size.0 >= 256 * MIB)
         .ok_or_else(|| format!("{text:?} is less than 256MiB"))
 }
 
-/// The values of [`SizeFlags`] in force.
+/// The effective values of [`SizeFlags`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the flags document them")]
 pub struct NodeSizes {
-    /// Of the machine or the cgroup.
+    /// The memory of the machine or the limit of the cgroup, in bytes.
     pub memory: u64,
     pub query_budget: u64,
     pub series_cache: u64,
@@ -76,15 +77,15 @@ pub struct NodeSizes {
 }
 
 impl SizeFlags {
-    /// The sizes on this machine, within the limits of the process's cgroup.
-    pub fn resolve(&self) -> NodeSizes {
-        let memory = memory_limit(Path::new("/")).unwrap_or(FALLBACK_MEMORY);
-        self.resolve_for(memory, std::thread::available_parallelism().map_or(1, usize::from))
+    /// Returns the sizes for this machine, within the limits of the process's cgroup.
+    pub fn resolve_sizes(&self) -> NodeSizes {
+        let memory = detect_memory_limit(Path::new("/")).unwrap_or(FALLBACK_MEMORY);
+        self.resolve_for_machine(memory, std::thread::available_parallelism().map_or(1, usize::from))
     }
 
-    fn resolve_for(&self, memory: u64, cores: usize) -> NodeSizes {
+    fn resolve_for_machine(&self, memory: u64, cores: usize) -> NodeSizes {
         let size =
-            |flag: Option<Bytes>, default: u64| flag.map_or(default.next_multiple_of(MIB), |given| given.0);
+            |flag: Option<Bytes>, default: u64| flag.map_or(default.next_multiple_of(MIB), |bytes| bytes.0);
         NodeSizes {
             memory,
             query_budget: size(self.query_budget, memory / 5 * 2),
@@ -101,8 +102,8 @@ impl SizeFlags {
 }
 
 impl NodeSizes {
-    /// By the names of their flags.
-    pub fn values(&self) -> [(&'static str, String); 9] {
+    /// Returns the sizes as (flag name, value) pairs.
+    pub fn flag_values(&self) -> [(&'static str, String); 9] {
         [
             ("ingest.series-cache-size", model::size::format(self.series_cache)),
             ("ingest.memory-limit", model::size::format(self.memory_limit)),
@@ -117,14 +118,16 @@ impl NodeSizes {
     }
 }
 
-/// The machine's memory, or the lowest limit of the process's cgroup and its ancestors, bytes. In a container the cgroup's
-/// path may not exist; its limit is then at the top of the hierarchy.
-fn memory_limit(root: &Path) -> Option<u64> {
+/// Returns the machine's memory or the lowest limit of the process's cgroup and its ancestors, in
+/// bytes. In a container the cgroup's path may not exist; its limit is then at the top of the
+/// hierarchy.
+fn detect_memory_limit(root: &Path) -> Option<u64> {
     let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
     let total =
         |line: &str| line.strip_prefix("MemTotal:")?.trim_end_matches("kB").trim().parse::<u64>().ok();
     let mut limits: Vec<u64> =
         read("proc/meminfo".as_ref()).lines().filter_map(total).map(|kib| kib << 10).collect();
+
     for line in read("proc/self/cgroup".as_ref()).lines() {
         let (mount, group, file) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             [_, "", group] => ("sys/fs/cgroup", group, "memory.max"),
@@ -138,6 +141,7 @@ fn memory_limit(root: &Path) -> Option<u64> {
             }),
         );
     }
+
     limits.into_iter().min()
 }
 
@@ -145,7 +149,7 @@ fn memory_limit(root: &Path) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn limit(cgroup: &str, files: &[(&str, &str)]) -> Option<u64> {
+    fn memory_limit_with_files(cgroup: &str, files: &[(&str, &str)]) -> Option<u64> {
         let root = tempfile::tempdir().unwrap();
         let common =
             [("proc/meminfo", "MemTotal:       8 kB\nMemFree: 1 kB\n"), ("proc/self/cgroup", cgroup)];
@@ -153,27 +157,27 @@ mod tests {
             std::fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
             std::fs::write(root.path().join(path), text).unwrap();
         }
-        memory_limit(root.path())
+        detect_memory_limit(root.path())
     }
 
     #[test]
-    fn the_lowest_limit_of_the_machine_and_its_cgroups_counts() {
-        assert_eq!(limit("0::/\n", &[("sys/fs/cgroup/memory.max", "max\n")]), Some(8192));
+    fn the_lowest_machine_or_cgroup_limit_applies() {
+        assert_eq!(memory_limit_with_files("0::/\n", &[("sys/fs/cgroup/memory.max", "max\n")]), Some(8192));
         let nested = [("sys/fs/cgroup/a/memory.max", "500\n"), ("sys/fs/cgroup/a/b/memory.max", "700\n")];
-        assert_eq!(limit("0::/a/b\n", &nested), Some(500));
+        assert_eq!(memory_limit_with_files("0::/a/b\n", &nested), Some(500));
         let version_1 = [("sys/fs/cgroup/memory/memory.limit_in_bytes", "600\n")];
-        assert_eq!(limit("5:cpu:/x\n4:memory:/docker/1\n", &version_1), Some(600));
+        assert_eq!(memory_limit_with_files("5:cpu:/x\n4:memory:/docker/1\n", &version_1), Some(600));
     }
 
     #[test]
     fn defaults_follow_the_machine_and_flags_override_them() {
-        let small = SizeFlags::default().resolve_for(512 * MIB, 1);
+        let small = SizeFlags::default().resolve_for_machine(512 * MIB, 1);
         assert_eq!(
             (small.series_cache, small.flush, small.wal, small.apply_threads),
             (64 * MIB, 16 * MIB, 512 * MIB, 2)
         );
-        let large =
-            SizeFlags { flush_size: Some(Bytes(MIB)), ..SizeFlags::default() }.resolve_for(64 << 30, 32);
+        let large = SizeFlags { flush_size: Some(Bytes(MIB)), ..SizeFlags::default() }
+            .resolve_for_machine(64 << 30, 32);
         assert_eq!(
             (large.series_cache, large.flush, large.wal, large.compaction_threads),
             (8 << 30, MIB, 4 << 30, 8)

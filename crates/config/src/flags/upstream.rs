@@ -1,12 +1,13 @@
-//! Flags as Prometheus takes them: those that have no meaning here are accepted, with a warning that says why.
+//! Compatibility with Prometheus's flags: those that do not apply to Isobar are accepted with a
+//! warning that gives the reason.
 
 use clap::CommandFactory as _;
 
 use super::ServeFlags;
 
-/// Flags of upstream that change nothing here, by prefix or whole name, with the reason shown in the warning. What
-/// [`ServeFlags`] has is not looked for here.
-const IGNORED: &[(&str, &str)] = &[
+/// Prometheus flags that have no effect in Isobar, by prefix or full name, with the reason shown in
+/// the warning. Flags that [`ServeFlags`] defines are never ignored.
+const IGNORED_FLAGS: &[(&str, &str)] = &[
     ("storage.tsdb.min-block-duration", "there are no blocks"),
     ("storage.tsdb.max-block-", "there are no blocks"),
     ("storage.tsdb.block-reload-interval", "there are no blocks"),
@@ -37,8 +38,8 @@ const IGNORED: &[(&str, &str)] = &[
     ("auto-gomemlimit", "there is no Go runtime"),
 ];
 
-/// Flags that take whole numbers, which upstream reads as any number: `5e7`.
-const NUMBERS: &[&str] = &[
+/// Integer flags for which Prometheus also accepts floating-point notation, such as `5e7`.
+const INTEGER_FLAGS: &[&str] = &[
     "alertmanager.notification-batch-size",
     "alertmanager.notification-queue-capacity",
     "web.max-connections",
@@ -48,34 +49,39 @@ const NUMBERS: &[&str] = &[
     "storage.remote.read-max-bytes-in-frame",
 ];
 
-/// Makes of upstream's arguments `args` those that [`ServeFlags`] knows: flags that have no meaning here are taken out (the
-/// second list has a warning for each), `--no-flag` switches an earlier `--flag` off, numbers are written as whole ones.
-pub fn split_ignored(args: Vec<String>) -> (Vec<String>, Vec<String>) {
+/// Converts Prometheus arguments into arguments that [`ServeFlags`] accepts, and returns them with
+/// a warning for each ignored flag. Ignored flags are removed, `--no-flag` cancels an earlier
+/// `--flag`, and numbers are rewritten as integers.
+pub fn normalize_prometheus_args(args: Vec<String>) -> (Vec<String>, Vec<String>) {
     let command = ServeFlags::command();
-    let own = |name: &str| command.get_arguments().find(|arg| arg.get_long() == Some(name));
+    let find_flag = |name: &str| command.get_arguments().find(|arg| arg.get_long() == Some(name));
     let (mut kept, mut warnings): (Vec<String>, Vec<String>) = (Vec::with_capacity(args.len()), Vec::new());
+
     let mut args = args.into_iter().peekable();
     while let Some(arg) = args.next() {
         let flag = arg.strip_prefix("--").unwrap_or("");
         let (name, value) = flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
-        let plain = name.strip_prefix("no-").unwrap_or(name);
-        let own = own(plain);
-        if plain != name && own.is_some_and(|arg| !arg.get_action().takes_values()) {
-            let positive = format!("--{plain}");
+        let base_name = name.strip_prefix("no-").unwrap_or(name);
+        let defined = find_flag(base_name);
+        if base_name != name && defined.is_some_and(|arg| !arg.get_action().takes_values()) {
+            let positive = format!("--{base_name}");
             kept.retain(|earlier| *earlier != positive);
             continue;
         }
-        let found = IGNORED.iter().find(|(known, _)| own.is_none() && plain.starts_with(known));
-        let Some((_, reason)) = found else {
-            if !NUMBERS.contains(&name) {
+
+        let ignored =
+            IGNORED_FLAGS.iter().find(|(prefix, _)| defined.is_none() && base_name.starts_with(prefix));
+        let Some((_, reason)) = ignored else {
+            if !INTEGER_FLAGS.contains(&name) {
                 kept.push(arg);
             } else if let Some(value) = value.map(str::to_owned).or_else(|| args.next()) {
-                kept.push(format!("--{name}={}", whole(&value)));
+                kept.push(format!("--{name}={}", normalize_integer(&value)));
             } else {
                 kept.push(arg);
             }
             continue;
         };
+
         warnings.push(format!("flag --{name} has no effect: {reason}"));
         if value.is_none() && args.peek().is_some_and(|next| !next.starts_with('-')) {
             args.next();
@@ -84,8 +90,9 @@ pub fn split_ignored(args: Vec<String>) -> (Vec<String>, Vec<String>) {
     (kept, warnings)
 }
 
-/// `5e7` as `50000000`; what is no such number stays, for the error that names it.
-fn whole(text: &str) -> String {
+/// Rewrites a number such as `5e7` as the integer `50000000`. Other text is unchanged, so that the
+/// error message can quote it.
+fn normalize_integer(text: &str) -> String {
     match text.parse::<f64>() {
         Ok(number) if (0.0..1e18).contains(&number) => format!("{}", number.trunc()),
         _ => text.to_owned(),
@@ -99,17 +106,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn upstream_flags_without_meaning_are_taken_out_with_their_values() {
+    fn ignored_prometheus_flags_are_removed_with_their_values() {
         let args =
             ["--storage.tsdb.wal-compression", "--storage.tsdb.samples-per-chunk", "120", "--log.level=warn"];
-        let (kept, warnings) = split_ignored(args.iter().map(|a| (*a).to_owned()).collect());
+        let (kept, warnings) = normalize_prometheus_args(args.iter().map(|a| (*a).to_owned()).collect());
         assert_eq!(kept, ["--log.level=warn"]);
         assert_eq!(warnings.len(), 2);
         assert!(warnings[1].contains("chunks are sealed by rows"));
     }
 
-    /// The flags of Prometheus 3.16, hidden ones too, each with a value that it takes there; without `=` it takes none.
-    const UPSTREAM: &[&str] = &[
+    /// The flags of Prometheus 3.16, including hidden ones, each with a valid value. Flags without
+    /// `=` take no value.
+    const PROMETHEUS_FLAGS: &[&str] = &[
         "config.file=prometheus.yml",
         "config.auto-reload",
         "config.auto-reload-interval=30s",
@@ -188,17 +196,17 @@ mod tests {
         "log.format=json",
     ];
 
-    /// What the program makes of `args`, and how many warnings there are.
+    /// Parses `args` as the binary does. Returns the flags and the number of warnings.
     fn parse(args: &[String]) -> Result<(ServeFlags, usize), String> {
-        let (kept, warnings) = split_ignored(args.to_vec());
-        let all = std::iter::once("isobar".to_owned()).chain(kept);
-        ServeFlags::try_parse_from(all).map(|flags| (flags, warnings.len())).map_err(|e| e.to_string())
+        let (kept, warnings) = normalize_prometheus_args(args.to_vec());
+        let argv = std::iter::once("isobar".to_owned()).chain(kept);
+        ServeFlags::try_parse_from(argv).map(|flags| (flags, warnings.len())).map_err(|e| e.to_string())
     }
 
     #[test]
-    fn no_flag_of_prometheus_stops_the_start() {
+    fn every_prometheus_flag_is_accepted() {
         let mut failed = Vec::new();
-        for flag in UPSTREAM {
+        for flag in PROMETHEUS_FLAGS {
             let mut forms = vec![vec![format!("--{flag}")]];
             match flag.split_once('=') {
                 Some((name, value)) => forms.push(vec![format!("--{name}"), value.to_owned()]),
@@ -207,13 +215,14 @@ mod tests {
             failed.extend(forms.iter().filter_map(|form| Some(format!("{form:?}: {}", parse(form).err()?))));
         }
         assert!(failed.is_empty(), "{}", failed.join("\n"));
-        let all: Vec<String> = UPSTREAM.iter().map(|flag| format!("--{flag}")).collect();
-        parse(&all.iter().filter(|flag| !flag.contains("listen-address")).cloned().collect::<Vec<_>>())
+
+        let all_flags: Vec<String> = PROMETHEUS_FLAGS.iter().map(|flag| format!("--{flag}")).collect();
+        parse(&all_flags.iter().filter(|flag| !flag.contains("listen-address")).cloned().collect::<Vec<_>>())
             .unwrap();
     }
 
     #[test]
-    fn switches_go_off_again_and_numbers_are_any_numbers() {
+    fn negated_flags_and_float_notation_are_accepted() {
         let parse =
             |args: &[&str]| parse(&args.iter().map(|a| (*a).to_owned()).collect::<Vec<_>>()).unwrap().0;
         assert!(parse(&["--web.enable-lifecycle"]).enable_lifecycle);

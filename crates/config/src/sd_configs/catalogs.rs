@@ -8,65 +8,73 @@ use discovery::nomad::Nomad;
 use discovery::{Discovery, Kind, Refreshed};
 use http_client::{Auth, HttpConfig, Secret, Source};
 
-use super::{filters, ms, port, refreshed, role, server};
+use super::{duration_from_ms, read_filters, read_polled_sd, read_port, read_role, read_server_url};
 use crate::effective::EffectiveValue;
 use crate::section::Section;
 
 const CONSUL_TOKEN: &str = "X-Consul-Token";
 
-/// Reads the items of these kinds.
-pub(super) fn catalogs(section: &mut Section<'_>, found: &mut Vec<Discovery>) {
-    dns(section, found);
-    refreshed(section, found, ("consul", 30_000), consul);
-    refreshed(section, found, ("docker", 60_000), |item, _| docker(item));
-    refreshed(section, found, ("dockerswarm", 60_000), |item, _| swarm(item));
-    refreshed(section, found, ("nomad", 60_000), |item, _| nomad(item));
+/// Reads the discovery configurations of all service catalogs.
+pub(super) fn read_catalog_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
+    read_dns_sd(section, sources);
+    read_polled_sd(section, sources, ("consul", 30_000), read_consul);
+    read_polled_sd(section, sources, ("docker", 60_000), |item, _| read_docker(item));
+    read_polled_sd(section, sources, ("dockerswarm", 60_000), |item, _| read_docker_swarm(item));
+    read_polled_sd(section, sources, ("nomad", 60_000), |item, _| read_nomad(item));
 }
 
-fn dns(section: &mut Section<'_>, found: &mut Vec<Discovery>) {
-    section.sections("dns_sd_configs", "empty or null section in dns_sd_configs", |mut item| {
-        let names = item.texts("names");
+fn read_dns_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
+    section.read_subsections("dns_sd_configs", "empty or null section in dns_sd_configs", |mut item| {
+        let names = item.read_texts("names");
         if names.is_empty() {
-            item.problem("names", "DNS-SD config must contain at least one SRV record name");
+            item.report_problem("names", "DNS-SD config must contain at least one SRV record name");
         }
-        let refresh = ms(item.duration_or("refresh_interval", 30_000));
-        let name = item.text_or("type", "SRV");
-        let port = match item.raw_number("port").map(u16::try_from) {
+        let refresh = duration_from_ms(item.read_duration_or("refresh_interval", 30_000));
+
+        let name = item.read_text_or("type", "SRV");
+        let port = match item.read_raw_number("port").map(u16::try_from) {
             Some(Err(_)) => {
-                item.problem("port", "invalid port");
+                item.report_problem("port", "invalid port");
                 0
             }
             port => port.and_then(Result::ok).unwrap_or(0),
         };
-        item.put("port", EffectiveValue::Number(port.into()));
+        item.put_effective("port", EffectiveValue::Number(port.into()));
+
         let Some(kind) = RecordType::parse(&name) else {
-            item.problem("type", format!("invalid DNS-SD records type {name}"));
+            item.report_problem("type", format!("invalid DNS-SD records type {name}"));
             return item.finish();
         };
         if port == 0 && kind != RecordType::Srv {
-            item.problem("port", "a port is required in DNS-SD configs for all record types except SRV");
+            item.report_problem(
+                "port",
+                "a port is required in DNS-SD configs for all record types except SRV",
+            );
         }
+
         let (kind, http) = (Kind::Dns(Dns { names, kind, port }), HttpConfig::default());
-        found.push(Discovery::Refreshed(Box::new(Refreshed { kind, refresh, http })));
+        sources.push(Discovery::Refreshed(Box::new(Refreshed { kind, refresh, http })));
         item.finish()
     });
 }
 
-fn consul(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
-    let server = item.text_or("server", "localhost:8500");
+fn read_consul(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
+    let server = item.read_text_or("server", "localhost:8500");
     if server.trim().is_empty() {
-        item.problem("server", "consul SD configuration requires a server address");
+        item.report_problem("server", "consul SD configuration requires a server address");
     }
+
     // Consul's client takes these settings from the environment where Prometheus leaves them empty.
     let look_up = item.reader.env;
     let env = |name: &str| look_up(&format!("CONSUL_{name}")).filter(|value| !value.is_empty());
-    let mut scheme = item.text_or("scheme", "http");
+    let mut scheme = item.read_text_or("scheme", "http");
     if scheme.is_empty() {
         let is_secure =
-            env("HTTP_SSL").is_some_and(|on| ["1", "t", "T", "true", "True", "TRUE"].contains(&&*on));
+            env("HTTP_SSL").is_some_and(|value| ["1", "t", "T", "true", "True", "TRUE"].contains(&&*value));
         scheme = if is_secure { "https" } else { "http" }.into();
     }
-    let prefix = item.text("path_prefix").unwrap_or_default();
+
+    let prefix = item.read_text("path_prefix").unwrap_or_default();
     let (prefix, slash) =
         (prefix.trim_matches('/'), if prefix.trim_matches('/').is_empty() { "" } else { "/" });
     let server = server.trim_end_matches('/');
@@ -74,96 +82,102 @@ fn consul(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
         true => format!("{server}{slash}{prefix}"),
         false => format!("{scheme}://{server}{slash}{prefix}"),
     };
-    let (username, password) = (item.text("username"), item.secret("password"));
+
+    let (username, password) = (item.read_text("username"), item.read_secret("password"));
     if username.is_some() || password.is_some() {
         if matches!(http.auth, Auth::Basic { .. }) {
             let message = "at most one of consul SD configuration username and password and basic auth can be configured";
-            item.problem("username", message);
+            item.report_problem("username", message);
         }
         http.auth = Auth::Basic {
             username: Source::Inline(Secret::new(username.unwrap_or_default())),
             password: Source::Inline(password.unwrap_or_default()),
         };
     }
-    if let Some(token) = item.secret("token") {
+
+    if let Some(token) = item.read_secret("token") {
         if matches!(http.auth, Auth::Header { .. } | Auth::OAuth2(_)) {
-            item.problem(
+            item.report_problem(
                 "token",
                 "at most one of consul SD token, authorization, or oauth2 can be configured",
             );
         }
         http.headers.insert(CONSUL_TOKEN.into(), vec![Source::Inline(token)]);
     }
+
     if !http.headers.keys().any(|name| name.eq_ignore_ascii_case(CONSUL_TOKEN)) {
         let file = env("HTTP_TOKEN_FILE").map(|file| Source::File(file.into()));
         let token = file.or_else(|| env("HTTP_TOKEN").map(|token| Source::Inline(Secret::new(token))));
         http.headers.extend(token.map(|token| (CONSUL_TOKEN.to_owned(), vec![token])));
     }
+
     let mut options = Vec::new();
     for (key, name, fallback) in [
         ("datacenter", "dc", None),
         ("namespace", "ns", env("NAMESPACE")),
         ("partition", "partition", env("PARTITION")),
     ] {
-        options.extend(item.text(key).or(fallback).map(|value| (name.to_owned(), value)));
+        options.extend(item.read_text(key).or(fallback).map(|value| (name.to_owned(), value)));
     }
-    if item.bool_or("allow_stale", true) {
+    if item.read_bool_or("allow_stale", true) {
         options.push(("stale".into(), String::new()));
     }
+
     Some(Kind::Consul(Consul {
         server,
         options,
-        tag_separator: item.text_or("tag_separator", ","),
-        services: item.texts("services"),
-        tags: item.texts("tags"),
-        node_meta: item.text_map("node_meta"),
-        filter: item.text("filter").unwrap_or_default(),
-        health_filter: item.text("health_filter").unwrap_or_default(),
+        tag_separator: item.read_text_or("tag_separator", ","),
+        services: item.read_texts("services"),
+        tags: item.read_texts("tags"),
+        node_meta: item.read_text_map("node_meta"),
+        filter: item.read_text("filter").unwrap_or_default(),
+        health_filter: item.read_text("health_filter").unwrap_or_default(),
     }))
 }
 
-/// The daemon, in a form that can be asked.
-fn host(item: &mut Section<'_>) -> Option<Secret> {
-    let host = server(item, "host")?;
-    let known = ["http://", "https://", "tcp://", "unix://"];
-    if !known.iter().any(|scheme| host.expose().starts_with(scheme)) {
-        item.problem("host", format!("host must begin with one of {}", known.join(", ")));
+/// Reads the URL of the Docker daemon, which must have a supported scheme.
+fn read_docker_host(item: &mut Section<'_>) -> Option<Secret> {
+    let host = read_server_url(item, "host")?;
+    let schemes = ["http://", "https://", "tcp://", "unix://"];
+    if !schemes.iter().any(|scheme| host.expose().starts_with(scheme)) {
+        item.report_problem("host", format!("host must begin with one of {}", schemes.join(", ")));
         return None;
     }
     Some(host)
 }
 
-fn docker(item: &mut Section<'_>) -> Option<Kind> {
-    let (host, port, filters) = (host(item), port(item, 80), filters(item));
-    let host_networking_host = item.text_or("host_networking_host", "localhost");
-    let match_first_network = item.bool_or("match_first_network", true);
+fn read_docker(item: &mut Section<'_>) -> Option<Kind> {
+    let (host, port, filters) = (read_docker_host(item), read_port(item, 80), read_filters(item));
+    let host_networking_host = item.read_text_or("host_networking_host", "localhost");
+    let match_first_network = item.read_bool_or("match_first_network", true);
     Some(Kind::Docker(Docker { host: host?, port, filters, host_networking_host, match_first_network }))
 }
 
-fn swarm(item: &mut Section<'_>) -> Option<Kind> {
-    let (host, port, filters) = (host(item), port(item, 80), filters(item));
+fn read_docker_swarm(item: &mut Section<'_>) -> Option<Kind> {
+    let (host, port, filters) = (read_docker_host(item), read_port(item, 80), read_filters(item));
     let roles = [("tasks", Role::Tasks), ("services", Role::Services), ("nodes", Role::Nodes)];
-    let role = role(item, &roles, None)?;
+    let role = read_role(item, &roles, None)?;
     Some(Kind::DockerSwarm(DockerSwarm { host: host?, role, port, filters }))
 }
 
-fn nomad(item: &mut Section<'_>) -> Option<Kind> {
-    let server = match item.has("server") {
-        true => item.url("server"),
-        false if item.raw("server").is_some() => {
-            item.problem("server", "nomad SD configuration requires a server address");
+fn read_nomad(item: &mut Section<'_>) -> Option<Kind> {
+    let server = match item.has_value("server") {
+        true => item.read_url("server"),
+        false if item.read_raw_text("server").is_some() => {
+            item.report_problem("server", "nomad SD configuration requires a server address");
             None
         }
         false => {
-            item.put("server", EffectiveValue::Text("http://localhost:4646".into()));
+            item.put_effective("server", EffectiveValue::Text("http://localhost:4646".into()));
             Some(Secret::new("http://localhost:4646"))
         }
     };
+
     Some(Kind::Nomad(Nomad {
-        region: item.text_or("region", "global"),
-        namespace: item.text_or("namespace", "default"),
-        allow_stale: item.bool_or("allow_stale", true),
-        tag_separator: item.text_or("tag_separator", ","),
+        region: item.read_text_or("region", "global"),
+        namespace: item.read_text_or("namespace", "default"),
+        allow_stale: item.read_bool_or("allow_stale", true),
+        tag_separator: item.read_text_or("tag_separator", ","),
         server: server?,
     }))
 }

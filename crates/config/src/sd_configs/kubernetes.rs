@@ -9,27 +9,28 @@ use http_client::HttpConfig;
 use crate::http;
 use crate::section::Section;
 
-/// Reads the items.
-pub(super) fn kubernetes(section: &mut Section<'_>, found: &mut Vec<Discovery>) {
+pub(super) fn read_kubernetes_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     let key = "kubernetes_sd_configs";
-    section.sections(key, "empty or null section in kubernetes_sd_configs", |mut item| {
-        let http = http::client(&mut item, true);
-        let namespaces = item.section("namespaces").map(|mut namespaces| {
-            let own = namespaces.flag("own_namespace");
-            let names = namespaces.texts("names");
-            item.put("namespaces", namespaces.finish());
+    section.read_subsections(key, "empty or null section in kubernetes_sd_configs", |mut item| {
+        let http = http::read_client_config(&mut item, true);
+        let namespaces = item.subsection("namespaces").map(|mut namespaces| {
+            let own = namespaces.read_flag("own_namespace");
+            let names = namespaces.read_texts("names");
+            item.put_effective("namespaces", namespaces.finish());
             (own, names)
         });
         let (own_namespace, names) = namespaces.unwrap_or_default();
-        let access = access(&mut item, http, own_namespace);
-        let role = role(&mut item, "role");
-        if role.is_none() && !item.has("role") {
-            item.problem("role", format!("role missing (one of: {})", roles().join(", ")));
+        let access = read_api_access(&mut item, http, own_namespace);
+
+        let role = read_kubernetes_role(&mut item, "role");
+        if role.is_none() && !item.has_value("role") {
+            item.report_problem("role", format!("role missing (one of: {})", role_names().join(", ")));
         }
-        let selectors = selectors(&mut item, role);
-        let attach = attach(&mut item);
+        let selectors = read_selectors(&mut item, role);
+        let attach = read_attach_metadata(&mut item);
+
         if let (Some(access), Some(role)) = (access, role) {
-            found.push(Discovery::Kubernetes(Box::new(Kubernetes {
+            sources.push(Discovery::Kubernetes(Box::new(Kubernetes {
                 access,
                 role,
                 namespaces: names,
@@ -42,16 +43,21 @@ pub(super) fn kubernetes(section: &mut Section<'_>, found: &mut Vec<Discovery>) 
     });
 }
 
-pub(crate) fn access(item: &mut Section<'_>, http: HttpConfig, own_namespace: bool) -> Option<Access> {
-    let server = item.url("api_server");
-    let file = item.file("kubeconfig_file", "kubeconfig");
-    let own_client = http != HttpConfig::default();
+pub(crate) fn read_api_access(
+    item: &mut Section<'_>,
+    http: HttpConfig,
+    own_namespace: bool,
+) -> Option<Access> {
+    let server = item.read_url("api_server");
+    let file = item.read_file_path("kubeconfig_file", "kubeconfig");
+    let has_custom_client = http != HttpConfig::default();
+
     let problem = match (&server, &file) {
         (Some(_), Some(_)) => "cannot use 'kubeconfig_file' and 'api_server' simultaneously",
-        (None, Some(_)) if own_client => {
+        (None, Some(_)) if has_custom_client => {
             "cannot use a custom HTTP client configuration together with 'kubeconfig_file'"
         }
-        (None, None) if own_client => {
+        (None, None) if has_custom_client => {
             "to use custom HTTP client configuration please provide the 'api_server' URL explicitly"
         }
         (Some(_), None) if own_namespace => {
@@ -63,67 +69,70 @@ pub(crate) fn access(item: &mut Section<'_>, http: HttpConfig, own_namespace: bo
         _ => "",
     };
     if !problem.is_empty() {
-        item.problem("", problem);
+        item.report_problem("", problem);
         return None;
     }
+
     Some(match (server, file) {
         (Some(url), _) => Access::Server { url, http: Box::new(http) },
         (None, Some(file)) => Access::KubeConfig(file),
         (None, None) => {
-            let of_service = |what: &str| {
+            let service_variable = |suffix: &str| {
                 let env = item.reader.env;
-                env(&format!("KUBERNETES_SERVICE_{what}")).filter(|value| !value.is_empty())
+                env(&format!("KUBERNETES_SERVICE_{suffix}")).filter(|value| !value.is_empty())
             };
-            Access::InCluster { service: of_service("HOST").zip(of_service("PORT")) }
+            Access::InCluster { service: service_variable("HOST").zip(service_variable("PORT")) }
         }
     })
 }
 
-fn roles() -> [&'static str; 6] {
+fn role_names() -> [&'static str; 6] {
     Role::ALL.map(Role::as_str)
 }
 
-fn role(item: &mut Section<'_>, key: &str) -> Option<Role> {
-    let name = item.one_of(key, &roles())?;
+fn read_kubernetes_role(item: &mut Section<'_>, key: &str) -> Option<Role> {
+    let name = item.read_one_of(key, &role_names())?;
     Role::ALL.into_iter().find(|role| role.as_str() == name)
 }
 
-fn selectors(item: &mut Section<'_>, role_of_item: Option<Role>) -> Vec<Selector> {
+fn read_selectors(item: &mut Section<'_>, item_role: Option<Role>) -> Vec<Selector> {
     let mut selectors: Vec<Selector> = Vec::new();
-    item.sections("selectors", "empty or null section in selectors", |mut section| {
-        let selected = role(&mut section, "role");
-        let label = section.text("label").unwrap_or_default();
-        let field = section.text("field").unwrap_or_default();
-        if let Err(problem) = check_labels(&label) {
-            section.problem("label", problem);
+    item.read_subsections("selectors", "empty or null section in selectors", |mut section| {
+        let selected = read_kubernetes_role(&mut section, "role");
+        let label = section.read_text("label").unwrap_or_default();
+        let field = section.read_text("field").unwrap_or_default();
+        if let Err(problem) = check_label_selector(&label) {
+            section.report_problem("label", problem);
         }
-        if let Err(problem) = check_fields(&field) {
-            section.problem("field", problem);
+        if let Err(problem) = check_field_selector(&field) {
+            section.report_problem("field", problem);
         }
+
         let Some(selected) = selected else {
-            if !section.has("role") {
-                section.problem("role", "a selector requires a role");
+            if !section.has_value("role") {
+                section.report_problem("role", "a selector requires a role");
             }
             return section.finish();
         };
         if selectors.iter().any(|other| other.role == selected) {
-            section.problem("role", format!("duplicated selector role: {}", selected.as_str()));
+            section.report_problem("role", format!("duplicated selector role: {}", selected.as_str()));
         }
-        if let Some(role) = role_of_item
-            && !selectable(role).contains(&selected)
+        if let Some(role) = item_role
+            && !allowed_selector_roles(role).contains(&selected)
         {
-            let allowed: Vec<&str> = selectable(role).iter().map(|role| role.as_str()).collect();
+            let allowed: Vec<&str> = allowed_selector_roles(role).iter().map(|role| role.as_str()).collect();
             let message = format!("{} role supports only {} selectors", role.as_str(), allowed.join(", "));
-            section.problem("role", message);
+            section.report_problem("role", message);
         }
+
         selectors.push(Selector { role: selected, label, field });
         section.finish()
     });
     selectors
 }
 
-/// What can be selected where targets are found by `role`.
-fn selectable(role: Role) -> &'static [Role] {
+/// Returns the selector roles that are allowed when targets are discovered by `role`.
+fn allowed_selector_roles(role: Role) -> &'static [Role] {
     match role {
         Role::Pod => &[Role::Pod, Role::Node],
         Role::Service => &[Role::Service],
@@ -134,30 +143,33 @@ fn selectable(role: Role) -> &'static [Role] {
     }
 }
 
-/// Fails on what cannot be a field selector: `a=b,c!=d`.
-fn check_fields(selector: &str) -> Result<(), String> {
-    let bad = selector.split(',').find(|term| !term.is_empty() && !term.contains('='));
-    bad.map_or(Ok(()), |term| Err(format!("invalid selector: {selector:?}; can't understand {term:?}")))
+/// Validates the syntax of a field selector such as `a=b,c!=d`.
+fn check_field_selector(selector: &str) -> Result<(), String> {
+    let invalid_term = selector.split(',').find(|term| !term.is_empty() && !term.contains('='));
+    invalid_term
+        .map_or(Ok(()), |term| Err(format!("invalid selector: {selector:?}; can't understand {term:?}")))
 }
 
-/// Fails on what cannot be a label selector: `a=b`, `a!=b`, `a`, `!a`, `a in (b, c)`, `a notin (b)`, `a>1`, with commas.
-pub(crate) fn check_labels(selector: &str) -> Result<(), String> {
+/// Validates the syntax of a label selector: comma-separated terms such as `a=b`, `a!=b`, `a`,
+/// `!a`, `a in (b, c)`, `a notin (b)` and `a>1`.
+pub(crate) fn check_label_selector(selector: &str) -> Result<(), String> {
     let mut rest = selector.trim();
     while !rest.is_empty() {
-        let bad = || format!("invalid label selector {selector:?}: cannot understand {rest:?}");
-        // A comma within parentheses ends no term.
-        let closed = rest.find('(').filter(|open| rest.find(',').is_none_or(|comma| *open < comma));
-        let end = match closed {
-            Some(open) => open + rest[open..].find(')').ok_or_else(bad)? + 1,
+        let syntax_error = || format!("invalid label selector {selector:?}: cannot understand {rest:?}");
+        // A comma within parentheses does not end the term.
+        let set_start = rest.find('(').filter(|open| rest.find(',').is_none_or(|comma| *open < comma));
+        let end = match set_start {
+            Some(open) => open + rest[open..].find(')').ok_or_else(syntax_error)? + 1,
             None => rest.find(',').unwrap_or(rest.len()),
         };
+
         let term = rest[..end].trim();
-        let (key, says) = match closed {
+        let (key, has_valid_operator) = match set_start {
             Some(open) => {
                 let words: Vec<&str> = rest[..open].split_whitespace().collect();
                 match words.as_slice() {
                     [key, "in" | "notin"] => (*key, true),
-                    _ => return Err(bad()),
+                    _ => return Err(syntax_error()),
                 }
             }
             None => match term.find(['=', '!', '<', '>']) {
@@ -166,13 +178,15 @@ pub(crate) fn check_labels(selector: &str) -> Result<(), String> {
                 None => (term, true),
             },
         };
-        let is_key = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
-        if !says || key.is_empty() || !key.chars().all(is_key) {
-            return Err(bad());
+
+        let is_key_char = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+        if !has_valid_operator || key.is_empty() || !key.chars().all(is_key_char) {
+            return Err(syntax_error());
         }
+
         rest = rest[end..].trim_start();
         rest = match rest.strip_prefix(',') {
-            Some(more) if !more.trim().is_empty() => more.trim_start(),
+            Some(remaining) if !remaining.trim().is_empty() => remaining.trim_start(),
             None if rest.is_empty() => "",
             _ => return Err(format!("invalid label selector {selector:?}")),
         };
@@ -180,16 +194,16 @@ pub(crate) fn check_labels(selector: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn attach(item: &mut Section<'_>) -> Attach {
-    let Some(mut section) = item.section("attach_metadata") else { return Attach::default() };
+fn read_attach_metadata(item: &mut Section<'_>) -> Attach {
+    let Some(mut section) = item.subsection("attach_metadata") else { return Attach::default() };
     let attach = Attach {
-        node: section.flag("node"),
-        namespace: section.flag("namespace"),
-        deployment: section.flag("deployment"),
-        job: section.flag("job"),
-        cronjob: section.flag("cronjob"),
+        node: section.read_flag("node"),
+        namespace: section.read_flag("namespace"),
+        deployment: section.read_flag("deployment"),
+        job: section.read_flag("job"),
+        cronjob: section.read_flag("cronjob"),
     };
-    item.put("attach_metadata", section.finish());
+    item.put_effective("attach_metadata", section.finish());
     attach
 }
 
@@ -211,14 +225,15 @@ mod tests {
             "a=",
         ];
         for selector in good {
-            assert_eq!(check_labels(selector), Ok(()), "{selector}");
+            assert_eq!(check_label_selector(selector), Ok(()), "{selector}");
         }
+
         for selector in
             ["a b=c", "=b", "a in b,c (", "a in (b", "a is (b)", "a=b,,c", "a=b,", "ä=b", "a in (b) c"]
         {
-            assert!(check_labels(selector).is_err(), "{selector}");
+            assert!(check_label_selector(selector).is_err(), "{selector}");
         }
-        assert_eq!(check_fields("spec.nodeName=n,status.phase!=Running"), Ok(()));
-        assert!(check_fields("spec.nodeName").is_err());
+        assert_eq!(check_field_selector("spec.nodeName=n,status.phase!=Running"), Ok(()));
+        assert!(check_field_selector("spec.nodeName").is_err());
     }
 }

@@ -13,15 +13,15 @@ fn load(items: &str) -> Result<LoadedConfig, ConfigError> {
     load_str(&text, "p.yml", Path::new("/etc/p"), &env)
 }
 
-fn source(items: &str) -> Discovery {
+fn load_discovery(items: &str) -> Discovery {
     let loaded = load(items).unwrap_or_else(|error| panic!("{items}: {error}"));
-    assert!(loaded.not_active.is_empty() && loaded.unsupported.is_empty(), "{items}");
+    assert!(loaded.inactive_keys.is_empty() && loaded.unsupported.is_empty(), "{items}");
     loaded.scrape.jobs[0].discovery[0].clone()
 }
 
 #[test]
 fn each_kind_is_read_with_its_defaults() {
-    let least = [
+    let minimal_configs = [
         ("azure", 300, "{subscription_id: s, tenant_id: t, client_id: c, client_secret: x}"),
         ("consul", 30, "{}"),
         ("digitalocean", 60, "{}"),
@@ -46,26 +46,30 @@ fn each_kind_is_read_with_its_defaults() {
         ("uyuni", 60, "{server: 'http://h', username: u, password: p}"),
         ("vultr", 60, "{}"),
     ];
-    for (name, seconds, item) in least {
-        let Discovery::Refreshed(found) = source(&format!("{name}_sd_configs: [{item}]")) else {
+
+    for (name, seconds, item) in minimal_configs {
+        let Discovery::Refreshed(refreshed) = load_discovery(&format!("{name}_sd_configs: [{item}]")) else {
             panic!("{name}")
         };
-        assert_eq!((found.kind.name(), found.refresh.as_secs()), (name, seconds));
-        let Discovery::Refreshed(found) =
-            source(&format!("{name}_sd_configs: [{{refresh_interval: 7s, {}]", &item[1..]))
+        assert_eq!((refreshed.kind.name(), refreshed.refresh.as_secs()), (name, seconds));
+        let Discovery::Refreshed(refreshed) =
+            load_discovery(&format!("{name}_sd_configs: [{{refresh_interval: 7s, {}]", &item[1..]))
         else {
             panic!("{name}")
         };
-        assert_eq!(found.refresh.as_secs(), 7, "{name}");
+        assert_eq!(refreshed.refresh.as_secs(), 7, "{name}");
     }
-    let Discovery::Refreshed(found) = source("aws_sd_configs: [{role: ec2, region: r}]") else { panic!() };
-    assert!(matches!(found.kind, Kind::Ec2(_)));
+
+    let Discovery::Refreshed(refreshed) = load_discovery("aws_sd_configs: [{role: ec2, region: r}]") else {
+        panic!()
+    };
+    assert!(matches!(refreshed.kind, Kind::Ec2(_)));
 }
 
 #[test]
-fn consul_is_asked_as_configured() {
-    let consul = |item: &str| match source(&format!("consul_sd_configs: [{item}]")) {
-        Discovery::Refreshed(found) => match found.kind {
+fn consul_server_and_options_follow_the_configuration() {
+    let consul = |item: &str| match load_discovery(&format!("consul_sd_configs: [{item}]")) {
+        Discovery::Refreshed(refreshed) => match refreshed.kind {
             Kind::Consul(consul) => consul,
             _ => panic!("consul"),
         },
@@ -77,27 +81,30 @@ fn consul_is_asked_as_configured() {
 }
 
 #[test]
-fn kubernetes_is_read() {
-    let kubernetes = |item: &str| match source(&format!("kubernetes_sd_configs: [{item}]")) {
+fn kubernetes_roles_access_and_selectors_are_read() {
+    let kubernetes = |item: &str| match load_discovery(&format!("kubernetes_sd_configs: [{item}]")) {
         Discovery::Kubernetes(kubernetes) => *kubernetes,
         _ => panic!("kubernetes"),
     };
+
     let inside = kubernetes(
         "{role: pod, namespaces: {own_namespace: true, names: [a]}, attach_metadata: {node: true}}",
     );
     assert_eq!((inside.role, inside.own_namespace, inside.attach.node), (Role::Pod, true, true));
     assert_eq!((inside.namespaces, inside.access), (vec!["a".into()], Access::InCluster { service: None }));
+
     let outside = kubernetes(
         "{role: endpointslice, kubeconfig_file: k, selectors: [{role: service, label: 'a in (b, c)', field: 'x=y'}]}",
     );
     assert_eq!(outside.access, Access::KubeConfig("/etc/p/k".into()));
     assert_eq!((outside.selectors[0].role, outside.selectors[0].field.as_str()), (Role::Service, "x=y"));
-    let given = kubernetes("{role: node, api_server: 'https://k', authorization: {credentials: t}}");
-    assert!(matches!(given.access, Access::Server { .. }));
+
+    let explicit = kubernetes("{role: node, api_server: 'https://k', authorization: {credentials: t}}");
+    assert!(matches!(explicit.access, Access::Server { .. }));
 }
 
 #[test]
-fn what_is_wrong_is_named_with_its_place() {
+fn discovery_errors_are_reported_with_their_line() {
     for (items, want) in [
         (
             "kubernetes_sd_configs: [{}]",
@@ -135,18 +142,18 @@ fn what_is_wrong_is_named_with_its_place() {
     ] {
         let error = load(items).unwrap_err();
         assert!(
-            error.problems.iter().any(|one| one.message.contains(want) && one.line == 3),
+            error.problems.iter().any(|problem| problem.message.contains(want) && problem.line == 3),
             "{items}: {error}"
         );
     }
 }
 
 #[test]
-fn kinds_that_find_nothing_are_refused_by_checks_only() {
+fn unsupported_mechanisms_load_but_are_reported() {
     let loaded = load("rds_sd_configs: [{region: r}]").unwrap();
-    let what = "scrape_configs[job_name=\"a\"].rds_sd_configs";
-    assert_eq!(loaded.unsupported, [format!("p.yml:3:19: {what} is not supported: it discovers no targets")]);
-    assert_eq!(loaded.not_active, [what]);
+    let key = "scrape_configs[job_name=\"a\"].rds_sd_configs";
+    assert_eq!(loaded.unsupported, [format!("p.yml:3:19: {key} is not supported: it discovers no targets")]);
+    assert_eq!(loaded.inactive_keys, [key]);
     let loaded = load("aws_sd_configs: [{role: msk, region: r, clusters: [c]}]").unwrap();
     assert!(
         loaded.unsupported[0]
@@ -155,11 +162,11 @@ fn kinds_that_find_nothing_are_refused_by_checks_only() {
 }
 
 #[test]
-fn alertmanagers_are_found_by_every_kind() {
+fn alertmanagers_support_all_discovery_mechanisms() {
     let text = "alerting:\n  alertmanagers:\n  - kubernetes_sd_configs: [{role: pod}]\n    dns_sd_configs: [{names: [a]}]\n";
     let loaded =
         load_str(text, "p.yml", Path::new("/etc/p"), &|_| None).unwrap_or_else(|error| panic!("{error}"));
     let [set] = loaded.alerting.sets.as_slice() else { panic!("one set") };
     assert!(matches!(set.discovery.as_slice(), [Discovery::Kubernetes(_), Discovery::Refreshed(_)]));
-    assert!(loaded.not_active.is_empty());
+    assert!(loaded.inactive_keys.is_empty());
 }

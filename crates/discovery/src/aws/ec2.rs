@@ -2,42 +2,44 @@
 
 use std::collections::BTreeMap;
 
-use http_client::api::{Api, ApiError, text};
+use http_client::api::{Api, ApiError, scalar_text};
 use http_client::auth::aws::Account;
-use http_client::xml::items;
+use http_client::xml::elements_at;
 use serde_json::Value;
 
 use super::Session;
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, separated};
+use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port};
 use crate::refresh::Filter;
 
 const VERSION: (&str, &str) = ("Version", "2016-11-15");
 
-/// Where and what to ask.
+/// The settings of one `ec2_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Ec2 {
-    /// Who asks, and where.
+    /// The AWS credentials, region and endpoint.
     pub account: Account,
     /// The port of targets.
     pub port: u16,
-    /// Only machines that satisfy all of these.
+    /// Filters that an instance must all satisfy.
     pub filters: Vec<Filter>,
 }
 
 impl Ec2 {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let session = Session::open(api, &self.account, "ec2").await?;
-        // Many accounts may list machines but not zones.
-        let zones = session.query(&[("Action", "DescribeAvailabilityZones"), VERSION]).await;
+
+        // Many accounts are allowed to list instances but not availability zones.
+        let zones = session.post_form(&[("Action", "DescribeAvailabilityZones"), VERSION]).await;
         let zones = zones.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to list availability zones");
             Value::Null
         });
-        let zones: BTreeMap<String, String> = items(&zones, "/availabilityZoneInfo/item")
+        let zones: BTreeMap<String, String> = elements_at(&zones, "/availabilityZoneInfo/item")
             .iter()
-            .map(|zone| (text(&zone["zoneName"]), text(&zone["zoneId"])))
+            .map(|zone| (scalar_text(&zone["zoneName"]), scalar_text(&zone["zoneId"])))
             .collect();
+
         let mut filters = Vec::new();
         for (i, filter) in self.filters.iter().enumerate() {
             filters.push((format!("Filter.{}.Name", i + 1), filter.name.clone()));
@@ -45,46 +47,47 @@ impl Ec2 {
                 filters.push((format!("Filter.{}.Value.{}", i + 1, j + 1), value.clone()));
             }
         }
-        let (mut found, mut next) = (Vec::new(), String::new());
+
+        let (mut targets, mut next_token) = (Vec::new(), String::new());
         loop {
             let mut fields = vec![("Action", "DescribeInstances"), VERSION];
             fields.extend(filters.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-            fields.extend((!next.is_empty()).then_some(("NextToken", next.as_str())));
-            let page = session.query(&fields).await?;
-            for reservation in items(&page, "/reservationSet/item") {
-                let owner = text(&reservation["ownerId"]);
-                let machines = items(reservation, "/instancesSet/item").iter();
-                found.extend(
-                    machines.filter_map(|one| self.target(one, &owner, &session.credentials.region, &zones)),
-                );
+            fields.extend((!next_token.is_empty()).then_some(("NextToken", next_token.as_str())));
+            let page = session.post_form(&fields).await?;
+            for reservation in elements_at(&page, "/reservationSet/item") {
+                let owner = scalar_text(&reservation["ownerId"]);
+                let instances = elements_at(reservation, "/instancesSet/item").iter();
+                targets.extend(instances.filter_map(|instance| {
+                    self.build_target(instance, &owner, &session.credentials.region, &zones)
+                }));
             }
-            next = text(&page["nextToken"]);
-            if next.is_empty() {
-                return Ok(found);
+            next_token = scalar_text(&page["nextToken"]);
+            if next_token.is_empty() {
+                return Ok(targets);
             }
         }
     }
 
-    fn target(
+    fn build_target(
         &self,
-        machine: &Value,
+        instance: &Value,
         owner: &str,
         region: &str,
         zones: &BTreeMap<String, String>,
     ) -> Option<TargetGroup> {
-        let in_network = machine.get("vpcId").is_some();
-        let interfaces: Vec<&Value> = items(machine, "/networkInterfaceSet/item")
+        let is_in_vpc = instance.get("vpcId").is_some();
+        let interfaces: Vec<&Value> = elements_at(instance, "/networkInterfaceSet/item")
             .iter()
-            .filter(|interface| in_network && interface.get("subnetId").is_some())
+            .filter(|interface| is_in_vpc && interface.get("subnetId").is_some())
             .collect();
-        let (primary, all) = ipv6_addresses(&interfaces);
-        let default = primary.iter().chain(&all).find(|address| !address.is_empty());
-        let private = text(&machine["privateIpAddress"]);
-        let address = if private.is_empty() { default?.clone() } else { private };
+        let (primary_ipv6, all_ipv6) = ipv6_addresses(&interfaces);
+        let default_ipv6 = primary_ipv6.iter().chain(&all_ipv6).find(|address| !address.is_empty());
+        let private_ip = scalar_text(&instance["privateIpAddress"]);
+        let address = if private_ip.is_empty() { default_ipv6?.clone() } else { private_ip };
 
         let mut labels = MetaLabels::new("__meta_ec2_");
-        labels.read(
-            machine,
+        labels.set_from_json(
+            instance,
             &[
                 ("instance_id", "/instanceId"),
                 ("private_ip", "/privateIpAddress"),
@@ -100,47 +103,50 @@ impl Ec2 {
                 ("vpc_id", "/vpcId"),
             ],
         );
-        let zone = zones.get(&text(&machine["placement"]["availabilityZone"]));
+
+        let zone = zones.get(&scalar_text(&instance["placement"]["availabilityZone"]));
         labels
             .set("region", region)
             .set("owner_id", owner)
             .set("availability_zone_id", zone.map_or("", String::as_str))
-            .set("default_ipv6_address", default.map_or("", String::as_str));
-        if machine.get("ipAddress").is_some() {
-            labels.read(machine, &[("public_dns_name", "/dnsName")]);
+            .set("default_ipv6_address", default_ipv6.map_or("", String::as_str));
+        if instance.get("ipAddress").is_some() {
+            labels.set_from_json(instance, &[("public_dns_name", "/dnsName")]);
         }
-        for (name, addresses) in [("primary_ipv6_addresses", &primary), ("ipv6_addresses", &all)] {
+        for (name, addresses) in [("primary_ipv6_addresses", &primary_ipv6), ("ipv6_addresses", &all_ipv6)] {
             if !addresses.is_empty() {
-                labels.set(name, separated(addresses, ","));
+                labels.set(name, join_enclosed(addresses, ","));
             }
         }
-        if in_network {
+
+        if is_in_vpc {
             let mut subnets: Vec<String> = Vec::new();
-            for subnet in interfaces.iter().map(|interface| text(&interface["subnetId"])) {
+            for subnet in interfaces.iter().map(|interface| scalar_text(&interface["subnetId"])) {
                 if !subnets.contains(&subnet) {
                     subnets.push(subnet);
                 }
             }
             labels
-                .read(machine, &[("primary_subnet_id", "/subnetId")])
-                .set("subnet_id", separated(&subnets, ","));
+                .set_from_json(instance, &[("primary_subnet_id", "/subnetId")])
+                .set("subnet_id", join_enclosed(&subnets, ","));
         }
-        for tag in items(machine, "/tagSet/item") {
-            labels.set_key("tag_", &text(&tag["key"]), text(&tag["value"]));
+
+        for tag in elements_at(instance, "/tagSet/item") {
+            labels.set_sanitized("tag_", &scalar_text(&tag["key"]), scalar_text(&tag["value"]));
         }
-        Some(labels.target(join_host_port(&address, self.port), region))
+        Some(labels.into_target(join_host_port(&address, self.port), region))
     }
 }
 
-/// The primary addresses, each at the place of its device, and all addresses.
+/// Returns the primary IPv6 addresses, indexed by device index, and all IPv6 addresses.
 fn ipv6_addresses(interfaces: &[&Value]) -> (Vec<String>, Vec<String>) {
     let (mut primary, mut all) = (Vec::new(), Vec::new());
     for interface in interfaces {
-        for address in items(interface, "/ipv6AddressesSet/item") {
-            let ip = text(&address["ipv6Address"]);
+        for address in elements_at(interface, "/ipv6AddressesSet/item") {
+            let ip = scalar_text(&address["ipv6Address"]);
             all.push(ip.clone());
-            let device = text(&interface["attachment"]["deviceIndex"]).parse::<usize>();
-            if text(&address["isPrimaryIpv6"]) == "true"
+            let device = scalar_text(&interface["attachment"]["deviceIndex"]).parse::<usize>();
+            if scalar_text(&address["isPrimaryIpv6"]) == "true"
                 && let Ok(device @ 0..256) = device
             {
                 primary.resize(primary.len().max(device + 1), String::new());

@@ -1,45 +1,49 @@
 //! Virtual machines of Amazon Lightsail (`lightsail_sd_configs`). Source: upstream `discovery/aws/lightsail.go`.
 
-use http_client::api::{Api, ApiError, parse, text};
+use http_client::api::{Api, ApiError, parse, scalar_text};
 use http_client::auth::aws::Account;
 use serde_json::{Value, json};
 
 use super::Session;
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, separated, texts};
+use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port, json_strings};
 
-/// Where to ask.
+/// The settings of one `lightsail_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Lightsail {
-    /// Who asks, and where.
+    /// The AWS credentials, region and endpoint.
     pub account: Account,
     /// The port of targets.
     pub port: u16,
 }
 
 impl Lightsail {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let session = Session::open(api, &self.account, "lightsail").await?;
-        let (mut found, mut next) = (Vec::new(), String::new());
+        let (mut targets, mut next_token) = (Vec::new(), String::new());
         loop {
-            let body = if next.is_empty() { json!({}) } else { json!({"pageToken": next}) };
+            let body = if next_token.is_empty() { json!({}) } else { json!({"pageToken": next_token}) };
             let target = Some("Lightsail_20161128.GetInstances");
-            let page = session.send("application/x-amz-json-1.1", target, body.to_string()).await?;
+            let page = session.send_signed("application/x-amz-json-1.1", target, body.to_string()).await?;
             let page: Value = parse(&session.credentials.endpoint, &page)?;
-            let machines = page["instances"].as_array().into_iter().flatten();
-            found.extend(machines.filter_map(|machine| self.target(machine, &session.credentials.region)));
-            next = text(&page["nextPageToken"]);
-            if next.is_empty() {
-                return Ok(found);
+            let instances = page["instances"].as_array().into_iter().flatten();
+            targets.extend(
+                instances.filter_map(|instance| self.build_target(instance, &session.credentials.region)),
+            );
+            next_token = scalar_text(&page["nextPageToken"]);
+            if next_token.is_empty() {
+                return Ok(targets);
             }
         }
     }
 
-    fn target(&self, machine: &Value, region: &str) -> Option<TargetGroup> {
-        let address = Some(text(&machine["privateIpAddress"])).filter(|address| !address.is_empty())?;
+    fn build_target(&self, instance: &Value, region: &str) -> Option<TargetGroup> {
+        let address =
+            Some(scalar_text(&instance["privateIpAddress"])).filter(|address| !address.is_empty())?;
+
         let mut labels = MetaLabels::new("__meta_lightsail_");
-        labels.set("region", region).read(
-            machine,
+        labels.set("region", region).set_from_json(
+            instance,
             &[
                 ("availability_zone", "/location/availabilityZone"),
                 ("blueprint_id", "/blueprintId"),
@@ -51,42 +55,47 @@ impl Lightsail {
                 ("public_ip", "/publicIpAddress"),
             ],
         );
-        let ipv6 = texts(&machine["ipv6Addresses"]);
+
+        let ipv6 = json_strings(&instance["ipv6Addresses"]);
         if !ipv6.is_empty() {
-            labels.set("ipv6_addresses", separated(&ipv6, ","));
+            labels.set("ipv6_addresses", join_enclosed(&ipv6, ","));
         }
-        for tag in machine["tags"].as_array().into_iter().flatten() {
-            labels.set_key("tag_", &text(&tag["key"]), text(&tag["value"]));
+        for tag in instance["tags"].as_array().into_iter().flatten() {
+            labels.set_sanitized("tag_", &scalar_text(&tag["key"]), scalar_text(&tag["value"]));
         }
-        Some(labels.target(join_host_port(&address, self.port), region))
+        Some(labels.into_target(join_host_port(&address, self.port), region))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use http_client::Secret;
-    use http_client::test_server::{Server, answer};
+    use http_client::test_server::{Server, ok_response};
 
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::found;
+    use crate::refresh::tests::discover_as_text;
 
     #[tokio::test]
-    async fn machines_are_found_page_by_page() {
-        let server = Server::start(|asked| {
-            assert_eq!(asked.header("x-amz-target"), "Lightsail_20161128.GetInstances");
+    async fn instances_are_discovered_across_pages() {
+        let server = Server::start(|request| {
+            assert_eq!(request.header("x-amz-target"), "Lightsail_20161128.GetInstances");
             let first = r#"{"instances": [{"name": "a", "privateIpAddress": "10.0.0.1", "publicIpAddress": "192.0.2.1",
                 "location": {"availabilityZone": "eu-1a"}, "blueprintId": "b", "bundleId": "c", "supportCode": "d",
                 "state": {"code": 16, "name": "running"}, "ipv6Addresses": ["2001:db8::1"],
                 "tags": [{"key": "k-1", "value": "v"}, {"key": "alone"}]}], "nextPageToken": "2"}"#;
             let second = r#"{"instances": [{"name": "b", "privateIpAddress": "10.0.0.2"}, {"name": "c"}]}"#;
-            answer("application/x-amz-json-1.1", if asked.body == b"{}" { first } else { second })
+            ok_response("application/x-amz-json-1.1", if request.body == b"{}" { first } else { second })
         })
         .await;
+
         let keys = Some((Secret::new("KEY"), Secret::new("s")));
         let account = Account { region: "eu-1".into(), endpoint: server.url(""), keys, ..Account::default() };
+
         assert_eq!(
-            found(Kind::Lightsail(Lightsail { account, port: 80 })).await.replace("lightsail_", ""),
+            discover_as_text(Kind::Lightsail(Lightsail { account, port: 80 }))
+                .await
+                .replace("lightsail_", ""),
             "10.0.0.1:80 availability_zone=eu-1a blueprint_id=b bundle_id=c instance_name=a instance_state=running \
              instance_support_code=d ipv6_addresses=,2001:db8::1, private_ip=10.0.0.1 public_ip=192.0.2.1 region=eu-1 \
              tag_k_1=v\n\

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-/// The records that can be asked for.
+/// The DNS record types that can be queried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordType {
     /// IPv4 addresses.
@@ -18,7 +18,7 @@ pub enum RecordType {
 }
 
 impl RecordType {
-    /// The type that configurations call `name`.
+    /// Parses a record type as written in the configuration, ignoring case.
     pub fn parse(name: &str) -> Option<Self> {
         match name.to_ascii_uppercase().as_str() {
             "A" => Some(Self::A),
@@ -30,7 +30,7 @@ impl RecordType {
         }
     }
 
-    fn code(self) -> u16 {
+    fn type_code(self) -> u16 {
         match self {
             Self::A => 1,
             Self::Ns => 2,
@@ -41,7 +41,7 @@ impl RecordType {
     }
 }
 
-/// One answer; names end with a dot.
+/// A record from the answer section of a DNS response. Names end with a dot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Record {
     A(Ipv4Addr),
@@ -52,31 +52,32 @@ pub(crate) enum Record {
     },
     Mx(String),
     Ns(String),
-    /// A type that was not asked for.
+    /// A record of an unsupported type, such as CNAME.
     Other,
 }
 
-/// What a server said.
+/// A decoded DNS response.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct DnsResponse {
-    /// 0 = good, 3 = there is no such name.
+    /// The response code: 0 is success, 3 means that the name does not exist.
     pub(crate) code: u8,
-    /// It did not fit.
+    /// Whether the response was truncated because it did not fit in a datagram.
     pub(crate) truncated: bool,
     pub(crate) records: Vec<Record>,
 }
 
-/// Bytes of an answer that we take over UDP.
+/// The maximum size in bytes of a response over UDP.
 pub(crate) const UDP_SIZE: u16 = 4096;
-/// Bytes of a name at most.
-const MAX_NAME: usize = 255;
+/// The maximum length of a domain name in bytes.
+const MAX_NAME_BYTES: usize = 255;
 
-/// A question. Over UDP it says how long the answer may be.
-pub(crate) fn question(id: u16, name: &str, kind: RecordType, udp: bool) -> Result<Vec<u8>, String> {
+/// Encodes a DNS query. Over UDP, it includes an EDNS record with the maximum response size.
+pub(crate) fn encode_query(id: u16, name: &str, kind: RecordType, is_udp: bool) -> Result<Vec<u8>, String> {
     let mut out = Vec::with_capacity(64);
-    for field in [id, 0x0100, 1, 0, 0, u16::from(udp)] {
+    for field in [id, 0x0100, 1, 0, 0, u16::from(is_udp)] {
         out.extend(field.to_be_bytes());
     }
+
     let start = out.len();
     for label in name.trim_end_matches('.').split('.') {
         match u8::try_from(label.len()) {
@@ -86,12 +87,13 @@ pub(crate) fn question(id: u16, name: &str, kind: RecordType, udp: bool) -> Resu
         out.extend(label.as_bytes());
     }
     out.push(0);
-    if out.len() - start > MAX_NAME {
+    if out.len() - start > MAX_NAME_BYTES {
         return Err(format!("{name:?} is too long for a domain name"));
     }
-    out.extend(kind.code().to_be_bytes());
+
+    out.extend(kind.type_code().to_be_bytes());
     out.extend(1_u16.to_be_bytes());
-    if udp {
+    if is_udp {
         out.extend([0, 0, 41]);
         out.extend(UDP_SIZE.to_be_bytes());
         out.extend([0; 6]);
@@ -99,74 +101,84 @@ pub(crate) fn question(id: u16, name: &str, kind: RecordType, udp: bool) -> Resu
     Ok(out)
 }
 
-/// Reads the answer to `question`; `None` when it answers another one.
-pub(crate) fn reply(bytes: &[u8], question: &[u8]) -> Result<Option<DnsResponse>, String> {
-    let mut reader = Reader { bytes, at: 0 };
-    let (id, flags) = (reader.u16()?, reader.u16()?);
-    let (questions, answers) = (reader.u16()?, reader.u16()?);
+/// Decodes the response to `query`. Returns `None` if `bytes` is not a response to that query.
+pub(crate) fn decode_response(bytes: &[u8], query: &[u8]) -> Result<Option<DnsResponse>, String> {
+    let mut reader = Reader { bytes, position: 0 };
+    let (id, flags) = (reader.read_u16()?, reader.read_u16()?);
+    let (question_count, answer_count) = (reader.read_u16()?, reader.read_u16()?);
     reader.skip(4)?;
-    let mut asked = Reader { bytes: question, at: 12 };
-    if id.to_be_bytes() != question[..2] || flags & 0x8000 == 0 {
+
+    let mut query_reader = Reader { bytes: query, position: 12 };
+    if id.to_be_bytes() != query[..2] || flags & 0x8000 == 0 {
         return Ok(None);
     }
-    for _ in 0..questions {
-        let name = reader.name()?;
-        if !name.eq_ignore_ascii_case(&asked.name()?) || reader.u16()? != asked.u16()? {
+    for _ in 0..question_count {
+        let name = reader.read_name()?;
+        if !name.eq_ignore_ascii_case(&query_reader.read_name()?)
+            || reader.read_u16()? != query_reader.read_u16()?
+        {
             return Ok(None);
         }
         reader.skip(2)?;
-        asked.at = 12;
+        query_reader.position = 12;
     }
+
     let mut records = Vec::new();
-    for _ in 0..answers {
-        reader.name()?;
-        let kind = reader.u16()?;
+    for _ in 0..answer_count {
+        reader.read_name()?;
+        let kind = reader.read_u16()?;
         reader.skip(6)?;
-        let len = usize::from(reader.u16()?);
-        let end = reader.at + len;
+        let len = usize::from(reader.read_u16()?);
+        let end = reader.position + len;
         if end > bytes.len() {
-            return Err(SHORT.into());
+            return Err(TRUNCATED_ERROR.into());
         }
-        records.push(reader.record(kind, len)?);
-        reader.at = end;
+        records.push(reader.read_record(kind, len)?);
+        reader.position = end;
     }
+
     let code = u8::try_from(flags & 0xf).unwrap_or_default();
     Ok(Some(DnsResponse { code, truncated: flags & 0x0200 != 0, records }))
 }
 
-const SHORT: &str = "the response is truncated";
+const TRUNCATED_ERROR: &str = "the response is truncated";
 
 struct Reader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    position: usize,
 }
 
 impl Reader<'_> {
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], String> {
-        let part = self.bytes.get(self.at..).and_then(|rest| rest.first_chunk::<N>());
-        self.at += N;
-        part.copied().ok_or_else(|| SHORT.to_owned())
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], String> {
+        let part = self.bytes.get(self.position..).and_then(|rest| rest.first_chunk::<N>());
+        self.position += N;
+        part.copied().ok_or_else(|| TRUNCATED_ERROR.to_owned())
     }
 
-    fn u16(&mut self) -> Result<u16, String> {
-        self.take().map(u16::from_be_bytes)
+    fn read_u16(&mut self) -> Result<u16, String> {
+        self.read_array().map(u16::from_be_bytes)
     }
 
     fn skip(&mut self, len: usize) -> Result<(), String> {
-        self.at += len;
-        if self.at > self.bytes.len() { Err(SHORT.into()) } else { Ok(()) }
+        self.position += len;
+        if self.position > self.bytes.len() { Err(TRUNCATED_ERROR.into()) } else { Ok(()) }
     }
 
-    /// A name with a dot at the end. What may be taken for a separator, or cannot be shown, is escaped as in zone files.
-    fn name(&mut self) -> Result<String, String> {
-        let (mut name, mut at, mut len) = (String::new(), self.at, 0);
+    /// Reads a domain name, with a trailing dot. Separators and unprintable bytes inside a label
+    /// are escaped as in zone files.
+    fn read_name(&mut self) -> Result<String, String> {
+        let (mut name, mut position, mut len) = (String::new(), self.position, 0);
         let mut end = None;
+
         loop {
-            let first = *self.bytes.get(at).ok_or(SHORT)?;
+            let first = *self.bytes.get(position).ok_or(TRUNCATED_ERROR)?;
             match first {
                 0 => break,
                 1..=63 => {
-                    let label = self.bytes.get(at + 1..at + 1 + usize::from(first)).ok_or(SHORT)?;
+                    let label = self
+                        .bytes
+                        .get(position + 1..position + 1 + usize::from(first))
+                        .ok_or(TRUNCATED_ERROR)?;
                     for byte in label {
                         match byte {
                             b'.' | b'\\' => name.extend(['\\', char::from(*byte)]),
@@ -175,43 +187,44 @@ impl Reader<'_> {
                         }
                     }
                     name.push('.');
-                    at += label.len() + 1;
+                    position += label.len() + 1;
                     len += label.len() + 1;
                 }
                 0xc0.. => {
-                    let second = *self.bytes.get(at + 1).ok_or(SHORT)?;
-                    end.get_or_insert(at + 2);
-                    let to = usize::from(u16::from_be_bytes([first & 0x3f, second]));
-                    // Only backwards, so it ends.
-                    if to >= at {
+                    let second = *self.bytes.get(position + 1).ok_or(TRUNCATED_ERROR)?;
+                    end.get_or_insert(position + 2);
+                    let pointer = usize::from(u16::from_be_bytes([first & 0x3f, second]));
+                    // Compression pointers must point backwards, so that decoding terminates.
+                    if pointer >= position {
                         return Err("a name refers to a later one".into());
                     }
-                    at = to;
+                    position = pointer;
                     len += 1;
                 }
                 _ => return Err("unknown kind of label".into()),
             }
-            if len > MAX_NAME {
+            if len > MAX_NAME_BYTES {
                 return Err("a name is too long".into());
             }
         }
-        self.at = end.unwrap_or(at + 1);
+
+        self.position = end.unwrap_or(position + 1);
         Ok(if name.is_empty() { ".".into() } else { name })
     }
 
-    fn record(&mut self, kind: u16, len: usize) -> Result<Record, String> {
+    fn read_record(&mut self, kind: u16, len: usize) -> Result<Record, String> {
         Ok(match (kind, len) {
-            (1, 4) => Record::A(self.take::<4>()?.into()),
-            (28, 16) => Record::Aaaa(self.take::<16>()?.into()),
-            (2, _) => Record::Ns(self.name()?),
+            (1, 4) => Record::A(self.read_array::<4>()?.into()),
+            (28, 16) => Record::Aaaa(self.read_array::<16>()?.into()),
+            (2, _) => Record::Ns(self.read_name()?),
             (15, _) => {
                 self.skip(2)?;
-                Record::Mx(self.name()?)
+                Record::Mx(self.read_name()?)
             }
             (33, _) => {
                 self.skip(4)?;
-                let port = self.u16()?;
-                Record::Srv { port, target: self.name()? }
+                let port = self.read_u16()?;
+                Record::Srv { port, target: self.read_name()? }
             }
             _ => Record::Other,
         })

@@ -10,25 +10,25 @@ use http_client::api::ApiError;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 
-use super::message::{DnsResponse, Record, RecordType, UDP_SIZE, question, reply};
+use super::message::{DnsResponse, Record, RecordType, UDP_SIZE, decode_response, encode_query};
 
-/// There is no such name.
-const NO_NAME: u8 = 3;
+/// The NXDOMAIN response code: the name does not exist.
+const NXDOMAIN: u8 = 3;
 
-/// Which servers to ask, and how.
+/// The name servers to query and the options from `resolv.conf`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Resolver {
     pub(super) servers: Vec<SocketAddr>,
-    /// Appended to names that are not whole.
+    /// Search domains, appended to names that are not fully qualified.
     pub(super) search: Vec<String>,
-    /// Names with so many dots are tried as they are first.
+    /// Names with at least this many dots are tried without a search domain first.
     pub(super) ndots: usize,
     /// How long to wait for each server.
     pub(super) timeout: Duration,
 }
 
 impl Resolver {
-    /// What `file` says, which has the form of `resolv.conf(5)`.
+    /// Reads the resolver settings from `file`, which has the format of `resolv.conf(5)`.
     pub(super) async fn from_file(file: &Path) -> Result<Self, ApiError> {
         let text = tokio::fs::read_to_string(file).await;
         let text = text.map_err(|error| ApiError::other(format!("{}: {error}", file.display())))?;
@@ -36,27 +36,28 @@ impl Resolver {
     }
 
     pub(super) fn parse(text: &str) -> Self {
-        let mut found =
+        let mut resolver =
             Self { servers: Vec::new(), search: Vec::new(), ndots: 1, timeout: Duration::from_secs(5) };
+
         for line in text.lines() {
             let line = line.split(['#', ';']).next().unwrap_or_default();
             let words: Vec<&str> = line.split_whitespace().collect();
             match words.as_slice() {
                 ["nameserver", address, ..] => {
-                    // A zone says by which interface a link-local address is reached.
+                    // Strip the IPv6 zone, which names the interface of a link-local address.
                     let address = address.split('%').next().unwrap_or_default();
-                    found.servers.extend(address.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, 53)));
+                    resolver.servers.extend(address.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, 53)));
                 }
                 ["search" | "domain", domains @ ..] => {
-                    found.search = domains.iter().map(|domain| (*domain).to_owned()).collect();
+                    resolver.search = domains.iter().map(|domain| (*domain).to_owned()).collect();
                 }
                 ["options", options @ ..] => {
                     for (name, value) in options.iter().filter_map(|option| option.split_once(':')) {
-                        // As for Go's DNS library, anything but a number is 0.
+                        // As in Go's DNS library, a value that is not a number counts as 0.
                         let value: u32 = value.parse().unwrap_or(0);
                         match name {
-                            "ndots" => found.ndots = value.min(15) as usize,
-                            "timeout" => found.timeout = Duration::from_secs(value.clamp(1, 30).into()),
+                            "ndots" => resolver.ndots = value.min(15) as usize,
+                            "timeout" => resolver.timeout = Duration::from_secs(value.clamp(1, 30).into()),
                             _ => {}
                         }
                     }
@@ -64,29 +65,31 @@ impl Resolver {
                 _ => {}
             }
         }
-        if found.servers.is_empty() {
-            found.servers.push(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 53));
+
+        if resolver.servers.is_empty() {
+            resolver.servers.push(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 53));
         }
-        found
+        resolver
     }
 
-    /// The names that `name` may stand for, the likeliest first.
-    fn candidates(&self, name: &str) -> Vec<String> {
+    /// Expands `name` with the search list. Returns the names in the order in which to try them.
+    fn candidate_names(&self, name: &str) -> Vec<String> {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
         let mut names: Vec<String> =
             self.search.iter().map(|domain| format!("{name}.{}", domain.trim_matches('.'))).collect();
-        let is_whole = name.matches('.').count() >= self.ndots;
-        names.insert(if is_whole { 0 } else { names.len() }, name.to_owned());
+        let has_enough_dots = name.matches('.').count() >= self.ndots;
+        names.insert(if has_enough_dots { 0 } else { names.len() }, name.to_owned());
         names
     }
 
-    /// The records of the first name that exists. None exist only when a server says so of each name.
+    /// Returns the records of the first candidate name that exists. If none exists, the result is
+    /// empty only if every candidate returned NXDOMAIN; otherwise it is an error.
     pub(super) async fn look_up(&self, name: &str, kind: RecordType) -> Result<Vec<Record>, ApiError> {
         let mut failure = None;
-        for candidate in self.candidates(name) {
-            match self.ask_any(&candidate, kind).await {
+        for candidate in self.candidate_names(name) {
+            match self.query_servers_in_turn(&candidate, kind).await {
                 Ok(reply) if reply.code == 0 => return Ok(reply.records),
                 Ok(_) => {}
                 Err(reason) => failure = Some(format!("{candidate}: {reason}")),
@@ -98,12 +101,12 @@ impl Resolver {
         }
     }
 
-    async fn ask_any(&self, name: &str, kind: RecordType) -> Result<DnsResponse, String> {
+    async fn query_servers_in_turn(&self, name: &str, kind: RecordType) -> Result<DnsResponse, String> {
         let mut failures = Vec::new();
         for server in &self.servers {
-            let answer = tokio::time::timeout(self.timeout, ask(*server, name, kind)).await;
-            match answer.unwrap_or_else(|_| Err(format!("no response within {:?}", self.timeout))) {
-                Ok(reply) if reply.code == 0 || reply.code == NO_NAME => return Ok(reply),
+            let result = tokio::time::timeout(self.timeout, query_server(*server, name, kind)).await;
+            match result.unwrap_or_else(|_| Err(format!("no response within {:?}", self.timeout))) {
+                Ok(reply) if reply.code == 0 || reply.code == NXDOMAIN => return Ok(reply),
                 Ok(reply) => failures.push(format!("{server} returned response code {}", reply.code)),
                 Err(reason) => failures.push(format!("{server}: {reason}")),
             }
@@ -112,32 +115,35 @@ impl Resolver {
     }
 }
 
-/// Asks one server over UDP, and over TCP when the answer does not fit.
-async fn ask(server: SocketAddr, name: &str, kind: RecordType) -> Result<DnsResponse, String> {
-    let io = |error: io::Error| error.to_string();
+/// Queries one server over UDP, and retries over TCP if the response is truncated.
+async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> Result<DnsResponse, String> {
+    let to_message = |error: io::Error| error.to_string();
     let id = RandomState::new().hash_one(name).to_be_bytes();
     let id = u16::from_be_bytes([id[0], id[1]]);
-    let asked = question(id, name, kind, true)?;
-    let own: IpAddr =
+    let query = encode_query(id, name, kind, true)?;
+
+    let local_ip: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((own, 0)).await.map_err(io)?;
-    socket.connect(server).await.map_err(io)?;
-    socket.send(&asked).await.map_err(io)?;
+    let socket = UdpSocket::bind((local_ip, 0)).await.map_err(to_message)?;
+    socket.connect(server).await.map_err(to_message)?;
+    socket.send(&query).await.map_err(to_message)?;
+
     let mut buffer = vec![0; usize::from(UDP_SIZE)];
     loop {
-        let len = socket.recv(&mut buffer).await.map_err(io)?;
-        // Answers to others, and late ones, are waited past.
-        match reply(&buffer[..len], &asked) {
+        let len = socket.recv(&mut buffer).await.map_err(to_message)?;
+        // Ignore malformed responses and responses to other or earlier queries.
+        match decode_response(&buffer[..len], &query) {
             Ok(Some(reply)) if reply.truncated => break,
             Ok(Some(reply)) => return Ok(reply),
             Ok(None) | Err(_) => {}
         }
     }
-    let asked = question(id, name, kind, false)?;
-    let mut stream = TcpStream::connect(server).await.map_err(io)?;
-    let len = u16::try_from(asked.len()).map_err(|error| error.to_string())?;
-    stream.write_all(&[&len.to_be_bytes(), asked.as_slice()].concat()).await.map_err(io)?;
-    let mut bytes = vec![0; usize::from(stream.read_u16().await.map_err(io)?)];
-    stream.read_exact(&mut bytes).await.map_err(io)?;
-    reply(&bytes, &asked)?.ok_or_else(|| "the response does not match the query".to_owned())
+
+    let query = encode_query(id, name, kind, false)?;
+    let mut stream = TcpStream::connect(server).await.map_err(to_message)?;
+    let len = u16::try_from(query.len()).map_err(|error| error.to_string())?;
+    stream.write_all(&[&len.to_be_bytes(), query.as_slice()].concat()).await.map_err(to_message)?;
+    let mut bytes = vec![0; usize::from(stream.read_u16().await.map_err(to_message)?)];
+    stream.read_exact(&mut bytes).await.map_err(to_message)?;
+    decode_response(&bytes, &query)?.ok_or_else(|| "the response does not match the query".to_owned())
 }

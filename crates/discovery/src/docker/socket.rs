@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::Request;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use http_client::api::{ApiError, parse};
-use http_client::chain;
+use http_client::format_error_chain;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
@@ -14,20 +14,23 @@ use tokio::net::UnixStream;
 
 use crate::groups::MAX_BYTES;
 
-/// Most time for an answer.
+/// The timeout of a request to the Docker daemon.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What the daemon behind `file` answers to `path`, as JSON.
+/// Sends a GET request for `path` to the Unix socket `file` and parses the JSON response.
 pub(super) async fn get<T: DeserializeOwned>(file: &str, path: &str) -> Result<T, ApiError> {
     let failed = |reason: String| ApiError::Failed { url: format!("unix://{file}{path}"), reason };
-    let answer = async {
+    let fetch = async {
         let stream = UnixStream::connect(file).await.map_err(|error| failed(error.to_string()))?;
-        let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(chain(&error)))?;
+        let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(|error| failed(format_error_chain(&error)))?;
         let request = Request::get(path).header("host", "docker").body(Empty::<Bytes>::new());
         let request = request.map_err(|error| failed(error.to_string()))?;
+
         let exchange = async {
-            let response = sender.send_request(request).await.map_err(|error| failed(chain(&error)))?;
+            let response =
+                sender.send_request(request).await.map_err(|error| failed(format_error_chain(&error)))?;
             let (head, body) = response.into_parts();
             let limit = usize::try_from(MAX_BYTES).unwrap_or(usize::MAX);
             let body =
@@ -37,17 +40,20 @@ pub(super) async fn get<T: DeserializeOwned>(file: &str, path: &str) -> Result<T
             }
             parse(path, &body.to_bytes())
         };
+
         tokio::pin!(exchange);
-        // The connection has to be driven for the exchange to go on; it ends with it.
+        // The connection must be polled for the exchange to progress. It is dropped when the
+        // exchange ends.
         tokio::select! {
             outcome = &mut exchange => outcome,
             ended = connection => match ended {
                 Ok(()) => exchange.await,
-                Err(error) => Err(failed(chain(&error))),
+                Err(error) => Err(failed(format_error_chain(&error))),
             },
         }
     };
-    tokio::time::timeout(TIMEOUT, answer)
+
+    tokio::time::timeout(TIMEOUT, fetch)
         .await
         .unwrap_or_else(|_| Err(failed(format!("no response within {TIMEOUT:?}"))))
 }
@@ -60,16 +66,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_daemon_answers_on_its_socket() {
+    async fn requests_work_over_a_unix_socket() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("docker.sock");
         let listener = UnixListener::bind(&path).unwrap();
+
         tokio::spawn(async move {
             for (status, body) in [("200 OK", "[1]"), ("500 Internal Server Error", "{}")] {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                let mut asked = [0; 1024];
-                let len = stream.read(&mut asked).await.unwrap();
-                assert!(asked[..len].starts_with(b"GET /networks HTTP/1.1\r\n"));
+                let mut request = [0; 1024];
+                let len = stream.read(&mut request).await.unwrap();
+                assert!(request[..len].starts_with(b"GET /networks HTTP/1.1\r\n"));
                 let reply = format!(
                     "HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}",
                     body.len()
@@ -77,6 +84,7 @@ mod tests {
                 stream.write_all(reply.as_bytes()).await.unwrap();
             }
         });
+
         let file = path.to_str().unwrap();
         assert_eq!(get::<Vec<u8>>(file, "/networks").await.unwrap(), [1]);
         let error = get::<Vec<u8>>(file, "/networks").await.unwrap_err().to_string();

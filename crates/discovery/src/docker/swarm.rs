@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, text};
+use http_client::api::{Api, ApiError, scalar_text};
 use serde_json::Value;
 
-use super::{ask, networks};
+use super::{fetch_list, fetch_network_labels};
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, texts};
+use crate::meta_labels::{MetaLabels, join_host_port, json_strings};
 use crate::refresh::Filter;
 
 const PREFIX: &str = "__meta_dockerswarm_";
 
-/// What becomes a target.
+/// The kind of Docker Swarm object to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// The virtual addresses of services.
@@ -24,81 +24,97 @@ pub enum Role {
     Nodes,
 }
 
-/// Where and what to ask.
+/// The settings of one `dockerswarm_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DockerSwarm {
-    /// A manager: `http(s)://…`, `tcp://…` or `unix:///path`.
+    /// The address of a Swarm manager: `http(s)://…`, `tcp://…` or `unix:///path`.
     pub host: Secret,
-    /// What becomes a target.
+    /// The kind of object to discover.
     pub role: Role,
-    /// The port of what publishes none.
+    /// The port to scrape on nodes, and on services and tasks that publish no port.
     pub port: u16,
-    /// Only what satisfies all of these.
+    /// Filters that a discovered object must all satisfy.
     pub filters: Vec<Filter>,
 }
 
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
+fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-fn tcp(ports: &Value) -> impl Iterator<Item = &Value> {
-    items(ports).filter(|port| port["Protocol"] == "tcp")
+fn tcp_ports(ports: &Value) -> impl Iterator<Item = &Value> {
+    array_items(ports).filter(|port| port["Protocol"] == "tcp")
 }
 
-/// `10.0.0.3/24` without the mask.
-fn ip(address: &Value) -> String {
-    let address = text(address);
+/// Returns the IP of a CIDR address such as `10.0.0.3/24`.
+fn strip_prefix_length(address: &Value) -> String {
+    let address = scalar_text(address);
     address.split('/').next().unwrap_or_default().to_owned()
 }
 
-fn published(port: &Value) -> u64 {
+fn published_port(port: &Value) -> u64 {
     port["PublishedPort"].as_u64().unwrap_or(0)
 }
 
 impl DockerSwarm {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let list = |path: &'static str, filters| ask(api, &self.host, path, filters);
-        let all: &[Filter] = &[];
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let list = |path: &'static str, filters| fetch_list(api, &self.host, path, filters);
+        let no_filters: &[Filter] = &[];
         match self.role {
             Role::Nodes => {
                 let nodes = list("/nodes", &self.filters).await?;
-                Ok(nodes.iter().map(|node| self.node(node)).collect())
+                Ok(nodes.iter().map(|node| self.build_node_target(node)).collect())
             }
             Role::Services => {
                 let services = list("/services", &self.filters).await?;
-                let networks = networks(api, &self.host, PREFIX).await?;
-                Ok(services.iter().flat_map(|service| self.service(service, &networks)).collect())
+                let networks = fetch_network_labels(api, &self.host, PREFIX).await?;
+                Ok(services
+                    .iter()
+                    .flat_map(|service| self.build_service_targets(service, &networks))
+                    .collect())
             }
             Role::Tasks => {
                 let tasks = list("/tasks", &self.filters).await?;
-                let by_id = |all: Vec<Value>| all.into_iter().map(|one| (text(&one["ID"]), one)).collect();
-                let services: BTreeMap<String, Value> = by_id(list("/services", all).await?);
-                let nodes: BTreeMap<String, Value> = by_id(list("/nodes", all).await?);
-                let networks = networks(api, &self.host, PREFIX).await?;
-                let one = |task: &Value| {
-                    let service = services.get(&text(&task["ServiceID"])).unwrap_or(&Value::Null);
-                    self.task(task, service, nodes.get(&text(&task["NodeID"])), &networks)
+                let by_id = |objects: Vec<Value>| {
+                    objects.into_iter().map(|object| (scalar_text(&object["ID"]), object)).collect()
                 };
-                Ok(tasks.iter().flat_map(one).collect())
+                let services: BTreeMap<String, Value> = by_id(list("/services", no_filters).await?);
+                let nodes: BTreeMap<String, Value> = by_id(list("/nodes", no_filters).await?);
+                let networks = fetch_network_labels(api, &self.host, PREFIX).await?;
+                let targets_of_task = |task: &Value| {
+                    let service = services.get(&scalar_text(&task["ServiceID"])).unwrap_or(&Value::Null);
+                    self.build_task_targets(
+                        task,
+                        service,
+                        nodes.get(&scalar_text(&task["NodeID"])),
+                        &networks,
+                    )
+                };
+                Ok(tasks.iter().flat_map(targets_of_task).collect())
             }
         }
     }
 
-    fn node(&self, node: &Value) -> TargetGroup {
+    fn build_node_target(&self, node: &Value) -> TargetGroup {
         let mut labels = node_labels(node);
-        labels.read(node, &[("node_engine_version", "/Description/Engine/EngineVersion")]);
+        labels.set_from_json(node, &[("node_engine_version", "/Description/Engine/EngineVersion")]);
         if let Some(manager) = node.get("ManagerStatus").filter(|manager| manager.is_object()) {
-            labels.set("node_manager_leader", manager["Leader"].as_bool().unwrap_or(false).to_string()).read(
-                manager,
-                &[("node_manager_reachability", "/Reachability"), ("node_manager_address", "/Addr")],
-            );
+            labels
+                .set("node_manager_leader", manager["Leader"].as_bool().unwrap_or(false).to_string())
+                .set_from_json(
+                    manager,
+                    &[("node_manager_reachability", "/Reachability"), ("node_manager_address", "/Addr")],
+                );
         }
-        labels.target(join_host_port(&text(&node["Status"]["Addr"]), self.port), "DockerSwarm")
+        labels.into_target(join_host_port(&scalar_text(&node["Status"]["Addr"]), self.port), "DockerSwarm")
     }
 
-    fn service(&self, service: &Value, networks: &BTreeMap<String, MetaLabels>) -> Vec<TargetGroup> {
+    fn build_service_targets(
+        &self,
+        service: &Value,
+        networks: &BTreeMap<String, MetaLabels>,
+    ) -> Vec<TargetGroup> {
         let mut common = service_labels(service);
-        common.read(
+        common.set_from_json(
             service,
             &[
                 ("service_task_container_hostname", "/Spec/TaskTemplate/ContainerSpec/Hostname"),
@@ -106,32 +122,33 @@ impl DockerSwarm {
                 ("service_updating_status", "/UpdateStatus/State"),
             ],
         );
-        let mut found = Vec::new();
-        for address in items(&service["Endpoint"]["VirtualIPs"]) {
+
+        let mut targets = Vec::new();
+        for address in array_items(&service["Endpoint"]["VirtualIPs"]) {
             let mut common = common.clone();
-            if let Some(network) = networks.get(&text(&address["NetworkID"])) {
+            if let Some(network) = networks.get(&scalar_text(&address["NetworkID"])) {
                 common.merge(network);
             }
-            let (ip, before) = (ip(&address["Addr"]), found.len());
-            for port in tcp(&service["Endpoint"]["Ports"]) {
+            let (ip, count_before) = (strip_prefix_length(&address["Addr"]), targets.len());
+            for port in tcp_ports(&service["Endpoint"]["Ports"]) {
                 let mut labels = common.clone();
-                labels.read(
+                labels.set_from_json(
                     port,
                     &[
                         ("service_endpoint_port_name", "/Name"),
                         ("service_endpoint_port_publish_mode", "/PublishMode"),
                     ],
                 );
-                found.push(labels.target(join_host_port(&ip, published(port)), "DockerSwarm"));
+                targets.push(labels.into_target(join_host_port(&ip, published_port(port)), "DockerSwarm"));
             }
-            if found.len() == before {
-                found.push(common.target(join_host_port(&ip, self.port), "DockerSwarm"));
+            if targets.len() == count_before {
+                targets.push(common.into_target(join_host_port(&ip, self.port), "DockerSwarm"));
             }
         }
-        found
+        targets
     }
 
-    fn task(
+    fn build_task_targets(
         &self,
         task: &Value,
         service: &Value,
@@ -140,7 +157,7 @@ impl DockerSwarm {
     ) -> Vec<TargetGroup> {
         let mut common = MetaLabels::new(PREFIX);
         common
-            .read(
+            .set_from_json(
                 task,
                 &[
                     ("task_id", "/ID"),
@@ -150,49 +167,53 @@ impl DockerSwarm {
                 ],
             )
             .set("task_slot", task["Slot"].as_i64().unwrap_or(0).to_string())
-            .read_map("container_label_", &task["Spec"]["ContainerSpec"]["Labels"]);
+            .set_from_map("container_label_", &task["Spec"]["ContainerSpec"]["Labels"]);
+
         if service.is_object() {
             common.merge(&service_labels(service));
         }
         if let Some(node) = node {
             common.merge(&node_labels(node));
         }
+
         let with_mode = |common: &MetaLabels, port: &Value| {
             let mut labels = common.clone();
-            labels.read(port, &[("task_port_publish_mode", "/PublishMode")]);
+            labels.set_from_json(port, &[("task_port_publish_mode", "/PublishMode")]);
             labels
         };
-        let mut found = Vec::new();
+
+        let mut targets = Vec::new();
         // Ports that the task's own node publishes.
-        let of_node = node.map(|node| text(&node["Status"]["Addr"])).unwrap_or_default();
-        for port in tcp(&task["Status"]["PortStatus"]["Ports"]) {
-            let address = join_host_port(&of_node, published(port));
-            found.push(with_mode(&common, port).target(address, "DockerSwarm"));
+        let node_address = node.map(|node| scalar_text(&node["Status"]["Addr"])).unwrap_or_default();
+        for port in tcp_ports(&task["Status"]["PortStatus"]["Ports"]) {
+            let address = join_host_port(&node_address, published_port(port));
+            targets.push(with_mode(&common, port).into_target(address, "DockerSwarm"));
         }
-        for attached in items(&task["NetworksAttachments"]) {
+
+        for attachment in array_items(&task["NetworksAttachments"]) {
             let mut common = common.clone();
-            if let Some(network) = networks.get(&text(&attached["Network"]["ID"])) {
+            if let Some(network) = networks.get(&scalar_text(&attachment["Network"]["ID"])) {
                 common.merge(network);
             }
-            for address in texts(&attached["Addresses"]) {
-                let (ip, before) = (ip(&Value::String(address)), found.len());
-                for port in tcp(&service["Endpoint"]["Ports"]) {
-                    let address = join_host_port(&ip, published(port));
-                    found.push(with_mode(&common, port).target(address, "DockerSwarm"));
+            for address in json_strings(&attachment["Addresses"]) {
+                let (ip, count_before) = (strip_prefix_length(&Value::String(address)), targets.len());
+                for port in tcp_ports(&service["Endpoint"]["Ports"]) {
+                    let address = join_host_port(&ip, published_port(port));
+                    targets.push(with_mode(&common, port).into_target(address, "DockerSwarm"));
                 }
-                if found.len() == before {
-                    found.push(common.clone().target(join_host_port(&ip, self.port), "DockerSwarm"));
+                if targets.len() == count_before {
+                    targets.push(common.clone().into_target(join_host_port(&ip, self.port), "DockerSwarm"));
                 }
             }
         }
-        found
+        targets
     }
 }
 
 fn node_labels(node: &Value) -> MetaLabels {
     let mut labels = MetaLabels::new(PREFIX);
     labels
-        .read(
+        .set_from_json(
             node,
             &[
                 ("node_id", "/ID"),
@@ -205,18 +226,18 @@ fn node_labels(node: &Value) -> MetaLabels {
                 ("node_address", "/Status/Addr"),
             ],
         )
-        .read_map("node_label_", &node["Spec"]["Labels"]);
+        .set_from_map("node_label_", &node["Spec"]["Labels"]);
     labels
 }
 
 fn service_labels(service: &Value) -> MetaLabels {
     let mode = &service["Spec"]["Mode"];
-    let known = ["Global", "Replicated"].into_iter().find(|name| mode[name].is_object());
+    let mode_name = ["Global", "Replicated"].into_iter().find(|name| mode[name].is_object());
     let mut labels = MetaLabels::new(PREFIX);
     labels
-        .read(service, &[("service_id", "/ID"), ("service_name", "/Spec/Name")])
-        .set("service_mode", known.unwrap_or_default().to_ascii_lowercase())
-        .read_map("service_label_", &service["Spec"]["Labels"]);
+        .set_from_json(service, &[("service_id", "/ID"), ("service_name", "/Spec/Name")])
+        .set("service_mode", mode_name.unwrap_or_default().to_ascii_lowercase())
+        .set_from_map("service_label_", &service["Spec"]["Labels"]);
     labels
 }
 
@@ -224,7 +245,7 @@ fn service_labels(service: &Value) -> MetaLabels {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{found, service};
+    use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     const PAGES: &[(&str, &str)] = &[
         (
@@ -257,10 +278,10 @@ mod tests {
         ("/networks", r#"[{"Id": "net", "Name": "front", "Scope": "swarm", "Ingress": true}]"#),
     ];
 
-    async fn check(role: Role, want: &str) {
-        let server = service(PAGES).await;
+    async fn assert_targets(role: Role, want: &str) {
+        let server = start_mock_service(PAGES).await;
         let swarm = DockerSwarm { host: Secret::new(server.url("")), role, port: 80, filters: Vec::new() };
-        let got = found(Kind::DockerSwarm(swarm)).await.replace("dockerswarm_", "");
+        let got = discover_as_text(Kind::DockerSwarm(swarm)).await.replace("dockerswarm_", "");
         assert_eq!(got, want, "got:\n{got}");
     }
 
@@ -270,8 +291,8 @@ mod tests {
                         node_platform_architecture=x86_64 node_platform_os=linux node_role=manager node_status=ready";
 
     #[tokio::test]
-    async fn nodes() {
-        check(
+    async fn swarm_nodes_are_discovered() {
+        assert_targets(
             Role::Nodes,
             "10.0.0.1:80 node_address=10.0.0.1 node_availability=active node_engine_version=29 node_hostname=h node_id=n1 \
              node_label_a_b=c node_manager_address=10.0.0.1:2377 node_manager_leader=false \
@@ -282,17 +303,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn services() {
+    async fn swarm_services_are_discovered() {
         let want = format!(
             "10.9.0.2:8080 {NETWORK} service_endpoint_port_name=http service_endpoint_port_publish_mode=ingress \
              service_id=s1 service_label_l=m service_mode=replicated service_name=web service_task_container_image=web:1\n\
              10.8.0.2:80 service_id=s2 service_mode=global service_name=plain\n"
         );
-        check(Role::Services, &want).await;
+        assert_targets(Role::Services, &want).await;
     }
 
     #[tokio::test]
-    async fn tasks() {
+    async fn swarm_tasks_are_discovered() {
         let service = "service_id=s1 service_label_l=m service_mode=replicated service_name=web task_container_id=c1 \
                        task_desired_state=running task_id=t1";
         let want = format!(
@@ -301,6 +322,6 @@ mod tests {
              task_state=running\n\
              10.8.0.3:80 service_id=s2 service_mode=global service_name=plain task_id=t2 task_slot=0 task_state=new\n"
         );
-        check(Role::Tasks, &want).await;
+        assert_targets(Role::Tasks, &want).await;
     }
 }

@@ -4,13 +4,13 @@ use aws_lc_rs::encoding::{AsDer as _, Pkcs8V1Der};
 use aws_lc_rs::rsa::{KeyPair, KeySize};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http_client::test_server::{Server, answer};
+use http_client::test_server::{Server, ok_response};
 
 use super::*;
 use crate::refresh::Kind;
-use crate::refresh::tests::found;
+use crate::refresh::tests::discover_as_text;
 
-const FIRST: &str = r#"{"items": [{
+const FIRST_PAGE: &str = r#"{"items": [{
     "id": "8221184387", "name": "a", "status": "RUNNING", "zone": "https://g/zones/z", "machineType": "https://g/e2",
     "tags": {"items": ["x", "y"]}, "labels": {"team-a": "t"},
     "metadata": {"items": [{"key": "startup-script", "value": "s"}, {"key": "empty"}]},
@@ -20,69 +20,76 @@ const FIRST: &str = r#"{"items": [{
         {"name": "nic1", "networkIP": "10.1.0.1"}
     ]
 }, {"id": "1", "name": "without"}], "nextPageToken": "2"}"#;
-const SECOND: &str =
+const SECOND_PAGE: &str =
     r#"{"items": [{"id": "2", "name": "b", "networkInterfaces": [{"networkIP": "10.0.0.2"}]}]}"#;
 
-async fn server() -> Server {
-    Server::start(|asked| {
-        let path = asked.uri.split('?').next().unwrap_or_default();
+async fn start_mock_google() -> Server {
+    Server::start(|request| {
+        let path = request.uri.split('?').next().unwrap_or_default();
         let body = match path {
-            "/compute/v1/projects/p/zones/z/instances" if asked.uri.contains("pageToken=2") => SECOND,
-            "/compute/v1/projects/p/zones/z/instances" => FIRST,
+            "/compute/v1/projects/p/zones/z/instances" if request.uri.contains("pageToken=2") => SECOND_PAGE,
+            "/compute/v1/projects/p/zones/z/instances" => FIRST_PAGE,
             "/computeMetadata/v1/instance/service-accounts/default/token" => {
                 r#"{"access_token": "of-machine", "expires_in": 3599}"#
             }
             "/token" => r#"{"access_token": "of-file", "expires_in": 3599}"#,
             _ => "{}",
         };
-        answer("application/json", body)
+        ok_response("application/json", body)
     })
     .await
 }
 
-fn gce(server: &Server, variables: &[(&str, &str)]) -> Gce {
+fn gce_config(server: &Server, variables: &[(&str, &str)]) -> Gce {
     let host = server.host();
     let look_up = |name: &str| match name {
         "GCE_METADATA_HOST" => Some(host.clone()),
-        _ => variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned()),
+        _ => variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()),
     };
     Gce { server: server.url(""), ..Gce::new("p".into(), "z".into(), &look_up) }
 }
 
 #[tokio::test]
-async fn machines_are_found_page_by_page() {
-    let server = server().await;
-    let folder = [("HOME", "/nonexistent")];
-    let gce = Gce { filter: "name = a".into(), ..gce(&server, &folder) };
+async fn instances_are_discovered_across_pages() {
+    let server = start_mock_google().await;
+    let variables = [("HOME", "/nonexistent")];
+    let gce = Gce { filter: "name = a".into(), ..gce_config(&server, &variables) };
+
     assert_eq!(
-        found(Kind::Gce(gce)).await.replace("gce_", ""),
+        discover_as_text(Kind::Gce(gce)).await.replace("gce_", ""),
         "10.0.0.1:80 instance_id=8221184387 instance_name=a instance_status=RUNNING interface_ipv4_nic0=10.0.0.1 \
          interface_ipv4_nic1=10.1.0.1 label_team_a=t machine_type=https://g/e2 metadata_startup_script=s network=n \
          private_ip=10.0.0.1 project=p public_ip=192.0.2.1 subnetwork=s tags=,x,y, zone=https://g/zones/z\n\
          10.0.0.2:80 instance_id=2 instance_name=b interface_ipv4_=10.0.0.2 private_ip=10.0.0.2 project=p\n"
     );
-    let asked = server.take();
-    assert_eq!(asked[0].header("metadata-flavor"), "Google");
-    assert_eq!(asked[1].header("authorization"), "Bearer of-machine");
-    assert!(asked[1].uri.ends_with("?filter=name%20%3D%20a"), "{}", asked[1].uri);
+
+    let requests = server.take_requests();
+    assert_eq!(requests[0].header("metadata-flavor"), "Google");
+    assert_eq!(requests[1].header("authorization"), "Bearer of-machine");
+    assert!(requests[1].uri.ends_with("?filter=name%20%3D%20a"), "{}", requests[1].uri);
 }
 
 #[tokio::test]
-async fn files_have_credentials_too() {
-    let server = server().await;
+async fn credentials_are_read_from_a_file() {
+    let server = start_mock_google().await;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("key.json");
-    let ask = async |file: &str| {
+    let discover_with = async |file: &str| {
         std::fs::write(&path, file.replace("SERVER", &server.url("/token"))).unwrap();
         let variables = [("GOOGLE_APPLICATION_CREDENTIALS", path.to_str().unwrap())];
-        let found = found(Kind::Gce(gce(&server, &variables))).await;
+        let found = discover_as_text(Kind::Gce(gce_config(&server, &variables))).await;
         (
             found,
-            server.take().into_iter().map(|asked| String::from_utf8_lossy(&asked.body).into_owned()).next(),
+            server
+                .take_requests()
+                .into_iter()
+                .map(|request| String::from_utf8_lossy(&request.body).into_owned())
+                .next(),
         )
     };
+
     let user = r#"{"type": "authorized_user", "client_id": "c", "client_secret": "d", "refresh_token": "e", "token_uri": "SERVER"}"#;
-    let (machines, form) = ask(user).await;
+    let (machines, form) = discover_with(user).await;
     assert_eq!(machines.lines().count(), 2);
     assert_eq!(form.unwrap(), "grant_type=refresh_token&client_id=c&client_secret=d&refresh_token=e");
 
@@ -96,20 +103,20 @@ async fn files_have_credentials_too() {
     let account = format!(
         r#"{{"type": "service_account", "client_email": "a@b", "private_key": {key}, "token_uri": "SERVER"}}"#
     );
-    let (machines, form) = ask(&account).await;
+    let (machines, form) = discover_with(&account).await;
     assert!(machines.lines().count() == 2, "{machines}");
     assert!(
         form.unwrap()
             .starts_with("grant_type=urn%3Aietf%3Aparams%3Aoauth%3Agrant-type%3Ajwt-bearer&assertion=ey")
     );
 
-    let (error, _) = ask(r#"{"type": "other"}"#).await;
+    let (error, _) = discover_with(r#"{"type": "other"}"#).await;
     assert!(error.contains("key.json: credentials of type \"other\" are not supported"), "{error}");
-    let (error, _) = ask("CANARY").await;
+    let (error, _) = discover_with("CANARY").await;
     assert!(error.contains("invalid JSON") && !error.contains("CANARY"), "{error}");
 }
 
 #[test]
-fn the_service_has_one_server() {
+fn the_default_server_is_the_compute_api() {
     assert_eq!(Gce::new("p".into(), "z".into(), &|_| None).server, "https://compute.googleapis.com");
 }

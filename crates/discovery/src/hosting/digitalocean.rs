@@ -1,63 +1,68 @@
 //! Droplets and databases of DigitalOcean (`digitalocean_sd_configs`). Source: upstream `discovery/digitalocean`.
 
-use http_client::api::{Api, ApiError, text};
+use http_client::api::{Api, ApiError, scalar_text};
 use serde_json::Value;
 
-use super::{pages, set_list};
+use super::{fetch_all_pages, set_list_label};
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, texts};
+use crate::meta_labels::{MetaLabels, join_host_port, json_strings};
 
-/// The service's server.
+/// The base URL of the DigitalOcean API.
 pub const SERVER: &str = "https://api.digitalocean.com";
 const PREFIX: &str = "__meta_digitalocean_";
 
-/// What becomes a target.
+/// The kind of DigitalOcean resource to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Machines.
+    /// Virtual machines.
     Droplets,
     /// Managed databases.
     Databases,
 }
 
-/// What to ask.
+/// The settings of one `digitalocean_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DigitalOcean {
-    /// Where: [`SERVER`].
+    /// The base URL of the API, normally [`SERVER`].
     pub server: String,
-    /// What becomes a target.
+    /// The kind of resource to discover.
     pub role: Role,
     /// The port of targets.
     pub port: u16,
 }
 
 impl DigitalOcean {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let (path, name) = match self.role {
             Role::Droplets => ("droplets", "droplets"),
             Role::Databases => ("databases", "databases"),
         };
         let url = format!("{}/v2/{path}?per_page=100&page=", self.server);
-        let all = pages(api, &url, name, |page, _| page["links"]["pages"]["next"].is_string()).await?;
+        let items =
+            fetch_all_pages(api, &url, name, |page, _| page["links"]["pages"]["next"].is_string()).await?;
         Ok(match self.role {
-            Role::Droplets => all.iter().filter_map(|droplet| self.droplet(droplet)).collect(),
-            Role::Databases => all.iter().filter_map(|database| self.database(database)).collect(),
+            Role::Droplets => items.iter().filter_map(|droplet| self.build_droplet_target(droplet)).collect(),
+            Role::Databases => {
+                items.iter().filter_map(|database| self.build_database_target(database)).collect()
+            }
         })
     }
 
-    fn droplet(&self, droplet: &Value) -> Option<TargetGroup> {
+    fn build_droplet_target(&self, droplet: &Value) -> Option<TargetGroup> {
         let address = |family: &str, kind: &str| {
-            let all = droplet["networks"][family].as_array().into_iter().flatten();
-            all.into_iter()
-                .find(|one| one["type"] == kind)
-                .map(|one| text(&one["ip_address"]))
+            let networks = droplet["networks"][family].as_array().into_iter().flatten();
+            networks
+                .into_iter()
+                .find(|network| network["type"] == kind)
+                .map(|network| scalar_text(&network["ip_address"]))
                 .unwrap_or_default()
         };
-        droplet["networks"]["v4"].as_array().filter(|all| !all.is_empty())?;
+        droplet["networks"]["v4"].as_array().filter(|networks| !networks.is_empty())?;
         let public = address("v4", "public");
+
         let mut labels = MetaLabels::new(PREFIX);
         labels
-            .read(
+            .set_from_json(
                 droplet,
                 &[
                     ("droplet_id", "/id"),
@@ -73,19 +78,23 @@ impl DigitalOcean {
             .set("private_ipv4", address("v4", "private"))
             .set("public_ipv4", &*public)
             .set("public_ipv6", address("v6", "public"));
-        set_list(&mut labels, "features", &droplet["features"]);
-        set_list(&mut labels, "tags", &droplet["tags"]);
-        Some(labels.target(join_host_port(&public, self.port), "DigitalOcean"))
+
+        set_list_label(&mut labels, "features", &droplet["features"]);
+        set_list_label(&mut labels, "tags", &droplet["tags"]);
+        Some(labels.into_target(join_host_port(&public, self.port), "DigitalOcean"))
     }
 
-    fn database(&self, database: &Value) -> Option<TargetGroup> {
-        let (private, public) =
-            (text(&database["private_connection"]["host"]), text(&database["connection"]["host"]));
+    fn build_database_target(&self, database: &Value) -> Option<TargetGroup> {
+        let (private, public) = (
+            scalar_text(&database["private_connection"]["host"]),
+            scalar_text(&database["connection"]["host"]),
+        );
         let host =
             Some(if private.is_empty() { &public } else { &private }).filter(|host| !host.is_empty())?;
+
         let mut labels = MetaLabels::new(PREFIX);
         labels
-            .read(
+            .set_from_json(
                 database,
                 &[
                     ("db_id", "/id"),
@@ -100,10 +109,11 @@ impl DigitalOcean {
             )
             .set("db_host", &*public)
             .set("db_private_host", &*private);
-        for tag in texts(&database["tags"]) {
+
+        for tag in json_strings(&database["tags"]) {
             labels.set(&format!("db_tag_{tag}"), "true");
         }
-        Some(labels.target(join_host_port(host, self.port), "DigitalOcean Databases"))
+        Some(labels.into_target(join_host_port(host, self.port), "DigitalOcean Databases"))
     }
 }
 
@@ -111,10 +121,10 @@ impl DigitalOcean {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{found, service};
+    use crate::refresh::tests::{discover_as_text, start_mock_service};
 
-    async fn check(role: Role, want: &str) {
-        let server = service(&[
+    async fn assert_targets(role: Role, want: &str) {
+        let server = start_mock_service(&[
             (
                 "/v2/droplets?per_page=100&page=1",
                 r#"{"droplets": [{"id": 7, "name": "a", "status": "active", "size_slug": "s", "vpc_uuid": "v",
@@ -135,20 +145,21 @@ mod tests {
             ),
         ])
         .await;
+
         let kind = Kind::DigitalOcean(DigitalOcean { server: server.url(""), role, port: 80 });
-        assert_eq!(found(kind).await.replace("digitalocean_", ""), want);
+        assert_eq!(discover_as_text(kind).await.replace("digitalocean_", ""), want);
     }
 
     #[tokio::test]
     async fn droplets_and_databases_are_found() {
-        check(
+        assert_targets(
             Role::Droplets,
             "192.0.2.1:80 droplet_id=7 droplet_name=a features=,ipv6, image=ubuntu image_name=24.04 private_ipv4=10.0.0.1 \
              public_ipv4=192.0.2.1 public_ipv6=2001:db8::1 region=fra1 size=s status=active tags=,x,y, vpc=v\n\
              192.0.2.2:80 droplet_id=9 public_ipv4=192.0.2.2\n",
         )
         .await;
-        check(
+        assert_targets(
             Role::Databases,
             "p.example:80 db_engine=pg db_host=db.example db_id=d db_name=db db_num_nodes=2 db_private_host=p.example \
              db_region=fra1 db_size=s db_status=online db_tag_prod=true db_version=18\n",

@@ -1,28 +1,29 @@
-//! Machines of Hetzner's cloud, and dedicated ones (`hetzner_sd_configs`). Source: upstream `discovery/hetzner`.
+//! Hetzner cloud servers and dedicated servers (`hetzner_sd_configs`). Source: upstream
+//! `discovery/hetzner`.
 
 use std::collections::BTreeMap;
 
-use http_client::api::{Api, ApiError, query, text};
+use http_client::api::{Api, ApiError, encode_query, scalar_text};
 use serde_json::Value;
 
-use super::pages;
+use super::fetch_all_pages;
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
 
 const PREFIX: &str = "__meta_hetzner_";
 
-/// What becomes a target.
+/// The kind of Hetzner server to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// Machines of the cloud.
+    /// Cloud servers.
     Cloud,
-    /// Dedicated machines.
+    /// Dedicated servers.
     Robot,
 }
 
 impl Role {
-    /// The server that knows them.
-    pub fn server(self) -> &'static str {
+    /// Returns the base URL of the Hetzner API for this role.
+    pub fn api_url(self) -> &'static str {
         match self {
             Self::Cloud => "https://api.hetzner.cloud/v1",
             Self::Robot => "https://robot-ws.your-server.de",
@@ -30,42 +31,46 @@ impl Role {
     }
 }
 
-/// What to ask.
+/// The settings of one `hetzner_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hetzner {
-    /// Where: [`Role::server`].
+    /// The base URL of the API, normally [`Role::api_url`].
     pub server: String,
-    /// What becomes a target.
+    /// The kind of server to discover.
     pub role: Role,
     /// The port of targets.
     pub port: u16,
-    /// Only machines of the cloud with these labels; may be empty.
+    /// A label selector for cloud servers; may be empty.
     pub label_selector: String,
 }
 
 impl Hetzner {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         if self.role == Role::Robot {
             let servers: Vec<Value> = api.get(&format!("{}/server", self.server)).await?;
-            return Ok(servers.iter().map(|server| self.dedicated(&server["server"])).collect());
+            return Ok(servers.iter().map(|server| self.build_robot_target(&server["server"])).collect());
         }
+
         let selector = [("label_selector", &*self.label_selector)];
-        let selector = query(selector.into_iter().filter(|(_, value)| !value.is_empty()));
-        let and = if selector.is_empty() { "" } else { "&" };
-        let servers = self.list(api, "servers", &format!("{selector}{and}")).await?;
-        let networks = self.list(api, "networks", "").await?;
-        let networks = networks.iter().map(|one| (text(&one["id"]), text(&one["name"]))).collect();
-        Ok(servers.iter().map(|server| self.machine(server, &networks)).collect())
+        let selector = encode_query(selector.into_iter().filter(|(_, value)| !value.is_empty()));
+        let separator = if selector.is_empty() { "" } else { "&" };
+        let servers = self.list_all_pages(api, "servers", &format!("{selector}{separator}")).await?;
+        let networks = self.list_all_pages(api, "networks", "").await?;
+        let networks = networks
+            .iter()
+            .map(|network| (scalar_text(&network["id"]), scalar_text(&network["name"])))
+            .collect();
+        Ok(servers.iter().map(|server| self.build_cloud_target(server, &networks)).collect())
     }
 
-    async fn list(&self, api: &Api, name: &str, filter: &str) -> Result<Vec<Value>, ApiError> {
+    async fn list_all_pages(&self, api: &Api, name: &str, filter: &str) -> Result<Vec<Value>, ApiError> {
         let url = format!("{}/{name}?{filter}per_page=50&page=", self.server);
-        pages(api, &url, name, |page, _| page["meta"]["pagination"]["next_page"].is_u64()).await
+        fetch_all_pages(api, &url, name, |page, _| page["meta"]["pagination"]["next_page"].is_u64()).await
     }
 
-    fn machine(&self, server: &Value, networks: &BTreeMap<String, String>) -> TargetGroup {
+    fn build_cloud_target(&self, server: &Value, networks: &BTreeMap<String, String>) -> TargetGroup {
         let mut labels = MetaLabels::new(PREFIX);
-        labels.set("role", "hcloud").read(
+        labels.set("role", "hcloud").set_from_json(
             server,
             &[
                 ("server_id", "/id"),
@@ -83,32 +88,37 @@ impl Hetzner {
                 ("hcloud_image_os_flavor", "/image/os_flavor"),
             ],
         );
-        // Older answers say it of the data centre.
+
+        // Older API responses have the location inside `datacenter`.
         let location = server.get("location").unwrap_or(&server["datacenter"]["location"]);
         for name in ["location", "datacenter_location"] {
-            labels.set(&format!("hcloud_{name}"), text(&location["name"]));
-            labels.set(&format!("hcloud_{name}_network_zone"), text(&location["network_zone"]));
+            labels.set(&format!("hcloud_{name}"), scalar_text(&location["name"]));
+            labels.set(&format!("hcloud_{name}_network_zone"), scalar_text(&location["network_zone"]));
         }
         let memory = server["server_type"]["memory"].as_f64().unwrap_or(0.0);
         labels.set("hcloud_memory_size_gb", format!("{}", memory.trunc()));
-        for attached in server["private_net"].as_array().into_iter().flatten() {
-            if let Some(name) = networks.get(&text(&attached["network"])) {
-                labels.set_key("hcloud_private_ipv4_", name, text(&attached["ip"]));
+
+        for attachment in server["private_net"].as_array().into_iter().flatten() {
+            if let Some(name) = networks.get(&scalar_text(&attachment["network"])) {
+                labels.set_sanitized("hcloud_private_ipv4_", name, scalar_text(&attachment["ip"]));
             }
         }
         for (name, value) in server["labels"].as_object().into_iter().flatten() {
-            labels.set_key("hcloud_label_", name, text(value));
-            labels.set_key("hcloud_labelpresent_", name, "true");
+            labels.set_sanitized("hcloud_label_", name, scalar_text(value));
+            labels.set_sanitized("hcloud_labelpresent_", name, "true");
         }
-        labels.target(join_host_port(&text(&server["public_net"]["ipv4"]["ip"]), self.port), "hetzner")
+        labels.into_target(
+            join_host_port(&scalar_text(&server["public_net"]["ipv4"]["ip"]), self.port),
+            "hetzner",
+        )
     }
 
-    fn dedicated(&self, server: &Value) -> TargetGroup {
-        let place = text(&server["dc"]).to_lowercase();
+    fn build_robot_target(&self, server: &Value) -> TargetGroup {
+        let datacenter = scalar_text(&server["dc"]).to_lowercase();
         let mut labels = MetaLabels::new(PREFIX);
         labels
             .set("role", "robot")
-            .read(
+            .set_from_json(
                 server,
                 &[
                     ("server_id", "/server_number"),
@@ -118,14 +128,18 @@ impl Hetzner {
                     ("robot_product", "/product"),
                 ],
             )
-            .set("datacenter", &*place)
-            .set("robot_datacenter", &*place)
+            .set("datacenter", &*datacenter)
+            .set("robot_datacenter", &*datacenter)
             .set("robot_cancelled", server["cancelled"].as_bool().unwrap_or(false).to_string());
+
         let mut subnets = server["subnet"].as_array().into_iter().flatten();
-        if let Some(subnet) = subnets.find(|subnet| text(&subnet["ip"]).contains(':')) {
-            labels.set("public_ipv6_network", format!("{}/{}", text(&subnet["ip"]), text(&subnet["mask"])));
+        if let Some(subnet) = subnets.find(|subnet| scalar_text(&subnet["ip"]).contains(':')) {
+            labels.set(
+                "public_ipv6_network",
+                format!("{}/{}", scalar_text(&subnet["ip"]), scalar_text(&subnet["mask"])),
+            );
         }
-        labels.target(join_host_port(&text(&server["server_ip"]), self.port), "hetzner")
+        labels.into_target(join_host_port(&scalar_text(&server["server_ip"]), self.port), "hetzner")
     }
 }
 
@@ -133,10 +147,10 @@ impl Hetzner {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{found, service};
+    use crate::refresh::tests::{discover_as_text, start_mock_service};
 
-    async fn check(role: Role, label_selector: &str, want: &str) {
-        let server = service(&[
+    async fn assert_targets(role: Role, label_selector: &str, want: &str) {
+        let server = start_mock_service(&[
             (
                 "/servers?label_selector=a%3Db&per_page=50&page=1",
                 r#"{"servers": [{"id": 1, "name": "a", "status": "running", "labels": {"my/key": "v"},
@@ -159,14 +173,15 @@ mod tests {
             ),
         ])
         .await;
+
         let label_selector = label_selector.to_owned();
         let hetzner = Hetzner { server: server.url(""), role, port: 80, label_selector };
-        assert_eq!(found(Kind::Hetzner(hetzner)).await.replace("hetzner_", ""), want);
+        assert_eq!(discover_as_text(Kind::Hetzner(hetzner)).await.replace("hetzner_", ""), want);
     }
 
     #[tokio::test]
-    async fn machines_of_the_cloud_and_dedicated_ones_are_found() {
-        check(
+    async fn cloud_and_dedicated_servers_are_discovered() {
+        assert_targets(
             Role::Cloud,
             "a=b",
             "192.0.2.1:80 hcloud_cpu_cores=2 hcloud_cpu_type=shared hcloud_datacenter_location=fsn1 \
@@ -179,7 +194,7 @@ mod tests {
              role=hcloud server_id=2\n",
         )
         .await;
-        check(
+        assert_targets(
             Role::Robot,
             "",
             "192.0.2.9:80 datacenter=fsn1-dc1 public_ipv4=192.0.2.9 public_ipv6_network=2001:db8::/64 robot_cancelled=false \

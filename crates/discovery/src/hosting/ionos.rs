@@ -1,48 +1,50 @@
-//! Machines of a data centre of IONOS (`ionos_sd_configs`). Source: upstream `discovery/ionos/server.go`.
+//! Servers in an IONOS data centre (`ionos_sd_configs`). Source: upstream
+//! `discovery/ionos/server.go`.
 
 use std::collections::BTreeMap;
 
-use http_client::api::{Api, ApiError, escape, text};
+use http_client::api::{Api, ApiError, percent_encode, scalar_text};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, separated, texts};
+use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port, json_strings};
 
-/// The service's server.
+/// The base URL of the IONOS API.
 pub const SERVER: &str = "https://api.ionos.com";
 
-/// What to ask.
+/// The settings of one `ionos_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ionos {
-    /// Where: [`SERVER`].
+    /// The base URL of the API, normally [`SERVER`].
     pub server: String,
-    /// Which data centre.
+    /// The ID of the data centre to query.
     pub datacenter_id: String,
     /// The port of targets.
     pub port: u16,
 }
 
 impl Ionos {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let path = format!("cloudapi/v6/datacenters/{}/servers?depth=3", escape(&self.datacenter_id));
-        let all: Value = api.get(&format!("{}/{path}", self.server)).await?;
-        let machines = all["items"].as_array().into_iter().flatten();
-        Ok(machines.filter_map(|machine| self.target(machine, &text(&all["id"]))).collect())
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let path = format!("cloudapi/v6/datacenters/{}/servers?depth=3", percent_encode(&self.datacenter_id));
+        let response: Value = api.get(&format!("{}/{path}", self.server)).await?;
+        let machines = response["items"].as_array().into_iter().flatten();
+        Ok(machines.filter_map(|machine| self.build_target(machine, &scalar_text(&response["id"]))).collect())
     }
 
-    fn target(&self, machine: &Value, list: &str) -> Option<TargetGroup> {
+    fn build_target(&self, machine: &Value, servers_id: &str) -> Option<TargetGroup> {
         // The addresses of the last interface come first.
-        let (mut all, mut by_name) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
+        let (mut all_ips, mut ips_by_nic) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
         for interface in machine["entities"]["nics"]["items"].as_array().into_iter().flatten() {
             let name = interface["properties"]["name"].as_str().unwrap_or("unnamed");
-            let own = texts(&interface["properties"]["ips"]);
-            all.splice(0..0, own.iter().cloned());
-            by_name.entry(name.to_owned()).or_default().splice(0..0, own);
+            let nic_ips = json_strings(&interface["properties"]["ips"]);
+            all_ips.splice(0..0, nic_ips.iter().cloned());
+            ips_by_nic.entry(name.to_owned()).or_default().splice(0..0, nic_ips);
         }
-        let address = join_host_port(all.first()?, self.port);
+        let address = join_host_port(all_ips.first()?, self.port);
+
         let mut labels = MetaLabels::new("__meta_ionos_server_");
         labels
-            .read(
+            .set_from_json(
                 machine,
                 &[
                     ("id", "/id"),
@@ -57,12 +59,13 @@ impl Ionos {
                     ("boot_image_id", "/entities/volumes/items/0/properties/image"),
                 ],
             )
-            .set("servers_id", list)
-            .set("ip", separated(&all, ","));
-        for (name, addresses) in &by_name {
-            labels.set_key("nic_ip_", name, separated(addresses, ","));
+            .set("servers_id", servers_id)
+            .set("ip", join_enclosed(&all_ips, ","));
+
+        for (name, addresses) in &ips_by_nic {
+            labels.set_sanitized("nic_ip_", name, join_enclosed(addresses, ","));
         }
-        Some(labels.target(address, "ionos"))
+        Some(labels.into_target(address, "ionos"))
     }
 }
 
@@ -70,11 +73,11 @@ impl Ionos {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{found, service};
+    use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
     async fn machines_are_found_with_their_interfaces() {
-        let server = service(&[(
+        let server = start_mock_service(&[(
             "/cloudapi/v6/datacenters/dc/servers?depth=3",
             r#"{"id": "dc/servers", "items": [
                 {"id": "s", "metadata": {"state": "AVAILABLE"},
@@ -85,9 +88,10 @@ mod tests {
                 {"id": "without", "entities": {"nics": {"items": []}}}]}"#,
         )])
         .await;
+
         let ionos = Kind::Ionos(Ionos { server: server.url(""), datacenter_id: "dc".into(), port: 80 });
         assert_eq!(
-            found(ionos).await.replace("ionos_server_", ""),
+            discover_as_text(ionos).await.replace("ionos_server_", ""),
             "10.0.0.1:80 availability_zone=ZONE_1 boot_image_id=img boot_volume_id=v cpu_family=INTEL id=s \
              ip=,10.0.0.1,192.0.2.1,192.0.2.2, lifecycle=AVAILABLE name=web nic_ip_my_nic=,10.0.0.1, \
              nic_ip_unnamed=,192.0.2.1,192.0.2.2, servers_id=dc/servers state=RUNNING type=ENTERPRISE\n"

@@ -1,47 +1,47 @@
-//! Machines of Linode (`linode_sd_configs`). Source: upstream `discovery/linode/linode.go`.
+//! Linode instances (`linode_sd_configs`). Source: upstream `discovery/linode/linode.go`.
 
-use http_client::api::{Api, ApiError, Request, text};
+use http_client::api::{Api, ApiError, Request, scalar_text};
 use serde_json::{Value, json};
 
-use super::take;
+use super::take_items;
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, separated, texts};
+use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port, json_strings};
 
-/// The service's server.
+/// The base URL of the Linode API.
 pub const SERVER: &str = "https://api.linode.com";
 
-/// What to ask.
+/// The settings of one `linode_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Linode {
-    /// Where: [`SERVER`].
+    /// The base URL of the API, normally [`SERVER`].
     pub server: String,
-    /// Only machines of this region; may be empty.
+    /// Restricts discovery to this region, unless empty.
     pub region: String,
     /// The port of targets.
     pub port: u16,
-    /// Stands around and between tags and addresses.
+    /// The separator placed between and around the items of tag and address lists.
     pub tag_separator: String,
 }
 
 impl Linode {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let machines = self.list(api, "linode/instances").await?;
-        let addresses = self.list(api, "networking/ips").await?;
-        let ranges = self.list(api, "networking/ipv6/ranges").await?;
-        let has_address = |machine: &&Value| machine["ipv4"].as_array().is_some_and(|all| !all.is_empty());
-        let target = |machine| self.target(machine, &addresses, &ranges);
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let machines = self.list_all_pages(api, "linode/instances").await?;
+        let addresses = self.list_all_pages(api, "networking/ips").await?;
+        let ranges = self.list_all_pages(api, "networking/ipv6/ranges").await?;
+        let has_address = |machine: &&Value| machine["ipv4"].as_array().is_some_and(|ips| !ips.is_empty());
+        let target = |machine| self.build_target(machine, &addresses, &ranges);
         Ok(machines.iter().filter(has_address).map(target).collect())
     }
 
-    async fn list(&self, api: &Api, path: &str) -> Result<Vec<Value>, ApiError> {
+    async fn list_all_pages(&self, api: &Api, path: &str) -> Result<Vec<Value>, ApiError> {
         let mut items = Vec::new();
         for number in 1_u64.. {
             let mut request = Request::get(format!("{}/v4/{path}?page={number}&page_size=500", self.server));
             if !self.region.is_empty() {
                 request = request.header("x-filter", &json!({"region": self.region}).to_string())?;
             }
-            let mut page: Value = api.json(request).await?;
-            items.extend(take(&mut page, "data"));
+            let mut page: Value = api.send_for_json(request).await?;
+            items.extend(take_items(&mut page, "data"));
             if page["pages"].as_u64().unwrap_or(1) <= number {
                 break;
             }
@@ -49,33 +49,40 @@ impl Linode {
         Ok(items)
     }
 
-    fn target(&self, machine: &Value, addresses: &[Value], ranges: &[Value]) -> TargetGroup {
-        let known = |ip: &str| addresses.iter().find(|one| one["address"] == *ip);
-        let name_of =
-            |one: &Value| Some(text(&one["rdns"])).filter(|name| name != "null").unwrap_or_default();
+    fn build_target(&self, machine: &Value, addresses: &[Value], ranges: &[Value]) -> TargetGroup {
+        let find_address = |ip: &str| addresses.iter().find(|entry| entry["address"] == *ip);
+        let reverse_dns = |entry: &Value| {
+            Some(scalar_text(&entry["rdns"])).filter(|name| name != "null").unwrap_or_default()
+        };
         let mut labels = MetaLabels::new("__meta_linode_");
-        let (mut public, mut private, mut others) = (String::new(), String::new(), Vec::new());
-        for ip in texts(&machine["ipv4"]) {
-            let Some(one) = known(&ip) else { continue };
-            let is_public = one["public"] == true;
+
+        let (mut public, mut private, mut extra_ips) = (String::new(), String::new(), Vec::new());
+        for ip in json_strings(&machine["ipv4"]) {
+            let Some(entry) = find_address(&ip) else { continue };
+            let is_public = entry["public"] == true;
             let first = if is_public { &mut public } else { &mut private };
             if first.is_empty() {
                 let kind = if is_public { "public" } else { "private" };
-                labels.set(&format!("{kind}_ipv4"), &*ip).set(&format!("{kind}_ipv4_rdns"), name_of(one));
+                labels
+                    .set(&format!("{kind}_ipv4"), &*ip)
+                    .set(&format!("{kind}_ipv4_rdns"), reverse_dns(entry));
                 *first = ip;
             } else {
-                others.push(ip);
+                extra_ips.push(ip);
             }
         }
-        let ipv6 = text(&machine["ipv6"]);
+
+        let ipv6 = scalar_text(&machine["ipv6"]);
         let ipv6 = ipv6.split('/').next().unwrap_or_default();
-        if let Some(one) = known(ipv6) {
-            labels.set("public_ipv6", ipv6).set("public_ipv6_rdns", name_of(one));
+        if let Some(entry) = find_address(ipv6) {
+            labels.set("public_ipv6", ipv6).set("public_ipv6_rdns", reverse_dns(entry));
         }
         let routed = ranges.iter().filter(|range| !ipv6.is_empty() && range["route_target"] == *ipv6);
-        let routed: Vec<String> =
-            routed.map(|range| format!("{}/{}", text(&range["range"]), text(&range["prefix"]))).collect();
-        labels.read(
+        let routed: Vec<String> = routed
+            .map(|range| format!("{}/{}", scalar_text(&range["range"]), scalar_text(&range["prefix"])))
+            .collect();
+
+        labels.set_from_json(
             machine,
             &[
                 ("instance_id", "/id"),
@@ -90,20 +97,22 @@ impl Linode {
                 ("specs_vcpus", "/specs/vcpus"),
             ],
         );
-        // The service counts in MiB.
+
+        // The Linode API reports sizes in MiB.
         for name in ["disk", "memory", "transfer"] {
             let bytes = machine["specs"][name].as_u64().unwrap_or(0) << 20;
             labels.set(&format!("specs_{name}_bytes"), bytes.to_string());
         }
         labels.set("backups", if machine["backups"]["enabled"] == true { "enabled" } else { "disabled" });
+
         for (name, list) in
-            [("tags", texts(&machine["tags"])), ("extra_ips", others), ("ipv6_ranges", routed)]
+            [("tags", json_strings(&machine["tags"])), ("extra_ips", extra_ips), ("ipv6_ranges", routed)]
         {
             if !list.is_empty() {
-                labels.set(name, separated(&list, &self.tag_separator));
+                labels.set(name, join_enclosed(&list, &self.tag_separator));
             }
         }
-        labels.target(join_host_port(&public, self.port), "Linode")
+        labels.into_target(join_host_port(&public, self.port), "Linode")
     }
 }
 
@@ -111,11 +120,11 @@ impl Linode {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{found, service};
+    use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
     async fn machines_are_found_with_their_addresses() {
-        let server = service(&[
+        let server = start_mock_service(&[
             (
                 "/v4/linode/instances?page=1&page_size=500",
                 r#"{"data": [{"id": 1, "label": "a", "group": "", "status": "running", "type": "g6", "region": "eu", "image": "linode/debian13",
@@ -138,10 +147,11 @@ mod tests {
             ),
         ])
         .await;
+
         let linode =
             Linode { server: server.url(""), region: "eu".into(), port: 80, tag_separator: ",".into() };
         assert_eq!(
-            found(Kind::Linode(linode)).await.replace("linode_", ""),
+            discover_as_text(Kind::Linode(linode)).await.replace("linode_", ""),
             "192.0.2.1:80 backups=enabled extra_ips=,192.0.2.3, gpus=0 hypervisor=kvm image=linode/debian13 instance_id=1 \
              instance_label=a ipv6_ranges=,2001:db8:1::/64, private_ipv4=10.0.0.1 public_ipv4=192.0.2.1 \
              public_ipv4_rdns=a.example public_ipv6=2001:db8::1 public_ipv6_rdns=six.example region=eu specs_disk_bytes=1048576 \
@@ -149,6 +159,6 @@ mod tests {
              192.0.2.2:80 backups=disabled instance_id=2 public_ipv4=192.0.2.2 specs_disk_bytes=0 specs_memory_bytes=0 \
              specs_transfer_bytes=0\n"
         );
-        assert_eq!(server.take()[0].header("x-filter"), r#"{"region":"eu"}"#);
+        assert_eq!(server.take_requests()[0].header("x-filter"), r#"{"region":"eu"}"#);
     }
 }

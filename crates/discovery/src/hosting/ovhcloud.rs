@@ -1,20 +1,20 @@
-//! Machines of OVHcloud (`ovhcloud_sd_configs`). Source: upstream `discovery/ovhcloud`; the signature of requests is described in
-//! the service's "First steps with the API".
+//! OVHcloud servers (`ovhcloud_sd_configs`). Source: upstream `discovery/ovhcloud`; request signing
+//! is described in OVHcloud's "First steps with the API".
 
 use std::net::IpAddr;
 
 use aws_lc_rs::digest;
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, escape, text};
+use http_client::api::{Api, ApiError, Request, percent_encode, scalar_text};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, texts};
+use crate::meta_labels::{MetaLabels, json_strings};
 
-/// The server that configurations call `name`; a URL is one.
-pub fn server(name: &str) -> Option<String> {
-    let known = match name {
+/// Returns the API URL for a configured endpoint, which is a well-known name or a URL.
+pub fn resolve_endpoint(name: &str) -> Option<String> {
+    let endpoint = match name {
         "ovh-eu" => "https://eu.api.ovh.com/1.0",
         "ovh-ca" => "https://ca.api.ovh.com/1.0",
         "ovh-us" => "https://api.us.ovhcloud.com/1.0",
@@ -25,53 +25,55 @@ pub fn server(name: &str) -> Option<String> {
         url if url.contains("://") => url.trim_end_matches('/'),
         _ => return None,
     };
-    Some(known.to_owned())
+    Some(endpoint.to_owned())
 }
 
-/// What becomes a target.
+/// The kind of OVHcloud server to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
     /// Virtual machines.
     Vps,
-    /// Dedicated ones.
+    /// Dedicated servers.
     DedicatedServer,
 }
 
-/// Where and what to ask.
+/// The settings of one `ovhcloud_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OvhCloud {
-    /// Where: see [`server`].
+    /// The base URL of the API; see [`resolve_endpoint`].
     pub server: String,
-    /// What becomes a target.
+    /// The kind of server to discover.
     pub service: Service,
-    /// The application's name.
+    /// The key that identifies the application.
     pub application_key: Secret,
-    /// Its secret.
+    /// The application's secret, used to sign requests.
     pub application_secret: Secret,
-    /// Who uses it.
+    /// The key that identifies the application's user.
     pub consumer_key: Secret,
 }
 
 impl OvhCloud {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let path = match self.service {
             Service::Vps => "vps",
             Service::DedicatedServer => "dedicated/server",
         };
-        // Signatures go by the service's own clock.
+
+        // Signatures must use the time of the API server.
         let time: i64 = api.get(&format!("{}/auth/time", self.server)).await?;
-        let names: Vec<String> = self.ask(api, time, path).await?;
-        let mut found = Vec::new();
+        let names: Vec<String> = self.get_signed(api, time, path).await?;
+
+        let mut targets = Vec::new();
         for name in names {
-            let path = format!("{path}/{}", escape(&name));
-            let machine: Value = self.ask(api, time, &path).await?;
-            let addresses: Value = self.ask(api, time, &format!("{path}/ips")).await?;
-            found.extend(self.target(&machine, &texts(&addresses)));
+            let path = format!("{path}/{}", percent_encode(&name));
+            let machine: Value = self.get_signed(api, time, &path).await?;
+            let addresses: Value = self.get_signed(api, time, &format!("{path}/ips")).await?;
+            targets.extend(self.build_target(&machine, &json_strings(&addresses)));
         }
-        Ok(found)
+        Ok(targets)
     }
 
-    async fn ask<T: DeserializeOwned>(&self, api: &Api, time: i64, path: &str) -> Result<T, ApiError> {
+    async fn get_signed<T: DeserializeOwned>(&self, api: &Api, time: i64, path: &str) -> Result<T, ApiError> {
         let url = format!("{}/{path}", self.server);
         let (secret, consumer) = (self.application_secret.expose(), self.consumer_key.expose());
         let text = format!("{secret}+{consumer}+GET+{url}++{time}");
@@ -82,23 +84,24 @@ impl OvhCloud {
             .header("x-ovh-consumer", consumer)?
             .header("x-ovh-timestamp", &time.to_string())?
             .header("x-ovh-signature", &format!("$1${hash}"))?;
-        api.json(request).await
+        api.send_for_json(request).await
     }
 
-    /// `None` for a machine without an address.
-    fn target(&self, machine: &Value, addresses: &[String]) -> Option<TargetGroup> {
-        // Networks are none; an address may be written as a network of one.
+    /// Builds the target of a server. Returns `None` if the server has no address.
+    fn build_target(&self, machine: &Value, addresses: &[String]) -> Option<TargetGroup> {
+        // Skip network ranges, but accept a single address written as a `/32`.
         let ips = addresses.iter().filter_map(|text| text.trim_end_matches("/32").parse::<IpAddr>().ok());
         let ips: Vec<IpAddr> = ips.filter(|ip| !ip.is_unspecified()).collect();
         let last =
             |is_wanted: fn(&IpAddr) -> bool| ips.iter().rfind(|ip| is_wanted(ip)).map(ToString::to_string);
         let (v4, v6) = (last(IpAddr::is_ipv4), last(IpAddr::is_ipv6));
         let address = v4.clone().or_else(|| v6.clone())?;
+
         let mut labels;
         let source = match self.service {
             Service::Vps => {
                 labels = MetaLabels::new("__meta_ovhcloud_vps_");
-                labels.read(
+                labels.set_from_json(
                     machine,
                     &[
                         ("offer", "/model/offer"),
@@ -119,13 +122,16 @@ impl OvhCloud {
                         ("vcore", "/vcore"),
                     ],
                 );
-                // As Go prints a list.
-                labels.set("datacenter", format!("[{}]", texts(&machine["model"]["datacenter"]).join(" ")));
+                // Format the list as Go prints a slice.
+                labels.set(
+                    "datacenter",
+                    format!("[{}]", json_strings(&machine["model"]["datacenter"]).join(" ")),
+                );
                 "ovhcloud_vps"
             }
             Service::DedicatedServer => {
                 labels = MetaLabels::new("__meta_ovhcloud_dedicated_server_");
-                labels.read(
+                labels.set_from_json(
                     machine,
                     &[
                         ("state", "/state"),
@@ -144,11 +150,12 @@ impl OvhCloud {
                 "ovhcloud_dedicated_server"
             }
         };
+
         labels
             .set("ipv4", v4.unwrap_or_default())
             .set("ipv6", v6.unwrap_or_default())
-            .set_plain("instance", text(&machine["name"]));
-        Some(labels.target(address, source))
+            .set_unprefixed("instance", scalar_text(&machine["name"]));
+        Some(labels.into_target(address, source))
     }
 }
 
@@ -156,10 +163,10 @@ impl OvhCloud {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{found, service};
+    use crate::refresh::tests::{discover_as_text, start_mock_service};
 
-    async fn check(service_kind: Service, want: &str) {
-        let server = service(&[
+    async fn assert_targets(service_kind: Service, want: &str) {
+        let server = start_mock_service(&[
             ("/auth/time", "1700000000"),
             ("/vps", r#"["v 1", "bare"]"#),
             (
@@ -180,6 +187,7 @@ mod tests {
             ("/dedicated/server/ns1/ips", r#"["192.0.2.2/32", "2001:db8::/64"]"#),
         ])
         .await;
+
         let ovh = OvhCloud {
             server: server.url(""),
             service: service_kind,
@@ -187,16 +195,17 @@ mod tests {
             application_secret: Secret::new("CANARY1"),
             consumer_key: Secret::new("user"),
         };
-        assert_eq!(found(Kind::OvhCloud(ovh)).await.replace("ovhcloud_", ""), want);
-        let asked = server.take();
-        assert_eq!(asked[1].header("x-ovh-timestamp"), "1700000000");
-        let signature = asked[1].header("x-ovh-signature");
+        assert_eq!(discover_as_text(Kind::OvhCloud(ovh)).await.replace("ovhcloud_", ""), want);
+
+        let requests = server.take_requests();
+        assert_eq!(requests[1].header("x-ovh-timestamp"), "1700000000");
+        let signature = requests[1].header("x-ovh-signature");
         assert!(signature.starts_with("$1$") && signature.len() == 43, "{signature}");
     }
 
     #[tokio::test]
     async fn virtual_and_dedicated_machines_are_found() {
-        check(
+        assert_targets(
             Service::Vps,
             "192.0.2.1 vps_cluster=c vps_datacenter=[a b] vps_disk=40 vps_display_name=d vps_ipv4=192.0.2.1 vps_ipv6=2001:db8::1 \
              vps_maximum_additional_ip=16 vps_memory=2048 vps_memory_limit=2048 vps_model_name=m vps_model_vcore=1 vps_name=v 1 \
@@ -204,7 +213,7 @@ mod tests {
              instance=v 1\n",
         )
         .await;
-        check(
+        assert_targets(
             Service::DedicatedServer,
             "192.0.2.2 dedicated_server_commercial_range=adv dedicated_server_datacenter=gra2 dedicated_server_ipv4=192.0.2.2 \
              dedicated_server_link_speed=1000 dedicated_server_name=ns1 dedicated_server_no_intervention=false \
@@ -215,9 +224,9 @@ mod tests {
     }
 
     #[test]
-    fn servers_have_names() {
-        assert_eq!(server("ovh-eu").unwrap(), "https://eu.api.ovh.com/1.0");
-        assert_eq!(server("http://x/"), Some("http://x".into()));
-        assert_eq!(server("other"), None);
+    fn endpoint_names_resolve_to_urls() {
+        assert_eq!(resolve_endpoint("ovh-eu").unwrap(), "https://eu.api.ovh.com/1.0");
+        assert_eq!(resolve_endpoint("http://x/"), Some("http://x".into()));
+        assert_eq!(resolve_endpoint("other"), None);
     }
 }

@@ -1,20 +1,21 @@
-//! Machines of Scaleway, virtual and dedicated ones (`scaleway_sd_configs`). Source: upstream `discovery/scaleway`.
+//! Scaleway instances and bare-metal servers (`scaleway_sd_configs`). Source: upstream
+//! `discovery/scaleway`.
 
 use std::collections::BTreeMap;
 
-use http_client::api::{Api, ApiError, escape, query, text};
+use http_client::api::{Api, ApiError, encode_query, percent_encode, scalar_text};
 use serde_json::Value;
 
-use super::{pages, set_list};
+use super::{fetch_all_pages, set_list_label};
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, separated};
+use crate::meta_labels::{MetaLabels, join_enclosed, join_host_port};
 
-/// The service's server.
+/// The base URL of the Scaleway API.
 pub const SERVER: &str = "https://api.scaleway.com";
-/// Items of a page.
-const PAGE: usize = 100;
+/// The number of items requested per page.
+const PAGE_SIZE: usize = 100;
 
-/// What becomes a target.
+/// The kind of Scaleway server to discover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Virtual machines.
@@ -23,57 +24,63 @@ pub enum Role {
     Baremetal,
 }
 
-/// What to ask.
+/// The settings of one `scaleway_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scaleway {
-    /// Where: [`SERVER`].
+    /// The base URL of the API, normally [`SERVER`].
     pub server: String,
-    /// What becomes a target.
+    /// The kind of server to discover.
     pub role: Role,
-    /// The zone.
+    /// The availability zone to query.
     pub zone: String,
-    /// Only machines whose name has this in it; may be empty.
+    /// A substring that server names must contain; may be empty.
     pub name_filter: String,
-    /// Only machines with all of these tags.
+    /// Tags that a server must all have.
     pub tags_filter: Vec<String>,
     /// The port of targets.
     pub port: u16,
 }
 
 impl Scaleway {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let tags = self.tags_filter.join(",");
-        let filter = query(
-            [("name", &*self.name_filter), ("tags", &*tags)].into_iter().filter(|one| !one.1.is_empty()),
+        let filter = encode_query(
+            [("name", &*self.name_filter), ("tags", &*tags)].into_iter().filter(|param| !param.1.is_empty()),
         );
+
         match self.role {
             Role::Instance => {
-                let servers = self.list(api, "instance", "servers", "per_page", &filter).await?;
-                let private = self.private_addresses(api, &servers).await?;
-                Ok(servers.iter().filter_map(|server| self.instance(server, &private)).collect())
+                let servers = self.list_all_pages(api, "instance", "servers", "per_page", &filter).await?;
+                let private = self.fetch_private_addresses(api, &servers).await?;
+                Ok(servers.iter().filter_map(|server| self.build_instance_target(server, &private)).collect())
             }
             Role::Baremetal => {
-                let servers = self.list(api, "baremetal", "servers", "page_size", &filter).await?;
-                let offers = self.list(api, "baremetal", "offers", "page_size", "").await?;
-                let systems = self.list(api, "baremetal", "os", "page_size", "").await?;
-                Ok(servers.iter().filter_map(|server| self.dedicated(server, &offers, &systems)).collect())
+                let servers = self.list_all_pages(api, "baremetal", "servers", "page_size", &filter).await?;
+                let offers = self.list_all_pages(api, "baremetal", "offers", "page_size", "").await?;
+                let systems = self.list_all_pages(api, "baremetal", "os", "page_size", "").await?;
+                Ok(servers
+                    .iter()
+                    .filter_map(|server| self.build_baremetal_target(server, &offers, &systems))
+                    .collect())
             }
         }
     }
 
-    async fn list(
+    async fn list_all_pages(
         &self,
         api: &Api,
         service: &str,
         name: &str,
-        size: &str,
+        size_param: &str,
         filter: &str,
     ) -> Result<Vec<Value>, ApiError> {
-        let and = if filter.is_empty() { "" } else { "&" };
-        let zone = escape(&self.zone);
-        let url =
-            format!("{}/{service}/v1/zones/{zone}/{name}?{filter}{and}{size}={PAGE}&page=", self.server);
-        pages(api, &url, name, |_, count| count == PAGE).await
+        let separator = if filter.is_empty() { "" } else { "&" };
+        let zone = percent_encode(&self.zone);
+        let url = format!(
+            "{}/{service}/v1/zones/{zone}/{name}?{filter}{separator}{size_param}={PAGE_SIZE}&page=",
+            self.server
+        );
+        fetch_all_pages(api, &url, name, |_, count| count == PAGE_SIZE).await
     }
 
     /// The region that the zone is in: `fr-par-1` is in `fr-par`.
@@ -81,40 +88,47 @@ impl Scaleway {
         self.zone.rsplit_once('-').map_or(&self.zone, |(region, _)| region)
     }
 
-    /// Addresses of private interfaces, of machines that have no other.
-    async fn private_addresses(
+    /// Fetches the IPv4 addresses of private interfaces, keyed by interface ID, for servers that
+    /// have no other address.
+    async fn fetch_private_addresses(
         &self,
         api: &Api,
         servers: &[Value],
     ) -> Result<BTreeMap<String, String>, ApiError> {
-        let alone =
-            |server: &&Value| ["private_ip", "public_ip", "ipv6"].iter().all(|one| server[one].is_null());
-        let interfaces = servers.iter().filter(alone).flat_map(|server| server["private_nics"].as_array());
+        let has_no_address =
+            |server: &&Value| ["private_ip", "public_ip", "ipv6"].iter().all(|field| server[field].is_null());
+        let interfaces =
+            servers.iter().filter(has_no_address).flat_map(|server| server["private_nics"].as_array());
         let ids: Vec<String> =
-            interfaces.flatten().map(|one| text(&one["id"])).filter(|id| !id.is_empty()).collect();
-        let mut found = BTreeMap::new();
-        for some in ids.chunks(50) {
-            let wanted = some.iter().map(|id| ("resource_ids", id.as_str()));
-            let wanted = query(wanted.chain([("resource_types", "instance_private_nic")]));
+            interfaces.flatten().map(|nic| scalar_text(&nic["id"])).filter(|id| !id.is_empty()).collect();
+
+        let mut addresses = BTreeMap::new();
+        for batch in ids.chunks(50) {
+            let params = batch.iter().map(|id| ("resource_ids", id.as_str()));
+            let params = encode_query(params.chain([("resource_types", "instance_private_nic")]));
             let url = format!(
-                "{}/ipam/v1/regions/{}/ips?{wanted}&page_size={PAGE}&page=",
+                "{}/ipam/v1/regions/{}/ips?{params}&page_size={PAGE_SIZE}&page=",
                 self.server,
                 self.region()
             );
-            for ip in pages(api, &url, "ips", |_, count| count == PAGE).await? {
+            for ip in fetch_all_pages(api, &url, "ips", |_, count| count == PAGE_SIZE).await? {
                 if ip["is_ipv6"] != true {
-                    let address = text(&ip["address"]);
+                    let address = scalar_text(&ip["address"]);
                     let address = address.split('/').next().unwrap_or_default();
-                    found.insert(text(&ip["resource"]["id"]), address.to_owned());
+                    addresses.insert(scalar_text(&ip["resource"]["id"]), address.to_owned());
                 }
             }
         }
-        Ok(found)
+        Ok(addresses)
     }
 
-    fn instance(&self, server: &Value, private: &BTreeMap<String, String>) -> Option<TargetGroup> {
+    fn build_instance_target(
+        &self,
+        server: &Value,
+        private: &BTreeMap<String, String>,
+    ) -> Option<TargetGroup> {
         let mut labels = MetaLabels::new("__meta_scaleway_instance_");
-        labels.set("region", self.region()).read(
+        labels.set("region", self.region()).set_from_json(
             server,
             &[
                 ("boot_type", "/boot_type"),
@@ -138,32 +152,46 @@ impl Scaleway {
                 ("public_ipv6", "/ipv6/address"),
             ],
         );
-        set_list(&mut labels, "tags", &server["tags"]);
+
+        set_list_label(&mut labels, "tags", &server["tags"]);
         for (family, name) in [("inet", "public_ipv4_addresses"), ("inet6", "public_ipv6_addresses")] {
-            let all = server["public_ips"].as_array().into_iter().flatten();
-            let all: Vec<String> =
-                all.filter(|one| one["family"] == family).map(|one| text(&one["address"])).collect();
-            if !all.is_empty() {
-                labels.set(name, separated(&all, ","));
+            let ips = server["public_ips"].as_array().into_iter().flatten();
+            let ips: Vec<String> = ips
+                .filter(|entry| entry["family"] == family)
+                .map(|entry| scalar_text(&entry["address"]))
+                .collect();
+            if !ips.is_empty() {
+                labels.set(name, join_enclosed(&ips, ","));
             }
         }
+
         let public = &server["public_ip"];
         if public["family"] != "inet6" {
-            labels.read(public, &[("public_ipv4", "/address")]);
+            labels.set_from_json(public, &[("public_ipv4", "/address")]);
         }
-        let known = [text(&server["private_ip"]), text(&public["address"]), text(&server["ipv6"]["address"])];
-        let address = known.into_iter().find(|address| !address.is_empty()).or_else(|| {
+
+        let candidates = [
+            scalar_text(&server["private_ip"]),
+            scalar_text(&public["address"]),
+            scalar_text(&server["ipv6"]["address"]),
+        ];
+        let address = candidates.into_iter().find(|address| !address.is_empty()).or_else(|| {
             let interfaces = server["private_nics"].as_array().into_iter().flatten();
-            let address = interfaces.into_iter().find_map(|one| private.get(&text(&one["id"])))?;
+            let address = interfaces.into_iter().find_map(|entry| private.get(&scalar_text(&entry["id"])))?;
             labels.set("private_ipv4", &**address);
             Some(address.clone())
         })?;
-        Some(labels.target(join_host_port(&address, self.port), "scaleway"))
+        Some(labels.into_target(join_host_port(&address, self.port), "scaleway"))
     }
 
-    fn dedicated(&self, server: &Value, offers: &[Value], systems: &[Value]) -> Option<TargetGroup> {
+    fn build_baremetal_target(
+        &self,
+        server: &Value,
+        offers: &[Value],
+        systems: &[Value],
+    ) -> Option<TargetGroup> {
         let mut labels = MetaLabels::new("__meta_scaleway_baremetal_");
-        labels.read(
+        labels.set_from_json(
             server,
             &[
                 ("id", "/id"),
@@ -173,22 +201,24 @@ impl Scaleway {
                 ("project_id", "/project_id"),
             ],
         );
+
         if let Some(offer) = offers.iter().find(|offer| offer["id"] == server["offer_id"]) {
-            labels.read(offer, &[("type", "/name")]);
+            labels.set_from_json(offer, &[("type", "/name")]);
         }
         let system = &server["install"]["os_id"];
-        if let Some(system) = systems.iter().find(|one| !system.is_null() && one["id"] == *system) {
-            labels.read(system, &[("os_name", "/name"), ("os_version", "/version")]);
+        if let Some(system) = systems.iter().find(|entry| !system.is_null() && entry["id"] == *system) {
+            labels.set_from_json(system, &[("os_name", "/name"), ("os_version", "/version")]);
         }
-        set_list(&mut labels, "tags", &server["tags"]);
+        set_list_label(&mut labels, "tags", &server["tags"]);
+
         let first = |version: &str| {
-            let mut all = server["ips"].as_array().into_iter().flatten();
-            all.find(|one| one["version"] == version).map(|one| text(&one["address"]))
+            let mut ips = server["ips"].as_array().into_iter().flatten();
+            ips.find(|entry| entry["version"] == version).map(|entry| scalar_text(&entry["address"]))
         };
         let (v4, v6) = (first("IPv4"), first("IPv6"));
         labels.set("public_ipv4", v4.clone().unwrap_or_default());
         labels.set("public_ipv6", v6.clone().unwrap_or_default());
-        Some(labels.target(join_host_port(&v4.or(v6)?, self.port), "scaleway"))
+        Some(labels.into_target(join_host_port(&v4.or(v6)?, self.port), "scaleway"))
     }
 }
 
@@ -196,7 +226,7 @@ impl Scaleway {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{found, service};
+    use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     const PAGES: &[(&str, &str)] = &[
         (
@@ -228,8 +258,8 @@ mod tests {
         ),
     ];
 
-    async fn check(role: Role, want: &str) {
-        let server = service(PAGES).await;
+    async fn assert_targets(role: Role, want: &str) {
+        let server = start_mock_service(PAGES).await;
         let scaleway = Scaleway {
             server: server.url(""),
             role,
@@ -238,12 +268,12 @@ mod tests {
             tags_filter: vec!["a".into(), "b".into()],
             port: 80,
         };
-        assert_eq!(found(Kind::Scaleway(scaleway)).await.replace("scaleway_", ""), want);
+        assert_eq!(discover_as_text(Kind::Scaleway(scaleway)).await.replace("scaleway_", ""), want);
     }
 
     #[tokio::test]
     async fn virtual_and_dedicated_machines_are_found() {
-        check(
+        assert_targets(
             Role::Instance,
             "192.0.2.1:80 instance_boot_type=local instance_hostname=h instance_id=1 instance_image_arch=x86_64 instance_image_id=i \
              instance_image_name=Debian instance_location_cluster_id=1 instance_location_hypervisor_id=2 \
@@ -255,7 +285,7 @@ mod tests {
              10.0.0.2:80 instance_id=2 instance_private_ipv4=10.0.0.2 instance_region=fr-par\n",
         )
         .await;
-        check(
+        assert_targets(
             Role::Baremetal,
             "192.0.2.9:80 baremetal_id=b baremetal_name=metal baremetal_os_name=Debian baremetal_os_version=13 \
              baremetal_project_id=p baremetal_public_ipv4=192.0.2.9 baremetal_public_ipv6=2001:db8::9 baremetal_status=ready \

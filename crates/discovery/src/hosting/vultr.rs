@@ -1,43 +1,47 @@
-//! Machines of Vultr (`vultr_sd_configs`). Source: upstream `discovery/vultr/vultr.go`.
+//! Vultr instances (`vultr_sd_configs`). Source: upstream `discovery/vultr/vultr.go`.
 
-use http_client::api::{Api, ApiError, escape, text};
+use http_client::api::{Api, ApiError, percent_encode, scalar_text};
 use serde_json::Value;
 
-use super::{set_list, take};
+use super::{set_list_label, take_items};
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
 
-/// The service's server.
+/// The base URL of the Vultr API.
 pub const SERVER: &str = "https://api.vultr.com";
 
-/// What to ask.
+/// The settings of one `vultr_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vultr {
-    /// Where: [`SERVER`].
+    /// The base URL of the API, normally [`SERVER`].
     pub server: String,
     /// The port of targets.
     pub port: u16,
 }
 
 impl Vultr {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let (mut found, mut cursor) = (Vec::new(), String::new());
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let (mut targets, mut cursor) = (Vec::new(), String::new());
         loop {
-            let after =
-                if cursor.is_empty() { String::new() } else { format!("&cursor={}", escape(&cursor)) };
+            let cursor_param = if cursor.is_empty() {
+                String::new()
+            } else {
+                format!("&cursor={}", percent_encode(&cursor))
+            };
             let mut page: Value =
-                api.get(&format!("{}/v2/instances?per_page=100{after}", self.server)).await?;
-            found.extend(take(&mut page, "instances").iter().map(|machine| self.target(machine)));
-            cursor = text(&page["meta"]["links"]["next"]);
+                api.get(&format!("{}/v2/instances?per_page=100{cursor_param}", self.server)).await?;
+            targets
+                .extend(take_items(&mut page, "instances").iter().map(|machine| self.build_target(machine)));
+            cursor = scalar_text(&page["meta"]["links"]["next"]);
             if cursor.is_empty() {
-                return Ok(found);
+                return Ok(targets);
             }
         }
     }
 
-    fn target(&self, machine: &Value) -> TargetGroup {
+    fn build_target(&self, machine: &Value) -> TargetGroup {
         let mut labels = MetaLabels::new("__meta_vultr_instance_");
-        labels.read(
+        labels.set_from_json(
             machine,
             &[
                 ("id", "/id"),
@@ -57,9 +61,10 @@ impl Vultr {
                 ("server_status", "/server_status"),
             ],
         );
-        set_list(&mut labels, "features", &machine["features"]);
-        set_list(&mut labels, "tags", &machine["tags"]);
-        labels.target(join_host_port(&text(&machine["main_ip"]), self.port), "Vultr")
+
+        set_list_label(&mut labels, "features", &machine["features"]);
+        set_list_label(&mut labels, "tags", &machine["tags"]);
+        labels.into_target(join_host_port(&scalar_text(&machine["main_ip"]), self.port), "Vultr")
     }
 }
 
@@ -67,11 +72,11 @@ impl Vultr {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{found, service};
+    use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
-    async fn machines_are_found_page_by_page() {
-        let server = service(&[
+    async fn instances_are_discovered_across_pages() {
+        let server = start_mock_service(&[
             (
                 "/v2/instances?per_page=100",
                 r#"{"instances": [{"id": "i", "os": "Debian", "os_id": 2136, "ram": 1024, "disk": 25, "main_ip": "192.0.2.1", "vcpu_count": 1,
@@ -85,9 +90,10 @@ mod tests {
             ),
         ])
         .await;
+
         let vultr = Kind::Vultr(Vultr { server: server.url(""), port: 80 });
         assert_eq!(
-            found(vultr).await.replace("vultr_instance_", ""),
+            discover_as_text(vultr).await.replace("vultr_instance_", ""),
             "192.0.2.1:80 allowed_bandwidth_gb=1000 disk_gb=25 features=,ipv6, hostname=h id=i label=l main_ip=192.0.2.1 \
              main_ipv6=2001:db8::1 os=Debian os_id=2136 plan=vc2 ram_mb=1024 region=fra server_status=ok tags=,a, vcpu_count=1\n\
              192.0.2.2:80 id=j main_ip=192.0.2.2\n"

@@ -1,4 +1,5 @@
-//! How a cluster's API is reached: as configured, from inside the cluster, or as a kubeconfig file says.
+//! Locates a cluster's API server: from the configuration, from inside the cluster, or from a
+//! kubeconfig file.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,17 +12,17 @@ use serde::Deserialize;
 
 use crate::meta_labels::join_host_port;
 
-/// Where a pod finds the credentials of its service account.
-const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// The directory in which a pod finds the credentials of its service account.
+const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// How to find the API server, and what to say there.
+/// How to locate the API server and authenticate to it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Access {
     /// A server that the configuration names.
     Server {
-        /// Its URL.
+        /// The URL of the API server.
         url: Secret,
-        /// How to ask.
+        /// The HTTP client settings.
         http: Box<HttpConfig>,
     },
     /// The cluster that this node runs in.
@@ -33,10 +34,10 @@ pub enum Access {
     KubeConfig(PathBuf),
 }
 
-/// An API server with all that is needed to ask it.
+/// An API server and the client settings needed to query it.
 #[derive(Debug, PartialEq)]
 pub(super) struct Server {
-    /// Its URL, without a slash at the end.
+    /// The URL of the API server, without a trailing slash.
     pub(super) url: String,
     pub(super) http: HttpConfig,
     /// The namespace that this node's pod is in.
@@ -44,8 +45,9 @@ pub(super) struct Server {
 }
 
 impl Access {
-    /// Reads what files say.
-    pub(super) fn server(&self) -> Result<Server, ApiError> {
+    /// Resolves the API server and its credentials, reading the kubeconfig or service account files
+    /// if needed.
+    pub(super) fn resolve_server(&self) -> Result<Server, ApiError> {
         match self {
             Self::Server { url, http } => Ok(Server {
                 url: url.expose().trim_end_matches('/').to_owned(),
@@ -53,7 +55,7 @@ impl Access {
                 namespace: None,
             }),
             Self::InCluster { service: Some((host, port)) } => {
-                in_cluster(host, port, Path::new(SERVICE_ACCOUNT))
+                load_in_cluster_config(host, port, Path::new(SERVICE_ACCOUNT_DIR))
             }
             Self::InCluster { service: None } => Err(ApiError::other(
                 "unable to load in-cluster configuration, KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT must be defined; \
@@ -62,16 +64,16 @@ impl Access {
             Self::KubeConfig(path) => {
                 let text = std::fs::read_to_string(path);
                 let text = text.map_err(|error| ApiError::other(format!("{}: {error}", path.display())))?;
-                kubeconfig(&text, path.parent().unwrap_or(Path::new("")))
+                parse_kubeconfig(&text, path.parent().unwrap_or(Path::new("")))
                     .map_err(|reason| ApiError::other(format!("{}: {reason}", path.display())))
             }
         }
     }
 }
 
-/// The server that pods reach at `host`, with the credentials in `folder`.
-fn in_cluster(host: &str, port: &str, folder: &Path) -> Result<Server, ApiError> {
-    let file = |name: &str| folder.join(name);
+/// Returns the in-cluster API server at `host`, with the service account credentials in `dir`.
+fn load_in_cluster_config(host: &str, port: &str, dir: &Path) -> Result<Server, ApiError> {
+    let file = |name: &str| dir.join(name);
     let namespace = std::fs::read_to_string(file("namespace"));
     let namespace =
         namespace.map_err(|error| ApiError::other(format!("{}: {error}", file("namespace").display())))?;
@@ -139,22 +141,26 @@ struct User {
     auth_provider: Option<serde_json::Value>,
 }
 
-/// What the current context of `text` says; relative paths in it are relative to `folder`.
-fn kubeconfig(text: &str, folder: &Path) -> Result<Server, String> {
+/// Parses a kubeconfig and returns the server of its current context. Relative paths are resolved
+/// against `dir`.
+fn parse_kubeconfig(text: &str, dir: &Path) -> Result<Server, String> {
     let config: KubeConfig = serde_saphyr::from_str_with_options(text, golang::yaml::options())
-        // The library's message may show the line, which may hold a key.
+        // Omit the parser's message: it may quote a line that contains a key.
         .map_err(|error| match error.location() {
-            Some(at) => format!("line {}: invalid kubeconfig", at.line()),
+            Some(location) => format!("line {}: invalid kubeconfig", location.line()),
             None => "invalid kubeconfig".to_owned(),
         })?;
+
     let name = &config.current_context;
-    let context = named(config.contexts, name).ok_or_else(|| format!("there is no context {name:?}"))?;
-    let cluster = named(config.clusters, &context.cluster)
+    let context =
+        find_by_name(config.contexts, name).ok_or_else(|| format!("there is no context {name:?}"))?;
+    let cluster = find_by_name(config.clusters, &context.cluster)
         .ok_or_else(|| format!("there is no cluster {:?}", context.cluster))?;
     if cluster.server.is_empty() {
         return Err(format!("cluster {:?} has no server", context.cluster));
     }
-    let user = named(config.users, &context.user).unwrap_or_default();
+
+    let user = find_by_name(config.users, &context.user).unwrap_or_default();
     if user.exec.is_some() || user.auth_provider.is_some() {
         return Err(format!(
             "user {:?} gets credentials from a plugin (exec or auth-provider), which is not supported; use a service account \
@@ -162,15 +168,17 @@ fn kubeconfig(text: &str, folder: &Path) -> Result<Server, String> {
             context.user
         ));
     }
-    let pem = |data: Option<String>, file: Option<String>, what: &str| match data {
-        Some(data) => decoded(&data, what).map(|text| Some(Pem::Inline(text))),
-        None => Ok(file.map(|file| Pem::File(folder.join(file)))),
+
+    let pem = |data: Option<String>, file: Option<String>, field: &str| match data {
+        Some(data) => decode_base64_pem(&data, field).map(|text| Some(Pem::Inline(text))),
+        None => Ok(file.map(|file| Pem::File(dir.join(file)))),
     };
     let key = match pem(user.client_key_data, user.client_key, "client-key-data")? {
         Some(Pem::Inline(text)) => Some(Source::Inline(Secret::new(text))),
         Some(Pem::File(path)) => Some(Source::File(path)),
         None => None,
     };
+
     let tls = TlsConfig {
         ca: pem(
             cluster.certificate_authority_data,
@@ -183,8 +191,9 @@ fn kubeconfig(text: &str, folder: &Path) -> Result<Server, String> {
         insecure_skip_verify: cluster.insecure_skip_tls_verify,
         ..TlsConfig::default()
     };
+
     let inline = |text: String| Source::Inline(Secret::new(text));
-    let token = user.token_file.map(|file| Source::File(folder.join(file))).or(user.token.map(inline));
+    let token = user.token_file.map(|file| Source::File(dir.join(file))).or(user.token.map(inline));
     let auth = match (token, user.username) {
         (Some(credentials), _) => Auth::Header { kind: "Bearer".into(), credentials },
         (None, Some(username)) => {
@@ -192,19 +201,22 @@ fn kubeconfig(text: &str, folder: &Path) -> Result<Server, String> {
         }
         (None, None) => Auth::None,
     };
+
     let impersonated = [
         ("User".to_owned(), Vec::from_iter(user.as_user)),
         ("Uid".to_owned(), Vec::from_iter(user.as_uid)),
         ("Group".to_owned(), user.as_groups.unwrap_or_default()),
     ];
     let extra = user.as_user_extra.into_iter().flatten();
-    let extra = extra.map(|(key, values)| (format!("Extra-{}", http_client::api::escape(&key)), values));
+    let extra =
+        extra.map(|(key, values)| (format!("Extra-{}", http_client::api::percent_encode(&key)), values));
     let headers = impersonated
         .into_iter()
         .chain(extra)
         .filter(|(_, values)| values.iter().any(|value| !value.is_empty()))
         .map(|(name, values)| (format!("Impersonate-{name}"), values.into_iter().map(inline).collect()))
         .collect();
+
     let proxy = cluster.proxy_url.map(Secret::new).map(|url| ProxyConfig {
         http: Some(url.clone()),
         https: Some(url),
@@ -219,13 +231,13 @@ fn kubeconfig(text: &str, folder: &Path) -> Result<Server, String> {
     })
 }
 
-fn named<T>(all: Option<Vec<Named<T>>>, name: &str) -> Option<T> {
-    all.into_iter().flatten().find(|one| one.name == *name).map(|one| one.value)
+fn find_by_name<T>(entries: Option<Vec<Named<T>>>, name: &str) -> Option<T> {
+    entries.into_iter().flatten().find(|entry| entry.name == *name).map(|entry| entry.value)
 }
 
-fn decoded(data: &str, what: &str) -> Result<String, String> {
-    let bytes = STANDARD.decode(data.trim()).map_err(|_| format!("{what} is not valid base64"))?;
-    String::from_utf8(bytes).map_err(|_| format!("{what} contains no PEM data"))
+fn decode_base64_pem(data: &str, field: &str) -> Result<String, String> {
+    let bytes = STANDARD.decode(data.trim()).map_err(|_| format!("{field} is not valid base64"))?;
+    String::from_utf8(bytes).map_err(|_| format!("{field} contains no PEM data"))
 }
 
 #[cfg(test)]
@@ -233,18 +245,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_finds_its_cluster() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("namespace"), "monitoring\n").unwrap();
-        let server = in_cluster("fd00::1", "443", folder.path()).unwrap();
+    fn in_cluster_config_uses_the_service_account() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("namespace"), "monitoring\n").unwrap();
+        let server = load_in_cluster_config("fd00::1", "443", dir.path()).unwrap();
         assert_eq!(
             (server.url.as_str(), server.namespace.as_deref()),
             ("https://[fd00::1]:443", Some("monitoring"))
         );
-        let credentials = Source::File(folder.path().join("token"));
+        let credentials = Source::File(dir.path().join("token"));
         assert_eq!(server.http.auth, Auth::Header { kind: "Bearer".into(), credentials });
-        assert_eq!(server.http.tls.ca, Some(Pem::File(folder.path().join("ca.crt"))));
-        let outside = Access::InCluster { service: None }.server().unwrap_err().to_string();
+        assert_eq!(server.http.tls.ca, Some(Pem::File(dir.path().join("ca.crt"))));
+        let outside = Access::InCluster { service: None }.resolve_server().unwrap_err().to_string();
         assert!(outside.contains("KUBERNETES_SERVICE_HOST"), "{outside}");
     }
 
@@ -265,7 +277,7 @@ users:
 
     #[test]
     fn kubeconfig_files_are_read() {
-        let server = kubeconfig(CONFIG, Path::new("/etc/k")).unwrap();
+        let server = parse_kubeconfig(CONFIG, Path::new("/etc/k")).unwrap();
         assert_eq!(server.url, "https://k:6443");
         let TlsConfig { ca, cert, key, server_name, .. } = server.http.tls;
         assert_eq!(ca, Some(Pem::Inline("CA".into())));
@@ -280,7 +292,7 @@ users:
     fn a_kubeconfig_user_can_impersonate_another() {
         let text =
             CONFIG.replace("token: CANARY", "as: reader, as-groups: [a, b], as-user-extra: {x/y: [z]}");
-        let headers = kubeconfig(&text, Path::new("")).unwrap().http.headers;
+        let headers = parse_kubeconfig(&text, Path::new("")).unwrap().http.headers;
         let counts: Vec<_> = headers.iter().map(|(name, values)| (name.as_str(), values.len())).collect();
         assert_eq!(
             counts,
@@ -289,8 +301,8 @@ users:
     }
 
     #[test]
-    fn what_a_kubeconfig_lacks_is_named() {
-        let error = |text: &str| kubeconfig(text, Path::new("")).unwrap_err();
+    fn kubeconfig_errors_name_the_problem_without_leaking_secrets() {
+        let error = |text: &str| parse_kubeconfig(text, Path::new("")).unwrap_err();
         assert_eq!(error(&CONFIG.replace("context: main", "context: none")), "there is no context \"none\"");
         assert_eq!(error(&CONFIG.replace("cluster: c,", "cluster: z,")), "there is no cluster \"z\"");
         assert!(error(&CONFIG.replace("token: CANARY", "exec: {command: aws}")).contains("not supported"));

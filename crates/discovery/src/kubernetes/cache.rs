@@ -13,34 +13,34 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::access::{Access, Server};
-use super::client::{Change, Resource, follow};
+use super::client::{Change, Resource, list_and_watch};
 use super::objects::Object;
 use crate::SourceHealth;
 use crate::metrics::{EventLabel, Metrics};
 
-/// The longest time for the head of an answer, and for a page of a list.
+/// The timeout for the headers of a watch response, and for one page of a list.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Objects by `namespace/name`.
 pub(super) type Objects<T> = BTreeMap<Arc<str>, Arc<T>>;
 
-/// The clusters that jobs of this node ask.
+/// The Kubernetes clusters that this node's jobs use.
 #[derive(Default)]
 pub(crate) struct Clusters {
-    known: Mutex<Vec<(Access, Weak<Cluster>)>>,
+    entries: Mutex<Vec<(Access, Weak<Cluster>)>>,
 }
 
-/// One cluster, asked with one set of credentials.
+/// A connection to one Kubernetes cluster with one set of credentials.
 pub(super) struct Cluster {
     server: Server,
     api: Arc<Api>,
     metrics: Metrics,
-    followed: Mutex<HashMap<Resource, Weak<dyn Any + Send + Sync>>>,
+    watches: Mutex<HashMap<Resource, Weak<dyn Any + Send + Sync>>>,
 }
 
-/// Objects that are followed for as long as somebody holds this.
+/// A cache of objects whose watch runs until this value is dropped.
 pub(super) struct WatchedObjects<T> {
-    known: Arc<ObjectCache<T>>,
+    cache: Arc<ObjectCache<T>>,
     _task: JoinSet<()>,
 }
 
@@ -48,17 +48,17 @@ struct ObjectCache<T> {
     objects: RwLock<Arc<Objects<T>>>,
     /// Notified of every change.
     state: watch::Sender<ListState>,
-    condition: SourceHealth,
+    health: SourceHealth,
 }
 
-/// How far the first list has come.
+/// The progress of the initial list request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ListState {
     /// In progress, after this many failures.
     Pending(u8),
     /// Forbidden, or failed repeatedly. It is still retried, but nothing waits for it.
     Failing,
-    /// The objects are known.
+    /// The objects have been listed.
     Listed,
 }
 
@@ -67,8 +67,9 @@ impl ListState {
         !matches!(self, Self::Pending(_))
     }
 
-    /// A single failure is no reason to go on without the objects: the node that discovered them before may have had them.
-    fn after(self, error: &ApiError) -> Self {
+    /// Returns the state after a failed request. A single failure does not justify continuing
+    /// without the objects, because the node that ran discovery before may have had them.
+    fn after_failure(self, error: &ApiError) -> Self {
         match self {
             Self::Pending(failures @ ..2) if error.status() != Some(403) => Self::Pending(failures + 1),
             Self::Pending(_) | Self::Failing => Self::Failing,
@@ -78,34 +79,36 @@ impl ListState {
 }
 
 impl Clusters {
-    /// The cluster that `access` leads to.
-    pub(super) async fn get(
+    /// Returns the shared cluster for `access`, creating it if necessary.
+    pub(super) async fn get_or_create(
         &self,
         access: &Access,
         common: &ConnectionContext,
         metrics: &Metrics,
     ) -> Result<Arc<Cluster>, ApiError> {
-        if let Some(cluster) = find(&self.known.lock(), access) {
+        if let Some(cluster) = find_live_cluster(&self.entries.lock(), access) {
             return Ok(cluster);
         }
-        let from = access.clone();
-        let server = tokio::task::spawn_blocking(move || from.server()).await;
+
+        let owned_access = access.clone();
+        let server = tokio::task::spawn_blocking(move || owned_access.resolve_server()).await;
         let server = server.map_err(|error| ApiError::other(error.to_string()))??;
         let api = Arc::new(Api::new(&server.http, common, TIMEOUT));
-        let cluster = Arc::new(Cluster { server, api, metrics: metrics.clone(), followed: Mutex::default() });
-        let mut known = self.known.lock();
-        // Another job may have come here first.
-        if let Some(cluster) = find(&known, access) {
+        let cluster = Arc::new(Cluster { server, api, metrics: metrics.clone(), watches: Mutex::default() });
+
+        let mut entries = self.entries.lock();
+        // Another job may have created the cluster in the meantime.
+        if let Some(cluster) = find_live_cluster(&entries, access) {
             return Ok(cluster);
         }
-        known.retain(|(_, cluster)| cluster.strong_count() > 0);
-        known.push((access.clone(), Arc::downgrade(&cluster)));
+        entries.retain(|(_, cluster)| cluster.strong_count() > 0);
+        entries.push((access.clone(), Arc::downgrade(&cluster)));
         Ok(cluster)
     }
 }
 
-fn find(known: &[(Access, Weak<Cluster>)], access: &Access) -> Option<Arc<Cluster>> {
-    known.iter().filter(|(other, _)| other == access).find_map(|(_, cluster)| cluster.upgrade())
+fn find_live_cluster(entries: &[(Access, Weak<Cluster>)], access: &Access) -> Option<Arc<Cluster>> {
+    entries.iter().filter(|(other, _)| other == access).find_map(|(_, cluster)| cluster.upgrade())
 }
 
 impl Cluster {
@@ -114,93 +117,101 @@ impl Cluster {
         self.server.namespace.as_deref()
     }
 
-    /// Asks for one thing.
+    /// Sends a GET request for `path` to the API server and parses the response.
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
         self.api.get(&format!("{}{path}", self.server.url)).await
     }
 
-    /// The objects of `resource`; `role` is what figures call them.
-    pub(super) fn follow<T: Object + DeserializeOwned>(
+    /// Returns the shared watch of `resource`, starting it if necessary. `role` is the value of the
+    /// `role` label in metrics.
+    pub(super) fn watch_resource<T: Object + DeserializeOwned>(
         &self,
         resource: Resource,
         role: &'static str,
     ) -> Arc<WatchedObjects<T>> {
-        let mut followed = self.followed.lock();
-        let shared = followed.get(&resource).and_then(Weak::upgrade);
+        let mut watches = self.watches.lock();
+        let shared = watches.get(&resource).and_then(Weak::upgrade);
         if let Some(Ok(shared)) = shared.map(Arc::downcast::<WatchedObjects<T>>) {
             return shared;
         }
-        let known = Arc::new(ObjectCache {
+
+        let cache = Arc::new(ObjectCache {
             objects: RwLock::default(),
             state: watch::Sender::new(ListState::Pending(0)),
-            condition: SourceHealth::default(),
+            health: SourceHealth::default(),
         });
+
         let mut task = JoinSet::new();
         let (url, api, metrics) = (self.server.url.clone(), Arc::clone(&self.api), self.metrics.clone());
-        let (asked, changed) = (resource.clone(), Arc::clone(&known));
+        let (task_resource, task_cache) = (resource.clone(), Arc::clone(&cache));
         task.spawn(async move {
-            let count = |event| metrics.kubernetes_events.get_or_create(&EventLabel { role, event }).inc();
-            let failed = |error: &ApiError| {
-                changed.condition.bad();
+            let count_event = |event| metrics.kubernetes_events.get_or_create(&EventLabel { role, event }).inc();
+            let on_failure = |error: &ApiError| {
+                task_cache.health.record_failure();
                 metrics.kubernetes_failures.inc();
-                changed.state.send_if_modified(|state| {
-                    let next = state.after(error);
+                task_cache.state.send_if_modified(|state| {
+                    let next = state.after_failure(error);
                     std::mem::replace(state, next) != next
                 });
-                let (resource, namespace) = (asked.plural, asked.namespace.as_deref());
+                let (resource, namespace) = (task_resource.plural, task_resource.namespace.as_deref());
                 tracing::error!(resource, namespace, %error, "failed to watch a Kubernetes resource; keeping its last known state");
             };
-            follow(&api, &url, &asked, |change| changed.take_in(change, count), failed).await;
+            list_and_watch(&api, &url, &task_resource, |change| task_cache.apply_change(change, count_event), on_failure).await;
         });
-        let new = Arc::new(WatchedObjects { known, _task: task });
-        let weak: Weak<WatchedObjects<T>> = Arc::downgrade(&new);
-        followed.retain(|_, other| other.strong_count() > 0);
-        followed.insert(resource, weak);
-        new
+
+        let watched = Arc::new(WatchedObjects { cache, _task: task });
+        let weak: Weak<WatchedObjects<T>> = Arc::downgrade(&watched);
+        watches.retain(|_, other| other.strong_count() > 0);
+        watches.insert(resource, weak);
+        watched
     }
 }
 
 impl<T: Object> ObjectCache<T> {
-    /// Applies a change; what does not change anything that discovery looks at is no change.
-    fn take_in(&self, change: Change<T>, count: impl Fn(&'static str) -> u64) {
-        self.condition.good();
+    /// Applies a change to the cache. Subscribers are notified only if a field that discovery uses
+    /// has changed.
+    fn apply_change(&self, change: Change<T>, count_event: impl Fn(&'static str) -> u64) {
+        self.health.record_success();
         let mut objects = self.objects.write();
         let changed = match change {
-            Change::Nothing => false,
-            Change::All(all) => {
-                let mut new = Objects::new();
-                for object in all {
-                    let key = key_of(&object);
-                    // Equal objects are kept once, also while somebody looks at the old ones.
-                    let known = objects.get(&key).filter(|known| ***known == object).map(Arc::clone);
-                    if known.is_none() {
-                        count(if objects.contains_key(&key) { "update" } else { "add" });
+            Change::Connected => false,
+            Change::Listed(listed) => {
+                let mut relisted = Objects::new();
+                for object in listed {
+                    let key = object_key(&object);
+                    // Reuse unchanged objects, so that they are stored once even while a reader
+                    // holds the old snapshot.
+                    let existing = objects.get(&key).filter(|existing| ***existing == object).map(Arc::clone);
+                    if existing.is_none() {
+                        count_event(if objects.contains_key(&key) { "update" } else { "add" });
                     }
-                    new.insert(key, known.unwrap_or_else(|| Arc::new(object)));
+                    relisted.insert(key, existing.unwrap_or_else(|| Arc::new(object)));
                 }
-                objects.keys().filter(|key| !new.contains_key(*key)).for_each(|_| {
-                    count("delete");
+
+                objects.keys().filter(|key| !relisted.contains_key(*key)).for_each(|_| {
+                    count_event("delete");
                 });
-                let same = new.len() == objects.len()
-                    && new.iter().zip(objects.iter()).all(|(new, old)| Arc::ptr_eq(new.1, old.1));
-                *objects = Arc::new(new);
-                !same || *self.state.borrow() != ListState::Listed
+                let is_unchanged = relisted.len() == objects.len()
+                    && relisted.iter().zip(objects.iter()).all(|(new, old)| Arc::ptr_eq(new.1, old.1));
+                *objects = Arc::new(relisted);
+                !is_unchanged || *self.state.borrow() != ListState::Listed
             }
             Change::Put(object) => {
-                let key = key_of(&object);
-                let known = objects.get(&key);
-                count(if known.is_some() { "update" } else { "add" });
-                let changed = known.is_none_or(|known| **known != object);
+                let key = object_key(&object);
+                let existing = objects.get(&key);
+                count_event(if existing.is_some() { "update" } else { "add" });
+                let changed = existing.is_none_or(|existing| **existing != object);
                 if changed {
                     Arc::make_mut(&mut objects).insert(key, Arc::new(object));
                 }
                 changed
             }
-            Change::Gone(object) => {
-                count("delete");
-                Arc::make_mut(&mut objects).remove(&key_of(&object)).is_some()
+            Change::Deleted(object) => {
+                count_event("delete");
+                Arc::make_mut(&mut objects).remove(&object_key(&object)).is_some()
             }
         };
+
         drop(objects);
         if changed {
             self.state.send_replace(ListState::Listed);
@@ -209,40 +220,40 @@ impl<T: Object> ObjectCache<T> {
 }
 
 impl<T> WatchedObjects<T> {
-    /// The objects as they are now.
+    /// Returns a snapshot of the cached objects.
     pub(super) fn objects(&self) -> Arc<Objects<T>> {
-        Arc::clone(&self.known.objects.read())
+        Arc::clone(&self.cache.objects.read())
     }
 }
 
-/// Objects of any kind that are followed.
+/// A watch of objects of any kind.
 pub(super) trait AnyWatch: Send + Sync {
-    /// Whether the server answers.
-    fn condition(&self) -> SourceHealth;
+    /// Returns the health of the watch: whether the API server responds.
+    fn health(&self) -> SourceHealth;
 
-    /// Notified of every change.
-    fn state(&self) -> watch::Receiver<ListState>;
+    /// Returns a receiver of the list state that is notified of every change.
+    fn subscribe(&self) -> watch::Receiver<ListState>;
 
     fn is_listed(&self) -> bool {
-        *self.state().borrow() == ListState::Listed
+        *self.subscribe().borrow() == ListState::Listed
     }
 }
 
 impl<T: Send + Sync> AnyWatch for WatchedObjects<T> {
-    fn condition(&self) -> SourceHealth {
-        self.known.condition.clone()
+    fn health(&self) -> SourceHealth {
+        self.cache.health.clone()
     }
 
-    fn state(&self) -> watch::Receiver<ListState> {
-        self.known.state.subscribe()
+    fn subscribe(&self) -> watch::Receiver<ListState> {
+        self.cache.state.subscribe()
     }
 }
 
-/// `namespace/name`.
-pub(super) fn key(namespace: &str, name: &str) -> Arc<str> {
+/// Returns the cache key `namespace/name`.
+pub(super) fn cache_key(namespace: &str, name: &str) -> Arc<str> {
     format!("{namespace}/{name}").into()
 }
 
-fn key_of<T: Object>(object: &T) -> Arc<str> {
-    key(&object.metadata().namespace, &object.metadata().name)
+fn object_key<T: Object>(object: &T) -> Arc<str> {
+    cache_key(&object.metadata().namespace, &object.metadata().name)
 }

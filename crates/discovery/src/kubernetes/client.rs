@@ -1,7 +1,8 @@
-//! A small client of the Kubernetes API: lists a resource and follows its changes.
+//! A small client of the Kubernetes API that lists a resource and watches it for changes.
 //!
-//! It knows no kind of object: whatever has `metadata` can be followed, in the form that the caller gives it. Source: the
-//! API's documentation, "Efficient detection of changes", "Retrieving large results sets in chunks".
+//! The client is generic: any object with `metadata` can be watched, and is decoded into the
+//! caller's type. Source: the API's documentation, "Efficient detection of changes", "Retrieving
+//! large results sets in chunks".
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -9,43 +10,43 @@ use std::time::Duration;
 
 use http::StatusCode;
 use http_body_util::BodyExt as _;
-use http_client::api::{Api, ApiError, Request, escape, parse};
+use http_client::api::{Api, ApiError, Request, parse, percent_encode};
 use http_client::redact_url;
 use hyper::body::Incoming;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 
-/// Objects asked for at a time.
-const PAGE: usize = 500;
-/// How long the server keeps a watch open, seconds; then another is opened.
-const WATCH: u64 = 240;
-/// The most bytes of an event. The server's store takes objects of 1.5 MB.
-const MAX_EVENT: usize = 32 << 20;
-/// A watch that was open for so long was a good one.
-const LASTING: Duration = Duration::from_secs(10);
-/// A watch that ends sooner without an event may be stuck at its version.
-const VERY_SHORT: Duration = Duration::from_secs(1);
-/// Waits after failures: the first, and the longest.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+/// The number of objects requested per page.
+const PAGE_SIZE: usize = 500;
+/// How long the server keeps a watch open, in seconds. A new watch is opened afterwards.
+const WATCH_TIMEOUT_SECONDS: u64 = 240;
+/// The maximum size of a watch event in bytes. The API server stores objects of up to 1.5 MB.
+const MAX_EVENT_BYTES: usize = 32 << 20;
+/// A watch that stayed open longer than this counts as healthy and resets the backoff.
+const HEALTHY_WATCH_DURATION: Duration = Duration::from_secs(10);
+/// A watch that ends sooner than this without an event may be stuck at its resource version.
+const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
+/// The initial and the maximum backoff after failures.
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 
 /// All objects of a kind, or of a kind in a namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Resource {
     /// `v1`, or `group/version`.
     pub(crate) version: &'static str,
-    /// As in paths: `pods`.
+    /// The plural name used in API paths, such as `pods`.
     pub(crate) plural: &'static str,
-    /// Only those in this namespace.
+    /// The namespace to watch; `None` means all.
     pub(crate) namespace: Option<String>,
-    /// Only those with these labels; empty = all.
+    /// A label selector; empty selects all.
     pub(crate) label_selector: String,
-    /// Only those with these fields; empty = all.
+    /// A field selector; empty selects all.
     pub(crate) field_selector: String,
 }
 
 /// The namespaces to watch for `names`; `None` is all of them. An empty list or an empty name means all.
-pub(super) fn namespaces<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<Option<String>> {
+pub(super) fn namespaces_to_watch<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<Option<String>> {
     let names: BTreeSet<&str> = names.into_iter().collect();
     if names.is_empty() || names.contains("") {
         return vec![None];
@@ -53,44 +54,45 @@ pub(super) fn namespaces<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<Op
     names.into_iter().map(|name| Some(name.to_owned())).collect()
 }
 
-/// What has changed.
+/// A change reported by a list or a watch.
 #[derive(Debug)]
 pub(crate) enum Change<T> {
-    /// These are all objects.
-    All(Vec<T>),
-    /// An object is new, or is this now.
+    /// The complete list of objects, which replaces all earlier ones.
+    Listed(Vec<T>),
+    /// An object was added or modified.
     Put(T),
-    /// An object is gone; this is the last that was seen of it.
-    Gone(T),
-    /// Nothing: the server answers.
-    Nothing,
+    /// An object was deleted; this is its last known state.
+    Deleted(T),
+    /// The server accepted the watch. No object has changed.
+    Connected,
 }
 
 impl Resource {
-    /// Its path with the selectors, and room for more of the query.
-    fn path(&self) -> String {
+    /// Returns the API path with the selectors. It ends in `?` or `&`, so that more parameters can
+    /// be appended.
+    fn path_with_selectors(&self) -> String {
         let root = if self.version.contains('/') { "/apis" } else { "/api" };
-        let namespace = self.namespace.as_ref().map(|name| format!("/namespaces/{}", escape(name)));
+        let namespace = self.namespace.as_ref().map(|name| format!("/namespaces/{}", percent_encode(name)));
         let mut path = format!("{root}/{}{}/{}?", self.version, namespace.unwrap_or_default(), self.plural);
         for (key, selector) in
             [("labelSelector", &self.label_selector), ("fieldSelector", &self.field_selector)]
         {
             if !selector.is_empty() {
-                path.push_str(&format!("{key}={}&", escape(selector)));
+                path.push_str(&format!("{key}={}&", percent_encode(selector)));
             }
         }
         path
     }
 }
 
-/// The part of an object that following needs.
+/// The part of an object that a watch needs: its resource version.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Versioned {
     metadata: ListMeta,
 }
 
-/// What stands in the place of the object when something is wrong.
+/// The Kubernetes `Status` that an `ERROR` event carries instead of an object.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Status {
@@ -113,9 +115,9 @@ struct List<T> {
     items: Option<Vec<T>>,
 }
 
-/// An event, as little of it as says what the rest is.
+/// The type and resource version of a watch event, decoded before the rest of it.
 #[derive(Deserialize)]
-struct Head {
+struct EventHeader {
     #[serde(rename = "type")]
     kind: String,
     object: Versioned,
@@ -127,61 +129,65 @@ struct Event<T> {
 }
 
 /// Why a watch has ended.
-enum Ended {
-    /// The server closed it, as it does from time to time.
+enum WatchEnd {
+    /// The server closed the watch, which it does periodically.
     Closed,
     /// The connection broke.
     Broken(ApiError),
-    /// The server rejected it, or sent an error or an event that cannot be decoded.
+    /// The server rejected the watch, or sent an error or an event that cannot be decoded.
     Failed(ApiError),
 }
 
-/// Passes all objects of `resource` and then each change to `on`, and each failure to `failed`. Never returns.
+/// Passes all objects of `resource` and then each change to `on_change`, and each failure to
+/// `on_failure`. Never returns.
 ///
 /// As in client-go's reflector, a watch resumes from its last version after a disconnect or a 429. After any other error the
 /// objects are listed again, because the error may recur at that version.
-pub(crate) async fn follow<T: DeserializeOwned>(
+pub(crate) async fn list_and_watch<T: DeserializeOwned>(
     api: &Api,
     server: &str,
     resource: &Resource,
-    mut on: impl FnMut(Change<T>),
-    failed: impl Fn(&ApiError),
+    mut on_change: impl FnMut(Change<T>),
+    on_failure: impl Fn(&ApiError),
 ) {
-    let path = format!("{server}{}", resource.path());
-    let mut pause = Pause::default();
+    let path = format!("{server}{}", resource.path_with_selectors());
+    let mut backoff = Backoff::default();
     loop {
-        let mut version = match list(api, &path).await {
+        let mut version = match list_all_pages(api, &path).await {
             Ok((items, version)) => {
-                on(Change::All(items));
+                on_change(Change::Listed(items));
                 version
             }
             Err(error) => {
-                failed(&error);
-                pause.after(Some(&error)).await;
+                on_failure(&error);
+                backoff.sleep_after(Some(&error)).await;
                 continue;
             }
         };
+
         loop {
-            let since = Instant::now();
-            let before = version.clone();
-            let ended = watch(api, &path, &mut version, &mut on).await;
-            let is_stuck = since.elapsed() < VERY_SHORT && version == before;
+            let started_at = Instant::now();
+            let start_version = version.clone();
+            let ended = watch_changes(api, &path, &mut version, &mut on_change).await;
+            let is_stuck = started_at.elapsed() < MIN_WATCH_DURATION && version == start_version;
+
             let (can_resume, error) = match ended {
-                Ended::Closed => (!is_stuck, None),
-                Ended::Broken(error) => (!is_stuck, Some(error)),
+                WatchEnd::Closed => (!is_stuck, None),
+                WatchEnd::Broken(error) => (!is_stuck, Some(error)),
                 // An expired version is routine.
-                Ended::Failed(error) if error.status() == Some(410) => (false, None),
-                Ended::Failed(error) => (is_retriable(&error), Some(error)),
+                WatchEnd::Failed(error) if error.status() == Some(410) => (false, None),
+                WatchEnd::Failed(error) => (is_retriable(&error), Some(error)),
             };
             if let Some(error) = &error {
-                failed(error);
+                on_failure(error);
             }
-            let was_lasting = since.elapsed() > LASTING;
-            if was_lasting {
-                pause = Pause::default();
+
+            let was_healthy = started_at.elapsed() > HEALTHY_WATCH_DURATION;
+            if was_healthy {
+                backoff = Backoff::default();
             }
-            if !was_lasting || error.is_some() {
-                pause.after(error.as_ref()).await;
+            if !was_healthy || error.is_some() {
+                backoff.sleep_after(error.as_ref()).await;
             }
             if !can_resume {
                 break;
@@ -190,116 +196,126 @@ pub(crate) async fn follow<T: DeserializeOwned>(
     }
 }
 
-/// Whether the server is overloaded or restarting: a list would only add to that.
+/// Whether the server is overloaded or restarting, in which case a new list would only add load.
 fn is_retriable(error: &ApiError) -> bool {
     matches!(error, ApiError::Failed { reason, .. } if reason.contains("Connection refused"))
         || error.status() == Some(429)
 }
 
-/// All objects, page by page, and the version of the whole.
-async fn list<T: DeserializeOwned>(api: &Api, path: &str) -> Result<(Vec<T>, String), ApiError> {
+/// Lists all objects page by page. Returns them with the resource version of the list.
+async fn list_all_pages<T: DeserializeOwned>(api: &Api, path: &str) -> Result<(Vec<T>, String), ApiError> {
     let mut items = Vec::new();
-    let mut next = String::new();
+    let mut continue_token = String::new();
     loop {
-        let url = match next.as_str() {
-            "" => format!("{path}limit={PAGE}"),
-            next => format!("{path}limit={PAGE}&continue={}", escape(next)),
+        let url = match continue_token.as_str() {
+            "" => format!("{path}limit={PAGE_SIZE}"),
+            continue_token => format!("{path}limit={PAGE_SIZE}&continue={}", percent_encode(continue_token)),
         };
         let list: List<T> = match api.get(&url).await {
-            // The place of a page is kept for some minutes only; without pages there is none to lose.
-            Err(error) if error.status() == Some(410) && !next.is_empty() => {
+            // Continue tokens expire after a few minutes. Fall back to an unpaginated list, which
+            // needs none.
+            Err(error) if error.status() == Some(410) && !continue_token.is_empty() => {
                 items.clear();
                 api.get(path.trim_end_matches(['?', '&'])).await?
             }
             outcome => outcome?,
         };
+
         items.extend(list.items.unwrap_or_default());
-        match list.metadata.next.filter(|next| !next.is_empty()) {
-            Some(more) => next = more,
+        match list.metadata.next.filter(|continue_token| !continue_token.is_empty()) {
+            Some(token) => continue_token = token,
             None => return Ok((items, list.metadata.resource_version.unwrap_or_default())),
         }
     }
 }
 
-/// Follows changes since `version`, which moves along.
-async fn watch<T: DeserializeOwned>(
+/// Watches for changes after `version`, and advances `version` with each event.
+async fn watch_changes<T: DeserializeOwned>(
     api: &Api,
     path: &str,
     version: &mut String,
-    on: &mut impl FnMut(Change<T>),
-) -> Ended {
+    on_change: &mut impl FnMut(Change<T>),
+) -> WatchEnd {
     let url = format!(
-        "{path}watch=true&allowWatchBookmarks=true&timeoutSeconds={WATCH}&resourceVersion={}",
-        escape(version)
+        "{path}watch=true&allowWatchBookmarks=true&timeoutSeconds={WATCH_TIMEOUT_SECONDS}&resourceVersion={}",
+        percent_encode(version)
     );
-    let shown = redact_url(&format!("{path}watch=true"));
-    let failed = |reason: String| ApiError::other(format!("{shown}: {reason}"));
-    let response = match api.open(Request::get(&url)).await {
+    let redacted_url = redact_url(&format!("{path}watch=true"));
+    let failed = |reason: String| ApiError::other(format!("{redacted_url}: {reason}"));
+
+    let response = match api.open_stream(Request::get(&url)).await {
         Ok(response) => response,
-        Err(error) => return Ended::Failed(error),
+        Err(error) => return WatchEnd::Failed(error),
     };
-    on(Change::Nothing);
-    let mut lines = Lines { body: response.into_body(), rest: Vec::new(), searched: 0 };
-    let silence = Duration::from_secs(WATCH + 30);
-    let ended = async {
+    on_change(Change::Connected);
+
+    let mut lines = LineReader { body: response.into_body(), buffer: Vec::new(), searched: 0 };
+    let watch_timeout = Duration::from_secs(WATCH_TIMEOUT_SECONDS + 30);
+    let read_events = async {
         loop {
-            let line = match lines.next().await {
+            let line = match lines.next_line().await {
                 Ok(Some(line)) => line,
-                Ok(None) => return Ok(Ended::Closed),
-                Err(reason) if lines.searched > MAX_EVENT => return Err(failed(reason)),
-                Err(reason) => return Ok(Ended::Broken(failed(reason))),
+                Ok(None) => return Ok(WatchEnd::Closed),
+                Err(reason) if lines.searched > MAX_EVENT_BYTES => return Err(failed(reason)),
+                Err(reason) => return Ok(WatchEnd::Broken(failed(reason))),
             };
-            let Head { kind, object } = parse(path, &line)?;
+
+            let EventHeader { kind, object } = parse(path, &line)?;
             match kind.as_str() {
-                "ADDED" | "MODIFIED" => on(Change::Put(parse::<Event<T>>(path, &line)?.object)),
-                "DELETED" => on(Change::Gone(parse::<Event<T>>(path, &line)?.object)),
+                "ADDED" | "MODIFIED" => on_change(Change::Put(parse::<Event<T>>(path, &line)?.object)),
+                "DELETED" => on_change(Change::Deleted(parse::<Event<T>>(path, &line)?.object)),
                 "BOOKMARK" => {}
                 "ERROR" => {
                     let Status { code, message } = parse::<Event<Status>>(path, &line)?.object;
                     let status = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-                    let (url, text) = (shown.clone(), format!(": {message}"));
+                    let (url, text) = (redacted_url.clone(), format!(": {message}"));
                     return Err(ApiError::Status { url, status, retry_after: None, text });
                 }
                 other => return Err(failed(format!("unknown event {other:?}"))),
             }
-            if let Some(seen) = object.metadata.resource_version.filter(|version| !version.is_empty()) {
-                *version = seen;
+
+            if let Some(new_version) = object.metadata.resource_version.filter(|version| !version.is_empty())
+            {
+                *version = new_version;
             }
         }
     };
-    timeout(silence, ended).await.unwrap_or(Ok(Ended::Closed)).unwrap_or_else(Ended::Failed)
+
+    timeout(watch_timeout, read_events).await.unwrap_or(Ok(WatchEnd::Closed)).unwrap_or_else(WatchEnd::Failed)
 }
 
-/// The lines of a body that goes on.
-struct Lines {
+/// Splits a streaming response body into lines.
+struct LineReader {
     body: Incoming,
-    rest: Vec<u8>,
-    /// Bytes of `rest` that are known to hold no end of a line.
+    buffer: Vec<u8>,
+    /// The number of bytes at the start of `buffer` that are known to contain no newline.
     searched: usize,
 }
 
-impl Lines {
-    async fn next(&mut self) -> Result<Option<Vec<u8>>, String> {
+impl LineReader {
+    async fn next_line(&mut self) -> Result<Option<Vec<u8>>, String> {
         loop {
-            if let Some(at) = self.rest[self.searched..].iter().position(|byte| *byte == b'\n') {
-                let after = self.rest.split_off(self.searched + at + 1);
-                let line = std::mem::replace(&mut self.rest, after);
+            if let Some(offset) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n') {
+                let remainder = self.buffer.split_off(self.searched + offset + 1);
+                let line = std::mem::replace(&mut self.buffer, remainder);
                 self.searched = 0;
                 if line.trim_ascii().is_empty() {
                     continue;
                 }
                 return Ok(Some(line));
             }
-            self.searched = self.rest.len();
-            if self.searched > MAX_EVENT {
-                return Err(format!("an event is larger than {MAX_EVENT} bytes"));
+
+            self.searched = self.buffer.len();
+            if self.searched > MAX_EVENT_BYTES {
+                return Err(format!("an event is larger than {MAX_EVENT_BYTES} bytes"));
             }
+
             match self.body.frame().await {
                 None => return Ok(None),
-                Some(Err(error)) => return Err(http_client::chain(&error)),
+                Some(Err(error)) => return Err(http_client::format_error_chain(&error)),
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
-                        self.rest.extend_from_slice(&data);
+                        self.buffer.extend_from_slice(&data);
                     }
                 }
             }
@@ -307,22 +323,22 @@ impl Lines {
     }
 }
 
-/// Waits that grow from failure to failure, and differ from client to client.
+/// Exponential backoff with jitter.
 #[derive(Default)]
-struct Pause {
+struct Backoff {
     failures: u32,
 }
 
-impl Pause {
-    async fn after(&mut self, error: Option<&ApiError>) {
-        let (first, longest) = PAUSES;
-        let base = (first * 2_u32.pow(self.failures.min(10))).min(longest);
+impl Backoff {
+    async fn sleep_after(&mut self, error: Option<&ApiError>) {
+        let (initial, max) = BACKOFF_RANGE;
+        let base = (initial * 2_u32.pow(self.failures.min(10))).min(max);
         self.failures += 1;
-        let part = RandomState::new().hash_one(self.failures) % 1000;
-        let wanted = match error {
-            Some(ApiError::Status { retry_after: Some(wait), .. }) => (*wait).min(longest),
+        let jitter = RandomState::new().hash_one(self.failures) % 1000;
+        let server_delay = match error {
+            Some(ApiError::Status { retry_after: Some(wait), .. }) => (*wait).min(max),
             _ => Duration::ZERO,
         };
-        tokio::time::sleep(wanted.max(base / 2) + base.mul_f64(part as f64 / 2000.0)).await;
+        tokio::time::sleep(server_delay.max(base / 2) + base.mul_f64(jitter as f64 / 2000.0)).await;
     }
 }

@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::FutureExt as _;
 use futures::future::select_all;
-use http_client::api::{ApiError, escape};
+use http_client::api::{ApiError, percent_encode};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use tokio::sync::watch;
@@ -20,46 +20,46 @@ use super::objects::{Metadata, Object};
 use crate::context::Context;
 
 /// How long the first list of a kind may take before the others are used without it.
-const PATIENCE: Duration = Duration::from_secs(10);
+const INITIAL_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A kind of objects: group with version, and its name in paths.
+/// A kind of object: its `group/version` and its plural name in API paths.
 pub type Kind = (&'static str, &'static str);
 
-/// An object: its namespace, its name, and what it says (`spec`).
+/// A Kubernetes object of any kind, with its identity and its `spec`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Custom {
-    /// Where it is.
+pub struct CustomObject {
+    /// The namespace of the object.
     pub namespace: String,
-    /// Its name.
+    /// The name of the object.
     pub name: String,
-    /// Its UID.
+    /// The UID of the object.
     pub uid: String,
-    /// What it says.
+    /// The `spec` field of the object.
     pub spec: Value,
 }
 
-/// As it is kept: what changes by itself (`status`, versions) is left out.
+/// The cached form of an object. Fields that change on their own (`status`, versions) are omitted.
 #[derive(Debug, PartialEq)]
-struct Whole {
+struct CachedObject {
     metadata: Metadata,
     spec: Value,
 }
 
-impl Object for Whole {
+impl Object for CachedObject {
     fn metadata(&self) -> &Metadata {
         &self.metadata
     }
 }
 
-impl<'de> Deserialize<'de> for Whole {
+impl<'de> Deserialize<'de> for CachedObject {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
-        struct Parts {
+        struct RawObject {
             metadata: Metadata,
             #[serde(default)]
             spec: Value,
         }
-        let Parts { metadata, spec } = Parts::deserialize(deserializer)?;
+        let RawObject { metadata, spec } = RawObject::deserialize(deserializer)?;
         let metadata = Metadata {
             name: metadata.name,
             namespace: metadata.namespace,
@@ -70,20 +70,21 @@ impl<'de> Deserialize<'de> for Whole {
     }
 }
 
-/// Objects of a cluster that are followed for as long as this is kept.
+/// A watch of several kinds of objects, which runs until it is dropped.
 pub struct Watch {
     cluster: Arc<Cluster>,
-    kinds: Vec<(Kind, Vec<Arc<WatchedObjects<Whole>>>)>,
+    kinds: Vec<(Kind, Vec<Arc<WatchedObjects<CachedObject>>>)>,
     states: Vec<watch::Receiver<ListState>>,
 }
 
 impl Watch {
-    /// Follows those of `kinds` that the cluster has, in `namespaces` (none = in all), with the labels of `selector`. Returns when
-    /// they are known, except for those that cannot be listed.
+    /// Starts watching those of `kinds` that the cluster serves, in `namespaces` (empty means all)
+    /// and with the label selector `selector`. Returns once the objects are listed, except for
+    /// those that cannot be listed.
     ///
     /// # Errors
-    /// The cluster cannot be asked.
-    pub async fn begin(
+    /// Fails if the API server cannot be queried.
+    pub async fn start(
         context: &Context,
         access: &Access,
         kinds: &[Kind],
@@ -91,21 +92,26 @@ impl Watch {
         selector: &str,
     ) -> Result<Self, String> {
         let metrics = &context.metrics;
-        let cluster =
-            context.clusters.get(access, &context.client.common, metrics).await.map_err(|e| e.to_string())?;
-        let mut there = Vec::new();
+        let cluster = context
+            .clusters
+            .get_or_create(access, &context.client.connection, metrics)
+            .await
+            .map_err(|e| e.to_string())?;
+
+        let mut served_kinds = Vec::new();
         let mut groups: Vec<&str> = kinds.iter().map(|(group, _)| *group).collect();
         groups.sort_unstable();
         groups.dedup();
         for group in groups {
-            let known = cluster.kinds_of(group).await.map_err(|error| error.to_string())?;
-            there.extend(
-                kinds.iter().filter(|(of, plural)| *of == group && known.iter().any(|one| one == plural)),
-            );
+            let plurals = cluster.fetch_group_kinds(group).await.map_err(|error| error.to_string())?;
+            served_kinds.extend(kinds.iter().filter(|(kind_group, plural)| {
+                *kind_group == group && plurals.iter().any(|name| name == plural)
+            }));
         }
-        let within = client::namespaces(namespaces.iter().map(String::as_str));
-        let follow = |(version, plural): &Kind| {
-            let resources = within.iter().map(|namespace| Resource {
+
+        let scopes = client::namespaces_to_watch(namespaces.iter().map(String::as_str));
+        let watch_kind = |(version, plural): &Kind| {
+            let resources = scopes.iter().map(|namespace| Resource {
                 version,
                 plural,
                 namespace: namespace.clone(),
@@ -114,89 +120,99 @@ impl Watch {
             });
             (
                 (*version, *plural),
-                resources.map(|resource| cluster.follow(resource, plural)).collect::<Vec<_>>(),
+                resources.map(|resource| cluster.watch_resource(resource, plural)).collect::<Vec<_>>(),
             )
         };
-        let kinds: Vec<_> = there.into_iter().map(follow).collect();
-        let all = kinds.iter().flat_map(|(_, followed)| followed);
-        let mut states: Vec<_> = all.map(|followed| followed.state()).collect();
+        let kinds: Vec<_> = served_kinds.into_iter().map(watch_kind).collect();
+
+        let all_watches = kinds.iter().flat_map(|(_, watches)| watches);
+        let mut states: Vec<_> = all_watches.map(|watches| watches.subscribe()).collect();
         let listed = async {
             for state in &mut states {
-                // The sender lives as long as what is followed.
+                // Cannot fail: the sender lives as long as the watch.
                 let _ = state.wait_for(ListState::is_settled).await;
             }
         };
-        if tokio::time::timeout(PATIENCE, listed).await.is_err() {
+
+        if tokio::time::timeout(INITIAL_LIST_TIMEOUT, listed).await.is_err() {
             tracing::warn!("some kinds of objects are not listed yet; the others are used without them");
         }
         states.iter_mut().for_each(watch::Receiver::mark_unchanged);
         Ok(Self { cluster, kinds, states })
     }
 
-    /// The kinds that the cluster has.
+    /// Returns the requested kinds that the cluster serves.
     pub fn kinds(&self) -> Vec<Kind> {
         self.kinds.iter().map(|(kind, _)| *kind).collect()
     }
 
-    /// Waits until something may have changed; never ends where there is nothing to follow.
+    /// Waits until an object may have changed. Never returns if nothing is watched.
     pub async fn changed(&mut self) {
         if self.states.is_empty() {
             return std::future::pending().await;
         }
-        // The senders live as long as what is followed.
+        // Cannot fail: the senders live as long as the watches.
         let _ = select_all(self.states.iter_mut().map(|state| state.changed().boxed())).await;
     }
 
-    /// All objects as they are now.
-    pub fn objects(&self) -> Vec<(Kind, Custom)> {
-        let mut all = Vec::new();
-        for (kind, followed) in &self.kinds {
-            for objects in followed.iter().map(|followed| followed.objects()) {
-                all.extend(objects.values().map(|object| {
-                    let Whole { metadata, spec } = &**object;
+    /// Returns a snapshot of all watched objects.
+    pub fn objects(&self) -> Vec<(Kind, CustomObject)> {
+        let mut snapshot = Vec::new();
+        for (kind, watches) in &self.kinds {
+            for objects in watches.iter().map(|watch| watch.objects()) {
+                snapshot.extend(objects.values().map(|object| {
+                    let CachedObject { metadata, spec } = &**object;
                     let (namespace, name) = (metadata.namespace.to_string(), metadata.name.to_string());
-                    (*kind, Custom { namespace, name, uid: metadata.uid.to_string(), spec: spec.clone() })
+                    (
+                        *kind,
+                        CustomObject { namespace, name, uid: metadata.uid.to_string(), spec: spec.clone() },
+                    )
                 }));
             }
         }
-        all
+        snapshot
     }
 
-    /// The texts of a secret, or else of a config map; `None` when there is none of that name.
+    /// Fetches the data of a Secret if `is_secret`, and of a ConfigMap otherwise. Returns `None` if
+    /// it does not exist.
     ///
     /// # Errors
-    /// The cluster does not answer, or it must not be read.
-    pub async fn texts(
+    /// Fails if the API server does not respond or denies access.
+    pub async fn fetch_secret_or_config_map(
         &self,
         is_secret: bool,
         namespace: &str,
         name: &str,
     ) -> Result<Option<BTreeMap<String, String>>, String> {
         #[derive(Deserialize)]
-        struct Holder {
+        struct DataObject {
             #[serde(default)]
             data: Option<BTreeMap<String, String>>,
         }
-        let what = if is_secret { "secrets" } else { "configmaps" };
-        let path = format!("/api/v1/namespaces/{}/{what}/{}", escape(namespace), escape(name));
-        let holder: Holder = match self.cluster.get(&path).await {
+
+        let plural = if is_secret { "secrets" } else { "configmaps" };
+        let path =
+            format!("/api/v1/namespaces/{}/{plural}/{}", percent_encode(namespace), percent_encode(name));
+        let object: DataObject = match self.cluster.get(&path).await {
             Err(error) if error.status() == Some(404) => return Ok(None),
             outcome => outcome.map_err(|error| error.to_string())?,
         };
-        let data = holder.data.unwrap_or_default().into_iter();
+
+        let data = object.data.unwrap_or_default().into_iter();
         if !is_secret {
             return Ok(Some(data.collect()));
         }
         let decoded =
             |text: String| STANDARD.decode(text).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-        // What is no text cannot be part of a configuration.
+        // Skip values that are not UTF-8 text, because they cannot be part of a configuration.
         Ok(Some(data.filter_map(|(key, text)| Some((key, decoded(text)?))).collect()))
     }
 }
 
 impl Cluster {
-    /// Names in paths of the kinds in `group`, which names a version too; none where the cluster does not have it.
-    async fn kinds_of(&self, group: &str) -> Result<Vec<String>, ApiError> {
+    /// Fetches the plural names of the kinds in `group` (`group/version`). Returns an empty list if
+    /// the cluster does not serve the group.
+    async fn fetch_group_kinds(&self, group: &str) -> Result<Vec<String>, ApiError> {
         #[derive(Deserialize)]
         struct Named {
             name: String,
@@ -206,7 +222,7 @@ impl Cluster {
             resources: Vec<Named>,
         }
         match self.get::<List>(&format!("/apis/{group}")).await {
-            Ok(list) => Ok(list.resources.into_iter().map(|one| one.name).collect()),
+            Ok(list) => Ok(list.resources.into_iter().map(|resource| resource.name).collect()),
             Err(error) if error.status() == Some(404) => Ok(Vec::new()),
             Err(error) => Err(error),
         }

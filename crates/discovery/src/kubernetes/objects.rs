@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer};
 
-/// An object that can be found by its name.
+/// A Kubernetes object, identified by the name in its metadata.
 pub(crate) trait Object: Send + Sync + PartialEq + 'static {
-    /// Its metadata.
+    /// Returns the metadata of the object.
     fn metadata(&self) -> &Metadata;
 }
 
-/// Names given by users, with their values.
+/// The labels or annotations of an object, as name/value pairs.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Pairs(pub(crate) Box<[(Box<str>, Box<str>)]>);
 
@@ -30,7 +30,7 @@ impl<'de> Deserialize<'de> for Pairs {
     }
 }
 
-/// What every object has.
+/// The metadata that every Kubernetes object has.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Metadata {
@@ -39,11 +39,11 @@ pub(crate) struct Metadata {
     pub(crate) uid: Box<str>,
     pub(crate) labels: Pairs,
     pub(crate) annotations: Pairs,
-    #[serde(rename = "ownerReferences", deserialize_with = "controller")]
+    #[serde(rename = "ownerReferences", deserialize_with = "deserialize_controller")]
     pub(crate) controller: Option<Box<Owner>>,
 }
 
-/// Another object that an object belongs to.
+/// An entry of an object's `ownerReferences`.
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Owner {
@@ -52,13 +52,15 @@ pub(crate) struct Owner {
     controller: bool,
 }
 
-fn controller<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<Owner>>, D::Error> {
-    let owners: Vec<Owner> = nullable(deserializer)?;
+fn deserialize_controller<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Box<Owner>>, D::Error> {
+    let owners: Vec<Owner> = null_as_default(deserializer)?;
     Ok(owners.into_iter().find(|owner| owner.controller).map(Box::new))
 }
 
-/// A value for which null means nothing, as Go writes empty lists.
-fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+/// Deserializes null as the default value, because Go encodes empty lists as null.
+fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
@@ -109,9 +111,9 @@ pub(crate) struct NodeSpec {
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct NodeStatus {
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) conditions: Vec<Condition>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) addresses: Vec<NodeAddress>,
     pub(crate) daemon_endpoints: DaemonEndpoints,
 }
@@ -148,9 +150,9 @@ pub(crate) struct Pod {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct PodSpec {
     pub(crate) node_name: Box<str>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) containers: Box<[Container]>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) init_containers: Box<[Container]>,
 }
 
@@ -159,7 +161,7 @@ pub(crate) struct PodSpec {
 pub(crate) struct Container {
     pub(crate) name: Box<str>,
     pub(crate) image: Box<str>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) ports: Box<[ContainerPort]>,
 }
 
@@ -180,11 +182,11 @@ pub(crate) struct PodStatus {
     pub(crate) host_ip: Box<str>,
     pub(crate) phase: Box<str>,
     /// The status of the condition `Ready`.
-    #[serde(rename = "conditions", deserialize_with = "ready")]
+    #[serde(rename = "conditions", deserialize_with = "deserialize_ready_status")]
     pub(crate) ready: Option<Box<str>>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) container_statuses: Box<[ContainerStatus]>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) init_container_statuses: Box<[ContainerStatus]>,
 }
 
@@ -196,8 +198,10 @@ pub(crate) struct ContainerStatus {
     pub(crate) container_id: Box<str>,
 }
 
-fn ready<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<str>>, D::Error> {
-    let conditions: Vec<Condition> = nullable(deserializer)?;
+fn deserialize_ready_status<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Box<str>>, D::Error> {
+    let conditions: Vec<Condition> = null_as_default(deserializer)?;
     Ok(conditions.into_iter().find(|condition| &*condition.kind == "Ready").map(|ready| ready.status))
 }
 
@@ -214,14 +218,14 @@ pub(crate) struct Service {
 pub(crate) struct ServiceSpec {
     #[serde(rename = "type")]
     pub(crate) kind: Box<str>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) ports: Box<[ServicePort]>,
     pub(crate) external_name: Box<str>,
     #[serde(rename = "clusterIP")]
     pub(crate) cluster_ip: Box<str>,
     #[serde(rename = "loadBalancerIP")]
     pub(crate) load_balancer_ip: Box<str>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) ip_families: Box<[Box<str>]>,
     pub(crate) ip_family_policy: Option<Box<str>>,
 }
@@ -243,7 +247,7 @@ pub(crate) struct ServiceStatus {
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct LoadBalancer {
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) ingress: Vec<LoadBalancerIngress>,
 }
 
@@ -264,9 +268,9 @@ pub(crate) struct Ingress {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct IngressSpec {
     pub(crate) ingress_class_name: Box<str>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) rules: Vec<IngressRule>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) tls: Vec<IngressTls>,
 }
 
@@ -280,7 +284,7 @@ pub(crate) struct IngressRule {
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct IngressPaths {
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) paths: Vec<IngressPath>,
 }
 
@@ -293,11 +297,11 @@ pub(crate) struct IngressPath {
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct IngressTls {
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) hosts: Vec<Box<str>>,
 }
 
-/// The object that stands behind an address.
+/// A reference to the object behind an endpoint address (`targetRef`).
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Reference {
@@ -310,18 +314,18 @@ pub(crate) struct Reference {
 #[serde(default)]
 pub(crate) struct Endpoints {
     pub(crate) metadata: Metadata,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) subsets: Vec<Subset>,
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Subset {
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) addresses: Vec<Address>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) not_ready_addresses: Vec<Address>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) ports: Vec<SubsetPort>,
 }
 
@@ -347,16 +351,16 @@ pub(crate) struct SubsetPort {
 pub(crate) struct EndpointSlice {
     pub(crate) metadata: Metadata,
     pub(crate) address_type: Box<str>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) endpoints: Vec<Endpoint>,
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) ports: Vec<SlicePort>,
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Endpoint {
-    #[serde(deserialize_with = "nullable")]
+    #[serde(deserialize_with = "null_as_default")]
     pub(crate) addresses: Vec<Box<str>>,
     pub(crate) conditions: Conditions,
     pub(crate) hostname: Option<Box<str>>,

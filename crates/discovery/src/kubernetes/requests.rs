@@ -22,7 +22,7 @@ pub struct ApiClient {
 impl ApiClient {
     /// Reads the credentials; sends no request.
     pub fn new(access: &Access) -> Result<Self, ApiError> {
-        let server = access.server()?;
+        let server = access.resolve_server()?;
         let common = ConnectionContext {
             firewall: http_client::Firewall::default(),
             user_agent: http_client::user_agent("isobar"),
@@ -31,7 +31,8 @@ impl ApiClient {
         Ok(Self { api: Api::new(&server.http, &common, TIMEOUT), url: server.url })
     }
 
-    /// A client of the cluster in `kubeconfig`, or else of the one that this process runs in.
+    /// Creates a client for the cluster in `kubeconfig`, or for the cluster that this process runs
+    /// in if it is `None`.
     pub fn from_environment(kubeconfig: Option<&Path>) -> Result<Self, ApiError> {
         #[allow(clippy::disallowed_methods, reason = "this is how a pod finds its API server")]
         let env = |name: &str| std::env::var(name).ok();
@@ -41,7 +42,7 @@ impl ApiClient {
         )
     }
 
-    /// The object or list at `path`.
+    /// Fetches the object or list at `path`.
     pub async fn get(&self, path: &str) -> Result<Value, ApiError> {
         self.api.get(&format!("{}{path}", self.url)).await
     }

@@ -1,12 +1,12 @@
 //! Signing in to an OpenStack cloud (identity API v3): a token, and the catalogue of services.
 
 use http_client::Url;
-use http_client::api::{Api, ApiError, Request, parse, text};
+use http_client::api::{Api, ApiError, Request, parse, scalar_text};
 use serde_json::{Value, json};
 
 use super::Identity;
 
-/// A project that one has signed in to.
+/// An authenticated session for an OpenStack project: its token and service catalogue.
 pub(super) struct Project {
     pub(super) token: String,
     region: String,
@@ -15,7 +15,7 @@ pub(super) struct Project {
 }
 
 impl Project {
-    pub(super) async fn enter(
+    pub(super) async fn authenticate(
         api: &Api,
         identity: &Identity,
         region: &str,
@@ -24,12 +24,16 @@ impl Project {
         let server = identity.endpoint.trim_end_matches('/');
         let server = server.trim_end_matches("/v2.0").trim_end_matches("/v3");
         let url = format!("{server}/v3/auth/tokens");
-        let page = api.send(Request::post(&url, "application/json", body(identity).to_string())).await?;
+        let page = api
+            .send(Request::post(&url, "application/json", auth_request_body(identity).to_string()))
+            .await?;
+
         let token = page.headers.get("x-subject-token").and_then(|token| token.to_str().ok());
         let token =
             token.ok_or_else(|| ApiError::other(format!("{url}: the response has no token")))?.to_owned();
-        let mut answer: Value = parse(&url, &page.body)?;
-        let catalog = answer["token"]["catalog"].take();
+
+        let mut response: Value = parse(&url, &page.body)?;
+        let catalog = response["token"]["catalog"].take();
         Ok(Self { token, region: region.to_owned(), availability: availability.to_owned(), catalog })
     }
 
@@ -40,35 +44,36 @@ impl Project {
         })
     }
 
-    /// The URL of a type of service, with a slash at the end.
-    pub(super) fn service(&self, kind: &str) -> Result<String, ApiError> {
-        let fits = |(service, endpoint): &(&Value, &Value)| {
+    /// Returns the URL of the service of type `kind`, with a trailing slash.
+    pub(super) fn service_url(&self, kind: &str) -> Result<String, ApiError> {
+        let is_match = |(service, endpoint): &(&Value, &Value)| {
             let regions = [&endpoint["region_id"], &endpoint["region"]];
             service["type"] == kind
                 && endpoint["interface"] == *self.availability
                 && regions.iter().any(|region| **region == *self.region)
         };
-        let found = self.endpoints().find(fits).map(|(_, endpoint)| text(&endpoint["url"]));
-        let found = found.ok_or_else(|| {
+        let url = self.endpoints().find(is_match).map(|(_, endpoint)| scalar_text(&endpoint["url"]));
+        let url = url.ok_or_else(|| {
             let Self { region, availability, .. } = self;
             ApiError::other(format!("region {region:?} has no {availability} endpoint of the service {kind}"))
         })?;
-        Ok(format!("{}/", found.trim_end_matches('/')))
+        Ok(format!("{}/", url.trim_end_matches('/')))
     }
 
     /// Whether `url` is on a server of the catalogue.
-    pub(super) fn knows(&self, url: &str) -> bool {
-        self.endpoints().any(|(_, endpoint)| Url::same_origin(&text(&endpoint["url"]), url))
+    pub(super) fn is_catalog_origin(&self, url: &str) -> bool {
+        self.endpoints().any(|(_, endpoint)| Url::same_origin(&scalar_text(&endpoint["url"]), url))
     }
 }
 
-/// Who asks, and for which project.
-fn body(identity: &Identity) -> Value {
-    // What is empty is not said.
+/// Builds the body of an authentication request: the credentials and the project or domain scope.
+fn auth_request_body(identity: &Identity) -> Value {
+    // Builds a JSON object without the null and empty fields.
     let object = |pairs: &[(&str, Value)]| {
-        let said = pairs.iter().filter(|(_, value)| !value.is_null() && *value != "");
-        Value::Object(said.map(|(name, value)| ((*name).to_owned(), value.clone())).collect())
+        let present = pairs.iter().filter(|(_, value)| !value.is_null() && *value != "");
+        Value::Object(present.map(|(name, value)| ((*name).to_owned(), value.clone())).collect())
     };
+
     let domain = match (&*identity.domain_id, &*identity.domain_name) {
         ("", "") => Value::Null,
         ("", name) => json!({"name": name}),
@@ -76,6 +81,7 @@ fn body(identity: &Identity) -> Value {
     };
     let user_domain = if identity.userid.is_empty() { domain.clone() } else { Value::Null };
     let user = [("id", json!(identity.userid)), ("name", json!(identity.username)), ("domain", user_domain)];
+
     let secret = identity.application_credential_secret.expose();
     if !secret.is_empty() {
         let by_name = identity.application_credential_id.is_empty();
@@ -88,6 +94,7 @@ fn body(identity: &Identity) -> Value {
         let methods = ["application_credential"];
         return json!({"auth": {"identity": {"methods": methods, "application_credential": credential}}});
     }
+
     let [id, name, user_domain] = user;
     let user = object(&[id, name, user_domain, ("password", json!(identity.password.expose()))]);
     let project_domain = if identity.project_id.is_empty() { domain.clone() } else { Value::Null };
@@ -96,6 +103,7 @@ fn body(identity: &Identity) -> Value {
         ("name", json!(identity.project_name)),
         ("domain", project_domain),
     ]);
+
     let mut auth = json!({"identity": {"methods": ["password"], "password": {"user": user}}});
     if !identity.project_id.is_empty() || !identity.project_name.is_empty() {
         auth["scope"] = json!({"project": project});
@@ -116,15 +124,15 @@ mod tests {
         let catalog = json!([{"endpoints": [{"url": "https://nova.example/v2.1"}]}]);
         let project =
             Project { token: String::new(), region: String::new(), availability: String::new(), catalog };
-        assert!(project.knows("https://nova.example:443/v2.1/servers?marker=1"));
+        assert!(project.is_catalog_origin("https://nova.example:443/v2.1/servers?marker=1"));
         assert!(
-            !project.knows("https://nova.example:8774/v2.1/servers")
-                && !project.knows("http://nova.example/")
+            !project.is_catalog_origin("https://nova.example:8774/v2.1/servers")
+                && !project.is_catalog_origin("http://nova.example/")
         );
     }
 
     #[test]
-    fn only_what_is_known_is_said() {
+    fn empty_fields_are_omitted_from_the_auth_request() {
         let by_password = Identity {
             username: "u".into(),
             password: Secret::new("p"),
@@ -137,7 +145,8 @@ mod tests {
                 "password": {"user": {"name": "u", "domain": {"name": "Default"}, "password": "p"}}},
             "scope": {"project": {"name": "x", "domain": {"name": "Default"}}}
         }});
-        assert_eq!(body(&by_password), want);
+        assert_eq!(auth_request_body(&by_password), want);
+
         let by_credential = Identity {
             application_credential_id: "c".into(),
             application_credential_secret: Secret::new("s"),
@@ -145,6 +154,6 @@ mod tests {
         };
         let want = json!({"auth": {"identity": {"methods": ["application_credential"],
             "application_credential": {"id": "c", "secret": "s"}}}});
-        assert_eq!(body(&by_credential), want);
+        assert_eq!(auth_request_body(&by_credential), want);
     }
 }

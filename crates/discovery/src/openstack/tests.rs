@@ -2,27 +2,27 @@
 
 use std::sync::Arc;
 
-use http_client::test_server::{Server, answer};
+use http_client::test_server::{Server, ok_response};
 use parking_lot::Mutex;
 
 use super::*;
 use crate::refresh::Kind;
-use crate::refresh::tests::found;
+use crate::refresh::tests::discover_as_text;
 
-const SERVERS: &str = r#"{"servers": [
+const FIRST_PAGE: &str = r#"{"servers": [
     {"id": "s1", "name": "a", "status": "ACTIVE", "tenant_id": "p", "user_id": "u", "flavor": {"original_name": "m1"},
      "image": {"id": "i"}, "metadata": {"env-x": "prod"},
      "addresses": {"private": [{"addr": "10.0.0.1"}, {"addr": "192.0.2.1"}]}},
     {"id": "s2", "flavor": {"id": "2"}, "image": "", "addresses": {}}
 ], "servers_links": [{"rel": "next", "href": "SERVER/compute/servers/detail?marker=s2"}]}"#;
-const MORE: &str =
+const SECOND_PAGE: &str =
     r#"{"servers": [{"id": "s3", "flavor": {"id": "2"}, "addresses": {"net": [{"addr": "10.0.0.3"}]}}]}"#;
 
-async fn check(role: Role, want: &str) {
-    let own: Arc<Mutex<String>> = Arc::default();
-    let url = Arc::clone(&own);
-    let server = Server::start(move |asked| {
-        let body = match asked.uri.as_str() {
+async fn assert_targets(role: Role, want: &str) {
+    let base_url: Arc<Mutex<String>> = Arc::default();
+    let url = Arc::clone(&base_url);
+    let server = Server::start(move |request| {
+        let body = match request.uri.as_str() {
             "/identity/v3/auth/tokens" => {
                 let endpoint = |name: &str| {
                     format!(
@@ -35,10 +35,10 @@ async fn check(role: Role, want: &str) {
                 format!(r#"{{"token": {{"catalog": [{services}]}}}}"#)
             }
             uri => {
-                assert_eq!(asked.header("x-auth-token"), "tok", "{uri}");
+                assert_eq!(request.header("x-auth-token"), "tok", "{uri}");
                 let body = match uri {
-                    "/compute/servers/detail" => SERVERS,
-                    "/compute/servers/detail?marker=s2" => MORE,
+                    "/compute/servers/detail" => FIRST_PAGE,
+                    "/compute/servers/detail?marker=s2" => SECOND_PAGE,
                     "/network/v2.0/ports" => r#"{"ports": [{"id": "p1", "device_id": "s1"}]}"#,
                     "/network/v2.0/floatingips" => {
                         r#"{"floatingips": [{"port_id": "p1", "fixed_ip_address": "10.0.0.1", "floating_ip_address": "192.0.2.1"},
@@ -62,12 +62,14 @@ async fn check(role: Role, want: &str) {
                 body.to_owned()
             }
         };
-        let mut reply = answer("application/json", body.replace("SERVER", &url.lock()));
+
+        let mut reply = ok_response("application/json", body.replace("SERVER", &url.lock()));
         reply.headers_mut().insert("x-subject-token", "tok".parse().unwrap());
         reply
     })
     .await;
-    *own.lock() = server.url("");
+    *base_url.lock() = server.url("");
+
     let openstack = OpenStack {
         identity: Identity { endpoint: server.url("/identity/v3/"), ..Identity::default() },
         role,
@@ -76,12 +78,12 @@ async fn check(role: Role, want: &str) {
         all_tenants: false,
         availability: "public".into(),
     };
-    assert_eq!(found(Kind::OpenStack(openstack)).await.replace("openstack_", ""), want);
+    assert_eq!(discover_as_text(Kind::OpenStack(openstack)).await.replace("openstack_", ""), want);
 }
 
 #[tokio::test]
-async fn machines() {
-    check(
+async fn instances_are_discovered() {
+    assert_targets(
         Role::Instance,
         "10.0.0.1:80 address_pool=private instance_flavor=m1 instance_id=s1 instance_image=i instance_name=a \
          instance_status=ACTIVE private_ip=10.0.0.1 project_id=p public_ip=192.0.2.1 tag_env_x=prod user_id=u\n\
@@ -91,8 +93,8 @@ async fn machines() {
 }
 
 #[tokio::test]
-async fn hypervisors() {
-    check(
+async fn hypervisors_are_discovered() {
+    assert_targets(
         Role::Hypervisor,
         "10.9.0.1:80 hypervisor_host_ip=10.9.0.1 hypervisor_hostname=h hypervisor_id=1 hypervisor_state=up \
          hypervisor_status=enabled hypervisor_type=QEMU\n",
@@ -101,8 +103,8 @@ async fn hypervisors() {
 }
 
 #[tokio::test]
-async fn load_balancers() {
-    check(
+async fn load_balancers_are_discovered() {
+    assert_targets(
         Role::LoadBalancer,
         "10.8.0.1:8088 loadbalancer_floating_ip=192.0.2.1 loadbalancer_id=l1 loadbalancer_name=lb \
          loadbalancer_operating_status=ONLINE loadbalancer_provider=amphora loadbalancer_provisioning_status=ACTIVE \

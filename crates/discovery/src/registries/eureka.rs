@@ -1,14 +1,15 @@
-//! Instances that a Eureka server knows (`eureka_sd_configs`). Source: upstream `discovery/eureka`.
+//! Instances registered with a Eureka server (`eureka_sd_configs`). Source: upstream
+//! `discovery/eureka`.
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, text};
-use http_client::xml::{self, items};
+use http_client::api::{Api, ApiError, Request, scalar_text};
+use http_client::xml::{self, elements_at};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
 
-/// Where to ask.
+/// The settings of one `eureka_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Eureka {
     /// The URL of the server, with the path of its API.
@@ -16,27 +17,30 @@ pub struct Eureka {
 }
 
 impl Eureka {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let url = format!("{}/apps", self.server.expose().trim_end_matches('/'));
         let page = api.send(Request::get(url).accept("application/xml")).await?;
         let apps = xml::parse(&String::from_utf8_lossy(&page.body));
         let apps = apps.map_err(|reason| ApiError::other(format!("eureka: {reason}")))?;
-        let of_app = |app: &Value| {
-            let name = text(&app["name"]);
-            items(app, "/instance").iter().map(move |one| target(one, &name)).collect::<Vec<_>>()
+        let app_targets = |app: &Value| {
+            let name = scalar_text(&app["name"]);
+            elements_at(app, "/instance")
+                .iter()
+                .map(move |instance| build_target(instance, &name))
+                .collect::<Vec<_>>()
         };
-        Ok(items(&apps, "/application").iter().flat_map(of_app).collect())
+        Ok(elements_at(&apps, "/application").iter().flat_map(app_targets).collect())
     }
 }
 
 /// An element's text, whether it has attributes or not.
-fn content(element: &Value) -> String {
-    text(element.get("$").unwrap_or(element))
+fn element_text(element: &Value) -> String {
+    scalar_text(element.get("$").unwrap_or(element))
 }
 
-fn target(instance: &Value, app: &str) -> TargetGroup {
+fn build_target(instance: &Value, app: &str) -> TargetGroup {
     let mut labels = MetaLabels::new("__meta_eureka_app_");
-    labels.set("name", app).read(
+    labels.set("name", app).set_from_json(
         instance,
         &[
             ("instance_hostname", "/hostName"),
@@ -51,40 +55,43 @@ fn target(instance: &Value, app: &str) -> TargetGroup {
             ("instance_datacenterinfo_name", "/dataCenterInfo/name"),
         ],
     );
-    let country = text(&instance["countryId"]);
+
+    let country = scalar_text(&instance["countryId"]);
     labels.set("instance_country_id", if country.is_empty() { "0".to_owned() } else { country });
     for (element, name) in [("port", "instance_port"), ("securePort", "instance_secure_port")] {
         if let Some(port) = instance.get(element) {
-            labels.set(name, content(port));
-            let enabled = text(&port["@enabled"]).eq_ignore_ascii_case("true");
+            labels.set(name, element_text(port));
+            let enabled = scalar_text(&port["@enabled"]).eq_ignore_ascii_case("true");
             labels.set(&format!("{name}_enabled"), enabled.to_string());
         }
     }
+
     let metadata = [
         ("instance_datacenterinfo_metadata_", &instance["dataCenterInfo"]["metadata"]),
         ("instance_metadata_", &instance["metadata"]),
     ];
-    for (front, entries) in metadata {
+    for (name_prefix, entries) in metadata {
         for (key, value) in
             entries.as_object().into_iter().flatten().filter(|(key, _)| !key.starts_with(['@', '$']))
         {
-            labels.set_key(front, key, content(value));
+            labels.set_sanitized(name_prefix, key, element_text(value));
         }
     }
-    labels.set_plain("instance", text(&instance["instanceId"]));
-    let port = instance.get("port").map_or_else(|| "80".to_owned(), content);
-    labels.target(join_host_port(&text(&instance["hostName"]), port), "eureka")
+
+    labels.set_unprefixed("instance", scalar_text(&instance["instanceId"]));
+    let port = instance.get("port").map_or_else(|| "80".to_owned(), element_text);
+    labels.into_target(join_host_port(&scalar_text(&instance["hostName"]), port), "eureka")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{found, service};
+    use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
     async fn instances_are_found() {
-        let server = service(&[(
+        let server = start_mock_service(&[(
             "/eureka/apps",
             r#"<applications><versions__delta>1</versions__delta>
                 <application><name>WEB</name>
@@ -96,9 +103,10 @@ mod tests {
                 </application></applications>"#,
         )])
         .await;
+
         let eureka = Kind::Eureka(Eureka { server: Secret::new(server.url("/eureka/")) });
         assert_eq!(
-            found(eureka).await.replace("eureka_app_", ""),
+            discover_as_text(eureka).await.replace("eureka_app_", ""),
             "a.example:8080 instance_country_id=1 instance_datacenterinfo_name=MyOwn instance_hostname=a.example instance_id=web:1 \
              instance_ip_addr=10.0.0.1 instance_metadata_management_port=8090 instance_port=8080 instance_port_enabled=true \
              instance_secure_port=443 instance_secure_port_enabled=false instance_status=UP name=WEB instance=web:1\n\

@@ -1,58 +1,67 @@
-//! Data planes of a Kuma mesh (`kuma_sd_configs`), by its monitoring assignments. Source: upstream `discovery/xds`.
+//! Data planes of a Kuma mesh (`kuma_sd_configs`), discovered from its monitoring assignments.
+//! Source: upstream `discovery/xds`.
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, escape, text};
+use http_client::api::{Api, ApiError, Request, percent_encode, scalar_text};
 use serde_json::{Value, json};
 
 use crate::config::TargetGroup;
 use crate::meta_labels::MetaLabels;
 
-/// What is asked for.
-const ASSIGNMENT: &str = "type.googleapis.com/kuma.observability.v1.MonitoringAssignment";
+/// The xDS type URL of the requested resources.
+const ASSIGNMENT_TYPE_URL: &str = "type.googleapis.com/kuma.observability.v1.MonitoringAssignment";
 
-/// Where to ask.
+/// The settings of one `kuma_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Kuma {
     /// The URL of the control plane.
     pub server: Secret,
-    /// How the control plane is told that we are called.
+    /// The ID that identifies this client to the control plane.
     pub client_id: String,
-    /// How long the server may wait for news, as text.
+    /// How long the server may wait for changes, as a duration string.
     pub fetch_timeout: String,
 }
 
 impl Kuma {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let server = self.server.expose().trim_end_matches('/');
-        let timeout = escape(&self.fetch_timeout);
+        let timeout = percent_encode(&self.fetch_timeout);
         let url = format!("{server}/v3/discovery:monitoringassignments?fetch-timeout={timeout}");
-        // Without a version the answer is all that there is, at once.
-        let body = json!({"type_url": ASSIGNMENT, "node": {"id": self.client_id}}).to_string();
-        let all: Value = api.json(Request::post(url, "application/json", body)).await?;
-        let kind = all.get("type_url").or(all.get("typeUrl")).map(text).unwrap_or_default();
-        if kind != ASSIGNMENT {
+
+        // Without a version in the request, the server immediately returns all assignments.
+        let body = json!({"type_url": ASSIGNMENT_TYPE_URL, "node": {"id": self.client_id}}).to_string();
+        let response: Value = api.send_for_json(Request::post(url, "application/json", body)).await?;
+
+        let type_url =
+            response.get("type_url").or(response.get("typeUrl")).map(scalar_text).unwrap_or_default();
+        if type_url != ASSIGNMENT_TYPE_URL {
             return Err(ApiError::other(format!(
-                "the control plane returned {kind:?} instead of assignments"
+                "the control plane returned {type_url:?} instead of assignments"
             )));
         }
-        Ok(all["resources"].as_array().into_iter().flatten().flat_map(of_assignment).collect())
+        Ok(response["resources"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .flat_map(build_assignment_targets)
+            .collect())
     }
 }
 
-fn of_assignment(assignment: &Value) -> Vec<TargetGroup> {
+fn build_assignment_targets(assignment: &Value) -> Vec<TargetGroup> {
     let target = |target: &Value| {
         let mut labels = MetaLabels::new("__meta_kuma_");
         labels
-            .read_map("label_", &target["labels"])
-            .read_map("label_", &assignment["labels"])
-            .read(assignment, &[("mesh", "/mesh"), ("service", "/service")])
-            .read(target, &[("dataplane", "/name")]);
+            .set_from_map("label_", &target["labels"])
+            .set_from_map("label_", &assignment["labels"])
+            .set_from_json(assignment, &[("mesh", "/mesh"), ("service", "/service")])
+            .set_from_json(target, &[("dataplane", "/name")]);
         let path = target.get("metrics_path").or(target.get("metricsPath"));
         labels
-            .set_plain("instance", text(&target["name"]))
-            .set_plain("__scheme__", text(&target["scheme"]))
-            .set_plain("__metrics_path__", path.map(text).unwrap_or_default());
-        labels.target(text(&target["address"]), "kuma")
+            .set_unprefixed("instance", scalar_text(&target["name"]))
+            .set_unprefixed("__scheme__", scalar_text(&target["scheme"]))
+            .set_unprefixed("__metrics_path__", path.map(scalar_text).unwrap_or_default());
+        labels.into_target(scalar_text(&target["address"]), "kuma")
     };
     assignment["targets"].as_array().into_iter().flatten().map(target).collect()
 }
@@ -61,11 +70,11 @@ fn of_assignment(assignment: &Value) -> Vec<TargetGroup> {
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{found, service};
+    use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
     async fn data_planes_are_found() {
-        let server = service(&[
+        let server = start_mock_service(&[
             (
                 "/v3/discovery:monitoringassignments?fetch-timeout=2m",
                 r#"{"version_info": "1", "type_url": "type.googleapis.com/kuma.observability.v1.MonitoringAssignment", "resources": [{
@@ -76,15 +85,17 @@ mod tests {
             ("/other/v3/discovery:monitoringassignments?fetch-timeout=2m", r#"{"type_url": "x"}"#),
         ])
         .await;
+
         let kuma = |path: &str| {
             let (server, fetch_timeout) = (Secret::new(server.url(path)), "2m".into());
             Kind::Kuma(Kuma { server, client_id: "me".into(), fetch_timeout })
         };
+
         assert_eq!(
-            found(kuma("")).await,
+            discover_as_text(kuma("")).await,
             "10.0.0.1:1234 kuma_dataplane=web-1 kuma_label_kuma_io_zone=z kuma_label_v=1 kuma_mesh=default kuma_service=web \
              __metrics_path__=/m __scheme__=http instance=web-1\n"
         );
-        assert!(found(kuma("/other")).await.contains("instead of assignments"));
+        assert!(discover_as_text(kuma("/other")).await.contains("instead of assignments"));
     }
 }

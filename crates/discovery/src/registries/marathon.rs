@@ -1,86 +1,99 @@
 //! Tasks of Marathon (`marathon_sd_configs`). Source: upstream `discovery/marathon/marathon.go`.
 
 use http_client::Source;
-use http_client::api::{Api, ApiError, Request, text};
-use http_client::auth::environment::read;
+use http_client::api::{Api, ApiError, Request, scalar_text};
+use http_client::auth::environment::read_credentials_file;
 use serde_json::Value;
 
 use crate::config::TargetGroup;
 use crate::meta_labels::{MetaLabels, join_host_port};
 
-/// Where to ask.
+/// The settings of one `marathon_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Marathon {
-    /// URLs of servers; any of them will do.
+    /// The URLs of the Marathon servers, tried in order until one responds.
     pub servers: Vec<String>,
-    /// The token of DC/OS.
+    /// The DC/OS authentication token.
     pub token: Option<Source>,
 }
 
 impl Marathon {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let token = match &self.token {
             None => None,
             Some(Source::Inline(token)) => Some(token.expose().to_owned()),
-            Some(Source::File(path)) => Some(read(path).await?.trim().to_owned()),
+            Some(Source::File(path)) => Some(read_credentials_file(path).await?.trim().to_owned()),
         };
-        let mut failure = ApiError::other("there is no Marathon server");
+
+        let mut last_error = ApiError::other("there is no Marathon server");
         for server in &self.servers {
             let mut request =
                 Request::get(format!("{}/v2/apps/?embed=apps.tasks", server.trim_end_matches('/')));
             if let Some(token) = &token {
                 request = request.header("authorization", &format!("token={token}"))?;
             }
-            match api.json::<Value>(request).await {
-                Ok(all) => {
-                    return Ok(all["apps"].as_array().into_iter().flatten().flat_map(of_app).collect());
+            match api.send_for_json::<Value>(request).await {
+                Ok(response) => {
+                    return Ok(response["apps"]
+                        .as_array()
+                        .into_iter()
+                        .flatten()
+                        .flat_map(build_app_targets)
+                        .collect());
                 }
-                Err(error) => failure = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(failure)
+        Err(last_error)
     }
 }
 
-fn list(value: &Value) -> &[Value] {
+fn array_items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn of_app(app: &Value) -> Vec<TargetGroup> {
+fn build_app_targets(app: &Value) -> Vec<TargetGroup> {
     let mut common = MetaLabels::new("__meta_marathon_");
     common
-        .read(app, &[("app", "/id"), ("image", "/container/docker/image")])
-        .read_map("app_label_", &app["labels"]);
-    let in_network = app["networks"][0]["mode"] == "container";
+        .set_from_json(app, &[("app", "/id"), ("image", "/container/docker/image")])
+        .set_from_map("app_label_", &app["labels"]);
+
+    let uses_container_network = app["networks"][0]["mode"] == "container";
     let mappings = [&app["container"]["portMappings"], &app["container"]["docker"]["portMappings"]];
-    let mapped = mappings.into_iter().map(list).find(|mappings| !mappings.is_empty());
-    let definitions = list(&app["portDefinitions"]);
-    // What describes each port, and the port itself where it is fixed.
-    let (front, described, port_key) = match mapped {
-        Some(mapped) if in_network => ("port_mapping_label_", mapped, "containerPort"),
+    let mapped = mappings.into_iter().map(array_items).find(|mappings| !mappings.is_empty());
+    let definitions = array_items(&app["portDefinitions"]);
+
+    // Choose the list that describes the ports, and the key that holds a fixed port number, if any.
+    let (label_prefix, port_specs, port_key) = match mapped {
+        Some(mapped) if uses_container_network => ("port_mapping_label_", mapped, "containerPort"),
         Some(mapped) => ("port_mapping_label_", mapped, "hostPort"),
         None if app["requirePorts"] == true => ("port_definition_label_", definitions, "port"),
         None => ("port_definition_label_", definitions, ""),
     };
-    let mut found = Vec::new();
-    for task in list(&app["tasks"]) {
-        let own = list(&task["ports"]);
-        let count = if described.is_empty() { own.len() } else { described.len() };
-        let inner = text(&task["ipAddresses"][0]["ipAddress"]);
-        let host = if in_network && !inner.is_empty() { inner } else { text(&task["host"]) };
+
+    let mut targets = Vec::new();
+    for task in array_items(&app["tasks"]) {
+        let task_ports = array_items(&task["ports"]);
+        let count = if port_specs.is_empty() { task_ports.len() } else { port_specs.len() };
+        let container_ip = scalar_text(&task["ipAddresses"][0]["ipAddress"]);
+        let host = if uses_container_network && !container_ip.is_empty() {
+            container_ip
+        } else {
+            scalar_text(&task["host"])
+        };
         for i in 0..count {
-            let fixed = described.get(i).and_then(|one| one[port_key].as_u64()).filter(|port| *port != 0);
-            let given = own.get(i).filter(|_| own.len() == count).and_then(Value::as_u64);
+            let fixed = port_specs.get(i).and_then(|spec| spec[port_key].as_u64()).filter(|port| *port != 0);
+            let assigned = task_ports.get(i).filter(|_| task_ports.len() == count).and_then(Value::as_u64);
             let mut labels = common.clone();
-            labels.read(task, &[("task", "/id")]).set("port_index", i.to_string());
-            if let Some(described) = described.get(i) {
-                labels.read_map(front, &described["labels"]);
+            labels.set_from_json(task, &[("task", "/id")]).set("port_index", i.to_string());
+            if let Some(port_spec) = port_specs.get(i) {
+                labels.set_from_map(label_prefix, &port_spec["labels"]);
             }
-            let port = fixed.or(given).unwrap_or(0);
-            found.push(labels.target(join_host_port(&host, port), text(&app["id"])));
+            let port = fixed.or(assigned).unwrap_or(0);
+            targets.push(labels.into_target(join_host_port(&host, port), scalar_text(&app["id"])));
         }
     }
-    found
+    targets
 }
 
 #[cfg(test)]
@@ -89,11 +102,11 @@ mod tests {
 
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{found, service};
+    use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
     async fn tasks_are_found_by_the_ports_of_their_apps() {
-        let server = service(&[(
+        let server = start_mock_service(&[(
             "/v2/apps/?embed=apps.tasks",
             r#"{"apps": [
                 {"id": "/host", "labels": {"team-a": "t"}, "container": {"docker": {"image": "web:1"}},
@@ -105,11 +118,12 @@ mod tests {
                 {"id": "/idle", "tasks": []}]}"#,
         )])
         .await;
+
         let token = Some(Source::Inline(Secret::new("tok")));
         let marathon = Marathon { servers: vec![server.url("/gone"), server.url("/")], token };
         let host = "marathon_app=/host marathon_app_label_team_a=t marathon_image=web:1";
         assert_eq!(
-            found(Kind::Marathon(marathon)).await,
+            discover_as_text(Kind::Marathon(marathon)).await,
             format!(
                 "a:31000 {host} marathon_port_definition_label_prometheus=yes marathon_port_index=0 marathon_task=t1\n\
                  a:31001 {host} marathon_port_index=1 marathon_task=t1\n\
@@ -118,6 +132,6 @@ mod tests {
                  10.0.0.1:8080 marathon_app=/net marathon_port_index=0 marathon_port_mapping_label_x=y marathon_task=t3\n"
             )
         );
-        assert_eq!(server.take()[1].header("authorization"), "token=tok");
+        assert_eq!(server.take_requests()[1].header("authorization"), "token=tok");
     }
 }

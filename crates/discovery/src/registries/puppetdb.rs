@@ -1,38 +1,39 @@
-//! Resources that PuppetDB finds by a query (`puppetdb_sd_configs`). Source: upstream `discovery/puppetdb`.
+//! Resources returned by a PuppetDB query (`puppetdb_sd_configs`). Source: upstream
+//! `discovery/puppetdb`.
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, text};
+use http_client::api::{Api, ApiError, Request, scalar_text};
 use model::number::format_float_g;
 use serde_json::{Map, Value, json};
 
-use super::super::hosting::set_list;
+use super::super::hosting::set_list_label;
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, sanitized};
+use crate::meta_labels::{MetaLabels, join_host_port, sanitize_label_name};
 
-/// Where and what to ask.
+/// The settings of one `puppetdb_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PuppetDb {
     /// The URL of the server.
     pub url: Secret,
     /// A query (PQL) for resources.
     pub query: String,
-    /// Parameters of resources become labels; they may hold secrets.
+    /// Whether resource parameters become labels. They may contain secrets.
     pub include_parameters: bool,
     /// The port of targets.
     pub port: u16,
 }
 
 impl PuppetDb {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let url = format!("{}/pdb/query/v4", self.url.expose().trim_end_matches('/'));
         let body = json!({"query": self.query}).to_string();
-        let resources: Vec<Value> = api.json(Request::post(url, "application/json", body)).await?;
-        Ok(resources.iter().map(|resource| self.target(resource)).collect())
+        let resources: Vec<Value> = api.send_for_json(Request::post(url, "application/json", body)).await?;
+        Ok(resources.iter().map(|resource| self.build_target(resource)).collect())
     }
 
-    fn target(&self, resource: &Value) -> TargetGroup {
+    fn build_target(&self, resource: &Value) -> TargetGroup {
         let mut labels = MetaLabels::new("__meta_puppetdb_");
-        labels.set("query", &*self.query).read(
+        labels.set("query", &*self.query).set_from_json(
             resource,
             &[
                 ("certname", "/certname"),
@@ -44,61 +45,64 @@ impl PuppetDb {
                 ("environment", "/environment"),
             ],
         );
-        set_list(&mut labels, "tags", &resource["tags"]);
+
+        set_list_label(&mut labels, "tags", &resource["tags"]);
         if let Some(parameters) = resource["parameters"].as_object().filter(|_| self.include_parameters) {
-            add(&mut labels, "parameter_", parameters);
+            add_parameter_labels(&mut labels, "parameter_", parameters);
         }
-        labels.target(join_host_port(&text(&resource["certname"]), self.port), "puppetdb")
+        labels.into_target(join_host_port(&scalar_text(&resource["certname"]), self.port), "puppetdb")
     }
 }
 
-fn add(labels: &mut MetaLabels, front: &str, parameters: &Map<String, Value>) {
+fn add_parameter_labels(labels: &mut MetaLabels, name_prefix: &str, parameters: &Map<String, Value>) {
     for (name, value) in parameters {
-        let name = format!("{front}{}", sanitized(name));
+        let name = format!("{name_prefix}{}", sanitize_label_name(name));
         match value {
-            Value::Object(inner) => add(labels, &format!("{name}_"), inner),
+            Value::Object(inner) => add_parameter_labels(labels, &format!("{name}_"), inner),
             Value::Array(items) => {
-                labels.set(&name, items.iter().map(shown).collect::<Vec<_>>().join(","));
+                labels.set(&name, items.iter().map(format_parameter).collect::<Vec<_>>().join(","));
             }
             value => {
-                labels.set(&name, shown(value));
+                labels.set(&name, format_parameter(value));
             }
         }
     }
 }
 
-/// Numbers as Go prints them.
-fn shown(value: &Value) -> String {
-    value.as_f64().map_or_else(|| text(value), format_float_g)
+/// Formats a parameter value. Numbers are formatted as in Go.
+fn format_parameter(value: &Value) -> String {
+    value.as_f64().map_or_else(|| scalar_text(value), format_float_g)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::{found, service};
+    use crate::refresh::tests::{discover_as_text, start_mock_service};
 
     #[tokio::test]
     async fn resources_are_found_with_their_parameters() {
-        let server = service(&[(
+        let server = start_mock_service(&[(
             "/db/pdb/query/v4",
             r#"[{"certname": "a.example", "resource": "49af", "type": "Class", "title": "Exporter", "exported": false, "file": "/site.pp",
                 "environment": "prod", "tags": ["x", "y"],
                 "parameters": {"port": 9100, "big": 1234567, "labels": {"alias": "edge"}, "names": ["n", 1, true], "none": null, "on": true}}]"#,
         )])
         .await;
-        let ask = |include_parameters| {
+
+        let discover = |include_parameters| {
             let (url, query) = (Secret::new(server.url("/db/")), "resources { }".to_owned());
-            found(Kind::PuppetDb(PuppetDb { url, query, include_parameters, port: 80 }))
+            discover_as_text(Kind::PuppetDb(PuppetDb { url, query, include_parameters, port: 80 }))
         };
-        let (front, end) = (
+        let (prefix, suffix) = (
             "a.example:80 puppetdb_certname=a.example puppetdb_environment=prod puppetdb_exported=false puppetdb_file=/site.pp",
             " puppetdb_query=resources { } puppetdb_resource=49af puppetdb_tags=,x,y, puppetdb_title=Exporter puppetdb_type=Class\n",
         );
-        assert_eq!(ask(false).await, format!("{front}{end}"));
+
+        assert_eq!(discover(false).await, format!("{prefix}{suffix}"));
         let parameters = " puppetdb_parameter_big=1.234567e+06 puppetdb_parameter_labels_alias=edge \
                           puppetdb_parameter_names=n,1,true puppetdb_parameter_on=true puppetdb_parameter_port=9100";
-        assert_eq!(ask(true).await, format!("{front}{parameters}{end}"));
-        assert_eq!(server.take()[0].body, br#"{"query":"resources { }"}"#);
+        assert_eq!(discover(true).await, format!("{prefix}{parameters}{suffix}"));
+        assert_eq!(server.take_requests()[0].body, br#"{"query":"resources { }"}"#);
     }
 }

@@ -4,55 +4,69 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, Request, text};
-use http_client::xml::{self, escaped, items};
+use http_client::api::{Api, ApiError, Request, scalar_text};
+use http_client::xml::{self, elements_at, escape_text};
 use serde_json::{Map, Value, json};
 
 use crate::config::TargetGroup;
 use crate::meta_labels::MetaLabels;
 
-/// How long a session lasts, seconds.
-const SESSION: u32 = 600;
+/// The lifetime of a Uyuni session in seconds.
+const SESSION_SECONDS: u32 = 600;
 
-/// Where and what to ask.
+/// The settings of one `uyuni_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Uyuni {
     /// The URL of the server.
     pub server: Secret,
-    /// Who asks.
+    /// The user name for the Uyuni API.
     pub username: String,
-    /// The password.
+    /// The password for the Uyuni API.
     pub password: Secret,
-    /// What systems must be entitled to.
+    /// The entitlement that a system must have to be discovered.
     pub entitlement: String,
-    /// Stands between names of groups.
+    /// The separator between group names in the groups label.
     pub separator: String,
 }
 
 impl Uyuni {
-    pub(crate) async fn targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let session = api.cached(async {
-            let fields = [json!(self.username), json!(self.password.expose()), json!(SESSION)];
-            Ok((self.call(api, "auth.login", &fields).await?, Duration::from_secs(u64::from(SESSION) / 2)))
+    pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+        let session = api.cached_credentials(async {
+            let fields = [json!(self.username), json!(self.password.expose()), json!(SESSION_SECONDS)];
+            Ok((
+                self.call_xml_rpc(api, "auth.login", &fields).await?,
+                Duration::from_secs(u64::from(SESSION_SECONDS) / 2),
+            ))
         });
         let session = Box::pin(session).await?;
+
         let fields = [session.clone(), json!(self.entitlement)];
-        let systems = self.call(api, "system.listSystemGroupsForSystemsWithEntitlement", &fields).await?;
-        let systems: BTreeMap<String, Value> = by(systems, "id");
+        let systems =
+            self.call_xml_rpc(api, "system.listSystemGroupsForSystemsWithEntitlement", &fields).await?;
+        let systems: BTreeMap<String, Value> = index_by_field(systems, "id");
         let ids = Value::Array(systems.values().map(|system| system["id"].clone()).collect());
-        let endpoints =
-            self.call(api, "system.monitoring.listEndpoints", &[session.clone(), ids.clone()]).await?;
-        let networks = by(self.call(api, "system.getNetworkForSystems", &[session, ids]).await?, "system_id");
+        let endpoints = self
+            .call_xml_rpc(api, "system.monitoring.listEndpoints", &[session.clone(), ids.clone()])
+            .await?;
+        let networks = index_by_field(
+            self.call_xml_rpc(api, "system.getNetworkForSystems", &[session, ids]).await?,
+            "system_id",
+        );
+
         let target = |endpoint: &Value| {
-            let id = text(&endpoint["system_id"]);
+            let id = scalar_text(&endpoint["system_id"]);
             let network = networks.get(&id).unwrap_or(&Value::Null);
             let groups = systems.get(&id).and_then(|system| system["system_groups"].as_array());
             let groups: Vec<String> =
-                groups.into_iter().flatten().map(|group| text(&group["name"])).collect();
+                groups.into_iter().flatten().map(|group| scalar_text(&group["name"])).collect();
+
             let mut labels = MetaLabels::new("__meta_uyuni_");
             labels
-                .read(network, &[("minion_hostname", "/hostname"), ("primary_fqdn", "/primary_fqdn")])
-                .read(
+                .set_from_json(
+                    network,
+                    &[("minion_hostname", "/hostname"), ("primary_fqdn", "/primary_fqdn")],
+                )
+                .set_from_json(
                     endpoint,
                     &[
                         ("system_id", "/system_id"),
@@ -64,77 +78,88 @@ impl Uyuni {
                 )
                 .set("groups", groups.join(&self.separator))
                 .set("scheme", if endpoint["tls_enabled"] == true { "https" } else { "http" });
-            labels.target(format!("{}:{}", text(&network["hostname"]), text(&endpoint["port"])), "uyuni")
+            labels.into_target(
+                format!("{}:{}", scalar_text(&network["hostname"]), scalar_text(&endpoint["port"])),
+                "uyuni",
+            )
         };
         Ok(endpoints.as_array().into_iter().flatten().map(target).collect())
     }
 
-    async fn call(&self, api: &Api, method: &str, fields: &[Value]) -> Result<Value, ApiError> {
+    async fn call_xml_rpc(&self, api: &Api, method: &str, fields: &[Value]) -> Result<Value, ApiError> {
         let fields: String =
-            fields.iter().map(|field| format!("<param>{}</param>", written(field))).collect();
+            fields.iter().map(|field| format!("<param>{}</param>", encode_xml_rpc_value(field))).collect();
         let body = format!(
             "<?xml version=\"1.0\"?><methodCall><methodName>{method}</methodName><params>{fields}</params></methodCall>"
         );
         let url = format!("{}/rpc/api", self.server.expose().trim_end_matches('/'));
         let page = api.send(Request::post(url, "text/xml", body).accept("text/xml")).await?;
+
         let failed = |reason: String| ApiError::other(format!("uyuni: {method}: {reason}"));
-        let answer = xml::parse(&String::from_utf8_lossy(&page.body)).map_err(failed)?;
-        if let Some(fault) = answer.pointer("/fault/value") {
-            return Err(failed(text(&read(fault)["faultString"])));
+        let response = xml::parse(&String::from_utf8_lossy(&page.body)).map_err(failed)?;
+        if let Some(fault) = response.pointer("/fault/value") {
+            return Err(failed(scalar_text(&decode_xml_rpc_value(fault)["faultString"])));
         }
-        let value = answer.pointer("/params/param/value").ok_or_else(|| failed("no response".into()))?;
-        Ok(read(value))
+        let value = response.pointer("/params/param/value").ok_or_else(|| failed("no response".into()))?;
+        Ok(decode_xml_rpc_value(value))
     }
 }
 
-/// Objects by one of their fields.
-fn by(objects: Value, key: &str) -> BTreeMap<String, Value> {
+/// Indexes a JSON array of objects by their field `key`.
+fn index_by_field(objects: Value, key: &str) -> BTreeMap<String, Value> {
     let Value::Array(objects) = objects else { return BTreeMap::new() };
-    objects.into_iter().map(|object| (text(&object[key]), object)).collect()
+    objects.into_iter().map(|object| (scalar_text(&object[key]), object)).collect()
 }
 
-fn written(value: &Value) -> String {
+fn encode_xml_rpc_value(value: &Value) -> String {
     let inner = match value {
         Value::Number(number) => format!("<int>{number}</int>"),
         Value::Array(items) => {
-            format!("<array><data>{}</data></array>", items.iter().map(written).collect::<String>())
+            format!(
+                "<array><data>{}</data></array>",
+                items.iter().map(encode_xml_rpc_value).collect::<String>()
+            )
         }
-        other => format!("<string>{}</string>", escaped(&text(other))),
+        other => format!("<string>{}</string>", escape_text(&scalar_text(other))),
     };
     format!("<value>{inner}</value>")
 }
 
-/// A `value` of XML-RPC as plain JSON.
-fn read(value: &Value) -> Value {
+/// Converts an XML-RPC `value` element to plain JSON.
+fn decode_xml_rpc_value(value: &Value) -> Value {
     let Some((kind, inner)) = value.as_object().and_then(|object| object.iter().next()) else {
         return value.clone();
     };
     match kind.as_str() {
         "struct" => {
-            let members = items(inner, "/member").iter();
-            Value::Object(members.map(|one| (text(&one["name"]), read(&one["value"]))).collect::<Map<_, _>>())
+            let members = elements_at(inner, "/member").iter();
+            Value::Object(
+                members
+                    .map(|member| (scalar_text(&member["name"]), decode_xml_rpc_value(&member["value"])))
+                    .collect::<Map<_, _>>(),
+            )
         }
-        "array" => Value::Array(items(inner, "/data/value").iter().map(read).collect()),
-        "int" | "i4" | "i8" => text(inner).parse::<i64>().map_or(Value::Null, Value::from),
-        "boolean" => Value::Bool(text(inner) == "1"),
+        "array" => Value::Array(elements_at(inner, "/data/value").iter().map(decode_xml_rpc_value).collect()),
+        "int" | "i4" | "i8" => scalar_text(inner).parse::<i64>().map_or(Value::Null, Value::from),
+        "boolean" => Value::Bool(scalar_text(inner) == "1"),
         _ => inner.clone(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use http_client::test_server::{Server, answer};
+    use http_client::test_server::{Server, ok_response};
 
     use super::*;
     use crate::refresh::Kind;
-    use crate::refresh::tests::found;
+    use crate::refresh::tests::discover_as_text;
 
-    fn member(name: &str, value: &str) -> String {
+    fn xml_member(name: &str, value: &str) -> String {
         format!("<member><name>{name}</name><value>{value}</value></member>")
     }
 
-    fn object(members: &[(&str, &str)]) -> String {
-        let members: String = members.iter().map(|(name, value)| member(name, value)).collect();
+    fn xml_struct(members: &[(&str, &str)]) -> String {
+        let members: String = members.iter().map(|(name, value)| xml_member(name, value)).collect();
         format!("<value><struct>{members}</struct></value>")
     }
 
@@ -142,18 +167,20 @@ mod tests {
         let list = |items: &str| format!("<value><array><data>{items}</data></array></value>");
         let method =
             body.split("<methodName>").nth(1).and_then(|rest| rest.split('<').next()).unwrap_or_default();
+
         let value = match method {
             "auth.login" if !body.contains("<string>p&amp;w</string>") => {
-                let fault = object(&[("faultCode", "<int>2950</int>"), ("faultString", "wrong password")]);
+                let fault =
+                    xml_struct(&[("faultCode", "<int>2950</int>"), ("faultString", "wrong password")]);
                 return format!("<methodResponse><fault>{fault}</fault></methodResponse>");
             }
             "auth.login" => "<value><string>tok</string></value>".to_owned(),
             "system.listSystemGroupsForSystemsWithEntitlement" => {
-                let groups = list(&(object(&[("name", "a")]) + &object(&[("name", "b")])));
+                let groups = list(&(xml_struct(&[("name", "a")]) + &xml_struct(&[("name", "b")])));
                 let groups = groups.trim_start_matches("<value>").trim_end_matches("</value>").to_owned();
-                list(&object(&[("id", "<int>7</int>"), ("system_groups", &groups)]))
+                list(&xml_struct(&[("id", "<int>7</int>"), ("system_groups", &groups)]))
             }
-            "system.monitoring.listEndpoints" => list(&object(&[
+            "system.monitoring.listEndpoints" => list(&xml_struct(&[
                 ("system_id", "<int>7</int>"),
                 ("endpoint_name", "node"),
                 ("port", "<int>9100</int>"),
@@ -161,7 +188,7 @@ mod tests {
                 ("exporter_name", "node_exporter"),
                 ("tls_enabled", "<boolean>1</boolean>"),
             ])),
-            _ => list(&object(&[
+            _ => list(&xml_struct(&[
                 ("system_id", "<int>7</int>"),
                 ("hostname", "h.example"),
                 ("primary_fqdn", "f.example"),
@@ -172,8 +199,10 @@ mod tests {
 
     #[tokio::test]
     async fn exporters_are_found() {
-        let server =
-            Server::start(|asked| answer("text/xml", respond(&String::from_utf8_lossy(&asked.body)))).await;
+        let server = Server::start(|request| {
+            ok_response("text/xml", respond(&String::from_utf8_lossy(&request.body)))
+        })
+        .await;
         let uyuni = |password: &str| {
             Kind::Uyuni(Uyuni {
                 server: Secret::new(server.url("")),
@@ -183,11 +212,12 @@ mod tests {
                 separator: ",".into(),
             })
         };
+
         assert_eq!(
-            found(uyuni("p&w")).await.replace("uyuni_", ""),
+            discover_as_text(uyuni("p&w")).await.replace("uyuni_", ""),
             "h.example:9100 endpoint_name=node exporter=node_exporter groups=a,b metrics_path=/metrics minion_hostname=h.example \
              primary_fqdn=f.example scheme=https system_id=7\n"
         );
-        assert_eq!(found(uyuni("x")).await, "uyuni: auth.login: wrong password");
+        assert_eq!(discover_as_text(uyuni("x")).await, "uyuni: auth.login: wrong password");
     }
 }

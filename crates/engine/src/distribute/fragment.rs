@@ -12,9 +12,9 @@
 //! | signed | lookback, ms |
 //! | 1 | features, a bit each |
 //! | varint, signed, signed | number of the query's steps by which samples are to be counted, and if it is not 0: their start, their distance |
-//! | list | inputs: the number of a part, a partial with the small side of its join |
+//! | list | inputs: the index of a part, a partial with the small side of its join |
 //! | list | parts: kind, text, spans, grid (start, step, count), range of times, counts only |
-//! | text, text | if a bit of the features says so: a label that each series gets, and its value |
+//! | text, text | if bit 3 of the features is set: a label that is added to each series, and its value |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,188 +29,209 @@ use super::{Part, PartKind};
 use crate::encoding::{Reader, Writer};
 use crate::{EvalContext, Features, StepCounts};
 
-/// Version of the coding of fragments and partials.
-pub(super) const CODING_VERSION: u8 = 2;
+/// The version of the encoding of fragments and partials.
+pub(super) const ENCODING_VERSION: u8 = 2;
 
-/// The version of the language and of its evaluation. Parts are pushed only between equal versions, so it grows with
-/// every change by which the same text may get another value.
+/// The version of PromQL and its evaluation semantics. Parts are pushed down only between equal
+/// versions, so it must be incremented by every change that can alter the result of an expression.
 pub const LANGUAGE_VERSION: u64 = 1;
 
-/// The most steps that a fragment may ask for.
+/// The maximum number of steps in a part of a fragment.
 const MAX_STEPS: u64 = 20_000_000;
 
-/// The most steps by which samples are counted: more than the API lets a query have.
-const MAX_COUNTED: u64 = 1_000_000;
+/// The maximum number of steps for per-step sample counts. It exceeds the API's limit on the steps
+/// of a query.
+const MAX_COUNTED_STEPS: u64 = 1_000_000;
 
-/// Marks a rule's fragment in its memory budget. Earlier versions reject unknown fields and flags, but they take this for a
-/// large budget and apply their own.
+/// The bit of the encoded memory budget that marks a rule's fragment. Earlier versions reject
+/// unknown fields and flags, but they read this as a large budget and apply their local limit.
 const RULE_BIT: u64 = 1 << 63;
 
-/// The parts of a query for one place.
+/// The parts of a query for one node, with the parameters to evaluate them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fragment {
-    /// Whose series.
+    /// The tenant whose series are queried.
     pub tenant: TenantId,
-    /// Over which shards; ascending, each once.
+    /// The shards to read, ascending and without duplicates.
     pub shards: Vec<ShardId>,
-    /// The shard map's version by which these shards were chosen.
+    /// The version of the shard map that was used to select the shards.
     pub epoch: Epoch,
     /// How fresh the data must be.
     pub read_level: ReadLevel,
-    /// How long it may take, from its arrival.
+    /// The time limit, measured from the fragment's arrival.
     pub deadline: Duration,
-    /// Most memory, bytes; 0 = no limit but the place's own.
+    /// The memory limit in bytes. With 0, only the receiving node's limit applies.
     pub memory_bytes: u64,
-    /// The query evaluates a rule.
+    /// Whether the query evaluates a rule.
     pub is_rule: bool,
-    /// Lookback, ms.
+    /// The lookback delta in ms.
     pub lookback_ms: i64,
     /// Features that change results.
     pub features: Features,
-    /// By which steps samples are to be counted, if at all.
-    pub steps: Option<StepGrid>,
-    /// What is to be evaluated.
+    /// The query's steps, if per-step sample counts are requested.
+    pub step_count_grid: Option<StepGrid>,
+    /// The subexpressions to evaluate.
     pub parts: Vec<Part>,
-    /// A label that each series gets when it is read, and its value: the region, for a frontend over several.
-    pub label: Option<(String, String)>,
+    /// The name and value of a label that is added to each series when it is read. A frontend uses
+    /// it for the region.
+    pub extra_label: Option<(String, String)>,
 }
 
 impl Fragment {
-    /// The context in which its parts are evaluated.
-    pub fn context(&self, budget: Arc<QueryBudget>) -> EvalContext {
+    /// Creates the context in which the fragment's parts are evaluated.
+    pub fn eval_context(&self, budget: Arc<QueryBudget>) -> EvalContext {
         EvalContext {
             tenant: self.tenant.clone(),
             lookback_ms: self.lookback_ms,
-            // The root lowered the expression: there is nothing left that these two could change.
+            // The root has already lowered the expression, so the subquery step and the end are
+            // unused.
             subquery_step_ms: 1,
             end_ms: 0,
             is_instant: false,
             features: self.features,
             budget,
-            steps: self.steps.map(|grid| Arc::new(StepCounts::new(grid))),
+            step_counts: self.step_count_grid.map(|grid| Arc::new(StepCounts::new(grid))),
         }
     }
 
-    /// Its bytes.
+    /// Encodes the fragment in the format described in the module documentation.
     pub fn encode(&self) -> Vec<u8> {
-        let mut to = Writer::default();
-        to.u8(CODING_VERSION);
-        to.varint(LANGUAGE_VERSION);
-        to.text(self.tenant.as_str());
-        to.varint(self.shards.len() as u64);
+        let mut writer = Writer::default();
+        writer.write_u8(ENCODING_VERSION);
+        writer.write_varint(LANGUAGE_VERSION);
+        writer.write_text(self.tenant.as_str());
+
+        writer.write_varint(self.shards.len() as u64);
         let mut previous = 0;
         for shard in &self.shards {
-            to.varint(u64::from(shard.0.wrapping_sub(previous)));
+            writer.write_varint(u64::from(shard.0.wrapping_sub(previous)));
             previous = shard.0;
         }
-        to.varint(self.epoch.0);
-        to.varint(match self.read_level {
+
+        writer.write_varint(self.epoch.0);
+        writer.write_varint(match self.read_level {
             ReadLevel::Linearizable => 0,
-            ReadLevel::MaxStaleness(most) => 1 + millis(most),
+            ReadLevel::MaxStaleness(staleness) => 1 + saturating_millis(staleness),
         });
-        to.varint(millis(self.deadline));
-        to.varint(self.memory_bytes.min(RULE_BIT - 1) | if self.is_rule { RULE_BIT } else { 0 });
-        to.signed(self.lookback_ms);
+        writer.write_varint(saturating_millis(self.deadline));
+        writer.write_varint(self.memory_bytes.min(RULE_BIT - 1) | if self.is_rule { RULE_BIT } else { 0 });
+        writer.write_signed(self.lookback_ms);
+
         let Features { delayed_name_removal, type_and_unit_labels, use_start_timestamps } = self.features;
-        to.u8(u8::from(delayed_name_removal)
-            | u8::from(type_and_unit_labels) << 1
-            | u8::from(use_start_timestamps) << 2
-            | u8::from(self.label.is_some()) << 3);
-        to.varint(self.steps.map_or(0, |grid| grid.count as u64));
-        if let Some(grid) = self.steps {
-            to.signed(grid.start);
-            to.signed(grid.step);
+        writer.write_u8(
+            u8::from(delayed_name_removal)
+                | u8::from(type_and_unit_labels) << 1
+                | u8::from(use_start_timestamps) << 2
+                | u8::from(self.extra_label.is_some()) << 3,
+        );
+
+        writer.write_varint(self.step_count_grid.map_or(0, |grid| grid.count as u64));
+        if let Some(grid) = self.step_count_grid {
+            writer.write_signed(grid.start);
+            writer.write_signed(grid.step);
         }
-        let inputs = || (0..).zip(&self.parts).filter_map(|(at, part)| Some((at, part.input.as_ref()?)));
-        to.varint(inputs().count() as u64);
-        for (at, input) in inputs() {
-            to.varint(at);
-            to.blob(input);
+
+        let inputs =
+            || (0..).zip(&self.parts).filter_map(|(index, part)| Some((index, part.input.as_ref()?)));
+        writer.write_varint(inputs().count() as u64);
+        for (index, input) in inputs() {
+            writer.write_varint(index);
+            writer.write_blob(input);
         }
-        to.varint(self.parts.len() as u64);
+
+        writer.write_varint(self.parts.len() as u64);
         for part in &self.parts {
-            to.u8(match part.kind {
+            writer.write_u8(match part.kind {
                 PartKind::Series => 0,
                 PartKind::Columns => 1,
                 PartKind::Groups => 2,
             });
-            to.text(&part.text.text);
-            to.varint(part.text.spans.len() as u64);
+            writer.write_text(&part.text.text);
+            writer.write_varint(part.text.spans.len() as u64);
             for span in &part.text.spans {
-                to.varint(span.start.into());
-                to.varint(span.end.wrapping_sub(span.start).into());
+                writer.write_varint(span.start.into());
+                writer.write_varint(span.end.wrapping_sub(span.start).into());
             }
-            to.u8(u8::from(part.text.counts_only));
-            to.signed(part.grid.start);
-            to.signed(part.grid.step);
-            to.varint(part.grid.count as u64);
-            to.signed(part.range.after);
-            to.signed(part.range.until);
+            writer.write_u8(u8::from(part.text.counts_only));
+            writer.write_signed(part.grid.start);
+            writer.write_signed(part.grid.step);
+            writer.write_varint(part.grid.count as u64);
+            writer.write_signed(part.range.after);
+            writer.write_signed(part.range.until);
         }
-        if let Some((name, value)) = &self.label {
-            to.text(name);
-            to.text(value);
+
+        if let Some((name, value)) = &self.extra_label {
+            writer.write_text(name);
+            writer.write_text(value);
         }
-        to.bytes
+        writer.bytes
     }
 
-    /// The fragment of `bytes`. Fails with [`Code::Invalid`] when they are damaged, and with [`Code::Unimplemented`]
-    /// when they are of another version: then the asker has to move raw series, or wait until versions agree.
+    /// Decodes a fragment. Fails with [`Code::Invalid`] if `bytes` are corrupt, and with
+    /// [`Code::Unimplemented`] if they have another version. The sender must then transfer raw
+    /// series, or wait until the versions agree.
     pub fn decode(bytes: &[u8]) -> Result<Self, Failure> {
-        let mut from = Reader::new(bytes);
-        let (coding, language) = (from.u8()?, from.varint()?);
-        if (coding, language) != (CODING_VERSION, LANGUAGE_VERSION) {
-            let known = format!("{CODING_VERSION}.{LANGUAGE_VERSION}");
+        let mut reader = Reader::new(bytes);
+        let (encoding, language) = (reader.read_u8()?, reader.read_varint()?);
+        if (encoding, language) != (ENCODING_VERSION, LANGUAGE_VERSION) {
+            let supported = format!("{ENCODING_VERSION}.{LANGUAGE_VERSION}");
             return Err(Failure::new(
                 Code::Unimplemented,
                 format!(
-                    "query fragment has{UNSUPPORTED_VERSION}{coding}.{language}, this node supports {known}"
+                    "query fragment has{UNSUPPORTED_VERSION}{encoding}.{language}, this node supports {supported}"
                 ),
             ));
         }
-        let tenant = TenantId::new(&from.text()?).map_err(|e| from.damaged(&e))?;
-        let n_shards = from.count(1)?;
+
+        let tenant = TenantId::new(&reader.read_text()?).map_err(|e| reader.corruption_error(&e))?;
+        let n_shards = reader.read_len(1)?;
         let mut shards: Vec<ShardId> = Vec::with_capacity(n_shards);
         let mut previous = 0u64;
-        for at in 0..n_shards {
-            let step = from.varint()?;
-            previous = previous.saturating_add(step);
+        for index in 0..n_shards {
+            let delta = reader.read_varint()?;
+            previous = previous.saturating_add(delta);
             match u32::try_from(previous) {
-                Ok(shard) if at == 0 || step > 0 => shards.push(ShardId(shard)),
-                _ => return Err(from.damaged("shards out of order")),
+                Ok(shard) if index == 0 || delta > 0 => shards.push(ShardId(shard)),
+                _ => return Err(reader.corruption_error("shards out of order")),
             }
         }
-        let epoch = Epoch(from.varint()?);
-        let read_level = match from.varint()? {
+
+        let epoch = Epoch(reader.read_varint()?);
+        let read_level = match reader.read_varint()? {
             0 => ReadLevel::Linearizable,
-            most => ReadLevel::MaxStaleness(Duration::from_millis(most - 1)),
+            staleness => ReadLevel::MaxStaleness(Duration::from_millis(staleness - 1)),
         };
-        let deadline = Duration::from_millis(from.varint()?);
-        let memory = from.varint()?;
-        let lookback_ms = from.signed()?;
-        let features = from.u8()?;
+        let deadline = Duration::from_millis(reader.read_varint()?);
+        let memory = reader.read_varint()?;
+        let lookback_ms = reader.read_signed()?;
+        let features = reader.read_u8()?;
         if lookback_ms <= 0 || features > 15 {
-            return Err(from.damaged("invalid evaluation context"));
+            return Err(reader.corruption_error("invalid evaluation context"));
         }
-        let steps = match from.varint()? {
+
+        let steps = match reader.read_varint()? {
             0 => None,
-            count => Some(grid(&mut from, count)?),
+            count => Some(read_step_grid(&mut reader, count)?),
         };
+
         let mut inputs = Vec::new();
-        for _ in 0..from.count(2)? {
-            inputs.push((from.varint()?, from.blob()?));
+        for _ in 0..reader.read_len(2)? {
+            inputs.push((reader.read_varint()?, reader.read_blob()?));
         }
-        let n_parts = from.count(9)?;
+
+        let n_parts = reader.read_len(9)?;
         let mut parts = Vec::with_capacity(n_parts);
         for _ in 0..n_parts {
-            parts.push(part(&mut from)?);
+            parts.push(read_part(&mut reader)?);
         }
-        for (at, input) in inputs {
-            let part = usize::try_from(at).ok().and_then(|at| parts.get_mut(at));
-            part.ok_or_else(|| from.damaged("input refers to an unknown part"))?.input = Some(input.into());
+        for (index, input) in inputs {
+            let part = usize::try_from(index).ok().and_then(|index| parts.get_mut(index));
+            part.ok_or_else(|| reader.corruption_error("input refers to an unknown part"))?.input =
+                Some(input.into());
         }
-        let label = if features & 8 != 0 { Some((from.text()?, from.text()?)) } else { None };
-        from.end()?;
+
+        let label = if features & 8 != 0 { Some((reader.read_text()?, reader.read_text()?)) } else { None };
+        reader.expect_end()?;
         Ok(Self {
             tenant,
             shards,
@@ -225,47 +246,50 @@ impl Fragment {
                 type_and_unit_labels: features & 2 != 0,
                 use_start_timestamps: features & 4 != 0,
             },
-            steps,
+            step_count_grid: steps,
             parts,
-            label,
+            extra_label: label,
         })
     }
 }
 
-/// A grid of `count` steps, whose start and distance stand here.
-fn grid(from: &mut Reader<'_>, count: u64) -> Result<StepGrid, Failure> {
-    let (start, step) = (from.signed()?, from.signed()?);
-    let last = step.checked_mul(count as i64).and_then(|all| start.checked_add(all));
-    if step <= 0 || count == 0 || count > MAX_COUNTED || last.is_none() {
-        return Err(from.damaged("invalid step grid"));
+/// Reads the start and step of a grid of `count` steps.
+fn read_step_grid(reader: &mut Reader<'_>, count: u64) -> Result<StepGrid, Failure> {
+    let (start, step) = (reader.read_signed()?, reader.read_signed()?);
+    let last = step.checked_mul(count as i64).and_then(|length| start.checked_add(length));
+    if step <= 0 || count == 0 || count > MAX_COUNTED_STEPS || last.is_none() {
+        return Err(reader.corruption_error("invalid step grid"));
     }
     Ok(StepGrid { start, step, count: count as usize })
 }
 
-fn part(from: &mut Reader<'_>) -> Result<Part, Failure> {
-    let kind = match from.u8()? {
+fn read_part(reader: &mut Reader<'_>) -> Result<Part, Failure> {
+    let kind = match reader.read_u8()? {
         0 => PartKind::Series,
         1 => PartKind::Columns,
         2 => PartKind::Groups,
-        _ => return Err(from.damaged("a part of an unknown kind")),
+        _ => return Err(reader.corruption_error("a part of an unknown kind")),
     };
-    let text = from.text()?;
-    let n_spans = from.count(2)?;
+
+    let text = reader.read_text()?;
+    let n_spans = reader.read_len(2)?;
     let mut spans = Vec::with_capacity(n_spans);
     for _ in 0..n_spans {
-        let (start, len) = (from.varint()?, from.varint()?);
+        let (start, len) = (reader.read_varint()?, reader.read_varint()?);
         match (u32::try_from(start), u32::try_from(start.saturating_add(len))) {
             (Ok(start), Ok(end)) => spans.push(Span { start, end }),
-            _ => return Err(from.damaged("a span beyond 32 bits")),
+            _ => return Err(reader.corruption_error("a span beyond 32 bits")),
         }
     }
-    let counts_only = from.flag()?;
-    let (start, step, count) = (from.signed()?, from.signed()?, from.varint()?);
-    let last = step.checked_mul(count as i64).and_then(|all| start.checked_add(all));
+
+    let counts_only = reader.read_flag()?;
+    let (start, step, count) = (reader.read_signed()?, reader.read_signed()?, reader.read_varint()?);
+    let last = step.checked_mul(count as i64).and_then(|length| start.checked_add(length));
     if step <= 0 || count == 0 || count > MAX_STEPS || last.is_none() {
-        return Err(from.damaged("invalid step grid"));
+        return Err(reader.corruption_error("invalid step grid"));
     }
-    let range = TimeRange { after: from.signed()?, until: from.signed()? };
+
+    let range = TimeRange { after: reader.read_signed()?, until: reader.read_signed()? };
     Ok(Part {
         kind,
         text: PartText { text, spans, counts_only },
@@ -275,7 +299,7 @@ fn part(from: &mut Reader<'_>) -> Result<Part, Failure> {
     })
 }
 
-fn millis(duration: Duration) -> u64 {
+fn saturating_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX - 1).min(u64::MAX - 1)
 }
 
@@ -285,7 +309,7 @@ mod tests {
     use crate::distribute::{Pushdown, plan};
     use proptest::prelude::*;
 
-    fn fragment(query: &str) -> Fragment {
+    fn fragment_for_query(query: &str) -> Fragment {
         let expr = promql::parse(query, &promql::ParseOptions::ALL).unwrap();
         let ctx = EvalContext::range(TenantId::anonymous(), 600_000, QueryBudget::unlimited());
         let plan = plan(&expr, StepGrid::range(0, 600_000, 15_000), &ctx, Pushdown::Everything).unwrap();
@@ -299,33 +323,36 @@ mod tests {
             is_rule: true,
             lookback_ms: 300_000,
             features: Features { type_and_unit_labels: true, ..Features::default() },
-            steps: Some(StepGrid::range(0, 600_000, 15_000)),
+            step_count_grid: Some(StepGrid::range(0, 600_000, 15_000)),
             parts: plan.parts().to_vec(),
-            label: Some(("__region__".into(), "eu".into())),
+            extra_label: Some(("__region__".into(), "eu".into())),
         }
     }
 
     #[test]
-    fn fragments_come_back_and_cut_ones_are_errors() {
-        let fragment =
-            fragment("sum by (a) (rate(x[5m])) / on () group_left () absent_over_time(y[1m] offset -3s)");
+    fn fragments_round_trip_and_invalid_encodings_are_rejected() {
+        let fragment = fragment_for_query(
+            "sum by (a) (rate(x[5m])) / on () group_left () absent_over_time(y[1m] offset -3s)",
+        );
         assert_eq!(fragment.parts.len(), 2);
         let bytes = fragment.encode();
         assert_eq!(Fragment::decode(&bytes).unwrap(), fragment);
+
         for len in 0..bytes.len() {
             assert!(Fragment::decode(&bytes[..len]).is_err(), "{len}");
         }
-        let more = [bytes.as_slice(), &[0]].concat();
-        assert!(Fragment::decode(&more).is_err());
-        let mut other = bytes;
-        other[1] = 9;
-        assert_eq!(Fragment::decode(&other).unwrap_err().code, Code::Unimplemented);
+        let with_trailing_byte = [bytes.as_slice(), &[0]].concat();
+        assert!(Fragment::decode(&with_trailing_byte).is_err());
+
+        let mut other_version = bytes;
+        other_version[1] = 9;
+        assert_eq!(Fragment::decode(&other_version).unwrap_err().code, Code::Unimplemented);
     }
 
     proptest! {
         #[test]
-        fn garbage_is_an_error_and_never_a_panic(at in 2usize..200, with in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..80)) {
-            let mut bytes = fragment("sum(x) + max_over_time(y[5m:1m] @ 5) > 3").encode_at(at, with);
+        fn garbage_is_an_error_and_never_a_panic(offset in 2usize..200, byte in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..80)) {
+            let mut bytes = fragment_for_query("sum(x) + max_over_time(y[5m:1m] @ 5) > 3").encode_with_corrupt_byte(offset, byte);
             let _ = Fragment::decode(&bytes);
             bytes.truncate(2);
             bytes.extend(noise);
@@ -334,10 +361,10 @@ mod tests {
     }
 
     impl Fragment {
-        fn encode_at(&self, at: usize, with: u8) -> Vec<u8> {
+        fn encode_with_corrupt_byte(&self, offset: usize, replacement: u8) -> Vec<u8> {
             let mut bytes = self.encode();
-            if let Some(byte) = bytes.get_mut(at) {
-                *byte = with;
+            if let Some(byte) = bytes.get_mut(offset) {
+                *byte = replacement;
             }
             bytes
         }

@@ -1,10 +1,11 @@
 //! Distributed evaluation, on the nodes that hold the series.
 //!
-//! [`plan()`] closes an expression and, by one table ([`TABLE`]), cuts out the parts that are pushed down. Each node runs
-//! its [`Part`]s over its own series ([`run()`]) and returns a [`Partial`]. Partials merge in any order
-//! ([`Partial::absorb`]), and [`Plan::finish`] evaluates the rest over them. If a part cannot be split exactly, its series
-//! are transferred instead, so the result is bit-identical to that of [`crate::evaluate`] over all series, wherever they
-//! are.
+//! [`plan()`] lowers an expression and extracts the parts that the pushdown table ([`TABLE`])
+//! allows to be pushed down. Each node runs its [`Part`]s over its local series ([`run()`]) and
+//! returns a [`Partial`]. Partials merge in any order ([`Partial::merge`]), and [`Plan::finish`]
+//! evaluates the rest over them. If a part cannot be split exactly, its series are transferred
+//! instead, so the result is bit-identical to that of [`crate::evaluate`] over all series, wherever
+//! they are.
 //!
 //! If a node hits an evaluation error (such as duplicate series), its partial reports it, and the expression must be planned
 //! again with [`Pushdown::Nothing`]: over raw series, the error text is exactly that of a local evaluation.
@@ -43,18 +44,19 @@ use crate::plan::{Kind, Node};
 use crate::{EvalContext, EvalError, EvalResult};
 use text::PartText;
 
-/// How much is pushed to where the series are.
+/// How much of a query is pushed down to the nodes that hold the series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pushdown {
-    /// As [`Pushdown::Everything`], and aggregated many-to-one joins too, for one more round trip each: see [`Plan::inputs`].
+    /// Like [`Pushdown::Everything`], plus aggregated many-to-one joins, at one extra round trip
+    /// each: see [`Plan::inputs`].
     Joins,
-    /// All that the table allows. Each series must be in one place as a whole.
+    /// Everything that the pushdown table allows. No series may be split across nodes.
     Everything,
-    /// Only selectors: raw series move. A series may have samples in several places.
+    /// Only selectors: raw series are transferred. A series may have samples on several nodes.
     Nothing,
 }
 
-/// What is asked for by a [`Part`].
+/// The kind of result that a [`Part`] requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartKind {
     /// The raw series of a selector.
@@ -66,7 +68,7 @@ pub enum PartKind {
 }
 
 impl PartKind {
-    /// The word by which it is shown.
+    /// Returns the name of the kind for display.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Series => "series",
@@ -76,142 +78,149 @@ impl PartKind {
     }
 }
 
-/// A part of a query, evaluated where series are.
+/// A subexpression of a query that is evaluated on the nodes that hold its series.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Part {
     kind: PartKind,
     text: PartText,
-    /// The steps (of a subquery, when the part stands in one).
+    /// The evaluation steps. For a part inside a subquery, these are the subquery's steps.
     grid: StepGrid,
-    /// Of raw series: their times.
+    /// The time range to read; only used for raw series.
     range: TimeRange,
-    /// Of a join: the columns of its small side, as a partial.
+    /// For a broadcast join, the columns of its small side, encoded as a partial.
     input: Option<Arc<[u8]>>,
 }
 
 impl Part {
-    /// What is asked for.
+    /// Returns the kind of result that the part requests.
     pub fn kind(&self) -> PartKind {
         self.kind
     }
 
-    /// Its canonical text.
+    /// Returns the canonical PromQL text of the part.
     pub fn text(&self) -> &str {
         &self.text.text
     }
 
-    /// The steps at which it is evaluated.
+    /// Returns the steps at which the part is evaluated.
     pub fn grid(&self) -> StepGrid {
         self.grid
     }
 
-    /// The times of the samples, of a part of kind [`PartKind::Series`].
+    /// Returns the time range that a part of kind [`PartKind::Series`] reads.
     pub fn range(&self) -> TimeRange {
         self.range
     }
 }
 
-/// A query ready to be spread: its parts, and what stays at the root.
+/// A distributed query plan: the parts to push down, and the expression that is evaluated at the
+/// root.
 #[derive(Debug)]
 pub struct Plan {
     node: Node,
     grid: StepGrid,
     parts: Vec<Part>,
-    /// Parts that wait for an input, and how it is made.
+    /// The index of each broadcast join part that still needs its input, with the plan that
+    /// computes the input.
     inputs: VecDeque<(usize, Plan)>,
 }
 
-/// Closes `expr` and cuts it into parts.
+/// Lowers `expr` and splits it into parts.
 ///
 /// # Errors
-/// As [`crate::evaluate`], for what is wrong whatever the data.
-pub fn plan(expr: &Expr, grid: StepGrid, ctx: &EvalContext, push: Pushdown) -> Result<Plan, EvalError> {
-    plan_except(expr, grid, ctx, push, &|_| false)
+/// The errors of [`crate::evaluate`] that do not depend on the data.
+pub fn plan(expr: &Expr, grid: StepGrid, ctx: &EvalContext, pushdown: Pushdown) -> Result<Plan, EvalError> {
+    plan_with_shared_selectors(expr, grid, ctx, pushdown, &|_| false)
 }
 
-/// Whether the series of a selector may be in several places.
+/// Returns whether a series that matches a selector may be stored on several nodes or in several
+/// regions.
 pub type SharedSelectors<'a> = &'a dyn Fn(&[Matcher]) -> bool;
 
-/// As [`plan()`], but the `shared` selectors transfer raw series.
+/// Like [`plan()`], but the `shared` selectors transfer raw series.
 ///
 /// # Errors
-/// As [`plan()`].
-pub fn plan_except(
+/// The same errors as [`plan()`].
+pub fn plan_with_shared_selectors(
     expr: &Expr,
     grid: StepGrid,
     ctx: &EvalContext,
-    push: Pushdown,
+    pushdown: Pushdown,
     shared: SharedSelectors<'_>,
 ) -> Result<Plan, EvalError> {
-    walk::plan(lower(expr, grid, ctx)?, grid, ctx, push, shared)
+    walk::plan(lower(expr, grid, ctx)?, grid, ctx, pushdown, shared)
 }
 
 impl Plan {
-    /// The parts; a partial answers all of them, in this order.
+    /// Returns the parts. A partial has one result for each, in this order.
     pub fn parts(&self) -> &[Part] {
         &self.parts
     }
 
-    /// The text of what the root evaluates, with the parts as `part_0`, `part_1` …; raw series stay as selectors.
-    pub fn root(&self) -> String {
-        text::outline(&self.node)
+    /// Formats the expression that the root evaluates, with the parts as `part_0`, `part_1` …; raw
+    /// series appear as selectors.
+    pub fn root_expression(&self) -> String {
+        text::format_outline(&self.node)
     }
 
-    /// A partial of no series, to join others to.
-    pub fn nothing(&self, budget: &Arc<QueryBudget>) -> Partial {
-        Partial::nothing(&self.parts, budget)
+    /// Creates a partial without series, into which others can be merged.
+    pub fn empty_partial(&self, budget: &Arc<QueryBudget>) -> Partial {
+        Partial::without_series(&self.parts, budget)
     }
 
-    /// The answer, over the joined partials of all places. Counts the samples that they read.
+    /// Evaluates the root expression over the merged partials of all nodes.
     ///
     /// # Errors
-    /// As [`crate::evaluate`]. A partial that failed must not come here: see [`Partial::error`].
-    pub fn finish(self, all: Partial, ctx: &EvalContext) -> Result<EvalResult, EvalError> {
-        let (value, annotations) = self.evaluate(all, ctx, |eval, node| eval.answer(node))?;
+    /// The same errors as [`crate::evaluate`]. The partial must not have a [`Partial::error`].
+    pub fn finish(self, merged: Partial, ctx: &EvalContext) -> Result<EvalResult, EvalError> {
+        let (value, annotations) =
+            self.evaluate_over_partial(merged, ctx, |eval, node| eval.evaluate_root(node))?;
         Ok(EvalResult { value, annotations })
     }
 
-    /// Of a plan made with [`Pushdown::Nothing`]: the series of `all` as a source, in which the samples of equal series are merged.
+    /// Returns the raw series of `merged` as a source, with the samples of equal series merged.
+    /// Requires a plan that was made with [`Pushdown::Nothing`].
     ///
     /// # Errors
-    /// When `all` is of other parts.
-    pub fn source(&self, all: Partial) -> Result<impl SeriesSource + use<>, EvalError> {
-        Ok(all.open(&self.parts)?.1)
+    /// If `merged` belongs to other parts.
+    pub fn raw_series_source(&self, merged: Partial) -> Result<impl SeriesSource + use<>, EvalError> {
+        Ok(merged.into_root_inputs(&self.parts)?.1)
     }
 
-    fn evaluate<T>(
+    fn evaluate_over_partial<T>(
         &self,
-        all: Partial,
+        merged: Partial,
         ctx: &EvalContext,
-        how: impl FnOnce(&Evaluator<'_>, &Node) -> Result<T, EvalError>,
+        evaluate_root: impl FnOnce(&Evaluator<'_>, &Node) -> Result<T, EvalError>,
     ) -> Result<(T, Annotations), EvalError> {
-        let (found, moved) = all.open(&self.parts)?;
-        let notes = RefCell::new(Annotations::default());
-        let types = Cell::new(TypeLabels::Used);
+        let (remote_results, transferred) = merged.into_root_inputs(&self.parts)?;
+        let annotations = RefCell::new(Annotations::default());
+        let type_labels = Cell::new(TypeLabels::Allowed);
         let evaluator = Evaluator {
-            source: &moved as &dyn SeriesSource,
+            source: &transferred as &dyn SeriesSource,
             ctx,
-            notes: &notes,
+            annotations: &annotations,
             grid: self.grid,
-            found: &found,
-            is_part: false,
-            types: &types,
-            reading: SelectOptions::default(),
+            remote_results: &remote_results,
+            sees_subset: false,
+            type_labels: &type_labels,
+            select_options: SelectOptions::default(),
         };
-        let value = how(&evaluator, &self.node)?;
-        Ok((value, notes.into_inner()))
+
+        let value = evaluate_root(&evaluator, &self.node)?;
+        Ok((value, annotations.into_inner()))
     }
 }
 
-/// What a part of kind [`PartKind::Groups`] aggregates by.
-fn operator(node: &Node) -> Result<AggregateOp, Failure> {
+/// Returns the aggregation operator of a part of kind [`PartKind::Groups`].
+fn aggregation_op(node: &Node) -> Result<AggregateOp, Failure> {
     match &node.kind {
         Kind::Aggregate(group) => Ok(group.op),
         _ => Err(Failure::new(model::Code::Invalid, "a part of kind groups is not an aggregation")),
     }
 }
 
-/// Nothing was cut out.
-pub(crate) fn nothing_found() -> RemoteResults {
+/// Returns the remote results of a plan without pushed-down parts.
+pub(crate) fn no_remote_results() -> RemoteResults {
     RefCell::new(Vec::new())
 }

@@ -6,9 +6,9 @@
 //! | bytes | content |
 //! |---|---|
 //! | 1 | version of this encoding |
-//! | 1, text | 1 and an error of evaluation; else 0 |
-//! | varint, varint | samples read, most bytes in use at a time |
-//! | list | samples of each step of the query: all, new ones; empty unless requested |
+//! | 1, text | 1 and an evaluation error; else 0 |
+//! | varint, varint | samples read, peak memory in bytes |
+//! | list | sample counts per query step (total, new); empty unless requested |
 //! | list | for each part: series, columns or groups, sorted by labels; then annotations |
 
 use std::cell::RefCell;
@@ -19,9 +19,9 @@ use model::message_markers::UNSUPPORTED_VERSION;
 use model::seam::{QueryBudget, SeriesData};
 use model::{Code, Failure, Labels};
 
-use super::fragment::CODING_VERSION;
-use super::source::MovedSeries;
-use super::{Part, PartKind, operator};
+use super::fragment::ENCODING_VERSION;
+use super::source::TransferredSeries;
+use super::{Part, PartKind, aggregation_op};
 use crate::EvalError;
 use crate::annotations::Annotations;
 use crate::column::{Charge, Column, Columns, histogram_bytes};
@@ -32,32 +32,33 @@ use crate::histogram::ExactHistogram;
 use crate::moments::Moments;
 use crate::sum::{ExactSum, ExactSums};
 
-/// What a place gives for one part.
+/// The result of one part.
 #[derive(Debug)]
 pub(super) enum PartResult {
-    /// Raw series, each with the order of the place that it came from.
+    /// Raw series, each with the rank of the node that it came from.
     Series(Vec<(u32, SeriesData)>, Charge),
-    /// What the evaluation at the root takes.
-    Found(RemoteResult),
+    /// Columns or groups, which the root uses instead of evaluating the part.
+    Evaluated(RemoteResult),
 }
 
-/// What one or several places give for the parts of a query.
+/// The results of a query's parts from one node, or merged from several.
 #[derive(Debug)]
 pub struct Partial {
-    answers: Vec<(PartResult, Annotations)>,
+    results: Vec<(PartResult, Annotations)>,
     error: Option<String>,
     samples: u64,
     peak_bytes: u64,
-    /// Of the place that evaluated it; a place that answers others has a budget of its own.
-    steps: Vec<(u64, u64)>,
-    moved: (u64, u64),
+    /// The per-step sample counts of the node that evaluated the partial, which has its own budget
+    /// when it serves another node.
+    step_counts: Vec<(u64, u64)>,
+    transferred: (u64, u64),
 }
 
-/// Bytes that a series holds.
+/// Returns the memory size of a series in bytes.
 pub(super) fn series_bytes(data: &SeriesData) -> u64 {
     let histograms: usize = data.histograms.iter().map(|(_, h)| histogram_bytes(h)).sum();
     (data.labels.as_bytes().len()
-        + 16 * data.stamps.len()
+        + 16 * data.timestamps.len()
         + 8 * data.starts.len()
         + size_of::<SeriesData>()
         + histograms) as u64
@@ -65,105 +66,116 @@ pub(super) fn series_bytes(data: &SeriesData) -> u64 {
 
 impl Partial {
     pub(super) fn empty() -> Self {
-        Self { answers: Vec::new(), error: None, samples: 0, peak_bytes: 0, steps: Vec::new(), moved: (0, 0) }
+        Self {
+            results: Vec::new(),
+            error: None,
+            samples: 0,
+            peak_bytes: 0,
+            step_counts: Vec::new(),
+            transferred: (0, 0),
+        }
     }
 
-    pub(super) fn push(&mut self, answer: PartResult, notes: Annotations) {
-        self.answers.push((answer, notes));
+    pub(super) fn push(&mut self, result: PartResult, annotations: Annotations) {
+        self.results.push((result, annotations));
     }
 
-    pub(super) fn fail(&mut self, error: String) {
-        self.answers.clear();
+    pub(super) fn set_error(&mut self, error: String) {
+        self.results.clear();
         self.error = Some(error);
     }
 
-    /// A partial with this [`Partial::error`].
-    pub fn failed(error: String) -> Self {
+    /// Creates a partial that only reports an evaluation error; see [`Partial::error`].
+    pub fn from_error(error: String) -> Self {
         Self { error: Some(error), ..Self::empty() }
     }
 
-    pub(super) fn count(&mut self, samples: u64, peak_bytes: u64) {
+    pub(super) fn set_stats(&mut self, samples: u64, peak_bytes: u64) {
         self.samples = samples;
         self.peak_bytes = peak_bytes;
     }
 
-    /// Says what [`Partial::steps`] gives.
-    pub fn count_steps(&mut self, steps: Vec<(u64, u64)>) {
-        self.steps = steps;
+    /// Sets the sample counts that [`Partial::step_counts`] returns.
+    pub fn set_step_counts(&mut self, step_counts: Vec<(u64, u64)>) {
+        self.step_counts = step_counts;
     }
 
-    /// All and new samples of each step of the query that the place saw; empty where nobody asked.
-    pub fn steps(&self) -> &[(u64, u64)] {
-        &self.steps
+    /// Returns the total and new samples that the node saw at each query step. Empty unless they
+    /// were requested.
+    pub fn step_counts(&self) -> &[(u64, u64)] {
+        &self.step_counts
     }
 
-    /// What places without series give.
-    pub fn nothing(parts: &[Part], budget: &Arc<QueryBudget>) -> Self {
+    /// Creates the partial of a node that has no matching series.
+    pub fn without_series(parts: &[Part], budget: &Arc<QueryBudget>) -> Self {
         let mut partial = Self::empty();
         for part in parts {
-            let answer = match part.kind {
+            let result = match part.kind {
                 PartKind::Series => PartResult::Series(Vec::new(), Charge::new(budget)),
-                PartKind::Columns => PartResult::Found(RemoteResult::Columns(Columns::new(budget))),
-                PartKind::Groups => match part.text.open().ok().as_ref().map(operator) {
+                PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
+                PartKind::Groups => match part.text.to_node().ok().as_ref().map(aggregation_op) {
                     Some(Ok(op)) => {
-                        PartResult::Found(RemoteResult::Groups(Groups::new(op, part.grid.count, budget)))
+                        PartResult::Evaluated(RemoteResult::Groups(Groups::new(op, part.grid.count, budget)))
                     }
-                    _ => PartResult::Found(RemoteResult::Columns(Columns::new(budget))),
+                    _ => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
                 },
             };
-            partial.push(answer, Annotations::default());
+            partial.push(result, Annotations::default());
         }
         partial
     }
 
-    /// An error of evaluation that a place found. The query is to be planned again with [`super::Pushdown::Nothing`].
+    /// Returns the evaluation error that a node reported. The query must then be planned again with
+    /// [`super::Pushdown::Nothing`].
     pub fn error(&self) -> Option<&str> {
         self.error.as_deref()
     }
 
-    /// Whether its selectors found any sample, even if a filter has left nothing of it.
+    /// Whether the selectors matched any sample, even if a filter then removed all of them.
     pub fn has_data(&self) -> bool {
         self.samples > 0
-            || self.answers.iter().any(|(answer, _)| match answer {
-                PartResult::Series(all, _) => all.iter().any(|(_, series)| !series.stamps.is_empty()),
-                PartResult::Found(RemoteResult::Columns(columns)) => !columns.list.is_empty(),
-                PartResult::Found(RemoteResult::Groups(groups)) => !groups.all.is_empty(),
+            || self.results.iter().any(|(result, _)| match result {
+                PartResult::Series(raw, _) => raw.iter().any(|(_, series)| !series.timestamps.is_empty()),
+                PartResult::Evaluated(RemoteResult::Columns(columns)) => !columns.list.is_empty(),
+                PartResult::Evaluated(RemoteResult::Groups(groups)) => !groups.accumulators.is_empty(),
             })
     }
 
-    /// The raw series of each part that has them.
+    /// Iterates over the raw series of each part of kind [`PartKind::Series`].
     pub(super) fn raw_series_mut(&mut self) -> impl Iterator<Item = &mut Vec<(u32, SeriesData)>> {
-        self.answers.iter_mut().filter_map(|(answer, _)| match answer {
-            PartResult::Series(all, _) => Some(all),
-            PartResult::Found(_) => None,
+        self.results.iter_mut().filter_map(|(result, _)| match result {
+            PartResult::Series(series, _) => Some(series),
+            PartResult::Evaluated(_) => None,
         })
     }
 
-    /// Samples read.
+    /// Returns the number of samples read.
     pub fn samples(&self) -> u64 {
         self.samples
     }
 
-    /// The most bytes that were in use at a time in one place.
+    /// Returns the highest peak memory of any single node, in bytes.
     pub fn peak_bytes(&self) -> u64 {
         self.peak_bytes
     }
 
-    /// How many raw series came in bytes, and how many bytes they took.
-    pub fn moved(&self) -> (u64, u64) {
-        self.moved
+    /// Returns the number of raw series that were decoded, and their encoded size in bytes.
+    pub fn transferred_series_and_bytes(&self) -> (u64, u64) {
+        self.transferred
     }
 
-    /// Gives its raw series this order among those of other places: of two samples at one time, that of the lowest stays.
-    pub fn rank(&mut self, order: u32) {
-        for (answer, _) in &mut self.answers {
-            if let PartResult::Series(series, _) = answer {
-                series.iter_mut().for_each(|(of_series, _)| *of_series = order);
+    /// Sets the rank of the partial's raw series. Of two samples with the same timestamp, the one
+    /// with the lower rank wins.
+    pub fn set_rank(&mut self, rank: u32) {
+        for (result, _) in &mut self.results {
+            if let PartResult::Series(series, _) = result {
+                series.iter_mut().for_each(|(series_rank, _)| *series_rank = rank);
             }
         }
     }
 
-    /// Has `merge` add each raw series to the one with the same labels and a lower order, instead of interleaving their samples.
+    /// Calls `merge` to fold each raw series into the one with the same labels and a lower rank,
+    /// instead of interleaving their samples.
     pub fn merge_replicas(&mut self, merge: fn(&mut SeriesData, SeriesData)) {
         for series in self.raw_series_mut() {
             series.sort_by(|a, b| a.1.labels.cmp(&b.1.labels).then(a.0.cmp(&b.0)));
@@ -177,243 +189,271 @@ impl Partial {
         }
     }
 
-    /// Joins the partial of another place, for the same parts.
+    /// Merges in another node's partial for the same parts.
     ///
     /// # Errors
-    /// When the memory does not suffice, or the two are of different parts.
-    pub fn absorb(&mut self, other: Self) -> Result<(), EvalError> {
+    /// If the memory budget is exhausted, or the partials belong to different parts.
+    pub fn merge(&mut self, other: Self) -> Result<(), EvalError> {
         self.samples += other.samples;
-        self.moved = (self.moved.0 + other.moved.0, self.moved.1 + other.moved.1);
+        self.transferred =
+            (self.transferred.0 + other.transferred.0, self.transferred.1 + other.transferred.1);
         self.peak_bytes = self.peak_bytes.max(other.peak_bytes);
+
         let errors = [self.error.take(), other.error];
         self.error = errors.into_iter().flatten().min();
         if self.error.is_some() {
-            self.answers.clear();
+            self.results.clear();
             return Ok(());
         }
-        if self.answers.len() != other.answers.len() {
-            return Err(mismatch());
+
+        if self.results.len() != other.results.len() {
+            return Err(part_mismatch_error());
         }
-        for ((answer, notes), (more, more_notes)) in self.answers.iter_mut().zip(other.answers) {
-            notes.merge(more_notes);
-            match (answer, more) {
-                (PartResult::Series(all, charge), PartResult::Series(mut series, more_charge)) => {
-                    all.append(&mut series);
-                    charge.join(more_charge);
+        for ((result, annotations), (incoming, incoming_annotations)) in
+            self.results.iter_mut().zip(other.results)
+        {
+            annotations.merge(incoming_annotations);
+            match (result, incoming) {
+                (PartResult::Series(merged, charge), PartResult::Series(mut series, incoming_charge)) => {
+                    merged.append(&mut series);
+                    charge.merge(incoming_charge);
                 }
                 (
-                    PartResult::Found(RemoteResult::Columns(all)),
-                    PartResult::Found(RemoteResult::Columns(more)),
+                    PartResult::Evaluated(RemoteResult::Columns(merged)),
+                    PartResult::Evaluated(RemoteResult::Columns(incoming)),
                 ) => {
-                    all.append(more);
+                    merged.append(incoming);
                 }
                 (
-                    PartResult::Found(RemoteResult::Groups(all)),
-                    PartResult::Found(RemoteResult::Groups(more)),
+                    PartResult::Evaluated(RemoteResult::Groups(merged)),
+                    PartResult::Evaluated(RemoteResult::Groups(incoming)),
                 ) => {
-                    if all.op != more.op || all.steps != more.steps {
-                        return Err(mismatch());
+                    if merged.op != incoming.op || merged.steps != incoming.steps {
+                        return Err(part_mismatch_error());
                     }
-                    all.absorb(more)?;
+                    merged.merge(incoming)?;
                 }
-                _ => return Err(mismatch()),
+                _ => return Err(part_mismatch_error()),
             }
         }
         Ok(())
     }
 
-    /// What the evaluation at the root takes: for each part what was found, and the moved series as a source.
-    pub(super) fn open(self, parts: &[Part]) -> Result<(RemoteResults, MovedSeries), EvalError> {
-        if self.error.is_some() || self.answers.len() != parts.len() {
-            return Err(mismatch());
+    /// Converts the partial into the inputs of the root evaluation: the result of each part, and
+    /// the raw series as a source.
+    pub(super) fn into_root_inputs(
+        self,
+        parts: &[Part],
+    ) -> Result<(RemoteResults, TransferredSeries), EvalError> {
+        if self.error.is_some() || self.results.len() != parts.len() {
+            return Err(part_mismatch_error());
         }
-        let mut moved = MovedSeries::default();
-        let mut found = Vec::with_capacity(parts.len());
-        for (part, (answer, notes)) in parts.iter().zip(self.answers) {
-            found.push(match answer {
+
+        let mut transferred = TransferredSeries::default();
+        let mut remote_results = Vec::with_capacity(parts.len());
+        for (part, (result, annotations)) in parts.iter().zip(self.results) {
+            remote_results.push(match result {
                 PartResult::Series(series, charge) => {
-                    moved.add(part, series, charge)?;
+                    transferred.add(part, series, charge)?;
                     None
                 }
-                PartResult::Found(found) => Some((found, notes)),
+                PartResult::Evaluated(evaluated) => Some((evaluated, annotations)),
             });
         }
-        Ok((RefCell::new(found), moved))
+        Ok((RefCell::new(remote_results), transferred))
     }
 
-    /// Its bytes; equal partials, however they were joined, give equal bytes.
+    /// Encodes the partial. Equal partials have equal encodings, regardless of the order in which
+    /// they were merged.
     pub fn encode(&self) -> Vec<u8> {
-        let mut to = Writer::default();
-        to.u8(CODING_VERSION);
-        to.u8(u8::from(self.error.is_some()));
+        let mut writer = Writer::default();
+        writer.write_u8(ENCODING_VERSION);
+        writer.write_u8(u8::from(self.error.is_some()));
         if let Some(error) = &self.error {
-            to.text(error);
+            writer.write_text(error);
         }
-        to.varint(self.samples);
-        to.varint(self.peak_bytes);
-        to.varint(self.steps.len() as u64);
-        for (all, new) in &self.steps {
-            to.varint(*all);
-            to.varint(*new);
+
+        writer.write_varint(self.samples);
+        writer.write_varint(self.peak_bytes);
+        writer.write_varint(self.step_counts.len() as u64);
+        for (total, new) in &self.step_counts {
+            writer.write_varint(*total);
+            writer.write_varint(*new);
         }
-        for (answer, notes) in &self.answers {
-            match answer {
-                PartResult::Series(series, _) => write_series(series, &mut to),
-                PartResult::Found(RemoteResult::Columns(columns)) => write_columns(&columns.list, &mut to),
-                PartResult::Found(RemoteResult::Groups(groups)) => write_groups(groups, &mut to),
+
+        for (result, annotations) in &self.results {
+            match result {
+                PartResult::Series(series, _) => write_series(series, &mut writer),
+                PartResult::Evaluated(RemoteResult::Columns(columns)) => {
+                    write_columns(&columns.list, &mut writer)
+                }
+                PartResult::Evaluated(RemoteResult::Groups(groups)) => write_groups(groups, &mut writer),
             }
-            notes.write(&mut to);
+            annotations.write(&mut writer);
         }
-        to.bytes
+        writer.bytes
     }
 
-    /// The partial of `bytes`, which answers `parts`. The memory that it needs is taken from `budget` before it is
-    /// allocated, and the samples that it counts are counted there.
+    /// Decodes a partial with the results of `parts`. Its memory is reserved from `budget` before
+    /// it is allocated, and its sample count is added to `budget`.
     ///
     /// # Errors
-    /// [`Code::Invalid`] when the bytes are no partial of these parts; [`Code::TooMany`] when the budget is used up.
+    /// [`Code::Invalid`] if the bytes are not a partial of these parts; [`Code::TooMany`] if the
+    /// budget is exhausted.
     pub fn decode(bytes: &[u8], parts: &[Part], budget: &Arc<QueryBudget>) -> Result<Self, Failure> {
-        let mut from = Reader::new(bytes);
-        let version = from.u8()?;
-        if version != CODING_VERSION {
+        let mut reader = Reader::new(bytes);
+        let version = reader.read_u8()?;
+        if version != ENCODING_VERSION {
             return Err(Failure::new(
                 Code::Unimplemented,
                 format!(
-                    "partial result has{UNSUPPORTED_VERSION}{version}, this node supports {CODING_VERSION}"
+                    "partial result has{UNSUPPORTED_VERSION}{version}, this node supports {ENCODING_VERSION}"
                 ),
             ));
         }
-        let error = if from.flag()? { Some(from.text()?) } else { None };
-        let (samples, peak_bytes) = (from.varint()?, from.varint()?);
-        let mut partial = Self { answers: Vec::new(), error, samples, peak_bytes, ..Self::empty() };
+
+        let error = if reader.read_flag()? { Some(reader.read_text()?) } else { None };
+        let (samples, peak_bytes) = (reader.read_varint()?, reader.read_varint()?);
+        let mut partial = Self { results: Vec::new(), error, samples, peak_bytes, ..Self::empty() };
         budget.count_samples(samples);
-        for _ in 0..from.count(2)? {
-            partial.steps.push((from.varint()?, from.varint()?));
+        for _ in 0..reader.read_len(2)? {
+            partial.step_counts.push((reader.read_varint()?, reader.read_varint()?));
         }
+
         if partial.error.is_none() {
             for part in parts {
                 budget.check()?;
-                let answer = match part.kind {
+                let result = match part.kind {
                     PartKind::Series => {
-                        let before = from.left();
-                        let (series, charge) = read_series(&mut from, budget)?;
-                        partial.moved.0 += series.len() as u64;
-                        partial.moved.1 += (before - from.left()) as u64;
+                        let remaining_before = reader.remaining();
+                        let (series, charge) = read_series(&mut reader, budget)?;
+                        partial.transferred.0 += series.len() as u64;
+                        partial.transferred.1 += (remaining_before - reader.remaining()) as u64;
                         PartResult::Series(series, charge)
                     }
-                    PartKind::Columns => PartResult::Found(RemoteResult::Columns(read_columns(
-                        &mut from,
+                    PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(read_columns(
+                        &mut reader,
                         part.grid.count,
                         budget,
                     )?)),
                     PartKind::Groups => {
-                        let node = part.text.open().map_err(|e| from.damaged(&e))?;
-                        let groups = Groups::new(operator(&node)?, part.grid.count, budget);
-                        PartResult::Found(RemoteResult::Groups(read_groups(&mut from, groups)?))
+                        let node = part.text.to_node().map_err(|e| reader.corruption_error(&e))?;
+                        let groups = Groups::new(aggregation_op(&node)?, part.grid.count, budget);
+                        PartResult::Evaluated(RemoteResult::Groups(read_groups(&mut reader, groups)?))
                     }
                 };
-                let notes = Annotations::read(&mut from)?;
-                partial.answers.push((answer, notes));
+                let annotations = Annotations::read(&mut reader)?;
+                partial.results.push((result, annotations));
             }
         }
-        from.end()?;
+
+        reader.expect_end()?;
         Ok(partial)
     }
 }
 
-fn mismatch() -> EvalError {
+fn part_mismatch_error() -> EvalError {
     EvalError::Source(Failure::new(Code::Internal, "partial results of different queries were merged"))
 }
 
-/// Makes sure that `bytes` fit before they are allocated.
-fn fits(budget: &QueryBudget, bytes: u64) -> Result<(), Failure> {
-    let fits = budget.charge(bytes);
-    budget.release(bytes);
-    fits
+/// Checks that `bytes` fit into the budget, before they are allocated.
+fn check_memory_available(budget: &QueryBudget, bytes: u64) -> Result<(), Failure> {
+    let result = budget.charge_memory(bytes);
+    budget.release_memory(bytes);
+    result
 }
 
-fn write_series(series: &[(u32, SeriesData)], to: &mut Writer) {
+fn write_series(series: &[(u32, SeriesData)], writer: &mut Writer) {
     let mut sorted: Vec<&(u32, SeriesData)> = series.iter().collect();
     sorted.sort_by(|a, b| a.1.labels.cmp(&b.1.labels).then(a.0.cmp(&b.0)));
-    to.varint(sorted.len() as u64);
+    writer.write_varint(sorted.len() as u64);
+
     let mut previous = Labels::empty();
-    for (order, data) in sorted {
-        to.labels(&data.labels, &previous);
+    for (rank, data) in sorted {
+        writer.write_labels(&data.labels, &previous);
         previous = data.labels.clone();
-        to.varint((*order).into());
-        to.varint(data.stamps.len() as u64);
+        writer.write_varint((*rank).into());
+
+        writer.write_varint(data.timestamps.len() as u64);
         let (mut last, mut last_delta) = (0i64, 0i64);
-        for stamp in &data.stamps {
-            let delta = stamp.wrapping_sub(last);
-            to.signed(delta.wrapping_sub(last_delta));
-            (last, last_delta) = (*stamp, delta);
+        for timestamp in &data.timestamps {
+            let delta = timestamp.wrapping_sub(last);
+            writer.write_signed(delta.wrapping_sub(last_delta));
+            (last, last_delta) = (*timestamp, delta);
         }
-        to.floats(&data.values);
-        to.varint(data.histograms.len() as u64);
+        writer.write_floats(&data.values);
+
+        writer.write_varint(data.histograms.len() as u64);
         let mut next = 0;
-        for (at, h) in &data.histograms {
-            to.varint(u64::from(*at - next));
-            next = at + 1;
-            to.histogram(h);
+        for (position, h) in &data.histograms {
+            writer.write_varint(u64::from(*position - next));
+            next = position + 1;
+            writer.write_histogram(h);
         }
-        to.u8(u8::from(!data.starts.is_empty()));
+
+        writer.write_u8(u8::from(!data.starts.is_empty()));
         let mut last = 0i64;
         for start in &data.starts {
-            to.signed(start.wrapping_sub(last));
+            writer.write_signed(start.wrapping_sub(last));
             last = *start;
         }
     }
 }
 
-/// Series with the orders of their places, and the memory that they take.
-type Charged = (Vec<(u32, SeriesData)>, Charge);
+/// Raw series with the ranks of their nodes, and the reservation for their memory.
+type ChargedSeries = (Vec<(u32, SeriesData)>, Charge);
 
-fn read_series(from: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Result<Charged, Failure> {
+fn read_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Result<ChargedSeries, Failure> {
     let mut charge = Charge::new(budget);
-    let n_series = from.count(5)?;
-    let mut all = Vec::with_capacity(n_series);
+    let n_series = reader.read_len(5)?;
+    let mut series = Vec::with_capacity(n_series);
     let mut labels = Labels::empty();
     for _ in 0..n_series {
-        labels = from.labels(&labels)?;
-        let order = u32::try_from(from.varint()?).map_err(|_| from.damaged("invalid order"))?;
-        let count = from.count(1)?;
+        labels = reader.read_labels(&labels)?;
+        let rank =
+            u32::try_from(reader.read_varint()?).map_err(|_| reader.corruption_error("invalid order"))?;
+        let count = reader.read_len(1)?;
         let mut data = SeriesData { labels: labels.clone(), ..SeriesData::default() };
-        fits(budget, 16 * count as u64)?;
-        data.stamps.reserve_exact(count);
+
+        check_memory_available(budget, 16 * count as u64)?;
+        data.timestamps.reserve_exact(count);
         let (mut last, mut delta) = (0i64, 0i64);
-        for at in 0..count {
-            delta = delta.wrapping_add(from.signed()?);
-            if at > 0 && (delta <= 0 || last.checked_add(delta).is_none()) {
-                return Err(from.damaged("timestamps do not ascend"));
+        for position in 0..count {
+            delta = delta.wrapping_add(reader.read_signed()?);
+            if position > 0 && (delta <= 0 || last.checked_add(delta).is_none()) {
+                return Err(reader.corruption_error("timestamps do not ascend"));
             }
             last = last.wrapping_add(delta);
-            data.stamps.push(last);
+            data.timestamps.push(last);
         }
-        data.values = from.floats(count)?;
-        let n_histograms = from.count(5)?;
+        data.values = reader.read_floats(count)?;
+
+        let n_histograms = reader.read_len(5)?;
         let mut next = 0u64;
         for _ in 0..n_histograms {
-            let at = next.saturating_add(from.varint()?);
-            if at >= count as u64 {
-                return Err(from.damaged("a histogram without a timestamp"));
+            let position = next.saturating_add(reader.read_varint()?);
+            if position >= count as u64 {
+                return Err(reader.corruption_error("a histogram without a timestamp"));
             }
-            next = at + 1;
-            data.histograms.push((at as u32, Arc::new(from.histogram()?)));
+            next = position + 1;
+            data.histograms.push((position as u32, Arc::new(reader.read_histogram()?)));
         }
-        if from.flag()? {
+
+        if reader.read_flag()? {
             let mut last = 0i64;
             for _ in 0..count {
-                last = last.wrapping_add(from.signed()?);
+                last = last.wrapping_add(reader.read_signed()?);
                 data.starts.push(last);
             }
         }
-        charge.take(series_bytes(&data))?;
-        all.push((order, data));
+
+        charge.reserve(series_bytes(&data))?;
+        series.push((rank, data));
     }
-    Ok((all, charge))
+    Ok((series, charge))
 }
 
-fn write_columns(columns: &[Column], to: &mut Writer) {
+fn write_columns(columns: &[Column], writer: &mut Writer) {
     let mut sorted: Vec<&Column> = columns.iter().collect();
     sorted.sort_by(|a, b| {
         a.labels.cmp(&b.labels).then_with(|| a.drop_name.cmp(&b.drop_name)).then_with(|| {
@@ -421,68 +461,78 @@ fn write_columns(columns: &[Column], to: &mut Writer) {
             bits(a).cmp(&bits(b))
         })
     });
-    to.varint(sorted.len() as u64);
+
+    writer.write_varint(sorted.len() as u64);
     let mut previous = Labels::empty();
     for column in sorted {
-        to.labels(&column.labels, &previous);
+        writer.write_labels(&column.labels, &previous);
         previous = column.labels.clone();
-        let histograms = column.histograms.iter().flatten().count();
-        to.u8(u8::from(column.drop_name) | u8::from(histograms > 0) << 1);
-        to.floats(&column.floats);
-        if histograms == 0 {
+        let histogram_count = column.histograms.iter().flatten().count();
+        writer.write_u8(u8::from(column.drop_name) | u8::from(histogram_count > 0) << 1);
+        writer.write_floats(&column.floats);
+        if histogram_count == 0 {
             continue;
         }
-        to.varint(histograms as u64);
+
+        writer.write_varint(histogram_count as u64);
         let mut next = 0;
-        let mut before: Option<&Arc<model::Histogram>> = None;
+        let mut previous_histogram: Option<&Arc<model::Histogram>> = None;
         for (step, h) in column.histograms.iter().enumerate() {
             let Some(h) = h else { continue };
-            to.varint((step - next) as u64);
+            writer.write_varint((step - next) as u64);
             next = step + 1;
-            let same = before.is_some_and(|before| Arc::ptr_eq(before, h) || before.same_bits(h));
-            to.u8(u8::from(same));
-            if !same {
-                to.histogram(h);
+            let repeats_previous = previous_histogram.is_some_and(|previous_histogram| {
+                Arc::ptr_eq(previous_histogram, h) || previous_histogram.is_bitwise_equal(h)
+            });
+            writer.write_u8(u8::from(repeats_previous));
+            if !repeats_previous {
+                writer.write_histogram(h);
             }
-            before = Some(h);
+            previous_histogram = Some(h);
         }
     }
 }
 
-fn read_columns(from: &mut Reader<'_>, steps: usize, budget: &Arc<QueryBudget>) -> Result<Columns, Failure> {
+fn read_columns(
+    reader: &mut Reader<'_>,
+    steps: usize,
+    budget: &Arc<QueryBudget>,
+) -> Result<Columns, Failure> {
     let mut columns = Columns::new(budget);
-    let count = from.count(3)?;
+    let count = reader.read_len(3)?;
     let mut labels = Labels::empty();
     for _ in 0..count {
-        labels = from.labels(&labels)?;
-        let flags = from.u8()?;
+        labels = reader.read_labels(&labels)?;
+        let flags = reader.read_u8()?;
         if flags > 3 {
-            return Err(from.damaged("a column of an unknown kind"));
+            return Err(reader.corruption_error("a column of an unknown kind"));
         }
-        fits(budget, 16 * steps as u64)?;
+
+        check_memory_available(budget, 16 * steps as u64)?;
         let mut column = Column {
             labels: labels.clone(),
             drop_name: flags & 1 != 0,
-            floats: from.floats(steps)?,
+            floats: reader.read_floats(steps)?,
             histograms: Vec::new(),
         };
+
         if flags & 2 != 0 {
-            let n_histograms = from.count(2)?;
+            let n_histograms = reader.read_len(2)?;
             let mut next = 0u64;
-            let mut before: Option<Arc<model::Histogram>> = None;
+            let mut previous_histogram: Option<Arc<model::Histogram>> = None;
             for _ in 0..n_histograms {
-                let step = next.saturating_add(from.varint()?);
+                let step = next.saturating_add(reader.read_varint()?);
                 if step >= steps as u64 {
-                    return Err(from.damaged("a histogram beyond the last step"));
+                    return Err(reader.corruption_error("a histogram beyond the last step"));
                 }
                 next = step + 1;
-                let h = match (from.flag()?, before.take()) {
+                let h = match (reader.read_flag()?, previous_histogram.take()) {
                     (true, Some(same)) => same,
-                    (true, None) => return Err(from.damaged("reference to a missing histogram")),
-                    (false, _) => Arc::new(from.histogram()?),
+                    (true, None) => return Err(reader.corruption_error("reference to a missing histogram")),
+                    (false, _) => Arc::new(reader.read_histogram()?),
                 };
                 column.put_histogram(step as usize, Arc::clone(&h));
-                before = Some(h);
+                previous_histogram = Some(h);
             }
         }
         columns.push(column)?;
@@ -490,137 +540,143 @@ fn read_columns(from: &mut Reader<'_>, steps: usize, budget: &Arc<QueryBudget>) 
     Ok(columns)
 }
 
-fn write_groups(groups: &Groups, to: &mut Writer) {
-    let mut sorted: Vec<&Accumulator> = groups.all.iter().collect();
+fn write_groups(groups: &Groups, writer: &mut Writer) {
+    let mut sorted: Vec<&Accumulator> = groups.accumulators.iter().collect();
     sorted.sort_by(|a, b| a.labels.cmp(&b.labels));
-    to.varint(sorted.len() as u64);
+    writer.write_varint(sorted.len() as u64);
+
     let mut previous = Labels::empty();
     for group in sorted {
-        to.labels(&group.labels, &previous);
+        writer.write_labels(&group.labels, &previous);
         previous = group.labels.clone();
-        let [exponential, custom] = &group.names;
-        to.u8(u8::from(group.drop_name)
-            | u8::from(exponential.is_some()) << 1
-            | u8::from(custom.is_some()) << 2);
-        group.names.iter().flatten().for_each(|name| to.text(name));
-        write_state(&group.state, to);
-        to.varint(group.histograms.len() as u64);
+        let [exponential, custom] = &group.histogram_metric_names;
+        writer.write_u8(
+            u8::from(group.drop_name)
+                | u8::from(exponential.is_some()) << 1
+                | u8::from(custom.is_some()) << 2,
+        );
+        group.histogram_metric_names.iter().flatten().for_each(|name| writer.write_text(name));
+        write_state(&group.state, writer);
+
+        writer.write_varint(group.histograms.len() as u64);
         let mut next = 0;
         for (step, sum) in &group.histograms {
-            to.varint((step - next) as u64);
+            writer.write_varint((step - next) as u64);
             next = step + 1;
-            sum.write(to);
+            sum.write(writer);
         }
     }
 }
 
-fn read_groups(from: &mut Reader<'_>, mut groups: Groups) -> Result<Groups, Failure> {
+fn read_groups(reader: &mut Reader<'_>, mut groups: Groups) -> Result<Groups, Failure> {
     let steps = groups.steps;
-    let count = from.count(3)?;
+    let count = reader.read_len(3)?;
     let mut labels = Labels::empty();
     for _ in 0..count {
-        labels = from.labels(&labels)?;
-        let flags = from.u8()?;
+        labels = reader.read_labels(&labels)?;
+        let flags = reader.read_u8()?;
         if flags > 7 {
-            return Err(from.damaged("a group of an unknown kind"));
+            return Err(reader.corruption_error("a group of an unknown kind"));
         }
-        let name = |from: &mut Reader<'_>, bit: u8| {
-            if flags & bit == 0 { Ok(None) } else { from.text().map(Some) }
+        let read_name = |reader: &mut Reader<'_>, bit: u8| {
+            if flags & bit == 0 { Ok(None) } else { reader.read_text().map(Some) }
         };
-        let names = [name(from, 2)?, name(from, 4)?];
-        let group = groups.group(labels.as_bytes()).map_err(Failure::from)?;
+        let names = [read_name(reader, 2)?, read_name(reader, 4)?];
+
+        let group = groups.get_or_insert(labels.as_bytes()).map_err(Failure::from)?;
         group.drop_name = flags & 1 != 0;
-        group.names = names;
-        read_state(&mut group.state, steps, from)?;
-        let n_histograms = from.count(3)?;
+        group.histogram_metric_names = names;
+        read_state(&mut group.state, steps, reader)?;
+
+        let n_histograms = reader.read_len(3)?;
         let mut next = 0u64;
         let mut histograms = BTreeMap::new();
         let mut bytes = 0;
         for _ in 0..n_histograms {
-            let step = next.saturating_add(from.varint()?);
+            let step = next.saturating_add(reader.read_varint()?);
             if step >= steps as u64 {
-                return Err(from.damaged("a histogram beyond the last step"));
+                return Err(reader.corruption_error("a histogram beyond the last step"));
             }
             next = step + 1;
-            let sum = ExactHistogram::read(from)?;
-            bytes += sum.bytes();
+            let sum = ExactHistogram::read(reader)?;
+            bytes += sum.memory_bytes();
             histograms.insert(step as usize, sum);
         }
         group.histograms = histograms;
-        groups.take(bytes)?;
+        groups.reserve_memory(bytes)?;
     }
     Ok(groups)
 }
 
-fn write_counts(count: &[u32], to: &mut Writer) {
-    to.floats(&count.iter().map(|n| f64::from(*n)).collect::<Vec<_>>());
+fn write_counts(count: &[u32], writer: &mut Writer) {
+    writer.write_floats(&count.iter().map(|n| f64::from(*n)).collect::<Vec<_>>());
 }
 
-fn read_counts(count: &mut [u32], from: &mut Reader<'_>) -> Result<(), Failure> {
-    let values = from.floats(count.len())?;
+fn read_counts(count: &mut [u32], reader: &mut Reader<'_>) -> Result<(), Failure> {
+    let values = reader.read_floats(count.len())?;
     for (n, value) in count.iter_mut().zip(values) {
         if value.fract() != 0.0 || !(0.0..=f64::from(u32::MAX)).contains(&value) {
-            return Err(from.damaged("invalid count"));
+            return Err(reader.corruption_error("invalid count"));
         }
         *n = value as u32;
     }
     Ok(())
 }
 
-fn write_sums(sums: &ExactSums, count: &[u32], to: &mut Writer) {
-    (0..count.len()).filter(|step| count[*step] > 0).for_each(|step| sums.at(step).write(to));
+fn write_sums(sums: &ExactSums, count: &[u32], writer: &mut Writer) {
+    (0..count.len()).filter(|step| count[*step] > 0).for_each(|step| sums.exact_sum_at(step).write(writer));
 }
 
-fn read_sums(sums: &mut ExactSums, count: &[u32], from: &mut Reader<'_>) -> Result<(), Failure> {
+fn read_sums(sums: &mut ExactSums, count: &[u32], reader: &mut Reader<'_>) -> Result<(), Failure> {
     for step in (0..count.len()).filter(|step| count[*step] > 0) {
-        sums.absorb(step, &ExactSum::read(from)?);
+        sums.merge_at(step, &ExactSum::read(reader)?);
     }
     Ok(())
 }
 
-fn write_state(state: &State, to: &mut Writer) {
+fn write_state(state: &State, writer: &mut Writer) {
     match state {
         State::Sum { sums, count } => {
-            write_counts(count, to);
-            write_sums(sums, count, to);
+            write_counts(count, writer);
+            write_sums(sums, count, writer);
         }
-        State::Extreme(best) => to.floats(best),
-        State::Count(count) => write_counts(count, to),
+        State::Extreme(best) => writer.write_floats(best),
+        State::Count(count) => write_counts(count, writer),
         State::Moments(moments) => {
-            write_counts(moments.count(), to);
-            moments.write(to);
+            write_counts(moments.counts(), writer);
+            moments.write(writer);
         }
         State::Values(values) => {
             for values in values {
                 let mut sorted = values.clone();
                 sorted.sort_unstable_by(f64::total_cmp);
-                to.varint(sorted.len() as u64);
-                to.floats(&sorted);
+                writer.write_varint(sorted.len() as u64);
+                writer.write_floats(&sorted);
             }
         }
     }
 }
 
-fn read_state(state: &mut State, steps: usize, from: &mut Reader<'_>) -> Result<(), Failure> {
+fn read_state(state: &mut State, steps: usize, reader: &mut Reader<'_>) -> Result<(), Failure> {
     match state {
         State::Sum { sums, count } => {
-            read_counts(count, from)?;
-            read_sums(sums, count, from)
+            read_counts(count, reader)?;
+            read_sums(sums, count, reader)
         }
         State::Extreme(best) => {
-            *best = from.floats(steps)?;
+            *best = reader.read_floats(steps)?;
             Ok(())
         }
-        State::Count(count) => read_counts(count, from),
+        State::Count(count) => read_counts(count, reader),
         State::Moments(moments) => {
             let mut count = vec![0; steps];
-            read_counts(&mut count, from)?;
-            *moments = Moments::read(count, from)?;
+            read_counts(&mut count, reader)?;
+            *moments = Moments::read(count, reader)?;
             Ok(())
         }
         State::Values(values) => {
             for values in values {
-                *values = from.counted_floats(crate::encoding::MAX_BUCKETS)?;
+                *values = reader.read_float_list(crate::encoding::MAX_BUCKETS)?;
             }
             Ok(())
         }

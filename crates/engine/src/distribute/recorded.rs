@@ -1,26 +1,32 @@
-//! The series of global rules, which several regions record, each from the regions that it could read.
+//! The series of global rules. Several regions record them, each from the regions that it could
+//! read.
 //!
-//! A sample that lacks regions says so in the place of its start timestamp, with a value far before any real time. Of two
-//! samples at the same time, the more complete one counts.
+//! A sample that was computed without some regions stores those regions in its start timestamp, as
+//! a value far before any real time. Of two samples with the same timestamp, the more complete one
+//! wins.
 
 use model::scope::REGION_LABEL;
 use model::seam::SeriesData;
 
 use super::Partial;
 
-/// Start timestamps just below this one are [`RegionMask`]s. Users see them as unknown, like the receipts of deltas.
-const MASKS: i64 = -(1 << 56);
+/// Start timestamps just below this value encode [`RegionMask`]s. Users see them as unknown, like
+/// the receipts of OTLP deltas.
+const MASK_BASE: i64 = -(1 << 56);
 const MASK_BITS: u64 = 48;
-/// Older samples count as a gap from this fraction of a series on.
+/// Incomplete older samples count as a gap if at least one in this many samples of the series is
+/// incomplete.
 const GAP_DIVISOR: usize = 20;
 
-/// Some regions, as a Bloom filter of their names, which keeps its meaning when regions are added or retired.
+/// A set of regions, as a Bloom filter of their names, which stays valid when regions are added or
+/// retired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RegionMask(u64);
 
 impl RegionMask {
-    /// Three different bits, by FNV-1a. They are stored.
-    fn bits(name: &str) -> u64 {
+    /// Returns the three distinct filter bits of a region name, derived from FNV-1a. They are
+    /// persisted, so they must not change.
+    fn bits_for_name(name: &str) -> u64 {
         let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
         });
@@ -28,34 +34,34 @@ impl RegionMask {
         (0..3).fold(0, |bits, part| bits | 1 << (16 * part + (mixed >> (52 + 4 * part) & 15)))
     }
 
-    /// That of these regions.
-    pub fn of<'n>(names: impl IntoIterator<Item = &'n String>) -> Self {
-        Self(names.into_iter().fold(0, |mask, name| mask | Self::bits(name)))
+    /// Creates the mask of the named regions.
+    pub fn from_names<'n>(names: impl IntoIterator<Item = &'n String>) -> Self {
+        Self(names.into_iter().fold(0, |mask, name| mask | Self::bits_for_name(name)))
     }
 
-    /// Its names among `all`, and rarely another.
-    pub fn names(self, all: &[String]) -> impl Iterator<Item = &String> {
-        all.iter().filter(move |name| Self::bits(name) & !self.0 == 0)
+    /// Returns the names in `candidates` that the mask contains, with rare false positives.
+    pub fn matching_names(self, candidates: &[String]) -> impl Iterator<Item = &String> {
+        candidates.iter().filter(move |name| Self::bits_for_name(name) & !self.0 == 0)
     }
 
-    /// The regions of both.
+    /// Returns the regions that are in either mask.
     #[must_use]
     pub fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// Whether it has no region.
+    /// Whether the mask contains no region.
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// The start timestamp of a sample that lacks these regions.
-    pub fn to_start(self) -> i64 {
-        if self.is_empty() { 0 } else { MASKS - self.0.cast_signed() }
+    /// Encodes the mask as the start timestamp of a sample that lacks these regions.
+    pub fn to_start_timestamp(self) -> i64 {
+        if self.is_empty() { 0 } else { MASK_BASE - self.0.cast_signed() }
     }
 
-    fn of_sample(series: &SeriesData, row: usize) -> Self {
-        let mask = series.starts.get(row).map_or(0, |start| MASKS.saturating_sub(*start));
+    fn from_sample(series: &SeriesData, row: usize) -> Self {
+        let mask = series.starts.get(row).map_or(0, |start| MASK_BASE.saturating_sub(*start));
         Self(if (0..1 << MASK_BITS).contains(&mask) { mask.cast_unsigned() } else { 0 })
     }
 }
@@ -63,29 +69,29 @@ impl RegionMask {
 /// The regions that the recorded samples of a query lack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordedGaps {
-    /// Missing from the newest sample of every series.
+    /// The regions missing from the newest sample of every series.
     pub in_all_newest: RegionMask,
-    /// Missing from the newest sample of some series.
+    /// The regions missing from the newest sample of at least one series.
     pub in_some_newest: RegionMask,
-    /// Missing from that, or from older samples that are not just a few.
+    /// The regions missing from a newest sample, or from a significant share of the older samples.
     pub in_many: RegionMask,
-    /// Missing from some sample.
+    /// The regions missing from at least one sample.
     pub in_any: RegionMask,
 }
 
 impl RecordedGaps {
-    /// `None` without samples.
-    pub fn of(series: &SeriesData) -> Option<Self> {
-        let newest = RegionMask::of_sample(series, series.stamps.len().checked_sub(1)?);
-        let masks = (0..series.starts.len()).map(|row| RegionMask::of_sample(series, row));
-        let partial: Vec<RegionMask> = masks.filter(|mask| !mask.is_empty()).collect();
-        let is_gap = partial.len() * GAP_DIVISOR >= series.stamps.len();
-        let in_any = partial.into_iter().fold(newest, RegionMask::union);
+    /// Computes the gaps of one series. Returns `None` if it has no samples.
+    pub fn from_series(series: &SeriesData) -> Option<Self> {
+        let newest = RegionMask::from_sample(series, series.timestamps.len().checked_sub(1)?);
+        let masks = (0..series.starts.len()).map(|row| RegionMask::from_sample(series, row));
+        let incomplete: Vec<RegionMask> = masks.filter(|mask| !mask.is_empty()).collect();
+        let is_gap = incomplete.len() * GAP_DIVISOR >= series.timestamps.len();
+        let in_any = incomplete.into_iter().fold(newest, RegionMask::union);
         let in_many = if is_gap { in_any } else { newest };
         Some(Self { in_all_newest: newest, in_some_newest: newest, in_many, in_any })
     }
 
-    /// Those of the series of both.
+    /// Combines the gaps of two sets of series.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {
@@ -99,35 +105,36 @@ impl RecordedGaps {
 
 /// Adds the samples of another region's recording. At the same timestamp, `series` wins unless it lacks more regions.
 pub fn merge_recordings(series: &mut SeriesData, other: &SeriesData) {
-    let missing = |series: &SeriesData, row| RegionMask::of_sample(series, row).0.count_ones();
+    let missing = |series: &SeriesData, row| RegionMask::from_sample(series, row).0.count_ones();
     let mut better = SeriesData { labels: series.labels.clone(), ..SeriesData::default() };
     for row in (0..series.starts.len()).filter(|row| missing(series, *row) > 0) {
-        let Ok(theirs) = other.stamps.binary_search(&series.stamps[row]) else { continue };
-        if missing(other, theirs) >= missing(series, row) {
+        let Ok(other_row) = other.timestamps.binary_search(&series.timestamps[row]) else { continue };
+        if missing(other, other_row) >= missing(series, row) {
             continue;
         }
-        if let Ok(position) = other.histograms.binary_search_by_key(&theirs, |(row, _)| *row as usize) {
-            better.histograms.push((better.stamps.len() as u32, other.histograms[position].1.clone()));
+        if let Ok(position) = other.histograms.binary_search_by_key(&other_row, |(row, _)| *row as usize) {
+            better.histograms.push((better.timestamps.len() as u32, other.histograms[position].1.clone()));
         }
-        better.stamps.push(other.stamps[theirs]);
-        better.values.push(other.values[theirs]);
-        better.starts.push(RegionMask::of_sample(other, theirs).to_start());
+        better.timestamps.push(other.timestamps[other_row]);
+        better.values.push(other.values[other_row]);
+        better.starts.push(RegionMask::from_sample(other, other_row).to_start_timestamp());
     }
 
-    if !better.stamps.is_empty() {
-        better.join(series);
+    if !better.timestamps.is_empty() {
+        better.merge_samples(series);
         *series = better;
     }
-    series.join(other);
+    series.merge_samples(other);
 }
 
 impl Partial {
-    /// Merges the raw series without a region, in the partial of all regions. Returns what they lack; `None` if there are none.
+    /// Merges the raw series that have no region label; called on the merged partial of all
+    /// regions. Returns the regions that these series lack, or `None` if there are no such series.
     pub fn merge_recorded(&mut self) -> Option<RecordedGaps> {
         let mut gaps = Vec::new();
-        for all in self.raw_series_mut() {
+        for raw_series in self.raw_series_mut() {
             let mut recorded: Vec<_> =
-                all.extract_if(.., |(_, series)| series.labels.get(REGION_LABEL).is_none()).collect();
+                raw_series.extract_if(.., |(_, series)| series.labels.get(REGION_LABEL).is_none()).collect();
             recorded.sort_by(|a, b| (&a.1.labels, a.0).cmp(&(&b.1.labels, b.0)));
             recorded.dedup_by(|(_, other), (_, series)| {
                 let is_same = other.labels == series.labels;
@@ -136,8 +143,9 @@ impl Partial {
                 }
                 is_same
             });
-            gaps.extend(recorded.iter().filter_map(|(_, series)| RecordedGaps::of(series)));
-            all.append(&mut recorded);
+
+            gaps.extend(recorded.iter().filter_map(|(_, series)| RecordedGaps::from_series(series)));
+            raw_series.append(&mut recorded);
         }
         gaps.into_iter().reduce(RecordedGaps::merge)
     }
@@ -149,46 +157,53 @@ mod tests {
 
     use super::*;
 
-    /// Timestamp, value, and the bits of the missing regions.
-    fn recording(samples: &[(i64, f64, u64)]) -> SeriesData {
+    /// Builds a series from (timestamp, value, mask of the missing regions).
+    fn recorded_series(samples: &[(i64, f64, u64)]) -> SeriesData {
         SeriesData {
-            stamps: samples.iter().map(|sample| sample.0).collect(),
+            timestamps: samples.iter().map(|sample| sample.0).collect(),
             values: samples.iter().map(|sample| sample.1).collect(),
-            starts: samples.iter().map(|sample| RegionMask(sample.2).to_start()).collect(),
+            starts: samples.iter().map(|sample| RegionMask(sample.2).to_start_timestamp()).collect(),
             ..SeriesData::default()
         }
     }
 
     #[test]
     fn the_more_complete_sample_wins_and_the_first_region_breaks_a_tie() {
-        let mut eu =
-            recording(&[(1, 10.0, 0), (2, 1.0, 0b100), (3, 2.0, 0b100), (4, 3.0, 0b110), (5, 4.0, 0b100)]);
-        let us = recording(&[(0, 9.0, 0), (1, 5.0, 0b100), (2, 101.0, 0), (3, 7.0, 0b001), (4, 8.0, 0b001)]);
+        let mut eu = recorded_series(&[
+            (1, 10.0, 0),
+            (2, 1.0, 0b100),
+            (3, 2.0, 0b100),
+            (4, 3.0, 0b110),
+            (5, 4.0, 0b100),
+        ]);
+        let us =
+            recorded_series(&[(0, 9.0, 0), (1, 5.0, 0b100), (2, 101.0, 0), (3, 7.0, 0b001), (4, 8.0, 0b001)]);
         merge_recordings(&mut eu, &us);
         assert_eq!(
-            (&eu.stamps[..], &eu.values[..]),
+            (&eu.timestamps[..], &eu.values[..]),
             (&[0, 1, 2, 3, 4, 5][..], &[9.0, 10.0, 101.0, 2.0, 8.0, 4.0][..])
         );
 
-        let gaps = RecordedGaps::of(&eu).unwrap();
+        let gaps = RecordedGaps::from_series(&eu).unwrap();
         assert_eq!((gaps.in_some_newest, gaps.in_many), (RegionMask(0b100), RegionMask(0b101)));
     }
 
     #[test]
-    fn a_mask_is_no_visible_start_and_keeps_its_meaning_among_other_regions() {
-        let all = ["ap", "eu", "eu-west-1", "eu-west-2", "us", "us-east-1", "za"].map(str::to_owned);
-        let mask = RegionMask::of([&all[0], &all[2]]);
+    fn masks_are_hidden_from_start_timestamps_and_survive_region_changes() {
+        let regions = ["ap", "eu", "eu-west-1", "eu-west-2", "us", "us-east-1", "za"].map(str::to_owned);
+        let mask = RegionMask::from_names([&regions[0], &regions[2]]);
         let series = SeriesData {
-            starts: vec![mask.to_start(), 1_700_000_000_000, i64::MIN],
+            starts: vec![mask.to_start_timestamp(), 1_700_000_000_000, i64::MIN],
             ..SeriesData::default()
         };
+
         assert_eq!(
-            [0, 1, 2].map(|row| RegionMask::of_sample(&series, row)),
+            [0, 1, 2].map(|row| RegionMask::from_sample(&series, row)),
             [mask, RegionMask(0), RegionMask(0)]
         );
-        assert_eq!(visible_start(mask.to_start()), 0);
-        assert!(mask.names(&all).eq([&all[0], &all[2]]));
-        assert!(mask.names(&all[1..]).eq([&all[2]]));
-        assert_eq!(RegionMask::of([&all[1]]), RegionMask(0x4000_4000_0002));
+        assert_eq!(visible_start(mask.to_start_timestamp()), 0);
+        assert!(mask.matching_names(&regions).eq([&regions[0], &regions[2]]));
+        assert!(mask.matching_names(&regions[1..]).eq([&regions[2]]));
+        assert_eq!(RegionMask::from_names([&regions[1]]), RegionMask(0x4000_4000_0002));
     }
 }

@@ -6,142 +6,167 @@ use model::seam::{SelectRequest, SeriesData, SeriesSource};
 use model::{Code, Failure, Labels};
 
 use super::partial::{PartResult, Partial};
-use super::{Part, PartKind, nothing_found, operator};
+use super::{Part, PartKind, aggregation_op, no_remote_results};
 use crate::annotations::Annotations;
 use crate::column::{ABSENT, Charge};
-use crate::eval::{Evaluator, RemoteResult, SelectOptions, with_types};
+use crate::eval::{Evaluator, RemoteResult, SelectOptions, retry_on_type_labels};
 use crate::groups::Groups;
 use crate::plan::Kind;
 use crate::steps::StepCounts;
 use crate::{EvalContext, EvalError};
 
-/// Evaluates `parts` over `source`. Of `ctx` it matters whose series, the lookback, the features, and the budget.
-/// `order` tells the partials of several places apart when they may hold samples of the same series: of two samples of
-/// a series at the same time, that of the lowest order stays.
+/// Evaluates `parts` over `source`, with the tenant, lookback, features and budget of `ctx`.
+///
+/// `rank` orders the partials of nodes that may hold samples of the same series: of two samples of
+/// a series with the same timestamp, the one with the lower rank wins.
 ///
 /// # Errors
-/// When the source or the budget fail, or the parts are none. An error of evaluation is no error here but a partial
-/// that says so.
+/// If the source or the budget fails, or a part is invalid. An evaluation error is not returned
+/// here, but reported in [`Partial::error`].
 pub fn run(
     parts: &[Part],
     source: &dyn SeriesSource,
     ctx: &EvalContext,
-    order: u32,
+    rank: u32,
 ) -> Result<Partial, Failure> {
-    run_delegated(parts, source, ctx, order, &|_| Ok(None))
+    run_delegated(parts, source, ctx, rank, &|_| Ok(None))
 }
 
-/// A share of one group of an aggregation, with one entry for each step.
+/// A partial aggregate of one group, with one entry per step.
 #[derive(Debug)]
 pub struct GroupValues {
     /// The labels of the group.
     pub labels: Labels,
     /// The sum, minimum or maximum.
     pub values: Vec<Option<f64>>,
-    /// The number of series. Only `avg` and `count` need more than whether there are any.
+    /// The number of series at each step. Only `avg` and `count` need the exact number; the others
+    /// only whether it is zero.
     pub members: Vec<u32>,
 }
 
-/// Has another engine evaluate a `sum`, `avg`, `min`, `max`, `count` or `group`; `None` if it cannot.
+/// Evaluates a `sum`, `avg`, `min`, `max`, `count` or `group` in another engine. Returns `None` if
+/// that is not possible.
 pub type Delegate<'a> = &'a dyn Fn(&Part) -> Result<Option<Vec<GroupValues>>, Failure>;
 
-fn delegated(part: &Part, all: Vec<GroupValues>, ctx: &EvalContext) -> Result<PartResult, EvalError> {
-    let op = operator(&part.text.open().map_err(Failure::invalid)?)?;
+fn result_from_delegate(
+    part: &Part,
+    group_values: Vec<GroupValues>,
+    ctx: &EvalContext,
+) -> Result<PartResult, EvalError> {
+    let op = aggregation_op(&part.text.to_node().map_err(Failure::invalid)?)?;
     let mut groups = Groups::new(op, part.grid.count, &ctx.budget);
-    for GroupValues { labels, values, members } in all {
+    for GroupValues { labels, values, members } in group_values {
         let floats: Vec<f64> = values.into_iter().map(|value| value.unwrap_or(ABSENT)).collect();
-        groups.group(labels.as_bytes())?.state.add_aggregated(op, &floats, &members);
+        groups.get_or_insert(labels.as_bytes())?.state.add_aggregated(op, &floats, &members);
     }
-    Ok(PartResult::Found(RemoteResult::Groups(groups)))
+    Ok(PartResult::Evaluated(RemoteResult::Groups(groups)))
 }
 
-/// As [`run`], but offers each aggregation to `delegate` first.
+/// Like [`run`], but offers each aggregation to `delegate` first.
 ///
 /// # Errors
-/// As [`run`], and those of `delegate`.
+/// The errors of [`run`] and of `delegate`.
 pub fn run_delegated(
     parts: &[Part],
     source: &dyn SeriesSource,
     ctx: &EvalContext,
-    order: u32,
+    rank: u32,
     delegate: Delegate<'_>,
 ) -> Result<Partial, Failure> {
-    let before = ctx.budget.samples();
+    let samples_before = ctx.budget.samples();
     let mut partial = Partial::empty();
+
     for part in parts {
-        let notes = RefCell::new(Annotations::default());
+        let annotations = RefCell::new(Annotations::default());
         let groups = if part.kind == PartKind::Groups { delegate(part)? } else { None };
-        match groups.map_or_else(|| one(part, source, ctx, order, &notes), |all| delegated(part, all, ctx)) {
-            Ok(found) => partial.push(found, notes.into_inner()),
+        match groups.map_or_else(
+            || evaluate_part(part, source, ctx, rank, &annotations),
+            |values| result_from_delegate(part, values, ctx),
+        ) {
+            Ok(result) => partial.push(result, annotations.into_inner()),
             Err(EvalError::Source(failure)) => return Err(failure),
             Err(error) => {
-                partial.fail(error.to_string());
+                partial.set_error(error.to_string());
                 break;
             }
         }
     }
-    partial.count(ctx.budget.samples() - before, ctx.budget.peak_bytes());
-    partial.count_steps(ctx.steps.as_deref().map(StepCounts::counts).unwrap_or_default());
+
+    partial.set_stats(ctx.budget.samples() - samples_before, ctx.budget.peak_bytes());
+    partial.set_step_counts(ctx.step_counts.as_deref().map(StepCounts::counts).unwrap_or_default());
     Ok(partial)
 }
 
-fn one(
+fn evaluate_part(
     part: &Part,
     source: &dyn SeriesSource,
     ctx: &EvalContext,
-    order: u32,
-    notes: &RefCell<Annotations>,
+    rank: u32,
+    annotations: &RefCell<Annotations>,
 ) -> Result<PartResult, EvalError> {
-    let invalid = |what: String| {
-        let text = format!("failed to parse a query part: {what}: {}", part.text.text);
+    let invalid = |reason: String| {
+        let text = format!("failed to parse a query part: {reason}: {}", part.text.text);
         EvalError::Source(Failure::new(Code::Invalid, text))
     };
     if part.kind == PartKind::Series {
-        return series(part, source, ctx, order, invalid);
+        return read_raw_series(part, source, ctx, rank, invalid);
     }
-    with_types(notes, |types| {
-        let mut node = part.text.open().map_err(invalid)?;
-        let found = match &part.input {
-            Some(input) => super::broadcast::open(part, input, &mut node, ctx)?,
-            None => nothing_found(),
+
+    retry_on_type_labels(annotations, |type_labels| {
+        let mut node = part.text.to_node().map_err(invalid)?;
+        let remote_results = match &part.input {
+            Some(input) => super::broadcast::bind_input(part, input, &mut node, ctx)?,
+            None => no_remote_results(),
         };
-        let reading = SelectOptions::default();
-        let evaluator =
-            Evaluator { source, ctx, notes, grid: part.grid, found: &found, is_part: true, types, reading };
+        let select_options = SelectOptions::default();
+        let evaluator = Evaluator {
+            source,
+            ctx,
+            annotations,
+            grid: part.grid,
+            remote_results: &remote_results,
+            sees_subset: true,
+            type_labels,
+            select_options,
+        };
+
         if part.kind == PartKind::Columns {
-            return Ok(PartResult::Found(RemoteResult::Columns(evaluator.vector(&node)?)));
+            return Ok(PartResult::Evaluated(RemoteResult::Columns(evaluator.collect_vector(&node)?)));
         }
         match &node.kind {
-            Kind::Aggregate(group) => {
-                evaluator.admit()?;
-                Ok(PartResult::Found(RemoteResult::Groups(evaluator.groups(group)?)))
+            Kind::Aggregate(aggregation) => {
+                evaluator.check_budget()?;
+                Ok(PartResult::Evaluated(RemoteResult::Groups(
+                    evaluator.compute_partial_groups(aggregation)?,
+                )))
             }
             _ => Err(invalid("not an aggregation".into())),
         }
     })
 }
 
-fn series(
+fn read_raw_series(
     part: &Part,
     source: &dyn SeriesSource,
     ctx: &EvalContext,
-    order: u32,
+    rank: u32,
     invalid: impl Fn(String) -> EvalError,
 ) -> Result<PartResult, EvalError> {
     let matchers = promql::parse_selector(&part.text.text, &promql::ParseOptions::ALL)
         .map_err(|e| invalid(e.to_string()))?;
     let request =
         SelectRequest { tenant: ctx.tenant.clone(), matchers, range: part.range, budget: ctx.budget.clone() };
+
     let mut charge = Charge::new(&ctx.budget);
-    let mut all = Vec::new();
+    let mut series = Vec::new();
     let mut iter = source.select(&request)?;
     let mut data = SeriesData::default();
     while iter.next_series(&mut data)? {
         ctx.budget.check()?;
-        if !data.stamps.is_empty() {
-            charge.take(super::partial::series_bytes(&data))?;
-            all.push((order, std::mem::take(&mut data)));
+        if !data.timestamps.is_empty() {
+            charge.reserve(super::partial::series_bytes(&data))?;
+            series.push((rank, std::mem::take(&mut data)));
         }
     }
-    Ok(PartResult::Series(all, charge))
+    Ok(PartResult::Series(series, charge))
 }

@@ -1,4 +1,4 @@
-//! Raw series that moved to the root, as the source for the evaluation there.
+//! Raw series that were transferred to the root, as the source for the evaluation there.
 
 use model::seam::{SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource};
 use model::{Code, Failure, Labels, Matcher, MetricMetadata, TenantId, TimeRange};
@@ -9,113 +9,118 @@ use crate::column::Charge;
 
 /// The series of one selector.
 #[derive(Debug)]
-struct Selected {
+struct SelectorSeries {
     matchers: Vec<Matcher>,
     range: TimeRange,
     series: Vec<SeriesData>,
     _charge: Charge,
 }
 
-/// Series that moved.
+/// The raw series that were transferred to the root, by selector.
 #[derive(Debug, Default)]
-pub(super) struct MovedSeries {
-    all: Vec<Selected>,
+pub(super) struct TransferredSeries {
+    selectors: Vec<SelectorSeries>,
 }
 
-impl MovedSeries {
-    /// Adds the series of `part`, each with the order of the place that it came from.
+impl TransferredSeries {
+    /// Adds the series of `part`, each with the rank of the node that it came from.
     pub(super) fn add(
         &mut self,
         part: &Part,
-        mut found: Vec<(u32, SeriesData)>,
+        mut ranked: Vec<(u32, SeriesData)>,
         charge: Charge,
     ) -> Result<(), EvalError> {
         let matchers = promql::parse_selector(part.text(), &promql::ParseOptions::ALL)
             .map_err(|e| EvalError::Source(Failure::new(Code::Internal, e.to_string())))?;
-        found.sort_by(|a, b| a.1.labels.cmp(&b.1.labels).then(a.0.cmp(&b.0)));
-        let mut series: Vec<SeriesData> = Vec::with_capacity(found.len());
-        for (_, data) in found {
+
+        ranked.sort_by(|a, b| a.1.labels.cmp(&b.1.labels).then(a.0.cmp(&b.0)));
+        let mut series: Vec<SeriesData> = Vec::with_capacity(ranked.len());
+        for (_, data) in ranked {
             match series.last_mut() {
-                Some(last) if last.labels == data.labels => last.join(&data),
+                Some(last) if last.labels == data.labels => last.merge_samples(&data),
                 _ => series.push(data),
             }
         }
-        self.all.push(Selected { matchers, range: part.range(), series, _charge: charge });
+
+        self.selectors.push(SelectorSeries { matchers, range: part.range(), series, _charge: charge });
         Ok(())
     }
 
-    fn selected(&self, request: &SelectRequest) -> Result<&Selected, Failure> {
-        let holds = |s: &&Selected| {
+    fn find_selector(&self, request: &SelectRequest) -> Result<&SelectorSeries, Failure> {
+        let covers_request = |s: &&SelectorSeries| {
             s.range.after <= request.range.after
                 && s.range.until >= request.range.until
                 && s.matchers.iter().all(|m| request.matchers.contains(m))
         };
-        // The narrowest: a selector without a metric name does not get the series of global rules.
-        self.all.iter().filter(holds).max_by_key(|s| s.matchers.len()).ok_or_else(|| {
+        // Prefer the narrowest selector: one without a metric name does not include the series of
+        // global rules.
+        self.selectors.iter().filter(covers_request).max_by_key(|s| s.matchers.len()).ok_or_else(|| {
             Failure::new(Code::Internal, format!("series of {:?} did not move to the root", request.matchers))
         })
     }
 }
 
-struct MovedIter<'a> {
-    rest: std::slice::Iter<'a, SeriesData>,
+struct TransferredIter<'a> {
+    remaining: std::slice::Iter<'a, SeriesData>,
     request: SelectRequest,
 }
 
-impl SeriesIter for MovedIter<'_> {
+impl SeriesIter for TransferredIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         let matches = |data: &&SeriesData| {
             self.request.matchers.iter().all(|m| m.matches(data.labels.get(m.name()).unwrap_or("")))
         };
-        let Some(data) = self.rest.find(matches) else {
+        let Some(data) = self.remaining.find(matches) else {
             out.clear();
             return Ok(false);
         };
-        let from = data.stamps.partition_point(|t| *t <= self.request.range.after);
-        let to = data.stamps.partition_point(|t| *t <= self.request.range.until).max(from);
+
+        let from = data.timestamps.partition_point(|t| *t <= self.request.range.after);
+        let to = data.timestamps.partition_point(|t| *t <= self.request.range.until).max(from);
         out.clear();
         out.labels = data.labels.clone();
-        out.stamps.extend_from_slice(&data.stamps[from..to]);
+        out.timestamps.extend_from_slice(&data.timestamps[from..to]);
         out.values.extend_from_slice(&data.values[from..to]);
         out.starts.extend_from_slice(data.starts.get(from..to).unwrap_or(&[]));
-        let inside = data.histograms.iter().filter(|(at, _)| (from..to).contains(&(*at as usize)));
-        out.histograms.extend(inside.map(|(at, h)| (*at - from as u32, h.clone())));
+        let in_range =
+            data.histograms.iter().filter(|(position, _)| (from..to).contains(&(*position as usize)));
+        out.histograms.extend(in_range.map(|(position, h)| (*position - from as u32, h.clone())));
         Ok(true)
     }
 }
 
-impl SeriesSource for MovedSeries {
+impl SeriesSource for TransferredSeries {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        let selected = self.selected(request)?;
-        Ok(Box::new(MovedIter { rest: selected.series.iter(), request: request.clone() }))
+        let selected = self.find_selector(request)?;
+        Ok(Box::new(TransferredIter { remaining: selected.series.iter(), request: request.clone() }))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
         let mut iter = self.select(request)?;
-        let (mut all, mut data) = (Vec::new(), SeriesData::default());
-        while (limit == 0 || all.len() < limit) && iter.next_series(&mut data)? {
-            all.push(data.labels.clone());
+        let (mut label_sets, mut data) = (Vec::new(), SeriesData::default());
+        while (limit == 0 || label_sets.len() < limit) && iter.next_series(&mut data)? {
+            label_sets.push(data.labels.clone());
         }
-        Ok(all)
+        Ok(label_sets)
     }
 
     fn label_names(&self, _: &SelectRequest, _: usize) -> Result<Vec<String>, Failure> {
-        Err(no_lookup())
+        Err(lookup_unsupported_error())
     }
 
     fn label_values(&self, _: &SelectRequest, _: &str, _: usize) -> Result<Vec<String>, Failure> {
-        Err(no_lookup())
+        Err(lookup_unsupported_error())
     }
 
     fn exemplars(&self, _: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        Err(no_lookup())
+        Err(lookup_unsupported_error())
     }
 
     fn metadata(&self, _: &TenantId, _: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        Err(no_lookup())
+        Err(lookup_unsupported_error())
     }
 }
 
-fn no_lookup() -> Failure {
+fn lookup_unsupported_error() -> Failure {
     Failure::new(Code::Unimplemented, "series transferred for a query do not support lookups")
 }

@@ -1,84 +1,98 @@
-//! Whether an expression can be evaluated over each part of the series by itself, as the table has it.
+//! Decides from the pushdown table whether an expression can be evaluated on each node or shard
+//! independently.
 
 use promql::ast::ValueType;
 
-use super::table::{Rule, construct, rule_of, rule_of_function};
-use crate::plan::{BinaryNode, Call, Group, Kind, Node};
+use super::table::{Rule, construct, rule_for_construct, rule_for_function};
+use crate::plan::{AggregateNode, BinaryNode, Call, Kind, Node};
 
-/// Whether a scalar (or string) reads no series.
-pub(super) fn reads_nothing(node: &Node) -> bool {
+/// Whether a scalar or string expression reads no series.
+pub(super) fn reads_no_series(node: &Node) -> bool {
     match &node.kind {
         Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => true,
         Kind::Select(_) | Kind::Matrix(..) | Kind::Subquery(_) | Kind::Aggregate(_) => false,
         Kind::Call(call) => {
-            rule_of_function(call.function) == Rule::Anywhere && call.args.iter().all(reads_nothing)
+            rule_for_function(call.function) == Rule::Anywhere && call.args.iter().all(reads_no_series)
         }
-        Kind::Binary(pair) => {
-            rule_of(construct::SCALARS) == Rule::Anywhere
-                && reads_nothing(&pair.lhs)
-                && reads_nothing(&pair.rhs)
+        Kind::Binary(binary) => {
+            rule_for_construct(construct::SCALARS) == Rule::Anywhere
+                && reads_no_series(&binary.lhs)
+                && reads_no_series(&binary.rhs)
         }
-        Kind::Negate(inner) | Kind::Plus(inner) => reads_nothing(inner),
+        Kind::Negate(inner) | Kind::Plus(inner) => reads_no_series(inner),
     }
 }
 
-fn is_local(rule: Rule) -> bool {
+fn is_evaluated_locally(rule: Rule) -> bool {
     matches!(rule, Rule::EachSeries | Rule::Together)
 }
 
-/// Whether each column of a vector (each series of a range) is made of series with one placement key, and is in one
-/// place only.
-pub(crate) fn is_split(node: &Node) -> bool {
+/// Whether each output series of `node` is computed from series with a single placement key, and so
+/// on a single node or shard.
+pub(crate) fn is_shardable(node: &Node) -> bool {
     match &node.kind {
-        _ if node.remote.is_some() => false,
-        Kind::Select(_) => is_local(rule_of(construct::SELECTOR)),
-        Kind::Subquery(sub) => is_local(rule_of(construct::SUBQUERY)) && is_split(&sub.inner),
-        Kind::Negate(inner) | Kind::Plus(inner) => {
-            node.value_type() == ValueType::Vector && is_local(rule_of(construct::UNARY)) && is_split(inner)
+        _ if node.remote_part.is_some() => false,
+        Kind::Select(_) => is_evaluated_locally(rule_for_construct(construct::SELECTOR)),
+        Kind::Subquery(sub) => {
+            is_evaluated_locally(rule_for_construct(construct::SUBQUERY)) && is_shardable(&sub.inner)
         }
-        Kind::Call(call) => is_local(rule_of_function(call.function)) && splits_args(call),
-        Kind::Binary(pair) => match (pair.lhs.value_type(), pair.rhs.value_type()) {
+        Kind::Negate(inner) | Kind::Plus(inner) => {
+            node.value_type() == ValueType::Vector
+                && is_evaluated_locally(rule_for_construct(construct::UNARY))
+                && is_shardable(inner)
+        }
+        Kind::Call(call) => {
+            is_evaluated_locally(rule_for_function(call.function)) && has_shardable_args(call)
+        }
+        Kind::Binary(binary) => match (binary.lhs.value_type(), binary.rhs.value_type()) {
             (ValueType::Vector, ValueType::Vector) => {
-                is_local(rule_of(construct::KEYED))
-                    && keeps_key(pair)
-                    && is_split(&pair.lhs)
-                    && is_split(&pair.rhs)
+                is_evaluated_locally(rule_for_construct(construct::KEYED))
+                    && matches_on_placement_key(binary)
+                    && is_shardable(&binary.lhs)
+                    && is_shardable(&binary.rhs)
             }
-            (ValueType::Vector, _) => with_scalar(&pair.lhs, &pair.rhs),
-            (_, ValueType::Vector) => with_scalar(&pair.rhs, &pair.lhs),
+            (ValueType::Vector, _) => is_vector_scalar_op_shardable(&binary.lhs, &binary.rhs),
+            (_, ValueType::Vector) => is_vector_scalar_op_shardable(&binary.rhs, &binary.lhs),
             _ => false,
         },
-        Kind::Aggregate(group) => is_local(rule_of(group.op.as_str())) && splits_group(group),
+        Kind::Aggregate(aggregation) => {
+            is_evaluated_locally(rule_for_construct(aggregation.op.as_str()))
+                && has_shardable_input(aggregation)
+        }
         Kind::Matrix(..) | Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => false,
     }
 }
 
-fn with_scalar(vector: &Node, scalar: &Node) -> bool {
-    is_local(rule_of(construct::WITH_SCALAR)) && is_split(vector) && reads_nothing(scalar)
+fn is_vector_scalar_op_shardable(vector: &Node, scalar: &Node) -> bool {
+    is_evaluated_locally(rule_for_construct(construct::WITH_SCALAR))
+        && is_shardable(vector)
+        && reads_no_series(scalar)
 }
 
-/// Whether a call has series among its arguments, all of them split, and the other arguments read none.
-fn splits_args(call: &Call) -> bool {
-    let mut any = false;
-    let all = call.args.iter().all(|arg| match arg.value_type() {
+/// Whether a call has vector or range arguments, all of them shardable, and its other arguments
+/// read no series.
+fn has_shardable_args(call: &Call) -> bool {
+    let mut has_series_arg = false;
+    let all_shardable = call.args.iter().all(|arg| match arg.value_type() {
         ValueType::Vector | ValueType::Matrix => {
-            any = true;
+            has_series_arg = true;
             // A range selector is pushed with the function around it.
-            matches!(arg.kind, Kind::Matrix(..)) || is_split(arg)
+            matches!(arg.kind, Kind::Matrix(..)) || is_shardable(arg)
         }
-        ValueType::Scalar | ValueType::String => reads_nothing(arg),
+        ValueType::Scalar | ValueType::String => reads_no_series(arg),
     });
-    any && all
+    has_series_arg && all_shardable
 }
 
-pub(super) fn splits_group(group: &Group) -> bool {
-    is_split(&group.inner) && group.param.as_ref().is_none_or(reads_nothing)
+pub(super) fn has_shardable_input(aggregation: &AggregateNode) -> bool {
+    is_shardable(&aggregation.inner) && aggregation.param.as_ref().is_none_or(reads_no_series)
 }
 
-/// Whether series that match have the same placement key: all labels that are in the key must be equal.
-fn keeps_key(pair: &BinaryNode) -> bool {
-    let Some(matching) = &pair.matching else { return true };
-    let free =
+/// Whether matching series have the same placement key, because the match compares all labels of
+/// the key.
+fn matches_on_placement_key(binary: &BinaryNode) -> bool {
+    let Some(matching) = &binary.matching else { return true };
+    let is_outside_key =
         |label: &String| matches!(label.as_str(), "le" | "quantile" | "__name__" | "__type__" | "__unit__");
-    !matching.on && matching.include.is_empty() && matching.labels.iter().all(free)
+    !matching.on && matching.include.is_empty() && matching.labels.iter().all(is_outside_key)
 }

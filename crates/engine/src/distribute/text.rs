@@ -1,8 +1,9 @@
-//! A plan as canonical text, and back: the form in which a part of a query travels.
+//! Converts a plan to canonical PromQL text and back. Parts of a query are sent to other nodes in
+//! this form.
 //!
-//! The text has other offsets than the query that the user wrote, so the spans of the original travel beside
-//! it, in the order in which a walk from the top meets the expressions. A part that does not parse back to
-//! exactly the same plan is not sent; its series move instead.
+//! Offsets in the canonical text differ from those in the user's query, so the original spans are
+//! sent with it, in pre-order. A part that does not parse back to exactly the same plan is not
+//! pushed down; its raw series are transferred instead.
 
 use model::{METRIC_NAME, MatchOp, Matcher};
 use promql::ast::{
@@ -14,32 +15,32 @@ use promql::{ParseOptions, parse};
 use crate::lower::lower_part;
 use crate::plan::{Kind, Node, Select, TimeShift};
 
-/// A part of a query as it travels.
+/// The wire form of a part of a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PartText {
-    /// Canonical text.
+    /// The canonical PromQL text.
     pub(crate) text: String,
-    /// Where its expressions stood in the query, from the top.
+    /// The spans of the subexpressions in the original query, in pre-order.
     pub(crate) spans: Vec<Span>,
-    /// The part stands below something that asks only for counts and sums of histograms.
+    /// Whether the enclosing expression needs only the counts and sums of the part's histograms.
     pub(crate) counts_only: bool,
 }
 
 impl PartText {
-    /// The text of `node`; nothing when it would not come back as the same.
-    pub(crate) fn of(node: &Node) -> Option<Self> {
-        let expr = expr_of(node, None)?;
+    /// Converts `node` to text. Returns `None` if the text would not parse back to the same plan.
+    pub(crate) fn from_node(node: &Node) -> Option<Self> {
+        let expr = to_expr(node, None)?;
         let mut spans = Vec::new();
         collect_spans(&expr, &mut spans);
         let text = expr.to_string();
         [false, true].into_iter().find_map(|counts_only| {
             let part = Self { text: text.clone(), spans: spans.clone(), counts_only };
-            part.open().ok().filter(|back| same(back, node)).map(|_| part)
+            part.to_node().ok().filter(|parsed| plans_equal(parsed, node)).map(|_| part)
         })
     }
 
-    /// The plan again.
-    pub(crate) fn open(&self) -> Result<Node, String> {
+    /// Parses the text back into a plan.
+    pub(crate) fn to_node(&self) -> Result<Node, String> {
         let mut expr = parse(&self.text, &ParseOptions::ALL).map_err(|e| e.to_string())?;
         let mut spans = self.spans.iter();
         if !set_spans(&mut expr, &mut spans) || spans.next().is_some() {
@@ -49,15 +50,15 @@ impl PartText {
     }
 }
 
-/// The text of `node` with what was pushed as `part_0`, `part_1` …: for people.
-pub(crate) fn outline(node: &Node) -> String {
-    expr_of(node, Some(())).map_or_else(|| "?".to_owned(), |expr| expr.to_string())
+/// Formats `node` for display, with its pushed-down parts as `part_0`, `part_1` ….
+pub(crate) fn format_outline(node: &Node) -> String {
+    to_expr(node, Some(())).map_or_else(|| "?".to_owned(), |expr| expr.to_string())
 }
 
-/// The text of a selector alone.
+/// Formats `matchers` as a selector without modifiers.
 pub(crate) fn selector_text(matchers: &[Matcher]) -> String {
     let selector = Selector {
-        name: name_of(matchers),
+        name: metric_name_from_matchers(matchers),
         matchers: matchers.to_vec(),
         modifiers: Modifiers::default(),
         extended: promql::ast::Extended::None,
@@ -65,31 +66,31 @@ pub(crate) fn selector_text(matchers: &[Matcher]) -> String {
     selector.to_string()
 }
 
-fn name_of(matchers: &[Matcher]) -> String {
+fn metric_name_from_matchers(matchers: &[Matcher]) -> String {
     match matchers.last() {
         Some(last) if last.name() == METRIC_NAME && last.op() == MatchOp::Equal => last.value().to_owned(),
         _ => String::new(),
     }
 }
 
-fn selector_of(select: &Select) -> Selector {
+fn to_selector(select: &Select) -> Selector {
     Selector {
-        name: name_of(&select.matchers),
+        name: metric_name_from_matchers(&select.matchers),
         matchers: select.matchers.clone(),
-        modifiers: modifiers_of(select.time),
+        modifiers: to_modifiers(select.time),
         extended: select.extended,
     }
 }
 
-fn modifiers_of(time: TimeShift) -> Modifiers {
+fn to_modifiers(time: TimeShift) -> Modifiers {
     Modifiers { offset_ms: time.offset, offset_expr: None, at: time.at.map(At::Time) }
 }
 
-fn expr_of(node: &Node, outline: Option<()>) -> Option<Expr> {
-    let inside = |node: &Node| expr_of(node, outline);
-    // Parentheses wherever the printer would have to think about precedence.
-    let guarded = |node: &Node| {
-        let expr = inside(node)?;
+fn to_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
+    let convert_child = |node: &Node| to_expr(node, outline);
+    // Adds parentheses wherever operator precedence could matter.
+    let parenthesized = |node: &Node| {
+        let expr = convert_child(node)?;
         Some(match &expr.kind {
             ExprKind::Call(_) | ExprKind::Aggregate(_) => expr,
             ExprKind::Number { value, .. } if value.is_sign_positive() => expr,
@@ -97,8 +98,9 @@ fn expr_of(node: &Node, outline: Option<()>) -> Option<Expr> {
             _ => Expr { span: expr.span, kind: ExprKind::Paren(Box::new(expr)) },
         })
     };
-    if let (Some(()), Some(at)) = (outline, node.remote) {
-        let name = format!("part_{at}");
+
+    if let (Some(()), Some(part_index)) = (outline, node.remote_part) {
+        let name = format!("part_{part_index}");
         let matchers = vec![Matcher::equal(METRIC_NAME, name.as_str())];
         let selector = Selector {
             name,
@@ -108,48 +110,49 @@ fn expr_of(node: &Node, outline: Option<()>) -> Option<Expr> {
         };
         return Some(Expr { kind: ExprKind::Selector(Box::new(selector)), span: node.span });
     }
+
     let kind = match &node.kind {
         Kind::Number(value) => ExprKind::Number { value: *value, is_duration: false },
         Kind::Text(text) => ExprKind::String(text.clone()),
         Kind::Bytes(bytes) => ExprKind::Bytes(bytes.clone()),
-        Kind::Select(select) => ExprKind::Selector(Box::new(selector_of(select))),
+        Kind::Select(select) => ExprKind::Selector(Box::new(to_selector(select))),
         Kind::Matrix(select, range) => ExprKind::Matrix(Box::new(MatrixSelector {
-            selector: selector_of(select),
+            selector: to_selector(select),
             selector_span: node.span,
             range_ms: *range,
             range_expr: None,
         })),
         Kind::Subquery(sub) => ExprKind::Subquery(Box::new(Subquery {
-            expr: guarded(&sub.inner)?,
+            expr: parenthesized(&sub.inner)?,
             range_ms: sub.range,
             range_expr: None,
             step_ms: sub.step,
             step_expr: None,
-            modifiers: modifiers_of(sub.time),
+            modifiers: to_modifiers(sub.time),
         })),
         Kind::Call(call) => ExprKind::Call(Box::new(CallExpr {
             function: call.function,
-            args: call.args.iter().map(inside).collect::<Option<_>>()?,
+            args: call.args.iter().map(convert_child).collect::<Option<_>>()?,
         })),
-        Kind::Aggregate(group) => ExprKind::Aggregate(Box::new(Aggregate {
-            op: group.op,
-            expr: inside(&group.inner)?,
-            param: match &group.param {
+        Kind::Aggregate(aggregation) => ExprKind::Aggregate(Box::new(Aggregate {
+            op: aggregation.op,
+            expr: convert_child(&aggregation.inner)?,
+            param: match &aggregation.param {
                 None => None,
-                Some(param) => Some(inside(param)?),
+                Some(param) => Some(convert_child(param)?),
             },
-            grouping: group.labels.clone(),
-            without: group.without,
+            grouping: aggregation.labels.clone(),
+            without: aggregation.without,
         })),
-        Kind::Binary(pair) => ExprKind::Binary(Box::new(Binary {
-            op: pair.op,
-            lhs: guarded(&pair.lhs)?,
-            rhs: guarded(&pair.rhs)?,
-            matching: pair.matching.clone(),
-            return_bool: pair.return_bool,
+        Kind::Binary(binary) => ExprKind::Binary(Box::new(Binary {
+            op: binary.op,
+            lhs: parenthesized(&binary.lhs)?,
+            rhs: parenthesized(&binary.rhs)?,
+            matching: binary.matching.clone(),
+            return_bool: binary.return_bool,
         })),
-        Kind::Negate(inner) => ExprKind::Unary(true, Box::new(guarded(inner)?)),
-        Kind::Plus(inner) => ExprKind::Unary(false, Box::new(guarded(inner)?)),
+        Kind::Negate(inner) => ExprKind::Unary(true, Box::new(parenthesized(inner)?)),
+        Kind::Plus(inner) => ExprKind::Unary(false, Box::new(parenthesized(inner)?)),
     };
     Some(Expr { kind, span: node.span })
 }
@@ -165,29 +168,34 @@ fn set_spans<'s>(expr: &mut Expr, spans: &mut impl Iterator<Item = &'s Span>) ->
     expr.children_mut().into_iter().all(|child| set_spans(child, spans))
 }
 
-/// Whether two plans are the same, but for the marks of what is evaluated only once at the very top.
-fn same(a: &Node, b: &Node) -> bool {
-    let inside = |a: &Node, b: &Node| a.once == b.once && same(a, b);
-    let all = |a: &[Node], b: &[Node]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| inside(a, b));
+/// Whether two plans are equal, ignoring the `evaluate_once` flag of their top nodes.
+fn plans_equal(a: &Node, b: &Node) -> bool {
+    let children_equal = |a: &Node, b: &Node| a.evaluate_once == b.evaluate_once && plans_equal(a, b);
+    let lists_equal =
+        |a: &[Node], b: &[Node]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| children_equal(a, b));
+
     a.span == b.span
         && match (&a.kind, &b.kind) {
             (Kind::Number(x), Kind::Number(y)) => x.to_bits() == y.to_bits(),
             (Kind::Text(x), Kind::Text(y)) => x == y,
             (Kind::Bytes(x), Kind::Bytes(y)) => x == y,
-            (Kind::Select(x), Kind::Select(y)) => same_select(x, y),
-            (Kind::Matrix(x, r), Kind::Matrix(y, s)) => r == s && same_select(x, y),
+            (Kind::Select(x), Kind::Select(y)) => selectors_equal(x, y),
+            (Kind::Matrix(x, r), Kind::Matrix(y, s)) => r == s && selectors_equal(x, y),
             (Kind::Subquery(x), Kind::Subquery(y)) => {
-                x.range == y.range && x.step == y.step && x.time == y.time && inside(&x.inner, &y.inner)
+                x.range == y.range
+                    && x.step == y.step
+                    && x.time == y.time
+                    && children_equal(&x.inner, &y.inner)
             }
-            (Kind::Call(x), Kind::Call(y)) => x.function == y.function && all(&x.args, &y.args),
+            (Kind::Call(x), Kind::Call(y)) => x.function == y.function && lists_equal(&x.args, &y.args),
             (Kind::Aggregate(x), Kind::Aggregate(y)) => {
                 x.op == y.op
                     && x.labels == y.labels
                     && x.without == y.without
-                    && inside(&x.inner, &y.inner)
+                    && children_equal(&x.inner, &y.inner)
                     && match (&x.param, &y.param) {
                         (None, None) => true,
-                        (Some(x), Some(y)) => inside(x, y),
+                        (Some(x), Some(y)) => children_equal(x, y),
                         _ => false,
                     }
             }
@@ -195,21 +203,24 @@ fn same(a: &Node, b: &Node) -> bool {
                 x.op == y.op
                     && x.matching == y.matching
                     && x.return_bool == y.return_bool
-                    && inside(&x.lhs, &y.lhs)
-                    && inside(&x.rhs, &y.rhs)
+                    && children_equal(&x.lhs, &y.lhs)
+                    && children_equal(&x.rhs, &y.rhs)
             }
-            (Kind::Negate(x), Kind::Negate(y)) | (Kind::Plus(x), Kind::Plus(y)) => inside(x, y),
+            (Kind::Negate(x), Kind::Negate(y)) | (Kind::Plus(x), Kind::Plus(y)) => children_equal(x, y),
             _ => false,
         }
 }
 
-fn same_select(a: &Select, b: &Select) -> bool {
+fn selectors_equal(a: &Select, b: &Select) -> bool {
     let sorted = |select: &Select| {
-        let mut all: Vec<String> = select.matchers.iter().map(ToString::to_string).collect();
-        all.sort_unstable();
-        all
+        let mut matchers: Vec<String> = select.matchers.iter().map(ToString::to_string).collect();
+        matchers.sort_unstable();
+        matchers
     };
-    a.time == b.time && a.extended == b.extended && a.stats == b.stats && sorted(a) == sorted(b)
+    a.time == b.time
+        && a.extended == b.extended
+        && a.histogram_stats_only == b.histogram_stats_only
+        && sorted(a) == sorted(b)
 }
 
 #[cfg(test)]
@@ -219,43 +230,46 @@ mod tests {
     use model::seam::QueryBudget;
     use model::{StepGrid, TenantId};
 
-    fn check(query: &str, expected: &str) {
+    fn assert_round_trip(query: &str, expected: &str) {
         let expr = parse(query, &ParseOptions::ALL).unwrap();
         let ctx = EvalContext::range(TenantId::anonymous(), 7_200_000, QueryBudget::unlimited());
         let node = lower::lower(&expr, StepGrid::range(-1000, 7_200_000, 60_000), &ctx).unwrap();
-        let part = PartText::of(&node).unwrap_or_else(|| panic!("{query} does not come back"));
+        let part = PartText::from_node(&node).unwrap_or_else(|| panic!("{query} does not round-trip"));
         assert_eq!(part.text, expected);
-        assert!(same(&part.open().unwrap(), &node));
+        assert!(plans_equal(&part.to_node().unwrap(), &node));
     }
 
     #[test]
-    fn parts_come_back_as_they_were() {
-        check("sum by (b, a) (rate(x[5m]))", "sum by (a, b) (rate(x[5m]))");
-        check("x @ end() offset -1m", "x @ 7200.000 offset -1m");
-        check("x ^ start() ^ 2", "x ^ ((-1) ^ 2)");
-        check("(x + -1) * 2", "(x + (-1)) * 2");
-        check("-(x)", "-x");
-        check("-x ^ 2", "-(x ^ 2)");
-        check("max_over_time((x offset 1m)[step()*5:] @ 5)", "max_over_time((x offset 1m)[5m:1m] @ 5.000)");
-        check("histogram_count(sum(rate(h[5m])))", "histogram_count(sum(rate(h[5m])))");
-        check(
+    fn parts_round_trip_through_canonical_text() {
+        assert_round_trip("sum by (b, a) (rate(x[5m]))", "sum by (a, b) (rate(x[5m]))");
+        assert_round_trip("x @ end() offset -1m", "x @ 7200.000 offset -1m");
+        assert_round_trip("x ^ start() ^ 2", "x ^ ((-1) ^ 2)");
+        assert_round_trip("(x + -1) * 2", "(x + (-1)) * 2");
+        assert_round_trip("-(x)", "-x");
+        assert_round_trip("-x ^ 2", "-(x ^ 2)");
+        assert_round_trip(
+            "max_over_time((x offset 1m)[step()*5:] @ 5)",
+            "max_over_time((x offset 1m)[5m:1m] @ 5.000)",
+        );
+        assert_round_trip("histogram_count(sum(rate(h[5m])))", "histogram_count(sum(rate(h[5m])))");
+        assert_round_trip(
             r#"{"a.b", c=~"d|e", z!="", __name__!="q"}"#,
             r#"{__name__!="q",__name__="a.b",c=~"d|e",z!=""}"#,
         );
-        check("topk(2, x) > bool 1", "topk(2, x) > bool 1");
-        check("x / ignoring (le) y", "x / ignoring (le) y");
-        check("x > Inf", "x > +Inf");
-        check("x > NaN", "x > NaN");
-        check("x * -0", "x * (-0)");
+        assert_round_trip("topk(2, x) > bool 1", "topk(2, x) > bool 1");
+        assert_round_trip("x / ignoring (le) y", "x / ignoring (le) y");
+        assert_round_trip("x > Inf", "x > +Inf");
+        assert_round_trip("x > NaN", "x > NaN");
+        assert_round_trip("x * -0", "x * (-0)");
     }
 
     #[test]
-    fn what_stands_below_counts_is_told() {
+    fn part_inside_histogram_count_is_marked_counts_only() {
         let expr = parse("histogram_count(sum(h))", &ParseOptions::ALL).unwrap();
         let ctx = EvalContext::instant(TenantId::anonymous(), 0, QueryBudget::unlimited());
         let node = lower::lower(&expr, StepGrid::instant(0), &ctx).unwrap();
         let Kind::Call(call) = &node.kind else { panic!("a call") };
-        let part = PartText::of(&call.args[0]).unwrap();
+        let part = PartText::from_node(&call.args[0]).unwrap();
         assert!(part.counts_only);
         assert_eq!(part.spans[0], call.args[0].span);
     }

@@ -1,42 +1,47 @@
-//! Aggregations that give one series a group: columns are added to their group's accumulators (`groups.rs`) as they
-//! come.
+//! Aggregations that return one series per group. Columns are streamed into their group's
+//! accumulator (`groups.rs`).
 
 use model::Labels;
 use promql::ast::{AggregateOp, Span};
 use promql::functions::Action;
 
-use super::merge::is_name;
+use super::merge::is_metadata_label;
 use super::{Evaluator, SelectOptions, Sink};
 use crate::EvalError;
-use crate::distribute::splits::is_split;
+use crate::distribute::splits::is_shardable;
 use crate::groups::{AggregationSite, Groups};
 use crate::label_set::raw_pairs;
-use crate::plan::{Group, Kind, Node};
+use crate::plan::{AggregateNode, Kind, Node};
 
-/// Which labels make a group.
+/// The `by` or `without` clause of an aggregation.
 pub(super) struct Grouping<'g> {
     pub(super) labels: &'g [String],
     pub(super) without: bool,
 }
 
 impl<'g> Grouping<'g> {
-    pub(super) fn of(group: &'g Group) -> Self {
-        Self { labels: &group.labels, without: group.without }
+    pub(super) fn from_aggregation(aggregation: &'g AggregateNode) -> Self {
+        Self { labels: &aggregation.labels, without: aggregation.without }
     }
 
-    fn keeps(&self, name: &[u8], named: bool) -> bool {
+    fn keeps_label(&self, name: &[u8], has_name: bool) -> bool {
         let listed = self.labels.iter().any(|l| l.as_bytes() == name);
-        if self.without { !listed && !is_name(name) } else { listed && (named || !is_name(name)) }
+        if self.without {
+            !listed && !is_metadata_label(name)
+        } else {
+            listed && (has_name || !is_metadata_label(name))
+        }
     }
 
-    /// The key of a series' group: the canonical bytes of its labels. `named`: the series still has its name.
-    pub(super) fn key(&self, labels: &Labels, named: bool, bytes: &mut Vec<u8>) {
+    /// Writes the group key of a series to `bytes`: the canonical encoding of its grouping labels.
+    /// `has_name` is false if the series' metric name has been dropped.
+    pub(super) fn write_key(&self, labels: &Labels, has_name: bool, bytes: &mut Vec<u8>) {
         bytes.clear();
         if !self.without && self.labels.is_empty() {
             return;
         }
         for (name, _, pair) in raw_pairs(labels) {
-            if self.keeps(name, named) {
+            if self.keeps_label(name, has_name) {
                 bytes.extend_from_slice(pair);
             }
         }
@@ -44,49 +49,64 @@ impl<'g> Grouping<'g> {
 }
 
 impl Evaluator<'_> {
-    /// The columns of an aggregation.
-    pub(super) fn aggregate(&self, group: &Group, span: Span, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        match group.op {
+    /// Evaluates an aggregation and passes its columns to `sink`.
+    pub(super) fn stream_aggregation(
+        &self,
+        aggregation: &AggregateNode,
+        span: Span,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
+        match aggregation.op {
             AggregateOp::Topk | AggregateOp::Bottomk | AggregateOp::Limitk | AggregateOp::LimitRatio => {
-                self.pick(group, span, sink)
+                self.stream_selection(aggregation, span, sink)
             }
             AggregateOp::CountValues => {
-                let groups = self.count_values(group)?;
-                self.finish(group, groups, sink)
+                let groups = self.count_values(aggregation)?;
+                self.finish_aggregation(aggregation, groups, sink)
             }
             _ => {
-                let groups = self.blend(group)?;
-                self.finish(group, groups, sink)
+                let groups = self.accumulate_groups(aggregation)?;
+                self.finish_aggregation(aggregation, groups, sink)
             }
         }
     }
 
-    /// The accumulators of an aggregation that has any: what a part of the data gives of it.
-    pub(crate) fn groups(&self, group: &Group) -> Result<Groups, EvalError> {
-        if group.op == AggregateOp::CountValues { self.count_values(group) } else { self.blend(group) }
+    /// Computes the unfinished accumulators of an aggregation, which are the result of a
+    /// pushed-down part.
+    pub(crate) fn compute_partial_groups(&self, aggregation: &AggregateNode) -> Result<Groups, EvalError> {
+        if aggregation.op == AggregateOp::CountValues {
+            self.count_values(aggregation)
+        } else {
+            self.accumulate_groups(aggregation)
+        }
     }
 
-    fn blend(&self, group: &Group) -> Result<Groups, EvalError> {
-        let splits = is_split(&group.inner);
-        let labels = (splits && !group.without && self.passes_labels_on(&group.inner)).then(|| {
-            let of_name = [model::METRIC_NAME, model::TYPE_LABEL, model::UNIT_LABEL].map(str::to_owned);
-            group.labels.iter().cloned().chain(of_name).collect()
-        });
-        let steps = self.steps();
-        self.by_shard(
-            // A quantile keeps every value: joining would have them in memory twice.
-            || splits && group.op != AggregateOp::Quantile,
-            |ctx| Groups::new(group.op, steps, &ctx.budget),
+    fn accumulate_groups(&self, aggregation: &AggregateNode) -> Result<Groups, EvalError> {
+        let shardable = is_shardable(&aggregation.inner);
+        let labels = (shardable && !aggregation.without && self.allows_label_projection(&aggregation.inner))
+            .then(|| {
+                let name_labels =
+                    [model::METRIC_NAME, model::TYPE_LABEL, model::UNIT_LABEL].map(str::to_owned);
+                aggregation.labels.iter().cloned().chain(name_labels).collect()
+            });
+
+        let steps = self.num_steps();
+        self.evaluate_by_shard(
+            // `quantile` keeps every value, so merging per-shard results would hold them in memory
+            // twice.
+            || shardable && aggregation.op != AggregateOp::Quantile,
+            |ctx| Groups::new(aggregation.op, steps, &ctx.budget),
             |eval, groups| {
-                let reading = SelectOptions { labels: labels.as_ref(), ..eval.reading };
-                Evaluator { reading, ..*eval }.add_to(group, groups)
+                let select_options = SelectOptions { labels: labels.as_ref(), ..eval.select_options };
+                Evaluator { select_options, ..*eval }.add_columns_to_groups(aggregation, groups)
             },
-            Groups::absorb,
+            Groups::merge,
         )
     }
 
-    /// Whether `node` makes a column of each series and looks at no label but those of the name.
-    fn passes_labels_on(&self, node: &Node) -> bool {
+    /// Whether `node` yields one column per series and reads no labels other than the metric name,
+    /// type and unit.
+    fn allows_label_projection(&self, node: &Node) -> bool {
         let is_plain_range = |arg: &Node| matches!(arg.kind, Kind::Matrix(..)) && !self.may_collide(arg);
         match &node.kind {
             Kind::Select(_) => true,
@@ -97,31 +117,43 @@ impl Evaluator<'_> {
         }
     }
 
-    fn add_to(&self, group: &Group, groups: &mut Groups) -> Result<(), EvalError> {
-        let grouping = Grouping::of(group);
-        let site = AggregationSite { span: group.inner.span };
+    fn add_columns_to_groups(
+        &self,
+        aggregation: &AggregateNode,
+        groups: &mut Groups,
+    ) -> Result<(), EvalError> {
+        let grouping = Grouping::from_aggregation(aggregation);
+        let site = AggregationSite { span: aggregation.inner.span };
         let mut key = Vec::new();
-        self.stream(&group.inner, &mut |column| {
-            let named = self.delayed() || !column.drop_name;
-            grouping.key(&column.labels, named, &mut key);
+        self.stream_vector(&aggregation.inner, &mut |column| {
+            let has_name = self.delays_name_removal() || !column.drop_name;
+            grouping.write_key(&column.labels, has_name, &mut key);
             // Only annotations about histograms name the metric.
-            let name = if named && !column.histograms.is_empty() { column.labels.metric_name() } else { "" };
-            groups.add(&key, column, name, site, &mut self.notes.borrow_mut())
+            let name =
+                if has_name && !column.histograms.is_empty() { column.labels.metric_name() } else { "" };
+            groups.add_column(&key, column, name, site, &mut self.annotations.borrow_mut())
         })
     }
 
-    /// The columns of an aggregation whose accumulators are complete.
-    pub(crate) fn finish(&self, group: &Group, groups: Groups, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let quantiles = match (&group.param, group.op) {
+    /// Finishes the complete accumulators of an aggregation and passes the resulting columns to
+    /// `sink`.
+    pub(crate) fn finish_aggregation(
+        &self,
+        aggregation: &AggregateNode,
+        groups: Groups,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
+        let quantiles = match (&aggregation.param, aggregation.op) {
             (Some(param), AggregateOp::Quantile) => {
-                let values = self.scalar(param)?;
-                self.note_quantiles(&values, param.span);
+                let values = self.evaluate_scalar(param)?;
+                self.annotate_invalid_quantile_bounds(&values, param.span);
                 values
             }
             _ => Vec::new(),
         };
-        let site = AggregationSite { span: group.inner.span };
-        for mut column in groups.finish(&quantiles, site, self.notes) {
+
+        let site = AggregationSite { span: aggregation.inner.span };
+        for mut column in groups.finish(&quantiles, site, self.annotations) {
             if !column.is_empty() {
                 sink(&mut column)?;
             }
@@ -129,17 +161,17 @@ impl Evaluator<'_> {
         Ok(())
     }
 
-    fn note_quantiles(&self, values: &[f64], span: Span) {
+    fn annotate_invalid_quantile_bounds(&self, values: &[f64], span: Span) {
         let (low, high) = values.iter().fold((f64::MAX, f64::MIN), |(l, h), v| (l.min(*v), h.max(*v)));
-        self.note(|notes| {
+        self.annotate(|annotations| {
             if values.iter().any(|v| v.is_nan()) {
-                notes.invalid_quantile(f64::NAN, span);
+                annotations.invalid_quantile(f64::NAN, span);
             }
             if high > 1.0 {
-                notes.invalid_quantile(high, span);
+                annotations.invalid_quantile(high, span);
             }
             if low < 0.0 {
-                notes.invalid_quantile(low, span);
+                annotations.invalid_quantile(low, span);
             }
         });
     }

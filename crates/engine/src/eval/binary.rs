@@ -1,17 +1,22 @@
-//! Binary operators: dispatch by the kinds of the two sides, and vector with scalar.
+//! Binary operators: dispatch by operand types, and operations between a vector and a scalar.
 
 use promql::ast::{BinaryOp, Span, ValueType, VectorMatching};
 
-use super::cells::{KeptValue, changes_metric, floats, is_comparison};
+use super::cells::{ComparisonMode, apply_to_floats, is_arithmetic, is_comparison};
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{Cell, Column};
 use crate::plan::{BinaryNode, Node};
 
 impl Evaluator<'_> {
-    /// The columns of a binary operation with at least one vector.
-    pub(super) fn binary(&self, pair: &BinaryNode, span: Span, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        match (pair.lhs.value_type(), pair.rhs.value_type()) {
+    /// Evaluates a binary operation with at least one vector operand.
+    pub(super) fn stream_binary(
+        &self,
+        binary: &BinaryNode,
+        span: Span,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
+        match (binary.lhs.value_type(), binary.rhs.value_type()) {
             (ValueType::Vector, ValueType::Vector) => {
                 let default = VectorMatching {
                     cardinality: promql::ast::Cardinality::OneToOne,
@@ -21,82 +26,87 @@ impl Evaluator<'_> {
                     fill_left: None,
                     fill_right: None,
                 };
-                let matching = pair.matching.as_ref().unwrap_or(&default);
-                match pair.op {
+                let matching = binary.matching.as_ref().unwrap_or(&default);
+                match binary.op {
                     BinaryOp::And | BinaryOp::Or | BinaryOp::Unless => {
-                        self.set_operation(pair, matching, sink)
+                        self.stream_set_operation(binary, matching, sink)
                     }
-                    _ => self.vector_operation(pair, matching, span, sink),
+                    _ => self.stream_vector_operation(binary, matching, span, sink),
                 }
             }
-            (ValueType::Vector, _) => self.with_scalar(pair, &pair.lhs, &pair.rhs, false, span, sink),
-            (_, ValueType::Vector) => self.with_scalar(pair, &pair.rhs, &pair.lhs, true, span, sink),
+            (ValueType::Vector, _) => {
+                self.stream_vector_scalar_op(binary, &binary.lhs, &binary.rhs, false, span, sink)
+            }
+            (_, ValueType::Vector) => {
+                self.stream_vector_scalar_op(binary, &binary.rhs, &binary.lhs, true, span, sink)
+            }
             _ => Err(EvalError::Invalid("expected an instant vector".into())),
         }
     }
 
-    /// `vector op scalar`, or with `swapped` `scalar op vector`.
-    fn with_scalar(
+    /// Evaluates `vector op scalar`, or `scalar op vector` if `swapped`.
+    fn stream_vector_scalar_op(
         &self,
-        pair: &BinaryNode,
+        binary: &BinaryNode,
         vector: &Node,
         scalar: &Node,
         swapped: bool,
         span: Span,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        let scalar = self.scalar(scalar)?;
-        let renames = changes_metric(pair.op) || pair.return_bool;
+        let scalar = self.evaluate_scalar(scalar)?;
+        let drops_name = is_arithmetic(binary.op) || binary.return_bool;
         let produce = |sink: &mut Sink<'_>| {
-            self.stream(vector, &mut |column| {
-                self.column_with_scalar(pair, column, &scalar, swapped, span);
-                column.drop_name |= renames;
-                if !changes_metric(pair.op) && column.is_empty() { Ok(()) } else { sink(column) }
+            self.stream_vector(vector, &mut |column| {
+                self.apply_scalar_to_column(binary, column, &scalar, swapped, span);
+                column.drop_name |= drops_name;
+                if !is_arithmetic(binary.op) && column.is_empty() { Ok(()) } else { sink(column) }
             })
         };
-        if renames { self.merging(vector, sink, produce) } else { produce(sink) }
+        if drops_name { self.with_collisions_merged(vector, sink, produce) } else { produce(sink) }
     }
 
-    fn column_with_scalar(
+    fn apply_scalar_to_column(
         &self,
-        pair: &BinaryNode,
+        binary: &BinaryNode,
         column: &mut Column,
         scalar: &[f64],
         swapped: bool,
         span: Span,
     ) {
-        let op = pair.op;
-        let keep = if pair.return_bool { KeptValue::Truth } else { KeptValue::Matching };
-        if column.histograms.is_empty() && (changes_metric(op) || is_comparison(op)) {
+        let op = binary.op;
+        let keep = if binary.return_bool { ComparisonMode::Bool } else { ComparisonMode::Filter };
+        if column.histograms.is_empty() && (is_arithmetic(op) || is_comparison(op)) {
             if swapped {
                 let mut values = scalar.to_vec();
-                floats(op, &mut values, &column.floats, keep, true);
+                apply_to_floats(op, &mut values, &column.floats, keep, true);
                 column.floats = values;
             } else {
-                floats(op, &mut column.floats, scalar, keep, false);
+                apply_to_floats(op, &mut column.floats, scalar, keep, false);
             }
             return;
         }
+
         for (step, value) in scalar.iter().enumerate() {
             let Some(cell) = column.cell(step) else { continue };
             let number = Cell::Float(*value);
-            let made = if swapped {
-                self.pair(op, &number, &cell, span)
+            let outcome = if swapped {
+                self.apply_to_cells(op, &number, &cell, span)
             } else {
-                self.pair(op, &cell, &number, span)
+                self.apply_to_cells(op, &cell, &number, span)
             };
-            match made {
+            match outcome {
                 None => column.remove(step),
-                Some(made) if pair.return_bool => {
+                Some(outcome) if binary.return_bool => {
                     column.remove(step);
-                    column.floats[step] = f64::from(u8::from(made.keep));
+                    column.floats[step] = f64::from(u8::from(outcome.keep));
                 }
-                Some(made) if !made.keep => column.remove(step),
-                // A comparison always leaves the vector's value.
+                Some(outcome) if !outcome.keep => column.remove(step),
+                // A comparison always keeps the vector's value.
                 Some(_) if is_comparison(op) => {}
-                Some(made) => {
+                Some(outcome) => {
                     column.remove(step);
-                    column.put(step, made.value);
+                    column.put(step, outcome.value);
                 }
             }
         }

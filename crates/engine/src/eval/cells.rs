@@ -12,8 +12,8 @@ use crate::column::{ABSENT, Cell, Column, is_absent};
 use crate::histogram::{add, compact, div, equals, mul, sub, trim};
 use crate::math::pow;
 
-/// The operator as PromQL writes it.
-pub(super) fn symbol(op: BinaryOp) -> &'static str {
+/// Returns the PromQL symbol of the operator.
+pub(super) fn operator_symbol(op: BinaryOp) -> &'static str {
     match op {
         BinaryOp::Add => "+",
         BinaryOp::Sub => "-",
@@ -36,19 +36,19 @@ pub(super) fn symbol(op: BinaryOp) -> &'static str {
     }
 }
 
-/// Whether the result is another metric than the operand.
-pub(super) fn changes_metric(op: BinaryOp) -> bool {
+/// Whether `op` is an arithmetic operator, whose result loses the metric name.
+pub(super) fn is_arithmetic(op: BinaryOp) -> bool {
     use BinaryOp::{Add, Atan2, Div, Mod, Mul, Pow, Sub};
     matches!(op, Add | Sub | Mul | Div | Mod | Pow | Atan2)
 }
 
-/// Whether it keeps or drops its left operand.
+/// Whether `op` is a comparison, which filters its left operand.
 pub(super) fn is_comparison(op: BinaryOp) -> bool {
     use BinaryOp::{Eq, Ge, Gt, Le, Lt, Ne};
     matches!(op, Eq | Ne | Gt | Lt | Ge | Le)
 }
 
-fn compares(op: BinaryOp, l: f64, r: f64) -> bool {
+fn comparison_holds(op: BinaryOp, l: f64, r: f64) -> bool {
     match op {
         BinaryOp::Eq => l == r,
         BinaryOp::Ne => l != r,
@@ -76,8 +76,8 @@ macro_rules! arithmetic {
     };
 }
 
-/// `lhs op rhs` for scalars, step by step, into `lhs`. Comparisons give 1 or 0.
-pub(super) fn scalars(op: BinaryOp, lhs: &mut [f64], rhs: &[f64]) -> Result<(), EvalError> {
+/// Computes `lhs op rhs` for scalars at each step, into `lhs`. Comparisons yield 1 or 0.
+pub(super) fn apply_to_scalars(op: BinaryOp, lhs: &mut [f64], rhs: &[f64]) -> Result<(), EvalError> {
     macro_rules! run {
         ($f:expr) => {{
             let f = $f;
@@ -86,26 +86,26 @@ pub(super) fn scalars(op: BinaryOp, lhs: &mut [f64], rhs: &[f64]) -> Result<(), 
     }
     arithmetic!(op, run, {
         if !is_comparison(op) {
-            let text = format!("operator {:?} not allowed for Scalar operations", symbol(op));
+            let text = format!("operator {:?} not allowed for Scalar operations", operator_symbol(op));
             return Err(EvalError::Invalid(text));
         }
-        lhs.iter_mut().zip(rhs).for_each(|(l, r)| *l = f64::from(u8::from(compares(op, *l, *r))));
+        lhs.iter_mut().zip(rhs).for_each(|(l, r)| *l = f64::from(u8::from(comparison_holds(op, *l, *r))));
     });
     Ok(())
 }
 
-/// What a comparison or arithmetic operation leaves of a step.
+/// The value that a comparison yields at a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum KeptValue {
-    /// The values that satisfy a comparison.
-    Matching,
-    /// 1 or 0 (`bool`).
-    Truth,
+pub(super) enum ComparisonMode {
+    /// The operand's value if the comparison holds, and no value otherwise.
+    Filter,
+    /// 1 or 0, as with the `bool` modifier.
+    Bool,
 }
 
-/// `lhs op rhs` for columns of floats only, into `lhs`: absent where either is. With `right`, a comparison leaves the
-/// right value instead of the left.
-pub(super) fn floats(op: BinaryOp, lhs: &mut [f64], rhs: &[f64], keep: KeptValue, right: bool) {
+/// Computes `lhs op rhs` for float columns, into `lhs`. The result is absent where either operand
+/// is. If `right` is set, a comparison keeps the right value instead of the left.
+pub(super) fn apply_to_floats(op: BinaryOp, lhs: &mut [f64], rhs: &[f64], keep: ComparisonMode, right: bool) {
     macro_rules! run {
         ($f:expr) => {{
             let f = $f;
@@ -121,19 +121,19 @@ pub(super) fn floats(op: BinaryOp, lhs: &mut [f64], rhs: &[f64], keep: KeptValue
                 *l = ABSENT;
                 continue;
             }
-            let holds = compares(op, *l, *r);
+            let holds = comparison_holds(op, *l, *r);
             *l = match keep {
-                KeptValue::Truth => f64::from(u8::from(holds)),
-                KeptValue::Matching if !holds => ABSENT,
-                KeptValue::Matching if right => *r,
-                KeptValue::Matching => *l,
+                ComparisonMode::Bool => f64::from(u8::from(holds)),
+                ComparisonMode::Filter if !holds => ABSENT,
+                ComparisonMode::Filter if right => *r,
+                ComparisonMode::Filter => *l,
             };
         }
     });
 }
 
-/// Flips the sign of everything.
-pub(super) fn negate(column: &mut Column) {
+/// Negates all floats and histograms of `column`.
+pub(super) fn negate_column(column: &mut Column) {
     for value in column.floats.iter_mut().filter(|v| !is_absent(**v)) {
         *value = -*value;
     }
@@ -144,32 +144,40 @@ pub(super) fn negate(column: &mut Column) {
     }
 }
 
-/// The outcome for two operands.
-pub(super) struct Pairing {
-    /// The value, also when a comparison does not hold.
+/// The result of a binary operator on two values.
+pub(super) struct CellOutcome {
+    /// The resulting value; set even if a comparison does not hold.
     pub(super) value: Cell,
-    /// The comparison holds (always, for other operators).
+    /// Whether the comparison holds. Always true for other operators.
     pub(super) keep: bool,
 }
 
 impl Evaluator<'_> {
-    /// `lhs op rhs` for any kinds of operand. Nothing, and an annotation, where the operator is not defined for them.
-    pub(super) fn pair(&self, op: BinaryOp, lhs: &Cell, rhs: &Cell, span: Span) -> Option<Pairing> {
-        let some = |value: Cell| Some(Pairing { value, keep: true });
-        let made = |h: model::Histogram| {
+    /// Computes `lhs op rhs` for floats and histograms. Returns `None` and adds an annotation if
+    /// the operator is not defined for the operand types.
+    pub(super) fn apply_to_cells(
+        &self,
+        op: BinaryOp,
+        lhs: &Cell,
+        rhs: &Cell,
+        span: Span,
+    ) -> Option<CellOutcome> {
+        let kept = |value: Cell| Some(CellOutcome { value, keep: true });
+        let compacted = |h: model::Histogram| {
             let mut h = h;
             compact(&mut h);
-            some(Cell::Histogram(Arc::new(h)))
+            kept(Cell::Histogram(Arc::new(h)))
         };
+
         let (left, right) = match (lhs, rhs) {
             (Cell::Float(l), Cell::Float(r)) => {
                 if is_comparison(op) {
-                    return Some(Pairing { value: lhs.clone(), keep: compares(op, *l, *r) });
+                    return Some(CellOutcome { value: lhs.clone(), keep: comparison_holds(op, *l, *r) });
                 }
                 let mut value = [*l];
-                if changes_metric(op) {
-                    floats(op, &mut value, &[*r], KeptValue::Matching, false);
-                    return some(Cell::Float(value[0]));
+                if is_arithmetic(op) {
+                    apply_to_floats(op, &mut value, &[*r], ComparisonMode::Filter, false);
+                    return kept(Cell::Float(value[0]));
                 }
                 ("float", "float")
             }
@@ -177,7 +185,7 @@ impl Evaluator<'_> {
                 if op == BinaryOp::Mul {
                     let mut h = (**r).clone();
                     mul(&mut h, *l);
-                    return made(h);
+                    return compacted(h);
                 }
                 ("float", "histogram")
             }
@@ -188,42 +196,46 @@ impl Evaluator<'_> {
                     BinaryOp::Div => div(&mut h, *r),
                     BinaryOp::TrimUpper | BinaryOp::TrimLower => {
                         trim(&mut h, *r, op == BinaryOp::TrimUpper);
-                        return some(Cell::Histogram(Arc::new(h)));
+                        return kept(Cell::Histogram(Arc::new(h)));
                     }
                     _ => {
-                        self.note(|n| n.incompatible_types("histogram", symbol(op), "float", span));
+                        self.annotate(|n| {
+                            n.incompatible_types("histogram", operator_symbol(op), "float", span)
+                        });
                         return None;
                     }
                 }
-                return made(h);
+                return compacted(h);
             }
             (Cell::Histogram(l), Cell::Histogram(r)) => match op {
-                BinaryOp::Eq => return Some(Pairing { value: lhs.clone(), keep: equals(l, r) }),
-                BinaryOp::Ne => return Some(Pairing { value: lhs.clone(), keep: !equals(l, r) }),
+                BinaryOp::Eq => return Some(CellOutcome { value: lhs.clone(), keep: equals(l, r) }),
+                BinaryOp::Ne => return Some(CellOutcome { value: lhs.clone(), keep: !equals(l, r) }),
                 BinaryOp::Add | BinaryOp::Sub => {
                     let mut h = (**l).clone();
                     let adding = op == BinaryOp::Add;
                     let outcome = if adding { add(&mut h, r) } else { sub(&mut h, r) };
                     let Ok(outcome) = outcome else {
-                        self.note(|n| n.incompatible_buckets(symbol(op), span));
+                        self.annotate(|n| n.incompatible_buckets(operator_symbol(op), span));
                         return None;
                     };
+
                     let operation = if adding { Operation::Addition } else { Operation::Subtraction };
-                    if outcome.reconciled {
-                        self.note(|n| n.mismatched_custom_buckets(operation, span));
+                    if outcome.bounds_reconciled {
+                        self.annotate(|n| n.mismatched_custom_buckets(operation, span));
                     }
                     if outcome.resets_collide {
-                        self.note(|n| n.reset_collision(operation, span));
+                        self.annotate(|n| n.reset_collision(operation, span));
                     }
                     if !adding {
                         h.reset_hint = ResetHint::Gauge;
                     }
-                    return made(h);
+                    return compacted(h);
                 }
                 _ => ("histogram", "histogram"),
             },
         };
-        self.note(|n| n.incompatible_types(left, symbol(op), right, span));
+
+        self.annotate(|n| n.incompatible_types(left, operator_symbol(op), right, span));
         None
     }
 }

@@ -8,49 +8,52 @@ use super::aggregate::Grouping;
 use crate::EvalError;
 use crate::column::is_absent;
 use crate::groups::{Groups, State};
-use crate::histogram::to_text;
-use crate::plan::{Group, Kind};
+use crate::histogram::format_histogram;
+use crate::plan::{AggregateNode, Kind};
 
 impl Evaluator<'_> {
-    /// `count_values`: a group for each value in a group.
-    pub(super) fn count_values(&self, group: &Group) -> Result<Groups, EvalError> {
+    /// Evaluates `count_values`, with one output group for each distinct value in an input group.
+    pub(super) fn count_values(&self, aggregation: &AggregateNode) -> Result<Groups, EvalError> {
         let invalid = |name: String| Err(EvalError::Execution(format!("invalid label name {name}")));
-        let label = match group.param.as_ref().map(|p| &p.kind) {
+        let label = match aggregation.param.as_ref().map(|p| &p.kind) {
             Some(Kind::Text(label)) if !label.is_empty() => label,
             Some(Kind::Text(label)) => return invalid(quote(label)),
             Some(Kind::Bytes(bytes)) => return invalid(quote_bytes(bytes)),
             _ => return Err(EvalError::Invalid("expected a label name in count_values".into())),
         };
-        let mut names = group.labels.clone();
-        if !group.without {
+
+        let mut names = aggregation.labels.clone();
+        if !aggregation.without {
             names.push(label.clone());
         }
-        let grouping = Grouping { labels: &names, without: group.without };
-        let steps = self.steps();
-        let mut groups = Groups::new(group.op, steps, &self.ctx.budget);
+        let grouping = Grouping { labels: &names, without: aggregation.without };
+        let steps = self.num_steps();
+        let mut groups = Groups::new(aggregation.op, steps, &self.ctx.budget);
         let mut key = Vec::new();
-        self.stream(&group.inner, &mut |column| {
-            let labels = self.labels_of(column).into_owned();
+
+        self.stream_vector(&aggregation.inner, &mut |column| {
+            let labels = self.effective_labels(column).into_owned();
             let mut builder = LabelsBuilder::from_labels(&labels);
-            let mut known: Option<u64> = None;
+            let mut previous_bits: Option<u64> = None;
             for step in 0..steps {
                 let (text, bits) = match column.histogram(step) {
-                    Some(h) => (to_text(h), None),
+                    Some(h) => (format_histogram(h), None),
                     None if is_absent(column.floats[step]) => continue,
                     None => {
                         let bits = column.floats[step].to_bits();
-                        if known == Some(bits) {
-                            count(&mut groups, &key, step)?;
+                        if previous_bits == Some(bits) {
+                            increment_count(&mut groups, &key, step)?;
                             continue;
                         }
                         (model::number::format_float(column.floats[step]), Some(bits))
                     }
                 };
+
                 builder.set(label, &text);
-                let with = builder.build().map_err(|e| EvalError::Execution(e.to_string()))?;
-                grouping.key(&with, true, &mut key);
-                count(&mut groups, &key, step)?;
-                known = bits;
+                let labels_with_value = builder.build().map_err(|e| EvalError::Execution(e.to_string()))?;
+                grouping.write_key(&labels_with_value, true, &mut key);
+                increment_count(&mut groups, &key, step)?;
+                previous_bits = bits;
             }
             Ok(())
         })?;
@@ -58,9 +61,9 @@ impl Evaluator<'_> {
     }
 }
 
-/// Counts one more series in the group of `key` at `step`.
-fn count(groups: &mut Groups, key: &[u8], step: usize) -> Result<(), EvalError> {
-    if let State::Count(counts) = &mut groups.group(key)?.state {
+/// Increments the count of the group `key` at `step`.
+fn increment_count(groups: &mut Groups, key: &[u8], step: usize) -> Result<(), EvalError> {
+    if let State::Count(counts) = &mut groups.get_or_insert(key)?.state {
         counts[step] += 1;
     }
     Ok(())

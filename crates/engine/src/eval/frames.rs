@@ -1,4 +1,5 @@
-//! Windows over plain floats: the loops that most queries spend their time in, one for each function.
+//! Fast paths for range functions over plain floats, one loop per function. Most queries spend
+//! their time here.
 
 use std::ops::Range;
 
@@ -12,41 +13,44 @@ use crate::kahan;
 use crate::plan::TimeShift;
 use crate::window::Extrapolation;
 
-/// How windows lie relative to the steps.
+/// The position of the windows relative to the steps.
 #[derive(Clone, Copy)]
 pub(super) struct WindowSlide {
     pub(super) time: TimeShift,
     pub(super) range: i64,
     pub(super) extended: Extended,
-    /// Samples before and after the range that the mode of the selector looks at, ms.
+    /// The extra time in ms that `anchored` and `smoothed` read before and after the range.
     pub(super) before: i64,
     pub(super) after: i64,
 }
 
 /// The windows of one call over plain floats: no histograms, no start timestamps, no extended ends.
 ///
-/// The series of a target come one after the other and have the same timestamps, so what depends on these alone is kept.
+/// The series of a target arrive consecutively and share their timestamps, so results that depend
+/// only on the timestamps are cached.
 #[derive(Default)]
-pub(super) struct Frames {
-    stamps: Vec<i64>,
+pub(super) struct FloatWindows {
+    timestamps: Vec<i64>,
     omitted: Vec<(i64, usize)>,
-    /// By step: the positions of its samples.
+    /// For each step, the index range of the samples in its window.
     windows: Vec<Range<usize>>,
-    /// By step, for rates; `None` where samples are too few.
+    /// For each step, the extrapolation of a rate; `None` if the window has too few samples.
     extrapolations: Vec<Option<Extrapolation>>,
-    /// The sums of the values before each position.
-    sums: Vec<f64>,
+    /// For each index, the sum of the values before it.
+    prefix_sums: Vec<f64>,
 }
 
-impl Frames {
-    /// Bytes that it takes for so many steps.
-    pub(super) fn bytes(steps: usize) -> u64 {
+impl FloatWindows {
+    /// Returns the memory size in bytes for a grid of `steps` steps.
+    pub(super) fn memory_bytes(steps: usize) -> u64 {
         (steps * (size_of::<Range<usize>>() + size_of::<Option<Extrapolation>>())) as u64
     }
 
-    /// Writes the values of the steps that have one to `out`; false when `func` has no loop here. Function, grid and slide are the
-    /// same in each call. Fails when the query is to stop.
-    pub(super) fn fill(
+    /// Writes the result of each step that has one to `out`. Returns `false` if `func` has no fast
+    /// path. Fails if the budget stops the query.
+    ///
+    /// `func`, `grid` and `slide` must be the same in every call.
+    pub(super) fn evaluate_into(
         &mut self,
         func: RangeFn,
         (grid, slide): (StepGrid, WindowSlide),
@@ -55,59 +59,69 @@ impl Frames {
         out: &mut [f64],
         mut meter: Meter<'_>,
     ) -> Result<bool, Failure> {
-        if self.stamps != series.stamps || self.omitted != series.omitted {
+        if self.timestamps != series.timestamps || self.omitted != series.omitted {
             self.omitted.clone_from(&series.omitted);
-            self.lay_out(func, grid, slide, &series.stamps);
+            self.compute_windows(func, grid, slide, &series.timestamps);
         }
+
         let values = series.values.as_slice();
         match func {
             RangeFn::Rate | RangeFn::Increase | RangeFn::Delta => {
-                let counter = func != RangeFn::Delta;
+                let is_counter = func != RangeFn::Delta;
                 for ((out, window), extrapolation) in
                     out.iter_mut().zip(&self.windows).zip(&self.extrapolations)
                 {
                     if let Some(extrapolation) = extrapolation {
-                        // Else its ends are enough.
-                        if counter && !never_drops {
-                            meter.add(window.len())?;
+                        // Only the scan for resets reads the whole window; otherwise its two ends
+                        // suffice.
+                        if is_counter && !never_drops {
+                            meter.record_work(window.len())?;
                         }
-                        *out = extrapolation.apply(&values[window.clone()], counter, never_drops);
+                        *out = extrapolation.apply(&values[window.clone()], is_counter, never_drops);
                     }
                 }
             }
-            RangeFn::SumOverTime | RangeFn::AvgOverTime if self.sum_exactly(values) => {
+            RangeFn::SumOverTime | RangeFn::AvgOverTime if self.compute_exact_prefix_sums(values) => {
                 let divisor =
                     |w: &Range<usize>| if func == RangeFn::SumOverTime { 1.0 } else { w.len() as f64 };
-                self.each(out, |w| (self.sums[w.end] - self.sums[w.start]) / divisor(&w));
+                self.map_window_ranges(out, |w| {
+                    (self.prefix_sums[w.end] - self.prefix_sums[w.start]) / divisor(&w)
+                });
             }
-            RangeFn::SumOverTime => self.scan(values, out, meter, kahan::sum)?,
-            RangeFn::AvgOverTime => self.scan(values, out, meter, kahan::mean)?,
-            RangeFn::MinOverTime => self.scan(values, out, meter, |w| fold(w, |v, best| v < best))?,
-            RangeFn::MaxOverTime => self.scan(values, out, meter, |w| fold(w, |v, best| v > best))?,
-            RangeFn::CountOverTime => self.each(out, |w| w.len() as f64),
-            RangeFn::PresentOverTime => self.each(out, |_| 1.0),
-            RangeFn::LastOverTime => self.each(out, |w| values[w.end - 1]),
+            RangeFn::SumOverTime => self.map_window_values(values, out, meter, kahan::sum)?,
+            RangeFn::AvgOverTime => self.map_window_values(values, out, meter, kahan::mean)?,
+            RangeFn::MinOverTime => {
+                self.map_window_values(values, out, meter, |w| best_value(w, |v, best| v < best))?
+            }
+            RangeFn::MaxOverTime => {
+                self.map_window_values(values, out, meter, |w| best_value(w, |v, best| v > best))?
+            }
+            RangeFn::CountOverTime => self.map_window_ranges(out, |w| w.len() as f64),
+            RangeFn::PresentOverTime => self.map_window_ranges(out, |_| 1.0),
+            RangeFn::LastOverTime => self.map_window_ranges(out, |w| values[w.end - 1]),
             _ => return Ok(false),
         }
         Ok(true)
     }
 
-    fn lay_out(&mut self, func: RangeFn, grid: StepGrid, slide: WindowSlide, stamps: &[i64]) {
-        stamps.clone_into(&mut self.stamps);
+    fn compute_windows(&mut self, func: RangeFn, grid: StepGrid, slide: WindowSlide, timestamps: &[i64]) {
+        timestamps.clone_into(&mut self.timestamps);
         self.windows.clear();
         self.extrapolations.clear();
+
         let extrapolates = matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Delta);
-        let per = if func == RangeFn::Rate { slide.range as f64 / 1000.0 } else { 1.0 };
+        let divisor = if func == RangeFn::Rate { slide.range as f64 / 1000.0 } else { 1.0 };
         let (mut from, mut to) = (0, 0);
         let (mut entering, mut leaving, mut omitted) =
             (self.omitted.iter().peekable(), self.omitted.iter().peekable(), 0);
+
         for step in 0..grid.count {
-            let end = slide.time.apply(grid.at(step));
+            let end = slide.time.apply(grid.time_at(step));
             let start = end.saturating_sub(slide.range);
-            while to < stamps.len() && stamps[to] <= end {
+            while to < timestamps.len() && timestamps[to] <= end {
                 to += 1;
             }
-            while from < to && stamps[from] <= start {
+            while from < to && timestamps[from] <= start {
                 from += 1;
             }
             self.windows.push(from..to);
@@ -118,36 +132,43 @@ impl Frames {
                 while let Some((_, count)) = leaving.next_if(|(time, _)| *time <= start) {
                     omitted -= count;
                 }
-                self.extrapolations.push(Extrapolation::of(&stamps[from..to], omitted, start, end, per));
+                self.extrapolations.push(Extrapolation::for_window(
+                    &timestamps[from..to],
+                    omitted,
+                    start,
+                    end,
+                    divisor,
+                ));
             }
         }
     }
 
-    /// Makes `sums`, if no sum of `values` is ever rounded, as with bytes and counts: then the sum of a window is a difference of
-    /// two of them, with the bits that compensated summation gives.
-    fn sum_exactly(&mut self, values: &[f64]) -> bool {
+    /// Computes `prefix_sums` and returns whether they are exact, as they are for bytes and counts.
+    /// The sum of a window is then the difference of two prefix sums, bit-identical to compensated
+    /// summation.
+    fn compute_exact_prefix_sums(&mut self, values: &[f64]) -> bool {
         let largest = (1u64 << 53) / (values.len() as u64 + 1);
         let mut sum = 0;
-        self.sums.resize(values.len() + 1, 0.0);
-        values.iter().zip(&mut self.sums[1..]).all(|(value, so_far)| {
-            let whole = *value as i64;
-            sum = whole.wrapping_add(sum);
-            *so_far = sum as f64;
-            whole as f64 == *value && whole.unsigned_abs() <= largest
+        self.prefix_sums.resize(values.len() + 1, 0.0);
+        values.iter().zip(&mut self.prefix_sums[1..]).all(|(value, prefix_sum)| {
+            let integer = *value as i64;
+            sum = integer.wrapping_add(sum);
+            *prefix_sum = sum as f64;
+            integer as f64 == *value && integer.unsigned_abs() <= largest
         })
     }
 
-    /// Calls `f` for every window that is not empty.
+    /// Writes `f` of the index range of every non-empty window to `out`.
     #[inline(always)]
-    fn each(&self, out: &mut [f64], f: impl Fn(Range<usize>) -> f64) {
+    fn map_window_ranges(&self, out: &mut [f64], f: impl Fn(Range<usize>) -> f64) {
         for (out, window) in out.iter_mut().zip(&self.windows).filter(|(_, w)| w.start < w.end) {
             *out = f(window.clone());
         }
     }
 
-    /// The same for an `f` that looks at all `values` of a window.
+    /// Writes `f` of the values of every non-empty window to `out`, and meters the work.
     #[inline(always)]
-    fn scan(
+    fn map_window_values(
         &self,
         values: &[f64],
         out: &mut [f64],
@@ -155,16 +176,16 @@ impl Frames {
         f: impl Fn(&[f64]) -> f64,
     ) -> Result<(), Failure> {
         for (out, window) in out.iter_mut().zip(&self.windows).filter(|(_, w)| w.start < w.end) {
-            meter.add(window.len())?;
+            meter.record_work(window.len())?;
             *out = f(&values[window.clone()]);
         }
         Ok(())
     }
 }
 
-/// The value that `better` prefers; NaN gives way to anything.
+/// Returns the value that `better` prefers. Any number replaces NaN.
 #[inline(always)]
-fn fold(values: &[f64], better: impl Fn(f64, f64) -> bool) -> f64 {
+fn best_value(values: &[f64], better: impl Fn(f64, f64) -> bool) -> f64 {
     let mut best = values[0];
     for value in values {
         if better(*value, best) || best.is_nan() {
@@ -183,7 +204,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn differences_of_sums_have_the_bits_of_compensated_sums(
+        fn prefix_sum_differences_are_bit_identical_to_compensated_sums(
             values in prop::collection::vec(prop_oneof![
                 20 => (-9i64..9).prop_map(|whole| whole as f64),
                 20 => (-1i64 << 49..1 << 49).prop_map(|whole| whole as f64),
@@ -191,18 +212,19 @@ mod tests {
                 1 => prop::sample::select(vec![0.1, 9e15, 1e300, f64::INFINITY]),
             ], 1..20),
         ) {
-            let series = SplitSamples { stamps: (0..).take(values.len()).collect(), values, ..SplitSamples::default() };
+            let series = SplitSamples { timestamps: (0..).take(values.len()).collect(), values, ..SplitSamples::default() };
             let grid = StepGrid { start: 0, step: 1, count: series.values.len() };
             let time = TimeShift { at: None, offset: 0 };
             let slide = WindowSlide { time, range: 5, extended: Extended::None, before: 0, after: 0 };
             let budget = QueryBudget::unlimited();
+
             for func in [RangeFn::SumOverTime, RangeFn::AvgOverTime] {
-                let slowly = if func == RangeFn::SumOverTime { kahan::sum } else { kahan::mean };
+                let reference = if func == RangeFn::SumOverTime { kahan::sum } else { kahan::mean };
                 let mut out = vec![0.0; grid.count];
                 let meter = Meter::new(&budget);
-                prop_assert!(Frames::default().fill(func, (grid, slide), &series, false, &mut out, meter).unwrap());
-                for (at, found) in out.iter().enumerate() {
-                    prop_assert_eq!(found.to_bits(), slowly(&series.values[at.saturating_sub(4)..=at]).to_bits());
+                prop_assert!(FloatWindows::default().evaluate_into(func, (grid, slide), &series, false, &mut out, meter).unwrap());
+                for (step, actual) in out.iter().enumerate() {
+                    prop_assert_eq!(actual.to_bits(), reference(&series.values[step.saturating_sub(4)..=step]).to_bits());
                 }
             }
         }

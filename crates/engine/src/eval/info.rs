@@ -3,80 +3,81 @@
 use hashbrown::HashMap;
 use model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher, TimeRange};
 
-use super::merge::is_name;
-use super::{Evaluator, Sink, times};
+use super::merge::is_metadata_label;
+use super::{Evaluator, Sink, step_times};
 use crate::EvalError;
 use crate::column::{Column, Columns};
-use crate::label_set::labels_text;
-use crate::plan::{Call, Kind, Node, Reference, TimeShift};
+use crate::label_set::format_labels;
+use crate::plan::{Call, Kind, Node, ReferenceTime, TimeShift};
 
-/// The labels that say which target a series belongs to.
-const IDENTIFYING: [&str; 2] = ["instance", "job"];
+/// The labels that identify the target of a series.
+const IDENTIFYING_LABELS: [&str; 2] = ["instance", "job"];
 
-/// An info series: its labels, and the time of the sample seen at each step.
-struct Info {
+/// An info series: its labels, and the timestamp of its visible sample at each step.
+struct InfoSeries {
     labels: Labels,
-    seen: Vec<Option<i64>>,
+    sample_times: Vec<Option<i64>>,
 }
 
-/// The data labels that the selector names, without the name.
-struct Wanted {
+/// The data label matchers of `info`, excluding those on the metric name.
+struct DataLabelMatchers {
     matchers: Vec<Matcher>,
 }
 
-impl Wanted {
-    fn names(&self, label: &str) -> bool {
+impl DataLabelMatchers {
+    fn selects_label(&self, label: &str) -> bool {
         self.matchers.is_empty() || self.matchers.iter().any(|m| m.name() == label)
     }
 
-    fn need_none(&self) -> bool {
+    fn all_match_empty(&self) -> bool {
         self.matchers.iter().all(Matcher::matches_empty)
     }
 }
 
-/// What selects info series by name: as given; with only negative matchers, all that end in `_info` among the rest;
-/// `target_info` when nothing is said.
-pub fn info_name_matchers(given: Vec<Matcher>) -> Result<Vec<Matcher>, EvalError> {
-    if given.iter().any(|m| matches!(m.op(), MatchOp::Equal | MatchOp::Regex)) {
-        return Ok(given);
+/// Returns the effective name matchers for info series. Without matchers, that is `target_info`.
+/// With only negative matchers, the name must also end in `_info`. Otherwise `matchers` is returned
+/// unchanged.
+pub fn info_name_matchers(matchers: Vec<Matcher>) -> Result<Vec<Matcher>, EvalError> {
+    if matchers.iter().any(|m| matches!(m.op(), MatchOp::Equal | MatchOp::Regex)) {
+        return Ok(matchers);
     }
-    if given.is_empty() {
+    if matchers.is_empty() {
         return Ok(vec![Matcher::equal(METRIC_NAME, "target_info")]);
     }
-    let any = Matcher::new(METRIC_NAME, MatchOp::Regex, ".+_info")
+    let info_suffix = Matcher::new(METRIC_NAME, MatchOp::Regex, ".+_info")
         .map_err(|e| EvalError::Execution(e.to_string()))?;
-    Ok([vec![any], given].concat())
+    Ok([vec![info_suffix], matchers].concat())
 }
 
-/// The matchers of the info series' names, and those of their other labels.
+/// Splits the selector of an `info` call into name matchers and data label matchers.
 fn split_matchers(call: &Call) -> Result<(Vec<Matcher>, Vec<Matcher>), EvalError> {
-    let given: &[Matcher] = match call.args.get(1).map(|arg| &arg.kind) {
+    let matchers: &[Matcher] = match call.args.get(1).map(|arg| &arg.kind) {
         Some(Kind::Select(select)) => &select.matchers,
         _ => &[],
     };
-    let (named, data): (Vec<Matcher>, Vec<Matcher>) =
-        given.iter().cloned().partition(|m| m.name() == METRIC_NAME);
-    Ok((info_name_matchers(named)?, data))
+    let (name_matchers, data): (Vec<Matcher>, Vec<Matcher>) =
+        matchers.iter().cloned().partition(|m| m.name() == METRIC_NAME);
+    Ok((info_name_matchers(name_matchers)?, data))
 }
 
-/// The matchers of all info series that a call of `info` may look at, whatever its targets.
+/// Returns the matchers of all info series that an `info` call may read, regardless of its targets.
 pub(crate) fn info_matchers(call: &Call) -> Result<Vec<Matcher>, EvalError> {
-    let (named, data) = split_matchers(call)?;
-    Ok([named, data].concat())
+    let (name_matchers, data) = split_matchers(call)?;
+    Ok([name_matchers, data].concat())
 }
 
-/// When the info series of a call of `info` are looked at.
-pub(crate) fn info_shift(call: &Call) -> TimeShift {
-    match call.args.first().map(Node::reference) {
-        Some(Reference::Fixed(time)) => TimeShift { at: Some(time), offset: 0 },
-        Some(Reference::Before(offset)) => TimeShift { at: None, offset },
+/// Returns the time shift at which an `info` call reads its info series.
+pub(crate) fn info_time_shift(call: &Call) -> TimeShift {
+    match call.args.first().map(Node::reference_time) {
+        Some(ReferenceTime::Fixed(time)) => TimeShift { at: Some(time), offset: 0 },
+        Some(ReferenceTime::Before(offset)) => TimeShift { at: None, offset },
         _ => TimeShift { at: None, offset: 0 },
     }
 }
 
-/// The identifying labels of a series, in order.
-fn target(labels: &Labels) -> [String; 2] {
-    IDENTIFYING.map(|name| labels.get(name).unwrap_or("").to_owned())
+/// Returns the values of the identifying labels of a series, in order.
+fn identifying_values(labels: &Labels) -> [String; 2] {
+    IDENTIFYING_LABELS.map(|name| labels.get(name).unwrap_or("").to_owned())
 }
 
 impl Evaluator<'_> {
@@ -84,23 +85,31 @@ impl Evaluator<'_> {
         let [base, ..] = call.args.as_slice() else {
             return Err(EvalError::Invalid("expected an argument in call to function \"info\"".into()));
         };
-        let shift = info_shift(call);
-        let (named, data) = split_matchers(call)?;
-        let wanted = Wanted { matchers: data };
-        let mut columns = self.vector(base)?;
+        let shift = info_time_shift(call);
+        let (name_matchers, data) = split_matchers(call)?;
+        let data_matchers = DataLabelMatchers { matchers: data };
+
+        let mut columns = self.collect_vector(base)?;
         columns.list.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+
         // Info series themselves are not enriched.
         let is_info = |c: &Column| {
-            let labels = self.labels_of(c);
-            named.iter().all(|m| m.matches(labels.metric_name()))
+            let labels = self.effective_labels(c);
+            name_matchers.iter().all(|m| m.matches(labels.metric_name()))
         };
-        let targets: Vec<[String; 2]> =
-            columns.list.iter().filter(|c| !is_info(c)).map(|c| target(&self.labels_of(c))).collect();
-        let infos = self.info_series(&targets, &named, &wanted, shift)?;
+        let targets: Vec<[String; 2]> = columns
+            .list
+            .iter()
+            .filter(|c| !is_info(c))
+            .map(|c| identifying_values(&self.effective_labels(c)))
+            .collect();
+        let infos = self.read_info_series(&targets, &name_matchers, &data_matchers, shift)?;
+
         let mut by_target: HashMap<[String; 2], Vec<usize>> = HashMap::new();
-        for (at, info) in infos.iter().enumerate() {
-            by_target.entry(target(&info.labels)).or_default().push(at);
+        for (index, info) in infos.iter().enumerate() {
+            by_target.entry(identifying_values(&info.labels)).or_default().push(index);
         }
+
         let mut out = Columns::new(&self.ctx.budget);
         for column in &columns.list {
             self.ctx.budget.check()?;
@@ -108,137 +117,156 @@ impl Evaluator<'_> {
                 out.push(column.clone())?;
                 continue;
             }
-            let candidates = by_target.get(&target(&self.labels_of(column))).map_or(&[][..], Vec::as_slice);
-            self.enrich(column, candidates, &infos, &wanted, &mut out)?;
+            let candidates = by_target
+                .get(&identifying_values(&self.effective_labels(column)))
+                .map_or(&[][..], Vec::as_slice);
+            self.add_info_labels(column, candidates, &infos, &data_matchers, &mut out)?;
         }
-        self.merge(out)?.list.iter_mut().try_for_each(sink)
+        self.merge_equal_label_sets(out)?.list.iter_mut().try_for_each(sink)
     }
 
-    /// The info series of the given targets.
-    fn info_series(
+    /// Reads the info series of `targets`.
+    fn read_info_series(
         &self,
         targets: &[[String; 2]],
-        named: &[Matcher],
-        wanted: &Wanted,
+        name_matchers: &[Matcher],
+        data_matchers: &DataLabelMatchers,
         shift: TimeShift,
-    ) -> Result<Vec<Info>, EvalError> {
+    ) -> Result<Vec<InfoSeries>, EvalError> {
         if targets.iter().flatten().all(String::is_empty) {
             return Ok(Vec::new());
         }
-        let mut matchers = named.to_vec();
-        for (at, name) in IDENTIFYING.iter().enumerate() {
-            let mut values: Vec<&str> = targets.iter().map(|t| t[at].as_str()).collect();
+
+        let mut matchers = name_matchers.to_vec();
+        for (index, name) in IDENTIFYING_LABELS.iter().enumerate() {
+            let mut values: Vec<&str> = targets.iter().map(|t| t[index].as_str()).collect();
             values.sort_unstable();
             values.dedup();
-            // A long list costs more than it saves: series of other targets are left out below anyway.
+            // A long alternation costs more than it saves: series of other targets are filtered out
+            // later anyway.
             if values.len() == 1 {
                 matchers.push(Matcher::equal(*name, values[0]));
             } else if values.len() <= 200 {
                 let quoted: Vec<String> = values.iter().map(|v| regex::escape(v)).collect();
-                let any = Matcher::new(*name, MatchOp::Regex, quoted.join("|"));
-                matchers.push(any.map_err(|e| EvalError::Execution(e.to_string()))?);
+                let alternation = Matcher::new(*name, MatchOp::Regex, quoted.join("|"));
+                matchers.push(alternation.map_err(|e| EvalError::Execution(e.to_string()))?);
             }
         }
-        matchers.extend(wanted.matchers.iter().cloned());
+        matchers.extend(data_matchers.matchers.iter().cloned());
+
         let lookback = self.ctx.lookback_ms;
         let range = TimeRange {
             after: shift.apply(self.grid.start).saturating_sub(lookback),
             until: shift.apply(self.grid.end()),
         };
         let mut infos = Vec::new();
-        self.read(&matchers, range, &mut |data| {
-            let mut seen = vec![None; self.steps()];
+        self.read_series(&matchers, range, &mut |data| {
+            let mut sample_times = vec![None; self.num_steps()];
             let mut next = 0;
-            for (step, time) in times(self.grid).enumerate() {
+            for (step, time) in step_times(self.grid).enumerate() {
                 let time = shift.apply(time);
-                while next < data.stamps.len() && data.stamps[next] <= time {
+                while next < data.timestamps.len() && data.timestamps[next] <= time {
                     next += 1;
                 }
-                let Some(at) =
-                    next.checked_sub(1).filter(|at| data.stamps[*at] > time.saturating_sub(lookback))
+                let Some(index) = next
+                    .checked_sub(1)
+                    .filter(|index| data.timestamps[*index] > time.saturating_sub(lookback))
                 else {
                     continue;
                 };
-                if let Some((_, h)) = data.histograms.iter().find(|(position, _)| *position as usize == at) {
+                if let Some((_, h)) = data.histograms.iter().find(|(position, _)| *position as usize == index)
+                {
                     if !h.is_stale() {
-                        let text = labels_text(&data.labels);
+                        let text = format_labels(&data.labels);
                         return Err(EvalError::Execution(format!(
                             "this should be an info metric, with float samples: {text}"
                         )));
                     }
-                } else if !model::is_stale(data.values[at]) {
-                    seen[step] = Some(data.stamps[at]);
+                } else if !model::is_stale(data.values[index]) {
+                    sample_times[step] = Some(data.timestamps[index]);
                 }
             }
+
             if let Some(counts) = self.step_counts() {
-                for (step, _) in seen.iter().enumerate().filter(|(_, stamp)| stamp.is_some()) {
+                for (step, _) in sample_times.iter().enumerate().filter(|(_, timestamp)| timestamp.is_some())
+                {
                     counts.add(step, 1, 1);
                 }
             }
-            if seen.iter().any(Option::is_some) {
-                infos.push(Info { labels: data.labels.clone(), seen });
+            if sample_times.iter().any(Option::is_some) {
+                infos.push(InfoSeries { labels: data.labels.clone(), sample_times });
             }
             Ok(())
         })?;
+
         infos.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
         Ok(infos)
     }
 
-    /// Adds to `out` what becomes of one series.
-    fn enrich(
+    /// Adds info labels to one series and appends the result to `out`, as one column per distinct
+    /// set of info series.
+    fn add_info_labels(
         &self,
         column: &Column,
         candidates: &[usize],
-        infos: &[Info],
-        wanted: &Wanted,
+        infos: &[InfoSeries],
+        data_matchers: &DataLabelMatchers,
         out: &mut Columns,
     ) -> Result<(), EvalError> {
-        let base = self.labels_of(column).into_owned();
-        let mut made: Vec<(Vec<usize>, Column)> = Vec::new();
-        for step in 0..self.steps() {
+        let base = self.effective_labels(column).into_owned();
+        let mut variants: Vec<(Vec<usize>, Column)> = Vec::new();
+        for step in 0..self.num_steps() {
             let Some(cell) = column.cell(step) else { continue };
-            let chosen = choose(candidates, infos, step)?;
-            if chosen.is_empty() && !wanted.need_none() {
+            let chosen = select_newest_infos(candidates, infos, step)?;
+            if chosen.is_empty() && !data_matchers.all_match_empty() {
                 continue;
             }
-            let at = match made.iter().position(|(with, _)| *with == chosen) {
-                Some(at) => at,
+
+            let index = match variants.iter().position(|(info_indices, _)| *info_indices == chosen) {
+                Some(index) => index,
                 None => {
-                    let labels = combine(&base, &chosen, infos, wanted)?;
+                    let labels = merge_info_labels(&base, &chosen, infos, data_matchers)?;
                     let empty =
-                        Column { drop_name: column.drop_name, ..Column::absent(labels, self.steps()) };
-                    made.push((chosen, empty));
-                    made.len() - 1
+                        Column { drop_name: column.drop_name, ..Column::absent(labels, self.num_steps()) };
+                    variants.push((chosen, empty));
+                    variants.len() - 1
                 }
             };
-            made[at].1.put(step, cell);
+            variants[index].1.put(step, cell);
         }
-        for (_, column) in made {
+
+        for (_, column) in variants {
             out.push(column)?;
         }
         Ok(())
     }
 }
 
-/// The info series that count at a step: of each metric the one with the newest sample.
-fn choose(candidates: &[usize], infos: &[Info], step: usize) -> Result<Vec<usize>, EvalError> {
+/// Selects the info series that apply at `step`: for each metric name, the one with the newest
+/// sample.
+fn select_newest_infos(
+    candidates: &[usize],
+    infos: &[InfoSeries],
+    step: usize,
+) -> Result<Vec<usize>, EvalError> {
     let mut chosen: Vec<usize> = Vec::new();
-    for at in candidates {
-        let Some(time) = infos[*at].seen[step] else { continue };
-        let name = infos[*at].labels.metric_name();
+    for index in candidates {
+        let Some(time) = infos[*index].sample_times[step] else { continue };
+        let name = infos[*index].labels.metric_name();
         let Some(slot) = chosen.iter_mut().find(|other| infos[**other].labels.metric_name() == name) else {
-            chosen.push(*at);
+            chosen.push(*index);
             continue;
         };
-        let before = infos[*slot].seen[step].unwrap_or(i64::MIN);
-        match before.cmp(&time) {
+
+        let existing_time = infos[*slot].sample_times[step].unwrap_or(i64::MIN);
+        match existing_time.cmp(&time) {
             std::cmp::Ordering::Greater => {}
-            std::cmp::Ordering::Less => *slot = *at,
+            std::cmp::Ordering::Less => *slot = *index,
             std::cmp::Ordering::Equal => {
                 return Err(EvalError::Execution(format!(
-                    "found duplicate series for info metric: existing {} @ {before}, new {} @ {time}",
-                    labels_text(&infos[*slot].labels),
-                    labels_text(&infos[*at].labels),
+                    "found duplicate series for info metric: existing {} @ {existing_time}, new {} @ {time}",
+                    format_labels(&infos[*slot].labels),
+                    format_labels(&infos[*index].labels),
                 )));
             }
         }
@@ -246,11 +274,19 @@ fn choose(candidates: &[usize], infos: &[Info], step: usize) -> Result<Vec<usize
     Ok(chosen)
 }
 
-/// The labels of `base` with the wanted ones of the chosen info series.
-fn combine(base: &Labels, chosen: &[usize], infos: &[Info], wanted: &Wanted) -> Result<Labels, EvalError> {
+/// Returns the labels of `base` plus the selected data labels of the `chosen` info series.
+fn merge_info_labels(
+    base: &Labels,
+    chosen: &[usize],
+    infos: &[InfoSeries],
+    data_matchers: &DataLabelMatchers,
+) -> Result<Labels, EvalError> {
     let mut added = LabelsBuilder::new();
-    for at in chosen {
-        for (name, value) in infos[*at].labels.iter().filter(|(name, _)| !is_name(name) && wanted.names(name))
+    for index in chosen {
+        for (name, value) in infos[*index]
+            .labels
+            .iter()
+            .filter(|(name, _)| !is_metadata_label(name) && data_matchers.selects_label(name))
         {
             if added.get(name).is_some_and(|other| other != value) {
                 return Err(EvalError::Execution(format!("conflicting label: {name}")));
@@ -260,6 +296,7 @@ fn combine(base: &Labels, chosen: &[usize], infos: &[Info], wanted: &Wanted) -> 
             }
         }
     }
+
     let mut builder = LabelsBuilder::from_labels(base);
     for (name, value) in added.pairs() {
         builder.set(name, value);

@@ -2,18 +2,19 @@
 
 use model::{Labels, LabelsBuilder, MatchOp, Matcher};
 
-use super::merge::is_name;
-use super::sorting::text;
+use super::merge::is_metadata_label;
+use super::sorting::string_argument;
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::Columns;
 use crate::plan::Call;
 
-/// The labels that a selector fixes with `=`, for `absent`: those named once, without the name.
-pub(super) fn of_absent(matchers: &[Matcher]) -> Result<Labels, EvalError> {
+/// Returns the labels for the result of `absent`: those that the selector matches exactly once with
+/// `=`, except the metric name.
+pub(super) fn labels_for_absent(matchers: &[Matcher]) -> Result<Labels, EvalError> {
     let mut builder = LabelsBuilder::new();
     let mut seen: Vec<&str> = Vec::new();
-    for matcher in matchers.iter().filter(|m| !is_name(m.name())) {
+    for matcher in matchers.iter().filter(|m| !is_metadata_label(m.name())) {
         if matcher.op() == MatchOp::Equal && !seen.contains(&matcher.name()) {
             builder.set(matcher.name(), matcher.value());
             seen.push(matcher.name());
@@ -25,16 +26,17 @@ pub(super) fn of_absent(matchers: &[Matcher]) -> Result<Labels, EvalError> {
 }
 
 /// Replaces `$1`, `$name`, `${name}` and `$$` in a template, as Go's `Regexp.Expand` does.
-fn expand(template: &str, captures: &regex::Captures<'_>, out: &mut String) {
+fn expand_template(template: &str, captures: &regex::Captures<'_>, out: &mut String) {
     let mut rest = template;
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+    while let Some(dollar) = rest.find('$') {
+        out.push_str(&rest[..dollar]);
+        rest = &rest[dollar + 1..];
         if let Some(after) = rest.strip_prefix('$') {
             out.push('$');
             rest = after;
             continue;
         }
+
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
         let (name, after) = match rest.strip_prefix('{') {
             Some(inner) => match inner.split_once('}') {
@@ -53,11 +55,12 @@ fn expand(template: &str, captures: &regex::Captures<'_>, out: &mut String) {
                 rest.split_at(end)
             }
         };
-        let found = match name.parse::<usize>() {
+
+        let capture = match name.parse::<usize>() {
             Ok(number) => captures.get(number),
             Err(_) => captures.name(name),
         };
-        out.push_str(found.map_or("", |m| m.as_str()));
+        out.push_str(capture.map_or("", |m| m.as_str()));
         rest = after;
     }
     out.push_str(rest);
@@ -65,60 +68,70 @@ fn expand(template: &str, captures: &regex::Captures<'_>, out: &mut String) {
 
 impl Evaluator<'_> {
     pub(super) fn label_replace(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [vector, rest @ ..] = call.args.as_slice() else { return missing(call) };
-        let texts: Vec<&str> = rest.iter().filter_map(text).collect();
-        let [to, replacement, from, pattern] = texts[..] else { return missing(call) };
+        let [vector, rest @ ..] = call.args.as_slice() else { return invalid_string_arguments(call) };
+        let texts: Vec<&str> = rest.iter().filter_map(string_argument).collect();
+        let [destination, replacement, source_label, pattern] = texts[..] else {
+            return invalid_string_arguments(call);
+        };
         let Ok(regex) = model::regex::Regex::anchored(pattern) else {
             let text = format!("invalid regular expression in label_replace(): {pattern}");
             return Err(EvalError::Execution(text));
         };
-        if to.is_empty() {
+        if destination.is_empty() {
             return Err(EvalError::Execution(format!(
-                "invalid destination label name in label_replace(): {to}"
+                "invalid destination label name in label_replace(): {destination}"
             )));
         }
+
         let mut value = String::new();
         self.relabel(vector, sink, |labels| {
-            let source = labels.get(from).unwrap_or("");
+            let source = labels.get(source_label).unwrap_or("");
             let captures = regex.captures(source)?;
             value.clear();
-            expand(replacement, &captures, &mut value);
-            Some((to, value.clone()))
+            expand_template(replacement, &captures, &mut value);
+            Some((destination, value.clone()))
         })
     }
 
     pub(super) fn label_join(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let [vector, rest @ ..] = call.args.as_slice() else { return missing(call) };
-        let texts: Vec<&str> = rest.iter().filter_map(text).collect();
-        let [to, separator, sources @ ..] = &texts[..] else { return missing(call) };
-        if let Some(bad) = sources.iter().find(|name| name.is_empty()) {
-            return Err(EvalError::Execution(format!("invalid source label name in label_join(): {bad}")));
-        }
-        if to.is_empty() {
+        let [vector, rest @ ..] = call.args.as_slice() else { return invalid_string_arguments(call) };
+        let texts: Vec<&str> = rest.iter().filter_map(string_argument).collect();
+        let [destination, separator, sources @ ..] = &texts[..] else {
+            return invalid_string_arguments(call);
+        };
+        if let Some(invalid) = sources.iter().find(|name| name.is_empty()) {
             return Err(EvalError::Execution(format!(
-                "invalid destination label name in label_join(): {to}"
+                "invalid source label name in label_join(): {invalid}"
             )));
         }
+        if destination.is_empty() {
+            return Err(EvalError::Execution(format!(
+                "invalid destination label name in label_join(): {destination}"
+            )));
+        }
+
         self.relabel(vector, sink, |labels| {
             let values: Vec<&str> = sources.iter().map(|name| labels.get(name).unwrap_or("")).collect();
-            Some((to, values.join(separator)))
+            Some((destination, values.join(separator)))
         })
     }
 
-    /// Sets the label that `change` gives for each column, then joins columns that became the same series.
+    /// Sets the label that `change` returns on each column, then merges columns that now have the
+    /// same labels.
     fn relabel<'t>(
         &self,
         vector: &crate::plan::Node,
         sink: &mut Sink<'_>,
         mut change: impl FnMut(&Labels) -> Option<(&'t str, String)>,
     ) -> Result<(), EvalError> {
-        let mut all = Columns::new(&self.ctx.budget);
-        self.stream(vector, &mut |column| {
-            let labels = self.labels_of(column).into_owned();
+        let mut relabeled = Columns::new(&self.ctx.budget);
+        self.stream_vector(vector, &mut |column| {
+            let labels = self.effective_labels(column).into_owned();
             let mut column = std::mem::take(column);
-            if !self.delayed() {
+            if !self.delays_name_removal() {
                 column.drop_name = false;
             }
+
             if let Some((name, value)) = change(&labels) {
                 let mut builder = LabelsBuilder::from_labels(&labels);
                 builder.set(name, &value);
@@ -129,13 +142,13 @@ impl Evaluator<'_> {
             } else {
                 column.labels = labels;
             }
-            Ok(all.push(column)?)
+            Ok(relabeled.push(column)?)
         })?;
-        self.merge(all)?.list.iter_mut().try_for_each(sink)
+        self.merge_equal_label_sets(relabeled)?.list.iter_mut().try_for_each(sink)
     }
 }
 
-fn missing(call: &Call) -> Result<(), EvalError> {
+fn invalid_string_arguments(call: &Call) -> Result<(), EvalError> {
     let bytes = call.args.iter().find_map(|arg| match &arg.kind {
         crate::plan::Kind::Bytes(bytes) => Some(promql::quote::quote_bytes(bytes)),
         _ => None,

@@ -4,142 +4,157 @@ use hashbrown::HashMap;
 use model::Labels;
 use promql::ast::{BinaryOp, Cardinality, Span, VectorMatching};
 
-use super::cells::{KeptValue, changes_metric, floats, is_comparison};
-use super::merge::{is_name, without_name};
+use super::cells::{ComparisonMode, apply_to_floats, is_arithmetic, is_comparison};
+use super::merge::{is_metadata_label, without_name};
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{ABSENT, Cell, Column, Columns};
-use crate::label_set::{labels_text, raw_pairs};
+use crate::label_set::{format_labels, raw_pairs};
 use crate::plan::BinaryNode;
 
-/// The columns of both sides that share a signature, by their positions.
+/// The indices of the columns on both sides that share a signature.
 #[derive(Debug, Default)]
-struct Group {
+struct MatchGroup {
     left: Vec<usize>,
     right: Vec<usize>,
 }
 
-/// What the labels say about which series match: the bytes of those that count. `named`: the series still has its name.
-fn signature(labels: &Labels, named: bool, matching: &VectorMatching, bytes: &mut Vec<u8>) {
+/// Writes the signature of a series to `bytes`: the encoded labels that take part in the match.
+/// `has_name` is false if the series' metric name has been dropped.
+fn write_signature(labels: &Labels, has_name: bool, matching: &VectorMatching, bytes: &mut Vec<u8>) {
     bytes.clear();
     for (name, _, pair) in raw_pairs(labels) {
-        if counts(name, matching) && (named || !is_name(name)) {
+        if is_matching_label(name, matching) && (has_name || !is_metadata_label(name)) {
             bytes.extend_from_slice(pair);
         }
     }
 }
 
 /// Whether label `name` takes part in the match.
-fn counts(name: &[u8], matching: &VectorMatching) -> bool {
+fn is_matching_label(name: &[u8], matching: &VectorMatching) -> bool {
     let listed = matching.labels.iter().any(|l| l.as_bytes() == name);
-    if matching.on { listed } else { !listed && !is_name(name) }
+    if matching.on { listed } else { !listed && !is_metadata_label(name) }
 }
 
 fn matched_labels(labels: &Labels, matching: &VectorMatching) -> Labels {
-    labels.filtered(|name| counts(name.as_bytes(), matching))
+    labels.filter_by_name(|name| is_matching_label(name.as_bytes(), matching))
 }
 
 impl Evaluator<'_> {
-    fn matches(&self, lhs: &Columns, rhs: &Columns, matching: &VectorMatching) -> Vec<Group> {
+    fn group_by_signature(&self, lhs: &Columns, rhs: &Columns, matching: &VectorMatching) -> Vec<MatchGroup> {
         let mut by_signature: HashMap<Vec<u8>, usize> = HashMap::new();
-        let mut groups: Vec<Group> = Vec::new();
+        let mut groups: Vec<MatchGroup> = Vec::new();
         let mut bytes = Vec::new();
-        let mut place = |column: &Column, groups: &mut Vec<Group>| {
-            signature(&column.labels, self.delayed() || !column.drop_name, matching, &mut bytes);
-            if let Some(at) = by_signature.get(&bytes) {
-                return *at;
+        let mut group_index_for = |column: &Column, groups: &mut Vec<MatchGroup>| {
+            write_signature(
+                &column.labels,
+                self.delays_name_removal() || !column.drop_name,
+                matching,
+                &mut bytes,
+            );
+            if let Some(index) = by_signature.get(&bytes) {
+                return *index;
             }
             by_signature.insert(bytes.clone(), groups.len());
-            groups.push(Group::default());
+            groups.push(MatchGroup::default());
             groups.len() - 1
         };
-        for (at, column) in lhs.list.iter().enumerate() {
-            let group = place(column, &mut groups);
-            groups[group].left.push(at);
+
+        for (index, column) in lhs.list.iter().enumerate() {
+            let group = group_index_for(column, &mut groups);
+            groups[group].left.push(index);
         }
-        for (at, column) in rhs.list.iter().enumerate() {
-            let group = place(column, &mut groups);
-            groups[group].right.push(at);
+        for (index, column) in rhs.list.iter().enumerate() {
+            let group = group_index_for(column, &mut groups);
+            groups[group].right.push(index);
         }
         groups
     }
 
-    /// `and`, `or`, `unless`.
-    pub(super) fn set_operation(
+    /// Evaluates the set operators `and`, `or` and `unless`.
+    pub(super) fn stream_set_operation(
         &self,
-        pair: &BinaryNode,
+        binary: &BinaryNode,
         matching: &VectorMatching,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        let mut lhs = self.vector(&pair.lhs)?;
-        let mut rhs = self.vector(&pair.rhs)?;
-        let groups = self.matches(&lhs, &rhs, matching);
-        let present = |columns: &Columns, at: &[usize]| {
-            let mut any = vec![false; self.steps()];
-            for column in at.iter().map(|at| &columns.list[*at]) {
-                any.iter_mut().enumerate().for_each(|(step, any)| *any |= column.has(step));
+        let mut lhs = self.collect_vector(&binary.lhs)?;
+        let mut rhs = self.collect_vector(&binary.rhs)?;
+        let groups = self.group_by_signature(&lhs, &rhs, matching);
+
+        let presence_by_step = |columns: &Columns, indices: &[usize]| {
+            let mut present = vec![false; self.num_steps()];
+            for column in indices.iter().map(|index| &columns.list[*index]) {
+                present.iter_mut().enumerate().for_each(|(step, present)| *present |= column.has_value(step));
             }
-            any
+            present
         };
-        let cut = |column: &mut Column, keep: &dyn Fn(usize) -> bool| {
+        let retain_steps = |column: &mut Column, keep: &dyn Fn(usize) -> bool| {
             (0..column.floats.len()).filter(|step| !keep(*step)).for_each(|step| column.remove(step));
         };
+
         for group in &groups {
-            if pair.op == BinaryOp::Or {
-                let left = present(&lhs, &group.left);
-                group.right.iter().for_each(|at| cut(&mut rhs.list[*at], &|step| !left[step]));
+            if binary.op == BinaryOp::Or {
+                let left = presence_by_step(&lhs, &group.left);
+                group.right.iter().for_each(|index| retain_steps(&mut rhs.list[*index], &|step| !left[step]));
             } else {
-                let right = present(&rhs, &group.right);
-                let wanted = pair.op == BinaryOp::And;
-                group.left.iter().for_each(|at| cut(&mut lhs.list[*at], &|step| right[step] == wanted));
+                let right = presence_by_step(&rhs, &group.right);
+                let keep_if_present = binary.op == BinaryOp::And;
+                group.left.iter().for_each(|index| {
+                    retain_steps(&mut lhs.list[*index], &|step| right[step] == keep_if_present)
+                });
             }
         }
-        let mut all = lhs;
-        all.list.retain(|column| !column.is_empty());
-        if pair.op == BinaryOp::Or {
+
+        let mut result = lhs;
+        result.list.retain(|column| !column.is_empty());
+        if binary.op == BinaryOp::Or {
             for mut column in rhs.list.drain(..).filter(|column| !column.is_empty()) {
-                if !self.delayed() {
-                    column.labels = self.labels_of(&column).into_owned();
+                if !self.delays_name_removal() {
+                    column.labels = self.effective_labels(&column).into_owned();
                 }
-                all.push(column)?;
+                result.push(column)?;
             }
-            if !self.delayed() {
-                for column in &mut all.list {
-                    column.labels = self.labels_of(column).into_owned();
+            if !self.delays_name_removal() {
+                for column in &mut result.list {
+                    column.labels = self.effective_labels(column).into_owned();
                 }
             }
-            all = self.merge(all)?;
+            result = self.merge_equal_label_sets(result)?;
         }
-        all.list.iter_mut().try_for_each(sink)
+        result.list.iter_mut().try_for_each(sink)
     }
 
-    /// Arithmetic, comparison and trimming between two vectors.
-    pub(super) fn vector_operation(
+    /// Evaluates arithmetic, comparison and trimming between two vectors.
+    pub(super) fn stream_vector_operation(
         &self,
-        pair: &BinaryNode,
+        binary: &BinaryNode,
         matching: &VectorMatching,
         span: Span,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        let mut lhs = self.vector(&pair.lhs)?;
-        let mut rhs = self.vector(&pair.rhs)?;
-        let mut joined = self.join(pair, matching, span, (&lhs, &rhs), false);
+        let mut lhs = self.collect_vector(&binary.lhs)?;
+        let mut rhs = self.collect_vector(&binary.rhs)?;
+        let mut joined = self.join_vectors(binary, matching, span, (&lhs, &rhs), false);
         if matches!(joined, Err(EvalError::Execution(_))) {
-            // Which error is found first depends on the order of the series; the least of all of them does not.
+            // The first error found depends on the series order, so redo the join and report the
+            // one with the smallest message.
             for side in [&mut lhs, &mut rhs] {
-                // A name that is dropped may still stand in the columns of one place, and not in those of another.
-                side.list.sort_by_cached_key(|column| self.labels_of(column).into_owned());
+                // Sort by effective labels: a dropped name may still be present in the columns of
+                // one node but not of another.
+                side.list.sort_by_cached_key(|column| self.effective_labels(column).into_owned());
             }
-            joined = self.join(pair, matching, span, (&lhs, &rhs), true);
+            joined = self.join_vectors(binary, matching, span, (&lhs, &rhs), true);
         }
-        let mut out = self.merge(joined?)?;
+        let mut out = self.merge_equal_label_sets(joined?)?;
         out.list.iter_mut().try_for_each(sink)
     }
 
-    /// The results of all pairs that match. With `all_errors`, of several errors the one with the least text.
-    fn join(
+    /// Applies the operator to all matching pairs. With `all_errors`, continues after errors and
+    /// returns the one with the smallest message.
+    fn join_vectors(
         &self,
-        pair: &BinaryNode,
+        binary: &BinaryNode,
         matching: &VectorMatching,
         span: Span,
         (lhs, rhs): (&Columns, &Columns),
@@ -149,9 +164,10 @@ impl Evaluator<'_> {
         let (many, one) = if swapped { (rhs, lhs) } else { (lhs, rhs) };
         let loses_label =
             |column: &Column| matching.include.iter().any(|name| column.labels.get(name).is_some());
-        if self.is_part && many.list.iter().any(loses_label) {
+        if self.sees_subset && many.list.iter().any(loses_label) {
             return Err(EvalError::Invalid("series on other nodes may get the same labels".into()));
         }
+
         let (fill_one, fill_many) = if swapped {
             (matching.fill_left, matching.fill_right)
         } else {
@@ -159,7 +175,7 @@ impl Evaluator<'_> {
         };
         let mut join = Join {
             eval: self,
-            pair,
+            binary,
             matching,
             span,
             swapped,
@@ -167,109 +183,118 @@ impl Evaluator<'_> {
             fill_many,
             many,
             one,
-            any_many: None,
+            many_has_value: None,
             out: Columns::new(&self.ctx.budget),
         };
-        let mut least: Option<String> = None;
-        for group in self.matches(many, one, matching) {
+
+        let mut smallest_error: Option<String> = None;
+        for group in self.group_by_signature(many, one, matching) {
             self.ctx.budget.check()?;
-            match join.group(&group) {
+            match join.join_group(&group) {
                 Err(EvalError::Execution(text)) if all_errors => {
-                    least = Some(least.map_or(text.clone(), |least| least.min(text)));
+                    smallest_error =
+                        Some(smallest_error.map_or(text.clone(), |smallest_error| smallest_error.min(text)));
                 }
                 other => other?,
             }
         }
-        match least {
+        match smallest_error {
             Some(text) => Err(EvalError::Execution(text)),
             None => Ok(join.out),
         }
     }
 }
 
-/// A join in progress. `many` is the side of which several series may match one of the other.
+/// The state of a vector join. Several series of `many` may match one series of `one`.
 struct Join<'j, 'e> {
     eval: &'j Evaluator<'e>,
-    pair: &'j BinaryNode,
+    binary: &'j BinaryNode,
     matching: &'j VectorMatching,
     span: Span,
-    /// The left side is `one`.
+    /// Whether `one` is the left operand.
     swapped: bool,
     fill_one: Option<f64>,
     fill_many: Option<f64>,
     many: &'j Columns,
     one: &'j Columns,
-    /// Whether any series of `many` has something, by step.
-    any_many: Option<Vec<bool>>,
+    /// For each step, whether any series of `many` has a value.
+    many_has_value: Option<Vec<bool>>,
     out: Columns,
 }
 
 impl Join<'_, '_> {
-    fn group(&mut self, group: &Group) -> Result<(), EvalError> {
+    fn join_group(&mut self, group: &MatchGroup) -> Result<(), EvalError> {
         if group.right.len() > 1 {
-            self.check_one(&group.right)?;
+            self.check_one_side_is_unique(&group.right)?;
         }
-        let steps = self.eval.steps();
-        let alone = group.left.len() == 1 && self.fill_one.is_none() && self.fill_many.is_none();
-        // Steps at which something matched in this group, and by which results.
-        let mut matched = vec![false; if alone { 0 } else { steps }];
+
+        let steps = self.eval.num_steps();
+        let is_single_match = group.left.len() == 1 && self.fill_one.is_none() && self.fill_many.is_none();
+        // The steps at which this group has had a match, overall and per result label set.
+        let mut matched = vec![false; if is_single_match { 0 } else { steps }];
         let mut results = HashMap::new();
+
         for left in &group.left {
             for right in &group.right {
                 self.eval.ctx.budget.check()?;
                 let (l, r) = (&self.many.list[*left], &self.one.list[*right]);
-                let labels = self.result_labels(&self.eval.labels_of(l), &self.eval.labels_of(r));
-                let (column, hits) = self.operate(l, r, labels, !alone);
-                self.account(&mut matched, &mut results, &column, hits)?;
-                self.keep(column)?;
+                let labels =
+                    self.result_labels(&self.eval.effective_labels(l), &self.eval.effective_labels(r));
+                let (column, hits) = self.apply_to_columns(l, r, labels, !is_single_match);
+                self.record_matches(&mut matched, &mut results, &column, hits)?;
+                self.push_if_not_empty(column)?;
             }
             if let Some(fill) = self.fill_one {
                 let l = &self.many.list[*left];
-                let labels = self.eval.labels_of(l);
-                let mut other = Column::absent(matched_labels(&labels, self.matching), steps);
-                let filled = |step: usize| !group.right.iter().any(|r| self.one.list[*r].has(step));
-                (0..steps).filter(|step| filled(*step)).for_each(|step| other.floats[step] = fill);
-                let result = self.result_labels(&labels, &other.labels);
-                let (column, hits) = self.operate(l, &other, result, true);
-                self.account(&mut matched, &mut results, &column, hits)?;
-                self.keep(column)?;
+                let labels = self.eval.effective_labels(l);
+                let mut filler = Column::absent(matched_labels(&labels, self.matching), steps);
+                let needs_fill = |step: usize| !group.right.iter().any(|r| self.one.list[*r].has_value(step));
+                (0..steps).filter(|step| needs_fill(*step)).for_each(|step| filler.floats[step] = fill);
+                let result = self.result_labels(&labels, &filler.labels);
+                let (column, hits) = self.apply_to_columns(l, &filler, result, true);
+                self.record_matches(&mut matched, &mut results, &column, hits)?;
+                self.push_if_not_empty(column)?;
             }
         }
+
         if let Some(fill) = self.fill_many {
             for right in &group.right {
                 let r = &self.one.list[*right];
-                let labels = self.eval.labels_of(r);
-                let mut other = Column::absent(matched_labels(&labels, self.matching), steps);
-                (0..steps).filter(|step| !matched[*step]).for_each(|step| other.floats[step] = fill);
-                let result = self.result_labels(&other.labels, &labels);
-                let (column, _) = self.operate(&other, r, result, false);
-                self.keep(column)?;
+                let labels = self.eval.effective_labels(r);
+                let mut filler = Column::absent(matched_labels(&labels, self.matching), steps);
+                (0..steps).filter(|step| !matched[*step]).for_each(|step| filler.floats[step] = fill);
+                let result = self.result_labels(&filler.labels, &labels);
+                let (column, _) = self.apply_to_columns(&filler, r, result, false);
+                self.push_if_not_empty(column)?;
             }
         }
         Ok(())
     }
 
-    fn keep(&mut self, column: Column) -> Result<(), EvalError> {
+    fn push_if_not_empty(&mut self, column: Column) -> Result<(), EvalError> {
         if !column.is_empty() {
             self.out.push(column)?;
         }
         Ok(())
     }
 
-    /// Fails when two series of `one` with the same signature meet at a step at which there is anything to match.
-    fn check_one(&mut self, right: &[usize]) -> Result<(), EvalError> {
+    /// Fails if two series of `one` with the same signature both have a value at a step where
+    /// `many` has any value.
+    fn check_one_side_is_unique(&mut self, right: &[usize]) -> Result<(), EvalError> {
         let many = self.many;
-        let steps = self.eval.steps();
-        let any_many = self.any_many.get_or_insert_with(|| {
-            (0..steps).map(|step| many.list.iter().any(|column| column.has(step))).collect()
+        let steps = self.eval.num_steps();
+        let many_has_value = self.many_has_value.get_or_insert_with(|| {
+            (0..steps).map(|step| many.list.iter().any(|column| column.has_value(step))).collect()
         });
-        // Where only some of the series are seen, there may be one elsewhere.
-        let fills = self.fill_one.is_some() || self.fill_many.is_some() || self.eval.is_part;
-        for step in (0..steps).filter(|step| any_many[*step] || fills) {
-            let mut here = right.iter().map(|at| &self.one.list[*at]).filter(|c| c.has(step));
-            let (Some(first), Some(second)) = (here.next(), here.next()) else { continue };
-            let group = labels_text(&matched_labels(&self.eval.labels_of(second), self.matching));
-            let mut both = [first, second].map(|c| labels_text(&self.eval.labels_of(c)));
+
+        // If only a subset of the series is visible, another node may have a series of `many` at
+        // any step.
+        let check_all_steps = self.fill_one.is_some() || self.fill_many.is_some() || self.eval.sees_subset;
+        for step in (0..steps).filter(|step| many_has_value[*step] || check_all_steps) {
+            let mut present = right.iter().map(|index| &self.one.list[*index]).filter(|c| c.has_value(step));
+            let (Some(first), Some(second)) = (present.next(), present.next()) else { continue };
+            let group = format_labels(&matched_labels(&self.eval.effective_labels(second), self.matching));
+            let mut both = [first, second].map(|c| format_labels(&self.eval.effective_labels(c)));
             both.sort();
             return Err(EvalError::Execution(format!(
                 "found duplicate series for the match group {group} on the {} hand-side of the operation: [{}, {}]\
@@ -282,8 +307,9 @@ impl Join<'_, '_> {
         Ok(())
     }
 
-    /// Notes at which steps a pair matched, and fails when that contradicts an earlier match of the group.
-    fn account(
+    /// Records the steps at which a pair matched. Fails if that conflicts with an earlier match of
+    /// the group.
+    fn record_matches(
         &self,
         matched: &mut [bool],
         results: &mut HashMap<Labels, Vec<bool>>,
@@ -293,6 +319,7 @@ impl Join<'_, '_> {
         if hits.is_empty() {
             return Ok(());
         }
+
         let one_to_one = self.matching.cardinality == Cardinality::OneToOne;
         if one_to_one && matched.iter().zip(&hits).any(|(before, now)| *before && *now) {
             return Err(EvalError::Execution(
@@ -300,10 +327,12 @@ impl Join<'_, '_> {
                     .into(),
             ));
         }
-        matched.iter_mut().zip(&hits).for_each(|(all, now)| *all |= *now);
+
+        matched.iter_mut().zip(&hits).for_each(|(seen, now)| *seen |= *now);
         if one_to_one {
             return Ok(());
         }
+
         match results.get_mut(&column.labels) {
             None => {
                 results.insert(column.labels.clone(), hits);
@@ -314,43 +343,51 @@ impl Join<'_, '_> {
                         "multiple matches for labels: grouping labels must ensure unique matches".into(),
                     ));
                 }
-                before.iter_mut().zip(&hits).for_each(|(all, now)| *all |= *now);
+                before.iter_mut().zip(&hits).for_each(|(seen, now)| *seen |= *now);
             }
         }
         Ok(())
     }
 
-    /// The operation on two columns; also, when `trace`, the steps at which both sides had something and the
-    /// operator was defined.
-    fn operate(&self, many: &Column, one: &Column, labels: Labels, trace: bool) -> (Column, Vec<bool>) {
-        let op = self.pair.op;
+    /// Applies the operator to two columns. With `track_hits`, also returns the steps at which both
+    /// sides had a value and the operator was defined.
+    fn apply_to_columns(
+        &self,
+        many: &Column,
+        one: &Column,
+        labels: Labels,
+        track_hits: bool,
+    ) -> (Column, Vec<bool>) {
+        let op = self.binary.op;
         let (l, r) = if self.swapped { (one, many) } else { (many, one) };
-        let plain = l.histograms.is_empty() && r.histograms.is_empty();
-        let mut column = Column { labels, drop_name: self.pair.return_bool, ..Column::default() };
+        let only_floats = l.histograms.is_empty() && r.histograms.is_empty();
+        let mut column = Column { labels, drop_name: self.binary.return_bool, ..Column::default() };
         let mut hits = Vec::new();
-        if plain && (changes_metric(op) || is_comparison(op)) {
-            let keep = if self.pair.return_bool { KeptValue::Truth } else { KeptValue::Matching };
+
+        if only_floats && (is_arithmetic(op) || is_comparison(op)) {
+            let mode = if self.binary.return_bool { ComparisonMode::Bool } else { ComparisonMode::Filter };
             column.floats.clone_from(&l.floats);
-            floats(op, &mut column.floats, &r.floats, keep, false);
-            if trace {
-                hits = (0..l.floats.len()).map(|step| l.has(step) && r.has(step)).collect();
+            apply_to_floats(op, &mut column.floats, &r.floats, mode, false);
+            if track_hits {
+                hits = (0..l.floats.len()).map(|step| l.has_value(step) && r.has_value(step)).collect();
             }
             return (column, hits);
         }
+
         column.floats = vec![ABSENT; l.floats.len()];
-        if trace {
+        if track_hits {
             hits = vec![false; l.floats.len()];
         }
         for step in 0..l.floats.len() {
             let (Some(a), Some(b)) = (l.cell(step), r.cell(step)) else { continue };
-            let Some(made) = self.eval.pair(op, &a, &b, self.span) else { continue };
+            let Some(outcome) = self.eval.apply_to_cells(op, &a, &b, self.span) else { continue };
             if let Some(hit) = hits.get_mut(step) {
                 *hit = true;
             }
-            if self.pair.return_bool {
-                column.floats[step] = f64::from(u8::from(made.keep));
-            } else if made.keep {
-                match made.value {
+            if self.binary.return_bool {
+                column.floats[step] = f64::from(u8::from(outcome.keep));
+            } else if outcome.keep {
+                match outcome.value {
                     Cell::Float(value) => column.floats[step] = value,
                     Cell::Histogram(h) => column.put_histogram(step, h),
                 }
@@ -359,16 +396,20 @@ impl Join<'_, '_> {
         (column, hits)
     }
 
-    /// The labels of the result of a match.
+    /// Returns the labels of the result of a match.
     fn result_labels(&self, many: &Labels, one: &Labels) -> Labels {
         let matching = self.matching;
-        let drop_name = changes_metric(self.pair.op) || (self.pair.return_bool && !self.eval.delayed());
-        let named = if drop_name { without_name(many) } else { many.clone() };
+        let drop_name =
+            is_arithmetic(self.binary.op) || (self.binary.return_bool && !self.eval.delays_name_removal());
+        let labels = if drop_name { without_name(many) } else { many.clone() };
         let base = if matching.cardinality == Cardinality::OneToOne {
-            named.filtered(|name| matching.labels.iter().any(|l| l == name) == matching.on)
+            labels.filter_by_name(|name| matching.labels.iter().any(|l| l == name) == matching.on)
         } else {
-            named
+            labels
         };
-        matching.include.iter().fold(base, |labels, name| labels.with(name, one.get(name).unwrap_or("")))
+        matching
+            .include
+            .iter()
+            .fold(base, |labels, name| labels.with_label(name, one.get(name).unwrap_or("")))
     }
 }

@@ -1,4 +1,4 @@
-//! A range selector as the whole of an instant query: the samples themselves.
+//! Instant queries that consist of a range selector, and so return raw samples.
 
 use std::sync::Arc;
 
@@ -6,26 +6,27 @@ use model::{TimeRange, is_stale};
 use promql::ast::Extended;
 
 use super::Evaluator;
-use super::select::weight;
+use super::select::histogram_sample_weight;
 use crate::EvalError;
 use crate::plan::Select;
 use crate::value::{HistogramPoint, Point, Series, Value};
 use crate::window::interpolate;
 
 impl Evaluator<'_> {
-    pub(super) fn range_of_samples(&self, select: &Select, range: i64) -> Result<Value, EvalError> {
+    pub(super) fn evaluate_range_selector(&self, select: &Select, range: i64) -> Result<Value, EvalError> {
         let end = select.time.apply(self.grid.start);
         let start = end.saturating_sub(range);
         let lookback = self.ctx.lookback_ms;
         let extended = select.extended != Extended::None;
         let after = if extended { start.saturating_sub(lookback) } else { start };
         let until = if select.extended == Extended::Smoothed { end.saturating_add(lookback) } else { end };
-        let mut all = Vec::new();
-        self.read(&select.matchers, TimeRange { after, until }, &mut |data| {
+
+        let mut matrix = Vec::new();
+        self.read_series(&select.matchers, TimeRange { after, until }, &mut |data| {
             let mut series = Series { labels: data.labels.clone(), ..Series::default() };
-            let mut coming = data.histograms.iter().peekable();
-            for (at, (time, value)) in data.stamps.iter().zip(&data.values).enumerate() {
-                if let Some((_, h)) = coming.next_if(|(position, _)| *position as usize == at) {
+            let mut histograms_left = data.histograms.iter().peekable();
+            for (index, (time, value)) in data.timestamps.iter().zip(&data.values).enumerate() {
+                if let Some((_, h)) = histograms_left.next_if(|(position, _)| *position as usize == index) {
                     if !h.is_stale() {
                         let histogram = Arc::clone(h);
                         series.histograms.push(HistogramPoint { timestamp: *time, histogram });
@@ -34,40 +35,46 @@ impl Evaluator<'_> {
                     series.floats.push(Point { timestamp: *time, value: *value });
                 }
             }
+
             if extended {
                 if !series.histograms.is_empty() {
                     let mode = if select.extended == Extended::Anchored { "anchored" } else { "smoothed" };
                     let text = format!("{mode} modifier is not supported with histograms");
                     return Err(EvalError::Execution(text));
                 }
-                series.floats = extend(&series.floats, start, end, select.extended == Extended::Smoothed);
+                series.floats =
+                    add_boundary_samples(&series.floats, start, end, select.extended == Extended::Smoothed);
             }
+
             if let Some(counts) = self.step_counts() {
-                let histograms: u64 = series.histograms.iter().map(|p| weight(&p.histogram)).sum();
-                let all = series.floats.len() as u64 + histograms;
-                counts.add(0, all, all);
+                let histograms: u64 =
+                    series.histograms.iter().map(|p| histogram_sample_weight(&p.histogram)).sum();
+                let total = series.floats.len() as u64 + histograms;
+                counts.add(0, total, total);
             }
             if !series.floats.is_empty() || !series.histograms.is_empty() {
-                self.ctx.budget.charge(bytes(&series))?;
-                all.push(series);
+                self.ctx.budget.charge_memory(series_memory_bytes(&series))?;
+                matrix.push(series);
             }
             Ok(())
         })?;
-        all.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
-        Ok(Value::Matrix(all))
+
+        matrix.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+        Ok(Value::Matrix(matrix))
     }
 }
 
-/// What a series of the answer takes.
-fn bytes(series: &Series) -> u64 {
+/// Returns the memory size of a result series in bytes.
+fn series_memory_bytes(series: &Series) -> u64 {
     let histograms: usize =
-        series.histograms.iter().map(|p| size_of::<HistogramPoint>() + p.histogram.memory()).sum();
+        series.histograms.iter().map(|p| size_of::<HistogramPoint>() + p.histogram.memory_bytes()).sum();
     let floats = series.floats.len() * size_of::<Point>();
     (size_of::<Series>() + series.labels.as_bytes().len() + floats + histograms) as u64
 }
 
-/// The samples of a range with one at each end, taken from outside or interpolated.
-fn extend(floats: &[Point], start: i64, end: i64, smoothed: bool) -> Vec<Point> {
+/// Returns the samples of a range plus one at each boundary, copied from the nearest sample or
+/// interpolated.
+fn add_boundary_samples(floats: &[Point], start: i64, end: i64, smoothed: bool) -> Vec<Point> {
     let Some(mut last) = floats.len().checked_sub(1) else { return Vec::new() };
     let first = floats[..last].partition_point(|p| p.timestamp <= start).saturating_sub(1);
     if smoothed {
@@ -76,6 +83,7 @@ fn extend(floats: &[Point], start: i64, end: i64, smoothed: bool) -> Vec<Point> 
     if floats[last].timestamp <= start {
         return Vec::new();
     }
+
     let pair = |p: &Point| (p.timestamp, p.value);
     let between = |a: &Point, b: &Point, time: i64| interpolate(pair(a), pair(b), time, false);
     let left = match floats.get(first + 1) {
@@ -87,6 +95,7 @@ fn extend(floats: &[Point], start: i64, end: i64, smoothed: bool) -> Vec<Point> 
     } else {
         floats[last].value
     };
+
     let inside = floats[first..=last].iter().filter(|p| start < p.timestamp && p.timestamp < end);
     let mut out = vec![Point { timestamp: start, value: left }];
     out.extend(inside);

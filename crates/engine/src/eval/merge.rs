@@ -1,4 +1,4 @@
-//! Names that are dropped, and columns that become one because only their names differed.
+//! Removal of metric names, and merging of columns that differed only in their names.
 
 use std::borrow::Cow;
 
@@ -12,79 +12,84 @@ use crate::column::{Column, Columns};
 use crate::label_set::raw_pairs;
 use crate::plan::{Kind, Node};
 
-/// Labels that belong to the metric's name.
-pub(super) fn is_name(label: impl AsRef<[u8]>) -> bool {
+/// Whether `label` is `__name__`, or a label that is dropped together with it.
+pub(super) fn is_metadata_label(label: impl AsRef<[u8]>) -> bool {
     matches!(label.as_ref(), b"__name__" | b"__type__" | b"__unit__")
 }
 
-/// The labels without those that belong to the name.
+/// Returns `labels` without `__name__`, `__type__` and `__unit__`.
 pub(super) fn without_name(labels: &Labels) -> Labels {
-    labels.filtered(|name| !is_name(name))
+    labels.filter_by_name(|name| !is_metadata_label(name))
 }
 
-/// Whether the labels hold one that is dropped with the name.
-fn has_type(labels: &Labels) -> bool {
-    // Names ascend, and nearly all begin with a small letter.
-    let mut early = raw_pairs(labels).take_while(|(name, ..)| name.first() <= Some(&b'_'));
-    early.any(|(name, ..)| name != METRIC_NAME.as_bytes() && is_name(name))
+/// Whether `labels` has `__type__` or `__unit__`.
+fn has_type_or_unit(labels: &Labels) -> bool {
+    // Label names are sorted, and nearly all start with a lowercase letter, which sorts after `_`.
+    let mut leading = raw_pairs(labels).take_while(|(name, ..)| name.first() <= Some(&b'_'));
+    leading.any(|(name, ..)| name != METRIC_NAME.as_bytes() && is_metadata_label(name))
 }
 
-pub(super) fn same_labelset() -> EvalError {
+pub(super) fn same_labelset_error() -> EvalError {
     EvalError::Execution("vector cannot contain metrics with the same labelset".into())
 }
 
 impl Evaluator<'_> {
-    /// The labels that functions see: without the name where it was dropped at once.
-    pub(super) fn labels_of<'c>(&self, column: &'c Column) -> Cow<'c, Labels> {
-        if column.drop_name && !self.delayed() {
+    /// Returns the labels that functions see: without the metric name if it is dropped and removal
+    /// is not delayed.
+    pub(super) fn effective_labels<'c>(&self, column: &'c Column) -> Cow<'c, Labels> {
+        if column.drop_name && !self.delays_name_removal() {
             Cow::Owned(without_name(&column.labels))
         } else {
             Cow::Borrowed(&column.labels)
         }
     }
 
-    /// Runs `produce`, which drops names of the columns of `from`. Where names are dropped at once and columns may
-    /// become the same series, they are merged before `sink` sees them.
-    pub(super) fn merging(
+    /// Runs `produce`, which drops the metric names of the columns of `input`. Unless name removal
+    /// is delayed, columns that end up with the same labels are merged before they reach `sink`.
+    pub(super) fn with_collisions_merged(
         &self,
-        from: &Node,
+        input: &Node,
         sink: &mut Sink<'_>,
         produce: impl FnOnce(&mut Sink<'_>) -> Result<(), EvalError>,
     ) -> Result<(), EvalError> {
-        if self.delayed() {
+        if self.delays_name_removal() {
             return produce(sink);
         }
-        if !self.may_collide(from) {
+
+        if !self.may_collide(input) {
             return produce(&mut |column| {
-                if self.types.get() == TypeLabels::Unseen && has_type(&column.labels) {
-                    self.types.set(TypeLabels::Seen);
+                if self.type_labels.get() == TypeLabels::Unseen && has_type_or_unit(&column.labels) {
+                    self.type_labels.set(TypeLabels::Seen);
                     return Err(EvalError::Invalid("series have types".into()));
                 }
                 sink(column)
             });
         }
-        let mut all = Columns::new(&self.ctx.budget);
+
+        let mut collected = Columns::new(&self.ctx.budget);
         produce(&mut |column| {
-            column.labels = self.labels_of(column).into_owned();
-            Ok(all.push(std::mem::take(column))?)
+            column.labels = self.effective_labels(column).into_owned();
+            Ok(collected.push(std::mem::take(column))?)
         })?;
-        for column in &mut self.merge(all)?.list {
+        for column in &mut self.merge_equal_label_sets(collected)?.list {
             sink(column)?;
         }
         Ok(())
     }
 
-    /// Whether columns of `node` may have the same labels without their names.
+    /// Whether columns of `node` may have the same labels once their metric names are dropped.
     pub(super) fn may_collide(&self, node: &Node) -> bool {
-        let typed = self.ctx.features.type_and_unit_labels || self.types.get() == TypeLabels::Used;
+        let may_have_type_labels =
+            self.ctx.features.type_and_unit_labels || self.type_labels.get() == TypeLabels::Allowed;
         match &node.kind {
             Kind::Select(select) | Kind::Matrix(select, _) => {
-                let named = |m: &model::Matcher| m.name() == METRIC_NAME && m.op() == model::MatchOp::Equal;
-                typed || !select.matchers.iter().any(named)
+                let is_exact_name =
+                    |m: &model::Matcher| m.name() == METRIC_NAME && m.op() == model::MatchOp::Equal;
+                may_have_type_labels || !select.matchers.iter().any(is_exact_name)
             }
             Kind::Subquery(sub) => self.may_collide(&sub.inner),
             Kind::Plus(inner) => self.may_collide(inner),
-            // Dropped its names, and merged.
+            // A negation has already dropped the names and merged the collisions.
             Kind::Negate(_) => false,
             Kind::Call(call) => !matches!(
                 call.function.action,
@@ -94,24 +99,25 @@ impl Evaluator<'_> {
                     | Action::Round
                     | Action::Vector
             ),
-            Kind::Aggregate(group) => {
+            Kind::Aggregate(aggregation) => {
                 use promql::ast::AggregateOp::{Bottomk, LimitRatio, Limitk, Topk};
-                if matches!(group.op, Topk | Bottomk | Limitk | LimitRatio) {
-                    self.may_collide(&group.inner)
+                if matches!(aggregation.op, Topk | Bottomk | Limitk | LimitRatio) {
+                    self.may_collide(&aggregation.inner)
                 } else {
-                    !group.without && group.labels.iter().any(is_name)
+                    !aggregation.without && aggregation.labels.iter().any(is_metadata_label)
                 }
             }
             _ => true,
         }
     }
 
-    /// Joins columns with the same labels. Fails when two have something at the same step.
-    pub(super) fn merge(&self, columns: Columns) -> Result<Columns, EvalError> {
+    /// Merges columns with the same labels. Fails if two of them have a value at the same step.
+    pub(super) fn merge_equal_label_sets(&self, columns: Columns) -> Result<Columns, EvalError> {
         let mut seen: HashMap<Labels, usize> = HashMap::with_capacity(columns.list.len());
-        if columns.list.iter().enumerate().all(|(at, c)| seen.insert(c.labels.clone(), at).is_none()) {
+        if columns.list.iter().enumerate().all(|(index, c)| seen.insert(c.labels.clone(), index).is_none()) {
             return Ok(columns);
         }
+
         seen.clear();
         let mut merged = Columns::new(&self.ctx.budget);
         let mut columns = columns;
@@ -121,22 +127,22 @@ impl Evaluator<'_> {
                     seen.insert(column.labels.clone(), merged.list.len());
                     merged.push(column)?;
                 }
-                Some(at) => join(&mut merged.list[*at], &column)?,
+                Some(index) => merge_column_into(&mut merged.list[*index], &column)?,
             }
         }
         Ok(merged)
     }
 }
 
-/// Moves what `from` has into `into`.
-fn join(into: &mut Column, from: &Column) -> Result<(), EvalError> {
+/// Copies the values of `from` into `into`. Fails if both have a value at the same step.
+fn merge_column_into(into: &mut Column, from: &Column) -> Result<(), EvalError> {
     if from.first_step().is_some_and(|first| into.first_step().is_none_or(|f| first < f)) {
         into.drop_name = from.drop_name;
     }
     for step in 0..from.floats.len() {
         if let Some(cell) = from.cell(step) {
-            if into.has(step) {
-                return Err(same_labelset());
+            if into.has_value(step) {
+                return Err(same_labelset_error());
             }
             into.put(step, cell);
         }

@@ -1,8 +1,8 @@
 //! Evaluation of a plan over a step grid.
 //!
-//! Vectors are produced as a stream of columns, series by series, so that `sum by (…) (rate(…))` never holds
-//! a matrix; an operation that needs all series at once collects them and is charged for it. One file per
-//! family.
+//! Vectors are produced as a stream of columns, series by series, so that `sum by (…) (rate(…))`
+//! never holds a matrix. An operation that needs all series at once collects them and charges them
+//! to the memory budget. Each family of operations has one file.
 
 mod aggregate;
 mod binary;
@@ -26,7 +26,7 @@ mod sorting;
 mod split;
 
 pub use info::info_name_matchers;
-pub(crate) use info::{info_matchers, info_shift};
+pub(crate) use info::{info_matchers, info_time_shift};
 pub(crate) use ranges::subquery_grid;
 pub(crate) use remote_results::{RemoteResult, RemoteResults};
 pub(crate) use select::SelectOptions;
@@ -39,83 +39,90 @@ use promql::ast::ValueType;
 
 use crate::annotations::Annotations;
 use crate::column::{Column, Columns};
-use crate::distribute::splits::is_split;
+use crate::distribute::splits::is_shardable;
 use crate::plan::{Kind, Node};
 use crate::value::{HistogramPoint, Point, Sample, SampleValue, Series, Value};
 use crate::{EvalContext, EvalError};
 
-/// The most steps of one grid: a subquery may ask for more than any memory holds.
+/// The maximum number of steps in a grid. A subquery could otherwise request more than fits into
+/// memory.
 const MAX_STEPS: usize = 20_000_000;
 
-/// Takes one column after the other. It may take the column's contents away.
+/// Receives the columns of a vector one at a time. It may move the contents out of the column.
 pub(crate) type Sink<'s> = dyn FnMut(&mut Column) -> Result<(), EvalError> + 's;
 
-/// Whether series carry labels that are dropped with the metric's name beside the name itself. They rarely do, and only then
-/// can series of one name become the same; so an evaluation begins as if none did, and begins again when one does.
+/// Whether series carry `__type__` or `__unit__`, which are dropped with the metric name.
+///
+/// These labels are rare, and only they can make series of one metric collide when the name is
+/// dropped. An evaluation therefore assumes that they are absent, and restarts if it finds one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TypeLabels {
-    /// None did so far; the evaluation stops at the first that does.
+    /// No type label has been seen so far. The evaluation aborts at the first one.
     Unseen,
-    /// One did, and the evaluation stopped.
+    /// A type label was seen, and the evaluation aborted.
     Seen,
-    /// They may.
-    Used,
+    /// Series may have type labels, so the evaluation checks for collisions.
+    Allowed,
 }
 
-/// Runs `evaluate`, and again when it stopped at a series with a type; its annotations go to `notes`.
-pub(crate) fn with_types<T>(
-    notes: &RefCell<Annotations>,
+/// Runs `evaluate`. If it aborts at a series with a type label, clears `annotations` and runs it
+/// again with such labels allowed.
+pub(crate) fn retry_on_type_labels<T>(
+    annotations: &RefCell<Annotations>,
     evaluate: impl Fn(&Cell<TypeLabels>) -> Result<T, EvalError>,
 ) -> Result<T, EvalError> {
-    let types = Cell::new(TypeLabels::Unseen);
-    let first = evaluate(&types);
-    if types.get() != TypeLabels::Seen {
-        return first;
+    let type_labels = Cell::new(TypeLabels::Unseen);
+    let first_attempt = evaluate(&type_labels);
+    if type_labels.get() != TypeLabels::Seen {
+        return first_attempt;
     }
-    notes.take();
-    types.set(TypeLabels::Used);
-    evaluate(&types)
+    annotations.take();
+    type_labels.set(TypeLabels::Allowed);
+    evaluate(&type_labels)
 }
 
-/// Evaluates over one grid; subqueries and parts that never change get evaluators of their own.
+/// Evaluates plan nodes over one step grid. Subqueries and step-invariant subexpressions get
+/// separate evaluators.
 #[derive(Clone, Copy)]
 pub(crate) struct Evaluator<'a> {
     pub(crate) source: &'a dyn SeriesSource,
     pub(crate) ctx: &'a EvalContext,
-    pub(crate) notes: &'a RefCell<Annotations>,
+    pub(crate) annotations: &'a RefCell<Annotations>,
     pub(crate) grid: StepGrid,
-    /// What was evaluated elsewhere.
-    pub(crate) found: &'a RemoteResults,
-    /// Only some of the series are seen: what the others could make an error is one.
-    pub(crate) is_part: bool,
-    /// Whether series carry types.
-    pub(crate) types: &'a Cell<TypeLabels>,
-    /// How series are read.
-    pub(crate) reading: SelectOptions<'a>,
+    /// The results of the parts that were evaluated on other nodes.
+    pub(crate) remote_results: &'a RemoteResults,
+    /// Whether only a subset of the series is visible. A situation that the other series could turn
+    /// into an error is then an error.
+    pub(crate) sees_subset: bool,
+    /// Whether series carry `__type__` or `__unit__` labels.
+    pub(crate) type_labels: &'a Cell<TypeLabels>,
+    /// The options for reading series from the source.
+    pub(crate) select_options: SelectOptions<'a>,
 }
 
-/// The steps of `grid`, first to last.
-fn times(grid: StepGrid) -> impl Iterator<Item = i64> {
-    (0..grid.count).map(move |step| grid.at(step))
+/// Iterates over the timestamps of `grid` in ascending order.
+fn step_times(grid: StepGrid) -> impl Iterator<Item = i64> {
+    (0..grid.count).map(move |step| grid.time_at(step))
 }
 
 impl<'a> Evaluator<'a> {
-    fn over(&self, grid: StepGrid) -> Self {
+    fn with_grid(&self, grid: StepGrid) -> Self {
         Self { grid, ..*self }
     }
 
-    fn steps(&self) -> usize {
+    fn num_steps(&self) -> usize {
         self.grid.count
     }
 
-    /// Fails when the query is to stop, or a column of this grid does not fit.
-    pub(crate) fn admit(&self) -> Result<(), EvalError> {
+    /// Fails if the query is cancelled or timed out, or if a column of this grid does not fit into
+    /// the budget.
+    pub(crate) fn check_budget(&self) -> Result<(), EvalError> {
         self.ctx.budget.check()?;
-        self.fits()
+        self.check_column_fits()
     }
 
-    /// Fails when a column of this grid does not fit into what is left of the budget.
-    fn fits(&self) -> Result<(), EvalError> {
+    /// Fails if a column of this grid does not fit into the remaining memory budget.
+    fn check_column_fits(&self) -> Result<(), EvalError> {
         if self.grid.count > MAX_STEPS {
             let count = self.grid.count;
             return Err(EvalError::Execution(format!(
@@ -123,146 +130,151 @@ impl<'a> Evaluator<'a> {
             )));
         }
         let bytes = (2 * size_of::<f64>() * self.grid.count) as u64;
-        Ok(crate::column::Charge::new(&self.ctx.budget).take(bytes)?)
+        Ok(crate::column::Charge::new(&self.ctx.budget).reserve(bytes)?)
     }
 
-    /// Whether names stay until the end.
-    fn delayed(&self) -> bool {
+    /// Whether metric names are dropped only at the end of the evaluation.
+    fn delays_name_removal(&self) -> bool {
         self.ctx.features.delayed_name_removal
     }
 
-    /// An evaluator for the first step only, when `node` is the same at every step and there are several.
-    fn once(&self, node: &Node) -> Option<Self> {
-        (node.once && self.grid.count > 1)
-            .then(|| self.over(StepGrid { start: self.grid.start, step: self.grid.step, count: 1 }))
+    /// Returns an evaluator for only the first step, if `node` is step-invariant and the grid has
+    /// several steps.
+    fn first_step_evaluator(&self, node: &Node) -> Option<Self> {
+        (node.evaluate_once && self.grid.count > 1)
+            .then(|| self.with_grid(StepGrid { start: self.grid.start, step: self.grid.step, count: 1 }))
     }
 
-    fn note<R>(&self, add: impl FnOnce(&mut Annotations) -> R) -> R {
-        add(&mut self.notes.borrow_mut())
+    fn annotate<R>(&self, add: impl FnOnce(&mut Annotations) -> R) -> R {
+        add(&mut self.annotations.borrow_mut())
     }
 
-    /// The value of the whole expression.
-    pub(crate) fn answer(&self, node: &Node) -> Result<Value, EvalError> {
+    /// Evaluates the top-level expression of the query.
+    pub(crate) fn evaluate_root(&self, node: &Node) -> Result<Value, EvalError> {
         let kind = node.value_type();
         if !self.ctx.is_instant {
             return match kind {
-                ValueType::Vector => self.range_vector(node),
-                ValueType::Scalar => Ok(self.range_scalar(&self.scalar(node)?)),
+                ValueType::Vector => self.evaluate_to_matrix(node),
+                ValueType::Scalar => Ok(self.scalar_to_matrix(&self.evaluate_scalar(node)?)),
                 ValueType::String | ValueType::Matrix => Err(EvalError::Invalid(format!(
                     "invalid expression type {:?} for range query, must be Scalar or instant Vector",
                     if kind == ValueType::String { "string" } else { "range vector" }
                 ))),
             };
         }
+
         let time = self.grid.start;
         match (kind, &node.kind) {
             (ValueType::Scalar, _) => {
-                Ok(Value::Scalar(Point { timestamp: time, value: self.scalar(node)?[0] }))
+                Ok(Value::Scalar(Point { timestamp: time, value: self.evaluate_scalar(node)?[0] }))
             }
             (ValueType::String, Kind::Text(text)) => Ok(Value::String(text.clone(), time)),
             (ValueType::String, Kind::Bytes(bytes)) => {
                 Ok(Value::String(String::from_utf8_lossy(bytes).into_owned(), time))
             }
-            (ValueType::Vector, _) => self.instant_vector(node),
-            (ValueType::Matrix, Kind::Matrix(select, range)) => self.range_of_samples(select, *range),
+            (ValueType::Vector, _) => self.evaluate_to_instant_vector(node),
+            (ValueType::Matrix, Kind::Matrix(select, range)) => self.evaluate_range_selector(select, *range),
             (ValueType::Matrix, Kind::Subquery(sub)) => {
                 let Some(grid) = self.subquery_grid(sub) else { return Ok(Value::Matrix(Vec::new())) };
-                self.over(grid).range_vector(&sub.inner)
+                self.with_grid(grid).evaluate_to_matrix(&sub.inner)
             }
             _ => Err(EvalError::Invalid("the expression has no value".into())),
         }
     }
 
-    fn range_scalar(&self, values: &[f64]) -> Value {
+    fn scalar_to_matrix(&self, values: &[f64]) -> Value {
         let floats =
-            times(self.grid).zip(values).map(|(timestamp, v)| Point { timestamp, value: *v }).collect();
+            step_times(self.grid).zip(values).map(|(timestamp, v)| Point { timestamp, value: *v }).collect();
         Value::Matrix(vec![Series { floats, ..Series::default() }])
     }
 
-    fn range_vector(&self, node: &Node) -> Result<Value, EvalError> {
+    fn evaluate_to_matrix(&self, node: &Node) -> Result<Value, EvalError> {
         if node.value_type() == ValueType::Scalar {
-            return Ok(self.range_scalar(&self.scalar(node)?));
+            return Ok(self.scalar_to_matrix(&self.evaluate_scalar(node)?));
         }
+
         // A series has twice the size of its column, which is freed as soon as it is converted.
-        let columns = self.finished(node)?.into_result();
-        let mut all = Vec::with_capacity(columns.len());
+        let columns = self.collect_final_columns(node)?.into_result();
+        let mut matrix = Vec::with_capacity(columns.len());
         for column in columns {
             let mut series = Series { labels: column.labels.clone(), ..Series::default() };
             if column.histograms.is_empty() {
                 series.floats.reserve_exact(column.floats.len());
                 let present =
-                    times(self.grid).zip(&column.floats).filter(|(_, v)| !crate::column::is_absent(**v));
+                    step_times(self.grid).zip(&column.floats).filter(|(_, v)| !crate::column::is_absent(**v));
                 series.floats.extend(present.map(|(timestamp, value)| Point { timestamp, value: *value }));
             }
-            for (step, timestamp) in times(self.grid).enumerate().take(column.histograms.len()) {
+            for (step, timestamp) in step_times(self.grid).enumerate().take(column.histograms.len()) {
                 if let Some(histogram) = column.histogram(step) {
                     series.histograms.push(HistogramPoint { timestamp, histogram: histogram.clone() });
                 } else if !crate::column::is_absent(column.floats[step]) {
                     series.floats.push(Point { timestamp, value: column.floats[step] });
                 }
             }
+
             if !series.floats.is_empty() || !series.histograms.is_empty() {
-                self.ctx.budget.charge(column.bytes())?;
-                all.push(series);
+                self.ctx.budget.charge_memory(column.memory_bytes())?;
+                matrix.push(series);
             }
         }
-        Ok(Value::Matrix(all))
+        Ok(Value::Matrix(matrix))
     }
 
-    fn instant_vector(&self, node: &Node) -> Result<Value, EvalError> {
-        let columns = self.finished(node)?;
+    fn evaluate_to_instant_vector(&self, node: &Node) -> Result<Value, EvalError> {
+        let columns = self.collect_final_columns(node)?;
         let timestamp = self.grid.start;
-        let mut all = Vec::with_capacity(columns.list.len());
+        let mut samples = Vec::with_capacity(columns.list.len());
         for column in &columns.list {
             let value = match column.cell(0) {
                 None => continue,
                 Some(crate::column::Cell::Float(value)) => SampleValue::Float(value),
                 Some(crate::column::Cell::Histogram(histogram)) => SampleValue::Histogram(histogram),
             };
-            self.ctx.budget.charge(column.bytes())?;
-            all.push(Sample { labels: column.labels.clone(), timestamp, value });
+            self.ctx.budget.charge_memory(column.memory_bytes())?;
+            samples.push(Sample { labels: column.labels.clone(), timestamp, value });
         }
-        Ok(Value::Vector(all))
+        Ok(Value::Vector(samples))
     }
 
-    /// The columns of a vector, with names dropped where they are to be; sorted by labels unless their order has a
-    /// meaning.
-    fn finished(&self, node: &Node) -> Result<Columns, EvalError> {
-        let mut columns = self.vector(node)?;
-        let mut dropped = false;
+    /// Evaluates a vector and drops the metric names that are marked for removal. The columns are
+    /// sorted by labels, unless their order is significant.
+    fn collect_final_columns(&self, node: &Node) -> Result<Columns, EvalError> {
+        let mut columns = self.collect_vector(node)?;
+        let mut any_name_dropped = false;
         for column in columns.list.iter_mut().filter(|c| c.drop_name) {
             column.labels = merge::without_name(&column.labels);
-            dropped = true;
+            any_name_dropped = true;
         }
-        if self.ctx.is_instant && sorting::keeps_order(node) {
-            return if dropped { self.merge(columns) } else { Ok(columns) };
+
+        if self.ctx.is_instant && sorting::has_significant_order(node) {
+            return if any_name_dropped { self.merge_equal_label_sets(columns) } else { Ok(columns) };
         }
         columns.list.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
-        if dropped && columns.list.windows(2).any(|pair| pair[0].labels == pair[1].labels) {
-            columns = self.merge(columns)?;
+        if any_name_dropped && columns.list.windows(2).any(|pair| pair[0].labels == pair[1].labels) {
+            columns = self.merge_equal_label_sets(columns)?;
         }
         Ok(columns)
     }
 
-    /// All columns of a vector.
-    pub(crate) fn vector(&self, node: &Node) -> Result<Columns, EvalError> {
-        self.by_shard(
-            || is_split(node),
+    /// Evaluates a vector and collects all its columns.
+    pub(crate) fn collect_vector(&self, node: &Node) -> Result<Columns, EvalError> {
+        self.evaluate_by_shard(
+            || is_shardable(node),
             |ctx| Columns::new(&ctx.budget),
-            |eval, all| eval.stream(node, &mut |column| Ok(all.push(std::mem::take(column))?)),
-            |all, more| {
-                all.append(more);
+            |eval, columns| eval.stream_vector(node, &mut |column| Ok(columns.push(std::mem::take(column))?)),
+            |columns, more| {
+                columns.append(more);
                 Ok(())
             },
         )
     }
 
-    /// The columns of a vector, one after the other.
-    pub(crate) fn stream(&self, node: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        self.admit()?;
-        if let Some(first) = self.once(node) {
-            let steps = self.steps();
-            return first.stream_kind(node, &mut |column| {
+    /// Evaluates a vector and passes its columns to `sink` one at a time.
+    pub(crate) fn stream_vector(&self, node: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+        self.check_budget()?;
+        if let Some(first) = self.first_step_evaluator(node) {
+            let steps = self.num_steps();
+            return first.stream_vector_by_kind(node, &mut |column| {
                 let value = column.floats[0];
                 column.floats.clear();
                 column.floats.resize(steps, value);
@@ -272,23 +284,24 @@ impl<'a> Evaluator<'a> {
                 sink(column)
             });
         }
-        self.stream_kind(node, sink)
+        self.stream_vector_by_kind(node, sink)
     }
 
-    fn stream_kind(&self, node: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        if let Some(at) = node.remote {
-            return self.found(node, at, sink);
+    fn stream_vector_by_kind(&self, node: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+        if let Some(part_index) = node.remote_part {
+            return self.stream_remote_result(node, part_index, sink);
         }
+
         match &node.kind {
-            Kind::Select(select) => self.instant(select, node.span, sink),
-            Kind::Call(call) => self.call(call, node.span, sink),
-            Kind::Aggregate(group) => self.aggregate(group, node.span, sink),
-            Kind::Binary(pair) => self.binary(pair, node.span, sink),
-            Kind::Plus(inner) => self.stream(inner, sink),
-            Kind::Negate(inner) => self.merging(inner, sink, |sink| {
-                self.stream(inner, &mut |column| {
+            Kind::Select(select) => self.stream_selector(select, node.span, sink),
+            Kind::Call(call) => self.stream_call(call, node.span, sink),
+            Kind::Aggregate(aggregation) => self.stream_aggregation(aggregation, node.span, sink),
+            Kind::Binary(binary) => self.stream_binary(binary, node.span, sink),
+            Kind::Plus(inner) => self.stream_vector(inner, sink),
+            Kind::Negate(inner) => self.with_collisions_merged(inner, sink, |sink| {
+                self.stream_vector(inner, &mut |column| {
                     column.drop_name = true;
-                    cells::negate(column);
+                    cells::negate_column(column);
                     sink(column)
                 })
             }),
@@ -298,30 +311,30 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// A scalar, one value a step.
-    pub(crate) fn scalar(&self, node: &Node) -> Result<Vec<f64>, EvalError> {
-        self.fits()?;
-        if let Some(first) = self.once(node) {
-            return Ok(vec![first.scalar_kind(node)?[0]; self.steps()]);
+    /// Evaluates a scalar to one value per step.
+    pub(crate) fn evaluate_scalar(&self, node: &Node) -> Result<Vec<f64>, EvalError> {
+        self.check_column_fits()?;
+        if let Some(first) = self.first_step_evaluator(node) {
+            return Ok(vec![first.evaluate_scalar_by_kind(node)?[0]; self.num_steps()]);
         }
-        self.scalar_kind(node)
+        self.evaluate_scalar_by_kind(node)
     }
 
-    fn scalar_kind(&self, node: &Node) -> Result<Vec<f64>, EvalError> {
+    fn evaluate_scalar_by_kind(&self, node: &Node) -> Result<Vec<f64>, EvalError> {
         Ok(match &node.kind {
-            Kind::Number(value) => vec![*value; self.steps()],
-            Kind::Plus(inner) => self.scalar(inner)?,
+            Kind::Number(value) => vec![*value; self.num_steps()],
+            Kind::Plus(inner) => self.evaluate_scalar(inner)?,
             Kind::Negate(inner) => {
-                let mut values = self.scalar(inner)?;
+                let mut values = self.evaluate_scalar(inner)?;
                 values.iter_mut().for_each(|v| *v = -*v);
                 values
             }
-            Kind::Binary(pair) => {
-                let (mut lhs, rhs) = (self.scalar(&pair.lhs)?, self.scalar(&pair.rhs)?);
-                cells::scalars(pair.op, &mut lhs, &rhs)?;
+            Kind::Binary(binary) => {
+                let (mut lhs, rhs) = (self.evaluate_scalar(&binary.lhs)?, self.evaluate_scalar(&binary.rhs)?);
+                cells::apply_to_scalars(binary.op, &mut lhs, &rhs)?;
                 lhs
             }
-            Kind::Call(call) => self.scalar_call(call)?,
+            Kind::Call(call) => self.evaluate_scalar_call(call)?,
             _ => return Err(EvalError::Invalid("expected a scalar".into())),
         })
     }

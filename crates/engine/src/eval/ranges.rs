@@ -1,13 +1,14 @@
-//! Functions of ranges: windows that slide over each series once, and subqueries as the samples they slide over.
+//! Range functions: windows that slide over each series in one pass, with samples from a selector
+//! or a subquery.
 
 use model::seam::Windows;
 use model::{Labels, StepGrid, TimeRange};
 use promql::ast::{Extended, Span};
 use promql::functions::RangeFn;
 
-use super::frames::{Frames, WindowSlide};
+use super::frames::{FloatWindows, WindowSlide};
 use super::meter::Meter;
-use super::select::weight;
+use super::select::histogram_sample_weight;
 use super::split::SplitSamples;
 use super::{Evaluator, Sink};
 use crate::EvalError;
@@ -16,104 +17,117 @@ use crate::plan::{Call, Kind, Node, SubqueryNode};
 use crate::steps::StepCounts;
 use crate::window::{AnnotationSite, Evaluate as _, Window};
 
-/// The floats that a histogram in a window counts for; an estimate, which only spaces the checks of the budget.
+/// The estimated cost of a histogram in a window, in floats. It only affects how often the budget
+/// is checked.
 const HISTOGRAM_WORK: usize = 64;
 
-/// A range function ready to run on series.
-struct Run<'r> {
+/// The state of one range function call, reused for all its series.
+struct RangeCallState<'r> {
     func: RangeFn,
-    /// The other arguments, one value a step each.
+    /// The scalar arguments, each with one value per step.
     params: Vec<Vec<f64>>,
     slide: WindowSlide,
     span: Span,
     all_args: Span,
-    split: SplitSamples,
-    frames: Frames,
+    samples: SplitSamples,
+    float_windows: FloatWindows,
     scratch: Vec<f64>,
-    now: Vec<f64>,
+    step_params: Vec<f64>,
     column: Column,
-    /// The last metric that was said to look like no counter.
-    last_noted: String,
+    /// The last metric name that got the "might not be a counter" annotation.
+    last_annotated_name: String,
     sink: &'r mut Sink<'r>,
 }
 
 impl Evaluator<'_> {
-    /// The columns of a range function's call.
-    pub(super) fn range_call(
+    /// Evaluates a call of a range function.
+    pub(super) fn stream_range_call(
         &self,
         call: &Call,
         func: RangeFn,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        let Some(at) = call.args.iter().position(|a| matches!(a.kind, Kind::Matrix(..) | Kind::Subquery(_)))
+        let Some(range_arg) =
+            call.args.iter().position(|a| matches!(a.kind, Kind::Matrix(..) | Kind::Subquery(_)))
         else {
             return Err(EvalError::Invalid(format!(
                 "expected a range vector in call to function {:?}",
                 call.function.name
             )));
         };
-        self.merging(&call.args[at], sink, |sink| self.run_range(call, at, func, sink))
+        self.with_collisions_merged(&call.args[range_arg], sink, |sink| {
+            self.apply_range_function(call, range_arg, func, sink)
+        })
     }
 
-    fn run_range(&self, call: &Call, at: usize, func: RangeFn, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    fn apply_range_function(
+        &self,
+        call: &Call,
+        range_arg: usize,
+        func: RangeFn,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
         let mut params = Vec::with_capacity(call.args.len() - 1);
-        for (_, arg) in call.args.iter().enumerate().filter(|(other, _)| *other != at) {
-            params.push(self.scalar(arg)?);
+        for (_, arg) in call.args.iter().enumerate().filter(|(other, _)| *other != range_arg) {
+            params.push(self.evaluate_scalar(arg)?);
         }
         let spans = || call.args.iter().map(|a| a.span);
         let all_args = Span {
             start: spans().map(|s| s.start).min().unwrap_or(0),
             end: spans().map(|s| s.end).max().unwrap_or(0),
         };
+
         let mut charge = Charge::new(&self.ctx.budget);
-        charge.take(Frames::bytes(self.steps()))?;
-        let mut through = |column: &mut Column| sink(column);
-        let mut run = Run {
+        charge.reserve(FloatWindows::memory_bytes(self.num_steps()))?;
+        let mut forward = |column: &mut Column| sink(column);
+        let mut state = RangeCallState {
             func,
             params,
-            slide: self.slide(&call.args[at], call.function.name, func)?,
+            slide: self.window_slide_for(&call.args[range_arg], call.function.name, func)?,
             span: call.args[0].span,
             all_args,
-            split: SplitSamples::default(),
-            frames: Frames::default(),
+            samples: SplitSamples::default(),
+            float_windows: FloatWindows::default(),
             scratch: Vec::new(),
-            now: Vec::new(),
+            step_params: Vec::new(),
             column: Column::default(),
-            last_noted: String::new(),
-            sink: &mut through,
+            last_annotated_name: String::new(),
+            sink: &mut forward,
         };
-        match &call.args[at].kind {
+
+        match &call.args[range_arg].kind {
             Kind::Matrix(select, _) => {
-                let with_starts = self.ctx.features.use_start_timestamps && func.uses_starts();
+                let with_starts = self.ctx.features.use_start_timestamps && func.uses_start_timestamps();
                 let is_increase = matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Delta)
                     && !with_starts
                     && self.step_counts().is_none();
-                let windows = self.windows(run.slide, is_increase);
-                self.read_selected(select, self.window_range(run.slide), (false, windows), &mut |data| {
-                    run.split.take(data, with_starts);
-                    self.slide_over(&mut run, &data.labels, false)
+                let windows = self.source_window_hint(state.slide, is_increase);
+                self.read_selector(select, self.window_range(state.slide), (false, windows), &mut |data| {
+                    state.samples.load_series(data, with_starts);
+                    self.evaluate_windows(&mut state, &data.labels, false)
                 })
             }
             Kind::Subquery(sub) => {
                 let Some(grid) = self.subquery_grid(sub) else { return Ok(()) };
-                self.over(grid).stream(&sub.inner, &mut |column| {
-                    run.split.take_column(column, grid);
-                    // Annotations do not name what was dropped.
-                    self.slide_over(&mut run, &self.labels_of(column), column.drop_name)
+                self.with_grid(grid).stream_vector(&sub.inner, &mut |column| {
+                    state.samples.load_column(column, grid);
+                    // Annotations must not mention a metric name that was dropped.
+                    self.evaluate_windows(&mut state, &self.effective_labels(column), column.drop_name)
                 })
             }
             _ => Ok(()),
         }
     }
 
-    fn slide(&self, arg: &Node, name: &str, func: RangeFn) -> Result<WindowSlide, EvalError> {
+    fn window_slide_for(&self, arg: &Node, name: &str, func: RangeFn) -> Result<WindowSlide, EvalError> {
         let lookback = self.ctx.lookback_ms;
         let (time, range, extended) = match &arg.kind {
             Kind::Matrix(select, range) => (select.time, *range, select.extended),
             Kind::Subquery(sub) => (sub.time, sub.range, Extended::None),
             _ => return Err(EvalError::Invalid("expected a range vector".into())),
         };
-        if !func.allows(extended) {
+
+        if !func.supports_modifier(extended) {
             let (mode, allowed) = if extended == Extended::Anchored {
                 ("anchored", "changes, delta, increase, rate, resets")
             } else {
@@ -122,12 +136,13 @@ impl Evaluator<'_> {
             let text = format!("{mode} modifier can only be used with: {allowed} - not with {name}");
             return Err(EvalError::Execution(text));
         }
+
         let before = if extended == Extended::None { 0 } else { lookback };
         let after = if extended == Extended::Smoothed { lookback } else { 0 };
         Ok(WindowSlide { time, range, extended, before, after })
     }
 
-    /// All timestamps that any window holds.
+    /// Returns the time range that covers all windows.
     fn window_range(&self, slide: WindowSlide) -> TimeRange {
         let first = slide.time.apply(self.grid.start);
         let last = slide.time.apply(self.grid.end());
@@ -137,74 +152,89 @@ impl Evaluator<'_> {
         }
     }
 
-    /// The windows for the source, unless samples outside them are used too.
-    fn windows(&self, slide: WindowSlide, is_increase: bool) -> Option<Windows> {
+    /// Returns the windows as a hint for the source, or `None` if samples outside them are needed
+    /// too.
+    fn source_window_hint(&self, slide: WindowSlide, is_increase: bool) -> Option<Windows> {
         let ends = (slide.time.apply(self.grid.start), slide.time.apply(self.grid.end()));
         let mut windows = Windows::new(ends, self.grid.step, slide.range)?;
         windows.is_increase = is_increase;
         (slide.extended == Extended::None).then_some(windows)
     }
 
-    /// Counts what the window of each step holds.
-    fn count_windows(&self, counts: &StepCounts, slide: WindowSlide, split: &SplitSamples) {
-        let stamps = split.stamps.iter().map(|time| (*time, 1));
-        let points = split.histograms.iter().map(|point| (point.time, weight(&point.value)));
-        // How many samples there are up to each: of floats and histograms apart, since only each for itself ascends.
-        for samples in [stamps.collect::<Vec<(i64, u64)>>(), points.collect()] {
-            let sums: Vec<u64> = std::iter::once(0)
+    /// Adds the number of samples in each step's window to `counts`.
+    fn count_window_samples(&self, counts: &StepCounts, slide: WindowSlide, series: &SplitSamples) {
+        let floats = series.timestamps.iter().map(|time| (*time, 1));
+        let histograms =
+            series.histograms.iter().map(|point| (point.time, histogram_sample_weight(&point.value)));
+        // Floats and histograms get separate prefix sums, because they are only sorted separately.
+        for samples in [floats.collect::<Vec<(i64, u64)>>(), histograms.collect()] {
+            let prefix_sums: Vec<u64> = std::iter::once(0)
                 .chain(samples.iter().scan(0, |sum, (_, weight)| {
                     *sum += weight;
                     Some(*sum)
                 }))
                 .collect();
-            let mut before = 0;
-            for step in 0..self.steps() {
-                let end = slide.time.apply(self.grid.at(step));
+
+            let mut previous_to = 0;
+            for step in 0..self.num_steps() {
+                let end = slide.time.apply(self.grid.time_at(step));
                 let from = samples.partition_point(|(time, _)| *time <= end.saturating_sub(slide.range));
                 let to = samples.partition_point(|(time, _)| *time <= end).max(from);
                 if to > from {
-                    counts.add(step, sums[to] - sums[from], sums[to] - sums[before.clamp(from, to)]);
+                    counts.add(
+                        step,
+                        prefix_sums[to] - prefix_sums[from],
+                        prefix_sums[to] - prefix_sums[previous_to.clamp(from, to)],
+                    );
                 }
-                before = to;
+                previous_to = to;
             }
         }
     }
 
-    /// Evaluates the function for all steps over the samples in `run.split`.
-    fn slide_over(&self, run: &mut Run<'_>, labels: &Labels, dropped: bool) -> Result<(), EvalError> {
-        let Run {
+    /// Evaluates the range function at all steps over the series in `state.samples`.
+    fn evaluate_windows(
+        &self,
+        state: &mut RangeCallState<'_>,
+        labels: &Labels,
+        name_dropped: bool,
+    ) -> Result<(), EvalError> {
+        let RangeCallState {
             func,
             params,
             slide,
             span,
             all_args,
-            split,
-            frames,
+            samples,
+            float_windows,
             scratch,
-            now,
+            step_params,
             column,
-            last_noted,
+            last_annotated_name,
             sink,
-        } = run;
-        let steps = self.steps();
+        } = state;
+
+        let steps = self.num_steps();
         if let Some(counts) = self.step_counts() {
-            self.count_windows(counts, *slide, split);
+            self.count_window_samples(counts, *slide, samples);
         }
         column.reset(labels.clone(), steps);
-        column.drop_name = dropped || !func.keeps_name();
-        // Without an early end, so that several pairs are compared at once.
-        let drops = || split.values.windows(2).fold(false, |any, pair| any | (pair[1] < pair[0]));
-        let counter = matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Resets);
-        let never_drops = counter && split.starts.is_empty() && !drops();
-        let plain =
-            split.histograms.is_empty() && split.starts.is_empty() && slide.extended == Extended::None;
-        if plain
+        column.drop_name = name_dropped || !func.keeps_name();
+
+        // No early exit, so that the comparisons can be vectorized.
+        let has_decrease = || samples.values.windows(2).fold(false, |any, pair| any | (pair[1] < pair[0]));
+        let is_counter = matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Resets);
+        let never_decreases = is_counter && samples.start_timestamps.is_empty() && !has_decrease();
+        let only_plain_floats = samples.histograms.is_empty()
+            && samples.start_timestamps.is_empty()
+            && slide.extended == Extended::None;
+        if only_plain_floats
             && params.is_empty()
-            && frames.fill(
+            && float_windows.evaluate_into(
                 *func,
                 (self.grid, *slide),
-                split,
-                never_drops,
+                samples,
+                never_decreases,
                 &mut column.floats,
                 Meter::new(&self.ctx.budget),
             )?
@@ -213,123 +243,144 @@ impl Evaluator<'_> {
                 return Ok(());
             }
             if matches!(func, RangeFn::Rate | RangeFn::Increase) {
-                self.note_non_counter(labels, last_noted, *span, &mut self.notes.borrow_mut());
+                self.annotate_if_not_counter(
+                    labels,
+                    last_annotated_name,
+                    *span,
+                    &mut self.annotations.borrow_mut(),
+                );
             }
             return sink(column);
         }
-        let mut notes = self.notes.borrow_mut();
-        let mut site =
-            AnnotationSite { labels, span: *span, all_args: *all_args, notes: &mut notes, scratch };
-        let (stamps, points) = (split.stamps.as_slice(), split.histograms.as_slice());
-        let (mut from, mut to, mut first_point, mut end_point) = (0, 0, 0, 0);
+
+        let mut annotations = self.annotations.borrow_mut();
+        let mut site = AnnotationSite {
+            labels,
+            span: *span,
+            all_args: *all_args,
+            annotations: &mut annotations,
+            scratch,
+        };
+        let (timestamps, histograms) = (samples.timestamps.as_slice(), samples.histograms.as_slice());
+        let (mut from, mut to, mut histograms_from, mut histograms_to) = (0, 0, 0, 0);
         let mut any_float = false;
-        let mut any = false;
+        let mut any_value = false;
         let mut meter = Meter::new(&self.ctx.budget);
+
         for step in 0..steps {
-            let end = slide.time.apply(self.grid.at(step));
+            let end = slide.time.apply(self.grid.time_at(step));
             let start = end.saturating_sub(slide.range);
             let (after, until) = (start.saturating_sub(slide.before), end.saturating_add(slide.after));
-            while to < stamps.len() && stamps[to] <= until {
+            while to < timestamps.len() && timestamps[to] <= until {
                 to += 1;
             }
-            while from < to && stamps[from] <= after {
+            while from < to && timestamps[from] <= after {
                 from += 1;
             }
-            if !points.is_empty() {
-                while end_point < points.len() && points[end_point].time <= until {
-                    end_point += 1;
+            if !histograms.is_empty() {
+                while histograms_to < histograms.len() && histograms[histograms_to].time <= until {
+                    histograms_to += 1;
                 }
-                while first_point < end_point && points[first_point].time <= after {
-                    first_point += 1;
+                while histograms_from < histograms_to && histograms[histograms_from].time <= after {
+                    histograms_from += 1;
                 }
             }
-            if from == to && first_point == end_point {
+            if from == to && histograms_from == histograms_to {
                 continue;
             }
-            meter.add(to - from + HISTOGRAM_WORK * (end_point - first_point))?;
+
+            meter.record_work(to - from + HISTOGRAM_WORK * (histograms_to - histograms_from))?;
             let window = Window {
-                step: self.grid.at(step),
+                step: self.grid.time_at(step),
                 start,
                 end,
-                stamps: &stamps[from..to],
-                values: &split.values[from..to],
-                starts: split.starts.get(from..to).unwrap_or(&[]),
-                histograms: &points[first_point..end_point],
-                histogram_starts: split.histogram_starts.get(first_point..end_point).unwrap_or(&[]),
-                never_drops,
+                timestamps: &timestamps[from..to],
+                values: &samples.values[from..to],
+                start_timestamps: samples.start_timestamps.get(from..to).unwrap_or(&[]),
+                histograms: &histograms[histograms_from..histograms_to],
+                histogram_starts: samples.histogram_starts.get(histograms_from..histograms_to).unwrap_or(&[]),
+                never_decreases,
                 extended: slide.extended,
-                looks_after: after,
+                extended_start: after,
             };
             if !params.is_empty() {
-                now.clear();
-                now.extend(params.iter().map(|p| p[step]));
-                check_params(*func, now)?;
+                step_params.clear();
+                step_params.extend(params.iter().map(|p| p[step]));
+                check_params(*func, step_params)?;
             }
-            match func.apply(&window, now, &mut site) {
+
+            match func.apply(&window, step_params, &mut site) {
                 None => {}
                 Some(crate::column::Cell::Float(value)) => {
                     column.floats[step] = value;
-                    (any, any_float) = (true, true);
+                    (any_value, any_float) = (true, true);
                 }
                 Some(crate::column::Cell::Histogram(h)) => {
                     column.put_histogram(step, h);
-                    any = true;
+                    any_value = true;
                 }
             }
             site.span = *span;
         }
+
         if any_float && matches!(func, RangeFn::Rate | RangeFn::Increase) {
-            self.note_non_counter(labels, last_noted, *span, &mut notes);
+            self.annotate_if_not_counter(labels, last_annotated_name, *span, &mut annotations);
         }
-        drop(notes);
-        if any { sink(column) } else { Ok(()) }
+        drop(annotations);
+        if any_value { sink(column) } else { Ok(()) }
     }
 
-    fn note_non_counter(
+    fn annotate_if_not_counter(
         &self,
         labels: &Labels,
-        last: &mut String,
+        last_annotated_name: &mut String,
         span: Span,
-        notes: &mut crate::annotations::Annotations,
+        annotations: &mut crate::annotations::Annotations,
     ) {
         let name = labels.metric_name();
         if name.is_empty() {
             return;
         }
+
         if self.ctx.features.type_and_unit_labels {
             let kind = labels.get(model::TYPE_LABEL).unwrap_or("");
             if kind != "counter" && kind != "histogram" {
-                notes.possible_non_counter_type(name, kind, span);
+                annotations.possible_non_counter_type(name, kind, span);
             }
-        } else if last != name && !["_total", "_sum", "_count", "_bucket"].iter().any(|s| name.ends_with(s)) {
-            notes.possible_non_counter(name, span);
-            name.clone_into(last);
+        } else if last_annotated_name != name
+            && !["_total", "_sum", "_count", "_bucket"].iter().any(|s| name.ends_with(s))
+        {
+            annotations.possible_non_counter(name, span);
+            name.clone_into(last_annotated_name);
         }
     }
 
-    /// The steps at which a subquery's expression is evaluated; none when the range holds no multiple of its step.
+    /// Returns the steps at which a subquery's expression is evaluated, or `None` if its range
+    /// contains no multiple of its step.
     pub(super) fn subquery_grid(&self, sub: &SubqueryNode) -> Option<StepGrid> {
         subquery_grid(sub, self.grid)
     }
 
     pub(super) fn absent_over_time(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
         let arg = &call.args[0];
-        let mut missing = vec![1.0; self.steps()];
-        let slide = self.slide(arg, call.function.name, RangeFn::PresentOverTime)?;
-        let mut mark = |split: &SplitSamples| {
+        let mut missing = vec![1.0; self.num_steps()];
+        let slide = self.window_slide_for(arg, call.function.name, RangeFn::PresentOverTime)?;
+
+        let mut mark_present = |samples: &SplitSamples| {
             if let Some(counts) = self.step_counts() {
-                self.count_windows(counts, slide, split);
+                self.count_window_samples(counts, slide, samples);
             }
+
             let (mut from, mut to) = (0, 0);
-            let mut all: Vec<i64> = split.stamps.clone();
-            all.extend(split.histograms.iter().map(|h| h.time));
-            all.sort_unstable();
+            let mut timestamps: Vec<i64> = samples.timestamps.clone();
+            timestamps.extend(samples.histograms.iter().map(|h| h.time));
+            timestamps.sort_unstable();
             for (step, missing) in missing.iter_mut().enumerate() {
-                let end = slide.time.apply(self.grid.at(step));
-                while to < all.len() && all[to] <= end {
+                let end = slide.time.apply(self.grid.time_at(step));
+                while to < timestamps.len() && timestamps[to] <= end {
                     to += 1;
                 }
-                while from < to && all[from] <= end.saturating_sub(slide.range) {
+                while from < to && timestamps[from] <= end.saturating_sub(slide.range) {
                     from += 1;
                 }
                 if from < to {
@@ -337,21 +388,22 @@ impl Evaluator<'_> {
                 }
             }
         };
-        let mut split = SplitSamples::default();
+
+        let mut samples = SplitSamples::default();
         let labels = match &arg.kind {
             Kind::Matrix(select, _) => {
-                self.read(&select.matchers, self.window_range(slide), &mut |data| {
-                    split.take(data, false);
-                    mark(&split);
+                self.read_series(&select.matchers, self.window_range(slide), &mut |data| {
+                    samples.load_series(data, false);
+                    mark_present(&samples);
                     Ok(())
                 })?;
-                super::labels::of_absent(&select.matchers)?
+                super::labels::labels_for_absent(&select.matchers)?
             }
             Kind::Subquery(sub) => {
                 if let Some(grid) = self.subquery_grid(sub) {
-                    self.over(grid).stream(&sub.inner, &mut |column| {
-                        split.take_column(column, grid);
-                        mark(&split);
+                    self.with_grid(grid).stream_vector(&sub.inner, &mut |column| {
+                        samples.load_column(column, grid);
+                        mark_present(&samples);
                         Ok(())
                     })?;
                 }
@@ -359,13 +411,14 @@ impl Evaluator<'_> {
             }
             _ => Labels::empty(),
         };
+
         let mut column = Column { labels, drop_name: true, floats: missing, histograms: Vec::new() };
         if column.is_empty() { Ok(()) } else { sink(&mut column) }
     }
 }
 
-/// The steps at which the expression of a subquery over `grid` is evaluated; none when the range holds no multiple of
-/// its step.
+/// Returns the steps at which the expression of a subquery over `grid` is evaluated, or `None` if
+/// its range contains no multiple of its step.
 pub(crate) fn subquery_grid(sub: &SubqueryNode, grid: StepGrid) -> Option<StepGrid> {
     let first = sub.time.apply(grid.start);
     let end = sub.time.apply(grid.end());
@@ -377,12 +430,12 @@ pub(crate) fn subquery_grid(sub: &SubqueryNode, grid: StepGrid) -> Option<StepGr
     (start <= end).then(|| StepGrid::range(start, end, sub.step))
 }
 
-/// Fails where an argument makes a function meaningless.
+/// Fails if a scalar argument is outside the function's valid range.
 fn check_params(func: RangeFn, params: &[f64]) -> Result<(), EvalError> {
     if func == RangeFn::DoubleExponentialSmoothing {
-        for (what, short, value) in [("smoothing", "sf", params[0]), ("trend", "tf", params[1])] {
+        for (name, symbol, value) in [("smoothing", "sf", params[0]), ("trend", "tf", params[1])] {
             if value <= 0.0 || value >= 1.0 {
-                let text = format!("invalid {what} factor. Expected: 0 < {short} < 1, got: {value:.6}");
+                let text = format!("invalid {name} factor. Expected: 0 < {symbol} < 1, got: {value:.6}");
                 return Err(EvalError::Execution(text));
             }
         }

@@ -1,4 +1,5 @@
-//! Parts of the expression that were evaluated elsewhere: their columns and groups take the place of an evaluation.
+//! Results of parts that were evaluated on other nodes. Their columns and groups replace a local
+//! evaluation.
 
 use std::cell::RefCell;
 
@@ -11,35 +12,46 @@ use crate::column::Columns;
 use crate::groups::Groups;
 use crate::plan::{Kind, Node};
 
-/// What was found elsewhere for a part of the expression.
+/// The result of a part that was evaluated on other nodes.
 #[derive(Debug)]
 pub(crate) enum RemoteResult {
-    /// The columns of an expression; of an aggregation that picks series: the candidates.
+    /// The columns of an expression. For an aggregation that selects series, such as `topk`, these
+    /// are the candidates.
     Columns(Columns),
     /// The accumulators of an aggregation.
     Groups(Groups),
 }
 
-/// What was found for each part, until it is taken, and what is to be said about it.
+/// The result and annotations of each part, by part index; `None` once consumed.
 pub(crate) type RemoteResults = RefCell<Vec<Option<(RemoteResult, Annotations)>>>;
 
 impl Evaluator<'_> {
-    /// The columns of `node`, which is part `at`.
-    pub(super) fn found(&self, node: &Node, at: usize, sink: &mut Sink<'_>) -> Result<(), EvalError> {
-        let Some((found, notes)) = self.found.borrow_mut().get_mut(at).and_then(Option::take) else {
-            return Err(EvalError::Invalid(format!("part {at} of the query was not evaluated")));
+    /// Passes the remote result of `node`, the part with index `part_index`, to `sink`.
+    pub(super) fn stream_remote_result(
+        &self,
+        node: &Node,
+        part_index: usize,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
+        let Some((result, annotations)) =
+            self.remote_results.borrow_mut().get_mut(part_index).and_then(Option::take)
+        else {
+            return Err(EvalError::Invalid(format!("part {part_index} of the query was not evaluated")));
         };
-        self.note(|all| all.merge(notes));
-        match (found, &node.kind) {
-            (RemoteResult::Groups(groups), Kind::Aggregate(group)) => self.finish(group, groups, sink),
-            (RemoteResult::Columns(columns), Kind::Aggregate(group))
-                if group.op != AggregateOp::LimitRatio =>
+        self.annotate(|collected| collected.merge(annotations));
+
+        match (result, &node.kind) {
+            (RemoteResult::Groups(groups), Kind::Aggregate(aggregation)) => {
+                self.finish_aggregation(aggregation, groups, sink)
+            }
+            (RemoteResult::Columns(columns), Kind::Aggregate(aggregation))
+                if aggregation.op != AggregateOp::LimitRatio =>
             {
-                self.pick_among(group, node.span, sink, move || Ok(columns))
+                self.select_among_candidates(aggregation, node.span, sink, move || Ok(columns))
             }
             (RemoteResult::Columns(mut columns), _) => columns.list.iter_mut().try_for_each(sink),
             (RemoteResult::Groups(_), _) => {
-                Err(EvalError::Invalid(format!("part {at} of the query is not an aggregation")))
+                Err(EvalError::Invalid(format!("part {part_index} of the query is not an aggregation")))
             }
         }
     }

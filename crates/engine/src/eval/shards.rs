@@ -9,87 +9,113 @@ use super::{Evaluator, SelectOptions, TypeLabels};
 use crate::annotations::Annotations;
 use crate::{EvalContext, EvalError};
 
-/// Samples that take several times as long as it takes to start a thread.
-const WORTH_THREADS: u64 = 8_192;
+/// The amount of work, in samples, that takes several times as long as starting a thread.
+const MIN_WORK_FOR_MORE_THREADS: u64 = 8_192;
 
-/// What one thread made of the shards that it took.
-struct Share<T> {
-    made: T,
-    notes: RefCell<Annotations>,
-    /// Work so far, in samples.
+/// The result of one thread over the shards that it evaluated.
+struct ThreadResult<T> {
+    value: T,
+    annotations: RefCell<Annotations>,
+    /// The work done so far, in samples.
     work: Cell<u64>,
     error: Option<EvalError>,
 }
 
 impl Evaluator<'_> {
-    /// Has `fill` add what the series give to something `new`. If `splits`, that is done for each shard of the source, into as
-    /// many values as there were threads, which `join` makes one.
-    pub(super) fn by_shard<T: Send>(
+    /// Creates an accumulator with `new` and calls `fill` to add the series to it.
+    ///
+    /// If `can_split` returns true, `fill` runs once per shard of the source, with one accumulator
+    /// per thread, and `merge` combines the accumulators.
+    pub(super) fn evaluate_by_shard<T: Send>(
         &self,
-        splits: impl FnOnce() -> bool,
+        can_split: impl FnOnce() -> bool,
         new: impl Fn(&EvalContext) -> T + Sync,
         fill: impl Fn(&Evaluator<'_>, &mut T) -> Result<(), EvalError> + Sync,
-        join: impl Fn(&mut T, T) -> Result<(), EvalError>,
+        merge: impl Fn(&mut T, T) -> Result<(), EvalError>,
     ) -> Result<T, EvalError> {
-        let splits = !self.reading.is_split && !self.ctx.budget.is_in_place() && splits();
-        let shares = if splits { self.shares(&new, &fill)? } else { Vec::new() };
-        let mut made = shares.into_iter().map(|share| {
-            self.note(|notes| notes.merge(share.notes.into_inner()));
-            share.made
+        let should_split =
+            !self.select_options.sharding_attempted && !self.ctx.budget.is_inline() && can_split();
+        let thread_results = if should_split { self.run_on_shards(&new, &fill)? } else { Vec::new() };
+        let mut values = thread_results.into_iter().map(|result| {
+            self.annotate(|annotations| annotations.merge(result.annotations.into_inner()));
+            result.value
         });
-        let Some(mut all) = made.next() else {
-            let mut all = new(self.ctx);
-            let reading = SelectOptions { is_split: self.reading.is_split || splits, ..self.reading };
-            fill(&Evaluator { reading, ..*self }, &mut all)?;
-            return Ok(all);
+
+        let Some(mut merged) = values.next() else {
+            let mut merged = new(self.ctx);
+            let select_options = SelectOptions {
+                sharding_attempted: self.select_options.sharding_attempted || should_split,
+                ..self.select_options
+            };
+            fill(&Evaluator { select_options, ..*self }, &mut merged)?;
+            return Ok(merged);
         };
-        made.try_for_each(|more| join(&mut all, more))?;
-        Ok(all)
+        values.try_for_each(|more| merge(&mut merged, more))?;
+        Ok(merged)
     }
 
-    /// None where the source has no shards, or one of them has an error of evaluation: which error there is, if any, only all
-    /// series together tell.
+    /// Runs `fill` on each shard and returns the result of each thread.
+    ///
+    /// Returns no results if the source has no shards or a shard has an evaluation error, because
+    /// only all series together determine which error there is, if any.
     #[inline(never)]
-    fn shares<T: Send>(
+    fn run_on_shards<T: Send>(
         &self,
         new: &(impl Fn(&EvalContext) -> T + Sync),
         fill: &(impl Fn(&Evaluator<'_>, &mut T) -> Result<(), EvalError> + Sync),
-    ) -> Result<Vec<Share<T>>, EvalError> {
-        let (ctx, grid, types) = (self.ctx, self.grid, self.types.get());
+    ) -> Result<Vec<ThreadResult<T>>, EvalError> {
+        let (ctx, grid, type_labels) = (self.ctx, self.grid, self.type_labels.get());
         let idle = Mutex::new(Vec::new());
         let idle = || idle.lock().unwrap_or_else(PoisonError::into_inner);
-        let has_types = AtomicBool::new(false);
-        self.source.each_shard(&|source, more_threads| {
-            let taken = idle().pop();
-            let mut share = taken.unwrap_or_else(|| Share {
-                made: new(ctx),
-                notes: RefCell::default(),
+        let saw_type_labels = AtomicBool::new(false);
+
+        self.source.try_for_each_shard(&|source, more_threads| {
+            let reused = idle().pop();
+            let mut result = reused.unwrap_or_else(|| ThreadResult {
+                value: new(ctx),
+                annotations: RefCell::default(),
                 work: Cell::new(0),
                 error: None,
             });
+
             let progress = |samples: u64| {
-                if share.work.replace(share.work.get() + samples) >= WORTH_THREADS {
+                if result.work.replace(result.work.get() + samples) >= MIN_WORK_FOR_MORE_THREADS {
                     more_threads();
                 }
             };
-            let (found, types, notes) = (&RefCell::default(), &Cell::new(types), &share.notes);
-            let reading = SelectOptions { labels: None, progress: Some(&progress), is_split: true };
-            let eval = Evaluator { source, ctx, notes, grid, found, is_part: true, types, reading };
-            share.error = share.error.or_else(|| fill(&eval, &mut share.made).err());
-            has_types.fetch_or(types.get() == TypeLabels::Seen, Ordering::Relaxed);
-            let goes_on = share.error.is_none();
-            idle().push(share);
-            goes_on
+
+            let (remote_results, type_labels, annotations) =
+                (&RefCell::default(), &Cell::new(type_labels), &result.annotations);
+            let select_options =
+                SelectOptions { labels: None, progress: Some(&progress), sharding_attempted: true };
+            let eval = Evaluator {
+                source,
+                ctx,
+                annotations,
+                grid,
+                remote_results,
+                sees_subset: true,
+                type_labels,
+                select_options,
+            };
+            result.error = result.error.or_else(|| fill(&eval, &mut result.value).err());
+            saw_type_labels.fetch_or(type_labels.get() == TypeLabels::Seen, Ordering::Relaxed);
+
+            let should_continue = result.error.is_none();
+            idle().push(result);
+            should_continue
         });
-        let mut shares = std::mem::take(&mut *idle());
-        match shares.iter_mut().find_map(|share| share.error.take()) {
-            None => Ok(shares),
-            Some(error) if has_types.into_inner() => {
-                self.types.set(TypeLabels::Seen);
+
+        let mut results = std::mem::take(&mut *idle());
+        match results.iter_mut().find_map(|result| result.error.take()) {
+            None => Ok(results),
+            Some(error) if saw_type_labels.into_inner() => {
+                self.type_labels.set(TypeLabels::Seen);
                 Err(error)
             }
-            // Each thread has its own groups and pages: one alone may get along.
-            Some(EvalError::Source(failure)) if failure.code == model::Code::TooMany && shares.len() > 1 => {
+            // Each thread has separate groups and pages, so a single thread may still fit into the
+            // memory limit.
+            Some(EvalError::Source(failure)) if failure.code == model::Code::TooMany && results.len() > 1 => {
                 Ok(Vec::new())
             }
             Some(error @ EvalError::Source(_)) => Err(error),

@@ -1,4 +1,5 @@
-//! `sort`, `sort_desc`, `sort_by_label`, `sort_by_label_desc`: only the order of an instant vector.
+//! `sort`, `sort_desc`, `sort_by_label` and `sort_by_label_desc`, which only reorder an instant
+//! vector.
 
 use std::cmp::Ordering;
 
@@ -10,31 +11,31 @@ use crate::EvalError;
 use crate::column::is_absent;
 use crate::plan::{Call, Kind, Node};
 
-/// Whether the order in which `node` gives its series has a meaning.
-pub(super) fn keeps_order(node: &Node) -> bool {
+/// Whether the order of the series that `node` returns is significant.
+pub(super) fn has_significant_order(node: &Node) -> bool {
     match &node.kind {
         Kind::Call(call) => {
             use Action::{Sort, SortByLabel, SortByLabelDesc, SortDesc};
             matches!(call.function.action, Sort | SortDesc | SortByLabel | SortByLabelDesc)
         }
-        Kind::Aggregate(group) => matches!(group.op, AggregateOp::Topk | AggregateOp::Bottomk),
-        Kind::Plus(inner) | Kind::Negate(inner) => keeps_order(inner),
+        Kind::Aggregate(aggregation) => matches!(aggregation.op, AggregateOp::Topk | AggregateOp::Bottomk),
+        Kind::Plus(inner) | Kind::Negate(inner) => has_significant_order(inner),
         _ => false,
     }
 }
 
-/// By what an instant vector is ordered.
+/// The key by which an instant vector is sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Order {
-    /// By its values; histograms go.
+pub(super) enum SortKey {
+    /// The sample values. Histograms are dropped.
     Value,
-    /// By the labels that the other arguments name.
+    /// The labels named in the remaining arguments.
     Labels,
 }
 
-/// Orders texts by their runs of digits as numbers and the rest as text.
-fn natural(a: &str, b: &str) -> Ordering {
-    let (mut left, mut right) = (chunks(a), chunks(b));
+/// Compares strings in natural order: runs of digits as numbers, and the rest as text.
+fn compare_natural(a: &str, b: &str) -> Ordering {
+    let (mut left, mut right) = (split_digit_runs(a), split_digit_runs(b));
     loop {
         match (left.next(), right.next()) {
             (None, None) => return Ordering::Equal,
@@ -53,12 +54,12 @@ fn natural(a: &str, b: &str) -> Ordering {
     }
 }
 
-/// Maximal runs of digits and of other characters.
-fn chunks(text: &str) -> impl Iterator<Item = &str> {
+/// Splits `text` into maximal runs of digits and of other characters.
+fn split_digit_runs(text: &str) -> impl Iterator<Item = &str> {
     let mut rest = text;
     std::iter::from_fn(move || {
-        let first = rest.chars().next()?.is_ascii_digit();
-        let end = rest.find(|c: char| c.is_ascii_digit() != first).unwrap_or(rest.len());
+        let starts_with_digit = rest.chars().next()?.is_ascii_digit();
+        let end = rest.find(|c: char| c.is_ascii_digit() != starts_with_digit).unwrap_or(rest.len());
         let (chunk, after) = rest.split_at(end);
         rest = after;
         Some(chunk)
@@ -69,22 +70,24 @@ impl Evaluator<'_> {
     pub(super) fn sort(
         &self,
         call: &Call,
-        by: Order,
+        key: SortKey,
         descending: bool,
         span: Span,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        if !self.ctx.is_instant || self.steps() > 1 {
-            self.note(|n| n.sort_in_range_query(span));
+        if !self.ctx.is_instant || self.num_steps() > 1 {
+            self.annotate(|n| n.sort_in_range_query(span));
         }
-        let mut columns = self.vector(&call.args[0])?;
+
+        let mut columns = self.collect_vector(&call.args[0])?;
         columns.list.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
-        let by_value = by == Order::Value;
+        let by_value = key == SortKey::Value;
         if by_value {
             columns.list.iter_mut().for_each(|c| c.histograms.clear());
             columns.list.retain(|c| !c.is_empty());
         }
-        if self.steps() == 1 && by_value {
+
+        if self.num_steps() == 1 && by_value {
             columns.list.sort_by(|a, b| {
                 let (a, b) = (a.floats[0], b.floats[0]);
                 let order = match (a.is_nan(), b.is_nan()) {
@@ -93,26 +96,27 @@ impl Evaluator<'_> {
                 };
                 if descending { order.reverse() } else { order }
             });
-        } else if self.steps() == 1 {
-            let names: Vec<&str> = call.args[1..].iter().filter_map(text).collect();
+        } else if self.num_steps() == 1 {
+            let names: Vec<&str> = call.args[1..].iter().filter_map(string_argument).collect();
             columns.list.sort_by(|a, b| {
-                let (a, b) = (self.labels_of(a), self.labels_of(b));
+                let (a, b) = (self.effective_labels(a), self.effective_labels(b));
                 let value = |l: &model::Labels, name: &str| l.get(name).unwrap_or("").to_owned();
                 let order = names
                     .iter()
-                    .map(|name| natural(&value(&a, name), &value(&b, name)))
+                    .map(|name| compare_natural(&value(&a, name), &value(&b, name)))
                     .find(|order| *order != Ordering::Equal)
                     .unwrap_or_else(|| a.cmp(&b));
                 if descending { order.reverse() } else { order }
             });
         }
+
         debug_assert!(columns.list.iter().all(|c| !by_value || c.floats.iter().any(|v| !is_absent(*v))));
         columns.list.iter_mut().try_for_each(sink)
     }
 }
 
-/// The text of a string argument.
-pub(super) fn text(node: &Node) -> Option<&str> {
+/// Returns the value of a string argument.
+pub(super) fn string_argument(node: &Node) -> Option<&str> {
     match &node.kind {
         Kind::Text(text) => Some(text),
         _ => None,
@@ -124,9 +128,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn natural_order() {
-        let mut all = ["a10", "a2", "b", "a", "10", "9", "a2b"];
-        all.sort_by(|a, b| natural(a, b));
-        assert_eq!(all, ["9", "10", "a", "a2", "a2b", "a10", "b"]);
+    fn digit_runs_sort_numerically() {
+        let mut values = ["a10", "a2", "b", "a", "10", "9", "a2b"];
+        values.sort_by(|a, b| compare_natural(a, b));
+        assert_eq!(values, ["9", "10", "a", "a2", "a2b", "a10", "b"]);
     }
 }

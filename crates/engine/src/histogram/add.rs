@@ -3,50 +3,52 @@
 use model::Histogram;
 use model::histogram::{ResetHint, Span, exponential_bound};
 
-use super::bounds;
-use super::buckets::{Layout, entries, reduce};
+use super::buckets::{LayoutBuilder, indexed_buckets, reduce_resolution};
+use super::custom_bounds;
 use super::sum::CompensationTerms;
-use super::zero::reconcile_zero;
-use crate::kahan::inc;
+use super::zero::reconcile_zero_buckets;
+use crate::kahan::compensated_add;
 
 /// One histogram has exponential buckets and the other custom ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Incompatible;
 
-/// What there is to say about an addition.
+/// Conditions during an addition or subtraction that call for an annotation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AddOutcome {
-    /// One side said that it begins after a counter reset, the other that there was none.
+    /// One operand had the hint `Reset` and the other `NotReset`.
     pub(crate) resets_collide: bool,
     /// The custom bounds differed and were reduced to the common ones.
-    pub(crate) reconciled: bool,
+    pub(crate) bounds_reconciled: bool,
 }
 
 /// Adds `other` to `h`.
 pub(crate) fn add(h: &mut Histogram, other: &Histogram) -> Result<AddOutcome, Incompatible> {
-    combine(h, other, 1.0)
+    add_with_sign(h, other, 1.0)
 }
 
 /// Subtracts `other` from `h`.
 pub(crate) fn sub(h: &mut Histogram, other: &Histogram) -> Result<AddOutcome, Incompatible> {
-    combine(h, other, -1.0)
+    add_with_sign(h, other, -1.0)
 }
 
-fn combine(h: &mut Histogram, other: &Histogram, sign: f64) -> Result<AddOutcome, Incompatible> {
+fn add_with_sign(h: &mut Histogram, other: &Histogram, sign: f64) -> Result<AddOutcome, Incompatible> {
     if h.has_custom_buckets() != other.has_custom_buckets() {
         return Err(Incompatible);
     }
+
     h.integer = false;
-    let mut outcome = AddOutcome { resets_collide: adjust_hint(h, other), reconciled: false };
+    let mut outcome = AddOutcome { resets_collide: merge_reset_hints(h, other), bounds_reconciled: false };
     if !h.has_custom_buckets() {
-        let (zero, _) = reconcile_zero(h, other, &mut None);
-        h.zero_count += sign * zero;
+        let (other_zero_count, _) = reconcile_zero_buckets(h, other, &mut None);
+        h.zero_count += sign * other_zero_count;
     }
     h.count += sign * other.count;
     h.sum += sign * other.sum;
+
     if h.has_custom_buckets() {
-        if same_bounds(bounds(h), bounds(other)) {
-            merge_side(
+        if same_bounds(custom_bounds(h), custom_bounds(other)) {
+            add_buckets(
                 &mut h.positive_spans,
                 &mut h.positive_buckets,
                 &other.positive_spans,
@@ -55,19 +57,20 @@ fn combine(h: &mut Histogram, other: &Histogram, sign: f64) -> Result<AddOutcome
                 |_| false,
             );
         } else {
-            outcome.reconciled = true;
-            reconcile_custom(h, other, sign, &mut None);
+            outcome.bounds_reconciled = true;
+            add_with_common_bounds(h, other, sign, &mut None);
         }
         return Ok(outcome);
     }
+
     let coarse;
     let other = match other.schema.cmp(&h.schema) {
         std::cmp::Ordering::Less => {
             let to = other.schema;
             (h.positive_spans, h.positive_buckets) =
-                reduce(&h.positive_spans, &h.positive_buckets, h.schema, to);
+                reduce_resolution(&h.positive_spans, &h.positive_buckets, h.schema, to);
             (h.negative_spans, h.negative_buckets) =
-                reduce(&h.negative_spans, &h.negative_buckets, h.schema, to);
+                reduce_resolution(&h.negative_spans, &h.negative_buckets, h.schema, to);
             h.schema = to;
             other
         }
@@ -77,29 +80,31 @@ fn combine(h: &mut Histogram, other: &Histogram, sign: f64) -> Result<AddOutcome
         }
         std::cmp::Ordering::Equal => other,
     };
+
     let (schema, threshold) = (h.schema, h.zero_threshold);
-    let in_zero = |index: i32| exponential_bound(index, schema) <= threshold;
-    merge_side(
+    let in_zero_bucket = |index: i32| exponential_bound(index, schema) <= threshold;
+    add_buckets(
         &mut h.positive_spans,
         &mut h.positive_buckets,
         &other.positive_spans,
         &other.positive_buckets,
         sign,
-        in_zero,
+        in_zero_bucket,
     );
-    merge_side(
+    add_buckets(
         &mut h.negative_spans,
         &mut h.negative_buckets,
         &other.negative_spans,
         &other.negative_buckets,
         sign,
-        in_zero,
+        in_zero_bucket,
     );
     Ok(outcome)
 }
 
-/// Sets the hint of `h` for the sum with `other`; true when the two contradict each other.
-pub(super) fn adjust_hint(h: &mut Histogram, other: &Histogram) -> bool {
+/// Sets the reset hint of `h` for its sum with `other`. Returns whether the two hints contradict
+/// each other.
+pub(super) fn merge_reset_hints(h: &mut Histogram, other: &Histogram) -> bool {
     use ResetHint::{Gauge, Unknown};
     match (h.reset_hint, other.reset_hint) {
         (a, b) if a == b => false,
@@ -123,8 +128,9 @@ pub(super) fn same_bounds(a: &[f64], b: &[f64]) -> bool {
     a.len() == b.len() && a.iter().zip(b).all(|(x, y)| x == y)
 }
 
-/// Adds `sign` times the second side to the first. Leading buckets of the second that `skip` names are left out.
-fn merge_side(
+/// Adds `sign` times the other buckets to `buckets`. Leading other buckets whose index satisfies
+/// `skip` are left out.
+fn add_buckets(
     spans: &mut Vec<Span>,
     buckets: &mut Vec<f64>,
     other_spans: &[Span],
@@ -132,77 +138,84 @@ fn merge_side(
     sign: f64,
     skip: impl Fn(i32) -> bool,
 ) {
-    let Some((first, _)) = entries(other_spans, other_buckets).next() else { return };
+    let Some((first, _)) = indexed_buckets(other_spans, other_buckets).next() else { return };
     if spans == other_spans && buckets.len() == other_buckets.len() && !skip(first) {
         for (bucket, other) in buckets.iter_mut().zip(other_buckets) {
             *bucket += sign * other;
         }
         return;
     }
-    let mut layout = Layout::default();
-    let mut left = entries(spans, buckets).peekable();
-    for (index, count) in entries(other_spans, other_buckets).skip_while(|(index, _)| skip(*index)) {
-        while let Some((before, value)) = left.next_if(|(at, _)| *at < index) {
-            layout.push(before, value);
+
+    let mut layout = LayoutBuilder::default();
+    let mut left = indexed_buckets(spans, buckets).peekable();
+    for (index, count) in indexed_buckets(other_spans, other_buckets).skip_while(|(index, _)| skip(*index)) {
+        while let Some((own_index, value)) = left.next_if(|(next_index, _)| *next_index < index) {
+            layout.push(own_index, value);
         }
-        match left.next_if(|(at, _)| *at == index) {
+        match left.next_if(|(next_index, _)| *next_index == index) {
             Some((_, value)) => layout.push(index, value + sign * count),
             None => layout.push(index, sign * count),
         }
     }
+
     for (index, value) in left {
         layout.push(index, value);
     }
     (*spans, *buckets) = (layout.spans, layout.counts);
 }
 
-/// Adds `sign` times `other`, whose custom bounds differ, on the bounds that both have.
-pub(super) fn reconcile_custom(
+/// Adds `sign` times `other`, whose custom bounds differ, and reduces the result to the bounds that
+/// both have.
+pub(super) fn add_with_common_bounds(
     h: &mut Histogram,
     other: &Histogram,
     sign: f64,
     terms: &mut Option<CompensationTerms>,
 ) {
-    let common: Vec<f64> = intersect(bounds(h), bounds(other));
+    let common: Vec<f64> = intersect_bounds(custom_bounds(h), custom_bounds(other));
     let mut counts = vec![(0.0, 0.0); common.len() + 1];
-    let mut spread = |spans: &[Span], buckets: &[f64], own: &[f64], sign: f64, terms: &[f64]| {
-        let mut target = 0;
-        for (at, (index, count)) in entries(spans, buckets).enumerate() {
-            let upper = usize::try_from(index).ok().and_then(|i| own.get(i));
-            let slot = match upper {
-                None => common.len(),
-                Some(upper) => {
-                    while target < common.len() && common[target] < *upper {
-                        target += 1;
+    let mut accumulate =
+        |spans: &[Span], buckets: &[f64], source_bounds: &[f64], sign: f64, terms: &[f64]| {
+            let mut target = 0;
+            for (position, (index, count)) in indexed_buckets(spans, buckets).enumerate() {
+                let upper = usize::try_from(index).ok().and_then(|i| source_bounds.get(i));
+                let slot = match upper {
+                    None => common.len(),
+                    Some(upper) => {
+                        while target < common.len() && common[target] < *upper {
+                            target += 1;
+                        }
+                        target
                     }
-                    target
+                };
+                counts[slot] = compensated_add(sign * count, counts[slot].0, counts[slot].1);
+                if let Some(term) = terms.get(position) {
+                    counts[slot] = compensated_add(*term, counts[slot].0, counts[slot].1);
                 }
-            };
-            counts[slot] = inc(sign * count, counts[slot].0, counts[slot].1);
-            if let Some(term) = terms.get(at) {
-                counts[slot] = inc(*term, counts[slot].0, counts[slot].1);
             }
-        }
-    };
+        };
+
     let own_terms = terms.as_ref().map_or(&[][..], |t| &t.positive);
-    spread(&h.positive_spans, &h.positive_buckets, bounds(h), 1.0, own_terms);
-    spread(&other.positive_spans, &other.positive_buckets, bounds(other), sign, &[]);
-    let mut layout = Layout::default();
-    let mut kept = Vec::new();
+    accumulate(&h.positive_spans, &h.positive_buckets, custom_bounds(h), 1.0, own_terms);
+    accumulate(&other.positive_spans, &other.positive_buckets, custom_bounds(other), sign, &[]);
+
+    let mut layout = LayoutBuilder::default();
+    let mut kept_terms = Vec::new();
     for (index, (count, term)) in counts.iter().enumerate() {
         if *count != 0.0 || *term != 0.0 {
             layout.push(index as i32, *count);
-            kept.push(*term);
+            kept_terms.push(*term);
         }
     }
+
     (h.positive_spans, h.positive_buckets) = (layout.spans, layout.counts);
     h.custom_values = Some(common.into());
     if let Some(terms) = terms {
-        terms.positive = kept;
+        terms.positive = kept_terms;
     }
 }
 
-pub(super) fn intersect(a: &[f64], b: &[f64]) -> Vec<f64> {
+pub(super) fn intersect_bounds(a: &[f64], b: &[f64]) -> Vec<f64> {
     let (mut i, mut j) = (0, 0);
     let mut common = Vec::new();
     while i < a.len() && j < b.len() {

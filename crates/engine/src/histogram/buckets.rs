@@ -3,7 +3,7 @@
 use model::Histogram;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span, exponential_bound};
 
-use super::bounds;
+use super::custom_bounds;
 
 /// A bucket with its bounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -15,19 +15,23 @@ pub(crate) struct Bucket {
     pub(crate) count: f64,
 }
 
-/// The bound with `index` of `schema`; −Inf before the first and +Inf after the last custom one.
-pub(super) fn bound(index: i32, schema: i8, custom: &[f64]) -> f64 {
+/// Returns the upper bound of bucket `index`. For custom buckets, it is −Inf before the first bound
+/// and +Inf after the last.
+pub(super) fn upper_bound(index: i32, schema: i8, custom: &[f64]) -> f64 {
     if schema != CUSTOM_BUCKETS_SCHEMA {
         return exponential_bound(index, schema);
     }
     match usize::try_from(index) {
         Err(_) => f64::NEG_INFINITY,
-        Ok(at) => custom.get(at).copied().unwrap_or(f64::INFINITY),
+        Ok(position) => custom.get(position).copied().unwrap_or(f64::INFINITY),
     }
 }
 
-/// The (index, count) pairs of one side of a histogram, in ascending order of the index.
-pub(super) fn entries<'a>(spans: &'a [Span], buckets: &'a [f64]) -> impl Iterator<Item = (i32, f64)> + 'a {
+/// Iterates over the (index, count) pairs of the positive or negative buckets, ascending by index.
+pub(super) fn indexed_buckets<'a>(
+    spans: &'a [Span],
+    buckets: &'a [f64],
+) -> impl Iterator<Item = (i32, f64)> + 'a {
     let mut next = 0i32;
     spans
         .iter()
@@ -39,38 +43,38 @@ pub(super) fn entries<'a>(spans: &'a [Span], buckets: &'a [f64]) -> impl Iterato
         .zip(buckets.iter().copied())
 }
 
-/// The index that bucket `index` of schema `from` has in the coarser schema `to`.
-pub(super) fn target_index(index: i32, from: i8, to: i8) -> i32 {
+/// Returns the index that bucket `index` of schema `from` has in the coarser schema `to`.
+pub(super) fn index_in_coarser_schema(index: i32, from: i8, to: i8) -> i32 {
     ((index.wrapping_sub(1)) >> (i32::from(from) - i32::from(to)).clamp(0, 31)).wrapping_add(1)
 }
 
 /// Builds spans and parallel columns of counts from entries in ascending order of the index.
 #[derive(Debug, Default)]
-pub(super) struct Layout {
+pub(super) struct LayoutBuilder {
     pub(super) spans: Vec<Span>,
     pub(super) counts: Vec<f64>,
-    next: i32,
+    next_index: i32,
 }
 
-impl Layout {
-    /// Appends a bucket; its index is greater than all before.
+impl LayoutBuilder {
+    /// Appends a bucket, whose index must be greater than all previous ones.
     pub(super) fn push(&mut self, index: i32, count: f64) {
         match self.spans.last_mut() {
-            Some(last) if index == self.next => last.length += 1,
+            Some(last) if index == self.next_index => last.length += 1,
             None => self.spans.push(Span { offset: index, length: 1 }),
-            Some(_) => self.spans.push(Span { offset: index.wrapping_sub(self.next), length: 1 }),
+            Some(_) => self.spans.push(Span { offset: index.wrapping_sub(self.next_index), length: 1 }),
         }
         self.counts.push(count);
-        self.next = index.wrapping_add(1);
+        self.next_index = index.wrapping_add(1);
     }
 }
 
-/// Spans and buckets in the coarser schema `to`.
-pub(super) fn reduce(spans: &[Span], buckets: &[f64], from: i8, to: i8) -> (Vec<Span>, Vec<f64>) {
-    let mut layout = Layout::default();
+/// Converts spans and buckets to the coarser schema `to`.
+pub(super) fn reduce_resolution(spans: &[Span], buckets: &[f64], from: i8, to: i8) -> (Vec<Span>, Vec<f64>) {
+    let mut layout = LayoutBuilder::default();
     let mut last = None;
-    for (index, count) in entries(spans, buckets) {
-        let index = target_index(index, from, to);
+    for (index, count) in indexed_buckets(spans, buckets) {
+        let index = index_in_coarser_schema(index, from, to);
         match (last, layout.counts.last_mut()) {
             (Some(previous), Some(sum)) if previous == index => *sum += count,
             _ => layout.push(index, count),
@@ -80,13 +84,16 @@ pub(super) fn reduce(spans: &[Span], buckets: &[f64], from: i8, to: i8) -> (Vec<
     (layout.spans, layout.counts)
 }
 
-/// A copy in the exponential schema `to`, which must not be finer than its own. Custom buckets stay as they are.
+/// Returns a copy of `h` in the exponential schema `to`, which must not be finer than the current
+/// one. Custom buckets are unchanged.
 pub(crate) fn copy_to_schema(h: &Histogram, to: i8) -> Histogram {
     if to >= h.schema || h.has_custom_buckets() {
         return h.clone();
     }
-    let (positive_spans, positive_buckets) = reduce(&h.positive_spans, &h.positive_buckets, h.schema, to);
-    let (negative_spans, negative_buckets) = reduce(&h.negative_spans, &h.negative_buckets, h.schema, to);
+    let (positive_spans, positive_buckets) =
+        reduce_resolution(&h.positive_spans, &h.positive_buckets, h.schema, to);
+    let (negative_spans, negative_buckets) =
+        reduce_resolution(&h.negative_spans, &h.negative_buckets, h.schema, to);
     Histogram {
         reset_hint: model::histogram::ResetHint::Unknown,
         schema: to,
@@ -105,14 +112,15 @@ pub(crate) fn compact(h: &mut Histogram) {
 }
 
 fn compact_side(spans: &mut Vec<Span>, buckets: &mut Vec<f64>) {
-    let tidy = buckets.iter().all(|b| *b != 0.0)
+    let is_compact = buckets.iter().all(|b| *b != 0.0)
         && spans.iter().all(|s| s.length > 0)
         && spans.iter().skip(1).all(|s| s.offset > 0);
-    if tidy {
+    if is_compact {
         return;
     }
-    let mut layout = Layout::default();
-    for (index, count) in entries(spans, buckets) {
+
+    let mut layout = LayoutBuilder::default();
+    for (index, count) in indexed_buckets(spans, buckets) {
         if count != 0.0 {
             layout.push(index, count);
         }
@@ -121,12 +129,12 @@ fn compact_side(spans: &mut Vec<Span>, buckets: &mut Vec<f64>) {
     *buckets = layout.counts;
 }
 
-/// The positive buckets in ascending order, empty ones included.
+/// Iterates over the positive buckets in ascending order, including empty ones.
 pub(super) fn positive_buckets(h: &Histogram) -> impl Iterator<Item = Bucket> + '_ {
     let custom = h.has_custom_buckets();
-    entries(&h.positive_spans, &h.positive_buckets).map(move |(index, count)| {
-        let upper = bound(index, h.schema, bounds(h));
-        let lower = bound(index.wrapping_sub(1), h.schema, bounds(h));
+    indexed_buckets(&h.positive_spans, &h.positive_buckets).map(move |(index, count)| {
+        let upper = upper_bound(index, h.schema, custom_bounds(h));
+        let lower = upper_bound(index.wrapping_sub(1), h.schema, custom_bounds(h));
         if custom {
             Bucket { lower, upper, lower_inclusive: index == 0, upper_inclusive: true, count }
         } else {
@@ -135,16 +143,15 @@ pub(super) fn positive_buckets(h: &Histogram) -> impl Iterator<Item = Bucket> + 
     })
 }
 
-/// The negative buckets, from the zero bucket downwards, empty ones included.
+/// Iterates over the negative buckets from the zero bucket downwards, including empty ones.
 pub(super) fn negative_buckets(h: &Histogram) -> impl Iterator<Item = Bucket> + '_ {
-    entries(&h.negative_spans, &h.negative_buckets).map(move |(index, count)| {
-        let lower = -bound(index, h.schema, bounds(h));
-        let upper = -bound(index.wrapping_sub(1), h.schema, bounds(h));
+    indexed_buckets(&h.negative_spans, &h.negative_buckets).map(move |(index, count)| {
+        let lower = -upper_bound(index, h.schema, custom_bounds(h));
+        let upper = -upper_bound(index.wrapping_sub(1), h.schema, custom_bounds(h));
         Bucket { lower, upper, lower_inclusive: lower < 0.0, upper_inclusive: upper > 0.0, count }
     })
 }
 
-/// The zero bucket.
 pub(super) fn zero_bucket(h: &Histogram) -> Bucket {
     Bucket {
         lower: -h.zero_threshold,
@@ -155,19 +162,21 @@ pub(super) fn zero_bucket(h: &Histogram) -> Bucket {
     }
 }
 
-/// All buckets in ascending order. Bounds of buckets that overlap the zero bucket are cut at the zero threshold.
+/// Returns all buckets in ascending order. Bounds of buckets that overlap the zero bucket are
+/// clamped to the zero threshold.
 pub(crate) fn all_buckets(h: &Histogram) -> Vec<Bucket> {
     let threshold = h.zero_threshold;
-    let mut all = Vec::with_capacity(h.positive_buckets.len() + h.negative_buckets.len() + 1);
-    all.extend(negative_buckets(h));
-    all.reverse();
+    let mut buckets = Vec::with_capacity(h.positive_buckets.len() + h.negative_buckets.len() + 1);
+    buckets.extend(negative_buckets(h));
+    buckets.reverse();
     if !h.has_custom_buckets() && h.zero_count > 0.0 {
-        all.push(zero_bucket(h));
+        buckets.push(zero_bucket(h));
     }
-    let zero_at = all.len();
-    all.extend(positive_buckets(h));
-    for (at, bucket) in all.iter_mut().enumerate() {
-        if bucket.lower == -threshold && bucket.upper == threshold && at + 1 == zero_at {
+    let first_positive = buckets.len();
+    buckets.extend(positive_buckets(h));
+
+    for (index, bucket) in buckets.iter_mut().enumerate() {
+        if bucket.lower == -threshold && bucket.upper == threshold && index + 1 == first_positive {
             continue;
         }
         if bucket.upper < 0.0 && bucket.upper > -threshold {
@@ -176,14 +185,20 @@ pub(crate) fn all_buckets(h: &Histogram) -> Vec<Bucket> {
             bucket.lower = threshold;
         }
     }
-    all
+    buckets
 }
 
-/// The part of a bucket's width that lies at or below `value`, which is strictly inside its finite bounds.
+/// Returns the fraction of a bucket's width at or below `value`, which must be strictly inside its
+/// finite bounds.
 pub(crate) fn fraction_below(bucket: &Bucket, value: f64, linear: bool) -> f64 {
     if linear {
         return (value - bucket.lower) / (bucket.upper - bucket.lower);
     }
-    let (lower, upper, at) = (bucket.lower.abs().log2(), bucket.upper.abs().log2(), value.abs().log2());
-    if value > 0.0 { (at - lower) / (upper - lower) } else { 1.0 - (at - upper) / (lower - upper) }
+    let (lower, upper, log_value) =
+        (bucket.lower.abs().log2(), bucket.upper.abs().log2(), value.abs().log2());
+    if value > 0.0 {
+        (log_value - lower) / (upper - lower)
+    } else {
+        1.0 - (log_value - upper) / (lower - upper)
+    }
 }

@@ -1,11 +1,11 @@
-//! Sums and means of native histograms across series: exact, and the same whatever the order of the series and however
-//! they were grouped before.
+//! Exact sums and means of native histograms across series, independent of the order of the series
+//! and of how they were partitioned.
 //!
-//! Added histograms are kept separate by layout (schema, width of the zero bucket, custom bounds) in exact
-//! accumulators. Only at the end are the layouts reconciled, all at once: to the coarsest schema, to the
-//! smallest zero bucket that covers those of all and cuts no populated bucket, to the custom bounds that all
-//! have. For two histograms this matches the pairwise addition in `add.rs`. Not here: sums along time
-//! (`sum.rs`), which go in order.
+//! Added histograms are kept separate by layout (schema, width of the zero bucket, custom bounds)
+//! in exact accumulators. The layouts are reconciled only at the end, all at once: to the coarsest
+//! schema, to the smallest zero bucket that covers all zero buckets and cuts no populated bucket,
+//! and to the common custom bounds. For two histograms this matches the pairwise addition in
+//! `add.rs`. Not here: sums over time (`sum.rs`), which depend on order.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -14,18 +14,18 @@ use std::sync::Arc;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span, exponential_bound};
 use model::{Failure, Histogram};
 
-use super::buckets::{Layout, entries, target_index};
-use super::{add, bounds};
+use super::buckets::{LayoutBuilder, index_in_coarser_schema, indexed_buckets};
+use super::{add, custom_bounds};
 use crate::encoding::{MAX_BUCKETS, Reader, Writer};
 use crate::sum::ExactSum;
 
-/// The sum of histograms.
+/// An exact sum of histograms.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ExactHistogram {
-    added: u64,
-    /// The only one that was added: its sum is itself.
-    only: Option<Arc<Histogram>>,
-    /// Which reset hints were seen: bit 1 << hint.
+    histogram_count: u64,
+    /// The histogram itself, as long as only one has been added.
+    single: Option<Arc<Histogram>>,
+    /// The reset hints seen so far, as a bit set; see `hint_bit`.
     hints: u8,
     count: ExactSum,
     sum: ExactSum,
@@ -37,15 +37,15 @@ pub(crate) struct ExactHistogram {
 struct LayoutSum {
     schema: i8,
     zero_threshold: f64,
-    custom: Option<Arc<[f64]>>,
-    zero: ExactSum,
-    positive: Side,
-    negative: Side,
+    custom_bounds: Option<Arc<[f64]>>,
+    zero_count: ExactSum,
+    positive: BucketSums,
+    negative: BucketSums,
 }
 
-/// The buckets of one side; spans have no gaps of length 0.
+/// The exact sums of the positive or negative buckets. Adjacent spans are always merged.
 #[derive(Clone, Debug, Default)]
-struct Side {
+struct BucketSums {
     spans: Vec<Span>,
     buckets: Vec<ExactSum>,
 }
@@ -59,43 +59,45 @@ fn hint_bit(hint: ResetHint) -> u8 {
     }
 }
 
-impl Side {
+impl BucketSums {
     fn add(&mut self, spans: &[Span], buckets: &[f64]) {
         if self.spans == spans && self.buckets.len() == buckets.len() {
             self.buckets.iter_mut().zip(buckets).for_each(|(sum, b)| sum.add(*b));
             return;
         }
-        let other: Vec<(i32, ExactSum)> =
-            entries(spans, buckets).map(|(index, count)| (index, ExactSum::of(count))).collect();
-        self.join(other.iter().map(|(index, exact)| (*index, exact)));
+        let other: Vec<(i32, ExactSum)> = indexed_buckets(spans, buckets)
+            .map(|(index, count)| (index, ExactSum::from_value(count)))
+            .collect();
+        self.merge_indexed(other.iter().map(|(index, exact)| (*index, exact)));
     }
 
-    fn absorb(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         if self.spans == other.spans && self.buckets.len() == other.buckets.len() {
-            self.buckets.iter_mut().zip(&other.buckets).for_each(|(sum, b)| sum.absorb(b));
+            self.buckets.iter_mut().zip(&other.buckets).for_each(|(sum, b)| sum.merge(b));
             return;
         }
-        self.join(other.entries());
+        self.merge_indexed(other.indexed_sums());
     }
 
-    fn entries(&self) -> impl Iterator<Item = (i32, &ExactSum)> {
-        let places: Vec<f64> = vec![0.0; self.buckets.len()];
-        let indices: Vec<i32> = entries(&self.spans, &places).map(|(index, _)| index).collect();
+    fn indexed_sums(&self) -> impl Iterator<Item = (i32, &ExactSum)> {
+        let placeholders: Vec<f64> = vec![0.0; self.buckets.len()];
+        let indices: Vec<i32> = indexed_buckets(&self.spans, &placeholders).map(|(index, _)| index).collect();
         indices.into_iter().zip(&self.buckets)
     }
 
-    fn join<'e>(&mut self, other: impl Iterator<Item = (i32, &'e ExactSum)>) {
-        let mut all: BTreeMap<i32, ExactSum> = self.entries().map(|(at, sum)| (at, sum.clone())).collect();
+    fn merge_indexed<'e>(&mut self, other: impl Iterator<Item = (i32, &'e ExactSum)>) {
+        let mut by_index: BTreeMap<i32, ExactSum> =
+            self.indexed_sums().map(|(index, sum)| (index, sum.clone())).collect();
         for (index, exact) in other {
-            all.entry(index).or_default().absorb(exact);
+            by_index.entry(index).or_default().merge(exact);
         }
-        *self = Self::of(all);
+        *self = Self::from_indexed(by_index);
     }
 
-    fn of(all: BTreeMap<i32, ExactSum>) -> Self {
-        let mut layout = Layout::default();
-        let mut buckets = Vec::with_capacity(all.len());
-        for (index, exact) in all {
+    fn from_indexed(by_index: BTreeMap<i32, ExactSum>) -> Self {
+        let mut layout = LayoutBuilder::default();
+        let mut buckets = Vec::with_capacity(by_index.len());
+        for (index, exact) in by_index {
             layout.push(index, 0.0);
             buckets.push(exact);
         }
@@ -104,14 +106,14 @@ impl Side {
 }
 
 impl LayoutSum {
-    fn of(h: &Histogram) -> Self {
+    fn with_layout_of(h: &Histogram) -> Self {
         Self {
             schema: h.schema,
             zero_threshold: h.zero_threshold,
-            custom: h.custom_values.clone(),
-            zero: ExactSum::default(),
-            positive: Side::default(),
-            negative: Side::default(),
+            custom_bounds: h.custom_values.clone(),
+            zero_count: ExactSum::default(),
+            positive: BucketSums::default(),
+            negative: BucketSums::default(),
         }
     }
 
@@ -119,14 +121,14 @@ impl LayoutSum {
         self.schema == CUSTOM_BUCKETS_SCHEMA
     }
 
-    fn bounds(&self) -> &[f64] {
-        self.custom.as_deref().unwrap_or(&[])
+    fn custom_bounds(&self) -> &[f64] {
+        self.custom_bounds.as_deref().unwrap_or(&[])
     }
 
-    /// An order of layouts; equal means the same layout.
-    fn order(&self, other: &Self) -> Ordering {
+    /// Compares layouts in a total order, in which only identical layouts are equal.
+    fn compare_layout(&self, other: &Self) -> Ordering {
         let by_bounds = || {
-            let bits = |l: &Self| l.bounds().iter().map(|b| b.to_bits()).collect::<Vec<_>>();
+            let bits = |l: &Self| l.custom_bounds().iter().map(|b| b.to_bits()).collect::<Vec<_>>();
             bits(self).cmp(&bits(other))
         };
         self.schema
@@ -135,102 +137,108 @@ impl LayoutSum {
             .then_with(by_bounds)
     }
 
-    fn holds(&self, h: &Histogram) -> bool {
+    fn has_layout_of(&self, h: &Histogram) -> bool {
         self.schema == h.schema
             && self.zero_threshold.to_bits() == h.zero_threshold.to_bits()
-            && self.bounds().len() == bounds(h).len()
-            && self.bounds().iter().zip(bounds(h)).all(|(a, b)| a.to_bits() == b.to_bits())
+            && self.custom_bounds().len() == custom_bounds(h).len()
+            && self.custom_bounds().iter().zip(custom_bounds(h)).all(|(a, b)| a.to_bits() == b.to_bits())
     }
 }
 
 impl ExactHistogram {
-    /// Adds `h`.
+    /// Adds one histogram to the sum.
     pub(crate) fn add(&mut self, h: &Arc<Histogram>) {
         self.hints |= hint_bit(h.reset_hint);
-        self.added += 1;
-        if self.added == 1 {
-            self.only = Some(Arc::clone(h));
+        self.histogram_count += 1;
+        if self.histogram_count == 1 {
+            self.single = Some(Arc::clone(h));
             return;
         }
-        self.split();
-        self.take(h);
+        self.accumulate_single();
+        self.accumulate(h);
     }
 
-    fn split(&mut self) {
-        if let Some(only) = self.only.take() {
-            self.take(&only);
+    fn accumulate_single(&mut self) {
+        if let Some(single) = self.single.take() {
+            self.accumulate(&single);
         }
     }
 
-    fn take(&mut self, h: &Histogram) {
+    fn accumulate(&mut self, h: &Histogram) {
         self.count.add(h.count);
         self.sum.add(h.sum);
-        let at = match self.layouts.iter().position(|l| l.holds(h)) {
-            Some(at) => at,
+
+        let index = match self.layouts.iter().position(|l| l.has_layout_of(h)) {
+            Some(index) => index,
             None => {
-                self.layouts.push(LayoutSum::of(h));
+                self.layouts.push(LayoutSum::with_layout_of(h));
                 self.layouts.len() - 1
             }
         };
-        let layout = &mut self.layouts[at];
-        layout.zero.add(h.zero_count);
+
+        let layout = &mut self.layouts[index];
+        layout.zero_count.add(h.zero_count);
         layout.positive.add(&h.positive_spans, &h.positive_buckets);
         layout.negative.add(&h.negative_spans, &h.negative_buckets);
     }
 
-    /// Adds all that `other` has.
-    pub(crate) fn absorb(&mut self, mut other: Self) {
-        if other.added == 0 {
+    /// Adds the sum `other`.
+    pub(crate) fn merge(&mut self, mut other: Self) {
+        if other.histogram_count == 0 {
             return;
         }
-        if self.added == 0 {
+        if self.histogram_count == 0 {
             *self = other;
             return;
         }
-        self.split();
-        other.split();
-        self.added += other.added;
+
+        self.accumulate_single();
+        other.accumulate_single();
+        self.histogram_count += other.histogram_count;
         self.hints |= other.hints;
-        self.count.absorb(&other.count);
-        self.sum.absorb(&other.sum);
+        self.count.merge(&other.count);
+        self.sum.merge(&other.sum);
+
         for layout in other.layouts {
-            match self.layouts.iter_mut().find(|l| l.order(&layout).is_eq()) {
+            match self.layouts.iter_mut().find(|l| l.compare_layout(&layout).is_eq()) {
                 None => self.layouts.push(layout),
-                Some(own) => {
-                    own.zero.absorb(&layout.zero);
-                    own.positive.absorb(&layout.positive);
-                    own.negative.absorb(&layout.negative);
+                Some(existing) => {
+                    existing.zero_count.merge(&layout.zero_count);
+                    existing.positive.merge(&layout.positive);
+                    existing.negative.merge(&layout.negative);
                 }
             }
         }
     }
 
-    /// Whether exponential and custom buckets were mixed: there is no sum.
+    /// Whether exponential and custom buckets were mixed, in which case the sum is undefined.
     pub(crate) fn is_incompatible(&self) -> bool {
         let customs = self.layouts.iter().filter(|l| l.is_custom()).count();
         customs > 0 && customs < self.layouts.len()
     }
 
-    /// Whether different custom bounds were mixed.
-    pub(crate) fn is_reconciled(&self) -> bool {
+    /// Whether histograms with different custom bounds were added.
+    pub(crate) fn has_mismatched_bounds(&self) -> bool {
         let mut customs = self.layouts.iter().filter(|l| l.is_custom());
         let Some(first) = customs.next() else { return false };
-        customs.any(|l| !add::same_bounds(l.bounds(), first.bounds()))
+        customs.any(|l| !add::same_bounds(l.custom_bounds(), first.custom_bounds()))
     }
 
-    /// Whether some said that they begin after a counter reset, and others that there was none.
+    /// Whether both `Reset` and `NotReset` hints were seen.
     pub(crate) fn resets_collide(&self) -> bool {
         self.hints & 6 == 6
     }
 
-    /// The sum, or with `mean` the mean, not compacted; meaningless when [`ExactHistogram::is_incompatible`].
+    /// Returns the sum, or the mean if `mean` is set, without compacting it. The result is
+    /// meaningless if [`ExactHistogram::is_incompatible`].
     pub(crate) fn finish(&self, mean: bool) -> Histogram {
-        if let Some(only) = &self.only {
-            let mut h = (**only).clone();
+        if let Some(single) = &self.single {
+            let mut h = (**single).clone();
             h.integer &= !mean;
             return h;
         }
-        let divisor = self.added as f64;
+
+        let divisor = self.histogram_count as f64;
         let round = |sum: &ExactSum| if mean { sum.mean(divisor) } else { sum.sum() };
         let mut h = Histogram {
             reset_hint: match self.hints {
@@ -243,63 +251,74 @@ impl ExactHistogram {
             sum: round(&self.sum),
             ..Histogram::default()
         };
+
         let mut zero = ExactSum::default();
         let (positive, negative) = if self.layouts.iter().any(LayoutSum::is_custom) {
             h.schema = CUSTOM_BUCKETS_SCHEMA;
-            self.with_common_bounds(&mut h)
+            self.merge_custom_layouts(&mut h)
         } else {
-            self.with_common_zero(&mut h, &mut zero)
+            self.merge_exponential_layouts(&mut h, &mut zero)
         };
         h.zero_count = round(&zero);
-        let side = |side: &Side| -> (Vec<Span>, Vec<f64>) {
-            (side.spans.clone(), side.buckets.iter().map(&round).collect())
+
+        let round_side = |round_side: &BucketSums| -> (Vec<Span>, Vec<f64>) {
+            (round_side.spans.clone(), round_side.buckets.iter().map(&round).collect())
         };
-        (h.positive_spans, h.positive_buckets) = side(&positive);
-        (h.negative_spans, h.negative_buckets) = side(&negative);
+        (h.positive_spans, h.positive_buckets) = round_side(&positive);
+        (h.negative_spans, h.negative_buckets) = round_side(&negative);
         h
     }
 
-    /// Custom buckets: everything on the bounds that all have.
-    fn with_common_bounds(&self, h: &mut Histogram) -> (Side, Side) {
+    /// Merges the custom bucket layouts onto their common bounds, and stores these bounds in `h`.
+    fn merge_custom_layouts(&self, h: &mut Histogram) -> (BucketSums, BucketSums) {
         if let [only] = self.layouts.as_slice() {
-            h.custom_values.clone_from(&only.custom);
-            return (only.positive.clone(), Side::default());
+            h.custom_values.clone_from(&only.custom_bounds);
+            return (only.positive.clone(), BucketSums::default());
         }
+
         let mut common: Vec<f64> = Vec::new();
-        for (at, layout) in self.layouts.iter().enumerate() {
-            common =
-                if at == 0 { layout.bounds().to_vec() } else { add::intersect(&common, layout.bounds()) };
+        for (position, layout) in self.layouts.iter().enumerate() {
+            common = if position == 0 {
+                layout.custom_bounds().to_vec()
+            } else {
+                add::intersect_bounds(&common, layout.custom_bounds())
+            };
         }
-        let mut all: BTreeMap<i32, ExactSum> = BTreeMap::new();
+
+        let mut by_index: BTreeMap<i32, ExactSum> = BTreeMap::new();
         for layout in &self.layouts {
-            for (index, exact) in layout.positive.entries() {
-                let upper = usize::try_from(index).ok().and_then(|i| layout.bounds().get(i));
-                let to = upper.map_or(common.len(), |upper| common.partition_point(|c| c < upper));
-                all.entry(to as i32).or_default().absorb(exact);
+            for (index, exact) in layout.positive.indexed_sums() {
+                let upper = usize::try_from(index).ok().and_then(|i| layout.custom_bounds().get(i));
+                let target = upper.map_or(common.len(), |upper| common.partition_point(|c| c < upper));
+                by_index.entry(target as i32).or_default().merge(exact);
             }
         }
+
         h.custom_values = Some(common.into());
-        (Side::of(all), Side::default())
+        (BucketSums::from_indexed(by_index), BucketSums::default())
     }
 
-    /// Exponential buckets: the coarsest schema, and one zero bucket.
-    fn with_common_zero(&self, h: &mut Histogram, zero: &mut ExactSum) -> (Side, Side) {
+    /// Merges the exponential layouts into the coarsest schema and a common zero bucket, and stores
+    /// schema and threshold in `h`.
+    fn merge_exponential_layouts(&self, h: &mut Histogram, zero: &mut ExactSum) -> (BucketSums, BucketSums) {
         h.schema = self.layouts.iter().map(|l| l.schema).min().unwrap_or(0);
         let thresholds = || self.layouts.iter().map(|l| l.zero_threshold);
         let mut threshold = thresholds().filter(|t| !t.is_nan()).fold(f64::NEG_INFINITY, f64::max);
         if threshold == f64::NEG_INFINITY {
             threshold = thresholds().next().unwrap_or(0.0);
         }
-        self.layouts.iter().for_each(|l| zero.absorb(&l.zero));
+
+        self.layouts.iter().for_each(|l| zero.merge(&l.zero_count));
         if let [only] = self.layouts.as_slice() {
             h.zero_threshold = only.zero_threshold;
             return (only.positive.clone(), only.negative.clone());
         }
+
         // The zero bucket grows to the end of any populated bucket that it would cut.
         loop {
-            let before = threshold;
-            for layout in self.layouts.iter().filter(|l| l.zero_threshold < before) {
-                for (index, exact) in layout.positive.entries().chain(layout.negative.entries()) {
+            let previous_threshold = threshold;
+            for layout in self.layouts.iter().filter(|l| l.zero_threshold < previous_threshold) {
+                for (index, exact) in layout.positive.indexed_sums().chain(layout.negative.indexed_sums()) {
                     let lower = exponential_bound(index.wrapping_sub(1), layout.schema);
                     let upper = exponential_bound(index, layout.schema);
                     if lower < threshold && upper > threshold && exact.sum() != 0.0 {
@@ -307,111 +326,120 @@ impl ExactHistogram {
                     }
                 }
             }
-            if threshold == before || threshold.is_nan() {
+            if threshold == previous_threshold || threshold.is_nan() {
                 break;
             }
         }
         h.zero_threshold = threshold;
+
         let mut sides = [BTreeMap::new(), BTreeMap::new()];
         for layout in &self.layouts {
-            for (side, all) in [&layout.positive, &layout.negative].into_iter().zip(&mut sides) {
-                for (index, exact) in side.entries() {
+            for (side, by_index) in [&layout.positive, &layout.negative].into_iter().zip(&mut sides) {
+                for (index, exact) in side.indexed_sums() {
                     let lower = exponential_bound(index.wrapping_sub(1), layout.schema);
                     if layout.zero_threshold < threshold && lower < threshold {
-                        zero.absorb(exact);
+                        zero.merge(exact);
                     } else {
-                        let to = target_index(index, layout.schema, h.schema);
-                        all.entry(to).or_insert_with(ExactSum::default).absorb(exact);
+                        let target = index_in_coarser_schema(index, layout.schema, h.schema);
+                        by_index.entry(target).or_insert_with(ExactSum::default).merge(exact);
                     }
                 }
             }
         }
-        let [positive, negative] = sides.map(Side::of);
+
+        let [positive, negative] = sides.map(BucketSums::from_indexed);
         (positive, negative)
     }
 
-    /// Bytes that it holds.
-    pub(crate) fn bytes(&self) -> u64 {
+    /// Returns the memory size of the sum in bytes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
         let buckets: usize =
             self.layouts.iter().map(|l| l.positive.buckets.len() + l.negative.buckets.len()).sum();
-        let only = self.only.as_ref().map_or(0, |h| crate::column::histogram_bytes(h));
+        let single_bytes = self.single.as_ref().map_or(0, |h| crate::column::histogram_bytes(h));
         (size_of::<Self>()
-            + only
+            + single_bytes
             + self.layouts.len() * size_of::<LayoutSum>()
             + buckets * size_of::<ExactSum>()) as u64
     }
 
-    /// Writes it; equal sums give equal bytes.
-    pub(crate) fn write(&self, to: &mut Writer) {
-        to.varint(self.added);
-        to.u8(self.hints);
-        if let Some(only) = &self.only {
-            to.histogram(only);
+    /// Encodes the sum. Equal sums have equal encodings.
+    pub(crate) fn write(&self, writer: &mut Writer) {
+        writer.write_varint(self.histogram_count);
+        writer.write_u8(self.hints);
+        if let Some(single) = &self.single {
+            writer.write_histogram(single);
             return;
         }
-        self.count.write(to);
-        self.sum.write(to);
+
+        self.count.write(writer);
+        self.sum.write(writer);
+
         let mut layouts: Vec<&LayoutSum> = self.layouts.iter().collect();
-        layouts.sort_by(|a, b| a.order(b));
-        to.varint(layouts.len() as u64);
+        layouts.sort_by(|a, b| a.compare_layout(b));
+        writer.write_varint(layouts.len() as u64);
         for layout in layouts {
-            to.u8(layout.schema as u8);
-            to.float(layout.zero_threshold);
-            to.u8(u8::from(layout.custom.is_some()));
-            if let Some(bounds) = &layout.custom {
-                to.varint(bounds.len() as u64);
-                to.floats(bounds);
+            writer.write_u8(layout.schema as u8);
+            writer.write_float(layout.zero_threshold);
+            writer.write_u8(u8::from(layout.custom_bounds.is_some()));
+            if let Some(bounds) = &layout.custom_bounds {
+                writer.write_varint(bounds.len() as u64);
+                writer.write_floats(bounds);
             }
-            layout.zero.write(to);
+
+            layout.zero_count.write(writer);
             for side in [&layout.positive, &layout.negative] {
-                to.varint(side.buckets.len() as u64);
+                writer.write_varint(side.buckets.len() as u64);
                 let mut next = 0i64;
-                for (index, exact) in side.entries() {
-                    to.signed(i64::from(index) - next);
+                for (index, exact) in side.indexed_sums() {
+                    writer.write_signed(i64::from(index) - next);
                     next = i64::from(index) + 1;
-                    exact.write(to);
+                    exact.write(writer);
                 }
             }
         }
     }
 
-    /// What [`ExactHistogram::write`] wrote.
-    pub(crate) fn read(from: &mut Reader<'_>) -> Result<Self, Failure> {
-        let added = from.varint()?;
-        let hints = from.u8()?;
-        if added == 0 || hints == 0 || hints > 15 {
-            return Err(from.damaged("a sum of no histograms"));
+    /// Decodes the output of [`ExactHistogram::write`].
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, Failure> {
+        let histogram_count = reader.read_varint()?;
+        let hints = reader.read_u8()?;
+        if histogram_count == 0 || hints == 0 || hints > 15 {
+            return Err(reader.corruption_error("a sum of no histograms"));
         }
-        if added == 1 {
-            let only = Some(Arc::new(from.histogram()?));
-            return Ok(Self { added, hints, only, ..Self::default() });
+        if histogram_count == 1 {
+            let single = Some(Arc::new(reader.read_histogram()?));
+            return Ok(Self { histogram_count, hints, single, ..Self::default() });
         }
-        let (count, sum) = (ExactSum::read(from)?, ExactSum::read(from)?);
-        let n_layouts = from.count(13)?;
+
+        let (count, sum) = (ExactSum::read(reader)?, ExactSum::read(reader)?);
+        let n_layouts = reader.read_len(13)?;
         let mut layouts: Vec<LayoutSum> = Vec::with_capacity(n_layouts);
         for _ in 0..n_layouts {
-            let schema = from.u8()? as i8;
-            let zero_threshold = from.float()?;
-            let custom = if from.flag()? { Some(from.counted_floats(MAX_BUCKETS)?.into()) } else { None };
-            let zero = ExactSum::read(from)?;
-            let mut sides = [Side::default(), Side::default()];
+            let schema = reader.read_u8()? as i8;
+            let zero_threshold = reader.read_float()?;
+            let custom_bounds =
+                if reader.read_flag()? { Some(reader.read_float_list(MAX_BUCKETS)?.into()) } else { None };
+            let zero_count = ExactSum::read(reader)?;
+
+            let mut sides = [BucketSums::default(), BucketSums::default()];
             for side in &mut sides {
-                let n_buckets = from.count(2)?;
-                let mut all = BTreeMap::new();
+                let n_buckets = reader.read_len(2)?;
+                let mut by_index = BTreeMap::new();
                 let mut next = 0i64;
                 for _ in 0..n_buckets {
-                    let index = next.saturating_add(from.signed()?);
+                    let index = next.saturating_add(reader.read_signed()?);
                     let Ok(index) = i32::try_from(index) else {
-                        return Err(from.damaged("a bucket's index beyond 32 bits"));
+                        return Err(reader.corruption_error("a bucket's index beyond 32 bits"));
                     };
                     next = i64::from(index) + 1;
-                    all.insert(index, ExactSum::read(from)?);
+                    by_index.insert(index, ExactSum::read(reader)?);
                 }
-                *side = Side::of(all);
+                *side = BucketSums::from_indexed(by_index);
             }
+
             let [positive, negative] = sides;
-            layouts.push(LayoutSum { schema, zero_threshold, custom, zero, positive, negative });
+            layouts.push(LayoutSum { schema, zero_threshold, custom_bounds, zero_count, positive, negative });
         }
-        Ok(Self { added, only: None, hints, count, sum, layouts })
+        Ok(Self { histogram_count, single: None, hints, count, sum, layouts })
     }
 }

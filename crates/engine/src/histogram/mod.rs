@@ -1,8 +1,9 @@
 //! Arithmetic on native histograms, as PromQL needs it: bucket bounds and iteration, addition and subtraction with
 //! reconciled layouts, counter resets, trimming, text.
 //!
-//! The values are `model::Histogram`s with absolute float counts. Nothing here trusts that spans and buckets fit
-//! together: missing buckets end an iteration, surplus ones are ignored. Quantiles are in `quantile.rs` above.
+//! The values are `model::Histogram`s with absolute float counts. The code does not assume that
+//! spans and buckets are consistent: missing buckets end an iteration, and surplus ones are
+//! ignored. Quantiles are in the crate's `quantile.rs`.
 
 mod add;
 mod buckets;
@@ -18,13 +19,13 @@ pub(crate) use buckets::{Bucket, all_buckets, compact, copy_to_schema, fraction_
 pub(crate) use exact::ExactHistogram;
 pub(crate) use reset::{equals, is_reset};
 pub(crate) use sum::{HistogramMean, HistogramSum};
-pub(crate) use text::to_text;
+pub(crate) use text::format_histogram;
 pub(crate) use trim::trim;
 
 use model::Histogram;
 use model::histogram::ResetHint;
 
-/// Multiplies everything by `factor`. A negative factor makes it a gauge.
+/// Multiplies all counts and the sum by `factor`. A negative factor makes the histogram a gauge.
 pub(crate) fn mul(h: &mut Histogram, factor: f64) {
     h.integer = false;
     h.zero_count *= factor;
@@ -36,7 +37,8 @@ pub(crate) fn mul(h: &mut Histogram, factor: f64) {
     }
 }
 
-/// Divides everything by `divisor`. Division by zero removes all buckets; a negative divisor makes it a gauge.
+/// Divides all counts and the sum by `divisor`. Division by zero removes all buckets; a negative
+/// divisor makes the histogram a gauge.
 pub(crate) fn div(h: &mut Histogram, divisor: f64) {
     h.integer = false;
     h.zero_count /= divisor;
@@ -55,7 +57,7 @@ pub(crate) fn div(h: &mut Histogram, divisor: f64) {
     }
 }
 
-/// The boundaries of custom buckets, empty for exponential ones.
-pub(crate) fn bounds(h: &Histogram) -> &[f64] {
+/// Returns the custom bucket boundaries; empty for exponential buckets.
+pub(crate) fn custom_bounds(h: &Histogram) -> &[f64] {
     h.custom_values.as_deref().unwrap_or(&[])
 }

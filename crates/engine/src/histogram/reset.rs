@@ -4,18 +4,19 @@ use model::Histogram;
 use model::histogram::{ResetHint, Span, exponential_bound};
 
 use super::add::same_bounds;
-use super::bounds;
-use super::buckets::{bound, entries, target_index};
-use super::zero::zero_count_at;
+use super::buckets::{index_in_coarser_schema, indexed_buckets, upper_bound};
+use super::custom_bounds;
+use super::zero::zero_count_for_threshold;
 
-/// Whether a counter reset lies between `previous` and `h`: by the hint where it says so, else because a count went
-/// down, a populated bucket vanished, or the resolution grew.
+/// Whether there is a counter reset between `previous` and `h`. An explicit hint decides. Otherwise
+/// it is a reset if a count decreased, a populated bucket vanished, or the resolution increased.
 pub(crate) fn is_reset(h: &Histogram, previous: &Histogram) -> bool {
     match h.reset_hint {
         ResetHint::Reset => return true,
         ResetHint::NotReset => return false,
         ResetHint::Unknown | ResetHint::Gauge => {}
     }
+
     if h.count < previous.count {
         return true;
     }
@@ -23,25 +24,27 @@ pub(crate) fn is_reset(h: &Histogram, previous: &Histogram) -> bool {
         if !previous.has_custom_buckets() {
             return true;
         }
-        if !same_bounds(bounds(h), bounds(previous)) {
-            return custom_reset(h, previous);
+        if !same_bounds(custom_bounds(h), custom_bounds(previous)) {
+            return has_reset_on_common_bounds(h, previous);
         }
     }
+
     if h.schema > previous.schema || h.zero_threshold < previous.zero_threshold {
         return true;
     }
-    let (zero, threshold) = zero_count_at(previous, h.zero_threshold);
-    if threshold != h.zero_threshold || h.zero_count < zero {
+    let (previous_zero_count, threshold) = zero_count_for_threshold(previous, h.zero_threshold);
+    if threshold != h.zero_threshold || h.zero_count < previous_zero_count {
         return true;
     }
-    side_reset(
+
+    has_bucket_reset(
         h,
         &h.positive_spans,
         &h.positive_buckets,
         previous,
         &previous.positive_spans,
         &previous.positive_buckets,
-    ) || side_reset(
+    ) || has_bucket_reset(
         h,
         &h.negative_spans,
         &h.negative_buckets,
@@ -51,7 +54,7 @@ pub(crate) fn is_reset(h: &Histogram, previous: &Histogram) -> bool {
     )
 }
 
-fn side_reset(
+fn has_bucket_reset(
     h: &Histogram,
     spans: &[Span],
     buckets: &[f64],
@@ -62,26 +65,29 @@ fn side_reset(
     if h.schema == previous.schema && spans == previous_spans && h.zero_threshold == previous.zero_threshold {
         return buckets.iter().zip(previous_buckets).any(|(now, before)| now < before);
     }
+
     let custom = h.has_custom_buckets();
-    let visible = |index: i32| {
+    let is_outside_zero_bucket = |index: i32| {
         custom || h.zero_threshold == 0.0 || exponential_bound(index, h.schema) > h.zero_threshold
     };
-    let mut now = entries(spans, buckets).peekable();
-    let mut before = entries(previous_spans, previous_buckets)
+    let mut now = indexed_buckets(spans, buckets).peekable();
+    let mut before = indexed_buckets(previous_spans, previous_buckets)
         .map(|(index, count)| {
-            (if custom { index } else { target_index(index, previous.schema, h.schema) }, count)
+            (if custom { index } else { index_in_coarser_schema(index, previous.schema, h.schema) }, count)
         })
         .peekable();
+
     while let Some((index, mut count)) = before.next() {
         while let Some((_, more)) = before.next_if(|(next, _)| *next == index) {
             count += more;
         }
-        if count == 0.0 || !visible(index) {
+        if count == 0.0 || !is_outside_zero_bucket(index) {
             continue;
         }
-        while now.next_if(|(at, _)| *at < index).is_some() {}
+
+        while now.next_if(|(current_index, _)| *current_index < index).is_some() {}
         match now.peek() {
-            Some((at, current)) if *at == index => {
+            Some((current_index, current)) if *current_index == index => {
                 if *current < count {
                     return true;
                 }
@@ -92,19 +98,23 @@ fn side_reset(
     false
 }
 
-/// Whether a bucket count went down on the bounds that both have.
-fn custom_reset(h: &Histogram, previous: &Histogram) -> bool {
-    let (ours, theirs) = (bounds(h), bounds(previous));
-    let upper = |own: &[f64], h: &Histogram, index: i32| bound(index, h.schema, own);
-    let mut now = entries(&h.positive_spans, &h.positive_buckets).peekable();
-    let mut before = entries(&previous.positive_spans, &previous.positive_buckets).peekable();
-    let common = ours.iter().filter(|b| theirs.contains(b)).copied().chain([f64::INFINITY]);
+/// Whether any bucket count decreased, compared on the custom bounds that both histograms have.
+fn has_reset_on_common_bounds(h: &Histogram, previous: &Histogram) -> bool {
+    let (current_bounds, previous_bounds) = (custom_bounds(h), custom_bounds(previous));
+    let upper = |custom: &[f64], h: &Histogram, index: i32| upper_bound(index, h.schema, custom);
+    let mut now = indexed_buckets(&h.positive_spans, &h.positive_buckets).peekable();
+    let mut before = indexed_buckets(&previous.positive_spans, &previous.positive_buckets).peekable();
+    let common =
+        current_bounds.iter().filter(|b| previous_bounds.contains(b)).copied().chain([f64::INFINITY]);
+
     for limit in common {
         let (mut sum_now, mut sum_before) = (0.0, 0.0);
-        while let Some((_, count)) = now.next_if(|(index, _)| upper(ours, h, *index) <= limit) {
+        while let Some((_, count)) = now.next_if(|(index, _)| upper(current_bounds, h, *index) <= limit) {
             sum_now += count;
         }
-        while let Some((_, count)) = before.next_if(|(index, _)| upper(theirs, previous, *index) <= limit) {
+        while let Some((_, count)) =
+            before.next_if(|(index, _)| upper(previous_bounds, previous, *index) <= limit)
+        {
             sum_before += count;
         }
         if sum_now < sum_before {
@@ -114,22 +124,23 @@ fn custom_reset(h: &Histogram, previous: &Histogram) -> bool {
     false
 }
 
-/// Whether both hold the same data: bit for bit, in the same bucket layout. Hints are not compared.
+/// Whether two histograms have bit-identical data in the same bucket layout. Reset hints are not
+/// compared.
 pub(crate) fn equals(a: &Histogram, b: &Histogram) -> bool {
-    let bits = |x: f64, y: f64| x.to_bits() == y.to_bits();
+    let same_bits = |x: f64, y: f64| x.to_bits() == y.to_bits();
     a.schema == b.schema
-        && bits(a.count, b.count)
-        && bits(a.sum, b.sum)
-        && (!a.has_custom_buckets() || same_bounds(bounds(a), bounds(b)))
+        && same_bits(a.count, b.count)
+        && same_bits(a.sum, b.sum)
+        && (!a.has_custom_buckets() || same_bounds(custom_bounds(a), custom_bounds(b)))
         && a.zero_threshold == b.zero_threshold
-        && bits(a.zero_count, b.zero_count)
-        && same_side(&a.positive_spans, &a.positive_buckets, &b.positive_spans, &b.positive_buckets)
-        && same_side(&a.negative_spans, &a.negative_buckets, &b.negative_spans, &b.negative_buckets)
+        && same_bits(a.zero_count, b.zero_count)
+        && buckets_equal(&a.positive_spans, &a.positive_buckets, &b.positive_spans, &b.positive_buckets)
+        && buckets_equal(&a.negative_spans, &a.negative_buckets, &b.negative_spans, &b.negative_buckets)
 }
 
-fn same_side(spans: &[Span], buckets: &[f64], other_spans: &[Span], other_buckets: &[f64]) -> bool {
+fn buckets_equal(spans: &[Span], buckets: &[f64], other_spans: &[Span], other_buckets: &[f64]) -> bool {
     buckets.len() == other_buckets.len()
-        && entries(spans, buckets)
-            .zip(entries(other_spans, other_buckets))
+        && indexed_buckets(spans, buckets)
+            .zip(indexed_buckets(other_spans, other_buckets))
             .all(|((i, x), (j, y))| i == j && x.to_bits() == y.to_bits())
 }

@@ -1,16 +1,16 @@
-//! Compensated sums and means of native histograms along time, in the order in which they come. Across series they do
-//! not depend on an order (`exact.rs`).
+//! Compensated sums and means of native histograms over time, in sample order. Sums across series
+//! do not depend on order and are in `exact.rs`.
 
 use model::Histogram;
 use model::histogram::{Span, exponential_bound};
 
-use super::add::{AddOutcome, Incompatible, adjust_hint, reconcile_custom, same_bounds};
-use super::buckets::{Layout, entries, target_index};
-use super::zero::reconcile_zero;
-use super::{bounds, div, mul};
-use crate::kahan::inc;
+use super::add::{AddOutcome, Incompatible, add_with_common_bounds, merge_reset_hints, same_bounds};
+use super::buckets::{LayoutBuilder, index_in_coarser_schema, indexed_buckets};
+use super::zero::reconcile_zero_buckets;
+use super::{custom_bounds, div, mul};
+use crate::kahan::compensated_add;
 
-/// Compensation terms of a histogram with the same layout.
+/// The Kahan compensation terms of a histogram, in the same bucket layout.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CompensationTerms {
     pub(super) zero: f64,
@@ -28,19 +28,21 @@ pub(crate) struct HistogramSum {
 }
 
 impl HistogramSum {
-    /// The sum of one.
+    /// Starts a sum with its first histogram.
     pub(crate) fn new(first: &Histogram) -> Self {
         Self { sum: first.clone(), terms: None }
     }
 
-    /// Adds `other`; after an error the sum has no meaning.
+    /// Adds `other`. After an error, the sum is meaningless.
     pub(crate) fn add(&mut self, other: &Histogram) -> Result<AddOutcome, Incompatible> {
         if self.sum.has_custom_buckets() != other.has_custom_buckets() {
             return Err(Incompatible);
         }
+
         let h = &mut self.sum;
         h.integer = false;
-        let mut outcome = AddOutcome { resets_collide: adjust_hint(h, other), reconciled: false };
+        let mut outcome =
+            AddOutcome { resets_collide: merge_reset_hints(h, other), bounds_reconciled: false };
         if self.terms.is_none() {
             self.terms = Some(CompensationTerms {
                 positive: vec![0.0; h.positive_buckets.len()],
@@ -48,46 +50,63 @@ impl HistogramSum {
                 ..CompensationTerms::default()
             });
         }
+
         let custom = h.has_custom_buckets();
-        let zero = if custom { None } else { Some(reconcile_zero(h, other, &mut self.terms)) };
-        if custom && !same_bounds(bounds(h), bounds(other)) {
-            outcome.reconciled = true;
-            reconcile_custom(h, other, 1.0, &mut self.terms);
+        let zero = if custom { None } else { Some(reconcile_zero_buckets(h, other, &mut self.terms)) };
+        if custom && !same_bounds(custom_bounds(h), custom_bounds(other)) {
+            outcome.bounds_reconciled = true;
+            add_with_common_bounds(h, other, 1.0, &mut self.terms);
         }
+
         let Some(terms) = &mut self.terms else { return Ok(outcome) };
         if let Some((zero, c)) = zero {
-            (h.zero_count, terms.zero) = inc(zero, h.zero_count, terms.zero);
-            (h.zero_count, terms.zero) = inc(c, h.zero_count, terms.zero);
+            (h.zero_count, terms.zero) = compensated_add(zero, h.zero_count, terms.zero);
+            (h.zero_count, terms.zero) = compensated_add(c, h.zero_count, terms.zero);
         }
-        (h.count, terms.count) = inc(other.count, h.count, terms.count);
-        (h.sum, terms.sum) = inc(other.sum, h.sum, terms.sum);
-        if outcome.reconciled {
+        (h.count, terms.count) = compensated_add(other.count, h.count, terms.count);
+        (h.sum, terms.sum) = compensated_add(other.sum, h.sum, terms.sum);
+        if outcome.bounds_reconciled {
             return Ok(outcome);
         }
+
         if custom {
             let side = (&mut h.positive_spans, &mut h.positive_buckets, &mut terms.positive);
-            merge_with(side, &other.positive_spans, &other.positive_buckets, |_| false);
+            add_buckets_compensated(side, &other.positive_spans, &other.positive_buckets, |_| false);
             return Ok(outcome);
         }
-        let to = h.schema.min(other.schema);
-        if to < h.schema {
-            reduce_with(&mut h.positive_spans, &mut h.positive_buckets, &mut terms.positive, h.schema, to);
-            reduce_with(&mut h.negative_spans, &mut h.negative_buckets, &mut terms.negative, h.schema, to);
-            h.schema = to;
+
+        let schema = h.schema.min(other.schema);
+        if schema < h.schema {
+            reduce_resolution_compensated(
+                &mut h.positive_spans,
+                &mut h.positive_buckets,
+                &mut terms.positive,
+                h.schema,
+                schema,
+            );
+            reduce_resolution_compensated(
+                &mut h.negative_spans,
+                &mut h.negative_buckets,
+                &mut terms.negative,
+                h.schema,
+                schema,
+            );
+            h.schema = schema;
         }
         let coarse;
-        let other = if other.schema > to {
-            coarse = super::copy_to_schema(other, to);
+        let other = if other.schema > schema {
+            coarse = super::copy_to_schema(other, schema);
             &coarse
         } else {
             other
         };
+
         let threshold = h.zero_threshold;
-        let in_zero = |index: i32| exponential_bound(index, to) <= threshold;
+        let in_zero_bucket = |index: i32| exponential_bound(index, schema) <= threshold;
         let side = (&mut h.positive_spans, &mut h.positive_buckets, &mut terms.positive);
-        merge_with(side, &other.positive_spans, &other.positive_buckets, in_zero);
+        add_buckets_compensated(side, &other.positive_spans, &other.positive_buckets, in_zero_bucket);
         let side = (&mut h.negative_spans, &mut h.negative_buckets, &mut terms.negative);
-        merge_with(side, &other.negative_spans, &other.negative_buckets, in_zero);
+        add_buckets_compensated(side, &other.negative_spans, &other.negative_buckets, in_zero_bucket);
         Ok(outcome)
     }
 
@@ -111,7 +130,7 @@ impl HistogramSum {
         }
     }
 
-    /// The sum, not compacted.
+    /// Returns the sum, without compacting it.
     pub(crate) fn finish(self) -> Histogram {
         let mut h = self.sum;
         if let Some(t) = self.terms {
@@ -125,61 +144,78 @@ impl HistogramSum {
     }
 }
 
-type Side<'a> = (&'a mut Vec<Span>, &'a mut Vec<f64>, &'a mut Vec<f64>);
+type CompensatedBuckets<'a> = (&'a mut Vec<Span>, &'a mut Vec<f64>, &'a mut Vec<f64>);
 
-fn merge_with(side: Side<'_>, other_spans: &[Span], other_buckets: &[f64], skip: impl Fn(i32) -> bool) {
+fn add_buckets_compensated(
+    side: CompensatedBuckets<'_>,
+    other_spans: &[Span],
+    other_buckets: &[f64],
+    skip: impl Fn(i32) -> bool,
+) {
     let (spans, buckets, terms) = side;
-    let Some((first, _)) = entries(other_spans, other_buckets).next() else { return };
+    let Some((first, _)) = indexed_buckets(other_spans, other_buckets).next() else { return };
     if spans == other_spans && buckets.len() == other_buckets.len() && !skip(first) {
         for ((bucket, term), other) in buckets.iter_mut().zip(terms.iter_mut()).zip(other_buckets) {
-            (*bucket, *term) = inc(*other, *bucket, *term);
+            (*bucket, *term) = compensated_add(*other, *bucket, *term);
         }
         return;
     }
-    let mut layout = Layout::default();
-    let mut merged = Vec::with_capacity(terms.len() + other_buckets.len());
-    let mut left = entries(spans, buckets).zip(terms.iter().copied()).peekable();
-    for (index, count) in entries(other_spans, other_buckets).skip_while(|(index, _)| skip(*index)) {
-        while let Some(((before, value), term)) = left.next_if(|((at, _), _)| *at < index) {
-            layout.push(before, value);
-            merged.push(term);
+
+    let mut layout = LayoutBuilder::default();
+    let mut merged_terms = Vec::with_capacity(terms.len() + other_buckets.len());
+    let mut left = indexed_buckets(spans, buckets).zip(terms.iter().copied()).peekable();
+    for (index, count) in indexed_buckets(other_spans, other_buckets).skip_while(|(index, _)| skip(*index)) {
+        while let Some(((own_index, value), term)) = left.next_if(|((next_index, _), _)| *next_index < index)
+        {
+            layout.push(own_index, value);
+            merged_terms.push(term);
         }
-        let (value, term) = match left.next_if(|((at, _), _)| *at == index) {
-            Some(((_, value), term)) => inc(count, value, term),
+        let (value, term) = match left.next_if(|((next_index, _), _)| *next_index == index) {
+            Some(((_, value), term)) => compensated_add(count, value, term),
             None => (count, 0.0),
         };
         layout.push(index, value);
-        merged.push(term);
+        merged_terms.push(term);
     }
+
     for ((index, value), term) in left {
         layout.push(index, value);
-        merged.push(term);
+        merged_terms.push(term);
     }
-    (*spans, *buckets, *terms) = (layout.spans, layout.counts, merged);
+    (*spans, *buckets, *terms) = (layout.spans, layout.counts, merged_terms);
 }
 
-fn reduce_with(spans: &mut Vec<Span>, buckets: &mut Vec<f64>, terms: &mut Vec<f64>, from: i8, to: i8) {
-    let mut layout = Layout::default();
-    let mut merged: Vec<f64> = Vec::new();
+fn reduce_resolution_compensated(
+    spans: &mut Vec<Span>,
+    buckets: &mut Vec<f64>,
+    terms: &mut Vec<f64>,
+    from: i8,
+    to: i8,
+) {
+    let mut layout = LayoutBuilder::default();
+    let mut merged_terms: Vec<f64> = Vec::new();
     let mut last = None;
-    for ((index, count), term) in entries(spans, buckets).zip(terms.iter()) {
-        let index = target_index(index, from, to);
-        match (last, layout.counts.last_mut(), merged.last_mut()) {
+
+    for ((index, count), term) in indexed_buckets(spans, buckets).zip(terms.iter()) {
+        let index = index_in_coarser_schema(index, from, to);
+        match (last, layout.counts.last_mut(), merged_terms.last_mut()) {
             (Some(previous), Some(sum), Some(c)) if previous == index => {
-                (*sum, *c) = inc(count, *sum, *c);
-                (*sum, *c) = inc(*term, *sum, *c);
+                (*sum, *c) = compensated_add(count, *sum, *c);
+                (*sum, *c) = compensated_add(*term, *sum, *c);
             }
             _ => {
                 layout.push(index, count);
-                merged.push(*term);
+                merged_terms.push(*term);
             }
         }
         last = Some(index);
     }
-    (*spans, *buckets, *terms) = (layout.spans, layout.counts, merged);
+
+    (*spans, *buckets, *terms) = (layout.spans, layout.counts, merged_terms);
 }
 
-/// The mean of histograms: a compensated sum as long as it does not overflow, an incremental mean from there on.
+/// The mean of histograms. It uses a compensated sum until that overflows, and an incremental mean
+/// from then on.
 #[derive(Debug)]
 pub(crate) struct HistogramMean {
     state: HistogramSum,
@@ -188,34 +224,35 @@ pub(crate) struct HistogramMean {
 }
 
 impl HistogramMean {
-    /// The mean of one.
+    /// Starts a mean with its first histogram.
     pub(crate) fn new(first: &Histogram) -> Self {
         Self { state: HistogramSum::new(first), count: 1.0, incremental: false }
     }
 
-    /// Takes `other` into the mean; after an error it has no meaning.
+    /// Adds `other` to the mean. After an error, the mean is meaningless.
     pub(crate) fn add(&mut self, other: &Histogram) -> Result<AddOutcome, Incompatible> {
         self.count += 1.0;
         if !self.incremental {
-            if !(near_overflow(&self.state.sum) || near_overflow(other)) {
+            if !(is_near_overflow(&self.state.sum) || is_near_overflow(other)) {
                 return self.state.add(other);
             }
             let mut sum = self.state.clone();
             let outcome = sum.add(other)?;
-            if !overflows(&sum.sum) {
+            if !has_overflowed(&sum.sum) {
                 self.state = sum;
                 return Ok(outcome);
             }
             self.incremental = true;
             self.state.div(self.count - 1.0);
         }
+
         self.state.mul((self.count - 1.0) / self.count);
-        let mut part = other.clone();
-        div(&mut part, self.count);
-        self.state.add(&part)
+        let mut scaled = other.clone();
+        div(&mut scaled, self.count);
+        self.state.add(&scaled)
     }
 
-    /// The mean, not compacted.
+    /// Returns the mean, without compacting it.
     pub(crate) fn finish(mut self) -> Histogram {
         if !self.incremental {
             self.state.div(self.count);
@@ -229,10 +266,10 @@ fn any_value(h: &Histogram, test: impl Fn(f64) -> bool) -> bool {
         || h.positive_buckets.iter().chain(&h.negative_buckets).any(|b| test(*b))
 }
 
-fn near_overflow(h: &Histogram) -> bool {
+fn is_near_overflow(h: &Histogram) -> bool {
     any_value(h, |v| v.abs() > 1e300)
 }
 
-fn overflows(h: &Histogram) -> bool {
-    any_value(h, f64::is_infinite) || bounds(h).iter().any(|v| v.is_infinite())
+fn has_overflowed(h: &Histogram) -> bool {
+    any_value(h, f64::is_infinite) || custom_bounds(h).iter().any(|v| v.is_infinite())
 }

@@ -1,4 +1,5 @@
-//! Native histograms as text, as upstream writes them (label values of `count_values`, messages).
+//! Formats native histograms like Prometheus does, for label values of `count_values` and for
+//! messages.
 
 use std::fmt::Write;
 
@@ -7,24 +8,24 @@ use model::Histogram;
 use super::buckets::{Bucket, negative_buckets, positive_buckets, zero_bucket};
 use model::number::format_float_g as general;
 
-/// `{count:2, sum:3, (1,2]:2}`: empty buckets are left out.
-pub(crate) fn to_text(h: &Histogram) -> String {
+/// Formats `h` as `{count:2, sum:3, (1,2]:2}`, omitting empty buckets.
+pub(crate) fn format_histogram(h: &Histogram) -> String {
     let mut out = format!("{{count:{}, sum:{}", general(h.count), general(h.sum));
     let negative: Vec<Bucket> = negative_buckets(h).filter(|b| b.count != 0.0).collect();
     for bucket in negative.iter().rev() {
-        push(&mut out, bucket);
+        push_bucket(&mut out, bucket);
     }
     if !h.has_custom_buckets() && h.zero_count != 0.0 {
-        push(&mut out, &zero_bucket(h));
+        push_bucket(&mut out, &zero_bucket(h));
     }
     for bucket in positive_buckets(h).filter(|b| b.count != 0.0) {
-        push(&mut out, &bucket);
+        push_bucket(&mut out, &bucket);
     }
     out.push('}');
     out
 }
 
-fn push(out: &mut String, bucket: &Bucket) {
+fn push_bucket(out: &mut String, bucket: &Bucket) {
     let open = if bucket.lower_inclusive { '[' } else { '(' };
     let close = if bucket.upper_inclusive { ']' } else { ')' };
     // Writing to a string cannot fail.

@@ -4,50 +4,56 @@ use model::Histogram;
 
 use super::buckets::{Bucket, compact, fraction_below, negative_buckets, positive_buckets, zero_bucket};
 
-/// Keeps the observations below `at` (`upper`) or above it, estimating within a bucket that holds it. Count and sum
-/// follow from the buckets that are left, unless nothing was cut.
-pub(crate) fn trim(h: &mut Histogram, at: f64, upper: bool) {
+/// Keeps the observations below `cutoff` if `trim_upper` is set, or else those above it,
+/// interpolating within the bucket that contains it. If anything was removed, count and sum are
+/// recomputed from the remaining buckets.
+pub(crate) fn trim(h: &mut Histogram, cutoff: f64, trim_upper: bool) {
     let custom = h.has_custom_buckets();
-    let (mut count, mut sum, mut cut) = (0.0, 0.0, false);
-    let mut side = |buckets: Vec<Bucket>, kept: &mut Vec<f64>, positive: bool| {
+    let (mut count, mut sum, mut was_trimmed) = (0.0, 0.0, false);
+    let mut trim_side = |buckets: Vec<Bucket>, kept: &mut Vec<f64>, positive: bool| {
         let mut populated = false;
         for (slot, bucket) in kept.iter_mut().zip(buckets).filter(|(_, b)| b.count != 0.0) {
             populated = true;
-            let whole = if upper { bucket.upper <= at } else { bucket.lower >= at };
-            let holds = if upper { bucket.lower < at } else { bucket.upper > at };
-            let (keep, middle) = if whole {
+            let keeps_whole = if trim_upper { bucket.upper <= cutoff } else { bucket.lower >= cutoff };
+            let keeps_part = if trim_upper { bucket.lower < cutoff } else { bucket.upper > cutoff };
+            let (keep, middle) = if keeps_whole {
                 (bucket.count, midpoint(bucket.lower, bucket.upper, positive, custom))
-            } else if holds {
-                trim_bucket(&bucket, at, upper, positive, custom)
+            } else if keeps_part {
+                trim_bucket(&bucket, cutoff, trim_upper, positive, custom)
             } else {
                 (0.0, 0.0)
             };
+
             count += keep;
             sum += middle * keep;
-            if whole {
+            if keeps_whole {
                 continue;
             }
-            if *slot != keep || !holds {
+            if *slot != keep || !keeps_part {
                 *slot = keep;
-                cut = true;
+                was_trimmed = true;
             }
         }
         populated
     };
+
     let positive = positive_buckets(h).collect();
-    let has_positive = side(positive, &mut h.positive_buckets, true);
+    let has_positive = trim_side(positive, &mut h.positive_buckets, true);
     let negative = negative_buckets(h).collect();
-    let has_negative = side(negative, &mut h.negative_buckets, false);
+    let has_negative = trim_side(negative, &mut h.negative_buckets, false);
+
     if h.zero_count > 0.0 {
-        let (keep, middle) = trim_zero(&zero_bucket(h), at, upper, has_negative, has_positive);
+        let (keep, middle) =
+            trim_zero_bucket(&zero_bucket(h), cutoff, trim_upper, has_negative, has_positive);
         if h.zero_count != keep {
             h.zero_count = keep;
-            cut = true;
+            was_trimmed = true;
         }
         sum += middle * keep;
         count += keep;
     }
-    if cut {
+
+    if was_trimmed {
         h.integer = false;
         h.count = count;
         h.sum = sum;
@@ -55,68 +61,78 @@ pub(crate) fn trim(h: &mut Histogram, at: f64, upper: bool) {
     }
 }
 
-/// (count that stays, middle of what stays) of a bucket that holds `at`.
-fn trim_bucket(bucket: &Bucket, at: f64, upper: bool, positive: bool, custom: bool) -> (f64, f64) {
+/// Returns the count and midpoint of the remaining part of a bucket that contains `cutoff`.
+fn trim_bucket(bucket: &Bucket, cutoff: f64, trim_upper: bool, positive: bool, custom: bool) -> (f64, f64) {
     if bucket.lower == f64::NEG_INFINITY || bucket.upper == f64::INFINITY {
-        return trim_infinite(bucket, at, upper);
+        return trim_infinite_bucket(bucket, cutoff, trim_upper);
     }
-    let under = if at <= bucket.lower {
+
+    let count_below = if cutoff <= bucket.lower {
         0.0
-    } else if at >= bucket.upper {
+    } else if cutoff >= bucket.upper {
         bucket.count
     } else {
-        bucket.count * fraction_below(bucket, at, custom)
+        bucket.count * fraction_below(bucket, cutoff, custom)
     };
-    if upper {
-        (under, midpoint(bucket.lower, at, positive, custom))
+    if trim_upper {
+        (count_below, midpoint(bucket.lower, cutoff, positive, custom))
     } else {
-        (bucket.count - under, midpoint(at, bucket.upper, positive, custom))
+        (bucket.count - count_below, midpoint(cutoff, bucket.upper, positive, custom))
     }
 }
 
-/// As [`trim_bucket`] for a bucket that is infinitely wide: how observations are spread in it is not known.
-fn trim_infinite(bucket: &Bucket, at: f64, upper: bool) -> (f64, f64) {
-    let finite = |x: f64| if x.is_infinite() { 0.0 } else { x };
+/// Like [`trim_bucket`], for an infinitely wide bucket, in which the distribution of observations
+/// is unknown.
+fn trim_infinite_bucket(bucket: &Bucket, cutoff: f64, trim_upper: bool) -> (f64, f64) {
+    let finite_or_zero = |x: f64| if x.is_infinite() { 0.0 } else { x };
     let Bucket { lower, upper: end, count, .. } = *bucket;
     let end_is_finite = end != f64::INFINITY;
+
     if lower == f64::NEG_INFINITY {
-        if upper {
-            return if at >= end {
+        if trim_upper {
+            return if cutoff >= end {
                 (count, 0.0)
-            } else if at > 0.0 && end > 0.0 && end_is_finite {
-                (count * at / end, at / 2.0)
+            } else if cutoff > 0.0 && end > 0.0 && end_is_finite {
+                (count * cutoff / end, cutoff / 2.0)
             } else if end <= 0.0 {
-                (count, at)
+                (count, cutoff)
             } else {
-                (0.0, finite(end))
+                (0.0, finite_or_zero(end))
             };
         }
-        return if at <= lower {
+        return if cutoff <= lower {
             (count, 0.0)
-        } else if at >= 0.0 && end > at && end_is_finite {
-            (count * (1.0 - at / end), (at + end) / 2.0)
+        } else if cutoff >= 0.0 && end > cutoff && end_is_finite {
+            (count * (1.0 - cutoff / end), (cutoff + end) / 2.0)
         } else {
-            (0.0, finite(end))
+            (0.0, finite_or_zero(end))
         };
     }
-    if !upper && at >= lower { (count, at) } else { (0.0, finite(lower)) }
+
+    if !trim_upper && cutoff >= lower { (count, cutoff) } else { (0.0, finite_or_zero(lower)) }
 }
 
-fn trim_zero(zero: &Bucket, at: f64, upper: bool, has_negative: bool, has_positive: bool) -> (f64, f64) {
+fn trim_zero_bucket(
+    zero: &Bucket,
+    cutoff: f64,
+    trim_upper: bool,
+    has_negative: bool,
+    has_positive: bool,
+) -> (f64, f64) {
     let end = if has_negative && !has_positive { 0.0 } else { zero.upper };
     let start = if has_positive && !has_negative { 0.0 } else { zero.lower };
-    let all = (zero.count, (start + end) / 2.0);
-    match (upper, at <= start, at >= end) {
+    let untrimmed = (zero.count, (start + end) / 2.0);
+    match (trim_upper, cutoff <= start, cutoff >= end) {
         (true, true, _) => (0.0, 0.0),
-        (true, false, true) => all,
-        (true, false, false) => (zero.count * ((at - start) / (end - start)), (start + at) / 2.0),
-        (false, true, _) => all,
+        (true, false, true) => untrimmed,
+        (true, false, false) => (zero.count * ((cutoff - start) / (end - start)), (start + cutoff) / 2.0),
+        (false, true, _) => untrimmed,
         (false, false, true) => (0.0, 0.0),
-        (false, false, false) => (zero.count * ((end - at) / (end - start)), (at + end) / 2.0),
+        (false, false, false) => (zero.count * ((end - cutoff) / (end - start)), (cutoff + end) / 2.0),
     }
 }
 
-/// The middle of an interval: arithmetic where `linear`, else geometric.
+/// Returns the midpoint of an interval: arithmetic if `linear`, else geometric.
 fn midpoint(lower: f64, upper: f64, positive: bool, linear: bool) -> f64 {
     match (lower.is_infinite(), upper.is_infinite()) {
         (true, true) => 0.0,

@@ -3,31 +3,35 @@
 use model::Histogram;
 use model::histogram::Span;
 
-use super::buckets::{Layout, compact, entries, negative_buckets, positive_buckets};
+use super::buckets::{LayoutBuilder, compact, indexed_buckets, negative_buckets, positive_buckets};
 use super::sum::CompensationTerms;
-use crate::kahan::inc;
+use crate::kahan::compensated_add;
 
-/// The zero count that `h` would have with the zero threshold `larger`; the threshold grows to the end of a
-/// populated bucket that it falls into. Returns (count, threshold, compensation).
-fn zero_count_for(h: &Histogram, larger: f64, terms: Option<&CompensationTerms>) -> (f64, f64, f64) {
-    let start = terms.map_or(0.0, |t| t.zero);
+/// Computes the zero count that `h` would have with the zero threshold `larger`. A threshold inside
+/// a populated bucket is widened to the end of that bucket. Returns (count, threshold,
+/// compensation).
+fn widened_zero_count(h: &Histogram, larger: f64, terms: Option<&CompensationTerms>) -> (f64, f64, f64) {
+    let initial_term = terms.map_or(0.0, |t| t.zero);
     if larger <= h.zero_threshold {
-        return (h.zero_count, h.zero_threshold, start);
+        return (h.zero_count, h.zero_threshold, initial_term);
     }
+
     let mut threshold = larger;
     'again: loop {
-        let (mut count, mut c) = (h.zero_count, start);
-        let take = |at: usize, value: f64, side: Option<&Vec<f64>>, count: &mut f64, c: &mut f64| {
-            (*count, *c) = inc(value, *count, *c);
-            if let Some(term) = side.and_then(|s| s.get(at)) {
-                (*count, *c) = inc(*term, *count, *c);
-            }
-        };
-        for (at, bucket) in positive_buckets(h).enumerate() {
+        let (mut count, mut c) = (h.zero_count, initial_term);
+        let add_bucket =
+            |position: usize, value: f64, side: Option<&Vec<f64>>, count: &mut f64, c: &mut f64| {
+                (*count, *c) = compensated_add(value, *count, *c);
+                if let Some(term) = side.and_then(|s| s.get(position)) {
+                    (*count, *c) = compensated_add(*term, *count, *c);
+                }
+            };
+
+        for (position, bucket) in positive_buckets(h).enumerate() {
             if bucket.lower >= threshold {
                 break;
             }
-            take(at, bucket.count, terms.map(|t| &t.positive), &mut count, &mut c);
+            add_bucket(position, bucket.count, terms.map(|t| &t.positive), &mut count, &mut c);
             if bucket.upper > threshold {
                 if bucket.count != 0.0 {
                     threshold = bucket.upper;
@@ -35,11 +39,12 @@ fn zero_count_for(h: &Histogram, larger: f64, terms: Option<&CompensationTerms>)
                 break;
             }
         }
-        for (at, bucket) in negative_buckets(h).enumerate() {
+
+        for (position, bucket) in negative_buckets(h).enumerate() {
             if bucket.upper <= -threshold {
                 break;
             }
-            take(at, bucket.count, terms.map(|t| &t.negative), &mut count, &mut c);
+            add_bucket(position, bucket.count, terms.map(|t| &t.negative), &mut count, &mut c);
             if bucket.lower < -threshold {
                 if bucket.count != 0.0 {
                     // The positive side was counted with a smaller threshold.
@@ -53,39 +58,39 @@ fn zero_count_for(h: &Histogram, larger: f64, terms: Option<&CompensationTerms>)
     }
 }
 
-/// Used by the detection of resets: see [`zero_count_for`].
-pub(super) fn zero_count_at(h: &Histogram, threshold: f64) -> (f64, f64) {
-    let (count, threshold, _) = zero_count_for(h, threshold, None);
+/// Like [`widened_zero_count`] without compensation, for reset detection.
+pub(super) fn zero_count_for_threshold(h: &Histogram, threshold: f64) -> (f64, f64) {
+    let (count, threshold, _) = widened_zero_count(h, threshold, None);
     (count, threshold)
 }
 
 /// Widens the zero bucket of `h` until it covers that of `other` and ends at a bucket boundary of both. Returns the
 /// zero count that `other` has with that threshold, and its compensation.
-pub(super) fn reconcile_zero(
+pub(super) fn reconcile_zero_buckets(
     h: &mut Histogram,
     other: &Histogram,
     terms: &mut Option<CompensationTerms>,
 ) -> (f64, f64) {
-    let (mut zero, mut threshold, mut c) = (other.zero_count, other.zero_threshold, 0.0);
+    let (mut zero_count, mut threshold, mut c) = (other.zero_count, other.zero_threshold, 0.0);
     // NaN thresholds never become equal; each round otherwise widens one of the two.
     while threshold != h.zero_threshold && !threshold.is_nan() && !h.zero_threshold.is_nan() {
         if h.zero_threshold > threshold {
-            (zero, threshold, c) = zero_count_for(other, h.zero_threshold, None);
+            (zero_count, threshold, c) = widened_zero_count(other, h.zero_threshold, None);
         }
         if threshold > h.zero_threshold {
-            let (count, widened, term) = zero_count_for(h, threshold, terms.as_ref());
+            let (count, widened, term) = widened_zero_count(h, threshold, terms.as_ref());
             (h.zero_count, h.zero_threshold) = (count, widened);
             if let Some(terms) = terms {
                 terms.zero = term;
             }
-            clear_zero_area(h, terms);
+            remove_buckets_in_zero_bucket(h, terms);
         }
     }
-    (zero, c)
+    (zero_count, c)
 }
 
 /// Removes the buckets that lie within the zero bucket.
-fn clear_zero_area(h: &mut Histogram, terms: &mut Option<CompensationTerms>) {
+fn remove_buckets_in_zero_bucket(h: &mut Histogram, terms: &mut Option<CompensationTerms>) {
     let positive = positive_buckets(h).take_while(|b| b.lower < h.zero_threshold).count();
     let negative = negative_buckets(h).take_while(|b| b.upper > -h.zero_threshold).count();
     h.positive_buckets.iter_mut().take(positive).for_each(|b| *b = 0.0);
@@ -95,20 +100,20 @@ fn clear_zero_area(h: &mut Histogram, terms: &mut Option<CompensationTerms>) {
         Some(terms) => {
             terms.positive.iter_mut().take(positive).for_each(|b| *b = 0.0);
             terms.negative.iter_mut().take(negative).for_each(|b| *b = 0.0);
-            compact_with(&mut h.positive_spans, &mut h.positive_buckets, &mut terms.positive);
-            compact_with(&mut h.negative_spans, &mut h.negative_buckets, &mut terms.negative);
+            compact_compensated(&mut h.positive_spans, &mut h.positive_buckets, &mut terms.positive);
+            compact_compensated(&mut h.negative_spans, &mut h.negative_buckets, &mut terms.negative);
         }
     }
 }
 
-fn compact_with(spans: &mut Vec<Span>, buckets: &mut Vec<f64>, terms: &mut Vec<f64>) {
-    let mut layout = Layout::default();
-    let mut kept = Vec::with_capacity(terms.len());
-    for ((index, count), term) in entries(spans, buckets).zip(terms.iter()) {
+fn compact_compensated(spans: &mut Vec<Span>, buckets: &mut Vec<f64>, terms: &mut Vec<f64>) {
+    let mut layout = LayoutBuilder::default();
+    let mut kept_terms = Vec::with_capacity(terms.len());
+    for ((index, count), term) in indexed_buckets(spans, buckets).zip(terms.iter()) {
         if count != 0.0 || *term != 0.0 {
             layout.push(index, count);
-            kept.push(*term);
+            kept_terms.push(*term);
         }
     }
-    (*spans, *buckets, *terms) = (layout.spans, layout.counts, kept);
+    (*spans, *buckets, *terms) = (layout.spans, layout.counts, kept_terms);
 }

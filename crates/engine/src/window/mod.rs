@@ -1,7 +1,7 @@
 //! Functions over a range of samples of one series, such as `rate(x[5m])` at one step.
 //!
-//! Each takes a [`Window`] of borrowed slices and gives a float, a histogram or nothing. How windows slide over a
-//! series is in `eval/ranges.rs`.
+//! Each takes a [`Window`] of borrowed slices and returns a float, a histogram or no value. The
+//! code that slides windows over a series is in `eval/ranges.rs`.
 
 mod changes;
 mod extended;
@@ -22,39 +22,42 @@ use crate::column::Cell;
 pub(crate) use extended::{interpolate, interpolate_histograms};
 pub(crate) use rate::Extrapolation;
 
-/// A histogram at a time.
+/// A native histogram with its timestamp.
 #[derive(Clone, Debug)]
-pub(crate) struct HistogramAt {
+pub(crate) struct TimedHistogram {
     pub(crate) time: i64,
     pub(crate) value: Arc<Histogram>,
 }
 
-/// The samples of one series in one range, floats and histograms apart, both ascending in time.
+/// The samples of one series in one range, with floats and histograms separated and each ascending
+/// by time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Window<'a> {
     /// The step's time, ms.
     pub(crate) step: i64,
-    /// Exclusive start of the range, ms. With `anchored` and `smoothed` the samples reach further to both sides.
+    /// The exclusive start of the range in ms. With `anchored` and `smoothed`, the samples may
+    /// extend beyond the range.
     pub(crate) start: i64,
-    /// Inclusive end, ms.
+    /// The inclusive end of the range in ms.
     pub(crate) end: i64,
-    pub(crate) stamps: &'a [i64],
+    pub(crate) timestamps: &'a [i64],
     pub(crate) values: &'a [f64],
     /// Start timestamps of the floats; empty where they are not known or not to be used.
-    pub(crate) starts: &'a [i64],
-    pub(crate) histograms: &'a [HistogramAt],
-    /// Start timestamps of the histograms, as above.
+    pub(crate) start_timestamps: &'a [i64],
+    pub(crate) histograms: &'a [TimedHistogram],
+    /// Start timestamps of the histograms; empty where they are not known or not to be used.
     pub(crate) histogram_starts: &'a [i64],
-    /// No float of the whole series is less than the one before it.
-    pub(crate) never_drops: bool,
+    /// Whether no float in the whole series is less than its predecessor.
+    pub(crate) never_decreases: bool,
     pub(crate) extended: Extended,
-    /// Exclusive start of the time that the samples are of, ms: before `start` with `anchored` and `smoothed`.
-    pub(crate) looks_after: i64,
+    /// The exclusive lower bound of the sample timestamps in ms. It is before `start` with
+    /// `anchored` and `smoothed`.
+    pub(crate) extended_start: i64,
 }
 
 impl Window<'_> {
-    fn seconds(&self) -> f64 {
-        // Nanoseconds over 1e9 in upstream; the quotient is the same.
+    fn duration_seconds(&self) -> f64 {
+        // Prometheus divides nanoseconds by 1e9; the quotient is the same.
         (self.end - self.start) as f64 / 1000.0
     }
 
@@ -63,38 +66,39 @@ impl Window<'_> {
     }
 }
 
-/// Where annotations of a range function go, and what they are about.
+/// The destination and context of a range function's annotations.
 pub(crate) struct AnnotationSite<'a> {
-    /// The series, with its name.
+    /// The labels of the series, including its metric name.
     pub(crate) labels: &'a Labels,
-    /// The first argument.
+    /// The span of the first argument.
     pub(crate) span: Span,
-    /// All arguments.
+    /// The span of all arguments.
     pub(crate) all_args: Span,
-    pub(crate) notes: &'a mut Annotations,
-    /// Reused by functions that sort.
+    pub(crate) annotations: &'a mut Annotations,
+    /// A buffer that is reused by functions that sort.
     pub(crate) scratch: &'a mut Vec<f64>,
 }
 
 impl AnnotationSite<'_> {
-    fn note_mixed(&mut self) {
-        self.notes.mixed_floats_histograms(self.labels.metric_name(), self.span);
+    fn annotate_mixed_types(&mut self) {
+        self.annotations.mixed_floats_histograms(self.labels.metric_name(), self.span);
     }
 
-    fn note_ignored(&mut self) {
-        self.notes.ignored_in_mixed_range(self.labels.metric_name(), self.span);
+    fn annotate_ignored_histograms(&mut self) {
+        self.annotations.ignored_in_mixed_range(self.labels.metric_name(), self.span);
     }
 }
 
-/// What `engine` does with a range function.
+/// The evaluation of a range function.
 pub(crate) trait Evaluate {
-    /// Whether the result is still the same metric.
+    /// Whether the result keeps the metric name.
     fn keeps_name(self) -> bool;
 
     /// Whether start timestamps change the result.
-    fn uses_starts(self) -> bool;
+    fn uses_start_timestamps(self) -> bool;
 
-    /// Its value over `w`, which is not empty; `params` are the other arguments at this step.
+    /// Evaluates the function over the non-empty window `w`. `params` are the scalar arguments at
+    /// this step.
     fn apply(self, w: &Window<'_>, params: &[f64], site: &mut AnnotationSite<'_>) -> Option<Cell>;
 }
 
@@ -103,38 +107,40 @@ impl Evaluate for RangeFn {
         matches!(self, Self::FirstOverTime | Self::LastOverTime)
     }
 
-    fn uses_starts(self) -> bool {
+    fn uses_start_timestamps(self) -> bool {
         matches!(self, Self::Rate | Self::Irate | Self::Increase | Self::Resets)
     }
 
     #[inline]
     fn apply(self, w: &Window<'_>, params: &[f64], site: &mut AnnotationSite<'_>) -> Option<Cell> {
-        let param = |at: usize| params.get(at).copied();
+        let param = |index: usize| params.get(index).copied();
         match self {
-            Self::Rate => rate::extrapolated(w, true, true, site),
-            Self::Increase => rate::extrapolated(w, true, false, site),
-            Self::Delta => rate::extrapolated(w, false, false, site),
-            Self::Irate => rate::of_last_two(w, true, site),
-            Self::Idelta => rate::of_last_two(w, false, site),
+            Self::Rate => rate::extrapolated_rate(w, true, true, site),
+            Self::Increase => rate::extrapolated_rate(w, true, false, site),
+            Self::Delta => rate::extrapolated_rate(w, false, false, site),
+            Self::Irate => rate::irate_or_idelta(w, true, site),
+            Self::Idelta => rate::irate_or_idelta(w, false, site),
             Self::SumOverTime => over_time::sum(w, site),
             Self::AvgOverTime => over_time::avg(w, site),
-            Self::MinOverTime => over_time::extreme(w, false, site, |v, best| v < best || best.is_nan()),
-            Self::MaxOverTime => over_time::extreme(w, false, site, |v, best| v > best || best.is_nan()),
-            Self::TsOfMin => over_time::extreme(w, true, site, |v, best| v <= best || best.is_nan()),
-            Self::TsOfMax => over_time::extreme(w, true, site, |v, best| v >= best || best.is_nan()),
+            Self::MinOverTime => over_time::min_or_max(w, false, site, |v, best| v < best || best.is_nan()),
+            Self::MaxOverTime => over_time::min_or_max(w, false, site, |v, best| v > best || best.is_nan()),
+            Self::TsOfMin => over_time::min_or_max(w, true, site, |v, best| v <= best || best.is_nan()),
+            Self::TsOfMax => over_time::min_or_max(w, true, site, |v, best| v >= best || best.is_nan()),
             Self::CountOverTime => Some(Cell::Float((w.values.len() + w.histograms.len()) as f64)),
             Self::PresentOverTime => Some(Cell::Float(1.0)),
             Self::FirstOverTime => over_time::first(w),
             Self::LastOverTime => over_time::last(w),
-            Self::TsOfFirst => over_time::first_time(w),
-            Self::TsOfLast => over_time::last_time(w),
-            Self::MadOverTime => over_time::mad(w, site),
+            Self::TsOfFirst => over_time::first_timestamp(w),
+            Self::TsOfLast => over_time::last_timestamp(w),
+            Self::MadOverTime => over_time::median_absolute_deviation(w, site),
             Self::QuantileOverTime => over_time::quantile(w, param(0)?, site),
             Self::StddevOverTime => over_time::variance(w, site).map(|v| Cell::Float(v.sqrt())),
             Self::StdvarOverTime => over_time::variance(w, site).map(Cell::Float),
             Self::Deriv => trend::deriv(w, site),
             Self::PredictLinear => trend::predict_linear(w, param(0)?, site),
-            Self::DoubleExponentialSmoothing => trend::smoothing(w, param(0)?, param(1)?, site),
+            Self::DoubleExponentialSmoothing => {
+                trend::double_exponential_smoothing(w, param(0)?, param(1)?, site)
+            }
             Self::Integral => trend::integral(w, param(0), site),
             Self::Resets => changes::resets(w),
             Self::Changes => changes::changes(w),

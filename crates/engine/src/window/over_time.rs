@@ -5,7 +5,7 @@ use std::sync::Arc;
 use model::Histogram;
 use model::histogram::ResetHint;
 
-use super::{AnnotationSite, HistogramAt, Window};
+use super::{AnnotationSite, TimedHistogram, Window};
 use crate::annotations::Operation;
 use crate::column::Cell;
 use crate::histogram::{AddOutcome, HistogramMean, HistogramSum, Incompatible};
@@ -16,9 +16,9 @@ pub(super) fn sum(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell>
     if w.histograms.is_empty() {
         return Some(Cell::Float(kahan::sum(w.values)));
     }
-    let first = histograms_only(w, site)?;
+    let first = first_histogram_if_unmixed(w, site)?;
     let mut total = HistogramSum::new(first);
-    fold(w.histograms, site, |h| total.add(h))?;
+    accumulate_histograms(w.histograms, site, |h| total.add(h))?;
     Some(Cell::Histogram(Arc::new(total.finish())))
 }
 
@@ -27,78 +27,82 @@ pub(super) fn avg(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell>
     if w.histograms.is_empty() {
         return (!w.values.is_empty()).then(|| Cell::Float(kahan::mean(w.values)));
     }
-    let first = histograms_only(w, site)?;
+    let first = first_histogram_if_unmixed(w, site)?;
     let mut mean = HistogramMean::new(first);
-    fold(w.histograms, site, |h| mean.add(h))?;
+    accumulate_histograms(w.histograms, site, |h| mean.add(h))?;
     Some(Cell::Histogram(Arc::new(mean.finish())))
 }
 
-/// The first histogram, unless there are floats too.
-fn histograms_only<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a Histogram> {
+/// Returns the first histogram. Returns `None` and adds a warning if the window also has floats.
+fn first_histogram_if_unmixed<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a Histogram> {
     if !w.values.is_empty() {
-        site.note_mixed();
+        site.annotate_mixed_types();
         return None;
     }
     w.histograms.first().map(|h| &*h.value)
 }
 
-/// Takes all histograms but the first into a sum or mean; nothing (and a warning) when kinds are mixed.
-fn fold(
-    points: &[HistogramAt],
+/// Passes all histograms but the first to `add`. Returns `None` and adds a warning if exponential
+/// and custom buckets are mixed.
+fn accumulate_histograms(
+    points: &[TimedHistogram],
     site: &mut AnnotationSite<'_>,
-    mut take: impl FnMut(&Histogram) -> Result<AddOutcome, Incompatible>,
+    mut add: impl FnMut(&Histogram) -> Result<AddOutcome, Incompatible>,
 ) -> Option<()> {
     let mut reconciled = false;
-    for HistogramAt { value, .. } in &points[1..] {
-        match take(value) {
-            Ok(outcome) => reconciled |= outcome.reconciled,
+    for TimedHistogram { value, .. } in &points[1..] {
+        match add(value) {
+            Ok(outcome) => reconciled |= outcome.bounds_reconciled,
             Err(_) => {
-                site.notes.mixed_exponential_custom(site.labels.metric_name(), site.span);
+                site.annotations.mixed_exponential_custom(site.labels.metric_name(), site.span);
                 return None;
             }
         }
     }
+
     let seen = |hint: ResetHint| points.iter().any(|p| p.value.reset_hint == hint);
     if seen(ResetHint::Reset) && seen(ResetHint::NotReset) {
-        site.notes.reset_collision(Operation::Aggregation, site.span);
+        site.annotations.reset_collision(Operation::Aggregation, site.span);
     }
     if reconciled {
-        site.notes.mismatched_custom_buckets(Operation::Aggregation, site.span);
+        site.annotations.mismatched_custom_buckets(Operation::Aggregation, site.span);
     }
     Some(())
 }
 
-/// The floats; nothing when there are none, an info when histograms are ignored beside them.
-fn floats<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a [f64]> {
+/// Returns the window's floats, or `None` if there are none. Adds an info if histograms next to
+/// them are ignored.
+fn floats_ignoring_histograms<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a [f64]> {
     if w.values.is_empty() {
         return None;
     }
     if !w.histograms.is_empty() {
-        site.note_ignored();
+        site.annotate_ignored_histograms();
     }
     Some(w.values)
 }
 
-/// The float that `better` prefers, or its time.
+/// Returns the float that `better` prefers, or its timestamp in seconds if `return_timestamp` is
+/// set.
 #[inline]
-pub(super) fn extreme(
+pub(super) fn min_or_max(
     w: &Window<'_>,
-    time: bool,
+    return_timestamp: bool,
     site: &mut AnnotationSite<'_>,
     better: impl Fn(f64, f64) -> bool,
 ) -> Option<Cell> {
-    let values = floats(w, site)?;
-    let (mut best, mut at) = (values[0], 0);
+    let values = floats_ignoring_histograms(w, site)?;
+    let (mut best, mut best_index) = (values[0], 0);
     for (index, value) in values.iter().enumerate() {
         if better(*value, best) {
-            (best, at) = (*value, index);
+            (best, best_index) = (*value, index);
         }
     }
-    Some(Cell::Float(if time { w.stamps[at] as f64 / 1000.0 } else { best }))
+    Some(Cell::Float(if return_timestamp { w.timestamps[best_index] as f64 / 1000.0 } else { best }))
 }
 
 pub(super) fn first(w: &Window<'_>) -> Option<Cell> {
-    match (w.stamps.first(), w.histograms.first()) {
+    match (w.timestamps.first(), w.histograms.first()) {
         (Some(time), Some(h)) if *time >= h.time => Some(Cell::Histogram(Arc::clone(&h.value))),
         (None, Some(h)) => Some(Cell::Histogram(Arc::clone(&h.value))),
         _ => w.values.first().map(|v| Cell::Float(*v)),
@@ -107,34 +111,34 @@ pub(super) fn first(w: &Window<'_>) -> Option<Cell> {
 
 #[inline]
 pub(super) fn last(w: &Window<'_>) -> Option<Cell> {
-    match (w.stamps.last(), w.histograms.last()) {
+    match (w.timestamps.last(), w.histograms.last()) {
         (Some(time), Some(h)) if *time <= h.time => Some(Cell::Histogram(Arc::clone(&h.value))),
         (None, Some(h)) => Some(Cell::Histogram(Arc::clone(&h.value))),
         _ => w.values.last().map(|v| Cell::Float(*v)),
     }
 }
 
-pub(super) fn first_time(w: &Window<'_>) -> Option<Cell> {
-    let times = w.stamps.first().copied().into_iter().chain(w.histograms.first().map(|h| h.time));
+pub(super) fn first_timestamp(w: &Window<'_>) -> Option<Cell> {
+    let times = w.timestamps.first().copied().into_iter().chain(w.histograms.first().map(|h| h.time));
     times.min().map(|t| Cell::Float(t as f64 / 1000.0))
 }
 
-pub(super) fn last_time(w: &Window<'_>) -> Option<Cell> {
-    let times = w.stamps.last().copied().into_iter().chain(w.histograms.last().map(|h| h.time));
+pub(super) fn last_timestamp(w: &Window<'_>) -> Option<Cell> {
+    let times = w.timestamps.last().copied().into_iter().chain(w.histograms.last().map(|h| h.time));
     times.max().map(|t| Cell::Float(t as f64 / 1000.0))
 }
 
-pub(super) fn mad(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
-    let values = floats(w, site)?;
+pub(super) fn median_absolute_deviation(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
+    let values = floats_ignoring_histograms(w, site)?;
     if values.iter().any(|v| v.is_nan()) {
         return Some(Cell::Float(f64::NAN));
     }
     let scratch = &mut *site.scratch;
     scratch.clear();
     scratch.extend_from_slice(values);
-    let median = quantiles::of_values(0.5, scratch);
+    let median = quantiles::quantile_of_values(0.5, scratch);
     scratch.iter_mut().for_each(|v| *v = (*v - median).abs());
-    Some(Cell::Float(quantiles::of_values(0.5, scratch)))
+    Some(Cell::Float(quantiles::quantile_of_values(0.5, scratch)))
 }
 
 pub(super) fn quantile(w: &Window<'_>, q: f64, site: &mut AnnotationSite<'_>) -> Option<Cell> {
@@ -142,23 +146,23 @@ pub(super) fn quantile(w: &Window<'_>, q: f64, site: &mut AnnotationSite<'_>) ->
         return None;
     }
     if q.is_nan() || !(0.0..=1.0).contains(&q) {
-        site.notes.invalid_quantile(q, site.span);
+        site.annotations.invalid_quantile(q, site.span);
     }
-    let values = floats(w, site)?;
+    let values = floats_ignoring_histograms(w, site)?;
     site.scratch.clear();
     site.scratch.extend_from_slice(values);
-    Some(Cell::Float(quantiles::of_values(q, site.scratch)))
+    Some(Cell::Float(quantiles::quantile_of_values(q, site.scratch)))
 }
 
 pub(super) fn variance(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<f64> {
-    let values = floats(w, site)?;
+    let values = floats_ignoring_histograms(w, site)?;
     let mut count = 0.0;
     let (mut mean, mut mean_c, mut aux, mut aux_c) = (0.0, 0.0, 0.0, 0.0);
     for value in values {
         count += 1.0;
         let delta = value - (mean + mean_c);
-        (mean, mean_c) = kahan::inc(delta / count, mean, mean_c);
-        (aux, aux_c) = kahan::inc(delta * (value - (mean + mean_c)), aux, aux_c);
+        (mean, mean_c) = kahan::compensated_add(delta / count, mean, mean_c);
+        (aux, aux_c) = kahan::compensated_add(delta * (value - (mean + mean_c)), aux, aux_c);
     }
     Some((aux + aux_c) / count)
 }

@@ -6,101 +6,124 @@ use model::Histogram;
 use model::histogram::ResetHint;
 use promql::ast::Extended;
 
-use super::{AnnotationSite, HistogramAt, Window, extended, starts};
+use super::{AnnotationSite, TimedHistogram, Window, extended, starts};
 use crate::annotations::Operation;
 use crate::column::Cell;
 use crate::histogram::{add, compact, copy_to_schema, div, is_reset, mul, sub};
 
-/// The difference between the ends of the range, with counter resets undone (`counter`), per second (`per_second`).
+/// Returns the difference over the window, extrapolated to the ends of the range. It is corrected
+/// for resets if `is_counter`, and divided by the range if `per_second`.
 #[inline]
-pub(super) fn extrapolated(
+pub(super) fn extrapolated_rate(
     w: &Window<'_>,
-    counter: bool,
+    is_counter: bool,
     per_second: bool,
     site: &mut AnnotationSite<'_>,
 ) -> Option<Cell> {
     if w.is_mixed() {
-        site.note_mixed();
+        site.annotate_mixed_types();
         return None;
     }
+
     if w.extended != Extended::None {
         return if w.histograms.is_empty() {
-            extended::rate(w, counter, per_second)
+            extended::rate(w, is_counter, per_second)
         } else {
-            extended::histogram_rate(w, counter, per_second, site)
+            extended::histogram_rate(w, is_counter, per_second, site)
         };
     }
+
     if w.histograms.is_empty() {
-        let first = *w.stamps.first()?;
-        let last = *w.stamps.last()?;
-        let intervals = w.stamps.len() - 1;
+        let first = *w.timestamps.first()?;
+        let last = *w.timestamps.last()?;
+        let intervals = w.timestamps.len() - 1;
         let difference = w.values[intervals] - w.values[0];
-        let difference = if counter { undo_resets(w, difference, site) } else { difference };
-        let start = if counter { w.starts.first().copied().unwrap_or(0) } else { 0 };
-        let (factor, from_zero) = factor(w, first, last, intervals, start, counter, w.values[0], difference)?;
+        let difference = if is_counter { correct_for_resets(w, difference, site) } else { difference };
+        let start = if is_counter { w.start_timestamps.first().copied().unwrap_or(0) } else { 0 };
+        let (factor, from_zero) =
+            extrapolation_factor(w, first, last, intervals, start, is_counter, w.values[0], difference)?;
         let difference = if from_zero { difference + w.values[0] } else { difference };
-        let factor = if per_second { factor / w.seconds() } else { factor };
+        let factor = if per_second { factor / w.duration_seconds() } else { factor };
         return Some(Cell::Float(difference * factor));
     }
-    extrapolated_histogram(w, counter, per_second, site)
+    extrapolated_histogram_rate(w, is_counter, per_second, site)
 }
 
-/// What of [`extrapolated`] depends on timestamps alone, for a window of plain floats. Times are seconds.
+/// The part of [`extrapolated_rate`] that depends only on timestamps, for a window of plain floats.
+/// Durations are in seconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Extrapolation {
-    sampled: f64,
+    sampled_interval: f64,
     to_start: f64,
     to_end: f64,
-    per: f64,
-    /// What the difference is multiplied with, unless the counter was zero after the start.
+    divisor: f64,
+    /// The factor for the difference, unless the counter extrapolates to zero after the start of
+    /// the range.
     factor: f64,
 }
 
 impl Extrapolation {
-    /// For the window after `start` until `end` (ms), with results that are divided by `per`; `None` when samples are too few.
-    /// The window has `omitted` more samples between those at `stamps`.
+    /// Computes the extrapolation for the window (`start`, `end`] in ms, with results divided by
+    /// `divisor`. Returns `None` if there are too few samples. `omitted` is the number of further
+    /// samples between those at `timestamps`.
     #[inline]
-    pub(crate) fn of(stamps: &[i64], omitted: usize, start: i64, end: i64, per: f64) -> Option<Self> {
-        let [first, .., last] = stamps else { return None };
-        let sampled = (last - first) as f64 / 1000.0;
-        let average = sampled / (stamps.len() + omitted - 1) as f64;
-        let reach = |ms: i64| {
+    pub(crate) fn for_window(
+        timestamps: &[i64],
+        omitted: usize,
+        start: i64,
+        end: i64,
+        divisor: f64,
+    ) -> Option<Self> {
+        let [first, .., last] = timestamps else { return None };
+        let sampled_interval = (last - first) as f64 / 1000.0;
+        let average = sampled_interval / (timestamps.len() + omitted - 1) as f64;
+        let extrapolated_gap = |ms: i64| {
             let seconds = ms as f64 / 1000.0;
             if seconds >= average * 1.1 { average / 2.0 } else { seconds }
         };
-        let mut made =
-            Self { sampled, to_start: reach(first - start), to_end: reach(end - last), per, factor: 0.0 };
-        made.factor = made.factor_from(made.to_start);
-        Some(made)
+        let mut extrapolation = Self {
+            sampled_interval,
+            to_start: extrapolated_gap(first - start),
+            to_end: extrapolated_gap(end - last),
+            divisor,
+            factor: 0.0,
+        };
+        extrapolation.factor = extrapolation.factor_for_start_gap(extrapolation.to_start);
+        Some(extrapolation)
     }
 
-    fn factor_from(&self, to_start: f64) -> f64 {
-        let whole =
-            if self.sampled == 0.0 { 1.0 } else { (self.sampled + to_start + self.to_end) / self.sampled };
-        whole / self.per
+    fn factor_for_start_gap(&self, to_start: f64) -> f64 {
+        let ratio = if self.sampled_interval == 0.0 {
+            1.0
+        } else {
+            (self.sampled_interval + to_start + self.to_end) / self.sampled_interval
+        };
+        ratio / self.divisor
     }
 
-    /// The result for the `values` at those timestamps.
+    /// Returns the extrapolated result for `values`, which belong to the window's timestamps.
     #[inline(always)]
-    pub(crate) fn apply(&self, values: &[f64], counter: bool, never_drops: bool) -> f64 {
+    pub(crate) fn apply(&self, values: &[f64], is_counter: bool, never_decreases: bool) -> f64 {
         let first = values[0];
         let mut difference = values[values.len() - 1] - first;
-        if counter && !never_drops {
+        if is_counter && !never_decreases {
             for pair in values.windows(2) {
                 if pair[1] < pair[0] {
                     difference += pair[0];
                 }
             }
         }
-        // Where the counter was zero can only matter when that is nearer than the start of the range.
-        if counter
-            && self.sampled * first <= self.to_start * difference * 1.001
+
+        // The time at which the counter extrapolates to zero matters only if it is after the start
+        // of the range.
+        if is_counter
+            && self.sampled_interval * first <= self.to_start * difference * 1.001
             && difference > 0.0
             && first >= 0.0
         {
-            let to_zero = self.sampled * (first / difference);
+            let to_zero = self.sampled_interval * (first / difference);
             if to_zero < self.to_start {
-                return difference * self.factor_from(to_zero);
+                return difference * self.factor_for_start_gap(to_zero);
             }
         }
         difference * self.factor
@@ -109,9 +132,9 @@ impl Extrapolation {
 
 /// Adds the value before each reset to `difference`.
 #[inline]
-fn undo_resets(w: &Window<'_>, mut difference: f64, site: &mut AnnotationSite<'_>) -> f64 {
-    if w.starts.is_empty() {
-        if !w.never_drops {
+fn correct_for_resets(w: &Window<'_>, mut difference: f64, site: &mut AnnotationSite<'_>) -> f64 {
+    if w.start_timestamps.is_empty() {
+        if !w.never_decreases {
             for pair in w.values.windows(2) {
                 if pair[1] < pair[0] {
                     difference += pair[0];
@@ -120,35 +143,38 @@ fn undo_resets(w: &Window<'_>, mut difference: f64, site: &mut AnnotationSite<'_
         }
         return difference;
     }
-    let mut overlap = false;
-    for at in 1..w.values.len() {
-        let (before, now) = (w.values[at - 1], w.values[at]);
-        let (before_start, start) = (w.starts[at - 1], w.starts[at]);
-        if !overlap && starts::overlaps(before_start, w.stamps[at - 1], start) {
-            site.notes.start_time_overlap(site.labels.metric_name(), site.span);
-            overlap = true;
+
+    let mut overlap_reported = false;
+    for index in 1..w.values.len() {
+        let (before, now) = (w.values[index - 1], w.values[index]);
+        let (before_start, start) = (w.start_timestamps[index - 1], w.start_timestamps[index]);
+        if !overlap_reported && starts::overlaps(before_start, w.timestamps[index - 1], start) {
+            site.annotations.start_time_overlap(site.labels.metric_name(), site.span);
+            overlap_reported = true;
         }
-        if now < before || starts::is_reset(before_start, w.stamps[at - 1], start, w.stamps[at]) {
+        if now < before || starts::is_reset(before_start, w.timestamps[index - 1], start, w.timestamps[index])
+        {
             difference += before;
         }
     }
     difference
 }
 
-/// How much larger the range is than what the samples cover, as far as it may be extrapolated; and whether the
-/// counter began at zero inside the range (by its start timestamp). Nothing when there are too few samples.
+/// Returns the factor that extrapolates the sampled interval to the range, and whether the start
+/// timestamp shows that the counter started at zero inside the range. Returns `None` if there are
+/// too few samples.
 #[inline]
 #[allow(
     clippy::too_many_arguments,
-    reason = "shared by floats and histograms, which differ in what is first"
+    reason = "shared by floats and histograms, which get their first value differently"
 )]
-fn factor(
+fn extrapolation_factor(
     w: &Window<'_>,
     first: i64,
     last: i64,
     intervals: usize,
     start: i64,
-    counter: bool,
+    is_counter: bool,
     first_value: f64,
     difference: f64,
 ) -> Option<(f64, bool)> {
@@ -157,7 +183,8 @@ fn factor(
     let mut sampled = (last - first) as f64 / 1000.0;
     let average = if intervals > 0 { sampled / intervals as f64 } else { 0.0 };
     let threshold = average * 1.1;
-    let from_zero = counter && start != 0 && start > w.start && start < first;
+
+    let from_zero = is_counter && start != 0 && start > w.start && start < first;
     if from_zero {
         to_start = 0.0;
         sampled = (last - start) as f64 / 1000.0;
@@ -167,13 +194,14 @@ fn factor(
         if to_start >= threshold {
             to_start = average / 2.0;
         }
-        if counter && difference > 0.0 && first_value >= 0.0 {
+        if is_counter && difference > 0.0 && first_value >= 0.0 {
             let to_zero = sampled * (first_value / difference);
             if to_zero < to_start {
                 to_start = to_zero;
             }
         }
     }
+
     if to_end >= threshold {
         to_end = average / 2.0;
     }
@@ -181,191 +209,235 @@ fn factor(
     Some((factor, from_zero))
 }
 
-fn extrapolated_histogram(
+fn extrapolated_histogram_rate(
     w: &Window<'_>,
-    counter: bool,
+    is_counter: bool,
     per_second: bool,
     site: &mut AnnotationSite<'_>,
 ) -> Option<Cell> {
     let first = w.histograms.first()?;
     let last = w.histograms.last()?;
     let intervals = w.histograms.len() - 1;
-    let mut result = if intervals > 0 { Some(histogram_difference(w, counter, site)?) } else { None };
-    let start = if counter { w.histogram_starts.first().copied().unwrap_or(0) } else { 0 };
-    let gained = result.as_ref().map_or(0.0, |h| h.count);
-    let (factor, from_zero) =
-        factor(w, first.time, last.time, intervals, start, counter, first.value.count, gained)?;
+    let mut result = if intervals > 0 { Some(histogram_difference(w, is_counter, site)?) } else { None };
+
+    let start = if is_counter { w.histogram_starts.first().copied().unwrap_or(0) } else { 0 };
+    let count_increase = result.as_ref().map_or(0.0, |h| h.count);
+    let (factor, from_zero) = extrapolation_factor(
+        w,
+        first.time,
+        last.time,
+        intervals,
+        start,
+        is_counter,
+        first.value.count,
+        count_increase,
+    )?;
+
     let mut h = match result.take() {
         None => (*first.value).clone(),
         Some(mut h) => {
-            if from_zero && !add_noted(&mut h, &first.value, site) {
+            if from_zero && !add_and_annotate(&mut h, &first.value, site) {
                 return None;
             }
             h
         }
     };
-    mul(&mut h, if per_second { factor / w.seconds() } else { factor });
+    mul(&mut h, if per_second { factor / w.duration_seconds() } else { factor });
     Some(Cell::Histogram(Arc::new(h)))
 }
 
-/// The last histogram less the first, with resets undone. Nothing (and a warning) when their kinds do not fit.
-fn histogram_difference(w: &Window<'_>, counter: bool, site: &mut AnnotationSite<'_>) -> Option<Histogram> {
+/// Returns the last histogram minus the first, corrected for resets. Returns `None` and adds a
+/// warning if exponential and custom buckets are mixed.
+fn histogram_difference(
+    w: &Window<'_>,
+    is_counter: bool,
+    site: &mut AnnotationSite<'_>,
+) -> Option<Histogram> {
     let points = w.histograms;
     let (mut previous, last) = (&points[0].value, &points[points.len() - 1].value);
-    let sts = w.histogram_starts;
-    let reset_at = |at: usize| {
-        !sts.is_empty() && starts::is_reset(sts[at - 1], points[at - 1].time, sts[at], points[at].time)
+    let start_timestamps = w.histogram_starts;
+    let reset_at = |index: usize| {
+        !start_timestamps.is_empty()
+            && starts::is_reset(
+                start_timestamps[index - 1],
+                points[index - 1].time,
+                start_timestamps[index],
+                points[index].time,
+            )
     };
     let is_gauge = |h: &Histogram| h.reset_hint == ResetHint::Gauge;
-    let mut not_counter = counter && (is_gauge(previous) || is_gauge(last));
+    let mut has_gauge = is_counter && (is_gauge(previous) || is_gauge(last));
+
     // A reset right after the first sample makes its layout irrelevant.
-    let nothing;
-    if counter && (reset_at(1) || is_reset(&points[1].value, previous)) {
+    let empty;
+    if is_counter && (reset_at(1) || is_reset(&points[1].value, previous)) {
         let second = &points[1].value;
-        nothing = Arc::new(Histogram {
+        empty = Arc::new(Histogram {
             schema: second.schema,
             custom_values: second.custom_values.clone(),
             ..Histogram::default()
         });
-        previous = &nothing;
+        previous = &empty;
     }
+
     let custom = previous.has_custom_buckets();
-    let mut smallest = last.schema.min(previous.schema);
-    let mut fits = last.has_custom_buckets() == custom;
-    if counter && fits {
-        for HistogramAt { value, .. } in &points[1..points.len() - 1] {
-            not_counter |= is_gauge(value);
-            smallest = smallest.min(value.schema);
-            fits &= value.has_custom_buckets() == custom;
+    let mut min_schema = last.schema.min(previous.schema);
+    let mut compatible = last.has_custom_buckets() == custom;
+    if is_counter && compatible {
+        for TimedHistogram { value, .. } in &points[1..points.len() - 1] {
+            has_gauge |= is_gauge(value);
+            min_schema = min_schema.min(value.schema);
+            compatible &= value.has_custom_buckets() == custom;
         }
-        // Of what does not fit in between, upstream says nothing else.
-        not_counter &= fits;
+        // If a histogram in between is incompatible, Prometheus reports only that.
+        has_gauge &= compatible;
     }
-    if not_counter {
-        site.notes.histogram_not_counter(site.labels.metric_name(), site.span);
+
+    if has_gauge {
+        site.annotations.histogram_not_counter(site.labels.metric_name(), site.span);
     }
-    if !fits {
-        site.notes.mixed_exponential_custom(site.labels.metric_name(), site.span);
+    if !compatible {
+        site.annotations.mixed_exponential_custom(site.labels.metric_name(), site.span);
         return None;
     }
-    let mut h = copy_to_schema(last, smallest);
-    if !sub_noted(&mut h, previous, site) {
+
+    let mut h = copy_to_schema(last, min_schema);
+    if !sub_and_annotate(&mut h, previous, site) {
         return None;
     }
-    if counter {
-        let mut overlap = false;
-        for at in 1..points.len() {
-            let current = &points[at].value;
-            if !overlap && !sts.is_empty() && starts::overlaps(sts[at - 1], points[at - 1].time, sts[at]) {
-                site.notes.start_time_overlap(site.labels.metric_name(), site.span);
-                overlap = true;
+    if is_counter {
+        let mut overlap_reported = false;
+        for index in 1..points.len() {
+            let current = &points[index].value;
+            if !overlap_reported
+                && !start_timestamps.is_empty()
+                && starts::overlaps(
+                    start_timestamps[index - 1],
+                    points[index - 1].time,
+                    start_timestamps[index],
+                )
+            {
+                site.annotations.start_time_overlap(site.labels.metric_name(), site.span);
+                overlap_reported = true;
             }
-            if (reset_at(at) || is_reset(current, previous)) && !add_noted(&mut h, previous, site) {
+            if (reset_at(index) || is_reset(current, previous)) && !add_and_annotate(&mut h, previous, site) {
                 return None;
             }
             previous = current;
         }
     } else if !is_gauge(&points[0].value) || !is_gauge(last) {
-        site.notes.histogram_not_gauge(site.labels.metric_name(), site.span);
+        site.annotations.histogram_not_gauge(site.labels.metric_name(), site.span);
     }
+
     h.reset_hint = ResetHint::Gauge;
     compact(&mut h);
     Some(h)
 }
 
-/// Adds `other` to `h`; false, with a warning, when their kinds do not fit.
-pub(super) fn add_noted(h: &mut Histogram, other: &Histogram, site: &mut AnnotationSite<'_>) -> bool {
+/// Adds `other` to `h`. Returns `false` and adds a warning if exponential and custom buckets are
+/// mixed.
+pub(super) fn add_and_annotate(h: &mut Histogram, other: &Histogram, site: &mut AnnotationSite<'_>) -> bool {
     let outcome = add(h, other);
-    noted(outcome, Operation::Addition, site)
+    annotate_outcome(outcome, Operation::Addition, site)
 }
 
-/// Subtracts `other` from `h`; as [`add_noted`].
-pub(super) fn sub_noted(h: &mut Histogram, other: &Histogram, site: &mut AnnotationSite<'_>) -> bool {
+/// Subtracts `other` from `h`, with the result and annotations of [`add_and_annotate`].
+pub(super) fn sub_and_annotate(h: &mut Histogram, other: &Histogram, site: &mut AnnotationSite<'_>) -> bool {
     let outcome = sub(h, other);
-    noted(outcome, Operation::Subtraction, site)
+    annotate_outcome(outcome, Operation::Subtraction, site)
 }
 
-fn noted(
+fn annotate_outcome(
     outcome: Result<crate::histogram::AddOutcome, crate::histogram::Incompatible>,
     operation: Operation,
     site: &mut AnnotationSite<'_>,
 ) -> bool {
     match outcome {
         Ok(outcome) => {
-            if outcome.reconciled {
-                site.notes.mismatched_custom_buckets(operation, site.span);
+            if outcome.bounds_reconciled {
+                site.annotations.mismatched_custom_buckets(operation, site.span);
             }
             true
         }
         Err(_) => {
-            site.notes.mixed_exponential_custom(site.labels.metric_name(), site.span);
+            site.annotations.mixed_exponential_custom(site.labels.metric_name(), site.span);
             false
         }
     }
 }
 
-/// One of the last two samples.
+/// A float or histogram sample at the end of a window, for `irate` and `idelta`.
 #[derive(Clone)]
-struct Recent<'a> {
+struct RecentSample<'a> {
     time: i64,
     start: i64,
     value: f64,
     histogram: Option<&'a Arc<Histogram>>,
 }
 
-/// The difference of the last two samples; per second and with a reset undone when `rate`.
-pub(super) fn of_last_two(w: &Window<'_>, rate: bool, site: &mut AnnotationSite<'_>) -> Option<Cell> {
+/// Returns the difference of the last two samples. If `is_rate`, it is per second and corrected for
+/// a reset.
+pub(super) fn irate_or_idelta(w: &Window<'_>, is_rate: bool, site: &mut AnnotationSite<'_>) -> Option<Cell> {
     if w.values.len() + w.histograms.len() < 2 {
         return None;
     }
-    let mut recent: Vec<Recent<'_>> = Vec::with_capacity(4);
-    for at in w.values.len().saturating_sub(2)..w.values.len() {
-        let start = w.starts.get(at).copied().unwrap_or(0);
-        recent.push(Recent { time: w.stamps[at], start, value: w.values[at], histogram: None });
+
+    let mut recent: Vec<RecentSample<'_>> = Vec::with_capacity(4);
+    for index in w.values.len().saturating_sub(2)..w.values.len() {
+        let start = w.start_timestamps.get(index).copied().unwrap_or(0);
+        recent.push(RecentSample {
+            time: w.timestamps[index],
+            start,
+            value: w.values[index],
+            histogram: None,
+        });
     }
-    for at in w.histograms.len().saturating_sub(2)..w.histograms.len() {
-        let start = w.histogram_starts.get(at).copied().unwrap_or(0);
-        let point = &w.histograms[at];
-        recent.push(Recent { time: point.time, start, value: 0.0, histogram: Some(&point.value) });
+    for index in w.histograms.len().saturating_sub(2)..w.histograms.len() {
+        let start = w.histogram_starts.get(index).copied().unwrap_or(0);
+        let point = &w.histograms[index];
+        recent.push(RecentSample { time: point.time, start, value: 0.0, histogram: Some(&point.value) });
     }
+
     recent.sort_by_key(|r| r.time);
     let (before, now) = (&recent[recent.len() - 2], &recent[recent.len() - 1]);
     let interval = now.time - before.time;
     if interval == 0 {
         return None;
     }
+
     let seconds = interval as f64 / 1000.0;
-    let started_anew = starts::is_reset(before.start, before.time, now.start, now.time);
+    let restarted = starts::is_reset(before.start, before.time, now.start, now.time);
     match (before.histogram, now.histogram) {
         (None, None) => {
-            let reset = rate && (now.value < before.value || started_anew);
+            let reset = is_rate && (now.value < before.value || restarted);
             let difference = if reset { now.value } else { now.value - before.value };
-            Some(Cell::Float(if rate { difference / seconds } else { difference }))
+            Some(Cell::Float(if is_rate { difference / seconds } else { difference }))
         }
         (Some(earlier), Some(later)) => {
             let gauges = [earlier, later].map(|h| h.reset_hint == ResetHint::Gauge);
             site.span = site.all_args;
-            if rate && gauges.contains(&true) {
-                site.notes.histogram_not_counter(site.labels.metric_name(), site.span);
+            if is_rate && gauges.contains(&true) {
+                site.annotations.histogram_not_counter(site.labels.metric_name(), site.span);
             }
-            if !rate && gauges.contains(&false) {
-                site.notes.histogram_not_gauge(site.labels.metric_name(), site.span);
+            if !is_rate && gauges.contains(&false) {
+                site.annotations.histogram_not_gauge(site.labels.metric_name(), site.span);
             }
+
             let mut h = (**later).clone();
-            let keep = rate && (started_anew || is_reset(later, earlier));
-            if !keep && !sub_noted(&mut h, earlier, site) {
+            let was_reset = is_rate && (restarted || is_reset(later, earlier));
+            if !was_reset && !sub_and_annotate(&mut h, earlier, site) {
                 return None;
             }
             h.reset_hint = ResetHint::Gauge;
             compact(&mut h);
-            if rate {
+            if is_rate {
                 div(&mut h, seconds);
             }
             Some(Cell::Histogram(Arc::new(h)))
         }
         _ => {
             site.span = site.all_args;
-            site.note_mixed();
+            site.annotate_mixed_types();
             None
         }
     }

@@ -1,6 +1,7 @@
 //! Counter reset detection from the start (created) timestamps of adjacent samples.
 
-/// Whether the counter was reset between two samples, by their start timestamps (0 = not known).
+/// Whether the start timestamps of two samples indicate a counter reset between them. A start of 0
+/// is unknown.
 pub(super) fn is_reset(previous_start: i64, previous: i64, start: i64, time: i64) -> bool {
     if start == 0 || start >= time || start < previous || start == previous_start {
         return false;
@@ -8,7 +9,8 @@ pub(super) fn is_reset(previous_start: i64, previous: i64, start: i64, time: i64
     if start > previous {
         return true;
     }
-    // It points at the previous sample: a delta, or a cumulative series whose start is not known.
+    // The start equals the previous timestamp: this is a delta, or a cumulative series whose start
+    // is unknown.
     previous_start <= previous && previous_start != 0 && previous_start != previous
 }
 

@@ -13,14 +13,15 @@ const COUNTER_SUFFIXES: [&str; 4] = ["_total", "_count", "_sum", "_bucket"];
 /// A timestamp, and the counter's value or the histogram's count.
 pub type CounterSample = (i64, f64);
 
-/// `None` for a staleness marker, and for a series that is not a counter.
-fn counter_at(data: &SeriesData, at: usize) -> Option<CounterSample> {
-    let value = match histogram_at(data, at) {
-        _ if is_stale_at(data, at) => None,
+/// Returns the counter sample at `position`, or `None` if it is a staleness marker or the series is
+/// not a counter.
+fn counter_at(data: &SeriesData, position: usize) -> Option<CounterSample> {
+    let value = match histogram_at(data, position) {
+        _ if is_stale_at(data, position) => None,
         Some(histogram) => (histogram.reset_hint != ResetHint::Gauge).then_some(histogram.count),
-        None => has_counter_name(data).then_some(data.values[at]),
+        None => has_counter_name(data).then_some(data.values[position]),
     };
-    Some((data.stamps[at], value?))
+    Some((data.timestamps[position], value?))
 }
 
 fn has_counter_name(data: &SeriesData) -> bool {
@@ -28,15 +29,16 @@ fn has_counter_name(data: &SeriesData) -> bool {
     COUNTER_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// The samples of `data` without staleness markers; none if it is not a counter.
+/// Returns the samples of `data` without staleness markers. The result is empty if the series is
+/// not a counter.
 pub fn counter_samples(data: &SeriesData) -> Vec<CounterSample> {
     if data.histograms.is_empty() && !has_counter_name(data) {
         return Vec::new();
     }
-    (0..data.stamps.len()).filter_map(|at| counter_at(data, at)).collect()
+    (0..data.timestamps.len()).filter_map(|at| counter_at(data, at)).collect()
 }
 
-/// The timestamps of the samples before and after each decrease of a counter.
+/// Returns the timestamps of the samples before and after each decrease of a counter.
 pub fn counter_resets(data: &SeriesData) -> Vec<(i64, i64)> {
     let samples = counter_samples(data);
     samples.windows(2).filter(|pair| pair[1].1 < pair[0].1).map(|pair| (pair[0].0, pair[1].0)).collect()
@@ -47,7 +49,7 @@ pub(super) struct ResetGuard<'a> {
     preferred: Vec<CounterSample>,
     other: &'a SeriesData,
     other_resets: Vec<(i64, i64)>,
-    /// Whether some sample of the other replica is out of line.
+    /// Whether any sample of the other replica would cause a false counter reset.
     has_mismatch: bool,
 }
 
@@ -59,30 +61,34 @@ impl<'a> ResetGuard<'a> {
             other_resets: counter_resets(other),
             has_mismatch: false,
         };
-        guard.has_mismatch = counter_samples(other).into_iter().any(|sample| guard.is_out_of_line(sample));
+        guard.has_mismatch =
+            counter_samples(other).into_iter().any(|sample| guard.causes_false_reset(sample));
         guard
     }
 
-    /// Whether the other replica's sample at a position is safe to add. `interval` is that of the series, ms.
-    pub(super) fn accepts(&self, at: usize, interval: u64) -> bool {
-        let Some(sample) = counter_at(self.other, at).filter(|_| self.has_mismatch) else { return true };
-        match self.neighbours(sample.0) {
+    /// Returns whether the other replica's sample at `position` is safe to add. `interval` is the
+    /// scrape interval in milliseconds.
+    pub(super) fn accepts_sample(&self, position: usize, interval: u64) -> bool {
+        let Some(sample) = counter_at(self.other, position).filter(|_| self.has_mismatch) else {
+            return true;
+        };
+        match self.preferred_neighbours(sample.0) {
             // The neighbour on the other side may be just outside the range that was read, so it cannot be compared.
-            [Some(known), None] | [None, Some(known)] => {
-                known.0.abs_diff(sample.0) > interval.saturating_mul(2)
+            [Some(neighbour), None] | [None, Some(neighbour)] => {
+                neighbour.0.abs_diff(sample.0) > interval.saturating_mul(2)
             }
-            _ => !self.is_out_of_line(sample),
+            _ => !self.causes_false_reset(sample),
         }
     }
 
-    fn neighbours(&self, timestamp: i64) -> [Option<CounterSample>; 2] {
+    fn preferred_neighbours(&self, timestamp: i64) -> [Option<CounterSample>; 2] {
         let next = self.preferred.partition_point(|sample| sample.0 < timestamp);
         [self.preferred[..next].last().copied(), self.preferred.get(next).copied()]
     }
 
-    /// Whether `sample` would cause a reset that neither replica has seen.
-    fn is_out_of_line(&self, (timestamp, value): CounterSample) -> bool {
-        let [Some(before), Some(after)] = self.neighbours(timestamp) else { return false };
+    /// Returns whether adding the sample would cause a counter reset that neither replica has.
+    fn causes_false_reset(&self, (timestamp, value): CounterSample) -> bool {
+        let [Some(before), Some(after)] = self.preferred_neighbours(timestamp) else { return false };
         before.1 <= after.1
             && (value < before.1 || value > after.1)
             && !self.other_resets.iter().any(|(from, until)| *from < after.0 && *until > before.0)

@@ -1,86 +1,94 @@
 //! Merges the samples that several blocks or replicas have of one series.
 //!
-//! Replicas scrape at different times, so one is preferred and another only fills its gaps. What counts as a gap follows from
-//! the spacing of the neighbouring samples, so it holds for any scrape interval, and when the interval changes.
+//! Replicas scrape at different times, so one is preferred and another only fills its gaps. Gaps
+//! are detected from the spacing of neighbouring samples, which works for any scrape interval, even
+//! one that changes.
 
 use model::TimeRange;
 use model::seam::SeriesData;
 
 use super::counters::ResetGuard;
-use super::{is_stale_at, pick, positions, value_key};
+use super::{is_stale_at, positions_in_range, select_samples, value_key};
 
-/// Assumed when each replica has a single sample, ms.
+/// The scrape interval in milliseconds that is assumed when each replica has a single sample.
 const UNKNOWN_INTERVAL: u64 = 2 * 3_600_000;
-/// Between replicas of the same writes, only samples that are this close are duplicates, ms.
+/// For replicas that received the same writes, only samples within this many milliseconds are
+/// duplicates.
 const SAME_WRITE_INTERVAL: u64 = 1000;
 
-/// Adds the samples of `other` to `data`. Returns how many are lost, because `data` has another value at their timestamp.
+/// Adds the samples of `other` to `data`. Returns the number of samples dropped because `data` has
+/// a different value at their timestamp.
 pub fn join_overlapping(data: &mut SeriesData, other: &SeriesData) -> u64 {
-    let conflicts = shared_timestamps(data, other).filter(|is_equal| !is_equal).count();
-    data.join(other);
+    let conflicts = compare_shared_samples(data, other).filter(|is_equal| !is_equal).count();
+    data.merge_samples(other);
     conflicts as u64
 }
 
-/// For each timestamp that both have, whether the values are equal.
-fn shared_timestamps(a: &SeriesData, b: &SeriesData) -> impl Iterator<Item = bool> {
-    b.stamps.iter().enumerate().filter_map(move |(in_b, timestamp)| {
-        let in_a = a.stamps.binary_search(timestamp).ok()?;
+/// For each timestamp in both `a` and `b`, yields whether the values are equal.
+fn compare_shared_samples(a: &SeriesData, b: &SeriesData) -> impl Iterator<Item = bool> {
+    b.timestamps.iter().enumerate().filter_map(move |(in_b, timestamp)| {
+        let in_a = a.timestamps.binary_search(timestamp).ok()?;
         Some(value_key(a, in_a) == value_key(b, in_b))
     })
 }
 
-/// The samples of `preferred`, and those of `other` in its gaps unless they would make a counter fall. A staleness marker stays only if the series ends on both.
+/// Returns the samples of `preferred`, with its gaps filled from `other` except where that would
+/// make a counter decrease. A staleness marker is kept only if the series ends on both replicas.
 pub fn fill_gaps(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
-    fill(preferred, other, true)
+    merge_replicas(preferred, other, true)
 }
 
-/// Like [`fill_gaps`], for a caller that keeps counters from falling itself.
+/// Like [`fill_gaps`], for callers that prevent false counter resets themselves.
 pub fn fill_gaps_unguarded(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
-    fill(preferred, other, false)
+    merge_replicas(preferred, other, false)
 }
 
-fn fill(preferred: &SeriesData, other: &SeriesData, guards_counters: bool) -> SeriesData {
+fn merge_replicas(preferred: &SeriesData, other: &SeriesData, guards_counters: bool) -> SeriesData {
     // The replicas of Thanos Receive hold the same writes, which need not be regular.
-    let identical = shared_timestamps(preferred, other).filter(|is_equal| *is_equal).count();
-    let has_same_writes = 2 * identical > preferred.stamps.len().min(other.stamps.len());
+    let identical = compare_shared_samples(preferred, other).filter(|is_equal| *is_equal).count();
+    let has_same_writes = 2 * identical > preferred.timestamps.len().min(other.timestamps.len());
     let max_interval = has_same_writes.then_some(SAME_WRITE_INTERVAL);
 
-    let values: Vec<usize> = (0..preferred.stamps.len()).filter(|at| !is_stale_at(preferred, *at)).collect();
+    let value_positions: Vec<usize> =
+        (0..preferred.timestamps.len()).filter(|at| !is_stale_at(preferred, *at)).collect();
     let reset_guard = (guards_counters && !has_same_writes).then(|| ResetGuard::new(preferred, other));
-    let fills_gap = |at: usize| {
-        let timestamp = other.stamps[at];
-        let next = values.partition_point(|value| preferred.stamps[*value] < timestamp);
-        let neighbours = [next.checked_sub(1).map(|before| values[before]), values.get(next).copied()];
+    let fills_gap = |position: usize| {
+        let timestamp = other.timestamps[position];
+        let next = value_positions.partition_point(|value| preferred.timestamps[*value] < timestamp);
+        let neighbours =
+            [next.checked_sub(1).map(|before| value_positions[before]), value_positions.get(next).copied()];
 
-        // Where `preferred` was filled before, its samples are closer than its interval, so it only serves as a fallback.
-        let mut interval = spacing(other, at);
-        if !is_regular_at(other, at) {
+        // Where `preferred` was filled earlier, its samples are closer together than its scrape
+        // interval, so its spacing is only a fallback.
+        let mut interval = sample_spacing(other, position);
+        if !is_regular_at(other, position) {
             let preferred_interval =
-                neighbours.iter().filter_map(|neighbour| spacing(preferred, (*neighbour)?)).max();
+                neighbours.iter().filter_map(|neighbour| sample_spacing(preferred, (*neighbour)?)).max();
             interval = [interval, preferred_interval, max_interval].into_iter().flatten().min();
         }
         let interval = interval.unwrap_or(UNKNOWN_INTERVAL);
 
-        let distances = neighbours.map(|neighbour| Some(preferred.stamps[neighbour?].abs_diff(timestamp)));
+        let distances =
+            neighbours.map(|neighbour| Some(preferred.timestamps[neighbour?].abs_diff(timestamp)));
         let is_in_gap = is_gap(distances, interval)
-            || neighbours.contains(&None) && has_failed_around(preferred, timestamp, interval);
-        is_in_gap && reset_guard.as_ref().is_none_or(|guard| guard.accepts(at, interval))
+            || neighbours.contains(&None) && has_only_stale_markers_near(preferred, timestamp, interval);
+        is_in_gap && reset_guard.as_ref().is_none_or(|guard| guard.accepts_sample(position, interval))
     };
 
-    let kept = (0..preferred.stamps.len())
-        .filter(|at| !is_stale_at(preferred, *at) || !continues(other, preferred.stamps[*at]));
-    let added = (0..other.stamps.len()).filter(|at| match is_stale_at(other, *at) {
-        true => !continues(preferred, other.stamps[*at]),
+    let kept = (0..preferred.timestamps.len())
+        .filter(|at| !is_stale_at(preferred, *at) || !continues_after(other, preferred.timestamps[*at]));
+    let added = (0..other.timestamps.len()).filter(|at| match is_stale_at(other, *at) {
+        true => !continues_after(preferred, other.timestamps[*at]),
         false => fills_gap(*at),
     });
-    let mut merged = pick(preferred, kept);
-    merged.join(&pick(other, added));
+    let mut merged = select_samples(preferred, kept);
+    merged.merge_samples(&select_samples(other, added));
 
     let is_repeated_marker = |at: usize| at > 0 && is_stale_at(&merged, at) && is_stale_at(&merged, at - 1);
-    pick(&merged, (0..merged.stamps.len()).filter(|at| !is_repeated_marker(*at)))
+    select_samples(&merged, (0..merged.timestamps.len()).filter(|at| !is_repeated_marker(*at)))
 }
 
-/// Whether a sample is missing at a time with these distances to the previous and the next one.
+/// Returns whether a time with these distances to the previous and the next sample lies in a gap.
 fn is_gap(distances: [Option<u64>; 2], interval: u64) -> bool {
     let half = interval / 2;
     match distances {
@@ -94,32 +102,34 @@ fn is_gap(distances: [Option<u64>; 2], interval: u64) -> bool {
 }
 
 /// Whether `data` has a staleness marker, and no value, within half an `interval` of `timestamp`.
-fn has_failed_around(data: &SeriesData, timestamp: i64, interval: u64) -> bool {
+fn has_only_stale_markers_near(data: &SeriesData, timestamp: i64, interval: u64) -> bool {
     let half = interval / 2;
     let range = TimeRange {
         after: timestamp.saturating_sub_unsigned(half + 1),
         until: timestamp.saturating_add_unsigned(half) - 1,
     };
-    let mut around = positions(data, range);
+    let mut around = positions_in_range(data, range);
     !around.is_empty() && around.all(|at| is_stale_at(data, at))
 }
 
 /// Whether the three samples around a position are evenly spaced.
-fn is_regular_at(data: &SeriesData, at: usize) -> bool {
-    let first = at.saturating_sub(1).min(data.stamps.len().saturating_sub(3));
-    let [a, b, c, ..] = data.stamps[first..] else { return false };
+fn is_regular_at(data: &SeriesData, position: usize) -> bool {
+    let first = position.saturating_sub(1).min(data.timestamps.len().saturating_sub(3));
+    let [a, b, c, ..] = data.timestamps[first..] else { return false };
     b.abs_diff(a).abs_diff(c.abs_diff(b)) <= b.abs_diff(a) / 10
 }
 
-/// The distance of a sample to its nearest neighbour.
-fn spacing(data: &SeriesData, at: usize) -> Option<u64> {
-    let around = &data.stamps[at.saturating_sub(1)..data.stamps.len().min(at + 2)];
+/// Returns the distance from the sample at `position` to its nearest neighbour.
+fn sample_spacing(data: &SeriesData, position: usize) -> Option<u64> {
+    let around = &data.timestamps[position.saturating_sub(1)..data.timestamps.len().min(position + 2)];
     around.windows(2).map(|pair| pair[1].abs_diff(pair[0])).min()
 }
 
-/// Whether `data` goes on with a value after `timestamp`. If its next sample was not read, the previous one decides.
-fn continues(data: &SeriesData, timestamp: i64) -> bool {
-    let Some(last) = data.stamps.len().checked_sub(1) else { return false };
-    let at = data.stamps.partition_point(|other| *other < timestamp).min(last);
-    !is_stale_at(data, at) && data.stamps[at].abs_diff(timestamp) < spacing(data, at).unwrap_or(1)
+/// Returns whether `data` continues with a non-stale sample after `timestamp`. If the next sample
+/// was not read, the previous one is used instead.
+fn continues_after(data: &SeriesData, timestamp: i64) -> bool {
+    let Some(last) = data.timestamps.len().checked_sub(1) else { return false };
+    let position = data.timestamps.partition_point(|other| *other < timestamp).min(last);
+    !is_stale_at(data, position)
+        && data.timestamps[position].abs_diff(timestamp) < sample_spacing(data, position).unwrap_or(1)
 }

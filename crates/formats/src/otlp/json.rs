@@ -14,33 +14,35 @@ use super::schema::{Field, Kind, REQUEST};
 use crate::DecodeError;
 use crate::wire::put_varint as varint;
 
-/// Bytes kept free for the length of a message, which is known only at its end: a varint of this many bytes.
+/// The number of bytes reserved for a message's length, which is known only at its end. The varint
+/// is padded to this size.
 const LENGTH_BYTES: usize = 5;
 
-/// The request in `body` in its protobuf coding.
+/// Transcodes the JSON request in `body` to protobuf.
 pub(super) fn to_protobuf(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let mut out = Vec::with_capacity(body.len() / 2);
     let mut reader = serde_json::Deserializer::from_slice(body);
-    let read = Message { fields: &REQUEST, out: &mut out }.deserialize(&mut reader);
+    let read = MessageVisitor { fields: &REQUEST, out: &mut out }.deserialize(&mut reader);
     let read = read.and_then(|()| reader.end());
     read.map_err(|error| {
-        // The library's text quotes what the sender wrote.
+        // Truncate the error message, because it quotes the sender's input.
         DecodeError::Json(error.to_string().chars().take(200).collect())
     })?;
     Ok(out)
 }
 
-fn tag(out: &mut Vec<u8>, number: u32, wire_type: u64) {
+fn put_tag(out: &mut Vec<u8>, number: u32, wire_type: u64) {
     varint(out, u64::from(number) << 3 | wire_type);
 }
 
-/// A JSON object as the message with `fields`; its bytes are appended without tag and length.
-struct Message<'a> {
+/// Transcodes a JSON object to the protobuf message with `fields`, appending it without a tag or
+/// length.
+struct MessageVisitor<'a> {
     fields: &'static [Field],
     out: &'a mut Vec<u8>,
 }
 
-impl<'de> DeserializeSeed<'de> for Message<'_> {
+impl<'de> DeserializeSeed<'de> for MessageVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -48,7 +50,7 @@ impl<'de> DeserializeSeed<'de> for Message<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Message<'_> {
+impl<'de> Visitor<'de> for MessageVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -56,10 +58,10 @@ impl<'de> Visitor<'de> for Message<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
-        while let Some(found) = map.next_key_seed(Name(self.fields))? {
+        while let Some(found) = map.next_key_seed(FieldNameVisitor(self.fields))? {
             match found {
                 Some(field) => {
-                    map.next_value_seed(Value { field, repeated: field.repeated, out: self.out })?
+                    map.next_value_seed(ValueVisitor { field, repeated: field.repeated, out: self.out })?
                 }
                 None => {
                     map.next_value::<IgnoredAny>()?;
@@ -70,10 +72,10 @@ impl<'de> Visitor<'de> for Message<'_> {
     }
 }
 
-/// The field of that name, in `camelCase` or `snake_case`.
-struct Name(&'static [Field]);
+/// Looks up a field by its name in `camelCase` or `snake_case`.
+struct FieldNameVisitor(&'static [Field]);
 
-impl<'de> DeserializeSeed<'de> for Name {
+impl<'de> DeserializeSeed<'de> for FieldNameVisitor {
     type Value = Option<&'static Field>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
@@ -81,7 +83,7 @@ impl<'de> DeserializeSeed<'de> for Name {
     }
 }
 
-impl<'de> Visitor<'de> for Name {
+impl<'de> Visitor<'de> for FieldNameVisitor {
     type Value = Option<&'static Field>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -89,12 +91,12 @@ impl<'de> Visitor<'de> for Name {
     }
 
     fn visit_str<E: Error>(self, name: &str) -> Result<Self::Value, E> {
-        Ok(self.0.iter().find(|field| same_name(field.name, name)))
+        Ok(self.0.iter().find(|field| matches_field_name(field.name, name)))
     }
 }
 
 /// Whether `name` is `camel`, or the same name in snake case.
-fn same_name(camel: &str, name: &str) -> bool {
+fn matches_field_name(camel: &str, name: &str) -> bool {
     let mut rest = name.bytes();
     camel.bytes().all(|wanted| match rest.next() {
         Some(byte) if byte == wanted => true,
@@ -103,14 +105,15 @@ fn same_name(camel: &str, name: &str) -> bool {
     }) && rest.next().is_none()
 }
 
-/// The value of `field`, or one of its values; null stands for an absent one, unless the field says otherwise.
-struct Value<'a> {
+/// Transcodes the value of `field`, or one element if the field is repeated. Null means absent,
+/// unless the field has `null_is_nan`.
+struct ValueVisitor<'a> {
     field: &'static Field,
     repeated: bool,
     out: &'a mut Vec<u8>,
 }
 
-impl<'de> DeserializeSeed<'de> for Value<'_> {
+impl<'de> DeserializeSeed<'de> for ValueVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -118,63 +121,63 @@ impl<'de> DeserializeSeed<'de> for Value<'_> {
     }
 }
 
-impl Value<'_> {
-    /// A value as the message `fields`, whose length is put in when it is known.
-    fn message<'de, A: MapAccess<'de>>(self, fields: &'static [Field], map: A) -> Result<(), A::Error> {
-        tag(self.out, self.field.number, 2);
+impl ValueVisitor<'_> {
+    /// Writes a JSON object as a nested message with `fields`, then fills in its length.
+    fn write_message<'de, A: MapAccess<'de>>(self, fields: &'static [Field], map: A) -> Result<(), A::Error> {
+        put_tag(self.out, self.field.number, 2);
         let start = self.out.len();
         self.out.extend_from_slice(&[0; LENGTH_BYTES]);
-        Message { fields, out: &mut *self.out }.visit_map(map)?;
+        MessageVisitor { fields, out: &mut *self.out }.visit_map(map)?;
         let mut length = self.out.len() - start - LENGTH_BYTES;
         for (at, byte) in self.out[start..start + LENGTH_BYTES].iter_mut().enumerate() {
-            let more = if at + 1 < LENGTH_BYTES { 0x80 } else { 0 };
-            *byte = (length & 0x7f) as u8 | more;
+            let continuation_bit = if at + 1 < LENGTH_BYTES { 0x80 } else { 0 };
+            *byte = (length & 0x7f) as u8 | continuation_bit;
             length >>= 7;
         }
         Ok(())
     }
 
-    fn bytes(self, bytes: &[u8]) {
-        tag(self.out, self.field.number, 2);
+    fn write_bytes(self, bytes: &[u8]) {
+        put_tag(self.out, self.field.number, 2);
         varint(self.out, bytes.len() as u64);
         self.out.extend_from_slice(bytes);
     }
 
-    fn double(self, value: f64) {
-        tag(self.out, self.field.number, 1);
+    fn write_double(self, value: f64) {
+        put_tag(self.out, self.field.number, 1);
         self.out.extend_from_slice(&value.to_le_bytes());
     }
 
-    /// A whole number, given as the 64 bits that it has in two's complement.
-    fn whole<E: Error>(self, bits: u64) -> Result<(), E> {
+    /// Writes an integer, passed as its 64 bits in two's complement.
+    fn write_integer<E: Error>(self, bits: u64) -> Result<(), E> {
         match self.field.kind {
             Kind::Double => {
                 return Err(E::custom("integer for a double"));
             }
             Kind::Fixed64 => {
-                tag(self.out, self.field.number, 1);
+                put_tag(self.out, self.field.number, 1);
                 self.out.extend_from_slice(&bits.to_le_bytes());
             }
             Kind::Varint | Kind::Enum(_) => {
-                tag(self.out, self.field.number, 0);
+                put_tag(self.out, self.field.number, 0);
                 varint(self.out, bits);
             }
             Kind::Zigzag => {
-                tag(self.out, self.field.number, 0);
+                put_tag(self.out, self.field.number, 0);
                 let value = bits as i64;
                 varint(self.out, (value << 1 ^ value >> 63) as u64);
             }
-            _ => return Err(self.unexpected("a number")),
+            _ => return Err(self.unexpected_value_error("a number")),
         }
         Ok(())
     }
 
-    fn unexpected<E: Error>(&self, found: &str) -> E {
+    fn unexpected_value_error<E: Error>(&self, found: &str) -> E {
         E::custom(format_args!("{found} as the value of {}", self.field.name))
     }
 }
 
-impl<'de> Visitor<'de> for Value<'_> {
+impl<'de> Visitor<'de> for ValueVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -183,16 +186,16 @@ impl<'de> Visitor<'de> for Value<'_> {
 
     fn visit_unit<E: Error>(self) -> Result<(), E> {
         if self.field.null_is_nan {
-            self.double(f64::NAN);
+            self.write_double(f64::NAN);
         }
         Ok(())
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<(), E> {
         if !matches!(self.field.kind, Kind::Bool) {
-            return Err(self.unexpected("a boolean"));
+            return Err(self.unexpected_value_error("a boolean"));
         }
-        tag(self.out, self.field.number, 0);
+        put_tag(self.out, self.field.number, 0);
         self.out.push(u8::from(value));
         Ok(())
     }
@@ -200,96 +203,98 @@ impl<'de> Visitor<'de> for Value<'_> {
     fn visit_u64<E: Error>(self, value: u64) -> Result<(), E> {
         match self.field.kind {
             Kind::Double => {
-                self.double(value as f64);
+                self.write_double(value as f64);
                 Ok(())
             }
-            _ => self.whole(value),
+            _ => self.write_integer(value),
         }
     }
 
     fn visit_i64<E: Error>(self, value: i64) -> Result<(), E> {
         match self.field.kind {
             Kind::Double => {
-                self.double(value as f64);
+                self.write_double(value as f64);
                 Ok(())
             }
-            _ => self.whole(value as u64),
+            _ => self.write_integer(value as u64),
         }
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<(), E> {
         match self.field.kind {
             Kind::Double => {
-                self.double(value);
+                self.write_double(value);
                 Ok(())
             }
-            // "1.0" and "1e3" are whole numbers too.
-            _ if value.fract() == 0.0 && value.abs() < 9.2e18 => self.whole(value as i64 as u64),
-            _ => Err(self.unexpected("a fraction")),
+            // "1.0" and "1e3" are integers too.
+            _ if value.fract() == 0.0 && value.abs() < 9.2e18 => self.write_integer(value as i64 as u64),
+            _ => Err(self.unexpected_value_error("a fraction")),
         }
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
         match self.field.kind {
-            Kind::Text => self.bytes(text.as_bytes()),
-            Kind::Hex => match hex(text) {
-                Some(bytes) => self.bytes(&bytes),
-                None => return Err(self.unexpected("invalid hexadecimal string")),
+            Kind::Text => self.write_bytes(text.as_bytes()),
+            Kind::Hex => match decode_hex(text) {
+                Some(bytes) => self.write_bytes(&bytes),
+                None => return Err(self.unexpected_value_error("invalid hexadecimal string")),
             },
-            Kind::Base64 => match base64(text) {
-                Some(bytes) => self.bytes(&bytes),
-                None => return Err(self.unexpected("invalid base64 string")),
+            Kind::Base64 => match decode_base64(text) {
+                Some(bytes) => self.write_bytes(&bytes),
+                None => return Err(self.unexpected_value_error("invalid base64 string")),
             },
             Kind::Double => match text {
-                "NaN" => self.double(f64::NAN),
-                "Infinity" => self.double(f64::INFINITY),
-                "-Infinity" => self.double(f64::NEG_INFINITY),
+                "NaN" => self.write_double(f64::NAN),
+                "Infinity" => self.write_double(f64::INFINITY),
+                "-Infinity" => self.write_double(f64::NEG_INFINITY),
                 _ => match text.parse::<f64>() {
-                    Ok(value) if value.is_finite() => self.double(value),
-                    _ => return Err(self.unexpected("an invalid number")),
+                    Ok(value) if value.is_finite() => self.write_double(value),
+                    _ => return Err(self.unexpected_value_error("an invalid number")),
                 },
             },
             Kind::Enum(names) => match names.iter().position(|name| *name == text) {
-                Some(number) => return self.whole(number as u64),
-                None => return Err(self.unexpected("an unknown name")),
+                Some(number) => return self.write_integer(number as u64),
+                None => return Err(self.unexpected_value_error("an unknown name")),
             },
             Kind::Fixed64 | Kind::Varint | Kind::Zigzag => {
                 let bits = text.parse::<u64>().or_else(|_| text.parse::<i64>().map(|value| value as u64));
                 return match bits {
-                    Ok(bits) => self.whole(bits),
-                    Err(_) => Err(self.unexpected("an invalid integer")),
+                    Ok(bits) => self.write_integer(bits),
+                    Err(_) => Err(self.unexpected_value_error("an invalid integer")),
                 };
             }
-            Kind::Bool | Kind::Message(_) => return Err(self.unexpected("a string")),
+            Kind::Bool | Kind::Message(_) => return Err(self.unexpected_value_error("a string")),
         }
         Ok(())
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
         match self.field.kind {
-            Kind::Message(fields) if !self.repeated => self.message(fields, map),
-            _ => Err(self.unexpected("an object")),
+            Kind::Message(fields) if !self.repeated => self.write_message(fields, map),
+            _ => Err(self.unexpected_value_error("an object")),
         }
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
         if !self.repeated {
-            return Err(self.unexpected("a list"));
+            return Err(self.unexpected_value_error("a list"));
         }
-        while list.next_element_seed(Value { field: self.field, repeated: false, out: self.out })?.is_some() {
-        }
+        while list
+            .next_element_seed(ValueVisitor { field: self.field, repeated: false, out: self.out })?
+            .is_some()
+        {}
         Ok(())
     }
 }
 
-fn hex(text: &str) -> Option<Vec<u8>> {
+fn decode_hex(text: &str) -> Option<Vec<u8>> {
     let digits: Option<Vec<u8>> = text.chars().map(|c| c.to_digit(16).map(|digit| digit as u8)).collect();
     let digits = digits.filter(|digits| digits.len().is_multiple_of(2))?;
     Some(digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect())
 }
 
-/// Both alphabets, with padding or without.
-fn base64(text: &str) -> Option<Vec<u8>> {
+/// Decodes base64 in the standard or the URL-safe alphabet, with or without padding.
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     const LENIENT: GeneralPurpose = GeneralPurpose::new(
         &alphabet::STANDARD,
         GeneralPurposeConfig::new()
@@ -306,25 +311,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_in_both_cases() {
-        assert!(same_name("resourceMetrics", "resourceMetrics"));
-        assert!(same_name("resourceMetrics", "resource_metrics"));
-        assert!(!same_name("resourceMetrics", "resourcemetrics"));
-        assert!(!same_name("resourceMetrics", "resourceMetricsX"));
-        assert!(!same_name("resourceMetrics", "resource"));
+    fn field_names_match_in_camel_and_snake_case() {
+        assert!(matches_field_name("resourceMetrics", "resourceMetrics"));
+        assert!(matches_field_name("resourceMetrics", "resource_metrics"));
+        assert!(!matches_field_name("resourceMetrics", "resourcemetrics"));
+        assert!(!matches_field_name("resourceMetrics", "resourceMetricsX"));
+        assert!(!matches_field_name("resourceMetrics", "resource"));
     }
 
     #[test]
-    fn bytes_of_texts() {
-        assert_eq!(hex("0aFf"), Some(vec![10, 255]));
-        assert_eq!((hex("0"), hex("0g"), hex("")), (None, None, Some(vec![])));
+    fn hex_and_base64_are_decoded() {
+        assert_eq!(decode_hex("0aFf"), Some(vec![10, 255]));
+        assert_eq!((decode_hex("0"), decode_hex("0g"), decode_hex("")), (None, None, Some(vec![])));
         for text in ["", "f", "fo", "foo", "foob"] {
-            let coded = STANDARD.encode(text);
-            for form in [coded.as_str(), coded.trim_end_matches('=')] {
-                assert_eq!(base64(form).as_deref(), Some(text.as_bytes()), "{form}");
+            let encoded = STANDARD.encode(text);
+            for form in [encoded.as_str(), encoded.trim_end_matches('=')] {
+                assert_eq!(decode_base64(form).as_deref(), Some(text.as_bytes()), "{form}");
             }
         }
-        assert_eq!((base64("A"), base64("é")), (None, None));
-        assert_eq!((base64("-_8="), base64("+/8")), (Some(vec![251, 255]), Some(vec![251, 255])));
+        assert_eq!((decode_base64("A"), decode_base64("é")), (None, None));
+        assert_eq!(
+            (decode_base64("-_8="), decode_base64("+/8")),
+            (Some(vec![251, 255]), Some(vec![251, 255]))
+        );
     }
 }

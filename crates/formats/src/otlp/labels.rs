@@ -1,5 +1,5 @@
-//! Label sets of OTLP series: attributes of the point, promoted attributes of the resource, `job` and `instance`, the
-//! scope; and their canonical bytes.
+//! Builds the label sets of OTLP series from point attributes, promoted resource attributes, `job`,
+//! `instance` and the scope, and encodes them in canonical form.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use model::METRIC_NAME;
 use model::labels::push_pair;
 
 use super::Settings;
-use super::names::label_name;
+use super::names::translate_label_name;
 use super::value::{Attribute, Attributes};
 
 const SERVICE_NAME: &str = "service.name";
@@ -19,7 +19,7 @@ const SERVICE_INSTANCE: &str = "service.instance.id";
 /// Labels by name, without the metric's name.
 pub(super) type LabelSet<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
 
-/// What a resource adds to its series.
+/// The labels that a resource adds to its series.
 pub(super) struct Resource<'a> {
     job: Option<String>,
     instance: Option<String>,
@@ -34,31 +34,33 @@ impl<'a> Resource<'a> {
         });
         let mut promoted = Vec::new();
         for (name, value) in &attributes.list {
-            if settings.promote.takes(name) {
-                promoted.push((label_name(name, settings)?, value.clone()));
+            if settings.promote.includes_attribute(name) {
+                promoted.push((translate_label_name(name, settings)?, value.clone()));
             }
         }
         Ok(Self { job, instance: attributes.get(SERVICE_INSTANCE).map(str::to_owned), promoted })
     }
 
-    /// The labels of `target_info`, or `None` when it would say nothing or nothing identifies the target.
-    pub(super) fn target_info(
+    /// Returns the labels of `target_info`, or `None` if the resource has only identifying
+    /// attributes or the labels include neither `job` nor `instance`.
+    pub(super) fn target_info_labels(
         &self,
         attributes: &Attributes<'a>,
         settings: &Settings,
     ) -> Result<Option<LabelSet<'a>>, String> {
-        let identifying = |name: &str| [SERVICE_NAME, SERVICE_NAMESPACE, SERVICE_INSTANCE].contains(&name);
-        if attributes.list.iter().all(|(name, _)| identifying(name)) {
+        let is_identifying = |name: &str| [SERVICE_NAME, SERVICE_NAMESPACE, SERVICE_INSTANCE].contains(&name);
+        if attributes.list.iter().all(|(name, _)| is_identifying(name)) {
             return Ok(None);
         }
+
         let mut set = LabelSet::new();
-        let kept = |name: &str| settings.keep_identifying || !identifying(name);
-        add_attributes(&mut set, &attributes.list, settings, kept)?;
-        self.identify(&mut set);
+        let is_kept = |name: &str| settings.keep_identifying || !is_identifying(name);
+        add_attributes(&mut set, &attributes.list, settings, is_kept)?;
+        self.add_job_and_instance(&mut set);
         Ok((set.contains_key("job") || set.contains_key("instance")).then_some(set))
     }
 
-    fn identify(&self, set: &mut LabelSet<'a>) {
+    fn add_job_and_instance(&self, set: &mut LabelSet<'a>) {
         for (name, value) in [("job", &self.job), ("instance", &self.instance)] {
             if let Some(value) = value.as_ref().filter(|value| !value.is_empty()) {
                 set.insert(Cow::Borrowed(name), Cow::Owned(value.clone()));
@@ -67,7 +69,7 @@ impl<'a> Resource<'a> {
     }
 }
 
-/// What a scope adds to its series.
+/// The labels that an instrumentation scope adds to its series.
 #[derive(Default)]
 pub(super) struct Scope<'a> {
     labels: Vec<(Cow<'a, str>, Cow<'a, str>)>,
@@ -82,10 +84,11 @@ impl<'a> Scope<'a> {
         if !settings.promote_scope || name.is_empty() {
             return Ok(Self::default());
         }
+
         let mut labels = Vec::new();
         for (key, value) in &attributes.list {
-            let long = format!("otel_scope_{key}");
-            labels.push((Cow::Owned(label_name(&long, settings)?.into_owned()), value.clone()));
+            let prefixed = format!("otel_scope_{key}");
+            labels.push((Cow::Owned(translate_label_name(&prefixed, settings)?.into_owned()), value.clone()));
         }
         for (key, value) in [("name", name), ("version", version), ("schema_url", schema_url)] {
             labels.push((Cow::Owned(format!("otel_scope_{key}")), Cow::Borrowed(value)));
@@ -94,8 +97,8 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// The labels of a point's series.
-pub(super) fn of_point<'a>(
+/// Builds the labels of a data point's series.
+pub(super) fn build_point_labels<'a>(
     attributes: &Attributes<'a>,
     resource: &Resource<'a>,
     scope: &Scope<'a>,
@@ -104,29 +107,30 @@ pub(super) fn of_point<'a>(
     let mut set = LabelSet::new();
     add_attributes(&mut set, &attributes.list, settings, |name| name != METRIC_NAME)?;
     for (name, value) in &resource.promoted {
-        if set.get(name).is_none_or(|own| own.is_empty()) {
+        if set.get(name).is_none_or(|existing| existing.is_empty()) {
             set.insert(name.clone(), value.clone());
         }
     }
-    resource.identify(&mut set);
+    resource.add_job_and_instance(&mut set);
     for (name, value) in &scope.labels {
         set.insert(name.clone(), value.clone());
     }
     Ok(set)
 }
 
-/// Adds those of `attributes` that are `wanted`. Attributes whose names become the same label are joined by `;`, in the
-/// order of their names as sent.
+/// Adds the `attributes` that pass the filter `is_wanted`. Values of attributes that translate to
+/// the same label name are joined with `;`, ordered by their original names.
 fn add_attributes<'a>(
     set: &mut LabelSet<'a>,
     attributes: &[Attribute<'a>],
     settings: &Settings,
-    wanted: impl Fn(&str) -> bool,
+    is_wanted: impl Fn(&str) -> bool,
 ) -> Result<(), String> {
-    let mut sorted: Vec<&Attribute<'a>> = attributes.iter().filter(|(name, _)| wanted(name)).collect();
+    let mut sorted: Vec<&Attribute<'a>> = attributes.iter().filter(|(name, _)| is_wanted(name)).collect();
     sorted.sort_by_key(|(name, _)| *name);
+
     for (name, value) in sorted {
-        match set.entry(label_name(name, settings)?) {
+        match set.entry(translate_label_name(name, settings)?) {
             Entry::Vacant(entry) => {
                 entry.insert(value.clone());
             }
@@ -143,7 +147,8 @@ fn add_attributes<'a>(
     Ok(())
 }
 
-/// Appends the canonical bytes of `set` with a metric name and perhaps one more label, which win over those of `set`.
+/// Appends the canonical encoding of `set` plus the metric name and an optional `extra` label. Both
+/// override labels of the same name in `set`.
 pub(super) fn push_canonical(
     out: &mut Vec<u8>,
     set: &LabelSet<'_>,
@@ -153,16 +158,20 @@ pub(super) fn push_canonical(
     let mut added = [Some((METRIC_NAME, metric)), extra];
     added.sort_by_key(|pair| pair.map(|(name, _)| name));
     let mut added = added.into_iter().flatten().peekable();
+
     for (name, value) in set {
-        while let Some((own, text)) = added.next_if(|(own, _)| *own < name.as_ref()) {
-            push_pair(out, own, text);
+        while let Some((added_name, added_value)) =
+            added.next_if(|(added_name, _)| *added_name < name.as_ref())
+        {
+            push_pair(out, added_name, added_value);
         }
-        let replaced = name == METRIC_NAME || extra.is_some_and(|(own, _)| own == name);
+        let replaced = name == METRIC_NAME || extra.is_some_and(|(added_name, _)| added_name == name);
         if !replaced && !value.is_empty() {
             push_pair(out, name, value);
         }
     }
-    for (own, text) in added {
-        push_pair(out, own, text);
+
+    for (added_name, added_value) in added {
+        push_pair(out, added_name, added_value);
     }
 }

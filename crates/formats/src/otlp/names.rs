@@ -1,24 +1,24 @@
-//! Names of metrics, labels and units, as `prometheus/otlptranslator` makes them.
+//! Translates the names of metrics, labels and units as `prometheus/otlptranslator` does.
 
 use std::borrow::Cow;
 
-use model::text::shortened;
+use model::text::truncate_for_message;
 
 use super::{Settings, Strategy};
 
-/// What of a metric's type matters for its name.
+/// The metric types that affect the suffix of a translated name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NamedKind {
+pub(super) enum SuffixKind {
     /// A gauge: unit 1 becomes `_ratio`.
     Gauge,
     /// A monotonic sum: `_total` is appended.
     Counter,
-    /// Anything else.
+    /// Any other type: no type suffix is appended.
     Other,
 }
 
-/// Words for units, where they differ from the unit itself.
-fn unit_word(unit: &str) -> &str {
+/// Returns the full name of a unit abbreviation, or `unit` itself if it is unknown.
+fn expand_unit(unit: &str) -> &str {
     match unit {
         "d" => "days",
         "h" => "hours",
@@ -50,8 +50,8 @@ fn unit_word(unit: &str) -> &str {
     }
 }
 
-/// Words for what stands behind the slash of a unit.
-fn per_word(unit: &str) -> &str {
+/// Returns the full name of the unit after the slash, such as `second` for `s`.
+fn expand_per_unit(unit: &str) -> &str {
     match unit {
         "s" => "second",
         "m" => "minute",
@@ -64,13 +64,14 @@ fn per_word(unit: &str) -> &str {
     }
 }
 
-/// The suffixes of `unit`: for what is counted, and (`per_…`) for what it is divided by. Units in braces give none.
+/// Returns the name suffixes for the numerator and the denominator (`per_…`) of `unit`. A part in
+/// braces yields an empty suffix.
 fn unit_suffixes(unit: &str) -> (String, String) {
     let (main, per) = unit.split_once('/').unwrap_or((unit, ""));
-    let plain = |text: &str| !text.is_empty() && !text.contains(['{', '}']);
+    let is_plain = |text: &str| !text.is_empty() && !text.contains(['{', '}']);
     let (main, per) = (main.trim(), per.trim());
-    let main = if plain(main) { unit_word(main).to_owned() } else { String::new() };
-    let per = if plain(per) { format!("per_{}", per_word(per)) } else { String::new() };
+    let main = if is_plain(main) { expand_unit(main).to_owned() } else { String::new() };
+    let per = if is_plain(per) { format!("per_{}", expand_per_unit(per)) } else { String::new() };
     (main, per)
 }
 
@@ -78,8 +79,9 @@ fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == ':'
 }
 
-/// `unit` with foreign characters as single underscores and none in front.
-fn clean_unit(unit: &str) -> String {
+/// Replaces each run of invalid characters in `unit` with one underscore, and removes a leading
+/// underscore.
+fn sanitize_unit(unit: &str) -> String {
     let mut out = String::with_capacity(unit.len());
     for c in unit.chars() {
         let c = if is_name_char(c) { c } else { '_' };
@@ -90,32 +92,33 @@ fn clean_unit(unit: &str) -> String {
     out.strip_prefix('_').map(str::to_owned).unwrap_or(out)
 }
 
-/// The unit as metadata states it.
-pub(super) fn unit_name(unit: &str) -> String {
+/// Translates an OTLP unit to the unit stored in metadata.
+pub(super) fn translate_unit(unit: &str) -> String {
     let (main, per) = unit_suffixes(unit);
-    let (main, per) = (clean_unit(&main), clean_unit(&per));
+    let (main, per) = (sanitize_unit(&main), sanitize_unit(&per));
     let separator = if main.is_empty() || per.is_empty() { "" } else { "_" };
     let joined = format!("{main}{separator}{per}");
     let joined = joined.strip_prefix('_').unwrap_or(&joined);
     joined.strip_suffix('_').unwrap_or(joined).to_owned()
 }
 
-/// The name of metric `name`. Fails on a name of which nothing remains.
-pub(super) fn metric_name(
+/// Translates a metric name. Fails if the name is empty before or after normalization.
+pub(super) fn translate_metric_name(
     name: &str,
     unit: &str,
-    kind: NamedKind,
+    kind: SuffixKind,
     strategy: Strategy,
 ) -> Result<String, String> {
     if name.is_empty() {
         return Err("metric without a name".into());
     }
-    if !strategy.escapes() {
+    if !strategy.escapes_names() {
         let suffixed = strategy.adds_suffixes();
-        return Ok(if suffixed { suffixed_name(name, unit, kind) } else { name.to_owned() });
+        return Ok(if suffixed { add_suffixes(name, unit, kind) } else { name.to_owned() });
     }
+
     let mut out = if strategy.adds_suffixes() {
-        joined_tokens(name, unit, kind)
+        escape_and_add_suffixes(name, unit, kind)
     } else {
         let parts = name.split(|c| !is_name_char(c) && c != '_').filter(|part| !part.is_empty());
         parts.collect::<Vec<_>>().join("_")
@@ -123,17 +126,20 @@ pub(super) fn metric_name(
     if out.starts_with(|c: char| c.is_ascii_digit()) {
         out.insert(0, '_');
     }
+
     if out.is_empty() || (out != name && out.chars().all(|c| c == '_')) {
-        return Err(format!("metric {:?}: name is empty after normalization", shortened(name)));
+        return Err(format!("metric {:?}: name is empty after normalization", truncate_for_message(name)));
     }
     Ok(out)
 }
 
-/// The escaped name with suffixes: made of tokens, in which no unit and type word stands twice.
-fn joined_tokens(name: &str, unit: &str, kind: NamedKind) -> String {
+/// Builds the escaped name with unit and type suffixes. It splits the name into tokens, so that no
+/// suffix appears twice.
+fn escape_and_add_suffixes(name: &str, unit: &str, kind: SuffixKind) -> String {
     let mut tokens: Vec<&str> = name.split(|c| !is_name_char(c)).filter(|part| !part.is_empty()).collect();
+
     let (main, per) = unit_suffixes(unit);
-    let (main, per) = (clean_unit(&main), clean_unit(&per));
+    let (main, per) = (sanitize_unit(&main), sanitize_unit(&per));
     let mut main = if tokens.contains(&main.as_str()) { "" } else { main.as_str() };
     let mut per = if per == "per_" { "" } else { per.strip_suffix('_').unwrap_or(&per) };
     if tokens.contains(&per) {
@@ -143,24 +149,26 @@ fn joined_tokens(name: &str, unit: &str, kind: NamedKind) -> String {
         main = main.strip_suffix('_').unwrap_or(main);
     }
     tokens.extend([main, per].into_iter().filter(|suffix| !suffix.is_empty()));
-    let mut last = |word: &'static str| {
+
+    let mut move_to_end = |word: &'static str| {
         tokens.retain(|token| *token != word);
         tokens.push(word);
     };
-    if kind == NamedKind::Counter {
-        last("total");
+    if kind == SuffixKind::Counter {
+        move_to_end("total");
     }
-    if kind == NamedKind::Gauge && unit == "1" {
-        last("ratio");
+    if kind == SuffixKind::Gauge && unit == "1" {
+        move_to_end("ratio");
     }
     tokens.join("_")
 }
 
-/// The name with suffixes behind it and its characters as they are.
-fn suffixed_name(name: &str, unit: &str, kind: NamedKind) -> String {
+/// Appends the unit and type suffixes to `name` without escaping it.
+fn add_suffixes(name: &str, unit: &str, kind: SuffixKind) -> String {
     let (main, per) = unit_suffixes(unit);
-    let ratio = kind == NamedKind::Gauge && unit == "1";
-    let total = kind == NamedKind::Counter;
+    let ratio = kind == SuffixKind::Gauge && unit == "1";
+    let total = kind == SuffixKind::Counter;
+
     let mut out = name;
     if ratio {
         out = without_suffix(out, "ratio");
@@ -171,6 +179,7 @@ fn suffixed_name(name: &str, unit: &str, kind: NamedKind) -> String {
     if !per.is_empty() {
         out = without_suffix(out, &per);
     }
+
     let mut out = out.to_owned();
     if !main.is_empty() && !out.ends_with(&main) {
         out.push('_');
@@ -185,7 +194,7 @@ fn suffixed_name(name: &str, unit: &str, kind: NamedKind) -> String {
     out
 }
 
-/// `name` without `suffix` and the character before it, where something remains.
+/// Removes `suffix` and the character before it from `name`, unless nothing would remain.
 fn without_suffix<'a>(name: &'a str, suffix: &str) -> &'a str {
     let Some(front) = name.strip_suffix(suffix) else { return name };
     let mut chars = front.chars();
@@ -193,14 +202,16 @@ fn without_suffix<'a>(name: &'a str, suffix: &str) -> &'a str {
     if chars.as_str().is_empty() { name } else { chars.as_str() }
 }
 
-/// The label name for attribute `name`. Fails on an empty name and on one of which only underscores remain.
-pub(super) fn label_name<'a>(name: &'a str, settings: &Settings) -> Result<Cow<'a, str>, String> {
+/// Translates an attribute name to a label name. Fails if the name is empty or only underscores
+/// remain after escaping.
+pub(super) fn translate_label_name<'a>(name: &'a str, settings: &Settings) -> Result<Cow<'a, str>, String> {
     if name.is_empty() {
         return Err("label name is empty".into());
     }
-    if !settings.strategy.escapes() {
+    if !settings.strategy.escapes_names() {
         return Ok(Cow::Borrowed(name));
     }
+
     let mut out = String::with_capacity(name.len());
     let reserved = name.len() >= 4 && name.starts_with("__") && name.ends_with("__");
     let inner = if reserved && !settings.keep_underscores { &name[2..name.len() - 2] } else { name };
@@ -214,13 +225,18 @@ pub(super) fn label_name<'a>(name: &'a str, settings: &Settings) -> Result<Cow<'
     if reserved && !settings.keep_underscores {
         out = format!("__{out}__");
     }
+
     if out.starts_with(|c: char| c.is_ascii_digit()) {
         out.insert_str(0, "key_");
     } else if settings.sanitize_underscore && out.starts_with('_') && !out.starts_with("__") {
         out.insert_str(0, "key");
     }
+
     if out.chars().all(|c| c == '_') {
-        return Err(format!("label name {:?}: only underscores remain after normalization", shortened(name)));
+        return Err(format!(
+            "label name {:?}: only underscores remain after normalization",
+            truncate_for_message(name)
+        ));
     }
     Ok(if out == name { Cow::Borrowed(name) } else { Cow::Owned(out) })
 }
@@ -230,53 +246,63 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metric_names() {
-        use NamedKind::{Counter, Gauge, Other};
+    fn metric_names_follow_translation_strategy() {
         use Strategy::{
             NoTranslation, NoUTF8EscapingWithSuffixes, UnderscoreEscapingWithSuffixes,
             UnderscoreEscapingWithoutSuffixes,
         };
+        use SuffixKind::{Counter, Gauge, Other};
         let check = |strategy, name: &str, unit: &str, kind, want: &str| {
-            assert_eq!(metric_name(name, unit, kind, strategy).as_deref(), Ok(want), "{name} {unit}");
+            assert_eq!(
+                translate_metric_name(name, unit, kind, strategy).as_deref(),
+                Ok(want),
+                "{name} {unit}"
+            );
         };
-        let with = UnderscoreEscapingWithSuffixes;
-        check(with, "http.server.duration", "s", Other, "http_server_duration_seconds");
-        check(with, "http.server.duration_seconds", "s", Other, "http_server_duration_seconds");
-        check(with, "system.io", "By", Counter, "system_io_bytes_total");
-        check(with, "total.system.io", "By/s", Counter, "system_io_bytes_per_second_total");
-        check(with, "cpu.utilization", "1", Gauge, "cpu_utilization_ratio");
-        check(with, "requests", "{request}", Counter, "requests_total");
-        check(with, "requests", "1", Counter, "requests_total");
-        check(with, "speed", "m/{thing}", Gauge, "speed_meters");
-        check(with, "__a__b", "", Gauge, "a_b");
-        check(with, "2xx", "", Gauge, "_2xx");
-        check(with, "a:b", "foo/bar", Gauge, "a:b_foo_per_bar");
-        check(with, "temp", "°C", Gauge, "temp_C");
-        let without = UnderscoreEscapingWithoutSuffixes;
-        check(without, "http.server.duration", "s", Other, "http_server_duration");
-        check(without, "a__b..c", "s", Counter, "a__b_c");
-        check(without, "2.x", "s", Counter, "_2_x");
+
+        let with_suffixes = UnderscoreEscapingWithSuffixes;
+        check(with_suffixes, "http.server.duration", "s", Other, "http_server_duration_seconds");
+        check(with_suffixes, "http.server.duration_seconds", "s", Other, "http_server_duration_seconds");
+        check(with_suffixes, "system.io", "By", Counter, "system_io_bytes_total");
+        check(with_suffixes, "total.system.io", "By/s", Counter, "system_io_bytes_per_second_total");
+        check(with_suffixes, "cpu.utilization", "1", Gauge, "cpu_utilization_ratio");
+        check(with_suffixes, "requests", "{request}", Counter, "requests_total");
+        check(with_suffixes, "requests", "1", Counter, "requests_total");
+        check(with_suffixes, "speed", "m/{thing}", Gauge, "speed_meters");
+        check(with_suffixes, "__a__b", "", Gauge, "a_b");
+        check(with_suffixes, "2xx", "", Gauge, "_2xx");
+        check(with_suffixes, "a:b", "foo/bar", Gauge, "a:b_foo_per_bar");
+        check(with_suffixes, "temp", "°C", Gauge, "temp_C");
+
+        let without_suffixes = UnderscoreEscapingWithoutSuffixes;
+        check(without_suffixes, "http.server.duration", "s", Other, "http_server_duration");
+        check(without_suffixes, "a__b..c", "s", Counter, "a__b_c");
+        check(without_suffixes, "2.x", "s", Counter, "_2_x");
+
         let utf8 = NoUTF8EscapingWithSuffixes;
         check(utf8, "http.server.duration", "s", Other, "http.server.duration_seconds");
         check(utf8, "system.io.total", "By/s", Counter, "system.io_bytes_per_second_total");
         check(utf8, "cpu.ratio", "1", Gauge, "cpu_ratio");
         check(utf8, "x", "°C", Other, "x_°C");
+
         check(NoTranslation, "http.server.duration", "s", Counter, "http.server.duration");
         for bad in ["", "...", "é"] {
-            assert!(metric_name(bad, "", Other, with).is_err(), "{bad}");
+            assert!(translate_metric_name(bad, "", Other, with_suffixes).is_err(), "{bad}");
         }
-        assert_eq!(unit_name("By/s"), "bytes_per_second");
-        assert_eq!(unit_name("{x}/s"), "per_second");
-        assert_eq!(unit_name("1"), "");
+
+        assert_eq!(translate_unit("By/s"), "bytes_per_second");
+        assert_eq!(translate_unit("{x}/s"), "per_second");
+        assert_eq!(translate_unit("1"), "");
     }
 
     #[test]
-    fn label_names() {
+    fn label_names_are_sanitized() {
         let check = |keep: bool, sanitize: bool, name: &str, want: &str| {
             let settings =
                 Settings { keep_underscores: keep, sanitize_underscore: sanitize, ..Settings::default() };
-            assert_eq!(label_name(name, &settings).as_deref(), Ok(want), "{name}");
+            assert_eq!(translate_label_name(name, &settings).as_deref(), Ok(want), "{name}");
         };
+
         check(true, true, "http.status", "http_status");
         check(true, true, "a..b", "a__b");
         check(false, true, "a..b", "a_b");
@@ -286,9 +312,10 @@ mod tests {
         check(true, true, "__x", "__x");
         check(false, true, "__a..b__", "__a_b__");
         check(true, true, "ünique", "key_nique");
-        let bad = |name: &str| label_name(name, &Settings::default()).is_err();
-        assert!(bad("") && bad("__"));
+
+        let is_rejected = |name: &str| translate_label_name(name, &Settings::default()).is_err();
+        assert!(is_rejected("") && is_rejected("__"));
         let utf8 = Settings { strategy: Strategy::NoTranslation, ..Settings::default() };
-        assert_eq!(label_name("a.b", &utf8).as_deref(), Ok("a.b"));
+        assert_eq!(translate_label_name("a.b", &utf8).as_deref(), Ok("a.b"));
     }
 }

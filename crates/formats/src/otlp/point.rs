@@ -1,4 +1,4 @@
-//! One data point of any kind, read into memory that the next one reuses.
+//! Reads OTLP data points of any type into a reusable buffer.
 
 use std::borrow::Cow;
 
@@ -6,18 +6,19 @@ use model::{Exemplar, Labels};
 
 use super::value::Attributes;
 use crate::DecodeError;
-use crate::wire::{Kind, Wire, zigzag};
+use crate::wire::{Kind, WireReader, decode_zigzag};
 
-/// More buckets, bounds, quantiles or exemplars than any point makes sense with.
-const MAX_PARTS: usize = 65_536;
-/// An exemplar whose labels have more characters loses its attributes, as upstream.
+/// The maximum number of buckets, bounds, quantiles or exemplars of a point. No reasonable point
+/// has more.
+const MAX_LIST_LEN: usize = 65_536;
+/// As upstream, an exemplar's attributes are dropped if its labels have more characters than this.
 const MAX_EXEMPLAR_CHARS: usize = 128;
-/// The bit of a point's flags that says: nothing was recorded.
+/// The data point flag that marks a point without a recorded value.
 const NO_RECORDED_VALUE: u64 = 1;
 
-/// What kind of points a metric has, by the field that holds them.
+/// The protobuf message type of a metric's data points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shape {
+pub(super) enum PointType {
     /// `NumberDataPoint`
     Number,
     /// `HistogramDataPoint`
@@ -35,15 +36,15 @@ pub(super) struct Side {
     pub(super) counts: Vec<u64>,
 }
 
-/// An exemplar; `None` stands for a value or labels that make no sense.
+/// An exemplar, or `None` if it has no value or its labels are invalid.
 pub(super) type PointExemplar = Option<Exemplar>;
 
-/// A data point.
+/// A decoded OTLP data point of any type.
 #[derive(Debug)]
 pub(super) struct Point<'a> {
     pub(super) attributes: Attributes<'a>,
     pub(super) start_nanos: u64,
-    pub(super) nanos: u64,
+    pub(super) time_nanos: u64,
     pub(super) flags: u64,
     pub(super) value: Option<f64>,
     pub(super) count: u64,
@@ -64,7 +65,7 @@ impl<'a> Point<'a> {
         Self {
             attributes: Attributes::new(),
             start_nanos: 0,
-            nanos: 0,
+            time_nanos: 0,
             flags: 0,
             value: None,
             count: 0,
@@ -81,24 +82,25 @@ impl<'a> Point<'a> {
         }
     }
 
-    /// Its time, ms.
+    /// Returns the point's timestamp in milliseconds.
     pub(super) fn timestamp(&self) -> i64 {
-        millis(self.nanos)
+        nanos_to_millis(self.time_nanos)
     }
 
-    /// Its start time, ms; 0 = not known.
-    pub(super) fn start(&self) -> i64 {
-        millis(self.start_nanos)
+    /// Returns the point's start timestamp in milliseconds, or 0 if it is unknown.
+    pub(super) fn start_timestamp(&self) -> i64 {
+        nanos_to_millis(self.start_nanos)
     }
 
-    /// Whether it says that nothing was recorded.
-    pub(super) fn is_empty(&self) -> bool {
+    /// Returns whether the `NO_RECORDED_VALUE` flag is set.
+    pub(super) fn has_no_recorded_value_flag(&self) -> bool {
         self.flags & NO_RECORDED_VALUE != 0
     }
 
-    /// Whether it is a number point that has no value and does not say that none was recorded, which makes it invalid.
-    pub(super) fn lacks_value(&self, shape: Shape) -> bool {
-        shape == Shape::Number && self.value.is_none() && !self.is_empty()
+    /// Returns whether this is a number point with neither a value nor the `NO_RECORDED_VALUE`
+    /// flag, which is invalid.
+    pub(super) fn lacks_value(&self, point_type: PointType) -> bool {
+        point_type == PointType::Number && self.value.is_none() && !self.has_no_recorded_value_flag()
     }
 
     fn clear(&mut self) {
@@ -109,190 +111,223 @@ impl<'a> Point<'a> {
         self.bounds.clear();
         self.quantiles.clear();
         self.exemplars.clear();
-        (self.start_nanos, self.nanos, self.flags, self.count, self.zero_count) = (0, 0, 0, 0, 0);
+        (self.start_nanos, self.time_nanos, self.flags, self.count, self.zero_count) = (0, 0, 0, 0, 0);
         (self.value, self.sum, self.zero_threshold, self.scale) = (None, None, 0.0, 0);
         (self.positive.offset, self.negative.offset) = (0, 0);
     }
 
-    /// Reads a point of that shape.
-    pub(super) fn read(&mut self, shape: Shape, mut wire: Wire<'a>) -> Result<(), DecodeError> {
+    /// Replaces the contents of `self` with the data point in `wire`.
+    pub(super) fn read(
+        &mut self,
+        point_type: PointType,
+        mut wire: WireReader<'a>,
+    ) -> Result<(), DecodeError> {
         self.clear();
         while !wire.is_done() {
-            let (field, kind) = wire.tag()?;
-            match shape {
-                Shape::Number => self.number(field, kind, &mut wire)?,
-                Shape::Histogram => self.histogram(field, kind, &mut wire)?,
-                Shape::Exponential => self.exponential(field, kind, &mut wire)?,
-                Shape::Summary => self.summary(field, kind, &mut wire)?,
+            let (field, kind) = wire.read_tag()?;
+            match point_type {
+                PointType::Number => self.read_number_field(field, kind, &mut wire)?,
+                PointType::Histogram => self.read_histogram_field(field, kind, &mut wire)?,
+                PointType::Exponential => self.read_exponential_field(field, kind, &mut wire)?,
+                PointType::Summary => self.read_summary_field(field, kind, &mut wire)?,
             }
         }
         Ok(())
     }
 
-    fn number(&mut self, field: u32, kind: Kind, wire: &mut Wire<'a>) -> Result<(), DecodeError> {
+    fn read_number_field(
+        &mut self,
+        field: u32,
+        kind: Kind,
+        wire: &mut WireReader<'a>,
+    ) -> Result<(), DecodeError> {
         match field {
-            2 => self.start_nanos = fixed(wire, kind)?,
-            3 => self.nanos = fixed(wire, kind)?,
-            4 => self.value = Some(f64::from_bits(fixed(wire, kind)?)),
-            5 => self.exemplar(wire, kind)?,
-            6 => self.value = Some(fixed(wire, kind)? as i64 as f64),
-            7 => self.attribute(wire, kind)?,
-            8 => self.flags = number(wire, kind)?,
-            _ => wire.skip(kind)?,
+            2 => self.start_nanos = read_fixed64(wire, kind)?,
+            3 => self.time_nanos = read_fixed64(wire, kind)?,
+            4 => self.value = Some(f64::from_bits(read_fixed64(wire, kind)?)),
+            5 => self.add_exemplar(wire, kind)?,
+            6 => self.value = Some(read_fixed64(wire, kind)? as i64 as f64),
+            7 => self.add_attribute(wire, kind)?,
+            8 => self.flags = read_varint(wire, kind)?,
+            _ => wire.skip_value(kind)?,
         }
         Ok(())
     }
 
-    fn histogram(&mut self, field: u32, kind: Kind, wire: &mut Wire<'a>) -> Result<(), DecodeError> {
+    fn read_histogram_field(
+        &mut self,
+        field: u32,
+        kind: Kind,
+        wire: &mut WireReader<'a>,
+    ) -> Result<(), DecodeError> {
         match field {
-            2 => self.start_nanos = fixed(wire, kind)?,
-            3 => self.nanos = fixed(wire, kind)?,
-            4 => self.count = fixed(wire, kind)?,
-            5 => self.sum = Some(f64::from_bits(fixed(wire, kind)?)),
-            6 => wire.fixed64s(kind, |count| bounded(&mut self.counts, count))?,
-            7 => wire.fixed64s(kind, |bits| bounded(&mut self.bounds, f64::from_bits(bits)))?,
-            8 => self.exemplar(wire, kind)?,
-            9 => self.attribute(wire, kind)?,
-            10 => self.flags = number(wire, kind)?,
-            _ => wire.skip(kind)?,
+            2 => self.start_nanos = read_fixed64(wire, kind)?,
+            3 => self.time_nanos = read_fixed64(wire, kind)?,
+            4 => self.count = read_fixed64(wire, kind)?,
+            5 => self.sum = Some(f64::from_bits(read_fixed64(wire, kind)?)),
+            6 => wire.read_fixed64s(kind, |count| push_bounded(&mut self.counts, count))?,
+            7 => wire.read_fixed64s(kind, |bits| push_bounded(&mut self.bounds, f64::from_bits(bits)))?,
+            8 => self.add_exemplar(wire, kind)?,
+            9 => self.add_attribute(wire, kind)?,
+            10 => self.flags = read_varint(wire, kind)?,
+            _ => wire.skip_value(kind)?,
         }
-        crate::check_limit("buckets of a data point", self.counts.len().max(self.bounds.len()), MAX_PARTS)
+        crate::check_limit("buckets of a data point", self.counts.len().max(self.bounds.len()), MAX_LIST_LEN)
     }
 
-    fn exponential(&mut self, field: u32, kind: Kind, wire: &mut Wire<'a>) -> Result<(), DecodeError> {
+    fn read_exponential_field(
+        &mut self,
+        field: u32,
+        kind: Kind,
+        wire: &mut WireReader<'a>,
+    ) -> Result<(), DecodeError> {
         match field {
-            1 => self.attribute(wire, kind)?,
-            2 => self.start_nanos = fixed(wire, kind)?,
-            3 => self.nanos = fixed(wire, kind)?,
-            4 => self.count = fixed(wire, kind)?,
-            5 => self.sum = Some(f64::from_bits(fixed(wire, kind)?)),
-            6 => self.scale = small(wire, kind)?,
-            7 => self.zero_count = fixed(wire, kind)?,
+            1 => self.add_attribute(wire, kind)?,
+            2 => self.start_nanos = read_fixed64(wire, kind)?,
+            3 => self.time_nanos = read_fixed64(wire, kind)?,
+            4 => self.count = read_fixed64(wire, kind)?,
+            5 => self.sum = Some(f64::from_bits(read_fixed64(wire, kind)?)),
+            6 => self.scale = read_sint32(wire, kind)?,
+            7 => self.zero_count = read_fixed64(wire, kind)?,
             8 => self.positive.read(wire, kind)?,
             9 => self.negative.read(wire, kind)?,
-            10 => self.flags = number(wire, kind)?,
-            11 => self.exemplar(wire, kind)?,
-            14 => self.zero_threshold = f64::from_bits(fixed(wire, kind)?),
-            _ => wire.skip(kind)?,
+            10 => self.flags = read_varint(wire, kind)?,
+            11 => self.add_exemplar(wire, kind)?,
+            14 => self.zero_threshold = f64::from_bits(read_fixed64(wire, kind)?),
+            _ => wire.skip_value(kind)?,
         }
         Ok(())
     }
 
-    fn summary(&mut self, field: u32, kind: Kind, wire: &mut Wire<'a>) -> Result<(), DecodeError> {
+    fn read_summary_field(
+        &mut self,
+        field: u32,
+        kind: Kind,
+        wire: &mut WireReader<'a>,
+    ) -> Result<(), DecodeError> {
         match field {
-            2 => self.start_nanos = fixed(wire, kind)?,
-            3 => self.nanos = fixed(wire, kind)?,
-            4 => self.count = fixed(wire, kind)?,
-            5 => self.sum = Some(f64::from_bits(fixed(wire, kind)?)),
-            6 => self.quantiles.push(quantile(message(wire, kind, "quantile")?)?),
-            7 => self.attribute(wire, kind)?,
-            8 => self.flags = number(wire, kind)?,
-            _ => wire.skip(kind)?,
+            2 => self.start_nanos = read_fixed64(wire, kind)?,
+            3 => self.time_nanos = read_fixed64(wire, kind)?,
+            4 => self.count = read_fixed64(wire, kind)?,
+            5 => self.sum = Some(f64::from_bits(read_fixed64(wire, kind)?)),
+            6 => self.quantiles.push(decode_quantile(read_message(wire, kind, "quantile")?)?),
+            7 => self.add_attribute(wire, kind)?,
+            8 => self.flags = read_varint(wire, kind)?,
+            _ => wire.skip_value(kind)?,
         }
-        crate::check_limit("quantiles of a data point", self.quantiles.len(), MAX_PARTS)
+        crate::check_limit("quantiles of a data point", self.quantiles.len(), MAX_LIST_LEN)
     }
 
-    fn attribute(&mut self, wire: &mut Wire<'a>, kind: Kind) -> Result<(), DecodeError> {
-        let message = message(wire, kind, "attribute")?;
+    fn add_attribute(&mut self, wire: &mut WireReader<'a>, kind: Kind) -> Result<(), DecodeError> {
+        let message = read_message(wire, kind, "attribute")?;
         self.attributes.read(message)
     }
 
-    fn exemplar(&mut self, wire: &mut Wire<'a>, kind: Kind) -> Result<(), DecodeError> {
-        let message = message(wire, kind, "exemplar")?;
-        self.exemplars.push(exemplar(message)?);
-        crate::check_limit("exemplars of a data point", self.exemplars.len(), MAX_PARTS)
+    fn add_exemplar(&mut self, wire: &mut WireReader<'a>, kind: Kind) -> Result<(), DecodeError> {
+        let message = read_message(wire, kind, "exemplar")?;
+        self.exemplars.push(decode_exemplar(message)?);
+        crate::check_limit("exemplars of a data point", self.exemplars.len(), MAX_LIST_LEN)
     }
 }
 
 impl Side {
-    fn read(&mut self, wire: &mut Wire<'_>, kind: Kind) -> Result<(), DecodeError> {
-        let mut message = message(wire, kind, "buckets")?;
+    fn read(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+        let mut message = read_message(wire, kind, "buckets")?;
         while !message.is_done() {
-            match message.tag()? {
-                (1, kind) => self.offset = small(&mut message, kind)?,
-                (2, kind) => message.varints(kind, |count| bounded(&mut self.counts, count))?,
-                (_, kind) => message.skip(kind)?,
+            match message.read_tag()? {
+                (1, kind) => self.offset = read_sint32(&mut message, kind)?,
+                (2, kind) => message.read_varints(kind, |count| push_bounded(&mut self.counts, count))?,
+                (_, kind) => message.skip_value(kind)?,
             }
         }
-        crate::check_limit("buckets of a data point", self.counts.len(), MAX_PARTS)
+        crate::check_limit("buckets of a data point", self.counts.len(), MAX_LIST_LEN)
     }
 }
 
-/// Appends while the list is not over its limit: the check that fails then comes after.
-fn bounded<T>(list: &mut Vec<T>, value: T) {
-    if list.len() <= MAX_PARTS {
+/// Appends `value` unless the list already exceeds its limit. The caller checks the limit
+/// afterwards.
+fn push_bounded<T>(list: &mut Vec<T>, value: T) {
+    if list.len() <= MAX_LIST_LEN {
         list.push(value);
     }
 }
 
-fn fixed(wire: &mut Wire<'_>, kind: Kind) -> Result<u64, DecodeError> {
-    wire.expect(kind, Kind::Fixed64)?;
-    wire.fixed64()
+fn read_fixed64(wire: &mut WireReader<'_>, kind: Kind) -> Result<u64, DecodeError> {
+    wire.expect_wire_type(kind, Kind::Fixed64)?;
+    wire.read_fixed64()
 }
 
-fn number(wire: &mut Wire<'_>, kind: Kind) -> Result<u64, DecodeError> {
-    wire.expect(kind, Kind::Varint)?;
-    wire.varint()
+fn read_varint(wire: &mut WireReader<'_>, kind: Kind) -> Result<u64, DecodeError> {
+    wire.expect_wire_type(kind, Kind::Varint)?;
+    wire.read_varint()
 }
 
-/// A signed number of 32 bits: more bits than that are cut off, as protobuf has it.
-fn small(wire: &mut Wire<'_>, kind: Kind) -> Result<i64, DecodeError> {
-    number(wire, kind).map(|value| i64::from(zigzag(value) as i32))
+/// Reads an `sint32`. Excess bits are truncated, as protobuf specifies.
+fn read_sint32(wire: &mut WireReader<'_>, kind: Kind) -> Result<i64, DecodeError> {
+    read_varint(wire, kind).map(|value| i64::from(decode_zigzag(value) as i32))
 }
 
-fn message<'a>(wire: &mut Wire<'a>, kind: Kind, place: &'static str) -> Result<Wire<'a>, DecodeError> {
-    wire.expect(kind, Kind::Bytes)?;
-    wire.message(place)
+fn read_message<'a>(
+    wire: &mut WireReader<'a>,
+    kind: Kind,
+    path: &'static str,
+) -> Result<WireReader<'a>, DecodeError> {
+    wire.expect_wire_type(kind, Kind::Bytes)?;
+    wire.read_message(path)
 }
 
-/// Nanoseconds as ms; a time after 2262 becomes one before 1970, as upstream.
-fn millis(nanos: u64) -> i64 {
+/// Converts nanoseconds to milliseconds. As upstream, a time after 2262 wraps around to before
+/// 1970.
+fn nanos_to_millis(nanos: u64) -> i64 {
     nanos as i64 / 1_000_000
 }
 
-fn quantile(mut wire: Wire<'_>) -> Result<(f64, f64), DecodeError> {
+fn decode_quantile(mut wire: WireReader<'_>) -> Result<(f64, f64), DecodeError> {
     let mut out = (0.0, 0.0);
     while !wire.is_done() {
-        match wire.tag()? {
-            (1, kind) => out.0 = f64::from_bits(fixed(&mut wire, kind)?),
-            (2, kind) => out.1 = f64::from_bits(fixed(&mut wire, kind)?),
-            (_, kind) => wire.skip(kind)?,
+        match wire.read_tag()? {
+            (1, kind) => out.0 = f64::from_bits(read_fixed64(&mut wire, kind)?),
+            (2, kind) => out.1 = f64::from_bits(read_fixed64(&mut wire, kind)?),
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
     Ok(out)
 }
 
-fn exemplar(mut wire: Wire<'_>) -> Result<PointExemplar, DecodeError> {
+fn decode_exemplar(mut wire: WireReader<'_>) -> Result<PointExemplar, DecodeError> {
     let (mut value, mut nanos) = (None, 0);
     let (mut trace, mut span): (&[u8], &[u8]) = (&[], &[]);
     let mut attributes = Attributes::new();
     while !wire.is_done() {
-        match wire.tag()? {
-            (2, kind) => nanos = fixed(&mut wire, kind)?,
-            (3, kind) => value = Some(f64::from_bits(fixed(&mut wire, kind)?)),
-            (6, kind) => value = Some(fixed(&mut wire, kind)? as i64 as f64),
+        match wire.read_tag()? {
+            (2, kind) => nanos = read_fixed64(&mut wire, kind)?,
+            (3, kind) => value = Some(f64::from_bits(read_fixed64(&mut wire, kind)?)),
+            (6, kind) => value = Some(read_fixed64(&mut wire, kind)? as i64 as f64),
             (field @ (4 | 5), Kind::Bytes) => {
-                let range = wire.bytes()?;
+                let range = wire.read_byte_range()?;
                 *(if field == 4 { &mut span } else { &mut trace }) = &wire.buf[range];
             }
-            (7, kind) => attributes.read(message(&mut wire, kind, "exemplar attribute")?)?,
-            (_, kind) => wire.skip(kind)?,
+            (7, kind) => attributes.read(read_message(&mut wire, kind, "exemplar attribute")?)?,
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
-    let id = |name: &'static str, bytes: &[u8]| {
-        let known = !bytes.is_empty() && bytes.len() <= 16 && bytes.iter().any(|b| *b != 0);
-        known.then(|| {
+
+    let id_label = |name: &'static str, bytes: &[u8]| {
+        let is_valid = !bytes.is_empty() && bytes.len() <= 16 && bytes.iter().any(|b| *b != 0);
+        is_valid.then(|| {
             (Cow::Borrowed(name), bytes.iter().map(|b| format!("{b:02x}")).collect::<String>().into())
         })
     };
     let mut pairs: Vec<(Cow<'_, str>, Cow<'_, str>)> =
-        id("trace_id", trace).into_iter().chain(id("span_id", span)).collect();
-    let chars = |name: &str, value: &str| name.chars().count() + value.chars().count();
-    let all = pairs.iter().map(|(n, v)| chars(n, v)).sum::<usize>()
-        + attributes.list.iter().map(|(n, v)| chars(n, v)).sum::<usize>();
-    if all <= MAX_EXEMPLAR_CHARS {
+        id_label("trace_id", trace).into_iter().chain(id_label("span_id", span)).collect();
+
+    let count_chars = |name: &str, value: &str| name.chars().count() + value.chars().count();
+    let total_chars = pairs.iter().map(|(n, v)| count_chars(n, v)).sum::<usize>()
+        + attributes.list.iter().map(|(n, v)| count_chars(n, v)).sum::<usize>();
+    if total_chars <= MAX_EXEMPLAR_CHARS {
         pairs.extend(attributes.list.into_iter().map(|(name, value)| (Cow::Borrowed(name), value)));
     }
+
     let labels = Labels::from_pairs(pairs).ok();
-    Ok(value.zip(labels).map(|(value, labels)| Exemplar { labels, value, timestamp: millis(nanos) }))
+    Ok(value.zip(labels).map(|(value, labels)| Exemplar { labels, value, timestamp: nanos_to_millis(nanos) }))
 }

@@ -8,7 +8,7 @@ use crate::wire::{put_text, put_varint_field};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum StatusCode {
-    /// The request is wrong; sending it again does not help.
+    /// The request is invalid and should not be retried.
     InvalidArgument = 3,
     /// The user may not write to the tenant.
     PermissionDenied = 7,
@@ -18,12 +18,12 @@ pub enum StatusCode {
     Unimplemented = 12,
     /// An internal error.
     Internal = 13,
-    /// Send it again later.
+    /// The request should be retried later.
     Unavailable = 14,
 }
 
 impl OtlpEncoding {
-    /// The media type of that encoding.
+    /// Returns the media type of this encoding.
     pub fn media_type(self) -> &'static str {
         match self {
             Self::Protobuf => "application/x-protobuf",
@@ -32,10 +32,11 @@ impl OtlpEncoding {
     }
 }
 
-/// The body of the response to a request of which `rejected` points were not stored; `message` says why, or warns.
-pub fn partial_success(coding: OtlpEncoding, rejected: u64, message: &str) -> Vec<u8> {
+/// Encodes the response to a request of which `rejected` points were not stored. `message` holds
+/// the reason or a warning.
+pub fn encode_partial_success(encoding: OtlpEncoding, rejected: u64, message: &str) -> Vec<u8> {
     let has_details = rejected > 0 || !message.is_empty();
-    match coding {
+    match encoding {
         OtlpEncoding::Protobuf => {
             let mut inner = Vec::new();
             put_varint_field(&mut inner, 1, rejected);
@@ -48,7 +49,7 @@ pub fn partial_success(coding: OtlpEncoding, rejected: u64, message: &str) -> Ve
         }
         OtlpEncoding::Json if !has_details => b"{}".to_vec(),
         OtlpEncoding::Json => {
-            // 64-bit numbers are texts in protobuf's JSON.
+            // Protobuf's JSON mapping encodes 64-bit integers as strings.
             let inner = serde_json::json!({
                 "rejectedDataPoints": rejected.to_string(),
                 "errorMessage": message,
@@ -58,9 +59,9 @@ pub fn partial_success(coding: OtlpEncoding, rejected: u64, message: &str) -> Ve
     }
 }
 
-/// The body of the response to a request that failed.
-pub fn status(coding: OtlpEncoding, code: StatusCode, message: &str) -> Vec<u8> {
-    match coding {
+/// Encodes the response to a failed request.
+pub fn encode_status(encoding: OtlpEncoding, code: StatusCode, message: &str) -> Vec<u8> {
+    match encoding {
         OtlpEncoding::Protobuf => {
             let mut out = Vec::new();
             put_varint_field(&mut out, 1, code as u64);

@@ -1,5 +1,5 @@
-//! JSON in, series out, in both codings: the protobuf of a request is made from its JSON. Lines:
-//! `labels value@time start=… exemplars`.
+//! Tests that translate JSON requests in both encodings, deriving the protobuf from the JSON.
+//! Series are compared as lines of the form `labels value@time start=… exemplars`.
 
 use std::collections::BTreeSet;
 
@@ -10,25 +10,25 @@ use super::*;
 
 const NOW: i64 = 2_000_000;
 
-fn context() -> Context {
+fn test_context() -> Context {
     Context { tenant: TenantId::anonymous(), now_ms: NOW, limits: RequestLimits::default() }
 }
 
-fn shown_labels(labels: &Labels) -> String {
+fn format_labels(labels: &Labels) -> String {
     labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(",")
 }
 
-fn shown_exemplars(exemplars: &[Exemplar]) -> String {
-    let one = |e: &Exemplar| format!(" #{{{}}} {}@{}", shown_labels(&e.labels), e.value, e.timestamp);
-    exemplars.iter().map(one).collect()
+fn format_exemplars(exemplars: &[Exemplar]) -> String {
+    let format_one = |e: &Exemplar| format!(" #{{{}}} {}@{}", format_labels(&e.labels), e.value, e.timestamp);
+    exemplars.iter().map(format_one).collect()
 }
 
-fn shown_histogram(histogram: &Histogram) -> String {
+fn format_histogram(histogram: &Histogram) -> String {
     if histogram.is_stale() {
         return "stale".into();
     }
-    let side = |spans: &[model::histogram::Span], counts: &[f64]| {
-        let pairs = crate::buckets::indexed(spans, counts).filter(|(_, count)| *count != 0.0);
+    let format_side = |spans: &[model::histogram::Span], counts: &[f64]| {
+        let pairs = crate::buckets::indexed_buckets(spans, counts).filter(|(_, count)| *count != 0.0);
         pairs.map(|(index, count)| format!("{index}:{count}")).collect::<Vec<_>>().join(" ")
     };
     format!(
@@ -38,19 +38,21 @@ fn shown_histogram(histogram: &Histogram) -> String {
         histogram.sum,
         histogram.zero_count,
         histogram.zero_threshold,
-        side(&histogram.negative_spans, &histogram.negative_buckets),
-        side(&histogram.positive_spans, &histogram.positive_buckets),
+        format_side(&histogram.negative_spans, &histogram.negative_buckets),
+        format_side(&histogram.positive_spans, &histogram.positive_buckets),
         histogram.custom_values.as_deref().unwrap_or_default(),
     )
 }
 
-fn lines(batch: &WriteBatch) -> Vec<String> {
+fn format_batch(batch: &WriteBatch) -> Vec<String> {
     let mut lines = Vec::new();
     for series in &batch.series {
         let region = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
-        let labels = shown_labels(&Labels::from_canonical(region).expect("labels are canonical"));
-        let exemplars =
-            shown_exemplars(&batch.exemplars[series.exemplars.start as usize..series.exemplars.end as usize]);
+        let labels = format_labels(&Labels::from_canonical(region).expect("labels are canonical"));
+        let exemplars = format_exemplars(
+            &batch.exemplars[series.exemplars.start as usize..series.exemplars.end as usize],
+        );
+
         for at in series.samples.start as usize..series.samples.end as usize {
             let sample = batch.samples[at];
             let value = if model::is_stale(sample.value) { "stale".into() } else { sample.value.to_string() };
@@ -61,45 +63,52 @@ fn lines(batch: &WriteBatch) -> Vec<String> {
         for (timestamp, histogram) in
             &batch.histograms[series.histograms.start as usize..series.histograms.end as usize]
         {
-            lines.push(format!("{labels} {}@{timestamp}{exemplars}", shown_histogram(histogram)));
+            lines.push(format!("{labels} {}@{timestamp}{exemplars}", format_histogram(histogram)));
         }
     }
     lines
 }
 
-/// The lines of a request, and then what was rejected.
-fn run(json: &str, settings: &Settings) -> Vec<String> {
-    let both = [
-        translate(json.as_bytes(), OtlpEncoding::Json, &context(), settings),
-        translate(&json::to_protobuf(json.as_bytes()).unwrap(), OtlpEncoding::Protobuf, &context(), settings),
+/// Translates a request in both encodings, and returns its series as lines, followed by any
+/// rejections.
+fn translate_to_lines(json: &str, settings: &Settings) -> Vec<String> {
+    let results = [
+        translate(json.as_bytes(), OtlpEncoding::Json, &test_context(), settings),
+        translate(
+            &json::to_protobuf(json.as_bytes()).unwrap(),
+            OtlpEncoding::Protobuf,
+            &test_context(),
+            settings,
+        ),
     ];
-    let shown = both.map(|translated| {
+    let formatted = results.map(|translated| {
         let translated = translated.unwrap();
-        let mut lines = lines(&translated.batch);
+        let mut lines = format_batch(&translated.batch);
         if translated.rejected > 0 || !translated.reasons.is_empty() {
             lines.push(format!("{} of {} rejected", translated.rejected, translated.points));
             lines.extend(translated.reasons);
         }
         lines
     });
-    let [from_json, from_protobuf] = shown;
+
+    let [from_json, from_protobuf] = formatted;
     assert_eq!(from_json, from_protobuf);
     from_json
 }
 
-/// A request with one resource, one scope and these metrics.
-fn request(resource: &str, metrics: &str) -> String {
+/// Builds a JSON request with one resource, one scope and `metrics`.
+fn request_json(resource: &str, metrics: &str) -> String {
     format!(
         r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{resource}]}},
             "scopeMetrics":[{{"scope":{{"name":"lib","version":"1"}},"metrics":[{metrics}]}}]}}]}}"#
     )
 }
 
-fn text(key: &str, value: &str) -> String {
+fn string_attribute(key: &str, value: &str) -> String {
     format!(r#"{{"key":"{key}","value":{{"stringValue":"{value}"}}}}"#)
 }
 
-fn gauge(name: &str, attributes: &str, at_ms: i64) -> String {
+fn gauge_json(name: &str, attributes: &str, at_ms: i64) -> String {
     format!(
         r#"{{"name":"{name}","gauge":{{"dataPoints":[{{"timeUnixNano":"{at_ms}000000","asDouble":1.5,
             "attributes":[{attributes}]}}]}}}}"#
@@ -107,18 +116,22 @@ fn gauge(name: &str, attributes: &str, at_ms: i64) -> String {
 }
 
 #[test]
-fn types_and_units_as_labels() {
+fn type_and_unit_become_labels() {
     let settings = Settings { type_and_unit_labels: true, ..Settings::default() };
-    let sent = gauge("a", &text("x", "1"), 1000).replacen("\"name\"", "\"unit\":\"By\",\"name\"", 1);
+    let sent = gauge_json("a", &string_attribute("x", "1"), 1000).replacen(
+        "\"name\"",
+        "\"unit\":\"By\",\"name\"",
+        1,
+    );
     assert_eq!(
-        run(&request("", &format!("{sent},{}", gauge("b", "", 1000))), &settings),
+        translate_to_lines(&request_json("", &format!("{sent},{}", gauge_json("b", "", 1000))), &settings),
         ["__name__=a_bytes,__type__=gauge,__unit__=bytes,x=1 1.5@1000", "__name__=b,__type__=gauge 1.5@1000"]
     );
 }
 
 #[test]
-fn gauges_and_sums() {
-    let json = request(
+fn gauges_and_sums_are_translated() {
+    let json = request_json(
         "",
         r#"{"name":"queue.length","unit":"1","description":"Waiting.","gauge":{"dataPoints":[
              {"timeUnixNano":"1000000000","asInt":"7"},
@@ -132,9 +145,10 @@ fn gauges_and_sums() {
            {"name":"level","unit":"By","sum":{"aggregationTemporality":"AGGREGATION_TEMPORALITY_CUMULATIVE",
              "dataPoints":[{"timeUnixNano":"1000000000","asInt":"-3"}]}}"#,
     );
+
     let settings = Settings::default();
     assert_eq!(
-        run(&json, &settings),
+        translate_to_lines(&json, &settings),
         [
             "__name__=queue_length_ratio 7@1000",
             "__name__=queue_length_ratio,q_name=4 -2.5@1000",
@@ -143,7 +157,8 @@ fn gauges_and_sums() {
             "__name__=level_bytes -3@1000",
         ]
     );
-    let translated = translate(json.as_bytes(), OtlpEncoding::Json, &context(), &settings).unwrap();
+
+    let translated = translate(json.as_bytes(), OtlpEncoding::Json, &test_context(), &settings).unwrap();
     let metadata: Vec<String> = translated
         .batch
         .metadata
@@ -159,8 +174,8 @@ fn gauges_and_sums() {
 }
 
 #[test]
-fn histograms_and_summaries() {
-    let json = request(
+fn histograms_and_summaries_are_translated() {
+    let json = request_json(
         "",
         r#"{"name":"h","unit":"s","histogram":{"aggregationTemporality":2,"dataPoints":[
              {"startTimeUnixNano":"1000000","timeUnixNano":"1000000000","count":"10","sum":12.5,
@@ -172,8 +187,9 @@ fn histograms_and_summaries() {
            {"name":"s","summary":{"dataPoints":[{"timeUnixNano":"1000000000","count":2,"sum":5,
              "quantileValues":[{"quantile":0.5,"value":2},{"quantile":1,"value":3}]}]}}"#,
     );
+
     assert_eq!(
-        run(&json, &Settings::default()),
+        translate_to_lines(&json, &Settings::default()),
         [
             "__name__=h_seconds_sum 12.5@1000 start=1",
             "__name__=h_seconds_count 10@1000 start=1",
@@ -190,9 +206,10 @@ fn histograms_and_summaries() {
             "__name__=s,quantile=1 3@1000",
         ]
     );
+
     let settings = Settings { convert_histograms: true, ..Settings::default() };
     assert_eq!(
-        run(&json, &settings)[..2],
+        translate_to_lines(&json, &settings)[..2],
         [
             "__name__=h_seconds schema=-53 count=10 sum=12.5 zero=0/0e0 [] [0:1 1:2 2:3 3:4] [0.5, 1.0, 2.0]@1000 #{} 1.2@1 #{} 1.5@2 #{} 9@1000",
             "__name__=inf schema=-53 count=3 sum=0 zero=0/0e0 [] [0:1 1:2] [1.0]@1000",
@@ -201,14 +218,15 @@ fn histograms_and_summaries() {
 }
 
 #[test]
-fn exponential_histograms() {
+fn exponential_histograms_become_native_histograms() {
     let point = |fields: &str| {
         let metric = format!(
             r#"{{"name":"e","exponentialHistogram":{{"aggregationTemporality":2,
                 "dataPoints":[{{"timeUnixNano":"1000000000",{fields}}}]}}}}"#
         );
-        run(&request("", &metric), &Settings::default())
+        translate_to_lines(&request_json("", &metric), &Settings::default())
     };
+
     assert_eq!(
         point(
             r#""count":"9","sum":4,"scale":3,"zeroCount":"2","positive":{"offset":-1,"bucketCounts":["1","0","2"]},
@@ -216,7 +234,8 @@ fn exponential_histograms() {
         ),
         ["__name__=e schema=3 count=9 sum=4 zero=2/1e-128 [6:4] [0:1 2:2] []@1000"]
     );
-    // Two scales too fine: four buckets become one.
+
+    // The scale exceeds the maximum by 2, so four buckets are merged into one.
     assert_eq!(
         point(
             r#""count":"9","scale":10,"positive":{"offset":-1,"bucketCounts":[1,1,1,1,1,1]},"zeroThreshold":0.001"#
@@ -228,29 +247,39 @@ fn exponential_histograms() {
         point(r#""count":"1","scale":2147483647,"positive":{"offset":-2147483648,"bucketCounts":[1]}"#),
         ["__name__=e schema=8 count=1 sum=0 zero=0/1e-128 [] [0:1] []@1000"]
     );
-    let refused = |fields: &str, reason: &str| {
+
+    let assert_rejected = |fields: &str, reason: &str| {
         assert_eq!(point(fields), ["1 of 1 rejected".to_owned(), format!("metric \"e\": {reason}")]);
     };
-    refused(r#""scale":-5"#, "scale must be >= -4, was -5");
-    refused(r#""scale":-2147483648"#, "scale must be >= -4, was -2147483648");
-    refused(r#""scale":0,"positive":{"offset":2147483647,"bucketCounts":[1]}"#, "bucket index out of range");
+    assert_rejected(r#""scale":-5"#, "scale must be >= -4, was -5");
+    assert_rejected(r#""scale":-2147483648"#, "scale must be >= -4, was -2147483648");
+    assert_rejected(
+        r#""scale":0,"positive":{"offset":2147483647,"bucketCounts":[1]}"#,
+        "bucket index out of range",
+    );
 }
 
 #[test]
-fn labels_of_resource_scope_and_point() {
+fn labels_come_from_resource_scope_and_point() {
     let resource = [
-        text("service.name", "shop"),
-        text("service.namespace", "eu"),
-        text("service.instance.id", "i-1"),
-        text("host.name", "h1"),
-        text("k8s.pod", "p"),
+        string_attribute("service.name", "shop"),
+        string_attribute("service.namespace", "eu"),
+        string_attribute("service.instance.id", "i-1"),
+        string_attribute("host.name", "h1"),
+        string_attribute("k8s.pod", "p"),
     ]
     .join(",");
-    let metrics = gauge("m", &[text("a.b", "1"), text("a/b", "2"), text("job", "own")].join(","), 400_000);
-    let json = request(&resource, &(metrics + "," + &gauge("n", "", 1_000_000)));
+    let metrics = gauge_json(
+        "m",
+        &[string_attribute("a.b", "1"), string_attribute("a/b", "2"), string_attribute("job", "own")]
+            .join(","),
+        400_000,
+    );
+    let json = request_json(&resource, &(metrics + "," + &gauge_json("n", "", 1_000_000)));
     let base = Settings { lookback: Duration::from_secs(600), ..Settings::default() };
+
     assert_eq!(
-        run(&json, &base),
+        translate_to_lines(&json, &base),
         [
             "__name__=m,a_b=1;2,instance=i-1,job=eu/shop 1.5@400000",
             "__name__=n,instance=i-1,job=eu/shop 1.5@1000000",
@@ -259,15 +288,19 @@ fn labels_of_resource_scope_and_point() {
             "__name__=target_info,host_name=h1,instance=i-1,job=eu/shop,k8s_pod=p 1@1000000",
         ]
     );
-    let first = |settings: Settings| run(&json, &settings).swap_remove(0);
-    let last = |settings: Settings| run(&json, &settings).pop().unwrap();
+
+    let first = |settings: Settings| translate_to_lines(&json, &settings).swap_remove(0);
+    let last = |settings: Settings| translate_to_lines(&json, &settings).pop().unwrap();
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
     assert_eq!(
-        first(Settings { promote: Promote::Only(names(&["host.name", "absent"])), ..base.clone() }),
+        first(Settings {
+            promote: PromotedAttributes::Only(names(&["host.name", "absent"])),
+            ..base.clone()
+        }),
         "__name__=m,a_b=1;2,host_name=h1,instance=i-1,job=eu/shop 1.5@400000"
     );
     assert_eq!(
-        first(Settings { promote: Promote::AllExcept(names(&["host.name"])), ..base.clone() }),
+        first(Settings { promote: PromotedAttributes::AllExcept(names(&["host.name"])), ..base.clone() }),
         "__name__=m,a_b=1;2,instance=i-1,job=eu/shop,k8s_pod=p,service_instance_id=i-1,service_name=shop,service_namespace=eu 1.5@400000"
     );
     assert_eq!(
@@ -282,25 +315,34 @@ fn labels_of_resource_scope_and_point() {
         last(Settings { keep_identifying: true, ..base.clone() }),
         "__name__=target_info,host_name=h1,instance=i-1,job=eu/shop,k8s_pod=p,service_instance_id=i-1,service_name=shop,service_namespace=eu 1@1000000"
     );
-    // Nothing but the identity, or no identity: no target_info.
-    for resource in [text("service.name", "x"), text("host.name", "x"), String::new()] {
-        assert_eq!(run(&request(&resource, &gauge("m", "", 1)), &base).len(), 1, "{resource}");
+
+    // A resource with only identifying attributes, or without any, gets no `target_info`.
+    for resource in [string_attribute("service.name", "x"), string_attribute("host.name", "x"), String::new()]
+    {
+        assert_eq!(
+            translate_to_lines(&request_json(&resource, &gauge_json("m", "", 1)), &base).len(),
+            1,
+            "{resource}"
+        );
     }
-    // A hostile span of time gives a bounded number of samples.
-    let far = request(
-        &[text("service.name", "x"), text("a", "b")].join(","),
-        &(gauge("m", "", 1) + "," + &gauge("m", "", 9_000_000_000_000)),
+
+    // A huge time range yields a bounded number of samples.
+    let far = request_json(
+        &[string_attribute("service.name", "x"), string_attribute("a", "b")].join(","),
+        &(gauge_json("m", "", 1) + "," + &gauge_json("m", "", 9_000_000_000_000)),
     );
-    assert_eq!(run(&far, &base).len(), 2 + 1001);
+    assert_eq!(translate_to_lines(&far, &base).len(), 2 + 1001);
 }
 
 #[test]
-fn values_become_texts() {
+fn attribute_values_become_label_values() {
     let check = |value: &str, want: &str| {
         let attribute = format!(r#"{{"key":"v","value":{value}}}"#);
-        let got = run(&request("", &gauge("m", &attribute, 1)), &Settings::default());
+        let got =
+            translate_to_lines(&request_json("", &gauge_json("m", &attribute, 1)), &Settings::default());
         assert_eq!(got, [format!("__name__=m,v={want} 1.5@1")], "{value}");
     };
+
     check(r#"{"intValue":-5}"#, "-5");
     check(r#"{"doubleValue":1e21}"#, "1e+21");
     check(r#"{"doubleValue":"NaN"}"#, "NaN");
@@ -311,8 +353,12 @@ fn values_become_texts() {
     );
     check(r#"{"arrayValue":{"values":[{"intValue":"1"},{},{"doubleValue":0.5}]}}"#, "[1,null,0.5]");
     check(r#"{"array_value":{"values":[{"string_value":"x"}]},"unknown":[{"deep":[1]}]}"#, r#"["x"]"#);
+
     let empty = format!(r#"{{"key":"v","value":{}}}"#, "{}");
-    assert_eq!(run(&request("", &gauge("m", &empty, 1)), &Settings::default()), ["__name__=m 1.5@1"]);
+    assert_eq!(
+        translate_to_lines(&request_json("", &gauge_json("m", &empty, 1)), &Settings::default()),
+        ["__name__=m 1.5@1"]
+    );
 }
 
 #[test]
@@ -329,11 +375,16 @@ fn bounds_and_counts_need_not_match() {
         let point = format!(r#"{{"count":5,"explicitBounds":[{bounds}],"bucketCounts":[{counts}]}}"#);
         let metric =
             format!(r#"{{"name":"h","histogram":{{"aggregationTemporality":2,"dataPoints":[{point}]}}}}"#);
-        let lines = run(&request("", &metric), &Settings::default());
+
+        let lines = translate_to_lines(&request_json("", &metric), &Settings::default());
         let buckets =
             lines.iter().filter_map(|line| line.strip_prefix("__name__=h_bucket,le=")?.strip_suffix("@0"));
         assert_eq!(buckets.map(|bucket| bucket.replace(' ', "=")).collect::<Vec<_>>().join(" "), classic);
-        let lines = run(&request("", &metric), &Settings { convert_histograms: true, ..Settings::default() });
+
+        let lines = translate_to_lines(
+            &request_json("", &metric),
+            &Settings { convert_histograms: true, ..Settings::default() },
+        );
         assert!(lines[0].ends_with(&format!("{native}@0")), "{lines:?}");
     }
 }
@@ -343,19 +394,19 @@ fn deltas_follow_the_mode() {
     let metrics = r#"{"name":"d","sum":{"aggregationTemporality":1,"isMonotonic":true,"dataPoints":[
             {"startTimeUnixNano":1000000,"timeUnixNano":2000000,"asInt":1},{"asInt":-1},{"asDouble":"NaN"},{"flags":1}]}},
         {"name":"e","exponentialHistogram":{"aggregationTemporality":1,"dataPoints":[{"count":1,"zeroCount":1}]}}"#;
-    let body = request("", &[metrics, &gauge("m", "", 1)].join(","));
+    let body = request_json("", &[metrics, &gauge_json("m", "", 1)].join(","));
     let translated = |delta_mode| {
         let settings = Settings { delta_mode, type_and_unit_labels: true, ..Settings::default() };
-        translate(body.as_bytes(), OtlpEncoding::Json, &context(), &settings).unwrap()
+        translate(body.as_bytes(), OtlpEncoding::Json, &test_context(), &settings).unwrap()
     };
     let kinds = |request: &TranslatedRequest| {
         request.batch.metadata.iter().map(|metadata| metadata.kind.as_str()).collect::<Vec<_>>()
     };
 
     let accumulated = translated(DeltaMode::Accumulate);
-    assert_eq!(lines(&accumulated.batch), ["__name__=m,__type__=gauge 1.5@1"]);
+    assert_eq!(format_batch(&accumulated.batch), ["__name__=m,__type__=gauge 1.5@1"]);
     assert!(accumulated.deltas.is_delta && !accumulated.batch.is_delta);
-    assert!(lines(&accumulated.deltas)[0].starts_with("__name__=d_total,__type__=counter 1@2 start="));
+    assert!(format_batch(&accumulated.deltas)[0].starts_with("__name__=d_total,__type__=counter 1@2 start="));
     assert_eq!(model::seam::DeltaOrigin::unpack(accumulated.deltas.starts[0], 2).age_ms, 1);
     assert_eq!(
         (accumulated.deltas.series.len(), kinds(&accumulated)),
@@ -367,24 +418,26 @@ fn deltas_follow_the_mode() {
     );
 
     let native = translated(DeltaMode::Native);
-    assert_eq!(lines(&native.batch)[0], "__name__=d_total 1@2 start=1");
+    assert_eq!(format_batch(&native.batch)[0], "__name__=d_total 1@2 start=1");
     assert_eq!((native.rejected, native.deltas.series.len()), (0, 0));
     assert_eq!(kinds(&native), ["unknown", "unknown", "gauge"]);
     assert_eq!(native.batch.histograms[0].1.reset_hint, model::histogram::ResetHint::Gauge);
 
     let rejected = translated(DeltaMode::Reject);
-    assert_eq!((rejected.left_out["temporality"].0, rejected.batch.series.len()), (5, 1));
+    assert_eq!((rejected.skipped["temporality"].0, rejected.batch.series.len()), (5, 1));
 }
 
 #[test]
-fn points_that_make_no_sense_are_counted() {
+fn invalid_points_are_rejected_and_counted() {
     let check = |metrics: &str, want: &[&str]| {
-        assert_eq!(run(&request("", metrics), &Settings::default()), want, "{metrics}");
+        assert_eq!(translate_to_lines(&request_json("", metrics), &Settings::default()), want, "{metrics}");
     };
+
     check(
         r#"{"name":"d","exponentialHistogram":{"dataPoints":[{"scale":0}]}}"#,
         &["1 of 1 rejected", "metric \"d\": aggregation temporality is unspecified"],
     );
+
     let histogram = |point: &str| {
         format!(r#"{{"name":"h","histogram":{{"aggregationTemporality":2,"dataPoints":[{point}]}}}}"#)
     };
@@ -392,8 +445,12 @@ fn points_that_make_no_sense_are_counted() {
         &histogram(r#"{"bucketCounts":["18446744073709551615","1"],"explicitBounds":[1]}"#),
         &["1 of 1 rejected", "metric \"h\": bucket counts overflow"],
     );
-    check(&gauge("", "", 1), &["1 of 1 rejected", "metric without a name"]);
-    check(&gauge("m", &text("", "x"), 1), &["1 of 1 rejected", "metric \"m\": label name is empty"]);
+
+    check(&gauge_json("", "", 1), &["1 of 1 rejected", "metric without a name"]);
+    check(
+        &gauge_json("m", &string_attribute("", "x"), 1),
+        &["1 of 1 rejected", "metric \"m\": label name is empty"],
+    );
     check(
         r#"{"name":"s","sum":{"aggregationTemporality":2,"dataPoints":[{"timeUnixNano":1000000,"asInt":1,
             "exemplars":[{},{"timeUnixNano":"2600001000000","asInt":1},{"timeUnixNano":"2600000000000","asInt":2}]}]}}"#,
@@ -410,29 +467,29 @@ fn points_that_make_no_sense_are_counted() {
 
 #[test]
 fn long_exemplars_lose_their_attributes() {
-    let json = request(
+    let json = request_json(
         "",
         &format!(
             r#"{{"name":"s","sum":{{"aggregationTemporality":2,"dataPoints":[{{"asInt":1,"exemplars":[
                {{"asInt":1,"traceId":"01","filteredAttributes":[{}]}}]}}]}}}}"#,
-            text("x", &"y".repeat(130))
+            string_attribute("x", &"y".repeat(130))
         ),
     );
-    assert_eq!(run(&json, &Settings::default()), ["__name__=s 1@0 #{trace_id=01} 1@0"]);
+    assert_eq!(translate_to_lines(&json, &Settings::default()), ["__name__=s 1@0 #{trace_id=01} 1@0"]);
 }
 
-fn fails(body: &[u8], coding: OtlpEncoding) -> String {
-    translate(body, coding, &context(), &Settings::default()).unwrap_err().to_string()
+fn translation_error(body: &[u8], encoding: OtlpEncoding) -> String {
+    translate(body, encoding, &test_context(), &Settings::default()).unwrap_err().to_string()
 }
 
-fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
+fn bytes_field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     crate::wire::put_bytes(&mut out, u32::from(number), bytes);
     out
 }
 
 #[test]
-fn damaged_and_oversized_requests_fail_as_a_whole() {
+fn malformed_and_oversized_requests_fail_as_a_whole() {
     for (body, want) in [
         ("", "json: EOF while parsing"),
         ("[]", "json: invalid type: sequence, expected an object"),
@@ -443,67 +500,91 @@ fn damaged_and_oversized_requests_fail_as_a_whole() {
         ),
         (r#"{"resourceMetrics":[]} x"#, "json: trailing characters"),
     ] {
-        let got = fails(body.as_bytes(), OtlpEncoding::Json);
+        let got = translation_error(body.as_bytes(), OtlpEncoding::Json);
         assert!(got.starts_with(want), "{body}: {got}");
     }
-    let got = fails(&field(1, &field(2, &field(2, &field(1, b"\xff")))), OtlpEncoding::Protobuf);
-    assert!(got.contains("text that is not UTF-8 in metric"), "{got}");
-    assert!(fails(&[0x0a, 0x7f], OtlpEncoding::Protobuf).contains("length beyond the end"));
-    assert!(fails(&[0x08, 1], OtlpEncoding::Protobuf).contains("wrong wire type"));
 
-    // A list in a list, ten thousand times: neither coding may exhaust the stack.
-    let mut value = field(1, b"x");
+    let got = translation_error(
+        &bytes_field(1, &bytes_field(2, &bytes_field(2, &bytes_field(1, b"\xff")))),
+        OtlpEncoding::Protobuf,
+    );
+    assert!(got.contains("text that is not UTF-8 in metric"), "{got}");
+    assert!(translation_error(&[0x0a, 0x7f], OtlpEncoding::Protobuf).contains("length beyond the end"));
+    assert!(translation_error(&[0x08, 1], OtlpEncoding::Protobuf).contains("wrong wire type"));
+
+    // Lists nested 10,000 levels deep must not overflow the stack in either encoding.
+    let mut value = bytes_field(1, b"x");
     for _ in 0..10_000 {
-        value = field(5, &field(1, &value));
+        value = bytes_field(5, &bytes_field(1, &value));
     }
-    let attribute = [field(1, b"k"), field(2, &value)].concat();
-    let nested = field(1, &field(1, &field(1, &attribute)));
-    assert!(fails(&nested, OtlpEncoding::Protobuf).contains("more than 64 levels"));
+    let attribute = [bytes_field(1, b"k"), bytes_field(2, &value)].concat();
+    let nested = bytes_field(1, &bytes_field(1, &bytes_field(1, &attribute)));
+    assert!(translation_error(&nested, OtlpEncoding::Protobuf).contains("more than 64 levels"));
     let json = r#"{"arrayValue":{"values":["#.repeat(10_000);
     let json = format!(r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{{"key":"k","value":{json}"#);
-    assert!(fails(json.as_bytes(), OtlpEncoding::Json).contains("recursion limit exceeded"));
+    assert!(translation_error(json.as_bytes(), OtlpEncoding::Json).contains("recursion limit exceeded"));
 
-    let many_points =
-        field(1, &field(2, &field(2, &[field(1, b"m"), field(5, &field(1, b"").repeat(100_001))].concat())));
+    let many_points = bytes_field(
+        1,
+        &bytes_field(
+            2,
+            &bytes_field(
+                2,
+                &[bytes_field(1, b"m"), bytes_field(5, &bytes_field(1, b"").repeat(100_001))].concat(),
+            ),
+        ),
+    );
     assert_eq!(
-        translate(&many_points, OtlpEncoding::Protobuf, &context(), &Settings::default()).unwrap().points,
+        translate(&many_points, OtlpEncoding::Protobuf, &test_context(), &Settings::default())
+            .unwrap()
+            .points,
         100_001
     );
-    let many_attributes = field(1, &field(1, &field(1, b"").repeat(5000)));
+
+    let many_attributes = bytes_field(1, &bytes_field(1, &bytes_field(1, b"").repeat(5000)));
     assert_eq!(
-        fails(&many_attributes, OtlpEncoding::Protobuf),
+        translation_error(&many_attributes, OtlpEncoding::Protobuf),
         "attributes of one list: 4097 is over the limit of 4096"
     );
-    // A small body that wants to become a large one: a long attribute on each of very many series.
+
+    // A small body that expands greatly: a long attribute is repeated on many series.
     let point = [
-        field(9, &[field(1, b"k"), field(2, &field(1, &[b'x'; 1 << 20]))].concat()),
-        field(6, &1u64.to_le_bytes().repeat(101)),
-        field(7, &(0..100u64).flat_map(|i| (i as f64).to_le_bytes()).collect::<Vec<_>>()),
+        bytes_field(9, &[bytes_field(1, b"k"), bytes_field(2, &bytes_field(1, &[b'x'; 1 << 20]))].concat()),
+        bytes_field(6, &1u64.to_le_bytes().repeat(101)),
+        bytes_field(7, &(0..100u64).flat_map(|i| (i as f64).to_le_bytes()).collect::<Vec<_>>()),
     ]
     .concat();
-    let histogram = [field(1, &point), vec![0x10, 2]].concat();
-    let fan_out = field(1, &field(2, &field(2, &[field(1, b"m"), field(9, &histogram)].concat())));
-    let small = Context { limits: RequestLimits { max_bytes: 2 << 20 }, ..context() };
+    let histogram = [bytes_field(1, &point), vec![0x10, 2]].concat();
+    let fan_out = bytes_field(
+        1,
+        &bytes_field(2, &bytes_field(2, &[bytes_field(1, b"m"), bytes_field(9, &histogram)].concat())),
+    );
+    let small = Context { limits: RequestLimits { max_bytes: 2 << 20 }, ..test_context() };
     let error = translate(&fan_out, OtlpEncoding::Protobuf, &small, &Settings::default()).unwrap_err();
     assert_eq!(error, DecodeError::Expansion { limit: 16 << 20 });
-    let buckets = [field(8, &field(2, &vec![1; 70_000]))].concat();
-    let exponential = [field(1, &buckets), vec![0x10, 2]].concat();
-    let wide = field(1, &field(2, &field(2, &[field(1, b"m"), field(10, &exponential)].concat())));
+
+    let buckets = [bytes_field(8, &bytes_field(2, &vec![1; 70_000]))].concat();
+    let exponential = [bytes_field(1, &buckets), vec![0x10, 2]].concat();
+    let wide = bytes_field(
+        1,
+        &bytes_field(2, &bytes_field(2, &[bytes_field(1, b"m"), bytes_field(10, &exponential)].concat())),
+    );
     assert_eq!(
-        fails(&wide, OtlpEncoding::Protobuf),
+        translation_error(&wide, OtlpEncoding::Protobuf),
         "buckets of a data point: 65537 is over the limit of 65536"
     );
+
     let zeros = format!(
         r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{{"histogram":{{"dataPoints":[{{"bucketCounts":[0{}]}}]}}}}]}}]}}]}}"#,
         ",0".repeat(1 << 20)
     );
-    assert!(fails(zeros.as_bytes(), OtlpEncoding::Json).starts_with("buckets of a data point: "));
+    assert!(translation_error(zeros.as_bytes(), OtlpEncoding::Json).starts_with("buckets of a data point: "));
 }
 
 #[test]
-fn answers() {
-    let text = |coding, rejected, message| {
-        String::from_utf8_lossy(&response::partial_success(coding, rejected, message)).into_owned()
+fn responses_are_encoded_as_protobuf_and_json() {
+    let text = |encoding, rejected, message| {
+        String::from_utf8_lossy(&response::encode_partial_success(encoding, rejected, message)).into_owned()
     };
     assert_eq!(text(OtlpEncoding::Protobuf, 0, ""), "");
     assert_eq!(text(OtlpEncoding::Json, 0, ""), "{}");
@@ -511,8 +592,12 @@ fn answers() {
         text(OtlpEncoding::Json, 3, "why"),
         r#"{"partialSuccess":{"errorMessage":"why","rejectedDataPoints":"3"}}"#
     );
-    assert_eq!(response::partial_success(OtlpEncoding::Protobuf, 3, "why"), b"\x0a\x07\x08\x03\x12\x03why");
-    let status = |coding| response::status(coding, response::StatusCode::InvalidArgument, "no");
+    assert_eq!(
+        response::encode_partial_success(OtlpEncoding::Protobuf, 3, "why"),
+        b"\x0a\x07\x08\x03\x12\x03why"
+    );
+
+    let status = |encoding| response::encode_status(encoding, response::StatusCode::InvalidArgument, "no");
     assert_eq!(status(OtlpEncoding::Protobuf), b"\x08\x03\x12\x02no");
     assert_eq!(status(OtlpEncoding::Json), br#"{"code":3,"message":"no"}"#);
 }
@@ -525,9 +610,10 @@ fn a_missing_value_is_never_stored_as_zero() {
         {"name":"d","sum":{"aggregationTemporality":0,"dataPoints":[{"asInt":1}]}},
         {"name":"s","summary":{"dataPoints":[{"count":2,"sum":null,"quantileValues":[{"quantile":0.5,"value":null}]}]}}
     ]}]}]}"#;
-    let out = translate(body.as_bytes(), OtlpEncoding::Json, &context(), &Settings::default()).unwrap();
+
+    let out = translate(body.as_bytes(), OtlpEncoding::Json, &test_context(), &Settings::default()).unwrap();
     let values: Vec<u64> = out.batch.samples.iter().map(|sample| sample.value.to_bits()).collect();
     assert_eq!(values, [7.0, 0.0, model::stale_nan(), f64::NAN, 2.0, f64::NAN].map(f64::to_bits));
-    let left_out: Vec<_> = out.left_out.iter().map(|(reason, (count, _))| (*reason, *count)).collect();
+    let left_out: Vec<_> = out.skipped.iter().map(|(reason, (count, _))| (*reason, *count)).collect();
     assert_eq!((out.rejected, left_out), (5, vec![("no_value", 4), ("temporality", 1)]));
 }

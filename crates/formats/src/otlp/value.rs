@@ -1,5 +1,5 @@
-//! Attribute values as label texts, as the collector's `Value.AsString` writes them: scalars plainly, bytes as base64,
-//! lists and maps as JSON with sorted keys.
+//! Converts attribute values to label values like the collector's `Value.AsString`: scalars as
+//! plain text, bytes as base64, and lists and maps as JSON with sorted keys.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,115 +9,115 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 use crate::DecodeError;
-use crate::wire::{Kind, Wire};
+use crate::wire::{Kind, WireReader};
 
-/// Lists and maps in one another, at most.
+/// The maximum nesting depth of lists and maps.
 const MAX_DEPTH: usize = 64;
-/// What the texts of all lists and maps of one attribute list may cost together, bytes.
-const MAX_COMPOSED: usize = 4 << 20;
-/// What an entry of a map costs besides its text.
+/// The byte budget for rendering all list and map values of one attribute list as JSON.
+const MAX_JSON_BYTES: usize = 4 << 20;
+/// The bytes charged for a map entry in addition to its text.
 const ENTRY_COST: usize = 64;
 
-/// An attribute: its name as sent, and its value's text.
+/// An attribute's original name and its value as a string.
 pub(super) type Attribute<'a> = (&'a str, Cow<'a, str>);
 
-/// Reads attributes (`KeyValue`) into one list, which is bounded.
+/// A list of decoded attributes (`KeyValue`) with bounded size.
 #[derive(Debug)]
 pub(super) struct Attributes<'a> {
     pub(super) list: Vec<Attribute<'a>>,
-    /// Bytes that may still be composed.
-    left: usize,
+    /// The remaining byte budget for rendering lists and maps as JSON.
+    remaining_bytes: usize,
 }
 
-/// More attributes than this in one list are a defect or an attack.
+/// The maximum number of attributes in one list. More indicate a bug or an attack.
 const MAX_ATTRIBUTES: usize = 4096;
 
 impl<'a> Attributes<'a> {
     pub(super) fn new() -> Self {
-        Self { list: Vec::new(), left: MAX_COMPOSED }
+        Self { list: Vec::new(), remaining_bytes: MAX_JSON_BYTES }
     }
 
     pub(super) fn clear(&mut self) {
         self.list.clear();
-        self.left = MAX_COMPOSED;
+        self.remaining_bytes = MAX_JSON_BYTES;
     }
 
-    /// The value of attribute `name`.
+    /// Returns the value of the attribute `name`.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.list.iter().find(|(other, _)| *other == name).map(|(_, value)| value.as_ref())
     }
 
-    /// Reads one `KeyValue`.
-    pub(super) fn read(&mut self, wire: Wire<'a>) -> Result<(), DecodeError> {
-        let (key, value) = key_value(wire)?;
+    /// Decodes one `KeyValue` and appends it to the list.
+    pub(super) fn read(&mut self, wire: WireReader<'a>) -> Result<(), DecodeError> {
+        let (key, value) = decode_key_value(wire)?;
         let text = match value {
             None => Cow::Borrowed(""),
-            Some(value) => self.text(value)?,
+            Some(value) => self.decode_value_as_string(value)?,
         };
         self.list.push((key, text));
         crate::check_limit("attributes of one list", self.list.len(), MAX_ATTRIBUTES)
     }
 
-    fn text(&mut self, wire: Wire<'a>) -> Result<Cow<'a, str>, DecodeError> {
-        let value = any_value(wire)?;
+    fn decode_value_as_string(&mut self, wire: WireReader<'a>) -> Result<Cow<'a, str>, DecodeError> {
+        let value = decode_any_value(wire)?;
         Ok(match value {
-            Any::Empty => Cow::Borrowed(""),
-            Any::Text(text) => Cow::Borrowed(text),
-            Any::Bool(value) => Cow::Borrowed(if value { "true" } else { "false" }),
-            Any::Int(value) => Cow::Owned(value.to_string()),
-            Any::Double(value) => Cow::Owned(double(value)),
-            Any::Bytes(bytes) => Cow::Owned(STANDARD.encode(bytes)),
-            Any::List(_) | Any::Map(_) => {
-                let mut json = Json { out: String::new(), left: self.left };
-                json.value(value, 0)?;
-                self.left = json.left;
+            AnyValue::Empty => Cow::Borrowed(""),
+            AnyValue::Text(text) => Cow::Borrowed(text),
+            AnyValue::Bool(value) => Cow::Borrowed(if value { "true" } else { "false" }),
+            AnyValue::Int(value) => Cow::Owned(value.to_string()),
+            AnyValue::Double(value) => Cow::Owned(format_double(value)),
+            AnyValue::Bytes(bytes) => Cow::Owned(STANDARD.encode(bytes)),
+            AnyValue::List(_) | AnyValue::Map(_) => {
+                let mut json = JsonWriter { out: String::new(), remaining_bytes: self.remaining_bytes };
+                json.write_value(value, 0)?;
+                self.remaining_bytes = json.remaining_bytes;
                 Cow::Owned(json.out)
             }
         })
     }
 }
 
-enum Any<'a> {
+enum AnyValue<'a> {
     Empty,
     Text(&'a str),
     Bool(bool),
     Int(i64),
     Double(f64),
-    List(Wire<'a>),
-    Map(Wire<'a>),
+    List(WireReader<'a>),
+    Map(WireReader<'a>),
     Bytes(&'a [u8]),
 }
 
-fn key_value(mut wire: Wire<'_>) -> Result<(&str, Option<Wire<'_>>), DecodeError> {
+fn decode_key_value(mut wire: WireReader<'_>) -> Result<(&str, Option<WireReader<'_>>), DecodeError> {
     let (mut key, mut value) = ("", None);
     while !wire.is_done() {
-        match wire.tag()? {
-            (1, Kind::Bytes) => key = wire.text()?,
-            (2, Kind::Bytes) => value = Some(wire.message("attribute value")?),
+        match wire.read_tag()? {
+            (1, Kind::Bytes) => key = wire.read_string()?,
+            (2, Kind::Bytes) => value = Some(wire.read_message("attribute value")?),
             (1 | 2, _) => return Err(wire.error("wrong wire type for the field")),
-            (_, kind) => wire.skip(kind)?,
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
     Ok((key, value))
 }
 
-fn any_value(mut wire: Wire<'_>) -> Result<Any<'_>, DecodeError> {
-    let mut value = Any::Empty;
+fn decode_any_value(mut wire: WireReader<'_>) -> Result<AnyValue<'_>, DecodeError> {
+    let mut value = AnyValue::Empty;
     while !wire.is_done() {
-        value = match wire.tag()? {
-            (1, Kind::Bytes) => Any::Text(wire.text()?),
-            (2, Kind::Varint) => Any::Bool(wire.varint()? != 0),
-            (3, Kind::Varint) => Any::Int(wire.varint()? as i64),
-            (4, Kind::Fixed64) => Any::Double(wire.double()?),
-            (5, Kind::Bytes) => Any::List(wire.message("list value")?),
-            (6, Kind::Bytes) => Any::Map(wire.message("map value")?),
+        value = match wire.read_tag()? {
+            (1, Kind::Bytes) => AnyValue::Text(wire.read_string()?),
+            (2, Kind::Varint) => AnyValue::Bool(wire.read_varint()? != 0),
+            (3, Kind::Varint) => AnyValue::Int(wire.read_varint()? as i64),
+            (4, Kind::Fixed64) => AnyValue::Double(wire.read_double()?),
+            (5, Kind::Bytes) => AnyValue::List(wire.read_message("list value")?),
+            (6, Kind::Bytes) => AnyValue::Map(wire.read_message("map value")?),
             (7, Kind::Bytes) => {
-                let range = wire.bytes()?;
-                Any::Bytes(&wire.buf[range])
+                let range = wire.read_byte_range()?;
+                AnyValue::Bytes(&wire.buf[range])
             }
             (1..=7, _) => return Err(wire.error("wrong wire type for the field")),
             (_, kind) => {
-                wire.skip(kind)?;
+                wire.skip_value(kind)?;
                 value
             }
         };
@@ -126,103 +126,107 @@ fn any_value(mut wire: Wire<'_>) -> Result<Any<'_>, DecodeError> {
 }
 
 /// Writes JSON as Go's `encoding/json` does, with `<`, `>` and `&` escaped.
-struct Json {
+struct JsonWriter {
     out: String,
-    left: usize,
+    remaining_bytes: usize,
 }
 
-impl Json {
-    fn spend(&mut self, bytes: usize) -> Result<(), DecodeError> {
-        match self.left.checked_sub(bytes) {
-            Some(left) => {
-                self.left = left;
+impl JsonWriter {
+    fn charge_bytes(&mut self, bytes: usize) -> Result<(), DecodeError> {
+        match self.remaining_bytes.checked_sub(bytes) {
+            Some(remaining_bytes) => {
+                self.remaining_bytes = remaining_bytes;
                 Ok(())
             }
             None => Err(DecodeError::TooLarge {
                 what: "bytes of list and map attributes",
-                found: MAX_COMPOSED as u64 + 1,
-                limit: MAX_COMPOSED as u64,
+                found: MAX_JSON_BYTES as u64 + 1,
+                limit: MAX_JSON_BYTES as u64,
             }),
         }
     }
 
     #[allow(clippy::needless_pass_by_value, reason = "a tag and a slice: as cheap as a reference")]
-    fn value(&mut self, value: Any<'_>, depth: usize) -> Result<(), DecodeError> {
-        let before = self.out.len();
+    fn write_value(&mut self, value: AnyValue<'_>, depth: usize) -> Result<(), DecodeError> {
+        let previous_len = self.out.len();
         match value {
-            Any::Empty => self.out.push_str("null"),
-            Any::Text(text) => self.text(text)?,
-            Any::Bool(value) => self.out.push_str(if value { "true" } else { "false" }),
-            Any::Int(value) => self.out.push_str(&value.to_string()),
-            Any::Double(value) if value.is_finite() => self.out.push_str(&double(value)),
-            Any::Double(_) => self.out.push_str("null"),
-            Any::Bytes(bytes) => {
-                self.spend(bytes.len())?;
-                self.text(&STANDARD.encode(bytes))?;
+            AnyValue::Empty => self.out.push_str("null"),
+            AnyValue::Text(text) => self.write_string(text)?,
+            AnyValue::Bool(value) => self.out.push_str(if value { "true" } else { "false" }),
+            AnyValue::Int(value) => self.out.push_str(&value.to_string()),
+            AnyValue::Double(value) if value.is_finite() => self.out.push_str(&format_double(value)),
+            AnyValue::Double(_) => self.out.push_str("null"),
+            AnyValue::Bytes(bytes) => {
+                self.charge_bytes(bytes.len())?;
+                self.write_string(&STANDARD.encode(bytes))?;
             }
-            Any::List(wire) => return self.list(wire, depth),
-            Any::Map(wire) => return self.map(wire, depth),
+            AnyValue::List(wire) => return self.write_list(wire, depth),
+            AnyValue::Map(wire) => return self.write_map(wire, depth),
         }
-        self.spend(self.out.len() - before)
+        self.charge_bytes(self.out.len() - previous_len)
     }
 
-    fn list(&mut self, mut wire: Wire<'_>, depth: usize) -> Result<(), DecodeError> {
+    fn write_list(&mut self, mut wire: WireReader<'_>, depth: usize) -> Result<(), DecodeError> {
         if depth == MAX_DEPTH {
             return Err(wire.error("lists and maps nested more than 64 levels deep"));
         }
+
         self.out.push('[');
         let mut first = true;
         while !wire.is_done() {
-            match wire.tag()? {
+            match wire.read_tag()? {
                 (1, Kind::Bytes) => {
                     if !std::mem::take(&mut first) {
                         self.out.push(',');
                     }
-                    self.spend(1)?;
-                    let value = any_value(wire.message("list value")?)?;
-                    self.value(value, depth + 1)?;
+                    self.charge_bytes(1)?;
+                    let value = decode_any_value(wire.read_message("list value")?)?;
+                    self.write_value(value, depth + 1)?;
                 }
                 (1, _) => return Err(wire.error("wrong wire type for the field")),
-                (_, kind) => wire.skip(kind)?,
+                (_, kind) => wire.skip_value(kind)?,
             }
         }
         self.out.push(']');
-        self.spend(2)
+        self.charge_bytes(2)
     }
 
-    fn map(&mut self, mut wire: Wire<'_>, depth: usize) -> Result<(), DecodeError> {
+    fn write_map(&mut self, mut wire: WireReader<'_>, depth: usize) -> Result<(), DecodeError> {
         if depth == MAX_DEPTH {
             return Err(wire.error("lists and maps nested more than 64 levels deep"));
         }
+
         let mut entries = BTreeMap::new();
         while !wire.is_done() {
-            match wire.tag()? {
+            match wire.read_tag()? {
                 (1, Kind::Bytes) => {
-                    self.spend(ENTRY_COST)?;
-                    let (key, value) = key_value(wire.message("map value")?)?;
+                    self.charge_bytes(ENTRY_COST)?;
+                    let (key, value) = decode_key_value(wire.read_message("map value")?)?;
                     entries.insert(key, value);
                 }
                 (1, _) => return Err(wire.error("wrong wire type for the field")),
-                (_, kind) => wire.skip(kind)?,
+                (_, kind) => wire.skip_value(kind)?,
             }
         }
+
         self.out.push('{');
         for (i, (key, value)) in entries.into_iter().enumerate() {
             if i > 0 {
                 self.out.push(',');
             }
-            self.text(key)?;
+            self.write_string(key)?;
             self.out.push(':');
-            let value = value.map_or(Ok(Any::Empty), any_value)?;
-            self.value(value, depth + 1)?;
+            let value = value.map_or(Ok(AnyValue::Empty), decode_any_value)?;
+            self.write_value(value, depth + 1)?;
         }
         self.out.push('}');
-        self.spend(2)
+        self.charge_bytes(2)
     }
 
-    fn text(&mut self, text: &str) -> Result<(), DecodeError> {
-        // At most six bytes a character, so the check comes first.
-        self.spend(text.len())?;
+    fn write_string(&mut self, text: &str) -> Result<(), DecodeError> {
+        // Escaping can expand a character to six bytes, so check the budget before writing.
+        self.charge_bytes(text.len())?;
+
         self.out.push('"');
         for c in text.chars() {
             match c {
@@ -245,13 +249,14 @@ impl Json {
     }
 }
 
-/// A double as Go's JSON writes it; what JSON cannot write, as Prometheus writes it.
-fn double(value: f64) -> String {
+/// Formats a double as Go's `encoding/json` does. NaN and the infinities, which JSON lacks, use
+/// Prometheus's format.
+fn format_double(value: f64) -> String {
     if !value.is_finite() {
         return crate::format_float(value);
     }
-    let size = value.abs();
-    if size != 0.0 && !(1e-6..1e21).contains(&size) {
+    let magnitude = value.abs();
+    if magnitude != 0.0 && !(1e-6..1e21).contains(&magnitude) {
         let text = format!("{value:e}");
         return if text.contains("e-") { text } else { text.replace('e', "e+") };
     }
@@ -263,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doubles_as_in_go() {
+    fn doubles_are_formatted_as_in_go() {
         for (value, text) in [
             (0.0, "0"),
             (-0.0, "-0"),
@@ -275,7 +280,7 @@ mod tests {
             (f64::NAN, "NaN"),
             (f64::INFINITY, "+Inf"),
         ] {
-            assert_eq!(double(value), text);
+            assert_eq!(format_double(value), text);
         }
     }
 }

@@ -1,49 +1,53 @@
-//! One metric of a family: its fields, and the samples that it stands for.
+//! Decodes one `Metric` message and expands it into samples.
 
 use std::sync::Arc;
 
 use model::Histogram;
 use model::Labels;
 use model::histogram::{ResetHint, Span};
-use model::text::shortened;
+use model::text::truncate_for_message;
 
-use super::{Family, FamilyKind, Histograms, ParsedExemplar, ParsedSample, Value};
+use super::{Family, FamilyKind, HistogramOptions, ParsedExemplar, ParsedSample, Value};
 use crate::DecodeError;
-use crate::buckets::{ClassicBuckets, MAX_SCHEMA, MIN_SCHEMA, indexed, layout, reduce_resolution};
+use crate::buckets::{
+    ClassicBuckets, MAX_SCHEMA, MIN_SCHEMA, build_spans, indexed_buckets, reduce_resolution,
+};
 use crate::float::format_boundary;
 use crate::series_text::push_series;
-use crate::wire::{Kind, Wire, zigzag};
+use crate::wire::{Kind, WireReader, decode_zigzag};
 
-/// More buckets, spans, quantiles or exemplars than any metric makes sense with.
-const MAX_PARTS: usize = 65_536;
-/// Exemplars have short labels: upstream keeps none with more than 128 characters.
-const MAX_EXEMPLAR_LABELS: usize = 4096;
-/// The finest schema that upstream knows of, though it stores it coarser.
+/// The maximum number of buckets, spans, quantiles or exemplars of a metric. No reasonable metric
+/// has more.
+const MAX_LIST_LEN: usize = 65_536;
+/// The maximum size of an exemplar's labels in bytes. Upstream drops exemplars with more than 128
+/// characters.
+const MAX_EXEMPLAR_LABEL_BYTES: usize = 4096;
+/// The finest schema that upstream accepts. It is reduced to a coarser one for storage.
 const MAX_READ_SCHEMA: i64 = 52;
 
-/// Memory that is used again for the next metric.
+/// Buffers that are reused across metrics.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     name: String,
     series: String,
 }
 
-/// The fields of a metric. Only those of its family's type are looked at.
+/// The fields of a metric. Only the fields for its family's type are used.
 #[derive(Default)]
 pub(super) struct Metric<'a> {
     labels: Vec<(&'a str, &'a str)>,
     timestamp: i64,
-    /// Gauge, counter or untyped.
-    simple: Simple<'a>,
+    /// The value of a gauge, counter or untyped metric.
+    simple: SimpleMetric<'a>,
     summary: Summary,
     histogram: RawHistogram<'a>,
 }
 
 #[derive(Default)]
-struct Simple<'a> {
+struct SimpleMetric<'a> {
     value: f64,
     start: i64,
-    exemplar: Option<Wire<'a>>,
+    exemplar: Option<WireReader<'a>>,
 }
 
 #[derive(Default)]
@@ -58,8 +62,8 @@ struct Summary {
 #[derive(Default)]
 struct Side {
     spans: Vec<Span>,
-    last: i64,
-    /// Integer counts, from their deltas.
+    last_count: i64,
+    /// Absolute integer counts, accumulated from the deltas.
     integers: Vec<f64>,
     floats: Vec<f64>,
 }
@@ -67,7 +71,7 @@ struct Side {
 struct Bucket<'a> {
     boundary: f64,
     count: f64,
-    exemplar: Option<Wire<'a>>,
+    exemplar: Option<WireReader<'a>>,
 }
 
 #[derive(Default)]
@@ -83,48 +87,52 @@ struct RawHistogram<'a> {
     zero_count_float: f64,
     negative: Side,
     positive: Side,
-    exemplars: Vec<Wire<'a>>,
+    exemplars: Vec<WireReader<'a>>,
 }
 
-fn bytes<'a>(wire: &mut Wire<'a>, kind: Kind, place: &'static str) -> Result<Wire<'a>, DecodeError> {
-    wire.expect(kind, Kind::Bytes)?;
-    wire.message(place)
+fn read_message<'a>(
+    wire: &mut WireReader<'a>,
+    kind: Kind,
+    path: &'static str,
+) -> Result<WireReader<'a>, DecodeError> {
+    wire.expect_wire_type(kind, Kind::Bytes)?;
+    wire.read_message(path)
 }
 
-fn number(wire: &mut Wire<'_>, kind: Kind) -> Result<u64, DecodeError> {
-    wire.expect(kind, Kind::Varint)?;
-    wire.varint()
+fn read_varint(wire: &mut WireReader<'_>, kind: Kind) -> Result<u64, DecodeError> {
+    wire.expect_wire_type(kind, Kind::Varint)?;
+    wire.read_varint()
 }
 
-/// A double; a NaN is the one that expositions have.
-fn double(wire: &mut Wire<'_>, kind: Kind) -> Result<f64, DecodeError> {
-    wire.expect(kind, Kind::Fixed64)?;
-    let value = wire.double()?;
+/// Reads a double, replacing any NaN with [`crate::NORMAL_NAN`].
+fn read_double(wire: &mut WireReader<'_>, kind: Kind) -> Result<f64, DecodeError> {
+    wire.expect_wire_type(kind, Kind::Fixed64)?;
+    let value = wire.read_double()?;
     Ok(if value.is_nan() { crate::NORMAL_NAN } else { value })
 }
 
-/// `google.protobuf.Timestamp`, as ms.
-fn time(wire: &mut Wire<'_>, kind: Kind) -> Result<i64, DecodeError> {
-    let mut message = bytes(wire, kind, "timestamp")?;
+/// Reads a `google.protobuf.Timestamp` as milliseconds.
+fn read_timestamp(wire: &mut WireReader<'_>, kind: Kind) -> Result<i64, DecodeError> {
+    let mut message = read_message(wire, kind, "timestamp")?;
     let (mut seconds, mut nanos) = (0, 0);
     while !message.is_done() {
-        match message.tag()? {
-            (1, kind) => seconds = number(&mut message, kind)? as i64,
-            (2, kind) => nanos = number(&mut message, kind)? as i64,
-            (_, kind) => message.skip(kind)?,
+        match message.read_tag()? {
+            (1, kind) => seconds = read_varint(&mut message, kind)? as i64,
+            (2, kind) => nanos = read_varint(&mut message, kind)? as i64,
+            (_, kind) => message.skip_value(kind)?,
         }
     }
     Ok(seconds.saturating_mul(1000).saturating_add(nanos / 1_000_000))
 }
 
-fn label<'a>(mut wire: Wire<'a>) -> Result<(&'a str, &'a str), DecodeError> {
+fn decode_label<'a>(mut wire: WireReader<'a>) -> Result<(&'a str, &'a str), DecodeError> {
     let (mut name, mut value) = ("", "");
     while !wire.is_done() {
-        match wire.tag()? {
-            (1, Kind::Bytes) => name = wire.text()?,
-            (2, Kind::Bytes) => value = wire.text()?,
+        match wire.read_tag()? {
+            (1, Kind::Bytes) => name = wire.read_string()?,
+            (2, Kind::Bytes) => value = wire.read_string()?,
             (1 | 2, _) => return Err(wire.error("wrong wire type for the field")),
-            (_, kind) => wire.skip(kind)?,
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
     if name.is_empty() {
@@ -133,88 +141,102 @@ fn label<'a>(mut wire: Wire<'a>) -> Result<(&'a str, &'a str), DecodeError> {
     Ok((name, value))
 }
 
-/// An exemplar; `None` when its labels form no set.
-fn exemplar(mut wire: Wire<'_>) -> Result<Option<ParsedExemplar>, DecodeError> {
+/// Decodes an exemplar. Returns `None` if its labels are not a valid label set.
+fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Option<ParsedExemplar>, DecodeError> {
     let (mut labels, mut length) = (Vec::new(), 0);
     let (mut value, mut timestamp) = (0.0, None);
     while !wire.is_done() {
-        match wire.tag()? {
+        match wire.read_tag()? {
             (1, kind) => {
-                let (name, text) = label(bytes(&mut wire, kind, "exemplar label")?)?;
+                let (name, text) = decode_label(read_message(&mut wire, kind, "exemplar label")?)?;
                 length += name.len() + text.len();
-                crate::check_limit("bytes of an exemplar's labels", length, MAX_EXEMPLAR_LABELS)?;
+                crate::check_limit("bytes of an exemplar's labels", length, MAX_EXEMPLAR_LABEL_BYTES)?;
                 labels.push((name, text));
             }
-            (2, kind) => value = double(&mut wire, kind)?,
-            (3, kind) => timestamp = Some(time(&mut wire, kind)?),
-            (_, kind) => wire.skip(kind)?,
+            (2, kind) => value = read_double(&mut wire, kind)?,
+            (3, kind) => timestamp = Some(read_timestamp(&mut wire, kind)?),
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
+
     let labels = Labels::from_pairs(labels).ok();
     Ok(labels.map(|labels| ParsedExemplar { labels, value, timestamp }))
 }
 
 impl<'a> Metric<'a> {
-    pub(super) fn read(mut wire: Wire<'a>) -> Result<Self, DecodeError> {
+    pub(super) fn read(mut wire: WireReader<'a>) -> Result<Self, DecodeError> {
         let mut out = Self::default();
         while !wire.is_done() {
-            match wire.tag()? {
-                (1, kind) => out.labels.push(label(bytes(&mut wire, kind, "label")?)?),
-                (2 | 5, kind) => out.simple.value = simple(bytes(&mut wire, kind, "gauge")?)?.value,
-                (3, kind) => out.simple = simple(bytes(&mut wire, kind, "counter")?)?,
-                (4, kind) => out.summary = summary(bytes(&mut wire, kind, "summary")?)?,
-                (6, kind) => out.timestamp = number(&mut wire, kind)? as i64,
-                (7, kind) => out.histogram = histogram(bytes(&mut wire, kind, "histogram")?)?,
-                (_, kind) => wire.skip(kind)?,
+            match wire.read_tag()? {
+                (1, kind) => out.labels.push(decode_label(read_message(&mut wire, kind, "label")?)?),
+                (2 | 5, kind) => {
+                    out.simple.value = decode_simple_metric(read_message(&mut wire, kind, "gauge")?)?.value
+                }
+                (3, kind) => out.simple = decode_simple_metric(read_message(&mut wire, kind, "counter")?)?,
+                (4, kind) => out.summary = decode_summary(read_message(&mut wire, kind, "summary")?)?,
+                (6, kind) => out.timestamp = read_varint(&mut wire, kind)? as i64,
+                (7, kind) => out.histogram = decode_histogram(read_message(&mut wire, kind, "histogram")?)?,
+                (_, kind) => wire.skip_value(kind)?,
             }
         }
         Ok(out)
     }
 
-    /// Hands out the samples of this metric of `family`.
-    pub(super) fn hand_out<E: From<DecodeError>>(
+    /// Passes each sample of this metric to `on_sample`.
+    pub(super) fn emit_samples<E: From<DecodeError>>(
         self,
         family: &Family<'_>,
-        histograms: Histograms,
+        histograms: HistogramOptions,
         scratch: &mut Scratch,
-        each: &mut dyn FnMut(ParsedSample<'_>) -> Result<(), E>,
+        on_sample: &mut dyn FnMut(ParsedSample<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         let Self { labels, timestamp, simple, summary, histogram } = self;
-        // Nobody can tell 0 from "not stated" in this format.
+        // This format cannot distinguish a timestamp of 0 from an absent one.
         let timestamp = (timestamp != 0).then_some(timestamp);
-        let mut out = Out { family: family.name, labels: &labels, timestamp, scratch, each };
+        let mut out = SampleEmitter { family: family.name, labels: &labels, timestamp, scratch, on_sample };
+
         match family.kind {
-            FamilyKind::Gauge | FamilyKind::Untyped => out.float("", None, simple.value, 0, None),
+            FamilyKind::Gauge | FamilyKind::Untyped => out.emit_float("", None, simple.value, 0, None),
             FamilyKind::Counter => {
-                let exemplar = simple.exemplar.map(exemplar).transpose()?.flatten();
-                out.float("", None, simple.value, simple.start, exemplar)
+                let exemplar = simple.exemplar.map(decode_exemplar).transpose()?.flatten();
+                out.emit_float("", None, simple.value, simple.start, exemplar)
             }
             FamilyKind::Summary => {
-                out.float("_count", None, summary.count as f64, summary.start, None)?;
-                out.float("_sum", None, summary.sum, summary.start, None)?;
+                out.emit_float("_count", None, summary.count as f64, summary.start, None)?;
+                out.emit_float("_sum", None, summary.sum, summary.start, None)?;
                 for (quantile, value) in &summary.quantiles {
                     let label = ("quantile", format_boundary(*quantile));
-                    out.float("", Some(&label), *value, summary.start, None)?;
+                    out.emit_float("", Some(&label), *value, summary.start, None)?;
                 }
                 Ok(())
             }
             FamilyKind::Histogram | FamilyKind::GaugeHistogram => {
-                let gauge = family.kind == FamilyKind::GaugeHistogram;
-                let native = histograms.native && histogram.is_native();
-                if native {
-                    let converted = histogram.native(family.name, gauge)?;
-                    out.histogram(converted, histogram.start, histogram.timed_exemplars()?)?;
+                let is_gauge = family.kind == FamilyKind::GaugeHistogram;
+                let is_native = histograms.native && histogram.is_native();
+                if is_native {
+                    let converted = histogram.to_native_histogram(family.name, is_gauge)?;
+                    out.emit_native_histogram(
+                        converted,
+                        histogram.start,
+                        histogram.timestamped_exemplars()?,
+                    )?;
                 }
-                let classic = match native {
+
+                let needs_classic = match is_native {
                     true => histograms.keep_classic && !histogram.buckets.is_empty(),
                     false => histograms.keep_classic || !histograms.convert,
                 };
-                if classic {
-                    out.classic(&histogram)?;
+                if needs_classic {
+                    out.emit_classic_histogram(&histogram)?;
                 }
-                if !native && histograms.convert {
-                    let converted = histogram.custom(family.name, gauge)?;
-                    out.histogram(converted, histogram.start, histogram.timed_exemplars()?)?;
+
+                if !is_native && histograms.convert {
+                    let converted = histogram.to_custom_histogram(family.name, is_gauge)?;
+                    out.emit_native_histogram(
+                        converted,
+                        histogram.start,
+                        histogram.timestamped_exemplars()?,
+                    )?;
                 }
                 Ok(())
             }
@@ -222,17 +244,17 @@ impl<'a> Metric<'a> {
     }
 }
 
-/// Where samples of one metric go.
-struct Out<'a, 'b, E> {
+/// Emits the samples of one metric to a callback.
+struct SampleEmitter<'a, 'b, E> {
     family: &'b str,
     labels: &'b [(&'a str, &'a str)],
     timestamp: Option<i64>,
     scratch: &'b mut Scratch,
-    each: &'b mut dyn FnMut(ParsedSample<'_>) -> Result<(), E>,
+    on_sample: &'b mut dyn FnMut(ParsedSample<'_>) -> Result<(), E>,
 }
 
-impl<E: From<DecodeError>> Out<'_, '_, E> {
-    fn found(
+impl<E: From<DecodeError>> SampleEmitter<'_, '_, E> {
+    fn emit_sample(
         &mut self,
         suffix: &str,
         extra: Option<&(&str, String)>,
@@ -247,10 +269,10 @@ impl<E: From<DecodeError>> Out<'_, '_, E> {
         series.clear();
         let extra = extra.into_iter().map(|(name, value)| (*name, value.as_str()));
         push_series(series, name, self.labels.iter().copied().chain(extra));
-        (self.each)(ParsedSample { series, value, timestamp: self.timestamp, start, exemplars })
+        (self.on_sample)(ParsedSample { series, value, timestamp: self.timestamp, start, exemplars })
     }
 
-    fn float(
+    fn emit_float(
         &mut self,
         suffix: &str,
         extra: Option<&(&str, String)>,
@@ -258,36 +280,37 @@ impl<E: From<DecodeError>> Out<'_, '_, E> {
         start: i64,
         exemplar: Option<ParsedExemplar>,
     ) -> Result<(), E> {
-        self.found(suffix, extra, Value::Float(value), start, exemplar.into_iter().collect())
+        self.emit_sample(suffix, extra, Value::Float(value), start, exemplar.into_iter().collect())
     }
 
-    fn histogram(
+    fn emit_native_histogram(
         &mut self,
         histogram: Histogram,
         start: i64,
         exemplars: Vec<ParsedExemplar>,
     ) -> Result<(), E> {
-        self.found("", None, Value::Histogram(Arc::new(histogram)), start, exemplars)
+        self.emit_sample("", None, Value::Histogram(Arc::new(histogram)), start, exemplars)
     }
 
-    fn classic(&mut self, histogram: &RawHistogram<'_>) -> Result<(), E> {
-        let (count, start) = (histogram.any_count(), histogram.start);
-        self.float("_count", None, count, start, None)?;
-        self.float("_sum", None, histogram.sum, start, None)?;
+    fn emit_classic_histogram(&mut self, histogram: &RawHistogram<'_>) -> Result<(), E> {
+        let (count, start) = (histogram.total_count(), histogram.start);
+        self.emit_float("_count", None, count, start, None)?;
+        self.emit_float("_sum", None, histogram.sum, start, None)?;
         for bucket in &histogram.buckets {
-            let exemplar = bucket.exemplar.map(exemplar).transpose()?.flatten();
+            let exemplar = bucket.exemplar.map(decode_exemplar).transpose()?.flatten();
             let label = ("le", format_boundary(bucket.boundary));
-            self.float("_bucket", Some(&label), bucket.count, start, exemplar)?;
+            self.emit_float("_bucket", Some(&label), bucket.count, start, exemplar)?;
             if bucket.boundary == f64::INFINITY {
                 return Ok(());
             }
         }
-        self.float("_bucket", Some(&("le", "+Inf".into())), count, start, None)
+        self.emit_float("_bucket", Some(&("le", "+Inf".into())), count, start, None)
     }
 }
 
 impl RawHistogram<'_> {
-    /// What upstream calls native: anything of it is there. An empty span says so, too.
+    /// Returns whether the histogram is native by upstream's definition: it has a span (even an
+    /// empty one), a zero threshold or a zero count.
     fn is_native(&self) -> bool {
         !self.positive.spans.is_empty()
             || !self.negative.spans.is_empty()
@@ -296,43 +319,49 @@ impl RawHistogram<'_> {
             || self.zero_count_float > 0.0
     }
 
-    fn any_count(&self) -> f64 {
+    fn total_count(&self) -> f64 {
         if self.count_float != 0.0 { self.count_float } else { self.count as f64 }
     }
 
-    /// Whether its counts are floats; an empty one may show it by the field in which its zeros stand.
+    /// Returns whether the counts are floats. For an empty histogram, this depends on which field
+    /// holds its zero counts.
     fn is_float(&self) -> bool {
-        let in_field = |side: &Side| !side.floats.is_empty() && side.integers.is_empty();
+        let has_only_floats = |side: &Side| !side.floats.is_empty() && side.integers.is_empty();
         self.count_float > 0.0
             || self.zero_count_float > 0.0
-            || (self.count == 0 && (in_field(&self.positive) || in_field(&self.negative)))
+            || (self.count == 0 && (has_only_floats(&self.positive) || has_only_floats(&self.negative)))
     }
 
-    fn native(&self, family: &str, gauge: bool) -> Result<Histogram, DecodeError> {
-        let bad = |problem: String| DecodeError::Histogram { family: shortened(family).to_owned(), problem };
-        if !(i64::from(MIN_SCHEMA)..=MAX_READ_SCHEMA).contains(&self.schema) {
-            return Err(bad(format!("unknown schema {}", self.schema)));
-        }
-        let float = self.is_float();
-        let side = |side: &Side, name: &str| {
-            let counts = if float { &side.floats } else { &side.integers };
-            let wanted: u64 = side.spans.iter().map(|span| u64::from(span.length)).sum();
-            if wanted != counts.len() as u64 {
-                let have = counts.len();
-                return Err(bad(format!("{name} side: spans require {wanted} buckets, have {have}")));
-            }
-            layout(indexed(&side.spans, counts))
-                .ok_or_else(|| bad(format!("{name} side: bucket index out of range")))
+    fn to_native_histogram(&self, family: &str, is_gauge: bool) -> Result<Histogram, DecodeError> {
+        let invalid = |problem: String| DecodeError::Histogram {
+            family: truncate_for_message(family).to_owned(),
+            problem,
         };
-        let (positive_spans, positive_buckets) = side(&self.positive, "positive")?;
-        let (negative_spans, negative_buckets) = side(&self.negative, "negative")?;
+        if !(i64::from(MIN_SCHEMA)..=MAX_READ_SCHEMA).contains(&self.schema) {
+            return Err(invalid(format!("unknown schema {}", self.schema)));
+        }
+
+        let is_float = self.is_float();
+        let convert_side = |convert_side: &Side, name: &str| {
+            let counts = if is_float { &convert_side.floats } else { &convert_side.integers };
+            let required: u64 = convert_side.spans.iter().map(|span| u64::from(span.length)).sum();
+            if required != counts.len() as u64 {
+                let have = counts.len();
+                return Err(invalid(format!("{name} side: spans require {required} buckets, have {have}")));
+            }
+            build_spans(indexed_buckets(&convert_side.spans, counts))
+                .ok_or_else(|| invalid(format!("{name} side: bucket index out of range")))
+        };
+        let (positive_spans, positive_buckets) = convert_side(&self.positive, "positive")?;
+        let (negative_spans, negative_buckets) = convert_side(&self.negative, "negative")?;
+
         let mut histogram = Histogram {
-            integer: !float,
-            reset_hint: if gauge { ResetHint::Gauge } else { ResetHint::Unknown },
+            integer: !is_float,
+            reset_hint: if is_gauge { ResetHint::Gauge } else { ResetHint::Unknown },
             schema: self.schema as i8,
             zero_threshold: self.zero_threshold,
-            zero_count: if float { self.zero_count_float } else { self.zero_count as f64 },
-            count: if float { self.count_float } else { self.count as f64 },
+            zero_count: if is_float { self.zero_count_float } else { self.zero_count as f64 },
+            count: if is_float { self.count_float } else { self.count as f64 },
             sum: self.sum,
             positive_spans,
             positive_buckets,
@@ -344,121 +373,122 @@ impl RawHistogram<'_> {
         Ok(histogram)
     }
 
-    fn custom(&self, family: &str, gauge: bool) -> Result<Histogram, DecodeError> {
+    fn to_custom_histogram(&self, family: &str, is_gauge: bool) -> Result<Histogram, DecodeError> {
         let mut classic = ClassicBuckets::default();
-        classic.count(self.any_count());
-        classic.sum(self.sum);
+        classic.set_count(self.total_count());
+        classic.set_sum(self.sum);
         for bucket in &self.buckets {
-            classic.bucket(bucket.boundary, bucket.count);
+            classic.add_bucket(bucket.boundary, bucket.count);
         }
-        let mut histogram = classic.convert().ok_or_else(|| DecodeError::Histogram {
-            family: shortened(family).to_owned(),
+
+        let mut histogram = classic.into_histogram().ok_or_else(|| DecodeError::Histogram {
+            family: truncate_for_message(family).to_owned(),
             problem: "classic buckets and count contradict each other".into(),
         })?;
-        if gauge {
+        if is_gauge {
             histogram.reset_hint = ResetHint::Gauge;
         }
         Ok(histogram)
     }
 
-    /// The exemplars of a native histogram, or else of its buckets; those without a timestamp are left out, since they
-    /// could not be told from repeated ones.
-    fn timed_exemplars(&self) -> Result<Vec<ParsedExemplar>, DecodeError> {
-        let own = self.exemplars.iter().copied();
-        let all: Vec<Wire<'_>> = match self.exemplars.is_empty() {
+    /// Returns the exemplars of a native histogram, or those of its classic buckets if it has none.
+    /// Exemplars without a timestamp are dropped, since they cannot be deduplicated.
+    fn timestamped_exemplars(&self) -> Result<Vec<ParsedExemplar>, DecodeError> {
+        let native_exemplars = self.exemplars.iter().copied();
+        let messages: Vec<WireReader<'_>> = match self.exemplars.is_empty() {
             true => self.buckets.iter().filter_map(|bucket| bucket.exemplar).collect(),
-            false => own.collect(),
+            false => native_exemplars.collect(),
         };
         let mut out = Vec::new();
-        for wire in all {
-            out.extend(exemplar(wire)?.filter(|exemplar| exemplar.timestamp.is_some()));
+        for wire in messages {
+            out.extend(decode_exemplar(wire)?.filter(|exemplar| exemplar.timestamp.is_some()));
         }
         Ok(out)
     }
 }
 
-fn simple(mut wire: Wire<'_>) -> Result<Simple<'_>, DecodeError> {
-    let mut out = Simple::default();
+fn decode_simple_metric(mut wire: WireReader<'_>) -> Result<SimpleMetric<'_>, DecodeError> {
+    let mut out = SimpleMetric::default();
     while !wire.is_done() {
-        match wire.tag()? {
-            (1, kind) => out.value = double(&mut wire, kind)?,
-            (2, kind) => out.exemplar = Some(bytes(&mut wire, kind, "exemplar")?),
-            (3, kind) => out.start = time(&mut wire, kind)?,
-            (_, kind) => wire.skip(kind)?,
+        match wire.read_tag()? {
+            (1, kind) => out.value = read_double(&mut wire, kind)?,
+            (2, kind) => out.exemplar = Some(read_message(&mut wire, kind, "exemplar")?),
+            (3, kind) => out.start = read_timestamp(&mut wire, kind)?,
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
     Ok(out)
 }
 
-fn summary(mut wire: Wire<'_>) -> Result<Summary, DecodeError> {
+fn decode_summary(mut wire: WireReader<'_>) -> Result<Summary, DecodeError> {
     let mut out = Summary::default();
     while !wire.is_done() {
-        match wire.tag()? {
-            (1, kind) => out.count = number(&mut wire, kind)?,
-            (2, kind) => out.sum = double(&mut wire, kind)?,
+        match wire.read_tag()? {
+            (1, kind) => out.count = read_varint(&mut wire, kind)?,
+            (2, kind) => out.sum = read_double(&mut wire, kind)?,
             (3, kind) => {
-                let mut message = bytes(&mut wire, kind, "quantile")?;
+                let mut message = read_message(&mut wire, kind, "quantile")?;
                 let (mut quantile, mut value) = (0.0, 0.0);
                 while !message.is_done() {
-                    match message.tag()? {
-                        (1, kind) => quantile = double(&mut message, kind)?,
-                        (2, kind) => value = double(&mut message, kind)?,
-                        (_, kind) => message.skip(kind)?,
+                    match message.read_tag()? {
+                        (1, kind) => quantile = read_double(&mut message, kind)?,
+                        (2, kind) => value = read_double(&mut message, kind)?,
+                        (_, kind) => message.skip_value(kind)?,
                     }
                 }
                 out.quantiles.push((quantile, value));
-                crate::check_limit("quantiles of a summary", out.quantiles.len(), MAX_PARTS)?;
+                crate::check_limit("quantiles of a summary", out.quantiles.len(), MAX_LIST_LEN)?;
             }
-            (4, kind) => out.start = time(&mut wire, kind)?,
-            (_, kind) => wire.skip(kind)?,
+            (4, kind) => out.start = read_timestamp(&mut wire, kind)?,
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
     Ok(out)
 }
 
-fn histogram(mut wire: Wire<'_>) -> Result<RawHistogram<'_>, DecodeError> {
+fn decode_histogram(mut wire: WireReader<'_>) -> Result<RawHistogram<'_>, DecodeError> {
     let mut out = RawHistogram::default();
     while !wire.is_done() {
-        let (field, kind) = wire.tag()?;
+        let (field, kind) = wire.read_tag()?;
         match field {
-            1 => out.count = number(&mut wire, kind)?,
-            2 => out.sum = double(&mut wire, kind)?,
+            1 => out.count = read_varint(&mut wire, kind)?,
+            2 => out.sum = read_double(&mut wire, kind)?,
             3 => {
-                out.buckets.push(bucket(bytes(&mut wire, kind, "bucket")?)?);
-                crate::check_limit("buckets of a histogram", out.buckets.len(), MAX_PARTS)?;
+                out.buckets.push(decode_bucket(read_message(&mut wire, kind, "bucket")?)?);
+                crate::check_limit("buckets of a histogram", out.buckets.len(), MAX_LIST_LEN)?;
             }
-            4 => out.count_float = double(&mut wire, kind)?,
-            5 => out.schema = zigzag(number(&mut wire, kind)?),
-            6 => out.zero_threshold = double(&mut wire, kind)?,
-            7 => out.zero_count = number(&mut wire, kind)?,
-            8 => out.zero_count_float = double(&mut wire, kind)?,
-            9 => out.negative.span(bytes(&mut wire, kind, "bucket span")?)?,
-            10 => out.negative.deltas(&mut wire, kind)?,
-            11 => out.negative.counts(&mut wire, kind)?,
-            12 => out.positive.span(bytes(&mut wire, kind, "bucket span")?)?,
-            13 => out.positive.deltas(&mut wire, kind)?,
-            14 => out.positive.counts(&mut wire, kind)?,
-            15 => out.start = time(&mut wire, kind)?,
+            4 => out.count_float = read_double(&mut wire, kind)?,
+            5 => out.schema = decode_zigzag(read_varint(&mut wire, kind)?),
+            6 => out.zero_threshold = read_double(&mut wire, kind)?,
+            7 => out.zero_count = read_varint(&mut wire, kind)?,
+            8 => out.zero_count_float = read_double(&mut wire, kind)?,
+            9 => out.negative.read_span(read_message(&mut wire, kind, "bucket span")?)?,
+            10 => out.negative.read_deltas(&mut wire, kind)?,
+            11 => out.negative.read_float_counts(&mut wire, kind)?,
+            12 => out.positive.read_span(read_message(&mut wire, kind, "bucket span")?)?,
+            13 => out.positive.read_deltas(&mut wire, kind)?,
+            14 => out.positive.read_float_counts(&mut wire, kind)?,
+            15 => out.start = read_timestamp(&mut wire, kind)?,
             16 => {
-                out.exemplars.push(bytes(&mut wire, kind, "exemplar")?);
-                crate::check_limit("exemplars of a histogram", out.exemplars.len(), MAX_PARTS)?;
+                out.exemplars.push(read_message(&mut wire, kind, "exemplar")?);
+                crate::check_limit("exemplars of a histogram", out.exemplars.len(), MAX_LIST_LEN)?;
             }
-            _ => wire.skip(kind)?,
+            _ => wire.skip_value(kind)?,
         }
     }
     Ok(out)
 }
 
-fn bucket(mut wire: Wire<'_>) -> Result<Bucket<'_>, DecodeError> {
+fn decode_bucket(mut wire: WireReader<'_>) -> Result<Bucket<'_>, DecodeError> {
     let (mut count, mut count_float) = (0, 0.0);
     let mut out = Bucket { boundary: 0.0, count: 0.0, exemplar: None };
     while !wire.is_done() {
-        match wire.tag()? {
-            (1, kind) => count = number(&mut wire, kind)?,
-            (2, kind) => out.boundary = double(&mut wire, kind)?,
-            (3, kind) => out.exemplar = Some(bytes(&mut wire, kind, "exemplar")?),
-            (4, kind) => count_float = double(&mut wire, kind)?,
-            (_, kind) => wire.skip(kind)?,
+        match wire.read_tag()? {
+            (1, kind) => count = read_varint(&mut wire, kind)?,
+            (2, kind) => out.boundary = read_double(&mut wire, kind)?,
+            (3, kind) => out.exemplar = Some(read_message(&mut wire, kind, "exemplar")?),
+            (4, kind) => count_float = read_double(&mut wire, kind)?,
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
     out.count = if count_float != 0.0 { count_float } else { count as f64 };
@@ -466,42 +496,43 @@ fn bucket(mut wire: Wire<'_>) -> Result<Bucket<'_>, DecodeError> {
 }
 
 impl Side {
-    fn span(&mut self, mut wire: Wire<'_>) -> Result<(), DecodeError> {
+    fn read_span(&mut self, mut wire: WireReader<'_>) -> Result<(), DecodeError> {
         let mut span = Span { offset: 0, length: 0 };
         while !wire.is_done() {
-            let bad = |wire: &Wire<'_>| wire.error("histogram span out of range");
-            match wire.tag()? {
+            let out_of_range = |wire: &WireReader<'_>| wire.error("histogram span out of range");
+            match wire.read_tag()? {
                 (1, kind) => {
-                    let offset = zigzag(number(&mut wire, kind)?);
-                    span.offset = i32::try_from(offset).map_err(|_| bad(&wire))?;
+                    let offset = decode_zigzag(read_varint(&mut wire, kind)?);
+                    span.offset = i32::try_from(offset).map_err(|_| out_of_range(&wire))?;
                 }
                 (2, kind) => {
-                    let length = number(&mut wire, kind)?;
-                    span.length = u32::try_from(length).map_err(|_| bad(&wire))?;
+                    let length = read_varint(&mut wire, kind)?;
+                    span.length = u32::try_from(length).map_err(|_| out_of_range(&wire))?;
                 }
-                (_, kind) => wire.skip(kind)?,
+                (_, kind) => wire.skip_value(kind)?,
             }
         }
+
         self.spans.push(span);
-        crate::check_limit("spans of a histogram", self.spans.len(), MAX_PARTS)
+        crate::check_limit("spans of a histogram", self.spans.len(), MAX_LIST_LEN)
     }
 
-    fn deltas(&mut self, wire: &mut Wire<'_>, kind: Kind) -> Result<(), DecodeError> {
-        wire.varints(kind, |delta| {
-            self.last = self.last.saturating_add(zigzag(delta));
-            if self.integers.len() <= MAX_PARTS {
-                self.integers.push(self.last as f64);
+    fn read_deltas(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+        wire.read_varints(kind, |delta| {
+            self.last_count = self.last_count.saturating_add(decode_zigzag(delta));
+            if self.integers.len() <= MAX_LIST_LEN {
+                self.integers.push(self.last_count as f64);
             }
         })?;
-        crate::check_limit("buckets of a histogram", self.integers.len(), MAX_PARTS)
+        crate::check_limit("buckets of a histogram", self.integers.len(), MAX_LIST_LEN)
     }
 
-    fn counts(&mut self, wire: &mut Wire<'_>, kind: Kind) -> Result<(), DecodeError> {
-        wire.fixed64s(kind, |bits| {
-            if self.floats.len() <= MAX_PARTS {
+    fn read_float_counts(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+        wire.read_fixed64s(kind, |bits| {
+            if self.floats.len() <= MAX_LIST_LEN {
                 self.floats.push(f64::from_bits(bits));
             }
         })?;
-        crate::check_limit("buckets of a histogram", self.floats.len(), MAX_PARTS)
+        crate::check_limit("buckets of a histogram", self.floats.len(), MAX_LIST_LEN)
     }
 }

@@ -1,19 +1,20 @@
-//! Bits into bytes, highest bit first, with the number codings that Prometheus's chunks share
-//! (`tsdb/chunkenc/{bstream,varbit,xor}.go` describe the layout).
+//! A bit writer, most significant bit first, with the number encodings shared by Prometheus's
+//! chunks (see `tsdb/chunkenc/{bstream,varbit,xor}.go`).
 
-/// A growing string of bits.
+/// Appends bits to a byte buffer.
 #[derive(Debug, Default)]
 pub(super) struct BitWriter {
     bytes: Vec<u8>,
-    /// Bits still free in the last byte.
-    free: u32,
+    /// The number of unused bits in the last byte.
+    free_bits: u32,
 }
 
-/// The last value of a column of floats, and the window of bits that its last difference stood in.
+/// The XOR encoding state of a float column: the previous value and the window of significant bits
+/// of the last XOR.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct XorColumn {
     value: u64,
-    /// Leading and trailing zero bits, once there was a difference.
+    /// The numbers of leading and trailing zero bits, or `None` until the value first changes.
     window: Option<(u32, u32)>,
 }
 
@@ -24,116 +25,119 @@ impl XorColumn {
 }
 
 impl BitWriter {
-    /// A writer behind `header`, which stays as it is until [`BitWriter::finish`].
-    pub(super) fn after(header: &[u8]) -> Self {
-        Self { bytes: header.to_vec(), free: 0 }
+    /// Creates a writer that appends after the bytes of `header`.
+    pub(super) fn with_header(header: &[u8]) -> Self {
+        Self { bytes: header.to_vec(), free_bits: 0 }
     }
 
-    /// The bytes, the last one filled up with zeros.
+    /// Returns the bytes, with the last byte padded with zeros.
     pub(super) fn finish(self) -> Vec<u8> {
         self.bytes
     }
 
-    /// The lowest `count` (at most 64) bits of `value`.
-    pub(super) fn bits(&mut self, value: u64, count: u32) {
-        let mut left = count;
-        while left > 0 {
-            if self.free == 0 {
+    /// Writes the lowest `count` bits of `value`. `count` is at most 64.
+    pub(super) fn write_bits(&mut self, value: u64, count: u32) {
+        let mut remaining = count;
+        while remaining > 0 {
+            if self.free_bits == 0 {
                 self.bytes.push(0);
-                self.free = 8;
+                self.free_bits = 8;
             }
-            let now = left.min(self.free);
-            let piece = (value >> (left - now)) & ((1 << now) - 1);
+            let width = remaining.min(self.free_bits);
+            let piece = (value >> (remaining - width)) & ((1 << width) - 1);
             if let Some(last) = self.bytes.last_mut() {
-                *last |= (piece as u8) << (self.free - now);
+                *last |= (piece as u8) << (self.free_bits - width);
             }
-            self.free -= now;
-            left -= now;
+            self.free_bits -= width;
+            remaining -= width;
         }
     }
 
-    pub(super) fn byte(&mut self, value: u8) {
-        self.bits(u64::from(value), 8);
+    pub(super) fn write_byte(&mut self, value: u8) {
+        self.write_bits(u64::from(value), 8);
     }
 
-    /// A protobuf-like varint, byte by byte at the current bit.
-    pub(super) fn uvarint(&mut self, mut value: u64) {
+    /// Writes a protobuf-style varint, starting at the current bit position.
+    pub(super) fn write_uvarint(&mut self, mut value: u64) {
         while value >= 0x80 {
-            self.byte(value as u8 | 0x80);
+            self.write_byte(value as u8 | 0x80);
             value >>= 7;
         }
-        self.byte(value as u8);
+        self.write_byte(value as u8);
     }
 
-    /// The difference of a float to the one before in its column.
-    pub(super) fn xor(&mut self, column: &mut XorColumn, value: f64) {
+    /// Writes `value` as the XOR with the previous value of its column.
+    pub(super) fn write_xor(&mut self, column: &mut XorColumn, value: f64) {
         let difference = value.to_bits() ^ column.value;
         column.value = value.to_bits();
         if difference == 0 {
-            self.bits(0, 1);
+            self.write_bits(0, 1);
             return;
         }
-        self.bits(1, 1);
+
+        self.write_bits(1, 1);
         let leading = difference.leading_zeros().min(31);
         let trailing = difference.trailing_zeros();
-        if let Some((before_leading, before_trailing)) = column.window
-            && leading >= before_leading
-            && trailing >= before_trailing
+        if let Some((previous_leading, previous_trailing)) = column.window
+            && leading >= previous_leading
+            && trailing >= previous_trailing
         {
-            self.bits(0, 1);
-            self.bits(difference >> before_trailing, 64 - before_leading - before_trailing);
+            self.write_bits(0, 1);
+            self.write_bits(difference >> previous_trailing, 64 - previous_leading - previous_trailing);
             return;
         }
+
         column.window = Some((leading, trailing));
-        self.bits(1, 1);
-        self.bits(u64::from(leading), 5);
+        self.write_bits(1, 1);
+        self.write_bits(u64::from(leading), 5);
         let significant = 64 - leading - trailing;
-        // 64 does not fit into 6 bits; 0 stands for it.
-        self.bits(u64::from(significant), 6);
-        self.bits(difference >> trailing, significant);
+        // 64 does not fit in 6 bits and is encoded as 0.
+        self.write_bits(u64::from(significant), 6);
+        self.write_bits(difference >> trailing, significant);
     }
 
-    /// A signed number in buckets of bits.
-    pub(super) fn varbit(&mut self, value: i64) {
+    /// Writes a signed integer in Prometheus's variable-width `varbit` encoding.
+    pub(super) fn write_varbit(&mut self, value: i64) {
         if value == 0 {
-            return self.bits(0, 1);
+            return self.write_bits(0, 1);
         }
-        for (at, width) in WIDTHS.into_iter().enumerate() {
-            if fits(value, width) {
-                self.prefix(at);
-                return self.bits(value as u64, width);
+        for (index, width) in WIDTHS.into_iter().enumerate() {
+            if fits_in_bits(value, width) {
+                self.write_width_prefix(index);
+                return self.write_bits(value as u64, width);
             }
         }
-        self.bits(0xff, 8);
-        self.bits(value as u64, 64);
+        self.write_bits(0xff, 8);
+        self.write_bits(value as u64, 64);
     }
 
-    /// An unsigned number in buckets of bits.
-    pub(super) fn varbit_unsigned(&mut self, value: u64) {
+    /// Writes an unsigned integer in Prometheus's variable-width `varbit` encoding.
+    pub(super) fn write_varbit_unsigned(&mut self, value: u64) {
         if value == 0 {
-            return self.bits(0, 1);
+            return self.write_bits(0, 1);
         }
-        for (at, width) in WIDTHS.into_iter().enumerate() {
+        for (index, width) in WIDTHS.into_iter().enumerate() {
             if value >> width == 0 {
-                self.prefix(at);
-                return self.bits(value, width);
+                self.write_width_prefix(index);
+                return self.write_bits(value, width);
             }
         }
-        self.bits(0xff, 8);
-        self.bits(value, 64);
+        self.write_bits(0xff, 8);
+        self.write_bits(value, 64);
     }
 
-    /// `at + 1` ones and a zero.
-    fn prefix(&mut self, at: usize) {
-        self.bits((1 << (at + 2)) - 2, at as u32 + 2);
+    /// Writes the prefix that selects `WIDTHS[index]`: `index + 1` ones and a zero.
+    fn write_width_prefix(&mut self, index: usize) {
+        self.write_bits((1 << (index + 2)) - 2, index as u32 + 2);
     }
 }
 
-/// Widths of the buckets of `varbit`; what fits none takes 64 bits.
+/// The bit widths of the `varbit` encoding. A value that fits none of them takes 64 bits.
 const WIDTHS: [u32; 7] = [3, 6, 9, 12, 18, 25, 56];
 
-/// Whether `value` lies in −(2^(width−1) − 1) ..= 2^(width−1): the range shifted by one against two's complement.
-pub(super) fn fits(value: i64, width: u32) -> bool {
+/// Returns whether `value` is in −(2^(width−1) − 1) ..= 2^(width−1), the two's complement range
+/// shifted up by one.
+pub(super) fn fits_in_bits(value: i64, width: u32) -> bool {
     let half = 1i64 << (width - 1);
     -(half - 1) <= value && value <= half
 }

@@ -3,69 +3,71 @@
 use model::{MatchOp, Matcher, TenantId, TimeRange};
 
 use crate::remote_write::{DecodedRequest, decode_v1_limited};
-use crate::wire::{Kind, Wire};
+use crate::wire::{Kind, WireReader};
 use crate::wire_write::WireWriter;
 use crate::{DecodeError, RequestLimits, snappy};
 
-/// A compressed request for all samples of `range` whose series satisfy `matchers`.
+/// Encodes and compresses a request for all samples in `range` of the series that match `matchers`.
 ///
 /// # Errors
 /// The request is too long to compress.
-pub fn request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
-    snappy::compress(&query(range, matchers).out)
+pub fn encode_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
+    snappy::compress(&encode_query(range, matchers).out)
 }
 
-/// As [`request`], for a stream of chunks if the server can send one.
+/// Like [`encode_request`], but prefers a streamed response with chunks.
 ///
 /// # Errors
 /// The request is too long to compress.
-pub fn streamed_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
-    let mut writer = query(range, matchers);
+pub fn encode_streamed_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
+    let mut writer = encode_query(range, matchers);
     // STREAMED_XOR_CHUNKS, then SAMPLES.
-    writer.packed(2, [1, 0]);
+    writer.write_packed_varints(2, [1, 0]);
     snappy::compress(&writer.out)
 }
 
-fn query(range: TimeRange, matchers: &[Matcher]) -> WireWriter {
+fn encode_query(range: TimeRange, matchers: &[Matcher]) -> WireWriter {
     let mut writer = WireWriter::default();
-    writer.message(1, |query| {
-        query.number(1, range.after.saturating_add(1) as u64);
-        query.number(2, range.until as u64);
+    writer.write_message(1, |query| {
+        query.write_uint(1, range.after.saturating_add(1) as u64);
+        query.write_uint(2, range.until as u64);
         for matcher in matchers {
-            query.message(3, |out| {
+            query.write_message(3, |out| {
                 let op = match matcher.op() {
                     MatchOp::Equal => 0,
                     MatchOp::NotEqual => 1,
                     MatchOp::Regex => 2,
                     MatchOp::NotRegex => 3,
                 };
-                out.number(1, op);
-                out.bytes(2, matcher.name().as_bytes());
-                out.bytes(3, matcher.value().as_bytes());
+                out.write_uint(1, op);
+                out.write_bytes(2, matcher.name().as_bytes());
+                out.write_bytes(3, matcher.value().as_bytes());
             });
         }
     });
     writer
 }
 
-/// The series of the compressed answer to one query; decompressed it has at most `limit` bytes.
+/// Decodes the series in the compressed response to one query. `limit` is the maximum decompressed
+/// size in bytes.
 ///
 /// # Errors
-/// It is no such answer, or too large.
-pub fn series(body: &[u8], limit: usize) -> Result<DecodedRequest, DecodeError> {
+/// Fails if the response is malformed or too large.
+pub fn decode_response(body: &[u8], limit: usize) -> Result<DecodedRequest, DecodeError> {
     let body = snappy::decompress(body, limit)?;
-    let mut wire = Wire::new(&body, "read response");
+    let mut wire = WireReader::new(&body, "read response");
     let mut result: &[u8] = &[];
     while !wire.is_done() {
-        match wire.tag()? {
+        match wire.read_tag()? {
             (1, Kind::Bytes) => {
-                let inner = wire.message("results")?;
-                result = &body[inner.at..inner.end];
+                let inner = wire.read_message("results")?;
+                result = &body[inner.position..inner.end];
             }
-            (_, kind) => wire.skip(kind)?,
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
-    // The list of series is coded as in a request to write them.
+
+    // A query result encodes its series like a remote write 1.0 request.
     let limits = RequestLimits { max_bytes: usize::MAX };
     decode_v1_limited(result.to_vec(), TenantId::anonymous(), &limits)
 }

@@ -1,36 +1,36 @@
 //! The request of a remote read (`prometheus.ReadRequest`).
 
-use model::text::shortened;
+use model::text::truncate_for_message;
 use model::{MatchOp, Matcher, TimeRange};
 
-use crate::wire::{Kind, Wire};
+use crate::wire::{Kind, WireReader};
 use crate::{DecodeError, check_limit};
 
-/// Most queries of one request.
+/// The maximum number of queries in one request.
 pub const MAX_QUERIES: usize = 100;
 
-/// Most matchers of one query.
+/// The maximum number of matchers in one query.
 pub const MAX_MATCHERS: usize = 1_000;
 
-/// A request of a remote read.
+/// A decoded remote read request.
 #[derive(Clone, Debug)]
 pub struct ReadRequest {
-    /// At most [`MAX_QUERIES`].
+    /// The queries, at most [`MAX_QUERIES`].
     pub queries: Vec<ReadQuery>,
-    /// The first of the accepted kinds of answer that we know.
+    /// The first supported response type among those that the client accepts.
     pub response: ResponseKind,
 }
 
-/// One query of a request. Its hints are left aside: they never change the answer.
+/// One query of a remote read request. Its hints are ignored, since they never change the result.
 #[derive(Clone, Debug)]
 pub struct ReadQuery {
     /// From the first to the last timestamp, both included.
     pub range: TimeRange,
-    /// At most [`MAX_MATCHERS`]; none means every series.
+    /// The matchers, at most [`MAX_MATCHERS`]. An empty list matches all series.
     pub matchers: Vec<Matcher>,
 }
 
-/// A kind of answer.
+/// The type of a remote read response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResponseKind {
     /// Samples in one snappy block.
@@ -39,33 +39,34 @@ pub enum ResponseKind {
     Chunks,
 }
 
-/// The request that the decompressed `body` holds. Fails on anything that is not one, on an expression that is not
-/// valid, on too many queries or matchers, and when no accepted kind of answer is known.
+/// Decodes a decompressed remote read request. Fails if it is malformed, has an invalid regular
+/// expression or too many queries or matchers, or accepts no supported response type.
 pub fn decode(body: &[u8]) -> Result<ReadRequest, DecodeError> {
-    let mut wire = Wire::new(body, "read request");
+    let mut wire = WireReader::new(body, "read request");
     let mut queries = Vec::new();
     let mut accepted = Vec::new();
     while !wire.is_done() {
-        let (field, kind) = wire.tag()?;
+        let (field, kind) = wire.read_tag()?;
         match field {
             1 => {
-                wire.expect(kind, Kind::Bytes)?;
+                wire.expect_wire_type(kind, Kind::Bytes)?;
                 check_limit("queries of a read request", queries.len() + 1, MAX_QUERIES)?;
-                queries.push(query(wire.message("queries")?)?);
+                queries.push(decode_query(wire.read_message("queries")?)?);
             }
             2 => {
                 let mut count = accepted.len();
-                wire.varints(kind, |value| {
+                wire.read_varints(kind, |value| {
                     count += 1;
                     if count <= 16 {
                         accepted.push(value);
                     }
                 })?;
             }
-            _ => wire.skip(kind)?,
+            _ => wire.skip_value(kind)?,
         }
     }
-    let known = |value: &u64| match value {
+
+    let to_response_kind = |value: &u64| match value {
         0 => Some(ResponseKind::Samples),
         1 => Some(ResponseKind::Chunks),
         _ => None,
@@ -73,7 +74,7 @@ pub fn decode(body: &[u8]) -> Result<ReadRequest, DecodeError> {
     let response = if accepted.is_empty() {
         ResponseKind::Samples
     } else {
-        accepted.iter().find_map(known).ok_or_else(|| {
+        accepted.iter().find_map(to_response_kind).ok_or_else(|| {
             DecodeError::Header(format!(
                 "server does not support any of the requested response types: {accepted:?}; supported: SAMPLES, \
                  STREAMED_XOR_CHUNKS"
@@ -83,15 +84,15 @@ pub fn decode(body: &[u8]) -> Result<ReadRequest, DecodeError> {
     Ok(ReadRequest { queries, response })
 }
 
-fn query(mut wire: Wire<'_>) -> Result<ReadQuery, DecodeError> {
+fn decode_query(mut wire: WireReader<'_>) -> Result<ReadQuery, DecodeError> {
     let (mut start, mut end) = (0, 0);
     let mut matchers = Vec::new();
     while !wire.is_done() {
-        let (field, kind) = wire.tag()?;
+        let (field, kind) = wire.read_tag()?;
         match field {
             1 | 2 => {
-                wire.expect(kind, Kind::Varint)?;
-                let value = wire.varint()? as i64;
+                wire.expect_wire_type(kind, Kind::Varint)?;
+                let value = wire.read_varint()? as i64;
                 if field == 1 {
                     start = value;
                 } else {
@@ -99,24 +100,24 @@ fn query(mut wire: Wire<'_>) -> Result<ReadQuery, DecodeError> {
                 }
             }
             3 => {
-                wire.expect(kind, Kind::Bytes)?;
+                wire.expect_wire_type(kind, Kind::Bytes)?;
                 check_limit("matchers of a query", matchers.len() + 1, MAX_MATCHERS)?;
-                matchers.push(matcher(wire.message("queries.matchers")?)?);
+                matchers.push(decode_matcher(wire.read_message("queries.matchers")?)?);
             }
-            _ => wire.skip(kind)?,
+            _ => wire.skip_value(kind)?,
         }
     }
     Ok(ReadQuery { range: TimeRange::closed(start, end), matchers })
 }
 
-fn matcher(mut wire: Wire<'_>) -> Result<Matcher, DecodeError> {
+fn decode_matcher(mut wire: WireReader<'_>) -> Result<Matcher, DecodeError> {
     let (mut op, mut name, mut value) = (MatchOp::Equal, "", "");
     while !wire.is_done() {
-        let (field, kind) = wire.tag()?;
+        let (field, kind) = wire.read_tag()?;
         match field {
             1 => {
-                wire.expect(kind, Kind::Varint)?;
-                op = match wire.varint()? {
+                wire.expect_wire_type(kind, Kind::Varint)?;
+                op = match wire.read_varint()? {
                     0 => MatchOp::Equal,
                     1 => MatchOp::NotEqual,
                     2 => MatchOp::Regex,
@@ -125,22 +126,23 @@ fn matcher(mut wire: Wire<'_>) -> Result<Matcher, DecodeError> {
                 };
             }
             2 | 3 => {
-                wire.expect(kind, Kind::Bytes)?;
-                let text = wire.text()?;
+                wire.expect_wire_type(kind, Kind::Bytes)?;
+                let text = wire.read_string()?;
                 if field == 2 {
                     name = text;
                 } else {
                     value = text;
                 }
             }
-            _ => wire.skip(kind)?,
+            _ => wire.skip_value(kind)?,
         }
     }
+
     if name.is_empty() {
         return Err(wire.error("matcher without a label name"));
     }
     Matcher::new(name, op, value).map_err(|error| {
-        let shown = shortened(name);
-        DecodeError::Header(format!("matcher of label {shown:?}: {error}"))
+        let short_name = truncate_for_message(name);
+        DecodeError::Header(format!("matcher of label {short_name:?}: {error}"))
     })
 }

@@ -1,4 +1,5 @@
-//! Chunks are read back by a decoder of their own, written from the description of the layout.
+//! Remote read tests. Chunks are checked with an independent decoder, written from the description
+//! of the format.
 
 use std::sync::Arc;
 
@@ -9,38 +10,38 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::DecodeError;
-use crate::wire::{Kind, Wire, zigzag as unzigzag};
+use crate::wire::{Kind, WireReader, decode_zigzag as unzigzag};
 
-/// Reads bits, highest first.
-struct Bits<'a> {
+/// Reads bits, most significant first.
+struct BitReader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    position: usize,
 }
 
-impl Bits<'_> {
-    fn bits(&mut self, count: usize) -> u64 {
+impl BitReader<'_> {
+    fn read_bits(&mut self, count: usize) -> u64 {
         let mut value = 0;
         for _ in 0..count {
-            let bit = self.bytes[self.at / 8] >> (7 - self.at % 8) & 1;
+            let bit = self.bytes[self.position / 8] >> (7 - self.position % 8) & 1;
             value = value << 1 | u64::from(bit);
-            self.at += 1;
+            self.position += 1;
         }
         value
     }
 
-    fn signed(&mut self, width: usize) -> i64 {
-        let raw = self.bits(width);
+    fn read_signed(&mut self, width: usize) -> i64 {
+        let raw = self.read_bits(width);
         if width < 64 && raw > 1 << (width - 1) { raw.wrapping_sub(1 << width) as i64 } else { raw as i64 }
     }
 
-    fn ones(&mut self, most: usize) -> usize {
-        (0..most).take_while(|_| self.bits(1) == 1).count()
+    fn count_ones(&mut self, limit: usize) -> usize {
+        (0..limit).take_while(|_| self.read_bits(1) == 1).count()
     }
 
-    fn uvarint(&mut self) -> u64 {
+    fn read_uvarint(&mut self) -> u64 {
         let mut value = 0;
         for shift in (0..).step_by(7) {
-            let byte = self.bits(8);
+            let byte = self.read_bits(8);
             value |= (byte & 0x7f) << shift;
             if byte < 0x80 {
                 break;
@@ -49,56 +50,58 @@ impl Bits<'_> {
         value
     }
 
-    fn varbit(&mut self, signed: bool) -> i64 {
-        let width = [0, 3, 6, 9, 12, 18, 25, 56, 64][self.ones(8)];
+    fn read_varbit(&mut self, signed: bool) -> i64 {
+        let width = [0, 3, 6, 9, 12, 18, 25, 56, 64][self.count_ones(8)];
         match (width, signed) {
             (0, _) => 0,
-            (_, true) => self.signed(width),
-            (_, false) => self.bits(width) as i64,
+            (_, true) => self.read_signed(width),
+            (_, false) => self.read_bits(width) as i64,
         }
     }
 
-    fn xor(&mut self, value: &mut f64, window: &mut (usize, usize)) {
-        if self.bits(1) == 0 {
+    fn read_xor(&mut self, value: &mut f64, window: &mut (usize, usize)) {
+        if self.read_bits(1) == 0 {
             return;
         }
-        if self.bits(1) == 1 {
-            let leading = self.bits(5) as usize;
-            let significant = match self.bits(6) as usize {
+        if self.read_bits(1) == 1 {
+            let leading = self.read_bits(5) as usize;
+            let significant = match self.read_bits(6) as usize {
                 0 => 64,
                 n => n,
             };
             *window = (leading, 64 - leading - significant);
         }
-        let difference = self.bits(64 - window.0 - window.1) << window.1;
+        let difference = self.read_bits(64 - window.0 - window.1) << window.1;
         *value = f64::from_bits(value.to_bits() ^ difference);
     }
 }
 
 fn read_floats(chunk: &Chunk) -> Vec<(i64, u64)> {
     let count = u16::from_be_bytes([chunk.bytes[0], chunk.bytes[1]]);
-    let mut bits = Bits { bytes: &chunk.bytes, at: 16 };
+    let mut bits = BitReader { bytes: &chunk.bytes, position: 16 };
     let (mut time, mut delta, mut value, mut window) = (0i64, 0i64, 0.0, (0, 0));
     let mut out = Vec::new();
-    for at in 0..count {
-        match at {
+
+    for index in 0..count {
+        match index {
             0 => {
-                time = unzigzag(bits.uvarint());
-                value = f64::from_bits(bits.bits(64));
+                time = unzigzag(bits.read_uvarint());
+                value = f64::from_bits(bits.read_bits(64));
             }
-            1 => delta = bits.uvarint() as i64,
+            1 => delta = bits.read_uvarint() as i64,
             _ => {
-                let width = [0, 14, 17, 20, 64][bits.ones(4)];
-                delta = delta.wrapping_add(if width == 0 { 0 } else { bits.signed(width) });
+                let width = [0, 14, 17, 20, 64][bits.count_ones(4)];
+                delta = delta.wrapping_add(if width == 0 { 0 } else { bits.read_signed(width) });
             }
         }
-        if at > 0 {
+        if index > 0 {
             time = time.wrapping_add(delta);
-            bits.xor(&mut value, &mut window);
+            bits.read_xor(&mut value, &mut window);
         }
         out.push((time, value.to_bits()));
     }
-    assert!(bits.at.div_ceil(8) == chunk.bytes.len(), "nothing is left over");
+
+    assert!(bits.position.div_ceil(8) == chunk.bytes.len(), "the chunk has trailing bytes");
     out
 }
 
@@ -106,94 +109,117 @@ fn read_histograms(chunk: &Chunk) -> Vec<(i64, Histogram)> {
     let count = u16::from_be_bytes([chunk.bytes[0], chunk.bytes[1]]);
     let hint = [ResetHint::Unknown, ResetHint::NotReset, ResetHint::Reset, ResetHint::Gauge]
         [usize::from(chunk.bytes[2] >> 6)];
-    let mut bits = Bits { bytes: &chunk.bytes, at: 24 };
+    let mut bits = BitReader { bytes: &chunk.bytes, position: 24 };
+
     let mut layout = Histogram { integer: chunk.kind == ChunkKind::Histogram, ..Histogram::default() };
-    layout.zero_threshold = match bits.bits(8) {
+    layout.zero_threshold = match bits.read_bits(8) {
         0 => 0.0,
-        255 => f64::from_bits(bits.bits(64)),
+        255 => f64::from_bits(bits.read_bits(64)),
         n => 0.5 * 2f64.powi(n as i32 - 243),
     };
-    layout.schema = bits.varbit(true) as i8;
+    layout.schema = bits.read_varbit(true) as i8;
     for positive in [true, false] {
-        let spans = (0..bits.varbit(false))
+        let spans = (0..bits.read_varbit(false))
             .map(|_| {
-                let length = bits.varbit(false) as u32;
-                Span { offset: bits.varbit(true) as i32, length }
+                let length = bits.read_varbit(false) as u32;
+                Span { offset: bits.read_varbit(true) as i32, length }
             })
             .collect();
         if positive { layout.positive_spans = spans } else { layout.negative_spans = spans }
     }
     if layout.schema == CUSTOM_BUCKETS_SCHEMA {
-        let bounds = (0..bits.varbit(false)).map(|_| match bits.varbit(false) {
-            0 => f64::from_bits(bits.bits(64)),
+        let bounds = (0..bits.read_varbit(false)).map(|_| match bits.read_varbit(false) {
+            0 => f64::from_bits(bits.read_bits(64)),
             n => (n - 1) as f64 / 1000.0,
         });
         layout.custom_values = Some(bounds.collect::<Vec<_>>().into());
     }
+
     let buckets = |spans: &[Span]| spans.iter().map(|span| span.length as usize).sum::<usize>();
     let (positive, negative) = (buckets(&layout.positive_spans), buckets(&layout.negative_spans));
-    // Columns: count, zero count, positive, negative buckets; integers as value and difference.
+    // The columns are the count, the zero count, and the positive and negative buckets. Integer
+    // columns hold (value, delta).
     let columns = 2 + positive + negative;
-    let (mut whole, mut float) = (vec![(0i64, 0i64); columns], vec![(0.0f64, (0, 0)); columns]);
+    let (mut integers, mut floats) = (vec![(0i64, 0i64); columns], vec![(0.0f64, (0, 0)); columns]);
     let (mut time, mut delta, mut sum) = (0i64, 0i64, (0.0f64, (0, 0)));
     let mut out = Vec::new();
-    for at in 0..count {
-        let change = bits.varbit(true);
-        delta = if at == 0 { 0 } else { delta + change };
-        time += if at == 0 { change } else { delta };
+
+    for index in 0..count {
+        let delta_of_delta = bits.read_varbit(true);
+        delta = if index == 0 { 0 } else { delta + delta_of_delta };
+        time += if index == 0 { delta_of_delta } else { delta };
         for column in 0..columns {
             if column == 2 && layout.integer {
-                if at == 0 { sum.0 = f64::from_bits(bits.bits(64)) } else { bits.xor(&mut sum.0, &mut sum.1) }
+                if index == 0 {
+                    sum.0 = f64::from_bits(bits.read_bits(64))
+                } else {
+                    bits.read_xor(&mut sum.0, &mut sum.1)
+                }
             }
-            if layout.integer && at == 0 {
-                whole[column] = (bits.varbit(column >= 2), 0);
+            if layout.integer && index == 0 {
+                integers[column] = (bits.read_varbit(column >= 2), 0);
             } else if layout.integer {
-                whole[column].1 += bits.varbit(true);
-                whole[column].0 += whole[column].1;
+                integers[column].1 += bits.read_varbit(true);
+                integers[column].0 += integers[column].1;
             } else {
-                let (value, window) = &mut float[column];
-                if at == 0 { *value = f64::from_bits(bits.bits(64)) } else { bits.xor(value, window) }
+                let (value, window) = &mut floats[column];
+                if index == 0 {
+                    *value = f64::from_bits(bits.read_bits(64))
+                } else {
+                    bits.read_xor(value, window)
+                }
             }
             if column == 1 && !layout.integer {
-                if at == 0 { sum.0 = f64::from_bits(bits.bits(64)) } else { bits.xor(&mut sum.0, &mut sum.1) }
+                if index == 0 {
+                    sum.0 = f64::from_bits(bits.read_bits(64))
+                } else {
+                    bits.read_xor(&mut sum.0, &mut sum.1)
+                }
             }
         }
         if columns == 2 && layout.integer {
-            if at == 0 { sum.0 = f64::from_bits(bits.bits(64)) } else { bits.xor(&mut sum.0, &mut sum.1) }
+            if index == 0 {
+                sum.0 = f64::from_bits(bits.read_bits(64))
+            } else {
+                bits.read_xor(&mut sum.0, &mut sum.1)
+            }
         }
-        let mut one = layout.clone();
-        one.reset_hint = if at == 0 || hint == ResetHint::Gauge { hint } else { ResetHint::NotReset };
-        one.sum = sum.0;
+
+        let mut histogram = layout.clone();
+        histogram.reset_hint =
+            if index == 0 || hint == ResetHint::Gauge { hint } else { ResetHint::NotReset };
+        histogram.sum = sum.0;
         if layout.integer {
-            one.count = whole[0].0 as f64;
-            one.zero_count = whole[1].0 as f64;
-            let sums = |all: &[(i64, i64)]| {
-                all.iter()
+            histogram.count = integers[0].0 as f64;
+            histogram.zero_count = integers[1].0 as f64;
+            let sums = |deltas: &[(i64, i64)]| {
+                deltas
+                    .iter()
                     .scan(0, |total, (delta, _)| {
                         *total += delta;
                         Some(*total as f64)
                     })
                     .collect()
             };
-            one.positive_buckets = sums(&whole[2..2 + positive]);
-            one.negative_buckets = sums(&whole[2 + positive..]);
+            histogram.positive_buckets = sums(&integers[2..2 + positive]);
+            histogram.negative_buckets = sums(&integers[2 + positive..]);
         } else {
-            one.count = float[0].0;
-            one.zero_count = float[1].0;
-            one.positive_buckets = float[2..2 + positive].iter().map(|(v, _)| *v).collect();
-            one.negative_buckets = float[2 + positive..].iter().map(|(v, _)| *v).collect();
+            histogram.count = floats[0].0;
+            histogram.zero_count = floats[1].0;
+            histogram.positive_buckets = floats[2..2 + positive].iter().map(|(v, _)| *v).collect();
+            histogram.negative_buckets = floats[2 + positive..].iter().map(|(v, _)| *v).collect();
         }
-        out.push((time, one));
+        out.push((time, histogram));
     }
     out
 }
 
-fn series(stamps: Vec<i64>, values: Vec<f64>) -> SeriesData {
+fn test_series(timestamps: Vec<i64>, values: Vec<f64>) -> SeriesData {
     let labels = Labels::from_pairs([("__name__", "m"), ("a", "b")]).unwrap();
-    SeriesData { labels, stamps, values, ..SeriesData::default() }
+    SeriesData { labels, timestamps, values, ..SeriesData::default() }
 }
 
-fn histogram(counts: [u32; 3], hint: ResetHint, integer: bool, custom: bool) -> Histogram {
+fn test_histogram(counts: [u32; 3], hint: ResetHint, integer: bool, custom: bool) -> Histogram {
     let buckets: Vec<f64> = counts.iter().map(|c| f64::from(*c) + if integer { 0.0 } else { 0.25 }).collect();
     let count = buckets.iter().sum::<f64>() + buckets[0];
     let spans = vec![Span { offset: if custom { 0 } else { -2 }, length: 2 }, Span { offset: 3, length: 1 }];
@@ -215,7 +241,7 @@ fn histogram(counts: [u32; 3], hint: ResetHint, integer: bool, custom: bool) -> 
 
 proptest! {
     #[test]
-    fn floats_of_any_bits_and_times_come_back(
+    fn arbitrary_floats_and_timestamps_round_trip(
         start in -(1i64 << 50)..1i64 << 50,
         samples in proptest::collection::vec((1i64..2_000_000, any::<u64>(), any::<bool>()), 1..400),
     ) {
@@ -226,83 +252,87 @@ proptest! {
             stamps.push(time);
             values.push(if regular { (bits % 1000) as f64 } else { f64::from_bits(bits) });
         }
-        let data = series(stamps, values);
-        let chunks = chunks(&data);
-        prop_assert_eq!(chunks.len(), data.stamps.len().div_ceil(120));
+
+        let data = test_series(stamps, values);
+        let chunks = encode_chunks(&data);
+        prop_assert_eq!(chunks.len(), data.timestamps.len().div_ceil(120));
         let found: Vec<_> = chunks.iter().flat_map(read_floats).collect();
-        let expected: Vec<_> = data.stamps.iter().copied().zip(data.values.iter().map(|v| v.to_bits())).collect();
+        let expected: Vec<_> = data.timestamps.iter().copied().zip(data.values.iter().map(|v| v.to_bits())).collect();
         prop_assert_eq!(found, expected);
     }
 
     #[test]
-    fn histograms_of_all_kinds_come_back(
-        all in proptest::collection::vec((any::<[u8; 3]>(), 0u8..12, any::<bool>(), any::<bool>(), 1i64..100_000), 1..200),
+    fn histograms_of_all_kinds_round_trip(
+        samples in proptest::collection::vec((any::<[u8; 3]>(), 0u8..12, any::<bool>(), any::<bool>(), 1i64..100_000), 1..200),
         growing in any::<bool>(),
     ) {
-        let mut data = series(vec![], vec![]);
+        let mut data = test_series(vec![], vec![]);
         let (mut time, mut total) = (1_700_000_000_000i64, [0u32; 3]);
-        for (counts, kind, integer, custom, step) in all {
+        for (counts, kind, integer, custom, step) in samples {
             time += step;
             for (sum, count) in total.iter_mut().zip(counts) {
                 *sum = if growing { *sum + u32::from(count) } else { u32::from(count) };
             }
             let (integer, custom) = if growing { (true, false) } else { (integer, custom) };
-            let one = match kind {
+            let sample = match kind {
                 0 => None,
-                1 => Some(Histogram::stale()),
-                2 => Some(histogram(total, ResetHint::Gauge, integer, custom)),
-                3 => Some(histogram(total, ResetHint::Reset, integer, custom)),
-                4 => Some(histogram(total, ResetHint::NotReset, integer, custom)),
-                _ => Some(histogram(total, ResetHint::Unknown, integer, custom)),
+                1 => Some(Histogram::stale_marker()),
+                2 => Some(test_histogram(total, ResetHint::Gauge, integer, custom)),
+                3 => Some(test_histogram(total, ResetHint::Reset, integer, custom)),
+                4 => Some(test_histogram(total, ResetHint::NotReset, integer, custom)),
+                _ => Some(test_histogram(total, ResetHint::Unknown, integer, custom)),
             };
-            if let Some(one) = one {
-                data.histograms.push((data.stamps.len() as u32, Arc::new(one)));
+            if let Some(sample) = sample {
+                data.histograms.push((data.timestamps.len() as u32, Arc::new(sample)));
             }
-            data.stamps.push(time);
+            data.timestamps.push(time);
             data.values.push(f64::from(counts[0]));
         }
+
         let mut position = 0;
-        for chunk in chunks(&data) {
-            prop_assert_eq!(chunk.min_time, data.stamps[position]);
+        for chunk in encode_chunks(&data) {
+            prop_assert_eq!(chunk.min_time, data.timestamps[position]);
             if chunk.kind == ChunkKind::Xor {
                 position += read_floats(&chunk).len();
                 continue;
             }
-            let mut before: Option<Histogram> = None;
+            let mut previous: Option<Histogram> = None;
             for (time, found) in read_histograms(&chunk) {
-                prop_assert_eq!(time, data.stamps[position]);
+                prop_assert_eq!(time, data.timestamps[position]);
                 let at = data.histograms.iter().position(|(p, _)| *p as usize == position).expect("a histogram");
                 let expected = &data.histograms[at].1;
                 if expected.is_stale() {
                     prop_assert_eq!(found.sum.to_bits(), stale_nan().to_bits());
                 } else {
                     let mut expected = Histogram::clone(expected);
-                    // What a reader may conclude: no reset where the encoder saw none.
-                    if let Some(before) = &before && expected.reset_hint == ResetHint::Unknown {
-                        prop_assert!(expected.count >= before.count);
+                    // Readers infer that there is no counter reset between the histograms of a
+                    // chunk.
+                    if let Some(previous) = &previous && expected.reset_hint == ResetHint::Unknown {
+                        prop_assert!(expected.count >= previous.count);
                         expected.reset_hint = ResetHint::NotReset;
                     }
-                    prop_assert!(found.same_bits(&expected), "{found:?}\n{expected:?}");
+                    prop_assert!(found.is_bitwise_equal(&expected), "{found:?}\n{expected:?}");
                 }
-                before = Some(found);
+                previous = Some(found);
                 position += 1;
             }
         }
-        prop_assert_eq!(position, data.stamps.len());
+        prop_assert_eq!(position, data.timestamps.len());
     }
 
     #[test]
-    fn garbage_is_an_error_or_a_request(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = decode(&bytes);
     }
 }
 
 #[test]
-fn a_chunk_in_bytes() {
-    // Ten seconds apart, one value repeated and one that changes its last bits.
-    let data = series(vec![1_000, 11_000, 21_000], vec![1.0, 1.0, 2.0]);
-    let chunk = &chunks(&data)[0];
+fn xor_chunk_has_the_expected_bytes() {
+    // Samples ten seconds apart: the second repeats the first value, and the third changes it.
+    let data = test_series(vec![1_000, 11_000, 21_000], vec![1.0, 1.0, 2.0]);
+    let chunk = &encode_chunks(&data)[0];
     assert_eq!((chunk.kind, chunk.min_time, chunk.max_time), (ChunkKind::Xor, 1_000, 21_000));
+
     let expected = [
         0,
         3, // three samples
@@ -327,109 +357,122 @@ fn a_chunk_in_bytes() {
     assert_eq!(chunk.bytes, expected);
 }
 
-fn request(queries: &[&[(u64, &str, &str)]], accepted: &[u64]) -> Vec<u8> {
+fn build_request(queries: &[&[(u64, &str, &str)]], accepted: &[u64]) -> Vec<u8> {
     let mut writer = WireWriter::default();
     for matchers in queries {
-        writer.message(1, |query| {
-            query.number(1, 1_000);
-            query.number(2, 2_000);
+        writer.write_message(1, |query| {
+            query.write_uint(1, 1_000);
+            query.write_uint(2, 2_000);
             for (kind, name, value) in *matchers {
-                query.message(3, |out| {
-                    out.number(1, *kind);
-                    out.bytes(2, name.as_bytes());
-                    out.bytes(3, value.as_bytes());
+                query.write_message(3, |out| {
+                    out.write_uint(1, *kind);
+                    out.write_bytes(2, name.as_bytes());
+                    out.write_bytes(3, value.as_bytes());
                 });
             }
-            query.message(4, |hints| hints.bytes(2, b"rate"));
+            query.write_message(4, |hints| hints.write_bytes(2, b"rate"));
         });
     }
-    writer.packed(2, accepted.iter().copied());
+    writer.write_packed_varints(2, accepted.iter().copied());
     writer.out
 }
 
 #[test]
-fn requests_are_read_and_refused_with_a_reason() {
-    let good = decode(&request(&[&[(0, "__name__", "up"), (3, "job", "a.*")], &[]], &[7, 1, 0])).unwrap();
+fn requests_are_decoded_or_rejected_with_a_reason() {
+    let good =
+        decode(&build_request(&[&[(0, "__name__", "up"), (3, "job", "a.*")], &[]], &[7, 1, 0])).unwrap();
     assert_eq!(good.response, ResponseKind::Chunks);
     assert_eq!(good.queries.len(), 2);
     assert_eq!(good.queries[0].range, model::TimeRange::closed(1_000, 2_000));
     assert_eq!(good.queries[0].matchers[1].op(), MatchOp::NotRegex);
-    assert_eq!(decode(&request(&[], &[])).unwrap().response, ResponseKind::Samples);
+    assert_eq!(decode(&build_request(&[], &[])).unwrap().response, ResponseKind::Samples);
 
-    let refused = |body: &[u8]| decode(body).unwrap_err().to_string();
+    let decode_error = |body: &[u8]| decode(body).unwrap_err().to_string();
     assert!(
-        refused(&request(&[], &[9])).contains("does not support any of the requested response types: [9]")
+        decode_error(&build_request(&[], &[9]))
+            .contains("does not support any of the requested response types: [9]")
     );
-    assert!(refused(&request(&[&[(4, "a", "b")]], &[])).contains("invalid matcher type"));
-    assert!(refused(&request(&[&[(0, "", "b")]], &[])).contains("without a label name"));
-    assert!(refused(&request(&[&[(2, "a", "(")]], &[])).contains("matcher of label \"a\""));
-    let many: Vec<&[(u64, &str, &str)]> = vec![&[]; 101];
-    assert!(refused(&request(&many, &[])).contains("101 is over the limit of 100"));
-    let one = vec![(0, "a", "b"); 1_001];
-    assert!(refused(&request(&[&one], &[])).contains("1001 is over the limit of 1000"));
+    assert!(decode_error(&build_request(&[&[(4, "a", "b")]], &[])).contains("invalid matcher type"));
+    assert!(decode_error(&build_request(&[&[(0, "", "b")]], &[])).contains("without a label name"));
+    assert!(decode_error(&build_request(&[&[(2, "a", "(")]], &[])).contains("matcher of label \"a\""));
+
+    let too_many_queries: Vec<&[(u64, &str, &str)]> = vec![&[]; 101];
+    assert!(decode_error(&build_request(&too_many_queries, &[])).contains("101 is over the limit of 100"));
+    let too_many_matchers = vec![(0, "a", "b"); 1_001];
+    assert!(
+        decode_error(&build_request(&[&too_many_matchers], &[])).contains("1001 is over the limit of 1000")
+    );
     assert!(matches!(decode(&[0x0a, 200]), Err(DecodeError::Wire { .. })));
 }
 
 #[test]
-fn answers_hold_every_sample_with_external_labels_beside_its_own() {
-    let mut data = series(vec![5, 6], vec![-0.0, 1.0]);
-    data.histograms.push((1, Arc::new(histogram([1, 2, 3], ResetHint::Gauge, true, false))));
+fn responses_include_all_samples_and_external_labels() {
+    let mut data = test_series(vec![5, 6], vec![-0.0, 1.0]);
+    data.histograms.push((1, Arc::new(test_histogram([1, 2, 3], ResetHint::Gauge, true, false))));
     let external = Labels::from_pairs([("a", "other"), ("region", "x")]).unwrap();
-    let body = response(&[vec![time_series(&data, &external)], vec![]]);
-    let mut wire = Wire::new(&body, "response");
-    wire.tag().unwrap();
-    let mut result = wire.message("result").unwrap();
-    result.tag().unwrap();
-    let mut series = result.message("series").unwrap();
+    let body = encode_response(&[vec![encode_time_series(&data, &external)], vec![]]);
+
+    let mut wire = WireReader::new(&body, "response");
+    wire.read_tag().unwrap();
+    let mut result = wire.read_message("result").unwrap();
+    result.read_tag().unwrap();
+    let mut series = result.read_message("series").unwrap();
+
     let mut fields = Vec::new();
     let mut labels = Vec::new();
     while !series.is_done() {
-        let (field, kind) = series.tag().unwrap();
+        let (field, kind) = series.read_tag().unwrap();
         assert_eq!(kind, Kind::Bytes);
         fields.push(field);
-        let mut inner = series.message("inner").unwrap();
+        let mut inner = series.read_message("inner").unwrap();
         if field == 1 {
-            inner.tag().unwrap();
-            let name = inner.text().unwrap();
-            inner.tag().unwrap();
-            labels.push((name, inner.text().unwrap()));
+            inner.read_tag().unwrap();
+            let name = inner.read_string().unwrap();
+            inner.read_tag().unwrap();
+            labels.push((name, inner.read_string().unwrap()));
         }
     }
+
     assert_eq!(fields, [1, 1, 1, 2, 4]);
     assert_eq!(labels, [("__name__", "m"), ("a", "b"), ("region", "x")]);
-    assert_eq!(wire.tag().unwrap(), (1, Kind::Bytes));
-    assert!(wire.message("second").unwrap().is_done() && wire.is_done());
+    assert_eq!(wire.read_tag().unwrap(), (1, Kind::Bytes));
+    assert!(wire.read_message("second").unwrap().is_done() && wire.is_done());
 }
 
 #[test]
 fn frames_have_length_checksum_and_a_bounded_size() {
-    let data =
-        series((0..1_000).map(|i| i * 15_000).collect(), (0..1_000).map(|i| f64::from(i) / 3.0).collect());
-    let chunks = chunks(&data);
+    let data = test_series(
+        (0..1_000).map(|i| i * 15_000).collect(),
+        (0..1_000).map(|i| f64::from(i) / 3.0).collect(),
+    );
+    let chunks = encode_chunks(&data);
     let mut out = Vec::new();
-    put_frames(&mut out, &with_external(&data.labels, &Labels::empty()), &chunks, 1, 2_000);
-    let mut wire = Wire::new(&out, "frames");
+    put_frames(&mut out, &merge_external_labels(&data.labels, &Labels::empty()), &chunks, 1, 2_000);
+
+    let mut wire = WireReader::new(&out, "frames");
     let (mut frames, mut found) = (0, 0);
     while !wire.is_done() {
-        let length = wire.varint().unwrap() as usize;
-        let start = wire.at + 4;
+        let length = wire.read_varint().unwrap() as usize;
+        let start = wire.position + 4;
         let checksum = u32::from_be_bytes(out[start - 4..start].try_into().unwrap());
         let frame = &out[start..start + length];
         assert_eq!(checksum, crc32c::crc32c(frame));
         assert!(length < 3_500, "{length}");
-        let mut message = Wire::new(frame, "frame");
-        message.tag().unwrap();
-        let mut series = message.message("series").unwrap();
+
+        let mut message = WireReader::new(frame, "frame");
+        message.read_tag().unwrap();
+        let mut series = message.read_message("series").unwrap();
         while !series.is_done() {
-            let (field, kind) = series.tag().unwrap();
+            let (field, kind) = series.read_tag().unwrap();
             found += usize::from(field == 2);
-            series.skip(kind).unwrap();
+            series.skip_value(kind).unwrap();
         }
-        assert_eq!(message.tag().unwrap(), (2, Kind::Varint));
-        assert_eq!(message.varint(), Ok(1));
+        assert_eq!(message.read_tag().unwrap(), (2, Kind::Varint));
+        assert_eq!(message.read_varint(), Ok(1));
         frames += 1;
-        wire.at = start + length;
+        wire.position = start + length;
     }
+
     assert_eq!(found, chunks.len());
     assert!(frames > 2, "{frames}");
 }

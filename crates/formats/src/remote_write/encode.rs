@@ -1,12 +1,12 @@
-//! Requests of remote write, as a sender puts them together: sample by sample into one buffer, from series that are encoded
-//! once.
+//! Encodes remote write requests for senders. Samples are appended one at a time to a single
+//! buffer, and the labels of each series are encoded only once.
 
 use std::collections::HashMap;
 
 use model::{Exemplar, Histogram, Labels, METRIC_NAME, MetricMetadata, Sample};
 
 use crate::remote_read::put_histogram;
-use crate::wire::Wire;
+use crate::wire::WireReader;
 use crate::wire_write::WireWriter;
 
 /// The version of the protocol.
@@ -20,25 +20,25 @@ pub enum Version {
 }
 
 impl Version {
-    /// The name of the message, as configurations have it.
-    pub fn message(self) -> &'static str {
+    /// Returns the name of the protobuf message, as used in configuration files.
+    pub fn message_name(self) -> &'static str {
         match self {
             Self::V1 => "prometheus.WriteRequest",
             Self::V2 => "io.prometheus.write.v2.Request",
         }
     }
 
-    /// `Content-Type` of a request.
+    /// Returns the `Content-Type` of a request.
     pub fn content_type(self) -> &'static str {
         match self {
-            // As the specification of 1.0 has it: without the message's name.
+            // The 1.0 specification omits the message name.
             Self::V1 => "application/x-protobuf",
             Self::V2 => "application/x-protobuf;proto=io.prometheus.write.v2.Request",
         }
     }
 
-    /// `X-Prometheus-Remote-Write-Version` of a request.
-    pub fn number(self) -> &'static str {
+    /// Returns the value of the `X-Prometheus-Remote-Write-Version` header.
+    pub fn version_header(self) -> &'static str {
         match self {
             Self::V1 => "0.1.0",
             Self::V2 => "2.0.0",
@@ -46,176 +46,201 @@ impl Version {
     }
 }
 
-/// A native histogram with its timestamp, as both versions code it.
-pub fn histogram(timestamp: i64, histogram: &Histogram) -> Vec<u8> {
+/// Encodes a native histogram with its timestamp. The encoding is the same in both protocol
+/// versions.
+pub fn encode_histogram(timestamp: i64, histogram: &Histogram) -> Vec<u8> {
     let mut writer = WireWriter::default();
     put_histogram(&mut writer, timestamp, histogram);
     writer.out
 }
 
-/// Reads back what [`histogram`] gave; `None` when it is damaged.
+/// Decodes the output of [`encode_histogram`]. Returns `None` if it is corrupt.
 pub fn read_histogram(encoded: &[u8]) -> Option<Histogram> {
-    super::histogram::decode(Wire::new(encoded, "histogram")).ok().map(|(histogram, ..)| histogram)
+    super::histogram::decode(WireReader::new(encoded, "histogram")).ok().map(|(histogram, ..)| histogram)
 }
 
-/// A series, ready to be put into requests of one version.
+/// A series prepared for encoding in requests of one protocol version.
 #[derive(Clone, Debug)]
-pub struct SentSeries {
+pub struct PreparedSeries {
     labels: Labels,
-    /// The label fields of 1.0; empty for 2.0, where a request has its own numbers for texts.
-    fields: Box<[u8]>,
+    /// The encoded label fields for 1.0. Empty for 2.0, where each request has its own symbol
+    /// table.
+    label_fields: Box<[u8]>,
 }
 
-impl SentSeries {
-    /// The series with `labels`, for requests of `version`.
+impl PreparedSeries {
+    /// Prepares the series with `labels` for requests of `version`.
     pub fn new(labels: Labels, version: Version) -> Self {
         let mut writer = WireWriter::default();
         if version == Version::V1 {
             put_labels(&mut writer, &labels);
         }
-        Self { labels, fields: writer.out.into() }
+        Self { labels, label_fields: writer.out.into() }
     }
 
-    /// Its labels.
+    /// Returns the labels of the series.
     pub fn labels(&self) -> &Labels {
         &self.labels
     }
 }
 
-/// A request that is being put together.
+/// Builds a remote write request incrementally.
 #[derive(Debug, Default)]
 pub struct RequestBuilder {
     version: Version,
     series: WireWriter,
-    /// The number of each text of a 2.0 request; the empty text is 0.
+    /// The reference of each symbol in a 2.0 request. The empty string has reference 0.
     symbols: HashMap<Box<str>, u32>,
-    texts: WireWriter,
-    /// Scratch for the references of a series.
+    symbol_table: WireWriter,
+    /// A reusable buffer for the label references of a series.
     refs: Vec<u64>,
 }
 
 impl RequestBuilder {
-    /// An empty request.
+    /// Creates a builder for an empty request.
     pub fn new(version: Version) -> Self {
         let mut builder = Self { version, ..Self::default() };
         if version == Version::V2 {
-            // The first symbol must be the empty text.
-            builder.texts.bytes(4, b"");
+            // The first symbol must be the empty string.
+            builder.symbol_table.write_bytes(4, b"");
         }
         builder
     }
 
-    /// Whether nothing was put in.
+    /// Returns whether nothing has been added.
     pub fn is_empty(&self) -> bool {
         self.series.out.is_empty()
     }
 
-    /// Adds a float; `start` is its start timestamp, 0 = not known. `about` is known of the series' family.
-    pub fn sample(&mut self, of: &SentSeries, sample: Sample, start: i64, about: Option<&MetricMetadata>) {
+    /// Adds a float sample. `start` is its start timestamp (0 if unknown), and `metadata` belongs
+    /// to the series' family.
+    pub fn add_sample(
+        &mut self,
+        prepared: &PreparedSeries,
+        sample: Sample,
+        start: i64,
+        metadata: Option<&MetricMetadata>,
+    ) {
         let is_v2 = self.version == Version::V2;
-        self.series(of, about, |series| {
-            series.message(2, |out| {
-                out.double_always(1, sample.value);
-                out.number_always(2, sample.timestamp as u64);
+        self.add_series(prepared, metadata, |series| {
+            series.write_message(2, |out| {
+                out.write_double_always(1, sample.value);
+                out.write_uint_always(2, sample.timestamp as u64);
                 if is_v2 {
-                    out.number(3, start as u64);
+                    out.write_uint(3, start as u64);
                 }
             });
         });
     }
 
-    /// Adds a native histogram that [`histogram`] has encoded.
-    pub fn histogram(&mut self, of: &SentSeries, encoded: &[u8], start: i64, about: Option<&MetricMetadata>) {
+    /// Adds a native histogram that was encoded with [`encode_histogram`].
+    pub fn add_histogram(
+        &mut self,
+        prepared: &PreparedSeries,
+        encoded: &[u8],
+        start: i64,
+        metadata: Option<&MetricMetadata>,
+    ) {
         let is_v2 = self.version == Version::V2;
-        self.series(of, about, |series| {
-            series.message(if is_v2 { 3 } else { 4 }, |out| {
+        self.add_series(prepared, metadata, |series| {
+            series.write_message(if is_v2 { 3 } else { 4 }, |out| {
                 out.out.extend_from_slice(encoded);
                 if is_v2 {
-                    out.number(17, start as u64);
+                    out.write_uint(17, start as u64);
                 }
             });
         });
     }
 
     /// Adds an exemplar.
-    pub fn exemplar(&mut self, of: &SentSeries, exemplar: &Exemplar, about: Option<&MetricMetadata>) {
+    pub fn add_exemplar(
+        &mut self,
+        prepared: &PreparedSeries,
+        exemplar: &Exemplar,
+        metadata: Option<&MetricMetadata>,
+    ) {
         let refs = match self.version {
             Version::V1 => Vec::new(),
-            Version::V2 => self.references(&exemplar.labels),
+            Version::V2 => self.intern_labels(&exemplar.labels),
         };
+
         let is_v2 = self.version == Version::V2;
-        self.series(of, about, |series| {
-            series.message(if is_v2 { 4 } else { 3 }, |out| {
+        self.add_series(prepared, metadata, |series| {
+            series.write_message(if is_v2 { 4 } else { 3 }, |out| {
                 if is_v2 {
-                    out.packed(1, refs);
+                    out.write_packed_varints(1, refs);
                 } else {
                     put_labels(out, &exemplar.labels);
                 }
-                out.double(2, exemplar.value);
-                out.number(3, exemplar.timestamp as u64);
+                out.write_double(2, exemplar.value);
+                out.write_uint(3, exemplar.timestamp as u64);
             });
         });
     }
 
-    /// Adds metadata of a family to a request of 1.0; those of 2.0 have it at their series.
-    pub fn metadata(&mut self, metadata: &MetricMetadata) {
-        self.series.message(3, |out| {
-            out.number(1, metadata.kind as u64);
-            out.bytes(2, metadata.family.as_bytes());
-            out.bytes(4, metadata.help.as_bytes());
-            out.bytes(5, metadata.unit.as_bytes());
+    /// Adds the metadata of a family to a 1.0 request. In 2.0, metadata is attached to each series
+    /// instead.
+    pub fn add_metadata(&mut self, metadata: &MetricMetadata) {
+        self.series.write_message(3, |out| {
+            out.write_uint(1, metadata.kind as u64);
+            out.write_bytes(2, metadata.family.as_bytes());
+            out.write_bytes(4, metadata.help.as_bytes());
+            out.write_bytes(5, metadata.unit.as_bytes());
         });
     }
 
-    /// The request, before compression. The builder is empty again.
-    pub fn take(&mut self) -> Vec<u8> {
+    /// Returns the uncompressed request and resets the builder.
+    pub fn take_request(&mut self) -> Vec<u8> {
         let done = std::mem::replace(self, Self::new(self.version));
-        let mut out = done.texts.out;
+        let mut out = done.symbol_table.out;
         out.extend_from_slice(&done.series.out);
         out
     }
 
-    /// A `TimeSeries` with what `write` puts behind the labels.
-    fn series(
+    /// Appends a `TimeSeries` message. `write` adds the fields that follow the labels.
+    fn add_series(
         &mut self,
-        of: &SentSeries,
-        about: Option<&MetricMetadata>,
+        prepared: &PreparedSeries,
+        metadata: Option<&MetricMetadata>,
         write: impl FnOnce(&mut WireWriter),
     ) {
         if self.version == Version::V1 {
-            self.series.message(1, |series| {
-                series.out.extend_from_slice(&of.fields);
+            self.series.write_message(1, |series| {
+                series.out.extend_from_slice(&prepared.label_fields);
                 write(series);
             });
             return;
         }
-        let refs = self.references(&of.labels);
-        let about = about.map(|about| (about.kind, self.symbol(&about.help), self.symbol(&about.unit)));
-        self.series.message(5, |series| {
-            series.packed(1, refs.iter().copied());
+
+        let refs = self.intern_labels(&prepared.labels);
+        let metadata = metadata.map(|metadata| {
+            (metadata.kind, self.intern_symbol(&metadata.help), self.intern_symbol(&metadata.unit))
+        });
+        self.series.write_message(5, |series| {
+            series.write_packed_varints(1, refs.iter().copied());
             write(series);
-            if let Some((kind, help, unit)) = about {
-                series.message(5, |out| {
-                    out.number(1, kind as u64);
-                    out.number(3, help);
-                    out.number(4, unit);
+            if let Some((kind, help, unit)) = metadata {
+                series.write_message(5, |out| {
+                    out.write_uint(1, kind as u64);
+                    out.write_uint(3, help);
+                    out.write_uint(4, unit);
                 });
             }
         });
         self.refs = refs;
     }
 
-    fn references(&mut self, labels: &Labels) -> Vec<u64> {
+    fn intern_labels(&mut self, labels: &Labels) -> Vec<u64> {
         let mut refs = std::mem::take(&mut self.refs);
         refs.clear();
         for (name, value) in labels {
-            refs.push(self.symbol(name));
-            refs.push(self.symbol(value));
+            refs.push(self.intern_symbol(name));
+            refs.push(self.intern_symbol(value));
         }
         refs
     }
 
-    fn symbol(&mut self, text: &str) -> u64 {
+    fn intern_symbol(&mut self, text: &str) -> u64 {
         if text.is_empty() {
             return 0;
         }
@@ -224,22 +249,23 @@ impl RequestBuilder {
         }
         let number = self.symbols.len() as u32 + 1;
         self.symbols.insert(text.into(), number);
-        self.texts.bytes(4, text.as_bytes());
+        self.symbol_table.write_bytes(4, text.as_bytes());
         u64::from(number)
     }
 }
 
 fn put_labels(writer: &mut WireWriter, labels: &Labels) {
     for (name, value) in labels {
-        writer.message(1, |out| {
-            out.bytes(1, name.as_bytes());
-            out.bytes(2, value.as_bytes());
+        writer.write_message(1, |out| {
+            out.write_bytes(1, name.as_bytes());
+            out.write_bytes(2, value.as_bytes());
         });
     }
 }
 
-/// What `find` knows of the family of the series with `labels`: under its name, or under that without a suffix.
-pub fn metadata_of<'a>(
+/// Looks up the metadata for a series with `find`, first by its metric name and then by the name
+/// without a known suffix.
+pub fn find_metadata<'a>(
     labels: &Labels,
     find: impl Fn(&str) -> Option<&'a MetricMetadata>,
 ) -> Option<&'a MetricMetadata> {
@@ -258,16 +284,16 @@ mod tests {
     use crate::RequestLimits;
     use crate::remote_write::{decode_v1, decode_v2};
 
-    fn labels(batch: &WriteBatch, at: usize) -> Labels {
-        batch.labels(&batch.series[at], &mut LabelsBuilder::new()).unwrap()
+    fn labels_at(batch: &WriteBatch, index: usize) -> Labels {
+        batch.series_labels(&batch.series[index], &mut LabelsBuilder::new()).unwrap()
     }
 
-    /// What a receiver reads is what was put in, in both versions.
+    /// Checks that a request of `version` decodes to the data that was added to it.
     #[track_caller]
-    fn check(version: Version) {
+    fn assert_round_trip(version: Version) {
         let up = Labels::from_pairs([("__name__", "rpc_sum"), ("job", "a"), ("z", "ä")]).unwrap();
-        let series = SentSeries::new(up.clone(), version);
-        let about = MetricMetadata {
+        let series = PreparedSeries::new(up.clone(), version);
+        let metadata = MetricMetadata {
             family: "rpc".into(),
             kind: MetricKind::Histogram,
             help: "Calls.".into(),
@@ -284,21 +310,24 @@ mod tests {
         };
         let exemplar =
             Exemplar { labels: Labels::from_pairs([("trace", "1")]).unwrap(), value: 0.5, timestamp: 7 };
+
         let mut builder = RequestBuilder::new(version);
         assert!(builder.is_empty());
         for value in [0.0, f64::from_bits(model::STALE_NAN_BITS)] {
-            builder.sample(&series, Sample { timestamp: 1_700_000_000_000, value }, 9, Some(&about));
+            builder.add_sample(&series, Sample { timestamp: 1_700_000_000_000, value }, 9, Some(&metadata));
         }
-        builder.histogram(&series, &histogram(8, &native), 6, Some(&about));
-        builder.exemplar(&series, &exemplar, None);
+        builder.add_histogram(&series, &encode_histogram(8, &native), 6, Some(&metadata));
+        builder.add_exemplar(&series, &exemplar, None);
+
         let tenant = TenantId::anonymous();
         let batch = match version {
             Version::V1 => {
-                builder.metadata(&about);
-                decode_v1(builder.take(), tenant).unwrap()
+                builder.add_metadata(&metadata);
+                decode_v1(builder.take_request(), tenant).unwrap()
             }
             Version::V2 => {
-                let decoded = decode_v2(&builder.take(), tenant, &RequestLimits::default(), false).unwrap();
+                let decoded =
+                    decode_v2(&builder.take_request(), tenant, &RequestLimits::default(), false).unwrap();
                 assert_eq!(
                     (&decoded.batch.starts[..], &decoded.batch.histogram_starts[..]),
                     (&[9, 9][..], &[6][..])
@@ -306,29 +335,31 @@ mod tests {
                 decoded.batch
             }
         };
+
         assert_eq!(batch.series.len(), 4);
-        assert!((0..4).all(|at| labels(&batch, at) == up));
+        assert!((0..4).all(|at| labels_at(&batch, at) == up));
         assert_eq!(batch.samples[1].value.to_bits(), model::STALE_NAN_BITS);
-        assert!(batch.histograms[0].0 == 8 && batch.histograms[0].1.same_bits(&native), "{version:?}");
+        assert!(batch.histograms[0].0 == 8 && batch.histograms[0].1.is_bitwise_equal(&native), "{version:?}");
         assert_eq!(batch.exemplars, [exemplar]);
-        assert_eq!(batch.metadata, [about]);
+        assert_eq!(batch.metadata, [metadata]);
         assert!(builder.is_empty());
     }
 
     #[test]
-    fn requests_are_read_as_they_were_written() {
-        check(Version::V1);
-        check(Version::V2);
+    fn requests_round_trip_in_both_versions() {
+        assert_round_trip(Version::V1);
+        assert_round_trip(Version::V2);
     }
 
     #[test]
     fn metadata_is_found_by_the_name_of_the_family() {
-        let known =
+        let metadata =
             |family: &str, kind| MetricMetadata { family: family.into(), kind, ..MetricMetadata::default() };
-        let all = [known("a", MetricKind::Histogram), known("b_total", MetricKind::Counter)];
+        let families = [metadata("a", MetricKind::Histogram), metadata("b_total", MetricKind::Counter)];
         let find = |name: &str| {
             let labels = Labels::from_pairs([(METRIC_NAME, name)]).unwrap();
-            metadata_of(&labels, |family| all.iter().find(|known| known.family == family)).map(|m| &*m.family)
+            find_metadata(&labels, |family| families.iter().find(|entry| entry.family == family))
+                .map(|m| &*m.family)
         };
         assert_eq!(find("a_bucket"), Some("a"));
         assert_eq!(find("b_total"), Some("b_total"));

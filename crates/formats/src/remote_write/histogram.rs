@@ -1,27 +1,28 @@
-//! Native histograms of remote write, which 1.0 and 2.0 code alike. Whether a histogram contradicts itself is not
-//! judged here but by `ingest`, so that a bad one costs only itself.
+//! Decodes the native histograms of remote write, which 1.0 and 2.0 encode identically. Validation
+//! is left to `ingest`, so that an inconsistent histogram does not fail the whole request.
 
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
 
-use crate::wire::{Kind, Wire, zigzag};
+use crate::wire::{Kind, WireReader, decode_zigzag};
 use crate::{DecodeError, check_limit};
 
-/// More buckets or spans than any schema makes sense with.
+/// The maximum number of buckets or spans. No reasonable histogram has more.
 const MAX_BUCKETS: usize = 65_536;
 
-/// The histogram in `wire`, its timestamp and its start timestamp (0 = unknown).
-pub(crate) fn decode(mut wire: Wire<'_>) -> Result<(Histogram, i64, i64), DecodeError> {
+/// Decodes a histogram, and returns it with its timestamp and start timestamp (0 if unknown).
+pub(crate) fn decode(mut wire: WireReader<'_>) -> Result<(Histogram, i64, i64), DecodeError> {
     let mut out = Histogram { integer: true, ..Histogram::default() };
     let (mut timestamp, mut start) = (0, 0);
     let (mut positive, mut negative) = (Buckets::default(), Buckets::default());
     let mut custom = Vec::new();
+
     while !wire.is_done() {
-        let (field, kind) = wire.tag()?;
+        let (field, kind) = wire.read_tag()?;
         match field {
             1 | 6 => {
-                wire.expect(kind, Kind::Varint)?;
-                let count = wire.varint()? as f64;
+                wire.expect_wire_type(kind, Kind::Varint)?;
+                let count = wire.read_varint()? as f64;
                 if field == 1 {
                     (out.count, out.integer) = (count, true);
                 } else {
@@ -29,8 +30,8 @@ pub(crate) fn decode(mut wire: Wire<'_>) -> Result<(Histogram, i64, i64), Decode
                 }
             }
             2 | 3 | 5 | 7 => {
-                wire.expect(kind, Kind::Fixed64)?;
-                let value = wire.double()?;
+                wire.expect_wire_type(kind, Kind::Fixed64)?;
+                let value = wire.read_double()?;
                 match field {
                     2 => (out.count, out.integer) = (value, false),
                     3 => out.sum = value,
@@ -39,41 +40,42 @@ pub(crate) fn decode(mut wire: Wire<'_>) -> Result<(Histogram, i64, i64), Decode
                 }
             }
             4 => {
-                wire.expect(kind, Kind::Varint)?;
-                // What is beyond is no schema either, and costs only its histogram.
-                let schema = zigzag(wire.varint()?);
+                wire.expect_wire_type(kind, Kind::Varint)?;
+                // A clamped schema is still invalid, so only this histogram is rejected later.
+                let schema = decode_zigzag(wire.read_varint()?);
                 out.schema = schema.clamp(i64::from(i8::MIN), i64::from(i8::MAX)) as i8;
             }
-            8 => negative.span(&mut wire, kind)?,
-            9 => negative.deltas(&mut wire, kind)?,
-            10 => negative.counts(&mut wire, kind)?,
-            11 => positive.span(&mut wire, kind)?,
-            12 => positive.deltas(&mut wire, kind)?,
-            13 => positive.counts(&mut wire, kind)?,
+            8 => negative.read_span(&mut wire, kind)?,
+            9 => negative.read_deltas(&mut wire, kind)?,
+            10 => negative.read_float_counts(&mut wire, kind)?,
+            11 => positive.read_span(&mut wire, kind)?,
+            12 => positive.read_deltas(&mut wire, kind)?,
+            13 => positive.read_float_counts(&mut wire, kind)?,
             14 | 15 | 17 => {
-                wire.expect(kind, Kind::Varint)?;
-                let value = wire.varint()?;
+                wire.expect_wire_type(kind, Kind::Varint)?;
+                let value = wire.read_varint()?;
                 match field {
-                    14 => out.reset_hint = reset_hint(value),
+                    14 => out.reset_hint = decode_reset_hint(value),
                     15 => timestamp = value as i64,
                     _ => start = value as i64,
                 }
             }
             16 => {
-                wire.doubles(kind, &mut custom, "custom bucket boundaries of a histogram", MAX_BUCKETS)?;
+                wire.read_doubles(kind, &mut custom, "custom bucket boundaries of a histogram", MAX_BUCKETS)?;
             }
-            _ => wire.skip(kind)?,
+            _ => wire.skip_value(kind)?,
         }
     }
-    (out.positive_spans, out.positive_buckets) = positive.take(out.integer);
-    (out.negative_spans, out.negative_buckets) = negative.take(out.integer);
+
+    (out.positive_spans, out.positive_buckets) = positive.into_spans_and_counts(out.integer);
+    (out.negative_spans, out.negative_buckets) = negative.into_spans_and_counts(out.integer);
     if !custom.is_empty() || out.has_custom_buckets() {
         out.custom_values = Some(custom.into());
     }
     Ok((out, timestamp, start))
 }
 
-fn reset_hint(number: u64) -> ResetHint {
+fn decode_reset_hint(number: u64) -> ResetHint {
     match number {
         1 => ResetHint::Reset,
         2 => ResetHint::NotReset,
@@ -82,57 +84,61 @@ fn reset_hint(number: u64) -> ResetHint {
     }
 }
 
-/// What a histogram may have too many of.
-const BUCKETS: &str = "buckets of a histogram";
+/// The name of the bucket limit in error messages.
+const BUCKET_LIMIT_NAME: &str = "buckets of a histogram";
 
-/// The buckets of one side: integers as deltas, floats as they are.
+/// The buckets of one side of a histogram. On the wire, integer counts are deltas and float counts
+/// are absolute.
 #[derive(Default)]
 struct Buckets {
     spans: Vec<Span>,
     integers: Vec<f64>,
-    last: i64,
+    last_count: i64,
     floats: Vec<f64>,
 }
 
 impl Buckets {
-    fn span(&mut self, wire: &mut Wire<'_>, kind: Kind) -> Result<(), DecodeError> {
-        wire.expect(kind, Kind::Bytes)?;
-        let mut message = wire.message("histogram span")?;
+    fn read_span(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+        wire.expect_wire_type(kind, Kind::Bytes)?;
+        let mut message = wire.read_message("histogram span")?;
         let mut span = Span { offset: 0, length: 0 };
+
         while !message.is_done() {
-            let (field, kind) = message.tag()?;
+            let (field, kind) = message.read_tag()?;
             match field {
                 1 | 2 => {
-                    message.expect(kind, Kind::Varint)?;
-                    let value = message.varint()?;
-                    // What is beyond fits no buckets, and costs only its histogram.
+                    message.expect_wire_type(kind, Kind::Varint)?;
+                    let value = message.read_varint()?;
+                    // A clamped span is still invalid, so only this histogram is rejected later.
                     if field == 1 {
-                        span.offset = zigzag(value).clamp(i64::from(i32::MIN), i64::from(i32::MAX)) as i32;
+                        span.offset =
+                            decode_zigzag(value).clamp(i64::from(i32::MIN), i64::from(i32::MAX)) as i32;
                     } else {
                         span.length = u32::try_from(value).unwrap_or(u32::MAX);
                     }
                 }
-                _ => message.skip(kind)?,
+                _ => message.skip_value(kind)?,
             }
         }
+
         self.spans.push(span);
         check_limit("spans of a histogram", self.spans.len(), MAX_BUCKETS)
     }
 
-    fn deltas(&mut self, wire: &mut Wire<'_>, kind: Kind) -> Result<(), DecodeError> {
-        wire.try_varints(kind, |delta| {
-            check_limit(BUCKETS, self.integers.len() + 1, MAX_BUCKETS)?;
-            self.last = self.last.saturating_add(zigzag(delta));
-            self.integers.push(self.last as f64);
+    fn read_deltas(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+        wire.try_read_varints(kind, |delta| {
+            check_limit(BUCKET_LIMIT_NAME, self.integers.len() + 1, MAX_BUCKETS)?;
+            self.last_count = self.last_count.saturating_add(decode_zigzag(delta));
+            self.integers.push(self.last_count as f64);
             Ok(())
         })
     }
 
-    fn counts(&mut self, wire: &mut Wire<'_>, kind: Kind) -> Result<(), DecodeError> {
-        wire.doubles(kind, &mut self.floats, BUCKETS, MAX_BUCKETS)
+    fn read_float_counts(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+        wire.read_doubles(kind, &mut self.floats, BUCKET_LIMIT_NAME, MAX_BUCKETS)
     }
 
-    fn take(self, integer: bool) -> (Vec<Span>, Vec<f64>) {
+    fn into_spans_and_counts(self, integer: bool) -> (Vec<Span>, Vec<f64>) {
         (self.spans, if integer { self.integers } else { self.floats })
     }
 }

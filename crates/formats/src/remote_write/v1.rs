@@ -1,7 +1,8 @@
 //! Remote write 1.0: `prometheus.WriteRequest`.
 //!
-//! A series' label fields commonly stand together; then its label region is that piece of the body. Where they do
-//! not, they are gathered behind the body's end, so that a region is always one slice.
+//! The label fields of a series are usually contiguous, and its label region is then that slice of
+//! the body. Otherwise they are copied to the end of the body, so that a region is always a single
+//! slice.
 
 use std::sync::Arc;
 
@@ -10,16 +11,17 @@ use model::{Exemplar, LabelError, Labels, LabelsBuilder, MetricKind, MetricMetad
 
 use super::{DecodedRequest, SkippedItems, histogram};
 use crate::limits::DecodedSize;
-use crate::wire::{Kind, Wire, short_varint};
+use crate::wire::{Kind, WireReader, decode_short_varint};
 use crate::{DecodeError, RequestLimits, check_limit};
 
-/// Exemplars have short labels: upstream keeps none with more than 128 characters. Longer ones than this are not built.
-pub(super) const MAX_EXEMPLAR_LABELS: usize = 4096;
+/// The maximum size of an exemplar's labels in bytes. Longer label sets are not built. Upstream
+/// drops exemplars with more than 128 characters.
+pub(super) const MAX_EXEMPLAR_LABEL_BYTES: usize = 4096;
 
-/// What is told of an exemplar over [`MAX_EXEMPLAR_LABELS`].
-pub(super) const TOO_LONG: &str = "exemplar labels of more than 4096 bytes";
-/// What is told of an exemplar with a repeated name, say.
-pub(super) const NO_LABEL_SET: &str = "exemplar labels that are not a valid label set";
+/// The error message for an exemplar that exceeds [`MAX_EXEMPLAR_LABEL_BYTES`].
+pub(super) const EXEMPLAR_TOO_LONG: &str = "exemplar labels of more than 4096 bytes";
+/// The error message for an exemplar with invalid labels, such as a duplicate name.
+pub(super) const INVALID_EXEMPLAR_LABELS: &str = "exemplar labels that are not a valid label set";
 
 pub(super) fn decode(
     mut body: Vec<u8>,
@@ -28,19 +30,21 @@ pub(super) fn decode(
 ) -> Result<DecodedRequest, DecodeError> {
     // Regions are u32, and scattered labels may double the buffer.
     check_limit("body in bytes", body.len(), i32::MAX as usize)?;
+
     let mut decoder = Decoder {
         size: DecodedSize::new(limits),
         spill: Vec::new(),
-        base: body.len(),
+        spill_offset: body.len(),
         batch: empty_batch(tenant),
         series: Vec::new(),
-        left_out: SkippedItems::default(),
+        skipped: SkippedItems::default(),
     };
-    decoder.request(&body)?;
-    let Decoder { spill, mut batch, series, left_out, size, .. } = decoder;
+    decoder.read_request(&body)?;
+
+    let Decoder { spill, mut batch, series, skipped, size, .. } = decoder;
     body.extend_from_slice(&spill);
     (batch.buffer, batch.series) = (body.into(), series.into());
-    Ok(DecodedRequest { batch, left_out, bytes: size.bytes })
+    Ok(DecodedRequest { batch, skipped, bytes: size.bytes })
 }
 
 fn empty_batch(tenant: TenantId) -> WriteBatch {
@@ -50,20 +54,21 @@ fn empty_batch(tenant: TenantId) -> WriteBatch {
 /// Decodes the label fields of a series (`labels = 1`, each with `name = 1` and `value = 2`).
 pub fn decode_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), LabelError> {
     into.clear();
-    let mut wire = Wire::new(region, "labels");
-    let truncated = |wire: &Wire<'_>| LabelError::Truncated(wire.at);
+    let mut wire = WireReader::new(region, "labels");
+    let truncated = |wire: &WireReader<'_>| LabelError::Truncated(wire.position);
     while !wire.is_done() {
-        let (field, kind) = wire.tag().map_err(|_| truncated(&wire))?;
+        let (field, kind) = wire.read_tag().map_err(|_| truncated(&wire))?;
         if (field, kind) != (1, Kind::Bytes) {
             return Err(truncated(&wire));
         }
-        let mut label = wire.message("labels").map_err(|_| truncated(&wire))?;
+
+        let mut label = wire.read_message("labels").map_err(|_| truncated(&wire))?;
         let (mut name, mut value) = ("", "");
         while !label.is_done() {
-            let (field, kind) = label.tag().map_err(|_| truncated(&label))?;
+            let (field, kind) = label.read_tag().map_err(|_| truncated(&label))?;
             match (field, kind) {
                 (1 | 2, Kind::Bytes) => {
-                    let range = label.bytes().map_err(|_| truncated(&label))?;
+                    let range = label.read_byte_range().map_err(|_| truncated(&label))?;
                     let start = range.start;
                     let text = std::str::from_utf8(&region[range]).map_err(|_| LabelError::NotUtf8(start))?;
                     if field == 1 {
@@ -72,7 +77,7 @@ pub fn decode_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), Labe
                         value = text;
                     }
                 }
-                _ => label.skip(kind).map_err(|_| truncated(&label))?,
+                _ => label.skip_value(kind).map_err(|_| truncated(&label))?,
             }
         }
         into.push(name, value);
@@ -82,104 +87,110 @@ pub fn decode_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), Labe
 
 struct Decoder {
     size: DecodedSize,
-    /// Label fields that do not stand together; their place is `base` and after.
+    /// Copies of non-contiguous label fields. They are later appended to the body, at offset
+    /// `spill_offset`.
     spill: Vec<u8>,
-    base: usize,
+    spill_offset: usize,
     batch: WriteBatch,
     series: Vec<BatchSeries>,
-    left_out: SkippedItems,
+    skipped: SkippedItems,
 }
 
 impl Decoder {
-    fn request(&mut self, body: &[u8]) -> Result<(), DecodeError> {
-        let guess = body.len() / 128 + 1;
-        self.series.reserve(guess);
-        self.batch.samples.reserve(guess);
-        let mut wire = Wire::new(body, "write request");
+    fn read_request(&mut self, body: &[u8]) -> Result<(), DecodeError> {
+        let estimated_series = body.len() / 128 + 1;
+        self.series.reserve(estimated_series);
+        self.batch.samples.reserve(estimated_series);
+
+        let mut wire = WireReader::new(body, "write request");
         while !wire.is_done() {
-            match wire.tag()? {
+            match wire.read_tag()? {
                 (1, Kind::Bytes) => {
-                    let series = wire.message("timeseries")?;
+                    let series = wire.read_message("timeseries")?;
                     if !series.is_done() {
-                        self.series(series)?;
+                        self.read_series(series)?;
                     }
                 }
                 (3, Kind::Bytes) => {
-                    let entry = metadata(wire.message("metadata")?)?;
+                    let entry = decode_metadata(wire.read_message("metadata")?)?;
                     self.size.add_metadata(&entry)?;
                     self.batch.metadata.push(entry);
                 }
                 (1 | 3, _) => return Err(wire.error("wrong wire type for the field")),
-                // No 1.0 request has them; one of 2.0 must not be taken for an empty one.
+                // These fields exist only in 2.0. Reject them, so that a 2.0 request is not
+                // mistaken for an empty 1.0 request.
                 (4 | 5, Kind::Bytes) => return Err(wire.error("field of a 2.0 request")),
-                (_, kind) => wire.skip(kind)?,
+                (_, kind) => wire.skip_value(kind)?,
             }
         }
         Ok(())
     }
 
-    fn series(&mut self, mut wire: Wire<'_>) -> Result<(), DecodeError> {
+    fn read_series(&mut self, mut wire: WireReader<'_>) -> Result<(), DecodeError> {
         let batch = &mut self.batch;
         let first_sample = batch.samples.len();
         let first_histogram = batch.histograms.len();
         let first_exemplar = batch.exemplars.len();
-        let mut labels = wire.at..wire.at;
+        let mut labels = wire.position..wire.position;
         let mut scattered = false;
+
         while !wire.is_done() {
-            if let Some((sample, next)) = fast_sample(wire.buf, wire.at, wire.end) {
-                self.size.add(DecodedSize::SAMPLE)?;
+            if let Some((sample, next)) = decode_sample_fast(wire.buf, wire.position, wire.end) {
+                self.size.add_bytes(DecodedSize::SAMPLE_BYTES)?;
                 batch.samples.push(sample);
-                wire.at = next;
+                wire.position = next;
                 continue;
             }
-            let start = wire.at;
-            let (field, kind) = wire.tag()?;
+
+            let start = wire.position;
+            let (field, kind) = wire.read_tag()?;
             match (field, kind) {
                 (1, Kind::Bytes) => {
-                    wire.bytes()?;
-                    wire.at = pass_labels(wire.buf, wire.at, wire.end);
-                    let here = start..wire.at;
+                    wire.read_byte_range()?;
+                    wire.position = skip_short_labels(wire.buf, wire.position, wire.end);
+                    let fields = start..wire.position;
                     if labels.is_empty() {
-                        labels = here;
-                    } else if !scattered && labels.end == here.start {
-                        labels.end = here.end;
+                        labels = fields;
+                    } else if !scattered && labels.end == fields.start {
+                        labels.end = fields.end;
                     } else {
                         if !scattered {
-                            let gathered = self.spill.len();
+                            let spill_start = self.spill.len();
                             self.spill.extend_from_slice(&wire.buf[labels]);
-                            labels = gathered..gathered;
+                            labels = spill_start..spill_start;
                             scattered = true;
                         }
-                        self.spill.extend_from_slice(&wire.buf[here]);
+                        self.spill.extend_from_slice(&wire.buf[fields]);
                         labels.end = self.spill.len();
                     }
                 }
                 (2, Kind::Bytes) => {
-                    self.size.add(DecodedSize::SAMPLE)?;
-                    batch.samples.push(sample(wire.message("timeseries.samples")?)?);
+                    self.size.add_bytes(DecodedSize::SAMPLE_BYTES)?;
+                    batch.samples.push(decode_sample(wire.read_message("timeseries.samples")?)?);
                 }
-                (3, Kind::Bytes) => match exemplar(wire.message("timeseries.exemplars")?)? {
+                (3, Kind::Bytes) => match decode_exemplar(wire.read_message("timeseries.exemplars")?)? {
                     Ok(exemplar) => {
                         self.size.add_exemplar(&exemplar)?;
                         batch.exemplars.push(exemplar);
                     }
                     Err(problem) => {
-                        self.left_out.exemplars += 1;
-                        self.left_out.tell(self.series.len(), problem);
+                        self.skipped.exemplars += 1;
+                        self.skipped.record_error(self.series.len(), problem);
                     }
                 },
                 (4, Kind::Bytes) => {
                     let (histogram, timestamp, _) =
-                        histogram::decode(wire.message("timeseries.histograms")?)?;
+                        histogram::decode(wire.read_message("timeseries.histograms")?)?;
                     self.size.add_histogram(&histogram)?;
                     batch.histograms.push((timestamp, Arc::new(histogram)));
                 }
                 (1..=4, _) => return Err(wire.error("wrong wire type for the field")),
-                _ => wire.skip(kind)?,
+                _ => wire.skip_value(kind)?,
             }
         }
-        self.size.add(DecodedSize::SERIES)?;
-        let base = if scattered { self.base } else { 0 };
+
+        self.size.add_bytes(DecodedSize::SERIES_BYTES)?;
+        let base = if scattered { self.spill_offset } else { 0 };
         let range = |first: usize, end: usize| first as u32..end as u32;
         self.series.push(BatchSeries {
             labels: range(base + labels.start, base + labels.end),
@@ -192,90 +203,96 @@ impl Decoder {
     }
 }
 
-/// The end of the run of label fields at `at`, as far as they have the short form that nearly all have.
+/// Skips consecutive label fields from `offset` as long as they have a one-byte length, as nearly
+/// all do. Returns the offset after them.
 #[inline]
-fn pass_labels(buf: &[u8], mut at: usize, end: usize) -> usize {
-    while let Some(&[0x0a, length]) = buf.get(at..at + 2)
+fn skip_short_labels(buf: &[u8], mut offset: usize, end: usize) -> usize {
+    while let Some(&[0x0a, length]) = buf.get(offset..offset + 2)
         && length < 0x80
-        && at + 2 + usize::from(length) <= end
+        && offset + 2 + usize::from(length) <= end
     {
-        at += 2 + usize::from(length);
+        offset += 2 + usize::from(length);
     }
-    at
+    offset
 }
 
-/// A sample field as every sender writes it: tag, length, value, timestamp of at most 8 bytes. `None` for any other
-/// form and near the buffer's end.
+/// The fast path for a sample field in the layout that all senders use: tag, length, value, and a
+/// timestamp of at most 8 bytes. Returns the sample and the next offset, or `None` for any other
+/// layout and near the end of the buffer.
 #[inline]
-pub(super) fn fast_sample(buf: &[u8], at: usize, end: usize) -> Option<(Sample, usize)> {
-    let window: &[u8; 20] = buf.get(at..at + 20)?.try_into().ok()?;
+pub(super) fn decode_sample_fast(buf: &[u8], offset: usize, end: usize) -> Option<(Sample, usize)> {
+    let window: &[u8; 20] = buf.get(offset..offset + 20)?.try_into().ok()?;
     if window[0] != 0x12 || window[2] != 0x09 || window[11] != 0x10 {
         return None;
     }
     let value = f64::from_le_bytes(window[3..11].try_into().ok()?);
-    let (timestamp, length) = short_varint(window[12..20].try_into().ok()?)?;
-    let next = at + 12 + length;
+    let (timestamp, length) = decode_short_varint(window[12..20].try_into().ok()?)?;
+    let next = offset + 12 + length;
     if usize::from(window[1]) != 10 + length || next > end {
         return None;
     }
     Some((Sample { timestamp: timestamp as i64, value }, next))
 }
 
-fn sample(mut wire: Wire<'_>) -> Result<Sample, DecodeError> {
+fn decode_sample(mut wire: WireReader<'_>) -> Result<Sample, DecodeError> {
     let mut sample = Sample { timestamp: 0, value: 0.0 };
     while !wire.is_done() {
-        match wire.tag()? {
-            (1, Kind::Fixed64) => sample.value = wire.double()?,
-            (2, Kind::Varint) => sample.timestamp = wire.varint()? as i64,
+        match wire.read_tag()? {
+            (1, Kind::Fixed64) => sample.value = wire.read_double()?,
+            (2, Kind::Varint) => sample.timestamp = wire.read_varint()? as i64,
             (1 | 2, _) => return Err(wire.error("wrong wire type for the field")),
-            (_, kind) => wire.skip(kind)?,
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
     Ok(sample)
 }
 
-/// An exemplar, or what is wrong with its labels.
-fn exemplar(mut wire: Wire<'_>) -> Result<Result<Exemplar, &'static str>, DecodeError> {
-    let mut gathered = Vec::new();
+/// Decodes an exemplar. The inner error describes invalid labels.
+fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Result<Exemplar, &'static str>, DecodeError> {
+    let mut label_fields = Vec::new();
     let mut too_long = false;
     let (mut value, mut timestamp) = (0.0, 0);
     while !wire.is_done() {
-        let start = wire.at;
-        match wire.tag()? {
+        let start = wire.position;
+        match wire.read_tag()? {
             (1, Kind::Bytes) => {
-                wire.bytes()?;
-                too_long |= gathered.len() + wire.at - start > MAX_EXEMPLAR_LABELS;
+                wire.read_byte_range()?;
+                too_long |= label_fields.len() + wire.position - start > MAX_EXEMPLAR_LABEL_BYTES;
                 if !too_long {
-                    gathered.extend_from_slice(&wire.buf[start..wire.at]);
+                    label_fields.extend_from_slice(&wire.buf[start..wire.position]);
                 }
             }
-            (2, Kind::Fixed64) => value = wire.double()?,
-            (3, Kind::Varint) => timestamp = wire.varint()? as i64,
+            (2, Kind::Fixed64) => value = wire.read_double()?,
+            (3, Kind::Varint) => timestamp = wire.read_varint()? as i64,
             (1..=3, _) => return Err(wire.error("wrong wire type for the field")),
-            (_, kind) => wire.skip(kind)?,
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
+
     if too_long {
-        return Ok(Err(TOO_LONG));
+        return Ok(Err(EXEMPLAR_TOO_LONG));
     }
     let mut builder = LabelsBuilder::new();
     let labels: Result<Labels, LabelError> =
-        decode_labels(&gathered, &mut builder).and_then(|()| builder.build());
-    Ok(labels.map(|labels| Exemplar { labels, value, timestamp }).map_err(|_| NO_LABEL_SET))
+        decode_labels(&label_fields, &mut builder).and_then(|()| builder.build());
+    Ok(labels.map(|labels| Exemplar { labels, value, timestamp }).map_err(|_| INVALID_EXEMPLAR_LABELS))
 }
 
-/// Text that is not UTF-8 does not cost the samples of the request.
-fn metadata(mut wire: Wire<'_>) -> Result<MetricMetadata, DecodeError> {
-    let lossy = |wire: &mut Wire<'_>| Ok(String::from_utf8_lossy(&wire.buf[wire.bytes()?]).into_owned());
+/// Decodes metric metadata. Invalid UTF-8 is replaced, so that it does not fail the request's
+/// samples.
+fn decode_metadata(mut wire: WireReader<'_>) -> Result<MetricMetadata, DecodeError> {
+    let lossy = |wire: &mut WireReader<'_>| {
+        Ok(String::from_utf8_lossy(&wire.buf[wire.read_byte_range()?]).into_owned())
+    };
     let mut out = MetricMetadata::default();
     while !wire.is_done() {
-        match wire.tag()? {
-            (1, Kind::Varint) => out.kind = MetricKind::from_number(wire.varint()?),
+        match wire.read_tag()? {
+            (1, Kind::Varint) => out.kind = MetricKind::from_number(wire.read_varint()?),
             (2, Kind::Bytes) => out.family = lossy(&mut wire)?,
             (4, Kind::Bytes) => out.help = lossy(&mut wire)?,
             (5, Kind::Bytes) => out.unit = lossy(&mut wire)?,
             (1 | 2 | 4 | 5, _) => return Err(wire.error("wrong wire type for the field")),
-            (_, kind) => wire.skip(kind)?,
+            (_, kind) => wire.skip_value(kind)?,
         }
     }
     Ok(out)

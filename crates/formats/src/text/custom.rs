@@ -1,50 +1,51 @@
-//! Classic histograms of the text formats as native ones with custom buckets.
+//! Converts classic histograms in the text formats to native histograms with custom buckets.
 //!
-//! The series of one histogram stand together in a text; when another series comes, those gathered so far become a
-//! histogram. As upstream (`model/textparse/nhcbparse.go`): only series under a matching type line count, and
-//! a histogram whose buckets and count contradict each other gives nothing.
+//! The series of one histogram are consecutive. They are collected until a different series
+//! appears, and are then converted. As upstream (`model/textparse/nhcbparse.go`), only series under
+//! a matching `TYPE` line are converted, and a histogram whose buckets and count are inconsistent
+//! is dropped.
 
 use model::histogram::ResetHint;
 use model::{Histogram, LabelsBuilder, METRIC_NAME, MetricKind};
 
-use super::{Entry, ExemplarEntry, Parser, SeriesEntry, series_labels};
+use super::{Entry, ExemplarEntry, Parser, SeriesEntry, decode_series_labels};
 use crate::DecodeError;
 use crate::buckets::ClassicBuckets;
 use crate::series_text::push_series;
 
-/// What a [`CustomBuckets`] gives.
+/// An item returned by [`CustomBucketsParser`].
 #[derive(Debug)]
 pub enum ConvertedEntry<'a> {
-    /// An entry of the text.
+    /// An entry of the exposition, passed through unchanged.
     Entry(Entry<'a>),
-    /// A histogram that was made of several entries.
+    /// A native histogram built from several classic series.
     Histogram {
-        /// Name and labels, as the text format writes them.
+        /// The name and labels in the syntax of the text format.
         series: String,
-        /// The histogram.
+        /// The converted histogram.
         histogram: Histogram,
-        /// The timestamp of the last of its series, in ms, when it had one.
+        /// The timestamp of the histogram's last series in milliseconds, if present.
         timestamp: Option<i64>,
-        /// The exemplars of its buckets.
+        /// The exemplars of the histogram's buckets.
         exemplars: Vec<ExemplarEntry<'a>>,
     },
 }
 
-/// A parser that converts classic histograms.
+/// A parser that converts classic histograms to native histograms with custom buckets.
 #[derive(Debug)]
-pub struct CustomBuckets<'a> {
+pub struct CustomBucketsParser<'a> {
     parser: Parser<'a>,
     keep_classic: bool,
-    /// The family of the last type line, and its type.
+    /// The family name from the most recent `TYPE` line. `kind` is its type.
     family: String,
     kind: MetricKind,
     group: Option<Group<'a>>,
-    /// What was read while a group had to be given out first.
-    held: Option<Entry<'a>>,
+    /// An entry that was read but must wait until the preceding histogram has been returned.
+    pending: Option<Entry<'a>>,
     builder: LabelsBuilder,
 }
 
-/// The series of one histogram, as far as they were read.
+/// The series of one classic histogram that have been read so far.
 #[derive(Debug)]
 struct Group<'a> {
     series: String,
@@ -53,15 +54,15 @@ struct Group<'a> {
     exemplars: Vec<ExemplarEntry<'a>>,
 }
 
-/// What one classic series says of its histogram.
+/// The role of a series in a classic histogram.
 enum Part {
     Bucket(f64),
     Count,
     Sum,
 }
 
-impl<'a> CustomBuckets<'a> {
-    /// Converts what `parser` gives; with `keep_classic` the classic series are given out as well.
+impl<'a> CustomBucketsParser<'a> {
+    /// Wraps `parser`. With `keep_classic`, the classic series are returned as well.
     pub fn new(parser: Parser<'a>, keep_classic: bool) -> Self {
         Self {
             parser,
@@ -69,45 +70,49 @@ impl<'a> CustomBuckets<'a> {
             family: String::new(),
             kind: MetricKind::Unknown,
             group: None,
-            held: None,
+            pending: None,
             builder: LabelsBuilder::new(),
         }
     }
 
-    /// The next piece, or `None` at the end. Fails where the parser does.
+    /// Returns the next entry or converted histogram, or `None` at the end. Fails if the underlying
+    /// parser fails.
     #[allow(clippy::should_implement_trait, reason = "a fallible pull, not an iterator")]
     pub fn next(&mut self) -> Result<Option<ConvertedEntry<'a>>, DecodeError> {
         loop {
-            let entry = match self.held.take() {
+            let entry = match self.pending.take() {
                 Some(entry) => entry,
                 None => match self.parser.next()? {
                     Some(entry) => entry,
-                    None => return Ok(self.close()),
+                    None => return Ok(self.finish_group()),
                 },
             };
+
             let part = match &entry {
-                Entry::Series(series) => self.part_of(series),
+                Entry::Series(series) => self.histogram_part(series),
                 _ => None,
             };
             let Some((key, part)) = part else {
-                if let Some(converted) = self.close() {
-                    self.held = Some(entry);
+                if let Some(converted) = self.finish_group() {
+                    self.pending = Some(entry);
                     return Ok(Some(converted));
                 }
                 if let Entry::Type { family, kind } = entry {
-                    self.family = family.text().into_owned();
+                    self.family = family.unescaped().into_owned();
                     self.kind = kind;
                 }
                 return Ok(Some(ConvertedEntry::Entry(entry)));
             };
+
             if self.group.as_ref().is_some_and(|group| group.series != key)
-                && let Some(converted) = self.close()
+                && let Some(converted) = self.finish_group()
             {
-                self.held = Some(entry);
+                self.pending = Some(entry);
                 return Ok(Some(converted));
             }
+
             if let Entry::Series(series) = entry {
-                self.gather(key, &part, &series);
+                self.add_to_group(key, &part, &series);
             }
             if self.keep_classic {
                 return Ok(Some(ConvertedEntry::Entry(entry)));
@@ -115,15 +120,15 @@ impl<'a> CustomBuckets<'a> {
         }
     }
 
-    /// Ends the group, which may give a histogram.
-    fn close(&mut self) -> Option<ConvertedEntry<'a>> {
+    /// Ends the current group and returns its histogram, if it is valid.
+    fn finish_group(&mut self) -> Option<ConvertedEntry<'a>> {
         let Group { series, classic, timestamp, exemplars } = self.group.take()?;
-        let mut histogram = classic.convert()?;
+        let mut histogram = classic.into_histogram()?;
         histogram.reset_hint = ResetHint::Unknown;
         Some(ConvertedEntry::Histogram { series, histogram, timestamp, exemplars })
     }
 
-    fn gather(&mut self, series: String, part: &Part, entry: &SeriesEntry<'a>) {
+    fn add_to_group(&mut self, series: String, part: &Part, entry: &SeriesEntry<'a>) {
         let group = self.group.get_or_insert_with(|| Group {
             series,
             classic: ClassicBuckets::default(),
@@ -133,19 +138,21 @@ impl<'a> CustomBuckets<'a> {
         group.timestamp = entry.timestamp;
         group.exemplars.extend(entry.exemplar);
         match part {
-            Part::Bucket(boundary) => group.classic.bucket(*boundary, entry.value),
-            Part::Count => group.classic.count(entry.value),
-            Part::Sum => group.classic.sum(entry.value),
+            Part::Bucket(boundary) => group.classic.add_bucket(*boundary, entry.value),
+            Part::Count => group.classic.set_count(entry.value),
+            Part::Sum => group.classic.set_sum(entry.value),
         }
     }
 
-    /// The histogram that a series is part of (as its text), and which part; `None` when it is none.
-    fn part_of(&mut self, entry: &SeriesEntry<'_>) -> Option<(String, Part)> {
+    /// Returns the series text of the histogram that `entry` belongs to, and the entry's role in
+    /// it. Returns `None` if it belongs to no histogram.
+    fn histogram_part(&mut self, entry: &SeriesEntry<'_>) -> Option<(String, Part)> {
         if self.kind != MetricKind::Histogram {
             return None;
         }
-        // The wrong text of a series is found by whoever stores it.
-        series_labels(entry.series, entry.kind, &mut self.builder).ok()?;
+
+        // Invalid series text is reported later, when the series is stored.
+        decode_series_labels(entry.series, entry.kind, &mut self.builder).ok()?;
         let suffix = self.builder.get(METRIC_NAME)?.strip_prefix(self.family.as_str())?;
         let part = match suffix {
             "_count" => Part::Count,
@@ -156,6 +163,7 @@ impl<'a> CustomBuckets<'a> {
             }
             _ => return None,
         };
+
         let mut key = String::new();
         let rest = self.builder.pairs().filter(|(name, _)| ![METRIC_NAME, "le"].contains(name));
         let mut rest: Vec<(&str, &str)> = rest.collect();
@@ -170,8 +178,9 @@ mod tests {
     use super::*;
     use crate::text::TextFormat;
 
-    fn check(body: &str, keep: bool, want: &[&str]) {
-        let mut parser = CustomBuckets::new(Parser::new(body.as_bytes(), TextFormat::OpenMetrics), keep);
+    fn assert_converts_to(body: &str, keep: bool, want: &[&str]) {
+        let mut parser =
+            CustomBucketsParser::new(Parser::new(body.as_bytes(), TextFormat::OpenMetrics), keep);
         let mut got = Vec::new();
         while let Some(converted) = parser.next().unwrap() {
             got.push(match converted {
@@ -191,12 +200,12 @@ mod tests {
     }
 
     #[test]
-    fn series_that_stand_together_become_one() {
+    fn consecutive_classic_series_become_one_histogram() {
         let body = "# TYPE h histogram\n\
             h_bucket{le=\"1\",a=\"x\"} 2\nh_bucket{le=\"+Inf\",a=\"x\"} 5 # {id=\"1\"} 3\nh_sum{a=\"x\"} 7\nh_count{a=\"x\"} 5\n\
             h_bucket{a=\"y\",le=\"1\"} 0\nh_count{a=\"y\"} 1 10\n\
             # TYPE g gauge\ng 1\nh_bucket{le=\"1\"} 1\n# EOF\n";
-        check(
+        assert_converts_to(
             body,
             false,
             &[
@@ -206,13 +215,15 @@ mod tests {
                 "h_bucket{le=\"1\"} 1",
             ],
         );
-        check(
+
+        assert_converts_to(
             "# TYPE h histogram\nh_bucket{le=\"1\"} 2\nh_count 2\n# EOF\n",
             true,
             &["h_bucket{le=\"1\"} 2", "h_count 2", "h 2/0 [1.0] [2.0] None +0"],
         );
-        // Count and buckets that contradict each other, twice; then a good one.
-        check(
+
+        // Two histograms whose count and buckets are inconsistent, followed by a valid one.
+        assert_converts_to(
             "# TYPE h histogram\nh_bucket{le=\"+Inf\"} 2\nh_count 3\nh_bucket{b=\"c\",le=\"1\"} 9\nh_count{b=\"c\"} 3\n\
              h_count{d=\"e\"} 3\n# EOF\n",
             false,

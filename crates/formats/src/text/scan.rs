@@ -6,14 +6,14 @@ use model::MetricKind;
 use super::Escaped;
 use crate::{DecodeError, parse_float};
 
-/// Bit flags of [`CLASS`].
+/// Bit flags of [`CHAR_CLASSES`].
 const LABEL_START: u8 = 1;
 const LABEL: u8 = 2;
 const NAME_START: u8 = 4;
 const NAME: u8 = 8;
 
-/// Which names a byte may stand in.
-const CLASS: [u8; 256] = {
+/// For each byte, the positions in metric and label names where it is allowed.
+const CHAR_CLASSES: [u8; 256] = {
     let mut table = [0; 256];
     let mut byte = 0;
     while byte < 256 {
@@ -28,14 +28,14 @@ const CLASS: [u8; 256] = {
     table
 };
 
-/// A place in a buffer.
+/// A read position in an exposition.
 #[derive(Clone, Debug)]
 pub(super) struct Cursor<'a> {
     pub(super) buf: &'a [u8],
-    pub(super) at: usize,
+    pub(super) position: usize,
 }
 
-/// What a label list is part of, which decides what is accepted in it.
+/// The context of a label list, which determines the accepted syntax.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ListKind {
     /// A series of Prometheus's format: blanks anywhere, commas optional, raw newlines in values.
@@ -44,11 +44,12 @@ pub(super) enum ListKind {
     OpenMetrics,
     /// An exemplar of OpenMetrics: no metric name inside.
     Exemplar,
-    /// A series as a parser hands it on: as Prometheus's, and NULs in names, which protobuf may have.
+    /// The series text returned by a parser: Prometheus's syntax, plus NUL bytes in names, which
+    /// protobuf allows.
     Parsed,
 }
 
-/// A part of a label list. Texts are raw: escapes stand as written.
+/// An element of a label list. The strings are still escaped.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ListPart<'a> {
     MetricName(&'a [u8]),
@@ -57,207 +58,217 @@ pub(super) enum ListPart<'a> {
 
 impl<'a> Cursor<'a> {
     pub(super) fn new(buf: &'a [u8]) -> Self {
-        Self { buf, at: 0 }
+        Self { buf, position: 0 }
     }
 
     #[inline]
     pub(super) fn peek(&self) -> Option<u8> {
-        self.buf.get(self.at).copied()
+        self.buf.get(self.position).copied()
     }
 
-    /// Passes `byte` if it comes next.
+    /// Consumes `byte` if it is next, and returns whether it was.
     #[inline]
     pub(super) fn eat(&mut self, byte: u8) -> bool {
         let is_next = self.peek() == Some(byte);
-        self.at += usize::from(is_next);
+        self.position += usize::from(is_next);
         is_next
     }
 
-    /// Passes `text` if it comes next.
+    /// Consumes `text` if it is next, and returns whether it was.
     pub(super) fn eat_text(&mut self, text: &[u8]) -> bool {
-        let is_next = self.buf[self.at..].starts_with(text);
+        let is_next = self.buf[self.position..].starts_with(text);
         if is_next {
-            self.at += text.len();
+            self.position += text.len();
         }
         is_next
     }
 
     #[inline]
     pub(super) fn skip_blanks(&mut self) -> bool {
-        let start = self.at;
+        let start = self.position;
         while matches!(self.peek(), Some(b' ' | b'\t')) {
-            self.at += 1;
+            self.position += 1;
         }
-        self.at > start
+        self.position > start
     }
 
     #[inline]
-    fn run(&mut self, first: u8, rest: u8) -> Option<&'a [u8]> {
-        let start = self.at;
-        if CLASS[usize::from(self.peek()?)] & first == 0 {
+    fn take_name(&mut self, start_class: u8, rest_class: u8) -> Option<&'a [u8]> {
+        let start = self.position;
+        if CHAR_CLASSES[usize::from(self.peek()?)] & start_class == 0 {
             return None;
         }
         let tail = &self.buf[start + 1..];
-        let length = tail.iter().position(|b| CLASS[usize::from(*b)] & rest == 0).unwrap_or(tail.len());
-        self.at = start + 1 + length;
-        Some(&self.buf[start..self.at])
+        let length =
+            tail.iter().position(|b| CHAR_CLASSES[usize::from(*b)] & rest_class == 0).unwrap_or(tail.len());
+        self.position = start + 1 + length;
+        Some(&self.buf[start..self.position])
     }
 
-    /// A metric name without quotes.
+    /// Consumes an unquoted metric name.
     #[inline]
-    pub(super) fn metric_name(&mut self) -> Option<&'a [u8]> {
-        self.run(NAME_START, NAME)
+    pub(super) fn take_metric_name(&mut self) -> Option<&'a [u8]> {
+        self.take_name(NAME_START, NAME)
     }
 
-    /// The bytes up to the end of the line or of the buffer; does not pass the newline.
-    pub(super) fn rest_of_line(&mut self) -> &'a [u8] {
-        let rest = &self.buf[self.at..];
+    /// Consumes the bytes up to the end of the line or buffer, excluding the newline.
+    pub(super) fn take_rest_of_line(&mut self) -> &'a [u8] {
+        let rest = &self.buf[self.position..];
         let length = memchr::memchr(b'\n', rest).unwrap_or(rest.len());
-        self.at += length;
+        self.position += length;
         &rest[..length]
     }
 
-    /// The bytes up to the next of `stops`, or to the end of the buffer.
+    /// Consumes the bytes before the first one that matches `is_delimiter`, or up to the end of the
+    /// buffer.
     #[inline]
-    pub(super) fn until(&mut self, stops: impl Fn(u8) -> bool) -> &'a [u8] {
-        let rest = &self.buf[self.at..];
-        let length = rest.iter().position(|b| stops(*b)).unwrap_or(rest.len());
-        self.at += length;
+    pub(super) fn take_until(&mut self, is_delimiter: impl Fn(u8) -> bool) -> &'a [u8] {
+        let rest = &self.buf[self.position..];
+        let length = rest.iter().position(|b| is_delimiter(*b)).unwrap_or(rest.len());
+        self.position += length;
         &rest[..length]
     }
 
-    /// A text in double quotes, without them and with its escapes. `None` (and no step) when there is none, when it
-    /// does not end, when `newlines` is false and there is one, or when `nuls` is false and there is one.
+    /// Consumes a double-quoted string and returns its contents, still escaped. Returns `None`
+    /// without advancing if there is no such string, it is unterminated, or it contains a newline
+    /// or NUL that is not allowed.
     #[inline]
-    pub(super) fn quoted(&mut self, newlines: bool, nuls: bool) -> Option<&'a [u8]> {
+    pub(super) fn take_quoted(&mut self, allow_newlines: bool, allow_nuls: bool) -> Option<&'a [u8]> {
         if self.peek() != Some(b'"') {
             return None;
         }
-        let text = &self.buf[self.at + 1..];
-        let mut at = 0;
+
+        let text = &self.buf[self.position + 1..];
+        let mut offset = 0;
         loop {
-            at += memchr::memchr2(b'"', b'\\', &text[at..])?;
-            if text[at] == b'"' {
+            offset += memchr::memchr2(b'"', b'\\', &text[offset..])?;
+            if text[offset] == b'"' {
                 break;
             }
-            // A backslash takes the next character with it, whatever it is but a newline.
-            if matches!(text.get(at + 1), None | Some(b'\n')) {
+            // A backslash escapes any following character except a newline.
+            if matches!(text.get(offset + 1), None | Some(b'\n')) {
                 return None;
             }
-            at += 2;
+            offset += 2;
         }
-        let text = &text[..at];
-        if (!newlines && memchr::memchr(b'\n', text).is_some())
-            || (!nuls && memchr::memchr(0, text).is_some())
+
+        let text = &text[..offset];
+        if (!allow_newlines && memchr::memchr(b'\n', text).is_some())
+            || (!allow_nuls && memchr::memchr(0, text).is_some())
         {
             return None;
         }
-        self.at += at + 2;
+        self.position += offset + 2;
         Some(text)
     }
 
-    /// A label list after its opening brace, to after its closing one; `each` gets its parts in order. A quoted text
-    /// that is no label's name is the metric's, which may come once and only when `named` is false. Gives whether
-    /// the metric has a name now.
-    pub(super) fn label_list(
+    /// Parses a label list from after its opening brace to after its closing brace, passing each
+    /// element to `on_part`. A quoted string without a value is the metric name, which is allowed
+    /// once and only if `has_name` is false. Returns whether the metric now has a name.
+    pub(super) fn parse_label_list(
         &mut self,
         kind: ListKind,
-        mut named: bool,
-        mut each: impl FnMut(ListPart<'a>),
+        mut has_name: bool,
+        mut on_part: impl FnMut(ListPart<'a>),
     ) -> Result<bool, DecodeError> {
-        let start = self.at;
-        let blanks = matches!(kind, ListKind::Prometheus | ListKind::Parsed);
+        let start = self.position;
+        let allows_blanks = matches!(kind, ListKind::Prometheus | ListKind::Parsed);
         let skip = |cursor: &mut Self| {
-            if blanks {
+            if allows_blanks {
                 cursor.skip_blanks();
             }
         };
+
         loop {
             skip(self);
             if self.eat(b'}') {
-                return Ok(named);
+                return Ok(has_name);
             }
+
             let in_quotes = self.peek() == Some(b'"');
             let name = if in_quotes {
-                self.quoted(kind != ListKind::Exemplar, kind == ListKind::Parsed)
+                self.take_quoted(kind != ListKind::Exemplar, kind == ListKind::Parsed)
             } else {
-                self.run(LABEL_START, LABEL)
+                self.take_name(LABEL_START, LABEL)
             };
             let name = name.ok_or_else(|| self.error("expected label name"))?;
             skip(self);
+
             if in_quotes && kind != ListKind::Exemplar && matches!(self.peek(), Some(b',' | b'}')) {
-                if named {
-                    return Err(self.error_from(start, "metric name already set"));
+                if has_name {
+                    return Err(self.error_at(start, "metric name already set"));
                 }
-                named = true;
-                each(ListPart::MetricName(name));
+                has_name = true;
+                on_part(ListPart::MetricName(name));
                 self.eat(b',');
                 continue;
             }
+
             if !self.eat(b'=') {
                 return Err(self.error("expected equal"));
             }
             skip(self);
-            let value_at = self.at;
-            let value = self.quoted(blanks, kind != ListKind::Exemplar);
+            let value_start = self.position;
+            let value = self.take_quoted(allows_blanks, kind != ListKind::Exemplar);
             let value = value.ok_or_else(|| self.error("expected label value"))?;
             if std::str::from_utf8(value).is_err() {
-                return Err(self.error_from(value_at, "invalid UTF-8 label value"));
+                return Err(self.error_at(value_start, "invalid UTF-8 label value"));
             }
-            each(ListPart::Pair(name, value));
+            on_part(ListPart::Pair(name, value));
+
             skip(self);
-            if !self.eat(b',') && !blanks && self.peek() != Some(b'}') {
+            if !self.eat(b',') && !allows_blanks && self.peek() != Some(b'}') {
                 return Err(self.error("expected comma or brace close"));
             }
         }
     }
 
-    /// A family's name on a metadata line: plain, or in quotes.
-    pub(super) fn family(&mut self, word: &str) -> Result<Escaped<'a>, DecodeError> {
-        let start = self.at;
-        let name = self.metric_name().or_else(|| self.quoted(true, false));
-        let name = name.ok_or_else(|| self.error(&format!("expected metric name after {word}")))?;
-        let raw = self.utf8(start, name)?;
-        Ok(Escaped { raw, quotes: true })
+    /// Parses the family name on a metadata line, quoted or unquoted.
+    pub(super) fn parse_family_name(&mut self, keyword: &str) -> Result<Escaped<'a>, DecodeError> {
+        let start = self.position;
+        let name = self.take_metric_name().or_else(|| self.take_quoted(true, false));
+        let name = name.ok_or_else(|| self.error(&format!("expected metric name after {keyword}")))?;
+        let raw = self.decode_utf8(start, name)?;
+        Ok(Escaped { raw, escapes_quotes: true })
     }
 
-    pub(super) fn utf8(&self, start: usize, text: &'a [u8]) -> Result<&'a str, DecodeError> {
-        std::str::from_utf8(text).map_err(|_| self.error_from(start, "text is not a valid utf8 string"))
+    pub(super) fn decode_utf8(&self, start: usize, text: &'a [u8]) -> Result<&'a str, DecodeError> {
+        std::str::from_utf8(text).map_err(|_| self.error_at(start, "text is not a valid utf8 string"))
     }
 
-    /// The float that `text`, which begins at `start`, means.
+    /// Parses `text` as a float. `start` is its offset, for error messages.
     #[inline]
-    pub(super) fn float(&self, start: usize, text: &[u8]) -> Result<f64, DecodeError> {
-        parse_float(text).ok_or_else(|| self.error_from(start, "invalid number"))
+    pub(super) fn parse_value(&self, start: usize, text: &[u8]) -> Result<f64, DecodeError> {
+        parse_float(text).ok_or_else(|| self.error_at(start, "invalid number"))
     }
 
-    /// An error at the cursor.
+    /// Builds an error at the current position.
     #[cold]
     pub(super) fn error(&self, problem: &str) -> DecodeError {
-        self.error_from(self.at, problem)
+        self.error_at(self.position, problem)
     }
 
-    /// An error about what stands at `start`.
+    /// Builds an error that reports the line number and an excerpt of the input at `start`.
     #[cold]
-    pub(super) fn error_from(&self, start: usize, problem: &str) -> DecodeError {
+    pub(super) fn error_at(&self, start: usize, problem: &str) -> DecodeError {
         let start = start.min(self.buf.len());
         let line = 1 + memchr::memchr_iter(b'\n', &self.buf[..start]).count();
-        let shown = &self.buf[start..self.buf.len().min(start + 40)];
-        let shown = &shown[..memchr::memchr(b'\n', shown).unwrap_or(shown.len())];
-        let shown = String::from_utf8_lossy(shown);
+        let excerpt = &self.buf[start..self.buf.len().min(start + 40)];
+        let excerpt = &excerpt[..memchr::memchr(b'\n', excerpt).unwrap_or(excerpt.len())];
+        let excerpt = String::from_utf8_lossy(excerpt);
         let got = if start == self.buf.len() {
             "the end".to_owned()
-        } else if shown.is_empty() {
+        } else if excerpt.is_empty() {
             "the end of the line".to_owned()
         } else {
-            format!("{shown:?}")
+            format!("{excerpt:?}")
         };
         DecodeError::Text { line, problem: format!("{problem}, got {got}") }
     }
 }
 
-/// The type of that name, where `unknown` is the word for no type.
-pub(super) fn metric_kind(name: &[u8], unknown: &[u8], openmetrics: bool) -> Option<MetricKind> {
+/// Parses a metric type name. `unknown` is the format's name for an untyped metric.
+pub(super) fn parse_metric_kind(name: &[u8], unknown: &[u8], openmetrics: bool) -> Option<MetricKind> {
     let kind = match name {
         b"counter" => MetricKind::Counter,
         b"gauge" => MetricKind::Gauge,

@@ -1,5 +1,6 @@
-//! Expositions that differ only in their values: the text between the values is compared as a whole, so no
-//! name or label is parsed again while a target's series stay the same.
+//! Fast parsing of expositions that differ only in their values. The text between the values is
+//! compared by hash, so names and labels are not parsed again while a target's series stay the
+//! same.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -10,49 +11,53 @@ use crate::parse_float;
 /// An exposition without its values, in either of the two grammars.
 #[derive(Clone, Debug)]
 pub struct Template {
-    /// Bytes before each value, since the one before it.
+    /// For each value, the number of bytes between the previous value and this one.
     before: Box<[u32]>,
-    /// Bytes behind the last value.
+    /// The number of bytes after the last value.
     rest: u32,
-    /// Of all that is no value, under a secret of this template: nobody outside can make two texts the same.
+    /// The hash of all text except the values. Its seed is random and secret, so that targets
+    /// cannot craft collisions.
     hash: u128,
     seed: u64,
 }
 
 impl Template {
-    /// The template of `body`, of which each sample's line ends before one of `ends`, ascending. These lines must have neither
-    /// timestamps nor exemplars; `None` where one does not end with its value.
+    /// Builds the template of `body`. `ends` holds the offset after each sample line, ascending.
+    /// These lines must have neither timestamps nor exemplars. Returns `None` if a line does not
+    /// end with its value.
     pub fn new(body: &[u8], ends: &[u32]) -> Option<Self> {
         let seed = RandomState::new().hash_one(0);
         let mut hasher = Xxh3::with_seed(seed);
-        let (mut before, mut from) = (Vec::with_capacity(ends.len()), 0);
+        let (mut gap_lengths, mut from) = (Vec::with_capacity(ends.len()), 0);
         for end in ends {
             let line = body.get(from..*end as usize)?.strip_suffix(b"\n")?;
             let start = memchr::memrchr2(b' ', b'\t', line)? + 1;
             parse_float(&line[start..])?;
             hasher.update(&line[..start]);
-            before.push(start as u32);
+            gap_lengths.push(start as u32);
             from += line.len();
         }
+
         hasher.update(&body[from..]);
-        let rest = u32::try_from(body.len() - from).ok()?;
-        Some(Self { before: before.into(), rest, hash: hasher.digest128(), seed })
+        let trailer_length = u32::try_from(body.len() - from).ok()?;
+        Some(Self { before: gap_lengths.into(), rest: trailer_length, hash: hasher.digest128(), seed })
     }
 
-    /// Gives the values of `body` in order. False when it differs in more than them: then what was given means nothing.
-    pub fn read(&self, body: &[u8], mut each: impl FnMut(f64)) -> bool {
+    /// Passes the values of `body` to `on_value` in order. Returns `false` if `body` differs from
+    /// the template in more than its values, in which case the caller must discard them.
+    pub fn read_values(&self, body: &[u8], mut on_value: impl FnMut(f64)) -> bool {
         let mut hasher = Xxh3::with_seed(self.seed);
-        let mut left = body;
+        let mut remaining = body;
         for length in &self.before {
-            let Some((text, from)) = left.split_at_checked(*length as usize) else { return false };
+            let Some((text, tail)) = remaining.split_at_checked(*length as usize) else { return false };
             hasher.update(text);
-            let Some(end) = memchr::memchr(b'\n', from) else { return false };
-            let Some(value) = parse_float(&from[..end]) else { return false };
-            each(value);
-            left = &from[end..];
+            let Some(end) = memchr::memchr(b'\n', tail) else { return false };
+            let Some(value) = parse_float(&tail[..end]) else { return false };
+            on_value(value);
+            remaining = &tail[end..];
         }
-        hasher.update(left);
-        left.len() == self.rest as usize && hasher.digest128() == self.hash
+        hasher.update(remaining);
+        remaining.len() == self.rest as usize && hasher.digest128() == self.hash
     }
 }
 
@@ -63,7 +68,8 @@ mod tests {
     use super::super::{Entry, Parser, TextFormat};
     use super::*;
 
-    /// What a parser finds besides values, the values, and where the samples' lines end.
+    /// Parses `body` and returns its entries without values, the values, and the end offsets of the
+    /// sample lines.
     fn parse(body: &[u8], format: TextFormat) -> Option<(String, Vec<u64>, Vec<u32>)> {
         let mut parser = Parser::new(body, format);
         let (mut texts, mut values, mut ends) = (String::new(), Vec::new(), Vec::new());
@@ -88,13 +94,14 @@ mod tests {
     }
 
     #[test]
-    fn what_looks_like_a_value_is_none() {
+    fn template_rejects_changes_other_than_values() {
         let body = b"a 1\nb{c=\"d\"} 2\n# EOF\n";
         let template = Template::new(body, &[4, 15]).unwrap();
         let read = |body: &str| {
             let mut values = Vec::new();
-            template.read(body.as_bytes(), |value| values.push(value)).then_some(values)
+            template.read_values(body.as_bytes(), |value| values.push(value)).then_some(values)
         };
+
         assert_eq!(read("a -5e3\nb{c=\"d\"} 7.25\n# EOF\n"), Some(vec![-5000.0, 7.25]));
         for other in [
             "a 1\nb{c=\"e\"} 2\n# EOF\n",
@@ -110,7 +117,7 @@ mod tests {
         }
     }
 
-    fn line() -> impl Strategy<Value = String> {
+    fn arbitrary_line() -> impl Strategy<Value = String> {
         let value =
             prop_oneof!["[0-9]{1,3}", "-?[0-9]{1,2}\\.[0-9]{1,2}", "[1-9]e[+-]?[0-9]", "NaN|\\+Inf|-Inf|x"];
         let series = "[ab]|[ab]\\{x=\"[ab ]\"\\}|\\{\"a\",b=\"c\"\\}";
@@ -120,19 +127,20 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever a template reads, a parser reads the same.
+        /// Whenever a template accepts a body, the parser finds the same entries and values in it.
         #[test]
         fn a_template_agrees_with_the_parser(
-            lines in proptest::collection::vec(line(), 0..6),
-            changes in proptest::collection::vec((any::<proptest::sample::Index>(), line()), 0..3),
+            lines in proptest::collection::vec(arbitrary_line(), 0..6),
+            changes in proptest::collection::vec((any::<proptest::sample::Index>(), arbitrary_line()), 0..3),
             values in proptest::collection::vec("[0-9.]{1,4}| 3|1 2|1e2|1\n", 6),
-            open in any::<bool>(),
+            is_openmetrics in any::<bool>(),
         ) {
-            let format = if open { TextFormat::OpenMetrics } else { TextFormat::Prometheus };
-            let body = |lines: &[String]| lines.concat() + if open { "# EOF\n" } else { "" };
+            let format = if is_openmetrics { TextFormat::OpenMetrics } else { TextFormat::Prometheus };
+            let body = |lines: &[String]| lines.concat() + if is_openmetrics { "# EOF\n" } else { "" };
             let first = body(&lines);
             let Some((texts, _, ends)) = parse(first.as_bytes(), format) else { return Ok(()) };
             let Some(template) = Template::new(first.as_bytes(), &ends) else { return Ok(()) };
+
             let mut second = lines.clone();
             for (line, value) in second.iter_mut().zip(&values) {
                 if !line.starts_with('#') && let Some(at) = line.trim_end().rfind([' ', '\t']) {
@@ -145,10 +153,11 @@ mod tests {
                     second[at] = line;
                 }
             }
+
             let second = body(&second);
             let mut read = Vec::new();
-            if template.read(second.as_bytes(), |value| read.push(value.to_bits())) {
-                let (other, values, _) = parse(second.as_bytes(), format).expect("it parses like the first");
+            if template.read_values(second.as_bytes(), |value| read.push(value.to_bits())) {
+                let (other, values, _) = parse(second.as_bytes(), format).expect("the second body should parse like the first");
                 prop_assert_eq!(other, texts);
                 prop_assert_eq!(values, read);
             } else if second == first {

@@ -8,67 +8,69 @@ use model::MetricKind;
 use super::{Entry, Parser, TextFormat};
 use crate::{DecodeError, format_float};
 
-/// Writes Prometheus's text format 0.0.4. Names that are not of the classic alphabet are written in quotes.
+/// Writes Prometheus's text format 0.0.4. Names outside the legacy character set are quoted.
 #[derive(Clone, Debug, Default)]
 pub struct TextWriter {
     out: String,
 }
 
 impl TextWriter {
-    /// Nothing written yet.
+    /// Creates an empty writer.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The type line of a family, with its help text before it unless that is empty.
-    pub fn family(&mut self, name: &str, kind: MetricKind, help: &str) {
+    /// Writes the `TYPE` line of a family, preceded by its `HELP` line unless `help` is empty.
+    pub fn write_family(&mut self, name: &str, kind: MetricKind, help: &str) {
         if !help.is_empty() {
             self.out.push_str("# HELP ");
-            self.name(name);
+            self.write_name(name);
             self.out.push(' ');
-            self.escaped(help, false);
+            self.write_escaped(help, false);
             self.out.push('\n');
         }
         self.out.push_str("# TYPE ");
-        self.name(name);
+        self.write_name(name);
         self.out.push(' ');
-        self.out.push_str(classic_kind(kind));
+        self.out.push_str(prometheus_type_name(kind));
         self.out.push('\n');
     }
 
-    /// A sample with its labels (without the metric's name) and its timestamp in ms, if any.
-    pub fn sample<'l>(
+    /// Writes a sample line. `labels` excludes the metric name, and `timestamp` is in milliseconds.
+    pub fn write_sample<'l>(
         &mut self,
         name: &str,
         labels: impl IntoIterator<Item = (&'l str, &'l str)>,
         value: f64,
         timestamp: Option<i64>,
     ) {
-        self.series(name, labels);
-        self.value(value, timestamp);
+        self.write_series(name, labels);
+        self.write_value(value, timestamp);
     }
 
-    /// The type line of a family as OpenMetrics has it.
-    pub(crate) fn open_family(&mut self, name: &str, kind: MetricKind) {
+    /// Writes the `TYPE` line of a family in OpenMetrics syntax.
+    pub(crate) fn write_openmetrics_family(&mut self, name: &str, kind: MetricKind) {
         self.out.push_str("# TYPE ");
-        self.name(name);
+        self.write_name(name);
         self.out.push(' ');
         self.out.push_str(kind.as_str());
         self.out.push('\n');
     }
 
-    /// A sample as OpenMetrics has it: the timestamp, given in ms, in seconds.
-    pub(crate) fn open_sample<'l>(
+    /// Writes a sample line in OpenMetrics syntax, converting `timestamp` from milliseconds to
+    /// seconds.
+    pub(crate) fn write_openmetrics_sample<'l>(
         &mut self,
         name: &str,
         labels: impl IntoIterator<Item = (&'l str, &'l str)>,
         value: f64,
         timestamp: i64,
     ) {
-        self.series(name, labels);
+        self.write_series(name, labels);
         self.out.push(' ');
         self.out.push_str(&format_float(value));
         self.out.push(' ');
+
         if timestamp < 0 {
             self.out.push('-');
         }
@@ -81,37 +83,38 @@ impl TextWriter {
         self.out.push('\n');
     }
 
-    fn series<'l>(&mut self, name: &str, labels: impl IntoIterator<Item = (&'l str, &'l str)>) {
-        let classic = is_classic_name(name);
-        if classic {
+    fn write_series<'l>(&mut self, name: &str, labels: impl IntoIterator<Item = (&'l str, &'l str)>) {
+        let is_legacy = is_legacy_name(name);
+        if is_legacy {
             self.out.push_str(name);
         } else {
             self.out.push('{');
-            self.name(name);
+            self.write_name(name);
         }
-        let mut first = classic;
+
+        let mut needs_open_brace = is_legacy;
         for (label, text) in labels {
-            self.out.push(if first { '{' } else { ',' });
-            first = false;
-            if is_classic_name(label) && !label.contains(':') {
+            self.out.push(if needs_open_brace { '{' } else { ',' });
+            needs_open_brace = false;
+            if is_legacy_name(label) && !label.contains(':') {
                 self.out.push_str(label);
             } else {
-                self.quoted(label);
+                self.write_quoted(label);
             }
             self.out.push('=');
-            self.quoted(text);
+            self.write_quoted(text);
         }
-        if !first {
+        if !needs_open_brace {
             self.out.push('}');
         }
     }
 
-    /// What was written.
+    /// Returns the written text.
     pub fn finish(self) -> String {
         self.out
     }
 
-    fn value(&mut self, value: f64, timestamp: Option<i64>) {
+    fn write_value(&mut self, value: f64, timestamp: Option<i64>) {
         self.out.push(' ');
         self.out.push_str(&format_float(value));
         if let Some(timestamp) = timestamp {
@@ -121,73 +124,78 @@ impl TextWriter {
         self.out.push('\n');
     }
 
-    fn name(&mut self, name: &str) {
-        if is_classic_name(name) {
+    fn write_name(&mut self, name: &str) {
+        if is_legacy_name(name) {
             self.out.push_str(name);
         } else {
-            self.quoted(name);
+            self.write_quoted(name);
         }
     }
 
-    fn quoted(&mut self, text: &str) {
+    fn write_quoted(&mut self, text: &str) {
         self.out.push('"');
-        self.escaped(text, true);
+        self.write_escaped(text, true);
         self.out.push('"');
     }
 
-    fn escaped(&mut self, text: &str, quotes: bool) {
+    fn write_escaped(&mut self, text: &str, escape_quotes: bool) {
         for c in text.chars() {
             match c {
                 '\\' => self.out.push_str("\\\\"),
                 '\n' => self.out.push_str("\\n"),
-                '"' if quotes => self.out.push_str("\\\""),
+                '"' if escape_quotes => self.out.push_str("\\\""),
                 c => self.out.push(c),
             }
         }
     }
 }
 
-/// The OpenMetrics text `body` in Prometheus's text format: counters get their `_total` in the type line, units and
-/// exemplars go, types that the older format does not know become the nearest that it does. Fails as the parser does.
+/// Converts OpenMetrics text to Prometheus's text format. Counters get `_total` in their `TYPE`
+/// line, units and exemplars are dropped, and unsupported types are mapped to the closest supported
+/// one. Fails if `body` cannot be parsed.
 pub fn openmetrics_to_text(body: &[u8]) -> Result<String, DecodeError> {
     let mut writer = TextWriter { out: String::with_capacity(body.len()) };
     let mut parser = Parser::new(body, TextFormat::OpenMetrics);
-    // Help comes before or after the type; the family's name depends on the type, so help waits for it.
-    let mut pending: Option<(String, String)> = None;
-    let mut typed = HashSet::new();
+    // `HELP` may come before or after `TYPE`. The family's name depends on its type, so the help
+    // text is held back until then.
+    let mut pending_help: Option<(String, String)> = None;
+    let mut typed_families = HashSet::new();
+
     while let Some(entry) = parser.next()? {
         match entry {
             Entry::Help { family, help } => {
                 if let Some((family, help)) =
-                    pending.replace((family.text().into_owned(), help.text().into_owned()))
-                    && !typed.contains(&family)
+                    pending_help.replace((family.unescaped().into_owned(), help.unescaped().into_owned()))
+                    && !typed_families.contains(&family)
                 {
-                    writer.family(&family, MetricKind::Unknown, &help);
+                    writer.write_family(&family, MetricKind::Unknown, &help);
                 }
             }
             Entry::Type { family, kind } => {
-                let family = family.text().into_owned();
-                let help =
-                    pending.take_if(|(name, _)| *name == family).map(|(_, help)| help).unwrap_or_default();
+                let family = family.unescaped().into_owned();
+                let help = pending_help
+                    .take_if(|(name, _)| *name == family)
+                    .map(|(_, help)| help)
+                    .unwrap_or_default();
                 let suffix = match kind {
                     MetricKind::Counter => "_total",
                     MetricKind::Info => "_info",
                     _ => "",
                 };
-                writer.family(&format!("{family}{suffix}"), kind, &help);
-                typed.insert(family);
+                writer.write_family(&format!("{family}{suffix}"), kind, &help);
+                typed_families.insert(family);
             }
             Entry::Unit { .. } => {}
             Entry::Series(entry) => {
                 writer.out.push_str(entry.series);
-                writer.value(entry.value, entry.timestamp);
+                writer.write_value(entry.value, entry.timestamp);
             }
         }
     }
     Ok(writer.finish())
 }
 
-fn classic_kind(kind: MetricKind) -> &'static str {
+fn prometheus_type_name(kind: MetricKind) -> &'static str {
     match kind {
         MetricKind::Counter => "counter",
         MetricKind::Gauge | MetricKind::Info | MetricKind::StateSet => "gauge",
@@ -197,7 +205,7 @@ fn classic_kind(kind: MetricKind) -> &'static str {
     }
 }
 
-fn is_classic_name(name: &str) -> bool {
+fn is_legacy_name(name: &str) -> bool {
     let mut bytes = name.bytes();
     bytes.next().is_some_and(|b| b.is_ascii_alphabetic() || b == b'_' || b == b':')
         && bytes.all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b':')

@@ -1,10 +1,11 @@
-//! Reads the bits of a chunk, highest first, with the encodings of numbers that all chunks share.
+//! Reads the bits of a chunk, most significant first, with the number encodings that all chunks
+//! share.
 
 use super::Problem;
 
 const TRUNCATED: Problem = "a chunk ends too early";
 
-/// Widths of a `varbit` number, by the count of ones before it.
+/// The bit widths of a `varbit` number, indexed by the number of ones in its prefix.
 const WIDTHS: [u32; 9] = [0, 3, 6, 9, 12, 18, 25, 56, 64];
 
 pub(super) struct BitReader<'a> {
@@ -13,7 +14,8 @@ pub(super) struct BitReader<'a> {
     position: usize,
 }
 
-/// The last value of a column of floats, and the window of bits that its differences are in.
+/// The XOR decoding state of a float column: the previous value and the current window of
+/// significant bits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct XorColumn {
     pub(super) bits: u64,
@@ -32,12 +34,12 @@ impl<'a> BitReader<'a> {
         Self { bytes, position: 0 }
     }
 
-    /// Bits that are not read yet.
-    pub(super) fn left(&self) -> usize {
+    /// Returns the number of unread bits.
+    pub(super) fn remaining_bits(&self) -> usize {
         self.bytes.len() * 8 - self.position
     }
 
-    /// The next 64 bits, with zeros after the end.
+    /// Returns the next 64 bits without consuming them, padded with zeros past the end.
     #[inline]
     fn peek(&self) -> u64 {
         let rest = &self.bytes[self.position / 8..];
@@ -50,32 +52,33 @@ impl<'a> BitReader<'a> {
     }
 
     #[inline]
-    fn skip(&mut self, count: u32) -> Result<(), Problem> {
-        if count as usize > self.left() {
+    fn skip_bits(&mut self, count: u32) -> Result<(), Problem> {
+        if count as usize > self.remaining_bits() {
             return Err(TRUNCATED);
         }
         self.position += count as usize;
         Ok(())
     }
 
-    /// The next `count` bits, at most 64.
+    /// Reads the next `count` bits, at most 64.
     #[inline]
-    pub(super) fn bits(&mut self, count: u32) -> Result<u64, Problem> {
+    pub(super) fn read_bits(&mut self, count: u32) -> Result<u64, Problem> {
         let value = self.peek().unbounded_shr(64 - count);
-        self.skip(count).map(|()| value)
+        self.skip_bits(count).map(|()| value)
     }
 
-    /// Counts ones up to a zero, which is consumed, or up to `most`.
+    /// Reads up to `limit` consecutive ones and returns their count. A terminating zero is consumed
+    /// too.
     #[inline]
-    pub(super) fn ones(&mut self, most: u32) -> Result<u32, Problem> {
-        let count = self.peek().leading_ones().min(most);
-        self.skip(count + u32::from(count < most)).map(|()| count)
+    pub(super) fn read_unary(&mut self, limit: u32) -> Result<u32, Problem> {
+        let count = self.peek().leading_ones().min(limit);
+        self.skip_bits(count + u32::from(count < limit)).map(|()| count)
     }
 
-    pub(super) fn uvarint(&mut self) -> Result<u64, Problem> {
+    pub(super) fn read_uvarint(&mut self) -> Result<u64, Problem> {
         let mut value = 0;
         for shift in (0..64).step_by(7) {
-            let byte = self.bits(8)?;
+            let byte = self.read_bits(8)?;
             value |= (byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Ok(value);
@@ -84,55 +87,61 @@ impl<'a> BitReader<'a> {
         Err("a number in a chunk is too long")
     }
 
-    pub(super) fn varint(&mut self) -> Result<i64, Problem> {
-        self.uvarint().map(model::varint::unzigzag)
+    pub(super) fn read_varint(&mut self) -> Result<i64, Problem> {
+        self.read_uvarint().map(model::varint::unzigzag)
     }
 
-    /// A number in −(2^(width−1) − 1) ..= 2^(width−1): the range of two's complement, shifted by one.
+    /// Reads a number in −(2^(width−1) − 1) ..= 2^(width−1), the two's complement range shifted up
+    /// by one.
     #[inline]
-    pub(super) fn shifted(&mut self, width: u32) -> Result<i64, Problem> {
-        let value = self.bits(width)? as i64;
+    pub(super) fn read_shifted_signed(&mut self, width: u32) -> Result<i64, Problem> {
+        let value = self.read_bits(width)? as i64;
         Ok(if (1..64).contains(&width) && value > 1 << (width - 1) { value - (1 << width) } else { value })
     }
 
-    /// A number in two's complement; `width` is not 0.
+    /// Reads a two's complement number. `width` must not be 0.
     #[inline]
-    pub(super) fn signed(&mut self, width: u32) -> Result<i64, Problem> {
-        Ok((self.bits(width)? as i64) << (64 - width) >> (64 - width))
+    pub(super) fn read_signed(&mut self, width: u32) -> Result<i64, Problem> {
+        Ok((self.read_bits(width)? as i64) << (64 - width) >> (64 - width))
     }
 
     #[inline]
-    pub(super) fn varbit(&mut self) -> Result<i64, Problem> {
-        let ones = self.ones(8)?;
-        self.shifted(WIDTHS[ones as usize])
+    pub(super) fn read_varbit(&mut self) -> Result<i64, Problem> {
+        let ones = self.read_unary(8)?;
+        self.read_shifted_signed(WIDTHS[ones as usize])
     }
 
-    pub(super) fn varbit_unsigned(&mut self) -> Result<u64, Problem> {
-        let ones = self.ones(8)?;
-        self.bits(WIDTHS[ones as usize])
+    pub(super) fn read_varbit_unsigned(&mut self) -> Result<u64, Problem> {
+        let ones = self.read_unary(8)?;
+        self.read_bits(WIDTHS[ones as usize])
     }
 
-    /// Applies the next difference to `column`: none, one in its window, or one in a new window.
+    /// Reads the next XOR-encoded value into `column`. The value is unchanged, reuses the previous
+    /// window, or defines a new window.
     #[inline]
-    pub(super) fn xor(&mut self, column: &mut XorColumn) -> Result<(), Problem> {
-        match self.ones(2)? {
+    pub(super) fn read_xor(&mut self, column: &mut XorColumn) -> Result<(), Problem> {
+        match self.read_unary(2)? {
             0 => Ok(()),
-            ones => self.difference(column, ones == 2),
+            ones => self.read_nonzero_xor(column, ones == 2),
         }
     }
 
-    /// Applies a difference that is not zero to `column`.
+    /// Reads a non-zero XOR and applies it to `column`.
     #[inline]
-    pub(super) fn difference(&mut self, column: &mut XorColumn, has_window: bool) -> Result<(), Problem> {
-        if has_window {
-            let window = self.bits(11)? as u32;
-            // 64 does not fit into 6 bits; 0 stands for it.
+    pub(super) fn read_nonzero_xor(
+        &mut self,
+        column: &mut XorColumn,
+        has_new_window: bool,
+    ) -> Result<(), Problem> {
+        if has_new_window {
+            let window = self.read_bits(11)? as u32;
+            // 64 does not fit in 6 bits and is encoded as 0.
             let significant = if window & 63 == 0 { 64 } else { window & 63 };
             column.leading = window >> 6;
             column.trailing =
                 (64 - column.leading).checked_sub(significant).ok_or("a float has more than 64 bits")?;
         }
-        column.bits ^= self.bits(64 - column.leading - column.trailing)? << column.trailing;
+        column.bits ^= self.read_bits(64 - column.leading - column.trailing)? << column.trailing;
         Ok(())
     }
 }

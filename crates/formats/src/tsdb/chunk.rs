@@ -1,4 +1,5 @@
-//! Decodes a chunk of any encoding; here the floats, and the start timestamps that the three newer encodings share.
+//! Decodes chunks of any encoding. This file has the float encodings, and the start timestamps
+//! shared by the three newer encodings.
 
 use std::sync::Arc;
 
@@ -6,13 +7,15 @@ use model::seam::SeriesData;
 use model::{Histogram, STALE_NAN_BITS};
 
 use super::bits::{BitReader, XorColumn};
-use super::{BlockError, Problem, corrupt, histograms};
+use super::{BlockError, Problem, corrupt_at, histograms};
 
-/// A `limit` for [`decode_chunk`] that no chunk of Prometheus reaches.
+/// A `limit` for [`decode_chunk`] that no chunk written by Prometheus reaches.
 pub const MAX_DECODED_CHUNK: usize = 256 << 20;
 
-/// Appends the samples of a chunk to `into`, those whose timestamps `keep` accepts. `encoding` is the number that segments and
-/// remote read give it. Histograms may take `limit` bytes. Fails unless timestamps ascend, also after those in `into`.
+/// Decodes a chunk and appends the samples whose timestamps `keep` accepts to `into`. `encoding` is
+/// the encoding number used by segments and remote read. `limit` is the maximum decoded size of
+/// histograms in bytes. Fails unless timestamps strictly increase, including relative to those
+/// already in `into`.
 pub fn decode_chunk(
     encoding: u64,
     bytes: &[u8],
@@ -20,60 +23,60 @@ pub fn decode_chunk(
     keep: &dyn Fn(i64) -> bool,
     into: &mut SeriesData,
 ) -> Result<(), BlockError> {
-    let (mut bits, mut out) = (BitReader::new(bytes), Output { keep, into });
+    let (mut bits, mut out) = (BitReader::new(bytes), SampleSink { keep, into });
     match encoding {
-        1 => xor(&mut bits, &mut out),
-        4 => xor2(&mut bits, &mut out),
+        1 => decode_xor(&mut bits, &mut out),
+        4 => decode_xor2(&mut bits, &mut out),
         2 | 3 | 5 | 6 => {
             let kind = histograms::Kind { integer: matches!(encoding, 2 | 5), has_starts: encoding > 4 };
             histograms::decode(&mut bits, kind, limit, &mut out)
         }
         number => return Err(BlockError::Unsupported { what: "chunk encoding", number }),
     }
-    .map_err(corrupt(0))
+    .map_err(corrupt_at(0))
 }
 
-/// Takes decoded samples.
-pub(super) struct Output<'a> {
+/// Filters decoded samples by timestamp and appends them to a series.
+pub(super) struct SampleSink<'a> {
     pub(super) keep: &'a dyn Fn(i64) -> bool,
     into: &'a mut SeriesData,
 }
 
-impl Output<'_> {
+impl SampleSink<'_> {
     #[inline]
-    fn float(&mut self, timestamp: i64, bits: u64, start: i64) -> Result<(), Problem> {
+    fn push_float_if_kept(&mut self, timestamp: i64, bits: u64, start: i64) -> Result<(), Problem> {
         if (self.keep)(timestamp) { self.push(timestamp, bits, start) } else { Ok(()) }
     }
 
-    /// Appends a histogram that is to be kept.
-    pub(super) fn histogram(
+    /// Appends a histogram. The caller must already have checked `keep`.
+    pub(super) fn push_histogram(
         &mut self,
         timestamp: i64,
         histogram: Histogram,
         start: i64,
     ) -> Result<(), Problem> {
         self.push(timestamp, 0, start)?;
-        self.into.histograms.push((self.into.stamps.len() as u32 - 1, Arc::new(histogram)));
+        self.into.histograms.push((self.into.timestamps.len() as u32 - 1, Arc::new(histogram)));
         Ok(())
     }
 
     #[inline]
     fn push(&mut self, timestamp: i64, bits: u64, start: i64) -> Result<(), Problem> {
         let data = &mut *self.into;
-        if data.stamps.last().is_some_and(|last| *last >= timestamp) {
+        if data.timestamps.last().is_some_and(|last| *last >= timestamp) {
             return Err("the timestamps of a series do not ascend");
         }
         if start != 0 || !data.starts.is_empty() {
-            data.starts.resize(data.stamps.len(), 0);
+            data.starts.resize(data.timestamps.len(), 0);
             data.starts.push(start);
         }
-        data.stamps.push(timestamp);
+        data.timestamps.push(timestamp);
         data.values.push(f64::from_bits(bits));
         Ok(())
     }
 }
 
-/// A column of integers, stored as changes of their differences.
+/// The delta-of-delta decoding state of an integer column.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DeltaColumn {
     pub(super) value: i64,
@@ -86,41 +89,43 @@ impl DeltaColumn {
     }
 
     #[inline]
-    pub(super) fn advance(&mut self, change: i64) {
-        self.delta = self.delta.wrapping_add(change);
+    pub(super) fn apply_delta_of_delta(&mut self, delta_of_delta: i64) {
+        self.delta = self.delta.wrapping_add(delta_of_delta);
         self.value = self.value.wrapping_add(self.delta);
     }
 }
 
-/// The start timestamps of a chunk. They are stored only from the first sample on at which they change.
+/// Decodes the start timestamps of a chunk. They are stored per sample only from the first sample
+/// at which they change.
 #[derive(Debug, Default)]
-pub(super) struct Starts {
+pub(super) struct StartDecoder {
     is_first_known: bool,
-    /// 0 = never.
+    /// The index of the first sample at which the start timestamp changes, or 0 if it never does.
     first_change: u64,
     start: i64,
-    /// From `start` to the timestamp of the sample before.
+    /// The distance from `start` to the previous sample's timestamp.
     distance: i64,
     previous_timestamp: i64,
 }
 
-impl Starts {
+impl StartDecoder {
     pub(super) fn new(header: u64) -> Self {
         Self { is_first_known: header & 0x80 != 0, first_change: header & 0x7f, ..Self::default() }
     }
 
-    /// The start timestamp of sample `number`, whose other fields were just read; 0 = unknown.
+    /// Reads the start timestamp of sample `index`, whose other fields were just read. Returns 0 if
+    /// it is unknown.
     #[inline]
-    pub(super) fn next(
+    pub(super) fn read_start(
         &mut self,
         bits: &mut BitReader<'_>,
-        number: u64,
+        index: u64,
         timestamp: i64,
     ) -> Result<i64, Problem> {
-        if number == 0 && self.is_first_known {
-            self.start = timestamp.wrapping_sub(bits.varint()?);
-        } else if self.first_change != 0 && number >= self.first_change {
-            self.distance = self.distance.wrapping_add(bits.varbit()?);
+        if index == 0 && self.is_first_known {
+            self.start = timestamp.wrapping_sub(bits.read_varint()?);
+        } else if self.first_change != 0 && index >= self.first_change {
+            self.distance = self.distance.wrapping_add(bits.read_varbit()?);
             self.start = self.previous_timestamp.wrapping_sub(self.distance);
         }
         self.previous_timestamp = timestamp;
@@ -128,72 +133,75 @@ impl Starts {
     }
 }
 
-fn xor(bits: &mut BitReader<'_>, out: &mut Output<'_>) -> Result<(), Problem> {
+fn decode_xor(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Result<(), Problem> {
     let (mut time, mut value) = (DeltaColumn::default(), XorColumn::default());
-    for number in 0..bits.bits(16)? {
-        if number == 0 {
-            (time, value) = (DeltaColumn::new(bits.varint()?), XorColumn::new(bits.bits(64)?));
+    for index in 0..bits.read_bits(16)? {
+        if index == 0 {
+            (time, value) = (DeltaColumn::new(bits.read_varint()?), XorColumn::new(bits.read_bits(64)?));
         } else {
-            time.advance(if number == 1 {
-                bits.uvarint()? as i64
+            time.apply_delta_of_delta(if index == 1 {
+                bits.read_uvarint()? as i64
             } else {
-                let ones = bits.ones(4)?;
-                bits.shifted([0, 14, 17, 20, 64][ones as usize])?
+                let ones = bits.read_unary(4)?;
+                bits.read_shifted_signed([0, 14, 17, 20, 64][ones as usize])?
             });
-            bits.xor(&mut value)?;
+            bits.read_xor(&mut value)?;
         }
-        out.float(time.value, value.bits, 0)?;
+        out.push_float_if_kept(time.value, value.bits, 0)?;
     }
     Ok(())
 }
 
-/// Unlike in XOR, staleness markers have codes of their own, and differences refer to the last other value.
-fn xor2(bits: &mut BitReader<'_>, out: &mut Output<'_>) -> Result<(), Problem> {
-    let count = bits.bits(16)?;
-    let mut starts = Starts::new(bits.bits(8)?);
+/// Decodes an XOR2 chunk. Unlike in XOR, staleness markers have dedicated codes, and values are
+/// XORed with the last non-stale value.
+fn decode_xor2(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Result<(), Problem> {
+    let count = bits.read_bits(16)?;
+    let mut starts = StartDecoder::new(bits.read_bits(8)?);
     let (mut time, mut column) = (DeltaColumn::default(), XorColumn::default());
-    for number in 0..count {
-        let value = if number == 0 {
-            time = DeltaColumn::new(bits.varint()?);
-            let first = bits.bits(64)?;
+
+    for index in 0..count {
+        let value = if index == 0 {
+            time = DeltaColumn::new(bits.read_varint()?);
+            let first = bits.read_bits(64)?;
             if first != STALE_NAN_BITS {
                 column.bits = first;
             }
             first
         } else {
-            let (change, value) = if number == 1 {
-                (bits.uvarint()? as i64, xor2_value(bits, &mut column)?)
+            let (delta_of_delta, value) = if index == 1 {
+                (bits.read_uvarint()? as i64, read_xor2_value(bits, &mut column)?)
             } else {
-                xor2_sample(bits, &mut column)?
+                read_xor2_sample(bits, &mut column)?
             };
-            time.advance(change);
+            time.apply_delta_of_delta(delta_of_delta);
             value
         };
-        out.float(time.value, value, starts.next(bits, number, time.value)?)?;
+        out.push_float_if_kept(time.value, value, starts.read_start(bits, index, time.value)?)?;
     }
     Ok(())
 }
 
-/// The change of the interval and the value, which share one prefix from the third sample on.
+/// Reads the timestamp's delta of delta and the value, which share one prefix from the third sample
+/// on.
 #[inline]
-fn xor2_sample(bits: &mut BitReader<'_>, column: &mut XorColumn) -> Result<(i64, u64), Problem> {
-    Ok(match bits.ones(5)? {
+fn read_xor2_sample(bits: &mut BitReader<'_>, column: &mut XorColumn) -> Result<(i64, u64), Problem> {
+    Ok(match bits.read_unary(5)? {
         0 => (0, column.bits),
         1 => {
-            let has_window = bits.bits(1)? == 1;
-            bits.difference(column, has_window)?;
+            let has_new_window = bits.read_bits(1)? == 1;
+            bits.read_nonzero_xor(column, has_new_window)?;
             (0, column.bits)
         }
         5 => (0, STALE_NAN_BITS),
-        ones => (bits.signed([13, 20, 64][ones as usize - 2])?, xor2_value(bits, column)?),
+        ones => (bits.read_signed([13, 20, 64][ones as usize - 2])?, read_xor2_value(bits, column)?),
     })
 }
 
-fn xor2_value(bits: &mut BitReader<'_>, column: &mut XorColumn) -> Result<u64, Problem> {
-    match bits.ones(3)? {
+fn read_xor2_value(bits: &mut BitReader<'_>, column: &mut XorColumn) -> Result<u64, Problem> {
+    match bits.read_unary(3)? {
         0 => {}
         3 => return Ok(STALE_NAN_BITS),
-        ones => bits.difference(column, ones == 2)?,
+        ones => bits.read_nonzero_xor(column, ones == 2)?,
     }
     Ok(column.bits)
 }

@@ -5,20 +5,21 @@ use std::os::unix::fs::FileExt as _;
 
 use model::varint;
 
-use super::{BlockError, Problem, corrupt};
+use super::{BlockError, Problem, corrupt_at};
 
-/// The longest series entry, symbol or chunk. Real ones are thousands of times shorter; a corrupt length must not be allocated.
-const MAX_RECORD: u64 = 64 << 20;
+/// The maximum size of a series entry, symbol or chunk, which prevents allocating a corrupt length.
+/// Real records are thousands of times smaller.
+const MAX_RECORD_BYTES: u64 = 64 << 20;
 
-/// The longest varint.
+/// The maximum length of a varint in bytes.
 pub(super) const VARINT_BYTES: u64 = 10;
 
 /// Bytes that can be read at any offset.
 pub trait ReadAt {
-    /// How many there are.
+    /// Returns the total size in bytes.
     fn size(&self) -> io::Result<u64>;
 
-    /// Fills `into` with those at `offset`.
+    /// Fills `into` with the bytes at `offset`.
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()>;
 }
 
@@ -44,48 +45,49 @@ impl ReadAt for &[u8] {
     }
 }
 
-/// The part of a file that was read last.
+/// A read-ahead buffer that caches the most recently read part of a file.
 #[derive(Debug)]
 pub(super) struct ReadBuffer {
-    /// Of the file.
-    pub(super) size: u64,
-    /// The least that one read takes.
-    ahead: u64,
+    /// The size of the file in bytes.
+    pub(super) file_size: u64,
+    /// The minimum number of bytes fetched per read.
+    read_ahead: u64,
     offset: u64,
     bytes: Vec<u8>,
 }
 
 impl ReadBuffer {
-    pub(super) fn new(size: u64, ahead: u64) -> Self {
-        Self { size, ahead, offset: 0, bytes: Vec::new() }
+    pub(super) fn new(file_size: u64, read_ahead: u64) -> Self {
+        Self { file_size, read_ahead, offset: 0, bytes: Vec::new() }
     }
 
-    /// `length` bytes at `offset`.
+    /// Returns `length` bytes at `offset`, reading from `file` unless they are buffered.
     pub(super) fn get(&mut self, file: &impl ReadAt, offset: u64, length: u64) -> Result<&[u8], BlockError> {
-        if offset > self.size || length > self.size - offset {
-            return Err(corrupt(offset)("the file ends too early"));
+        if offset > self.file_size || length > self.file_size - offset {
+            return Err(corrupt_at(offset)("the file ends too early"));
         }
-        if length > MAX_RECORD {
-            return Err(corrupt(offset)("a record is too long"));
+        if length > MAX_RECORD_BYTES {
+            return Err(corrupt_at(offset)("a record is too long"));
         }
+
         if offset < self.offset || offset + length > self.offset + self.bytes.len() as u64 {
             self.offset = offset;
-            self.bytes.resize(length.max(self.ahead).min(self.size - offset) as usize, 0);
+            self.bytes.resize(length.max(self.read_ahead).min(self.file_size - offset) as usize, 0);
             file.read_at(offset, &mut self.bytes).inspect_err(|_| self.bytes.clear())?;
         }
         Ok(&self.bytes[(offset - self.offset) as usize..][..length as usize])
     }
 
-    /// The varint at `offset`, and the offset after it.
-    pub(super) fn varint(&mut self, file: &impl ReadAt, offset: u64) -> Result<(u64, u64), BlockError> {
-        let most = self.size.saturating_sub(offset).clamp(1, VARINT_BYTES);
-        let read = varint::read(self.get(file, offset, most)?);
-        let (value, length) = read.map_err(|_| corrupt(offset)("invalid length"))?;
+    /// Reads the varint at `offset`, and returns it with the offset after it.
+    pub(super) fn read_varint(&mut self, file: &impl ReadAt, offset: u64) -> Result<(u64, u64), BlockError> {
+        let max_length = self.file_size.saturating_sub(offset).clamp(1, VARINT_BYTES);
+        let read = varint::read(self.get(file, offset, max_length)?);
+        let (value, length) = read.map_err(|_| corrupt_at(offset)("invalid length"))?;
         Ok((value, offset + length as u64))
     }
 
-    /// `length` bytes at `offset`, which their checksum follows.
-    pub(super) fn checked(
+    /// Reads `length` bytes at `offset` and verifies the checksum that follows them.
+    pub(super) fn read_checksummed(
         &mut self,
         file: &impl ReadAt,
         offset: u64,
@@ -93,16 +95,16 @@ impl ReadBuffer {
     ) -> Result<&[u8], BlockError> {
         let (body, checksum) = self.get(file, offset, length.saturating_add(4))?.split_at(length as usize);
         if crc32c::crc32c(body).to_be_bytes() != checksum {
-            return Err(corrupt(offset)("checksum mismatch"));
+            return Err(corrupt_at(offset)("checksum mismatch"));
         }
         Ok(body)
     }
 
     /// Checks the magic number at the start of the file, and returns the version that follows it.
-    pub(super) fn version(&mut self, file: &impl ReadAt, magic: u32) -> Result<u8, BlockError> {
+    pub(super) fn read_version(&mut self, file: &impl ReadAt, magic: u32) -> Result<u8, BlockError> {
         let header = self.get(file, 0, 5)?;
         if header[..4] != magic.to_be_bytes() {
-            return Err(corrupt(0)("wrong magic number"));
+            return Err(corrupt_at(0)("wrong magic number"));
         }
         Ok(header[4])
     }
@@ -112,13 +114,13 @@ impl ReadBuffer {
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);
 
 impl Fields<'_> {
-    pub(super) fn unsigned(&mut self) -> Result<u64, Problem> {
+    pub(super) fn read_uvarint(&mut self) -> Result<u64, Problem> {
         let (value, length) = varint::read(self.0).map_err(|_| "a record ends too early")?;
         self.0 = &self.0[length..];
         Ok(value)
     }
 
-    pub(super) fn signed(&mut self) -> Result<i64, Problem> {
-        self.unsigned().map(varint::unzigzag)
+    pub(super) fn read_varint(&mut self) -> Result<i64, Problem> {
+        self.read_uvarint().map(varint::unzigzag)
     }
 }

@@ -5,9 +5,9 @@ use model::{Histogram, STALE_NAN_BITS};
 
 use super::Problem;
 use super::bits::{BitReader, XorColumn};
-use super::chunk::{DeltaColumn, Output, Starts};
+use super::chunk::{DeltaColumn, SampleSink, StartDecoder};
 
-/// More buckets, spans or boundaries than a write request may have.
+/// The maximum number of buckets, spans or boundaries, the same as in a write request.
 const MAX_BUCKETS: u64 = 65_536;
 /// The counter reset header of a chunk of gauge histograms.
 const GAUGE: u64 = 0b11;
@@ -18,9 +18,11 @@ pub(super) struct Kind {
     pub(super) has_starts: bool,
 }
 
-/// The count, the zero count, and then the positive and the negative buckets.
+/// The columns of a histogram chunk: the count, the zero count, and then the positive and the
+/// negative buckets.
 enum Counts {
-    /// A bucket is the difference to the one before it on its side.
+    /// Integer columns. Each bucket is stored as the delta from the previous bucket on the same
+    /// side.
     Integers(Vec<DeltaColumn>),
     Floats(Vec<XorColumn>),
 }
@@ -29,68 +31,74 @@ pub(super) fn decode(
     bits: &mut BitReader<'_>,
     kind: Kind,
     limit: usize,
-    out: &mut Output<'_>,
+    out: &mut SampleSink<'_>,
 ) -> Result<(), Problem> {
-    let (first, second) = (bits.bits(16)?, bits.bits(8)?);
+    let (first, second) = (bits.read_bits(16)?, bits.read_bits(8)?);
     let (count, reset_header, mut starts) = if kind.has_starts {
-        (first & 0x3fff, first >> 14, Starts::new(second))
+        (first & 0x3fff, first >> 14, StartDecoder::new(second))
     } else {
-        (first, second >> 6, Starts::default())
+        (first, second >> 6, StartDecoder::default())
     };
     if count == 0 {
         return Ok(());
     }
-    let layout = Histogram { integer: kind.integer, ..layout(bits)? };
-    let (positive, negative) = (buckets(&layout.positive_spans)?, buckets(&layout.negative_spans)?);
+
+    let layout = Histogram { integer: kind.integer, ..read_layout(bits)? };
+    let (positive, negative) =
+        (count_buckets(&layout.positive_spans)?, count_buckets(&layout.negative_spans)?);
     let columns = 2 + positive + negative;
-    if columns > bits.left() {
+    if columns > bits.remaining_bits() {
         return Err("a chunk ends too early");
     }
-    if (layout.memory() + 8 * columns).saturating_mul(count as usize) > limit {
+    if (layout.memory_bytes() + 8 * columns).saturating_mul(count as usize) > limit {
         return Err("a chunk of histograms is too large");
     }
+
     let mut counts = match kind.integer {
         true => Counts::Integers(vec![DeltaColumn::default(); columns]),
         false => Counts::Floats(vec![XorColumn::default(); columns]),
     };
     let (mut time, mut sum) = (DeltaColumn::default(), XorColumn::default());
-    for number in 0..count {
-        if number == 0 {
-            time = DeltaColumn::new(bits.varbit()?);
+    for index in 0..count {
+        if index == 0 {
+            time = DeltaColumn::new(bits.read_varbit()?);
             counts.read_first(bits, 0..2)?;
-            sum = XorColumn::new(bits.bits(64)?);
+            sum = XorColumn::new(bits.read_bits(64)?);
             counts.read_first(bits, 2..columns)?;
         } else {
-            time.advance(bits.varbit()?);
+            time.apply_delta_of_delta(bits.read_varbit()?);
             counts.read_next(bits, 0..2)?;
-            bits.xor(&mut sum)?;
+            bits.read_xor(&mut sum)?;
             if sum.bits != STALE_NAN_BITS {
                 counts.read_next(bits, 2..columns)?;
             }
         }
-        let start = starts.next(bits, number, time.value)?;
+
+        let start = starts.read_start(bits, index, time.value)?;
         if !(out.keep)(time.value) {
             continue;
         }
+
         let histogram = if sum.bits == STALE_NAN_BITS {
-            Histogram { integer: kind.integer, ..Histogram::stale() }
+            Histogram { integer: kind.integer, ..Histogram::stale_marker() }
         } else {
             Histogram {
-                // What a header says about the chunk before may be untrue after a compaction, so Prometheus ignores it too.
-                reset_hint: match (reset_header, number) {
+                // Like Prometheus, ignore the header's reset hint for the first sample. It refers
+                // to the previous chunk and may be wrong after a compaction.
+                reset_hint: match (reset_header, index) {
                     (GAUGE, _) => ResetHint::Gauge,
                     (_, 0) => ResetHint::Unknown,
                     _ => ResetHint::NotReset,
                 },
-                count: counts.total(0),
-                zero_count: counts.total(1),
+                count: counts.count_at(0),
+                zero_count: counts.count_at(1),
                 sum: f64::from_bits(sum.bits),
-                positive_buckets: counts.side(2..2 + positive),
-                negative_buckets: counts.side(2 + positive..columns),
+                positive_buckets: counts.bucket_counts(2..2 + positive),
+                negative_buckets: counts.bucket_counts(2 + positive..columns),
                 ..layout.clone()
             }
         };
-        out.histogram(time.value, histogram, start)?;
+        out.push_histogram(time.value, histogram, start)?;
     }
     Ok(())
 }
@@ -101,11 +109,13 @@ impl Counts {
         bits: &mut BitReader<'_>,
         columns: std::ops::Range<usize>,
     ) -> Result<(), Problem> {
-        for at in columns {
+        for column in columns {
             match self {
-                Self::Integers(all) if at < 2 => all[at] = DeltaColumn::new(bits.varbit_unsigned()? as i64),
-                Self::Integers(all) => all[at] = DeltaColumn::new(bits.varbit()?),
-                Self::Floats(all) => all[at] = XorColumn::new(bits.bits(64)?),
+                Self::Integers(values) if column < 2 => {
+                    values[column] = DeltaColumn::new(bits.read_varbit_unsigned()? as i64)
+                }
+                Self::Integers(values) => values[column] = DeltaColumn::new(bits.read_varbit()?),
+                Self::Floats(values) => values[column] = XorColumn::new(bits.read_bits(64)?),
             }
         }
         Ok(())
@@ -116,80 +126,83 @@ impl Counts {
         bits: &mut BitReader<'_>,
         columns: std::ops::Range<usize>,
     ) -> Result<(), Problem> {
-        for at in columns {
+        for column in columns {
             match self {
-                Self::Integers(all) => all[at].advance(bits.varbit()?),
-                Self::Floats(all) => bits.xor(&mut all[at])?,
+                Self::Integers(values) => values[column].apply_delta_of_delta(bits.read_varbit()?),
+                Self::Floats(values) => bits.read_xor(&mut values[column])?,
             }
         }
         Ok(())
     }
 
-    fn total(&self, column: usize) -> f64 {
+    fn count_at(&self, column: usize) -> f64 {
         match self {
-            Self::Integers(all) => all[column].value as u64 as f64,
-            Self::Floats(all) => f64::from_bits(all[column].bits),
+            Self::Integers(values) => values[column].value as u64 as f64,
+            Self::Floats(values) => f64::from_bits(values[column].bits),
         }
     }
 
-    fn side(&self, columns: std::ops::Range<usize>) -> Vec<f64> {
+    fn bucket_counts(&self, columns: std::ops::Range<usize>) -> Vec<f64> {
         match self {
-            Self::Integers(all) => {
+            Self::Integers(values) => {
                 let mut count = 0i64;
                 let absolute = |column: &DeltaColumn| {
                     count = count.wrapping_add(column.value);
                     count as f64
                 };
-                all[columns].iter().map(absolute).collect()
+                values[columns].iter().map(absolute).collect()
             }
-            Self::Floats(all) => all[columns].iter().map(|column| f64::from_bits(column.bits)).collect(),
+            Self::Floats(values) => {
+                values[columns].iter().map(|column| f64::from_bits(column.bits)).collect()
+            }
         }
     }
 }
 
-/// What all histograms of a chunk have in common.
-fn layout(bits: &mut BitReader<'_>) -> Result<Histogram, Problem> {
-    let zero_threshold = match bits.bits(8)? {
+/// Reads the bucket layout shared by all histograms of a chunk.
+fn read_layout(bits: &mut BitReader<'_>) -> Result<Histogram, Problem> {
+    let zero_threshold = match bits.read_bits(8)? {
         0 => 0.0,
-        255 => f64::from_bits(bits.bits(64)?),
+        255 => f64::from_bits(bits.read_bits(64)?),
         // 2^(byte − 244)
         byte => f64::from_bits((byte + 1023 - 244) << 52),
     };
-    let schema = i8::try_from(bits.varbit()?).map_err(|_| "a histogram has an unknown schema")?;
-    let (positive_spans, negative_spans) = (list(bits, span)?, list(bits, span)?);
+    let schema = i8::try_from(bits.read_varbit()?).map_err(|_| "a histogram has an unknown schema")?;
+    let (positive_spans, negative_spans) = (read_list(bits, read_span)?, read_list(bits, read_span)?);
+
     let mut layout =
         Histogram { zero_threshold, schema, positive_spans, negative_spans, ..Histogram::default() };
     if layout.has_custom_buckets() {
-        layout.custom_values = Some(list(bits, boundary)?.into());
+        layout.custom_values = Some(read_list(bits, read_boundary)?.into());
     }
     Ok(layout)
 }
 
-fn list<T>(
+fn read_list<T>(
     bits: &mut BitReader<'_>,
-    item: fn(&mut BitReader<'_>) -> Result<T, Problem>,
+    read_item: fn(&mut BitReader<'_>) -> Result<T, Problem>,
 ) -> Result<Vec<T>, Problem> {
-    match bits.varbit_unsigned()? {
-        count @ ..=MAX_BUCKETS => (0..count).map(|_| item(bits)).collect(),
+    match bits.read_varbit_unsigned()? {
+        count @ ..=MAX_BUCKETS => (0..count).map(|_| read_item(bits)).collect(),
         _ => Err("a histogram has too many buckets"),
     }
 }
 
-fn span(bits: &mut BitReader<'_>) -> Result<Span, Problem> {
-    match (u32::try_from(bits.varbit_unsigned()?), i32::try_from(bits.varbit()?)) {
+fn read_span(bits: &mut BitReader<'_>) -> Result<Span, Problem> {
+    match (u32::try_from(bits.read_varbit_unsigned()?), i32::try_from(bits.read_varbit()?)) {
         (Ok(length), Ok(offset)) => Ok(Span { offset, length }),
         _ => Err("a histogram has an invalid span"),
     }
 }
 
-fn boundary(bits: &mut BitReader<'_>) -> Result<f64, Problem> {
-    Ok(match bits.varbit_unsigned()? {
-        0 => f64::from_bits(bits.bits(64)?),
+fn read_boundary(bits: &mut BitReader<'_>) -> Result<f64, Problem> {
+    Ok(match bits.read_varbit_unsigned()? {
+        0 => f64::from_bits(bits.read_bits(64)?),
         thousandths => (thousandths - 1) as f64 / 1000.0,
     })
 }
 
-fn buckets(spans: &[Span]) -> Result<usize, Problem> {
+fn count_buckets(spans: &[Span]) -> Result<usize, Problem> {
     match spans.iter().map(|span| u64::from(span.length)).sum() {
         count @ ..=MAX_BUCKETS => Ok(count as usize),
         _ => Err("a histogram has too many buckets"),

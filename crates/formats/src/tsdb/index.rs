@@ -5,14 +5,16 @@ use model::Labels;
 
 use super::file::{Fields, ReadAt, ReadBuffer};
 use super::symbols::Symbols;
-use super::{BlockError, Problem, corrupt};
+use super::{BlockError, Problem, corrupt_at};
 
 const MAGIC: u32 = 0xbaaa_d700;
-/// Six offsets of sections, before their checksum at the end of the file.
-const CONTENTS_BYTES: u64 = 48;
+/// The size of the table of contents at the end of the file: six section offsets, excluding their
+/// checksum.
+const TOC_BYTES: u64 = 48;
 /// Series begin at multiples of this, and a series' id is its offset divided by it.
 const ALIGNMENT: u64 = 16;
-/// The most bytes of a label set. Each reference to a symbol can expand greatly.
+/// The maximum size of a label set in bytes. It is needed because each symbol reference can expand
+/// greatly.
 const MAX_LABEL_BYTES: usize = 1 << 20;
 const SCAN_AHEAD: u64 = 64 << 10;
 const LOOKUP_AHEAD: u64 = 1 << 10;
@@ -20,24 +22,24 @@ const LOOKUP_AHEAD: u64 = 1 << 10;
 /// The position and the time range of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkMeta {
-    /// Its first timestamp.
+    /// The chunk's first timestamp.
     pub min_time: i64,
-    /// Its last timestamp.
+    /// The chunk's last timestamp.
     pub max_time: i64,
-    /// Which file of `chunks/` has it, counted from 0.
+    /// The 0-based index of the segment file in `chunks/`.
     pub segment: u32,
-    /// Where in that file.
+    /// The chunk's offset in the segment file.
     pub offset: u32,
 }
 
-/// A series of an index. [`Index::labels`] resolves its labels.
+/// A series entry of an index. [`Index::resolve_labels`] resolves its labels.
 #[derive(Clone, Debug, Default)]
 pub struct SeriesEntry {
-    /// What tombstones and [`Index::series`] know it by.
+    /// The series id, as used by tombstones and [`Index::read_series`].
     pub id: u64,
-    /// In order of time.
+    /// The chunks of the series, in time order.
     pub chunks: Vec<ChunkMeta>,
-    /// Name and value of each label.
+    /// The symbol references of each label's name and value.
     symbols: Vec<[u64; 2]>,
 }
 
@@ -48,7 +50,7 @@ pub struct Index<F> {
     scan: ReadBuffer,
     lookup: ReadBuffer,
     symbols: Symbols,
-    /// The section of the series.
+    /// The start offset of the series section, which extends to `end`.
     start: u64,
     end: u64,
 }
@@ -58,29 +60,32 @@ impl<F: ReadAt> Index<F> {
     pub fn open(file: F) -> Result<Self, BlockError> {
         let size = file.size()?;
         let mut scan = ReadBuffer::new(size, SCAN_AHEAD);
-        match scan.version(&file, MAGIC)? {
+        match scan.read_version(&file, MAGIC)? {
             2 | 3 => {}
             other => return Err(BlockError::Unsupported { what: "index version", number: other.into() }),
         }
-        let contents_at = size.saturating_sub(CONTENTS_BYTES + 4);
-        let contents = scan.checked(&file, contents_at, CONTENTS_BYTES)?;
-        let sections: Vec<u64> = contents.as_chunks().0.iter().map(|at| u64::from_be_bytes(*at)).collect();
+
+        let toc_offset = size.saturating_sub(TOC_BYTES + 4);
+        let toc = scan.read_checksummed(&file, toc_offset, TOC_BYTES)?;
+        let sections: Vec<u64> = toc.as_chunks().0.iter().map(|offset| u64::from_be_bytes(*offset)).collect();
         let start = sections[1];
-        if sections.iter().any(|at| *at > contents_at) || start == 0 {
-            return Err(corrupt(contents_at)("a section is outside the file"));
+        if sections.iter().any(|offset| *offset > toc_offset) || start == 0 {
+            return Err(corrupt_at(toc_offset)("a section is outside the file"));
         }
+
         // An absent section has the offset 0.
-        let end = sections[2..].iter().copied().filter(|at| *at >= start).fold(contents_at, u64::min);
+        let end = sections[2..].iter().copied().filter(|offset| *offset >= start).fold(toc_offset, u64::min);
         let symbols = Symbols::open(&file, &mut scan, sections[0])?;
         Ok(Self { file, scan, lookup: ReadBuffer::new(size, LOOKUP_AHEAD), symbols, start, end })
     }
 
-    /// Empties the cache of symbols, which may then take `bytes`. At first there is none.
+    /// Empties the symbol cache and sets its size limit to `bytes`. The initial limit is 0.
     pub fn reset_cache(&mut self, bytes: usize) {
         self.symbols.reset_cache(bytes);
     }
 
-    /// Reads the series at `position` (0 at first) and advances it; false after the last series.
+    /// Reads the series at `position` (initially 0) and advances `position`. Returns `false` after
+    /// the last series.
     pub fn next_series(&mut self, position: &mut u64, into: &mut SeriesEntry) -> Result<bool, BlockError> {
         let offset = self.start.max(*position).next_multiple_of(ALIGNMENT);
         if offset >= self.end {
@@ -91,21 +96,21 @@ impl<F: ReadAt> Index<F> {
     }
 
     /// Reads the series with an `id` that [`Index::next_series`] has returned.
-    pub fn series(&mut self, id: u64, into: &mut SeriesEntry) -> Result<(), BlockError> {
+    pub fn read_series(&mut self, id: u64, into: &mut SeriesEntry) -> Result<(), BlockError> {
         read_entry(&self.file, &mut self.lookup, id.saturating_mul(ALIGNMENT), into).map(drop)
     }
 
-    /// The labels of a series of this index.
-    pub fn labels(&mut self, series: &SeriesEntry) -> Result<Labels, BlockError> {
-        let corrupt = corrupt(series.id * ALIGNMENT);
+    /// Resolves the labels of a series of this index.
+    pub fn resolve_labels(&mut self, series: &SeriesEntry) -> Result<Labels, BlockError> {
+        let corrupt = corrupt_at(series.id * ALIGNMENT);
         let mut bytes = Vec::with_capacity(512);
         for pair in &series.symbols {
-            let before = bytes.len();
-            for (position, number) in pair.iter().enumerate() {
-                let symbol = self.symbols.get(&self.file, *number)?;
+            let label_start = bytes.len();
+            for (position, reference) in pair.iter().enumerate() {
+                let symbol = self.symbols.get(&self.file, *reference)?;
                 match symbol.ok_or_else(|| corrupt("a series refers to an unknown symbol"))? {
-                    // A label with an empty value is no label.
-                    [0] if position == 1 => bytes.truncate(before),
+                    // Drop labels with an empty value.
+                    [0] if position == 1 => bytes.truncate(label_start),
                     symbol => bytes.extend_from_slice(symbol),
                 }
             }
@@ -113,38 +118,46 @@ impl<F: ReadAt> Index<F> {
                 return Err(corrupt("the labels of a series have more than 1 MiB"));
             }
         }
+
         Labels::from_canonical(&bytes)
             .map_err(|_| corrupt("the labels of a series are unsorted, repeated or not UTF-8"))
     }
 }
 
-/// Returns the offset after the entry.
+/// Reads the series entry at `offset` and returns the offset after it.
 fn read_entry(
     file: &impl ReadAt,
     buffer: &mut ReadBuffer,
     offset: u64,
     into: &mut SeriesEntry,
 ) -> Result<u64, BlockError> {
-    let (length, body) = buffer.varint(file, offset)?;
+    let (length, body) = buffer.read_varint(file, offset)?;
     into.id = offset / ALIGNMENT;
-    parse_entry(Fields(buffer.checked(file, body, length)?), into).map_err(corrupt(offset))?;
+    parse_entry(Fields(buffer.read_checksummed(file, body, length)?), into).map_err(corrupt_at(offset))?;
     Ok(body + length + 4)
 }
 
 fn parse_entry(mut fields: Fields<'_>, into: &mut SeriesEntry) -> Result<(), Problem> {
     into.symbols.clear();
     into.chunks.clear();
-    for _ in 0..fields.unsigned()? {
-        into.symbols.push([fields.unsigned()?, fields.unsigned()?]);
+    for _ in 0..fields.read_uvarint()? {
+        into.symbols.push([fields.read_uvarint()?, fields.read_uvarint()?]);
     }
+
     let (mut max_time, mut reference) = (0i64, 0u64);
-    for number in 0..fields.unsigned()? {
-        // After the first chunk, all are differences to the chunk before.
-        let min_time =
-            if number == 0 { fields.signed()? } else { max_time.wrapping_add(fields.unsigned()? as i64) };
-        max_time = min_time.wrapping_add(fields.unsigned()? as i64);
-        reference =
-            if number == 0 { fields.unsigned()? } else { reference.wrapping_add(fields.signed()? as u64) };
+    for index in 0..fields.read_uvarint()? {
+        // After the first chunk, times and references are deltas from the previous chunk.
+        let min_time = if index == 0 {
+            fields.read_varint()?
+        } else {
+            max_time.wrapping_add(fields.read_uvarint()? as i64)
+        };
+        max_time = min_time.wrapping_add(fields.read_uvarint()? as i64);
+        reference = if index == 0 {
+            fields.read_uvarint()?
+        } else {
+            reference.wrapping_add(fields.read_varint()? as u64)
+        };
         if max_time < min_time {
             return Err("a chunk ends before it begins");
         }

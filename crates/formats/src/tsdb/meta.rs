@@ -6,22 +6,23 @@ use serde::Deserialize;
 
 use super::BlockError;
 
-/// What a block says of itself.
+/// The metadata of a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// Its id.
+    /// The block's id.
     pub ulid: String,
-    /// No sample is older, ms.
+    /// The inclusive lower bound of the block's timestamps, in milliseconds.
     pub min_time: i64,
-    /// All samples are older, ms.
+    /// The exclusive upper bound of the block's timestamps, in milliseconds.
     pub max_time: i64,
-    /// Whether a compaction has left it to be deleted.
+    /// Whether compaction has marked the block for deletion.
     pub is_deletable: bool,
-    /// The ids of the uncompacted blocks that it was made of; its own if it states none.
+    /// The ids of the uncompacted blocks that this block was built from, or its own id if it lists
+    /// none.
     pub sources: Vec<String>,
     /// Thanos's external labels, or Mimir's internal ones.
     pub labels: BTreeMap<String, String>,
-    /// The resolution that Thanos has downsampled it to, ms; 0 for raw samples.
+    /// The Thanos downsampling resolution in milliseconds, or 0 for raw samples.
     pub resolution: i64,
 }
 
@@ -67,6 +68,7 @@ impl Meta {
         if file.max_time < file.min_time {
             return Err(BlockError::Meta("maxTime is before minTime".to_owned()));
         }
+
         let thanos = file.thanos.unwrap_or_default();
         let sources = file.compaction.sources.filter(|sources| !sources.is_empty());
         Ok(Self {

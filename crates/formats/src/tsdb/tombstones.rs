@@ -3,25 +3,25 @@
 use model::TimeRange;
 
 use super::file::{Fields, ReadBuffer};
-use super::{BlockError, Problem, corrupt};
+use super::{BlockError, Problem, corrupt_at};
 
 const MAGIC: u32 = 0x0130_ba30;
 const HEADER_BYTES: usize = 5;
 
-/// Series id, first and last deleted timestamp; sorted.
+/// The deleted ranges of a block, as sorted (series id, first timestamp, last timestamp) tuples.
 #[derive(Debug, Default)]
 pub struct Tombstones(Vec<(u64, i64, i64)>);
 
 impl Tombstones {
     /// Checks and parses the whole file.
     pub fn parse(file: &[u8]) -> Result<Self, BlockError> {
-        match ReadBuffer::new(file.len() as u64, 0).version(&file, MAGIC)? {
+        match ReadBuffer::new(file.len() as u64, 0).read_version(&file, MAGIC)? {
             1 => {}
             other => {
                 return Err(BlockError::Unsupported { what: "tombstones version", number: other.into() });
             }
         }
-        Self::parse_body(&file[HEADER_BYTES..]).map_err(corrupt(HEADER_BYTES as u64))
+        Self::parse_body(&file[HEADER_BYTES..]).map_err(corrupt_at(HEADER_BYTES as u64))
     }
 
     fn parse_body(rest: &[u8]) -> Result<Self, Problem> {
@@ -29,21 +29,21 @@ impl Tombstones {
         if crc32c::crc32c(body) != u32::from_be_bytes(*checksum) {
             return Err("checksum mismatch");
         }
-        let (mut fields, mut all) = (Fields(body), Vec::new());
+        let (mut fields, mut tombstones) = (Fields(body), Vec::new());
         while !fields.0.is_empty() {
-            all.push((fields.unsigned()?, fields.signed()?, fields.signed()?));
+            tombstones.push((fields.read_uvarint()?, fields.read_varint()?, fields.read_varint()?));
         }
-        all.sort_unstable();
-        Ok(Self(all))
+        tombstones.sort_unstable();
+        Ok(Self(tombstones))
     }
 
-    /// Whether a timestamp is in `range`, and not deleted from series `id`.
-    pub fn survivors(&self, id: u64, range: TimeRange) -> impl Fn(i64) -> bool + '_ {
-        let rest = &self.0[self.0.partition_point(|stone| stone.0 < id)..];
-        let own = &rest[..rest.partition_point(|stone| stone.0 == id)];
+    /// Returns a predicate for the timestamps that are in `range` and not deleted from series `id`.
+    pub fn timestamp_filter(&self, id: u64, range: TimeRange) -> impl Fn(i64) -> bool + '_ {
+        let rest = &self.0[self.0.partition_point(|tombstone| tombstone.0 < id)..];
+        let series_tombstones = &rest[..rest.partition_point(|tombstone| tombstone.0 == id)];
         move |timestamp| {
             range.contains(timestamp)
-                && !own.iter().any(|(_, first, last)| (*first..=*last).contains(&timestamp))
+                && !series_tombstones.iter().any(|(_, first, last)| (*first..=*last).contains(&timestamp))
         }
     }
 }

@@ -3,29 +3,30 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::eval::missing;
+use super::eval::missing_key_value;
 use super::node::Word;
 use super::{Param, Signature};
-use crate::print::{format, show, sprint, sprintln};
-use crate::strings::from_bytes;
+use crate::print::{format, format_value, sprint, sprintln};
+use crate::strings::lossy_utf8;
 use crate::value::{BYTE, Value};
 
 const ANY: &[Param] = &[Param::Any];
-const ANY_MANY: &[Param] = &[Param::Any, Param::Any];
+const TWO_ANY: &[Param] = &[Param::Any, Param::Any];
 
-/// What a function takes.
-pub(super) fn signature(name: &str) -> Option<Signature> {
+/// Returns the signature of the built-in function `name`, if there is one.
+pub(super) fn builtin_signature(name: &str) -> Option<Signature> {
     Some(match name {
-        "and" | "or" | "call" | "eq" | "index" | "slice" => Signature::many(ANY_MANY),
-        "ne" | "lt" | "le" | "gt" | "ge" => Signature::of(ANY_MANY),
-        "len" | "not" => Signature::of(ANY),
-        "html" | "js" | "urlquery" | "print" | "println" => Signature::many(ANY),
-        "printf" => Signature::many(&[Param::Text, Param::Any]),
+        "and" | "or" | "call" | "eq" | "index" | "slice" => Signature::variadic(TWO_ANY),
+        "ne" | "lt" | "le" | "gt" | "ge" => Signature::fixed(TWO_ANY),
+        "len" | "not" => Signature::fixed(ANY),
+        "html" | "js" | "urlquery" | "print" | "println" => Signature::variadic(ANY),
+        "printf" => Signature::variadic(&[Param::Text, Param::Any]),
         _ => return None,
     })
 }
 
-/// The error of `call`, which always fails because no value is a function. `word` is the argument, unless it was piped.
+/// Returns the error of `call`, which always fails because no value is a function. `word` is the
+/// argument, unless it was piped.
 pub(super) fn call_error(word: Option<&Word>, callee: &Value) -> String {
     let name = match (word, callee.as_text()) {
         _ if matches!(callee, Value::Nil) => return "call of nil".into(),
@@ -36,23 +37,25 @@ pub(super) fn call_error(word: Option<&Word>, callee: &Value) -> String {
     format!("non-function {name} of type {}", callee.type_name())
 }
 
-/// Calls a function other than `and`, `or` and `call`.
-pub(super) fn call(name: &str, arguments: &[Value]) -> Result<Value, String> {
-    let bool = |truth: Result<bool, String>| truth.map(Value::Bool);
+/// Calls a built-in function other than `and`, `or` and `call`.
+pub(super) fn call_builtin(name: &str, arguments: &[Value]) -> Result<Value, String> {
+    let bool = |result: Result<bool, String>| result.map(Value::Bool);
     match (name, arguments) {
-        ("eq", [first, others @ ..]) => bool(equal(first, others)),
-        ("ne", [first, second]) => bool(equal(first, std::slice::from_ref(second)).map(|truth| !truth)),
-        ("lt", [first, second]) => bool(compare(first, second).map(|o| o == Some(Ordering::Less))),
-        ("ge", [first, second]) => bool(compare(first, second).map(|o| o != Some(Ordering::Less))),
-        ("le", [first, second]) => bool(compare(first, second).map(is_le)),
-        ("gt", [first, second]) => bool(compare(first, second).map(|o| !is_le(o))),
-        ("index", [item, indexes @ ..]) => index(item, indexes),
-        ("slice", [item, indexes @ ..]) => slice(item, indexes),
-        ("len", [item]) => length(item),
+        ("eq", [first, others @ ..]) => bool(equals_any(first, others)),
+        ("ne", [first, second]) => {
+            bool(equals_any(first, std::slice::from_ref(second)).map(|result| !result))
+        }
+        ("lt", [first, second]) => bool(compare_values(first, second).map(|o| o == Some(Ordering::Less))),
+        ("ge", [first, second]) => bool(compare_values(first, second).map(|o| o != Some(Ordering::Less))),
+        ("le", [first, second]) => bool(compare_values(first, second).map(is_le)),
+        ("gt", [first, second]) => bool(compare_values(first, second).map(|o| !is_le(o))),
+        ("index", [item, indexes @ ..]) => builtin_index(item, indexes),
+        ("slice", [item, indexes @ ..]) => builtin_slice(item, indexes),
+        ("len", [item]) => builtin_len(item),
         ("not", [value]) => Ok(Value::Bool(!value.is_true())),
-        ("html", values) => Ok(escape_html(&joined(values)).into()),
-        ("js", values) => Ok(escape_js(&joined(values)).into()),
-        ("urlquery", values) => Ok(crate::query_escape(&joined(values)).into()),
+        ("html", values) => Ok(escape_html(&join_arguments(values)).into()),
+        ("js", values) => Ok(escape_js(&join_arguments(values)).into()),
+        ("urlquery", values) => Ok(crate::query_escape(&join_arguments(values)).into()),
         ("print", values) => Ok(sprint(values).into()),
         ("println", values) => Ok(sprintln(values).into()),
         ("printf", [layout, values @ ..]) => Ok(format(layout.as_text().unwrap_or_default(), values).into()),
@@ -64,72 +67,80 @@ fn is_le(order: Option<Ordering>) -> bool {
     matches!(order, Some(Ordering::Less | Ordering::Equal))
 }
 
-/// The input of `html`, `js` and `urlquery`.
-pub(super) fn joined(values: &[Value]) -> String {
+/// Joins the arguments of `html`, `js` and `urlquery` into the string to escape.
+pub(super) fn join_arguments(values: &[Value]) -> String {
     let printable =
         |value: &Value| if matches!(value, Value::Nil) { "<no value>".into() } else { value.clone() };
     match values {
-        [value] => show(&printable(value)),
+        [value] => format_value(&printable(value)),
         _ => sprint(&values.iter().map(printable).collect::<Vec<_>>()),
     }
 }
 
-fn incompatible(first: &Value, second: &Value) -> String {
+fn incompatible_types_error(first: &Value, second: &Value) -> String {
     format!("incompatible types for comparison: {} and {}", first.type_name(), second.type_name())
 }
 
-fn equal(first: &Value, others: &[Value]) -> Result<bool, String> {
+fn equals_any(first: &Value, others: &[Value]) -> Result<bool, String> {
     if others.is_empty() {
         return Err("missing argument for comparison".into());
     }
     for other in others {
-        if is_same(first, other)? {
+        if values_equal(first, other)? {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn is_basic(value: &Value) -> bool {
+fn is_basic_kind(value: &Value) -> bool {
     matches!(value, Value::Bool(_) | Value::Float(_) | Value::Complex(..))
         || value.as_integer().is_some()
         || value.as_text().is_some()
 }
 
-fn is_same(first: &Value, second: &Value) -> Result<bool, String> {
+fn values_equal(first: &Value, second: &Value) -> Result<bool, String> {
     use Value::{Bool, Complex, List, Location, Map, Nil, Struct, Time};
-    let is_comparable = |value: &Value| matches!(value, Time(_) | Location(_)) || is_basic(value);
+    let is_comparable = |value: &Value| matches!(value, Time(_) | Location(_)) || is_basic_kind(value);
     Ok(match (first, second) {
         (Nil, _) | (_, Nil) => matches!((first, second), (Nil, Nil)),
         (Bool(a), Bool(b)) => a == b,
         (Complex(a, b), Complex(c, d)) => (a, b) == (c, d),
         (Time(a), Time(b)) => a == b,
         (Location(a), Location(b)) => a == b,
-        _ if is_basic(first) && is_basic(second) => compare(first, second)? == Some(Ordering::Equal),
-        _ if is_basic(first) || is_basic(second) => return Err(incompatible(first, second)),
+        _ if is_basic_kind(first) && is_basic_kind(second) => {
+            compare_values(first, second)? == Some(Ordering::Equal)
+        }
+        _ if is_basic_kind(first) || is_basic_kind(second) => {
+            return Err(incompatible_types_error(first, second));
+        }
         (Struct(a), Struct(b)) if a.kind.name.starts_with('*') && b.kind.name.starts_with('*') => {
             Arc::ptr_eq(a, b)
         }
         (Struct(a), Struct(b)) if b.fields.iter().all(|field| is_comparable(&field.value)) => {
             a.kind == b.kind
-                && a.fields.iter().zip(&b.fields).all(|(a, b)| is_same(&a.value, &b.value) == Ok(true))
+                && a.fields.iter().zip(&b.fields).all(|(a, b)| values_equal(&a.value, &b.value) == Ok(true))
         }
         (List(_), List(_)) | (Map(_), Map(_)) | (Struct(_), Struct(_)) => {
-            return Err(format!("non-comparable type {}: {}", as_string(second), second.type_name()));
+            return Err(format!("non-comparable type {}: {}", format_as_string(second), second.type_name()));
         }
         _ => {
             let (a, b) = (first.type_name(), second.type_name());
-            return Err(format!("non-comparable types {}: {a}, {b}: {}", as_string(first), show(second)));
+            return Err(format!(
+                "non-comparable types {}: {a}, {b}: {}",
+                format_as_string(first),
+                format_value(second)
+            ));
         }
     })
 }
 
-fn as_string(value: &Value) -> String {
+fn format_as_string(value: &Value) -> String {
     format("%s", std::slice::from_ref(value))
 }
 
-/// The order of two values of one basic kind; `None` with a NaN.
-fn compare(first: &Value, second: &Value) -> Result<Option<Ordering>, String> {
+/// Orders two values of the same basic kind. Returns `None` if either is NaN.
+fn compare_values(first: &Value, second: &Value) -> Result<Option<Ordering>, String> {
     use Value::{Bool, Complex, Float};
     if let (Some(a), Some(b)) = (first.as_integer(), second.as_integer()) {
         return Ok(Some(a.cmp(&b)));
@@ -140,42 +151,45 @@ fn compare(first: &Value, second: &Value) -> Result<Option<Ordering>, String> {
     match (first, second) {
         (Float(a), Float(b)) => Ok(a.partial_cmp(b)),
         (Bool(_), Bool(_)) | (Complex(..), Complex(..)) => Err("invalid type for comparison".into()),
-        _ if !is_basic(first) || !is_basic(second) => Err("invalid type for comparison".into()),
-        _ => Err(incompatible(first, second)),
+        _ if !is_basic_kind(first) || !is_basic_kind(second) => Err("invalid type for comparison".into()),
+        _ => Err(incompatible_types_error(first, second)),
     }
 }
 
-fn position(index: &Value, most: usize) -> Result<usize, String> {
+fn checked_index(index: &Value, max: usize) -> Result<usize, String> {
     match index {
         Value::Int(number) | Value::Named(_, number) | Value::Duration(number) => usize::try_from(*number)
             .ok()
-            .filter(|n| *n <= most)
+            .filter(|n| *n <= max)
             .ok_or_else(|| format!("index out of range: {number}")),
         Value::Nil => Err("cannot index slice/array with nil".into()),
         other => Err(format!("cannot index slice/array with type {}", other.type_name())),
     }
 }
 
-fn index(item: &Value, indexes: &[Value]) -> Result<Value, String> {
+fn builtin_index(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     if matches!(item, Value::Nil) {
         return Err("index of untyped nil".into());
     }
+
     let mut item = item.clone();
     for index in indexes {
         item = match &item {
             Value::List(list) => {
-                let at = position(index, list.items.len())?;
-                list.items.get(at).cloned().ok_or("reflect: slice index out of range")?
+                let position = checked_index(index, list.items.len())?;
+                list.items.get(position).cloned().ok_or("reflect: slice index out of range")?
             }
             Value::Text(text) | Value::Markup(_, text) => {
-                let at = position(index, text.len())?;
+                let position = checked_index(index, text.len())?;
                 Value::Named(
                     BYTE,
-                    i64::from(*text.as_bytes().get(at).ok_or("reflect: string index out of range")?),
+                    i64::from(*text.as_bytes().get(position).ok_or("reflect: string index out of range")?),
                 )
             }
             Value::Map(map) => match index {
-                Value::Text(key) => map.entries.get(&**key).cloned().unwrap_or_else(|| missing(map.kind)),
+                Value::Text(key) => {
+                    map.entries.get(&**key).cloned().unwrap_or_else(|| missing_key_value(map.kind))
+                }
                 Value::Nil => return Err("value is nil; should be of type string".into()),
                 other => return Err(format!("value has type {}; should be string", other.type_name())),
             },
@@ -186,7 +200,7 @@ fn index(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     Ok(item)
 }
 
-fn slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
+fn builtin_slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     let len = match item {
         Value::Nil => return Err("slice of untyped nil".into()),
         _ if indexes.len() > 3 => return Err(format!("too many slice indexes: {}", indexes.len())),
@@ -197,18 +211,21 @@ fn slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
         Value::List(list) => list.items.len(),
         other => return Err(format!("can't slice item of type {}", other.type_name())),
     };
-    let at =
-        |number: usize, default: usize| indexes.get(number).map_or(Ok(default), |index| position(index, len));
-    let (start, end, most) = (at(0, 0)?, at(1, len)?, at(2, len)?);
-    for (first, second) in [(start, end), (end, most)] {
+
+    let bound = |number: usize, default: usize| {
+        indexes.get(number).map_or(Ok(default), |index| checked_index(index, len))
+    };
+    let (start, end, capacity) = (bound(0, 0)?, bound(1, len)?, bound(2, len)?);
+    for (first, second) in [(start, end), (end, capacity)] {
         if first > second {
             return Err(format!("invalid slice index: {first} > {second}"));
         }
     }
+
     match item {
         Value::List(list) => Ok(Value::list(list.kind, list.items[start..end].to_vec())),
         other => {
-            let text = from_bytes(&other.as_text().unwrap_or_default().as_bytes()[start..end]);
+            let text = lossy_utf8(&other.as_text().unwrap_or_default().as_bytes()[start..end]);
             Ok(if let Value::Markup(kind, _) = other {
                 Value::Markup(*kind, text.into())
             } else {
@@ -218,7 +235,7 @@ fn slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     }
 }
 
-fn length(item: &Value) -> Result<Value, String> {
+fn builtin_len(item: &Value) -> Result<Value, String> {
     let len = match item {
         Value::List(list) => list.items.len(),
         Value::Map(map) => map.entries.len(),

@@ -1,6 +1,6 @@
 //! Evaluates pipelines: operands, fields, and calls of functions and methods.
 
-use super::exec::{At, Done, Exec, Frame};
+use super::exec::{ErrorNode, Exec, ExecResult, Frame};
 use super::node::{Command, Pipe, Word, WordKind};
 use super::{Mode, Param, Signature, builtins, constants, methods};
 use crate::quote::quote;
@@ -10,130 +10,145 @@ use crate::value::{MAX_NESTING, Value};
 type Arguments<'a> = (&'a [Word], Option<Value>);
 
 impl<'a> Exec<'a> {
-    pub(super) fn pipe(&mut self, frame: &mut Frame<'a>, dot: &Value, pipe: &'a Pipe) -> Done<Value> {
-        frame.at = At::Pipe(pipe);
-        self.enter(frame)?;
+    pub(super) fn eval_pipeline(
+        &mut self,
+        frame: &mut Frame<'a>,
+        dot: &Value,
+        pipe: &'a Pipe,
+    ) -> ExecResult<Value> {
+        frame.current_node = ErrorNode::Pipe(pipe);
+        self.enter_nested(frame)?;
+
         let mut value = None;
         for command in &pipe.commands {
-            value = Some(self.command(frame, dot, command, value)?);
+            value = Some(self.eval_command(frame, dot, command, value)?);
         }
+
         let value = value.unwrap_or_default();
         for name in &pipe.declared {
             if pipe.assigns {
-                frame.set(name, value.clone())?;
+                frame.assign_variable(name, value.clone())?;
             } else {
                 frame.variables.push((name, value.clone()));
             }
         }
+
         self.depth -= 1;
         Ok(value)
     }
 
-    /// `last` is the result of the previous command in the pipeline, which becomes the last argument.
-    fn command(
+    /// Evaluates one command. `piped` is the result of the previous command in the pipeline, which
+    /// becomes the last argument.
+    fn eval_command(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
         command: &'a Command,
-        last: Option<Value>,
-    ) -> Done<Value> {
-        self.step(frame, 1)?;
+        piped: Option<Value>,
+    ) -> ExecResult<Value> {
+        self.charge_steps(frame, 1)?;
         let (word, arguments) = (&command.0[0], &command.0[1..]);
         match &word.kind {
             WordKind::Function(name) => {
-                frame.at = At::Word(word);
-                return self.function(frame, dot, name, At::Command(command), arguments, last);
+                frame.current_node = ErrorNode::Word(word);
+                return self.eval_function(frame, dot, name, ErrorNode::Command(command), arguments, piped);
             }
             WordKind::Field(names) => {
-                frame.at = At::Word(word);
-                return self.fields(frame, dot, dot.clone(), names, word, (arguments, last));
+                frame.current_node = ErrorNode::Word(word);
+                return self.eval_field_chain(frame, dot, dot.clone(), names, word, (arguments, piped));
             }
             WordKind::Variable(names) if names.len() > 1 => {
-                frame.at = At::Word(word);
-                let receiver = self.variable(frame, &names[0])?;
-                return self.fields(frame, dot, receiver, &names[1..], word, (arguments, last));
+                frame.current_node = ErrorNode::Word(word);
+                let receiver = self.lookup_variable(frame, &names[0])?;
+                return self.eval_field_chain(frame, dot, receiver, &names[1..], word, (arguments, piped));
             }
             WordKind::Chain(inner, names) => {
-                frame.at = At::Word(word);
-                let receiver = self.word(frame, dot, inner)?;
-                return self.fields(frame, dot, receiver, names, word, (arguments, last));
+                frame.current_node = ErrorNode::Word(word);
+                let receiver = self.eval_word(frame, dot, inner)?;
+                return self.eval_field_chain(frame, dot, receiver, names, word, (arguments, piped));
             }
             WordKind::Variable(names) => {
-                frame.at = At::Word(word);
-                self.variable(frame, &names[0])?;
+                frame.current_node = ErrorNode::Word(word);
+                self.lookup_variable(frame, &names[0])?;
             }
             _ => {}
         }
+
         if !matches!(word.kind, WordKind::Pipe(_)) {
-            frame.at = At::Word(word);
+            frame.current_node = ErrorNode::Word(word);
         }
-        if !arguments.is_empty() || last.is_some() {
+        if !arguments.is_empty() || piped.is_some() {
             return frame.error(format!("can't give argument to non-function {word}"));
         }
         if matches!(word.kind, WordKind::Nil) {
             return frame.error("nil is not a command");
         }
-        self.word(frame, dot, word)
+        self.eval_word(frame, dot, word)
     }
 
-    fn variable(&self, frame: &Frame<'a>, name: &str) -> Done<Value> {
-        match frame.variables.iter().rev().find(|(known, _)| *known == name) {
+    fn lookup_variable(&self, frame: &Frame<'a>, name: &str) -> ExecResult<Value> {
+        match frame.variables.iter().rev().find(|(declared, _)| *declared == name) {
             Some((_, value)) => Ok(value.clone()),
             None => frame.error(format!("undefined variable: {name}")),
         }
     }
 
-    /// The value of a word by itself.
-    fn word(&mut self, frame: &mut Frame<'a>, dot: &Value, word: &'a Word) -> Done<Value> {
-        frame.at = At::Word(word);
+    /// Evaluates a word without arguments.
+    fn eval_word(&mut self, frame: &mut Frame<'a>, dot: &Value, word: &'a Word) -> ExecResult<Value> {
+        frame.current_node = ErrorNode::Word(word);
         match &word.kind {
             WordKind::Dot => Ok(dot.clone()),
             WordKind::Nil => Ok(Value::Nil),
-            WordKind::Bool(truth) => Ok(Value::Bool(*truth)),
+            WordKind::Bool(flag) => Ok(Value::Bool(*flag)),
             WordKind::Text { value, .. } if matches!(self.mode, Mode::Escaped(_)) => {
-                Ok(constants::mark(value))
+                Ok(constants::mark_brackets(value))
             }
             WordKind::Text { value, .. } => Ok(Value::Text(value.clone())),
             WordKind::Number(number) => match &number.value {
                 Some(value) => Ok(value.clone()),
                 None => frame.error(format!("{} overflows int", number.text)),
             },
-            WordKind::Function(name) => self.function(frame, dot, name, At::Word(word), &[], None),
-            WordKind::Field(names) => self.fields(frame, dot, dot.clone(), names, word, (&[], None)),
+            WordKind::Function(name) => {
+                self.eval_function(frame, dot, name, ErrorNode::Word(word), &[], None)
+            }
+            WordKind::Field(names) => {
+                self.eval_field_chain(frame, dot, dot.clone(), names, word, (&[], None))
+            }
             WordKind::Variable(names) => {
-                let value = self.variable(frame, &names[0])?;
+                let value = self.lookup_variable(frame, &names[0])?;
                 if names.len() == 1 {
                     return Ok(value);
                 }
-                self.fields(frame, dot, value, &names[1..], word, (&[], None))
+                self.eval_field_chain(frame, dot, value, &names[1..], word, (&[], None))
             }
             WordKind::Chain(inner, names) => {
-                let receiver = self.word(frame, dot, inner)?;
-                self.fields(frame, dot, receiver, names, word, (&[], None))
+                let receiver = self.eval_word(frame, dot, inner)?;
+                self.eval_field_chain(frame, dot, receiver, names, word, (&[], None))
             }
-            WordKind::Pipe(pipe) => self.pipe(frame, dot, pipe),
+            WordKind::Pipe(pipe) => self.eval_pipeline(frame, dot, pipe),
         }
     }
 
     /// Evaluates a chain of fields; only the last may be a method with arguments.
-    fn fields(
+    fn eval_field_chain(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
         mut receiver: Value,
         names: &'a [String],
         word: &'a Word,
-        (arguments, last): Arguments<'a>,
-    ) -> Done<Value> {
-        let mut arguments = (arguments, last);
+        (arguments, piped): Arguments<'a>,
+    ) -> ExecResult<Value> {
+        let mut arguments = (arguments, piped);
         // Whether the receiver is an element of a `map[string]interface {}`, which error messages show.
         let mut is_boxed = false;
-        for (at, name) in names.iter().enumerate() {
+        for (index, name) in names.iter().enumerate() {
             if is_boxed && matches!(receiver, Value::Nil) {
                 return frame.error(format!("nil pointer evaluating interface {{}}.{name}"));
             }
-            let given = if at + 1 == names.len() { std::mem::take(&mut arguments) } else { (&[][..], None) };
-            let Some(field) = self.field(frame, dot, &receiver, name, word, given)? else {
+            let field_arguments =
+                if index + 1 == names.len() { std::mem::take(&mut arguments) } else { (&[][..], None) };
+            let Some(field) = self.eval_field(frame, dot, &receiver, name, word, field_arguments)? else {
                 let kind = if is_boxed { "interface {}" } else { receiver.type_name() };
                 return frame.error(format!("can't evaluate field {name} in type {kind}"));
             };
@@ -143,34 +158,40 @@ impl<'a> Exec<'a> {
         Ok(receiver)
     }
 
-    /// The value of a field, key or method; `None` if the type has none of this name.
-    fn field(
+    /// Evaluates a field, map key or method. Returns `None` if the type has none with this name.
+    fn eval_field(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
         receiver: &Value,
         name: &'a str,
         word: &'a Word,
-        (arguments, last): Arguments<'a>,
-    ) -> Done<Option<Value>> {
-        if let Some((params, method)) = methods::find(receiver, name) {
-            let mut values = self.arguments(frame, dot, name, Signature::of(params), arguments, last)?;
+        (arguments, piped): Arguments<'a>,
+    ) -> ExecResult<Option<Value>> {
+        if let Some((params, method)) = methods::find_method(receiver, name) {
+            let mut values =
+                self.eval_arguments(frame, dot, name, Signature::fixed(params), arguments, piped)?;
             values.insert(0, receiver.clone());
             return self
-                .call(frame, name, At::Word(word), &values, &|all| method(&all[0], &all[1..]))
+                .call_with_limits(frame, name, ErrorNode::Word(word), &values, &|args| {
+                    method(&args[0], &args[1..])
+                })
                 .map(Some);
         }
-        if let Some(message) = methods::not_callable(receiver, name) {
-            self.arguments(frame, dot, name, Signature::of(&[]), arguments, last)?;
+        if let Some(message) = methods::not_callable_error(receiver, name) {
+            self.eval_arguments(frame, dot, name, Signature::fixed(&[]), arguments, piped)?;
             return frame.error(message);
         }
-        let has_arguments = !arguments.is_empty() || last.is_some();
+
+        let has_arguments = !arguments.is_empty() || piped.is_some();
         match receiver {
             Value::Nil => Ok(Some(Value::Nil)),
             Value::Map(_) if has_arguments => {
                 frame.error(format!("{name} is not a method but has arguments"))
             }
-            Value::Map(map) => Ok(Some(map.entries.get(name).cloned().unwrap_or_else(|| missing(map.kind)))),
+            Value::Map(map) => {
+                Ok(Some(map.entries.get(name).cloned().unwrap_or_else(|| missing_key_value(map.kind))))
+            }
             _ => match receiver.field(name) {
                 Some(_) if has_arguments => {
                     frame.error(format!("{name} has arguments but cannot be invoked as function"))
@@ -180,129 +201,141 @@ impl<'a> Exec<'a> {
         }
     }
 
-    fn function(
+    fn eval_function(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
         name: &'a str,
-        node: At<'a>,
+        node: ErrorNode<'a>,
         arguments: &'a [Word],
-        last: Option<Value>,
-    ) -> Done<Value> {
-        let own = self.functions.signature(name);
-        let Some(signature) = own.or_else(|| builtins::signature(name)) else {
+        piped: Option<Value>,
+    ) -> ExecResult<Value> {
+        let custom_signature = self.functions.signature(name);
+        let Some(signature) = custom_signature.or_else(|| builtins::builtin_signature(name)) else {
             return frame.error(format!("{} is not a defined function", quote(name)));
         };
-        if own.is_none() && matches!(name, "and" | "or") {
-            return self.and_or(frame, dot, name == "or", arguments, last);
+        if custom_signature.is_none() && matches!(name, "and" | "or") {
+            return self.eval_and_or(frame, dot, name == "or", arguments, piped);
         }
-        let values = self.arguments(frame, dot, name, signature, arguments, last)?;
-        self.step(frame, 1 + values.iter().map(Value::weight).sum::<u64>() / 16)?;
+
+        let values = self.eval_arguments(frame, dot, name, signature, arguments, piped)?;
+        self.charge_steps(frame, 1 + values.iter().map(Value::approximate_size).sum::<u64>() / 16)?;
         let (functions, budget) = (self.functions, self.budget);
-        self.call(frame, name, node, &values, &|values| match own {
+        self.call_with_limits(frame, name, node, &values, &|values| match custom_signature {
             Some(_) => functions.call(name, values, budget),
             None if name == "call" => Err(builtins::call_error(arguments.first(), &values[0])),
-            None => builtins::call(name, values),
+            None => builtins::call_builtin(name, values),
         })
     }
 
-    /// `and` and `or` look at no more arguments than they need.
-    fn and_or(
+    /// Evaluates `and` or `or`, stopping at the first argument that decides the result.
+    fn eval_and_or(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
         is_or: bool,
         arguments: &'a [Word],
-        last: Option<Value>,
-    ) -> Done<Value> {
-        if arguments.is_empty() && last.is_none() {
+        piped: Option<Value>,
+    ) -> ExecResult<Value> {
+        if arguments.is_empty() && piped.is_none() {
             let name = if is_or { "or" } else { "and" };
             return frame.error(format!("wrong number of args for {name}: want at least 1 got 0"));
         }
+
         let mut value = Value::Nil;
         for word in arguments {
-            value = self.argument(frame, dot, Param::Any, word)?;
+            value = self.eval_argument(frame, dot, Param::Any, word)?;
             if value.is_true() == is_or {
                 return Ok(value);
             }
         }
-        Ok(last.unwrap_or(value))
+        Ok(piped.unwrap_or(value))
     }
 
     /// Calls a function or method, and checks its result against the limits.
-    fn call(
+    fn call_with_limits(
         &self,
         frame: &mut Frame<'a>,
         name: &str,
-        node: At<'a>,
+        node: ErrorNode<'a>,
         arguments: &[Value],
         function: &constants::Function<'_>,
-    ) -> Done<Value> {
+    ) -> ExecResult<Value> {
         let result = match self.mode {
-            Mode::Escaped(_) => constants::call(function, arguments, self.budget),
+            Mode::Escaped(_) => constants::call_preserving_marks(function, arguments, self.budget),
             Mode::Text | Mode::Html => function(arguments),
         };
+
         let limit = self.budget.limits.output;
         let result = result.and_then(|value| match &value {
             value if value.as_text().is_some_and(|text| text.len() > limit) => {
                 Err(format!("the text is longer than {limit} bytes"))
             }
-            value if value.nesting() > MAX_NESTING => {
+            value if value.nesting_depth() > MAX_NESTING => {
                 Err(format!("lists and maps nest deeper than {MAX_NESTING}"))
             }
             _ => Ok(value),
         });
+
         match result {
             Ok(value) => {
-                self.step(frame, value.weight() / 16)?;
+                self.charge_steps(frame, value.approximate_size() / 16)?;
                 Ok(value)
             }
             Err(message) => {
-                frame.at = node;
+                frame.current_node = node;
                 frame.error(format!("error calling {name}: {message}"))
             }
         }
     }
 
-    fn arguments(
+    fn eval_arguments(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
         name: &str,
         signature: Signature,
         words: &'a [Word],
-        last: Option<Value>,
-    ) -> Done<Vec<Value>> {
+        piped: Option<Value>,
+    ) -> ExecResult<Vec<Value>> {
         let Signature { params, variadic } = signature;
-        let count = words.len() + usize::from(last.is_some());
+        let count = words.len() + usize::from(piped.is_some());
         if variadic && count + 1 < params.len() {
-            let (least, got) = (params.len() - 1, words.len());
-            return frame.error(format!("wrong number of args for {name}: want at least {least} got {got}"));
+            let (min_count, got) = (params.len() - 1, words.len());
+            return frame
+                .error(format!("wrong number of args for {name}: want at least {min_count} got {got}"));
         }
         if !variadic && count != params.len() {
             return frame
                 .error(format!("wrong number of args for {name}: want {} got {count}", params.len()));
         }
-        let param = |at: usize| params.get(at).or(params.last()).copied().unwrap_or(Param::Any);
+
+        let param = |index: usize| params.get(index).or(params.last()).copied().unwrap_or(Param::Any);
         let mut values = Vec::with_capacity(count);
-        for (at, word) in words.iter().enumerate() {
-            values.push(self.argument(frame, dot, param(at), word)?);
+        for (index, word) in words.iter().enumerate() {
+            values.push(self.eval_argument(frame, dot, param(index), word)?);
         }
-        if let Some(last) = last {
-            values.push(checked(frame, last, param(count - 1))?);
+        if let Some(last) = piped {
+            values.push(check_argument_type(frame, last, param(count - 1))?);
         }
         Ok(values)
     }
 
-    fn argument(&mut self, frame: &mut Frame<'a>, dot: &Value, param: Param, word: &'a Word) -> Done<Value> {
-        frame.at = At::Word(word);
+    fn eval_argument(
+        &mut self,
+        frame: &mut Frame<'a>,
+        dot: &Value,
+        param: Param,
+        word: &'a Word,
+    ) -> ExecResult<Value> {
+        frame.current_node = ErrorNode::Word(word);
         match (&word.kind, param) {
-            (_, Param::Any) => self.word(frame, dot, word),
+            (_, Param::Any) => self.eval_word(frame, dot, word),
             (WordKind::Nil, Param::Of(_) | Param::Location) => Ok(Value::Nil),
-            (WordKind::Nil, _) => frame.error(format!("cannot assign nil to {}", param.name())),
+            (WordKind::Nil, _) => frame.error(format!("cannot assign nil to {}", param.type_name())),
             (WordKind::Bool(_) | WordKind::Number(_) | WordKind::Text { .. }, _) => match (&word.kind, param)
             {
-                (WordKind::Text { .. }, Param::Text) => self.word(frame, dot, word),
+                (WordKind::Text { .. }, Param::Text) => self.eval_word(frame, dot, word),
                 (WordKind::Number(number), Param::Int) if number.int.is_some() => {
                     Ok(Value::Int(number.int.unwrap_or_default()))
                 }
@@ -311,31 +344,33 @@ impl<'a> Exec<'a> {
                 }
                 (_, Param::Text) => frame.error(format!("expected string; found {word}")),
                 (_, Param::Int | Param::Duration) => frame.error(format!("expected integer; found {word}")),
-                _ => frame.error(format!("can't handle {word} for arg of type {}", param.name())),
+                _ => frame.error(format!("can't handle {word} for arg of type {}", param.type_name())),
             },
             _ => {
-                let value = self.word(frame, dot, word)?;
-                checked(frame, value, param)
+                let value = self.eval_word(frame, dot, word)?;
+                check_argument_type(frame, value, param)
             }
         }
     }
 }
 
-/// `value`, if the parameter takes it.
-fn checked(frame: &Frame<'_>, value: Value, param: Param) -> Done<Value> {
-    if param.takes(&value) {
+/// Returns `value` if it has the type of the parameter, or else Go's error.
+fn check_argument_type(frame: &Frame<'_>, value: Value, param: Param) -> ExecResult<Value> {
+    if param.accepts_value(&value) {
         return Ok(value);
     }
     match (&value, param) {
         (Value::Nil, Param::Of(_) | Param::Location) => Ok(value),
-        (Value::Nil, _) => frame.error(format!("invalid value; expected {}", param.name())),
-        _ => {
-            frame.error(format!("wrong type for value; expected {}; got {}", param.name(), value.type_name()))
-        }
+        (Value::Nil, _) => frame.error(format!("invalid value; expected {}", param.type_name())),
+        _ => frame.error(format!(
+            "wrong type for value; expected {}; got {}",
+            param.type_name(),
+            value.type_name()
+        )),
     }
 }
 
-/// The value of a missing key, with the option `missingkey=zero`.
-pub(super) fn missing(kind: &crate::Kind) -> Value {
+/// Returns the value of a missing map key, as with Go's option `missingkey=zero`.
+pub(super) fn missing_key_value(kind: &crate::Kind) -> Value {
     if kind.has_texts { Value::text("") } else { Value::Nil }
 }

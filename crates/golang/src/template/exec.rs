@@ -3,16 +3,16 @@
 use super::html::Escaper;
 use super::node::{Branch, Command, Node, Pipe, Tree, Word};
 use super::{Budget, Functions, Library, MAX_DEPTH, Mode, TemplateError, constants};
-use crate::print::show;
+use crate::print::format_value;
 use crate::quote::quote;
 use crate::value::Value;
 
 /// The node that an error is reported at.
 #[derive(Clone, Copy)]
-pub(super) enum At<'a> {
-    Nowhere,
+pub(super) enum ErrorNode<'a> {
+    Unknown,
     Action(&'a Pipe),
-    Template { at: usize, name: &'a str, pipe: Option<&'a Pipe> },
+    Template { offset: usize, name: &'a str, pipe: Option<&'a Pipe> },
     Pipe(&'a Pipe),
     Command(&'a Command),
     Word(&'a Word),
@@ -22,7 +22,7 @@ pub(super) enum At<'a> {
 pub(super) struct Frame<'a> {
     tree: &'a Tree,
     pub(super) variables: Vec<(&'a str, Value)>,
-    pub(super) at: At<'a>,
+    pub(super) current_node: ErrorNode<'a>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -42,29 +42,29 @@ pub(super) struct Exec<'a> {
 }
 
 /// The error is boxed to keep stack frames small.
-pub(super) type Done<T> = Result<T, Box<TemplateError>>;
+pub(super) type ExecResult<T> = Result<T, Box<TemplateError>>;
 
 impl Frame<'_> {
-    pub(super) fn error<T>(&self, message: impl std::fmt::Display) -> Done<T> {
-        let (at, node) = match self.at {
-            At::Nowhere => {
+    pub(super) fn error<T>(&self, message: impl std::fmt::Display) -> ExecResult<T> {
+        let (offset, node) = match self.current_node {
+            ErrorNode::Unknown => {
                 return Err(Box::new(TemplateError(format!("template: {}: {message}", self.tree.name))));
             }
-            At::Action(pipe) => (pipe.at, format!("{{{{{pipe}}}}}")),
-            At::Template { at, name, pipe } => {
+            ErrorNode::Action(pipe) => (pipe.offset, format!("{{{{{pipe}}}}}")),
+            ErrorNode::Template { offset, name, pipe } => {
                 let pipe = pipe.map(|pipe| format!(" {pipe}")).unwrap_or_default();
-                (at, format!("{{{{template {}{pipe}}}}}", quote(name)))
+                (offset, format!("{{{{template {}{pipe}}}}}", quote(name)))
             }
-            At::Pipe(pipe) => (pipe.at, pipe.to_string()),
-            At::Command(command) => (command.0[0].at, command.to_string()),
-            At::Word(word) => (word.at, word.to_string()),
+            ErrorNode::Pipe(pipe) => (pipe.offset, pipe.to_string()),
+            ErrorNode::Command(command) => (command.0[0].offset, command.to_string()),
+            ErrorNode::Word(word) => (word.offset, word.to_string()),
         };
-        let (position, name) = (self.tree.source.position(at), quote(&self.tree.name));
+        let (position, name) = (self.tree.source.format_position(offset), quote(&self.tree.name));
         Err(Box::new(TemplateError(format!("template: {position}: executing {name} at <{node}>: {message}"))))
     }
 
-    pub(super) fn set(&mut self, name: &str, value: Value) -> Done<()> {
-        let Some(variable) = self.variables.iter_mut().rev().find(|(known, _)| *known == name) else {
+    pub(super) fn assign_variable(&mut self, name: &str, value: Value) -> ExecResult<()> {
+        let Some(variable) = self.variables.iter_mut().rev().find(|(declared, _)| *declared == name) else {
             return self.error(format!("undefined variable: {name}"));
         };
         variable.1 = value;
@@ -73,68 +73,72 @@ impl Frame<'_> {
 }
 
 impl<'a> Exec<'a> {
-    pub(super) fn template(&mut self, tree: &'a Tree, data: &Value) -> Done<()> {
-        let mut frame = Frame { tree, variables: vec![("$", data.clone())], at: At::Nowhere };
-        self.list(&mut frame, data, &tree.root).map(drop)
+    pub(super) fn execute_tree(&mut self, tree: &'a Tree, data: &Value) -> ExecResult<()> {
+        let mut frame =
+            Frame { tree, variables: vec![("$", data.clone())], current_node: ErrorNode::Unknown };
+        self.execute_list(&mut frame, data, &tree.root).map(drop)
     }
 
-    pub(super) fn step(&self, frame: &Frame<'a>, steps: u64) -> Done<()> {
+    pub(super) fn charge_steps(&self, frame: &Frame<'a>, steps: u64) -> ExecResult<()> {
         self.budget.charge(steps).or_else(|message| frame.error(message))
     }
 
-    pub(super) fn enter(&mut self, frame: &Frame<'a>) -> Done<()> {
+    pub(super) fn enter_nested(&mut self, frame: &Frame<'a>) -> ExecResult<()> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return frame.error(format!("exceeded maximum template depth ({MAX_DEPTH})"));
         }
-        self.step(frame, 1)
+        self.charge_steps(frame, 1)
     }
 
-    fn list(&mut self, frame: &mut Frame<'a>, dot: &Value, nodes: &'a [Node]) -> Done<Flow> {
-        self.enter(frame)?;
+    fn execute_list(&mut self, frame: &mut Frame<'a>, dot: &Value, nodes: &'a [Node]) -> ExecResult<Flow> {
+        self.enter_nested(frame)?;
+
         let mut flow = Flow::Next;
         for node in nodes {
-            flow = self.node(frame, dot, node)?;
+            flow = self.execute_node(frame, dot, node)?;
             if flow != Flow::Next {
                 break;
             }
         }
+
         self.depth -= 1;
         Ok(flow)
     }
 
-    fn node(&mut self, frame: &mut Frame<'a>, dot: &Value, node: &'a Node) -> Done<Flow> {
-        self.step(frame, 1)?;
+    fn execute_node(&mut self, frame: &mut Frame<'a>, dot: &Value, node: &'a Node) -> ExecResult<Flow> {
+        self.charge_steps(frame, 1)?;
         match node {
-            Node::Text(text) => self.write(frame, text)?,
-            Node::Action(pipe) => self.action(frame, dot, pipe, &[])?,
-            Node::Escaped(pipe, escapers) => self.action(frame, dot, pipe, escapers)?,
+            Node::Text(text) => self.write_output(frame, text)?,
+            Node::Action(pipe) => self.execute_action(frame, dot, pipe, &[])?,
+            Node::Escaped(pipe, escapers) => self.execute_action(frame, dot, pipe, escapers)?,
             Node::Break(_) => return Ok(Flow::Break),
             Node::Continue(_) => return Ok(Flow::Continue),
             Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
-                let known = frame.variables.len();
+                let scope = frame.variables.len();
                 let flow = match node {
-                    Node::Range(_) => self.range(frame, dot, branch),
-                    _ => self.condition(frame, dot, branch, matches!(node, Node::With(_))),
+                    Node::Range(_) => self.execute_range(frame, dot, branch),
+                    _ => self.execute_conditional(frame, dot, branch, matches!(node, Node::With(_))),
                 };
-                frame.variables.truncate(known);
+                frame.variables.truncate(scope);
                 return flow;
             }
-            Node::Template { at, name, pipe } => {
-                frame.at = At::Template { at: *at, name, pipe: pipe.as_ref() };
+            Node::Template { offset, name, pipe } => {
+                frame.current_node = ErrorNode::Template { offset: *offset, name, pipe: pipe.as_ref() };
                 let Some(tree) = self.library.get(name) else {
                     return frame.error(format!("template {} not defined", quote(name)));
                 };
-                self.enter(frame)?;
-                let data = pipe.as_ref().map_or(Ok(Value::Nil), |pipe| self.pipe(frame, dot, pipe))?;
-                self.template(tree, &data)?;
+                self.enter_nested(frame)?;
+                let data =
+                    pipe.as_ref().map_or(Ok(Value::Nil), |pipe| self.eval_pipeline(frame, dot, pipe))?;
+                self.execute_tree(tree, &data)?;
                 self.depth -= 1;
             }
         }
         Ok(Flow::Next)
     }
 
-    fn write(&mut self, frame: &Frame<'a>, text: &str) -> Done<()> {
+    fn write_output(&mut self, frame: &Frame<'a>, text: &str) -> ExecResult<()> {
         let limit = self.budget.limits.output;
         if self.out.len() + text.len() > limit {
             return frame.error(format!("the output is longer than {limit} bytes"));
@@ -143,87 +147,97 @@ impl<'a> Exec<'a> {
         Ok(())
     }
 
-    fn action(
+    fn execute_action(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
         pipe: &'a Pipe,
         escapers: &[Escaper],
-    ) -> Done<()> {
-        let mut value = self.pipe(frame, dot, pipe)?;
+    ) -> ExecResult<()> {
+        let mut value = self.eval_pipeline(frame, dot, pipe)?;
         if !pipe.declared.is_empty() {
             return Ok(());
         }
-        frame.at = At::Action(pipe);
+
+        frame.current_node = ErrorNode::Action(pipe);
         // An escaper may drop a long value, which still takes time to read.
-        self.step(frame, value.weight() / 16)?;
+        self.charge_steps(frame, value.approximate_size() / 16)?;
         for escaper in escapers {
             value = escaper.apply(&value).into();
         }
-        let shown;
+
+        let formatted;
         let text = match (&value, value.as_text()) {
-            (Value::Nil, _) => return self.write(frame, "<no value>"),
+            (Value::Nil, _) => return self.write_output(frame, "<no value>"),
             (_, Some(text)) => text,
             (_, None) => {
-                shown = show(&value);
-                self.step(frame, shown.len() as u64 / 16)?;
-                &shown
+                formatted = format_value(&value);
+                self.charge_steps(frame, formatted.len() as u64 / 16)?;
+                &formatted
             }
         };
+
         match self.mode {
-            Mode::Escaped(escape) => self.write(frame, &constants::escape_around(text, escape)),
-            Mode::Text | Mode::Html => self.write(frame, text),
+            Mode::Escaped(escape) => self.write_output(frame, &constants::escape_between_marks(text, escape)),
+            Mode::Text | Mode::Html => self.write_output(frame, text),
         }
     }
 
-    /// `if` and `with`.
-    fn condition(
+    /// Executes an `if` or a `with`.
+    fn execute_conditional(
         &mut self,
         frame: &mut Frame<'a>,
         dot: &Value,
         branch: &'a Branch,
         sets_dot: bool,
-    ) -> Done<Flow> {
+    ) -> ExecResult<Flow> {
         for (pipe, list) in &branch.arms {
-            let value = self.pipe(frame, dot, pipe)?;
+            let value = self.eval_pipeline(frame, dot, pipe)?;
             if value.is_true() {
-                return self.list(frame, if sets_dot { &value } else { dot }, list);
+                return self.execute_list(frame, if sets_dot { &value } else { dot }, list);
             }
         }
-        self.list(frame, dot, &branch.otherwise)
+        self.execute_list(frame, dot, &branch.otherwise)
     }
 
-    fn range(&mut self, frame: &mut Frame<'a>, dot: &Value, branch: &'a Branch) -> Done<Flow> {
+    fn execute_range(&mut self, frame: &mut Frame<'a>, dot: &Value, branch: &'a Branch) -> ExecResult<Flow> {
         let (pipe, list) = &branch.arms[0];
-        let value = self.pipe(frame, dot, pipe)?;
+        let value = self.eval_pipeline(frame, dot, pipe)?;
         let scope = frame.variables.len();
+
         let mut is_empty = true;
-        for (key, element) in elements(&value, pipe.declared.len()).or_else(|message| frame.error(message))? {
+        for (key, element) in
+            range_elements(&value, pipe.declared.len()).or_else(|message| frame.error(message))?
+        {
             is_empty = false;
             // A single variable gets the element.
-            for (back, (name, value)) in pipe.declared.iter().rev().zip([element.clone(), key]).enumerate() {
+            for (from_end, (name, value)) in
+                pipe.declared.iter().rev().zip([element.clone(), key]).enumerate()
+            {
                 match pipe.assigns {
-                    true => frame.set(name, value)?,
-                    false => frame.variables[scope - 1 - back].1 = value,
+                    true => frame.assign_variable(name, value)?,
+                    false => frame.variables[scope - 1 - from_end].1 = value,
                 }
             }
-            self.step(frame, 1)?;
-            let flow = self.list(frame, &element, list)?;
+
+            self.charge_steps(frame, 1)?;
+            let flow = self.execute_list(frame, &element, list)?;
             frame.variables.truncate(scope);
             if flow == Flow::Break {
                 break;
             }
         }
+
         // In Go, a `break` in the `else` of a range ends only that range.
-        if is_empty && self.list(frame, dot, &branch.otherwise)? == Flow::Continue {
+        if is_empty && self.execute_list(frame, dot, &branch.otherwise)? == Flow::Continue {
             return Ok(Flow::Continue);
         }
         Ok(Flow::Next)
     }
 }
 
-/// The keys and elements that `range` visits.
-fn elements(
+/// Returns the keys and elements that `range` visits.
+fn range_elements(
     value: &Value,
     variables: usize,
 ) -> Result<Box<dyn Iterator<Item = (Value, Value)> + '_>, String> {
@@ -233,9 +247,9 @@ fn elements(
         (Value::Map(map), _) => {
             Box::new(map.entries.iter().map(|(key, item)| (Value::text(key), item.clone())))
         }
-        (_, None) => return Err(format!("range can't iterate over {}", show(value))),
+        (_, None) => return Err(format!("range can't iterate over {}", format_value(value))),
         _ if variables > 1 => {
-            return Err(format!("can't use {} to iterate over more than one variable", show(value)));
+            return Err(format!("can't use {} to iterate over more than one variable", format_value(value)));
         }
         (_, Some(count)) => Box::new((0..count).map(move |number| match value {
             Value::Named(kind, _) => (Value::Nil, Value::Named(kind, number)),

@@ -21,7 +21,8 @@ use super::node::{Branch, Node, Pipe, Tree, WordKind};
 use super::{Budget, Library, MAX_DEPTH, TemplateError, Trees};
 use crate::quote::quote;
 
-/// `root` and the templates that it calls, with escapers in their actions.
+/// Returns copies of `root` and of the templates that it calls, with escapers added to their
+/// actions.
 pub(super) fn escape_templates(
     library: Library<'_>,
     root: &Tree,
@@ -36,28 +37,30 @@ pub(super) fn escape_templates(
         exits: Vec::new(),
         depth: 0,
     };
-    let ended = rewriter.template(root, &root.name, &Context::default()).and_then(|end| match end.state {
-        State::Text => Ok(()),
-        _ => Err(Error::new(format!("ends in a non-text context: {end}"))),
-    });
-    ended.map_err(|error| error.in_template(&root.name))?;
+
+    let result =
+        rewriter.rewrite_template(root, &root.name, &Context::default()).and_then(|end| match end.state {
+            State::Text => Ok(()),
+            _ => Err(EscapeError::new(format!("ends in a non-text context: {end}"))),
+        });
+    result.map_err(|error| error.into_template_error(&root.name))?;
     Ok(rewriter.trees.into_iter().map(|tree| (tree.name.clone(), Arc::new(tree))).collect())
 }
 
-struct Error {
-    /// `NAME:LINE:COLUMN`.
+struct EscapeError {
+    /// The position as `NAME:LINE:COLUMN`.
     position: Option<String>,
     /// The line of the enclosing range, for an error without a position.
     line: Option<usize>,
     message: String,
 }
 
-impl Error {
+impl EscapeError {
     fn new(message: String) -> Box<Self> {
         Box::new(Self { position: None, line: None, message })
     }
 
-    fn in_template(self, name: &str) -> TemplateError {
+    fn into_template_error(self, name: &str) -> TemplateError {
         let message = self.message;
         TemplateError(match (self.position, self.line) {
             (Some(position), _) => format!("html/template:{position}: {message}"),
@@ -68,30 +71,35 @@ impl Error {
     }
 }
 
-type Rewritten<T> = Result<T, Box<Error>>;
+type RewriteResult<T> = Result<T, Box<EscapeError>>;
 
 /// A `break` or `continue`: its context, position and keyword.
-type Exit = (Context, usize, &'static str);
+type LoopExit = (Context, usize, &'static str);
 
 struct Rewriter<'a> {
     library: Library<'a>,
     budget: &'a Budget,
     /// The template that is being rewritten.
     tree: &'a Tree,
-    /// By the name of each rewritten template: the context in which it starts, and whether it has been called again.
+    /// For the name of each rewritten template: the context in which it starts, and whether it has
+    /// been called again.
     visited: HashMap<String, (Context, bool)>,
     trees: Vec<Tree>,
-    /// The exits of the enclosing ranges.
-    exits: Vec<Exit>,
+    /// The `break` and `continue` actions of the enclosing ranges.
+    exits: Vec<LoopExit>,
     depth: usize,
 }
 
 impl<'a> Rewriter<'a> {
-    fn error(&self, at: usize, message: String) -> Box<Error> {
-        Box::new(Error { position: Some(self.tree.source.position(at)), line: None, message })
+    fn error_at(&self, offset: usize, message: String) -> Box<EscapeError> {
+        Box::new(EscapeError {
+            position: Some(self.tree.source.format_position(offset)),
+            line: None,
+            message,
+        })
     }
 
-    /// Forgets the templates that were rewritten after the first `count`.
+    /// Discards the templates that were rewritten after the first `count`.
     fn roll_back(&mut self, count: usize) {
         for tree in self.trees.drain(count..) {
             self.visited.remove(&tree.name);
@@ -99,13 +107,15 @@ impl<'a> Rewriter<'a> {
     }
 
     /// Rewrites `tree` under the name `name`, and returns the context after it.
-    fn template(&mut self, tree: &'a Tree, name: &str, start: &Context) -> Rewritten<Context> {
+    fn rewrite_template(&mut self, tree: &'a Tree, name: &str, start: &Context) -> RewriteResult<Context> {
         let caller = std::mem::replace(&mut self.tree, tree);
         let (count, mut assumed) = (self.trees.len(), start.clone());
-        // A recursive call is assumed to leave the context unchanged. If it does not, the resulting context gets one try.
+
+        // Assume that a recursive call leaves the context unchanged. If it does not, retry once
+        // with the resulting context.
         for _ in 0..2 {
             self.visited.insert(name.to_owned(), (assumed.clone(), false));
-            let (root, end) = self.list(assumed.clone(), &tree.root)?;
+            let (root, end) = self.rewrite_list(assumed.clone(), &tree.root)?;
             if end == assumed || self.visited.get(name).is_some_and(|(_, is_recursive)| !is_recursive) {
                 self.trees.push(Tree { name: name.to_owned(), source: Arc::clone(&tree.source), root });
                 self.tree = caller;
@@ -114,113 +124,141 @@ impl<'a> Rewriter<'a> {
             self.roll_back(count);
             assumed = end;
         }
-        Err(Error::new(format!("cannot compute output context for template {name}")))
+        Err(EscapeError::new(format!("cannot compute output context for template {name}")))
     }
 
-    /// Rewrites the template that is called at `at`, and returns its name for this context.
-    fn call(&mut self, context: &mut Context, name: &str, at: usize) -> Rewritten<String> {
-        let mangled = context.mangle(name);
+    /// Rewrites the template that is called at `offset`, and returns its name for this context.
+    fn rewrite_call(&mut self, context: &mut Context, name: &str, offset: usize) -> RewriteResult<String> {
+        let mangled = context.mangle_template_name(name);
         if let Some((start, called_again)) = self.visited.get_mut(&mangled) {
-            // Like Go, this takes a template that is already known to end where it starts.
+            // Like Go, assume that an already visited template ends in the context in which it
+            // starts.
             (*context, *called_again) = (start.clone(), true);
         } else {
             let tree = self
                 .library
                 .get(name)
-                .ok_or_else(|| self.error(at, format!("no such template {}", quote(name))))?;
+                .ok_or_else(|| self.error_at(offset, format!("no such template {}", quote(name))))?;
             self.depth += 1;
-            *context = self.template(tree, &mangled, context)?;
+            *context = self.rewrite_template(tree, &mangled, context)?;
             self.depth -= 1;
         }
         Ok(mangled)
     }
 
-    fn list(&mut self, mut context: Context, nodes: &'a [Node]) -> Rewritten<(Vec<Node>, Context)> {
+    fn rewrite_list(
+        &mut self,
+        mut context: Context,
+        nodes: &'a [Node],
+    ) -> RewriteResult<(Vec<Node>, Context)> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err(Error::new(format!("exceeded maximum template depth ({MAX_DEPTH})")));
+            return Err(EscapeError::new(format!("exceeded maximum template depth ({MAX_DEPTH})")));
         }
+
         let mut rewritten = Vec::with_capacity(nodes.len());
         for node in nodes {
-            rewritten.push(self.node(&mut context, node)?);
+            rewritten.push(self.rewrite_node(&mut context, node)?);
             if context.state == State::Dead {
                 break;
             }
         }
+
         self.depth -= 1;
         Ok((rewritten, context))
     }
 
-    fn node(&mut self, context: &mut Context, node: &'a Node) -> Rewritten<Node> {
+    fn rewrite_node(&mut self, context: &mut Context, node: &'a Node) -> RewriteResult<Node> {
         // Nested ranges are visited twice on each level.
         let size = if let Node::Text(text) = node { text.len() / 4 } else { 0 };
-        self.budget.charge((10 + size + context.braces.len()) as u64).map_err(Error::new)?;
+        self.budget.charge((10 + size + context.braces.len()) as u64).map_err(EscapeError::new)?;
+
         match node {
-            Node::Text(text) => text::rewrite(context, text).map(Node::Text).map_err(Error::new),
-            Node::Action(pipe) | Node::Escaped(pipe, _) => self.action(context, pipe),
-            Node::If(branch) => self.condition(context, branch, "if").map(Node::If),
-            Node::With(branch) => self.condition(context, branch, "with").map(Node::With),
-            Node::Range(branch) => self.range(context, branch).map(Node::Range),
-            Node::Template { at, name, pipe } => {
-                self.call(context, name, *at).map(|name| Node::Template { at: *at, name, pipe: pipe.clone() })
+            Node::Text(text) => {
+                text::rewrite_text_node(context, text).map(Node::Text).map_err(EscapeError::new)
             }
-            Node::Break(at) | Node::Continue(at) => {
+            Node::Action(pipe) | Node::Escaped(pipe, _) => self.rewrite_action(context, pipe),
+            Node::If(branch) => self.rewrite_conditional(context, branch, "if").map(Node::If),
+            Node::With(branch) => self.rewrite_conditional(context, branch, "with").map(Node::With),
+            Node::Range(branch) => self.rewrite_range(context, branch).map(Node::Range),
+            Node::Template { offset, name, pipe } => self
+                .rewrite_call(context, name, *offset)
+                .map(|name| Node::Template { offset: *offset, name, pipe: pipe.clone() }),
+            Node::Break(offset) | Node::Continue(offset) => {
                 let is_break = matches!(node, Node::Break(_));
-                let before = std::mem::replace(context, Context::of(State::Dead));
-                self.exits.push((before, *at, if is_break { "break" } else { "continue" }));
-                Ok(if is_break { Node::Break(*at) } else { Node::Continue(*at) })
+                let before = std::mem::replace(context, Context::from_state(State::Dead));
+                self.exits.push((before, *offset, if is_break { "break" } else { "continue" }));
+                Ok(if is_break { Node::Break(*offset) } else { Node::Continue(*offset) })
             }
         }
     }
 
-    fn join(&self, first: &Context, second: &Context, at: usize, keyword: &str) -> Rewritten<Context> {
+    fn join_branch_contexts(
+        &self,
+        first: &Context,
+        second: &Context,
+        offset: usize,
+        keyword: &str,
+    ) -> RewriteResult<Context> {
         first.join(second).ok_or_else(|| {
-            self.error(at, format!("{{{{{keyword}}}}} branches end in different contexts: {first}, {second}"))
+            self.error_at(
+                offset,
+                format!("{{{{{keyword}}}}} branches end in different contexts: {first}, {second}"),
+            )
         })
     }
 
-    fn condition(&mut self, context: &mut Context, branch: &'a Branch, keyword: &str) -> Rewritten<Branch> {
+    fn rewrite_conditional(
+        &mut self,
+        context: &mut Context,
+        branch: &'a Branch,
+        keyword: &str,
+    ) -> RewriteResult<Branch> {
         let (mut arms, mut ends) = (Vec::new(), Vec::new());
         for (pipe, list) in &branch.arms {
-            let (list, end) = self.list(context.clone(), list)?;
+            let (list, end) = self.rewrite_list(context.clone(), list)?;
             arms.push((pipe.clone(), list));
-            ends.push((end, pipe.at));
+            ends.push((end, pipe.offset));
         }
+
         let otherwise;
-        (otherwise, *context) = self.list(context.clone(), &branch.otherwise)?;
-        for (end, at) in ends.iter().rev() {
-            *context = self.join(end, context, *at, keyword)?;
+        (otherwise, *context) = self.rewrite_list(context.clone(), &branch.otherwise)?;
+        for (end, offset) in ends.iter().rev() {
+            *context = self.join_branch_contexts(end, context, *offset, keyword)?;
         }
         Ok(Branch { arms, otherwise })
     }
 
-    fn range(&mut self, context: &mut Context, branch: &'a Branch) -> Rewritten<Branch> {
+    fn rewrite_range(&mut self, context: &mut Context, branch: &'a Branch) -> RewriteResult<Branch> {
         let (pipe, body) = &branch.arms[0];
         let outer_exits = self.exits.len();
-        let (list, end) = self.list(context.clone(), body)?;
+        let (list, end) = self.rewrite_list(context.clone(), body)?;
         let end = self.join_exits(end, outer_exits)?;
+
         // The body must also be valid where its previous iteration ends.
         let count = self.trees.len();
-        let again =
-            self.list(end.clone(), body).and_then(|(_, again)| self.join(&end, &again, pipe.at, "range"));
+        let again = self
+            .rewrite_list(end.clone(), body)
+            .and_then(|(_, again)| self.join_branch_contexts(&end, &again, pipe.offset, "range"));
         let end = again.map_err(|mut error| {
-            error.line = Some(self.tree.source.text[..pipe.at].matches('\n').count() + 1);
+            error.line = Some(self.tree.source.text[..pipe.offset].matches('\n').count() + 1);
             error.message.insert_str(0, "on range loop re-entry: ");
             error
         })?;
+
         self.roll_back(count);
         let end = self.join_exits(end, outer_exits)?;
-        let (otherwise, skipped) = self.list(context.clone(), &branch.otherwise)?;
-        *context = self.join(&end, &skipped, pipe.at, "range")?;
+        let (otherwise, skipped) = self.rewrite_list(context.clone(), &branch.otherwise)?;
+        *context = self.join_branch_contexts(&end, &skipped, pipe.offset, "range")?;
         Ok(Branch { arms: vec![(pipe.clone(), list)], otherwise })
     }
 
     /// Joins the end of a range's body with its exits, which follow the first `outer` ones.
-    fn join_exits(&mut self, mut end: Context, outer: usize) -> Rewritten<Context> {
+    fn join_exits(&mut self, mut end: Context, outer: usize) -> RewriteResult<Context> {
         let mut exits = self.exits.split_off(outer);
         exits.sort_by_key(|(_, _, keyword)| *keyword);
-        for (context, at, keyword) in exits {
-            end = self.join(&end, &context, at, "range").map_err(|mut error| {
+        for (context, offset, keyword) in exits {
+            end = self.join_branch_contexts(&end, &context, offset, "range").map_err(|mut error| {
                 error.message.insert_str(0, &format!("at range loop {keyword}: "));
                 error
             })?;
@@ -228,14 +266,15 @@ impl<'a> Rewriter<'a> {
         Ok(end)
     }
 
-    fn action(&self, context: &mut Context, pipe: &Pipe) -> Rewritten<Node> {
+    fn rewrite_action(&self, context: &mut Context, pipe: &Pipe) -> RewriteResult<Node> {
         let mut pipe = pipe.clone();
         if !pipe.declared.is_empty() {
             return Ok(Node::Action(pipe));
         }
-        *context = context.nudged();
+
+        *context = context.nudged_for_action();
         let mut explicit = None;
-        for (at, command) in pipe.commands.iter().enumerate() {
+        for (index, command) in pipe.commands.iter().enumerate() {
             let WordKind::Function(name) = &command.0[0].kind else { continue };
             explicit = match name.as_str() {
                 "html" => Some(Escaper::BuiltinHtml),
@@ -243,27 +282,32 @@ impl<'a> Rewriter<'a> {
                 _ => continue,
             };
             let in_bare_attribute = context.state == State::Attr && context.delim == Delim::SpaceOrTagEnd;
-            if at + 1 < pipe.commands.len() || in_bare_attribute && name == "html" {
-                return Err(
-                    self.error(pipe.at, format!("predefined escaper {} disallowed in template", quote(name)))
-                );
+            if index + 1 < pipe.commands.len() || in_bare_attribute && name == "html" {
+                return Err(self.error_at(
+                    pipe.offset,
+                    format!("predefined escaper {} disallowed in template", quote(name)),
+                ));
             }
         }
-        let Some(mut escapers) = escapers(context) else {
-            return Err(
-                self.error(pipe.at, format!("{{{{{pipe}}}}} appears in an ambiguous context within a URL"))
-            );
+
+        let Some(mut escapers) = escapers_for_context(context) else {
+            return Err(self.error_at(
+                pipe.offset,
+                format!("{{{{{pipe}}}}} appears in an ambiguous context within a URL"),
+            ));
         };
+
         // A final `html` or `urlquery` takes the place of the equivalent escaper, so that nothing is escaped twice.
         if let Some(explicit) = explicit.filter(|_| !escapers.is_empty()) {
-            let equivalent = escapers.iter().position(|escaper| escaper.builtin() == Some(explicit));
+            let equivalent =
+                escapers.iter().position(|escaper| escaper.equivalent_builtin() == Some(explicit));
             match pipe.commands.as_mut_slice() {
                 [only] => only.0[0].kind = WordKind::Function("print".into()),
                 _ if equivalent.is_some() => drop(pipe.commands.pop()),
                 _ => return Ok(Node::Escaped(pipe, escapers)),
             }
             match equivalent {
-                Some(at) => escapers[at] = explicit,
+                Some(index) => escapers[index] = explicit,
                 None => escapers.insert(0, explicit),
             }
         }
@@ -271,8 +315,9 @@ impl<'a> Rewriter<'a> {
     }
 }
 
-/// The escapers for an action, and the context after it. `None` if the part of a URL is not known.
-fn escapers(context: &mut Context) -> Option<Vec<Escaper>> {
+/// Returns the escapers for an action, and advances `context` past it. Returns `None` if the action
+/// is in an unknown part of a URL.
+fn escapers_for_context(context: &mut Context) -> Option<Vec<Escaper>> {
     let mut escapers = match context.state {
         State::Url | State::CssString(_) | State::CssUrl(_) => {
             let in_string = matches!(context.state, State::CssString(_));
@@ -305,6 +350,7 @@ fn escapers(context: &mut Context) -> Option<Vec<Escaper>> {
         | State::BeforeValue
         | State::Dead => vec![],
     };
+
     match context.delim {
         Delim::None => {}
         Delim::SpaceOrTagEnd => escapers.push(Escaper::BareAttr),

@@ -4,23 +4,24 @@ use super::Param;
 use crate::time::{Location, Time};
 use crate::value::{BYTES, MONTH, Method, Value, WEEKDAY};
 
-/// A method of `receiver` and its parameters.
-pub(super) fn find(receiver: &Value, name: &str) -> Option<(&'static [Param], Method)> {
+/// Looks up the method `name` of `receiver`, and returns its parameter types and its
+/// implementation.
+pub(super) fn find_method(receiver: &Value, name: &str) -> Option<(&'static [Param], Method)> {
     let table = match receiver {
         Value::Time(_) | Value::Duration(_) | Value::Location(_) | Value::Named(MONTH | WEEKDAY, _)
             if name == "String" =>
         {
-            return Some((&[], |value, _| Ok(crate::show(value).into())));
+            return Some((&[], |value, _| Ok(crate::format_value(value).into())));
         }
-        Value::Time(_) => TIME,
-        Value::Duration(_) => DURATION,
+        Value::Time(_) => TIME_METHODS,
+        Value::Duration(_) => DURATION_METHODS,
         other => other.kind()?.methods,
     };
-    table.iter().find(|(known, ..)| *known == name).map(|(_, params, method)| (*params, *method))
+    table.iter().find(|(method_name, ..)| *method_name == name).map(|(_, params, method)| (*params, *method))
 }
 
-/// Go's error for a method that a template cannot call, because it has several results.
-pub(super) fn not_callable(receiver: &Value, name: &str) -> Option<String> {
+/// Returns Go's error for a method that a template cannot call, because it has several results.
+pub(super) fn not_callable_error(receiver: &Value, name: &str) -> Option<String> {
     let second = match (receiver, name) {
         (Value::Time(_), "Date" | "Clock") => {
             return Some(format!("function {name} has 3 return values; should be 1 or 2"));
@@ -32,14 +33,14 @@ pub(super) fn not_callable(receiver: &Value, name: &str) -> Option<String> {
     Some(format!("invalid function signature for {name}: second return value should be error; is {second}"))
 }
 
-fn time(value: &Value) -> &Time {
+fn as_time(value: &Value) -> &Time {
     match value {
         Value::Time(time) => time,
         _ => &Time::ZERO,
     }
 }
 
-fn int(value: &Value) -> i64 {
+fn as_int(value: &Value) -> i64 {
     value.as_integer().unwrap_or(0)
 }
 
@@ -47,76 +48,80 @@ fn int64(number: i64) -> Value {
     Value::Named("int64", number)
 }
 
-/// A `[]byte` with `more` appended.
-fn append(bytes: &Value, more: impl AsRef<[u8]>) -> Value {
-    Value::bytes(bytes.as_bytes().into_iter().flatten().chain(more.as_ref().iter().copied()))
+/// Returns the `[]byte` value `bytes` with `suffix` appended.
+fn append_bytes(bytes: &Value, suffix: impl AsRef<[u8]>) -> Value {
+    Value::bytes(bytes.as_bytes().into_iter().flatten().chain(suffix.as_ref().iter().copied()))
 }
 
-fn rfc3339(value: &Value, method: &str) -> Result<String, String> {
-    match time(value).civil().year {
-        0..10_000 => Ok(time(value).to_rfc3339()),
+fn marshal_rfc3339(value: &Value, method: &str) -> Result<String, String> {
+    match as_time(value).to_civil().year {
+        0..10_000 => Ok(as_time(value).to_rfc3339()),
         _ => Err(format!("Time.{method}: year outside of range [0,9999]")),
     }
 }
 
-type Table = &'static [(&'static str, &'static [Param], Method)];
+type MethodTable = &'static [(&'static str, &'static [Param], Method)];
 
-static TIME: Table = &[
-    ("Format", &[Param::Text], |t, args| Ok(time(t).format(args[0].as_text().unwrap_or_default()).into())),
-    ("GoString", &[], |t, _| Ok(time(t).to_go_syntax().into())),
-    ("UTC", &[], |t, _| Ok(Value::Time(time(t).at(Location::UTC)))),
-    ("Local", &[], |t, _| Ok(Value::Time(time(t).at(Location::local())))),
+static TIME_METHODS: MethodTable = &[
+    ("Format", &[Param::Text], |t, args| Ok(as_time(t).format(args[0].as_text().unwrap_or_default()).into())),
+    ("GoString", &[], |t, _| Ok(as_time(t).to_go_syntax().into())),
+    ("UTC", &[], |t, _| Ok(Value::Time(as_time(t).in_location(Location::UTC)))),
+    ("Local", &[], |t, _| Ok(Value::Time(as_time(t).in_location(Location::local())))),
     ("In", &[Param::Location], |t, args| match &args[0] {
-        Value::Location(location) => Ok(Value::Time(time(t).at(location.clone()))),
+        Value::Location(location) => Ok(Value::Time(as_time(t).in_location(location.clone()))),
         _ => Err("time: missing Location in call to Time.In".into()),
     }),
-    ("Location", &[], |t, _| Ok(Value::Location(time(t).location.clone()))),
-    ("IsDST", &[], |t, _| Ok(Value::Bool(time(t).location.is_dst(time(t).seconds)))),
-    ("Unix", &[], |t, _| Ok(int64(time(t).seconds))),
-    // These three wrap on overflow, as in Go.
-    ("UnixMilli", &[], |t, _| Ok(int64(time(t).unix_nanos().div_euclid(1_000_000) as i64))),
-    ("UnixMicro", &[], |t, _| Ok(int64(time(t).unix_nanos().div_euclid(1_000) as i64))),
-    ("UnixNano", &[], |t, _| Ok(int64(time(t).unix_nanos() as i64))),
-    ("Year", &[], |t, _| Ok(Value::Int(time(t).civil().year))),
-    ("Month", &[], |t, _| Ok(Value::Named(MONTH, i64::from(time(t).civil().month)))),
-    ("Day", &[], |t, _| Ok(Value::Int(i64::from(time(t).civil().day)))),
-    ("YearDay", &[], |t, _| Ok(Value::Int(i64::from(time(t).civil().day_of_year)))),
-    ("Weekday", &[], |t, _| Ok(Value::Named(WEEKDAY, i64::from(time(t).civil().weekday)))),
-    ("Hour", &[], |t, _| Ok(Value::Int(i64::from(time(t).civil().hour)))),
-    ("Minute", &[], |t, _| Ok(Value::Int(i64::from(time(t).civil().minute)))),
-    ("Second", &[], |t, _| Ok(Value::Int(i64::from(time(t).civil().second)))),
-    ("Nanosecond", &[], |t, _| Ok(Value::Int(i64::from(time(t).nanos)))),
-    ("IsZero", &[], |t, _| Ok(Value::Bool(time(t).is_zero()))),
-    ("Add", &[Param::Duration], |t, args| Ok(Value::Time(time(t).plus(int(&args[0]))))),
-    ("Sub", &[Param::Time], |t, args| Ok(Value::Duration(time(t).since(time(&args[0]))))),
-    ("Before", &[Param::Time], |t, args| Ok(Value::Bool(time(t).since(time(&args[0])) < 0))),
-    ("After", &[Param::Time], |t, args| Ok(Value::Bool(time(t).since(time(&args[0])) > 0))),
-    ("Equal", &[Param::Time], |t, args| Ok(Value::Bool(time(t).since(time(&args[0])) == 0))),
-    ("Compare", &[Param::Time], |t, args| Ok(Value::Int(time(t).since(time(&args[0])).signum()))),
+    ("Location", &[], |t, _| Ok(Value::Location(as_time(t).location.clone()))),
+    ("IsDST", &[], |t, _| Ok(Value::Bool(as_time(t).location.is_dst(as_time(t).seconds)))),
+    ("Unix", &[], |t, _| Ok(int64(as_time(t).seconds))),
+    // `UnixMilli`, `UnixMicro` and `UnixNano` wrap on overflow, as in Go.
+    ("UnixMilli", &[], |t, _| Ok(int64(as_time(t).unix_nanos().div_euclid(1_000_000) as i64))),
+    ("UnixMicro", &[], |t, _| Ok(int64(as_time(t).unix_nanos().div_euclid(1_000) as i64))),
+    ("UnixNano", &[], |t, _| Ok(int64(as_time(t).unix_nanos() as i64))),
+    ("Year", &[], |t, _| Ok(Value::Int(as_time(t).to_civil().year))),
+    ("Month", &[], |t, _| Ok(Value::Named(MONTH, i64::from(as_time(t).to_civil().month)))),
+    ("Day", &[], |t, _| Ok(Value::Int(i64::from(as_time(t).to_civil().day)))),
+    ("YearDay", &[], |t, _| Ok(Value::Int(i64::from(as_time(t).to_civil().day_of_year)))),
+    ("Weekday", &[], |t, _| Ok(Value::Named(WEEKDAY, i64::from(as_time(t).to_civil().weekday)))),
+    ("Hour", &[], |t, _| Ok(Value::Int(i64::from(as_time(t).to_civil().hour)))),
+    ("Minute", &[], |t, _| Ok(Value::Int(i64::from(as_time(t).to_civil().minute)))),
+    ("Second", &[], |t, _| Ok(Value::Int(i64::from(as_time(t).to_civil().second)))),
+    ("Nanosecond", &[], |t, _| Ok(Value::Int(i64::from(as_time(t).nanos)))),
+    ("IsZero", &[], |t, _| Ok(Value::Bool(as_time(t).is_zero()))),
+    ("Add", &[Param::Duration], |t, args| Ok(Value::Time(as_time(t).add_nanos(as_int(&args[0]))))),
+    ("Sub", &[Param::Time], |t, args| Ok(Value::Duration(as_time(t).nanos_since(as_time(&args[0]))))),
+    ("Before", &[Param::Time], |t, args| Ok(Value::Bool(as_time(t).nanos_since(as_time(&args[0])) < 0))),
+    ("After", &[Param::Time], |t, args| Ok(Value::Bool(as_time(t).nanos_since(as_time(&args[0])) > 0))),
+    ("Equal", &[Param::Time], |t, args| Ok(Value::Bool(as_time(t).nanos_since(as_time(&args[0])) == 0))),
+    ("Compare", &[Param::Time], |t, args| Ok(Value::Int(as_time(t).nanos_since(as_time(&args[0])).signum()))),
     ("AddDate", &[Param::Int; 3], |t, args| {
-        Ok(Value::Time(time(t).add_date(int(&args[0]), int(&args[1]), int(&args[2]))))
+        Ok(Value::Time(as_time(t).add_date(as_int(&args[0]), as_int(&args[1]), as_int(&args[2]))))
     }),
     ("Truncate", &[Param::Duration], |t, args| {
-        Ok(Value::Time(time(t).plus(-time(t).remainder(int(&args[0])))))
+        Ok(Value::Time(as_time(t).add_nanos(-as_time(t).nanos_past_multiple(as_int(&args[0])))))
     }),
     ("Round", &[Param::Duration], |t, args| {
-        let unit = int(&args[0]).max(1);
-        let rest = time(t).remainder(unit);
-        Ok(Value::Time(time(t).plus(if rest < unit - rest { -rest } else { unit - rest })))
+        let unit = as_int(&args[0]).max(1);
+        let rest = as_time(t).nanos_past_multiple(unit);
+        Ok(Value::Time(as_time(t).add_nanos(if rest < unit - rest { -rest } else { unit - rest })))
     }),
-    ("MarshalText", &[], |t, _| Ok(Value::bytes(rfc3339(t, "MarshalText")?.bytes()))),
-    ("MarshalJSON", &[], |t, _| Ok(Value::bytes(format!("\"{}\"", rfc3339(t, "MarshalJSON")?).bytes()))),
-    ("MarshalBinary", &[], |t, _| Ok(Value::bytes(time(t).to_binary()))),
-    ("GobEncode", &[], |t, _| Ok(Value::bytes(time(t).to_binary()))),
-    ("AppendText", &[Param::Of(&BYTES)], |t, args| Ok(append(&args[0], rfc3339(t, "AppendText")?))),
-    ("AppendBinary", &[Param::Of(&BYTES)], |t, args| Ok(append(&args[0], time(t).to_binary()))),
+    ("MarshalText", &[], |t, _| Ok(Value::bytes(marshal_rfc3339(t, "MarshalText")?.bytes()))),
+    ("MarshalJSON", &[], |t, _| {
+        Ok(Value::bytes(format!("\"{}\"", marshal_rfc3339(t, "MarshalJSON")?).bytes()))
+    }),
+    ("MarshalBinary", &[], |t, _| Ok(Value::bytes(as_time(t).to_binary()))),
+    ("GobEncode", &[], |t, _| Ok(Value::bytes(as_time(t).to_binary()))),
+    ("AppendText", &[Param::Of(&BYTES)], |t, args| {
+        Ok(append_bytes(&args[0], marshal_rfc3339(t, "AppendText")?))
+    }),
+    ("AppendBinary", &[Param::Of(&BYTES)], |t, args| Ok(append_bytes(&args[0], as_time(t).to_binary()))),
     ("AppendFormat", &[Param::Of(&BYTES), Param::Text], |t, args| {
-        Ok(append(&args[0], time(t).format(args[1].as_text().unwrap_or_default())))
+        Ok(append_bytes(&args[0], as_time(t).format(args[1].as_text().unwrap_or_default())))
     }),
 ];
 
-/// `value` rounded to a multiple of `unit`, half away from zero (`Duration.Round`).
-fn round(value: i64, unit: i64) -> i64 {
+/// Rounds `value` to a multiple of `unit`, half away from zero (`Duration.Round`).
+fn round_duration(value: i64, unit: i64) -> i64 {
     if unit <= 0 {
         return value;
     }
@@ -129,22 +134,23 @@ fn round(value: i64, unit: i64) -> i64 {
     }
 }
 
-/// Whole units and the fraction are converted separately, which rounds as Go does.
-fn in_units(nanos: i64, unit: i64) -> Value {
+/// Converts nanoseconds to a float in `unit`. Whole units and the fraction are converted
+/// separately, which rounds as Go does.
+fn duration_in_units(nanos: i64, unit: i64) -> Value {
     Value::Float((nanos / unit) as f64 + (nanos % unit) as f64 / unit as f64)
 }
 
-const DURATION: Table = &[
-    ("Hours", &[], |d, _| Ok(in_units(int(d), 3_600_000_000_000))),
-    ("Minutes", &[], |d, _| Ok(in_units(int(d), 60_000_000_000))),
-    ("Seconds", &[], |d, _| Ok(in_units(int(d), 1_000_000_000))),
-    ("Milliseconds", &[], |d, _| Ok(int64(int(d) / 1_000_000))),
-    ("Microseconds", &[], |d, _| Ok(int64(int(d) / 1_000))),
-    ("Nanoseconds", &[], |d, _| Ok(int64(int(d)))),
-    ("Abs", &[], |d, _| Ok(Value::Duration(int(d).saturating_abs()))),
-    ("Round", &[Param::Duration], |d, args| Ok(Value::Duration(round(int(d), int(&args[0]))))),
+const DURATION_METHODS: MethodTable = &[
+    ("Hours", &[], |d, _| Ok(duration_in_units(as_int(d), 3_600_000_000_000))),
+    ("Minutes", &[], |d, _| Ok(duration_in_units(as_int(d), 60_000_000_000))),
+    ("Seconds", &[], |d, _| Ok(duration_in_units(as_int(d), 1_000_000_000))),
+    ("Milliseconds", &[], |d, _| Ok(int64(as_int(d) / 1_000_000))),
+    ("Microseconds", &[], |d, _| Ok(int64(as_int(d) / 1_000))),
+    ("Nanoseconds", &[], |d, _| Ok(int64(as_int(d)))),
+    ("Abs", &[], |d, _| Ok(Value::Duration(as_int(d).saturating_abs()))),
+    ("Round", &[Param::Duration], |d, args| Ok(Value::Duration(round_duration(as_int(d), as_int(&args[0]))))),
     ("Truncate", &[Param::Duration], |d, args| {
-        let (value, unit) = (int(d), int(&args[0]));
+        let (value, unit) = (as_int(d), as_int(&args[0]));
         Ok(Value::Duration(if unit <= 0 { value } else { value - value % unit }))
     }),
 ];

@@ -23,64 +23,65 @@ use crate::value::{Kind, Value};
 
 pub(crate) use constants::CONSTANT_BRACKET;
 
-/// Levels of nested lists of nodes and pipelines, including those of called templates.
+/// The maximum nesting depth of node lists and pipelines, including those of called templates.
 const MAX_DEPTH: usize = 300;
 
-/// What is wrong with a template, in Go's words: `template: NAME:LINE: …`.
+/// A template error in Go's wording: `template: NAME:LINE: …`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct TemplateError(pub String);
 
-/// How far an execution may go.
+/// The resource limits of one template execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Nodes, words, and shares of the texts that functions read and make.
+    /// The maximum number of steps. Nodes and words cost steps, and so do the strings that
+    /// functions read and return, in proportion to their length.
     pub steps: u64,
-    /// Bytes of output, and of each text in between.
+    /// The maximum size in bytes of the output and of each intermediate string.
     pub output: usize,
 }
 
 impl Default for Limits {
-    /// 5 million steps (about a second), 1 MiB.
+    /// Allows 5 million steps (about a second) and 1 MiB of output.
     fn default() -> Self {
         Self { steps: 5_000_000, output: 1 << 20 }
     }
 }
 
-/// What is left of an execution's steps.
+/// Tracks the steps that an execution has left.
 #[derive(Debug)]
 pub struct Budget {
-    left: Cell<u64>,
+    remaining_steps: Cell<u64>,
     limits: Limits,
 }
 
 impl Budget {
-    /// All of it.
+    /// Creates a budget with all the steps of `limits`.
     pub fn new(limits: Limits) -> Self {
-        Self { left: Cell::new(limits.steps), limits }
+        Self { remaining_steps: Cell::new(limits.steps), limits }
     }
 
-    /// Takes `steps`, or fails when there are not so many left.
+    /// Consumes `steps`, or fails if not enough remain.
     pub fn charge(&self, steps: u64) -> Result<(), String> {
-        match self.left.get().checked_sub(steps) {
+        match self.remaining_steps.get().checked_sub(steps) {
             Some(left) => {
-                self.left.set(left);
+                self.remaining_steps.set(left);
                 Ok(())
             }
             None => {
-                self.left.set(0);
+                self.remaining_steps.set(0);
                 Err(format!("the template takes more than {} steps; it may not terminate", self.limits.steps))
             }
         }
     }
 }
 
-/// Whether values are escaped.
+/// How the output of actions is escaped.
 #[derive(Clone, Copy, Debug)]
 pub enum Mode {
-    /// `text/template`.
+    /// No escaping, as in `text/template`.
     Text,
-    /// `html/template`.
+    /// Contextual escaping, as in `html/template`.
     Html,
     /// `text/template`, but the output of each action goes through the function. A `<` from one of the template's string
     /// constants bypasses it.
@@ -102,12 +103,12 @@ pub enum Param {
     Duration,
     /// `*time.Location`.
     Location,
-    /// A list, map or struct of this type or made of it.
+    /// A list, map or struct of this type, or whose underlying type is this one.
     Of(&'static Kind),
 }
 
 impl Param {
-    fn name(self) -> &'static str {
+    fn type_name(self) -> &'static str {
         match self {
             Self::Any => "interface {}",
             Self::Text => "string",
@@ -119,7 +120,7 @@ impl Param {
         }
     }
 
-    fn takes(self, value: &Value) -> bool {
+    fn accepts_value(self, value: &Value) -> bool {
         match self {
             Self::Any => true,
             Self::Text => matches!(value, Value::Text(_)),
@@ -132,38 +133,38 @@ impl Param {
     }
 }
 
-/// What a function takes.
+/// The parameter types of a template function.
 #[derive(Clone, Copy, Debug)]
 pub struct Signature {
-    /// Its parameters.
+    /// The type of each parameter.
     pub params: &'static [Param],
-    /// The last of them may come any number of times.
+    /// Whether the last parameter may be repeated any number of times.
     pub variadic: bool,
 }
 
 impl Signature {
-    /// A function with just these parameters.
-    pub const fn of(params: &'static [Param]) -> Self {
+    /// Creates a signature with exactly these parameters.
+    pub const fn fixed(params: &'static [Param]) -> Self {
         Self { params, variadic: false }
     }
 
-    /// A function whose last parameter may come any number of times, or not at all.
-    pub const fn many(params: &'static [Param]) -> Self {
+    /// Creates a signature whose last parameter may occur any number of times, including zero.
+    pub const fn variadic(params: &'static [Param]) -> Self {
         Self { params, variadic: true }
     }
 }
 
-/// The functions that a template may call beside Go's own.
+/// The functions that a template may call in addition to Go's built-in ones.
 pub trait Functions {
-    /// What the function takes; `None` when there is none of this name.
+    /// Returns the signature of the function `name`, or `None` if there is no such function.
     fn signature(&self, name: &str) -> Option<Signature>;
 
-    /// Calls it; arguments are of the right number and types. What it does beyond copying its arguments is charged to
-    /// `budget`.
+    /// Calls the function `name` with arguments that match its signature. The function must charge
+    /// any work beyond copying its arguments to `budget`.
     fn call(&self, name: &str, arguments: &[Value], budget: &Budget) -> Result<Value, String>;
 }
 
-/// Templates by name.
+/// A set of parsed templates, by name.
 #[derive(Clone, Debug, Default)]
 pub struct Templates {
     trees: Trees,
@@ -174,18 +175,18 @@ type Trees = BTreeMap<String, Arc<node::Tree>>;
 /// The templates that an execution can call.
 #[derive(Clone, Copy)]
 struct Library<'a> {
-    /// Those defined by the executed text. They take precedence unless they are empty.
-    own: &'a Trees,
+    /// The templates defined by the executed text. They take precedence unless they are empty.
+    local: &'a Trees,
     shared: &'a Trees,
 }
 
 impl<'a> Library<'a> {
     fn get(self, name: &str) -> Option<&'a node::Tree> {
-        let own = self.own.get(name);
-        own.filter(|tree| !tree.is_empty()).or_else(|| self.shared.get(name)).or(own).map(|tree| &**tree)
+        let local = self.local.get(name);
+        local.filter(|tree| !tree.is_empty()).or_else(|| self.shared.get(name)).or(local).map(|tree| &**tree)
     }
 
-    fn run(
+    fn execute_template(
         self,
         name: &str,
         data: &Value,
@@ -194,35 +195,37 @@ impl<'a> Library<'a> {
         budget: &Budget,
         out: &mut String,
     ) -> Result<(), TemplateError> {
-        let Some(root) = self.own.get(name) else {
+        let Some(root) = self.local.get(name) else {
             return Err(TemplateError(format!("template: no template {}", crate::quote(name))));
         };
+
         let (escaped, cleaned);
         let (library, root, data) = match mode {
             Mode::Text => (self, root, data),
             Mode::Html => {
                 escaped = html::escape_templates(self, root, budget)?;
-                (Library { own: &escaped, shared: &escaped }, &escaped[name], data)
+                (Library { local: &escaped, shared: &escaped }, &escaped[name], data)
             }
             Mode::Escaped(_) => {
                 cleaned = constants::without_marks(data, budget).map_err(TemplateError)?;
                 (self, root, &cleaned)
             }
         };
+
         exec::Exec { library, functions, budget, mode, out, depth: 0 }
-            .template(root, data)
+            .execute_tree(root, data)
             .map_err(|error| *error)
     }
 }
 
-/// Whether `text` is a template, as `text/template` sees it.
-pub fn check(name: &str, text: &str, functions: &dyn Functions) -> Result<(), TemplateError> {
+/// Checks that `text` parses as a `text/template` template.
+pub fn check_template(name: &str, text: &str, functions: &dyn Functions) -> Result<(), TemplateError> {
     parse::parse(name, text, functions).map(|_| ())
 }
 
 impl Templates {
-    /// Adds what `text` defines; `name` is that of the text around the definitions. What is there already is replaced, unless
-    /// by nothing.
+    /// Adds the templates that `text` defines, and the text around the definitions as the template
+    /// `name`. An existing template is replaced unless the new one is empty.
     pub fn add(&mut self, name: &str, text: &str, functions: &dyn Functions) -> Result<(), TemplateError> {
         for (name, tree) in parse::parse(name, text, functions)? {
             if !self.trees.contains_key(&name) || !tree.is_empty() {
@@ -232,7 +235,7 @@ impl Templates {
         Ok(())
     }
 
-    /// The names that are defined.
+    /// Returns the names of the defined templates.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.trees.keys().map(String::as_str)
     }
@@ -247,8 +250,8 @@ impl Templates {
         budget: &Budget,
     ) -> Result<String, TemplateError> {
         let mut out = String::new();
-        Library { own: &self.trees, shared: &self.trees }
-            .run(name, data, functions, mode, budget, &mut out)?;
+        Library { local: &self.trees, shared: &self.trees }
+            .execute_template(name, data, functions, mode, budget, &mut out)?;
         Ok(out)
     }
 
@@ -263,8 +266,9 @@ impl Templates {
         budget: &Budget,
     ) -> (String, Result<(), TemplateError>) {
         let mut out = String::new();
-        let result = parse::parse(name, text, functions).and_then(|own| {
-            Library { own: &own, shared: &self.trees }.run(name, data, functions, mode, budget, &mut out)
+        let result = parse::parse(name, text, functions).and_then(|local| {
+            Library { local: &local, shared: &self.trees }
+                .execute_template(name, data, functions, mode, budget, &mut out)
         });
         (out, result)
     }

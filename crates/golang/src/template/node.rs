@@ -3,31 +3,31 @@
 use std::fmt;
 use std::sync::Arc;
 
-use model::number::{parse_float, parse_int_auto};
+use model::number::{parse_float, parse_int_with_base_prefix};
 
 use super::html::Escaper;
 use crate::quote::{quote, unquote_char};
 use crate::strings::parse_uint;
 use crate::value::Value;
 
-/// A text that was parsed, for the places in messages.
+/// The source text of a template, kept to compute positions for error messages.
 #[derive(Debug)]
 pub(super) struct Source {
-    /// What messages call it.
+    /// The name of the source in error messages.
     pub(super) name: String,
     pub(super) text: String,
 }
 
 impl Source {
-    /// `NAME:LINE:COLUMN` of a byte offset.
-    pub(super) fn position(&self, at: usize) -> String {
-        let before = &self.text[..at.min(self.text.len())];
+    /// Formats a byte offset as `NAME:LINE:COLUMN`.
+    pub(super) fn format_position(&self, offset: usize) -> String {
+        let before = &self.text[..offset.min(self.text.len())];
         let column = before.len() - before.rfind('\n').map_or(0, |newline| newline + 1);
         format!("{}:{}:{column}", self.name, before.matches('\n').count() + 1)
     }
 }
 
-/// A template: what a `define` holds, or the text around them.
+/// A parsed template: the body of a `define`, or the text around the definitions.
 #[derive(Debug)]
 pub(super) struct Tree {
     pub(super) name: String,
@@ -45,7 +45,7 @@ pub(super) enum Node {
     With(Branch),
     Range(Branch),
     Template {
-        at: usize,
+        offset: usize,
         name: String,
         pipe: Option<Pipe>,
     },
@@ -63,8 +63,8 @@ pub(super) struct Branch {
 
 #[derive(Clone, Debug)]
 pub(super) struct Pipe {
-    pub(super) at: usize,
-    /// Names of variables with their `$`.
+    pub(super) offset: usize,
+    /// The names of the declared or assigned variables, with their `$`.
     pub(super) declared: Vec<String>,
     pub(super) assigns: bool,
     pub(super) commands: Vec<Command>,
@@ -76,7 +76,7 @@ pub(super) struct Command(pub(super) Vec<Word>);
 
 #[derive(Clone, Debug)]
 pub(super) struct Word {
-    pub(super) at: usize,
+    pub(super) offset: usize,
     pub(super) kind: WordKind,
 }
 
@@ -104,22 +104,24 @@ pub(super) enum WordKind {
 #[derive(Clone, Debug)]
 pub(super) struct Number {
     pub(super) text: String,
-    /// Its value where an integer is expected.
+    /// The value of the constant where an integer is expected.
     pub(super) int: Option<i64>,
-    /// Its value elsewhere; `None` if it overflows `int`.
+    /// The value of the constant anywhere else, or `None` if it overflows `int`.
     pub(super) value: Option<Value>,
 }
 
 impl Number {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let number = |int, value| Ok(Self { text: text.into(), int, value });
-        let whole = |float: f64| Some(float as i64).filter(|int| *int as f64 == float && *int != i64::MAX);
+        let exact_integer =
+            |float: f64| Some(float as i64).filter(|int| *int as f64 == float && *int != i64::MAX);
+
         if text.starts_with('\'') {
             let Some(code) = unquote_char(text).map(i64::from) else {
                 let is_character =
                     |end: usize| text.get(..end).and_then(|start| unquote_char(&format!("{start}'")));
-                let several = (2..text.len().min(12)).any(|end| is_character(end).is_some());
-                return Err(if several {
+                let has_several_chars = (2..text.len().min(12)).any(|end| is_character(end).is_some());
+                return Err(if has_several_chars {
                     format!("malformed character constant: {text}")
                 } else {
                     "invalid syntax".into()
@@ -127,18 +129,23 @@ impl Number {
             };
             return number(Some(code), Some(Value::Int(code)));
         }
-        if let Some((real, imaginary)) = text.strip_suffix('i').and_then(complex) {
-            return number(whole(real).filter(|_| imaginary == 0.0), Some(Value::Complex(real, imaginary)));
+
+        if let Some((real, imaginary)) = text.strip_suffix('i').and_then(parse_complex) {
+            return number(
+                exact_integer(real).filter(|_| imaginary == 0.0),
+                Some(Value::Complex(real, imaginary)),
+            );
         }
-        if let Some(int) = parse_int_auto(text) {
+        if let Some(int) = parse_int_with_base_prefix(text) {
             return number(Some(int), Some(Value::Int(int)));
         }
         if parse_uint(&text.replace('_', "")).is_some_and(|uint| i64::try_from(uint).is_err()) {
             return number(None, None);
         }
+
         match parse_float(text) {
             Ok(float) if text.contains(['.', 'e', 'E', 'p', 'P']) => {
-                number(whole(float), Some(Value::Float(float)))
+                number(exact_integer(float), Some(Value::Float(float)))
             }
             Ok(_) => Err(format!("integer overflow: {}", quote(text))),
             Err(_) => Err(format!("illegal number syntax: {}", quote(text))),
@@ -146,16 +153,17 @@ impl Number {
     }
 }
 
-/// The parts of `2` or `1+2`, which were followed by `i`.
-fn complex(text: &str) -> Option<(f64, f64)> {
-    let is_split = |at: &usize| *at > 0 && !text[..*at].ends_with(['e', 'E', 'p', 'P']);
-    match text.match_indices(['+', '-']).map(|(at, _)| at).find(is_split) {
-        Some(at) => Some((parse_float(&text[..at]).ok()?, parse_float(&text[at..]).ok()?)),
+/// Parses the real and imaginary parts of a complex constant without its final `i`, such as `2` or
+/// `1+2`.
+fn parse_complex(text: &str) -> Option<(f64, f64)> {
+    let is_split = |offset: &usize| *offset > 0 && !text[..*offset].ends_with(['e', 'E', 'p', 'P']);
+    match text.match_indices(['+', '-']).map(|(offset, _)| offset).find(is_split) {
+        Some(offset) => Some((parse_float(&text[..offset]).ok()?, parse_float(&text[offset..]).ok()?)),
         None => Some((0.0, parse_float(text).ok()?)),
     }
 }
 
-fn fields(f: &mut fmt::Formatter<'_>, names: &[String]) -> fmt::Result {
+fn write_field_chain(f: &mut fmt::Formatter<'_>, names: &[String]) -> fmt::Result {
     names.iter().try_for_each(|name| write!(f, ".{name}"))
 }
 
@@ -164,18 +172,18 @@ impl fmt::Display for Word {
         match &self.kind {
             WordKind::Dot => f.write_str("."),
             WordKind::Nil => f.write_str("nil"),
-            WordKind::Bool(truth) => write!(f, "{truth}"),
+            WordKind::Bool(flag) => write!(f, "{flag}"),
             WordKind::Number(number) => f.write_str(&number.text),
             WordKind::Text { literal, .. } => f.write_str(literal),
             WordKind::Function(name) => f.write_str(name),
-            WordKind::Field(names) => fields(f, names),
+            WordKind::Field(names) => write_field_chain(f, names),
             WordKind::Variable(names) => f.write_str(&names.join(".")),
             WordKind::Chain(word, names) => {
                 match word.kind {
                     WordKind::Pipe(_) => write!(f, "({word})")?,
                     _ => write!(f, "{word}")?,
                 }
-                fields(f, names)
+                write_field_chain(f, names)
             }
             WordKind::Pipe(pipe) => write!(f, "{pipe}"),
         }
@@ -184,8 +192,8 @@ impl fmt::Display for Word {
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, word) in self.0.iter().enumerate() {
-            let space = if at > 0 { " " } else { "" };
+        for (index, word) in self.0.iter().enumerate() {
+            let space = if index > 0 { " " } else { "" };
             match word.kind {
                 WordKind::Pipe(_) => write!(f, "{space}({word})")?,
                 _ => write!(f, "{space}{word}")?,
@@ -200,15 +208,15 @@ impl fmt::Display for Pipe {
         if !self.declared.is_empty() {
             write!(f, "{} {} ", self.declared.join(", "), if self.assigns { "=" } else { ":=" })?;
         }
-        for (at, command) in self.commands.iter().enumerate() {
-            write!(f, "{}{command}", if at > 0 { " | " } else { "" })?;
+        for (index, command) in self.commands.iter().enumerate() {
+            write!(f, "{}{command}", if index > 0 { " | " } else { "" })?;
         }
         Ok(())
     }
 }
 
 impl Tree {
-    /// Whether it would write nothing but white space.
+    /// Whether the template consists only of white space.
     pub(super) fn is_empty(&self) -> bool {
         self.root.iter().all(|node| matches!(node, Node::Text(text) if text.trim().is_empty()))
     }

@@ -1,4 +1,4 @@
-//! Tokens to trees. Messages name the template and the line, as Go's do.
+//! Parses tokens into syntax trees. Errors name the template and the line, as Go's do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,10 +8,11 @@ use super::node::{Branch, Command, Node, Number, Pipe, Source, Tree, Word, WordK
 use super::{Functions, TemplateError, builtins};
 use crate::quote::{quote, unquote};
 
-/// Levels of nested blocks and parentheses.
+/// The maximum nesting depth of blocks and parentheses.
 const MAX_DEPTH: usize = 100;
 
-/// All templates that `text` defines, the text around them by the name `name`.
+/// Parses all templates that `text` defines. The text around the definitions becomes the template
+/// `name`.
 pub(super) fn parse(
     name: &str,
     text: &str,
@@ -21,31 +22,32 @@ pub(super) fn parse(
     let mut parser = Parser {
         tokens: lex(text),
         next: 0,
-        seen: 0,
+        furthest_peeked: 0,
         source: Arc::clone(&source),
         functions,
         variables: vec!["$".into()],
         trees: BTreeMap::new(),
-        ranges: 0,
+        range_depth: 0,
         depth: 0,
         action_line: 0,
     };
-    let root = parser.top()?;
-    parser.add(Tree { name: name.into(), source, root })?;
+
+    let root = parser.parse_top_level()?;
+    parser.add_tree(Tree { name: name.into(), source, root })?;
     Ok(parser.trees)
 }
 
-type Parsed<T> = Result<T, TemplateError>;
+type ParseResult<T> = Result<T, TemplateError>;
 
-/// What ends a list of nodes.
-enum End {
+/// The action that ends a list of nodes.
+enum ListEnd {
     End,
-    /// `{{else}}`, and whether `if` or `with` follows it.
+    /// `{{else}}`, with the `if` or `with` that follows it, if any.
     Else(Option<&'static str>),
 }
 
-impl End {
-    fn shown(&self) -> &'static str {
+impl ListEnd {
+    fn format_for_error(&self) -> &'static str {
         match self {
             Self::End => "{{end}}",
             Self::Else(_) => "{{else}}",
@@ -55,31 +57,31 @@ impl End {
 
 enum Item {
     Node(Node),
-    End(End),
+    End(ListEnd),
 }
 
 struct Parser<'a> {
     tokens: Vec<Token>,
     next: usize,
-    /// The furthest token that was looked at: errors name its line.
-    seen: usize,
+    /// The index of the furthest token peeked so far. Errors report its line.
+    furthest_peeked: usize,
     source: Arc<Source>,
     functions: &'a dyn Functions,
     variables: Vec<String>,
     trees: BTreeMap<String, Arc<Tree>>,
-    ranges: usize,
+    range_depth: usize,
     depth: usize,
     action_line: usize,
 }
 
 impl Parser<'_> {
     fn peek(&mut self) -> &Token {
-        let at = self.next.min(self.tokens.len() - 1);
-        self.seen = self.seen.max(at);
-        &self.tokens[at]
+        let index = self.next.min(self.tokens.len() - 1);
+        self.furthest_peeked = self.furthest_peeked.max(index);
+        &self.tokens[index]
     }
 
-    fn take(&mut self) -> Token {
+    fn next_token(&mut self) -> Token {
         let token = self.peek().clone();
         self.next += 1;
         token
@@ -92,19 +94,19 @@ impl Parser<'_> {
         self.peek()
     }
 
-    fn take_word(&mut self) -> Token {
+    fn next_non_space(&mut self) -> Token {
         self.skip_space();
-        self.take()
+        self.next_token()
     }
 
-    fn error<T>(&self, message: impl std::fmt::Display) -> Parsed<T> {
-        let line = self.tokens[self.seen].line;
+    fn error<T>(&self, message: impl std::fmt::Display) -> ParseResult<T> {
+        let line = self.tokens[self.furthest_peeked].line;
         Err(TemplateError(format!("template: {}:{line}: {message}", self.source.name)))
     }
 
-    fn unexpected<T>(&self, token: &Token, context: &str) -> Parsed<T> {
+    fn unexpected_token_error<T>(&self, token: &Token, context: &str) -> ParseResult<T> {
         if token.kind != Kind::Error {
-            return self.error(format!("unexpected {} in {context}", token.shown()));
+            return self.error(format!("unexpected {} in {context}", token.format_for_error()));
         }
         let mut extra = String::new();
         if self.action_line != 0 && self.action_line != token.line {
@@ -114,13 +116,13 @@ impl Parser<'_> {
         self.error(format!("{}{extra}", token.text))
     }
 
-    fn expect(&mut self, kind: Kind, context: &str) -> Parsed<Token> {
-        let token = self.take_word();
-        if token.kind == kind { Ok(token) } else { self.unexpected(&token, context) }
+    fn expect(&mut self, kind: Kind, context: &str) -> ParseResult<Token> {
+        let token = self.next_non_space();
+        if token.kind == kind { Ok(token) } else { self.unexpected_token_error(&token, context) }
     }
 
     /// Enters a nested construct.
-    fn enter(&mut self) -> Parsed<()> {
+    fn enter_nested(&mut self) -> ParseResult<()> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return self.error(format!("blocks and parentheses nest deeper than {MAX_DEPTH}"));
@@ -128,9 +130,9 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn add(&mut self, tree: Tree) -> Parsed<()> {
+    fn add_tree(&mut self, tree: Tree) -> ParseResult<()> {
         match self.trees.get(&tree.name) {
-            Some(known) if !known.is_empty() => {
+            Some(existing) if !existing.is_empty() => {
                 if tree.is_empty() {
                     return Ok(());
                 }
@@ -143,46 +145,48 @@ impl Parser<'_> {
         }
     }
 
-    fn top(&mut self) -> Parsed<Vec<Node>> {
+    fn parse_top_level(&mut self) -> ParseResult<Vec<Node>> {
         let mut nodes = Vec::new();
         while self.peek().kind != Kind::Eof {
             let start = self.next;
-            if self.take().kind == Kind::LeftDelim {
-                let word = self.take_word();
+            if self.next_token().kind == Kind::LeftDelim {
+                let word = self.next_non_space();
                 if word.kind == Kind::Keyword && word.text == "define" {
-                    self.definition()?;
+                    self.parse_definition()?;
                     continue;
                 }
             }
+
             self.next = start;
-            match self.item()? {
+            match self.parse_item()? {
                 Item::Node(node) => nodes.push(node),
-                Item::End(end) => return self.error(format!("unexpected {}", end.shown())),
+                Item::End(end) => return self.error(format!("unexpected {}", end.format_for_error())),
             }
         }
         Ok(nodes)
     }
 
-    fn definition(&mut self) -> Parsed<()> {
+    fn parse_definition(&mut self) -> ParseResult<()> {
         const CONTEXT: &str = "define clause";
-        let name = self.template_name(CONTEXT)?;
+        let name = self.parse_template_name(CONTEXT)?;
         self.expect(Kind::RightDelim, CONTEXT)?;
-        self.body(name, CONTEXT)
+        self.parse_template_body(name, CONTEXT)
     }
 
-    /// The nodes of another template, up to its `{{end}}`.
-    fn body(&mut self, name: String, context: &str) -> Parsed<()> {
+    /// Parses the body of a `define` or `block` up to its `{{end}}`, and adds it as the template
+    /// `name`.
+    fn parse_template_body(&mut self, name: String, context: &str) -> ParseResult<()> {
         let variables = std::mem::replace(&mut self.variables, vec!["$".into()]);
-        let ranges = std::mem::take(&mut self.ranges);
-        let (root, end) = self.list()?;
-        if !matches!(end, End::End) {
-            return self.error(format!("unexpected {} in {context}", end.shown()));
+        let range_depth = std::mem::take(&mut self.range_depth);
+        let (root, end) = self.parse_list()?;
+        if !matches!(end, ListEnd::End) {
+            return self.error(format!("unexpected {} in {context}", end.format_for_error()));
         }
-        (self.variables, self.ranges) = (variables, ranges);
-        self.add(Tree { name, source: Arc::clone(&self.source), root })
+        (self.variables, self.range_depth) = (variables, range_depth);
+        self.add_tree(Tree { name, source: Arc::clone(&self.source), root })
     }
 
-    fn template_name(&mut self, context: &str) -> Parsed<String> {
+    fn parse_template_name(&mut self, context: &str) -> ParseResult<String> {
         let token = self.expect(Kind::Quoted, context)?;
         match unquote(&token.text) {
             Some(name) => Ok(name),
@@ -190,11 +194,11 @@ impl Parser<'_> {
         }
     }
 
-    fn list(&mut self) -> Parsed<(Vec<Node>, End)> {
-        self.enter()?;
+    fn parse_list(&mut self) -> ParseResult<(Vec<Node>, ListEnd)> {
+        self.enter_nested()?;
         let mut nodes = Vec::new();
         while self.skip_space().kind != Kind::Eof {
-            match self.item()? {
+            match self.parse_item()? {
                 Item::Node(node) => nodes.push(node),
                 Item::End(end) => {
                     self.depth -= 1;
@@ -205,33 +209,34 @@ impl Parser<'_> {
         self.error("unexpected EOF")
     }
 
-    fn item(&mut self) -> Parsed<Item> {
-        let token = self.take_word();
+    fn parse_item(&mut self) -> ParseResult<Item> {
+        let token = self.next_non_space();
         match token.kind {
             Kind::Text => Ok(Item::Node(Node::Text(token.text))),
             Kind::LeftDelim => {
                 self.action_line = token.line;
-                let item = self.action()?;
+                let item = self.parse_action()?;
                 self.action_line = 0;
                 Ok(item)
             }
-            _ => self.unexpected(&token, "input"),
+            _ => self.unexpected_token_error(&token, "input"),
         }
     }
 
-    fn action(&mut self) -> Parsed<Item> {
+    fn parse_action(&mut self) -> ParseResult<Item> {
         let token = self.skip_space().clone();
         if token.kind != Kind::Keyword {
-            return Ok(Item::Node(Node::Action(self.pipeline("command", Kind::RightDelim)?)));
+            return Ok(Item::Node(Node::Action(self.parse_pipeline("command", Kind::RightDelim)?)));
         }
+
         self.next += 1;
         let node = match token.text.as_str() {
-            "if" => Node::If(self.branch("if")?),
-            "with" => Node::With(self.branch("with")?),
-            "range" => Node::Range(self.branch("range")?),
+            "if" => Node::If(self.parse_branch("if")?),
+            "with" => Node::With(self.parse_branch("with")?),
+            "range" => Node::Range(self.parse_branch("range")?),
             "end" => {
                 self.expect(Kind::RightDelim, "end")?;
-                return Ok(Item::End(End::End));
+                return Ok(Item::End(ListEnd::End));
             }
             "else" => {
                 let next = self.skip_space();
@@ -240,76 +245,79 @@ impl Parser<'_> {
                 if follows.is_none() {
                     self.expect(Kind::RightDelim, "else")?;
                 }
-                return Ok(Item::End(End::Else(follows)));
+                return Ok(Item::End(ListEnd::Else(follows)));
             }
             word @ ("break" | "continue") => {
-                let (at, token) = (token.at, self.take_word());
+                let (offset, token) = (token.offset, self.next_non_space());
                 if token.kind != Kind::RightDelim {
-                    return self.unexpected(&token, &format!("{{{{{word}}}}}"));
+                    return self.unexpected_token_error(&token, &format!("{{{{{word}}}}}"));
                 }
-                if self.ranges == 0 {
+                if self.range_depth == 0 {
                     return self.error(format!("{{{{{word}}}}} outside {{{{range}}}}"));
                 }
-                if word == "break" { Node::Break(at) } else { Node::Continue(at) }
+                if word == "break" { Node::Break(offset) } else { Node::Continue(offset) }
             }
             "template" => {
-                let at = self.skip_space().at;
-                let name = self.template_name("template clause")?;
+                let offset = self.skip_space().offset;
+                let name = self.parse_template_name("template clause")?;
                 let pipe = match self.skip_space().kind {
                     Kind::RightDelim => {
                         self.next += 1;
                         None
                     }
-                    _ => Some(self.pipeline("template clause", Kind::RightDelim)?),
+                    _ => Some(self.parse_pipeline("template clause", Kind::RightDelim)?),
                 };
-                Node::Template { at, name, pipe }
+                Node::Template { offset, name, pipe }
             }
             "block" => {
-                let at = self.skip_space().at;
-                let name = self.template_name("block clause")?;
-                let pipe = self.pipeline("block clause", Kind::RightDelim)?;
-                self.body(name.clone(), "block clause")?;
-                Node::Template { at, name, pipe: Some(pipe) }
+                let offset = self.skip_space().offset;
+                let name = self.parse_template_name("block clause")?;
+                let pipe = self.parse_pipeline("block clause", Kind::RightDelim)?;
+                self.parse_template_body(name.clone(), "block clause")?;
+                Node::Template { offset, name, pipe: Some(pipe) }
             }
-            _ => return self.unexpected(&token, "command"),
+            _ => return self.unexpected_token_error(&token, "command"),
         };
         Ok(Item::Node(node))
     }
 
-    fn branch(&mut self, word: &'static str) -> Parsed<Branch> {
-        let known = self.variables.len();
-        let is_range = usize::from(word == "range");
+    fn parse_branch(&mut self, keyword: &'static str) -> ParseResult<Branch> {
+        let scope = self.variables.len();
+        let is_range = usize::from(keyword == "range");
         let mut arms = Vec::new();
+
         let otherwise = loop {
-            let pipe = self.pipeline(word, Kind::RightDelim)?;
-            self.ranges += is_range;
-            let (list, end) = self.list()?;
-            self.ranges -= is_range;
+            let pipe = self.parse_pipeline(keyword, Kind::RightDelim)?;
+            self.range_depth += is_range;
+            let (list, end) = self.parse_list()?;
+            self.range_depth -= is_range;
             arms.push((pipe, list));
             match end {
-                End::End => break Vec::new(),
-                End::Else(Some(follows)) => {
-                    let token = self.take_word();
-                    if follows != word {
-                        return self.unexpected(&token, "input");
+                ListEnd::End => break Vec::new(),
+                ListEnd::Else(Some(follows)) => {
+                    let token = self.next_non_space();
+                    if follows != keyword {
+                        return self.unexpected_token_error(&token, "input");
                     }
                 }
-                End::Else(None) => match self.list()? {
-                    (list, End::End) => break list,
-                    (_, end) => return self.error(format!("expected end; found {}", end.shown())),
+                ListEnd::Else(None) => match self.parse_list()? {
+                    (list, ListEnd::End) => break list,
+                    (_, end) => return self.error(format!("expected end; found {}", end.format_for_error())),
                 },
             }
         };
-        self.variables.truncate(known);
+
+        self.variables.truncate(scope);
         Ok(Branch { arms, otherwise })
     }
 
-    fn pipeline(&mut self, context: &str, end: Kind) -> Parsed<Pipe> {
-        let at = self.skip_space().at;
-        let mut pipe = Pipe { at, declared: Vec::new(), assigns: false, commands: Vec::new() };
+    fn parse_pipeline(&mut self, context: &str, end: Kind) -> ParseResult<Pipe> {
+        let offset = self.skip_space().offset;
+        let mut pipe = Pipe { offset, declared: Vec::new(), assigns: false, commands: Vec::new() };
+
         while self.skip_space().kind == Kind::Variable {
             let start = self.next;
-            let name = self.take().text;
+            let name = self.next_token().text;
             let token = self.skip_space().clone();
             match token.kind {
                 Kind::Assign | Kind::Declare => {
@@ -337,6 +345,7 @@ impl Parser<'_> {
                 }
             }
         }
+
         loop {
             let token = self.skip_space().clone();
             match token.kind {
@@ -354,15 +363,16 @@ impl Parser<'_> {
                 | Kind::Quoted
                 | Kind::Variable
                 | Kind::LeftParen => {
-                    let command = self.command()?;
+                    let command = self.parse_command()?;
                     pipe.commands.push(command);
                 }
                 _ => {
                     self.next += 1;
-                    return self.unexpected(&token, context);
+                    return self.unexpected_token_error(&token, context);
                 }
             }
         }
+
         if pipe.commands.is_empty() {
             return self.error(format!("missing value for {context}"));
         }
@@ -375,11 +385,11 @@ impl Parser<'_> {
         Ok(pipe)
     }
 
-    fn command(&mut self) -> Parsed<Command> {
+    fn parse_command(&mut self) -> ParseResult<Command> {
         let mut words = Vec::new();
         loop {
             self.skip_space();
-            if let Some(word) = self.operand()? {
+            if let Some(word) = self.parse_operand()? {
                 words.push(word);
             }
             let token = self.peek().clone();
@@ -392,27 +402,30 @@ impl Parser<'_> {
                 }
                 _ => {
                     self.next += 1;
-                    return self.unexpected(&token, "operand");
+                    return self.unexpected_token_error(&token, "operand");
                 }
             }
         }
+
         if words.is_empty() {
             return self.error("empty command");
         }
         Ok(Command(words))
     }
 
-    fn operand(&mut self) -> Parsed<Option<Word>> {
-        let Some(word) = self.term()? else { return Ok(None) };
+    fn parse_operand(&mut self) -> ParseResult<Option<Word>> {
+        let Some(word) = self.parse_term()? else { return Ok(None) };
         if self.peek().kind != Kind::Field {
             return Ok(Some(word));
         }
-        let at = self.peek().at;
+
+        let offset = self.peek().offset;
         let mut names = Vec::new();
         while self.peek().kind == Kind::Field {
-            names.push(self.take().text[1..].to_owned());
+            names.push(self.next_token().text[1..].to_owned());
         }
-        let shown = quote(&word.to_string());
+
+        let term_text = quote(&word.to_string());
         let kind = match word.kind {
             WordKind::Field(mut fields) => {
                 fields.append(&mut names);
@@ -425,17 +438,17 @@ impl Parser<'_> {
             WordKind::Function(_) | WordKind::Pipe(_) | WordKind::Chain(..) => {
                 WordKind::Chain(Box::new(word), names)
             }
-            _ => return self.error(format!("unexpected . after term {shown}")),
+            _ => return self.error(format!("unexpected . after term {term_text}")),
         };
-        Ok(Some(Word { at, kind }))
+        Ok(Some(Word { offset, kind }))
     }
 
-    fn term(&mut self) -> Parsed<Option<Word>> {
+    fn parse_term(&mut self) -> ParseResult<Option<Word>> {
         let token = self.skip_space().clone();
         let kind = match token.kind {
             Kind::Identifier => {
                 let name = token.text;
-                if self.functions.signature(&name).is_none() && builtins::signature(&name).is_none() {
+                if self.functions.signature(&name).is_none() && builtins::builtin_signature(&name).is_none() {
                     return self.error(format!("function {} not defined", quote(&name)));
                 }
                 WordKind::Function(name)
@@ -460,14 +473,15 @@ impl Parser<'_> {
             },
             Kind::LeftParen => {
                 self.next += 1;
-                self.enter()?;
-                let pipe = self.pipeline("parenthesized pipeline", Kind::RightParen)?;
+                self.enter_nested()?;
+                let pipe = self.parse_pipeline("parenthesized pipeline", Kind::RightParen)?;
                 self.depth -= 1;
-                return Ok(Some(Word { at: pipe.at, kind: WordKind::Pipe(pipe) }));
+                return Ok(Some(Word { offset: pipe.offset, kind: WordKind::Pipe(pipe) }));
             }
             _ => return Ok(None),
         };
+
         self.next += 1;
-        Ok(Some(Word { at: token.at, kind }))
+        Ok(Some(Word { offset: token.offset, kind }))
     }
 }

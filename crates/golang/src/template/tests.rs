@@ -9,15 +9,15 @@ use super::*;
 use crate::value::{MAX_NESTING, Markup};
 use crate::{STRING_MAP, Time};
 
-struct Tools;
+struct TestFunctions;
 
-impl Functions for Tools {
+impl Functions for TestFunctions {
     fn signature(&self, name: &str) -> Option<Signature> {
         match name {
-            "up" | "fail" | "safe" | "safeUrl" => Some(Signature::of(&[Param::Text])),
-            "list" => Some(Signature::many(&[Param::Any])),
-            "tz" => Some(Signature::of(&[Param::Text, Param::Time])),
-            "toDate" => Some(Signature::of(&[Param::Text, Param::Text])),
+            "up" | "fail" | "safe" | "safeUrl" => Some(Signature::fixed(&[Param::Text])),
+            "list" => Some(Signature::variadic(&[Param::Any])),
+            "tz" => Some(Signature::fixed(&[Param::Text, Param::Time])),
+            "toDate" => Some(Signature::fixed(&[Param::Text, Param::Text])),
             _ => None,
         }
     }
@@ -60,20 +60,20 @@ static ITEMS: Kind = Kind {
     show: None,
     has_texts: false,
 };
-static SOME_ITEMS: Kind = Kind::plain("[]main.Item", false);
-static ITEM: Kind = Kind::plain("main.Item", false);
-static DATA: Kind = Kind::plain("*main.Data", false);
+static SOME_ITEMS: Kind = Kind::without_methods("[]main.Item", false);
+static ITEM: Kind = Kind::without_methods("main.Item", false);
+static DATA: Kind = Kind::without_methods("*main.Data", false);
 
-/// What `tests/oracle/main.go` gives its templates.
-fn data() -> Value {
+/// Returns the same data that `tests/oracle/main.go` passes to its templates.
+fn template_data() -> Value {
     let item = |name: &str, value: f64| {
-        Value::record(&ITEM, vec![("Name", "Name", name.into()), ("Value", "Value", Value::Float(value))])
+        Value::new_struct(&ITEM, vec![("Name", "Name", name.into()), ("Value", "Value", Value::Float(value))])
     };
     let any = Value::any_list(vec![Value::Int(1), "s".into()]);
     let fields = vec![
         ("Name", "web".into()),
-        ("Labels", Value::texts(&KV, [("job", "api"), ("a", "<b>")])),
-        ("Plain", Value::texts(&STRING_MAP, [("x", "1")])),
+        ("Labels", Value::string_map(&KV, [("job", "api"), ("a", "<b>")])),
+        ("Plain", Value::string_map(&STRING_MAP, [("x", "1")])),
         ("Items", Value::list(&ITEMS, vec![item("one", 1.0), item("two", 2.5)])),
         ("N", Value::Int(3)),
         ("F", Value::Float(1_234_567.0)),
@@ -82,52 +82,56 @@ fn data() -> Value {
         ("Any", Value::any_map([("k".to_owned(), any)].into())),
         ("Bad", r#""><script>alert('x')</script> a+b&c"#.into()),
     ];
-    Value::record(&DATA, fields.into_iter().map(|(name, value)| (name, name, value)).collect())
+    Value::new_struct(&DATA, fields.into_iter().map(|(name, value)| (name, name, value)).collect())
 }
 
-fn execute(text: &str, mode: Mode) -> (String, Result<(), TemplateError>) {
+fn execute_with_test_data(text: &str, mode: Mode) -> (String, Result<(), TemplateError>) {
     let budget = Budget::new(Limits { steps: 1_000_000, output: 100_000 });
-    Templates::default().execute("t", text, &data(), &Tools, mode, &budget)
+    Templates::default().execute("t", text, &template_data(), &TestFunctions, mode, &budget)
 }
 
-fn run(text: &str, mode: Mode) -> Result<String, String> {
-    let (out, result) = execute(text, mode);
+fn render(text: &str, mode: Mode) -> Result<String, String> {
+    let (out, result) = execute_with_test_data(text, mode);
     result.map(|()| out).map_err(|error| error.0)
 }
 
 #[test]
 fn recorded_cases_match_go() {
     let cases = include_str!("../../tests/oracle/cases.txt");
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     let mut count = 0;
+
     for case in cases.split("=== ").skip(1) {
         let (mode, rest) = case.split_once('\n').unwrap();
         let (text, rest) = rest.split_once("\n--- ").unwrap();
         let (outcome, expected) = rest.split_once('\n').unwrap();
         let expected = expected.strip_suffix('\n').unwrap();
         let expected = if outcome == "ok" { Ok(expected.to_owned()) } else { Err(expected.to_owned()) };
-        let got = run(text, if mode == "html" { Mode::Html } else { Mode::Text });
+
+        let got = render(text, if mode == "html" { Mode::Html } else { Mode::Text });
         count += 1;
         if got != expected {
-            wrong.push(format!("{text}\n  got      {got:?}\n  expected {expected:?}"));
+            mismatches.push(format!("{text}\n  got      {got:?}\n  expected {expected:?}"));
         }
     }
+
     assert!(count > 100, "{count}");
-    assert!(wrong.is_empty(), "{} of {count} differ:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{} of {count} differ:\n{}", mismatches.len(), mismatches.join("\n"));
 }
 
-/// Run on a stack as small as those of the threads that serve.
-fn on_a_small_stack(test: impl FnOnce() + Send + 'static) {
+/// Runs `test` on a stack as small as those of the server's threads.
+fn run_on_small_stack(test: impl FnOnce() + Send + 'static) {
     std::thread::Builder::new().stack_size(2 << 20).spawn(test).unwrap().join().unwrap();
 }
 
 #[test]
 fn runaway_templates_are_stopped() {
-    on_a_small_stack(|| {
+    run_on_small_stack(|| {
         let check = |text: &str, expected: &str| {
-            let error = run(text, Mode::Text).unwrap_err();
+            let error = render(text, Mode::Text).unwrap_err();
             assert!(error.contains(expected), "{}: {error}", &text[..text.len().min(80)]);
         };
+
         check(
             r#"{{define "a"}}{{template "a" .}}{{end}}{{template "a" .}}"#,
             "exceeded maximum template depth (300)",
@@ -136,6 +140,7 @@ fn runaway_templates_are_stopped() {
             r#"{{define "a"}}{{if .}}{{with .}}{{template "a" (print (print .))}}{{end}}{{end}}{{end}}{{template "a" 1}}"#,
             "exceeded maximum",
         );
+
         check("{{range 1000000000}}{{end}}", "the template takes more than 1000000 steps");
         check(
             "{{range 1000000000}}aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa{{end}}",
@@ -150,12 +155,14 @@ fn runaway_templates_are_stopped() {
             &format!("nest deeper than {MAX_NESTING}"),
         );
         check("{{$x := 1}}{{range 60}}{{$x = list $x $x}}{{end}}{{$x}}", "longer than 100000 bytes");
+
         check(&"{{if .}}".repeat(10_000), "nest deeper");
         check(&format!("{{{{{}1{}}}}}", "(".repeat(10_000), ")".repeat(10_000)), "nest deeper");
         check(r#"{{printf "%1000000d" 1}}"#, "longer than 100000 bytes");
         check(r#"{{printf "%.200000e %.200000[1]f" 1.5}}"#, "longer than 100000 bytes");
+
         let ranges = format!("{}{}", "{{range .}}".repeat(90), "{{end}}".repeat(90));
-        assert!(run(&ranges, Mode::Html).unwrap_err().contains("more than 1000000 steps"));
+        assert!(render(&ranges, Mode::Html).unwrap_err().contains("more than 1000000 steps"));
         let calls: String = (0..1000)
             .map(|n| {
                 format!(
@@ -165,37 +172,46 @@ fn runaway_templates_are_stopped() {
             })
             .collect();
         assert!(
-            run(&(calls + r#"{{template "0"}}"#), Mode::Html).unwrap_err().contains("maximum template depth")
+            render(&(calls + r#"{{template "0"}}"#), Mode::Html)
+                .unwrap_err()
+                .contains("maximum template depth")
         );
+
         let shared = r#"{{$x := "<"}}{{range 60}}{{$x = list $x $x}}{{end}}"#;
-        assert!(run(shared, Mode::Escaped(str::to_owned)).unwrap_err().contains("more than 1000000 steps"));
+        assert!(
+            render(shared, Mode::Escaped(str::to_owned)).unwrap_err().contains("more than 1000000 steps")
+        );
     });
 }
 
 #[test]
 fn deeply_nested_templates_fit_a_small_stack() {
-    on_a_small_stack(|| {
+    run_on_small_stack(|| {
         let deep = format!("{}x{}", "{{if .}}".repeat(100), "{{end}}".repeat(100));
         let chain = format!("{{{{if 0}}}}{}{{{{else}}}}x{{{{end}}}}", "{{else if 0}}".repeat(5_000));
         for mode in [Mode::Text, Mode::Html] {
-            assert_eq!([run(&deep, mode).unwrap(), run(&chain, mode).unwrap()], ["x", "x"]);
+            assert_eq!([render(&deep, mode).unwrap(), render(&chain, mode).unwrap()], ["x", "x"]);
         }
         let parentheses = format!("{{{{{}1{}}}}}", "(".repeat(100), ")".repeat(100));
-        assert_eq!(run(&parentheses, Mode::Text).unwrap(), "1");
+        assert_eq!(render(&parentheses, Mode::Text).unwrap(), "1");
     });
 }
 
 #[test]
 fn a_later_text_replaces_definitions() {
     let mut templates = Templates::default();
-    templates.add("a.tmpl", r#"{{define "x"}}1{{end}}"#, &Tools).unwrap();
+    templates.add("a.tmpl", r#"{{define "x"}}1{{end}}"#, &TestFunctions).unwrap();
     templates
-        .add("b.tmpl", r#"{{define "x"}}2{{end}}{{define "y"}}{{template "x"}}{{end}}"#, &Tools)
+        .add("b.tmpl", r#"{{define "x"}}2{{end}}{{define "y"}}{{template "x"}}{{end}}"#, &TestFunctions)
         .unwrap();
-    templates.add("c.tmpl", r#"{{define "x"}}{{end}}"#, &Tools).unwrap();
+    templates.add("c.tmpl", r#"{{define "x"}}{{end}}"#, &TestFunctions).unwrap();
+
     let budget = Budget::new(Limits::default());
     let text = r#"{{define "y"}} {{end}}{{template "y"}}"#;
-    assert_eq!(templates.execute("", text, &Value::Nil, &Tools, Mode::Text, &budget), ("2".into(), Ok(())));
+    assert_eq!(
+        templates.execute("", text, &Value::Nil, &TestFunctions, Mode::Text, &budget),
+        ("2".into(), Ok(()))
+    );
 }
 
 #[test]
@@ -214,12 +230,13 @@ fn only_brackets_from_constants_bypass_the_escape_function() {
         (r#"{{slice (print "<" .Labels.a) 1}}"#, "&lt;b>"),
         (r#"{{printf "%c" 0xfdd0}}"#, "\u{fffd}"),
     ] {
-        assert_eq!(run(text, mode).as_deref(), Ok(expected), "{text}");
+        assert_eq!(render(text, mode).as_deref(), Ok(expected), "{text}");
     }
-    let forged = Value::strings(&crate::STRINGS, [format!("{CONSTANT_BRACKET}!here>")]);
+
+    let forged = Value::string_list(&crate::STRINGS, [format!("{CONSTANT_BRACKET}!here>")]);
     let budget = Budget::new(Limits::default());
     assert_eq!(
-        Templates::default().execute("", "{{.}}", &forged, &Tools, mode, &budget).0,
+        Templates::default().execute("", "{{.}}", &forged, &TestFunctions, mode, &budget).0,
         "[\u{fffd}!here>]"
     );
 }

@@ -1,22 +1,23 @@
 //! The text form of `time.Duration`.
 
-/// `ns` as `time.Duration` prints: `1h2m3.5s`, `1.5ms`, `0s`.
+/// Formats nanoseconds like Go's `time.Duration`: `1h2m3.5s`, `1.5ms`, `0s`.
 pub fn format_go_duration(ns: i64) -> String {
-    let size = ns.unsigned_abs();
+    let magnitude = ns.unsigned_abs();
     let sign = if ns < 0 { "-" } else { "" };
-    let fraction = |size: u64, unit: u64| -> String {
+    let fraction = |magnitude: u64, unit: u64| -> String {
         let width = unit.ilog10() as usize;
-        let text = format!("{}.{:0width$}", size / unit, size % unit);
+        let text = format!("{}.{:0width$}", magnitude / unit, magnitude % unit);
         text.trim_end_matches('0').trim_end_matches('.').to_owned()
     };
-    match size {
+
+    match magnitude {
         0 => "0s".into(),
-        1..1_000 => format!("{sign}{size}ns"),
-        1_000..1_000_000 => format!("{sign}{}µs", fraction(size, 1_000)),
-        1_000_000..1_000_000_000 => format!("{sign}{}ms", fraction(size, 1_000_000)),
+        1..1_000 => format!("{sign}{magnitude}ns"),
+        1_000..1_000_000 => format!("{sign}{}µs", fraction(magnitude, 1_000)),
+        1_000_000..1_000_000_000 => format!("{sign}{}ms", fraction(magnitude, 1_000_000)),
         _ => {
-            let minutes = size / 60_000_000_000;
-            let seconds = fraction(size % 60_000_000_000, 1_000_000_000);
+            let minutes = magnitude / 60_000_000_000;
+            let seconds = fraction(magnitude % 60_000_000_000, 1_000_000_000);
             match (minutes / 60, minutes % 60) {
                 (0, 0) => format!("{sign}{seconds}s"),
                 (0, minutes) => format!("{sign}{minutes}m{seconds}s"),
@@ -26,12 +27,13 @@ pub fn format_go_duration(ns: i64) -> String {
     }
 }
 
-/// The nanoseconds in `1h30m`, `1.5s` or `-2ms` (`time.ParseDuration`).
+/// Parses a duration such as `1h30m`, `1.5s` or `-2ms` into nanoseconds (`time.ParseDuration`).
 pub fn parse_go_duration(text: &str) -> Option<i64> {
     let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
     if rest == "0" || rest.is_empty() {
         return (rest == "0").then_some(0);
     }
+
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     let mut total = 0u64;
     while !rest.is_empty() {
@@ -46,6 +48,7 @@ pub fn parse_go_duration(text: &str) -> Option<i64> {
             "h" => 3_600_000_000_000,
             _ => return None,
         };
+
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
             return None;
@@ -56,5 +59,6 @@ pub fn parse_go_duration(text: &str) -> Option<i64> {
         total = total.checked_add(digits(whole)?.checked_mul(unit)?)?.checked_add(part as u64)?;
         rest = after;
     }
+
     if text.starts_with('-') { 0i64.checked_sub_unsigned(total) } else { i64::try_from(total).ok() }
 }

@@ -13,7 +13,7 @@ static LOCAL: LazyLock<Location> = LazyLock::new(|| {
     let tz = std::env::var_os("TZ").map(|tz| tz.to_string_lossy().into_owned());
     let zone = local_zone(tz.as_deref(), Path::new(LOCALTIME)).unwrap_or_else(|error| {
         tracing::warn!(%error, "failed to load the local time zone; using UTC");
-        Zone::named("UTC", TimeZone::UTC)
+        Zone::new("UTC", TimeZone::UTC)
     });
     Location(Some(Arc::new(Zone { is_local: true, ..zone })))
 });
@@ -26,41 +26,42 @@ pub struct Location(Option<Arc<Zone>>);
 struct Zone {
     name: String,
     rules: TimeZone,
-    /// The name is also the abbreviation.
+    /// Whether the zone has a fixed offset. Its name is then also its abbreviation.
     is_fixed: bool,
     is_local: bool,
 }
 
 impl Zone {
-    fn named(name: &str, rules: TimeZone) -> Self {
+    fn new(name: &str, rules: TimeZone) -> Self {
         Self { name: name.to_owned(), rules, is_fixed: false, is_local: false }
     }
 
     fn from_database(name: &str) -> Result<Self, String> {
         let rules = TimeZone::get(name).ok().filter(|rules| !rules.is_unknown());
-        rules.map(|rules| Self::named(name, rules)).ok_or_else(|| format!("unknown time zone {name}"))
+        rules.map(|rules| Self::new(name, rules)).ok_or_else(|| format!("unknown time zone {name}"))
     }
 
     fn from_file(name: &str, path: &Path) -> Result<Self, String> {
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
         let bytes = std::fs::read(path).map_err(|error| failed(&error))?;
-        Ok(Self::named(name, TimeZone::tzif(name, &bytes).map_err(|error| failed(&error))?))
+        Ok(Self::new(name, TimeZone::tzif(name, &bytes).map_err(|error| failed(&error))?))
     }
 }
 
-/// The zone that `tz`, the value of `TZ`, selects: a name or a file. Like Go, this does not accept POSIX rules such as `KST-9`.
+/// Loads the zone selected by `tz`, the value of `TZ`: a name or a file. Like Go, this does not
+/// accept POSIX rules such as `KST-9`.
 fn local_zone(tz: Option<&str>, localtime: &Path) -> Result<Zone, String> {
     match tz.map(|tz| tz.strip_prefix(':').unwrap_or(tz)) {
-        None if !localtime.is_file() => Ok(Zone::named("UTC", TimeZone::UTC)),
+        None if !localtime.is_file() => Ok(Zone::new("UTC", TimeZone::UTC)),
         None | Some(LOCALTIME) => Zone::from_file("Local", localtime),
-        Some("" | "UTC") => Ok(Zone::named("UTC", TimeZone::UTC)),
+        Some("" | "UTC") => Ok(Zone::new("UTC", TimeZone::UTC)),
         Some(path) if path.starts_with('/') => Zone::from_file(path, Path::new(path)),
         Some(name) => Zone::from_database(name),
     }
 }
 
-/// The nearest instant that the zone database can represent.
-fn timestamp(seconds: i64) -> Timestamp {
+/// Returns the nearest instant that the zone database can represent.
+fn clamped_timestamp(seconds: i64) -> Timestamp {
     Timestamp::from_second(seconds).unwrap_or(if seconds < 0 { Timestamp::MIN } else { Timestamp::MAX })
 }
 
@@ -73,7 +74,7 @@ impl Location {
         LOCAL.clone()
     }
 
-    /// `time.LoadLocation`.
+    /// Loads a time zone by name, like Go's `time.LoadLocation`.
     pub fn load(name: &str) -> Result<Self, String> {
         match name {
             "" | "UTC" => Ok(Self::UTC),
@@ -83,9 +84,9 @@ impl Location {
     }
 
     /// `time.FixedZone`, for an offset of less than 26 hours.
-    pub(super) fn fixed(name: &str, offset: i32) -> Self {
+    pub(super) fn fixed_zone(name: &str, offset: i32) -> Self {
         let rules = TimeZone::fixed(Offset::from_seconds(offset).unwrap_or(Offset::UTC));
-        Self(Some(Arc::new(Zone { is_fixed: true, ..Zone::named(name, rules) })))
+        Self(Some(Arc::new(Zone { is_fixed: true, ..Zone::new(name, rules) })))
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -100,23 +101,25 @@ impl Location {
         }
     }
 
-    /// Seconds east of UTC at an instant.
-    pub(super) fn offset(&self, seconds: i64) -> i32 {
-        self.0.as_ref().map_or(0, |zone| zone.rules.to_offset(timestamp(seconds)).seconds())
+    /// Returns the offset at an instant, in seconds east of UTC.
+    pub(super) fn utc_offset_at(&self, seconds: i64) -> i32 {
+        self.0.as_ref().map_or(0, |zone| zone.rules.to_offset(clamped_timestamp(seconds)).seconds())
     }
 
-    /// The name of the offset at an instant, such as `CEST`; may be empty.
+    /// Returns the zone's abbreviation at an instant, such as `CEST`. It may be empty.
     pub(super) fn abbreviation(&self, seconds: i64) -> String {
         match &self.0 {
             Some(zone) if !zone.is_fixed => {
-                zone.rules.to_offset_info(timestamp(seconds)).abbreviation().into()
+                zone.rules.to_offset_info(clamped_timestamp(seconds)).abbreviation().into()
             }
             _ => self.name().into(),
         }
     }
 
     pub(crate) fn is_dst(&self, seconds: i64) -> bool {
-        self.0.as_ref().is_some_and(|zone| zone.rules.to_offset_info(timestamp(seconds)).dst().is_dst())
+        self.0
+            .as_ref()
+            .is_some_and(|zone| zone.rules.to_offset_info(clamped_timestamp(seconds)).dst().is_dst())
     }
 }
 
@@ -133,10 +136,12 @@ mod tests {
         tzif.extend([0u32, 0, 0, 0, 1, 4, 9 * 3600].into_iter().flat_map(u32::to_be_bytes));
         tzif.extend(b"\0\0KST\0");
         std::fs::write(&file, tzif).unwrap();
+
         let offset = |tz, localtime: &Path| {
             local_zone(tz, localtime)
-                .map(|zone| zone.rules.to_offset(timestamp(1_767_576_600)).seconds() / 3600)
+                .map(|zone| zone.rules.to_offset(clamped_timestamp(1_767_576_600)).seconds() / 3600)
         };
+
         assert_eq!(offset(None, &file), Ok(9));
         assert_eq!(offset(None, &missing), Ok(0));
         assert_eq!(offset(Some(""), &file), Ok(0));

@@ -2,18 +2,18 @@
 
 use std::ops::RangeInclusive;
 
-use super::layout::{Pad, Piece, What, next_piece};
+use super::layout::{NumericField, Pad, Piece, next_layout_element};
 use super::{DAYS, Location, MONTHS, Time, days_since_epoch};
 use crate::quote::quote;
 
-enum Failure {
+enum ParseError {
     /// The text does not have the form of the layout's element.
     Syntax,
     /// The named field has an impossible value.
     Range(&'static str),
 }
 
-type Parsed<T = ()> = Result<T, Failure>;
+type ParseResult<T = ()> = Result<T, ParseError>;
 
 impl Time {
     /// Parses `text` by a layout, in UTC unless it has an offset (`time.ParseInLocation`).
@@ -23,30 +23,34 @@ impl Time {
             let [text, layout, found, expected] = [text, layout, found, expected].map(quote);
             format!("parsing time {text} as {layout}: cannot parse {found} as {expected}")
         };
+
         let mut parser = Parser { rest: text, ..Parser::default() };
         let mut remaining = layout;
         loop {
-            let next = next_piece(remaining);
+            let next = next_layout_element(remaining);
             let literal = next.map_or(remaining, |(before, ..)| before);
-            parser.literal(literal).map_err(|_| mismatch(parser.rest, literal))?;
+            parser.expect_literal(literal).map_err(|_| mismatch(parser.rest, literal))?;
             let Some((_, piece, after)) = next else { break };
             let found = parser.rest;
-            parser.piece(piece).map_err(|failure| match failure {
-                Failure::Syntax => mismatch(found, &remaining[literal.len()..remaining.len() - after.len()]),
-                Failure::Range(field) => invalid(&format!("{field} out of range")),
+            parser.parse_element(piece).map_err(|failure| match failure {
+                ParseError::Syntax => {
+                    mismatch(found, &remaining[literal.len()..remaining.len() - after.len()])
+                }
+                ParseError::Range(field) => invalid(&format!("{field} out of range")),
             })?;
             // A fraction may follow the seconds although the layout has none.
-            if matches!(piece, Piece::Number(What::Second, _))
-                && !matches!(next_piece(after), Some((_, Piece::Fraction { .. }, _)))
+            if matches!(piece, Piece::Number(NumericField::Second, _))
+                && !matches!(next_layout_element(after), Some((_, Piece::Fraction { .. }, _)))
             {
-                parser.fraction(usize::MAX);
+                parser.parse_fraction(usize::MAX);
             }
             remaining = after;
         }
+
         if !parser.rest.is_empty() {
             return Err(invalid(&format!("extra text: {}", quote(parser.rest))));
         }
-        parser.time().map_err(invalid)
+        parser.to_time().map_err(invalid)
     }
 }
 
@@ -68,7 +72,7 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    fn take(&mut self, len: usize) -> &'a str {
+    fn take_bytes(&mut self, len: usize) -> &'a str {
         let (taken, rest) = self.rest.split_at(len);
         self.rest = rest;
         taken
@@ -78,119 +82,136 @@ impl<'a> Parser<'a> {
         self.rest.strip_prefix(prefix).map(|rest| self.rest = rest).is_some()
     }
 
-    /// A space in the layout matches any number of spaces.
-    fn literal(&mut self, literal: &str) -> Parsed {
+    /// Consumes literal text of the layout. A space in the layout matches any number of spaces.
+    fn expect_literal(&mut self, literal: &str) -> ParseResult {
         let mut after_space = false;
         for c in literal.chars() {
             if c == ' ' && (after_space || self.rest.is_empty() || self.rest.starts_with(' ')) {
                 self.rest = self.rest.trim_start_matches(' ');
             } else {
-                self.rest = self.rest.strip_prefix(c).ok_or(Failure::Syntax)?;
+                self.rest = self.rest.strip_prefix(c).ok_or(ParseError::Syntax)?;
             }
             after_space = c == ' ';
         }
         Ok(())
     }
 
-    fn digits(&mut self, least: usize, most: usize) -> Parsed<i32> {
-        let count = self.rest.bytes().take(most).take_while(u8::is_ascii_digit).count();
-        self.take(count).parse().ok().filter(|_| count >= least).ok_or(Failure::Syntax)
+    fn parse_digits(&mut self, min_digits: usize, max_digits: usize) -> ParseResult<i32> {
+        let count = self.rest.bytes().take(max_digits).take_while(u8::is_ascii_digit).count();
+        self.take_bytes(count).parse().ok().filter(|_| count >= min_digits).ok_or(ParseError::Syntax)
     }
 
-    fn field(&mut self, least: usize, range: RangeInclusive<i32>, name: &'static str) -> Parsed<i32> {
-        Some(self.digits(least, 2)?).filter(|value| range.contains(value)).ok_or(Failure::Range(name))
+    fn parse_field_in_range(
+        &mut self,
+        min_digits: usize,
+        range: RangeInclusive<i32>,
+        name: &'static str,
+    ) -> ParseResult<i32> {
+        Some(self.parse_digits(min_digits, 2)?)
+            .filter(|value| range.contains(value))
+            .ok_or(ParseError::Range(name))
     }
 
-    /// The position from 1 of the name that is next, in any case.
-    fn name(&mut self, names: &[&str], short: bool) -> Parsed<i32> {
+    /// Consumes one of `names`, ignoring case, and returns its 1-based position.
+    fn parse_name(&mut self, names: &[&str], short: bool) -> ParseResult<i32> {
         for (name, number) in names.iter().zip(1..) {
             let name = if short { &name[..3] } else { name };
             if self.rest.get(..name.len()).is_some_and(|found| found.eq_ignore_ascii_case(name)) {
-                self.take(name.len());
+                self.take_bytes(name.len());
                 return Ok(number);
             }
         }
-        Err(Failure::Syntax)
+        Err(ParseError::Syntax)
     }
 
-    fn piece(&mut self, piece: Piece) -> Parsed {
+    fn parse_element(&mut self, piece: Piece) -> ParseResult {
         match piece {
-            Piece::LongYear => self.year = self.digits(4, 4)?,
-            Piece::Year => self.year = (self.digits(2, 2)? + 31) % 100 + 1969,
-            Piece::LongMonth | Piece::Month => self.month = Some(self.name(&MONTHS, piece == Piece::Month)?),
-            Piece::LongWeekday | Piece::Weekday => drop(self.name(&DAYS, piece == Piece::Weekday)?),
-            Piece::Number(what, pad) => self.number(what, pad)?,
+            Piece::LongYear => self.year = self.parse_digits(4, 4)?,
+            Piece::Year => self.year = (self.parse_digits(2, 2)? + 31) % 100 + 1969,
+            Piece::LongMonth | Piece::Month => {
+                self.month = Some(self.parse_name(&MONTHS, piece == Piece::Month)?)
+            }
+            Piece::LongWeekday | Piece::Weekday => drop(self.parse_name(&DAYS, piece == Piece::Weekday)?),
+            Piece::Number(what, pad) => self.parse_numeric_field(what, pad)?,
             Piece::Half(upper) => {
                 let (am, pm) = if upper { ("AM", "PM") } else { ("am", "pm") };
                 self.afternoon = Some(self.eat(pm));
                 if self.afternoon == Some(false) && !self.eat(am) {
-                    return Err(Failure::Syntax);
+                    return Err(ParseError::Syntax);
                 }
             }
             Piece::ZoneName if self.eat("UTC") => self.is_utc = true,
-            Piece::ZoneName => self.zone = self.take(zone_len(self.rest).ok_or(Failure::Syntax)?),
+            Piece::ZoneName => {
+                self.zone = self.take_bytes(zone_abbreviation_len(self.rest).ok_or(ParseError::Syntax)?)
+            }
             Piece::Offset { z: true, .. } if self.eat("Z") => self.is_utc = true,
-            Piece::Offset { colon, parts, .. } => self.offset = Some(self.offset(colon, parts)?),
-            Piece::Fraction { trim: true, .. } => drop(self.fraction(usize::MAX)),
-            Piece::Fraction { digits, .. } if self.fraction(digits) == digits => {}
-            Piece::Fraction { .. } => return Err(Failure::Syntax),
+            Piece::Offset { colon, parts, .. } => self.offset = Some(self.parse_utc_offset(colon, parts)?),
+            Piece::Fraction { trim: true, .. } => drop(self.parse_fraction(usize::MAX)),
+            Piece::Fraction { digits, .. } if self.parse_fraction(digits) == digits => {}
+            Piece::Fraction { .. } => return Err(ParseError::Syntax),
         }
         Ok(())
     }
 
-    fn number(&mut self, what: What, pad: Pad) -> Parsed {
-        let width = if what == What::DayOfYear { 3 } else { 2 };
-        let least = if pad == Pad::Zero { width } else { 1 };
+    fn parse_numeric_field(&mut self, field: NumericField, pad: Pad) -> ParseResult {
+        let width = if field == NumericField::DayOfYear { 3 } else { 2 };
+        let min_digits = if pad == Pad::Zero { width } else { 1 };
         for _ in (1..width).filter(|_| pad == Pad::Space) {
             self.eat(" ");
         }
-        match what {
-            What::Month => self.month = Some(self.field(least, 1..=12, "month")?),
-            What::Day => self.day = Some(self.digits(least, width)?),
-            What::DayOfYear => self.day_of_year = Some(self.digits(least, width)?),
-            What::Hour => self.hour = self.field(1, 0..=23, "hour")?,
-            What::Hour12 => self.hour = self.field(least, 0..=12, "hour")?,
-            What::Minute => self.minute = self.field(least, 0..=59, "minute")?,
-            What::Second => self.second = self.field(least, 0..=59, "second")?,
+
+        match field {
+            NumericField::Month => {
+                self.month = Some(self.parse_field_in_range(min_digits, 1..=12, "month")?)
+            }
+            NumericField::Day => self.day = Some(self.parse_digits(min_digits, width)?),
+            NumericField::DayOfYear => self.day_of_year = Some(self.parse_digits(min_digits, width)?),
+            NumericField::Hour => self.hour = self.parse_field_in_range(1, 0..=23, "hour")?,
+            NumericField::Hour12 => self.hour = self.parse_field_in_range(min_digits, 0..=12, "hour")?,
+            NumericField::Minute => self.minute = self.parse_field_in_range(min_digits, 0..=59, "minute")?,
+            NumericField::Second => self.second = self.parse_field_in_range(min_digits, 0..=59, "second")?,
         }
         Ok(())
     }
 
-    fn offset(&mut self, colon: bool, parts: u8) -> Parsed<i32> {
+    fn parse_utc_offset(&mut self, colon: bool, parts: u8) -> ParseResult<i32> {
         let negative = self.eat("-");
         if !negative && !self.eat("+") {
-            return Err(Failure::Syntax);
+            return Err(ParseError::Syntax);
         }
-        let mut total = self.field(2, 0..=24, "time zone offset hour")? * 3600;
+
+        let mut total = self.parse_field_in_range(2, 0..=24, "time zone offset hour")? * 3600;
         let smaller = [(60, "time zone offset minute"), (1, "time zone offset second")];
         for (unit, name) in smaller.into_iter().take(usize::from(parts) - 1) {
-            self.literal(if colon { ":" } else { "" })?;
-            total += self.field(2, 0..=60, name)? * unit;
+            self.expect_literal(if colon { ":" } else { "" })?;
+            total += self.parse_field_in_range(2, 0..=60, name)? * unit;
         }
         Ok(if negative { -total } else { total })
     }
 
-    /// Consumes a separator and up to `most` digits, if they are next. Returns the number of digits.
-    fn fraction(&mut self, most: usize) -> usize {
+    /// Consumes a separator and up to `max_digits` digits, if they are next. Returns the number of
+    /// digits.
+    fn parse_fraction(&mut self, max_digits: usize) -> usize {
         let digits = self.rest.strip_prefix(['.', ',']).unwrap_or_default();
-        let count = digits.bytes().take(most).take_while(u8::is_ascii_digit).count();
+        let count = digits.bytes().take(max_digits).take_while(u8::is_ascii_digit).count();
         if count > 0 {
-            let digits = self.take(1 + count).bytes().skip(1).chain(std::iter::repeat(b'0'));
+            let digits = self.take_bytes(1 + count).bytes().skip(1).chain(std::iter::repeat(b'0'));
             self.nanos = digits.take(9).fold(0, |nanos, digit| nanos * 10 + u32::from(digit - b'0'));
         }
         count
     }
 
-    /// Days since 1970.
-    fn date(&self) -> Result<i128, &'static str> {
+    /// Validates the parsed date and returns it as days since 1970.
+    fn unix_days(&self) -> Result<i128, &'static str> {
         let days = |month: i32, day: i32| days_since_epoch(self.year.into(), month.into(), day.into());
         let Some(day_of_year) = self.day_of_year else {
             let (month, day) = (self.month.unwrap_or(1), self.day.unwrap_or(1));
             let exists = day > 0 && days(month, day) < days(month + 1, 1);
             return exists.then(|| days(month, day)).ok_or("day out of range");
         };
+
         let date = days(1, day_of_year);
-        let civil = Time::from_parts(date as i64 * 86_400, 0).civil();
+        let civil = Time::from_parts(date as i64 * 86_400, 0).to_civil();
         if civil.year != i64::from(self.year) {
             Err("day-of-year out of range")
         } else if self.month.is_some_and(|month| month != i32::from(civil.month)) {
@@ -202,34 +223,37 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn time(&self) -> Result<Time, &'static str> {
+    fn to_time(&self) -> Result<Time, &'static str> {
         let hour = match self.afternoon {
             Some(true) if self.hour < 12 => self.hour + 12,
             Some(false) if self.hour == 12 => 0,
             _ => self.hour,
         };
-        let wall = self.date()? as i64 * 86_400 + i64::from(hour * 3600 + self.minute * 60 + self.second);
+        let wall =
+            self.unix_days()? as i64 * 86_400 + i64::from(hour * 3600 + self.minute * 60 + self.second);
+
         let (seconds, location) = match (self.offset, self.zone) {
             _ if self.is_utc => (wall, Location::UTC),
             (None | Some(0), "") => (wall, Location::UTC),
-            (Some(offset), name) => (wall - i64::from(offset), Location::fixed(name, offset)),
+            (Some(offset), name) => (wall - i64::from(offset), Location::fixed_zone(name, offset)),
             // A name does not shift the instant. Only `GMT+2` and the like imply an offset.
             (None, name) => {
                 let hours = name.strip_prefix("GMT").and_then(|hours| hours.parse::<i32>().ok());
-                (wall, Location::fixed(name, hours.unwrap_or(0) * 3600))
+                (wall, Location::fixed_zone(name, hours.unwrap_or(0) * 3600))
             }
         };
         Ok(Time { seconds, nanos: self.nanos, location })
     }
 }
 
-/// The length of the zone abbreviation at the start of `text`.
-fn zone_len(text: &str) -> Option<usize> {
+/// Returns the length of the zone abbreviation at the start of `text`.
+fn zone_abbreviation_len(text: &str) -> Option<usize> {
     let signed_hours = |text: &str| {
         let digits = text.strip_prefix(['+', '-'])?;
         let count = digits.bytes().take_while(u8::is_ascii_digit).count();
         digits[..count].parse::<u8>().is_ok_and(|hours| hours < 24).then_some(1 + count)
     };
+
     if let Some(rest) = text.strip_prefix("GMT") {
         return Some(3 + signed_hours(rest).unwrap_or(0));
     }

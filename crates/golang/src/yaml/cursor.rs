@@ -7,7 +7,7 @@ use super::YamlError;
 pub(super) struct Mark {
     pub(super) line: usize,
     pub(super) column: usize,
-    /// Bytes before the position.
+    /// The byte offset in the text.
     pub(super) offset: usize,
 }
 
@@ -26,7 +26,7 @@ pub(super) fn is_break(c: char) -> bool {
 }
 
 /// Whether `text` is empty or starts with white space.
-pub(super) fn is_separated(text: &str) -> bool {
+pub(super) fn starts_with_separator(text: &str) -> bool {
     text.chars().next().is_none_or(|c| is_blank(c) || is_break(c))
 }
 
@@ -57,10 +57,10 @@ impl<'a> Cursor<'a> {
         taken
     }
 
-    /// Consumes the characters of the current line that satisfy `wanted`.
-    pub(super) fn take_while(&mut self, wanted: impl Fn(char) -> bool) -> &'a str {
+    /// Consumes the characters of the current line that satisfy `predicate`.
+    pub(super) fn take_while(&mut self, predicate: impl Fn(char) -> bool) -> &'a str {
         let rest = self.rest();
-        self.take(rest.find(|c| !wanted(c) || is_break(c)).unwrap_or(rest.len()))
+        self.take(rest.find(|c| !predicate(c) || is_break(c)).unwrap_or(rest.len()))
     }
 
     /// Consumes `c` if it is next.
@@ -94,16 +94,16 @@ impl<'a> Cursor<'a> {
         self.rest().chars().find(|c| !is_blank(*c)).is_none_or(|c| c == '#' || is_break(c))
     }
 
-    /// Whether `---` or `...` is next, as a marker.
+    /// Whether the cursor is at a document marker: `---` or `...`.
     pub(super) fn at_document_marker(&self) -> bool {
         let rest = self.rest();
         self.mark.column == 0
             && (rest.starts_with("---") || rest.starts_with("..."))
-            && is_separated(&rest[3..])
+            && starts_with_separator(&rest[3..])
     }
 
     /// Rejects control characters in the text consumed so far.
-    pub(super) fn check_consumed(&self) -> Result<(), YamlError> {
+    pub(super) fn reject_control_characters(&self) -> Result<(), YamlError> {
         let is_control = |byte: &u8| *byte < b' ' && !b"\t\n\r".contains(byte);
         let Some(offset) = self.text.as_bytes()[..self.mark.offset].iter().position(is_control) else {
             return Ok(());

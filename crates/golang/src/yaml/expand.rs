@@ -4,11 +4,12 @@ use std::collections::{HashMap, HashSet};
 
 use super::cursor::Mark;
 use super::syntax::{Document, Id, Syntax, Tag};
-use super::{Kind, MAX_DEPTH, MAX_NODES, Node, Version, YamlError, resolve, too_deep};
+use super::{Kind, MAX_DEPTH, MAX_NODES, Node, Version, YamlError, max_depth_error, resolve};
 
-/// Aliases may always expand to this many values. A tree of that size takes less than 100 MB.
+/// The number of values that aliases may always expand to. A tree of that size takes less than 100
+/// MB.
 const FREE_ALIASED_NODES: usize = 400_000;
-/// Bytes of scalars that aliases may expand to.
+/// The maximum total size of the scalars that aliases expand to.
 const MAX_ALIASED_BYTES: usize = 64 << 20;
 
 /// go-yaml v2 decodes a merged key and the key that overrides it into the same field. The Go types of these keys do not reset
@@ -39,8 +40,9 @@ const ACCUMULATING_KEYS: [&str; 23] = [
     "tls_config",
 ];
 
-pub(super) fn expand(document: &Document, version: Version) -> Result<Node, YamlError> {
-    Expander { nodes: &document.nodes, version, count: 0, aliased: 0, aliased_bytes: 0 }.node(0, 0, None)
+pub(super) fn expand_document(document: &Document, version: Version) -> Result<Node, YamlError> {
+    Expander { nodes: &document.nodes, version, count: 0, aliased: 0, aliased_bytes: 0 }
+        .expand_node(0, 0, None)
 }
 
 struct Expander<'a> {
@@ -52,35 +54,36 @@ struct Expander<'a> {
 }
 
 impl Expander<'_> {
-    /// `alias` is the position of the outermost alias that is being expanded.
-    fn node(&mut self, id: Id, depth: usize, alias: Option<Mark>) -> Result<Node, YamlError> {
+    /// Builds the tree for node `id`. `alias` is the position of the outermost alias that is being
+    /// expanded.
+    fn expand_node(&mut self, id: Id, depth: usize, alias: Option<Mark>) -> Result<Node, YamlError> {
         let (syntax, mark) = &self.nodes[id];
         if depth > MAX_DEPTH {
-            return Err(too_deep(alias.unwrap_or(*mark)));
+            return Err(max_depth_error(alias.unwrap_or(*mark)));
         }
         self.count += 1;
         if let Some(alias) = alias {
-            self.charge(syntax).map_err(|message| alias.error(message))?;
+            self.charge_aliased_node(syntax).map_err(|message| alias.error(message))?;
         }
+
         let kind = match syntax {
-            Syntax::Alias(target) => self.node(*target, depth, alias.or(Some(*mark)))?.kind,
-            Syntax::Scalar { text, plain, tag } => {
-                resolve::scalar(text, *plain, *tag, self.version).map_err(|message| mark.error(message))?
-            }
+            Syntax::Alias(target) => self.expand_node(*target, depth, alias.or(Some(*mark)))?.kind,
+            Syntax::Scalar { text, plain, tag } => resolve::resolve_scalar(text, *plain, *tag, self.version)
+                .map_err(|message| mark.error(message))?,
             Syntax::Sequence(items) => {
                 let mut list = Vec::with_capacity(items.len());
                 for item in items {
-                    list.push(self.node(*item, depth + 1, alias)?);
+                    list.push(self.expand_node(*item, depth + 1, alias)?);
                 }
                 Kind::List(list)
             }
-            Syntax::Mapping(pairs) => Kind::Map(self.mapping(pairs, depth + 1, alias)?),
+            Syntax::Mapping(pairs) => Kind::Map(self.expand_mapping(pairs, depth + 1, alias)?),
             Syntax::Open => Kind::Null,
         };
         Ok(Node { kind, line: mark.line as u64 + 1, column: mark.column as u64 + 1 })
     }
 
-    fn charge(&mut self, syntax: &Syntax) -> Result<(), &'static str> {
+    fn charge_aliased_node(&mut self, syntax: &Syntax) -> Result<(), &'static str> {
         self.aliased += 1;
         if let Syntax::Scalar { text, .. } = syntax {
             self.aliased_bytes += text.len();
@@ -103,45 +106,50 @@ impl Expander<'_> {
         }
     }
 
-    fn mapping(
+    fn expand_mapping(
         &mut self,
         pairs: &[(Id, Id)],
         depth: usize,
         alias: Option<Mark>,
     ) -> Result<Vec<(Node, Node)>, YamlError> {
-        let mut own = Vec::with_capacity(pairs.len());
-        // Each merged mapping, with the number of own keys before it. Later ones take precedence.
+        let mut explicit = Vec::with_capacity(pairs.len());
+        // Each merged mapping, with the number of explicit keys before it. Later ones take
+        // precedence.
         let mut merged = Vec::new();
+
         for &(key, value) in pairs {
             if !self.is_merge_key(key) {
-                own.push((self.node(key, depth, alias)?, self.node(value, depth, alias)?));
+                explicit.push((self.expand_node(key, depth, alias)?, self.expand_node(value, depth, alias)?));
                 continue;
             }
-            let node = self.node(value, depth, alias)?;
+            let node = self.expand_node(value, depth, alias)?;
             let sources = if let Kind::List(items) = node.kind { items } else { vec![node] };
             for source in sources.into_iter().rev() {
                 match source.kind {
-                    Kind::Map(entries) => merged.push((own.len(), entries)),
+                    Kind::Map(entries) => merged.push((explicit.len(), entries)),
                     Kind::Null => {}
                     _ => return Err(source.error("map merge requires map or sequence of maps as the value")),
                 }
             }
         }
-        check_keys(&own)?;
+
+        check_keys(&explicit)?;
         if merged.is_empty() {
-            return Ok(own);
+            return Ok(explicit);
         }
+
         let mut result = Overlay::new(self.version);
-        let (mut own, mut applied) = (own.into_iter(), 0);
+        let (mut explicit, mut applied) = (explicit.into_iter(), 0);
         for (before, entries) in merged {
-            // In v2 a merge overrides the keys before it. In v3 the mapping's own keys always win.
+            // In v2 a merge overrides the keys before it. In v3 the mapping's explicit keys always
+            // win.
             if self.version == Version::V2 {
-                result.extend(own.by_ref().take(before - applied));
+                result.extend(explicit.by_ref().take(before - applied));
                 applied = before;
             }
             result.extend(entries);
         }
-        result.extend(own);
+        result.extend(explicit);
         Ok(result.finish())
     }
 }
@@ -151,7 +159,9 @@ fn check_keys(pairs: &[(Node, Node)]) -> Result<(), YamlError> {
     for (key, _) in pairs {
         let name = key.text().ok_or_else(|| key.error("invalid map key: expected a scalar"))?;
         if key.kind != Kind::Null && !seen.insert(name) {
-            return Err(key.error(format!("duplicate mapping key: {}", model::text::shortened(name))));
+            return Err(
+                key.error(format!("duplicate mapping key: {}", model::text::truncate_for_message(name)))
+            );
         }
     }
     Ok(())
@@ -162,7 +172,8 @@ type Entries = Vec<(Node, Node)>;
 /// A mapping in which later keys override earlier ones.
 struct Overlay {
     version: Version,
-    /// Each key and its last value, with the entries of the earlier values that it is added to.
+    /// Each key with its last value, and the entries of its earlier values that this value
+    /// accumulates.
     pairs: Vec<(Node, Node, Entries)>,
     positions: HashMap<String, usize>,
 }
@@ -175,13 +186,14 @@ impl Overlay {
     fn extend(&mut self, pairs: impl IntoIterator<Item = (Node, Node)>) {
         for (key, value) in pairs {
             let name = key.text().unwrap_or_default();
-            let Some(&at) = self.positions.get(name) else {
+            let Some(&index) = self.positions.get(name) else {
                 self.positions.insert(name.to_owned(), self.pairs.len());
                 self.pairs.push((key, value, Vec::new()));
                 continue;
             };
+
             let accumulates = self.version == Version::V2 && ACCUMULATING_KEYS.contains(&name);
-            let (last_key, last, earlier) = &mut self.pairs[at];
+            let (last_key, last, earlier) = &mut self.pairs[index];
             match (&mut last.kind, &value.kind) {
                 (Kind::Map(entries), Kind::Map(_)) if accumulates => earlier.append(entries),
                 _ => earlier.clear(),
@@ -193,10 +205,10 @@ impl Overlay {
     fn finish(self) -> Vec<(Node, Node)> {
         let pair = |(key, mut value, earlier): (Node, Node, Vec<_>)| {
             if let (Kind::Map(entries), false) = (&mut value.kind, earlier.is_empty()) {
-                let mut all = Self::new(self.version);
-                all.extend(earlier);
-                all.extend(std::mem::take(entries));
-                *entries = all.finish();
+                let mut combined = Self::new(self.version);
+                combined.extend(earlier);
+                combined.extend(std::mem::take(entries));
+                *entries = combined.finish();
             }
             (key, value)
         };

@@ -1,7 +1,7 @@
 //! Reads the text of plain, quoted and block scalars. `indent` is the column of the enclosing block collection, if any.
 
 use super::YamlError;
-use super::cursor::{Cursor, is_blank, is_break, is_separated};
+use super::cursor::{Cursor, is_blank, is_break, starts_with_separator};
 
 /// The white space between two words of a plain or quoted scalar.
 #[derive(Default)]
@@ -18,7 +18,8 @@ impl Gap {
         let Some(first) = cursor.take_break() else {
             return Ok(Self { text: blanks.to_owned(), has_break: false });
         };
-        let empty_lines = empty_lines(cursor, min_column)?;
+
+        let empty_lines = read_empty_lines(cursor, min_column)?;
         let text = match first {
             '\n' if empty_lines.is_empty() => " ".to_owned(),
             '\n' => empty_lines,
@@ -29,7 +30,7 @@ impl Gap {
 }
 
 /// Consumes blank lines and the indentation after them, and returns their line breaks.
-fn empty_lines(cursor: &mut Cursor<'_>, min_column: usize) -> Result<String, YamlError> {
+fn read_empty_lines(cursor: &mut Cursor<'_>, min_column: usize) -> Result<String, YamlError> {
     let mut breaks = String::new();
     loop {
         cursor.take_while(|c| c == ' ');
@@ -44,8 +45,8 @@ fn empty_lines(cursor: &mut Cursor<'_>, min_column: usize) -> Result<String, Yam
     }
 }
 
-/// A plain scalar, and whether a line break was consumed after it.
-pub(super) fn plain(
+/// Reads a plain scalar. Also returns whether a line break was consumed after it.
+pub(super) fn read_plain_scalar(
     cursor: &mut Cursor<'_>,
     indent: Option<usize>,
     in_flow: bool,
@@ -54,15 +55,16 @@ pub(super) fn plain(
     let (mut text, mut gap) = (String::new(), Gap::default());
     while !cursor.at_document_marker() && cursor.peek() != Some('#') {
         let rest = cursor.rest();
-        let ends = |&(at, c): &(usize, char)| match c {
-            ':' => is_separated(&rest[at + 1..]),
+        let ends_word = |&(offset, c): &(usize, char)| match c {
+            ':' => starts_with_separator(&rest[offset + 1..]),
             ',' | '?' | '[' | ']' | '{' | '}' => in_flow,
             _ => is_blank(c) || is_break(c),
         };
-        let len = rest.char_indices().find(ends).map_or(rest.len(), |(at, _)| at);
+        let len = rest.char_indices().find(ends_word).map_or(rest.len(), |(offset, _)| offset);
         if len == 0 {
             break;
         }
+
         text.push_str(&gap.text);
         text.push_str(cursor.take(len));
         gap = Gap::read(cursor, min_column)?;
@@ -73,8 +75,9 @@ pub(super) fn plain(
     Ok((text, gap.has_break))
 }
 
-/// A scalar in `quote`s. Unlike in YAML 1.2, its continuation lines may have any indentation.
-pub(super) fn quoted(cursor: &mut Cursor<'_>, quote: char) -> Result<String, YamlError> {
+/// Reads a scalar enclosed in `quote`. Unlike in YAML 1.2, its continuation lines may have any
+/// indentation.
+pub(super) fn read_quoted_scalar(cursor: &mut Cursor<'_>, quote: char) -> Result<String, YamlError> {
     let start = cursor.mark;
     cursor.take(1);
     let mut text = String::new();
@@ -82,6 +85,7 @@ pub(super) fn quoted(cursor: &mut Cursor<'_>, quote: char) -> Result<String, Yam
         if cursor.at_document_marker() {
             return Err(start.error("found unexpected document indicator"));
         }
+
         text.push_str(cursor.take_while(|c| c != quote && !is_blank(c) && (c != '\\' || quote == '\'')));
         if cursor.eat(quote) {
             if quote == '"' || !cursor.eat(quote) {
@@ -90,8 +94,8 @@ pub(super) fn quoted(cursor: &mut Cursor<'_>, quote: char) -> Result<String, Yam
             text.push(quote);
         } else if cursor.eat('\\') {
             match cursor.take_break() {
-                Some(_) => text.push_str(&empty_lines(cursor, 0)?),
-                None => text.push(escape(cursor)?),
+                Some(_) => text.push_str(&read_empty_lines(cursor, 0)?),
+                None => text.push(read_escape_sequence(cursor)?),
             }
         } else if cursor.peek().is_none() {
             return Err(start.error("found unexpected end of stream"));
@@ -101,14 +105,15 @@ pub(super) fn quoted(cursor: &mut Cursor<'_>, quote: char) -> Result<String, Yam
     }
 }
 
-/// The character that the text after a backslash stands for. JSON's `\/` and surrogate pairs are accepted too.
-fn escape(cursor: &mut Cursor<'_>) -> Result<char, YamlError> {
+/// Reads the escape sequence after a backslash. JSON's `\/` and surrogate pairs are accepted too.
+fn read_escape_sequence(cursor: &mut Cursor<'_>) -> Result<char, YamlError> {
     let start = cursor.mark;
     let hex = |cursor: &mut Cursor<'_>, len: usize| {
         let digits = cursor.rest().get(..len).filter(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()));
         let code = digits.and_then(|_| u32::from_str_radix(cursor.take(len), 16).ok());
         code.ok_or_else(|| start.error("did not find expected hexdecimal number"))
     };
+
     let letter = cursor.peek().unwrap_or_default();
     cursor.eat(letter);
     let mut code = match letter {
@@ -131,6 +136,7 @@ fn escape(cursor: &mut Cursor<'_>) -> Result<char, YamlError> {
         'U' => hex(cursor, 8)?,
         _ => return Err(start.error("found unknown escape character")),
     };
+
     if (0xd800..0xdc00).contains(&code) && cursor.rest().starts_with("\\u") {
         cursor.take(2);
         if let low @ 0xdc00..0xe000 = hex(cursor, 4)? {
@@ -140,8 +146,8 @@ fn escape(cursor: &mut Cursor<'_>) -> Result<char, YamlError> {
     char::from_u32(code).ok_or_else(|| start.error("found invalid Unicode character escape code"))
 }
 
-/// A literal (`|`) or folded (`>`) scalar.
-pub(super) fn block(cursor: &mut Cursor<'_>, indent: Option<usize>) -> Result<String, YamlError> {
+/// Reads a literal (`|`) or folded (`>`) block scalar.
+pub(super) fn read_block_scalar(cursor: &mut Cursor<'_>, indent: Option<usize>) -> Result<String, YamlError> {
     let folds = cursor.take(1) == ">";
     let (mut chomping, mut column) = (None, None);
     loop {
@@ -161,7 +167,8 @@ pub(super) fn block(cursor: &mut Cursor<'_>, indent: Option<usize>) -> Result<St
         return Err(cursor.mark.error("did not find expected comment or line break"));
     }
     cursor.take_break();
-    let (mut breaks, widest) = block_indentation(cursor, column)?;
+
+    let (mut breaks, widest) = read_block_indentation(cursor, column)?;
     let column = column.unwrap_or_else(|| widest.max(indent.unwrap_or(0) + 1));
     let (mut text, mut line_end, mut was_indented) = (String::new(), None, false);
     while cursor.mark.column == column && cursor.peek().is_some() {
@@ -174,8 +181,9 @@ pub(super) fn block(cursor: &mut Cursor<'_>, indent: Option<usize>) -> Result<St
         text.push_str(&breaks);
         text.push_str(cursor.take_while(|_| true));
         (line_end, was_indented) = (cursor.take_break(), is_indented);
-        breaks = block_indentation(cursor, Some(column))?.0;
+        breaks = read_block_indentation(cursor, Some(column))?.0;
     }
+
     if chomping != Some('-') {
         text.extend(line_end);
     }
@@ -186,7 +194,10 @@ pub(super) fn block(cursor: &mut Cursor<'_>, indent: Option<usize>) -> Result<St
 }
 
 /// Consumes empty lines and indentation up to `column`. Returns the line breaks and the widest indentation.
-fn block_indentation(cursor: &mut Cursor<'_>, column: Option<usize>) -> Result<(String, usize), YamlError> {
+fn read_block_indentation(
+    cursor: &mut Cursor<'_>,
+    column: Option<usize>,
+) -> Result<(String, usize), YamlError> {
     let limit = column.unwrap_or(usize::MAX);
     let (mut breaks, mut widest) = (String::new(), 0);
     loop {

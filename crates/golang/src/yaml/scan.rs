@@ -3,8 +3,8 @@
 
 use std::collections::VecDeque;
 
-use super::cursor::{Cursor, Mark, is_blank, is_separated};
-use super::{MAX_DEPTH, YamlError, scalar, too_deep};
+use super::cursor::{Cursor, Mark, is_blank, starts_with_separator};
+use super::{MAX_DEPTH, YamlError, max_depth_error, scalar};
 
 /// The longest key without `?`, in characters. This bounds the token queue.
 const MAX_KEY_COLUMNS: usize = 1024;
@@ -46,33 +46,33 @@ pub(super) enum Token<'a> {
 /// A token that starts a key if a colon follows on its line.
 #[derive(Clone, Copy)]
 struct Candidate {
-    /// The token's number in the stream.
-    number: usize,
+    /// The token's index in the stream.
+    token_index: usize,
     mark: Mark,
-    /// It is at the indentation of a block mapping, where nothing but a key may be.
+    /// Whether the token is at the indentation of a block mapping, where only a key may be.
     required: bool,
 }
 
 pub(super) struct Scanner<'a> {
     pub(super) cursor: Cursor<'a>,
     queue: VecDeque<(Token<'a>, Mark)>,
-    /// Tokens that have left the queue.
+    /// The number of tokens that have left the queue.
     taken: usize,
     /// Columns of the open block collections.
     indents: Vec<usize>,
-    /// The candidate outside flow collections, then one for each open flow collection.
+    /// The key candidate outside flow collections, then one for each open flow collection.
     candidates: Vec<Option<Candidate>>,
     key_allowed: bool,
 }
 
-type Scanned<T = ()> = Result<T, YamlError>;
+type ScanResult<T = ()> = Result<T, YamlError>;
 
-fn is_name(c: char) -> bool {
+fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '_' | '-')
 }
 
-fn is_uri(c: char) -> bool {
-    is_name(c) || ";/?:@&=+$,.!~*'()[]%".contains(c)
+fn is_uri_char(c: char) -> bool {
+    is_name_char(c) || ";/?:@&=+$,.!~*'()[]%".contains(c)
 }
 
 impl<'a> Scanner<'a> {
@@ -87,48 +87,55 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// The next token. Scans no further than necessary, so that errors in later documents do not matter.
-    pub(super) fn peek(&mut self) -> Scanned<(&Token<'a>, Mark)> {
+    /// Returns the next token without consuming it. Scans no further than necessary, so that errors
+    /// in later documents do not matter.
+    pub(super) fn peek(&mut self) -> ScanResult<(&Token<'a>, Mark)> {
         while self.queue.is_empty() || self.may_start_key()? {
-            self.scan()?;
+            self.scan_next_token()?;
         }
         let (token, mark) = &self.queue[0];
         Ok((token, *mark))
     }
 
-    /// The next token, if it has been scanned.
-    pub(super) fn queued(&self) -> Option<&(Token<'a>, Mark)> {
+    /// Returns the next token, if it has already been scanned.
+    pub(super) fn peek_queued(&self) -> Option<&(Token<'a>, Mark)> {
         self.queue.front()
     }
 
-    pub(super) fn take(&mut self) -> Scanned<Token<'a>> {
+    pub(super) fn next_token(&mut self) -> ScanResult<Token<'a>> {
         self.peek()?;
         self.taken += 1;
         Ok(self.queue.pop_front().map_or(Token::StreamEnd, |(token, _)| token))
     }
 
     /// Whether a `Key` may yet be inserted before the next token.
-    fn may_start_key(&mut self) -> Scanned<bool> {
-        match self.candidates.iter().position(|one| one.is_some_and(|one| one.number == self.taken)) {
-            Some(level) => Ok(self.candidate(level)?.is_some()),
+    fn may_start_key(&mut self) -> ScanResult<bool> {
+        match self
+            .candidates
+            .iter()
+            .position(|candidate| candidate.is_some_and(|candidate| candidate.token_index == self.taken))
+        {
+            Some(level) => Ok(self.current_candidate(level)?.is_some()),
             None => Ok(false),
         }
     }
 
-    /// The candidate of a flow level, unless the cursor has moved too far from it.
-    fn candidate(&mut self, level: usize) -> Scanned<Option<Candidate>> {
+    /// Returns the key candidate of a flow level, or discards it if the cursor has moved too far
+    /// from it.
+    fn current_candidate(&mut self, level: usize) -> ScanResult<Option<Candidate>> {
         let now = self.cursor.mark;
-        let is_stale =
-            |one: Candidate| one.mark.line < now.line || one.mark.column + MAX_KEY_COLUMNS < now.column;
+        let is_stale = |candidate: Candidate| {
+            candidate.mark.line < now.line || candidate.mark.column + MAX_KEY_COLUMNS < now.column
+        };
         if self.candidates[level].is_some_and(is_stale) {
             self.discard_candidate(level)?;
         }
         Ok(self.candidates[level])
     }
 
-    fn discard_candidate(&mut self, level: usize) -> Scanned {
+    fn discard_candidate(&mut self, level: usize) -> ScanResult {
         match self.candidates[level].take() {
-            Some(one) if one.required => Err(one.mark.error("could not find expected ':'")),
+            Some(candidate) if candidate.required => Err(candidate.mark.error("could not find expected ':'")),
             _ => Ok(()),
         }
     }
@@ -137,20 +144,21 @@ impl<'a> Scanner<'a> {
         self.candidates.len() - 1
     }
 
-    /// Called before a token that cannot be part of a key.
-    fn end_candidate(&mut self, key_allowed: bool) -> Scanned {
+    /// Discards the current key candidate. Called before a token that cannot be part of a key.
+    fn end_candidate(&mut self, key_allowed: bool) -> ScanResult {
         self.key_allowed = key_allowed;
         self.discard_candidate(self.flow_level())
     }
 
-    /// Called before a token that may start a key.
-    fn start_candidate(&mut self) -> Scanned {
+    /// Records a key candidate, if a key is allowed here. Called before a token that may start a
+    /// key.
+    fn start_candidate(&mut self) -> ScanResult {
         if self.key_allowed {
             self.end_candidate(false)?;
             let (mark, level) = (self.cursor.mark, self.flow_level());
             let required = level == 0 && self.indents.last() == Some(&mark.column);
             self.candidates[level] =
-                Some(Candidate { number: self.taken + self.queue.len(), mark, required });
+                Some(Candidate { token_index: self.taken + self.queue.len(), mark, required });
         }
         Ok(())
     }
@@ -163,7 +171,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Ends the block collections that are indented further than `column`, or all.
+    /// Ends the block collections that are indented further than `column`, or all of them if it is
+    /// `None`.
     fn close_blocks(&mut self, column: Option<usize>) {
         while self.flow_level() == 0 && self.indents.last().copied() > column {
             self.indents.pop();
@@ -172,9 +181,9 @@ impl<'a> Scanner<'a> {
     }
 
     /// Handles `-`, `?` or a `:` without a key before it, each of which may start a block collection.
-    fn block_indicator(&mut self, collection: Token<'a>, what: &str) -> Scanned {
+    fn handle_block_indicator(&mut self, collection: Token<'a>, description: &str) -> ScanResult {
         if self.flow_level() == 0 && !self.key_allowed {
-            return Err(self.cursor.mark.error(format!("{what} are not allowed in this context")));
+            return Err(self.cursor.mark.error(format!("{description} are not allowed in this context")));
         }
         self.open_block(collection, self.cursor.mark, self.queue.len());
         Ok(())
@@ -194,14 +203,15 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Appends at least one token to the queue.
-    fn scan(&mut self) -> Scanned {
+    /// Scans the next token, which appends at least one token to the queue.
+    fn scan_next_token(&mut self) -> ScanResult {
         self.skip_to_token();
         let mark = self.cursor.mark;
         self.close_blocks(Some(mark.column));
+
         let token = match self.cursor.peek() {
             Some(c) if !(self.cursor.at_document_marker() || c == '%' && mark.column == 0) => {
-                self.content(c)?
+                self.scan_content_token(c)?
             }
             boundary => {
                 self.close_blocks(None);
@@ -212,7 +222,7 @@ impl<'a> Scanner<'a> {
                         (0..self.flow_level()).try_for_each(|level| self.discard_candidate(level))?;
                         Token::StreamEnd
                     }
-                    Some('%') => self.directive()?,
+                    Some('%') => self.scan_directive()?,
                     Some(_) if self.cursor.take(3) == "---" => Token::DocumentStart,
                     Some(_) => Token::DocumentEnd,
                 }
@@ -222,17 +232,17 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// The token that starts with `c` inside a document.
-    fn content(&mut self, c: char) -> Scanned<Token<'a>> {
+    /// Scans the token that starts with `c` inside a document.
+    fn scan_content_token(&mut self, c: char) -> ScanResult<Token<'a>> {
         let in_flow = self.flow_level() > 0;
-        let alone = is_separated(&self.cursor.rest()[c.len_utf8()..]);
+        let is_standalone = starts_with_separator(&self.cursor.rest()[c.len_utf8()..]);
         let indicator = match c {
             '[' | '{' => {
                 self.start_candidate()?;
                 self.candidates.push(None);
                 self.key_allowed = true;
                 if self.flow_level() > MAX_DEPTH {
-                    return Err(too_deep(self.cursor.mark));
+                    return Err(max_depth_error(self.cursor.mark));
                 }
                 if c == '[' { Token::FlowSequence } else { Token::FlowMapping }
             }
@@ -245,23 +255,23 @@ impl<'a> Scanner<'a> {
                 self.end_candidate(true)?;
                 Token::FlowEntry
             }
-            '-' if alone => {
-                self.block_indicator(Token::BlockSequence, "block sequence entries")?;
+            '-' if is_standalone => {
+                self.handle_block_indicator(Token::BlockSequence, "block sequence entries")?;
                 self.end_candidate(true)?;
                 Token::BlockEntry
             }
-            '?' if alone || in_flow => {
-                self.block_indicator(Token::BlockMapping, "mapping keys")?;
+            '?' if is_standalone || in_flow => {
+                self.handle_block_indicator(Token::BlockMapping, "mapping keys")?;
                 self.end_candidate(!in_flow)?;
                 Token::Key
             }
-            ':' if alone || in_flow => {
-                self.colon()?;
+            ':' if is_standalone || in_flow => {
+                self.handle_value_indicator()?;
                 Token::Value
             }
             '|' | '>' if !in_flow => {
                 self.end_candidate(true)?;
-                let text = scalar::block(&mut self.cursor, self.indents.last().copied())?;
+                let text = scalar::read_block_scalar(&mut self.cursor, self.indents.last().copied())?;
                 return Ok(Token::Scalar { text, plain: false });
             }
             '\t' => {
@@ -271,20 +281,22 @@ impl<'a> Scanner<'a> {
             '|' | '>' | '%' | '@' | '`' => {
                 return Err(self.cursor.mark.error("found character that cannot start any token"));
             }
-            _ => return self.word(c),
+            _ => return self.scan_scalar_or_property(c),
         };
+
         self.cursor.take(1);
         Ok(indicator)
     }
 
-    fn colon(&mut self) -> Scanned {
+    fn handle_value_indicator(&mut self) -> ScanResult {
         let level = self.flow_level();
-        let Some(key) = self.candidate(level)? else {
-            self.block_indicator(Token::BlockMapping, "mapping values")?;
+        let Some(key) = self.current_candidate(level)? else {
+            self.handle_block_indicator(Token::BlockMapping, "mapping values")?;
             self.key_allowed = level == 0;
             return Ok(());
         };
-        let position = key.number - self.taken;
+
+        let position = key.token_index - self.taken;
         self.queue.insert(position, (Token::Key, key.mark));
         self.open_block(Token::BlockMapping, key.mark, position);
         self.candidates[level] = None;
@@ -292,55 +304,59 @@ impl<'a> Scanner<'a> {
         Ok(())
     }
 
-    /// An alias, an anchor, a tag, or a plain or quoted scalar.
-    fn word(&mut self, c: char) -> Scanned<Token<'a>> {
+    /// Scans an alias, an anchor, a tag, or a plain or quoted scalar.
+    fn scan_scalar_or_property(&mut self, c: char) -> ScanResult<Token<'a>> {
         self.start_candidate()?;
         Ok(match c {
-            '*' => Token::Alias(self.anchor_name()?),
-            '&' => Token::Anchor(self.anchor_name()?),
-            '!' => self.tag()?,
-            '\'' | '"' => Token::Scalar { text: scalar::quoted(&mut self.cursor, c)?, plain: false },
+            '*' => Token::Alias(self.scan_anchor_name()?),
+            '&' => Token::Anchor(self.scan_anchor_name()?),
+            '!' => self.scan_tag()?,
+            '\'' | '"' => {
+                Token::Scalar { text: scalar::read_quoted_scalar(&mut self.cursor, c)?, plain: false }
+            }
             _ => {
                 let (indent, in_flow) = (self.indents.last().copied(), self.flow_level() > 0);
-                let (text, on_new_line) = scalar::plain(&mut self.cursor, indent, in_flow)?;
+                let (text, on_new_line) = scalar::read_plain_scalar(&mut self.cursor, indent, in_flow)?;
                 self.key_allowed = on_new_line;
                 Token::Scalar { text, plain: true }
             }
         })
     }
 
-    fn anchor_name(&mut self) -> Scanned<&'a str> {
+    fn scan_anchor_name(&mut self) -> ScanResult<&'a str> {
         self.cursor.take(1);
-        let name = self.cursor.take_while(is_name);
+        let name = self.cursor.take_while(is_name_char);
         let rest = self.cursor.rest();
         if name.is_empty()
-            || !(is_separated(rest) || rest.starts_with(['?', ':', ',', ']', '}', '%', '@', '`']))
+            || !(starts_with_separator(rest) || rest.starts_with(['?', ':', ',', ']', '}', '%', '@', '`']))
         {
             return Err(self.cursor.mark.error("did not find expected alphabetic or numeric character"));
         }
         Ok(name)
     }
 
-    fn tag(&mut self) -> Scanned<Token<'a>> {
+    fn scan_tag(&mut self) -> ScanResult<Token<'a>> {
         let rest = self.cursor.rest();
         let (handle, suffix) = if rest.starts_with("!<") {
             self.cursor.take(2);
-            let suffix = self.cursor.take_while(is_uri);
+            let suffix = self.cursor.take_while(is_uri_char);
             if !self.cursor.eat('>') {
                 return Err(self.cursor.mark.error("did not find the expected '>'"));
             }
             ("", suffix)
         } else {
-            let after_name = rest[1..].trim_start_matches(is_name);
+            let after_name = rest[1..].trim_start_matches(is_name_char);
             let len = if after_name.starts_with('!') { rest.len() - after_name.len() + 1 } else { 1 };
-            (self.cursor.take(len), self.cursor.take_while(is_uri))
+            (self.cursor.take(len), self.cursor.take_while(is_uri_char))
         };
+
         if suffix.is_empty() && handle != "!" {
             return Err(self.cursor.mark.error("did not find expected tag URI"));
         }
-        if !is_separated(self.cursor.rest()) {
+        if !starts_with_separator(self.cursor.rest()) {
             return Err(self.cursor.mark.error("did not find expected whitespace or line break"));
         }
+
         Ok(if suffix.is_empty() {
             Token::Tag { handle: "", suffix: "!" }
         } else {
@@ -348,16 +364,17 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    fn directive(&mut self) -> Scanned<Token<'a>> {
+    fn scan_directive(&mut self) -> ScanResult<Token<'a>> {
         let start = self.cursor.mark;
-        let mut word = |wanted: fn(char) -> bool| {
+        let mut word = |predicate: fn(char) -> bool| {
             self.cursor.take_while(is_blank);
-            self.cursor.take_while(wanted)
+            self.cursor.take_while(predicate)
         };
-        let token = match word(is_uri) {
-            "%YAML" if word(is_uri).trim_start_matches('0').starts_with("1.") => Token::VersionDirective,
+
+        let token = match word(is_uri_char) {
+            "%YAML" if word(is_uri_char).trim_start_matches('0').starts_with("1.") => Token::VersionDirective,
             "%YAML" => return Err(start.error("found incompatible YAML document")),
-            "%TAG" => match (word(is_uri), word(is_uri)) {
+            "%TAG" => match (word(is_uri_char), word(is_uri_char)) {
                 (handle, prefix)
                     if handle.starts_with('!') && handle.ends_with('!') && !prefix.is_empty() =>
                 {
@@ -367,6 +384,7 @@ impl<'a> Scanner<'a> {
             },
             _ => return Err(start.error("found unknown directive name")),
         };
+
         if !self.cursor.finish_line() {
             return Err(self.cursor.mark.error("did not find expected comment or line break"));
         }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use super::cursor::Mark;
 use super::scan::{Scanner, Token};
-use super::{MAX_DEPTH, MAX_NODES, YamlError, too_deep};
+use super::{MAX_DEPTH, MAX_NODES, YamlError, max_depth_error};
 
 /// The prefix that `!!` stands for.
 const CORE_PREFIX: &str = "tag:yaml.org,2002:";
@@ -45,7 +45,7 @@ pub(super) struct Document {
     pub(super) nodes: Vec<(Syntax, Mark)>,
     /// The offset at which the document ends.
     pub(super) end: usize,
-    /// Where more content starts.
+    /// The position of the content after the first document, if there is any.
     pub(super) ignored: Option<Mark>,
 }
 
@@ -57,9 +57,9 @@ pub(super) fn parse(text: &str) -> Result<Document, YamlError> {
         handles: HashMap::from([("!", "!"), ("!!", CORE_PREFIX)]),
         depth: 0,
     };
-    let end = parser.document();
-    parser.scanner.cursor.check_consumed()?;
-    Ok(Document { end: end?.offset, ignored: parser.further_content(), nodes: parser.nodes })
+    let end = parser.parse_document();
+    parser.scanner.cursor.reject_control_characters()?;
+    Ok(Document { end: end?.offset, ignored: parser.find_trailing_content(), nodes: parser.nodes })
 }
 
 struct Parser<'a> {
@@ -70,11 +70,11 @@ struct Parser<'a> {
     depth: usize,
 }
 
-type Parsed<T> = Result<T, YamlError>;
+type ParseResult<T> = Result<T, YamlError>;
 
-/// Where a node is expected.
+/// The context in which a node is expected.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum NodeContext {
     Flow,
     Block,
     /// In a block mapping, where a sequence need not be indented.
@@ -85,28 +85,28 @@ const EMPTY: Syntax = Syntax::Scalar { text: String::new(), plain: true, tag: No
 const BLOCK_MAPPING_TOKENS: [Token<'static>; 3] = [Token::Key, Token::Value, Token::BlockEnd];
 
 impl<'a> Parser<'a> {
-    fn mark(&mut self) -> Parsed<Mark> {
+    fn next_mark(&mut self) -> ParseResult<Mark> {
         Ok(self.scanner.peek()?.1)
     }
 
     /// Consumes `token` if it is next, and returns its position.
-    fn eat(&mut self, token: &Token<'_>) -> Parsed<Option<Mark>> {
+    fn eat(&mut self, token: &Token<'_>) -> ParseResult<Option<Mark>> {
         let (next, mark) = self.scanner.peek()?;
         if next != token {
             return Ok(None);
         }
-        self.scanner.take()?;
+        self.scanner.next_token()?;
         Ok(Some(mark))
     }
 
-    fn expect(&mut self, token: &Token<'_>, what: &str) -> Parsed<Mark> {
+    fn expect(&mut self, token: &Token<'_>, description: &str) -> ParseResult<Mark> {
         match self.eat(token)? {
             Some(mark) => Ok(mark),
-            None => Err(self.mark()?.error(format!("did not find expected {what}"))),
+            None => Err(self.next_mark()?.error(format!("did not find expected {description}"))),
         }
     }
 
-    fn add(&mut self, syntax: Syntax, mark: Mark) -> Parsed<Id> {
+    fn add_node(&mut self, syntax: Syntax, mark: Mark) -> ParseResult<Id> {
         if self.nodes.len() == MAX_NODES {
             return Err(mark.error(format!("document has more than {MAX_NODES} values")));
         }
@@ -115,7 +115,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the first document, and returns its end.
-    fn document(&mut self) -> Parsed<Mark> {
+    fn parse_document(&mut self) -> ParseResult<Mark> {
         let mut has_directives = false;
         loop {
             match self.scanner.peek()?.0 {
@@ -123,49 +123,61 @@ impl<'a> Parser<'a> {
                 Token::TagDirective { handle, prefix } => drop(self.handles.insert(handle, prefix)),
                 _ => break,
             }
-            self.scanner.take()?;
+            self.scanner.next_token()?;
             has_directives = true;
         }
+
         if has_directives || *self.scanner.peek()?.0 == Token::DocumentEnd {
             self.expect(&Token::DocumentStart, "<document start>")?;
         } else {
             self.eat(&Token::DocumentStart)?;
         }
+
         match self.scanner.peek()? {
-            (token, mark) if is_boundary(token) => self.add(EMPTY, mark)?,
-            _ => self.node(Place::Block)?,
+            (token, mark) if is_document_boundary(token) => self.add_node(EMPTY, mark)?,
+            _ => self.parse_node(NodeContext::Block)?,
         };
-        self.mark()
+        self.next_mark()
     }
 
-    fn further_content(&mut self) -> Option<Mark> {
+    fn find_trailing_content(&mut self) -> Option<Mark> {
         loop {
             match self.scanner.peek() {
                 Ok((Token::StreamEnd, _)) => return None,
-                Ok((token, _)) if is_boundary(token) => self.scanner.take().ok()?,
+                Ok((token, _)) if is_document_boundary(token) => self.scanner.next_token().ok()?,
                 Ok((_, mark)) => return Some(mark),
                 Err(error) => return Some(Mark { line: error.line as usize - 1, ..Mark::default() }),
             };
         }
     }
 
-    /// A node, or an empty one at `mark` if one of `ends` is next.
-    fn optional(&mut self, place: Place, ends: &[Token<'_>], mark: Mark) -> Parsed<Id> {
-        if ends.contains(self.scanner.peek()?.0) { self.add(EMPTY, mark) } else { self.node(place) }
+    /// Parses a node, or adds an empty one at `mark` if one of `ends` is next.
+    fn parse_optional_node(
+        &mut self,
+        context: NodeContext,
+        ends: &[Token<'_>],
+        mark: Mark,
+    ) -> ParseResult<Id> {
+        if ends.contains(self.scanner.peek()?.0) {
+            self.add_node(EMPTY, mark)
+        } else {
+            self.parse_node(context)
+        }
     }
 
-    fn node(&mut self, place: Place) -> Parsed<Id> {
-        let start = self.mark()?;
+    fn parse_node(&mut self, context: NodeContext) -> ParseResult<Id> {
+        let start = self.next_mark()?;
         if let Token::Alias(name) = *self.scanner.peek()?.0 {
-            self.scanner.take()?;
+            self.scanner.next_token()?;
             // The name is not reported: it may be an unquoted password that starts with `*`.
             let target = *self.anchors.get(name).ok_or_else(|| start.error("unknown anchor referenced"))?;
             if matches!(self.nodes[target].0, Syntax::Open) {
                 return Err(start.error("anchor value contains itself"));
             }
-            return self.add(Syntax::Alias(target), start);
+            return self.add_node(Syntax::Alias(target), start);
         }
-        let id = self.add(Syntax::Open, start)?;
+
+        let id = self.add_node(Syntax::Open, start)?;
         let (mut anchored, mut tag) = (false, None);
         loop {
             match self.scanner.peek()? {
@@ -175,59 +187,65 @@ impl<'a> Parser<'a> {
                 }
                 (&Token::Tag { handle, suffix }, mark) if tag.is_none() => {
                     tag = Some(
-                        self.tag(handle, suffix).ok_or_else(|| mark.error("found undefined tag handle"))?,
+                        self.resolve_tag(handle, suffix)
+                            .ok_or_else(|| mark.error("found undefined tag handle"))?,
                     );
                 }
                 _ => break,
             }
-            self.scanner.take()?;
+            self.scanner.next_token()?;
         }
+
         self.depth += 1;
         if self.depth > MAX_DEPTH + 1 {
-            return Err(too_deep(start));
+            return Err(max_depth_error(start));
         }
         self.nodes[id].0 = match self.scanner.peek()? {
-            (Token::BlockEntry, _) if place == Place::BlockMapping => self.block_entries(true)?,
-            (Token::BlockSequence, _) if place != Place::Flow => {
-                self.scanner.take()?;
-                let sequence = self.block_entries(false)?;
+            (Token::BlockEntry, _) if context == NodeContext::BlockMapping => {
+                self.parse_block_entries(true)?
+            }
+            (Token::BlockSequence, _) if context != NodeContext::Flow => {
+                self.scanner.next_token()?;
+                let sequence = self.parse_block_entries(false)?;
                 self.expect(&Token::BlockEnd, "'-' indicator")?;
                 sequence
             }
-            (Token::BlockMapping, _) if place != Place::Flow => self.block_mapping()?,
+            (Token::BlockMapping, _) if context != NodeContext::Flow => self.parse_block_mapping()?,
             (Token::FlowSequence, mark) => {
-                self.flow_sequence().map_err(|error| self.unclosed(error, mark, '['))?
+                self.parse_flow_sequence().map_err(|error| self.report_unclosed_bracket(error, mark, '['))?
             }
             (Token::FlowMapping, mark) => {
-                self.flow_mapping().map_err(|error| self.unclosed(error, mark, '{'))?
+                self.parse_flow_mapping().map_err(|error| self.report_unclosed_bracket(error, mark, '{'))?
             }
-            (Token::Scalar { .. }, _) => match self.scanner.take()? {
+            (Token::Scalar { .. }, _) => match self.scanner.next_token()? {
                 Token::Scalar { text, plain } => Syntax::Scalar { text, plain, tag },
                 _ => EMPTY,
             },
             _ if anchored || tag.is_some() => Syntax::Scalar { text: String::new(), plain: true, tag },
             (_, mark) => return Err(mark.error("did not find expected node content")),
         };
+
         self.depth -= 1;
         Ok(id)
     }
 
-    /// Reports an error at the end of the document at the bracket that is still open there.
-    fn unclosed(&self, error: YamlError, open: Mark, bracket: char) -> YamlError {
-        match self.scanner.queued() {
-            Some((token, mark)) if is_boundary(token) && mark.error(&error.message) == error => {
+    /// Moves an error at the end of the document to the bracket that is still open there.
+    fn report_unclosed_bracket(&self, error: YamlError, open: Mark, bracket: char) -> YamlError {
+        match self.scanner.peek_queued() {
+            Some((token, mark)) if is_document_boundary(token) && mark.error(&error.message) == error => {
                 open.error(format!("unclosed bracket '{bracket}'"))
             }
             _ => error,
         }
     }
 
-    fn tag(&self, handle: &str, suffix: &str) -> Option<Tag> {
+    fn resolve_tag(&self, handle: &str, suffix: &str) -> Option<Tag> {
         let prefix = if handle.is_empty() { "" } else { self.handles.get(handle)? };
         if (prefix, suffix) == ("", "!") {
             return Some(Tag::NonSpecific);
         }
-        let known = [
+
+        let core_tags = [
             ("null", Tag::Null),
             ("bool", Tag::Bool),
             ("int", Tag::Int),
@@ -237,82 +255,99 @@ impl<'a> Parser<'a> {
         ];
         let is_named =
             |name: &str| CORE_PREFIX.bytes().chain(name.bytes()).eq(prefix.bytes().chain(suffix.bytes()));
-        Some(known.into_iter().find(|(name, _)| is_named(name)).map_or(Tag::Text, |(_, tag)| tag))
+        Some(core_tags.into_iter().find(|(name, _)| is_named(name)).map_or(Tag::Text, |(_, tag)| tag))
     }
 
-    fn block_entries(&mut self, in_mapping: bool) -> Parsed<Syntax> {
+    fn parse_block_entries(&mut self, in_mapping: bool) -> ParseResult<Syntax> {
         let ends = [Token::BlockEntry, Token::BlockEnd, Token::Key, Token::Value];
         let ends = if in_mapping { &ends[..] } else { &ends[..2] };
         let mut items = Vec::new();
         while let Some(mark) = self.eat(&Token::BlockEntry)? {
-            items.push(self.optional(Place::Block, ends, Mark { column: mark.column + 1, ..mark })?);
+            items.push(self.parse_optional_node(
+                NodeContext::Block,
+                ends,
+                Mark { column: mark.column + 1, ..mark },
+            )?);
         }
         Ok(Syntax::Sequence(items))
     }
 
-    fn block_mapping(&mut self) -> Parsed<Syntax> {
-        self.scanner.take()?;
+    fn parse_block_mapping(&mut self) -> ParseResult<Syntax> {
+        self.scanner.next_token()?;
         let mut pairs = Vec::new();
         while self.eat(&Token::BlockEnd)?.is_none() {
             let mark = self.expect(&Token::Key, "key")?;
-            let key = self.optional(Place::BlockMapping, &BLOCK_MAPPING_TOKENS, mark)?;
-            pairs.push((key, self.value(Place::BlockMapping, &BLOCK_MAPPING_TOKENS, mark)?));
+            let key = self.parse_optional_node(NodeContext::BlockMapping, &BLOCK_MAPPING_TOKENS, mark)?;
+            pairs.push((
+                key,
+                self.parse_mapping_value(NodeContext::BlockMapping, &BLOCK_MAPPING_TOKENS, mark)?,
+            ));
         }
         Ok(Syntax::Mapping(pairs))
     }
 
-    /// The value of the key at `key`, which is empty without a colon.
-    fn value(&mut self, place: Place, ends: &[Token<'_>], key: Mark) -> Parsed<Id> {
+    /// Parses the value of the key at position `key`. The value is empty if no colon follows.
+    fn parse_mapping_value(
+        &mut self,
+        context: NodeContext,
+        ends: &[Token<'_>],
+        key: Mark,
+    ) -> ParseResult<Id> {
         match self.eat(&Token::Value)? {
-            Some(mark) => self.optional(place, ends, mark),
-            None => self.add(EMPTY, key),
+            Some(mark) => self.parse_optional_node(context, ends, mark),
+            None => self.add_node(EMPTY, key),
         }
     }
 
     /// Consumes the separator or `end`, and returns whether an entry of a flow collection follows.
-    fn has_entry(&mut self, is_first: bool, end: &Token<'_>, expected: &str) -> Parsed<bool> {
+    fn advance_to_flow_entry(
+        &mut self,
+        is_first: bool,
+        end: &Token<'_>,
+        expected: &str,
+    ) -> ParseResult<bool> {
         if !is_first && self.scanner.peek()?.0 != end {
             self.expect(&Token::FlowEntry, expected)?;
         }
         Ok(self.eat(end)?.is_none())
     }
 
-    /// A key and its value, if a key is next.
-    fn flow_pair(&mut self, end: Token<'_>) -> Parsed<Option<(Id, Id)>> {
+    /// Parses a key and its value, if a key is next.
+    fn parse_flow_pair(&mut self, end: Token<'_>) -> ParseResult<Option<(Id, Id)>> {
         let Some(mark) = self.eat(&Token::Key)? else { return Ok(None) };
         let ends = [end, Token::FlowEntry, Token::Value];
-        let key = self.optional(Place::Flow, &ends, mark)?;
-        Ok(Some((key, self.value(Place::Flow, &ends[..2], mark)?)))
+        let key = self.parse_optional_node(NodeContext::Flow, &ends, mark)?;
+        Ok(Some((key, self.parse_mapping_value(NodeContext::Flow, &ends[..2], mark)?)))
     }
 
-    fn flow_sequence(&mut self) -> Parsed<Syntax> {
-        self.scanner.take()?;
+    fn parse_flow_sequence(&mut self) -> ParseResult<Syntax> {
+        self.scanner.next_token()?;
         let mut items = Vec::new();
-        while self.has_entry(items.is_empty(), &Token::FlowSequenceEnd, "',' or ']'")? {
-            let mark = self.mark()?;
-            items.push(match self.flow_pair(Token::FlowSequenceEnd)? {
-                Some(pair) => self.add(Syntax::Mapping(vec![pair]), mark)?,
-                None => self.node(Place::Flow)?,
+        while self.advance_to_flow_entry(items.is_empty(), &Token::FlowSequenceEnd, "',' or ']'")? {
+            let mark = self.next_mark()?;
+            items.push(match self.parse_flow_pair(Token::FlowSequenceEnd)? {
+                Some(pair) => self.add_node(Syntax::Mapping(vec![pair]), mark)?,
+                None => self.parse_node(NodeContext::Flow)?,
             });
         }
         Ok(Syntax::Sequence(items))
     }
 
-    fn flow_mapping(&mut self) -> Parsed<Syntax> {
-        self.scanner.take()?;
+    fn parse_flow_mapping(&mut self) -> ParseResult<Syntax> {
+        self.scanner.next_token()?;
         let mut pairs = Vec::new();
-        while self.has_entry(pairs.is_empty(), &Token::FlowMappingEnd, "',' or '}'")? {
-            let mark = self.mark()?;
-            pairs.push(match self.flow_pair(Token::FlowMappingEnd)? {
+        while self.advance_to_flow_entry(pairs.is_empty(), &Token::FlowMappingEnd, "',' or '}'")? {
+            let mark = self.next_mark()?;
+            pairs.push(match self.parse_flow_pair(Token::FlowMappingEnd)? {
                 Some(pair) => pair,
-                None => (self.node(Place::Flow)?, self.add(EMPTY, mark)?),
+                None => (self.parse_node(NodeContext::Flow)?, self.add_node(EMPTY, mark)?),
             });
         }
         Ok(Syntax::Mapping(pairs))
     }
 }
 
-fn is_boundary(token: &Token<'_>) -> bool {
+fn is_document_boundary(token: &Token<'_>) -> bool {
     use Token::{DocumentEnd, DocumentStart, StreamEnd, TagDirective, VersionDirective};
     matches!(token, StreamEnd | DocumentStart | DocumentEnd | VersionDirective | TagDirective { .. })
 }

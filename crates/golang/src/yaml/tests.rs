@@ -2,12 +2,14 @@
 
 use super::*;
 
-fn json(text: &str, version: Version) -> String {
-    crate::to_json(&parse_as(text, version).unwrap_or_else(|error| panic!("{text:?}: {error}")).to_value())
-        .unwrap()
+fn yaml_to_json(text: &str, version: Version) -> String {
+    crate::to_json(
+        &parse_with_version(text, version).unwrap_or_else(|error| panic!("{text:?}: {error}")).to_value(),
+    )
+    .unwrap()
 }
 
-fn error(text: &str) -> String {
+fn parse_error(text: &str) -> String {
     let YamlError { line, column, message } = parse(text).unwrap_err();
     format!("{line}:{column}: {message}")
 }
@@ -17,9 +19,11 @@ fn scalars_keep_their_spelling_and_position() {
     let node = parse("a: 1.10\nb:\n  - yes\n  - 'x'\n  - ~\nc: {d: 0x10}\n").unwrap();
     let Kind::Map(pairs) = &node.kind else { panic!("{node:?}") };
     assert_eq!((pairs[0].1.text(), pairs[0].1.line, pairs[0].1.column), (Some("1.10"), 1, 4));
+
     let Kind::List(items) = &pairs[1].1.kind else { panic!("{node:?}") };
     assert_eq!(items.iter().map(Node::text).collect::<Vec<_>>(), [Some("yes"), Some("x"), Some("")]);
     assert_eq!((items[1].line, items[1].column), (4, 5));
+
     assert_eq!(crate::to_json(&node.to_value()).unwrap(), r#"{"a":1.1,"b":[true,"x",null],"c":{"d":16}}"#);
     assert_eq!(parse("").unwrap().kind, Kind::Null);
 }
@@ -52,14 +56,14 @@ fn syntax_that_go_yaml_accepts() {
         ("a: 1\n---\nb: [\n", r#"{"a":1}"#),
         ("{\"a\": 1}}", r#"{"a":1}"#),
     ] {
-        assert_eq!(json(text, Version::V2), expected, "{text:?}");
+        assert_eq!(yaml_to_json(text, Version::V2), expected, "{text:?}");
     }
 }
 
 #[test]
 fn json_and_tabs_on_empty_lines_are_accepted() {
-    assert_eq!(json(r#"["\/\ud83d\ude00"]"#, Version::V2), r#"["/😀"]"#);
-    assert_eq!(json("# a\n\t# b\nc: d\n\t\ne: f", Version::V3), r#"{"c":"d","e":"f"}"#);
+    assert_eq!(yaml_to_json(r#"["\/\ud83d\ude00"]"#, Version::V2), r#"["/😀"]"#);
+    assert_eq!(yaml_to_json("# a\n\t# b\nc: d\n\t\ne: f", Version::V3), r#"{"c":"d","e":"f"}"#);
     let node = parse("{y: \"a\\N b\", n: [~, 1]}").unwrap();
     assert_eq!(node.to_flow(), r#"{"y": "a\u0085 b", "n": [~, "1"]}"#);
 }
@@ -68,13 +72,15 @@ fn json_and_tabs_on_empty_lines_are_accepted() {
 fn merge_keys_follow_the_version() {
     let merged = |mapping: &str, version| {
         let text = format!("[&a {{k: 1, params: {{x: 1}}, labels: {{x: 1}}}}, &b {{k: 2}}, {mapping}]");
-        let Kind::List(items) = parse_as(&text, version).unwrap().kind else { panic!("{text}") };
+        let Kind::List(items) = parse_with_version(&text, version).unwrap().kind else { panic!("{text}") };
         crate::to_json(&items[2].to_value()).unwrap()
     };
+
     assert_eq!(merged("{k: 3, <<: *b}", Version::V2), r#"{"k":2}"#);
     assert_eq!(merged("{k: 3, <<: *b}", Version::V3), r#"{"k":3}"#);
     assert_eq!(merged("{<<: *b, k: null}", Version::V2), r#"{"k":null}"#);
     assert_eq!(merged("{'<<': 1}", Version::V2), r#"{"\u003c\u003c":1}"#);
+
     let overriding = "{<<: [*b, *a], params: {z: 2}, labels: {z: 2}}";
     assert_eq!(merged(overriding, Version::V2), r#"{"k":2,"labels":{"z":2},"params":{"x":1,"z":2}}"#);
     assert_eq!(merged(overriding, Version::V3), r#"{"k":2,"labels":{"z":2},"params":{"z":2}}"#);
@@ -99,25 +105,27 @@ fn errors_have_a_position_and_no_values() {
         ("<<: 1", "1:5: map merge requires map or sequence of maps as the value"),
         ("a: {{ b }}", "1:5: invalid map key: expected a scalar"),
     ] {
-        assert_eq!(error(text), expected, "{text:?}");
+        assert_eq!(parse_error(text), expected, "{text:?}");
     }
 }
 
 #[test]
 fn depth_and_aliases_are_limited() {
     for open in ["[", "{a: ", "- ", "? ", "[a: "] {
-        assert!(error(&open.repeat(100_000)).contains("exceeded max depth"), "{open}");
+        assert!(parse_error(&open.repeat(100_000)).contains("exceeded max depth"), "{open}");
     }
     assert!(parse(&format!("{}x", "- ".repeat(MAX_DEPTH))).is_ok());
+
     let chain = |count: usize, item: &str| -> String {
         let line = |n: usize| format!("- &a{} {}\n", n + 1, item.replace('@', &format!("*a{n}")));
         format!("- &a0 {{}}\n{}", (0..count).map(line).collect::<String>())
     };
-    assert!(error(&chain(200, "[@]")).contains("exceeded max depth"));
-    assert!(error(&chain(200, "{<<: @}")).contains("exceeded max depth"));
-    assert!(error(&chain(40, "[@, @]")).contains("excessive aliasing"));
+    assert!(parse_error(&chain(200, "[@]")).contains("exceeded max depth"));
+    assert!(parse_error(&chain(200, "{<<: @}")).contains("exceeded max depth"));
+    assert!(parse_error(&chain(40, "[@, @]")).contains("excessive aliasing"));
+
     let long = format!("- &a {}\n{}", "x".repeat(100_000), "- *a\n".repeat(1_000));
-    assert!(error(&long).contains("excessive aliasing"));
+    assert!(parse_error(&long).contains("excessive aliasing"));
 }
 
 #[test]
@@ -126,6 +134,7 @@ fn large_files_with_many_comments_and_aliases_load() {
     let rules = "  - {expr: up, labels: *l}\n".repeat(25_000);
     let node = parse(&format!("rules:\n{comments}  - {{labels: &l {{commit: 12e4567, x: .inf}}}}\n{rules}"))
         .unwrap();
+
     let Some(Kind::List(items)) = node.get("rules").map(|rules| &rules.kind) else { panic!("{node:?}") };
     let labels = items[25_000].get("labels").unwrap();
     assert_eq!(

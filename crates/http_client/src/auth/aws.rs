@@ -19,11 +19,11 @@ use std::time::Duration;
 use model::time::parse_rfc3339;
 use serde_json::Value;
 
-use super::environment::{Environment, LookUp};
-use super::token::lifetime;
-use crate::api::{Api, ApiError, text};
+use super::environment::{EnvLookup, Environment};
+use super::token::remaining_lifetime;
+use crate::api::{Api, ApiError, scalar_text};
 use crate::secret::Secret;
-use chain::Chain;
+use chain::CredentialChain;
 pub use profiles::parse_ini;
 pub use s3::{S3Service, S3Signer, sha256};
 use settings::Settings;
@@ -69,7 +69,7 @@ const UNLISTED_VARIABLES: [&str; 16] = [
 /// The configured identity and region. Empty fields are not set.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Account {
-    /// The region.
+    /// The AWS region.
     pub region: String,
     /// Replaces the service's regional endpoint.
     pub endpoint: String,
@@ -92,14 +92,15 @@ pub struct Sigv4 {
     pub account: Account,
     /// The service that requests are signed for.
     pub service: String,
-    /// Whether to use the FIPS endpoint of STS; `None` = as the environment or the profile says.
+    /// Whether to use the FIPS endpoint of STS. `None` uses the setting of the environment or the
+    /// profile.
     pub fips_sts: Option<bool>,
 }
 
-/// What a request to a service needs.
+/// The region, endpoint and keys for requests to an AWS service.
 #[derive(Clone, Debug)]
 pub struct Credentials {
-    /// The region.
+    /// The AWS region.
     pub region: String,
     /// The service's URL, without a trailing slash.
     pub endpoint: String,
@@ -110,9 +111,9 @@ pub struct Credentials {
 pub(super) struct Keys {
     pub(super) id: String,
     pub(super) secret: Secret,
-    /// Empty for long-term keys.
+    /// The session token; empty for long-term keys.
     pub(super) token: Secret,
-    /// Milliseconds since the epoch.
+    /// The expiry time in ms since the epoch.
     expiry: Option<i64>,
 }
 
@@ -121,10 +122,11 @@ impl Keys {
         Self { id: id.to_owned(), secret: Secret::new(secret), token: Secret::new(token), expiry: None }
     }
 
-    /// Reads a response. Services differ in the name of the `token` field.
-    fn read(value: &Value, token: &str) -> Result<Self, ApiError> {
+    /// Parses the keys in a credentials response. `token` is the name of the session token field,
+    /// which differs between services.
+    fn from_response(value: &Value, token: &str) -> Result<Self, ApiError> {
         let [id, secret, token, expiry] =
-            ["AccessKeyId", "SecretAccessKey", token, "Expiration"].map(|name| text(&value[name]));
+            ["AccessKeyId", "SecretAccessKey", token, "Expiration"].map(|name| scalar_text(&value[name]));
         if id.is_empty() || secret.is_empty() {
             return Err(ApiError::other("the response contains no AccessKeyId and SecretAccessKey"));
         }
@@ -133,8 +135,8 @@ impl Keys {
 }
 
 impl Account {
-    /// An account with nothing but the environment.
-    pub fn new(look_up: LookUp<'_>) -> Self {
+    /// Creates an account that is configured only by the environment.
+    pub fn new(look_up: EnvLookup<'_>) -> Self {
         let environment = Environment::read(&LISTED_VARIABLES, &UNLISTED_VARIABLES, look_up);
         Self { environment, ..Self::default() }
     }
@@ -143,24 +145,30 @@ impl Account {
         Some(self.environment.get("AWS_CA_BUNDLE")).filter(|path| !path.is_empty()).map(PathBuf::from)
     }
 
-    /// Credentials for discovery in `service`, cached in `api`. Without a region, that of the instance is used.
+    /// Returns the credentials for service discovery in `service`, cached in `api`. If no region is
+    /// configured, the instance's region is used.
     pub async fn credentials(&self, api: &Api, service: &str) -> Result<Credentials, ApiError> {
         let fetch = Box::pin(async {
             let settings = Settings::load(self).await?;
             let region = match settings.region() {
-                "" => metadata::region(api, &settings).await,
+                "" => metadata::instance_region(api, &settings).await,
                 region => Ok(region.to_owned()),
             };
             let region =
                 region.map_err(|e| ApiError::other(format!("could not determine AWS region: {e}")))?;
-            resolve(&Chain { api, settings: &settings, region: &region, fips_sts: None }, service).await
+            resolve_credentials(
+                &CredentialChain { api, settings: &settings, region: &region, fips_sts: None },
+                service,
+            )
+            .await
         });
-        api.cached(fetch).await
+        api.cached_credentials(fetch).await
     }
 }
 
 impl Sigv4 {
-    /// The file with the certificate authorities for AWS services, if the environment names one.
+    /// Returns the file with the certificate authorities for AWS services, if the environment names
+    /// one.
     pub fn ca_bundle(&self) -> Option<PathBuf> {
         self.account.ca_bundle()
     }
@@ -168,26 +176,34 @@ impl Sigv4 {
     pub(super) async fn credentials(&self, api: &Api) -> Result<Credentials, ApiError> {
         let fetch = Box::pin(async {
             let settings = Settings::load(&self.account).await?;
-            // The instance's region could be another than the endpoint's, which would then reject the requests.
+            // Do not fall back to the instance's region: it may differ from the endpoint's, which
+            // would then reject the requests.
             let region = settings.region();
             if region.is_empty() {
                 return Err(ApiError::other(
                     "region not configured in sigv4 or in default credentials chain",
                 ));
             }
-            resolve(&Chain { api, settings: &settings, region, fips_sts: self.fips_sts }, &self.service).await
+            resolve_credentials(
+                &CredentialChain { api, settings: &settings, region, fips_sts: self.fips_sts },
+                &self.service,
+            )
+            .await
         });
-        api.cached(fetch).await
+        api.cached_credentials(fetch).await
     }
 }
 
-async fn resolve(chain: &Chain<'_>, service: &str) -> Result<(Credentials, Duration), ApiError> {
-    let keys = chain.keys().await?;
+async fn resolve_credentials(
+    chain: &CredentialChain<'_>,
+    service: &str,
+) -> Result<(Credentials, Duration), ApiError> {
+    let keys = chain.resolve_keys().await?;
     let endpoint = match chain.settings.account.endpoint.trim_end_matches('/') {
         "" => chain.settings.endpoint(service, chain.region, None),
-        given if given.contains("://") => given.to_owned(),
-        given => format!("https://{given}"),
+        configured if configured.contains("://") => configured.to_owned(),
+        configured => format!("https://{configured}"),
     };
-    let lifetime = lifetime(keys.expiry, chain.api.now_ms())?;
+    let lifetime = remaining_lifetime(keys.expiry, chain.api.now_ms())?;
     Ok((Credentials { region: chain.region.to_owned(), endpoint, keys }, lifetime))
 }

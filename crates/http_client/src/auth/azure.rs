@@ -13,13 +13,13 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde_json::json;
 
-use super::environment::{Environment, LookUp, first, read};
+use super::environment::{EnvLookup, Environment, first_non_empty, read_credentials_file};
 use super::jwt;
-use super::token::{Token, grant};
-use crate::api::{Api, ApiError, escape};
+use super::token::{Token, request_grant};
+use crate::api::{Api, ApiError, percent_encode};
 use crate::secret::Secret;
 
-/// Why a certificate with a password is not used.
+/// The error message for a password-protected (PKCS#12) certificate.
 pub const NO_PKCS12: &str =
     "PKCS#12 certificates are not supported; convert the file to PEM with `openssl pkcs12 -nodes`";
 const ASSERTION_TYPE: (&str, &str) =
@@ -50,7 +50,7 @@ const UNLISTED_VARIABLES: [&str; 11] = [
 ];
 
 /// Reads the SDK's environment variables.
-pub fn environment(look_up: LookUp<'_>) -> Environment {
+pub fn read_environment(look_up: EnvLookup<'_>) -> Environment {
     Environment::read(&LISTED_VARIABLES, &UNLISTED_VARIABLES, look_up)
 }
 
@@ -64,8 +64,8 @@ pub struct Cloud {
 }
 
 impl Cloud {
-    /// The cloud with this `environment` name of service discovery, in any case.
-    pub fn named(name: &str) -> Option<Self> {
+    /// Returns the cloud with the given `environment` name from service discovery, ignoring case.
+    pub fn from_name(name: &str) -> Option<Self> {
         let (manager, login) = match name.to_ascii_uppercase().as_str() {
             "AZURECLOUD" | "AZUREPUBLICCLOUD" | "AZUREGERMANCLOUD" => {
                 ("https://management.azure.com", "https://login.microsoftonline.com")
@@ -87,28 +87,29 @@ pub struct AzureAd {
     pub login: String,
     /// The scope, such as `https://monitor.azure.com//.default`.
     pub scope: String,
-    /// The tenant; empty = that of the environment.
+    /// The tenant ID. If empty, the environment's is used.
     pub tenant_id: String,
-    /// The client; empty = that of the environment, or the system-assigned managed identity.
+    /// The client ID. If empty, the environment's is used, or the system-assigned managed identity.
     pub client_id: String,
     /// How the client authenticates.
     pub credential: Credential,
-    /// See [`environment`].
+    /// The SDK's environment variables, from [`read_environment`].
     pub environment: Environment,
 }
 
 /// How a client authenticates.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Credential {
-    /// With a client secret.
+    /// Authenticates with a client secret.
     Secret(Secret),
-    /// With an assertion signed by the key of a certificate.
+    /// Authenticates with an assertion signed by the key of a certificate.
     Certificate(Certificate),
-    /// With a Kubernetes service account token. Its file is this one, the environment's, or the default one.
+    /// Authenticates with a Kubernetes service account token, from this file, or else the
+    /// environment's or the default one.
     WorkloadIdentity(Option<PathBuf>),
-    /// Through the host.
+    /// Uses the managed identity of the host.
     ManagedIdentity,
-    /// With the first of these that the environment configures.
+    /// Uses the first method that the environment configures, like the SDK's default credential.
     Sdk,
 }
 
@@ -119,94 +120,111 @@ pub struct Certificate {
     pub files: Vec<PathBuf>,
     /// Whether a password is set, which implies PKCS#12.
     pub has_password: bool,
-    /// Send the certificates too, for subject name and issuer authentication.
+    /// Whether to send the certificates too, for subject name and issuer authentication.
     pub send_chain: bool,
 }
 
 impl AzureAd {
-    /// A valid access token, cached in `api`.
-    pub async fn token(&self, api: &Api) -> Result<Secret, ApiError> {
+    /// Returns a valid access token, cached in `api`.
+    pub async fn access_token(&self, api: &Api) -> Result<Secret, ApiError> {
         let fetch = Box::pin(async {
             match &self.credential {
-                Credential::Secret(secret) => self.request(api, &[("client_secret", secret.expose())]).await,
-                Credential::Certificate(certificate) => self.with_certificate(api, certificate).await,
-                Credential::WorkloadIdentity(file) => self.with_federated_token(api, file.as_deref()).await,
-                Credential::ManagedIdentity => managed::token(self, api, &self.client_id).await,
-                Credential::Sdk => self.with_default_chain(api).await,
+                Credential::Secret(secret) => {
+                    self.request_token(api, &[("client_secret", secret.expose())]).await
+                }
+                Credential::Certificate(certificate) => self.token_from_certificate(api, certificate).await,
+                Credential::WorkloadIdentity(file) => {
+                    self.token_from_federated_token(api, file.as_deref()).await
+                }
+                Credential::ManagedIdentity => managed::request_token(self, api, &self.client_id).await,
+                Credential::Sdk => self.token_from_default_chain(api).await,
             }
         });
-        api.cached(fetch).await
+        api.cached_credentials(fetch).await
     }
 
-    fn client(&self) -> &str {
-        first([&self.client_id, self.environment.get("AZURE_CLIENT_ID")])
+    fn effective_client_id(&self) -> &str {
+        first_non_empty([&self.client_id, self.environment.get("AZURE_CLIENT_ID")])
     }
 
     fn token_url(&self) -> Result<String, ApiError> {
-        let tenant = first([&self.tenant_id, self.environment.get("AZURE_TENANT_ID")]);
-        if tenant.is_empty() || self.client().is_empty() {
+        let tenant = first_non_empty([&self.tenant_id, self.environment.get("AZURE_TENANT_ID")]);
+        if tenant.is_empty() || self.effective_client_id().is_empty() {
             return Err(ApiError::other("no tenant or client ID: set AZURE_TENANT_ID and AZURE_CLIENT_ID"));
         }
-        let login = first([self.environment.get("AZURE_AUTHORITY_HOST"), &self.login]).trim_end_matches('/');
-        Ok(format!("{login}/{}/oauth2/v2.0/token", escape(tenant)))
+        let login = first_non_empty([self.environment.get("AZURE_AUTHORITY_HOST"), &self.login])
+            .trim_end_matches('/');
+        Ok(format!("{login}/{}/oauth2/v2.0/token", percent_encode(tenant)))
     }
 
-    async fn request(&self, api: &Api, proof: &[(&str, &str)]) -> Result<Token, ApiError> {
+    async fn request_token(&self, api: &Api, proof: &[(&str, &str)]) -> Result<Token, ApiError> {
         let is_user = proof.iter().any(|(name, _)| *name == "username");
         let grant_type = if is_user { "password" } else { "client_credentials" };
-        let common = [("grant_type", grant_type), ("client_id", self.client()), ("scope", &self.scope)];
-        grant(api, &self.token_url()?, &[&common[..], proof].concat(), None).await
+        let common =
+            [("grant_type", grant_type), ("client_id", self.effective_client_id()), ("scope", &self.scope)];
+        request_grant(api, &self.token_url()?, &[&common[..], proof].concat(), None).await
     }
 
-    /// The file is read each time, because Kubernetes rotates the token.
-    async fn with_federated_token(&self, api: &Api, file: Option<&Path>) -> Result<Token, ApiError> {
+    /// Requests a token with a federated token. The file is read each time, because Kubernetes
+    /// rotates it.
+    async fn token_from_federated_token(&self, api: &Api, file: Option<&Path>) -> Result<Token, ApiError> {
         let default = "/var/run/secrets/azure/tokens/azure-identity-token";
-        let default = Path::new(first([self.environment.get("AZURE_FEDERATED_TOKEN_FILE"), default]));
-        let token = read(file.unwrap_or(default)).await?;
-        self.request(api, &[ASSERTION_TYPE, ("client_assertion", token.trim())]).await
+        let default =
+            Path::new(first_non_empty([self.environment.get("AZURE_FEDERATED_TOKEN_FILE"), default]));
+        let token = read_credentials_file(file.unwrap_or(default)).await?;
+        self.request_token(api, &[ASSERTION_TYPE, ("client_assertion", token.trim())]).await
     }
 
-    async fn with_certificate(&self, api: &Api, certificate: &Certificate) -> Result<Token, ApiError> {
+    async fn token_from_certificate(&self, api: &Api, certificate: &Certificate) -> Result<Token, ApiError> {
         let mut pem = String::new();
         for file in &certificate.files {
-            pem += &read(file).await?;
+            pem += &read_credentials_file(file).await?;
             pem.push('\n');
         }
-        let assertion = self.assertion(certificate, &pem, &self.token_url()?, api.now_ms() / 1000);
+        let assertion = self.sign_assertion(certificate, &pem, &self.token_url()?, api.now_ms() / 1000);
         let assertion = assertion.map_err(|e| ApiError::other(format!("{:?}: {e}", certificate.files)))?;
-        self.request(api, &[ASSERTION_TYPE, ("client_assertion", &assertion)]).await
+        self.request_token(api, &[ASSERTION_TYPE, ("client_assertion", &assertion)]).await
     }
 
-    fn assertion(&self, settings: &Certificate, pem: &str, url: &str, now: i64) -> Result<String, String> {
+    fn sign_assertion(
+        &self,
+        settings: &Certificate,
+        pem: &str,
+        url: &str,
+        now: i64,
+    ) -> Result<String, String> {
         if settings.has_password || !pem.contains("-----BEGIN") {
             return Err(NO_PKCS12.into());
         }
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
         let mut chain = chain.map_err(|_| "invalid PEM")?;
+
         // Exported files do not always start with the key's own certificate.
         let key = jwt::public_key(pem)?;
-        let own = chain.iter().position(|der| der.windows(key.len()).any(|bytes| bytes == key));
-        let own = own.ok_or("found no certificate for the private key")?;
-        chain[..=own].rotate_right(1);
+        let leaf_index = chain.iter().position(|der| der.windows(key.len()).any(|bytes| bytes == key));
+        let leaf_index = leaf_index.ok_or("found no certificate for the private key")?;
+        chain[..=leaf_index].rotate_right(1);
+
         let mut header = json!({ "x5t#S256": URL_SAFE_NO_PAD.encode(digest(&SHA256, &chain[0])) });
         if settings.send_chain {
             header["x5c"] = chain.iter().map(|der| STANDARD.encode(der)).collect();
         }
-        let (client, id) = (self.client(), jwt::unique_id()?);
+        let (client, id) = (self.effective_client_id(), jwt::random_uuid()?);
         let claims =
             json!({ "aud": url, "iss": client, "sub": client, "jti": id, "nbf": now, "exp": now + 600 });
         jwt::sign("PS256", header, &claims, pem)
     }
 
-    /// The SDK's `DefaultAzureCredential`, without the developer tools.
-    async fn with_default_chain(&self, api: &Api) -> Result<Token, ApiError> {
+    /// Requests a token like the SDK's `DefaultAzureCredential`, without the developer tools.
+    async fn token_from_default_chain(&self, api: &Api) -> Result<Token, ApiError> {
         let variable = |name: &str| self.environment.get(&format!("AZURE_{name}"));
         let selected = variable("TOKEN_CREDENTIALS");
         let allows = |name: &str| ["", "prod"].contains(&selected) || selected.eq_ignore_ascii_case(name);
+
         if allows("EnvironmentCredential") {
             let [secret, path, user] = ["CLIENT_SECRET", "CLIENT_CERTIFICATE_PATH", "USERNAME"].map(variable);
             if !secret.is_empty() {
-                return self.request(api, &[("client_secret", secret)]).await;
+                return self.request_token(api, &[("client_secret", secret)]).await;
             }
             if !path.is_empty() {
                 let chain = variable("CLIENT_SEND_CERTIFICATE_CHAIN");
@@ -215,17 +233,21 @@ impl AzureAd {
                     has_password: !variable("CLIENT_CERTIFICATE_PASSWORD").is_empty(),
                     send_chain: chain == "1" || chain.eq_ignore_ascii_case("true"),
                 };
-                return self.with_certificate(api, &certificate).await;
+                return self.token_from_certificate(api, &certificate).await;
             }
             if !user.is_empty() && !variable("PASSWORD").is_empty() {
-                return self.request(api, &[("username", user), ("password", variable("PASSWORD"))]).await;
+                return self
+                    .request_token(api, &[("username", user), ("password", variable("PASSWORD"))])
+                    .await;
             }
         }
+
         if allows("WorkloadIdentityCredential") && !variable("FEDERATED_TOKEN_FILE").is_empty() {
-            return self.with_federated_token(api, None).await;
+            return self.token_from_federated_token(api, None).await;
         }
+
         let reason = if allows("ManagedIdentityCredential") {
-            match managed::token(self, api, self.client()).await {
+            match managed::request_token(self, api, self.effective_client_id()).await {
                 Ok(token) => return Ok(token),
                 Err(error) => format!("managed identity failed: {error}"),
             }

@@ -13,16 +13,20 @@ use crate::api::ApiError;
 
 /// Credentials are renewed this long before they expire, or after half of a shorter lifetime.
 const RENEW_BEFORE: Duration = Duration::from_secs(300);
-/// They are not used this close to their expiry: a request takes time, and clocks differ.
-const MARGIN: Duration = Duration::from_secs(30);
+/// Credentials are not used this close to their expiry, because a request takes time and clocks
+/// differ.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 const MAX_LIFETIME: Duration = Duration::from_secs(12 * 3600);
-/// Timeout of a renewal and the interval between attempts, while the cached credentials are still valid.
+/// The timeout of a renewal and the interval between attempts, while the cached credentials are
+/// still valid.
 const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 const RENEW_INTERVAL: Duration = Duration::from_secs(30);
-/// A failure is cached too: callers that retry quickly must not flood the credentials service.
+/// How long a failure is cached, so that callers that retry quickly do not flood the credentials
+/// service.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(1);
 
-/// Shared by all clients of the process, which are created in many places without a registry.
+/// The failure counter. It is global because clients are created in many places that have no
+/// registry.
 static FAILURES: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// Registers the counter of failed requests for credentials.
@@ -31,9 +35,9 @@ pub fn register_metrics(registry: &mut Registry) {
     registry.register("isobar_cloud_credentials_failures", help, FAILURES.clone());
 }
 
-/// The credentials of one client. Times are monotonic.
+/// The cached credentials of one client. Times are monotonic.
 #[derive(Default)]
-pub(crate) struct Cache {
+pub(crate) struct CredentialCache {
     entry: Mutex<Option<Entry>>,
     /// The last failure and its time. Held during a fetch, so that concurrent requests wait for one result.
     failure: tokio::sync::Mutex<Option<(Duration, String)>>,
@@ -45,35 +49,40 @@ struct Entry {
     expires_at: Duration,
 }
 
-impl Cache {
-    /// Valid credentials. `fetch` returns new ones with their lifetime; it is polled only when they are needed.
+impl CredentialCache {
+    /// Returns valid credentials. `fetch` returns new ones with their lifetime, and is polled only
+    /// when they are needed.
     pub(crate) async fn get<T: Clone + Send + Sync + 'static>(
         &self,
         clock: &dyn Clock,
         fetch: impl Future<Output = Result<(T, Duration), ApiError>>,
     ) -> Result<T, ApiError> {
-        let now = clock.monotonic();
-        if let Some((value, is_due)) = self.valid::<T>(now) {
-            if !is_due {
+        let now = clock.monotonic_time();
+        if let Some((value, should_renew)) = self.get_unexpired::<T>(now) {
+            if !should_renew {
                 return Ok(value);
             }
             let timed_out = |_| Err(ApiError::other(format!("no response within {RENEW_TIMEOUT:?}")));
             let renewed = tokio::time::timeout(RENEW_TIMEOUT, fetch).await.unwrap_or_else(timed_out);
-            return Ok(self.store(now, renewed).unwrap_or_else(|error| {
+            return Ok(self.store_fetched(now, renewed).unwrap_or_else(|error| {
                 tracing::warn!(%error, "failed to renew credentials; using the cached ones until they expire");
                 value
             }));
         }
+
         let mut failure = self.failure.lock().await;
-        let now = clock.monotonic();
-        if let Some((value, _)) = self.valid(now) {
+        let now = clock.monotonic_time();
+        if let Some((value, _)) = self.get_unexpired(now) {
             return Ok(value);
         }
-        if let Some((_, error)) = failure.as_ref().filter(|(at, _)| now < *at + FAILURE_LIFETIME) {
+        if let Some((_, error)) =
+            failure.as_ref().filter(|(failed_at, _)| now < *failed_at + FAILURE_LIFETIME)
+        {
             return Err(ApiError::other(error));
         }
-        let outcome = self.store(now, fetch.await);
-        *failure = outcome.as_ref().err().map(|error| (clock.monotonic(), error.to_string()));
+
+        let outcome = self.store_fetched(now, fetch.await);
+        *failure = outcome.as_ref().err().map(|error| (clock.monotonic_time(), error.to_string()));
         outcome
     }
 
@@ -83,18 +92,19 @@ impl Cache {
         *self.entry.lock() = None;
     }
 
-    /// The unexpired value, and whether this caller should renew it. Other callers use it meanwhile.
-    fn valid<T: Clone + 'static>(&self, now: Duration) -> Option<(T, bool)> {
+    /// Returns the unexpired value, and whether this caller should renew it. Other callers keep
+    /// using it meanwhile.
+    fn get_unexpired<T: Clone + 'static>(&self, now: Duration) -> Option<(T, bool)> {
         let mut entry = self.entry.lock();
         let entry = entry.as_mut().filter(|entry| now < entry.expires_at)?;
-        let is_due = now >= entry.renew_at;
-        if is_due {
+        let should_renew = now >= entry.renew_at;
+        if should_renew {
             entry.renew_at = now + RENEW_INTERVAL;
         }
-        Some((entry.value.downcast_ref::<T>()?.clone(), is_due))
+        Some((entry.value.downcast_ref::<T>()?.clone(), should_renew))
     }
 
-    fn store<T: Clone + Send + Sync + 'static>(
+    fn store_fetched<T: Clone + Send + Sync + 'static>(
         &self,
         now: Duration,
         fetched: Result<(T, Duration), ApiError>,
@@ -106,7 +116,7 @@ impl Cache {
         *self.entry.lock() = Some(Entry {
             value: Box::new(value.clone()),
             renew_at: now + lifetime - RENEW_BEFORE.min(lifetime / 2),
-            expires_at: now + lifetime - MARGIN.min(lifetime / 4),
+            expires_at: now + lifetime - EXPIRY_MARGIN.min(lifetime / 4),
         });
         Ok(value)
     }
@@ -120,23 +130,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn credentials_are_renewed_early_and_outlast_a_failed_renewal() {
-        let (cache, clock) = (Cache::default(), ManualClock::new(0));
-        let after = async |seconds, next: Option<u8>| {
+        let (cache, clock) = (CredentialCache::default(), ManualClock::new(0));
+        let get_after = async |seconds, next: Option<u8>| {
             clock.advance(Duration::from_secs(seconds));
             let next = next.map(|value| (value, Duration::from_secs(3600))).ok_or(ApiError::other("down"));
             cache.get(&clock, async { next }).await.ok()
         };
-        assert_eq!(after(0, Some(1)).await, Some(1));
-        assert_eq!(after(3299, Some(2)).await, Some(1));
-        assert_eq!(after(1, Some(2)).await, Some(2), "renewed five minutes early");
+
+        assert_eq!(get_after(0, Some(1)).await, Some(1));
+        assert_eq!(get_after(3299, Some(2)).await, Some(1));
+        assert_eq!(get_after(1, Some(2)).await, Some(2), "renewed five minutes early");
+
         let failures = FAILURES.get();
-        assert_eq!(after(3300, None).await, Some(2));
+        assert_eq!(get_after(3300, None).await, Some(2));
         assert!(FAILURES.get() > failures);
-        assert_eq!(after(1, Some(3)).await, Some(2), "no second attempt at once");
+        assert_eq!(get_after(1, Some(3)).await, Some(2), "no second attempt at once");
+
         clock.advance(RENEW_INTERVAL);
         assert_eq!(cache.get::<u8>(&clock, std::future::pending()).await.unwrap(), 2, "the service hangs");
-        assert_eq!(after(240, None).await, None, "too close to the expiry");
-        assert_eq!(after(0, Some(3)).await, None, "the failure is cached");
-        assert_eq!(after(1, Some(3)).await, Some(3));
+        assert_eq!(get_after(240, None).await, None, "too close to the expiry");
+        assert_eq!(get_after(0, Some(3)).await, None, "the failure is cached");
+        assert_eq!(get_after(1, Some(3)).await, Some(3));
     }
 }

@@ -10,11 +10,11 @@ use model::seam::BoxFuture;
 
 use super::aws::{Credentials, Sigv4};
 use super::azure::AzureAd;
-use super::environment::LookUp;
+use super::environment::EnvLookup;
 use super::google::GoogleIam;
-use super::sigv4::{SECURITY_TOKEN, SigningInput, canonical_url, clean_path, sign};
+use super::sigv4::{SECURITY_TOKEN, SigningInput, canonical_url, clean_path, signature_headers};
 use crate::api::Api;
-use crate::common::{ConnectionContext, header_value};
+use crate::common::{ConnectionContext, sensitive_header_value};
 use crate::config::{Auth, HttpConfig, Pem, ProxyConfig};
 use crate::error::ClientError;
 use crate::secret::Secret;
@@ -23,7 +23,7 @@ use crate::url::Url;
 /// Timeout of each request to a credentials service.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Cloud credentials, and how their services are reached.
+/// Cloud credentials, and the HTTP settings for obtaining them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CloudAuth {
     /// The source of the credentials.
@@ -44,8 +44,9 @@ pub enum Provider {
 }
 
 impl Provider {
-    /// Authentication that reaches token servers as the SDKs do: through the environment's proxy.
-    pub fn into_auth(self, look_up: LookUp<'_>) -> Auth {
+    /// Returns authentication settings that reach token servers through the environment's proxy, as
+    /// the SDKs do.
+    pub fn into_auth(self, look_up: EnvLookup<'_>) -> Auth {
         let mut http = HttpConfig { proxy: ProxyConfig::from_environment(look_up), ..HttpConfig::default() };
         if let Self::Aws(sigv4) = &self {
             http.tls.ca = sigv4.ca_bundle().map(Pem::File);
@@ -54,27 +55,28 @@ impl Provider {
     }
 }
 
-/// The credentials of one client.
+/// Obtains and caches the cloud credentials of one client.
 pub(crate) struct CloudSession {
     provider: Provider,
     api: Box<Api>,
 }
 
-/// Credentials that are valid now.
+/// Cloud credentials that are currently valid.
 pub(crate) enum Grant<'a> {
     Signature { credentials: Credentials, service: &'a str },
     Bearer { token: Secret, quota_project: String },
 }
 
 impl CloudSession {
-    pub(crate) fn new(auth: &CloudAuth, common: &ConnectionContext) -> Self {
+    pub(crate) fn new(auth: &CloudAuth, context: &ConnectionContext) -> Self {
         // A redirect would carry the secrets in a request to another host.
         let http = HttpConfig { auth: Auth::None, follow_redirects: false, ..auth.http.clone() };
-        Self { provider: auth.provider.clone(), api: Box::new(Api::new(&http, common, TIMEOUT)) }
+        Self { provider: auth.provider.clone(), api: Box::new(Api::new(&http, context, TIMEOUT)) }
     }
 
-    /// Boxed because it is recursive: credentials are requested through a session too.
-    pub(crate) fn grant(&self) -> BoxFuture<'_, Result<Grant<'_>, ClientError>> {
+    /// Returns valid credentials. The future is boxed because it is recursive: credentials are
+    /// requested through a session too.
+    pub(crate) fn current_grant(&self) -> BoxFuture<'_, Result<Grant<'_>, ClientError>> {
         Box::pin(async move {
             let (key, grant) = match &self.provider {
                 Provider::Aws(sigv4) => {
@@ -82,11 +84,11 @@ impl CloudSession {
                     ("sigv4", credentials.map(|credentials| Grant::Signature { credentials, service }))
                 }
                 Provider::Azure(azure) => {
-                    let token = azure.token(&self.api).await;
+                    let token = azure.access_token(&self.api).await;
                     ("azuread", token.map(|token| Grant::Bearer { token, quota_project: String::new() }))
                 }
                 Provider::Google(google) => {
-                    let token = google.token(&self.api).await;
+                    let token = google.access_token(&self.api).await;
                     ("google_iam", token.map(|(token, quota_project)| Grant::Bearer { token, quota_project }))
                 }
             };
@@ -99,19 +101,19 @@ impl CloudSession {
 
 impl Grant<'_> {
     /// Authenticates a request to `url` at `now` (ms). Returns the secret header, which a response may repeat.
-    pub(crate) fn apply(
+    pub(crate) fn authenticate(
         &self,
         request: &mut Request<Full<Bytes>>,
         url: &Url,
         body: &[u8],
         now: i64,
     ) -> Result<Option<(HeaderName, HeaderValue)>, ClientError> {
-        let secret = match self {
+        let secret_header = match self {
             Self::Signature { credentials, service } => {
                 let url = canonical_url(url, &clean_path(url.uri().path()))?;
                 let input =
                     SigningInput { method: request.method(), url: &url, headers: request.headers(), body };
-                let added = sign(&input, credentials, service, now)?;
+                let added = signature_headers(&input, credentials, service, now)?;
                 request.headers_mut().extend(added);
                 *request.uri_mut() = url.uri();
                 SECURITY_TOKEN
@@ -120,16 +122,16 @@ impl Grant<'_> {
                 let headers = request.headers_mut();
                 headers.insert(
                     AUTHORIZATION,
-                    header_value("Authorization", &format!("Bearer {}", token.expose()))?,
+                    sensitive_header_value("Authorization", &format!("Bearer {}", token.expose()))?,
                 );
                 if !quota_project.is_empty() {
-                    let project = header_value("X-Goog-User-Project", quota_project)?;
+                    let project = sensitive_header_value("X-Goog-User-Project", quota_project)?;
                     headers.entry("x-goog-user-project").or_insert(project);
                 }
                 AUTHORIZATION
             }
         };
-        Ok(request.headers().get(&secret).cloned().map(|value| (secret, value)))
+        Ok(request.headers().get(&secret_header).cloned().map(|value| (secret_header, value)))
     }
 
     pub(crate) fn aws_endpoint(self) -> Option<String> {

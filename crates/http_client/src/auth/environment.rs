@@ -7,8 +7,8 @@ use std::path::Path;
 use crate::api::ApiError;
 use crate::secret::Secret;
 
-/// Returns the value of an environment variable.
-pub type LookUp<'a> = &'a dyn Fn(&str) -> Option<String>;
+/// A function that returns the value of an environment variable.
+pub type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// The values of some environment variables, read when the configuration was loaded.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -20,16 +20,16 @@ pub struct Environment {
 impl Environment {
     /// Reads both sets of variables. `Debug` names only the `listed` ones: nodes of different versions compare that output,
     /// so new variables belong in `unlisted`.
-    pub(super) fn read(listed: &[&'static str], unlisted: &[&'static str], look_up: LookUp<'_>) -> Self {
-        let one = |name: &&'static str| {
+    pub(super) fn read(listed: &[&'static str], unlisted: &[&'static str], look_up: EnvLookup<'_>) -> Self {
+        let read_variable = |name: &&'static str| {
             let value = look_up(name).filter(|value| !value.is_empty())?;
             Some((*name, Secret::new(value)))
         };
-        let all = |names: &[&'static str]| names.iter().filter_map(one).collect();
-        Self { listed: all(listed), unlisted: all(unlisted) }
+        let read_all = |names: &[&'static str]| names.iter().filter_map(read_variable).collect();
+        Self { listed: read_all(listed), unlisted: read_all(unlisted) }
     }
 
-    /// The value of a variable; empty when it is not set.
+    /// Returns the value of a variable, or an empty string if it is not set.
     pub fn get(&self, name: &str) -> &str {
         self.listed.get(name).or_else(|| self.unlisted.get(name)).map_or("", Secret::expose)
     }
@@ -41,13 +41,13 @@ impl fmt::Debug for Environment {
     }
 }
 
-/// The first value that is not empty.
-pub(super) fn first<const N: usize>(values: [&str; N]) -> &str {
+/// Returns the first value that is not empty.
+pub(super) fn first_non_empty<const N: usize>(values: [&str; N]) -> &str {
     values.into_iter().find(|value| !value.is_empty()).unwrap_or_default()
 }
 
-/// The text of a file with credentials. The error names the file.
-pub async fn read(path: &Path) -> Result<String, ApiError> {
+/// Reads a file with credentials as text. The error names the file.
+pub async fn read_credentials_file(path: &Path) -> Result<String, ApiError> {
     let content = tokio::fs::read(path).await;
     let content = content.map_err(|error| ApiError::other(format!("{}: {error}", path.display())))?;
     Ok(String::from_utf8_lossy(&content).into_owned())

@@ -9,10 +9,10 @@ use base64::engine::general_purpose::STANDARD;
 use model::time::parse_rfc3339;
 use serde_json::{Value, json};
 
-use super::environment::{Environment, LookUp, first, read};
+use super::environment::{EnvLookup, Environment, first_non_empty, read_credentials_file};
 use super::jwt::{self, JWT_BEARER};
-use super::token::{Token, fetch, grant, lifetime, redacted};
-use crate::api::{Api, ApiError, Request, query};
+use super::token::{Token, fetch_token, redact_error, remaining_lifetime, request_grant};
+use crate::api::{Api, ApiError, Request, encode_query};
 use crate::secret::Secret;
 
 const METADATA: &str = "metadata.google.internal";
@@ -25,7 +25,7 @@ const CLOUD_PLATFORM: &str = "https://www.googleapis.com/auth/cloud-platform";
 const LIFETIME_SECONDS: u32 = 3600;
 
 /// Reads the SDK's environment variables.
-pub fn environment(look_up: LookUp<'_>) -> Environment {
+pub fn read_environment(look_up: EnvLookup<'_>) -> Environment {
     let listed = ["GOOGLE_APPLICATION_CREDENTIALS", "CLOUDSDK_CONFIG", "HOME", "GCE_METADATA_HOST"];
     Environment::read(&listed, &["GOOGLE_CLOUD_QUOTA_PROJECT"], look_up)
 }
@@ -33,42 +33,47 @@ pub fn environment(look_up: LookUp<'_>) -> Environment {
 /// An identity, and the scope of its tokens.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GoogleIam {
-    /// Replaces the default credentials.
+    /// A credentials file that replaces the default credentials.
     pub credentials_file: Option<PathBuf>,
     /// The OAuth scope.
     pub scope: &'static str,
-    /// See [`environment`].
+    /// The SDK's environment variables, from [`read_environment`].
     pub environment: Environment,
 }
 
 impl GoogleIam {
-    /// A valid access token, cached in `api`, and the project to bill, which may be empty.
-    pub async fn token(&self, api: &Api) -> Result<(Secret, String), ApiError> {
+    /// Returns a valid access token, cached in `api`, and the project to bill, which may be empty.
+    pub async fn access_token(&self, api: &Api) -> Result<(Secret, String), ApiError> {
         let fetch = Box::pin(async {
             let mut file = Value::Null;
-            let (token, lifetime) = match self.file().await {
+            let (token, lifetime) = match self.find_credentials_file().await {
                 Some(path) => {
                     let error = |reason: String| ApiError::other(format!("{}: {reason}", path.display()));
-                    // The parser's message may show a part of the text, which holds a key.
-                    file = serde_json::from_str(&read(&path).await?)
+                    // Omit the parser's message, which may quote a part of the file, and so of the
+                    // key.
+                    file = serde_json::from_str(&read_credentials_file(&path).await?)
                         .map_err(|_| error("invalid JSON".into()))?;
-                    from_file(api, &file, self.scope).await.map_err(|e| error(e.to_string()))?
+                    token_from_file(api, &file, self.scope).await.map_err(|e| error(e.to_string()))?
                 }
                 None => self.instance_token(api).await?,
             };
             let project = self.environment.get("GOOGLE_CLOUD_QUOTA_PROJECT");
-            Ok(((token, first([project, field(&file, "/quota_project_id")]).to_owned()), lifetime))
+            Ok((
+                (token, first_non_empty([project, string_field(&file, "/quota_project_id")]).to_owned()),
+                lifetime,
+            ))
         });
-        api.cached(fetch).await
+        api.cached_credentials(fetch).await
     }
 
-    async fn file(&self) -> Option<PathBuf> {
+    async fn find_credentials_file(&self) -> Option<PathBuf> {
         let variable =
             |name| Some(self.environment.get(name)).filter(|value| !value.is_empty()).map(PathBuf::from);
         let named = self.credentials_file.clone().or_else(|| variable("GOOGLE_APPLICATION_CREDENTIALS"));
         if named.is_some() {
             return named;
         }
+
         let directory =
             variable("CLOUDSDK_CONFIG").or_else(|| Some(variable("HOME")?.join(".config/gcloud")))?;
         let path = directory.join("application_default_credentials.json");
@@ -76,61 +81,72 @@ impl GoogleIam {
     }
 
     async fn instance_token(&self, api: &Api) -> Result<Token, ApiError> {
-        let server = first([self.environment.get("GCE_METADATA_HOST"), METADATA]);
+        let server = first_non_empty([self.environment.get("GCE_METADATA_HOST"), METADATA]);
         let path = "computeMetadata/v1/instance/service-accounts/default/token";
-        let request = Request::get(format!("http://{server}/{path}?{}", query([("scopes", self.scope)])));
-        let token =
-            fetch(&api.local(METADATA_TIMEOUT), request.header("metadata-flavor", "Google")?, &[]).await;
+        let request =
+            Request::get(format!("http://{server}/{path}?{}", encode_query([("scopes", self.scope)])));
+        let token = fetch_token(
+            &api.metadata_client(METADATA_TIMEOUT),
+            request.header("metadata-flavor", "Google")?,
+            &[],
+        )
+        .await;
         token.map_err(|error| ApiError::other(format!("found no Google credentials: {error}")))
     }
 }
 
-/// The string at `pointer`; empty if there is none.
-fn field<'a>(file: &'a Value, pointer: &str) -> &'a str {
+/// Returns the string at the JSON `pointer`, or an empty string if there is none.
+fn string_field<'a>(file: &'a Value, pointer: &str) -> &'a str {
     file.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-async fn from_file(api: &Api, file: &Value, scope: &str) -> Result<Token, ApiError> {
-    let url = field(file, "/service_account_impersonation_url");
-    let source = match field(file, "/type") {
+async fn token_from_file(api: &Api, file: &Value, scope: &str) -> Result<Token, ApiError> {
+    let url = string_field(file, "/service_account_impersonation_url");
+    let source = match string_field(file, "/type") {
         "impersonated_service_account" => &file["source_credentials"],
         "external_account" if !url.is_empty() => file,
-        _ => return own_token(api, file, scope).await,
+        _ => return token_without_impersonation(api, file, scope).await,
     };
-    let (token, _) = own_token(api, source, CLOUD_PLATFORM).await?;
+
+    let (token, _) = token_without_impersonation(api, source, CLOUD_PLATFORM).await?;
     let seconds = file["service_account_impersonation"]["token_lifetime_seconds"].as_u64();
     let mut body =
         json!({ "scope": [scope], "lifetime": format!("{}s", seconds.unwrap_or(LIFETIME_SECONDS.into())) });
     if file["delegates"].is_array() {
         body["delegates"] = file["delegates"].clone();
     }
+
     let request = Request::post(url, "application/json", body.to_string());
-    let response = api.json(request.header("authorization", &format!("Bearer {}", token.expose()))?).await;
-    let response: Value = response.map_err(|error| redacted(&error, &[token.expose()]))?;
-    let expiry = parse_rfc3339(field(&response, "/expireTime"));
-    match field(&response, "/accessToken") {
+    let response =
+        api.send_for_json(request.header("authorization", &format!("Bearer {}", token.expose()))?).await;
+    let response: Value = response.map_err(|error| redact_error(&error, &[token.expose()]))?;
+    let expiry = parse_rfc3339(string_field(&response, "/expireTime"));
+    match string_field(&response, "/accessToken") {
         "" => Err(ApiError::other("impersonation returned no token")),
-        token => Ok((Secret::new(token), lifetime(expiry, api.now_ms())?)),
+        token => Ok((Secret::new(token), remaining_lifetime(expiry, api.now_ms())?)),
     }
 }
 
-/// A token of the identity in `file` itself.
-async fn own_token(api: &Api, file: &Value, scope: &str) -> Result<Token, ApiError> {
-    let get = |pointer: &str| field(file, pointer);
+/// Requests a token for the identity in `file` itself, without impersonation.
+async fn token_without_impersonation(api: &Api, file: &Value, scope: &str) -> Result<Token, ApiError> {
+    let get = |pointer: &str| string_field(file, pointer);
     let (client, secret) = (get("/client_id"), get("/client_secret"));
     let basic = (!client.is_empty()).then(|| STANDARD.encode(format!("{client}:{secret}")));
     let refresh = [("grant_type", "refresh_token"), ("refresh_token", get("/refresh_token"))];
     let (token_url, exchange_url) =
-        (first([get("/token_uri"), TOKEN_URL]), first([get("/token_url"), EXCHANGE_URL]));
+        (first_non_empty([get("/token_uri"), TOKEN_URL]), first_non_empty([get("/token_url"), EXCHANGE_URL]));
+
     match get("/type") {
-        "service_account" => service_account(api, file, token_url, scope).await,
+        "service_account" => service_account_token(api, file, token_url, scope).await,
         "authorized_user" => {
             let fields = [refresh[0], ("client_id", client), ("client_secret", secret), refresh[1]];
-            grant(api, token_url, &fields, None).await
+            request_grant(api, token_url, &fields, None).await
         }
-        "external_account_authorized_user" => grant(api, exchange_url, &refresh, basic.as_deref()).await,
+        "external_account_authorized_user" => {
+            request_grant(api, exchange_url, &refresh, basic.as_deref()).await
+        }
         "external_account" => {
-            let subject = subject_token(api, &file["credential_source"]).await?;
+            let subject = read_subject_token(api, &file["credential_source"]).await?;
             let project = get("/workforce_pool_user_project");
             let options = json!({ "userProject": project }).to_string();
             let mut fields = vec![
@@ -142,53 +158,60 @@ async fn own_token(api: &Api, file: &Value, scope: &str) -> Result<Token, ApiErr
                 ("subject_token", &subject),
             ];
             fields.extend((!project.is_empty() && basic.is_none()).then_some(("options", &*options)));
-            grant(api, exchange_url, &fields, basic.as_deref()).await
+            request_grant(api, exchange_url, &fields, basic.as_deref()).await
         }
         other => Err(ApiError::other(format!("credentials of type {other:?} are not supported"))),
     }
 }
 
-async fn service_account(api: &Api, file: &Value, url: &str, scope: &str) -> Result<Token, ApiError> {
-    let (email, now) = (field(file, "/client_email"), api.now_ms() / 1000);
+async fn service_account_token(api: &Api, file: &Value, url: &str, scope: &str) -> Result<Token, ApiError> {
+    let (email, now) = (string_field(file, "/client_email"), api.now_ms() / 1000);
     let mut claims =
         json!({ "iss": email, "scope": scope, "iat": now, "exp": now + i64::from(LIFETIME_SECONDS) });
     // Other universes have no token endpoint: their services accept the assertion itself.
-    let is_self_signed = !["", "googleapis.com"].contains(&field(file, "/universe_domain"));
+    let is_self_signed = !["", "googleapis.com"].contains(&string_field(file, "/universe_domain"));
     let (name, value) = if is_self_signed { ("sub", email) } else { ("aud", url) };
     claims[name] = value.into();
-    let header = match field(file, "/private_key_id") {
+
+    let header = match string_field(file, "/private_key_id") {
         "" => json!({}),
         id => json!({ "kid": id }),
     };
-    let assertion = jwt::sign("RS256", header, &claims, field(file, "/private_key"));
+    let assertion = jwt::sign("RS256", header, &claims, string_field(file, "/private_key"));
     let assertion = assertion.map_err(|error| ApiError::other(format!("private_key: {error}")))?;
+
     if is_self_signed {
         return Ok((Secret::new(assertion), Duration::from_secs(LIFETIME_SECONDS.into())));
     }
-    grant(api, url, &[("grant_type", JWT_BEARER), ("assertion", &assertion)], None).await
+    request_grant(api, url, &[("grant_type", JWT_BEARER), ("assertion", &assertion)], None).await
 }
 
-/// The token of another identity provider, for workload identity federation.
-async fn subject_token(api: &Api, source: &Value) -> Result<String, ApiError> {
-    let content = match (field(source, "/file"), field(source, "/url"), field(source, "/environment_id")) {
-        (file, _, "") if !file.is_empty() => read(Path::new(file)).await?,
+/// Reads the token of another identity provider, for workload identity federation.
+async fn read_subject_token(api: &Api, source: &Value) -> Result<String, ApiError> {
+    let content = match (
+        string_field(source, "/file"),
+        string_field(source, "/url"),
+        string_field(source, "/environment_id"),
+    ) {
+        (file, _, "") if !file.is_empty() => read_credentials_file(Path::new(file)).await?,
         (_, url, "") if !url.is_empty() => {
             let (mut request, mut secrets) = (Request::get(url), Vec::new());
             for (name, value) in source["headers"].as_object().into_iter().flatten() {
-                secrets.push(field(value, ""));
-                request = request.header(name, field(value, ""))?;
+                secrets.push(string_field(value, ""));
+                request = request.header(name, string_field(value, ""))?;
             }
-            let local = api.local(METADATA_TIMEOUT);
+            let local = api.metadata_client(METADATA_TIMEOUT);
             let api = if url.starts_with("https:") { api } else { &local };
-            let page = api.send(request).await.map_err(|error| redacted(&error, &secrets))?;
+            let page = api.send(request).await.map_err(|error| redact_error(&error, &secrets))?;
             String::from_utf8_lossy(&page.body).into_owned()
         }
         _ => return Err(ApiError::other("only a credential_source with a file or a url is supported")),
     };
-    if field(source, "/format/type") != "json" {
+
+    if string_field(source, "/format/type") != "json" {
         return Ok(content.trim().to_owned());
     }
-    let name = field(source, "/format/subject_token_field_name");
+    let name = string_field(source, "/format/subject_token_field_name");
     let content: Value = serde_json::from_str(&content).unwrap_or_default();
     let token = content[name].as_str().map(str::to_owned);
     token.ok_or_else(|| ApiError::other(format!("the credential_source has no JSON field {name:?}")))

@@ -20,7 +20,8 @@ pub(super) fn sign(algorithm: &str, mut header: Value, claims: &Value, pem: &str
         "PS256" => &signature::RSA_PSS_SHA256,
         other => return Err(format!("unknown signature algorithm {other:?}")),
     };
-    let pair = key_pair(pem)?;
+
+    let pair = parse_key_pair(pem)?;
     (header["alg"], header["typ"]) = (algorithm.into(), "JWT".into());
     let encoded = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
     let text = format!("{}.{}", encoded(&header), encoded(claims));
@@ -30,7 +31,7 @@ pub(super) fn sign(algorithm: &str, mut header: Value, claims: &Value, pem: &str
     Ok(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
 }
 
-fn key_pair(pem: &str) -> Result<RsaKeyPair, String> {
+fn parse_key_pair(pem: &str) -> Result<RsaKeyPair, String> {
     let key =
         PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| "found no unencrypted PEM private key")?;
     let pair = match &key {
@@ -40,13 +41,13 @@ fn key_pair(pem: &str) -> Result<RsaKeyPair, String> {
     pair.map_err(|error| format!("the private key is not an RSA key of 2048 bits or more: {error}"))
 }
 
-/// The public part of the first key in `pem`, encoded as in a certificate.
+/// Returns the public part of the first key in `pem`, encoded as in a certificate.
 pub(super) fn public_key(pem: &str) -> Result<Vec<u8>, String> {
-    Ok(key_pair(pem)?.public_key().as_ref().to_vec())
+    Ok(parse_key_pair(pem)?.public_key().as_ref().to_vec())
 }
 
-/// A random UUID, for the claim `jti`.
-pub(super) fn unique_id() -> Result<String, String> {
+/// Returns a random UUID, for the claim `jti`.
+pub(super) fn random_uuid() -> Result<String, String> {
     let mut bytes = [0; 16];
     rand::fill(&mut bytes).map_err(|_| "failed to generate random bytes")?;
     (bytes[6], bytes[8]) = ((bytes[6] & 0x0f) | 0x40, (bytes[8] & 0x3f) | 0x80);

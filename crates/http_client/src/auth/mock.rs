@@ -15,28 +15,30 @@ use serde_json::{Value, json};
 use crate::api::Api;
 use crate::common::ConnectionContext;
 use crate::config::HttpConfig;
-use crate::test_server::{RecordedRequest, Server, TestResponse, answer, common};
+use crate::test_server::{RecordedRequest, Server, TestResponse, ok_response, test_connection_context};
 use crate::url::decode_percent;
 
 static KEY: LazyLock<KeyPair> = LazyLock::new(|| KeyPair::generate(KeySize::Rsa2048).unwrap());
 
 pub(super) struct Mock {
     pub(super) server: Server,
-    /// Starts at the epoch. Credentials expire an hour later.
+    /// A clock that starts at the epoch. The mock's credentials expire an hour later.
     pub(super) clock: Arc<ManualClock>,
     directory: tempfile::TempDir,
 }
 
 impl Mock {
     pub(super) async fn start() -> Self {
-        Self::with(|_| None).await
+        Self::start_with_overrides(|_| None).await
     }
 
-    /// `special` overrides responses.
-    pub(super) async fn with(
-        special: impl Fn(&RecordedRequest) -> Option<TestResponse> + Send + Sync + 'static,
+    /// Starts a mock whose responses `overrides` can replace by returning `Some`.
+    pub(super) async fn start_with_overrides(
+        overrides: impl Fn(&RecordedRequest) -> Option<TestResponse> + Send + Sync + 'static,
     ) -> Self {
-        let server = Server::start(move |request| special(request).unwrap_or_else(|| respond(request))).await;
+        let server =
+            Server::start(move |request| overrides(request).unwrap_or_else(|| default_response(request)))
+                .await;
         Self { server, clock: Arc::new(ManualClock::new(0)), directory: tempfile::tempdir().unwrap() }
     }
 
@@ -45,57 +47,61 @@ impl Mock {
         text.replace("$URL", &self.server.url("")).replace("$DIR", self.directory.path().to_str().unwrap())
     }
 
-    pub(super) fn write(&self, name: &str, content: &str) {
+    pub(super) fn write_file(&self, name: &str, content: &str) {
         let path = self.directory.path().join(name);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, self.expand(content)).unwrap();
     }
 
-    /// The environment with the `NAME=value` words of `variables`.
+    /// Returns an environment that points at the mock, extended by the `NAME=value` words of
+    /// `variables`.
     pub(super) fn environment(&self, variables: &str) -> impl Fn(&str) -> Option<String> + use<> {
-        let all = self.expand(&format!(
+        let assignments = self.expand(&format!(
             "HOME=$DIR AWS_ENDPOINT_URL_STS=$URL/sts AWS_EC2_METADATA_SERVICE_ENDPOINT=$URL AZURE_AUTHORITY_HOST=$URL \
              AZURE_POD_IDENTITY_AUTHORITY_HOST=$URL GCE_METADATA_HOST={} {variables}",
             self.server.host()
         ));
         move |name| {
-            all.split(' ').rev().find_map(|word| Some(word.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
+            assignments
+                .split(' ')
+                .rev()
+                .find_map(|word| Some(word.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
         }
     }
 
     pub(super) fn api(&self) -> Api {
-        let common = ConnectionContext { clock: self.clock.clone(), ..common() };
+        let common = ConnectionContext { clock: self.clock.clone(), ..test_connection_context() };
         Api::new(&HttpConfig::default(), &common, Duration::from_secs(60))
     }
 }
 
-pub(super) fn status(code: u16, body: impl Into<String>) -> TestResponse {
-    let mut response = answer("text/plain", body.into());
+pub(super) fn status_response(code: u16, body: impl Into<String>) -> TestResponse {
+    let mut response = ok_response("text/plain", body.into());
     *response.status_mut() = code.try_into().unwrap();
     response
 }
 
-pub(super) fn form(request: &RecordedRequest) -> BTreeMap<String, String> {
+pub(super) fn parse_form(request: &RecordedRequest) -> BTreeMap<String, String> {
     let body = String::from_utf8_lossy(&request.body).replace('+', " ");
     let pairs = body.split('&').filter_map(|pair| pair.split_once('='));
     pairs.map(|(name, value)| (name.to_owned(), decode_percent(value))).collect()
 }
 
-/// The access key that signed a request.
-pub(super) fn signer(request: &RecordedRequest) -> &str {
+/// Returns the ID of the access key that signed a request.
+pub(super) fn signing_key_id(request: &RecordedRequest) -> &str {
     let credential = request.header("authorization").split_once("Credential=").unwrap_or_default().1;
     credential.split('/').next().unwrap()
 }
 
-/// The keys of a role are named `CALLER>ROLE`.
-fn respond(request: &RecordedRequest) -> TestResponse {
+/// Returns the mock's default response. The keys of an assumed role are named `CALLER>ROLE`.
+fn default_response(request: &RecordedRequest) -> TestResponse {
     const EXPIRY: &str = "1970-01-01T01:00:00Z";
     let keys =
         |id: &str| json!({"AccessKeyId": id, "SecretAccessKey": "s", "Token": "t", "Expiration": EXPIRY});
     let body = match request.uri.split('?').next().unwrap() {
         "/sts/" => {
-            let form = form(request);
-            let caller = form.get("WebIdentityToken").map_or(signer(request), String::as_str);
+            let form = parse_form(request);
+            let caller = form.get("WebIdentityToken").map_or(signing_key_id(request), String::as_str);
             format!(
                 "<R><Result><Credentials><AccessKeyId>{caller}&gt;{}</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
                  <SessionToken>session-token</SessionToken><Expiration>{EXPIRY}</Expiration></Credentials></Result></R>",
@@ -111,30 +117,31 @@ fn respond(request: &RecordedRequest) -> TestResponse {
         "/impersonate" => json!({"accessToken": "impersonated", "expireTime": EXPIRY}).to_string(),
         "/write" => String::new(),
         path if path.ends_with("/token") => json!({"access_token": path, "expires_in": "3600"}).to_string(),
-        _ => return status(404, ""),
+        _ => return status_response(404, ""),
     };
-    status(200, body)
+    status_response(200, body)
 }
 
-pub(super) fn pem(label: &str, der: &[u8]) -> String {
+pub(super) fn encode_pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der))
 }
 
 pub(super) fn private_key() -> String {
     let der: Pkcs8V1Der<'_> = KEY.as_der().unwrap();
-    pem("PRIVATE KEY", der.as_ref())
+    encode_pem("PRIVATE KEY", der.as_ref())
 }
 
 pub(super) fn public_key() -> &'static [u8] {
     KEY.public_key().as_ref()
 }
 
-/// The header and the claims of a token, after verifying its signature.
-pub(super) fn verified(token: &str) -> (Value, Value) {
+/// Verifies the signature of a JWT, and returns its header and claims.
+pub(super) fn verify_jwt(token: &str) -> (Value, Value) {
     let (text, signed) = token.rsplit_once('.').unwrap();
     let decoded =
         |part: &str| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(part).unwrap()).unwrap();
     let (header, claims) = text.split_once('.').map(|(a, b)| (decoded(a), decoded(b))).unwrap();
+
     let algorithm = match header["alg"].as_str().unwrap() {
         "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
         "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,

@@ -14,43 +14,44 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
-use super::environment::first;
+use super::environment::first_non_empty;
 use super::jwt::{self, JWT_BEARER};
-use crate::common::{ConnectionContext, load};
+use crate::common::{ConnectionContext, load_source};
 use crate::config::{HttpConfig, JwtGrant, OAuth2};
 use crate::error::ClientError;
 use crate::secret::Secret;
 use crate::transport::{SendError, Transport};
 use crate::url::{Url, decode_percent};
 
-/// The most bytes of a token server's answer.
-const MAX_ANSWER: usize = 1 << 20;
-/// A token is not used in its last seconds.
+/// The maximum size of a token server's response, in bytes.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// A token is not used this close to its expiry.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
-/// How long a token is good whose server does not say.
-const NO_EXPIRY: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The maximum lifetime of a token, which also applies if its response states none.
+const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Where tokens come from.
+/// Requests and caches the OAuth 2 tokens of one client.
 pub(crate) struct TokenSource {
     config: OAuth2,
     url: Url,
     transport: Transport,
-    common: ConnectionContext,
-    /// Held while a token is asked for, so that all scrapes of a job wait for one answer.
+    context: ConnectionContext,
+    /// The cached token. The lock is held during a token request, so that all scrapes of a job wait
+    /// for one response.
     token: Mutex<Option<Token>>,
 }
 
 struct Token {
     authorization: Secret,
-    /// The secret or key that it was requested with: a new one invalidates it.
+    /// The secret or key that the token was requested with. A different one invalidates the token.
     client_secret: String,
-    /// On the monotonic clock.
-    good_until: Duration,
+    /// The time at which the token stops being used, on the monotonic clock.
+    valid_until: Duration,
 }
 
-/// What a token server answers.
+/// The response of a token server.
 #[derive(Deserialize)]
-struct Answer {
+struct TokenResponse {
     #[serde(default)]
     access_token: String,
     #[serde(default)]
@@ -62,104 +63,123 @@ struct Answer {
 }
 
 impl TokenSource {
-    /// A source without a token yet; reads the files that TLS needs.
-    pub(crate) fn new(config: &OAuth2, common: &ConnectionContext) -> Result<Self, ClientError> {
-        let url = Url::parse(config.token_url.expose()).map_err(|e| error(format!("token_url: {e}")))?;
+    /// Creates a source that has no token yet. Reads the TLS files.
+    pub(crate) fn new(config: &OAuth2, context: &ConnectionContext) -> Result<Self, ClientError> {
+        let url =
+            Url::parse(config.token_url.expose()).map_err(|e| oauth2_error(format!("token_url: {e}")))?;
         let http =
             HttpConfig { tls: config.tls.clone(), proxy: config.proxy.clone(), ..HttpConfig::default() };
-        let transport = Transport::new(&http, common)?;
-        Ok(Self { config: config.clone(), url, transport, common: common.clone(), token: Mutex::default() })
+        let transport = Transport::new(&http, context)?;
+        Ok(Self { config: config.clone(), url, transport, context: context.clone(), token: Mutex::default() })
     }
 
-    /// The value of `Authorization`.
-    pub(crate) async fn authorization(&self) -> Result<String, ClientError> {
+    /// Returns the value of the `Authorization` header, requesting a new token if necessary.
+    pub(crate) async fn authorization_header(&self) -> Result<String, ClientError> {
         let client_secret = match &self.config.jwt {
-            Some(grant) => load(&grant.key, "oauth2 client certificate key").await?,
-            None => load(&self.config.client_secret, "oauth2 client secret").await?,
+            Some(grant) => load_source(&grant.key, "oauth2 client certificate key").await?,
+            None => load_source(&self.config.client_secret, "oauth2 client secret").await?,
         };
+
         let mut token = self.token.lock().await;
-        let now = self.common.clock.monotonic();
+        let now = self.context.clock.monotonic_time();
         if let Some(token) = &*token
             && token.client_secret == client_secret
-            && now < token.good_until
+            && now < token.valid_until
         {
             return Ok(token.authorization.expose().to_owned());
         }
-        let fresh = self.ask(client_secret, now).await?;
+
+        let fresh = self.request_token(client_secret, now).await?;
         let authorization = fresh.authorization.expose().to_owned();
         *token = Some(fresh);
         Ok(authorization)
     }
 
-    async fn ask(&self, client_secret: String, now: Duration) -> Result<Token, ClientError> {
-        let answer = match &self.config.jwt {
+    async fn request_token(&self, client_secret: String, now: Duration) -> Result<Token, ClientError> {
+        let response = match &self.config.jwt {
             Some(grant) => {
-                let assertion = self.assertion(grant, &client_secret).map_err(error)?;
-                self.post(&[("grant_type", JWT_BEARER), ("assertion", &assertion)], None).await
+                let assertion = self.sign_assertion(grant, &client_secret).map_err(oauth2_error)?;
+                self.post_form(&[("grant_type", JWT_BEARER), ("assertion", &assertion)], None).await
             }
-            None => self.client_credentials(&client_secret).await,
+            None => self.request_with_client_credentials(&client_secret).await,
         };
-        let answer = answer.map_err(Refused::into_error)?;
-        let kind = match answer.token_type.to_ascii_lowercase().as_str() {
+        let response = response.map_err(TokenError::into_error)?;
+
+        let kind = match response.token_type.to_ascii_lowercase().as_str() {
             "" | "bearer" => "Bearer".to_owned(),
             "mac" => "MAC".into(),
             "basic" => "Basic".into(),
-            _ => answer.token_type,
+            _ => response.token_type,
         };
-        let expires = seconds(&answer.expires_in).map_or(NO_EXPIRY, Duration::from_secs);
+        let lifetime = parse_expires_in(&response.expires_in).map_or(MAX_TOKEN_LIFETIME, Duration::from_secs);
         Ok(Token {
-            authorization: Secret::new(format!("{kind} {}", answer.access_token)),
+            authorization: Secret::new(format!("{kind} {}", response.access_token)),
             client_secret,
-            good_until: now + expires.min(NO_EXPIRY).saturating_sub(EXPIRY_MARGIN),
+            valid_until: now + lifetime.min(MAX_TOKEN_LIFETIME).saturating_sub(EXPIRY_MARGIN),
         })
     }
 
-    async fn client_credentials(&self, client_secret: &str) -> Result<Answer, Refused> {
+    async fn request_with_client_credentials(
+        &self,
+        client_secret: &str,
+    ) -> Result<TokenResponse, TokenError> {
         let (grant, id) = (("grant_type", "client_credentials"), &self.config.client_id);
-        match self.post(&[grant], Some(format!("{}:{}", encode(id), encode(client_secret)))).await {
-            // The server may expect the credentials in the form; its response to that counts.
-            Err(Refused::Answered(_)) => {
-                self.post(&[grant, ("client_id", id), ("client_secret", client_secret)], None).await
+        match self
+            .post_form(&[grant], Some(format!("{}:{}", form_encode(id), form_encode(client_secret))))
+            .await
+        {
+            // The server may expect the credentials in the form instead. The response to that
+            // second attempt is final.
+            Err(TokenError::Rejected(_)) => {
+                self.post_form(&[grant, ("client_id", id), ("client_secret", client_secret)], None).await
             }
             outcome => outcome,
         }
     }
 
-    fn assertion(&self, grant: &JwtGrant, key: &str) -> Result<String, String> {
-        let (config, now) = (&self.config, self.common.clock.now_ms() / 1000);
+    fn sign_assertion(&self, grant: &JwtGrant, key: &str) -> Result<String, String> {
+        let (config, now) = (&self.config, self.context.clock.now_ms() / 1000);
         let mut claims = json!({
-            "iss": first([&grant.issuer, &config.client_id]),
+            "iss": first_non_empty([&grant.issuer, &config.client_id]),
             "sub": config.client_id,
-            "aud": first([&grant.audience, config.token_url.expose()]),
-            "jti": jwt::unique_id()?,
+            "aud": first_non_empty([&grant.audience, config.token_url.expose()]),
+            "jti": jwt::random_uuid()?,
             "iat": now,
             "exp": now + 600,
         });
         if !config.scopes.is_empty() {
             claims["scope"] = config.scopes.join(" ").into();
         }
-        let own = serde_json::from_str::<Map<String, Value>>(first([grant.claims.expose(), "{}"]));
-        for (name, value) in own.map_err(|_| "claims is not a JSON object")? {
+
+        let custom_claims =
+            serde_json::from_str::<Map<String, Value>>(first_non_empty([grant.claims.expose(), "{}"]));
+        for (name, value) in custom_claims.map_err(|_| "claims is not a JSON object")? {
             claims[name] = value;
         }
+
         let header = if grant.key_id.is_empty() { json!({}) } else { json!({ "kid": grant.key_id }) };
         jwt::sign(&grant.algorithm, header, &claims, key).map_err(|e| format!("client_certificate_key: {e}"))
     }
 
     /// Posts `fields` with the configured ones. `basic` is `user:password` for the `Authorization` header.
-    async fn post(&self, fields: &[(&str, &str)], basic: Option<String>) -> Result<Answer, Refused> {
+    async fn post_form(
+        &self,
+        fields: &[(&str, &str)],
+        basic: Option<String>,
+    ) -> Result<TokenResponse, TokenError> {
         let (params, scope) = (&self.config.endpoint_params, self.config.scopes.join(" "));
         // `endpoint_params` can replace a field: some servers have a grant type of their own.
         let form = fields.iter().copied().chain([("scope", &*scope)]);
         let form = form.filter(|(name, value)| !value.is_empty() && !params.contains_key(*name));
         let form = form.chain(params.iter().map(|(name, value)| (name.as_str(), value.expose())));
         let pairs: Vec<String> =
-            form.map(|(name, value)| format!("{}={}", encode(name), encode(value))).collect();
-        let failed = |e: String| Refused::Failed(error(e));
+            form.map(|(name, value)| format!("{}={}", form_encode(name), form_encode(value))).collect();
+
+        let failed = |e: String| TokenError::Failed(oauth2_error(e));
         let mut request = Request::post(self.url.uri())
             .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
             .header(ACCEPT, "application/json")
-            .header(http::header::USER_AGENT, self.common.user_agent.clone())
+            .header(http::header::USER_AGENT, self.context.user_agent.clone())
             .body(Full::from(pairs.join("&")))
             .map_err(|e| failed(e.to_string()))?;
         if let Some(pair) = basic {
@@ -168,65 +188,70 @@ impl TokenSource {
             value.set_sensitive(true);
             request.headers_mut().insert(AUTHORIZATION, value);
         }
+
         let response = self.transport.send(&self.url, request).await.map_err(|failure| match failure {
-            SendError::Client(error) => Refused::Failed(error),
+            SendError::Client(error) => TokenError::Failed(error),
             SendError::Failed(reason) => failed(reason),
         })?;
         let status = response.status();
-        let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(|e| failed(format!("token server response: {e}")))?.to_bytes();
-        let answer: Option<Answer> = serde_json::from_slice(&body).ok().or_else(|| form_encoded(&body));
-        match answer {
-            Some(answer) if status.is_success() && !answer.access_token.is_empty() => Ok(answer),
-            // What the server says may repeat what it was sent: only its error's name is shown.
-            Some(answer) if !answer.error.is_empty() => {
-                let name: String = answer.error.chars().take(100).collect();
-                Err(Refused::Answered(format!("token server returned HTTP status {status}: {name:?}")))
+
+        let parsed: Option<TokenResponse> =
+            serde_json::from_slice(&body).ok().or_else(|| parse_form_response(&body));
+        match parsed {
+            Some(parsed) if status.is_success() && !parsed.access_token.is_empty() => Ok(parsed),
+            // Show only the error's name, because the rest of the response may repeat the request's
+            // secrets.
+            Some(parsed) if !parsed.error.is_empty() => {
+                let name: String = parsed.error.chars().take(100).collect();
+                Err(TokenError::Rejected(format!("token server returned HTTP status {status}: {name:?}")))
             }
-            _ if status.is_success() => {
-                Err(Refused::Failed(error("the token server's response has no access_token".into())))
-            }
-            _ => Err(Refused::Answered(format!("token server returned HTTP status {status}"))),
+            _ if status.is_success() => Err(TokenError::Failed(oauth2_error(
+                "the token server's response has no access_token".into(),
+            ))),
+            _ => Err(TokenError::Rejected(format!("token server returned HTTP status {status}"))),
         }
     }
 }
 
-/// Why there is no token.
-enum Refused {
-    /// The server said no.
-    Answered(String),
-    /// It could not be asked, or what it said makes no sense.
+/// The reason why a token request failed.
+enum TokenError {
+    /// The server rejected the request.
+    Rejected(String),
+    /// The request could not be sent, or the response is invalid.
     Failed(ClientError),
 }
 
-impl Refused {
+impl TokenError {
     fn into_error(self) -> ClientError {
         match self {
-            Self::Answered(text) => error(text),
+            Self::Rejected(text) => oauth2_error(text),
             Self::Failed(error) => error,
         }
     }
 }
 
-fn error(reason: String) -> ClientError {
+fn oauth2_error(reason: String) -> ClientError {
     ClientError::OAuth2(reason)
 }
 
-/// A response that is a form, as some older servers send it.
-fn form_encoded(body: &[u8]) -> Option<Answer> {
+/// Parses a form-encoded response, which some older servers send.
+fn parse_form_response(body: &[u8]) -> Option<TokenResponse> {
     let pairs = std::str::from_utf8(body).ok()?.trim().split('&').filter_map(|pair| pair.split_once('='));
     let fields = pairs.map(|(name, value)| (name, decode_percent(&value.replace('+', " "))));
     serde_json::from_value(fields.collect()).ok()
 }
 
-/// `expires_in`, which some servers write as a text.
-fn seconds(value: &Value) -> Option<u64> {
+/// Parses `expires_in`, which some servers write as a string. Returns `None` unless it is positive.
+fn parse_expires_in(value: &Value) -> Option<u64> {
     let number = value.as_u64().or_else(|| value.as_str().and_then(|text| text.parse().ok()));
     number.filter(|seconds| *seconds > 0)
 }
 
-/// As in forms: spaces as `+`, all but letters, digits and `-_.~` as `%xx`.
-fn encode(text: &str) -> String {
+/// Form-encodes `text`: spaces become `+`, and all bytes but letters, digits and `-_.~` become
+/// `%xx`.
+fn form_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {

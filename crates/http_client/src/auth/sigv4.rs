@@ -6,8 +6,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use model::time::format_rfc3339;
 
 use super::aws::Credentials;
-use crate::api::escape;
-use crate::common::header_value;
+use crate::api::percent_encode;
+use crate::common::sensitive_header_value;
 use crate::error::ClientError;
 use crate::url::{Url, decode_percent};
 
@@ -20,27 +20,29 @@ const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
 /// The request to sign.
 pub(crate) struct SigningInput<'a> {
     pub(crate) method: &'a Method,
-    /// As [`canonical_url`] returns it.
+    /// The URL in the form that [`canonical_url`] returns.
     pub(crate) url: &'a Url,
     pub(crate) headers: &'a HeaderMap,
     pub(crate) body: &'a [u8],
 }
 
-/// `url` with `path`, in the form that AWS verifies: without a default port, and with a sorted and uniformly escaped query.
+/// Returns `url` with `path`, in the form that AWS verifies: without a default port, and with a
+/// sorted and uniformly escaped query.
 pub(crate) fn canonical_url(url: &Url, path: &str) -> Result<Url, ClientError> {
     let (uri, origin) = (url.uri(), url.origin());
     let origin = origin.strip_suffix(if url.is_https() { ":443" } else { ":80" }).unwrap_or(&origin);
-    let escaped = |text: &str| escape(&decode_percent(&text.replace('+', " ")));
+    let escaped = |text: &str| percent_encode(&decode_percent(&text.replace('+', " ")));
     let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let mut pairs: Vec<_> = pairs.map(|(name, value)| (escaped(name), escaped(value))).collect();
     pairs.sort_unstable();
     let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
-    let mark = if pairs.is_empty() { "" } else { "?" };
-    Url::parse(&format!("{origin}{path}{mark}{}", pairs.join("&"))).map_err(ClientError::Credentials)
+    let separator = if pairs.is_empty() { "" } else { "?" };
+    Url::parse(&format!("{origin}{path}{separator}{}", pairs.join("&"))).map_err(ClientError::Credentials)
 }
 
-/// `path` without empty and dot segments, as Prometheus sends it. AWS removes them before it verifies a signature.
+/// Returns `path` without empty and dot segments, as Prometheus sends it. AWS removes them before
+/// it verifies a signature.
 pub(super) fn clean_path(path: &str) -> String {
     let mut segments = Vec::new();
     for segment in path.split('/') {
@@ -53,8 +55,8 @@ pub(super) fn clean_path(path: &str) -> String {
     format!("/{}", segments.join("/"))
 }
 
-/// The headers that authenticate `request` at `now` (ms since the epoch).
-pub(crate) fn sign(
+/// Returns the headers that authenticate `request` at `now` (ms since the epoch).
+pub(crate) fn signature_headers(
     request: &SigningInput<'_>,
     Credentials { region, keys, .. }: &Credentials,
     service: &str,
@@ -64,63 +66,67 @@ pub(crate) fn sign(
         format_rfc3339(now).chars().take(19).filter(|c| !"-:".contains(*c)).chain(['Z']).collect();
     let day = &time[..8];
     let uri = request.url.uri();
+
     let mut added = HeaderMap::new();
-    added.insert("x-amz-date", header_value("X-Amz-Date", &time)?);
+    added.insert("x-amz-date", sensitive_header_value("X-Amz-Date", &time)?);
     if !keys.token.is_empty() {
-        added.insert(SECURITY_TOKEN, header_value("X-Amz-Security-Token", keys.token.expose())?);
+        added.insert(SECURITY_TOKEN, sensitive_header_value("X-Amz-Security-Token", keys.token.expose())?);
     }
+
     let is_s3 = matches!(service, "s3" | "s3express");
     let is_body_unsigned =
         is_s3 && request.headers.get(CONTENT_SHA256).is_some_and(|value| value == UNSIGNED_PAYLOAD);
-    let body_hash = if is_body_unsigned { UNSIGNED_PAYLOAD.to_owned() } else { hash(request.body) };
+    let body_hash = if is_body_unsigned { UNSIGNED_PAYLOAD.to_owned() } else { sha256_hex(request.body) };
     if is_s3 && !is_body_unsigned {
-        added.insert(CONTENT_SHA256, header_value("X-Amz-Content-Sha256", &body_hash)?);
+        added.insert(CONTENT_SHA256, sensitive_header_value("X-Amz-Content-Sha256", &body_hash)?);
     }
+
     let is_signed = |name: &&HeaderName| {
         **name == CONTENT_TYPE || name.as_str().starts_with("x-amz-") || is_s3 && *name == "content-md5"
     };
     let mut headers = vec![("host", uri.authority().map(ToString::to_string).unwrap_or_default())];
     for map in [request.headers, &added] {
-        // Proxies may change other headers.
+        // Other headers are not signed, because proxies may change them.
         for name in map.keys().filter(is_signed) {
-            let values: Vec<String> = map.get_all(name).iter().map(trimmed).collect();
+            let values: Vec<String> = map.get_all(name).iter().map(normalize_header_value).collect();
             headers.push((name.as_str(), values.join(",")));
         }
     }
     headers.sort_unstable();
+
     let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
     let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
     // All services but S3 escape the escaped path once more.
     let path = if is_s3 {
         uri.path().to_owned()
     } else {
-        uri.path().split('/').map(escape).collect::<Vec<_>>().join("/")
+        uri.path().split('/').map(percent_encode).collect::<Vec<_>>().join("/")
     };
     let query = uri.query().unwrap_or_default();
     let canonical = [request.method.as_str(), &path, query, &lines, &names, &body_hash].join("\n");
 
     let scope = format!("{day}/{region}/{service}/aws4_request");
-    let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hash(canonical.as_bytes()));
+    let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256_hex(canonical.as_bytes()));
     let mut key = format!("AWS4{}", keys.secret.expose()).into_bytes();
     for part in [day, region, service, "aws4_request", &text] {
         key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec();
     }
-    let (id, signature) = (&keys.id, hex(&key));
+    let (id, signature) = (&keys.id, to_hex(&key));
     let value =
         format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
-    added.insert(AUTHORIZATION, header_value("Authorization", &value)?);
+    added.insert(AUTHORIZATION, sensitive_header_value("Authorization", &value)?);
     Ok(added)
 }
 
-fn trimmed(value: &HeaderValue) -> String {
+fn normalize_header_value(value: &HeaderValue) -> String {
     String::from_utf8_lossy(value.as_bytes()).split_ascii_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn hash(bytes: &[u8]) -> String {
-    hex(digest::digest(&digest::SHA256, bytes).as_ref())
+fn sha256_hex(bytes: &[u8]) -> String {
+    to_hex(digest::digest(&digest::SHA256, bytes).as_ref())
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -129,8 +135,9 @@ mod tests {
     use super::*;
     use crate::auth::aws::Keys;
 
-    /// Signs as the examples in Amazon's documentation do. Nothing is sent.
-    fn authorization(url: &str, service: &str) -> String {
+    /// Signs a request as the examples in Amazon's documentation do, and returns its
+    /// `Authorization` header. Nothing is sent.
+    fn example_authorization(url: &str, service: &str) -> String {
         let keys = Keys::new("AKIDEXAMPLE", "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY", "");
         let credentials = Credentials { region: "us-east-1".into(), keys, endpoint: String::new() };
         let url = Url::parse(url).unwrap();
@@ -138,7 +145,7 @@ mod tests {
         let form = HeaderValue::from_static("application/x-www-form-urlencoded;  charset=utf-8");
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, form)]);
         let request = SigningInput { method: &Method::GET, url: &url, headers: &headers, body: b"" };
-        let signed = sign(&request, &credentials, service, 1_440_938_160_000).unwrap();
+        let signed = signature_headers(&request, &credentials, service, 1_440_938_160_000).unwrap();
         assert_eq!(signed["x-amz-date"], "20150830T123600Z");
         signed[AUTHORIZATION].to_str().unwrap().to_owned()
     }
@@ -151,7 +158,7 @@ mod tests {
             "https://iam.amazonaws.com:443//a/./../?Action=ListUsers&Version=2010-05-08",
         ] {
             assert_eq!(
-                authorization(url, "iam"),
+                example_authorization(url, "iam"),
                 "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/us-east-1/iam/aws4_request, \
                  SignedHeaders=content-type;host;x-amz-date, \
                  Signature=5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7"
@@ -159,10 +166,10 @@ mod tests {
         }
     }
 
-    /// The signature is that of the AWS SDK for Go.
+    /// The expected signature was computed by the AWS SDK for Go.
     #[test]
     fn paths_and_queries_are_escaped_as_by_the_sdk() {
-        let signed = authorization("https://h.example:8443/a%20b/c:d?b=x+y&a-b=1&a&b=%2F", "aps");
+        let signed = example_authorization("https://h.example:8443/a%20b/c:d?b=x+y&a-b=1&a&b=%2F", "aps");
         assert!(
             signed.ends_with("d361911196b549d1473bab6395dfb9640dd1b20f2f41cd2db33f41c05a14b749"),
             "{signed}"

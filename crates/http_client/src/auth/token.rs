@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::api::{Api, ApiError, Request, query, text};
+use crate::api::{Api, ApiError, Request, encode_query, scalar_text};
 use crate::redact::Redactor;
 use crate::secret::Secret;
 
-pub(super) const FORM: &str = "application/x-www-form-urlencoded";
-/// Lifetime of credentials that state none. They are read again then, in case they were rotated.
+pub(super) const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
+/// The lifetime of credentials that state none. After it they are read again, in case they were
+/// rotated.
 pub(super) const DEFAULT_LIFETIME: Duration = Duration::from_secs(600);
 /// Form fields whose values are secret.
 const SECRET_FIELDS: [&str; 6] =
@@ -19,37 +20,38 @@ const SECRET_FIELDS: [&str; 6] =
 pub(super) type Token = (Secret, Duration);
 
 /// Posts an OAuth 2.0 grant, with the client's encoded `basic` credentials if there are any.
-pub(super) async fn grant(
+pub(super) async fn request_grant(
     api: &Api,
     url: &str,
     fields: &[(&str, &str)],
     basic: Option<&str>,
 ) -> Result<Token, ApiError> {
-    let mut request = Request::post(url, FORM, query(fields.iter().copied()));
+    let mut request = Request::post(url, FORM_CONTENT_TYPE, encode_query(fields.iter().copied()));
     if let Some(basic) = basic {
         request = request.header("authorization", &format!("Basic {basic}"))?;
     }
     let secrets = fields.iter().filter(|(name, _)| SECRET_FIELDS.contains(name)).map(|(_, value)| *value);
     let secrets: Vec<&str> = secrets.chain(basic).collect();
-    fetch(api, request, &secrets).await
+    fetch_token(api, request, &secrets).await
 }
 
 /// Sends a request that contains `secrets`, and reads the token in the response.
-pub(super) async fn fetch(api: &Api, request: Request, secrets: &[&str]) -> Result<Token, ApiError> {
-    let response: Value = api.json(request).await.map_err(|error| redacted(&error, secrets))?;
-    let token = text(&response["access_token"]);
+pub(super) async fn fetch_token(api: &Api, request: Request, secrets: &[&str]) -> Result<Token, ApiError> {
+    let response: Value = api.send_for_json(request).await.map_err(|error| redact_error(&error, secrets))?;
+    let token = scalar_text(&response["access_token"]);
     if token.is_empty() {
         return Err(ApiError::other("the token server returned no token"));
     }
     // Some servers write these numbers as strings.
-    let seconds = |key: &str| text(&response[key]).parse::<i64>().ok().map(|n| n.saturating_mul(1000));
+    let seconds = |key: &str| scalar_text(&response[key]).parse::<i64>().ok().map(|n| n.saturating_mul(1000));
     let now = api.now_ms();
     let expiry = seconds("expires_in").map(|ms| now.saturating_add(ms)).or_else(|| seconds("expires_on"));
-    Ok((Secret::new(token), lifetime(expiry, now)?))
+    Ok((Secret::new(token), remaining_lifetime(expiry, now)?))
 }
 
-/// The time from `now` until `expiry` (ms). Expired credentials are an error: requests with them would be rejected for good.
-pub(super) fn lifetime(expiry: Option<i64>, now: i64) -> Result<Duration, ApiError> {
+/// Returns the time from `now` until `expiry` (ms). Expired credentials are an error, because
+/// requests with them would be rejected permanently.
+pub(super) fn remaining_lifetime(expiry: Option<i64>, now: i64) -> Result<Duration, ApiError> {
     match expiry.map(|expiry| u64::try_from(expiry.saturating_sub(now))) {
         None => Ok(DEFAULT_LIFETIME),
         Some(Ok(ms @ 1..)) => Ok(Duration::from_millis(ms)),
@@ -57,9 +59,9 @@ pub(super) fn lifetime(expiry: Option<i64>, now: i64) -> Result<Duration, ApiErr
     }
 }
 
-/// `error` without `secrets`: error responses may repeat the request.
-pub(super) fn redacted(error: &ApiError, secrets: &[&str]) -> ApiError {
+/// Redacts `secrets` from `error`, because error responses may repeat the request.
+pub(super) fn redact_error(error: &ApiError, secrets: &[&str]) -> ApiError {
     let mut redactor = Redactor::default();
-    secrets.iter().for_each(|secret| redactor.add(secret));
+    secrets.iter().for_each(|secret| redactor.add_secret(secret));
     ApiError::other(redactor.redact(&error.to_string()))
 }

@@ -1,4 +1,5 @@
-//! Reading a body with bounds: on decoded bytes, on the memory of all fetches, on the time between yields.
+//! Reads a response body, with limits on its decoded size, on the memory of all fetches, and on the
+//! time between yields.
 
 use std::io::Write as _;
 use std::sync::Arc;
@@ -12,38 +13,40 @@ use hyper::body::{Body as _, Incoming};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::FetchError;
-use crate::common::chain;
+use crate::common::format_error_chain;
 
-/// Bytes that each body may have without asking for a share of the common memory: most bodies never ask, so greedy
-/// targets cannot make them wait.
-const FREE: usize = 1 << 20;
-/// The unit of shares.
-const SHARE: usize = 1 << 20;
-/// How long a paced reading rests after each MiB beyond the first.
-const REST: Duration = Duration::from_millis(10);
-/// Compressed bytes decoded between yields: at gzip's largest ratio about 1 MiB.
-const SLICE: usize = 1 << 10;
+/// The bytes that each body may use without permits from the shared budget. Most bodies need no
+/// permits, so targets with huge bodies cannot delay them.
+const UNBUDGETED_BYTES: usize = 1 << 20;
+/// The number of bytes that one permit covers.
+const BYTES_PER_PERMIT: usize = 1 << 20;
+/// How long a paced read pauses after each MiB beyond the first.
+const PACING_DELAY: Duration = Duration::from_millis(10);
+/// The compressed bytes that are decoded between yields. At gzip's highest ratio they expand to
+/// about 1 MiB.
+const GZIP_SLICE_BYTES: usize = 1 << 10;
 
-/// How many times longer an exposition is than its gzip.
-const USUAL_RATIO: usize = 12;
+/// The typical gzip compression ratio of a metrics exposition.
+const TYPICAL_GZIP_RATIO: usize = 12;
 
-/// The memory for bodies that are being read, all together.
+/// The memory budget that all bodies being read share.
 #[derive(Debug)]
 pub struct BodyBudget {
-    shares: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl BodyBudget {
-    /// `bytes` for all bodies, besides the first MiB of each.
+    /// Creates a budget of `bytes` for all bodies, not counting the first MiB of each.
     pub fn new(bytes: usize) -> Self {
-        Self { shares: Arc::new(Semaphore::new((bytes / SHARE).max(64))) }
+        Self { permits: Arc::new(Semaphore::new((bytes / BYTES_PER_PERMIT).max(64))) }
     }
 }
 
-/// Reads `body`, decompressing when `gzip`, and gives it with its shares of the memory, to be held as long as the
-/// body. Fails when it has `limit` decoded bytes or more, as upstream. A `paced` one leaves the processor to others in
-/// between. `progress` follows the bytes that have come.
-pub(super) async fn read(
+/// Reads `body`, decompressing it if `gzip` is set. Returns it with its memory permits, which must
+/// be held as long as the body. Like Prometheus, fails if it has `limit` decoded bytes or more. A
+/// `paced` read pauses regularly to leave the CPU to other work. `progress` tracks the number of
+/// decoded bytes.
+pub(super) async fn read_limited(
     body: Incoming,
     gzip: bool,
     (limit, paced): (u64, bool),
@@ -52,64 +55,67 @@ pub(super) async fn read(
     url: impl Fn() -> String,
 ) -> Result<(Vec<u8>, Vec<OwnedSemaphorePermit>), FetchError> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let rest_at = if paced { FREE } else { usize::MAX };
-    let mut shares = Shares { budget, held: Vec::new(), rest_at, progress };
+    let next_pause_at = if paced { UNBUDGETED_BYTES } else { usize::MAX };
+    let mut reservation = Reservation { budget, held: Vec::new(), next_pause_at, progress };
     let mut body = body;
-    let declared = usize::try_from(body.size_hint().lower()).unwrap_or(FREE);
-    let expected = declared.saturating_mul(if gzip { USUAL_RATIO } else { 1 });
-    let out = Limited { bytes: Vec::with_capacity(expected.min(FREE)), limit };
+
+    let declared = usize::try_from(body.size_hint().lower()).unwrap_or(UNBUDGETED_BYTES);
+    let expected = declared.saturating_mul(if gzip { TYPICAL_GZIP_RATIO } else { 1 });
+    let out = LimitedBuffer { bytes: Vec::with_capacity(expected.min(UNBUDGETED_BYTES)), limit };
     let mut sink = if gzip { Decoder::Gzip(Box::new(MultiGzDecoder::new(out))) } else { Decoder::Plain(out) };
+
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|e| FetchError::Transport { url: url(), reason: chain(&e) })?;
+        let frame =
+            frame.map_err(|e| FetchError::Transport { url: url(), reason: format_error_chain(&e) })?;
         let Ok(data) = frame.into_data() else { continue };
-        sink.push(&data, &mut shares).await?;
+        sink.push(&data, &mut reservation).await?;
     }
-    Ok((sink.finish()?, shares.held))
+    Ok((sink.finish()?, reservation.held))
 }
 
-/// The shares that one body holds; dropping them gives them back.
-struct Shares<'a> {
+/// The permits that one body holds. Dropping them returns them to the budget.
+struct Reservation<'a> {
     budget: &'a BodyBudget,
     held: Vec<OwnedSemaphorePermit>,
-    /// The length at which to rest next.
-    rest_at: usize,
-    /// The length so far.
+    /// The body length at which to pause next.
+    next_pause_at: usize,
+    /// The decoded length of the body so far.
     progress: &'a AtomicU64,
 }
 
-impl Shares<'_> {
-    /// Waits until a body of `len` bytes may be held. The fetch's timeout bounds the wait.
-    async fn cover(&mut self, len: usize) {
+impl Reservation<'_> {
+    /// Waits until the permits cover a body of `len` bytes. The fetch's timeout bounds the wait.
+    async fn grow_to(&mut self, len: usize) {
         self.progress.store(len as u64, Ordering::Relaxed);
-        if len >= self.rest_at {
-            self.rest_at = len + SHARE;
-            tokio::time::sleep(REST).await;
+        if len >= self.next_pause_at {
+            self.next_pause_at = len + BYTES_PER_PERMIT;
+            tokio::time::sleep(PACING_DELAY).await;
         }
-        while FREE + self.held.len() * SHARE < len {
+        while UNBUDGETED_BYTES + self.held.len() * BYTES_PER_PERMIT < len {
             // The semaphore is never closed.
-            if let Ok(share) = Arc::clone(&self.budget.shares).acquire_owned().await {
-                self.held.push(share);
+            if let Ok(permit) = Arc::clone(&self.budget.permits).acquire_owned().await {
+                self.held.push(permit);
             }
         }
     }
 }
 
 enum Decoder {
-    Plain(Limited),
-    Gzip(Box<MultiGzDecoder<Limited>>),
+    Plain(LimitedBuffer),
+    Gzip(Box<MultiGzDecoder<LimitedBuffer>>),
 }
 
 impl Decoder {
-    async fn push(&mut self, data: &Bytes, shares: &mut Shares<'_>) -> Result<(), FetchError> {
+    async fn push(&mut self, data: &Bytes, reservation: &mut Reservation<'_>) -> Result<(), FetchError> {
         match self {
             Self::Plain(out) => {
-                shares.cover(out.bytes.len() + data.len()).await;
+                reservation.grow_to(out.bytes.len() + data.len()).await;
                 out.write_all(data).map_err(|_| FetchError::TooLarge)
             }
             Self::Gzip(decoder) => {
-                for slice in data.chunks(SLICE) {
+                for slice in data.chunks(GZIP_SLICE_BYTES) {
                     decoder.write_all(slice).map_err(|error| gzip_error(decoder.get_ref(), &error))?;
-                    shares.cover(decoder.get_ref().bytes.len()).await;
+                    reservation.grow_to(decoder.get_ref().bytes.len()).await;
                     tokio::task::consume_budget().await;
                 }
                 Ok(())
@@ -128,23 +134,23 @@ impl Decoder {
     }
 }
 
-fn gzip_error(out: &Limited, error: &std::io::Error) -> FetchError {
+fn gzip_error(out: &LimitedBuffer, error: &std::io::Error) -> FetchError {
     match out.bytes.len() >= out.limit {
         true => FetchError::TooLarge,
         false => FetchError::Gzip(error.to_string()),
     }
 }
 
-/// A buffer that refuses to become as long as its limit.
-struct Limited {
+/// A buffer whose writes fail once its length reaches the limit.
+struct LimitedBuffer {
     bytes: Vec<u8>,
     limit: usize,
 }
 
-impl std::io::Write for Limited {
+impl std::io::Write for LimitedBuffer {
     fn write(&mut self, data: &[u8]) -> std::io::Result<usize> {
-        let room = self.limit.saturating_sub(self.bytes.len());
-        let taken = data.len().min(room);
+        let remaining = self.limit.saturating_sub(self.bytes.len());
+        let taken = data.len().min(remaining);
         self.bytes.extend_from_slice(&data[..taken]);
         if self.bytes.len() >= self.limit {
             return Err(std::io::Error::other("body size limit exceeded"));

@@ -9,21 +9,21 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::watch;
 
-use super::tests::{client, config};
+use super::tests::{config_with, test_client};
 use super::*;
 use crate::config::Auth;
 use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
-use crate::test_server::{Server, listen, stuck, text};
+use crate::test_server::{Server, listen, stalled_response, text_response};
 
 /// An HTTP/2 server whose open connections can be made to stop reading, without being closed.
-struct Hanging {
+struct HangingServer {
     url: String,
     connections: Arc<AtomicUsize>,
     hang: watch::Sender<()>,
 }
 
-async fn hanging() -> Hanging {
+async fn start_hanging_server() -> HangingServer {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let cert = CertificateDer::from_pem_slice(include_bytes!("testdata/server.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("testdata/server.key")).unwrap();
@@ -31,14 +31,16 @@ async fn hanging() -> Hanging {
     let mut tls = builder.unwrap().with_no_client_auth().with_single_cert(vec![cert], key).unwrap();
     tls.alpn_protocols = vec![b"h2".to_vec()];
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
+
     let (connections, hang) = (Arc::new(AtomicUsize::new(0)), watch::Sender::new(()));
     let (count, hangs) = (Arc::clone(&connections), hang.clone());
+
     let address = listen(move |stream| {
         count.fetch_add(1, Ordering::Relaxed);
         let (acceptor, mut hangs) = (acceptor.clone(), hangs.subscribe());
         async move {
             let io = TokioIo::new(acceptor.accept(stream).await.unwrap());
-            let service = hyper::service::service_fn(|_| async { Ok::<_, Infallible>(text("ok")) });
+            let service = hyper::service::service_fn(|_| async { Ok::<_, Infallible>(text_response("ok")) });
             let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
             let mut connection = Box::pin(builder.serve_connection(io, service));
             tokio::select! {
@@ -48,36 +50,39 @@ async fn hanging() -> Hanging {
             }
         }
     });
-    Hanging { url: format!("https://{}/", address.await), connections, hang }
+    HangingServer { url: format!("https://{}/", address.await), connections, hang }
 }
 
-fn http2() -> HttpConfig {
-    config(|c| (c.enable_http2, c.tls.insecure_skip_verify) = (true, true))
+fn http2_config() -> HttpConfig {
+    config_with(|c| (c.enable_http2, c.tls.insecure_skip_verify) = (true, true))
 }
 
-fn post(url: &Secret, timeout: Duration) -> OutboundRequest<'_> {
+fn post_request(url: &Secret, timeout: Duration) -> OutboundRequest<'_> {
     OutboundRequest {
         method: Method::POST,
         url,
         headers: Vec::new(),
         body: "{}".into(),
-        answer_limit: 100,
+        response_limit: 100,
         timeout,
     }
 }
 
-const LONG: Duration = Duration::from_secs(3600);
+const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[tokio::test]
-async fn pings_close_a_silent_http2_connection() {
-    let (server, client) = (hanging().await, client(&http2()));
+async fn pings_close_an_unresponsive_http2_connection() {
+    let (server, client) = (start_hanging_server().await, test_client(&http2_config()));
     let url = Url::parse(&server.url).unwrap();
-    let fetch = FetchRequest { url: &url, headers: &[], body_limit: 100, paced: false, timeout: LONG };
+    let fetch =
+        FetchRequest { url: &url, headers: &[], body_limit: 100, paced: false, timeout: LONG_TIMEOUT };
     assert_eq!(client.fetch(&fetch).await.unwrap().body, b"ok");
+
     server.hang.send_replace(());
     tokio::time::pause();
     let error = client.fetch(&fetch).await.err().unwrap();
     assert!(matches!(error, FetchError::Transport { .. }), "{error}");
+
     tokio::time::resume();
     assert_eq!(client.fetch(&fetch).await.unwrap().body, b"ok");
     assert!(server.connections.load(Ordering::Relaxed) > 1);
@@ -85,22 +90,25 @@ async fn pings_close_a_silent_http2_connection() {
 
 #[tokio::test]
 async fn a_connection_on_which_a_call_timed_out_is_not_reused() {
-    let server = hanging().await;
-    let (caller, url) =
-        (RequestClient::new(&http2(), "test", Arc::new(ManualClock::new(0))), Secret::new(&server.url));
-    assert_eq!(caller.call(post(&url, LONG)).await.unwrap().status, 200);
+    let server = start_hanging_server().await;
+    let (client, url) = (
+        RequestClient::new(&http2_config(), "test", Arc::new(ManualClock::new(0))),
+        Secret::new(&server.url),
+    );
+    assert_eq!(client.call(post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
     server.hang.send_replace(());
-    assert!(caller.call(post(&url, Duration::from_millis(100))).await.unwrap_err().sent);
-    assert_eq!(caller.call(post(&url, LONG)).await.unwrap().status, 200);
+    assert!(client.call(post_request(&url, Duration::from_millis(100))).await.unwrap_err().sent);
+    assert_eq!(client.call(post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
     assert_eq!(server.connections.load(Ordering::Relaxed), 2);
 }
 
 #[tokio::test]
 async fn a_status_counts_as_delivery_though_the_body_stalls() {
-    let server = Server::start(|_| stuck()).await;
+    let server = Server::start(|_| stalled_response()).await;
     let credentials = Source::Inline(Secret::new("t"));
-    let config = config(|c| c.auth = Auth::Header { kind: "Bearer".into(), credentials });
-    let caller = RequestClient::new(&config, "test", Arc::new(ManualClock::new(0)));
-    let (reply, sent) = caller.deliver(post(&Secret::new(server.url("/")), LONG)).await.unwrap();
-    assert_eq!((reply.status, sent), (200, vec![Secret::new("Bearer t")]));
+    let config = config_with(|c| c.auth = Auth::Header { kind: "Bearer".into(), credentials });
+    let client = RequestClient::new(&config, "test", Arc::new(ManualClock::new(0)));
+    let (response, sent) =
+        client.deliver(post_request(&Secret::new(server.url("/")), LONG_TIMEOUT)).await.unwrap();
+    assert_eq!((response.status, sent), (200, vec![Secret::new("Bearer t")]));
 }

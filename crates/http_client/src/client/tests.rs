@@ -12,11 +12,11 @@ use super::*;
 use crate::config::{Auth, OAuth2, Pem, ProxyConfig, TlsVersion};
 use crate::request_client::{OutboundRequest, RequestClient};
 use crate::secret::{Secret, Source};
-use crate::test_server::{Server, gzip, listen, redirect, text};
+use crate::test_server::{Server, gzip_response, listen, redirect_response, text_response};
 
-fn shared(clock: &Arc<ManualClock>) -> ClientContext {
+fn test_context(clock: &Arc<ManualClock>) -> ClientContext {
     ClientContext {
-        common: ConnectionContext {
+        connection: ConnectionContext {
             firewall: crate::Firewall::default(),
             user_agent: HeaderValue::from_static("test"),
             clock: clock.clone(),
@@ -25,17 +25,17 @@ fn shared(clock: &Arc<ManualClock>) -> ClientContext {
     }
 }
 
-pub(super) fn config(change: impl FnOnce(&mut HttpConfig)) -> HttpConfig {
+pub(super) fn config_with(change: impl FnOnce(&mut HttpConfig)) -> HttpConfig {
     let mut config = HttpConfig::default();
     change(&mut config);
     config
 }
 
-pub(super) fn client(config: &HttpConfig) -> HttpClient {
-    HttpClient::new(config, &shared(&Arc::new(ManualClock::new(0))))
+pub(super) fn test_client(config: &HttpConfig) -> HttpClient {
+    HttpClient::new(config, &test_context(&Arc::new(ManualClock::new(0))))
 }
 
-async fn get(client: &HttpClient, url: &str) -> Result<String, String> {
+async fn fetch_text(client: &HttpClient, url: &str) -> Result<String, String> {
     let url = Url::parse(url)?;
     let fetch = FetchRequest {
         url: &url,
@@ -44,100 +44,107 @@ async fn get(client: &HttpClient, url: &str) -> Result<String, String> {
         paced: false,
         timeout: Duration::from_secs(10),
     };
-    let answer = client.fetch(&fetch).await.map_err(|e| e.to_string())?;
-    Ok(String::from_utf8(answer.body).unwrap())
+    let response = client.fetch(&fetch).await.map_err(|e| e.to_string())?;
+    Ok(String::from_utf8(response.body).unwrap())
 }
 
-fn inline(text: &str) -> Source {
+fn inline_secret(text: &str) -> Source {
     Source::Inline(Secret::new(text))
 }
 
 #[tokio::test]
 async fn credentials_and_headers_are_sent_and_files_read_each_time() {
-    let server = Server::start(|_| text("ok")).await;
+    let server = Server::start(|_| text_response("ok")).await;
     let dir = tempfile::tempdir().unwrap();
     let token = dir.path().join("token");
     std::fs::write(&token, " one\n").unwrap();
-    let basic = client(&config(|c| {
-        c.auth = Auth::Basic { username: inline("u"), password: inline("p:w") };
-        c.headers.insert("X-Extra".into(), vec![inline("a"), Source::File(token.clone())]);
+    let basic = test_client(&config_with(|c| {
+        c.auth = Auth::Basic { username: inline_secret("u"), password: inline_secret("p:w") };
+        c.headers.insert("X-Extra".into(), vec![inline_secret("a"), Source::File(token.clone())]);
     }));
-    get(&basic, &server.url("/")).await.unwrap();
-    let asked = server.take().remove(0);
-    assert_eq!(asked.header("authorization"), "Basic dTpwOnc=");
+    fetch_text(&basic, &server.url("/")).await.unwrap();
+    let request = server.take_requests().remove(0);
+    assert_eq!(request.header("authorization"), "Basic dTpwOnc=");
     let extra: Vec<_> =
-        asked.headers.get_all("x-extra").iter().map(|v| v.to_str().unwrap().to_owned()).collect();
+        request.headers.get_all("x-extra").iter().map(|v| v.to_str().unwrap().to_owned()).collect();
     assert_eq!(extra, ["a", "one"]);
-    assert_eq!(asked.header("user-agent"), "test");
+    assert_eq!(request.header("user-agent"), "test");
 
-    let bearer = client(&config(|c| {
+    let bearer = test_client(&config_with(|c| {
         c.auth = Auth::Header { kind: "Bearer".into(), credentials: Source::File(token.clone()) };
     }));
     for word in ["one", "two"] {
         std::fs::write(&token, word).unwrap();
-        get(&bearer, &server.url("/")).await.unwrap();
-        assert_eq!(server.take()[0].header("authorization"), format!("Bearer {word}"));
+        fetch_text(&bearer, &server.url("/")).await.unwrap();
+        assert_eq!(server.take_requests()[0].header("authorization"), format!("Bearer {word}"));
     }
     std::fs::remove_file(&token).unwrap();
-    let error = get(&bearer, &server.url("/")).await.unwrap_err();
+    let error = fetch_text(&bearer, &server.url("/")).await.unwrap_err();
     assert!(error.contains("unable to read authorization credentials file"), "{error}");
 
     let in_url = server.url("/").replacen("http://", "http://us:er@", 1);
-    get(&client(&HttpConfig::default()), &in_url).await.unwrap();
-    assert_eq!(server.take()[0].header("authorization"), "Basic dXM6ZXI=");
+    fetch_text(&test_client(&HttpConfig::default()), &in_url).await.unwrap();
+    assert_eq!(server.take_requests()[0].header("authorization"), "Basic dXM6ZXI=");
 }
 
 #[tokio::test]
-async fn redirects_are_followed_but_credentials_stay() {
-    let other = Server::start(|_| text("there")).await;
-    let elsewhere = format!("http://localhost:{}/x", other.address.port());
-    let back = Arc::new(parking_lot::Mutex::new(String::new()));
-    let (to, again) = (elsewhere.clone(), Arc::clone(&back));
-    let server = Server::start(move |asked| match asked.uri.as_str() {
-        "/same" => redirect("/end"),
-        "/other" => redirect(&to),
-        "/loop" => redirect("/loop"),
-        "/file" => redirect("file:///etc/passwd"),
-        asked if asked.starts_with("/hop") => {
-            let left: u32 = asked[4..].parse().unwrap();
-            redirect(&if left > 1 { format!("/hop{}", left - 1) } else { "/end".into() })
+async fn redirects_are_followed_without_sending_credentials_to_other_hosts() {
+    let other = Server::start(|_| text_response("there")).await;
+    let other_url = format!("http://localhost:{}/x", other.address.port());
+    let bounce_url = Arc::new(parking_lot::Mutex::new(String::new()));
+    let (other_location, bounce_location) = (other_url.clone(), Arc::clone(&bounce_url));
+    let server = Server::start(move |request| match request.uri.as_str() {
+        "/same" => redirect_response("/end"),
+        "/other" => redirect_response(&other_location),
+        "/loop" => redirect_response("/loop"),
+        "/file" => redirect_response("file:///etc/passwd"),
+        uri if uri.starts_with("/hop") => {
+            let left: u32 = uri[4..].parse().unwrap();
+            redirect_response(&if left > 1 { format!("/hop{}", left - 1) } else { "/end".into() })
         }
-        "/again" => redirect(&again.lock()),
-        _ => text("end"),
+        "/again" => redirect_response(&bounce_location.lock()),
+        _ => text_response("end"),
     })
     .await;
-    let follow = client(&config(|c| {
-        c.auth = Auth::Header { kind: "Bearer".into(), credentials: inline("t") };
-        c.headers.insert("X-Key".into(), vec![inline("k")]);
+
+    let follow = test_client(&config_with(|c| {
+        c.auth = Auth::Header { kind: "Bearer".into(), credentials: inline_secret("t") };
+        c.headers.insert("X-Key".into(), vec![inline_secret("k")]);
     }));
-    assert_eq!(get(&follow, &server.url("/same")).await.unwrap(), "end");
-    assert!(server.take().iter().all(|asked| asked.header("authorization") == "Bearer t"));
-    assert_eq!(get(&follow, &server.url("/other")).await.unwrap(), "there");
-    let asked = other.take().remove(0);
+
+    assert_eq!(fetch_text(&follow, &server.url("/same")).await.unwrap(), "end");
+    assert!(server.take_requests().iter().all(|request| request.header("authorization") == "Bearer t"));
+    assert_eq!(fetch_text(&follow, &server.url("/other")).await.unwrap(), "there");
+    let request = other.take_requests().remove(0);
     assert_eq!(
-        (asked.header("authorization"), asked.header("x-key"), asked.header("user-agent")),
+        (request.header("authorization"), request.header("x-key"), request.header("user-agent")),
         ("", "", "test")
     );
+
     for (path, want) in [
         ("/loop", "stopped after 10 redirects"),
         ("/hop10", "stopped after 10 redirects"),
         ("/file", "URL scheme must be"),
     ] {
-        let error = get(&follow, &server.url(path)).await.unwrap_err();
+        let error = fetch_text(&follow, &server.url(path)).await.unwrap_err();
         assert!(error.contains(want), "{error}");
     }
-    assert_eq!(get(&follow, &server.url("/hop9")).await.unwrap(), "end");
-    let stay = client(&config(|c| c.follow_redirects = false));
-    assert_eq!(get(&stay, &server.url("/same")).await.unwrap_err(), "server returned HTTP status 302 Found");
+    assert_eq!(fetch_text(&follow, &server.url("/hop9")).await.unwrap(), "end");
 
-    // Away and back again: what comes after a foreign host gets no credentials.
+    let no_follow = test_client(&config_with(|c| c.follow_redirects = false));
+    assert_eq!(
+        fetch_text(&no_follow, &server.url("/same")).await.unwrap_err(),
+        "server returned HTTP status 302 Found"
+    );
+
+    // After a redirect to another host and back, the original host gets no credentials either.
     let home = server.url("/end");
-    let bouncer = Server::start(move |_| redirect(&home)).await;
-    *back.lock() = format!("http://localhost:{}/", bouncer.address.port());
-    server.take();
-    assert_eq!(get(&follow, &server.url("/again")).await.unwrap(), "end");
+    let bouncer = Server::start(move |_| redirect_response(&home)).await;
+    *bounce_url.lock() = format!("http://localhost:{}/", bouncer.address.port());
+    server.take_requests();
+    assert_eq!(fetch_text(&follow, &server.url("/again")).await.unwrap(), "end");
     let seen: Vec<String> =
-        server.take().iter().map(|asked| asked.header("authorization").to_owned()).collect();
+        server.take_requests().iter().map(|request| request.header("authorization").to_owned()).collect();
     assert_eq!(seen, ["Bearer t", ""]);
 }
 
@@ -145,12 +152,12 @@ const CA: &str = include_str!("testdata/ca.pem");
 const CERT: &str = include_str!("testdata/client.pem");
 const KEY: &str = include_str!("testdata/client.key");
 
-async fn tls_server(with_clients: bool) -> Server {
+async fn tls_server(requires_client_cert: bool) -> Server {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = rustls::ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .unwrap();
-    let builder = if with_clients {
+    let builder = if requires_client_cert {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(CA.as_bytes()).unwrap()).unwrap();
         let verifier =
@@ -159,55 +166,67 @@ async fn tls_server(with_clients: bool) -> Server {
     } else {
         builder.with_no_client_auth()
     };
+
     let cert = CertificateDer::from_pem_slice(include_bytes!("testdata/server.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("testdata/server.key")).unwrap();
-    Server::with_tls(Some(builder.with_single_cert(vec![cert], key).unwrap()), |_| text("secure")).await
+    Server::with_tls(Some(builder.with_single_cert(vec![cert], key).unwrap()), |_| text_response("secure"))
+        .await
 }
 
 #[tokio::test]
-async fn tls_settings_have_their_effect() {
+async fn tls_settings_control_verification_versions_and_client_certificates() {
     let server = tls_server(false).await;
     let url = server.url("/").replacen("http:", "https:", 1);
     let ca = || Some(Pem::Inline(CA.into()));
-    let named = config(|c| (c.tls.ca, c.tls.server_name) = (ca(), "target.test".into()));
-    assert_eq!(get(&client(&named), &url).await.unwrap(), "secure");
-    let unnamed = config(|c| c.tls.ca = ca());
+
+    let named = config_with(|c| (c.tls.ca, c.tls.server_name) = (ca(), "target.test".into()));
+    assert_eq!(fetch_text(&test_client(&named), &url).await.unwrap(), "secure");
+    let unnamed = config_with(|c| c.tls.ca = ca());
     assert!(
-        get(&client(&unnamed), &url).await.unwrap_err().contains("certificate"),
+        fetch_text(&test_client(&unnamed), &url).await.unwrap_err().contains("certificate"),
         "the name does not match"
     );
-    let untrusted = config(|c| c.tls.server_name = "target.test".into());
-    assert!(get(&client(&untrusted), &url).await.unwrap_err().contains("certificate"));
+    let untrusted = config_with(|c| c.tls.server_name = "target.test".into());
+    assert!(fetch_text(&test_client(&untrusted), &url).await.unwrap_err().contains("certificate"));
+
     let pinned = include_str!("testdata/server.pem");
-    let pinned =
-        config(|c| (c.tls.ca, c.tls.server_name) = (Some(Pem::Inline(pinned.into())), "target.test".into()));
-    assert_eq!(get(&client(&pinned), &url).await.unwrap(), "secure", "the certificate itself is trusted");
-    let insecure = config(|c| c.tls.insecure_skip_verify = true);
-    assert_eq!(get(&client(&insecure), &url).await.unwrap(), "secure");
+    let pinned = config_with(|c| {
+        (c.tls.ca, c.tls.server_name) = (Some(Pem::Inline(pinned.into())), "target.test".into())
+    });
+    assert_eq!(
+        fetch_text(&test_client(&pinned), &url).await.unwrap(),
+        "secure",
+        "the certificate itself is trusted"
+    );
+    let insecure = config_with(|c| c.tls.insecure_skip_verify = true);
+    assert_eq!(fetch_text(&test_client(&insecure), &url).await.unwrap(), "secure");
+
     for (min, max) in
         [(Some(TlsVersion::Tls13), None), (None, Some(TlsVersion::Tls12)), (Some(TlsVersion::Tls10), None)]
     {
-        let bounded =
-            config(|c| (c.tls.insecure_skip_verify, c.tls.min_version, c.tls.max_version) = (true, min, max));
-        assert_eq!(get(&client(&bounded), &url).await.unwrap(), "secure");
+        let bounded = config_with(|c| {
+            (c.tls.insecure_skip_verify, c.tls.min_version, c.tls.max_version) = (true, min, max)
+        });
+        assert_eq!(fetch_text(&test_client(&bounded), &url).await.unwrap(), "secure");
     }
 
     let strict = tls_server(true).await;
     let url = strict.url("/").replacen("http:", "https:", 1);
-    assert!(get(&client(&named), &url).await.is_err(), "no client certificate");
+    assert!(fetch_text(&test_client(&named), &url).await.is_err(), "no client certificate");
     let mut with_cert = named.clone();
-    (with_cert.tls.cert, with_cert.tls.key) = (Some(Pem::Inline(CERT.into())), Some(inline(KEY)));
-    assert_eq!(get(&client(&with_cert), &url).await.unwrap(), "secure");
+    (with_cert.tls.cert, with_cert.tls.key) = (Some(Pem::Inline(CERT.into())), Some(inline_secret(KEY)));
+    assert_eq!(fetch_text(&test_client(&with_cert), &url).await.unwrap(), "secure");
 }
 
 #[tokio::test]
-async fn tls_files_are_read_again_and_mistakes_show_at_once() {
+async fn tls_files_are_reloaded_and_invalid_settings_fail_the_check() {
     let clock = Arc::new(ManualClock::new(0));
-    let new = |config: &HttpConfig| HttpClient::new(config, &shared(&clock));
-    let problem = |change: &dyn Fn(&mut HttpConfig)| match new(&config(change)).check() {
+    let new = |config: &HttpConfig| HttpClient::new(config, &test_context(&clock));
+    let problem = |change: &dyn Fn(&mut HttpConfig)| match new(&config_with(change)).check_config() {
         Err(error) => error.to_string(),
         Ok(()) => String::new(),
     };
+
     assert!(
         problem(&|c| c.tls.ca = Some(Pem::File("/none/ca".into())))
             .starts_with("unable to read CA cert file")
@@ -225,27 +244,30 @@ async fn tls_files_are_read_again_and_mistakes_show_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("ca.pem");
     let write = |path: &Path, pem: &str| std::fs::write(path, pem).unwrap();
-    let late = new(&config(|c| {
+
+    let late = new(&config_with(|c| {
         (c.tls.ca, c.tls.server_name) = (Some(Pem::File(path.clone())), "target.test".into())
     }));
-    assert!(get(&late, &url).await.unwrap_err().starts_with("unable to read CA cert file"));
+    assert!(fetch_text(&late, &url).await.unwrap_err().starts_with("unable to read CA cert file"));
     write(&path, CA);
-    assert_eq!(get(&late, &url).await.unwrap(), "secure", "a file may come later");
+    assert_eq!(fetch_text(&late, &url).await.unwrap(), "secure", "a missing file may be created later");
+
     write(&path, CERT);
-    let client = new(&config(|c| {
+    let client = new(&config_with(|c| {
         (c.tls.ca, c.tls.server_name) = (Some(Pem::File(path.clone())), "target.test".into())
     }));
-    assert!(get(&client, &url).await.is_err(), "not the authority");
+    assert!(fetch_text(&client, &url).await.is_err(), "the file holds the wrong CA");
     write(&path, CA);
     clock.advance(Duration::from_secs(2));
-    assert_eq!(get(&client, &url).await.unwrap(), "secure");
+    assert_eq!(fetch_text(&client, &url).await.unwrap(), "secure");
+
     std::fs::remove_file(&path).unwrap();
     clock.advance(Duration::from_secs(2));
-    assert!(get(&client, &url).await.unwrap_err().starts_with("unable to read CA cert file"));
+    assert!(fetch_text(&client, &url).await.unwrap_err().starts_with("unable to read CA cert file"));
 }
 
-/// One proxy for all.
-fn by(url: &str, no_proxy: &str) -> Option<ProxyConfig> {
+/// Returns settings that use the same proxy for HTTP and HTTPS.
+fn proxy_config(url: &str, no_proxy: &str) -> Option<ProxyConfig> {
     Some(ProxyConfig {
         http: Some(Secret::new(url)),
         https: Some(Secret::new(url)),
@@ -256,77 +278,91 @@ fn by(url: &str, no_proxy: &str) -> Option<ProxyConfig> {
 }
 
 #[tokio::test]
-async fn proxies_get_whole_urls_or_connect() {
-    let proxy = Server::start(|_| text("by proxy")).await;
+async fn proxies_receive_absolute_urls_or_connect_requests() {
+    let proxy = Server::start(|_| text_response("by proxy")).await;
     let through = |no_proxy: &str| {
-        client(&config(|c| {
-            c.proxy = by(&format!("http://u:p@{}", proxy.host()), no_proxy);
-            c.auth = Auth::Header { kind: "Bearer".into(), credentials: inline("t") };
+        test_client(&config_with(|c| {
+            c.proxy = proxy_config(&format!("http://u:p@{}", proxy.host()), no_proxy);
+            c.auth = Auth::Header { kind: "Bearer".into(), credentials: inline_secret("t") };
         }))
     };
-    assert_eq!(get(&through(""), "http://target.test/m?x=1").await.unwrap(), "by proxy");
-    let asked = proxy.take().remove(0);
+
+    assert_eq!(fetch_text(&through(""), "http://target.test/m?x=1").await.unwrap(), "by proxy");
+    let request = proxy.take_requests().remove(0);
     assert_eq!(
-        (asked.uri.as_str(), asked.header("proxy-authorization")),
+        (request.uri.as_str(), request.header("proxy-authorization")),
         ("http://target.test/m?x=1", "Basic dTpw")
     );
-    assert_eq!((asked.header("host"), asked.header("authorization")), ("target.test", "Bearer t"));
+    assert_eq!((request.header("host"), request.header("authorization")), ("target.test", "Bearer t"));
 
-    let direct = Server::start(|_| text("direct")).await;
-    assert_eq!(get(&through(""), &direct.url("/")).await.unwrap(), "by proxy", "loopback is no exception");
-    assert_eq!(get(&through("a.org"), &direct.url("/")).await.unwrap(), "direct", "it is beside a list");
-    assert_eq!(direct.take()[0].header("proxy-authorization"), "");
-    proxy.take();
+    let direct = Server::start(|_| text_response("direct")).await;
+    assert_eq!(
+        fetch_text(&through(""), &direct.url("/")).await.unwrap(),
+        "by proxy",
+        "loopback is no exception"
+    );
+    assert_eq!(
+        fetch_text(&through("a.org"), &direct.url("/")).await.unwrap(),
+        "direct",
+        "any no_proxy list exempts loopback"
+    );
+    assert_eq!(direct.take_requests()[0].header("proxy-authorization"), "");
+    proxy.take_requests();
 
-    // The test server answers CONNECT with a page and no tunnel: TLS over it must fail, and nothing be sent to it.
-    let error = get(&through(""), "https://target.test/").await.unwrap_err();
+    // The test server responds to CONNECT with a page instead of a tunnel, so TLS must fail and the
+    // proxy must get no credentials.
+    let error = fetch_text(&through(""), "https://target.test/").await.unwrap_err();
     assert!(!error.is_empty());
-    let asked = proxy.take().remove(0);
-    assert_eq!((asked.uri.as_str(), asked.header("authorization")), ("target.test:443", ""));
+    let request = proxy.take_requests().remove(0);
+    assert_eq!((request.uri.as_str(), request.header("authorization")), ("target.test:443", ""));
 }
 
 #[tokio::test]
-async fn proxies_over_tls_and_by_socks() {
+async fn requests_go_through_https_and_socks_proxies() {
     let secure = tls_server(false).await;
-    let through = client(&config(|c| {
-        c.proxy = by(&format!("https://{}", secure.host()), "");
+    let through = test_client(&config_with(|c| {
+        c.proxy = proxy_config(&format!("https://{}", secure.host()), "");
         c.tls.insecure_skip_verify = true;
     }));
-    assert_eq!(get(&through, "http://target.test/m").await.unwrap(), "secure");
-    assert_eq!(secure.take()[0].uri, "http://target.test/m");
+    assert_eq!(fetch_text(&through, "http://target.test/m").await.unwrap(), "secure");
+    assert_eq!(secure.take_requests()[0].uri, "http://target.test/m");
 
-    let target = Server::start(|_| text("by socks")).await;
+    let target = Server::start(|_| text_response("by socks")).await;
     let to = target.address;
     let socks = listen(move |mut stream| async move {
         let mut greeting = [0; 4];
         stream.read_exact(&mut greeting).await.unwrap();
         assert_eq!(greeting, [5, 2, 0, 2]);
         stream.write_all(&[5, 2]).await.unwrap();
+
         let mut login = [0; 5];
         stream.read_exact(&mut login).await.unwrap();
         assert_eq!(login, [1, 1, b'u', 1, b'p']);
         stream.write_all(&[1, 0]).await.unwrap();
+
         let mut request = [0; 18];
         stream.read_exact(&mut request).await.unwrap();
         assert_eq!(request[..], *b"\x05\x01\x00\x03\x0btarget.test\x00\x50");
         stream.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).await.unwrap();
+
         let mut onward = tokio::net::TcpStream::connect(to).await.unwrap();
-        // It ends when either side does.
+        // The copy ends when either side closes.
         let _ = tokio::io::copy_bidirectional(&mut stream, &mut onward).await;
     })
     .await;
-    let through = client(&config(|c| c.proxy = by(&format!("socks5://u:p@{socks}"), "")));
-    assert_eq!(get(&through, "http://target.test/m").await.unwrap(), "by socks");
-    assert_eq!(target.take()[0].uri, "/m");
 
-    let bad = client(&config(|c| c.proxy = by("ftp://u:geheim@h", "")));
+    let through = test_client(&config_with(|c| c.proxy = proxy_config(&format!("socks5://u:p@{socks}"), "")));
+    assert_eq!(fetch_text(&through, "http://target.test/m").await.unwrap(), "by socks");
+    assert_eq!(target.take_requests()[0].uri, "/m");
+
+    let bad = test_client(&config_with(|c| c.proxy = proxy_config("ftp://u:geheim@h", "")));
     assert_eq!(
-        get(&bad, "http://target.test/m").await.unwrap_err(),
+        fetch_text(&bad, "http://target.test/m").await.unwrap_err(),
         "proxy_url: its scheme must be one of http, https, socks5 and socks5h"
     );
 }
 
-/// The head of a request, or `false` when the connection ends before one.
+/// Reads the head of a request. Returns `false` if the connection ends first.
 async fn read_head(stream: &mut tokio::net::TcpStream) -> bool {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -339,8 +375,9 @@ async fn read_head(stream: &mut tokio::net::TcpStream) -> bool {
 }
 
 #[tokio::test]
-async fn a_kept_connection_that_was_closed_is_made_anew() {
-    // Answers one request a connection, and closes without a byte at the next one.
+async fn request_on_a_closed_pooled_connection_is_retried_on_a_new_one() {
+    // The server responds to one request per connection, and closes the connection without a
+    // response at the next one.
     let connections = Arc::new(std::sync::atomic::AtomicUsize::new(0));
     let count = Arc::clone(&connections);
     let server = listen(move |mut stream| {
@@ -353,21 +390,25 @@ async fn a_kept_connection_that_was_closed_is_made_anew() {
         }
     })
     .await;
-    let client = client(&HttpConfig::default());
+
+    let client = test_client(&HttpConfig::default());
     for i in 0..4 {
-        assert_eq!(get(&client, &format!("http://{server}/")).await.unwrap(), "ok", "{i}");
+        assert_eq!(fetch_text(&client, &format!("http://{server}/")).await.unwrap(), "ok", "{i}");
     }
     assert_eq!(connections.load(Ordering::SeqCst), 4);
 
-    let silent = listen(|mut stream| async move {
+    let unresponsive = listen(|mut stream| async move {
         read_head(&mut stream).await;
     })
     .await;
-    assert!(get(&client, &format!("http://{silent}/")).await.is_err(), "a new connection is not made again");
+    assert!(
+        fetch_text(&client, &format!("http://{unresponsive}/")).await.is_err(),
+        "a failure on a new connection is not retried"
+    );
 }
 
 #[tokio::test]
-async fn heads_are_read_as_by_go() {
+async fn irregular_response_headers_are_accepted_as_in_go() {
     let many: String = (0..150).map(|i| format!("X-{i}: {i}\r\n")).collect();
     for headers in [
         "Content-Type: text/plain;\r\n version=0.0.4\r\nContent-Length: 2\r\n",
@@ -375,22 +416,22 @@ async fn heads_are_read_as_by_go() {
         "Bad Name: x\r\nContent-Length: 2\r\n",
         &format!("{many}Content-Length: 2\r\n"),
     ] {
-        let answer = format!("HTTP/1.1 200 OK\r\n{headers}\r\nok");
+        let response = format!("HTTP/1.1 200 OK\r\n{headers}\r\nok");
         let server = listen(move |mut stream| {
-            let answer = answer.clone();
+            let response = response.clone();
             async move {
                 read_head(&mut stream).await;
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         })
         .await;
-        let got = get(&client(&HttpConfig::default()), &format!("http://{server}/")).await;
+        let got = fetch_text(&test_client(&HttpConfig::default()), &format!("http://{server}/")).await;
         assert_eq!(got.unwrap(), "ok", "{headers}");
     }
 }
 
 #[tokio::test]
-async fn what_tls_lacks_is_said() {
+async fn tls_handshake_errors_list_the_supported_settings() {
     for (alert, want) in [(40, "not with CBC or RSA key exchange"), (70, "TLS 1.2 and 1.3 are supported")] {
         let server = listen(move |mut stream| async move {
             let mut start = [0; 5];
@@ -400,88 +441,101 @@ async fn what_tls_lacks_is_said() {
             stream.write_all(&[21, 3, 3, 0, 2, 2, alert]).await.unwrap();
         })
         .await;
-        let error = get(&client(&HttpConfig::default()), &format!("https://{server}/")).await.unwrap_err();
+        let error = fetch_text(&test_client(&HttpConfig::default()), &format!("https://{server}/"))
+            .await
+            .unwrap_err();
         assert!(error.contains(want), "{error}");
     }
 }
 
 #[tokio::test]
-async fn calls_for_others_send_bodies_and_give_any_answer() {
-    let server = Server::start(|asked| match asked.uri.as_str() {
+async fn request_client_sends_bodies_and_returns_any_status() {
+    let server = Server::start(|request| match request.uri.as_str() {
         "/moved" => {
-            let mut answer = redirect("/hook");
-            *answer.status_mut() = StatusCode::PERMANENT_REDIRECT;
-            answer
+            let mut response = redirect_response("/hook");
+            *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
+            response
         }
-        "/found" => redirect("/hook"),
+        "/found" => redirect_response("/hook"),
         _ => {
-            let mut answer = text("no such thing");
-            *answer.status_mut() = StatusCode::NOT_FOUND;
-            answer
+            let mut response = text_response("no such thing");
+            *response.status_mut() = StatusCode::NOT_FOUND;
+            response
         }
     })
     .await;
-    let caller = RequestClient::new(&HttpConfig::default(), "me", Arc::new(ManualClock::new(0)));
+
+    let client = RequestClient::new(&HttpConfig::default(), "me", Arc::new(ManualClock::new(0)));
     let call = async |url: &str| {
-        let call = OutboundRequest {
+        let request = OutboundRequest {
             method: Method::POST,
             url: &Secret::new(url),
             headers: vec![(CONTENT_TYPE, HeaderValue::from_static("application/json"))],
             body: Bytes::from_static(b"{}"),
-            answer_limit: 7,
+            response_limit: 7,
             timeout: Duration::from_secs(10),
         };
-        caller.call(call).await
+        client.call(request).await
     };
+
     for (path, body, kind) in [("/moved", "{}", "application/json"), ("/found", "", "")] {
-        let reply = call(&server.url(path)).await.unwrap();
-        assert_eq!((reply.status, reply.body.as_slice()), (404, &b"no such"[..]));
-        let last = server.take().remove(1);
+        let response = call(&server.url(path)).await.unwrap();
+        assert_eq!((response.status, response.body.as_slice()), (404, &b"no such"[..]));
+        let last = server.take_requests().remove(1);
         assert_eq!(
             (last.uri.as_str(), last.body.as_slice(), last.header("content-type"), last.header("user-agent")),
             ("/hook", body.as_bytes(), kind, "me")
         );
     }
-    let gone = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let error = call(&format!("http://u:geheim@{gone}/services/geheim?geheim")).await.unwrap_err();
-    let told = error.to_string();
-    assert!(told.starts_with(&format!("http://{gone}: ")) && !told.contains("geheim"), "{told}");
-    assert!(!error.sent, "nobody was there");
-    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}/", silent.local_addr().unwrap());
-    let hang_up = async { drop(silent.accept().await) };
+
+    let closed_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let error = call(&format!("http://u:geheim@{closed_address}/services/geheim?geheim")).await.unwrap_err();
+    let message = error.to_string();
+    assert!(
+        message.starts_with(&format!("http://{closed_address}: ")) && !message.contains("geheim"),
+        "{message}"
+    );
+    assert!(!error.sent, "no connection was established");
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    let hang_up = async { drop(listener.accept().await) };
     let (failed, ()) = tokio::join!(call(&url), hang_up);
-    assert!(failed.unwrap_err().sent, "it may have been read");
+    assert!(failed.unwrap_err().sent, "the server may have read the request");
 }
 
 #[tokio::test]
-async fn bodies_share_their_memory_without_waiting_for_ever() {
+async fn concurrent_fetches_do_not_deadlock_on_the_memory_budget() {
     let big = vec![b'x'; 900 << 10];
     let server =
-        Server::start(move |asked| if asked.uri == "/z" { gzip(&big) } else { text(big.clone()) }).await;
-    let client = client(&HttpConfig::default());
+        Server::start(
+            move |request| if request.uri == "/z" { gzip_response(&big) } else { text_response(big.clone()) },
+        )
+        .await;
+    let client = test_client(&HttpConfig::default());
     let (plain, zipped) = (server.url("/"), server.url("/z"));
-    let (a, b) = tokio::join!(get(&client, &plain), get(&client, &zipped));
+    let (a, b) = tokio::join!(fetch_text(&client, &plain), fetch_text(&client, &zipped));
     assert_eq!((a.unwrap().len(), b.unwrap().len()), (900 << 10, 900 << 10));
 }
 
 #[tokio::test]
-async fn one_proxy_for_each_scheme() {
-    let proxy = Server::start(|_| text("by proxy")).await;
-    let client = client(&config(|c| {
-        c.proxy = by(&format!("http://{}", proxy.host()), "").map(|both| ProxyConfig { https: None, ..both });
+async fn http_proxy_is_not_used_for_https() {
+    let proxy = Server::start(|_| text_response("by proxy")).await;
+    let client = test_client(&config_with(|c| {
+        c.proxy = proxy_config(&format!("http://{}", proxy.host()), "")
+            .map(|both| ProxyConfig { https: None, ..both });
     }));
-    assert_eq!(get(&client, "http://target.test/").await.unwrap(), "by proxy");
-    proxy.take();
-    let gone = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    assert!(get(&client, &format!("https://{gone}/")).await.is_err());
-    assert!(proxy.take().is_empty(), "the proxy is not asked");
+    assert_eq!(fetch_text(&client, "http://target.test/").await.unwrap(), "by proxy");
+    proxy.take_requests();
+    let closed_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    assert!(fetch_text(&client, &format!("https://{closed_address}/")).await.is_err());
+    assert!(proxy.take_requests().is_empty(), "the proxy receives no request");
 }
 
-fn oauth2(url: &str) -> OAuth2 {
+fn oauth2_config(url: &str) -> OAuth2 {
     OAuth2 {
         client_id: "me & you".into(),
-        client_secret: inline("s/cret"),
+        client_secret: inline_secret("s/cret"),
         scopes: vec!["read".into(), "all".into()],
         token_url: Secret::new(url),
         endpoint_params: [("audience".to_owned(), Secret::new("x y"))].into(),
@@ -491,74 +545,86 @@ fn oauth2(url: &str) -> OAuth2 {
     }
 }
 
-fn json(status: u16, body: &str) -> crate::test_server::TestResponse {
-    let mut answer = crate::test_server::answer("application/json", body.to_owned());
-    *answer.status_mut() = StatusCode::from_u16(status).unwrap();
-    answer
+fn json_response(status: u16, body: &str) -> crate::test_server::TestResponse {
+    let mut response = crate::test_server::ok_response("application/json", body.to_owned());
+    *response.status_mut() = StatusCode::from_u16(status).unwrap();
+    response
 }
 
 #[tokio::test]
-async fn tokens_are_asked_for_once_and_again_when_they_end() {
-    let tokens = Server::start(|asked| {
-        let name = if String::from_utf8_lossy(&asked.body).contains("client_id") { "form" } else { "header" };
-        json(200, &format!(r#"{{"access_token":"{name}","token_type":"bearer","expires_in":"60"}}"#))
+async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
+    let tokens = Server::start(|request| {
+        let name =
+            if String::from_utf8_lossy(&request.body).contains("client_id") { "form" } else { "header" };
+        json_response(200, &format!(r#"{{"access_token":"{name}","token_type":"bearer","expires_in":"60"}}"#))
     })
     .await;
-    let target = Server::start(|_| text("ok")).await;
+    let target = Server::start(|_| text_response("ok")).await;
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret");
     std::fs::write(&file, "s/cret\n").unwrap();
     let clock = Arc::new(ManualClock::new(0));
-    let settings = OAuth2 { client_secret: Source::File(file.clone()), ..oauth2(&tokens.url("/t")) };
-    let client = HttpClient::new(&config(|c| c.auth = Auth::OAuth2(Box::new(settings))), &shared(&clock));
+    let settings = OAuth2 { client_secret: Source::File(file.clone()), ..oauth2_config(&tokens.url("/t")) };
+    let client =
+        HttpClient::new(&config_with(|c| c.auth = Auth::OAuth2(Box::new(settings))), &test_context(&clock));
+
     for _ in 0..3 {
-        get(&client, &target.url("/")).await.unwrap();
+        fetch_text(&client, &target.url("/")).await.unwrap();
     }
-    assert!(target.take().iter().all(|asked| asked.header("authorization") == "Bearer header"));
-    let asked = tokens.take();
-    assert_eq!(asked.len(), 1);
+    assert!(target.take_requests().iter().all(|request| request.header("authorization") == "Bearer header"));
+    let requests = tokens.take_requests();
+    assert_eq!(requests.len(), 1);
     assert_eq!(
-        String::from_utf8_lossy(&asked[0].body),
+        String::from_utf8_lossy(&requests[0].body),
         "grant_type=client_credentials&scope=read+all&audience=x+y"
     );
     // base64("me+%26+you:s%2Fcret")
-    assert_eq!(asked[0].header("authorization"), "Basic bWUrJTI2K3lvdTpzJTJGY3JldA==");
+    assert_eq!(requests[0].header("authorization"), "Basic bWUrJTI2K3lvdTpzJTJGY3JldA==");
+
     clock.advance(Duration::from_secs(49));
-    get(&client, &target.url("/")).await.unwrap();
-    assert!(tokens.take().is_empty());
+    fetch_text(&client, &target.url("/")).await.unwrap();
+    assert!(tokens.take_requests().is_empty());
     clock.advance(Duration::from_secs(2));
-    get(&client, &target.url("/")).await.unwrap();
-    assert_eq!(tokens.take().len(), 1);
+    fetch_text(&client, &target.url("/")).await.unwrap();
+    assert_eq!(tokens.take_requests().len(), 1);
+
     std::fs::write(&file, "other").unwrap();
-    get(&client, &target.url("/")).await.unwrap();
-    assert_eq!(tokens.take().len(), 1, "another secret asks for another token");
+    fetch_text(&client, &target.url("/")).await.unwrap();
+    assert_eq!(tokens.take_requests().len(), 1, "a changed secret triggers a new token request");
 }
 
 #[tokio::test]
-async fn token_servers_that_refuse() {
-    let by_form = Server::start(|asked| {
-        match String::from_utf8_lossy(&asked.body).contains("client_secret=s%2Fcret") {
-            true => json(200, r#"{"access_token":"a","expires_in":3600}"#),
-            false => json(401, r#"{"error":"invalid_client"}"#),
+async fn oauth2_falls_back_to_form_credentials_and_reports_token_errors() {
+    let by_form = Server::start(|request| {
+        match String::from_utf8_lossy(&request.body).contains("client_secret=s%2Fcret") {
+            true => json_response(200, r#"{"access_token":"a","expires_in":3600}"#),
+            false => json_response(401, r#"{"error":"invalid_client"}"#),
         }
     })
     .await;
-    let target = Server::start(|_| text("ok")).await;
-    let with = |settings: OAuth2| client(&config(|c| c.auth = Auth::OAuth2(Box::new(settings))));
-    get(&with(oauth2(&by_form.url("/"))), &target.url("/")).await.unwrap();
-    assert_eq!(target.take()[0].header("authorization"), "Bearer a");
+    let target = Server::start(|_| text_response("ok")).await;
+    let client_with =
+        |settings: OAuth2| test_client(&config_with(|c| c.auth = Auth::OAuth2(Box::new(settings))));
+    fetch_text(&client_with(oauth2_config(&by_form.url("/"))), &target.url("/")).await.unwrap();
+    assert_eq!(target.take_requests()[0].header("authorization"), "Bearer a");
 
-    let refusing =
-        Server::start(|_| json(400, r#"{"error":"invalid_scope","error_description":"s/cret"}"#)).await;
-    let error = get(&with(oauth2(&refusing.url("/"))), &target.url("/")).await.unwrap_err();
+    let rejecting =
+        Server::start(|_| json_response(400, r#"{"error":"invalid_scope","error_description":"s/cret"}"#))
+            .await;
+    let error =
+        fetch_text(&client_with(oauth2_config(&rejecting.url("/"))), &target.url("/")).await.unwrap_err();
     assert_eq!(error, "oauth2: token server returned HTTP status 400 Bad Request: \"invalid_scope\"");
-    let empty = Server::start(|_| json(200, "{}")).await;
-    let error = get(&with(oauth2(&empty.url("/"))), &target.url("/")).await.unwrap_err();
+    let empty = Server::start(|_| json_response(200, "{}")).await;
+    let error = fetch_text(&client_with(oauth2_config(&empty.url("/"))), &target.url("/")).await.unwrap_err();
     assert_eq!(error, "oauth2: the token server's response has no access_token");
-    assert!(target.take().is_empty(), "a target is not asked without a token");
-    let gone = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let error = get(&with(oauth2(&format!("http://{gone}/"))), &target.url("/")).await.unwrap_err();
+    assert!(target.take_requests().is_empty(), "no request is sent to the target without a token");
+
+    let closed_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let error =
+        fetch_text(&client_with(oauth2_config(&format!("http://{closed_address}/"))), &target.url("/"))
+            .await
+            .unwrap_err();
     assert!(error.starts_with("oauth2: ") && error.contains("refused"), "{error}");
-    let error = get(&with(oauth2("nonsense")), &target.url("/")).await.unwrap_err();
+    let error = fetch_text(&client_with(oauth2_config("nonsense")), &target.url("/")).await.unwrap_err();
     assert_eq!(error, "oauth2: token_url: URL has no scheme");
 }

@@ -1,5 +1,5 @@
-//! Bounds the number of requests that are held for the standbys of HA pairs. Each occupies a connection for seconds, and other
-//! tenants and health checks must still find one.
+//! Bounds the number of requests that are held for the standbys of HA pairs. Each occupies a
+//! connection for seconds, and connections must remain for other tenants and health checks.
 //!
 //! A request that gets no permit fails with a retryable error. Its sender then does the waiting, and the failover takes no longer.
 
@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use model::TenantId;
 use parking_lot::Mutex;
 
-/// The requests that are held now.
+/// Counts the requests of HA standbys that are currently held.
 #[derive(Debug, Default)]
 pub(crate) struct HeldRequests(Mutex<Counts>);
 
@@ -31,15 +31,16 @@ impl HeldRequests {
         self.0.lock().limit = Some(connections - connections.div_ceil(4));
     }
 
-    /// A tenant gets a permit while it has fewer than are free, so it takes at most half of what the others leave.
-    pub(super) fn permit<'a>(&'a self, tenant: &'a TenantId) -> Option<HoldPermit<'a>> {
+    /// Grants a permit while the tenant holds fewer than are free, so it takes at most half of what
+    /// other tenants leave.
+    pub(super) fn try_acquire<'a>(&'a self, tenant: &'a TenantId) -> Option<HoldPermit<'a>> {
         let mut counts = self.0.lock();
-        let own = counts.by_tenant.get(tenant).copied().unwrap_or(0);
-        if counts.limit.is_some_and(|limit| counts.total + own >= limit) {
+        let tenant_count = counts.by_tenant.get(tenant).copied().unwrap_or(0);
+        if counts.limit.is_some_and(|limit| counts.total + tenant_count >= limit) {
             return None;
         }
         counts.total += 1;
-        counts.by_tenant.insert(tenant.clone(), own + 1);
+        counts.by_tenant.insert(tenant.clone(), tenant_count + 1);
         Some(HoldPermit { requests: self, tenant })
     }
 }
@@ -49,7 +50,7 @@ impl Drop for HoldPermit<'_> {
         let mut counts = self.requests.0.lock();
         counts.total -= 1;
         match counts.by_tenant.get_mut(self.tenant) {
-            Some(own) if *own > 1 => *own -= 1,
+            Some(tenant_count) if *tenant_count > 1 => *tenant_count -= 1,
             _ => drop(counts.by_tenant.remove(self.tenant)),
         }
     }
@@ -60,12 +61,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_tenant_leaves_permits_for_others_and_all_leave_connections() {
+    fn permits_are_limited_per_tenant_and_in_total() {
         let requests = HeldRequests::default();
         requests.set_max_connections(80);
         let tenants: Vec<_> = (0..8).map(|number| TenantId::new(&format!("t{number}")).unwrap()).collect();
         for _after_release in 0..2 {
-            let take_all = |tenant| std::iter::from_fn(|| requests.permit(tenant)).collect::<Vec<_>>();
+            let take_all = |tenant| std::iter::from_fn(|| requests.try_acquire(tenant)).collect::<Vec<_>>();
             let permits: Vec<_> = tenants.iter().map(take_all).collect();
             assert_eq!(permits.iter().map(Vec::len).collect::<Vec<_>>(), [30, 15, 8, 4, 2, 1, 0, 0]);
         }

@@ -1,6 +1,6 @@
 //! The bounds of the buckets of native histograms.
 
-/// `fraction · 2^exponent`.
+/// Returns `fraction · 2^exponent`.
 fn ldexp(fraction: f64, exponent: i64) -> f64 {
     if exponent > 1024 {
         return f64::INFINITY;
@@ -13,28 +13,28 @@ fn ldexp(fraction: f64, exponent: i64) -> f64 {
     fraction * f64::powi(2.0, half as i32) * f64::powi(2.0, (exponent - half) as i32)
 }
 
-/// The upper bound of the positive bucket `index` of an exponential schema, `2^(index · 2^-schema)`; the largest
-/// finite float for the last finite bucket.
+/// Returns the upper bound of the positive bucket `index` of an exponential schema,
+/// `2^(index · 2^-schema)`. The bound of the last finite bucket is the largest finite float.
 pub fn exponential_bound(index: impl Into<i64>, schema: i8) -> f64 {
     let index = index.into();
     if schema < 0 {
         let exponent = index << (-i32::from(schema)).min(10);
         return if exponent == 1024 { f64::MAX } else { ldexp(1.0, exponent) };
     }
-    // Finer schemas than 8 do not exist.
+    // 8 is the finest schema.
     let shift = u32::from(schema.unsigned_abs()).min(8);
-    let within = (index & ((1 << shift) - 1)) as usize;
-    let fraction = OCTAVE[within << (8 - shift)];
+    let index_in_octave = (index & ((1 << shift) - 1)) as usize;
+    let fraction = OCTAVE_BOUNDS[index_in_octave << (8 - shift)];
     let exponent = (index >> shift) + 1;
     if fraction == 0.5 && exponent == 1025 { f64::MAX } else { ldexp(fraction, exponent) }
 }
 
-/// `2^(i / 256 - 1)`: the lower bounds of the buckets of schema 8 from one half to one. Schema `s` uses every
-/// `2^(8 - s)`th. Two thirds of them are a unit or a few in the last place away from what is nearest to that power: the
-/// numbers are those of upstream (`model/histogram/generic.go`, `exponentialBounds`), and answers show them to the last
-/// digit.
+/// `2^(i / 256 - 1)`: the lower bounds of the buckets of schema 8 from one half to one. Schema `s`
+/// uses every `2^(8 - s)`th. Two thirds of them differ from the correctly rounded power by one or a
+/// few ULPs: they are Prometheus's numbers (`model/histogram/generic.go`, `exponentialBounds`), and
+/// query results show them to the last digit.
 #[rustfmt::skip]
-const OCTAVE: [f64; 256] = [
+const OCTAVE_BOUNDS: [f64; 256] = [
     0.5, 0.5013556375251013, 0.5027149505564014, 0.5040779490592088, 0.5054446430258502,
     0.5068150424757447, 0.5081891574554764, 0.509566998038869, 0.5109485743270583, 0.5123338964485679,
     0.5137229745593818, 0.5151158188430205, 0.5165124395106142, 0.5179128468009786, 0.5193170509806894,
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_are_those_that_upstream_shows() {
+    fn bounds_match_prometheus() {
         for (index, schema, bound) in [
             (0, 0, 1.0),
             (1, 0, 2.0),

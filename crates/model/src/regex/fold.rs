@@ -1,6 +1,6 @@
-//! Classes in any case of letters: each part with the letters that fold to the same, before it is negated, as Go
-//! does it. Only the few thousand characters that have another case are looked at, so that a class of all
-//! characters costs no more than a small one.
+//! Case-insensitive character classes. As in Go, each item is extended with its case-folded
+//! equivalents before it is negated. Only the few thousand characters that have another case are
+//! examined, so a class of all characters costs no more than a small one.
 
 use std::sync::LazyLock;
 
@@ -8,19 +8,20 @@ use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
 
 use super::syntax::ClassItem;
 
-/// The characters of `items` and their other cases.
-pub(super) fn class(items: &[ClassItem]) -> ClassUnicode {
-    let mut all = ClassUnicode::empty();
+/// Returns the characters of `items` together with their other cases.
+pub(super) fn case_folded_class(items: &[ClassItem]) -> ClassUnicode {
+    let mut folded = ClassUnicode::empty();
     for item in items {
         let (mut class, negated) = match item {
-            ClassItem::Range(low, high) => (range(*low, *high), false),
+            ClassItem::Range(low, high) => (range_class(*low, *high), false),
             ClassItem::Ascii { ranges, negated } => {
                 let ranges =
                     ranges.iter().map(|(low, high)| ClassUnicodeRange::new((*low).into(), (*high).into()));
                 (ClassUnicode::new(ranges), *negated)
             }
-            ClassItem::Unicode { name, negated } => (named(name), *negated),
+            ClassItem::Unicode { name, negated } => (named_class(name), *negated),
         };
+
         let mut foldable = class.clone();
         foldable.intersect(&FOLDABLE);
         // Fails only without the tables of case folding, which are compiled in.
@@ -30,20 +31,20 @@ pub(super) fn class(items: &[ClassItem]) -> ClassUnicode {
         if negated {
             class.negate();
         }
-        all.union(&class);
+        folded.union(&class);
     }
-    all
+    folded
 }
 
 /// Characters that have another case.
 static FOLDABLE: LazyLock<ClassUnicode> = LazyLock::new(|| {
-    let mut class = named("Changes_When_Casemapped");
-    class.union(&named("Changes_When_Casefolded"));
+    let mut class = named_class("Changes_When_Casemapped");
+    class.union(&named_class("Changes_When_Casefolded"));
     class
 });
 
-/// From–to without the surrogates between.
-fn range(low: u32, high: u32) -> ClassUnicode {
+/// Returns the class of the code points `low..=high`, excluding surrogates.
+fn range_class(low: u32, high: u32) -> ClassUnicode {
     let parts = [(low, high.min(0xd7ff)), (low.max(0xe000), high)];
     ClassUnicode::new(
         parts.into_iter().filter(|(from, to)| from <= to).filter_map(|(from, to)| {
@@ -52,8 +53,9 @@ fn range(low: u32, high: u32) -> ClassUnicode {
     )
 }
 
-/// `\p{name}`; empty when the name is not known, as the surrogates are not.
-fn named(name: &str) -> ClassUnicode {
+/// Returns the class `\p{name}`. It is empty if `regex_syntax` does not know the name, as with the
+/// surrogate class.
+fn named_class(name: &str) -> ClassUnicode {
     let hir = regex_syntax::parse(&format!("\\p{{{name}}}"));
     match hir.as_ref().map(|hir| hir.kind()) {
         Ok(HirKind::Class(Class::Unicode(class))) => class.clone(),

@@ -1,30 +1,30 @@
-//! Patterns that need no engine: sets of literals (`a|b|c[de]`), and literals with gaps (`5..`, `a.*`, `.*b.+c`).
-//! For all others, a prefix that a text must have.
+//! Fast paths for patterns that need no engine: sets of literals (`a|b|c[de]`) and literals with
+//! gaps (`5..`, `a.*`, `.*b.+c`). Other patterns get a required prefix.
 
 use super::syntax::{Assertion, Node};
 
-/// How many texts a set may have when parts are multiplied out, such as `[ab][cd]`.
+/// The maximum number of strings in a set that is expanded from a product such as `[ab][cd]`.
 const MAX_PRODUCT: usize = 256;
-/// How many alternatives of a plain alternation become a set.
+/// The maximum number of alternatives of a plain alternation that is turned into a set.
 const MAX_ALTERNATIVES: usize = 1 << 20;
-/// How long a part with single dots may be, since it is looked for at every place.
-const MAX_DOTTED: usize = 64;
-/// How many bytes multiplied-out texts may have together.
+/// The maximum length of a part that contains single dots, because it is tried at every position.
+const MAX_DOTTED_LEN: usize = 64;
+/// The maximum total size in bytes of the strings expanded from a product.
 const MAX_PRODUCT_BYTES: usize = 64 << 10;
 
-/// How texts are matched.
+/// The strategy for matching a pattern.
 #[derive(Debug)]
 pub(super) enum Plan {
-    /// One of these texts, which are sorted.
+    /// The text must be one of these sorted strings.
     Set { texts: Vec<String>, prefix: String },
     /// Literals with gaps between them.
     Gaps(Gaps),
-    /// By the engine, when the text begins so.
+    /// The engine decides, but only if the text starts with `prefix`.
     Engine { prefix: String },
 }
 
-/// Parts with gaps of any length between them: a text begins with the first, ends with the last, and has the
-/// others between, in their order. A single part is the whole text.
+/// Parts separated by gaps of any length. A matching text starts with the first part, ends with the
+/// last, and contains the others in order. A single part must match the whole text.
 #[derive(Debug)]
 pub(super) struct Gaps {
     first: Part,
@@ -32,33 +32,33 @@ pub(super) struct Gaps {
     last: Option<Part>,
 }
 
-/// Characters one after another.
+/// A fixed-length sequence of characters.
 #[derive(Debug)]
 enum Part {
     Literal(String),
-    /// `None` is any character.
+    /// A sequence with wildcards; `None` matches any character.
     Dotted(Vec<Option<char>>),
 }
 
-/// The plan of the tree of an anchored expression.
-pub(super) fn of(node: &Node) -> Plan {
-    if let Some(mut texts) = exact(node, true) {
+/// Chooses the matching strategy for the tree of an anchored expression.
+pub(super) fn build_plan(node: &Node) -> Plan {
+    if let Some(mut texts) = enumerate_matches(node, true) {
         texts.sort_unstable();
         texts.dedup();
         let prefix = common_prefix(&texts);
         return Plan::Set { texts, prefix };
     }
-    if let Some(gaps) = gaps(node) {
+    if let Some(gaps) = build_gaps(node) {
         return Plan::Gaps(gaps);
     }
     let mut prefix = String::new();
-    leading(node, &mut prefix);
+    push_literal_prefix(node, &mut prefix);
     Plan::Engine { prefix }
 }
 
 impl Plan {
-    /// Whether `text` matches, or `None` when only the engine knows.
-    pub(super) fn decide(&self, text: &str) -> Option<bool> {
+    /// Returns whether `text` matches, or `None` if the engine must decide.
+    pub(super) fn match_without_engine(&self, text: &str) -> Option<bool> {
         match self {
             Self::Set { texts, .. } if texts.len() <= 4 => Some(texts.iter().any(|t| t == text)),
             Self::Set { texts, .. } => Some(texts.binary_search_by(|t| t.as_str().cmp(text)).is_ok()),
@@ -72,14 +72,14 @@ impl Plan {
         matches!(self, Self::Engine { .. })
     }
 
-    pub(super) fn set(&self) -> Option<&[String]> {
+    pub(super) fn literal_set(&self) -> Option<&[String]> {
         match self {
             Self::Set { texts, .. } => Some(texts),
             _ => None,
         }
     }
 
-    pub(super) fn prefix(&self) -> &str {
+    pub(super) fn literal_prefix(&self) -> &str {
         match self {
             Self::Set { prefix, .. } | Self::Engine { prefix } => prefix,
             Self::Gaps(gaps) => match &gaps.first {
@@ -89,11 +89,11 @@ impl Plan {
         }
     }
 
-    pub(super) fn is_all(&self) -> bool {
-        let empty = |part: &Part| matches!(part, Part::Literal(text) if text.is_empty());
+    pub(super) fn matches_all(&self) -> bool {
+        let is_empty = |part: &Part| matches!(part, Part::Literal(text) if text.is_empty());
         match self {
             Self::Gaps(gaps) => {
-                empty(&gaps.first) && gaps.middle.is_empty() && gaps.last.as_ref().is_some_and(empty)
+                is_empty(&gaps.first) && gaps.middle.is_empty() && gaps.last.as_ref().is_some_and(is_empty)
             }
             _ => false,
         }
@@ -102,12 +102,12 @@ impl Plan {
 
 impl Gaps {
     fn matches(&self, text: &str) -> bool {
-        let Some(rest) = self.first.after(text) else { return false };
+        let Some(rest) = self.first.strip_from_start(text) else { return false };
         let Some(last) = &self.last else { return rest.is_empty() };
-        let Some(mut rest) = last.before(rest) else { return false };
+        let Some(mut rest) = last.strip_from_end(rest) else { return false };
         for part in &self.middle {
-            // The earliest place leaves most for what follows.
-            match part.find(rest) {
+            // The leftmost match leaves the most text for the remaining parts.
+            match part.skip_past_first_match(rest) {
                 Some(after) => rest = after,
                 None => return false,
             }
@@ -120,20 +120,20 @@ impl Part {
     fn new(characters: Vec<Option<char>>) -> Option<Self> {
         match characters.iter().copied().collect::<Option<String>>() {
             Some(text) => Some(Self::Literal(text)),
-            None if characters.len() <= MAX_DOTTED => Some(Self::Dotted(characters)),
+            None if characters.len() <= MAX_DOTTED_LEN => Some(Self::Dotted(characters)),
             None => None,
         }
     }
 
-    /// What comes after the part that `text` begins with.
-    fn after<'t>(&self, text: &'t str) -> Option<&'t str> {
+    /// Returns the rest of `text` if it starts with this part.
+    fn strip_from_start<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
             Self::Literal(literal) => text.strip_prefix(literal.as_str()),
             Self::Dotted(characters) => {
                 let mut rest = text.chars();
                 for wanted in characters {
-                    let found = rest.next()?;
-                    if wanted.is_some_and(|c| c != found) {
+                    let actual = rest.next()?;
+                    if wanted.is_some_and(|c| c != actual) {
                         return None;
                     }
                 }
@@ -142,15 +142,15 @@ impl Part {
         }
     }
 
-    /// What comes before the part that `text` ends with.
-    fn before<'t>(&self, text: &'t str) -> Option<&'t str> {
+    /// Returns the rest of `text` if it ends with this part.
+    fn strip_from_end<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
             Self::Literal(literal) => text.strip_suffix(literal.as_str()),
             Self::Dotted(characters) => {
                 let mut rest = text.chars();
                 for wanted in characters.iter().rev() {
-                    let found = rest.next_back()?;
-                    if wanted.is_some_and(|c| c != found) {
+                    let actual = rest.next_back()?;
+                    if wanted.is_some_and(|c| c != actual) {
                         return None;
                     }
                 }
@@ -159,11 +159,11 @@ impl Part {
         }
     }
 
-    /// What comes after the first place in `text` where the part is.
-    fn find<'t>(&self, text: &'t str) -> Option<&'t str> {
+    /// Returns the rest of `text` after the first occurrence of this part.
+    fn skip_past_first_match<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
             Self::Literal(literal) => text.find(literal.as_str()).map(|at| &text[at + literal.len()..]),
-            Self::Dotted(_) => text.char_indices().find_map(|(at, _)| self.after(&text[at..])),
+            Self::Dotted(_) => text.char_indices().find_map(|(at, _)| self.strip_from_start(&text[at..])),
         }
     }
 }
@@ -174,8 +174,9 @@ fn common_prefix(texts: &[String]) -> String {
     first.chars().zip(last.chars()).take_while(|(a, b)| a == b).map(|(a, _)| a).collect()
 }
 
-/// All texts that `node` matches; `whole` = it is the whole expression.
-fn exact(node: &Node, whole: bool) -> Option<Vec<String>> {
+/// Returns all strings that `node` matches, if they can be listed. `is_root` means that `node` is
+/// the whole expression.
+fn enumerate_matches(node: &Node, is_root: bool) -> Option<Vec<String>> {
     match node {
         Node::Empty => Some(vec![String::new()]),
         Node::Literal { c, fold: false } => Some(vec![c.to_string()]),
@@ -190,12 +191,12 @@ fn exact(node: &Node, whole: bool) -> Option<Vec<String>> {
             }
             Some(texts)
         }
-        Node::Capture { inner, .. } => exact(inner, whole),
+        Node::Capture { inner, .. } => enumerate_matches(inner, is_root),
         Node::Concat(nodes) => {
-            let nodes = if whole { strip_anchors(nodes) } else { nodes };
+            let nodes = if is_root { strip_anchors(nodes) } else { nodes };
             let mut texts = vec![String::new()];
             for node in nodes {
-                let parts = exact(node, false)?;
+                let parts = enumerate_matches(node, false)?;
                 let count = texts.len().checked_mul(parts.len())?;
                 let bytes: usize = texts.iter().map(String::len).sum::<usize>() * parts.len();
                 if count > MAX_PRODUCT.max(texts.len()) && (texts.len() > 1 || parts.len() > MAX_ALTERNATIVES)
@@ -203,6 +204,7 @@ fn exact(node: &Node, whole: bool) -> Option<Vec<String>> {
                 {
                     return None;
                 }
+
                 match parts.as_slice() {
                     [part] => texts.iter_mut().for_each(|text| text.push_str(part)),
                     _ => {
@@ -216,7 +218,7 @@ fn exact(node: &Node, whole: bool) -> Option<Vec<String>> {
         Node::Alternate(nodes) => {
             let mut texts = Vec::new();
             for node in nodes {
-                texts.extend(exact(node, whole)?);
+                texts.extend(enumerate_matches(node, is_root)?);
                 if texts.len() > MAX_ALTERNATIVES {
                     return None;
                 }
@@ -224,7 +226,7 @@ fn exact(node: &Node, whole: bool) -> Option<Vec<String>> {
             Some(texts)
         }
         Node::Repeat { inner, min: 0, max: Some(1), .. } => {
-            let mut texts = exact(inner, false)?;
+            let mut texts = enumerate_matches(inner, false)?;
             texts.push(String::new());
             Some(texts)
         }
@@ -236,7 +238,7 @@ fn exact(node: &Node, whole: bool) -> Option<Vec<String>> {
     }
 }
 
-/// Without `^` in front and `$` behind, which add nothing to an anchored expression.
+/// Removes leading `^` and trailing `$`, which add nothing to an anchored expression.
 fn strip_anchors(mut nodes: &[Node]) -> &[Node] {
     while let [Node::Assertion(Assertion::BeginText), rest @ ..] = nodes {
         nodes = rest;
@@ -247,36 +249,37 @@ fn strip_anchors(mut nodes: &[Node]) -> &[Node] {
     nodes
 }
 
-fn gaps(node: &Node) -> Option<Gaps> {
-    // Parts as far as known, the last of which goes on.
+fn build_gaps(node: &Node) -> Option<Gaps> {
+    // The parts found so far; the last one is still being extended.
     let mut parts = vec![Vec::new()];
     match node {
         Node::Concat(nodes) => {
             for node in strip_anchors(nodes) {
-                flatten(node, &mut parts)?;
+                collect_parts(node, &mut parts)?;
             }
         }
-        _ => flatten(node, &mut parts)?,
+        _ => collect_parts(node, &mut parts)?,
     }
+
     let mut parts = parts.into_iter().map(Part::new);
     let first = parts.next()??;
     let mut middle = parts.collect::<Option<Vec<Part>>>()?;
     let last = middle.pop();
-    // Gaps side by side are one.
+    // Adjacent gaps are equivalent to a single gap.
     middle.retain(|part| !matches!(part, Part::Literal(text) if text.is_empty()));
     Some(Gaps { first, middle, last })
 }
 
-fn flatten(node: &Node, parts: &mut Vec<Vec<Option<char>>>) -> Option<()> {
+fn collect_parts(node: &Node, parts: &mut Vec<Vec<Option<char>>>) -> Option<()> {
     let current = parts.last_mut()?;
     match node {
         Node::Empty => {}
         Node::Literal { c, fold: false } => current.push(Some(*c)),
         Node::Any { newline: true } => current.push(None),
-        Node::Capture { inner, .. } => flatten(inner, parts)?,
+        Node::Capture { inner, .. } => collect_parts(inner, parts)?,
         Node::Concat(nodes) => {
             for node in nodes {
-                flatten(node, parts)?;
+                collect_parts(node, parts)?;
             }
         }
         Node::Repeat { inner, min, max: None, .. } if matches!(**inner, Node::Any { newline: true }) => {
@@ -288,28 +291,29 @@ fn flatten(node: &Node, parts: &mut Vec<Vec<Option<char>>>) -> Option<()> {
     Some(())
 }
 
-/// Appends what every match of `node` begins with; `false` when something else may follow.
-fn leading(node: &Node, prefix: &mut String) -> bool {
+/// Appends the literal prefix of every match of `node`. Returns `false` if a match may continue
+/// after that prefix.
+fn push_literal_prefix(node: &Node, prefix: &mut String) -> bool {
     match node {
         Node::Empty | Node::Assertion(Assertion::BeginText) => true,
         Node::Literal { c, fold: false } => {
             prefix.push(*c);
             true
         }
-        Node::Capture { inner, .. } => leading(inner, prefix),
-        Node::Concat(nodes) => nodes.iter().all(|node| leading(node, prefix)),
+        Node::Capture { inner, .. } => push_literal_prefix(inner, prefix),
+        Node::Concat(nodes) => nodes.iter().all(|node| push_literal_prefix(node, prefix)),
         Node::Repeat { inner, min, .. } if *min > 0 => {
-            leading(inner, prefix);
+            push_literal_prefix(inner, prefix);
             false
         }
         Node::Alternate(nodes) => {
             let mut common: Option<String> = None;
             for node in nodes {
-                let mut own = String::new();
-                leading(node, &mut own);
+                let mut branch_prefix = String::new();
+                push_literal_prefix(node, &mut branch_prefix);
                 common = Some(match common {
-                    None => own,
-                    Some(common) => common_prefix(&[common, own]),
+                    None => branch_prefix,
+                    Some(common) => common_prefix(&[common, branch_prefix]),
                 });
             }
             prefix.push_str(&common.unwrap_or_default());

@@ -5,25 +5,26 @@ use std::sync::{Mutex, PoisonError};
 
 use super::Regex;
 
-/// Bytes of the longest pattern that is kept.
-pub(super) const PATTERN_BYTES: usize = 256;
-/// Bytes that one may take when it is compiled.
+/// The maximum length of a cached pattern in bytes.
+pub(super) const MAX_PATTERN_BYTES: usize = 256;
+/// The maximum compiled size of a cached expression in bytes.
 pub(super) const SIZE_LIMIT: usize = 32 << 10;
-/// Bytes that its lazy DFA may take, for each thread that uses it at a time.
+/// The maximum size of a cached expression's lazy DFA in bytes, for each thread that uses it
+/// concurrently.
 pub(super) const DFA_SIZE_LIMIT: usize = 128 << 10;
-/// How many are kept.
-const KEPT: usize = 64;
+/// The maximum number of cached expressions.
+const CAPACITY: usize = 64;
 
-/// Newest first.
+/// The cached expressions by pattern, newest first.
 static RECENT: Mutex<VecDeque<(Box<str>, Regex)>> = Mutex::new(VecDeque::new());
 
 pub(super) fn get(pattern: &str) -> Option<Regex> {
     let recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
-    recent.iter().find(|(known, _)| **known == *pattern).map(|(_, regex)| regex.clone())
+    recent.iter().find(|(cached, _)| **cached == *pattern).map(|(_, regex)| regex.clone())
 }
 
-pub(super) fn keep(pattern: &str, regex: &Regex) {
+pub(super) fn insert(pattern: &str, regex: &Regex) {
     let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
-    recent.truncate(KEPT - 1);
+    recent.truncate(CAPACITY - 1);
     recent.push_front((pattern.into(), regex.clone()));
 }

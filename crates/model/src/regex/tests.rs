@@ -4,9 +4,9 @@ use proptest::prelude::*;
 
 use super::{Regex, is_letter, is_printable};
 
-/// Which of `texts` match `pattern`; both constructors must agree.
-fn check(pattern: &str, matching: &[&str], others: &[&str]) {
-    let fast = Regex::matching(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
+/// Asserts that `pattern` matches all of `matching` and none of `others`, with both constructors.
+fn assert_matches_only(pattern: &str, matching: &[&str], others: &[&str]) {
+    let fast = Regex::for_matching(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
     let full = Regex::anchored(pattern).unwrap();
     for (texts, expected) in [(matching, true), (others, false)] {
         for text in texts {
@@ -19,41 +19,41 @@ fn check(pattern: &str, matching: &[&str], others: &[&str]) {
 
 #[test]
 fn patterns_are_anchored_and_dots_match_newlines() {
-    check("a.c", &["abc", "a\nc", "aéc"], &["xabc", "abcx", "ac"]);
-    check("a|bc", &["a", "bc"], &["ac", "abc", ""]);
-    check("", &[""], &["a"]);
-    check("(?-s:a.c)", &["abc"], &["a\nc"]);
-    check("^a$|\\Ab\\z", &["a", "b"], &["ab"]);
-    check("a$b|x", &["x"], &["ab", "a"]);
-    check("(?m:a$\n^b)", &["a\nb"], &["ab"]);
+    assert_matches_only("a.c", &["abc", "a\nc", "aéc"], &["xabc", "abcx", "ac"]);
+    assert_matches_only("a|bc", &["a", "bc"], &["ac", "abc", ""]);
+    assert_matches_only("", &[""], &["a"]);
+    assert_matches_only("(?-s:a.c)", &["abc"], &["a\nc"]);
+    assert_matches_only("^a$|\\Ab\\z", &["a", "b"], &["ab"]);
+    assert_matches_only("a$b|x", &["x"], &["ab", "a"]);
+    assert_matches_only("(?m:a$\n^b)", &["a\nb"], &["ab"]);
 }
 
 #[test]
-fn go_syntax_with_go_meaning() {
-    check(r"\Qa.b\E+", &["a.b", "a.bbb"], &["axb", "a.ba.b"]);
-    check("{", &["{"], &[""]);
-    check("a{2", &["a{2"], &["aa"]);
-    check("a{,5}", &["a{,5}"], &["a"]);
-    check("[[]a[^]b]]", &["[ac]"], &["[a]]"]);
-    check(r"\07\101\x{e9}\x41", &["\u{7}AéA"], &[]);
-    check(r"\p{^L}\pN\P{Greek}", &["1²a"], &["a1a", "11Ω"]);
-    check(r"\d\w\s", &["1a "], &["١a ", "1é ", "1a\u{a0}", "1a\u{b}"]);
-    check(r"é\b", &[], &["é"]);
-    check(r"a\b-\Bb?", &["a-"], &["a-b"]);
-    check("[a&&b]+", &["a&b"], &["c"]);
-    check("[~~]", &["~"], &[]);
-    check("[[:alpha:][:^ascii:]_]+", &["aé_"], &["1"]);
-    check("(?i)k[k]", &["kK", "\u{212a}K", "K\u{212a}"], &["k"]);
-    check(r"(?i)\W", &["é"], &["k", "\u{212a}", "ſ"]);
-    check("(?i)ǅ[^ǆ]", &["ǄA"], &["ǆǄ"]);
-    check("(?U)(a+)(a*)", &["aa"], &[""]);
-    check(r"\x{d800}|a", &["a"], &["\u{fffd}"]);
-    check("(?P<1x>a)(?<y>b)(?P<y>c)", &["abc"], &[]);
-    check("(?:a|b(?i)c)C", &["aC", "bcC", "bCC"], &["ac"]);
+fn go_syntax_has_go_semantics() {
+    assert_matches_only(r"\Qa.b\E+", &["a.b", "a.bbb"], &["axb", "a.ba.b"]);
+    assert_matches_only("{", &["{"], &[""]);
+    assert_matches_only("a{2", &["a{2"], &["aa"]);
+    assert_matches_only("a{,5}", &["a{,5}"], &["a"]);
+    assert_matches_only("[[]a[^]b]]", &["[ac]"], &["[a]]"]);
+    assert_matches_only(r"\07\101\x{e9}\x41", &["\u{7}AéA"], &[]);
+    assert_matches_only(r"\p{^L}\pN\P{Greek}", &["1²a"], &["a1a", "11Ω"]);
+    assert_matches_only(r"\d\w\s", &["1a "], &["١a ", "1é ", "1a\u{a0}", "1a\u{b}"]);
+    assert_matches_only(r"é\b", &[], &["é"]);
+    assert_matches_only(r"a\b-\Bb?", &["a-"], &["a-b"]);
+    assert_matches_only("[a&&b]+", &["a&b"], &["c"]);
+    assert_matches_only("[~~]", &["~"], &[]);
+    assert_matches_only("[[:alpha:][:^ascii:]_]+", &["aé_"], &["1"]);
+    assert_matches_only("(?i)k[k]", &["kK", "\u{212a}K", "K\u{212a}"], &["k"]);
+    assert_matches_only(r"(?i)\W", &["é"], &["k", "\u{212a}", "ſ"]);
+    assert_matches_only("(?i)ǅ[^ǆ]", &["ǄA"], &["ǆǄ"]);
+    assert_matches_only("(?U)(a+)(a*)", &["aa"], &[""]);
+    assert_matches_only(r"\x{d800}|a", &["a"], &["\u{fffd}"]);
+    assert_matches_only("(?P<1x>a)(?<y>b)(?P<y>c)", &["abc"], &[]);
+    assert_matches_only("(?:a|b(?i)c)C", &["aC", "bcC", "bCC"], &["ac"]);
 }
 
 #[test]
-fn errors_are_those_of_go() {
+fn error_messages_match_go() {
     for (pattern, message) in [
         ("[a-z", "missing closing ]: `[a-z`"),
         ("(a", "missing closing ): `(a`"),
@@ -79,7 +79,7 @@ fn errors_are_those_of_go() {
         (r"\p{Alphabetic}", r"invalid character class range: `\p{Alphabetic}`"),
     ] {
         let expected = format!("error parsing regexp: {message}");
-        assert_eq!(Regex::matching(pattern).unwrap_err().0, expected, "{pattern}");
+        assert_eq!(Regex::for_matching(pattern).unwrap_err().0, expected, "{pattern}");
     }
 }
 
@@ -91,23 +91,25 @@ fn size_and_depth_are_limited() {
         "(?i)[a-z]".repeat(300),
         "((a{100}){10}b?){1000}".to_owned(),
     ] {
-        assert!(Regex::matching(&pattern).is_err());
+        assert!(Regex::for_matching(&pattern).is_err());
     }
+
     let nested = format!("{}a{}", "(".repeat(250), ")".repeat(250));
-    check(&nested, &["a"], &["b"]);
+    assert_matches_only(&nested, &["a"], &["b"]);
     assert!(
-        Regex::matching(&format!("({nested})"))
+        Regex::for_matching(&format!("({nested})"))
             .unwrap_err()
             .0
             .starts_with("error parsing regexp: expression nests")
     );
-    let compiled = Regex::matching(&"[a-z]{900}".repeat(100));
+
+    let compiled = Regex::for_matching(&"[a-z]{900}".repeat(100));
     assert!(compiled.is_ok() || compiled.unwrap_err().0.contains("expression too large"));
 }
 
 #[test]
-fn sets_are_found() {
-    let set = |pattern: &str| Regex::matching(pattern).unwrap().set_matches().map(|s| s.join(" "));
+fn literal_sets_are_detected() {
+    let set = |pattern: &str| Regex::for_matching(pattern).unwrap().set_matches().map(|s| s.join(" "));
     for (pattern, expected) in [
         ("a", Some("a")),
         ("b|a|b", Some("a b")),
@@ -124,8 +126,9 @@ fn sets_are_found() {
     ] {
         assert_eq!(set(pattern).as_deref(), expected, "{pattern}");
     }
+
     let large: Vec<String> = (0..20_000).map(|i| format!("instance-{i}:9100")).collect();
-    let regex = Regex::matching(&large.join("|")).unwrap();
+    let regex = Regex::for_matching(&large.join("|")).unwrap();
     assert_eq!(regex.set_matches().unwrap().len(), 20_000);
     assert!(regex.is_match("instance-777:9100") && !regex.is_match("instance-x:9100"));
     assert_eq!(regex.literal_prefix(), "instance-");
@@ -133,19 +136,20 @@ fn sets_are_found() {
 
 #[test]
 fn prefixes_suffixes_and_parts_need_no_engine() {
-    check("foo.*", &["foo", "foobar", "foo\n"], &["fo", "xfoo"]);
-    check(".*foo", &["foo", "xfoo"], &["foox"]);
-    check(".+foo.+", &["xfoox", "éfooé"], &["foo", "xfoo", "foox"]);
-    check("a.*b.*c", &["abc", "a-b-b-c"], &["acb", "ab", "bc"]);
-    check("aa.*aa", &["aaaa"], &["aaa", "aa"]);
-    check(".*", &["", "a", "\n"], &[]);
-    check(".+", &["a", "\n"], &[""]);
-    check(".*..*", &["é"], &[""]);
-    check("a.+.+b", &["aéxb"], &["axb"]);
-    check("5..", &["500", "5éé"], &["50", "5000", "400"]);
-    check("a.c.*e.g.*.i", &["abcdefg-i", "abcefgefghi"], &["abcdefi", "abcefg", "acefghi"]);
-    check(".*a.c.*", &["xxabcx", "aéc"], &["ac", "abd"]);
-    check("[^/]+/.*x[^é]*", &["é/x", "a/éx1"], &["/x", "a/xé"]);
+    assert_matches_only("foo.*", &["foo", "foobar", "foo\n"], &["fo", "xfoo"]);
+    assert_matches_only(".*foo", &["foo", "xfoo"], &["foox"]);
+    assert_matches_only(".+foo.+", &["xfoox", "éfooé"], &["foo", "xfoo", "foox"]);
+    assert_matches_only("a.*b.*c", &["abc", "a-b-b-c"], &["acb", "ab", "bc"]);
+    assert_matches_only("aa.*aa", &["aaaa"], &["aaa", "aa"]);
+    assert_matches_only(".*", &["", "a", "\n"], &[]);
+    assert_matches_only(".+", &["a", "\n"], &[""]);
+    assert_matches_only(".*..*", &["é"], &[""]);
+    assert_matches_only("a.+.+b", &["aéxb"], &["axb"]);
+    assert_matches_only("5..", &["500", "5éé"], &["50", "5000", "400"]);
+    assert_matches_only("a.c.*e.g.*.i", &["abcdefg-i", "abcefgefghi"], &["abcdefi", "abcefg", "acefghi"]);
+    assert_matches_only(".*a.c.*", &["xxabcx", "aéc"], &["ac", "abd"]);
+    assert_matches_only("[^/]+/.*x[^é]*", &["é/x", "a/éx1"], &["/x", "a/xé"]);
+
     for (pattern, prefix) in [
         ("foo.*", "foo"),
         ("foo(bar|baz).*", "fooba"),
@@ -156,10 +160,11 @@ fn prefixes_suffixes_and_parts_need_no_engine() {
         ("(?i)foo.*", ""),
         (".*foo", ""),
     ] {
-        assert_eq!(Regex::matching(pattern).unwrap().literal_prefix(), prefix, "{pattern}");
+        assert_eq!(Regex::for_matching(pattern).unwrap().literal_prefix(), prefix, "{pattern}");
     }
-    assert!(Regex::matching(".*").unwrap().matches_all());
-    assert!(!Regex::matching(".+").unwrap().matches_all());
+
+    assert!(Regex::for_matching(".*").unwrap().matches_all());
+    assert!(!Regex::for_matching(".+").unwrap().matches_all());
 }
 
 #[test]
@@ -172,18 +177,19 @@ fn captures_are_kept() {
 }
 
 #[test]
-fn characters_are_classed_as_in_go() {
+fn characters_are_classified_as_in_go() {
     assert!(is_printable('é') && is_printable('\u{308}') && is_printable('\u{fffd}'));
     assert!(!is_printable('\u{a0}') && !is_printable('\u{200b}') && !is_printable('\n'));
     assert!(is_letter('温') && is_letter('ß') && !is_letter('\u{308}') && !is_letter('1'));
 }
 
 #[test]
-fn found_anywhere_as_by_gos_compile() {
-    let found = |pattern: &str, text: &str| {
-        let regex = Regex::anywhere(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
+fn unanchored_search_matches_go() {
+    let find = |pattern: &str, text: &str| {
+        let regex = Regex::compile_unanchored(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
         regex.find(text).map(|found| found.as_str().to_owned())
     };
+
     for (pattern, text, want) in [
         ("b+", "abbc", Some("bb")),
         ("a.c", "a\nc", None),
@@ -192,14 +198,15 @@ fn found_anywhere_as_by_gos_compile() {
         ("^b", "ab", None),
         ("a|b", "xb", Some("b")),
     ] {
-        assert_eq!(found(pattern, text).as_deref(), want, "{pattern} in {text:?}");
+        assert_eq!(find(pattern, text).as_deref(), want, "{pattern} in {text:?}");
     }
-    assert_eq!(Regex::anywhere("(a)(b)").unwrap().replace_all("xab", "$2$1"), "xba");
-    assert!(Regex::anywhere("a)(b").is_err());
+
+    assert_eq!(Regex::compile_unanchored("(a)(b)").unwrap().replace_all("xab", "$2$1"), "xba");
+    assert!(Regex::compile_unanchored("a)(b").is_err());
 }
 
-/// Patterns out of pieces with meaning.
-fn pattern() -> impl Strategy<Value = String> {
+/// Generates patterns from fragments of regex syntax.
+fn pattern_strategy() -> impl Strategy<Value = String> {
     let pieces = &[
         "a", "b", "ab", ".", ".*", ".+", "|", "(", ")", "(?:", "[ab]", "[^a]", "a?", "b*", "^", "$", "\\b",
         "(?i)", "é", "x{2}",
@@ -211,9 +218,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn fast_paths_agree_with_the_engine(pattern in pattern(), texts in proptest::collection::vec("[abAxé\n]{0,6}", 4)) {
-        let Ok(fast) = Regex::matching(&pattern) else { return Ok(()) };
-        // The patterns made here mean the same to the regex crate, but for word boundaries.
+    fn fast_paths_agree_with_the_engine(pattern in pattern_strategy(), texts in proptest::collection::vec("[abAxé\n]{0,6}", 4)) {
+        let Ok(fast) = Regex::for_matching(&pattern) else { return Ok(()) };
+        // The generated patterns mean the same to the regex crate, except for word boundaries.
         let same = pattern.replace("\\b", "(?-u:\\b)");
         let engine = regex::Regex::new(&format!("^(?s:{same})$")).unwrap();
         for text in &texts {
@@ -229,7 +236,7 @@ proptest! {
     }
 
     #[test]
-    fn any_pattern_gets_an_answer(pattern in "[a-c.*+?|()\\[\\]{}^$\\\\dwspL0-2,:<>Pims=é-]{0,16}", text in ".{0,8}") {
+    fn arbitrary_patterns_match_consistently_without_panicking(pattern in "[a-c.*+?|()\\[\\]{}^$\\\\dwspL0-2,:<>Pims=é-]{0,16}", text in ".{0,8}") {
         if let Ok(regex) = Regex::anchored(&pattern) {
             prop_assert_eq!(regex.captures(&text).is_some(), regex.is_match(&text));
         }

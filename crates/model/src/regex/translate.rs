@@ -1,45 +1,46 @@
-//! The tree of an expression in the syntax of the `regex` crate, saying everything explicitly so that no flag
-//! or default of that crate matters.
+//! Translates a syntax tree into the syntax of the `regex` crate. The output is fully explicit, so
+//! that no flag or default of that crate matters.
 
 use std::fmt::Write;
 
 use super::fold;
 use super::syntax::{Assertion, ClassItem, Node};
 
-/// `node`, anchored at both ends. With `bytes`, for the engine over bytes, which must get UTF-8 all the same:
-/// then `.*` repeats any byte, which matches the same and compiles to much less.
-pub(super) fn anchored(node: &Node, bytes: bool) -> String {
-    let mut writer = Writer { out: String::from("\\A(?:"), names: Vec::new(), bytes };
-    writer.node(node);
+/// Translates `node`, anchored at both ends. With `for_bytes`, the output is for the byte engine,
+/// whose input must still be UTF-8: `.*` then repeats any byte, which matches the same texts and
+/// compiles to much less.
+pub(super) fn to_anchored_pattern(node: &Node, for_bytes: bool) -> String {
+    let mut writer = Writer { out: String::from("\\A(?:"), names: Vec::new(), for_bytes };
+    writer.write_node(node);
     writer.out.push_str(")\\z");
     writer.out
 }
 
-/// `node` as it is, for searching in a text.
-pub(super) fn anywhere(node: &Node) -> String {
-    let mut writer = Writer { out: String::new(), names: Vec::new(), bytes: false };
-    writer.node(node);
+/// Translates `node` without anchors, for searching within a text.
+pub(super) fn to_unanchored_pattern(node: &Node) -> String {
+    let mut writer = Writer { out: String::new(), names: Vec::new(), for_bytes: false };
+    writer.write_node(node);
     writer.out
 }
 
 struct Writer {
     out: String,
-    bytes: bool,
-    /// Names given to captures so far: Go lets names repeat.
+    for_bytes: bool,
+    /// The capture names written so far. Go allows duplicate names.
     names: Vec<String>,
 }
 
 impl Writer {
-    fn node(&mut self, node: &Node) {
+    fn write_node(&mut self, node: &Node) {
         match node {
             Node::Empty => self.out.push_str("(?:)"),
-            Node::Literal { c, fold: false } => self.code(u32::from(*c)),
+            Node::Literal { c, fold: false } => self.write_code_point(u32::from(*c)),
             Node::Literal { c, fold: true } => {
                 self.out.push_str("(?i:");
-                self.code(u32::from(*c));
+                self.write_code_point(u32::from(*c));
                 self.out.push(')');
             }
-            Node::Class { items, negated, fold } => self.class(items, *negated, *fold),
+            Node::Class { items, negated, fold } => self.write_class(items, *negated, *fold),
             Node::Any { newline: true } => self.out.push_str("(?s:.)"),
             Node::Any { newline: false } => self.out.push_str("[^\\n]"),
             Node::Assertion(assertion) => self.out.push_str(match assertion {
@@ -52,39 +53,40 @@ impl Writer {
             }),
             Node::Capture { inner, name } => {
                 self.out.push('(');
-                // Names that begin with a digit can only be asked for by number in any case.
-                let usable =
+                // A name that starts with a digit can only be referenced by number anyway.
+                let is_usable =
                     |n: &&String| !n.starts_with(|c: char| c.is_ascii_digit()) && !self.names.contains(n);
-                if let Some(name) = name.as_ref().filter(usable) {
+                if let Some(name) = name.as_ref().filter(is_usable) {
                     self.out.push_str("?P<");
                     self.out.push_str(name);
                     self.out.push('>');
                     self.names.push(name.clone());
                 }
-                self.node(inner);
+                self.write_node(inner);
                 self.out.push(')');
             }
-            Node::Concat(nodes) => nodes.iter().for_each(|node| self.grouped(node)),
+            Node::Concat(nodes) => nodes.iter().for_each(|node| self.write_concat_item(node)),
             Node::Alternate(nodes) => {
                 for (index, node) in nodes.iter().enumerate() {
                     if index > 0 {
                         self.out.push('|');
                     }
-                    self.node(node);
+                    self.write_node(node);
                 }
             }
             Node::Repeat { inner, min: min @ (0 | 1), max: None, .. }
-                if self.bytes && self.any_bytes(inner) =>
+                if self.for_bytes && self.try_write_byte_class(inner) =>
             {
                 self.out.push('*');
                 if *min == 1 {
-                    // The one that must be there is a whole character, or neighbours could share the bytes of one.
-                    self.node(inner);
+                    // The required repetition must be a whole character; otherwise adjacent items
+                    // could share the bytes of one character.
+                    self.write_node(inner);
                 }
             }
             Node::Repeat { inner, min, max, greedy } => {
                 self.out.push_str("(?:");
-                self.node(inner);
+                self.write_node(inner);
                 self.out.push(')');
                 // Writing into a String cannot fail.
                 let _ = match (min, max) {
@@ -101,15 +103,16 @@ impl Writer {
         }
     }
 
-    /// Writes `node` as a class of bytes when it is a class that has all characters beyond ASCII. What stands
-    /// before and after a repetition of it begins and ends between characters, so the repetition does too.
-    fn any_bytes(&mut self, node: &Node) -> bool {
+    /// Writes `node` as a byte class and returns true, if it contains all non-ASCII characters. The
+    /// neighbours of its repetition start and end at character boundaries, so the repetition does
+    /// too.
+    fn try_write_byte_class(&mut self, node: &Node) -> bool {
         match node {
             Node::Any { newline: true } => self.out.push_str("(?s-u:.)"),
             Node::Any { newline: false } => self.out.push_str("(?-u:[^\\n])"),
             Node::Class { items, negated: true, fold: false } if items.iter().all(is_ascii) => {
                 self.out.push_str("(?-u:");
-                self.class(items, true, false);
+                self.write_class(items, true, false);
                 self.out.push(')');
             }
             _ => return false,
@@ -117,18 +120,18 @@ impl Writer {
         true
     }
 
-    /// Alternatives need a group among neighbours.
-    fn grouped(&mut self, node: &Node) {
+    /// Writes an item of a concatenation, wrapping an alternation in a group.
+    fn write_concat_item(&mut self, node: &Node) {
         if matches!(node, Node::Alternate(_)) {
             self.out.push_str("(?:");
-            self.node(node);
+            self.write_node(node);
             self.out.push(')');
         } else {
-            self.node(node);
+            self.write_node(node);
         }
     }
 
-    fn code(&mut self, code: u32) {
+    fn write_code_point(&mut self, code: u32) {
         match char::from_u32(code) {
             Some(c) if c.is_ascii_alphanumeric() => self.out.push(c),
             // Writing into a String cannot fail.
@@ -136,15 +139,16 @@ impl Writer {
         }
     }
 
-    fn class(&mut self, items: &[ClassItem], negated: bool, fold: bool) {
-        let mut body = Writer { out: String::new(), names: Vec::new(), bytes: self.bytes };
+    fn write_class(&mut self, items: &[ClassItem], negated: bool, fold: bool) {
+        let mut body = Writer { out: String::new(), names: Vec::new(), for_bytes: self.for_bytes };
         if fold {
-            for range in fold::class(items).ranges() {
-                body.range(u32::from(range.start()), u32::from(range.end()));
+            for range in fold::case_folded_class(items).ranges() {
+                body.write_range(u32::from(range.start()), u32::from(range.end()));
             }
         } else {
-            items.iter().for_each(|item| body.class_item(item));
+            items.iter().for_each(|item| body.write_class_item(item));
         }
+
         match (body.out.is_empty(), negated) {
             (true, true) => self.out.push_str("(?s:.)"),
             (true, false) => self.out.push_str("[^\\x{0}-\\x{10FFFF}]"),
@@ -156,15 +160,15 @@ impl Writer {
         }
     }
 
-    fn class_item(&mut self, item: &ClassItem) {
+    fn write_class_item(&mut self, item: &ClassItem) {
         match item {
-            ClassItem::Range(low, high) => self.range(*low, *high),
+            ClassItem::Range(low, high) => self.write_range(*low, *high),
             ClassItem::Ascii { ranges, negated } => {
                 self.out.push_str(if *negated { "[^" } else { "[" });
-                ranges.iter().for_each(|(low, high)| self.range(u32::from(*low), u32::from(*high)));
+                ranges.iter().for_each(|(low, high)| self.write_range(u32::from(*low), u32::from(*high)));
                 self.out.push(']');
             }
-            // No text has surrogates, and the regex crate does not know the class.
+            // Surrogates never occur in text, and the regex crate does not support this class.
             ClassItem::Unicode { name, negated } if name == "Cs" => {
                 self.out.push_str(if *negated { "\\x{0}-\\x{10FFFF}" } else { "" });
             }
@@ -174,13 +178,13 @@ impl Writer {
         }
     }
 
-    /// The range without the surrogates in it.
-    fn range(&mut self, low: u32, high: u32) {
+    /// Writes a range of code points, excluding surrogates.
+    fn write_range(&mut self, low: u32, high: u32) {
         for (from, to) in [(low, high.min(0xd7ff)), (low.max(0xe000), high)] {
             if from <= to {
-                self.code(from);
+                self.write_code_point(from);
                 self.out.push('-');
-                self.code(to);
+                self.write_code_point(to);
             }
         }
     }

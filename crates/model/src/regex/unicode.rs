@@ -1,7 +1,7 @@
-//! The names that Go knows after `\\p`: general categories, scripts, `Any`. The `regex` crate knows all of them,
-//! and others that Go rejects.
+//! The names that Go accepts after `\\p`: general categories, scripts and `Any`. The `regex` crate
+//! accepts all of them, and others that Go rejects.
 
-/// Sorted.
+/// The class names, sorted for binary search.
 static NAMES: [&str; 202] = [
     "Adlam",
     "Ahom",
@@ -207,7 +207,7 @@ static NAMES: [&str; 202] = [
     "Zs",
 ];
 
-/// Whether Go knows the class `name`; case matters.
-pub(super) fn is_known(name: &str) -> bool {
+/// Whether Go accepts the case-sensitive class `name`.
+pub(super) fn is_known_class(name: &str) -> bool {
     NAMES.binary_search(&name).is_ok()
 }

@@ -13,7 +13,8 @@ enum Piece {
     Name(String),
 }
 
-/// A parsed replacement template. Any text is one: what does not form a variable stands for itself.
+/// A parsed replacement template. Every string is a valid template: text that does not form a
+/// variable is literal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Template {
     pieces: Vec<Piece>,
@@ -25,6 +26,7 @@ impl Template {
         let mut pieces = Vec::new();
         let mut literal = String::new();
         let mut rest = text;
+
         while let Some(at) = rest.find('$') {
             literal.push_str(&rest[..at]);
             rest = &rest[at + 1..];
@@ -33,16 +35,18 @@ impl Template {
                 rest = after;
                 continue;
             }
-            let Some((name, after)) = variable(rest) else {
+            let Some((name, after)) = parse_variable(rest) else {
                 literal.push('$');
                 continue;
             };
+
             if !literal.is_empty() {
                 pieces.push(Piece::Text(std::mem::take(&mut literal)));
             }
-            pieces.push(group_number(name).map_or_else(|| Piece::Name(name.to_owned()), Piece::Group));
+            pieces.push(parse_group_number(name).map_or_else(|| Piece::Name(name.to_owned()), Piece::Group));
             rest = after;
         }
+
         literal.push_str(rest);
         if !literal.is_empty() {
             pieces.push(Piece::Text(literal));
@@ -50,8 +54,8 @@ impl Template {
         Self { pieces }
     }
 
-    /// Appends the template to `out` with its variables replaced by the groups of a match. Groups that do not
-    /// exist or did not take part give nothing.
+    /// Appends the template to `out`, replacing its variables with the groups of a match. Groups
+    /// that do not exist or did not participate expand to nothing.
     pub fn expand(&self, captures: &Captures<'_>, out: &mut String) {
         for piece in &self.pieces {
             let text = match piece {
@@ -63,8 +67,8 @@ impl Template {
         }
     }
 
-    /// The template's text when it has no variable.
-    pub fn literal(&self) -> Option<&str> {
+    /// Returns the template's text if it has no variables.
+    pub fn as_literal(&self) -> Option<&str> {
         match self.pieces.as_slice() {
             [] => Some(""),
             [Piece::Text(text)] => Some(text),
@@ -73,8 +77,9 @@ impl Template {
     }
 }
 
-/// The variable's name at the start of `text` (which follows a `$`), and what comes after it.
-fn variable(text: &str) -> Option<(&str, &str)> {
+/// Parses the variable name at the start of `text`, which follows a `$`. Returns the name and the
+/// remaining text.
+fn parse_variable(text: &str) -> Option<(&str, &str)> {
     let (inner, braced) = match text.strip_prefix('{') {
         Some(inner) => (inner, true),
         None => (text, false),
@@ -85,14 +90,15 @@ fn variable(text: &str) -> Option<(&str, &str)> {
     if name.is_empty() {
         return None;
     }
+
     match braced {
         true => after.strip_prefix('}').map(|after| (name, after)),
         false => Some((name, after)),
     }
 }
 
-/// The group that a purely decimal name without leading zeros means.
-fn group_number(name: &str) -> Option<usize> {
+/// Returns the group number if `name` is a decimal number without leading zeros.
+fn parse_group_number(name: &str) -> Option<usize> {
     let leading_zero = name.len() > 1 && name.starts_with('0');
     if leading_zero || name.len() > 8 || !name.bytes().all(|b| b.is_ascii_digit()) {
         return None;
@@ -104,7 +110,7 @@ fn group_number(name: &str) -> Option<usize> {
 mod tests {
     use super::*;
 
-    fn check(pattern: &str, text: &str, template: &str, want: &str) {
+    fn assert_expansion(pattern: &str, text: &str, template: &str, want: &str) {
         let regex = regex::Regex::new(pattern).unwrap();
         let mut out = String::new();
         Template::parse(template).expand(&regex.captures(text).unwrap(), &mut out);
@@ -113,21 +119,21 @@ mod tests {
 
     #[test]
     fn variables_expand_as_in_go() {
-        check("(.*)-(.*)", "a-b", "$2/$1", "b/a");
-        check("(.*)-(.*)", "a-b", "${1}x", "ax");
-        check("(.*)-(.*)", "a-b", "$1x", "");
-        check("(?P<left>.*)-(.*)", "a-b", "$left.${left}$right", "a.a");
-        check("(.*)-(.*)", "a-b", "$0|$3|$01|$$1", "a-b|||$1");
-        check("(.*)-(.*)", "a-b", "$ ${} ${1 $-", "$ ${} ${1 $-");
-        check("(a)|(b)", "a", "<$2>", "<>");
-        check("(.*)", "x", "100%$", "100%$");
+        assert_expansion("(.*)-(.*)", "a-b", "$2/$1", "b/a");
+        assert_expansion("(.*)-(.*)", "a-b", "${1}x", "ax");
+        assert_expansion("(.*)-(.*)", "a-b", "$1x", "");
+        assert_expansion("(?P<left>.*)-(.*)", "a-b", "$left.${left}$right", "a.a");
+        assert_expansion("(.*)-(.*)", "a-b", "$0|$3|$01|$$1", "a-b|||$1");
+        assert_expansion("(.*)-(.*)", "a-b", "$ ${} ${1 $-", "$ ${} ${1 $-");
+        assert_expansion("(a)|(b)", "a", "<$2>", "<>");
+        assert_expansion("(.*)", "x", "100%$", "100%$");
     }
 
     #[test]
-    fn literal_templates_are_known() {
-        assert_eq!(Template::parse("plain").literal(), Some("plain"));
-        assert_eq!(Template::parse("").literal(), Some(""));
-        assert_eq!(Template::parse("a$$b").literal(), Some("a$b"));
-        assert_eq!(Template::parse("a$1").literal(), None);
+    fn literal_templates_are_detected() {
+        assert_eq!(Template::parse("plain").as_literal(), Some("plain"));
+        assert_eq!(Template::parse("").as_literal(), Some(""));
+        assert_eq!(Template::parse("a$$b").as_literal(), Some("a$b"));
+        assert_eq!(Template::parse("a$1").as_literal(), None);
     }
 }

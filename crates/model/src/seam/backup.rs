@@ -3,28 +3,33 @@
 use super::BoxFuture;
 use crate::Failure;
 
-/// What a backup of a cluster consists of.
+/// The cluster identity and the Raft groups that a backup covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupPlan {
     /// Distinguishes the cluster from others of the same name.
     pub cluster_id: String,
-    /// Its Raft groups: 0 is the meta group, n + 1 is shard n.
+    /// The Raft groups: 0 is the meta group, n + 1 is shard n.
     pub groups: Vec<u64>,
 }
 
 /// The pieces of a snapshot transfer, as the storage format specifies them.
 pub trait PieceStream: Send {
-    /// The next piece; `None` after the last one.
+    /// Returns the next piece, or `None` after the last one.
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>>;
 }
 
 /// A cluster that can be backed up. A retry may fix [`crate::Code::Unavailable`].
 pub trait BackupSource: Send + Sync {
-    /// Its identity and groups.
-    fn plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>>;
+    /// Returns the cluster's identity and Raft groups.
+    fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>>;
 
-    /// The state of a group, with everything that was acknowledged before the call. What is `known` is only named.
-    fn export(&self, group: u64, known: Vec<u128>) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>>;
+    /// Streams the state of a group, including everything acknowledged before the call. Objects
+    /// listed in `known` are only referenced, not transferred.
+    fn export_group(
+        &self,
+        group: u64,
+        known: Vec<u128>,
+    ) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>>;
 
     /// Records that a backup outside the cluster's schedule is complete.
     fn record_manual_backup(&self) -> BoxFuture<'_, Result<(), Failure>>;

@@ -5,42 +5,44 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::{Code, Failure};
 
-const NOT_IN_PLACE: u64 = u64::MAX;
+const NOT_INLINE: u64 = u64::MAX;
 
-/// A query's part of the memory that all queries of a node share.
+/// A query's share of the memory that all queries of a node use.
 pub trait MemoryAccount: std::fmt::Debug + Send + Sync {
-    /// The query is about to use `used` bytes in all. May wait briefly, while other queries free theirs.
+    /// Grows the query's total usage to `used` bytes. May wait briefly for other queries to free
+    /// memory.
     fn grow_to(&self, used: u64) -> Result<(), Failure>;
 
-    /// It uses only `used` bytes now.
+    /// Reduces the query's total usage to `used` bytes.
     fn shrink_to(&self, used: u64);
 
-    /// Fails when it has to yield its memory to others.
-    fn check(&self) -> Result<(), Failure>;
+    /// Fails if the query must yield its memory to other queries.
+    fn check_preempted(&self) -> Result<(), Failure>;
 }
 
-/// What one query may use. 0 is no limit.
+/// The resource limits of one query. 0 means no limit.
 #[derive(Clone, Copy, Debug)]
 pub struct QueryLimits {
-    /// Memory at a time.
+    /// The maximum memory in use at any time.
     pub memory_bytes: u64,
     /// The flag or key that set `memory_bytes`.
     pub memory_setting: &'static str,
-    /// Samples that it reads.
+    /// The maximum number of samples read.
     pub samples: u64,
-    /// It evaluates a rule, and so takes precedence over other queries on every node.
+    /// Whether the query evaluates a rule, and so takes precedence over other queries on every
+    /// node.
     pub is_rule: bool,
 }
 
 impl QueryLimits {
-    /// Of an ad-hoc query under `--query.max-memory` alone.
-    pub fn of_memory(memory_bytes: u64) -> Self {
+    /// Returns the limits of an ad-hoc query that is bounded only by `--query.max-memory`.
+    pub fn from_memory_limit(memory_bytes: u64) -> Self {
         Self { memory_bytes, memory_setting: "--query.max-memory", samples: 0, is_rule: false }
     }
 }
 
-/// What bounds one query wherever it runs: cancellation, deadline (set by whoever owns a timer) and memory.
-/// Shared by all parts of a query; cheap to check.
+/// Enforces cancellation, the deadline (signalled by the owner of a timer) and the memory limit of
+/// one query, wherever it runs. It is shared by all parts of the query and is cheap to check.
 #[derive(Debug)]
 pub struct QueryBudget {
     stopped: AtomicBool,
@@ -51,26 +53,26 @@ pub struct QueryBudget {
     account: Option<Arc<dyn MemoryAccount>>,
     samples: AtomicU64,
     received_bytes: AtomicU64,
-    /// The work that may still be done in place, or [`NOT_IN_PLACE`].
-    allowance: AtomicU64,
-    give_way: fn(usize),
+    /// The amount of work that may still be done inline, or [`NOT_INLINE`].
+    inline_allowance: AtomicU64,
+    yield_hook: fn(usize),
 }
 
 impl QueryBudget {
-    /// A budget of `limit_bytes` (0 = no limit).
+    /// Creates a budget with a memory limit of `limit_bytes` (0 = no limit).
     pub fn new(limit_bytes: u64) -> Arc<Self> {
-        Self::cooperative(QueryLimits::of_memory(limit_bytes), None, |_| ())
+        Self::new_cooperative(QueryLimits::from_memory_limit(limit_bytes), None, |_| ())
     }
 
-    /// A budget that takes its memory from `account`. Every check calls `give_way` with the number of series that it follows: there
-    /// the query's thread may let others run.
-    pub fn cooperative(
+    /// Creates a budget that takes its memory from `account`. Every check calls `yield_hook` with
+    /// the number of series just processed, so that the query's thread can let other work run.
+    pub fn new_cooperative(
         limits: QueryLimits,
         account: Option<Arc<dyn MemoryAccount>>,
-        give_way: fn(usize),
+        yield_hook: fn(usize),
     ) -> Arc<Self> {
         Arc::new(Self {
-            give_way,
+            yield_hook,
             stopped: AtomicBool::new(false),
             timed_out: AtomicBool::new(false),
             used_bytes: AtomicU64::new(0),
@@ -79,16 +81,17 @@ impl QueryBudget {
             account,
             samples: AtomicU64::new(0),
             received_bytes: AtomicU64::new(0),
-            allowance: AtomicU64::new(NOT_IN_PLACE),
+            inline_allowance: AtomicU64::new(NOT_INLINE),
         })
     }
 
-    /// A budget without limits.
+    /// Creates a budget without limits.
     pub fn unlimited() -> Arc<Self> {
         Self::new(0)
     }
 
-    /// Stops the query at its next check: the caller went away, or an operator cancelled it.
+    /// Stops the query at its next check, because the caller disconnected or an operator cancelled
+    /// it.
     pub fn cancel(&self) {
         self.stopped.store(true, Ordering::Relaxed);
     }
@@ -99,18 +102,19 @@ impl QueryBudget {
         self.stopped.store(true, Ordering::Relaxed);
     }
 
-    /// Fails when the query should stop. To be called every few thousand samples, with no lock that writers need.
+    /// Fails if the query should stop. Call it every few thousand samples, without holding a lock
+    /// that writers need.
     #[inline]
     pub fn check(&self) -> Result<(), Failure> {
-        self.check_after(1)
+        self.check_after_series(1)
     }
 
-    /// The same after work on so many `series` at once.
-    pub fn check_after(&self, series: usize) -> Result<(), Failure> {
+    /// Like [`Self::check`], after processing `series` series at once.
+    pub fn check_after_series(&self, series: usize) -> Result<(), Failure> {
         if !self.stopped.load(Ordering::Relaxed) {
-            self.account.iter().try_for_each(|account| account.check())?;
-            self.check_samples()?;
-            (self.give_way)(series);
+            self.account.iter().try_for_each(|account| account.check_preempted())?;
+            self.check_sample_limit()?;
+            (self.yield_hook)(series);
             return Ok(());
         }
         if self.timed_out.load(Ordering::Relaxed) {
@@ -119,8 +123,8 @@ impl QueryBudget {
         Err(Failure::new(Code::Cancelled, "query was canceled in expression evaluation"))
     }
 
-    /// Fails when the query has read more samples than it may.
-    pub fn check_samples(&self) -> Result<(), Failure> {
+    /// Fails if the query has read more samples than its limit allows.
+    pub fn check_sample_limit(&self) -> Result<(), Failure> {
         let limit = self.limits.samples;
         if limit != 0 && self.samples() > limit {
             let message = format!(
@@ -131,49 +135,53 @@ impl QueryBudget {
         Ok(())
     }
 
-    /// Tries `work` in place: on a thread that others need, where it may neither wait nor [spend](Self::spend) `allowance`. `None`
-    /// where it came to either; it is then to be done anew elsewhere.
-    pub fn in_place<T>(&self, allowance: u64, work: impl FnOnce() -> T) -> Option<T> {
+    /// Tries to run `work` inline, on a shared thread where it must neither block nor [use
+    /// up](Self::announce_work) `allowance`. Returns `None` if it would; the work must then be
+    /// restarted on another thread.
+    pub fn try_inline<T>(&self, allowance: u64, work: impl FnOnce() -> T) -> Option<T> {
         let samples = self.samples();
-        self.allowance.store(allowance, Ordering::Relaxed);
-        let done = work();
-        if self.allowance.swap(NOT_IN_PLACE, Ordering::Relaxed) == 0 {
+        self.inline_allowance.store(allowance, Ordering::Relaxed);
+        let result = work();
+        if self.inline_allowance.swap(NOT_INLINE, Ordering::Relaxed) == 0 {
             self.samples.store(samples, Ordering::Relaxed);
             return None;
         }
-        Some(done)
+        Some(result)
     }
 
-    /// Whether this is inside [`Self::in_place`].
+    /// Whether the query is running inside [`Self::try_inline`].
     #[inline]
-    pub fn is_in_place(&self) -> bool {
-        self.allowance.load(Ordering::Relaxed) != NOT_IN_PLACE
+    pub fn is_inline(&self) -> bool {
+        self.inline_allowance.load(Ordering::Relaxed) != NOT_INLINE
     }
 
-    /// Announces as much work as so many `samples` are. Fails only in place.
+    /// Announces work equivalent to reading `samples` samples. Fails only if the query runs inline
+    /// and its allowance is used up.
     #[inline]
-    pub fn spend(&self, samples: u64) -> Result<(), Failure> {
-        if !self.is_in_place() {
+    pub fn announce_work(&self, samples: u64) -> Result<(), Failure> {
+        if !self.is_inline() {
             return Ok(());
         }
-        let left = self.allowance.load(Ordering::Relaxed).saturating_sub(samples);
-        self.allowance.store(left, Ordering::Relaxed);
-        if left == 0 {
+        let remaining = self.inline_allowance.load(Ordering::Relaxed).saturating_sub(samples);
+        self.inline_allowance.store(remaining, Ordering::Relaxed);
+        if remaining == 0 {
             Err(Failure::new(Code::Cancelled, "query is too large to run inline"))
         } else {
             Ok(())
         }
     }
 
-    /// Announces a wait for a lock or the disk, or work of unknown size. Fails only in place.
-    pub fn may_wait(&self) -> Result<(), Failure> {
-        self.spend(u64::MAX)
+    /// Announces a wait for a lock or the disk, or work of unknown size. Fails only if the query
+    /// runs inline.
+    pub fn announce_blocking(&self) -> Result<(), Failure> {
+        self.announce_work(u64::MAX)
     }
 
-    /// Takes `bytes` of memory, or fails when the budget is used up.
-    pub fn charge(&self, bytes: u64) -> Result<(), Failure> {
+    /// Charges `bytes` of memory to the query. Fails if the budget is exhausted.
+    pub fn charge_memory(&self, bytes: u64) -> Result<(), Failure> {
         let used = self.used_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.peak_bytes.fetch_max(used, Ordering::Relaxed);
+
         let QueryLimits { memory_bytes: limit, memory_setting: setting, .. } = self.limits;
         if limit != 0 && used > limit {
             return Err(Failure::new(
@@ -186,25 +194,26 @@ impl QueryBudget {
         self.account.iter().try_for_each(|account| account.grow_to(used))
     }
 
-    /// Gives `bytes` back.
-    pub fn release(&self, bytes: u64) {
+    /// Releases `bytes` of memory charged earlier.
+    pub fn release_memory(&self, bytes: u64) {
         self.used_bytes.fetch_sub(bytes.min(self.used_bytes.load(Ordering::Relaxed)), Ordering::Relaxed);
         if let Some(account) = &self.account {
             account.shrink_to(self.used_bytes());
         }
     }
 
-    /// The memory in use, bytes.
+    /// Returns the memory in use, in bytes.
     pub fn used_bytes(&self) -> u64 {
         self.used_bytes.load(Ordering::Relaxed)
     }
 
-    /// Counts `samples` as touched, for the query's statistics: done once, by who reads them of a source.
+    /// Adds `samples` to the query's statistics. They are counted once, by the code that reads them
+    /// from a source.
     pub fn count_samples(&self, samples: u64) {
         self.samples.fetch_add(samples, Ordering::Relaxed);
     }
 
-    /// Samples touched so far.
+    /// Returns the number of samples read so far.
     pub fn samples(&self) -> u64 {
         self.samples.load(Ordering::Relaxed)
     }
@@ -214,17 +223,17 @@ impl QueryBudget {
         self.received_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes received from other nodes so far.
+    /// Returns the number of bytes received from other nodes so far.
     pub fn received_bytes(&self) -> u64 {
         self.received_bytes.load(Ordering::Relaxed)
     }
 
-    /// What it may use.
+    /// Returns the query's resource limits.
     pub fn limits(&self) -> QueryLimits {
         self.limits
     }
 
-    /// The most memory that was in use at a time, bytes.
+    /// Returns the peak memory usage in bytes.
     pub fn peak_bytes(&self) -> u64 {
         self.peak_bytes.load(Ordering::Relaxed)
     }
@@ -235,16 +244,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_in_place_that_is_too_large_or_waits_leaves_no_trace() {
+    fn inline_work_that_is_too_large_or_blocks_is_rolled_back() {
         let budget = QueryBudget::unlimited();
         let read = |samples| {
             budget.count_samples(samples);
-            budget.spend(samples).is_ok()
+            budget.announce_work(samples).is_ok()
         };
-        assert_eq!(budget.in_place(10, || read(4) && read(5)), Some(true));
-        assert_eq!(budget.in_place(10, || read(4) && read(6)), None);
-        assert_eq!(budget.in_place(10, || (budget.may_wait().is_ok(), read(0))), None);
+        assert_eq!(budget.try_inline(10, || read(4) && read(5)), Some(true));
+        assert_eq!(budget.try_inline(10, || read(4) && read(6)), None);
+        assert_eq!(budget.try_inline(10, || (budget.announce_blocking().is_ok(), read(0))), None);
         assert_eq!(budget.samples(), 9);
-        assert!(read(1 << 40) && budget.may_wait().is_ok());
+        assert!(read(1 << 40) && budget.announce_blocking().is_ok());
     }
 }

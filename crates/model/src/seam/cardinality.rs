@@ -7,11 +7,11 @@ use crate::{Matcher, TenantId, TimeRange};
 /// Which series to count, and how.
 #[derive(Clone, Debug)]
 pub struct CardinalityRequest {
-    /// Whose.
+    /// The tenant whose series are counted.
     pub tenant: TenantId,
-    /// None match every series.
+    /// The matchers that select the series; an empty list matches every series.
     pub matchers: Vec<Matcher>,
-    /// A series counts if it has a sample in it.
+    /// A series is counted if it has a sample in this range.
     pub range: TimeRange,
     /// The labels for [`CardinalityReport::by_value`].
     pub count_by: Vec<String>,
@@ -23,28 +23,30 @@ pub struct CardinalityRequest {
     pub focus: Option<String>,
 }
 
-/// Every series counts once, however many replicas it has.
+/// The result of a cardinality request. Every series counts once, regardless of its number of
+/// replicas.
 #[derive(Debug, Default)]
 pub struct CardinalityReport {
-    /// All that match.
+    /// The number of matching series.
     pub series: u64,
-    /// By requested label: its values with their series, in no order.
+    /// For each requested label, its values with their series counts, in no particular order.
     pub by_value: BTreeMap<String, Vec<(String, u64)>>,
-    /// By label name: the series that have it, and its distinct values.
+    /// For each label name, the number of series that have it and the number of its distinct
+    /// values.
     pub labels: BTreeMap<String, (u64, u64)>,
-    /// The estimated size of one replica on disk.
+    /// The estimated size on disk of one replica of each metric.
     pub bytes_by_metric: BTreeMap<String, u64>,
-    /// About the requested label.
+    /// Details about the label in [`CardinalityRequest::focus`].
     pub focus: LabelFocus,
 }
 
-/// What one label contributes.
+/// The contribution of one label to the series count.
 #[derive(Debug, Default)]
 pub struct LabelFocus {
-    /// The series that remain distinct without it.
+    /// The number of series that would remain distinct without the label.
     pub series_without: u64,
-    /// Its distinct values in each job.
+    /// The number of distinct values of the label in each job.
     pub values_by_job: BTreeMap<String, u64>,
-    /// A few of its values.
+    /// A few example values of the label.
     pub examples: Vec<String>,
 }

@@ -1,14 +1,15 @@
-//! Time, as an argument.
+//! The clock abstraction.
 
 use std::time::Duration;
 
-/// Time, as an argument of everything that needs it.
+/// A source of time, passed to every component that needs it.
 pub trait Clock: Send + Sync {
-    /// Milliseconds since the epoch: for timestamps of samples only, since it may jump.
+    /// Returns the wall-clock time in ms since the epoch. It may jump, so use it only for sample
+    /// timestamps.
     fn now_ms(&self) -> i64;
 
-    /// Time since some fixed point, never going back: for intervals, leases, deadlines.
-    fn monotonic(&self) -> Duration;
+    /// Returns the monotonic time since a fixed point, for intervals, leases and deadlines.
+    fn monotonic_time(&self) -> Duration;
 }
 
 /// The machine's clocks.
@@ -18,7 +19,7 @@ pub struct SystemClock {
 }
 
 impl SystemClock {
-    /// A clock whose monotonic time starts now.
+    /// Creates a clock whose monotonic time starts now.
     #[allow(clippy::disallowed_methods, reason = "the one place that reads the machine's clocks")]
     pub fn new() -> Self {
         Self { origin: std::time::Instant::now() }
@@ -34,11 +35,11 @@ impl Default for SystemClock {
 impl Clock for SystemClock {
     #[allow(clippy::disallowed_methods, reason = "the one place that reads the machine's clocks")]
     fn now_ms(&self) -> i64 {
-        let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        since.map_or(0, |d| i64::try_from(d.as_millis()).unwrap_or(i64::MAX))
+        let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+        since_epoch.map_or(0, |d| i64::try_from(d.as_millis()).unwrap_or(i64::MAX))
     }
 
-    fn monotonic(&self) -> Duration {
+    fn monotonic_time(&self) -> Duration {
         self.origin.elapsed()
     }
 }

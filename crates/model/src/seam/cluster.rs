@@ -5,104 +5,109 @@ use std::collections::BTreeMap;
 use super::BoxFuture;
 use crate::{Failure, NodeId, ReplicaId, ShardId};
 
-/// A replica as its own node sees it.
+/// The state of a replica as reported by its own node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaView {
-    /// The last entry that it applied.
+    /// The index of the last applied log entry.
     pub applied: u64,
-    /// The last entry that it knows to be committed.
+    /// The index of the last log entry that the replica knows to be committed.
     pub committed: u64,
-    /// Whether it leads.
-    pub leads: bool,
-    /// Whether it is caught up.
+    /// Whether the replica is the leader.
+    pub is_leader: bool,
+    /// Whether the replica has caught up.
     pub ready: bool,
-    /// Whether it cannot be relied on: it could not start, has stopped, or differs from others.
+    /// Whether the replica is unusable: it failed to start, has stopped, or has diverged from the
+    /// others.
     pub failed: bool,
-    /// Whether it differed from a majority and its state is fetched again.
+    /// Whether the replica diverged from a quorum and is being rebuilt.
     pub quarantined: bool,
-    /// Whether its leader counts its vote.
-    pub votes: bool,
-    /// Whether its node's disk is too full for it to take writes as a leader.
-    pub full: bool,
+    /// Whether the leader counts the replica's vote.
+    pub is_voter: bool,
+    /// Whether the node's disk is too full for the replica to accept writes as a leader.
+    pub disk_full: bool,
 }
 
 /// A member of the cluster.
 #[derive(Clone, Debug)]
 pub struct MemberStatus {
-    /// The node.
+    /// The id of the node.
     pub node: NodeId,
-    /// Its name.
+    /// The name of the node.
     pub name: String,
-    /// Its zone, empty for none.
+    /// The zone of the node; empty if it has none.
     pub zone: String,
-    /// Where its peers reach it.
+    /// The address at which peers reach the node.
     pub address: String,
-    /// Whether it answered.
-    pub answers: bool,
-    /// Whether it votes in the meta group.
+    /// Whether the node responded to the status request.
+    pub is_reachable: bool,
+    /// Whether the node is a voter of the meta group.
     pub meta_voter: bool,
-    /// Whether it leads the meta group.
+    /// Whether the node leads the meta group.
     pub meta_leader: bool,
-    /// Replicas of shards on it.
+    /// The number of shard replicas on the node.
     pub replicas: usize,
-    /// Shards that it leads.
-    pub leads: usize,
-    /// Whether it may have copies of shards.
-    pub stores: bool,
-    /// Whether it is to have no copies: those that it has move to others.
+    /// The number of shards that the node leads.
+    pub led_shards: usize,
+    /// Whether the node may hold shard replicas.
+    pub is_storage_node: bool,
+    /// Whether the node is drained: its replicas move to other nodes, and it gets no new ones.
     pub drained: bool,
-    /// Whether its disk is too full for writes: others lead, where they have space.
+    /// Whether the node's disk is too full for writes. Other nodes then take over leadership if
+    /// they have space.
     pub disk_full: bool,
-    /// Settings in which its flags differ from the cluster's: key, its value, the cluster's.
+    /// The settings in which the node's flags differ from the cluster's, as (key, node value,
+    /// cluster value).
     pub drift: Vec<(String, String, String)>,
 }
 
 /// A replica of a shard.
 #[derive(Clone, Debug)]
 pub struct ReplicaStatus {
-    /// Its id.
+    /// The id of the replica.
     pub replica: ReplicaId,
-    /// Where it is.
+    /// The node that holds the replica.
     pub node: NodeId,
-    /// What its node says; `None` when that does not answer, or has not started it yet.
+    /// The state that the replica's node reports; `None` if the node is unreachable or has not
+    /// started the replica yet.
     pub view: Option<ReplicaView>,
-    /// Entries that it is behind what is known to be committed anywhere.
+    /// The number of log entries by which the replica trails the highest known commit index.
     pub lag: u64,
-    /// Whether it is on its way out: another one takes its place, or it is one too many.
+    /// Whether the replica is being removed, because it is being replaced or is surplus.
     pub leaving: bool,
 }
 
-/// A shard.
+/// The status of a shard and its replicas.
 #[derive(Clone, Debug)]
 pub struct ShardStatus {
-    /// The shard.
+    /// The id of the shard.
     pub shard: ShardId,
-    /// Who leads it.
+    /// The node that leads the shard.
     pub leader: Option<NodeId>,
-    /// Its replicas.
+    /// The replicas of the shard.
     pub replicas: Vec<ReplicaStatus>,
-    /// Replicas that should be there, have a vote and be caught up, and are not.
+    /// The number of required replicas that are absent, are not voters, or have not caught up.
     pub missing: usize,
 }
 
-fn unable<T: Send + 'static>(what: &str) -> BoxFuture<'static, Result<T, Failure>> {
-    Box::pin(std::future::ready(Err(Failure::invalid(format!("this node has no {what}")))))
+fn unsupported_failure<T: Send + 'static>(feature: &str) -> BoxFuture<'static, Result<T, Failure>> {
+    Box::pin(std::future::ready(Err(Failure::invalid(format!("this node has no {feature}")))))
 }
 
-/// A copy of a shard on its way.
+/// The progress of a replica move.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MoveStatus {
-    /// The shard.
+    /// The shard whose replica moves.
     pub shard: ShardId,
-    /// The name of the node that gives it up; empty for a copy more, also where one that is lost is made anew.
+    /// The name of the source node; empty if a replica is added, or a lost one is rebuilt.
     pub from: String,
-    /// The name of the node that gets it; empty for a copy less.
+    /// The name of the target node; empty if a replica is only removed.
     pub to: String,
-    /// Bytes that have come.
+    /// The number of bytes transferred so far.
     pub bytes: u64,
-    /// About how many there are in all; 0 = none have to come any more, or nobody has begun to send them.
+    /// The estimated total number of bytes; 0 if none remain to be transferred, or the transfer has
+    /// not started.
     pub total: u64,
-    /// About how long the rest takes, s, once that is known.
+    /// The estimated remaining time in seconds, once it is known.
     pub seconds_left: Option<u64>,
 }
 
@@ -111,84 +116,101 @@ pub struct MoveStatus {
 pub struct ClusterStatus {
     /// The cluster's name.
     pub name: String,
-    /// Its id.
+    /// The cluster's id.
     pub id: u64,
-    /// The node that was asked.
+    /// The node that produced this status.
     pub node: NodeId,
-    /// What it waits for before it belongs to a cluster; then the rest is empty.
+    /// The condition that the node waits for before it can join a cluster. If this is set, the
+    /// other fields are empty.
     pub waits_for: String,
-    /// The members.
+    /// The status of each member.
     pub members: Vec<MemberStatus>,
-    /// The shards.
+    /// The status of each shard.
     pub shards: Vec<ShardStatus>,
-    /// Copies on their way.
+    /// The replica moves in progress.
     pub moves: Vec<MoveStatus>,
-    /// Version of the settings that must agree, counted from 1.
+    /// The version of the cluster-wide settings, starting at 1.
     pub settings_version: u64,
-    /// Those settings by key.
+    /// The cluster-wide settings by key.
     pub settings: BTreeMap<String, String>,
-    /// How far the node that was asked has read through what it stores, for people; empty where it does not.
+    /// The human-readable progress of this node's scrub; empty if it does not scrub.
     pub scrub: String,
 }
 
-/// A copy of a shard that moves, or would.
+/// A replica move that has been planned or started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedMove {
-    /// The shard.
+    /// The shard whose replica moves.
     pub shard: ShardId,
-    /// The name of the node that has it; empty for a copy more.
+    /// The name of the source node; empty if a replica is added.
     pub from: String,
-    /// The name of the node that gets it; empty for a copy less.
+    /// The name of the target node; empty if a replica is only removed.
     pub to: String,
-    /// About how many bytes it has.
+    /// The estimated size of the replica in bytes.
     pub bytes: u64,
 }
 
-/// The cluster, for those who show and change it.
+/// The interface for inspecting and administering the cluster.
 pub trait ClusterView: Send + Sync {
-    /// The cluster as this node sees it, with what the other nodes tell within a second.
+    /// Returns the cluster status as this node sees it, including the responses that other nodes
+    /// send within a second.
     fn status(&self) -> BoxFuture<'_, ClusterStatus>;
 
-    /// Changes settings that must agree, all together. `Ok` once that is committed; bad keys and values are
-    /// [`crate::Code::Invalid`].
+    /// Changes cluster-wide settings atomically. Returns `Ok` once the change is committed. Fails
+    /// with [`crate::Code::Invalid`] on invalid keys or values.
     fn change_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>>;
 
-    /// Has the leadership of a shard handed to a node, given by its name or id. `Ok` once another node leads.
+    /// Transfers the leadership of a shard to `node` (a name or id). Returns `Ok` once another node
+    /// leads.
     fn transfer_leader(&self, shard: ShardId, node: String) -> BoxFuture<'_, Result<(), Failure>>;
 
-    /// Removes a node, given by its name or id, that has no replica of a shard: it can never come back under its id.
+    /// Removes `node` (a name or id), which must hold no shard replica. It can never rejoin under
+    /// the same id.
     fn remove_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>>;
 
-    /// Has the copy of a shard move from one node to another, given by names or ids. `Ok` once that has begun: it goes on whoever
-    /// stops.
-    fn move_copy(&self, shard: ShardId, from: String, to: String) -> BoxFuture<'_, Result<(), Failure>> {
+    /// Moves a replica of `shard` between two nodes (names or ids). Returns `Ok` once the move has
+    /// started; it continues even if a node restarts.
+    fn start_replica_move(
+        &self,
+        shard: ShardId,
+        from: String,
+        to: String,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
         let _ = (shard, from, to);
-        unable("shard replicas")
+        unsupported_failure("shard replicas")
     }
 
-    /// Has a node have no copies from now on (`drained`), or have some again. `Ok` once that is noted; what it has moves to others.
-    /// [`crate::Code::Invalid`] where too few nodes would be left for the copies, or fewer zones and not `fewer_zones`.
-    fn drain(&self, node: String, drained: bool, fewer_zones: bool) -> BoxFuture<'_, Result<(), Failure>> {
+    /// Drains a node, or with `drained` unset lets it hold replicas again. Returns `Ok` once that
+    /// is recorded; the replicas then move to other nodes. Fails with [`crate::Code::Invalid`] if
+    /// too few nodes would remain for the replicas, or if fewer zones would remain and
+    /// `fewer_zones` is not set.
+    fn set_drained(
+        &self,
+        node: String,
+        drained: bool,
+        fewer_zones: bool,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
         let _ = (node, drained, fewer_zones);
-        unable("nodes that can be drained")
+        unsupported_failure("nodes that can be drained")
     }
 
-    /// What would move until load is even (`dry_run`), in order; or what begins to move at once for that: empty when nothing is left
-    /// to begin.
+    /// With `dry_run`, returns all moves needed to balance the load, in order. Otherwise returns
+    /// the moves that start now, which is empty if none is left to start.
     fn rebalance(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
         let _ = dry_run;
-        unable("shard replicas")
+        unsupported_failure("shard replicas")
     }
 
-    /// What an operator should know beside the status, a sentence each: a certificate that runs out, a node that was
-    /// removed, copies that are fetched anew because the data folder was an old copy. Empty when there is nothing to say.
-    fn notes(&self) -> Vec<String> {
+    /// Returns notices for the operator, one sentence each, such as an expiring certificate, a
+    /// removed node, or replicas that are rebuilt because the data directory was stale.
+    fn operator_notices(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Lets a node that starts with an empty folder under the name of `node` (a name or id) take its place: new ids, and
-    /// the copies of the one that is lost, which can never come back. [`crate::Code::Invalid`] while that one still
-    /// answers, and where it has the only copy of a shard.
+    /// Allows a node that starts with an empty data directory under the name of `node` (a name or
+    /// id) to replace it. The new node gets new ids and the replicas of the lost node, which can
+    /// never rejoin. Fails with [`crate::Code::Invalid`] if the lost node still responds or holds
+    /// the only replica of a shard.
     fn replace_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
         let reason = format!("this node cannot replace {node:?}");
         Box::pin(std::future::ready(Err(Failure::invalid(reason))))

@@ -1,53 +1,55 @@
 //! How a delta is identified on its way to a shard's leader, which must distinguish a retry from another sender's equal delta.
 //!
-//! The identity travels in the place of the start timestamp, as a value far before any real time. The leader stores a
-//! receipt in the same place. Messages and files therefore keep their format, and older nodes see a very early start.
+//! The identity is sent in the start timestamp field, as a value far before any real time. The
+//! leader stores a receipt in the same field. Messages and files therefore keep their format, and
+//! older nodes see a very early start.
 
 /// Start timestamps up to this one (about 7000 BC) are identities and receipts of deltas, not times.
 pub const DELTA_RECEIPTS: i64 = -(1 << 48);
 /// The start timestamp with which a shard's leader marks the first sample of a series that a limit had rejected.
 pub const ADMITTED_LATE: i64 = DELTA_RECEIPTS;
 /// Start timestamps up to this one are packed [`DeltaOrigin`]s.
-const ORIGINS: i64 = -(1 << 60);
+const MAX_PACKED_ORIGIN: i64 = -(1 << 60);
 
 const AGE_BITS: u32 = 20;
-/// Where the hash of the data point begins. The bits between it and the age are unused.
+/// The bit offset of the data point's hash. The bits between it and the age are unused.
 const POINT_SHIFT: u32 = 36;
 
-/// The start timestamp of a stored sample as users see it; 0 = unknown.
+/// Returns the start timestamp of a stored sample as users see it; 0 = unknown.
 pub fn visible_start(stored: i64) -> i64 {
     if stored <= DELTA_RECEIPTS { 0 } else { stored }
 }
 
-/// Where a delta comes from. In each field, 0 stands for unknown.
+/// The identity of a delta. In each field, 0 stands for unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeltaOrigin {
-    /// The length of its interval, ms. Unknown beyond 17 minutes.
+    /// The length of the delta's interval in ms. Unknown beyond 17 minutes.
     pub age_ms: u32,
-    /// A hash of its resource, its scope and the whole data point, of [`Self::POINT_BITS`].
+    /// A hash of the delta's resource, scope and whole data point, [`Self::POINT_BITS`] bits wide.
     pub point: u32,
 }
 
 impl DeltaOrigin {
-    /// The size of `point`.
+    /// The width of `point` in bits.
     pub const POINT_BITS: u32 = 24;
 
-    /// That of a delta from `start` to `timestamp`, with the hash of its data point.
+    /// Creates the origin of a delta from `start` to `timestamp` whose data point has the hash
+    /// `point`.
     pub fn new(start: i64, timestamp: i64, point: u64) -> Self {
         Self { age_ms: age_ms(start, timestamp), point: low_bits(point, Self::POINT_BITS).max(1) }
     }
 
-    /// The value that replaces the delta's start timestamp.
+    /// Encodes the origin as the value that replaces the delta's start timestamp.
     pub fn pack(self) -> i64 {
-        ORIGINS - (i64::from(self.point) << POINT_SHIFT | i64::from(self.age_ms))
+        MAX_PACKED_ORIGIN - (i64::from(self.point) << POINT_SHIFT | i64::from(self.age_ms))
     }
 
     /// Reverses [`Self::pack`]. Older nodes send the start timestamp itself.
     pub fn unpack(start: i64, timestamp: i64) -> Self {
-        if start > ORIGINS {
+        if start > MAX_PACKED_ORIGIN {
             return Self { age_ms: age_ms(start, timestamp), ..Self::default() };
         }
-        let bits = ORIGINS.abs_diff(start);
+        let bits = MAX_PACKED_ORIGIN.abs_diff(start);
         Self { age_ms: low_bits(bits, AGE_BITS), point: low_bits(bits >> POINT_SHIFT, Self::POINT_BITS) }
     }
 }
@@ -66,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_origin_survives_packing_and_is_no_visible_start() {
+    fn packed_origin_round_trips_and_is_hidden_from_users() {
         let now = 1_700_000_000_000;
         for (start, hash, age_ms) in [(now - 60_000, u64::MAX, 60_000), (0, 0, 0), (1, 7, 0), (now + 1, 7, 0)]
         {

@@ -1,4 +1,5 @@
-//! Small real implementations of seams for tests: series in memory, a sink that records, a clock set by hand.
+//! Simple implementations of the seams for tests: in-memory series, a recording sink and a manual
+//! clock.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -11,7 +12,7 @@ use super::{
 };
 use crate::{Exemplar, Failure, Histogram, Labels, LabelsBuilder, Matcher, MetricMetadata, TenantId};
 
-/// Series held in memory, in one tenant (requests' tenants are ignored).
+/// An in-memory series source for a single tenant. The tenant of a request is ignored.
 #[derive(Clone, Debug, Default)]
 pub struct MemorySource {
     series: BTreeMap<Labels, SeriesData>,
@@ -20,23 +21,25 @@ pub struct MemorySource {
 }
 
 impl MemorySource {
-    /// Nothing.
+    /// Creates an empty source.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a float. Timestamps of a series must ascend; a repeated one replaces nothing and is ignored.
+    /// Adds a float sample. It is ignored unless it is newer than the last sample of its series.
     pub fn push(&mut self, labels: &Labels, timestamp: i64, value: f64) {
-        self.push_any(labels, timestamp, value, None, 0);
+        self.push_with_start(labels, timestamp, value, None, 0);
     }
 
-    /// Adds a histogram, under the same rule.
+    /// Adds a histogram sample. It is ignored unless it is newer than the last sample of its
+    /// series.
     pub fn push_histogram(&mut self, labels: &Labels, timestamp: i64, histogram: Arc<Histogram>) {
-        self.push_any(labels, timestamp, 0.0, Some(histogram), 0);
+        self.push_with_start(labels, timestamp, 0.0, Some(histogram), 0);
     }
 
-    /// Adds a float or histogram with a start timestamp (0 = unknown), under the same rule.
-    pub fn push_any(
+    /// Adds a float or histogram with a start timestamp (0 = unknown). It is ignored unless it is
+    /// newer than the last sample of its series.
+    pub fn push_with_start(
         &mut self,
         labels: &Labels,
         timestamp: i64,
@@ -48,33 +51,34 @@ impl MemorySource {
             .series
             .entry(labels.clone())
             .or_insert_with(|| SeriesData { labels: labels.clone(), ..SeriesData::default() });
-        if data.stamps.last().is_some_and(|last| *last >= timestamp) {
+        if data.timestamps.last().is_some_and(|last| *last >= timestamp) {
             return;
         }
+
         if let Some(histogram) = histogram {
-            data.histograms.push((data.stamps.len() as u32, histogram));
+            data.histograms.push((data.timestamps.len() as u32, histogram));
         }
         if start != 0 && data.starts.is_empty() {
-            data.starts = vec![0; data.stamps.len()];
+            data.starts = vec![0; data.timestamps.len()];
         }
         if start != 0 || !data.starts.is_empty() {
             data.starts.push(start);
         }
-        data.stamps.push(timestamp);
+        data.timestamps.push(timestamp);
         data.values.push(value);
     }
 
-    /// Adds an exemplar to the series of those labels. Timestamps of a series must not descend.
+    /// Adds an exemplar to the series with `labels`. The timestamps of a series must not decrease.
     pub fn push_exemplar(&mut self, labels: &Labels, exemplar: Exemplar) {
         self.exemplars.entry(labels.clone()).or_default().push(exemplar);
     }
 
-    /// Adds metadata.
+    /// Adds the metadata of a metric family.
     pub fn push_metadata(&mut self, metadata: MetricMetadata) {
         self.metadata.push(metadata);
     }
 
-    fn matching<'a>(&'a self, matchers: &'a [Matcher]) -> impl Iterator<Item = &'a SeriesData> {
+    fn matching_series<'a>(&'a self, matchers: &'a [Matcher]) -> impl Iterator<Item = &'a SeriesData> {
         self.series
             .values()
             .filter(move |data| matchers.iter().all(|m| m.matches(data.labels.get(m.name()).unwrap_or(""))))
@@ -82,7 +86,7 @@ impl MemorySource {
 }
 
 struct MemoryIter<'a> {
-    rest: std::vec::IntoIter<&'a SeriesData>,
+    remaining: std::vec::IntoIter<&'a SeriesData>,
     request: SelectRequest,
 }
 
@@ -90,18 +94,19 @@ impl SeriesIter for MemoryIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         out.clear();
         self.request.budget.check()?;
-        let Some(data) = self.rest.next() else { return Ok(false) };
+        let Some(data) = self.remaining.next() else { return Ok(false) };
         out.labels = data.labels.clone();
-        let from = data.stamps.partition_point(|t| *t <= self.request.range.after);
-        let to = data.stamps.partition_point(|t| *t <= self.request.range.until).max(from);
-        out.stamps.extend_from_slice(&data.stamps[from..to]);
+
+        let from = data.timestamps.partition_point(|t| *t <= self.request.range.after);
+        let to = data.timestamps.partition_point(|t| *t <= self.request.range.until).max(from);
+        out.timestamps.extend_from_slice(&data.timestamps[from..to]);
         out.values.extend_from_slice(&data.values[from..to]);
         if !data.starts.is_empty() {
             out.starts.extend_from_slice(&data.starts[from..to]);
         }
-        for (at, histogram) in &data.histograms {
-            if (from..to).contains(&(*at as usize)) {
-                out.histograms.push((*at - from as u32, Arc::clone(histogram)));
+        for (position, histogram) in &data.histograms {
+            if (from..to).contains(&(*position as usize)) {
+                out.histograms.push((*position - from as u32, Arc::clone(histogram)));
             }
         }
         Ok(true)
@@ -110,22 +115,25 @@ impl SeriesIter for MemoryIter<'_> {
 
 impl SeriesSource for MemorySource {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        let all: Vec<&SeriesData> = self
+        let matching: Vec<&SeriesData> = self
             .series
             .values()
             .filter(|d| request.matchers.iter().all(|m| m.matches(d.labels.get(m.name()).unwrap_or(""))))
             .collect();
-        Ok(Box::new(MemoryIter { rest: all.into_iter(), request: request.clone() }))
+        Ok(Box::new(MemoryIter { remaining: matching.into_iter(), request: request.clone() }))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        let has = |d: &&SeriesData| d.stamps.iter().any(|t| request.range.contains(*t));
-        let mut all: Vec<Labels> =
-            self.matching(&request.matchers).filter(has).map(|d| d.labels.clone()).collect();
+        let has_sample_in_range = |d: &&SeriesData| d.timestamps.iter().any(|t| request.range.contains(*t));
+        let mut series: Vec<Labels> = self
+            .matching_series(&request.matchers)
+            .filter(has_sample_in_range)
+            .map(|d| d.labels.clone())
+            .collect();
         if limit > 0 {
-            all.truncate(limit);
+            series.truncate(limit);
         }
-        Ok(all)
+        Ok(series)
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
@@ -163,14 +171,14 @@ impl SeriesSource for MemorySource {
         let matching = self.exemplars.iter().filter(|(labels, _)| {
             request.matchers.iter().all(|m| m.matches(labels.get(m.name()).unwrap_or("")))
         });
-        let in_range = |all: &Vec<Exemplar>| -> Vec<Exemplar> {
-            all.iter().filter(|e| request.range.contains(e.timestamp)).cloned().collect()
+        let in_range = |exemplars: &Vec<Exemplar>| -> Vec<Exemplar> {
+            exemplars.iter().filter(|e| request.range.contains(e.timestamp)).cloned().collect()
         };
-        let of_series = |(labels, all): (&Labels, &Vec<Exemplar>)| SeriesExemplars {
+        let to_series_exemplars = |(labels, exemplars): (&Labels, &Vec<Exemplar>)| SeriesExemplars {
             labels: labels.clone(),
-            exemplars: in_range(all),
+            exemplars: in_range(exemplars),
         };
-        Ok(matching.map(of_series).filter(|series| !series.exemplars.is_empty()).collect())
+        Ok(matching.map(to_series_exemplars).filter(|series| !series.exemplars.is_empty()).collect())
     }
 
     fn metadata(&self, _tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
@@ -178,30 +186,31 @@ impl SeriesSource for MemorySource {
     }
 }
 
-/// A sink that keeps every batch, with labels decoded, and says that all was written.
+/// A sink that records every batch and reports it as fully written.
 #[derive(Debug, Default)]
 pub struct RecordingSink {
     batches: Mutex<Vec<WriteBatch>>,
-    next: Mutex<Option<Result<WriteReport, Failure>>>,
+    next_result: Mutex<Option<Result<WriteReport, Failure>>>,
 }
 
 impl RecordingSink {
-    /// What the next write is answered, instead of that all is stored.
-    pub fn answer_next(&self, answer: Result<WriteReport, Failure>) {
-        *self.next.lock().expect("no holder of this lock panics") = Some(answer);
+    /// Sets the result of the next write, instead of the default success.
+    pub fn set_next_result(&self, result: Result<WriteReport, Failure>) {
+        *self.next_result.lock().expect("no holder of this lock panics") = Some(result);
     }
 
-    /// The batches so far, oldest first; the sink forgets them.
-    pub fn take(&self) -> Vec<WriteBatch> {
+    /// Removes and returns the recorded batches, oldest first.
+    pub fn take_batches(&self) -> Vec<WriteBatch> {
         std::mem::take(&mut self.batches.lock().expect("no holder of this lock panics"))
     }
 
-    /// The floats of `batch`: (labels, timestamp, value), in order. Panics on undecodable labels.
-    pub fn floats(batch: &WriteBatch) -> Vec<(Labels, i64, f64)> {
+    /// Returns the float samples of `batch` as (labels, timestamp, value), in order. Panics on
+    /// undecodable labels.
+    pub fn float_samples(batch: &WriteBatch) -> Vec<(Labels, i64, f64)> {
         let mut builder = LabelsBuilder::new();
         let mut out = Vec::new();
         for series in &batch.series {
-            let labels = batch.labels(series, &mut builder).expect("a test writes valid labels");
+            let labels = batch.series_labels(series, &mut builder).expect("a test writes valid labels");
             for sample in &batch.samples[series.samples.start as usize..series.samples.end as usize] {
                 out.push((labels.clone(), sample.timestamp, sample.value));
             }
@@ -218,25 +227,25 @@ impl SampleSink for RecordingSink {
             exemplars: batch.exemplars.len() as u64,
         };
         self.batches.lock().expect("no holder of this lock panics").push(batch);
-        let next = self.next.lock().expect("no holder of this lock panics").take();
-        let answer = next.unwrap_or_else(|| Ok(WriteReport { written, ..WriteReport::default() }));
-        Box::pin(async move { answer })
+        let next = self.next_result.lock().expect("no holder of this lock panics").take();
+        let result = next.unwrap_or_else(|| Ok(WriteReport { written, ..WriteReport::default() }));
+        Box::pin(async move { result })
     }
 }
 
-/// A clock that stands still until it is moved.
+/// A clock that changes only when it is advanced.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     now_ms: AtomicI64,
 }
 
 impl ManualClock {
-    /// A clock that shows `now_ms`.
+    /// Creates a clock set to `now_ms`.
     pub fn new(now_ms: i64) -> Self {
         Self { now_ms: AtomicI64::new(now_ms) }
     }
 
-    /// Moves it forward.
+    /// Moves the clock forward.
     pub fn advance(&self, by: Duration) {
         self.now_ms.fetch_add(by.as_millis() as i64, Ordering::SeqCst);
     }
@@ -247,7 +256,7 @@ impl Clock for ManualClock {
         self.now_ms.load(Ordering::SeqCst)
     }
 
-    fn monotonic(&self) -> Duration {
+    fn monotonic_time(&self) -> Duration {
         Duration::from_millis(self.now_ms.load(Ordering::SeqCst).unsigned_abs())
     }
 }

@@ -1,24 +1,26 @@
 //! Fencing: how storage distinguishes a target's current scraper from its former owners.
 
-/// The right to write what a scrape has found, where several scrapers share the targets. Storage refuses it once another
-/// scraper has the target's bucket, see [`Fence`].
+/// Authorises writing the result of a scrape when several scrapers share the targets. Storage
+/// rejects the token once another scraper owns the target's bucket; see [`Fence`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FencingToken {
     /// The bucket that the target is in.
     pub bucket: u16,
-    /// Counts the owners of buckets: that of a later owner is greater.
+    /// The ownership epoch of the bucket, which is greater for each later owner.
     pub epoch: u64,
-    /// When the scrape was due, ms: the target's point of its interval, which is the same on every node.
+    /// The scheduled time of the scrape in ms. It follows from the target's offset within its
+    /// interval, so it is the same on every node.
     pub due: i64,
 }
 
-/// That buckets of targets have another owner: what is due at `from` or later is taken under `epoch` and newer ones alone.
+/// A change of the owner of target buckets. Scrapes due at `from` or later are accepted only under
+/// `epoch` or a newer one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fence {
-    /// The buckets, ascending.
+    /// The affected buckets, in ascending order.
     pub buckets: Vec<u16>,
     /// The epoch of the new owner.
     pub epoch: u64,
-    /// The first moment that is its own, ms.
+    /// The time from which the new owner scrapes, in ms.
     pub from: i64,
 }

@@ -6,10 +6,10 @@ use crate::{Labels, ShardId, TenantId};
 
 /// The labels that name a pair in Mimir and in the Prometheus Operator.
 const CLUSTER_LABELS: [&str; 2] = ["cluster", "prometheus"];
-/// The labels that name a replica there.
+/// The labels that name a replica in Mimir and in the Prometheus Operator.
 const REPLICA_LABELS: [&str; 2] = ["__replica__", "prometheus_replica"];
 
-/// The block `isobar.ha`.
+/// The `isobar.ha` block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HaConfig {
     /// Whether pairs are deduplicated.
@@ -21,64 +21,69 @@ pub struct HaConfig {
 }
 
 impl HaConfig {
-    /// The labels that name a pair.
+    /// Returns the labels that identify an HA pair.
     pub fn cluster_labels(&self) -> impl Iterator<Item = &str> {
-        names(self.cluster_label.as_deref(), &CLUSTER_LABELS)
+        configured_or_default_labels(self.cluster_label.as_deref(), &CLUSTER_LABELS)
     }
 
-    /// The labels that name a replica; the first one that a series has counts.
+    /// Returns the labels that identify a replica. The first one that a series has is used.
     pub fn replica_labels(&self) -> impl Iterator<Item = &str> {
-        names(self.replica_label.as_deref(), &REPLICA_LABELS)
+        configured_or_default_labels(self.replica_label.as_deref(), &REPLICA_LABELS)
     }
 
-    /// The replica that sent a series, if it has a replica label.
+    /// Returns the replica that sent a series, if the series has a replica label.
     pub fn replica_of(&self, labels: &Labels) -> Option<HaReplica> {
         let name = self.replica_labels().find_map(|name| labels.get(name))?.to_owned();
-        let pair = labels.filtered(|name| self.cluster_labels().any(|cluster| cluster == name));
+        let pair = labels.filter_by_name(|name| self.cluster_labels().any(|cluster| cluster == name));
         Some(HaReplica { pair, name })
     }
 
-    /// `labels` as they are stored.
+    /// Returns `labels` without the replica labels, as they are stored.
     pub fn without_replica(&self, labels: &Labels) -> Labels {
-        labels.filtered(|name| self.replica_labels().all(|replica| replica != name))
+        labels.filter_by_name(|name| self.replica_labels().all(|replica| replica != name))
     }
 }
 
-fn names<'a>(configured: Option<&'a str>, defaults: &'a [&'a str]) -> impl Iterator<Item = &'a str> {
+fn configured_or_default_labels<'a>(
+    configured: Option<&'a str>,
+    defaults: &'a [&'a str],
+) -> impl Iterator<Item = &'a str> {
     configured.into_iter().chain(defaults.iter().copied().filter(move |_| configured.is_none()))
 }
 
-/// One server of a pair.
+/// One Prometheus server of an HA pair.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HaReplica {
-    /// The cluster labels of its series, which may be none.
+    /// The cluster labels of the server's series; may be empty.
     pub pair: Labels,
-    /// The value of its replica label.
+    /// The value of the server's replica label.
     pub name: String,
 }
 
 impl HaReplica {
-    /// Whether series with these replicas cannot all come from one server, so that a relay has combined them. Their pairs may
-    /// differ in any case, because a target's own cluster label replaces the external one.
-    pub fn are_several<'a>(replicas: impl IntoIterator<Item = &'a Option<Arc<Self>>>) -> bool {
+    /// Whether these replicas have different names, which means that a relay combined the series of
+    /// several servers. Their pairs are not compared: those may differ for one server, because a
+    /// target's own cluster label replaces the external one.
+    pub fn are_from_multiple_servers<'a>(replicas: impl IntoIterator<Item = &'a Option<Arc<Self>>>) -> bool {
         let mut replicas = replicas.into_iter().flatten();
         let Some(first) = replicas.next() else { return false };
         replicas.any(|other| !Arc::ptr_eq(first, other) && other.name != first.name)
     }
 }
 
-/// What one shard's leader knows about a pair, or what a node noticed while deduplication is off.
+/// The state of an HA pair on one shard's leader, or a pair that a node detected while
+/// deduplication is disabled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HaPairStatus {
-    /// Whose pair.
+    /// The tenant of the pair.
     pub tenant: TenantId,
-    /// Its cluster labels.
+    /// The cluster labels of the pair.
     pub pair: Labels,
-    /// `None` if the pair is not deduplicated.
+    /// The shard that reports the pair; `None` if the pair is not deduplicated.
     pub shard: Option<ShardId>,
     /// The replica whose samples are stored.
     pub active: Option<String>,
-    /// Each replica's name, and when it last wrote, ms.
+    /// Each replica's name and the time of its last write in ms.
     pub replicas: Vec<(String, i64)>,
     /// The last change of the active replica.
     pub last_failover: Option<HaFailover>,
@@ -87,9 +92,10 @@ pub struct HaPairStatus {
 /// A change of a pair's active replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HaFailover {
-    /// When, ms.
+    /// The time of the failover in ms.
     pub at_ms: i64,
-    /// `None` if the leader has not seen the replica that was active before its election.
+    /// The previously active replica; `None` if the leader has not seen the replica that was active
+    /// before its election.
     pub from: Option<String>,
     /// The new active replica.
     pub to: String,

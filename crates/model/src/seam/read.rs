@@ -10,31 +10,33 @@ use crate::{
     StringSet, TenantId, TimeRange,
 };
 
-/// Which samples a selector wants.
+/// The series and time range that a selector reads.
 #[derive(Clone, Debug)]
 pub struct SelectRequest {
-    /// Whose series.
+    /// The tenant whose series are read.
     pub tenant: TenantId,
-    /// All must match; never empty.
+    /// The matchers, all of which must match. Never empty.
     pub matchers: Vec<Matcher>,
-    /// Which timestamps.
+    /// The time range of the samples.
     pub range: TimeRange,
-    /// Limits and cancellation of the query that asks.
+    /// The limits and the cancellation state of the requesting query.
     pub budget: Arc<QueryBudget>,
 }
 
-/// What of the selected series will be looked at. A source may give more, and so ignore it.
+/// The parts of the selected series that the caller will use. A source may ignore this and return
+/// more.
 #[derive(Clone, Debug, Default)]
 pub struct Projection {
-    /// Only the labels of these names. Series that differ in others still come one by one.
+    /// Only the labels with these names are needed. Series that differ in other labels are still
+    /// returned separately.
     pub labels: Option<Arc<[String]>>,
-    /// Only the newest sample in the range.
+    /// Whether only the newest sample in the range is needed.
     pub newest: bool,
-    /// Only the samples in these windows.
+    /// Only the samples in these windows are needed.
     pub windows: Option<Windows>,
 }
 
-/// The texts that a label call asks for.
+/// The strings that a label query requests.
 #[derive(Clone, Copy, Debug)]
 pub enum Terms<'n> {
     /// The names of labels.
@@ -44,63 +46,67 @@ pub enum Terms<'n> {
 }
 
 impl Terms<'_> {
-    /// The first `limit` (0 = all) that `source` [adds](SeriesSource::add_terms), sorted.
-    pub fn sorted(
+    /// Returns the first `limit` (0 = all) terms that `source` [provides](SeriesSource::add_terms),
+    /// sorted.
+    pub fn collect_sorted(
         self,
         source: &dyn SeriesSource,
         request: &SelectRequest,
         limit: usize,
     ) -> Result<StringList, Failure> {
-        if request.budget.is_in_place() {
+        if request.budget.is_inline() {
             source.announce_terms(request, self)?;
         }
-        let mut found = StringSet::default();
-        source.add_terms(request, self, limit, &mut found)?;
-        Ok(found.into_sorted(limit))
+        let mut terms = StringSet::default();
+        source.add_terms(request, self, limit, &mut terms)?;
+        Ok(terms.into_sorted(limit))
     }
 }
 
-/// Work on one shard of a source: is given the shard, and what to call once the work proves worth more threads. Says whether to
-/// go on with other shards.
+/// A task to run on one shard of a source. It receives the shard and a callback to invoke once the
+/// work proves worth more threads. It returns whether to continue with other shards.
 pub type ShardWork<'w> = dyn Fn(&dyn SeriesSource, &dyn Fn()) -> bool + Sync + 'w;
 
-/// The samples of one series, ascending in time, each timestamp once. A timestamp has a float, or a histogram
-/// (then the float at that position has no meaning).
+/// The samples of one series in ascending time order, without duplicate timestamps. Each timestamp
+/// has a float or a histogram; for a histogram, the float at that position is meaningless.
 #[derive(Clone, Debug, Default)]
 pub struct SeriesData {
-    /// The series.
+    /// The labels of the series.
     pub labels: Labels,
     /// Timestamps, ms.
-    pub stamps: Vec<i64>,
-    /// Floats, one a timestamp. Staleness markers are included.
+    pub timestamps: Vec<i64>,
+    /// The float values, one per timestamp. Staleness markers are included.
     pub values: Vec<f64>,
-    /// Histograms by position in `stamps`, ascending; empty for most series.
+    /// The histograms by their position in `timestamps`, ascending; empty for most series.
     pub histograms: Vec<(u32, Arc<Histogram>)>,
-    /// Start (created) timestamps, one a timestamp, 0 = not known; empty when none is known.
+    /// The start (created) timestamps, one per timestamp, 0 = unknown; empty if none is known.
     pub starts: Vec<i64>,
-    /// Only for [`Windows::is_increase`], and never beside histograms: the timestamps of samples, ascending, each with a number of
-    /// floats that were left out after it. Up to the next sample, the values do not decrease and no window begins or ends.
+    /// The timestamps of samples, ascending, each with the number of floats that were omitted after
+    /// it. Up to the next sample, the values do not decrease and no window begins or ends. Set only
+    /// for [`Windows::is_increase`], and never together with histograms.
     pub omitted: Vec<(i64, usize)>,
 }
 
 impl SeriesData {
-    /// Empties it for reuse, keeping its allocations.
+    /// Empties the buffers for reuse, keeping their allocations.
     pub fn clear(&mut self) {
         self.labels = Labels::empty();
-        self.stamps.clear();
+        self.timestamps.clear();
         self.values.clear();
         self.histograms.clear();
         self.starts.clear();
         self.omitted.clear();
     }
 
-    /// Takes the samples of `other`, of the same series, in order of time; where both have one, its own stays.
-    pub fn join(&mut self, other: &Self) {
+    /// Merges in the samples of `other`, which must be the same series. On equal timestamps, the
+    /// sample of `self` is kept.
+    pub fn merge_samples(&mut self, other: &Self) {
         let mut out = Self { labels: self.labels.clone(), ..Self::default() };
         let has_starts = !self.starts.is_empty() || !other.starts.is_empty();
         let (mut i, mut j) = (0, 0);
-        while i < self.stamps.len() || j < other.stamps.len() {
-            let is_own = match (self.stamps.get(i), other.stamps.get(j)) {
+
+        while i < self.timestamps.len() || j < other.timestamps.len() {
+            let take_from_self = match (self.timestamps.get(i), other.timestamps.get(j)) {
                 (Some(x), Some(y)) => {
                     if x == y {
                         j += 1;
@@ -110,45 +116,52 @@ impl SeriesData {
                 (Some(_), None) => true,
                 (None, _) => false,
             };
-            let (source, at) = if is_own { (&*self, &mut i) } else { (other, &mut j) };
-            if let Ok(found) =
-                source.histograms.binary_search_by_key(&(*at as u32), |(position, _)| *position)
+
+            let (source, position) = if take_from_self { (&*self, &mut i) } else { (other, &mut j) };
+            if let Ok(histogram_index) = source
+                .histograms
+                .binary_search_by_key(&(*position as u32), |(histogram_position, _)| *histogram_position)
             {
-                out.histograms.push((out.stamps.len() as u32, Arc::clone(&source.histograms[found].1)));
+                out.histograms
+                    .push((out.timestamps.len() as u32, Arc::clone(&source.histograms[histogram_index].1)));
             }
             if has_starts {
-                out.starts.push(source.starts.get(*at).copied().unwrap_or(0));
+                out.starts.push(source.starts.get(*position).copied().unwrap_or(0));
             }
-            out.stamps.push(source.stamps[*at]);
-            out.values.push(source.values[*at]);
-            *at += 1;
+            out.timestamps.push(source.timestamps[*position]);
+            out.values.push(source.values[*position]);
+            *position += 1;
         }
+
         *self = out;
     }
 }
 
-/// The answer to a select: one series after the other.
+/// A stream of the series that a select returns.
 pub trait SeriesIter {
-    /// Fills `out` (cleared first) with the next series and returns true, or returns false at the end. A series
-    /// may come without samples. Fails on damaged data, cancellation, or a used-up budget.
+    /// Fills `out` (cleared first) with the next series and returns true, or returns false at the
+    /// end. A series may have no samples. Fails on corrupt data, cancellation or an exhausted
+    /// budget.
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure>;
 }
 
 /// The exemplars of one series.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SeriesExemplars {
-    /// The series.
+    /// The labels of the series.
     pub labels: Labels,
-    /// Ascending in time.
+    /// The exemplars in ascending time order.
     pub exemplars: Vec<Exemplar>,
 }
 
-/// Something that holds series: a snapshot of a shard, a merge of several, a test's memory.
+/// A readable collection of series: a shard snapshot, a merge of several snapshots, or in-memory
+/// test data.
 pub trait SeriesSource: Send + Sync {
-    /// The series that satisfy all matchers, each exactly once (merged by labels), in no particular order.
+    /// Returns the series that satisfy all matchers, each exactly once (merged by labels), in no
+    /// particular order.
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure>;
 
-    /// As [`SeriesSource::select`], for one who looks at no more than `projection` says.
+    /// Like [`SeriesSource::select`], for a caller that uses only the parts in `projection`.
     fn select_projected<'a>(
         &'a self,
         request: &SelectRequest,
@@ -158,36 +171,43 @@ pub trait SeriesSource: Send + Sync {
         self.select(request)
     }
 
-    /// Whether it announces its work and its waits to the request's budget, and so may be read [in place](QueryBudget::in_place).
-    fn announces_waits(&self) -> bool {
+    /// Whether the source announces its work and its waits to the request's budget, and so may be
+    /// read [inline](QueryBudget::try_inline).
+    fn supports_inline_reads(&self) -> bool {
         false
     }
 
-    /// Does `work` on each of its shards, in any order and perhaps side by side, and returns true; or does nothing and returns
-    /// false, unless it consists of shards that keep all samples of all series with one placement key together.
-    fn each_shard(&self, work: &ShardWork<'_>) -> bool {
+    /// Runs `work` on each shard, in any order and possibly in parallel, and returns true. Does
+    /// nothing and returns false unless the source consists of shards that keep all samples of all
+    /// series with the same placement key together.
+    fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
         let _ = work;
         false
     }
 
-    /// The label sets of series that match and that may have samples in the range; at most `limit` (0 = all).
+    /// Returns the label sets of up to `limit` (0 = all) matching series that may have samples in
+    /// the range.
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure>;
 
-    /// Label names, sorted, each once; at most `limit` (0 = all). Empty `matchers` means every series.
+    /// Returns up to `limit` (0 = all) label names, sorted and deduplicated. Empty `matchers` means
+    /// every series.
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure>;
 
-    /// Values of label `name`, sorted, each once; at most `limit` (0 = all). Empty `matchers` means every series.
+    /// Returns up to `limit` (0 = all) values of label `name`, sorted and deduplicated. Empty
+    /// `matchers` means every series.
     fn label_values(&self, request: &SelectRequest, name: &str, limit: usize)
     -> Result<Vec<String>, Failure>;
 
-    /// [Announces](QueryBudget::spend) the work of [`SeriesSource::add_terms`]: all shards do before one begins.
+    /// [Announces](QueryBudget::announce_work) the work of [`SeriesSource::add_terms`]. All shards
+    /// announce their work before any of them starts.
     fn announce_terms(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
         let _ = terms;
-        request.budget.may_wait()
+        request.budget.announce_blocking()
     }
 
-    /// Adds what [`SeriesSource::label_names`] or [`SeriesSource::label_values`] gives to `found`, in any order and perhaps more
-    /// than `limit`. What is there already need not be looked for.
+    /// Adds the result of [`SeriesSource::label_names`] or [`SeriesSource::label_values`] to
+    /// `found`, in any order and possibly exceeding `limit`. Terms that are already in `found` may
+    /// be skipped.
     fn add_terms(
         &self,
         request: &SelectRequest,
@@ -202,18 +222,19 @@ pub trait SeriesSource: Send + Sync {
         Ok(())
     }
 
-    /// The labels of all series of the tenant that have samples in the range, and perhaps of more; matchers are ignored. Fails with
-    /// [`Code::Unimplemented`] where no index is at hand.
-    fn digest(&self, request: &SelectRequest) -> Result<Digest, Failure> {
+    /// Returns a digest of the labels of at least all series of the tenant with samples in the
+    /// range; matchers are ignored. Fails with [`Code::Unimplemented`] if the source has no index.
+    fn compute_label_digest(&self, request: &SelectRequest) -> Result<Digest, Failure> {
         let _ = request;
         Err(Failure::new(Code::Unimplemented, "label digests are not available here"))
     }
 
-    /// The exemplars with timestamps in the range of the series that match: the series sorted by labels, those
-    /// without exemplars left out. Exemplars outlive neither eviction from the bounded memory for them nor retention.
+    /// Returns the exemplars in the range for each matching series that has any, sorted by series
+    /// labels. Exemplars are lost when they are evicted from their bounded memory or pass the
+    /// retention.
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure>;
 
-    /// Metadata of metric families (of one, when `family` is given).
+    /// Returns the metadata of all metric families, or only of `family` if it is set.
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure>;
 }
 
@@ -222,76 +243,87 @@ pub trait SeriesSource: Send + Sync {
 pub enum ReadLevel {
     /// Sees every write acknowledged before the read began.
     Linearizable,
-    /// Any replica not older than this.
+    /// May be served by any replica that is at most this far behind.
     MaxStaleness(Duration),
 }
 
-/// Gives snapshots of shards to read from.
+/// Provides snapshots of shards for reading.
 pub trait ShardReader: Send + Sync {
-    /// The shards that may hold series of `tenant` that match, for that range of sample time.
+    /// Returns the shards that may hold matching series of `tenant` with samples in `range`.
     fn shards(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId>;
 
-    /// A consistent snapshot of one shard. Fails with [`Code::Unavailable`] when the shard cannot meet the level
-    /// in time.
+    /// Returns a consistent snapshot of one shard. Fails with [`Code::Unavailable`] if the shard
+    /// cannot meet `level` in time.
     fn snapshot(
         &self,
         shard: ShardId,
         level: ReadLevel,
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>>;
 
-    /// Whether the same series may have samples of `range` in more than one shard: when the range spans several
-    /// versions of the shard map. True is always right, but makes reads dearer.
-    fn overlapping(&self, range: TimeRange) -> bool {
+    /// Whether a series may have samples of `range` in more than one shard, as when the range spans
+    /// several versions of the shard map. Returning true is always correct, but makes reads more
+    /// expensive.
+    fn shards_may_overlap(&self, range: TimeRange) -> bool {
         let _ = range;
         true
     }
 
-    /// The version of the shard map by which [`ShardReader::shards`] and [`ShardReader::placement`] answer. A fragment
-    /// carries it, and the node that runs the fragment compares it with its own.
+    /// Returns the version of the shard map that [`ShardReader::shards`] and
+    /// [`ShardReader::group_shards_by_node`] use. A fragment carries it, and the node that runs the
+    /// fragment compares it with its own.
     fn epoch(&self) -> Epoch {
         Epoch(0)
     }
 
-    /// `shards` grouped by the node that answers for them: each shard once, each node once, `None` = this node (its
-    /// shards are read by [`ShardReader::snapshot`]). May answer otherwise at the next call, when leaders moved.
-    fn placement(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
+    /// Groups `shards` by the node that serves them. Each shard and each node appears once; `None`
+    /// is this node, whose shards are read with [`ShardReader::snapshot`]. The result may change
+    /// between calls if leaders move.
+    fn group_shards_by_node(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
         vec![(None, shards.to_vec())]
     }
 
-    /// What `shards` are called where a message says that they are not available: "shard 3 is", "region eu is".
-    fn called(&self, shards: &[ShardId]) -> String {
+    /// Returns the subject and verb of a message about unavailable `shards`: "shard 3 is", "region
+    /// eu is".
+    fn describe_shards(&self, shards: &[ShardId]) -> String {
         let names: Vec<String> = shards.iter().map(ToString::to_string).collect();
         let (word, verb) = if shards.len() == 1 { ("shard", "is") } else { ("shards", "are") };
         format!("{word} {} {verb}", names.join(", "))
     }
 
-    /// The name of the region that `shard` stands for, where the reader is over several regions.
-    fn region(&self, shard: ShardId) -> Option<String> {
+    /// Returns the name of the region that `shard` represents, if the reader spans several regions.
+    fn region_of_shard(&self, shard: ShardId) -> Option<String> {
         let _ = shard;
         None
     }
 
-    /// Whether other shards may have the series of `shard` too, whatever [`ShardReader::overlapping`] says of all.
-    fn has_copies(&self, shard: ShardId) -> bool {
+    /// Whether other shards may hold duplicates of the series of `shard`, regardless of
+    /// [`ShardReader::shards_may_overlap`].
+    fn may_have_duplicates(&self, shard: ShardId) -> bool {
         let _ = shard;
         false
     }
 
-    /// For how long shards that are not available are asked again before a query fails.
-    fn patience(&self) -> Duration {
+    /// Returns how long unavailable shards are retried before a query fails.
+    fn retry_timeout(&self) -> Duration {
         Duration::from_secs(10)
     }
 
-    /// Whether an answer may lack `shards` when they are not available; `asked`: whoever asks said that it may be partial.
-    fn may_lack(&self, shards: &[ShardId], asked: bool) -> bool {
-        let _ = (shards, asked);
+    /// Whether a result may omit `shards` when they are unavailable. `partial_requested` means that
+    /// the client allows a partial response.
+    fn may_omit_shards(&self, shards: &[ShardId], partial_requested: bool) -> bool {
+        let _ = (shards, partial_requested);
         false
     }
 
-    /// Has `node` run a query's fragment over its shards, and gives the partial that it answers with; both are opaque
-    /// bytes, see [`FragmentRunner`]. The fragment carries its own deadline; dropping the future gives the work up.
-    /// Fails with [`Code::Unavailable`] when the node cannot be reached, and as the runner there fails.
-    fn fragment(&self, node: NodeId, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    /// Runs a query fragment on `node` over its shards and returns the partial result. Both are
+    /// opaque bytes; see [`FragmentRunner`]. The fragment carries its own deadline, and dropping
+    /// the future cancels the work. Fails with [`Code::Unavailable`] if the node is unreachable, or
+    /// with the error of the remote runner.
+    fn run_remote_fragment(
+        &self,
+        node: NodeId,
+        fragment: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let _ = fragment;
         Box::pin(async move {
             Err(Failure::new(Code::Unavailable, format!("node {node} is not known to this reader")))
@@ -299,15 +331,18 @@ pub trait ShardReader: Send + Sync {
     }
 }
 
-/// Runs fragments of queries for other nodes, over the shards of this one.
+/// Runs query fragments for other nodes over the shards of this node.
 pub trait FragmentRunner: Send + Sync {
-    /// The partial (or, for a lookup of labels, its answer) of the encoded `fragment`. Fails with [`Code::WrongOwner`]
-    /// when the asker's shard map has another epoch than this node's, with [`Code::Unavailable`] when a shard cannot be
-    /// read here (both: ask again by a fresh placement, inside the deadline), with [`Code::Invalid`] when the bytes
-    /// are no fragment of a version that this node knows, else as the evaluation fails. Dropping the future stops the
-    /// work at its next check.
-    fn run(&self, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    /// Runs the encoded `fragment` and returns its partial result, or the result of a label lookup.
+    /// Dropping the future stops the work at its next check.
+    ///
+    /// Fails with [`Code::WrongOwner`] if the requester's shard map has a different epoch than this
+    /// node's, and with [`Code::Unavailable`] if a shard cannot be read here; in both cases, retry
+    /// with a fresh placement within the deadline. Fails with [`Code::Invalid`] if the bytes are
+    /// not a fragment of a supported version, and otherwise with the error of the evaluation.
+    fn run_encoded_fragment(&self, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 
-    /// The budget for reading raw series or labels for another node, within the memory of this node's queries.
+    /// Returns the budget for reading raw series or labels for another node, within the memory of
+    /// this node's queries.
     fn read_budget(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget>;
 }

@@ -3,30 +3,31 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Weak};
 
-/// A list that several batches may have. Who changes it while others have it gets a copy.
+/// A copy-on-write list that several batches may share.
 #[derive(Debug)]
 pub struct Shared<T>(Arc<Vec<T>>);
 
-/// Recognises a list that was met before, without keeping it.
+/// A weak reference that recognises a list seen earlier, without keeping its contents alive.
 #[derive(Debug)]
 pub(super) struct WeakListRef<T>(Weak<Vec<T>>);
 
 impl<T> Shared<T> {
-    /// For recognising this list.
-    pub(super) fn met(&self) -> WeakListRef<T> {
+    /// Returns a weak reference that recognises this list.
+    pub(super) fn downgrade(&self) -> WeakListRef<T> {
         WeakListRef(Arc::downgrade(&self.0))
     }
 
-    /// Whether it is the list that was met, and has not changed since.
-    pub(super) fn is(&self, met: &WeakListRef<T>) -> bool {
-        // As long as something recognises it, its memory is given to no other, and whoever changes it moves it.
-        std::ptr::eq(Arc::as_ptr(&self.0), met.0.as_ptr())
+    /// Whether this is the list that `weak` refers to, and it has not changed since.
+    pub(super) fn is_same_list(&self, weak: &WeakListRef<T>) -> bool {
+        // While a weak reference exists, the allocation is not reused, and any mutation moves the
+        // list to a new allocation.
+        std::ptr::eq(Arc::as_ptr(&self.0), weak.0.as_ptr())
     }
 }
 
 impl<T> WeakListRef<T> {
-    /// Whether nobody has the list any more.
-    pub(super) fn is_gone(&self) -> bool {
+    /// Whether the list has been dropped by all its owners.
+    pub(super) fn is_dropped(&self) -> bool {
         self.0.strong_count() == 0
     }
 }
@@ -79,16 +80,22 @@ mod tests {
     #[test]
     fn a_list_is_recognised_until_it_changes() {
         let mut list: Shared<u8> = vec![1, 2].into();
-        let met = list.met();
+        let weak = list.downgrade();
         let copy = list.clone();
-        assert!(list.is(&met) && copy.is(&met) && !Shared::from(vec![1, 2]).is(&met));
+        assert!(
+            list.is_same_list(&weak)
+                && copy.is_same_list(&weak)
+                && !Shared::from(vec![1, 2]).is_same_list(&weak)
+        );
         drop(copy);
         list.push(3);
-        assert!(!list.is(&met), "changed, though nobody else had it");
-        let met = list.met();
-        assert!(!met.is_gone());
+        assert!(!list.is_same_list(&weak), "a mutation is detected even without other owners");
+        let weak = list.downgrade();
+        assert!(!weak.is_dropped());
         drop(list);
-        assert!(met.is_gone());
-        assert!(!Shared::<u8>::default().is(&met) && !Shared::from(vec![1, 2, 3]).is(&met));
+        assert!(weak.is_dropped());
+        assert!(
+            !Shared::<u8>::default().is_same_list(&weak) && !Shared::from(vec![1, 2, 3]).is_same_list(&weak)
+        );
     }
 }

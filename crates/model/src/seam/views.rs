@@ -20,24 +20,25 @@ pub struct TargetStatus {
     pub scrape_url: String,
     /// The URL as reachable from outside (host names instead of loopback names).
     pub global_url: String,
-    /// Error of the last scrape, empty when it went well.
+    /// The error of the last scrape; empty if it succeeded.
     pub last_error: String,
-    /// What of the last scrape is not stored though it went well, and why, for the operator; empty when all is stored.
+    /// Explains to the operator which samples of a successful last scrape were not stored, and why;
+    /// empty if all were stored.
     pub last_warning: String,
     /// Start of the last scrape, ms; 0 = none yet.
     pub last_scrape_ms: i64,
-    /// How long it took, seconds.
+    /// The duration of the last scrape in seconds.
     pub last_scrape_duration: f64,
-    /// `up`, `down` or `unknown`.
+    /// The target's health: `up`, `down` or `unknown`.
     pub health: &'static str,
-    /// Interval, ms.
+    /// The scrape interval in ms.
     pub interval_ms: i64,
-    /// Timeout, ms.
+    /// The scrape timeout in ms.
     pub timeout_ms: i64,
-    /// The node that scrapes it; empty where there is no other.
+    /// The node that scrapes the target; empty if there is only one node.
     pub node: String,
-    /// Why that one does; empty where there is no other.
-    pub why: String,
+    /// The reason why `node` scrapes the target; empty if there is only one node.
+    pub node_reason: String,
 }
 
 /// The targets of all nodes.
@@ -47,44 +48,45 @@ pub struct ClusterTargets {
     pub active: Vec<TargetStatus>,
     /// Names of the scrape pools (jobs), sorted.
     pub pools: Vec<String>,
-    /// What is missing from this or does not fit together, a sentence each, with the node's name.
+    /// Warnings about missing or inconsistent data, one sentence each, with the node's name.
     pub notes: Vec<String>,
 }
 
 /// Metadata of families as active targets last exposed them, by the target's labels, in stable order.
 pub type TargetMetadata = Vec<(Labels, Vec<Arc<MetricMetadata>>)>;
 
-/// What the targets page asks of the scraper.
+/// The scraper's interface for the targets API.
 pub trait TargetsView: Send + Sync {
-    /// The targets that are scraped, by job and then in stable order.
-    fn active(&self) -> Vec<TargetStatus>;
-    /// The targets that relabelling dropped, and how many there are in each pool.
-    fn dropped(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>);
-    /// The same, also where another node finds the targets of this one's pools.
-    fn dropped_everywhere(&self) -> BoxFuture<'_, (Vec<TargetStatus>, BTreeMap<String, usize>)> {
-        Box::pin(std::future::ready(self.dropped()))
+    /// Returns the active targets, by job and then in stable order.
+    fn active_targets(&self) -> Vec<TargetStatus>;
+    /// Returns the targets that relabelling dropped, and their number in each pool.
+    fn dropped_targets(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>);
+    /// Like [`Self::dropped_targets`], but also covers pools whose targets another node discovers.
+    fn dropped_targets_on_all_nodes(&self) -> BoxFuture<'_, (Vec<TargetStatus>, BTreeMap<String, usize>)> {
+        Box::pin(std::future::ready(self.dropped_targets()))
     }
-    /// Names of the scrape pools (jobs), sorted.
-    fn pools(&self) -> Vec<String>;
-    /// Metadata of the targets that this node scrapes.
-    fn metadata(&self) -> TargetMetadata;
-    /// The targets of all nodes; those of this one where it is alone.
-    fn everywhere(&self) -> BoxFuture<'_, ClusterTargets> {
-        let targets = ClusterTargets { active: self.active(), pools: self.pools(), notes: Vec::new() };
+    /// Returns the names of the scrape pools (jobs), sorted.
+    fn scrape_pools(&self) -> Vec<String>;
+    /// Returns the metadata of the targets that this node scrapes.
+    fn target_metadata(&self) -> TargetMetadata;
+    /// Returns the targets of all nodes, or of this node if it is the only one.
+    fn targets_on_all_nodes(&self) -> BoxFuture<'_, ClusterTargets> {
+        let targets =
+            ClusterTargets { active: self.active_targets(), pools: self.scrape_pools(), notes: Vec::new() };
         Box::pin(std::future::ready(targets))
     }
-    /// Metadata of the targets of all nodes, and what is missing from it.
-    fn metadata_everywhere(&self) -> BoxFuture<'_, (TargetMetadata, Vec<String>)> {
-        Box::pin(std::future::ready((self.metadata(), Vec::new())))
+    /// Returns the metadata of the targets of all nodes, and warnings about missing data.
+    fn metadata_on_all_nodes(&self) -> BoxFuture<'_, (TargetMetadata, Vec<String>)> {
+        Box::pin(std::future::ready((self.target_metadata(), Vec::new())))
     }
-    /// The relabelling rules for targets of a pool; none when there is no such pool.
+    /// Returns the target relabelling rules of `pool`, or `None` if the pool does not exist.
     fn relabel_rules(&self, pool: &str) -> Option<Vec<Rule>>;
 }
 
 /// A (name, value) pair of the TSDB status page.
 pub type NamedCount = (String, u64);
 
-/// What the TSDB status page shows, over all shards of the cluster.
+/// The statistics of the TSDB status page, over all shards of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct StorageStatus {
     /// Series in heads.
@@ -105,45 +107,47 @@ pub struct StorageStatus {
     pub memory_by_label: Vec<NamedCount>,
     /// Series by `name=value`, largest first.
     pub series_by_pair: Vec<NamedCount>,
-    /// Which shards are missing from these figures or may be behind, and why.
+    /// Warnings about shards that are missing from these statistics or may be stale, with the
+    /// reason.
     pub warnings: Vec<String>,
 }
 
-/// Out-of-order samples of one tenant that a shard's leader noticed without failing the write.
+/// Out-of-order samples of one tenant that a shard's leader detected without failing the write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OrderWarning {
-    /// Whose samples.
+    /// The tenant of the samples.
     pub tenant: TenantId,
-    /// `interleaved` or `late_staleness_marker`.
+    /// The kind of anomaly: `interleaved` or `late_staleness_marker`.
     pub reason: &'static str,
-    /// How many samples.
+    /// The number of affected samples.
     pub samples: u64,
-    /// In how many writes.
+    /// The number of affected writes.
     pub writes: u64,
-    /// When it was first noticed, ms.
+    /// The time of the first occurrence in ms.
     pub first_ms: i64,
-    /// When it was last noticed, ms.
+    /// The time of the last occurrence in ms.
     pub last_ms: i64,
-    /// The last such sample, with its series.
+    /// The last affected sample, with its series.
     pub example: String,
 }
 
-/// What the status pages and the admin API ask of storage.
+/// The storage interface for the status pages and the admin API.
 pub trait StorageView: Send + Sync {
-    /// Figures of the heads of one tenant, each list cut to `limit`.
+    /// Returns the head statistics of one tenant, with each list truncated to `limit`.
     fn status<'a>(
         &'a self,
         tenant: &'a TenantId,
         limit: usize,
     ) -> BoxFuture<'a, Result<StorageStatus, Failure>>;
 
-    /// What the shards that this node leads, or has led, noticed about out-of-order samples.
+    /// Returns the out-of-order warnings of the shards that this node leads or has led.
     fn order_warnings(&self) -> Vec<OrderWarning> {
         Vec::new()
     }
 
-    /// Deletes the samples in `range` of series of `tenant` that match one of `selectors`. `Ok` once every shard has
-    /// committed it; after an error some may have. Doing it again is harmless.
+    /// Deletes the samples in `range` of the series of `tenant` that match any of `selectors`.
+    /// Returns `Ok` once every shard has committed the deletion; after an error, some shards may
+    /// have. A retry is harmless.
     fn delete_series<'a>(
         &'a self,
         tenant: &'a TenantId,
@@ -151,15 +155,17 @@ pub trait StorageView: Send + Sync {
         range: TimeRange,
     ) -> BoxFuture<'a, Result<(), Failure>>;
 
-    /// Frees the space of deleted samples on this node. `Ok` once they are gone; a retry after an error is harmless.
+    /// Frees the space of deleted samples on this node. Returns `Ok` once they are gone; a retry
+    /// after an error is harmless.
     fn clean_deleted(&self) -> BoxFuture<'_, Result<(), Failure>>;
 
-    /// Makes a copy of everything that this node's cluster holds, which starts as a cluster of its own with one node, and
-    /// gives its name below the folder `snapshots` of the data folder. All that was acknowledged before the call is in it.
-    /// Fails with [`crate::Code::Unavailable`] without a majority of a shard, or without space; a retry is harmless.
-    fn snapshot(&self) -> BoxFuture<'_, Result<String, Failure>>;
+    /// Creates a snapshot of all data of the cluster, which can be started as a single-node
+    /// cluster, and returns its name under `snapshots` in the data directory. It includes
+    /// everything acknowledged before the call. Fails with [`crate::Code::Unavailable`] if a shard
+    /// has no quorum or disk space is insufficient; a retry is harmless.
+    fn create_snapshot(&self) -> BoxFuture<'_, Result<String, Failure>>;
 
-    /// Its cluster, for backups; `None` if it has none.
+    /// Returns this node's cluster as a backup source, or `None` if it has no cluster.
     fn backup_source(&self) -> Option<&dyn super::BackupSource> {
         None
     }

@@ -8,46 +8,49 @@ pub struct Windows {
     first: TimeRange,
     step: u64,
     count: u64,
-    /// Only the first and last sample of each window, the number of its samples and the values around each decrease are
-    /// used. A source may then report others in [`super::SeriesData::omitted`].
+    /// Whether only the first and last sample of each window, the number of its samples and the
+    /// values around each decrease are used. A source may then report other samples in
+    /// [`super::SeriesData::omitted`].
     pub is_increase: bool,
 }
 
 impl Windows {
-    /// Windows of `width` ms that end at `first_end`, and every `step` ms from there up to `last_end`. `None` if these do
-    /// not fit together, as when a time was saturated.
+    /// Creates windows of `width` ms that end at `first_end` and every `step` ms after it, up to
+    /// `last_end`. Returns `None` if the arguments are inconsistent, as when a time has saturated.
     pub fn new((first_end, last_end): (i64, i64), step: i64, width: i64) -> Option<Self> {
         let span = u64::try_from(last_end.checked_sub(first_end)?).ok()?;
         let step = step.max(1).unsigned_abs();
         let first = TimeRange { after: first_end.checked_sub(width)?, until: first_end };
-        let fits = span.is_multiple_of(step) && width > 0 && last_end < i64::MAX;
-        fits.then_some(Self { first, step, count: span / step + 1, is_increase: false })
+        let is_consistent = span.is_multiple_of(step) && width > 0 && last_end < i64::MAX;
+        is_consistent.then_some(Self { first, step, count: span / step + 1, is_increase: false })
     }
 
-    /// Whether there is time between the windows.
+    /// Whether there are gaps between consecutive windows.
     pub fn has_gaps(&self) -> bool {
         self.count > 1 && self.first.until.abs_diff(self.first.after) < self.step
     }
 
-    /// The first window that ends at `time` or later.
-    pub fn next_from(&self, time: i64) -> Option<TimeRange> {
-        let shift = self.shift_to(self.first.until, time)?;
+    /// Returns the first window that ends at `time` or later.
+    pub fn first_ending_from(&self, time: i64) -> Option<TimeRange> {
+        let shift = self.offset_to_next_edge(self.first.until, time)?;
         Some(TimeRange { after: self.first.after + shift, until: self.first.until + shift })
     }
 
-    /// Whether a window contains a time from `first` to `last`, both included.
-    pub fn touches(&self, first: i64, last: i64) -> bool {
-        self.next_from(first).is_some_and(|window| window.after < last)
+    /// Whether any window overlaps the inclusive range `first..=last`.
+    pub fn overlaps_range(&self, first: i64, last: i64) -> bool {
+        self.first_ending_from(first).is_some_and(|window| window.after < last)
     }
 
     /// Whether a window begins or ends between `first` and `last`.
-    pub fn cuts(&self, first: i64, last: i64) -> bool {
-        let cuts = |edge: i64| self.shift_to(edge, first).is_some_and(|shift| edge + shift < last);
-        cuts(self.first.after) || cuts(self.first.until)
+    pub fn has_edge_between(&self, first: i64, last: i64) -> bool {
+        let has_edge =
+            |edge: i64| self.offset_to_next_edge(edge, first).is_some_and(|shift| edge + shift < last);
+        has_edge(self.first.after) || has_edge(self.first.until)
     }
 
-    /// The distance from an `edge` of the first window to the first such edge at `time` or later.
-    fn shift_to(&self, edge: i64, time: i64) -> Option<i64> {
+    /// Returns the distance from an `edge` of the first window to the first corresponding edge at
+    /// `time` or later.
+    fn offset_to_next_edge(&self, edge: i64, time: i64) -> Option<i64> {
         let steps = if time <= edge { 0 } else { time.abs_diff(edge).div_ceil(self.step) };
         (steps < self.count).then(|| (steps * self.step).cast_signed())
     }
@@ -65,8 +68,11 @@ mod tests {
             assert_eq!(windows.has_gaps(), width < 5);
             for (first, last) in (-5..25).flat_map(|first| (first..25).map(move |last| (first, last))) {
                 let inside = ranges.map(|range| (first..=last).filter(|t| range.contains(*t)).count() as i64);
-                assert_eq!(windows.touches(first, last), inside.iter().any(|n| *n > 0));
-                assert_eq!(windows.cuts(first, last), inside.iter().any(|n| *n > 0 && *n <= last - first));
+                assert_eq!(windows.overlaps_range(first, last), inside.iter().any(|n| *n > 0));
+                assert_eq!(
+                    windows.has_edge_between(first, last),
+                    inside.iter().any(|n| *n > 0 && *n <= last - first)
+                );
             }
         }
         assert_eq!(Windows::new((i64::MIN, 0), 1, 1), None);

@@ -12,39 +12,42 @@ use crate::{
     SeriesRef, ShardId, TenantId,
 };
 
-/// The most bytes of one entry of a shard's log. Larger batches become several entries; what the log and the messages
-/// between nodes take follows from it.
+/// The maximum size of one entry of a shard's log in bytes. Larger batches are split into several
+/// entries. The size limits of the log and of messages between nodes are derived from it.
 pub const MAX_ENTRY_BYTES: usize = 8 << 20;
 
 /// Decodes a label region of a batch's buffer.
 pub type DecodeLabels = fn(region: &[u8], into: &mut LabelsBuilder) -> Result<(), LabelError>;
 
-/// The labels of a batch whose regions hold only digests of them: few of its series are new to whoever asks.
+/// Resolves the labels of a batch whose regions hold only label digests. Few series of a batch are
+/// new to the consumer, so few need resolving.
 pub trait LabelResolver: std::fmt::Debug + Send + Sync {
-    /// The label bytes that `region` stands for.
-    fn spell(&self, region: &Range<u32>) -> Vec<u8>;
+    /// Returns the label bytes that `region` stands for.
+    fn resolve_labels(&self, region: &Range<u32>) -> Vec<u8>;
 
-    /// How many bytes those of all series are.
-    fn bytes(&self) -> usize;
+    /// Returns the total size of the labels of all series in bytes.
+    fn total_label_bytes(&self) -> usize;
 }
 
 /// One series of a [`WriteBatch`].
 #[derive(Clone, Debug, Default)]
 pub struct BatchSeries {
-    /// Where in the buffer its labels stand, in the batch's label coding or as a digest. The same bytes always mean the same
-    /// series, so they serve as a cache key; two different regions may mean the same series.
+    /// The region of the buffer that holds the labels, in the batch's label encoding or as a
+    /// digest. The same bytes always mean the same series, so they serve as a cache key; two
+    /// different regions may mean the same series.
     pub labels: Range<u32>,
-    /// Its floats in `samples`.
+    /// The range of the series' floats in the batch's `samples`.
     pub samples: Range<u32>,
-    /// Its histograms in `histograms`.
+    /// The range of the series' histograms in the batch's `histograms`.
     pub histograms: Range<u32>,
-    /// Its exemplars in `exemplars`.
+    /// The range of the series' exemplars in the batch's `exemplars`.
     pub exemplars: Range<u32>,
-    /// Of a scrape: leave this series out of staleness tracking (it came with its own timestamps).
+    /// Whether a scraped series is excluded from staleness tracking, because it has explicit
+    /// timestamps.
     pub untracked: bool,
 }
 
-/// What produced a batch, which decides the limits that apply to it.
+/// The producer of a batch, which determines the limits that apply to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum WriteOrigin {
     /// A client.
@@ -58,19 +61,20 @@ pub enum WriteOrigin {
     Import,
 }
 
-/// Samples of one tenant as they came in, not yet routed.
+/// The samples of one tenant as they were received, before routing.
 #[derive(Clone, Debug)]
 pub struct WriteBatch {
-    /// Whose.
+    /// The tenant of the samples.
     pub tenant: TenantId,
-    /// What label regions point into: a decompressed request body, or canonical label bytes.
+    /// The bytes that label regions point into: a decompressed request body, or canonical label
+    /// bytes.
     pub buffer: Shared<u8>,
-    /// Decodes a label region; its address also tells label codings apart in caches.
+    /// Decodes a label region. Its address also distinguishes label encodings in caches.
     pub decode_labels: DecodeLabels,
-    /// Set where regions are digests: gives what `decode_labels` takes.
-    pub spelling: Option<Arc<dyn LabelResolver>>,
-    /// The series. The same series may appear more than once. A scrape that finds the series of the one before has the same
-    /// list and buffer.
+    /// Resolves regions to the input of `decode_labels`. Set only if the regions hold digests.
+    pub label_resolver: Option<Arc<dyn LabelResolver>>,
+    /// The series of the batch, possibly with duplicates. A scrape that yields the same series as
+    /// the previous one shares its list and buffer.
     pub series: Shared<BatchSeries>,
     /// Floats of all series.
     pub samples: Vec<Sample>,
@@ -86,7 +90,7 @@ pub struct WriteBatch {
     pub metadata: Vec<MetricMetadata>,
     /// Set when this is the outcome of scraping one target.
     pub scrape: Option<ScrapeMark>,
-    /// Under which right it is written; `None` where nobody else could have it.
+    /// The fencing token of the write; `None` if no other scraper could own the target.
     pub token: Option<FencingToken>,
     /// Set for a backfill of recording rules, to which the out-of-order time window does not apply.
     pub backfill: bool,
@@ -94,18 +98,19 @@ pub struct WriteBatch {
     pub is_delta: bool,
     /// Set for remote write, the only samples in which HA pairs are deduplicated.
     pub is_remote_write: bool,
-    /// What produced it. Scrapes and imports need not set it: see [`Self::effective_origin`].
+    /// The producer of the batch. Scrapes and imports need not set it: see
+    /// [`Self::effective_origin`].
     pub origin: WriteOrigin,
 }
 
 impl WriteBatch {
-    /// A batch without series, for labels in canonical bytes.
+    /// Creates an empty batch whose labels are in canonical encoding.
     pub fn new(tenant: TenantId) -> Self {
         Self {
             tenant,
             buffer: Shared::default(),
             decode_labels: decode_canonical,
-            spelling: None,
+            label_resolver: None,
             series: Shared::default(),
             samples: Vec::new(),
             starts: Vec::new(),
@@ -122,7 +127,7 @@ impl WriteBatch {
         }
     }
 
-    /// What produced it, including scrapes and imports.
+    /// Returns the producer of the batch, inferring scrapes and imports.
     pub fn effective_origin(&self) -> WriteOrigin {
         match self.origin {
             WriteOrigin::External if self.scrape.is_some() => WriteOrigin::Scrape,
@@ -131,57 +136,64 @@ impl WriteBatch {
         }
     }
 
-    /// The region of one of its series, for recognising it; empty when it lies outside of the buffer.
+    /// Returns the label region of `series`, which identifies it. Empty if the region is out of
+    /// bounds.
     #[inline]
-    pub fn region(&self, series: &BatchSeries) -> &[u8] {
+    pub fn label_region(&self, series: &BatchSeries) -> &[u8] {
         self.buffer.get(series.labels.start as usize..series.labels.end as usize).unwrap_or_default()
     }
 
-    /// The labels of one of its series, as `decode_labels` takes them.
+    /// Returns the labels of `series` in the form that `decode_labels` takes.
     pub fn label_bytes(&self, series: &BatchSeries) -> Cow<'_, [u8]> {
-        match &self.spelling {
-            Some(spelling) => Cow::Owned(spelling.spell(&series.labels)),
-            None => Cow::Borrowed(self.region(series)),
+        match &self.label_resolver {
+            Some(resolver) => Cow::Owned(resolver.resolve_labels(&series.labels)),
+            None => Cow::Borrowed(self.label_region(series)),
         }
     }
 
-    /// The labels of one of its series; `builder` is scratch. Fails where they are no label set.
-    pub fn labels(&self, series: &BatchSeries, builder: &mut LabelsBuilder) -> Result<Labels, LabelError> {
+    /// Decodes the labels of `series`, using `builder` as scratch space. Fails if they are not a
+    /// valid label set.
+    pub fn series_labels(
+        &self,
+        series: &BatchSeries,
+        builder: &mut LabelsBuilder,
+    ) -> Result<Labels, LabelError> {
         (self.decode_labels)(&self.label_bytes(series), builder)?;
         builder.build()
     }
 
-    /// For recognising the series of this batch.
-    pub fn met_series(&self) -> WeakSeriesRef {
-        WeakSeriesRef { buffer: self.buffer.met(), series: self.series.met() }
+    /// Returns a weak reference that recognises the series list of this batch.
+    pub fn weak_series_ref(&self) -> WeakSeriesRef {
+        WeakSeriesRef { buffer: self.buffer.downgrade(), series: self.series.downgrade() }
     }
 
-    /// Whether its series are those, with their ranges and labels: then it shares them with the batch that was met.
-    pub fn has_series(&self, met: &WeakSeriesRef) -> bool {
-        self.series.is(&met.series) && self.buffer.is(&met.buffer)
+    /// Whether this batch shares its series, including their ranges and labels, with the batch that
+    /// `previous` refers to.
+    pub fn has_same_series(&self, previous: &WeakSeriesRef) -> bool {
+        self.series.is_same_list(&previous.series) && self.buffer.is_same_list(&previous.buffer)
     }
 
-    /// Adds a series with its samples. Only to a batch for labels in canonical bytes.
+    /// Adds a series with its samples. The batch's labels must be in canonical encoding.
     pub fn push(
         &mut self,
         labels: &Labels,
         samples: impl IntoIterator<Item = Sample>,
         histograms: impl IntoIterator<Item = (i64, Arc<Histogram>)>,
     ) {
-        let before = (self.buffer.len() as u32, self.samples.len() as u32, self.histograms.len() as u32);
+        let starts = (self.buffer.len() as u32, self.samples.len() as u32, self.histograms.len() as u32);
         self.buffer.extend_from_slice(labels.as_bytes());
         self.samples.extend(samples);
         self.histograms.extend(histograms);
         self.series.push(BatchSeries {
-            labels: before.0..self.buffer.len() as u32,
-            samples: before.1..self.samples.len() as u32,
-            histograms: before.2..self.histograms.len() as u32,
+            labels: starts.0..self.buffer.len() as u32,
+            samples: starts.1..self.samples.len() as u32,
+            histograms: starts.2..self.histograms.len() as u32,
             ..BatchSeries::default()
         });
     }
 }
 
-/// Recognises the series of a batch when others have them too; keeps none of them.
+/// Recognises the series list of a batch in later batches, without keeping the list alive.
 #[derive(Debug)]
 pub struct WeakSeriesRef {
     buffer: WeakListRef<u8>,
@@ -189,19 +201,19 @@ pub struct WeakSeriesRef {
 }
 
 impl WeakSeriesRef {
-    /// Whether no batch can have them any more.
-    pub fn are_gone(&self) -> bool {
-        self.series.is_gone()
+    /// Whether the series list has been dropped, so that no later batch can share it.
+    pub fn is_dropped(&self) -> bool {
+        self.series.is_dropped()
     }
 }
 
-/// Says that a batch is the whole outcome of one scrape of one target: slots that this target fed before and that
-/// are absent now get staleness markers, made by the shard's leader.
+/// Marks a batch as the complete result of one scrape of one target. The shard's leader writes
+/// staleness markers to the slots that this target wrote before and that are absent now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrapeMark {
     /// The target: a stable hash of job name and the target's labels after relabelling. Same on every node.
     pub target: u64,
-    /// The scrape's timestamp, ms: that of the staleness markers.
+    /// The timestamp of the scrape in ms, which the staleness markers also get.
     pub timestamp: i64,
 }
 
@@ -214,26 +226,27 @@ pub fn decode_canonical(region: &[u8], into: &mut LabelsBuilder) -> Result<(), L
     Ok(())
 }
 
-/// How many of each kind.
+/// The numbers of floats, histograms and exemplars.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Floats.
+    /// The number of float samples.
     pub samples: u64,
-    /// Histograms.
+    /// The number of histogram samples.
     pub histograms: u64,
-    /// Exemplars.
+    /// The number of exemplars.
     pub exemplars: u64,
 }
 
 impl std::ops::AddAssign for Counts {
-    fn add_assign(&mut self, more: Self) {
-        self.samples += more.samples;
-        self.histograms += more.histograms;
-        self.exemplars += more.exemplars;
+    fn add_assign(&mut self, other: Self) {
+        self.samples += other.samples;
+        self.histograms += other.histograms;
+        self.exemplars += other.exemplars;
     }
 }
 
-/// Why single samples or series were not stored, though the rest of the request was.
+/// The reason why individual samples or series were rejected while the rest of the request was
+/// stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum RejectReason {
     /// The label set breaks a rule (no name, bad UTF-8, repeated name …).
@@ -250,7 +263,7 @@ pub enum RejectReason {
     DuplicateTimestamp,
     /// Older than the newest sample of its series, and outside the out-of-order time window.
     OutOfOrder,
-    /// A histogram that contradicts itself.
+    /// The histogram is internally inconsistent.
     InvalidHistogram,
     /// Written under an older lease or epoch than the shard accepts.
     Fenced,
@@ -258,17 +271,17 @@ pub enum RejectReason {
     OutOfOrderExemplar,
     /// An exemplar of a series that has no sample.
     ExemplarWithoutSeries,
-    /// An exemplar whose labels are too long or no label set.
+    /// An exemplar whose labels are too long or are not a valid label set.
     ExemplarLabels,
 }
 
 impl RejectReason {
-    /// Whether it concerns exemplars, not samples.
-    pub fn is_of_exemplars(self) -> bool {
+    /// Whether the reason applies to exemplars rather than samples.
+    pub fn is_exemplar_reason(self) -> bool {
         matches!(self, Self::OutOfOrderExemplar | Self::ExemplarWithoutSeries | Self::ExemplarLabels)
     }
 
-    /// The word used in messages and as a metric's label value.
+    /// Returns the name used in messages and as a metric label value.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::InvalidLabels => "invalid_labels",
@@ -292,7 +305,7 @@ impl RejectReason {
 pub struct RunningTotal {
     /// Index of the series in the batch.
     pub series: u32,
-    /// Timestamp and, unless there is a histogram, value.
+    /// The timestamp and, unless the total is a histogram, the value.
     pub sample: Sample,
     /// The value, if it is a histogram.
     pub histogram: Option<Arc<Histogram>>,
@@ -300,18 +313,18 @@ pub struct RunningTotal {
     pub start: i64,
 }
 
-/// What became of a batch whose valid part is committed.
+/// The outcome of a batch whose valid part is committed.
 #[derive(Clone, Debug, Default)]
 pub struct WriteReport {
-    /// Stored, including those that were already there with the same value.
+    /// The stored samples, including those that were already stored with the same value.
     pub written: Counts,
     /// Rejected samples, histograms and exemplars by reason.
     pub rejected: BTreeMap<RejectReason, u64>,
-    /// Texts of the first few rejections, naming the series and the limit.
+    /// The messages of the first few rejections, naming the series and the limit.
     pub first_reasons: Vec<String>,
-    /// One such text for each reason, where the sink has one.
+    /// An example rejection message for each reason, if the sink has one.
     pub examples: BTreeMap<RejectReason, String>,
-    /// For a batch of deltas; in time order for each series.
+    /// The running totals of a batch of deltas, in time order for each series.
     pub totals: Vec<RunningTotal>,
 }
 
@@ -322,15 +335,18 @@ impl WriteReport {
     }
 }
 
-/// Takes samples and answers once the valid ones are committed: fsynced on a majority of each shard concerned.
+/// Accepts samples and responds once the valid ones are committed, that is, fsynced on a quorum of
+/// each affected shard.
 pub trait SampleSink: Send + Sync {
-    /// Writes the batch. `Ok` means that everything not listed as rejected is durable. An error means unknown: some
-    /// of it may be stored; sending the same batch again is harmless.
+    /// Writes the batch. `Ok` means that everything not listed as rejected is durable. After an
+    /// error the outcome is unknown: part of the batch may be stored, and sending it again is
+    /// harmless.
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>>;
 
-    /// Writes the batch in place of the samples that its series have in the range, with a report for each part. After an error
-    /// the old and the new samples may both be missing.
-    fn replace(
+    /// Replaces the samples that the batch's series have in the range with those of the batch, and
+    /// returns a report for each part. After an error, both the old and the new samples may be
+    /// missing.
+    fn replace_range(
         &self,
         _: WriteBatch,
         _: crate::TimeRange,
@@ -342,7 +358,7 @@ pub trait SampleSink: Send + Sync {
 /// One series of a [`ShardBatch`]: either already known to the shard, or with its full definition.
 #[derive(Clone, Debug)]
 pub enum ShardSeries {
-    /// Known by the ref that the shard's leader gave before.
+    /// Identified by the ref that the shard's leader assigned earlier.
     Known(SeriesRef),
     /// Not known to the router: the leader looks it up or creates it.
     New {
@@ -356,7 +372,7 @@ pub enum ShardSeries {
 /// Samples of one tenant for one shard.
 #[derive(Clone, Debug, Default)]
 pub struct ShardBatch {
-    /// Whose; `None` only in an empty batch.
+    /// The tenant of the samples; `None` only in an empty batch.
     pub tenant: Option<TenantId>,
     /// Epoch of the shard map that the router used.
     pub epoch: Epoch,
@@ -367,19 +383,21 @@ pub struct ShardBatch {
     /// The series and the end of each one's samples and histograms: series i has `samples[ends[i-1].0..ends[i].0]`
     /// and `histograms[ends[i-1].1..ends[i].1]`.
     pub series: Vec<ShardSeries>,
-    /// See `series`.
+    /// The end offsets of each series in `samples` and `histograms`; see `series`.
     pub ends: Vec<(u32, u32)>,
-    /// For each series: left out of staleness tracking. Empty = none is.
+    /// For each series, whether it is excluded from staleness tracking. Empty if none is.
     pub untracked: Vec<bool>,
-    /// For each series: the replica of an HA pair that sent it. Empty = none did. Older nodes cannot decode a batch with any.
+    /// For each series, the HA replica that sent it. Empty if none did. Older nodes cannot decode a
+    /// batch that has any.
     pub replicas: Vec<Option<Arc<HaReplica>>>,
-    /// Only with `replicas`: the request had series of several, so it came through a relay. Older nodes ignore it.
+    /// Whether the request had series of several HA replicas, and so came through a relay. Set only
+    /// with `replicas`. Older nodes ignore it.
     pub is_relayed: bool,
-    /// Floats.
+    /// The float samples of all series.
     pub samples: Vec<Sample>,
     /// Start timestamps of `samples`, or empty.
     pub starts: Vec<i64>,
-    /// Histograms.
+    /// The histogram samples of all series.
     pub histograms: Vec<(i64, Arc<Histogram>)>,
     /// Start timestamps of `histograms`, or empty.
     pub histogram_starts: Vec<i64>,
@@ -387,9 +405,9 @@ pub struct ShardBatch {
     pub exemplars: Vec<(u32, Exemplar)>,
     /// Metadata of metric families (routed to the shard of the family's hash).
     pub metadata: Vec<MetricMetadata>,
-    /// Set when this is (this shard's part of) the whole outcome of one scrape.
+    /// Set if the batch is this shard's part of the complete result of one scrape.
     pub scrape: Option<ScrapeMark>,
-    /// Under which right it is written; `None` where nobody else could have it.
+    /// The fencing token of the write; `None` if no other scraper could own the target.
     pub token: Option<FencingToken>,
     /// Samples before this are rejected as too old (the retention floor as the router sees it), ms.
     pub min_timestamp: i64,
@@ -399,54 +417,58 @@ pub struct ShardBatch {
     pub ignores_window: bool,
     /// See [`WriteBatch::is_delta`]. Older nodes cannot decode a batch that has it set.
     pub is_delta: bool,
-    /// What produced it. Older nodes ignore it, and their batches arrive as [`WriteOrigin::External`].
+    /// The producer of the batch. Older nodes ignore it, and their batches arrive as
+    /// [`WriteOrigin::External`].
     pub origin: WriteOrigin,
 }
 
-/// The answer to a committed [`ShardBatch`].
+/// The response to a committed [`ShardBatch`].
 #[derive(Clone, Debug, Default)]
 pub struct ShardReport {
-    /// Incarnation of the refs below.
+    /// The incarnation that `refs` belong to.
     pub incarnation: u64,
     /// One ref for each series of the batch, in order; `None` where the series was rejected.
     pub refs: Vec<Option<SeriesRef>>,
-    /// Stored, already there with the same value, or covered by another replica of an HA pair.
+    /// The samples that were stored, were already stored with the same value, or are covered by
+    /// another replica of an HA pair.
     pub written: Counts,
-    /// Rejections: (index of the series, timestamp, reason). Long lists are cut; `rejected` counts all.
+    /// The rejections as (series index, timestamp, reason). Long lists are truncated; `rejected`
+    /// counts all.
     pub rejections: Vec<(u32, i64, RejectReason)>,
     /// All rejections by reason.
     pub rejected: BTreeMap<RejectReason, u64>,
     /// Explains the first [`RejectReason::SeriesLimit`]. Older nodes cannot decode a report that has it.
     pub exceeded_limit: Option<String>,
-    /// For a batch of deltas; in time order for each series.
+    /// The running totals of a batch of deltas, in time order for each series.
     pub totals: Vec<RunningTotal>,
 }
 
 /// Why a [`ShardBatch`] was not committed.
 #[derive(Clone, Debug)]
 pub enum ShardWriteError {
-    /// The leader does not know the refs (it restarted, or they are of another incarnation): send with labels.
+    /// The refs are unknown to the leader, because it restarted or they belong to another
+    /// incarnation. Resend the batch with labels.
     UnknownRefs,
     /// The router's shard map is old (or newer than the shard's): refresh and route again.
     WrongOwner {
-        /// The epoch that the shard has.
+        /// The shard's current epoch.
         epoch: Epoch,
     },
-    /// The replica that was asked does not lead the shard: nothing was proposed, ask the leader.
+    /// The contacted replica is not the leader. Nothing was proposed; retry on the leader.
     NotLeader {
-        /// The node that leads, as far as that replica knows.
+        /// The leader's node, if the contacted replica knows it.
         leader: Option<NodeId>,
     },
     /// A standby of an HA pair has a sample that the active replica has not covered yet: nothing was proposed, send it again.
     NotCovered,
-    /// Not committed, or not known whether it was: retry may succeed.
+    /// The batch was not committed, or the outcome is unknown. A retry may succeed.
     Failed(Failure),
 }
 
-/// Commits batches in shards: on this node by a function call, on another by a stream.
+/// Commits batches to shards: by a function call on this node, and over a stream on other nodes.
 pub trait ShardWriter: Send + Sync {
-    /// Commits `batch` in `shard`; `Ok` only after a majority has fsynced it and it is applied on the leader.
-    /// The batch is shared, so that the router can resend it.
+    /// Commits `batch` to `shard`. Returns `Ok` only after a quorum has fsynced it and the leader
+    /// has applied it. The batch is shared, so that the router can resend it.
     fn write(
         &self,
         shard: ShardId,

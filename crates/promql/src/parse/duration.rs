@@ -1,89 +1,96 @@
 //! Duration expressions: in brackets and after `offset`.
 //!
-//! After `offset` the grammar is upstream's: a literal, `step()`, `range()`, `min_of(…)`, each with at most one
-//! sign, and `-(…)` end the offset, so that `a offset 5m + b` is a sum; but `(…)`, or two signs, begin a duration
-//! expression that goes on over arithmetic operators.
+//! After `offset`, the grammar is that of Prometheus. A literal, `step()`, `range()` or
+//! `min_of(…)`, each with at most one sign, and `-(…)` end the offset, so that `a offset 5m + b` is
+//! a sum. But `(…)` or two signs begin a duration expression that extends over the following
+//! arithmetic operators.
 
 use super::expr::precedence;
-use super::{Context, ParseResult, Parser};
+use super::{ErrorContext, ParseResult, Parser};
 use crate::ast::{BinaryOp, DurationExpr, DurationKind, DurationOp, Span};
 use crate::token::{Kind, Word};
 
-/// The level of `^`, which binds tighter than signs.
-const POWER: u8 = 6;
+/// The precedence of `^`, which binds tighter than signs.
+const POWER_PRECEDENCE: u8 = 6;
 
 impl Parser<'_> {
-    /// The duration after `offset`.
-    pub(super) fn offset_duration(&mut self, context: Context) -> ParseResult<DurationExpr> {
-        let Some(minus) = self.sign() else {
+    /// Parses the duration after `offset`.
+    pub(super) fn parse_offset_duration(&mut self, context: ErrorContext) -> ParseResult<DurationExpr> {
+        let Some(minus) = self.peek_sign() else {
             if self.token.kind != Kind::LeftParen {
-                return self.duration_primary(context);
+                return self.parse_duration_primary(context);
             }
-            let duration = self.duration(0, context)?;
-            return self.after_operators(duration);
+            let duration = self.parse_duration_expr(0, context)?;
+            return self.fail_on_lex_error(duration);
         };
+
         let sign = self.advance()?;
         match self.token.kind {
             Kind::LeftParen => {
                 self.advance()?;
-                let inner = self.nested(|p| p.duration(0, context))?;
+                let inner = self.parse_nested(|p| p.parse_duration_expr(0, context))?;
                 self.expect(Kind::RightParen, Some(context))?;
                 let start = inner.span.start;
-                Ok(self.apply_sign(minus, sign.span, wrap(inner, start)))
+                Ok(self.apply_sign(minus, sign.span, wrap_in_parens(inner, start)))
             }
             Kind::Operator(BinaryOp::Add | BinaryOp::Sub) => {
                 self.count_operator(sign.span)?;
-                let operand = self.nested(|p| p.duration(POWER, context))?;
+                let operand = self.parse_nested(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?;
                 let signed = self.apply_sign(minus, sign.span, operand);
-                let duration = self.duration_operators(signed, 0, context)?;
-                self.after_operators(duration)
+                let duration = self.parse_duration_operators(signed, 0, context)?;
+                self.fail_on_lex_error(duration)
             }
             _ => {
                 if let Kind::Number | Kind::Duration = self.token.kind {
-                    let literal = self.duration_literal()?;
+                    let literal = self.parse_duration_literal()?;
                     return Ok(self.apply_sign(minus, sign.span, literal));
                 }
-                // Here, and only here, upstream's tree keeps a plus.
-                let operand = self.duration_primary(context)?;
+                // This is the only case in which Prometheus keeps a unary plus in the tree.
+                let operand = self.parse_duration_primary(context)?;
                 let span = Span { start: sign.span.start, end: operand.span.end };
                 Ok(DurationExpr { kind: DurationKind::Unary(minus, Box::new(operand)), span })
             }
         }
     }
 
-    /// Where an operator could have followed: the text that is none of PromQL's is reported before what is wrong
-    /// with the offset.
-    fn after_operators(&mut self, duration: DurationExpr) -> ParseResult<DurationExpr> {
-        if self.token.kind == Kind::Error { self.unexpected(None) } else { Ok(duration) }
+    /// Returns `duration`, unless the next token is a lexical error. Where an operator could have
+    /// followed, that error takes priority over errors about the offset.
+    fn fail_on_lex_error(&mut self, duration: DurationExpr) -> ParseResult<DurationExpr> {
+        if self.token.kind == Kind::Error { self.unexpected_token(None) } else { Ok(duration) }
     }
 
-    /// A number or duration of any size.
-    fn duration_literal(&mut self) -> ParseResult<DurationExpr> {
+    /// Parses a number or duration literal without checking its range.
+    fn parse_duration_literal(&mut self) -> ParseResult<DurationExpr> {
         let token = self.token;
         let (seconds, is_duration) = self.number_value(token);
         self.advance()?;
         Ok(DurationExpr { kind: DurationKind::Number(seconds, is_duration), span: token.span })
     }
 
-    /// A duration expression whose operators outside of parentheses bind at least as tightly as `min`.
-    pub(super) fn duration(&mut self, min: u8, context: Context) -> ParseResult<DurationExpr> {
-        let first = match self.sign() {
-            None => self.duration_primary(context)?,
+    /// Parses a duration expression whose operators outside of parentheses have at least
+    /// `min_precedence`.
+    pub(super) fn parse_duration_expr(
+        &mut self,
+        min_precedence: u8,
+        context: ErrorContext,
+    ) -> ParseResult<DurationExpr> {
+        let first = match self.peek_sign() {
+            None => self.parse_duration_primary(context)?,
             Some(minus) => {
                 self.count_operator(self.token.span)?;
                 let sign = self.advance()?;
-                let operand = self.nested(|p| p.duration(POWER, context))?;
+                let operand = self.parse_nested(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?;
                 self.apply_sign(minus, sign.span, operand)
             }
         };
-        self.duration_operators(first, min, context)
+        self.parse_duration_operators(first, min_precedence, context)
     }
 
-    fn duration_operators(
+    fn parse_duration_operators(
         &mut self,
         mut lhs: DurationExpr,
-        min: u8,
-        context: Context,
+        min_precedence: u8,
+        context: ErrorContext,
     ) -> ParseResult<DurationExpr> {
         while let Kind::Operator(op) = self.token.kind {
             let duration_op = match op {
@@ -95,32 +102,36 @@ impl Parser<'_> {
                 BinaryOp::Pow => DurationOp::Pow,
                 _ => break,
             };
+
             let level = precedence(op);
-            if level < min {
+            if level < min_precedence {
                 break;
             }
+
             let operator = self.token.span;
             self.count_operator(operator)?;
             self.advance()?;
             let rhs = if op == BinaryOp::Pow {
-                self.nested(|p| p.duration(POWER, context))?
+                self.parse_nested(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?
             } else {
-                self.duration(level + 1, context)?
+                self.parse_duration_expr(level + 1, context)?
             };
             if self.token.kind == Kind::Error {
-                return self.unexpected(None);
+                return self.unexpected_token(None);
             }
+
             let by_zero = matches!(rhs.kind, DurationKind::Number(0.0, _));
-            let failed = match duration_op {
+            let error = match duration_op {
                 DurationOp::Div if by_zero => Some("division by zero"),
                 DurationOp::Mod if by_zero => Some("modulo by zero"),
                 _ => None,
             };
-            if let Some(message) = failed {
-                self.findings.push(operator, message);
+            if let Some(message) = error {
+                self.diagnostics.push(operator, message);
                 lhs = DurationExpr { kind: DurationKind::Number(0.0, false), span: Span::default() };
                 continue;
             }
+
             let span = Span { start: lhs.span.start, end: rhs.span.end };
             lhs =
                 DurationExpr { kind: DurationKind::Binary(duration_op, Box::new(lhs), Box::new(rhs)), span };
@@ -128,7 +139,7 @@ impl Parser<'_> {
         Ok(lhs)
     }
 
-    fn duration_primary(&mut self, context: Context) -> ParseResult<DurationExpr> {
+    fn parse_duration_primary(&mut self, context: ErrorContext) -> ParseResult<DurationExpr> {
         let first = self.token;
         match first.kind {
             Kind::Number | Kind::Duration => {
@@ -140,13 +151,13 @@ impl Parser<'_> {
             }
             Kind::LeftParen => {
                 self.advance()?;
-                let inner = self.nested(|p| p.duration(0, context))?;
+                let inner = self.parse_nested(|p| p.parse_duration_expr(0, context))?;
                 self.expect(Kind::RightParen, Some(context))?;
-                Ok(wrap(inner, first.span.start))
+                Ok(wrap_in_parens(inner, first.span.start))
             }
             Kind::Word(word @ (Word::Step | Word::Range)) => {
                 self.advance()?;
-                self.empty_parens(context)?;
+                self.expect_empty_parens(context)?;
                 let kind = if word == Word::Step { DurationKind::Step } else { DurationKind::Range };
                 Ok(DurationExpr { kind, span: Span { start: first.span.start, end: self.last_end } })
             }
@@ -154,20 +165,20 @@ impl Parser<'_> {
                 self.advance()?;
                 self.count_operator(first.span)?;
                 self.expect(Kind::LeftParen, Some(context))?;
-                let lhs = self.nested(|p| p.duration(0, context))?;
+                let lhs = self.parse_nested(|p| p.parse_duration_expr(0, context))?;
                 self.expect(Kind::Comma, Some(context))?;
-                let rhs = self.nested(|p| p.duration(0, context))?;
+                let rhs = self.parse_nested(|p| p.parse_duration_expr(0, context))?;
                 self.expect(Kind::RightParen, Some(context))?;
                 let op = if word == Word::MinOf { DurationOp::MinOf } else { DurationOp::MaxOf };
                 let span = Span { start: first.span.start, end: self.last_end };
                 Ok(DurationExpr { kind: DurationKind::Binary(op, Box::new(lhs), Box::new(rhs)), span })
             }
-            _ => self.unexpected(Some(context)),
+            _ => self.unexpected_token(Some(context)),
         }
     }
 
-    /// Whether the next token is a sign, and a minus.
-    fn sign(&self) -> Option<bool> {
+    /// Returns whether the next token is a minus, or `None` if it is not a sign.
+    fn peek_sign(&self) -> Option<bool> {
         match self.token.kind {
             Kind::Operator(BinaryOp::Sub) => Some(true),
             Kind::Operator(BinaryOp::Add) => Some(false),
@@ -175,7 +186,7 @@ impl Parser<'_> {
         }
     }
 
-    /// `operand` with a sign before it: literals take the minus into them, a plus is not kept.
+    /// Applies a sign to `operand`. A minus is folded into literals, and a plus is dropped.
     fn apply_sign(&mut self, minus: bool, sign: Span, operand: DurationExpr) -> DurationExpr {
         let span = Span { start: sign.start, end: operand.span.end };
         match operand.kind {
@@ -191,13 +202,14 @@ impl Parser<'_> {
         }
     }
 
-    /// `literal`, or 0 and a finding at `place` when it is more than 2^63 ns.
-    fn check_range(&mut self, literal: DurationExpr, place: Span) -> DurationExpr {
+    /// Returns `literal`. If it exceeds 2^63 ns, records an error at `error_span` and returns 0
+    /// instead.
+    fn check_range(&mut self, literal: DurationExpr, error_span: Span) -> DurationExpr {
         match literal.kind {
             DurationKind::Number(seconds, _)
                 if seconds.is_nan() || seconds.abs() > crate::duration::MAX_SECONDS =>
             {
-                self.findings.push(place, "duration out of range");
+                self.diagnostics.push(error_span, "duration out of range");
                 DurationExpr { kind: DurationKind::Number(0.0, false), span: Span::default() }
             }
             _ => literal,
@@ -205,9 +217,9 @@ impl Parser<'_> {
     }
 }
 
-/// `inner` in parentheses that begin at `start`; a second pair adds nothing. The span is the one that upstream
-/// reports.
-fn wrap(inner: DurationExpr, start: u32) -> DurationExpr {
+/// Wraps `inner` in parentheses that begin at `start`, unless it already is. The span is the one
+/// that Prometheus reports.
+fn wrap_in_parens(inner: DurationExpr, start: u32) -> DurationExpr {
     let span = match inner.kind {
         DurationKind::Paren(_) => return inner,
         DurationKind::Number(..) => Span { start, end: inner.span.end },

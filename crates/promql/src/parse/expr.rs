@@ -1,6 +1,6 @@
 //! Operators, literals, parentheses, calls and aggregations.
 
-use super::{Context, ParseResult, Parser};
+use super::{ErrorContext, ParseResult, Parser};
 use crate::ast::{
     Aggregate, AggregateOp, Binary, BinaryOp, Call, Cardinality, Expr, ExprKind, Span, VectorMatching,
 };
@@ -8,8 +8,8 @@ use crate::functions;
 use crate::quote::quote;
 use crate::token::{Keyword, Kind, Token, Word};
 
-/// The level of `^`, which binds tighter than the unary operators.
-const POWER: u8 = 6;
+/// The precedence of `^`, which binds tighter than the unary operators.
+const POWER_PRECEDENCE: u8 = 6;
 
 /// How tightly an operator binds.
 pub(super) fn precedence(op: BinaryOp) -> u8 {
@@ -26,28 +26,33 @@ pub(super) fn precedence(op: BinaryOp) -> u8 {
         | BinaryOp::TrimLower => 3,
         BinaryOp::Add | BinaryOp::Sub => 4,
         BinaryOp::Mul | BinaryOp::Div | BinaryOp::Mod | BinaryOp::Atan2 => 5,
-        BinaryOp::Pow => POWER,
+        BinaryOp::Pow => POWER_PRECEDENCE,
     }
 }
 
 impl Parser<'_> {
-    /// An expression whose operators outside of parentheses bind at least as tightly as `min`.
-    pub(super) fn expr(&mut self, min: u8) -> ParseResult<Expr> {
-        let mut lhs = self.unary()?;
+    /// Parses an expression whose operators outside of parentheses have at least `min_precedence`.
+    pub(super) fn parse_expr(&mut self, min_precedence: u8) -> ParseResult<Expr> {
+        let mut lhs = self.parse_unary()?;
         while let Kind::Operator(op) = self.token.kind {
             let level = precedence(op);
-            if level < min {
+            if level < min_precedence {
                 break;
             }
+
             self.count_operator(self.token.span)?;
             self.advance()?;
-            let (matching, return_bool) = self.matching()?;
-            let rhs =
-                if op == BinaryOp::Pow { self.nested(|p| p.expr(POWER))? } else { self.expr(level + 1)? };
+            let (matching, return_bool) = self.parse_binary_modifiers()?;
+            let rhs = if op == BinaryOp::Pow {
+                self.parse_nested(|p| p.parse_expr(POWER_PRECEDENCE))?
+            } else {
+                self.parse_expr(level + 1)?
+            };
+
             let span = Span { start: lhs.span.start, end: rhs.span.end };
             if !self.options.fill_modifiers && (matching.fill_left.is_some() || matching.fill_right.is_some())
             {
-                self.findings.push(span, "binop fill modifiers are experimental and not enabled");
+                self.diagnostics.push(span, "binop fill modifiers are experimental and not enabled");
             }
             let binary = Binary { op, lhs, rhs, matching: Some(matching), return_bool };
             lhs = Expr { kind: ExprKind::Binary(Box::new(binary)), span };
@@ -55,17 +60,18 @@ impl Parser<'_> {
         Ok(lhs)
     }
 
-    fn unary(&mut self) -> ParseResult<Expr> {
+    fn parse_unary(&mut self) -> ParseResult<Expr> {
         let minus = match self.token.kind {
             Kind::Operator(BinaryOp::Sub) => true,
             Kind::Operator(BinaryOp::Add) => false,
             _ => {
-                let primary = self.primary()?;
-                return self.modifiers(primary);
+                let primary = self.parse_primary()?;
+                return self.parse_modifiers(primary);
             }
         };
+
         let sign = self.advance()?;
-        let operand = self.nested(|p| p.expr(POWER))?;
+        let operand = self.parse_nested(|p| p.parse_expr(POWER_PRECEDENCE))?;
         let span = Span { start: sign.span.start, end: operand.span.end };
         let kind = match operand.kind {
             ExprKind::Number { value, is_duration } => {
@@ -76,8 +82,9 @@ impl Parser<'_> {
         Ok(Expr { kind, span })
     }
 
-    /// What may stand between an operator and its right side.
-    fn matching(&mut self) -> ParseResult<(VectorMatching, bool)> {
+    /// Parses the modifiers between an operator and its right operand. Returns the vector matching,
+    /// and whether `bool` is set.
+    fn parse_binary_modifiers(&mut self) -> ParseResult<(VectorMatching, bool)> {
         let mut matching = VectorMatching {
             cardinality: Cardinality::OneToOne,
             labels: Vec::new(),
@@ -86,42 +93,44 @@ impl Parser<'_> {
             fill_left: None,
             fill_right: None,
         };
+
         let return_bool = self.accept(Kind::Keyword(Keyword::Bool))?;
         if let Kind::Keyword(keyword @ (Keyword::On | Keyword::Ignoring)) = self.token.kind {
             self.advance()?;
             matching.on = keyword == Keyword::On;
-            matching.labels = self.grouping_labels()?;
+            matching.labels = self.parse_grouping_labels()?;
             if let Kind::Keyword(keyword @ (Keyword::GroupLeft | Keyword::GroupRight)) = self.token.kind {
                 self.advance()?;
                 matching.cardinality = match keyword {
                     Keyword::GroupLeft => Cardinality::ManyToOne,
                     _ => Cardinality::OneToMany,
                 };
-                let fills = matches!(
+                let at_fill = matches!(
                     self.token.kind,
                     Kind::Keyword(Keyword::Fill | Keyword::FillLeft | Keyword::FillRight)
                 );
-                // Without labels, the right side must follow, or a filling.
-                if self.token.kind == Kind::LeftParen || !fills && !self.token.kind.starts_expression() {
-                    matching.include = self.grouping_labels()?;
+                // Without a label list, the right operand or a `fill` modifier must follow.
+                if self.token.kind == Kind::LeftParen || !at_fill && !self.token.kind.starts_expression() {
+                    matching.include = self.parse_grouping_labels()?;
                 }
             }
         }
+
         match self.token.kind {
             Kind::Keyword(Keyword::Fill) => {
-                let value = Some(self.fill_value()?);
+                let value = Some(self.parse_fill_value()?);
                 (matching.fill_left, matching.fill_right) = (value, value);
             }
             Kind::Keyword(Keyword::FillLeft) => {
-                matching.fill_left = Some(self.fill_value()?);
+                matching.fill_left = Some(self.parse_fill_value()?);
                 if self.token.kind == Kind::Keyword(Keyword::FillRight) {
-                    matching.fill_right = Some(self.fill_value()?);
+                    matching.fill_right = Some(self.parse_fill_value()?);
                 }
             }
             Kind::Keyword(Keyword::FillRight) => {
-                matching.fill_right = Some(self.fill_value()?);
+                matching.fill_right = Some(self.parse_fill_value()?);
                 if self.token.kind == Kind::Keyword(Keyword::FillLeft) {
-                    matching.fill_left = Some(self.fill_value()?);
+                    matching.fill_left = Some(self.parse_fill_value()?);
                 }
             }
             _ => {}
@@ -129,27 +138,27 @@ impl Parser<'_> {
         Ok((matching, return_bool))
     }
 
-    fn fill_value(&mut self) -> ParseResult<f64> {
+    fn parse_fill_value(&mut self) -> ParseResult<f64> {
         self.advance()?;
         self.expect(Kind::LeftParen, None)?;
-        let value = self.signed_number(None)?;
+        let value = self.parse_signed_number(None)?;
         self.expect(Kind::RightParen, None)?;
         Ok(value)
     }
 
-    /// A number or duration with at most one sign.
-    pub(super) fn signed_number(&mut self, context: Option<Context>) -> ParseResult<f64> {
+    /// Parses a number or duration with at most one sign.
+    pub(super) fn parse_signed_number(&mut self, context: Option<ErrorContext>) -> ParseResult<f64> {
         let minus = match self.token.kind {
             Kind::Operator(BinaryOp::Sub) => true,
             Kind::Operator(BinaryOp::Add) => false,
-            _ => return self.unsigned_number(context),
+            _ => return self.parse_unsigned_number(context),
         };
         self.advance()?;
-        let value = self.unsigned_number(context)?;
+        let value = self.parse_unsigned_number(context)?;
         Ok(if minus { -value } else { value })
     }
 
-    fn unsigned_number(&mut self, context: Option<Context>) -> ParseResult<f64> {
+    fn parse_unsigned_number(&mut self, context: Option<ErrorContext>) -> ParseResult<f64> {
         match self.token.kind {
             Kind::Number | Kind::Duration => {
                 let token = self.token;
@@ -157,11 +166,11 @@ impl Parser<'_> {
                 self.advance()?;
                 Ok(value)
             }
-            _ => self.unexpected(context),
+            _ => self.unexpected_token(context),
         }
     }
 
-    fn primary(&mut self) -> ParseResult<Expr> {
+    fn parse_primary(&mut self) -> ParseResult<Expr> {
         let first = self.token;
         match first.kind {
             Kind::Number | Kind::Duration => {
@@ -170,7 +179,7 @@ impl Parser<'_> {
                 Ok(Expr { kind: ExprKind::Number { value, is_duration }, span: first.span })
             }
             Kind::String => {
-                let kind = match String::from_utf8(crate::quote::unquote(self.slice(first.span))) {
+                let kind = match String::from_utf8(crate::quote::unquote(self.span_text(first.span))) {
                     Ok(text) => ExprKind::String(text),
                     Err(error) => ExprKind::Bytes(error.into_bytes()),
                 };
@@ -179,98 +188,103 @@ impl Parser<'_> {
             }
             Kind::LeftParen => {
                 self.advance()?;
-                let inner = self.nested(|p| p.expr(0))?;
+                let inner = self.parse_nested(|p| p.parse_expr(0))?;
                 let last = self.expect(Kind::RightParen, None)?;
                 let span = Span { start: first.span.start, end: last.span.end };
                 Ok(Expr { kind: ExprKind::Paren(Box::new(inner)), span })
             }
-            Kind::LeftBrace => self.selector_after(None),
+            Kind::LeftBrace => self.parse_selector_expr(None),
             kind if kind.is_metric_name() => {
                 self.advance()?;
-                let called = self.token.kind == Kind::LeftParen;
+                let is_call = self.token.kind == Kind::LeftParen;
                 match (kind, self.token.kind) {
-                    (Kind::Identifier | Kind::Word(_), _) if called => self.call(first),
+                    (Kind::Identifier | Kind::Word(_), _) if is_call => self.parse_call(first),
                     (
                         Kind::Aggregator(op),
                         Kind::LeftParen | Kind::Keyword(Keyword::By | Keyword::Without),
-                    ) => self.aggregate(op, first),
-                    _ => self.selector_after(Some(first)),
+                    ) => self.parse_aggregation(op, first),
+                    _ => self.parse_selector_expr(Some(first)),
                 }
             }
-            _ => self.unexpected(None),
+            _ => self.unexpected_token(None),
         }
     }
 
-    /// `name` has been read, a parenthesis follows.
-    fn call(&mut self, name: Token) -> ParseResult<Expr> {
-        let args = self.arguments()?;
+    /// Parses a function call after its `name`, at the opening parenthesis.
+    fn parse_call(&mut self, name: Token) -> ParseResult<Expr> {
+        let args = self.parse_arguments()?;
         let span = Span { start: name.span.start, end: self.last_end };
-        let text = self.slice(name.span);
+        let text = self.span_text(name.span);
         let Some(function) = functions::lookup(text) else {
-            self.findings.push(name.span, format!("unknown function with name {}", quote(text)));
-            // The tree is thrown away with the finding; what stands in it must only be well formed.
+            self.diagnostics.push(name.span, format!("unknown function with name {}", quote(text)));
+            // The error discards the tree, so any well-formed placeholder will do.
             return Ok(Expr { kind: ExprKind::Number { value: 0.0, is_duration: false }, span });
         };
         if function.experimental && !self.options.experimental_functions {
-            self.findings.push(name.span, format!("function {} is not enabled", quote(text)));
+            self.diagnostics.push(name.span, format!("function {} is not enabled", quote(text)));
         }
         Ok(Expr { kind: ExprKind::Call(Box::new(Call { function, args })), span })
     }
 
-    /// Arguments with their parentheses.
-    fn arguments(&mut self) -> ParseResult<Vec<Expr>> {
+    /// Parses an argument list with its parentheses.
+    fn parse_arguments(&mut self) -> ParseResult<Vec<Expr>> {
         self.expect(Kind::LeftParen, None)?;
         let mut args = Vec::new();
         if self.accept(Kind::RightParen)? {
             return Ok(args);
         }
-        args.push(self.nested(|p| p.expr(0))?);
+
+        args.push(self.parse_nested(|p| p.parse_expr(0))?);
         while self.token.kind == Kind::Comma {
             let comma = self.advance()?;
             if self.token.kind == Kind::Error {
-                return self.unexpected(None);
+                return self.unexpected_token(None);
             }
             if !self.token.kind.starts_expression() {
-                self.findings.push(comma.span, "trailing commas not allowed in function call args");
+                self.diagnostics.push(comma.span, "trailing commas not allowed in function call args");
                 break;
             }
-            args.push(self.nested(|p| p.expr(0))?);
+            args.push(self.parse_nested(|p| p.parse_expr(0))?);
         }
+
         self.expect(Kind::RightParen, None)?;
         Ok(args)
     }
 
-    /// The operator has been read; parentheses, `by` or `without` follow.
-    fn aggregate(&mut self, op: AggregateOp, first: Token) -> ParseResult<Expr> {
+    /// Parses an aggregation after its operator, at the opening parenthesis, `by` or `without`.
+    fn parse_aggregation(&mut self, op: AggregateOp, first: Token) -> ParseResult<Expr> {
         self.open_aggregations += 1;
-        let mut grouping = self.grouping()?;
-        let args = self.arguments()?;
+        let mut grouping = self.parse_grouping()?;
+        let args = self.parse_arguments()?;
         if grouping.is_none() {
             if self.token.kind == Kind::Error {
-                return self.unexpected(None);
+                return self.unexpected_token(None);
             }
-            grouping = self.grouping()?;
+            grouping = self.parse_grouping()?;
         }
         self.open_aggregations -= 1;
+
         let span = Span { start: first.span.start, end: self.last_end };
         let (grouping, without) = grouping.unwrap_or_default();
         let with_param = op.has_param();
-        let wanted = if with_param { 2 } else { 1 };
+        let expected = if with_param { 2 } else { 1 };
         let count = args.len();
+
         if count == 0 {
-            self.findings.push(span, "no arguments for aggregate expression provided");
+            self.diagnostics.push(span, "no arguments for aggregate expression provided");
         } else if op.is_experimental() && !self.options.experimental_functions {
             let message = format!(
                 "{}() is experimental and must be enabled with --enable-feature=promql-experimental-functions",
                 op.as_str()
             );
-            self.findings.push(span, message);
-        } else if count != wanted {
+            self.diagnostics.push(span, message);
+        } else if count != expected {
             let message = format!(
-                "wrong number of arguments for aggregate expression provided, expected {wanted}, got {count}"
+                "wrong number of arguments for aggregate expression provided, expected {expected}, got {count}"
             );
-            self.findings.push(span, message);
+            self.diagnostics.push(span, message);
         }
+
         let mut args = args.into_iter();
         let param = if with_param { args.next() } else { None };
         let Some(expr) = args.next() else {
@@ -280,24 +294,25 @@ impl Parser<'_> {
         Ok(Expr { kind: ExprKind::Aggregate(Box::new(aggregate)), span })
     }
 
-    /// `by (…)` or `without (…)`, the flag says which.
-    fn grouping(&mut self) -> ParseResult<Option<(Vec<String>, bool)>> {
+    /// Parses an optional `by (…)` or `without (…)`. Returns the labels, and whether it is
+    /// `without`.
+    fn parse_grouping(&mut self) -> ParseResult<Option<(Vec<String>, bool)>> {
         let Kind::Keyword(keyword @ (Keyword::By | Keyword::Without)) = self.token.kind else {
             return Ok(None);
         };
         self.advance()?;
-        Ok(Some((self.grouping_labels()?, keyword == Keyword::Without)))
+        Ok(Some((self.parse_grouping_labels()?, keyword == Keyword::Without)))
     }
 
-    /// `word()` has its word read; takes the parentheses.
-    pub(super) fn empty_parens(&mut self, context: Context) -> ParseResult<()> {
+    /// Consumes the `()` after a word such as `step` or `start`.
+    pub(super) fn expect_empty_parens(&mut self, context: ErrorContext) -> ParseResult<()> {
         self.expect(Kind::LeftParen, Some(context))?;
         self.expect(Kind::RightParen, Some(context))?;
         Ok(())
     }
 
-    /// The word that the next token is.
-    pub(super) fn next_word(&self) -> Option<Word> {
+    /// Returns the next token if it is a contextual keyword, without consuming it.
+    pub(super) fn peek_word(&self) -> Option<Word> {
         match self.token.kind {
             Kind::Word(word) => Some(word),
             _ => None,

@@ -1,32 +1,34 @@
 //! Modifiers that may follow an expression: `[range]`, `[range:step]`, `offset`, `@`, `anchored`, `smoothed`.
 
-use super::{Context, ParseResult, Parser};
+use super::{ErrorContext, ParseResult, Parser};
 use crate::ast::{
     At, DurationExpr, DurationKind, Expr, ExprKind, Extended, MatrixSelector, Modifiers, Span, Subquery,
 };
 use crate::token::{Keyword, Kind, Word};
 
-const RANGE: Context = Context::new("subquery or range selector", "number, duration, step(), or range()");
-const AFTER_RANGE: Context = Context::new("subquery or range", "\":\" or \"]\"");
-const STEP: Context = Context::new("subquery selector", "number, duration, step(), range(), or \"]\"");
-const AFTER_STEP: Context = Context::new("subquery selector", "\"]\"");
-const OFFSET: Context = Context::new("offset", "number, duration, step(), or range()");
-const AT: Context = Context::new("@", "timestamp");
+const RANGE: ErrorContext =
+    ErrorContext::new("subquery or range selector", "number, duration, step(), or range()");
+const AFTER_RANGE: ErrorContext = ErrorContext::new("subquery or range", "\":\" or \"]\"");
+const STEP: ErrorContext =
+    ErrorContext::new("subquery selector", "number, duration, step(), range(), or \"]\"");
+const AFTER_STEP: ErrorContext = ErrorContext::new("subquery selector", "\"]\"");
+const OFFSET: ErrorContext = ErrorContext::new("offset", "number, duration, step(), or range()");
+const AT: ErrorContext = ErrorContext::new("@", "timestamp");
 
 impl Parser<'_> {
-    /// `expr` with all modifiers that follow it.
-    pub(super) fn modifiers(&mut self, mut expr: Expr) -> ParseResult<Expr> {
+    /// Parses all modifiers that follow `expr` and applies them to it.
+    pub(super) fn parse_modifiers(&mut self, mut expr: Expr) -> ParseResult<Expr> {
         loop {
             match self.token.kind {
-                Kind::LeftBracket => expr = self.range(expr)?,
+                Kind::LeftBracket => expr = self.parse_range_or_subquery(expr)?,
                 Kind::Keyword(Keyword::Offset) => {
                     self.advance()?;
-                    let offset = self.offset_duration(OFFSET)?;
+                    let offset = self.parse_offset_duration(OFFSET)?;
                     self.set_offset(&mut expr, offset);
                 }
                 Kind::At => {
                     self.advance()?;
-                    self.at(&mut expr)?;
+                    self.parse_at_modifier(&mut expr)?;
                 }
                 Kind::Keyword(Keyword::Anchored) => {
                     self.advance()?;
@@ -41,45 +43,49 @@ impl Parser<'_> {
         }
     }
 
-    fn range(&mut self, base: Expr) -> ParseResult<Expr> {
+    fn parse_range_or_subquery(&mut self, base: Expr) -> ParseResult<Expr> {
         let open = self.advance()?;
-        let range = self.duration(0, RANGE)?;
+        let range = self.parse_duration_expr(0, RANGE)?;
         self.check_positive(&range)?;
         if self.accept(Kind::Colon)? {
-            return self.subquery(base, range);
+            return self.parse_subquery(base, range);
         }
+
         let close = self.expect(Kind::RightBracket, Some(AFTER_RANGE))?;
         let span = Span { start: base.span.start, end: close.span.end };
         let brackets = Span { start: open.span.start, end: close.span.end };
         let ExprKind::Selector(selector) = base.kind else {
-            self.findings.push(brackets, "ranges only allowed for vector selectors");
+            self.diagnostics.push(brackets, "ranges only allowed for vector selectors");
             return Ok(Expr { kind: base.kind, span });
         };
+
         let Modifiers { offset_ms, offset_expr, at } = &selector.modifiers;
         if *offset_ms != 0 || offset_expr.is_some() {
-            self.findings.push(brackets, "no offset modifiers allowed before range");
+            self.diagnostics.push(brackets, "no offset modifiers allowed before range");
         } else if at.is_some() {
-            self.findings.push(brackets, "no @ modifiers allowed before range");
+            self.diagnostics.push(brackets, "no @ modifiers allowed before range");
         }
-        let (range_ms, range_expr) = split_duration(range);
+
+        let (range_ms, range_expr) = into_ms_or_expr(range);
         let matrix = MatrixSelector { selector: *selector, selector_span: base.span, range_ms, range_expr };
         Ok(Expr { kind: ExprKind::Matrix(Box::new(matrix)), span })
     }
 
-    /// The colon has been read.
-    fn subquery(&mut self, expr: Expr, range: DurationExpr) -> ParseResult<Expr> {
+    /// Parses the rest of a subquery after its colon.
+    fn parse_subquery(&mut self, expr: Expr, range: DurationExpr) -> ParseResult<Expr> {
         self.count_operator(self.token.span)?;
         let step = if self.token.kind == Kind::RightBracket {
             None
         } else {
-            let step = self.duration(0, STEP)?;
+            let step = self.parse_duration_expr(0, STEP)?;
             self.check_positive(&step)?;
             Some(step)
         };
+
         let close = self.expect(Kind::RightBracket, Some(AFTER_STEP))?;
         let span = Span { start: expr.span.start, end: close.span.end };
-        let (range_ms, range_expr) = split_duration(range);
-        let (step_ms, step_expr) = step.map_or((0, None), split_duration);
+        let (range_ms, range_expr) = into_ms_or_expr(range);
+        let (step_ms, step_expr) = step.map_or((0, None), into_ms_or_expr);
         let modifiers = Modifiers::default();
         let subquery = Subquery { expr, range_ms, range_expr, step_ms, step_expr, modifiers };
         Ok(Expr { kind: ExprKind::Subquery(Box::new(subquery)), span })
@@ -87,56 +93,59 @@ impl Parser<'_> {
 
     fn check_positive(&mut self, duration: &DurationExpr) -> ParseResult<()> {
         if self.token.kind == Kind::Error {
-            return self.unexpected(None);
+            return self.unexpected_token(None);
         }
         if matches!(duration.kind, DurationKind::Number(seconds, _) if seconds <= 0.0) {
-            self.findings.push(duration.span, "duration must be greater than 0");
+            self.diagnostics.push(duration.span, "duration must be greater than 0");
         }
         Ok(())
     }
 
     fn set_offset(&mut self, expr: &mut Expr, offset: DurationExpr) {
         let (span, end) = (expr.span, self.last_end);
-        let Some(modifiers) = modifiers_of(expr) else {
+        let Some(modifiers) = modifiers_mut(expr) else {
             let message = "offset modifier must be preceded by an instant vector selector or range vector selector or a subquery";
-            self.findings.push(span, message);
+            self.diagnostics.push(span, message);
             return;
         };
+
         if modifiers.offset_ms != 0 || modifiers.offset_expr.is_some() {
-            self.findings.push(span, "offset may not be set multiple times");
+            self.diagnostics.push(span, "offset may not be set multiple times");
         } else if let DurationKind::Number(seconds, _) = offset.kind {
-            modifiers.offset_ms = ms_of_seconds(seconds);
+            modifiers.offset_ms = seconds_to_ms(seconds);
         } else {
             modifiers.offset_expr = Some(offset);
         }
         expr.span.end = end;
     }
 
-    /// The `@` has been read.
-    fn at(&mut self, expr: &mut Expr) -> ParseResult<()> {
-        let at = match self.next_word() {
+    /// Parses the rest of an `@` modifier after the `@`, and applies it to `expr`.
+    fn parse_at_modifier(&mut self, expr: &mut Expr) -> ParseResult<()> {
+        let at = match self.peek_word() {
             Some(word @ (Word::Start | Word::End)) => {
                 self.advance()?;
-                self.empty_parens(AT)?;
+                self.expect_empty_parens(AT)?;
                 if word == Word::Start { At::Start } else { At::End }
             }
             _ => {
-                let seconds = self.signed_number(Some(AT))?;
+                let seconds = self.parse_signed_number(Some(AT))?;
                 if !(i64::MIN as f64..i64::MAX as f64).contains(&seconds) || seconds == i64::MIN as f64 {
-                    let shown = model::number::format_fixed(seconds, 6);
-                    self.findings.push(expr.span, format!("timestamp out of bounds for @ modifier: {shown}"));
+                    let formatted = model::number::format_fixed(seconds, 6);
+                    self.diagnostics
+                        .push(expr.span, format!("timestamp out of bounds for @ modifier: {formatted}"));
                 }
                 At::Time((seconds * 1000.0).round() as i64)
             }
         };
+
         let (span, end) = (expr.span, self.last_end);
-        match modifiers_of(expr) {
+        match modifiers_mut(expr) {
             None => {
                 let message = "@ modifier must be preceded by an instant vector selector or range vector selector or a subquery";
-                self.findings.push(span, message);
+                self.diagnostics.push(span, message);
             }
             Some(modifiers) if modifiers.at.is_some() => {
-                self.findings.push(span, "@ <timestamp> may not be set multiple times");
+                self.diagnostics.push(span, "@ <timestamp> may not be set multiple times");
             }
             Some(modifiers) => {
                 modifiers.at = Some(at);
@@ -151,22 +160,23 @@ impl Parser<'_> {
             ExprKind::Selector(selector) => &mut selector.extended,
             ExprKind::Matrix(matrix) => &mut matrix.selector.extended,
             ExprKind::Subquery(_) => {
-                self.findings.push(expr.span, format!("{name} modifier is not supported for subqueries"));
+                self.diagnostics.push(expr.span, format!("{name} modifier is not supported for subqueries"));
                 return;
             }
             _ => {
-                self.findings.push(expr.span, format!("{name} modifier not implemented"));
+                self.diagnostics.push(expr.span, format!("{name} modifier not implemented"));
                 return;
             }
         };
+
         if *slot != Extended::None && *slot != extended {
-            self.findings.push(expr.span, "anchored and smoothed modifiers cannot be used together");
+            self.diagnostics.push(expr.span, "anchored and smoothed modifiers cannot be used together");
         }
         *slot = extended;
     }
 }
 
-fn modifiers_of(expr: &mut Expr) -> Option<&mut Modifiers> {
+fn modifiers_mut(expr: &mut Expr) -> Option<&mut Modifiers> {
     match &mut expr.kind {
         ExprKind::Selector(selector) => Some(&mut selector.modifiers),
         ExprKind::Matrix(matrix) => Some(&mut matrix.selector.modifiers),
@@ -175,15 +185,16 @@ fn modifiers_of(expr: &mut Expr) -> Option<&mut Modifiers> {
     }
 }
 
-/// A literal as milliseconds; anything else, also a literal below one millisecond, stays an expression.
-fn split_duration(duration: DurationExpr) -> (i64, Option<DurationExpr>) {
+/// Converts a literal to milliseconds. Anything else, including a literal below one millisecond,
+/// stays an expression.
+fn into_ms_or_expr(duration: DurationExpr) -> (i64, Option<DurationExpr>) {
     match duration.kind {
-        DurationKind::Number(seconds, _) if ms_of_seconds(seconds) != 0 => (ms_of_seconds(seconds), None),
+        DurationKind::Number(seconds, _) if seconds_to_ms(seconds) != 0 => (seconds_to_ms(seconds), None),
         _ => (0, Some(duration)),
     }
 }
 
-/// Rounded to nanoseconds, then cut to milliseconds, as upstream does.
-fn ms_of_seconds(seconds: f64) -> i64 {
+/// Converts seconds to ms like Prometheus: rounded to nanoseconds, then truncated.
+fn seconds_to_ms(seconds: f64) -> i64 {
     (seconds * 1e9).round() as i64 / 1_000_000
 }

@@ -2,7 +2,7 @@
 
 use model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher};
 
-use super::{Context, ParseResult, Parser};
+use super::{ErrorContext, ParseResult, Parser};
 use crate::ast::{BinaryOp, Expr, ExprKind, Extended, Modifiers, Selector, Span};
 use crate::quote::quote;
 use crate::token::{Kind, Token};
@@ -12,53 +12,54 @@ const MATCHING: &str = "label matching";
 const LABEL_SET: &str = "label set";
 
 impl Parser<'_> {
-    /// An instant vector selector, and where it stands.
-    pub(super) fn vector_selector(&mut self) -> ParseResult<(Selector, Span)> {
+    /// Parses an instant vector selector and returns it with its span.
+    pub(super) fn parse_vector_selector(&mut self) -> ParseResult<(Selector, Span)> {
         let name = match self.token.kind {
             Kind::LeftBrace => None,
             kind if kind.is_metric_name() => Some(self.advance()?),
-            _ => return self.unexpected(None),
+            _ => return self.unexpected_token(None),
         };
-        self.selector(name)
+        self.parse_selector_body(name)
     }
 
-    /// A selector whose name has been read.
-    pub(super) fn selector_after(&mut self, name: Option<Token>) -> ParseResult<Expr> {
-        let (selector, span) = self.selector(name)?;
+    /// Parses the rest of a selector after its optional `name`, as an expression.
+    pub(super) fn parse_selector_expr(&mut self, name: Option<Token>) -> ParseResult<Expr> {
+        let (selector, span) = self.parse_selector_body(name)?;
         Ok(Expr { kind: ExprKind::Selector(Box::new(selector)), span })
     }
 
-    fn selector(&mut self, name: Option<Token>) -> ParseResult<(Selector, Span)> {
+    fn parse_selector_body(&mut self, name: Option<Token>) -> ParseResult<(Selector, Span)> {
         let start = name.map_or(self.token.span.start, |n| n.span.start);
         let mut matchers = Vec::new();
         if self.accept(Kind::LeftBrace)? {
-            self.matchers(&mut matchers)?;
+            self.parse_matchers(&mut matchers)?;
         }
         let span = Span { start, end: self.last_end };
-        let name = name.map_or(String::new(), |n| self.slice(n.span).to_owned());
+        let name = name.map_or(String::new(), |n| self.span_text(n.span).to_owned());
         if !name.is_empty() {
             matchers.push(Matcher::equal(METRIC_NAME, name.clone()));
         }
         Ok((Selector { name, matchers, modifiers: Modifiers::default(), extended: Extended::None }, span))
     }
 
-    /// Matchers up to the closing brace; the opening one has been read.
-    fn matchers(&mut self, matchers: &mut Vec<Matcher>) -> ParseResult<()> {
+    /// Parses the matchers after an opening brace, up to and including the closing one.
+    fn parse_matchers(&mut self, matchers: &mut Vec<Matcher>) -> ParseResult<()> {
         while !self.accept(Kind::RightBrace)? {
-            self.matcher(matchers)?;
+            self.parse_matcher(matchers)?;
             if !self.accept(Kind::Comma)? && self.token.kind != Kind::RightBrace {
-                return self.unexpected(Some(Context::new(MATCHING, "\",\" or \"}\"")));
+                return self.unexpected_token(Some(ErrorContext::new(MATCHING, "\",\" or \"}\"")));
             }
         }
         Ok(())
     }
 
-    fn matcher(&mut self, matchers: &mut Vec<Matcher>) -> ParseResult<()> {
+    fn parse_matcher(&mut self, matchers: &mut Vec<Matcher>) -> ParseResult<()> {
         let name = self.token;
         if !matches!(name.kind, Kind::Identifier | Kind::String) {
-            return self.unexpected(Some(Context::new(MATCHING, "identifier or \"}\"")));
+            return self.unexpected_token(Some(ErrorContext::new(MATCHING, "identifier or \"}\"")));
         }
         self.advance()?;
+
         let op = match self.token.kind {
             Kind::Equal => MatchOp::Equal,
             Kind::Operator(BinaryOp::Ne) => MatchOp::NotEqual,
@@ -69,44 +70,45 @@ impl Parser<'_> {
                 matchers.push(Matcher::equal(METRIC_NAME, value));
                 return Ok(());
             }
-            _ => return self.unexpected(Some(Context::new(MATCHING, "label matching operator"))),
+            _ => return self.unexpected_token(Some(ErrorContext::new(MATCHING, "label matching operator"))),
         };
         self.advance()?;
+
         if self.token.kind != Kind::String {
-            return self.unexpected(Some(Context::new(MATCHING, "string")));
+            return self.unexpected_token(Some(ErrorContext::new(MATCHING, "string")));
         }
         let value = self.token;
-        let (label, text) = (self.name_value(name), self.string_value(value));
+        let (label, text) = (self.label_name_value(name), self.string_value(value));
         match Matcher::new(label, op, text) {
             Ok(matcher) => matchers.push(matcher),
             Err(error) => {
                 let span = Span { start: name.span.start, end: value.span.end };
-                self.findings.push(span, error.to_string());
+                self.diagnostics.push(span, error.to_string());
             }
         }
         self.advance()?;
         Ok(())
     }
 
-    /// The name that an identifier or string is.
-    fn name_value(&mut self, token: Token) -> String {
+    /// Returns the label name that an identifier or string token denotes.
+    fn label_name_value(&mut self, token: Token) -> String {
         match token.kind {
             Kind::String => self.string_value(token),
-            _ => self.slice(token.span).to_owned(),
+            _ => self.span_text(token.span).to_owned(),
         }
     }
 
-    /// Label names in parentheses.
-    pub(super) fn grouping_labels(&mut self) -> ParseResult<Vec<String>> {
-        self.expect(Kind::LeftParen, Some(Context::new(GROUPING, "\"(\"")))?;
+    /// Parses a list of label names in parentheses.
+    pub(super) fn parse_grouping_labels(&mut self) -> ParseResult<Vec<String>> {
+        self.expect(Kind::LeftParen, Some(ErrorContext::new(GROUPING, "\"(\"")))?;
         let mut labels = Vec::new();
         if self.accept(Kind::RightParen)? {
             return Ok(labels);
         }
         loop {
-            labels.push(self.grouping_label()?);
+            labels.push(self.parse_grouping_label()?);
             if !self.accept(Kind::Comma)? && self.token.kind != Kind::RightParen {
-                return self.unexpected(Some(Context::new(GROUPING, "\",\" or \")\"")));
+                return self.unexpected_token(Some(ErrorContext::new(GROUPING, "\",\" or \")\"")));
             }
             if self.accept(Kind::RightParen)? {
                 return Ok(labels);
@@ -114,65 +116,69 @@ impl Parser<'_> {
         }
     }
 
-    fn grouping_label(&mut self) -> ParseResult<String> {
+    fn parse_grouping_label(&mut self) -> ParseResult<String> {
         let token = self.token;
         let (label, valid) = if token.kind == Kind::String {
             let label = self.string_value(token);
             let valid = !label.is_empty();
             (label, valid)
         } else if token.kind.is_grouping_label() {
-            // Without the feature upstream has always let colons pass here.
+            // Prometheus accepts colons here, unless unquoted UTF-8 names are enabled.
             let valid = !(self.options.unquoted_utf8_names && token.kind == Kind::MetricIdentifier);
-            (self.slice(token.span).to_owned(), valid)
+            (self.span_text(token.span).to_owned(), valid)
         } else {
-            return self.unexpected(Some(Context::new(GROUPING, "label")));
+            return self.unexpected_token(Some(ErrorContext::new(GROUPING, "label")));
         };
+
         if !valid {
-            self.findings.push(token.span, format!("invalid label name for grouping: {}", quote(&label)));
+            self.diagnostics.push(token.span, format!("invalid label name for grouping: {}", quote(&label)));
         }
         self.advance()?;
         Ok(label)
     }
 
-    /// A metric: a name, a label set, or both.
-    pub(crate) fn metric(&mut self) -> ParseResult<Labels> {
+    /// Parses a metric: a name, a label set, or both.
+    pub(crate) fn parse_metric_labels(&mut self) -> ParseResult<Labels> {
         let mut builder = LabelsBuilder::new();
         let start = self.token.span.start;
         let name = if self.token.kind.is_metric_name() { Some(self.advance()?) } else { None };
         if name.is_none() && !matches!(self.token.kind, Kind::LeftBrace | Kind::Eof) {
-            return self.unexpected(None);
+            return self.unexpected_token(None);
         }
+
         if self.accept(Kind::LeftBrace)? {
-            self.label_set(&mut builder)?;
+            self.parse_label_set(&mut builder)?;
         }
         if let Some(name) = name {
-            builder.set(METRIC_NAME, self.slice(name.span));
+            builder.set(METRIC_NAME, self.span_text(name.span));
         }
+
         match builder.build() {
             Ok(labels) => Ok(labels),
-            Err(error) => self.stop(Span { start, end: self.last_end }, error.to_string()),
+            Err(error) => self.abort(Span { start, end: self.last_end }, error.to_string()),
         }
     }
 
-    /// Labels up to the closing brace; the opening one has been read.
-    fn label_set(&mut self, builder: &mut LabelsBuilder) -> ParseResult<()> {
+    /// Parses the labels after an opening brace, up to and including the closing one.
+    fn parse_label_set(&mut self, builder: &mut LabelsBuilder) -> ParseResult<()> {
         while !self.accept(Kind::RightBrace)? {
             let name = self.token;
             if !matches!(name.kind, Kind::Identifier | Kind::String) {
-                return self.unexpected(Some(Context::new(LABEL_SET, "identifier or \"}\"")));
+                return self.unexpected_token(Some(ErrorContext::new(LABEL_SET, "identifier or \"}\"")));
             }
             self.advance()?;
+
             if self.accept(Kind::Equal)? {
                 let value = self.token;
                 if value.kind != Kind::String {
-                    return self.unexpected(Some(Context::new(LABEL_SET, "string")));
+                    return self.unexpected_token(Some(ErrorContext::new(LABEL_SET, "string")));
                 }
-                let (label, text) = (self.name_value(name), self.string_value(value));
+                let (label, text) = (self.label_name_value(name), self.string_value(value));
                 if label.is_empty() {
-                    return self.stop(name.span, "a label name is empty");
+                    return self.abort(name.span, "a label name is empty");
                 }
                 if builder.get(&label).is_some() {
-                    return self.stop(name.span, format!("label name {} appears twice", quote(&label)));
+                    return self.abort(name.span, format!("label name {} appears twice", quote(&label)));
                 }
                 builder.set(&label, &text);
                 self.advance()?;
@@ -180,10 +186,11 @@ impl Parser<'_> {
                 let value = self.string_value(name);
                 builder.set(METRIC_NAME, &value);
             } else {
-                return self.unexpected(Some(Context::new(LABEL_SET, "\"=\"")));
+                return self.unexpected_token(Some(ErrorContext::new(LABEL_SET, "\"=\"")));
             }
+
             if !self.accept(Kind::Comma)? && self.token.kind != Kind::RightBrace {
-                return self.unexpected(Some(Context::new(LABEL_SET, "\",\" or \"}\"")));
+                return self.unexpected_token(Some(ErrorContext::new(LABEL_SET, "\",\" or \"}\"")));
             }
         }
         Ok(())

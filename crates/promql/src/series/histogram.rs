@@ -5,41 +5,44 @@ use std::sync::Arc;
 use model::Histogram;
 use model::histogram::{ResetHint, Span};
 
-use super::values::{ValueError, Values};
+use super::values::{ValueError, ValueParser};
 use crate::quote::quote;
 
-const PLACE: &str = "histogram description";
-const KEY: &str = "histogram description key, e.g. buckets:[5 10 7]";
+const ERROR_CONTEXT: &str = "histogram description";
+const EXPECTED_KEY: &str = "histogram description key, e.g. buckets:[5 10 7]";
 
-/// The parts of a literal, as far as written.
+/// The fields of a histogram literal that have been parsed so far.
 #[derive(Default)]
-struct Parts {
+struct LiteralFields {
     histogram: Histogram,
     offset: i32,
     negative_offset: i32,
     hint_set: bool,
 }
 
-/// The histogram at the reader's place, and whether it says a counter-reset hint.
-pub(super) fn read(values: &mut Values<'_>) -> Result<(Histogram, bool), ValueError> {
+/// Parses the histogram literal at the current position. Also returns whether it sets a counter
+/// reset hint.
+pub(super) fn parse_histogram(values: &mut ValueParser<'_>) -> Result<(Histogram, bool), ValueError> {
     if !(values.accept(b'{') && values.accept(b'{')) {
-        return Err(values.unexpected("series values", None));
+        return Err(values.unexpected_char_error("series values", None));
     }
-    let mut parts = Parts::default();
+
+    let mut fields = LiteralFields::default();
     let mut seen: Vec<&str> = Vec::new();
     loop {
         values.skip_spaces();
         if values.peek() == Some(b'}') {
-            values.at += 1;
+            values.position += 1;
             if !values.accept(b'}') {
-                return Err(values.unexpected(PLACE, Some("\"}}\"")));
+                return Err(values.unexpected_char_error(ERROR_CONTEXT, Some("\"}}\"")));
             }
-            return Ok(parts.finish());
+            return Ok(fields.finish());
         }
-        let start = values.at;
-        let key = values.word();
+
+        let start = values.position;
+        let key = values.read_word();
         if key.is_empty() {
-            return Err(values.unexpected(PLACE, Some(KEY)));
+            return Err(values.unexpected_char_error(ERROR_CONTEXT, Some(EXPECTED_KEY)));
         }
         if seen.iter().any(|k| k.eq_ignore_ascii_case(key)) {
             return Err((start, format!("duplicate key {} in histogram", quote(key))));
@@ -48,38 +51,45 @@ pub(super) fn read(values: &mut Values<'_>) -> Result<(Histogram, bool), ValueEr
         if !values.accept(b':') {
             return Err((start, "missing `:` for histogram descriptor".to_owned()));
         }
-        parts.read(values, key, start)?;
+        fields.parse_field(values, key, start)?;
     }
 }
 
-impl Parts {
-    fn read(&mut self, values: &mut Values<'_>, key: &str, start: usize) -> Result<(), ValueError> {
+impl LiteralFields {
+    fn parse_field(
+        &mut self,
+        values: &mut ValueParser<'_>,
+        key: &str,
+        start: usize,
+    ) -> Result<(), ValueError> {
         let h = &mut self.histogram;
         match key.to_ascii_lowercase().as_str() {
             "schema" => {
-                let schema = integer(values)?;
+                let schema = parse_integer(values)?;
                 h.schema = i8::try_from(schema)
                     .map_err(|_| (start, format!("error parsing schema number: {schema} is out of range")))?;
             }
-            "sum" => h.sum = values.signed_number()?,
-            "count" => h.count = values.signed_number()?,
-            "z_bucket" => h.zero_count = values.signed_number()?,
-            "z_bucket_w" => h.zero_threshold = values.unsigned_number()?,
-            "custom_values" => h.custom_values = Some(Arc::from(numbers(values)?)),
-            "buckets" => h.positive_buckets = numbers(values)?,
-            "n_buckets" => h.negative_buckets = numbers(values)?,
-            "offset" => self.offset = integer(values)?,
-            "n_offset" => self.negative_offset = integer(values)?,
+            "sum" => h.sum = values.parse_signed_number()?,
+            "count" => h.count = values.parse_signed_number()?,
+            "z_bucket" => h.zero_count = values.parse_signed_number()?,
+            "z_bucket_w" => h.zero_threshold = values.parse_unsigned_number()?,
+            "custom_values" => h.custom_values = Some(Arc::from(parse_number_list(values)?)),
+            "buckets" => h.positive_buckets = parse_number_list(values)?,
+            "n_buckets" => h.negative_buckets = parse_number_list(values)?,
+            "offset" => self.offset = parse_integer(values)?,
+            "n_offset" => self.negative_offset = parse_integer(values)?,
             "counter_reset_hint" => {
-                let at = values.at;
-                let word = values.word();
+                let word_start = values.position;
+                let word = values.read_word();
                 self.hint_set = true;
                 h.reset_hint = match word.to_ascii_lowercase().as_str() {
                     "unknown" => ResetHint::Unknown,
                     "reset" => ResetHint::Reset,
                     "not_reset" => ResetHint::NotReset,
                     "gauge" => ResetHint::Gauge,
-                    _ => return Err((at, format!("bad histogram descriptor found: {}", quote(word)))),
+                    _ => {
+                        return Err((word_start, format!("bad histogram descriptor found: {}", quote(word))));
+                    }
                 };
             }
             _ => return Err((start, format!("bad histogram descriptor found: {}", quote(key)))),
@@ -99,25 +109,25 @@ impl Parts {
     }
 }
 
-fn integer(values: &mut Values<'_>) -> Result<i32, ValueError> {
-    let start = values.at;
+fn parse_integer(values: &mut ValueParser<'_>) -> Result<i32, ValueError> {
+    let start = values.position;
     values.accept(b'-');
-    values.at += values.text[values.at..].bytes().take_while(u8::is_ascii_digit).count();
-    let text = &values.text[start..values.at];
+    values.position += values.text[values.position..].bytes().take_while(u8::is_ascii_digit).count();
+    let text = &values.text[start..values.position];
     text.parse().map_err(|_| (start, format!("{} is not a 32-bit integer", quote(text))))
 }
 
-/// `[1 2 3]`
-fn numbers(values: &mut Values<'_>) -> Result<Vec<f64>, ValueError> {
+/// Parses a list of numbers such as `[1 2 3]`.
+fn parse_number_list(values: &mut ValueParser<'_>) -> Result<Vec<f64>, ValueError> {
     if !values.accept(b'[') {
-        return Err(values.unexpected(PLACE, Some("\"[\"")));
+        return Err(values.unexpected_char_error(ERROR_CONTEXT, Some("\"[\"")));
     }
-    let mut all = Vec::new();
+    let mut list = Vec::new();
     loop {
         values.skip_spaces();
         if values.accept(b']') {
-            return Ok(all);
+            return Ok(list);
         }
-        all.push(values.signed_number()?);
+        list.push(values.parse_signed_number()?);
     }
 }

@@ -1,4 +1,5 @@
-//! Start-timestamp lines of upstream's scripts: `metric{…}@st -1m-1mx5 _x2`, offsets from each sample's time.
+//! The start-timestamp lines of Prometheus's test scripts, such as `metric{…}@st -1m-1mx5 _x2`. The
+//! values are offsets from each sample's time.
 
 use model::{Labels, time};
 
@@ -15,11 +16,11 @@ pub struct StartTimestamps {
     pub offsets: Vec<Option<i64>>,
 }
 
-/// Reads `line` when it is a start-timestamp line; `None` when it is any other.
+/// Parses a start-timestamp line. Returns `None` if `line` is of another kind.
 pub fn parse_start_timestamps(line: &str, options: &ParseOptions) -> Option<Result<StartTimestamps, String>> {
     let line = line.trim();
     let metric_end = metric_length(line);
-    // The mark belongs to the name when there are no braces.
+    // Without braces, `metric_length` counts `@st` as part of the name.
     let (metric, values) = match line[metric_end..].strip_prefix("@st") {
         Some(values) => (&line[..metric_end], values),
         None => (line[..metric_end].strip_suffix("@st")?, &line[metric_end..]),
@@ -27,40 +28,48 @@ pub fn parse_start_timestamps(line: &str, options: &ParseOptions) -> Option<Resu
     if !values.starts_with([' ', '\t']) {
         return None;
     }
-    Some(read(metric, values, options))
+    Some(parse_metric_and_offsets(metric, values, options))
 }
 
-fn read(metric: &str, values: &str, options: &ParseOptions) -> Result<StartTimestamps, String> {
+fn parse_metric_and_offsets(
+    metric: &str,
+    values: &str,
+    options: &ParseOptions,
+) -> Result<StartTimestamps, String> {
     let labels = parse_metric(metric, options).map_err(|e| format!("invalid @st line metric: {e}"))?;
     let mut offsets = Vec::new();
     for item in values.split_ascii_whitespace() {
-        read_item(item, &mut offsets)
+        parse_item(item, &mut offsets)
             .map_err(|reason| format!("invalid ST item {}: {reason}", quote(item)))?;
     }
     Ok(StartTimestamps { labels, offsets })
 }
 
-fn read_item(item: &str, offsets: &mut Vec<Option<i64>>) -> Result<(), String> {
-    let repeat = |text: &str| {
+fn parse_item(item: &str, offsets: &mut Vec<Option<i64>>) -> Result<(), String> {
+    let parse_count = |text: &str| {
         text.parse::<u64>().ok().filter(|n| *n < MAX_VALUES).ok_or_else(|| "invalid repeat count".to_owned())
     };
+
     if let Some(rest) = item.strip_prefix('_') {
-        let count = if rest.is_empty() { 1 } else { repeat(rest.strip_prefix('x').unwrap_or(""))? };
+        let count = if rest.is_empty() { 1 } else { parse_count(rest.strip_prefix('x').unwrap_or(""))? };
         offsets.extend((0..count).map(|_| None));
         return Ok(());
     }
+
     let (first, rest) = split_duration(item)?;
     if rest.is_empty() {
         offsets.push(Some(first));
         return Ok(());
     }
+
     let (change, rest) = match rest.as_bytes()[0] {
         b'x' => (0, rest),
         b'+' => split_duration(&rest[1..])?,
         b'-' => split_duration(&rest[1..]).map(|(ms, rest)| (-ms, rest))?,
         _ => return Err("unexpected character after duration".to_owned()),
     };
-    let count = repeat(rest.strip_prefix('x').unwrap_or(""))? + 1;
+
+    let count = parse_count(rest.strip_prefix('x').unwrap_or(""))? + 1;
     let mut offset = first;
     for _ in 0..count {
         offsets.push(Some(offset));
@@ -69,7 +78,7 @@ fn read_item(item: &str, offsets: &mut Vec<Option<i64>>) -> Result<(), String> {
     Ok(())
 }
 
-/// A duration with at most one sign, and what follows it.
+/// Parses a leading duration with at most one sign. Returns it in ms, with the remaining text.
 fn split_duration(text: &str) -> Result<(i64, &str), String> {
     let sign_length = usize::from(text.starts_with(['+', '-']));
     let is_part = |b: &u8| b.is_ascii_digit() || b"ywdhms".contains(b);

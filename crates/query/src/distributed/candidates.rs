@@ -1,4 +1,5 @@
-//! Which shards a query may need: the matchers and sample times of each of its selectors.
+//! Finds the shards that a query may need, from the matchers and time range of each of its
+//! selectors.
 //!
 //! The times are an upper bound of the range that the evaluation reads; they only matter where the shard map
 //! has several versions.
@@ -8,119 +9,123 @@ use model::{Matcher, ShardId, StepGrid, TenantId, TimeRange};
 use promql::ast::{At, Expr, ExprKind, Extended, Modifiers, Selector};
 use promql::functions::Action;
 
-/// The evaluation times of (a part of) an expression, ms, both included.
+/// The inclusive range of evaluation times of a subexpression, in ms.
 #[derive(Clone, Copy, Debug)]
 struct Window {
     start: i64,
     end: i64,
 }
 
-/// What one selector reads.
+/// The matchers of one selector and the time range that it may read.
 #[derive(Debug)]
-pub(crate) struct SelectorNeeds<'a> {
+pub(crate) struct SelectorScope<'a> {
     pub(crate) matchers: &'a [Matcher],
     pub(crate) range: TimeRange,
 }
 
-struct Walk<'a> {
+struct ScopeCollector<'a> {
     grid: StepGrid,
     end_ms: i64,
     lookback_ms: i64,
     subquery_step_ms: i64,
-    needs: Vec<SelectorNeeds<'a>>,
+    scopes: Vec<SelectorScope<'a>>,
 }
 
-/// What the selectors of `expr` read.
-pub(crate) fn needs(
+/// Returns the matchers and time range of each selector in `expr`.
+pub(crate) fn selector_scopes(
     expr: &Expr,
     grid: StepGrid,
     end_ms: i64,
     lookback_ms: i64,
     subquery_step_ms: i64,
-) -> Vec<SelectorNeeds<'_>> {
-    let mut walk = Walk { grid, end_ms, lookback_ms, subquery_step_ms, needs: Vec::new() };
-    walk.expr(expr, Some(Window { start: grid.start, end: end_ms.max(grid.end()) }));
-    walk.needs
+) -> Vec<SelectorScope<'_>> {
+    let mut collector = ScopeCollector { grid, end_ms, lookback_ms, subquery_step_ms, scopes: Vec::new() };
+    collector.visit_expr(expr, Some(Window { start: grid.start, end: end_ms.max(grid.end()) }));
+    collector.scopes
 }
 
-/// The shards that hold any of `needs`, ascending, each once.
-pub(crate) fn shards(
+/// Returns the shards that may hold series of any of `scopes`, sorted and deduplicated.
+pub(crate) fn candidate_shards(
     reader: &dyn ShardReader,
     tenant: &TenantId,
-    needs: &[SelectorNeeds<'_>],
+    scopes: &[SelectorScope<'_>],
 ) -> Vec<ShardId> {
-    let mut all: Vec<ShardId> =
-        needs.iter().flat_map(|need| reader.shards(tenant, need.matchers, need.range)).collect();
-    all.sort_unstable();
-    all.dedup();
-    all
+    let mut shards: Vec<ShardId> =
+        scopes.iter().flat_map(|scope| reader.shards(tenant, scope.matchers, scope.range)).collect();
+    shards.sort_unstable();
+    shards.dedup();
+    shards
 }
 
-/// The smallest range that holds the ranges of all `needs`.
-pub(crate) fn hull(needs: &[SelectorNeeds<'_>]) -> TimeRange {
-    let after = needs.iter().map(|n| n.range.after).min().unwrap_or(0);
-    let until = needs.iter().map(|n| n.range.until).max().unwrap_or(0);
+/// Returns the smallest time range that covers all `scopes`.
+pub(crate) fn covering_range(scopes: &[SelectorScope<'_>]) -> TimeRange {
+    let after = scopes.iter().map(|n| n.range.after).min().unwrap_or(0);
+    let until = scopes.iter().map(|n| n.range.until).max().unwrap_or(0);
     TimeRange { after, until }
 }
 
-impl<'a> Walk<'a> {
-    /// `None` as window means: not known, everything.
-    fn expr(&mut self, expr: &'a Expr, window: Option<Window>) {
+impl<'a> ScopeCollector<'a> {
+    /// Collects the selectors in `expr`. A `window` of `None` means that the evaluation times are
+    /// unknown, so any time may be read.
+    fn visit_expr(&mut self, expr: &'a Expr, window: Option<Window>) {
         match &expr.kind {
             ExprKind::Number { .. } | ExprKind::String(_) | ExprKind::Bytes(_) => {}
-            ExprKind::Selector(selector) => self.selector(selector, window, Some(0)),
+            ExprKind::Selector(selector) => self.visit_selector(selector, window, Some(0)),
             ExprKind::Matrix(matrix) => {
                 let range = matrix.range_expr.is_none().then_some(matrix.range_ms);
-                self.selector(&matrix.selector, window, range);
+                self.visit_selector(&matrix.selector, window, range);
             }
             ExprKind::Subquery(subquery) => {
                 let step = if subquery.step_ms == 0 { self.subquery_step_ms } else { subquery.step_ms };
-                let known = subquery.range_expr.is_none() && subquery.step_expr.is_none();
-                let inner = self.moved(window, &subquery.modifiers).filter(|_| known).map(|at| Window {
-                    start: at.start.saturating_sub(subquery.range_ms).saturating_sub(step),
-                    end: at.end,
-                });
-                self.expr(&subquery.expr, inner);
+                let has_fixed_durations = subquery.range_expr.is_none() && subquery.step_expr.is_none();
+                let inner = self
+                    .apply_modifiers(window, &subquery.modifiers)
+                    .filter(|_| has_fixed_durations)
+                    .map(|shifted| Window {
+                        start: shifted.start.saturating_sub(subquery.range_ms).saturating_sub(step),
+                        end: shifted.end,
+                    });
+                self.visit_expr(&subquery.expr, inner);
             }
             ExprKind::Call(call) => {
                 for arg in &call.args {
-                    self.expr(arg, window);
+                    self.visit_expr(arg, window);
                 }
                 if call.function.action == Action::Info {
-                    // Reads series that no selector of the text names.
-                    self.needs.push(SelectorNeeds { matchers: &[], range: TimeRange::ALL });
+                    // `info()` reads series that no selector of the query names.
+                    self.scopes.push(SelectorScope { matchers: &[], range: TimeRange::ALL });
                 }
             }
             ExprKind::Aggregate(aggregate) => {
-                self.expr(&aggregate.expr, window);
+                self.visit_expr(&aggregate.expr, window);
                 if let Some(param) = &aggregate.param {
-                    self.expr(param, window);
+                    self.visit_expr(param, window);
                 }
             }
             ExprKind::Binary(binary) => {
-                self.expr(&binary.lhs, window);
-                self.expr(&binary.rhs, window);
+                self.visit_expr(&binary.lhs, window);
+                self.visit_expr(&binary.rhs, window);
             }
-            ExprKind::Unary(_, inner) | ExprKind::Paren(inner) => self.expr(inner, window),
+            ExprKind::Unary(_, inner) | ExprKind::Paren(inner) => self.visit_expr(inner, window),
         }
     }
 
-    fn selector(&mut self, selector: &'a Selector, window: Option<Window>, range_ms: Option<i64>) {
-        let range = match (self.moved(window, &selector.modifiers), range_ms) {
-            (Some(at), Some(range_ms)) => {
+    fn visit_selector(&mut self, selector: &'a Selector, window: Option<Window>, range_ms: Option<i64>) {
+        let range = match (self.apply_modifiers(window, &selector.modifiers), range_ms) {
+            (Some(shifted), Some(range_ms)) => {
                 let back = range_ms.saturating_add(self.lookback_ms);
                 let ahead = if selector.extended == Extended::None { 0 } else { self.lookback_ms };
                 TimeRange {
-                    after: at.start.saturating_sub(back).saturating_sub(1),
-                    until: at.end.saturating_add(ahead),
+                    after: shifted.start.saturating_sub(back).saturating_sub(1),
+                    until: shifted.end.saturating_add(ahead),
                 }
             }
             _ => TimeRange::ALL,
         };
-        self.needs.push(SelectorNeeds { matchers: &selector.matchers, range });
+        self.scopes.push(SelectorScope { matchers: &selector.matchers, range });
     }
 
-    fn moved(&self, window: Option<Window>, modifiers: &Modifiers) -> Option<Window> {
+    fn apply_modifiers(&self, window: Option<Window>, modifiers: &Modifiers) -> Option<Window> {
         if modifiers.offset_expr.is_some() {
             return None;
         }
@@ -139,21 +144,21 @@ impl<'a> Walk<'a> {
 mod tests {
     use super::*;
 
-    fn check(text: &str, expected: &[(i64, i64)]) {
+    fn assert_ranges(text: &str, expected: &[(i64, i64)]) {
         let expr = promql::parse(text, &promql::ParseOptions::default()).unwrap();
         let grid = StepGrid::range(1_000_000, 2_000_000, 10_000);
-        let needs = needs(&expr, grid, 2_000_000, 300_000, 60_000);
-        let found: Vec<(i64, i64)> = needs.iter().map(|n| (n.range.after + 1, n.range.until)).collect();
+        let scopes = selector_scopes(&expr, grid, 2_000_000, 300_000, 60_000);
+        let found: Vec<(i64, i64)> = scopes.iter().map(|n| (n.range.after + 1, n.range.until)).collect();
         assert_eq!(found, expected, "{text}");
     }
 
     #[test]
-    fn the_ranges_hold_all_that_an_evaluation_reads() {
-        check("up", &[(700_000, 2_000_000)]);
-        check("rate(x[1m]) + up offset 1m", &[(640_000, 2_000_000), (640_000, 1_940_000)]);
-        check("x @ 500", &[(200_000, 500_000)]);
-        check("x @ end() offset -1m", &[(1_760_000, 2_060_000)]);
-        check("max_over_time(x[10m:1m] offset 1m)", &[(-20_000, 1_940_000)]);
-        check("1 + 2", &[]);
+    fn ranges_cover_all_samples_that_an_evaluation_reads() {
+        assert_ranges("up", &[(700_000, 2_000_000)]);
+        assert_ranges("rate(x[1m]) + up offset 1m", &[(640_000, 2_000_000), (640_000, 1_940_000)]);
+        assert_ranges("x @ 500", &[(200_000, 500_000)]);
+        assert_ranges("x @ end() offset -1m", &[(1_760_000, 2_060_000)]);
+        assert_ranges("max_over_time(x[10m:1m] offset 1m)", &[(-20_000, 1_940_000)]);
+        assert_ranges("1 + 2", &[]);
     }
 }

@@ -7,60 +7,63 @@ use model::{Failure, StepGrid};
 use promql::ast::Expr;
 use serde_json::{Value, json};
 
-use super::fan_out::{Group, is_here, push_for, region_of};
+use super::fan_out::{NodeShards, are_all_local, initial_pushdown, region_name};
 use crate::error::QueryError;
 
-/// The explanation as JSON, for a query over the shards of `groups`.
-pub(crate) fn explain(
+/// Returns the plan of a query over the shards of `groups` as JSON.
+pub(crate) fn explain_plan(
     reader: &dyn ShardReader,
     expr: &Expr,
     grid: StepGrid,
     context: &EvalContext,
-    groups: &[Group],
+    groups: &[NodeShards],
     overlapping: bool,
 ) -> Result<Value, QueryError> {
-    let push = push_for(reader, groups, overlapping);
-    let plan = plan(expr, grid, context, push).map_err(Failure::from)?;
-    let place = |(node, shards): &Group| {
-        if let Some(region) = region_of(reader, shards) {
-            return json!({"region": region, "sendsSeries": shards.iter().any(|shard| reader.has_copies(*shard))});
+    let pushdown = initial_pushdown(reader, groups, overlapping);
+    let plan = plan(expr, grid, context, pushdown).map_err(Failure::from)?;
+
+    let describe_group = |(node, shards): &NodeShards| {
+        if let Some(region) = region_name(reader, shards) {
+            return json!({"region": region, "sendsSeries": shards.iter().any(|shard| reader.may_have_duplicates(*shard))});
         }
         json!({
             "node": node.map(|node| node.0),
             "shards": shards.iter().map(|shard| shard.0).collect::<Vec<_>>(),
         })
     };
+
     Ok(json!({
         "query": expr.to_string(),
-        "root": plan.root(),
-        "parts": parts(&plan),
-        "inputs": plan.inputs().map(|side| json!({"root": side.root(), "parts": parts(side)})).collect::<Vec<_>>(),
-        "places": groups.iter().map(place).collect::<Vec<_>>(),
+        "root": plan.root_expression(),
+        "parts": parts_json(&plan),
+        "inputs": plan.inputs().map(|side| json!({"root": side.root_expression(), "parts": parts_json(side)})).collect::<Vec<_>>(),
+        "places": groups.iter().map(describe_group).collect::<Vec<_>>(),
         "shards": groups.iter().map(|(_, shards)| shards.len()).sum::<usize>(),
         "overlapping": overlapping,
-        // Over this node alone nothing has to be split: one evaluation reads the shards as one source.
-        "distributed": !is_here(groups),
+        // A query over local shards only is not split: one evaluation reads them as a single
+        // source.
+        "distributed": !are_all_local(groups),
     }))
 }
 
-fn parts(plan: &Plan) -> Vec<Value> {
-    let part = |(at, part): (usize, &engine::distribute::Part)| {
-        let grid = part.grid();
-        let mut shown = json!({
-            "name": format!("part_{at}"),
-            "kind": part.kind().as_str(),
-            "query": part.text(),
+fn parts_json(plan: &Plan) -> Vec<Value> {
+    let describe_part = |(index, describe_part): (usize, &engine::distribute::Part)| {
+        let grid = describe_part.grid();
+        let mut description = json!({
+            "name": format!("part_{index}"),
+            "kind": describe_part.kind().as_str(),
+            "query": describe_part.text(),
             "start": grid.start,
             "end": grid.end(),
             "step": grid.step,
             "steps": grid.count,
         });
-        if part.kind() == PartKind::Series {
-            let range = part.range();
-            shown["samples_after"] = range.after.into();
-            shown["samples_until"] = range.until.into();
+        if describe_part.kind() == PartKind::Series {
+            let range = describe_part.range();
+            description["samples_after"] = range.after.into();
+            description["samples_until"] = range.until.into();
         }
-        shown
+        description
     };
-    plan.parts().iter().enumerate().map(part).collect()
+    plan.parts().iter().enumerate().map(describe_part).collect()
 }

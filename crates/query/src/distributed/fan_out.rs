@@ -1,10 +1,10 @@
 //! Distributed queries: sends fragments to the nodes that hold the series, merges their results, and evaluates the rest
 //! locally. The local shards are treated like any other node's.
 //!
-//! If a node cannot respond (no leader, a different shard map), its shards are reassigned and retried within
-//! the deadline. Shards that are still missing cause an error that names them, never a partial result. Not
-//! here: pushdown planning (`engine::distribute`), the transport (`ShardReader::fragment`), and single-node
-//! queries (`frontend.rs`).
+//! If a node cannot respond (no leader, a different shard map), its shards are reassigned and
+//! retried within the deadline. Shards that are still missing cause an error that names them, never
+//! a partial result. Pushdown planning is in `engine::distribute`, the transport behind
+//! `ShardReader`, and single-node queries in `frontend.rs`.
 
 mod region_join;
 mod regions;
@@ -38,16 +38,16 @@ use crate::metrics::Metrics;
 use crate::scheduler::pool::{Permit, PermitPool};
 use crate::stats::NetworkStats;
 
-/// A node (`None` = this one) and the shards that it answers for.
-pub(crate) type Group = (Option<NodeId>, Vec<ShardId>);
+/// A node (`None` = the local one) and the shards that it serves.
+pub(crate) type NodeShards = (Option<NodeId>, Vec<ShardId>);
 
-/// What a query over several nodes needs of the frontend.
+/// The frontend state and limits that one distributed query uses.
 pub(crate) struct FanOut<'f> {
     pub(crate) reader: &'f dyn ShardReader,
-    /// Places for the part of this node.
-    pub(crate) leaves: &'f PermitPool,
-    /// Places for the root.
-    pub(crate) roots: &'f PermitPool,
+    /// Permits for evaluating the local node's share of the query.
+    pub(crate) leaf_pool: &'f PermitPool,
+    /// Permits for merging the partials and evaluating the root.
+    pub(crate) root_pool: &'f PermitPool,
     pub(crate) metrics: &'f Metrics,
     pub(crate) tenant: &'f TenantId,
     /// The version of the shard map by which the shards were chosen.
@@ -56,45 +56,52 @@ pub(crate) struct FanOut<'f> {
     pub(crate) deadline: Instant,
     pub(crate) budget: &'f Arc<QueryBudget>,
     pub(crate) account: &'f Account,
-    /// A label that each series gets when it is read, and its value.
+    /// The name and value of a label that is added to each series on read.
     pub(crate) label: Option<(String, String)>,
     /// Collects the missing regions, where a partial response is allowed.
-    pub(crate) lacks: Option<&'f MissingRegions>,
+    pub(crate) missing_regions: Option<&'f MissingRegions>,
     /// Collects the warnings of regions.
     pub(crate) warnings: Option<&'f Warnings>,
-    /// What `reader` reads, if that is another server.
+    /// The remote store behind `reader`, if it reads from another server.
     pub(crate) store: Option<&'f Arc<Store>>,
-    /// What remains of the timeouts of the regions that have responded.
+    /// The remaining timeout of each region that has responded.
     pub(crate) time_left: Mutex<BTreeMap<String, Duration>>,
 }
 
-/// Whether all shards are answered on this node.
-pub(crate) fn is_here(groups: &[Group]) -> bool {
+/// Whether the local node serves all shards of `groups`.
+pub(crate) fn are_all_local(groups: &[NodeShards]) -> bool {
     groups.iter().all(|(node, _)| node.is_none())
 }
 
-/// Whether reading `shards` on this node failed because one of them has left it meanwhile: they must be located again.
-pub(crate) fn has_left<T>(
+/// Whether a local `read` failed because one of `shards` has since moved to another node, so that
+/// they must be located again.
+pub(crate) fn failed_due_to_shard_move<T>(
     reader: &dyn ShardReader,
     shards: &[ShardId],
     read: &Result<T, QueryError>,
 ) -> bool {
-    matches!(read, Err(QueryError::Unavailable { .. })) && !is_here(&reader.placement(shards))
+    matches!(read, Err(QueryError::Unavailable { .. }))
+        && !are_all_local(&reader.group_shards_by_node(shards))
 }
 
-fn has_copies(reader: &dyn ShardReader, (_, shards): &Group) -> bool {
-    shards.iter().any(|shard| reader.has_copies(*shard))
+fn is_replicated_region(reader: &dyn ShardReader, (_, shards): &NodeShards) -> bool {
+    shards.iter().any(|shard| reader.may_have_duplicates(*shard))
 }
 
-/// The region that a group stands for, if any.
-pub(crate) fn region_of(reader: &dyn ShardReader, shards: &[ShardId]) -> Option<String> {
-    reader.region(*shards.first()?)
+/// Returns the name of the region that `shards` represent, if any.
+pub(crate) fn region_name(reader: &dyn ShardReader, shards: &[ShardId]) -> Option<String> {
+    reader.region_of_shard(*shards.first()?)
 }
 
-/// How much is pushed to `groups` at the first attempt.
-pub(crate) fn push_for(reader: &dyn ShardReader, groups: &[Group], overlapping: bool) -> Pushdown {
-    // Between regions bytes are dear enough for a round trip more.
-    let is_region = |group: &Group| region_of(reader, &group.1).is_some() && !has_copies(reader, group);
+/// Chooses how much of a query is pushed down to `groups` on the first attempt.
+pub(crate) fn initial_pushdown(
+    reader: &dyn ShardReader,
+    groups: &[NodeShards],
+    overlapping: bool,
+) -> Pushdown {
+    // Traffic between regions is expensive enough to justify an extra round trip.
+    let is_region =
+        |group: &NodeShards| region_name(reader, &group.1).is_some() && !is_replicated_region(reader, group);
     match (overlapping, groups.iter().all(is_region)) {
         (true, _) => Pushdown::Nothing,
         (false, true) => Pushdown::Joins,
@@ -102,217 +109,242 @@ pub(crate) fn push_for(reader: &dyn ShardReader, groups: &[Group], overlapping: 
     }
 }
 
-/// What is asked of each place.
+/// The request that a fan-out sends to each node or region.
 #[derive(Clone)]
 pub(crate) enum FanOutRequest {
     Parts { parts: Arc<[Part]>, context: EvalContext },
-    Lookup { ask: LookupRequest, selectors: Vec<Vec<Matcher>>, range: TimeRange, limit: usize },
+    Lookup { request: LookupRequest, selectors: Vec<Vec<Matcher>>, range: TimeRange, limit: usize },
 }
 
-/// What one place gave.
+/// The response of one node or region.
 pub(crate) enum FanOutResponse {
-    /// Another node, in bytes; and the first of its shards.
-    Bytes(Vec<u8>, ShardId),
-    /// This one.
+    /// The encoded response of a remote node, and the first of its shards.
+    Encoded(Vec<u8>, ShardId),
+    /// The partial of the local node.
     Partial(Partial),
-    Response(LookupResponse),
+    Lookup(LookupResponse),
 }
 
-/// What became of asking one place.
+/// The outcome of a request to one node or region.
 enum Outcome {
-    Given {
+    Responded {
         response: FanOutResponse,
-        /// What was read from another store to evaluate it here.
+        /// The bytes that were read from another store to evaluate the request locally.
         store_bytes: u64,
     },
-    /// To be asked again, by a fresh placement.
-    Again { shards: Vec<ShardId>, why: String },
-    /// A region that the response lacks.
+    /// The shards must be located again and the request retried.
+    Retry { shards: Vec<ShardId>, reason: String },
+    /// The region is left out of a partial response.
     Omitted,
 }
 
-/// What a query over several nodes gave, and what went between them.
+/// The result of a distributed query, and its network statistics.
 pub(crate) struct FanOutResult {
-    pub(crate) answer: EvalResult,
-    pub(crate) between: NetworkStats,
+    pub(crate) result: EvalResult,
+    pub(crate) network: NetworkStats,
 }
 
 impl FanOut<'_> {
     /// Evaluates `expr` over the shards of `groups`. With `overlapping`, a series may have samples in several shards.
-    /// Nothing when the shard map changed meanwhile: the shards are to be chosen again.
-    pub(crate) async fn evaluate(
+    /// Returns `None` if the shard map has changed, in which case the caller must choose the shards
+    /// again.
+    pub(crate) async fn evaluate_query(
         &self,
         expr: &Expr,
         grid: StepGrid,
         context: &EvalContext,
-        groups: Vec<Group>,
+        groups: Vec<NodeShards>,
         overlapping: bool,
-        place: Permit,
+        permit: Permit,
     ) -> Result<Option<FanOutResult>, QueryError> {
-        let mut push = push_for(self.reader, &groups, overlapping);
-        let between = NetworkStats { nodes: groups.len() as u64, ..NetworkStats::default() };
-        let groups = if overlapping { each_alone(&groups) } else { groups };
+        let mut pushdown = initial_pushdown(self.reader, &groups, overlapping);
+        let network = NetworkStats { nodes: groups.len() as u64, ..NetworkStats::default() };
+        let groups = if overlapping { split_by_shard(&groups) } else { groups };
         let regions = region_join::RegionJoin::new(self, &groups, expr, grid);
-        let (copies, groups) = groups.into_iter().partition(|group| has_copies(self.reader, group));
+        let (replicated, groups) =
+            groups.into_iter().partition(|group| is_replicated_region(self.reader, group));
+
         let mut rounds = Rounds {
-            fan: self,
+            fan_out: self,
             expr,
             grid,
             context,
             groups,
-            copies,
+            replicated_groups: replicated,
             regions,
             // Waiting for a region must not keep other queries from running.
-            place: Some(place).filter(|_| !has_regions(self.reader)),
-            between,
-            global: Default::default(),
+            permit: Some(permit).filter(|_| !has_regions(self.reader)),
+            network,
+            global_metrics: Default::default(),
         };
+
         loop {
-            match (rounds.attempt(push).await?, push) {
+            match (rounds.run_attempt(pushdown).await?, pushdown) {
                 (None, _) => return Ok(None),
-                (Some(Ok(answer)), _) => return Ok(Some(FanOutResult { answer, between: rounds.between })),
-                (Some(Err(error)), _) if rounds.global.learn(&error) => {}
-                (Some(Err(_)), Pushdown::Joins) => push = Pushdown::Everything,
-                // The error that counts is that of an evaluation over all series.
-                (Some(Err(_)), Pushdown::Everything) => push = Pushdown::Nothing,
+                (Some(Ok(result)), _) => return Ok(Some(FanOutResult { result, network: rounds.network })),
+                (Some(Err(error)), _) if rounds.global_metrics.add_from_error(&error) => {}
+                (Some(Err(_)), Pushdown::Joins) => pushdown = Pushdown::Everything,
+                // Errors must match those of an evaluation over all series, so retry without
+                // pushdown.
+                (Some(Err(_)), Pushdown::Everything) => pushdown = Pushdown::Nothing,
                 (Some(Err(error)), Pushdown::Nothing) => return Err(QueryError::Execution(error)),
             }
-            rounds.between.again = true;
+            rounds.network.was_reevaluated = true;
         }
     }
 
-    /// Asks about labels or metadata. Nothing when the shard map changed meanwhile.
-    pub(crate) async fn lookup(
+    /// Runs a label or metadata lookup on all `groups` and merges the results. Returns `None` if
+    /// the shard map has changed.
+    pub(crate) async fn run_lookup(
         &self,
-        ask: LookupRequest,
+        lookup_request: LookupRequest,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
         limit: usize,
-        groups: Vec<Group>,
+        groups: Vec<NodeShards>,
     ) -> Result<Option<LookupResponse>, QueryError> {
-        let mut merged = ask.nothing();
-        let question = FanOutRequest::Lookup { ask, selectors, range, limit };
-        let mut between = NetworkStats::default();
-        let Some(all) = self.wait_for(self.gather(&question, groups, &mut between)).await? else {
+        let mut merged = lookup_request.empty_response();
+        let request = FanOutRequest::Lookup { request: lookup_request, selectors, range, limit };
+        let mut network = NetworkStats::default();
+        let Some(responses) =
+            self.await_with_stall_tracking(self.gather_responses(&request, groups, &mut network)).await?
+        else {
             return Ok(None);
         };
-        for given in all {
-            let one = match given {
-                FanOutResponse::Bytes(bytes, _) => LookupResponse::decode(&bytes)?,
-                FanOutResponse::Response(response) => response,
+
+        for response in responses {
+            let decoded = match response {
+                FanOutResponse::Encoded(bytes, _) => LookupResponse::decode(&bytes)?,
+                FanOutResponse::Lookup(response) => response,
                 FanOutResponse::Partial(_) => continue,
             };
-            merged = merged.join(one, limit);
+            merged = merged.merge(decoded, limit);
         }
         Ok(Some(merged))
     }
 
-    /// What each of the groups gives, all asked at once.
-    pub(crate) async fn gather(
+    /// Sends `request` to all `groups` concurrently, with retries, and collects the responses.
+    /// Returns `None` if the shard map has changed.
+    pub(crate) async fn gather_responses(
         &self,
-        question: &FanOutRequest,
-        groups: Vec<Group>,
-        between: &mut NetworkStats,
+        request: &FanOutRequest,
+        groups: Vec<NodeShards>,
+        network: &mut NetworkStats,
     ) -> Result<Option<Vec<FanOutResponse>>, QueryError> {
-        let patience = self.deadline.min(Instant::now() + self.reader.patience());
-        let mut pause = Duration::from_millis(20);
-        // A region that this answer lacks is not waited for a second time.
-        let lacking = self.lacks.map(MissingRegions::regions).unwrap_or_default();
-        let is_there =
-            |group: &Group| region_of(self.reader, &group.1).is_none_or(|name| !lacking.contains(&name));
-        let mut asked: FuturesUnordered<_> = groups
+        let retry_deadline = self.deadline.min(Instant::now() + self.reader.retry_timeout());
+        let mut backoff = Duration::from_millis(20);
+
+        // A region that this query has already omitted is not waited for again.
+        let omitted_regions = self.missing_regions.map(MissingRegions::region_names).unwrap_or_default();
+        let is_included = |group: &NodeShards| {
+            region_name(self.reader, &group.1).is_none_or(|name| !omitted_regions.contains(&name))
+        };
+        let mut pending: FuturesUnordered<_> = groups
             .into_iter()
-            .filter(is_there)
-            .map(|group| self.ask(question, group, Duration::ZERO))
+            .filter(is_included)
+            .map(|group| self.request_group(request, group, Duration::ZERO))
             .collect();
-        let (mut all, began) = (Vec::new(), Instant::now());
-        while let Some((sent, outcome)) = asked.next().await {
-            between.fragments += u64::from(sent > 0);
-            between.fragment_bytes += sent;
+
+        let (mut responses, started) = (Vec::new(), Instant::now());
+        while let Some((sent, outcome)) = pending.next().await {
+            network.fragments += u64::from(sent > 0);
+            network.fragment_bytes += sent;
             match outcome? {
-                Outcome::Given { response: given, store_bytes } => {
-                    if let FanOutResponse::Bytes(bytes, shard) = &given {
-                        between.partial_bytes += bytes.len() as u64;
-                        if let Some(region) = self.reader.region(*shard) {
-                            let cost = between.regions.entry(region).or_default();
+                Outcome::Responded { response, store_bytes } => {
+                    if let FanOutResponse::Encoded(bytes, shard) = &response {
+                        network.partial_bytes += bytes.len() as u64;
+                        if let Some(region) = self.reader.region_of_shard(*shard) {
+                            let cost = network.regions.entry(region).or_default();
                             cost.fragment_bytes += sent;
                             cost.partial_bytes +=
                                 if store_bytes > 0 { store_bytes } else { bytes.len() as u64 };
-                            cost.waited += began.elapsed();
+                            cost.waited += started.elapsed();
                         }
-                        self.budget.charge(bytes.len() as u64)?;
+                        self.budget.charge_memory(bytes.len() as u64)?;
                     }
-                    all.push(given);
+                    responses.push(response);
                 }
                 Outcome::Omitted => {}
-                Outcome::Again { .. } if self.reader.epoch() != self.epoch => return Ok(None),
-                Outcome::Again { shards, why } if Instant::now() + pause >= patience => {
-                    let missing = snapshot::missing(self.reader, &shards, &why);
-                    match self.lacks.filter(|lacks| self.reader.may_lack(&shards, lacks.asked())) {
-                        Some(lacks) => lacks
-                            .note(region_of(self.reader, &shards).unwrap_or_default(), missing.to_string()),
+                Outcome::Retry { .. } if self.reader.epoch() != self.epoch => return Ok(None),
+                Outcome::Retry { shards, reason } if Instant::now() + backoff >= retry_deadline => {
+                    let missing = snapshot::unavailable_error(self.reader, &shards, &reason);
+                    match self.missing_regions.filter(|missing_regions| {
+                        self.reader.may_omit_shards(&shards, missing_regions.is_partial_requested())
+                    }) {
+                        Some(missing_regions) => missing_regions.record_missing(
+                            region_name(self.reader, &shards).unwrap_or_default(),
+                            missing.to_string(),
+                        ),
                         None => return Err(missing),
                     }
                 }
-                Outcome::Again { shards, .. } => {
+                Outcome::Retry { shards, .. } => {
                     self.metrics.snapshot_retries.inc();
-                    between.retries += 1;
-                    // A fragment for each of several versions of the map stays one for each shard.
-                    let groups = self.reader.placement(&shards);
-                    asked.extend(groups.into_iter().map(|group| self.ask(question, group, pause)));
-                    pause = (pause * 2).min(Duration::from_millis(500));
+                    network.retries += 1;
+                    // Groups that hold a single shard because of several shard map versions stay
+                    // single.
+                    let groups = self.reader.group_shards_by_node(&shards);
+                    pending
+                        .extend(groups.into_iter().map(|group| self.request_group(request, group, backoff)));
+                    backoff = (backoff * 2).min(Duration::from_millis(500));
                 }
             }
         }
-        Ok(Some(all))
+
+        Ok(Some(responses))
     }
 
-    /// Asks one group after `pause`; also the bytes sent to another node.
-    async fn ask(
+    /// Sends `request` to one group after `delay`. Returns the bytes sent to a remote node, and the
+    /// outcome.
+    async fn request_group(
         &self,
-        question: &FanOutRequest,
-        (node, shards): Group,
-        pause: Duration,
+        request: &FanOutRequest,
+        (node, shards): NodeShards,
+        delay: Duration,
     ) -> (u64, Result<Outcome, QueryError>) {
-        if !pause.is_zero() {
-            tokio::time::sleep(pause).await;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
         }
-        let Some(node) = node else { return (0, self.ask_here(question, &shards).await) };
-        let began = Instant::now();
+        let Some(node) = node else { return (0, self.execute_locally(request, &shards).await) };
+
+        let started = Instant::now();
         let deadline = self.response_deadline(&shards);
-        let left = deadline.saturating_duration_since(began);
-        let bytes = match self.bytes(question, &shards, left) {
+        let time_left = deadline.saturating_duration_since(started);
+        let bytes = match self.encode_request(request, &shards, time_left) {
             Ok(bytes) => bytes,
             Err(failure) => return (0, Err(failure.into())),
         };
+
         let sent = bytes.len() as u64;
-        let outcome = match tokio::time::timeout_at(deadline, self.reader.fragment(node, bytes)).await {
+        let outcome = match tokio::time::timeout_at(deadline, self.reader.run_remote_fragment(node, bytes))
+            .await
+        {
             Ok(Ok(mut bytes)) => {
-                let store_bytes = self.take_report(&shards, &mut bytes, began.elapsed());
-                let response = FanOutResponse::Bytes(bytes, shards.first().copied().unwrap_or(ShardId(0)));
-                Ok(Outcome::Given { response, store_bytes })
+                let store_bytes = self.consume_response_trailer(&shards, &mut bytes, started.elapsed());
+                let response = FanOutResponse::Encoded(bytes, shards.first().copied().unwrap_or(ShardId(0)));
+                Ok(Outcome::Responded { response, store_bytes })
             }
-            Ok(Err(failure)) if snapshot::is_passing(&failure) => {
-                let why = match region_of(self.reader, &shards) {
+            Ok(Err(failure)) if snapshot::is_retryable(&failure) => {
+                let reason = match region_name(self.reader, &shards) {
                     Some(_) => failure.message,
                     None => format!("node {node}: {}", failure.message),
                 };
-                Ok(Outcome::Again { shards, why })
+                Ok(Outcome::Retry { shards, reason })
             }
-            Ok(Err(failure)) => self.failed(&shards, failure),
-            Err(_) => self.timed_out(shards),
+            Ok(Err(failure)) => self.handle_failure(&shards, failure),
+            Err(_) => self.handle_timeout(shards),
         };
         (sent, outcome)
     }
 
-    fn bytes(
+    fn encode_request(
         &self,
-        question: &FanOutRequest,
+        request: &FanOutRequest,
         shards: &[ShardId],
         deadline: Duration,
     ) -> Result<Vec<u8>, Failure> {
         let (tenant, shards, epoch) = (self.tenant.clone(), shards.to_vec(), self.epoch);
-        match question {
+        match request {
             FanOutRequest::Parts { parts, context } => Ok(Fragment {
                 tenant,
                 shards,
@@ -323,13 +355,13 @@ impl FanOut<'_> {
                 is_rule: self.budget.limits().is_rule,
                 lookback_ms: context.lookback_ms,
                 features: context.features,
-                steps: context.steps.as_deref().map(StepCounts::grid),
+                step_count_grid: context.step_counts.as_deref().map(StepCounts::grid),
                 parts: parts.to_vec(),
-                label: self.label.clone(),
+                extra_label: self.label.clone(),
             }
             .encode()),
-            FanOutRequest::Lookup { ask, selectors, range, limit } => Lookup {
-                ask: ask.clone(),
+            FanOutRequest::Lookup { request: lookup_request, selectors, range, limit } => Lookup {
+                request: lookup_request.clone(),
                 tenant,
                 shards,
                 epoch,
@@ -344,73 +376,85 @@ impl FanOut<'_> {
         }
     }
 
-    async fn ask_here(&self, question: &FanOutRequest, shards: &[ShardId]) -> Result<Outcome, QueryError> {
-        let place = self.leaves.place(self.tenant, self.deadline).await?;
-        let taken = match snapshot::once(self.reader, shards, self.level, self.deadline).await {
-            Ok(taken) => taken,
-            Err(failure) if snapshot::is_passing(&failure) => {
-                return Ok(Outcome::Again { shards: shards.to_vec(), why: failure.message });
+    async fn execute_locally(
+        &self,
+        request: &FanOutRequest,
+        shards: &[ShardId],
+    ) -> Result<Outcome, QueryError> {
+        let permit = self.leaf_pool.acquire(self.tenant, self.deadline).await?;
+        let snapshots = match snapshot::take_once(self.reader, shards, self.level, self.deadline).await {
+            Ok(snapshots) => snapshots,
+            Err(failure) if snapshot::is_retryable(&failure) => {
+                return Ok(Outcome::Retry { shards: shards.to_vec(), reason: failure.message });
             }
             Err(failure) => return Err(failure.into()),
         };
-        let source = RegionLabelledSource::new(Box::new(Union::new(taken, false)), self.label.clone());
+
+        let source = RegionLabelledSource::new(Box::new(Union::new(snapshots, false)), self.label.clone());
         let order = shards.first().map_or(0, |shard| shard.0);
-        let (question, tenant, budget) = (question.clone(), self.tenant.clone(), Arc::clone(self.budget));
+        let (request, tenant, budget) = (request.clone(), self.tenant.clone(), Arc::clone(self.budget));
         let store = self.store.cloned();
-        let work = move || match question {
-            FanOutRequest::Parts { parts, context } => {
-                Ok(FanOutResponse::Partial(source.run(&parts, &context, order, store.as_deref())?))
-            }
-            FanOutRequest::Lookup { ask, selectors, range, limit } => {
-                let request = |matchers| SelectRequest {
-                    tenant: tenant.clone(),
-                    matchers,
-                    range,
-                    budget: Arc::clone(&budget),
-                };
-                let requests: Vec<SelectRequest> = selectors.into_iter().map(request).collect();
-                Ok(FanOutResponse::Response(ask.of(&source, &requests, limit)?))
-            }
-        };
-        let given = self.leaves.run(place, self.deadline, self.budget, work).await;
-        if has_left(self.reader, shards, &given) {
-            return Ok(Outcome::Again { shards: shards.to_vec(), why: "a shard has left this node".into() });
+
+        let work =
+            move || match request {
+                FanOutRequest::Parts { parts, context } => Ok(FanOutResponse::Partial(
+                    source.evaluate_parts(&parts, &context, order, store.as_deref())?,
+                )),
+                FanOutRequest::Lookup { request: lookup_request, selectors, range, limit } => {
+                    let select_request = |matchers| SelectRequest {
+                        tenant: tenant.clone(),
+                        matchers,
+                        range,
+                        budget: Arc::clone(&budget),
+                    };
+                    let requests: Vec<SelectRequest> = selectors.into_iter().map(select_request).collect();
+                    Ok(FanOutResponse::Lookup(lookup_request.execute(&source, &requests, limit)?))
+                }
+            };
+
+        let result = self.leaf_pool.run(permit, self.deadline, self.budget, work).await;
+        if failed_due_to_shard_move(self.reader, shards, &result) {
+            return Ok(Outcome::Retry {
+                shards: shards.to_vec(),
+                reason: "a shard has left this node".into(),
+            });
         }
-        given.map(|response| Outcome::Given { response, store_bytes: 0 })
+        result.map(|response| Outcome::Responded { response, store_bytes: 0 })
     }
 }
 
-/// Every shard as a place of its own, in ascending order.
-fn each_alone(groups: &[Group]) -> Vec<Group> {
+/// Splits `groups` so that each has exactly one shard.
+fn split_by_shard(groups: &[NodeShards]) -> Vec<NodeShards> {
     groups.iter().flat_map(|(node, shards)| shards.iter().map(|shard| (*node, vec![*shard]))).collect()
 }
 
-/// What all places gave for `parts`, as one; their samples by step are added to those of `context`.
-pub(crate) fn joined(
+/// Merges the `responses` for `parts` into one partial, and adds their per-step sample counts to
+/// `context`.
+pub(crate) fn merge_partials(
     parts: &[Part],
-    given: Vec<FanOutResponse>,
+    responses: Vec<FanOutResponse>,
     context: &EvalContext,
     budget: &Arc<QueryBudget>,
 ) -> Result<Partial, QueryError> {
-    let mut all = Partial::nothing(parts, budget);
-    for given in given {
-        let partial = match given {
-            FanOutResponse::Bytes(bytes, shard) => {
+    let mut merged = Partial::without_series(parts, budget);
+    for response in responses {
+        let partial = match response {
+            FanOutResponse::Encoded(bytes, shard) => {
                 let partial = Partial::decode(&bytes, parts, budget);
-                budget.release(bytes.len() as u64);
+                budget.release_memory(bytes.len() as u64);
                 let mut partial = partial?;
-                partial.rank(shard.0);
-                if let Some(counts) = &context.steps {
-                    for (step, (all, new)) in partial.steps().iter().enumerate() {
+                partial.set_rank(shard.0);
+                if let Some(counts) = &context.step_counts {
+                    for (step, (all, new)) in partial.step_counts().iter().enumerate() {
                         counts.add(step, *all, *new);
                     }
                 }
                 partial
             }
             FanOutResponse::Partial(partial) => partial,
-            FanOutResponse::Response(_) => continue,
+            FanOutResponse::Lookup(_) => continue,
         };
-        all.absorb(partial).map_err(Failure::from)?;
+        merged.merge(partial).map_err(Failure::from)?;
     }
-    Ok(all)
+    Ok(merged)
 }

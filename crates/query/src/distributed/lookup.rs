@@ -14,10 +14,11 @@ use std::time::Duration;
 
 use super::union::distinct_metadata;
 
-/// First byte of a lookup; fragments begin with the small number of their coding's version.
-pub(crate) const LOOKUP: u8 = 0xf1;
+/// The first byte of an encoded lookup. Fragments begin with their encoding version, which is a
+/// small number.
+pub(crate) const LOOKUP_TAG: u8 = 0xf1;
 
-/// What is asked.
+/// The kind of data that a lookup requests.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum LookupRequest {
     /// Label sets.
@@ -28,11 +29,11 @@ pub(crate) enum LookupRequest {
     Values(String),
     /// Metadata, of one family if given.
     Metadata(Option<String>),
-    /// The digest of labels. A region leaves out those with these hashes.
+    /// The label digest. A region omits the labels whose hashes match these.
     Digest(BTreeMap<String, u64>),
 }
 
-/// The answer.
+/// The result of a lookup.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum LookupResponse {
     Series(Vec<Labels>),
@@ -42,37 +43,38 @@ pub(crate) enum LookupResponse {
 }
 
 impl LookupRequest {
-    /// The answer of `source`, over one request for each selector; at most `limit` (0 = all).
-    pub(crate) fn of(
+    /// Runs the lookup on `source` with one request per selector. Returns at most `limit` entries
+    /// (0 = all).
+    pub(crate) fn execute(
         &self,
         source: &dyn SeriesSource,
         requests: &[SelectRequest],
         limit: usize,
     ) -> Result<LookupResponse, Failure> {
-        let mut told: Option<LookupResponse> = None;
+        let mut merged: Option<LookupResponse> = None;
         for request in requests {
-            let one = match self {
+            let response = match self {
                 Self::Series => LookupResponse::Series(source.series(request, limit)?),
-                Self::Names => LookupResponse::Strings(Terms::Names.sorted(source, request, limit)?),
+                Self::Names => LookupResponse::Strings(Terms::Names.collect_sorted(source, request, limit)?),
                 Self::Values(name) => {
-                    LookupResponse::Strings(Terms::ValuesOf(name).sorted(source, request, limit)?)
+                    LookupResponse::Strings(Terms::ValuesOf(name).collect_sorted(source, request, limit)?)
                 }
-                Self::Digest(_) => LookupResponse::Digest(source.digest(request)?),
+                Self::Digest(_) => LookupResponse::Digest(source.compute_label_digest(request)?),
                 Self::Metadata(family) => {
                     LookupResponse::Metadata(source.metadata(&request.tenant, family.as_deref())?)
                 }
             };
-            request.budget.charge(one.bytes())?;
-            told = Some(match told {
-                None => one,
-                Some(told) => told.join(one, limit),
+            request.budget.charge_memory(response.memory_bytes())?;
+            merged = Some(match merged {
+                None => response,
+                Some(merged) => merged.merge(response, limit),
             });
         }
-        Ok(told.unwrap_or_else(|| self.nothing()))
+        Ok(merged.unwrap_or_else(|| self.empty_response()))
     }
 
-    /// The answer of nobody.
-    pub(crate) fn nothing(&self) -> LookupResponse {
+    /// Returns an empty response of the kind that matches this request.
+    pub(crate) fn empty_response(&self) -> LookupResponse {
         match self {
             Self::Series => LookupResponse::Series(Vec::new()),
             Self::Names | Self::Values(_) => LookupResponse::Strings(StringList::default()),
@@ -82,49 +84,52 @@ impl LookupRequest {
     }
 }
 
-/// The memory that label sets take.
+/// Estimates the memory of label sets in bytes.
 pub(super) fn series_bytes(series: &[Labels]) -> u64 {
     series.iter().map(|labels| (2 * size_of::<Labels>() + labels.as_bytes().len()) as u64).sum()
 }
 
 impl LookupResponse {
-    /// The memory that it takes, roughly. A digest is small.
-    fn bytes(&self) -> u64 {
-        let metadata = |one: &MetricMetadata| size_of_val(one) + one.family.len() + one.help.len();
+    /// Estimates the memory of the response in bytes. A digest is negligible.
+    fn memory_bytes(&self) -> u64 {
+        let metadata = |entry: &MetricMetadata| size_of_val(entry) + entry.family.len() + entry.help.len();
         match self {
             Self::Series(series) => series_bytes(series),
-            Self::Strings(all) => all.iter().map(|text| (size_of::<&str>() + text.len()) as u64).sum(),
-            Self::Metadata(all) => all.iter().map(metadata).sum::<usize>() as u64,
+            Self::Strings(strings) => {
+                strings.iter().map(|text| (size_of::<&str>() + text.len()) as u64).sum()
+            }
+            Self::Metadata(entries) => entries.iter().map(metadata).sum::<usize>() as u64,
             Self::Digest(_) => 0,
         }
     }
 
-    /// Both answers as one, each thing once, sorted; at most `limit` (0 = all).
-    pub(crate) fn join(self, other: Self, limit: usize) -> Self {
-        fn joined<T: Ord>(mut all: Vec<T>, mut more: Vec<T>, limit: usize) -> Vec<T> {
-            all.append(&mut more);
-            all.sort_unstable();
-            all.dedup();
+    /// Merges two responses, sorted and deduplicated, keeping at most `limit` entries (0 = all).
+    pub(crate) fn merge(self, other: Self, limit: usize) -> Self {
+        fn merge_sorted<T: Ord>(mut items: Vec<T>, mut more: Vec<T>, limit: usize) -> Vec<T> {
+            items.append(&mut more);
+            items.sort_unstable();
+            items.dedup();
             if limit > 0 {
-                all.truncate(limit);
+                items.truncate(limit);
             }
-            all
+            items
         }
+
         match (self, other) {
-            (Self::Series(all), Self::Series(more)) => Self::Series(joined(all, more, limit)),
+            (Self::Series(all), Self::Series(more)) => Self::Series(merge_sorted(all, more, limit)),
             (Self::Strings(all), Self::Strings(more)) => Self::Strings(
-                joined(all.iter().collect(), more.iter().collect(), limit).into_iter().collect(),
+                merge_sorted(all.iter().collect(), more.iter().collect(), limit).into_iter().collect(),
             ),
             (Self::Metadata(mut all), Self::Metadata(more)) => {
                 all.extend(more);
                 Self::Metadata(distinct_metadata(all))
             }
             (Self::Digest(mut all), Self::Digest(more)) => {
-                all.join(more);
+                all.merge(more);
                 Self::Digest(all)
             }
-            // Answers to one question are of one kind.
-            (own, _) => own,
+            // Responses to the same request always have the same variant.
+            (first, _) => first,
         }
     }
 
@@ -133,8 +138,9 @@ impl LookupResponse {
             Self::Series(series) => ResponseJson::Series(series.iter().cloned().map(LabelsJson).collect()),
             Self::Strings(strings) => ResponseJson::Strings(strings.into()),
             Self::Digest(digest) => ResponseJson::Digest(digest.0.clone()),
-            Self::Metadata(all) => ResponseJson::Metadata(
-                all.iter()
+            Self::Metadata(entries) => ResponseJson::Metadata(
+                entries
+                    .iter()
                     .map(|m| (m.family.clone(), m.kind as u8, m.help.clone(), m.unit.clone()))
                     .collect(),
             ),
@@ -149,8 +155,9 @@ impl LookupResponse {
             ResponseJson::Series(series) => Self::Series(series.into_iter().map(|json| json.0).collect()),
             ResponseJson::Strings(strings) => Self::Strings(strings.iter().collect()),
             ResponseJson::Digest(labels) => Self::Digest(Digest(labels)),
-            ResponseJson::Metadata(all) => Self::Metadata(
-                all.into_iter()
+            ResponseJson::Metadata(entries) => Self::Metadata(
+                entries
+                    .into_iter()
                     .map(|(family, kind, help, unit)| MetricMetadata {
                         family,
                         kind: MetricKind::from_number(kind.into()),
@@ -163,7 +170,8 @@ impl LookupResponse {
     }
 }
 
-/// A JSON object. Converted one at a time, because a map takes ten times the memory.
+/// A label set as a JSON object. Label sets are converted one at a time, because a map takes ten
+/// times the memory.
 struct LabelsJson(Labels);
 
 impl Serialize for LabelsJson {
@@ -187,10 +195,10 @@ enum ResponseJson {
     Digest(BTreeMap<String, Values>),
 }
 
-/// A lookup for one place.
+/// A lookup as it is sent to one node or region.
 #[derive(Clone, Debug)]
 pub(crate) struct Lookup {
-    pub(crate) ask: LookupRequest,
+    pub(crate) request: LookupRequest,
     pub(crate) tenant: TenantId,
     pub(crate) shards: Vec<ShardId>,
     pub(crate) epoch: Epoch,
@@ -199,7 +207,7 @@ pub(crate) struct Lookup {
     pub(crate) selectors: Vec<Vec<Matcher>>,
     pub(crate) range: TimeRange,
     pub(crate) limit: usize,
-    /// A label that each series gets when it is read, and its value.
+    /// The name and value of a label that is added to each series on read.
     pub(crate) label: Option<(String, String)>,
 }
 
@@ -221,8 +229,8 @@ struct LookupJson {
 }
 
 impl Lookup {
-    /// One request for each selector.
-    pub(crate) fn requests(&self, budget: &Arc<QueryBudget>) -> Vec<SelectRequest> {
+    /// Builds one select request for each selector.
+    pub(crate) fn select_requests(&self, budget: &Arc<QueryBudget>) -> Vec<SelectRequest> {
         let request = |matchers: &Vec<Matcher>| SelectRequest {
             tenant: self.tenant.clone(),
             matchers: matchers.clone(),
@@ -236,46 +244,50 @@ impl Lookup {
         let matcher = |m: &Matcher| (m.name().to_owned(), m.op().as_str().to_owned(), m.value().to_owned());
         let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let json = LookupJson {
-            ask: self.ask.clone(),
+            ask: self.request.clone(),
             tenant: self.tenant.as_str().to_owned(),
             shards: self.shards.iter().map(|s| s.0).collect(),
             epoch: self.epoch.0,
             max_staleness_ms: match self.read_level {
                 ReadLevel::Linearizable => None,
-                ReadLevel::MaxStaleness(most) => Some(millis(most)),
+                ReadLevel::MaxStaleness(staleness) => Some(millis(staleness)),
             },
             deadline_ms: millis(self.deadline),
-            selectors: self.selectors.iter().map(|all| all.iter().map(matcher).collect()).collect(),
+            selectors: self.selectors.iter().map(|matchers| matchers.iter().map(matcher).collect()).collect(),
             after: self.range.after,
             until: self.range.until,
             limit: self.limit,
             label: self.label.clone(),
         };
-        let mut bytes = vec![LOOKUP];
+
+        let mut bytes = vec![LOOKUP_TAG];
         serde_json::to_writer(&mut bytes, &json)
             .map_err(|e| Failure::internal(format!("encoding a lookup: {e}")))?;
         Ok(bytes)
     }
 
-    /// The lookup of `bytes`, without their first one.
+    /// Decodes a lookup from `bytes`, without the leading [`LOOKUP_TAG`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
         let invalid = |e: String| Failure::new(Code::Invalid, format!("corrupt lookup request: {e}"));
         let json: LookupJson = serde_json::from_slice(bytes).map_err(|e| invalid(e.to_string()))?;
+
         let matcher = |(name, op, value): (String, String, String)| {
             use model::MatchOp::{Equal, NotEqual, NotRegex, Regex};
-            let op = [Equal, NotEqual, Regex, NotRegex].into_iter().find(|known| known.as_str() == op);
+            let op =
+                [Equal, NotEqual, Regex, NotRegex].into_iter().find(|candidate| candidate.as_str() == op);
             let op = op.ok_or_else(|| invalid("an unknown operator".into()))?;
             Matcher::new(name, op, value).map_err(|e| invalid(e.to_string()))
         };
-        let selector = |all: Vec<(String, String, String)>| all.into_iter().map(matcher).collect();
+        let selector = |matchers: Vec<(String, String, String)>| matchers.into_iter().map(matcher).collect();
+
         Ok(Self {
-            ask: json.ask,
+            request: json.ask,
             tenant: TenantId::new(&json.tenant).map_err(invalid)?,
             shards: json.shards.into_iter().map(ShardId).collect(),
             epoch: Epoch(json.epoch),
             read_level: match json.max_staleness_ms {
                 None => ReadLevel::Linearizable,
-                Some(most) => ReadLevel::MaxStaleness(Duration::from_millis(most)),
+                Some(staleness_ms) => ReadLevel::MaxStaleness(Duration::from_millis(staleness_ms)),
             },
             deadline: Duration::from_millis(json.deadline_ms),
             selectors: json.selectors.into_iter().map(selector).collect::<Result<_, _>>()?,
@@ -291,9 +303,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lookups_and_answers_come_back() {
+    fn lookups_and_responses_round_trip() {
         let lookup = Lookup {
-            ask: LookupRequest::Values("a\"b".into()),
+            request: LookupRequest::Values("a\"b".into()),
             tenant: TenantId::anonymous(),
             shards: vec![ShardId(1), ShardId(4)],
             epoch: Epoch(9),
@@ -307,11 +319,13 @@ mod tests {
             limit: 3,
             label: Some(("__region__".into(), "eu".into())),
         };
+
         let bytes = lookup.encode().unwrap();
-        assert_eq!(bytes[0], LOOKUP);
+        assert_eq!(bytes[0], LOOKUP_TAG);
         assert_eq!(format!("{:?}", Lookup::decode(&bytes[1..]).unwrap()), format!("{lookup:?}"));
         assert_eq!(Lookup::decode(&bytes[2..]).unwrap_err().code, Code::Invalid);
-        let told = [
+
+        let responses = [
             LookupResponse::Series(vec![
                 Labels::from_pairs([("a", "é"), ("b", "\n")]).unwrap(),
                 Labels::empty(),
@@ -324,15 +338,15 @@ mod tests {
                 unit: "s".into(),
             }]),
         ];
-        for told in told {
-            assert_eq!(LookupResponse::decode(&told.encode().unwrap()).unwrap(), told);
+        for response in responses {
+            assert_eq!(LookupResponse::decode(&response.encode().unwrap()).unwrap(), response);
         }
         assert!(LookupResponse::decode(b"{}").is_err());
     }
 
     #[test]
-    fn answers_join_sorted_and_cut() {
-        let strings = |all: &[&str]| LookupResponse::Strings(all.iter().collect());
-        assert_eq!(strings(&["b", "c"]).join(strings(&["a", "b"]), 2), strings(&["a", "b"]));
+    fn merged_responses_are_sorted_and_truncated() {
+        let strings = |items: &[&str]| LookupResponse::Strings(items.iter().collect());
+        assert_eq!(strings(&["b", "c"]).merge(strings(&["a", "b"]), 2), strings(&["a", "b"]));
     }
 }

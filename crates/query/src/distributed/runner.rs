@@ -1,6 +1,7 @@
 //! Evaluates fragments and lookups from peers over this node's shards.
 //!
-//! They have their own permits. If they shared those of queries, nodes that wait for each other's fragments could deadlock.
+//! These requests have separate permits. If they shared those of queries, nodes that wait for each
+//! other's fragments could deadlock.
 
 use std::sync::Arc;
 
@@ -9,118 +10,124 @@ use model::seam::{BoxFuture, FragmentRunner, QueryBudget, QueryLimits, ReadLevel
 use model::{Code, Epoch, Failure, ShardId, TenantId};
 use tokio::time::Instant;
 
-use super::lookup::{LOOKUP, Lookup};
+use super::lookup::{LOOKUP_TAG, Lookup};
 use super::snapshot;
 use super::union::Union;
 use crate::federation::region_label::RegionLabelledSource;
-use crate::frontend::{Frontend, Options, selectors_text};
+use crate::frontend::{Frontend, Options, format_selectors};
 
-/// Runs fragments for other nodes. Cloning shares it with the frontend that it came from.
+/// Runs fragments for other nodes. Clones share the underlying frontend.
 #[derive(Clone)]
 pub struct Leaf {
     frontend: Frontend,
 }
 
 impl Leaf {
-    /// The leaf of the node that `frontend` answers for.
+    /// Creates a leaf that evaluates fragments with the local `frontend`.
     pub fn new(frontend: Frontend) -> Self {
         Self { frontend }
     }
 
-    async fn answer(&self, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
+    async fn handle_request(&self, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
         match bytes.split_first() {
-            Some((&LOOKUP, rest)) => self.lookup(Lookup::decode(rest)?).await,
-            _ => self.fragment(Fragment::decode(&bytes)?).await,
+            Some((&LOOKUP_TAG, rest)) => self.run_lookup(Lookup::decode(rest)?).await,
+            _ => self.run_fragment(Fragment::decode(&bytes)?).await,
         }
     }
 
-    async fn fragment(&self, fragment: Fragment) -> Result<Vec<u8>, Failure> {
+    async fn run_fragment(&self, fragment: Fragment) -> Result<Vec<u8>, Failure> {
         self.check_epoch(fragment.epoch)?;
         let frontend = self.frontend.for_part(fragment.is_rule);
-        let options = Options { timeout: Some(fragment.deadline), ..Options::of(fragment.tenant.clone()) };
-        let limits = frontend.limits(&fragment.tenant).within(fragment.memory_bytes);
+        let options =
+            Options { timeout: Some(fragment.deadline), ..Options::for_tenant(fragment.tenant.clone()) };
+        let limits = frontend.tenant_limits(&fragment.tenant).cap_memory(fragment.memory_bytes);
         let text = fragment.parts.iter().map(engine::distribute::Part::text).collect::<Vec<_>>().join("; ");
-        let mut call = frontend.admit_within("fragment", text, &options, limits).into_part();
-        call.active.mirror();
+        let mut call = frontend.begin_call_with_limits("fragment", text, &options, limits).into_part();
+        call.active.write_to_file();
+
         let (order, fragment) = (fragment.shards.first().map_or(0, |shard| shard.0), Arc::new(fragment));
         loop {
             let run = async {
-                let place = frontend.leaves().place(&call.tenant, call.deadline).await?;
-                let source = self.source(&fragment.shards, fragment.read_level, call.deadline).await?;
-                let source = RegionLabelledSource::new(Box::new(source), fragment.label.clone());
-                let context = fragment.context(Arc::clone(&call.budget));
+                let permit = frontend.leaf_pool().acquire(&call.tenant, call.deadline).await?;
+                let source =
+                    self.snapshot_union(&fragment.shards, fragment.read_level, call.deadline).await?;
+                let source = RegionLabelledSource::new(Box::new(source), fragment.extra_label.clone());
+                let context = fragment.eval_context(Arc::clone(&call.budget));
                 let (fragment, account) = (Arc::clone(&fragment), Arc::clone(&call.account));
                 let work = move || {
-                    let partial = source.run(&fragment.parts, &context, order, None)?;
+                    let partial = source.evaluate_parts(&fragment.parts, &context, order, None)?;
                     account.reserve(context.budget.used_bytes())?;
                     Ok(partial.encode())
                 };
-                frontend.leaves().run(place, call.deadline, &call.budget, work).await
+                frontend.leaf_pool().run(permit, call.deadline, &call.budget, work).await
             };
-            let result = call.attempt(run).await;
-            if let Some(result) = call.outcome(result).await {
+            let result = call.run_attempt(run).await;
+            if let Some(result) = call.finish_or_restart(result).await {
                 return Ok(result?);
             }
         }
     }
 
-    async fn lookup(&self, lookup: Lookup) -> Result<Vec<u8>, Failure> {
+    async fn run_lookup(&self, lookup: Lookup) -> Result<Vec<u8>, Failure> {
         self.check_epoch(lookup.epoch)?;
         let frontend = &self.frontend;
-        let options = Options { timeout: Some(lookup.deadline), ..Options::of(lookup.tenant.clone()) };
-        let (text, limits) = (selectors_text(&lookup.selectors), frontend.limits(&lookup.tenant));
-        let mut call = frontend.admit_within("fragment", text, &options, limits).into_part();
+        let options =
+            Options { timeout: Some(lookup.deadline), ..Options::for_tenant(lookup.tenant.clone()) };
+        let (text, limits) = (format_selectors(&lookup.selectors), frontend.tenant_limits(&lookup.tenant));
+        let mut call = frontend.begin_call_with_limits("fragment", text, &options, limits).into_part();
+
         loop {
             let run = async {
-                let place = frontend.leaves().place(&call.tenant, call.deadline).await?;
-                let source = self.source(&lookup.shards, lookup.read_level, call.deadline).await?;
+                let permit = frontend.leaf_pool().acquire(&call.tenant, call.deadline).await?;
+                let source = self.snapshot_union(&lookup.shards, lookup.read_level, call.deadline).await?;
                 let source = RegionLabelledSource::new(Box::new(source), lookup.label.clone());
-                let (ask, requests, limit) =
-                    (lookup.ask.clone(), lookup.requests(&call.budget), lookup.limit);
+                let (lookup_request, requests, limit) =
+                    (lookup.request.clone(), lookup.select_requests(&call.budget), lookup.limit);
                 let (budget, account) = (Arc::clone(&call.budget), Arc::clone(&call.account));
                 let work = move || {
-                    let response = ask.of(&source, &requests, limit)?;
+                    let response = lookup_request.execute(&source, &requests, limit)?;
                     account.reserve(budget.used_bytes())?;
                     Ok(response.encode()?)
                 };
-                frontend.leaves().run(place, call.deadline, &call.budget, work).await
+                frontend.leaf_pool().run(permit, call.deadline, &call.budget, work).await
             };
-            let result = call.attempt(run).await;
-            if let Some(result) = call.outcome(result).await {
+            let result = call.run_attempt(run).await;
+            if let Some(result) = call.finish_or_restart(result).await {
                 return Ok(result?);
             }
         }
     }
 
-    fn check_epoch(&self, asked: Epoch) -> Result<(), Failure> {
-        let own = self.frontend.reader().epoch();
-        if own == asked {
+    fn check_epoch(&self, requested: Epoch) -> Result<(), Failure> {
+        let local = self.frontend.reader().epoch();
+        if local == requested {
             return Ok(());
         }
         Err(Failure::new(
             Code::WrongOwner,
-            format!("the query was planned with shard map {asked}, this node has shard map {own}"),
+            format!("the query was planned with shard map {requested}, this node has shard map {local}"),
         ))
     }
 
-    /// The series of `shards`, which do not overlap: an asker that cannot rule that out asks for each by itself.
-    async fn source(
+    /// Takes snapshots of `shards`, which must not overlap. A requester that cannot rule out
+    /// overlap requests each shard separately.
+    async fn snapshot_union(
         &self,
         shards: &[ShardId],
         level: ReadLevel,
         deadline: Instant,
     ) -> Result<Union, Failure> {
-        let taken = snapshot::once(self.frontend.reader(), shards, level, deadline).await?;
-        Ok(Union::new(taken, false))
+        let snapshots = snapshot::take_once(self.frontend.reader(), shards, level, deadline).await?;
+        Ok(Union::new(snapshots, false))
     }
 }
 
 impl FragmentRunner for Leaf {
-    fn run(&self, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(self.answer(fragment))
+    fn run_encoded_fragment(&self, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(self.handle_request(fragment))
     }
 
     fn read_budget(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
-        self.frontend.budget(tenant, limits).0
+        self.frontend.new_budget(tenant, limits).0
     }
 }

@@ -11,26 +11,30 @@ use tokio::time::Instant;
 use crate::error::QueryError;
 use crate::metrics::Metrics;
 
-/// Snapshots of `shards`, in their order. Fails as soon as one shard fails for good, naming it.
-pub(crate) async fn take(
+/// Takes snapshots of `shards`, in order, with retries. Fails as soon as one shard fails
+/// permanently, and names that shard.
+pub(crate) async fn take_with_retries(
     reader: &dyn ShardReader,
     shards: &[ShardId],
     level: ReadLevel,
     deadline: Instant,
     metrics: &Metrics,
 ) -> Result<Vec<Arc<dyn SeriesSource>>, QueryError> {
-    let until = deadline.min(Instant::now() + reader.patience());
-    try_join_all(shards.iter().map(|shard| one(reader, *shard, level, until, metrics))).await
+    let retry_deadline = deadline.min(Instant::now() + reader.retry_timeout());
+    try_join_all(
+        shards.iter().map(|shard| take_shard_with_retries(reader, *shard, level, retry_deadline, metrics)),
+    )
+    .await
 }
 
-/// Snapshots of `shards`, in their order, asked for once; the failure names the shard.
-pub(crate) async fn once(
+/// Takes snapshots of `shards`, in order, without retries. The error names the shard that failed.
+pub(crate) async fn take_once(
     reader: &dyn ShardReader,
     shards: &[ShardId],
     level: ReadLevel,
     deadline: Instant,
 ) -> Result<Vec<Arc<dyn SeriesSource>>, Failure> {
-    let one =
+    let take_snapshot =
         async |shard: ShardId| match tokio::time::timeout_at(deadline, reader.snapshot(shard, level)).await {
             Ok(Ok(source)) => Ok(source),
             Ok(Err(failure)) => {
@@ -38,48 +42,50 @@ pub(crate) async fn once(
             }
             Err(_) => Err(Failure::new(Code::Unavailable, format!("shard {shard}: no response in time"))),
         };
-    try_join_all(shards.iter().map(|shard| one(*shard))).await
+    try_join_all(shards.iter().map(|shard| take_snapshot(*shard))).await
 }
 
-/// Whether another try, perhaps on another node, may succeed.
-pub(crate) fn is_passing(failure: &Failure) -> bool {
+/// Whether a retry, possibly on another node, may succeed.
+pub(crate) fn is_retryable(failure: &Failure) -> bool {
     matches!(failure.code, Code::Unavailable | Code::WrongOwner)
 }
 
-async fn one(
+async fn take_shard_with_retries(
     reader: &dyn ShardReader,
     shard: ShardId,
     level: ReadLevel,
-    until: Instant,
+    deadline: Instant,
     metrics: &Metrics,
 ) -> Result<Arc<dyn SeriesSource>, QueryError> {
-    let mut pause = Duration::from_millis(20);
-    let mut last = None;
+    let mut backoff = Duration::from_millis(20);
+    let mut last_error = None;
     loop {
-        let failure = match tokio::time::timeout_at(until, reader.snapshot(shard, level)).await {
+        let failure = match tokio::time::timeout_at(deadline, reader.snapshot(shard, level)).await {
             Ok(Ok(source)) => return Ok(source),
             Ok(Err(failure)) => failure,
             Err(_) => {
-                let last = last.unwrap_or_else(|| "no response in time".to_owned());
-                return Err(missing(reader, &[shard], &last));
+                let last_error = last_error.unwrap_or_else(|| "no response in time".to_owned());
+                return Err(unavailable_error(reader, &[shard], &last_error));
             }
         };
-        if !is_passing(&failure) {
+
+        if !is_retryable(&failure) {
             return Err(failure.into());
         }
-        if Instant::now() + pause >= until {
-            return Err(missing(reader, &[shard], &failure.message));
+        if Instant::now() + backoff >= deadline {
+            return Err(unavailable_error(reader, &[shard], &failure.message));
         }
-        last = Some(failure.message);
+
+        last_error = Some(failure.message);
         metrics.snapshot_retries.inc();
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(Duration::from_millis(500));
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(Duration::from_millis(500));
     }
 }
 
-/// Shards that were asked for as long as the reader has patience.
-pub(crate) fn missing(reader: &dyn ShardReader, shards: &[ShardId], why: &str) -> QueryError {
-    let message = format!("{} not available: {why}", reader.called(shards));
+/// Returns the error for `shards` that are still unavailable after all retries.
+pub(crate) fn unavailable_error(reader: &dyn ShardReader, shards: &[ShardId], reason: &str) -> QueryError {
+    let message = format!("{} not available: {reason}", reader.describe_shards(shards));
     QueryError::Unavailable { message, retry_after: Duration::from_secs(1) }
 }
 
@@ -108,10 +114,11 @@ mod tests {
             _: ShardId,
             _: ReadLevel,
         ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
-            let left = self.failures.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
+            let remaining =
+                self.failures.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
             let code = self.code;
             Box::pin(async move {
-                match left {
+                match remaining {
                     Ok(_) => Err(Failure::new(code, "no leader")),
                     Err(_) => Ok(Arc::new(MemorySource::new()) as Arc<dyn SeriesSource>),
                 }
@@ -119,21 +126,22 @@ mod tests {
         }
     }
 
-    async fn check(failures: u32, code: Code, millis: u64) -> Result<usize, String> {
+    async fn count_snapshots(failures: u32, code: Code, millis: u64) -> Result<usize, String> {
         let metrics = Metrics::register(&mut Registry::default(), 1);
         let reader = Flaky { failures: AtomicU32::new(failures), code };
         let deadline = Instant::now() + Duration::from_millis(millis);
-        let taken = take(&reader, &[ShardId(3)], ReadLevel::Linearizable, deadline, &metrics).await;
-        taken.map(|all| all.len()).map_err(|e| e.to_string())
+        let result =
+            take_with_retries(&reader, &[ShardId(3)], ReadLevel::Linearizable, deadline, &metrics).await;
+        result.map(|snapshots| snapshots.len()).map_err(|e| e.to_string())
     }
 
     #[tokio::test]
-    async fn an_unavailable_shard_is_asked_again_until_the_deadline_and_then_named() {
-        assert_eq!(check(3, Code::Unavailable, 5_000).await, Ok(1));
+    async fn unavailable_shard_is_retried_until_deadline_and_named_in_error() {
+        assert_eq!(count_snapshots(3, Code::Unavailable, 5_000).await, Ok(1));
         assert_eq!(
-            check(1_000, Code::Unavailable, 60).await,
+            count_snapshots(1_000, Code::Unavailable, 60).await,
             Err("shard 3 is not available: no leader".into())
         );
-        assert_eq!(check(1, Code::Corrupt, 5_000).await, Err("no leader".into()));
+        assert_eq!(count_snapshots(1, Code::Corrupt, 5_000).await, Err("no leader".into()));
     }
 }

@@ -1,7 +1,8 @@
-//! Several shards' snapshots as one source.
+//! Presents the snapshots of several shards as one series source.
 //!
-//! Series are disjoint across shards, so shards follow one another, unless the range spans two versions of the shard
-//! map: then the same series may have samples in two shards, and those series are merged by labels.
+//! Shards normally hold disjoint series and are read one after another. If the range spans two
+//! versions of the shard map, the same series may have samples in two shards, and such series are
+//! merged by labels.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,26 +16,28 @@ use model::{Exemplar, Failure, Labels, MetricKind, MetricMetadata, StringSet, Te
 use super::lookup::series_bytes;
 use crate::federation::replicas;
 
-/// Label sets that take several times as long as it takes to start a thread.
-const WORTH_THREADS: usize = 512;
+/// The number of label sets from which helper threads pay off: reading them takes several times as
+/// long as starting a thread.
+const MIN_SERIES_FOR_THREADS: usize = 512;
 
 /// The union of snapshots.
 pub(crate) struct Union {
     shards: Vec<Arc<dyn SeriesSource>>,
     overlapping: bool,
-    /// The shards are regions, which have only the series of global rules in common.
-    pub(crate) of_regions: bool,
+    /// Whether the shards represent regions, which have only the series of global rules in common.
+    pub(crate) spans_regions: bool,
 }
 
 impl Union {
-    /// The union of `shards`; `overlapping` says that a series may be in more than one of them.
+    /// Creates the union of `shards`. If `overlapping` is set, a series may be in more than one of
+    /// them.
     pub(crate) fn new(shards: Vec<Arc<dyn SeriesSource>>, overlapping: bool) -> Self {
         let overlapping = overlapping && shards.len() > 1;
-        Self { shards, overlapping, of_regions: false }
+        Self { shards, overlapping, spans_regions: false }
     }
 
-    /// Label sets that more than one shard has.
-    fn shared(&self, request: &SelectRequest) -> Result<HashSet<Labels>, Failure> {
+    /// Returns the label sets that occur in more than one shard.
+    fn find_shared_series(&self, request: &SelectRequest) -> Result<HashSet<Labels>, Failure> {
         let mut seen = HashSet::new();
         let mut shared = HashSet::new();
         for shard in &self.shards {
@@ -56,18 +59,18 @@ impl SeriesSource for Union {
         self.select_projected(request, &Projection::default())
     }
 
-    fn announces_waits(&self) -> bool {
-        !self.overlapping && self.shards.iter().all(|shard| shard.announces_waits())
+    fn supports_inline_reads(&self) -> bool {
+        !self.overlapping && self.shards.iter().all(|shard| shard.supports_inline_reads())
     }
 
-    fn each_shard(&self, work: &ShardWork<'_>) -> bool {
-        let splits = self.shards.len() > 1 && !self.overlapping;
-        if splits {
-            crate::scheduler::threads::each(&self.shards, |shard, more_threads| {
+    fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
+        let is_split = self.shards.len() > 1 && !self.overlapping;
+        if is_split {
+            crate::scheduler::threads::for_each_parallel(&self.shards, |shard, more_threads| {
                 work(shard.as_ref(), more_threads)
             });
         }
-        splits
+        is_split
     }
 
     fn select_projected<'a>(
@@ -78,59 +81,63 @@ impl SeriesSource for Union {
         if let [only] = self.shards.as_slice() {
             return only.select_projected(request, projection);
         }
+
         let shared = if self.overlapping {
-            self.shared(request)?
-        } else if self.of_regions
-            && let Some(global) = crate::federation::global_series::narrowed(request)
+            self.find_shared_series(request)?
+        } else if self.spans_regions
+            && let Some(global) = crate::federation::global_series::restrict_to_global(request)
         {
-            self.shared(&global)?
+            self.find_shared_series(&global)?
         } else {
             HashSet::new()
         };
+
         Ok(Box::new(UnionIter {
-            rest: self.shards.iter(),
+            remaining_shards: self.shards.iter(),
             request: request.clone(),
             // Series are merged by all their labels.
             projection: if shared.is_empty() { projection.clone() } else { Projection::default() },
             current: None,
             shared,
-            are_replicas: self.overlapping && self.of_regions,
-            held: HashMap::new(),
+            are_replicas: self.overlapping && self.spans_regions,
+            buffered: HashMap::new(),
         }))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        let answers: Vec<_> = self.shards.iter().map(|shard| (shard, OnceLock::new())).collect();
+        let results: Vec<_> = self.shards.iter().map(|shard| (shard, OnceLock::new())).collect();
         let count = AtomicUsize::new(0);
         let read = |shard: &dyn SeriesSource| {
             let series = shard.series(request, limit)?;
-            request.budget.charge(series_bytes(&series))?;
+            request.budget.charge_memory(series_bytes(&series))?;
             Ok::<_, Failure>(series)
         };
-        crate::scheduler::threads::each(&answers, |(shard, answer), more_threads| {
-            let Ok(series) = answer.get_or_init(|| read(shard.as_ref())) else { return false };
-            let so_far = count.fetch_add(series.len(), Ordering::Relaxed) + series.len();
-            if so_far >= WORTH_THREADS {
+
+        crate::scheduler::threads::for_each_parallel(&results, |(shard, result), more_threads| {
+            let Ok(series) = result.get_or_init(|| read(shard.as_ref())) else { return false };
+            let total = count.fetch_add(series.len(), Ordering::Relaxed) + series.len();
+            if total >= MIN_SERIES_FOR_THREADS {
                 more_threads();
             }
-            self.overlapping || limit == 0 || so_far < limit
+            self.overlapping || limit == 0 || total < limit
         });
-        let mut all: Vec<Labels> = Vec::with_capacity(count.into_inner());
-        for answer in answers.into_iter().filter_map(|(_, answer)| answer.into_inner()) {
-            all.append(&mut answer?);
+
+        let mut merged: Vec<Labels> = Vec::with_capacity(count.into_inner());
+        for result in results.into_iter().filter_map(|(_, result)| result.into_inner()) {
+            merged.append(&mut result?);
         }
-        // The caller is charged for what it keeps.
-        request.budget.release(series_bytes(&all));
+        // The caller charges the label sets that it keeps.
+        request.budget.release_memory(series_bytes(&merged));
         if self.overlapping {
-            all.sort_unstable();
-            all.dedup();
+            merged.sort_unstable();
+            merged.dedup();
         }
-        cut(&mut all, limit);
-        Ok(all)
+        truncate_to_limit(&mut merged, limit);
+        Ok(merged)
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        Terms::Names.sorted(self, request, limit).map(|all| Vec::from(&all))
+        Terms::Names.collect_sorted(self, request, limit).map(|names| Vec::from(&names))
     }
 
     fn label_values(
@@ -139,7 +146,7 @@ impl SeriesSource for Union {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        Terms::ValuesOf(name).sorted(self, request, limit).map(|all| Vec::from(&all))
+        Terms::ValuesOf(name).collect_sorted(self, request, limit).map(|values| Vec::from(&values))
     }
 
     fn announce_terms(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
@@ -156,19 +163,19 @@ impl SeriesSource for Union {
         self.shards.iter().try_for_each(|shard| shard.add_terms(request, terms, limit, found))
     }
 
-    fn digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
-        let mut all = model::digest::Digest::default();
+    fn compute_label_digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
+        let mut digest = model::digest::Digest::default();
         for shard in &self.shards {
-            all.join(shard.digest(request)?);
+            digest.merge(shard.compute_label_digest(request)?);
         }
-        Ok(all)
+        Ok(digest)
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let mut all: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
+        let mut by_series: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
         for shard in &self.shards {
             for series in shard.exemplars(request)? {
-                all.entry(series.labels).or_default().extend(series.exemplars);
+                by_series.entry(series.labels).or_default().extend(series.exemplars);
             }
             request.budget.check()?;
         }
@@ -176,50 +183,52 @@ impl SeriesSource for Union {
             exemplars.sort_by_key(|e| e.timestamp);
             SeriesExemplars { labels, exemplars }
         };
-        Ok(all.into_iter().map(sorted).collect())
+        Ok(by_series.into_iter().map(sorted).collect())
     }
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        let mut all = Vec::new();
+        let mut entries = Vec::new();
         for shard in &self.shards {
-            all.append(&mut shard.metadata(tenant, family)?);
+            entries.append(&mut shard.metadata(tenant, family)?);
         }
-        Ok(distinct_metadata(all))
+        Ok(distinct_metadata(entries))
     }
 }
 
-/// Sorted by family, without duplicates. Many clients read only a family's first entry, so entries with a type and a help text come
-/// first, in their given order: storage lists the newest first.
-pub(crate) fn distinct_metadata(mut all: Vec<MetricMetadata>) -> Vec<MetricMetadata> {
+/// Sorts metadata by family and removes duplicates. Many clients read only a family's first entry,
+/// so entries with a type and a help text come first, in their original order: storage lists the
+/// newest first.
+pub(crate) fn distinct_metadata(mut entries: Vec<MetricMetadata>) -> Vec<MetricMetadata> {
     let mut seen = HashSet::new();
-    all.retain(|m| seen.insert((m.family.clone(), m.kind, m.help.clone(), m.unit.clone())));
-    all.sort_by_cached_key(|m| (m.family.clone(), m.kind == MetricKind::Unknown, m.help.is_empty()));
-    all
+    entries.retain(|m| seen.insert((m.family.clone(), m.kind, m.help.clone(), m.unit.clone())));
+    entries.sort_by_cached_key(|m| (m.family.clone(), m.kind == MetricKind::Unknown, m.help.is_empty()));
+    entries
 }
 
-fn cut<T>(all: &mut Vec<T>, limit: usize) {
+fn truncate_to_limit<T>(items: &mut Vec<T>, limit: usize) {
     if limit > 0 {
-        all.truncate(limit);
+        items.truncate(limit);
     }
 }
 
 struct UnionIter<'a> {
-    rest: std::slice::Iter<'a, Arc<dyn SeriesSource>>,
+    remaining_shards: std::slice::Iter<'a, Arc<dyn SeriesSource>>,
     request: SelectRequest,
     projection: Projection,
     current: Option<Box<dyn SeriesIter + 'a>>,
-    /// Series that several shards have: they are held back and come, merged, at the end.
+    /// The series that occur in several shards. They are buffered, merged and returned last.
     shared: HashSet<Labels>,
-    /// Whether those shards are regions that replicate each other, instead of holding parts of a series.
+    /// Whether the shards are regions that replicate each other, rather than holding parts of a
+    /// series.
     are_replicas: bool,
-    held: HashMap<Labels, SeriesData>,
+    buffered: HashMap<Labels, SeriesData>,
 }
 
 impl SeriesIter for UnionIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         loop {
             let Some(current) = &mut self.current else {
-                let Some(shard) = self.rest.next() else { break };
+                let Some(shard) = self.remaining_shards.next() else { break };
                 self.current = Some(shard.select_projected(&self.request, &self.projection)?);
                 continue;
             };
@@ -230,19 +239,21 @@ impl SeriesIter for UnionIter<'_> {
             if self.shared.is_empty() || !self.shared.contains(&out.labels) {
                 return Ok(true);
             }
-            self.request.budget.charge(16 * out.stamps.len() as u64)?;
-            match self.held.get_mut(&out.labels) {
-                Some(held) if self.are_replicas => replicas::merge(held, std::mem::take(out)),
-                Some(held) => held.join(out),
+
+            self.request.budget.charge_memory(16 * out.timestamps.len() as u64)?;
+            match self.buffered.get_mut(&out.labels) {
+                Some(buffered) if self.are_replicas => replicas::merge(buffered, std::mem::take(out)),
+                Some(buffered) => buffered.merge_samples(out),
                 None => {
-                    self.held.insert(out.labels.clone(), std::mem::take(out));
+                    self.buffered.insert(out.labels.clone(), std::mem::take(out));
                 }
             }
         }
+
         out.clear();
-        let Some(labels) = self.held.keys().next().cloned() else { return Ok(false) };
-        if let Some(data) = self.held.remove(&labels) {
-            self.request.budget.release(16 * data.stamps.len() as u64);
+        let Some(labels) = self.buffered.keys().next().cloned() else { return Ok(false) };
+        if let Some(data) = self.buffered.remove(&labels) {
+            self.request.budget.release_memory(16 * data.timestamps.len() as u64);
             *out = data;
         }
         Ok(true)
@@ -256,11 +267,11 @@ mod tests {
     use model::seam::fake::MemorySource;
     use model::{Histogram, Matcher, TimeRange};
 
-    fn labels(name: &str) -> Labels {
+    fn metric_labels(name: &str) -> Labels {
         Labels::from_pairs([("__name__", name)]).unwrap()
     }
 
-    fn request() -> SelectRequest {
+    fn select_all_request() -> SelectRequest {
         SelectRequest {
             tenant: TenantId::anonymous(),
             matchers: vec![Matcher::new("__name__", model::MatchOp::Regex, ".+").unwrap()],
@@ -269,24 +280,24 @@ mod tests {
         }
     }
 
-    fn two(overlapping: bool) -> Union {
+    fn two_shard_union(overlapping: bool) -> Union {
         let mut first = MemorySource::new();
-        first.push(&labels("a"), 1, 10.0);
-        first.push(&labels("a"), 3, 30.0);
-        first.push_histogram(&labels("a"), 4, Arc::new(Histogram::default()));
+        first.push(&metric_labels("a"), 1, 10.0);
+        first.push(&metric_labels("a"), 3, 30.0);
+        first.push_histogram(&metric_labels("a"), 4, Arc::new(Histogram::default()));
         let mut second = MemorySource::new();
-        second.push_any(&labels("a"), 2, 20.0, None, 7);
-        second.push(&labels("a"), 3, 99.0);
-        second.push(&labels("b"), 1, 1.0);
+        second.push_with_start(&metric_labels("a"), 2, 20.0, None, 7);
+        second.push(&metric_labels("a"), 3, 99.0);
+        second.push(&metric_labels("b"), 1, 1.0);
         if !overlapping {
             second = MemorySource::new();
-            second.push(&labels("b"), 1, 1.0);
+            second.push(&metric_labels("b"), 1, 1.0);
         }
         Union::new(vec![Arc::new(first), Arc::new(second)], overlapping)
     }
 
-    fn all(union: &Union) -> Vec<SeriesData> {
-        let request = request();
+    fn collect_series(union: &Union) -> Vec<SeriesData> {
+        let request = select_all_request();
         let mut iter = union.select(&request).unwrap();
         let mut out = Vec::new();
         let mut data = SeriesData::default();
@@ -298,41 +309,42 @@ mod tests {
     }
 
     #[test]
-    fn disjoint_shards_follow_one_another() {
-        let union = two(false);
-        let all = all(&union);
-        assert_eq!(all.iter().map(|d| d.labels.metric_name().to_owned()).collect::<Vec<_>>(), ["a", "b"]);
-        assert_eq!(union.series(&request(), 0).unwrap().len(), 2);
-        assert_eq!(union.series(&request(), 1).unwrap().len(), 1);
-        assert_eq!(union.label_values(&request(), "__name__", 0).unwrap(), ["a", "b"]);
-        assert_eq!(union.label_names(&request(), 0).unwrap(), ["__name__"]);
+    fn disjoint_shards_are_concatenated() {
+        let union = two_shard_union(false);
+        let series = collect_series(&union);
+        assert_eq!(series.iter().map(|d| d.labels.metric_name().to_owned()).collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(union.series(&select_all_request(), 0).unwrap().len(), 2);
+        assert_eq!(union.series(&select_all_request(), 1).unwrap().len(), 1);
+        assert_eq!(union.label_values(&select_all_request(), "__name__", 0).unwrap(), ["a", "b"]);
+        assert_eq!(union.label_names(&select_all_request(), 0).unwrap(), ["__name__"]);
     }
 
     #[test]
-    fn exemplars_of_all_shards_come_by_labels_and_time() {
-        let exemplar = |timestamp, value| Exemplar { labels: labels("trace"), value, timestamp };
+    fn exemplars_of_all_shards_are_sorted_by_labels_and_time() {
+        let exemplar = |timestamp, value| Exemplar { labels: metric_labels("trace"), value, timestamp };
         let (mut first, mut second) = (MemorySource::new(), MemorySource::new());
-        first.push_exemplar(&labels("b"), exemplar(1, 1.0));
-        second.push_exemplar(&labels("b"), exemplar(0, 2.0));
-        second.push_exemplar(&labels("a"), exemplar(5, 3.0));
+        first.push_exemplar(&metric_labels("b"), exemplar(1, 1.0));
+        second.push_exemplar(&metric_labels("b"), exemplar(0, 2.0));
+        second.push_exemplar(&metric_labels("a"), exemplar(5, 3.0));
+
         let union = Union::new(vec![Arc::new(first), Arc::new(second)], true);
-        let found = union.exemplars(&request()).unwrap();
-        let shown: Vec<(&str, Vec<f64>)> = found
+        let found = union.exemplars(&select_all_request()).unwrap();
+        let values: Vec<(&str, Vec<f64>)> = found
             .iter()
             .map(|s| (s.labels.metric_name(), s.exemplars.iter().map(|e| e.value).collect()))
             .collect();
-        assert_eq!(shown, [("a", vec![3.0]), ("b", vec![2.0, 1.0])]);
+        assert_eq!(values, [("a", vec![3.0]), ("b", vec![2.0, 1.0])]);
     }
 
     #[test]
-    fn a_series_of_two_map_versions_comes_once_with_the_samples_of_both() {
-        let union = two(true);
-        let all = all(&union);
-        assert_eq!(all.len(), 2);
-        assert_eq!(all[0].stamps, [1, 2, 3, 4]);
-        assert_eq!(all[0].values[..3], [10.0, 20.0, 30.0]);
-        assert_eq!(all[0].histograms.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [3]);
-        assert_eq!(all[0].starts, [0, 7, 0, 0]);
-        assert_eq!(union.series(&request(), 0).unwrap().len(), 2);
+    fn series_spanning_two_map_versions_is_merged() {
+        let union = two_shard_union(true);
+        let series = collect_series(&union);
+        assert_eq!(series.len(), 2);
+        assert_eq!(series[0].timestamps, [1, 2, 3, 4]);
+        assert_eq!(series[0].values[..3], [10.0, 20.0, 30.0]);
+        assert_eq!(series[0].histograms.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [3]);
+        assert_eq!(series[0].starts, [0, 7, 0, 0]);
+        assert_eq!(union.series(&select_all_request(), 0).unwrap().len(), 2);
     }
 }

@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use http_client::{HttpConfig, Secret};
 
-/// What answers for a region.
+/// The kind of server behind a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreKind {
-    /// A cluster like this one.
+    /// An Isobar cluster.
     Isobar,
-    /// A node of Isobar with regions of its own.
+    /// An Isobar node with regions of its own.
     Federation,
-    /// Prometheus, or what has its remote read.
+    /// Prometheus, or a server with its remote read API.
     Prometheus,
-    /// Mimir: the same, and it has tenants.
+    /// Mimir, which has remote read and tenants.
     Mimir,
     /// Thanos's querier, which has no remote read.
     Thanos,
-    /// VictoriaMetrics, which has none either.
+    /// VictoriaMetrics, which has no remote read.
     VictoriaMetrics,
 }
 
@@ -32,12 +32,12 @@ impl StoreKind {
         ("victoriametrics", Self::VictoriaMetrics),
     ];
 
-    /// As the configuration writes it.
+    /// Returns the name of the kind in the configuration.
     pub fn name(self) -> &'static str {
         Self::NAMES.iter().find(|(_, kind)| *kind == self).map_or("", |(name, _)| name)
     }
 
-    /// Whether it evaluates fragments.
+    /// Whether the store runs Isobar, and so evaluates fragments.
     pub fn is_isobar(self) -> bool {
         matches!(self, Self::Isobar | Self::Federation)
     }
@@ -46,52 +46,57 @@ impl StoreKind {
 /// When a store other than Isobar evaluates aggregations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StorePushdown {
-    /// If its PromQL gives the same result.
+    /// Push down only if the store's PromQL gives the same result.
     Exact,
-    /// Even if its PromQL differs.
+    /// Push down even if the store's PromQL differs.
     Always,
-    /// It only returns raw series.
+    /// Never push down; fetch only raw series.
     Never,
 }
 
 /// A region, and how it is reached.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RegionConfig {
-    /// Its name.
+    /// The name of the region.
     pub name: String,
-    /// What answers there.
+    /// The kind of server behind the endpoints.
     pub kind: StoreKind,
-    /// When it evaluates aggregations, unless it is Isobar.
+    /// When aggregations are pushed down to a store other than Isobar.
     pub pushdown: StorePushdown,
-    /// URLs of its nodes, of which one is queried and the others when that does not respond. All of a [pair](Self::is_pair) are queried.
+    /// The URLs of the region's nodes. One is queried, and the others if it does not respond. All
+    /// servers of a [pair](Self::is_pair) are queried.
     pub endpoints: Vec<Secret>,
     /// How to connect and authenticate.
     pub http: HttpConfig,
-    /// The longest time for an answer.
+    /// The maximum time to wait for a response.
     pub timeout: Duration,
-    /// Whether an answer without it is an error.
+    /// Whether a query fails without this region.
     pub required: bool,
-    /// The value of the region label that its series get; none leaves them as they come.
+    /// The value of the region label that is added to the region's series. `None` leaves them
+    /// unchanged.
     pub label: Option<String>,
-    /// How long an endpoint may be silent before it is probed, and how long the probe may take before the next one is asked too.
+    /// How long to wait for an endpoint before probing it, and how long the probe may take before
+    /// the request is also sent to the next endpoint.
     pub hedge_after: Duration,
-    /// Whether the silences that it stores are passed on to regions that need credentials.
+    /// Whether the silences stored in this region are forwarded to regions that need credentials.
     pub trust_silences: bool,
-    /// For how long a digest of its labels may spare it a question; zero = never.
+    /// The maximum age of a label digest that may be used to skip the region. Zero disables
+    /// digests.
     pub digest_max_age: Duration,
     /// If enabled, a Prometheus is read without its replica label, as its remote write is stored.
     pub ha: model::seam::HaConfig,
 }
 
 impl RegionConfig {
-    /// Whether requests to it authenticate in any way.
+    /// Whether requests to the region authenticate in any way.
     pub(super) fn has_credentials(&self) -> bool {
         let HttpConfig { auth, tls, headers, .. } = &self.http;
         let is_in_url = self.endpoints.iter().any(|url| url.expose().contains('@'));
         *auth != http_client::Auth::None || tls.cert.is_some() || !headers.is_empty() || is_in_url
     }
 
-    /// Whether its endpoints are replicas that scrape independently, and so have different samples.
+    /// Whether the endpoints are Prometheus replicas that scrape independently, and so have
+    /// different samples.
     pub fn is_pair(&self) -> bool {
         self.kind == StoreKind::Prometheus && self.endpoints.len() > 1
     }

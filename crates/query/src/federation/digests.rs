@@ -17,23 +17,25 @@ use super::missing_regions::Warnings;
 use super::transport::{REGION_LABEL, RegionTransport};
 use crate::distributed::lookup::{Lookup, LookupRequest, LookupResponse};
 
-/// How far back the samples go whose series a digest has, ms: dashboards of a day, with their ranges.
-const REACH_MS: i64 = 2 * 24 * 3_600_000;
-/// After so long without a question the digest of a tenant is dropped.
-const UNUSED: Duration = Duration::from_secs(600);
-/// Tenants with a digest of one region; for further ones the region is always asked.
+/// A digest covers the series with samples in this many past ms: enough for one-day dashboards and
+/// their ranges.
+const DIGEST_WINDOW_MS: i64 = 2 * 24 * 3_600_000;
+/// The digest of a tenant is dropped after this long without a query.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The maximum number of tenants with a digest per region. Queries of further tenants always go to
+/// the region.
 const MAX_TENANTS: usize = 64;
 
-struct Learned {
+struct FetchedDigest {
     digest: Digest,
     as_of: Instant,
-    /// It has the series with samples after this time, ms.
+    /// The digest covers the series with samples after this time, in ms.
     after: i64,
 }
 
-struct OfTenant {
-    used: Instant,
-    learned: Option<Arc<Learned>>,
+struct TenantDigest {
+    last_used: Instant,
+    fetched: Option<Arc<FetchedDigest>>,
 }
 
 /// The digests of one region, by tenant.
@@ -41,76 +43,80 @@ pub struct Digests {
     max_age: Duration,
     transport: Arc<dyn RegionTransport>,
     clock: Arc<dyn Clock>,
-    tenants: Mutex<HashMap<TenantId, OfTenant>>,
+    tenants: Mutex<HashMap<TenantId, TenantDigest>>,
 }
 
 impl Digests {
-    /// None yet. `max_age` is positive.
+    /// Creates an empty set of digests. `max_age` must be positive.
     pub fn new(max_age: Duration, transport: Arc<dyn RegionTransport>, clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self { max_age, transport, clock, tenants: Mutex::default() })
     }
 
     /// How old the digest of `tenant` is, if there is one.
     pub fn age(&self, tenant: &TenantId) -> Option<Duration> {
-        Some(self.tenants.lock().get(tenant)?.learned.as_ref()?.as_of.elapsed())
+        Some(self.tenants.lock().get(tenant)?.fetched.as_ref()?.as_of.elapsed())
     }
 
-    /// Whether the region is known to have no such series. Must be called inside a runtime.
-    pub(crate) fn rule_out(
+    /// Whether the digest proves that the region has no matching series. Must be called inside a
+    /// runtime.
+    pub(crate) fn excludes_selector(
         self: &Arc<Self>,
         tenant: &TenantId,
         matchers: &[Matcher],
         range: TimeRange,
     ) -> bool {
-        self.of(tenant).is_some_and(|learned| {
-            learned.as_of.elapsed() <= self.max_age
-                && range.after >= learned.after
-                && matchers.iter().any(|m| m.name() != REGION_LABEL && !learned.digest.may_match(m))
+        self.get_or_start_refresh(tenant).is_some_and(|fetched| {
+            fetched.as_of.elapsed() <= self.max_age
+                && range.after >= fetched.after
+                && matchers.iter().any(|m| m.name() != REGION_LABEL && !fetched.digest.may_match(m))
         })
     }
 
-    fn of(self: &Arc<Self>, tenant: &TenantId) -> Option<Arc<Learned>> {
+    fn get_or_start_refresh(self: &Arc<Self>, tenant: &TenantId) -> Option<Arc<FetchedDigest>> {
         let mut tenants = self.tenants.lock();
-        if let Some(known) = tenants.get_mut(tenant) {
-            known.used = Instant::now();
-            return known.learned.clone();
+        if let Some(entry) = tenants.get_mut(tenant) {
+            entry.last_used = Instant::now();
+            return entry.fetched.clone();
         }
         if tenants.len() < MAX_TENANTS {
-            tenants.insert(tenant.clone(), OfTenant { used: Instant::now(), learned: None });
-            tokio::spawn(Self::follow(Arc::downgrade(self), tenant.clone(), self.max_age / 3));
+            tenants.insert(tenant.clone(), TenantDigest { last_used: Instant::now(), fetched: None });
+            tokio::spawn(Self::refresh_loop(Arc::downgrade(self), tenant.clone(), self.max_age / 3));
         }
         None
     }
 
-    async fn follow(this: Weak<Self>, tenant: TenantId, pause: Duration) {
-        let (mut last, mut failed) = (None::<Arc<Learned>>, false);
+    async fn refresh_loop(this: Weak<Self>, tenant: TenantId, interval: Duration) {
+        let (mut last, mut failed) = (None::<Arc<FetchedDigest>>, false);
         while let Some(this) = this.upgrade() {
-            let known = last.as_ref().map(|last| last.digest.clone()).unwrap_or_default();
-            let outcome = this.learn(&tenant, known).await;
+            let previous = last.as_ref().map(|last| last.digest.clone()).unwrap_or_default();
+            let outcome = this.fetch_digest(&tenant, previous).await;
             if !std::mem::replace(&mut failed, outcome.is_err())
                 && let Err(error) = &outcome
             {
                 tracing::warn!(%tenant, %error, "region returned no digest; all queries will be sent to it");
             }
+
             last = outcome.ok().map(Arc::new).or(last);
             {
                 let mut tenants = this.tenants.lock();
-                let Some(known) = tenants.get_mut(&tenant).filter(|known| known.used.elapsed() < UNUSED)
+                let Some(entry) =
+                    tenants.get_mut(&tenant).filter(|entry| entry.last_used.elapsed() < IDLE_TIMEOUT)
                 else {
                     tenants.remove(&tenant);
                     return;
                 };
-                known.learned.clone_from(&last);
+                entry.fetched.clone_from(&last);
             }
+
             drop(this);
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(interval).await;
         }
     }
 
-    async fn learn(&self, tenant: &TenantId, mut digest: Digest) -> Result<Learned, Failure> {
-        let (as_of, after) = (Instant::now(), self.clock.now_ms().saturating_sub(REACH_MS));
+    async fn fetch_digest(&self, tenant: &TenantId, mut digest: Digest) -> Result<FetchedDigest, Failure> {
+        let (as_of, after) = (Instant::now(), self.clock.now_ms().saturating_sub(DIGEST_WINDOW_MS));
         let lookup = Lookup {
-            ask: LookupRequest::Digest(digest.hashes()),
+            request: LookupRequest::Digest(digest.label_hashes()),
             tenant: tenant.clone(),
             shards: Vec::new(),
             epoch: Epoch(0),
@@ -121,12 +127,13 @@ impl Digests {
             limit: 0,
             label: None,
         };
-        let answer = self.transport.ask(tenant, lookup.encode()?, &Warnings::default()).await?;
-        let LookupResponse::Digest(changes) = LookupResponse::decode(&answer)? else {
+
+        let response = self.transport.send_request(tenant, lookup.encode()?, &Warnings::default()).await?;
+        let LookupResponse::Digest(changes) = LookupResponse::decode(&response)? else {
             return Err(Failure::internal("the response is not a digest"));
         };
-        digest.apply(changes);
-        Ok(Learned { digest, as_of, after })
+        digest.apply_changes(changes);
+        Ok(FetchedDigest { digest, as_of, after })
     }
 }
 
@@ -137,11 +144,12 @@ mod tests {
 
     use super::*;
 
-    /// Has the jobs `0..n`, and answers late with those that it had when it was asked. With 60 to 89 of them it is away.
-    struct Growing(Mutex<u32>);
+    /// A mock region with the jobs `0..n`, which responds after a delay with the jobs that it had
+    /// at request time. It is unavailable while it has 60 to 89 jobs.
+    struct GrowingRegion(Mutex<u32>);
 
-    impl RegionTransport for Growing {
-        fn ask<'a>(
+    impl RegionTransport for GrowingRegion {
+        fn send_request<'a>(
             &'a self,
             _: &'a TenantId,
             _: Vec<u8>,
@@ -160,23 +168,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_came_before_the_greatest_age_is_never_ruled_out() {
-        let (region, clock) = (Arc::new(Growing(Mutex::new(0))), Arc::new(SystemClock::new()));
-        let lately = TimeRange { after: clock.now_ms() - 1_000, until: i64::MAX };
+    async fn series_older_than_max_age_are_never_excluded() {
+        let (region, clock) = (Arc::new(GrowingRegion(Mutex::new(0))), Arc::new(SystemClock::new()));
+        let recent = TimeRange { after: clock.now_ms() - 1_000, until: i64::MAX };
         let digests = Digests::new(Duration::from_secs(9), Arc::clone(&region) as _, clock);
         let tenant = TenantId::anonymous();
-        let out =
-            |job: u32, range| digests.rule_out(&tenant, &[Matcher::equal("job", job.to_string())], range);
-        let mut spared = 0;
+        let is_excluded = |job: u32, range| {
+            digests.excludes_selector(&tenant, &[Matcher::equal("job", job.to_string())], range)
+        };
+
+        let mut skipped = 0;
         for second in 0..150_u32 {
             *region.0.lock() = second + 1;
-            assert!((0..second.saturating_sub(9)).all(|job| !out(job, lately)), "after {second} s");
-            assert!(!out(999, TimeRange::ALL), "it knows nothing of older samples");
-            spared += u32::from(out(999, lately));
+            assert!((0..second.saturating_sub(9)).all(|job| !is_excluded(job, recent)), "after {second} s");
+            assert!(!is_excluded(999, TimeRange::ALL), "the digest does not cover older samples");
+            skipped += u32::from(is_excluded(999, recent));
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        assert!(spared > 30, "{spared}");
-        tokio::time::sleep(UNUSED * 2).await;
+        assert!(skipped > 30, "{skipped}");
+
+        tokio::time::sleep(IDLE_TIMEOUT * 2).await;
         assert_eq!(digests.age(&tenant), None);
     }
 }

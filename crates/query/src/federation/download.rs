@@ -1,4 +1,4 @@
-//! Reads a store's response piece by piece, and counts it against the query's memory as it arrives.
+//! Reads a store's response incrementally, and counts it against the query's memory as it arrives.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -8,12 +8,12 @@ use http_client::{OutboundRequest, OutboundResponse, RequestClient};
 use model::seam::QueryBudget;
 use model::{Code, Failure};
 
-/// Begins the message of a failure in the middle of a body.
+/// The prefix of the error message for a body that ends prematurely.
 pub(super) const TRUNCATED: &str = "the response is truncated";
-/// The longest decompressed body of an error.
+/// The maximum decompressed size of an error response, in bytes.
 const MAX_ERROR_BYTES: usize = 1 << 20;
 
-/// Memory of a query, which is released on drop.
+/// Memory charged to a query's budget, and released on drop.
 pub(super) struct Charge {
     budget: Arc<QueryBudget>,
     bytes: u64,
@@ -24,10 +24,10 @@ impl Charge {
         Self { budget: Arc::clone(budget), bytes: 0 }
     }
 
-    /// Fails if the query is over its limit, or has to stop.
+    /// Charges `bytes` more. Fails if the query exceeds its limit or has to stop.
     pub(super) fn add(&mut self, bytes: usize) -> Result<(), Failure> {
         self.bytes += bytes as u64;
-        let outcome = self.budget.charge(bytes as u64).and_then(|()| self.budget.check());
+        let outcome = self.budget.charge_memory(bytes as u64).and_then(|()| self.budget.check());
 
         // A shortage of memory here must not count as a failure of the store. The next check of the budget reports it.
         outcome.map_err(|failure| match failure.code {
@@ -39,21 +39,21 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.budget.release(self.bytes);
+        self.budget.release_memory(self.bytes);
     }
 }
 
-/// Charges what is read through it.
+/// A reader that charges the bytes read to a query's budget.
 pub(super) struct ChargingReader<'c, R> {
     pub(super) reader: R,
     pub(super) charge: &'c mut Charge,
-    /// Why reading stopped, if the budget is the reason.
+    /// The budget error that stopped reading, if any.
     pub(super) failure: Option<Failure>,
 }
 
 impl<R: Read> Read for ChargingReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        // A parser may go on reading after an error.
+        // A parser may continue reading after an error.
         if self.failure.is_none() {
             let length = self.reader.read(buffer)?;
             match self.charge.add(length) {
@@ -69,20 +69,22 @@ pub(super) fn is_gzipped(response: &OutboundResponse) -> bool {
     response.headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding == "gzip")
 }
 
-/// Sends `request`. The body of a success stays compressed, and the caller charges it for as long as it keeps it.
-pub(super) async fn download(
+/// Sends `request`, charging the body to `budget` while it arrives. The body of a successful
+/// response stays compressed, and the caller must charge it for as long as it keeps it.
+pub(super) async fn download_with_budget(
     client: &RequestClient,
     request: OutboundRequest<'_>,
     budget: &Arc<QueryBudget>,
 ) -> Result<OutboundResponse, Failure> {
-    let limit = request.answer_limit;
-    let mut stream = client.stream(request).await.map_err(|error| Failure::new(Code::Unavailable, error))?;
+    let limit = request.response_limit;
+    let mut stream =
+        client.call_streaming(request).await.map_err(|error| Failure::new(Code::Unavailable, error))?;
 
     let truncated = |error| Failure::new(Code::Unavailable, format!("{TRUNCATED}: {error}"));
     let mut charge = Charge::new(budget);
     let mut body = Vec::new();
     while body.len() < limit {
-        let Some(piece) = stream.piece().await.map_err(truncated)? else { break };
+        let Some(piece) = stream.next_chunk().await.map_err(truncated)? else { break };
         budget.count_received(piece.len() as u64);
         charge.add(piece.len())?;
         body.extend_from_slice(&piece);

@@ -36,40 +36,40 @@ use super::missing_regions::REPLICA_NOT_READ;
 use crate::distributed::union::distinct_metadata;
 use crate::{Frontend, RegionTransport, Warnings};
 
-/// Between two log lines with warnings that no response has a place for.
+/// The minimum interval between log lines for warnings that cannot be attached to a response.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A region whose series are evaluated here.
+/// A region whose raw series are evaluated on the local node.
 pub(super) struct ForeignRegion {
     pub(super) frontend: Frontend,
     pub(super) store: Arc<Store>,
 }
 
 impl RegionTransport for ForeignRegion {
-    fn ask<'a>(
+    fn send_request<'a>(
         &'a self,
         tenant: &'a TenantId,
         request: Vec<u8>,
         warnings: &'a Warnings,
     ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
         let store = Arc::new(Store { warnings: Some(warnings.clone()), ..Store::clone(&self.store) });
-        let mut frontend = self.frontend.over(Arc::new(Reader { store: Arc::clone(&store) }));
+        let mut frontend = self.frontend.with_reader(Arc::new(StoreReader { store: Arc::clone(&store) }));
         frontend.store = Some(store);
         Box::pin(async move {
             frontend
-                .region(tenant.clone(), &request, warnings, Default::default())
+                .serve_region_request(tenant.clone(), &request, warnings, Default::default())
                 .await
                 .map_err(Failure::from)
         })
     }
 }
 
-/// The store as the only shard of a cluster.
-pub(super) struct Reader {
+/// Presents a store as the only shard of a cluster.
+pub(super) struct StoreReader {
     pub(super) store: Arc<Store>,
 }
 
-impl ShardReader for Reader {
+impl ShardReader for StoreReader {
     fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
         vec![ShardId(0)]
     }
@@ -78,31 +78,32 @@ impl ShardReader for Reader {
         Box::pin(std::future::ready(Ok(Arc::clone(&self.store) as _)))
     }
 
-    fn overlapping(&self, _: TimeRange) -> bool {
+    fn shards_may_overlap(&self, _: TimeRange) -> bool {
         false
     }
 
-    fn called(&self, _: &[ShardId]) -> String {
+    fn describe_shards(&self, _: &[ShardId]) -> String {
         "the store is".to_owned()
     }
 
-    fn patience(&self) -> Duration {
+    fn retry_timeout(&self) -> Duration {
         Duration::ZERO
     }
 }
 
-/// A store that is read over HTTP. Reading blocks: queries compute on threads of their own.
+/// A store that is read over HTTP. Reads block, which is safe because queries run on dedicated
+/// threads.
 #[derive(Clone)]
 pub(crate) struct Store {
-    /// To the region as a whole.
+    /// The link to the region as a whole.
     link: Arc<Link>,
-    /// In order of preference.
+    /// The servers of the store, in order of preference.
     servers: Arc<[Server]>,
     identity: Arc<Identity>,
     runtime: Handle,
-    /// Gets the store's warnings; without it they are logged.
+    /// Collects the store's warnings. If unset, they are logged.
     warnings: Option<Warnings>,
-    logged: Arc<Mutex<Option<Instant>>>,
+    last_logged: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Store {
@@ -117,7 +118,7 @@ impl Store {
             identity,
             runtime: Handle::current(),
             warnings: None,
-            logged: Arc::default(),
+            last_logged: Arc::default(),
         }
     }
 
@@ -129,41 +130,42 @@ impl Store {
         self.kind().is_isobar()
     }
 
-    /// See [`crate::Region::inspect`].
-    pub(super) async fn inspect(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
-        let inspections = self.servers.iter().map(|server| server.inspect(tenant, lookback_ms));
-        first_sorted(futures::future::join_all(inspections).await, 0)
+    /// See [`crate::Region::inspect_store_config`].
+    pub(super) async fn inspect_config(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
+        let inspections = self.servers.iter().map(|server| server.inspect_config(tenant, lookback_ms));
+        merge_distinct(futures::future::join_all(inspections).await, 0)
     }
 
-    fn may_log(&self) -> bool {
-        let mut logged = self.logged.lock();
-        let is_due = logged.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
+    fn try_start_log_interval(&self) -> bool {
+        let mut last_logged = self.last_logged.lock();
+        let is_due = last_logged.is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if is_due {
-            *logged = Some(Instant::now());
+            *last_logged = Some(Instant::now());
         }
         is_due
     }
 
     /// Counts and logs that the region could not evaluate its part of a query.
-    pub(super) fn note_fallback(&self, reason: &str) {
-        self.link.figures.fallbacks.inc();
-        if self.may_log() {
+    pub(super) fn record_fallback(&self, reason: &str) {
+        self.link.counters.fallbacks.inc();
+        if self.try_start_log_interval() {
             tracing::warn!(region = %self.link.name(), reason, "a region cannot evaluate a query; fetching its raw series instead");
         }
     }
 
-    fn warn(&self, text: &str) {
+    fn report_warning(&self, text: &str) {
         let text = self.link.redactor.redact(text);
         if let Some(warnings) = &self.warnings {
             return warnings.add(&text);
         }
-        if self.may_log() {
-            tracing::warn!(region = %self.link.name(), warning = model::text::beginning(&text, 500), "a region returned a warning");
+        if self.try_start_log_interval() {
+            tracing::warn!(region = %self.link.name(), warning = model::text::first_chars(&text, 500), "a region returned a warning");
         }
     }
 
-    /// What `read` returns for each server that is available, in order of preference. Fails if none is.
-    fn read_each<T>(
+    /// Runs `read` on each server, and returns the results of the available ones in order of
+    /// preference. Fails if none is available.
+    fn read_from_servers<T>(
         &self,
         tenant: &TenantId,
         budget: &Arc<QueryBudget>,
@@ -171,28 +173,31 @@ impl Store {
     ) -> Result<Vec<T>, Failure> {
         budget.check()?;
         let received_before = budget.received_bytes();
-        let outcomes = self.runtime.block_on(pair::read_all(&self.servers, tenant, async move |server| {
-            let profile = server.profile(tenant).await?;
-            let session = Session { store: self, server, profile, tenant, budget };
-            Ok((read(&session).await?, session.profile.external.0.is_some()))
-        }));
+        let outcomes =
+            self.runtime.block_on(pair::read_all_replicas(&self.servers, tenant, async move |server| {
+                let profile = server.load_profile(tenant).await?;
+                let session = Session { store: self, server, profile, tenant, budget };
+                Ok((read(&session).await?, session.profile.external.0.is_some()))
+            }));
         if let Some(warnings) = &self.warnings {
             warnings.count_store_bytes(budget.received_bytes() - received_before);
         }
         budget.check()?;
-        self.identity.check().map_err(|error| Failure::new(Code::Unavailable, error))?;
+        self.identity.check_consistency().map_err(|error| Failure::new(Code::Unavailable, error))?;
 
-        let mut results = self.available(outcomes)?;
+        let mut results = self.collect_available_results(outcomes)?;
         if results.len() > 1 && results.iter().any(|(_, has_known_labels)| !has_known_labels) {
             // With an unknown replica label, the series of both would be counted.
             results.truncate(1);
-            self.warn(&format!("{REPLICA_NOT_READ}: merging needs access to /api/v1/status/config"));
+            self.report_warning(&format!(
+                "{REPLICA_NOT_READ}: merging needs access to /api/v1/status/config"
+            ));
         }
         Ok(results.into_iter().map(|(result, _)| result).collect())
     }
 
-    /// The results among the `outcomes` of all servers, with a warning for each replica that is unavailable.
-    fn available<T>(&self, outcomes: Vec<Result<T, Failure>>) -> Result<Vec<T>, Failure> {
+    /// Returns the successful `outcomes`, and adds a warning for each unavailable replica.
+    fn collect_available_results<T>(&self, outcomes: Vec<Result<T, Failure>>) -> Result<Vec<T>, Failure> {
         let mut results = Vec::new();
         let mut errors = Vec::new();
         for (server, outcome) in self.servers.iter().zip(outcomes) {
@@ -206,27 +211,27 @@ impl Store {
         }
 
         if results.is_empty() {
-            self.link.figures.failures.inc();
+            self.link.counters.failures.inc();
             return Err(Failure::new(Code::Unavailable, errors.join("; ")));
         }
         for error in errors {
-            self.link.figures.replica_failures.inc();
-            self.warn(&format!("{REPLICA_NOT_READ}: {error}"));
+            self.link.counters.replica_failures.inc();
+            self.report_warning(&format!("{REPLICA_NOT_READ}: {error}"));
         }
         Ok(results)
     }
 }
 
-/// The first `limit` (0 = all) distinct items of all `lists`.
-fn first_sorted<T: Ord>(lists: Vec<Vec<T>>, limit: usize) -> Vec<T> {
-    let all: BTreeSet<T> = lists.into_iter().flatten().collect();
-    all.into_iter().take(if limit == 0 { usize::MAX } else { limit }).collect()
+/// Merges `lists`, sorted and deduplicated, keeping the first `limit` items (0 = all).
+fn merge_distinct<T: Ord>(lists: Vec<Vec<T>>, limit: usize) -> Vec<T> {
+    let items: BTreeSet<T> = lists.into_iter().flatten().collect();
+    items.into_iter().take(if limit == 0 { usize::MAX } else { limit }).collect()
 }
 
 impl SeriesSource for Store {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let replicas =
-            self.read_each(&request.tenant, &request.budget, async |session| match self.kind() {
+            self.read_from_servers(&request.tenant, &request.budget, async |session| match self.kind() {
                 StoreKind::Thanos => session.select_from_thanos(request).await,
                 StoreKind::VictoriaMetrics => session.select_by_query(request).await,
                 _ => session.select_by_remote_read(request).await,
@@ -235,17 +240,17 @@ impl SeriesSource for Store {
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        let lists = self.read_each(&request.tenant, &request.budget, async |session| {
+        let lists = self.read_from_servers(&request.tenant, &request.budget, async |session| {
             session.series(&request.matchers, request.range).await
         })?;
-        Ok(first_sorted(lists, limit))
+        Ok(merge_distinct(lists, limit))
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        let lists = self.read_each(&request.tenant, &request.budget, async |session| {
+        let lists = self.read_from_servers(&request.tenant, &request.budget, async |session| {
             session.label_names(request).await
         })?;
-        Ok(first_sorted(lists, limit))
+        Ok(merge_distinct(lists, limit))
     }
 
     fn label_values(
@@ -254,15 +259,16 @@ impl SeriesSource for Store {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        let lists = self.read_each(&request.tenant, &request.budget, async |session| {
+        let lists = self.read_from_servers(&request.tenant, &request.budget, async |session| {
             session.label_values(request, name).await
         })?;
-        Ok(first_sorted(lists, limit))
+        Ok(merge_distinct(lists, limit))
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let lists = self
-            .read_each(&request.tenant, &request.budget, async |session| session.exemplars(request).await)?;
+        let lists = self.read_from_servers(&request.tenant, &request.budget, async |session| {
+            session.exemplars(request).await
+        })?;
 
         // Replicas scrape mostly the same exemplars, so those of the first that has any are enough.
         let mut by_series = BTreeMap::new();
@@ -273,8 +279,9 @@ impl SeriesSource for Store {
     }
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        let lists = self
-            .read_each(tenant, &QueryBudget::unlimited(), async |session| session.metadata(family).await)?;
+        let lists = self.read_from_servers(tenant, &QueryBudget::unlimited(), async |session| {
+            session.metadata(family).await
+        })?;
         Ok(distinct_metadata(lists.into_iter().flatten().collect()))
     }
 }

@@ -1,8 +1,9 @@
-//! Bounds what one region can cost the queries that read it: their concurrency there, and how long they wait.
+//! Limits the concurrency and the duration of requests to one region.
 //!
-//! Queries hold no shared permit while they wait here, so a slow region delays nobody who does not read it. A region that
-//! responds to probes but not to queries opens a breaker. Requests are still sent then, because a few large queries can open it
-//! too, but are waited for only briefly. One at a time continues in the background, and any success closes the breaker.
+//! Queries hold no shared permit while they wait here, so a slow region delays only the queries
+//! that read it. A region that responds to probes but not to queries opens a circuit breaker.
+//! Requests are still sent then, because a few large queries can open it too, but with a short
+//! timeout. One request at a time continues in the background, and any success closes the breaker.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,10 +14,10 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::{Instant, timeout};
 
-use super::link::silent_for;
+use super::link::timeout_message;
 use crate::{RegionTransport, Warnings};
 
-/// So many slow failures in a row open the breaker.
+/// The number of consecutive slow failures that opens the breaker.
 const MAX_SLOW_FAILURES: u32 = 3;
 
 /// Each class has its own permits and breakers, so that dashboards cannot cut rules off from a region.
@@ -29,9 +30,10 @@ pub(super) enum RequestClass {
 
 /// The limits of the requests to one region.
 pub(super) struct GateLimits {
-    /// Includes the wait for a permit.
+    /// The timeout of a request, including the wait for a permit.
     pub(super) timeout: Duration,
-    /// The wait while the breaker is open. A failure that takes as long is slow.
+    /// The timeout while the breaker is open. A failure that takes at least this long counts as
+    /// slow.
     pub(super) short_timeout: Duration,
     pub(super) max_concurrency: usize,
     pub(super) max_queued: usize,
@@ -48,17 +50,17 @@ type BreakerKey = (TenantId, RequestClass);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Admission {
     Closed,
-    /// The breaker is open, and this request continues after its caller has left.
+    /// The breaker is open, and this request continues after its caller has timed out.
     Trial,
     Open,
 }
 
-/// The entrance to one region for the parts of queries.
+/// Admits fragments and lookups to one region.
 pub(super) struct Gate {
     region: String,
     transport: Arc<dyn RegionTransport>,
     limits: GateLimits,
-    /// By [`RequestClass`].
+    /// The permits, indexed by [`RequestClass`].
     permits: [FairSemaphore; 3],
     breakers: Mutex<HashMap<BreakerKey, Breaker>>,
     failures: Counter,
@@ -79,7 +81,7 @@ impl Gate {
         self.limits.timeout
     }
 
-    /// The region's response to `request`, within the region's timeout.
+    /// Sends `request` to the region, and returns the response within the region's timeout.
     pub(super) async fn request(
         self: &Arc<Self>,
         tenant: TenantId,
@@ -88,8 +90,8 @@ impl Gate {
         warnings: Warnings,
     ) -> Result<Vec<u8>, Failure> {
         let key = (tenant, class);
-        let admission = self.admit(&key);
-        let exchange = Arc::clone(self).exchange(key, admission, request, warnings);
+        let admission = self.check_breaker(&key);
+        let exchange = Arc::clone(self).send_and_record_outcome(key, admission, request, warnings);
 
         let limit = self.limits.short_timeout;
         let response = match admission {
@@ -100,14 +102,16 @@ impl Gate {
                 .map(|joined| joined.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))),
         };
         response.unwrap_or_else(|_| {
-            Err(self.count_failure(format!("{}, after repeated timeouts", silent_for(limit))))
+            Err(self.count_failure(format!("{}, after repeated timeouts", timeout_message(limit))))
         })
     }
 
-    fn admit(&self, key: &BreakerKey) -> Admission {
+    fn check_breaker(&self, key: &BreakerKey) -> Admission {
         let mut breakers = self.breakers.lock();
-        // Old failures say nothing about the region now.
-        breakers.retain(|_, one| one.has_trial || one.last_failure.elapsed() < 2 * self.limits.timeout);
+        // Old failures do not reflect the region's current state.
+        breakers.retain(|_, breaker| {
+            breaker.has_trial || breaker.last_failure.elapsed() < 2 * self.limits.timeout
+        });
 
         match breakers.get_mut(key).filter(|breaker| breaker.slow_failures >= MAX_SLOW_FAILURES) {
             None => Admission::Closed,
@@ -119,44 +123,46 @@ impl Gate {
         }
     }
 
-    async fn exchange(
+    async fn send_and_record_outcome(
         self: Arc<Self>,
         key: BreakerKey,
         admission: Admission,
         request: Vec<u8>,
         warnings: Warnings,
     ) -> Result<Vec<u8>, Failure> {
-        let began = Instant::now();
+        let started = Instant::now();
         let limit = self.limits.timeout;
-        let response = timeout(limit, self.send(&key, request, &warnings))
+        let response = timeout(limit, self.send_with_permit(&key, request, &warnings))
             .await
-            .unwrap_or_else(|_| Err(self.count_failure(silent_for(limit))));
+            .unwrap_or_else(|_| Err(self.count_failure(timeout_message(limit))));
 
         match &response {
             Ok(_) => self.close_breaker(&key),
-            Err(failure) => self.record_failure(&key, admission, failure, began.elapsed()),
+            Err(failure) => self.record_failure(&key, admission, failure, started.elapsed()),
         }
         response
     }
 
-    async fn send(
+    async fn send_with_permit(
         &self,
         (tenant, class): &BreakerKey,
         request: Vec<u8>,
         warnings: &Warnings,
     ) -> Result<Vec<u8>, Failure> {
         let max_queued = self.limits.max_queued;
-        let permit = self.permits[*class as usize].request(tenant);
-        // A queue that other tenants have filled still has a tenth of its room for this one.
-        if permit.queued().is_some_and(|(own, all)| all > max_queued && own > max_queued / 10) {
+        let permit = self.permits[*class as usize].request_permit(tenant);
+        // Even if other tenants have filled the queue, this tenant may use a tenth of its capacity.
+        if permit.queue_lengths().is_some_and(|(tenant_queued, total_queued)| {
+            total_queued > max_queued && tenant_queued > max_queued / 10
+        }) {
             return Err(
                 self.count_failure(format!("too many queries are waiting for it: limit {max_queued}"))
             );
         }
-        let _permit = permit.granted().await;
+        let _permit = permit.wait_until_granted().await;
 
-        let response = self.transport.ask(tenant, request, warnings).await;
-        // The link has counted those for which the region was unavailable.
+        let response = self.transport.send_request(tenant, request, warnings).await;
+        // The link has already counted failures with the code `Unavailable`.
         if response.as_ref().is_err_and(|failure| failure.code != Code::Unavailable) {
             self.failures.inc();
         }
@@ -175,18 +181,18 @@ impl Gate {
         }
     }
 
-    fn record_failure(&self, key: &BreakerKey, admission: Admission, failure: &Failure, took: Duration) {
+    fn record_failure(&self, key: &BreakerKey, admission: Admission, failure: &Failure, elapsed: Duration) {
         let mut breakers = self.breakers.lock();
         if let Some(breaker) = breakers.get_mut(key).filter(|_| admission == Admission::Trial) {
             breaker.has_trial = false;
         }
-        if took < self.limits.short_timeout || !matches!(failure.code, Code::Unavailable | Code::Timeout) {
+        if elapsed < self.limits.short_timeout || !matches!(failure.code, Code::Unavailable | Code::Timeout) {
             return;
         }
 
         let now = Instant::now();
-        let unused = Breaker { slow_failures: 0, last_failure: now, has_trial: false };
-        let breaker = breakers.entry(key.clone()).or_insert(unused);
+        let new_breaker = Breaker { slow_failures: 0, last_failure: now, has_trial: false };
+        let breaker = breakers.entry(key.clone()).or_insert(new_breaker);
         breaker.slow_failures = breaker.slow_failures.saturating_add(1);
         breaker.last_failure = now;
         if breaker.slow_failures == MAX_SLOW_FAILURES {

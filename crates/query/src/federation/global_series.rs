@@ -1,7 +1,8 @@
 //! The series of global rules in queries over regions.
 //!
-//! Several regions may have recorded the same series. It gets no region label, so its raw samples merge at the frontend. A
-//! region that is asked to evaluate anything over such a series names the metric instead, and the frontend plans again.
+//! Several regions may have recorded the same series. It gets no region label, so its raw samples
+//! merge at the frontend. A region that receives a fragment over such a series returns the metric
+//! name instead of a result, and the frontend plans again.
 
 use std::collections::BTreeSet;
 
@@ -14,17 +15,20 @@ use model::{Failure, METRIC_NAME, MatchOp, Matcher};
 use super::Federation;
 use crate::distributed::candidates;
 
-/// Begins the error of a partial; a JSON list of metric names follows. Earlier frontends transfer all raw series after any error.
-const RECORDED: &str = "recorded by global rules: ";
+/// The prefix of a partial's error that is followed by a JSON list of metric names. Older frontends
+/// transfer all raw series after any error.
+const RECORDED_ERROR_PREFIX: &str = "recorded by global rules: ";
 
 /// Whether a selector has `__region__=""`, which selects the series of global rules and no others.
-pub(crate) fn selects_only(matchers: &[Matcher]) -> bool {
-    let mut of_region = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
-    of_region.clone().all(Matcher::matches_empty) && of_region.any(|matcher| matcher.op() == MatchOp::Equal)
+pub(crate) fn selects_only_global(matchers: &[Matcher]) -> bool {
+    let mut region_matchers = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
+    region_matchers.clone().all(Matcher::matches_empty)
+        && region_matchers.any(|matcher| matcher.op() == MatchOp::Equal)
 }
 
-/// The metric of a selector that names one and no region. It selects the series of global rules too.
-pub(crate) fn selected_name(matchers: &[Matcher]) -> Option<&str> {
+/// Returns the metric name of a selector that has one and no region matcher. Such a selector also
+/// selects the series of global rules.
+pub(crate) fn selected_metric_name(matchers: &[Matcher]) -> Option<&str> {
     let name =
         matchers.iter().find(|matcher| matcher.name() == METRIC_NAME && matcher.op() == MatchOp::Equal)?;
     matchers.iter().all(|matcher| matcher.name() != REGION_LABEL).then(|| name.value())
@@ -32,25 +36,26 @@ pub(crate) fn selected_name(matchers: &[Matcher]) -> Option<&str> {
 
 /// Whether a selector is for recorded series, by the colon in their names, and omits those of global rules although its
 /// matchers accept a series without a region.
-fn omits_unexpectedly(matchers: &[Matcher]) -> bool {
-    let names_recorded = |one: &Matcher| {
-        let is_positive = matches!(one.op(), MatchOp::Equal | MatchOp::Regex);
-        one.name() == METRIC_NAME && is_positive && one.value().replace("(?:", "").contains(':')
+fn omits_global_unexpectedly(matchers: &[Matcher]) -> bool {
+    let has_recorded_name = |matcher: &Matcher| {
+        let is_positive = matches!(matcher.op(), MatchOp::Equal | MatchOp::Regex);
+        matcher.name() == METRIC_NAME && is_positive && matcher.value().replace("(?:", "").contains(':')
     };
-    matchers.iter().any(names_recorded)
-        && matchers.iter().filter(|one| one.name() == REGION_LABEL).all(Matcher::matches_empty)
-        && !selects_only(matchers)
-        && selected_name(matchers).is_none()
+    matchers.iter().any(has_recorded_name)
+        && matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL).all(Matcher::matches_empty)
+        && !selects_only_global(matchers)
+        && selected_metric_name(matchers).is_none()
 }
 
 impl Federation {
-    /// The info for an empty result of `query`, if that may be because it omits the series of global rules.
+    /// Returns an info annotation for an empty result of `query`, if the cause may be that it omits
+    /// the series of global rules.
     pub fn explain_empty_result(&self, query: &str) -> Option<String> {
         if !self.regions.load().1.iter().any(|region| region.label.is_some()) {
             return None;
         }
         let expr = promql::parse(query, &promql::ParseOptions::ALL).ok()?;
-        expr.selectors().iter().any(|(selector, _)| omits_unexpectedly(&selector.matchers)).then(|| {
+        expr.selectors().iter().any(|(selector, _)| omits_global_unexpectedly(&selector.matchers)).then(|| {
             format!(
                 "PromQL info: series of global rules are selected only by a metric name without a matcher on {REGION_LABEL}, \
                  or by {REGION_LABEL}=\"\""
@@ -59,15 +64,16 @@ impl Federation {
     }
 }
 
-/// `request` for the series of global rules alone, if it selects any.
-pub(crate) fn narrowed(request: &SelectRequest) -> Option<SelectRequest> {
+/// Restricts `request` to the series of global rules. Returns `None` if it cannot select any.
+pub(crate) fn restrict_to_global(request: &SelectRequest) -> Option<SelectRequest> {
     let matchers = [&request.matchers[..], &[Matcher::equal(REGION_LABEL, "")]].concat();
-    (selects_only(&request.matchers) || selected_name(&request.matchers).is_some())
+    (selects_only_global(&request.matchers) || selected_metric_name(&request.matchers).is_some())
         .then(|| SelectRequest { matchers, ..request.clone() })
 }
 
-/// The response to `parts` if they would evaluate series of global rules in `stored`.
-pub(super) fn rejection(
+/// Returns a failed partial that lists the metrics of global rules in `stored`, if `parts` would
+/// evaluate any.
+pub(super) fn reject_global_series(
     parts: &[Part],
     stored: &dyn SeriesSource,
     context: &EvalContext,
@@ -76,16 +82,20 @@ pub(super) fn rejection(
     for part in parts.iter().filter(|part| part.kind() != PartKind::Series) {
         // The evaluation reports a part that does not parse.
         let Ok(expr) = promql::parse(part.text(), &promql::ParseOptions::ALL) else { continue };
-        for need in candidates::needs(&expr, part.grid(), part.grid().end(), context.lookback_ms, 1) {
-            let Some(name) = selected_name(need.matchers) else { continue };
+        for scope in
+            candidates::selector_scopes(&expr, part.grid(), part.grid().end(), context.lookback_ms, 1)
+        {
+            let Some(name) = selected_metric_name(scope.matchers) else { continue };
             let matchers = vec![Matcher::equal(SCOPE_LABEL, GLOBAL), Matcher::equal(METRIC_NAME, name)];
             let (tenant, budget) = (context.tenant.clone(), context.budget.clone());
-            if !stored.series(&SelectRequest { tenant, matchers, range: need.range, budget }, 1)?.is_empty() {
+            if !stored.series(&SelectRequest { tenant, matchers, range: scope.range, budget }, 1)?.is_empty()
+            {
                 names.insert(name.to_owned());
             }
         }
     }
-    Ok((!names.is_empty()).then(|| Partial::failed(format!("{RECORDED}{}", serde_json::json!(names)))))
+    Ok((!names.is_empty())
+        .then(|| Partial::from_error(format!("{RECORDED_ERROR_PREFIX}{}", serde_json::json!(names)))))
 }
 
 /// The metrics of a query that regions have reported as recorded by global rules.
@@ -93,15 +103,16 @@ pub(super) fn rejection(
 pub(crate) struct GlobalMetrics(BTreeSet<String>);
 
 impl GlobalMetrics {
-    /// Whether the `error` of a partial names further ones.
-    pub(crate) fn learn(&mut self, error: &str) -> bool {
-        let (known, list) = (self.0.len(), error.strip_prefix(RECORDED));
+    /// Adds the metrics listed in the `error` of a partial. Returns whether any of them is new.
+    pub(crate) fn add_from_error(&mut self, error: &str) -> bool {
+        let (previous_len, list) = (self.0.len(), error.strip_prefix(RECORDED_ERROR_PREFIX));
         self.0
             .extend(list.and_then(|list| serde_json::from_str::<Vec<String>>(list).ok()).unwrap_or_default());
-        self.0.len() > known
+        self.0.len() > previous_len
     }
 
     pub(crate) fn are_selected_by(&self, matchers: &[Matcher]) -> bool {
-        selects_only(matchers) || selected_name(matchers).is_some_and(|name| self.0.contains(name))
+        selects_only_global(matchers)
+            || selected_metric_name(matchers).is_some_and(|name| self.0.contains(name))
     }
 }

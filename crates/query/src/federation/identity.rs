@@ -1,4 +1,5 @@
-//! Which cluster is behind each endpoint of a region. Two clusters under one name, or one under two, would give wrong results.
+//! Tracks which cluster is behind each endpoint of a region. Two clusters under one name, or one
+//! under two, would give wrong results.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -12,88 +13,100 @@ use tokio::time::Instant;
 use super::config::RegionConfig;
 use crate::headers::{CLUSTER, NAMED};
 
-/// For how long an endpoint that went back to an earlier cluster counts as a load balancer over both.
-const ALTERNATING_FOR: Duration = Duration::from_secs(10 * 60);
+/// How long an endpoint that switched back to an earlier cluster is treated as a load balancer over
+/// both.
+const ALTERNATION_TTL: Duration = Duration::from_secs(10 * 60);
 
-/// For how long two regions count as the same Prometheus. Requests to them fail meanwhile, so it has to expire.
-const PROCESS_KNOWN_FOR: Duration = Duration::from_secs(30);
+/// How long a process identity is used to detect two regions as the same Prometheus. It must
+/// expire, because requests to both fail in the meantime.
+const PROCESS_IDENTITY_TTL: Duration = Duration::from_secs(30);
 
-/// What the status API of a Prometheus showed last. It is kept while the server is down.
-struct SeenPrometheus {
-    /// Its external labels, without the replica label.
+/// The identity that the status API of a Prometheus last reported. It is kept while the server is
+/// down.
+struct PrometheusIdentity {
+    /// The external labels, without the replica label.
     labels: Labels,
-    /// Identifies its process.
+    /// Identifies the Prometheus process.
     process: Option<String>,
-    at: Instant,
+    observed_at: Instant,
 }
 
-/// What an endpoint said last. It is kept while the endpoint is down: that is when the others are used.
+/// The identity that an endpoint last reported. It is kept while the endpoint is down, because the
+/// other endpoints are used then.
 #[derive(Clone, Copy)]
-struct Seen {
-    /// `None` for a version that does not tell.
+struct EndpointIdentity {
+    /// The cluster id, or `None` for a version that does not report it.
     cluster: Option<u64>,
-    /// It has checked the region's name against its own.
+    /// Whether the endpoint has checked the region's name against its own.
     is_named: bool,
-    previous: Option<u64>,
-    alternated: Option<Instant>,
+    previous_cluster: Option<u64>,
+    alternated_at: Option<Instant>,
 }
 
 /// The identities of all regions of a frontend.
 pub(super) type Identities = Arc<Mutex<Vec<Weak<Identity>>>>;
 
-/// What is known of the endpoints of one region.
+/// The observed identities of the endpoints of one region.
 pub(super) struct Identity {
     config: RegionConfig,
-    seen: Mutex<BTreeMap<usize, Seen>>,
-    servers: Mutex<BTreeMap<usize, SeenPrometheus>>,
-    all: Identities,
+    endpoints: Mutex<BTreeMap<usize, EndpointIdentity>>,
+    servers: Mutex<BTreeMap<usize, PrometheusIdentity>>,
+    all_regions: Identities,
 }
 
 impl Identity {
-    /// The region takes the place of an earlier one of its name in `all`.
-    pub(super) fn new(config: &RegionConfig, all: &Identities) -> Arc<Self> {
+    /// Creates the identity of a region, replacing an earlier one with the same name in
+    /// `identities`.
+    pub(super) fn new(config: &RegionConfig, identities: &Identities) -> Arc<Self> {
         let this = Arc::new(Self {
             config: config.clone(),
-            seen: Mutex::default(),
+            endpoints: Mutex::default(),
             servers: Mutex::default(),
-            all: Arc::clone(all),
+            all_regions: Arc::clone(identities),
         });
-        Self::forget(all, &config.name);
-        all.lock().push(Arc::downgrade(&this));
+        Self::unregister(identities, &config.name);
+        identities.lock().push(Arc::downgrade(&this));
         this
     }
 
-    /// The region `name` is not configured any more.
-    pub(super) fn forget(all: &Identities, name: &str) {
-        all.lock().retain(|other| other.upgrade().is_some_and(|other| other.config.name != name));
+    /// Removes the region `name` from `identities` when it is no longer configured.
+    pub(super) fn unregister(identities: &Identities, name: &str) {
+        identities.lock().retain(|other| other.upgrade().is_some_and(|other| other.config.name != name));
     }
 
-    /// Notes the headers of a successful response of endpoint `at`.
-    pub(super) fn note(&self, at: usize, headers: &HeaderMap) {
+    /// Records the cluster identity in the headers of a successful response from `endpoint`.
+    pub(super) fn record_response_headers(&self, endpoint: usize, headers: &HeaderMap) {
         let cluster = headers.get(CLUSTER).and_then(|id| id.to_str().ok()?.parse().ok());
-        let mut seen = self.seen.lock();
-        let seen =
-            seen.entry(at).or_insert(Seen { cluster, is_named: false, previous: None, alternated: None });
+        let mut seen = self.endpoints.lock();
+        let seen = seen.entry(endpoint).or_insert(EndpointIdentity {
+            cluster,
+            is_named: false,
+            previous_cluster: None,
+            alternated_at: None,
+        });
         seen.is_named = headers.contains_key(NAMED);
+
         if cluster.is_none() || cluster == seen.cluster {
             return;
         }
-        if cluster == seen.previous {
-            seen.alternated = Some(Instant::now());
+        if cluster == seen.previous_cluster {
+            seen.alternated_at = Some(Instant::now());
         } else if seen.cluster.is_some() {
-            tracing::warn!(region = %self.config.name, endpoint = %self.url(at), "an endpoint now belongs to a different cluster");
+            tracing::warn!(region = %self.config.name, endpoint = %self.redacted_url(endpoint), "an endpoint now belongs to a different cluster");
         }
-        seen.previous = std::mem::replace(&mut seen.cluster, cluster);
+        seen.previous_cluster = std::mem::replace(&mut seen.cluster, cluster);
     }
 
-    /// Notes the external `labels` of the Prometheus at endpoint `at`, and what identifies its `process`.
-    pub(super) fn note_prometheus(&self, at: usize, labels: Labels, process: Option<String>) {
-        self.servers.lock().insert(at, SeenPrometheus { labels, process, at: Instant::now() });
+    /// Records the external `labels` and the `process` identity of the Prometheus at `endpoint`.
+    pub(super) fn record_prometheus(&self, endpoint: usize, labels: Labels, process: Option<String>) {
+        self.servers
+            .lock()
+            .insert(endpoint, PrometheusIdentity { labels, process, observed_at: Instant::now() });
     }
 
-    fn processes(&self) -> Vec<String> {
+    fn recent_process_ids(&self) -> Vec<String> {
         let servers = self.servers.lock();
-        let recent = servers.values().filter(|server| server.at.elapsed() < PROCESS_KNOWN_FOR);
+        let recent = servers.values().filter(|server| server.observed_at.elapsed() < PROCESS_IDENTITY_TTL);
         recent.filter_map(|server| server.process.clone()).collect()
     }
 
@@ -101,14 +114,15 @@ impl Identity {
     fn check_replicas(&self) -> Result<(), String> {
         let servers = self.servers.lock();
         let Some((first, expected)) = servers.first_key_value() else { return Ok(()) };
-        let Some((at, other)) = servers.iter().find(|(_, other)| other.labels != expected.labels) else {
+        let Some((endpoint, other)) = servers.iter().find(|(_, other)| other.labels != expected.labels)
+        else {
             return Ok(());
         };
         Err(format!(
             "its endpoints {} and {} are not replicas: their external labels are {:?} and {:?}; list them as two \
              regions, or set isobar.ha.replica_label",
-            self.url(*first),
-            self.url(*at),
+            self.redacted_url(*first),
+            self.redacted_url(*endpoint),
             expected.labels,
             other.labels
         ))
@@ -118,54 +132,61 @@ impl Identity {
         &self.config
     }
 
-    /// The endpoints that have not responded yet.
-    pub(super) fn unknown(&self) -> Vec<usize> {
-        let seen = self.seen.lock();
-        (0..self.config.endpoints.len()).filter(|at| !seen.contains_key(at)).collect()
+    /// Returns the indexes of the endpoints that have not responded yet.
+    pub(super) fn unidentified_endpoints(&self) -> Vec<usize> {
+        let seen = self.endpoints.lock();
+        (0..self.config.endpoints.len()).filter(|endpoint| !seen.contains_key(endpoint)).collect()
     }
 
-    /// The region's cluster and whether that knows its name, as far as an endpoint has told.
-    pub(super) fn cluster(&self) -> Option<(u64, bool)> {
-        self.seen.lock().values().find_map(|seen| Some((seen.cluster?, seen.is_named)))
+    /// Returns the region's cluster id and whether that cluster has checked its name, once an
+    /// endpoint has reported them.
+    pub(super) fn reported_cluster(&self) -> Option<(u64, bool)> {
+        self.endpoints.lock().values().find_map(|seen| Some((seen.cluster?, seen.is_named)))
     }
 
-    pub(super) fn url(&self, at: usize) -> String {
-        http_client::redact_url(self.config.endpoints[at].expose())
+    pub(super) fn redacted_url(&self, endpoint: usize) -> String {
+        http_client::redact_url(self.config.endpoints[endpoint].expose())
     }
 
-    /// Fails when the region's results cannot be trusted.
-    pub(super) fn check(&self) -> Result<(), String> {
+    /// Fails if the endpoints' identities show that the region's results cannot be trusted.
+    pub(super) fn check_consistency(&self) -> Result<(), String> {
         self.check_replicas()?;
+
         let mut first = None;
-        for (at, seen) in &*self.seen.lock() {
-            if seen.alternated.is_some_and(|when| when.elapsed() < ALTERNATING_FOR) {
-                return Err(format!("its endpoint {} alternates between different clusters", self.url(*at)));
+        for (endpoint, seen) in &*self.endpoints.lock() {
+            if seen.alternated_at.is_some_and(|when| when.elapsed() < ALTERNATION_TTL) {
+                return Err(format!(
+                    "its endpoint {} alternates between different clusters",
+                    self.redacted_url(*endpoint)
+                ));
             }
             let Some(cluster) = seen.cluster else { continue };
-            let (other, expected) = *first.get_or_insert((*at, cluster));
+            let (other, expected) = *first.get_or_insert((*endpoint, cluster));
             if cluster != expected {
-                let (one, other) = (self.url(other), self.url(*at));
-                return Err(format!("its endpoints {one} and {other} belong to different clusters"));
+                let (first_url, other) = (self.redacted_url(other), self.redacted_url(*endpoint));
+                return Err(format!("its endpoints {first_url} and {other} belong to different clusters"));
             }
         }
-        let all: Vec<Arc<Self>> = self.all.lock().iter().filter_map(Weak::upgrade).collect();
-        match all.iter().find(|other| self.duplicates(other)) {
+
+        let identities: Vec<Arc<Self>> = self.all_regions.lock().iter().filter_map(Weak::upgrade).collect();
+        match identities.iter().find(|other| self.is_duplicate_of(other)) {
             Some(other) => Err(format!("it is the same cluster as region {}", other.config.name)),
             None => Ok(()),
         }
     }
 
-    /// Whether both give the same series under different labels. Other credentials or headers may select another tenant.
-    fn duplicates(&self, other: &Self) -> bool {
+    /// Whether both regions return the same series under different labels. Different credentials or
+    /// headers may select another tenant.
+    fn is_duplicate_of(&self, other: &Self) -> bool {
         let (a, b) = (&self.config, &other.config);
         let same_access = a.kind == b.kind && a.http.auth == b.http.auth && a.http.headers == b.http.headers;
         // A cluster that was restored from another's snapshot may have its id.
-        let same_cluster =
-            || matches!((self.cluster(), other.cluster()), (Some(a), Some(b)) if a.0 == b.0 && !(a.1 && b.1));
+        let same_cluster = || matches!((self.reported_cluster(), other.reported_cluster()), (Some(a), Some(b)) if a.0 == b.0 && !(a.1 && b.1));
         let same_process = || {
-            let others = other.processes();
-            self.processes().iter().any(|process| others.contains(process))
+            let others = other.recent_process_ids();
+            self.recent_process_ids().iter().any(|process| others.contains(process))
         };
+
         a.name != b.name && a.label != b.label && same_access && (same_cluster() || same_process())
     }
 }

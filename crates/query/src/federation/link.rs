@@ -18,74 +18,75 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::config::{RegionConfig, StoreKind};
-use super::download::download;
+use super::download::download_with_budget;
 use super::identity::{Identities, Identity};
 use super::metrics::RegionCounters;
 use super::tenancy::Tenancy;
 use crate::{LinkStatus, LocalCluster, RegionLink, RegionTransport, Warnings, headers};
 
-/// Where a node answers for its region.
-const PATH: &str = "/api/v1/region";
+/// The path at which a node serves requests for its region.
+const REGION_API_PATH: &str = "/api/v1/region";
 /// How long a probe may take, unless the region's timeout is shorter.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two probes while the breaker is open.
-const PROBE_PAUSE: Duration = Duration::from_millis(500);
-/// Between two checks of which cluster the endpoints belong to: at first, and at most.
-const IDENTIFY_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
+/// The interval between probes while the breaker is open.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// The initial and the maximum interval between checks of which cluster the endpoints belong to.
+const IDENTIFY_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
 
-/// What the links of a frontend share.
+/// The state shared by all links of a frontend.
 #[derive(Clone)]
 pub(super) struct LinkContext {
     pub(super) local: LocalCluster,
     pub(super) tenancy: Tenancy,
     pub(super) identities: Identities,
-    pub(super) max_answer: usize,
+    pub(super) max_response_bytes: usize,
     pub(super) clock: Arc<dyn Clock>,
 }
 
-/// The way to one region.
+/// The HTTP client for the endpoints of one region.
 pub(super) struct Link {
     this: Weak<Self>,
     pub(super) config: RegionConfig,
-    caller: RequestClient,
-    pub(super) common: LinkContext,
+    client: RequestClient,
+    pub(super) context: LinkContext,
     pub(super) redactor: Redactor,
     pub(super) identity: Arc<Identity>,
     /// Set once the first request has checked the endpoints that were still unknown.
     identified: OnceCell<()>,
-    pub(super) figures: RegionCounters,
-    /// Which endpoint answered last.
-    last: AtomicUsize,
-    /// Whether a task probes the endpoints until one answers.
-    watched: AtomicBool,
-    /// Why requests fail at once, while the breaker is open.
+    pub(super) counters: RegionCounters,
+    /// The index of the endpoint that responded last.
+    last_endpoint: AtomicUsize,
+    /// Whether a background task is probing the endpoints until one responds.
+    is_probing: AtomicBool,
+    /// The error with which requests fail immediately while the breaker is open.
     open: Mutex<Option<Failure>>,
 }
 
-/// A question, for whichever endpoint answers.
+/// An HTTP request to a region, which any of its endpoints may serve.
 #[derive(Default)]
 pub(super) struct RegionRequest<'a> {
     pub(super) method: Method,
-    /// After the endpoint's own path.
+    /// The path, appended to the endpoint's own.
     pub(super) path: &'a str,
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) body: bytes::Bytes,
-    /// Whether a store may lack the path: then 404 is [`Code::NotFound`], and no sign that the region is away.
-    pub(super) optional: bool,
+    /// Whether a store may lack the path. If so, 404 is [`Code::NotFound`] and does not mark the
+    /// region as unavailable.
+    pub(super) is_path_optional: bool,
     /// Whether 400, 404 and 422 are responses instead of failures.
     pub(super) passes_rejections: bool,
-    /// Whether no tenant is named.
+    /// Whether the request is for all tenants, and so has no tenant header.
     pub(super) all_tenants: bool,
-    /// Whether the request and failure counters ignore it.
+    /// Whether the request is excluded from the request and failure counters.
     pub(super) is_uncounted: bool,
-    /// Is charged for the response while it arrives.
+    /// The budget that is charged for the response while it arrives.
     pub(super) budget: Option<&'a Arc<QueryBudget>>,
-    /// Gets those that a federation passes on.
+    /// Collects the warnings that a nested federation forwards.
     pub(super) warnings: Option<&'a Warnings>,
 }
 
-fn unavailable(why: impl Into<String>) -> Failure {
-    Failure::new(Code::Unavailable, why.into())
+fn unavailable_error(reason: impl Into<String>) -> Failure {
+    Failure::new(Code::Unavailable, reason.into())
 }
 
 /// One failure for those of all endpoints. Its HTTP status is that of a rejection, if there is one.
@@ -93,38 +94,41 @@ fn merge_failures(failures: &[Failure]) -> Failure {
     let messages: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
     let rejections = failures.iter().filter(|failure| failure.is_http_rejection());
     let http_status = rejections.chain(failures).find_map(|failure| failure.http_status);
-    Failure { http_status, ..unavailable(messages.join("; ")) }
+    Failure { http_status, ..unavailable_error(messages.join("; ")) }
 }
 
-pub(super) fn silent_for(time: Duration) -> String {
+pub(super) fn timeout_message(duration: Duration) -> String {
     format!(
         "no response within {}",
-        model::time::format_duration(i64::try_from(time.as_millis()).unwrap_or(i64::MAX))
+        model::time::format_duration(i64::try_from(duration.as_millis()).unwrap_or(i64::MAX))
     )
 }
 
 impl Link {
-    /// Must be called inside a runtime.
-    pub(super) fn new(config: &RegionConfig, common: &LinkContext, figures: RegionCounters) -> Arc<Self> {
-        let caller = RequestClient::new(&config.http, http_client::USER_AGENT, Arc::clone(&common.clock));
-        if let Err(error) = caller.check() {
+    /// Creates the link, and starts identifying the endpoints of an Isobar region. Must be called
+    /// inside a runtime.
+    pub(super) fn new(config: &RegionConfig, context: &LinkContext, counters: RegionCounters) -> Arc<Self> {
+        let client = RequestClient::new(&config.http, http_client::USER_AGENT, Arc::clone(&context.clock));
+        if let Err(error) = client.check_config() {
             tracing::error!(region = %config.name, %error, "this region cannot be queried until this is fixed");
         }
+
         let link = Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             config: config.clone(),
-            caller,
-            common: common.clone(),
+            client,
+            context: context.clone(),
             redactor: Redactor::new(config.endpoints.iter().map(Secret::expose), &config.http),
-            identity: Identity::new(config, &common.identities),
+            identity: Identity::new(config, &context.identities),
             identified: OnceCell::new(),
-            figures,
-            last: AtomicUsize::new(0),
-            watched: AtomicBool::new(false),
+            counters,
+            last_endpoint: AtomicUsize::new(0),
+            is_probing: AtomicBool::new(false),
             open: Mutex::new(None),
         });
+
         if config.kind.is_isobar() {
-            tokio::spawn(Self::keep_identifying(Arc::downgrade(&link)));
+            tokio::spawn(Self::identify_periodically(Arc::downgrade(&link)));
         }
         link
     }
@@ -133,261 +137,296 @@ impl Link {
         &self.config.name
     }
 
-    /// What an answer that is no success says.
-    fn refusal(&self, OutboundResponse { status, body, .. }: &OutboundResponse) -> Failure {
+    /// Converts an unsuccessful HTTP response into a failure.
+    fn failure_from_response(&self, OutboundResponse { status, body, .. }: &OutboundResponse) -> Failure {
         let text = String::from_utf8_lossy(body);
-        let text = self.redactor.redact(model::text::beginning(text.trim(), 500));
+        let text = self.redactor.redact(model::text::first_chars(text.trim(), 500));
         match status {
             400 => Failure::new(Code::Invalid, text),
             422 => Failure::new(Code::Execution, text),
-            _ => {
-                Failure { http_status: Some(*status), ..unavailable(format!("HTTP status {status}: {text}")) }
-            }
+            _ => Failure {
+                http_status: Some(*status),
+                ..unavailable_error(format!("HTTP status {status}: {text}"))
+            },
         }
     }
 
-    /// Probes `endpoints` for their cluster. One that fails stays as it was known.
-    async fn identify(&self, endpoints: impl IntoIterator<Item = usize>) {
+    /// Probes `endpoints` for their cluster. An endpoint that fails keeps its previous identity.
+    async fn identify_endpoints(&self, endpoints: impl IntoIterator<Item = usize>) {
         futures::future::join_all(
-            endpoints.into_iter().map(|at| self.probe(at, &self.common.tenancy.default)),
+            endpoints
+                .into_iter()
+                .map(|endpoint| self.probe_endpoint(endpoint, &self.context.tenancy.default)),
         )
         .await;
     }
 
-    /// Checks all endpoints from time to time: requests go to only one until that fails.
-    async fn keep_identifying(this: Weak<Self>) {
-        let (mut pause, mut logged) = (IDENTIFY_PAUSE.0, None);
+    /// Periodically checks the identity of all endpoints, because requests go to only one until it
+    /// fails.
+    async fn identify_periodically(this: Weak<Self>) {
+        let (mut interval, mut logged_error) = (IDENTIFY_INTERVAL.0, None);
         while let Some(link) = this.upgrade() {
-            link.identify(0..link.config.endpoints.len()).await;
-            let error = link.identity.check().err();
-            if let Some(error) = error.as_ref().filter(|_| error != logged) {
+            link.identify_endpoints(0..link.config.endpoints.len()).await;
+            let error = link.identity.check_consistency().err();
+            if let Some(error) = error.as_ref().filter(|_| error != logged_error) {
                 tracing::error!(region = %link.config.name, %error, "a region is misconfigured; queries that need it fail");
             }
-            logged = error;
+            logged_error = error;
             drop(link);
-            sleep(pause).await;
-            pause = (pause * 2).min(IDENTIFY_PAUSE.1);
+            sleep(interval).await;
+            interval = (interval * 2).min(IDENTIFY_INTERVAL.1);
         }
     }
 
-    /// The response of [`Link::hedged`], if the endpoints are what the configuration says.
-    async fn checked(
+    /// Calls [`Link::request_with_hedging`], and fails if the identities of the endpoints
+    /// contradict the configuration.
+    async fn request_with_identity_check(
         &self,
         tenant: &TenantId,
-        question: &RegionRequest<'_>,
+        request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
-        let first = self.identified.get_or_init(async || {
+        let initial_check = self.identified.get_or_init(async || {
             if self.config.kind.is_isobar() && self.config.endpoints.len() > 1 {
                 // A slower endpoint is checked when it responds.
                 let limit = self.config.hedge_after.min(self.config.timeout / 2);
-                let _ = timeout(limit, self.identify(self.identity.unknown())).await;
+                let _ = timeout(limit, self.identify_endpoints(self.identity.unidentified_endpoints())).await;
             }
         });
-        let (answer, &()) = tokio::join!(self.hedged(tenant, question), first);
-        self.identity.check().map_err(unavailable)?;
-        answer
+
+        let (response, &()) = tokio::join!(self.request_with_hedging(tenant, request), initial_check);
+        self.identity.check_consistency().map_err(unavailable_error)?;
+        response
     }
 
-    /// The first answer of any endpoint, within the region's timeout.
-    pub(super) async fn ask(
+    /// Returns the body of the first response from any endpoint, within the region's timeout.
+    pub(super) async fn fetch_body(
         &self,
         tenant: &TenantId,
-        question: &RegionRequest<'_>,
+        request: &RegionRequest<'_>,
     ) -> Result<Vec<u8>, Failure> {
-        Ok(self.request(tenant, question).await?.body)
+        Ok(self.request(tenant, request).await?.body)
     }
 
     pub(super) async fn request(
         &self,
         tenant: &TenantId,
-        question: &RegionRequest<'_>,
+        request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
         let limit = self.config.timeout;
-        self.common.tenancy.check(&self.config, tenant).map_err(unavailable)?;
-        let count = u64::from(!question.is_uncounted);
-        self.figures.requests.inc_by(count);
-        let open = self.open.lock().clone();
-        let answer = match open {
-            Some(why) => Err(Failure { http_status: why.http_status, ..unavailable(why.message) }),
-            None => timeout(limit, self.checked(tenant, question))
+        self.context.tenancy.check_access(&self.config, tenant).map_err(unavailable_error)?;
+        let count = u64::from(!request.is_uncounted);
+        self.counters.requests.inc_by(count);
+
+        let breaker_error = self.open.lock().clone();
+        let response = match breaker_error {
+            Some(why) => Err(Failure { http_status: why.http_status, ..unavailable_error(why.message) }),
+            None => timeout(limit, self.request_with_identity_check(tenant, request))
                 .await
-                .unwrap_or_else(|_| Err(unavailable(silent_for(limit)))),
+                .unwrap_or_else(|_| Err(unavailable_error(timeout_message(limit)))),
         };
-        if answer.as_ref().is_err_and(|failure| failure.code == Code::Unavailable) {
-            self.figures.failures.inc_by(count);
-            self.watch();
+
+        if response.as_ref().is_err_and(|failure| failure.code == Code::Unavailable) {
+            self.counters.failures.inc_by(count);
+            self.start_health_probes();
         }
-        answer
+        response
     }
 
-    /// Asks the endpoint that answered last, and the next one whenever one fails or the newest is silent.
-    async fn hedged(
+    /// Sends `request` to the endpoint that responded last, and also to the next whenever one fails
+    /// or the newest is unresponsive.
+    async fn request_with_hedging(
         &self,
         tenant: &TenantId,
-        question: &RegionRequest<'_>,
+        request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
-        let (first, count) = (self.last.load(Ordering::Relaxed), self.config.endpoints.len());
-        let mut unasked = (0..count).map(|turn| (first + turn) % count);
-        let (mut calls, mut why) = (FuturesUnordered::new(), Vec::new());
+        let (first, count) = (self.last_endpoint.load(Ordering::Relaxed), self.config.endpoints.len());
+        let mut untried = (0..count).map(|offset| (first + offset) % count);
+        let (mut calls, mut errors) = (FuturesUnordered::new(), Vec::new());
+
         loop {
-            let newest = unasked.next();
-            calls.extend(newest.map(|at| async move { (at, self.call(at, tenant, question).await) }));
+            let newest = untried.next();
+            calls.extend(newest.map(|endpoint| async move {
+                (endpoint, self.call_endpoint(endpoint, tenant, request).await)
+            }));
             tokio::select! {
-                ended = calls.next() => match ended {
-                    None => return Err(merge_failures(&why)),
-                    Some((_, Err(failure))) if failure.code == Code::Unavailable => why.push(failure),
-                    Some((at, answer)) => {
-                        self.last.store(at, Ordering::Relaxed);
-                        return answer;
+                finished = calls.next() => match finished {
+                    None => return Err(merge_failures(&errors)),
+                    Some((_, Err(failure))) if failure.code == Code::Unavailable => errors.push(failure),
+                    Some((endpoint, response)) => {
+                        self.last_endpoint.store(endpoint, Ordering::Relaxed);
+                        return response;
                     }
                 },
-                () = self.falls_silent(newest.unwrap_or(first)), if newest.is_some() => match unasked.len() {
-                    // Whoever asks may give up before the deadline: later questions are to know all the same.
-                    0 => self.watch(),
-                    _ => drop(self.figures.hedges.inc()),
+                () = self.wait_until_unresponsive(newest.unwrap_or(first)), if newest.is_some() => match untried.len() {
+                    // The caller may give up before the deadline, so start probing now for the
+                    // benefit of later requests.
+                    0 => self.start_health_probes(),
+                    _ => drop(self.counters.hedges.inc()),
                 },
             }
         }
     }
 
-    async fn falls_silent(&self, at: usize) {
+    async fn wait_until_unresponsive(&self, endpoint: usize) {
         sleep(self.config.hedge_after).await;
-        while let Ok(Ok(())) = timeout(self.config.hedge_after, self.lives(at)).await {
+        while let Ok(Ok(())) = timeout(self.config.hedge_after, self.check_alive(endpoint)).await {
             sleep(self.config.hedge_after).await;
         }
     }
 
-    /// Probes all endpoints until one answers; while none has, the breaker is open.
-    fn watch(&self) {
-        if self.watched.swap(true, Ordering::AcqRel) {
+    /// Starts probing all endpoints in the background until one responds. The breaker is open while
+    /// none does.
+    fn start_health_probes(&self) {
+        if self.is_probing.swap(true, Ordering::AcqRel) {
             return;
         }
+
         let this = Weak::clone(&self.this);
         tokio::spawn(async move {
             while let Some(link) = this.upgrade() {
-                let probes = (0..link.config.endpoints.len()).map(|at| Box::pin(link.lives(at)));
+                let probes =
+                    (0..link.config.endpoints.len()).map(|endpoint| Box::pin(link.check_alive(endpoint)));
                 let why = futures::future::select_ok(probes).await.err();
                 let region = &link.config.name;
                 match (std::mem::replace(&mut *link.open.lock(), why.clone()), &why) {
                     (None, Some(why)) => {
-                        tracing::warn!(%region, %why, "a region is unreachable; requests to it fail immediately")
+                        tracing::warn!(%region, error = %why, "a region is unreachable; requests to it fail immediately")
                     }
                     (Some(_), None) => tracing::info!(%region, "a region is reachable again"),
                     _ => {}
                 }
+
                 if why.is_none() {
-                    return link.watched.store(false, Ordering::Release);
+                    return link.is_probing.store(false, Ordering::Release);
                 }
                 drop(link);
-                sleep(PROBE_PAUSE).await;
+                sleep(PROBE_INTERVAL).await;
             }
         });
     }
 
-    /// Whether an endpoint answers at all: what it refuses to one tenant it may give to another.
-    async fn lives(&self, at: usize) -> Result<(), Failure> {
-        match self.probe(at, &self.common.tenancy.default).await? {
-            reply @ OutboundResponse { status: 502..=504, .. } => Err(self.refusal(&reply)),
+    /// Checks that an endpoint responds at all. Rejections count as alive, because they may apply
+    /// to only one tenant.
+    async fn check_alive(&self, endpoint: usize) -> Result<(), Failure> {
+        match self.probe_endpoint(endpoint, &self.context.tenancy.default).await? {
+            response @ OutboundResponse { status: 502..=504, .. } => {
+                Err(self.failure_from_response(&response))
+            }
             _ => Ok(()),
         }
     }
 
-    async fn probe(&self, at: usize, tenant: &TenantId) -> Result<OutboundResponse, Failure> {
-        let path = if self.config.kind.is_isobar() { PATH } else { "/api/v1/status/buildinfo" };
-        let (question, limit) =
+    async fn probe_endpoint(&self, endpoint: usize, tenant: &TenantId) -> Result<OutboundResponse, Failure> {
+        let path = if self.config.kind.is_isobar() { REGION_API_PATH } else { "/api/v1/status/buildinfo" };
+        let (request, limit) =
             (RegionRequest { path, ..RegionRequest::default() }, self.config.timeout.min(PROBE_TIMEOUT));
-        timeout(limit, self.send(at, tenant, &question)).await.map_err(|_| unavailable(silent_for(limit)))?
+        timeout(limit, self.send_http_request(endpoint, tenant, &request))
+            .await
+            .map_err(|_| unavailable_error(timeout_message(limit)))?
     }
 
-    async fn call(
+    async fn call_endpoint(
         &self,
-        at: usize,
+        endpoint: usize,
         tenant: &TenantId,
-        question: &RegionRequest<'_>,
+        request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
-        self.figures.sent.inc_by(question.body.len() as u64);
-        let reply = self.send(at, tenant, question).await?;
-        let most = self.common.max_answer;
-        self.figures.received.inc_by(reply.body.len() as u64);
-        match reply.status {
-            200 if reply.body.len() < most => {
-                if let Some(warnings) = question.warnings {
-                    let all = reply.headers.get_all(headers::WARNING);
-                    all.iter().for_each(|text| warnings.add(&String::from_utf8_lossy(text.as_bytes())));
+        self.counters.sent.inc_by(request.body.len() as u64);
+        let response = self.send_http_request(endpoint, tenant, request).await?;
+        let limit = self.context.max_response_bytes;
+        self.counters.received.inc_by(response.body.len() as u64);
+
+        match response.status {
+            200 if response.body.len() < limit => {
+                if let Some(warnings) = request.warnings {
+                    let values = response.headers.get_all(headers::WARNING);
+                    values.iter().for_each(|text| warnings.add(&String::from_utf8_lossy(text.as_bytes())));
                 }
-                Ok(reply)
+                Ok(response)
             }
-            400 | 404 | 422 if question.passes_rejections => Ok(reply),
-            200 => Err(Failure::new(Code::TooMany, format!("the response exceeds {most} bytes"))),
+            400 | 404 | 422 if request.passes_rejections => Ok(response),
+            200 => Err(Failure::new(Code::TooMany, format!("the response exceeds {limit} bytes"))),
             404 => {
-                let code = if question.optional { Code::NotFound } else { Code::Unavailable };
-                let message = format!("no API found at {}: HTTP status 404", question.path);
+                let code = if request.is_path_optional { Code::NotFound } else { Code::Unavailable };
+                let message = format!("no API found at {}: HTTP status 404", request.path);
                 Err(Failure { http_status: Some(404), ..Failure::new(code, message) })
             }
-            _ => Err(self.refusal(&reply)),
+            _ => Err(self.failure_from_response(&response)),
         }
     }
 
-    async fn send(
+    async fn send_http_request(
         &self,
-        at: usize,
+        endpoint: usize,
         tenant: &TenantId,
-        question: &RegionRequest<'_>,
+        request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
-        let mut headers = question.headers.clone();
-        headers.extend(self.common.tenancy.headers(&self.config, tenant));
-        if question.all_tenants {
+        let mut headers = request.headers.clone();
+        headers.extend(self.context.tenancy.request_headers(&self.config, tenant));
+        if request.all_tenants {
             headers.retain(|(name, _)| name != "x-scope-orgid");
             headers.push((HeaderName::from_static(headers::ALL_TENANTS), HeaderValue::from_static("true")));
         }
-        headers
-            .push((HeaderName::from_static(headers::FRONTEND), (self.common.local.id)().unwrap_or(0).into()));
-        // A node of Isobar may itself ask several regions: it is told which is meant.
+        headers.push((
+            HeaderName::from_static(headers::FRONTEND),
+            (self.context.local.id)().unwrap_or(0).into(),
+        ));
+
+        // An Isobar node may itself be a frontend over several regions, so the request specifies
+        // the scope.
         let scope = match self.config.kind {
             StoreKind::Isobar => format!("own=true&region={}", golang::query_escape(&self.config.name)),
             StoreKind::Federation => "nested=true".to_owned(),
             _ => String::new(),
         };
-        let [(base, configured), (path, asked)] = [self.config.endpoints[at].expose(), question.path]
-            .map(|url| url.split_once('?').unwrap_or((url, "")));
+        let [(base, endpoint_query), (path, request_query)] =
+            [self.config.endpoints[endpoint].expose(), request.path]
+                .map(|url| url.split_once('?').unwrap_or((url, "")));
         let query: Vec<&str> =
-            [configured, asked, &scope].into_iter().filter(|part| !part.is_empty()).collect();
-        let mark = if query.is_empty() { "" } else { "?" };
-        let call = OutboundRequest {
-            method: question.method.clone(),
-            url: &Secret::new(format!("{}{path}{mark}{}", base.trim_end_matches('/'), query.join("&"))),
+            [endpoint_query, request_query, &scope].into_iter().filter(|part| !part.is_empty()).collect();
+        let separator = if query.is_empty() { "" } else { "?" };
+
+        let outbound = OutboundRequest {
+            method: request.method.clone(),
+            url: &Secret::new(format!("{}{path}{separator}{}", base.trim_end_matches('/'), query.join("&"))),
             headers,
-            body: question.body.clone(),
-            answer_limit: self.common.max_answer,
-            // Callers end it sooner, and say so in their words.
+            body: request.body.clone(),
+            response_limit: self.context.max_response_bytes,
+            // Callers apply a shorter timeout with their own error message.
             timeout: self.config.timeout + PROBE_TIMEOUT,
         };
-        let reply = match question.budget {
-            Some(budget) => download(&self.caller, call, budget).await,
-            None => self.caller.call(call).await.map_err(|error| unavailable(error.to_string())),
+
+        let response = match request.budget {
+            Some(budget) => download_with_budget(&self.client, outbound, budget).await,
+            None => self.client.call(outbound).await.map_err(|error| unavailable_error(error.to_string())),
         };
-        let reply = reply
+        let response = response
             .map_err(|failure| Failure { message: self.redactor.redact(&failure.message), ..failure })?;
-        if reply.status == 200 && self.config.kind.is_isobar() {
-            self.identity.note(at, &reply.headers);
+        if response.status == 200 && self.config.kind.is_isobar() {
+            self.identity.record_response_headers(endpoint, &response.headers);
         }
-        Ok(reply)
+        Ok(response)
     }
 }
 
 impl RegionTransport for Link {
-    fn ask<'a>(
+    fn send_request<'a>(
         &'a self,
         tenant: &'a TenantId,
         request: Vec<u8>,
         warnings: &'a Warnings,
     ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
         let (body, warnings) = (request.into(), Some(warnings));
-        let question =
-            RegionRequest { method: Method::POST, path: PATH, body, warnings, ..RegionRequest::default() };
+        let region_request = RegionRequest {
+            method: Method::POST,
+            path: REGION_API_PATH,
+            body,
+            warnings,
+            ..RegionRequest::default()
+        };
         Box::pin(async move {
-            let response = self.request(tenant, &question).await?;
-            // Such as the login page of a proxy.
+            let response = self.request(tenant, &region_request).await?;
+            // Rejects other content, such as the login page of a proxy.
             let media = response.headers.get(http::header::CONTENT_TYPE);
             match media.filter(|media| *media != "application/octet-stream") {
                 Some(media) => Err(Failure::internal(format!("unexpected response of the type {media:?}"))),
@@ -405,27 +444,33 @@ impl RegionLink for Link {
     ) -> BoxFuture<'a, Result<Option<Vec<u8>>, Failure>> {
         Box::pin(async move {
             let optional = !self.config.kind.is_isobar();
-            match self.ask(tenant, &RegionRequest { path, optional, ..RegionRequest::default() }).await {
+            match self
+                .fetch_body(
+                    tenant,
+                    &RegionRequest { path, is_path_optional: optional, ..RegionRequest::default() },
+                )
+                .await
+            {
                 Err(failure) if failure.code == Code::NotFound => Ok(None),
-                // VictoriaMetrics's word for 404.
+                // VictoriaMetrics returns this error instead of 404.
                 Err(failure) if optional && failure.message.contains("unsupported path requested") => {
                     Ok(None)
                 }
-                answer => answer.map(Some),
+                result => result.map(Some),
             }
         })
     }
 
-    fn alerting<'a>(
+    fn send_alertmanager_request<'a>(
         &'a self,
         tenant: Option<&'a TenantId>,
         method: Method,
         path: &'a str,
         body: Vec<u8>,
     ) -> BoxFuture<'a, Result<http::Response<Vec<u8>>, Failure>> {
-        let tenancy = &self.common.tenancy;
+        let tenancy = &self.context.tenancy;
         let request = RegionRequest {
-            // Every frontend polls this, also in regions that have no alerting.
+            // Every frontend polls for silences, even in regions that have no alerting.
             is_uncounted: path.starts_with("/api/v1/region/silences"),
             method,
             path,
@@ -435,43 +480,50 @@ impl RegionLink for Link {
             all_tenants: tenancy.is_enabled && tenant.is_none(),
             ..RegionRequest::default()
         };
+
         Box::pin(async move {
-            let reply = self.request(tenant.unwrap_or(&tenancy.default), &request).await?;
-            let mut response = http::Response::new(reply.body);
-            *response.status_mut() = reply.status.try_into().unwrap_or(http::StatusCode::BAD_GATEWAY);
-            *response.headers_mut() = reply.headers;
+            let outbound = self.request(tenant.unwrap_or(&tenancy.default), &request).await?;
+            let mut response = http::Response::new(outbound.body);
+            *response.status_mut() = outbound.status.try_into().unwrap_or(http::StatusCode::BAD_GATEWAY);
+            *response.headers_mut() = outbound.headers;
             Ok(response)
         })
     }
 
-    fn cluster(&self) -> Option<u64> {
-        self.identity.cluster().filter(|_| self.identity.check().is_ok()).map(|(id, _)| id)
+    fn cluster_id(&self) -> Option<u64> {
+        self.identity
+            .reported_cluster()
+            .filter(|_| self.identity.check_consistency().is_ok())
+            .map(|(id, _)| id)
     }
 
-    fn status<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
-        let one = move |at: usize| async move {
-            let began = Instant::now();
-            let outcome = match self.probe(at, tenant).await {
-                Ok(OutboundResponse { status: 200, .. }) => Ok(began.elapsed()),
-                Ok(reply) => Err(self.refusal(&reply).message),
+    fn probe_status<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
+        let probe_status = move |endpoint: usize| async move {
+            let started = Instant::now();
+            let outcome = match self.probe_endpoint(endpoint, tenant).await {
+                Ok(OutboundResponse { status: 200, .. }) => Ok(started.elapsed()),
+                Ok(response) => Err(self.failure_from_response(&response).message),
                 Err(failure) => Err(failure.message),
             };
-            (http_client::redact_url(self.config.endpoints[at].expose()), outcome)
+            (http_client::redact_url(self.config.endpoints[endpoint].expose()), outcome)
         };
+
         Box::pin(async move {
-            let mut endpoints = futures::future::join_all((0..self.config.endpoints.len()).map(one)).await;
-            if let Err(error) = self.identity.check() {
+            let mut endpoints =
+                futures::future::join_all((0..self.config.endpoints.len()).map(probe_status)).await;
+            if let Err(error) = self.identity.check_consistency() {
                 for (_, outcome) in endpoints.iter_mut().filter(|(_, outcome)| outcome.is_ok()) {
                     *outcome = Err(error.clone());
                 }
             }
+
             LinkStatus {
                 kind: self.config.kind.name(),
                 endpoints,
-                requests: self.figures.requests.get(),
-                failures: self.figures.failures.get(),
-                sent_bytes: self.figures.sent.get(),
-                received_bytes: self.figures.received.get(),
+                requests: self.counters.requests.get(),
+                failures: self.counters.failures.get(),
+                sent_bytes: self.counters.sent.get(),
+                received_bytes: self.counters.received.get(),
             }
         })
     }
@@ -484,10 +536,11 @@ mod tests {
     #[test]
     fn merged_failures_keep_the_status_of_a_rejection() {
         let merge = |statuses: &[Option<u16>]| {
-            let failures = statuses.iter().map(|&http_status| Failure { http_status, ..unavailable("x") });
+            let failures =
+                statuses.iter().map(|&http_status| Failure { http_status, ..unavailable_error("x") });
             merge_failures(&Vec::from_iter(failures))
         };
-        assert_eq!(merge(&[None, None]), unavailable("x; x"));
+        assert_eq!(merge(&[None, None]), unavailable_error("x; x"));
         assert_eq!(merge(&[None, Some(503)]).http_status, Some(503));
         assert!(merge(&[Some(503), None, Some(403)]).is_http_rejection());
         assert!(!merge(&[Some(429)]).is_http_rejection());

@@ -9,31 +9,33 @@ use promql::ast::{Expr, ExprKind};
 use super::transport::REGION_LABEL;
 use crate::error::QueryError;
 
-/// What [`REGION_LABEL`] is for the series of this cluster.
+/// The value of [`REGION_LABEL`] for the series of this cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalRegion {
-    /// This value.
+    /// The cluster has this region name.
     Named(String),
     /// The cluster has no region name and lists no regions.
     Unnamed,
-    /// It has no name, and none of the regions that it lists is known to be this cluster.
+    /// The cluster has no region name, and none of the regions that it lists is known to be this
+    /// cluster.
     Unknown,
 }
 
 impl LocalRegion {
-    /// Takes the matchers on the region out of a selector. Fails unless they select this cluster.
-    pub fn resolve(&self, matchers: &mut Vec<Matcher>) -> Result<(), QueryError> {
+    /// Removes the region matchers from a selector. Fails unless they select this cluster.
+    pub fn strip_region_matchers(&self, matchers: &mut Vec<Matcher>) -> Result<(), QueryError> {
         for matcher in matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL) {
-            let this = match self {
+            let description = match self {
                 Self::Named(name) if matcher.matches(name) => continue,
                 Self::Unnamed if matcher.matches_empty() => continue,
                 Self::Named(name) => format!("which is region {name:?}"),
                 Self::Unnamed | Self::Unknown => "which has no region name (--region)".to_owned(),
             };
             return Err(QueryError::Invalid(format!(
-                "{matcher} does not select this cluster, {this}; local rules, their backfills and deletions never reach other regions (global rules belong in isobar.federation.rule_files)"
+                "{matcher} does not select this cluster, {description}; local rules, their backfills and deletions never reach other regions (global rules belong in isobar.federation.rule_files)"
             )));
         }
+
         let before = matchers.len();
         matchers.retain(|matcher| matcher.name() != REGION_LABEL);
         if matchers.len() < before && matchers.iter().all(Matcher::matches_empty) {
@@ -42,20 +44,20 @@ impl LocalRegion {
         Ok(())
     }
 
-    /// The same for every selector of an expression.
-    pub(crate) fn resolve_all(&self, expr: &mut Expr) -> Result<(), QueryError> {
-        let mut open = vec![expr];
-        while let Some(expr) = open.pop() {
+    /// Applies [`Self::strip_region_matchers`] to every selector of an expression.
+    pub(crate) fn strip_region_matchers_in_expr(&self, expr: &mut Expr) -> Result<(), QueryError> {
+        let mut pending = vec![expr];
+        while let Some(expr) = pending.pop() {
             match &mut expr.kind {
-                ExprKind::Selector(selector) => self.resolve(&mut selector.matchers)?,
-                ExprKind::Matrix(matrix) => self.resolve(&mut matrix.selector.matchers)?,
-                ExprKind::Subquery(subquery) => open.push(&mut subquery.expr),
-                ExprKind::Call(call) => open.extend(&mut call.args),
+                ExprKind::Selector(selector) => self.strip_region_matchers(&mut selector.matchers)?,
+                ExprKind::Matrix(matrix) => self.strip_region_matchers(&mut matrix.selector.matchers)?,
+                ExprKind::Subquery(subquery) => pending.push(&mut subquery.expr),
+                ExprKind::Call(call) => pending.extend(&mut call.args),
                 ExprKind::Aggregate(aggregate) => {
-                    open.extend(aggregate.param.iter_mut().chain([&mut aggregate.expr]))
+                    pending.extend(aggregate.param.iter_mut().chain([&mut aggregate.expr]))
                 }
-                ExprKind::Binary(binary) => open.extend([&mut binary.lhs, &mut binary.rhs]),
-                ExprKind::Unary(_, inner) | ExprKind::Paren(inner) => open.push(inner),
+                ExprKind::Binary(binary) => pending.extend([&mut binary.lhs, &mut binary.rhs]),
+                ExprKind::Unary(_, inner) | ExprKind::Paren(inner) => pending.push(inner),
                 ExprKind::Number { .. } | ExprKind::String(_) | ExprKind::Bytes(_) => {}
             }
         }
@@ -67,13 +69,13 @@ impl LocalRegion {
 mod tests {
     use super::*;
 
-    fn resolved(region: &LocalRegion, text: &str) -> Option<String> {
+    fn strip_and_format(region: &LocalRegion, text: &str) -> Option<String> {
         let mut expr = promql::parse(text, &promql::ParseOptions::default()).unwrap();
-        region.resolve_all(&mut expr).ok().map(|()| promql::prettify(&expr))
+        region.strip_region_matchers_in_expr(&mut expr).ok().map(|()| promql::prettify(&expr))
     }
 
     #[test]
-    fn matchers_on_the_region_are_decided_by_the_name_of_this_one() {
+    fn region_matchers_are_resolved_against_the_local_region_name() {
         let eu = LocalRegion::Named("eu".into());
         for (text, expected) in [
             ("up{__region__='eu',a='b'}", Some("up{a=\"b\"}")),
@@ -86,11 +88,12 @@ mod tests {
             ("up{__region__=''}", None),
             ("up or max_over_time((up{__region__='us'})[5m:])", None),
         ] {
-            assert_eq!(resolved(&eu, text).as_deref(), expected, "{text}");
+            assert_eq!(strip_and_format(&eu, text).as_deref(), expected, "{text}");
         }
-        assert_eq!(resolved(&LocalRegion::Unnamed, "up{__region__!='us'}").as_deref(), Some("up"));
-        assert_eq!(resolved(&LocalRegion::Unnamed, "up{__region__='us'}"), None);
-        assert_eq!(resolved(&LocalRegion::Unknown, "up{__region__!='us'}"), None);
-        assert_eq!(resolved(&LocalRegion::Unknown, "up").as_deref(), Some("up"));
+
+        assert_eq!(strip_and_format(&LocalRegion::Unnamed, "up{__region__!='us'}").as_deref(), Some("up"));
+        assert_eq!(strip_and_format(&LocalRegion::Unnamed, "up{__region__='us'}"), None);
+        assert_eq!(strip_and_format(&LocalRegion::Unknown, "up{__region__!='us'}"), None);
+        assert_eq!(strip_and_format(&LocalRegion::Unknown, "up").as_deref(), Some("up"));
     }
 }

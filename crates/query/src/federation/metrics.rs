@@ -34,10 +34,10 @@ pub(super) struct RegionCounters {
     pub(super) replica_failures: Counter,
 }
 
-/// Those of all, in the order of [`COUNTERS`].
+/// The counter families of all regions, in the order of [`COUNTERS`].
 pub(super) struct Metrics([Family<Label, Counter>; 7]);
 
-fn label(region: &str) -> Label {
+fn region_label_set(region: &str) -> Label {
     [("region", region.to_owned())]
 }
 
@@ -50,15 +50,15 @@ impl Metrics {
         }))
     }
 
-    pub(super) fn of(&self, region: &str) -> RegionCounters {
+    pub(super) fn counters_for(&self, region: &str) -> RegionCounters {
         let [requests, failures, hedges, sent, received, fallbacks, replica_failures] =
-            self.0.each_ref().map(|family| family.get_or_create(&label(region)).clone());
+            self.0.each_ref().map(|family| family.get_or_create(&region_label_set(region)).clone());
         RegionCounters { requests, failures, hedges, sent, received, fallbacks, replica_failures }
     }
 
-    pub(super) fn forget(&self, region: &str) {
+    pub(super) fn remove_region(&self, region: &str) {
         for family in &self.0 {
-            family.remove(&label(region));
+            family.remove(&region_label_set(region));
         }
     }
 }

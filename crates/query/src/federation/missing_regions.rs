@@ -8,22 +8,24 @@ use parking_lot::Mutex;
 
 use super::provenance::Provenance;
 
-/// Warnings of one response at most, and characters of each.
+/// The maximum number of warnings per response, and the maximum length of each.
 const MAX_WARNINGS: (usize, usize) = (20, 500);
 
-/// These begin the annotations of a store's PromQL engine.
+/// The prefixes of the annotations of a store's PromQL engine.
 pub(super) const PROMQL_INFO: &str = "PromQL info:";
 pub(super) const PROMQL_WARNING: &str = "PromQL warning:";
-/// Begins the warning that a pair was read from fewer replicas than it has.
+/// The prefix of the warning that a pair was read from fewer replicas than it has.
 pub(super) const REPLICA_NOT_READ: &str = "a replica was not read, so gaps in the others are not filled";
 
-/// Whether a region's `warning` may mean that its result lacks data. One replica of a pair has all current data. A federation
-/// puts the name of its region first.
+/// Whether a region's `warning` may mean that its result lacks data. One replica of a pair has all
+/// current data. A federation prepends the name of its region, so the prefixes are matched
+/// anywhere.
 fn indicates_partial_result(warning: &str) -> bool {
     ![PROMQL_INFO, PROMQL_WARNING, REPLICA_NOT_READ].iter().any(|harmless| warning.contains(harmless))
 }
 
-/// What regions report beside their results: warnings, each once, and the bytes read from other stores. Cloning shares it.
+/// The deduplicated warnings of regions, and the bytes read from other stores. Clones share the
+/// same state.
 #[derive(Clone, Debug, Default)]
 pub struct Warnings {
     texts: Arc<Mutex<BTreeSet<String>>>,
@@ -31,15 +33,15 @@ pub struct Warnings {
 }
 
 impl Warnings {
-    /// Adds one, on one line.
+    /// Adds a warning, truncated and reduced to one line.
     pub fn add(&self, text: &str) {
-        let mut all = self.texts.lock();
-        if all.len() < MAX_WARNINGS.0 {
-            all.insert(model::text::beginning(text, MAX_WARNINGS.1).replace(char::is_control, " "));
+        let mut texts = self.texts.lock();
+        if texts.len() < MAX_WARNINGS.0 {
+            texts.insert(model::text::first_chars(text, MAX_WARNINGS.1).replace(char::is_control, " "));
         }
     }
 
-    /// All of them, sorted.
+    /// Returns the warnings, sorted.
     pub fn list(&self) -> Vec<String> {
         self.texts.lock().iter().cloned().collect()
     }
@@ -48,7 +50,8 @@ impl Warnings {
         self.store_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Appends them to a region's `response`, which is all that passes `ShardReader::fragment`.
+    /// Appends the warnings and the byte count to a region's `response`, because a shard reader
+    /// returns only bytes for a fragment.
     pub(crate) fn append_to(&self, response: &mut Vec<u8>) {
         let text = self.list().join("\n");
         response.extend_from_slice(text.as_bytes());
@@ -56,7 +59,8 @@ impl Warnings {
         response.extend_from_slice(&self.store_bytes.load(Ordering::Relaxed).to_le_bytes());
     }
 
-    /// Takes them off again: the warnings with a line each, and the bytes read from a store.
+    /// Removes the trailer written by [`Self::append_to`]. Returns the warnings, one per line, and
+    /// the bytes read from a store.
     pub(crate) fn split_off(response: &mut Vec<u8>) -> Option<(String, u64)> {
         let (rest, store_bytes) = response.split_last_chunk()?;
         let store_bytes = u64::from_le_bytes(*store_bytes);
@@ -68,26 +72,28 @@ impl Warnings {
     }
 }
 
-/// What an answer lacks. Whoever gives it along with a question takes answers without places that need not be there.
+/// The regions that are missing from a response. A caller that passes this with a query accepts a
+/// response without optional regions.
 #[derive(Clone, Debug, Default)]
 pub struct MissingRegions {
-    asked: bool,
+    is_partial_requested: bool,
     /// Regions that are waited for only briefly, because the result does not depend on them.
     dispensable: BTreeSet<String>,
-    /// Why, by region.
-    noted: Arc<Mutex<BTreeMap<String, String>>>,
+    /// The reason why each region is missing.
+    reasons: Arc<Mutex<BTreeMap<String, String>>>,
     incomplete: Arc<Mutex<BTreeSet<String>>>,
     pub(crate) warnings: Warnings,
     pub(crate) provenance: Provenance,
 }
 
 impl MissingRegions {
-    /// Nothing so far. `asked`: the answer may lack any place, also one that is required.
-    pub fn new(asked: bool) -> Self {
-        Self { asked, ..Self::default() }
+    /// Creates an empty record. With `is_partial_requested`, the response may lack any region, even
+    /// a required one.
+    pub fn new(is_partial_requested: bool) -> Self {
+        Self { is_partial_requested, ..Self::default() }
     }
 
-    /// Also notes in `provenance` where the data comes from.
+    /// Also records in `provenance` where the data comes from.
     #[must_use]
     pub fn with_provenance(self, provenance: Provenance) -> Self {
         Self { provenance, ..self }
@@ -104,29 +110,29 @@ impl MissingRegions {
         self.dispensable.contains(region)
     }
 
-    pub(crate) fn asked(&self) -> bool {
-        self.asked
+    pub(crate) fn is_partial_requested(&self) -> bool {
+        self.is_partial_requested
     }
 
-    /// Notes that the answer is without `region`, with a sentence that says so.
-    pub fn note(&self, region: String, sentence: String) {
-        self.noted.lock().entry(region).or_insert(sentence);
+    /// Records that `region` is missing from the response, with a `message` that explains why.
+    pub fn record_missing(&self, region: String, message: String) {
+        self.reasons.lock().entry(region).or_insert(message);
     }
 
-    /// The regions that the answer lacks, sorted.
-    pub fn regions(&self) -> Vec<String> {
-        self.noted.lock().keys().cloned().collect()
+    /// Returns the names of the missing regions, sorted.
+    pub fn region_names(&self) -> Vec<String> {
+        self.reasons.lock().keys().cloned().collect()
     }
 
-    /// Notes that `region` responded, but warned that its result may lack data.
-    pub fn note_incomplete(&self, region: String) {
+    /// Records that `region` responded, but warned that its result may lack data.
+    pub fn record_incomplete(&self, region: String) {
         self.incomplete.lock().insert(region);
     }
 
-    /// Notes `region` as incomplete if one of its `warnings`, a line each, may mean that.
-    pub(crate) fn note_warnings(&self, region: &str, warnings: &str) {
+    /// Marks `region` as incomplete if any line of `warnings` indicates missing data.
+    pub(crate) fn record_warnings(&self, region: &str, warnings: &str) {
         if warnings.lines().any(indicates_partial_result) {
-            self.note_incomplete(region.to_owned());
+            self.record_incomplete(region.to_owned());
         }
     }
 
@@ -135,9 +141,9 @@ impl MissingRegions {
         self.incomplete.lock().iter().cloned().collect()
     }
 
-    /// A sentence for each missing region, and what the other regions warn of.
-    pub fn list(&self) -> Vec<String> {
-        self.noted.lock().values().cloned().chain(self.warnings.list()).collect()
+    /// Returns a message for each missing region, followed by the warnings of the other regions.
+    pub fn warning_messages(&self) -> Vec<String> {
+        self.reasons.lock().values().cloned().chain(self.warnings.list()).collect()
     }
 }
 
@@ -148,10 +154,10 @@ mod tests {
     #[test]
     fn only_warnings_about_missing_data_make_a_region_incomplete() {
         let missing = MissingRegions::default();
-        missing.note_warnings("healthy", "");
-        missing.note_warnings("pair", &format!("{REPLICA_NOT_READ}: connection refused"));
-        missing.note_warnings("nested", "region eu: PromQL info: metric might not be a counter");
-        missing.note_warnings(
+        missing.record_warnings("healthy", "");
+        missing.record_warnings("pair", &format!("{REPLICA_NOT_READ}: connection refused"));
+        missing.record_warnings("nested", "region eu: PromQL info: metric might not be a counter");
+        missing.record_warnings(
             "thanos",
             "PromQL info: metric might not be a counter\nreceive series from store: EOF",
         );

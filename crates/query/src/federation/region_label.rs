@@ -13,10 +13,10 @@ use model::{Failure, Labels, MatchOp, Matcher, MetricMetadata, TenantId};
 use super::foreign::Store;
 use super::global_series;
 
-/// A source whose series all have one label more; `S` points to the one without it.
+/// Wraps the source behind the pointer `S`, and adds a label to all of its series.
 pub(crate) struct RegionLabelledSource<S> {
     source: S,
-    /// Name and value. Without it the source is as it is.
+    /// The name and value of the added label. `None` leaves the series unchanged.
     label: Option<(String, String)>,
 }
 
@@ -25,42 +25,44 @@ impl<S> RegionLabelledSource<S> {
         Self { source, label }
     }
 
-    /// The request without what concerns the label; nothing when the label rules out every series.
-    fn inside(&self, request: &SelectRequest) -> Result<Option<SelectRequest>, Failure> {
+    /// Rewrites `request` for the wrapped source, without the matchers on the added label. Returns
+    /// `None` if these exclude every series.
+    fn to_inner_request(&self, request: &SelectRequest) -> Result<Option<SelectRequest>, Failure> {
         let Some((name, value)) = &self.label else { return Ok(Some(request.clone())) };
-        let (own, mut matchers): (Vec<Matcher>, Vec<Matcher>) =
+        let (label_matchers, mut matchers): (Vec<Matcher>, Vec<Matcher>) =
             request.matchers.iter().cloned().partition(|matcher| matcher.name() == name);
-        if global_series::selects_only(&own) {
+        if global_series::selects_only_global(&label_matchers) {
             matchers.push(Matcher::equal(SCOPE_LABEL, GLOBAL));
-        } else if !own.iter().all(|matcher| matcher.matches(value)) {
+        } else if !label_matchers.iter().all(|matcher| matcher.matches(value)) {
             return Ok(None);
         }
-        if matchers.is_empty() && !own.is_empty() {
-            let every = Matcher::new(model::METRIC_NAME, MatchOp::NotEqual, "");
-            matchers.push(every.map_err(|error| Failure::internal(error.to_string()))?);
+
+        if matchers.is_empty() && !label_matchers.is_empty() {
+            let match_all = Matcher::new(model::METRIC_NAME, MatchOp::NotEqual, "");
+            matchers.push(match_all.map_err(|error| Failure::internal(error.to_string()))?);
         }
-        if !own.is_empty() && !global_series::selects_only(&own) {
-            matchers.extend(not_global());
+        if !label_matchers.is_empty() && !global_series::selects_only_global(&label_matchers) {
+            matchers.extend(not_global_matcher());
         }
         Ok(Some(SelectRequest { matchers, ..request.clone() }))
     }
 
-    fn shown(&self, labels: &Labels) -> Labels {
+    fn to_visible_labels(&self, labels: &Labels) -> Labels {
         match &self.label {
             None => labels.clone(),
-            Some(_) if is_global(labels) => labels.without(SCOPE_LABEL),
-            Some((name, value)) => labels.with(name, value),
+            Some(_) if is_global(labels) => labels.without_label(SCOPE_LABEL),
+            Some((name, value)) => labels.with_label(name, value),
         }
     }
 }
 
-fn not_global() -> Option<Matcher> {
+fn not_global_matcher() -> Option<Matcher> {
     Matcher::new(SCOPE_LABEL, MatchOp::NotEqual, GLOBAL).ok()
 }
 
 impl<T: SeriesSource> RegionLabelledSource<Box<T>> {
-    /// Evaluates `parts`. `store` is what this source reads, if that is another server.
-    pub(crate) fn run(
+    /// Evaluates `parts`. `store` is the remote store behind this source, if there is one.
+    pub(crate) fn evaluate_parts(
         &self,
         parts: &[Part],
         context: &EvalContext,
@@ -69,19 +71,20 @@ impl<T: SeriesSource> RegionLabelledSource<Box<T>> {
     ) -> Result<Partial, Failure> {
         if self.label.is_some()
             && store.is_none_or(Store::is_isobar)
-            && let Some(rejection) = global_series::rejection(parts, &*self.source, context)?
+            && let Some(rejection) = global_series::reject_global_series(parts, &*self.source, context)?
         {
             return Ok(rejection);
         }
-        let delegate =
-            |part: &Part| store.map_or(Ok(None), |store| store.aggregate(part, self.label.as_ref(), context));
+        let delegate = |part: &Part| {
+            store.map_or(Ok(None), |store| store.push_down_aggregation(part, self.label.as_ref(), context))
+        };
         run_delegated(parts, self, context, order, &delegate)
     }
 }
 
 struct LabelledIter<'a, S> {
-    of: &'a RegionLabelledSource<S>,
-    /// Nothing where the label rules out every series.
+    source: &'a RegionLabelledSource<S>,
+    /// The underlying series, or `None` if the label excludes every series.
     series: Option<Box<dyn SeriesIter + 'a>>,
 }
 
@@ -94,7 +97,7 @@ impl<S> SeriesIter for LabelledIter<'_, S> {
         if !series.next_series(out)? {
             return Ok(false);
         }
-        out.labels = self.of.shown(&out.labels);
+        out.labels = self.source.to_visible_labels(&out.labels);
         Ok(true)
     }
 }
@@ -104,8 +107,8 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         self.select_projected(request, &Projection::default())
     }
 
-    fn each_shard(&self, work: &ShardWork<'_>) -> bool {
-        self.source.each_shard(&|shard, more_threads| {
+    fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
+        self.source.try_for_each_shard(&|shard, more_threads| {
             work(&RegionLabelledSource::new(shard, self.label.clone()), more_threads)
         })
     }
@@ -118,27 +121,30 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         if self.label.is_none() {
             return self.source.select_projected(request, projection);
         }
-        let mut inside = self.inside(request)?;
-        if let Some(SelectRequest { matchers, .. }) = &mut inside
+
+        let mut inner_request = self.to_inner_request(request)?;
+        if let Some(SelectRequest { matchers, .. }) = &mut inner_request
             && *matchers == request.matchers
-            && global_series::selected_name(matchers).is_none()
+            && global_series::selected_metric_name(matchers).is_none()
         {
-            matchers.extend(not_global());
+            matchers.extend(not_global_matcher());
         }
-        let series = inside.map(|request| self.source.select_projected(&request, projection)).transpose()?;
-        Ok(Box::new(LabelledIter { of: self, series }))
+
+        let series =
+            inner_request.map(|request| self.source.select_projected(&request, projection)).transpose()?;
+        Ok(Box::new(LabelledIter { source: self, series }))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
         if self.label.is_none() {
             return self.source.series(request, limit);
         }
-        let Some(request) = self.inside(request)? else { return Ok(Vec::new()) };
-        Ok(self.source.series(&request, limit)?.iter().map(|labels| self.shown(labels)).collect())
+        let Some(request) = self.to_inner_request(request)? else { return Ok(Vec::new()) };
+        Ok(self.source.series(&request, limit)?.iter().map(|labels| self.to_visible_labels(labels)).collect())
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        let Some(request) = self.inside(request)? else { return Ok(Vec::new()) };
+        let Some(request) = self.to_inner_request(request)? else { return Ok(Vec::new()) };
         let mut names = self.source.label_names(&request, limit)?;
         if let Some((name, _)) = &self.label
             && !names.is_empty()
@@ -157,25 +163,28 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        let Some(inside) = self.inside(request)? else { return Ok(Vec::new()) };
+        let Some(inner_request) = self.to_inner_request(request)? else { return Ok(Vec::new()) };
         match &self.label {
-            Some((own, value)) if own == name => {
-                let any = !global_series::selects_only(&request.matchers)
-                    && !self.source.label_names(&inside, 1)?.is_empty();
-                Ok(any.then(|| value.clone()).into_iter().collect())
+            Some((added_name, value)) if added_name == name => {
+                let has_series = !global_series::selects_only_global(&request.matchers)
+                    && !self.source.label_names(&inner_request, 1)?.is_empty();
+                Ok(has_series.then(|| value.clone()).into_iter().collect())
             }
-            _ => self.source.label_values(&inside, name, limit),
+            _ => self.source.label_values(&inner_request, name, limit),
         }
     }
 
-    fn digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
-        self.source.digest(request)
+    fn compute_label_digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
+        self.source.compute_label_digest(request)
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let Some(request) = self.inside(request)? else { return Ok(Vec::new()) };
-        let all = self.source.exemplars(&request)?;
-        Ok(all.into_iter().map(|one| SeriesExemplars { labels: self.shown(&one.labels), ..one }).collect())
+        let Some(request) = self.to_inner_request(request)? else { return Ok(Vec::new()) };
+        let exemplars = self.source.exemplars(&request)?;
+        Ok(exemplars
+            .into_iter()
+            .map(|series| SeriesExemplars { labels: self.to_visible_labels(&series.labels), ..series })
+            .collect())
     }
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
@@ -191,12 +200,13 @@ mod tests {
     use model::seam::fake::MemorySource;
 
     #[test]
-    fn series_have_the_label_wherever_it_is_asked_for() {
+    fn region_label_appears_in_selects_and_lookups() {
         let mut memory = MemorySource::new();
         for job in ["a", "b"] {
             memory.push(&Labels::from_pairs([("__name__", "x"), ("job", job)]).unwrap(), 5, 1.0);
         }
         let source = RegionLabelledSource::new(&memory, Some(("__region__".into(), "eu".into())));
+
         let check = |selector: &[(&str, MatchOp, &str)], jobs: &[&str]| {
             let matchers = selector.iter().map(|(name, op, value)| Matcher::new(*name, *op, *value).unwrap());
             let request = SelectRequest {
@@ -205,6 +215,7 @@ mod tests {
                 range: TimeRange::ALL,
                 budget: QueryBudget::unlimited(),
             };
+
             let mut found: Vec<String> = Vec::new();
             let (mut series, mut data) = (source.select(&request).unwrap(), SeriesData::default());
             while series.next_series(&mut data).unwrap() {
@@ -213,12 +224,14 @@ mod tests {
             }
             found.sort();
             assert_eq!(found, jobs, "{selector:?}");
+
             assert_eq!(source.series(&request, 0).unwrap().len(), jobs.len());
             let regions = source.label_values(&request, "__region__", 0).unwrap();
             assert_eq!(regions.len(), usize::from(!jobs.is_empty()), "{selector:?}");
             let names = source.label_names(&request, 0).unwrap();
             assert_eq!(names.first().map(String::as_str), (!jobs.is_empty()).then_some("__name__"));
         };
+
         check(&[("__name__", MatchOp::Equal, "x")], &["a", "b"]);
         check(&[("__region__", MatchOp::Equal, "eu")], &["a", "b"]);
         check(&[("__region__", MatchOp::Regex, "e.|us"), ("job", MatchOp::Equal, "b")], &["b"]);

@@ -17,100 +17,114 @@ use super::tenancy::Tenancy;
 use super::version_fallback::VersionFallback;
 use crate::{Digests, Federation, Frontend, LocalCluster, Region, RegionTransport};
 
-/// Bytes of an answer, where queries have no limit of memory.
-const MAX_ANSWER: usize = 1 << 30;
+/// The upper bound on the size of a response in bytes, which also applies if queries have no memory
+/// limit.
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
-/// The regions that queries of this node are about.
+/// The regions that the queries of this node read.
 pub struct Regions {
     reader: Arc<Federation>,
-    /// With what they were made from: a reload that changes nothing keeps connections.
-    made: Mutex<Vec<(RegionConfig, Region)>>,
-    common: LinkContext,
-    /// How series of other stores are evaluated here.
-    queries: crate::Config,
+    /// Each region with its configuration, so that a reload keeps the connections of unchanged
+    /// regions.
+    configured: Mutex<Vec<(RegionConfig, Region)>>,
+    link_context: LinkContext,
+    /// The settings for evaluating the series of other stores locally.
+    query_config: crate::Config,
     metrics: Metrics,
 }
 
 impl Regions {
-    /// None so far: queries are about this cluster, which `own` reads. An answer has at most the memory that one of `queries` may
-    /// use.
+    /// Starts without regions, so that queries read the local cluster through `local_reader`. The
+    /// size of a response is capped at the per-query memory limit in `query_config`.
     pub fn new(
-        own: Arc<dyn ShardReader>,
+        local_reader: Arc<dyn ShardReader>,
         local: LocalCluster,
         tenancy: Tenancy,
-        queries: &crate::Config,
+        query_config: &crate::Config,
         clock: &Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
-        let most = usize::try_from(queries.max_memory_bytes).unwrap_or(usize::MAX);
+        let max_bytes = usize::try_from(query_config.max_memory_bytes).unwrap_or(usize::MAX);
         Self {
-            reader: Arc::new(Federation::of(own, local.clone())),
-            made: Mutex::default(),
-            common: LinkContext {
+            reader: Arc::new(Federation::with_local_cluster(local_reader, local.clone())),
+            configured: Mutex::default(),
+            link_context: LinkContext {
                 local,
                 tenancy,
                 identities: Identities::default(),
-                max_answer: if most == 0 { MAX_ANSWER } else { most.min(MAX_ANSWER) },
+                max_response_bytes: if max_bytes == 0 {
+                    MAX_RESPONSE_BYTES
+                } else {
+                    max_bytes.min(MAX_RESPONSE_BYTES)
+                },
                 clock: Arc::clone(clock),
             },
-            // Only the asking frontend's own file names queries after a crash.
-            queries: crate::Config { active_file: None, ..queries.clone() },
+            // Only the requesting frontend records active queries in a file.
+            query_config: crate::Config { active_file: None, ..query_config.clone() },
             metrics: Metrics::register(registry),
         }
     }
 
-    /// What queries read.
+    /// Returns the shard reader that queries use.
     pub fn reader(&self) -> Arc<Federation> {
         Arc::clone(&self.reader)
     }
 
-    /// Has queries be about these regions from now on.
-    pub fn apply(&self, all: &[RegionConfig]) {
-        let mut made = self.made.lock();
-        if all.iter().eq(made.iter().map(|(config, _)| config)) {
+    /// Replaces the configured regions, reusing those whose configuration is unchanged.
+    pub fn apply_config(&self, configs: &[RegionConfig]) {
+        let mut configured = self.configured.lock();
+        if configs.iter().eq(configured.iter().map(|(config, _)| config)) {
             return;
         }
-        for (gone, _) in made.iter().filter(|(config, _)| !all.contains(config)) {
-            self.metrics.forget(&gone.name);
-            Identity::forget(&self.common.identities, &gone.name);
+
+        for (removed, _) in configured.iter().filter(|(config, _)| !configs.contains(config)) {
+            self.metrics.remove_region(&removed.name);
+            Identity::unregister(&self.link_context.identities, &removed.name);
         }
-        let region = |config: &RegionConfig| {
-            let known = made.iter().find(|(known, _)| known == config);
-            let region = known.map_or_else(|| self.region(config), |(_, region)| region.clone());
-            let alike =
-                all.iter().filter(|other| other.kind != StoreKind::Federation && other.label == config.label);
-            (config.clone(), Region { has_copies: !region.is_federation && alike.count() > 1, ..region })
+
+        let get_or_build = |config: &RegionConfig| {
+            let existing = configured.iter().find(|(existing, _)| existing == config);
+            let region = existing.map_or_else(|| self.build_region(config), |(_, region)| region.clone());
+            let same_label = configs
+                .iter()
+                .filter(|other| other.kind != StoreKind::Federation && other.label == config.label);
+            (
+                config.clone(),
+                Region { has_replicas: !region.is_federation && same_label.count() > 1, ..region },
+            )
         };
-        *made = all.iter().map(region).collect();
-        self.reader.set(made.iter().map(|(_, region)| region.clone()).collect());
+        *configured = configs.iter().map(get_or_build).collect();
+        self.reader.set_regions(configured.iter().map(|(_, region)| region.clone()).collect());
     }
 
-    fn region(&self, config: &RegionConfig) -> Region {
-        let figures = self.metrics.of(&config.name);
-        let link = Link::new(config, &self.common, figures);
+    fn build_region(&self, config: &RegionConfig) -> Region {
+        let counters = self.metrics.counters_for(&config.name);
+        let link = Link::new(config, &self.link_context, counters);
         let store = Arc::new(Store::new(Arc::clone(&link), self.replica_links(&link)));
-        let raw = self.foreign(Arc::clone(&store));
+        let raw = self.build_foreign_region(Arc::clone(&store));
         let transport: Arc<dyn RegionTransport> = match config.kind.is_isobar() {
             true => Arc::new(VersionFallback { link: Arc::clone(&link), raw }),
             false => Arc::new(raw),
         };
+
         let limits = GateLimits {
             timeout: config.timeout,
             short_timeout: config.timeout.min(2 * config.hedge_after),
-            max_concurrency: self.queries.max_concurrency,
-            max_queued: self.queries.max_queued,
+            max_concurrency: self.query_config.max_concurrency,
+            max_queued: self.query_config.max_queued,
         };
         let gate =
-            Gate::new(config.name.clone(), Arc::clone(&transport), limits, link.figures.failures.clone());
+            Gate::new(config.name.clone(), Arc::clone(&transport), limits, link.counters.failures.clone());
 
         let age = Some(config.digest_max_age).filter(|age| !age.is_zero());
         Region {
             name: config.name.clone(),
             label: config.label.clone(),
-            has_copies: false,
+            has_replicas: false,
             is_federation: config.kind == StoreKind::Federation,
             is_isobar: config.kind.is_isobar(),
-            digests: age.map(|age| Digests::new(age, Arc::clone(&transport), Arc::clone(&self.common.clock))),
+            digests: age
+                .map(|age| Digests::new(age, Arc::clone(&transport), Arc::clone(&self.link_context.clock))),
             required: config.required,
             has_credentials: config.has_credentials(),
             trust_silences: config.trust_silences,
@@ -121,29 +135,30 @@ impl Regions {
         }
     }
 
-    /// A link for each server if `region` is a pair, so that each has its own timeout and circuit breaker.
+    /// Creates a link for each server if `region` is a pair, so that each has its own timeout and
+    /// circuit breaker.
     fn replica_links(&self, region: &Link) -> Vec<Arc<Link>> {
         if !region.config.is_pair() {
             return Vec::new();
         }
         // The store checks the identity of the pair, and counts a failure only if no replica responds.
-        let common = LinkContext { identities: Identities::default(), ..self.common.clone() };
-        let counters = RegionCounters { failures: Counter::default(), ..region.figures.clone() };
+        let context = LinkContext { identities: Identities::default(), ..self.link_context.clone() };
+        let counters = RegionCounters { failures: Counter::default(), ..region.counters.clone() };
 
         let replicas = region.config.endpoints.iter().zip(1..).map(|(endpoint, number)| RegionConfig {
             name: format!("{} (replica {number})", region.name()),
             endpoints: vec![endpoint.clone()],
             ..region.config.clone()
         });
-        replicas.map(|config| Link::new(&config, &common, counters.clone())).collect()
+        replicas.map(|config| Link::new(&config, &context, counters.clone())).collect()
     }
 
-    fn foreign(&self, store: Arc<Store>) -> ForeignRegion {
-        let reader = Arc::new(super::foreign::Reader { store: Arc::clone(&store) });
-        // The figures of the asking frontend count the query.
-        let clock = Arc::clone(&self.common.clock);
+    fn build_foreign_region(&self, store: Arc<Store>) -> ForeignRegion {
+        let reader = Arc::new(super::foreign::StoreReader { store: Arc::clone(&store) });
+        // The metrics of the requesting frontend count the query, so this one's are discarded.
+        let clock = Arc::clone(&self.link_context.clock);
         ForeignRegion {
-            frontend: Frontend::new(reader, self.queries.clone(), clock, &mut Registry::default()),
+            frontend: Frontend::new(reader, self.query_config.clone(), clock, &mut Registry::default()),
             store,
         }
     }

@@ -9,37 +9,37 @@ use engine::distribute::Fragment;
 use model::{Failure, TenantId, TimeRange};
 
 use super::missing_regions::Warnings;
-use crate::distributed::fan_out::{FanOut, FanOutRequest, Group, joined};
-use crate::distributed::lookup::{LOOKUP, Lookup, LookupRequest, LookupResponse};
+use crate::distributed::fan_out::{FanOut, FanOutRequest, NodeShards, merge_partials};
+use crate::distributed::lookup::{LOOKUP_TAG, Lookup, LookupRequest, LookupResponse};
 use crate::error::QueryError;
 use crate::frontend::{CallContext, Frontend, Options};
 use crate::memory::ResultMemory;
 
 impl Frontend {
-    /// Answers the encoded `request` of a frontend over several regions for `tenant`, whoever the request names. `memory` then
-    /// holds the response.
+    /// Serves the encoded `request` of a multi-region frontend as `tenant`, ignoring the tenant
+    /// named in the request. The response stays accounted for in `memory`.
     ///
     /// # Errors
-    /// As a query of its own; a request of another version is refused.
-    pub async fn region(
+    /// Fails like a local query. A request with another encoding version is rejected.
+    pub async fn serve_region_request(
         &self,
         tenant: TenantId,
         request: &[u8],
         warnings: &Warnings,
         memory: ResultMemory,
     ) -> Result<Vec<u8>, QueryError> {
-        let options = Options { memory, ..Options::of(tenant) };
+        let options = Options { memory, ..Options::for_tenant(tenant) };
         let run = async {
-            if let Some((&LOOKUP, rest)) = request.split_first() {
-                return self.region_lookup(options, Lookup::decode(rest)?, warnings).await;
+            if let Some((&LOOKUP_TAG, rest)) = request.split_first() {
+                return self.serve_region_lookup(options, Lookup::decode(rest)?, warnings).await;
             }
             let fragment = Fragment::decode(request)?;
-            self.for_part(fragment.is_rule).region_fragment(options, fragment, warnings).await
+            self.for_part(fragment.is_rule).serve_region_fragment(options, fragment, warnings).await
         };
-        self.counted("region", run).await
+        self.with_metrics("region", run).await
     }
 
-    async fn region_fragment(
+    async fn serve_region_fragment(
         &self,
         options: Options,
         fragment: Fragment,
@@ -49,91 +49,106 @@ impl Frontend {
             Options { timeout: Some(fragment.deadline), read_level: fragment.read_level, ..options };
         let text = fragment.parts.iter().map(engine::distribute::Part::text).collect::<Vec<_>>().join("; ");
         for expr in fragment.parts.iter().filter_map(|part| self.parse(part.text()).ok()) {
-            self.count_reads_of(&options.tenant, &expr);
+            self.count_expr_reads(&options.tenant, &expr);
         }
-        let mut call = self.admit("region", text, &options).into_part();
+
+        let mut call = self.begin_call("region", text, &options).into_part();
         loop {
-            let result = call.attempt(self.merged_partial(&call, &fragment, warnings)).await;
-            if let Some(result) = call.outcome(result).await {
+            let result = call.run_attempt(self.gather_and_merge_partials(&call, &fragment, warnings)).await;
+            if let Some(result) = call.finish_or_restart(result).await {
                 return result;
             }
         }
     }
 
-    async fn merged_partial(
+    async fn gather_and_merge_partials(
         &self,
         call: &CallContext,
         fragment: &Fragment,
         warnings: &Warnings,
     ) -> Result<Vec<u8>, QueryError> {
-        let mut context = fragment.context(Arc::clone(&call.budget));
+        let mut context = fragment.eval_context(Arc::clone(&call.budget));
         context.tenant = call.tenant.clone();
         let parts: Arc<[_]> = fragment.parts.as_slice().into();
-        let question = FanOutRequest::Parts { parts: Arc::clone(&parts), context: context.clone() };
-        let given = loop {
-            let (groups, fan) = self.everywhere(call, &fragment.label, warnings)?;
-            if let Some(given) = fan.gather(&question, groups, &mut Default::default()).await? {
-                break given;
+        let request = FanOutRequest::Parts { parts: Arc::clone(&parts), context: context.clone() };
+
+        let responses = loop {
+            let (groups, fan_out) = self.fan_out_to_all_shards(call, &fragment.extra_label, warnings)?;
+            if let Some(responses) =
+                fan_out.gather_responses(&request, groups, &mut Default::default()).await?
+            {
+                break responses;
             }
         };
-        // Not among the places of queries: those of the asking frontend may all wait for this answer.
-        let place = self.leaves().place(&call.tenant, call.deadline).await?;
+
+        // Uses a leaf permit, because the requesting frontend's queries may hold all query permits
+        // while they wait for this response.
+        let permit = self.leaf_pool().acquire(&call.tenant, call.deadline).await?;
         let account = Arc::clone(&call.account);
         let work = move || {
-            let mut all = joined(&parts, given, &context, &context.budget)?;
-            all.count_steps(context.steps.as_deref().map(StepCounts::counts).unwrap_or_default());
+            let mut merged = merge_partials(&parts, responses, &context, &context.budget)?;
+            merged
+                .set_step_counts(context.step_counts.as_deref().map(StepCounts::counts).unwrap_or_default());
             account.reserve(context.budget.used_bytes())?;
-            Ok(all.encode())
+            Ok(merged.encode())
         };
-        self.leaves().run(place, call.deadline, &call.budget, work).await
+        self.leaf_pool().run(permit, call.deadline, &call.budget, work).await
     }
 
-    async fn region_lookup(
+    async fn serve_region_lookup(
         &self,
         options: Options,
         lookup: Lookup,
         warnings: &Warnings,
     ) -> Result<Vec<u8>, QueryError> {
-        let Lookup { ask, read_level, deadline, selectors, range, limit, label, .. } = lookup;
+        let Lookup { request: lookup_request, read_level, deadline, selectors, range, limit, label, .. } =
+            lookup;
         let options = Options { timeout: Some(deadline), read_level, ..options };
         let mut call =
-            self.admit("region", crate::frontend::selectors_text(&selectors), &options).into_part();
+            self.begin_call("region", crate::frontend::format_selectors(&selectors), &options).into_part();
+
         loop {
             let run = async {
                 loop {
-                    let (groups, fan) = self.everywhere(&call, &label, warnings)?;
-                    let found = fan.lookup(ask.clone(), selectors.clone(), range, limit, groups).await?;
-                    match (found, &ask) {
-                        (Some(LookupResponse::Digest(all)), LookupRequest::Digest(known)) => {
-                            return Ok(LookupResponse::Digest(all.changes(known)).encode()?);
+                    let (groups, fan_out) = self.fan_out_to_all_shards(&call, &label, warnings)?;
+                    let found = fan_out
+                        .run_lookup(lookup_request.clone(), selectors.clone(), range, limit, groups)
+                        .await?;
+                    match (found, &lookup_request) {
+                        (Some(LookupResponse::Digest(digest)), LookupRequest::Digest(known_hashes)) => {
+                            return Ok(LookupResponse::Digest(digest.changes_since(known_hashes)).encode()?);
                         }
                         (Some(found), _) => return Ok(found.encode()?),
                         (None, _) => {}
                     }
                 }
             };
-            let result = call.attempt(run).await;
-            if let Some(result) = call.outcome(result).await {
+            let result = call.run_attempt(run).await;
+            if let Some(result) = call.finish_or_restart(result).await {
                 return result;
             }
         }
     }
 
-    /// All shards by who answers for them, and how they are asked.
-    fn everywhere<'f>(
+    /// Returns all shards grouped by the node that serves them, and a fan-out for querying them.
+    fn fan_out_to_all_shards<'f>(
         &'f self,
         call: &'f CallContext,
         label: &Option<(String, String)>,
         warnings: &'f Warnings,
-    ) -> Result<(Vec<Group>, FanOut<'f>), QueryError> {
+    ) -> Result<(Vec<NodeShards>, FanOut<'f>), QueryError> {
         let reader = self.reader();
-        if reader.overlapping(TimeRange::ALL) {
-            let why = "this region was resharded and cannot yet serve a query across all its shards";
-            return Err(Failure::new(model::Code::Unimplemented, why).into());
+        if reader.shards_may_overlap(TimeRange::ALL) {
+            let message = "this region was resharded and cannot yet serve a query across all its shards";
+            return Err(Failure::new(model::Code::Unimplemented, message).into());
         }
-        let fan =
-            FanOut { label: label.clone(), warnings: Some(warnings), ..self.fan_out(call, reader.epoch()) };
-        let groups = reader.placement(&reader.shards(&call.tenant, &[], TimeRange::ALL));
-        Ok((groups, fan))
+
+        let fan_out = FanOut {
+            label: label.clone(),
+            warnings: Some(warnings),
+            ..self.new_fan_out(call, reader.epoch())
+        };
+        let groups = reader.group_shards_by_node(&reader.shards(&call.tenant, &[], TimeRange::ALL));
+        Ok((groups, fan_out))
     }
 }

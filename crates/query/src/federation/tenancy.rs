@@ -18,8 +18,8 @@ pub struct Tenancy {
     pub default: TenantId,
 }
 
-/// The values of the tenant header in the region's `http_headers`.
-fn configured(region: &RegionConfig) -> Option<&Vec<Source>> {
+/// Returns the values of the tenant header in the region's `http_headers`, if it is set.
+fn configured_tenant_header(region: &RegionConfig) -> Option<&Vec<Source>> {
     let is_tenant = |name: &str| TENANT_HEADERS.iter().any(|header| name.eq_ignore_ascii_case(header));
     region
         .http
@@ -30,9 +30,10 @@ fn configured(region: &RegionConfig) -> Option<&Vec<Source>> {
 }
 
 impl Tenancy {
-    /// Fails where `tenant` would get the series of another. An Isobar region without tenancy says so itself.
-    pub(super) fn check(&self, region: &RegionConfig, tenant: &TenantId) -> Result<(), String> {
-        match configured(region).map(Vec::as_slice) {
+    /// Fails if `tenant` would receive the series of another tenant. An Isobar region without
+    /// multi-tenancy rejects the request itself.
+    pub(super) fn check_access(&self, region: &RegionConfig, tenant: &TenantId) -> Result<(), String> {
+        match configured_tenant_header(region).map(Vec::as_slice) {
             _ if *tenant == self.default => Ok(()),
             Some([Source::Inline(name)]) if name.expose() == tenant.as_str() => Ok(()),
             Some(_) => Err(format!(
@@ -43,10 +44,15 @@ impl Tenancy {
         }
     }
 
-    /// The headers of a request for `tenant`.
-    pub(super) fn headers(&self, region: &RegionConfig, tenant: &TenantId) -> Vec<(HeaderName, HeaderValue)> {
-        let (is_configured, mut headers) = (configured(region).is_some(), Vec::new());
-        // Without tenancy here an Isobar region goes by its own default tenant. Mimir has none.
+    /// Returns the tenancy headers of a request for `tenant`.
+    pub(super) fn request_headers(
+        &self,
+        region: &RegionConfig,
+        tenant: &TenantId,
+    ) -> Vec<(HeaderName, HeaderValue)> {
+        let (is_configured, mut headers) = (configured_tenant_header(region).is_some(), Vec::new());
+        // If multi-tenancy is off on this frontend, an Isobar region uses its own default tenant.
+        // Mimir has none.
         if !is_configured && (self.is_enabled || !region.kind.is_isobar()) {
             // Names of tenants are printable ASCII.
             let name = HeaderValue::from_str(tenant.as_str());

@@ -11,25 +11,27 @@ use super::missing_regions::Warnings;
 
 /// The HTTP headers between a frontend and a region.
 pub mod headers {
-    /// Of a request: the id of the frontend's cluster.
+    /// Request header: the id of the frontend's cluster.
     pub const FRONTEND: &str = "x-isobar-frontend";
-    /// Of a request: its tenant is the frontend's default tenant, which may query a region without tenancy.
+    /// Request header: the tenant is the frontend's default tenant, which may query a region
+    /// without tenancy.
     pub const DEFAULT_TENANT: &str = "x-isobar-default-tenant";
-    /// Of a request: it concerns the alerts and silences of all tenants.
+    /// Request header: the request concerns the alerts and silences of all tenants.
     pub const ALL_TENANTS: &str = "x-isobar-all-tenants";
-    /// Of a response: the id of the region's cluster.
+    /// Response header: the id of the region's cluster.
     pub const CLUSTER: &str = "x-isobar-cluster";
-    /// Of a response: the region has checked its name (`--region`).
+    /// Response header: the region has checked its name (`--region`).
     pub const NAMED: &str = "x-isobar-region-named";
-    /// Of a response: a warning of one of a federation's regions.
+    /// Response header: a warning from one of a federation's regions.
     pub const WARNING: &str = "x-isobar-warning";
 }
 
-/// How a region is reached.
+/// Sends fragments and lookups to a region.
 pub trait RegionTransport: Send + Sync {
-    /// Has the region answer `request` for `tenant` ([`crate::Frontend::region`] there). Fails with [`model::Code::Unavailable`] when none
-    /// of its addresses answers. What the region warns of goes to `warnings`.
-    fn ask<'a>(
+    /// Sends `request` for `tenant` to the region, which serves it with
+    /// [`crate::Frontend::serve_region_request`]. Fails with [`to_metric_kind::Code::Unavailable`] if no
+    /// endpoint responds. The region's warnings are added to `warnings`.
+    fn send_request<'a>(
         &'a self,
         tenant: &'a TenantId,
         request: Vec<u8>,
@@ -37,9 +39,10 @@ pub trait RegionTransport: Send + Sync {
     ) -> BoxFuture<'a, Result<Vec<u8>, Failure>>;
 }
 
-/// The HTTP interface of a region, beside what queries ask of it.
+/// The HTTP interface of a region for requests other than queries.
 pub trait RegionLink: Send + Sync {
-    /// The answer to a GET of `path`, which has a query string; `None` where the store there has no such path.
+    /// Returns the response body for a GET of `path`, which includes the query string, or `None` if
+    /// the store has no such path.
     fn get<'a>(
         &'a self,
         tenant: &'a TenantId,
@@ -48,7 +51,7 @@ pub trait RegionLink: Send + Sync {
 
     /// Sends a request with a JSON body to the Alertmanager API, for a tenant or for the operator. A rejection of its content
     /// is a response too.
-    fn alerting<'a>(
+    fn send_alertmanager_request<'a>(
         &'a self,
         tenant: Option<&'a TenantId>,
         method: http::Method,
@@ -56,26 +59,26 @@ pub trait RegionLink: Send + Sync {
         body: Vec<u8>,
     ) -> BoxFuture<'a, Result<http::Response<Vec<u8>>, Failure>>;
 
-    /// The id of the region's cluster, once an endpoint has told it.
-    fn cluster(&self) -> Option<u64>;
+    /// Returns the id of the region's cluster, once an endpoint has reported it.
+    fn cluster_id(&self) -> Option<u64>;
 
-    /// Tries each endpoint now.
-    fn status<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus>;
+    /// Probes each endpoint, and returns the results with the link's counters.
+    fn probe_status<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, LinkStatus>;
 }
 
-/// How the way to a region does.
+/// The health and traffic of the link to a region.
 #[derive(Clone, Debug)]
 pub struct LinkStatus {
-    /// What answers there: `isobar`, `prometheus` …
+    /// The kind of store, such as `isobar` or `prometheus`.
     pub kind: &'static str,
-    /// Each URL, without passwords, and how long its answer took or why it gave none.
+    /// The URL of each endpoint, without passwords, and its response time or error.
     pub endpoints: Vec<(String, Result<Duration, String>)>,
     /// Requests since the region was configured.
     pub requests: u64,
-    /// Those for which it was not available.
+    /// Requests for which the region was not available.
     pub failures: u64,
-    /// Bytes of their bodies.
+    /// The total size of the request bodies in bytes.
     pub sent_bytes: u64,
-    /// Bytes of the bodies of their answers.
+    /// The total size of the response bodies in bytes.
     pub received_bytes: u64,
 }

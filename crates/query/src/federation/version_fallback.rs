@@ -1,4 +1,5 @@
-//! An Isobar region of another version: what it cannot evaluate is evaluated here, over its raw series.
+//! Supports Isobar regions of another version: a request that the region cannot evaluate is
+//! evaluated locally over its raw series.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use super::foreign::ForeignRegion;
 use super::link::Link;
 use crate::{RegionTransport, Warnings};
 
-/// Each request tries the region first, so its upgrade takes effect at once and its nodes may differ.
+/// A transport that falls back to raw series. Each request tries the region first, so an upgrade
+/// takes effect immediately and the region's nodes may differ in version.
 pub(super) struct VersionFallback {
     pub(super) link: Arc<Link>,
     pub(super) raw: ForeignRegion,
@@ -18,23 +20,23 @@ pub(super) struct VersionFallback {
 
 /// Whether the region did not understand the encoding, the language version or a function. The frontend has already checked the
 /// query, and evaluation errors arrive in a partial.
-fn is_not_understood(failure: &Failure) -> bool {
+fn is_version_mismatch(failure: &Failure) -> bool {
     failure.code == Code::Invalid
         || failure.code == Code::Execution && failure.message.contains(UNSUPPORTED_VERSION)
 }
 
 impl RegionTransport for VersionFallback {
-    fn ask<'a>(
+    fn send_request<'a>(
         &'a self,
         tenant: &'a TenantId,
         request: Vec<u8>,
         warnings: &'a Warnings,
     ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            match RegionTransport::ask(&*self.link, tenant, request.clone(), warnings).await {
-                Err(failure) if is_not_understood(&failure) => {
-                    self.raw.store.note_fallback(&failure.message);
-                    self.raw.ask(tenant, request, warnings).await
+            match RegionTransport::send_request(&*self.link, tenant, request.clone(), warnings).await {
+                Err(failure) if is_version_mismatch(&failure) => {
+                    self.raw.store.record_fallback(&failure.message);
+                    self.raw.send_request(tenant, request, warnings).await
                 }
                 outcome => outcome,
             }

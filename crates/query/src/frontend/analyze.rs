@@ -10,11 +10,11 @@ use tokio::time::Instant;
 
 use super::{Frontend, Options};
 use crate::QueryError;
-use crate::distributed::fan_out::region_of;
+use crate::distributed::fan_out::region_name;
 
 const MAX_STEPS: usize = 40;
 
-/// Start, end and step, ms.
+/// The start, end and step of a query, in ms.
 type Range = (i64, i64, i64);
 
 #[derive(Default, Serialize)]
@@ -30,94 +30,116 @@ struct Cost {
     error: Option<String>,
 }
 
-/// The instant vectors below `expr` with their depths. The inside of a subquery has other evaluation times and is left out.
-fn collect<'e>(expr: &'e Expr, depth: usize, steps: &mut Vec<(usize, &'e Expr)>) {
+/// Collects the instant-vector subexpressions of `expr` with their depths. The inside of a subquery
+/// has other evaluation times and is left out.
+fn collect_subexpressions<'e>(expr: &'e Expr, depth: usize, steps: &mut Vec<(usize, &'e Expr)>) {
     for child in expr.children().into_iter().filter(|_| !matches!(expr.kind, ExprKind::Subquery(_))) {
         let is_step = child.value_type() == ValueType::Vector && !matches!(child.kind, ExprKind::Paren(_));
         steps.extend(is_step.then_some((depth, child)));
-        collect(child, depth + usize::from(is_step), steps);
+        collect_subexpressions(child, depth + usize::from(is_step), steps);
     }
 }
 
 impl Frontend {
-    /// The costs as JSON. Each run may take half of the time that is left of the timeout.
-    pub async fn analyze(
+    /// Returns the costs of a query, its subexpressions and its shards as JSON. Each run may take
+    /// half of the remaining timeout.
+    pub async fn analyze_query(
         &self,
         text: &str,
         range: Range,
         options: &Options,
     ) -> Result<serde_json::Value, QueryError> {
-        let (root, limit) = (self.parse(text)?, self.limits(&options.tenant).timeout);
+        let (root, limit) = (self.parse(text)?, self.tenant_limits(&options.tenant).timeout);
         let deadline = Instant::now() + options.timeout.map_or(limit, |timeout| timeout.min(limit));
         let options = || Options {
             timeout: Some(deadline.saturating_duration_since(Instant::now()) / 2),
             ..options.clone()
         };
-        let mut all = vec![(0, &root)];
-        collect(&root, 1, &mut all);
+
+        let mut subexpressions = vec![(0, &root)];
+        collect_subexpressions(&root, 1, &mut subexpressions);
         let (mut steps, mut leaves) = (Vec::new(), Vec::new());
-        for (at, (depth, expr)) in all.iter().enumerate().take(MAX_STEPS) {
-            // Counted, because the real query does not materialize the series of a step either.
+        for (index, (depth, expr)) in subexpressions.iter().enumerate().take(MAX_STEPS) {
+            // Wrapped in `count`, because the real query does not materialize the series of a
+            // subexpression either.
             let counted = format!("count({expr})");
-            let cost = self.cost(if at == 0 { text } else { &counted }, at > 0, range, &options()).await;
+            let cost = self
+                .measure_cost(if index == 0 { text } else { &counted }, index > 0, range, &options())
+                .await;
             steps.push(json!({"depth": depth, "query": expr.to_string(), "cost": cost}));
-            let is_leaf = all.get(at + 1).is_none_or(|(next, _)| next <= depth);
+            let is_leaf = subexpressions.get(index + 1).is_none_or(|(next, _)| next <= depth);
             if is_leaf && expr.value_type() == ValueType::Vector && !expr.selectors().is_empty() {
                 leaves.push(format!("(count({expr}) or vector(0))"));
             }
         }
-        let context = self.context(&options(), range.1, false, model::seam::QueryBudget::unlimited());
-        let (groups, _) = self.places(&root, model::StepGrid::range(range.0, range.1, range.2), &context);
+
+        let context = self.eval_context(&options(), range.1, false, model::seam::QueryBudget::unlimited());
+        let (groups, _) =
+            self.locate_query_shards(&root, model::StepGrid::range(range.0, range.1, range.2), &context);
         let mut shards = Vec::new();
         for shard in
             groups.into_iter().flat_map(|(_, shards)| shards).collect::<std::collections::BTreeSet<_>>()
         {
-            let alone = Self { only_shard: Some(shard), ..self.clone() };
-            let mut cost = alone.cost(text, false, range, &options()).await;
+            let single_shard = Self { only_shard: Some(shard), ..self.clone() };
+            let mut cost = single_shard.measure_cost(text, false, range, &options()).await;
             if !leaves.is_empty() && cost.error.is_none() {
                 Cost { series: cost.series, error: cost.error, .. } =
-                    alone.cost(&leaves.join(" + "), true, range, &options()).await;
+                    single_shard.measure_cost(&leaves.join(" + "), true, range, &options()).await;
             }
-            shards.push(match region_of(self.reader(), &[shard]) {
+            shards.push(match region_name(self.reader(), &[shard]) {
                 Some(region) => json!({"region": region, "cost": cost}),
                 None => json!({"shard": shard.0, "cost": cost}),
             });
         }
-        Ok(json!({"steps": steps, "omittedSteps": all.len() - steps.len(), "shards": shards}))
+
+        Ok(json!({"steps": steps, "omittedSteps": subexpressions.len() - steps.len(), "shards": shards}))
     }
 
-    /// If `text` counts series, its largest value is their number.
-    async fn cost(&self, text: &str, is_count: bool, (start, end, step): Range, options: &Options) -> Cost {
-        // A missing region is an error of its row.
-        let (started, options) = (Instant::now(), &Options { lacks: None, ..options.clone() });
+    /// Runs `text` and measures its cost. With `is_count`, the largest value of the result is the
+    /// number of series.
+    async fn measure_cost(
+        &self,
+        text: &str,
+        is_count: bool,
+        (start, end, step): Range,
+        options: &Options,
+    ) -> Cost {
+        // A missing region is reported as the error of this measurement, not as a partial response.
+        let (started, options) = (Instant::now(), &Options { missing_regions: None, ..options.clone() });
         let outcome = if start == end {
-            self.instant(text, end, options).await
+            self.instant_query(text, end, options).await
         } else {
-            self.range(text, start, end, step, options).await
+            self.range_query(text, start, end, step, options).await
         };
+
         let seconds = started.elapsed().as_secs_f64();
         let (value, stats) = match outcome {
             Ok(outcome) => (outcome.value, outcome.stats),
             Err(error) => return Cost { seconds, error: Some(error.to_string()), ..Cost::default() },
         };
+
         let series = match value {
-            Value::Matrix(all) if is_count => {
-                all.iter().flat_map(|one| &one.floats).map(|point| point.value as u64).max().unwrap_or(0)
-            }
-            Value::Vector(all) => match all.first().map(|sample| &sample.value) {
+            Value::Matrix(matrix) if is_count => matrix
+                .iter()
+                .flat_map(|series| &series.floats)
+                .map(|point| point.value as u64)
+                .max()
+                .unwrap_or(0),
+            Value::Vector(vector) => match vector.first().map(|sample| &sample.value) {
                 Some(SampleValue::Float(count)) if is_count => *count as u64,
-                _ => all.len() as u64,
+                _ => vector.len() as u64,
             },
-            Value::Matrix(all) => all.len() as u64,
+            Value::Matrix(matrix) => matrix.len() as u64,
             Value::Scalar(_) | Value::String(..) => 1,
         };
+
         Cost {
             seconds,
             queue_seconds: stats.timings.queue,
             series,
             samples: stats.samples,
             peak_bytes: stats.peak_bytes,
-            transferred_bytes: stats.between.partial_bytes,
+            transferred_bytes: stats.network.partial_bytes,
             error: None,
         }
     }

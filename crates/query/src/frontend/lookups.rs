@@ -6,9 +6,9 @@ use std::sync::Arc;
 use model::seam::{SelectRequest, SeriesExemplars, SeriesSource};
 use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, StringList, TimeRange};
 
-use super::{CallContext, Frontend, Options, selectors_text};
-use crate::distributed::candidates::SelectorNeeds;
-use crate::distributed::fan_out::{has_left, has_regions, is_here};
+use super::{CallContext, Frontend, Options, format_selectors};
+use crate::distributed::candidates::SelectorScope;
+use crate::distributed::fan_out::{are_all_local, failed_due_to_shard_move, has_regions};
 use crate::distributed::lookup::{LookupRequest, LookupResponse};
 use crate::distributed::union::distinct_metadata;
 use crate::error::QueryError;
@@ -25,12 +25,15 @@ impl Frontend {
         options: &Options,
     ) -> Result<Vec<Labels>, QueryError> {
         let run = async {
-            match self.lookup("series", LookupRequest::Series, selectors, range, limit, options).await? {
+            match self
+                .execute_lookup("series", LookupRequest::Series, selectors, range, limit, options)
+                .await?
+            {
                 LookupResponse::Series(series) => Ok(series),
-                _ => Err(unexpected()),
+                _ => Err(unexpected_response_error()),
             }
         };
-        self.counted("series", run).await
+        self.with_metrics("series", run).await
     }
 
     /// Label names of series that match any of `selectors` (none = every series), sorted; at most `limit` (0 = all).
@@ -41,8 +44,8 @@ impl Frontend {
         limit: usize,
         options: &Options,
     ) -> Result<StringList, QueryError> {
-        let run = self.strings("labels", LookupRequest::Names, selectors, range, limit, options);
-        self.counted("labels", run).await
+        let run = self.lookup_strings("labels", LookupRequest::Names, selectors, range, limit, options);
+        self.with_metrics("labels", run).await
     }
 
     /// Values of label `name` of series that match any of `selectors` (none = every series), sorted; at most
@@ -55,9 +58,9 @@ impl Frontend {
         limit: usize,
         options: &Options,
     ) -> Result<StringList, QueryError> {
-        let ask = LookupRequest::Values(name.to_owned());
-        let run = self.strings("label_values", ask, selectors, range, limit, options);
-        self.counted("label_values", run).await
+        let lookup_request = LookupRequest::Values(name.to_owned());
+        let run = self.lookup_strings("label_values", lookup_request, selectors, range, limit, options);
+        self.with_metrics("label_values", run).await
     }
 
     /// The exemplars in `range` of the series that match any of `selectors`, sorted by labels.
@@ -68,17 +71,18 @@ impl Frontend {
         options: &Options,
     ) -> Result<Vec<SeriesExemplars>, QueryError> {
         let run = async {
-            let mut call = self.admit("exemplars", selectors_text(&selectors), options);
+            let mut call = self.begin_call("exemplars", format_selectors(&selectors), options);
             let inner = &self.inner;
-            let pool = if options.for_frontend { &inner.leaves } else { &inner.lookups };
+            let pool = if options.for_frontend { &inner.leaf_pool } else { &inner.lookup_pool };
             loop {
-                let result = call.attempt(self.run_exemplars(&call, pool, selectors.clone(), range)).await;
-                if let Some(result) = call.outcome(result).await {
+                let result =
+                    call.run_attempt(self.run_exemplars_attempt(&call, pool, selectors.clone(), range)).await;
+                if let Some(result) = call.finish_or_restart(result).await {
                     return result;
                 }
             }
         };
-        self.counted("exemplars", run).await
+        self.with_metrics("exemplars", run).await
     }
 
     /// Metadata of metric families (of one, when `family` is given), sorted by family.
@@ -87,36 +91,40 @@ impl Frontend {
         family: Option<&str>,
         options: &Options,
     ) -> Result<Vec<MetricMetadata>, QueryError> {
-        let ask = LookupRequest::Metadata(family.map(str::to_owned));
+        let lookup_request = LookupRequest::Metadata(family.map(str::to_owned));
         let run = async {
-            match self.lookup("metadata", ask, Vec::new(), TimeRange::ALL, 0, options).await? {
-                LookupResponse::Metadata(all) => Ok(distinct_metadata(all)),
-                _ => Err(unexpected()),
+            match self
+                .execute_lookup("metadata", lookup_request, Vec::new(), TimeRange::ALL, 0, options)
+                .await?
+            {
+                LookupResponse::Metadata(entries) => Ok(distinct_metadata(entries)),
+                _ => Err(unexpected_response_error()),
             }
         };
-        self.counted("metadata", run).await
+        self.with_metrics("metadata", run).await
     }
 
-    async fn strings(
+    async fn lookup_strings(
         &self,
         kind: &'static str,
-        ask: LookupRequest,
+        lookup_request: LookupRequest,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
         limit: usize,
         options: &Options,
     ) -> Result<StringList, QueryError> {
-        match self.lookup(kind, ask, selectors, range, limit, options).await? {
+        match self.execute_lookup(kind, lookup_request, selectors, range, limit, options).await? {
             LookupResponse::Strings(strings) => Ok(strings),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response_error()),
         }
     }
 
-    /// Runs a label call, with one request for each selector (one without matchers when there is none).
-    async fn lookup(
+    /// Runs a lookup with one request for each selector, or one without matchers if there are no
+    /// selectors.
+    async fn execute_lookup(
         &self,
         kind: &'static str,
-        ask: LookupRequest,
+        lookup_request: LookupRequest,
         mut selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
         limit: usize,
@@ -125,34 +133,41 @@ impl Frontend {
         if selectors.is_empty() {
             selectors.push(Vec::new());
         }
-        let mut call =
-            self.admit_within(kind, selectors_text(&selectors), options, self.limits(&options.tenant));
+        let mut call = self.begin_call_with_limits(
+            kind,
+            format_selectors(&selectors),
+            options,
+            self.tenant_limits(&options.tenant),
+        );
         loop {
-            let result = call.attempt(self.run_lookup(&call, &ask, &selectors, range, limit)).await;
-            if let Some(result) = call.outcome(result).await {
+            let result = call
+                .run_attempt(self.run_lookup_attempt(&call, &lookup_request, &selectors, range, limit))
+                .await;
+            if let Some(result) = call.finish_or_restart(result).await {
                 return result;
             }
         }
     }
 
-    async fn run_lookup(
+    async fn run_lookup_attempt(
         &self,
         call: &CallContext,
-        ask: &LookupRequest,
+        lookup_request: &LookupRequest,
         selectors: &[Vec<Matcher>],
         range: TimeRange,
         limit: usize,
     ) -> Result<LookupResponse, QueryError> {
         let inner = &self.inner;
         loop {
-            let place = inner.lookups.place(&call.tenant, call.deadline).await?;
+            let permit = inner.lookup_pool.acquire(&call.tenant, call.deadline).await?;
             let epoch = self.reader.epoch();
-            let needs: Vec<SelectorNeeds<'_>> =
-                selectors.iter().map(|matchers| SelectorNeeds { matchers, range }).collect();
-            let (groups, overlapping) = self.placed(self.reader(), &call.tenant, &needs);
-            if is_here(&groups) {
-                let here: Vec<ShardId> = groups.into_iter().flat_map(|(_, shards)| shards).collect();
-                let source = self.source(&here, overlapping, call).await?;
+            let scopes: Vec<SelectorScope<'_>> =
+                selectors.iter().map(|matchers| SelectorScope { matchers, range }).collect();
+            let (groups, overlapping) = self.locate_shards(self.reader(), &call.tenant, &scopes);
+
+            if are_all_local(&groups) {
+                let local_shards: Vec<ShardId> = groups.into_iter().flat_map(|(_, shards)| shards).collect();
+                let source = self.snapshot_shards(&local_shards, overlapping, call).await?;
                 let request = |matchers| SelectRequest {
                     tenant: call.tenant.clone(),
                     matchers,
@@ -160,65 +175,72 @@ impl Frontend {
                     budget: Arc::clone(&call.budget),
                 };
                 let requests: Vec<SelectRequest> = selectors.iter().cloned().map(request).collect();
-                let may_be_small = source.announces_waits() && matches!(ask, LookupRequest::Values(_));
-                let ask = ask.clone();
-                let work = move || Ok(ask.of(&source, &requests, limit)?);
-                let found = match may_be_small.then(|| inner.lookups.try_here(&call.budget, &work)) {
+
+                let may_be_small =
+                    source.supports_inline_reads() && matches!(lookup_request, LookupRequest::Values(_));
+                let lookup_request = lookup_request.clone();
+                let work = move || Ok(lookup_request.execute(&source, &requests, limit)?);
+                let found = match may_be_small.then(|| inner.lookup_pool.try_run_inline(&call.budget, &work))
+                {
                     Some(Some(found)) => found,
                     _ => {
-                        call.active.mirror();
-                        inner.lookups.run(place, call.deadline, &call.budget, work).await
+                        call.active.write_to_file();
+                        inner.lookup_pool.run(permit, call.deadline, &call.budget, work).await
                     }
                 };
-                if has_left(self.reader(), &here, &found) {
+                if failed_due_to_shard_move(self.reader(), &local_shards, &found) {
                     continue;
                 }
                 return found;
             }
+
             // Waiting for a region must not keep other lookups from running.
-            let _place = Some(place).filter(|_| !has_regions(self.reader()));
-            call.active.mirror();
-            let fan = self.fan_out(call, epoch);
-            if let Some(told) = fan.lookup(ask.clone(), selectors.to_vec(), range, limit, groups).await? {
-                return Ok(told);
+            let _permit = Some(permit).filter(|_| !has_regions(self.reader()));
+            call.active.write_to_file();
+            let fan_out = self.new_fan_out(call, epoch);
+            if let Some(response) =
+                fan_out.run_lookup(lookup_request.clone(), selectors.to_vec(), range, limit, groups).await?
+            {
+                return Ok(response);
             }
         }
     }
 
-    async fn run_exemplars(
+    async fn run_exemplars_attempt(
         &self,
         call: &CallContext,
         pool: &PermitPool,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> Result<Vec<SeriesExemplars>, QueryError> {
-        let needs: Vec<SelectorNeeds<'_>> =
-            selectors.iter().map(|matchers| SelectorNeeds { matchers, range }).collect();
-        let region_pool = self.region_read_pool(&call.tenant, &needs);
+        let scopes: Vec<SelectorScope<'_>> =
+            selectors.iter().map(|matchers| SelectorScope { matchers, range }).collect();
+        let region_pool = self.region_read_pool(&call.tenant, &scopes);
         let pool = region_pool.as_deref().unwrap_or(pool);
-        let place = pool.place(&call.tenant, call.deadline).await?;
+        let permit = pool.acquire(&call.tenant, call.deadline).await?;
 
-        let source = self.anywhere(&needs, call).await?;
+        let source = self.snapshot_for_selectors(&scopes, call).await?;
         let (tenant, budget) = (call.tenant.clone(), Arc::clone(&call.budget));
         let work = move || {
-            let mut all: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
+            let mut by_series: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
             for matchers in selectors {
                 let request =
                     SelectRequest { tenant: tenant.clone(), matchers, range, budget: Arc::clone(&budget) };
                 for SeriesExemplars { labels, exemplars } in source.exemplars(&request)? {
-                    let sizes =
-                        exemplars.iter().map(|one| size_of::<Exemplar>() + one.labels.as_bytes().len());
-                    budget.charge((labels.as_bytes().len() + sizes.sum::<usize>()) as u64)?;
-                    all.insert(labels, exemplars);
+                    let sizes = exemplars
+                        .iter()
+                        .map(|exemplar| size_of::<Exemplar>() + exemplar.labels.as_bytes().len());
+                    budget.charge_memory((labels.as_bytes().len() + sizes.sum::<usize>()) as u64)?;
+                    by_series.insert(labels, exemplars);
                 }
             }
             let series = |(labels, exemplars)| SeriesExemplars { labels, exemplars };
-            Ok(all.into_iter().map(series).collect())
+            Ok(by_series.into_iter().map(series).collect())
         };
-        pool.run(place, call.deadline, &call.budget, work).await
+        pool.run(permit, call.deadline, &call.budget, work).await
     }
 }
 
-fn unexpected() -> QueryError {
+fn unexpected_response_error() -> QueryError {
     QueryError::Internal("unexpected response type for a lookup".into())
 }

@@ -10,42 +10,46 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::ledger::{Holder, Phase, for_large_queries};
+use super::ledger::{Holder, Phase, large_query_capacity};
 use super::{Shared, State};
 use crate::error::QueryError;
 use crate::scheduler::threads;
 
-/// Memory is taken in these steps. A query that stays within the first takes no lock and never yields.
+/// The granularity in which memory is granted, in bytes. A query that stays within the first step
+/// takes no lock and never yields.
 pub(super) const STEP: u64 = 256 << 10;
-/// What a query may keep beyond its use, so that it does not give memory back and take it again for each series.
+/// The bytes that a query may keep beyond its use, so that it does not release and reacquire memory
+/// for each series.
 const SLACK: u64 = 4 * STEP;
 const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// Between two checks of whether a query may restart. Polled, because the capacity changes without an event.
-const RESTART_CHECK: Duration = Duration::from_millis(20);
+/// The interval between checks of whether a query may restart. Polled, because the capacity changes
+/// without an event.
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Set in the arrival of a stalled query, which thus counts as younger than all others.
+/// A bit that is set in the arrival order of a stalled query, so that it counts as younger than all
+/// others.
 const STALLED: u64 = 1 << 63;
 
 /// Stops a query that has to yield.
 #[derive(Debug, Default)]
 pub(super) struct YieldSignal {
-    /// For threads that compute.
+    /// The flag that compute threads poll.
     is_raised: AtomicBool,
-    /// For tasks that wait.
+    /// Wakes async tasks that wait.
     token: CancellationToken,
-    /// The query needs at least this, bytes.
-    reached: AtomicU64,
+    /// A lower bound on the bytes that the query needs.
+    reached_bytes: AtomicU64,
 }
 
 impl YieldSignal {
-    pub(super) fn raise(&self, reached: u64) {
-        self.reached.fetch_max(reached, Ordering::Relaxed);
+    pub(super) fn raise(&self, reached_bytes: u64) {
+        self.reached_bytes.fetch_max(reached_bytes, Ordering::Relaxed);
         self.is_raised.store(true, Ordering::Release);
         self.token.cancel();
     }
 }
 
-/// The memory of one attempt of a query. Dropping it frees what it holds.
+/// The memory of one attempt of a query, released on drop.
 #[derive(Debug)]
 pub(crate) struct Account {
     shared: Arc<Shared>,
@@ -54,7 +58,7 @@ pub(crate) struct Account {
     tenant: TenantId,
     is_rule: bool,
     signal: Arc<YieldSignal>,
-    /// A copy of its bytes in the ledger.
+    /// A lock-free copy of the account's bytes in the ledger.
     granted: AtomicU64,
     /// See [`Account::reserve`].
     reserved: AtomicU64,
@@ -82,7 +86,7 @@ impl Account {
         })
     }
 
-    fn holder<'s>(&self, state: &'s mut State) -> &'s mut Holder {
+    fn ledger_entry<'s>(&self, state: &'s mut State) -> &'s mut Holder {
         self.is_in_ledger.store(true, Ordering::Relaxed);
         state.ledger.holders.entry(self.id).or_insert_with(|| Holder {
             tenant: self.tenant.clone(),
@@ -94,8 +98,8 @@ impl Account {
         })
     }
 
-    fn set(&self, state: &mut State, bytes: u64) {
-        if std::mem::replace(&mut self.holder(state).bytes, bytes) > bytes {
+    fn set_held_bytes(&self, state: &mut State, bytes: u64) {
+        if std::mem::replace(&mut self.ledger_entry(state).bytes, bytes) > bytes {
             self.shared.changed.notify_all();
         }
         self.granted.store(bytes, Ordering::Relaxed);
@@ -103,71 +107,78 @@ impl Account {
     }
 
     fn acquire(&self, needed: u64) -> Result<(), Failure> {
-        let limit = for_large_queries(self.shared.budget);
+        let limit = large_query_capacity(self.shared.budget);
         if needed > limit {
             let message = format!(
                 "query processing would load too much data into memory: limit {limit} bytes (7/8 of --query.memory-budget)"
             );
             return Err(Failure::new(Code::TooMany, message));
         }
+
         let bytes = needed.next_multiple_of(STEP).min(limit);
-        let mut state = self.shared.measured();
-        self.check()?;
-        // Another thread of the query may have been first.
-        if self.holder(&mut state).bytes >= bytes {
+        let mut state = self.shared.lock_and_update_capacity();
+        self.check_preempted()?;
+        // Another thread of the query may have acquired the memory already.
+        if self.ledger_entry(&mut state).bytes >= bytes {
             return Ok(());
         }
-        let Some(victims) = state.ledger.victims(self.id, bytes, Instant::now()) else {
-            self.signal.raise(bytes);
-            self.shared.make_yield(&mut state, self.id);
-            return self.check();
-        };
-        victims.into_iter().for_each(|victim| self.shared.make_yield(&mut state, victim));
-        self.set(&mut state, bytes);
 
-        // Threads of the runtime must not wait. They only account for memory that is small or already allocated.
-        while threads::is_computing()
+        let Some(victims) = state.ledger.select_victims(self.id, bytes, Instant::now()) else {
+            self.signal.raise(bytes);
+            self.shared.preempt_query(&mut state, self.id);
+            return self.check_preempted();
+        };
+        victims.into_iter().for_each(|victim| self.shared.preempt_query(&mut state, victim));
+        self.set_held_bytes(&mut state, bytes);
+
+        // Runtime threads must not block. They only account for memory that is small or already
+        // allocated.
+        while threads::is_compute_thread()
             && !self.has_yielded()
-            && let Some(until) = state.ledger.awaited_until(0)
+            && let Some(until) = state.ledger.yield_deadline(0)
         {
             match until.saturating_duration_since(Instant::now()) {
                 Duration::ZERO if self.is_rule => break,
-                Duration::ZERO => self.shared.make_yield(&mut state, self.id),
-                left => _ = self.shared.changed.wait_for(&mut state, left),
+                Duration::ZERO => self.shared.preempt_query(&mut state, self.id),
+                remaining => _ = self.shared.changed.wait_for(&mut state, remaining),
             }
         }
-        if threads::is_computing() {
+
+        if threads::is_compute_thread() {
             self.shared.purge_freed(state);
         }
-        self.check()
+        self.check_preempted()
     }
 
-    /// Takes `bytes` more until the query ends, which do not count against its own limit: for the encoding of its result.
+    /// Reserves `bytes` for encoding the result, until the query ends. They do not count against
+    /// the query's own limit.
     pub(crate) fn reserve(&self, bytes: u64) -> Result<(), Failure> {
         self.reserved.fetch_add(bytes, Ordering::Relaxed);
         let needed = self.granted.load(Ordering::Relaxed) + bytes;
         if needed <= STEP { Ok(()) } else { self.acquire(needed) }
     }
 
-    /// The evaluation has ended, and its result takes `bytes`. Fails if the query has had to yield.
+    /// Records that the evaluation has ended and that its result takes `bytes`. Fails if the query
+    /// has had to yield.
     pub(crate) fn keep_result(&self, bytes: u64) -> Result<(), Failure> {
         if bytes <= STEP && !self.is_in_ledger.load(Ordering::Relaxed) {
             return Ok(());
         }
         let mut state = self.shared.state.lock();
-        self.check()?;
-        self.holder(&mut state).phase = Phase::Delivering { since: Instant::now() };
-        self.set(&mut state, bytes);
+        self.check_preempted()?;
+        self.ledger_entry(&mut state).phase = Phase::Delivering { since: Instant::now() };
+        self.set_held_bytes(&mut state, bytes);
         Ok(())
     }
 
-    /// A stalled query waits for a slow region, and yields to all others of its tenant. So does its successor.
+    /// Marks the query as waiting for a slow region. A stalled query and its successor yield to all
+    /// other queries of their tenant.
     pub(crate) fn set_stalled(&self, is_stalled: bool) {
         let before = self.arrival.load(Ordering::Relaxed);
         let arrival = if is_stalled { before | STALLED } else { before & !STALLED };
         if arrival != before {
             self.arrival.store(arrival, Ordering::Relaxed);
-            self.holder(&mut self.shared.state.lock()).arrival = arrival;
+            self.ledger_entry(&mut self.shared.state.lock()).arrival = arrival;
         }
     }
 
@@ -175,32 +186,34 @@ impl Account {
         self.signal.is_raised.load(Ordering::Acquire)
     }
 
-    /// Returns when the query has to yield.
-    pub(crate) async fn yielded(&self) {
+    /// Waits until the query has to yield.
+    pub(crate) async fn wait_for_yield(&self) {
         self.signal.token.cancelled().await;
     }
 
-    /// What the client of a query that has yielded gets.
-    pub(crate) fn shortage(&self) -> Failure {
+    /// Returns the error for the client of a query that has yielded.
+    pub(crate) fn out_of_memory_error(&self) -> Failure {
         let message = "not enough memory for this query at the moment: the node's query memory is in use \
                        (--query.memory-budget); retry later, or select fewer series or a larger step";
         Failure::unavailable(message, RETRY_AFTER)
     }
 
-    /// The account of the next attempt of a query that has yielded. It is queued for [`Account::restart`].
-    pub(crate) fn successor(&self) -> Arc<Self> {
+    /// Creates the account for the next attempt of a query that has yielded, queued for
+    /// [`Account::wait_for_restart`].
+    pub(crate) fn next_attempt(&self) -> Arc<Self> {
         let arrival = self.arrival.load(Ordering::Relaxed);
         let next = Self::new(Arc::clone(&self.shared), self.tenant.clone(), self.is_rule, Some(arrival));
-        let reached = self.signal.reached.load(Ordering::Relaxed);
-        next.signal.reached.store(reached, Ordering::Relaxed);
-        next.holder(&mut self.shared.state.lock()).phase = Phase::Waiting { reached, since: Instant::now() };
+        let reached = self.signal.reached_bytes.load(Ordering::Relaxed);
+        next.signal.reached_bytes.store(reached, Ordering::Relaxed);
+        next.ledger_entry(&mut self.shared.state.lock()).phase =
+            Phase::Waiting { reached, since: Instant::now() };
         next
     }
 
-    /// Waits until a [successor](Account::successor) may start.
-    pub(crate) async fn restart(&self) {
+    /// Waits until the [next attempt](Account::next_attempt) may start.
+    pub(crate) async fn wait_for_restart(&self) {
         loop {
-            tokio::time::sleep(RESTART_CHECK).await;
+            tokio::time::sleep(RESTART_POLL_INTERVAL).await;
             if self.try_restart() {
                 return;
             }
@@ -208,10 +221,10 @@ impl Account {
     }
 
     pub(super) fn try_restart(&self) -> bool {
-        let mut state = self.shared.measured();
+        let mut state = self.shared.lock_and_update_capacity();
         let may_restart = state.ledger.may_restart(self.id, Instant::now());
         if may_restart {
-            self.holder(&mut state).phase = Phase::Restarted;
+            self.ledger_entry(&mut state).phase = Phase::Restarted;
         }
         may_restart
     }
@@ -229,15 +242,15 @@ impl MemoryAccount for Account {
             return;
         }
         let mut state = self.shared.state.lock();
-        let holder = self.holder(&mut state);
+        let holder = self.ledger_entry(&mut state);
         if !holder.is_delivering() {
             let bytes = holder.bytes.min(needed.next_multiple_of(STEP));
-            self.set(&mut state, bytes);
+            self.set_held_bytes(&mut state, bytes);
         }
     }
 
-    fn check(&self) -> Result<(), Failure> {
-        if self.has_yielded() { Err(self.shortage()) } else { Ok(()) }
+    fn check_preempted(&self) -> Result<(), Failure> {
+        if self.has_yielded() { Err(self.out_of_memory_error()) } else { Ok(()) }
     }
 }
 
@@ -252,7 +265,8 @@ impl Drop for Account {
     }
 }
 
-/// Keeps the result of the last request with some [`Options`](crate::Options) in the node's budget, until all clones are dropped.
+/// Keeps the result of the last request made with an [`Options`](crate::Options) value in the
+/// node's budget, until all clones are dropped.
 #[derive(Clone, Debug, Default)]
 pub struct ResultMemory(Arc<Mutex<Option<Arc<Account>>>>);
 
@@ -261,12 +275,13 @@ impl ResultMemory {
         *self.0.lock() = account;
     }
 
-    /// Hands the memory over to a response with `buffer_bytes` of its own. `encoded_bytes` is the size of an encoding that has
-    /// replaced the result. `None` if there is no result.
+    /// Transfers the memory of the result to a response that has `buffer_bytes` of buffers.
+    /// `encoded_bytes` is the size of the encoded form, if that has replaced the result. Returns
+    /// `None` if there is no result.
     ///
     /// # Errors
-    /// The result has had to yield its memory already.
-    pub fn hold(
+    /// Fails if the result has already had to yield its memory.
+    pub fn hold_for_response(
         &self,
         encoded_bytes: Option<u64>,
         buffer_bytes: u64,
@@ -283,8 +298,9 @@ impl ResultMemory {
 pub struct HeldResult(Arc<Account>);
 
 impl HeldResult {
-    /// Returns when the response has to be aborted and dropped, because others need its memory.
-    pub async fn yielded(&self) {
-        self.0.yielded().await;
+    /// Waits until the response has to be aborted and dropped, because other queries need its
+    /// memory.
+    pub async fn wait_for_yield(&self) {
+        self.0.wait_for_yield().await;
     }
 }

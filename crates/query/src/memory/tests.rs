@@ -1,86 +1,93 @@
-//! Which queries yield their memory to which, and when they restart.
+//! Tests of which queries yield their memory, and when they restart.
 
 use model::Code;
 use model::seam::MemoryAccount as _;
 
 use super::account::STEP;
-use super::ledger::{SLOW_RESPONSE, for_large_queries};
+use super::ledger::{SLOW_RESPONSE, large_query_capacity};
 use super::*;
 
 const MIB: u64 = 1 << 20;
 
-fn memory() -> QueryMemory {
-    QueryMemory::measured_by(80 * MIB, u64::MAX, || None, || ())
+fn test_memory() -> QueryMemory {
+    QueryMemory::with_memory_probe(80 * MIB, u64::MAX, || None, || ())
 }
 
-fn holding(memory: &QueryMemory, tenant: &str, mib: u64) -> Arc<Account> {
-    let account = memory.account(&TenantId::new(tenant).unwrap(), tenant.starts_with("rule"));
+fn account_holding(memory: &QueryMemory, tenant: &str, mib: u64) -> Arc<Account> {
+    let account = memory.open_account(&TenantId::new(tenant).unwrap(), tenant.starts_with("rule"));
     account.grow_to(mib * MIB).unwrap();
     account
 }
 
-fn held(memory: &QueryMemory) -> u64 {
-    memory.0.state.lock().ledger.total()
+fn held_bytes(memory: &QueryMemory) -> u64 {
+    memory.0.state.lock().ledger.held_bytes()
 }
 
 #[test]
-fn a_lone_query_gets_all_but_the_room_for_small_ones() {
-    let memory = memory();
-    let large = holding(&memory, "a", 70);
+fn single_query_gets_all_but_the_reserve_for_small_queries() {
+    let memory = test_memory();
+    let large = account_holding(&memory, "a", 70);
     assert_eq!(large.grow_to(71 * MIB).unwrap_err().code, Code::TooMany);
-    let small = [holding(&memory, "a", 2), holding(&memory, "b", 2), holding(&memory, "rule", 2)];
+
+    let small = [
+        account_holding(&memory, "a", 2),
+        account_holding(&memory, "b", 2),
+        account_holding(&memory, "rule", 2),
+    ];
     assert!(!large.has_yielded());
+
     large.shrink_to(MIB);
-    assert_eq!(held(&memory), 7 * MIB);
+    assert_eq!(held_bytes(&memory), 7 * MIB);
     drop((large, small));
-    assert_eq!((held(&memory), memory.footprint()), (0, 2 * 76 * MIB));
+    assert_eq!((held_bytes(&memory), memory.resident_bytes_estimate()), (0, 2 * 76 * MIB));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_response_yields_to_a_poorer_tenant_and_only_late_to_its_own() {
-    let memory = memory();
-    let response = holding(&memory, "a", 60);
+async fn response_yields_to_a_smaller_tenant_and_to_its_own_only_when_slow() {
+    let memory = test_memory();
+    let response = account_holding(&memory, "a", 60);
     response.keep_result(60 * MIB).unwrap();
-    assert_eq!(holding(&memory, "a", 1).grow_to(20 * MIB).unwrap_err().code, Code::Unavailable);
-    assert!(holding(&memory, "b", 1).grow_to(61 * MIB).is_err() && !response.has_yielded());
-    drop(holding(&memory, "b", 20));
+    assert_eq!(account_holding(&memory, "a", 1).grow_to(20 * MIB).unwrap_err().code, Code::Unavailable);
+    assert!(account_holding(&memory, "b", 1).grow_to(61 * MIB).is_err() && !response.has_yielded());
+    drop(account_holding(&memory, "b", 20));
     assert!(response.has_yielded());
     drop(response);
 
-    let response = holding(&memory, "a", 60);
+    let response = account_holding(&memory, "a", 60);
     response.keep_result(60 * MIB).unwrap();
     tokio::time::advance(SLOW_RESPONSE).await;
-    drop(holding(&memory, "a", 20));
+    drop(account_holding(&memory, "a", 20));
     assert!(response.has_yielded());
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_younger_query_yields_and_restarts_when_there_is_room() {
-    let memory = memory();
-    let (older, younger) = (holding(&memory, "a", 30), holding(&memory, "a", 30));
+async fn younger_query_yields_and_restarts_when_memory_is_free() {
+    let memory = test_memory();
+    let (older, younger) = (account_holding(&memory, "a", 30), account_holding(&memory, "a", 30));
     older.grow_to(50 * MIB).unwrap();
     assert!(younger.has_yielded());
-    let next = younger.successor();
+
+    let next = younger.next_attempt();
     drop(younger);
-    assert!(tokio::time::timeout(Duration::from_secs(10), next.restart()).await.is_err());
+    assert!(tokio::time::timeout(Duration::from_secs(10), next.wait_for_restart()).await.is_err());
     drop(older);
-    next.restart().await;
+    next.wait_for_restart().await;
     next.grow_to(70 * MIB).unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_query_that_fits_waits_neither_for_a_margin_nor_behind_one_that_does_not() {
-    let memory = memory();
-    let response = holding(&memory, "a", 30);
+    let memory = test_memory();
+    let response = account_holding(&memory, "a", 30);
     response.keep_result(30 * MIB).unwrap();
-    let too_large = holding(&memory, "a", 1);
+    let too_large = account_holding(&memory, "a", 1);
     too_large.grow_to(50 * MIB).unwrap_err();
-    let almost_done = holding(&memory, "a", 39);
-    drop(holding(&memory, "rule", 20));
+    let almost_done = account_holding(&memory, "a", 39);
+    drop(account_holding(&memory, "rule", 20));
     assert!(almost_done.has_yielded());
 
-    let [too_large, almost_done] = [too_large, almost_done].map(|account| account.successor());
-    assert!(tokio::time::timeout(SLOW_RESPONSE / 2, almost_done.restart()).await.is_ok());
+    let [too_large, almost_done] = [too_large, almost_done].map(|account| account.next_attempt());
+    assert!(tokio::time::timeout(SLOW_RESPONSE / 2, almost_done.wait_for_restart()).await.is_ok());
     drop(almost_done);
     assert!(!too_large.try_restart() && !response.has_yielded());
 }
@@ -89,12 +96,12 @@ async fn a_query_that_fits_waits_neither_for_a_margin_nor_behind_one_that_does_n
 fn ad_hoc_queries_yield_to_the_rest_of_the_process_and_rules_do_not() {
     static RESIDENT: AtomicU64 = AtomicU64::new(0);
     let memory =
-        QueryMemory::measured_by(80 * MIB, 200 * MIB, || Some(RESIDENT.load(Ordering::Relaxed)), || ());
-    let (query, rule) = (holding(&memory, "a", 40), holding(&memory, "rule", 20));
+        QueryMemory::with_memory_probe(80 * MIB, 200 * MIB, || Some(RESIDENT.load(Ordering::Relaxed)), || ());
+    let (query, rule) = (account_holding(&memory, "a", 40), account_holding(&memory, "rule", 20));
     for (resident, has_yielded) in [(200, false), (260, true)] {
         RESIDENT.store(resident * MIB, Ordering::Relaxed);
         memory.0.state.lock().measured_at = None;
-        memory.0.relieve();
+        memory.0.preempt_over_capacity();
         assert_eq!(query.has_yielded(), has_yielded);
     }
     rule.grow_to(70 * MIB).unwrap();
@@ -104,10 +111,10 @@ fn ad_hoc_queries_yield_to_the_rest_of_the_process_and_rules_do_not() {
 async fn freed_memory_is_purged_before_the_next_query_takes_it() {
     static PURGES: AtomicU64 = AtomicU64::new(0);
     let purge = || _ = PURGES.fetch_add(1, Ordering::Relaxed);
-    let memory = QueryMemory::measured_by(80 * MIB, u64::MAX, || None, purge);
+    let memory = QueryMemory::with_memory_probe(80 * MIB, u64::MAX, || None, purge);
     let take_turns = move || {
         [3, 3, 3, 60, 1, 1].map(|mib| {
-            let _query = holding(&memory, "a", mib);
+            let _query = account_holding(&memory, "a", mib);
             PURGES.load(Ordering::Relaxed)
         })
     };
@@ -127,18 +134,20 @@ struct Simulated {
 async fn random_queries_all_end_within_the_budget_and_rules_never_yield() {
     for seed in 1..=50u64 {
         let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let mut random = move |below: u64| {
+        let mut random = move |limit: u64| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (state >> 33) % below
+            (state >> 33) % limit
         };
-        let memory = memory();
+
+        let memory = test_memory();
         let mut queries: Vec<Simulated> = (0..24)
-            .map(|at| {
-                // The rules fit together.
-                let (is_rule, tenant) = (at % 8 == 7, TenantId::new(&random(3).to_string()).unwrap());
-                let size = STEP + random(if is_rule { 20 * MIB } else { for_large_queries(80 * MIB) - STEP });
+            .map(|index| {
+                // All rules fit into the budget together.
+                let (is_rule, tenant) = (index % 8 == 7, TenantId::new(&random(3).to_string()).unwrap());
+                let size =
+                    STEP + random(if is_rule { 20 * MIB } else { large_query_capacity(80 * MIB) - STEP });
                 Simulated {
-                    account: memory.account(&tenant, is_rule),
+                    account: memory.open_account(&tenant, is_rule),
                     is_rule,
                     size,
                     used: 0,
@@ -146,40 +155,42 @@ async fn random_queries_all_end_within_the_budget_and_rules_never_yield() {
                 }
             })
             .collect();
+
         for _ in 0..200_000 {
             if queries.is_empty() {
                 break;
             }
-            let at = random(queries.len() as u64) as usize;
-            let query = &mut queries[at];
+            let index = random(queries.len() as u64) as usize;
+            let query = &mut queries[index];
             if query.is_waiting {
                 tokio::time::advance(Duration::from_millis(1)).await;
                 query.is_waiting = !query.account.try_restart();
                 continue;
             }
+
             query.used = query.size.min(query.used + random(4 * MIB));
             if query.account.grow_to(query.used).is_ok() && query.used == query.size {
-                queries.swap_remove(at);
+                queries.swap_remove(index);
             }
             for query in queries.iter_mut().filter(|query| query.account.has_yielded()) {
                 assert!(!query.is_rule, "seed {seed}");
-                (query.account, query.used, query.is_waiting) = (query.account.successor(), 0, true);
+                (query.account, query.used, query.is_waiting) = (query.account.next_attempt(), 0, true);
             }
-            assert!(held(&memory) <= 80 * MIB, "seed {seed}");
+            assert!(held_bytes(&memory) <= 80 * MIB, "seed {seed}");
         }
-        assert_eq!((queries.len(), held(&memory)), (0, 0), "seed {seed}");
+        assert_eq!((queries.len(), held_bytes(&memory)), (0, 0), "seed {seed}");
     }
 }
 
 #[test]
 fn a_query_that_waits_for_a_slow_region_yields_to_a_younger_one() {
     for has_responded in [false, true] {
-        let memory = memory();
-        let older = holding(&memory, "a", 60);
+        let memory = test_memory();
+        let older = account_holding(&memory, "a", 60);
         older.set_stalled(true);
         older.set_stalled(!has_responded);
 
-        assert_eq!(holding(&memory, "a", 1).grow_to(20 * MIB).is_err(), has_responded);
+        assert_eq!(account_holding(&memory, "a", 1).grow_to(20 * MIB).is_err(), has_responded);
         assert_eq!(older.has_yielded(), !has_responded);
     }
 }

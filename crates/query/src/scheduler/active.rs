@@ -19,27 +19,28 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 
-/// Bytes of a slot of the file.
-const SLOT: usize = 1_000;
-/// The most slots. Places for queries, label calls and fragments are counted apart, so their number is no setting.
-const SLOTS: usize = 4_096;
+/// The size of a slot of the file in bytes.
+const SLOT_BYTES: usize = 1_000;
+/// The maximum number of slots. Queries, lookups and fragments have separate permits, so no single
+/// setting bounds their total.
+const MAX_SLOTS: usize = 4_096;
 
-/// A query under way.
+/// A query that is running or queued.
 #[derive(Clone, Debug)]
 pub struct ActiveQuery {
-    /// Its number, unique on this node since it started.
+    /// The id of the query, unique on this node since it started.
     pub id: u64,
-    /// Whose.
+    /// The tenant that sent the query.
     pub tenant: TenantId,
-    /// `instant`, `range`, `series`, `labels`, `label_values`.
+    /// The kind of call, such as `instant`, `range`, `series`, `labels` or `label_values`.
     pub kind: &'static str,
-    /// The text (the selectors of a label call).
+    /// The query text, or the selectors of a lookup.
     pub text: String,
-    /// When it came, ms.
+    /// When the query arrived, in ms.
     pub started_ms: i64,
     /// Samples touched so far.
     pub samples: u64,
-    /// The most memory in use at a time so far, bytes.
+    /// The peak memory use so far, in bytes.
     pub peak_bytes: u64,
 }
 
@@ -51,19 +52,19 @@ struct Entry {
     started_ms: i64,
     budget: Arc<QueryBudget>,
     stopped: CancellationToken,
-    /// Its slot in the file.
+    /// The query's slot in the active query file, once it is written there.
     slot: Option<usize>,
 }
 
-/// The table.
+/// The table of a node's active queries.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveTable {
-    next: AtomicU64,
+    last_id: AtomicU64,
     entries: Mutex<BTreeMap<u64, Entry>>,
     file: Option<SlotFile>,
 }
 
-/// The file: slots of JSON, zeros where there is none.
+/// The active query file: fixed-size slots that hold JSON, or zeros if unused.
 #[derive(Debug)]
 struct SlotFile {
     file: File,
@@ -71,54 +72,59 @@ struct SlotFile {
 }
 
 impl SlotFile {
-    /// Empties `path`, which then grows to at most `slots` slots; what was in it before comes back as lines of JSON.
+    /// Opens and truncates `path`, which then grows to at most `slots` slots. Also returns its
+    /// previous entries as lines of JSON.
     fn open(path: &Path, slots: usize) -> io::Result<(Self, Vec<String>)> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         let length = usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX);
-        // A file that somebody else made may be of any size.
-        let mut before = vec![0; length.min(SLOT * SLOTS)];
-        let read = file.read_at(&mut before, 0)?;
+        // A file written by another program may be of any size.
+        let mut previous = vec![0; length.min(SLOT_BYTES * MAX_SLOTS)];
+        let read = file.read_at(&mut previous, 0)?;
+
         let text = |slot: &[u8]| {
             let end = slot.iter().position(|byte| *byte == 0).unwrap_or(slot.len());
             let text = String::from_utf8_lossy(&slot[..end]).trim().to_owned();
             (!text.is_empty()).then_some(text)
         };
-        let unfinished = before[..read].chunks(SLOT).filter_map(text).collect();
+        let unfinished = previous[..read].chunks(SLOT_BYTES).filter_map(text).collect();
+
         file.set_len(0)?;
         Ok((Self { file, free: Mutex::new((0..slots).rev().collect()) }, unfinished))
     }
 
     fn write(&self, slot: usize, text: &[u8]) {
-        let mut bytes = [0; SLOT];
-        let length = text.len().min(SLOT);
+        let mut bytes = [0; SLOT_BYTES];
+        let length = text.len().min(SLOT_BYTES);
         bytes[..length].copy_from_slice(&text[..length]);
-        if let Err(error) = self.file.write_all_at(&bytes, (slot * SLOT) as u64) {
+        if let Err(error) = self.file.write_all_at(&bytes, (slot * SLOT_BYTES) as u64) {
             tracing::debug!(%error, "failed to record a query in the active query file");
         }
     }
 }
 
-/// A slot's text: JSON that fits, the query cut at the end of a character where it does not.
-fn slot_text(query: &str, tenant: &TenantId, started_ms: i64) -> Vec<u8> {
-    let mut length = query.len().min(SLOT);
+/// Encodes a query as JSON that fits into a slot, truncating its text at a character boundary if
+/// needed.
+fn encode_slot(query: &str, tenant: &TenantId, started_ms: i64) -> Vec<u8> {
+    let mut length = query.len().min(SLOT_BYTES);
     loop {
         length = query.floor_char_boundary(length);
         let entry = json!({"query": &query[..length], "timestamp_sec": started_ms / 1_000, "tenant": tenant.as_str()});
         let text = entry.to_string().into_bytes();
-        if text.len() <= SLOT || length == 0 {
+        if text.len() <= SLOT_BYTES || length == 0 {
             return text;
         }
-        // JSON makes at most six bytes of one.
-        length = length.saturating_sub((text.len() - SLOT).div_ceil(6));
+        // JSON escaping expands one byte to at most six.
+        length = length.saturating_sub((text.len() - SLOT_BYTES).div_ceil(6));
     }
 }
 
 impl ActiveTable {
-    /// The table mirrored in a file where the settings name one. Says which queries did not end in the run before. Without
-    /// the file (a full disk, say) queries are served all the same.
-    pub(crate) fn of(config: &Config) -> Self {
+    /// Creates the table, mirrored in a file if `config` names one, and logs the queries that did
+    /// not finish in the previous run. Queries are still served if the file is unusable, for
+    /// example on a full disk.
+    pub(crate) fn from_config(config: &Config) -> Self {
         let Some(path) = &config.active_file else { return Self::default() };
-        match Self::mirrored(path, SLOTS) {
+        match Self::with_file(path, MAX_SLOTS) {
             Ok((table, unfinished)) => {
                 if !unfinished.is_empty() {
                     let queries = format!("[{}]", unfinished.join(","));
@@ -133,15 +139,15 @@ impl ActiveTable {
         }
     }
 
-    /// A table mirrored in the file `path` with `slots` slots; the second value has the queries that were under way
-    /// when the process before ended, as lines of JSON.
-    fn mirrored(path: &Path, slots: usize) -> io::Result<(Self, Vec<String>)> {
+    /// Creates a table that is mirrored in the file `path` with `slots` slots. Also returns the
+    /// queries that were active when the previous process ended, as lines of JSON.
+    fn with_file(path: &Path, slots: usize) -> io::Result<(Self, Vec<String>)> {
         let (file, unfinished) = SlotFile::open(path, slots)?;
         Ok((Self { file: Some(file), ..Self::default() }, unfinished))
     }
 
-    /// Enters a query; it leaves, and is cancelled, when the returned guard is dropped.
-    pub(crate) fn enter(
+    /// Registers a query. Dropping the returned guard removes and cancels it.
+    pub(crate) fn register_query(
         self: &Arc<Self>,
         tenant: TenantId,
         kind: &'static str,
@@ -149,7 +155,7 @@ impl ActiveTable {
         started_ms: i64,
         budget: Arc<QueryBudget>,
     ) -> ActiveGuard {
-        let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let stopped = CancellationToken::new();
         let guard = ActiveGuard {
             table: Arc::clone(self),
@@ -161,10 +167,10 @@ impl ActiveTable {
         guard
     }
 
-    /// All queries, oldest first.
+    /// Returns all active queries, oldest first.
     pub(crate) fn list(&self) -> Vec<ActiveQuery> {
         let entries = self.entries.lock();
-        let show = |(id, entry): (&u64, &Entry)| ActiveQuery {
+        let to_active_query = |(id, entry): (&u64, &Entry)| ActiveQuery {
             id: *id,
             tenant: entry.tenant.clone(),
             kind: entry.kind,
@@ -173,10 +179,10 @@ impl ActiveTable {
             samples: entry.budget.samples(),
             peak_bytes: entry.budget.peak_bytes(),
         };
-        entries.iter().map(show).collect()
+        entries.iter().map(to_active_query).collect()
     }
 
-    /// Cancels query `id`; false when there is no such query.
+    /// Cancels query `id`. Returns false if there is no such query.
     pub(crate) fn cancel(&self, id: u64) -> bool {
         let entries = self.entries.lock();
         let Some(entry) = entries.get(&id) else { return false };
@@ -192,12 +198,13 @@ pub(crate) struct ActiveGuard {
     table: Arc<ActiveTable>,
     id: u64,
     budget: Arc<QueryBudget>,
-    /// Set when an operator cancels the query, for what waits rather than computes.
+    /// Triggered when an operator cancels the query, to wake async tasks. Compute threads check the
+    /// budget instead.
     pub(crate) stopped: CancellationToken,
 }
 
 impl ActiveGuard {
-    /// The query is restarted with `budget`.
+    /// Switches to the `budget` of a restarted attempt.
     pub(crate) fn replace_budget(&mut self, budget: Arc<QueryBudget>) {
         if let Some(entry) = self.table.entries.lock().get_mut(&self.id) {
             entry.budget = Arc::clone(&budget);
@@ -205,14 +212,16 @@ impl ActiveGuard {
         self.budget = budget;
     }
 
-    /// Notes the query in the file, once: before work that could end the process. Until then it is only listed.
-    pub(crate) fn mirror(&self) {
+    /// Writes the query to the active query file, at most once. Call this before work that could
+    /// crash the process; until then the query is only listed in memory.
+    pub(crate) fn write_to_file(&self) {
         let Some(file) = &self.table.file else { return };
         let mut entries = self.table.entries.lock();
         let Some(entry) = entries.get_mut(&self.id).filter(|entry| entry.slot.is_none()) else { return };
         let Some(slot) = file.free.lock().pop() else { return };
+
         entry.slot = Some(slot);
-        let text = slot_text(&entry.text, &entry.tenant, entry.started_ms);
+        let text = encode_slot(&entry.text, &entry.tenant, entry.started_ms);
         drop(entries);
         file.write(slot, &text);
     }
@@ -237,49 +246,57 @@ mod tests {
     fn a_query_is_listed_until_its_guard_drops_and_can_be_cancelled() {
         let table = Arc::new(ActiveTable::default());
         let budget = QueryBudget::unlimited();
-        let guard = table.enter(TenantId::anonymous(), "instant", "up".into(), 5, Arc::clone(&budget));
+        let guard =
+            table.register_query(TenantId::anonymous(), "instant", "up".into(), 5, Arc::clone(&budget));
         let listed = table.list();
         assert_eq!((listed.len(), listed[0].text.as_str(), listed[0].started_ms), (1, "up", 5));
+
         assert!(!table.cancel(listed[0].id + 1));
         assert!(budget.check().is_ok());
         assert!(table.cancel(listed[0].id));
         assert!(budget.check().is_err());
+
         drop(guard);
         assert!(table.list().is_empty());
         assert!(!table.cancel(listed[0].id));
     }
 
     #[test]
-    fn more_queries_than_places_for_evaluations_are_noted() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("queries.active");
+    fn file_records_more_queries_than_max_concurrency() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("queries.active");
         let config = Config { active_file: Some(path.clone()), max_concurrency: 1, ..Config::default() };
-        let table = Arc::new(ActiveTable::of(&config));
-        let enter = |kind| table.enter(TenantId::anonymous(), kind, "up".into(), 0, QueryBudget::unlimited());
+        let table = Arc::new(ActiveTable::from_config(&config));
+        let enter = |kind| {
+            table.register_query(TenantId::anonymous(), kind, "up".into(), 0, QueryBudget::unlimited())
+        };
         let guards = ["instant", "series", "fragment"].map(enter);
-        guards.iter().for_each(ActiveGuard::mirror);
+        guards.iter().for_each(ActiveGuard::write_to_file);
         assert_eq!(SlotFile::open(&path, 0).unwrap().1.len(), 3);
     }
 
     #[test]
-    fn what_was_under_way_is_found_after_a_crash_and_nothing_after_an_orderly_end() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("queries.active");
+    fn unfinished_queries_are_found_after_a_crash_but_not_after_a_clean_exit() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("queries.active");
         let open = || {
-            let (table, unfinished) = ActiveTable::mirrored(&path, 2).unwrap();
+            let (table, unfinished) = ActiveTable::with_file(&path, 2).unwrap();
             (Arc::new(table), unfinished)
         };
         let (table, unfinished) = open();
         assert!(unfinished.is_empty());
+
         let enter = |table: &Arc<ActiveTable>, text: String| {
-            let guard = table.enter(TenantId::anonymous(), "instant", text, 7_000, QueryBudget::unlimited());
-            guard.mirror();
+            let guard =
+                table.register_query(TenantId::anonymous(), "instant", text, 7_000, QueryBudget::unlimited());
+            guard.write_to_file();
             guard
         };
         let long = format!("\"{}\"", "é\u{1}".repeat(2_000));
-        let (short, cut, without_slot) =
+        let (short, truncated, without_slot) =
             (enter(&table, "up".into()), enter(&table, long.clone()), enter(&table, "x".into()));
-        // The process ends without a word.
+
+        // Reopening without dropping the guards simulates a crash.
         let (_, unfinished) = open();
         assert_eq!(unfinished.len(), 2);
         let read: Vec<serde_json::Value> =
@@ -287,12 +304,13 @@ mod tests {
         assert_eq!((&read[0]["query"], &read[0]["timestamp_sec"]), (&json!("up"), &json!(7)));
         let shown = read[1]["query"].as_str().unwrap();
         assert!(long.starts_with(shown) && shown.len() > 100, "{shown}");
-        drop((short, cut, without_slot));
+        drop((short, truncated, without_slot));
 
         let (table, _) = open();
         drop(enter(&table, "gone".into()));
         let (_, unfinished) = open();
         assert!(unfinished.is_empty(), "{unfinished:?}");
+
         std::fs::write(&path, [0xff; 3_333]).unwrap();
         assert_eq!(open().1.len(), 4, "garbage is shown, never fatal");
     }

@@ -16,77 +16,79 @@ use super::threads::{self, Priority};
 use crate::error::QueryError;
 use crate::metrics::Metrics;
 
-/// A bounded number of places for computing, with a bounded queue before it.
+/// A bounded number of permits for computation, with a bounded wait queue.
 #[derive(Debug)]
 pub(crate) struct PermitPool {
-    places: FairSemaphore,
+    semaphore: FairSemaphore,
     max_waiting: usize,
     priority: Priority,
     metrics: Metrics,
 }
 
-/// A taken place.
+/// A permit of a [`PermitPool`], released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     _permit: FairPermit,
-    /// How long the wait was.
+    /// How long the caller waited for the permit.
     pub(crate) waited: Duration,
 }
 
-struct Waiting<'a>(&'a PermitPool);
+struct WaitingGuard<'a>(&'a PermitPool);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
         self.0.metrics.waiting.dec();
     }
 }
 
 impl PermitPool {
-    /// A pool with `places` (at least 1) and a queue of `max_waiting`.
-    pub(crate) fn new(places: usize, max_waiting: usize, priority: Priority, metrics: Metrics) -> Self {
-        Self { places: FairSemaphore::new(places), max_waiting, priority, metrics }
+    /// Creates a pool with `permits` permits (at least 1) and a queue of `max_waiting`.
+    pub(crate) fn new(permits: usize, max_waiting: usize, priority: Priority, metrics: Metrics) -> Self {
+        Self { semaphore: FairSemaphore::new(permits), max_waiting, priority, metrics }
     }
 
-    /// Waits for a place until `deadline`.
-    pub(crate) async fn place(&self, tenant: &TenantId, deadline: Instant) -> Result<Permit, QueryError> {
+    /// Waits for a permit until `deadline`.
+    pub(crate) async fn acquire(&self, tenant: &TenantId, deadline: Instant) -> Result<Permit, QueryError> {
         let started = Instant::now();
         if started >= deadline {
             return Err(QueryError::Timeout("query timed out in query queue".into()));
         }
-        let request = self.places.request(tenant);
-        let Some((own, all)) = request.queued() else {
+
+        let request = self.semaphore.request_permit(tenant);
+        let Some((tenant_queued, total_queued)) = request.queue_lengths() else {
             return Ok(Permit { _permit: request, waited: Duration::ZERO });
         };
-        // A queue that other tenants have filled still has a tenth of its room for this one.
-        if all > self.max_waiting && own > self.max_waiting / 10 {
+        // Even if other tenants have filled the queue, this tenant may use a tenth of its capacity.
+        if total_queued > self.max_waiting && tenant_queued > self.max_waiting / 10 {
             let message = format!("too many queries are waiting: limit {}", self.max_waiting);
             return Err(QueryError::Unavailable { message, retry_after: Duration::from_secs(1) });
         }
+
         self.metrics.waiting.inc();
-        let _waiting = Waiting(self);
-        match tokio::time::timeout_at(deadline, request.granted()).await {
+        let _waiting = WaitingGuard(self);
+        match tokio::time::timeout_at(deadline, request.wait_until_granted()).await {
             Ok(permit) => Ok(Permit { _permit: permit, waited: started.elapsed() }),
             Err(_) => Err(QueryError::Timeout("query timed out in query queue".into())),
         }
     }
 
-    /// Runs `work` on a thread of its own, holding `place`. At `deadline` the budget is stopped and the caller gets
-    /// a timeout; the work ends at its next check.
+    /// Runs `work` on a compute thread, holding `permit`. At `deadline` the budget is stopped and
+    /// the caller gets a timeout; the work ends at its next check.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
-        place: Permit,
+        permit: Permit,
         deadline: Instant,
         budget: &Arc<QueryBudget>,
         work: impl FnOnce() -> Result<T, QueryError> + Send + 'static,
     ) -> Result<T, QueryError> {
-        let task = threads::spawn_at(self.priority, move || {
-            let _place = place;
+        let task = threads::spawn_with_priority(self.priority, move || {
+            let _permit = permit;
             work()
         });
         match tokio::time::timeout_at(deadline, task).await {
             Ok(Ok(result)) => result,
-            Ok(Err(failed)) => Err(match failed.try_into_panic() {
-                Ok(payload) => self.panicked(payload.as_ref()),
+            Ok(Err(join_error)) => Err(match join_error.try_into_panic() {
+                Ok(payload) => self.report_panic(payload.as_ref()),
                 Err(_) => QueryError::Internal("unexpected error: the runtime is shutting down".into()),
             }),
             Err(_) => {
@@ -96,19 +98,20 @@ impl PermitPool {
         }
     }
 
-    /// Tries `work` on the caller's thread; `None` where it is [not small](super::small).
-    pub(crate) fn try_here<T>(
+    /// Tries `work` on the caller's thread. Returns `None` if it turns out [not to be
+    /// small](super::small).
+    pub(crate) fn try_run_inline<T>(
         &self,
         budget: &QueryBudget,
         work: impl FnOnce() -> Result<T, QueryError>,
     ) -> Option<Result<T, QueryError>> {
-        budget.in_place(super::small::ALLOWANCE, || {
+        budget.try_inline(super::small::MAX_INLINE_SAMPLES, || {
             catch_unwind(AssertUnwindSafe(work))
-                .unwrap_or_else(|payload| Err(self.panicked(payload.as_ref())))
+                .unwrap_or_else(|payload| Err(self.report_panic(payload.as_ref())))
         })
     }
 
-    fn panicked(&self, payload: &(dyn std::any::Any + Send)) -> QueryError {
+    fn report_panic(&self, payload: &(dyn std::any::Any + Send)) -> QueryError {
         let text =
             payload.downcast_ref::<&str>().copied().or(payload.downcast_ref::<String>().map(String::as_str));
         let message = text.unwrap_or("panic without a message");
@@ -125,66 +128,79 @@ mod tests {
 
     static TENANT: std::sync::LazyLock<TenantId> = std::sync::LazyLock::new(TenantId::anonymous);
 
-    fn pool(places: usize, waiting: usize) -> PermitPool {
-        PermitPool::new(places, waiting, Priority::Low, Metrics::register(&mut Registry::default(), places))
+    fn make_pool(permits: usize, waiting: usize) -> PermitPool {
+        PermitPool::new(permits, waiting, Priority::Low, Metrics::register(&mut Registry::default(), permits))
     }
 
-    fn soon() -> Instant {
+    fn generous_deadline() -> Instant {
         Instant::now() + Duration::from_secs(30)
     }
 
     #[tokio::test]
-    async fn a_full_queue_refuses_and_a_waiter_times_out() {
-        let pool = pool(1, 1);
-        let held = pool.place(&TENANT, soon()).await.unwrap();
+    async fn full_queue_rejects_and_waiter_times_out() {
+        let pool = make_pool(1, 1);
+        let held = pool.acquire(&TENANT, generous_deadline()).await.unwrap();
         let now = Instant::now();
-        let (first, second) =
-            tokio::join!(pool.place(&TENANT, now + Duration::from_millis(5)), pool.place(&TENANT, soon()));
+        let (first, second) = tokio::join!(
+            pool.acquire(&TENANT, now + Duration::from_millis(5)),
+            pool.acquire(&TENANT, generous_deadline())
+        );
         assert!(matches!(first, Err(QueryError::Timeout(_))), "{first:?}");
         assert!(matches!(second, Err(QueryError::Unavailable { .. })), "{second:?}");
         drop(held);
-        assert!(pool.place(&TENANT, soon()).await.is_ok());
+        assert!(pool.acquire(&TENANT, generous_deadline()).await.is_ok());
     }
 
     #[tokio::test]
-    async fn a_panic_is_an_internal_error_and_frees_the_place() {
-        let pool = pool(1, 0);
+    async fn panic_is_an_internal_error_and_releases_the_permit() {
+        let pool = make_pool(1, 0);
         let budget = QueryBudget::unlimited();
-        let place = pool.place(&TENANT, soon()).await.unwrap();
-        let result: Result<(), _> = pool.run(place, soon(), &budget, || panic!("boom")).await;
+        let permit = pool.acquire(&TENANT, generous_deadline()).await.unwrap();
+        let result: Result<(), _> = pool.run(permit, generous_deadline(), &budget, || panic!("boom")).await;
         assert_eq!(result.unwrap_err().to_string(), "unexpected error: boom");
-        let here = pool.try_here::<()>(&budget, || panic!("here")).unwrap();
-        assert_eq!(here.unwrap_err().to_string(), "unexpected error: here");
-        assert!(pool.place(&TENANT, soon()).await.is_ok());
+        let inline_result = pool.try_run_inline::<()>(&budget, || panic!("here")).unwrap();
+        assert_eq!(inline_result.unwrap_err().to_string(), "unexpected error: here");
+        assert!(pool.acquire(&TENANT, generous_deadline()).await.is_ok());
     }
 
     #[tokio::test]
-    async fn the_deadline_frees_the_caller_but_not_the_place_until_the_work_ends() {
-        let pool = pool(1, 0);
+    async fn deadline_frees_the_caller_but_holds_the_permit_until_work_ends() {
+        let pool = make_pool(1, 0);
         let budget = QueryBudget::unlimited();
-        let place = pool.place(&TENANT, soon()).await.unwrap();
+        let permit = pool.acquire(&TENANT, generous_deadline()).await.unwrap();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let inner = Arc::clone(&budget);
         let work = move || {
             ended.recv().ok();
             inner.check().map_err(QueryError::from)
         };
-        let result = pool.run(place, Instant::now() + Duration::from_millis(5), &budget, work).await;
+
+        let result = pool.run(permit, Instant::now() + Duration::from_millis(5), &budget, work).await;
         assert!(matches!(result, Err(QueryError::Timeout(_))), "{result:?}");
-        assert!(matches!(pool.place(&TENANT, soon()).await, Err(QueryError::Unavailable { .. })));
+        assert!(matches!(
+            pool.acquire(&TENANT, generous_deadline()).await,
+            Err(QueryError::Unavailable { .. })
+        ));
+
         end.send(()).unwrap();
-        let freed =
-            tokio::time::timeout(Duration::from_secs(10), pool.places.request(&TENANT).granted()).await;
+        let freed = tokio::time::timeout(
+            Duration::from_secs(10),
+            pool.semaphore.request_permit(&TENANT).wait_until_granted(),
+        )
+        .await;
         assert!(freed.is_ok());
     }
 
     #[tokio::test]
     async fn a_tenant_that_fills_the_pool_and_its_queue_does_not_keep_another_out() {
-        let (pool, other) = (pool(1, 10), TenantId::new("other").unwrap());
-        let _busy: Vec<_> = (0..11).map(|_| pool.places.request(&TENANT)).collect();
-        assert!(matches!(pool.place(&TENANT, soon()).await, Err(QueryError::Unavailable { .. })));
-        let first = pool.place(&other, soon()).await.unwrap();
-        let (second, ()) = tokio::join!(pool.place(&other, soon()), async { drop(first) });
+        let (pool, other) = (make_pool(1, 10), TenantId::new("other").unwrap());
+        let _busy: Vec<_> = (0..11).map(|_| pool.semaphore.request_permit(&TENANT)).collect();
+        assert!(matches!(
+            pool.acquire(&TENANT, generous_deadline()).await,
+            Err(QueryError::Unavailable { .. })
+        ));
+        let first = pool.acquire(&other, generous_deadline()).await.unwrap();
+        let (second, ()) = tokio::join!(pool.acquire(&other, generous_deadline()), async { drop(first) });
         assert!(second.is_ok());
     }
 }

@@ -3,44 +3,46 @@
 
 use std::sync::Arc;
 
-use super::window::Summary;
+use super::window::RecordSummary;
 use crate::segment::Position;
 
 const VERSION: u64 = 1;
 
-/// Asks a node what it still has for a receiver.
+/// Requests a node's unconfirmed records for one endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StatusRequest {
     /// The [`Status::session`] that `after` belongs to.
     pub(super) session: u64,
-    /// Records up to this one are known.
+    /// The requester already has the records up to and including this position.
     pub(super) after: Position,
-    /// The asking node waits for samples of the asked one.
-    pub(super) urgent: bool,
-    pub(crate) receiver: String,
+    /// Whether the requester is waiting for samples of the responding node.
+    pub(super) is_urgent: bool,
+    pub(crate) endpoint: String,
 }
 
-/// The response. The default is that of a node without this receiver.
+/// The response to a [`StatusRequest`]. The default is the response of a node that does not have
+/// the endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Status {
-    /// Changes when the queue is restarted.
+    /// Identifies one run of the queue; changes when the queue is restarted.
     pub(super) session: u64,
-    /// The receiver has confirmed all records before this.
+    /// The endpoint has confirmed all records before this position.
     pub(super) confirmed: Position,
-    /// The queue goes on after `records`.
+    /// Whether the queue has more records after `records`.
     pub(super) has_more: bool,
-    /// Samples have waited through a failed request or a restart, or for longer than batching explains.
+    /// Whether samples have waited through a failed request or a restart, or for longer than
+    /// batching explains.
     pub(super) has_backlog: bool,
-    /// The last request got no response at all.
+    /// Whether the last request to the endpoint got no response at all.
     pub(super) cannot_connect: bool,
-    pub(super) records: Vec<Arc<Summary>>,
+    pub(super) records: Vec<Arc<RecordSummary>>,
 }
 
-fn put(out: &mut Vec<u8>, words: &[u64]) {
+fn write_words(out: &mut Vec<u8>, words: &[u64]) {
     out.extend(words.iter().flat_map(|word| word.to_le_bytes()));
 }
 
-fn take<const N: usize>(input: &mut &[u8]) -> Option<[u64; N]> {
+fn read_words<const N: usize>(input: &mut &[u8]) -> Option<[u64; N]> {
     let mut words = [0; N];
     for word in &mut words {
         let (bytes, rest) = input.split_first_chunk()?;
@@ -52,42 +54,46 @@ fn take<const N: usize>(input: &mut &[u8]) -> Option<[u64; N]> {
 impl StatusRequest {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        put(&mut out, &[VERSION, self.session, self.after.segment, self.after.offset, self.urgent.into()]);
-        out.extend_from_slice(self.receiver.as_bytes());
+        write_words(
+            &mut out,
+            &[VERSION, self.session, self.after.segment, self.after.offset, self.is_urgent.into()],
+        );
+        out.extend_from_slice(self.endpoint.as_bytes());
         out
     }
 
     pub(crate) fn decode(mut input: &[u8]) -> Option<Self> {
-        let [VERSION, session, segment, offset, urgent] = take(&mut input)? else { return None };
-        let receiver = String::from_utf8(input.to_vec()).ok()?;
-        Some(Self { session, after: Position { segment, offset }, urgent: urgent != 0, receiver })
+        let [VERSION, session, segment, offset, is_urgent] = read_words(&mut input)? else { return None };
+        let endpoint = String::from_utf8(input.to_vec()).ok()?;
+        Some(Self { session, after: Position { segment, offset }, is_urgent: is_urgent != 0, endpoint })
     }
 }
 
 impl Status {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        put(&mut out, &[VERSION, self.session, self.confirmed.segment, self.confirmed.offset]);
-        put(&mut out, &[self.has_more, self.has_backlog, self.cannot_connect].map(u64::from));
-        for Summary { at, received, keys } in self.records.iter().map(Arc::as_ref) {
-            put(&mut out, &[at.segment, at.offset, *received as u64, keys.len() as u64]);
-            keys.iter().for_each(|(key, timestamp)| put(&mut out, &[*key, *timestamp as u64]));
+        write_words(&mut out, &[VERSION, self.session, self.confirmed.segment, self.confirmed.offset]);
+        write_words(&mut out, &[self.has_more, self.has_backlog, self.cannot_connect].map(u64::from));
+        for RecordSummary { position, received_at: received, keys } in self.records.iter().map(Arc::as_ref) {
+            write_words(&mut out, &[position.segment, position.offset, *received as u64, keys.len() as u64]);
+            keys.iter().for_each(|(key, timestamp)| write_words(&mut out, &[*key, *timestamp as u64]));
         }
         out
     }
 
     pub(super) fn decode(mut input: &[u8]) -> Option<Self> {
-        let [VERSION, session, segment, offset] = take(&mut input)? else { return None };
+        let [VERSION, session, segment, offset] = read_words(&mut input)? else { return None };
         let confirmed = Position { segment, offset };
-        let [has_more, has_backlog, cannot_connect] = take(&mut input)?.map(|flag| flag != 0);
+        let [has_more, has_backlog, cannot_connect] = read_words(&mut input)?.map(|flag| flag != 0);
+
         let mut records = Vec::new();
         while !input.is_empty() {
-            let [segment, offset, received, count] = take(&mut input)?;
-            let key = |_| take(&mut input).map(|[key, timestamp]| (key, timestamp as i64));
+            let [segment, offset, received, count] = read_words(&mut input)?;
+            let key = |_| read_words(&mut input).map(|[key, timestamp]| (key, timestamp as i64));
             let keys = (0..count).map(key).collect::<Option<_>>()?;
-            records.push(Arc::new(Summary {
-                at: Position { segment, offset },
-                received: received as i64,
+            records.push(Arc::new(RecordSummary {
+                position: Position { segment, offset },
+                received_at: received as i64,
                 keys,
             }));
         }
@@ -95,11 +101,11 @@ impl Status {
     }
 }
 
-/// For the fuzz target: what decodes must survive a round trip.
+/// Fuzz target: checks that every message that decodes survives a round trip.
 ///
 /// # Panics
-/// When it does not.
-pub fn fuzz(data: &[u8]) {
+/// Panics if a round trip changes the message.
+pub fn fuzz_status_messages(data: &[u8]) {
     if let Some(request) = StatusRequest::decode(data) {
         assert_eq!(StatusRequest::decode(&request.encode()), Some(request));
     }
@@ -113,19 +119,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_round_trip_and_damaged_ones_do_not_panic() {
-        let at = Position { segment: 3, offset: 16 };
-        let record = Arc::new(Summary { at, received: -1, keys: vec![(u64::MAX, i64::MIN), (2, 3)] });
+    fn messages_round_trip_and_corrupt_ones_do_not_panic() {
+        let position = Position { segment: 3, offset: 16 };
+        let record =
+            Arc::new(RecordSummary { position, received_at: -1, keys: vec![(u64::MAX, i64::MIN), (2, 3)] });
         let status = Status { session: 9, has_more: true, records: vec![record; 2], ..Status::default() };
-        let request = StatusRequest { session: 9, after: at, urgent: true, receiver: "ä".into() };
+        let request = StatusRequest { session: 9, after: position, is_urgent: true, endpoint: "ä".into() };
+
         assert_eq!(StatusRequest::decode(&request.encode()), Some(request));
         let bytes = status.encode();
         assert_eq!(Status::decode(&bytes), Some(status));
-        for at in 0..bytes.len() {
-            let mut damaged = bytes.clone();
-            damaged[at] ^= 0xff;
-            fuzz(&damaged);
-            fuzz(&bytes[..at]);
+
+        for index in 0..bytes.len() {
+            let mut corrupt = bytes.clone();
+            corrupt[index] ^= 0xff;
+            fuzz_status_messages(&corrupt);
+            fuzz_status_messages(&bytes[..index]);
         }
     }
 }

@@ -9,21 +9,22 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Peers;
 use super::message::{Status, StatusRequest};
-use super::window::{Summary, Window};
+use super::window::{RecordSummary, Window};
 
 /// How long a node has to respond.
-const TIMEOUT: Duration = Duration::from_secs(2);
-/// A node whose failure took longer is retried in the background, where it delays nothing.
-const SLOW_FAILURE: Duration = Duration::from_millis(100);
-/// Between those retries.
-const RETRY: Duration = Duration::from_millis(500);
-/// For how long a node that does not know this protocol may just be starting.
-const STARTUP: Duration = Duration::from_secs(5);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node whose request takes longer than this to fail is retried in the background, where it
+/// delays nothing.
+const SLOW_FAILURE_THRESHOLD: Duration = Duration::from_millis(100);
+/// The delay between background retries of an unreachable node.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a node that does not support this protocol is assumed to be still starting.
+const STARTUP_GRACE: Duration = Duration::from_secs(5);
 
-/// What came of a request to a node.
+/// The result of a status request to a node.
 pub(super) enum Response {
     Status(Status),
-    /// It runs a version without this protocol, or has only just started.
+    /// The node runs a version without this protocol, or has only just started.
     Unsupported,
     Failed {
         is_slow: bool,
@@ -34,69 +35,76 @@ pub(super) enum Response {
 pub(super) struct Peer {
     pub(super) name: String,
     pub(super) window: Window,
-    /// Its last response, without the records.
+    /// The node's last status, without the records.
     pub(super) status: Status,
     pub(super) is_down: bool,
-    /// It is not waited for until it is back, or makes progress.
+    /// Whether the node is ignored until it comes back or makes progress.
     pub(super) is_skipped: bool,
-    /// It has older samples of a series that this node wants to send.
+    /// Whether the node has older samples of a series that this node wants to send.
     pub(super) is_awaited: bool,
-    /// Since when it has held this node up without progress although the receiver is up.
+    /// Since when the node has blocked this node without making progress, although the endpoint is
+    /// up.
     pub(super) stuck_since: Option<Instant>,
     unsupported_since: Option<Instant>,
     reconnecting: JoinSet<()>,
 }
 
 impl Peer {
-    /// Whether `record` of another node has to wait for this one.
-    pub(super) fn holds_up(&self, record: &Summary) -> bool {
-        let is_unknown = self.is_down || self.status.has_more && !self.window.covers(record);
-        !self.is_skipped && (is_unknown || self.window.precedes(record))
+    /// Whether `record`, from another node, must wait for this peer.
+    pub(super) fn blocks_record(&self, record: &RecordSummary) -> bool {
+        let is_unknown = self.is_down || self.status.has_more && !self.window.covers_receive_time(record);
+        !self.is_skipped && (is_unknown || self.window.has_older_sample(record))
     }
 
-    /// The request for its status; none while it is retried in the background.
-    pub(super) fn request(
+    /// Returns a future that requests the peer's status, or `None` while the peer is being retried
+    /// in the background.
+    pub(super) fn prepare_status_request(
         &mut self,
         peers: &Arc<dyn Peers>,
         node: NodeId,
-        receiver: &str,
+        endpoint: &str,
     ) -> Option<impl Future<Output = (NodeId, Response)> + use<>> {
         self.reconnecting.try_join_next();
         let request = StatusRequest {
             session: self.status.session,
-            after: self.window.records.back().map(|last| last.at).unwrap_or_default(),
-            urgent: self.is_awaited,
-            receiver: receiver.to_owned(),
+            after: self.window.records.back().map(|last| last.position).unwrap_or_default(),
+            is_urgent: self.is_awaited,
+            endpoint: endpoint.to_owned(),
         };
+
         let peers = Arc::clone(peers);
         self.reconnecting.is_empty().then_some(async move {
-            let began = Instant::now();
-            let response = match timeout(TIMEOUT, peers.ask(node, request.encode())).await {
+            let started_at = Instant::now();
+            let response = match timeout(STATUS_TIMEOUT, peers.request_status(node, request.encode())).await {
                 Ok(Ok(Some(bytes))) => Status::decode(&bytes).map_or(Response::Unsupported, Response::Status),
                 Ok(Ok(None)) => Response::Unsupported,
-                Ok(Err(_)) | Err(_) => Response::Failed { is_slow: began.elapsed() > SLOW_FAILURE },
+                Ok(Err(_)) | Err(_) => {
+                    Response::Failed { is_slow: started_at.elapsed() > SLOW_FAILURE_THRESHOLD }
+                }
             };
             (node, response)
         })
     }
 
-    pub(super) fn update(&mut self, response: Response, peers: &Arc<dyn Peers>, node: NodeId) {
+    pub(super) fn apply_response(&mut self, response: Response, peers: &Arc<dyn Peers>, node: NodeId) {
         let since = self.unsupported_since.take().unwrap_or_else(Instant::now);
         self.unsupported_since = matches!(response, Response::Unsupported).then_some(since);
+
         let mut status = match response {
             Response::Status(status) => status,
-            Response::Unsupported if since.elapsed() >= STARTUP => Status::default(),
+            Response::Unsupported if since.elapsed() >= STARTUP_GRACE => Status::default(),
             Response::Unsupported | Response::Failed { is_slow: false } => return self.is_down = true,
             Response::Failed { is_slow: true } => {
                 let peers = Arc::clone(peers);
                 self.reconnecting.spawn(async move {
-                    while peers.ask(node, StatusRequest::default().encode()).await.is_err() {
-                        sleep(RETRY).await;
+                    while peers.request_status(node, StatusRequest::default().encode()).await.is_err() {
+                        sleep(RECONNECT_INTERVAL).await;
                     }
                 });
                 return self.is_down = true;
             }
         };
+
         let is_restarted = status.session != self.status.session;
         if is_restarted {
             self.window = Window::default();
@@ -104,7 +112,8 @@ impl Peer {
         if std::mem::take(&mut self.is_down) || is_restarted || status.confirmed != self.status.confirmed {
             (self.is_skipped, self.stuck_since) = (false, None);
         }
-        self.window.confirm(status.confirmed);
+
+        self.window.remove_before(status.confirmed);
         std::mem::take(&mut status.records).into_iter().for_each(|record| self.window.push(record));
         self.status = status;
     }

@@ -1,4 +1,4 @@
-//! When a queue reads, when its records go into requests, and how it stops.
+//! The main loop of a queue: when it reads, when its records go into requests, and how it stops.
 
 use std::io;
 use std::sync::Arc;
@@ -14,190 +14,222 @@ use crate::cursor::QueueMark;
 use crate::lookahead::{Lookahead, PendingRecord};
 use crate::segment::Position;
 
-/// How often it is looked at how many shards are needed.
-const RESHARD: Duration = Duration::from_secs(10);
-/// Bytes of records that are read ahead of what may be sent: about 100,000 samples.
-const LOOKAHEAD: usize = 1 << 20;
-/// Between two requests to other nodes while the queue keeps up, and at most while it waits for them.
-const ROUND: Duration = Duration::from_millis(100);
-/// The first pause while it waits for them.
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
-/// For how long after a stop further records are sent, and when requests under way are given up. They are sent after the next start.
-const STOP: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
-/// Pause after the queue could not be read.
-const AGAIN: Duration = Duration::from_secs(5);
+/// How often the required number of shards is recomputed.
+const RESHARD_INTERVAL: Duration = Duration::from_secs(10);
+/// The bytes of records to read ahead of the send position: about 100,000 samples.
+const MAX_LOOKAHEAD_BYTES: usize = 1 << 20;
+/// The interval between status requests to other nodes while the queue keeps up, and the maximum
+/// backoff while it waits for them.
+const PEER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The initial backoff while the queue waits for other nodes.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
+/// How long after a stop further records are sent, and when in-flight requests are abandoned.
+/// Abandoned requests are sent after the next start.
+const SHUTDOWN_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
+/// The delay before retrying after the queue could not be read.
+const READ_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl Queue {
-    /// Sends until it is stopped, and for a few seconds more.
+    /// Sends records until the queue is stopped, and drains for a few seconds more.
     pub(crate) async fn run(mut self) {
         let done = CancellationToken::new();
-        let cursor = checkpoint::run(self.dir.clone(), Arc::clone(&self.sender), self.from, done.clone());
+        let checkpoints = checkpoint::run_checkpoint_loop(
+            self.dir.clone(),
+            Arc::clone(&self.sender),
+            self.start_mark,
+            done.clone(),
+        );
         let send = async {
-            if self.follow().await.is_ok() {
-                // What finds no place stays on the disk.
-                let _ = self.finish().await;
+            if self.send_until_stopped().await.is_ok() {
+                // Records that cannot be sent in time stay on disk.
+                let _ = self.drain_after_stop().await;
             }
             self.close_shards().await;
             done.cancel();
         };
-        tokio::join!(cursor, send);
+        tokio::join!(checkpoints, send);
     }
 
-    /// Whether it was stopped long enough ago not to begin another record.
-    fn is_closed(&self) -> bool {
-        self.sender.stop.is_cancelled() && self.stopped.get_or_init(Instant::now).elapsed() >= STOP.0
+    /// Whether the queue was stopped so long ago that it must not begin another record.
+    fn is_past_drain_deadline(&self) -> bool {
+        self.sender.stop.is_cancelled()
+            && self.stopped_at.get_or_init(Instant::now).elapsed() >= SHUTDOWN_TIMEOUTS.0
     }
 
-    /// Ends when requests under way are given up.
-    pub(super) async fn out_of_time(&self) {
+    /// Completes when the shutdown timeout expires and in-flight requests must be abandoned.
+    pub(super) async fn wait_for_shutdown_timeout(&self) {
         self.sender.stop.cancelled().await;
-        tokio::time::sleep_until(*self.stopped.get_or_init(Instant::now) + STOP.1).await;
+        tokio::time::sleep_until(*self.stopped_at.get_or_init(Instant::now) + SHUTDOWN_TIMEOUTS.1).await;
     }
 
-    /// Sends until the stop; `Ok` when that comes between two records.
-    async fn follow(&mut self) -> Result<(), Stopped> {
+    /// Sends records until the queue is stopped. Returns `Ok` if it stopped between two records.
+    async fn send_until_stopped(&mut self) -> Result<(), Stopped> {
         let (stop, outstanding) = (self.sender.stop.clone(), Arc::clone(&self.sender.outstanding));
-        let mut reshard = tokio::time::interval_at(Instant::now() + RESHARD, RESHARD);
+        let mut reshard = tokio::time::interval_at(Instant::now() + RESHARD_INTERVAL, RESHARD_INTERVAL);
         reshard.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let metadata =
-            self.sender.to.settings.metadata.filter(|_| self.sender.to.settings.version == Version::V1);
+
+        let metadata = self
+            .sender
+            .destination
+            .settings
+            .metadata
+            .filter(|_| self.sender.destination.settings.version == Version::V1);
         let interval = metadata.map_or(Duration::MAX / 4, |(interval, _)| interval);
         let mut metadata_due = Instant::now().checked_add(interval);
-        let (mut read_due, mut round_due, mut pause) = (Some(Instant::now()), Instant::now(), Duration::ZERO);
+        let (mut read_due, mut round_due, mut backoff) =
+            (Some(Instant::now()), Instant::now(), Duration::ZERO);
+
         loop {
-            let due = self.shards.iter().filter(|shard| shard.open.is_some()).map(|shard| shard.due).min();
-            let has_room = self.has_room();
+            let batch_due = self
+                .shards
+                .iter()
+                .filter(|shard| shard.pending_request.is_some())
+                .map(|shard| shard.send_deadline)
+                .min();
+            let has_room = self.has_lookahead_room();
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
                 _ = reshard.tick() => self.reshard().await?,
-                () = until(metadata_due) => {
+                () = wait_until(metadata_due) => {
                     metadata_due = Instant::now().checked_add(interval);
                     self.send_metadata().await?;
                 }
-                () = until(due) => self.flush(Some(Instant::now())).await?,
-                () = until(Some(round_due)), if !self.waiting.is_empty() => {
+                () = wait_until(batch_due) => self.flush_shards(Some(Instant::now())).await?,
+                () = wait_until(Some(round_due)), if !self.pending_records.is_empty() => {
                     let is_behind = !has_room || self.scanned.1.is_none();
-                    let count = self.release().await?;
-                    pause = if count > 0 { Duration::ZERO } else { (pause * 3 / 2).clamp(FIRST_PAUSE, ROUND) };
-                    let gathers = self.waiting.is_empty() && !is_behind && self.has_peers() && !outstanding.is_urgent();
-                    round_due = Instant::now() + if gathers { ROUND.min(self.sender.to.settings.deadline) } else { pause };
-                    // Others may wait to see more of this queue.
+                    let count = self.release_records().await?;
+                    backoff = if count > 0 { Duration::ZERO } else { (backoff * 3 / 2).clamp(INITIAL_BACKOFF, PEER_POLL_INTERVAL) };
+                    let should_batch = self.pending_records.is_empty() && !is_behind && self.has_peers() && !outstanding.is_urgent();
+                    round_due = Instant::now() + if should_batch { PEER_POLL_INTERVAL.min(self.sender.destination.settings.batch_send_deadline) } else { backoff };
+                    // Other nodes may be waiting to see more of this queue.
                     if read_due.is_some_and(|due| due <= Instant::now()) {
                         read_due = self.read_ahead().await;
                     }
                 }
-                () = outstanding.urged.notified() => {
-                    round_due = round_due.min(Instant::now() + pause);
-                    self.flush(None).await?;
+                () = outstanding.urgency_signal.notified() => {
+                    round_due = round_due.min(Instant::now() + backoff);
+                    self.flush_shards(None).await?;
                 }
-                () = until(read_due), if has_room => read_due = self.read_ahead().await,
+                () = wait_until(read_due), if has_room => read_due = self.read_ahead().await,
                 changed = self.end.changed(), if read_due.is_none() => {
-                    // Without a writer, what is there is sent until the stop.
-                    read_due = Some(Instant::now() + changed.map_or(AGAIN, |()| Duration::ZERO));
+                    // If the writer is gone, keep sending the remaining records until the stop.
+                    read_due = Some(Instant::now() + changed.map_or(READ_RETRY_DELAY, |()| Duration::ZERO));
                 }
             }
         }
     }
 
-    /// After the stop: sends the last records, so that other nodes do not overtake them.
-    async fn finish(&mut self) -> Result<(), Stopped> {
-        while !self.is_closed() {
-            self.sender.outstanding.urge();
+    /// Sends the last records after a stop, so that other nodes do not overtake them.
+    async fn drain_after_stop(&mut self) -> Result<(), Stopped> {
+        while !self.is_past_drain_deadline() {
+            self.sender.outstanding.mark_urgent();
             self.read_ahead().await;
-            if self.waiting.is_empty() {
+            if self.pending_records.is_empty() {
                 break;
             }
-            if self.release().await? == 0 {
-                tokio::time::sleep(FIRST_PAUSE * 5).await;
+            if self.release_records().await? == 0 {
+                tokio::time::sleep(INITIAL_BACKOFF * 5).await;
             }
         }
-        self.flush(None).await
+        self.flush_shards(None).await
     }
 
     fn has_peers(&self) -> bool {
         self.order.as_ref().is_some_and(|order| !order.is_alone())
     }
 
-    fn has_room(&self) -> bool {
-        self.waiting_bytes < LOOKAHEAD
+    fn has_lookahead_room(&self) -> bool {
+        self.pending_bytes < MAX_LOOKAHEAD_BYTES
     }
 
-    /// Reads as far as there is room; gives when to go on, if not only once the queue has grown.
+    /// Reads records until the lookahead is full or the queue ends. Returns when to read again, or
+    /// `None` to wait until the queue grows.
     async fn read_ahead(&mut self) -> Option<Instant> {
         let end = *self.end.borrow_and_update();
         self.scanned.1 = None;
+
         while self.scanned.0 < end.position {
-            if !self.has_room() {
+            if !self.has_lookahead_room() {
                 return Some(Instant::now());
             }
             let mut records = match self.read_chunk(end.position).await {
                 Ok(records) => records,
                 Err(error) => {
                     tracing::error!(dir = %self.dir.display(), %error, "failed to read the remote write queue");
-                    return Some(Instant::now() + AGAIN);
+                    return Some(Instant::now() + READ_RETRY_DELAY);
                 }
             };
-            let known = self.scanned.0;
-            self.scanned.0 = records.last().map_or(end.position, |last| last.record.end()).max(known);
-            records.retain(|waiting| waiting.record.at >= known);
-            let unsent = records.iter().filter(|waiting| waiting.record.at >= self.from.at);
+
+            let previous_position = self.scanned.0;
+            self.scanned.0 =
+                records.last().map_or(end.position, |last| last.record.end_position()).max(previous_position);
+            records.retain(|pending| pending.record.position >= previous_position);
+
+            let unsent = records.iter().filter(|pending| pending.record.position >= self.start_mark.position);
             self.sender
                 .outstanding
-                .extend(unsent.map(|waiting| Arc::clone(&waiting.summary)), self.scanned.0);
-            self.waiting_bytes += records.iter().map(|waiting| waiting.record.payload.len()).sum::<usize>();
-            self.waiting.extend(records);
+                .extend_window(unsent.map(|pending| Arc::clone(&pending.summary)), self.scanned.0);
+            self.pending_bytes += records.iter().map(|pending| pending.record.payload.len()).sum::<usize>();
+            self.pending_records.extend(records);
         }
-        self.scanned.1 = Some(QueueMark { at: end.position, samples: end.samples });
-        self.note_end();
+
+        self.scanned.1 = Some(QueueMark { position: end.position, samples: end.samples });
+        self.advance_to_end_if_idle();
         None
     }
 
     async fn read_chunk(&mut self, end: Position) -> io::Result<Vec<PendingRecord>> {
-        // At the start, and after a panic.
-        let fresh = || Lookahead::new(self.dir.clone(), self.scanned.0.segment, self.order.is_some());
-        let (mut lookahead, with_keys) = (self.lookahead.take().unwrap_or_else(fresh), self.has_peers());
-        let read = tokio::task::spawn_blocking(move || (lookahead.next(end, with_keys), lookahead));
+        // The reader is created on the first read, and again after a panic.
+        let new_lookahead = || Lookahead::new(self.dir.clone(), self.scanned.0.segment, self.order.is_some());
+        let (mut lookahead, with_keys) =
+            (self.lookahead.take().unwrap_or_else(new_lookahead), self.has_peers());
+        let read = tokio::task::spawn_blocking(move || (lookahead.next_records(end, with_keys), lookahead));
         let (records, lookahead) = read.await?;
         self.lookahead = Some(lookahead);
         records
     }
 
-    /// Moves the cursor to the end of the queue, if everything is in requests.
-    fn note_end(&mut self) {
-        if let Some(end) = self.scanned.1.filter(|_| self.waiting.is_empty()) {
-            self.read = end;
-            self.sender.outstanding.progress.read(end);
+    /// Moves the read mark to the end of the queue if all records have been put into requests.
+    fn advance_to_end_if_idle(&mut self) {
+        if let Some(end) = self.scanned.1.filter(|_| self.pending_records.is_empty()) {
+            self.read_mark = end;
+            self.sender.outstanding.progress.set_read_mark(end);
         }
     }
 
-    /// Puts the records that need not wait for other nodes into requests; gives how many these were.
-    async fn release(&mut self) -> Result<usize, Stopped> {
-        let mut count = self.waiting.len();
+    /// Puts the records that need not wait for other nodes into requests, and returns their number.
+    async fn release_records(&mut self) -> Result<usize, Stopped> {
+        let mut count = self.pending_records.len();
         if let Some(order) = &mut self.order {
-            let unsent = self.waiting.iter().filter(|waiting| waiting.record.at >= self.from.at);
-            let unsent: Vec<_> = unsent.map(|waiting| Arc::clone(&waiting.summary)).collect();
+            let unsent = self
+                .pending_records
+                .iter()
+                .filter(|pending| pending.record.position >= self.start_mark.position);
+            let unsent: Vec<_> = unsent.map(|pending| Arc::clone(&pending.summary)).collect();
             if !unsent.is_empty() {
-                count = count - unsent.len() + order.sendable(&unsent).await;
+                count = count - unsent.len() + order.count_sendable(&unsent).await;
             }
         }
+
         for _ in 0..count {
-            // Ending between two records leaves nothing to be sent twice.
-            let is_open = !self.is_closed();
-            let Some(waiting) = self.waiting.pop_front_if(|_| is_open) else { break };
-            self.waiting_bytes -= waiting.record.payload.len();
-            self.record(&waiting).await?;
+            // Stopping between two records ensures that nothing is sent twice.
+            let is_open = !self.is_past_drain_deadline();
+            let Some(pending) = self.pending_records.pop_front_if(|_| is_open) else { break };
+            self.pending_bytes -= pending.record.payload.len();
+            self.process_record(&pending).await?;
         }
-        self.note_end();
+
+        self.advance_to_end_if_idle();
         if self.sender.outstanding.is_urgent() {
-            self.flush(None).await?;
+            self.flush_shards(None).await?;
         }
         Ok(count)
     }
 }
 
-/// Ends at `time`, or never.
-async fn until(time: Option<Instant>) {
+/// Completes at `time`, or never if it is `None`.
+async fn wait_until(time: Option<Instant>) {
     match time {
         // A timer would round up to the next millisecond.
         Some(time) if time <= Instant::now() => tokio::task::coop::consume_budget().await,

@@ -9,13 +9,13 @@ use crate::config::DATA_FORMAT;
 use crate::meta::members::accepts_format;
 use crate::raft::command::Command;
 
-/// Present from format 3 on.
-const KEY: &[u8] = b"format";
+/// The key of the data format in the meta state. Present from format 3 on.
+const FORMAT_KEY: &[u8] = b"format";
 
 impl Context {
-    /// Whether the cluster writes the newest format, as far as this node knows.
+    /// Returns whether the cluster writes the newest format, according to the local meta state.
     pub(crate) fn has_newest_format(&self) -> bool {
-        matches!(self.store.meta().get(KEY), Ok(Some(_)))
+        matches!(self.store.meta().get(FORMAT_KEY), Ok(Some(_)))
     }
 
     /// The names of the members that keep the cluster on the previous format.
@@ -31,18 +31,21 @@ impl Context {
 
     /// Records the newest format if this node leads the meta group and all members agree, and uses it once it is recorded.
     /// The node must belong to a cluster.
-    pub(crate) async fn follow_format(&self) -> Result<(), Failure> {
+    pub(crate) async fn upgrade_format_if_agreed(&self) -> Result<(), Failure> {
         // This node's record may be that of its last run.
         let is_agreed = || self.config.format >= DATA_FORMAT && self.members_on_old_format().is_empty();
-        if !self.has_newest_format() && self.meta_group()?.leading().is_some() && is_agreed() {
-            let writes =
-                vec![MetaWrite::Put { key: KEY.to_vec(), value: DATA_FORMAT.to_string().into_bytes() }];
-            if self.command(&Command { expect: vec![(KEY.to_vec(), None)], writes }).await? {
+        if !self.has_newest_format() && self.meta_group()?.leader_term().is_some() && is_agreed() {
+            let writes = vec![MetaWrite::Put {
+                key: FORMAT_KEY.to_vec(),
+                value: DATA_FORMAT.to_string().into_bytes(),
+            }];
+            if self.commit_command(&Command { expect: vec![(FORMAT_KEY.to_vec(), None)], writes }).await? {
                 tracing::info!(format = DATA_FORMAT, "all nodes support the newest data format; using it");
             }
         }
+
         if self.has_newest_format() {
-            self.folder.upgrade_format()?;
+            self.data_dir.upgrade_format()?;
             self.store.enable_day_files();
         }
         Ok(())

@@ -10,54 +10,63 @@ use std::time::Duration;
 use model::{Failure, NodeId, ShardId};
 
 use crate::context::Context;
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::raft::group::Group;
 
-/// Between two looks of something that waits for a shard.
+/// The interval between quorum checks while a request waits for a shard.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Looks in a row that must find no majority. They are counted, not timed: a process that was frozen first hears what
-/// its peers have to say, and space that comes and goes with the end of a segment is waited for.
-const CHECKS: u32 = 5;
+/// How many consecutive checks must find no quorum. Checks are counted rather than timed, so that a
+/// process that was frozen first hears from its peers, and a disk that is briefly full at the end
+/// of a WAL segment can recover.
+const FAILED_CHECKS_THRESHOLD: u32 = 5;
 
 impl Context {
-    /// The members that answer this node.
-    pub(crate) fn reached(&self) -> BTreeSet<NodeId> {
+    /// Returns the other members that have responded to this node recently.
+    pub(crate) fn reachable_members(&self) -> BTreeSet<NodeId> {
         let cluster = self.cluster.load();
         let members = cluster.iter().flat_map(|cluster| cluster.members.keys().copied());
-        let silence = self.raft.times.silence;
-        members.filter(|node| *node != self.node && self.peers.silence(*node) < silence).collect()
+        let unreachable_after = self.raft.timeouts.unreachable_after;
+        members
+            .filter(|node| {
+                *node != self.node && self.peers.time_since_last_response(*node) < unreachable_after
+            })
+            .collect()
     }
 
-    /// Those of them to which every connection can be made.
-    pub(crate) fn fully_reached(&self) -> BTreeSet<NodeId> {
-        self.reached().into_iter().filter(|node| !self.peers.is_refused(*node)).collect()
+    /// Returns the reachable members for which no connection failed at its last attempt.
+    pub(crate) fn fully_reachable_members(&self) -> BTreeSet<NodeId> {
+        self.reachable_members().into_iter().filter(|node| !self.peers.last_connect_failed(*node)).collect()
     }
 
-    /// Returns once this node has reached no majority of the shard's voters for a while.
-    pub(crate) async fn quorum_lost(&self, shard: ShardId) -> Failure {
-        let mut looks = 0;
+    /// Waits until several consecutive checks find no reachable quorum of the shard's voters, and
+    /// returns the error to report.
+    pub(crate) async fn wait_for_quorum_loss(&self, shard: ShardId) -> Failure {
+        let mut failed_checks = 0;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            match self.without_majority(shard) {
-                Some((reached, all)) if looks >= CHECKS => {
+            match self.missing_quorum(shard) {
+                Some((reachable, total)) if failed_checks >= FAILED_CHECKS_THRESHOLD => {
                     let reason = format!(
-                        "shard {shard} has no quorum reachable from this node: {reached} of {all} replicas respond"
+                        "shard {shard} has no quorum reachable from this node: {reachable} of {total} replicas respond"
                     );
-                    // Longer than what is tried again inside.
-                    return Failure::unavailable(reason, RETRY * 2);
+                    // The delay exceeds the longest one that is retried internally.
+                    return Failure::unavailable(reason, RETRY_AFTER * 2);
                 }
-                Some(_) => looks += 1,
-                None => looks = 0,
+                Some(_) => failed_checks += 1,
+                None => failed_checks = 0,
             }
         }
     }
 
-    /// How many of a shard's voters this node reaches, itself included, and how many there are, when these are not more
-    /// than half of them. While the voters change: of those before or those after.
-    pub(crate) fn without_majority(&self, shard: ShardId) -> Option<(usize, usize)> {
-        let silence = self.raft.times.silence;
-        let reaches = |node: NodeId| node == self.node || self.peers.silence(node) < silence;
-        let sets: Vec<BTreeSet<NodeId>> = match self.replica_here(shard) {
+    /// Returns the reachable and total number of a shard's voters if this node, counting itself,
+    /// reaches no quorum of them. During a membership change both the old and the new voters need a
+    /// quorum.
+    pub(crate) fn missing_quorum(&self, shard: ShardId) -> Option<(usize, usize)> {
+        let unreachable_after = self.raft.timeouts.unreachable_after;
+        let is_reachable =
+            |node: NodeId| node == self.node || self.peers.time_since_last_response(node) < unreachable_after;
+
+        let voter_sets: Vec<BTreeSet<NodeId>> = match self.local_shard_group(shard) {
             Some(group) => {
                 let membership = group.membership();
                 let node = |id: &u64| membership.get_node(id).map(|peer| NodeId(peer.node));
@@ -67,47 +76,54 @@ impl Context {
                     .map(|ids| ids.iter().filter_map(node).collect())
                     .collect()
             }
-            // While copies come and go nobody here knows who votes.
-            None if self.moves(shard) => Vec::new(),
-            None => vec![self.nodes_of(shard).into_iter().collect()],
+            // While replicas move, a node without a replica cannot determine the voters.
+            None if self.has_leaving_replica(shard) => Vec::new(),
+            None => vec![self.replica_nodes(shard).into_iter().collect()],
         };
-        let reached = |set: &BTreeSet<NodeId>| set.iter().filter(|node| reaches(**node)).count();
-        sets.iter()
-            .map(|set| (reached(set), set.len()))
-            .find(|(reached, all)| reached * 2 <= *all && *all > 0)
+
+        let count_reachable = |set: &BTreeSet<NodeId>| set.iter().filter(|node| is_reachable(**node)).count();
+        voter_sets
+            .iter()
+            .map(|set| (count_reachable(set), set.len()))
+            .find(|(reachable, total)| reachable * 2 <= *total && *total > 0)
     }
 
-    /// As the leader: why nothing can be committed, where so many voters have no disk space that the others are no majority.
-    /// While the voters change: of those before or those after.
-    pub(crate) fn without_space(&self, shard: ShardId, group: &Group) -> Option<Failure> {
+    /// Returns an error if the voters with disk space are no quorum, so that nothing can be
+    /// committed. Runs on the leader. During a membership change both the old and the new voters
+    /// need a quorum.
+    pub(crate) fn disk_full_error(&self, shard: ShardId, group: &Group) -> Option<Failure> {
         let full_disks = &self.raft.full_disks;
-        if !full_disks.any() {
+        if !full_disks.any_may_be_full() {
             return None;
         }
+
         let membership = group.membership();
-        let (full, all) = membership.get_joint_config().iter().find_map(|voters: &BTreeSet<u64>| {
-            let full: Vec<u64> = voters.iter().copied().filter(|id| full_disks.lately(*id)).collect();
+        let (full, total) = membership.get_joint_config().iter().find_map(|voters: &BTreeSet<u64>| {
+            let full: Vec<u64> =
+                voters.iter().copied().filter(|id| full_disks.is_reported_full(*id)).collect();
             ((voters.len() - full.len()) * 2 <= voters.len()).then_some((full, voters.len()))
         })?;
-        let name = |id: &u64| Some(self.name_of(NodeId(membership.get_node(id)?.node)));
+
+        let name = |id: &u64| Some(self.node_name(NodeId(membership.get_node(id)?.node)));
         let names: Vec<String> = full.iter().filter_map(name).collect();
         let reason = format!(
-            "shard {shard}: {} of {all} replicas have no disk space for entries (on {})",
+            "shard {shard}: {} of {total} replicas have no disk space for entries (on {})",
             full.len(),
             names.join(", ")
         );
-        Some(Failure::unavailable(reason, RETRY * 5))
+        Some(Failure::unavailable(reason, RETRY_AFTER * 5))
     }
 
-    /// Returns once that has been so for a while.
-    pub(crate) async fn stays_without_space(&self, shard: ShardId, group: &Group) -> Failure {
-        let mut looks = 0;
+    /// Waits until several consecutive checks find no quorum with disk space, and returns the error
+    /// to report.
+    pub(crate) async fn wait_for_disk_full_error(&self, shard: ShardId, group: &Group) -> Failure {
+        let mut failed_checks = 0;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            match self.without_space(shard, group) {
-                Some(failure) if looks >= CHECKS => return failure,
-                Some(_) => looks += 1,
-                None => looks = 0,
+            match self.disk_full_error(shard, group) {
+                Some(failure) if failed_checks >= FAILED_CHECKS_THRESHOLD => return failure,
+                Some(_) => failed_checks += 1,
+                None => failed_checks = 0,
             }
         }
     }

@@ -6,44 +6,44 @@ use std::time::Duration;
 use model::ShardId;
 use parking_lot::Mutex;
 
-/// State of a shard that comes, as far as people are told.
+/// The progress of an incoming snapshot of a shard, as reported to operators.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct IncomingSnapshot {
     pub(crate) bytes: u64,
-    /// About how many there are in all.
+    /// The estimated size of the snapshot in bytes.
     pub(crate) total: u64,
-    /// About how long the rest takes, s; 0 = not known yet.
+    /// The estimated remaining time in seconds; 0 = not known yet.
     pub(crate) seconds_left: u64,
 }
 
-/// What comes, by shard, with when it began.
+/// The incoming snapshots by shard, each with its start time.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotTransfers(Mutex<BTreeMap<ShardId, (Duration, IncomingSnapshot)>>);
 
 impl SnapshotTransfers {
-    /// State of a shard begins to come at `now`; about `total` bytes.
-    pub(crate) fn begin(&self, shard: ShardId, total: u64, now: Duration) {
+    /// Records that a snapshot of about `total` bytes starts to arrive at `now`.
+    pub(crate) fn begin_transfer(&self, shard: ShardId, total: u64, now: Duration) {
         self.0.lock().insert(shard, (now, IncomingSnapshot { total, ..IncomingSnapshot::default() }));
     }
 
-    /// So many bytes more have come.
-    pub(crate) fn add(&self, shard: ShardId, bytes: u64, now: Duration) {
-        if let Some((begun, arriving)) = self.0.lock().get_mut(&shard) {
-            arriving.bytes += bytes;
-            arriving.total = arriving.total.max(arriving.bytes);
-            let pace = arriving.bytes as f64 / now.saturating_sub(*begun).as_secs_f64().max(0.001);
-            let left = (arriving.total - arriving.bytes) as f64 / pace.max(1.0);
-            arriving.seconds_left = (left.ceil() as u64).max(1);
+    /// Records that `bytes` more have arrived, and updates the estimate of the remaining time.
+    pub(crate) fn record_progress(&self, shard: ShardId, bytes: u64, now: Duration) {
+        if let Some((started, snapshot)) = self.0.lock().get_mut(&shard) {
+            snapshot.bytes += bytes;
+            snapshot.total = snapshot.total.max(snapshot.bytes);
+            let rate = snapshot.bytes as f64 / now.saturating_sub(*started).as_secs_f64().max(0.001);
+            let seconds_left = (snapshot.total - snapshot.bytes) as f64 / rate.max(1.0);
+            snapshot.seconds_left = (seconds_left.ceil() as u64).max(1);
         }
     }
 
-    /// All has come, or it was given up.
-    pub(crate) fn end(&self, shard: ShardId) {
+    /// Removes a transfer that has completed or was abandoned.
+    pub(crate) fn end_transfer(&self, shard: ShardId) {
         self.0.lock().remove(&shard);
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<ShardId, IncomingSnapshot> {
-        self.0.lock().iter().map(|(shard, (_, arriving))| (*shard, *arriving)).collect()
+    pub(crate) fn progress_by_shard(&self) -> BTreeMap<ShardId, IncomingSnapshot> {
+        self.0.lock().iter().map(|(shard, (_, snapshot))| (*shard, *snapshot)).collect()
     }
 }
 
@@ -52,17 +52,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rest_takes_as_long_as_the_pace_so_far_says() {
-        let (fetching, second) = (SnapshotTransfers::default(), Duration::from_secs);
-        fetching.begin(ShardId(1), 1000, second(10));
-        fetching.add(ShardId(1), 250, second(15));
-        let told = fetching.all()[&ShardId(1)];
-        assert_eq!(told, IncomingSnapshot { bytes: 250, total: 1000, seconds_left: 15 });
-        // More than was said: it is about to end.
-        fetching.add(ShardId(1), 1000, second(20));
-        let told = fetching.all()[&ShardId(1)];
-        assert_eq!(told, IncomingSnapshot { bytes: 1250, total: 1250, seconds_left: 1 });
-        fetching.end(ShardId(1));
-        assert!(fetching.all().is_empty());
+    fn remaining_time_is_estimated_from_the_average_rate() {
+        let (transfers, second) = (SnapshotTransfers::default(), Duration::from_secs);
+        transfers.begin_transfer(ShardId(1), 1000, second(10));
+        transfers.record_progress(ShardId(1), 250, second(15));
+        let progress = transfers.progress_by_shard()[&ShardId(1)];
+        assert_eq!(progress, IncomingSnapshot { bytes: 250, total: 1000, seconds_left: 15 });
+
+        // More bytes than estimated have arrived, so the transfer is about to end.
+        transfers.record_progress(ShardId(1), 1000, second(20));
+        let progress = transfers.progress_by_shard()[&ShardId(1)];
+        assert_eq!(progress, IncomingSnapshot { bytes: 1250, total: 1250, seconds_left: 1 });
+
+        transfers.end_transfer(ShardId(1));
+        assert!(transfers.progress_by_shard().is_empty());
     }
 }

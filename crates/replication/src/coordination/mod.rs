@@ -28,33 +28,34 @@ use tokio::time::Instant;
 
 use crate::agreed_time::AgreedClock;
 use crate::context::Context;
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::raft::command::Command;
-use state::{CoordinationState, LeaseHolder, NodePresence, here_key, lease_key};
+use state::{CoordinationState, LeaseHolder, NodePresence, lease_key, presence_key};
 
-const DATA: &[u8] = b"duty/data/";
+const DATA_PREFIX: &[u8] = b"duty/data/";
 
 mod quorum;
 mod state;
 
 pub use quorum::Quorum;
 
-/// Between two looks at who answers.
+/// The interval between checks of which nodes are reachable.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Looks in a row that must find a node silent. They are counted, not timed: a process that was frozen first hears what the
-/// others have to say.
-const SILENT: u32 = 4;
-/// How long nothing of an answer to a question may come.
-const ANSWER: Duration = Duration::from_secs(10);
-/// How long a node that gives a duty up waits for a majority to note it.
-const FAREWELL: Duration = Duration::from_secs(2);
-/// The first byte of questions; parts of queries have others.
-const QUESTION: u8 = 0xd0;
+/// How many consecutive checks must find a node unreachable. Checks are counted rather than timed,
+/// so that a process that was frozen first hears from its peers.
+const UNREACHABLE_CHECKS: u32 = 4;
+/// How long a request may go without receiving any part of its response.
+const RPC_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a node that withdraws from a lease waits for a quorum to commit the withdrawal.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(2);
+/// The first byte of coordination requests, which distinguishes them from query fragments.
+const REQUEST_TAG: u8 = 0xd0;
 
-/// A change of the table of duties: a key with its new value, or without one.
+/// A write to the coordination store: a key with its new value, or with `None` to delete it.
 pub type CoordinationWrite = (Vec<u8>, Option<Vec<u8>>);
 
-/// That this node does a duty, until another one has it.
+/// This node's exclusive permission to do a job for the cluster. Valid until the lease is
+/// reassigned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lease {
     name: String,
@@ -62,60 +63,62 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Which duty.
+    /// Returns the name of the job that the lease is for.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// How often the duty has changed hands: greater than that of every lease before.
-    pub fn number(&self) -> u64 {
-        self.holder.number
+    /// Returns how often the lease has changed hands. The number is greater than that of every
+    /// earlier holder.
+    pub fn handover_count(&self) -> u64 {
+        self.holder.handover_count
     }
 }
 
-/// One of the nodes that share a duty.
+/// One of the nodes that share a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Participant {
-    /// The node.
+    /// The id of the node.
     pub node: NodeId,
-    /// Tells this run of its process from others.
-    pub life: u64,
-    /// Since when it is there, ms since 1970.
+    /// Distinguishes this run of the node's process from other runs.
+    pub incarnation: u64,
+    /// When this incarnation started, in ms since the Unix epoch.
     pub since: i64,
 }
 
-/// Why a write of a duty was not made.
+/// The error of a write that is conditional on a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseWriteError {
-    /// Another node has the duty now.
+    /// Another node holds the lease now.
     Lost,
-    /// It may have been made or not; it can be repeated.
+    /// The write may or may not have been committed. It is safe to retry.
     Failed(Failure),
 }
 
-/// Answers questions about a duty, see [`Coordinator::ask`].
+/// Handles requests to a lease holder or participant; see [`Coordinator::request_holder`].
 pub trait Responder: Send + Sync {
-    /// The answer, for a node of this cluster.
-    fn answer(&self, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    /// Returns the response to a request from a node of this cluster.
+    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 }
 
-/// What this node knows of duties.
-pub(crate) struct State {
+/// This node's local state of leases, participants and request handlers.
+pub(crate) struct CoordinatorInner {
     context: Arc<Context>,
     time: Arc<AgreedClock>,
-    /// What this node can do, and who waits for having it.
+    /// The leases that this node offers to hold, each with the channel that notifies its
+    /// subscribers.
     offers: Mutex<BTreeMap<&'static str, watch::Sender<Option<Lease>>>>,
     participants: Mutex<BTreeMap<&'static str, watch::Sender<Vec<Participant>>>>,
     handlers: RwLock<HashMap<&'static str, Arc<dyn Responder>>>,
-    since: Mutex<i64>,
-    again: Notify,
-    /// Counts on whenever something of the meta state has changed here.
+    started_at_ms: Mutex<i64>,
+    reconcile_now: Notify,
+    /// A counter that is incremented whenever the local meta state has changed.
     changes: watch::Sender<u64>,
-    /// The log index at which it was last looked at.
-    seen: AtomicU64,
+    /// The log index of the meta state that was last published.
+    published_index: AtomicU64,
 }
 
-impl State {
+impl CoordinatorInner {
     pub(crate) fn new(context: Arc<Context>, time: Arc<AgreedClock>) -> Arc<Self> {
         Arc::new(Self {
             context,
@@ -123,126 +126,153 @@ impl State {
             offers: Mutex::default(),
             participants: Mutex::default(),
             handlers: RwLock::default(),
-            since: Mutex::default(),
-            again: Notify::new(),
+            started_at_ms: Mutex::default(),
+            reconcile_now: Notify::new(),
             changes: watch::Sender::default(),
-            seen: AtomicU64::new(0),
+            published_index: AtomicU64::new(0),
         })
     }
 
-    /// Lets go of those who answer: they may hold the node itself.
-    pub(crate) fn end(&self) {
+    /// Drops all handlers and subscriptions. Handlers may hold a reference to the node, which would
+    /// keep it alive.
+    pub(crate) fn shutdown(&self) {
         self.handlers.write().clear();
         self.offers.lock().clear();
         self.participants.lock().clear();
     }
 
-    /// Tells those who wait what the state says at the log index `at`.
-    fn publish(&self, board: &CoordinationState, at: u64, node: NodeId, life: u64) {
-        let mut is_new = self.seen.swap(at, Ordering::Relaxed) != at;
+    /// Notifies subscribers of the leases and participants in `stored`, the state at log index
+    /// `index`.
+    fn notify_subscribers(&self, stored: &CoordinationState, index: u64, node: NodeId, incarnation: u64) {
+        let mut has_changed = self.published_index.swap(index, Ordering::Relaxed) != index;
         for (name, sender) in &*self.offers.lock() {
-            let holder = board.leases.get(*name).filter(|held| (held.node, held.life) == (node, life));
+            let holder =
+                stored.leases.get(*name).filter(|held| (held.node, held.incarnation) == (node, incarnation));
             let lease = holder.map(|holder| Lease { name: (*name).to_owned(), holder: *holder });
-            is_new |= sender.send_if_modified(|now| std::mem::replace(now, lease.clone()) != lease);
+            has_changed |=
+                sender.send_if_modified(|current| std::mem::replace(current, lease.clone()) != lease);
         }
         for (name, sender) in &*self.participants.lock() {
-            let participants = board.participants(name);
-            is_new |=
-                sender.send_if_modified(|now| std::mem::replace(now, participants.clone()) != participants);
+            let participants = stored.participants(name);
+            has_changed |= sender
+                .send_if_modified(|current| std::mem::replace(current, participants.clone()) != participants);
         }
-        if is_new {
+        if has_changed {
             self.changes.send_modify(|count| *count += 1);
         }
     }
 }
 
-/// Follows the state of duties, says what this node can do, and brings it up to date while this node leads the meta group.
-pub(crate) fn start(state: &Arc<State>) {
+/// Starts the task that follows the coordination state, publishes this node's capabilities, and
+/// assigns leases while this node leads the meta group.
+pub(crate) fn start(state: &Arc<CoordinatorInner>) {
     let state = Arc::clone(state);
-    state.context.raft.data.clone().spawn(async move {
-        *state.since.lock() = state.time.now_ms();
-        let life = state.context.life;
-        let mut silent: BTreeMap<NodeId, u32> = BTreeMap::new();
-        let mut looked = Instant::now();
-        let mut failed = false;
+    state.context.raft.data_runtime.clone().spawn(async move {
+        *state.started_at_ms.lock() = state.time.now_ms();
+        let incarnation = state.context.incarnation;
+        let mut unreachable_counts: BTreeMap<NodeId, u32> = BTreeMap::new();
+        let mut last_check = Instant::now();
+        let mut has_failed = false;
+
         while !state.context.stopping.load(Ordering::Relaxed) {
-            let Some(mut applied) = state.context.meta.load().as_ref().map(|meta| meta.applied()) else {
+            let Some(mut applied) = state.context.meta.load().as_ref().map(|meta| meta.watch_applied())
+            else {
                 return;
             };
-            // Marks what is there by now as seen: whatever comes after the look below wakes this.
+            // Mark the current index as seen, so that any entry applied after the reconciliation
+            // below wakes this task.
             applied.borrow_and_update();
-            if looked.elapsed() >= CHECK_INTERVAL {
-                looked = Instant::now();
-                silent = count_silent(&state.context, &silent);
+            if last_check.elapsed() >= CHECK_INTERVAL {
+                last_check = Instant::now();
+                unreachable_counts = count_unreachable_checks(&state.context, &unreachable_counts);
             }
-            let outcome = look(&state, life, &silent).await;
+
+            let outcome = reconcile(&state, incarnation, &unreachable_counts).await;
             if let Err(failure) = &outcome
-                && !failed
+                && !has_failed
             {
-                tracing::info!(%failure, "lease assignment pending");
+                tracing::info!(error = %failure, "lease assignment pending");
             }
-            failed = outcome.is_err();
+            has_failed = outcome.is_err();
+
             tokio::select! {
                 changed = applied.changed() => if changed.is_err() {
-                    // The group is started anew, or the node stops.
+                    // The group is restarting, or the node is stopping.
                     tokio::time::sleep(CHECK_INTERVAL).await;
                 },
-                () = state.again.notified() => {}
+                () = state.reconcile_now.notified() => {}
                 () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
         }
     });
 }
 
-/// How many looks in a row each other node has been silent.
-fn count_silent(context: &Context, before: &BTreeMap<NodeId, u32>) -> BTreeMap<NodeId, u32> {
+/// Returns for how many consecutive checks each unreachable peer has been unreachable.
+fn count_unreachable_checks(context: &Context, previous: &BTreeMap<NodeId, u32>) -> BTreeMap<NodeId, u32> {
     let nodes = context.peers.nodes().into_iter().filter(|node| *node != context.node);
-    let silent = nodes.filter(|node| context.peers.silence(*node) >= context.raft.times.silence);
-    silent.map(|node| (node, before.get(&node).map_or(1, |count| count + 1))).collect()
+    let unreachable = nodes.filter(|node| {
+        context.peers.time_since_last_response(*node) >= context.raft.timeouts.unreachable_after
+    });
+    unreachable.map(|node| (node, previous.get(&node).map_or(1, |count| count + 1))).collect()
 }
 
-async fn look(state: &Arc<State>, life: u64, silent: &BTreeMap<NodeId, u32>) -> Result<(), Failure> {
+/// Notifies local subscribers, updates this node's presence record and, on the meta group's leader,
+/// reassigns leases.
+async fn reconcile(
+    state: &Arc<CoordinatorInner>,
+    incarnation: u64,
+    unreachable_counts: &BTreeMap<NodeId, u32>,
+) -> Result<(), Failure> {
     let Some(cluster) = state.context.cluster.load_full() else { return Ok(()) };
-    let at = state.context.store.meta().mark().0;
-    let mut board = CoordinationState::read(state.context.store.meta())?;
-    state.publish(&board, at.0, state.context.node, life);
+    let index = state.context.store.meta().applied_mark().0;
+    let mut stored = CoordinationState::read(state.context.store.meta())?;
+    state.notify_subscribers(&stored, index.0, state.context.node, incarnation);
+
     let names: Vec<String> = state.offers.lock().keys().map(|name| (*name).to_owned()).collect();
-    let known = board.here.get(&state.context.node);
-    if known.map_or(!names.is_empty(), |known| known.life != life || known.names != names) {
-        let own = NodePresence { life, since: *state.since.lock(), names };
+    let recorded = stored.presence.get(&state.context.node);
+    if recorded
+        .map_or(!names.is_empty(), |recorded| recorded.incarnation != incarnation || recorded.offers != names)
+    {
+        let presence = NodePresence { incarnation, since: *state.started_at_ms.lock(), offers: names };
         let command = Command {
-            expect: vec![(here_key(state.context.node), known.map(NodePresence::encode))],
-            writes: vec![MetaWrite::Put { key: here_key(state.context.node), value: own.encode() }],
+            expect: vec![(presence_key(state.context.node), recorded.map(NodePresence::encode))],
+            writes: vec![MetaWrite::Put { key: presence_key(state.context.node), value: presence.encode() }],
         };
-        if state.context.command(&command).await? {
-            board.here.insert(state.context.node, own);
+        if state.context.commit_command(&command).await? {
+            stored.presence.insert(state.context.node, presence);
         }
     }
-    let leads = state.context.meta.load().as_ref().is_some_and(|meta| meta.leading().is_some());
-    let answers = |node: NodeId| silent.get(&node).is_none_or(|count| *count < SILENT);
-    if leads && let Some(new) = board.reconciled(answers, |node| cluster.members.contains_key(&node)) {
-        let mut command = new.command(&board);
-        let gone: Vec<String> = board
-            .here
+
+    let is_leader = state.context.meta.load().as_ref().is_some_and(|meta| meta.leader_term().is_some());
+    let is_reachable =
+        |node: NodeId| unreachable_counts.get(&node).is_none_or(|count| *count < UNREACHABLE_CHECKS);
+    if is_leader
+        && let Some(new) = stored.reassign_leases(is_reachable, |node| cluster.members.contains_key(&node))
+    {
+        let mut command = new.diff_command(&stored);
+        let removed_ids: Vec<String> = stored
+            .presence
             .keys()
-            .filter(|node| !new.here.contains_key(node))
+            .filter(|node| !new.presence.contains_key(node))
             .map(|node| format!("{:016x}", node.0))
             .collect();
-        if !gone.is_empty() {
-            let pairs = state.context.store.meta().scan(DATA)?;
-            let theirs =
-                pairs.into_iter().filter(|(key, _)| gone.iter().any(|id| key.ends_with(id.as_bytes())));
-            command.writes.extend(theirs.map(|(key, _)| MetaWrite::Delete { key }));
+        if !removed_ids.is_empty() {
+            let pairs = state.context.store.meta().scan(DATA_PREFIX)?;
+            let orphaned = pairs
+                .into_iter()
+                .filter(|(key, _)| removed_ids.iter().any(|id| key.ends_with(id.as_bytes())));
+            command.writes.extend(orphaned.map(|(key, _)| MetaWrite::Delete { key }));
         }
-        // Where others got ahead the next look sees it.
-        state.context.command(&command).await?;
+
+        // If a concurrent change made the conditions fail, the next round retries.
+        state.context.commit_command(&command).await?;
     }
     Ok(())
 }
 
-/// The duties of a cluster, on one of its nodes. Cheap to clone.
+/// A node's handle to the cluster's leases and coordination store. Cheap to clone.
 #[derive(Clone)]
-pub struct Coordinator(pub(crate) Weak<State>);
+pub struct Coordinator(pub(crate) Weak<CoordinatorInner>);
 
 impl std::fmt::Debug for Coordinator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -251,66 +281,76 @@ impl std::fmt::Debug for Coordinator {
 }
 
 impl Coordinator {
-    fn state(&self) -> Result<Arc<State>, Failure> {
-        self.0.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY))
+    fn state(&self) -> Result<Arc<CoordinatorInner>, Failure> {
+        self.0.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
     }
 
-    /// This node, in this run of its process.
-    pub fn me(&self) -> Result<Participant, Failure> {
+    /// Returns this node in its current incarnation.
+    pub fn local_participant(&self) -> Result<Participant, Failure> {
         let state = self.state()?;
-        let since = *state.since.lock();
-        Ok(Participant { node: state.context.node, life: state.context.life, since })
+        let since = *state.started_at_ms.lock();
+        Ok(Participant { node: state.context.node, incarnation: state.context.incarnation, since })
     }
 
-    /// Says that this node can do `name`, a word. Gives the lease while it is the one that does it. Only after a lease was
-    /// seen here does [`Coordinator::read`] hold all that those before it wrote.
-    pub fn offer(&self, name: &'static str) -> watch::Receiver<Option<Lease>> {
+    /// Offers to hold the lease `name`, which must be a single word. The receiver has the lease
+    /// while this node holds it. Only after the lease has appeared there is
+    /// [`Coordinator::scan_prefix`] certain to return everything that earlier holders wrote.
+    pub fn offer_lease(&self, name: &'static str) -> watch::Receiver<Option<Lease>> {
         let Ok(state) = self.state() else { return watch::channel(None).1 };
-        let offered = state.offers.lock().entry(name).or_insert_with(|| watch::channel(None).0).subscribe();
-        state.again.notify_one();
-        offered
+        let receiver = state.offers.lock().entry(name).or_insert_with(|| watch::channel(None).0).subscribe();
+        state.reconcile_now.notify_one();
+        receiver
     }
 
-    /// The nodes that can do `name` and answer, by id.
-    pub fn participants(&self, name: &'static str) -> watch::Receiver<Vec<Participant>> {
+    /// Watches the reachable nodes that offer to hold the lease `name`, sorted by id.
+    pub fn watch_participants(&self, name: &'static str) -> watch::Receiver<Vec<Participant>> {
         let Ok(state) = self.state() else { return watch::channel(Vec::new()).1 };
         let participants =
             state.participants.lock().entry(name).or_insert_with(|| watch::channel(Vec::new()).0).subscribe();
-        state.again.notify_one();
+        state.reconcile_now.notify_one();
         participants
     }
 
-    /// Says that this node cannot do `name` any more; whoever can has it within a moment. Who says it mostly stops, so it waits
-    /// a moment at most: others miss it soon.
-    pub async fn withdraw(&self, name: &'static str) -> Result<(), Failure> {
-        let late = |_| Err(Failure::unavailable("no quorum of the cluster is reachable", RETRY));
-        tokio::time::timeout(FAREWELL, self.leave(name)).await.unwrap_or_else(late)
+    /// Withdraws this node's offer for the lease `name`, so that another participant gets it
+    /// promptly. Waits only briefly: the caller is usually stopping, which the other nodes soon
+    /// detect anyway.
+    pub async fn withdraw_offer(&self, name: &'static str) -> Result<(), Failure> {
+        let timed_out = |_| Err(Failure::unavailable("no quorum of the cluster is reachable", RETRY_AFTER));
+        tokio::time::timeout(WITHDRAW_TIMEOUT, self.commit_withdrawal(name)).await.unwrap_or_else(timed_out)
     }
 
-    async fn leave(&self, name: &'static str) -> Result<(), Failure> {
+    async fn commit_withdrawal(&self, name: &'static str) -> Result<(), Failure> {
         let state = self.state()?;
         if let Some(sender) = state.offers.lock().remove(name) {
             sender.send_replace(None);
         }
-        let board = CoordinationState::read(state.context.store.meta())?;
-        let Some(here) = board.here.get(&state.context.node) else { return Ok(()) };
-        let mut less = here.clone();
-        less.names.retain(|known| known != name);
+
+        let stored = CoordinationState::read(state.context.store.meta())?;
+        let Some(presence) = stored.presence.get(&state.context.node) else { return Ok(()) };
+        let mut updated = presence.clone();
+        updated.offers.retain(|offered| offered != name);
+
         let command = Command {
-            expect: vec![(here_key(state.context.node), Some(here.encode()))],
-            writes: vec![MetaWrite::Put { key: here_key(state.context.node), value: less.encode() }],
+            expect: vec![(presence_key(state.context.node), Some(presence.encode()))],
+            writes: vec![MetaWrite::Put { key: presence_key(state.context.node), value: updated.encode() }],
         };
-        // Not held: it has just changed, and is brought up to date by the next look.
-        state.context.command(&command).await.map(|_| ())
+        // If the condition fails, the record has just changed, and the next reconciliation updates
+        // it.
+        state.context.commit_command(&command).await.map(|_| ())
     }
 
-    /// Makes all writes or none, on the disks of a majority when it returns, as long as `lease` is the one in force.
-    pub async fn write(&self, lease: &Lease, writes: Vec<CoordinationWrite>) -> Result<(), LeaseWriteError> {
+    /// Commits `writes` atomically if `lease` is still in force. They are durable on a quorum when
+    /// this returns.
+    pub async fn write_with_lease(
+        &self,
+        lease: &Lease,
+        writes: Vec<CoordinationWrite>,
+    ) -> Result<(), LeaseWriteError> {
         let state = self.state().map_err(LeaseWriteError::Failed)?;
         let expect = vec![(lease_key(&lease.name), Some(lease.holder.encode()))];
         match state
             .context
-            .command(&Command { expect, writes: writes.into_iter().map(stored).collect() })
+            .commit_command(&Command { expect, writes: writes.into_iter().map(to_meta_write).collect() })
             .await
         {
             Ok(true) => Ok(()),
@@ -319,9 +359,10 @@ impl Coordinator {
         }
     }
 
-    /// The same on the condition that each key in `expect` has that value. False when one has not: then nothing is written,
-    /// or this very change was made before and only the answer to it was lost.
-    pub async fn change(
+    /// Commits `writes` atomically if each key in `expect` has the given value. Returns false if a
+    /// key has another value: then either nothing was written, or this same change was committed
+    /// earlier and only its response was lost.
+    pub async fn compare_and_set(
         &self,
         expect: Vec<CoordinationWrite>,
         writes: Vec<CoordinationWrite>,
@@ -329,63 +370,66 @@ impl Coordinator {
         let expect = expect.into_iter().map(|(key, value)| (data_key(&key), value)).collect();
         self.state()?
             .context
-            .command(&Command { expect, writes: writes.into_iter().map(stored).collect() })
+            .commit_command(&Command { expect, writes: writes.into_iter().map(to_meta_write).collect() })
             .await
     }
 
-    /// All pairs whose key begins with `prefix`, as this node knows them.
-    pub fn read(&self, prefix: &[u8]) -> Result<Vec<MetaPair>, Failure> {
+    /// Returns all pairs whose key begins with `prefix`, from the local replica.
+    pub fn scan_prefix(&self, prefix: &[u8]) -> Result<Vec<MetaPair>, Failure> {
         let pairs = self.state()?.context.store.meta().scan(&data_key(prefix))?;
-        Ok(pairs.into_iter().map(|(key, value)| (key[DATA.len()..].to_vec(), value)).collect())
+        Ok(pairs.into_iter().map(|(key, value)| (key[DATA_PREFIX.len()..].to_vec(), value)).collect())
     }
 
-    /// The value of `key` as this node knows it.
+    /// Returns the value of `key` from the local replica.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
         Ok(self.state()?.context.store.meta().get(&data_key(key))?)
     }
 
-    /// Counts on whenever what [`Coordinator::read`] gives may have changed.
-    pub fn changes(&self) -> watch::Receiver<u64> {
+    /// Watches a counter that is incremented whenever the result of [`Coordinator::scan_prefix`]
+    /// may have changed.
+    pub fn watch_changes(&self) -> watch::Receiver<u64> {
         self.state().map_or_else(|_| watch::channel(0).1, |state| state.changes.subscribe())
     }
 
-    /// Has `handler` answer the questions about `name` that other nodes ask this one.
-    pub fn answer(&self, name: &'static str, handler: Arc<dyn Responder>) {
+    /// Registers `handler` for the requests about `name` that this node receives.
+    pub fn register_handler(&self, name: &'static str, handler: Arc<dyn Responder>) {
         if let Ok(state) = self.state() {
             state.handlers.write().insert(name, handler);
         }
     }
 
-    /// Who does `name`, as far as this node knows.
-    pub fn holder(&self, name: &str) -> Option<NodeId> {
+    /// Returns the holder of the lease `name` according to the local replica.
+    pub fn lease_holder(&self, name: &str) -> Option<NodeId> {
         let text = self.state().ok()?.context.store.meta().get(&lease_key(name)).ok()??;
         Some(LeaseHolder::decode(std::str::from_utf8(&text).ok()?)?.node)
     }
 
-    /// Asks whoever does `name`.
-    pub async fn ask(&self, name: &str, question: Vec<u8>) -> Result<Vec<u8>, Failure> {
-        let nobody = || Failure::unavailable(format!("no node currently holds the lease {name:?}"), RETRY);
-        self.ask_node(self.holder(name).ok_or_else(nobody)?, name, question).await
+    /// Sends a request to the holder of the lease `name`.
+    pub async fn request_holder(&self, name: &str, request: Vec<u8>) -> Result<Vec<u8>, Failure> {
+        let no_holder =
+            || Failure::unavailable(format!("no node currently holds the lease {name:?}"), RETRY_AFTER);
+        self.request_node(self.lease_holder(name).ok_or_else(no_holder)?, name, request).await
     }
 
-    /// Asks a node.
-    pub async fn ask_node(&self, node: NodeId, name: &str, question: Vec<u8>) -> Result<Vec<u8>, Failure> {
+    /// Sends a request to the handler for `name` on `node`, which may be this node.
+    pub async fn request_node(&self, node: NodeId, name: &str, request: Vec<u8>) -> Result<Vec<u8>, Failure> {
         let state = self.state()?;
         if node == state.context.node {
-            return answer(&state, name, question).await;
+            return dispatch_request(&state, name, request).await;
         }
-        let mut asked = vec![QUESTION, name.len() as u8];
-        asked.extend_from_slice(name.as_bytes());
-        asked.extend_from_slice(&question);
-        Ok(state.context.peers.fragment(node, asked.into(), ANSWER).await?)
+
+        let mut message = vec![REQUEST_TAG, name.len() as u8];
+        message.extend_from_slice(name.as_bytes());
+        message.extend_from_slice(&request);
+        Ok(state.context.peers.evaluate_fragment(node, message.into(), RPC_IDLE_TIMEOUT).await?)
     }
 }
 
 pub(crate) fn data_key(key: &[u8]) -> Vec<u8> {
-    [DATA, key].concat()
+    [DATA_PREFIX, key].concat()
 }
 
-fn stored((key, value): CoordinationWrite) -> MetaWrite {
+fn to_meta_write((key, value): CoordinationWrite) -> MetaWrite {
     let key = data_key(&key);
     match value {
         Some(value) => MetaWrite::Put { key, value },
@@ -393,18 +437,25 @@ fn stored((key, value): CoordinationWrite) -> MetaWrite {
     }
 }
 
-async fn answer(state: &State, name: &str, question: Vec<u8>) -> Result<Vec<u8>, Failure> {
+async fn dispatch_request(
+    state: &CoordinatorInner,
+    name: &str,
+    request: Vec<u8>,
+) -> Result<Vec<u8>, Failure> {
     let handler = state.handlers.read().get(name).cloned();
-    let none = || Failure::unavailable(format!("this node {NO_RESPONDER} {name:?} just now"), RETRY);
-    handler.ok_or_else(none)?.answer(question).await
+    let none = || Failure::unavailable(format!("this node {NO_RESPONDER} {name:?} just now"), RETRY_AFTER);
+    handler.ok_or_else(none)?.respond(request).await
 }
 
-/// Answers what another node asked, if it is a question about a duty.
-pub(crate) async fn answer_peer(state: &State, asked: &Bytes) -> Option<Result<Vec<u8>, Failure>> {
-    let (&QUESTION, rest) = asked.split_first()? else { return None };
+/// Handles a message from a peer. Returns `None` if it is not a coordination request.
+pub(crate) async fn handle_peer_request(
+    state: &CoordinatorInner,
+    message: &Bytes,
+) -> Option<Result<Vec<u8>, Failure>> {
+    let (&REQUEST_TAG, rest) = message.split_first()? else { return None };
     let (length, rest) = rest.split_first()?;
-    let (name, question) = rest.split_at_checked(usize::from(*length))?;
-    Some(answer(state, std::str::from_utf8(name).ok()?, question.to_vec()).await)
+    let (name, request) = rest.split_at_checked(usize::from(*length))?;
+    Some(dispatch_request(state, std::str::from_utf8(name).ok()?, request.to_vec()).await)
 }
 
 #[cfg(test)]

@@ -8,68 +8,77 @@ use super::Coordinator;
 use crate::context::Context;
 use crate::data_dir::MembershipState;
 
-/// What this node knows of the cluster's quorums just now.
+/// This node's current view of the cluster's quorums.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quorum {
-    /// Whether this node reaches a majority of the meta group's voters, and the group has a leader.
-    pub of_meta_group: bool,
-    /// The shards of which it reaches no majority.
+    /// Whether this node reaches a quorum of the meta group's voters, and the group has a leader.
+    pub has_meta_quorum: bool,
+    /// The shards for which this node reaches no quorum.
     pub lost_shards: Vec<ShardId>,
-    /// The other members that answer.
-    pub reached: BTreeSet<NodeId>,
-    /// The names of the storing members that do not; their addresses while this node starts.
+    /// The other members that respond.
+    pub reachable: BTreeSet<NodeId>,
+    /// The names of the unreachable storage nodes, or their addresses while this node is starting.
     pub unreachable: Vec<String>,
     /// The name of this node.
     pub node: String,
 }
 
 impl Coordinator {
-    /// `None` before this node belongs to a cluster, and once it has stopped.
-    pub fn quorum(&self) -> Option<Quorum> {
+    /// Returns this node's view of the quorums, or `None` before it belongs to a cluster and after
+    /// it has stopped.
+    pub fn quorum_status(&self) -> Option<Quorum> {
         let state = self.state().ok()?;
         let context = &state.context;
-        let Some(meta) = context.meta.load_full() else { return before_start(context) };
+        let Some(meta) = context.meta.load_full() else { return quorum_status_before_start(context) };
         let cluster = context.cluster.load_full()?;
-        let reached = context.reached();
-        let answers = |node: NodeId| node == context.node || reached.contains(&node);
+
+        let reachable = context.reachable_members();
+        let is_reachable = |node: NodeId| node == context.node || reachable.contains(&node);
         let membership = meta.membership();
-        let has_majority = membership.get_joint_config().iter().all(|voters| {
+        let has_quorum = membership.get_joint_config().iter().all(|voters| {
             let nodes = voters.iter().filter_map(|id| membership.get_node(id));
-            nodes.filter(|peer| answers(NodeId(peer.node))).count() * 2 > voters.len()
+            nodes.filter(|peer| is_reachable(NodeId(peer.node))).count() * 2 > voters.len()
         });
-        let heard = context.last_contact.last(meta.id.0);
-        let has_leader = meta.leading().is_some()
-            || heard.is_some_and(|(at, _)| at.elapsed() < context.raft.times.leaderless);
+
+        let last_contact = context.last_contact.get(meta.id.0);
+        let has_leader = meta.leader_term().is_some()
+            || last_contact.is_some_and(|(at, _)| at.elapsed() < context.raft.timeouts.leaderless_after);
+
         let shards = cluster.replicas.keys().copied();
-        let silent = cluster.storing().filter(|(node, _)| !answers(*node));
+        let unreachable = cluster.storage_members().filter(|(node, _)| !is_reachable(*node));
         Some(Quorum {
-            of_meta_group: has_majority && has_leader,
-            lost_shards: shards.filter(|shard| context.without_majority(*shard).is_some()).collect(),
-            unreachable: silent.map(|(_, member)| member.name.clone()).collect(),
-            node: context.name_of(context.node),
-            reached,
+            has_meta_quorum: has_quorum && has_leader,
+            lost_shards: shards.filter(|shard| context.missing_quorum(*shard).is_some()).collect(),
+            unreachable: unreachable.map(|(_, member)| member.name.clone()).collect(),
+            node: context.node_name(context.node),
+            reachable,
         })
     }
 }
 
-/// A restarted node starts no group until other members have confirmed its data directory. If most of the members that it
-/// remembers are silent, that is a lost quorum; any other delay is its own.
-fn before_start(context: &Context) -> Option<Quorum> {
-    let is_member = matches!(context.folder.identity().standing, MembershipState::Member { .. });
-    let others = context.peers.nodes().into_iter().filter(|node| *node != context.node);
-    let (reached, silent): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
-        others.partition(|node| context.peers.silence(*node) < context.raft.times.silence);
-    (is_member && silent.len() > reached.len() && context.membership_failure.lock().is_none()).then(|| {
-        Quorum {
-            of_meta_group: false,
-            lost_shards: Vec::new(),
-            reached,
-            // Their names may be in the part of the log that is not applied yet.
-            unreachable: silent
-                .into_iter()
-                .filter_map(|node| Some(context.peers.address(node)?.to_string()))
-                .collect(),
-            node: context.me.name.clone(),
-        }
-    })
+/// Returns the quorum status of a restarted node, which starts no group until other members have
+/// confirmed its data directory. The quorum counts as lost if most of the members that it remembers
+/// are unreachable. Any other delay is local and returns `None`.
+fn quorum_status_before_start(context: &Context) -> Option<Quorum> {
+    let is_member = matches!(context.data_dir.identity().standing, MembershipState::Member { .. });
+    let peers = context.peers.nodes().into_iter().filter(|node| *node != context.node);
+    let (reachable, unreachable): (BTreeSet<NodeId>, BTreeSet<NodeId>) = peers.partition(|node| {
+        context.peers.time_since_last_response(*node) < context.raft.timeouts.unreachable_after
+    });
+
+    (is_member && unreachable.len() > reachable.len() && context.membership_failure.lock().is_none()).then(
+        || {
+            Quorum {
+                has_meta_quorum: false,
+                lost_shards: Vec::new(),
+                reachable,
+                // Their names may be in the part of the log that is not applied yet.
+                unreachable: unreachable
+                    .into_iter()
+                    .filter_map(|node| Some(context.peers.address(node)?.to_string()))
+                    .collect(),
+                node: context.local_node.name.clone(),
+            }
+        },
+    )
 }

@@ -10,136 +10,156 @@ use super::Participant;
 use crate::ReplicationError;
 use crate::raft::command::Command;
 
-const HERE: &str = "duty/here/";
-const LIVE: &str = "duty/live";
-const LEASE: &str = "duty/lease/";
+const PRESENCE_PREFIX: &str = "duty/here/";
+const LIVE_KEY: &str = "duty/live";
+const LEASE_PREFIX: &str = "duty/lease/";
 
-/// Who does a duty.
+/// The node and incarnation that hold a lease, with the number of handovers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LeaseHolder {
     pub(super) node: NodeId,
-    pub(super) life: u64,
-    pub(super) number: u64,
+    pub(super) incarnation: u64,
+    pub(super) handover_count: u64,
 }
 
 impl LeaseHolder {
     pub(super) fn encode(self) -> Vec<u8> {
-        format!("{:016x} {:016x} {}", self.node.0, self.life, self.number).into_bytes()
+        format!("{:016x} {:016x} {}", self.node.0, self.incarnation, self.handover_count).into_bytes()
     }
 
     pub(super) fn decode(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
         let mut hex = || u64::from_str_radix(words.next()?, 16).ok();
-        let (node, life) = (NodeId(hex()?), hex()?);
-        Some(Self { node, life, number: words.next()?.parse().ok()? })
+        let (node, incarnation) = (NodeId(hex()?), hex()?);
+        Some(Self { node, incarnation, handover_count: words.next()?.parse().ok()? })
     }
 }
 
-/// What a node says of itself.
+/// The record that a node publishes about itself: its incarnation, its start time and the leases
+/// that it offers to hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct NodePresence {
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
     pub(super) since: i64,
-    pub(super) names: Vec<String>,
+    pub(super) offers: Vec<String>,
 }
 
 impl NodePresence {
     pub(super) fn encode(&self) -> Vec<u8> {
-        format!("{:016x} {} {}", self.life, self.since, self.names.join(" ")).into_bytes()
+        format!("{:016x} {} {}", self.incarnation, self.since, self.offers.join(" ")).into_bytes()
     }
 
     pub(super) fn decode(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
-        let life = u64::from_str_radix(words.next()?, 16).ok()?;
+        let incarnation = u64::from_str_radix(words.next()?, 16).ok()?;
         let since = words.next()?.parse().ok()?;
-        Some(Self { life, since, names: words.filter(|name| !name.is_empty()).map(str::to_owned).collect() })
+        Some(Self {
+            incarnation,
+            since,
+            offers: words.filter(|name| !name.is_empty()).map(str::to_owned).collect(),
+        })
     }
 }
 
-/// The state of duties without their data.
+/// The presence records, live nodes and leases in the meta state, without the data of lease
+/// holders.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct CoordinationState {
-    pub(super) here: BTreeMap<NodeId, NodePresence>,
+    pub(super) presence: BTreeMap<NodeId, NodePresence>,
     pub(super) live: BTreeMap<NodeId, u64>,
     pub(super) leases: BTreeMap<String, LeaseHolder>,
 }
 
 impl CoordinationState {
     pub(super) fn read(table: &MetaTable) -> Result<Self, ReplicationError> {
-        let damaged = |key: &[u8]| {
+        let corrupt = |key: &[u8]| {
             ReplicationError::Meta(format!("record {:?} is corrupt", String::from_utf8_lossy(key)))
         };
-        let mut board = Self::default();
-        for (key, value) in table.scan(HERE.as_bytes())? {
-            let node =
-                std::str::from_utf8(&key[HERE.len()..]).ok().and_then(|id| u64::from_str_radix(id, 16).ok());
-            let here = std::str::from_utf8(&value).ok().and_then(NodePresence::decode);
-            let (node, here) = node.zip(here).ok_or_else(|| damaged(&key))?;
-            board.here.insert(NodeId(node), here);
+        let mut state = Self::default();
+
+        for (key, value) in table.scan(PRESENCE_PREFIX.as_bytes())? {
+            let node = std::str::from_utf8(&key[PRESENCE_PREFIX.len()..])
+                .ok()
+                .and_then(|id| u64::from_str_radix(id, 16).ok());
+            let presence = std::str::from_utf8(&value).ok().and_then(NodePresence::decode);
+            let (node, presence) = node.zip(presence).ok_or_else(|| corrupt(&key))?;
+            state.presence.insert(NodeId(node), presence);
         }
-        for (key, value) in table.scan(LEASE.as_bytes())? {
+
+        for (key, value) in table.scan(LEASE_PREFIX.as_bytes())? {
             let holder = std::str::from_utf8(&value).ok().and_then(LeaseHolder::decode);
-            let name = String::from_utf8_lossy(&key[LEASE.len()..]).into_owned();
-            board.leases.insert(name, holder.ok_or_else(|| damaged(&key))?);
+            let name = String::from_utf8_lossy(&key[LEASE_PREFIX.len()..]).into_owned();
+            state.leases.insert(name, holder.ok_or_else(|| corrupt(&key))?);
         }
-        let live = table.get(LIVE.as_bytes())?.unwrap_or_default();
-        let live = decode_live(&live).ok_or_else(|| damaged(LIVE.as_bytes()))?;
-        board.live = live;
-        Ok(board)
+
+        let live = table.get(LIVE_KEY.as_bytes())?.unwrap_or_default();
+        let live = decode_live(&live).ok_or_else(|| corrupt(LIVE_KEY.as_bytes()))?;
+        state.live = live;
+        Ok(state)
     }
 
-    /// Those who share the duty `name` and answer.
+    /// Returns the live nodes that offer to hold the lease `name`.
     pub(super) fn participants(&self, name: &str) -> Vec<Participant> {
-        let participant = |(node, here): (&NodeId, &NodePresence)| {
-            let can = here.names.iter().any(|known| known == name);
-            (can && self.live.get(node) == Some(&here.life)).then_some(Participant {
+        let participant = |(node, presence): (&NodeId, &NodePresence)| {
+            let is_offered = presence.offers.iter().any(|offered| offered == name);
+            (is_offered && self.live.get(node) == Some(&presence.incarnation)).then_some(Participant {
                 node: *node,
-                life: here.life,
-                since: here.since,
+                incarnation: presence.incarnation,
+                since: presence.since,
             })
         };
-        self.here.iter().filter_map(participant).collect()
+        self.presence.iter().filter_map(participant).collect()
     }
 
-    /// What the meta group's leader makes of it, given who answers; `None` when it is so already.
-    pub(super) fn reconciled(
+    /// Returns the state with updated live nodes and lease holders, which the meta group's leader
+    /// commits. Returns `None` if nothing changes.
+    pub(super) fn reassign_leases(
         &self,
-        answers: impl Fn(NodeId) -> bool,
+        is_reachable: impl Fn(NodeId) -> bool,
         is_member: impl Fn(NodeId) -> bool,
     ) -> Option<Self> {
         let mut new = self.clone();
-        new.here.retain(|node, _| is_member(*node));
+        new.presence.retain(|node, _| is_member(*node));
         new.live = new
-            .here
+            .presence
             .iter()
-            .filter(|(node, _)| answers(**node))
-            .map(|(node, here)| (*node, here.life))
+            .filter(|(node, _)| is_reachable(**node))
+            .map(|(node, presence)| (*node, presence.incarnation))
             .collect();
+
         let names: std::collections::BTreeSet<String> =
-            new.here.values().flat_map(|here| here.names.iter().cloned()).collect();
+            new.presence.values().flat_map(|presence| presence.offers.iter().cloned()).collect();
         new.leases.retain(|name, _| names.contains(name));
         for name in names {
             let participants = new.participants(&name);
-            let held = new.leases.get(&name).copied();
-            if held.is_some_and(|held| {
-                participants.iter().any(|one| (one.node, one.life) == (held.node, held.life))
+            let current = new.leases.get(&name).copied();
+            if current.is_some_and(|current| {
+                participants.iter().any(|candidate| {
+                    (candidate.node, candidate.incarnation) == (current.node, current.incarnation)
+                })
             }) {
                 continue;
             }
-            // Who does least.
-            let does = |node: NodeId| new.leases.values().filter(|holder| holder.node == node).count();
-            let next = participants.iter().min_by_key(|one| (does(one.node), one.node));
-            // Without a candidate it stays with who had it, for the number.
+
+            // Pick the participant with the fewest leases.
+            let lease_count = |node: NodeId| new.leases.values().filter(|holder| holder.node == node).count();
+            let next =
+                participants.iter().min_by_key(|candidate| (lease_count(candidate.node), candidate.node));
+            // Without a candidate the old holder is kept, to preserve the handover count.
             if let Some(next) = next {
-                let number = held.map_or(0, |held| held.number) + 1;
-                new.leases.insert(name, LeaseHolder { node: next.node, life: next.life, number });
+                let handover_count = current.map_or(0, |current| current.handover_count) + 1;
+                new.leases.insert(
+                    name,
+                    LeaseHolder { node: next.node, incarnation: next.incarnation, handover_count },
+                );
             }
         }
+
         (new != *self).then_some(new)
     }
 
-    /// The command that makes `self` of `old`.
-    pub(super) fn command(&self, old: &Self) -> Command {
+    /// Returns the conditional command that changes the stored state from `old` to `self`.
+    pub(super) fn diff_command(&self, old: &Self) -> Command {
         let mut command = Command::default();
         let mut change = |key: Vec<u8>, before: Option<Vec<u8>>, after: Option<Vec<u8>>| {
             if before != after {
@@ -150,42 +170,44 @@ impl CoordinationState {
                 command.expect.push((key, before));
             }
         };
+
         let live = |live: &BTreeMap<NodeId, u64>| Some(encode_live(live)).filter(|text| !text.is_empty());
-        change(LIVE.as_bytes().to_vec(), live(&old.live), live(&self.live));
-        for (node, here) in old.here.iter().filter(|(node, _)| !self.here.contains_key(node)) {
-            change(here_key(*node), Some(here.encode()), None);
+        change(LIVE_KEY.as_bytes().to_vec(), live(&old.live), live(&self.live));
+        for (node, presence) in old.presence.iter().filter(|(node, _)| !self.presence.contains_key(node)) {
+            change(presence_key(*node), Some(presence.encode()), None);
         }
+
         let names =
             old.leases.keys().chain(self.leases.keys().filter(|name| !old.leases.contains_key(*name)));
         for name in names {
-            let value = |board: &Self| board.leases.get(name).map(|holder| holder.encode());
+            let value = |state: &Self| state.leases.get(name).map(|holder| holder.encode());
             change(lease_key(name), value(old), value(self));
         }
         command
     }
 }
 
-pub(super) fn here_key(node: NodeId) -> Vec<u8> {
-    format!("{HERE}{:016x}", node.0).into_bytes()
+pub(super) fn presence_key(node: NodeId) -> Vec<u8> {
+    format!("{PRESENCE_PREFIX}{:016x}", node.0).into_bytes()
 }
 
 pub(super) fn lease_key(name: &str) -> Vec<u8> {
-    format!("{LEASE}{name}").into_bytes()
+    format!("{LEASE_PREFIX}{name}").into_bytes()
 }
 
 pub(super) fn encode_live(live: &BTreeMap<NodeId, u64>) -> Vec<u8> {
     let mut text = String::new();
-    for (node, life) in live {
+    for (node, incarnation) in live {
         // Writing into a String cannot fail.
-        let _ = write!(text, "{:016x}:{life:016x} ", node.0);
+        let _ = write!(text, "{:016x}:{incarnation:016x} ", node.0);
     }
     text.into_bytes()
 }
 
 pub(super) fn decode_live(bytes: &[u8]) -> Option<BTreeMap<NodeId, u64>> {
     let pair = |word: &str| {
-        let (node, life) = word.split_once(':')?;
-        Some((NodeId(u64::from_str_radix(node, 16).ok()?), u64::from_str_radix(life, 16).ok()?))
+        let (node, incarnation) = word.split_once(':')?;
+        Some((NodeId(u64::from_str_radix(node, 16).ok()?), u64::from_str_radix(incarnation, 16).ok()?))
     };
     std::str::from_utf8(bytes).ok()?.split_ascii_whitespace().map(pair).collect()
 }

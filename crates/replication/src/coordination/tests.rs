@@ -2,8 +2,8 @@
 
 use super::state::{decode_live, encode_live};
 use super::*;
-use crate::cluster_test::{TIMEOUT, three, until};
-use crate::node_test::{config, peering, run};
+use crate::cluster_test::{TIMEOUT, start_three_nodes, wait_until};
+use crate::node_test::{run_async_test, test_config, test_peering};
 use crate::{Replication, ReplicationConfig};
 
 const SENDER: &str = "sender";
@@ -11,10 +11,10 @@ const SENDER: &str = "sender";
 async fn open(config: &ReplicationConfig) -> Arc<Replication> {
     let clock = Arc::new(model::seam::SystemClock::new());
     let mut registry = prometheus_client::registry::Registry::default();
-    Replication::open(config.clone(), peering().await, clock, &mut registry).await.unwrap()
+    Replication::open(config.clone(), test_peering().await, clock, &mut registry).await.unwrap()
 }
 
-async fn wait_for(offered: &mut watch::Receiver<Option<Lease>>) -> Lease {
+async fn wait_for_lease(offered: &mut watch::Receiver<Option<Lease>>) -> Lease {
     let lease =
         tokio::time::timeout(TIMEOUT, offered.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
     lease.unwrap()
@@ -27,86 +27,110 @@ fn pair(key: &str, value: &str) -> CoordinationWrite {
 struct Echo(u64);
 
 impl Responder for Echo {
-    fn answer(&self, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(async move { Ok([&question[..], self.0.to_string().as_bytes()].concat()) })
+    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(async move { Ok([&request[..], self.0.to_string().as_bytes()].concat()) })
     }
 }
 
 #[test]
-fn a_node_alone_has_every_duty_and_finds_what_it_wrote_after_a_restart() {
-    run(async {
+fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
+    run_async_test(async {
         let dir = tempfile::tempdir().unwrap();
-        let config = config(dir.path());
+        let config = test_config(dir.path());
         let node = open(&config).await;
-        let duties = node.duties();
-        let first = wait_for(&mut duties.offer(SENDER)).await;
-        duties.write(&first, vec![pair("a/1", "x"), pair("a/2", "y"), pair("b", "z")]).await.unwrap();
-        duties.write(&first, vec![(b"a/2".to_vec(), None)]).await.unwrap();
-        assert_eq!(duties.read(b"a/").unwrap(), [(b"a/1".to_vec(), b"x".to_vec())]);
-        assert!(duties.change(vec![pair("b", "z")], vec![pair("b", "w")]).await.unwrap());
+        let coordinator = node.coordinator();
+        let first = wait_for_lease(&mut coordinator.offer_lease(SENDER)).await;
+
+        coordinator
+            .write_with_lease(&first, vec![pair("a/1", "x"), pair("a/2", "y"), pair("b", "z")])
+            .await
+            .unwrap();
+        coordinator.write_with_lease(&first, vec![(b"a/2".to_vec(), None)]).await.unwrap();
+        assert_eq!(coordinator.scan_prefix(b"a/").unwrap(), [(b"a/1".to_vec(), b"x".to_vec())]);
+        assert!(coordinator.compare_and_set(vec![pair("b", "z")], vec![pair("b", "w")]).await.unwrap());
         assert!(
-            !duties.change(vec![pair("b", "z"), ("c".into(), None)], vec![pair("c", "w")]).await.unwrap()
+            !coordinator
+                .compare_and_set(vec![pair("b", "z"), ("c".into(), None)], vec![pair("c", "w")])
+                .await
+                .unwrap()
         );
+
         node.shutdown().await.unwrap();
         drop(node);
         let node = open(&config).await;
-        let duties = node.duties();
-        let second = wait_for(&mut duties.offer(SENDER)).await;
-        assert!(second.number() > first.number());
-        assert_eq!(duties.write(&first, vec![pair("a/1", "old")]).await, Err(LeaseWriteError::Lost));
-        assert_eq!(duties.get(b"a/1").unwrap(), Some(b"x".to_vec()));
-        duties.withdraw(SENDER).await.unwrap();
-        until("the lease is gone", async || duties.ask(SENDER, Vec::new()).await.is_err()).await;
+        let coordinator = node.coordinator();
+        let second = wait_for_lease(&mut coordinator.offer_lease(SENDER)).await;
+        assert!(second.handover_count() > first.handover_count());
+
+        assert_eq!(
+            coordinator.write_with_lease(&first, vec![pair("a/1", "old")]).await,
+            Err(LeaseWriteError::Lost)
+        );
+        assert_eq!(coordinator.get(b"a/1").unwrap(), Some(b"x".to_vec()));
+
+        coordinator.withdraw_offer(SENDER).await.unwrap();
+        wait_until("the lease is gone", async || {
+            coordinator.request_holder(SENDER, Vec::new()).await.is_err()
+        })
+        .await;
         node.shutdown().await.unwrap();
     });
 }
 
 #[test]
-fn one_node_of_three_has_a_duty_and_another_one_once_it_is_gone() {
-    run(async {
-        let (_sites, _, mut nodes) = three(3).await;
-        let mut offers: Vec<_> = nodes.iter().map(|node| node.duties().offer(SENDER)).collect();
-        for (at, node) in nodes.iter().enumerate() {
-            node.duties().answer(SENDER, Arc::new(Echo(at as u64)));
+fn lease_has_one_holder_and_fails_over_when_it_dies() {
+    run_async_test(async {
+        let (_sites, _, mut nodes) = start_three_nodes(3).await;
+        let mut offers: Vec<_> = nodes.iter().map(|node| node.coordinator().offer_lease(SENDER)).collect();
+        for (index, node) in nodes.iter().enumerate() {
+            node.coordinator().register_handler(SENDER, Arc::new(Echo(index as u64)));
         }
-        let mut participants: Vec<_> = nodes.iter().map(|node| node.duties().participants(SENDER)).collect();
+
+        let mut participants: Vec<_> =
+            nodes.iter().map(|node| node.coordinator().watch_participants(SENDER)).collect();
         for participants in &mut participants {
             tokio::time::timeout(TIMEOUT, participants.wait_for(|participants| participants.len() == 3))
                 .await
                 .unwrap()
                 .unwrap();
         }
+
         let holder =
             |offers: &[watch::Receiver<Option<Lease>>]| offers.iter().position(|o| o.borrow().is_some());
-        until("somebody has it", async || holder(&offers).is_some()).await;
-        let at = holder(&offers).unwrap();
-        let lease = wait_for(&mut offers[at]).await;
+        wait_until("a node holds the lease", async || holder(&offers).is_some()).await;
+        let index = holder(&offers).unwrap();
+        let lease = wait_for_lease(&mut offers[index]).await;
         assert_eq!(offers.iter().filter(|offer| offer.borrow().is_some()).count(), 1);
-        nodes[at].duties().write(&lease, vec![pair("k", "first")]).await.unwrap();
+
+        nodes[index].coordinator().write_with_lease(&lease, vec![pair("k", "first")]).await.unwrap();
         for node in &nodes {
-            until("it is asked from everywhere", async || {
-                node.duties().ask(SENDER, b"who ".to_vec()).await == Ok(format!("who {at}").into_bytes())
+            wait_until("every node can reach the holder", async || {
+                node.coordinator().request_holder(SENDER, b"who ".to_vec()).await
+                    == Ok(format!("who {index}").into_bytes())
             })
             .await;
         }
-        // Its writes are refused from the moment at which another one has the duty.
-        let gone = nodes.remove(at);
-        offers.remove(at);
-        participants.remove(at);
-        gone.abandon().await;
-        until("another one has it", async || holder(&offers).is_some()).await;
+
+        // The old holder's writes are rejected as soon as another node holds the lease.
+        let old_holder = nodes.remove(index);
+        offers.remove(index);
+        participants.remove(index);
+        old_holder.simulate_kill().await;
+        wait_until("another node holds the lease", async || holder(&offers).is_some()).await;
         let next = holder(&offers).unwrap();
-        let taken = wait_for(&mut offers[next]).await;
-        assert!(taken.number() > lease.number());
-        assert_eq!(nodes[next].duties().get(b"k").unwrap(), Some(b"first".to_vec()));
+        let new_lease = wait_for_lease(&mut offers[next]).await;
+
+        assert!(new_lease.handover_count() > lease.handover_count());
+        assert_eq!(nodes[next].coordinator().get(b"k").unwrap(), Some(b"first".to_vec()));
         assert_eq!(
-            nodes[next].duties().write(&lease, vec![pair("k", "late")]).await,
+            nodes[next].coordinator().write_with_lease(&lease, vec![pair("k", "late")]).await,
             Err(LeaseWriteError::Lost)
         );
         assert_eq!(participants[next].borrow().len(), 2);
-        // Given back, it goes to the last one at once.
-        nodes[next].duties().withdraw(SENDER).await.unwrap();
-        wait_for(&mut offers[1 - next]).await;
+
+        // After a withdrawal, the lease passes to the last node immediately.
+        nodes[next].coordinator().withdraw_offer(SENDER).await.unwrap();
+        wait_for_lease(&mut offers[1 - next]).await;
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -114,45 +138,51 @@ fn one_node_of_three_has_a_duty_and_another_one_once_it_is_gone() {
 }
 
 #[test]
-fn who_does_a_duty_keeps_it_while_it_is_there() {
-    let here = |life, names: &[&str]| NodePresence {
-        life,
+fn holder_keeps_its_lease_while_it_is_live() {
+    let presence = |incarnation, names: &[&str]| NodePresence {
+        incarnation,
         since: 5,
-        names: names.iter().map(|n| (*n).to_owned()).collect(),
+        offers: names.iter().map(|n| (*n).to_owned()).collect(),
     };
     let node = NodeId;
-    let both = BTreeMap::from([(node(1), here(10, &["a", "b"])), (node(2), here(20, &["a", "b"]))]);
-    let board = CoordinationState { here: both, ..CoordinationState::default() };
+    let both = BTreeMap::from([(node(1), presence(10, &["a", "b"])), (node(2), presence(20, &["a", "b"]))]);
+    let state = CoordinationState { presence: both, ..CoordinationState::default() };
     let all = |_| true;
-    let first = board.reconciled(all, all).unwrap();
+
+    let first = state.reassign_leases(all, all).unwrap();
     assert_eq!((first.leases["a"].node, first.leases["b"].node), (node(1), node(2)));
-    assert_eq!(first.reconciled(all, all), None);
-    // Another run of the process knows nothing of what it did.
-    let mut again = first.clone();
-    again.here.insert(node(1), here(11, &["a", "b"]));
+    assert_eq!(first.reassign_leases(all, all), None);
+
+    // A new incarnation of the holder gets a new lease, because it has lost its memory.
+    let mut restarted = first.clone();
+    restarted.presence.insert(node(1), presence(11, &["a", "b"]));
     assert_eq!(
-        again.reconciled(all, all).unwrap().leases["a"],
-        LeaseHolder { node: node(1), life: 11, number: 2 }
+        restarted.reassign_leases(all, all).unwrap().leases["a"],
+        LeaseHolder { node: node(1), incarnation: 11, handover_count: 2 }
     );
-    let silent = first.reconciled(|one| one != node(1), all).unwrap();
-    assert_eq!(silent.leases["a"], LeaseHolder { node: node(2), life: 20, number: 2 });
-    assert_eq!(silent.participants("a"), [Participant { node: node(2), life: 20, since: 5 }]);
-    // Nobody is there: it stays with whom it was, for its number.
-    assert_eq!(first.reconciled(|_| false, all).unwrap().leases, first.leases);
-    let removed = first.reconciled(all, |one| one != node(1)).unwrap();
-    assert_eq!(removed.here.len(), 1);
-    let command = removed.command(&first);
+
+    let after_failure = first.reassign_leases(|id| id != node(1), all).unwrap();
+    assert_eq!(after_failure.leases["a"], LeaseHolder { node: node(2), incarnation: 20, handover_count: 2 });
+    assert_eq!(after_failure.participants("a"), [Participant { node: node(2), incarnation: 20, since: 5 }]);
+
+    // With no live node, the old holder is kept to preserve the handover count.
+    assert_eq!(first.reassign_leases(|_| false, all).unwrap().leases, first.leases);
+
+    let removed = first.reassign_leases(all, |id| id != node(1)).unwrap();
+    assert_eq!(removed.presence.len(), 1);
+    let command = removed.diff_command(&first);
     assert_eq!((command.expect.len(), command.writes.len()), (3, 3));
+
     for holder in first.leases.values() {
         assert_eq!(LeaseHolder::decode(std::str::from_utf8(&holder.encode()).unwrap()), Some(*holder));
     }
     assert_eq!(decode_live(&encode_live(&first.live)), Some(first.live.clone()));
     assert_eq!(
-        NodePresence::decode(std::str::from_utf8(&here(3, &["x"]).encode()).unwrap()),
-        Some(here(3, &["x"]))
+        NodePresence::decode(std::str::from_utf8(&presence(3, &["x"]).encode()).unwrap()),
+        Some(presence(3, &["x"]))
     );
     assert_eq!(
-        NodePresence::decode(std::str::from_utf8(&here(3, &[]).encode()).unwrap()),
-        Some(here(3, &[]))
+        NodePresence::decode(std::str::from_utf8(&presence(3, &[]).encode()).unwrap()),
+        Some(presence(3, &[]))
     );
 }

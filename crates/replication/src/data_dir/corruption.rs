@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use super::{DataDir, MembershipState, write_synced};
 use crate::ReplicationError;
 
-/// A part of the folder.
+/// A part of the data directory that can be quarantined as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DataDirPart {
     Log,
@@ -30,120 +30,127 @@ impl DataDirPart {
     }
 }
 
-/// What this node knew of others when it last ran.
+/// The other storage nodes, as last recorded by this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KnownPeers {
-    /// Whether they can do without it: each shard here has enough other copies, and so has the meta group.
-    pub(crate) have_all: bool,
+    /// Whether the peers can rebuild this node: each local shard and the meta group have enough
+    /// other replicas.
+    pub(crate) have_all_data: bool,
     pub(crate) addresses: Vec<String>,
 }
 
-/// A line of DAMAGED: the part, whether it was moved aside, and what is wrong.
-type Line = (String, bool, String);
+/// A line of DAMAGED: the name of the part, whether it was moved aside, and the reason.
+type CorruptPart = (String, bool, String);
 
 impl DataDir {
-    /// Takes note of what others have; on disk when it returns.
-    pub(crate) fn note_others(&self, others: &KnownPeers) -> Result<(), ReplicationError> {
-        if self.others() == *others {
+    /// Durably records the peers in OTHERS.
+    pub(crate) fn record_known_peers(&self, peers: &KnownPeers) -> Result<(), ReplicationError> {
+        if self.known_peers() == *peers {
             return Ok(());
         }
-        let first = if others.have_all { "have all" } else { "lack some" };
+        let first = if peers.have_all_data { "have all" } else { "lack some" };
         let lines: Vec<&str> =
-            std::iter::once(first).chain(others.addresses.iter().map(String::as_str)).collect();
+            std::iter::once(first).chain(peers.addresses.iter().map(String::as_str)).collect();
         let path = self.dir.join("OTHERS");
         write_synced(&self.dir, &path, (lines.join("\n") + "\n").as_bytes())
             .map_err(ReplicationError::io(path.display().to_string(), "write"))
     }
 
-    /// What others have; nothing where that was never noted, or the note is cut short.
-    pub(crate) fn others(&self) -> KnownPeers {
+    /// Reads the peers from OTHERS. Returns none if the file is missing or truncated.
+    pub(crate) fn known_peers(&self) -> KnownPeers {
         let text = std::fs::read_to_string(self.dir.join("OTHERS")).unwrap_or_default();
         let mut lines = text.strip_suffix('\n').unwrap_or_default().lines();
-        let have_all = lines.next() == Some("have all");
-        KnownPeers { have_all, addresses: lines.map(str::to_owned).collect() }
+        let have_all_data = lines.next() == Some("have all");
+        KnownPeers { have_all_data, addresses: lines.map(str::to_owned).collect() }
     }
 
-    /// Whether this node can go on after `error`, which came of opening a part of the folder, by getting everything from others.
-    pub(crate) fn may_heal(&self, error: &ReplicationError) -> bool {
-        error.is_damage()
+    /// Returns whether this node can recover from `error`, raised by opening a part of the
+    /// directory, by fetching all data from peers.
+    pub(crate) fn can_rebuild_from_peers(&self, error: &ReplicationError) -> bool {
+        error.is_corruption()
             && matches!(self.identity().standing, MembershipState::Member { .. })
-            && self.others().have_all
+            && self.known_peers().have_all_data
     }
 
-    /// Notes that a part is damaged: the next start goes on without it.
-    pub(crate) fn note_damage(&self, part: DataDirPart, reason: &str) -> Result<(), ReplicationError> {
-        let mut lines = self.damaged()?;
+    /// Records that a part is corrupt, so that the next start continues without it.
+    pub(crate) fn record_corruption(&self, part: DataDirPart, reason: &str) -> Result<(), ReplicationError> {
+        let mut lines = self.read_corrupt_parts()?;
         lines.retain(|(name, ..)| name != part.name());
         lines.push((part.name().to_owned(), false, reason.replace('\n', " ")));
-        self.write_damaged(&lines)
+        self.write_corrupt_parts(&lines)
     }
 
-    /// Moves what is damaged aside. Before log and database are opened.
-    pub(crate) fn set_aside(&self) -> Result<(), ReplicationError> {
-        let mut lines = self.damaged()?;
-        let aside = self.dir.join("damaged");
+    /// Moves the corrupt parts to `damaged/`. Must be called before the WAL and the database are
+    /// opened.
+    pub(crate) fn move_corrupt_parts_aside(&self) -> Result<(), ReplicationError> {
+        let mut lines = self.read_corrupt_parts()?;
+        let aside_dir = self.dir.join("damaged");
         for (part, moved, reason) in lines.iter_mut().filter(|(_, moved, _)| !moved) {
-            let (from, to) = (self.dir.join(&*part), aside.join(&*part));
-            let done = std::fs::create_dir_all(&aside).and_then(|()| {
+            let (from, to) = (self.dir.join(&*part), aside_dir.join(&*part));
+            let result = std::fs::create_dir_all(&aside_dir).and_then(|()| {
                 if to.try_exists()? {
-                    // That of before is worth more than what has come since, or it was moved and that is not noted.
-                    remove(&from)
+                    // Keep the part that was moved earlier: it is worth more than the data written
+                    // since, or it is this part and the move was not recorded.
+                    remove_if_exists(&from)
                 } else {
                     std::fs::rename(&from, &to)
                 }
             });
-            done.map_err(ReplicationError::io(from.display().to_string(), "move corrupt data"))?;
+            result.map_err(ReplicationError::io(from.display().to_string(), "move corrupt data"))?;
             tracing::error!(%part, %reason, "part of the data directory is corrupt and was moved to `damaged/`; rebuilding this node's replicas from other \
                  nodes");
             *moved = true;
         }
-        if lines.is_empty() { Ok(()) } else { self.write_damaged(&lines) }
+
+        if lines.is_empty() { Ok(()) } else { self.write_corrupt_parts(&lines) }
     }
 
-    /// What is damaged, for people, until [`DataDir::end_damage`].
-    pub(crate) fn damage(&self) -> Result<Option<String>, ReplicationError> {
-        let reasons: Vec<String> = self.damaged()?.into_iter().map(|(.., reason)| reason).collect();
+    /// Describes the recorded corruption for operators. Returns `None` after
+    /// [`DataDir::clear_corruption`].
+    pub(crate) fn corruption_reason(&self) -> Result<Option<String>, ReplicationError> {
+        let reasons: Vec<String> =
+            self.read_corrupt_parts()?.into_iter().map(|(.., reason)| reason).collect();
         Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
     }
 
-    /// This node has new replicas: nothing of what was damaged counts any more.
-    pub(crate) fn end_damage(&self) -> Result<(), ReplicationError> {
+    /// Deletes the record of corrupt parts, once this node has new replicas.
+    pub(crate) fn clear_corruption(&self) -> Result<(), ReplicationError> {
         let path = self.dir.join("DAMAGED");
-        remove(&path).map_err(ReplicationError::io(path.display().to_string(), "remove"))
+        remove_if_exists(&path).map_err(ReplicationError::io(path.display().to_string(), "remove"))
     }
 
-    /// Deletes what was moved aside, if there is something.
-    pub(crate) fn remove_aside(&self) -> std::io::Result<()> {
-        remove(&self.dir.join("damaged"))
+    /// Deletes the corrupt parts that were moved aside, if any.
+    pub(crate) fn delete_corrupt_parts(&self) -> std::io::Result<()> {
+        remove_if_exists(&self.dir.join("damaged"))
     }
 
-    fn damaged(&self) -> Result<Vec<Line>, ReplicationError> {
+    fn read_corrupt_parts(&self) -> Result<Vec<CorruptPart>, ReplicationError> {
         let path = self.dir.join("DAMAGED");
         let text = match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
             read => read.map_err(ReplicationError::io(path.display().to_string(), "read"))?,
         };
-        let line = |line: &str| -> Option<Line> {
-            let (part, rest) = line.split_once(' ')?;
+        let parse_line = |parse_line: &str| -> Option<CorruptPart> {
+            let (part, rest) = parse_line.split_once(' ')?;
             let (moved, reason) = rest.split_once(' ')?;
             Some((part.to_owned(), moved == "moved", reason.to_owned()))
         };
-        Ok(text.lines().filter_map(line).collect())
+        Ok(text.lines().filter_map(parse_line).collect())
     }
 
-    fn write_damaged(&self, lines: &[Line]) -> Result<(), ReplicationError> {
+    fn write_corrupt_parts(&self, lines: &[CorruptPart]) -> Result<(), ReplicationError> {
         let path = self.dir.join("DAMAGED");
-        let line = |(part, moved, reason): &Line| {
+        let format_line = |(part, moved, reason): &CorruptPart| {
             format!("{part} {} {reason}\n", if *moved { "moved" } else { "here" })
         };
-        let text: String = lines.iter().map(line).collect();
+        let text: String = lines.iter().map(format_line).collect();
         write_synced(&self.dir, &path, text.as_bytes())
             .map_err(ReplicationError::io(path.display().to_string(), "write"))
     }
 }
 
-/// Removes a file or folder, if it is there.
-fn remove(path: &PathBuf) -> std::io::Result<()> {
+/// Removes a file or directory if it exists.
+fn remove_if_exists(path: &PathBuf) -> std::io::Result<()> {
     let removed = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
     match removed {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -156,41 +163,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_damaged_goes_aside_once_and_the_first_of_it_stays() {
+    fn corrupt_part_is_moved_aside_once_and_the_first_one_is_kept() {
         let temp = tempfile::tempdir().unwrap();
-        let folder = DataDir::open(temp.path(), None).unwrap();
-        let corrupt = ReplicationError::Damaged { group: "g".into(), reason: "gone".into() };
-        folder.set_standing(MembershipState::Member { cluster_id: 1, meta_replica: 2 }).unwrap();
-        assert!(!folder.may_heal(&corrupt), "nobody knows what others have");
-        let others = KnownPeers { have_all: true, addresses: vec!["h:1".into(), "h:2".into()] };
-        folder.note_others(&others).unwrap();
-        assert_eq!(folder.others(), others);
-        assert!(folder.may_heal(&corrupt) && !folder.may_heal(&ReplicationError::Meta("x".into())));
-        folder.set_aside().unwrap();
-        assert_eq!(folder.damage().unwrap(), None);
+        let data_dir = DataDir::open(temp.path(), None).unwrap();
+        let corrupt = ReplicationError::Corrupt { group: "g".into(), reason: "gone".into() };
+        data_dir.set_membership_state(MembershipState::Member { cluster_id: 1, meta_replica: 2 }).unwrap();
+        assert!(!data_dir.can_rebuild_from_peers(&corrupt), "no peers are recorded");
+
+        let peers = KnownPeers { have_all_data: true, addresses: vec!["h:1".into(), "h:2".into()] };
+        data_dir.record_known_peers(&peers).unwrap();
+        assert_eq!(data_dir.known_peers(), peers);
+        assert!(
+            data_dir.can_rebuild_from_peers(&corrupt)
+                && !data_dir.can_rebuild_from_peers(&ReplicationError::Meta("x".into()))
+        );
+        data_dir.move_corrupt_parts_aside().unwrap();
+        assert_eq!(data_dir.corruption_reason().unwrap(), None);
 
         let put = |text: &str| {
-            std::fs::create_dir_all(folder.store_dir()).unwrap();
-            std::fs::write(folder.store_dir().join("file"), text).unwrap();
+            std::fs::create_dir_all(data_dir.store_dir()).unwrap();
+            std::fs::write(data_dir.store_dir().join("file"), text).unwrap();
         };
-        let aside = || std::fs::read_to_string(temp.path().join("damaged/db/file")).unwrap();
+        let read_moved_file = || std::fs::read_to_string(temp.path().join("damaged/db/file")).unwrap();
         for (text, reason) in [("first", "a bit\nflipped"), ("second", "another one")] {
             put(text);
-            folder.note_damage(DataDirPart::Database, reason).unwrap();
-            folder.set_aside().unwrap();
-            assert!(!folder.store_dir().try_exists().unwrap());
-            assert_eq!(aside(), "first");
-            // What is made in its place stays.
+            data_dir.record_corruption(DataDirPart::Database, reason).unwrap();
+            data_dir.move_corrupt_parts_aside().unwrap();
+            assert!(!data_dir.store_dir().try_exists().unwrap());
+            assert_eq!(read_moved_file(), "first");
+            // A new database in place of the corrupt one is not moved.
             put("new");
-            folder.set_aside().unwrap();
-            assert!(folder.store_dir().try_exists().unwrap());
+            data_dir.move_corrupt_parts_aside().unwrap();
+            assert!(data_dir.store_dir().try_exists().unwrap());
         }
-        folder.note_damage(DataDirPart::Log, "torn").unwrap();
-        assert_eq!(folder.damage().unwrap().as_deref(), Some("another one; torn"));
-        folder.end_damage().unwrap();
-        assert_eq!(folder.damage().unwrap(), None);
-        folder.remove_aside().unwrap();
-        folder.remove_aside().unwrap();
+
+        data_dir.record_corruption(DataDirPart::Log, "torn").unwrap();
+        assert_eq!(data_dir.corruption_reason().unwrap().as_deref(), Some("another one; torn"));
+        data_dir.clear_corruption().unwrap();
+        assert_eq!(data_dir.corruption_reason().unwrap(), None);
+        data_dir.delete_corrupt_parts().unwrap();
+        data_dir.delete_corrupt_parts().unwrap();
         assert!(!temp.path().join("damaged").try_exists().unwrap());
     }
 }

@@ -5,11 +5,12 @@ use std::path::Path;
 use crate::ReplicationError;
 use crate::config::{PeerSecret, PeerTls};
 
-/// Where a node keeps a secret that nobody gave it.
-const OWN: &str = "cluster.secret";
+/// The file in which a node keeps the secret that it generates itself.
+const GENERATED_SECRET_FILE: &str = "cluster.secret";
 
-/// What connections of the node with the data folder `dir` are protected by.
-pub(crate) fn security(
+/// Loads the secret and TLS certificates for the peer connections of the node with the data
+/// directory `dir`.
+pub(crate) fn load_peer_security(
     secret: &PeerSecret,
     tls: Option<&PeerTls>,
     dir: &Path,
@@ -18,10 +19,11 @@ pub(crate) fn security(
     let secret = match secret {
         PeerSecret::None => rpc::Secret::none(),
         PeerSecret::Text(text) => rpc::Secret::new(text)?,
-        PeerSecret::File(file) => rpc::Secret::file(file.clone())?,
+        PeerSecret::File(file) => rpc::Secret::from_file(file.clone())?,
         PeerSecret::Own => {
-            let file = std::path::absolute(dir.join(OWN)).unwrap_or_else(|_| dir.join(OWN));
-            let secret = rpc::Secret::own(file.clone())?;
+            let file = std::path::absolute(dir.join(GENERATED_SECRET_FILE))
+                .unwrap_or_else(|_| dir.join(GENERATED_SECRET_FILE));
+            let secret = rpc::Secret::load_or_create(file.clone())?;
             tracing::info!(
                 file = %file.display(),
                 "client passwords are configured without --cluster.secret-file: other nodes need the secret in this file to join"
@@ -29,6 +31,7 @@ pub(crate) fn security(
             secret
         }
     };
+
     let tls = tls
         .cloned()
         .map(|PeerTls { cert, key, ca }| rpc::Tls::load(rpc::TlsFiles { cert, key, ca }, cluster_name));

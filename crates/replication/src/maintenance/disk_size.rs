@@ -9,7 +9,7 @@ use model::Failure;
 use parking_lot::Mutex;
 use storage::MetaWrite;
 
-use super::retention::ms;
+use super::retention::duration_ms;
 use crate::context::Context;
 use crate::meta::settings::SizeLimit;
 use crate::raft::command::Command;
@@ -18,18 +18,18 @@ use crate::shard::LocalShards;
 /// A change by less than this fraction is ignored: the size of some file systems varies with their use.
 const TOLERANCE_DIVISOR: u64 = 100;
 
-/// A disk that is too small for this node's data under the limit.
+/// A disk that has shrunk so far that this node's data exceeds the size limit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ShrunkDisk {
     pub(super) previous_bytes: u64,
     pub(super) bytes: u64,
-    /// Monotonic time. A restart begins the delay again.
+    /// The monotonic time at which the reduction was detected. A restart begins the delay again.
     since: Duration,
 }
 
 impl ShrunkDisk {
     pub(super) fn waited_ms(&self, context: &Context) -> i64 {
-        ms(context.clock.monotonic().saturating_sub(self.since))
+        duration_ms(context.clock.monotonic_time().saturating_sub(self.since))
     }
 }
 
@@ -39,11 +39,11 @@ pub(crate) struct DiskSize(Mutex<Option<ShrunkDisk>>);
 
 impl DiskSize {
     /// The reduction that waits for its delay, if any.
-    pub(super) fn pending(&self) -> Option<ShrunkDisk> {
+    pub(super) fn pending_shrink(&self) -> Option<ShrunkDisk> {
         *self.0.lock()
     }
 
-    /// The bytes that `limit` allows this node, which has `used` bytes of data.
+    /// Returns the bytes that `limit` allows this node, which has `used` bytes of data.
     pub(super) async fn limit_bytes(
         &self,
         local: &LocalShards,
@@ -51,10 +51,10 @@ impl DiskSize {
         used: u64,
     ) -> Result<Option<u64>, Failure> {
         let context = &local.context;
-        let bytes = context.guard.total();
+        let bytes = context.disk_guard.total_bytes();
         if !matches!(limit, SizeLimit::Percent(_)) || bytes == 0 {
             *self.0.lock() = None;
-            return Ok(limit.bytes(bytes).filter(|limit| *limit > 0));
+            return Ok(limit.to_bytes(bytes).filter(|limit| *limit > 0));
         }
 
         let key = format!("disk-size/{}", context.node).into_bytes();
@@ -63,26 +63,27 @@ impl DiskSize {
         let has_changed = bytes.abs_diff(previous_bytes) > previous_bytes / TOLERANCE_DIVISOR;
 
         if has_changed && bytes < previous_bytes {
-            let cluster = context.cluster()?;
+            let cluster = context.cluster_state()?;
             // Replicas that are still starting or arriving are not part of `used`.
             if local.ready_shards().len() < cluster.replicas_on(context.node).len() {
-                return Ok(limit.bytes(previous_bytes));
+                return Ok(limit.to_bytes(previous_bytes));
             }
 
-            let since = self.pending().map_or_else(|| context.clock.monotonic(), |shrunk| shrunk.since);
+            let since =
+                self.pending_shrink().map_or_else(|| context.clock.monotonic_time(), |shrunk| shrunk.since);
             let shrunk = ShrunkDisk { previous_bytes, bytes, since };
-            let deletes = limit.bytes(bytes).is_some_and(|limit| used > limit);
-            if deletes && shrunk.waited_ms(context) < cluster.settings.retention_delay_ms() {
+            let would_delete = limit.to_bytes(bytes).is_some_and(|limit| used > limit);
+            if would_delete && shrunk.waited_ms(context) < cluster.settings.retention_delay_ms() {
                 *self.0.lock() = Some(shrunk);
-                return Ok(limit.bytes(previous_bytes));
+                return Ok(limit.to_bytes(previous_bytes));
             }
         }
 
         if has_changed {
             let writes = vec![MetaWrite::Put { key, value: bytes.to_le_bytes().to_vec() }];
-            context.command(&Command { expect: Vec::new(), writes }).await?;
+            context.commit_command(&Command { expect: Vec::new(), writes }).await?;
         }
         *self.0.lock() = None;
-        Ok(limit.bytes(bytes))
+        Ok(limit.to_bytes(bytes))
     }
 }

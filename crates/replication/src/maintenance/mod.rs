@@ -34,94 +34,101 @@ mod size_limit;
 mod size_plan;
 pub(crate) mod throttle;
 
-/// How often things are looked at.
+/// The base interval of the maintenance loops.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The same until a new cluster has decided what it keeps.
-const FIRST_CHECK: Duration = Duration::from_millis(100);
-/// How often deleted samples are taken off the disk.
-const CLEAN: Duration = Duration::from_secs(600);
-/// How often retention is looked at.
-const RETAIN: Duration = Duration::from_secs(10);
-/// How often idle series are looked at.
-const SWEEP: Duration = Duration::from_secs(60);
-/// How long after a start no series counts as idle: a clock that was ahead is set right meanwhile. One that ended has ended.
-const SETTLE: Duration = Duration::from_secs(600);
-/// Unflushed bytes for each series from which on a flush is worth what it writes of open rows: about fifty samples.
+/// The interval between retention checks until a new cluster has a retention record.
+const INITIAL_RETENTION_INTERVAL: Duration = Duration::from_millis(100);
+/// How often deleted samples are removed from disk.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
+/// How often retention is applied.
+const RETENTION_INTERVAL: Duration = Duration::from_secs(10);
+/// How often idle series are evicted.
+const EVICTION_INTERVAL: Duration = Duration::from_secs(60);
+/// How long after a start no series counts as idle, which leaves time to correct a clock that is
+/// ahead. Series that have ended are evicted regardless.
+const IDLE_GRACE_PERIOD: Duration = Duration::from_secs(600);
+/// The unflushed bytes per series, about fifty samples, above which a flush is worth the cost of
+/// writing the open rows.
 const FLUSH_BYTES_PER_SERIES: u64 = 200;
-/// Fewer are not worth the files that it makes.
+/// The lowest flush threshold. A smaller flush is not worth the files that it creates.
 const MIN_FLUSH_BYTES: u64 = 16 << 20;
 /// Bytes of one step of background work.
 const STEP_BYTES: u64 = 4 << 20;
 /// Bytes of replaced pages whose space is reclaimed although more days wait to be sealed.
 const RECLAIM_BYTES: u64 = 128 << 20;
-/// Series that leave the head with one entry, at most.
+/// The maximum number of series evicted from the head by one log entry.
 const EVICT_LIMIT: usize = 10_000;
-/// Between two such entries of a shard.
-const EVICT_PAUSE: Duration = Duration::from_millis(50);
-/// How long after its end a series leaves the head, ms: a target that is away for less keeps its series.
-const ENDED_MS: i64 = 600_000;
-/// The same where [`MANY`] series of a shard ended: their memory is wanted.
-const MANY_ENDED_MS: i64 = 120_000;
-/// So many series that ended are worth more than those of targets that come back.
-const MANY: usize = 10_000;
+/// The delay between two eviction entries of a shard.
+const EVICT_DELAY: Duration = Duration::from_millis(50);
+/// How long after it ended a series is evicted from the head, in ms. A target that is down for less
+/// keeps its series.
+const EVICT_ENDED_AFTER_MS: i64 = 600_000;
+/// Replaces [`EVICT_ENDED_AFTER_MS`] when [`MANY_ENDED_SERIES`] series of a shard have ended, to
+/// free their memory sooner.
+const EVICT_MANY_ENDED_AFTER_MS: i64 = 120_000;
+/// The number of ended series from which freeing memory matters more than keeping the series of
+/// targets that return.
+const MANY_ENDED_SERIES: usize = 10_000;
 
-/// The threads and tasks of upkeep.
+/// The maintenance threads of a node.
 pub(crate) struct MaintenanceTasks {
-    stop: Arc<Stop>,
+    stop: Arc<StopSignal>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 #[derive(Default)]
-struct Stop {
+struct StopSignal {
     stopped: Mutex<bool>,
     changed: Condvar,
-    /// The same as `stopped`, for futures.
+    /// Cancelled when `stopped` is set, so that futures can wait for it.
     cancellation: CancellationToken,
 }
 
-impl Stop {
+impl StopSignal {
     fn trigger(&self) {
         *self.stopped.lock() = true;
         self.changed.notify_all();
         self.cancellation.cancel();
     }
 
-    /// Runs `work` until it ends or it is time to stop. The groups stop first, so it could wait for them in vain.
-    fn block_on(&self, data: &Handle, work: impl Future<Output = ()>) {
-        data.block_on(self.cancellation.run_until_cancelled(work));
+    /// Runs `work` until it completes or the signal is triggered. The groups stop first, so `work`
+    /// could otherwise wait for them forever.
+    fn block_on(&self, runtime: &Handle, work: impl Future<Output = ()>) {
+        runtime.block_on(self.cancellation.run_until_cancelled(work));
     }
 
-    /// Waits for `pause`; true when it is time to stop.
-    fn wait(&self, pause: Duration) -> bool {
+    /// Sleeps for `timeout` or until the signal is triggered. Returns whether it is triggered.
+    fn wait_for_stop(&self, timeout: Duration) -> bool {
         let mut stopped = self.stopped.lock();
         if !*stopped {
-            self.changed.wait_for(&mut stopped, pause);
+            self.changed.wait_for(&mut stopped, timeout);
         }
         *stopped
     }
 }
 
 impl MaintenanceTasks {
-    pub(crate) fn start(local: &Arc<LocalShards>, data: &Handle) -> Result<Self, ReplicationError> {
-        let stop = Arc::new(Stop::default());
+    pub(crate) fn start(local: &Arc<LocalShards>, runtime: &Handle) -> Result<Self, ReplicationError> {
+        let stop = Arc::new(StopSignal::default());
         let mut threads = Vec::new();
         let mut spawn = |name: &'static str,
-                         run: fn(&LocalShards, &Stop, &Handle)|
+                         run: fn(&LocalShards, &StopSignal, &Handle)|
          -> Result<(), ReplicationError> {
-            let (local, stop, data) = (Arc::clone(local), Arc::clone(&stop), data.clone());
+            let (local, stop, runtime) = (Arc::clone(local), Arc::clone(&stop), runtime.clone());
             let thread =
-                std::thread::Builder::new().name(name.to_owned()).spawn(move || run(&local, &stop, &data));
+                std::thread::Builder::new().name(name.to_owned()).spawn(move || run(&local, &stop, &runtime));
             threads.push(thread.map_err(ReplicationError::io(name, "start thread"))?);
             Ok(())
         };
+
         spawn("disk-guard", watch_disk)?;
         spawn("seal", seal_when_woken)?;
         spawn("flush", flush_when_due)?;
-        spawn("background", background)?;
+        spawn("background", run_background_work)?;
         Ok(Self { stop, threads: Mutex::new(threads) })
     }
 
-    /// Ends the threads at their next step.
+    /// Stops the threads at their next step and waits for them to exit.
     pub(crate) fn stop(&self) {
         self.stop.trigger();
         for thread in self.threads.lock().drain(..) {
@@ -133,95 +140,114 @@ impl MaintenanceTasks {
     }
 }
 
-/// Takes from writes the work of turning tiles into pages. Shards learn of this thread at its next look.
-fn seal_when_woken(local: &LocalShards, stop: &Stop, _data: &Handle) {
-    while !stop.wait(Duration::ZERO) {
-        local.ready_shards().into_iter().for_each(|(_, handle)| handle.shard.seal_for_apply());
+/// Seals tiles into pages, which keeps that work off the write path. A new shard starts using this
+/// thread at its next iteration.
+fn seal_when_woken(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
+    while !stop.wait_for_stop(Duration::ZERO) {
+        local.ready_shards().into_iter().for_each(|(_, handle)| handle.shard.seal_on_this_thread());
         std::thread::park_timeout(CHECK_INTERVAL);
     }
 }
 
-fn watch_disk(local: &LocalShards, stop: &Stop, _data: &Handle) {
+fn watch_disk(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
     let context = &local.context;
     loop {
         if context.store.take_space_exhausted() {
-            context.guard.release_reserve();
+            context.disk_guard.release_reserve();
         }
-        context.guard.look(context.log.room());
-        context.store.set_disk_space(context.guard.room(), context.guard.free());
-        context.metrics.waiting_bytes.set(i64::try_from(local.waiting.used()).unwrap_or(i64::MAX));
-        let left = local.progress().entries_left;
-        context.metrics.replay_left.set(i64::try_from(left).unwrap_or(i64::MAX));
-        crate::shard::status::measure(local);
-        crate::shard::ready::look(local);
-        if stop.wait(CHECK_INTERVAL) {
+        context.disk_guard.refresh(context.log.available_bytes());
+        context.store.set_disk_space(context.disk_guard.usable_bytes(), context.disk_guard.free_bytes());
+
+        context
+            .metrics
+            .waiting_bytes
+            .set(i64::try_from(local.pending_bytes.used_bytes()).unwrap_or(i64::MAX));
+        let entries_left = local.progress().entries_left;
+        context.metrics.replay_entries_left.set(i64::try_from(entries_left).unwrap_or(i64::MAX));
+        crate::shard::status::update_cluster_metrics(local);
+        crate::shard::ready::update_readiness(local);
+
+        if stop.wait_for_stop(CHECK_INTERVAL) {
             return;
         }
     }
 }
 
-/// Flushes by age, by bytes, by the number of late samples, and by the length of the log.
-fn flush_when_due(local: &LocalShards, stop: &Stop, data: &Handle) {
-    let mut flushes = Flushes::default();
-    while !stop.wait(CHECK_INTERVAL) {
-        flushes.look(&local.context, data, &|| stop.wait(Duration::ZERO));
+/// Flushes shards by age, by unflushed bytes, by the number of out-of-order samples, and by the
+/// size of the WAL.
+fn flush_when_due(local: &LocalShards, stop: &StopSignal, runtime: &Handle) {
+    let mut scheduler = FlushScheduler::default();
+    while !stop.wait_for_stop(CHECK_INTERVAL) {
+        scheduler.flush_due_groups(&local.context, runtime, &|| stop.wait_for_stop(Duration::ZERO));
     }
 }
 
-/// Since when there is something to flush.
+/// Schedules flushes. Tracks since when each shard and the meta group have had unflushed data.
 #[derive(Default)]
-pub(crate) struct Flushes {
-    shards: HashMap<ShardId, Duration>,
-    meta: Option<Duration>,
+pub(crate) struct FlushScheduler {
+    shards_dirty_since: HashMap<ShardId, Duration>,
+    meta_dirty_since: Option<Duration>,
 }
 
-impl Flushes {
-    /// Flushes what is due now, until it is time to stop.
-    pub(crate) fn look(&mut self, context: &Context, data: &Handle, stops: &(dyn Fn() -> bool + Sync)) {
-        if context.failure().is_some() {
-            // What is not in the log for sure may not be stored, and a database that has failed takes nothing.
+impl FlushScheduler {
+    /// Flushes the groups that are due and purges the WAL. Returns early once `should_stop` is
+    /// true.
+    pub(crate) fn flush_due_groups(
+        &mut self,
+        context: &Context,
+        runtime: &Handle,
+        should_stop: &(dyn Fn() -> bool + Sync),
+    ) {
+        if context.storage_failure().is_some() {
+            // Entries that may be missing from the WAL must not be flushed, and a failed database
+            // accepts no writes.
             return;
         }
-        let now = context.clock.monotonic();
-        // Also those that serve nothing just now: the log must not grow for them.
+
+        let now = context.clock.monotonic_time();
+        // Include the replicas that are not serving, so that they do not make the WAL grow.
         let shards = context.running_shards();
         let mut due: Vec<(ShardId, Arc<Group>)> = Vec::new();
-        let mut rest: Vec<(u64, ShardId, Arc<Group>)> = Vec::new();
+        let mut not_due: Vec<(u64, ShardId, Arc<Group>)> = Vec::new();
         let (mut total, mut series) = (0, 0);
         for (id, group) in shards {
             let Target::Shard(shard) = group.target() else { continue };
-            let figures = shard.flush_due();
-            if figures.entries == 0 {
-                self.shards.remove(&id);
+            let stats = shard.flush_stats();
+            if stats.entries == 0 {
+                self.shards_dirty_since.remove(&id);
                 continue;
             }
-            let started = *self.shards.entry(id).or_insert(now);
-            let bytes = figures.sealed_bytes + figures.entry_bytes;
+            let dirty_since = *self.shards_dirty_since.entry(id).or_insert(now);
+            let bytes = stats.sealed_bytes + stats.entry_bytes;
             total += bytes;
-            series += figures.series;
-            if figures.is_urgent || now.saturating_sub(started) >= context.config.flush_age {
+            series += stats.series;
+            if stats.is_urgent || now.saturating_sub(dirty_since) >= context.config.flush_age {
                 due.push((id, group));
             } else {
-                rest.push((bytes, id, group));
+                not_due.push((bytes, id, group));
             }
         }
-        // Over the bound: the largest first, until half of it would be left.
-        rest.sort_by_key(|(bytes, ..)| std::cmp::Reverse(*bytes));
-        let mut rest = rest.into_iter();
-        let bound = (series * FLUSH_BYTES_PER_SERIES).max(MIN_FLUSH_BYTES).min(context.config.flush_bytes);
-        if total > bound {
-            while total > bound / 2
-                && let Some((bytes, id, group)) = rest.next()
+
+        // Above the threshold, flush the largest shards until half of the threshold remains.
+        not_due.sort_by_key(|(bytes, ..)| std::cmp::Reverse(*bytes));
+        let mut not_due = not_due.into_iter();
+        let threshold =
+            (series * FLUSH_BYTES_PER_SERIES).max(MIN_FLUSH_BYTES).min(context.config.flush_bytes);
+        if total > threshold {
+            while total > threshold / 2
+                && let Some((bytes, id, group)) = not_due.next()
             {
                 total -= bytes;
                 due.push((id, group));
             }
         }
-        // The log is too long: whoever holds its oldest segments back flushes, however little it has.
+
+        // If the WAL is too large, flush every group that pins its oldest segments, however little
+        // data it has.
         let mut meta_due = false;
         let meta = context.meta.load_full();
-        let mut held: Vec<u64> = Vec::new();
-        // For a member that is catching up, the WAL may take half of the disk's room.
+        let mut pinning_groups: Vec<u64> = Vec::new();
+        // For a member that is catching up, the WAL may take half of the usable disk space.
         let mut catching_up: Vec<u64> = context
             .groups
             .read()
@@ -229,51 +255,58 @@ impl Flushes {
             .filter(|group| group.has_member_catching_up())
             .map(|group| group.id.0)
             .collect();
-        catching_up.retain(|_| context.guard.room() > context.log.size());
-        if context.log.size() > context.config.log_bytes {
+        catching_up.retain(|_| context.disk_guard.usable_bytes() > context.log.disk_bytes());
+        if context.log.disk_bytes() > context.config.log_bytes {
             let keep = context.config.log_bytes / 2;
-            held = context
+            pinning_groups = context
                 .log
-                .holdings()
+                .retention_by_group()
                 .into_iter()
-                .filter(|h| h.behind_bytes > keep && !catching_up.contains(&h.group.0))
+                .filter(|h| h.retained_bytes > keep && !catching_up.contains(&h.group.0))
                 .map(|h| h.group.0)
                 .collect();
-            meta_due = meta.as_ref().is_some_and(|meta| held.contains(&meta.id.0));
+            meta_due = meta.as_ref().is_some_and(|meta| pinning_groups.contains(&meta.id.0));
             due.extend(
-                rest.filter(|(_, _, group)| held.contains(&group.id.0)).map(|(_, id, group)| (id, group)),
+                not_due
+                    .filter(|(_, _, group)| pinning_groups.contains(&group.id.0))
+                    .map(|(_, id, group)| (id, group)),
             );
         }
-        self.shards.retain(|id, _| due.iter().all(|(flushed, _)| flushed != id));
-        in_parallel(context, &due, |(_, group)| {
-            if !stops() {
-                flush_shard(context, group, held.contains(&group.id.0), data);
+
+        self.shards_dirty_since.retain(|id, _| due.iter().all(|(flushed, _)| flushed != id));
+        for_each_parallel(context, &due, |(_, group)| {
+            if !should_stop() {
+                flush_shard(context, group, pinning_groups.contains(&group.id.0), runtime);
             }
         });
-        if stops() {
+        if should_stop() {
             return;
         }
-        let meta_applied = context.store.meta().mark().0 != context.store.meta().durable().0;
-        if meta_applied {
-            let started = *self.meta.get_or_insert(now);
-            meta_due |= now.saturating_sub(started) >= context.config.flush_age;
+
+        let is_meta_dirty = context.store.meta().applied_mark().0 != context.store.meta().durable_mark().0;
+        if is_meta_dirty {
+            let dirty_since = *self.meta_dirty_since.get_or_insert(now);
+            meta_due |= now.saturating_sub(dirty_since) >= context.config.flush_age;
         }
-        if meta_due && meta_applied {
-            self.meta = None;
+        if meta_due && is_meta_dirty {
+            self.meta_dirty_since = None;
             if let Err(error) = context.store.meta().flush() {
                 context.metrics.flush_failures.inc();
                 tracing::error!(%error, "failed to flush the meta group");
             }
         }
-        // Also what needed no flush: a member may have caught up since, or the log may have become too long.
+
+        // Purge groups that needed no flush too: a member may have caught up since, or the WAL may
+        // have become too large.
         for group in context.groups.read().values() {
-            purge(group, held.contains(&group.id.0), data);
+            spawn_purge(group, pinning_groups.contains(&group.id.0), runtime);
         }
     }
 }
 
-/// Does `work` for all `items`, on up to `--storage.compaction-threads` threads with the caller's priority.
-fn in_parallel<T: Sync>(context: &Context, items: &[T], work: impl Fn(&T) + Sync) {
+/// Runs `work` for each of the `items`, on up to `--storage.compaction-threads` threads with the
+/// caller's priority.
+fn for_each_parallel<T: Sync>(context: &Context, items: &[T], work: impl Fn(&T) + Sync) {
     let next = AtomicUsize::new(0);
     let run = || std::iter::from_fn(|| items.get(next.fetch_add(1, Ordering::Relaxed))).for_each(&work);
     std::thread::scope(|scope| {
@@ -286,15 +319,15 @@ fn in_parallel<T: Sync>(context: &Context, items: &[T], work: impl Fn(&T) + Sync
     });
 }
 
-fn flush_shard(context: &Context, group: &Arc<Group>, too_long: bool, data: &Handle) {
+fn flush_shard(context: &Context, group: &Arc<Group>, is_wal_too_large: bool, runtime: &Handle) {
     let Target::Shard(shard) = group.target() else { return };
-    let started = context.clock.monotonic();
+    let started = context.clock.monotonic_time();
     match shard.flush() {
         Ok(_) => {
             context.metrics.flushes.inc();
-            let took = context.clock.monotonic().saturating_sub(started);
-            context.metrics.flush_seconds.observe(took.as_secs_f64());
-            purge(group, too_long, data);
+            let elapsed = context.clock.monotonic_time().saturating_sub(started);
+            context.metrics.flush_seconds.observe(elapsed.as_secs_f64());
+            spawn_purge(group, is_wal_too_large, runtime);
         }
         Err(error) => {
             context.metrics.flush_failures.inc();
@@ -303,97 +336,115 @@ fn flush_shard(context: &Context, group: &Arc<Group>, too_long: bool, data: &Han
     }
 }
 
-/// Purges what the group does not need any more; also what only members need that are behind, when the log is too long.
-fn purge(group: &Arc<Group>, too_long: bool, data: &Handle) {
+/// Purges the entries that the group no longer needs, in the background. If the WAL is too large,
+/// also purges entries that only lagging members need.
+fn spawn_purge(group: &Arc<Group>, is_wal_too_large: bool, runtime: &Handle) {
     let group = Arc::clone(group);
-    data.spawn(async move {
-        if let Err(error) = group.purge_durable(too_long).await {
+    runtime.spawn(async move {
+        if let Err(error) = group.purge_durable(is_wal_too_large).await {
             tracing::debug!(group = %group.name, %error, "failed to purge the WAL");
         }
     });
 }
 
-/// The wall clock as far as everything that it said since the start allows: it goes on from its lowest word.
+/// A wall clock that ignores forward jumps: it advances monotonically from the lowest reading since
+/// the start.
 struct LowestClock {
-    /// Wall clock less monotonic time, ms.
+    /// The lowest observed difference of wall clock and monotonic time, in ms.
     offset: i64,
 }
 
 impl LowestClock {
     fn now_ms(&mut self, clock: &dyn Clock) -> i64 {
-        let monotonic = i64::try_from(clock.monotonic().as_millis()).unwrap_or(i64::MAX);
+        let monotonic = i64::try_from(clock.monotonic_time().as_millis()).unwrap_or(i64::MAX);
         self.offset = self.offset.min(clock.now_ms().saturating_sub(monotonic));
         self.offset.saturating_add(monotonic)
     }
 }
 
-/// Retention, idle series, merges: at low priority, in small steps.
-fn background(local: &LocalShards, stop: &Stop, data: &Handle) {
+/// Runs retention, series eviction and compaction at low priority, in small steps.
+fn run_background_work(local: &LocalShards, stop: &StopSignal, runtime: &Handle) {
     let context = &local.context;
-    // Only a wish: without the right to it the thread runs as any other.
+    // Best effort: without permission, the thread keeps its normal priority.
     let _ = rustix::process::setpriority_process(None, 10);
-    let started = context.clock.monotonic();
+    let started = context.clock.monotonic_time();
     let mut clock = LowestClock { offset: i64::MAX };
-    let mut keeper = retention::RetentionTracker::default();
-    // A new cluster decides at once what is too old: until then samples of any age are taken.
-    while !retention::is_decided(context) {
-        if stop.wait(FIRST_CHECK) {
+    let mut tracker = retention::RetentionTracker::default();
+
+    // A new cluster sets its retention floor immediately, because until then samples of any age are
+    // accepted.
+    while !retention::has_retention_record(context) {
+        if stop.wait_for_stop(INITIAL_RETENTION_INTERVAL) {
             return;
         }
-        stop.block_on(data, keeper.look(local));
+        stop.block_on(runtime, tracker.apply_retention(local));
     }
-    let mut retained = None;
-    let mut swept = started;
-    let mut cleaned = started;
-    let mut pause = CHECK_INTERVAL;
-    while !stop.wait(pause) {
-        if context.failure().is_some() {
-            // Final until the process is started again.
+
+    let mut last_retention = None;
+    let mut last_eviction = started;
+    let mut last_cleanup = started;
+    let mut delay = CHECK_INTERVAL;
+    while !stop.wait_for_stop(delay) {
+        if context.storage_failure().is_some() {
+            // A storage failure lasts until the process restarts.
             continue;
         }
-        let now = context.clock.monotonic();
+
+        let now = context.clock.monotonic_time();
         let now_ms = clock.now_ms(&*context.clock);
-        let clean = now.saturating_sub(cleaned) >= CLEAN;
-        if clean {
-            cleaned = now;
+        let is_cleanup_due = now.saturating_sub(last_cleanup) >= CLEANUP_INTERVAL;
+        if is_cleanup_due {
+            last_cleanup = now;
         }
-        if retained.is_none_or(|at| now.saturating_sub(at) >= RETAIN) {
-            retained = Some(now);
-            stop.block_on(data, keeper.look(local));
-            if swept == started {
-                // Days that ended while the node was down need not wait for the first sweep.
-                stop.block_on(data, retire(local));
+
+        if last_retention.is_none_or(|at| now.saturating_sub(at) >= RETENTION_INTERVAL) {
+            last_retention = Some(now);
+            stop.block_on(runtime, tracker.apply_retention(local));
+            if last_eviction == started {
+                // Days that ended while the node was down need not wait for the first eviction.
+                stop.block_on(runtime, retire_sources(local));
             }
         }
-        if now.saturating_sub(swept) >= SWEEP {
-            swept = now;
-            stop.block_on(data, evict(local, now_ms, now.saturating_sub(started) >= SETTLE));
+
+        if now.saturating_sub(last_eviction) >= EVICTION_INTERVAL {
+            last_eviction = now;
+            stop.block_on(
+                runtime,
+                evict_series(local, now_ms, now.saturating_sub(started) >= IDLE_GRACE_PERIOD),
+            );
         }
-        let more = AtomicBool::new(false);
-        in_parallel(context, &local.ready_shards(), |(_, handle)| {
-            if !stop.wait(Duration::ZERO) && retention::may_drop(context, &handle.shard) {
-                more.fetch_or(compact(&handle.shard, clean), Ordering::Relaxed);
+
+        let has_more = AtomicBool::new(false);
+        for_each_parallel(context, &local.ready_shards(), |(_, handle)| {
+            if !stop.wait_for_stop(Duration::ZERO)
+                && retention::may_drop_expired_files(context, &handle.shard)
+            {
+                has_more.fetch_or(run_compaction_step(&handle.shard, is_cleanup_due), Ordering::Relaxed);
             }
         });
-        let more = more.into_inner();
-        if !stop.wait(Duration::ZERO)
-            && let Err(error) = context.store.reclaim(if more { RECLAIM_BYTES } else { 0 })
+        let has_more = has_more.into_inner();
+
+        if !stop.wait_for_stop(Duration::ZERO)
+            && let Err(error) = context.store.reclaim_space(if has_more { RECLAIM_BYTES } else { 0 })
         {
             tracing::error!(%error, "failed to free the disk space of sealed pages; will retry");
         }
-        pause = if more { Duration::from_millis(20) } else { CHECK_INTERVAL * 5 };
+        delay = if has_more { Duration::from_millis(20) } else { CHECK_INTERVAL * 5 };
     }
 }
 
-/// One step of a shard's background work; returns whether more is waiting.
-fn compact(shard: &storage::Shard, clean: bool) -> bool {
+/// Runs one compaction step of a shard, and removes deleted samples if `is_cleanup_due`. Returns
+/// whether more work is waiting.
+fn run_compaction_step(shard: &storage::Shard, is_cleanup_due: bool) -> bool {
     let id = shard.id().0;
     let stepped = shard
-        .merge_step(STEP_BYTES)
+        .run_maintenance_step(STEP_BYTES)
         .inspect_err(|error| tracing::error!(shard = id, %error, "background work failed; will retry"));
-    let more = stepped.is_ok_and(|progress| progress.more);
-    // The steps rewrite the day files first, which cleaning would do without a pause.
-    match (clean && !more).then(|| shard.clean_deleted()) {
+    let has_more = stepped.is_ok_and(|progress| progress.has_more);
+
+    // Clean up only after the steps have rewritten the day files, which the cleanup would do
+    // without pausing.
+    match (is_cleanup_due && !has_more).then(|| shard.clean_deleted()) {
         Some(Ok(done)) if done.pages > 0 => tracing::info!(
             shard = id,
             pages = done.pages,
@@ -405,57 +456,62 @@ fn compact(shard: &storage::Shard, clean: bool) -> bool {
         }
         Some(Ok(_)) | None => {}
     }
-    more
+    has_more
 }
 
-/// Proposes that series leave memory which ended, or (where the clock has `settled`) are idle, at `now_ms`: in small
-/// entries until none is left. Then retires the sources that have no series any more.
-async fn evict(local: &LocalShards, now_ms: i64, settled: bool) {
+/// Proposes to evict the series that have ended at `now_ms`, and the idle ones if `evict_idle` is
+/// set, in small entries until none is left. Then retires the sources without series.
+async fn evict_series(local: &LocalShards, now_ms: i64, evict_idle: bool) {
     let context = &local.context;
-    let idle_before = if settled { now_ms.saturating_sub(context.config.idle_series_ms) } else { i64::MIN };
+    let idle_before =
+        if evict_idle { now_ms.saturating_sub(context.config.idle_series_ms) } else { i64::MIN };
     for (id, handle) in local.ready_shards() {
-        if handle.group.leading().is_none() {
+        if handle.group.leader_term().is_none() {
             continue;
         }
-        let soon = now_ms.saturating_sub(MANY_ENDED_MS);
-        let many = handle.shard.n_ended(soon) >= MANY;
-        let ended_before = if many { soon } else { now_ms.saturating_sub(ENDED_MS) };
-        while let Some(term) = handle.group.leading() {
+
+        let early_cutoff = now_ms.saturating_sub(EVICT_MANY_ENDED_AFTER_MS);
+        let has_many_ended = handle.shard.count_ended_series(early_cutoff) >= MANY_ENDED_SERIES;
+        let ended_before =
+            if has_many_ended { early_cutoff } else { now_ms.saturating_sub(EVICT_ENDED_AFTER_MS) };
+
+        while let Some(term) = handle.group.leader_term() {
             let now = context.clock.now_ms();
             let entry = handle.shard.plan_evict_ended(idle_before, ended_before, EVICT_LIMIT, now);
             if entry.is_empty() || context.stopping.load(Ordering::Relaxed) {
                 break;
             }
             if let Err(failure) = handle.propose(term, entry).await {
-                tracing::warn!(shard = id.0, %failure, "failed to propose housekeeping; will retry");
+                tracing::warn!(shard = id.0, error = %failure, "failed to propose housekeeping; will retry");
                 break;
             }
-            tokio::time::sleep(EVICT_PAUSE).await;
+            tokio::time::sleep(EVICT_DELAY).await;
         }
     }
-    retire(local).await;
+
+    retire_sources(local).await;
 }
 
 /// Proposes to retire the sources without series, and to close the tiles of complete days.
-async fn retire(local: &LocalShards) {
+async fn retire_sources(local: &LocalShards) {
     let context = &local.context;
     for (id, handle) in local.ready_shards() {
-        if let Some(term) = handle.group.leading().filter(|_| context.has_newest_format()) {
+        if let Some(term) = handle.group.leader_term().filter(|_| context.has_newest_format()) {
             let entry = handle.shard.plan_retire(EVICT_LIMIT, context.clock.now_ms());
             if !entry.is_empty()
                 && let Err(failure) = handle.propose(term, entry).await
             {
-                tracing::warn!(shard = id.0, %failure, "failed to propose housekeeping; will retry");
+                tracing::warn!(shard = id.0, error = %failure, "failed to propose housekeeping; will retry");
             }
         }
     }
 }
 
-/// What time brings, at once.
+/// Runs the periodic retention and eviction immediately.
 #[cfg(test)]
-pub(crate) async fn sweep(local: &LocalShards) {
-    retention::RetentionTracker::default().look(local).await;
-    evict(local, local.context.clock.now_ms(), true).await;
+pub(crate) async fn run_retention_and_eviction(local: &LocalShards) {
+    retention::RetentionTracker::default().apply_retention(local).await;
+    evict_series(local, local.context.clock.now_ms(), true).await;
 }
 
 #[cfg(test)]
@@ -464,45 +520,45 @@ mod tests {
 
     use super::*;
 
-    /// Clocks that are set.
+    /// A mock clock whose wall time and monotonic time are set by the test.
     #[derive(Default)]
-    pub(super) struct SetClock {
+    pub(super) struct MockClock {
         pub(super) wall: AtomicI64,
         pub(super) monotonic: AtomicI64,
     }
 
-    impl Clock for SetClock {
+    impl Clock for MockClock {
         fn now_ms(&self) -> i64 {
             self.wall.load(Ordering::SeqCst)
         }
 
-        fn monotonic(&self) -> Duration {
+        fn monotonic_time(&self) -> Duration {
             Duration::from_millis(self.monotonic.load(Ordering::SeqCst).unsigned_abs())
         }
     }
 
     #[test]
-    fn a_clock_that_was_right_once_is_not_believed_when_it_runs_ahead() {
-        let (clock, mut lowest) = (SetClock::default(), LowestClock { offset: i64::MAX });
-        let mut says = |wall, monotonic| {
+    fn lowest_clock_ignores_forward_jumps() {
+        let (clock, mut lowest) = (MockClock::default(), LowestClock { offset: i64::MAX });
+        let mut read_at = |wall, monotonic| {
             clock.wall.store(wall, Ordering::SeqCst);
             clock.monotonic.store(monotonic, Ordering::SeqCst);
             lowest.now_ms(&clock)
         };
         assert_eq!(
-            [says(9_000, 1), says(1_002, 2), says(9_003, 3), says(1_004, 4)],
+            [read_at(9_000, 1), read_at(1_002, 2), read_at(9_003, 3), read_at(1_004, 4)],
             [9_000, 1_002, 1_003, 1_004]
         );
     }
 
     #[test]
-    fn a_stop_ends_work_that_waits_for_stopped_groups() {
+    fn stop_signal_cancels_work_that_waits_for_stopped_groups() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let stop = Stop::default();
+        let stop = StopSignal::default();
         stop.block_on(runtime.handle(), async {
             stop.trigger();
             std::future::pending().await
         });
-        assert!(stop.wait(Duration::MAX));
+        assert!(stop.wait_for_stop(Duration::MAX));
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use model::{Failure, ShardId, time};
 use storage::{SelectorTable, Shard};
 
-use super::retention_record::{self, KEY, stored};
+use super::retention_record::{self, RETENTION_KEY, load_record};
 use super::retention_state::{self, DAY_MS, JITTER_MS, RequestedRetention, RetentionState, day_of};
 use super::size_limit::SizeLimiter;
 use super::{cluster_size, retention_report};
@@ -21,148 +21,164 @@ use crate::shard::LocalShards;
 use crate::shard::write::ShardHandle;
 
 /// How long a member may take to report its time.
-const ANSWER: Duration = Duration::from_secs(1);
-/// How often the record is stored while nothing else makes it worth it.
-pub(crate) const STORE: Duration = Duration::from_secs(600);
+const CLOCK_RPC_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the retention record is stored when nothing significant has changed.
+pub(crate) const PERSIST_INTERVAL: Duration = Duration::from_secs(600);
 
-/// What a node remembers of retention between two looks.
+/// The state that a node keeps between retention checks.
 #[derive(Default)]
 pub(super) struct RetentionTracker {
-    /// As the leader of the meta group: the record as it is stored, and as it is now.
-    kept: Option<(Vec<u8>, RetentionState)>,
-    looked: Duration,
-    stored: Duration,
-    /// By shard that is led here: the first day that is kept, when memory was last searched for samples from before it. None come
-    /// later, since they are refused.
-    searched: BTreeMap<ShardId, i64>,
+    /// On the meta group's leader: the bytes of the stored record, and the current state.
+    leader_state: Option<(Vec<u8>, RetentionState)>,
+    last_update: Duration,
+    last_persisted: Duration,
+    /// For each shard that this node leads, the first retained day when its head was last searched
+    /// for older samples. No such samples arrive later, because they are rejected.
+    searched_before_day: BTreeMap<ShardId, i64>,
     size_limiter: SizeLimiter,
 }
 
 impl RetentionTracker {
-    /// Looks at what should be kept, and sees to it.
-    pub(super) async fn look(&mut self, local: &LocalShards) {
+    /// Runs one retention check: updates the record, enforces the size limit, moves the floors and
+    /// reports pending deletions.
+    pub(super) async fn apply_retention(&mut self, local: &LocalShards) {
         let Some(cluster) = local.context.cluster.load_full() else { return };
-        if let Err(failure) = local.context.follow_format().await {
-            tracing::warn!(%failure, "failed to switch to the newest data format; will retry");
+        if let Err(failure) = local.context.upgrade_format_if_agreed().await {
+            tracing::warn!(error = %failure, "failed to switch to the newest data format; will retry");
         }
-        if let Err(failure) = self.decide(local, &cluster).await {
-            tracing::debug!(%failure, "failed to determine the retention floor; no more data is deleted until it succeeds");
+        if let Err(failure) = self.update_record(local, &cluster).await {
+            tracing::debug!(error = %failure, "failed to determine the retention floor; no more data is deleted until it succeeds");
         }
-        let Some((stored, kept)) = stored(&local.context) else { return };
-        let size = self.size_limiter.enforce(local, stored, &kept).await;
-        self.move_floors(local, &kept).await;
-        move_series_floors(local, &kept).await;
-        retention_report::publish(local, &cluster.settings, &kept, size);
+
+        let Some((record, state)) = load_record(&local.context) else { return };
+        let size = self.size_limiter.enforce_limit(local, record, &state).await;
+        self.move_shard_floors(local, &state).await;
+        move_series_floors(local, &state).await;
+        retention_report::publish_status(local, &cluster.settings, &state, size);
     }
 
-    /// As the leader of the meta group: goes on with the record.
-    async fn decide(&mut self, local: &LocalShards, cluster: &Cluster) -> Result<(), Failure> {
+    /// Advances the retention state and stores it if necessary. Does nothing unless this node leads
+    /// the meta group.
+    async fn update_record(&mut self, local: &LocalShards, cluster: &Cluster) -> Result<(), Failure> {
         let context = &local.context;
-        let known = self.kept.take();
-        if context.meta_group()?.leading().is_none() {
+        let cached = self.leader_state.take();
+        if context.meta_group()?.leader_term().is_none() {
             return Ok(());
         }
-        let now = context.clock.monotonic();
-        let stored = context.store.meta().get(KEY)?;
-        let mut clocks = agreed_time::others(context, cluster).await;
+
+        let now = context.clock.monotonic_time();
+        let stored = context.store.meta().get(RETENTION_KEY)?;
+        let mut clocks = agreed_time::fetch_peer_times(context, cluster).await;
         clocks.push(context.clock.now_ms());
-        let Some(time) = retention_state::majority(clocks, cluster.storing().count()) else {
-            return Err(Failure::unavailable("too few members report their time", ANSWER));
+        let Some(time) = retention_state::time_reached_by_quorum(clocks, cluster.storage_members().count())
+        else {
+            return Err(Failure::unavailable("too few members report their time", CLOCK_RPC_TIMEOUT));
         };
+
         let newest = data_days(local).last().copied();
-        let before = match &stored {
+        let previous = match &stored {
             None => None,
             Some(bytes) => Some(RetentionState::decode(bytes).ok_or_else(|| {
                 Failure::internal("the retention record is corrupt or from a newer version")
             })?),
         };
+
         let limit = cluster.settings.size_limit();
-        let in_force = before.as_ref().map(|kept| kept.limit.value);
+        let in_force = previous.as_ref().map(|state| state.limit.value);
         let (rules, mut retention) =
             (agreed_rules(context, cluster), cluster.settings.retention_or_default());
-        if let Some(before) = before
-            .as_ref()
-            .filter(|before| rules.is_none() && retention_state::is_longer(before.retention.value, retention))
-        {
+        if let Some(previous) = previous.as_ref().filter(|previous| {
+            rules.is_none() && retention_state::is_longer_retention(previous.retention.value, retention)
+        }) {
             // Rules that are not in force yet may be meant to keep what the shorter default deletes.
-            retention = before.retention.value;
+            retention = previous.retention.value;
         }
-        let is_new = before.is_none() && newest.is_none();
-        // An import of old days does not turn the time back.
-        let reached = before.as_ref().map_or(i64::MIN, |before| before.now);
-        let asked = RequestedRetention {
-            // Where nothing comes any more, nothing goes: the newest samples may be those of the day after, not flushed yet.
+
+        let is_new = previous.is_none() && newest.is_none();
+        // An import of old days must not turn the time back.
+        let reached = previous.as_ref().map_or(i64::MIN, |previous| previous.now);
+        let requested = RequestedRetention {
+            // When ingestion stops, expiry stops too. Allow one extra day, because the newest
+            // samples may not be flushed yet.
             now: newest.map_or(time, |day| time.min((day + 2).saturating_mul(DAY_MS).max(reached))),
             retention,
             limit,
-            fits: is_new || cluster_size::fits(local, cluster, in_force.unwrap_or_default()).await,
+            fits: is_new
+                || cluster_size::new_limit_deletes_nothing(local, cluster, in_force.unwrap_or_default())
+                    .await,
             delay: cluster.settings.retention_delay_ms(),
         };
+
         let mut elapsed = 0;
-        let mut kept = match (known, &before) {
-            (Some((of, mut kept)), Some(_)) if Some(&of) == stored.as_ref() => {
-                elapsed = ms(now.saturating_sub(self.looked));
-                kept.follow(&asked, elapsed);
-                kept
+        let mut state = match (cached, &previous) {
+            (Some((cached_record, mut state)), Some(_)) if Some(&cached_record) == stored.as_ref() => {
+                elapsed = duration_ms(now.saturating_sub(self.last_update));
+                state.advance(&requested, elapsed);
+                state
             }
-            (_, Some(before)) => {
-                let mut kept = before.clone();
-                kept.resume(asked.now, ms(STORE) + JITTER_MS);
-                kept.follow(&asked, 0);
-                kept
+            (_, Some(previous)) => {
+                let mut state = previous.clone();
+                state.resume_from_record(requested.now, duration_ms(PERSIST_INTERVAL) + JITTER_MS);
+                state.advance(&requested, 0);
+                state
             }
-            // Data up to a day shows that it was that day.
-            (_, None) => RetentionState::new(&asked, newest.map(|day| (day + 1).saturating_mul(DAY_MS))),
+            // Stored data proves that the time has reached its newest day.
+            (_, None) => RetentionState::new(&requested, newest.map(|day| (day + 1).saturating_mul(DAY_MS))),
         };
+
         // A new cluster has nothing to lose.
-        let delay = if is_new { 0 } else { asked.delay };
-        kept.follow_rules(rules, delay, elapsed);
-        self.looked = now;
-        if let (Some(stored), Some(before)) = (&stored, &before)
-            && !kept.differs(before)
-            && now.saturating_sub(self.stored) < STORE
+        let delay = if is_new { 0 } else { requested.delay };
+        state.advance_rules(rules, delay, elapsed);
+        self.last_update = now;
+
+        if let (Some(stored), Some(previous)) = (&stored, &previous)
+            && !state.differs_significantly(previous)
+            && now.saturating_sub(self.last_persisted) < PERSIST_INTERVAL
         {
-            self.kept = Some((stored.clone(), kept));
+            self.leader_state = Some((stored.clone(), state));
             return Ok(());
         }
-        if retention_record::replace(context, stored, &kept).await? {
-            self.stored = now;
-            self.kept = Some((kept.encode(), kept));
+        if retention_record::replace_record(context, stored, &state).await? {
+            self.last_persisted = now;
+            self.leader_state = Some((state.encode(), state));
         }
         Ok(())
     }
 
-    /// As the leader of shards: has their floors follow the record.
-    async fn move_floors(&mut self, local: &LocalShards, kept: &RetentionState) {
-        let first = day_of(kept.floor());
-        let floor = if kept.floor() == i64::MIN { i64::MIN } else { first.saturating_mul(DAY_MS) };
+    /// Moves the floors of the shards that this node leads to match the retention record.
+    async fn move_shard_floors(&mut self, local: &LocalShards, state: &RetentionState) {
+        let first_day = day_of(state.floor());
+        let floor = if state.floor() == i64::MIN { i64::MIN } else { first_day.saturating_mul(DAY_MS) };
+
         for (id, handle) in local.ready_shards() {
-            let Some(term) = handle.group.leading() else {
-                self.searched.remove(&id);
+            let Some(term) = handle.group.leader_term() else {
+                self.searched_before_day.remove(&id);
                 continue;
             };
-            let now = handle.shard.floor();
-            let is_old = |day: Option<&i64>| day.is_some_and(|day| *day < first);
-            let goes = floor > now
+
+            let current_floor = handle.shard.retention_floor();
+            let is_old = |day: Option<&i64>| day.is_some_and(|day| *day < first_day);
+            let has_expired_day = floor > current_floor
                 && (is_old(handle.shard.data_days().first())
-                    || self.searched.insert(id, first) != Some(first)
+                    || self.searched_before_day.insert(id, first_day) != Some(first_day)
                         && is_old(handle.shard.days_in_memory().first()));
-            if !goes && !kept.is_ahead(now) {
+            if !has_expired_day && !state.is_floor_too_high(current_floor) {
                 continue;
             }
-            if floor < now {
-                let (from, to) = (time::format_rfc3339(now), time::format_rfc3339(floor));
+
+            if floor < current_floor {
+                let (from, to) = (time::format_rfc3339(current_floor), time::format_rfc3339(floor));
                 tracing::warn!(shard = id.0, %from, %to, "the retention floor was ahead of the cluster's time and settings; lowering it");
             }
             let moved = async {
-                if floor < now {
+                if floor < current_floor {
                     delete_expired(&local.context, &handle, term).await?;
                 }
                 handle.propose(term, handle.shard.plan_retention(floor, local.context.clock.now_ms())).await
             };
             if let Err(failure) = moved.await {
-                self.searched.remove(&id);
-                tracing::warn!(shard = id.0, %failure, "failed to advance the retention floor; will retry");
+                self.searched_before_day.remove(&id);
+                tracing::warn!(shard = id.0, error = %failure, "failed to advance the retention floor; will retry");
             }
         }
     }
@@ -171,17 +187,17 @@ impl RetentionTracker {
 /// This node's retention rules, if most storage nodes have the same and the data format allows them.
 fn agreed_rules(context: &Context, cluster: &Cluster) -> Option<SelectorTable> {
     let rules = context.retention_rules.lock().clone();
-    let same = cluster.storing().filter(|(_, member)| member.has_rules(&rules)).count();
-    (same * 2 > cluster.storing().count() && (rules.0.is_empty() || context.has_newest_format()))
+    let same = cluster.storage_members().filter(|(_, member)| member.has_retention_rules(&rules)).count();
+    (same * 2 > cluster.storage_members().count() && (rules.0.is_empty() || context.has_newest_format()))
         .then_some(rules)
 }
 
-/// As the leader of shards: has the floors of their series follow the rules.
-async fn move_series_floors(local: &LocalShards, kept: &RetentionState) {
+/// Moves the series floors of the shards that this node leads to match the retention rules.
+async fn move_series_floors(local: &LocalShards, state: &RetentionState) {
     let context = &local.context;
-    let floors = kept.series_floors();
+    let floors = state.series_floors();
     for (id, handle) in local.ready_shards().into_iter().filter(|_| context.has_newest_format()) {
-        let Some(term) = handle.group.leading() else { continue };
+        let Some(term) = handle.group.leader_term() else { continue };
         let moved = async {
             if handle.shard.may_lower_floors(&floors) {
                 delete_expired(context, &handle, term).await?;
@@ -189,7 +205,7 @@ async fn move_series_floors(local: &LocalShards, kept: &RetentionState) {
             handle.propose(term, handle.shard.plan_series_floors(&floors, context.clock.now_ms())).await
         };
         if let Err(failure) = moved.await {
-            tracing::warn!(shard = id.0, %failure, "failed to apply the retention rules; will retry");
+            tracing::warn!(shard = id.0, error = %failure, "failed to apply the retention rules; will retry");
         }
     }
 }
@@ -198,7 +214,7 @@ async fn move_series_floors(local: &LocalShards, kept: &RetentionState) {
 /// only replica can reveal those that it still has.
 async fn delete_expired(context: &Context, handle: &ShardHandle, term: u64) -> Result<(), Failure> {
     let shard = &handle.shard;
-    if context.cluster()?.replicas.get(&shard.id()).is_some_and(|replicas| replicas.len() == 1) {
+    if context.cluster_state()?.replicas.get(&shard.id()).is_some_and(|replicas| replicas.len() == 1) {
         return Ok(());
     }
     for floor in shard.distinct_floors() {
@@ -207,16 +223,16 @@ async fn delete_expired(context: &Context, handle: &ShardHandle, term: u64) -> R
     Ok(())
 }
 
-pub(crate) fn ms(duration: Duration) -> i64 {
+pub(crate) fn duration_ms(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Whether the cluster has a record of what it keeps, as far as this node knows.
-pub(super) fn is_decided(context: &Context) -> bool {
-    stored(context).is_some()
+/// Returns whether the local meta state has a retention record.
+pub(super) fn has_retention_record(context: &Context) -> bool {
+    load_record(context).is_some()
 }
 
-/// Days of which a shard here has data on the disk, ascending.
+/// Returns the days for which any local shard has data on disk, in ascending order.
 fn data_days(local: &LocalShards) -> Vec<i64> {
     let shards = local.ready_shards();
     let mut days: Vec<i64> = shards.iter().flat_map(|(_, handle)| handle.shard.data_days()).collect();
@@ -225,17 +241,19 @@ fn data_days(local: &LocalShards) -> Vec<i64> {
     days
 }
 
-/// Whether files of the shard may go as its own floor says: not before that was compared with the record.
-pub(super) fn may_drop(context: &Context, shard: &Shard) -> bool {
-    let floor = shard.floor();
-    floor == i64::MIN || stored(context).is_some_and(|(_, kept)| !kept.is_ahead(floor))
+/// Returns whether files below the shard's floor may be deleted, which requires that the floor is
+/// not ahead of the retention record.
+pub(super) fn may_drop_expired_files(context: &Context, shard: &Shard) -> bool {
+    let floor = shard.retention_floor();
+    floor == i64::MIN || load_record(context).is_some_and(|(_, state)| !state.is_floor_too_high(floor))
 }
 
-/// What is too old, and how late it is, as the cluster knows it.
+/// The cluster's retention floor and the time from which it was computed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetentionHorizon {
-    /// Samples before this are refused, ms; `i64::MIN` = none is for its age.
+    /// Samples before this time are rejected, in ms; `i64::MIN` = no sample is too old.
     pub floor: i64,
-    /// It was at least this late, ms, when the cluster looked last: within ten minutes. `i64::MIN` = not known.
+    /// A lower bound of the time at the cluster's last retention check, at most ten minutes ago, in
+    /// ms; `i64::MIN` = unknown.
     pub now: i64,
 }

@@ -6,55 +6,55 @@ use model::watermark::Watermark;
 use model::{METRIC_NAME, MatchOp, Matcher};
 use storage::{SelectorTable, SeriesSelector};
 
-/// By their key in the coordination store.
+/// The watermarks of aggregations, by their key in the coordination store.
 pub(super) type Watermarks = BTreeMap<String, Watermark>;
 
-pub(super) fn keys(selector: &SeriesSelector) -> impl Iterator<Item = &str> {
-    selector.matchers.iter().filter_map(Watermark::key_of)
+pub(super) fn watermark_keys(selector: &SeriesSelector) -> impl Iterator<Item = &str> {
+    selector.matchers.iter().filter_map(Watermark::key_from_matcher)
 }
 
-/// `selector` without the matchers that name watermarks.
-pub(crate) fn without_keys(selector: &SeriesSelector) -> SeriesSelector {
-    let matchers = selector.matchers.iter().filter(|matcher| Watermark::key_of(matcher).is_none());
+/// Returns `selector` without the matchers that name watermarks.
+pub(crate) fn without_watermark_keys(selector: &SeriesSelector) -> SeriesSelector {
+    let matchers = selector.matchers.iter().filter(|matcher| Watermark::key_from_matcher(matcher).is_none());
     SeriesSelector { tenant: selector.tenant.clone(), matchers: matchers.cloned().collect() }
 }
 
 /// A rule with its watermarks applied.
 pub(super) struct HeldRule {
     pub(super) selector: SeriesSelector,
-    /// Its retention, ms.
-    pub(super) time: i64,
-    /// From this time on, its series keep the `usual` retention.
+    /// The retention of the rule in ms.
+    pub(super) retention_ms: i64,
+    /// Samples from this time on keep the retention `fallback_retention_ms`.
     held_from: i64,
-    /// The retention of its series without the rule, ms.
-    usual: i64,
+    /// The retention that the series would have without this rule, in ms.
+    fallback_retention_ms: i64,
 }
 
 impl HeldRule {
-    /// Its floor, given the `floor` for each retention.
+    /// Returns the floor of this rule. The argument maps a retention to its floor.
     pub(super) fn floor(&self, floor: impl Fn(i64) -> i64) -> i64 {
-        floor(self.time).min(self.held_from.max(floor(self.usual)))
+        floor(self.retention_ms).min(self.held_from.max(floor(self.fallback_retention_ms)))
     }
 }
 
-/// The rules of a table that ends with the default retention.
-pub(super) fn apply(table: &SelectorTable, watermarks: &Watermarks) -> Vec<HeldRule> {
+/// Applies `watermarks` to the rules of a table that ends with the default retention.
+pub(super) fn apply_watermarks(table: &SelectorTable, watermarks: &Watermarks) -> Vec<HeldRule> {
     let held = |(position, (selector, time)): (usize, &(SeriesSelector, i64))| {
         let includes = |later: &SeriesSelector| {
             (later.tenant.is_none() || later.tenant == selector.tenant)
                 && later.matchers.iter().all(|matcher| selector.matchers.contains(matcher))
-                && keys(later).next().is_none()
+                && watermark_keys(later).next().is_none()
         };
-        let usual = table.0[position..].iter().find(|(later, _)| includes(later));
+        let fallback = table.0[position..].iter().find(|(later, _)| includes(later));
         let mut rule = HeldRule {
-            selector: without_keys(selector),
-            time: *time,
+            selector: without_watermark_keys(selector),
+            retention_ms: *time,
             held_from: i64::MAX,
-            usual: usual.map_or(i64::MAX, |(_, time)| *time),
+            fallback_retention_ms: fallback.map_or(i64::MAX, |(_, time)| *time),
         };
 
         let unknown = Watermark::default();
-        for watermark in keys(selector).map(|key| watermarks.get(key).unwrap_or(&unknown)) {
+        for watermark in watermark_keys(selector).map(|key| watermarks.get(key).unwrap_or(&unknown)) {
             rule.held_from = rule.held_from.min(watermark.until);
             let names = watermark.protected_names.iter();
             rule.selector
@@ -76,17 +76,17 @@ mod tests {
     #[test]
     fn inputs_keep_their_usual_retention_until_every_aggregation_is_past_them() {
         let shop = Matcher::equal("job", "shop");
-        let waiting = [Some(shop), Watermark::matcher("a"), Watermark::matcher("b")];
+        let waiting = [Some(shop), Watermark::matcher_for_key("a"), Watermark::matcher_for_key("b")];
         let inputs = SeriesSelector { tenant: None, matchers: waiting.into_iter().flatten().collect() };
         let table = SelectorTable(vec![(inputs, 1), (SeriesSelector::default(), 15)]);
         let floor = |name: &str, until: &[(&str, i64)]| {
             let watermark = |until: i64| Watermark { until, protected_names: ["recorded".to_owned()].into() };
             let stored = |until: i64| Watermark::decode(&watermark(until).encode()).unwrap();
             let watermarks = until.iter().map(|(key, until)| ((*key).to_owned(), stored(*until))).collect();
-            let rules = apply(&table, &watermarks).into_iter();
+            let rules = apply_watermarks(&table, &watermarks).into_iter();
             let floors = rules.map(|rule| (rule.selector.clone(), rule.floor(|time| 100 - time))).collect();
             let labels = Labels::from_pairs([(METRIC_NAME, name), ("job", "shop")]).unwrap();
-            SeriesFloors(vec![SelectorTable(floors)]).of(&TenantId::anonymous(), &labels)
+            SeriesFloors(vec![SelectorTable(floors)]).floor_for_series(&TenantId::anonymous(), &labels)
         };
 
         assert_eq!(floor("m", &[]), 85);

@@ -10,11 +10,11 @@ use crate::context::Context;
 use crate::coordination::data_key;
 use crate::raft::command::Command;
 
-pub(super) const KEY: &[u8] = b"retention";
+pub(super) const RETENTION_KEY: &[u8] = b"retention";
 
-/// The record in this node's meta state, with its bytes.
-pub(crate) fn stored(context: &Context) -> Option<(Vec<u8>, RetentionState)> {
-    let bytes = context.store.meta().get(KEY).ok()??;
+/// Loads the retention record from the local meta state. Returns its bytes and the decoded state.
+pub(crate) fn load_record(context: &Context) -> Option<(Vec<u8>, RetentionState)> {
+    let bytes = context.store.meta().get(RETENTION_KEY).ok()??;
     let mut state = RetentionState::decode(&bytes)?;
     let rules = state.rules.tables().flat_map(|table| &table.0);
     // A watermark that cannot be read lets nothing expire.
@@ -23,28 +23,34 @@ pub(crate) fn stored(context: &Context) -> Option<(Vec<u8>, RetentionState)> {
         Some((key.to_owned(), Watermark::decode(&bytes)?))
     };
     state.watermarks =
-        rules.flat_map(|(selector, _)| retention_holds::keys(selector)).filter_map(read).collect();
+        rules.flat_map(|(selector, _)| retention_holds::watermark_keys(selector)).filter_map(read).collect();
     Some((bytes, state))
 }
 
-/// Replaces the record if it is still `old`, and returns whether it was.
-pub(super) async fn replace(
+/// Replaces the retention record if it still equals `old`. Returns whether it was replaced.
+pub(super) async fn replace_record(
     context: &Context,
     old: Option<Vec<u8>>,
     new: &RetentionState,
 ) -> Result<bool, Failure> {
-    context.command(&Command { expect: vec![(KEY.to_vec(), old)], writes: vec![put(new)] }).await
+    context
+        .commit_command(&Command {
+            expect: vec![(RETENTION_KEY.to_vec(), old)],
+            writes: vec![to_meta_write(new)],
+        })
+        .await
 }
 
-/// The write that suspends the size limit of a restored cluster, whose nodes may hold more than those it was set for.
+/// Returns the write that suspends the size limit of a restored cluster, whose nodes may hold more
+/// data than those the limit was set for.
 pub(crate) fn suspend_size_limit(meta: &MetaTable) -> Result<Option<MetaWrite>, StorageError> {
-    let state = meta.get(KEY)?.and_then(|bytes| RetentionState::decode(&bytes));
+    let state = meta.get(RETENTION_KEY)?.and_then(|bytes| RetentionState::decode(&bytes));
     Ok(state.map(|mut state| {
         state.suspend_limit();
-        put(&state)
+        to_meta_write(&state)
     }))
 }
 
-fn put(state: &RetentionState) -> MetaWrite {
-    MetaWrite::Put { key: KEY.to_vec(), value: state.encode() }
+fn to_meta_write(state: &RetentionState) -> MetaWrite {
+    MetaWrite::Put { key: RETENTION_KEY.to_vec(), value: state.encode() }
 }

@@ -7,34 +7,34 @@ use parking_lot::Mutex;
 use storage::SeriesFloors;
 
 use super::retention_record;
-use super::retention_state::{DAY_MS, LEAP_MS, RetentionState, day_of, is_longer};
-use super::size_limit::{SizeStatus, sizes};
+use super::retention_state::{CLOCK_JUMP_DELAY_MS, DAY_MS, RetentionState, day_of, is_longer_retention};
+use super::size_limit::{SizeStatus, estimate_day_sizes};
 use crate::meta::settings::ClusterSettings;
 use crate::shard::LocalShards;
-use crate::shard::contents::date;
+use crate::shard::contents::format_day;
 
 type FindDeletion = fn(&LocalShards, &ClusterSettings, &RetentionState) -> Option<PendingDeletion>;
 
 /// The causes of pending deletions, by their label in the metric.
 const CAUSES: [(&str, FindDeletion); 5] = [
-    ("retention", by_retention),
-    ("size", by_size),
-    ("disk", by_disk),
-    ("clock", by_clock),
-    ("rules", by_rules),
+    ("retention", pending_by_retention),
+    ("size", pending_by_size_limit),
+    ("disk", pending_by_disk_shrink),
+    ("clock", pending_by_clock_jump),
+    ("rules", pending_by_rule_change),
 ];
 
 /// A deletion that waits for its delay.
 pub(crate) struct PendingDeletion {
-    /// Its cause and extent.
+    /// The cause and extent of the deletion.
     description: String,
     remaining_ms: i64,
-    /// How to cancel it.
+    /// How to cancel the deletion.
     remedy: String,
 }
 
 impl PendingDeletion {
-    fn with_countdown(&self) -> String {
+    fn describe_with_countdown(&self) -> String {
         let unit = if self.remaining_ms < 120_000 { 1000 } else { 60_000 };
         let remaining = time::format_duration(self.remaining_ms.max(0) / unit * unit);
         format!("{}, in {remaining}; {}", self.description, self.remedy)
@@ -42,7 +42,7 @@ impl PendingDeletion {
 }
 
 /// The pending deletions that affect this node.
-pub(crate) fn pending(
+pub(crate) fn pending_deletions(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
@@ -51,7 +51,7 @@ pub(crate) fn pending(
 }
 
 /// Updates the metrics and banners, and logs the warnings that are new.
-pub(super) fn publish(
+pub(super) fn publish_status(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
@@ -65,12 +65,12 @@ pub(super) fn publish(
     let mut was_pending = false;
     for (cause, find) in CAUSES {
         let deletion = find(local, settings, state);
-        let is_pending = deletion.is_some() && context.config.stores;
+        let is_pending = deletion.is_some() && context.config.is_storage_node;
         was_pending |= metrics.pending.get_or_create(&[("cause", cause)]).set(is_pending.into()) > 0;
         let Some(deletion) = deletion else { continue };
         let warning = format!("A deletion is pending: {}; {}", deletion.description, deletion.remedy);
         if !previous.contains(&warning) {
-            tracing::warn!("{}", deletion.with_countdown());
+            tracing::warn!("{}", deletion.describe_with_countdown());
         }
         warnings.push(warning);
     }
@@ -83,7 +83,7 @@ pub(super) fn publish(
             "this node is expected to exceed retention-size={} within {}, which deletes samples within their retention; add \
              disk space or nodes, or raise the limit",
             state.limit.value,
-            count_days(days as usize)
+            format_day_count(days as usize)
         )
     });
     let size_warning = size_note(settings, state).or(forecast);
@@ -101,19 +101,21 @@ pub(super) fn publish(
 }
 
 /// The notes on retention in the cluster's status.
-pub(crate) fn notes(local: &LocalShards) -> Vec<String> {
+pub(crate) fn status_notes(local: &LocalShards) -> Vec<String> {
     let context = &local.context;
-    let Some((cluster, (_, state))) = context.cluster.load_full().zip(retention_record::stored(context))
+    let Some((cluster, (_, state))) = context.cluster.load_full().zip(retention_record::load_record(context))
     else {
         return Vec::new();
     };
-    let mut notes: Vec<String> =
-        pending(local, &cluster.settings, &state).iter().map(PendingDeletion::with_countdown).collect();
+    let mut notes: Vec<String> = pending_deletions(local, &cluster.settings, &state)
+        .iter()
+        .map(PendingDeletion::describe_with_countdown)
+        .collect();
     notes.extend(size_note(&cluster.settings, &state));
 
-    let old = context.members_on_old_format().join(", ");
-    if !context.has_newest_format() && !old.is_empty() {
-        notes.push(format!("day files and isobar.retention are inactive until these nodes run this version without --storage.format=2: {old}"));
+    let outdated_nodes = context.members_on_old_format().join(", ");
+    if !context.has_newest_format() && !outdated_nodes.is_empty() {
+        notes.push(format!("day files and isobar.retention are inactive until these nodes run this version without --storage.format=2: {outdated_nodes}"));
     }
     notes
 }
@@ -122,7 +124,8 @@ fn is_suspended(settings: &ClusterSettings, state: &RetentionState) -> bool {
     state.is_limit_suspended && settings.size_limit() != state.limit.value
 }
 
-/// That the size limit is suspended, or has deleted samples within the last two days, as long as its alert fires.
+/// Returns a note if the size limit is suspended, or has deleted samples within the last two days,
+/// which is how long its alert fires.
 fn size_note(settings: &ClusterSettings, state: &RetentionState) -> Option<String> {
     if is_suspended(settings, state) {
         return Some(format!(
@@ -132,21 +135,22 @@ fn size_note(settings: &ClusterSettings, state: &RetentionState) -> Option<Strin
         ));
     }
     let deleted = state.describe_size_cuts();
-    (!deleted.is_empty() && state.clocks - state.last_cut_at < 2 * DAY_MS)
+    (!deleted.is_empty() && state.wall_time - state.last_cut_at < 2 * DAY_MS)
         .then(|| format!("retention-size={} has deleted {deleted}", state.limit.value))
 }
 
-fn by_retention(
+fn pending_by_retention(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
     let retention = Some(settings.retention_or_default())
-        .filter(|retention| is_longer(state.retention.value, *retention))?;
+        .filter(|retention| is_longer_retention(state.retention.value, *retention))?;
     let extent = describe_days(local, state, day_of(state.floor_at(state.now, retention)))?;
     let old = time::format_duration(state.retention.value);
     // The record may not have the new value yet.
     let waited = if state.retention.next == retention { state.retention.waited } else { 0 };
+
     Some(PendingDeletion {
         description: format!(
             "retention={} instead of {old} deletes {extent}",
@@ -157,21 +161,22 @@ fn by_retention(
     })
 }
 
-fn by_size(
+fn pending_by_size_limit(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
     let old = state.limit.value;
     let limit = Some(settings.size_limit()).filter(|limit| *limit != old && !state.is_limit_suspended)?;
-    let extent = if local.context.config.stores {
-        let used = sizes(local, day_of(state.floor())).1;
-        let excess = used.checked_sub(limit.bytes(local.context.guard.total())?)?;
-        format!("about {} on this node", rounded(excess))
+    let extent = if local.context.config.is_storage_node {
+        let used = estimate_day_sizes(local, day_of(state.floor())).1;
+        let excess = used.checked_sub(limit.to_bytes(local.context.disk_guard.total_bytes())?)?;
+        format!("about {} on this node", format_rounded_size(excess))
     } else {
         (state.limit.next == limit).then(|| "the excess of each node".to_owned())?
     };
     let waited = if state.limit.next == limit { state.limit.waited } else { 0 };
+
     Some(PendingDeletion {
         description: format!(
             "retention-size={limit} instead of {old} deletes the oldest days of the series with the shortest retention, {extent}"
@@ -181,18 +186,18 @@ fn by_size(
     })
 }
 
-fn by_disk(
+fn pending_by_disk_shrink(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
-    let disk = local.disk_size.pending()?;
+    let disk = local.disk_size.pending_shrink()?;
     Some(PendingDeletion {
         description: format!(
             "this node's disk has {} instead of {}: with retention-size={} that deletes the oldest days of the series with \
              the shortest retention",
-            rounded(disk.bytes),
-            rounded(disk.previous_bytes),
+            format_rounded_size(disk.bytes),
+            format_rounded_size(disk.previous_bytes),
             state.limit.value
         ),
         remaining_ms: settings.retention_delay_ms() - disk.waited_ms(&local.context),
@@ -201,33 +206,37 @@ fn by_disk(
     })
 }
 
-fn by_clock(local: &LocalShards, _: &ClusterSettings, state: &RetentionState) -> Option<PendingDeletion> {
+fn pending_by_clock_jump(
+    local: &LocalShards,
+    _: &ClusterSettings,
+    state: &RetentionState,
+) -> Option<PendingDeletion> {
     // A smaller lead, as after a short outage, deletes only the day that is due next.
-    let lead = Some(state.clocks.saturating_sub(state.now)).filter(|lead| *lead >= DAY_MS)?;
-    let shortest = *state.rules.classes(state.retention.value).first()?;
-    let extent = describe_days(local, state, day_of(state.floor_at(state.clocks, shortest)))?;
+    let lead = Some(state.wall_time.saturating_sub(state.now)).filter(|lead| *lead >= DAY_MS)?;
+    let shortest = *state.rules.retention_classes(state.retention.value).first()?;
+    let extent = describe_days(local, state, day_of(state.floor_at(state.wall_time, shortest)))?;
     Some(PendingDeletion {
         description: format!(
             "the clocks are {} ahead of the time that this cluster has run: with retention={} that deletes {extent}",
             time::format_duration(lead / 60_000 * 60_000),
             time::format_duration(shortest)
         ),
-        remaining_ms: LEAP_MS - state.waited,
+        remaining_ms: CLOCK_JUMP_DELAY_MS - state.since_clock_jump,
         remedy:
             "correcting the clocks before then, or a longer `isobar cluster settings retention=…`, keeps them"
                 .to_owned(),
     })
 }
 
-fn by_rules(
+fn pending_by_rule_change(
     local: &LocalShards,
     settings: &ClusterSettings,
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
-    let (shortest, waited) = state.rules.pending(state.retention.value)?;
+    let (shortest, waited) = state.rules.pending_change(state.retention.value)?;
     let until = day_of(state.floor_at(state.now, shortest));
     let extent = describe_days(local, state, until)
-        .filter(|_| !local.context.config.stores || rules_may_delete(local, state, until))?;
+        .filter(|_| !local.context.config.is_storage_node || rules_may_delete(local, state, until))?;
     Some(PendingDeletion {
         description: format!(
             "the change of isobar.retention deletes the series whose retention it shortens from {extent}"
@@ -244,7 +253,8 @@ pub(crate) struct UnaffectedDays(Mutex<(SeriesFloors, HashSet<SealedDay>)>);
 /// Shard, day and size. The size changes when the day is rewritten.
 type SealedDay = (ShardId, i64, u64);
 
-/// False if the current rules keep all stored series that the replaced ones keep, as after a mistyped rule was corrected.
+/// Returns false if the current rules keep all stored series that the replaced rules keep, as after
+/// a mistyped rule was corrected.
 fn rules_may_delete(local: &LocalShards, state: &RetentionState, until: i64) -> bool {
     let in_force = state.series_floors();
     let mut requested = in_force.clone();
@@ -259,7 +269,7 @@ fn rules_may_delete(local: &LocalShards, state: &RetentionState, until: i64) -> 
     local.ready_shards().iter().any(|(id, handle)| {
         let shard = &handle.shard;
         let is_unaffected = |day: i64| {
-            if !shard.is_in_file(day) {
+            if !shard.is_fully_in_day_file(day) {
                 return false;
             }
             let key = (*id, day, shard.day_bytes(day));
@@ -276,14 +286,15 @@ fn rules_may_delete(local: &LocalShards, state: &RetentionState, until: i64) -> 
     })
 }
 
-/// This node's days before `until`, such as `9 days of samples, …`; `None` if it has none.
+/// Describes this node's days before `until`, such as `9 days of samples, …`. Returns `None` if it
+/// has none.
 fn describe_days(local: &LocalShards, state: &RetentionState, until: i64) -> Option<String> {
     let first = day_of(state.floor());
-    if !local.context.config.stores {
-        return (first < until).then(|| format!("any samples before {}", date(until)));
+    if !local.context.config.is_storage_node {
+        return (first < until).then(|| format!("any samples before {}", format_day(until)));
     }
 
-    let (mut days, _) = sizes(local, first);
+    let (mut days, _) = estimate_day_sizes(local, first);
     for (_, handle) in local.ready_shards() {
         for day in handle.shard.days_in_memory().range(first..) {
             days.entry(*day).or_insert(0);
@@ -292,18 +303,18 @@ fn describe_days(local: &LocalShards, state: &RetentionState, until: i64) -> Opt
     days.retain(|day, _| *day < until);
     Some(format!(
         "{} of samples, {} to {}, about {} on this node",
-        count_days(days.len()),
-        date(*days.first_key_value()?.0),
-        date(*days.last_key_value()?.0),
-        rounded(days.values().sum())
+        format_day_count(days.len()),
+        format_day(*days.first_key_value()?.0),
+        format_day(*days.last_key_value()?.0),
+        format_rounded_size(days.values().sum())
     ))
 }
 
-fn count_days(count: usize) -> String {
+fn format_day_count(count: usize) -> String {
     if count == 1 { "1 day".to_owned() } else { format!("{count} days") }
 }
 
-/// An estimate, in whole MiB.
-fn rounded(bytes: u64) -> String {
+/// Formats an estimated size in whole MiB.
+fn format_rounded_size(bytes: u64) -> String {
     size::format((bytes >> 20).max(1) << 20)
 }

@@ -8,15 +8,17 @@ use storage::{SelectorTable, SeriesFloors, SeriesSelector};
 
 use super::retention_holds::{self, HeldRule, Watermarks};
 
-/// Times are in ms. A `default` retention of 0 means forever.
+/// The current retention rules and the replaced ones that still apply. Times are in ms. A `default`
+/// retention of 0 means forever.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RetentionRules {
     pub(super) current: SelectorTable,
-    /// Oldest first, each with the monotonic time since it was replaced.
+    /// The replaced rule tables, oldest first, each with the monotonic time since it was replaced.
     replaced: Vec<(SelectorTable, i64)>,
 }
 
-/// Marks a minimum. No series has this label, so a version without minimums ignores the rule.
+/// Returns the matcher that marks a rule as a minimum retention. No series has this label, so a
+/// version without minimums ignores the rule.
 fn minimum_marker() -> Matcher {
     Matcher::equal("__retention__", "minimum")
 }
@@ -27,8 +29,9 @@ pub fn minimum_retention(mut selector: SeriesSelector, time: i64) -> (SeriesSele
     (selector, time)
 }
 
-/// The series that a rule and a minimum both select; `None` if they are of different tenants.
-fn intersection(rule: &SeriesSelector, minimum: &SeriesSelector) -> Option<SeriesSelector> {
+/// Returns a selector for the series that both a rule and a minimum select, or `None` if they name
+/// different tenants.
+fn intersect_selectors(rule: &SeriesSelector, minimum: &SeriesSelector) -> Option<SeriesSelector> {
     if rule.tenant.as_ref().zip(minimum.tenant.as_ref()).is_some_and(|(one, other)| one != other) {
         return None;
     }
@@ -38,8 +41,9 @@ fn intersection(rule: &SeriesSelector, minimum: &SeriesSelector) -> Option<Serie
     Some(SeriesSelector { tenant, matchers: matchers.cloned().collect() })
 }
 
-/// The rules in the order in which they apply, ending with the default. A minimum becomes an exception before each shorter rule.
-pub(crate) fn with_default(rules: &SelectorTable, default: i64) -> Vec<(SeriesSelector, i64)> {
+/// Returns the rules in the order in which they apply, ending with the default. A minimum becomes
+/// an exception before each shorter rule.
+pub(crate) fn expand_rules(rules: &SelectorTable, default: i64) -> Vec<(SeriesSelector, i64)> {
     let default = (SeriesSelector::default(), if default == 0 { i64::MAX } else { default });
     let marker = minimum_marker();
     let (minimums, plain): (Vec<_>, Vec<_>) =
@@ -48,28 +52,29 @@ pub(crate) fn with_default(rules: &SelectorTable, default: i64) -> Vec<(SeriesSe
     let mut rows = Vec::new();
     for (selector, time) in plain.into_iter().chain([default]) {
         // A rule that waits for an aggregation already spares the output of rules.
-        if retention_holds::keys(&selector).next().is_none() {
-            let longer = minimums.iter().filter(|(_, least)| *least > time);
-            rows.extend(
-                longer.filter_map(|(minimum, least)| Some((intersection(&selector, minimum)?, *least))),
-            );
+        if retention_holds::watermark_keys(&selector).next().is_none() {
+            let longer = minimums.iter().filter(|(_, minimum_time)| *minimum_time > time);
+            rows.extend(longer.filter_map(|(minimum, minimum_time)| {
+                Some((intersect_selectors(&selector, minimum)?, *minimum_time))
+            }));
         }
         rows.push((selector, time));
     }
     rows
 }
 
-/// The shortest time that `new` may give a series that `old` keeps for longer.
-fn shortened_to(old: &SelectorTable, new: &SelectorTable, default: i64) -> Option<i64> {
-    let (old, new) = (with_default(old, default), with_default(new, default));
-    let has =
+/// Returns the shortest retention that `new` may give a series that `old` keeps for longer, or
+/// `None` if it shortens nothing.
+fn shortest_reduced_retention(old: &SelectorTable, new: &SelectorTable, default: i64) -> Option<i64> {
+    let (old, new) = (expand_rules(old, default), expand_rules(new, default));
+    let contains =
         |rows: &[(SeriesSelector, i64)], selector: &SeriesSelector| rows.iter().any(|row| row.0 == *selector);
     // The first matching rule applies, so a series cannot pass a selector that it matches in the other list.
     let may_move = |from: usize, to: usize| {
         let tenants = old[from].0.tenant.as_ref().zip(new[to].0.tenant.as_ref());
         tenants.is_none_or(|(a, b)| a == b)
-            && !has(&new[..to], &old[from].0)
-            && !has(&old[..from], &new[to].0)
+            && !contains(&new[..to], &old[from].0)
+            && !contains(&old[..from], &new[to].0)
     };
     let is_shorter = |to: &usize| (0..old.len()).any(|from| old[from].1 > new[*to].1 && may_move(from, *to));
     (0..new.len()).filter(is_shorter).map(|to| new[to].1).min()
@@ -80,8 +85,9 @@ impl RetentionRules {
         [&self.current].into_iter().chain(self.replaced.iter().map(|(rules, _)| rules))
     }
 
-    /// Follows the `requested` rules, if the nodes agree on any, `elapsed` ms after the last call.
-    pub(super) fn follow(
+    /// Switches to the `requested` rules, if the nodes agree on any, and drops replaced rules whose
+    /// delay is over. `elapsed` is the time since the last call in ms.
+    pub(super) fn advance(
         &mut self,
         requested: Option<SelectorTable>,
         default: i64,
@@ -92,49 +98,55 @@ impl RetentionRules {
         if let Some(requested) = requested.filter(|requested| *requested != self.current) {
             self.replaced.push((std::mem::replace(&mut self.current, requested), 0));
         }
-        self.replaced
-            .retain(|(old, waited)| *waited < delay && shortened_to(old, &self.current, default).is_some());
+        self.replaced.retain(|(old, waited)| {
+            *waited < delay && shortest_reduced_retention(old, &self.current, default).is_some()
+        });
     }
 
-    /// Of the changes that wait: the shortest time that they give a series, and how long the oldest has waited.
-    pub(super) fn pending(&self, default: i64) -> Option<(i64, i64)> {
-        let shortest =
-            self.replaced.iter().filter_map(|(old, _)| shortened_to(old, &self.current, default)).min()?;
+    /// Returns the shortest retention that a pending change gives any series, and how long the
+    /// oldest change has waited.
+    pub(super) fn pending_change(&self, default: i64) -> Option<(i64, i64)> {
+        let shortest = self
+            .replaced
+            .iter()
+            .filter_map(|(old, _)| shortest_reduced_retention(old, &self.current, default))
+            .min()?;
         Some((shortest, self.replaced.first()?.1))
     }
 
     /// The longest retention of any series.
-    pub(super) fn longest(&self, default: i64) -> i64 {
+    pub(super) fn longest_retention(&self, default: i64) -> i64 {
         let times = self.tables().flat_map(|rules| &rules.0).map(|(_, time)| *time);
         if default == 0 { 0 } else { times.fold(default, i64::max) }
     }
 
     /// The distinct retentions, ascending; `i64::MAX` is forever. Never empty.
-    pub(super) fn classes(&self, default: i64) -> Vec<i64> {
-        let rows = self.tables().flat_map(|rules| with_default(rules, default));
+    pub(super) fn retention_classes(&self, default: i64) -> Vec<i64> {
+        let rows = self.tables().flat_map(|rules| expand_rules(rules, default));
         Vec::from_iter(rows.map(|(_, time)| time).collect::<BTreeSet<i64>>())
     }
 
-    /// The floors of series, given the `floor` for each retention.
-    pub(super) fn floors(&self, default: i64, floor: impl Fn(i64) -> i64) -> SeriesFloors {
+    /// Returns the floors of series. `floor` maps a retention to its floor.
+    pub(super) fn series_floors(&self, default: i64, floor: impl Fn(i64) -> i64) -> SeriesFloors {
         if self.tables().all(|rules| rules.0.is_empty()) {
             return SeriesFloors::default();
         }
         let floors =
-            |rules| with_default(rules, default).into_iter().map(|(selector, time)| (selector, floor(time)));
+            |rules| expand_rules(rules, default).into_iter().map(|(selector, time)| (selector, floor(time)));
         SeriesFloors(self.tables().map(|rules| SelectorTable(floors(rules).collect())).collect())
     }
 
-    /// The tables with the default retention at their end, and with `watermarks` applied.
-    pub(super) fn held(&self, default: i64, watermarks: &Watermarks) -> Vec<Vec<HeldRule>> {
+    /// Returns the rule tables with the default retention appended and `watermarks` applied.
+    pub(super) fn tables_with_watermarks(&self, default: i64, watermarks: &Watermarks) -> Vec<Vec<HeldRule>> {
         if self.tables().all(|rules| rules.0.is_empty()) {
             return Vec::new();
         }
-        let complete = self.tables().map(|rules| SelectorTable(with_default(rules, default)));
-        complete.map(|rules| retention_holds::apply(&rules, watermarks)).collect()
+        let complete = self.tables().map(|rules| SelectorTable(expand_rules(rules, default)));
+        complete.map(|rules| retention_holds::apply_watermarks(&rules, watermarks)).collect()
     }
 
-    /// Its lines in the retention record: `rules WAITED HEX`, the current ones first. There are none without rules.
+    /// Encodes the rules as lines of the retention record, `rules WAITED HEX`, with the current
+    /// rules first. Empty if there are no rules.
     pub(super) fn encode(&self) -> String {
         if *self == Self::default() {
             return String::new();
@@ -173,37 +185,40 @@ mod tests {
         SelectorTable(days.iter().map(|(job, days)| (selector(job), days * DAY_MS)).collect())
     }
 
-    /// The days that the jobs a, b and c keep after requesting `days`, `hours` later.
-    fn kept(rules: &mut RetentionRules, days: &[(&str, i64)], hours: i64) -> [i64; 3] {
-        rules.follow(Some(table(days)), DEFAULT, DAY_MS, hours * 3_600_000);
+    /// Requests the rules `days` after `hours` have passed, and returns how many days the jobs a, b
+    /// and c keep.
+    fn retained_days(rules: &mut RetentionRules, days: &[(&str, i64)], hours: i64) -> [i64; 3] {
+        rules.advance(Some(table(days)), DEFAULT, DAY_MS, hours * 3_600_000);
         assert_eq!(RetentionRules::decode(&rules.encode()).as_ref(), Some(&*rules));
         ["a", "b", "c"].map(|job| {
             let labels = Labels::from_pairs([("job", job)]).unwrap();
-            let floor = rules.floors(DEFAULT, |time| NOW - time).of(&TenantId::anonymous(), &labels);
-            (NOW - floor.max(NOW - rules.longest(DEFAULT))) / DAY_MS
+            let floor = rules
+                .series_floors(DEFAULT, |time| NOW - time)
+                .floor_for_series(&TenantId::anonymous(), &labels);
+            (NOW - floor.max(NOW - rules.longest_retention(DEFAULT))) / DAY_MS
         })
     }
 
     #[test]
     fn longer_times_apply_at_once_and_shorter_ones_after_the_delay() {
         let mut rules = RetentionRules::default();
-        assert_eq!(kept(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 15, 15]);
-        assert_eq!(kept(&mut rules, &[("a", 400), ("b", 2)], 23), [400, 15, 15]);
-        assert_eq!(rules.pending(DEFAULT), Some((2 * DAY_MS, 23 * 3_600_000)));
-        assert_eq!(kept(&mut rules, &[("a", 400), ("b", 2)], 1), [400, 2, 15]);
-        assert_eq!(kept(&mut rules, &[], 100), [400, 15, 15], "removing a longer rule waits too");
-        assert_eq!(kept(&mut rules, &[], 24), [15, 15, 15]);
+        assert_eq!(retained_days(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 15, 15]);
+        assert_eq!(retained_days(&mut rules, &[("a", 400), ("b", 2)], 23), [400, 15, 15]);
+        assert_eq!(rules.pending_change(DEFAULT), Some((2 * DAY_MS, 23 * 3_600_000)));
+        assert_eq!(retained_days(&mut rules, &[("a", 400), ("b", 2)], 1), [400, 2, 15]);
+        assert_eq!(retained_days(&mut rules, &[], 100), [400, 15, 15], "removing a longer rule waits too");
+        assert_eq!(retained_days(&mut rules, &[], 24), [15, 15, 15]);
         assert_eq!(rules, RetentionRules::default());
     }
 
     #[test]
     fn each_replaced_list_gets_the_whole_delay_and_an_undone_change_deletes_nothing() {
         let mut rules = RetentionRules::default();
-        kept(&mut rules, &[("a", 400), ("b", 2)], 0);
-        kept(&mut rules, &[("b", 2)], 23);
-        assert_eq!(kept(&mut rules, &[("b", 2)], 23), [400, 2, 15]);
-        assert_eq!(kept(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 2, 15]);
-        assert_eq!(rules.pending(DEFAULT), None);
+        retained_days(&mut rules, &[("a", 400), ("b", 2)], 0);
+        retained_days(&mut rules, &[("b", 2)], 23);
+        assert_eq!(retained_days(&mut rules, &[("b", 2)], 23), [400, 2, 15]);
+        assert_eq!(retained_days(&mut rules, &[("a", 400), ("b", 2)], 0), [400, 2, 15]);
+        assert_eq!(rules.pending_change(DEFAULT), None);
     }
 
     #[test]
@@ -219,23 +234,24 @@ mod tests {
         let days = |default: i64, tenant: &TenantId, slo: &str| {
             ["a", "b", "c"].map(|job| {
                 let labels = Labels::from_pairs([("job", job), ("slo", slo)]).unwrap();
-                rules.floors(default * DAY_MS, |time| time / DAY_MS).of(tenant, &labels)
+                rules.series_floors(default * DAY_MS, |time| time / DAY_MS).floor_for_series(tenant, &labels)
             })
         };
 
-        let own = TenantId::anonymous();
-        assert_eq!(days(15, &own, "yes"), [400, 31, 31]);
-        assert_eq!(days(90, &own, "yes"), [400, 31, 90]);
-        assert_eq!(days(0, &own, "yes"), [400, 31, i64::MAX / DAY_MS]);
-        assert_eq!(days(15, &own, "no"), [400, 2, 15]);
+        let tenant = TenantId::anonymous();
+        assert_eq!(days(15, &tenant, "yes"), [400, 31, 31]);
+        assert_eq!(days(90, &tenant, "yes"), [400, 31, 90]);
+        assert_eq!(days(0, &tenant, "yes"), [400, 31, i64::MAX / DAY_MS]);
+        assert_eq!(days(15, &tenant, "no"), [400, 2, 15]);
         assert_eq!(days(15, &TenantId::new("other").unwrap(), "yes"), [400, 2, 15]);
-        assert_eq!(shortened_to(&plain, &requested, DEFAULT), None);
-        assert!(shortened_to(&requested, &plain, DEFAULT).is_some());
+        assert_eq!(shortest_reduced_retention(&plain, &requested, DEFAULT), None);
+        assert!(shortest_reduced_retention(&requested, &plain, DEFAULT).is_some());
     }
 
     #[test]
     fn only_a_change_that_can_shorten_a_retention_is_pending() {
-        let shortened = |old, new| shortened_to(&table(old), &table(new), DEFAULT).map(|ms| ms / DAY_MS);
+        let shortened =
+            |old, new| shortest_reduced_retention(&table(old), &table(new), DEFAULT).map(|ms| ms / DAY_MS);
         assert_eq!(shortened(&[("a", 400)], &[("a", 400), ("b", 90)]), None);
         assert_eq!(shortened(&[("a", 2)], &[("a", 3)]), None);
         assert_eq!(shortened(&[("a", 400)], &[("b", 90), ("a", 400)]), Some(90));

@@ -17,174 +17,184 @@ use storage::{SelectorTable, SeriesFloors};
 use super::retention_holds::{HeldRule, Watermarks};
 use super::retention_rules::RetentionRules;
 use crate::meta::settings::SizeLimit;
-use crate::shard::contents::date;
+use crate::shard::contents::format_day;
 
 const VERSION: &str = "1";
-/// A day, ms.
+/// One day in ms.
 pub(super) const DAY_MS: i64 = 86_400_000;
-/// For how long wall clocks must have been ahead before the cluster's time follows them, ms.
-pub(super) const LEAP_MS: i64 = DAY_MS;
-/// How much wall clocks may gain on monotonic ones before that counts as a leap, ms.
+/// How long the wall clocks must have been ahead before the cluster's time follows them, in ms.
+pub(super) const CLOCK_JUMP_DELAY_MS: i64 = DAY_MS;
+/// How much the wall clocks may gain on monotonic time before that counts as a jump, in ms.
 pub(crate) const JITTER_MS: i64 = 60_000;
 /// How long a restored cluster must be within its size limit before the suspension ends, ms. Its settings are those of the
 /// backup at first, and the nodes' configuration may have a lower limit.
 const RESUME_LIMIT_MS: i64 = 60_000;
-/// For how long after an import an exceeded size limit is attributed to it, ms. Its days are sealed long before.
+/// How long after an import an exceeded size limit is attributed to the import, in ms. The imported
+/// days are sealed long before that.
 const IMPORT_EFFECT_MS: i64 = DAY_MS;
 /// How often the time of a running import is recorded, ms.
 const IMPORT_RECORD_INTERVAL_MS: i64 = 3_600_000;
 
-/// What the cluster keeps.
+/// The cluster's retention state, from which its floors are computed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RetentionState {
     /// The time that retention counts from, ms.
     pub(crate) now: i64,
-    /// What the wall clocks say; ahead of `now` while it has to wait.
-    pub(crate) clocks: i64,
-    /// For how long they have said so, ms of monotonic time; [`LEAP_MS`] at most.
-    pub(crate) waited: i64,
-    /// How long samples are kept, ms; 0 = for ever.
-    pub(crate) retention: HeldSetting<i64>,
+    /// The time according to the wall clocks, in ms. It is ahead of `now` while a forward jump
+    /// waits for its delay.
+    pub(crate) wall_time: i64,
+    /// The monotonic time since the wall clocks last jumped forward, in ms; at most
+    /// [`CLOCK_JUMP_DELAY_MS`].
+    pub(crate) since_clock_jump: i64,
+    /// How long samples are kept, in ms; 0 = forever.
+    pub(crate) retention: DelayedSetting<i64>,
     /// The size that no node's data exceeds.
-    pub(crate) limit: HeldSetting<SizeLimit>,
-    /// Samples before this are gone for want of space, ms; 0 = none are.
-    pub(crate) cut: i64,
-    /// The same for the series whose retention is at most the key.
+    pub(crate) limit: DelayedSetting<SizeLimit>,
+    /// The size limit has deleted all samples before this time, in ms; 0 = none.
+    pub(crate) size_cut: i64,
+    /// Maps a retention to the time before which the size limit has deleted the samples of series
+    /// with at most that retention.
     class_cuts: BTreeMap<i64, i64>,
     /// When the size limit last deleted samples, ms; 0 = never.
     pub(crate) last_cut_at: i64,
-    /// About when history was last imported, ms; 0 = never, or the limit has been lowered on purpose since.
+    /// The approximate time of the last import in ms; 0 = never, or the limit has been lowered on
+    /// purpose since.
     last_import_at: i64,
     /// After a restore, or an import that exceeded it, no size limit takes effect until every node is within it.
     pub(crate) is_limit_suspended: bool,
     /// How long the data has been within the suspended limit, ms of monotonic time. Not stored.
-    fitted_for: i64,
-    /// The series that have another retention.
+    within_limit_for: i64,
+    /// The rules for series whose retention differs from the default.
     pub(crate) rules: RetentionRules,
-    /// Those that the rules wait for. They have records of their own.
+    /// The watermarks that the rules wait for. They are stored in separate records.
     pub(super) watermarks: Watermarks,
 }
 
-/// A setting that may delete: what holds, and what is asked for instead.
+/// A setting whose changes are delayed if they delete data.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct HeldSetting<T> {
-    /// What holds.
+pub(crate) struct DelayedSetting<T> {
+    /// The value in force.
     pub(crate) value: T,
-    /// What will.
+    /// The requested value, which takes effect after the delay.
     pub(crate) next: T,
-    /// For how long that has been asked for, ms of monotonic time.
+    /// How long `next` has been requested, in ms of monotonic time.
     pub(crate) waited: i64,
 }
 
-impl<T: Copy + PartialEq> HeldSetting<T> {
+impl<T: Copy + PartialEq> DelayedSetting<T> {
     fn new(value: T) -> Self {
         Self { value, next: value, waited: 0 }
     }
 
-    /// Follows what is asked for, `elapsed` ms later: at once where that deletes nothing, else after `delay` ms.
-    fn follow(&mut self, asked: T, deletes: bool, delay: i64, elapsed: i64) {
-        self.waited = if asked == self.next { self.waited.saturating_add(elapsed) } else { 0 };
-        self.next = asked;
-        if !deletes || self.waited >= delay || asked == self.value {
-            *self = Self::new(asked);
+    /// Moves towards the `requested` value, `elapsed` ms after the last call. The value takes
+    /// effect after `delay` ms if it `deletes` data, otherwise immediately.
+    fn advance(&mut self, requested: T, deletes: bool, delay: i64, elapsed: i64) {
+        self.waited = if requested == self.next { self.waited.saturating_add(elapsed) } else { 0 };
+        self.next = requested;
+        if !deletes || self.waited >= delay || requested == self.value {
+            *self = Self::new(requested);
         }
     }
 }
 
-/// What is asked for at one moment.
+/// The settings and clock reading that one retention check works with.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestedRetention {
-    /// The wall clock that a majority of the members has reached, ms.
+    /// The wall clock time that a quorum of the members has reached, in ms.
     pub(crate) now: i64,
-    /// How long samples are to be kept, ms; 0 = for ever.
+    /// How long samples are to be kept, in ms; 0 = forever.
     pub(crate) retention: i64,
     /// The size that no node's data may exceed.
     pub(crate) limit: SizeLimit,
-    /// Whether every node's data is within it.
+    /// Whether every node's data is within `limit`.
     pub(crate) fits: bool,
-    /// How long settings that delete have to wait, ms.
+    /// How long a change that deletes data is delayed, in ms.
     pub(crate) delay: i64,
 }
 
 impl RetentionState {
-    /// The first record of a cluster, which has data up to `newest` ms, if it has any: that much time has passed for sure.
-    pub(crate) fn new(asked: &RequestedRetention, newest: Option<i64>) -> Self {
-        let now = newest.map_or(asked.now, |newest| newest.min(asked.now));
+    /// Creates the first record of a cluster. `newest` is the time in ms up to which it has data,
+    /// if any; that time has certainly been reached.
+    pub(crate) fn new(requested: &RequestedRetention, newest: Option<i64>) -> Self {
+        let now = newest.map_or(requested.now, |newest| newest.min(requested.now));
         Self {
             now,
-            clocks: now,
-            waited: LEAP_MS,
-            retention: HeldSetting::new(asked.retention),
-            limit: HeldSetting::new(if asked.fits { asked.limit } else { SizeLimit::None }),
-            cut: 0,
+            wall_time: now,
+            since_clock_jump: CLOCK_JUMP_DELAY_MS,
+            retention: DelayedSetting::new(requested.retention),
+            limit: DelayedSetting::new(if requested.fits { requested.limit } else { SizeLimit::None }),
+            size_cut: 0,
             class_cuts: BTreeMap::new(),
             last_cut_at: 0,
             last_import_at: 0,
             is_limit_suspended: false,
-            fitted_for: 0,
+            within_limit_for: 0,
             rules: RetentionRules::default(),
             watermarks: Watermarks::new(),
         }
     }
 
-    /// Goes on with a record that another node, or an earlier life of this one, stored: what passed since then nobody here
-    /// measured, and the clocks are believed for no more than `most` ms of it.
-    pub(crate) fn resume(&mut self, now: i64, most: i64) {
-        let passed = now.saturating_sub(self.clocks).clamp(0, most);
-        self.clocks += passed;
+    /// Resumes from a record that another node or an earlier incarnation stored. This node has not
+    /// measured the time since then, so the wall clocks are trusted for at most `max_elapsed` ms.
+    pub(crate) fn resume_from_record(&mut self, now: i64, max_elapsed: i64) {
+        let passed = now.saturating_sub(self.wall_time).clamp(0, max_elapsed);
+        self.wall_time += passed;
         self.now += passed;
     }
 
-    /// Follows what is asked for, `elapsed` ms of monotonic time after the last look.
-    pub(crate) fn follow(&mut self, asked: &RequestedRetention, elapsed: i64) {
-        if asked.now > self.clocks.saturating_add(elapsed + JITTER_MS) {
-            // A leap waits from here on, whatever waited before.
-            (self.clocks, self.waited) = (asked.now, 0);
+    /// Advances the time and moves towards the `requested` settings, `elapsed` ms of monotonic time
+    /// after the last call.
+    pub(crate) fn advance(&mut self, requested: &RequestedRetention, elapsed: i64) {
+        if requested.now > self.wall_time.saturating_add(elapsed + JITTER_MS) {
+            // Each forward jump restarts the delay.
+            (self.wall_time, self.since_clock_jump) = (requested.now, 0);
         } else {
-            self.clocks = asked.now.min(self.clocks.saturating_add(elapsed));
-            self.waited = self.waited.saturating_add(elapsed).min(LEAP_MS);
+            self.wall_time = requested.now.min(self.wall_time.saturating_add(elapsed));
+            self.since_clock_jump = self.since_clock_jump.saturating_add(elapsed).min(CLOCK_JUMP_DELAY_MS);
         }
-        self.now = if self.waited >= LEAP_MS {
-            self.clocks
+        self.now = if self.since_clock_jump >= CLOCK_JUMP_DELAY_MS {
+            self.wall_time
         } else {
-            self.now.saturating_add(elapsed).min(self.clocks)
+            self.now.saturating_add(elapsed).min(self.wall_time)
         };
-        let shorter = is_longer(self.retention.value, asked.retention);
+
+        let is_shorter = is_longer_retention(self.retention.value, requested.retention);
         let retention = self.retention.value;
-        self.retention.follow(asked.retention, shorter, asked.delay, elapsed);
+        self.retention.advance(requested.retention, is_shorter, requested.delay, elapsed);
         if self.retention.value != retention {
             self.class_cuts.clear();
         }
 
         let limit = self.limit.value;
         if self.is_limit_suspended {
-            self.follow_suspended_limit(asked, elapsed);
+            self.advance_suspended_limit(requested, elapsed);
         } else {
-            self.limit.follow(asked.limit, !asked.fits, asked.delay, elapsed);
-            if self.limit.value != limit && !asked.fits {
+            self.limit.advance(requested.limit, !requested.fits, requested.delay, elapsed);
+            if self.limit.value != limit && !requested.fits {
                 self.last_import_at = 0;
             }
         }
         if self.limit.value != limit {
-            // What had to go for the old limit says nothing about the new one.
-            self.cut = 0;
+            // The cuts made for the old limit do not apply to the new one.
+            self.size_cut = 0;
             self.class_cuts.clear();
         }
     }
 
-    fn follow_suspended_limit(&mut self, asked: &RequestedRetention, elapsed: i64) {
-        self.limit = HeldSetting::new(if asked.fits { asked.limit } else { SizeLimit::None });
-        self.fitted_for = if asked.fits { self.fitted_for.saturating_add(elapsed) } else { 0 };
-        if self.fitted_for >= RESUME_LIMIT_MS {
+    fn advance_suspended_limit(&mut self, requested: &RequestedRetention, elapsed: i64) {
+        self.limit = DelayedSetting::new(if requested.fits { requested.limit } else { SizeLimit::None });
+        self.within_limit_for =
+            if requested.fits { self.within_limit_for.saturating_add(elapsed) } else { 0 };
+        if self.within_limit_for >= RESUME_LIMIT_MS {
             self.is_limit_suspended = false;
-            self.fitted_for = 0;
+            self.within_limit_for = 0;
         }
     }
 
-    /// Follows the `requested` rules, `elapsed` ms after the last call.
-    pub(super) fn follow_rules(&mut self, requested: Option<SelectorTable>, delay: i64, elapsed: i64) {
+    /// Moves towards the `requested` rules, `elapsed` ms after the last call.
+    pub(super) fn advance_rules(&mut self, requested: Option<SelectorTable>, delay: i64, elapsed: i64) {
         let before = self.rules.clone();
-        self.rules.follow(requested, self.retention.value, delay, elapsed);
+        self.rules.advance(requested, self.retention.value, delay, elapsed);
         if self.rules.tables().ne(before.tables()) {
             // The cuts were made for the series that had these retentions before.
             self.class_cuts.clear();
@@ -193,7 +203,7 @@ impl RetentionState {
 
     /// Lifts the size limit until every node is within it.
     pub(super) fn suspend_limit(&mut self) {
-        self.limit = HeldSetting::new(SizeLimit::None);
+        self.limit = DelayedSetting::new(SizeLimit::None);
         self.is_limit_suspended = true;
     }
 
@@ -213,39 +223,45 @@ impl RetentionState {
     /// Deletes the days before `until` of the series whose retention is at most `class`.
     pub(super) fn apply_size_cut(&mut self, class: i64, until: i64) {
         let floor = until.saturating_mul(DAY_MS);
-        if self.rules.classes(self.retention.value).last() == Some(&class) {
-            self.cut = floor;
+        if self.rules.retention_classes(self.retention.value).last() == Some(&class) {
+            self.size_cut = floor;
         } else {
             self.class_cuts.insert(class, floor);
         }
-        self.last_cut_at = self.clocks;
+        self.last_cut_at = self.wall_time;
     }
 
-    /// The samples that the size limit has deleted within their retention, in words; empty if there are none.
+    /// Describes the samples that the size limit has deleted within their retention. Empty if there
+    /// are none.
     pub(super) fn describe_size_cuts(&self) -> String {
-        let longest = self.rules.longest(self.retention.value);
-        let of_all = (self.cut > 0 && (longest == 0 || self.cut > self.now - longest))
-            .then(|| format!("all samples before {}", date(day_of(self.cut))));
-        let cuts = self.class_cuts.iter().filter(|(class, cut)| **cut > self.cut.max(self.now - **class));
-        let of_classes = cuts.map(|(class, cut)| {
+        let longest = self.rules.longest_retention(self.retention.value);
+        let global_cut = (self.size_cut > 0 && (longest == 0 || self.size_cut > self.now - longest))
+            .then(|| format!("all samples before {}", format_day(day_of(self.size_cut))));
+        let cuts =
+            self.class_cuts.iter().filter(|(class, cut)| **cut > self.size_cut.max(self.now - **class));
+        let class_cuts = cuts.map(|(class, cut)| {
             let retention = format_duration(*class);
             format!(
                 "the samples before {} of series with a retention of up to {retention}",
-                date(day_of(*cut))
+                format_day(day_of(*cut))
             )
         });
-        of_all.into_iter().chain(of_classes).collect::<Vec<_>>().join(", and ")
+        global_cut.into_iter().chain(class_cuts).collect::<Vec<_>>().join(", and ")
     }
 
     /// The lowest floor at `now` of the series with the retention `class`: the beginning of a day, or `i64::MIN`.
     pub(super) fn class_floor(&self, now: i64, class: i64) -> i64 {
-        let tables = self.rules.held(self.retention.value, &self.watermarks);
-        let of_rules =
-            tables.iter().flatten().filter(|rule| rule.time == class).map(|rule| self.rule_floor(now, rule));
-        of_rules.min().unwrap_or_else(|| self.after_cuts(class, age_floor(now, class)))
+        let tables = self.rules.tables_with_watermarks(self.retention.value, &self.watermarks);
+        let rule_floors = tables
+            .iter()
+            .flatten()
+            .filter(|rule| rule.retention_ms == class)
+            .map(|rule| self.rule_floor(now, rule));
+        rule_floors.min().unwrap_or_else(|| self.floor_after_cuts(class, age_floor(now, class)))
     }
 
-    /// The state for a forecast: aggregations that are up to date stay so for `days` more.
+    /// Returns the state for a forecast, assuming that aggregations that are up to date stay so for
+    /// `days` more days.
     pub(super) fn assuming_progress(&self, days: i64) -> Self {
         let mut later = self.clone();
         for watermark in
@@ -257,10 +273,10 @@ impl RetentionState {
     }
 
     fn rule_floor(&self, now: i64, rule: &HeldRule) -> i64 {
-        self.after_cuts(rule.time, rule.floor(|time| age_floor(now, time)))
+        self.floor_after_cuts(rule.retention_ms, rule.floor(|time| age_floor(now, time)))
     }
 
-    fn after_cuts(&self, class: i64, floor: i64) -> i64 {
+    fn floor_after_cuts(&self, class: i64, floor: i64) -> i64 {
         self.class_cuts.range(class..).map(|(_, cut)| *cut).fold(floor, i64::max)
     }
 
@@ -272,103 +288,123 @@ impl RetentionState {
             )
         };
         SeriesFloors(
-            self.rules.held(self.retention.value, &self.watermarks).into_iter().map(floors).collect(),
+            self.rules
+                .tables_with_watermarks(self.retention.value, &self.watermarks)
+                .into_iter()
+                .map(floors)
+                .collect(),
         )
     }
 
-    /// The floor in force, ms: samples before it are refused, and whole days before it go. `i64::MIN` = all are kept.
+    /// Returns the floor in force, in ms: older samples are rejected, and whole days before it are
+    /// deleted. `i64::MIN` = all samples are kept.
     pub(crate) fn floor(&self) -> i64 {
-        self.floor_at(self.now, self.rules.longest(self.retention.value))
+        self.floor_at(self.now, self.rules.longest_retention(self.retention.value))
     }
 
-    /// The floor where the time is `now` and samples are kept for `retention` ms.
+    /// Returns the floor at the time `now` for a retention of `retention` ms.
     pub(crate) fn floor_at(&self, now: i64, retention: i64) -> i64 {
-        let aged = if retention == 0 { 0 } else { now.saturating_sub(retention) };
-        match aged.max(self.cut) {
+        let age_cutoff = if retention == 0 { 0 } else { now.saturating_sub(retention) };
+        match age_cutoff.max(self.size_cut) {
             ..=0 => i64::MIN,
             floor => floor,
         }
     }
 
-    /// Whether a shard's floor is ahead of everything that settings and clocks ask for: a clock was wrong when it was set, or
-    /// a longer retention came since. Then it is lowered.
-    pub(crate) fn is_ahead(&self, floor: i64) -> bool {
-        floor > self.floor_at(self.clocks, self.rules.longest(self.retention.value)).saturating_add(JITTER_MS)
+    /// Returns whether a shard's floor is higher than the settings and clocks justify, because a
+    /// clock was wrong when it was set or the retention has been lengthened since. Such a floor is
+    /// lowered.
+    pub(crate) fn is_floor_too_high(&self, floor: i64) -> bool {
+        floor
+            > self
+                .floor_at(self.wall_time, self.rules.longest_retention(self.retention.value))
+                .saturating_add(JITTER_MS)
     }
 
-    /// Whether the record must be stored again, `stored` being what is: others follow it, and go on from it.
-    pub(crate) fn differs(&self, stored: &Self) -> bool {
+    /// Returns whether this state differs enough from `stored` to be stored again. Other nodes
+    /// follow the stored record, and a new leader resumes from it.
+    pub(crate) fn differs_significantly(&self, stored: &Self) -> bool {
         const HOUR_MS: i64 = 3_600_000;
-        let far = |a: i64, b: i64| a.abs_diff(b) >= HOUR_MS.unsigned_abs();
-        (self.retention.value, self.retention.next, self.cut)
-            != (stored.retention.value, stored.retention.next, stored.cut)
+        let is_far_apart = |a: i64, b: i64| a.abs_diff(b) >= HOUR_MS.unsigned_abs();
+        (self.retention.value, self.retention.next, self.size_cut)
+            != (stored.retention.value, stored.retention.next, stored.size_cut)
             || (self.limit.value, self.limit.next) != (stored.limit.value, stored.limit.next)
             || self.rules.tables().ne(stored.rules.tables())
             || self.is_limit_suspended != stored.is_limit_suspended
-            || far(self.now, stored.now)
-            || far(self.clocks, stored.clocks)
+            || is_far_apart(self.now, stored.now)
+            || is_far_apart(self.wall_time, stored.wall_time)
     }
 
-    /// Its bytes: lines `key value`, the version first.
+    /// Encodes the record as `key value` lines, starting with the version.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        fn held<T: Display>(key: &str, held: &HeldSetting<T>) -> String {
+        fn encode_setting<T: Display>(key: &str, held: &DelayedSetting<T>) -> String {
             format!("{key} {}\n{key}-next {}\n{key}-waited {}\n", held.value, held.next, held.waited)
         }
+
         let Self {
             now,
-            clocks,
-            waited,
+            wall_time: clocks,
+            since_clock_jump: waited,
             retention,
             limit,
-            cut,
+            size_cut: cut,
             class_cuts,
             last_cut_at,
             last_import_at,
             is_limit_suspended,
-            fitted_for: _,
+            within_limit_for: _,
             rules,
             watermarks: _,
         } = self;
+
         let times = format!("version {VERSION}\nnow {now}\nclocks {clocks}\nwaited {waited}\ncut {cut}\n");
         let mut size = format!(
             "last-cut-at {last_cut_at}\nlast-import-at {last_import_at}\nlimit-suspended {is_limit_suspended}\n"
         );
         size.extend(class_cuts.iter().map(|(class, cut)| format!("class-cut {class} {cut}\n")));
-        (times + &size + &held("retention", retention) + &held("limit", limit) + &rules.encode()).into_bytes()
+        (times
+            + &size
+            + &encode_setting("retention", retention)
+            + &encode_setting("limit", limit)
+            + &rules.encode())
+            .into_bytes()
     }
 
-    /// Reads it back; `None` when it is damaged or of a version that is not known. Lines that are not known are left out.
+    /// Decodes a record, ignoring unknown lines. Returns `None` if it is corrupt or has an unknown
+    /// version.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        fn value<T: FromStr>(text: &str, key: &str) -> Option<T> {
+        fn parse_value<T: FromStr>(text: &str, key: &str) -> Option<T> {
             text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))?.parse().ok()
         }
-        fn held<T: FromStr>(text: &str, key: &str) -> Option<HeldSetting<T>> {
-            Some(HeldSetting {
-                value: value(text, key)?,
-                next: value(text, &format!("{key}-next"))?,
-                waited: value(text, &format!("{key}-waited"))?,
+        fn parse_setting<T: FromStr>(text: &str, key: &str) -> Option<DelayedSetting<T>> {
+            Some(DelayedSetting {
+                value: parse_value(text, key)?,
+                next: parse_value(text, &format!("{key}-next"))?,
+                waited: parse_value(text, &format!("{key}-waited"))?,
             })
         }
+
         let text = std::str::from_utf8(bytes).ok()?;
-        if value::<String>(text, "version")? != VERSION {
+        if parse_value::<String>(text, "version")? != VERSION {
             return None;
         }
+
         let class_cuts = text.lines().filter_map(|line| line.strip_prefix("class-cut ")).map(|line| {
             let (class, cut) = line.split_once(' ')?;
             Some((class.parse().ok()?, cut.parse().ok()?))
         });
         Some(Self {
             class_cuts: class_cuts.collect::<Option<_>>()?,
-            last_cut_at: value(text, "last-cut-at").unwrap_or(0),
-            last_import_at: value(text, "last-import-at").unwrap_or(0),
-            is_limit_suspended: value(text, "limit-suspended").unwrap_or(false),
-            fitted_for: 0,
-            now: value(text, "now")?,
-            clocks: value(text, "clocks")?,
-            waited: value(text, "waited")?,
-            retention: held(text, "retention")?,
-            limit: held(text, "limit")?,
-            cut: value(text, "cut")?,
+            last_cut_at: parse_value(text, "last-cut-at").unwrap_or(0),
+            last_import_at: parse_value(text, "last-import-at").unwrap_or(0),
+            is_limit_suspended: parse_value(text, "limit-suspended").unwrap_or(false),
+            within_limit_for: 0,
+            now: parse_value(text, "now")?,
+            wall_time: parse_value(text, "clocks")?,
+            since_clock_jump: parse_value(text, "waited")?,
+            retention: parse_setting(text, "retention")?,
+            limit: parse_setting(text, "limit")?,
+            size_cut: parse_value(text, "cut")?,
             rules: RetentionRules::decode(text)?,
             watermarks: Watermarks::new(),
         })
@@ -380,13 +416,14 @@ fn age_floor(now: i64, retention: i64) -> i64 {
     if retention >= now { i64::MIN } else { day_of(now - retention) * DAY_MS }
 }
 
-/// Whether the retention `a` keeps more than `b`; 0 is for ever.
-pub(super) fn is_longer(a: i64, b: i64) -> bool {
+/// Returns whether the retention `a` keeps more than `b`; 0 means forever.
+pub(super) fn is_longer_retention(a: i64, b: i64) -> bool {
     b != 0 && (a == 0 || a > b)
 }
 
-/// The time that a majority of `members` clocks has reached, ms; `None` when too few of them are known.
-pub(crate) fn majority(mut clocks: Vec<i64>, members: usize) -> Option<i64> {
+/// Returns the time in ms that a quorum of `members` clocks has reached, or `None` if too few
+/// clocks are known.
+pub(crate) fn time_reached_by_quorum(mut clocks: Vec<i64>, members: usize) -> Option<i64> {
     clocks.sort_unstable_by_key(|now| std::cmp::Reverse(*now));
     clocks.get(members / 2).copied()
 }
@@ -404,233 +441,254 @@ mod tests {
     const HOUR: i64 = 60 * MINUTE;
     const START: i64 = 1_765_000_000_000;
 
-    /// A cluster whose clocks can be wrong, looked at each minute.
+    /// A simulated cluster whose clocks can be wrong, with one retention check per minute.
     struct World {
-        kept: RetentionState,
-        asked: RequestedRetention,
+        state: RetentionState,
+        requested: RequestedRetention,
         /// The true time.
         now: i64,
     }
 
     impl World {
         fn new() -> Self {
-            let asked = RequestedRetention {
+            let requested = RequestedRetention {
                 now: START,
                 retention: 15 * DAY_MS,
                 limit: SizeLimit::None,
                 fits: true,
                 delay: DAY_MS,
             };
-            Self { kept: RetentionState::new(&asked, None), asked, now: START }
+            Self { state: RetentionState::new(&requested, None), requested, now: START }
         }
 
-        /// Goes on for `ms` with clocks that are `wrong` ms ahead.
-        fn run(&mut self, ms: i64, wrong: i64) {
+        /// Simulates `ms` milliseconds with wall clocks that are `skew` ms ahead.
+        fn run(&mut self, ms: i64, skew: i64) {
             for _ in 0..ms / MINUTE {
                 self.now += MINUTE;
-                self.asked.now = self.now + wrong;
-                self.kept.follow(&self.asked, MINUTE);
-                assert!(self.kept.now <= self.now.max(self.asked.now));
-                // Whoever leads next goes on with what is stored.
-                self.kept = RetentionState::decode(&self.kept.encode()).unwrap();
+                self.requested.now = self.now + skew;
+                self.state.advance(&self.requested, MINUTE);
+                assert!(self.state.now <= self.now.max(self.requested.now));
+                // The next leader resumes from the stored record.
+                self.state = RetentionState::decode(&self.state.encode()).unwrap();
             }
         }
 
         /// How far the floor is behind the true time.
-        fn kept(&self) -> i64 {
-            self.now - self.kept.floor()
+        fn retained_ms(&self) -> i64 {
+            self.now - self.state.floor()
         }
     }
 
     #[test]
-    fn clocks_that_are_ahead_for_less_than_a_day_take_nothing() {
+    fn clocks_ahead_for_less_than_a_day_delete_nothing() {
         let mut world = World::new();
         world.run(DAY_MS - MINUTE, 40 * DAY_MS);
-        assert_eq!(world.kept(), 15 * DAY_MS);
+        assert_eq!(world.retained_ms(), 15 * DAY_MS);
         world.run(MINUTE, 0);
-        assert_eq!((world.kept(), world.kept.clocks), (15 * DAY_MS, world.now));
-        assert!(world.kept.is_ahead(world.now), "a floor that was set by such a clock is lowered");
-        assert!(!world.kept.is_ahead(world.now - 15 * DAY_MS) && !world.kept.is_ahead(i64::MIN));
-        // Again and again, and each time further: no wait adds up with another.
+        assert_eq!((world.retained_ms(), world.state.wall_time), (15 * DAY_MS, world.now));
+        assert!(world.state.is_floor_too_high(world.now), "a floor that was set by such a clock is lowered");
+        assert!(
+            !world.state.is_floor_too_high(world.now - 15 * DAY_MS)
+                && !world.state.is_floor_too_high(i64::MIN)
+        );
+
+        // Repeated, ever larger jumps: their delays do not add up.
         for days in 1..40 {
             world.run(20 * HOUR, days * DAY_MS);
-            assert_eq!(world.kept(), 15 * DAY_MS, "{days} days ahead");
+            assert_eq!(world.retained_ms(), 15 * DAY_MS, "{days} days ahead");
         }
         world.run(MINUTE, 0);
-        // They tick ten times too fast.
+
+        // The clocks run ten times too fast.
         for tick in 1..600 {
             world.run(MINUTE, tick * 9 * MINUTE);
-            assert_eq!(world.kept(), 15 * DAY_MS);
+            assert_eq!(world.retained_ms(), 15 * DAY_MS);
         }
     }
 
     #[test]
-    fn a_first_start_with_a_clock_that_is_ahead_refuses_nothing_afterwards() {
+    fn first_start_with_a_clock_ahead_rejects_nothing_once_it_is_corrected() {
         let mut world = World::new();
-        world.asked.now += 40 * DAY_MS;
-        world.kept = RetentionState::new(&world.asked, None);
+        world.requested.now += 40 * DAY_MS;
+        world.state = RetentionState::new(&world.requested, None);
         world.run(MINUTE, 40 * DAY_MS);
         world.run(MINUTE, 0);
-        assert_eq!(world.kept(), 15 * DAY_MS);
-        // With data of before, as of a version that had no record, or of a copy that was made long ago.
-        world.asked.now += 40 * DAY_MS;
-        world.kept = RetentionState::new(&world.asked, Some(world.now));
+        assert_eq!(world.retained_ms(), 15 * DAY_MS);
+
+        // With existing data, as from a version without a retention record or from an old copy.
+        world.requested.now += 40 * DAY_MS;
+        world.state = RetentionState::new(&world.requested, Some(world.now));
         world.run(DAY_MS, 40 * DAY_MS);
-        assert_eq!(world.kept(), 15 * DAY_MS);
+        assert_eq!(world.retained_ms(), 15 * DAY_MS);
         world.run(MINUTE, 40 * DAY_MS);
-        assert_eq!(world.kept(), -25 * DAY_MS, "for more than a day: this is the time");
+        assert_eq!(
+            world.retained_ms(),
+            -25 * DAY_MS,
+            "clocks that stay ahead for more than a day are trusted"
+        );
     }
 
     #[test]
-    fn a_new_leader_goes_on_where_the_last_one_stopped() {
+    fn new_leader_resumes_from_the_stored_record() {
         let mut world = World::new();
         world.run(20 * HOUR, 40 * DAY_MS);
-        // It was ten minutes ago that the record was stored.
+
+        // The record was stored ten minutes ago.
         world.now += 10 * MINUTE;
-        world.asked.now += 10 * MINUTE;
-        world.kept.resume(world.asked.now, 11 * MINUTE);
+        world.requested.now += 10 * MINUTE;
+        world.state.resume_from_record(world.requested.now, 11 * MINUTE);
         world.run(MINUTE, 40 * DAY_MS);
-        assert_eq!((world.kept(), world.kept.waited), (15 * DAY_MS, 20 * HOUR));
-        // Clocks that are ahead when it starts gain no more than that.
+        assert_eq!((world.retained_ms(), world.state.since_clock_jump), (15 * DAY_MS, 20 * HOUR));
+
+        // Clocks that are ahead when the leader resumes advance the time by at most the given
+        // bound.
         let mut world = World::new();
-        world.kept.resume(world.now + 40 * DAY_MS, 11 * MINUTE);
-        assert_eq!(world.kept(), 15 * DAY_MS - 11 * MINUTE);
+        world.state.resume_from_record(world.now + 40 * DAY_MS, 11 * MINUTE);
+        assert_eq!(world.retained_ms(), 15 * DAY_MS - 11 * MINUTE);
     }
 
     #[test]
     fn clocks_that_are_behind_keep_more_for_a_while() {
         let mut world = World::new();
         world.run(10 * MINUTE, -30 * DAY_MS);
-        assert_eq!(world.kept(), 45 * DAY_MS);
+        assert_eq!(world.retained_ms(), 45 * DAY_MS);
         world.run(DAY_MS, 0);
-        assert_eq!(world.kept(), 45 * DAY_MS);
+        assert_eq!(world.retained_ms(), 45 * DAY_MS);
         world.run(MINUTE, 0);
-        assert_eq!(world.kept(), 15 * DAY_MS);
+        assert_eq!(world.retained_ms(), 15 * DAY_MS);
     }
 
     #[test]
-    fn a_shorter_retention_waits_and_can_be_taken_back() {
+    fn shorter_retention_is_delayed_and_can_be_reverted() {
         let mut world = World::new();
-        world.asked.retention = DAY_MS;
+        world.requested.retention = DAY_MS;
         world.run(DAY_MS, 0);
         assert_eq!(
-            (world.kept(), world.kept.retention.next != world.kept.retention.value),
+            (world.retained_ms(), world.state.retention.next != world.state.retention.value),
             (15 * DAY_MS, true)
         );
-        // Shorter still waits anew.
-        world.asked.retention = HOUR;
+
+        // An even shorter retention restarts the delay.
+        world.requested.retention = HOUR;
         world.run(DAY_MS, 0);
-        assert_eq!(world.kept(), 15 * DAY_MS);
-        world.asked.retention = 15 * DAY_MS;
+        assert_eq!(world.retained_ms(), 15 * DAY_MS);
+
+        world.requested.retention = 15 * DAY_MS;
         world.run(2 * DAY_MS, 0);
         assert_eq!(
-            (world.kept(), world.kept.retention.next != world.kept.retention.value),
+            (world.retained_ms(), world.state.retention.next != world.state.retention.value),
             (15 * DAY_MS, false)
         );
-        // Not taken back, and with a delay of its own.
-        (world.asked.retention, world.asked.delay) = (DAY_MS, 10 * MINUTE);
+
+        // A change that is not reverted takes effect after the configured delay.
+        (world.requested.retention, world.requested.delay) = (DAY_MS, 10 * MINUTE);
         world.run(10 * MINUTE, 0);
-        assert_eq!(world.kept(), 15 * DAY_MS);
+        assert_eq!(world.retained_ms(), 15 * DAY_MS);
         world.run(MINUTE, 0);
-        assert_eq!(world.kept(), DAY_MS);
-        assert!(!world.kept.is_ahead(world.kept.floor()));
-        // Longer holds at once, and shows again what is still there.
-        let floor = world.kept.floor();
-        world.asked.retention = 0;
+        assert_eq!(world.retained_ms(), DAY_MS);
+        assert!(!world.state.is_floor_too_high(world.state.floor()));
+
+        // A longer retention applies immediately and reveals the samples that are still stored.
+        let floor = world.state.floor();
+        world.requested.retention = 0;
         world.run(MINUTE, 0);
-        assert_eq!(world.kept.floor(), i64::MIN);
-        assert!(world.kept.is_ahead(floor));
-        world.asked.retention = 15 * DAY_MS;
+        assert_eq!(world.state.floor(), i64::MIN);
+        assert!(world.state.is_floor_too_high(floor));
+
+        world.requested.retention = 15 * DAY_MS;
         world.run(MINUTE, 0);
         assert!(
-            world.kept.retention.next != world.kept.retention.value,
-            "a retention where there was none is a shorter one"
+            world.state.retention.next != world.state.retention.value,
+            "any finite retention is shorter than an unlimited one"
         );
     }
 
     #[test]
-    fn a_smaller_size_waits_where_it_deletes() {
+    fn lower_size_limit_is_delayed_if_it_deletes() {
         let mut world = World::new();
         let limit = |text: &str| text.parse::<SizeLimit>().unwrap();
-        world.asked.limit = limit("10GiB");
+        world.requested.limit = limit("10GiB");
         world.run(MINUTE, 0);
-        assert_eq!(world.kept.limit.value, limit("10GiB"), "everything fits");
-        (world.asked.limit, world.asked.fits) = (limit("1GiB"), false);
+        assert_eq!(world.state.limit.value, limit("10GiB"), "everything fits");
+
+        (world.requested.limit, world.requested.fits) = (limit("1GiB"), false);
         world.run(DAY_MS, 0);
-        assert_eq!(world.kept.limit.value, limit("10GiB"));
+        assert_eq!(world.state.limit.value, limit("10GiB"));
         world.run(MINUTE, 0);
-        assert_eq!(world.kept.limit.value, limit("1GiB"));
-        world.kept.cut = world.now - DAY_MS;
-        assert_eq!(world.kept(), DAY_MS);
-        (world.asked.limit, world.asked.fits) = (SizeLimit::None, true);
+        assert_eq!(world.state.limit.value, limit("1GiB"));
+
+        world.state.size_cut = world.now - DAY_MS;
+        assert_eq!(world.retained_ms(), DAY_MS);
+        (world.requested.limit, world.requested.fits) = (SizeLimit::None, true);
         world.run(MINUTE, 0);
-        assert_eq!((world.kept.limit.value, world.kept()), (SizeLimit::None, 15 * DAY_MS));
-        (world.asked.limit, world.asked.fits) = (limit("1GiB"), false);
-        assert_eq!(RetentionState::new(&world.asked, None).limit.value, SizeLimit::None);
+        assert_eq!((world.state.limit.value, world.retained_ms()), (SizeLimit::None, 15 * DAY_MS));
+
+        (world.requested.limit, world.requested.fits) = (limit("1GiB"), false);
+        assert_eq!(RetentionState::new(&world.requested, None).limit.value, SizeLimit::None);
     }
 
     #[test]
-    fn one_wrong_clock_of_three_says_nothing() {
-        assert_eq!(majority(vec![5], 1), Some(5));
-        assert_eq!(majority(vec![900, 5, 6], 3), Some(6));
-        assert_eq!(majority(vec![1, 5, 6], 3), Some(5));
-        assert_eq!(majority(vec![900, 5], 3), Some(5), "one is silent");
-        assert_eq!(majority(vec![900], 3), None);
-        assert_eq!(majority(vec![900, 5], 2), Some(5));
+    fn one_wrong_clock_of_three_is_ignored() {
+        assert_eq!(time_reached_by_quorum(vec![5], 1), Some(5));
+        assert_eq!(time_reached_by_quorum(vec![900, 5, 6], 3), Some(6));
+        assert_eq!(time_reached_by_quorum(vec![1, 5, 6], 3), Some(5));
+        assert_eq!(time_reached_by_quorum(vec![900, 5], 3), Some(5), "one node is unreachable");
+        assert_eq!(time_reached_by_quorum(vec![900], 3), None);
+        assert_eq!(time_reached_by_quorum(vec![900, 5], 2), Some(5));
     }
 
     #[test]
     fn a_suspended_limit_applies_only_once_the_data_fits() {
         let mut world = World::new();
-        world.asked.limit = SizeLimit::Bytes(1000);
+        world.requested.limit = SizeLimit::Bytes(1000);
         world.run(MINUTE, 0);
 
-        world.kept.suspend_limit();
-        world.asked.fits = false;
+        world.state.suspend_limit();
+        world.requested.fits = false;
         world.run(3 * DAY_MS, 0);
-        assert_eq!(world.kept.limit.value, SizeLimit::None);
+        assert_eq!(world.state.limit.value, SizeLimit::None);
 
-        world.asked.fits = true;
+        world.requested.fits = true;
         world.run(MINUTE, 0);
-        assert_eq!(world.kept.limit.value, SizeLimit::Bytes(1000));
+        assert_eq!(world.state.limit.value, SizeLimit::Bytes(1000));
     }
 
     #[test]
     fn a_lower_limit_in_the_configuration_of_a_restored_node_is_suspended_too() {
         let mut world = World::new();
-        world.kept.suspend_limit();
-        world.kept.follow(&world.asked, 10_000);
+        world.state.suspend_limit();
+        world.state.advance(&world.requested, 10_000);
 
-        world.asked.limit = SizeLimit::Bytes(1000);
-        world.asked.fits = false;
+        world.requested.limit = SizeLimit::Bytes(1000);
+        world.requested.fits = false;
         world.run(3 * DAY_MS, 0);
-        assert_eq!(world.kept.limit.value, SizeLimit::None);
+        assert_eq!(world.state.limit.value, SizeLimit::None);
     }
 
     #[test]
     fn an_import_counts_for_a_day_unless_the_limit_is_lowered_on_purpose() {
         let mut world = World::new();
-        assert!(world.kept.record_import() && !world.kept.record_import());
+        assert!(world.state.record_import() && !world.state.record_import());
         world.run(DAY_MS - MINUTE, 0);
-        assert!(world.kept.has_recent_import());
+        assert!(world.state.has_recent_import());
         world.run(MINUTE, 0);
-        assert!(!world.kept.has_recent_import());
+        assert!(!world.state.has_recent_import());
 
-        assert!(world.kept.record_import());
-        world.asked =
-            RequestedRetention { limit: SizeLimit::Bytes(1000), fits: false, delay: 0, ..world.asked };
+        assert!(world.state.record_import());
+        world.requested =
+            RequestedRetention { limit: SizeLimit::Bytes(1000), fits: false, delay: 0, ..world.requested };
         world.run(MINUTE, 0);
-        assert!(!world.kept.has_recent_import());
+        assert!(!world.state.has_recent_import());
     }
 
     #[test]
-    fn records_come_back_and_damaged_ones_do_not() {
-        let mut kept = World::new().kept;
-        kept.limit.next = SizeLimit::Percent(12.5);
-        let mut bytes = kept.encode();
+    fn records_round_trip_and_corrupt_ones_are_rejected() {
+        let mut state = World::new().state;
+        state.limit.next = SizeLimit::Percent(12.5);
+        let mut bytes = state.encode();
         bytes.extend_from_slice(b"colour red\n");
-        assert_eq!(RetentionState::decode(&bytes), Some(kept.clone()));
-        assert!(kept.differs(&World::new().kept) && !kept.differs(&kept));
+        assert_eq!(RetentionState::decode(&bytes), Some(state.clone()));
+        assert!(state.differs_significantly(&World::new().state) && !state.differs_significantly(&state));
         assert_eq!(RetentionState::decode(b"version 2\n"), None);
         assert_eq!(RetentionState::decode(b""), None);
     }

@@ -10,9 +10,9 @@ use super::retention_record;
 use super::retention_state::{RetentionState, day_of};
 use super::size_plan::{DiskUsage, FORECAST_DAYS};
 use crate::shard::LocalShards;
-use crate::shard::contents::date;
+use crate::shard::contents::format_day;
 
-/// This node's data beside the limit.
+/// The size of this node's data compared with the limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SizeStatus {
     pub(super) used: u64,
@@ -20,24 +20,26 @@ pub(super) struct SizeStatus {
     pub(super) days_until_full: Option<i64>,
 }
 
-/// Remembers the sizes of retention classes, which take reads of each day's index.
+/// Enforces the size limit. Caches the sizes of retention classes, because computing them reads
+/// each day's index.
 #[derive(Default)]
 pub(super) struct SizeLimiter {
     /// For each class but the longest, floors under which it and all shorter ones have expired.
     selections: Vec<SeriesFloors>,
-    /// By shard and day. Valid while the sum is the size of the day.
+    /// The bytes of each class, by shard and day. An entry is valid while its sum equals the size
+    /// of the day.
     class_bytes: HashMap<(ShardId, i64), Vec<u64>>,
 }
 
 impl SizeLimiter {
     /// Deletes data if this node exceeds the limit. `record` is `state` as it is stored.
-    pub(super) async fn enforce(
+    pub(super) async fn enforce_limit(
         &mut self,
         local: &LocalShards,
         record: Vec<u8>,
         state: &RetentionState,
     ) -> SizeStatus {
-        let (days, used) = sizes(local, day_of(state.floor()));
+        let (days, used) = estimate_day_sizes(local, day_of(state.floor()));
         let limit = local.disk_size.limit_bytes(local, state.limit.value, used).await;
         let limit = limit.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to determine this node's retention-size; will retry");
@@ -49,7 +51,7 @@ impl SizeLimiter {
         let is_near = |limit: &u64| used + daily * FORECAST_DAYS.unsigned_abs() > *limit;
         let Some(limit) = limit.filter(is_near) else { return status };
 
-        let usage = self.measure(local, state);
+        let usage = self.measure_usage(local, state);
         status.days_until_full = usage.days_until_full(state, limit);
         let Some(cut) = usage.next_cut(state, limit) else { return status };
 
@@ -64,7 +66,7 @@ impl SizeLimiter {
 
         let used = size::format(used);
         let limit = size::format(limit);
-        match retention_record::replace(&local.context, Some(record), &new).await {
+        match retention_record::replace_record(&local.context, Some(record), &new).await {
             Ok(true) if is_from_import => {
                 tracing::warn!(%used, %limit, "this node's data exceeds retention-size after an import; suspending the limit");
             }
@@ -79,31 +81,31 @@ impl SizeLimiter {
         status
     }
 
-    fn measure(&mut self, local: &LocalShards, state: &RetentionState) -> DiskUsage {
+    fn measure_usage(&mut self, local: &LocalShards, state: &RetentionState) -> DiskUsage {
         let default = state.retention.value;
-        let classes = state.rules.classes(default);
+        let classes = state.rules.retention_classes(default);
         let select = |class: &i64| {
-            state.rules.floors(default, |time| if time <= *class { i64::MAX } else { i64::MIN })
+            state.rules.series_floors(default, |time| if time <= *class { i64::MAX } else { i64::MIN })
         };
         let selections: Vec<SeriesFloors> = classes[..classes.len() - 1].iter().map(select).collect();
 
-        let mut known = std::mem::take(&mut self.class_bytes);
+        let mut previous = std::mem::take(&mut self.class_bytes);
         if selections != self.selections {
-            known.clear();
+            previous.clear();
             self.selections = selections;
         }
 
         let mut usage = DiskUsage { classes, ..DiskUsage::default() };
         for (id, handle) in local.ready_shards() {
             let shard = &handle.shard;
-            usage.other += shard.state_bytes();
+            usage.other_bytes += shard.state_bytes();
             for day in shard.data_days().into_iter().filter(|day| *day >= day_of(state.floor())) {
-                let cached = known.remove(&(id, day));
+                let cached = previous.remove(&(id, day));
                 let cached = cached.filter(|bytes| bytes.iter().sum::<u64>() == shard.day_bytes(day));
                 let bytes = match cached.map_or_else(|| self.split_by_class(shard, day), Ok) {
                     Ok(bytes) => bytes,
                     Err(error) => {
-                        tracing::warn!(shard = id.0, day = date(day), %error, "failed to measure a day; it does not count for retention-size");
+                        tracing::warn!(shard = id.0, day = format_day(day), %error, "failed to measure a day; it does not count for retention-size");
                         continue;
                     }
                 };
@@ -129,8 +131,9 @@ impl SizeLimiter {
     }
 }
 
-/// About how many bytes the data of the days from `first` on takes here, by day, and all together with what is kept beside.
-pub(super) fn sizes(local: &LocalShards, first: i64) -> (BTreeMap<i64, u64>, u64) {
+/// Estimates the bytes of each local day from `first` on. Also returns the total, which includes
+/// the data that belongs to no day.
+pub(super) fn estimate_day_sizes(local: &LocalShards, first: i64) -> (BTreeMap<i64, u64>, u64) {
     let (mut days, mut used) = (BTreeMap::new(), 0);
     for (_, handle) in local.ready_shards() {
         used += handle.shard.state_bytes();

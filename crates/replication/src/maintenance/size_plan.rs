@@ -10,7 +10,7 @@ use super::retention_state::{DAY_MS, RetentionState, day_of};
 /// How far ahead a deletion is announced.
 pub(super) const FORECAST_DAYS: i64 = 7;
 
-/// The data of one node.
+/// The disk usage of one node.
 #[derive(Debug, Default)]
 pub(super) struct DiskUsage {
     /// The retention of each class in ms, ascending.
@@ -18,7 +18,7 @@ pub(super) struct DiskUsage {
     /// The bytes of each class, by day.
     pub(super) days: BTreeMap<i64, Vec<u64>>,
     /// Bytes that belong to no day.
-    pub(super) other: u64,
+    pub(super) other_bytes: u64,
 }
 
 /// Deletes the days before `until` of the series whose retention is at most `class`.
@@ -29,7 +29,7 @@ pub(super) struct SizeCut {
 }
 
 /// The bytes of `day` that have not expired.
-fn unexpired(first_days: &[i64], day: i64, bytes: &[u64]) -> u64 {
+fn unexpired_bytes(first_days: &[i64], day: i64, bytes: &[u64]) -> u64 {
     first_days.iter().zip(bytes).filter(|(first, _)| day >= **first).map(|(_, bytes)| bytes).sum()
 }
 
@@ -45,9 +45,11 @@ impl DiskUsage {
         // The size of a class is an estimate. A day that waits for its rewrite counts only afterwards, when its size is known.
         let settled = || {
             let days = self.days.iter();
-            days.filter(|(day, bytes)| unexpired(&first_days, **day, bytes) == bytes.iter().sum::<u64>())
+            days.filter(|(day, bytes)| {
+                unexpired_bytes(&first_days, **day, bytes) == bytes.iter().sum::<u64>()
+            })
         };
-        let mut used = self.other + settled().flat_map(|(_, bytes)| bytes).sum::<u64>();
+        let mut used = self.other_bytes + settled().flat_map(|(_, bytes)| bytes).sum::<u64>();
         let first_kept = day_of(state.now).min(*self.days.last_key_value()?.0);
 
         self.classes.iter().enumerate().find_map(|(position, class)| {
@@ -74,7 +76,8 @@ impl DiskUsage {
             let first_days = self.first_days(&state.assuming_progress(*ahead), (today + ahead) * DAY_MS - 1);
             let stored = self.days.range(..today).map(|(day, bytes)| (*day, bytes));
             let days = stored.chain((today..today + ahead).map(|day| (day, daily)));
-            self.other + days.map(|(day, bytes)| unexpired(&first_days, day, bytes)).sum::<u64>() > limit
+            self.other_bytes + days.map(|(day, bytes)| unexpired_bytes(&first_days, day, bytes)).sum::<u64>()
+                > limit
         })
     }
 }
@@ -99,7 +102,7 @@ mod tests {
     /// One byte a day of the long class for 100 days, and 100 bytes a day of the short one for the last `short_days`.
     fn usage(short_days: i64) -> DiskUsage {
         let day = |age| (TODAY - age, vec![if age < short_days { 100 } else { 0 }, 1]);
-        DiskUsage { classes: vec![SHORT, LONG], days: (0..100).map(day).collect(), other: 10 }
+        DiskUsage { classes: vec![SHORT, LONG], days: (0..100).map(day).collect(), other_bytes: 10 }
     }
 
     #[test]

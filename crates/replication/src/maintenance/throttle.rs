@@ -9,58 +9,65 @@ use std::time::Duration;
 
 use crate::context::Context;
 
-const LOOK: Duration = Duration::from_secs(1);
-/// Bytes a second that are always allowed.
-const LEAST: u64 = 1 << 20;
-/// Writes may take so much longer than usual: twice as long, and 20 ms in any case.
-const LONGER: (f64, f64) = (2.0, 0.02);
+const ADJUST_INTERVAL: Duration = Duration::from_secs(1);
+/// The rate that is always allowed, in bytes per second.
+const MIN_RATE: u64 = 1 << 20;
+/// The tolerated increase of write latency: up to twice the baseline, and 20 ms more in any case.
+const LATENCY_TOLERANCE: (f64, f64) = (2.0, 0.02);
 
-/// Decides about the rate, once a second.
+/// Computes the transfer rate once a second.
 #[derive(Debug)]
 struct Throttle {
-    /// Bytes a second, never more; 0 = no limit.
+    /// The configured maximum in bytes per second; 0 = no limit.
     limit: u64,
-    /// How long a write takes while nothing is sent, s.
-    usual: Option<f64>,
-    /// Bytes a second where that is less than the limit.
-    allowed: Option<u64>,
+    /// The write latency in seconds while no snapshot is sent.
+    baseline_latency: Option<f64>,
+    /// The throttled rate in bytes per second, while it is below the limit.
+    throttled_rate: Option<u64>,
 }
 
 impl Throttle {
     fn new(limit: u64) -> Self {
-        Self { limit, usual: None, allowed: None }
+        Self { limit, baseline_latency: None, throttled_rate: None }
     }
 
-    /// The rate from now on, bytes a second, 0 = no limit; after a second in which writes took `latency` s (`None` = there were none)
-    /// and `sent` bytes went.
-    fn next(&mut self, latency: Option<f64>, sent: u64) -> u64 {
-        let suffers = latency.is_some_and(|latency| {
-            let usual = self.usual.get_or_insert(latency);
-            *usual = if sent == 0 { *usual + (latency - *usual) / 10.0 } else { usual.min(latency) };
-            sent > 0 && latency > (*usual * LONGER.0).max(*usual + LONGER.1)
+    /// Returns the new rate in bytes per second, or 0 for no limit, after a second in which `sent`
+    /// bytes were sent and writes took `latency` seconds. `latency` is `None` if there were no
+    /// writes.
+    fn next_rate(&mut self, latency: Option<f64>, sent: u64) -> u64 {
+        let are_writes_slow = latency.is_some_and(|latency| {
+            let baseline = self.baseline_latency.get_or_insert(latency);
+            *baseline =
+                if sent == 0 { *baseline + (latency - *baseline) / 10.0 } else { baseline.min(latency) };
+            sent > 0 && latency > (*baseline * LATENCY_TOLERANCE.0).max(*baseline + LATENCY_TOLERANCE.1)
         });
-        if suffers {
-            let now = self.allowed.map_or(sent, |allowed| allowed.min(sent));
-            self.allowed = Some((now / 2).max(LEAST));
-        } else if let Some(allowed) = self.allowed {
-            let more = allowed + (allowed / 10).max(LEAST / 4);
-            // Where the limit is higher, or something else is what holds it up, it is no bound any more.
-            let binds = if self.limit == 0 { sent > more / 4 } else { more < self.limit };
-            self.allowed = binds.then_some(more);
+
+        if are_writes_slow {
+            let current = self.throttled_rate.map_or(sent, |allowed| allowed.min(sent));
+            self.throttled_rate = Some((current / 2).max(MIN_RATE));
+        } else if let Some(allowed) = self.throttled_rate {
+            let raised = allowed + (allowed / 10).max(MIN_RATE / 4);
+            // Stop throttling once the rate reaches the limit or, without a limit, once something
+            // else is the bottleneck.
+            let is_binding = if self.limit == 0 { sent > raised / 4 } else { raised < self.limit };
+            self.throttled_rate = is_binding.then_some(raised);
         }
-        self.allowed.unwrap_or(self.limit)
+
+        self.throttled_rate.unwrap_or(self.limit)
     }
 }
 
-/// Sets the pace of what this node sends, up to `limit` bytes a second (0 = none), until it stops.
-pub(crate) fn start(context: &Arc<Context>, pace: Arc<rpc::RateLimiter>, limit: u64) {
+/// Starts the task that adjusts the rate of outgoing snapshots until the node stops. `limit` is the
+/// maximum in bytes per second; 0 = no limit.
+pub(crate) fn start(context: &Arc<Context>, rate_limiter: Arc<rpc::RateLimiter>, limit: u64) {
     let context = Arc::clone(context);
-    context.raft.data.clone().spawn(async move {
+    context.raft.data_runtime.clone().spawn(async move {
         let mut throttle = Throttle::new(limit);
         while !context.stopping.load(Ordering::Relaxed) {
-            tokio::time::sleep(LOOK).await;
-            let rate = throttle.next(context.metrics.commit_seconds.take_mean(), pace.taken());
-            pace.set(rate);
+            tokio::time::sleep(ADJUST_INTERVAL).await;
+            let rate = throttle
+                .next_rate(context.metrics.commit_seconds.take_mean(), rate_limiter.take_sent_bytes());
+            rate_limiter.set_rate(rate);
             context.metrics.transfer_limit.set(i64::try_from(rate).unwrap_or(i64::MAX));
         }
     });
@@ -72,45 +79,48 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// A node whose writes take 5 ms, and 10 ms more for each MiB a second beyond 20 that is sent beside them.
-    fn run(throttle: &mut Throttle, seconds: usize, writes: bool, wanted: u64) -> Vec<(u64, f64)> {
-        let mut rate = throttle.next(writes.then_some(0.005), 0);
-        let run = (0..seconds).map(|_| {
-            let sent = if rate == 0 { wanted } else { wanted.min(rate) };
+    /// Simulates a node whose writes take 5 ms, plus 10 ms for each MiB/s of transfers above 20.
+    /// Returns the bytes sent and the latency of each second.
+    fn simulate(throttle: &mut Throttle, seconds: usize, has_writes: bool, demand: u64) -> Vec<(u64, f64)> {
+        let mut rate = throttle.next_rate(has_writes.then_some(0.005), 0);
+        let steps = (0..seconds).map(|_| {
+            let sent = if rate == 0 { demand } else { demand.min(rate) };
             let latency = 0.005 + 0.01 * (sent.saturating_sub(20 * MIB) / MIB) as f64;
-            rate = throttle.next(writes.then_some(latency), sent);
+            rate = throttle.next_rate(has_writes.then_some(latency), sent);
             (sent, latency)
         });
-        run.collect()
+        steps.collect()
     }
 
     #[test]
-    fn what_is_sent_settles_where_writes_do_not_suffer() {
+    fn rate_settles_where_writes_stay_fast() {
         for limit in [64 * MIB, 0] {
             let mut throttle = Throttle::new(limit);
-            let seen = run(&mut throttle, 120, true, 64 * MIB);
-            let late = &seen[20..];
-            let mean = late.iter().map(|(_, latency)| latency).sum::<f64>() / late.len() as f64;
-            let sent = late.iter().map(|(sent, _)| sent).sum::<u64>() / late.len() as u64;
+            let history = simulate(&mut throttle, 120, true, 64 * MIB);
+            let settled = &history[20..];
+            let mean = settled.iter().map(|(_, latency)| latency).sum::<f64>() / settled.len() as f64;
+            let sent = settled.iter().map(|(sent, _)| sent).sum::<u64>() / settled.len() as u64;
             assert!(mean < 0.02, "writes take {mean} s");
             assert!(sent > 12 * MIB, "{sent} bytes a second are sent");
-            // Nobody writes any more.
-            let seen = run(&mut throttle, 60, false, 64 * MIB);
-            assert_eq!(seen.last().unwrap().0, 64 * MIB);
+
+            // Without writes, the rate returns to the maximum.
+            let history = simulate(&mut throttle, 60, false, 64 * MIB);
+            assert_eq!(history.last().unwrap().0, 64 * MIB);
         }
     }
 
     #[test]
-    fn slow_writes_that_it_does_not_cause_leave_some_rate() {
+    fn unrelated_slow_writes_leave_a_minimum_rate() {
         let mut throttle = Throttle::new(64 * MIB);
-        throttle.next(Some(0.005), 0);
+        throttle.next_rate(Some(0.005), 0);
         for _ in 0..50 {
-            assert!(throttle.next(Some(3.0), 10 * MIB) >= MIB);
+            assert!(throttle.next_rate(Some(3.0), 10 * MIB) >= MIB);
         }
-        // Without transfers it is learned that writes are slow now.
+
+        // While nothing is sent, the baseline adapts to the slow writes.
         for _ in 0..100 {
-            throttle.next(Some(3.0), 0);
+            throttle.next_rate(Some(3.0), 0);
         }
-        assert_eq!(throttle.next(Some(3.0), 10 * MIB), 64 * MIB);
+        assert_eq!(throttle.next_rate(Some(3.0), 10 * MIB), 64 * MIB);
     }
 }

@@ -9,126 +9,141 @@ use model::NodeId;
 use storage::log::GroupId;
 
 use super::bootstrap_state::BootstrapStep;
-use super::{ANSWER, CHECK_INTERVAL};
+use super::{CHECK_INTERVAL, RPC_TIMEOUT};
 use crate::ReplicationError;
-use crate::context::COMMITTED_ANSWER;
-use crate::data_dir::{BootstrapAgreement, MembershipState, random};
+use crate::context::COMMIT_RPC_TIMEOUT;
+use crate::data_dir::{BootstrapAgreement, MembershipState, random_id};
 use crate::membership::Membership;
-use crate::membership::follow::start_meta;
+use crate::membership::follow::start_meta_group;
 use crate::messages::{Phase, Request, Response};
 use crate::meta::settings::ClusterSettings;
 use crate::meta::{self, BootstrapSpec};
 use crate::raft::group::InitialMembers;
 use crate::raft::types::Peer;
 
-/// Looks for others until this node has agreed to form with them, or was let in.
-pub(super) async fn look_around(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
+/// Discovers peers until this node has agreed to bootstrap with them or has joined a cluster.
+pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
     loop {
-        let changed = membership.standing_changed.notified();
-        let (refusals, unspoken) = membership.greet().await;
-        membership.forming.lock().forget_old(membership.context.clock.monotonic());
-        let step = membership.forming.lock().step();
-        // If it agreed during the exchange, the members that it saw have counted it in: a join would replace its own replicas.
-        if membership.context.folder.identity().standing != MembershipState::Empty {
+        let changed = membership.state_changed.notified();
+        let (rejections, errors) = membership.exchange_hellos().await;
+        membership.bootstrap.lock().expire_peers(membership.context.clock.monotonic_time());
+        let step = membership.bootstrap.lock().next_step();
+
+        // If this node agreed during the exchange, the members that it saw already include it, and
+        // a join would replace its own replicas.
+        if membership.context.data_dir.identity().standing != MembershipState::Empty {
             return Ok(());
         }
+
         match step {
-            BootstrapStep::Wait(reason) => membership.wait_for(match (refusals.first(), unspoken.first()) {
-                (Some(refusal), _) => refusal.clone(),
-                (None, Some(why)) => format!("{reason}; {why}"),
+            BootstrapStep::Wait(reason) => membership.set_waiting_reason(match (rejections.first(), errors.first()) {
+                (Some(rejection), _) => rejection.clone(),
+                (None, Some(error)) => format!("{reason}; {error}"),
                 (None, None) => reason,
             }),
-            BootstrapStep::Initiate(_) if membership.replaces.load(Ordering::Relaxed) => membership.wait_for(
+            BootstrapStep::Initiate(_) if membership.replaces_lost_node.load(Ordering::Relaxed) => membership.set_waiting_reason(
                 "waiting for a member of the cluster in which this node replaces a lost node (--cluster.replace, --cluster.join)"
                     .to_owned(),
             ),
             BootstrapStep::Initiate(founders) => {
-                let _guard = membership.standing.lock().await;
-                if membership.context.folder.identity().standing == MembershipState::Empty {
-                    let agreement = BootstrapAgreement { cluster_id: random(), initiator: membership.context.node, founders };
-                    membership.set_standing(MembershipState::Forming(agreement)).await?;
+                let _guard = membership.state_lock.lock().await;
+                if membership.context.data_dir.identity().standing == MembershipState::Empty {
+                    let agreement = BootstrapAgreement { cluster_id: random_id(), initiator: membership.context.node, founders };
+                    membership.set_membership_state(MembershipState::Bootstrapping(agreement)).await?;
                 }
             }
             BootstrapStep::Join(member) => {
-                let replaces = membership.replaces.load(Ordering::Relaxed) || membership.context.config.owns_name;
-                let request = Request::Join { candidate: membership.context.candidate(), facts: membership.context.facts(), replaces };
-                match membership.context.request_at(&member.address, &request, COMMITTED_ANSWER).await {
+                let replaces = membership.replaces_lost_node.load(Ordering::Relaxed) || membership.context.config.owns_name;
+                let request = Request::Join { candidate: membership.context.local_candidate(), facts: membership.context.node_facts(), replaces };
+                match membership.context.send_request_to_address(&member.address, &request, COMMIT_RPC_TIMEOUT).await {
                     Ok(Response::Joined { cluster_id, meta_replica, members }) => {
-                        let _guard = membership.standing.lock().await;
-                        if membership.context.folder.identity().standing == MembershipState::Empty {
-                            membership.context.introduce(&members);
+                        let _guard = membership.state_lock.lock().await;
+                        if membership.context.data_dir.identity().standing == MembershipState::Empty {
+                            membership.context.register_peers(&members);
                             tracing::info!(members = members.len(), "joined the cluster");
-                            membership.wait_for("waiting for the cluster state".to_owned());
-                            membership.set_standing(MembershipState::Member { cluster_id, meta_replica }).await?;
+                            membership.set_waiting_reason("waiting for the cluster state".to_owned());
+                            membership.set_membership_state(MembershipState::Member { cluster_id, meta_replica }).await?;
                         }
                     }
-                    Ok(Response::Removed(reason)) => membership.shut_out(reason),
+                    Ok(Response::Removed(reason)) => membership.mark_removed(reason),
                     Ok(Response::Refused(reason)) => {
-                        membership.wait_for(format!("{} rejects this node: {reason}", member.name))
+                        membership.set_waiting_reason(format!("{} rejects this node: {reason}", member.name))
                     }
                     Ok(other) => tracing::warn!(?other, "unexpected response to a join request"),
                     Err(failure) => {
-                        membership.wait_for(format!("{} failed to admit this node: {failure}", member.name))
+                        membership.set_waiting_reason(format!("{} failed to admit this node: {failure}", member.name))
                     }
                 }
             }
         }
-        if membership.context.folder.identity().standing != MembershipState::Empty || membership.is_over() {
+
+        if membership.context.data_dir.identity().standing != MembershipState::Empty
+            || membership.should_stop()
+        {
             return Ok(());
         }
-        // Woken when somebody has this node agree.
+        // Wakes early when an initiator obtains this node's agreement.
         let _ = tokio::time::timeout(CHECK_INTERVAL, changed).await;
     }
 }
 
-/// Forms the cluster with those who are asked to agree; gives the agreement up when one of them refuses.
-pub(super) async fn form(
+/// Bootstraps the cluster as the initiator, once all founders have agreed. Abandons the agreement
+/// if one of them rejects it.
+pub(super) async fn bootstrap_cluster(
     membership: &Arc<Membership>,
     agreement: &BootstrapAgreement,
 ) -> Result<(), ReplicationError> {
     let context = &membership.context;
     let others: Vec<_> = agreement.founders.iter().filter(|(node, _)| **node != context.node).collect();
-    context.introduce(&agreement.founders);
-    let request = Request::Agree(agreement.clone());
+    context.register_peers(&agreement.founders);
+    let request = Request::Bootstrap(agreement.clone());
     let mut missing: BTreeSet<NodeId> = others.iter().map(|(node, _)| **node).collect();
-    // A meta group that was started by an earlier life of this process means that all have agreed.
-    let started = context.log.state(GroupId(agreement.founders[&context.node].meta_replica))?.vote.is_some();
-    while !missing.is_empty() && !started {
-        let asked = others.iter().filter(|(node, _)| missing.contains(*node));
-        let asked = asked.map(|(node, member)| async {
-            (**node, context.request_at(&member.address, &request, ANSWER).await)
+
+    // If an earlier incarnation started the meta group, all founders have already agreed.
+    let has_started =
+        context.log.group_state(GroupId(agreement.founders[&context.node].meta_replica))?.vote.is_some();
+    while !missing.is_empty() && !has_started {
+        let pending = others.iter().filter(|(node, _)| missing.contains(*node));
+        let requests = pending.map(|(node, member)| async {
+            (**node, context.send_request_to_address(&member.address, &request, RPC_TIMEOUT).await)
         });
-        for (node, answer) in join_all(asked.collect::<Vec<_>>()).await {
-            match answer {
+        for (node, response) in join_all(requests.collect::<Vec<_>>()).await {
+            match response {
                 Ok(Response::Done) => {
                     missing.remove(&node);
                 }
                 Ok(Response::Refused(reason)) => {
-                    let _guard = membership.standing.lock().await;
-                    membership.set_standing(MembershipState::Empty).await?;
+                    let _guard = membership.state_lock.lock().await;
+                    membership.set_membership_state(MembershipState::Empty).await?;
                     let name = &agreement.founders[&node].name;
-                    membership.wait_for(format!("{name} does not agree to bootstrap a cluster: {reason}"));
+                    membership.set_waiting_reason(format!(
+                        "{name} does not agree to bootstrap a cluster: {reason}"
+                    ));
                     tokio::time::sleep(CHECK_INTERVAL * 4).await;
                     return Ok(());
                 }
                 Ok(other) => tracing::warn!(?other, "unexpected response to a bootstrap proposal"),
-                Err(failure) => tracing::debug!(%failure, "a bootstrap peer does not respond"),
+                Err(failure) => tracing::debug!(error = %failure, "a bootstrap peer does not respond"),
             }
         }
+
         if !missing.is_empty() {
             let mut names: Vec<&str> =
                 missing.iter().map(|node| agreement.founders[node].name.as_str()).collect();
             names.sort_unstable();
-            membership
-                .wait_for(format!("waiting for {} to agree to bootstrap the cluster", names.join(", ")));
+            membership.set_waiting_reason(format!(
+                "waiting for {} to agree to bootstrap the cluster",
+                names.join(", ")
+            ));
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
         if context.stopping.load(Ordering::Relaxed) {
             return Ok(());
         }
     }
-    membership.wait_for("bootstrapping the cluster".to_owned());
-    context.know_cluster(agreement.cluster_id);
+
+    membership.set_waiting_reason("bootstrapping the cluster".to_owned());
+    context.set_cluster_id(agreement.cluster_id);
     let sites: Vec<_> = agreement
         .founders
         .iter()
@@ -137,14 +152,17 @@ pub(super) async fn form(
     let voters = topology::replicas::meta_voters(&sites, &BTreeSet::from([context.node]));
     let mut voters: BTreeMap<u64, Peer> =
         voters.iter().map(|node| (agreement.founders[node].meta_replica, Peer { node: node.0 })).collect();
-    // Whoever begins the log has to be in it.
-    let own = agreement.founders[&context.node].meta_replica;
-    if !voters.contains_key(&own) {
+
+    // The node that initializes the log must be a voter.
+    let local_replica = agreement.founders[&context.node].meta_replica;
+    if !voters.contains_key(&local_replica) {
         voters.pop_last();
-        voters.insert(own, Peer { node: context.node.0 });
+        voters.insert(local_replica, Peer { node: context.node.0 });
     }
-    start_meta(membership, own, Some(InitialMembers { voters, first: true })).await?;
-    let identity = context.folder.identity();
+    start_meta_group(membership, local_replica, Some(InitialMembers { voters, campaigns_first: true }))
+        .await?;
+
+    let identity = context.data_dir.identity();
     let factor =
         context.config.replication_factor.unwrap_or(if agreement.founders.len() >= 3 { 3 } else { 1 });
     let mut values = context.config.settings.clone();
@@ -152,24 +170,26 @@ pub(super) async fn form(
     values.insert("replication-factor".to_owned(), factor.to_string());
     values.insert("shards".to_owned(), context.config.shards.to_string());
     let settings = ClusterSettings { version: 1, values };
-    let command = meta::form(&BootstrapSpec {
+
+    let command = meta::bootstrap_cluster(&BootstrapSpec {
         cluster_id: agreement.cluster_id,
         name: &identity.cluster_name,
         members: &agreement.founders,
         settings: &settings,
         shards: context.config.shards.max(1),
     });
-    while meta::read(context.store.meta())?.is_none() && !context.stopping.load(Ordering::Relaxed) {
-        if let Err(failure) = context.command(&command).await {
-            tracing::info!(%failure, "the cluster is not bootstrapped yet");
+
+    while meta::read_cluster(context.store.meta())?.is_none() && !context.stopping.load(Ordering::Relaxed) {
+        if let Err(failure) = context.commit_command(&command).await {
+            tracing::info!(error = %failure, "the cluster is not bootstrapped yet");
         }
     }
-    wait_to_be_member(membership).await;
+    wait_until_member(membership).await;
     Ok(())
 }
 
-/// Waits for the initiator to form what was agreed, or to give it up.
-pub(super) async fn await_forming(
+/// Waits for the initiator to bootstrap the agreed cluster or to abandon the agreement.
+pub(super) async fn wait_for_bootstrap(
     membership: &Arc<Membership>,
     agreement: &BootstrapAgreement,
 ) -> Result<(), ReplicationError> {
@@ -177,61 +197,74 @@ pub(super) async fn await_forming(
     let Some(initiator) = agreement.founders.get(&agreement.initiator) else {
         return Err(ReplicationError::Meta("the bootstrap agreement lacks its initiator".to_owned()));
     };
-    context.introduce(&agreement.founders);
-    context.know_cluster(agreement.cluster_id);
+
+    context.register_peers(&agreement.founders);
+    context.set_cluster_id(agreement.cluster_id);
     let replica = agreement.founders.get(&context.node).map_or(0, |member| member.meta_replica);
-    let meta = start_meta(membership, replica, None).await?;
-    membership.wait_for(format!("waiting for {} to bootstrap the agreed cluster", initiator.name));
+    let meta = start_meta_group(membership, replica, None).await?;
+    membership.set_waiting_reason(format!("waiting for {} to bootstrap the agreed cluster", initiator.name));
+
     loop {
-        let changed = membership.standing_changed.notified();
-        if matches!(context.folder.identity().standing, MembershipState::Member { .. })
+        let changed = membership.state_changed.notified();
+        if matches!(context.data_dir.identity().standing, MembershipState::Member { .. })
             || context.stopping.load(Ordering::Relaxed)
         {
             return Ok(());
         }
-        let stands =
-            match context.request_at(&initiator.address, &Request::Hello(membership.hello()), ANSWER).await {
-                // Another node at that address says nothing about the one that asked.
-                Ok(Response::Hello(hello)) if hello.from.node == agreement.initiator => {
-                    let (Phase::Forming { cluster_id } | Phase::Member { cluster_id }) = hello.phase else {
-                        break;
-                    };
-                    cluster_id == agreement.cluster_id
-                }
-                _ => true,
-            };
-        if !stands {
+
+        let is_agreement_valid = match context
+            .send_request_to_address(
+                &initiator.address,
+                &Request::Hello(membership.build_hello()),
+                RPC_TIMEOUT,
+            )
+            .await
+        {
+            // A response from another node at that address reveals nothing about the initiator.
+            Ok(Response::Hello(hello)) if hello.from.node == agreement.initiator => {
+                let (Phase::Forming { cluster_id } | Phase::Member { cluster_id }) = hello.phase else {
+                    break;
+                };
+                cluster_id == agreement.cluster_id
+            }
+            _ => true,
+        };
+        if !is_agreement_valid {
             break;
         }
         let _ = tokio::time::timeout(CHECK_INTERVAL * 3, changed).await;
     }
-    let _guard = membership.standing.lock().await;
-    if meta::read(context.store.meta())?.is_some() {
+
+    let _guard = membership.state_lock.lock().await;
+    if meta::read_cluster(context.store.meta())?.is_some() {
         return Ok(());
     }
+
     tracing::info!(initiator = %initiator.name, "the agreed cluster was not bootstrapped; looking for peers again");
     context.meta.store(None);
     context.groups.write().remove(&replica);
     meta.stop().await;
+
     let (done, forgotten) = tokio::sync::oneshot::channel();
-    context.log.forget(
+    context.log.remove_group(
         GroupId(replica),
         Box::new(move |result| {
-            // Nobody waits any more when the node stops.
+            // The receiver is gone if the node is stopping.
             let _ = done.send(result);
         }),
     )?;
     if let Ok(result) = forgotten.await {
         result?;
     }
-    context.know_cluster(0);
-    membership.set_standing(MembershipState::Empty).await
+
+    context.set_cluster_id(0);
+    membership.set_membership_state(MembershipState::Empty).await
 }
 
-async fn wait_to_be_member(membership: &Arc<Membership>) {
+async fn wait_until_member(membership: &Arc<Membership>) {
     loop {
-        let changed = membership.standing_changed.notified();
-        if matches!(membership.context.folder.identity().standing, MembershipState::Member { .. })
+        let changed = membership.state_changed.notified();
+        if matches!(membership.context.data_dir.identity().standing, MembershipState::Member { .. })
             || membership.context.stopping.load(Ordering::Relaxed)
         {
             return;

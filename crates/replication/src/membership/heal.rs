@@ -22,42 +22,52 @@ use tokio::time::Instant;
 
 use super::{CHECK_INTERVAL, Membership, fetch_state};
 use crate::ReplicationError;
-use crate::context::{COMMITTED_ANSWER, Context};
+use crate::context::{COMMIT_RPC_TIMEOUT, Context};
 use crate::data_dir::MembershipState;
 use crate::data_dir::corruption::{DataDirPart, KnownPeers};
-use crate::messages::status::OwnStatus;
+use crate::messages::status::NodeStatus;
 use crate::messages::{Request, Response};
 use crate::meta::{self, Cluster};
-use crate::raft::log_store::place;
+use crate::raft::log_store::to_wal_log_id;
 use crate::raft::target::Target;
 use crate::shard::{LocalShards, ShardState, file_repair};
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_secs(1);
-/// Between two looks for a change that was just made.
-const STEP: Duration = Duration::from_millis(50);
-/// How long a leadership may take to change hands.
-const TRANSFER: Duration = Duration::from_secs(3);
+/// The interval between checks for corruption.
+const CORRUPTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the local state is polled for a change that was just committed.
+const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a leadership transfer may take.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The backoff after a failed transfer, as a multiple of the time that it took.
 const BACKOFF_FACTOR: u32 = 4;
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-type Statuses = BTreeMap<NodeId, OwnStatus>;
+type Statuses = BTreeMap<NodeId, NodeStatus>;
 
-/// Why the copy of `shard` on `node` cannot go now, if it cannot: the others must be a majority without it.
-fn needs(cluster: &Cluster, told: &Statuses, shard: ShardId, node: NodeId) -> Option<String> {
-    let is_well = |replica: ReplicaId, on: NodeId| {
-        let view = told.get(&on).and_then(|own| own.replicas.get(&replica.0));
-        view.is_some_and(|view| view.ready && view.votes && !view.failed)
+/// Returns why the replica of `shard` on `node` cannot be withdrawn now, if it cannot. The other
+/// healthy replicas must be a quorum without it.
+fn replica_withdrawal_blocker(
+    cluster: &Cluster,
+    statuses: &Statuses,
+    shard: ShardId,
+    node: NodeId,
+) -> Option<String> {
+    let is_healthy = |replica: ReplicaId, host: NodeId| {
+        let view = statuses.get(&host).and_then(|status| status.replicas.get(&replica.0));
+        view.is_some_and(|view| view.ready && view.is_voter && !view.failed)
     };
-    let others: Vec<_> = cluster.staying(shard).filter(|(_, placed)| placed.node != node).collect();
+
+    let others: Vec<_> = cluster.staying_replicas(shard).filter(|(_, placed)| placed.node != node).collect();
     if others.is_empty() {
-        let how = "`isobar tsdb salvage` recovers the intact data of a stopped node";
-        return Some(format!("shard {shard} has no other replica; {how}, or restore a snapshot"));
+        let hint = "`isobar tsdb salvage` recovers the intact data of a stopped node";
+        return Some(format!("shard {shard} has no other replica; {hint}, or restore a snapshot"));
     }
-    let is_learner = |replica: ReplicaId, on: NodeId| {
-        told.get(&on).is_some_and(|own| own.replicas.get(&replica.0).is_none_or(|view| !view.votes))
+
+    let is_learner = |replica: ReplicaId, host: NodeId| {
+        statuses
+            .get(&host)
+            .is_some_and(|status| status.replicas.get(&replica.0).is_none_or(|view| !view.is_voter))
     };
     if others.iter().all(|(replica, placed)| is_learner(*replica, placed.node)) {
         return Some(format!(
@@ -65,57 +75,72 @@ fn needs(cluster: &Cluster, told: &Statuses, shard: ShardId, node: NodeId) -> Op
              stop this node and run `isobar tsdb salvage`, which gives up only the unreadable data"
         ));
     }
-    let well = others.iter().filter(|(replica, placed)| is_well(*replica, placed.node)).count();
-    (well * 2 <= others.len() + 1)
-        .then(|| format!("too few other replicas of shard {shard} are healthy: {well} of {}", others.len()))
+
+    let healthy = others.iter().filter(|(replica, placed)| is_healthy(*replica, placed.node)).count();
+    (healthy * 2 <= others.len() + 1).then(|| {
+        format!("too few other replicas of shard {shard} are healthy: {healthy} of {}", others.len())
+    })
 }
 
-/// The same of all copies of a node, and of its vote in the meta group.
-pub(super) async fn needs_any(local: &LocalShards, cluster: &Cluster, node: NodeId) -> Option<String> {
-    let told = local.statuses().await;
-    let here = cluster.replicas_on(node);
-    let of_shards = here.iter().filter(|(.., placed)| !placed.leaving);
-    if let Some(why) = of_shards.filter_map(|(shard, ..)| needs(cluster, &told, *shard, node)).next() {
-        return Some(why);
+/// Returns why the replicas of `node` and its vote in the meta group cannot all be withdrawn now,
+/// if they cannot.
+pub(super) async fn node_withdrawal_blocker(
+    local: &LocalShards,
+    cluster: &Cluster,
+    node: NodeId,
+) -> Option<String> {
+    let statuses = local.request_all_statuses().await;
+    let replicas = cluster.replicas_on(node);
+    let staying = replicas.iter().filter(|(.., placed)| !placed.leaving);
+    if let Some(reason) =
+        staying.filter_map(|(shard, ..)| replica_withdrawal_blocker(cluster, &statuses, *shard, node)).next()
+    {
+        return Some(reason);
     }
-    let others = cluster.storing().filter(|(other, _)| *other != node);
-    let answer = others.filter(|(other, _)| told.contains_key(other)).count();
-    (answer * 2 <= cluster.storing().count()).then(|| "too few other nodes respond".to_owned())
+
+    let others = cluster.storage_members().filter(|(other, _)| *other != node);
+    let responding = others.filter(|(other, _)| statuses.contains_key(other)).count();
+    (responding * 2 <= cluster.storage_members().count()).then(|| "too few other nodes respond".to_owned())
 }
 
-/// What others have, for the next start of this node.
-pub(super) fn others(cluster: &Cluster, node: NodeId) -> KnownPeers {
-    let enough = |shard| cluster.staying(shard).filter(|(_, placed)| placed.node != node).count() >= 2;
-    let others = cluster.storing().filter(|(other, _)| *other != node);
+/// Returns the peers of `node` and whether they have all its data, to be recorded for its next
+/// start.
+pub(super) fn known_peers(cluster: &Cluster, node: NodeId) -> KnownPeers {
+    let has_enough_replicas =
+        |shard| cluster.staying_replicas(shard).filter(|(_, placed)| placed.node != node).count() >= 2;
+    let others = cluster.storage_members().filter(|(other, _)| *other != node);
     let addresses: Vec<String> = others.map(|(_, member)| member.address.clone()).collect();
-    let have_all = addresses.len() >= 2 && cluster.replicas_on(node).iter().all(|(shard, ..)| enough(*shard));
-    KnownPeers { have_all, addresses }
+    let have_all_data = addresses.len() >= 2
+        && cluster.replicas_on(node).iter().all(|(shard, ..)| has_enough_replicas(*shard));
+    KnownPeers { have_all_data, addresses }
 }
 
-/// Looks for damage that was met, until the node stops.
+/// Starts the task that repairs detected corruption until the node stops.
 pub(crate) fn start(membership: &Arc<Membership>) {
     let membership = Arc::clone(membership);
-    membership.context.raft.data.clone().spawn(async move {
-        while !membership.is_over() {
-            tokio::time::sleep(LOOK).await;
+    membership.context.raft.data_runtime.clone().spawn(async move {
+        while !membership.should_stop() {
+            tokio::time::sleep(CORRUPTION_POLL_INTERVAL).await;
             // Nodes that were declared lost may still form a quorum among themselves, and notice nothing else.
             if let Some(reason) = membership.local.connectivity.removal.get() {
-                return membership.shut_out(reason.clone());
+                return membership.mark_removed(reason.clone());
             }
 
             let started = Instant::now();
-            let healed = membership.context.metrics.healed.get();
-            look(&membership).await;
+            let repairs_before = membership.context.metrics.corruption_repairs.get();
+            repair_corruption(&membership).await;
 
             let local = &membership.local;
-            if local.context.metrics.healed.get() == healed && !local.damages.all().is_empty() {
+            if local.context.metrics.corruption_repairs.get() == repairs_before
+                && !local.corrupt.list_replicas().is_empty()
+            {
                 tokio::time::sleep((started.elapsed() * BACKOFF_FACTOR).min(MAX_BACKOFF)).await;
             }
         }
     });
 }
 
-async fn look(membership: &Arc<Membership>) {
+async fn repair_corruption(membership: &Arc<Membership>) {
     let (context, local) = (&membership.context, &membership.local);
     let Some(cluster) = context.cluster.load_full() else { return };
     for (_, group) in context.running_shards() {
@@ -123,25 +148,29 @@ async fn look(membership: &Arc<Membership>) {
             repair_day_files(local, group.id.0, shard).await;
         }
     }
-    local.damages.retain(|replica| !cluster.is_gone(ReplicaId(replica)));
-    let damaged = local.damages.all();
-    context.metrics.damaged.set(i64::try_from(damaged.len()).unwrap_or(i64::MAX));
-    if let Some(reason) = context.store.damage() {
-        return start_without(local, &cluster, &reason).await;
+
+    local.corrupt.retain(|replica| !cluster.is_replica_removed(ReplicaId(replica)));
+    let corrupt_replicas = local.corrupt.list_replicas();
+    context.metrics.corrupt_replicas.set(i64::try_from(corrupt_replicas.len()).unwrap_or(i64::MAX));
+    if let Some(reason) = context.store.first_corruption() {
+        return restart_without_database(local, &cluster, &reason).await;
     }
-    if damaged.is_empty() || context.failure().is_some() {
+
+    if corrupt_replicas.is_empty() || context.storage_failure().is_some() {
         return;
     }
-    let told = local.statuses().await;
-    // One at a time: what the next may do depends on it.
-    for (replica, damaged) in damaged {
-        match step_out(membership, &cluster, &told, ReplicaId(replica), damaged.shard).await {
+    let statuses = local.request_all_statuses().await;
+    // Withdraw one replica at a time, because each withdrawal affects whether the next is safe.
+    for (replica, corruption) in corrupt_replicas {
+        match replace_corrupt_replica(membership, &cluster, &statuses, ReplicaId(replica), corruption.shard)
+            .await
+        {
             Ok(()) => {
-                tracing::warn!(shard = damaged.shard.0, replica, reason = %damaged.reason, "removed a corrupt replica; rebuilding it from other nodes");
-                context.metrics.healed.inc();
+                tracing::warn!(shard = corruption.shard.0, replica, reason = %corruption.reason, "removed a corrupt replica; rebuilding it from other nodes");
+                context.metrics.corruption_repairs.inc();
                 return;
             }
-            Err(why) => local.damages.wait(Some(replica), &damaged.reason, why),
+            Err(blocker) => local.corrupt.set_repair_blocker(Some(replica), &corruption.reason, blocker),
         }
     }
 }
@@ -150,113 +179,133 @@ async fn look(membership: &Arc<Membership>) {
 async fn repair_day_files(local: &LocalShards, replica: u64, shard: &Arc<Shard>) {
     let context = &local.context;
     if let Some(reason) = shard.corrupt_record() {
-        local.damages.note(replica, shard.id(), &reason);
+        local.corrupt.record_corruption(replica, shard.id(), &reason);
     }
 
     for file in shard.corrupt_day_files() {
-        local.damages.note_file(replica, shard.id(), Some(&file.reason));
-        let reachable = context.reached();
-        let mut sources = context.nodes_of(shard.id());
+        local.corrupt.set_day_file_corruption(replica, shard.id(), Some(&file.reason));
+        let reachable = context.reachable_members();
+        let mut sources = context.replica_nodes(shard.id());
         sources.retain(|node| reachable.contains(node));
 
-        match file_repair::repair(context, shard, &file, &sources).await {
+        match file_repair::repair_from_peers(context, shard, &file, &sources).await {
             Ok(()) => {
                 tracing::warn!(reason = %file.reason, "replaced a corrupt day file with that of another replica");
-                context.metrics.healed.inc();
+                context.metrics.corruption_repairs.inc();
             }
             // The whole replica is rebuilt instead, which reports what it waits for.
-            Err(failure) => tracing::debug!(reason = %file.reason, %failure, "failed to fetch a day file"),
+            Err(failure) => {
+                tracing::debug!(reason = %file.reason, error = %failure, "failed to fetch a day file")
+            }
         }
     }
 
     if shard.corrupt_day_files().is_empty() {
-        local.damages.note_file(replica, shard.id(), None);
+        local.corrupt.set_day_file_corruption(replica, shard.id(), None);
     }
 }
 
-/// Has the node start again without its database, as soon as others are enough without it.
-async fn start_without(local: &LocalShards, cluster: &Cluster, reason: &str) {
+/// Requests a restart without the corrupt database, once the other nodes suffice without this one.
+async fn restart_without_database(local: &LocalShards, cluster: &Cluster, reason: &str) {
     let context = &local.context;
-    if context.starts_again.borrow().is_some() {
+    if context.restart_reason.borrow().is_some() {
         return;
     }
-    let waits = match needs_any(local, cluster, context.node).await {
-        Some(why) => Some(why),
-        None => {
-            context.folder.note_damage(DataDirPart::Database, reason).err().map(|error| error.to_string())
-        }
+    let blocker = match node_withdrawal_blocker(local, cluster, context.node).await {
+        Some(blocker) => Some(blocker),
+        None => context
+            .data_dir
+            .record_corruption(DataDirPart::Database, reason)
+            .err()
+            .map(|error| error.to_string()),
     };
-    match waits {
-        Some(why) => local.damages.wait(None, reason, why),
-        None => drop(context.starts_again.send_replace(Some(reason.to_owned()))),
+    match blocker {
+        Some(blocker) => local.corrupt.set_repair_blocker(None, reason, blocker),
+        None => drop(context.restart_reason.send_replace(Some(reason.to_owned()))),
     }
 }
 
 /// Treats a database whose cluster state is unreadable at startup like one that fails to open: it is set aside if other nodes
 /// have all its data.
 pub(super) fn restart_if_database_is_corrupt(context: &Context, error: &ReplicationError) {
-    let Some(reason) = context.store.damage().filter(|_| context.folder.may_heal(error)) else { return };
+    let Some(reason) =
+        context.store.first_corruption().filter(|_| context.data_dir.can_rebuild_from_peers(error))
+    else {
+        return;
+    };
 
-    match context.folder.note_damage(DataDirPart::Database, &reason) {
-        Ok(()) => drop(context.starts_again.send_replace(Some(reason))),
+    match context.data_dir.record_corruption(DataDirPart::Database, &reason) {
+        Ok(()) => drop(context.restart_reason.send_replace(Some(reason))),
         Err(error) => tracing::error!(%error, "failed to record the corruption of the database"),
     }
 }
 
-/// Gives this node a new copy in the place of a damaged one; why not yet is the error.
-async fn step_out(
+/// Replaces a corrupt local replica with a new one. The error is the reason why that is not
+/// possible yet.
+async fn replace_corrupt_replica(
     membership: &Arc<Membership>,
     cluster: &Arc<Cluster>,
-    told: &Statuses,
+    statuses: &Statuses,
     replica: ReplicaId,
     shard: ShardId,
 ) -> Result<(), String> {
     let context = &membership.context;
     let intact = cluster.replicas.get(&shard).into_iter().flatten().filter(|(id, placed)| {
-        let status = told.get(&placed.node).filter(|status| !status.corrupt.contains(&shard));
+        let status = statuses.get(&placed.node).filter(|status| !status.corrupt_shards.contains(&shard));
         status.and_then(|status| status.replicas.get(&id.0)).is_some_and(|view| view.ready && !view.failed)
     });
     let intact: BTreeMap<u64, NodeId> = intact.map(|(id, placed)| (id.0, placed.node)).collect();
 
-    // This comes first: new replicas are built from the leader, and this one may have to wait for them.
+    // Transfer leadership first: new replicas are built from the leader, and this replica may have
+    // to wait for them.
     let group = context.groups.read().get(&replica.0).cloned();
     if let Some(group) = group
-        && let Some(to) = group.successor(|id| intact.contains_key(&id))
+        && let Some(to) = group.choose_successor(|id| intact.contains_key(&id))
     {
-        group.transfer(to, TRANSFER).await.map_err(|failure| failure.to_string())?;
+        group
+            .transfer_leadership(to, LEADER_TRANSFER_TIMEOUT)
+            .await
+            .map_err(|failure| failure.to_string())?;
     }
 
-    if cluster.staying(shard).all(|(id, _)| id != replica) {
+    if cluster.staying_replicas(shard).all(|(id, _)| id != replica) {
         return Err("it is leaving this node".to_owned());
     }
-    if let Some(why) = needs(cluster, told, shard, context.node) {
-        return Err(why);
+    if let Some(reason) = replica_withdrawal_blocker(cluster, statuses, shard, context.node) {
+        return Err(reason);
     }
-    fetch_state::prefetch(context, shard, intact.into_values().collect()).await?;
+    fetch_state::prefetch_shard_state(context, shard, intact.into_values().collect()).await?;
 
     // The transfer may have taken hours.
-    let cluster = context.cluster().map_err(|failure| failure.to_string())?;
-    if let Some(why) = needs(&cluster, &membership.local.statuses().await, shard, context.node) {
-        return Err(why);
+    let cluster = context.cluster_state().map_err(|failure| failure.to_string())?;
+    if let Some(reason) = replica_withdrawal_blocker(
+        &cluster,
+        &membership.local.request_all_statuses().await,
+        shard,
+        context.node,
+    ) {
+        return Err(reason);
     }
     let command = meta::renew_replica(&cluster, shard, replica).ok_or("it is leaving this node")?;
-    if !context.command(&command).await.map_err(|failure| failure.to_string())? {
+    if !context.commit_command(&command).await.map_err(|failure| failure.to_string())? {
         return Err("the cluster state has just changed".to_owned());
     }
-    // Before this node knows of the new copy, the damaged one would be started again.
-    while !context.is_gone(replica) && !membership.is_over() {
-        tokio::time::sleep(STEP).await;
+
+    // Wait until this node sees the new replica; before that, the corrupt one would be started
+    // again.
+    while !context.is_replica_removed(replica) && !membership.should_stop() {
+        tokio::time::sleep(STATE_POLL_INTERVAL).await;
     }
-    // One that is open is closed and deleted by `leave`, after which the new one starts.
+    // If the old replica is open, `leave` closes and deletes it and then starts the new one.
     if !context.store.open_replicas().contains(&(shard, replica)) {
-        membership.start_in_place(shard);
+        membership.replace_failed_replica(shard);
     }
     Ok(())
 }
 
 impl Membership {
-    /// Starts the copy that the meta state names in the place of one that could not start.
-    fn start_in_place(self: &Arc<Self>, shard: ShardId) {
+    /// Starts the replica that the meta state names, in place of one that failed to start.
+    fn replace_failed_replica(self: &Arc<Self>, shard: ShardId) {
         {
             let mut shards = self.local.shards.write();
             if matches!(shards.get(&shard), Some(ShardState::Failed(_)))
@@ -271,24 +320,31 @@ impl Membership {
     }
 }
 
-/// What is damaged of this node so that none of its replicas may go on, if something is and others have it all.
-pub(super) fn damage_of(context: &Context, meta_replica: u64) -> Result<Option<String>, ReplicationError> {
-    if let Some(why) = context.folder.damage()? {
-        return Ok(Some(why));
+/// Describes the corruption that requires rebuilding all replicas of this node, if there is any and
+/// the peers have all its data.
+pub(super) fn detect_node_corruption(
+    context: &Context,
+    meta_replica: u64,
+) -> Result<Option<String>, ReplicationError> {
+    if let Some(reason) = context.data_dir.corruption_reason()? {
+        return Ok(Some(reason));
     }
-    if !context.folder.others().have_all {
+    if !context.data_dir.known_peers().have_all_data {
         return Ok(None);
     }
+
     let group = GroupId(meta_replica);
-    let durable = Target::Meta(Arc::clone(&context.store)).durable()?.last.map(|last| place(&last));
-    let mut state = context.log.state(group);
-    if let (Err(LogError::Damaged { .. }), Some(durable)) = (&state, durable) {
-        // What is damaged may lie below what is stored.
+    let durable =
+        Target::Meta(Arc::clone(&context.store)).durable_mark()?.last.map(|last| to_wal_log_id(&last));
+    let mut state = context.log.group_state(group);
+    if let (Err(LogError::Corrupt { .. }), Some(durable)) = (&state, durable) {
+        // The corrupt entries may be below the durable index, where they can be purged.
         context.log.purge_wait(group, durable)?;
-        state = context.log.state(group);
+        state = context.log.group_state(group);
     }
+
     match state {
-        Err(error @ LogError::Damaged { .. }) => Ok(Some(error.to_string())),
+        Err(error @ LogError::Corrupt { .. }) => Ok(Some(error.to_string())),
         Ok(state) if state.last.map(|last| last.index) < durable.map(|durable| durable.index) => {
             Ok(Some("the WAL lacks entries that were stored".to_owned()))
         }
@@ -296,38 +352,43 @@ pub(super) fn damage_of(context: &Context, meta_replica: u64) -> Result<Option<S
     }
 }
 
-/// Gets new replicas for this node, before any of the old ones runs.
-pub(super) async fn rejoin(
+/// Requests new replicas for this node because of corruption, before any of the old ones starts.
+pub(super) async fn renew_corrupt_replicas(
     membership: &Arc<Membership>,
     meta_replica: u64,
-    why: String,
+    corruption: String,
 ) -> Result<(), ReplicationError> {
     let context = &membership.context;
-    tracing::error!(%why, "data of this node is corrupt; rebuilding its replicas from other nodes with new IDs");
-    *membership.renewed.lock() = Some(format!("data of this node was corrupt ({why})"));
-    membership.known.lock().extend(context.folder.others().addresses);
-    let (candidate, facts) = (context.candidate(), context.facts());
-    let request = Request::Renew { candidate, facts, meta_replica, damaged: true };
-    let mut waits = "no other node has responded yet".to_owned();
-    while !membership.is_over() {
-        membership.greet().await;
+    tracing::error!(error = %corruption, "data of this node is corrupt; rebuilding its replicas from other nodes with new IDs");
+    *membership.rebuild_reason.lock() = Some(format!("data of this node was corrupt ({corruption})"));
+    membership.known_addresses.lock().extend(context.data_dir.known_peers().addresses);
+
+    let (candidate, facts) = (context.local_candidate(), context.node_facts());
+    let request = Request::Renew { candidate, facts, meta_replica, is_corrupt: true };
+    let mut blocker = "no other node has responded yet".to_owned();
+
+    while !membership.should_stop() {
+        membership.exchange_hellos().await;
         for node in context.peers.nodes().into_iter().filter(|node| *node != context.node) {
-            match context.request(node, &request, COMMITTED_ANSWER).await {
+            match context.send_request(node, &request, COMMIT_RPC_TIMEOUT).await {
                 Ok(Response::Joined { cluster_id, meta_replica, members }) => {
-                    context.introduce(&members);
-                    membership.set_standing(MembershipState::Member { cluster_id, meta_replica }).await?;
-                    context.metrics.healed.inc();
-                    return context.folder.end_damage();
+                    context.register_peers(&members);
+                    membership
+                        .set_membership_state(MembershipState::Member { cluster_id, meta_replica })
+                        .await?;
+                    context.metrics.corruption_repairs.inc();
+                    return context.data_dir.clear_corruption();
                 }
-                Ok(Response::Removed(reason)) => membership.shut_out(reason),
-                Ok(Response::Refused(reason)) => waits = reason,
+                Ok(Response::Removed(reason)) => membership.mark_removed(reason),
+                Ok(Response::Refused(reason)) => blocker = reason,
                 Ok(other) => tracing::warn!(?other, "unexpected response to a request for new replicas"),
-                Err(failure) => tracing::info!(%failure, "no new replicas for this node yet"),
+                Err(failure) => tracing::info!(error = %failure, "no new replicas for this node yet"),
             }
         }
-        if !membership.is_over() {
-            membership.wait_for(format!(
-                "data of this node is corrupt ({why}), and other nodes must assign it new replicas: {waits}"
+
+        if !membership.should_stop() {
+            membership.set_waiting_reason(format!(
+                "data of this node is corrupt ({corruption}), and other nodes must assign it new replicas: {blocker}"
             ));
             tokio::time::sleep(CHECK_INTERVAL * 3).await;
         }
@@ -335,12 +396,12 @@ pub(super) async fn rejoin(
     Ok(())
 }
 
-/// Once all copies here are there: deletes what was damaged.
-pub(super) fn tidy(context: &Context) {
-    if context.stopping.load(Ordering::Relaxed) || !matches!(context.folder.damage(), Ok(None)) {
+/// Deletes the corrupt data that was moved aside. Called once all local replicas are ready.
+pub(super) fn clean_up_corrupt_data(context: &Context) {
+    if context.stopping.load(Ordering::Relaxed) || !matches!(context.data_dir.corruption_reason(), Ok(None)) {
         return;
     }
-    if let Err(error) = context.folder.remove_aside() {
+    if let Err(error) = context.data_dir.delete_corrupt_parts() {
         tracing::warn!(%error, "failed to delete the corrupt part of the data directory");
     }
 }
@@ -350,28 +411,40 @@ mod tests {
     use model::seam::ReplicaView;
 
     use super::*;
-    use crate::meta::tests::cluster_of;
+    use crate::meta::tests::test_cluster;
 
     #[test]
-    fn a_copy_goes_only_where_the_others_are_a_majority() {
-        let cluster = cluster_of(3, 3);
+    fn replica_is_withdrawn_only_if_the_others_are_a_quorum() {
+        let cluster = test_cluster(3, 3);
         let node = NodeId(100);
         let shard = cluster.map.all_shards()[0];
-        let well = |nodes: &[u64]| -> Statuses {
-            let placed = cluster.staying(shard).filter(|(_, placed)| nodes.contains(&placed.node.0));
-            let view = ReplicaView { ready: true, votes: true, ..ReplicaView::default() };
-            let own = |replica: ReplicaId| OwnStatus {
+        let healthy = |nodes: &[u64]| -> Statuses {
+            let placed = cluster.staying_replicas(shard).filter(|(_, placed)| nodes.contains(&placed.node.0));
+            let view = ReplicaView { ready: true, is_voter: true, ..ReplicaView::default() };
+            let status = |replica: ReplicaId| NodeStatus {
                 replicas: BTreeMap::from([(replica.0, view)]),
-                ..OwnStatus::default()
+                ..NodeStatus::default()
             };
-            placed.map(|(replica, placed)| (placed.node, own(replica))).collect()
+            placed.map(|(replica, placed)| (placed.node, status(replica))).collect()
         };
-        assert_eq!(needs(&cluster, &well(&[100, 200, 300]), shard, node), None);
-        assert!(needs(&cluster, &well(&[100, 200]), shard, node).unwrap().contains("1 of 2"));
-        assert!(others(&cluster, node).have_all && others(&cluster, node).addresses.len() == 2);
-        let alone = cluster_of(3, 1);
-        let owner = alone.replicas[&shard].values().next().unwrap().node;
-        assert!(needs(&alone, &well(&[100, 200, 300]), shard, owner).unwrap().contains("no other replica"));
-        assert!(!others(&alone, owner).have_all);
+
+        assert_eq!(replica_withdrawal_blocker(&cluster, &healthy(&[100, 200, 300]), shard, node), None);
+        assert!(
+            replica_withdrawal_blocker(&cluster, &healthy(&[100, 200]), shard, node)
+                .unwrap()
+                .contains("1 of 2")
+        );
+        assert!(
+            known_peers(&cluster, node).have_all_data && known_peers(&cluster, node).addresses.len() == 2
+        );
+
+        let unreplicated = test_cluster(3, 1);
+        let owner = unreplicated.replicas[&shard].values().next().unwrap().node;
+        assert!(
+            replica_withdrawal_blocker(&unreplicated, &healthy(&[100, 200, 300]), shard, owner)
+                .unwrap()
+                .contains("no other replica")
+        );
+        assert!(!known_peers(&unreplicated, owner).have_all_data);
     }
 }

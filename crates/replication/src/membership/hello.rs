@@ -6,19 +6,20 @@ use std::sync::atomic::Ordering;
 use futures::future::join_all;
 use rpc::PeerError;
 
-use super::ANSWER;
+use super::RPC_TIMEOUT;
 use crate::data_dir::MembershipState;
 use crate::membership::Membership;
 use crate::messages::{Hello, Phase, Request, Response};
 
-/// How often a node that stores nothing must hear that it belongs to the cluster no more.
-const REMOVALS: u32 = 5;
-/// Addresses of nodes that are remembered while looking for a cluster.
-pub(super) const KNOWN: usize = 64;
+/// How many reports of its removal a stateless node ignores before it accepts one.
+const IGNORED_REMOVAL_REPORTS: u32 = 5;
+/// The maximum number of node addresses that are remembered while looking for a cluster.
+pub(super) const MAX_KNOWN_ADDRESSES: usize = 64;
 
 impl Membership {
-    /// The addresses of `--cluster.join`. A name that does not resolve is logged once, since lookups repeat several times a second.
-    async fn join_addresses(&self) -> BTreeSet<String> {
+    /// Resolves the addresses of `--cluster.join`. A name that does not resolve is logged once,
+    /// since lookups repeat several times a second.
+    async fn resolve_join_addresses(&self) -> BTreeSet<String> {
         let mut addresses = BTreeSet::new();
         for entry in &self.context.config.join {
             let Some(name) = entry.strip_prefix("dns+") else {
@@ -27,11 +28,11 @@ impl Membership {
             };
             match tokio::net::lookup_host(name).await {
                 Ok(found) => {
-                    self.unresolved.lock().remove(name);
+                    self.unresolved_names.lock().remove(name);
                     addresses.extend(found.map(|address| address.to_string()));
                 }
                 Err(error) => {
-                    if self.unresolved.lock().insert(name.to_owned()) {
+                    if self.unresolved_names.lock().insert(name.to_owned()) {
                         tracing::warn!(%name, %error, "failed to resolve a name in --cluster.join; retrying");
                     }
                 }
@@ -40,87 +41,99 @@ impl Membership {
         addresses
     }
 
-    pub(super) fn hello(&self) -> Hello {
-        let phase = match self.context.folder.identity().standing {
+    pub(super) fn build_hello(&self) -> Hello {
+        let phase = match self.context.data_dir.identity().standing {
             MembershipState::Empty => Phase::Empty,
-            MembershipState::Forming(agreement) => Phase::Forming { cluster_id: agreement.cluster_id },
+            MembershipState::Bootstrapping(agreement) => Phase::Forming { cluster_id: agreement.cluster_id },
             MembershipState::Member { cluster_id, .. } => Phase::Member { cluster_id },
         };
-        let forming = self.forming.lock();
-        let mut known = forming.addresses();
-        for node in self.context.peers.nodes() {
-            known.extend(self.context.peers.address(node).map(|address| address.to_string()));
-        }
-        Hello {
-            from: self.context.candidate(),
-            phase,
-            expect: self.context.config.bootstrap_expect as u64,
-            view: forming.view().into_iter().collect(),
-            known: known.into_iter().take(KNOWN).collect(),
-        }
-    }
 
-    /// Introduces this node to everybody it knows of, and takes their answers in. Gives reasons of those that refuse it, and
-    /// why others were not spoken to: nodes of other clusters first.
-    pub(super) async fn greet(&self) -> (Vec<String>, Vec<String>) {
-        let mut addresses = self.join_addresses().await;
-        addresses.extend(self.known.lock().iter().cloned());
-        addresses.extend(self.forming.lock().addresses());
+        let bootstrap = self.bootstrap.lock();
+        let mut addresses = bootstrap.peer_addresses();
         for node in self.context.peers.nodes() {
             addresses.extend(self.context.peers.address(node).map(|address| address.to_string()));
         }
-        addresses.remove(&self.context.me.address);
-        let hello = Request::Hello(self.hello());
-        let answers = addresses.iter().map(|address| self.context.request_at(address, &hello, ANSWER));
-        let (mut refusals, mut unspoken) = (Vec::new(), Vec::new());
-        for (address, answer) in addresses.iter().zip(join_all(answers).await) {
-            match answer {
-                Ok(Response::Hello(hello)) => self.meet(hello, address),
-                Ok(Response::Refused(reason)) => refusals.push(reason),
-                Ok(Response::Removed(reason)) => self.hear_removed(reason),
+
+        Hello {
+            from: self.context.local_candidate(),
+            phase,
+            expect: self.context.config.bootstrap_expect as u64,
+            view: bootstrap.empty_nodes().into_iter().collect(),
+            known: addresses.into_iter().take(MAX_KNOWN_ADDRESSES).collect(),
+        }
+    }
+
+    /// Sends a hello to every known address and processes the responses. Returns the reasons of the
+    /// peers that rejected this node, and the errors of failed requests, with those for nodes of
+    /// other clusters first.
+    pub(super) async fn exchange_hellos(&self) -> (Vec<String>, Vec<String>) {
+        let mut addresses = self.resolve_join_addresses().await;
+        addresses.extend(self.known_addresses.lock().iter().cloned());
+        addresses.extend(self.bootstrap.lock().peer_addresses());
+        for node in self.context.peers.nodes() {
+            addresses.extend(self.context.peers.address(node).map(|address| address.to_string()));
+        }
+        addresses.remove(&self.context.local_node.address);
+
+        let hello = Request::Hello(self.build_hello());
+        let requests = addresses
+            .iter()
+            .map(|address| self.context.send_request_to_address(address, &hello, RPC_TIMEOUT));
+        let (mut rejections, mut errors) = (Vec::new(), Vec::new());
+        for (address, response) in addresses.iter().zip(join_all(requests).await) {
+            match response {
+                Ok(Response::Hello(hello)) => self.handle_hello_response(hello, address),
+                Ok(Response::Refused(reason)) => rejections.push(reason),
+                Ok(Response::Removed(reason)) => self.handle_removal_report(reason),
                 Ok(other) => tracing::warn!(%address, ?other, "unexpected response to a hello message"),
-                Err(error @ PeerError::Refused { .. }) => unspoken.insert(0, error.to_string()),
-                Err(error) => unspoken.push(error.to_string()),
+                Err(error @ PeerError::Rejected { .. }) => errors.insert(0, error.to_string()),
+                Err(error) => errors.push(error.to_string()),
             }
         }
-        (refusals, unspoken)
+        (rejections, errors)
     }
 
-    /// A member says that this node belongs to the cluster no more. That of one that stores nothing is not written down anywhere:
-    /// who says it may not have heard yet that this one joined.
-    fn hear_removed(&self, reason: String) {
-        let before = self.removals.fetch_add(1, Ordering::Relaxed);
-        if self.context.config.stores || before >= REMOVALS {
-            self.shut_out(reason);
+    /// Handles a member's report that this node was removed. A stateless node waits for several
+    /// reports: its removal is not recorded anywhere, so the member may just not have seen it join
+    /// yet.
+    fn handle_removal_report(&self, reason: String) {
+        let earlier_reports = self.removal_reports.fetch_add(1, Ordering::Relaxed);
+        if self.context.config.is_storage_node || earlier_reports >= IGNORED_REMOVAL_REPORTS {
+            self.mark_removed(reason);
         }
     }
 
-    /// Takes in what a node said of itself that answered at `address`.
-    pub(super) fn meet(&self, hello: Hello, address: &str) {
+    /// Processes the hello with which the node at `address` responded.
+    pub(super) fn handle_hello_response(&self, hello: Hello, address: &str) {
         if hello.from.node == self.context.node {
             return;
         }
-        let mut known = self.known.lock();
+
+        let mut known = self.known_addresses.lock();
         for other in hello.known.iter().chain([&hello.from.address]) {
-            if known.len() < KNOWN && *other != self.context.me.address {
+            if known.len() < MAX_KNOWN_ADDRESSES && *other != self.context.local_node.address {
                 known.insert(other.clone());
             }
         }
         drop(known);
-        self.note_address(&hello);
+
+        self.record_peer_address(&hello);
         tracing::trace!(%address, name = %hello.from.name, "discovered a node");
-        self.forming.lock().heard(hello, self.context.clock.monotonic());
+        self.bootstrap.lock().record_hello(hello, self.context.clock.monotonic_time());
     }
 
-    /// A member says where it is: that counts at once, since without it the meta group may not find a majority.
-    pub(super) fn note_address(&self, hello: &Hello) {
+    /// Records the address that a member announces. It applies immediately, because the meta group
+    /// may have no quorum without it.
+    pub(super) fn record_peer_address(&self, hello: &Hello) {
         // A load balancer in `--cluster.join` can lead a node to itself.
         if hello.from.node == self.context.node {
             return;
         }
+
         let Some(cluster) = self.context.cluster.load_full() else {
-            // One that was let in and stopped before the state came knows nobody, and may have to fetch that state.
-            if let MembershipState::Member { cluster_id, .. } = self.context.folder.identity().standing
+            // A node that joined and stopped before it received the cluster state has no peers, and
+            // may need one to fetch that state.
+            if let MembershipState::Member { cluster_id, .. } = self.context.data_dir.identity().standing
                 && hello.phase == (Phase::Member { cluster_id })
             {
                 self.context.peers.set_name(hello.from.node, &hello.from.name);
@@ -128,9 +141,10 @@ impl Membership {
             }
             return;
         };
-        let same = hello.phase == Phase::Member { cluster_id: cluster.id };
-        if let Some(member) = cluster.members.get(&hello.from.node).filter(|_| same) {
-            let mut moved = self.moved.lock();
+
+        let is_same_cluster = hello.phase == Phase::Member { cluster_id: cluster.id };
+        if let Some(member) = cluster.members.get(&hello.from.node).filter(|_| is_same_cluster) {
+            let mut moved = self.moved_members.lock();
             moved.insert(hello.from.node, (member.address.clone(), hello.from.address.clone()));
             self.context.peers.set_address(hello.from.node, &hello.from.address);
         }

@@ -25,16 +25,18 @@ use tokio::sync::Notify;
 
 use crate::context::Context;
 use crate::data_dir::{DataDirHistory, MembershipState};
-use crate::membership::follow::start_meta;
+use crate::membership::follow::start_meta_group;
 use crate::raft::machine::wait_for_space;
 use crate::shard::LocalShards;
 use crate::{ReplicationError, meta};
 use bootstrap_state::BootstrapState;
 
-pub(crate) use follow::follow;
-pub(crate) use handlers::{agree, greeted, join, removed, renew, replace_node};
-pub(crate) use notes::notes;
-pub(crate) use stale_dir::tell;
+pub(crate) use follow::follow_meta_state;
+pub(crate) use handlers::{
+    handle_bootstrap_agreement, handle_hello, handle_join, handle_renew, removal_response, replace_node,
+};
+pub(crate) use notes::operator_notes;
+pub(crate) use stale_dir::handle_peer_record_request;
 
 mod bootstrap;
 mod bootstrap_state;
@@ -48,161 +50,167 @@ mod notes;
 mod replacement;
 mod stale_dir;
 
-/// Pause between two looks for other nodes.
+/// The interval between attempts to find other nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
-/// How long an answer about the cluster may take.
-const ANSWER: Duration = Duration::from_secs(2);
-/// How often the age of the data folder grows while the node runs: copies that are younger are known by what others remember of
-/// the logs alone.
-const AGEING: Duration = Duration::from_secs(600);
+/// The timeout of a membership request.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the age of the data directory is incremented while the node runs. More recent copies
+/// are detected only by the peers' memory of the logs.
+const AGE_INCREMENT_INTERVAL: Duration = Duration::from_secs(600);
 
-/// What goes on in the background on a node that has a replica of the meta group; started with it.
-pub(crate) type Tasks = Box<dyn Fn(&Arc<Membership>) + Send + Sync>;
+/// Starts the background tasks that run once this node has a replica of the meta group.
+pub(crate) type StartTasks = Box<dyn Fn(&Arc<Membership>) + Send + Sync>;
 
-/// This node as one that belongs to a cluster, or looks for one.
+/// The membership of this node in a cluster, or its search for one.
 pub(crate) struct Membership {
     pub(crate) context: Arc<Context>,
     pub(crate) local: Arc<LocalShards>,
-    tasks: Tasks,
-    forming: Mutex<BootstrapState>,
-    /// Addresses at which somebody was heard of.
-    known: Mutex<BTreeSet<String>>,
-    /// Members that have announced another address: the recorded one, and the new one, which holds until the record changes.
-    moved: Mutex<HashMap<NodeId, (String, String)>>,
+    start_tasks: StartTasks,
+    bootstrap: Mutex<BootstrapState>,
+    /// The addresses of the nodes discovered so far.
+    known_addresses: Mutex<BTreeSet<String>>,
+    /// The members that have announced a new address, each with its recorded and its new address.
+    /// The new one applies until the record changes.
+    moved_members: Mutex<HashMap<NodeId, (String, String)>>,
     /// Names in `--cluster.join` whose last lookup failed.
-    unresolved: Mutex<BTreeSet<String>>,
-    /// Held while the standing changes.
-    standing: tokio::sync::Mutex<()>,
-    standing_changed: Notify,
-    announce: Notify,
-    /// Shards whose copy here is being closed and deleted.
+    unresolved_names: Mutex<BTreeSet<String>>,
+    /// Held while the membership state changes.
+    state_lock: tokio::sync::Mutex<()>,
+    state_changed: Notify,
+    announce_now: Notify,
+    /// The shards whose local replica is being closed and deleted.
     leaving: Mutex<BTreeSet<ShardId>>,
-    /// Whether this node may take the place of a lost one of its name.
-    replaces: AtomicBool,
-    /// Whether this node does not belong to its cluster any more.
-    out: AtomicBool,
-    /// How often this node has heard so.
-    removals: AtomicU32,
-    /// Why all replicas of this node are made anew, until they are.
-    renewed: Mutex<Option<String>>,
-    /// How often that was so in this life.
-    pub(crate) renewals: AtomicU64,
-    /// Whether any data folder is taken for the latest: a defect that the simulation has to find.
+    /// Whether this node may replace a lost node of the same name.
+    replaces_lost_node: AtomicBool,
+    /// Whether this node no longer belongs to its cluster.
+    is_removed: AtomicBool,
+    /// How many responses have reported that this node was removed.
+    removal_reports: AtomicU32,
+    /// Why all replicas of this node are being rebuilt, until the rebuild is complete.
+    rebuild_reason: Mutex<Option<String>>,
+    /// How often this incarnation has rebuilt its replicas because of a stale data directory.
+    pub(crate) stale_rebuilds: AtomicU64,
+    /// Whether every data directory is accepted as the latest: a seeded bug that the simulation
+    /// must find.
     #[cfg(test)]
-    pub(crate) trusts: AtomicBool,
+    pub(crate) skips_stale_check: AtomicBool,
 }
 
 impl Membership {
-    pub(crate) fn new(local: &Arc<LocalShards>, tasks: Tasks) -> Arc<Self> {
+    pub(crate) fn new(local: &Arc<LocalShards>, start_tasks: StartTasks) -> Arc<Self> {
         let context = Arc::clone(&local.context);
         let config = &context.config;
-        let forming =
-            BootstrapState::new(context.me.clone(), config.bootstrap_expect, !config.join.is_empty());
+        let bootstrap =
+            BootstrapState::new(context.local_node.clone(), config.bootstrap_expect, !config.join.is_empty());
         Arc::new(Self {
             context,
             local: Arc::clone(local),
-            tasks,
-            forming: Mutex::new(forming),
-            known: Mutex::default(),
-            moved: Mutex::default(),
-            unresolved: Mutex::default(),
-            standing: tokio::sync::Mutex::default(),
-            standing_changed: Notify::new(),
-            announce: Notify::new(),
+            start_tasks,
+            bootstrap: Mutex::new(bootstrap),
+            known_addresses: Mutex::default(),
+            moved_members: Mutex::default(),
+            unresolved_names: Mutex::default(),
+            state_lock: tokio::sync::Mutex::default(),
+            state_changed: Notify::new(),
+            announce_now: Notify::new(),
             leaving: Mutex::default(),
-            replaces: AtomicBool::new(false),
-            out: AtomicBool::new(false),
-            removals: AtomicU32::new(0),
-            renewed: Mutex::default(),
-            renewals: AtomicU64::new(0),
+            replaces_lost_node: AtomicBool::new(false),
+            is_removed: AtomicBool::new(false),
+            removal_reports: AtomicU32::new(0),
+            rebuild_reason: Mutex::default(),
+            stale_rebuilds: AtomicU64::new(0),
             #[cfg(test)]
-            trusts: AtomicBool::new(false),
+            skips_stale_check: AtomicBool::new(false),
         })
     }
 
-    /// Has this node, when it joins, take the place of a lost one of its name.
-    pub(crate) fn replace_lost(&self) {
-        self.replaces.store(true, Ordering::Relaxed);
+    /// Allows this node to replace a lost node of the same name when it joins.
+    pub(crate) fn allow_replacing_lost_node(&self) {
+        self.replaces_lost_node.store(true, Ordering::Relaxed);
     }
 
-    /// Whether there is nothing more to do: the node stops, or was shown out.
-    fn is_over(&self) -> bool {
-        self.out.load(Ordering::Relaxed) || self.context.stopping.load(Ordering::Relaxed)
+    /// Returns whether the node is stopping or was removed from the cluster.
+    fn should_stop(&self) -> bool {
+        self.is_removed.load(Ordering::Relaxed) || self.context.stopping.load(Ordering::Relaxed)
     }
 
-    /// Why this node does not belong to its cluster any more, once that is so.
-    pub(crate) fn shut_out_for(&self) -> Option<String> {
+    /// Returns why this node was removed from its cluster, if it was.
+    pub(crate) fn removal_reason(&self) -> Option<String> {
         let failure = || self.context.membership_failure.lock().clone();
-        self.out.load(Ordering::Relaxed).then(failure).flatten()
+        self.is_removed.load(Ordering::Relaxed).then(failure).flatten()
     }
 
-    /// Has what this node says of itself told to the cluster again.
+    /// Wakes the task that publishes this node's member record.
     pub(crate) fn announce_again(&self) {
-        self.announce.notify_one();
+        self.announce_now.notify_one();
     }
 
-    pub(super) fn wait_for(&self, reason: String) {
-        let mut waits_for = self.context.waits_for.lock();
-        // Who was shut out waits for nothing: why is what is shown.
-        if *waits_for != reason && !self.out.load(Ordering::Relaxed) {
+    pub(super) fn set_waiting_reason(&self, reason: String) {
+        let mut current = self.context.waiting_reason.lock();
+        // A removed node waits for nothing, and keeps showing the reason for its removal.
+        if *current != reason && !self.is_removed.load(Ordering::Relaxed) {
             if !reason.is_empty() {
                 tracing::info!(%reason, "not in a cluster yet");
             }
-            *waits_for = reason;
-            drop(waits_for);
-            self.local.note_change();
+            *current = reason;
+            drop(current);
+            self.local.notify_state_change();
         }
     }
 
-    pub(super) async fn set_standing(&self, standing: MembershipState) -> Result<(), ReplicationError> {
-        self.context.folder.set_standing(standing)?;
-        self.standing_changed.notify_waiters();
+    pub(super) async fn set_membership_state(&self, state: MembershipState) -> Result<(), ReplicationError> {
+        self.context.data_dir.set_membership_state(state)?;
+        self.state_changed.notify_waiters();
         Ok(())
     }
 }
 
-/// Finds, forms or joins the cluster in the background, and follows it.
+/// Starts the task that bootstraps or joins the cluster and then follows its state.
 pub(crate) fn start(membership: &Arc<Membership>) {
     let membership = Arc::clone(membership);
-    membership.context.raft.data.clone().spawn(async move {
-        if let Err(error) = run(&membership).await {
+    membership.context.raft.data_runtime.clone().spawn(async move {
+        if let Err(error) = run_membership(&membership).await {
             tracing::error!(%error, "this node cannot join a cluster");
             heal::restart_if_database_is_corrupt(&membership.context, &error);
             *membership.context.membership_failure.lock() = Some(error.to_string());
-            membership.local.note_change();
+            membership.local.notify_state_change();
         }
     });
 }
 
-async fn run(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
+async fn run_membership(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
     let context = &membership.context;
-    // What was made in this life is the latest.
-    let mut is_latest = context.folder.identity().standing == MembershipState::Empty;
+    // A state that this incarnation creates cannot be stale.
+    let mut is_latest = context.data_dir.identity().standing == MembershipState::Empty;
+
     loop {
-        match context.folder.identity().standing {
-            MembershipState::Empty => bootstrap::look_around(membership).await?,
-            MembershipState::Forming(agreement) if !is_latest => {
-                // The others may have formed it long ago.
-                let own = agreement.founders.get(&context.node).map_or(0, |member| member.meta_replica);
-                stale_dir::settle(membership, own, agreement.founders).await?;
+        match context.data_dir.identity().standing {
+            MembershipState::Empty => bootstrap::discover_cluster(membership).await?,
+            MembershipState::Bootstrapping(agreement) if !is_latest => {
+                // The other founders may have bootstrapped the cluster long ago.
+                let meta_replica =
+                    agreement.founders.get(&context.node).map_or(0, |member| member.meta_replica);
+                stale_dir::verify_data_dir(membership, meta_replica, agreement.founders).await?;
                 is_latest = true;
             }
-            MembershipState::Forming(agreement) if agreement.initiator == context.node => {
-                bootstrap::form(membership, &agreement).await?
+            MembershipState::Bootstrapping(agreement) if agreement.initiator == context.node => {
+                bootstrap::bootstrap_cluster(membership, &agreement).await?
             }
-            MembershipState::Forming(agreement) => bootstrap::await_forming(membership, &agreement).await?,
+            MembershipState::Bootstrapping(agreement) => {
+                bootstrap::wait_for_bootstrap(membership, &agreement).await?
+            }
             MembershipState::Member { cluster_id, meta_replica } if !is_latest => {
-                context.know_cluster(cluster_id);
-                match heal::damage_of(context, meta_replica)? {
-                    Some(why) => heal::rejoin(membership, meta_replica, why).await?,
-                    None => stale_dir::settle(membership, meta_replica, BTreeMap::new()).await?,
+                context.set_cluster_id(cluster_id);
+                match heal::detect_node_corruption(context, meta_replica)? {
+                    Some(reason) => heal::renew_corrupt_replicas(membership, meta_replica, reason).await?,
+                    None => stale_dir::verify_data_dir(membership, meta_replica, BTreeMap::new()).await?,
                 }
                 is_latest = true;
             }
             MembershipState::Member { cluster_id, meta_replica } => {
-                context.know_cluster(cluster_id);
-                fetch_state::bring_meta(membership, ReplicaId(meta_replica)).await;
-                match start_meta(membership, meta_replica, None).await {
+                context.set_cluster_id(cluster_id);
+                fetch_state::fetch_meta_state_if_needed(membership, ReplicaId(meta_replica)).await;
+                match start_meta_group(membership, meta_replica, None).await {
                     Err(error) if error.is_disk_full() => wait_for_space(meta_replica, &error).await,
                     started => {
                         started?;
@@ -211,56 +219,66 @@ async fn run(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
                 }
             }
         }
-        if membership.is_over() {
+        if membership.should_stop() {
             return Ok(());
         }
     }
-    announce(membership).await;
+
+    run_announce_loop(membership).await;
     Ok(())
 }
 
-/// Tells the others where this node is, what its flags say and the rest, whenever its record says otherwise.
-async fn announce(membership: &Arc<Membership>) {
+/// Keeps this node's member record (address, settings and facts) up to date, and runs periodic
+/// housekeeping, until the node stops.
+async fn run_announce_loop(membership: &Arc<Membership>) {
     let context = &membership.context;
-    let mut aged = context.clock.monotonic();
-    let mut warned = None;
-    while !membership.is_over() {
-        let again = membership.announce.notified();
-        let now = context.clock.monotonic();
-        if now.saturating_sub(aged) >= AGEING {
-            aged = now;
-            let past = context.folder.past();
-            if let Err(error) = context.folder.set_past(DataDirHistory { age: past.age + 1, ..past }) {
+    let mut last_age_increment = context.clock.monotonic_time();
+    let mut last_warning = None;
+
+    while !membership.should_stop() {
+        let woken = membership.announce_now.notified();
+        let now = context.clock.monotonic_time();
+        if now.saturating_sub(last_age_increment) >= AGE_INCREMENT_INTERVAL {
+            last_age_increment = now;
+            let history = context.data_dir.history();
+            if let Err(error) =
+                context.data_dir.set_history(DataDirHistory { age: history.age + 1, ..history })
+            {
                 tracing::warn!(%error, "failed to record the age of the data directory");
             }
         }
-        notes::warn_daily(context, &mut warned);
-        if !membership.is_over() {
-            leave::look(membership);
+
+        notes::warn_of_certificate_expiry(context, &mut last_warning);
+        if !membership.should_stop() {
+            leave::remove_departed_replicas(membership);
         }
+
         let cluster = context.cluster.load_full();
-        let command = cluster
-            .as_ref()
-            .and_then(|cluster| meta::announce(cluster, &context.candidate(), context.facts()));
+        let command = cluster.as_ref().and_then(|cluster| {
+            meta::update_member(cluster, &context.local_candidate(), context.node_facts())
+        });
         let is_ready = membership.local.progress().is_ready();
         if is_ready && let Some(cluster) = &cluster {
-            stale_dir::tidy(membership, cluster);
+            stale_dir::clean_up_old_replicas(membership, cluster);
         }
-        let behind = command.is_some() || cluster.is_none() || !is_ready;
-        if behind {
-            // Others may look for this node at its old address, and this one for them.
-            for reason in membership.greet().await.0 {
+
+        let is_behind = command.is_some() || cluster.is_none() || !is_ready;
+        if is_behind {
+            // Peers may still use this node's old address, and this node theirs.
+            for reason in membership.exchange_hellos().await.0 {
                 tracing::error!(%reason, "a member rejects this node");
                 *context.membership_failure.lock() = Some(reason);
-                membership.local.note_change();
+                membership.local.notify_state_change();
             }
         }
+
         if let Some(command) = command
-            && let Err(failure) = context.command(&command).await
+            && let Err(failure) = context.commit_command(&command).await
         {
-            tracing::info!(%failure, "this node's member record is not updated yet");
+            tracing::info!(error = %failure, "this node's member record is not updated yet");
         }
-        let pause = if behind { CHECK_INTERVAL * 3 } else { CHECK_INTERVAL * 30 };
-        let _ = tokio::time::timeout(pause, again).await;
+
+        let delay = if is_behind { CHECK_INTERVAL * 3 } else { CHECK_INTERVAL * 30 };
+        let _ = tokio::time::timeout(delay, woken).await;
     }
 }

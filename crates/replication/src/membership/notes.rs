@@ -8,15 +8,17 @@ use crate::context::Context;
 use crate::membership::Membership;
 use crate::shard::placement_report;
 
-/// How long before a certificate runs out that is said.
-const MONTH_S: i64 = 30 * 86_400;
-/// Comparisons of whom nodes reach that must find a link broken: a node that starts or stops is no fault of one.
-const BROKEN: u32 = 5;
-/// How often the log says it again.
-const DAY: Duration = Duration::from_secs(86_400);
+/// How long before a certificate expires the warnings begin, in seconds.
+const EXPIRY_WARNING_S: i64 = 30 * 86_400;
+/// How many connectivity checks must find a link broken before it is reported. A node that starts
+/// or stops is not a broken link.
+const BROKEN_LINK_CHECKS: u32 = 5;
+/// How often the expiry warning is logged.
+const EXPIRY_LOG_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// When a certificate runs out, as seen at `now_s`; both s since 1970.
-fn runs_out(until_s: i64, now_s: i64) -> String {
+/// Describes the expiry of a certificate as seen at `now_s`. Both times are in seconds since the
+/// Unix epoch.
+fn describe_expiry(until_s: i64, now_s: i64) -> String {
     let day: String = format_rfc3339(until_s.saturating_mul(1000)).chars().take(10).collect();
     match until_s - now_s {
         left if left < 0 => format!("expired on {day}: other nodes reject it"),
@@ -26,14 +28,15 @@ fn runs_out(until_s: i64, now_s: i64) -> String {
     }
 }
 
-/// The sentences; none when there is nothing to say.
-pub(crate) fn notes(membership: &Membership) -> Vec<String> {
+/// Returns the notes for operators, which may be none.
+pub(crate) fn operator_notes(membership: &Membership) -> Vec<String> {
     let context = &membership.context;
     let mut notes: Vec<String> = context.membership_failure.lock().clone().into_iter().collect();
-    if let Some(why) = &*membership.renewed.lock() {
-        notes.push(format!("{why}; its replicas are being rebuilt from other nodes"));
+    if let Some(reason) = &*membership.rebuild_reason.lock() {
+        notes.push(format!("{reason}; its replicas are being rebuilt from other nodes"));
     }
-    notes.extend(membership.local.damages.told());
+    notes.extend(membership.local.corrupt.status_messages());
+
     let Some(cluster) = context.cluster.load_full() else { return notes };
     for member in cluster.lost.iter().filter_map(|node| cluster.members.get(node)) {
         notes.push(format!(
@@ -42,16 +45,18 @@ pub(crate) fn notes(membership: &Membership) -> Vec<String> {
             member.name
         ));
     }
-    for (node, member) in cluster.storing() {
-        notes.extend(membership.local.connectivity.corrupt_on(node).into_iter().map(|shard| {
+
+    for (node, member) in cluster.storage_members() {
+        notes.extend(membership.local.connectivity.corrupt_shards_on(node).into_iter().map(|shard| {
             format!(
                 "the replica of shard {shard} on node {} is corrupt; that node's status has the details",
                 member.name
             )
         }));
     }
-    notes.extend(placement_report::notes(&membership.local, &cluster));
-    let (factor, nodes) = (cluster.settings.replication_factor(), cluster.sites().len());
+    notes.extend(placement_report::placement_notes(&membership.local, &cluster));
+
+    let (factor, nodes) = (cluster.settings.replication_factor(), cluster.placement_sites().len());
     let possible = context.config.replication_factor.filter(|flag| (3..=nodes).contains(flag)).unwrap_or(3);
     if factor < possible && possible <= nodes {
         let risk = if factor == 1 { ", so the loss of any node loses data" } else { "" };
@@ -60,6 +65,7 @@ pub(crate) fn notes(membership: &Membership) -> Vec<String> {
              replication-factor={possible}"
         ));
     }
+
     let until = cluster.settings.maintenance_until();
     if until > context.clock.now_ms() {
         notes.push(format!(
@@ -67,14 +73,16 @@ pub(crate) fn notes(membership: &Membership) -> Vec<String> {
             format_rfc3339(until)
         ));
     }
-    for (a, b) in membership.local.connectivity.broken_for(BROKEN) {
+
+    for (a, b) in membership.local.connectivity.persistent_broken_links(BROKEN_LINK_CHECKS) {
         notes.push(format!(
             "nodes {} and {} cannot reach each other, or cannot open new connections: check the network and the certificates \
              between them",
-            context.name_of(a),
-            context.name_of(b)
+            context.node_name(a),
+            context.node_name(b)
         ));
     }
+
     let now_s = context.clock.now_ms() / 1000;
     let mut certificates: Vec<_> = cluster
         .members
@@ -83,29 +91,37 @@ pub(crate) fn notes(membership: &Membership) -> Vec<String> {
         .filter(|(s, _)| *s != 0)
         .collect();
     certificates.sort_unstable();
-    let soon = certificates.iter().take_while(|(until, _)| until - now_s < MONTH_S).count();
-    // All that need somebody, or the first one.
-    for (until, name) in certificates.iter().take(soon.max(1)) {
-        let what = if soon == 0 { "; it is the first to expire" } else { ": replace the certificate files" };
-        notes.push(format!("the peer certificate of node {name} {}{what}", runs_out(*until, now_s)));
+    let expiring_soon = certificates.iter().take_while(|(until, _)| until - now_s < EXPIRY_WARNING_S).count();
+
+    // Report all certificates that expire soon, or else the first to expire.
+    for (until, name) in certificates.iter().take(expiring_soon.max(1)) {
+        let suffix = if expiring_soon == 0 {
+            "; it is the first to expire"
+        } else {
+            ": replace the certificate files"
+        };
+        notes.push(format!("the peer certificate of node {name} {}{suffix}", describe_expiry(*until, now_s)));
     }
     notes
 }
 
-/// Says in the log, once a day, that this node's certificate runs out soon. `said` is when it did last.
-pub(super) fn warn_daily(context: &Context, said: &mut Option<Duration>) {
-    let now = context.clock.monotonic();
-    let (Some(until), true) =
-        (context.peers.certificate_until(), said.is_none_or(|said| now.saturating_sub(said) >= DAY))
-    else {
+/// Logs a warning once a day if this node's certificate expires soon. `last_check` is the time of
+/// the previous check.
+pub(super) fn warn_of_certificate_expiry(context: &Context, last_check: &mut Option<Duration>) {
+    let now = context.clock.monotonic_time();
+    let (Some(until), true) = (
+        context.peers.certificate_expiry(),
+        last_check.is_none_or(|last_check| now.saturating_sub(last_check) >= EXPIRY_LOG_INTERVAL),
+    ) else {
         return;
     };
-    *said = Some(now);
+
+    *last_check = Some(now);
     let now_s = context.clock.now_ms() / 1000;
-    if until - now_s < MONTH_S {
+    if until - now_s < EXPIRY_WARNING_S {
         tracing::warn!(
             "the peer certificate of this node {} (--cluster.tls.cert-file): replace the certificate files",
-            runs_out(until, now_s)
+            describe_expiry(until, now_s)
         );
     }
 }
@@ -115,13 +131,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn days_are_named() {
+    fn expiry_names_the_date_and_the_remaining_time() {
         assert_eq!(
-            runs_out(1_700_000_000, 1_700_000_000 - 86_400 * 12 - 5),
+            describe_expiry(1_700_000_000, 1_700_000_000 - 86_400 * 12 - 5),
             "expires on 2023-11-14, in 12 days"
         );
-        assert!(runs_out(1_700_000_000, 1_700_000_000 - 100_000).ends_with("in 27 hours"));
-        assert!(runs_out(1_700_000_000, 1_700_000_000 - 599).ends_with("in 9 minutes"));
-        assert!(runs_out(1_700_000_000, 1_700_000_001).starts_with("expired on 2023-11-14"));
+        assert!(describe_expiry(1_700_000_000, 1_700_000_000 - 100_000).ends_with("in 27 hours"));
+        assert!(describe_expiry(1_700_000_000, 1_700_000_000 - 599).ends_with("in 9 minutes"));
+        assert!(describe_expiry(1_700_000_000, 1_700_000_001).starts_with("expired on 2023-11-14"));
     }
 }

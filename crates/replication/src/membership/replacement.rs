@@ -6,9 +6,9 @@ use futures::future::join_all;
 use model::{NodeId, size};
 use topology::space::NodeSpace;
 
-use super::{ANSWER, CHECK_INTERVAL};
-use crate::context::COMMITTED_ANSWER;
-use crate::messages::status::OwnStatus;
+use super::{CHECK_INTERVAL, RPC_TIMEOUT};
+use crate::context::COMMIT_RPC_TIMEOUT;
+use crate::messages::status::NodeStatus;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
 use crate::meta::members::Candidate;
@@ -29,7 +29,7 @@ pub(super) async fn check_quorums(
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
-        tokio::time::timeout(COMMITTED_ANSWER / 2, confirmation).await.is_err().then_some(shard)
+        tokio::time::timeout(COMMIT_RPC_TIMEOUT / 2, confirmation).await.is_err().then_some(shard)
     });
     let unavailable: Vec<_> = join_all(probes.collect::<Vec<_>>()).await.into_iter().flatten().collect();
     if unavailable.is_empty() {
@@ -40,7 +40,7 @@ pub(super) async fn check_quorums(
         "shards {} have no quorum without node {:?}, and replacing it could make that final: start one of the unreachable \
          nodes with its data, or run `isobar cluster recover --lost=NODE,NODE` if they are permanently lost",
         list_shards(&unavailable),
-        cluster.called(lost)
+        cluster.display_name(lost)
     ))
 }
 
@@ -58,14 +58,15 @@ pub(super) async fn check_space(
         return Ok(());
     }
 
-    let disk = match context.request_at(&candidate.address, &Request::Status, ANSWER).await {
-        Ok(Response::Status(bytes)) => OwnStatus::decode(&bytes).and_then(|status| status.disk),
+    let disk = match context.send_request_to_address(&candidate.address, &Request::Status, RPC_TIMEOUT).await
+    {
+        Ok(Response::Status(bytes)) => NodeStatus::decode(&bytes).and_then(|status| status.disk),
         Ok(_) => None,
         Err(error) => return Err(format!("failed to get the disk space of the new node: {error}")),
     };
     let disk = disk.ok_or("the new node does not report its disk space: upgrade it")?;
 
-    let (layout, loads) = placement::survey(local, cluster).await;
+    let (layout, loads) = placement::collect_layout(local, cluster).await;
     let mut needed = 0;
     for (shard, ..) in &replicas {
         needed += loads.get(shard).ok_or_else(|| format!("the size of shard {shard} is not known yet"))?.0;
@@ -74,7 +75,7 @@ pub(super) async fn check_space(
     let others = layout.space.unwrap_or_default();
     let limit = placement::size_limit(context, cluster, disk).map(|limit| others.replacement_limit(limit));
     let space = NodeSpace { capacity: disk.free, limit, ..NodeSpace::default() };
-    if space.fits(needed) {
+    if space.has_space_for(needed) {
         return Ok(());
     }
 

@@ -25,9 +25,9 @@ use model::{Failure, NodeId, ReplicaId};
 use openraft::EntryPayload;
 use storage::log::GroupId;
 
-use super::{ANSWER, CHECK_INTERVAL, handlers};
+use super::{CHECK_INTERVAL, RPC_TIMEOUT, handlers};
 use crate::ReplicationError;
-use crate::context::{COMMITTED_ANSWER, Context};
+use crate::context::{COMMIT_RPC_TIMEOUT, Context};
 use crate::data_dir::{DataDirHistory, MembershipState};
 use crate::membership::Membership;
 use crate::messages::{PeerRecord, ReplicaRecord, Request, Response};
@@ -38,20 +38,22 @@ use crate::raft::log_store::GroupLog;
 use crate::raft::target::Target;
 use crate::raft::types::Proposal;
 
-/// What the folder itself says of this node's replicas.
+/// The state of this node's replicas according to its data directory.
 #[derive(Debug, Default)]
-struct Own {
-    /// By replica: the last entry of its log, and the last term that it knows.
+struct LocalReplicas {
+    /// The last log index and the latest known term of each replica.
     replicas: BTreeMap<u64, (u64, u64)>,
-    /// Those that no other node has anything of.
-    only: BTreeSet<u64>,
-    /// Other members without which no group here that has several replicas can do anything.
-    needed: usize,
-    /// Whether nobody else votes in the meta group: then nobody can give this node new replicas.
-    decides_alone: bool,
+    /// The replicas whose shard has no replica on any other node.
+    sole_replicas: BTreeSet<u64>,
+    /// How many other members must respond: enough to form a quorum with this node in each of its
+    /// groups.
+    required_responses: usize,
+    /// Whether this node is the only voter of the meta group, so that no other node can assign it
+    /// new replicas.
+    is_sole_meta_voter: bool,
 }
 
-impl Own {
+impl LocalReplicas {
     fn read(
         context: &Context,
         stored: Option<&Cluster>,
@@ -59,145 +61,165 @@ impl Own {
         founders: usize,
         meta_replica: u64,
     ) -> Self {
-        let mut own = Self {
-            needed: match (stored, founders) {
-                // Who never heard of the group's voters was let in by somebody.
+        let mut local = Self {
+            required_responses: match (stored, founders) {
+                // A node that has never seen the group's voters was admitted by at least one other
+                // member.
                 (None, 0) if voters.is_empty() => 1,
                 (Some(_), _) | (None, 0) => voters.len() / 2,
                 (None, founders) => founders / 2,
             },
-            decides_alone: *voters == BTreeSet::from([meta_replica]),
+            is_sole_meta_voter: *voters == BTreeSet::from([meta_replica]),
             ..Self::default()
         };
-        own.note(context, meta_replica);
-        // A state from before this node got its present replicas names those that it gave up.
-        let said = stored.and_then(|cluster| Some((cluster, cluster.members.get(&context.node)?)));
-        let Some((cluster, _)) = said.filter(|(_, member)| member.meta_replica == meta_replica) else {
-            return own;
+        local.record_log_position(context, meta_replica);
+
+        // A cluster state from before this node got its current replicas lists those that it gave
+        // up.
+        let record = stored.and_then(|cluster| Some((cluster, cluster.members.get(&context.node)?)));
+        let Some((cluster, _)) = record.filter(|(_, member)| member.meta_replica == meta_replica) else {
+            return local;
         };
-        let only = cluster.only_on(context.node);
+
+        let sole_shards = cluster.shards_stored_only_on(context.node);
         for (shard, replica, _) in cluster.replicas_on(context.node) {
-            own.note(context, replica.0);
-            own.needed = own.needed.max(cluster.staying(shard).count() / 2);
-            if only.contains(&shard) {
-                own.only.insert(replica.0);
+            local.record_log_position(context, replica.0);
+            local.required_responses =
+                local.required_responses.max(cluster.staying_replicas(shard).count() / 2);
+            if sole_shards.contains(&shard) {
+                local.sole_replicas.insert(replica.0);
             }
         }
-        own
+        local
     }
 
-    /// A damaged log has its own remedy.
-    fn note(&mut self, context: &Context, replica: u64) {
-        if let Ok(state) = context.log.state(GroupId(replica)) {
+    /// Records the log position of `replica`. Skips a corrupt log, which is repaired separately.
+    fn record_log_position(&mut self, context: &Context, replica: u64) {
+        if let Ok(state) = context.log.group_state(GroupId(replica)) {
             let last = state.last.map_or(0, |last| last.index);
             self.replicas.insert(replica, (last, state.vote.map_or(0, |vote| vote.term)));
         }
     }
 
-    /// What shows that this folder is older than what `known` tells, if anything does.
-    fn forgotten(&self, past: DataDirHistory, known: &PeerRecord) -> Option<String> {
-        if known.age >= past.age {
+    /// Returns evidence from a peer's `record` that this data directory is stale, if there is any.
+    fn find_stale_evidence(&self, history: DataDirHistory, record: &PeerRecord) -> Option<String> {
+        if record.age >= history.age {
             return Some(format!(
                 "it has age {}, and the cluster has seen it at age {}",
-                past.age - 1,
-                known.age
+                history.age - 1,
+                record.age
             ));
         }
-        known.replicas.iter().find_map(|memory| {
-            let ReplicaRecord { replica, leads, acknowledged, led } = *memory;
+
+        record.replicas.iter().find_map(|replica_record| {
+            let ReplicaRecord { replica, leads: leader_term, acknowledged, led: last_led_term } = *replica_record;
             let (last, term) = *self.replicas.get(&replica)?;
-            if led > term {
-                return Some(format!("replica {replica} led in term {led}, and it knows terms up to {term}"));
+            if last_led_term > term {
+                return Some(format!("replica {replica} led in term {last_led_term}, and it knows terms up to {term}"));
             }
-            let forgot = acknowledged > 0 && (leads > term || leads == term && acknowledged > last);
-            forgot.then(|| {
+            let has_lost_entries = acknowledged > 0 && (leader_term > term || leader_term == term && acknowledged > last);
+            has_lost_entries.then(|| {
                 format!(
-                    "replica {replica} had acknowledged entry {acknowledged} in term {leads}, and it ends at entry {last} \
+                    "replica {replica} had acknowledged entry {acknowledged} in term {leader_term}, and it ends at entry {last} \
                      in term {term}"
                 )
             })
         })
     }
 
-    /// Whether the leaders of all groups remember this node's replicas to be no further than they are.
-    fn is_confirmed<'a>(&self, told: &(impl Iterator<Item = &'a PeerRecord> + Clone)) -> bool {
-        self.replicas.iter().filter(|(replica, _)| !self.only.contains(replica)).all(
+    /// Returns whether the leaders of all groups confirm that this node's replicas have every entry
+    /// that they acknowledged.
+    fn is_confirmed<'a>(&self, records: &(impl Iterator<Item = &'a PeerRecord> + Clone)) -> bool {
+        self.replicas.iter().filter(|(replica, _)| !self.sole_replicas.contains(replica)).all(
             |(replica, (last, term))| {
-                told.clone().flat_map(|known| &known.replicas).any(|memory| {
-                    memory.replica == *replica
-                        && memory.leads == *term
-                        && (1..=*last).contains(&memory.acknowledged)
+                records.clone().flat_map(|record| &record.replicas).any(|remembered| {
+                    remembered.replica == *replica
+                        && remembered.leads == *term
+                        && (1..=*last).contains(&remembered.acknowledged)
                 })
             },
         )
     }
 }
 
-/// The cluster's state and who votes in its meta group, as this node's disk has them. A crash may leave the newest of both, the
-/// very first state included, in the log alone, where nobody knows whether it was committed.
-fn newest(
+/// Reads the latest cluster state and meta group voters from this node's disk, including unapplied
+/// log entries. After a crash the latest of both, even the very first state, may be only in the
+/// log, where it is unknown whether they were committed.
+fn read_latest_meta_state(
     context: &Context,
     meta_replica: u64,
 ) -> Result<(Option<Cluster>, BTreeSet<u64>), ReplicationError> {
-    let mark = Target::Meta(Arc::clone(&context.store)).applied()?;
+    let mark = Target::Meta(Arc::clone(&context.store)).applied_mark()?;
     let mut voters = mark.membership.membership().voter_ids().collect();
+
     let log = GroupLog::new(Arc::clone(&context.log), GroupId(meta_replica));
     let mut commands = Vec::new();
-    // A damaged log has its own remedy.
-    for payload in log.payloads(mark.last.map_or(0, |last| last.index() + 1)).unwrap_or_default() {
+    // A corrupt log is repaired separately.
+    for payload in log.read_payloads(mark.last.map_or(0, |last| last.index() + 1)).unwrap_or_default() {
         match payload {
             EntryPayload::Membership(membership) => voters = membership.voter_ids().collect(),
             EntryPayload::Normal(Proposal(bytes)) => commands.extend(Command::decode(&bytes)),
             EntryPayload::Blank => {}
         }
     }
-    Ok((meta::read_with(context.store.meta(), commands)?, voters))
+
+    Ok((meta::read_cluster_with_commands(context.store.meta(), commands)?, voters))
 }
 
-/// Returns once this node's groups may run, with the replicas that the folder names then; or when there is nothing more to do.
-/// `founders` are the others as long as no state of the cluster is here.
-pub(super) async fn settle(
+/// Waits until the data directory is confirmed as current or has been assigned new replicas, so
+/// that this node's groups may start. Also returns if the node stops or is removed. `founders` are
+/// the members to query while there is no local cluster state.
+pub(super) async fn verify_data_dir(
     membership: &Arc<Membership>,
     meta_replica: u64,
     founders: BTreeMap<NodeId, Member>,
 ) -> Result<(), ReplicationError> {
     #[cfg(test)]
-    if membership.trusts.load(Ordering::Relaxed) {
+    if membership.skips_stale_check.load(Ordering::Relaxed) {
         return Ok(());
     }
-    let (stored, voters) = newest(&membership.context, meta_replica)?;
-    let own = Own::read(&membership.context, stored.as_ref(), &voters, founders.len(), meta_replica);
-    let past = membership.context.folder.past();
+
+    let (stored, voters) = read_latest_meta_state(&membership.context, meta_replica)?;
+    let local =
+        LocalReplicas::read(&membership.context, stored.as_ref(), &voters, founders.len(), meta_replica);
+    let history = membership.context.data_dir.history();
     let mut members = stored.map_or(founders, |cluster| cluster.members);
-    // A part of a restore has no address before its first start. If it was restored again, any member may be the only one to know.
+    // A member restored from a backup has no address before its first start. If it was restored
+    // twice, any member may be the only one with a record of that.
     let is_new_part = members.get(&membership.context.node).is_some_and(|member| member.address.is_empty());
-    let needs_all = past.copied || is_new_part;
+    let needs_all = history.copied || is_new_part;
+
     if members.len() <= 1 && !membership.context.config.join.is_empty() {
-        // The folder may be from before others joined.
-        membership.greet().await;
+        // The data directory may predate the joining of other nodes.
+        membership.exchange_hellos().await;
     }
-    let (mut at, mut told) = (membership.context.store.meta().mark().0.0, BTreeMap::new());
-    while !membership.is_over() {
-        match ask_members(membership, &own, &members, &mut told).await {
-            Some(newest) if newest.at >= at => {
-                at = newest.at;
+
+    let (mut meta_index, mut records) = (membership.context.store.meta().applied_mark().0.0, BTreeMap::new());
+    while !membership.should_stop() {
+        match fetch_peer_records(membership, &local, &members, &mut records).await {
+            Some(newest) if newest.at >= meta_index => {
+                meta_index = newest.at;
                 members = newest.members;
             }
             _ => {}
         }
-        let forgotten = told.values().find_map(|known| own.forgotten(past, known));
-        if let Some(why) = forgotten {
-            return renew(membership, &own, meta_replica, &members, &told, why).await;
+
+        let evidence = records.values().find_map(|record| local.find_stale_evidence(history, record));
+        if let Some(reason) = evidence {
+            return renew_stale_replicas(membership, &local, meta_replica, &members, &records, reason).await;
         }
-        let silent =
-            members.iter().filter(|(node, _)| **node != membership.context.node && !told.contains_key(node));
-        let mut silent: Vec<&str> = silent.map(|(_, member)| member.name.as_str()).collect();
-        silent.sort_unstable();
-        if told.len() >= own.needed && (!needs_all || silent.is_empty()) {
+
+        let pending = members
+            .iter()
+            .filter(|(node, _)| **node != membership.context.node && !records.contains_key(node));
+        let mut pending: Vec<&str> = pending.map(|(_, member)| member.name.as_str()).collect();
+        pending.sort_unstable();
+        if records.len() >= local.required_responses && (!needs_all || pending.is_empty()) {
             break;
         }
-        let names = silent.join(", ");
-        membership.wait_for(if past.copied {
+
+        let names = pending.join(", ");
+        membership.set_waiting_reason(if history.copied {
             format!(
                 "this data directory was copied: all other nodes must confirm that it is the latest, and {names} did not yet; \
                  if that node is lost, replace it first (isobar cluster replace), or start this node with an empty directory \
@@ -208,117 +230,132 @@ pub(super) async fn settle(
         } else {
             format!("waiting for a response from {names}: another node must confirm that this data directory is the latest")
         });
-        // They may have moved, and look for this one at its old address.
-        membership.greet().await;
+
+        // The peers may have moved, and may still use this node's old address.
+        membership.exchange_hellos().await;
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
-    if past.copied && !membership.is_over() {
-        let sure = told.values().filter(|known| !known.doubts).count();
-        if !own.is_confirmed(&told.values()) && sure > members.len() / 2 {
-            let why = "it was copied, and no node can confirm that it is the latest".to_owned();
-            return renew(membership, &own, meta_replica, &members, &told, why).await;
+
+    if history.copied && !membership.should_stop() {
+        let confirmed_peers = records.values().filter(|record| !record.doubts).count();
+        if !local.is_confirmed(&records.values()) && confirmed_peers > members.len() / 2 {
+            let reason = "it was copied, and no node can confirm that it is the latest".to_owned();
+            return renew_stale_replicas(membership, &local, meta_replica, &members, &records, reason).await;
         }
         tracing::info!("this data directory was copied; no node knows of a newer one");
-        membership.context.folder.set_past(DataDirHistory { copied: false, ..past })?;
+        membership.context.data_dir.set_history(DataDirHistory { copied: false, ..history })?;
     }
     Ok(())
 }
 
-/// Asks those who have not answered yet; gives the newest of what they know.
-async fn ask_members(
+/// Requests this node's record from the members that have not responded yet, and adds the responses
+/// to `records`. Returns the newest of these responses.
+async fn fetch_peer_records(
     membership: &Membership,
-    own: &Own,
+    local: &LocalReplicas,
     members: &BTreeMap<NodeId, Member>,
-    told: &mut BTreeMap<NodeId, PeerRecord>,
+    records: &mut BTreeMap<NodeId, PeerRecord>,
 ) -> Option<PeerRecord> {
     let context = &membership.context;
     let mut nodes: BTreeSet<NodeId> = members.keys().copied().collect();
     if members.len() <= 1 {
         nodes.extend(context.peers.nodes());
     }
-    nodes.retain(|node| *node != context.node && !told.contains_key(node));
+    nodes.retain(|node| *node != context.node && !records.contains_key(node));
+
     for (node, member) in members.iter().filter(|(node, _)| nodes.contains(node)) {
         context.peers.set_name(*node, &member.name);
         if context.peers.address(*node).is_none() && !member.address.is_empty() {
             context.peers.set_address(*node, &member.address);
         }
     }
-    let request = Request::PeerRecord(own.replicas.keys().copied().collect());
-    let asked = nodes.into_iter().map(|node| {
+
+    let request = Request::PeerRecord(local.replicas.keys().copied().collect());
+    let requests = nodes.into_iter().map(|node| {
         let request = &request;
-        async move { (node, context.request(node, request, ANSWER / 2).await) }
+        async move { (node, context.send_request(node, request, RPC_TIMEOUT / 2).await) }
     });
+
     let mut newest: Option<PeerRecord> = None;
-    for (node, answer) in join_all(asked.collect::<Vec<_>>()).await {
-        match answer {
-            Ok(Response::PeerRecord(known)) => {
-                if newest.as_ref().is_none_or(|newest| newest.at < known.at) {
-                    newest = Some(known.clone());
+    for (node, response) in join_all(requests.collect::<Vec<_>>()).await {
+        match response {
+            Ok(Response::PeerRecord(record)) => {
+                if newest.as_ref().is_none_or(|newest| newest.at < record.at) {
+                    newest = Some(record.clone());
                 }
-                told.insert(node, known);
+                records.insert(node, record);
             }
-            Ok(Response::Removed(reason)) => membership.shut_out(reason),
-            // It was let in, or forms, only now.
+            Ok(Response::Removed(reason)) => membership.mark_removed(reason),
+            // The peer has only just joined, or is still bootstrapping.
             Ok(Response::Refused(reason)) => {
                 let name = members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone());
                 tracing::info!(node = %name, %reason, "a node has no record of this node");
-                told.insert(node, PeerRecord { doubts: true, ..PeerRecord::default() });
+                records.insert(node, PeerRecord { doubts: true, ..PeerRecord::default() });
             }
             Ok(other) => tracing::warn!(?other, "unexpected response to a request for this node's record"),
-            Err(failure) => tracing::debug!(%failure, "failed to get this node's record from a member"),
+            Err(failure) => {
+                tracing::debug!(error = %failure, "failed to get this node's record from a member")
+            }
         }
     }
     newest
 }
 
-/// Gets new replicas for this node, whose old ones have forgotten something.
-async fn renew(
+/// Requests new replicas for this node because its data directory is stale.
+async fn renew_stale_replicas(
     membership: &Arc<Membership>,
-    own: &Own,
+    local: &LocalReplicas,
     meta_replica: u64,
     members: &BTreeMap<NodeId, Member>,
-    told: &BTreeMap<NodeId, PeerRecord>,
-    why: String,
+    records: &BTreeMap<NodeId, PeerRecord>,
+    evidence: String,
 ) -> Result<(), ReplicationError> {
     let context = &membership.context;
-    let past = context.folder.past();
-    if own.decides_alone {
-        tracing::error!(%why, "this data directory is stale, and the other nodes have no quorum without it: data written since is lost");
-        return context.folder.set_past(DataDirHistory { copied: false, ..past });
+    let history = context.data_dir.history();
+    if local.is_sole_meta_voter {
+        tracing::error!(error = %evidence, "this data directory is stale, and the other nodes have no quorum without it: data written since is lost");
+        return context.data_dir.set_history(DataDirHistory { copied: false, ..history });
     }
+
     tracing::error!(
-        %why,
+        error = %evidence,
         "this data directory is a stale state of this node: it does not vote or count towards a quorum; rebuilding its replicas \
          from other nodes"
     );
-    *membership.renewed.lock() = Some(format!("the data directory of this node was stale: {why}"));
-    membership.renewals.fetch_add(1, Ordering::Relaxed);
-    // Older than any that was ever seen, so that the one that is put back next is known too.
-    let seen = told.values().map(|known| known.age).max().unwrap_or(0);
-    context.folder.set_past(DataDirHistory { age: past.age.max(seen + 1), ..past })?;
+    *membership.rebuild_reason.lock() =
+        Some(format!("the data directory of this node was stale: {evidence}"));
+    membership.stale_rebuilds.fetch_add(1, Ordering::Relaxed);
+
+    // Raise the age above any that a peer has seen, so that the next restored copy is detected too.
+    let max_seen_age = records.values().map(|record| record.age).max().unwrap_or(0);
+    context.data_dir.set_history(DataDirHistory { age: history.age.max(max_seen_age + 1), ..history })?;
+
     let request = Request::Renew {
-        candidate: context.candidate(),
-        facts: context.facts(),
+        candidate: context.local_candidate(),
+        facts: context.node_facts(),
         meta_replica,
-        damaged: false,
+        is_corrupt: false,
     };
-    while !membership.is_over() {
+    while !membership.should_stop() {
         for node in members.keys().filter(|node| **node != context.node) {
-            match context.request(*node, &request, COMMITTED_ANSWER).await {
+            match context.send_request(*node, &request, COMMIT_RPC_TIMEOUT).await {
                 Ok(Response::Joined { cluster_id, meta_replica, members }) => {
-                    context.introduce(&members);
-                    membership.set_standing(MembershipState::Member { cluster_id, meta_replica }).await?;
+                    context.register_peers(&members);
+                    membership
+                        .set_membership_state(MembershipState::Member { cluster_id, meta_replica })
+                        .await?;
                     return context
-                        .folder
-                        .set_past(DataDirHistory { copied: false, ..context.folder.past() });
+                        .data_dir
+                        .set_history(DataDirHistory { copied: false, ..context.data_dir.history() });
                 }
-                Ok(Response::Removed(reason)) => membership.shut_out(reason),
+                Ok(Response::Removed(reason)) => membership.mark_removed(reason),
                 Ok(other) => tracing::warn!(?other, "unexpected response to a request for new replicas"),
-                Err(failure) => tracing::info!(%failure, "no new replicas for this node yet"),
+                Err(failure) => tracing::info!(error = %failure, "no new replicas for this node yet"),
             }
         }
-        if !membership.is_over() {
-            membership.wait_for(
+
+        if !membership.should_stop() {
+            membership.set_waiting_reason(
                 "this data directory is a stale state of this node: waiting for the other nodes to assign it new replicas, \
                  which requires a quorum without it"
                     .to_owned(),
@@ -329,70 +366,89 @@ async fn renew(
     Ok(())
 }
 
-/// What this node knows of the node `from` and its `replicas`, also before its own groups run.
-pub(crate) fn tell(context: &Context, from: NodeId, replicas: &[u64]) -> Result<Response, Failure> {
+/// Responds with this node's record of the node `from` and its `replicas`. Works even before the
+/// local groups have started.
+pub(crate) fn handle_peer_record_request(
+    context: &Context,
+    from: NodeId,
+    replicas: &[u64],
+) -> Result<Response, Failure> {
     let committed = match context.cluster.load_full() {
         Some(cluster) => Some(cluster),
-        None => meta::read(context.store.meta())?.map(Arc::new),
+        None => meta::read_cluster(context.store.meta())?.map(Arc::new),
     };
-    if let Some(removed) = handlers::removed(committed.as_deref(), from) {
+    if let Some(removed) = handlers::removal_response(committed.as_deref(), from) {
         return Ok(removed);
     }
-    // An age that was announced is true, committed or not.
-    let cluster = match context.folder.identity().meta_replica() {
-        Some(meta_replica) => newest(context, meta_replica)?.0,
+
+    // An announced age is valid whether or not it was committed.
+    let cluster = match context.data_dir.identity().meta_replica() {
+        Some(meta_replica) => read_latest_meta_state(context, meta_replica)?.0,
         None => None,
     };
     let Some(cluster) = cluster else {
         return Ok(Response::Refused("this node does not know the cluster state yet".to_owned()));
     };
-    let remember = |replica: &u64| {
-        let mut memory = ReplicaRecord { replica: *replica, ..ReplicaRecord::default() };
-        let Some(here) = beside(&cluster, context.node, ReplicaId(*replica)) else { return memory };
-        let vote = context.log.state(GroupId(here.0)).ok().and_then(|state| state.vote);
+
+    let replica_record = |replica: &u64| {
+        let mut record = ReplicaRecord { replica: *replica, ..ReplicaRecord::default() };
+        let Some(local_replica) = sibling_replica_on(&cluster, context.node, ReplicaId(*replica)) else {
+            return record;
+        };
+        let vote = context.log.group_state(GroupId(local_replica.0)).ok().and_then(|state| state.vote);
         if let Some(vote) = vote.filter(|vote| vote.committed && vote.voted_for == *replica) {
-            memory.led = vote.term;
+            record.led = vote.term;
         }
-        let group = context.groups.read().get(&here.0).cloned();
-        if let Some((term, group)) = group.and_then(|group| Some((group.leading()?, group))) {
-            memory.leads = term;
-            memory.acknowledged = group.positions().0.get(replica).copied().unwrap_or(0);
+        let group = context.groups.read().get(&local_replica.0).cloned();
+        if let Some((term, group)) = group.and_then(|group| Some((group.leader_term()?, group))) {
+            record.leads = term;
+            record.acknowledged = group.matched_indexes().0.get(replica).copied().unwrap_or(0);
         }
-        memory
+        record
     };
+
     Ok(Response::PeerRecord(PeerRecord {
-        at: context.store.meta().mark().0.0,
+        at: context.store.meta().applied_mark().0.0,
         age: cluster.members.get(&from).map_or(0, |member| member.facts.age),
-        doubts: context.folder.past().copied,
+        doubts: context.data_dir.history().copied,
         members: cluster.members.clone(),
-        replicas: replicas.iter().map(remember).collect(),
+        replicas: replicas.iter().map(replica_record).collect(),
     }))
 }
 
-/// The replica on `node` of the group that `replica` is of.
-fn beside(cluster: &Cluster, node: NodeId, replica: ReplicaId) -> Option<ReplicaId> {
+/// Returns the replica on `node` that belongs to the same group as `replica`.
+fn sibling_replica_on(cluster: &Cluster, node: NodeId, replica: ReplicaId) -> Option<ReplicaId> {
     if cluster.members.values().any(|member| member.meta_replica == replica.0) {
         return cluster.members.get(&node).map(|member| ReplicaId(member.meta_replica));
     }
-    let of_shard = cluster.replicas.values().find(|of_shard| of_shard.contains_key(&replica))?;
-    of_shard.iter().find(|(_, placed)| placed.node == node).map(|(id, _)| *id)
+    let shard_replicas =
+        cluster.replicas.values().find(|shard_replicas| shard_replicas.contains_key(&replica))?;
+    shard_replicas.iter().find(|(_, placed)| placed.node == node).map(|(id, _)| *id)
 }
 
-/// Once all copies here are there: drops what the log still holds of replicas that this node gave up.
-pub(super) fn tidy(membership: &Membership, cluster: &Cluster) {
+/// Drops the WAL entries of replicas that this node gave up, and deletes corrupt data. Called once
+/// all local replicas are ready.
+pub(super) fn clean_up_old_replicas(membership: &Membership, cluster: &Cluster) {
     let context = &membership.context;
-    let own = context.folder.identity().meta_replica();
-    let said = cluster.members.get(&context.node).map(|member| member.meta_replica);
-    let Some(own) = own.filter(|own| Some(*own) == said) else { return };
+    let meta_replica = context.data_dir.identity().meta_replica();
+    let recorded = cluster.members.get(&context.node).map(|member| member.meta_replica);
+    let Some(meta_replica) = meta_replica.filter(|meta_replica| Some(*meta_replica) == recorded) else {
+        return;
+    };
+
     let running: BTreeSet<u64> = context.groups.read().keys().copied().collect();
-    for (group, ..) in context.log.groups() {
-        if group.0 != own && cluster.is_gone(ReplicaId(group.0)) && !running.contains(&group.0) {
-            // What is not forgotten now is at the next look.
-            let _ = context.log.forget(group, Box::new(|_| {}));
+    for (group, ..) in context.log.list_groups() {
+        if group.0 != meta_replica
+            && cluster.is_replica_removed(ReplicaId(group.0))
+            && !running.contains(&group.0)
+        {
+            // A failure is retried at the next call.
+            let _ = context.log.remove_group(group, Box::new(|_| {}));
         }
     }
-    super::heal::tidy(context);
-    if membership.renewed.lock().take().is_some() {
+
+    super::heal::clean_up_corrupt_data(context);
+    if membership.rebuild_reason.lock().take().is_some() {
         tracing::info!("rebuilding the replicas of this node");
     }
 }
@@ -401,46 +457,60 @@ pub(super) fn tidy(membership: &Membership, cluster: &Cluster) {
 mod tests {
     use super::*;
 
-    fn own() -> Own {
+    fn local_replicas() -> LocalReplicas {
         let replicas = BTreeMap::from([(7, (100, 3)), (8, (50, 2)), (9, (10, 1))]);
-        Own { replicas, only: BTreeSet::from([9]), needed: 1, decides_alone: false }
-    }
-
-    fn known(age: u64, replicas: &[(u64, u64, u64, u64)]) -> PeerRecord {
-        let memory =
-            |&(replica, leads, acknowledged, led): &_| ReplicaRecord { replica, leads, acknowledged, led };
-        PeerRecord { age, replicas: replicas.iter().map(memory).collect(), ..PeerRecord::default() }
-    }
-
-    #[test]
-    fn what_others_remember_tells_an_older_folder() {
-        let past = DataDirHistory { age: 5, copied: false };
-        let forgotten = |known: PeerRecord| own().forgotten(past, &known);
-        // As after any normal start.
-        for known in [
-            known(4, &[(7, 3, 100, 0), (8, 2, 49, 2)]),
-            known(0, &[(7, 0, 0, 3), (1, 9, 9, 9)]),
-            // Who still takes itself for the leader of an older term remembers entries that were given up since.
-            known(4, &[(7, 2, 120, 1)]),
-        ] {
-            assert_eq!(forgotten(known), None);
-        }
-        for (known, told) in [
-            (known(5, &[]), "seen it at age 5"),
-            (known(4, &[(7, 3, 101, 0)]), "had acknowledged entry 101"),
-            (known(4, &[(7, 4, 1, 0)]), "in term 4"),
-            (known(4, &[(8, 0, 0, 3)]), "led in term 3"),
-        ] {
-            assert!(forgotten(known.clone()).is_some_and(|why| why.contains(told)), "{known:?}");
+        LocalReplicas {
+            replicas,
+            sole_replicas: BTreeSet::from([9]),
+            required_responses: 1,
+            is_sole_meta_voter: false,
         }
     }
 
+    fn peer_record(age: u64, replicas: &[(u64, u64, u64, u64)]) -> PeerRecord {
+        let replica_record = |&(replica, leader_term, acknowledged, last_led_term): &_| ReplicaRecord {
+            replica,
+            leads: leader_term,
+            acknowledged,
+            led: last_led_term,
+        };
+        PeerRecord { age, replicas: replicas.iter().map(replica_record).collect(), ..PeerRecord::default() }
+    }
+
     #[test]
-    fn a_copy_is_the_latest_when_all_leaders_say_so() {
-        let confirmed = |told: &[PeerRecord]| own().is_confirmed(&told.iter());
-        assert!(confirmed(&[known(4, &[(7, 3, 100, 0)]), known(4, &[(8, 2, 50, 0)])]));
-        assert!(!confirmed(&[known(4, &[(7, 3, 100, 0)])]), "nobody leads the other group");
-        assert!(!confirmed(&[known(4, &[(7, 3, 100, 0), (8, 3, 50, 0)])]), "another term");
+    fn peer_records_reveal_a_stale_data_dir() {
+        let history = DataDirHistory { age: 5, copied: false };
+        let stale_evidence = |record: PeerRecord| local_replicas().find_stale_evidence(history, &record);
+
+        // Records as after a normal start.
+        for record in [
+            peer_record(4, &[(7, 3, 100, 0), (8, 2, 49, 2)]),
+            peer_record(0, &[(7, 0, 0, 3), (1, 9, 9, 9)]),
+            // A deposed leader of an older term remembers entries that were truncated since.
+            peer_record(4, &[(7, 2, 120, 1)]),
+        ] {
+            assert_eq!(stale_evidence(record), None);
+        }
+
+        for (record, expected) in [
+            (peer_record(5, &[]), "seen it at age 5"),
+            (peer_record(4, &[(7, 3, 101, 0)]), "had acknowledged entry 101"),
+            (peer_record(4, &[(7, 4, 1, 0)]), "in term 4"),
+            (peer_record(4, &[(8, 0, 0, 3)]), "led in term 3"),
+        ] {
+            assert!(
+                stale_evidence(record.clone()).is_some_and(|reason| reason.contains(expected)),
+                "{record:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn copy_is_current_if_all_leaders_confirm_it() {
+        let confirmed = |records: &[PeerRecord]| local_replicas().is_confirmed(&records.iter());
+        assert!(confirmed(&[peer_record(4, &[(7, 3, 100, 0)]), peer_record(4, &[(8, 2, 50, 0)])]));
+        assert!(!confirmed(&[peer_record(4, &[(7, 3, 100, 0)])]), "the other group has no leader");
+        assert!(!confirmed(&[peer_record(4, &[(7, 3, 100, 0), (8, 3, 50, 0)])]), "another term");
         assert!(!confirmed(&[]));
     }
 }

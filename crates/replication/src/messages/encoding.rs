@@ -9,202 +9,213 @@ use crate::messages::{Deletion, Hello, PeerRecord, Phase, Replacement, ReplicaRe
 use crate::meta::members::{Candidate, Member, NodeFacts};
 
 impl Writer {
-    pub(super) fn numbers(&mut self, numbers: &[u64]) {
-        self.number(numbers.len() as u64);
-        numbers.iter().for_each(|number| self.number(*number));
+    pub(super) fn write_u64_list(&mut self, numbers: &[u64]) {
+        self.write_u64(numbers.len() as u64);
+        numbers.iter().for_each(|number| self.write_u64(*number));
     }
 
-    pub(super) fn candidate(&mut self, candidate: &Candidate) {
-        self.number(candidate.node.0);
+    pub(super) fn write_candidate(&mut self, candidate: &Candidate) {
+        self.write_u64(candidate.node.0);
         for text in [&candidate.name, &candidate.zone, &candidate.address] {
-            self.text(text);
+            self.write_str(text);
         }
-        self.number(candidate.own.len() as u64);
+        self.write_u64(candidate.own.len() as u64);
         for (key, value) in &candidate.own {
-            self.text(key);
-            self.text(value);
+            self.write_str(key);
+            self.write_str(value);
         }
     }
 
-    pub(super) fn members(&mut self, members: &BTreeMap<NodeId, Member>) {
-        self.number(members.len() as u64);
+    pub(super) fn write_members(&mut self, members: &BTreeMap<NodeId, Member>) {
+        self.write_u64(members.len() as u64);
         for (node, member) in members {
-            self.number(node.0);
-            self.bytes(&member.encode());
+            self.write_u64(node.0);
+            self.write_bytes(&member.encode());
         }
     }
 
-    pub(super) fn facts(&mut self, facts: NodeFacts) {
-        self.number(facts.age);
-        self.number(facts.life);
-        self.number(facts.certificate_until.cast_unsigned());
+    pub(super) fn write_node_facts(&mut self, facts: NodeFacts) {
+        self.write_u64(facts.age);
+        self.write_u64(facts.life);
+        self.write_u64(facts.certificate_until.cast_unsigned());
     }
 
-    pub(super) fn known(&mut self, known: &PeerRecord) {
-        self.number(known.at);
-        self.number(known.age);
-        self.byte(u8::from(known.doubts));
-        self.members(&known.members);
-        self.number(known.replicas.len() as u64);
-        for ReplicaRecord { replica, leads, acknowledged, led } in &known.replicas {
-            [replica, leads, acknowledged, led].into_iter().for_each(|number| self.number(*number));
+    pub(super) fn write_peer_record(&mut self, known: &PeerRecord) {
+        self.write_u64(known.at);
+        self.write_u64(known.age);
+        self.write_u8(u8::from(known.doubts));
+        self.write_members(&known.members);
+        self.write_u64(known.replicas.len() as u64);
+        for ReplicaRecord { replica, leads: leader_term, acknowledged, led: last_led_term } in &known.replicas
+        {
+            [replica, leader_term, acknowledged, last_led_term]
+                .into_iter()
+                .for_each(|number| self.write_u64(*number));
         }
     }
 
-    pub(super) fn deletion(&mut self, what: &Deletion) {
-        self.text(what.tenant.as_str());
-        self.number(what.range.after.cast_unsigned());
-        self.number(what.range.until.cast_unsigned());
-        self.number(what.selectors.len() as u64);
-        for matchers in &what.selectors {
-            self.number(matchers.len() as u64);
+    pub(super) fn write_deletion(&mut self, deletion: &Deletion) {
+        self.write_str(deletion.tenant.as_str());
+        self.write_u64(deletion.range.after.cast_unsigned());
+        self.write_u64(deletion.range.until.cast_unsigned());
+
+        self.write_u64(deletion.selectors.len() as u64);
+        for matchers in &deletion.selectors {
+            self.write_u64(matchers.len() as u64);
             for matcher in matchers {
-                self.text(matcher.name());
-                self.byte(match matcher.op() {
+                self.write_str(matcher.name());
+                self.write_u8(match matcher.op() {
                     MatchOp::Equal => 0,
                     MatchOp::NotEqual => 1,
                     MatchOp::Regex => 2,
                     MatchOp::NotRegex => 3,
                 });
-                self.text(matcher.value());
+                self.write_str(matcher.value());
             }
         }
     }
 
-    pub(super) fn replacement(&mut self, what: &Replacement) {
-        self.number(what.id);
-        self.text(what.tenant.as_str());
-        self.number(what.range.after.cast_unsigned());
-        self.number(what.range.until.cast_unsigned());
-        self.number(what.series.len() as u64);
-        what.series.iter().for_each(|labels| self.bytes(labels.as_bytes()));
+    pub(super) fn write_replacement(&mut self, replacement: &Replacement) {
+        self.write_u64(replacement.id);
+        self.write_str(replacement.tenant.as_str());
+        self.write_u64(replacement.range.after.cast_unsigned());
+        self.write_u64(replacement.range.until.cast_unsigned());
+        self.write_u64(replacement.series.len() as u64);
+        replacement.series.iter().for_each(|labels| self.write_bytes(labels.as_bytes()));
     }
 
-    pub(super) fn hello(&mut self, hello: &Hello) {
-        self.candidate(&hello.from);
+    pub(super) fn write_hello(&mut self, hello: &Hello) {
+        self.write_candidate(&hello.from);
         let (phase, cluster_id) = match hello.phase {
             Phase::Empty => (0, 0),
             Phase::Forming { cluster_id } => (1, cluster_id),
             Phase::Member { cluster_id } => (2, cluster_id),
         };
-        self.byte(phase);
-        self.number(cluster_id);
-        self.number(hello.expect);
-        self.number(hello.view.len() as u64);
+        self.write_u8(phase);
+        self.write_u64(cluster_id);
+        self.write_u64(hello.expect);
+
+        self.write_u64(hello.view.len() as u64);
         for node in &hello.view {
-            self.number(node.0);
+            self.write_u64(node.0);
         }
-        self.number(hello.known.len() as u64);
+
+        self.write_u64(hello.known.len() as u64);
         for address in &hello.known {
-            self.text(address);
+            self.write_str(address);
         }
     }
 }
 
 impl Reader<'_> {
-    pub(super) fn numbers(&mut self) -> Option<Vec<u64>> {
+    pub(super) fn read_u64_list(&mut self) -> Option<Vec<u64>> {
         let mut numbers = Vec::new();
-        for _ in 0..self.number()? {
-            numbers.push(self.number()?);
+        for _ in 0..self.read_u64()? {
+            numbers.push(self.read_u64()?);
         }
         Some(numbers)
     }
 
-    pub(super) fn candidate(&mut self) -> Option<Candidate> {
-        let node = NodeId(self.number()?);
-        let (name, zone, address) = (self.text()?, self.text()?, self.text()?);
-        let mut own = BTreeMap::new();
-        for _ in 0..self.number()? {
-            own.insert(self.text()?, self.text()?);
+    pub(super) fn read_candidate(&mut self) -> Option<Candidate> {
+        let node = NodeId(self.read_u64()?);
+        let (name, zone, address) = (self.read_string()?, self.read_string()?, self.read_string()?);
+        let mut settings = BTreeMap::new();
+        for _ in 0..self.read_u64()? {
+            settings.insert(self.read_string()?, self.read_string()?);
         }
-        Some(Candidate { node, name, zone, address, own })
+        Some(Candidate { node, name, zone, address, own: settings })
     }
 
-    pub(super) fn members(&mut self) -> Option<BTreeMap<NodeId, Member>> {
+    pub(super) fn read_members(&mut self) -> Option<BTreeMap<NodeId, Member>> {
         let mut members = BTreeMap::new();
-        for _ in 0..self.number()? {
-            members.insert(NodeId(self.number()?), Member::decode(self.bytes()?)?);
+        for _ in 0..self.read_u64()? {
+            members.insert(NodeId(self.read_u64()?), Member::decode(self.read_bytes()?)?);
         }
         Some(members)
     }
 
-    pub(super) fn facts(&mut self) -> Option<NodeFacts> {
-        let (age, life) = (self.number()?, self.number()?);
-        Some(NodeFacts { age, life, certificate_until: self.number()?.cast_signed() })
+    pub(super) fn read_node_facts(&mut self) -> Option<NodeFacts> {
+        let (age, incarnation) = (self.read_u64()?, self.read_u64()?);
+        Some(NodeFacts { age, life: incarnation, certificate_until: self.read_u64()?.cast_signed() })
     }
 
-    pub(super) fn known(&mut self) -> Option<PeerRecord> {
-        let (at, age, doubts) = (self.number()?, self.number()?, self.byte()? != 0);
-        let members = self.members()?;
+    pub(super) fn read_peer_record(&mut self) -> Option<PeerRecord> {
+        let (meta_index, age, is_unconfirmed) = (self.read_u64()?, self.read_u64()?, self.read_u8()? != 0);
+        let members = self.read_members()?;
         let mut replicas = Vec::new();
-        for _ in 0..self.number()? {
-            let (replica, leads) = (self.number()?, self.number()?);
+        for _ in 0..self.read_u64()? {
+            let (replica, leader_term) = (self.read_u64()?, self.read_u64()?);
             replicas.push(ReplicaRecord {
                 replica,
-                leads,
-                acknowledged: self.number()?,
-                led: self.number()?,
+                leads: leader_term,
+                acknowledged: self.read_u64()?,
+                led: self.read_u64()?,
             });
         }
-        Some(PeerRecord { at, age, doubts, members, replicas })
+        Some(PeerRecord { at: meta_index, age, doubts: is_unconfirmed, members, replicas })
     }
 
-    pub(super) fn hello(&mut self) -> Option<Hello> {
-        let from = self.candidate()?;
-        let (phase, cluster_id) = (self.byte()?, self.number()?);
+    pub(super) fn read_hello(&mut self) -> Option<Hello> {
+        let from = self.read_candidate()?;
+        let (phase, cluster_id) = (self.read_u8()?, self.read_u64()?);
         let phase = match phase {
             0 => Phase::Empty,
             1 => Phase::Forming { cluster_id },
             2 => Phase::Member { cluster_id },
             _ => return None,
         };
-        let expect = self.number()?;
+
+        let expected_nodes = self.read_u64()?;
         let mut view = Vec::new();
-        for _ in 0..self.number()? {
-            view.push(NodeId(self.number()?));
+        for _ in 0..self.read_u64()? {
+            view.push(NodeId(self.read_u64()?));
         }
-        let mut known = Vec::new();
-        for _ in 0..self.number()? {
-            known.push(self.text()?);
+
+        let mut known_addresses = Vec::new();
+        for _ in 0..self.read_u64()? {
+            known_addresses.push(self.read_string()?);
         }
-        Some(Hello { from, phase, expect, view, known })
+        Some(Hello { from, phase, expect: expected_nodes, view, known: known_addresses })
     }
 
-    pub(super) fn shard(&mut self) -> Option<ShardId> {
-        u32::try_from(self.number()?).ok().map(ShardId)
+    pub(super) fn read_shard_id(&mut self) -> Option<ShardId> {
+        u32::try_from(self.read_u64()?).ok().map(ShardId)
     }
 
-    pub(super) fn deletion(&mut self) -> Option<Deletion> {
-        let tenant = TenantId::new(&self.text()?).ok()?;
-        let (after, until) = (self.number()?.cast_signed(), self.number()?.cast_signed());
+    pub(super) fn read_deletion(&mut self) -> Option<Deletion> {
+        let tenant = TenantId::new(&self.read_string()?).ok()?;
+        let (after, until) = (self.read_u64()?.cast_signed(), self.read_u64()?.cast_signed());
+
         let mut selectors = Vec::new();
-        for _ in 0..self.number()? {
+        for _ in 0..self.read_u64()? {
             let mut matchers = Vec::new();
-            for _ in 0..self.number()? {
-                let name = self.text()?;
-                let op = match self.byte()? {
+            for _ in 0..self.read_u64()? {
+                let name = self.read_string()?;
+                let op = match self.read_u8()? {
                     0 => MatchOp::Equal,
                     1 => MatchOp::NotEqual,
                     2 => MatchOp::Regex,
                     3 => MatchOp::NotRegex,
                     _ => return None,
                 };
-                matchers.push(Matcher::new(&name, op, &self.text()?).ok()?);
+                matchers.push(Matcher::new(&name, op, &self.read_string()?).ok()?);
             }
             selectors.push(matchers);
         }
+
         Some(Deletion { tenant, selectors, range: TimeRange { after, until } })
     }
 
-    pub(super) fn replacement(&mut self) -> Option<Replacement> {
-        let (id, tenant) = (self.number()?, TenantId::new(&self.text()?).ok()?);
-        let range = TimeRange { after: self.number()?.cast_signed(), until: self.number()?.cast_signed() };
-        let series = (0..self.number()?).map(|_| Labels::from_canonical(self.bytes()?).ok());
+    pub(super) fn read_replacement(&mut self) -> Option<Replacement> {
+        let (id, tenant) = (self.read_u64()?, TenantId::new(&self.read_string()?).ok()?);
+        let range =
+            TimeRange { after: self.read_u64()?.cast_signed(), until: self.read_u64()?.cast_signed() };
+        let series = (0..self.read_u64()?).map(|_| Labels::from_canonical(self.read_bytes()?).ok());
         Some(Replacement { id, tenant, series: series.collect::<Option<_>>()?, range })
     }
 
-    pub(super) fn node(&mut self) -> Option<Option<NodeId>> {
-        let node = self.number()?;
+    pub(super) fn read_optional_node_id(&mut self) -> Option<Option<NodeId>> {
+        let node = self.read_u64()?;
         Some((node != 0).then_some(NodeId(node)))
     }
 }

@@ -9,7 +9,7 @@ use storage::Digest;
 
 use crate::data_dir::BootstrapAgreement;
 use crate::meta::members::{Candidate, Member, NodeFacts};
-use crate::raft::hibernate::Hibernating;
+use crate::raft::hibernate::HibernationRequest;
 
 mod encoding;
 pub(crate) mod recovery;
@@ -19,11 +19,12 @@ pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 
-/// The versions of these messages that are understood. Each is sent in the version in which it last changed, so that nodes of two
-/// versions are one cluster while it is upgraded; what is too new for a node it refuses, and whoever asked goes on without.
+/// The supported message versions. Each message is sent in the version in which it last changed, so
+/// that a cluster can run two releases during an upgrade. A node rejects a message that is too new,
+/// and the sender continues without it.
 pub(crate) const VERSIONS: std::ops::RangeInclusive<u8> = 1..=2;
 
-/// How a node stands, as it says itself.
+/// The membership state that a node reports in its hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Empty,
@@ -31,131 +32,132 @@ pub(crate) enum Phase {
     Member { cluster_id: u64 },
 }
 
-/// A node introduces itself.
+/// The message with which a node introduces itself to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     pub(crate) from: Candidate,
     pub(crate) phase: Phase,
-    /// How many nodes it expects to form with.
+    /// How many nodes the sender expects to bootstrap the cluster.
     pub(crate) expect: u64,
-    /// The empty nodes that it has had an answer from, itself included.
+    /// The empty nodes that have responded to the sender, including itself.
     pub(crate) view: Vec<NodeId>,
-    /// Addresses at which it knows of nodes.
+    /// The addresses of the nodes that the sender has discovered.
     pub(crate) known: Vec<String>,
 }
 
-/// What a node remembers of another one's replica of a group that it has a replica of too. Numbers are 0 where it remembers
-/// nothing.
+/// A node's memory of a peer's replica in a group that they share. A number is 0 if the node has no
+/// such memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplicaRecord {
-    /// The other one's replica.
+    /// The id of the peer's replica.
     pub(crate) replica: u64,
-    /// The term in which this node leads the group.
+    /// The term in which the responding node leads the group.
     pub(crate) leads: u64,
-    /// Up to which entry the other one has said to have the log, in that term.
+    /// The last log index that the peer has acknowledged in `leader_term`.
     pub(crate) acknowledged: u64,
-    /// The last term that the other one led, as far as this node's vote tells.
+    /// The last term in which the peer was the leader, according to the responding node's vote.
     pub(crate) led: u64,
 }
 
-/// What a member knows of another one.
+/// A member's record of a peer, which the peer uses to detect that its data directory is stale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PeerRecord {
-    /// The entry of the meta group that it knows this from.
+    /// The index up to which the responding node has applied the meta group's log.
     pub(crate) at: u64,
-    /// The age that the other one's folder had.
+    /// The last announced age of the peer's data directory.
     pub(crate) age: u64,
-    /// Whether it does not know of its own folder whether that is the latest.
+    /// Whether the responding node is unsure that its own data directory is the latest.
     pub(crate) doubts: bool,
-    /// Who belongs to the cluster.
+    /// The members of the cluster.
     pub(crate) members: BTreeMap<NodeId, Member>,
-    /// What it remembers of the replicas that it was asked for.
+    /// The responding node's memory of the requested replicas.
     pub(crate) replicas: Vec<ReplicaRecord>,
 }
 
-/// Which replica's state is asked for, and at which entry.
+/// A request for the state hash of a replica at a log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ComparisonRequest {
-    /// The replica.
+    /// The id of the replica.
     pub(crate) replica: u64,
-    /// An entry that whoever asks has applied.
+    /// A log index that the requesting node has applied.
     pub(crate) index: u64,
 }
 
-/// What came of it, as the leader tells a member.
+/// The result of a state comparison, which the leader sends to a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ComparisonResult {
-    /// The member.
+    /// The id of the replica that the result is for.
     pub(crate) replica: u64,
-    /// Where the states were compared.
+    /// The log index at which the states were compared.
     pub(crate) index: u64,
     pub(crate) verdict: Verdict,
 }
 
-/// What comparing the states of a group's members gives.
+/// The outcome of comparing the states of a group's replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// All are equal.
+    /// All states are equal.
     Alike,
-    /// They differ, and no majority says which is right.
+    /// The states differ, and no quorum has the same hash.
     Undecided,
-    /// A majority of the voters has this hash, and these replicas have it; others are wrong.
+    /// A quorum of the voters has `hash`. The `healthy` replicas have it; the others have diverged.
     Majority { hash: u64, healthy: Vec<u64> },
 }
 
-/// A question.
+/// A cluster management request to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// Who are you? This is who I am.
+    /// Introduces the sender and requests the receiver's hello.
     Hello(Hello),
-    /// Form a cluster with us.
-    Agree(BootstrapAgreement),
-    /// Make me a member; in the place of the one that had my name, if I say so.
+    /// Proposes to bootstrap a cluster with the given founders.
+    Bootstrap(BootstrapAgreement),
+    /// Requests membership. If `replaces` is set, the sender may replace a member of the same name.
     Join { candidate: Candidate, facts: NodeFacts, replaces: bool },
-    /// What do you know of me and of these replicas of mine?
+    /// Requests the receiver's record of the sender and of the sender's replicas with these ids.
     PeerRecord(Vec<u64>),
-    /// My folder is from before: give me new replicas in the place of those that I had together with this one of the meta
-    /// group.
-    /// Where data here is `damaged`, only if others have all of it.
-    Renew { candidate: Candidate, facts: NodeFacts, meta_replica: u64, damaged: bool },
-    /// Propose this command to the meta group, if you lead it.
+    /// Requests new replicas for a stale data directory, in place of those that the sender had
+    /// together with `meta_replica`. If `is_corrupt` is set, they are granted only if other nodes
+    /// have all the data.
+    Renew { candidate: Candidate, facts: NodeFacts, meta_replica: u64, is_corrupt: bool },
+    /// Proposes a command to the meta group. The receiver must be its leader.
     Command(Vec<u8>),
-    /// What do you see of the cluster?
+    /// Requests the receiver's view of the cluster.
     Status,
-    /// Hand the leadership of a shard over, if you lead it.
-    Transfer { shard: ShardId, to: NodeId },
-    /// Delete samples of a shard, if you lead it.
-    Delete { shard: ShardId, what: Deletion },
-    /// Delete samples that are about to be written again, if you lead the shard.
-    BeginReplacement { shard: ShardId, what: Replacement },
-    /// They are written.
+    /// Transfers the leadership of a shard to another node. The receiver must be the leader.
+    TransferLeader { shard: ShardId, to: NodeId },
+    /// Deletes samples of a shard. The receiver must be its leader.
+    Delete { shard: ShardId, deletion: Deletion },
+    /// Deletes samples that are about to be rewritten. The receiver must be the shard's leader.
+    BeginReplacement { shard: ShardId, replacement: Replacement },
+    /// Reports that the samples of a replacement have been rewritten.
     EndReplacement { shard: ShardId, id: u64 },
-    /// Take what scrapers of targets in these buckets write under this epoch alone, if you lead the shard.
+    /// Adds a fence, so that the shard rejects scrapes of its buckets from older epochs. The
+    /// receiver must be the shard's leader.
     Fence { shard: ShardId, fence: Fence },
-    /// These groups, which I lead, are idle: will you let them hibernate?
-    Hibernate(Vec<Hibernating>),
-    /// How do these replicas of yours stand?
+    /// Requests consent to hibernate these idle groups, which the sender leads.
+    Hibernate(Vec<HibernationRequest>),
+    /// Requests the state hashes of these replicas of the receiver.
     Compare(Vec<ComparisonRequest>),
-    /// This is what came of comparing these replicas of yours with others.
-    Judge(Vec<ComparisonResult>),
-    /// What do these replicas of yours hold of these days?
+    /// Delivers the results of comparing the receiver's replicas with the others.
+    ComparisonResults(Vec<ComparisonResult>),
+    /// Requests the digests of days, by replica of the receiver and day.
     Digests(Vec<(u64, i64)>),
-    /// A majority of the replicas beside this one of yours has samples of that day with that hash, and it has others, as they are since
-    /// the entry `from`.
-    Differs { replica: u64, day: i64, hash: u64, from: u64 },
-    /// About how large are your replicas of these shards?
+    /// Reports that a quorum has `hash` for the samples of `day`, and that the receiver's `replica`
+    /// has differed since the log index `from`.
+    DayMismatch { replica: u64, day: i64, hash: u64, from: u64 },
+    /// Requests the approximate total size of the receiver's replicas of these shards.
     Size(Vec<ShardId>),
-    /// What do your replicas of shards cost you?
+    /// Requests the disk usage and series count of each of the receiver's shard replicas.
     Loads,
-    /// What time is it?
+    /// Requests the receiver's wall clock time.
     Clock,
-    /// Which run of your process are you?
-    Life,
+    /// Requests the receiver's incarnation.
+    Incarnation,
     /// A step of the recovery from lost nodes.
     Recovery(recovery::RecoveryRequest),
 }
 
-/// Which samples go: those in a range of series that one of the selectors matches.
+/// The samples to delete: those within `range` of the series that match any of the selectors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Deletion {
     pub(crate) tenant: TenantId,
@@ -163,7 +165,7 @@ pub(crate) struct Deletion {
     pub(crate) range: TimeRange,
 }
 
-/// Samples that get new values.
+/// The series and time range whose samples are rewritten with new values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Replacement {
     pub(crate) id: u64,
@@ -172,42 +174,43 @@ pub(crate) struct Replacement {
     pub(crate) range: TimeRange,
 }
 
-/// An answer.
+/// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Response {
     Hello(Hello),
-    /// Agreed; transferred.
+    /// The request succeeded and has no result.
     Done,
-    /// No, and why.
+    /// The request was rejected for the given reason.
     Refused(String),
-    /// Never again: you were removed. Why, for people.
+    /// The requesting node was permanently removed from the cluster. Contains the reason for
+    /// operators.
     Removed(String),
     PeerRecord(PeerRecord),
-    /// You are a member now.
+    /// The requesting node is now a member.
     Joined {
         cluster_id: u64,
         meta_replica: u64,
         members: BTreeMap<NodeId, Member>,
     },
-    /// I do not lead; this one may.
+    /// The responding node is not the leader. Contains the probable leader, if known.
     NotLeader(Option<NodeId>),
-    /// The command was committed; whether its conditions held.
+    /// The command was committed. Contains whether its conditions held.
     Held(bool),
-    /// See `status`.
+    /// An encoded node status; see the `status` module.
     Status(Vec<u8>),
-    /// The replicas here whose groups hibernate.
+    /// The responding node's replicas whose groups hibernate.
     Hibernate(Vec<u64>),
-    /// Replicas that are there, with the hash of their state.
+    /// The requested replicas that are available, each with the hash of its state.
     Compared(Vec<(u64, u64)>),
-    /// By replica and day; those that are known.
+    /// The known digests, by replica and day.
     Digests(Vec<(u64, i64, Digest)>),
-    /// So many bytes.
+    /// The approximate size of the requested replicas in bytes.
     Size(u64),
-    /// By shard: bytes on the disk, and series in memory.
+    /// The bytes on disk and the number of series in memory, by shard.
     Loads(Vec<(ShardId, u64, u64)>),
-    /// This node's wall clock, ms.
+    /// The responding node's wall clock time in ms.
     Clock(i64),
-    /// As in [`NodeFacts`].
+    /// The responding node's incarnation, as in [`NodeFacts`].
     Life(u64),
     /// The Raft logs of a node.
     Logs(Vec<recovery::ReplicaLog>),

@@ -14,9 +14,9 @@ pub(crate) struct ReplicaLog {
     pub(crate) node: NodeId,
     pub(crate) group: Subject,
     pub(crate) replica: u64,
-    /// Its last entry; term and index are 0 if it has none.
+    /// The last entry of the log; term and index are 0 if it is empty.
     pub(crate) last: LogId,
-    /// The newest membership in it.
+    /// The newest membership in the log.
     pub(crate) membership: Membership,
 }
 
@@ -30,42 +30,44 @@ pub(crate) enum RecoveryRequest {
 }
 
 impl Writer {
-    pub(super) fn replica_log(&mut self, log: &ReplicaLog) {
+    pub(super) fn write_replica_log(&mut self, log: &ReplicaLog) {
         for number in [log.node.0, log.group.number(), log.replica, log.last.term, log.last.index] {
-            self.number(number);
+            self.write_u64(number);
         }
-        self.bytes(&encode_membership(&log.membership));
+        self.write_bytes(&encode_membership(&log.membership));
     }
 
-    pub(super) fn recovery_request(&mut self, request: &RecoveryRequest) {
+    pub(super) fn write_recovery_request(&mut self, request: &RecoveryRequest) {
         match request {
             RecoveryRequest::Logs { removed } => {
-                self.byte(0);
-                self.numbers(&removed.iter().map(|node| node.0).collect::<Vec<_>>());
+                self.write_u8(0);
+                self.write_u64_list(&removed.iter().map(|node| node.0).collect::<Vec<_>>());
             }
             RecoveryRequest::Promote(log) => {
-                self.byte(1);
-                self.replica_log(log);
+                self.write_u8(1);
+                self.write_replica_log(log);
             }
         }
     }
 }
 
 impl Reader<'_> {
-    pub(super) fn replica_log(&mut self) -> Option<ReplicaLog> {
+    pub(super) fn read_replica_log(&mut self) -> Option<ReplicaLog> {
         Some(ReplicaLog {
-            node: NodeId(self.number()?),
-            group: Subject::from_number(self.number()?)?,
-            replica: self.number()?,
-            last: LogId { term: self.number()?, index: self.number()? },
-            membership: decode_membership(self.bytes()?)?,
+            node: NodeId(self.read_u64()?),
+            group: Subject::from_number(self.read_u64()?)?,
+            replica: self.read_u64()?,
+            last: LogId { term: self.read_u64()?, index: self.read_u64()? },
+            membership: decode_membership(self.read_bytes()?)?,
         })
     }
 
-    pub(super) fn recovery_request(&mut self) -> Option<RecoveryRequest> {
-        match self.byte()? {
-            0 => Some(RecoveryRequest::Logs { removed: self.numbers()?.into_iter().map(NodeId).collect() }),
-            1 => Some(RecoveryRequest::Promote(self.replica_log()?)),
+    pub(super) fn read_recovery_request(&mut self) -> Option<RecoveryRequest> {
+        match self.read_u8()? {
+            0 => Some(RecoveryRequest::Logs {
+                removed: self.read_u64_list()?.into_iter().map(NodeId).collect(),
+            }),
+            1 => Some(RecoveryRequest::Promote(self.read_replica_log()?)),
             _ => None,
         }
     }

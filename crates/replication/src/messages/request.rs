@@ -7,167 +7,170 @@ use crate::codec::{Reader, Writer};
 use crate::data_dir::BootstrapAgreement;
 use crate::messages::{ComparisonRequest, ComparisonResult, Request, VERSIONS, Verdict};
 use crate::meta::members::NodeFacts;
-use crate::raft::hibernate::Hibernating;
+use crate::raft::hibernate::HibernationRequest;
 
 impl Request {
-    /// The version in which it has looked like this first.
-    fn version(&self) -> u8 {
+    /// Returns the message version that introduced the current encoding of this request.
+    fn message_version(&self) -> u8 {
         match self {
             Self::Hello(_)
-            | Self::Agree(_)
+            | Self::Bootstrap(_)
             | Self::Command(_)
             | Self::Status
-            | Self::Transfer { .. }
+            | Self::TransferLeader { .. }
             | Self::Delete { .. }
             | Self::Hibernate(_)
             | Self::Compare(_)
-            | Self::Judge(_)
+            | Self::ComparisonResults(_)
             | Self::Size(_) => 1,
             Self::Join { .. }
             | Self::PeerRecord(_)
             | Self::Renew { .. }
             | Self::Fence { .. }
             | Self::Digests(_)
-            | Self::Differs { .. }
+            | Self::DayMismatch { .. }
             | Self::Loads
             | Self::Clock
             | Self::Recovery(_)
             | Self::BeginReplacement { .. }
             | Self::EndReplacement { .. }
-            | Self::Life => 2,
+            | Self::Incarnation => 2,
         }
     }
 
-    /// Its bytes.
+    /// Encodes the request, starting with its message version.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Writer(vec![self.version()]);
+        let mut out = Writer(vec![self.message_version()]);
         match self {
             Self::Hello(hello) => {
-                out.byte(1);
-                out.hello(hello);
+                out.write_u8(1);
+                out.write_hello(hello);
             }
-            Self::Agree(agreement) => {
-                out.byte(2);
-                out.number(agreement.cluster_id);
-                out.number(agreement.initiator.0);
-                out.members(&agreement.founders);
+            Self::Bootstrap(agreement) => {
+                out.write_u8(2);
+                out.write_u64(agreement.cluster_id);
+                out.write_u64(agreement.initiator.0);
+                out.write_members(&agreement.founders);
             }
             Self::Join { candidate, facts, replaces } => {
-                out.byte(3);
-                out.candidate(candidate);
-                out.facts(*facts);
-                out.byte(u8::from(*replaces));
+                out.write_u8(3);
+                out.write_candidate(candidate);
+                out.write_node_facts(*facts);
+                out.write_u8(u8::from(*replaces));
             }
-            Self::Clock => out.byte(14),
-            Self::Life => out.byte(15),
-            Self::Loads => out.byte(17),
+            Self::Clock => out.write_u8(14),
+            Self::Incarnation => out.write_u8(15),
+            Self::Loads => out.write_u8(17),
             Self::Recovery(request) => {
-                out.byte(21);
-                out.recovery_request(request);
+                out.write_u8(21);
+                out.write_recovery_request(request);
             }
             Self::PeerRecord(replicas) => {
-                out.byte(12);
-                out.numbers(replicas);
+                out.write_u8(12);
+                out.write_u64_list(replicas);
             }
-            Self::Renew { candidate, facts, meta_replica, damaged } => {
-                out.byte(if *damaged { 18 } else { 13 });
-                out.candidate(candidate);
-                out.facts(*facts);
-                out.number(*meta_replica);
+            Self::Renew { candidate, facts, meta_replica, is_corrupt: damaged } => {
+                out.write_u8(if *damaged { 18 } else { 13 });
+                out.write_candidate(candidate);
+                out.write_node_facts(*facts);
+                out.write_u64(*meta_replica);
             }
             Self::Command(bytes) => {
-                out.byte(4);
-                out.bytes(bytes);
+                out.write_u8(4);
+                out.write_bytes(bytes);
             }
-            Self::Status => out.byte(5),
-            Self::Transfer { shard, to } => {
-                out.byte(6);
-                out.number(u64::from(shard.0));
-                out.number(to.0);
+            Self::Status => out.write_u8(5),
+            Self::TransferLeader { shard, to } => {
+                out.write_u8(6);
+                out.write_u64(u64::from(shard.0));
+                out.write_u64(to.0);
             }
-            Self::Delete { shard, what } => {
-                out.byte(7);
-                out.number(u64::from(shard.0));
-                out.deletion(what);
+            Self::Delete { shard, deletion: what } => {
+                out.write_u8(7);
+                out.write_u64(u64::from(shard.0));
+                out.write_deletion(what);
             }
-            Self::BeginReplacement { shard, what } => {
-                out.byte(22);
-                out.number(u64::from(shard.0));
-                out.replacement(what);
+            Self::BeginReplacement { shard, replacement: what } => {
+                out.write_u8(22);
+                out.write_u64(u64::from(shard.0));
+                out.write_replacement(what);
             }
             Self::EndReplacement { shard, id } => {
-                out.byte(23);
-                out.number(u64::from(shard.0));
-                out.number(*id);
+                out.write_u8(23);
+                out.write_u64(u64::from(shard.0));
+                out.write_u64(*id);
             }
             Self::Fence { shard, fence } => {
-                out.byte(16);
-                out.number(u64::from(shard.0));
-                out.number(fence.epoch);
-                out.number(fence.from.cast_unsigned());
-                out.numbers(&fence.buckets.iter().map(|bucket| u64::from(*bucket)).collect::<Vec<_>>());
+                out.write_u8(16);
+                out.write_u64(u64::from(shard.0));
+                out.write_u64(fence.epoch);
+                out.write_u64(fence.from.cast_unsigned());
+                out.write_u64_list(
+                    &fence.buckets.iter().map(|bucket| u64::from(*bucket)).collect::<Vec<_>>(),
+                );
             }
             Self::Hibernate(groups) => {
-                out.byte(8);
-                out.number(groups.len() as u64);
-                for Hibernating { replica, term, last } in groups {
-                    out.number(*replica);
-                    out.number(*term);
-                    out.number(*last);
+                out.write_u8(8);
+                out.write_u64(groups.len() as u64);
+                for HibernationRequest { replica, term, last_index: last } in groups {
+                    out.write_u64(*replica);
+                    out.write_u64(*term);
+                    out.write_u64(*last);
                 }
             }
             Self::Compare(replicas) => {
-                out.byte(9);
-                out.number(replicas.len() as u64);
+                out.write_u8(9);
+                out.write_u64(replicas.len() as u64);
                 for ComparisonRequest { replica, index } in replicas {
-                    out.number(*replica);
-                    out.number(*index);
+                    out.write_u64(*replica);
+                    out.write_u64(*index);
                 }
             }
             Self::Digests(days) => {
-                out.byte(19);
-                out.number(days.len() as u64);
+                out.write_u8(19);
+                out.write_u64(days.len() as u64);
                 for (replica, day) in days {
-                    out.number(*replica);
-                    out.number(day.cast_unsigned());
+                    out.write_u64(*replica);
+                    out.write_u64(day.cast_unsigned());
                 }
             }
-            Self::Differs { replica, day, hash, from } => {
-                out.byte(20);
+            Self::DayMismatch { replica, day, hash, from } => {
+                out.write_u8(20);
                 [*replica, day.cast_unsigned(), *hash, *from]
                     .into_iter()
-                    .for_each(|number| out.number(number));
+                    .for_each(|number| out.write_u64(number));
             }
             Self::Size(shards) => {
-                out.byte(11);
-                out.numbers(&shards.iter().map(|shard| u64::from(shard.0)).collect::<Vec<_>>());
+                out.write_u8(11);
+                out.write_u64_list(&shards.iter().map(|shard| u64::from(shard.0)).collect::<Vec<_>>());
             }
-            Self::Judge(replicas) => {
-                out.byte(10);
-                out.number(replicas.len() as u64);
+            Self::ComparisonResults(replicas) => {
+                out.write_u8(10);
+                out.write_u64(replicas.len() as u64);
                 for ComparisonResult { replica, index, verdict } in replicas {
-                    out.number(*replica);
-                    out.number(*index);
+                    out.write_u64(*replica);
+                    out.write_u64(*index);
                     match verdict {
-                        Verdict::Alike => out.byte(0),
-                        Verdict::Undecided => out.byte(1),
+                        Verdict::Alike => out.write_u8(0),
+                        Verdict::Undecided => out.write_u8(1),
                         Verdict::Majority { hash, healthy } => {
-                            out.byte(2);
-                            out.number(*hash);
-                            out.numbers(healthy);
+                            out.write_u8(2);
+                            out.write_u64(*hash);
+                            out.write_u64_list(healthy);
                         }
                     }
                 }
             }
         }
+
         out.0
     }
 
-    /// Reads it back; fails with a reason for the one who asked.
+    /// Decodes a request. The error is a reason to send back to the requesting node.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
         let mut input = Reader(bytes);
-        let version = match input.byte() {
-            Some(known) if VERSIONS.contains(&known) => known,
+        let version = match input.read_u8() {
+            Some(version) if VERSIONS.contains(&version) => version,
             Some(other) => {
                 return Err(format!(
                     "unknown cluster message version {other}, this node supports up to {}",
@@ -176,98 +179,113 @@ impl Request {
             }
             None => return Err("empty cluster message".to_owned()),
         };
-        let mut read = || {
-            let request = match input.byte()? {
-                1 => Self::Hello(input.hello()?),
+
+        let mut read_request = || {
+            let request = match input.read_u8()? {
+                1 => Self::Hello(input.read_hello()?),
                 2 => {
-                    let (cluster_id, initiator) = (input.number()?, NodeId(input.number()?));
-                    Self::Agree(BootstrapAgreement { cluster_id, initiator, founders: input.members()? })
+                    let (cluster_id, initiator) = (input.read_u64()?, NodeId(input.read_u64()?));
+                    Self::Bootstrap(BootstrapAgreement {
+                        cluster_id,
+                        initiator,
+                        founders: input.read_members()?,
+                    })
                 }
-                3 if version == 1 => {
-                    Self::Join { candidate: input.candidate()?, facts: NodeFacts::default(), replaces: false }
-                }
-                3 => Self::Join {
-                    candidate: input.candidate()?,
-                    facts: input.facts()?,
-                    replaces: input.byte()? != 0,
+                3 if version == 1 => Self::Join {
+                    candidate: input.read_candidate()?,
+                    facts: NodeFacts::default(),
+                    replaces: false,
                 },
-                4 => Self::Command(input.bytes()?.to_vec()),
+                3 => Self::Join {
+                    candidate: input.read_candidate()?,
+                    facts: input.read_node_facts()?,
+                    replaces: input.read_u8()? != 0,
+                },
+                4 => Self::Command(input.read_bytes()?.to_vec()),
                 5 => Self::Status,
-                6 => Self::Transfer { shard: input.shard()?, to: NodeId(input.number()?) },
-                7 => Self::Delete { shard: input.shard()?, what: input.deletion()? },
+                6 => Self::TransferLeader { shard: input.read_shard_id()?, to: NodeId(input.read_u64()?) },
+                7 => Self::Delete { shard: input.read_shard_id()?, deletion: input.read_deletion()? },
                 8 => {
                     let mut groups = Vec::new();
-                    for _ in 0..input.number()? {
-                        let (replica, term, last) = (input.number()?, input.number()?, input.number()?);
-                        groups.push(Hibernating { replica, term, last });
+                    for _ in 0..input.read_u64()? {
+                        let (replica, term, last) = (input.read_u64()?, input.read_u64()?, input.read_u64()?);
+                        groups.push(HibernationRequest { replica, term, last_index: last });
                     }
                     Self::Hibernate(groups)
                 }
                 9 => {
                     let mut replicas = Vec::new();
-                    for _ in 0..input.number()? {
-                        replicas.push(ComparisonRequest { replica: input.number()?, index: input.number()? });
+                    for _ in 0..input.read_u64()? {
+                        replicas
+                            .push(ComparisonRequest { replica: input.read_u64()?, index: input.read_u64()? });
                     }
                     Self::Compare(replicas)
                 }
                 10 => {
                     let mut replicas = Vec::new();
-                    for _ in 0..input.number()? {
-                        let (replica, index) = (input.number()?, input.number()?);
-                        let verdict = match input.byte()? {
+                    for _ in 0..input.read_u64()? {
+                        let (replica, index) = (input.read_u64()?, input.read_u64()?);
+                        let verdict = match input.read_u8()? {
                             0 => Verdict::Alike,
                             1 => Verdict::Undecided,
-                            2 => Verdict::Majority { hash: input.number()?, healthy: input.numbers()? },
+                            2 => {
+                                Verdict::Majority { hash: input.read_u64()?, healthy: input.read_u64_list()? }
+                            }
                             _ => return None,
                         };
                         replicas.push(ComparisonResult { replica, index, verdict });
                     }
-                    Self::Judge(replicas)
+                    Self::ComparisonResults(replicas)
                 }
                 11 => {
-                    let shards = input.numbers()?.into_iter().map(|shard| u32::try_from(shard).ok());
+                    let shards = input.read_u64_list()?.into_iter().map(|shard| u32::try_from(shard).ok());
                     Self::Size(shards.map(|shard| shard.map(ShardId)).collect::<Option<_>>()?)
                 }
                 14 => Self::Clock,
-                15 => Self::Life,
+                15 => Self::Incarnation,
                 17 => Self::Loads,
-                21 => Self::Recovery(input.recovery_request()?),
-                22 => Self::BeginReplacement { shard: input.shard()?, what: input.replacement()? },
-                23 => Self::EndReplacement { shard: input.shard()?, id: input.number()? },
+                21 => Self::Recovery(input.read_recovery_request()?),
+                22 => Self::BeginReplacement {
+                    shard: input.read_shard_id()?,
+                    replacement: input.read_replacement()?,
+                },
+                23 => Self::EndReplacement { shard: input.read_shard_id()?, id: input.read_u64()? },
                 16 => {
-                    let (shard, epoch) = (input.shard()?, input.number()?);
-                    let from = input.number()?.cast_signed();
-                    let buckets = input.numbers()?.into_iter().map(|bucket| u16::try_from(bucket).ok());
+                    let (shard, epoch) = (input.read_shard_id()?, input.read_u64()?);
+                    let from = input.read_u64()?.cast_signed();
+                    let buckets = input.read_u64_list()?.into_iter().map(|bucket| u16::try_from(bucket).ok());
                     Self::Fence {
                         shard,
                         fence: Fence { buckets: buckets.collect::<Option<_>>()?, epoch, from },
                     }
                 }
-                12 => Self::PeerRecord(input.numbers()?),
+                12 => Self::PeerRecord(input.read_u64_list()?),
                 kind @ (13 | 18) => Self::Renew {
-                    candidate: input.candidate()?,
-                    facts: input.facts()?,
-                    meta_replica: input.number()?,
-                    damaged: kind == 18,
+                    candidate: input.read_candidate()?,
+                    facts: input.read_node_facts()?,
+                    meta_replica: input.read_u64()?,
+                    is_corrupt: kind == 18,
                 },
                 19 => {
                     let mut days = Vec::new();
-                    for _ in 0..input.number()? {
-                        days.push((input.number()?, input.number()?.cast_signed()));
+                    for _ in 0..input.read_u64()? {
+                        days.push((input.read_u64()?, input.read_u64()?.cast_signed()));
                     }
                     Self::Digests(days)
                 }
-                20 => Self::Differs {
-                    replica: input.number()?,
-                    day: input.number()?.cast_signed(),
-                    hash: input.number()?,
-                    from: input.number()?,
+                20 => Self::DayMismatch {
+                    replica: input.read_u64()?,
+                    day: input.read_u64()?.cast_signed(),
+                    hash: input.read_u64()?,
+                    from: input.read_u64()?,
                 },
                 _ => return None,
             };
-            input.end()?;
+
+            input.expect_end()?;
             Some(request)
         };
-        read().ok_or_else(|| "failed to decode a cluster message".to_owned())
+
+        read_request().ok_or_else(|| "failed to decode a cluster message".to_owned())
     }
 }

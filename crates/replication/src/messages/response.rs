@@ -7,8 +7,8 @@ use crate::codec::{Reader, Writer};
 use crate::messages::{Response, VERSIONS};
 
 impl Response {
-    /// The version in which it has looked like this first.
-    fn version(&self) -> u8 {
+    /// Returns the message version that introduced the current encoding of this response.
+    fn message_version(&self) -> u8 {
         match self {
             Self::Hello(_)
             | Self::Done
@@ -30,145 +30,152 @@ impl Response {
         }
     }
 
-    /// Its bytes.
+    /// Encodes the response, starting with its message version.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Writer(vec![self.version()]);
+        let mut out = Writer(vec![self.message_version()]);
         match self {
             Self::Hello(hello) => {
-                out.byte(1);
-                out.hello(hello);
+                out.write_u8(1);
+                out.write_hello(hello);
             }
-            Self::Done => out.byte(2),
+            Self::Done => out.write_u8(2),
             Self::Logs(logs) => {
-                out.byte(17);
-                out.number(logs.len() as u64);
-                logs.iter().for_each(|log| out.replica_log(log));
+                out.write_u8(17);
+                out.write_u64(logs.len() as u64);
+                logs.iter().for_each(|log| out.write_replica_log(log));
             }
             Self::Refused(reason) => {
-                out.byte(3);
-                out.text(reason);
+                out.write_u8(3);
+                out.write_str(reason);
             }
-            Self::Life(life) => {
-                out.byte(14);
-                out.number(*life);
+            Self::Life(incarnation) => {
+                out.write_u8(14);
+                out.write_u64(*incarnation);
             }
             Self::Loads(loads) => {
-                out.byte(15);
-                out.number(loads.len() as u64);
+                out.write_u8(15);
+                out.write_u64(loads.len() as u64);
                 for (shard, bytes, series) in loads {
-                    [u64::from(shard.0), *bytes, *series].into_iter().for_each(|number| out.number(number));
+                    [u64::from(shard.0), *bytes, *series]
+                        .into_iter()
+                        .for_each(|number| out.write_u64(number));
                 }
             }
             Self::Clock(now_ms) => {
-                out.byte(13);
-                out.number(now_ms.cast_unsigned());
+                out.write_u8(13);
+                out.write_u64(now_ms.cast_unsigned());
             }
             Self::Removed(reason) => {
-                out.byte(11);
-                out.text(reason);
+                out.write_u8(11);
+                out.write_str(reason);
             }
-            Self::PeerRecord(known) => {
-                out.byte(12);
-                out.known(known);
+            Self::PeerRecord(record) => {
+                out.write_u8(12);
+                out.write_peer_record(record);
             }
             Self::Joined { cluster_id, meta_replica, members } => {
-                out.byte(4);
-                out.number(*cluster_id);
-                out.number(*meta_replica);
-                out.members(members);
+                out.write_u8(4);
+                out.write_u64(*cluster_id);
+                out.write_u64(*meta_replica);
+                out.write_members(members);
             }
             Self::NotLeader(node) => {
-                out.byte(5);
-                out.number(node.map_or(0, |node| node.0));
+                out.write_u8(5);
+                out.write_u64(node.map_or(0, |node| node.0));
             }
-            Self::Held(held) => {
-                out.byte(6);
-                out.byte(u8::from(*held));
+            Self::Held(conditions_held) => {
+                out.write_u8(6);
+                out.write_u8(u8::from(*conditions_held));
             }
             Self::Status(bytes) => {
-                out.byte(7);
-                out.bytes(bytes);
+                out.write_u8(7);
+                out.write_bytes(bytes);
             }
             Self::Hibernate(replicas) => {
-                out.byte(8);
-                out.numbers(replicas);
+                out.write_u8(8);
+                out.write_u64_list(replicas);
             }
             Self::Compared(hashes) => {
-                out.byte(9);
-                out.number(hashes.len() as u64);
+                out.write_u8(9);
+                out.write_u64(hashes.len() as u64);
                 for (replica, hash) in hashes {
-                    out.number(*replica);
-                    out.number(*hash);
+                    out.write_u64(*replica);
+                    out.write_u64(*hash);
                 }
             }
             Self::Digests(digests) => {
-                out.byte(16);
-                out.number(digests.len() as u64);
+                out.write_u8(16);
+                out.write_u64(digests.len() as u64);
                 for (replica, day, Digest { hash, from, until }) in digests {
                     let numbers = [*replica, day.cast_unsigned(), *hash, from.0, until.0];
-                    numbers.into_iter().for_each(|number| out.number(number));
+                    numbers.into_iter().for_each(|number| out.write_u64(number));
                 }
             }
             Self::Size(bytes) => {
-                out.byte(10);
-                out.number(*bytes);
+                out.write_u8(10);
+                out.write_u64(*bytes);
             }
         }
+
         out.0
     }
 
-    /// Reads it back.
+    /// Decodes a response. Returns `None` if it is malformed or has an unsupported version.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut input = Reader(bytes);
-        if !VERSIONS.contains(&input.byte()?) {
+        if !VERSIONS.contains(&input.read_u8()?) {
             return None;
         }
-        let response = match input.byte()? {
-            1 => Self::Hello(input.hello()?),
+
+        let response = match input.read_u8()? {
+            1 => Self::Hello(input.read_hello()?),
             2 => Self::Done,
-            3 => Self::Refused(input.text()?),
+            3 => Self::Refused(input.read_string()?),
             4 => Self::Joined {
-                cluster_id: input.number()?,
-                meta_replica: input.number()?,
-                members: input.members()?,
+                cluster_id: input.read_u64()?,
+                meta_replica: input.read_u64()?,
+                members: input.read_members()?,
             },
-            5 => Self::NotLeader(input.node()?),
-            6 => Self::Held(input.byte()? != 0),
-            7 => Self::Status(input.bytes()?.to_vec()),
-            8 => Self::Hibernate(input.numbers()?),
+            5 => Self::NotLeader(input.read_optional_node_id()?),
+            6 => Self::Held(input.read_u8()? != 0),
+            7 => Self::Status(input.read_bytes()?.to_vec()),
+            8 => Self::Hibernate(input.read_u64_list()?),
             9 => {
                 let mut hashes = Vec::new();
-                for _ in 0..input.number()? {
-                    hashes.push((input.number()?, input.number()?));
+                for _ in 0..input.read_u64()? {
+                    hashes.push((input.read_u64()?, input.read_u64()?));
                 }
                 Self::Compared(hashes)
             }
-            10 => Self::Size(input.number()?),
-            13 => Self::Clock(input.number()?.cast_signed()),
-            14 => Self::Life(input.number()?),
+            10 => Self::Size(input.read_u64()?),
+            13 => Self::Clock(input.read_u64()?.cast_signed()),
+            14 => Self::Life(input.read_u64()?),
             15 => {
                 let mut loads = Vec::new();
-                for _ in 0..input.number()? {
-                    loads.push((input.shard()?, input.number()?, input.number()?));
+                for _ in 0..input.read_u64()? {
+                    loads.push((input.read_shard_id()?, input.read_u64()?, input.read_u64()?));
                 }
                 Self::Loads(loads)
             }
             16 => {
                 let mut digests = Vec::new();
-                for _ in 0..input.number()? {
-                    let (replica, day) = (input.number()?, input.number()?.cast_signed());
-                    let hash = input.number()?;
-                    let (from, until) = (LogIndex(input.number()?), LogIndex(input.number()?));
+                for _ in 0..input.read_u64()? {
+                    let (replica, day) = (input.read_u64()?, input.read_u64()?.cast_signed());
+                    let hash = input.read_u64()?;
+                    let (from, until) = (LogIndex(input.read_u64()?), LogIndex(input.read_u64()?));
                     digests.push((replica, day, Digest { hash, from, until }));
                 }
                 Self::Digests(digests)
             }
-            17 => Self::Logs((0..input.number()?).map(|_| input.replica_log()).collect::<Option<_>>()?),
-            11 => Self::Removed(input.text()?),
-            12 => Self::PeerRecord(input.known()?),
+            17 => {
+                Self::Logs((0..input.read_u64()?).map(|_| input.read_replica_log()).collect::<Option<_>>()?)
+            }
+            11 => Self::Removed(input.read_string()?),
+            12 => Self::PeerRecord(input.read_peer_record()?),
             _ => return None,
         };
-        input.end()?;
+
+        input.expect_end()?;
         Some(response)
     }
 }

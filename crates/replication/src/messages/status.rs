@@ -9,134 +9,158 @@ use crate::codec::{Reader, Writer};
 use crate::context::transfers::IncomingSnapshot;
 
 const VERSION: u8 = 1;
-/// Flags of a row that is no replica: a node that is reached, or that others reach more. Set together with the flag of a
-/// replica that cannot be relied on, so that a program which does not know these rows has no use for them.
+/// The flag of a failed replica. Status rows that describe no replica (reachable nodes, poor
+/// connectivity) set it too, so that older binaries, which do not know such rows, ignore them.
 const FAILED: u8 = 1 << 2;
-const REACHED: u8 = 1 << 6 | FAILED;
+const REACHABLE_NODE: u8 = 1 << 6 | FAILED;
 const POORLY_CONNECTED: u8 = 1 << 7 | FAILED;
-/// State of a shard that comes: the shard, bytes that have come, all; and, in the next row, seconds left.
-const ARRIVING: u8 = 1 << 6 | 1 << 7 | FAILED;
-const ARRIVES_IN: u8 = ARRIVING | 1;
-/// The node's disk: 0, its size, its free space.
-const DISK: u8 = ARRIVING | 2;
-/// A corrupt replica: 0, its shard, 0.
-const CORRUPT: u8 = ARRIVING | 3;
+/// Flags of the row for an incoming snapshot: shard, bytes received, total bytes. The next row
+/// holds the remaining seconds.
+const SNAPSHOT_PROGRESS: u8 = 1 << 6 | 1 << 7 | FAILED;
+const SNAPSHOT_SECONDS_LEFT: u8 = SNAPSHOT_PROGRESS | 1;
+/// Flags of the row for the node's disk: 0, total bytes, free bytes.
+const DISK: u8 = SNAPSHOT_PROGRESS | 2;
+/// Flags of the row for a corrupt replica: 0, shard, 0.
+const CORRUPT: u8 = SNAPSHOT_PROGRESS | 3;
 
-/// The file system of a data directory, in bytes.
+/// The size and free space of a data directory's file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskSpace {
     pub(crate) total: u64,
-    /// Beyond `--storage.min-free`.
+    /// The free space in excess of `--storage.min-free`.
     pub(crate) free: u64,
 }
 
-/// What a node sees of itself.
+/// The status that a node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct OwnStatus {
-    /// Its own replicas, the meta group's included.
+pub(crate) struct NodeStatus {
+    /// The node's replicas by id, including its replica of the meta group.
     pub(crate) replicas: BTreeMap<u64, ReplicaView>,
-    /// The other nodes that answer it; `None` of a node that does not tell.
-    pub(crate) reached: Option<BTreeSet<NodeId>>,
-    /// Whether others reach more of the cluster than it does: they shall lead.
+    /// The peers that respond to this node. `None` if the node does not report them.
+    pub(crate) reachable_peers: Option<BTreeSet<NodeId>>,
+    /// Whether other nodes reach more of the cluster than this one, and should therefore lead.
     pub(crate) poorly_connected: bool,
-    /// State that comes to it, by shard.
-    pub(crate) arriving: BTreeMap<ShardId, IncomingSnapshot>,
-    /// `None` if it is unknown, or the node's version does not report it.
+    /// The snapshots that the node is receiving, by shard.
+    pub(crate) incoming_snapshots: BTreeMap<ShardId, IncomingSnapshot>,
+    /// The node's disk space. `None` if it is unknown, or the node's version does not report it.
     pub(crate) disk: Option<DiskSpace>,
     /// The shards whose replica on this node has corrupt data.
-    pub(crate) corrupt: BTreeSet<ShardId>,
+    pub(crate) corrupt_shards: BTreeSet<ShardId>,
 }
 
-impl OwnStatus {
+impl NodeStatus {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Writer(vec![VERSION]);
-        for (shard, IncomingSnapshot { bytes, total, seconds_left }) in &self.arriving {
-            for (numbers, flags) in [([*bytes, *total], ARRIVING), ([*seconds_left, 0], ARRIVES_IN)] {
-                out.number(u64::from(shard.0));
-                numbers.into_iter().for_each(|number| out.number(number));
-                out.byte(flags);
+        for (shard, IncomingSnapshot { bytes, total, seconds_left }) in &self.incoming_snapshots {
+            for (numbers, flags) in
+                [([*bytes, *total], SNAPSHOT_PROGRESS), ([*seconds_left, 0], SNAPSHOT_SECONDS_LEFT)]
+            {
+                out.write_u64(u64::from(shard.0));
+                numbers.into_iter().for_each(|number| out.write_u64(number));
+                out.write_u8(flags);
             }
         }
+
         let disk = self.disk.map(|disk| ([0, disk.total, disk.free], DISK));
-        let corrupt = self.corrupt.iter().map(|shard| ([0, u64::from(shard.0), 0], CORRUPT));
+        let corrupt = self.corrupt_shards.iter().map(|shard| ([0, u64::from(shard.0), 0], CORRUPT));
         for (numbers, flags) in corrupt.chain(disk) {
-            numbers.into_iter().for_each(|number| out.number(number));
-            out.byte(flags);
+            numbers.into_iter().for_each(|number| out.write_u64(number));
+            out.write_u8(flags);
         }
-        let mut row = |what: u64, flags: u8| {
-            for number in [what, 0, 0] {
-                out.number(number);
+
+        let mut write_row = |id: u64, flags: u8| {
+            for number in [id, 0, 0] {
+                out.write_u64(number);
             }
-            out.byte(flags);
+            out.write_u8(flags);
         };
-        if let Some(reached) = &self.reached {
-            // The one with number 0 says that there is such a list.
-            row(0, REACHED);
-            reached.iter().for_each(|node| row(node.0, REACHED));
+        if let Some(reached) = &self.reachable_peers {
+            // A row with node id 0 marks the presence of the list, which may be empty.
+            write_row(0, REACHABLE_NODE);
+            reached.iter().for_each(|node| write_row(node.0, REACHABLE_NODE));
         }
         if self.poorly_connected {
-            row(0, POORLY_CONNECTED);
+            write_row(0, POORLY_CONNECTED);
         }
+
         for (replica, view) in &self.replicas {
             for number in [*replica, view.applied, view.committed] {
-                out.number(number);
+                out.write_u64(number);
             }
-            let flags = [view.leads, view.ready, view.failed, view.votes, view.full, view.quarantined];
-            out.byte(flags.iter().enumerate().map(|(at, flag)| u8::from(*flag) << at).sum());
+            let flags =
+                [view.is_leader, view.ready, view.failed, view.is_voter, view.disk_full, view.quarantined];
+            out.write_u8(flags.iter().enumerate().map(|(bit, flag)| u8::from(*flag) << bit).sum());
         }
         out.0
     }
 
-    /// Whether the node says that its disk has no space for writes.
-    pub(crate) fn is_full(&self) -> bool {
-        self.replicas.values().any(|view| view.full)
+    /// Whether the node reports that its disk has no space for writes.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.replicas.values().any(|view| view.disk_full)
     }
 
-    /// Whether the node says that others reach more of the cluster than it does: leaderships are not for it.
+    /// Whether the node reports that others reach more of the cluster than it does, so that it
+    /// should not lead.
     pub(crate) fn is_poorly_connected(&self) -> bool {
         self.poorly_connected
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut input = Reader(bytes);
-        if input.byte()? != VERSION {
+        if input.read_u8()? != VERSION {
             return None;
         }
-        let mut own = Self::default();
-        while input.end().is_none() {
-            let (replica, applied, committed) = (input.number()?, input.number()?, input.number()?);
-            let flags = input.byte()?;
-            if flags == REACHED {
-                own.reached.get_or_insert_default().extend((replica != 0).then_some(NodeId(replica)));
+
+        let mut status = Self::default();
+        while input.expect_end().is_none() {
+            let (replica, applied, committed) = (input.read_u64()?, input.read_u64()?, input.read_u64()?);
+            let flags = input.read_u8()?;
+            if flags == REACHABLE_NODE {
+                status
+                    .reachable_peers
+                    .get_or_insert_default()
+                    .extend((replica != 0).then_some(NodeId(replica)));
                 continue;
             }
             if flags == DISK {
-                own.disk = Some(DiskSpace { total: applied, free: committed });
+                status.disk = Some(DiskSpace { total: applied, free: committed });
                 continue;
             }
             if flags == CORRUPT {
-                own.corrupt.insert(ShardId(u32::try_from(applied).ok()?));
+                status.corrupt_shards.insert(ShardId(u32::try_from(applied).ok()?));
                 continue;
             }
             if flags == POORLY_CONNECTED {
-                own.poorly_connected = true;
+                status.poorly_connected = true;
                 continue;
             }
-            if flags == ARRIVING || flags == ARRIVES_IN {
-                let arriving = own.arriving.entry(ShardId(u32::try_from(replica).ok()?)).or_default();
-                if flags == ARRIVING {
-                    (arriving.bytes, arriving.total) = (applied, committed);
+            if flags == SNAPSHOT_PROGRESS || flags == SNAPSHOT_SECONDS_LEFT {
+                let snapshot =
+                    status.incoming_snapshots.entry(ShardId(u32::try_from(replica).ok()?)).or_default();
+                if flags == SNAPSHOT_PROGRESS {
+                    (snapshot.bytes, snapshot.total) = (applied, committed);
                 } else {
-                    arriving.seconds_left = applied;
+                    snapshot.seconds_left = applied;
                 }
                 continue;
             }
+
             let [leads, ready, failed, votes, full, quarantined] =
-                [0, 1, 2, 3, 4, 5].map(|at| flags >> at & 1 == 1);
-            let view = ReplicaView { applied, committed, leads, ready, failed, quarantined, votes, full };
-            own.replicas.insert(replica, view);
+                [0, 1, 2, 3, 4, 5].map(|bit| flags >> bit & 1 == 1);
+            let view = ReplicaView {
+                applied,
+                committed,
+                is_leader: leads,
+                ready,
+                failed,
+                quarantined,
+                is_voter: votes,
+                disk_full: full,
+            };
+            status.replicas.insert(replica, view);
         }
-        Some(own)
+
+        Some(status)
     }
 }
 
@@ -145,29 +169,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_node_sees_comes_back() {
+    fn node_status_round_trips() {
         let view = |n: u64| ReplicaView {
             applied: n,
             committed: n + 1,
-            leads: n.is_multiple_of(2),
+            is_leader: n.is_multiple_of(2),
             ready: n.is_multiple_of(3),
             failed: n == 4,
             quarantined: n == 5,
-            votes: n > 2,
-            full: n > 5,
+            is_voter: n > 2,
+            disk_full: n > 5,
         };
         let replicas = (1..9).map(|n| (n, view(n))).collect();
-        let lonely = OwnStatus { reached: Some(BTreeSet::new()), ..OwnStatus::default() };
-        assert_eq!(OwnStatus::decode(&lonely.encode()), Some(lonely));
-        let reached = Some(BTreeSet::from([NodeId(7), NodeId(u64::MAX)]));
-        let some = IncomingSnapshot { bytes: 1 << 40, total: 1 << 41, seconds_left: 300 };
-        let arriving = BTreeMap::from([(ShardId(3), some), (ShardId(9), IncomingSnapshot::default())]);
+
+        let isolated = NodeStatus { reachable_peers: Some(BTreeSet::new()), ..NodeStatus::default() };
+        assert_eq!(NodeStatus::decode(&isolated.encode()), Some(isolated));
+
+        let reachable_peers = Some(BTreeSet::from([NodeId(7), NodeId(u64::MAX)]));
+        let in_progress = IncomingSnapshot { bytes: 1 << 40, total: 1 << 41, seconds_left: 300 };
+        let incoming_snapshots =
+            BTreeMap::from([(ShardId(3), in_progress), (ShardId(9), IncomingSnapshot::default())]);
         let disk = Some(DiskSpace { total: 9, free: 5 });
-        let corrupt = BTreeSet::from([ShardId(2)]);
-        let status = OwnStatus { replicas, reached, poorly_connected: true, arriving, disk, corrupt };
+        let corrupt_shards = BTreeSet::from([ShardId(2)]);
+        let status = NodeStatus {
+            replicas,
+            reachable_peers,
+            poorly_connected: true,
+            incoming_snapshots,
+            disk,
+            corrupt_shards,
+        };
+
         let bytes = status.encode();
-        assert_eq!(OwnStatus::decode(&bytes), Some(status));
-        assert_eq!(OwnStatus::decode(&bytes[..bytes.len() - 1]), None);
-        assert_eq!(OwnStatus::decode(&[]), None);
+        assert_eq!(NodeStatus::decode(&bytes), Some(status));
+        assert_eq!(NodeStatus::decode(&bytes[..bytes.len() - 1]), None);
+        assert_eq!(NodeStatus::decode(&[]), None);
     }
 }

@@ -5,14 +5,14 @@ use model::MatchOp;
 use super::*;
 use crate::codec::Writer;
 
-fn candidate() -> Candidate {
-    let own = BTreeMap::from([("retention".into(), "15d".into())]);
-    Candidate { node: NodeId(9), name: "a".into(), zone: "z".into(), address: "h:1".into(), own }
+fn test_candidate() -> Candidate {
+    let node_config = BTreeMap::from([("retention".into(), "15d".into())]);
+    Candidate { node: NodeId(9), name: "a".into(), zone: "z".into(), address: "h:1".into(), own: node_config }
 }
 
-fn hello() -> Hello {
+fn test_hello() -> Hello {
     Hello {
-        from: candidate(),
+        from: test_candidate(),
         phase: Phase::Forming { cluster_id: 5 },
         expect: 3,
         view: vec![NodeId(9), NodeId(10)],
@@ -21,47 +21,51 @@ fn hello() -> Hello {
 }
 
 #[test]
-fn messages_come_back_and_cut_ones_do_not() {
-    let member = candidate().into_member(1);
+fn messages_round_trip_and_truncated_ones_are_rejected() {
+    let member = test_candidate().into_member(1);
     let members = BTreeMap::from([(NodeId(9), member)]);
     let requests = [
-        Request::Hello(hello()),
-        Request::Agree(BootstrapAgreement { cluster_id: 5, initiator: NodeId(9), founders: members.clone() }),
-        Request::Join { candidate: candidate(), facts: NodeFacts::default(), replaces: true },
+        Request::Hello(test_hello()),
+        Request::Bootstrap(BootstrapAgreement {
+            cluster_id: 5,
+            initiator: NodeId(9),
+            founders: members.clone(),
+        }),
+        Request::Join { candidate: test_candidate(), facts: NodeFacts::default(), replaces: true },
         Request::Clock,
-        Request::Life,
+        Request::Incarnation,
         Request::Loads,
         Request::PeerRecord(vec![300, 1]),
         Request::Renew {
-            candidate: candidate(),
+            candidate: test_candidate(),
             facts: NodeFacts { age: 300, life: u64::MAX, certificate_until: -1 },
             meta_replica: 2,
-            damaged: false,
+            is_corrupt: false,
         },
         Request::Renew {
-            candidate: candidate(),
+            candidate: test_candidate(),
             facts: NodeFacts::default(),
             meta_replica: 2,
-            damaged: true,
+            is_corrupt: true,
         },
         Request::Digests(vec![(300, -1), (1, 20_000)]),
-        Request::Differs { replica: 300, day: -1, hash: u64::MAX, from: 7 },
+        Request::DayMismatch { replica: 300, day: -1, hash: u64::MAX, from: 7 },
         Request::Command(vec![1, 2]),
         Request::Status,
-        Request::Transfer { shard: ShardId(3), to: NodeId(9) },
+        Request::TransferLeader { shard: ShardId(3), to: NodeId(9) },
         Request::BeginReplacement {
             shard: ShardId(3),
-            what: Replacement {
+            replacement: Replacement {
                 id: u64::MAX,
                 tenant: TenantId::anonymous(),
-                series: vec![Labels::empty().with("a", "b")],
+                series: vec![Labels::empty().with_label("a", "b")],
                 range: TimeRange { after: -5, until: 7 },
             },
         },
         Request::EndReplacement { shard: ShardId(3), id: 9 },
         Request::Delete {
             shard: ShardId(3),
-            what: Deletion {
+            deletion: Deletion {
                 tenant: TenantId::anonymous(),
                 selectors: vec![vec![
                     Matcher::new("a", MatchOp::Regex, "b.*").unwrap(),
@@ -74,10 +78,10 @@ fn messages_come_back_and_cut_ones_do_not() {
             shard: ShardId(3),
             fence: Fence { buckets: vec![0, 4095], epoch: u64::MAX, from: -5 },
         },
-        Request::Hibernate(vec![Hibernating { replica: 300, term: 2, last: 70_000 }]),
+        Request::Hibernate(vec![HibernationRequest { replica: 300, term: 2, last_index: 70_000 }]),
         Request::Compare(vec![ComparisonRequest { replica: 300, index: 2 }]),
         Request::Size(vec![ShardId(300), ShardId(1)]),
-        Request::Judge(vec![
+        Request::ComparisonResults(vec![
             ComparisonResult { replica: 300, index: 2, verdict: Verdict::Alike },
             ComparisonResult { replica: 3, index: 2, verdict: Verdict::Undecided },
             ComparisonResult {
@@ -87,6 +91,7 @@ fn messages_come_back_and_cut_ones_do_not() {
             },
         ]),
     ];
+
     for request in requests {
         let bytes = request.encode();
         assert_eq!(Request::decode(&bytes), Ok(request));
@@ -94,8 +99,9 @@ fn messages_come_back_and_cut_ones_do_not() {
             assert!(Request::decode(&bytes[..cut]).is_err(), "cut at {cut}");
         }
     }
+
     let responses = [
-        Response::Hello(hello()),
+        Response::Hello(test_hello()),
         Response::Done,
         Response::Refused("no".into()),
         Response::Removed("gone".into()),
@@ -123,6 +129,7 @@ fn messages_come_back_and_cut_ones_do_not() {
             Digest { hash: u64::MAX, from: model::LogIndex(2), until: model::LogIndex(300) },
         )]),
     ];
+
     for response in responses {
         let bytes = response.encode();
         assert_eq!(Response::decode(&bytes), Some(response));
@@ -130,36 +137,42 @@ fn messages_come_back_and_cut_ones_do_not() {
             assert_eq!(Response::decode(&bytes[..cut]), None, "cut at {cut}");
         }
     }
+
     assert!(Request::decode(&[9, 1]).unwrap_err().contains("version 9"));
 }
 
-/// Messages byte by byte as the first version wrote them.
+/// Checks the exact bytes of messages as version 1 encoded them.
 #[test]
-fn the_version_before_is_understood_and_spoken() {
-    let bytes = |kind: u8, numbers: &[u64]| {
+fn version_1_messages_are_decoded_and_encoded_unchanged() {
+    let encode_v1 = |kind: u8, numbers: &[u64]| {
         let numbers = numbers.iter().flat_map(|number| number.to_le_bytes());
         [1, kind].into_iter().chain(numbers).collect::<Vec<u8>>()
     };
+
     for (request, bytes) in [
-        (Request::Status, bytes(5, &[])),
-        (Request::Transfer { shard: ShardId(3), to: NodeId(9) }, bytes(6, &[3, 9])),
-        (Request::Compare(vec![ComparisonRequest { replica: 7, index: 9 }]), bytes(9, &[1, 7, 9])),
-        (Request::Size(vec![ShardId(3)]), bytes(11, &[1, 3])),
+        (Request::Status, encode_v1(5, &[])),
+        (Request::TransferLeader { shard: ShardId(3), to: NodeId(9) }, encode_v1(6, &[3, 9])),
+        (Request::Compare(vec![ComparisonRequest { replica: 7, index: 9 }]), encode_v1(9, &[1, 7, 9])),
+        (Request::Size(vec![ShardId(3)]), encode_v1(11, &[1, 3])),
     ] {
         assert_eq!((request.encode(), Request::decode(&bytes)), (bytes, Ok(request)));
     }
+
     for (response, bytes) in [
-        (Response::Done, bytes(2, &[])),
-        (Response::NotLeader(Some(NodeId(9))), bytes(5, &[9])),
-        (Response::Size(1 << 40), bytes(10, &[1 << 40])),
+        (Response::Done, encode_v1(2, &[])),
+        (Response::NotLeader(Some(NodeId(9))), encode_v1(5, &[9])),
+        (Response::Size(1 << 40), encode_v1(10, &[1 << 40])),
     ] {
         assert_eq!((response.encode(), Response::decode(&bytes)), (bytes, Some(response)));
     }
-    // One that has changed since: a node of that version wants to join.
+
+    // The join request has changed since version 1, but its old form is still decoded.
     let mut join = Writer(vec![1, 3]);
-    join.candidate(&candidate());
-    let expected = Request::Join { candidate: candidate(), facts: NodeFacts::default(), replaces: false };
+    join.write_candidate(&test_candidate());
+    let expected =
+        Request::Join { candidate: test_candidate(), facts: NodeFacts::default(), replaces: false };
     assert_eq!(Request::decode(&join.0), Ok(expected));
-    // What came later says so, and is refused there.
+
+    // Newer messages carry version 2, so that a version 1 node rejects them.
     assert_eq!(Request::Clock.encode()[0], 2);
 }

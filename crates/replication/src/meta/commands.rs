@@ -9,57 +9,61 @@ use topology::moves::ReplicaChange;
 use topology::replicas::{Site, missing_replicas};
 
 use super::{
-    CLUSTER, Cluster, MAP, NEXT_REPLICA, PlacedReplica, SETTINGS, drained_key, encode_placed, lost_key,
-    member_key, removed_key, replica_key,
+    CLUSTER, Cluster, MAP, NEXT_REPLICA, PlacedReplica, SETTINGS, drained_key, encode_placed_replica,
+    lost_key, member_key, removed_key, replica_key,
 };
 use crate::meta::members::{Candidate, Member, NodeFacts};
 use crate::meta::settings::{ClusterSettings, KEYS};
 use crate::raft::command::Command;
 
-/// Who forms a cluster, with what.
+/// The founding members and the settings of a new cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct BootstrapSpec<'a> {
     pub(crate) cluster_id: u64,
     pub(crate) name: &'a str,
-    /// The founders with their replicas of the meta group.
+    /// The founding members, with their replicas of the meta group.
     pub(crate) members: &'a BTreeMap<NodeId, Member>,
-    /// `replication-factor` and `shards` are in it.
+    /// The initial settings, including `replication-factor` and `shards`.
     pub(crate) settings: &'a ClusterSettings,
     pub(crate) shards: u32,
 }
 
-/// The command that forms a cluster: done once, since it expects that there is none.
-pub(crate) fn form(founding: &BootstrapSpec<'_>) -> Command {
-    let map = ShardMap::initial(founding.shards);
+/// Builds the command that bootstraps a cluster. It applies only once, because it expects that no
+/// cluster exists.
+pub(crate) fn bootstrap_cluster(spec: &BootstrapSpec<'_>) -> Command {
+    let map = ShardMap::initial(spec.shards);
     let mut writes = Vec::new();
     let mut put = |key: Vec<u8>, value: Vec<u8>| writes.push(MetaWrite::Put { key, value });
-    put(CLUSTER.to_vec(), format!("{:016x} {}", founding.cluster_id, founding.name).into_bytes());
-    for (node, member) in founding.members {
+    put(CLUSTER.to_vec(), format!("{:016x} {}", spec.cluster_id, spec.name).into_bytes());
+    for (node, member) in spec.members {
         put(member_key(*node), member.encode());
     }
-    let sites = founding.members.iter().map(|(node, m)| Site { node: *node, zone: m.zone.clone() });
+
+    let sites = spec.members.iter().map(|(node, m)| Site { node: *node, zone: m.zone.clone() });
     let sites: Vec<Site> = sites.collect();
-    let empty: BTreeMap<ShardId, Vec<NodeId>> =
+    let no_replicas: BTreeMap<ShardId, Vec<NodeId>> =
         map.all_shards().into_iter().map(|shard| (shard, Vec::new())).collect();
-    let mut replica = founding.members.values().map(|m| m.meta_replica).max().unwrap_or(0) + 1;
-    for (shard, node) in missing_replicas(&sites, &empty, founding.settings.replication_factor()) {
+    let mut next_replica = spec.members.values().map(|m| m.meta_replica).max().unwrap_or(0) + 1;
+    for (shard, node) in missing_replicas(&sites, &no_replicas, spec.settings.replication_factor()) {
         put(
-            replica_key(shard, ReplicaId(replica)),
-            encode_placed(PlacedReplica { node, founder: true, leaving: false }),
+            replica_key(shard, ReplicaId(next_replica)),
+            encode_placed_replica(PlacedReplica { node, is_initial: true, leaving: false }),
         );
-        replica += 1;
+        next_replica += 1;
     }
-    put(NEXT_REPLICA.to_vec(), replica.to_le_bytes().to_vec());
+
+    put(NEXT_REPLICA.to_vec(), next_replica.to_le_bytes().to_vec());
     put(MAP.to_vec(), topology::encoding::encode(&map));
-    put(SETTINGS.to_vec(), founding.settings.encode());
+    put(SETTINGS.to_vec(), spec.settings.encode());
     Command { expect: vec![(CLUSTER.to_vec(), None)], writes }
 }
 
-/// The command that makes a node a member, with the next replica id as its replica of the meta group.
+/// Builds the command that adds a member, with the next replica id as its replica of the meta
+/// group.
 ///
 /// The third storage node raises a replication factor of 1 to 3, unless a flag pins it. Only this step does, so that a factor that
 /// an operator has lowered stays.
-pub(crate) fn join(cluster: &Cluster, candidate: &Candidate, facts: NodeFacts) -> (Command, Member) {
+pub(crate) fn add_member(cluster: &Cluster, candidate: &Candidate, facts: NodeFacts) -> (Command, Member) {
     let member = Member { facts, ..candidate.clone().into_member(cluster.next_replica) };
     let next = cluster.next_replica + 1;
     let mut command = Command {
@@ -73,11 +77,12 @@ pub(crate) fn join(cluster: &Cluster, candidate: &Candidate, facts: NodeFacts) -
             MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next.to_le_bytes().to_vec() },
         ],
     };
-    let is_third = member.stores() && cluster.sites().len() == 2;
+
+    let is_third = member.is_storage_node() && cluster.placement_sites().len() == 2;
     if is_third
         && cluster.settings.replication_factor() == 1
         && member.allows_replication()
-        && cluster.storing().all(|(_, member)| member.allows_replication())
+        && cluster.storage_members().all(|(_, member)| member.allows_replication())
     {
         let mut settings = cluster.settings.clone();
         settings.version += 1;
@@ -86,22 +91,25 @@ pub(crate) fn join(cluster: &Cluster, candidate: &Candidate, facts: NodeFacts) -
         command.expect.extend(raise.expect);
         command.writes.extend(raise.writes);
     }
+
     (command, member)
 }
 
-/// The command that makes the node `to` have the replicas that `from` has of shards that others have too, and its place in
-/// the meta group, all under new ids: what those replicas acknowledged and voted counts no longer. `from` and `to` may be the
-/// same node. `None` when `from` is no member.
-pub(crate) fn take_over(
+/// Builds the command that gives node `to` the meta group replica of `from` and its replicas of all
+/// shards that other nodes have too. All get new ids, so the acknowledgements and votes of the old
+/// replicas no longer count. `from` and `to` may be the same node. Returns `None` if `from` is not
+/// a member.
+pub(crate) fn take_over_replicas(
     cluster: &Cluster,
     from: NodeId,
     to: &Candidate,
     facts: NodeFacts,
 ) -> Option<Command> {
     let old = cluster.members.get(&from)?;
-    let mut next = cluster.next_replica;
-    let member = Member { facts, ..to.clone().into_member(next) };
-    next += 1;
+    let mut next_replica = cluster.next_replica;
+    let member = Member { facts, ..to.clone().into_member(next_replica) };
+    next_replica += 1;
+
     let mut expect = vec![
         (NEXT_REPLICA.to_vec(), Some(cluster.next_replica.to_le_bytes().to_vec())),
         (member_key(from), Some(old.encode())),
@@ -112,51 +120,57 @@ pub(crate) fn take_over(
         expect.push((removed_key(to.node), None));
         writes.push(MetaWrite::Delete { key: member_key(from) });
         writes.push(MetaWrite::Delete { key: drained_key(from) });
-        writes.extend(tombstone(from, old));
+        writes.extend(tombstone_write(from, old));
     }
     writes.push(MetaWrite::Put { key: member_key(to.node), value: member.encode() });
-    let only = cluster.only_on(from);
+
+    let unreplicated = cluster.shards_stored_only_on(from);
     for (shard, replica, placed) in
-        cluster.replicas_on(from).into_iter().filter(|(shard, ..)| !only.contains(shard))
+        cluster.replicas_on(from).into_iter().filter(|(shard, ..)| !unreplicated.contains(shard))
     {
         writes.push(MetaWrite::Delete { key: replica_key(shard, replica) });
         if placed.leaving {
-            // Another one has its place already.
+            // A leaving replica already has a replacement.
             continue;
         }
-        let placed = PlacedReplica { node: to.node, founder: false, leaving: false };
-        writes
-            .push(MetaWrite::Put { key: replica_key(shard, ReplicaId(next)), value: encode_placed(placed) });
-        next += 1;
+        let placed = PlacedReplica { node: to.node, is_initial: false, leaving: false };
+        writes.push(MetaWrite::Put {
+            key: replica_key(shard, ReplicaId(next_replica)),
+            value: encode_placed_replica(placed),
+        });
+        next_replica += 1;
     }
-    writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next.to_le_bytes().to_vec() });
+
+    writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next_replica.to_le_bytes().to_vec() });
     Some(Command { expect, writes })
 }
 
-/// The command that gives the node of a replica another one in its place: what the old one acknowledged and voted counts no longer.
-/// `None` where it has no record that stays.
+/// Builds the command that replaces a replica with a new one on the same node, so that the
+/// acknowledgements and votes of the old one no longer count. Returns `None` if the replica is
+/// unknown or leaving.
 pub(crate) fn renew_replica(cluster: &Cluster, shard: ShardId, replica: ReplicaId) -> Option<Command> {
     let placed = *cluster.replicas.get(&shard)?.get(&replica).filter(|placed| !placed.leaving)?;
-    let (old, next) = (replica_key(shard, replica), cluster.next_replica);
-    let new = encode_placed(PlacedReplica { node: placed.node, founder: false, leaving: false });
+    let (old_key, next_replica) = (replica_key(shard, replica), cluster.next_replica);
+    let new_record =
+        encode_placed_replica(PlacedReplica { node: placed.node, is_initial: false, leaving: false });
     Some(Command {
-        expect: vec![no_new_copies(cluster), (old.clone(), Some(encode_placed(placed)))],
+        expect: vec![expect_no_new_replicas(cluster), (old_key.clone(), Some(encode_placed_replica(placed)))],
         writes: vec![
-            MetaWrite::Delete { key: old },
-            MetaWrite::Put { key: replica_key(shard, ReplicaId(next)), value: new },
-            MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: (next + 1).to_le_bytes().to_vec() },
+            MetaWrite::Delete { key: old_key },
+            MetaWrite::Put { key: replica_key(shard, ReplicaId(next_replica)), value: new_record },
+            MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: (next_replica + 1).to_le_bytes().to_vec() },
         ],
     })
 }
 
-/// What keeps a node from coming back under its id. One that stores nothing is another node at every start: there would be a
-/// tombstone for each.
-fn tombstone(node: NodeId, member: &Member) -> Option<MetaWrite> {
+/// Returns the write that prevents a node from rejoining under its id. Stateless nodes get none:
+/// they have a new id at every start, so their tombstones would pile up.
+fn tombstone_write(node: NodeId, member: &Member) -> Option<MetaWrite> {
     let put = || MetaWrite::Put { key: removed_key(node), value: member.name.clone().into_bytes() };
-    member.stores().then(put)
+    member.is_storage_node().then(put)
 }
 
-/// The command that notes that another node may take the place of `node`.
+/// Builds the command that marks `node` as lost, so that another node may replace it.
 pub(crate) fn mark_lost(node: NodeId, member: &Member) -> Command {
     Command {
         expect: vec![(member_key(node), Some(member.encode()))],
@@ -164,15 +178,17 @@ pub(crate) fn mark_lost(node: NodeId, member: &Member) -> Command {
     }
 }
 
-/// The command that brings a member's record up to what the node says itself now: its address, what its flags say, and the
-/// rest. When that makes all members' flags agree on something new, the settings follow. `None` when nothing changed.
-pub(crate) fn announce(cluster: &Cluster, candidate: &Candidate, facts: NodeFacts) -> Option<Command> {
+/// Builds the command that updates a member's record with its current address, flags and facts. A
+/// changed flag that most storage nodes now share becomes the cluster setting. Returns `None` if
+/// nothing changed.
+pub(crate) fn update_member(cluster: &Cluster, candidate: &Candidate, facts: NodeFacts) -> Option<Command> {
     let old = cluster.members.get(&candidate.node)?;
     let new = Member { facts, ..candidate.clone().into_member(old.meta_replica) };
     let is_lost = cluster.lost.contains(&candidate.node);
     if new == *old && !is_lost {
         return None;
     }
+
     let mut command = Command {
         expect: vec![(member_key(candidate.node), Some(old.encode()))],
         writes: vec![MetaWrite::Put { key: member_key(candidate.node), value: new.encode() }],
@@ -180,73 +196,84 @@ pub(crate) fn announce(cluster: &Cluster, candidate: &Candidate, facts: NodeFact
     if is_lost {
         command.writes.push(MetaWrite::Delete { key: lost_key(candidate.node) });
     }
-    if !candidate.stores() {
-        // It has no say in what is kept.
+
+    if !candidate.is_storage_node() {
+        // The flags of a stateless node do not affect the cluster settings.
         return Some(command);
     }
-    let changed: Vec<String> = new
+
+    let changed_keys: Vec<String> = new
         .own
         .iter()
-        .filter(|(key, value)| old.own.get(*key) != Some(value) && KEYS.iter().any(|(known, _)| known == key))
+        .filter(|(key, value)| {
+            old.own.get(*key) != Some(value) && KEYS.iter().any(|(setting, _)| setting == key)
+        })
         .map(|(key, _)| key.clone())
         .collect();
-    let others: Vec<_> = cluster.storing().filter(|(node, _)| *node != candidate.node).collect();
-    if !changed.is_empty() {
-        // Two nodes that change at once must see each other, or neither would be the last to ask.
+    let others: Vec<_> = cluster.storage_members().filter(|(node, _)| *node != candidate.node).collect();
+    if !changed_keys.is_empty() {
+        // Two nodes that change concurrently must see each other's change, or neither would find
+        // that enough nodes agree.
         let unchanged = others.iter().map(|(node, member)| (member_key(*node), Some(member.encode())));
         command.expect.extend(unchanged);
     }
-    let own: Vec<_> = others.iter().map(|(_, member)| &member.own).chain([&new.own]).collect();
-    let asked = cluster.settings.asked_by_all(&own, &changed);
-    // What cannot be set stays drift, and is shown as that.
-    if !asked.is_empty()
-        && let Ok(settings) = cluster.settings.changed(&asked)
+
+    let node_configs: Vec<_> = others.iter().map(|(_, member)| &member.own).chain([&new.own]).collect();
+    let requested = cluster.settings.changes_requested_by_majority(&node_configs, &changed_keys);
+    // A value that cannot be set is reported as drift.
+    if !requested.is_empty()
+        && let Ok(settings) = cluster.settings.with_changes(&requested)
     {
-        let set = set_settings(&cluster.settings, &settings);
-        command.expect.extend(set.expect);
-        command.writes.extend(set.writes);
+        let settings_update = set_settings(&cluster.settings, &settings);
+        command.expect.extend(settings_update.expect);
+        command.writes.extend(settings_update.writes);
     }
     Some(command)
 }
 
-/// The command that adds replicas of shards to nodes; `None` if there are none.
+/// Builds the command that places the `missing` replicas. Returns `None` if there are none.
 pub(crate) fn add_replicas(cluster: &Cluster, missing: &[(ShardId, NodeId)]) -> Option<Command> {
     if missing.is_empty() {
         return None;
     }
+
     let mut writes = Vec::new();
-    let mut replica = cluster.next_replica;
+    let mut next_replica = cluster.next_replica;
     for &(shard, node) in missing {
-        let value = encode_placed(PlacedReplica { node, founder: false, leaving: false });
-        writes.push(MetaWrite::Put { key: replica_key(shard, ReplicaId(replica)), value });
-        replica += 1;
+        let value = encode_placed_replica(PlacedReplica { node, is_initial: false, leaving: false });
+        writes.push(MetaWrite::Put { key: replica_key(shard, ReplicaId(next_replica)), value });
+        next_replica += 1;
     }
-    writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: replica.to_le_bytes().to_vec() });
-    let mut expect = vec![no_new_copies(cluster), (SETTINGS.to_vec(), Some(cluster.settings.encode()))];
+    writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next_replica.to_le_bytes().to_vec() });
+
+    let mut expect =
+        vec![expect_no_new_replicas(cluster), (SETTINGS.to_vec(), Some(cluster.settings.encode()))];
     let targets: BTreeSet<NodeId> = missing.iter().map(|(_, node)| *node).collect();
     expect.extend(targets.into_iter().map(|node| (removed_key(node), None)));
     Some(Command { expect, writes })
 }
 
-/// The command that removes a member that has no replica of a shard, for good.
+/// Builds the command that permanently removes a member that has no shard replicas.
 pub(crate) fn remove_member(node: NodeId, member: &Member) -> Command {
-    let gone = [member_key(node), lost_key(node), drained_key(node)].map(|key| MetaWrite::Delete { key });
+    let deletes = [member_key(node), lost_key(node), drained_key(node)].map(|key| MetaWrite::Delete { key });
     Command {
         expect: vec![(member_key(node), Some(member.encode()))],
-        writes: gone.into_iter().chain(tombstone(node, member)).collect(),
+        writes: deletes.into_iter().chain(tombstone_write(node, member)).collect(),
     }
 }
 
-/// The same of one that stores: only while no copies are placed anywhere, which could be there.
-pub(crate) fn remove_empty(cluster: &Cluster, node: NodeId, member: &Member) -> Command {
+/// Builds the command that removes a storage member without replicas. It applies only if no replica
+/// was placed meanwhile, because that replica could be on this node.
+pub(crate) fn remove_empty_member(cluster: &Cluster, node: NodeId, member: &Member) -> Command {
     let mut command = remove_member(node, member);
-    command.expect.push(no_new_copies(cluster));
+    command.expect.push(expect_no_new_replicas(cluster));
     command
 }
 
-/// The command that removes the `lost` nodes with their replicas, and creates the `empty` shards again on other nodes.
-pub(crate) fn remove_lost(cluster: &Cluster, lost: &[NodeId], empty: &[ShardId]) -> Command {
-    let mut expect = vec![no_new_copies(cluster)];
+/// Builds the command that removes the `lost` nodes with their replicas, and recreates the `empty`
+/// shards on other nodes.
+pub(crate) fn remove_lost_members(cluster: &Cluster, lost: &[NodeId], empty: &[ShardId]) -> Command {
+    let mut expect = vec![expect_no_new_replicas(cluster)];
     let mut writes = Vec::new();
     for (node, member) in cluster.members.iter().filter(|(node, _)| lost.contains(node)) {
         let removal = remove_member(*node, member);
@@ -261,10 +288,11 @@ pub(crate) fn remove_lost(cluster: &Cluster, lost: &[NodeId], empty: &[ShardId])
         }
         for (replica, placed) in replicas {
             let key = replica_key(*shard, *replica);
-            expect.push((key.clone(), Some(encode_placed(*placed))));
+            expect.push((key.clone(), Some(encode_placed_replica(*placed))));
 
             // A replica that was leaving may now be the only one with data.
-            let value = encode_placed(PlacedReplica { node: placed.node, founder: false, leaving: false });
+            let value =
+                encode_placed_replica(PlacedReplica { node: placed.node, is_initial: false, leaving: false });
             writes.push(if is_dropped(placed) {
                 MetaWrite::Delete { key }
             } else {
@@ -274,73 +302,83 @@ pub(crate) fn remove_lost(cluster: &Cluster, lost: &[NodeId], empty: &[ShardId])
     }
 
     let survivors: Vec<NodeId> =
-        cluster.storing().map(|(node, _)| node).filter(|node| !lost.contains(node)).collect();
-    let mut next = cluster.next_replica;
+        cluster.storage_members().map(|(node, _)| node).filter(|node| !lost.contains(node)).collect();
+    let mut next_replica = cluster.next_replica;
     for (shard, node) in empty.iter().zip(survivors.into_iter().cycle()) {
-        let value = encode_placed(PlacedReplica { node, founder: true, leaving: false });
-        writes.push(MetaWrite::Put { key: replica_key(*shard, ReplicaId(next)), value });
-        next += 1;
+        let value = encode_placed_replica(PlacedReplica { node, is_initial: true, leaving: false });
+        writes.push(MetaWrite::Put { key: replica_key(*shard, ReplicaId(next_replica)), value });
+        next_replica += 1;
     }
-    writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next.to_le_bytes().to_vec() });
+    writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next_replica.to_le_bytes().to_vec() });
     Command { expect, writes }
 }
 
-/// The condition that no replica was placed since.
-fn no_new_copies(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>) {
+/// Returns the condition that no replica id was issued since `cluster` was read.
+fn expect_no_new_replicas(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>) {
     (NEXT_REPLICA.to_vec(), Some(cluster.next_replica.to_le_bytes().to_vec()))
 }
 
-/// The command that has copies come and go, all of `changes` or none: those that go stay until their group has them no more,
-/// those that come get new ids. `None` where one of them does not fit the state. Only for shards that have had a leader: from then
-/// on nobody needs to know with whom they began.
-pub(crate) fn rearrange(cluster: &Cluster, changes: &[ReplicaChange]) -> Option<Command> {
-    let (mut expect, mut writes) = (vec![no_new_copies(cluster)], Vec::new());
+/// Builds the command that starts all of `changes` atomically. Outgoing replicas are marked as
+/// leaving until their group has dropped them, and incoming ones get new ids. Returns `None` if a
+/// change does not match the state.
+///
+/// Use it only for shards that have had a leader, because it forgets which replicas were the
+/// initial ones.
+pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]) -> Option<Command> {
+    let (mut expect, mut writes) = (vec![expect_no_new_replicas(cluster)], Vec::new());
     let shards: BTreeSet<ShardId> = changes.iter().map(|change| change.shard).collect();
     for shard in shards {
         for (replica, placed) in cluster.replicas.get(&shard)? {
-            let is_asked = |which: fn(&ReplicaChange) -> Option<NodeId>| {
-                changes.iter().any(|change| change.shard == shard && which(change) == Some(placed.node))
+            let is_requested = |endpoint: fn(&ReplicaChange) -> Option<NodeId>| {
+                changes.iter().any(|change| change.shard == shard && endpoint(change) == Some(placed.node))
             };
-            // One that was to leave may stay: its log is here until its record is gone.
-            let leaving = is_asked(|change| change.from) || placed.leaving && !is_asked(|change| change.to);
-            let now = PlacedReplica { founder: false, leaving, ..*placed };
+            // A leaving replica may stay after all: its node keeps the log until the record is
+            // deleted.
+            let leaving =
+                is_requested(|change| change.from) || placed.leaving && !is_requested(|change| change.to);
+
+            let updated = PlacedReplica { is_initial: false, leaving, ..*placed };
             let key = replica_key(shard, *replica);
-            expect.push((key.clone(), Some(encode_placed(*placed))));
-            if now != *placed {
-                writes.push(MetaWrite::Put { key, value: encode_placed(now) });
+            expect.push((key.clone(), Some(encode_placed_replica(*placed))));
+            if updated != *placed {
+                writes.push(MetaWrite::Put { key, value: encode_placed_replica(updated) });
             }
         }
     }
-    let mut next = cluster.next_replica;
+
+    let mut next_replica = cluster.next_replica;
     for ReplicaChange { shard, from, to } in changes {
-        let stays = |node: NodeId| cluster.staying(*shard).any(|(_, placed)| placed.node == node);
+        let stays = |node: NodeId| cluster.staying_replicas(*shard).any(|(_, placed)| placed.node == node);
         if from.is_some_and(|from| !stays(from)) || to.is_some_and(stays) {
             return None;
         }
+
         let Some(to) = to else { continue };
-        let member = cluster.members.get(to).filter(|member| member.stores())?;
+        let member = cluster.members.get(to).filter(|member| member.is_storage_node())?;
         expect.push((member_key(*to), Some(member.encode())));
         if cluster.replicas[shard].values().any(|placed| placed.node == *to) {
             continue;
         }
-        let value = encode_placed(PlacedReplica { node: *to, founder: false, leaving: false });
-        writes.push(MetaWrite::Put { key: replica_key(*shard, ReplicaId(next)), value });
-        next += 1;
+        let value = encode_placed_replica(PlacedReplica { node: *to, is_initial: false, leaving: false });
+        writes.push(MetaWrite::Put { key: replica_key(*shard, ReplicaId(next_replica)), value });
+        next_replica += 1;
     }
-    writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next.to_le_bytes().to_vec() });
+
+    writes.push(MetaWrite::Put { key: NEXT_REPLICA.to_vec(), value: next_replica.to_le_bytes().to_vec() });
     Some(Command { expect, writes })
 }
 
-/// The command that ends a copy which its group has no more: only then its node deletes it.
-pub(crate) fn end_replica(shard: ShardId, replica: ReplicaId, placed: PlacedReplica) -> Command {
+/// Builds the command that deletes the record of a replica that its group has dropped. Only then
+/// does its node delete the data.
+pub(crate) fn delete_replica_record(shard: ShardId, replica: ReplicaId, placed: PlacedReplica) -> Command {
     let key = replica_key(shard, replica);
     Command {
-        expect: vec![(key.clone(), Some(encode_placed(placed)))],
+        expect: vec![(key.clone(), Some(encode_placed_replica(placed)))],
         writes: vec![MetaWrite::Delete { key }],
     }
 }
 
-/// The command that says whether a member is to have copies.
+/// Builds the command that marks a member as drained, or clears that mark.
 pub(crate) fn set_drained(node: NodeId, member: &Member, drained: bool) -> Command {
     let key = drained_key(node);
     Command {
@@ -353,8 +391,9 @@ pub(crate) fn set_drained(node: NodeId, member: &Member, drained: bool) -> Comma
     }
 }
 
-/// The writes that make of the state that of a cluster of one member, with one replica of each shard and no past.
-pub(crate) fn sole_member(
+/// Returns the writes that turn the state into that of a single-node cluster, with one replica of
+/// each shard and no record of former members.
+pub(crate) fn single_node_cluster_writes(
     cluster: &Cluster,
     cluster_id: u64,
     node: NodeId,
@@ -362,24 +401,26 @@ pub(crate) fn sole_member(
     replicas: &BTreeMap<ShardId, ReplicaId>,
     next_replica: u64,
 ) -> Vec<MetaWrite> {
-    let mut gone: Vec<Vec<u8>> = cluster.members.keys().map(|node| member_key(*node)).collect();
-    gone.extend(cluster.removed.keys().map(|node| removed_key(*node)));
-    gone.extend(cluster.lost.iter().map(|node| lost_key(*node)));
-    gone.extend(cluster.drained.iter().map(|node| drained_key(*node)));
-    for (shard, of_shard) in &cluster.replicas {
-        gone.extend(of_shard.keys().map(|replica| replica_key(*shard, *replica)));
+    let mut obsolete_keys: Vec<Vec<u8>> = cluster.members.keys().map(|node| member_key(*node)).collect();
+    obsolete_keys.extend(cluster.removed.keys().map(|node| removed_key(*node)));
+    obsolete_keys.extend(cluster.lost.iter().map(|node| lost_key(*node)));
+    obsolete_keys.extend(cluster.drained.iter().map(|node| drained_key(*node)));
+    for (shard, shard_replicas) in &cluster.replicas {
+        obsolete_keys.extend(shard_replicas.keys().map(|replica| replica_key(*shard, *replica)));
     }
-    let mut writes: Vec<MetaWrite> = gone.into_iter().map(|key| MetaWrite::Delete { key }).collect();
+
+    let mut writes: Vec<MetaWrite> = obsolete_keys.into_iter().map(|key| MetaWrite::Delete { key }).collect();
     let mut put = |key: Vec<u8>, value: Vec<u8>| writes.push(MetaWrite::Put { key, value });
     put(CLUSTER.to_vec(), format!("{cluster_id:016x} {}", cluster.name).into_bytes());
     put(member_key(node), member.encode());
     for (shard, replica) in replicas {
         put(
             replica_key(*shard, *replica),
-            encode_placed(PlacedReplica { node, founder: true, leaving: false }),
+            encode_placed_replica(PlacedReplica { node, is_initial: true, leaving: false }),
         );
     }
     put(NEXT_REPLICA.to_vec(), next_replica.to_le_bytes().to_vec());
+
     let mut settings = cluster.settings.clone();
     settings.version += 1;
     settings.values.insert("replication-factor".to_owned(), "1".to_owned());
@@ -387,7 +428,7 @@ pub(crate) fn sole_member(
     writes
 }
 
-/// The command that changes the settings.
+/// Builds the command that replaces the settings `old` with `new`.
 pub(crate) fn set_settings(old: &ClusterSettings, new: &ClusterSettings) -> Command {
     Command {
         expect: vec![(SETTINGS.to_vec(), Some(old.encode()))],

@@ -11,103 +11,114 @@ use storage::SelectorTable;
 use crate::ReplicationConfig;
 use crate::config::DATA_FORMAT;
 
-/// What a node tells of itself that no flag says.
+/// The runtime information that a node publishes in addition to its flags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeFacts {
-    /// The age of its data folder when it said so: a folder that is younger is one from before. 0 = not told yet.
+    /// The age counter of the node's data directory at the time of publication. A directory with a
+    /// lower age is stale. 0 = not published yet.
     pub age: u64,
-    /// The run of its process that said so: a number that no other run has.
+    /// The unique id of the process run that published these facts.
     pub life: u64,
-    /// When its certificate for other nodes runs out, s since 1970; 0 = it has none.
+    /// The expiry of the node's peer certificate, in Unix seconds. 0 = no certificate.
     pub certificate_until: i64,
 }
 
-/// Among what a node's flags say: [`STORELESS`] where it never has copies of shards.
+/// The key in a node's published configuration that is set to [`STORELESS`] on a stateless node.
 const ROLE: &str = "role";
 const STORELESS: &str = "storeless";
-/// The same: what of the meta state the node knows that earlier versions did not. These keep it as it is when they write the
-/// record anew.
-const KNOWS: &str = "knows";
-const MOVES: &str = "moves";
-/// Present on a node whose flags do not pin the replication factor to 1.
+/// The key in a node's published configuration for the meta state features that it supports. Older
+/// versions preserve the entry when they rewrite the record.
+const FEATURES: &str = "knows";
+const FEATURE_MOVES: &str = "moves";
+/// The key that is present on a node whose flags do not pin the replication factor to 1.
 const REPLICATES: &str = "replicates";
-/// The newest data format that the node agrees to. Versions before format 3 do not publish it.
+/// The key for the newest data format that the node accepts. Versions before format 3 do not
+/// publish it.
 const FORMAT: &str = "format";
-/// The fingerprint of its retention rules, if it has any.
+/// The key for the fingerprint of the node's retention rules, if it has any.
 const RETENTION_RULES: &str = "retention-rules";
 
-/// The entry that publishes retention rules among the settings of a node.
-pub(crate) fn rules_entry(rules: &SelectorTable) -> Option<(String, String)> {
+/// Returns the entry that publishes retention rules in a node's configuration, or `None` without
+/// rules.
+pub(crate) fn retention_rules_entry(rules: &SelectorTable) -> Option<(String, String)> {
     (!rules.0.is_empty()).then(|| (RETENTION_RULES.to_owned(), format!("{:016x}", rules.fingerprint())))
 }
 
-/// Whether a node with these settings agrees to the newest data format.
-pub(crate) fn accepts_format(own: &BTreeMap<String, String>) -> bool {
-    own.get(FORMAT).and_then(|format| format.parse().ok()) >= Some(DATA_FORMAT)
+/// Whether a node with this published configuration accepts the newest data format.
+pub(crate) fn accepts_format(node_config: &BTreeMap<String, String>) -> bool {
+    node_config.get(FORMAT).and_then(|format| format.parse().ok()) >= Some(DATA_FORMAT)
 }
 
-/// What a node's flags say: the settings that they ask for, and whether it stores; with what it knows.
-pub(crate) fn said(
+/// Returns the configuration that a node publishes: the settings that its flags request, its role
+/// and the features that it supports.
+pub(crate) fn published_node_config(
     config: &ReplicationConfig,
-    mut asked: BTreeMap<String, String>,
+    mut entries: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    asked.insert(KNOWS.to_owned(), MOVES.to_owned());
-    asked.insert(FORMAT.to_owned(), config.format.to_string());
-    asked.extend((!config.stores).then(|| (ROLE.to_owned(), STORELESS.to_owned())));
-    asked.extend((config.replication_factor != Some(1)).then(|| (REPLICATES.to_owned(), "true".to_owned())));
-    asked
+    entries.insert(FEATURES.to_owned(), FEATURE_MOVES.to_owned());
+    entries.insert(FORMAT.to_owned(), config.format.to_string());
+    entries.extend((!config.is_storage_node).then(|| (ROLE.to_owned(), STORELESS.to_owned())));
+    entries
+        .extend((config.replication_factor != Some(1)).then(|| (REPLICATES.to_owned(), "true".to_owned())));
+    entries
 }
 
-fn stores(own: &BTreeMap<String, String>) -> bool {
-    own.get(ROLE).is_none_or(|role| role != STORELESS)
+fn has_store_role(node_config: &BTreeMap<String, String>) -> bool {
+    node_config.get(ROLE).is_none_or(|role| role != STORELESS)
 }
 
 /// A node of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Its name, for people.
+    /// The human-readable name of the node.
     pub name: String,
-    /// Its zone, empty when none was given.
+    /// The zone of the node; empty if none is configured.
     pub zone: String,
-    /// Where its peers reach it, `HOST:PORT`.
+    /// The address at which peers reach the node, `HOST:PORT`.
     pub address: String,
-    /// Its replica of the meta group.
+    /// The id of the node's replica of the meta group.
     pub meta_replica: u64,
-    /// What its own flags say: of the settings that must agree, and that it stores nothing.
+    /// The node's published configuration: the cluster settings that its flags request, and whether
+    /// it is stateless.
     pub own: BTreeMap<String, String>,
-    /// What it tells besides.
+    /// The runtime information that the node has published.
     pub facts: NodeFacts,
 }
 
 impl Member {
-    /// Whether it may have copies of shards. Who may not comes and goes: it neither votes nor counts.
-    pub fn stores(&self) -> bool {
-        stores(&self.own)
+    /// Whether the node may hold shard replicas. A stateless node neither votes nor counts toward
+    /// quorums.
+    pub fn is_storage_node(&self) -> bool {
+        has_store_role(&self.own)
     }
 
-    /// Whether it knows of copies that leave their nodes.
-    pub(crate) fn knows_moves(&self) -> bool {
-        self.own.get(KNOWS).is_some_and(|known| known == MOVES)
+    /// Whether the node's version supports replica moves.
+    pub(crate) fn supports_moves(&self) -> bool {
+        self.own.get(FEATURES).is_some_and(|features| features == FEATURE_MOVES)
     }
 
-    /// Whether its configuration has these retention rules.
-    pub(crate) fn has_rules(&self, rules: &SelectorTable) -> bool {
-        self.own.get(RETENTION_RULES).cloned() == rules_entry(rules).map(|(_, fingerprint)| fingerprint)
+    /// Whether the node's configuration has these retention rules.
+    pub(crate) fn has_retention_rules(&self, rules: &SelectorTable) -> bool {
+        self.own.get(RETENTION_RULES).cloned()
+            == retention_rules_entry(rules).map(|(_, fingerprint)| fingerprint)
     }
 
-    /// Whether its flags allow the replication factor to rise. Not so for versions that do not publish this.
+    /// Whether the node's flags allow raising the replication factor. False for versions that do
+    /// not publish this.
     pub(crate) fn allows_replication(&self) -> bool {
         self.own.contains_key(REPLICATES)
     }
 
-    /// The record's bytes.
+    /// Encodes the record as `key value` lines.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let Self { name, zone, address, meta_replica, own, facts } = self;
+        let Self { name, zone, address, meta_replica, own: node_config, facts } = self;
         let mut text = format!("name {name}\nzone {zone}\naddress {address}\nmeta-replica {meta_replica}\n");
-        for (key, value) in own {
+        for (key, value) in node_config {
             text += &format!("own {key} {value}\n");
         }
-        // Commands expect records byte by byte: what earlier versions did not know stands only where it says something.
+
+        // Commands compare records byte by byte, so fields that older versions lack are written
+        // only if they are set.
         let facts = [
             ("age", facts.age.to_string()),
             ("life", facts.life.to_string()),
@@ -119,7 +130,7 @@ impl Member {
         text.into_bytes()
     }
 
-    /// Reads it back; `None` when it is damaged.
+    /// Decodes a record. Returns `None` if it is corrupt.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(bytes).ok()?;
         let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
@@ -142,7 +153,7 @@ impl Member {
     }
 }
 
-/// A node as it introduces itself.
+/// The identity and configuration that a node presents to its peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Candidate {
     pub(crate) node: NodeId,
@@ -153,26 +164,30 @@ pub(crate) struct Candidate {
 }
 
 impl Candidate {
-    /// As [`Member::stores`].
-    pub(crate) fn stores(&self) -> bool {
-        stores(&self.own)
+    /// Whether the node may hold shard replicas; see [`Member::is_storage_node`].
+    pub(crate) fn is_storage_node(&self) -> bool {
+        has_store_role(&self.own)
     }
 
-    /// Its record once it is a member.
+    /// Converts the candidate into a member record.
     pub(crate) fn into_member(self, meta_replica: u64) -> Member {
-        let Self { node: _, name, zone, address, own } = self;
-        Member { name, zone, address, meta_replica, own, facts: NodeFacts::default() }
+        let Self { node: _, name, zone, address, own: node_config } = self;
+        Member { name, zone, address, meta_replica, own: node_config, facts: NodeFacts::default() }
     }
 
-    /// Whether what it says can stand in records.
-    pub(crate) fn is_plain(&self) -> bool {
-        let own = self.own.iter().flat_map(|(key, value)| [key, value]);
-        [&self.name, &self.zone, &self.address].into_iter().chain(own).all(|text| is_plain(text))
+    /// Whether all fields of the candidate can be stored in a member record.
+    pub(crate) fn has_valid_fields(&self) -> bool {
+        let config_texts = self.own.iter().flat_map(|(key, value)| [key, value]);
+        [&self.name, &self.zone, &self.address]
+            .into_iter()
+            .chain(config_texts)
+            .all(|text| is_valid_field(text))
     }
 }
 
-/// Whether `text` can stand in a record: names, zones and addresses come from flags and from peers.
-fn is_plain(text: &str) -> bool {
+/// Whether `text` can be stored in a member record. Names, zones and addresses come from flags and
+/// from peers.
+fn is_valid_field(text: &str) -> bool {
     text.len() <= 255 && !text.chars().any(char::is_control)
 }
 
@@ -181,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_come_back() {
+    fn member_records_round_trip() {
         let member = Member {
             name: "a b".into(),
             zone: String::new(),
@@ -190,19 +205,22 @@ mod tests {
             own: BTreeMap::from([("retention".into(), "15d".into())]),
             facts: NodeFacts::default(),
         };
-        let before = "name a b\nzone \naddress [::1]:9095\nmeta-replica 7\nown retention 15d\n";
-        assert_eq!(member.encode(), before.as_bytes(), "as versions without facts wrote it");
+        let legacy_record = "name a b\nzone \naddress [::1]:9095\nmeta-replica 7\nown retention 15d\n";
+        assert_eq!(member.encode(), legacy_record.as_bytes(), "as versions without facts wrote it");
         assert_eq!(Member::decode(&member.encode()), Some(member.clone()));
+
         let member = Member {
             facts: NodeFacts { age: 3, life: u64::MAX, certificate_until: 1_800_000_000 },
             ..member
         };
         assert_eq!(Member::decode(&member.encode()), Some(member.clone()));
+
         let mut newer = member.encode();
         newer.extend_from_slice(b"weight 3\n");
         assert_eq!(Member::decode(&newer), Some(member));
+
         assert_eq!(Member::decode(b"name x\n"), None);
         assert_eq!(Member::decode(&[0xff]), None);
-        assert!(is_plain("zone-1") && !is_plain("a\nb"));
+        assert!(is_valid_field("zone-1") && !is_valid_field("a\nb"));
     }
 }

@@ -39,8 +39,9 @@ pub mod settings;
 pub(crate) mod tests;
 
 pub(crate) use commands::{
-    BootstrapSpec, add_replicas, announce, end_replica, form, join, mark_lost, rearrange, remove_empty,
-    remove_lost, remove_member, renew_replica, set_drained, set_settings, sole_member, take_over,
+    BootstrapSpec, add_member, add_replicas, bootstrap_cluster, delete_replica_record, mark_lost,
+    remove_empty_member, remove_lost_members, remove_member, renew_replica, set_drained, set_settings,
+    single_node_cluster_writes, start_replica_changes, take_over_replicas, update_member,
 };
 
 pub(crate) const CLUSTER: &[u8] = b"cluster";
@@ -48,30 +49,32 @@ const MAP: &[u8] = b"map";
 const NEXT_REPLICA: &[u8] = b"next-replica";
 pub(crate) const SETTINGS: &[u8] = b"settings";
 
-/// How the keys of the cluster's own state begin. Duties keep theirs in the same table, which may be much and changes often.
-const OWN: [&[u8]; 9] =
+/// The key prefixes of the cluster state. The coordination store shares the table, and its keys may
+/// be many and change often.
+const CLUSTER_STATE_PREFIXES: [&[u8]; 9] =
     [CLUSTER, MAP, NEXT_REPLICA, SETTINGS, b"member/", b"removed/", b"lost/", b"drained/", b"replica/"];
 
-/// A replica of a shard.
+/// The placement of one replica of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PlacedReplica {
-    /// Where it is.
+    /// The node that holds the replica.
     pub(crate) node: NodeId,
-    /// Whether it was there when the shard was made: then it begins as a voter, with the other founders. Later ones
-    /// begin as learners.
-    pub(crate) founder: bool,
-    /// Whether it is on its way out: it serves until its group has it no more, and then this record goes.
+    /// Whether the replica was created together with the shard. Initial replicas start as voters,
+    /// later ones as learners.
+    pub(crate) is_initial: bool,
+    /// Whether the replica is being removed. It serves until its Raft group has dropped it, and
+    /// then this record is deleted.
     pub(crate) leaving: bool,
 }
 
-/// The cluster as the meta state knows it.
+/// The cluster as recorded in the meta state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Cluster {
     pub(crate) id: u64,
     pub(crate) name: String,
     pub(crate) map: ShardMap,
     pub(crate) members: BTreeMap<NodeId, Member>,
-    /// With the names that they had.
+    /// The removed nodes, with their former names.
     pub(crate) removed: BTreeMap<NodeId, String>,
     pub(crate) lost: BTreeSet<NodeId>,
     pub(crate) drained: BTreeSet<NodeId>,
@@ -81,57 +84,65 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// The replicas on `node`, by shard.
+    /// Returns the shard replicas on `node`, ordered by shard.
     pub(crate) fn replicas_on(&self, node: NodeId) -> Vec<(ShardId, ReplicaId, PlacedReplica)> {
-        let all = self.replicas.iter().flat_map(|(shard, of_shard)| {
-            of_shard.iter().map(|(replica, placed)| (*shard, *replica, *placed))
+        let replicas = self.replicas.iter().flat_map(|(shard, shard_replicas)| {
+            shard_replicas.iter().map(|(replica, placed)| (*shard, *replica, *placed))
         });
-        all.filter(|(_, _, placed)| placed.node == node).collect()
+        replicas.filter(|(_, _, placed)| placed.node == node).collect()
     }
 
-    /// The members that store: they vote, and their word counts.
-    pub(crate) fn storing(&self) -> impl Iterator<Item = (NodeId, &Member)> {
-        self.members.iter().filter(|(_, member)| member.stores()).map(|(node, member)| (*node, member))
+    /// Returns the members with the `store` role. Only they vote and count toward quorums.
+    pub(crate) fn storage_members(&self) -> impl Iterator<Item = (NodeId, &Member)> {
+        self.members
+            .iter()
+            .filter(|(_, member)| member.is_storage_node())
+            .map(|(node, member)| (*node, member))
     }
 
-    /// Those that may get copies, as placement sees them.
-    pub(crate) fn sites(&self) -> Vec<Site> {
-        let sites = self.storing().filter(|(node, _)| !self.drained.contains(node));
+    /// Returns the nodes that may receive replicas: the storage members that are not drained.
+    pub(crate) fn placement_sites(&self) -> Vec<Site> {
+        let sites = self.storage_members().filter(|(node, _)| !self.drained.contains(node));
         sites.map(|(node, member)| Site { node, zone: member.zone.clone() }).collect()
     }
 
-    /// The replicas of a shard that stay.
-    pub(crate) fn staying(&self, shard: ShardId) -> impl Iterator<Item = (ReplicaId, PlacedReplica)> {
-        let of_shard = self.replicas.get(&shard).into_iter().flatten();
-        of_shard.filter(|(_, placed)| !placed.leaving).map(|(replica, placed)| (*replica, *placed))
+    /// Returns the replicas of a shard that are not leaving.
+    pub(crate) fn staying_replicas(
+        &self,
+        shard: ShardId,
+    ) -> impl Iterator<Item = (ReplicaId, PlacedReplica)> {
+        let shard_replicas = self.replicas.get(&shard).into_iter().flatten();
+        shard_replicas.filter(|(_, placed)| !placed.leaving).map(|(replica, placed)| (*replica, *placed))
     }
 
-    /// Whether a replica with that id was there and is no more: ids are issued once, in the order of their numbers.
-    pub(crate) fn is_gone(&self, replica: ReplicaId) -> bool {
-        replica.0 < self.next_replica && self.node_of(replica).is_none()
+    /// Whether `replica` existed and was removed. Replica ids are issued once, in ascending order.
+    pub(crate) fn is_replica_removed(&self, replica: ReplicaId) -> bool {
+        replica.0 < self.next_replica && self.node_of_replica(replica).is_none()
     }
 
-    /// Whether all members know of copies that leave: others would stop at the record of one.
-    pub(crate) fn knows_moves(&self) -> bool {
-        self.members.values().all(Member::knows_moves)
+    /// Whether all members support replica moves. Older versions fail on the record of a leaving
+    /// replica.
+    pub(crate) fn supports_moves(&self) -> bool {
+        self.members.values().all(Member::supports_moves)
     }
 
-    /// The node of a replica, of a shard or of the meta group.
-    pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
-        let of_shard = self.replicas.values().find_map(|of_shard| of_shard.get(&replica)).map(|p| p.node);
-        let of_meta =
+    /// Returns the node that holds `replica`, which may belong to a shard or to the meta group.
+    pub(crate) fn node_of_replica(&self, replica: ReplicaId) -> Option<NodeId> {
+        let shard_node =
+            self.replicas.values().find_map(|shard_node| shard_node.get(&replica)).map(|p| p.node);
+        let meta_node =
             || self.members.iter().find(|(_, m)| m.meta_replica == replica.0).map(|(node, _)| *node);
-        of_shard.or_else(of_meta)
+        shard_node.or_else(meta_node)
     }
 
-    /// What people call a node: its name, or the name that it had; the id of one that never was a member.
-    pub(crate) fn called(&self, node: NodeId) -> String {
+    /// Returns the current or former name of a node, or its id if it never was a member.
+    pub(crate) fn display_name(&self, node: NodeId) -> String {
         let name = self.members.get(&node).map(|member| &member.name).or_else(|| self.removed.get(&node));
         name.cloned().unwrap_or_else(|| node.to_string())
     }
 
-    /// The member of that name or id.
-    pub(crate) fn named(&self, node: &str) -> Result<NodeId, Failure> {
+    /// Returns the member with the given name or hexadecimal id.
+    pub(crate) fn resolve_member(&self, node: &str) -> Result<NodeId, Failure> {
         let by_name = self.members.iter().find(|(_, member)| member.name == node).map(|(id, _)| *id);
         let by_id = || u64::from_str_radix(node, 16).ok().map(NodeId);
         by_name
@@ -139,29 +150,32 @@ impl Cluster {
             .ok_or_else(|| Failure::invalid(format!("there is no node {node:?} in the cluster")))
     }
 
-    /// The shards of which `node` has the only replica, or may have: one that took its place may have nothing yet.
-    pub(crate) fn only_on(&self, node: NodeId) -> Vec<ShardId> {
-        let here = self.replicas_on(node).into_iter();
-        here.map(|(shard, ..)| shard).filter(|shard| self.staying(*shard).count() < 2).collect()
+    /// Returns the shards of which `node` has, or may have, the only replica: the replacement of a
+    /// leaving replica may have no data yet.
+    pub(crate) fn shards_stored_only_on(&self, node: NodeId) -> Vec<ShardId> {
+        let replicas = self.replicas_on(node).into_iter();
+        replicas.map(|(shard, ..)| shard).filter(|shard| self.staying_replicas(*shard).count() < 2).collect()
     }
 
-    /// The settings with `changes` made, where members and copies allow them.
-    pub(crate) fn changed_settings(
+    /// Returns the settings with `changes` applied. Rejects a new replication factor for which
+    /// there are too few nodes.
+    pub(crate) fn settings_with_changes(
         &self,
         changes: &[(String, String)],
     ) -> Result<ClusterSettings, SettingError> {
-        let new = self.settings.changed(changes)?;
-        let (factor, members) = (new.replication_factor(), self.sites().len());
+        let new = self.settings.with_changes(changes)?;
+        let (factor, members) = (new.replication_factor(), self.placement_sites().len());
         if factor != self.settings.replication_factor() && factor > members {
-            return Err(SettingError::Nodes { factor, members });
+            return Err(SettingError::TooFewNodes { factor, members });
         }
         Ok(new)
     }
 
-    /// The replica of `shard` that stands for election first, so that leaders are spread from the beginning.
+    /// Returns the replica of `shard` that campaigns first, so that leaders are balanced from the
+    /// start.
     pub(crate) fn first_leader(&self, shard: ShardId) -> Option<ReplicaId> {
-        let of_shard = self.replicas.get(&shard)?;
-        of_shard.keys().nth(shard.0 as usize % of_shard.len().max(1)).copied()
+        let shard_replicas = self.replicas.get(&shard)?;
+        shard_replicas.keys().nth(shard.0 as usize % shard_replicas.len().max(1)).copied()
     }
 }
 
@@ -185,7 +199,7 @@ fn replica_key(shard: ShardId, replica: ReplicaId) -> Vec<u8> {
     format!("replica/{:08x}/{:016x}", shard.0, replica.0).into_bytes()
 }
 
-fn node_of_key(key: &[u8], prefix: &str) -> Option<NodeId> {
+fn decode_node_key(key: &[u8], prefix: &str) -> Option<NodeId> {
     let text = std::str::from_utf8(key).ok()?.strip_prefix(prefix)?;
     u64::from_str_radix(text, 16).ok().map(NodeId)
 }
@@ -196,43 +210,46 @@ fn decode_replica_key(key: &[u8]) -> Option<(ShardId, ReplicaId)> {
     Some((ShardId(u32::from_str_radix(shard, 16).ok()?), ReplicaId(u64::from_str_radix(replica, 16).ok()?)))
 }
 
-fn encode_placed(placed: PlacedReplica) -> Vec<u8> {
+fn encode_placed_replica(placed: PlacedReplica) -> Vec<u8> {
     let mut bytes = placed.node.0.to_le_bytes().to_vec();
-    bytes.push(u8::from(placed.founder));
-    // Versions that do not know of copies that leave stop here, rather than take this one for one that stays.
+    bytes.push(u8::from(placed.is_initial));
+    // Versions without replica moves fail on this extra byte, instead of treating a leaving replica
+    // as one that stays.
     bytes.extend(placed.leaving.then_some(1));
     bytes
 }
 
-fn decode_placed(bytes: &[u8]) -> Option<PlacedReplica> {
+fn decode_placed_replica(bytes: &[u8]) -> Option<PlacedReplica> {
     let (node, rest) = bytes.split_first_chunk()?;
-    let (founder, leaving) = match rest {
-        [founder] => (*founder != 0, false),
-        [founder, 1] => (*founder != 0, true),
+    let (is_initial, leaving) = match rest {
+        [is_initial] => (*is_initial != 0, false),
+        [is_initial, 1] => (*is_initial != 0, true),
         _ => return None,
     };
-    Some(PlacedReplica { node: NodeId(u64::from_le_bytes(*node)), founder, leaving })
+    Some(PlacedReplica { node: NodeId(u64::from_le_bytes(*node)), is_initial, leaving })
 }
 
-/// How often the state has changed: equal numbers mean that it is the same. Duties write to the same table all the time.
-pub(crate) fn changes(table: &MetaTable) -> u64 {
-    OWN.iter().map(|part| table.changes(part)).sum()
+/// Counts the changes of the cluster state; equal counts mean an equal state. Ignores the
+/// coordination store, which writes to the same table all the time.
+pub(crate) fn change_count(table: &MetaTable) -> u64 {
+    CLUSTER_STATE_PREFIXES.iter().map(|prefix| table.change_count(prefix)).sum()
 }
 
-/// Reads the state; `None` when no cluster was formed.
-pub(crate) fn read(table: &MetaTable) -> Result<Option<Cluster>, ReplicationError> {
-    read_with(table, [])
+/// Reads the cluster state. Returns `None` if no cluster was bootstrapped.
+pub(crate) fn read_cluster(table: &MetaTable) -> Result<Option<Cluster>, ReplicationError> {
+    read_cluster_with_commands(table, [])
 }
 
-/// What the state will be once `commands` are applied to it too.
-pub(crate) fn read_with(
+/// Returns the cluster state as it will be once `commands` are applied.
+pub(crate) fn read_cluster_with_commands(
     table: &MetaTable,
     commands: impl IntoIterator<Item = Command>,
 ) -> Result<Option<Cluster>, ReplicationError> {
     let mut pairs: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
-    for prefix in OWN {
+    for prefix in CLUSTER_STATE_PREFIXES {
         pairs.extend(table.scan(prefix)?);
     }
+
     for Command { expect, writes } in commands {
         if !expect.iter().all(|(key, value)| pairs.get(key) == value.as_ref()) {
             continue;
@@ -244,46 +261,54 @@ pub(crate) fn read_with(
             };
         }
     }
-    parse(&pairs)
+
+    parse_cluster(&pairs)
 }
 
-fn parse(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Cluster>, ReplicationError> {
+fn parse_cluster(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Cluster>, ReplicationError> {
     let scan = |prefix: &'static str| {
         let from = pairs.range(prefix.as_bytes().to_vec()..);
         from.take_while(move |(key, _)| key.starts_with(prefix.as_bytes()))
     };
-    let damaged =
+    let corrupt_record =
         |key: &[u8]| ReplicationError::Meta(format!("record {:?} is corrupt", String::from_utf8_lossy(key)));
+
     let Some(cluster) = pairs.get(CLUSTER) else { return Ok(None) };
-    let cluster = std::str::from_utf8(cluster).map_err(|_| damaged(CLUSTER))?;
-    let (id, name) = cluster.split_once(' ').ok_or_else(|| damaged(CLUSTER))?;
-    let id = u64::from_str_radix(id, 16).map_err(|_| damaged(CLUSTER))?;
-    let map = pairs.get(MAP).ok_or_else(|| damaged(MAP))?;
+    let cluster = std::str::from_utf8(cluster).map_err(|_| corrupt_record(CLUSTER))?;
+    let (id, name) = cluster.split_once(' ').ok_or_else(|| corrupt_record(CLUSTER))?;
+    let id = u64::from_str_radix(id, 16).map_err(|_| corrupt_record(CLUSTER))?;
+
+    let map = pairs.get(MAP).ok_or_else(|| corrupt_record(MAP))?;
     let map = topology::encoding::decode(map).map_err(|error| ReplicationError::Meta(error.to_string()))?;
+
     let mut members = BTreeMap::new();
     for (key, value) in scan("member/") {
-        let node = node_of_key(key, "member/").ok_or_else(|| damaged(key))?;
-        members.insert(node, Member::decode(value).ok_or_else(|| damaged(key))?);
+        let node = decode_node_key(key, "member/").ok_or_else(|| corrupt_record(key))?;
+        members.insert(node, Member::decode(value).ok_or_else(|| corrupt_record(key))?);
     }
-    let nodes = |prefix: &'static str| {
+
+    let named_nodes = |prefix: &'static str| {
         let nodes = scan(prefix).map(|(key, name)| {
-            let node = node_of_key(key, prefix).ok_or_else(|| damaged(key))?;
+            let node = decode_node_key(key, prefix).ok_or_else(|| corrupt_record(key))?;
             Ok((node, String::from_utf8_lossy(name).into_owned()))
         });
         nodes.collect::<Result<BTreeMap<_, _>, ReplicationError>>()
     };
-    let (removed, lost) = (nodes("removed/")?, nodes("lost/")?.into_keys().collect());
-    let drained = nodes("drained/")?.into_keys().collect();
+    let (removed, lost) = (named_nodes("removed/")?, named_nodes("lost/")?.into_keys().collect());
+    let drained = named_nodes("drained/")?.into_keys().collect();
+
     let mut replicas: BTreeMap<ShardId, BTreeMap<ReplicaId, PlacedReplica>> = BTreeMap::new();
     for (key, value) in scan("replica/") {
-        let (shard, replica) = decode_replica_key(key).ok_or_else(|| damaged(key))?;
-        let placed = decode_placed(value).ok_or_else(|| damaged(key))?;
+        let (shard, replica) = decode_replica_key(key).ok_or_else(|| corrupt_record(key))?;
+        let placed = decode_placed_replica(value).ok_or_else(|| corrupt_record(key))?;
         replicas.entry(shard).or_default().insert(replica, placed);
     }
-    let next = pairs.get(NEXT_REPLICA).ok_or_else(|| damaged(NEXT_REPLICA))?;
+
+    let next = pairs.get(NEXT_REPLICA).ok_or_else(|| corrupt_record(NEXT_REPLICA))?;
     let next_replica =
-        next.as_slice().try_into().map(u64::from_le_bytes).map_err(|_| damaged(NEXT_REPLICA))?;
+        next.as_slice().try_into().map(u64::from_le_bytes).map_err(|_| corrupt_record(NEXT_REPLICA))?;
     let settings = ClusterSettings::decode(pairs.get(SETTINGS).map_or(&[], Vec::as_slice))?;
     let name = name.to_owned();
+
     Ok(Some(Cluster { id, name, map, members, removed, lost, drained, replicas, next_replica, settings }))
 }

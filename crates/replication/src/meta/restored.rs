@@ -7,10 +7,14 @@ use storage::MetaWrite;
 
 use super::members::Member;
 use super::settings::RestoreMode;
-use super::{Cluster, PlacedReplica, SETTINGS, encode_placed, member_key, replica_key, sole_member};
+use super::{
+    Cluster, PlacedReplica, SETTINGS, encode_placed_replica, member_key, replica_key,
+    single_node_cluster_writes,
+};
 
-/// Holds the id under which a cluster that was restored in parts owns its backups; empty until the first one. Its cluster id
-/// is derived from the backup, so every such restore of that backup has the same.
+/// Returns the key for the id under which a cluster that was restored in parts owns its backups.
+/// The value is empty until the first backup. The cluster id cannot be used: it is derived from the
+/// backup, so all such restores of one backup share it.
 pub(crate) fn backup_owner_key(cluster_id: u64) -> Vec<u8> {
     format!("backup-owner/{cluster_id:016x}").into_bytes()
 }
@@ -18,7 +22,7 @@ pub(crate) fn backup_owner_key(cluster_id: u64) -> Vec<u8> {
 /// A new cluster with the data of another one, and one replica of each shard.
 pub(crate) struct RestoredCluster {
     pub(crate) id: u64,
-    /// Never empty.
+    /// The members, one per restore part. Never empty.
     pub(crate) members: Vec<(NodeId, Member)>,
     pub(crate) replicas: BTreeMap<ShardId, (ReplicaId, NodeId)>,
     pub(crate) next_replica: u64,
@@ -26,10 +30,11 @@ pub(crate) struct RestoredCluster {
 }
 
 impl RestoredCluster {
-    /// The writes that turn the state of `original` into that of this cluster.
-    pub(crate) fn writes(&self, original: &Cluster) -> Vec<MetaWrite> {
+    /// Returns the writes that turn the meta state of `original` into that of this cluster.
+    pub(crate) fn meta_writes(&self, original: &Cluster) -> Vec<MetaWrite> {
         let (node, member) = &self.members[0];
-        let mut writes = sole_member(original, self.id, *node, member, &BTreeMap::new(), self.next_replica);
+        let mut writes =
+            single_node_cluster_writes(original, self.id, *node, member, &BTreeMap::new(), self.next_replica);
         let mut put = |key, value| writes.push(MetaWrite::Put { key, value });
 
         if self.members.len() > 1 {
@@ -41,11 +46,11 @@ impl RestoredCluster {
         for (shard, (replica, node)) in &self.replicas {
             put(
                 replica_key(*shard, *replica),
-                encode_placed(PlacedReplica { node: *node, founder: true, leaving: false }),
+                encode_placed_replica(PlacedReplica { node: *node, is_initial: true, leaving: false }),
             );
         }
 
-        // With enough nodes, the missing replicas are then added by themselves.
+        // With enough nodes, the missing replicas are then added automatically.
         let factor = match self.members.len() {
             _ if self.mode == RestoreMode::Drill => 1,
             ..3 => 1,

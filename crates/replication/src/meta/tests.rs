@@ -6,9 +6,9 @@ use topology::moves::ReplicaChange;
 
 use super::members::{Candidate, NodeFacts};
 use super::*;
-use crate::raft::command::apply;
+use crate::raft::command::apply_command;
 
-fn founders(count: u64) -> BTreeMap<NodeId, Member> {
+fn founding_members(count: u64) -> BTreeMap<NodeId, Member> {
     let member = |n: u64| Member {
         name: format!("n{n}"),
         zone: String::new(),
@@ -20,93 +20,103 @@ fn founders(count: u64) -> BTreeMap<NodeId, Member> {
     (1..=count).map(|n| (NodeId(n * 100), member(n))).collect()
 }
 
-fn settings(factor: &str) -> ClusterSettings {
+fn settings_with_factor(factor: &str) -> ClusterSettings {
     let values = BTreeMap::from([("replication-factor".to_owned(), factor.to_owned())]);
     ClusterSettings { version: 1, values }
 }
 
-fn form_with(members: &BTreeMap<NodeId, Member>, settings: &ClusterSettings) -> Command {
-    form(&BootstrapSpec { cluster_id: 7, name: "eu", members, settings, shards: 4 })
+fn bootstrap_command(members: &BTreeMap<NodeId, Member>, settings: &ClusterSettings) -> Command {
+    bootstrap_cluster(&BootstrapSpec { cluster_id: 7, name: "eu", members, settings, shards: 4 })
 }
 
-/// A table, and what applies commands to it.
-fn table() -> (tempfile::TempDir, std::sync::Arc<storage::Store>, impl FnMut(&Command) -> bool) {
+/// Opens an empty meta table. Returns its directory, its store and a function that applies a
+/// command to it.
+fn open_meta_table() -> (tempfile::TempDir, std::sync::Arc<storage::Store>, impl FnMut(&Command) -> bool) {
     let dir = tempfile::tempdir().unwrap();
     let mut registry = prometheus_client::registry::Registry::default();
     let store = storage::Store::open(dir.path(), storage::StoreConfig::default(), &mut registry).unwrap();
-    let (applied, mut index) = (std::sync::Arc::clone(&store), 0);
+    let (target, mut index) = (std::sync::Arc::clone(&store), 0);
     let run = move |command: &Command| {
         index += 1;
-        apply(applied.meta(), LogIndex(index), &command.encode(), b"mark").unwrap()
+        apply_command(target.meta(), LogIndex(index), &command.encode(), b"mark").unwrap()
     };
     (dir, store, run)
 }
 
-/// A cluster of `nodes` nodes, 100, 200 and so on, with `factor` copies of each shard.
-pub(crate) fn cluster_of(nodes: u64, factor: u32) -> Cluster {
-    let (_dir, store, mut run) = table();
-    assert!(run(&form_with(&founders(nodes), &settings(&factor.to_string()))));
-    read(store.meta()).unwrap().unwrap()
+/// Returns a cluster with the node ids 100, 200 and so on, and `factor` replicas of each shard.
+pub(crate) fn test_cluster(nodes: u64, factor: u32) -> Cluster {
+    let (_dir, store, mut run) = open_meta_table();
+    assert!(run(&bootstrap_command(&founding_members(nodes), &settings_with_factor(&factor.to_string()))));
+    read_cluster(store.meta()).unwrap().unwrap()
 }
 
-fn place_missing(cluster: &Cluster) -> Option<Command> {
-    add_replicas(cluster, &crate::shard::placement::layout(cluster).add_missing())
+fn place_missing_replicas(cluster: &Cluster) -> Option<Command> {
+    add_replicas(cluster, &crate::shard::placement::layout_from_meta(cluster).add_missing_replicas())
 }
 
 #[test]
-fn an_entry_of_a_newer_version_is_neither_skipped_nor_taken_for_damage() {
-    let (_dir, store, mut run) = table();
-    run(&form_with(&founders(1), &settings("1")));
+fn entry_of_a_newer_version_is_neither_skipped_nor_treated_as_corruption() {
+    let (_dir, store, mut run) = open_meta_table();
+    run(&bootstrap_command(&founding_members(1), &settings_with_factor("1")));
     let mut entry = Command::default().encode();
     entry[0] = 9;
-    let error = apply(store.meta(), LogIndex(2), &entry, b"later").unwrap_err();
+
+    let error = apply_command(store.meta(), LogIndex(2), &entry, b"later").unwrap_err();
     assert!(matches!(error, storage::StorageError::Version { found: 9, .. }), "{error}");
     assert!(error.to_string().contains("log entry 2 of the meta group has format version 9"), "{error}");
-    assert_eq!(store.meta().mark(), (LogIndex(1), b"mark".to_vec()));
-    assert!(!ReplicationError::from(error).is_damage());
+    assert_eq!(store.meta().applied_mark(), (LogIndex(1), b"mark".to_vec()));
+    assert!(!ReplicationError::from(error).is_corruption());
 }
 
 #[test]
-fn a_damaged_replica_gets_a_successor_on_the_same_node_once() {
-    let (_dir, store, mut run) = table();
-    run(&form_with(&founders(3), &settings("3")));
-    let cluster = read(store.meta()).unwrap().unwrap();
+fn corrupt_replica_is_replaced_once_on_the_same_node() {
+    let (_dir, store, mut run) = open_meta_table();
+    run(&bootstrap_command(&founding_members(3), &settings_with_factor("3")));
+    let cluster = read_cluster(store.meta()).unwrap().unwrap();
     let (shard, old, placed) = cluster.replicas_on(NodeId(200))[0];
+
     let command = renew_replica(&cluster, shard, old).unwrap();
-    assert!(run(&command) && !run(&command), "made from an older state");
-    let after = read(store.meta()).unwrap().unwrap();
-    assert!(after.is_gone(old) && after.replicas[&shard].len() == 3);
+    assert!(run(&command) && !run(&command), "built from a stale state");
+
+    let after = read_cluster(store.meta()).unwrap().unwrap();
+    assert!(after.is_replica_removed(old) && after.replicas[&shard].len() == 3);
     let new = after.replicas[&shard][&ReplicaId(cluster.next_replica)];
-    assert_eq!(new, PlacedReplica { founder: false, ..placed });
+    assert_eq!(new, PlacedReplica { is_initial: false, ..placed });
     assert_eq!(renew_replica(&after, shard, old), None);
 }
 
 #[test]
-fn commands_come_back_and_bad_ones_do_not() {
-    let mut command = form_with(&founders(3), &settings("3"));
+fn commands_round_trip_and_malformed_ones_are_rejected() {
+    let mut command = bootstrap_command(&founding_members(3), &settings_with_factor("3"));
     command.writes.push(MetaWrite::Delete { key: b"x".to_vec() });
     command.expect.push((b"y".to_vec(), Some(b"z".to_vec())));
     let bytes = command.encode();
     assert_eq!(Command::decode(&bytes), Some(command));
+
     assert_eq!(Command::decode(&[2]), None);
     assert_eq!(Command::decode(&[]), None);
     for cut in 1..bytes.len() {
-        // A cut at the border of a write is a shorter command; none may panic.
+        // Truncating between two writes yields a valid, shorter command. No truncation may panic.
         let _ = Command::decode(&bytes[..cut]);
     }
+
     assert_eq!(decode_replica_key(&replica_key(ShardId(3), ReplicaId(4))), Some((ShardId(3), ReplicaId(4))));
 }
 
 #[test]
-fn a_cluster_is_formed_once_joined_grown_and_keeps_ids_unique() {
-    let (_dir, store, mut run) = table();
-    assert_eq!(read(store.meta()).unwrap(), None);
-    assert!(run(&form_with(&founders(1), &settings("1"))));
-    assert!(!run(&form_with(&founders(3), &settings("3"))), "a second forming changes nothing");
-    let cluster = read(store.meta()).unwrap().unwrap();
+fn cluster_bootstraps_once_and_grows_with_unique_replica_ids() {
+    let (_dir, store, mut run) = open_meta_table();
+    assert_eq!(read_cluster(store.meta()).unwrap(), None);
+    assert!(run(&bootstrap_command(&founding_members(1), &settings_with_factor("1"))));
+    assert!(
+        !run(&bootstrap_command(&founding_members(3), &settings_with_factor("3"))),
+        "a second bootstrap changes nothing"
+    );
+    let cluster = read_cluster(store.meta()).unwrap().unwrap();
     assert_eq!((cluster.id, cluster.name.as_str(), cluster.members.len()), (7, "eu", 1));
     assert_eq!(cluster.replicas_on(NodeId(100)).len(), 4);
     assert_eq!(cluster.next_replica, 6);
+
     let candidate = |n| Candidate {
         node: NodeId(n),
         name: "late".into(),
@@ -114,51 +124,60 @@ fn a_cluster_is_formed_once_joined_grown_and_keeps_ids_unique() {
         address: "h:1".into(),
         own: BTreeMap::new(),
     };
-    let (command, member) = join(&cluster, &candidate(1), NodeFacts::default());
+    let (command, member) = add_member(&cluster, &candidate(1), NodeFacts::default());
     assert!(run(&command) && member.meta_replica == 6);
-    assert!(!run(&join(&cluster, &candidate(2), NodeFacts::default()).0), "made from an older state");
-    let (command, _) = join(&read(store.meta()).unwrap().unwrap(), &candidate(2), NodeFacts::default());
+    assert!(!run(&add_member(&cluster, &candidate(2), NodeFacts::default()).0), "built from a stale state");
+    let (command, _) =
+        add_member(&read_cluster(store.meta()).unwrap().unwrap(), &candidate(2), NodeFacts::default());
     assert!(run(&command));
-    let cluster = read(store.meta()).unwrap().unwrap();
-    assert_eq!(place_missing(&cluster), None);
-    let more = cluster.settings.changed(&[("replication-factor".into(), "3".into())]).unwrap();
-    assert!(run(&set_settings(&cluster.settings, &more)));
-    let cluster = read(store.meta()).unwrap().unwrap();
-    assert!(run(&place_missing(&cluster).unwrap()));
-    assert!(!run(&place_missing(&cluster).unwrap()), "placing twice would issue ids twice");
-    let cluster = read(store.meta()).unwrap().unwrap();
-    assert!(cluster.replicas.values().all(|of_shard| of_shard.len() == 3));
+
+    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    assert_eq!(place_missing_replicas(&cluster), None);
+    let raised = cluster.settings.with_changes(&[("replication-factor".into(), "3".into())]).unwrap();
+    assert!(run(&set_settings(&cluster.settings, &raised)));
+
+    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    assert!(run(&place_missing_replicas(&cluster).unwrap()));
+    assert!(!run(&place_missing_replicas(&cluster).unwrap()), "placing twice would issue ids twice");
+
+    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    assert!(cluster.replicas.values().all(|replicas| replicas.len() == 3));
     let ids: BTreeSet<u64> = cluster.replicas.values().flatten().map(|(id, _)| id.0).collect();
     assert_eq!(ids.len(), 12);
-    assert_eq!(place_missing(&cluster), None);
+    assert_eq!(place_missing_replicas(&cluster), None);
 }
 
 #[test]
-fn who_is_removed_cannot_join_again() {
-    let (_dir, store, mut run) = table();
-    assert!(run(&form_with(&founders(3), &settings("1"))));
-    let cluster = read(store.meta()).unwrap().unwrap();
-    let gone = NodeId(300);
-    assert!(run(&remove_member(gone, &cluster.members[&gone])));
-    let cluster = read(store.meta()).unwrap().unwrap();
-    assert!(cluster.removed.contains_key(&gone) && !cluster.members.contains_key(&gone));
-    assert_eq!((cluster.called(gone), cluster.called(NodeId(100))), ("n3".into(), "n1".into()));
-    assert_eq!(cluster.called(NodeId(9)), "0000000000000009");
+fn removed_node_cannot_rejoin() {
+    let (_dir, store, mut run) = open_meta_table();
+    assert!(run(&bootstrap_command(&founding_members(3), &settings_with_factor("1"))));
+    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+
+    let removed = NodeId(300);
+    assert!(run(&remove_member(removed, &cluster.members[&removed])));
+    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    assert!(cluster.removed.contains_key(&removed) && !cluster.members.contains_key(&removed));
+    assert_eq!(
+        (cluster.display_name(removed), cluster.display_name(NodeId(100))),
+        ("n3".into(), "n1".into())
+    );
+    assert_eq!(cluster.display_name(NodeId(9)), "0000000000000009");
+
     let candidate = Candidate {
-        node: gone,
+        node: removed,
         name: "x".into(),
         zone: String::new(),
         address: "h:1".into(),
         own: BTreeMap::new(),
     };
-    assert!(!run(&join(&cluster, &candidate, NodeFacts::default()).0));
+    assert!(!run(&add_member(&cluster, &candidate, NodeFacts::default()).0));
 }
 
 #[test]
-fn who_takes_a_place_gets_new_ids_for_what_others_have_too() {
-    let (_dir, store, mut run) = table();
-    assert!(run(&form_with(&founders(3), &settings("3"))));
-    let before = read(store.meta()).unwrap().unwrap();
+fn replacement_node_gets_new_ids_for_replicated_shards() {
+    let (_dir, store, mut run) = open_meta_table();
+    assert!(run(&bootstrap_command(&founding_members(3), &settings_with_factor("3"))));
+    let before = read_cluster(store.meta()).unwrap().unwrap();
     let lost = NodeId(300);
     let candidate = |node| Candidate {
         node: NodeId(node),
@@ -167,54 +186,62 @@ fn who_takes_a_place_gets_new_ids_for_what_others_have_too() {
         address: "h:1".into(),
         own: BTreeMap::new(),
     };
+
     assert!(run(&mark_lost(lost, &before.members[&lost])));
-    assert!(read(store.meta()).unwrap().unwrap().lost.contains(&lost));
-    // The same node, whose folder was from the past; then another one in its place.
+    assert!(read_cluster(store.meta()).unwrap().unwrap().lost.contains(&lost));
+
+    // First the same node with a stale data directory, then another node that replaces it.
     let facts = NodeFacts { age: 7, ..NodeFacts::default() };
-    let mut taken = before.next_replica;
+    let mut first_new_id = before.next_replica;
     for (from, to) in [(300, 300), (300, 400)] {
-        let now = read(store.meta()).unwrap().unwrap();
-        let command = take_over(&now, NodeId(from), &candidate(to), facts).unwrap();
-        assert!(run(&command) && !run(&command), "once");
-        let after = read(store.meta()).unwrap().unwrap();
+        let cluster = read_cluster(store.meta()).unwrap().unwrap();
+        let command = take_over_replicas(&cluster, NodeId(from), &candidate(to), facts).unwrap();
+        assert!(run(&command) && !run(&command), "the command applies only once");
+        let after = read_cluster(store.meta()).unwrap().unwrap();
         assert_eq!((after.members.len(), after.members[&NodeId(to)].facts), (3, facts));
         assert!(after.lost.is_empty() && after.removed.contains_key(&lost) == (to == 400));
         let ids: Vec<u64> = after.replicas_on(NodeId(to)).iter().map(|(_, id, _)| id.0).collect();
-        assert!(ids.len() == 4 && ids.iter().all(|id| *id > taken), "{ids:?}");
-        assert!(after.members[&NodeId(to)].meta_replica == taken);
-        taken = after.next_replica;
+        assert!(ids.len() == 4 && ids.iter().all(|id| *id > first_new_id), "{ids:?}");
+        assert!(after.members[&NodeId(to)].meta_replica == first_new_id);
+        first_new_id = after.next_replica;
     }
-    assert!(!run(&join(&read(store.meta()).unwrap().unwrap(), &candidate(300), facts).0), "fenced for ever");
-    let now = read(store.meta()).unwrap().unwrap();
-    assert_eq!(take_over(&now, lost, &candidate(500), facts), None);
+
+    assert!(
+        !run(&add_member(&read_cluster(store.meta()).unwrap().unwrap(), &candidate(300), facts).0),
+        "a replaced node can never rejoin"
+    );
+    let cluster = read_cluster(store.meta()).unwrap().unwrap();
+    assert_eq!(take_over_replicas(&cluster, lost, &candidate(500), facts), None);
 }
 
 #[test]
-fn the_only_replica_of_a_shard_stays_what_it_is() {
-    let (_dir, store, mut run) = table();
-    assert!(run(&form_with(&founders(2), &settings("1"))));
-    let before = read(store.meta()).unwrap().unwrap();
+fn takeover_keeps_the_only_replica_of_a_shard() {
+    let (_dir, store, mut run) = open_meta_table();
+    assert!(run(&bootstrap_command(&founding_members(2), &settings_with_factor("1"))));
+    let before = read_cluster(store.meta()).unwrap().unwrap();
     let node = NodeId(100);
-    assert_eq!(before.only_on(node).len(), 2);
-    let me = Candidate {
+    assert_eq!(before.shards_stored_only_on(node).len(), 2);
+
+    let candidate = Candidate {
         node,
         name: "n1".into(),
         zone: String::new(),
         address: "h:1".into(),
         own: BTreeMap::new(),
     };
-    assert!(run(&take_over(&before, node, &me, NodeFacts::default()).unwrap()));
-    let after = read(store.meta()).unwrap().unwrap();
+    assert!(run(&take_over_replicas(&before, node, &candidate, NodeFacts::default()).unwrap()));
+
+    let after = read_cluster(store.meta()).unwrap().unwrap();
     assert_eq!(after.replicas, before.replicas);
     assert_eq!(after.members[&node].meta_replica, before.next_replica);
 }
 
 #[test]
-fn addresses_move_and_flags_that_all_nodes_have_become_the_setting() {
-    let (_dir, store, mut run) = table();
-    assert!(run(&form_with(&founders(2), &settings("1"))));
-    for (node, retention, set) in [(100, "30d", None), (200, "30d", Some("30d"))] {
-        let cluster = read(store.meta()).unwrap().unwrap();
+fn member_update_changes_address_and_shared_flags_become_the_setting() {
+    let (_dir, store, mut run) = open_meta_table();
+    assert!(run(&bootstrap_command(&founding_members(2), &settings_with_factor("1"))));
+    for (node, retention, expected) in [(100, "30d", None), (200, "30d", Some("30d"))] {
+        let cluster = read_cluster(store.meta()).unwrap().unwrap();
         let candidate = Candidate {
             node: NodeId(node),
             name: "moved".into(),
@@ -222,92 +249,120 @@ fn addresses_move_and_flags_that_all_nodes_have_become_the_setting() {
             address: "elsewhere:1".into(),
             own: BTreeMap::from([("retention".to_owned(), retention.to_owned())]),
         };
-        assert!(run(&announce(&cluster, &candidate, NodeFacts::default()).unwrap()));
-        let cluster = read(store.meta()).unwrap().unwrap();
+        assert!(run(&update_member(&cluster, &candidate, NodeFacts::default()).unwrap()));
+
+        let cluster = read_cluster(store.meta()).unwrap().unwrap();
         assert_eq!(cluster.members[&NodeId(node)].address, "elsewhere:1");
-        assert_eq!(cluster.settings.values.get("retention").map(String::as_str), set);
-        assert_eq!(announce(&cluster, &candidate, NodeFacts::default()), None);
+        assert_eq!(cluster.settings.values.get("retention").map(String::as_str), expected);
+        assert_eq!(update_member(&cluster, &candidate, NodeFacts::default()), None);
     }
 }
 
 #[test]
-fn copies_come_and_go_and_what_left_is_gone_for_good() {
+fn replicas_move_and_removed_ones_never_return() {
     let change = |from: u64, to: Option<u64>| ReplicaChange {
         shard: ShardId(1),
         from: Some(NodeId(from)),
         to: to.map(NodeId),
     };
-    let (_dir, store, mut run) = table();
-    let mut founders = founders(4);
-    founders
-        .values_mut()
-        .for_each(|member| member.own = members::said(&crate::ReplicationConfig::default(), BTreeMap::new()));
-    assert!(run(&form_with(&founders, &settings("3"))));
-    let now = || read(store.meta()).unwrap().unwrap();
-    let before = now();
-    assert!(before.knows_moves());
-    let on =
-        |cluster: &Cluster| cluster.staying(ShardId(1)).map(|(_, placed)| placed.node.0).collect::<Vec<_>>();
-    assert_eq!(on(&before), [100, 200, 300]);
-    let command = rearrange(&before, &[change(200, Some(400))]).unwrap();
-    assert!(run(&command) && !run(&command), "once");
-    let moving = now();
-    assert_eq!((on(&moving), moving.replicas[&ShardId(1)].len()), (vec![100, 300, 400], 4));
+
+    let (_dir, store, mut run) = open_meta_table();
+    let mut founders = founding_members(4);
+    founders.values_mut().for_each(|member| {
+        member.own = members::published_node_config(&crate::ReplicationConfig::default(), BTreeMap::new())
+    });
+    assert!(run(&bootstrap_command(&founders, &settings_with_factor("3"))));
+
+    let read_state = || read_cluster(store.meta()).unwrap().unwrap();
+    let before = read_state();
+    assert!(before.supports_moves());
+    let staying_nodes = |cluster: &Cluster| {
+        cluster.staying_replicas(ShardId(1)).map(|(_, placed)| placed.node.0).collect::<Vec<_>>()
+    };
+    assert_eq!(staying_nodes(&before), [100, 200, 300]);
+
+    let command = start_replica_changes(&before, &[change(200, Some(400))]).unwrap();
+    assert!(run(&command) && !run(&command), "the command applies only once");
+    let moving = read_state();
+    assert_eq!((staying_nodes(&moving), moving.replicas[&ShardId(1)].len()), (vec![100, 300, 400], 4));
     let (old, placed) = moving.replicas[&ShardId(1)].iter().find(|(_, placed)| placed.leaving).unwrap();
-    assert!(placed.node.0 == 200 && !moving.is_gone(*old));
-    // Earlier versions stop at such a record.
-    assert_eq!(encode_placed(*placed).len(), 10);
-    // A node that is made anew gets nothing for what leaves it anyway.
-    assert_eq!(place_missing(&moving), None);
-    assert_eq!(rearrange(&moving, &[change(200, Some(300))]), None, "it leaves already");
-    assert_eq!(rearrange(&moving, &[change(100, Some(300))]), None, "that one has a copy");
-    // It may stay after all, under its id.
-    assert!(run(&rearrange(&moving, &[change(400, Some(200))]).unwrap()));
-    let back = now();
-    assert!(on(&back) == [100, 200, 300] && back.next_replica == moving.next_replica);
+    assert!(placed.node.0 == 200 && !moving.is_replica_removed(*old));
+
+    // Older versions fail on the longer record of a leaving replica.
+    assert_eq!(encode_placed_replica(*placed).len(), 10);
+    // A leaving replica does not count as missing, so no replacement is placed.
+    assert_eq!(place_missing_replicas(&moving), None);
+    assert_eq!(
+        start_replica_changes(&moving, &[change(200, Some(300))]),
+        None,
+        "the replica is already leaving"
+    );
+    assert_eq!(
+        start_replica_changes(&moving, &[change(100, Some(300))]),
+        None,
+        "the target already has a replica"
+    );
+
+    // A leaving replica may stay after all, and keeps its id.
+    assert!(run(&start_replica_changes(&moving, &[change(400, Some(200))]).unwrap()));
+    let back = read_state();
+    assert!(staying_nodes(&back) == [100, 200, 300] && back.next_replica == moving.next_replica);
+
     let (new, placed) = back.replicas[&ShardId(1)].iter().find(|(_, placed)| placed.leaving).unwrap();
-    assert!(run(&end_replica(ShardId(1), *new, *placed)));
-    let after = now();
-    assert!(after.is_gone(*new) && !after.is_gone(*old) && !after.is_gone(ReplicaId(after.next_replica)));
-    // Emptied and removed, unless somebody gives it a copy meanwhile.
+    assert!(run(&delete_replica_record(ShardId(1), *new, *placed)));
+    let after = read_state();
+    assert!(
+        after.is_replica_removed(*new)
+            && !after.is_replica_removed(*old)
+            && !after.is_replica_removed(ReplicaId(after.next_replica))
+    );
+
+    // A drained node is not removed if it has received a replica meanwhile.
     let node = NodeId(400);
     assert!(run(&set_drained(node, &after.members[&node], true)));
-    assert_eq!(now().sites().len(), 3);
-    let late = remove_empty(&now(), node, &after.members[&node]);
-    assert!(run(&rearrange(&now(), &[change(100, Some(400))]).unwrap()));
-    assert!(!run(&late));
-    let lost = now();
-    assert!(run(&set_drained(node, &lost.members[&node], false)));
-    assert!(now().drained.is_empty());
+    assert_eq!(read_state().placement_sites().len(), 3);
+    let stale_removal = remove_empty_member(&read_state(), node, &after.members[&node]);
+    assert!(run(&start_replica_changes(&read_state(), &[change(100, Some(400))]).unwrap()));
+    assert!(!run(&stale_removal));
+    let drained = read_state();
+    assert!(run(&set_drained(node, &drained.members[&node], false)));
+    assert!(read_state().drained.is_empty());
 }
 
 #[test]
 fn only_the_third_storage_node_raises_an_unpinned_replication_factor() {
-    let own = |stores, replication_factor| {
-        members::said(
-            &crate::ReplicationConfig { stores, replication_factor, ..Default::default() },
+    let node_config = |stores, replication_factor| {
+        members::published_node_config(
+            &crate::ReplicationConfig { is_storage_node: stores, replication_factor, ..Default::default() },
             BTreeMap::new(),
         )
     };
-    let (auto, pinned, older) = (own(true, None), own(true, Some(1)), BTreeMap::new());
+    let (auto, pinned, older) = (node_config(true, None), node_config(true, Some(1)), BTreeMap::new());
+
     for (count, existing, joining, expected) in [
         (2, &auto, &auto, 3),
-        (2, &auto, &own(true, Some(3)), 3),
+        (2, &auto, &node_config(true, Some(3)), 3),
         (1, &auto, &auto, 1),
         (3, &auto, &auto, 1),
         (2, &pinned, &auto, 1),
         (2, &auto, &pinned, 1),
         (2, &older, &auto, 1),
-        (2, &auto, &own(false, None), 1),
+        (2, &auto, &node_config(false, None), 1),
     ] {
-        let (_dir, store, mut run) = table();
-        let mut members = founders(count);
+        let (_dir, store, mut run) = open_meta_table();
+        let mut members = founding_members(count);
         members.values_mut().for_each(|member| member.own = existing.clone());
-        assert!(run(&form_with(&members, &settings("1"))));
+        assert!(run(&bootstrap_command(&members, &settings_with_factor("1"))));
+
         let (name, zone, address) = ("new".into(), String::new(), "h:1".into());
         let candidate = Candidate { node: NodeId(1), name, zone, address, own: joining.clone() };
-        assert!(run(&join(&read(store.meta()).unwrap().unwrap(), &candidate, NodeFacts::default()).0));
-        let factor = read(store.meta()).unwrap().unwrap().settings.replication_factor();
+        assert!(run(&add_member(
+            &read_cluster(store.meta()).unwrap().unwrap(),
+            &candidate,
+            NodeFacts::default()
+        )
+        .0));
+        let factor = read_cluster(store.meta()).unwrap().unwrap().settings.replication_factor();
         assert_eq!(factor, expected, "{count} of {existing:?} joined by {joining:?}");
     }
 }

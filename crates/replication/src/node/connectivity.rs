@@ -1,6 +1,7 @@
 //! Chooses leaders when not all nodes can reach each other.
 //!
-//! Every peer that has not responded recently is probed, so silence means that one direction of the link is broken.
+//! Every peer that has not responded recently is probed, so a lack of responses means that one
+//! direction of the link is broken.
 //!
 //! A peer may respond on existing connections but reject new ones, for example after a certificate has expired. It then
 //! counts as unreachable too, and connections are retried until they succeed.
@@ -19,132 +20,158 @@ use model::NodeId;
 
 use crate::context::Context;
 use crate::messages::Request;
-use crate::messages::status::OwnStatus;
+use crate::messages::status::NodeStatus;
 use crate::raft::group::Group;
 use crate::shard::LocalShards;
 
-/// Between two comparisons of whom nodes reach while all links are whole, in times that an answer may take.
-const COMPARED: u32 = 5;
-/// Comparisons in a row that must find another node to reach more.
-const WORSE: u32 = 3;
-/// How long a leadership may take to change hands.
-const TRANSFER: Duration = Duration::from_secs(3);
+/// The interval between connectivity comparisons while no link is broken, in multiples of the RPC
+/// timeout.
+const HEALTHY_INTERVAL_FACTOR: u32 = 5;
+/// The number of consecutive comparisons in which another node must reach more peers before this
+/// one counts as poorly connected.
+const POOR_CONNECTIVITY_THRESHOLD: u32 = 3;
+/// The timeout of a leadership transfer.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Asks peers that are silent, and compares whom nodes reach, until the node stops.
-pub(crate) fn start(local: &Arc<LocalShards>) {
-    let asking = Arc::clone(&local.context);
-    let times = local.context.raft.times;
-    local.context.raft.control.spawn(async move {
-        while !asking.stopping.load(Ordering::Relaxed) {
-            tokio::time::sleep(times.look).await;
-            for node in asking.peers.nodes().into_iter().filter(|node| *node != asking.node) {
-                let silence = asking.peers.silence(node);
-                if silence >= times.look {
-                    let context = Arc::clone(&asking);
-                    // Not one after the other: a peer that is gone must not make others seem so. Whether it answers is
-                    // noted by `rpc`; that no group hibernates is nothing new to it.
+/// Spawns the tasks that probe idle peers and compare the nodes' connectivity until the node stops.
+pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
+    let prober = Arc::clone(&local.context);
+    let timeouts = local.context.raft.timeouts;
+    local.context.raft.control_runtime.spawn(async move {
+        while !prober.stopping.load(Ordering::Relaxed) {
+            tokio::time::sleep(timeouts.probe_interval).await;
+            for node in prober.peers.nodes().into_iter().filter(|node| *node != prober.node) {
+                let since_response = prober.peers.time_since_last_response(node);
+                if since_response >= timeouts.probe_interval {
+                    let context = Arc::clone(&prober);
+                    // Probe concurrently, so that a dead peer does not make others seem
+                    // unreachable. `rpc` records whether the peer responds. An empty hibernation
+                    // request has no effect.
                     let request = async move {
-                        context.request(node, &Request::Hibernate(Vec::new()), times.answer).await.is_ok()
+                        context
+                            .send_request(node, &Request::Hibernate(Vec::new()), timeouts.rpc_timeout)
+                            .await
+                            .is_ok()
                     };
                     tokio::spawn(request);
                 }
-                if silence < times.silence && asking.peers.is_refused(node) {
-                    let context = Arc::clone(&asking);
-                    tokio::spawn(async move { context.peers.connect_again(node).await });
+
+                if since_response < timeouts.unreachable_after && prober.peers.last_connect_failed(node) {
+                    let context = Arc::clone(&prober);
+                    tokio::spawn(async move { context.peers.retry_failed_connections(node).await });
                 }
             }
         }
     });
-    let comparing = Arc::clone(local);
-    local.context.raft.data.spawn(async move {
-        let (mut worse, mut whole) = (0, true);
-        while !comparing.context.stopping.load(Ordering::Relaxed) {
-            tokio::time::sleep(times.answer * if whole { COMPARED } else { 1 }).await;
-            let told = comparing.statuses_of_reached().await;
-            let links = Links::of(comparing.context.node, comparing.context.fully_reached(), &told);
-            let broken = links.broken();
-            whole = broken.is_empty();
-            comparing.connectivity.note_broken(broken);
-            let best = links.best();
-            worse = if best.contains(&comparing.context.node) { 0 } else { worse + 1 };
-            comparing.connectivity.set_poorly_connected(worse >= WORSE);
-            if worse >= WORSE {
-                let better = told.iter().filter(|(node, own)| best.contains(node) && !own.is_full());
-                let able = better.flat_map(|(_, own)| &own.replicas).filter(|(_, view)| !view.failed);
-                comparing.context.yield_to(&able.map(|(replica, _)| *replica).collect()).await;
+
+    let monitor = Arc::clone(local);
+    local.context.raft.data_runtime.spawn(async move {
+        let (mut worse_streak, mut all_links_up) = (0, true);
+        while !monitor.context.stopping.load(Ordering::Relaxed) {
+            tokio::time::sleep(timeouts.rpc_timeout * if all_links_up { HEALTHY_INTERVAL_FACTOR } else { 1 })
+                .await;
+            let statuses = monitor.fetch_reachable_statuses().await;
+            let links = ReachabilityGraph::from_statuses(
+                monitor.context.node,
+                monitor.context.fully_reachable_members(),
+                &statuses,
+            );
+            let broken = links.broken_links();
+            all_links_up = broken.is_empty();
+            monitor.connectivity.record_broken_links(broken);
+
+            let best = links.best_connected_nodes();
+            worse_streak = if best.contains(&monitor.context.node) { 0 } else { worse_streak + 1 };
+            monitor.connectivity.set_poorly_connected(worse_streak >= POOR_CONNECTIVITY_THRESHOLD);
+            if worse_streak >= POOR_CONNECTIVITY_THRESHOLD {
+                let better =
+                    statuses.iter().filter(|(node, status)| best.contains(node) && !status.is_disk_full());
+                let eligible =
+                    better.flat_map(|(_, status)| &status.replicas).filter(|(_, view)| !view.failed);
+                monitor
+                    .context
+                    .transfer_leaderships_to(&eligible.map(|(replica, _)| *replica).collect())
+                    .await;
             }
         }
     });
 }
 
-/// Who reaches whom, as the nodes that answer say. Of a node that does not say it, the others' word counts.
+/// The peers that each responding node reports as reachable. For a node that sends no such list,
+/// the other nodes' reports count.
 #[derive(Debug, Default)]
-struct Links(BTreeMap<NodeId, Option<BTreeSet<NodeId>>>);
+struct ReachabilityGraph(BTreeMap<NodeId, Option<BTreeSet<NodeId>>>);
 
-impl Links {
-    /// As `node` sees it, which reaches `reached`, of whom these told something.
-    fn of(node: NodeId, reached: BTreeSet<NodeId>, told: &BTreeMap<NodeId, OwnStatus>) -> Self {
-        let others = told.iter().map(|(node, own)| (*node, own.reached.clone()));
+impl ReachabilityGraph {
+    /// Builds the graph from the peers that `node` reaches and the statuses that those peers have
+    /// reported.
+    fn from_statuses(
+        node: NodeId,
+        reached: BTreeSet<NodeId>,
+        statuses: &BTreeMap<NodeId, NodeStatus>,
+    ) -> Self {
+        let others = statuses.iter().map(|(node, status)| (*node, status.reachable_peers.clone()));
         Self(others.chain([(node, Some(reached))]).collect())
     }
 
-    /// Whether two nodes reach each other, as far as they say.
-    fn between(&self, a: NodeId, b: NodeId) -> bool {
-        let denies = |from: NodeId, to: NodeId| {
+    /// Whether two nodes reach each other, meaning that neither reports otherwise.
+    fn are_connected(&self, a: NodeId, b: NodeId) -> bool {
+        let reports_unreachable = |from: NodeId, to: NodeId| {
             self.0.get(&from).and_then(Option::as_ref).is_some_and(|reached| !reached.contains(&to))
         };
-        !denies(a, b) && !denies(b, a)
+        !reports_unreachable(a, b) && !reports_unreachable(b, a)
     }
 
-    /// The nodes that are there: somebody reaches them.
-    fn present(&self) -> BTreeSet<NodeId> {
+    /// Returns the nodes that have responded or that some node reaches.
+    fn live_nodes(&self) -> BTreeSet<NodeId> {
         let reached = self.0.values().flatten().flatten().copied();
         reached.chain(self.0.keys().copied()).collect()
     }
 
-    /// Pairs of nodes that are there and do not reach each other.
-    fn broken(&self) -> Vec<(NodeId, NodeId)> {
-        let present = self.present();
-        let pairs = present.iter().flat_map(|a| present.range(a..).skip(1).map(|b| (*a, *b)));
-        pairs.filter(|(a, b)| !self.between(*a, *b)).collect()
+    /// Returns the pairs of live nodes that do not reach each other.
+    fn broken_links(&self) -> Vec<(NodeId, NodeId)> {
+        let live = self.live_nodes();
+        let pairs = live.iter().flat_map(|a| live.range(a..).skip(1).map(|b| (*a, *b)));
+        pairs.filter(|(a, b)| !self.are_connected(*a, *b)).collect()
     }
 
-    /// Those that reach the most others and are reached by them.
-    fn best(&self) -> BTreeSet<NodeId> {
-        let present = self.present();
-        let count = |a: &NodeId| present.iter().filter(|b| a != *b && self.between(*a, **b)).count();
-        let most = present.iter().map(count).max().unwrap_or(0);
-        present.iter().copied().filter(|node| count(node) == most).collect()
+    /// Returns the nodes that are connected, in both directions, to the most other nodes.
+    fn best_connected_nodes(&self) -> BTreeSet<NodeId> {
+        let live = self.live_nodes();
+        let link_count = |a: &NodeId| live.iter().filter(|b| a != *b && self.are_connected(*a, **b)).count();
+        let max_links = live.iter().map(link_count).max().unwrap_or(0);
+        live.iter().copied().filter(|node| link_count(node) == max_links).collect()
     }
 }
 
 impl Context {
-    /// Hands what this node leads to those of `replicas` that have all of the log.
-    async fn yield_to(&self, replicas: &BTreeSet<u64>) {
+    /// Transfers this node's leaderships to those of `replicas` that are caught up.
+    async fn transfer_leaderships_to(&self, replicas: &BTreeSet<u64>) {
         let groups: Vec<Arc<Group>> = self.groups.read().values().cloned().collect();
         for group in groups {
-            let Some(to) = group.successor(|replica| replicas.contains(&replica)) else { continue };
+            let Some(to) = group.choose_successor(|replica| replicas.contains(&replica)) else { continue };
             let membership = group.membership();
             let node =
-                membership.get_node(&to).map(|peer| self.name_of(NodeId(peer.node))).unwrap_or_default();
+                membership.get_node(&to).map(|peer| self.node_name(NodeId(peer.node))).unwrap_or_default();
             tracing::warn!(
                 group = %group.name,
                 to = %node,
                 "transferring leadership to a node that reaches members which this node cannot"
             );
-            if let Err(failure) = group.transfer(to, TRANSFER).await {
-                tracing::warn!(%failure, "failed to transfer leadership");
+
+            if let Err(failure) = group.transfer_leadership(to, TRANSFER_TIMEOUT).await {
+                tracing::warn!(error = %failure, "failed to transfer leadership");
             }
         }
     }
 }
 
 impl LocalShards {
-    /// What the members see of themselves that this node reaches.
-    async fn statuses_of_reached(&self) -> BTreeMap<NodeId, OwnStatus> {
-        let reached = self.context.reached();
-        let told = reached.iter().map(|node| async { Some((*node, self.status_of(*node).await?)) });
-        join_all(told.collect::<Vec<_>>()).await.into_iter().flatten().collect()
+    /// Fetches the status of every member that this node reaches.
+    async fn fetch_reachable_statuses(&self) -> BTreeMap<NodeId, NodeStatus> {
+        let reached = self.context.reachable_members();
+        let requests = reached.iter().map(|node| async { Some((*node, self.request_status(*node).await?)) });
+        join_all(requests.collect::<Vec<_>>()).await.into_iter().flatten().collect()
     }
 }
 
@@ -152,38 +179,43 @@ impl LocalShards {
 mod tests {
     use super::*;
 
-    fn links(told: &[(u64, Option<&[u64]>)]) -> Links {
+    fn graph_of(reports: &[(u64, Option<&[u64]>)]) -> ReachabilityGraph {
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
-        Links(told.iter().map(|(node, reached)| (NodeId(*node), reached.map(nodes))).collect())
+        ReachabilityGraph(reports.iter().map(|(node, reached)| (NodeId(*node), reached.map(nodes))).collect())
     }
 
-    fn best(links: &Links) -> Vec<u64> {
-        links.best().iter().map(|node| node.0).collect()
+    fn best_node_ids(links: &ReachabilityGraph) -> Vec<u64> {
+        links.best_connected_nodes().iter().map(|node| node.0).collect()
     }
 
     #[test]
-    fn who_reaches_most_leads() {
-        let well = links(&[(1, Some(&[2, 3])), (2, Some(&[1, 3])), (3, Some(&[1, 2]))]);
-        assert_eq!(well.broken(), []);
-        assert_eq!(best(&well), [1, 2, 3]);
-        // Between 1 and 2 nothing passes: 2 does not answer 1 at all.
-        let cut = links(&[(1, Some(&[3])), (3, Some(&[1, 2]))]);
-        assert_eq!(cut.broken(), [(NodeId(1), NodeId(2))]);
-        assert_eq!(best(&cut), [3]);
-        // 1 reaches 2, and 2 does not reach 1.
-        let one_way = links(&[(1, Some(&[2, 3])), (2, Some(&[3])), (3, Some(&[1, 2]))]);
-        assert_eq!(best(&one_way), [3]);
-        // 1 answers by connections from before, and nobody can make a new one to it.
-        let refused = links(&[(1, Some(&[])), (2, Some(&[3])), (3, Some(&[2]))]);
-        assert_eq!(refused.broken(), [(NodeId(1), NodeId(2)), (NodeId(1), NodeId(3))]);
-        assert_eq!(best(&refused), [2, 3]);
-        // 2 is dead: nobody is better off than anybody.
-        let dead = links(&[(1, Some(&[3])), (3, Some(&[1]))]);
-        assert_eq!(dead.broken(), []);
-        assert_eq!(best(&dead), [1, 3]);
-        // Alone, or among nodes that do not say whom they reach.
-        assert_eq!(best(&links(&[(1, Some(&[]))])), [1]);
-        let old = links(&[(1, Some(&[2, 3])), (2, None), (3, None)]);
-        assert_eq!(best(&old), [1, 2, 3]);
+    fn best_connected_nodes_are_preferred_as_leaders() {
+        let healthy = graph_of(&[(1, Some(&[2, 3])), (2, Some(&[1, 3])), (3, Some(&[1, 2]))]);
+        assert_eq!(healthy.broken_links(), []);
+        assert_eq!(best_node_ids(&healthy), [1, 2, 3]);
+
+        // The link between nodes 1 and 2 is down, so node 1 has no status from node 2.
+        let cut = graph_of(&[(1, Some(&[3])), (3, Some(&[1, 2]))]);
+        assert_eq!(cut.broken_links(), [(NodeId(1), NodeId(2))]);
+        assert_eq!(best_node_ids(&cut), [3]);
+
+        // Node 1 reaches node 2, but not the other way round.
+        let one_way = graph_of(&[(1, Some(&[2, 3])), (2, Some(&[3])), (3, Some(&[1, 2]))]);
+        assert_eq!(best_node_ids(&one_way), [3]);
+
+        // Node 1 responds on existing connections but rejects new ones.
+        let rejecting = graph_of(&[(1, Some(&[])), (2, Some(&[3])), (3, Some(&[2]))]);
+        assert_eq!(rejecting.broken_links(), [(NodeId(1), NodeId(2)), (NodeId(1), NodeId(3))]);
+        assert_eq!(best_node_ids(&rejecting), [2, 3]);
+
+        // Node 2 is dead, so the other nodes are equally well connected.
+        let dead = graph_of(&[(1, Some(&[3])), (3, Some(&[1]))]);
+        assert_eq!(dead.broken_links(), []);
+        assert_eq!(best_node_ids(&dead), [1, 3]);
+
+        // A single node, and a node whose peers do not report their connectivity.
+        assert_eq!(best_node_ids(&graph_of(&[(1, Some(&[]))])), [1]);
+        let old = graph_of(&[(1, Some(&[2, 3])), (2, None), (3, None)]);
+        assert_eq!(best_node_ids(&old), [1, 2, 3]);
     }
 }

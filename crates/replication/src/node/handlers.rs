@@ -12,83 +12,95 @@ use crate::node::recover_online::survivor;
 use crate::node::{NodeParts, hibernate, snapshot};
 use crate::raft::command::Command;
 use crate::raft::group::LeadError;
-use crate::shard::leader::carry_out_led;
+use crate::shard::leader::execute_as_leader;
 use crate::shard::{LocalShards, compare, contents, placement, status};
 
-/// Answers a question of the node `from` about the cluster.
-pub(crate) async fn answer(parts: &NodeParts, from: &PeerIdentity, body: &Bytes) -> Result<Vec<u8>, Failure> {
+/// Handles a cluster management request from the node `from`, and returns the encoded response.
+pub(crate) async fn handle_cluster_request(
+    parts: &NodeParts,
+    from: &PeerIdentity,
+    body: &Bytes,
+) -> Result<Vec<u8>, Failure> {
     let NodeParts { context, local, membership, .. } = parts;
     #[cfg(test)]
-    if context.config.is_older && body.first().is_some_and(|version| *version > 1) {
+    if context.config.is_previous_version && body.first().is_some_and(|version| *version > 1) {
         return Ok(Response::Refused("cluster messages of version 2 are not known".to_owned()).encode());
     }
+
     let request = match Request::decode(body) {
         Ok(request) => request,
         Err(reason) => return Ok(Response::Refused(reason).encode()),
     };
     if matches!(request, Request::Status | Request::Hibernate(_))
-        && let Some(removed) = membership::removed(context.cluster.load().as_deref(), from.node)
+        && let Some(removed) = membership::removal_response(context.cluster.load().as_deref(), from.node)
     {
         return Ok(removed.encode());
     }
+
     let response = match request {
-        Request::Hello(hello) => membership::greeted(membership, from, &hello),
-        Request::Agree(agreement) => membership::agree(membership, from, agreement).await?,
-        Request::Join { candidate, facts, replaces } => {
-            membership::join(local, from, &candidate, facts, replaces).await?
+        Request::Hello(hello) => membership::handle_hello(membership, from, &hello),
+        Request::Bootstrap(agreement) => {
+            membership::handle_bootstrap_agreement(membership, from, agreement).await?
         }
-        Request::PeerRecord(replicas) => membership::tell(context, from.node, &replicas)?,
-        Request::Renew { candidate, facts, meta_replica, damaged } => {
-            membership::renew(local, from, &candidate, facts, (meta_replica, damaged)).await?
+        Request::Join { candidate, facts, replaces } => {
+            membership::handle_join(local, from, &candidate, facts, replaces).await?
+        }
+        Request::PeerRecord(replicas) => {
+            membership::handle_peer_record_request(context, from.node, &replicas)?
+        }
+        Request::Renew { candidate, facts, meta_replica, is_corrupt: damaged } => {
+            membership::handle_renew(local, from, &candidate, facts, (meta_replica, damaged)).await?
         }
         Request::Clock => Response::Clock(context.clock.now_ms()),
-        Request::Life => Response::Life(context.life),
+        Request::Incarnation => Response::Life(context.incarnation),
         Request::Recovery(request) => {
-            context.admits(from.node, AdmissionKind::Data)?;
-            survivor::handle(membership, request).await?
+            context.check_peer_admission(from.node, AdmissionKind::Data)?;
+            survivor::handle_recovery_request(membership, request).await?
         }
-        request => answer_member(local, from.node, request).await?,
+        request => handle_member_request(local, from.node, request).await?,
     };
     Ok(response.encode())
 }
 
-/// Answers what only members may ask.
-async fn answer_member(
+/// Handles the requests that only cluster members may send.
+async fn handle_member_request(
     local: &Arc<LocalShards>,
     from: NodeId,
     request: Request,
 ) -> Result<Response, Failure> {
-    local.context.admits(from, AdmissionKind::Data)?;
+    local.context.check_peer_admission(from, AdmissionKind::Data)?;
     Ok(match request {
         Request::Command(command) => {
             if Command::decode(&command).is_none() {
                 return Err(Failure::invalid("failed to decode a command for the meta group"));
             }
-            match local.context.lead_command(command).await {
-                Ok(held) => Response::Held(held),
+            match local.context.propose_command_as_leader(command).await {
+                Ok(conditions_held) => Response::Held(conditions_held),
                 Err(LeadError::NotLeader(node)) => Response::NotLeader(node),
                 Err(LeadError::Failed(failure)) => return Err(failure),
             }
         }
-        Request::Status => Response::Status(status::own(local).encode()),
-        request @ (Request::Transfer { .. }
+        Request::Status => Response::Status(status::local_status(local).encode()),
+        request @ (Request::TransferLeader { .. }
         | Request::Delete { .. }
         | Request::Fence { .. }
         | Request::BeginReplacement { .. }
-        | Request::EndReplacement { .. }) => carry_out_led(local, &request).await?,
-        Request::Loads => Response::Loads(placement::loads_here(&local.context).await),
-        Request::Compare(replicas) => compare::answer(&local.context, &replicas).await,
-        Request::Digests(days) => contents::answer(local, &days),
-        Request::Differs { replica, day, hash, from } => {
-            contents::hear(local, replica, day, hash, LogIndex(from));
+        | Request::EndReplacement { .. }) => execute_as_leader(local, &request).await?,
+        Request::Loads => Response::Loads(placement::local_loads(&local.context).await),
+        Request::Compare(replicas) => compare::report_state_hashes(&local.context, &replicas).await,
+        Request::Digests(days) => contents::report_digests(local, &days),
+        Request::DayMismatch { replica, day, hash, from } => {
+            contents::handle_digest_mismatch(local, replica, day, hash, LogIndex(from));
             Response::Done
         }
-        Request::Size(shards) => Response::Size(snapshot::size_of(&local.context, &shards)),
-        Request::Judge(judged) => {
-            compare::take(local, judged).await;
+        Request::Size(shards) => Response::Size(snapshot::estimate_local_size(&local.context, &shards)),
+        Request::ComparisonResults(results) => {
+            compare::apply_verdicts(local, results).await;
             Response::Done
         }
-        Request::Hibernate(groups) => Response::Hibernate(hibernate::agree(&local.context, from, &groups)),
+        Request::Hibernate(groups) => {
+            Response::Hibernate(hibernate::handle_hibernate_request(&local.context, from, &groups))
+        }
         _ => return Err(Failure::internal("unexpected request type")),
     })
 }

@@ -21,109 +21,129 @@ use tokio::time::Instant;
 use crate::context::Context;
 use crate::messages::{Request, Response};
 use crate::raft::group::Group;
-use crate::raft::hibernate::{Hibernating, Position};
+use crate::raft::hibernate::{HibernationRequest, Position};
 
-/// Has groups of this node hibernate and wake, until the node stops.
-pub(crate) fn start(context: &Arc<Context>) {
-    // Beside Raft's control work: its runtime never waits behind data.
-    let (telling, waking) = (Arc::clone(context), Arc::clone(context));
-    context.raft.control.spawn(async move {
-        let mut since = HashMap::new();
-        while !telling.stopping.load(Ordering::Relaxed) {
-            tokio::time::sleep(telling.raft.times.heartbeat).await;
-            tell(&telling, &mut since).await;
+/// Spawns the tasks that hibernate and wake this node's groups until the node stops.
+pub(crate) fn spawn_hibernation_tasks(context: &Arc<Context>) {
+    // Both tasks run on Raft's control runtime, which never waits behind data traffic.
+    let (request_context, wake_context) = (Arc::clone(context), Arc::clone(context));
+    context.raft.control_runtime.spawn(async move {
+        let mut idle_since = HashMap::new();
+        while !request_context.stopping.load(Ordering::Relaxed) {
+            tokio::time::sleep(request_context.raft.timeouts.heartbeat).await;
+            hibernate_idle_groups(&request_context, &mut idle_since).await;
         }
     });
-    context.raft.control.spawn(async move {
-        while !waking.stopping.load(Ordering::Relaxed) {
+
+    context.raft.control_runtime.spawn(async move {
+        while !wake_context.stopping.load(Ordering::Relaxed) {
             let now = Instant::now();
-            // A hibernation that begins meanwhile lasts longer than this.
-            let (mut resting, mut next) = (0, now + waking.raft.times.heartbeat);
-            for until in waking.groups.read().values().filter_map(|group| group.wake_if_over(now)) {
-                (resting, next) = (resting + 1, next.min(until));
+            // A hibernation that begins meanwhile lasts longer than one heartbeat interval.
+            let (mut hibernating, mut next_check) = (0, now + wake_context.raft.timeouts.heartbeat);
+            for until in wake_context.groups.read().values().filter_map(|group| group.wake_if_expired(now)) {
+                (hibernating, next_check) = (hibernating + 1, next_check.min(until));
             }
-            waking.metrics.hibernating.set(resting);
-            tokio::time::sleep_until(next).await;
+            wake_context.metrics.hibernating.set(hibernating);
+            tokio::time::sleep_until(next_check).await;
         }
     });
 }
 
-/// The positions of groups at the last heartbeat, and since when they are the same.
-type Since = HashMap<u64, (Position, Instant)>;
+/// The position of each group at the last heartbeat, and the time since which it is unchanged.
+type IdleSince = HashMap<u64, (Position, Instant)>;
 
-/// Tells the other nodes which of the groups led here are idle, and has those hibernate to which all members agree.
-async fn tell(context: &Context, since: &mut Since) {
+/// Sends each peer the idle groups that this node leads, and hibernates those for which all members
+/// agree.
+async fn hibernate_idle_groups(context: &Context, idle_since: &mut IdleSince) {
     let now = Instant::now();
     let groups: Vec<Arc<Group>> = {
         let groups = context.groups.read();
-        since.retain(|id, _| groups.contains_key(id));
+        idle_since.retain(|id, _| groups.contains_key(id));
         groups.values().cloned().collect()
     };
-    let mut still = Vec::new();
+
+    let mut idle_groups = Vec::new();
     for group in groups {
         if group.is_only_member() {
-            group.hibernate(now + context.raft.times.election.1);
+            group.hibernate_until(now + context.raft.timeouts.election.1);
             continue;
         }
-        let stands = group.settled();
-        let Some((position, members)) = stands else {
-            since.remove(&group.id.0);
-            if group.leading().is_some() {
+
+        let settled = group.idle_position();
+        let Some((position, members)) = settled else {
+            idle_since.remove(&group.id.0);
+            if group.leader_term().is_some() {
                 group.wake();
             }
             continue;
         };
-        let known = since.entry(group.id.0).or_insert((position, now));
-        if known.0 != position {
-            *known = (position, now);
+
+        let last_seen = idle_since.entry(group.id.0).or_insert((position, now));
+        if last_seen.0 != position {
+            *last_seen = (position, now);
         }
-        if now.duration_since(known.1) >= context.config.hibernate_after {
-            still.push((group, position, members));
+        if now.duration_since(last_seen.1) >= context.config.hibernate_after {
+            idle_groups.push((group, position, members));
         } else {
             group.wake();
         }
     }
-    let mut asked: BTreeMap<NodeId, Vec<Hibernating>> = BTreeMap::new();
-    for (_, (term, last), members) in &still {
+
+    let mut requests: BTreeMap<NodeId, Vec<HibernationRequest>> = BTreeMap::new();
+    for (_, (term, last), members) in &idle_groups {
         for (replica, node) in members {
-            let resting = Hibernating { replica: *replica, term: *term, last: *last };
-            asked.entry(*node).or_default().push(resting);
+            let request = HibernationRequest { replica: *replica, term: *term, last_index: *last };
+            requests.entry(*node).or_default().push(request);
         }
     }
-    let answers = asked.into_iter().map(|(node, groups)| async move {
-        match context.request(node, &Request::Hibernate(groups), context.raft.times.agreement).await {
+
+    let responses = requests.into_iter().map(|(node, groups)| async move {
+        match context
+            .send_request(node, &Request::Hibernate(groups), context.raft.timeouts.hibernate_timeout)
+            .await
+        {
             Ok(Response::Hibernate(agreed)) => agreed,
-            // Silence is no agreement; what is wrong is told where it matters.
+            // No response counts as disagreement. The error is reported where it matters.
             Ok(_) | Err(_) => Vec::new(),
         }
     });
-    let agreed: HashSet<u64> = join_all(answers).await.into_iter().flatten().collect();
-    for (group, position, members) in still {
-        let unchanged = group.settled().is_some_and(|(now, _)| now == position);
+    let agreed: HashSet<u64> = join_all(responses).await.into_iter().flatten().collect();
+
+    for (group, position, members) in idle_groups {
+        let unchanged = group.idle_position().is_some_and(|(current, _)| current == position);
         if unchanged && members.iter().all(|(replica, _)| agreed.contains(replica)) {
-            // For as long as a leader relies on a majority anyway.
-            group.hibernate(Instant::now() + context.raft.times.election.1);
+            // Hibernate for as long as a leader relies on a quorum's acknowledgement anyway.
+            group.hibernate_until(Instant::now() + context.raft.timeouts.election.1);
         } else {
-            // Tried again once it has been still for a while more.
-            since.insert(group.id.0, (position, Instant::now()));
+            // Retry once the group has been idle for another period.
+            idle_since.insert(group.id.0, (position, Instant::now()));
             group.wake();
         }
     }
 }
 
-/// As a member: has groups hibernate whose leaders on the node `from` ask for it and whose position here is the same; gives
-/// their replicas here.
-pub(crate) fn agree(context: &Context, from: NodeId, said: &[Hibernating]) -> Vec<u64> {
+/// Handles a hibernation request from the leaders on node `from`. Hibernates the groups whose local
+/// position matches, and returns the ids of their local replicas.
+pub(crate) fn handle_hibernate_request(
+    context: &Context,
+    from: NodeId,
+    requests: &[HibernationRequest],
+) -> Vec<u64> {
     let groups = context.groups.read();
     let mut agreed = Vec::new();
-    for resting in said {
-        let Some(group) = groups.get(&resting.replica) else { continue };
-        if group.agrees(from, *resting) {
-            context.last_contact.note(resting.replica, LogIndex(resting.last));
-            group.hibernate(
-                Instant::now() + spread(context.raft.times.election, resting.replica, context.node),
+    for request in requests {
+        let Some(group) = groups.get(&request.replica) else { continue };
+        if group.agrees_to_hibernate(from, *request) {
+            context.last_contact.record_contact(request.replica, LogIndex(request.last_index));
+            group.hibernate_until(
+                Instant::now()
+                    + jittered_hibernation_timeout(
+                        context.raft.timeouts.election,
+                        request.replica,
+                        context.node,
+                    ),
             );
-            agreed.push(resting.replica);
+            agreed.push(request.replica);
         } else {
             group.wake();
         }
@@ -131,9 +151,9 @@ pub(crate) fn agree(context: &Context, from: NodeId, said: &[Hibernating]) -> Ve
     agreed
 }
 
-/// A time between `least` and `most`, another one for each replica: how long its group hibernates without
-/// another message that says so, as long as an election timer runs. Not all members wake at once.
-fn spread((least, most): (Duration, Duration), replica: u64, node: NodeId) -> Duration {
-    let mixed = (replica ^ node.0).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-    least + (most - least).mul_f64(mixed as f64 / f64::from(u32::MAX))
+/// Returns how long a follower hibernates without a renewal: an election timeout between `min` and
+/// `max`. It differs per replica, so that the members do not all wake at once.
+fn jittered_hibernation_timeout((min, max): (Duration, Duration), replica: u64, node: NodeId) -> Duration {
+    let hash = (replica ^ node.0).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    min + (max - min).mul_f64(hash as f64 / f64::from(u32::MAX))
 }

@@ -5,7 +5,7 @@
 //! the shard map has epoch 0, under which nothing is written or read.
 //!
 //! Submodules: [`seams`] (for other crates); [`status`], [`health`], [`operator`] and [`retention`] (for operators);
-//! [`peer_service`] and [`handlers`] (for peers); the background tasks [`reconcile`], [`moves`], [`hibernate`],
+//! [`peer_service`] and [`handlers`] (for peers); the background tasks [`reconcile`], [`moves`], [`hibernate_until`],
 //! [`connectivity`] and [`restart`]; [`snapshot`], [`salvage`] and [`recover`] (data directories derived from others);
 //! [`recover_online`] (lost quorums); [`stop`].
 
@@ -20,7 +20,7 @@ use model::{Failure, Matcher, NodeId, ShardId, TenantId, TimeRange};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, Wal};
-use storage::scheduling::ask_for_short_slices;
+use storage::scheduling::request_short_time_slices;
 use storage::{Store, StoreConfig};
 use tokio::runtime::Runtime;
 use topology::ShardMap;
@@ -36,10 +36,10 @@ use crate::membership::{self, Membership, heal};
 use crate::messages::{Deletion, Request};
 use crate::meta::Cluster;
 use crate::metrics::Metrics;
-use crate::node::peer_service::{Fragments, PeerHandler};
+use crate::node::peer_service::{PeerHandler, SharedFragmentRunner};
 use crate::raft::apply::ApplyPool;
 use crate::raft::group::GroupContext;
-use crate::shard::leader::{self, ask_leader};
+use crate::shard::leader::{self, execute_on_leader};
 use crate::shard::{LocalShards, ShardState, compare, ready};
 use crate::timeouts::Timeouts;
 use crate::{ReplicationError, coordination};
@@ -75,153 +75,175 @@ pub use restore::RestoreDir;
 
 pub use crate::shard::Progress;
 
-/// What `Replication::salvage` did to one group.
+/// One line of the report of `Replication::salvage`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SalvageLine {
-    /// The group: a shard or the meta group.
+    /// The name of the group: a shard or the meta group.
     pub group: String,
-    /// What was found and what became of it, for people.
+    /// A human-readable description of the corruption and of how it was handled.
     pub text: String,
 }
 
-/// The parts of a node.
+/// The components of a node.
 pub(crate) struct NodeParts {
     pub(crate) context: Arc<Context>,
     pub(crate) local: Arc<LocalShards>,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) duties: Arc<coordination::State>,
-    pub(crate) time: Arc<AgreedClock>,
-    /// Held while a snapshot is made.
-    pub(crate) snapshotting: tokio::sync::Mutex<()>,
+    pub(crate) coordinator: Arc<coordination::CoordinatorInner>,
+    pub(crate) agreed_clock: Arc<AgreedClock>,
+    /// Held while a snapshot is being taken.
+    pub(crate) snapshot_lock: tokio::sync::Mutex<()>,
     import_budget: tokio::sync::Mutex<ImportBudget>,
 }
 
 impl NodeParts {
-    /// Those of a node on which nothing runs yet.
+    /// Creates the components of a node without starting any task.
     pub(crate) fn new(setup: Setup) -> Result<Arc<Self>, ReplicationError> {
         let context = Context::new(setup)?;
         let local = LocalShards::new(&context)?;
-        let time = Arc::new(AgreedClock::new(Arc::clone(&context.clock)));
-        let duties = coordination::State::new(Arc::clone(&context), Arc::clone(&time));
-        crate::shard::tsdb_status::serve(&local, &coordination::Coordinator(Arc::downgrade(&duties)));
-        let (of_time, of_duties) = (Arc::clone(&time), Arc::clone(&duties));
-        let tasks = move |membership: &Arc<Membership>| {
+        let agreed_clock = Arc::new(AgreedClock::new(Arc::clone(&context.clock)));
+        let coordinator =
+            coordination::CoordinatorInner::new(Arc::clone(&context), Arc::clone(&agreed_clock));
+        crate::shard::tsdb_status::register_status_handler(
+            &local,
+            &coordination::Coordinator(Arc::downgrade(&coordinator)),
+        );
+
+        let (task_clock, task_coordinator) = (Arc::clone(&agreed_clock), Arc::clone(&coordinator));
+        let start_tasks = move |membership: &Arc<Membership>| {
             let Membership { context, local, .. } = &**membership;
-            reconcile::start(local);
-            hibernate::start(context);
-            connectivity::start(local);
-            restart::start(membership);
-            compare::start(local);
+            reconcile::spawn_reconciler(local);
+            hibernate::spawn_hibernation_tasks(context);
+            connectivity::spawn_connectivity_checks(local);
+            restart::spawn_replica_supervisor(membership);
+            compare::spawn_comparison_loop(local);
             scrub::start(local);
             heal::start(membership);
-            agreed_time::start(context, &of_time);
-            coordination::start(&of_duties);
+            agreed_time::start(context, &task_clock);
+            coordination::start(&task_coordinator);
         };
-        let membership = Membership::new(&local, Box::new(tasks));
-        let snapshotting = tokio::sync::Mutex::default();
+
+        let membership = Membership::new(&local, Box::new(start_tasks));
+        let snapshot_lock = tokio::sync::Mutex::default();
         Ok(Arc::new(Self {
             context,
             local,
             membership,
-            duties,
-            time,
-            snapshotting,
+            coordinator,
+            agreed_clock,
+            snapshot_lock,
             import_budget: Default::default(),
         }))
     }
 }
 
-/// This node's replicas.
+/// The replication layer of a node: its replicas, its cluster membership and its peer server.
 pub struct Replication {
     pub(crate) parts: Arc<NodeParts>,
-    upkeep: Arc<MaintenanceTasks>,
+    maintenance: Arc<MaintenanceTasks>,
     runtimes: Mutex<Option<(Runtime, Runtime)>>,
-    serving: Mutex<Option<rpc::ServerHandle>>,
-    fragments: Arc<Fragments>,
-    /// Whether something did not end in time when the node stopped: nobody waits for it any more.
-    given_up: AtomicBool,
+    peer_server: Mutex<Option<rpc::ServerHandle>>,
+    fragment_runner: Arc<SharedFragmentRunner>,
+    /// Whether the shutdown timed out, so that dropping this value must not wait for the step that
+    /// hangs.
+    shutdown_timed_out: AtomicBool,
 }
 
 impl std::fmt::Debug for Replication {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Replication({:016x})", self.node().0)
+        write!(f, "Replication({:016x})", self.node_id().0)
     }
 }
 
 impl Replication {
-    /// Opens the data folder of `config` with its log and database. What it holds is started in the background, as is
-    /// forming or joining a cluster where it belongs to none yet (see [`Replication::caught_up`]). The folder stays
-    /// locked until the value is dropped. `peering` is where other nodes reach this one.
+    /// Opens the data directory of `config` with its WAL and database. Its replicas start in the
+    /// background, and so does bootstrapping or joining a cluster if the node belongs to none yet
+    /// (see [`Replication::is_caught_up`]). The directory stays locked until the value is dropped.
+    /// `peering` configures the peer port.
     pub async fn open(
         mut config: ReplicationConfig,
         peering: Peering,
         clock: Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Result<Arc<Self>, ReplicationError> {
-        let folder = if config.stores {
+        let data_dir = if config.is_storage_node {
             DataDir::open(&config.data_dir, config.cluster_name.as_deref())?
         } else {
             DataDir::open_emptied(&config.data_dir, config.cluster_name.as_deref())?
         };
-        folder.set_aside()?;
-        // Where the file system does not tell its size, the disk guard says so.
-        let disk = rustix::fs::statvfs(folder.dir())
+        data_dir.move_corrupt_parts_aside()?;
+
+        // If the size of the file system is unknown, the disk guard reports that.
+        let disk_bytes = rustix::fs::statvfs(data_dir.dir())
             .map_or(u64::MAX, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
-        config.log.segment_bytes = crate::disk_guard::segment_bytes(config.log.segment_bytes, disk);
+        config.log.segment_bytes = crate::disk_guard::segment_bytes(config.log.segment_bytes, disk_bytes);
         if config.log_follows_disk {
-            config.log_bytes = config.log_bytes.min((disk / 20).max(ReplicationConfig::default().log_bytes));
+            config.log_bytes =
+                config.log_bytes.min((disk_bytes / 20).max(ReplicationConfig::default().log_bytes));
         }
-        let log = or_without(&folder, DataDirPart::Log, || {
-            let dir = folder.log_dir();
+
+        let log = open_or_recreate(&data_dir, DataDirPart::Log, || {
+            let dir = data_dir.log_dir();
             let files =
                 DiskFiles::new(&dir).map_err(ReplicationError::io(dir.display().to_string(), "create"))?;
             Ok(Wal::open(Arc::new(files), config.log.clone(), Arc::clone(&clock), registry)?)
         })?;
-        let stored = StoreConfig { log: Some(Arc::clone(&log)), ..config.store.clone() };
-        let store = or_without(&folder, DataDirPart::Database, || {
-            Ok(Store::open(&folder.store_dir(), stored.clone(), registry)?)
+        let store_config = StoreConfig { log: Some(Arc::clone(&log)), ..config.store.clone() };
+        let store = open_or_recreate(&data_dir, DataDirPart::Database, || {
+            Ok(Store::open(&data_dir.store_dir(), store_config.clone(), registry)?)
         })?;
-        let raft = runtime("raft", 1)?;
-        let data = runtime("shards", config.apply_threads.max(2))?;
-        let known = folder.identity();
-        let node = known.node;
-        let cluster_id = match known.standing {
+
+        let raft_runtime = build_runtime("raft", 1)?;
+        let data_runtime = build_runtime("shards", config.apply_threads.max(2))?;
+
+        let stored_identity = data_dir.identity();
+        let node = stored_identity.node;
+        let cluster_id = match stored_identity.standing {
             MembershipState::Member { cluster_id, .. } => cluster_id,
-            MembershipState::Empty | MembershipState::Forming(_) => 0,
+            MembershipState::Empty | MembershipState::Bootstrapping(_) => 0,
         };
-        let security =
-            secret::security(&peering.secret, peering.tls.as_ref(), folder.dir(), &known.cluster_name)?;
-        let identity = rpc::Identity { cluster_name: known.cluster_name, cluster_id, node };
+        let security = secret::load_peer_security(
+            &peering.secret,
+            peering.tls.as_ref(),
+            data_dir.dir(),
+            &stored_identity.cluster_name,
+        )?;
+        let identity = rpc::Identity { cluster_name: stored_identity.cluster_name, cluster_id, node };
         let identity: rpc::LocalIdentity = Arc::new(ArcSwap::from_pointee(identity));
-        let runtimes = rpc::Runtimes { raft: raft.handle().clone(), data: data.handle().clone() };
-        let wire = rpc::Metrics::new(registry);
-        let times = Timeouts::of(config.round_trip);
+
+        let runtimes =
+            rpc::Runtimes { raft: raft_runtime.handle().clone(), data: data_runtime.handle().clone() };
+        let rpc_metrics = rpc::Metrics::new(registry);
+        let timeouts = Timeouts::from_round_trip(config.round_trip);
         let peers = rpc::Peers::new(
             Arc::clone(&identity),
             security.clone(),
-            rpc::PeersConfig { connect_limit: times.connect, ..rpc::PeersConfig::default() },
+            rpc::PeersConfig { connect_timeout: timeouts.connect_timeout, ..rpc::PeersConfig::default() },
             runtimes.clone(),
-            wire.clone(),
+            rpc_metrics.clone(),
         );
-        let context = GroupContext {
+
+        let group_context = GroupContext {
             log,
             pool: ApplyPool::start(config.apply_threads)?,
             peers,
             full_disks: Arc::default(),
-            control: raft.handle().clone(),
-            data: data.handle().clone(),
+            control_runtime: raft_runtime.handle().clone(),
+            data_runtime: data_runtime.handle().clone(),
             metrics: Arc::new(Metrics::new(registry)),
-            times,
+            timeouts,
         };
         let address = peering.advertise.clone();
-        let parts = NodeParts::new(Setup { config, folder, store, clock, raft: context, identity, address })?;
+        let parts =
+            NodeParts::new(Setup { config, data_dir, store, clock, raft: group_context, identity, address })?;
         if peering.replace {
-            parts.membership.replace_lost();
+            parts.membership.allow_replacing_lost_node();
         }
-        let fragments = Arc::new(Fragments::default());
-        let serving = rpc::serve(
+
+        let fragment_runner = Arc::new(SharedFragmentRunner::default());
+        let peer_server = rpc::serve(
             peering.listener,
-            Arc::new(PeerHandler::new(&parts, Arc::clone(&fragments))),
+            Arc::new(PeerHandler::new(&parts, Arc::clone(&fragment_runner))),
             Arc::clone(&parts.context.identity),
             security,
             rpc::ServeConfig {
@@ -229,111 +251,123 @@ impl Replication {
                 ..rpc::ServeConfig::default()
             },
             runtimes,
-            wire,
+            rpc_metrics,
         );
-        throttle::start(&parts.context, serving.pace(), peering.snapshot_bytes_per_second);
+
+        throttle::start(
+            &parts.context,
+            peer_server.snapshot_rate_limiter(),
+            peering.snapshot_bytes_per_second,
+        );
         membership::start(&parts.membership);
-        let upkeep = MaintenanceTasks::start(&parts.local, data.handle())?;
+        let maintenance = MaintenanceTasks::start(&parts.local, data_runtime.handle())?;
         Ok(Arc::new(Self {
             parts,
-            upkeep: Arc::new(upkeep),
-            runtimes: Mutex::new(Some((raft, data))),
-            serving: Mutex::new(Some(serving)),
-            fragments,
-            given_up: AtomicBool::new(false),
+            maintenance: Arc::new(maintenance),
+            runtimes: Mutex::new(Some((raft_runtime, data_runtime))),
+            peer_server: Mutex::new(Some(peer_server)),
+            fragment_runner,
+            shutdown_timed_out: AtomicBool::new(false),
         }))
     }
 
-    /// Who this node is.
+    /// Returns the identity of this node, as stored in its data directory.
     pub fn identity(&self) -> Identity {
-        self.parts.context.folder.identity()
+        self.parts.context.data_dir.identity()
     }
 
-    /// This node's id.
-    pub fn node(&self) -> NodeId {
+    /// Returns this node's id.
+    pub fn node_id(&self) -> NodeId {
         self.parts.context.node
     }
 
-    /// This node's name in a cluster that has other members, too; none while it is alone or in no cluster.
-    pub fn name_among_others(&self) -> Option<String> {
+    /// Returns this node's name if its cluster has other members, or `None` if it is alone or in no
+    /// cluster.
+    pub fn name_if_clustered(&self) -> Option<String> {
         let cluster = self.parts.context.cluster.load_full()?;
-        let own = cluster.members.get(&self.parts.context.node)?;
-        (cluster.members.len() > 1).then(|| own.name.clone())
+        let member = cluster.members.get(&self.parts.context.node)?;
+        (cluster.members.len() > 1).then(|| member.name.clone())
     }
 
-    /// All members of this node's cluster with their names, whether they answer or not.
-    pub fn members(&self) -> Vec<(NodeId, String)> {
+    /// Returns the ids and names of all cluster members, including unreachable ones.
+    pub fn member_names(&self) -> Vec<(NodeId, String)> {
         let cluster = self.parts.context.cluster.load();
         let members = cluster.iter().flat_map(|cluster| &cluster.members);
         members.map(|(node, member)| (*node, member.name.clone())).collect()
     }
 
-    /// The shard map, kept current.
+    /// Returns a handle that always holds the current shard map.
     pub fn shard_map(&self) -> Arc<ArcSwap<ShardMap>> {
-        Arc::clone(&self.parts.context.map)
+        Arc::clone(&self.parts.context.shard_map)
     }
 
-    /// Whether this node belongs to a cluster and all its replicas are caught up: what a start waits for.
-    pub fn caught_up(&self) -> bool {
-        self.progress().is_ready()
+    /// Whether this node belongs to a cluster and all its replicas are caught up. Startup waits for
+    /// this.
+    pub fn is_caught_up(&self) -> bool {
+        self.startup_progress().is_ready()
     }
 
-    /// Why this node, once it has started, is not as good as others: its log has failed, or a replica here is behind its
-    /// leader for more than ten seconds. What `/-/ready` asks of a node that has started.
-    pub fn unready(&self) -> Option<String> {
-        ready::unready(&self.parts.local)
+    /// Returns why this started node is not ready: its WAL has failed, or a replica has lagged
+    /// behind its leader for more than ten seconds. `/-/ready` checks this after startup.
+    pub fn unready_reason(&self) -> Option<String> {
+        ready::unready_reason(&self.parts.local)
     }
 
-    /// Returns when a node that stores nothing was forgotten by its cluster, with the reason: only a new start has it join again.
-    /// Never of one that stores: it goes on to say what became of it.
-    pub async fn forgotten(&self) -> String {
+    /// Waits until the cluster has removed this stateless node, and returns the reason. Only a
+    /// restart lets the node join again. Never returns on a storage node, which keeps running to
+    /// report its state.
+    pub async fn wait_until_removed(&self) -> String {
         let mut changed = self.parts.local.changed.subscribe();
-        while self.parts.context.config.stores || self.parts.membership.shut_out_for().is_none() {
+        while self.parts.context.config.is_storage_node || self.parts.membership.removal_reason().is_none() {
             if changed.changed().await.is_err() {
                 return std::future::pending().await;
             }
         }
-        self.parts.membership.shut_out_for().unwrap_or_default()
+        self.parts.membership.removal_reason().unwrap_or_default()
     }
 
-    /// Returns when the process should start again, with the reason: its database is damaged, and others have everything.
-    pub async fn starts_again(&self) -> String {
-        let mut wanted = self.parts.context.starts_again.subscribe();
-        match wanted.wait_for(Option::is_some).await {
+    /// Waits until the process should restart because its database is corrupt and other nodes have
+    /// all its data. Returns the reason.
+    pub async fn wait_for_restart_request(&self) -> String {
+        let mut restart_request = self.parts.context.restart_reason.subscribe();
+        match restart_request.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// Closes the peer port: others do not reach this node any more, though it reaches them.
+    /// Closes the peer port. Peers can no longer reach this node, but it still reaches them.
     #[cfg(test)]
-    pub(crate) fn stop_answering(&self) {
-        drop(self.serving.lock().take());
+    pub(crate) fn close_peer_port(&self) {
+        drop(self.peer_server.lock().take());
     }
 
-    /// Waits until [`Replication::caught_up`] or a group failed to start, at most `limit`.
-    pub async fn wait_caught_up(&self, limit: Duration) -> bool {
+    /// Waits up to `timeout` until [`Replication::is_caught_up`] or a group has failed to start.
+    /// Returns whether the node is caught up.
+    pub async fn wait_caught_up(&self, timeout: Duration) -> bool {
         let mut changed = self.parts.local.changed.subscribe();
         let wait = async {
             loop {
-                let progress = self.progress();
+                let progress = self.startup_progress();
                 if progress.is_ready() || !progress.failed.is_empty() {
                     return;
                 }
-                // A replica that is behind again catches up without a change here.
-                let again = tokio::time::timeout(Duration::from_millis(200), changed.changed()).await;
-                if matches!(again, Ok(Err(_))) {
+                // Poll as well: a replica that fell behind again catches up without a change
+                // notification.
+                let notified = tokio::time::timeout(Duration::from_millis(200), changed.changed()).await;
+                if matches!(notified, Ok(Err(_))) {
                     return;
                 }
             }
         };
-        // The answer below says how it ended.
-        let _ = tokio::time::timeout(limit, wait).await;
-        self.caught_up()
+
+        // The check below covers both a timeout and a failure.
+        let _ = tokio::time::timeout(timeout, wait).await;
+        self.is_caught_up()
     }
 
-    /// How far starting is.
-    pub fn progress(&self) -> Progress {
+    /// Returns the startup progress of this node's replicas.
+    pub fn startup_progress(&self) -> Progress {
         self.parts.local.progress()
     }
 
@@ -347,7 +381,7 @@ impl Replication {
         self.parts.context.store.set_out_of_order_window(window_ms);
     }
 
-    /// The HA pairs that wrote to the shards that this node leads, or has led.
+    /// Returns the HA pairs that wrote to the shards that this node leads or has led.
     pub fn ha_pairs(&self) -> Vec<model::seam::HaPairStatus> {
         self.parts.context.store.ha_pairs(self.parts.context.clock.now_ms())
     }
@@ -360,31 +394,39 @@ impl Replication {
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<(), Failure> {
-        let what = Deletion { tenant: tenant.clone(), selectors: selectors.to_vec(), range };
-        for shard in self.parts.context.map.load().all_shards() {
-            ask_leader(&self.parts.local, shard, &Request::Delete { shard, what: what.clone() }).await?;
+        let deletion = Deletion { tenant: tenant.clone(), selectors: selectors.to_vec(), range };
+        for shard in self.parts.context.shard_map.load().all_shards() {
+            execute_on_leader(
+                &self.parts.local,
+                shard,
+                &Request::Delete { shard, deletion: deletion.clone() },
+            )
+            .await?;
         }
         Ok(())
     }
 
-    /// Gives buckets of scrape targets another owner: when it returns every shard refuses what older ones write. After a
-    /// failure some shards may refuse it; a retry is harmless.
-    pub async fn fence(&self, fence: &Fence) -> Result<(), Failure> {
-        leader::fence(&self.parts.local, fence).await
+    /// Fences buckets of scrape targets for a new owner. On return, every shard rejects writes from
+    /// their former owners. After a failure only some shards may be fenced; a retry is harmless.
+    pub async fn fence_buckets(&self, fence: &Fence) -> Result<(), Failure> {
+        leader::fence_all_shards(&self.parts.local, fence).await
     }
 
-    /// Frees the space of deleted samples of the shards on this node: flushes, writes pages anew, compacts. The other
-    /// replicas do so by themselves from time to time, see `upkeep`.
+    /// Frees the space of deleted samples in this node's shards: flushes, rewrites pages and
+    /// compacts. Replicas on other nodes do this periodically, see `maintenance`.
     pub async fn clean_deleted(&self) -> Result<(), Failure> {
         let local = Arc::clone(&self.parts.local);
         let cleaned = tokio::task::spawn_blocking(move || {
             local.flush_all()?;
             for (id, handle) in local.ready_shards() {
-                let done =
-                    handle.shard.clean_deleted().map_err(|error| local.context.explain(error.into()))?;
-                if done.left > 0 {
-                    let what = format!("shard {id}: {} pages may still hold deleted samples", done.left);
-                    return Err(Failure::internal(what));
+                let outcome = handle
+                    .shard
+                    .clean_deleted()
+                    .map_err(|error| local.context.prefer_storage_failure(error.into()))?;
+                if outcome.skipped_pages > 0 {
+                    let message =
+                        format!("shard {id}: {} pages may still hold deleted samples", outcome.skipped_pages);
+                    return Err(Failure::internal(message));
                 }
             }
             Ok(())
@@ -392,17 +434,17 @@ impl Replication {
         cleaned.await.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
     }
 
-    /// Flushes all shards and the meta group to the database, and purges the log.
+    /// Flushes all shards and the meta group to the database, and purges the WAL.
     pub async fn flush(&self) -> Result<(), Failure> {
         let local = Arc::clone(&self.parts.local);
         let flushed = tokio::task::spawn_blocking(move || local.flush_all());
         flushed.await.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
     }
 
-    /// Index and rolling state hash of each ready shard.
+    /// Returns the log index and the rolling state hash of each ready shard.
     pub fn state_hashes(&self) -> Vec<(ShardId, u64, u64)> {
         let shards = self.parts.local.shards.read();
-        let ready = shards.iter().filter_map(|(id, local)| match local {
+        let ready = shards.iter().filter_map(|(id, state)| match state {
             ShardState::Ready(handle) => {
                 let (index, hash) = handle.shard.state_hash();
                 Some((*id, index.0, hash))
@@ -412,35 +454,37 @@ impl Replication {
         ready.collect()
     }
 
-    /// Has `runner` evaluate the fragments that other nodes send, until the node stops. Before that they are told to
-    /// ask elsewhere or again.
-    pub fn answer_fragments(&self, runner: Arc<dyn FragmentRunner>) {
-        *self.fragments.write() = Some(runner);
+    /// Sets the runner that evaluates query fragments from other nodes until this node stops. Until
+    /// it is set, such requests fail with a retryable error.
+    pub fn set_fragment_runner(&self, runner: Arc<dyn FragmentRunner>) {
+        *self.fragment_runner.write() = Some(runner);
     }
 
-    /// What one node of the cluster does for all.
-    pub fn duties(&self) -> coordination::Coordinator {
-        coordination::Coordinator(Arc::downgrade(&self.parts.duties))
+    /// Returns the coordinator for jobs that one node does on behalf of the cluster.
+    pub fn coordinator(&self) -> coordination::Coordinator {
+        coordination::Coordinator(Arc::downgrade(&self.parts.coordinator))
     }
 
-    /// The wall clock on which a majority of the nodes agrees; this node's own where that is right.
+    /// Returns the wall clock on which a quorum of the nodes agrees. It equals the local clock if
+    /// that is correct.
     pub fn agreed_clock(&self) -> Arc<dyn Clock> {
-        Arc::clone(&self.parts.time) as _
+        Arc::clone(&self.parts.agreed_clock) as _
     }
 
-    /// Makes a data folder with a damaged node log usable: groups go on from what storage holds durably and what is
-    /// whole in the log above it. Not while a node runs on it. Returns what was given up, a line a group.
+    /// Makes a data directory with a corrupt WAL usable again. Each group continues from its
+    /// durable state and the intact log entries above it. No node may be running on the directory.
+    /// Returns a line per group that describes what was discarded.
     pub fn salvage(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, ReplicationError> {
-        salvage::salvage(config)
+        salvage::salvage_data_dir(config)
     }
 }
 
 impl Drop for Replication {
     fn drop(&mut self) {
-        if self.given_up.load(Ordering::Relaxed) {
+        if self.shutdown_timed_out.load(Ordering::Relaxed) {
             return;
         }
-        self.upkeep.stop();
+        self.maintenance.stop();
         if let Some((raft, data)) = self.runtimes.lock().take() {
             raft.shutdown_background();
             data.shutdown_background();
@@ -449,33 +493,34 @@ impl Drop for Replication {
     }
 }
 
-/// Opens a part of the folder; where that is damaged and others have all of it, a new one in its place.
-fn or_without<T>(
-    folder: &DataDir,
+/// Opens a part of the data directory. If it is corrupt and other nodes have all its data, moves it
+/// aside and creates an empty one.
+fn open_or_recreate<T>(
+    data_dir: &DataDir,
     part: DataDirPart,
     mut open: impl FnMut() -> Result<T, ReplicationError>,
 ) -> Result<T, ReplicationError> {
     match open() {
-        Err(error) if folder.may_heal(&error) => {
-            folder.note_damage(part, &error.to_string())?;
-            folder.set_aside()?;
+        Err(error) if data_dir.can_rebuild_from_peers(&error) => {
+            data_dir.record_corruption(part, &error.to_string())?;
+            data_dir.move_corrupt_parts_aside()?;
             open()
         }
         opened => opened,
     }
 }
 
-fn runtime(name: &'static str, threads: usize) -> Result<Runtime, ReplicationError> {
+fn build_runtime(name: &'static str, threads: usize) -> Result<Runtime, ReplicationError> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name(name)
-        .on_thread_start(ask_for_short_slices)
+        .on_thread_start(request_short_time_slices)
         .enable_all()
         .build()
         .map_err(ReplicationError::io(name, "start runtime"))
 }
 
-/// Replicas of this node by group id, for messages.
+/// Returns the display names of this node's groups, by replica id.
 pub(crate) fn group_names(
     cluster: Option<&Cluster>,
     node: NodeId,

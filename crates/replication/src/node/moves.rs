@@ -13,82 +13,89 @@ use model::{Failure, NodeId, ShardId};
 use topology::moves::{NodeCapacity, ReplicaChange, ShardReplicas};
 
 use crate::context::Context;
-use crate::error::RETRY;
-use crate::messages::status::OwnStatus;
+use crate::error::RETRY_AFTER;
+use crate::messages::status::NodeStatus;
 use crate::meta::{self, Cluster};
-use crate::shard::placement::{layout, survey};
+use crate::shard::placement::{collect_layout, layout_from_meta};
 use crate::shard::{LocalShards, placement_report};
 
-/// Between two looks at who has what.
-const LOOK: Duration = Duration::from_secs(1);
-/// How often a change is tried again that others got ahead of.
-const TRIES: usize = 10;
+/// The interval between two checks of the replica placement.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of attempts for a change that conflicts with concurrent changes.
+const MAX_ATTEMPTS: usize = 10;
 
-/// What balance depends on: nodes that may have copies, and how many copies there are.
-type Around = (BTreeSet<NodeId>, usize);
+/// The inputs of balancing: the nodes that may hold replicas, and the replication factor.
+type BalanceInputs = (BTreeSet<NodeId>, usize);
 
-/// What the meta group's leader remembers between two looks.
+/// The state that the meta group's leader keeps between two checks of the replica placement.
 #[derive(Debug, Default)]
 pub(super) struct Mover {
-    looked: Option<Duration>,
-    /// Since when all has been as it is.
-    quiet: Option<(Around, Duration)>,
-    /// When there was nothing to balance last.
-    even: Option<Duration>,
+    last_check: Option<Duration>,
+    /// The current inputs of balancing, and the time since which they are unchanged.
+    stable_since: Option<(BalanceInputs, Duration)>,
+    /// The last time at which the cluster was found to be balanced.
+    last_balanced: Option<Duration>,
 }
 
 impl Mover {
-    /// Has copies move that should.
-    pub(super) async fn look(&mut self, local: &LocalShards, cluster: &Cluster) -> Result<(), Failure> {
+    /// Places missing replicas and starts the replica moves that are due.
+    pub(super) async fn schedule_moves(
+        &mut self,
+        local: &LocalShards,
+        cluster: &Cluster,
+    ) -> Result<(), Failure> {
         let context = &local.context;
-        let now = context.clock.monotonic();
-        if self.looked.is_some_and(|at| now.saturating_sub(at) < LOOK) {
+        let now = context.clock.monotonic_time();
+        if self.last_check.is_some_and(|at| now.saturating_sub(at) < POLL_INTERVAL) {
             return Ok(());
         }
-        self.looked = Some(now);
+        self.last_check = Some(now);
 
-        let balances = cluster.knows_moves() && self.is_quiet(context, cluster, now);
-        if !balances && !layout(cluster).needs_changes() {
-            return placement_report::publish_waiting(context, &[]).await;
+        let may_balance = cluster.supports_moves() && self.is_ready_to_balance(context, cluster, now);
+        if !may_balance && !layout_from_meta(cluster).needs_changes() {
+            return placement_report::publish_waiting_shards(context, &[]).await;
         }
 
-        let mut layout = survey(local, cluster).await.0;
+        let mut layout = collect_layout(local, cluster).await.0;
         #[cfg(feature = "seeded_bugs")]
         crate::raft::seeded::distort_layout(&context.log, &mut layout);
-        if let Some(command) = meta::add_replicas(cluster, &layout.add_missing()) {
-            return context.command(&command).await.map(|_| ());
+        if let Some(command) = meta::add_replicas(cluster, &layout.add_missing_replicas()) {
+            return context.commit_command(&command).await.map(|_| ());
         }
 
-        let begun = if cluster.knows_moves() { layout.begin(balances) } else { Vec::new() };
-        placement_report::publish_waiting(context, &layout.waiting_for_space()).await?;
-        if begun.is_empty() {
-            let moves = layout.shards.values().any(ShardReplicas::moves);
-            self.even = (balances && !moves).then_some(now);
+        let changes = if cluster.supports_moves() { layout.start_changes(may_balance) } else { Vec::new() };
+        placement_report::publish_waiting_shards(context, &layout.shards_waiting_for_space()).await?;
+        if changes.is_empty() {
+            let has_moves = layout.shards.values().any(ShardReplicas::is_moving);
+            self.last_balanced = (may_balance && !has_moves).then_some(now);
             return Ok(());
         }
-        begin(context, cluster, &begun).await.map(|_| ())
+        start_moves(context, cluster, &changes).await.map(|_| ())
     }
 
-    /// Whether nodes and settings have been the same for long enough, and nobody asked for quiet.
-    fn is_quiet(&mut self, context: &Context, cluster: &Cluster, now: Duration) -> bool {
-        let sites = cluster.sites().into_iter().map(|site| site.node);
-        let around = (
+    /// Whether nodes and settings have been stable for long enough to rebalance, and no maintenance
+    /// window is active.
+    fn is_ready_to_balance(&mut self, context: &Context, cluster: &Cluster, now: Duration) -> bool {
+        let sites = cluster.placement_sites().into_iter().map(|site| site.node);
+        let inputs = (
             sites.filter(|node| !cluster.lost.contains(node)).collect(),
             cluster.settings.replication_factor(),
         );
-        let after = context.config.balance_after;
-        if self.quiet.as_ref().is_none_or(|(before, _)| *before != around) {
-            (self.quiet, self.even) = (Some((around, now)), None);
+        let delay = context.config.balance_after;
+        if self.stable_since.as_ref().is_none_or(|(before, _)| *before != inputs) {
+            (self.stable_since, self.last_balanced) = (Some((inputs, now)), None);
         }
-        let long = |since: Duration| now.saturating_sub(since) >= after;
-        !is_maintained(context, cluster)
-            && self.quiet.as_ref().is_some_and(|(_, since)| long(*since))
-            && self.even.is_none_or(long)
+
+        let has_waited = |since: Duration| now.saturating_sub(since) >= delay;
+        !is_in_maintenance_window(context, cluster)
+            && self.stable_since.as_ref().is_some_and(|(_, since)| has_waited(*since))
+            && self.last_balanced.is_none_or(has_waited)
     }
 
-    /// Takes note that a node which stores is lost, after it was silent for too long, unless it may be this node that is cut off: more
-    /// than half of all must answer, and none of them reach it.
-    pub(super) async fn give_up(
+    /// Marks a storage node as lost after it was unreachable for too long. Because this node itself
+    /// may be cut off, more than half of the storage nodes must respond, and no responding node may
+    /// reach it.
+    pub(super) async fn mark_lost_if_confirmed(
         &mut self,
         local: &LocalShards,
         cluster: &Cluster,
@@ -97,18 +104,22 @@ impl Mover {
         let context = &local.context;
         if cluster.lost.contains(&node)
             || context.config.repair_after.is_zero()
-            || is_maintained(context, cluster)
+            || is_in_maintenance_window(context, cluster)
         {
             return Ok(());
         }
-        let told = local.statuses().await;
-        let stores = |node: &NodeId| cluster.members.get(node).is_some_and(meta::members::Member::stores);
-        let answer = told.keys().filter(|node| stores(node)).count();
-        let is_reached =
-            told.values().any(|own| own.reached.as_ref().is_some_and(|reached| reached.contains(&node)));
-        if is_reached || answer * 2 <= cluster.storing().count() {
+
+        let statuses = local.request_all_statuses().await;
+        let stores =
+            |node: &NodeId| cluster.members.get(node).is_some_and(meta::members::Member::is_storage_node);
+        let responding = statuses.keys().filter(|node| stores(node)).count();
+        let is_reached = statuses
+            .values()
+            .any(|status| status.reachable_peers.as_ref().is_some_and(|reached| reached.contains(&node)));
+        if is_reached || responding * 2 <= cluster.storage_members().count() {
             return Ok(());
         }
+
         let member = &cluster.members[&node];
         tracing::warn!(
             node = member.name,
@@ -116,74 +127,87 @@ impl Mover {
             "a node was unreachable for too long and is considered lost; rebuilding its replicas on other nodes, if there are \
              enough"
         );
-        context.command(&meta::mark_lost(node, member)).await.map(|_| ())
+        context.commit_command(&meta::mark_lost(node, member)).await.map(|_| ())
     }
 }
 
-/// Whether an operator asked that nothing moves by itself.
-fn is_maintained(context: &Context, cluster: &Cluster) -> bool {
+/// Whether an operator has suspended automatic replica moves with `maintenance-until`.
+fn is_in_maintenance_window(context: &Context, cluster: &Cluster) -> bool {
     cluster.settings.maintenance_until() > context.clock.now_ms()
 }
 
-/// The copies that are on their way, as the meta state and the nodes that get them say; `told` = what nodes see of themselves.
-pub(super) fn under_way(cluster: &Cluster, told: &BTreeMap<NodeId, Option<OwnStatus>>) -> Vec<MoveStatus> {
-    let own = |node: NodeId| told.get(&node).and_then(Option::as_ref);
-    let mut all = Vec::new();
-    for (shard, of_shard) in &cluster.replicas {
-        let mut leaving: Vec<_> = of_shard.iter().filter(|(_, placed)| placed.leaving).collect();
-        let newest_that_leaves = leaving.last().map(|(replica, _)| **replica);
-        for (replica, placed) in cluster.staying(*shard) {
-            // One that has its vote still counts as long as the one leaves whose place it has.
-            let votes =
-                own(placed.node).and_then(|own| own.replicas.get(&replica.0)).is_some_and(|view| view.votes);
-            let takes_over = newest_that_leaves.is_some_and(|old| replica > old);
-            if placed.founder || votes && !takes_over {
+/// Returns the replica moves in progress, from the meta state and the statuses of the receiving
+/// nodes.
+pub(super) fn moves_in_progress(
+    cluster: &Cluster,
+    statuses: &BTreeMap<NodeId, Option<NodeStatus>>,
+) -> Vec<MoveStatus> {
+    let status_of = |node: NodeId| statuses.get(&node).and_then(Option::as_ref);
+    let mut moves = Vec::new();
+    for (shard, shard_replicas) in &cluster.replicas {
+        let mut leaving: Vec<_> = shard_replicas.iter().filter(|(_, placed)| placed.leaving).collect();
+        let newest_leaving = leaving.last().map(|(replica, _)| **replica);
+        for (replica, placed) in cluster.staying_replicas(*shard) {
+            // A new replica that already votes still counts as moving until the replica that it
+            // replaces has left.
+            let is_voter = status_of(placed.node)
+                .and_then(|status| status.replicas.get(&replica.0))
+                .is_some_and(|view| view.is_voter);
+            let is_replacement = newest_leaving.is_some_and(|old| replica > old);
+            if placed.is_initial || is_voter && !is_replacement {
                 continue;
             }
-            let arriving = own(placed.node).and_then(|own| own.arriving.get(shard)).copied();
-            let arriving = arriving.unwrap_or_default();
-            all.push(MoveStatus {
+
+            let snapshot =
+                status_of(placed.node).and_then(|status| status.incoming_snapshots.get(shard)).copied();
+            let snapshot = snapshot.unwrap_or_default();
+            moves.push(MoveStatus {
                 shard: *shard,
-                from: leaving.pop().map(|(_, placed)| cluster.called(placed.node)).unwrap_or_default(),
-                to: cluster.called(placed.node),
-                bytes: arriving.bytes,
-                total: arriving.total,
-                seconds_left: Some(arriving.seconds_left).filter(|seconds| *seconds > 0),
+                from: leaving.pop().map(|(_, placed)| cluster.display_name(placed.node)).unwrap_or_default(),
+                to: cluster.display_name(placed.node),
+                bytes: snapshot.bytes,
+                total: snapshot.total,
+                seconds_left: Some(snapshot.seconds_left).filter(|seconds| *seconds > 0),
             });
         }
-        all.extend(leaving.into_iter().map(|(_, placed)| MoveStatus {
+
+        moves.extend(leaving.into_iter().map(|(_, placed)| MoveStatus {
             shard: *shard,
-            from: cluster.called(placed.node),
+            from: cluster.display_name(placed.node),
             to: String::new(),
             bytes: 0,
             total: 0,
             seconds_left: None,
         }));
     }
-    all
+    moves
 }
 
-/// Has `changes` begin; false when the state has changed meanwhile.
-async fn begin(context: &Context, cluster: &Cluster, changes: &[ReplicaChange]) -> Result<bool, Failure> {
-    let Some(command) = meta::rearrange(cluster, changes) else { return Ok(false) };
-    let name = |node: Option<NodeId>| node.map_or_else(|| "-".to_owned(), |node| cluster.called(node));
+/// Starts the replica `changes`. Returns false if the cluster state has changed meanwhile.
+async fn start_moves(
+    context: &Context,
+    cluster: &Cluster,
+    changes: &[ReplicaChange],
+) -> Result<bool, Failure> {
+    let Some(command) = meta::start_replica_changes(cluster, changes) else { return Ok(false) };
+    let name = |node: Option<NodeId>| node.map_or_else(|| "-".to_owned(), |node| cluster.display_name(node));
     for ReplicaChange { shard, from, to } in changes {
         tracing::info!(shard = shard.0, from = name(*from), to = name(*to), "moving a replica");
     }
-    let begun = context.command(&command).await?;
-    context.meta_changed(cluster).await;
-    Ok(begun)
+    let is_started = context.commit_command(&command).await?;
+    context.wait_for_cluster_change(cluster).await;
+    Ok(is_started)
 }
 
-fn late() -> Failure {
-    Failure::unavailable("the cluster state is being changed concurrently; try again", RETRY)
+fn concurrent_change_error() -> Failure {
+    Failure::unavailable("the cluster state is being changed concurrently; try again", RETRY_AFTER)
 }
 
-/// The state, if all nodes know of moves.
-fn movable(context: &Context) -> Result<std::sync::Arc<Cluster>, Failure> {
-    let cluster = context.cluster()?;
-    let old = cluster.members.values().find(|member| !member.knows_moves());
-    match old {
+/// Returns the cluster state. Fails unless all nodes support replica moves.
+fn cluster_supporting_moves(context: &Context) -> Result<std::sync::Arc<Cluster>, Failure> {
+    let cluster = context.cluster_state()?;
+    let outdated = cluster.members.values().find(|member| !member.supports_moves());
+    match outdated {
         Some(member) => Err(Failure::invalid(format!(
             "replicas can move only once all nodes run this version, and node {} does not yet",
             member.name
@@ -192,32 +216,34 @@ fn movable(context: &Context) -> Result<std::sync::Arc<Cluster>, Failure> {
     }
 }
 
-/// Has the copy of a shard on node `from` move to node `to`.
-pub(crate) async fn move_copy(
+/// Starts moving the replica of `shard` from node `from` to node `to`.
+pub(crate) async fn move_replica(
     local: &LocalShards,
     shard: ShardId,
     from: &str,
     to: &str,
 ) -> Result<(), Failure> {
-    for _ in 0..TRIES {
-        let cluster = movable(&local.context)?;
-        let nodes = (cluster.named(from)?, cluster.named(to)?);
-        let mut layout = survey(local, &cluster).await.0;
-        let copies = layout.shards.get(&shard);
-        let copies = copies.ok_or_else(|| Failure::invalid(format!("there is no shard {shard}")))?;
-        if !copies.on.contains(&nodes.0) {
+    for _ in 0..MAX_ATTEMPTS {
+        let cluster = cluster_supporting_moves(&local.context)?;
+        let nodes = (cluster.resolve_member(from)?, cluster.resolve_member(to)?);
+        let mut layout = collect_layout(local, &cluster).await.0;
+
+        let replicas = layout.shards.get(&shard);
+        let replicas = replicas.ok_or_else(|| Failure::invalid(format!("there is no shard {shard}")))?;
+        if !replicas.nodes.contains(&nodes.0) {
             return Err(Failure::invalid(format!(
                 "node {from} has no replica of shard {shard}, or it is already leaving"
             )));
         }
-        if copies.on.contains(&nodes.1) {
+        if replicas.nodes.contains(&nodes.1) {
             return Err(Failure::invalid(format!("node {to} already has a replica of shard {shard}")));
         }
-        match layout.nodes.get(&nodes.1).map(|(_, room)| room) {
+
+        match layout.nodes.get(&nodes.1).map(|(_, capacity)| capacity) {
             Some(NodeCapacity::Open) => {}
             Some(NodeCapacity::Closed) => {
                 let reason = format!("node {to} is unreachable, or its disk is full");
-                return Err(Failure::unavailable(reason, RETRY));
+                return Err(Failure::unavailable(reason, RETRY_AFTER));
             }
             Some(NodeCapacity::Drained) => {
                 let reason = format!("node {to} is drained: run isobar cluster undrain {to} to use it again");
@@ -228,75 +254,85 @@ pub(crate) async fn move_copy(
             }
             None => return Err(Failure::invalid(format!("node {to} stores no data (--role)"))),
         }
-        if copies.stuck {
-            return Err(Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY));
+
+        if replicas.is_leaderless {
+            return Err(Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY_AFTER));
         }
 
-        // The operator has chosen this node, so only the limit itself applies.
+        // The operator has chosen this node, so only the space limit itself applies, without
+        // headroom.
         if let Some(target) = layout.space.as_mut().and_then(|space| space.nodes.get_mut(&nodes.1)) {
             target.headroom = 0.0;
         }
-        if !layout.accepts(shard, nodes.1) {
+        if !layout.can_accept_replica(shard, nodes.1) {
             let reason = format!(
                 "node {to} is not known to have room for shard {shard} on its disk and within retention-size"
             );
-            return Err(Failure::unavailable(reason, RETRY));
+            return Err(Failure::unavailable(reason, RETRY_AFTER));
         }
 
         let change = ReplicaChange { shard, from: Some(nodes.0), to: Some(nodes.1) };
-        if begin(&local.context, &cluster, &[change]).await? {
+        if start_moves(&local.context, &cluster, &[change]).await? {
             return Ok(());
         }
     }
-    Err(late())
+    Err(concurrent_change_error())
 }
 
-/// Has a node have no copies, or have some again.
-pub(crate) async fn drain(
+/// Marks a node as drained, so that its replicas move away, or lets it hold replicas again.
+pub(crate) async fn set_node_drained(
     local: &LocalShards,
     node: &str,
     drained: bool,
-    fewer_zones: bool,
+    allow_fewer_zones: bool,
 ) -> Result<(), Failure> {
     let context = &local.context;
-    for _ in 0..TRIES {
-        let cluster = if drained { movable(context)? } else { context.cluster()? };
-        let id = cluster.named(node)?;
+    for _ in 0..MAX_ATTEMPTS {
+        let cluster = if drained { cluster_supporting_moves(context)? } else { context.cluster_state()? };
+        let id = cluster.resolve_member(node)?;
         if cluster.drained.contains(&id) == drained {
             return Ok(());
         }
-        let refused = drained.then(|| layout(&cluster).cannot_drain(id, fewer_zones)).flatten();
-        if let Some(reason) = refused {
+
+        let rejection = drained
+            .then(|| layout_from_meta(&cluster).drain_rejection_reason(id, allow_fewer_zones))
+            .flatten();
+        if let Some(reason) = rejection {
             return Err(Failure::invalid(format!("node {node} cannot be drained: {reason}")));
         }
-        let done = context.command(&meta::set_drained(id, &cluster.members[&id], drained)).await?;
-        context.meta_changed(&cluster).await;
-        if done {
+
+        let is_applied =
+            context.commit_command(&meta::set_drained(id, &cluster.members[&id], drained)).await?;
+        context.wait_for_cluster_change(&cluster).await;
+        if is_applied {
             return Ok(());
         }
     }
-    Err(late())
+    Err(concurrent_change_error())
 }
 
-/// What would move until all is as it should be; or, if not only asked for, what begins to at once.
+/// Starts rebalancing and returns the moves that start now. With `dry_run`, changes nothing and
+/// returns all moves that balancing needs.
 pub(crate) async fn rebalance(local: &LocalShards, dry_run: bool) -> Result<Vec<PlannedMove>, Failure> {
-    for _ in 0..TRIES {
-        let cluster = movable(&local.context)?;
-        let (mut layout, loads) = survey(local, &cluster).await;
-        let changes = if dry_run { layout.plan() } else { layout.begin(true) };
-        let name = |node: Option<NodeId>| node.map(|node| cluster.called(node)).unwrap_or_default();
-        let told = changes.iter().map(|ReplicaChange { shard, from, to }| PlannedMove {
+    for _ in 0..MAX_ATTEMPTS {
+        let cluster = cluster_supporting_moves(&local.context)?;
+        let (mut layout, loads) = collect_layout(local, &cluster).await;
+        let changes = if dry_run { layout.plan_all_changes() } else { layout.start_changes(true) };
+
+        let name = |node: Option<NodeId>| node.map(|node| cluster.display_name(node)).unwrap_or_default();
+        let moves = changes.iter().map(|ReplicaChange { shard, from, to }| PlannedMove {
             shard: *shard,
             from: name(*from),
             to: name(*to),
             bytes: loads.get(shard).map_or(0, |load| load.0),
         });
-        let told = told.collect();
-        if dry_run || changes.is_empty() || begin(&local.context, &cluster, &changes).await? {
-            return Ok(told);
+        let moves = moves.collect();
+
+        if dry_run || changes.is_empty() || start_moves(&local.context, &cluster, &changes).await? {
+            return Ok(moves);
         }
     }
-    Err(late())
+    Err(concurrent_change_error())
 }
 
 #[cfg(test)]
@@ -306,48 +342,60 @@ mod tests {
 
     use super::*;
     use crate::context::transfers::IncomingSnapshot;
-    use crate::meta::tests::cluster_of;
+    use crate::meta::tests::test_cluster;
 
     #[test]
-    fn what_moves_is_told_until_the_old_copy_is_gone() {
-        let mut cluster = cluster_of(4, 3);
-        let told = |votes: bool, cluster: &Cluster| -> BTreeMap<NodeId, Option<OwnStatus>> {
-            let own = |node: NodeId| {
-                let mut own = OwnStatus::default();
+    fn move_is_reported_until_the_old_replica_is_removed() {
+        let mut cluster = test_cluster(4, 3);
+        let statuses = |votes: bool, cluster: &Cluster| -> BTreeMap<NodeId, Option<NodeStatus>> {
+            let status_of = |node: NodeId| {
+                let mut status = NodeStatus::default();
                 for (_, replica, placed) in cluster.replicas_on(node) {
-                    own.replicas.insert(
+                    status.replicas.insert(
                         replica.0,
-                        ReplicaView { votes: votes || placed.founder, ..ReplicaView::default() },
+                        ReplicaView { is_voter: votes || placed.is_initial, ..ReplicaView::default() },
                     );
                 }
-                own.arriving.insert(ShardId(1), IncomingSnapshot { bytes: 5, total: 10, seconds_left: 7 });
-                own
+                status
+                    .incoming_snapshots
+                    .insert(ShardId(1), IncomingSnapshot { bytes: 5, total: 10, seconds_left: 7 });
+                status
             };
-            cluster.members.keys().map(|node| (*node, Some(own(*node)))).collect()
+            cluster.members.keys().map(|node| (*node, Some(status_of(*node)))).collect()
         };
-        assert_eq!(under_way(&cluster, &told(true, &cluster)), []);
+
+        assert_eq!(moves_in_progress(&cluster, &statuses(true, &cluster)), []);
+
         let shard = ShardId(1);
-        let here: Vec<NodeId> = cluster.staying(shard).map(|(_, placed)| placed.node).collect();
-        let free = *cluster.members.keys().find(|node| !here.contains(node)).unwrap();
-        let of_shard = cluster.replicas.get_mut(&shard).unwrap();
-        of_shard.values_mut().next().unwrap().leaving = true;
-        of_shard.insert(ReplicaId(999), meta::PlacedReplica { node: free, founder: false, leaving: false });
+        let replica_nodes: Vec<NodeId> =
+            cluster.staying_replicas(shard).map(|(_, placed)| placed.node).collect();
+        let target = *cluster.members.keys().find(|node| !replica_nodes.contains(node)).unwrap();
+        let shard_replicas = cluster.replicas.get_mut(&shard).unwrap();
+        shard_replicas.values_mut().next().unwrap().leaving = true;
+        shard_replicas
+            .insert(ReplicaId(999), meta::PlacedReplica { node: target, is_initial: false, leaving: false });
+
         let expected = MoveStatus {
             shard,
-            from: cluster.called(here[0]),
-            to: cluster.called(free),
+            from: cluster.display_name(replica_nodes[0]),
+            to: cluster.display_name(target),
             bytes: 5,
             total: 10,
             seconds_left: Some(7),
         };
         for votes in [false, true] {
-            assert_eq!(under_way(&cluster, &told(votes, &cluster)), std::slice::from_ref(&expected));
+            assert_eq!(
+                moves_in_progress(&cluster, &statuses(votes, &cluster)),
+                std::slice::from_ref(&expected)
+            );
         }
+
         cluster.replicas.get_mut(&shard).unwrap().retain(|_, placed| !placed.leaving);
-        assert_eq!(under_way(&cluster, &told(true, &cluster)), []);
-        // A copy less.
+        assert_eq!(moves_in_progress(&cluster, &statuses(true, &cluster)), []);
+
+        // A replica that is removed without a replacement has no target.
         cluster.replicas.get_mut(&shard).unwrap().get_mut(&ReplicaId(999)).unwrap().leaving = true;
-        let told = under_way(&cluster, &told(true, &cluster));
-        assert_eq!((told.len(), told[0].to.as_str()), (1, ""));
+        let moves = moves_in_progress(&cluster, &statuses(true, &cluster));
+        assert_eq!((moves.len(), moves[0].to.as_str()), (1, ""));
     }
 }

@@ -15,9 +15,9 @@ use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, GroupId, LogConfig, LogId, Vote, Wal};
 use storage::{IncomingState, Store, Subject};
 
-use super::recover::with_voters;
+use super::recover::mark_with_voters;
 use crate::ReplicationError;
-use crate::data_dir::{MembershipState, random};
+use crate::data_dir::{MembershipState, random_id};
 use crate::maintenance::retention_record::suspend_size_limit;
 use crate::meta::Cluster;
 use crate::meta::members::{Member, NodeFacts};
@@ -25,14 +25,15 @@ use crate::meta::restored::RestoredCluster;
 use crate::meta::settings::RestoreMode;
 use crate::raft::target::Target;
 
-/// Bytes of the segments of a copy's log, which has next to nothing in it; the node that starts on it makes larger ones.
+/// The WAL segment size of a new data directory, in bytes. Its WAL is almost empty; the node that
+/// starts on it creates larger segments.
 const SEGMENT_BYTES: u64 = 1 << 20;
 const MAX_PARTS: u32 = 1000;
 
-/// Where the state of a shard is.
+/// The location of a shard's state.
 pub(super) enum ShardLocation {
-    /// In this node's database, as that replica's.
-    Here(ReplicaId),
+    /// In the local database, stored under this replica id.
+    Local(ReplicaId),
     /// Fetched from another node.
     Fetched(IncomingState),
 }
@@ -45,7 +46,7 @@ pub struct RestorePart {
 }
 
 impl RestorePart {
-    /// Part `number` of `count`, counted from 1.
+    /// Creates part `number` of `count`, counted from 1.
     pub fn new(number: u32, count: u32) -> Result<Self, String> {
         if !(1..=count).contains(&number) || count > MAX_PARTS {
             return Err(format!("expected K/N with 1 <= K <= N <= {MAX_PARTS}, such as 2/6"));
@@ -53,25 +54,25 @@ impl RestorePart {
         Ok(Self { index: number - 1, count })
     }
 
-    /// The number of parts.
+    /// Returns the number of parts of the restore.
     pub fn count(self) -> u32 {
         self.count
     }
 
     /// Whether this part holds the state of a group.
-    pub fn includes(self, subject: Subject) -> bool {
+    pub fn includes_group(self, subject: Subject) -> bool {
         match subject {
             Subject::Meta => true,
-            Subject::Shard(shard) => self.index_of(shard) == self.index,
+            Subject::Shard(shard) => self.part_index_of(shard) == self.index,
         }
     }
 
-    fn index_of(self, shard: ShardId) -> u32 {
+    fn part_index_of(self, shard: ShardId) -> u32 {
         shard.0 % self.count
     }
 }
 
-/// The only part.
+/// The default is a restore into a single directory.
 impl Default for RestorePart {
     fn default() -> Self {
         Self { index: 0, count: 1 }
@@ -89,7 +90,7 @@ impl FromStr for RestorePart {
     }
 }
 
-/// The node to create.
+/// The description of a node to create from copied state.
 pub(super) struct NewNode<'a> {
     pub(super) original: &'a Cluster,
     /// The record of each member until its first start.
@@ -101,18 +102,19 @@ pub(super) struct NewNode<'a> {
 }
 
 impl NewNode<'_> {
-    /// Makes the `store` in `dir` that of this node, closes it and creates its WAL. Returns the contents of its NODE file.
-    pub(super) fn create(
+    /// Converts the `store` in `dir` into this node's database, closes it and creates the WAL.
+    /// Returns the contents of the NODE file.
+    pub(super) fn create_data_dir(
         self,
         dir: &Path,
         store: Arc<Store>,
     ) -> Result<(NodeId, MembershipState), ReplicationError> {
-        let cluster = self.plan(store.meta().mark().0);
+        let cluster = self.plan_cluster(store.meta().applied_mark().0);
         let (node, member) = &cluster.members[self.part.index as usize];
 
         let voters = cluster.members.iter().map(|(node, member)| (ReplicaId(member.meta_replica), *node));
-        let (start, mark) = with_voters(&Target::Meta(Arc::clone(&store)), voters)?;
-        let mut writes = cluster.writes(self.original);
+        let (start, mark) = mark_with_voters(&Target::Meta(Arc::clone(&store)), voters)?;
+        let mut writes = cluster.meta_writes(self.original);
         writes.extend(suspend_size_limit(store.meta())?);
         store.meta().apply(LogIndex(start.index), &writes, &mark)?;
         let mut logs = vec![(ReplicaId(member.meta_replica), start)];
@@ -121,10 +123,10 @@ impl NewNode<'_> {
         for (id, location) in self.shards {
             let (replica, _) = cluster.replicas[&id];
             if let ShardLocation::Fetched(incoming) = location {
-                store.install(Subject::Shard(id), replica, &incoming)?;
+                store.install_snapshot(Subject::Shard(id), replica, &incoming)?;
             }
             let shard = store.shard(id, replica)?;
-            let (start, mark) = with_voters(&Target::Shard(Arc::clone(&shard)), [(replica, *node)])?;
+            let (start, mark) = mark_with_voters(&Target::Shard(Arc::clone(&shard)), [(replica, *node)])?;
             shard.set_mark(LogIndex(start.index), &mark);
             logs.push((replica, start));
             shards.push(shard);
@@ -136,11 +138,11 @@ impl NewNode<'_> {
         Ok((*node, MembershipState::Member { cluster_id: cluster.id, meta_replica: member.meta_replica }))
     }
 
-    fn plan(&self, meta_index: LogIndex) -> RestoredCluster {
+    fn plan_cluster(&self, meta_index: LogIndex) -> RestoredCluster {
         let count = u64::from(self.part.count);
         // Parts of another backup, or with other options, belong to another cluster and are rejected as peers.
         let id = match count {
-            1 => random(),
+            1 => random_id(),
             _ => derive_id(&[self.original.id, meta_index.0, count, self.mode as u64]),
         };
 
@@ -164,11 +166,11 @@ impl NewNode<'_> {
         let mut replicas = BTreeMap::new();
         for shard in self.original.map.all_shards() {
             let replica = match self.shards.get(&shard) {
-                Some(ShardLocation::Here(replica)) => *replica,
+                Some(ShardLocation::Local(replica)) => *replica,
                 _ => ReplicaId(next_replica),
             };
             next_replica += 1;
-            replicas.insert(shard, (replica, members[self.part.index_of(shard) as usize].0));
+            replicas.insert(shard, (replica, members[self.part.part_index_of(shard) as usize].0));
         }
         RestoredCluster { id, members, replicas, next_replica, mode: self.mode }
     }

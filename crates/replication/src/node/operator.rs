@@ -7,35 +7,42 @@ use std::time::Duration;
 use model::seam::{BoxFuture, ClusterStatus, ClusterView, PlannedMove};
 use model::{Failure, ShardId};
 
-use crate::error::RETRY;
-use crate::maintenance::retention_report::notes;
+use crate::error::RETRY_AFTER;
+use crate::maintenance::retention_report::status_notes;
 use crate::meta::set_settings;
 use crate::node::Replication;
 
-/// How often a change is tried again that others got ahead of, and the pause before that.
-const TRIES: (usize, Duration) = (10, Duration::from_millis(200));
+/// The number of attempts for a change that conflicts with concurrent changes, and the delay
+/// between them.
+const RETRY_POLICY: (usize, Duration) = (10, Duration::from_millis(200));
 
-/// How long a node has to say what its remote write queue holds.
+/// The timeout for a node to report the contents of its remote write queue.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// What the HTTP interface shows and changes of the cluster.
+/// The cluster status and administration behind the HTTP API.
 #[derive(Debug)]
 pub struct Operator(pub Arc<Replication>);
 
 impl Operator {
-    /// The name under which a node tells, in words, what its remote write queue still holds; with nothing when it is empty.
-    pub const UNSENT: &str = "remote-write-unsent";
+    /// The name of the request for a description of a node's unsent remote write data. The response
+    /// is empty if the queue is.
+    pub const UNSENT_DATA_REQUEST: &str = "remote-write-unsent";
 
-    /// Fails while `node` has samples that no other node would send. One that does not respond cannot be waited for.
-    pub async fn check_queue(&self, node: &str, advice: &str) -> Result<(), Failure> {
-        let (id, duties) = (self.0.parts.context.cluster()?.named(node)?, self.0.duties());
-        let late = |_| Err(Failure::unavailable("no response in time", RETRY));
-        let asked = tokio::time::timeout(QUEUE_TIMEOUT, duties.ask_node(id, Self::UNSENT, Vec::new()));
-        match asked.await.unwrap_or_else(late) {
+    /// Fails while `node` has queued samples that no other node would send. Succeeds if the node
+    /// does not respond, because it cannot be waited for.
+    pub async fn check_remote_write_drained(&self, node: &str, advice: &str) -> Result<(), Failure> {
+        let (id, coordinator) =
+            (self.0.parts.context.cluster_state()?.resolve_member(node)?, self.0.coordinator());
+        let timed_out = |_| Err(Failure::unavailable("no response in time", RETRY_AFTER));
+        let request = tokio::time::timeout(
+            QUEUE_TIMEOUT,
+            coordinator.request_node(id, Self::UNSENT_DATA_REQUEST, Vec::new()),
+        );
+        match request.await.unwrap_or_else(timed_out) {
             Ok(unsent) if unsent.is_empty() => Ok(()),
             Ok(unsent) => {
                 let unsent = String::from_utf8_lossy(&unsent);
-                Err(Failure::unavailable(format!("node {node} still has {unsent}; {advice}"), RETRY))
+                Err(Failure::unavailable(format!("node {node} still has {unsent}; {advice}"), RETRY_AFTER))
             }
             Err(error) => {
                 tracing::warn!(%node, %error, "failed to check whether the node's remote write queue is empty");
@@ -44,22 +51,23 @@ impl Operator {
         }
     }
 
-    async fn change(&self, changes: &[(String, String)]) -> Result<(), Failure> {
+    async fn apply_setting_changes(&self, changes: &[(String, String)]) -> Result<(), Failure> {
         let context = &self.0.parts.context;
-        let (tries, pause) = TRIES;
-        for _ in 0..tries {
-            let cluster = context.cluster()?;
-            let new =
-                cluster.changed_settings(changes).map_err(|error| Failure::invalid(error.to_string()))?;
+        let (attempts, delay) = RETRY_POLICY;
+        for _ in 0..attempts {
+            let cluster = context.cluster_state()?;
+            let new = cluster
+                .settings_with_changes(changes)
+                .map_err(|error| Failure::invalid(error.to_string()))?;
             if new.values == cluster.settings.values
-                || context.command(&set_settings(&cluster.settings, &new)).await?
+                || context.commit_command(&set_settings(&cluster.settings, &new)).await?
             {
                 return Ok(());
             }
-            // The state here may be a little behind what was committed.
-            tokio::time::sleep(pause).await;
+            // The local state may lag slightly behind the committed one.
+            tokio::time::sleep(delay).await;
         }
-        Err(Failure::unavailable("the settings are being changed concurrently; try again", RETRY))
+        Err(Failure::unavailable("the settings are being changed concurrently; try again", RETRY_AFTER))
     }
 }
 
@@ -69,7 +77,7 @@ impl ClusterView for Operator {
     }
 
     fn change_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move { self.change(&changes).await })
+        Box::pin(async move { self.apply_setting_changes(&changes).await })
     }
 
     fn transfer_leader(&self, shard: ShardId, node: String) -> BoxFuture<'_, Result<(), Failure>> {
@@ -78,32 +86,48 @@ impl ClusterView for Operator {
 
     fn remove_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
-            self.check_queue(&node, "try again when they are sent, or stop the node first to discard them")
-                .await?;
+            self.check_remote_write_drained(
+                &node,
+                "try again when they are sent, or stop the node first to discard them",
+            )
+            .await?;
             self.0.remove_node(node).await
         })
     }
 
-    fn notes(&self) -> Vec<String> {
-        let mut all = ClusterView::notes(&*self.0);
-        all.extend(notes(&self.0.parts.local));
-        all
+    fn operator_notices(&self) -> Vec<String> {
+        let mut all_notes = ClusterView::operator_notices(&*self.0);
+        all_notes.extend(status_notes(&self.0.parts.local));
+        all_notes
     }
 
     fn replace_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
         self.0.replace_node(node)
     }
 
-    fn move_copy(&self, shard: ShardId, from: String, to: String) -> BoxFuture<'_, Result<(), Failure>> {
-        self.0.move_copy(shard, from, to)
+    fn start_replica_move(
+        &self,
+        shard: ShardId,
+        from: String,
+        to: String,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
+        self.0.start_replica_move(shard, from, to)
     }
 
-    fn drain(&self, node: String, drained: bool, fewer_zones: bool) -> BoxFuture<'_, Result<(), Failure>> {
+    fn set_drained(
+        &self,
+        node: String,
+        drained: bool,
+        fewer_zones: bool,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
-            self.0.drain(node.clone(), drained, fewer_zones).await?;
+            self.0.set_drained(node.clone(), drained, fewer_zones).await?;
             if drained {
-                self.check_queue(&node, "its replicas are being moved; repeat this until the queue is empty")
-                    .await?;
+                self.check_remote_write_drained(
+                    &node,
+                    "its replicas are being moved; repeat this until the queue is empty",
+                )
+                .await?;
             }
             Ok(())
         })

@@ -1,7 +1,7 @@
 //! Serves peers: routes Raft messages to their groups, writes to local leaders and reads to local replicas.
 //!
-//! Cluster management requests go to `membership`, and query fragments to the handler set by
-//! `Replication::answer_fragments`.
+//! Cluster management requests go to `membership`, and query fragments to the runner set by
+//! `Replication::set_fragment_runner`.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use rpc::{AdmissionKind, Identity, PeerService, ReadRejection, ReadRequirement, 
 
 use super::handlers;
 use crate::coordination;
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::node::NodeParts;
 use crate::raft::group::LeadError;
 use crate::raft::types::RaftLogId;
@@ -26,54 +26,58 @@ use crate::raft::wire::{Message, RaftResponse};
 use crate::shard::file_repair::FileRequest;
 use crate::shard::{LocalShards, catch_up};
 
-/// Who evaluates plan fragments of other nodes' queries, once that is known.
-pub(crate) type Fragments = RwLock<Option<Arc<dyn FragmentRunner>>>;
+/// Holds the runner that evaluates plan fragments of other nodes' queries, once it is set.
+pub(crate) type SharedFragmentRunner = RwLock<Option<Arc<dyn FragmentRunner>>>;
 
-/// Answers peers for this node.
+/// Handles the requests that peers send to this node.
 pub(crate) struct PeerHandler {
     parts: Weak<NodeParts>,
-    fragments: Arc<Fragments>,
+    fragment_runner: Arc<SharedFragmentRunner>,
 }
 
 impl PeerHandler {
-    pub(crate) fn new(parts: &Arc<NodeParts>, fragments: Arc<Fragments>) -> Self {
+    pub(crate) fn new(parts: &Arc<NodeParts>, fragment_runner: Arc<SharedFragmentRunner>) -> Self {
         // Weak: connections that are being served must not keep the node's files open.
-        Self { parts: Arc::downgrade(parts), fragments }
+        Self { parts: Arc::downgrade(parts), fragment_runner }
     }
 
-    fn parts(&self) -> Result<Arc<NodeParts>, Failure> {
-        self.parts.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY))
+    fn upgrade_parts(&self) -> Result<Arc<NodeParts>, Failure> {
+        self.parts.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
     }
 }
 
 impl LocalShards {
-    async fn answer_raft(
+    async fn handle_raft_message(
         self: &Arc<Self>,
         from: NodeId,
         replica: u64,
         message: Bytes,
     ) -> Result<RaftResponse, Failure> {
         let message = Message::decode(message).map_err(|error| Failure::invalid(error.to_string()))?;
-        let group = self.context.group(replica)?;
+        let group = self.context.group_by_replica(replica)?;
         let raft = group.raft();
-        let failed =
-            |error: &dyn std::fmt::Display| Failure::unavailable(format!("{}: {error}", group.name), RETRY);
+        let failed = |error: &dyn std::fmt::Display| {
+            Failure::unavailable(format!("{}: {error}", group.name), RETRY_AFTER)
+        };
+
         match message {
             Message::Append(mut request) => {
                 let committed = request.leader_commit.as_ref().map_or(0, RaftLogId::index);
                 if !request.entries.is_empty() {
                     group.wake();
-                    if self.context.guard.refuses_entries(|| self.context.log.room()) {
+                    if self.context.disk_guard.rejects_entries(|| self.context.log.available_bytes()) {
                         return Ok(RaftResponse::NoSpace);
                     }
                 }
-                let is_deferred = group.lazy_commit.defer(&mut request);
-                let answer = raft.append_entries(request).await.map_err(|error| failed(&error))?;
-                // Stale reads wait for what is noted, also when the leader is never heard again.
-                if !is_deferred && !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-                    self.context.last_contact.note(replica, LogIndex(committed));
+
+                let is_deferred = group.lazy_commit.defer_commit(&mut request);
+                let response = raft.append_entries(request).await.map_err(|error| failed(&error))?;
+                // Stale reads wait for the recorded commit index, even if the leader is never heard
+                // from again.
+                if !is_deferred && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                    self.context.last_contact.record_contact(replica, LogIndex(committed));
                 }
-                Ok(RaftResponse::Append(answer))
+                Ok(RaftResponse::Append(response))
             }
             Message::Vote(request) => {
                 group.wake();
@@ -88,20 +92,23 @@ impl LocalShards {
                 if let Some(reason) = self.quarantine.reason(replica) {
                     return Err(failed(&reason));
                 }
-                let answer = raft.handle_transfer_leader(request).await;
-                answer.map(RaftResponse::Transfer).map_err(|error| failed(&error))
+                let response = raft.handle_transfer_leader(request).await;
+                response.map(RaftResponse::Transfer).map_err(|error| failed(&error))
             }
-            // Up to where the sender's state goes is told by the state itself: it may go further by then.
+            // Ignore the snapshot's metadata: the fetched state carries its own position, which may
+            // be newer.
             Message::Snapshot { vote, meta: _ } => {
                 group.wake();
-                catch_up::receive(self, &group, from, vote).await.map(RaftResponse::Snapshot)
+                catch_up::fetch_and_install_snapshot(self, &group, from, vote)
+                    .await
+                    .map(RaftResponse::Snapshot)
             }
         }
     }
 }
 
-/// A leader's refusal as peers hear it.
-fn refusal(error: LeadError) -> ReadRejection {
+/// Converts a leader's error into the rejection that is sent to peers.
+fn to_read_rejection(error: LeadError) -> ReadRejection {
     match error {
         LeadError::NotLeader(leader) => ReadRejection::NotLeader(leader),
         LeadError::Failed(failure) => ReadRejection::Failed(failure),
@@ -109,35 +116,42 @@ fn refusal(error: LeadError) -> ReadRejection {
 }
 
 impl PeerService for PeerHandler {
-    fn admits(&self, from: NodeId, entry: AdmissionKind) -> Result<(), Failure> {
-        self.parts()?.context.admits(from, entry)
+    fn check_admission(&self, from: NodeId, kind: AdmissionKind) -> Result<(), Failure> {
+        self.upgrade_parts()?.context.check_peer_admission(from, kind)
     }
 
-    fn name_of(&self, from: NodeId) -> String {
+    fn node_name(&self, from: NodeId) -> String {
         let cluster = self.parts.upgrade().and_then(|parts| parts.context.cluster.load_full());
-        cluster.map_or_else(|| from.to_string(), |cluster| cluster.called(from))
+        cluster.map_or_else(|| from.to_string(), |cluster| cluster.display_name(from))
     }
 
-    fn raft(&self, from: NodeId, group: u64, message: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(async move { Ok(self.parts()?.local.answer_raft(from, group, message).await?.encode()) })
+    fn handle_raft_message(
+        &self,
+        from: NodeId,
+        group: u64,
+        message: Bytes,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(async move {
+            Ok(self.upgrade_parts()?.local.handle_raft_message(from, group, message).await?.encode())
+        })
     }
 
-    fn write(
+    fn write_batch(
         &self,
         _from: NodeId,
         shard: ShardId,
         batch: ShardBatch,
-        _limit: Duration,
+        _timeout: Duration,
     ) -> BoxFuture<'_, Result<ShardReport, ShardWriteError>> {
         Box::pin(async move {
-            let parts = self.parts().map_err(ShardWriteError::Failed)?;
-            parts.local.write_here(shard, Arc::new(batch)).await
+            let parts = self.upgrade_parts().map_err(ShardWriteError::Failed)?;
+            parts.local.write_as_leader(shard, Arc::new(batch)).await
         })
     }
 
-    fn read_index(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
+    fn read_indexes(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
         Box::pin(async move {
-            let parts = match self.parts() {
+            let parts = match self.upgrade_parts() {
                 Ok(parts) => parts,
                 Err(failure) => {
                     return shards.iter().map(|_| Err(ReadRejection::Failed(failure.clone()))).collect();
@@ -145,60 +159,70 @@ impl PeerService for PeerHandler {
             };
             let indexes = shards.into_iter().map(|shard| {
                 let parts = Arc::clone(&parts);
-                async move { parts.local.read_index_here(shard).await.map_err(refusal) }
+                async move { parts.local.read_index_as_leader(shard).await.map_err(to_read_rejection) }
             });
             futures::future::join_all(indexes).await
         })
     }
 
-    fn replica(
+    fn wait_for_replica(
         &self,
         shard: ShardId,
-        need: ReadRequirement,
+        requirement: ReadRequirement,
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
         Box::pin(async move {
-            let parts = self.parts()?;
-            let handle = parts.local.ready(shard).await?;
-            match need {
+            let parts = self.upgrade_parts()?;
+            let handle = parts.local.wait_for_replica(shard).await?;
+            match requirement {
                 ReadRequirement::Applied(index) => {
                     handle.group.wait_applied(index, parts.context.config.leader_wait).await?
                 }
-                ReadRequirement::MaxStaleness(age) => parts.local.fresh_within(shard, &handle, age).await?,
+                ReadRequirement::MaxStaleness(age) => {
+                    parts.local.wait_until_fresh(shard, &handle, age).await?
+                }
             }
             Ok(handle.shard.reader())
         })
     }
 
     fn read_budget(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
-        match &*self.fragments.read() {
+        match &*self.fragment_runner.read() {
             Some(runner) => runner.read_budget(tenant, limits),
             // The node is starting or stopping.
             None => QueryBudget::new(limits.memory_bytes),
         }
     }
 
-    fn fragment(&self, _from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        let runner = self.fragments.read().clone();
+    fn evaluate_fragment(&self, _from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        let runner = self.fragment_runner.read().clone();
         Box::pin(async move {
-            if let Some(answer) = coordination::answer_peer(&self.parts()?.duties, &fragment).await {
-                return answer;
+            if let Some(response) =
+                coordination::handle_peer_request(&self.upgrade_parts()?.coordinator, &fragment).await
+            {
+                return response;
             }
-            // A node that has just started, or is stopping: another replica may answer.
-            let waits = || Failure::unavailable("this node currently evaluates no query fragments", RETRY);
-            runner.ok_or_else(waits)?.run(fragment.into()).await
+            // Without a runner the node is starting or stopping, and another replica may serve the
+            // fragment.
+            let no_runner =
+                || Failure::unavailable("this node currently evaluates no query fragments", RETRY_AFTER);
+            runner.ok_or_else(no_runner)?.run_encoded_fragment(fragment.into()).await
         })
     }
 
-    fn meta(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn handle_meta_request(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let from = from.clone();
-        Box::pin(async move { handlers::answer(&*self.parts()?, &from, &body).await })
+        Box::pin(async move { handlers::handle_cluster_request(&*self.upgrade_parts()?, &from, &body).await })
     }
 
-    fn snapshot(&self, _from: NodeId, what: Bytes) -> BoxFuture<'_, Result<SnapshotParts, Failure>> {
+    fn open_snapshot(
+        &self,
+        _from: NodeId,
+        descriptor: Bytes,
+    ) -> BoxFuture<'_, Result<SnapshotParts, Failure>> {
         Box::pin(async move {
-            match FileRequest::decode(&what) {
-                Some(request) => request.serve(&self.parts()?.context),
-                None => catch_up::pieces(&self.parts()?.local, &what),
+            match FileRequest::decode(&descriptor) {
+                Some(request) => request.serve_file(&self.upgrade_parts()?.context),
+                None => catch_up::serve_snapshot(&self.upgrade_parts()?.local, &descriptor),
             }
         })
     }

@@ -15,127 +15,139 @@ use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, GroupId, LogId, Vote, Wal};
 use storage::{Store, StoreConfig};
 
-use crate::data_dir::{DataDir, Identity, MembershipState, random};
+use crate::data_dir::{DataDir, Identity, MembershipState, random_id};
 use crate::meta::members::NodeFacts;
 use crate::meta::{self, Cluster};
-use crate::raft::apply::{ApplyPool, Job};
+use crate::raft::apply::{ApplyJob, ApplyPool};
 use crate::raft::encoding::AppliedMark;
-use crate::raft::log_store::{from_stored, place, raft_id};
+use crate::raft::log_store::{from_wal_entry, to_raft_log_id, to_wal_log_id};
 use crate::raft::target::Target;
 use crate::raft::types::{Membership, Peer, StoredMembership};
 use crate::{Replication, ReplicationConfig, ReplicationError};
 
-/// Bytes of log that are applied in one go.
+/// The number of log bytes that are read and applied in one batch.
 const READ_BYTES: usize = 1 << 20;
 
 impl Replication {
-    /// Makes the stopped node on the data folder of `config` a cluster of its own, whatever became of the other nodes of its
-    /// cluster. Gives what was done and what may be missing, a sentence each. Can be done again when it was cut short.
-    pub fn recover(config: &ReplicationConfig) -> Result<Vec<String>, ReplicationError> {
-        let folder = DataDir::open_to_recover(&config.data_dir)?;
-        let refused = |reason: &str| folder.refused(reason);
-        let identity = folder.identity();
+    /// Turns the stopped node in the data directory of `config` into a single-node cluster,
+    /// regardless of the other nodes of its cluster. Returns sentences that describe what was done
+    /// and which data may be missing. An interrupted recovery can be repeated.
+    pub fn recover_offline(config: &ReplicationConfig) -> Result<Vec<String>, ReplicationError> {
+        let data_dir = DataDir::open_to_recover(&config.data_dir)?;
+        let reject = |reason: &str| data_dir.rejection_error(reason);
+        let identity = data_dir.identity();
         let MembershipState::Member { meta_replica, .. } = identity.standing else {
-            return Err(refused("it belongs to no cluster; there is nothing to recover"));
+            return Err(reject("it belongs to no cluster; there is nothing to recover"));
         };
+
         let mut registry = Registry::default();
-        let dir = folder.log_dir();
+        let dir = data_dir.log_dir();
         let files = DiskFiles::new(&dir).map_err(ReplicationError::io(dir.display().to_string(), "open"))?;
         let log =
             Wal::open(Arc::new(files), config.log.clone(), Arc::new(SystemClock::new()), &mut registry)?;
-        let stored = StoreConfig { log: Some(Arc::clone(&log)), ..config.store.clone() };
-        let store = Store::open(&folder.store_dir(), stored, &mut registry)?;
+        let store_config = StoreConfig { log: Some(Arc::clone(&log)), ..config.store.clone() };
+        let store = Store::open(&data_dir.store_dir(), store_config, &mut registry)?;
+
         let pool = ApplyPool::start(1)?;
         let meta = Target::Meta(Arc::clone(&store));
-        replay(&log, &pool, &meta, meta_replica, "the meta group")?;
-        let cluster = meta::read(store.meta())?
-            .ok_or_else(|| refused("it holds no cluster state: this node had only just joined"))?;
-        if cluster.members.len() == 1 && !folder.is_recovering()? {
-            return Err(refused("its node is already the only member of its cluster: start it"));
+        replay_log(&log, &pool, &meta, meta_replica, "the meta group")?;
+        let cluster = meta::read_cluster(store.meta())?
+            .ok_or_else(|| reject("it holds no cluster state: this node had only just joined"))?;
+        if cluster.members.len() == 1 && !data_dir.is_recovering()? {
+            return Err(reject("its node is already the only member of its cluster: start it"));
         }
-        folder.set_recovering(true)?;
-        let (mut told, groups) = groups(&folder, &identity, &cluster, &store, &log, &pool, meta_replica)?;
-        begin_anew(&identity, &cluster, &store, &log, groups, meta_replica, &folder)?;
+
+        data_dir.set_recovering(true)?;
+        let (mut report, survivors) =
+            replay_shards(&data_dir, &identity, &cluster, &store, &log, &pool, meta_replica)?;
+        create_single_node_cluster(&identity, &cluster, &store, &log, survivors, meta_replica, &data_dir)?;
         pool.stop();
         log.close()?;
-        folder.set_recovering(false)?;
+        data_dir.set_recovering(false)?;
+
         let names = |keep: &dyn Fn(&NodeId) -> bool| {
             let kept = cluster.members.iter().filter(|(node, _)| keep(node));
             let mut names: Vec<&str> = kept.map(|(_, member)| member.name.as_str()).collect();
             names.sort_unstable();
             names.join(", ")
         };
-        let (own, others) = (names(&|node| *node == identity.node), names(&|node| *node != identity.node));
-        told.insert(
+        let (own_name, other_names) =
+            (names(&|node| *node == identity.node), names(&|node| *node != identity.node));
+
+        report.insert(
             0,
             format!(
-                "node {own} is now a single-node cluster, with one replica of each shard; start it as before"
+                "node {own_name} is now a single-node cluster, with one replica of each shard; start it as before"
             ),
         );
-        if !others.is_empty() {
-            told.push(format!(
-                "data that only {others} had is missing: the newest samples, which this node had not received when it last ran"
+        if !other_names.is_empty() {
+            report.push(format!(
+                "data that only {other_names} had is missing: the newest samples, which this node had not received when it last ran"
             ));
-            told.push(format!(
-                "{others} can never rejoin with their data: to grow the cluster again, start nodes with empty data directories"
+            report.push(format!(
+                "{other_names} can never rejoin with their data: to grow the cluster again, start nodes with empty data directories"
             ));
         }
-        Ok(told)
+        Ok(report)
     }
 }
 
-/// A group to go on with: its state, and whether it is there at all.
-struct Survivor {
+/// A shard of the recovered cluster, with its local replica if there is one.
+struct RecoveredShard {
     shard: ShardId,
-    /// `None` = this node has no copy: it begins empty.
+    /// The local replica. `None` if this node has none, in which case the shard starts empty.
     replica: Option<ReplicaId>,
 }
 
-/// Applies everything that the log has of this node's shards; what is to be said of them.
-fn groups(
-    folder: &DataDir,
+/// Replays the whole log of each local shard. Returns the lines for the report, and all shards with
+/// their surviving replicas.
+fn replay_shards(
+    data_dir: &DataDir,
     identity: &Identity,
     cluster: &Cluster,
     store: &Arc<Store>,
     log: &Arc<Wal>,
     pool: &ApplyPool,
     meta_replica: u64,
-) -> Result<(Vec<String>, Vec<Survivor>), ReplicationError> {
-    let own = cluster.members.get(&identity.node).map(|member| member.meta_replica);
-    if own != Some(meta_replica) {
-        return Err(folder.refused(
+) -> Result<(Vec<String>, Vec<RecoveredShard>), ReplicationError> {
+    let recorded_replica = cluster.members.get(&identity.node).map(|member| member.meta_replica);
+    if recorded_replica != Some(meta_replica) {
+        return Err(data_dir.rejection_error(
             "its replicas were being rebuilt because its data was stale: recover another node, or restore a snapshot",
         ));
     }
-    let here: BTreeMap<ShardId, ReplicaId> =
+
+    let local_replicas: BTreeMap<ShardId, ReplicaId> =
         cluster.replicas_on(identity.node).into_iter().map(|(shard, replica, _)| (shard, replica)).collect();
-    let (mut told, mut survivors) = (Vec::new(), Vec::new());
+    let (mut report, mut survivors) = (Vec::new(), Vec::new());
     for shard in cluster.map.all_shards() {
-        let mut survivor = Survivor { shard, replica: None };
-        if let Some(replica) = here.get(&shard) {
+        let mut survivor = RecoveredShard { shard, replica: None };
+        if let Some(replica) = local_replicas.get(&shard) {
             let target = Target::Shard(store.shard(shard, *replica)?);
-            let open = replay(log, pool, &target, replica.0, &format!("shard {shard}"))?;
-            if target.applied()?.last.is_some() {
+            let uncommitted = replay_log(log, pool, &target, replica.0, &format!("shard {shard}"))?;
+            if target.applied_mark()?.last.is_some() {
                 survivor.replica = Some(*replica);
             }
-            if open > 0 {
-                told.push(format!(
-                    "shard {shard}: the last {open} log entries may never have been acknowledged; they are kept"
+            if uncommitted > 0 {
+                report.push(format!(
+                    "shard {shard}: the last {uncommitted} log entries may never have been acknowledged; they are kept"
                 ));
             }
         }
+
         if survivor.replica.is_none() {
-            told.push(format!(
+            report.push(format!(
                 "shard {shard}: this node had NO REPLICA of it: all its data is missing, and it starts empty"
             ));
         }
         survivors.push(survivor);
     }
-    Ok((told, survivors))
+    Ok((report, survivors))
 }
 
-/// Applies what the log has beyond the state of `target`; how many of these entries were not known to be committed.
-fn replay(
+/// Applies the log entries beyond the state of `target`. Returns how many of them were not known to
+/// be committed.
+fn replay_log(
     log: &Arc<Wal>,
     pool: &ApplyPool,
     target: &Target,
@@ -143,98 +155,110 @@ fn replay(
     name: &str,
 ) -> Result<u64, ReplicationError> {
     let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(name, reason);
-    let state = log.state(GroupId(replica)).map_err(|error| {
+    let state = log.group_state(GroupId(replica)).map_err(|error| {
         failed(&format!("{error}; run `isobar tsdb salvage` on the directory, then try again"))
     })?;
+
     let last = state.last.map_or(0, |last| last.index);
-    let known = state.committed.map_or(0, |committed| committed.index);
-    let mut mark = target.applied()?;
+    let committed_index = state.committed.map_or(0, |committed| committed.index);
+    let mut mark = target.applied_mark()?;
     let first = mark.last.as_ref().map_or(0, |last| last.index() + 1);
-    let mut at = first.max(state.first);
-    if mark.last.is_some() && at > first && first <= last {
+    let mut next_index = first.max(state.first);
+    if mark.last.is_some() && next_index > first && first <= last {
         return Err(failed(&format!(
-            "its log begins at entry {at}, and its state ends before entry {first}"
+            "its log begins at entry {next_index}, and its state ends before entry {first}"
         )));
     }
-    while at <= last && state.last.is_some() {
-        let read = log.read(GroupId(replica), at, last + 1, READ_BYTES)?;
-        let entries = read.into_iter().map(|entry| Ok((from_stored(entry)?, None)));
+
+    while next_index <= last && state.last.is_some() {
+        let read = log.read(GroupId(replica), next_index, last + 1, READ_BYTES)?;
+        let entries = read.into_iter().map(|entry| Ok((from_wal_entry(entry)?, None)));
         let entries: VecDeque<_> = entries.collect::<std::io::Result<_>>().map_err(|error| failed(&error))?;
         if entries.is_empty() {
             break;
         }
-        at += entries.len() as u64;
+
+        next_index += entries.len() as u64;
         let (done, wait) = tokio::sync::oneshot::channel();
-        pool.submit(replica, Job { target: target.clone(), mark, entries, done });
+        pool.submit(replica, ApplyJob { target: target.clone(), mark, entries, done });
         let applied = wait.blocking_recv().map_err(|error| failed(&error))?;
         mark = applied.map_err(|unapplied| failed(&unapplied.error))?;
     }
-    Ok(last.saturating_sub(known.max(first.saturating_sub(1))))
+
+    Ok(last.saturating_sub(committed_index.max(first.saturating_sub(1))))
 }
 
 /// Makes this node the only member of a new cluster, and its replicas the only ones of their groups.
-fn begin_anew(
+fn create_single_node_cluster(
     identity: &Identity,
     cluster: &Cluster,
     store: &Arc<Store>,
     log: &Arc<Wal>,
-    survivors: Vec<Survivor>,
+    survivors: Vec<RecoveredShard>,
     meta_replica: u64,
-    folder: &DataDir,
+    data_dir: &DataDir,
 ) -> Result<(), ReplicationError> {
-    let (node, cluster_id) = (NodeId(random()), random());
-    let mut next = cluster.next_replica;
-    let (mut replicas, mut begun, mut shards) = (BTreeMap::new(), Vec::new(), Vec::new());
-    for Survivor { shard, replica } in survivors {
+    let (node, cluster_id) = (NodeId(random_id()), random_id());
+    let mut next_replica = cluster.next_replica;
+    let (mut replicas, mut log_starts, mut shards) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for RecoveredShard { shard, replica } in survivors {
         let Some(replica) = replica else {
-            replicas.insert(shard, ReplicaId(next));
-            next += 1;
+            replicas.insert(shard, ReplicaId(next_replica));
+            next_replica += 1;
             continue;
         };
+
         replicas.insert(shard, replica);
         let handle = store.shard(shard, replica)?;
-        let (at, mark) = only_voter(&Target::Shard(Arc::clone(&handle)), replica, node)?;
-        handle.set_mark(LogIndex(at.index), &mark);
-        begun.push((replica, at));
+        let (log_id, mark) = mark_with_sole_voter(&Target::Shard(Arc::clone(&handle)), replica, node)?;
+        handle.set_mark(LogIndex(log_id.index), &mark);
+        log_starts.push((replica, log_id));
         shards.push(handle);
     }
-    let (at, mark) = only_voter(&Target::Meta(Arc::clone(store)), ReplicaId(meta_replica), node)?;
-    begun.push((ReplicaId(meta_replica), at));
+
+    let (log_id, mark) =
+        mark_with_sole_voter(&Target::Meta(Arc::clone(store)), ReplicaId(meta_replica), node)?;
+    log_starts.push((ReplicaId(meta_replica), log_id));
     let mut member = cluster.members.get(&identity.node).cloned().unwrap_or_default();
     member.facts = NodeFacts::default();
-    let writes = meta::sole_member(cluster, cluster_id, node, &member, &replicas, next);
-    store.meta().apply(LogIndex(at.index), &writes, &mark)?;
+    let writes =
+        meta::single_node_cluster_writes(cluster, cluster_id, node, &member, &replicas, next_replica);
+    store.meta().apply(LogIndex(log_id.index), &writes, &mark)?;
     store.flush(&shards)?;
-    for (replica, at) in &begun {
-        let vote = Vote { term: at.term, voted_for: replica.0, committed: false };
+
+    for (replica, log_id) in &log_starts {
+        let vote = Vote { term: log_id.term, voted_for: replica.0, committed: false };
         log.save_vote(GroupId(replica.0), vote, Box::new(|_| {}))?;
-        log.purge_wait(GroupId(replica.0), *at)?;
+        log.purge_wait(GroupId(replica.0), *log_id)?;
     }
-    let standing = MembershipState::Member { cluster_id, meta_replica };
-    folder.set_identity(Identity { node, standing, ..identity.clone() })
+
+    let membership_state = MembershipState::Member { cluster_id, meta_replica };
+    data_dir.set_identity(Identity { node, standing: membership_state, ..identity.clone() })
 }
 
-/// The entry after the last one of `target` that makes `replica` the only voter: its place, and the mark once it is applied.
-fn only_voter(
+/// Builds the membership entry that follows the last applied entry of `target` and makes `replica`
+/// the only voter. Returns its log id and the mark that results from applying it.
+fn mark_with_sole_voter(
     target: &Target,
     replica: ReplicaId,
     node: NodeId,
 ) -> Result<(LogId, Vec<u8>), ReplicationError> {
-    with_voters(target, [(replica, node)])
+    mark_with_voters(target, [(replica, node)])
 }
 
-/// The same for any number of voters.
-pub(super) fn with_voters(
+/// Builds the membership entry that follows the last applied entry of `target` and sets its
+/// `voters`. Returns its log id and the mark that results from applying it.
+pub(super) fn mark_with_voters(
     target: &Target,
     voters: impl IntoIterator<Item = (ReplicaId, NodeId)>,
 ) -> Result<(LogId, Vec<u8>), ReplicationError> {
     let peers: BTreeMap<u64, Peer> =
         voters.into_iter().map(|(replica, node)| (replica.0, Peer { node: node.0 })).collect();
-    let last = target.applied()?.last;
+    let last = target.applied_mark()?.last;
     let last = last.ok_or_else(|| ReplicationError::group("a group", "it has applied nothing yet"))?;
-    let at = LogId { index: last.index() + 1, ..place(&last) };
+    let log_id = LogId { index: last.index() + 1, ..to_wal_log_id(&last) };
     let membership = Membership::new(vec![peers.keys().copied().collect()], peers)
         .map_err(|error| ReplicationError::group("a group", error))?;
-    let membership = StoredMembership::new(Some(raft_id(at)), membership);
-    Ok((at, AppliedMark { last: Some(raft_id(at)), membership }.encode()))
+    let membership = StoredMembership::new(Some(to_raft_log_id(log_id)), membership);
+    Ok((log_id, AppliedMark { last: Some(to_raft_log_id(log_id)), membership }.encode()))
 }

@@ -18,25 +18,25 @@ use model::{Code, Failure, NodeId, ShardId};
 use storage::Subject;
 use tokio::time::Instant;
 
-use crate::context::COMMITTED_ANSWER;
-use crate::error::RETRY;
+use crate::context::COMMIT_RPC_TIMEOUT;
+use crate::error::RETRY_AFTER;
 use crate::membership::Membership;
 use crate::messages::recovery::{RecoveryRequest, ReplicaLog};
 use crate::messages::{Request, Response};
 use crate::meta::{self, Cluster};
 use crate::node::Replication;
 use crate::shard::placement_report::list_shards;
-use assess::{Assessment, assess, position};
+use assess::{Assessment, assess_group, log_position};
 
 /// How long a recovery retries steps that fail for a transient reason.
-const TIMEOUT: Duration = Duration::from_secs(45);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The operator's request for a recovery.
 #[derive(Clone, Debug, Default)]
 pub struct RecoveryOptions {
     /// The names or ids of the lost nodes.
     pub lost: Vec<String>,
-    /// Without this, the recovery fails with a description of what it would do.
+    /// Whether to proceed. If false, the recovery fails with a description of what it would do.
     pub accept_data_loss: bool,
     /// Whether shards without a surviving replica start again without data.
     pub allow_empty_shards: bool,
@@ -48,25 +48,25 @@ impl Replication {
         &self,
         options: RecoveryOptions,
     ) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
-        Box::pin(recover(Arc::clone(&self.parts.membership), options))
+        Box::pin(recover_lost_nodes(Arc::clone(&self.parts.membership), options))
     }
 }
 
-pub(crate) async fn recover(
+pub(crate) async fn recover_lost_nodes(
     membership: Arc<Membership>,
     options: RecoveryOptions,
 ) -> Result<Vec<String>, Failure> {
-    let cluster = membership.context.cluster()?;
-    let lost = resolve_lost(&membership, &cluster, &options.lost).await?;
+    let cluster = membership.context.cluster_state()?;
+    let lost = resolve_lost_nodes(&membership, &cluster, &options.lost).await?;
     let mut recovery = Recovery { membership, options, lost, report: Vec::new() };
 
     let logs = recovery.collect_logs(&cluster).await?;
     if !recovery.options.accept_data_loss {
-        return Err(Failure::invalid(recovery.describe(&cluster, &logs)));
+        return Err(Failure::invalid(recovery.describe_plan(&cluster, &logs)));
     }
 
-    let deadline = Instant::now() + TIMEOUT;
-    while let Err(mut failure) = recovery.attempt().await {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    while let Err(mut failure) = recovery.run_remaining_steps().await {
         if failure.code == Code::Invalid {
             return Err(failure);
         }
@@ -77,8 +77,8 @@ pub(crate) async fn recover(
             failure.message = recovery.report.join("\n");
             return Err(failure);
         }
-        tracing::info!(%failure, "the recovery is not complete yet");
-        tokio::time::sleep(RETRY).await;
+        tracing::info!(error = %failure, "the recovery is not complete yet");
+        tokio::time::sleep(RETRY_AFTER).await;
     }
 
     recovery
@@ -87,15 +87,16 @@ pub(crate) async fn recover(
     Ok(recovery.report)
 }
 
-/// The ids of the named nodes. Accepts nodes that an earlier recovery has removed, and none that responds.
-async fn resolve_lost(
+/// Resolves the names of the lost nodes to ids. Accepts nodes that an earlier recovery has removed,
+/// and rejects nodes that still respond.
+async fn resolve_lost_nodes(
     membership: &Membership,
     cluster: &Cluster,
     names: &[String],
 ) -> Result<Vec<NodeId>, Failure> {
     let mut lost = Vec::new();
     for name in names {
-        let node = cluster.named(name).or_else(|unknown| {
+        let node = cluster.resolve_member(name).or_else(|unknown| {
             let id = u64::from_str_radix(name, 16).ok().map(NodeId);
             let removed = cluster.removed.iter().find(|(node, former)| *former == name || Some(**node) == id);
             removed.map(|(node, _)| *node).ok_or(unknown)
@@ -103,23 +104,29 @@ async fn resolve_lost(
         lost.push(node);
     }
 
-    let statuses = membership.local.statuses().await;
+    let statuses = membership.local.request_all_statuses().await;
     // A recovered replica restarts, which needs space.
-    if let Some((node, _)) = statuses.iter().find(|(node, status)| status.is_full() && !lost.contains(node)) {
-        let reason = format!("the disk of node {} is full: free space there first", cluster.called(*node));
-        return Err(Failure::unavailable(reason, RETRY));
+    if let Some((node, _)) =
+        statuses.iter().find(|(node, status)| status.is_disk_full() && !lost.contains(node))
+    {
+        let reason =
+            format!("the disk of node {} is full: free space there first", cluster.display_name(*node));
+        return Err(Failure::unavailable(reason, RETRY_AFTER));
     }
+
     for node in lost.iter().filter(|node| cluster.members.contains_key(node)) {
-        let name = cluster.called(*node);
+        let name = cluster.display_name(*node);
         if statuses.contains_key(node) {
             return Err(Failure::invalid(format!("node {name} still responds, so it is not lost")));
         }
         let reaching =
-            statuses.iter().find(|(_, status)| status.reached.iter().flatten().any(|id| id == node));
+            statuses.iter().find(|(_, status)| status.reachable_peers.iter().flatten().any(|id| id == node));
         if let Some((peer, _)) = reaching {
-            let reason =
-                format!("node {} still reaches node {name}, or did a moment ago", cluster.called(*peer));
-            return Err(Failure::unavailable(reason, RETRY));
+            let reason = format!(
+                "node {} still reaches node {name}, or did a moment ago",
+                cluster.display_name(*peer)
+            );
+            return Err(Failure::unavailable(reason, RETRY_AFTER));
         }
     }
     Ok(lost)
@@ -140,18 +147,18 @@ struct Recovery {
 }
 
 impl Recovery {
-    fn describe(&self, cluster: &Cluster, logs: &[ReplicaLog]) -> String {
+    fn describe_plan(&self, cluster: &Cluster, logs: &[ReplicaLog]) -> String {
         let mut lines =
             vec![format!("this permanently removes {} from the cluster", self.options.lost.join(", "))];
         for group in
             [Subject::Meta].into_iter().chain(cluster.map.all_shards().into_iter().map(Subject::Shard))
         {
             let name = group_name(group);
-            match assess(logs, group) {
+            match assess_group(logs, group) {
                 Assessment::HasQuorum => {}
                 Assessment::RecoverFrom(log) => lines.push(format!(
                     "{name} would continue from node {}, without the writes that it has not received",
-                    cluster.called(log.node)
+                    cluster.display_name(log.node)
                 )),
                 Assessment::NoSurvivor => lines.push(format!("{name} has no surviving replica")),
             }
@@ -161,15 +168,16 @@ impl Recovery {
         lines.join("\n")
     }
 
-    /// Does the steps that are still necessary, and succeeds once every shard has proved its quorum.
-    async fn attempt(&mut self) -> Result<(), Failure> {
+    /// Runs the recovery steps that are still necessary. Succeeds once every shard has proved its
+    /// quorum.
+    async fn run_remaining_steps(&mut self) -> Result<(), Failure> {
         let local = Arc::clone(&self.membership.local);
-        let cluster = local.context.cluster()?;
+        let cluster = local.context.cluster_state()?;
         let logs = self.collect_logs(&cluster).await?;
         let shards = cluster.map.all_shards();
 
         let mut empty = shards.clone();
-        empty.retain(|shard| assess(&logs, Subject::Shard(*shard)) == Assessment::NoSurvivor);
+        empty.retain(|shard| assess_group(&logs, Subject::Shard(*shard)) == Assessment::NoSurvivor);
         if !empty.is_empty() && !self.options.allow_empty_shards {
             return Err(Failure::invalid(format!(
                 "shards {} have no surviving replica: bring a node back, restore a backup, or add --allow-empty-shards to \
@@ -178,20 +186,21 @@ impl Recovery {
             )));
         }
 
-        if let Assessment::RecoverFrom(best) = assess(&logs, Subject::Meta) {
+        if let Assessment::RecoverFrom(best) = assess_group(&logs, Subject::Meta) {
             self.check_stateless_nodes(&cluster, best).await?;
-            self.report.push(self.promote(best).await?);
-            return Err(Failure::unavailable("waiting for a leader of the meta group", RETRY));
+            self.report.push(self.promote_replica(best).await?);
+            return Err(Failure::unavailable("waiting for a leader of the meta group", RETRY_AFTER));
         }
         if self.lost.iter().any(|node| cluster.members.contains_key(node)) || !empty.is_empty() {
-            self.remove_lost(&cluster, &empty).await?;
-            return Err(Failure::unavailable("waiting for the removal of the lost nodes", RETRY));
+            self.remove_lost_nodes(&cluster, &empty).await?;
+            return Err(Failure::unavailable("waiting for the removal of the lost nodes", RETRY_AFTER));
         }
 
-        let promotions = shards.iter().filter_map(|shard| match assess(&logs, Subject::Shard(*shard)) {
-            Assessment::RecoverFrom(best) => Some(self.promote(best)),
-            Assessment::HasQuorum | Assessment::NoSurvivor => None,
-        });
+        let promotions =
+            shards.iter().filter_map(|shard| match assess_group(&logs, Subject::Shard(*shard)) {
+                Assessment::RecoverFrom(best) => Some(self.promote_replica(best)),
+                Assessment::HasQuorum | Assessment::NoSurvivor => None,
+            });
         let promotions = join_all(promotions.collect::<Vec<_>>()).await;
         self.report.extend(promotions.iter().flatten().cloned());
         promotions.into_iter().try_for_each(|promotion| promotion.map(|_| ()))?;
@@ -200,9 +209,9 @@ impl Recovery {
         join_all(probes).await.into_iter().try_for_each(|probe| probe.map(|_| ()))
     }
 
-    async fn remove_lost(&mut self, cluster: &Cluster, empty: &[ShardId]) -> Result<(), Failure> {
+    async fn remove_lost_nodes(&mut self, cluster: &Cluster, empty: &[ShardId]) -> Result<(), Failure> {
         let context = &self.membership.context;
-        if context.command(&meta::remove_lost(cluster, &self.lost, empty)).await? {
+        if context.commit_command(&meta::remove_lost_members(cluster, &self.lost, empty)).await? {
             let nodes = self.options.lost.join(", ");
             tracing::warn!(%nodes, empty_shards = list_shards(empty), "removed lost nodes on an operator's request");
             self.report.push(format!("removed {nodes}; they can rejoin only with empty data directories"));
@@ -213,22 +222,23 @@ impl Recovery {
         Ok(())
     }
 
-    async fn promote(&self, best: &ReplicaLog) -> Result<String, Failure> {
-        self.request(best.node, RecoveryRequest::Promote(best.clone())).await?;
+    async fn promote_replica(&self, best: &ReplicaLog) -> Result<String, Failure> {
+        self.send_request(best.node, RecoveryRequest::Promote(best.clone())).await?;
         Ok(format!(
             "{} continues from node {} at log entry {}; any later writes are lost",
             group_name(best.group),
-            self.membership.context.name_of(best.node),
+            self.membership.context.node_name(best.node),
             best.last.index
         ))
     }
 
-    /// A stateless node cannot lead the meta group, and must not keep entries that the recovery discards.
+    /// Fails if a stateless node has a newer meta log than `best`. It cannot lead the meta group,
+    /// and must not keep entries that the recovery discards.
     async fn check_stateless_nodes(&self, cluster: &Cluster, best: &ReplicaLog) -> Result<(), Failure> {
-        for (node, member) in cluster.members.iter().filter(|(_, member)| !member.stores()) {
-            // One that has stopped is a new member at its next start.
-            if self.membership.local.status_of(*node).await.is_some()
-                && self.logs_of(*node, &[]).await?.iter().any(|log| position(log) > position(best))
+        for (node, member) in cluster.members.iter().filter(|(_, member)| !member.is_storage_node()) {
+            // A stopped stateless node does not matter: it is a new member at its next start.
+            if self.membership.local.request_status(*node).await.is_some()
+                && self.fetch_logs(*node, &[]).await?.iter().any(|log| log_position(log) > log_position(best))
             {
                 return Err(Failure::invalid(format!(
                     "stateless node {} has newer cluster state than the storage nodes: stop it during the recovery",
@@ -239,11 +249,13 @@ impl Recovery {
         Ok(())
     }
 
-    /// The logs of all surviving storage nodes. Each must respond, because it may have the longest one.
+    /// Collects the logs of all surviving storage nodes. Each node must respond, because it may
+    /// have the longest log.
     async fn collect_logs(&self, cluster: &Cluster) -> Result<Vec<ReplicaLog>, Failure> {
         let removed: Vec<NodeId> = cluster.removed.keys().copied().collect();
-        let survivors = cluster.storing().map(|(node, _)| node).filter(|node| !self.lost.contains(node));
-        let requests: Vec<_> = survivors.map(|node| self.logs_of(node, &removed)).collect();
+        let survivors =
+            cluster.storage_members().map(|(node, _)| node).filter(|node| !self.lost.contains(node));
+        let requests: Vec<_> = survivors.map(|node| self.fetch_logs(node, &removed)).collect();
         if requests.is_empty() {
             return Err(Failure::invalid("no storage node is left: restore a backup"));
         }
@@ -251,19 +263,19 @@ impl Recovery {
         Ok(join_all(requests).await.into_iter().collect::<Result<Vec<_>, _>>()?.concat())
     }
 
-    async fn logs_of(&self, node: NodeId, removed: &[NodeId]) -> Result<Vec<ReplicaLog>, Failure> {
-        match self.request(node, RecoveryRequest::Logs { removed: removed.to_vec() }).await? {
+    async fn fetch_logs(&self, node: NodeId, removed: &[NodeId]) -> Result<Vec<ReplicaLog>, Failure> {
+        match self.send_request(node, RecoveryRequest::Logs { removed: removed.to_vec() }).await? {
             Response::Logs(logs) => Ok(logs),
             _ => Err(Failure::internal("unexpected response to a request for Raft logs")),
         }
     }
 
-    async fn request(&self, node: NodeId, request: RecoveryRequest) -> Result<Response, Failure> {
+    async fn send_request(&self, node: NodeId, request: RecoveryRequest) -> Result<Response, Failure> {
         let context = &self.membership.context;
         let response = if node == context.node {
-            survivor::handle(&self.membership, request).await
+            survivor::handle_recovery_request(&self.membership, request).await
         } else {
-            context.request(node, &Request::Recovery(request), COMMITTED_ANSWER).await
+            context.send_request(node, &Request::Recovery(request), COMMIT_RPC_TIMEOUT).await
         };
 
         let reason = match response {
@@ -271,10 +283,10 @@ impl Recovery {
             Ok(response) => return Ok(response),
             Err(failure) => failure.message,
         };
-        let name = context.name_of(node);
+        let name = context.node_name(node);
         Err(Failure::unavailable(
             format!("the recovery needs node {name}, which is not in --lost: {reason}"),
-            RETRY,
+            RETRY_AFTER,
         ))
     }
 }

@@ -3,14 +3,14 @@
 use model::{Failure, Labels, ShardId, TenantId, TimeRange};
 
 use super::Replication;
-use crate::data_dir::random;
+use crate::data_dir::random_id;
 use crate::messages::{Replacement, Request};
-use crate::shard::leader::ask_leader;
+use crate::shard::leader::execute_on_leader;
 
 impl Replication {
-    /// The shard that stores a series at `timestamp`.
-    pub fn shard_of(&self, tenant: &TenantId, labels: &Labels, timestamp: i64) -> ShardId {
-        self.parts.context.map.load().route(topology::placement_key(tenant, labels), timestamp)
+    /// Returns the shard that stores a series at `timestamp`.
+    pub fn shard_for_series(&self, tenant: &TenantId, labels: &Labels, timestamp: i64) -> ShardId {
+        self.parts.context.shard_map.load().route(topology::placement_key(tenant, labels), timestamp)
     }
 
     /// Deletes the samples of `series` in `range` from `shard`, and then runs `write`. Queries see the old samples or the
@@ -23,11 +23,11 @@ impl Replication {
         range: TimeRange,
         write: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let (local, id) = (&self.parts.local, random());
-        let what = Replacement { id, tenant: tenant.clone(), series, range };
-        ask_leader(local, shard, &Request::BeginReplacement { shard, what }).await?;
+        let (local, id) = (&self.parts.local, random_id());
+        let replacement = Replacement { id, tenant: tenant.clone(), series, range };
+        execute_on_leader(local, shard, &Request::BeginReplacement { shard, replacement }).await?;
         let written = write.await?;
-        ask_leader(local, shard, &Request::EndReplacement { shard, id }).await?;
+        execute_on_leader(local, shard, &Request::EndReplacement { shard, id }).await?;
         Ok(written)
     }
 }

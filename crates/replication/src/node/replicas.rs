@@ -6,37 +6,46 @@ use model::{Failure, NodeId, ShardId};
 use storage::Shard;
 
 use super::Replication;
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::shard::admission::SeriesAdmission;
 
 impl Replication {
-    /// Has `admission` decide on the new series of the shards that this node leads. Only the first call counts.
-    pub fn admit_series_by(&self, admission: Arc<dyn SeriesAdmission>) {
+    /// Sets the admission control for new series in the shards that this node leads. Only the first
+    /// call has an effect.
+    pub fn set_series_admission(&self, admission: Arc<dyn SeriesAdmission>) {
         self.parts.local.admission.get_or_init(|| admission);
     }
 
-    /// The shards that this node leads, with their terms.
+    /// Returns the shards that this node leads, with their terms.
     pub fn led_shards(&self) -> Vec<(Arc<Shard>, u64)> {
         let shards = self.parts.local.ready_shards().into_iter();
-        shards.filter_map(|(_, handle)| Some((Arc::clone(&handle.shard), handle.group.leading()?))).collect()
+        shards
+            .filter_map(|(_, handle)| Some((Arc::clone(&handle.shard), handle.group.leader_term()?)))
+            .collect()
     }
 
-    /// The leader of the meta group and its term, as far as this node knows.
+    /// Returns the last known leader of the meta group, and the current term.
     pub fn meta_leader(&self) -> Option<(NodeId, u64)> {
         let group = self.parts.context.meta.load_full()?;
-        Some((group.leader()?.1, group.current_term()))
+        Some((group.known_leader()?.1, group.current_term()))
     }
 
-    /// The nodes with a replica of `shard`: this one first, then the leader.
+    /// Returns the nodes with a replica of `shard`: this node first, then the leader.
     pub fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
         let local = &self.parts.local;
-        local.ready_replica(shard).map(|_| self.node()).into_iter().chain(local.others(shard)).collect()
+        local
+            .ready_replica(shard)
+            .map(|_| self.node_id())
+            .into_iter()
+            .chain(local.remote_replica_nodes(shard))
+            .collect()
     }
 
-    /// This node's replica of `shard`, once it has every acknowledged write.
-    pub async fn current_replica(&self, shard: ShardId) -> Result<Arc<Shard>, Failure> {
+    /// Returns this node's replica of `shard` once it has applied every acknowledged write.
+    pub async fn wait_for_current_replica(&self, shard: ShardId) -> Result<Arc<Shard>, Failure> {
         let local = &self.parts.local;
-        let not_ready = || Failure::unavailable(format!("the replica of shard {shard} is not ready"), RETRY);
+        let not_ready =
+            || Failure::unavailable(format!("the replica of shard {shard} is not ready"), RETRY_AFTER);
         let handle = local.ready_replica(shard).ok_or_else(not_ready)?;
         handle.group.wait_applied(local.read_index(shard).await?, local.context.config.leader_wait).await?;
         Ok(Arc::clone(&handle.shard))

@@ -21,219 +21,242 @@ use crate::context::Context;
 use crate::membership::{self, Membership};
 use crate::raft::group::Group;
 use crate::raft::target::Target;
-use crate::shard::restarts::{PAUSES, STUCK, pause};
-use crate::shard::start::{serve, start_replica};
+use crate::shard::restarts::{BACKOFF_RANGE, COMMIT_STALL_TIMEOUT, restart_backoff};
+use crate::shard::start::{serve_when_caught_up, start_replica};
 use crate::shard::{LocalShards, ShardState, catch_up};
 
-/// Between two looks.
+/// The interval between two checks for stopped replicas.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// For how long a replica that stopped leaves the leadership to others, in heartbeats.
-const STANDS_BACK: u32 = 25;
+/// How long a stopped replica leaves the leadership to other replicas, in heartbeat intervals.
+const ELECTION_BACKOFF_HEARTBEATS: u32 = 25;
 
-/// Looks for replicas that stopped until the node stops; once a node.
-pub(crate) fn start(membership: &Arc<Membership>) {
-    if !membership.local.restarts.begin() {
+/// Spawns the task that restarts stopped replicas until the node stops. Only the first call on a
+/// node has an effect.
+pub(crate) fn spawn_replica_supervisor(membership: &Arc<Membership>) {
+    if !membership.local.restarts.claim_monitor() {
         return;
     }
     let membership = Arc::clone(membership);
-    membership.context.raft.data.clone().spawn(async move {
+    membership.context.raft.data_runtime.clone().spawn(async move {
         while !membership.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if let Some(reason) = membership.context.store.failure() {
-                return retire(&membership.local, &reason).await;
+            if let Some(reason) = membership.context.store.fatal_error() {
+                return stop_all_replicas(&membership.local, &reason).await;
             }
-            if membership.context.log.failure().is_none() {
-                look(&membership);
+            if membership.context.log.fatal_error().is_none() {
+                restart_failed_replicas(&membership);
             }
         }
     });
 }
 
-/// Ends the replicas of a node whose database takes nothing more; others lead by then, where there are any.
-async fn retire(local: &Arc<LocalShards>, reason: &str) {
+/// Stops all replicas after the database has failed, first transferring leadership where other
+/// nodes can take it.
+async fn stop_all_replicas(local: &Arc<LocalShards>, reason: &str) {
     tracing::error!(%reason, "the database has failed: the replicas of this node are stopped until it is restarted");
-    crate::node::reconcile::hand_over_all(local).await;
+    crate::node::reconcile::transfer_all_leaderships(local).await;
     let groups: Vec<Arc<Group>> = local.context.groups.read().values().cloned().collect();
     futures::future::join_all(groups.iter().map(|group| group.stop())).await;
-    local.note_change();
+    local.notify_state_change();
 }
 
-fn look(membership: &Arc<Membership>) {
-    let now = membership.context.clock.monotonic();
+fn restart_failed_replicas(membership: &Arc<Membership>) {
+    let now = membership.context.clock.monotonic_time();
     let groups: Vec<Arc<Group>> = membership.context.groups.read().values().cloned().collect();
     for group in groups {
-        let (reason, stands_back) = match group.broken() {
+        let (reason, delay_election) = match group.fatal_error() {
             Some(reason) => (reason, false),
-            None if membership.local.restarts.is_stuck(
+            None if membership.local.restarts.is_commit_stalled(
                 group.id.0,
-                membership.context.waits_in_vain(&group),
+                membership.context.stalled_commit_index(&group),
                 now,
             ) =>
             {
-                let reason =
-                    format!("as leader it committed nothing for {STUCK:?} although a quorum responds");
+                let reason = format!(
+                    "as leader it committed nothing for {COMMIT_STALL_TIMEOUT:?} although a quorum responds"
+                );
                 (reason, true)
             }
             None => continue,
         };
-        let Some(tries) = membership.local.restarts.take(group.id.0, now) else { continue };
+
+        let Some(attempts) = membership.local.restarts.begin_restart(group.id.0, now) else { continue };
         let membership = Arc::clone(membership);
-        membership.context.raft.data.clone().spawn(async move {
-            restart(&membership, &group, &reason, tries, stands_back).await;
-            membership.local.restarts.release(group.id.0, membership.context.clock.monotonic());
+        membership.context.raft.data_runtime.clone().spawn(async move {
+            restart_with_backoff(&membership, &group, &reason, attempts, delay_election).await;
+            membership.local.restarts.end_restart(group.id.0, membership.context.clock.monotonic_time());
         });
     }
 }
 
 impl Context {
-    /// The last committed entry of a leader here that could get more committed, and does not.
-    fn waits_in_vain(&self, group: &Group) -> Option<u64> {
-        let committed = group.waits_for_commit()?;
-        let alone = group.membership().voter_ids().count() < 2;
-        // Nobody else could do better without space.
-        let full_disks = match group.target() {
-            Target::Shard(shard) => self.without_space(shard.id(), group).is_some(),
+    /// Returns the commit index of a local leader that has uncommitted entries although a quorum
+    /// responds. Returns `None` if no other leader could do better.
+    fn stalled_commit_index(&self, group: &Group) -> Option<u64> {
+        let committed = group.commit_index_if_pending()?;
+        let is_sole_voter = group.membership().voter_ids().count() < 2;
+        // If the members lack disk space, no other leader could commit either.
+        let lacks_space = match group.target() {
+            Target::Shard(shard) => self.disk_full_error(shard.id(), group).is_some(),
             Target::Meta(_) => false,
         };
-        (!alone && !full_disks).then_some(committed)
+        (!is_sole_voter && !lacks_space).then_some(committed)
     }
 }
 
-/// Starts a replica again that stopped, or is to stand back, for as long as that takes.
-async fn restart(
+/// Restarts a replica that has stopped or is a stalled leader, retrying with backoff.
+async fn restart_with_backoff(
     membership: &Arc<Membership>,
     group: &Arc<Group>,
     reason: &str,
-    tries: u32,
-    stands_back: bool,
+    attempts: u32,
+    delay_election: bool,
 ) {
     let context = &membership.context;
     let name = &group.name;
-    let mut wait = pause(tries);
+    let mut backoff = restart_backoff(attempts);
     if group.membership().voter_ids().count() > 1 {
-        // One that comes back sooner takes up the leadership that its saved vote tells of.
-        wait = wait.max(context.raft.times.heartbeat * STANDS_BACK);
+        // A replica that returned sooner would resume the leadership recorded in its saved vote.
+        backoff = backoff.max(context.raft.timeouts.heartbeat * ELECTION_BACKOFF_HEARTBEATS);
     }
-    tracing::error!(group = %name, %reason, again_in = ?wait, "a replica has stopped; other replicas lead, and it restarts automatically");
-    let told = format!("the local replica of {name} has stopped: {reason}");
+
+    tracing::error!(group = %name, %reason, again_in = ?backoff, "a replica has stopped; other replicas lead, and it restarts automatically");
+    let message = format!("the local replica of {name} has stopped: {reason}");
     let shard = match group.target() {
         Target::Shard(shard) => Some(shard.id()),
         Target::Meta(_) => None,
     };
-    membership.local.restarts.note(group.id.0, shard, told.clone());
+    membership.local.restarts.record_stopped(group.id.0, shard, message.clone());
     if let Some(shard) = shard {
-        membership.local.set(shard, ShardState::Failed(told));
+        membership.local.set_state(shard, ShardState::Failed(message));
     }
-    if stands_back {
-        // It runs: as long as it does, nobody else leads.
+
+    if delay_election {
+        // A stalled leader is still running, and no other replica can lead until it stops.
         context.groups.write().remove(&group.id.0);
-        group.end(&context.raft.pool).await;
+        group.stop_and_drain(&context.raft.pool).await;
     }
+
     loop {
-        tokio::time::sleep(wait).await;
-        let is_over = context.stopping.load(Ordering::Relaxed) || context.failure().is_some();
-        if is_over || context.is_gone(ReplicaId(group.id.0)) {
+        tokio::time::sleep(backoff).await;
+        let is_stopping = context.stopping.load(Ordering::Relaxed) || context.storage_failure().is_some();
+        if is_stopping || context.is_replica_removed(ReplicaId(group.id.0)) {
             return;
         }
-        match start_again(membership, group, stands_back, async {}).await {
+
+        match restart_replica(membership, group, delay_election, async {}).await {
             Ok(()) => break,
-            Err(error) if error.is_damage() && shard.is_some() => {
+            Err(error) if error.is_corruption() && shard.is_some() => {
                 tracing::error!(group = %name, %error, "a stopped replica cannot be restarted");
                 let Some(shard) = shard else { return };
-                membership.local.set(shard, ShardState::Failed(error.to_string()));
-                return membership.local.damages.note(group.id.0, shard, &error.to_string());
+                membership.local.set_state(shard, ShardState::Failed(error.to_string()));
+                return membership.local.corrupt.record_corruption(group.id.0, shard, &error.to_string());
             }
             Err(error) => {
-                wait = (wait * 2).min(PAUSES.1);
-                tracing::error!(group = %name, %error, again_in = ?wait, "failed to restart a stopped replica");
+                backoff = (backoff * 2).min(BACKOFF_RANGE.1);
+                tracing::error!(group = %name, %error, again_in = ?backoff, "failed to restart a stopped replica");
             }
         }
     }
-    context.metrics.restarted.inc();
+
+    context.metrics.replicas_restarted.inc();
     tracing::info!(group = %name, "restarted a stopped replica");
 }
 
 /// Stops a replica, runs `while_stopped`, and starts the replica from its durable state and its log.
-pub(super) async fn start_again(
+pub(super) async fn restart_replica(
     membership: &Arc<Membership>,
     old: &Arc<Group>,
-    stands_back: bool,
+    delay_election: bool,
     while_stopped: impl Future<Output = ()>,
 ) -> Result<(), ReplicationError> {
-    let key = old.id;
+    let group_id = old.id;
     let failed = |failure: Failure| ReplicationError::group(old.name.clone(), failure);
-    // Whoever fetches state for it ends first.
-    let _one = old.catching_up().lock().await;
+
+    // Wait for any snapshot fetch of this replica to finish first.
+    let _guard = old.catch_up_lock().lock().await;
     {
         let mut groups = membership.context.groups.write();
-        if groups.get(&key.0).is_some_and(|now| !Arc::ptr_eq(now, old)) {
-            // Quarantine has started it anew.
+        if groups.get(&group_id.0).is_some_and(|current| !Arc::ptr_eq(current, old)) {
+            // Quarantine has already restarted the replica.
             return Ok(());
         }
-        groups.remove(&key.0);
+        groups.remove(&group_id.0);
     }
-    old.end(&membership.context.raft.pool).await;
+
+    old.stop_and_drain(&membership.context.raft.pool).await;
     while_stopped.await;
+
     match old.target().clone() {
         Target::Shard(shard) => {
-            let (id, replica) = (shard.id(), ReplicaId(key.0));
+            let (id, replica) = (shard.id(), ReplicaId(group_id.0));
             let reloaded = membership.context.raft.pool.run_blocking(move || shard.reload(replica)).await;
             reloaded.map_err(failed)??;
             let (group, opened) = start_replica(&membership.local, id, replica, None).await?;
-            if membership.local.quarantine.contains(key.0) {
-                // Its cure goes on with the replica that it finds.
+            if membership.local.quarantine.contains(group_id.0) {
+                // The repair of a quarantined replica continues with the restarted one.
                 return Ok(());
             }
-            stand_back(&membership.context, &group, stands_back);
-            membership.local.set(id, ShardState::Starting);
-            let serving = Arc::clone(&membership.local);
-            // It serves once it has caught up, for which it may need others.
-            membership.context.raft.data.spawn(async move {
-                if let Err(error) = serve(&serving, id, group, opened).await {
+
+            suspend_campaigning(&membership.context, &group, delay_election);
+            membership.local.set_state(id, ShardState::Starting);
+            let local = Arc::clone(&membership.local);
+            // The replica serves once it has caught up, which may depend on other nodes.
+            membership.context.raft.data_runtime.spawn(async move {
+                if let Err(error) = serve_when_caught_up(&local, id, group, opened).await {
                     tracing::warn!(shard = id.0, %error, "a replica stopped before it had caught up");
                 }
             });
         }
         Target::Meta(store) => {
-            let (replica, finishing) = (ReplicaId(key.0), Arc::clone(&membership.context));
-            let finish = move || catch_up::finish(&finishing, storage::Subject::Meta, replica);
+            let (replica, context) = (ReplicaId(group_id.0), Arc::clone(&membership.context));
+            let finish =
+                move || catch_up::finish_interrupted_install(&context, storage::Subject::Meta, replica);
             membership.context.raft.pool.run_blocking(finish).await.map_err(failed)??;
+
             let target = Target::Meta(store);
-            let group = Group::start(&membership.context.raft, old.name.clone(), key, target, None).await?;
-            stand_back(&membership.context, &group, stands_back);
-            membership.context.groups.write().insert(key.0, Arc::clone(&group));
+            let group =
+                Group::start(&membership.context.raft, old.name.clone(), group_id, target, None).await?;
+            suspend_campaigning(&membership.context, &group, delay_election);
+            membership.context.groups.write().insert(group_id.0, Arc::clone(&group));
             membership.context.meta.store(Some(Arc::clone(&group)));
-            let following = Arc::clone(membership);
-            // What followed its state has ended with it.
-            membership.context.raft.data.spawn(async move { follow(&following, &group).await });
+
+            let task_membership = Arc::clone(membership);
+            // The task that followed the meta state ended with the old group.
+            membership
+                .context
+                .raft
+                .data_runtime
+                .spawn(async move { follow_meta_state(&task_membership, &group).await });
         }
     }
-    membership.local.note_change();
+
+    membership.local.notify_state_change();
     Ok(())
 }
 
-/// Follows the meta state as long as its group runs, whatever comes in between.
-async fn follow(membership: &Arc<Membership>, meta: &Arc<Group>) {
-    let mut tries = 0;
-    while let Err(error) = membership::follow(membership, meta).await {
-        if meta.has_ended() {
+/// Follows the meta state for as long as its group runs, retrying after errors.
+async fn follow_meta_state(membership: &Arc<Membership>, meta: &Arc<Group>) {
+    let mut attempts = 0;
+    while let Err(error) = membership::follow_meta_state(membership, meta).await {
+        if meta.has_stopped() {
             return;
         }
-        tracing::error!(%error, again_in = ?pause(tries), "failed to apply the cluster state");
-        tokio::time::sleep(pause(tries)).await;
-        tries += 1;
+        tracing::error!(%error, again_in = ?restart_backoff(attempts), "failed to apply the cluster state");
+        tokio::time::sleep(restart_backoff(attempts)).await;
+        attempts += 1;
     }
 }
 
-/// Keeps a replica from standing for election for a while.
-fn stand_back(context: &Context, group: &Arc<Group>, stands_back: bool) {
-    if !stands_back {
+/// Keeps a replica from campaigning for a while, if `delay_election` is set.
+fn suspend_campaigning(context: &Context, group: &Arc<Group>, delay_election: bool) {
+    if !delay_election {
         return;
     }
     group.raft().runtime_config().elect(false);
-    let (group, pause) = (Arc::clone(group), context.raft.times.heartbeat * STANDS_BACK);
-    context.raft.data.spawn(async move {
-        tokio::time::sleep(pause).await;
+    let (group, delay) = (Arc::clone(group), context.raft.timeouts.heartbeat * ELECTION_BACKOFF_HEARTBEATS);
+    context.raft.data_runtime.spawn(async move {
+        tokio::time::sleep(delay).await;
         group.raft().runtime_config().elect(true);
     });
 }

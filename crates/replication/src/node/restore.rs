@@ -12,7 +12,9 @@ use storage::{IncomingState, StorageError, Store, StoreConfig, Subject};
 use super::Replication;
 use super::new_cluster::{NewNode, RestorePart, ShardLocation};
 use crate::config::DATA_FORMAT;
-use crate::data_dir::{DirectoryLock, Identity, RESTORING, keep_private, lock, refused, write_identity};
+use crate::data_dir::{
+    DirectoryLock, Identity, RESTORING, lock_dir, rejection_error, restrict_to_owner, write_identity,
+};
 use crate::meta::settings::{ClusterSettings, RestoreMode};
 use crate::{ReplicationError, meta};
 
@@ -31,14 +33,15 @@ impl RestoreDir {
         for entry in fs::read_dir(dir).map_err(failed())? {
             let name = entry.map_err(failed())?.file_name();
             if !dir.join(RESTORING).is_dir() && name != "lost+found" && name != "LOCK" {
-                return Err(refused(
+                return Err(rejection_error(
                     dir,
                     format!("it is not empty (it holds {}); restore into a new directory", name.display()),
                 ));
             }
         }
-        keep_private(dir)?;
-        let restore = Self { dir: dir.to_owned(), _lock: lock(dir)? };
+
+        restrict_to_owner(dir)?;
+        let restore = Self { dir: dir.to_owned(), _lock: lock_dir(dir)? };
         fs::create_dir_all(dir.join(RESTORING)).map_err(failed())?;
         Ok(restore)
     }
@@ -48,8 +51,8 @@ impl RestoreDir {
         dir.join("NODE").is_file() && !dir.join(RESTORING).is_dir()
     }
 
-    /// Where the state of a group is collected.
-    pub fn incoming(&self, subject: Subject) -> Result<IncomingState, StorageError> {
+    /// Opens the staging area into which the state of a group is downloaded.
+    pub fn open_incoming_state(&self, subject: Subject) -> Result<IncomingState, StorageError> {
         IncomingState::open(&self.dir.join(RESTORING).join(subject.number().to_string()), subject)
     }
 
@@ -57,29 +60,33 @@ impl RestoreDir {
     pub fn finish(self, part: RestorePart, mode: RestoreMode) -> Result<(), ReplicationError> {
         let dir = &self.dir;
         let failed = || ReplicationError::io(dir.display().to_string(), "restore");
-        let complete = |subject| match self.incoming(subject)? {
+        let complete_state = |subject| match self.open_incoming_state(subject)? {
             incoming if incoming.is_complete() => Ok(incoming),
-            _ => Err(refused(dir, format!("the backup lacks group {}", subject.number()))),
+            _ => Err(rejection_error(dir, format!("the backup lacks group {}", subject.number()))),
         };
-        for earlier in ["db", "log"].map(|name| dir.join(name)).iter().filter(|path| path.is_dir()) {
-            fs::remove_dir_all(earlier).map_err(failed())?;
+
+        for leftover in ["db", "log"].map(|name| dir.join(name)).iter().filter(|path| path.is_dir()) {
+            fs::remove_dir_all(leftover).map_err(failed())?;
         }
+
         let store = Store::open(&dir.join("db"), StoreConfig::default(), &mut Registry::default())?;
-        store.install(Subject::Meta, ReplicaId(0), &complete(Subject::Meta)?)?;
-        let empty = || refused(dir, "the backup holds no cluster");
-        let cluster = meta::read(store.meta())?.ok_or_else(empty)?;
-        let member = cluster.storing().next().ok_or_else(empty)?.1.clone();
+        store.install_snapshot(Subject::Meta, ReplicaId(0), &complete_state(Subject::Meta)?)?;
+        let no_cluster = || rejection_error(dir, "the backup holds no cluster");
+        let cluster = meta::read_cluster(store.meta())?.ok_or_else(no_cluster)?;
+        let member = cluster.storage_members().next().ok_or_else(no_cluster)?.1.clone();
+
         let mut shards = BTreeMap::new();
         for shard in
-            cluster.map.all_shards().into_iter().filter(|shard| part.includes(Subject::Shard(*shard)))
+            cluster.map.all_shards().into_iter().filter(|shard| part.includes_group(Subject::Shard(*shard)))
         {
-            shards.insert(shard, ShardLocation::Fetched(complete(Subject::Shard(shard))?));
+            shards.insert(shard, ShardLocation::Fetched(complete_state(Subject::Shard(shard))?));
         }
-        let (node, standing) =
-            NewNode { original: &cluster, member, part, mode, shards }.create(dir, store)?;
+
+        let (node, membership_state) =
+            NewNode { original: &cluster, member, part, mode, shards }.create_data_dir(dir, store)?;
         write_identity(
             dir,
-            &Identity { cluster_name: cluster.name, name_chosen: false, node, standing },
+            &Identity { cluster_name: cluster.name, name_chosen: false, node, standing: membership_state },
             DATA_FORMAT,
         )?;
         fs::remove_dir_all(dir.join(RESTORING)).and_then(|()| File::open(dir)?.sync_all()).map_err(failed())
@@ -87,7 +94,8 @@ impl RestoreDir {
 }
 
 impl Replication {
-    /// The restrictions that are left from a restore. Known before the meta group has started.
+    /// Returns the restrictions that remain from a restore. Works before the meta group has
+    /// started.
     pub fn restore_mode(&self) -> Option<RestoreMode> {
         let context = &self.parts.context;
         if let Some(cluster) = context.cluster.load().as_ref() {
@@ -97,7 +105,7 @@ impl Replication {
         match read_settings(&context.store) {
             Ok(settings) => settings?.restore_mode(),
             Err(error) => {
-                // Every write asks until the cluster state is repaired.
+                // Log only once: every write calls this until the cluster state is repaired.
                 static LOGGED: Once = Once::new();
                 LOGGED.call_once(|| {
                     tracing::warn!(%error, "failed to read the cluster settings; assuming that this is no restored cluster until they are repaired");

@@ -5,40 +5,42 @@ use std::collections::BTreeMap;
 use model::{Failure, TenantId};
 use storage::SelectorTable;
 
-use crate::maintenance::retention::{RetentionHorizon, STORE, ms};
+use crate::maintenance::retention::{PERSIST_INTERVAL, RetentionHorizon, duration_ms};
 use crate::maintenance::retention_state::JITTER_MS;
 use crate::maintenance::{retention_record, retention_report};
-use crate::meta::members::{rules_entry, said};
-use crate::meta::settings::words;
+use crate::meta::members::{published_node_config, retention_rules_entry};
+use crate::meta::settings::format_retention;
 use crate::node::Replication;
 
 impl Replication {
-    /// Takes note that this node's flags and file now ask for these settings, by key; where a key is missing they ask for
-    /// nothing. They take effect once most nodes ask for the same.
-    pub fn ask_settings(&self, asked: BTreeMap<String, String>, retention_rules: SelectorTable) {
-        let mut asked = said(&self.parts.context.config, asked);
-        asked.extend(rules_entry(&retention_rules));
+    /// Records the settings that this node's flags and configuration file now request, by key. A
+    /// missing key requests nothing. A value takes effect once most nodes request it.
+    pub fn request_settings(&self, requested: BTreeMap<String, String>, retention_rules: SelectorTable) {
+        let mut requested = published_node_config(&self.parts.context.config, requested);
+        requested.extend(retention_rules_entry(&retention_rules));
         *self.parts.context.retention_rules.lock() = retention_rules;
-        let mut own = self.parts.context.own.lock();
-        if *own != asked {
-            *own = asked;
-            drop(own);
+        let mut current = self.parts.context.published_settings.lock();
+        if *current != requested {
+            *current = requested;
+            drop(current);
             self.parts.membership.announce_again();
         }
     }
 
-    /// What the cluster keeps, in upstream's words: `15d or 10GiB`; empty where nothing is deleted, or no cluster known yet.
-    /// While settings wait that delete something, those before them hold.
-    pub fn retention_words(&self) -> String {
+    /// Returns the retention in force, formatted as Prometheus does: `15d or 10GiB`. Empty if
+    /// nothing is deleted or no cluster is known yet. While a change that deletes data waits for
+    /// its delay, the previous settings apply.
+    pub fn describe_retention(&self) -> String {
         let Some(cluster) = self.parts.context.cluster.load_full() else { return String::new() };
-        match retention_record::stored(&self.parts.context) {
-            Some((_, kept))
-                if kept.is_limit_suspended
-                    || !retention_report::pending(&self.parts.local, &cluster.settings, &kept).is_empty() =>
+        match retention_record::load_record(&self.parts.context) {
+            Some((_, state))
+                if state.is_limit_suspended
+                    || !retention_report::pending_deletions(&self.parts.local, &cluster.settings, &state)
+                        .is_empty() =>
             {
-                words(kept.retention.value, kept.limit.value)
+                format_retention(state.retention.value, state.limit.value)
             }
-            _ => cluster.settings.kept(),
+            _ => cluster.settings.describe_retention(),
         }
     }
 
@@ -47,25 +49,33 @@ impl Replication {
         self.parts.local.ready_shards().iter().any(|(_, handle)| handle.shard.tenants().contains(tenant))
     }
 
-    /// Pending, expected and recent deletions, a sentence each.
+    /// Returns a sentence for each pending, expected or recent deletion by retention.
     pub fn retention_warnings(&self) -> Vec<String> {
         self.parts.context.retention_warnings.lock().clone()
     }
 
-    /// Why `bytes` more must not be imported: `retention-size` would then delete history. `None` if they fit.
+    /// Returns the reason to reject an import of `bytes` if `retention-size` would then delete
+    /// history, or `None` if it fits.
     pub async fn check_import_space(&self, bytes: u64) -> Result<Option<String>, Failure> {
-        self.parts.import_budget.lock().await.take(&self.parts.local, bytes).await
+        self.parts.import_budget.lock().await.try_reserve(&self.parts.local, bytes).await
     }
 
-    /// What is too old just now, and how late it is.
-    pub fn horizon(&self) -> RetentionHorizon {
-        let Some((_, kept)) = retention_record::stored(&self.parts.context) else {
+    /// Returns the oldest timestamp that retention currently keeps, and the time of the cluster's
+    /// last retention check.
+    pub fn retention_horizon(&self) -> RetentionHorizon {
+        let Some((_, state)) = retention_record::load_record(&self.parts.context) else {
             return RetentionHorizon { floor: i64::MIN, now: i64::MIN };
         };
-        // A time that this node's clock has not reached may be that of a wrong one, which is found out within seconds: what
-        // is refused is lost for good, what is kept is not. A record that was gone on with may be ahead by as much as
-        // [`RetentionState::resume`] believes.
-        let reached = kept.now <= self.parts.context.clock.now_ms().saturating_add(ms(STORE) + 2 * JITTER_MS);
-        RetentionHorizon { floor: if reached { kept.floor() } else { i64::MIN }, now: kept.now }
+        // A recorded time that is ahead of this node's clock may come from a wrong clock, which is
+        // detected within seconds. Enforce no floor meanwhile, because rejected samples are lost
+        // for good. A resumed record may be ahead by as much as [`RetentionState::resume_from_record`] allows.
+        let is_plausible = state.now
+            <= self
+                .parts
+                .context
+                .clock
+                .now_ms()
+                .saturating_add(duration_ms(PERSIST_INTERVAL) + 2 * JITTER_MS);
+        RetentionHorizon { floor: if is_plausible { state.floor() } else { i64::MIN }, now: state.now }
     }
 }

@@ -17,68 +17,74 @@ use crate::data_dir::{DataDir, Identity};
 use crate::meta::{self, Cluster};
 use crate::node::group_names;
 use crate::raft::encoding::AppliedMark;
-use crate::raft::log_store::place;
+use crate::raft::log_store::to_wal_log_id;
 use crate::raft::target::Target;
 
-/// Up to where each group of this node that `store` knows is durable in it.
-pub(super) fn durable(
+/// Returns the last durable log id of each of this node's groups in `store`.
+pub(super) fn durable_log_ids(
     store: &Arc<Store>,
     cluster: Option<&Cluster>,
     identity: &Identity,
 ) -> Result<Vec<(GroupId, LogId)>, StorageError> {
     let mut marks: Vec<(GroupId, AppliedMark)> = Vec::new();
     if let Some(replica) = identity.meta_replica() {
-        marks.push((GroupId(replica), Target::Meta(Arc::clone(store)).durable()?));
+        marks.push((GroupId(replica), Target::Meta(Arc::clone(store)).durable_mark()?));
     }
     for (shard, replica, _) in cluster.map(|cluster| cluster.replicas_on(identity.node)).unwrap_or_default() {
         let shard = store.shard(shard, replica)?;
-        marks.push((GroupId(replica.0), Target::Shard(shard).durable()?));
+        marks.push((GroupId(replica.0), Target::Shard(shard).durable_mark()?));
     }
-    Ok(marks.iter().filter_map(|(group, mark)| Some((*group, place(mark.last.as_ref()?)))).collect())
+    Ok(marks.iter().filter_map(|(group, mark)| Some((*group, to_wal_log_id(mark.last.as_ref()?)))).collect())
 }
 
-/// Makes the database readable again, if there is one; a line for each thing that is given up or moved aside.
-fn salvage_store(folder: &DataDir) -> Result<Vec<SalvageLine>, ReplicationError> {
-    let dir = folder.store_dir();
+/// Makes the database readable again, if there is one. Returns a line for each item that is
+/// discarded or moved aside.
+fn salvage_store(data_dir: &DataDir) -> Result<Vec<SalvageLine>, ReplicationError> {
+    let dir = data_dir.store_dir();
     if !dir.is_dir() {
         return Ok(Vec::new());
     }
-    let found = storage::salvage::salvage(&dir, true)?;
-    let unreadable = found.unreadable.iter().map(|what| format!("unreadable and discarded: {what}"));
-    let damaged = found.damaged.iter().map(|record| {
-        let fate = if record.moved {
+
+    let report = storage::salvage::salvage(&dir, true)?;
+    let unreadable = report.unreadable.iter().map(|item| format!("unreadable and discarded: {item}"));
+    let corrupt = report.corrupt.iter().map(|record| {
+        let outcome = if record.moved {
             "moved to quarantine"
         } else {
             "left in place, and the shard still cannot be opened"
         };
-        format!("{} is corrupt ({}): {fate}", record.name, record.reason)
+        format!("{} is corrupt ({}): {outcome}", record.name, record.reason)
     });
-    let kept = found.kept.iter().map(|kept| format!("the old database is kept in {}", kept.display()));
-    let texts = unreadable.chain(damaged).chain(kept);
+
+    let kept =
+        report.old_database.iter().map(|kept| format!("the old database is kept in {}", kept.display()));
+    let texts = unreadable.chain(corrupt).chain(kept);
     Ok(texts.map(|text| SalvageLine { group: "database".to_owned(), text }).collect())
 }
 
-pub(crate) fn salvage(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, ReplicationError> {
+pub(crate) fn salvage_data_dir(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, ReplicationError> {
     let dir = &config.data_dir;
-    // Opening would make one.
+    // Check first, because opening the directory would create the NODE file.
     if !dir.join("NODE").is_file() {
         let reason = "it holds no node data; specify the directory given as --storage.tsdb.path".to_owned();
-        return Err(ReplicationError::Refused { dir: dir.display().to_string(), reason });
+        return Err(ReplicationError::Rejected { dir: dir.display().to_string(), reason });
     }
-    let folder = DataDir::open(&config.data_dir, config.cluster_name.as_deref())?;
-    let log_dir = folder.log_dir();
+
+    let data_dir = DataDir::open(&config.data_dir, config.cluster_name.as_deref())?;
+    let log_dir = data_dir.log_dir();
     let files =
         DiskFiles::new(&log_dir).map_err(ReplicationError::io(log_dir.display().to_string(), "open"))?;
     let files: Arc<dyn LogFiles> = Arc::new(files);
-    let mut lines = salvage_store(&folder)?;
+
+    let mut lines = salvage_store(&data_dir)?;
     let mut registry = Registry::default();
-    let store = Store::open(&folder.store_dir(), config.store.clone(), &mut registry)?;
-    let identity = folder.identity();
-    let cluster = meta::read(store.meta())?;
+    let store = Store::open(&data_dir.store_dir(), config.store.clone(), &mut registry)?;
+    let identity = data_dir.identity();
+    let cluster = meta::read_cluster(store.meta())?;
     let meta_replica = identity.meta_replica();
     let names = group_names(cluster.as_ref(), identity.node, meta_replica);
 
-    let marks = durable(&store, cluster.as_ref(), &identity)?;
+    let marks = durable_log_ids(&store, cluster.as_ref(), &identity)?;
     let report = Wal::salvage(&files, config.log.clone(), &marks)?;
     for group in report {
         let name = names.get(&group.group.0).cloned().unwrap_or_else(|| format!("group {}", group.group));
@@ -87,20 +93,21 @@ pub(crate) fn salvage(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, Re
             (Some(from), Some(last)) if last.index >= from => {
                 format!(
                     "{}; entries {from} to {} are discarded, entries kept: {kept}",
-                    group.what, last.index
+                    group.reason, last.index
                 )
             }
             (Some(from), _) => {
-                format!("{}; entries from {from} on are discarded, entries kept: {kept}", group.what)
+                format!("{}; entries from {from} on are discarded, entries kept: {kept}", group.reason)
             }
-            (None, _) => format!("{}; no entry is lost, entries kept: {kept}", group.what),
+            (None, _) => format!("{}; no entry is lost, entries kept: {kept}", group.reason),
         };
         lines.push(SalvageLine { group: name, text });
     }
-    // The log must open now, or there is nothing to be glad about.
+
+    // The salvage has succeeded only if the WAL now opens without corruption.
     let log = Wal::open(files, config.log.clone(), Arc::new(SystemClock::new()), &mut registry)?;
-    for (_, _, damage) in log.groups() {
-        if let Some(error) = damage {
+    for (_, _, corruption) in log.list_groups() {
+        if let Some(error) = corruption {
             return Err(error.into());
         }
     }

@@ -23,7 +23,7 @@ impl ShardWriter for Replication {
 
 impl ShardReader for Replication {
     fn shards(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
-        self.parts.context.map.load().candidates(tenant, matchers, range)
+        self.parts.context.shard_map.load().candidate_shards(tenant, matchers, range)
     }
 
     fn snapshot(
@@ -34,21 +34,25 @@ impl ShardReader for Replication {
         Box::pin(async move { self.parts.local.route_read(shard, level).await })
     }
 
-    fn overlapping(&self, range: TimeRange) -> bool {
-        let map = self.parts.context.map.load();
-        // Versions ascend, and each holds until the next one begins.
+    fn shards_may_overlap(&self, range: TimeRange) -> bool {
+        let map = self.parts.context.shard_map.load();
+        // Shard map versions are in time order, and each applies until the next one begins.
         map.version_at(range.after.saturating_add(1)).0 != map.version_at(range.until).0
     }
 
     fn epoch(&self) -> Epoch {
-        self.parts.context.map.load().epoch()
+        self.parts.context.shard_map.load().epoch()
     }
 
-    fn placement(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
-        self.parts.local.places(shards)
+    fn group_shards_by_node(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
+        self.parts.local.assign_shards_to_nodes(shards)
     }
 
-    fn fragment(&self, node: NodeId, fragment: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn run_remote_fragment(
+        &self,
+        node: NodeId,
+        fragment: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(self.parts.local.route_fragment(node, fragment))
     }
 }
@@ -59,7 +63,9 @@ impl StorageView for Replication {
         tenant: &'a TenantId,
         limit: usize,
     ) -> BoxFuture<'a, Result<StorageStatus, Failure>> {
-        Box::pin(async move { tsdb_status::gather(&self.parts.local, &self.duties(), tenant, limit).await })
+        Box::pin(async move {
+            tsdb_status::collect_tsdb_status(&self.parts.local, &self.coordinator(), tenant, limit).await
+        })
     }
 
     fn order_warnings(&self) -> Vec<OrderWarning> {
@@ -79,7 +85,7 @@ impl StorageView for Replication {
         Box::pin(Self::clean_deleted(self))
     }
 
-    fn snapshot(&self) -> BoxFuture<'_, Result<String, Failure>> {
+    fn create_snapshot(&self) -> BoxFuture<'_, Result<String, Failure>> {
         Box::pin(self.take_snapshot())
     }
 

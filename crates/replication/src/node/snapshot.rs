@@ -1,11 +1,13 @@
 //! A snapshot of the whole cluster's data that can be started as a standalone node.
 //!
-//! The requested node takes a linearizable read index of each shard, so the snapshot contains everything acknowledged before
-//! the call. It collects each shard's state at or after that index: from its own database, by sharing its files, or from a
-//! peer, as in catch-up. Separate snapshots of each node would be from different moments and could hold different entries at
-//! one index. The snapshot therefore becomes a single-member cluster: new cluster and node ids, one voter per group, and one
-//! more entry in each group that records this, with the log purged up to it. Nodes can join it; it and the nodes of the old
-//! cluster reject each other.
+//! The node that receives the request takes a linearizable read index of each shard, so the
+//! snapshot contains everything acknowledged before the call. It collects each shard's state at or
+//! after that index: from its own database, by sharing its files, or from a peer, as in catch-up.
+//!
+//! Separate snapshots of each node would be from different moments and could hold different entries
+//! at one index. The snapshot therefore becomes a single-member cluster: new cluster and node ids,
+//! one voter per group, and one more entry in each group that records this, with the log purged up
+//! to it. Nodes can join it; it and the nodes of the old cluster reject each other.
 //!
 //! An incomplete snapshot is named `….part`; those are removed at the next start and before the next snapshot.
 
@@ -23,173 +25,195 @@ use super::new_cluster::{NewNode, RestorePart, ShardLocation};
 use super::{NodeParts, Replication};
 use crate::ReplicationError;
 use crate::context::Context;
-use crate::data_dir::{Identity, random, remove_parts, write_identity};
-use crate::error::RETRY;
+use crate::data_dir::{Identity, random_id, remove_partial_snapshots, write_identity};
+use crate::error::RETRY_AFTER;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
 use crate::meta::settings::RestoreMode;
 use crate::raft::target::Target;
 use crate::shard::{LocalShards, catch_up};
 
-/// How long a node may take to say how large its shards are.
-const ANSWER: std::time::Duration = std::time::Duration::from_secs(2);
+/// The timeout for a node to report the size of its shards.
+const SIZE_REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// Makes the copy and gives its name below `snapshots/` of the data folder.
-pub(super) async fn take(parts: &NodeParts) -> Result<String, Failure> {
+/// Creates a snapshot and returns its name under `snapshots/` in the data directory.
+pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure> {
     let NodeParts { context, local, .. } = parts;
-    let Ok(_one) = parts.snapshotting.try_lock() else {
-        return Err(Failure::unavailable("another snapshot is in progress", RETRY * 10));
+    let Ok(_guard) = parts.snapshot_lock.try_lock() else {
+        return Err(Failure::unavailable("another snapshot is in progress", RETRY_AFTER * 10));
     };
-    let cluster = context.cluster()?;
+
+    let cluster = context.cluster_state()?;
     let shards = cluster.map.all_shards();
-    let read = shards.iter().map(|shard| async move { (*shard, local.read_index(*shard).await) });
-    let (mut points, mut missing) = (Vec::new(), Vec::new());
-    for (shard, index) in join_all(read.collect::<Vec<_>>()).await {
+    let reads = shards.iter().map(|shard| async move { (*shard, local.read_index(*shard).await) });
+    let (mut read_indexes, mut errors) = (Vec::new(), Vec::new());
+    for (shard, index) in join_all(reads.collect::<Vec<_>>()).await {
         match index {
-            Ok(index) => points.push((shard, index)),
-            Err(failure) => missing.push(failure.message),
+            Ok(index) => read_indexes.push((shard, index)),
+            Err(failure) => errors.push(failure.message),
         }
     }
-    if !missing.is_empty() {
-        let reason = format!("a snapshot requires all shards: {}", missing.join("; "));
-        return Err(Failure::unavailable(reason, RETRY * 2));
+    if !errors.is_empty() {
+        let reason = format!("a snapshot requires all shards: {}", errors.join("; "));
+        return Err(Failure::unavailable(reason, RETRY_AFTER * 2));
     }
-    // As upstream names them: a time and a number that no other has.
+
+    // Named as in Prometheus: a timestamp and a unique number.
     let now: String = time::format_rfc3339(context.clock.now_ms()).chars().take(19).collect();
-    let name = format!("{}Z-{:016x}", now.replace(['-', ':'], ""), random());
-    let all = context.folder.snapshots_dir();
-    remove_parts(&all)?;
-    let (part, whole) = (all.join(format!("{name}.part")), all.join(&name));
-    let made = make(local, cluster, points, &part).await.and_then(|()| {
-        std::fs::rename(&part, &whole)
-            .and_then(|()| File::open(&all)?.sync_all())
-            .map_err(ReplicationError::io(whole.display().to_string(), "rename snapshot"))?;
+    let name = format!("{}Z-{:016x}", now.replace(['-', ':'], ""), random_id());
+    let snapshots_dir = context.data_dir.snapshots_dir();
+    remove_partial_snapshots(&snapshots_dir)?;
+
+    let (partial_dir, final_dir) = (snapshots_dir.join(format!("{name}.part")), snapshots_dir.join(&name));
+    let result = build_snapshot(local, cluster, read_indexes, &partial_dir).await.and_then(|()| {
+        std::fs::rename(&partial_dir, &final_dir)
+            .and_then(|()| File::open(&snapshots_dir)?.sync_all())
+            .map_err(ReplicationError::io(final_dir.display().to_string(), "rename snapshot"))?;
         Ok(())
     });
-    if let Err(failure) = made {
-        // Half a copy is none; what stopped it is what is told.
-        let _ = remove_parts(&all);
+
+    if let Err(failure) = result {
+        // Remove the partial snapshot, and report the original failure even if the cleanup fails.
+        let _ = remove_partial_snapshots(&snapshots_dir);
         return Err(failure);
     }
     Ok(name)
 }
 
-async fn make(
+async fn build_snapshot(
     local: &Arc<LocalShards>,
     cluster: Arc<Cluster>,
-    points: Vec<(ShardId, LogIndex)>,
-    part: &Path,
+    read_indexes: Vec<(ShardId, LogIndex)>,
+    partial_dir: &Path,
 ) -> Result<(), Failure> {
-    let (mut found, mut elsewhere) = (BTreeMap::new(), Vec::new());
-    for (shard, index) in points {
-        // What was there a moment ago may need a moment here.
+    let (mut locations, mut remote_shards) = (BTreeMap::new(), Vec::new());
+    for (shard, index) in read_indexes {
+        // The local replica may need a moment to apply the read index.
         let caught_up = match local.ready_replica(shard) {
             Some(handle) => {
                 handle.group.wait_applied(index, local.context.config.leader_wait).await.ok().map(|()| handle)
             }
             None => None,
         };
+
         match caught_up {
             Some(handle) => {
                 if let Target::Shard(replica) = handle.group.target()
-                    && let Some(corruption) = replica.damage()
+                    && let Some(corruption) = replica.first_corruption()
                 {
                     return Err(Failure::unavailable(
                         format!("a snapshot requires intact replicas: {corruption}"),
-                        RETRY,
+                        RETRY_AFTER,
                     ));
                 }
-                found.insert(shard, ShardLocation::Here(ReplicaId(handle.group.id.0)));
+                locations.insert(shard, ShardLocation::Local(ReplicaId(handle.group.id.0)));
             }
-            None => elsewhere.push((shard, index)),
+            None => remote_shards.push((shard, index)),
         }
     }
-    // Fetched, and then stored beside: twice their size for a while.
-    let size = sizes(local, &elsewhere).await;
-    local.context.guard.expect_room(size.saturating_mul(2))?;
-    for (shard, index) in elsewhere {
-        let dir = part.join("incoming").join(shard.0.to_string());
-        found.insert(shard, ShardLocation::Fetched(fetch(local, shard, index, &dir).await?));
+
+    // Remote shards are fetched and then installed, so they temporarily need twice their size.
+    let size = estimate_remote_size(local, &remote_shards).await;
+    local.context.disk_guard.check_space_for(size.saturating_mul(2))?;
+    for (shard, index) in remote_shards {
+        let dir = partial_dir.join("incoming").join(shard.0.to_string());
+        locations.insert(shard, ShardLocation::Fetched(fetch_shard_state(local, shard, index, &dir).await?));
     }
-    let (copying, dir) = (Arc::clone(local), part.to_path_buf());
+
+    let (task_local, dir) = (Arc::clone(local), partial_dir.to_path_buf());
     let copied = local.context.raft.pool.run_blocking(move || {
-        copying.flush_all()?;
-        copy(&copying.context, &cluster, found, &dir)?;
+        task_local.flush_all()?;
+        write_snapshot_dir(&task_local.context, &cluster, locations, &dir)?;
         Ok::<_, Failure>(())
     });
     copied.await?
 }
 
-/// About how many bytes the states of `shards` have, as the nodes that may give them say.
-async fn sizes(local: &LocalShards, shards: &[(ShardId, LogIndex)]) -> u64 {
+/// Estimates the total size of `shards` in bytes, by querying the nodes that they would be fetched
+/// from.
+async fn estimate_remote_size(local: &LocalShards, shards: &[(ShardId, LogIndex)]) -> u64 {
     let mut by_node: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
     for (shard, _) in shards {
-        if let Some(node) = local.others(*shard).first() {
+        if let Some(node) = local.remote_replica_nodes(*shard).first() {
             by_node.entry(*node).or_default().push(*shard);
         }
     }
-    let asked = by_node.into_iter().map(|(node, shards)| async move {
-        // What is not known is looked at as it comes.
-        match local.context.request(node, &Request::Size(shards), ANSWER).await {
+
+    let requests = by_node.into_iter().map(|(node, shards)| async move {
+        // An unknown size counts as 0; disk space is checked again as the data arrives.
+        match local.context.send_request(node, &Request::Size(shards), SIZE_REQUEST_TIMEOUT).await {
             Ok(Response::Size(bytes)) => bytes,
             _ => 0,
         }
     });
-    join_all(asked.collect::<Vec<_>>()).await.into_iter().sum()
+    join_all(requests.collect::<Vec<_>>()).await.into_iter().sum()
 }
 
-/// About how many bytes the states of `shards` have here.
-pub(crate) fn size_of(context: &Context, shards: &[ShardId]) -> u64 {
-    let here = context.running_shards();
-    let asked = here.iter().filter(|(shard, _)| shards.contains(shard)).count() as u64;
-    context.store.disk_bytes() * asked / (here.len() as u64).max(1)
+/// Estimates the total size of the local replicas of `shards`, in bytes.
+pub(crate) fn estimate_local_size(context: &Context, shards: &[ShardId]) -> u64 {
+    let running = context.running_shards();
+    let requested = running.iter().filter(|(shard, _)| shards.contains(shard)).count() as u64;
+    context.store.disk_bytes() * requested / (running.len() as u64).max(1)
 }
 
-/// Fetches a shard's state, at `index` or after it, from whichever replica can give that, its leader first.
-async fn fetch(
+/// Fetches a shard's state at or after `index` from any replica that has it, trying the leader
+/// first.
+async fn fetch_shard_state(
     local: &LocalShards,
     shard: ShardId,
     index: LogIndex,
     dir: &Path,
 ) -> Result<IncomingState, Failure> {
-    let mut last = Failure::unavailable(format!("shard {shard} has no replica known to this node"), RETRY);
-    for node in local.others(shard) {
-        let fetched =
-            catch_up::fetch(&local.context, Subject::Shard(shard), &format!("shard {shard}"), dir, node)
-                .await;
+    let mut last_failure =
+        Failure::unavailable(format!("shard {shard} has no replica known to this node"), RETRY_AFTER);
+    for node in local.remote_replica_nodes(shard) {
+        let fetched = catch_up::fetch_snapshot(
+            &local.context,
+            Subject::Shard(shard),
+            &format!("shard {shard}"),
+            dir,
+            node,
+        )
+        .await;
         match fetched {
             Ok(incoming) if incoming.mark().is_some_and(|(mark, _)| *mark >= index) => return Ok(incoming),
             Ok(_) => {
                 let reason = format!("node {:016x} has not applied entry {index} of shard {shard}", node.0);
-                last = Failure::unavailable(reason, RETRY);
+                last_failure = Failure::unavailable(reason, RETRY_AFTER);
             }
-            Err(failure) => last = failure,
+            Err(failure) => last_failure = failure,
         }
     }
-    Err(last)
+    Err(last_failure)
 }
 
-fn copy(
+fn write_snapshot_dir(
     context: &Context,
     cluster: &Cluster,
-    found: BTreeMap<ShardId, ShardLocation>,
+    locations: BTreeMap<ShardId, ShardLocation>,
     dir: &Path,
 ) -> Result<(), ReplicationError> {
-    let failed = |what: &'static str| ReplicationError::io(dir.display().to_string(), what);
+    let failed = |action: &'static str| ReplicationError::io(dir.display().to_string(), action);
     std::fs::create_dir_all(dir).map_err(failed("create"))?;
     context.store.checkpoint(&dir.join("db"))?;
     let store = Store::open(&dir.join("db"), context.config.store.clone(), &mut Registry::default())?;
-    check_day_files(&store, &found)?;
-    let member = context.candidate().into_member(0);
-    let (node, standing) = NewNode {
+    check_day_files(&store, &locations)?;
+
+    let member = context.local_candidate().into_member(0);
+    let (node, membership_state) = NewNode {
         original: cluster,
         member,
         part: RestorePart::default(),
         mode: RestoreMode::Hold,
-        shards: found,
+        shards: locations,
     }
-    .create(dir, store)?;
-    write_identity(dir, &Identity { node, standing, ..context.folder.identity() }, context.folder.format())?;
+    .create_data_dir(dir, store)?;
+    write_identity(
+        dir,
+        &Identity { node, standing: membership_state, ..context.data_dir.identity() },
+        context.data_dir.format(),
+    )?;
+
     let incoming = dir.join("incoming");
     if incoming.is_dir() {
         std::fs::remove_dir_all(&incoming).map_err(failed("clean up"))?;
@@ -200,28 +224,29 @@ fn copy(
 /// Fails if the copied `store` lacks a day file of a local shard. A checkpoint links whatever files there are.
 fn check_day_files(
     store: &Arc<Store>,
-    found: &BTreeMap<ShardId, ShardLocation>,
+    locations: &BTreeMap<ShardId, ShardLocation>,
 ) -> Result<(), ReplicationError> {
-    for (id, location) in found {
-        let ShardLocation::Here(replica) = location else { continue };
+    for (id, location) in locations {
+        let ShardLocation::Local(replica) = location else { continue };
         let shard = store.shard(*id, *replica)?;
         for day in shard.data_days() {
-            shard.check(Some(day), Some(CheckedUpTo::File(0)), 1)?;
+            shard.verify_checksums(Some(day), Some(CheckedUpTo::File(0)), 1)?;
         }
     }
     Ok(())
 }
 
 impl Replication {
-    /// See `take`; goes on to its end when nobody waits for it any more.
+    /// Creates a snapshot in a separate task, so that it completes even if the caller is cancelled.
+    /// Returns its name.
     pub(super) async fn take_snapshot(&self) -> Result<String, Failure> {
-        if !self.parts.context.config.stores {
+        if !self.parts.context.config.is_storage_node {
             return Err(Failure::invalid(
                 "this node stores no data (--role): request the snapshot from a node that does",
             ));
         }
         let parts = Arc::clone(&self.parts);
-        let taken = self.parts.context.raft.data.spawn(async move { take(&parts).await });
-        taken.await.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
+        let task = self.parts.context.raft.data_runtime.spawn(async move { create_snapshot(&parts).await });
+        task.await.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
     }
 }

@@ -1,7 +1,7 @@
 //! The cluster status: members, shards, leaders, replicas, lag, settings and drift.
 //!
-//! Each node reports on its own groups, and the requested node merges all reports. A node that does not respond is shown as
-//! unreachable.
+//! Each node reports on its own groups, and the node that receives the request merges all reports.
+//! A node that does not respond is shown as unreachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,60 +11,62 @@ use model::seam::{
 };
 use model::{Failure, NodeId, ShardId};
 
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::maintenance::scrub;
 use crate::messages::Request;
-use crate::messages::status::OwnStatus;
+use crate::messages::status::NodeStatus;
 use crate::meta::settings::SettingError;
 use crate::node::{Replication, moves};
 use crate::shard::LocalShards;
-use crate::shard::leader::ask_leader;
+use crate::shard::leader::execute_on_leader;
 use crate::{membership, meta};
 
-/// How often a change is tried again that others got ahead of.
-const TRIES: usize = 5;
+/// The number of attempts for a change that conflicts with concurrent changes.
+const MAX_ATTEMPTS: usize = 5;
 
 impl ClusterView for Replication {
     fn status(&self) -> BoxFuture<'_, ClusterStatus> {
-        Box::pin(gather(&self.parts.local))
+        Box::pin(gather_cluster_status(&self.parts.local))
     }
 
     fn change_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let context = &self.parts.context;
-            for _ in 0..TRIES {
-                let cluster = context.cluster()?;
-                let bad = |error: SettingError| Failure::invalid(error.to_string());
-                let new = cluster.changed_settings(&changes).map_err(bad)?;
+            for _ in 0..MAX_ATTEMPTS {
+                let cluster = context.cluster_state()?;
+                let invalid = |error: SettingError| Failure::invalid(error.to_string());
+                let new = cluster.settings_with_changes(&changes).map_err(invalid)?;
                 if new.values == cluster.settings.values {
                     return Ok(());
                 }
-                let is_set = context.command(&meta::set_settings(&cluster.settings, &new)).await?;
-                // Whoever asks this node next is told the new ones.
-                context.meta_changed(&cluster).await;
+
+                let is_set = context.commit_command(&meta::set_settings(&cluster.settings, &new)).await?;
+                // Wait for the local state, so that the next request to this node sees the new
+                // settings.
+                context.wait_for_cluster_change(&cluster).await;
                 if is_set {
                     return Ok(());
                 }
             }
-            Err(Failure::unavailable("the settings are being changed concurrently; try again", RETRY))
+            Err(Failure::unavailable("the settings are being changed concurrently; try again", RETRY_AFTER))
         })
     }
 
     fn transfer_leader(&self, shard: ShardId, node: String) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let context = &self.parts.context;
-            let cluster = context.cluster()?;
-            let to = cluster.named(&node)?;
-            ask_leader(&self.parts.local, shard, &Request::Transfer { shard, to }).await
+            let cluster = context.cluster_state()?;
+            let to = cluster.resolve_member(&node)?;
+            execute_on_leader(&self.parts.local, shard, &Request::TransferLeader { shard, to }).await
         })
     }
 
     fn remove_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let context = &self.parts.context;
-            for _ in 0..TRIES {
-                let cluster = context.cluster()?;
-                let node = cluster.named(&node)?;
+            for _ in 0..MAX_ATTEMPTS {
+                let cluster = context.cluster_state()?;
+                let node = cluster.resolve_member(&node)?;
                 let replicas = cluster.replicas_on(node).len();
                 if replicas > 0 {
                     let name = &cluster.members[&node].name;
@@ -74,37 +76,56 @@ impl ClusterView for Replication {
                     );
                     return Err(Failure::invalid(reason));
                 }
-                let is_removed =
-                    context.command(&meta::remove_empty(&cluster, node, &cluster.members[&node])).await?;
-                context.meta_changed(&cluster).await;
+
+                let is_removed = context
+                    .commit_command(&meta::remove_empty_member(&cluster, node, &cluster.members[&node]))
+                    .await?;
+                context.wait_for_cluster_change(&cluster).await;
                 if is_removed {
                     return Ok(());
                 }
             }
-            Err(Failure::unavailable("the node's record is being changed concurrently; try again", RETRY))
+            Err(Failure::unavailable(
+                "the node's record is being changed concurrently; try again",
+                RETRY_AFTER,
+            ))
         })
     }
 
-    fn move_copy(&self, shard: ShardId, from: String, to: String) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move { moves::move_copy(&self.parts.local, shard, &from, &to).await })
+    fn start_replica_move(
+        &self,
+        shard: ShardId,
+        from: String,
+        to: String,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { moves::move_replica(&self.parts.local, shard, &from, &to).await })
     }
 
-    fn drain(&self, node: String, drained: bool, fewer_zones: bool) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move { moves::drain(&self.parts.local, &node, drained, fewer_zones).await })
+    fn set_drained(
+        &self,
+        node: String,
+        drained: bool,
+        fewer_zones: bool,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move { moves::set_node_drained(&self.parts.local, &node, drained, fewer_zones).await })
     }
 
     fn rebalance(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
         Box::pin(async move { moves::rebalance(&self.parts.local, dry_run).await })
     }
 
-    fn notes(&self) -> Vec<String> {
-        let mut found = self.parts.context.findings.lock().notes.clone();
-        found.extend(self.parts.context.notes.lock().values().cloned());
-        let quorum = self.has_lost_quorum().then(|| {
+    fn operator_notices(&self) -> Vec<String> {
+        let mut component_notes = self.parts.context.config_mismatches.lock().notes.clone();
+        component_notes.extend(self.parts.context.notes.lock().values().cloned());
+        let quorum_note = self.has_lost_quorum().then(|| {
             "Quorum lost: this node cannot reach a quorum of the replicas of the meta group or of a shard."
                 .to_owned()
         });
-        quorum.into_iter().chain(found).chain(membership::notes(&self.parts.membership)).collect()
+        quorum_note
+            .into_iter()
+            .chain(component_notes)
+            .chain(membership::operator_notes(&self.parts.membership))
+            .collect()
     }
 
     fn replace_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
@@ -112,14 +133,14 @@ impl ClusterView for Replication {
     }
 }
 
-async fn gather(local: &LocalShards) -> ClusterStatus {
+async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
     let context = &local.context;
     let Some(cluster) = context.cluster.load_full() else {
         return ClusterStatus {
-            name: context.folder.identity().cluster_name,
+            name: context.data_dir.identity().cluster_name,
             id: 0,
             node: context.node,
-            waits_for: context.waits_for.lock().clone(),
+            waits_for: context.waiting_reason.lock().clone(),
             members: Vec::new(),
             shards: Vec::new(),
             moves: Vec::new(),
@@ -128,11 +149,14 @@ async fn gather(local: &LocalShards) -> ClusterStatus {
             scrub: String::new(),
         };
     };
-    let asked = cluster.members.keys().map(|node| async move { (*node, local.status_of(*node).await) });
-    let told: BTreeMap<NodeId, Option<OwnStatus>> = join_all(asked).await.into_iter().collect();
-    let view = |node: NodeId, replica: u64| {
-        told.get(&node).and_then(Option::as_ref).and_then(|own| own.replicas.get(&replica)).copied()
+
+    let requests =
+        cluster.members.keys().map(|node| async move { (*node, local.request_status(*node).await) });
+    let statuses: BTreeMap<NodeId, Option<NodeStatus>> = join_all(requests).await.into_iter().collect();
+    let replica_view = |node: NodeId, replica: u64| {
+        statuses.get(&node).and_then(Option::as_ref).and_then(|status| status.replicas.get(&replica)).copied()
     };
+
     let factor = cluster.settings.replication_factor();
     let shards: Vec<ShardStatus> = cluster
         .map
@@ -140,23 +164,26 @@ async fn gather(local: &LocalShards) -> ClusterStatus {
         .into_iter()
         .map(|shard| {
             let placed = cluster.replicas.get(&shard).into_iter().flatten();
-            let seen: Vec<_> =
-                placed.map(|(id, placed)| (*id, placed.node, view(placed.node, id.0))).collect();
+            let replicas: Vec<_> =
+                placed.map(|(id, placed)| (*id, placed.node, replica_view(placed.node, id.0))).collect();
             let committed =
-                seen.iter().filter_map(|(_, _, view)| view.map(|v| v.committed)).max().unwrap_or(0);
-            let good = seen.iter().filter(|(_, _, view)| view.is_some_and(|v| v.ready && v.votes)).count();
+                replicas.iter().filter_map(|(_, _, view)| view.map(|v| v.committed)).max().unwrap_or(0);
+            let ready_voters =
+                replicas.iter().filter(|(_, _, view)| view.is_some_and(|v| v.ready && v.is_voter)).count();
+
             ShardStatus {
                 shard,
-                leader: seen
+                leader: replicas
                     .iter()
-                    .find(|(_, _, view)| view.is_some_and(|v| v.leads))
+                    .find(|(_, _, view)| view.is_some_and(|v| v.is_leader))
                     .map(|(_, node, _)| *node),
-                // Those that leave count until others have come.
-                missing: factor.saturating_sub(good),
-                replicas: seen
+                // Leaving replicas count until their replacements are ready.
+                missing: factor.saturating_sub(ready_voters),
+                replicas: replicas
                     .into_iter()
                     .map(|(replica, node, view)| {
-                        // One that is silent stands where it last said, as far as this node has heard it.
+                        // For an unreachable replica, use the last applied index that it reported
+                        // to this node.
                         let applied = view.map(|view| view.applied);
                         let applied = applied.or_else(|| local.connectivity.last_applied(node, replica.0));
                         let lag = committed.saturating_sub(applied.unwrap_or(0));
@@ -167,10 +194,12 @@ async fn gather(local: &LocalShards) -> ClusterStatus {
             }
         })
         .collect();
+
     let meta = context.meta.load_full();
     let voters: BTreeSet<u64> =
         meta.iter().flat_map(|meta| meta.membership().voter_ids().collect::<Vec<_>>()).collect();
-    let meta_leader = meta.and_then(|meta| meta.leader()).map(|(_, node)| node);
+    let meta_leader = meta.and_then(|meta| meta.known_leader()).map(|(_, node)| node);
+
     let members = cluster
         .members
         .iter()
@@ -179,27 +208,28 @@ async fn gather(local: &LocalShards) -> ClusterStatus {
             name: member.name.clone(),
             zone: member.zone.clone(),
             address: member.address.clone(),
-            answers: told.get(node).is_some_and(Option::is_some),
+            is_reachable: statuses.get(node).is_some_and(Option::is_some),
             meta_voter: voters.contains(&member.meta_replica),
             meta_leader: meta_leader == Some(*node),
             replicas: cluster.replicas_on(*node).len(),
-            leads: shards.iter().filter(|shard| shard.leader == Some(*node)).count(),
-            stores: member.stores(),
+            led_shards: shards.iter().filter(|shard| shard.leader == Some(*node)).count(),
+            is_storage_node: member.is_storage_node(),
             drained: cluster.drained.contains(node),
-            disk_full: told.get(node).and_then(Option::as_ref).is_some_and(OwnStatus::is_full),
-            drift: context.drift(&cluster, *node, &member.own),
+            disk_full: statuses.get(node).and_then(Option::as_ref).is_some_and(NodeStatus::is_disk_full),
+            drift: context.settings_drift(&cluster, *node, &member.own),
         })
         .collect();
+
     ClusterStatus {
         name: cluster.name.clone(),
         id: cluster.id,
         node: context.node,
         waits_for: String::new(),
         members,
-        moves: moves::under_way(&cluster, &told),
+        moves: moves::moves_in_progress(&cluster, &statuses),
         shards,
         settings_version: cluster.settings.version,
         settings: cluster.settings.values.clone(),
-        scrub: scrub::progress(local),
+        scrub: scrub::describe_progress(local),
     }
 }

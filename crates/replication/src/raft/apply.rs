@@ -22,30 +22,31 @@ use crate::ReplicationError;
 use crate::raft::target::Target;
 use crate::raft::types::{Applied, Proposal, RaftEntry, StoredMembership, Types};
 
-/// Committed entries with who waits for what applying them gives.
+/// Committed entries, each with the responder, if any, that waits for the result of applying it.
 pub(crate) type Entries = VecDeque<(RaftEntry, Option<ApplyResponder<Types>>)>;
 
 /// Entries to apply to one state machine.
-pub(crate) struct Job {
+pub(crate) struct ApplyJob {
     pub(crate) target: Target,
     pub(crate) mark: AppliedMark,
     pub(crate) entries: Entries,
     pub(crate) done: tokio::sync::oneshot::Sender<Result<AppliedMark, ApplyFailure>>,
 }
 
-/// Why not all entries of a job were applied.
+/// The error that stopped a job before all its entries were applied.
 pub(crate) struct ApplyFailure {
     pub(crate) error: io::Error,
-    /// The mark and the entries that are left, where the disk was full: they can be applied once there is space.
-    pub(crate) rest: Option<(AppliedMark, Entries)>,
+    /// The mark and the unapplied entries if the disk was full. They can be applied once there is
+    /// space.
+    pub(crate) remaining: Option<(AppliedMark, Entries)>,
 }
 
-/// The threads.
+/// The pool of threads that apply committed entries.
 pub(crate) struct ApplyPool {
-    senders: Mutex<Vec<Sender<Job>>>,
+    senders: Mutex<Vec<Sender<ApplyJob>>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Whether work is done where it is handed over.
-    inline: bool,
+    /// Whether jobs run on the calling thread.
+    runs_inline: bool,
 }
 
 impl ApplyPool {
@@ -55,104 +56,112 @@ impl ApplyPool {
             let (sender, receiver) = channel();
             let thread = std::thread::Builder::new()
                 .name(format!("apply-{number}"))
-                .spawn(move || run(&receiver))
+                .spawn(move || run_apply_thread(&receiver))
                 .map_err(ReplicationError::io("apply", "start thread"))?;
             senders.push(sender);
             handles.push(thread);
         }
-        Ok(Arc::new(Self { senders: Mutex::new(senders), threads: Mutex::new(handles), inline: false }))
+        Ok(Arc::new(Self { senders: Mutex::new(senders), threads: Mutex::new(handles), runs_inline: false }))
     }
 
-    /// Without threads.
+    /// Creates a pool without threads, which runs jobs on the calling thread.
     #[cfg(test)]
-    pub(crate) fn inline() -> Arc<Self> {
-        Arc::new(Self { senders: Mutex::default(), threads: Mutex::default(), inline: true })
+    pub(crate) fn new_inline() -> Arc<Self> {
+        Arc::new(Self { senders: Mutex::default(), threads: Mutex::default(), runs_inline: true })
     }
 
-    /// Does work that blocks on a thread for that. Fails when it panics.
+    /// Runs `work` on a thread for blocking work. Fails if it panics.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        if self.inline {
+        if self.runs_inline {
             return Ok(work());
         }
         tokio::task::spawn_blocking(work).await.map_err(|error| Failure::internal(error.to_string()))
     }
 
-    /// Hands a job to the thread of group `key`; the job is dropped (and its waiter told) after `stop`.
-    pub(crate) fn submit(&self, key: u64, job: Job) {
-        if self.inline {
-            return carry_out(job);
+    /// Submits a job to the thread of group `group_id`. After `stop`, the job is dropped, which
+    /// closes its `done` channel.
+    pub(crate) fn submit(&self, group_id: u64, job: ApplyJob) {
+        if self.runs_inline {
+            return run_job(job);
         }
         let senders = self.senders.lock();
         if senders.is_empty() {
             return;
         }
-        let at = (key % senders.len() as u64) as usize;
-        // A dropped receiver means that the pool stops: the job's `done` is dropped with the job.
-        let _ = senders[at].send(job);
+        let thread = (group_id % senders.len() as u64) as usize;
+        // Sending fails only if the pool is stopping. Dropping the job then closes its `done`
+        // channel.
+        let _ = senders[thread].send(job);
     }
 
-    /// Returns once everything is done that was handed over for group `key` before.
-    pub(crate) async fn drained(&self, key: u64, target: Target) {
+    /// Waits until all jobs that were submitted for group `group_id` have finished.
+    pub(crate) async fn wait_drained(&self, group_id: u64, target: Target) {
         let (done, wait) = tokio::sync::oneshot::channel();
-        self.submit(key, Job { target, mark: AppliedMark::default(), entries: Entries::new(), done });
-        // A pool that stopped has nothing left either.
+        self.submit(
+            group_id,
+            ApplyJob { target, mark: AppliedMark::default(), entries: Entries::new(), done },
+        );
+        // An error means that the pool has stopped, so no job is pending either.
         let _ = wait.await;
     }
 
-    /// Lets the threads finish what they have, and ends them.
+    /// Stops the threads after they have finished their queued jobs.
     pub(crate) fn stop(&self) {
         self.senders.lock().clear();
         for thread in self.threads.lock().drain(..) {
-            // Panics are caught inside.
+            // The threads catch panics themselves.
             let _ = thread.join();
         }
     }
 }
 
-fn run(jobs: &Receiver<Job>) {
-    storage::scheduling::ask_for_short_slices();
+fn run_apply_thread(jobs: &Receiver<ApplyJob>) {
+    storage::scheduling::request_short_time_slices();
     while let Ok(job) = jobs.recv() {
-        carry_out(job);
+        run_job(job);
     }
 }
 
-fn carry_out(job: Job) {
-    let Job { target, mut mark, mut entries, done } = job;
-    let result = match catch_unwind(AssertUnwindSafe(|| apply(&target, &mut mark, &mut entries))) {
+fn run_job(job: ApplyJob) {
+    let ApplyJob { target, mut mark, mut entries, done } = job;
+    let result = match catch_unwind(AssertUnwindSafe(|| apply_entries(&target, &mut mark, &mut entries))) {
         Ok(Ok(())) => Ok(mark),
         Ok(Err(error)) => {
-            let rest = error.is_disk_full().then_some((mark, entries));
-            Err(ApplyFailure { error: io::Error::other(error), rest })
+            let remaining = error.is_disk_full().then_some((mark, entries));
+            Err(ApplyFailure { error: io::Error::other(error), remaining })
         }
         Err(panic) => {
             let text = panic.downcast_ref::<&str>().map(|t| (*t).to_owned());
             let text = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
             let error = io::Error::other(format!("applying a log entry panicked: {text}"));
-            Err(ApplyFailure { error, rest: None })
+            Err(ApplyFailure { error, remaining: None })
         }
     };
+
     // The group may have been stopped meanwhile.
     let _ = done.send(result);
 }
 
-/// Applies entries from the front; what is left is not applied.
-fn apply(target: &Target, mark: &mut AppliedMark, entries: &mut Entries) -> Result<(), StorageError> {
+/// Applies entries and removes them from the front of the queue. After an error, the queue holds
+/// the unapplied entries.
+fn apply_entries(target: &Target, mark: &mut AppliedMark, entries: &mut Entries) -> Result<(), StorageError> {
     while let Some((entry, _)) = entries.front() {
         let id = entry.log_id();
-        let before = mark.last.replace(id);
-        let mut membership_before = None;
+        let previous_last = mark.last.replace(id);
+        let mut previous_membership = None;
         let applied = match &entry.payload {
-            EntryPayload::Blank => target.skip(id.index(), &mark.encode()).map(|()| Applied::Nothing),
+            EntryPayload::Blank => target.skip_entry(id.index(), &mark.encode()).map(|()| Applied::Nothing),
             EntryPayload::Membership(membership) => {
                 let new = StoredMembership::new(Some(id), membership.clone());
-                membership_before = Some(std::mem::replace(&mut mark.membership, new));
-                target.skip(id.index(), &mark.encode()).map(|()| Applied::Nothing)
+                previous_membership = Some(std::mem::replace(&mut mark.membership, new));
+                target.skip_entry(id.index(), &mark.encode()).map(|()| Applied::Nothing)
             }
             EntryPayload::Normal(Proposal(bytes)) => target.apply(id.index(), bytes, &mark.encode()),
         };
+
         match applied {
             Ok(applied) => {
                 if let Some((_, Some(responder))) = entries.pop_front() {
@@ -160,8 +169,8 @@ fn apply(target: &Target, mark: &mut AppliedMark, entries: &mut Entries) -> Resu
                 }
             }
             Err(error) => {
-                mark.last = before;
-                if let Some(membership) = membership_before {
+                mark.last = previous_last;
+                if let Some(membership) = previous_membership {
                     mark.membership = membership;
                 }
                 return Err(error);

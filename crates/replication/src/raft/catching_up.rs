@@ -1,4 +1,5 @@
-//! The members for which a leader keeps its log beyond the WAL's bound, so that a catch-up ends however slow it is.
+//! Tracks the members for which a leader keeps its log beyond the WAL's bound, so that even a slow
+//! catch-up completes.
 //!
 //! The first snapshot may take days, and the log is purged meanwhile. If it was, a second snapshot follows, which has only the
 //! days that changed. The log is kept during that one, and after either for as long as the member's lag shrinks.
@@ -9,8 +10,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a member may go without reducing its lag.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a member may fail to reduce its lag before the log is no longer kept for it.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug)]
 enum Phase {
@@ -18,7 +19,7 @@ enum Phase {
     Replaying { least_lag: u64, until: Instant },
 }
 
-/// By replica.
+/// The catch-up phase of each member, by replica id.
 #[derive(Debug, Default)]
 pub(crate) struct CatchingUp(Mutex<BTreeMap<u64, Phase>>);
 
@@ -35,16 +36,17 @@ impl CatchingUp {
         SnapshotGuard { members: self, replica, is_installed: false }
     }
 
-    /// Whether there is any such member, given the entries that each one lacks now.
-    pub(super) fn any(&self, lag_of: impl Fn(u64) -> Option<u64>) -> bool {
+    /// Whether the log must be kept for any member. `lag_of` returns the number of entries that a
+    /// member lacks.
+    pub(super) fn needs_log_retained(&self, lag_of: impl Fn(u64) -> Option<u64>) -> bool {
         let mut members = self.0.lock();
         members.retain(|replica, phase| {
-            let Phase::Replaying { least_lag, until } = phase else { return true };
+            let Phase::Replaying { least_lag: min_lag, until: deadline } = phase else { return true };
             let Some(lag) = lag_of(*replica).filter(|lag| *lag > 0) else { return false };
-            if lag < *least_lag {
-                (*least_lag, *until) = (lag, Instant::now() + PATIENCE);
+            if lag < *min_lag {
+                (*min_lag, *deadline) = (lag, Instant::now() + PROGRESS_TIMEOUT);
             }
-            Instant::now() < *until
+            Instant::now() < *deadline
         });
         !members.is_empty()
     }
@@ -57,7 +59,7 @@ impl Drop for SnapshotGuard<'_> {
         if self.is_installed {
             members.insert(
                 self.replica,
-                Phase::Replaying { least_lag: u64::MAX, until: Instant::now() + PATIENCE },
+                Phase::Replaying { least_lag: u64::MAX, until: Instant::now() + PROGRESS_TIMEOUT },
             );
         }
     }
@@ -70,20 +72,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_log_is_kept_from_the_first_installation_on_while_the_member_makes_progress() {
         let members = CatchingUp::default();
-        let is_kept = |lag| members.any(|_| Some(lag));
+        let is_kept = |lag| members.needs_log_retained(|_| Some(lag));
         let mut first = members.begin_snapshot(7);
         assert!(!is_kept(100));
         first.is_installed = true;
         drop(first);
+
         let mut second = members.begin_snapshot(7);
-        tokio::time::sleep(PATIENCE * 100).await;
+        tokio::time::sleep(PROGRESS_TIMEOUT * 100).await;
         assert!(is_kept(900));
         second.is_installed = true;
         drop(second);
+
         for (lag, expected) in [(900, true), (800, true), (800, false)] {
-            tokio::time::sleep(PATIENCE).await;
+            tokio::time::sleep(PROGRESS_TIMEOUT).await;
             assert_eq!(is_kept(lag), expected);
         }
+
         members.begin_snapshot(7).is_installed = true;
         drop(members.begin_snapshot(7));
         assert!(!is_kept(100), "a failed transfer keeps nothing");

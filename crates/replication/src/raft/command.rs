@@ -8,71 +8,76 @@ use storage::{MetaTable, MetaWrite, StorageError};
 
 const VERSION: u8 = 1;
 
-/// A change of the meta state.
+/// A conditional change of the meta state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Command {
-    /// Each key must have this value (`None` = not be there).
+    /// The conditions: each key must have this value, or be absent if it is `None`.
     pub(crate) expect: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-    /// Made when all conditions hold.
+    /// The writes that are applied if all conditions hold.
     pub(crate) writes: Vec<MetaWrite>,
 }
 
 impl Command {
-    /// Its bytes.
+    /// Encodes the command as the payload of a log entry.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        fn put(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
+        fn write_optional_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
             out.push(u8::from(bytes.is_some()));
             let bytes = bytes.unwrap_or_default();
             out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
             out.extend_from_slice(bytes);
         }
+
         let mut out = vec![VERSION];
         out.extend_from_slice(&(self.expect.len() as u32).to_le_bytes());
         for (key, value) in &self.expect {
-            put(&mut out, Some(key));
-            put(&mut out, value.as_deref());
+            write_optional_bytes(&mut out, Some(key));
+            write_optional_bytes(&mut out, value.as_deref());
         }
+
         for write in &self.writes {
             match write {
                 MetaWrite::Put { key, value } => {
-                    put(&mut out, Some(key));
-                    put(&mut out, Some(value));
+                    write_optional_bytes(&mut out, Some(key));
+                    write_optional_bytes(&mut out, Some(value));
                 }
                 MetaWrite::Delete { key } => {
-                    put(&mut out, Some(key));
-                    put(&mut out, None);
+                    write_optional_bytes(&mut out, Some(key));
+                    write_optional_bytes(&mut out, None);
                 }
             }
         }
         out
     }
 
-    /// Reads it back.
+    /// Decodes a command. Returns `None` if it is malformed or has another version.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        fn number(bytes: &mut &[u8]) -> Option<u32> {
+        fn read_u32(bytes: &mut &[u8]) -> Option<u32> {
             let (number, rest) = bytes.split_first_chunk()?;
             *bytes = rest;
             Some(u32::from_le_bytes(*number))
         }
-        fn take(bytes: &mut &[u8]) -> Option<Option<Vec<u8>>> {
-            let (&some, rest) = bytes.split_first()?;
+
+        fn read_optional_bytes(bytes: &mut &[u8]) -> Option<Option<Vec<u8>>> {
+            let (&is_present, rest) = bytes.split_first()?;
             *bytes = rest;
-            let len = number(bytes)? as usize;
+            let len = read_u32(bytes)? as usize;
             let value = bytes.get(..len)?;
             *bytes = &bytes[len..];
-            Some((some != 0).then(|| value.to_vec()))
+            Some((is_present != 0).then(|| value.to_vec()))
         }
+
         let (&version, mut rest) = bytes.split_first()?;
         if version != VERSION {
             return None;
         }
+
         let mut command = Self::default();
-        for _ in 0..number(&mut rest)? {
-            command.expect.push((take(&mut rest)??, take(&mut rest)?));
+        for _ in 0..read_u32(&mut rest)? {
+            command.expect.push((read_optional_bytes(&mut rest)??, read_optional_bytes(&mut rest)?));
         }
         while !rest.is_empty() {
-            let key = take(&mut rest)??;
-            command.writes.push(match take(&mut rest)? {
+            let key = read_optional_bytes(&mut rest)??;
+            command.writes.push(match read_optional_bytes(&mut rest)? {
                 Some(value) => MetaWrite::Put { key, value },
                 None => MetaWrite::Delete { key },
             });
@@ -81,8 +86,8 @@ impl Command {
     }
 }
 
-/// Applies the command in `entry`; whether its conditions held.
-pub(crate) fn apply(
+/// Applies the command in `entry`. Returns whether its conditions held.
+pub(crate) fn apply_command(
     table: &MetaTable,
     index: LogIndex,
     entry: &[u8],
@@ -98,10 +103,11 @@ pub(crate) fn apply(
     let command = Command::decode(entry).ok_or_else(|| {
         StorageError::corrupt("meta command", format!("failed to decode at log index {index}"))
     })?;
-    let mut holds = true;
+
+    let mut conditions_hold = true;
     for (key, value) in &command.expect {
-        holds &= table.get(key)? == *value;
+        conditions_hold &= table.get(key)? == *value;
     }
-    table.apply(index, if holds { &command.writes } else { &[] }, mark)?;
-    Ok(holds)
+    table.apply(index, if conditions_hold { &command.writes } else { &[] }, mark)?;
+    Ok(conditions_hold)
 }

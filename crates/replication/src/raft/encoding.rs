@@ -13,48 +13,51 @@ const VERSION: u8 = 1;
 impl Writer {
     fn log_id(&mut self, id: Option<&RaftLogId>) {
         self.0.push(u8::from(id.is_some()));
-        self.number(id.map_or(0, term_of));
-        self.number(id.map_or(0, RaftLogId::index));
+        self.write_u64(id.map_or(0, term_of));
+        self.write_u64(id.map_or(0, RaftLogId::index));
     }
 
-    fn membership(&mut self, membership: &Membership) {
+    fn write_membership(&mut self, membership: &Membership) {
         let configs = membership.get_joint_config();
-        self.number(configs.len() as u64);
+        self.write_u64(configs.len() as u64);
         for config in configs {
-            self.number(config.len() as u64);
+            self.write_u64(config.len() as u64);
             for id in config {
-                self.number(*id);
+                self.write_u64(*id);
             }
         }
+
         let nodes: Vec<_> = membership.nodes().collect();
-        self.number(nodes.len() as u64);
+        self.write_u64(nodes.len() as u64);
         for (id, peer) in nodes {
-            self.number(*id);
-            self.number(peer.node);
+            self.write_u64(*id);
+            self.write_u64(peer.node);
         }
     }
 }
 
 impl Reader<'_> {
     fn log_id(&mut self) -> Option<Option<RaftLogId>> {
-        let some = self.byte()? != 0;
-        let (term, index) = (self.number()?, self.number()?);
-        Some(some.then(|| log_id(term, index)))
+        let is_present = self.read_u8()? != 0;
+        let (term, index) = (self.read_u64()?, self.read_u64()?);
+        Some(is_present.then(|| log_id(term, index)))
     }
 
-    fn membership(&mut self) -> Option<Membership> {
+    fn read_membership(&mut self) -> Option<Membership> {
         let mut configs = Vec::new();
-        for _ in 0..self.number()? {
+        for _ in 0..self.read_u64()? {
             let mut config = BTreeSet::new();
-            for _ in 0..self.number()? {
-                config.insert(self.number()?);
+            for _ in 0..self.read_u64()? {
+                config.insert(self.read_u64()?);
             }
             configs.push(config);
         }
+
         let mut nodes = BTreeMap::new();
-        for _ in 0..self.number()? {
-            nodes.insert(self.number()?, Peer { node: self.number()? });
+        for _ in 0..self.read_u64()? {
+            nodes.insert(self.read_u64()?, Peer { node: self.read_u64()? });
         }
+
         if configs.is_empty() && nodes.is_empty() {
             return Some(Membership::default());
         }
@@ -62,63 +65,63 @@ impl Reader<'_> {
     }
 }
 
-/// The term of a log id.
+/// Returns the term of a log id.
 pub(crate) fn term_of(id: &RaftLogId) -> u64 {
     id.committed_leader_id().term
 }
 
-/// openraft's log id for a place.
+/// Creates an openraft log id from a term and an index.
 pub(crate) fn log_id(term: u64, index: u64) -> RaftLogId {
     RaftLogId::new_term_index(term, index)
 }
 
-/// The bytes of a membership entry.
+/// Encodes the payload of a membership entry.
 pub(crate) fn encode_membership(membership: &Membership) -> Vec<u8> {
     let mut out = Writer(vec![VERSION]);
-    out.membership(membership);
+    out.write_membership(membership);
     out.0
 }
 
-/// Reads them back; `None` when they do not add up.
+/// Decodes the payload of a membership entry. Returns `None` if it is malformed.
 pub(crate) fn decode_membership(bytes: &[u8]) -> Option<Membership> {
     let mut bytes = Reader(bytes);
-    if bytes.byte()? != VERSION {
+    if bytes.read_u8()? != VERSION {
         return None;
     }
-    bytes.membership()
+    bytes.read_membership()
 }
 
-/// What a state machine stands at.
+/// The Raft state of a state machine: its last applied log id and membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AppliedMark {
-    /// The last entry applied.
+    /// The id of the last applied entry.
     pub(crate) last: Option<RaftLogId>,
-    /// The last membership applied, with its place.
+    /// The last applied membership, with the id of its log entry.
     pub(crate) membership: StoredMembership,
 }
 
 impl AppliedMark {
-    /// Its bytes.
+    /// Encodes the mark for storage with the state machine.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Writer(vec![VERSION]);
         out.log_id(self.last.as_ref());
         out.log_id(self.membership.log_id().as_ref());
-        out.membership(self.membership.membership());
+        out.write_membership(self.membership.membership());
         out.0
     }
 
-    /// Reads it back; empty bytes are the mark of a machine that has applied nothing.
+    /// Decodes a mark. Empty input is the mark of a state machine that has applied nothing.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.is_empty() {
             return Some(Self::default());
         }
         let mut bytes = Reader(bytes);
-        if bytes.byte()? != VERSION {
+        if bytes.read_u8()? != VERSION {
             return None;
         }
         let last = bytes.log_id()?;
-        let at = bytes.log_id()?;
-        Some(Self { last, membership: StoredMembership::new(at, bytes.membership()?) })
+        let membership_log_id = bytes.log_id()?;
+        Some(Self { last, membership: StoredMembership::new(membership_log_id, bytes.read_membership()?) })
     }
 }
 
@@ -127,11 +130,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_and_memberships_come_back() {
+    fn marks_and_memberships_round_trip() {
         let nodes: BTreeMap<u64, Peer> = (1..5).map(|id| (id, Peer { node: id * 10 })).collect();
         let joint = vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])];
         let membership = Membership::new(joint, nodes).unwrap();
         assert_eq!(decode_membership(&encode_membership(&membership)), Some(membership.clone()));
+
         let mark = AppliedMark {
             last: Some(log_id(3, 17)),
             membership: StoredMembership::new(Some(log_id(2, 9)), membership),
@@ -140,6 +144,7 @@ mod tests {
         assert_eq!(AppliedMark::decode(&bytes), Some(mark));
         assert_eq!(AppliedMark::decode(&AppliedMark::default().encode()), Some(AppliedMark::default()));
         assert_eq!(AppliedMark::decode(&[]), Some(AppliedMark::default()));
+
         for cut in 1..bytes.len() {
             assert_eq!(AppliedMark::decode(&bytes[..cut]), None, "cut at {cut}");
         }

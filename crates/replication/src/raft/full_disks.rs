@@ -9,41 +9,41 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// For how long what a member said counts.
-const LATELY: Duration = Duration::from_secs(3);
+/// How long a member's report of a full disk stays valid.
+const REPORT_TTL: Duration = Duration::from_secs(3);
 
-/// When members last said that they have no space, by replica.
+/// The time at which each member last reported a full disk, by replica id.
 #[derive(Debug, Default)]
 pub(crate) struct FullDisks {
-    said: Mutex<HashMap<u64, Instant>>,
-    any: AtomicBool,
+    reported_at: Mutex<HashMap<u64, Instant>>,
+    has_reports: AtomicBool,
 }
 
 impl FullDisks {
-    /// A member says that it has none.
-    pub(crate) fn note(&self, replica: u64) {
-        self.said.lock().insert(replica, Instant::now());
-        self.any.store(true, Ordering::Relaxed);
+    /// Records that a member has reported a full disk.
+    pub(crate) fn record_full(&self, replica: u64) {
+        self.reported_at.lock().insert(replica, Instant::now());
+        self.has_reports.store(true, Ordering::Relaxed);
     }
 
-    /// A member took entries.
+    /// Clears the report of a member that has accepted entries.
     pub(crate) fn clear(&self, replica: u64) {
-        if self.any.load(Ordering::Relaxed) {
-            let mut said = self.said.lock();
-            said.remove(&replica);
-            self.any.store(!said.is_empty(), Ordering::Relaxed);
+        if self.has_reports.load(Ordering::Relaxed) {
+            let mut reported_at = self.reported_at.lock();
+            reported_at.remove(&replica);
+            self.has_reports.store(!reported_at.is_empty(), Ordering::Relaxed);
         }
     }
 
-    /// Whether any member said so lately, or may have.
-    pub(crate) fn any(&self) -> bool {
-        self.any.load(Ordering::Relaxed)
+    /// Whether any member may have a full disk. Expired reports count too.
+    pub(crate) fn any_may_be_full(&self) -> bool {
+        self.has_reports.load(Ordering::Relaxed)
     }
 
-    /// Whether that member said so lately.
-    pub(crate) fn lately(&self, replica: u64) -> bool {
-        self.any.load(Ordering::Relaxed)
-            && self.said.lock().get(&replica).is_some_and(|at| at.elapsed() < LATELY)
+    /// Whether `replica` has recently reported a full disk.
+    pub(crate) fn is_reported_full(&self, replica: u64) -> bool {
+        self.has_reports.load(Ordering::Relaxed)
+            && self.reported_at.lock().get(&replica).is_some_and(|at| at.elapsed() < REPORT_TTL)
     }
 }
 
@@ -52,16 +52,20 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_members_said_grows_old_and_is_taken_back() {
+    async fn full_disk_reports_expire_and_can_be_cleared() {
         let full_disks = FullDisks::default();
         full_disks.clear(3);
-        assert!(!full_disks.lately(3));
-        full_disks.note(3);
-        full_disks.note(4);
-        assert!(full_disks.lately(3) && full_disks.lately(4) && !full_disks.lately(5));
+        assert!(!full_disks.is_reported_full(3));
+        full_disks.record_full(3);
+        full_disks.record_full(4);
+        assert!(
+            full_disks.is_reported_full(3)
+                && full_disks.is_reported_full(4)
+                && !full_disks.is_reported_full(5)
+        );
         full_disks.clear(4);
-        assert!(!full_disks.lately(4));
-        tokio::time::advance(LATELY).await;
-        assert!(!full_disks.lately(3));
+        assert!(!full_disks.is_reported_full(4));
+        tokio::time::advance(REPORT_TTL).await;
+        assert!(!full_disks.is_reported_full(3));
     }
 }

@@ -16,46 +16,47 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::encoding::term_of;
 use super::lazy_replication::LazyReplication;
-use super::leader::answer_reads;
+use super::leader::serve_read_index_requests;
 use crate::ReplicationError;
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::metrics::Metrics;
 use crate::peer_calls::PeerCalls;
 use crate::raft::apply::ApplyPool;
 use crate::raft::full_disks::FullDisks;
 use crate::raft::hibernate::Hibernation;
 use crate::raft::lazy_commit::LazyCommit;
-use crate::raft::log_store::{GroupLog, place};
-use crate::raft::machine::{Machine, Raft, applied_term};
+use crate::raft::log_store::{GroupLog, to_wal_log_id};
+use crate::raft::machine::{Raft, StateMachine, applied_term};
 use crate::raft::network::Network;
 use crate::raft::purge::ForcedPurges;
 use crate::raft::target::Target;
 use crate::raft::types::{Membership, Peer, RaftLogId};
 use crate::timeouts::Timeouts;
 
-/// Reads that may wait for one probe.
-pub(super) const READ_QUEUE: usize = 4096;
+/// The maximum number of linearizable reads that wait for one leadership probe.
+pub(super) const READ_QUEUE_CAPACITY: usize = 4096;
 
-/// Entries that a replica may be behind and still count as caught up.
-pub(super) const LAG: u64 = 64;
+/// The number of entries by which a replica may lag and still count as caught up.
+pub(super) const MAX_LAG_ENTRIES: u64 = 64;
 
-/// Where a linearizable read waits for its index.
+/// The channel on which a linearizable read receives its read index.
 pub(super) type ReadIndexResponse = oneshot::Sender<Result<LogIndex, LeadError>>;
 
-/// Why a replica did not do what only a leader does.
+/// The error of an operation that only a leader can perform.
 #[derive(Clone, Debug)]
 pub(crate) enum LeadError {
-    /// It does not lead: nothing was proposed or read. The node that leads, as far as it knows.
+    /// The replica is not the leader, and nothing was proposed or read. Holds the leader's node, if
+    /// known.
     NotLeader(Option<NodeId>),
-    /// It led and failed.
+    /// The replica was the leader, but the operation failed.
     Failed(Failure),
 }
 
 impl From<LeadError> for Failure {
     fn from(error: LeadError) -> Self {
         match error {
-            LeadError::NotLeader(Some(_)) => Self::unavailable("another node is the leader", RETRY),
-            LeadError::NotLeader(None) => Self::unavailable("there is currently no leader", RETRY),
+            LeadError::NotLeader(Some(_)) => Self::unavailable("another node is the leader", RETRY_AFTER),
+            LeadError::NotLeader(None) => Self::unavailable("there is currently no leader", RETRY_AFTER),
             LeadError::Failed(failure) => failure,
         }
     }
@@ -70,60 +71,61 @@ impl From<LeadError> for ShardWriteError {
     }
 }
 
-/// What groups are started with.
+/// The resources that all Raft groups of a node share.
 #[derive(Clone)]
 pub(crate) struct GroupContext {
     pub(crate) log: Arc<Wal>,
     pub(crate) pool: Arc<ApplyPool>,
     pub(crate) peers: Arc<dyn PeerCalls>,
     pub(crate) full_disks: Arc<FullDisks>,
-    /// The runtime of Raft itself.
-    pub(crate) control: Handle,
+    /// The runtime of openraft's own tasks.
+    pub(crate) control_runtime: Handle,
     /// The runtime of proposers and probes.
-    pub(crate) data: Handle,
+    pub(crate) data_runtime: Handle,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) times: Timeouts,
+    pub(crate) timeouts: Timeouts,
 }
 
-/// A group that runs.
+/// A running replica of a Raft group.
 pub(crate) struct Group {
     pub(crate) name: String,
     pub(crate) id: GroupId,
     pub(super) raft: Raft,
     pub(crate) log: Arc<Wal>,
     target: Target,
-    pub(super) times: Timeouts,
-    /// What of the log is given up although members lack it.
-    pub(crate) cuts: Arc<ForcedPurges>,
-    /// Held while state is fetched, or the replica is started again.
-    catching_up: tokio::sync::Mutex<()>,
+    pub(super) timeouts: Timeouts,
+    /// The log entries that are purged although members still lack them.
+    pub(crate) forced_purges: Arc<ForcedPurges>,
+    /// Held while a snapshot is fetched or the replica is restarted.
+    catch_up_lock: tokio::sync::Mutex<()>,
     pub(super) applied: watch::Receiver<Option<RaftLogId>>,
     pub(super) reads: mpsc::Sender<ReadIndexResponse>,
     pub(crate) lazy_commit: LazyCommit,
-    /// Whether its timers are stopped.
+    /// Whether the group's timers are stopped.
     pub(crate) hibernation: Hibernation,
-    /// The term in which this replica, as the leader, began to hand over: it proposes nothing more in it, whether or not
-    /// the other one heard of that. 0 = none.
-    pub(super) handed_over: AtomicU64,
+    /// The term in which this leader began a leadership transfer; 0 = none. It proposes nothing
+    /// more in that term, whether or not the successor received the request.
+    pub(super) transfer_term: AtomicU64,
 }
 
-/// openraft's settings for every group.
-pub(crate) fn settings(name: &str, times: &Timeouts) -> Result<Arc<Config>, ReplicationError> {
+/// Builds the openraft configuration that every group uses.
+pub(crate) fn raft_config(name: &str, timeouts: &Timeouts) -> Result<Arc<Config>, ReplicationError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: name.to_owned(),
-        heartbeat_interval: ms(times.heartbeat),
-        election_timeout_min: ms(times.election.0),
-        election_timeout_max: ms(times.election.1),
-        // Snapshots are virtual and made by our own triggers, and so is the purge: members that are behind a little get
-        // log, not state.
+        heartbeat_interval: ms(timeouts.heartbeat),
+        election_timeout_min: ms(timeouts.election.0),
+        election_timeout_max: ms(timeouts.election.1),
+        // Snapshots are virtual, and Isobar triggers them and log purges itself, so that members
+        // that lag only a little receive log entries instead of a snapshot.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,
         enable_pre_vote: Some(true),
-        // A new term after each start: refs of an incarnation are never given twice.
+        // Use a new term after each start, so that the refs of an incarnation are never issued
+        // twice.
         enable_leader_restore: Some(false),
-        // For statistics that are not compiled in.
+        // This buffer serves statistics that are not compiled in.
         log_stage_capacity: Some(1),
         ..Config::default()
     };
@@ -133,106 +135,116 @@ pub(crate) fn settings(name: &str, times: &Timeouts) -> Result<Arc<Config>, Repl
 /// The replicas that a group begins with.
 #[derive(Clone, Debug)]
 pub(crate) struct InitialMembers {
-    /// All of them, as voters: the same on each.
+    /// The initial voters. All initial replicas must use the same set.
     pub(crate) voters: BTreeMap<u64, Peer>,
-    /// Whether this one stands for election at once; the others wait for it a moment.
-    pub(crate) first: bool,
+    /// Whether this replica campaigns immediately. The others wait a moment for it.
+    pub(crate) campaigns_first: bool,
 }
 
 impl Group {
-    /// Starts replica `id` of the group called `name`: replays what the log holds beyond the durable state. `founders`
-    /// are those that a group begins with, when this is one of them; a replica that comes later has none and waits to
-    /// hear from the leader.
+    /// Starts replica `id` of the group called `name`, and replays the log beyond its durable
+    /// state. An initial replica of the group passes `initial_members`. A replica that is added
+    /// later passes `None` and waits for the leader to contact it.
     pub(crate) async fn start(
         context: &GroupContext,
         name: String,
         id: GroupId,
         target: Target,
-        founders: Option<InitialMembers>,
+        initial_members: Option<InitialMembers>,
     ) -> Result<Arc<Self>, ReplicationError> {
-        check_log(&context.log, id, &target, &name)?;
+        check_log_covers_state(&context.log, id, &target, &name)?;
         let (machine, applied) =
-            Machine::new(id.0, target.clone(), Arc::clone(&context.pool), Arc::clone(&context.log))?;
+            StateMachine::new(id.0, target.clone(), Arc::clone(&context.pool), Arc::clone(&context.log))?;
         let log = GroupLog::new(Arc::clone(&context.log), id);
-        let times = context.times;
-        let config = settings(&name, &times)?;
-        let cuts: Arc<ForcedPurges> = Arc::default();
+
+        let timeouts = context.timeouts;
+        let config = raft_config(&name, &timeouts)?;
+        let forced_purges: Arc<ForcedPurges> = Arc::default();
         let network = Network {
             peers: Arc::clone(&context.peers),
             full_disks: Arc::clone(&context.full_disks),
-            cuts: Arc::clone(&cuts),
-            thrift: Arc::new(LazyReplication::new(applied.clone())),
-            times,
+            forced_purges: Arc::clone(&forced_purges),
+            lazy_replication: Arc::new(LazyReplication::new(applied.clone())),
+            timeouts,
             from: id.0,
         };
+
         let failed = |error: &dyn std::fmt::Display| ReplicationError::group(&name, error);
-        // openraft spawns its tasks where it is called: on Raft's own runtime.
-        let start = context.control.spawn(async move {
+        // openraft spawns its tasks on the calling runtime, so start it on the control runtime.
+        let start = context.control_runtime.spawn(async move {
             let raft =
                 Raft::new(id.0, config, network, log, machine).await.map_err(|error| error.to_string())?;
-            if let Some(InitialMembers { voters, first }) = founders {
-                // All founders write the same first entry; whoever has it already has been here before.
+            if let Some(InitialMembers { voters, campaigns_first }) = initial_members {
+                // All initial replicas write the same first entry. A replica that already has it
+                // was started before.
                 if !raft.is_initialized().await.map_err(|error| error.to_string())? {
                     raft.initialize(voters).await.map_err(|error| error.to_string())?;
                 }
-                if first {
+                if campaigns_first {
                     raft.trigger().elect(true).await.map_err(|error| error.to_string())?;
                 }
             }
             Ok::<_, String>(raft)
         });
         let raft = start.await.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
-        let (reads, queue) = mpsc::channel(READ_QUEUE);
+
+        let (reads, queue) = mpsc::channel(READ_QUEUE_CAPACITY);
         let log = Arc::clone(&context.log);
-        context.data.spawn(answer_reads(raft.clone(), queue, Arc::clone(&context.metrics), Arc::clone(&log)));
+        context.data_runtime.spawn(serve_read_index_requests(
+            raft.clone(),
+            queue,
+            Arc::clone(&context.metrics),
+            Arc::clone(&log),
+        ));
         Ok(Arc::new(Self {
             name,
             id,
             raft,
             log,
             target,
-            times,
-            cuts,
-            catching_up: tokio::sync::Mutex::default(),
+            timeouts,
+            forced_purges,
+            catch_up_lock: tokio::sync::Mutex::default(),
             applied,
             reads,
             lazy_commit: LazyCommit::default(),
             hibernation: Hibernation::default(),
-            handed_over: AtomicU64::new(0),
+            transfer_term: AtomicU64::new(0),
         }))
     }
 
-    /// What it applies to.
+    /// Returns the state machine to which entries are applied.
     pub(crate) fn target(&self) -> &Target {
         &self.target
     }
 
-    /// Held while state is fetched for this replica.
-    pub(crate) fn catching_up(&self) -> &tokio::sync::Mutex<()> {
-        &self.catching_up
+    /// Returns the lock that is held while a snapshot is fetched for this replica.
+    pub(crate) fn catch_up_lock(&self) -> &tokio::sync::Mutex<()> {
+        &self.catch_up_lock
     }
 
-    /// openraft's handle, for messages of peers.
+    /// Returns the openraft handle, to which messages from peers are passed.
     pub(crate) fn raft(&self) -> &Raft {
         &self.raft
     }
 
-    /// The term in which this replica leads, once it has applied an entry of that term.
-    pub(crate) fn leading(&self) -> Option<u64> {
-        // After a start the saved vote alone says "leader" already; only the state says that it leads in fact. Of a core that
-        // panicked both stay as they were.
-        if !self.raft.is_leader() || self.has_ended() {
+    /// Returns the term in which this replica leads, once it has applied an entry of that term.
+    pub(crate) fn leader_term(&self) -> Option<u64> {
+        // After a start, the saved vote already claims leadership; only the server state shows that
+        // the replica really leads. Both stay frozen after a panic of the Raft core.
+        if !self.raft.is_leader() || self.has_stopped() {
             return None;
         }
         let term = self.raft.as_leader().ok()?.term();
         (applied_term(self.applied.borrow().as_ref()) == term).then_some(term)
     }
 
-    /// The replica that leads as far as this one knows, with its node; a leader that died is named until another one is
-    /// elected. `None` during elections, before anybody was heard, and once Raft has ended here.
-    pub(crate) fn leader(&self) -> Option<(ReplicaId, NodeId)> {
-        if self.has_ended() {
-            // It would name for ever whom it knew last, maybe itself.
+    /// Returns the last known leader and its node. A dead leader is returned until another one is
+    /// elected. Returns `None` during elections, before any leader has made contact, and once the
+    /// local Raft core has stopped.
+    pub(crate) fn known_leader(&self) -> Option<(ReplicaId, NodeId)> {
+        if self.has_stopped() {
+            // A stopped core would report its last leader forever, possibly itself.
             return None;
         }
         let metrics = self.raft.server_metrics();
@@ -242,114 +254,121 @@ impl Group {
         Some((ReplicaId(leader), NodeId(node)))
     }
 
-    /// The newest term that this replica knows.
+    /// Returns the newest term that this replica has seen.
     pub(crate) fn current_term(&self) -> u64 {
         self.raft.metrics().borrow_watched().current_term
     }
 
-    /// Whether this replica leads, or has applied everything that it knows its leader to have committed. False before
-    /// a leader was heard.
-    pub(crate) fn caught_up(&self) -> bool {
-        if self.leading().is_some() {
+    /// Whether this replica leads, or has applied all but the last few entries that it knows to be
+    /// committed. False until a leader has made contact.
+    pub(crate) fn is_caught_up(&self) -> bool {
+        if self.leader_term().is_some() {
             return true;
         }
-        let Some((leader, _)) = self.leader() else { return false };
+        let Some((leader, _)) = self.known_leader() else { return false };
         if leader.0 == self.id.0 {
             return false;
         }
+
         let data = self.raft.data_metrics();
         let data = data.borrow_watched();
-        // What the leader says is committed comes with its first message after a start.
+        // After a start, the commit index is unknown until the leader's first message.
         let committed = data.cluster_committed.as_ref().map(RaftLogId::index);
         committed.is_some_and(|committed| {
-            self.applied.borrow().as_ref().is_some_and(|applied| applied.index() + LAG >= committed)
+            self.applied
+                .borrow()
+                .as_ref()
+                .is_some_and(|applied| applied.index() + MAX_LAG_ENTRIES >= committed)
         })
     }
 
-    /// Whether this replica lacks more than the last few entries that it knows to be committed.
+    /// Whether this replica lags by more than [`MAX_LAG_ENTRIES`] behind the known commit index.
     pub(crate) fn is_behind(&self) -> bool {
-        let (applied, committed) = self.progress();
-        applied + LAG < committed
+        let (applied, committed) = self.applied_and_committed();
+        applied + MAX_LAG_ENTRIES < committed
     }
 
-    /// Waits until this replica is caught up, for as long as it takes. Fails when the group stops.
+    /// Waits without a timeout until this replica is caught up. Fails if the group stops.
     pub(crate) async fn wait_caught_up(&self) -> Result<(), Failure> {
-        self.wait_until(|| self.caught_up().then_some(())).await
+        self.wait_until(|| self.is_caught_up().then_some(())).await
     }
 
-    /// Waits until this replica leads, at most `limit`. Answers at once when another one is known to lead.
-    pub(crate) async fn wait_leading(&self, limit: Duration) -> Result<u64, LeadError> {
-        let look = || match self.leading() {
+    /// Waits up to `timeout` until this replica leads, and returns its term. Fails immediately if
+    /// another replica is known to lead.
+    pub(crate) async fn wait_for_leadership(&self, timeout: Duration) -> Result<u64, LeadError> {
+        let check = || match self.leader_term() {
             Some(term) => Some(Ok(term)),
             None => self
-                .leader()
+                .known_leader()
                 .filter(|(replica, _)| replica.0 != self.id.0)
                 .map(|(_, node)| Err(LeadError::NotLeader(Some(node)))),
         };
-        match tokio::time::timeout(limit, self.wait_until(look)).await {
+        match tokio::time::timeout(timeout, self.wait_until(check)).await {
             Ok(Ok(result)) => result,
             Ok(Err(failure)) => Err(LeadError::Failed(failure)),
             Err(_) => Err(LeadError::NotLeader(None)),
         }
     }
 
-    /// Waits until `look` gives something, looking again whenever the group's state changes.
-    pub(crate) async fn wait_until<T>(&self, look: impl Fn() -> Option<T>) -> Result<T, Failure> {
+    /// Waits until `check` returns a value, calling it again whenever the group's state changes.
+    pub(crate) async fn wait_until<T>(&self, check: impl Fn() -> Option<T>) -> Result<T, Failure> {
         let mut applied = self.applied.clone();
         let mut server = self.raft.server_metrics();
         let mut data = self.raft.data_metrics();
         loop {
-            if let Some(found) = look() {
+            if let Some(found) = check() {
                 return Ok(found);
             }
+
             let changed = tokio::select! {
                 changed = applied.changed() => changed.is_ok(),
                 changed = server.changed() => changed.is_ok(),
                 changed = data.changed() => changed.is_ok(),
             };
             if !changed {
-                return Err(self.stopped());
+                return Err(self.stopped_error());
             }
         }
     }
 
-    /// Why the group runs no more.
-    pub(crate) fn stopped(&self) -> Failure {
-        let reason = match self.log.failure() {
+    /// Returns the error for an operation on a group that has stopped.
+    pub(crate) fn stopped_error(&self) -> Failure {
+        let reason = match self.log.fatal_error() {
             Some(error) => error.to_string(),
             None => format!("{} has stopped", self.name),
         };
-        Failure::unavailable(reason, RETRY)
+        Failure::unavailable(reason, RETRY_AFTER)
     }
 
-    /// Waits until this replica has applied the entry at `index`, at most `limit`.
-    pub(crate) async fn wait_applied(&self, index: LogIndex, limit: Duration) -> Result<(), Failure> {
-        let look = || {
-            self.lazy_commit.hurry();
+    /// Waits up to `timeout` until this replica has applied the entry at `index`.
+    pub(crate) async fn wait_applied(&self, index: LogIndex, timeout: Duration) -> Result<(), Failure> {
+        let check = || {
+            self.lazy_commit.expedite_next_commit();
             let applied = self.applied.borrow().as_ref().map(RaftLogId::index);
             applied.is_some_and(|applied| applied >= index.0).then_some(())
         };
-        let late = |_| {
-            let reason = format!("{} has not applied entry {index} on this node within {limit:?}", self.name);
-            Err(Failure::unavailable(reason, RETRY))
+        let timed_out = |_| {
+            let reason =
+                format!("{} has not applied entry {index} on this node within {timeout:?}", self.name);
+            Err(Failure::unavailable(reason, RETRY_AFTER))
         };
-        tokio::time::timeout(limit, self.wait_until(look)).await.unwrap_or_else(late)
+        tokio::time::timeout(timeout, self.wait_until(check)).await.unwrap_or_else(timed_out)
     }
 
-    /// The membership in effect.
+    /// Returns the effective membership of the group.
     pub(crate) fn membership(&self) -> Membership {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().clone()
     }
 
-    /// How far applying is, for those who wait for changes.
-    pub(crate) fn applied(&self) -> watch::Receiver<Option<RaftLogId>> {
+    /// Returns a receiver that tracks the id of the last applied entry.
+    pub(crate) fn watch_applied(&self) -> watch::Receiver<Option<RaftLogId>> {
         self.applied.clone()
     }
 
-    /// The last entry applied here, and the last one that the leader says is committed, as far as known.
-    pub(crate) fn progress(&self) -> (u64, u64) {
+    /// Returns the last applied index of this replica, and the last known commit index.
+    pub(crate) fn applied_and_committed(&self) -> (u64, u64) {
         let applied = self.applied.borrow().as_ref().map_or(0, RaftLogId::index);
         let data = self.raft.data_metrics();
         let data = data.borrow_watched();
@@ -357,22 +376,25 @@ impl Group {
         (applied, committed.max(applied))
     }
 
-    /// Entries in the log that are not applied.
-    pub(crate) fn replay_left(&self) -> u64 {
-        let last = self.log.state(self.id).ok().and_then(|state| state.last).map_or(0, |last| last.index);
+    /// Returns the number of log entries that are not applied yet.
+    pub(crate) fn unapplied_entry_count(&self) -> u64 {
+        let last =
+            self.log.group_state(self.id).ok().and_then(|state| state.last).map_or(0, |last| last.index);
         last.saturating_sub(self.applied.borrow().as_ref().map_or(0, RaftLogId::index))
     }
 
-    /// Whether Raft runs here no more, whatever ended it: the replica hears nothing, and what it knew stays as it was.
-    pub(crate) fn has_ended(&self) -> bool {
+    /// Whether the Raft core has stopped, for any reason. The replica then receives no messages,
+    /// and its view of the group is frozen.
+    pub(crate) fn has_stopped(&self) -> bool {
         let metrics = self.raft.metrics();
-        // The state machine goes when the core does, also when that panicked and could not say so.
+        // The state machine is dropped with the core, even after a panic that the metrics could not
+        // report.
         metrics.borrow_watched().running_state.is_err() || self.applied.has_changed().is_err()
     }
 
-    /// Why Raft has stopped by itself, if it has: an entry that cannot be applied, a panic, a log that failed. `node::restart` starts
-    /// the replica again.
-    pub(crate) fn broken(&self) -> Option<String> {
+    /// Returns the reason if Raft has stopped unexpectedly: an entry that cannot be applied, a
+    /// panic or a failed WAL. `node::restart` then restarts the replica.
+    pub(crate) fn fatal_error(&self) -> Option<String> {
         let metrics = self.raft.metrics();
         match &metrics.borrow_watched().running_state {
             Ok(()) if self.applied.has_changed().is_err() => Some("its core has panicked".to_owned()),
@@ -381,16 +403,18 @@ impl Group {
         }
     }
 
-    /// Stops Raft for good and waits until nothing of this run can touch the state any more, for as long as that takes.
-    pub(crate) async fn end(&self, pool: &ApplyPool) {
+    /// Stops Raft and waits, without a timeout, until no task of this run can modify the state
+    /// machine.
+    pub(crate) async fn stop_and_drain(&self, pool: &ApplyPool) {
         self.stop().await;
-        // Its state machine says so as it goes; entries that it handed over by then come first.
+        // The channel closes when the state machine is dropped. Then wait for the entries that it
+        // had submitted.
         let mut applied = self.applied.clone();
         while applied.changed().await.is_ok() {}
-        pool.drained(self.id.0, self.target.clone()).await;
+        pool.wait_drained(self.id.0, self.target.clone()).await;
     }
 
-    /// Stops Raft; the log and the state stay.
+    /// Stops Raft, and keeps the log and the state.
     pub(crate) async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(group = %self.name, %error, "a Raft group did not stop cleanly");
@@ -398,22 +422,30 @@ impl Group {
     }
 }
 
-/// The log must reach at least as far as the durable state, and be whole above it.
-fn check_log(log: &Wal, id: GroupId, target: &Target, name: &str) -> Result<(), ReplicationError> {
-    let durable = target.durable()?;
+/// Checks that the log reaches at least as far as the durable state, and is intact above it.
+fn check_log_covers_state(
+    log: &Wal,
+    id: GroupId,
+    target: &Target,
+    name: &str,
+) -> Result<(), ReplicationError> {
+    let durable = target.durable_mark()?;
     let Some(durable) = durable.last else {
-        log.state(id)?;
+        log.group_state(id)?;
         return Ok(());
     };
-    let state = match log.state(id) {
+
+    let state = match log.group_state(id) {
         Ok(state) => state,
-        Err(LogError::Damaged { .. }) => {
-            // What is damaged may lie below the durable state; then nothing is lost.
-            log.purge_wait(id, place(&durable))?;
-            log.state(id)?
+        Err(LogError::Corrupt { .. }) => {
+            // The corruption may lie below the durable state, in which case purging it loses
+            // nothing.
+            log.purge_wait(id, to_wal_log_id(&durable))?;
+            log.group_state(id)?
         }
         Err(error) => return Err(error.into()),
     };
+
     let last = state.last.map_or(0, |last| last.index);
     if state.last.is_none() || last < durable.index() {
         let reason = format!(
@@ -421,8 +453,9 @@ fn check_log(log: &Wal, id: GroupId, target: &Target, name: &str) -> Result<(), 
              `isobar tsdb salvage` continues from the stored state",
             durable.index()
         );
-        return Err(ReplicationError::Damaged { group: name.to_owned(), reason });
+        return Err(ReplicationError::Corrupt { group: name.to_owned(), reason });
     }
+
     debug_assert!(term_of(&durable) > 0 || durable.index() == 0, "entries of a leader have a term");
     Ok(())
 }

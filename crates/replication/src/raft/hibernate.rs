@@ -8,48 +8,50 @@ use tokio::time::Instant;
 
 use crate::raft::group::Group;
 
-/// The position of a group: the term, and the last entry.
+/// The position of a group: its term and the index of its last entry.
 pub(crate) type Position = (u64, u64);
 
-/// Until when a group's timers are stopped, unless that is renewed or ended.
+/// The time until which a group's timers are stopped, unless the hibernation is renewed or ended.
 #[derive(Debug, Default)]
 pub(crate) struct Hibernation(Mutex<Option<Instant>>);
 
-/// A hibernating group, as its leader tells a member.
+/// A leader's request that one member of its group hibernates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Hibernating {
-    /// The member.
+pub(crate) struct HibernationRequest {
+    /// The replica id of the member.
     pub(crate) replica: u64,
     /// The leader's term.
     pub(crate) term: u64,
-    /// The last entry, which is applied everywhere.
-    pub(crate) last: u64,
+    /// The index of the last entry, which all members have applied.
+    pub(crate) last_index: u64,
 }
 
 impl Group {
-    /// Stops the timers until `until`.
-    pub(crate) fn hibernate(&self, until: Instant) {
+    /// Stops the group's timers until `until`.
+    pub(crate) fn hibernate_until(&self, until: Instant) {
         if self.hibernation.0.lock().replace(until).is_none() {
             self.raft().runtime_config().tick(false);
         }
     }
 
-    /// Starts the timers if they are stopped; whether they were.
+    /// Restarts the group's timers. Returns whether they were stopped.
     pub(crate) fn wake(&self) -> bool {
-        let rested = self.hibernation.0.lock().take().is_some();
-        if rested {
+        let was_hibernating = self.hibernation.0.lock().take().is_some();
+        if was_hibernating {
             self.raft().runtime_config().tick(true);
         }
-        rested
+        was_hibernating
     }
 
-    /// Whether the timers are stopped: then all members agreed to that lately.
-    pub(crate) fn hibernates(&self) -> bool {
+    /// Whether the group's timers are stopped, which implies that all members recently agreed to
+    /// that.
+    pub(crate) fn is_hibernating(&self) -> bool {
         self.hibernation.0.lock().is_some_and(|until| until > Instant::now())
     }
 
-    /// Starts the timers again if their time is over at `now`. Gives until when they stay stopped.
-    pub(crate) fn wake_if_over(&self, now: Instant) -> Option<Instant> {
+    /// Restarts the timers if the hibernation has expired at `now`. Otherwise returns when it
+    /// expires.
+    pub(crate) fn wake_if_expired(&self, now: Instant) -> Option<Instant> {
         let mut until = self.hibernation.0.lock();
         if until.is_some_and(|until| until <= now) {
             *until = None;
@@ -58,19 +60,20 @@ impl Group {
         *until
     }
 
-    /// As a member: whether the group stands here as its leader on the node `from` says. Never before the leader was
-    /// heard: after a start its next message tells what is committed, and the leader of a hibernating group sends none.
-    pub(crate) fn agrees(&self, from: NodeId, said: Hibernating) -> bool {
-        let follows = {
+    /// Whether this follower is at the position that its leader on node `from` reports. False until
+    /// the leader has made contact: after a start only its next message carries the commit index,
+    /// and the leader of a hibernating group sends none.
+    pub(crate) fn agrees_to_hibernate(&self, from: NodeId, request: HibernationRequest) -> bool {
+        let has_same_position = {
             let metrics = self.raft().metrics();
             let metrics = metrics.borrow_watched();
             metrics.state != openraft::ServerState::Candidate
-                && metrics.current_term == said.term
-                && metrics.last_log_index == Some(said.last)
+                && metrics.current_term == request.term
+                && metrics.last_log_index == Some(request.last_index)
         };
-        follows
-            && self.caught_up()
-            && self.leader().is_some_and(|(replica, node)| node == from && replica.0 != self.id.0)
-            && self.progress().0 == said.last
+        has_same_position
+            && self.is_caught_up()
+            && self.known_leader().is_some_and(|(replica, node)| node == from && replica.0 != self.id.0)
+            && self.applied_and_committed().0 == request.last_index
     }
 }

@@ -11,9 +11,9 @@ use storage::{IncomingState, StorageError, Store, Subject};
 
 use super::encoding::AppliedMark;
 use crate::ReplicationError;
-use crate::raft::log_store::place;
+use crate::raft::log_store::to_wal_log_id;
 
-/// State that was fetched and waits to be installed.
+/// A snapshot that was fetched from a peer and is ready to be installed.
 pub(crate) struct FetchedSnapshot {
     pub(crate) store: Arc<Store>,
     pub(crate) log: Arc<Wal>,
@@ -28,8 +28,8 @@ impl std::fmt::Debug for FetchedSnapshot {
     }
 }
 
-/// What fetched state stands at.
-pub(crate) fn mark_of(incoming: &IncomingState) -> Result<Option<AppliedMark>, StorageError> {
+/// Returns the applied mark of a fetched snapshot.
+pub(crate) fn snapshot_mark(incoming: &IncomingState) -> Result<Option<AppliedMark>, StorageError> {
     let Some((index, bytes)) = incoming.mark() else { return Ok(None) };
     let mark = AppliedMark::decode(bytes);
     mark.map(Some)
@@ -37,29 +37,36 @@ pub(crate) fn mark_of(incoming: &IncomingState) -> Result<Option<AppliedMark>, S
 }
 
 impl FetchedSnapshot {
-    /// Replaces log and state; durable when it returns. Blocks. After a failure for lack of space it can be done again.
+    /// Replaces the log and the state with the snapshot, and blocks until that is durable. Can be
+    /// retried after a failure for lack of disk space.
     pub(crate) fn install(&self) -> Result<(), ReplicationError> {
         let group = GroupId(self.replica.0);
-        if let Some(at) = place_of(&self.incoming)? {
-            give_up_below(&self.log, group, at)?;
+        if let Some(log_id) = snapshot_log_id(&self.incoming)? {
+            purge_log_for_snapshot(&self.log, group, log_id)?;
         }
-        self.store.install(self.subject, self.replica, &self.incoming)?;
+        self.store.install_snapshot(self.subject, self.replica, &self.incoming)?;
         self.incoming.remove()?;
         Ok(())
     }
 }
 
-/// Where in the log fetched state stands.
-pub(crate) fn place_of(incoming: &IncomingState) -> Result<Option<LogId>, StorageError> {
-    Ok(mark_of(incoming)?.and_then(|mark| mark.last).map(|last| place(&last)))
+/// Returns the id of the last log entry that a fetched snapshot includes.
+pub(crate) fn snapshot_log_id(incoming: &IncomingState) -> Result<Option<LogId>, StorageError> {
+    Ok(snapshot_mark(incoming)?.and_then(|mark| mark.last).map(|last| to_wal_log_id(&last)))
 }
 
-/// Gives up a group's log up to `at`, where state stands that is to replace what the log made. Blocks.
-pub(crate) fn give_up_below(log: &Wal, group: GroupId, at: LogId) -> Result<(), ReplicationError> {
-    if log.id_at(group, at.index).is_some_and(|known| known != at) {
-        // Entries from there on were never committed: the cluster went another way.
-        log.truncate_wait(group, at.index)?;
+/// Purges a group's log up to `snapshot_id`, the position of the snapshot that replaces its state.
+/// Blocks.
+pub(crate) fn purge_log_for_snapshot(
+    log: &Wal,
+    group: GroupId,
+    snapshot_id: LogId,
+) -> Result<(), ReplicationError> {
+    if log.log_id_at(group, snapshot_id.index).is_some_and(|local_id| local_id != snapshot_id) {
+        // The local log diverges from the cluster's, so the entries from this index on were never
+        // committed.
+        log.truncate_wait(group, snapshot_id.index)?;
     }
-    log.purge_wait(group, at)?;
+    log.purge_wait(group, snapshot_id)?;
     Ok(())
 }

@@ -6,18 +6,18 @@ use model::LogIndex;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// When leaders were last heard of, by replica here.
+/// The time and commit index of the last message from the leader, by local replica.
 #[derive(Debug, Default)]
 pub(crate) struct LastContact(Mutex<HashMap<u64, (Instant, LogIndex)>>);
 
 impl LastContact {
-    /// The leader said that entries up to `committed` are committed.
-    pub(crate) fn note(&self, replica: u64, committed: LogIndex) {
+    /// Records a message from the leader of `replica`, with the commit index `committed`.
+    pub(crate) fn record_contact(&self, replica: u64, committed: LogIndex) {
         self.0.lock().insert(replica, (Instant::now(), committed));
     }
 
-    /// When, and up to which entry, the leader was last heard.
-    pub(crate) fn last(&self, replica: u64) -> Option<(Instant, LogIndex)> {
+    /// Returns the time and commit index of the last message from the leader of `replica`.
+    pub(crate) fn get(&self, replica: u64) -> Option<(Instant, LogIndex)> {
         self.0.lock().get(&replica).copied()
     }
 }

@@ -12,30 +12,32 @@ use tokio::time::Instant;
 
 use crate::raft::types::Types;
 
-/// Between two commits that come with entries.
-const EVERY: Duration = Duration::from_millis(50);
+/// The minimum interval between two commit notifications that arrive together with entries.
+const COMMIT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// When the follower last learnt of a commit; `None` where it is to learn of the next.
+/// The time of the follower's last commit notification. `None` if the next one must not be
+/// deferred.
 #[derive(Debug, Default)]
 pub(crate) struct LazyCommit(Mutex<Option<Instant>>);
 
 impl LazyCommit {
-    /// Takes the commit out of `request` where it can wait. The leader tells each commit once, so only where a later one must follow:
-    /// that of the request's own entries. Whether it did.
-    pub(crate) fn defer(&self, request: &mut AppendEntriesRequest<Types>) -> bool {
-        let mut learnt = self.0.lock();
+    /// Removes the commit index from `request` if it can wait, and returns whether it did. The
+    /// leader announces each commit only once, so a commit is deferred only if a later one must
+    /// follow: that of the request's own entries.
+    pub(crate) fn defer_commit(&self, request: &mut AppendEntriesRequest<Types>) -> bool {
+        let mut last_notified = self.0.lock();
         let more_follows = request.entries.last().map(|last| last.log_id()) > request.leader_commit;
-        let waits = more_follows && learnt.is_some_and(|at| at.elapsed() < EVERY);
-        if waits {
+        let is_deferred = more_follows && last_notified.is_some_and(|at| at.elapsed() < COMMIT_INTERVAL);
+        if is_deferred {
             request.leader_commit = None;
         } else {
-            *learnt = Some(Instant::now());
+            *last_notified = Some(Instant::now());
         }
-        waits
+        is_deferred
     }
 
-    /// Somebody waits for what is committed.
-    pub(crate) fn hurry(&self) {
+    /// Lets the next commit notification through, because a reader waits for it.
+    pub(crate) fn expedite_next_commit(&self) {
         *self.0.lock() = None;
     }
 }
@@ -43,23 +45,26 @@ impl LazyCommit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::network::tests::append;
+    use crate::raft::network::tests::append_request;
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_waits_only_where_another_follows_and_nobody_reads() {
+    async fn commit_is_deferred_only_if_another_follows_and_no_read_waits() {
         let lazy = LazyCommit::default();
-        let is_told = |previous, entries, committed| {
-            let mut request = append(previous, entries, committed);
-            assert_eq!(lazy.defer(&mut request), request.leader_commit.is_none());
+        let is_delivered = |previous, entries, committed| {
+            let mut request = append_request(previous, entries, committed);
+            assert_eq!(lazy.defer_commit(&mut request), request.leader_commit.is_none());
             request.leader_commit.is_some()
         };
-        assert!(is_told(4, 1, 4) && !is_told(5, 1, 5));
-        assert!(is_told(6, 0, 6), "a heartbeat");
-        assert!(is_told(6, 2, 8), "its entries are committed: it may be the last");
-        assert!(!is_told(8, 2, 9));
-        lazy.hurry();
-        assert!(is_told(10, 1, 10) && !is_told(11, 1, 11));
-        tokio::time::advance(EVERY).await;
-        assert!(is_told(12, 1, 12));
+
+        assert!(is_delivered(4, 1, 4) && !is_delivered(5, 1, 5));
+        assert!(is_delivered(6, 0, 6), "a heartbeat");
+        assert!(is_delivered(6, 2, 8), "all entries are committed, so no later commit may follow");
+        assert!(!is_delivered(8, 2, 9));
+
+        lazy.expedite_next_commit();
+        assert!(is_delivered(10, 1, 10) && !is_delivered(11, 1, 11));
+
+        tokio::time::advance(COMMIT_INTERVAL).await;
+        assert!(is_delivered(12, 1, 12));
     }
 }

@@ -12,45 +12,50 @@ use tokio::time::Instant;
 
 use crate::raft::types::RaftLogId;
 
-/// Between an answer of the follower that was not needed and its next append.
-const PAUSE: Duration = Duration::from_millis(30);
-/// Entries and their bytes from which on an append is worth its cost: the follower may be catching up.
-const FULL: (usize, usize) = (32, 128 << 10);
+/// The delay between the acknowledgement of a follower that was not needed for the commit and its
+/// next append.
+const APPEND_DELAY: Duration = Duration::from_millis(30);
+/// The number of entries, or of bytes, from which an append is worth its cost and causes no delay:
+/// the follower may be catching up.
+const FULL_APPEND: (usize, usize) = (32, 128 << 10);
 
-/// Who pauses in a group that is led here.
+/// Tracks which follower is delayed in a group that this node leads.
 #[derive(Debug)]
 pub(crate) struct LazyReplication {
     applied: watch::Receiver<Option<RaftLogId>>,
-    /// The replica, and until when.
-    pausing: Mutex<Option<(u64, Instant)>>,
-    hurried: Notify,
+    /// The delayed replica, and the end of its delay.
+    delayed: Mutex<Option<(u64, Instant)>>,
+    cancel_signal: Notify,
 }
 
 impl LazyReplication {
-    /// `applied` tells how far the leader has applied.
+    /// Creates the tracker. `applied` watches the leader's last applied entry.
     pub(crate) fn new(applied: watch::Receiver<Option<RaftLogId>>) -> Self {
-        Self { applied, pausing: Mutex::default(), hurried: Notify::new() }
+        Self { applied, delayed: Mutex::default(), cancel_signal: Notify::new() }
     }
 
-    /// `replica` has taken so many `entries` of `bytes` from index `first` on, which Raft does not know yet.
-    pub(crate) fn answered(&self, replica: u64, first: u64, entries: usize, bytes: usize) {
-        let was_needed = self.applied.borrow().as_ref().is_none_or(|applied| applied.index() < first);
-        let (mut pausing, now) = (self.pausing.lock(), Instant::now());
-        if pausing.is_none_or(|(other, until)| other == replica || until <= now) {
-            *pausing = (!was_needed && entries < FULL.0 && bytes < FULL.1).then_some((replica, now + PAUSE));
+    /// Records that `replica` has accepted `entries` entries of `bytes` in total, starting at
+    /// `first_index`. Call it before Raft sees the acknowledgement.
+    pub(crate) fn record_append(&self, replica: u64, first_index: u64, entries: usize, bytes: usize) {
+        let was_needed = self.applied.borrow().as_ref().is_none_or(|applied| applied.index() < first_index);
+        let (mut delayed, now) = (self.delayed.lock(), Instant::now());
+        if delayed.is_none_or(|(other, until)| other == replica || until <= now) {
+            *delayed = (!was_needed && entries < FULL_APPEND.0 && bytes < FULL_APPEND.1)
+                .then_some((replica, now + APPEND_DELAY));
         }
     }
 
-    /// Returns when `replica` is to get more.
-    pub(crate) async fn pause(&self, replica: u64) {
-        let Some((_, until)) = self.pausing.lock().filter(|(pausing, _)| *pausing == replica) else { return };
-        // Either way the pause is over.
-        let _ = tokio::time::timeout_at(until, self.hurried.notified()).await;
+    /// Waits until `replica` may receive more entries.
+    pub(crate) async fn wait_for_delay(&self, replica: u64) {
+        let Some((_, until)) = self.delayed.lock().filter(|(delayed, _)| *delayed == replica) else { return };
+        // Both the timeout and a cancellation end the delay.
+        let _ = tokio::time::timeout_at(until, self.cancel_signal.notified()).await;
     }
 
-    /// Ends the present pause, or else the next: a read may wait at that follower.
-    pub(crate) fn hurry(&self) {
-        self.hurried.notify_one();
+    /// Ends the current delay, or else the next one, because a read may be waiting at the delayed
+    /// follower.
+    pub(crate) fn cancel_delay(&self) {
+        self.cancel_signal.notify_one();
     }
 }
 
@@ -60,20 +65,29 @@ mod tests {
     use crate::raft::encoding::log_id;
 
     #[tokio::test(start_paused = true)]
-    async fn one_follower_pauses_and_only_while_it_is_not_needed() {
-        let thrift = LazyReplication::new(watch::channel(Some(log_id(1, 10))).1);
-        let pause = async |replica, first, entries, bytes| {
-            let begun = Instant::now();
-            thrift.answered(replica, first, entries, bytes);
-            thrift.pause(replica).await;
-            begun.elapsed()
+    async fn only_one_follower_is_delayed_and_only_while_it_is_not_needed() {
+        let lazy_replication = LazyReplication::new(watch::channel(Some(log_id(1, 10))).1);
+        let measure_delay = async |replica, first, entries, bytes| {
+            let start = Instant::now();
+            lazy_replication.record_append(replica, first, entries, bytes);
+            lazy_replication.wait_for_delay(replica).await;
+            start.elapsed()
         };
-        assert_eq!(pause(2, 10, 1, 100).await, PAUSE);
-        assert_eq!(pause(2, 11, 1, 100).await, Duration::ZERO, "needed");
-        assert_eq!(pause(2, 1, 300, 100).await + pause(2, 1, 1, 1 << 20).await, Duration::ZERO, "catches up");
-        assert_eq!(tokio::join!(biased; pause(2, 9, 1, 100), pause(3, 10, 1, 100)), (PAUSE, Duration::ZERO));
-        thrift.hurry();
-        assert_eq!(pause(3, 10, 1, 100).await, Duration::ZERO, "a read waits");
-        assert_eq!(pause(3, 10, 1, 100).await, PAUSE);
+
+        assert_eq!(measure_delay(2, 10, 1, 100).await, APPEND_DELAY);
+        assert_eq!(measure_delay(2, 11, 1, 100).await, Duration::ZERO, "needed");
+        assert_eq!(
+            measure_delay(2, 1, 300, 100).await + measure_delay(2, 1, 1, 1 << 20).await,
+            Duration::ZERO,
+            "catches up"
+        );
+        assert_eq!(
+            tokio::join!(biased; measure_delay(2, 9, 1, 100), measure_delay(3, 10, 1, 100)),
+            (APPEND_DELAY, Duration::ZERO)
+        );
+
+        lazy_replication.cancel_delay();
+        assert_eq!(measure_delay(3, 10, 1, 100).await, Duration::ZERO, "a read waits");
+        assert_eq!(measure_delay(3, 10, 1, 100).await, APPEND_DELAY);
     }
 }

@@ -15,44 +15,47 @@ use openraft::{ChangeMembers, Instant as _, ReadPolicy};
 use storage::log::Wal;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::metrics::Metrics;
-use crate::raft::group::{Group, LAG, LeadError, READ_QUEUE, ReadIndexResponse};
+use crate::raft::group::{Group, LeadError, MAX_LAG_ENTRIES, READ_QUEUE_CAPACITY, ReadIndexResponse};
 use crate::raft::hibernate::Position;
 use crate::raft::machine::Raft;
 use crate::raft::types::{Applied, Peer, Proposal, RaftLogId};
 
-/// What became of a proposal that did not fail.
-enum Proposed {
+/// The outcome of a proposal that did not fail.
+enum ProposalOutcome {
     Applied(Applied),
-    /// Not proposed: no majority was heard lately.
-    Unheard,
+    /// The entry was not proposed, because no quorum has responded recently.
+    LeaseExpired,
 }
 
 impl Group {
-    /// Proposes `entry` as the leader of `term`; gives what applying it gave. `NotLeader` means that it was not proposed;
-    /// any other error: not known whether it was committed. Where a majority has not been heard lately, as in a group that
-    /// hibernated, it is asked first. Not for entries that build on those proposed before them: [`Group::propose_next`].
+    /// Proposes `entry` as the leader of `term`, and returns the result of applying it. `NotLeader`
+    /// means that it was not proposed; after any other error it may or may not be committed.
+    ///
+    /// If no quorum has responded recently, as after hibernation, probes one first. For entries
+    /// that depend on earlier proposals, use [`Group::propose_in_order`].
     pub(crate) async fn propose(&self, entry: Bytes, term: u64) -> Result<Applied, LeadError> {
-        self.hear_majority().await?;
+        self.wake_and_confirm_quorum().await?;
         match self.try_propose(entry.clone(), term).await? {
-            Proposed::Applied(applied) => Ok(applied),
-            Proposed::Unheard => {
+            ProposalOutcome::Applied(applied) => Ok(applied),
+            ProposalOutcome::LeaseExpired => {
                 self.read_index().await?;
-                self.propose_next(entry, term).await
+                self.propose_in_order(entry, term).await
             }
         }
     }
 
-    /// The same for an entry that must come behind those proposed before: it is proposed now or not at all.
-    pub(crate) async fn propose_next(&self, entry: Bytes, term: u64) -> Result<Applied, LeadError> {
+    /// Like [`Group::propose`], for an entry that must follow the earlier proposals: it is proposed
+    /// immediately or not at all.
+    pub(crate) async fn propose_in_order(&self, entry: Bytes, term: u64) -> Result<Applied, LeadError> {
         match self.try_propose(entry, term).await? {
-            Proposed::Applied(applied) => Ok(applied),
-            Proposed::Unheard => Err(LeadError::NotLeader(None)),
+            ProposalOutcome::Applied(applied) => Ok(applied),
+            ProposalOutcome::LeaseExpired => Err(LeadError::NotLeader(None)),
         }
     }
 
-    async fn try_propose(&self, entry: Bytes, term: u64) -> Result<Proposed, LeadError> {
+    async fn try_propose(&self, entry: Bytes, term: u64) -> Result<ProposalOutcome, LeadError> {
         if entry.len() > MAX_ENTRY_BYTES {
             let reason = format!(
                 "{}: the request makes a log entry of {} bytes, the limit is {MAX_ENTRY_BYTES}; split it into smaller requests",
@@ -61,24 +64,26 @@ impl Group {
             );
             return Err(LeadError::Failed(Failure::invalid(reason)));
         }
+
         self.wake_to_propose();
-        let (responder, answer) = ProgressResponder::complete_only();
+        let (responder, outcome) = ProgressResponder::complete_only();
         let sent = self.raft.write(Proposal(entry)).with_leader(term).responder(responder).await;
         if sent.is_err() {
-            return Err(LeadError::Failed(self.stopped()));
+            return Err(LeadError::Failed(self.stopped_error()));
         }
-        match answer.await {
-            Ok(Ok(response)) => Ok(Proposed::Applied(response.data)),
+
+        match outcome.await {
+            Ok(Ok(response)) => Ok(ProposalOutcome::Applied(response.data)),
             Ok(Err(ClientWriteError::ForwardToLeader(to))) if to.reason == ForwardReason::LeaseExpired => {
-                Ok(Proposed::Unheard)
+                Ok(ProposalOutcome::LeaseExpired)
             }
             Ok(Err(ClientWriteError::ForwardToLeader(to))) => {
                 Err(LeadError::NotLeader(to.leader_node.map(|peer| NodeId(peer.node))))
             }
             Ok(Err(error)) => {
-                Err(LeadError::Failed(Failure::unavailable(format!("{}: {error}", self.name), RETRY)))
+                Err(LeadError::Failed(Failure::unavailable(format!("{}: {error}", self.name), RETRY_AFTER)))
             }
-            Err(_) => Err(LeadError::Failed(self.stopped())),
+            Err(_) => Err(LeadError::Failed(self.stopped_error())),
         }
     }
 
@@ -86,41 +91,45 @@ impl Group {
     pub(crate) fn is_only_member(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let members = metrics.borrow_watched().membership_config.membership().nodes().count();
-        members == 1 && self.leads_alone()
+        members == 1 && self.leads_as_sole_voter()
     }
 
-    /// Starts the timers where they are stopped and others are to hear of an entry; whether it did.
+    /// Wakes a hibernating group whose other members must receive an entry. Returns whether it woke
+    /// the group.
     fn wake_to_propose(&self) -> bool {
         !self.is_only_member() && self.wake()
     }
 
-    /// Wakes the group. Its leader has heard nobody meanwhile, and appends nothing like that: then a majority is asked.
-    pub(crate) async fn hear_majority(&self) -> Result<(), LeadError> {
+    /// Wakes the group and, on the leader, probes a quorum. After hibernation the leader has no
+    /// recent acknowledgements and would append nothing.
+    pub(crate) async fn wake_and_confirm_quorum(&self) -> Result<(), LeadError> {
         if self.wake_to_propose() && self.raft.is_leader() {
             self.read_index().await?;
         }
         Ok(())
     }
 
-    /// As the leader: the log index up to which a replica must have applied to see every write that was acknowledged
-    /// before the call. This replica has applied it. Calls that wait at the same time share one probe of the majority.
+    /// On the leader, returns the log index that a replica must have applied to see every write
+    /// that was acknowledged before the call. This replica has applied it. Concurrent calls share
+    /// one quorum probe.
     pub(crate) async fn read_index(&self) -> Result<LogIndex, LeadError> {
         let (sender, receiver) = oneshot::channel();
-        let stopped = || LeadError::Failed(self.stopped());
+        let stopped = || LeadError::Failed(self.stopped_error());
         self.reads.send(sender).await.map_err(|_| stopped())?;
         receiver.await.unwrap_or_else(|_| Err(stopped()))
     }
 
-    /// Whether this replica leads and is the only voter. Then nobody else can have committed anything, and what was acknowledged is
-    /// applied here.
-    pub(crate) fn leads_alone(&self) -> bool {
+    /// Whether this replica leads and is the only voter. Then no other replica can have committed
+    /// anything, and every acknowledged write is applied here.
+    pub(crate) fn leads_as_sole_voter(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let is_alone = metrics.borrow_watched().membership_config.membership().voter_ids().eq([self.id.0]);
-        is_alone && self.leading().is_some()
+        is_alone && self.leader_term().is_some()
     }
 
-    /// As the leader: how far each member is with the log, by replica, and the last entry.
-    pub(crate) fn positions(&self) -> (BTreeMap<u64, u64>, u64) {
+    /// On the leader, returns the matched log index of each member by replica id, and the index of
+    /// the last entry.
+    pub(crate) fn matched_indexes(&self) -> (BTreeMap<u64, u64>, u64) {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let index = |id: &Option<RaftLogId>| id.as_ref().map_or(0, RaftLogId::index);
@@ -129,17 +138,20 @@ impl Group {
         (positions, metrics.last_log_index.unwrap_or(0))
     }
 
-    /// As the leader: whether `replica` has all but the last few entries.
-    pub(crate) fn is_current(&self, replica: u64) -> bool {
-        let (positions, last) = self.positions();
-        positions.get(&replica).is_some_and(|at| at + LAG >= last && *at > 0)
+    /// On the leader, whether `replica` has all but the last few entries.
+    pub(crate) fn is_follower_caught_up(&self, replica: u64) -> bool {
+        let (positions, last) = self.matched_indexes();
+        positions.get(&replica).is_some_and(|matched| matched + MAX_LAG_ENTRIES >= last && *matched > 0)
     }
 
-    /// As the leader: the term and the last entry, once it is applied here and all members have it, with the other
-    /// members and their nodes. `None` also while the membership changes, and once the leadership is being handed over:
-    /// then the others' timers must run, or nobody leads where the request to take over was lost.
-    pub(crate) fn settled(&self) -> Option<(Position, Vec<(u64, NodeId)>)> {
-        let term = self.leading().filter(|term| self.handed_over.load(Ordering::Relaxed) != *term)?;
+    /// On the leader, returns the group's position and the other members with their nodes, once the
+    /// last entry is applied here and all members have it.
+    ///
+    /// Also returns `None` during a membership change and once a leadership transfer has begun. The
+    /// followers' timers must then run, or a lost transfer request would leave the group without a
+    /// leader.
+    pub(crate) fn idle_position(&self) -> Option<(Position, Vec<(u64, NodeId)>)> {
+        let term = self.leader_term().filter(|term| self.transfer_term.load(Ordering::Relaxed) != *term)?;
         let applied = self.applied.borrow().as_ref().map(RaftLogId::index)?;
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -147,6 +159,7 @@ impl Group {
         if metrics.last_log_index != Some(applied) || membership.get_joint_config().len() != 1 {
             return None;
         }
+
         let matched = metrics.replication.as_ref()?;
         let others = membership.nodes().filter(|(id, _)| **id != self.id.0);
         let others: Vec<_> = others.map(|(id, peer)| (*id, NodeId(peer.node))).collect();
@@ -156,20 +169,20 @@ impl Group {
         others.iter().all(|(id, _)| has_all(id)).then_some(((term, applied), others))
     }
 
-    /// As the leader: whether `replica` has answered lately.
-    pub(crate) fn answers(&self, replica: u64) -> bool {
-        if self.hibernates() {
+    /// On the leader, whether `replica` has responded recently.
+    pub(crate) fn is_follower_responsive(&self, replica: u64) -> bool {
+        if self.is_hibernating() {
             return true;
         }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let answered =
+        let last_response =
             metrics.heartbeat.as_ref().and_then(|heartbeat| heartbeat.get(&replica).copied().flatten());
-        answered.is_some_and(|at| at.elapsed() < self.times.lately)
+        last_response.is_some_and(|at| at.elapsed() < self.timeouts.liveness_window)
     }
 
-    /// As the leader: whether `replica` belongs to the group no more, which is committed.
-    pub(crate) fn is_without(&self, replica: u64) -> bool {
+    /// On the leader, whether `replica` is absent from the committed membership of the group.
+    pub(crate) fn has_removed_replica(&self, replica: u64) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = &metrics.membership_config;
@@ -178,74 +191,79 @@ impl Group {
             && membership.membership().get_node(&replica).is_none()
     }
 
-    /// As the leader: takes a replica in that has no vote yet; its log or state is sent from now on.
+    /// On the leader, adds a replica as a learner and starts sending it the log or a snapshot.
     pub(crate) async fn add_learner(&self, replica: u64, peer: Peer) -> Result<(), Failure> {
-        self.hear_majority().await?;
+        self.wake_and_confirm_quorum().await?;
         let added = self.raft.add_learner(replica, peer, false).await;
         self.wake();
-        added.map(|_| ()).map_err(|error| self.not_changed(&error))
+        added.map(|_| ()).map_err(|error| self.membership_change_error(&error))
     }
 
-    /// As the leader: makes `voters` those who vote, by one joint change; who voted before and does not now stays as a
-    /// learner.
+    /// On the leader, replaces the voters by joint consensus. Former voters remain as learners.
     pub(crate) async fn change_voters(&self, voters: BTreeSet<u64>) -> Result<(), Failure> {
-        self.hear_majority().await?;
+        self.wake_and_confirm_quorum().await?;
         let changed = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), true).await;
-        changed.map(|_| ()).map_err(|error| self.not_changed(&error))
+        changed.map(|_| ()).map_err(|error| self.membership_change_error(&error))
     }
 
-    /// As the leader: takes replicas out that have no vote.
+    /// On the leader, removes learners from the group.
     pub(crate) async fn remove_learners(&self, replicas: BTreeSet<u64>) -> Result<(), Failure> {
-        self.hear_majority().await?;
+        self.wake_and_confirm_quorum().await?;
         let changed = self.raft.change_membership(ChangeMembers::RemoveNodes(replicas), true).await;
-        changed.map(|_| ()).map_err(|error| self.not_changed(&error))
+        changed.map(|_| ()).map_err(|error| self.membership_change_error(&error))
     }
 
-    fn not_changed(&self, error: &dyn std::fmt::Display) -> Failure {
-        Failure::unavailable(format!("{}: the membership was not changed: {error}", self.name), RETRY)
+    fn membership_change_error(&self, error: &dyn std::fmt::Display) -> Failure {
+        Failure::unavailable(format!("{}: the membership was not changed: {error}", self.name), RETRY_AFTER)
     }
 
-    /// As the leader: hands leadership to `replica`, and waits until this one does not lead any more, at most `limit`.
-    pub(crate) async fn transfer(&self, replica: u64, limit: Duration) -> Result<(), Failure> {
+    /// Transfers leadership to `replica`, and waits up to `timeout` until this replica has stepped
+    /// down.
+    pub(crate) async fn transfer_leadership(&self, replica: u64, timeout: Duration) -> Result<(), Failure> {
         self.wake();
-        if let Some(term) = self.leading() {
-            self.handed_over.store(term, Ordering::Relaxed);
+        if let Some(term) = self.leader_term() {
+            self.transfer_term.store(term, Ordering::Relaxed);
         }
-        self.raft.trigger().transfer_leader(replica).await.map_err(|_| self.stopped())?;
-        let follows = || (!self.raft.is_leader()).then_some(());
-        let late = |_| {
-            let reason = format!("{}: leadership was not transferred within {limit:?}", self.name);
-            Err(Failure::unavailable(reason, RETRY))
+        self.raft.trigger().transfer_leader(replica).await.map_err(|_| self.stopped_error())?;
+
+        let stepped_down = || (!self.raft.is_leader()).then_some(());
+        let timed_out = |_| {
+            let reason = format!("{}: leadership was not transferred within {timeout:?}", self.name);
+            Err(Failure::unavailable(reason, RETRY_AFTER))
         };
-        tokio::time::timeout(limit, self.wait_until(follows)).await.unwrap_or_else(late)
+        tokio::time::timeout(timeout, self.wait_until(stepped_down)).await.unwrap_or_else(timed_out)
     }
 
-    /// As the leader: the voter to hand leadership to, one of those that `may` lead and has all of the log.
-    pub(crate) fn successor(&self, may: impl Fn(u64) -> bool) -> Option<u64> {
-        self.leading()?;
-        let (positions, _) = self.positions();
+    /// On the leader, chooses the voter to transfer leadership to: the most up-to-date one that is
+    /// caught up, responds and satisfies `is_eligible`.
+    pub(crate) fn choose_successor(&self, is_eligible: impl Fn(u64) -> bool) -> Option<u64> {
+        self.leader_term()?;
+        let (positions, _) = self.matched_indexes();
         let membership = self.membership();
         let others = membership.voter_ids().filter(|id| *id != self.id.0);
         others
-            .filter(|id| may(*id))
-            .filter(|id| self.is_current(*id) && self.answers(*id))
+            .filter(|id| is_eligible(*id))
+            .filter(|id| self.is_follower_caught_up(*id) && self.is_follower_responsive(*id))
             .max_by_key(|id| positions.get(id).copied())
     }
 
-    /// As a leader by its own account that a majority answers: the last entry it knows to be committed, while there are later
-    /// ones. `None` where nothing waits, or nobody answers.
-    pub(crate) fn waits_for_commit(&self) -> Option<u64> {
+    /// Returns the commit index if this replica considers itself the leader and has uncommitted
+    /// entries although a quorum responds. Returns `None` if nothing is pending or no quorum
+    /// responds.
+    pub(crate) fn commit_index_if_pending(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let committed = metrics.cluster_committed.as_ref().map_or(0, RaftLogId::index);
-        let heard = metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < self.times.lately);
-        let waits = metrics.state.is_leader() && metrics.last_log_index.is_some_and(|last| last > committed);
-        (waits && heard && metrics.running_state.is_ok()).then_some(committed)
+        let has_quorum =
+            metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < self.timeouts.liveness_window);
+        let has_pending =
+            metrics.state.is_leader() && metrics.last_log_index.is_some_and(|last| last > committed);
+        (has_pending && has_quorum && metrics.running_state.is_ok()).then_some(committed)
     }
 }
 
-/// Answers linearizable reads: one probe of leadership for all that wait.
-pub(super) async fn answer_reads(
+/// Serves linearizable reads, with one leadership probe for all reads that are waiting.
+pub(super) async fn serve_read_index_requests(
     raft: Raft,
     mut queue: mpsc::Receiver<ReadIndexResponse>,
     metrics: Arc<Metrics>,
@@ -254,28 +272,30 @@ pub(super) async fn answer_reads(
     >,
 ) {
     let mut waiting = Vec::new();
-    while queue.recv_many(&mut waiting, READ_QUEUE).await > 0 {
+    while queue.recv_many(&mut waiting, READ_QUEUE_CAPACITY).await > 0 {
         #[cfg(feature = "seeded_bugs")]
-        if let Some(index) = crate::raft::seeded::unproven_read(&log, &raft) {
+        if let Some(index) = crate::raft::seeded::unconfirmed_read_index(&log, &raft) {
             for reader in waiting.drain(..) {
                 let _ = reader.send(Ok(index));
             }
             continue;
         }
+
         metrics.reads.inc_by(waiting.len() as u64);
         metrics.read_probes.inc();
         let result = match raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
-            Ok(at) => Ok(LogIndex(at.log_id().index())),
+            Ok(read_log_id) => Ok(LogIndex(read_log_id.log_id().index())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
                 Err(LeadError::NotLeader(to.leader_node.map(|peer| NodeId(peer.node))))
             }
             Err(error) => Err(LeadError::Failed(Failure::unavailable(
                 format!("linearizable read failed: {error}"),
-                RETRY,
+                RETRY_AFTER,
             ))),
         };
+
         for reader in waiting.drain(..) {
-            // A reader that went away does not matter.
+            // The reader may have been cancelled.
             let _ = reader.send(result.clone());
         }
     }

@@ -18,15 +18,15 @@ use storage::log::{FlushCallback, GroupId, LogEntry, LogError, LogId, Vote, Wal}
 use super::encoding::{self, decode_membership, encode_membership, term_of};
 use crate::raft::types::{Peer, Proposal, RaftEntry, RaftLogId, RaftVote, Types};
 
-/// Tags of entries in the node log.
+/// The tags of entries in the WAL.
 const BLANK: u8 = 0;
 const DATA: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// Bytes of entries that are read from the log in one go.
+/// The number of bytes of entries that are read from the WAL in one batch.
 const READ_BYTES: usize = 1 << 20;
 
-/// The log of one group.
+/// The Raft log of one group.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupLog {
     log: Arc<Wal>,
@@ -38,18 +38,18 @@ impl GroupLog {
         Self { log, group }
     }
 
-    fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
-        // Entries may be absent at the beginning of a range: the log begins later.
-        let first = self.log.state(self.group).map_err(other)?.first;
-        let entries = self.log.read(self.group, from.max(first), to, max_bytes).map_err(other)?;
-        entries.into_iter().map(from_stored).collect()
+    fn read_entries(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
+        // The log may begin after the start of the range.
+        let first = self.log.group_state(self.group).map_err(to_io_error)?.first;
+        let entries = self.log.read(self.group, from.max(first), to, max_bytes).map_err(to_io_error)?;
+        entries.into_iter().map(from_wal_entry).collect()
     }
 
-    /// What the entries from index `from` on say, whether they are committed or not.
-    pub(crate) fn payloads(&self, mut from: u64) -> io::Result<Vec<EntryPayload<Proposal, u64, Peer>>> {
+    /// Returns the payloads of all entries from index `from` on, whether they are committed or not.
+    pub(crate) fn read_payloads(&self, mut from: u64) -> io::Result<Vec<EntryPayload<Proposal, u64, Peer>>> {
         let mut payloads = Vec::new();
         loop {
-            let entries = self.read(from, u64::MAX, READ_BYTES)?;
+            let entries = self.read_entries(from, u64::MAX, READ_BYTES)?;
             let Some(last) = entries.last() else { return Ok(payloads) };
             from = last.log_id().index() + 1;
             payloads.extend(entries.into_iter().map(|entry| entry.payload));
@@ -57,20 +57,20 @@ impl GroupLog {
     }
 }
 
-pub(crate) fn place(id: &RaftLogId) -> LogId {
+pub(crate) fn to_wal_log_id(id: &RaftLogId) -> LogId {
     LogId { term: term_of(id), index: id.index() }
 }
 
-pub(crate) fn raft_id(id: LogId) -> RaftLogId {
+pub(crate) fn to_raft_log_id(id: LogId) -> RaftLogId {
     encoding::log_id(id.term, id.index)
 }
 
-fn other(error: LogError) -> io::Error {
+fn to_io_error(error: LogError) -> io::Error {
     io::Error::other(error)
 }
 
-pub(crate) fn to_stored(entry: RaftEntry) -> LogEntry {
-    let id = place(&entry.log_id());
+pub(crate) fn to_wal_entry(entry: RaftEntry) -> LogEntry {
+    let id = to_wal_log_id(&entry.log_id());
     let (tag, bytes) = match entry.payload {
         EntryPayload::Blank => (BLANK, Bytes::new()),
         EntryPayload::Normal(Proposal(bytes)) => (DATA, bytes),
@@ -79,7 +79,7 @@ pub(crate) fn to_stored(entry: RaftEntry) -> LogEntry {
     LogEntry { id, tag, bytes }
 }
 
-pub(crate) fn from_stored(entry: LogEntry) -> io::Result<RaftEntry> {
+pub(crate) fn from_wal_entry(entry: LogEntry) -> io::Result<RaftEntry> {
     let payload = match entry.tag {
         BLANK => EntryPayload::Blank,
         DATA => EntryPayload::Normal(Proposal(entry.bytes)),
@@ -96,32 +96,32 @@ pub(crate) fn from_stored(entry: LogEntry) -> io::Result<RaftEntry> {
             )));
         }
     };
-    Ok(RaftEntry::new(raft_id(entry.id), payload))
+    Ok(RaftEntry::new(to_raft_log_id(entry.id), payload))
 }
 
-fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn half_open_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
-        Bound::Included(&at) => at,
-        Bound::Excluded(&at) => at.saturating_add(1),
+        Bound::Included(&index) => index,
+        Bound::Excluded(&index) => index.saturating_add(1),
         Bound::Unbounded => 0,
     };
     let to = match range.end_bound() {
-        Bound::Included(&at) => at.saturating_add(1),
-        Bound::Excluded(&at) => at,
+        Bound::Included(&index) => index.saturating_add(1),
+        Bound::Excluded(&index) => index,
         Bound::Unbounded => u64::MAX,
     };
     (from, to)
 }
 
-/// A callback of the node log and the future that it completes.
-pub(crate) fn flushed() -> (FlushCallback, impl Future<Output = io::Result<()>>) {
+/// Returns a WAL flush callback and the future that it completes.
+pub(crate) fn flush_callback() -> (FlushCallback, impl Future<Output = io::Result<()>>) {
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    let call: FlushCallback = Box::new(move |result| {
-        // Nobody waits any more when the group has stopped.
+    let callback: FlushCallback = Box::new(move |result| {
+        // The receiver is gone if the group has stopped.
         let _ = sender.send(result);
     });
-    let wait = async move { receiver.await.unwrap_or(Err(LogError::Closed)).map_err(other) };
-    (call, wait)
+    let wait = async move { receiver.await.unwrap_or(Err(LogError::Closed)).map_err(to_io_error) };
+    (callback, wait)
 }
 
 impl RaftLogReader<Types> for GroupLog {
@@ -132,26 +132,27 @@ impl RaftLogReader<Types> for GroupLog {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = bounds(&range);
+        let (from, to) = half_open_bounds(&range);
         let start = (self.clone(), from, Vec::new().into_iter(), false);
-        futures::stream::unfold(start, move |(log, mut at, mut ready, failed)| async move {
+        futures::stream::unfold(start, move |(log, mut next_index, mut buffered, failed)| async move {
             if failed {
                 return None;
             }
-            if let Some(entry) = ready.next() {
-                return Some((Ok(entry), (log, at, ready, false)));
+            if let Some(entry) = buffered.next() {
+                return Some((Ok(entry), (log, next_index, buffered, false)));
             }
-            if at >= to {
+            if next_index >= to {
                 return None;
             }
-            match log.read(at, to, READ_BYTES) {
+
+            match log.read_entries(next_index, to, READ_BYTES) {
                 Ok(entries) => {
-                    at = entries.last()?.log_id().index() + 1;
-                    ready = entries.into_iter();
-                    let entry = ready.next()?;
-                    Some((Ok(entry), (log, at, ready, false)))
+                    next_index = entries.last()?.log_id().index() + 1;
+                    buffered = entries.into_iter();
+                    let entry = buffered.next()?;
+                    Some((Ok(entry), (log, next_index, buffered, false)))
                 }
-                Err(error) => Some((Err(error), (log, at, ready, true))),
+                Err(error) => Some((Err(error), (log, next_index, buffered, true))),
             }
         })
     }
@@ -160,12 +161,12 @@ impl RaftLogReader<Types> for GroupLog {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = bounds(&range);
-        self.read(from, to, usize::MAX)
+        let (from, to) = half_open_bounds(&range);
+        self.read_entries(from, to, usize::MAX)
     }
 
     async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
-        let vote = self.log.state(self.group).map_err(other)?.vote;
+        let vote = self.log.group_state(self.group).map_err(to_io_error)?.vote;
         Ok(vote.map(|vote| {
             if vote.committed {
                 RaftVote::new_committed(vote.term, vote.voted_for)
@@ -176,7 +177,7 @@ impl RaftLogReader<Types> for GroupLog {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
-        self.read(start, end, READ_BYTES)
+        self.read_entries(start, end, READ_BYTES)
     }
 }
 
@@ -184,8 +185,11 @@ impl RaftLogStorage<Types> for GroupLog {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
-        let state = self.log.state(self.group).map_err(other)?;
-        Ok(LogState { last_purged_log_id: state.purged.map(raft_id), last_log_id: state.last.map(raft_id) })
+        let state = self.log.group_state(self.group).map_err(to_io_error)?;
+        Ok(LogState {
+            last_purged_log_id: state.purged.map(to_raft_log_id),
+            last_log_id: state.last.map(to_raft_log_id),
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
@@ -195,18 +199,18 @@ impl RaftLogStorage<Types> for GroupLog {
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
         let leader = vote.leader_id();
         let vote = Vote { term: leader.term, voted_for: leader.voted_for, committed: vote.is_committed() };
-        let (call, wait) = flushed();
-        self.log.save_vote(self.group, vote, call).map_err(other)?;
+        let (callback, wait) = flush_callback();
+        self.log.save_vote(self.group, vote, callback).map_err(to_io_error)?;
         wait.await
     }
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {
         let Some(committed) = committed else { return Ok(()) };
-        self.log.save_committed(self.group, place(&committed)).map_err(other)
+        self.log.save_committed(self.group, to_wal_log_id(&committed)).map_err(to_io_error)
     }
 
     async fn read_committed(&mut self) -> Result<Option<RaftLogId>, io::Error> {
-        Ok(self.log.state(self.group).map_err(other)?.committed.map(raft_id))
+        Ok(self.log.group_state(self.group).map_err(to_io_error)?.committed.map(to_raft_log_id))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
@@ -214,26 +218,30 @@ impl RaftLogStorage<Types> for GroupLog {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = entries.into_iter().map(to_stored).collect();
-        let call: FlushCallback = Box::new(move |result| callback.io_completed(result.map_err(other)));
-        self.log.enqueue(self.group, entries, call).map_err(other)?;
+        let entries = entries.into_iter().map(to_wal_entry).collect();
+        let on_flush: FlushCallback =
+            Box::new(move |result| callback.io_completed(result.map_err(to_io_error)));
+        self.log.enqueue_entries(self.group, entries, on_flush).map_err(to_io_error)?;
         let log = Arc::clone(&self.log);
         tokio::spawn(async move {
-            // Until the other groups have had their turn: their entries, this node's own or not, share the fsync.
+            // Yield to the other groups first, so that their entries share the fsync, whether or
+            // not this node leads them.
             tokio::task::yield_now().await;
-            log.submit();
+            log.submit_queued();
         });
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> Result<(), io::Error> {
-        let (call, wait) = flushed();
-        self.log.truncate(self.group, last.map_or(0, |last| last.index() + 1), call).map_err(other)?;
+        let (callback, wait) = flush_callback();
+        self.log
+            .truncate(self.group, last.map_or(0, |last| last.index() + 1), callback)
+            .map_err(to_io_error)?;
         wait.await
     }
 
     async fn purge(&mut self, upto: RaftLogId) -> Result<(), io::Error> {
-        // Later records of the log follow this one on the disk, so nobody needs to wait for it.
-        self.log.purge(self.group, place(&upto), Box::new(|_| {})).map_err(other)
+        // Later WAL records follow this one on disk, so there is no need to wait for it.
+        self.log.purge(self.group, to_wal_log_id(&upto), Box::new(|_| {})).map_err(to_io_error)
     }
 }

@@ -17,23 +17,23 @@ use tokio::sync::watch;
 
 use super::encoding::{AppliedMark, term_of};
 use crate::ReplicationError;
-use crate::raft::apply::{ApplyFailure, ApplyPool, Job};
+use crate::raft::apply::{ApplyFailure, ApplyJob, ApplyPool};
 use crate::raft::install::FetchedSnapshot;
-use crate::raft::log_store::flushed;
+use crate::raft::log_store::flush_callback;
 use crate::raft::target::Target;
 use crate::raft::types::{RaftLogId, SnapshotMeta, StoredMembership, Types};
 
-/// Entries handed over in one go, at most.
-const CHUNK: usize = 64;
-/// Between two tries to apply on a full disk.
-const FULL_PAUSE: Duration = Duration::from_secs(1);
+/// The maximum number of entries in one apply job.
+const MAX_JOB_ENTRIES: usize = 64;
+/// The delay between two attempts to apply entries on a full disk.
+const DISK_FULL_BACKOFF: Duration = Duration::from_secs(1);
 
-/// A Raft group as openraft runs it.
-pub(crate) type Raft = openraft::Raft<Types, Machine>;
+/// The openraft handle of a group.
+pub(crate) type Raft = openraft::Raft<Types, StateMachine>;
 
 /// One group's state machine.
-pub(crate) struct Machine {
-    key: u64,
+pub(crate) struct StateMachine {
+    group_id: u64,
     target: Target,
     mark: AppliedMark,
     pool: Arc<ApplyPool>,
@@ -41,36 +41,37 @@ pub(crate) struct Machine {
     applied: watch::Sender<Option<RaftLogId>>,
 }
 
-impl std::fmt::Debug for Machine {
+impl std::fmt::Debug for StateMachine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Machine({}, {:?})", self.key, self.mark.last)
+        write!(f, "Machine({}, {:?})", self.group_id, self.mark.last)
     }
 }
 
-impl Machine {
-    /// The machine of group `key` over `target`, and where to see how far it has applied.
+impl StateMachine {
+    /// Creates the state machine of group `group_id` over `target`, and a receiver that tracks its
+    /// last applied entry.
     pub(crate) fn new(
-        key: u64,
+        group_id: u64,
         target: Target,
         pool: Arc<ApplyPool>,
         log: Arc<Wal>,
     ) -> Result<(Self, watch::Receiver<Option<RaftLogId>>), StorageError> {
-        let mark = target.applied()?;
+        let mark = target.applied_mark()?;
         let (applied, watch) = watch::channel(mark.last);
-        Ok((Self { key, target, mark, pool, log, applied }, watch))
+        Ok((Self { group_id, target, mark, pool, log, applied }, watch))
     }
 }
 
-/// Gives the disk of the replica `key` time: what was committed, or fetched, is applied once there is space, and the group
-/// goes on.
-pub(crate) async fn wait_for_space(key: u64, error: &(dyn std::error::Error + Sync)) {
-    tracing::error!(group = key, %error, "the disk is full: nothing is applied until there is space");
-    tokio::time::sleep(FULL_PAUSE).await;
+/// Logs that the disk is full and sleeps before a retry. Committed entries and fetched snapshots
+/// are applied once there is space, so the group keeps running.
+pub(crate) async fn wait_for_space(group_id: u64, error: &(dyn std::error::Error + Sync)) {
+    tracing::error!(group = group_id, %error, "the disk is full: nothing is applied until there is space");
+    tokio::time::sleep(DISK_FULL_BACKOFF).await;
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<Types> for StateMachine {
     type SnapshotData = VirtualSnapshot;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = VirtualSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<RaftLogId>, StoredMembership), io::Error> {
         Ok((self.mark.last, self.mark.membership.clone()))
@@ -80,37 +81,39 @@ impl RaftStateMachine<Types> for Machine {
     where
         Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut open = true;
-        while open {
+        let mut has_more = true;
+        while has_more {
             let mut chunk = VecDeque::new();
-            while chunk.len() < CHUNK {
+            while chunk.len() < MAX_JOB_ENTRIES {
                 match entries.next().await {
                     Some(entry) => chunk.push_back(entry?),
                     None => {
-                        open = false;
+                        has_more = false;
                         break;
                     }
                 }
             }
+
             if matches!(self.target, Target::Meta(_)) {
-                // Its table may be stored at any moment, by a flush of any shard: the entries come first. Shards wait
-                // when they are flushed.
-                let (call, logged) = flushed();
-                self.log.barrier(call).map_err(io::Error::other)?;
+                // A flush of any shard may persist the meta table at any moment, so its entries
+                // must be durable in the WAL first. Shards wait for the WAL when they are flushed.
+                let (callback, logged) = flush_callback();
+                self.log.flush_barrier(callback).map_err(io::Error::other)?;
                 logged.await?;
             }
+
             while !chunk.is_empty() {
                 let (done, wait) = tokio::sync::oneshot::channel();
                 let entries = std::mem::take(&mut chunk);
-                let job = Job { target: self.target.clone(), mark: self.mark.clone(), entries, done };
-                self.pool.submit(self.key, job);
+                let job = ApplyJob { target: self.target.clone(), mark: self.mark.clone(), entries, done };
+                self.pool.submit(self.group_id, job);
                 match wait.await.map_err(|_| io::Error::other("the apply threads have stopped"))? {
                     Ok(mark) => self.mark = mark,
-                    Err(ApplyFailure { error, rest: Some((mark, rest)) }) => {
-                        (self.mark, chunk) = (mark, rest);
-                        wait_for_space(self.key, &error).await;
+                    Err(ApplyFailure { error, remaining: Some((mark, remaining)) }) => {
+                        (self.mark, chunk) = (mark, remaining);
+                        wait_for_space(self.group_id, &error).await;
                     }
-                    Err(ApplyFailure { error, rest: None }) => return Err(error),
+                    Err(ApplyFailure { error, remaining: None }) => return Err(error),
                 }
                 self.applied.send_replace(self.mark.last);
             }
@@ -119,7 +122,7 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
-        Builder(self.target.clone())
+        VirtualSnapshotBuilder(self.target.clone())
     }
 
     async fn install_snapshot(
@@ -131,26 +134,28 @@ impl RaftStateMachine<Types> for Machine {
             return Ok(());
         }
         let Some(mut fetched) = data.0 else {
-            let what = format!("group {}: cannot install a snapshot without state", self.key);
-            return Err(io::Error::other(what));
+            let message = format!("group {}: cannot install a snapshot without state", self.group_id);
+            return Err(io::Error::other(message));
         };
-        // Reading and writing of files and database, on a thread for that.
+
+        // Installing reads and writes files and the database, so it runs on a blocking thread.
         loop {
             let install = move || {
                 let installed = fetched.install();
                 (fetched, installed)
             };
-            let (again, installed) = self.pool.run_blocking(install).await.map_err(io::Error::other)?;
+            let (snapshot, installed) = self.pool.run_blocking(install).await.map_err(io::Error::other)?;
             match installed {
                 Ok(()) => break,
                 Err(ReplicationError::Storage(error)) if error.is_disk_full() => {
-                    fetched = again;
-                    wait_for_space(self.key, &error).await;
+                    fetched = snapshot;
+                    wait_for_space(self.group_id, &error).await;
                 }
                 Err(error) => return Err(io::Error::other(error)),
             }
         }
-        self.mark = self.target.applied().map_err(io::Error::other)?;
+
+        self.mark = self.target.applied_mark().map_err(io::Error::other)?;
         self.applied.send_replace(self.mark.last);
         Ok(())
     }
@@ -158,25 +163,26 @@ impl RaftStateMachine<Types> for Machine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<openraft::type_config::alias::SnapshotOf<Types, VirtualSnapshot>>, io::Error> {
-        let mark = self.target.durable().map_err(io::Error::other)?;
+        let mark = self.target.durable_mark().map_err(io::Error::other)?;
         Ok(mark.last.is_some().then(|| virtual_snapshot(mark)))
     }
 }
 
-/// A snapshot without data: whoever needs it fetches the state itself. With what was fetched once it was.
+/// A snapshot without data: the receiver fetches the state itself. Holds the fetched state once
+/// that is done.
 #[derive(Debug)]
 pub(crate) struct VirtualSnapshot(pub(crate) Option<FetchedSnapshot>);
 
 /// Builds virtual snapshots.
-pub(crate) struct Builder(Target);
+pub(crate) struct VirtualSnapshotBuilder(Target);
 
-impl RaftSnapshotBuilder<Types> for Builder {
+impl RaftSnapshotBuilder<Types> for VirtualSnapshotBuilder {
     type SnapshotData = VirtualSnapshot;
 
     async fn build_snapshot(
         &mut self,
     ) -> Result<openraft::type_config::alias::SnapshotOf<Types, VirtualSnapshot>, io::Error> {
-        let mark = self.0.durable().map_err(io::Error::other)?;
+        let mark = self.0.durable_mark().map_err(io::Error::other)?;
         Ok(virtual_snapshot(mark))
     }
 }
@@ -186,7 +192,7 @@ fn virtual_snapshot(mark: AppliedMark) -> openraft::type_config::alias::Snapshot
     Snapshot { meta, snapshot: VirtualSnapshot(None) }
 }
 
-/// The term of the last applied entry, 0 for none.
+/// Returns the term of the last applied entry, or 0 if there is none.
 pub(crate) fn applied_term(applied: Option<&RaftLogId>) -> u64 {
     applied.map_or(0, term_of)
 }

@@ -36,109 +36,117 @@ use crate::raft::types::{Peer, RaftLogId, RaftVote, Types};
 use crate::raft::wire::{self, Message, RaftResponse};
 use crate::timeouts::Timeouts;
 
-/// Bytes a second that the way to a peer carries at least, with its disk: entries have as much longer to get there. A slow
-/// way must not look like a dead peer, and never get an entry across; heartbeats tell those apart.
-const SLOWEST: f64 = 100_000.0;
-/// How long a peer may take to fetch a group's state. The next attempt continues where it was.
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(86_400);
-/// Bytes of entries up to which an append takes the control lane.
-const SMALL: usize = 32 << 10;
-/// Heartbeats that are due by the clock come at most so much early.
-const EARLY: Duration = Duration::from_millis(5);
+/// The minimum assumed throughput to a peer's disk, in bytes per second. Append timeouts grow with
+/// the size at this rate, so that entries still get across a slow link. Heartbeats distinguish a
+/// slow link from a dead peer.
+const MIN_BYTES_PER_SECOND: f64 = 100_000.0;
+/// The timeout for a peer to fetch a snapshot. The next attempt resumes the transfer.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(86_400);
+/// The maximum size of the entries, in bytes, for which an append uses the control lane.
+const MAX_CONTROL_LANE_BYTES: usize = 32 << 10;
+/// The maximum time by which a periodic heartbeat may be early.
+const HEARTBEAT_TOLERANCE: Duration = Duration::from_millis(5);
 
-/// What an append gave.
-type Appended = Result<StreamAppendResult<Types>, RPCError<Types>>;
+/// The result of one append in a stream.
+type AppendResult = Result<StreamAppendResult<Types>, RPCError<Types>>;
 
-/// How long an append that only tells what is committed waits for entries to go with.
+/// How long an append that only announces a commit waits for an append with entries to supersede
+/// it.
 const COMMIT_WAIT: Duration = Duration::from_millis(20);
 
-/// Makes connections of one group.
+/// Creates the connections from one replica to the other members of its group.
 #[derive(Clone, Debug)]
 pub(crate) struct Network {
     pub(crate) peers: Arc<dyn PeerCalls>,
     pub(crate) full_disks: Arc<FullDisks>,
-    pub(crate) cuts: Arc<ForcedPurges>,
-    pub(crate) thrift: Arc<LazyReplication>,
-    pub(crate) times: Timeouts,
-    /// The replica here.
+    pub(crate) forced_purges: Arc<ForcedPurges>,
+    pub(crate) lazy_replication: Arc<LazyReplication>,
+    pub(crate) timeouts: Timeouts,
+    /// The id of the local replica.
     pub(crate) from: u64,
 }
 
-/// The way to one replica.
+/// The connection to one remote replica.
 pub(crate) struct Connection {
     network: Network,
     to: u64,
     node: NodeId,
-    heartbeat: Option<Instant>,
+    last_heartbeat: Option<Instant>,
 }
 
 impl RaftNetworkFactory<Types> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> Connection {
-        Connection { network: self.clone(), to: target, node: NodeId(node.node), heartbeat: None }
+        Connection { network: self.clone(), to: target, node: NodeId(node.node), last_heartbeat: None }
     }
 }
 
 impl Connection {
-    async fn ask(
+    async fn send_request(
         &self,
         message: Message,
         lane: Lane,
-        patient: bool,
-        limit: Duration,
+        may_batch: bool,
+        timeout: Duration,
         action: RPCTypes,
     ) -> Result<RaftResponse, RPCError<Types>> {
         let peers = &self.network.peers;
-        let answer = peers.raft(self.node, lane, self.to, message.encode(), patient, limit).await;
-        let answer = answer.map_err(|error| match error {
+        let response =
+            peers.send_raft_message(self.node, lane, self.to, message.encode(), may_batch, timeout).await;
+        let response = response.map_err(|error| match error {
             PeerError::Timeout { .. } => {
-                RPCError::Timeout(Timeout { action, id: self.network.from, target: self.to, timeout: limit })
+                RPCError::Timeout(Timeout { action, id: self.network.from, target: self.to, timeout })
             }
-            error => self.unreachable(&error),
+            error => self.unreachable_error(&error),
         })?;
-        RaftResponse::decode(answer).map_err(|error| self.unreachable(&error))
+        RaftResponse::decode(response).map_err(|error| self.unreachable_error(&error))
     }
 
-    fn unreachable(&self, error: &dyn std::fmt::Display) -> RPCError<Types> {
+    fn unreachable_error(&self, error: &dyn std::fmt::Display) -> RPCError<Types> {
         RPCError::Unreachable(Unreachable::new(&AnyError::error(format!("replica {}: {error}", self.to))))
     }
 
-    fn unexpected(&self) -> RPCError<Types> {
-        self.unreachable(&"unexpected response type")
+    fn unexpected_response_error(&self) -> RPCError<Types> {
+        self.unreachable_error(&"unexpected response type")
     }
 
-    /// Whether a heartbeat now is one that the clock asked for.
-    fn by_clock(&mut self) -> bool {
+    /// Records a heartbeat, and returns whether it is a periodic one, judging by the time since the
+    /// previous one.
+    fn is_periodic_heartbeat(&mut self) -> bool {
         let now = Instant::now();
-        let before = self.heartbeat.replace(now);
-        before.is_some_and(|before| now.duration_since(before) + EARLY >= self.network.times.heartbeat)
+        let previous = self.last_heartbeat.replace(now);
+        previous.is_some_and(|previous| {
+            now.duration_since(previous) + HEARTBEAT_TOLERANCE >= self.network.timeouts.heartbeat
+        })
     }
 
-    /// How long `bytes` of entries may take to be on the peer's disk.
-    fn append_limit(&self, bytes: usize) -> Duration {
-        self.network.times.append + Duration::from_secs_f64(bytes as f64 / SLOWEST)
+    /// Returns the timeout for `bytes` of entries to reach the peer's disk.
+    fn append_timeout(&self, bytes: usize) -> Duration {
+        self.network.timeouts.append_timeout + Duration::from_secs_f64(bytes as f64 / MIN_BYTES_PER_SECOND)
     }
 }
 
-/// Appends of `input` one after the other, without those that the next one makes needless: an append without entries says
-/// nothing that the one after it does not say. One after which the input ends (a heartbeat, a probe) does not wait.
-fn without_needless<S>(input: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static
+/// Returns the appends of `input` in order, without empty appends that the next one supersedes. An
+/// empty append at the end of the input (a heartbeat or a probe) is sent without waiting.
+fn skip_superseded_appends<S>(
+    input: S,
+) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
 {
     let next = |mut input: Fuse<S>| async move {
         let mut request = input.next().await?;
-        let until = Instant::now() + COMMIT_WAIT;
+        let deadline = Instant::now() + COMMIT_WAIT;
         while request.entries.is_empty() {
-            match tokio::time::timeout_at(until, input.next()).await {
+            match tokio::time::timeout_at(deadline, input.next()).await {
                 Ok(Some(next)) => request = next,
                 Ok(None) | Err(_) => break,
             }
         }
         Some((request, input))
     };
-    // Fused: a request that the end of the input let go is followed by one more look at it.
+    // Fuse the input, because it is polled once more after its end has released a waiting request.
     Box::pin(futures::stream::unfold(input.fuse(), next))
 }
 
@@ -149,24 +157,25 @@ impl RaftNetworkV2<Types> for Connection {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, RPCError<Types>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let (thrift, to) = (Arc::clone(&self.network.thrift), self.to);
-        // What is asked for after the pause holds all that came meanwhile. Heartbeats have streams of their own.
+        let (lazy_replication, to) = (Arc::clone(&self.network.lazy_replication), self.to);
+        // The request that is pulled after the delay holds all entries that arrived meanwhile.
+        // Heartbeats use separate streams.
         let paced = futures::stream::unfold(
-            (input, thrift, false),
-            move |(mut input, thrift, had_entries)| async move {
+            (input, lazy_replication, false),
+            move |(mut input, lazy_replication, had_entries)| async move {
                 if had_entries {
-                    thrift.pause(to).await;
+                    lazy_replication.wait_for_delay(to).await;
                 }
                 let request = input.next().await?;
                 let has_entries = !request.entries.is_empty();
-                Some((request, (input, thrift, has_entries)))
+                Some((request, (input, lazy_replication, has_entries)))
             },
         );
-        stream_append_sequential(self, without_needless(Box::pin(paced)), option)
+        stream_append_sequential(self, skip_superseded_appends(Box::pin(paced)), option)
     }
 
     async fn append_entries(
@@ -174,40 +183,52 @@ impl RaftNetworkV2<Types> for Connection {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let (at_beginning, has_entries) = (request.prev_log_id.is_none(), !request.entries.is_empty());
-        if has_entries && self.network.cuts.forbid(request.prev_log_id.as_ref().map_or(0, RaftLogId::index)) {
-            return Err(self.unreachable(
+        let (at_log_start, has_entries) = (request.prev_log_id.is_none(), !request.entries.is_empty());
+        if has_entries
+            && self
+                .network
+                .forced_purges
+                .blocks_entries_after(request.prev_log_id.as_ref().map_or(0, RaftLogId::index))
+        {
+            return Err(self.unreachable_error(
                 &"it lacks entries that are being purged from the Raft log: sending a snapshot",
             ));
         }
-        let first = request.prev_log_id.as_ref().map_or(0, |previous| previous.index() + 1);
-        let (entries, bytes) = (request.entries.len(), request.entries.iter().map(wire::size).sum::<usize>());
+
+        let first_index = request.prev_log_id.as_ref().map_or(0, |previous| previous.index() + 1);
+        let (entries, bytes) =
+            (request.entries.len(), request.entries.iter().map(wire::estimate_entry_size).sum::<usize>());
         if !has_entries {
             // A linearizable read begins with heartbeats.
-            self.network.thrift.hurry();
+            self.network.lazy_replication.cancel_delay();
         }
-        let (lane, patient, limit) = match bytes {
-            0 if !has_entries => (Lane::Control, self.by_clock(), option.soft_ttl()),
-            0..=SMALL => (Lane::Control, false, self.append_limit(bytes)),
-            _ => (Lane::Data, false, self.append_limit(bytes)),
+
+        let (lane, may_batch, timeout) = match bytes {
+            0 if !has_entries => (Lane::Control, self.is_periodic_heartbeat(), option.soft_ttl()),
+            0..=MAX_CONTROL_LANE_BYTES => (Lane::Control, false, self.append_timeout(bytes)),
+            _ => (Lane::Data, false, self.append_timeout(bytes)),
         };
-        let answer =
-            self.ask(Message::Append(request), lane, patient, limit, RPCTypes::AppendEntries).await?;
-        match answer {
-            // Nothing comes before the beginning, so nothing can differ there.
-            RaftResponse::Append(AppendEntriesResponse::Conflict) if at_beginning => Err(self.unexpected()),
-            RaftResponse::Append(answer) => {
+        let response = self
+            .send_request(Message::Append(request), lane, may_batch, timeout, RPCTypes::AppendEntries)
+            .await?;
+
+        match response {
+            // No entry precedes the start of the log, so a conflict there is impossible.
+            RaftResponse::Append(AppendEntriesResponse::Conflict) if at_log_start => {
+                Err(self.unexpected_response_error())
+            }
+            RaftResponse::Append(response) => {
                 if has_entries {
                     self.network.full_disks.clear(self.to);
-                    self.network.thrift.answered(self.to, first, entries, bytes);
+                    self.network.lazy_replication.record_append(self.to, first_index, entries, bytes);
                 }
-                Ok(answer)
+                Ok(response)
             }
             RaftResponse::NoSpace => {
-                self.network.full_disks.note(self.to);
-                Err(self.unreachable(&"its disk is full, its WAL accepts no entries"))
+                self.network.full_disks.record_full(self.to);
+                Err(self.unreachable_error(&"its disk is full, its WAL accepts no entries"))
             }
-            _ => Err(self.unexpected()),
+            _ => Err(self.unexpected_response_error()),
         }
     }
 
@@ -217,9 +238,9 @@ impl RaftNetworkV2<Types> for Connection {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let message = Message::Vote(request);
-        match self.ask(message, Lane::Control, false, option.soft_ttl(), RPCTypes::Vote).await? {
-            RaftResponse::Vote(answer) => Ok(answer),
-            _ => Err(self.unexpected()),
+        match self.send_request(message, Lane::Control, false, option.soft_ttl(), RPCTypes::Vote).await? {
+            RaftResponse::Vote(response) => Ok(response),
+            _ => Err(self.unexpected_response_error()),
         }
     }
 
@@ -229,13 +250,14 @@ impl RaftNetworkV2<Types> for Connection {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let message = Message::PreVote(request);
-        match self.ask(message, Lane::Control, false, option.soft_ttl(), RPCTypes::Vote).await? {
-            RaftResponse::Vote(answer) => Ok(answer),
-            _ => Err(self.unexpected()),
+        match self.send_request(message, Lane::Control, false, option.soft_ttl(), RPCTypes::Vote).await? {
+            RaftResponse::Vote(response) => Ok(response),
+            _ => Err(self.unexpected_response_error()),
         }
     }
 
-    /// The peer fetches the state itself, from this node, and answers when it has it.
+    /// Requests that the peer fetches the state from this node. The peer responds once it has the
+    /// state.
     async fn full_snapshot(
         &mut self,
         vote: RaftVote,
@@ -244,17 +266,17 @@ impl RaftNetworkV2<Types> for Connection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let message = Message::Snapshot { vote, meta: snapshot.meta };
-        let mut transfer = self.network.cuts.catching_up.begin_snapshot(self.to);
-        let answer = tokio::select! {
-            answer = self.ask(message, Lane::Data, false, SNAPSHOT_LIMIT, RPCTypes::InstallSnapshot) => answer?,
+        let mut transfer = self.network.forced_purges.catching_up.begin_snapshot(self.to);
+        let response = tokio::select! {
+            response = self.send_request(message, Lane::Data, false, SNAPSHOT_TIMEOUT, RPCTypes::InstallSnapshot) => response?,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
-        match answer {
-            RaftResponse::Snapshot(answer) => {
+        match response {
+            RaftResponse::Snapshot(response) => {
                 transfer.is_installed = true;
-                Ok(answer)
+                Ok(response)
             }
-            _ => Err(self.unexpected().into()),
+            _ => Err(self.unexpected_response_error().into()),
         }
     }
 
@@ -264,9 +286,12 @@ impl RaftNetworkV2<Types> for Connection {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         let message = Message::Transfer(request);
-        match self.ask(message, Lane::Control, false, option.soft_ttl(), RPCTypes::TransferLeader).await? {
-            RaftResponse::Transfer(answer) => Ok(answer),
-            _ => Err(self.unexpected()),
+        match self
+            .send_request(message, Lane::Control, false, option.soft_ttl(), RPCTypes::TransferLeader)
+            .await?
+        {
+            RaftResponse::Transfer(response) => Ok(response),
+            _ => Err(self.unexpected_response_error()),
         }
     }
 }
@@ -281,8 +306,9 @@ pub(super) mod tests {
     use crate::raft::encoding::log_id;
     use crate::raft::types::{RaftEntry, RaftLogId};
 
-    /// An append after entry `prev` with so many entries, which says that entries up to `committed` are.
-    pub(crate) fn append(prev: u64, entries: u64, committed: u64) -> AppendEntriesRequest<Types> {
+    /// Builds an append of `entries` blank entries after index `prev`, with the commit index
+    /// `committed`.
+    pub(crate) fn append_request(prev: u64, entries: u64, committed: u64) -> AppendEntriesRequest<Types> {
         let entries =
             (1..=entries).map(|n| RaftEntry::new(log_id(1, prev + n), EntryPayload::Blank)).collect();
         let vote = RaftVote::new_committed(1, 1);
@@ -290,40 +316,44 @@ pub(super) mod tests {
         AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }
     }
 
-    /// What `request` says: previous index, entries, committed.
-    fn said(request: &AppendEntriesRequest<Types>) -> (u64, usize, u64) {
+    /// Returns the previous index, the number of entries and the commit index of `request`.
+    fn summarize_append(request: &AppendEntriesRequest<Types>) -> (u64, usize, u64) {
         let index = |id: &Option<RaftLogId>| id.as_ref().map_or(0, RaftLogId::index);
         (index(&request.prev_log_id), request.entries.len(), index(&request.leader_commit))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_committed_is_told_with_entries_or_soon() {
+    async fn commit_is_announced_with_entries_or_after_a_short_wait() {
         let (sender, input): (_, UnboundedReceiver<_>) = unbounded();
-        // As openraft's, it may not be asked again once it has ended.
+        // Like openraft's stream, this one must not be polled again after it has ended.
         let input = futures::stream::unfold(input, |mut input| async { Some((input.next().await?, input)) });
-        let mut output = without_needless(Box::pin(input));
-        let begun = Instant::now();
+        let mut output = skip_superseded_appends(Box::pin(input));
+        let start = Instant::now();
         let send = |request| sender.unbounded_send(request).unwrap();
-        // Entries go at once, also with others behind them.
-        send(append(4, 2, 4));
-        send(append(6, 1, 4));
-        assert_eq!(output.next().await.map(|r| said(&r)), Some((4, 2, 4)));
-        assert_eq!(output.next().await.map(|r| said(&r)), Some((6, 1, 4)));
-        // What only tells a commit is left out when more follows.
-        send(append(7, 0, 6));
-        send(append(7, 0, 7));
-        send(append(7, 3, 7));
-        assert_eq!(output.next().await.map(|r| said(&r)), Some((7, 3, 7)));
-        assert_eq!(begun.elapsed(), Duration::ZERO);
-        // When nothing follows it goes after a while.
-        send(append(10, 0, 10));
-        assert_eq!(output.next().await.map(|r| said(&r)), Some((10, 0, 10)));
-        assert_eq!(begun.elapsed(), COMMIT_WAIT);
-        // At the end of the input nothing waits.
-        send(append(10, 0, 11));
+
+        // Appends with entries are sent immediately, even if more are queued.
+        send(append_request(4, 2, 4));
+        send(append_request(6, 1, 4));
+        assert_eq!(output.next().await.map(|r| summarize_append(&r)), Some((4, 2, 4)));
+        assert_eq!(output.next().await.map(|r| summarize_append(&r)), Some((6, 1, 4)));
+
+        // An append that only announces a commit is dropped if another follows.
+        send(append_request(7, 0, 6));
+        send(append_request(7, 0, 7));
+        send(append_request(7, 3, 7));
+        assert_eq!(output.next().await.map(|r| summarize_append(&r)), Some((7, 3, 7)));
+        assert_eq!(start.elapsed(), Duration::ZERO);
+
+        // If no append follows, the commit is announced after a short wait.
+        send(append_request(10, 0, 10));
+        assert_eq!(output.next().await.map(|r| summarize_append(&r)), Some((10, 0, 10)));
+        assert_eq!(start.elapsed(), COMMIT_WAIT);
+
+        // The last append of the input is sent without waiting.
+        send(append_request(10, 0, 11));
         drop(sender);
-        assert_eq!(output.next().await.map(|r| said(&r)), Some((10, 0, 11)));
+        assert_eq!(output.next().await.map(|r| summarize_append(&r)), Some((10, 0, 11)));
         assert!(output.next().await.is_none());
-        assert_eq!(begun.elapsed(), COMMIT_WAIT);
+        assert_eq!(start.elapsed(), COMMIT_WAIT);
     }
 }

@@ -10,12 +10,13 @@ use openraft::rt::WatchReceiver as _;
 use storage::log::{SeededBug, Wal};
 use topology::moves::{Layout, NodeCapacity};
 
-use crate::raft::log_store::place;
+use crate::raft::log_store::to_wal_log_id;
 use crate::raft::machine::Raft;
 use crate::raft::target::Target;
 
-/// `UnprovenReads`: the index that a replica that takes itself for the leader has applied.
-pub(crate) fn unproven_read(log: &Wal, raft: &Raft) -> Option<LogIndex> {
+/// `UnprovenReads`: returns the applied index of a replica that believes it is the leader, without
+/// confirming its leadership.
+pub(crate) fn unconfirmed_read_index(log: &Wal, raft: &Raft) -> Option<LogIndex> {
     if log.seeded_bug() != Some(SeededBug::UnprovenReads) || !raft.is_leader() {
         return None;
     }
@@ -24,19 +25,19 @@ pub(crate) fn unproven_read(log: &Wal, raft: &Raft) -> Option<LogIndex> {
     data.last_applied.as_ref().map(|applied| LogIndex(applied.index()))
 }
 
-/// `PartialAnswers`: an empty source in place of a shard that cannot be read.
-pub(crate) fn nothing(log: &Wal) -> Option<Arc<dyn SeriesSource>> {
+/// `PartialAnswers`: returns an empty source in place of a shard that cannot be read.
+pub(crate) fn empty_source(log: &Wal) -> Option<Arc<dyn SeriesSource>> {
     (log.seeded_bug() == Some(SeededBug::PartialAnswers)).then(|| Arc::new(MemorySource::new()) as _)
 }
 
-/// `EarlyPurge`: purges what is applied, stored or not.
+/// `EarlyPurge`: purges all applied entries, whether or not they are durable.
 pub(crate) fn purge_applied(log: &Wal, group: storage::log::GroupId, target: &Target) {
     if log.seeded_bug() == Some(SeededBug::EarlyPurge)
-        && let Ok(mark) = target.applied()
+        && let Ok(mark) = target.applied_mark()
         && let Some(applied) = mark.last
     {
-        // A bug does not look at errors either.
-        let _ = log.purge(group, place(&applied), Box::new(|_| {}));
+        // The seeded bug deliberately ignores errors.
+        let _ = log.purge(group, to_wal_log_id(&applied), Box::new(|_| {}));
     }
 }
 
@@ -47,9 +48,9 @@ pub(crate) fn distort_layout(log: &Wal, layout: &mut Layout) {
         Some(SeededBug::ThrottleOverridesZones) => {
             // The first transfers occupy the best zone; the following ones take any open node.
             let mut throttled = layout.clone();
-            throttled.begin(false);
-            throttled.at_once = usize::MAX;
-            if !throttled.due().is_empty() {
+            throttled.start_changes(false);
+            throttled.max_incoming_transfers = usize::MAX;
+            if !throttled.next_required_changes().is_empty() {
                 let open = layout.nodes.values_mut().filter(|(_, capacity)| *capacity == NodeCapacity::Open);
                 open.for_each(|(site, _)| site.zone.clear());
             }

@@ -31,11 +31,11 @@ impl RaftSnapshotBuilder<Types> for MemoryMachine {
     type SnapshotData = BTreeMap<u64, u64>;
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<Types, Self::SnapshotData>, io::Error> {
-        Ok(snapshot(&self.mark))
+        Ok(snapshot_at_mark(&self.mark))
     }
 }
 
-fn snapshot(mark: &AppliedMark) -> SnapshotOf<Types, BTreeMap<u64, u64>> {
+fn snapshot_at_mark(mark: &AppliedMark) -> SnapshotOf<Types, BTreeMap<u64, u64>> {
     let meta = SnapshotMeta { last_log_id: mark.last, last_membership: mark.membership.clone() };
     Snapshot { meta, snapshot: BTreeMap::new() }
 }
@@ -83,7 +83,7 @@ impl RaftStateMachine<Types> for MemoryMachine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<SnapshotOf<Types, Self::SnapshotData>>, io::Error> {
-        Ok(self.snapshot.as_ref().map(snapshot))
+        Ok(self.snapshot.as_ref().map(snapshot_at_mark))
     }
 }
 
@@ -99,7 +99,7 @@ impl StoreBuilder<Types, GroupLog, MemoryMachine, ()> for Builder {
 }
 
 #[test]
-fn openrafts_storage_suite_passes_on_the_node_log() {
+fn openraft_storage_suite_passes_on_the_wal() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(Suite::test_all(Builder)).unwrap();
 }

@@ -9,10 +9,10 @@ use super::encoding::AppliedMark;
 use crate::raft::command;
 use crate::raft::types::Applied;
 
-/// What entries are applied to.
+/// The state machine that a group's committed entries are applied to.
 #[derive(Clone, Debug)]
 pub(crate) enum Target {
-    /// A shard.
+    /// The local replica of a shard.
     Shard(Arc<Shard>),
     /// The meta group's table.
     Meta(Arc<Store>),
@@ -23,13 +23,13 @@ impl Target {
         match self {
             Self::Shard(shard) => shard.apply(LogIndex(index), entry, mark).map(Applied::Reports),
             Self::Meta(store) => {
-                command::apply(store.meta(), LogIndex(index), entry, mark).map(Applied::Meta)
+                command::apply_command(store.meta(), LogIndex(index), entry, mark).map(Applied::Meta)
             }
         }
     }
 
-    /// Moves the mark past an entry that is no business of the state machine.
-    pub(crate) fn skip(&self, index: u64, mark: &[u8]) -> Result<(), StorageError> {
+    /// Advances the mark past an entry that does not change the state machine.
+    pub(crate) fn skip_entry(&self, index: u64, mark: &[u8]) -> Result<(), StorageError> {
         match self {
             Self::Shard(shard) => {
                 shard.set_mark(LogIndex(index), mark);
@@ -39,26 +39,26 @@ impl Target {
         }
     }
 
-    /// The mark that survives a crash.
-    pub(crate) fn durable(&self) -> Result<AppliedMark, StorageError> {
+    /// Returns the last mark that survives a crash.
+    pub(crate) fn durable_mark(&self) -> Result<AppliedMark, StorageError> {
         let (index, bytes) = match self {
-            Self::Shard(shard) => shard.durable(),
-            Self::Meta(store) => store.meta().durable(),
+            Self::Shard(shard) => shard.durable_mark(),
+            Self::Meta(store) => store.meta().durable_mark(),
         };
-        decode(index, &bytes)
+        decode_mark(index, &bytes)
     }
 
-    /// The mark of what is applied.
-    pub(crate) fn applied(&self) -> Result<AppliedMark, StorageError> {
+    /// Returns the mark of the last applied entry.
+    pub(crate) fn applied_mark(&self) -> Result<AppliedMark, StorageError> {
         let (index, bytes) = match self {
-            Self::Shard(shard) => shard.applied(),
-            Self::Meta(store) => store.meta().mark(),
+            Self::Shard(shard) => shard.applied_mark(),
+            Self::Meta(store) => store.meta().applied_mark(),
         };
-        decode(index, &bytes)
+        decode_mark(index, &bytes)
     }
 
-    /// What it is, for transfers.
-    pub(crate) fn subject(&self) -> Subject {
+    /// Returns the identifier of this state machine in snapshot transfers.
+    pub(crate) fn transfer_subject(&self) -> Subject {
         match self {
             Self::Shard(shard) => Subject::Shard(shard.id()),
             Self::Meta(_) => Subject::Meta,
@@ -66,7 +66,7 @@ impl Target {
     }
 }
 
-fn decode(index: LogIndex, bytes: &[u8]) -> Result<AppliedMark, StorageError> {
+fn decode_mark(index: LogIndex, bytes: &[u8]) -> Result<AppliedMark, StorageError> {
     AppliedMark::decode(bytes).ok_or_else(|| {
         StorageError::corrupt("replication's mark", format!("failed to decode at log index {index}"))
     })

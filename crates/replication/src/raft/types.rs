@@ -6,7 +6,7 @@ use bytes::Bytes;
 use model::seam::ShardReport;
 use openraft::impls::leader_id_std;
 
-/// What is proposed: the bytes of one log entry.
+/// The bytes of one proposed log entry.
 #[derive(Clone)]
 pub(crate) struct Proposal(pub(crate) Bytes);
 
@@ -22,7 +22,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// What applying an entry gave.
+/// The result of applying a log entry.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Applied {
     /// A blank or membership entry.
@@ -34,7 +34,7 @@ pub(crate) enum Applied {
     Meta(bool),
 }
 
-/// A replica's node, beside its id.
+/// The node data that openraft stores with each replica id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Peer {
     /// The node that the replica is on.
@@ -42,7 +42,7 @@ pub(crate) struct Peer {
 }
 
 openraft::declare_raft_types!(
-    /// Types of all groups.
+    /// The openraft type configuration of all Raft groups.
     pub(crate) Types:
         D = Proposal,
         R = Applied,

@@ -12,7 +12,7 @@ use openraft::raft::{
 };
 
 use super::encoding::{decode_membership, encode_membership, log_id, term_of};
-use crate::raft::log_store::{from_stored, place, to_stored};
+use crate::raft::log_store::{from_wal_entry, to_wal_entry, to_wal_log_id};
 use crate::raft::types::{RaftEntry, RaftLogId, RaftVote, SnapshotMeta, StoredMembership, Types};
 
 const VERSION: u8 = 1;
@@ -24,41 +24,42 @@ const TRANSFER: u8 = 4;
 const SNAPSHOT: u8 = 5;
 const NO_SPACE: u8 = 6;
 
-/// Entries from this size on share the frame's memory.
-const SHARED: usize = 4096;
+/// The minimum size in bytes of an entry that shares the frame's memory instead of being copied.
+const MIN_ZERO_COPY_BYTES: usize = 4096;
 
-/// A message to a replica.
+/// A Raft message to a replica.
 #[derive(Debug)]
 pub(crate) enum Message {
     /// Entries, or a heartbeat.
     Append(AppendEntriesRequest<Types>),
     /// A request for a vote.
     Vote(VoteRequest<Types>),
-    /// Whether it would vote.
+    /// Checks whether the replica would grant its vote, without starting an election.
     PreVote(VoteRequest<Types>),
-    /// Take over the leadership.
+    /// Requests that the replica take over the leadership.
     Transfer(TransferLeaderRequest<Types>),
-    /// The log you need is gone: fetch the state from the sender.
+    /// Instructs the replica to fetch a snapshot from the sender, because the entries that it needs
+    /// are purged.
     Snapshot {
         /// The leader's vote.
         vote: RaftVote,
-        /// Up to where the state goes.
+        /// The last log id and the membership of the snapshot.
         meta: SnapshotMeta,
     },
 }
 
-/// The answer to a message.
+/// The response to a Raft [`Message`].
 #[derive(Clone, Debug)]
 pub(crate) enum RaftResponse {
     Append(AppendEntriesResponse<Types>),
     Vote(VoteResponse<Types>),
     Transfer(TransferLeaderResponse<Types>),
     Snapshot(SnapshotResponse<Types>),
-    /// To entries: the disk is full, the log takes none.
+    /// The response to an append if the disk is full and the WAL accepts no entries.
     NoSpace,
 }
 
-/// Bytes that are no message or answer.
+/// The error for bytes that are not a valid Raft message or response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed Raft message: {0}")]
 pub(crate) struct Malformed(&'static str);
@@ -74,162 +75,162 @@ impl Writer {
         Self(bytes)
     }
 
-    fn byte(&mut self, byte: u8) {
+    fn write_u8(&mut self, byte: u8) {
         self.0.push(byte);
     }
 
-    fn number(&mut self, number: u64) {
+    fn write_u64(&mut self, number: u64) {
         self.0.extend_from_slice(&number.to_le_bytes());
     }
 
-    fn bytes(&mut self, bytes: &[u8]) {
-        self.number(bytes.len() as u64);
+    fn write_bytes(&mut self, bytes: &[u8]) {
+        self.write_u64(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
     }
 
-    fn id(&mut self, id: Option<&RaftLogId>) {
-        self.byte(u8::from(id.is_some()));
+    fn write_log_id(&mut self, id: Option<&RaftLogId>) {
+        self.write_u8(u8::from(id.is_some()));
         if let Some(id) = id {
-            self.number(term_of(id));
-            self.number(id.index());
+            self.write_u64(term_of(id));
+            self.write_u64(id.index());
         }
     }
 
-    fn vote(&mut self, vote: &RaftVote) {
+    fn write_vote(&mut self, vote: &RaftVote) {
         let leader = vote.leader_id();
-        self.number(leader.term);
-        self.number(leader.voted_for);
-        self.byte(u8::from(vote.is_committed()));
+        self.write_u64(leader.term);
+        self.write_u64(leader.voted_for);
+        self.write_u8(u8::from(vote.is_committed()));
     }
 
-    fn entry(&mut self, entry: RaftEntry) {
-        let stored = to_stored(entry);
-        self.number(stored.id.term);
-        self.number(stored.id.index);
-        self.byte(stored.tag);
-        self.bytes(&stored.bytes);
+    fn write_entry(&mut self, entry: RaftEntry) {
+        let stored = to_wal_entry(entry);
+        self.write_u64(stored.id.term);
+        self.write_u64(stored.id.index);
+        self.write_u8(stored.tag);
+        self.write_bytes(&stored.bytes);
     }
 }
 
 struct Reader(Bytes);
 
 impl Reader {
-    fn byte(&mut self) -> Result<u8> {
+    fn read_u8(&mut self) -> Result<u8> {
         let byte = *self.0.first().ok_or(Malformed("truncated"))?;
         let _ = self.0.split_to(1);
         Ok(byte)
     }
 
-    fn number(&mut self) -> Result<u64> {
+    fn read_u64(&mut self) -> Result<u64> {
         let number = u64::from_le_bytes(*self.0.first_chunk().ok_or(Malformed("truncated"))?);
         let _ = self.0.split_to(8);
         Ok(number)
     }
 
-    fn bytes(&mut self) -> Result<Bytes> {
-        let len = self.number()?;
+    fn read_bytes(&mut self) -> Result<Bytes> {
+        let len = self.read_u64()?;
         if len > self.0.len() as u64 {
             return Err(Malformed("truncated"));
         }
         let len = len as usize;
         let bytes = self.0.split_to(len);
-        Ok(if len < SHARED { Bytes::copy_from_slice(&bytes) } else { bytes })
+        Ok(if len < MIN_ZERO_COPY_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes })
     }
 
-    fn flag(&mut self) -> Result<bool> {
-        match self.byte()? {
+    fn read_bool(&mut self) -> Result<bool> {
+        match self.read_u8()? {
             0 => Ok(false),
             1 => Ok(true),
             _ => Err(Malformed("a flag is neither 0 nor 1")),
         }
     }
 
-    fn id(&mut self) -> Result<Option<RaftLogId>> {
-        if !self.flag()? {
+    fn read_log_id(&mut self) -> Result<Option<RaftLogId>> {
+        if !self.read_bool()? {
             return Ok(None);
         }
-        Ok(Some(log_id(self.number()?, self.number()?)))
+        Ok(Some(log_id(self.read_u64()?, self.read_u64()?)))
     }
 
-    fn vote(&mut self) -> Result<RaftVote> {
-        let (term, node) = (self.number()?, self.number()?);
-        Ok(if self.flag()? { RaftVote::new_committed(term, node) } else { RaftVote::new(term, node) })
+    fn read_vote(&mut self) -> Result<RaftVote> {
+        let (term, node) = (self.read_u64()?, self.read_u64()?);
+        Ok(if self.read_bool()? { RaftVote::new_committed(term, node) } else { RaftVote::new(term, node) })
     }
 
-    fn entry(&mut self) -> Result<RaftEntry> {
-        let id = storage::log::LogId { term: self.number()?, index: self.number()? };
-        let entry = storage::log::LogEntry { id, tag: self.byte()?, bytes: self.bytes()? };
-        from_stored(entry).map_err(|_| Malformed("failed to decode an entry"))
+    fn read_entry(&mut self) -> Result<RaftEntry> {
+        let id = storage::log::LogId { term: self.read_u64()?, index: self.read_u64()? };
+        let entry = storage::log::LogEntry { id, tag: self.read_u8()?, bytes: self.read_bytes()? };
+        from_wal_entry(entry).map_err(|_| Malformed("failed to decode an entry"))
     }
 
-    fn head(bytes: Bytes) -> Result<(u8, Self)> {
-        let mut bytes = Self(bytes);
-        if bytes.byte()? != VERSION {
+    /// Checks the version. Returns the message kind and a reader for the remaining bytes.
+    fn read_header(bytes: Bytes) -> Result<(u8, Self)> {
+        let mut reader = Self(bytes);
+        if reader.read_u8()? != VERSION {
             return Err(Malformed("an unknown version"));
         }
-        Ok((bytes.byte()?, bytes))
+        Ok((reader.read_u8()?, reader))
     }
 
-    fn end(&self) -> Result<()> {
+    fn expect_end(&self) -> Result<()> {
         if self.0.is_empty() { Ok(()) } else { Err(Malformed("trailing bytes")) }
     }
 }
 
 impl Message {
-    /// Its bytes.
     pub(crate) fn encode(self) -> Bytes {
         let out = match self {
             Self::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }) => {
-                let bytes = entries.iter().map(|entry| size(entry) + 25).sum();
-                let mut out = Writer::new(APPEND, bytes);
-                out.vote(&vote);
-                out.id(prev_log_id.as_ref());
-                out.id(leader_commit.as_ref());
-                out.number(entries.len() as u64);
+                let capacity = entries.iter().map(|entry| estimate_entry_size(entry) + 25).sum();
+                let mut out = Writer::new(APPEND, capacity);
+                out.write_vote(&vote);
+                out.write_log_id(prev_log_id.as_ref());
+                out.write_log_id(leader_commit.as_ref());
+                out.write_u64(entries.len() as u64);
                 for entry in entries {
-                    out.entry(entry);
+                    out.write_entry(entry);
                 }
                 out
             }
-            Self::Vote(request) => vote_request(VOTE, &request),
-            Self::PreVote(request) => vote_request(PRE_VOTE, &request),
+            Self::Vote(request) => encode_vote_request(VOTE, &request),
+            Self::PreVote(request) => encode_vote_request(PRE_VOTE, &request),
             Self::Transfer(request) => {
                 let mut out = Writer::new(TRANSFER, 0);
-                out.vote(request.from_leader());
-                out.number(*request.to_node_id());
-                out.id(request.last_log_id());
+                out.write_vote(request.from_leader());
+                out.write_u64(*request.to_node_id());
+                out.write_log_id(request.last_log_id());
                 out
             }
             Self::Snapshot { vote, meta } => {
                 let mut out = Writer::new(SNAPSHOT, 0);
-                out.vote(&vote);
-                out.id(meta.last_log_id.as_ref());
-                out.id(meta.last_membership.log_id().as_ref());
-                out.bytes(&encode_membership(meta.last_membership.membership()));
+                out.write_vote(&vote);
+                out.write_log_id(meta.last_log_id.as_ref());
+                out.write_log_id(meta.last_membership.log_id().as_ref());
+                out.write_bytes(&encode_membership(meta.last_membership.membership()));
                 out
             }
         };
         out.0.into()
     }
 
-    /// Reads it back.
     pub(crate) fn decode(bytes: Bytes) -> Result<Self> {
-        let (kind, mut bytes) = Reader::head(bytes)?;
+        let (kind, mut reader) = Reader::read_header(bytes)?;
         let message = match kind {
             APPEND => {
-                let vote = bytes.vote()?;
-                let (prev_log_id, leader_commit) = (bytes.id()?, bytes.id()?);
-                let count = bytes.number()?;
-                // An entry takes 25 bytes at least.
-                if count > bytes.0.len() as u64 / 25 {
+                let vote = reader.read_vote()?;
+                let (prev_log_id, leader_commit) = (reader.read_log_id()?, reader.read_log_id()?);
+                let count = reader.read_u64()?;
+                // An encoded entry takes at least 25 bytes.
+                if count > reader.0.len() as u64 / 25 {
                     return Err(Malformed("it declares more entries than it has"));
                 }
+
                 let mut entries: Vec<RaftEntry> = Vec::with_capacity(count as usize);
                 for _ in 0..count {
-                    let entry = bytes.entry()?;
-                    let before = entries.last().map(RaftEntry::log_id).or(prev_log_id);
-                    if before.is_some_and(|before| {
-                        before.index().checked_add(1) != Some(place(&entry.log_id()).index)
+                    let entry = reader.read_entry()?;
+                    let previous = entries.last().map(RaftEntry::log_id).or(prev_log_id);
+                    if previous.is_some_and(|previous| {
+                        previous.index().checked_add(1) != Some(to_wal_log_id(&entry.log_id()).index)
                     }) {
                         return Err(Malformed("its entries are not consecutive"));
                     }
@@ -238,91 +239,93 @@ impl Message {
                 Self::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
             }
             VOTE | PRE_VOTE => {
-                let mut request = VoteRequest::new(bytes.vote()?, bytes.id()?);
-                request.leadership_transfer = bytes.flag()?;
+                let mut request = VoteRequest::new(reader.read_vote()?, reader.read_log_id()?);
+                request.leadership_transfer = reader.read_bool()?;
                 if kind == VOTE { Self::Vote(request) } else { Self::PreVote(request) }
             }
-            TRANSFER => {
-                Self::Transfer(TransferLeaderRequest::new(bytes.vote()?, bytes.number()?, bytes.id()?))
-            }
+            TRANSFER => Self::Transfer(TransferLeaderRequest::new(
+                reader.read_vote()?,
+                reader.read_u64()?,
+                reader.read_log_id()?,
+            )),
             SNAPSHOT => {
-                let vote = bytes.vote()?;
-                let (last_log_id, at) = (bytes.id()?, bytes.id()?);
-                let membership = decode_membership(&bytes.bytes()?);
+                let vote = reader.read_vote()?;
+                let (last_log_id, membership_log_id) = (reader.read_log_id()?, reader.read_log_id()?);
+                let membership = decode_membership(&reader.read_bytes()?);
                 let membership = membership.ok_or(Malformed("failed to decode a membership"))?;
-                let last_membership = StoredMembership::new(at, membership);
+                let last_membership = StoredMembership::new(membership_log_id, membership);
                 Self::Snapshot { vote, meta: SnapshotMeta { last_log_id, last_membership } }
             }
             _ => return Err(Malformed("an unknown kind of message")),
         };
-        bytes.end()?;
+
+        reader.expect_end()?;
         Ok(message)
     }
 }
 
-/// About how many bytes `entry` takes.
-pub(crate) fn size(entry: &RaftEntry) -> usize {
+/// Returns the approximate size of `entry` in bytes.
+pub(crate) fn estimate_entry_size(entry: &RaftEntry) -> usize {
     match &entry.payload {
         openraft::EntryPayload::Normal(proposal) => proposal.0.len(),
         openraft::EntryPayload::Blank | openraft::EntryPayload::Membership(_) => 256,
     }
 }
 
-fn vote_request(kind: u8, request: &VoteRequest<Types>) -> Writer {
+fn encode_vote_request(kind: u8, request: &VoteRequest<Types>) -> Writer {
     let mut out = Writer::new(kind, 0);
-    out.vote(&request.vote);
-    out.id(request.last_log_id.as_ref());
-    out.byte(u8::from(request.leadership_transfer));
+    out.write_vote(&request.vote);
+    out.write_log_id(request.last_log_id.as_ref());
+    out.write_u8(u8::from(request.leadership_transfer));
     out
 }
 
 impl RaftResponse {
-    /// Its bytes.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let out = match self {
-            Self::Append(answer) => {
+            Self::Append(response) => {
                 let mut out = Writer::new(APPEND, 0);
-                match answer {
-                    AppendEntriesResponse::Success => out.byte(0),
+                match response {
+                    AppendEntriesResponse::Success => out.write_u8(0),
                     AppendEntriesResponse::PartialSuccess(upto) => {
-                        out.byte(1);
-                        out.id(upto.as_ref());
+                        out.write_u8(1);
+                        out.write_log_id(upto.as_ref());
                     }
-                    AppendEntriesResponse::Conflict => out.byte(2),
+                    AppendEntriesResponse::Conflict => out.write_u8(2),
                     AppendEntriesResponse::HigherVote(vote) => {
-                        out.byte(3);
-                        out.vote(vote);
+                        out.write_u8(3);
+                        out.write_vote(vote);
                     }
                 }
                 out
             }
-            Self::Vote(answer) => {
+            Self::Vote(response) => {
                 let mut out = Writer::new(VOTE, 0);
-                out.vote(&answer.vote);
-                out.byte(u8::from(answer.vote_granted));
-                out.id(answer.last_log_id.as_ref());
+                out.write_vote(&response.vote);
+                out.write_u8(u8::from(response.vote_granted));
+                out.write_log_id(response.last_log_id.as_ref());
                 out
             }
-            Self::Transfer(answer) => {
+            Self::Transfer(response) => {
                 let mut out = Writer::new(TRANSFER, 0);
-                match answer {
-                    Ok(()) => out.byte(0),
+                match response {
+                    Ok(()) => out.write_u8(0),
                     Err(TransferLeaderError::VoteChanged { expected, actual }) => {
-                        out.byte(1);
-                        out.vote(expected);
-                        out.vote(actual);
+                        out.write_u8(1);
+                        out.write_vote(expected);
+                        out.write_vote(actual);
                     }
                     Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
-                        out.byte(2);
-                        out.id(expected.as_ref());
-                        out.id(actual.as_ref());
+                        out.write_u8(2);
+                        out.write_log_id(expected.as_ref());
+                        out.write_log_id(actual.as_ref());
                     }
                 }
                 out
             }
-            Self::Snapshot(answer) => {
+            Self::Snapshot(response) => {
                 let mut out = Writer::new(SNAPSHOT, 0);
-                out.vote(&answer.vote);
+                out.write_vote(&response.vote);
                 out
             }
             Self::NoSpace => Writer::new(NO_SPACE, 0),
@@ -330,33 +333,39 @@ impl RaftResponse {
         out.0
     }
 
-    /// Reads it back.
     pub(crate) fn decode(bytes: Bytes) -> Result<Self> {
-        let (kind, mut bytes) = Reader::head(bytes)?;
-        let answer = match kind {
-            APPEND => Self::Append(match bytes.byte()? {
+        let (kind, mut reader) = Reader::read_header(bytes)?;
+        let response = match kind {
+            APPEND => Self::Append(match reader.read_u8()? {
                 0 => AppendEntriesResponse::Success,
-                1 => AppendEntriesResponse::PartialSuccess(bytes.id()?),
+                1 => AppendEntriesResponse::PartialSuccess(reader.read_log_id()?),
                 2 => AppendEntriesResponse::Conflict,
-                3 => AppendEntriesResponse::HigherVote(bytes.vote()?),
+                3 => AppendEntriesResponse::HigherVote(reader.read_vote()?),
                 _ => return Err(Malformed("unknown response to an append")),
             }),
             VOTE => {
-                let (vote, granted) = (bytes.vote()?, bytes.flag()?);
-                Self::Vote(VoteResponse::new(vote, bytes.id()?, granted))
+                let (vote, granted) = (reader.read_vote()?, reader.read_bool()?);
+                Self::Vote(VoteResponse::new(vote, reader.read_log_id()?, granted))
             }
-            TRANSFER => Self::Transfer(match bytes.byte()? {
+            TRANSFER => Self::Transfer(match reader.read_u8()? {
                 0 => Ok(()),
-                1 => Err(TransferLeaderError::VoteChanged { expected: bytes.vote()?, actual: bytes.vote()? }),
-                2 => Err(TransferLeaderError::LogNotFlushed { expected: bytes.id()?, actual: bytes.id()? }),
+                1 => Err(TransferLeaderError::VoteChanged {
+                    expected: reader.read_vote()?,
+                    actual: reader.read_vote()?,
+                }),
+                2 => Err(TransferLeaderError::LogNotFlushed {
+                    expected: reader.read_log_id()?,
+                    actual: reader.read_log_id()?,
+                }),
                 _ => return Err(Malformed("unknown response to a transfer")),
             }),
             NO_SPACE => Self::NoSpace,
-            SNAPSHOT => Self::Snapshot(SnapshotResponse::new(bytes.vote()?)),
+            SNAPSHOT => Self::Snapshot(SnapshotResponse::new(reader.read_vote()?)),
             _ => return Err(Malformed("unknown response type")),
         };
-        bytes.end()?;
-        Ok(answer)
+
+        reader.expect_end()?;
+        Ok(response)
     }
 }
 
@@ -370,25 +379,25 @@ mod tests {
     use super::*;
     use crate::raft::types::{Membership, Peer, Proposal};
 
-    fn id() -> impl Strategy<Value = Option<RaftLogId>> {
+    fn arb_log_id() -> impl Strategy<Value = Option<RaftLogId>> {
         prop::option::of((1..u64::MAX, 0..u64::MAX / 2).prop_map(|(term, index)| log_id(term, index)))
     }
 
-    fn vote() -> impl Strategy<Value = RaftVote> {
+    fn arb_vote() -> impl Strategy<Value = RaftVote> {
         (any::<u64>(), any::<u64>(), any::<bool>()).prop_map(|(term, node, committed)| {
             if committed { RaftVote::new_committed(term, node) } else { RaftVote::new(term, node) }
         })
     }
 
-    fn membership() -> Membership {
+    fn joint_membership() -> Membership {
         let nodes: BTreeMap<u64, Peer> = (1..4).map(|id| (id, Peer { node: id * 10 })).collect();
         Membership::new(vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])], nodes).unwrap()
     }
 
-    fn payload() -> impl Strategy<Value = EntryPayload<Proposal, u64, Peer>> {
+    fn arb_payload() -> impl Strategy<Value = EntryPayload<Proposal, u64, Peer>> {
         prop_oneof![
             Just(EntryPayload::Blank),
-            Just(EntryPayload::Membership(membership())),
+            Just(EntryPayload::Membership(joint_membership())),
             prop::collection::vec(any::<u8>(), 0..6000)
                 .prop_map(|bytes| EntryPayload::Normal(Proposal(bytes.into()))),
         ]
@@ -396,10 +405,10 @@ mod tests {
 
     prop_compose! {
         fn append()(
-            vote in vote(),
-            prev in id(),
-            leader_commit in id(),
-            payloads in prop::collection::vec(payload(), 0..6),
+            vote in arb_vote(),
+            prev in arb_log_id(),
+            leader_commit in arb_log_id(),
+            payloads in prop::collection::vec(arb_payload(), 0..6),
         ) -> Message {
             let first = prev.as_ref().map_or(0, |prev| prev.index() + 1);
             let entries = payloads.into_iter().enumerate();
@@ -408,7 +417,7 @@ mod tests {
         }
     }
 
-    fn message() -> impl Strategy<Value = Message> {
+    fn arb_message() -> impl Strategy<Value = Message> {
         let request = |(vote, last, transfer)| {
             let mut request = VoteRequest::new(vote, last);
             request.leadership_transfer = transfer;
@@ -416,39 +425,42 @@ mod tests {
         };
         prop_oneof![
             append(),
-            (vote(), id(), any::<bool>()).prop_map(move |all| Message::Vote(request(all))),
-            (vote(), id(), any::<bool>()).prop_map(move |all| Message::PreVote(request(all))),
-            (vote(), any::<u64>(), id())
+            (arb_vote(), arb_log_id(), any::<bool>()).prop_map(move |all| Message::Vote(request(all))),
+            (arb_vote(), arb_log_id(), any::<bool>()).prop_map(move |all| Message::PreVote(request(all))),
+            (arb_vote(), any::<u64>(), arb_log_id())
                 .prop_map(|(vote, to, last)| Message::Transfer(TransferLeaderRequest::new(vote, to, last))),
-            (vote(), id(), id()).prop_map(|(vote, last_log_id, at)| Message::Snapshot {
+            (arb_vote(), arb_log_id(), arb_log_id()).prop_map(|(vote, last_log_id, at)| Message::Snapshot {
                 vote,
-                meta: SnapshotMeta { last_log_id, last_membership: StoredMembership::new(at, membership()) },
+                meta: SnapshotMeta {
+                    last_log_id,
+                    last_membership: StoredMembership::new(at, joint_membership())
+                },
             }),
         ]
     }
 
-    fn answer() -> impl Strategy<Value = RaftResponse> {
+    fn arb_response() -> impl Strategy<Value = RaftResponse> {
         prop_oneof![
             Just(RaftResponse::Append(AppendEntriesResponse::Success)),
             Just(RaftResponse::Append(AppendEntriesResponse::Conflict)),
-            id().prop_map(|upto| RaftResponse::Append(AppendEntriesResponse::PartialSuccess(upto))),
-            vote().prop_map(|vote| RaftResponse::Append(AppendEntriesResponse::HigherVote(vote))),
-            (vote(), id(), any::<bool>())
+            arb_log_id().prop_map(|upto| RaftResponse::Append(AppendEntriesResponse::PartialSuccess(upto))),
+            arb_vote().prop_map(|vote| RaftResponse::Append(AppendEntriesResponse::HigherVote(vote))),
+            (arb_vote(), arb_log_id(), any::<bool>())
                 .prop_map(|(vote, last, granted)| RaftResponse::Vote(VoteResponse::new(vote, last, granted))),
             Just(RaftResponse::Transfer(Ok(()))),
-            (vote(), vote()).prop_map(|(expected, actual)| {
+            (arb_vote(), arb_vote()).prop_map(|(expected, actual)| {
                 RaftResponse::Transfer(Err(TransferLeaderError::VoteChanged { expected, actual }))
             }),
-            (id(), id()).prop_map(|(expected, actual)| {
+            (arb_log_id(), arb_log_id()).prop_map(|(expected, actual)| {
                 RaftResponse::Transfer(Err(TransferLeaderError::LogNotFlushed { expected, actual }))
             }),
-            vote().prop_map(|vote| RaftResponse::Snapshot(SnapshotResponse::new(vote))),
+            arb_vote().prop_map(|vote| RaftResponse::Snapshot(SnapshotResponse::new(vote))),
             Just(RaftResponse::NoSpace),
         ]
     }
 
-    /// Everything of a message, with the bytes of proposals, which their text leaves out.
-    fn text(message: &Message) -> String {
+    /// Formats a message for comparison, including the bytes of its proposals, which `Debug` omits.
+    fn format_with_payloads(message: &Message) -> String {
         let Message::Append(request) = message else { return format!("{message:?}") };
         let bytes: Vec<&[u8]> = request
             .entries
@@ -465,17 +477,17 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn messages_come_back(message in message()) {
-            let expected = text(&message);
+        fn messages_round_trip_and_truncation_fails(message in arb_message()) {
+            let expected = format_with_payloads(&message);
             let bytes = message.encode();
-            prop_assert_eq!(text(&Message::decode(bytes.clone()).unwrap()), expected);
+            prop_assert_eq!(format_with_payloads(&Message::decode(bytes.clone()).unwrap()), expected);
             for cut in (0..bytes.len()).step_by(1 + bytes.len() / 200) {
                 prop_assert!(Message::decode(bytes.slice(..cut)).is_err(), "cut at {}", cut);
             }
         }
 
         #[test]
-        fn answers_come_back(answer in answer()) {
+        fn responses_round_trip_and_truncation_fails(answer in arb_response()) {
             let expected = format!("{answer:?}");
             let bytes = Bytes::from(answer.encode());
             prop_assert_eq!(format!("{:?}", RaftResponse::decode(bytes.clone()).unwrap()), expected);
@@ -485,7 +497,7 @@ mod tests {
         }
 
         #[test]
-        fn garbage_is_an_error_or_a_value(mut bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0..7_u8) {
+        fn decoding_garbage_does_not_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0..7_u8) {
             let _ = Message::decode(bytes.clone().into());
             let _ = RaftResponse::decode(bytes.clone().into());
             if bytes.len() > 1 {
@@ -498,9 +510,9 @@ mod tests {
     }
 
     #[test]
-    fn entries_must_follow_each_other() {
+    fn entries_must_be_consecutive() {
         let entry = |index| RaftEntry::new(log_id(1, index), EntryPayload::Blank);
-        let request = |prev: Option<RaftLogId>, entries| {
+        let round_trip = |prev: Option<RaftLogId>, entries| {
             let request = AppendEntriesRequest {
                 vote: RaftVote::new_committed(1, 1),
                 prev_log_id: prev,
@@ -509,9 +521,10 @@ mod tests {
             };
             Message::decode(Message::Append(request).encode())
         };
-        assert!(request(Some(log_id(1, 4)), vec![entry(5), entry(6)]).is_ok());
-        assert!(request(None, vec![entry(5), entry(7)]).is_err(), "a gap");
-        assert!(request(Some(log_id(1, 4)), vec![entry(6)]).is_err(), "a gap after the one before");
-        assert!(request(Some(log_id(1, u64::MAX)), vec![entry(0)]).is_err(), "past the end of numbers");
+
+        assert!(round_trip(Some(log_id(1, 4)), vec![entry(5), entry(6)]).is_ok());
+        assert!(round_trip(None, vec![entry(5), entry(7)]).is_err(), "a gap");
+        assert!(round_trip(Some(log_id(1, 4)), vec![entry(6)]).is_err(), "a gap after the previous log id");
+        assert!(round_trip(Some(log_id(1, u64::MAX)), vec![entry(0)]).is_err(), "the index overflows");
     }
 }

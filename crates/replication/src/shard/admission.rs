@@ -1,4 +1,4 @@
-//! The point at which a shard's leader has series and metadata admitted, before it plans their batch.
+//! Admission of series and metadata on a shard's leader, before their batch is planned.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ pub trait SeriesAdmission: Send + Sync {
     /// Whether `batch` needs admission although it names all its series by ref and has no metadata.
     fn checks_known_series(&self, batch: &ShardBatch) -> bool;
 
-    /// What `shard`, which this node leads in `term`, must not store of `batch`. A failure fails the batch.
+    /// Returns the parts of `batch` that `shard`, which this node leads in `term`, must not store.
+    /// An error fails the whole batch.
     fn admit<'a>(
         &'a self,
         shard: &'a Arc<Shard>,
@@ -23,7 +24,7 @@ pub trait SeriesAdmission: Send + Sync {
     ) -> BoxFuture<'a, Result<Exclusions, Failure>>;
 }
 
-/// The parts of a batch that are not stored. All positions ascend.
+/// The parts of a batch that are not stored. All lists of positions are in ascending order.
 #[derive(Debug, Default)]
 pub struct Exclusions {
     /// Series that are over a limit.
@@ -37,9 +38,9 @@ pub struct Exclusions {
 /// Series that are over a limit.
 #[derive(Debug)]
 pub struct RejectedSeries {
-    /// Their positions in the batch, ascending.
+    /// The positions of the rejected series in the batch, in ascending order.
     pub positions: Vec<usize>,
-    /// Explains the limit that the first one exceeds.
+    /// Explains the limit that the first rejected series exceeds.
     pub reason: String,
 }
 
@@ -55,27 +56,30 @@ impl LocalShards {
         let admission =
             self.admission.get().filter(|admission| may_add || admission.checks_known_series(&batch));
         let Some(admission) = admission else { return handle.write(batch).await };
-        let term = match handle.group.leading() {
+
+        let term = match handle.group.leader_term() {
             Some(term) => term,
-            None => handle.group.wait_leading(self.context.config.leader_wait).await?,
+            None => handle.group.wait_for_leadership(self.context.config.leader_wait).await?,
         };
         let Exclusions { rejected, lone_markers, metadata } =
             admission.admit(&handle.shard, term, &batch).await.map_err(ShardWriteError::Failed)?;
 
         if !metadata.is_empty() {
             let entries = batch.metadata.iter().enumerate();
-            let kept =
-                entries.filter(|(at, _)| metadata.binary_search(at).is_err()).map(|(_, entry)| entry.clone());
+            let kept = entries
+                .filter(|(position, _)| metadata.binary_search(position).is_err())
+                .map(|(_, entry)| entry.clone());
             let kept = kept.collect();
             Arc::make_mut(&mut batch).metadata = kept;
         }
+
         let (markers, _) = remove_samples(&mut batch, &lone_markers);
         let positions = rejected.as_ref().map_or(&[][..], |rejected| &rejected.positions);
         let (removed, first_timestamp) = remove_samples(&mut batch, positions);
         let admitted_late =
             self.rejected_series.lock().update(&batch, positions, self.context.clock.now_ms());
         if !admitted_late.is_empty() {
-            late_admission::mark(Arc::make_mut(&mut batch), &admitted_late);
+            late_admission::mark_admitted_late(Arc::make_mut(&mut batch), &admitted_late);
         }
 
         let mut report = handle.write(batch).await?;
@@ -83,16 +87,17 @@ impl LocalShards {
         if let Some(RejectedSeries { positions, reason }) = rejected {
             report.rejected.insert(RejectReason::SeriesLimit, removed.samples + removed.histograms);
             let first = positions.first().zip(first_timestamp);
-            report
-                .rejections
-                .extend(first.map(|(at, timestamp)| (*at as u32, timestamp, RejectReason::SeriesLimit)));
+            report.rejections.extend(
+                first.map(|(position, timestamp)| (*position as u32, timestamp, RejectReason::SeriesLimit)),
+            );
             report.exceeded_limit = Some(reason).filter(|_| self.context.has_newest_format());
         }
         Ok(report)
     }
 }
 
-/// Removes the samples of some series. Returns their number and the first timestamp among them.
+/// Removes the samples of the series at `positions`. Returns their number and the first timestamp
+/// among them.
 fn remove_samples(batch: &mut Arc<ShardBatch>, positions: &[usize]) -> (Counts, Option<i64>) {
     if positions.is_empty() {
         return (Counts::default(), None);
@@ -107,26 +112,31 @@ fn remove_samples(batch: &mut Arc<ShardBatch>, positions: &[usize]) -> (Counts, 
     (removed, first_timestamp)
 }
 
-/// The batch without the samples of some series, and the first timestamp among these. The series stay listed, so that the
-/// positions in the report hold; without a sample they are not created.
+/// Returns a copy of the batch without the samples of the series at `positions`, and the first
+/// removed timestamp. The series stay listed, so that the positions in the report remain valid; a
+/// series without samples is not created.
 fn without_samples_of(batch: &ShardBatch, positions: &[usize]) -> (ShardBatch, Option<i64>) {
     let mut kept = batch.clone();
     (kept.samples, kept.starts, kept.histograms, kept.histogram_starts) = Default::default();
-    let (mut from, mut first) = ((0, 0), None);
-    for (at, end) in kept.ends.iter_mut().enumerate() {
-        let (floats, others) = (from.0..end.0 as usize, from.1..end.1 as usize);
-        from = (floats.end, others.end);
-        let samples = batch.samples.get(floats.clone()).unwrap_or_default();
-        let histograms = batch.histograms.get(others.clone()).unwrap_or_default();
-        if positions.binary_search(&at).is_ok() {
-            first = first.or(samples.first().map(|s| s.timestamp)).or(histograms.first().map(|h| h.0));
+
+    let (mut start, mut first_timestamp) = ((0, 0), None);
+    for (position, end) in kept.ends.iter_mut().enumerate() {
+        let (float_range, histogram_range) = (start.0..end.0 as usize, start.1..end.1 as usize);
+        start = (float_range.end, histogram_range.end);
+        let samples = batch.samples.get(float_range.clone()).unwrap_or_default();
+        let histograms = batch.histograms.get(histogram_range.clone()).unwrap_or_default();
+
+        if positions.binary_search(&position).is_ok() {
+            first_timestamp =
+                first_timestamp.or(samples.first().map(|s| s.timestamp)).or(histograms.first().map(|h| h.0));
         } else {
             kept.samples.extend_from_slice(samples);
-            kept.starts.extend_from_slice(batch.starts.get(floats).unwrap_or_default());
+            kept.starts.extend_from_slice(batch.starts.get(float_range).unwrap_or_default());
             kept.histograms.extend_from_slice(histograms);
-            kept.histogram_starts.extend_from_slice(batch.histogram_starts.get(others).unwrap_or_default());
+            kept.histogram_starts
+                .extend_from_slice(batch.histogram_starts.get(histogram_range).unwrap_or_default());
         }
         *end = (kept.samples.len() as u32, kept.histograms.len() as u32);
     }
-    (kept, first)
+    (kept, first_timestamp)
 }

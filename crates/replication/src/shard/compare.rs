@@ -20,23 +20,27 @@ use crate::raft::group::Group;
 use crate::raft::target::Target;
 use crate::shard::{LocalShards, contents, quarantine};
 
-/// How long a member may take to get as far as its leader.
-const ANSWER: Duration = Duration::from_secs(2);
+/// How long a member may take to apply the entry at which its leader compares states.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Judges the hashes of a group's members, learners included, that are known; `voters` are all who vote.
-pub(crate) fn judge(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u64>) -> Verdict {
-    let with = |hash: u64| hashes.iter().filter(move |(_, other)| **other == hash).map(|(id, _)| *id);
-    let different: BTreeSet<u64> = hashes.values().copied().collect();
-    if different.len() <= 1 {
+/// Determines from the available state hashes of a group's members, including learners, which state
+/// is correct. Only `voters` count towards a quorum.
+pub(crate) fn judge_hashes(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u64>) -> Verdict {
+    let replicas_with =
+        |hash: u64| hashes.iter().filter(move |(_, other)| **other == hash).map(|(id, _)| *id);
+    let distinct: BTreeSet<u64> = hashes.values().copied().collect();
+    if distinct.len() <= 1 {
         return Verdict::Alike;
     }
-    let right = different.into_iter().find(|hash| {
-        voters.len() >= 3 && with(*hash).filter(|id| voters.contains(id)).count() * 2 > voters.len()
+    let quorum_hash = distinct.into_iter().find(|hash| {
+        voters.len() >= 3 && replicas_with(*hash).filter(|id| voters.contains(id)).count() * 2 > voters.len()
     });
-    right.map_or(Verdict::Undecided, |hash| Verdict::Majority { hash, healthy: with(hash).collect() })
+    quorum_hash
+        .map_or(Verdict::Undecided, |hash| Verdict::Majority { hash, healthy: replicas_with(hash).collect() })
 }
 
-/// Replicas here that differed from others when they were last compared, and nobody knows which is right.
+/// Local replicas that differed from others at the last comparison, without a quorum to decide
+/// which state is correct.
 #[derive(Debug, Default)]
 pub(crate) struct DivergedReplicas(Mutex<BTreeSet<u64>>);
 
@@ -46,164 +50,180 @@ impl DivergedReplicas {
     }
 }
 
-/// Compares replicas of the shards led here from time to time, until the node stops.
-pub(crate) fn start(local: &Arc<LocalShards>) {
+/// Spawns the task that periodically compares the replicas of the shards that this node leads,
+/// until the node stops.
+pub(crate) fn spawn_comparison_loop(local: &Arc<LocalShards>) {
     let local = Arc::clone(local);
-    local.context.raft.data.clone().spawn(async move {
+    local.context.raft.data_runtime.clone().spawn(async move {
         while !local.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(local.context.config.compare_every).await;
-            compare(&local).await;
-            contents::compare(&local).await;
+            compare_state_hashes(&local).await;
+            contents::compare_digests(&local).await;
         }
     });
 }
 
-/// Who votes in a group; nobody while the voters change, so that nothing is judged then.
-pub(crate) fn voters(group: &Group) -> BTreeSet<u64> {
+/// Returns the voters of a group. The set is empty during a membership change, so that no replica
+/// is judged then.
+pub(crate) fn stable_voters(group: &Group) -> BTreeSet<u64> {
     match group.membership().get_joint_config().as_slice() {
         [voters] => voters.clone(),
         _ => BTreeSet::new(),
     }
 }
 
-/// The other members of a group, by replica.
-pub(crate) fn others(group: &Group) -> BTreeMap<u64, NodeId> {
+/// Returns the nodes of the other members of a group, by replica id.
+pub(crate) fn other_members(group: &Group) -> BTreeMap<u64, NodeId> {
     let membership = group.membership();
     let others = membership.nodes().filter(|(id, _)| **id != group.id.0);
     others.map(|(id, peer)| (*id, NodeId(peer.node))).collect()
 }
 
-/// Asks nodes for the states of their replicas; the hashes of those that have got there in time. Who cannot be asked now is
-/// asked the next time.
-pub(crate) async fn ask(
+/// Requests state hashes from nodes. Returns, by replica id, those of the replicas that reached the
+/// requested entry in time. Unreachable nodes are skipped until the next comparison.
+pub(crate) async fn request_state_hashes(
     context: &Context,
-    asked: BTreeMap<NodeId, Vec<ComparisonRequest>>,
+    requests: BTreeMap<NodeId, Vec<ComparisonRequest>>,
 ) -> BTreeMap<u64, u64> {
-    let answers = asked.into_iter().map(|(node, replicas)| async move {
-        context.request(node, &Request::Compare(replicas), ANSWER * 2).await
+    let responses = requests.into_iter().map(|(node, replicas)| async move {
+        context.send_request(node, &Request::Compare(replicas), COMPARISON_TIMEOUT * 2).await
     });
-    let told = join_all(answers).await.into_iter().filter_map(|answer| match answer {
+    let reported = join_all(responses).await.into_iter().filter_map(|response| match response {
         Ok(Response::Compared(hashes)) => Some(hashes),
         _ => None,
     });
-    told.flatten().collect()
+    reported.flatten().collect()
 }
 
-async fn compare(local: &Arc<LocalShards>) {
+async fn compare_state_hashes(local: &Arc<LocalShards>) {
     let context = &local.context;
-    let mut asked: BTreeMap<NodeId, Vec<ComparisonRequest>> = BTreeMap::new();
-    let mut led = Vec::new();
+    let mut requests: BTreeMap<NodeId, Vec<ComparisonRequest>> = BTreeMap::new();
+    let mut led_groups = Vec::new();
     for (_, handle) in local.ready_shards() {
-        if handle.group.leading().is_none() {
+        if handle.group.leader_term().is_none() {
             continue;
         }
         let (index, hash) = handle.shard.state_hash();
-        let members = others(&handle.group);
+        let members = other_members(&handle.group);
         for (replica, node) in &members {
-            asked.entry(*node).or_default().push(ComparisonRequest { replica: *replica, index: index.0 });
+            requests.entry(*node).or_default().push(ComparisonRequest { replica: *replica, index: index.0 });
         }
-        led.push((Arc::clone(&handle.group), index.0, hash, members));
+        led_groups.push((Arc::clone(&handle.group), index.0, hash, members));
     }
-    let told = ask(context, asked).await;
-    context.metrics.compared.inc_by(told.len() as u64);
-    let mut judged: BTreeMap<NodeId, Vec<ComparisonResult>> = BTreeMap::new();
-    for (group, index, hash, members) in led {
-        let of_members = members.keys().filter_map(|id| Some((*id, *told.get(id)?)));
-        let hashes: BTreeMap<u64, u64> = of_members.chain([(group.id.0, hash)]).collect();
-        let verdict = judge(&voters(&group), &hashes);
+
+    let reported_hashes = request_state_hashes(context, requests).await;
+    context.metrics.compared_replicas.inc_by(reported_hashes.len() as u64);
+
+    let mut results: BTreeMap<NodeId, Vec<ComparisonResult>> = BTreeMap::new();
+    for (group, index, hash, members) in led_groups {
+        let member_hashes = members.keys().filter_map(|id| Some((*id, *reported_hashes.get(id)?)));
+        let hashes: BTreeMap<u64, u64> = member_hashes.chain([(group.id.0, hash)]).collect();
+        let verdict = judge_hashes(&stable_voters(&group), &hashes);
         if verdict != Verdict::Alike {
             tracing::error!(group = %group.name, index, ?hashes, ?verdict, "replicas differ at the same entry");
         }
+
         for replica in hashes.keys() {
             let node = members.get(replica).copied().unwrap_or(context.node);
             let verdict = verdict.clone();
-            judged.entry(node).or_default().push(ComparisonResult { replica: *replica, index, verdict });
+            results.entry(node).or_default().push(ComparisonResult { replica: *replica, index, verdict });
         }
     }
-    let own = judged.remove(&context.node).unwrap_or_default();
-    let tell = judged.into_iter().map(|(node, judged)| async move {
-        // Who does not hear it now is told the next time.
-        if let Err(failure) = context.request(node, &Request::Judge(judged), ANSWER).await {
-            tracing::info!(%failure, "failed to send replica comparison results to a node");
+
+    let local_results = results.remove(&context.node).unwrap_or_default();
+    let notifications = results.into_iter().map(|(node, results)| async move {
+        // A node that misses this result gets the one of the next comparison.
+        if let Err(failure) =
+            context.send_request(node, &Request::ComparisonResults(results), COMPARISON_TIMEOUT).await
+        {
+            tracing::info!(error = %failure, "failed to send replica comparison results to a node");
         }
     });
-    join_all(tell).await;
-    take(local, own).await;
+    join_all(notifications).await;
+    apply_verdicts(local, local_results).await;
 }
 
-/// Gives the hashes of replicas here at the entries asked for. Those that have not got there in time, or have gone on for
-/// long, are left out.
-pub(crate) async fn answer(context: &Context, asked: &[ComparisonRequest]) -> Response {
-    let answers = asked.iter().map(|compared| async move {
-        let group = context.groups.read().get(&compared.replica).cloned()?;
-        group.wait_applied(LogIndex(compared.index), ANSWER).await.ok()?;
+/// Responds with the state hashes of local replicas at the requested entries. Omits replicas that
+/// do not reach the entry in time or are too far past it.
+pub(crate) async fn report_state_hashes(context: &Context, requests: &[ComparisonRequest]) -> Response {
+    let hashes = requests.iter().map(|request| async move {
+        let group = context.groups.read().get(&request.replica).cloned()?;
+        group.wait_applied(LogIndex(request.index), COMPARISON_TIMEOUT).await.ok()?;
         let Target::Shard(shard) = group.target() else { return None };
-        Some((compared.replica, shard.hash_at(LogIndex(compared.index))?))
+        Some((request.replica, shard.state_hash_at(LogIndex(request.index))?))
     });
-    Response::Compared(join_all(answers).await.into_iter().flatten().collect())
+    Response::Compared(join_all(hashes).await.into_iter().flatten().collect())
 }
 
-/// Does what leaders judged of replicas here.
-pub(crate) async fn take(local: &Arc<LocalShards>, judged: Vec<ComparisonResult>) {
-    for ComparisonResult { replica, index, verdict } in judged {
+/// Applies the leaders' verdicts on local replicas: records undecided differences and quarantines
+/// replicas that differ from a quorum.
+pub(crate) async fn apply_verdicts(local: &Arc<LocalShards>, results: Vec<ComparisonResult>) {
+    for ComparisonResult { replica, index, verdict } in results {
         let undecided = verdict == Verdict::Undecided;
         {
-            let mut differing = local.differing.0.lock();
+            let mut diverged = local.diverged.0.lock();
             if undecided {
-                differing.insert(replica);
+                diverged.insert(replica);
             } else {
-                differing.remove(&replica);
+                diverged.remove(&replica);
             }
         }
+
         let Verdict::Majority { hash, healthy } = verdict else { continue };
         let Some(group) = local.context.groups.read().get(&replica).cloned() else { continue };
         let Target::Shard(shard) = group.target() else { continue };
-        // What was compared may be gone by now: only what still differs there is wrong.
-        let here = shard.hash_at(LogIndex(index));
-        if let Some(here) = here.filter(|here| *here != hash) {
-            let note = quarantine::QuarantineRecord {
+
+        // The compared state may have been replaced since. Quarantine only if the hash at that
+        // index still differs.
+        let local_hash = shard.state_hash_at(LogIndex(index));
+        if let Some(local_hash) = local_hash.filter(|local_hash| *local_hash != hash) {
+            let record = quarantine::QuarantineRecord {
                 shard: shard.id(),
                 replica,
                 index,
-                here,
-                right: hash,
+                local_hash,
+                quorum_hash: hash,
                 healthy,
-                found_ms: local.context.clock.now_ms(),
-                fetched: false,
+                detected_ms: local.context.clock.now_ms(),
+                is_fetched: false,
             };
-            quarantine::begin(local, &group, shard, note).await;
+            quarantine::quarantine_replica(local, &group, shard, record).await;
         }
     }
-    note_metrics(local);
+
+    update_divergence_metrics(local);
 }
 
-/// Brings the metrics of replicas that differ up to date.
-pub(crate) fn note_metrics(local: &LocalShards) {
+/// Updates the metrics of diverged and quarantined replicas.
+pub(crate) fn update_divergence_metrics(local: &LocalShards) {
     let quarantined = local.quarantine.len();
-    let differing = local.differing.0.lock().len() + quarantined;
+    let diverged = local.diverged.0.lock().len() + quarantined;
     let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     local.context.metrics.quarantined.set(gauge(quarantined));
-    local.context.metrics.differing.set(gauge(differing));
+    local.context.metrics.differing_replicas.set(gauge(diverged));
 }
 
-/// Whether replica `group` of this node is as a majority of its group; fails while that cannot be known.
-pub(crate) async fn is_right(context: &Context, group: &Group) -> Result<bool, Failure> {
+/// Returns whether the local replica of `group` has the same state as a quorum. Fails if no quorum
+/// agrees on a state.
+pub(crate) async fn matches_quorum(context: &Context, group: &Group) -> Result<bool, Failure> {
     let Target::Shard(shard) = group.target() else { return Ok(true) };
-    let (index, own) = shard.state_hash();
-    let mut asked: BTreeMap<NodeId, Vec<ComparisonRequest>> = BTreeMap::new();
-    for (replica, node) in others(group) {
-        asked.entry(node).or_default().push(ComparisonRequest { replica, index: index.0 });
+    let (index, local_hash) = shard.state_hash();
+
+    let mut requests: BTreeMap<NodeId, Vec<ComparisonRequest>> = BTreeMap::new();
+    for (replica, node) in other_members(group) {
+        requests.entry(node).or_default().push(ComparisonRequest { replica, index: index.0 });
     }
-    let mut hashes = ask(context, asked).await;
-    hashes.insert(group.id.0, own);
-    let voters = voters(group);
-    let agreeing = hashes.iter().filter(|(id, hash)| voters.contains(id) && **hash == own).count();
-    match judge(&voters, &hashes) {
+    let mut hashes = request_state_hashes(context, requests).await;
+    hashes.insert(group.id.0, local_hash);
+
+    let voters = stable_voters(group);
+    let agreeing = hashes.iter().filter(|(id, hash)| voters.contains(id) && **hash == local_hash).count();
+    match judge_hashes(&voters, &hashes) {
         Verdict::Alike if agreeing * 2 > voters.len() => Ok(true),
-        Verdict::Majority { hash, .. } => Ok(hash == own),
+        Verdict::Majority { hash, .. } => Ok(hash == local_hash),
         Verdict::Alike | Verdict::Undecided => {
             let reason = format!("{}: no quorum confirms whether the local state is correct", group.name);
-            Err(Failure::unavailable(reason, ANSWER))
+            Err(Failure::unavailable(reason, COMPARISON_TIMEOUT))
         }
     }
 }
@@ -213,21 +233,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_majority_of_three_and_more_says_who_is_right() {
-        let judged = |voters: &[u64], hashes: &[(u64, u64)]| {
-            judge(&voters.iter().copied().collect(), &hashes.iter().copied().collect())
+    fn only_a_quorum_of_at_least_three_voters_decides_the_correct_state() {
+        let verdict = |voters: &[u64], hashes: &[(u64, u64)]| {
+            judge_hashes(&voters.iter().copied().collect(), &hashes.iter().copied().collect())
         };
         let majority = |healthy: &[u64]| Verdict::Majority { hash: 7, healthy: healthy.to_vec() };
-        assert_eq!(judged(&[1, 2, 3], &[(1, 7), (2, 7), (3, 7)]), Verdict::Alike);
-        assert_eq!(judged(&[1, 2, 3], &[(1, 7), (2, 7), (3, 8)]), majority(&[1, 2]));
-        assert_eq!(judged(&[1, 2, 3], &[(1, 8), (2, 7), (3, 7)]), majority(&[2, 3]));
-        assert_eq!(judged(&[1, 2, 3], &[(1, 7), (2, 8), (3, 9)]), Verdict::Undecided);
-        assert_eq!(judged(&[1, 2, 3], &[(1, 7), (2, 8)]), Verdict::Undecided, "the third is silent");
-        assert_eq!(judged(&[1, 2, 3, 4, 5], &[(1, 7), (2, 7), (3, 8), (4, 7)]), majority(&[1, 2, 4]));
-        assert_eq!(judged(&[1, 2, 3, 4, 5], &[(1, 7), (2, 7), (3, 8)]), Verdict::Undecided);
-        assert_eq!(judged(&[1, 2], &[(1, 7), (2, 8)]), Verdict::Undecided);
-        assert_eq!(judged(&[1], &[(1, 7), (2, 8), (3, 7)]), Verdict::Undecided, "learners have no say");
-        assert_eq!(judged(&[1, 2, 3], &[(1, 7), (2, 7), (3, 7), (4, 8)]), majority(&[1, 2, 3]));
-        assert_eq!(judged(&[], &[(1, 7), (2, 8)]), Verdict::Undecided, "while the voters change");
+
+        assert_eq!(verdict(&[1, 2, 3], &[(1, 7), (2, 7), (3, 7)]), Verdict::Alike);
+        assert_eq!(verdict(&[1, 2, 3], &[(1, 7), (2, 7), (3, 8)]), majority(&[1, 2]));
+        assert_eq!(verdict(&[1, 2, 3], &[(1, 8), (2, 7), (3, 7)]), majority(&[2, 3]));
+        assert_eq!(verdict(&[1, 2, 3], &[(1, 7), (2, 8), (3, 9)]), Verdict::Undecided);
+        assert_eq!(verdict(&[1, 2, 3], &[(1, 7), (2, 8)]), Verdict::Undecided, "the third is unreachable");
+        assert_eq!(verdict(&[1, 2, 3, 4, 5], &[(1, 7), (2, 7), (3, 8), (4, 7)]), majority(&[1, 2, 4]));
+        assert_eq!(verdict(&[1, 2, 3, 4, 5], &[(1, 7), (2, 7), (3, 8)]), Verdict::Undecided);
+        assert_eq!(verdict(&[1, 2], &[(1, 7), (2, 8)]), Verdict::Undecided);
+        assert_eq!(verdict(&[1], &[(1, 7), (2, 8), (3, 7)]), Verdict::Undecided, "learners do not count");
+        assert_eq!(verdict(&[1, 2, 3], &[(1, 7), (2, 7), (3, 7), (4, 8)]), majority(&[1, 2, 3]));
+        assert_eq!(verdict(&[], &[(1, 7), (2, 8)]), Verdict::Undecided, "while the voters change");
     }
 }

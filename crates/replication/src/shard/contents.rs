@@ -20,140 +20,153 @@ use crate::context::Context;
 use crate::messages::{Request, Response, Verdict};
 use crate::shard::{LocalShards, ShardState, compare};
 
-/// How long a node may take to look its digests up.
-const ANSWER: Duration = Duration::from_secs(4);
-/// Days that are compared in one go.
-const MOST: usize = 1000;
-/// Samples that are read in one step.
-const STEP: u64 = 100_000;
-/// Samples that count as one byte for the pace, so that a digest takes less time than the checksums before it.
+/// How long a node may take to respond to a request about digests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// The maximum number of days, over all shards, in one comparison.
+const MAX_DAYS_PER_COMPARISON: usize = 1000;
+/// The number of samples that one step of a digest computation reads.
+const SAMPLES_PER_STEP: u64 = 100_000;
+/// The number of samples that count as one byte for throttling, so that a digest takes less time
+/// than the checksum pass before it.
 const SAMPLES_PER_BYTE: u64 = 2;
 const DAY_MS: i64 = 86_400_000;
 
-/// What this node's copies hold of ended days.
+/// The digests of the completed days in this node's replicas.
 #[derive(Debug, Default)]
 pub(crate) struct Digests {
-    known: Mutex<BTreeMap<(ShardId, i64), Digest>>,
-    /// Those that all replicas were found to agree on.
+    by_day: Mutex<BTreeMap<(ShardId, i64), Digest>>,
+    /// The days on whose digest all replicas were found to agree.
     agreed: Mutex<BTreeSet<(ShardId, i64)>>,
 }
 
 impl Digests {
     pub(crate) fn set(&self, shard: ShardId, day: i64, digest: Option<Digest>) {
         self.agreed.lock().remove(&(shard, day));
-        let mut known = self.known.lock();
+        let mut by_day = self.by_day.lock();
         match digest {
-            Some(digest) => known.insert((shard, day), digest),
-            None => known.remove(&(shard, day)),
+            Some(digest) => by_day.insert((shard, day), digest),
+            None => by_day.remove(&(shard, day)),
         };
     }
 
-    /// The digest of a day as it stands now.
+    /// Returns the digest of a day, or `None` if there is none or the day has changed since it was
+    /// computed.
     pub(crate) fn get(&self, shard: &Shard, day: i64) -> Option<Digest> {
-        let known = *self.known.lock().get(&(shard.id(), day))?;
-        shard.still(day, known)
+        let digest = *self.by_day.lock().get(&(shard.id(), day))?;
+        shard.revalidate_digest(day, digest)
     }
 
     /// Whether all replicas were found to agree on any day.
     #[cfg(test)]
-    pub(crate) fn any_agreed(&self) -> bool {
+    pub(crate) fn has_agreed_day(&self) -> bool {
         !self.agreed.lock().is_empty()
     }
 
-    /// The days of a shard that were read and not found to be the same everywhere yet.
-    fn open(&self, shard: ShardId) -> Vec<i64> {
+    /// Returns the days of a shard that have a digest which not all replicas have confirmed yet.
+    fn unconfirmed_days(&self, shard: ShardId) -> Vec<i64> {
         let agreed = self.agreed.lock();
-        let known = self.known.lock();
-        let days = known.range((shard, i64::MIN)..=(shard, i64::MAX)).map(|((_, day), _)| *day);
+        let by_day = self.by_day.lock();
+        let days = by_day.range((shard, i64::MIN)..=(shard, i64::MAX)).map(|((_, day), _)| *day);
         days.filter(|day| !agreed.contains(&(shard, *day))).collect()
     }
 }
 
-/// The date of a day, for people.
-pub(crate) fn date(day: i64) -> String {
+/// Formats a day number as `YYYY-MM-DD`.
+pub(crate) fn format_day(day: i64) -> String {
     format_rfc3339(day.saturating_mul(DAY_MS)).chars().take(10).collect()
 }
 
-/// Reads a day of a shard here for its digest; `pace` waits for as long as so many bytes may take. `None` where it changed meanwhile.
-pub(crate) async fn digest<F: Future<Output = ()>>(
+/// Computes the digest of a day in a local replica. `throttle` waits for the time that reading the
+/// given number of bytes may take. Returns `None` if the day changed meanwhile.
+pub(crate) async fn compute_digest<F: Future<Output = ()>>(
     context: &Context,
     shard: &Arc<Shard>,
     day: i64,
-    pace: impl Fn(u64) -> F,
+    throttle: impl Fn(u64) -> F,
 ) -> Result<Option<Digest>, Failure> {
     let pool = &context.raft.pool;
-    let reading = Arc::clone(shard);
-    let mut digesting = pool.run_blocking(move || reading.begin_digest(day)).await??;
+    let task_shard = Arc::clone(shard);
+    let mut digest_state = pool.run_blocking(move || task_shard.begin_digest(day)).await??;
+
     loop {
-        let reading = Arc::clone(shard);
+        let task_shard = Arc::clone(shard);
         let read = move || {
-            let read = reading.read_digest(&mut digesting, STEP);
-            (digesting, read)
+            let read = task_shard.advance_digest(&mut digest_state, SAMPLES_PER_STEP);
+            (digest_state, read)
         };
-        let (back, read) = pool.run_blocking(read).await?;
-        digesting = back;
+        let (updated_state, read) = pool.run_blocking(read).await?;
+        digest_state = updated_state;
+
         match read? {
-            0 => return Ok(shard.end_digest(&digesting)),
-            samples => pace(samples / SAMPLES_PER_BYTE).await,
+            0 => return Ok(shard.finish_digest(&digest_state)),
+            samples => throttle(samples / SAMPLES_PER_BYTE).await,
         }
     }
 }
 
-/// Gives what replicas here hold of days, as far as that is known.
-pub(crate) fn answer(local: &LocalShards, asked: &[(u64, i64)]) -> Response {
+/// Responds with the digests of the requested local replicas and days, omitting those without a
+/// valid digest.
+pub(crate) fn report_digests(local: &LocalShards, requested: &[(u64, i64)]) -> Response {
     let ready = local.ready_shards();
-    let found = asked.iter().filter_map(|(replica, day)| {
+    let found = requested.iter().filter_map(|(replica, day)| {
         let (_, handle) = ready.iter().find(|(_, handle)| handle.group.id.0 == *replica)?;
         Some((*replica, *day, local.digests.get(&handle.shard, *day)?))
     });
     Response::Digests(found.collect())
 }
 
-/// The hashes of replicas that were so at a common entry; `None` where there is none.
-fn comparable(digests: &BTreeMap<u64, Digest>) -> Option<BTreeMap<u64, u64>> {
+/// Returns the hashes by replica if all digests are valid at a common log entry, otherwise `None`.
+fn comparable_hashes(digests: &BTreeMap<u64, Digest>) -> Option<BTreeMap<u64, u64>> {
     let from = digests.values().map(|digest| digest.from).max()?;
     let until = digests.values().map(|digest| digest.until).min()?;
     (from <= until).then(|| digests.iter().map(|(replica, digest)| (*replica, digest.hash)).collect())
 }
 
-/// Compares the days of the shards led here.
-pub(crate) async fn compare(local: &Arc<LocalShards>) {
+/// Compares the day digests between the replicas of each shard that this node leads.
+pub(crate) async fn compare_digests(local: &Arc<LocalShards>) {
     let context = &local.context;
-    let mut asked: BTreeMap<NodeId, Vec<(u64, i64)>> = BTreeMap::new();
-    let mut open = Vec::new();
+    let mut requests: BTreeMap<NodeId, Vec<(u64, i64)>> = BTreeMap::new();
+    let mut comparisons = Vec::new();
     for (shard, handle) in local.ready_shards() {
-        if handle.group.leading().is_none() {
+        if handle.group.leader_term().is_none() {
             continue;
         }
-        let members = compare::others(&handle.group);
-        for day in local.digests.open(shard) {
-            let Some(own) = local.digests.get(&handle.shard, day).filter(|_| open.len() < MOST) else {
+
+        let members = compare::other_members(&handle.group);
+        for day in local.digests.unconfirmed_days(shard) {
+            let Some(local_digest) =
+                local.digests.get(&handle.shard, day).filter(|_| comparisons.len() < MAX_DAYS_PER_COMPARISON)
+            else {
                 continue;
             };
             for (replica, node) in &members {
-                asked.entry(*node).or_default().push((*replica, day));
+                requests.entry(*node).or_default().push((*replica, day));
             }
-            open.push((shard, day, own, Arc::clone(&handle.group), members.clone()));
+            comparisons.push((shard, day, local_digest, Arc::clone(&handle.group), members.clone()));
         }
     }
-    let answers = asked.into_iter().map(|(node, days)| async move {
-        match context.request(node, &Request::Digests(days), ANSWER).await {
+
+    let responses = requests.into_iter().map(|(node, days)| async move {
+        match context.send_request(node, &Request::Digests(days), REQUEST_TIMEOUT).await {
             Ok(Response::Digests(digests)) => digests,
-            // Who does not say it now, or is of a version that cannot, is asked again.
+            // A node that does not respond, or whose version lacks this request, is queried again
+            // in the next comparison.
             _ => Vec::new(),
         }
     });
-    let told: BTreeMap<(u64, i64), Digest> = join_all(answers.collect::<Vec<_>>())
+    let reported_digests: BTreeMap<(u64, i64), Digest> = join_all(responses.collect::<Vec<_>>())
         .await
         .into_iter()
         .flatten()
         .map(|(replica, day, digest)| ((replica, day), digest))
         .collect();
-    for (shard, day, own, group, members) in open {
-        let of_others = members.keys().filter_map(|id| Some((*id, *told.get(&(*id, day))?)));
-        let digests: BTreeMap<u64, Digest> = of_others.chain([(group.id.0, own)]).collect();
-        let Some(hashes) = comparable(&digests) else { continue };
-        match compare::judge(&compare::voters(&group), &hashes) {
+
+    for (shard, day, local_digest, group, members) in comparisons {
+        let remote_digests = members.keys().filter_map(|id| Some((*id, *reported_digests.get(&(*id, day))?)));
+        let digests: BTreeMap<u64, Digest> = remote_digests.chain([(group.id.0, local_digest)]).collect();
+        let Some(hashes) = comparable_hashes(&digests) else { continue };
+
+        match compare::judge_hashes(&compare::stable_voters(&group), &hashes) {
             Verdict::Alike if digests.len() > members.len() => {
                 local.digests.agreed.lock().insert((shard, day));
             }
@@ -161,7 +174,7 @@ pub(crate) async fn compare(local: &Arc<LocalShards>) {
             Verdict::Undecided => {
                 tracing::error!(
                     shard = shard.0,
-                    day = date(day),
+                    day = format_day(day),
                     ?hashes,
                     "replicas hold different samples, and no quorum agrees on which are correct"
                 );
@@ -171,50 +184,68 @@ pub(crate) async fn compare(local: &Arc<LocalShards>) {
                     let node = members.get(replica).copied().unwrap_or(context.node);
                     tracing::error!(
                         shard = shard.0,
-                        day = date(day),
-                        node = context.name_of(node),
+                        day = format_day(day),
+                        node = context.node_name(node),
                         "a replica's samples differ from the quorum's"
                     );
-                    tell(local, node, *replica, day, hash, digests[replica].from).await;
+                    notify_digest_mismatch(local, node, *replica, day, hash, digests[replica].from).await;
                 }
             }
         }
     }
 }
 
-async fn tell(local: &Arc<LocalShards>, node: NodeId, replica: u64, day: i64, hash: u64, from: LogIndex) {
+async fn notify_digest_mismatch(
+    local: &Arc<LocalShards>,
+    node: NodeId,
+    replica: u64,
+    day: i64,
+    hash: u64,
+    from: LogIndex,
+) {
     if node == local.context.node {
-        return hear(local, replica, day, hash, from);
+        return handle_digest_mismatch(local, replica, day, hash, from);
     }
-    let request = Request::Differs { replica, day, hash, from: from.0 };
-    // Who does not hear it now is told the next time.
-    if let Err(failure) = local.context.request(node, &request, ANSWER).await {
-        tracing::info!(%failure, "failed to notify a node that its replica differs");
+
+    let request = Request::DayMismatch { replica, day, hash, from: from.0 };
+    // A node that misses this notification gets another one after the next comparison.
+    if let Err(failure) = local.context.send_request(node, &request, REQUEST_TIMEOUT).await {
+        tracing::info!(error = %failure, "failed to notify a node that its replica differs");
     }
 }
 
-/// A majority has samples of a day with that `hash`, and a replica here others since the entry `from`: it looks again, and steps out if
-/// that is so. What has changed since is compared anew.
-pub(crate) fn hear(local: &Arc<LocalShards>, replica: u64, day: i64, hash: u64, from: LogIndex) {
+/// Handles a report that a quorum has the digest `hash` for a day, and that the local replica has
+/// had a different one since the entry `from`. Rereads the day and withdraws the replica if it
+/// still differs. A day that has changed since is compared again later.
+pub(crate) fn handle_digest_mismatch(
+    local: &Arc<LocalShards>,
+    replica: u64,
+    day: i64,
+    hash: u64,
+    from: LogIndex,
+) {
     let ready = local.ready_shards().into_iter().find(|(_, handle)| handle.group.id.0 == replica);
     let Some((shard, handle)) = ready else { return };
+
     let local = Arc::clone(local);
-    local.context.raft.data.clone().spawn(async move {
-        let again = digest(&local.context, &handle.shard, day, |_| std::future::ready(())).await;
-        match again {
+    local.context.raft.data_runtime.clone().spawn(async move {
+        let recomputed = compute_digest(&local.context, &handle.shard, day, |_| std::future::ready(())).await;
+        match recomputed {
             Ok(Some(digest)) if digest.hash != hash && digest.from == from => {}
             Ok(digest) => return local.digests.set(shard, day, digest),
-            // What cannot be read is damage that was noted as it was met.
-            Err(failure) => return tracing::warn!(shard = shard.0, %failure, "failed to read a day that differs"),
+            // A read error means corruption, which the read has already recorded.
+            Err(failure) => return tracing::warn!(shard = shard.0, error = %failure, "failed to read a day that differs"),
         }
-        let reason = format!("its samples of {} differ from the quorum's", date(day));
-        if !local.damages.note_differed(shard) {
+
+        let reason = format!("its samples of {} differ from the quorum's", format_day(day));
+        if !local.corrupt.record_divergence(shard) {
             tracing::error!(shard = shard.0, %reason, "a rebuilt replica differs again; keeping it. Please report this bug");
             return;
         }
-        handle.shard.withhold(Some(format!("the local replica of shard {shard} has diverged: {reason}")));
-        local.set(shard, ShardState::Failed(reason.clone()));
-        local.damages.note(replica, shard, &reason);
+
+        handle.shard.block_reads(Some(format!("the local replica of shard {shard} has diverged: {reason}")));
+        local.set_state(shard, ShardState::Failed(reason.clone()));
+        local.corrupt.record_corruption(replica, shard, &reason);
     });
 }
 
@@ -223,12 +254,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_so_at_a_common_entry_is_compared() {
+    fn only_digests_valid_at_a_common_entry_are_compared() {
         let digest = |hash, from, until| Digest { hash, from: LogIndex(from), until: LogIndex(until) };
-        let of = |digests: &[Digest]| comparable(&(1..).zip(digests.iter().copied()).collect());
-        assert_eq!(of(&[digest(7, 1, 9), digest(8, 9, 20)]), Some(BTreeMap::from([(1, 7), (2, 8)])));
-        assert_eq!(of(&[digest(7, 1, 9), digest(8, 10, 20)]), None, "the day changed in between");
-        assert_eq!(of(&[]), None);
-        assert_eq!(date(20_000), "2024-10-04");
+        let hashes_of = |digests: &[Digest]| comparable_hashes(&(1..).zip(digests.iter().copied()).collect());
+        assert_eq!(hashes_of(&[digest(7, 1, 9), digest(8, 9, 20)]), Some(BTreeMap::from([(1, 7), (2, 8)])));
+        assert_eq!(hashes_of(&[digest(7, 1, 9), digest(8, 10, 20)]), None, "the day changed in between");
+        assert_eq!(hashes_of(&[]), None);
+        assert_eq!(format_day(20_000), "2024-10-04");
     }
 }

@@ -1,96 +1,111 @@
-//! This node's corrupt replicas: the corruption, and why they are not withdrawn yet. `membership::heal` withdraws them.
+//! Tracks this node's corrupt replicas and why they are not withdrawn yet. `membership::heal`
+//! withdraws them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::ShardId;
 use parking_lot::Mutex;
 
-/// A copy that is damaged.
+/// A local replica with corrupt data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CorruptReplica {
     pub(crate) shard: ShardId,
-    /// What is wrong with it.
+    /// A description of the corruption.
     pub(crate) reason: String,
-    /// What it waits for; empty while nobody has looked.
-    waits: String,
-    /// Whether only day files are corrupt. That can end without a rebuild.
-    only_files: bool,
+    /// The reason why the replica cannot be repaired yet; empty until a repair has been considered.
+    repair_blocker: String,
+    /// Whether only day files are corrupt. These can be repaired without rebuilding the replica.
+    only_day_files: bool,
 }
 
-/// Those that are known, by replica.
+/// The corruption that has been detected on this node.
 #[derive(Debug, Default)]
 pub(crate) struct CorruptReplicas {
-    copies: Mutex<BTreeMap<u64, CorruptReplica>>,
-    /// What is wrong with a file that all copies share, and what that waits for.
-    file: Mutex<Option<(String, String)>>,
-    /// Shards whose copy was found to differ from others in this life of the process.
-    differed: Mutex<BTreeSet<ShardId>>,
+    /// The corrupt replicas, by replica id.
+    replicas: Mutex<BTreeMap<u64, CorruptReplica>>,
+    /// The corruption of a database file that all replicas share, and the reason why it cannot be
+    /// repaired yet.
+    shared_file: Mutex<Option<(String, String)>>,
+    /// The shards whose local replica was found to differ from the others since this process
+    /// started.
+    diverged_shards: Mutex<BTreeSet<ShardId>>,
 }
 
 impl CorruptReplicas {
-    /// Takes note of a damaged copy; of what is wrong with it the first stays.
-    pub(crate) fn note(&self, replica: u64, shard: ShardId, reason: &str) {
+    /// Records a corrupt replica. If it is recorded already, the first reason is kept.
+    pub(crate) fn record_corruption(&self, replica: u64, shard: ShardId, reason: &str) {
         self.insert(replica, shard, reason, false);
     }
 
     /// Records that a replica has a corrupt day file, or with `None`, that it has none any more.
-    pub(crate) fn note_file(&self, replica: u64, shard: ShardId, reason: Option<&str>) {
+    pub(crate) fn set_day_file_corruption(&self, replica: u64, shard: ShardId, reason: Option<&str>) {
         match reason {
             Some(reason) => self.insert(replica, shard, reason, true),
-            None => self.copies.lock().retain(|id, corrupt| *id != replica || !corrupt.only_files),
+            None => self.replicas.lock().retain(|id, corrupt| *id != replica || !corrupt.only_day_files),
         }
     }
 
-    fn insert(&self, replica: u64, shard: ShardId, reason: &str, only_files: bool) {
-        let mut replicas = self.copies.lock();
+    fn insert(&self, replica: u64, shard: ShardId, reason: &str, only_day_files: bool) {
+        let mut replicas = self.replicas.lock();
         let corrupt = replicas.entry(replica).or_insert_with(|| {
             tracing::error!(shard = shard.0, replica, %reason, "a local shard replica is corrupt");
-            CorruptReplica { shard, reason: reason.to_owned(), waits: String::new(), only_files }
+            CorruptReplica { shard, reason: reason.to_owned(), repair_blocker: String::new(), only_day_files }
         });
-        corrupt.only_files &= only_files;
+        corrupt.only_day_files &= only_day_files;
     }
 
-    /// Takes note of what a copy, or (`None`) a file that all share and that is damaged for that reason, waits for.
-    pub(crate) fn wait(&self, replica: Option<u64>, reason: &str, why: String) {
-        let mut copies = self.copies.lock();
-        let mut file = self.file.lock();
-        let waits = match replica {
-            Some(replica) => copies.get_mut(&replica).map(|damaged| &mut damaged.waits),
+    /// Records why the corruption described by `reason` cannot be repaired yet. It affects
+    /// `replica`, or with `None`, a file that all replicas share.
+    pub(crate) fn set_repair_blocker(&self, replica: Option<u64>, reason: &str, blocker: String) {
+        let mut replicas = self.replicas.lock();
+        let mut file = self.shared_file.lock();
+        let current_blocker = match replica {
+            Some(replica) => replicas.get_mut(&replica).map(|corrupt| &mut corrupt.repair_blocker),
             None => Some(&mut file.get_or_insert_with(|| (reason.to_owned(), String::new())).1),
         };
-        if let Some(waits) = waits.filter(|waits| **waits != why) {
-            tracing::warn!(%reason, %why, "corrupt data cannot be repaired yet");
-            *waits = why;
+        if let Some(current_blocker) = current_blocker.filter(|current_blocker| **current_blocker != blocker)
+        {
+            tracing::warn!(%reason, error = %blocker, "corrupt data cannot be repaired yet");
+            *current_blocker = blocker;
         }
     }
 
-    /// Forgets those that `keep` says no to.
+    /// Removes the replicas for whose id `keep` returns false.
     pub(crate) fn retain(&self, keep: impl Fn(u64) -> bool) {
-        self.copies.lock().retain(|replica, _| keep(*replica));
+        self.replicas.lock().retain(|replica, _| keep(*replica));
     }
 
-    pub(crate) fn all(&self) -> Vec<(u64, CorruptReplica)> {
-        self.copies.lock().iter().map(|(replica, damaged)| (*replica, damaged.clone())).collect()
+    pub(crate) fn list_replicas(&self) -> Vec<(u64, CorruptReplica)> {
+        self.replicas.lock().iter().map(|(replica, corrupt)| (*replica, corrupt.clone())).collect()
     }
 
-    /// Takes note that the copy of a shard differed from others; whether that is the first time.
-    pub(crate) fn note_differed(&self, shard: ShardId) -> bool {
-        self.differed.lock().insert(shard)
+    /// Records that the local replica of a shard differed from the others. Returns whether this is
+    /// the first time.
+    pub(crate) fn record_divergence(&self, shard: ShardId) -> bool {
+        self.diverged_shards.lock().insert(shard)
     }
 
-    /// What an operator is told.
-    pub(crate) fn told(&self) -> Vec<String> {
-        let tell = |what: String, reason: &str, waits: &str| {
-            let waits = if waits.is_empty() { "it is about to be rebuilt from other nodes" } else { waits };
-            format!("{what} is corrupt ({reason}): {waits}")
+    /// Returns a status message for the operator about each corruption.
+    pub(crate) fn status_messages(&self) -> Vec<String> {
+        let describe = |subject: String, reason: &str, blocker: &str| {
+            let blocker =
+                if blocker.is_empty() { "it is about to be rebuilt from other nodes" } else { blocker };
+            format!("{subject} is corrupt ({reason}): {blocker}")
         };
-        let file = self.file.lock();
-        let file = file.iter().map(|(reason, waits)| tell("the database of this node".into(), reason, waits));
-        let copies = self.copies.lock();
-        let copies = copies.values().map(|damaged| {
-            tell(format!("the local replica of shard {}", damaged.shard), &damaged.reason, &damaged.waits)
+
+        let file = self.shared_file.lock();
+        let file = file
+            .iter()
+            .map(|(reason, blocker)| describe("the database of this node".into(), reason, blocker));
+        let replicas = self.replicas.lock();
+        let replicas = replicas.values().map(|corrupt| {
+            describe(
+                format!("the local replica of shard {}", corrupt.shard),
+                &corrupt.reason,
+                &corrupt.repair_blocker,
+            )
         });
-        file.chain(copies).collect()
+        file.chain(replicas).collect()
     }
 }
 
@@ -99,20 +114,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_told_names_the_first_damage_and_what_it_waits_for() {
-        let damages = CorruptReplicas::default();
-        damages.note(7, ShardId(3), "a page");
-        damages.note(7, ShardId(3), "another page");
+    fn status_names_the_first_corruption_and_its_repair_blocker() {
+        let corrupt = CorruptReplicas::default();
+        corrupt.record_corruption(7, ShardId(3), "a page");
+        corrupt.record_corruption(7, ShardId(3), "another page");
         assert_eq!(
-            damages.told(),
+            corrupt.status_messages(),
             ["the local replica of shard 3 is corrupt (a page): it is about to be rebuilt from other nodes"]
         );
-        damages.wait(Some(7), "a page", "it is the only one".into());
-        damages.wait(None, "a file", "others are away".into());
-        assert!(damages.told()[0].ends_with("is corrupt (a file): others are away"));
-        assert!(damages.told()[1].ends_with("(a page): it is the only one"));
-        damages.retain(|replica| replica != 7);
-        assert_eq!((damages.all().len(), damages.told().len()), (0, 1));
-        assert!(damages.note_differed(ShardId(3)) && !damages.note_differed(ShardId(3)));
+
+        corrupt.set_repair_blocker(Some(7), "a page", "it is the only one".into());
+        corrupt.set_repair_blocker(None, "a file", "others are away".into());
+        assert!(corrupt.status_messages()[0].ends_with("is corrupt (a file): others are away"));
+        assert!(corrupt.status_messages()[1].ends_with("(a page): it is the only one"));
+
+        corrupt.retain(|replica| replica != 7);
+        assert_eq!((corrupt.list_replicas().len(), corrupt.status_messages().len()), (0, 1));
+        assert!(corrupt.record_divergence(ShardId(3)) && !corrupt.record_divergence(ShardId(3)));
     }
 }

@@ -1,10 +1,12 @@
-//! Marks the first samples of series that a limit has kept out, so that aggregations do not take their counters for new.
+//! Marks the first samples of series that a limit had rejected, so that aggregations do not treat
+//! their counters as new.
 
 use std::collections::HashSet;
 
 use model::seam::{ADMITTED_LATE, ShardBatch, ShardSeries};
 
-/// A generation ends with so many series, about 5 MB, or after so many ms. A series that is still sent is rejected again.
+/// A generation ends after this many series (about 5 MB) or after `GENERATION_MS`. A series that is
+/// still sent is rejected again.
 const GENERATION_SIZE: usize = 400_000;
 const GENERATION_MS: i64 = 3_600_000;
 
@@ -15,7 +17,7 @@ pub(crate) struct RejectedSeriesLog {
     started_ms: i64,
 }
 
-fn key(batch: &ShardBatch, position: usize) -> Option<u64> {
+fn new_series_key(batch: &ShardBatch, position: usize) -> Option<u64> {
     match batch.series.get(position)? {
         // The placement key covers the tenant.
         ShardSeries::New { labels, key } => Some(labels.hash128() as u64 ^ key),
@@ -24,7 +26,8 @@ fn key(batch: &ShardBatch, position: usize) -> Option<u64> {
 }
 
 impl RejectedSeriesLog {
-    /// Records the `rejected` positions of `batch`, and returns the others that were rejected before.
+    /// Records the series at the `rejected` positions of `batch`. Returns the positions of the
+    /// other series that were rejected earlier.
     pub(super) fn update(&mut self, batch: &ShardBatch, rejected: &[usize], now_ms: i64) -> Vec<usize> {
         if self.generations[0].len() >= GENERATION_SIZE || now_ms - self.started_ms > GENERATION_MS {
             self.generations[1] = std::mem::take(&mut self.generations[0]);
@@ -37,16 +40,18 @@ impl RejectedSeriesLog {
         // Entries stay, because the write may fail and be repeated.
         let was_rejected = |position: &usize| {
             let is_known = |key: u64| self.generations.iter().any(|keys| keys.contains(&key));
-            rejected.binary_search(position).is_err() && key(batch, *position).is_some_and(is_known)
+            rejected.binary_search(position).is_err()
+                && new_series_key(batch, *position).is_some_and(is_known)
         };
         let admitted = (0..batch.series.len()).filter(was_rejected).collect();
-        self.generations[0].extend(rejected.iter().filter_map(|position| key(batch, *position)));
+        self.generations[0].extend(rejected.iter().filter_map(|position| new_series_key(batch, *position)));
         admitted
     }
 }
 
-/// Marks the samples of the series at `positions` that have no start timestamp.
-pub(super) fn mark(batch: &mut ShardBatch, positions: &[usize]) {
+/// Sets the start timestamp to `ADMITTED_LATE` for those samples of the series at `positions` that
+/// have none.
+pub(super) fn mark_admitted_late(batch: &mut ShardBatch, positions: &[usize]) {
     batch.starts.resize(batch.samples.len(), 0);
     batch.histogram_starts.resize(batch.histograms.len(), 0);
     for position in positions {

@@ -8,45 +8,49 @@ use model::seam::Fence;
 use model::{Code, Failure, NodeId, ShardId};
 use storage::{Shard, StorageError};
 
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::messages::{Deletion, Replacement, Request, Response};
 use crate::raft::group::LeadError;
 use crate::shard::LocalShards;
-use crate::shard::route::{AttemptOutcome, no_leader};
+use crate::shard::route::{AttemptOutcome, no_leader_error};
 
-/// How long the leader of a shard may take for what it is asked to do.
-const LED_ANSWER: Duration = Duration::from_secs(5);
-/// How long a leadership may take to change hands.
-const TRANSFER: Duration = Duration::from_secs(3);
+/// How long a shard's leader may take to execute a request.
+const LEADER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a leadership transfer may take.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Hands the leadership of a shard that this node leads to the node `to`, or refuses where that node could not do anything
-/// with it: asking again would change nothing. One that is only behind may have caught up in a moment.
-pub(crate) async fn transfer_led(
+/// Transfers the leadership of a shard that this node leads to the node `to`.
+///
+/// Responds with `Refused` if that node's disk is full or its replica is unhealthy, because a retry
+/// would not help. A replica that merely lags causes a retryable error, as it may catch up soon.
+pub(crate) async fn transfer_leadership(
     local: &LocalShards,
     shard: ShardId,
     to: NodeId,
 ) -> Result<Response, LeadError> {
     let running = local.context.running_shards().into_iter().find(|(id, _)| *id == shard);
     let Some((_, group)) = running else { return Err(LeadError::NotLeader(None)) };
-    if group.leading().is_none() {
-        return Err(LeadError::NotLeader(group.leader().map(|(_, node)| node)));
+    if group.leader_term().is_none() {
+        return Err(LeadError::NotLeader(group.known_leader().map(|(_, node)| node)));
     }
     if to == local.context.node {
         return Ok(Response::Done);
     }
-    let (membership, name) = (group.membership(), local.context.name_of(to));
+
+    let (membership, name) = (group.membership(), local.context.node_name(to));
     let target =
         membership.voter_ids().find(|id| membership.get_node(id).is_some_and(|peer| peer.node == to.0));
     let Some(target) = target else {
         let reason = format!("shard {shard} has no voting replica on node {name}");
         return Err(LeadError::Failed(Failure::invalid(reason)));
     };
-    if !group.is_current(target) || !group.answers(target) {
+
+    if !group.is_follower_caught_up(target) || !group.is_follower_responsive(target) {
         let reason = format!("the replica of shard {shard} on node {name} is behind or unreachable");
-        return Err(LeadError::Failed(Failure::unavailable(reason, RETRY)));
+        return Err(LeadError::Failed(Failure::unavailable(reason, RETRY_AFTER)));
     }
-    if let Some(status) = local.status_of(to).await {
-        if status.is_full() {
+    if let Some(status) = local.request_status(to).await {
+        if status.is_disk_full() {
             return Ok(Response::Refused(format!("the disk of node {name} is full")));
         }
         if status.replicas.get(&target).is_some_and(|view| view.failed) {
@@ -54,30 +58,39 @@ pub(crate) async fn transfer_led(
             return Ok(Response::Refused(reason));
         }
     }
-    group.transfer(target, TRANSFER).await.map(|()| Response::Done).map_err(LeadError::Failed)
+
+    group
+        .transfer_leadership(target, TRANSFER_TIMEOUT)
+        .await
+        .map(|()| Response::Done)
+        .map_err(LeadError::Failed)
 }
 
-/// Gives buckets of scrape targets another owner in all shards. Nothing is written while a member is too old to know fences: its
-/// replicas would stop at them. Until then a scraper that was frozen may store what it finds after another one has its targets.
-pub(crate) async fn fence(local: &LocalShards, fence: &Fence) -> Result<(), Failure> {
-    if !local.context.cluster()?.knows_moves() {
+/// Commits a fence, which gives buckets of scrape targets a new owner, in all shards.
+///
+/// Writes nothing while a member's version does not support fences, because its replicas would stop
+/// at such an entry. Until then, a scraper that was frozen may store samples after another node has
+/// taken over its targets.
+pub(crate) async fn fence_all_shards(local: &LocalShards, fence: &Fence) -> Result<(), Failure> {
+    if !local.context.cluster_state()?.supports_moves() {
         return Ok(());
     }
-    let requests = local.context.map.load().all_shards().into_iter().map(|shard| async move {
-        ask_leader(local, shard, &Request::Fence { shard, fence: fence.clone() }).await
+    let requests = local.context.shard_map.load().all_shards().into_iter().map(|shard| async move {
+        execute_on_leader(local, shard, &Request::Fence { shard, fence: fence.clone() }).await
     });
     join_all(requests.collect::<Vec<_>>()).await.into_iter().collect()
 }
 
-/// Commits the entry that `plan` makes at the current time, if this node leads the shard.
-async fn propose_led(
+/// Commits the entry that `plan` builds for the current time, if this node leads the shard.
+async fn propose_as_leader(
     local: &LocalShards,
     shard: ShardId,
     plan: impl FnOnce(&Shard, i64) -> Result<Vec<u8>, StorageError>,
 ) -> Result<Response, LeadError> {
     let ready = local.ready_shards().into_iter().find(|(id, _)| *id == shard);
     let Some((_, handle)) = ready else { return Err(LeadError::NotLeader(None)) };
-    let term = handle.group.wait_leading(local.context.config.leader_wait).await?;
+    let term = handle.group.wait_for_leadership(local.context.config.leader_wait).await?;
+
     let entry =
         plan(&handle.shard, local.context.clock.now_ms()).map_err(|error| LeadError::Failed(error.into()))?;
     if !entry.is_empty() {
@@ -86,62 +99,69 @@ async fn propose_led(
     Ok(Response::Done)
 }
 
-/// Answers what only the leader of a shard can do.
-pub(crate) async fn carry_out_led(local: &LocalShards, request: &Request) -> Result<Response, Failure> {
-    let done = match request {
-        Request::Transfer { shard, to } => transfer_led(local, *shard, *to).await,
-        Request::Delete { shard, what: Deletion { tenant, selectors, range } } => {
-            propose_led(local, *shard, |shard, now| shard.plan_delete(tenant, selectors, *range, now)).await
+/// Executes a request that only the leader of a shard can handle.
+pub(crate) async fn execute_as_leader(local: &LocalShards, request: &Request) -> Result<Response, Failure> {
+    let result = match request {
+        Request::TransferLeader { shard, to } => transfer_leadership(local, *shard, *to).await,
+        Request::Delete { shard, deletion: Deletion { tenant, selectors, range } } => {
+            propose_as_leader(local, *shard, |shard, now| shard.plan_delete(tenant, selectors, *range, now))
+                .await
         }
-        Request::BeginReplacement { shard, what: Replacement { id, tenant, series, range } } => {
-            propose_led(local, *shard, |shard, now| {
+        Request::BeginReplacement { shard, replacement: Replacement { id, tenant, series, range } } => {
+            propose_as_leader(local, *shard, |shard, now| {
                 shard.plan_begin_replacement(*id, tenant, series, *range, now)
             })
             .await
         }
         Request::EndReplacement { shard, id } => {
-            propose_led(local, *shard, |shard, now| Ok(shard.plan_end_replacement(*id, now))).await
+            propose_as_leader(local, *shard, |shard, now| Ok(shard.plan_end_replacement(*id, now))).await
         }
         Request::Fence { shard, fence } => {
-            propose_led(local, *shard, |shard, now| Ok(shard.plan_fence(fence, now))).await
+            propose_as_leader(local, *shard, |shard, now| Ok(shard.plan_fence(fence, now))).await
         }
         _ => return Err(Failure::internal("unexpected request type for a shard leader")),
     };
-    match done {
+
+    match result {
         Ok(response) => Ok(response),
         Err(LeadError::NotLeader(node)) => Ok(Response::NotLeader(node)),
         Err(LeadError::Failed(failure)) => Err(failure),
     }
 }
 
-/// Has `request` carried out by whoever leads the shard, here or elsewhere. After a failure it may still be carried out.
-pub(crate) async fn ask_leader(
+/// Executes `request` on the shard's leader, local or remote. After an error, the request may still
+/// take effect.
+pub(crate) async fn execute_on_leader(
     local: &LocalShards,
     shard: ShardId,
     request: &Request,
 ) -> Result<(), Failure> {
     let context = &local.context;
-    if !context.cluster()?.replicas.contains_key(&shard) {
+    if !context.cluster_state()?.replicas.contains_key(&shard) {
         return Err(Failure::invalid(format!("there is no shard {shard}")));
     }
-    let limit = context.config.leader_wait * 2;
-    let done = local.at_leader(shard, limit, |node, left| async move {
+
+    let timeout = context.config.leader_wait * 2;
+    let result = local.retry_on_leader(shard, timeout, |node, remaining| async move {
         let response = if node == context.node {
-            carry_out_led(local, request).await
+            execute_as_leader(local, request).await
         } else {
-            context.request(node, request, left.min(LED_ANSWER)).await
+            context.send_request(node, request, remaining.min(LEADER_REQUEST_TIMEOUT)).await
         };
+
         match response {
             Ok(Response::Done) => AttemptOutcome::Done(Ok(())),
-            Ok(Response::NotLeader(leader)) => AttemptOutcome::Elsewhere(leader, no_leader(shard)),
-            Ok(Response::Refused(reason)) => AttemptOutcome::Done(Err(Failure::unavailable(reason, RETRY))),
+            Ok(Response::NotLeader(leader)) => AttemptOutcome::Retry(leader, no_leader_error(shard)),
+            Ok(Response::Refused(reason)) => {
+                AttemptOutcome::Done(Err(Failure::unavailable(reason, RETRY_AFTER)))
+            }
             Ok(_) => {
-                let reason = format!("node {} returned an unexpected response", context.name_of(node));
+                let reason = format!("node {} returned an unexpected response", context.node_name(node));
                 AttemptOutcome::Done(Err(Failure::internal(reason)))
             }
             Err(failure) if failure.code == Code::Invalid => AttemptOutcome::Done(Err(failure)),
-            Err(failure) => AttemptOutcome::Elsewhere(None, failure),
+            Err(failure) => AttemptOutcome::Retry(None, failure),
         }
     });
-    done.await?
+    result.await?
 }

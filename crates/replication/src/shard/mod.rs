@@ -2,7 +2,7 @@
 //!
 //! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (routing to any shard), [`leader`] (other leader
 //! operations), [`catch_up`] (snapshot transfer), [`compare`], [`contents`] and [`quarantine`] (consistency), [`corruption`],
-//! [`file_repair`], [`status`], [`tsdb_status`], [`ready`], [`restarts`], [`placement`] and [`placement_report`].
+//! [`file_repair`], [`status`], [`tsdb_status`], [`wait_for_replica`], [`restarts`], [`group_shards_by_node`] and [`placement_report`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::ReplicationError;
 use crate::context::Context;
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::maintenance::disk_size::DiskSize;
 use crate::maintenance::retention_report::UnaffectedDays;
 use crate::shard::compare::DivergedReplicas;
@@ -48,37 +48,38 @@ pub(crate) mod status;
 pub(crate) mod tsdb_status;
 pub(crate) mod write;
 
-/// Groups that replay at the same time, at least.
-const REPLAYS: usize = 3;
+/// The lower bound on how many shards may replay their logs concurrently.
+const MIN_CONCURRENT_REPLAYS: usize = 3;
 
-/// How far starting is.
+/// The startup progress of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Groups of this node.
+    /// The number of Raft groups on this node.
     pub groups: usize,
-    /// Those that lead, or have caught up with their leader.
+    /// The number of groups whose local replica leads or has caught up with its leader.
     pub ready: usize,
     /// Log entries still to be replayed in groups that have started.
     pub entries_left: u64,
-    /// Groups that cannot start, and why.
+    /// The name and the error of each group that cannot start.
     pub failed: Vec<(String, String)>,
-    /// What the node waits for before it belongs to a cluster; empty once it does.
+    /// The reason why the node is not a cluster member yet; empty once it is.
     pub waits_for: String,
 }
 
 impl Progress {
-    /// Whether everything is ready.
+    /// Whether the node is a cluster member and all its groups are ready.
     pub(crate) fn is_ready(&self) -> bool {
         self.waits_for.is_empty() && self.ready == self.groups
     }
 }
 
-/// What is left to do, as people are told.
+/// Describes the remaining startup work for operators.
 impl std::fmt::Display for Progress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if !self.waits_for.is_empty() {
             return f.write_str(&self.waits_for);
         }
+
         let Self { groups, ready, entries_left, .. } = self;
         write!(
             f,
@@ -88,14 +89,14 @@ impl std::fmt::Display for Progress {
     }
 }
 
-/// A shard on this node.
+/// The state of a shard's replica on this node.
 #[derive(Clone)]
 pub(crate) enum ShardState {
-    /// Replaying, catching up, or waiting for its turn to.
+    /// The replica is replaying its log, catching up, or waiting for a replay permit.
     Starting,
-    /// It takes reads and writes.
+    /// The replica serves reads and writes.
     Ready(Arc<ShardHandle>),
-    /// It cannot start.
+    /// The replica cannot serve, for the given reason.
     Failed(String),
 }
 
@@ -103,16 +104,16 @@ pub(crate) enum ShardState {
 pub(crate) struct LocalShards {
     pub(crate) context: Arc<Context>,
     pub(crate) shards: RwLock<BTreeMap<ShardId, ShardState>>,
-    /// Wakes those who wait for the node's groups.
+    /// Notifies waiters when the state of one of the node's groups changes.
     pub(crate) changed: watch::Sender<u64>,
-    /// Shards that replay at the same time.
-    turns: Semaphore,
-    pub(crate) waiting: Arc<PendingBytes>,
+    /// Limits how many shards replay their logs concurrently.
+    replay_permits: Semaphore,
+    pub(crate) pending_bytes: Arc<PendingBytes>,
     pub(crate) router: Router,
-    pub(crate) behind: LaggingReplicas,
-    pub(crate) differing: DivergedReplicas,
+    pub(crate) lagging: LaggingReplicas,
+    pub(crate) diverged: DivergedReplicas,
     pub(crate) digests: Digests,
-    pub(crate) damages: CorruptReplicas,
+    pub(crate) corrupt: CorruptReplicas,
     pub(crate) quarantine: Quarantine,
     pub(crate) connectivity: Connectivity,
     pub(crate) restarts: Restarts,
@@ -124,22 +125,23 @@ pub(crate) struct LocalShards {
 }
 
 impl LocalShards {
-    /// None of them runs yet.
+    /// Creates the set without any running replica, and loads the quarantine records from disk.
     pub(crate) fn new(context: &Arc<Context>) -> Result<Arc<Self>, ReplicationError> {
         let metrics = &context.metrics;
-        let quarantine = Quarantine::open(context.folder.dir().join("quarantine"))?;
+        let quarantine = Quarantine::open(context.data_dir.dir().join("quarantine"))?;
         metrics.quarantined.set(quarantine.len() as i64);
+
         Ok(Arc::new(Self {
             context: Arc::clone(context),
             shards: RwLock::default(),
             changed: watch::channel(0).0,
-            turns: Semaphore::new(REPLAYS.max(2 * context.config.apply_threads)),
-            waiting: PendingBytes::new(context.config.max_waiting_bytes, Arc::clone(metrics)),
+            replay_permits: Semaphore::new(MIN_CONCURRENT_REPLAYS.max(2 * context.config.apply_threads)),
+            pending_bytes: PendingBytes::new(context.config.max_waiting_bytes, Arc::clone(metrics)),
             router: Router::default(),
-            behind: LaggingReplicas::default(),
-            differing: DivergedReplicas::default(),
+            lagging: LaggingReplicas::default(),
+            diverged: DivergedReplicas::default(),
             digests: Digests::default(),
-            damages: CorruptReplicas::default(),
+            corrupt: CorruptReplicas::default(),
             quarantine,
             connectivity: Connectivity::default(),
             restarts: Restarts::default(),
@@ -151,13 +153,14 @@ impl LocalShards {
         }))
     }
 
-    pub(crate) fn set(&self, shard: ShardId, state: ShardState) {
+    pub(crate) fn set_state(&self, shard: ShardId, state: ShardState) {
         self.shards.write().insert(shard, state);
-        self.note_change();
+        self.notify_state_change();
     }
 
-    /// Wakes those who wait for the node's groups.
-    pub(crate) fn note_change(&self) {
+    /// Updates the metric of ready groups and notifies the tasks that wait for a group's state to
+    /// change.
+    pub(crate) fn notify_state_change(&self) {
         let progress = self.progress();
         self.context.metrics.ready_groups.set(i64::try_from(progress.ready).unwrap_or(i64::MAX));
         self.changed.send_modify(|n| *n += 1);
@@ -167,30 +170,33 @@ impl LocalShards {
         let shards = self.shards.read();
         let mut progress = Progress {
             groups: shards.len() + 1,
-            waits_for: self.context.waits_for.lock().clone(),
+            waits_for: self.context.waiting_reason.lock().clone(),
             ..Progress::default()
         };
-        if let Some(reason) = self.context.failure() {
+
+        if let Some(reason) = self.context.storage_failure() {
             progress.failed.push(("storage of this node".to_owned(), reason));
             return progress;
         }
+
         if let Some(reason) = self.context.membership_failure.lock().clone() {
             progress.failed.push(("meta group".to_owned(), reason));
         }
         if let Some(meta) = self.context.meta.load().as_ref() {
-            match meta.broken() {
+            match meta.fatal_error() {
                 Some(reason) => progress.failed.push(("meta group".to_owned(), reason)),
                 None => progress.ready += usize::from(self.context.is_caught_up(meta)),
             }
         }
-        for (id, local) in &*shards {
-            match local {
+
+        for (id, state) in &*shards {
+            match state {
                 ShardState::Starting => {}
-                ShardState::Ready(handle) => match handle.group.broken() {
+                ShardState::Ready(handle) => match handle.group.fatal_error() {
                     Some(reason) => progress.failed.push((format!("shard {id}"), reason)),
                     None => {
                         progress.ready += usize::from(self.context.is_caught_up(&handle.group));
-                        progress.entries_left += handle.group.replay_left();
+                        progress.entries_left += handle.group.unapplied_entry_count();
                     }
                 },
                 ShardState::Failed(reason) => progress.failed.push((format!("shard {id}"), reason.clone())),
@@ -199,9 +205,10 @@ impl LocalShards {
         progress
     }
 
-    /// The shard, waiting a bounded time while it starts.
-    pub(crate) async fn ready(&self, shard: ShardId) -> Result<Arc<ShardHandle>, Failure> {
-        let look = || match self.shards.read().get(&shard) {
+    /// Returns the handle of the shard's local replica, waiting up to `leader_wait` while it
+    /// starts.
+    pub(crate) async fn wait_for_replica(&self, shard: ShardId) -> Result<Arc<ShardHandle>, Failure> {
+        let try_get = || match self.shards.read().get(&shard) {
             None if self.context.cluster.load().is_none() => None,
             None => {
                 Some(Err(Failure::new(model::Code::WrongOwner, format!("shard {shard} is not on this node"))))
@@ -213,41 +220,43 @@ impl LocalShards {
             ))),
             Some(ShardState::Starting) => None,
         };
-        if let Some(found) = look() {
-            return found;
+        if let Some(result) = try_get() {
+            return result;
         }
+
         let mut changed = self.changed.subscribe();
         let wait = async {
             loop {
-                if let Some(found) = look() {
-                    return found;
+                if let Some(result) = try_get() {
+                    return result;
                 }
                 if changed.changed().await.is_err() {
-                    return Err(Failure::unavailable("the node is stopping", RETRY));
+                    return Err(Failure::unavailable("the node is stopping", RETRY_AFTER));
                 }
             }
         };
-        let late = || {
-            let reason = match &*self.context.waits_for.lock() {
+
+        let timed_out = || {
+            let reason = match &*self.context.waiting_reason.lock() {
                 waits if waits.is_empty() => format!("shard {shard} is still catching up"),
                 waits => format!("this node does not belong to a cluster yet: {waits}"),
             };
-            Err(Failure::unavailable(reason, RETRY))
+            Err(Failure::unavailable(reason, RETRY_AFTER))
         };
-        tokio::time::timeout(self.context.config.leader_wait, wait).await.unwrap_or_else(|_| late())
+        tokio::time::timeout(self.context.config.leader_wait, wait).await.unwrap_or_else(|_| timed_out())
     }
 
-    /// The shards that are ready.
+    /// Returns the handles of all local replicas that are ready.
     pub(crate) fn ready_shards(&self) -> Vec<(ShardId, Arc<ShardHandle>)> {
         let shards = self.shards.read();
-        let ready = shards.iter().filter_map(|(id, local)| match local {
+        let ready = shards.iter().filter_map(|(id, state)| match state {
             ShardState::Ready(handle) => Some((*id, Arc::clone(handle))),
             ShardState::Starting | ShardState::Failed(_) => None,
         });
         ready.collect()
     }
 
-    /// This node's replica of the shard, if it is ready.
+    /// Returns this node's replica of the shard, if it is ready and not quarantined.
     pub(crate) fn ready_replica(&self, shard: ShardId) -> Option<Arc<ShardHandle>> {
         match self.shards.read().get(&shard) {
             Some(ShardState::Ready(handle)) if !self.quarantine.contains(handle.group.id.0) => {
@@ -257,10 +266,10 @@ impl LocalShards {
         }
     }
 
-    /// Flushes everything with one flush of the database.
+    /// Flushes all ready shards with a single flush of the database.
     pub(crate) fn flush_all(&self) -> Result<(), Failure> {
         let shards: Vec<Arc<Shard>> =
             self.ready_shards().into_iter().map(|(_, h)| Arc::clone(&h.shard)).collect();
-        self.context.store.flush(&shards).map_err(|error| self.context.explain(error.into()))
+        self.context.store.flush(&shards).map_err(|error| self.context.prefer_storage_failure(error.into()))
     }
 }

@@ -8,98 +8,104 @@ use model::seam::ReplicaView;
 use model::{NodeId, ReplicaId, ShardId};
 use topology::moves::{Layout, NodeCapacity, ShardReplicas};
 use topology::replicas::Site;
-use topology::space::{NodeSpace, Space, headroom};
+use topology::space::{NodeSpace, Space, headroom_for_retention};
 
 use crate::context::Context;
 use crate::maintenance::retention_record;
-use crate::messages::status::{DiskSpace, OwnStatus};
+use crate::messages::status::{DiskSpace, NodeStatus};
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
 use crate::raft::target::Target;
 use crate::shard::LocalShards;
 
-/// The most replicas that move to one node at a time.
-const AT_ONCE: usize = 2;
+/// The maximum number of replicas that move to one node at a time.
+const MAX_CONCURRENT_MOVES: usize = 2;
 /// How long a node may take to report the sizes of its replicas.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const LOADS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// By shard: bytes on disk, and series in memory.
+/// The bytes on disk and the number of series in memory, by shard.
 pub(crate) type Loads = BTreeMap<ShardId, (u64, u64)>;
 
-/// What one node has reported.
+/// The status and the replica sizes that one node has reported.
 struct NodeReport {
-    status: OwnStatus,
+    status: NodeStatus,
     loads: Loads,
 }
 
 impl NodeReport {
-    fn view(&self, replica: ReplicaId) -> ReplicaView {
+    fn replica_view(&self, replica: ReplicaId) -> ReplicaView {
         self.status.replicas.get(&replica.0).copied().unwrap_or_default()
     }
 }
 
-/// The layout according to the meta state alone, without sizes.
-pub(crate) fn layout(cluster: &Cluster) -> Layout {
-    let nodes = cluster.storing().map(|(node, member)| {
-        let room = match () {
+/// Builds the layout from the meta state alone, without sizes.
+pub(crate) fn layout_from_meta(cluster: &Cluster) -> Layout {
+    let nodes = cluster.storage_members().map(|(node, member)| {
+        let capacity = match () {
             () if cluster.lost.contains(&node) => NodeCapacity::Lost,
             () if cluster.drained.contains(&node) => NodeCapacity::Drained,
             () => NodeCapacity::Open,
         };
-        (node, (Site { node, zone: member.zone.clone() }, room))
+        (node, (Site { node, zone: member.zone.clone() }, capacity))
     });
     let mut layout = Layout {
         nodes: nodes.collect(),
-        factor: cluster.settings.replication_factor(),
-        at_once: AT_ONCE,
+        replication_factor: cluster.settings.replication_factor(),
+        max_incoming_transfers: MAX_CONCURRENT_MOVES,
         ..Layout::default()
     };
-    for (shard, of_shard) in &cluster.replicas {
+
+    for (shard, replicas) in &cluster.replicas {
         let leaving: BTreeSet<NodeId> =
-            of_shard.values().filter(|placed| placed.leaving).map(|placed| placed.node).collect();
-        // The one that was placed last is on its way.
-        if let (false, Some((_, placed))) = (leaving.is_empty(), cluster.staying(*shard).last()) {
-            *layout.arriving.entry(placed.node).or_default() += 1;
+            replicas.values().filter(|placed| placed.leaving).map(|placed| placed.node).collect();
+        // While a replica is leaving, the most recently placed one is still arriving.
+        if let (false, Some((_, placed))) = (leaving.is_empty(), cluster.staying_replicas(*shard).last()) {
+            *layout.incoming_transfers.entry(placed.node).or_default() += 1;
         }
-        let on = cluster.staying(*shard).map(|(_, placed)| placed.node).collect();
-        layout.shards.insert(*shard, ShardReplicas { on, leaving, ..ShardReplicas::default() });
+        let staying_nodes = cluster.staying_replicas(*shard).map(|(_, placed)| placed.node).collect();
+        layout
+            .shards
+            .insert(*shard, ShardReplicas { nodes: staying_nodes, leaving, ..ShardReplicas::default() });
     }
-    layout.weigh(&BTreeMap::new());
+
+    layout.set_shard_weights(&BTreeMap::new());
     layout
 }
 
-/// The layout with the health and sizes that the nodes report now.
-pub(crate) async fn survey(local: &LocalShards, cluster: &Cluster) -> (Layout, Loads) {
+/// Builds the layout with the health and sizes that the reachable nodes currently report.
+pub(crate) async fn collect_layout(local: &LocalShards, cluster: &Cluster) -> (Layout, Loads) {
     // Timeouts of unreachable nodes would slow down reconciliation for as long as a shard waits.
-    let mut reachable = local.context.reached();
+    let mut reachable = local.context.reachable_members();
     reachable.insert(local.context.node);
-    let nodes = cluster.storing().map(|(node, _)| node).filter(|node| reachable.contains(node));
+    let nodes = cluster.storage_members().map(|(node, _)| node).filter(|node| reachable.contains(node));
     let requests: Vec<_> = nodes.map(|node| request_report(local, node)).collect();
     let reports: BTreeMap<NodeId, NodeReport> = join_all(requests).await.into_iter().flatten().collect();
 
-    let mut layout = layout(cluster);
+    let mut layout = layout_from_meta(cluster);
     for (node, (_, capacity)) in &mut layout.nodes {
-        if *capacity == NodeCapacity::Open && reports.get(node).is_none_or(|report| report.status.is_full()) {
+        if *capacity == NodeCapacity::Open
+            && reports.get(node).is_none_or(|report| report.status.is_disk_full())
+        {
             *capacity = NodeCapacity::Closed;
         }
     }
 
     let mut loads = Loads::new();
     for (shard, replicas) in &mut layout.shards {
-        replicas.stuck = true;
+        replicas.is_leaderless = true;
         for (replica, placed) in &cluster.replicas[shard] {
             let Some(report) = reports.get(&placed.node) else { continue };
-            let view = report.view(*replica);
-            replicas.stuck &= !view.leads;
+            let view = report.replica_view(*replica);
+            replicas.is_leaderless &= !view.is_leader;
 
             // A replica that is still catching up is smaller than its shard.
-            if let Some((bytes, series)) = report.loads.get(shard).filter(|_| view.ready && view.votes) {
+            if let Some((bytes, series)) = report.loads.get(shard).filter(|_| view.ready && view.is_voter) {
                 let load = loads.entry(*shard).or_default();
                 *load = (load.0.max(*bytes), load.1.max(*series));
             }
         }
     }
-    layout.weigh(&loads);
+    layout.set_shard_weights(&loads);
 
     let nodes = reports.iter().filter_map(|(node, report)| {
         Some((*node, node_space(&local.context, cluster, *node, report, &loads)?))
@@ -107,7 +113,7 @@ pub(crate) async fn survey(local: &LocalShards, cluster: &Cluster) -> (Layout, L
     let shards = loads.iter().map(|(shard, (bytes, _))| (*shard, *bytes));
     let mut space = Space { nodes: nodes.collect(), shards: shards.collect() };
     // Under a suspended limit, a full node does not mean that the cluster is bounded by size.
-    if retention_record::stored(&local.context).is_none_or(|(_, state)| !state.is_limit_suspended) {
+    if retention_record::load_record(&local.context).is_none_or(|(_, state)| !state.is_limit_suspended) {
         space.reduce_headroom_to_fullest_node();
     }
     layout.space = Some(space);
@@ -119,13 +125,16 @@ async fn request_report(local: &LocalShards, node: NodeId) -> Option<(NodeId, No
     let context = &local.context;
     let loads = async {
         if node == context.node {
-            return loads_here(context).await;
+            return local_loads(context).await;
         }
-        match context.request(node, &Request::Loads, TIMEOUT.max(context.raft.times.answer)).await {
+        match context
+            .send_request(node, &Request::Loads, LOADS_TIMEOUT.max(context.raft.timeouts.rpc_timeout))
+            .await
+        {
             Ok(Response::Loads(loads)) => loads,
             response => {
                 tracing::debug!(
-                    node = context.name_of(node),
+                    node = context.node_name(node),
                     ?response,
                     "failed to get the sizes of a node's replicas"
                 );
@@ -134,12 +143,13 @@ async fn request_report(local: &LocalShards, node: NodeId) -> Option<(NodeId, No
         }
     };
 
-    let (status, loads) = join(local.status_of(node), loads).await;
+    let (status, loads) = join(local.request_status(node), loads).await;
     let loads = loads.into_iter().map(|(shard, bytes, series)| (shard, (bytes, series))).collect();
     Some((node, NodeReport { status: status?, loads }))
 }
 
-/// `None` if the size of the node's disk or of one of its replicas is unknown.
+/// Returns the used and available space of a node, or `None` if the size of its disk or of one of
+/// its replicas is unknown.
 fn node_space(
     context: &Context,
     cluster: &Cluster,
@@ -153,47 +163,49 @@ fn node_space(
     let mut used = 0;
     for (shard, replica, _) in cluster.replicas_on(node) {
         // A shard without a quorum has no ready replica, and does not grow.
-        let own = report.loads.get(&shard).filter(|_| report.view(replica).votes);
-        used += loads.get(&shard).max(own)?.0;
+        let local_load = report.loads.get(&shard).filter(|_| report.replica_view(replica).is_voter);
+        used += loads.get(&shard).max(local_load)?.0;
     }
 
     Some(NodeSpace {
         used,
         capacity: stored.saturating_add(disk.free),
         limit: size_limit(context, cluster, disk),
-        headroom: headroom(cluster.settings.retention_or_default()),
+        headroom: headroom_for_retention(cluster.settings.retention_or_default()),
     })
 }
 
-/// The size limit of a node with this disk. While a change is pending, the lower value counts.
+/// Returns the size limit in bytes of a node with this disk. While a change is pending, the lower
+/// value applies.
 pub(crate) fn size_limit(context: &Context, cluster: &Cluster, disk: DiskSpace) -> Option<u64> {
-    let in_force = retention_record::stored(context).map(|(_, state)| state.limit.value);
+    let in_force = retention_record::load_record(context).map(|(_, state)| state.limit.value);
     let limits = in_force.into_iter().chain([cluster.settings.size_limit()]);
 
-    limits.filter_map(|limit| limit.bytes(disk.total)).min()
+    limits.filter_map(|limit| limit.to_bytes(disk.total)).min()
 }
 
-/// This node's disk, if its size is known.
+/// Returns the total and free space of this node's disk, if its size is known.
 pub(crate) fn disk_space(context: &Context) -> Option<DiskSpace> {
     #[cfg(test)]
     if let total @ 1.. = context.config.simulated_disk.load(std::sync::atomic::Ordering::Relaxed) {
         return Some(DiskSpace { total, free: total.saturating_sub(context.store.disk_bytes()) });
     }
 
-    let total = context.guard.total();
-    (total > 0).then(|| DiskSpace { total, free: context.guard.room() })
+    let total = context.disk_guard.total_bytes();
+    (total > 0).then(|| DiskSpace { total, free: context.disk_guard.usable_bytes() })
 }
 
-/// What this node's replicas cost it.
-pub(crate) async fn loads_here(context: &Context) -> Vec<(ShardId, u64, u64)> {
+/// Returns the shard id, the bytes on disk and the number of series in memory of each local
+/// replica.
+pub(crate) async fn local_loads(context: &Context) -> Vec<(ShardId, u64, u64)> {
     let shards = context.running_shards().into_iter().filter_map(|(id, group)| match group.target() {
         Target::Shard(shard) => Some((id, std::sync::Arc::clone(shard))),
         Target::Meta(_) => None,
     });
     let shards: Vec<_> = shards.collect();
-    let weigh = move || {
-        let loads = shards.iter().map(|(id, shard)| (*id, shard.load()));
+    let measure_loads = move || {
+        let loads = shards.iter().map(|(id, shard)| (*id, shard.resource_usage()));
         loads.map(|(id, (bytes, series))| (id, bytes, series)).collect()
     };
-    context.raft.pool.run_blocking(weigh).await.unwrap_or_default()
+    context.raft.pool.run_blocking(measure_loads).await.unwrap_or_default()
 }

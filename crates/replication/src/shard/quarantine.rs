@@ -1,11 +1,10 @@
 //! Quarantine: a replica whose state differs from the quorum's stops serving and is rebuilt (I7, I17).
 //!
-//! ```text
-//! found ── noted on disk, no reads, leadership handed over ──► kept aside ──► fetched ──► replica starts again
-//!   ▲                                                                                            │
-//!   └───────────────────────────── still differs ◄── compared with a quorum ◄────────────────────┘
-//!                                                      └── equal: the note goes, it serves
-//! ```
+//! 1. The quarantine is recorded on disk, reads are blocked, and the leadership is transferred.
+//! 2. The old state is saved, a snapshot is fetched from a healthy replica, and the replica
+//!    restarts on it.
+//! 3. The replica is compared with a quorum. If it is equal, the record is removed and it serves
+//!    again; otherwise step 2 repeats.
 //!
 //! Its log and votes are correct and only the applied state is not, so it keeps voting and following but is never elected.
 //! The log above the fetched state is kept, so no acknowledged write loses a replica. The old state stays in `quarantine/`
@@ -28,44 +27,45 @@ use crate::data_dir::write_synced;
 use crate::raft::group::Group;
 use crate::raft::install;
 use crate::raft::target::Target;
-use crate::shard::start::{serve, start_replica};
+use crate::shard::start::{serve_when_caught_up, start_replica};
 use crate::shard::{LocalShards, ShardState, catch_up, compare};
 
-/// Between two attempts to get the state anew.
-const PAUSE: Duration = Duration::from_secs(2);
+/// The delay between two attempts to rebuild a quarantined replica.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a replica may take to catch up before it is compared.
-const CATCH_UP: Duration = Duration::from_secs(60);
-/// How long a leadership may take to change hands.
-const TRANSFER: Duration = Duration::from_secs(3);
-/// States that are kept aside, at most: the newest.
-const KEPT: usize = 3;
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a leadership transfer may take.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum number of diverged states that are saved for inspection. The newest ones are kept.
+const MAX_SAVED_STATES: usize = 3;
 
-/// Why a replica is in quarantine.
+/// The persistent record of why a replica is in quarantine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct QuarantineRecord {
     pub(crate) shard: ShardId,
     pub(crate) replica: u64,
-    /// The entry at which it differed.
+    /// The log index at which the replica's state differed.
     pub(crate) index: u64,
-    /// The hash of its state there.
-    pub(crate) here: u64,
-    /// The majority's.
-    pub(crate) right: u64,
-    /// The replicas that had it.
+    /// The replica's state hash at `index`.
+    pub(crate) local_hash: u64,
+    /// The quorum's state hash at `index`.
+    pub(crate) quorum_hash: u64,
+    /// The replicas whose state had the quorum's hash.
     pub(crate) healthy: Vec<u64>,
-    /// When it was found, ms.
-    pub(crate) found_ms: i64,
-    /// Whether its state was fetched since, and is to be compared.
-    pub(crate) fetched: bool,
+    /// The time at which the divergence was detected, in Unix milliseconds.
+    pub(crate) detected_ms: i64,
+    /// Whether a snapshot has replaced the replica's state since, so that only the comparison with
+    /// the quorum remains.
+    pub(crate) is_fetched: bool,
 }
 
 impl QuarantineRecord {
-    /// What people are told.
+    /// Describes the quarantine for operators and clients.
     fn reason(&self) -> String {
         format!(
             "the local replica of shard {} is in quarantine: at log entry {} its state {:016x} differed from the quorum's, \
              {:016x}; it is being fetched again from another node",
-            self.shard, self.index, self.here, self.right
+            self.shard, self.index, self.local_hash, self.quorum_hash
         )
     }
 
@@ -76,113 +76,120 @@ impl QuarantineRecord {
             self.shard.0,
             self.replica,
             self.index,
-            self.here,
-            self.right,
+            self.local_hash,
+            self.quorum_hash,
             healthy.join(","),
-            self.found_ms,
-            self.fetched
+            self.detected_ms,
+            self.is_fetched
         )
     }
 
     fn decode(text: &str) -> Option<Self> {
         let mut words = text.strip_suffix('\n')?.split(' ');
-        let note = Self {
+        let record = Self {
             shard: ShardId(words.next()?.parse().ok()?),
             replica: words.next()?.parse().ok()?,
             index: words.next()?.parse().ok()?,
-            here: u64::from_str_radix(words.next()?, 16).ok()?,
-            right: u64::from_str_radix(words.next()?, 16).ok()?,
+            local_hash: u64::from_str_radix(words.next()?, 16).ok()?,
+            quorum_hash: u64::from_str_radix(words.next()?, 16).ok()?,
             healthy: words.next()?.split(',').map(|id| id.parse().ok()).collect::<Option<_>>()?,
-            found_ms: words.next()?.parse().ok()?,
-            fetched: words.next()?.parse().ok()?,
+            detected_ms: words.next()?.parse().ok()?,
+            is_fetched: words.next()?.parse().ok()?,
         };
-        words.next().is_none().then_some(note)
+        words.next().is_none().then_some(record)
     }
 }
 
-/// The replicas here that are in quarantine, by replica; on disk too, a file each.
+/// The quarantined local replicas, by replica id. Each record is also stored in a file.
 #[derive(Debug, Default)]
 pub(crate) struct Quarantine {
     dir: PathBuf,
-    notes: Mutex<BTreeMap<u64, QuarantineRecord>>,
+    records: Mutex<BTreeMap<u64, QuarantineRecord>>,
 }
 
 impl Quarantine {
-    /// Reads the notes in `dir`, which need not be there.
+    /// Loads the quarantine records from `dir`, which need not exist.
     pub(crate) fn open(dir: PathBuf) -> Result<Self, ReplicationError> {
-        let failed = |what| ReplicationError::io(dir.display().to_string(), what);
-        let mut notes = BTreeMap::new();
-        for name in names(&dir).map_err(failed("list"))?.into_iter().filter(|name| name.starts_with("note-"))
+        let failed = |operation| ReplicationError::io(dir.display().to_string(), operation);
+        let mut records = BTreeMap::new();
+        for name in sorted_file_names(&dir)
+            .map_err(failed("list"))?
+            .into_iter()
+            .filter(|name| name.starts_with("note-"))
         {
             let path = dir.join(&name);
             let text = std::fs::read_to_string(&path).map_err(failed("read quarantine record"))?;
-            let damaged = || ReplicationError::Meta(format!("{} is corrupt; remove it", path.display()));
-            let note = QuarantineRecord::decode(&text).ok_or_else(damaged)?;
-            notes.insert(note.replica, note);
+            let corrupt = || ReplicationError::Meta(format!("{} is corrupt; remove it", path.display()));
+            let record = QuarantineRecord::decode(&text).ok_or_else(corrupt)?;
+            records.insert(record.replica, record);
         }
-        Ok(Self { dir, notes: Mutex::new(notes) })
+        Ok(Self { dir, records: Mutex::new(records) })
     }
 
     pub(crate) fn contains(&self, replica: u64) -> bool {
-        self.notes.lock().contains_key(&replica)
+        self.records.lock().contains_key(&replica)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.notes.lock().len()
+        self.records.lock().len()
     }
 
-    /// Why that replica serves nothing, if it is in here.
+    /// Returns why the replica does not serve, if it is quarantined.
     pub(crate) fn reason(&self, replica: u64) -> Option<String> {
-        self.notes.lock().get(&replica).map(QuarantineRecord::reason)
+        self.records.lock().get(&replica).map(QuarantineRecord::reason)
     }
 
-    /// Why one of them serves nothing.
-    pub(crate) fn any(&self) -> Option<String> {
-        self.notes.lock().values().next().map(QuarantineRecord::reason)
+    /// Returns the reason for the quarantine of one replica, if any is quarantined.
+    pub(crate) fn first_reason(&self) -> Option<String> {
+        self.records.lock().values().next().map(QuarantineRecord::reason)
     }
 
-    /// Whether this node's replica of the shard is in here.
-    pub(crate) fn holds(&self, shard: ShardId) -> bool {
-        self.notes.lock().values().any(|note| note.shard == shard)
+    /// Whether this node's replica of the shard is quarantined.
+    pub(crate) fn contains_shard(&self, shard: ShardId) -> bool {
+        self.records.lock().values().any(|record| record.shard == shard)
     }
 
-    /// A replica has left this node: nothing is to be made right any more.
-    pub(crate) fn forget(&self, replica: u64) -> std::io::Result<()> {
-        if self.notes.lock().remove(&replica).is_none() {
+    /// Removes the record of a replica that has left this node and therefore needs no rebuild.
+    pub(crate) fn remove_record(&self, replica: u64) -> std::io::Result<()> {
+        if self.records.lock().remove(&replica).is_none() {
             return Ok(());
         }
-        match std::fs::remove_file(self.note_path(replica)) {
+        match std::fs::remove_file(self.record_path(replica)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
 
-    fn note_path(&self, replica: u64) -> PathBuf {
+    fn record_path(&self, replica: u64) -> PathBuf {
         self.dir.join(format!("note-{replica:016x}"))
     }
 
-    fn write(&self, note: &QuarantineRecord) -> std::io::Result<()> {
+    fn write_record(&self, record: &QuarantineRecord) -> std::io::Result<()> {
         std::fs::create_dir_all(&self.dir)?;
-        write_synced(&self.dir, &self.note_path(note.replica), note.encode().as_bytes())
+        write_synced(&self.dir, &self.record_path(record.replica), record.encode().as_bytes())
     }
 
-    /// Where the state is kept that was found wrong: of one that was found later the name comes later.
-    fn kept_dir(&self, note: &QuarantineRecord) -> PathBuf {
-        self.dir.join(format!("state-{:015}-shard-{}-replica-{}", note.found_ms, note.shard, note.replica))
+    /// Returns the directory for the saved state of a diverged replica. The names sort by detection
+    /// time.
+    fn saved_state_dir(&self, record: &QuarantineRecord) -> PathBuf {
+        self.dir.join(format!(
+            "state-{:015}-shard-{}-replica-{}",
+            record.detected_ms, record.shard, record.replica
+        ))
     }
 
-    /// Takes note of whether the state was fetched.
+    /// Records, in memory and on disk, whether a snapshot has replaced the replica's state.
     fn set_fetched(&self, replica: u64, fetched: bool) -> std::io::Result<()> {
-        let note = self.notes.lock().get_mut(&replica).map(|note| {
-            note.fetched = fetched;
-            note.clone()
+        let record = self.records.lock().get_mut(&replica).map(|record| {
+            record.is_fetched = fetched;
+            record.clone()
         });
-        note.map_or(Ok(()), |note| self.write(&note))
+        record.map_or(Ok(()), |record| self.write_record(&record))
     }
 }
 
-/// The names in a folder, in order; none where it is not there.
-fn names(dir: &Path) -> std::io::Result<Vec<String>> {
+/// Returns the sorted file names in a directory, or none if it does not exist.
+fn sorted_file_names(dir: &Path) -> std::io::Result<Vec<String>> {
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
@@ -193,54 +200,70 @@ fn names(dir: &Path) -> std::io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Takes a replica out of service whose state is wrong, and has it made right in the background.
-pub(crate) async fn begin(
+/// Takes a diverged replica out of service and rebuilds it in the background.
+pub(crate) async fn quarantine_replica(
     local: &Arc<LocalShards>,
     group: &Arc<Group>,
     shard: &Arc<Shard>,
-    note: QuarantineRecord,
+    record: QuarantineRecord,
 ) {
-    let (id, replica, reason) = (note.shard, note.replica, note.reason());
-    if local.quarantine.notes.lock().insert(replica, note.clone()).is_some() {
+    let (id, replica, reason) = (record.shard, record.replica, record.reason());
+    if local.quarantine.records.lock().insert(replica, record.clone()).is_some() {
         return;
     }
-    // From here on nothing is read from it, also by queries under way.
-    shard.withhold(Some(reason.clone()));
+
+    // From now on all reads from the replica fail, including those of running queries.
+    shard.block_reads(Some(reason.clone()));
     local.context.metrics.quarantines.inc();
-    compare::note_metrics(local);
-    tracing::error!(shard = id.0, replica, index = note.index, %reason, "quarantining a replica");
-    let (noted, noting) = (note.clone(), Arc::clone(local));
-    let written = local.context.raft.pool.run_blocking(move || noting.quarantine.write(&noted)).await;
+    compare::update_divergence_metrics(local);
+    tracing::error!(shard = id.0, replica, index = record.index, %reason, "quarantining a replica");
+
+    let (task_record, task_local) = (record.clone(), Arc::clone(local));
+    let written =
+        local.context.raft.pool.run_blocking(move || task_local.quarantine.write_record(&task_record)).await;
     if let Err(error) = written.and_then(|done| done.map_err(|e| Failure::internal(e.to_string()))) {
-        // Until the next start it is in quarantine all the same; then it will be found again.
+        // The quarantine still lasts until the next restart; after that, the divergence is detected
+        // again.
         tracing::error!(shard = id.0, %error, "failed to record the quarantine of a replica");
     }
+
     group.raft().runtime_config().elect(false);
-    if let Some(to) = group.successor(|replica| note.healthy.contains(&replica))
-        && let Err(failure) = group.transfer(to, TRANSFER).await
+    if let Some(to) = group.choose_successor(|replica| record.healthy.contains(&replica))
+        && let Err(failure) = group.transfer_leadership(to, TRANSFER_TIMEOUT).await
     {
-        // It ends when the replica is started again.
-        tracing::warn!(shard = id.0, %failure, "failed to transfer the leadership of a quarantined replica");
+        // The leadership ends anyway when the replica restarts.
+        tracing::warn!(shard = id.0, error = %failure, "failed to transfer the leadership of a quarantined replica");
     }
-    local.set(id, ShardState::Failed(reason));
+
+    local.set_state(id, ShardState::Failed(reason));
     let local = Arc::clone(local);
-    local.context.raft.data.clone().spawn(async move { cure(&local, id, ReplicaId(replica)).await });
+    local
+        .context
+        .raft
+        .data_runtime
+        .clone()
+        .spawn(async move { rebuild_quarantined_replica(&local, id, ReplicaId(replica)).await });
 }
 
-/// Makes a replica in quarantine right, for as long as that takes; then it serves.
-pub(crate) async fn cure(local: &Arc<LocalShards>, shard: ShardId, replica: ReplicaId) {
+/// Rebuilds a quarantined replica and returns it to service. Retries until that succeeds or the
+/// node stops.
+pub(crate) async fn rebuild_quarantined_replica(
+    local: &Arc<LocalShards>,
+    shard: ShardId,
+    replica: ReplicaId,
+) {
     let mut attempt = 0;
     while !local.context.stopping.load(Ordering::Relaxed) {
-        match attempt_cure(local, shard, replica, attempt).await {
+        match try_rebuild(local, shard, replica, attempt).await {
             Ok(()) => return,
             Err(error) => tracing::warn!(shard = shard.0, %error, "a replica stays in quarantine"),
         }
         attempt += 1;
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-async fn attempt_cure(
+async fn try_rebuild(
     local: &Arc<LocalShards>,
     id: ShardId,
     replica: ReplicaId,
@@ -248,147 +271,175 @@ async fn attempt_cure(
 ) -> Result<(), ReplicationError> {
     let name = format!("shard {id}");
     let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(&name, reason);
-    let note = local.quarantine.notes.lock().get(&replica.0).cloned();
-    let Some(note) = note else { return Ok(()) };
+    let record = local.quarantine.records.lock().get(&replica.0).cloned();
+    let Some(record) = record else { return Ok(()) };
+
     let running = local.context.groups.read().get(&replica.0).cloned();
     let group = match running {
         Some(group) => group,
-        // It was to be started again before, and that failed.
+        // An earlier attempt stopped the replica and failed to restart it.
         None => start_replica(local, id, replica, None).await?.0,
     };
     let Target::Shard(shard) = group.target().clone() else { return Ok(()) };
-    let group = if note.fetched {
+
+    let group = if record.is_fetched {
         group
     } else {
-        keep(local, &shard, &note).await;
-        let others = compare::others(&group);
-        let from =
-            source(&group, &others, &note, attempt).ok_or_else(|| failed(&"no healthy replica is known"))?;
-        replace(local, id, &group, from).await?
+        save_diverged_state(local, &shard, &record).await;
+        let others = compare::other_members(&group);
+        let from = pick_snapshot_source(&group, &others, &record, attempt)
+            .ok_or_else(|| failed(&"no healthy replica is known"))?;
+        replace_state_from_peer(local, id, &group, from).await?
     };
-    if !is_right(&local.context, &group).await? {
-        set_fetched(local, replica, false).await?;
+    if !catch_up_and_verify(&local.context, &group).await? {
+        persist_fetched_flag(local, replica, false).await?;
         return Err(failed(&"the fetched state also differs from the quorum's"));
     }
-    let (path, dir) = (local.quarantine.note_path(replica.0), local.quarantine.dir.clone());
+
+    let (path, dir) = (local.quarantine.record_path(replica.0), local.quarantine.dir.clone());
     let removed = local.context.raft.pool.run_blocking(move || match std::fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
         _ => std::fs::File::open(dir)?.sync_all(),
     });
     removed.await.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
-    local.quarantine.notes.lock().remove(&replica.0);
-    compare::note_metrics(local);
-    shard.withhold(None);
+
+    local.quarantine.records.lock().remove(&replica.0);
+    compare::update_divergence_metrics(local);
+    shard.block_reads(None);
     group.raft().runtime_config().elect(true);
     tracing::info!(shard = id.0, "a replica matches the quorum again and leaves quarantine");
-    serve(local, id, group, shard).await
+    serve_when_caught_up(local, id, group, shard).await
 }
 
-/// Has the state of a replica fetched from the node `from`, and the replica started again over it.
-async fn replace(
+/// Fetches a snapshot from the node `from` and restarts the replica on it.
+async fn replace_state_from_peer(
     local: &Arc<LocalShards>,
     id: ShardId,
     group: &Arc<Group>,
     from: NodeId,
 ) -> Result<Arc<Group>, ReplicationError> {
     let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(&group.name, reason);
-    let (key, dir) = (group.id, local.context.folder.incoming_dir(group.id.0));
-    let replica = ReplicaId(key.0);
-    let _one = group.catching_up().lock().await;
-    let fetched = catch_up::fetch(&local.context, Subject::Shard(id), &group.name, &dir, from).await;
-    let at = install::place_of(&fetched.map_err(|error| failed(&error))?)?;
-    let at = at.ok_or_else(|| failed(&"the fetched state is empty"))?;
+    let (group_id, dir) = (group.id, local.context.data_dir.incoming_dir(group.id.0));
+    let replica = ReplicaId(group_id.0);
+
+    let _transfer_guard = group.catch_up_lock().lock().await;
+    let fetched = catch_up::fetch_snapshot(&local.context, Subject::Shard(id), &group.name, &dir, from).await;
+    let snapshot_log_id = install::snapshot_log_id(&fetched.map_err(|error| failed(&error))?)?;
+    let snapshot_log_id = snapshot_log_id.ok_or_else(|| failed(&"the fetched state is empty"))?;
     if local.context.stopping.load(Ordering::Relaxed) {
         return Err(failed(&"the node is stopping"));
     }
-    local.context.groups.write().remove(&key.0);
-    group.end(&local.context.raft.pool).await;
+
+    local.context.groups.write().remove(&group_id.0);
+    group.stop_and_drain(&local.context.raft.pool).await;
     let log = Arc::clone(&local.context.log);
-    let given_up = local.context.raft.pool.run_blocking(move || give_up_below(&log, key, at)).await;
-    // Whatever came of it, the replica runs again; what was fetched is taken over first, where the log allows that.
+    let purged = local
+        .context
+        .raft
+        .pool
+        .run_blocking(move || purge_log_to_snapshot(&log, group_id, snapshot_log_id))
+        .await;
+
+    // Restart the replica even if the purge failed. The start installs the fetched snapshot first,
+    // if the log was purged up to it.
     let (group, _) = start_replica(local, id, replica, None).await?;
-    given_up.map_err(|error| failed(&error))??;
-    set_fetched(local, replica, true).await?;
+    purged.map_err(|error| failed(&error))??;
+    persist_fetched_flag(local, replica, true).await?;
     Ok(group)
 }
 
-async fn set_fetched(
+async fn persist_fetched_flag(
     local: &Arc<LocalShards>,
     replica: ReplicaId,
     fetched: bool,
 ) -> Result<(), ReplicationError> {
-    let noting = Arc::clone(local);
-    let noted =
-        local.context.raft.pool.run_blocking(move || noting.quarantine.set_fetched(replica.0, fetched)).await;
+    let task_local = Arc::clone(local);
+    let written = local
+        .context
+        .raft
+        .pool
+        .run_blocking(move || task_local.quarantine.set_fetched(replica.0, fetched))
+        .await;
     let failed = |reason: &dyn std::fmt::Display| ReplicationError::group("quarantine", reason);
-    noted.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
+    written.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
 }
 
-async fn is_right(context: &Context, group: &Group) -> Result<bool, ReplicationError> {
+async fn catch_up_and_verify(context: &Context, group: &Group) -> Result<bool, ReplicationError> {
     let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(&group.name, reason);
-    let caught_up = tokio::time::timeout(CATCH_UP, group.wait_caught_up()).await;
+    let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, group.wait_caught_up()).await;
     caught_up.map_err(|_| failed(&"it does not catch up"))?.map_err(|error| failed(&error))?;
-    compare::is_right(context, group).await.map_err(|error| failed(&error))
+    compare::matches_quorum(context, group).await.map_err(|error| failed(&error))
 }
 
-/// The node to fetch from: the leader's if it is known to be right, else another one after the other.
-fn source(
+/// Picks the node to fetch a snapshot from. Successive attempts cycle through the healthy replicas,
+/// starting with the leader if it is one of them.
+fn pick_snapshot_source(
     group: &Group,
     others: &BTreeMap<u64, NodeId>,
-    note: &QuarantineRecord,
+    record: &QuarantineRecord,
     attempt: usize,
 ) -> Option<NodeId> {
-    let leader = group.leader().map(|(replica, _)| replica.0);
-    let mut healthy: Vec<u64> = others.keys().copied().filter(|id| note.healthy.contains(id)).collect();
+    let leader = group.known_leader().map(|(replica, _)| replica.0);
+    let mut healthy: Vec<u64> = others.keys().copied().filter(|id| record.healthy.contains(id)).collect();
     healthy.sort_by_key(|id| Some(*id) != leader);
-    let at = healthy.get(attempt % healthy.len().max(1))?;
-    others.get(at).copied()
+    let replica = healthy.get(attempt % healthy.len().max(1))?;
+    others.get(replica).copied()
 }
 
-/// Gives up the log up to the place of the state that follows. Fails when the log begins above it. Blocks.
-fn give_up_below(log: &storage::log::Wal, group: GroupId, at: LogId) -> Result<(), ReplicationError> {
-    if log.state(group)?.purged.is_some_and(|purged| purged.index > at.index) {
+/// Purges the log up to the position of the snapshot that is about to be installed. Fails if the
+/// log is already purged beyond it. Blocks.
+fn purge_log_to_snapshot(
+    log: &storage::log::Wal,
+    group: GroupId,
+    snapshot_log_id: LogId,
+) -> Result<(), ReplicationError> {
+    if log.group_state(group)?.purged.is_some_and(|purged| purged.index > snapshot_log_id.index) {
         return Err(ReplicationError::group("the log", "it begins after the fetched state"));
     }
-    install::give_up_below(log, group, at)
+    install::purge_log_for_snapshot(log, group, snapshot_log_id)
 }
 
-/// Keeps the state as it is beside, once, where there is space; of earlier ones the newest stay.
-async fn keep(local: &Arc<LocalShards>, shard: &Arc<Shard>, note: &QuarantineRecord) {
-    let (shard, note, keeping) = (Arc::clone(shard), note.clone(), Arc::clone(local));
-    let kept = local.context.raft.pool.run_blocking(move || {
-        let quarantine = &keeping.quarantine;
-        let dir = quarantine.kept_dir(&note);
-        let mut incoming = IncomingState::open(&dir, Subject::Shard(note.shard))?;
+/// Saves the diverged state for inspection, unless it is saved already or the disk is full. Removes
+/// all but the newest saved states.
+async fn save_diverged_state(local: &Arc<LocalShards>, shard: &Arc<Shard>, record: &QuarantineRecord) {
+    let (shard, record, task_local) = (Arc::clone(shard), record.clone(), Arc::clone(local));
+    let saved = local.context.raft.pool.run_blocking(move || {
+        let quarantine = &task_local.quarantine;
+        let dir = quarantine.saved_state_dir(&record);
+        let mut incoming = IncomingState::open(&dir, Subject::Shard(record.shard))?;
         if incoming.is_complete() {
             return Ok(());
         }
+
         incoming.restart()?;
-keeping.context.store.stage_day_files(note.shard, &mut incoming);
-let mut failure = keeping.context.guard.check().err();
+task_local.context.store.stage_day_files(record.shard, &mut incoming);
+let mut failure = task_local.context.disk_guard.check_writable().err();
         let exported = failure.is_none().then(|| {
-            shard.export(&incoming.known().into_iter().collect(), &mut |piece| {
-                let taken = keeping.context.guard.check().and_then(|()| Ok(incoming.take(&piece)?));
-                failure = taken.err();
+            shard.export_snapshot(&incoming.staged_hashes().into_iter().collect(), &mut |piece| {
+                let staged = task_local.context.disk_guard.check_writable().and_then(|()| Ok(incoming.receive_piece(&piece)?));
+                failure = staged.err();
                 failure.is_none()
             })
         });
+
         let io = |error: std::io::Error| Failure::internal(error.to_string());
         if let Some(failure) = failure.or(exported.and_then(Result::err).map(Failure::from)) {
             std::fs::remove_dir_all(&dir).map_err(io)?;
             return Err(failure);
         }
-        tracing::info!(shard = note.shard.0, dir = %dir.display(), "saved the state of a quarantined replica");
-        let all = names(&quarantine.dir).map_err(io)?;
-        let mut states: Vec<_> = all.into_iter().filter(|name| name.starts_with("state-")).collect();
+        tracing::info!(shard = record.shard.0, dir = %dir.display(), "saved the state of a quarantined replica");
+
+        let file_names = sorted_file_names(&quarantine.dir).map_err(io)?;
+        let mut states: Vec<_> = file_names.into_iter().filter(|name| name.starts_with("state-")).collect();
         states.retain(|name| quarantine.dir.join(name) != dir);
-        for old in states.iter().rev().skip(KEPT - 1) {
+        for old in states.iter().rev().skip(MAX_SAVED_STATES - 1) {
             std::fs::remove_dir_all(quarantine.dir.join(old)).map_err(io)?;
         }
         Ok::<_, Failure>(())
     });
-    if let Err(failure) = kept.await.and_then(|kept| kept) {
-        tracing::warn!(%failure, "failed to save the state of a quarantined replica");
+
+    if let Err(failure) = saved.await.and_then(|saved| saved) {
+        tracing::warn!(error = %failure, "failed to save the state of a quarantined replica");
     }
 }
 
@@ -397,28 +448,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notes_come_back() {
+    fn quarantine_records_survive_reopening() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("quarantine");
         assert_eq!(Quarantine::open(dir.clone()).unwrap().len(), 0);
-        let note = QuarantineRecord {
+
+        let record = QuarantineRecord {
             shard: ShardId(3),
             replica: 9,
             index: 100,
-            here: 1,
-            right: u64::MAX,
+            local_hash: 1,
+            quorum_hash: u64::MAX,
             healthy: vec![7, 8],
-            found_ms: 5,
-            fetched: false,
+            detected_ms: 5,
+            is_fetched: false,
         };
         let quarantine = Quarantine::open(dir.clone()).unwrap();
-        quarantine.write(&note).unwrap();
-        let again = Quarantine::open(dir.clone()).unwrap();
-        assert_eq!(again.notes.lock().values().collect::<Vec<_>>(), [&note]);
-        assert!(again.holds(ShardId(3)) && !again.holds(ShardId(4)) && again.contains(9));
-        again.set_fetched(9, true).unwrap();
-        assert!(Quarantine::open(dir.clone()).unwrap().notes.lock()[&9].fetched);
-        std::fs::write(quarantine.note_path(9), "3 9").unwrap();
+        quarantine.write_record(&record).unwrap();
+
+        let reopened = Quarantine::open(dir.clone()).unwrap();
+        assert_eq!(reopened.records.lock().values().collect::<Vec<_>>(), [&record]);
+        assert!(
+            reopened.contains_shard(ShardId(3))
+                && !reopened.contains_shard(ShardId(4))
+                && reopened.contains(9)
+        );
+
+        reopened.set_fetched(9, true).unwrap();
+        assert!(Quarantine::open(dir.clone()).unwrap().records.lock()[&9].is_fetched);
+
+        std::fs::write(quarantine.record_path(9), "3 9").unwrap();
         assert!(Quarantine::open(dir).unwrap_err().to_string().contains("is corrupt"));
     }
 }

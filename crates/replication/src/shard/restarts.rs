@@ -7,88 +7,94 @@ use std::time::Duration;
 use model::ShardId;
 use parking_lot::Mutex;
 
-/// The first pause before a replica starts again, and the longest.
-pub(crate) const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// A replica that has run for so long since it was started again begins with the first pause.
-const WELL: Duration = Duration::from_secs(600);
-/// How long a leader may get nothing committed although a majority answers.
-pub(crate) const STUCK: Duration = Duration::from_secs(20);
+/// The initial and the maximum backoff before a replica restarts.
+pub(crate) const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The backoff is reset once a replica has run for this long since its last restart.
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(600);
+/// How long a leader may fail to commit anything although a quorum responds.
+pub(crate) const COMMIT_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What is known of replicas that stopped.
+/// Tracks the local replicas that have stopped or stalled, and their restarts.
 #[derive(Debug, Default)]
 pub(crate) struct Restarts {
-    begun: AtomicBool,
-    /// By replica: how often it was started again lately, and when that last was; none while it is under way.
-    tries: Mutex<HashMap<u64, (u32, Option<Duration>)>>,
-    /// Those that do not run yet, by replica: the shard, and what people are told.
-    down: Mutex<BTreeMap<u64, (Option<ShardId>, String)>>,
-    /// Leaders that wait for a commit: behind which entry, and since when.
-    stuck: Mutex<HashMap<u64, (u64, Duration)>>,
+    is_monitor_started: AtomicBool,
+    /// By replica id: the number of recent restarts, and when the last one ended (`None` while it
+    /// is in progress).
+    attempts: Mutex<HashMap<u64, (u32, Option<Duration>)>>,
+    /// The stopped replicas, by replica id, each with its shard and the reason shown to operators.
+    stopped: Mutex<BTreeMap<u64, (Option<ShardId>, String)>>,
+    /// The leaders that wait for a commit, by replica id, each with its last committed index and
+    /// the time since which that is unchanged.
+    pending_commits: Mutex<HashMap<u64, (u64, Duration)>>,
 }
 
-/// How long the try after `tries` others waits.
-pub(crate) fn pause(tries: u32) -> Duration {
-    PAUSES.0.saturating_mul(1 << tries.min(10)).min(PAUSES.1)
+/// Returns the delay before a restart that follows `attempts` recent ones.
+pub(crate) fn restart_backoff(attempts: u32) -> Duration {
+    BACKOFF_RANGE.0.saturating_mul(1 << attempts.min(10)).min(BACKOFF_RANGE.1)
 }
 
 impl Restarts {
-    /// Takes a replica over for starting it again; gives how often that was done lately. `None` while it is under way.
-    pub(crate) fn take(&self, replica: u64, now: Duration) -> Option<u32> {
-        let mut tries = self.tries.lock();
-        let count = match tries.get(&replica) {
+    /// Claims a replica for a restart and returns the number of its recent restarts. Returns `None`
+    /// if a restart is already in progress.
+    pub(crate) fn begin_restart(&self, replica: u64, now: Duration) -> Option<u32> {
+        let mut attempts = self.attempts.lock();
+        let count = match attempts.get(&replica) {
             Some((_, None)) => return None,
-            Some((count, Some(last))) if now.saturating_sub(*last) < WELL => *count,
+            Some((count, Some(last))) if now.saturating_sub(*last) < BACKOFF_RESET_AFTER => *count,
             Some(_) | None => 0,
         };
-        tries.insert(replica, (count + 1, None));
+        attempts.insert(replica, (count + 1, None));
         Some(count)
     }
 
-    /// Whether looking for them begins now; it does once a node.
-    pub(crate) fn begin(&self) -> bool {
-        !self.begun.swap(true, Ordering::Relaxed)
+    /// Returns true only for the first call, so that a node starts only one task that watches for
+    /// stopped replicas.
+    pub(crate) fn claim_monitor(&self) -> bool {
+        !self.is_monitor_started.swap(true, Ordering::Relaxed)
     }
 
-    /// A replica does not run; `reason` is what people are told.
-    pub(crate) fn note(&self, replica: u64, shard: Option<ShardId>, reason: String) {
-        self.down.lock().insert(replica, (shard, reason));
+    /// Records that a replica has stopped. `reason` is shown to operators.
+    pub(crate) fn record_stopped(&self, replica: u64, shard: Option<ShardId>, reason: String) {
+        self.stopped.lock().insert(replica, (shard, reason));
     }
 
-    /// Why a replica here does not run, if one does not.
-    pub(crate) fn any(&self) -> Option<String> {
-        self.down.lock().values().next().map(|(_, reason)| reason.clone())
+    /// Returns the reason why one of the local replicas has stopped, if any has.
+    pub(crate) fn first_reason(&self) -> Option<String> {
+        self.stopped.lock().values().next().map(|(_, reason)| reason.clone())
     }
 
-    /// Whether this node's replica of the shard does not run.
-    pub(crate) fn holds(&self, shard: ShardId) -> bool {
-        self.down.lock().values().any(|(of, _)| *of == Some(shard))
+    /// Whether this node's replica of the shard has stopped.
+    pub(crate) fn is_shard_stopped(&self, shard: ShardId) -> bool {
+        self.stopped.lock().values().any(|(id, _)| *id == Some(shard))
     }
 
-    /// Shards whose replica here does not run.
-    pub(crate) fn shards(&self) -> BTreeSet<ShardId> {
-        self.down.lock().values().filter_map(|(shard, _)| *shard).collect()
+    /// Returns the shards whose local replica has stopped.
+    pub(crate) fn stopped_shards(&self) -> BTreeSet<ShardId> {
+        self.stopped.lock().values().filter_map(|(shard, _)| *shard).collect()
     }
 
-    /// It runs again at `now`, or that was given up.
-    pub(crate) fn release(&self, replica: u64, now: Duration) {
-        self.down.lock().remove(&replica);
-        if let Some((_, last)) = self.tries.lock().get_mut(&replica) {
+    /// Records that the restart of a replica succeeded or was abandoned at `now`.
+    pub(crate) fn end_restart(&self, replica: u64, now: Duration) {
+        self.stopped.lock().remove(&replica);
+        if let Some((_, last)) = self.attempts.lock().get_mut(&replica) {
             *last = Some(now);
         }
     }
 
-    /// Whether a leader that has `committed` so much, with more in its log, has not come further for too long.
-    pub(crate) fn is_stuck(&self, replica: u64, committed: Option<u64>, now: Duration) -> bool {
-        let mut stuck = self.stuck.lock();
+    /// Whether a leader with uncommitted entries has stayed at the index `committed` for
+    /// [`COMMIT_STALL_TIMEOUT`]. Pass `None` if it is not waiting for a commit.
+    pub(crate) fn is_commit_stalled(&self, replica: u64, committed: Option<u64>, now: Duration) -> bool {
+        let mut pending_commits = self.pending_commits.lock();
         let Some(committed) = committed else {
-            stuck.remove(&replica);
+            pending_commits.remove(&replica);
             return false;
         };
-        let since = stuck.entry(replica).or_insert((committed, now));
+
+        let since = pending_commits.entry(replica).or_insert((committed, now));
         if since.0 != committed {
             *since = (committed, now);
         }
-        now.saturating_sub(since.1) >= STUCK
+        now.saturating_sub(since.1) >= COMMIT_STALL_TIMEOUT
     }
 }
 
@@ -97,28 +103,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_up_to_a_minute_and_begin_anew_when_all_went_well() {
-        let pauses: Vec<u64> = (0..8).map(|tries| pause(tries).as_secs()).collect();
-        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
+    fn backoff_grows_to_a_minute_and_resets_after_a_healthy_period() {
+        let backoffs: Vec<u64> = (0..8).map(|tries| restart_backoff(tries).as_secs()).collect();
+        assert_eq!(backoffs, [1, 2, 4, 8, 16, 32, 60, 60]);
+
         let second = Duration::from_secs;
         let restarts = Restarts::default();
-        assert_eq!(restarts.take(7, second(1)), Some(0));
-        assert_eq!(restarts.take(7, second(2)), None, "it is under way");
-        restarts.release(7, second(5));
-        assert_eq!(restarts.take(7, second(9)), Some(1));
-        restarts.release(7, second(10));
-        assert_eq!(restarts.take(7, second(10) + WELL), Some(0));
+        assert_eq!(restarts.begin_restart(7, second(1)), Some(0));
+        assert_eq!(restarts.begin_restart(7, second(2)), None, "a restart is in progress");
+        restarts.end_restart(7, second(5));
+        assert_eq!(restarts.begin_restart(7, second(9)), Some(1));
+        restarts.end_restart(7, second(10));
+        assert_eq!(restarts.begin_restart(7, second(10) + BACKOFF_RESET_AFTER), Some(0));
     }
 
     #[test]
-    fn only_who_commits_nothing_for_long_is_stuck() {
+    fn leader_is_stalled_only_after_a_long_time_without_commits() {
         let second = Duration::from_secs;
         let restarts = Restarts::default();
-        assert!(!restarts.is_stuck(7, Some(4), second(1)));
-        assert!(!restarts.is_stuck(7, Some(5), second(19)), "it came further");
-        assert!(!restarts.is_stuck(7, Some(5), second(38)));
-        assert!(restarts.is_stuck(7, Some(5), second(39)));
-        assert!(!restarts.is_stuck(7, None, second(40)));
-        assert!(!restarts.is_stuck(7, Some(5), second(41)), "it had nothing to commit in between");
+        assert!(!restarts.is_commit_stalled(7, Some(4), second(1)));
+        assert!(!restarts.is_commit_stalled(7, Some(5), second(19)), "the commit index advanced");
+        assert!(!restarts.is_commit_stalled(7, Some(5), second(38)));
+        assert!(restarts.is_commit_stalled(7, Some(5), second(39)));
+        assert!(!restarts.is_commit_stalled(7, None, second(40)));
+        assert!(!restarts.is_commit_stalled(7, Some(5), second(41)), "it had nothing to commit in between");
     }
 }

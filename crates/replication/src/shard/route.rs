@@ -23,50 +23,54 @@ use storage::BatchPieces;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::raft::group::{Group, LeadError};
 use crate::shard::LocalShards;
 use crate::shard::write::ShardHandle;
 
-/// Bytes that a batch may take of an entry, which others share; larger ones are committed in pieces.
+/// The maximum size of a batch in a log entry, which it shares with other batches. Larger batches
+/// are committed in pieces.
 const MAX_BATCH_BYTES: usize = MAX_ENTRY_BYTES / 2;
-/// The same for a batch whose entry was larger than estimated, which it can be threefold.
+/// The size limit for retrying a batch whose entry was too large. An entry can be three times as
+/// large as estimated.
 const MAX_SMALL_BATCH_BYTES: usize = MAX_ENTRY_BYTES / 6;
-/// Between two tries while no leader is known.
-const PAUSE: Duration = Duration::from_millis(50);
-/// How long this node's replica may need to catch up with a read index before one elsewhere serves the read.
+/// The delay between two attempts while no leader is known.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How long the local replica may take to apply a read index before a remote replica serves the
+/// read.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a peer may say nothing in the middle of a read.
-const SILENCE: Duration = Duration::from_secs(30);
+/// How long a peer may send nothing in the middle of a read.
+const READ_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a node that failed to answer a fragment is passed over where another has the shard too.
-const PASSED_OVER: Duration = Duration::from_secs(2);
-/// An upper bound of the time of a fragment; it carries its own deadline, a connection that died is noticed in seconds,
-/// and whoever asks gives up earlier.
-const FRAGMENT_LIMIT: Duration = Duration::from_secs(3600);
+/// How long a node that failed to respond to a query fragment is avoided, if another node also has
+/// the shard.
+const FAILED_NODE_COOLDOWN: Duration = Duration::from_secs(2);
+/// A last-resort timeout for a query fragment. The fragment carries its own deadline, a dead
+/// connection is detected within seconds, and the caller times out earlier.
+const FRAGMENT_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Where a read waits for the index of its shard.
+/// A read that waits for the read index of its shard, and the channel that delivers the index.
 type WaitingRead = (ShardId, oneshot::Sender<Result<LogIndex, LeadError>>);
 
-/// What is remembered of where shards are.
+/// The routing state: cached shard leaders, queued read index requests and recently failed nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Router {
-    /// Leaders of shards without a replica here, as last heard.
+    /// The last known leader of each shard, used for shards without a local replica.
     leaders: Mutex<HashMap<ShardId, NodeId>>,
-    /// Reads that wait for the next call to a node, for nodes to which one is under way.
-    reads: Mutex<HashMap<NodeId, Vec<WaitingRead>>>,
-    /// When nodes last failed to answer a fragment of a query.
-    failed: Mutex<HashMap<NodeId, Instant>>,
+    /// For each node with a read index request in flight, the reads that wait for the next request.
+    waiting_reads: Mutex<HashMap<NodeId, Vec<WaitingRead>>>,
+    /// The time at which each node last failed to respond to a query fragment.
+    fragment_failures: Mutex<HashMap<NodeId, Instant>>,
 }
 
 impl Router {
-    /// Takes `leader` for the leader, as an answer would have said.
+    /// Caches `leader` as the shard's leader, as if a response had named it.
     #[cfg(test)]
-    pub(crate) fn remember(&self, shard: ShardId, leader: NodeId) {
-        self.heard(shard, Some(leader));
+    pub(crate) fn inject_leader(&self, shard: ShardId, leader: NodeId) {
+        self.update_leader(shard, Some(leader));
     }
 
-    fn heard(&self, shard: ShardId, leader: Option<NodeId>) {
+    fn update_leader(&self, shard: ShardId, leader: Option<NodeId>) {
         let mut leaders = self.leaders.lock();
         match leader {
             Some(leader) => {
@@ -79,150 +83,159 @@ impl Router {
     }
 }
 
-/// What became of one try.
+/// The outcome of one attempt to run a request on a shard's leader.
 pub(super) enum AttemptOutcome<T> {
     Done(T),
-    /// Go on at that node, or wherever the leader is next; and why this try failed.
-    Elsewhere(Option<NodeId>, Failure),
+    /// The attempt failed with this error. Retry on the given node, or else on the next probable
+    /// leader.
+    Retry(Option<NodeId>, Failure),
 }
 
 impl LocalShards {
-    /// Commits a batch wherever the shard's leader is; one that is too large for an entry in pieces, one after the other.
-    /// After an error some of them may be committed: sending the batch again is harmless.
+    /// Commits a batch on the shard's leader. A batch that is too large for one entry is committed
+    /// in pieces, one after the other. After an error some pieces may be committed; sending the
+    /// batch again is harmless.
     pub(crate) async fn route_write(
         self: &Arc<Self>,
         shard: ShardId,
         batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
-        match self.route_pieces(shard, Arc::clone(&batch), MAX_BATCH_BYTES).await {
+        match self.route_write_in_pieces(shard, Arc::clone(&batch), MAX_BATCH_BYTES).await {
             Err(ShardWriteError::Failed(failure)) if failure.code == Code::TooMany => {
-                self.route_pieces(shard, batch, MAX_SMALL_BATCH_BYTES).await
+                self.route_write_in_pieces(shard, batch, MAX_SMALL_BATCH_BYTES).await
             }
-            answer => answer,
+            result => result,
         }
     }
 
-    async fn route_pieces(
+    async fn route_write_in_pieces(
         self: &Arc<Self>,
         shard: ShardId,
         batch: Arc<ShardBatch>,
         max_bytes: usize,
     ) -> Result<ShardReport, ShardWriteError> {
-        let Some(mut pieces) = BatchPieces::of(&batch, max_bytes) else {
-            return self.route_piece(shard, batch).await;
+        let Some(mut pieces) = BatchPieces::split_if_too_large(&batch, max_bytes) else {
+            return self.route_write_piece(shard, batch).await;
         };
         while let Some(piece) = pieces.next() {
-            let report = self.route_piece(shard, piece).await.map_err(|error| pieces.error(error))?;
-            pieces.done(report);
+            let report =
+                self.route_write_piece(shard, piece).await.map_err(|error| pieces.to_batch_error(error))?;
+            pieces.merge_report(report);
         }
         Ok(pieces.finish())
     }
 
-    async fn route_piece(
+    async fn route_write_piece(
         self: &Arc<Self>,
         shard: ShardId,
         batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
-        let limit = self.context.config.leader_wait;
-        let at_leader = self.at_leader(shard, limit, |node, left| {
+        let timeout = self.context.config.leader_wait;
+        let routed = self.retry_on_leader(shard, timeout, |node, remaining| {
             let (this, batch) = (Arc::clone(self), Arc::clone(&batch));
             async move {
-                let answer = if node == this.context.node {
-                    this.write_here(shard, batch).await
+                let response = if node == this.context.node {
+                    this.write_as_leader(shard, batch).await
                 } else {
-                    match this.context.peers.write(node, shard, batch, left).await {
-                        Ok(answer) => answer,
-                        Err(error) => return AttemptOutcome::Elsewhere(None, error.into()),
+                    match this.context.peers.write_batch(node, shard, batch, remaining).await {
+                        Ok(response) => response,
+                        Err(error) => return AttemptOutcome::Retry(None, error.into()),
                     }
                 };
-                match answer {
+
+                match response {
                     Err(ShardWriteError::NotLeader { leader }) => {
-                        AttemptOutcome::Elsewhere(leader, no_leader(shard))
+                        AttemptOutcome::Retry(leader, no_leader_error(shard))
                     }
-                    answer => AttemptOutcome::Done(answer),
+                    response => AttemptOutcome::Done(response),
                 }
             }
         });
-        at_leader.await.unwrap_or_else(|failure| Err(ShardWriteError::Failed(failure)))
+        routed.await.unwrap_or_else(|failure| Err(ShardWriteError::Failed(failure)))
     }
 
     /// Commits a batch if this node leads the shard.
-    pub(crate) async fn write_here(
+    pub(crate) async fn write_as_leader(
         &self,
         shard: ShardId,
         batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
         if self.context.stopping.load(Ordering::Relaxed) {
-            let failure = Failure::unavailable("the node is stopping", RETRY);
+            let failure = Failure::unavailable("the node is stopping", RETRY_AFTER);
             return Err(ShardWriteError::Failed(failure));
         }
-        if let Some(reason) = self.context.failure() {
-            // Nothing can be stored until somebody has seen to the disk: say so at once.
-            return Err(ShardWriteError::Failed(Failure::unavailable(reason, RETRY)));
+        if let Some(reason) = self.context.storage_failure() {
+            // No write can succeed until an operator repairs the disk, so fail immediately.
+            return Err(ShardWriteError::Failed(Failure::unavailable(reason, RETRY_AFTER)));
         }
-        if self.context.guard.is_full()
-            && let Some((_, leader)) = self.context.replica_here(shard).and_then(|group| group.leader())
+
+        if self.context.disk_guard.is_full()
+            && let Some((_, leader)) =
+                self.context.local_shard_group(shard).and_then(|group| group.known_leader())
             && leader != self.context.node
         {
             return Err(ShardWriteError::NotLeader { leader: Some(leader) });
         }
-        self.context.guard.check().map_err(ShardWriteError::Failed)?;
-        self.expect_healthy(shard).map_err(ShardWriteError::from)?;
-        let epoch = self.context.map.load().epoch();
+        self.context.disk_guard.check_writable().map_err(ShardWriteError::Failed)?;
+
+        self.check_replica_healthy(shard).map_err(ShardWriteError::from)?;
+        let epoch = self.context.shard_map.load().epoch();
         if batch.epoch != epoch && epoch != Epoch(0) {
             return Err(ShardWriteError::WrongOwner { epoch });
         }
-        let handle = self.ready(shard).await.map_err(ShardWriteError::Failed)?;
-        let refused = match self.context.without_space(shard, &handle.group) {
+
+        let handle = self.wait_for_replica(shard).await.map_err(ShardWriteError::Failed)?;
+        let no_space = match self.context.disk_full_error(shard, &handle.group) {
             Some(failure) => failure,
             None => tokio::select! {
                 biased;
                 report = self.write_admitted(&handle, batch) => return report,
-                failure = self.context.stays_without_space(shard, &handle.group) => failure,
+                failure = self.context.wait_for_disk_full_error(shard, &handle.group) => failure,
             },
         };
-        self.context.metrics.refused_disk.inc();
-        Err(ShardWriteError::Failed(refused))
+        self.context.metrics.rejected_disk_full.inc();
+        Err(ShardWriteError::Failed(no_space))
     }
 
-    /// The read index of a shard that this node leads.
-    pub(crate) async fn read_index_here(&self, shard: ShardId) -> Result<LogIndex, LeadError> {
-        self.expect_healthy(shard)?;
-        let handle = self.ready(shard).await.map_err(LeadError::Failed)?;
-        // Just after an election the leader has nothing of its own term yet: that is waited for.
-        handle.group.wait_leading(self.context.config.leader_wait).await?;
+    /// Returns the read index of a shard that this node leads.
+    pub(crate) async fn read_index_as_leader(&self, shard: ShardId) -> Result<LogIndex, LeadError> {
+        self.check_replica_healthy(shard)?;
+        let handle = self.wait_for_replica(shard).await.map_err(LeadError::Failed)?;
+        // Just after an election, wait until the leader has an entry of its own term.
+        handle.group.wait_for_leadership(self.context.config.leader_wait).await?;
         handle.group.read_index().await
     }
 
-    /// Something to read the shard from, as fresh as asked.
+    /// Returns a local or remote source for reading the shard, as fresh as `level` requires.
     pub(crate) async fn route_read(
         self: &Arc<Self>,
         shard: ShardId,
         level: ReadLevel,
     ) -> Result<Arc<dyn SeriesSource>, Failure> {
-        let local = self.ready_replica(shard);
-        let need = match level {
+        let local_replica = self.ready_replica(shard);
+        let requirement = match level {
             ReadLevel::MaxStaleness(age) => {
-                if let Some(handle) = &local
-                    && self.fresh_within(shard, handle, age).await.is_ok()
+                if let Some(handle) = &local_replica
+                    && self.wait_until_fresh(shard, handle, age).await.is_ok()
                 {
                     return Ok(handle.shard.reader());
                 }
                 ReadRequirement::MaxStaleness(age)
             }
             ReadLevel::Linearizable => {
-                if let Some(handle) = &local
-                    && handle.group.leads_alone()
-                    && self.expect_healthy(shard).is_ok()
+                if let Some(handle) = &local_replica
+                    && handle.group.leads_as_sole_voter()
+                    && self.check_replica_healthy(shard).is_ok()
                 {
                     self.context.metrics.reads.inc();
                     return Ok(handle.shard.reader());
                 }
+
                 let index = match self.read_index(shard).await {
                     Ok(index) => index,
-                    Err(failure) => return self.unread(failure),
+                    Err(failure) => return self.fail_read(failure),
                 };
-                if let Some(handle) = &local
+                if let Some(handle) = &local_replica
                     && handle.group.wait_applied(index, CATCH_UP_TIMEOUT).await.is_ok()
                 {
                     return Ok(handle.shard.reader());
@@ -230,113 +243,130 @@ impl LocalShards {
                 ReadRequirement::Applied(index)
             }
         };
-        let others = self.others(shard);
+
+        let others = self.remote_replica_nodes(shard);
         if others.is_empty() {
-            // The only replica is here, and is not as far yet.
-            let handle = self.ready(shard).await?;
-            match need {
+            // The only replica is local and has not caught up yet.
+            let handle = self.wait_for_replica(shard).await?;
+            match requirement {
                 ReadRequirement::Applied(index) => {
                     handle.group.wait_applied(index, self.context.config.leader_wait).await?
                 }
-                ReadRequirement::MaxStaleness(age) => self.fresh_within(shard, &handle, age).await?,
+                ReadRequirement::MaxStaleness(age) => self.wait_until_fresh(shard, &handle, age).await?,
             }
             return Ok(handle.shard.reader());
         }
-        Ok(Arc::clone(&self.context.peers).replica(&others, shard, need, SILENCE))
+        Ok(Arc::clone(&self.context.peers).remote_replica(&others, shard, requirement, READ_IDLE_TIMEOUT))
     }
 
-    /// Which nodes evaluate parts of queries over `shards`: this one (`None`) where it has a replica that is ready, else
-    /// the probable leader, or another when that one failed just now.
-    pub(crate) fn places(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
-        let mut places: Vec<(Option<NodeId>, Vec<ShardId>)> = Vec::new();
+    /// Groups `shards` by the node that evaluates their query fragment: this node (`None`) if it
+    /// has a ready replica, otherwise the probable leader, or another replica's node if the leader
+    /// failed recently.
+    pub(crate) fn assign_shards_to_nodes(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
+        let mut assignments: Vec<(Option<NodeId>, Vec<ShardId>)> = Vec::new();
         for shard in shards {
-            let others = if self.ready_replica(*shard).is_some() { Vec::new() } else { self.others(*shard) };
-            let answers = |node: &&NodeId| {
-                self.router.failed.lock().get(*node).is_none_or(|at| at.elapsed() > PASSED_OVER)
+            let others = if self.ready_replica(*shard).is_some() {
+                Vec::new()
+            } else {
+                self.remote_replica_nodes(*shard)
             };
-            let node = others.iter().find(answers).or(others.first()).copied();
-            match places.iter_mut().find(|(known, _)| *known == node) {
-                Some((_, of_node)) => of_node.push(*shard),
-                None => places.push((node, vec![*shard])),
+            let is_responsive = |node: &&NodeId| {
+                self.router
+                    .fragment_failures
+                    .lock()
+                    .get(*node)
+                    .is_none_or(|failed_at| failed_at.elapsed() > FAILED_NODE_COOLDOWN)
+            };
+            let node = others.iter().find(is_responsive).or(others.first()).copied();
+
+            match assignments.iter_mut().find(|(assigned, _)| *assigned == node) {
+                Some((_, node_shards)) => node_shards.push(*shard),
+                None => assignments.push((node, vec![*shard])),
             }
         }
-        places
+        assignments
     }
 
-    /// Has `node` run a fragment of a query.
+    /// Runs a query fragment on `node` and returns the encoded partial result.
     pub(crate) async fn route_fragment(&self, node: NodeId, fragment: Vec<u8>) -> Result<Vec<u8>, Failure> {
-        match self.context.peers.fragment(node, fragment.into(), FRAGMENT_LIMIT).await {
+        match self.context.peers.evaluate_fragment(node, fragment.into(), FRAGMENT_TIMEOUT).await {
             Ok(partial) => Ok(partial),
             Err(error) => {
                 let failure = Failure::from(error);
                 if failure.code == Code::Unavailable {
-                    self.router.failed.lock().insert(node, Instant::now());
+                    self.router.fragment_failures.lock().insert(node, Instant::now());
                 }
                 Err(failure)
             }
         }
     }
 
-    /// What a read gives whose shard cannot be asked: the failure.
-    #[allow(clippy::unused_self, reason = "with seeded bugs it asks which one")]
-    fn unread(&self, failure: Failure) -> Result<Arc<dyn SeriesSource>, Failure> {
+    /// Returns `failure` as the result of a read whose shard is unavailable. A seeded bug returns
+    /// an empty source instead.
+    #[allow(clippy::unused_self, reason = "`self` is needed to look up the seeded bug")]
+    fn fail_read(&self, failure: Failure) -> Result<Arc<dyn SeriesSource>, Failure> {
         #[cfg(feature = "seeded_bugs")]
-        if let Some(nothing) = crate::raft::seeded::nothing(&self.context.log) {
-            return Ok(nothing);
+        if let Some(empty) = crate::raft::seeded::empty_source(&self.context.log) {
+            return Ok(empty);
         }
         Err(failure)
     }
 
-    /// Up to where a replica must have applied to see everything acknowledged so far.
+    /// Returns the index that a replica must have applied to include all writes acknowledged so
+    /// far.
     pub(crate) async fn read_index(self: &Arc<Self>, shard: ShardId) -> Result<LogIndex, Failure> {
-        self.at_leader(shard, self.context.config.leader_wait, |node, left| {
+        self.retry_on_leader(shard, self.context.config.leader_wait, |node, remaining| {
             let this = Arc::clone(self);
             async move {
                 let index = if node == this.context.node {
-                    this.read_index_here(shard).await
+                    this.read_index_as_leader(shard).await
                 } else {
-                    this.read_index_of(node, shard, left).await
+                    this.remote_read_index(node, shard, remaining).await
                 };
                 match index {
                     Ok(index) => AttemptOutcome::Done(index),
-                    Err(LeadError::NotLeader(leader)) => AttemptOutcome::Elsewhere(leader, no_leader(shard)),
-                    Err(LeadError::Failed(failure)) => AttemptOutcome::Elsewhere(None, failure),
+                    Err(LeadError::NotLeader(leader)) => {
+                        AttemptOutcome::Retry(leader, no_leader_error(shard))
+                    }
+                    Err(LeadError::Failed(failure)) => AttemptOutcome::Retry(None, failure),
                 }
             }
         })
         .await
     }
 
-    /// Asks `node` for the read index of a shard, together with whoever else waits for that node.
-    async fn read_index_of(
+    /// Requests the read index of a shard from `node`, batched with the other reads that wait for
+    /// that node.
+    async fn remote_read_index(
         self: &Arc<Self>,
         node: NodeId,
         shard: ShardId,
-        limit: Duration,
+        timeout: Duration,
     ) -> Result<LogIndex, LeadError> {
         let (sender, receiver) = oneshot::channel();
-        let first = {
-            let mut reads = self.router.reads.lock();
-            let first = !reads.contains_key(&node);
+        let is_first = {
+            let mut reads = self.router.waiting_reads.lock();
+            let is_first = !reads.contains_key(&node);
             reads.entry(node).or_default().push((shard, sender));
-            first
+            is_first
         };
-        if first {
+        if is_first {
             let this = Arc::clone(self);
-            self.context.raft.data.spawn(async move { this.ask_read_indexes(node).await });
+            self.context.raft.data_runtime.spawn(async move { this.serve_waiting_reads(node).await });
         }
-        let late = || LeadError::Failed(no_leader(shard));
-        match tokio::time::timeout(limit, receiver).await {
-            Ok(Ok(answer)) => answer,
-            Ok(Err(_)) | Err(_) => Err(late()),
+
+        let timed_out = || LeadError::Failed(no_leader_error(shard));
+        match tokio::time::timeout(timeout, receiver).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) | Err(_) => Err(timed_out()),
         }
     }
 
-    /// Calls `node` for all reads that wait, until none does.
-    async fn ask_read_indexes(&self, node: NodeId) {
+    /// Sends read index requests to `node` for all waiting reads, until none is left.
+    async fn serve_waiting_reads(&self, node: NodeId) {
         loop {
             let waiting = {
-                let mut reads = self.router.reads.lock();
+                let mut reads = self.router.waiting_reads.lock();
                 match reads.get_mut(&node) {
                     Some(waiting) if !waiting.is_empty() => std::mem::take(waiting),
                     _ => {
@@ -345,14 +375,17 @@ impl LocalShards {
                     }
                 }
             };
+
             let mut shards: Vec<ShardId> = waiting.iter().map(|(shard, _)| *shard).collect();
             shards.sort_unstable();
             shards.dedup();
-            let answer = self.context.peers.read_index(node, &shards, self.context.config.leader_wait).await;
-            let index = |shard: ShardId| match &answer {
+            let response =
+                self.context.peers.read_index(node, &shards, self.context.config.leader_wait).await;
+
+            let index_of = |shard: ShardId| match &response {
                 Ok(indexes) => {
-                    let at = shards.binary_search(&shard).unwrap_or(usize::MAX);
-                    match indexes.get(at) {
+                    let position = shards.binary_search(&shard).unwrap_or(usize::MAX);
+                    match indexes.get(position) {
                         Some(Ok(index)) => Ok(*index),
                         Some(Err(ReadRejection::NotLeader(leader))) => Err(LeadError::NotLeader(*leader)),
                         Some(Err(ReadRejection::Failed(failure))) => Err(LeadError::Failed(failure.clone())),
@@ -361,69 +394,79 @@ impl LocalShards {
                 }
                 Err(error) => Err(LeadError::Failed(error.clone().into())),
             };
+
             for (shard, reader) in waiting {
-                // A read that went away does not matter.
-                let _ = reader.send(index(shard));
+                // The reader may have been cancelled.
+                let _ = reader.send(index_of(shard));
             }
         }
     }
 
-    /// Tries at the shard's leader until something is done or `limit` has passed. `attempt` gets a node and the time
-    /// left.
-    pub(super) async fn at_leader<T, F>(
+    /// Runs `attempt` on the shard's probable leader, following redirects, until it completes or
+    /// `timeout` has passed. `attempt` receives the node and the remaining time.
+    pub(super) async fn retry_on_leader<T, F>(
         &self,
         shard: ShardId,
-        limit: Duration,
+        timeout: Duration,
         attempt: impl Fn(NodeId, Duration) -> F,
     ) -> Result<T, Failure>
     where
         F: Future<Output = AttemptOutcome<T>>,
     {
-        let deadline = Instant::now() + limit;
-        let mut named = None;
+        let deadline = Instant::now() + timeout;
+        let mut redirect = None;
         let mut round = 0_usize;
-        let mut tried: Option<NodeId> = None;
-        let mut failure = no_leader(shard);
-        let mut quorum_lost = std::pin::pin!(self.context.quorum_lost(shard));
+        let mut previous_node: Option<NodeId> = None;
+        let mut failure = no_leader_error(shard);
+        let mut quorum_lost = std::pin::pin!(self.context.wait_for_quorum_loss(shard));
+
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 let reason = format!(
-                    "{failure}; no leader of shard {shard} responded within the timeout of {limit:?}"
+                    "{failure}; no leader of shard {shard} responded within the timeout of {timeout:?}"
                 );
-                return Err(Failure::unavailable(reason, RETRY));
+                return Err(Failure::unavailable(reason, RETRY_AFTER));
             }
-            let Some(node) = named.take().or_else(|| self.probable_leader(shard, round)) else {
-                // One that was removed is told so.
-                self.context.cluster()?;
+
+            let Some(node) = redirect.take().or_else(|| self.probable_leader(shard, round)) else {
+                // If this node was removed from the cluster, report that instead.
+                self.context.cluster_state()?;
                 let reason = format!("shard {shard} has no replica known to this node");
-                return Err(Failure::unavailable(reason, RETRY));
+                return Err(Failure::unavailable(reason, RETRY_AFTER));
             };
-            // Without a replica here nobody says when another node leads: then a silent one is left sooner.
-            let here = self.context.replica_here(shard);
-            let one = if here.is_some() { left } else { left.min(self.context.raft.times.one_try) };
+
+            // Without a local replica, this node does not learn of leader changes, so it abandons
+            // an unresponsive node sooner.
+            let local_replica = self.context.local_shard_group(shard);
+            let attempt_timeout = if local_replica.is_some() {
+                remaining
+            } else {
+                remaining.min(self.context.raft.timeouts.leader_attempt_timeout)
+            };
             let result = tokio::select! {
-                result = attempt(node, one) => result,
-                leader = self.led_by_another(here.as_deref(), node) => {
-                    AttemptOutcome::Elsewhere(Some(leader), no_leader(shard))
+                result = attempt(node, attempt_timeout) => result,
+                leader = self.wait_for_other_leader(local_replica.as_deref(), node) => {
+                    AttemptOutcome::Retry(Some(leader), no_leader_error(shard))
                 }
                 failure = &mut quorum_lost => return Err(failure),
             };
+
             match result {
-                AttemptOutcome::Done(done) => {
-                    self.router.heard(shard, Some(node));
-                    return Ok(done);
+                AttemptOutcome::Done(value) => {
+                    self.router.update_leader(shard, Some(node));
+                    return Ok(value);
                 }
-                AttemptOutcome::Elsewhere(leader, why) => {
-                    failure = why;
-                    self.router.heard(shard, leader.filter(|leader| *leader != node));
-                    // The node named is tried at once, unless the two name each other.
-                    named = leader.filter(|leader| *leader != node && tried != Some(*leader));
-                    tried = Some(node);
+                AttemptOutcome::Retry(leader, error) => {
+                    failure = error;
+                    self.router.update_leader(shard, leader.filter(|leader| *leader != node));
+                    // Follow a redirect immediately, unless the two nodes redirect to each other.
+                    redirect = leader.filter(|leader| *leader != node && previous_node != Some(*leader));
+                    previous_node = Some(node);
                     round += 1;
-                    if named.is_none() {
+                    if redirect.is_none() {
                         tokio::select! {
-                            () = tokio::time::sleep(PAUSE.min(left)) => {}
+                            () = tokio::time::sleep(RETRY_DELAY.min(remaining)) => {}
                             failure = &mut quorum_lost => return Err(failure),
                         }
                     }
@@ -432,15 +475,16 @@ impl LocalShards {
         }
     }
 
-    /// Returns when this node's replica knows that neither `node` nor this node leads, but another one: what was asked of
-    /// `node` will not be answered.
-    async fn led_by_another(&self, here: Option<&Group>, node: NodeId) -> NodeId {
-        let Some(group) = here.filter(|_| node != self.context.node) else {
+    /// Waits until the local replica reports a leader other than `node`, which means that `node`
+    /// will not complete the request. Never returns without a local replica, or if `node` is this
+    /// node.
+    async fn wait_for_other_leader(&self, local_replica: Option<&Group>, node: NodeId) -> NodeId {
+        let Some(group) = local_replica.filter(|_| node != self.context.node) else {
             return std::future::pending().await;
         };
         loop {
-            tokio::time::sleep(PAUSE * 2).await;
-            if let Some((_, leader)) = group.leader()
+            tokio::time::sleep(RETRY_DELAY * 2).await;
+            if let Some((_, leader)) = group.known_leader()
                 && leader != node
             {
                 return leader;
@@ -448,75 +492,90 @@ impl LocalShards {
         }
     }
 
-    /// Who leads, as far as this node knows; in later rounds one replica's node after the other.
+    /// Returns the node that most likely leads the shard. Later rounds cycle through the nodes of
+    /// its replicas.
     fn probable_leader(&self, shard: ShardId, round: usize) -> Option<NodeId> {
-        let here = self.context.replica_here(shard);
-        if let Some((_, leader)) = here.as_ref().and_then(|group| group.leader()) {
-            // One that does not answer is named until another one is elected.
+        let local_replica = self.context.local_shard_group(shard);
+        if let Some((_, leader)) = local_replica.as_ref().and_then(|group| group.known_leader()) {
+            // An unreachable leader is still reported until a new one is elected, so every fourth
+            // round tries another node.
             if round % 4 != 3 {
                 return Some(leader);
             }
         }
+
         if round == 0
             && let Some(leader) = self.router.leaders.lock().get(&shard)
             && *leader != self.context.node
         {
             return Some(*leader);
         }
-        let mut nodes = self.context.nodes_of(shard);
-        if nodes.len() > 1 && (self.ready_replica(shard).is_none() || self.context.failure().is_some()) {
-            // What is not ready here, or has lost its log, cannot lead and would only be waited for.
+
+        let mut nodes = self.context.replica_nodes(shard);
+        if nodes.len() > 1
+            && (self.ready_replica(shard).is_none() || self.context.storage_failure().is_some())
+        {
+            // A local replica that is not ready or has lost its WAL cannot lead, and trying it
+            // would only cause a wait.
             nodes.retain(|node| *node != self.context.node);
         }
         match nodes.len() {
-            0 => here.map(|_| self.context.node),
+            0 => local_replica.map(|_| self.context.node),
             count => nodes.get(round % count).copied(),
         }
     }
 
-    /// The other nodes that have one, the leader first.
-    pub(crate) fn others(&self, shard: ShardId) -> Vec<NodeId> {
-        let mut nodes = self.context.nodes_of(shard);
+    /// Returns the other nodes with a replica of the shard, the probable leader first.
+    pub(crate) fn remote_replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
+        let mut nodes = self.context.replica_nodes(shard);
         nodes.retain(|node| *node != self.context.node);
         let leader = self.probable_leader(shard, 0);
         nodes.sort_by_key(|node| Some(*node) != leader);
         nodes
     }
 
-    /// Fails where this node's replica of the shard is in quarantine or has stopped, or has left: another one leads, or will soon.
-    fn expect_healthy(&self, shard: ShardId) -> Result<(), LeadError> {
+    /// Fails with `NotLeader` if the local replica of the shard is quarantined, has stopped or has
+    /// left this node. Another replica then leads, or soon will.
+    fn check_replica_healthy(&self, shard: ShardId) -> Result<(), LeadError> {
         if self.context.cluster.load().is_some() && !self.shards.read().contains_key(&shard) {
             return Err(LeadError::NotLeader(None));
         }
-        if !self.quarantine.holds(shard) && !self.restarts.holds(shard) {
+        if !self.quarantine.contains_shard(shard) && !self.restarts.is_shard_stopped(shard) {
             return Ok(());
         }
-        let leader = self.context.replica_here(shard).and_then(|group| group.leader()).map(|(_, node)| node);
+        let leader = self
+            .context
+            .local_shard_group(shard)
+            .and_then(|group| group.known_leader())
+            .map(|(_, node)| node);
         Err(LeadError::NotLeader(leader.filter(|node| *node != self.context.node)))
     }
 
-    /// Succeeds when this node's replica shows everything that was acknowledged `age` ago: it leads, or has applied what
-    /// its leader had committed when it was last heard, not longer ago than that.
-    pub(crate) async fn fresh_within(
+    /// Succeeds once the local replica includes all writes that were acknowledged `age` ago. That
+    /// is the case if it leads, or if it heard from its leader within `age` and has applied the
+    /// commit index of that contact.
+    pub(crate) async fn wait_until_fresh(
         &self,
         shard: ShardId,
         handle: &ShardHandle,
         age: Duration,
     ) -> Result<(), Failure> {
-        if handle.group.leading().is_some() {
+        if handle.group.leader_term().is_some() {
             return Ok(());
         }
+
         let stale = || {
             let reason =
                 format!("the local replica of shard {shard} has not heard from its leader within {age:?}");
-            Failure::unavailable(reason, RETRY)
+            Failure::unavailable(reason, RETRY_AFTER)
         };
-        let (heard, committed) = self.context.last_contact.last(handle.group.id.0).ok_or_else(stale)?;
-        let left = age.checked_sub(heard.elapsed()).ok_or_else(stale)?;
-        handle.group.wait_applied(committed, left.min(self.context.config.leader_wait)).await
+
+        let (last_contact, committed) = self.context.last_contact.get(handle.group.id.0).ok_or_else(stale)?;
+        let remaining = age.checked_sub(last_contact.elapsed()).ok_or_else(stale)?;
+        handle.group.wait_applied(committed, remaining.min(self.context.config.leader_wait)).await
     }
 }
 
-pub(super) fn no_leader(shard: ShardId) -> Failure {
-    Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY)
+pub(super) fn no_leader_error(shard: ShardId) -> Failure {
+    Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY_AFTER)
 }

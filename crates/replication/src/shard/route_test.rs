@@ -13,13 +13,13 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 
 use crate::config::PeerSecret;
-use crate::node_test::{batch, config, expect, read, run};
+use crate::node_test::{expected_samples, read_shard, run_async_test, test_batch, test_config};
 use crate::{Peering, Replication, ReplicationConfig};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SHARD: ShardId = ShardId(1);
 
-async fn start(config: ReplicationConfig) -> (Arc<Replication>, String) {
+async fn start_node(config: ReplicationConfig) -> (Arc<Replication>, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let advertise = listener.local_addr().unwrap().to_string();
     let secret = PeerSecret::Text(b"a secret of the tests".to_vec());
@@ -31,30 +31,31 @@ async fn start(config: ReplicationConfig) -> (Arc<Replication>, String) {
         snapshot_bytes_per_second: 0,
         replace: false,
     };
+
     let clock = Arc::new(SystemClock::new());
     let node = Replication::open(config, peering, clock, &mut Registry::default()).await.unwrap();
     (node, advertise)
 }
 
-async fn until(what: &str, mut look: impl AsyncFnMut() -> bool) {
+async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while !look().await {
-        assert!(tokio::time::Instant::now() < deadline, "not within {TIMEOUT:?}: {what}");
+    while !condition().await {
+        assert!(tokio::time::Instant::now() < deadline, "not within {TIMEOUT:?}: {description}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Everything of the shard as `node` sees it.
-async fn read_at(node: &Replication) -> Vec<(usize, i64)> {
-    collect(node.snapshot(SHARD, ReadLevel::Linearizable).await.unwrap()).await
+/// Reads the whole shard linearizably through `node`.
+async fn read_through_node(node: &Replication) -> Vec<(usize, i64)> {
+    read_source_blocking(node.snapshot(SHARD, ReadLevel::Linearizable).await.unwrap()).await
 }
 
-/// A remote replica blocks the thread that reads it.
-async fn collect(source: Arc<dyn SeriesSource>) -> Vec<(usize, i64)> {
+/// Reads `source` on a blocking thread, because a remote replica blocks the thread that reads it.
+async fn read_source_blocking(source: Arc<dyn SeriesSource>) -> Vec<(usize, i64)> {
     tokio::task::spawn_blocking(move || crate::node_test::read_source(source.as_ref())).await.unwrap()
 }
 
-fn request() -> SelectRequest {
+fn select_request() -> SelectRequest {
     SelectRequest {
         tenant: TenantId::anonymous(),
         matchers: vec![Matcher::new("__name__", MatchOp::Equal, "m").unwrap()],
@@ -63,88 +64,104 @@ fn request() -> SelectRequest {
     }
 }
 
-/// A node with all replicas, and one with none.
-async fn two(dirs: [&std::path::Path; 2]) -> (Arc<Replication>, Arc<Replication>, String) {
-    let first = ReplicationConfig { node_name: "a".to_owned(), ..config(dirs[0]) };
-    let (a, address) = start(first).await;
-    until("a is ready", async || a.caught_up()).await;
+/// Starts one node with all replicas and one with none. Also returns the address of the first.
+async fn start_two_nodes(dirs: [&std::path::Path; 2]) -> (Arc<Replication>, Arc<Replication>, String) {
+    let first = ReplicationConfig { node_name: "a".to_owned(), ..test_config(dirs[0]) };
+    let (a, address) = start_node(first).await;
+    wait_until("a is ready", async || a.is_caught_up()).await;
+
     let second = ReplicationConfig {
         node_name: "b".to_owned(),
         join: vec![address.clone()],
         leader_wait: Duration::from_secs(2),
-        ..config(dirs[1])
+        ..test_config(dirs[1])
     };
-    let (b, _) = start(second).await;
-    until("b is ready", async || b.caught_up()).await;
+    let (b, _) = start_node(second).await;
+    wait_until("b is ready", async || b.is_caught_up()).await;
     assert!(b.state_hashes().is_empty(), "it has no replica");
     (a, b, address)
 }
 
 #[test]
 fn a_node_without_replicas_writes_and_reads_through_the_others() {
-    run(async {
+    run_async_test(async {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-        let (a, b, _) = two([dirs[0].path(), dirs[1].path()]).await;
+        let (a, b, _) = start_two_nodes([dirs[0].path(), dirs[1].path()]).await;
+
         for step in 0..10 {
-            let report = b.write(SHARD, batch(0..20, step)).await.unwrap();
+            let report = b.write(SHARD, test_batch(0..20, step)).await.unwrap();
             assert!(report.rejected.is_empty() && report.refs.iter().all(Option::is_some), "{report:?}");
-            // What was acknowledged is there at once, wherever it is read.
-            assert_eq!(read_at(&b).await, expect(20, step + 1));
+            // Acknowledged writes are visible immediately, on any node.
+            assert_eq!(read_through_node(&b).await, expected_samples(20, step + 1));
         }
-        assert_eq!(read(&a, SHARD).await, expect(20, 10));
+
+        assert_eq!(read_shard(&a, SHARD).await, expected_samples(20, 10));
         let source = b.snapshot(SHARD, ReadLevel::MaxStaleness(Duration::from_secs(5))).await.unwrap();
-        assert_eq!(collect(source).await, expect(20, 10));
-        // Many reads of all shards at a time share calls; label calls go the same way.
+        assert_eq!(read_source_blocking(source).await, expected_samples(20, 10));
+
+        // Concurrent reads of all shards share read index requests. Label queries are routed the
+        // same way.
         let shards = b.shard_map().load().all_shards();
         let reads =
             (0..50).flat_map(|_| shards.iter().map(|shard| b.snapshot(*shard, ReadLevel::Linearizable)));
         for source in futures::future::join_all(reads.collect::<Vec<_>>()).await {
             source.unwrap();
         }
+
         let source = b.snapshot(SHARD, ReadLevel::Linearizable).await.unwrap();
-        let names = tokio::task::spawn_blocking(move || source.label_names(&request(), 0)).await.unwrap();
+        let names =
+            tokio::task::spawn_blocking(move || source.label_names(&select_request(), 0)).await.unwrap();
         assert_eq!(names.unwrap(), ["__name__", "instance", "job", "n"]);
+
         b.shutdown().await.unwrap();
         a.shutdown().await.unwrap();
     });
 }
 
 #[test]
-fn timed_a_wrong_or_silent_leader_is_left_and_a_missing_one_is_named() {
-    run(async {
+fn timed_routing_skips_a_wrong_or_unresponsive_leader_and_reports_a_missing_one() {
+    run_async_test(async {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-        let (a, b, address) = two([dirs[0].path(), dirs[1].path()]).await;
-        b.write(SHARD, batch(0..3, 0)).await.unwrap();
-        // A node that takes connections and says nothing, and one that nobody knows.
-        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        b.parts.context.peers.set_address(NodeId(77), &silent.local_addr().unwrap().to_string());
-        for (step, wrong) in [(1, 77), (2, 78)] {
-            b.parts.local.router.remember(SHARD, NodeId(wrong));
-            b.write(SHARD, batch(0..3, step)).await.unwrap();
-            b.parts.local.router.remember(SHARD, NodeId(wrong));
-            assert_eq!(read_at(&b).await, expect(3, step + 1));
+        let (a, b, address) = start_two_nodes([dirs[0].path(), dirs[1].path()]).await;
+        b.write(SHARD, test_batch(0..3, 0)).await.unwrap();
+
+        // Node 77 accepts connections but never responds, and node 78 is unknown.
+        let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        b.parts.context.peers.set_address(NodeId(77), &unresponsive.local_addr().unwrap().to_string());
+        for (step, wrong_leader) in [(1, 77), (2, 78)] {
+            b.parts.local.router.inject_leader(SHARD, NodeId(wrong_leader));
+            b.write(SHARD, test_batch(0..3, step)).await.unwrap();
+            b.parts.local.router.inject_leader(SHARD, NodeId(wrong_leader));
+            assert_eq!(read_through_node(&b).await, expected_samples(3, step + 1));
         }
-        // Gone: the write fails in time, says which shard, and that a retry may help.
-        a.abandon().await;
+
+        // Without the leader, the write fails in time with a retryable error that names the shard.
+        a.simulate_kill().await;
         drop(a);
         let begin = tokio::time::Instant::now();
-        let failure = match b.write(SHARD, batch(0..3, 3)).await {
+        let failure = match b.write(SHARD, test_batch(0..3, 3)).await {
             Err(ShardWriteError::Failed(failure)) => failure,
             other => panic!("{other:?}"),
         };
-        let missing = |failure: &Failure| {
+
+        let assert_unavailable = |failure: &Failure| {
             assert_eq!(failure.code, Code::Unavailable, "{failure}");
             assert!(failure.message.contains("shard 1") && failure.retry_after.is_some(), "{failure:?}");
         };
-        missing(&failure);
-        missing(&b.snapshot(SHARD, ReadLevel::Linearizable).await.err().unwrap());
+        assert_unavailable(&failure);
+        assert_unavailable(&b.snapshot(SHARD, ReadLevel::Linearizable).await.err().unwrap());
         assert!(begin.elapsed() < Duration::from_secs(15), "it took {:?}", begin.elapsed());
-        // Back at another address.
-        let again =
-            ReplicationConfig { node_name: "a".to_owned(), join: vec![address], ..config(dirs[0].path()) };
-        let (a, _) = start(again).await;
-        until("writes go on", async || b.write(SHARD, batch(0..3, 3)).await.is_ok()).await;
-        assert_eq!(read_at(&b).await, expect(3, 4));
+
+        // The leader returns at another address.
+        let restart_config = ReplicationConfig {
+            node_name: "a".to_owned(),
+            join: vec![address],
+            ..test_config(dirs[0].path())
+        };
+        let (a, _) = start_node(restart_config).await;
+        wait_until("writes resume", async || b.write(SHARD, test_batch(0..3, 3)).await.is_ok()).await;
+        assert_eq!(read_through_node(&b).await, expected_samples(3, 4));
+
         b.shutdown().await.unwrap();
         a.shutdown().await.unwrap();
     });

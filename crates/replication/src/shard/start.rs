@@ -12,70 +12,77 @@ use crate::raft::target::Target;
 use crate::shard::write::ShardHandle;
 use crate::shard::{LocalShards, ShardState, catch_up, quarantine};
 
-/// Starts this node's replica of a shard, after its turn, and has it serve; `founders` as in [`Group::start`].
+/// Starts this node's replica of a shard and puts it into service, rebuilding it first if it is
+/// quarantined. `initial_members` is passed to [`Group::start`].
 pub(crate) async fn start_shard(
     local: &Arc<LocalShards>,
     shard: ShardId,
     replica: ReplicaId,
-    founders: Option<InitialMembers>,
+    initial_members: Option<InitialMembers>,
 ) -> Result<(), ReplicationError> {
-    let (group, opened) = start_replica(local, shard, replica, founders).await?;
+    let (group, opened_shard) = start_replica(local, shard, replica, initial_members).await?;
     match local.quarantine.reason(replica.0) {
-        None => serve(local, shard, group, opened).await,
+        None => serve_when_caught_up(local, shard, group, opened_shard).await,
         Some(reason) => {
-            local.set(shard, ShardState::Failed(reason));
-            drop((group, opened));
-            quarantine::cure(local, shard, replica).await;
+            local.set_state(shard, ShardState::Failed(reason));
+            drop((group, opened_shard));
+            quarantine::rebuild_quarantined_replica(local, shard, replica).await;
             Ok(())
         }
     }
 }
 
-/// Starts a replica that serves nothing yet.
+/// Opens a replica and starts its Raft group, without serving reads or writes yet.
 pub(crate) async fn start_replica(
     local: &Arc<LocalShards>,
     shard: ShardId,
     replica: ReplicaId,
-    founders: Option<InitialMembers>,
+    initial_members: Option<InitialMembers>,
 ) -> Result<(Arc<Group>, Arc<Shard>), ReplicationError> {
     let name = format!("shard {shard}");
     let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(&name, reason);
-    // Closed never: the semaphore lives as long as the node.
-    let turn = local.turns.acquire().await.map_err(|error| failed(&error))?;
-    if local.context.is_gone(replica) {
+
+    // This cannot fail: the semaphore is never closed and lives as long as the node.
+    let permit = local.replay_permits.acquire().await.map_err(|error| failed(&error))?;
+    if local.context.is_replica_removed(replica) {
         return Err(failed(&"it has left this node"));
     }
-    let (store, finishing) = (Arc::clone(&local.context.store), Arc::clone(&local.context));
+
+    let (store, context) = (Arc::clone(&local.context.store), Arc::clone(&local.context));
     let opened = local.context.raft.pool.run_blocking(move || {
-        // State that was fetched and not taken over before the last stop comes first.
-        catch_up::finish(&finishing, storage::Subject::Shard(shard), replica)?;
+        // First install a snapshot that was fetched but not installed before the last shutdown.
+        catch_up::finish_interrupted_install(&context, storage::Subject::Shard(shard), replica)?;
         store.shard(shard, replica).map_err(ReplicationError::from)
     });
     let opened = opened.await.map_err(|error| failed(&error))??;
+
     let target = Target::Shard(Arc::clone(&opened));
-    let group = Group::start(&local.context.raft, name.clone(), GroupId(replica.0), target, founders).await?;
+    let group =
+        Group::start(&local.context.raft, name.clone(), GroupId(replica.0), target, initial_members).await?;
     if let Some(reason) = local.quarantine.reason(replica.0) {
         group.raft().runtime_config().elect(false);
-        opened.withhold(Some(reason));
+        opened.block_reads(Some(reason));
     }
     local.context.groups.write().insert(replica.0, Arc::clone(&group));
-    drop(turn);
+    drop(permit);
     Ok((group, opened))
 }
 
-/// Has a replica serve, once it has caught up.
-pub(crate) async fn serve(
+/// Waits until a replica has caught up, then puts it into service.
+pub(crate) async fn serve_when_caught_up(
     local: &Arc<LocalShards>,
     shard: ShardId,
     group: Arc<Group>,
-    opened: Arc<Shard>,
+    opened_shard: Arc<Shard>,
 ) -> Result<(), ReplicationError> {
-    // It takes as long as it takes: an election without a majority, or history to be fetched.
+    // There is no timeout: the group may lack a quorum for an election, or have history to fetch.
     let caught_up = group.wait_caught_up().await;
     caught_up.map_err(|error| ReplicationError::group(group.name.clone(), error))?;
-    let (waiting, clock) = (Arc::clone(&local.waiting), Arc::clone(&local.context.clock));
-    let data = &local.context.raft.data;
-    let handle = ShardHandle::start(shard, group, opened, &local.context.config, waiting, clock, data);
-    local.set(shard, ShardState::Ready(handle));
+
+    let (pending_bytes, clock) = (Arc::clone(&local.pending_bytes), Arc::clone(&local.context.clock));
+    let runtime = &local.context.raft.data_runtime;
+    let handle =
+        ShardHandle::start(shard, group, opened_shard, &local.context.config, pending_bytes, clock, runtime);
+    local.set_state(shard, ShardState::Ready(handle));
     Ok(())
 }

@@ -8,23 +8,24 @@ use model::seam::ReplicaView;
 use model::{NodeId, ShardId};
 use parking_lot::Mutex;
 
-use crate::messages::status::OwnStatus;
+use crate::messages::status::NodeStatus;
 use crate::messages::{Request, Response};
 use crate::metrics::ShardLabel;
 use crate::shard::{LocalShards, ShardState, placement, placement_report};
 
-/// What this node knows of whom others reach, and of what they last said.
+/// This node's view of the links between nodes, and of the status that its peers last reported.
 #[derive(Debug, Default)]
 pub(crate) struct Connectivity {
     /// Whether others reach more of the cluster than this node.
     poorly_connected: AtomicBool,
-    /// Pairs of nodes that do not reach each other, and in how many comparisons in a row some did not.
-    broken: Mutex<(Vec<(NodeId, NodeId)>, u32)>,
-    /// How far replicas of other nodes had applied when these last said so.
+    /// The pairs of nodes that cannot reach each other, and the number of consecutive checks that
+    /// found any such pair.
+    broken_links: Mutex<(Vec<(NodeId, NodeId)>, u32)>,
+    /// The applied index that other nodes last reported, by node and replica id.
     applied: Mutex<BTreeMap<(NodeId, u64), u64>>,
     /// The shards whose replica each node has last reported as corrupt.
     corrupt: Mutex<BTreeMap<NodeId, Vec<ShardId>>>,
-    /// Why this node is no member any more, once a peer has said so.
+    /// The reason why this node is no longer a member, once a peer has reported its removal.
     pub(crate) removal: std::sync::OnceLock<String>,
 }
 
@@ -34,64 +35,80 @@ impl Connectivity {
         self.poorly_connected.load(Ordering::Relaxed)
     }
 
-    /// Takes note of whether others do.
     pub(crate) fn set_poorly_connected(&self, poorly_connected: bool) {
         self.poorly_connected.store(poorly_connected, Ordering::Relaxed);
     }
 
-    /// Takes note of which pairs of nodes do not reach each other.
-    pub(crate) fn note_broken(&self, pairs: Vec<(NodeId, NodeId)>) {
-        let mut broken = self.broken.lock();
+    /// Records the pairs of nodes that the latest check found unable to reach each other.
+    pub(crate) fn record_broken_links(&self, pairs: Vec<(NodeId, NodeId)>) {
+        let mut broken = self.broken_links.lock();
         broken.1 = if pairs.is_empty() { 0 } else { broken.1.saturating_add(1) };
         broken.0 = pairs;
     }
 
-    /// Pairs of nodes that have not reached each other for `comparisons` in a row.
-    pub(crate) fn broken_for(&self, comparisons: u32) -> Vec<(NodeId, NodeId)> {
-        let broken = self.broken.lock();
-        if broken.1 >= comparisons { broken.0.clone() } else { Vec::new() }
+    /// Returns the pairs of nodes that cannot reach each other, if at least `min_checks`
+    /// consecutive checks found broken links.
+    pub(crate) fn persistent_broken_links(&self, min_checks: u32) -> Vec<(NodeId, NodeId)> {
+        let broken = self.broken_links.lock();
+        if broken.1 >= min_checks { broken.0.clone() } else { Vec::new() }
     }
 
-    /// Takes note of what a node says of its replicas.
-    pub(crate) fn note_status(&self, node: NodeId, status: &OwnStatus) {
-        self.corrupt.lock().insert(node, status.corrupt.iter().copied().collect());
+    /// Records the applied indexes and the corrupt replicas that a node has reported.
+    pub(crate) fn record_status(&self, node: NodeId, status: &NodeStatus) {
+        self.corrupt.lock().insert(node, status.corrupt_shards.iter().copied().collect());
         let mut applied = self.applied.lock();
-        applied.retain(|(of, replica), _| *of != node || status.replicas.contains_key(replica));
+        applied.retain(|(reporter, replica), _| *reporter != node || status.replicas.contains_key(replica));
         applied.extend(status.replicas.iter().map(|(replica, view)| ((node, *replica), view.applied)));
     }
 
-    /// The shards whose replica another node has last reported as corrupt.
-    pub(crate) fn corrupt_on(&self, node: NodeId) -> Vec<ShardId> {
+    /// Returns the shards whose replica another node has last reported as corrupt.
+    pub(crate) fn corrupt_shards_on(&self, node: NodeId) -> Vec<ShardId> {
         self.corrupt.lock().get(&node).cloned().unwrap_or_default()
     }
 
-    /// The last entry that a replica was heard to have applied.
+    /// Returns the applied index that a node last reported for one of its replicas.
     pub(crate) fn last_applied(&self, node: NodeId, replica: u64) -> Option<u64> {
         self.applied.lock().get(&(node, replica)).copied()
     }
 }
 
-/// What this node sees of its own replicas.
-pub(crate) fn own(local: &LocalShards) -> OwnStatus {
-    let full = local.context.guard.is_full();
-    // Nothing here takes entries any more.
-    let down = local.context.failure().is_some();
+/// Returns the status of this node and its replicas.
+pub(crate) fn local_status(local: &LocalShards) -> NodeStatus {
+    let full = local.context.disk_guard.is_full();
+    // After a storage failure, no local replica accepts entries.
+    let storage_failed = local.context.storage_failure().is_some();
+
     let groups = local.context.groups.read();
     let mut replicas: BTreeMap<u64, ReplicaView> = groups
         .values()
         .map(|group| {
-            let (applied, committed) = group.progress();
-            let (leads, ready) = (group.leading().is_some(), local.context.is_caught_up(group));
+            let (applied, committed) = group.applied_and_committed();
+            let (leads, ready) = (group.leader_term().is_some(), local.context.is_caught_up(group));
             let votes = group.membership().voter_ids().any(|id| id == group.id.0);
-            // One that differs from its leader's is nothing to rely on.
+            // A replica that has diverged from its leader counts as failed.
             let quarantined = local.quarantine.contains(group.id.0);
-            let failed =
-                down || quarantined || local.differing.contains(group.id.0) || group.broken().is_some();
+            let failed = storage_failed
+                || quarantined
+                || local.diverged.contains(group.id.0)
+                || group.fatal_error().is_some();
             let ready = ready && !failed;
-            (group.id.0, ReplicaView { applied, committed, leads, ready, failed, quarantined, votes, full })
+            (
+                group.id.0,
+                ReplicaView {
+                    applied,
+                    committed,
+                    is_leader: leads,
+                    ready,
+                    failed,
+                    quarantined,
+                    is_voter: votes,
+                    disk_full: full,
+                },
+            )
         })
         .collect();
     drop(groups);
+
     let cluster = local.context.cluster.load();
     for (shard, replica, _) in cluster.iter().flat_map(|cluster| cluster.replicas_on(local.context.node)) {
         if matches!(local.shards.read().get(&shard), Some(ShardState::Failed(_))) {
@@ -99,81 +116,94 @@ pub(crate) fn own(local: &LocalShards) -> OwnStatus {
             (view.failed, view.quarantined) = (true, local.quarantine.contains(replica.0));
         }
     }
-    OwnStatus {
+
+    NodeStatus {
         replicas,
-        reached: Some(local.context.fully_reached()),
+        reachable_peers: Some(local.context.fully_reachable_members()),
         poorly_connected: local.connectivity.is_poorly_connected(),
-        arriving: local.context.fetching.all(),
+        incoming_snapshots: local.context.snapshot_transfers.progress_by_shard(),
         disk: placement::disk_space(&local.context),
-        corrupt: local.damages.all().into_iter().map(|(_, corrupt)| corrupt.shard).collect(),
+        corrupt_shards: local.corrupt.list_replicas().into_iter().map(|(_, corrupt)| corrupt.shard).collect(),
     }
 }
 
-/// Brings the metrics of the cluster up to date.
-pub(crate) fn measure(local: &LocalShards) {
+/// Updates the metrics on members, leadership, replication lag and placement.
+pub(crate) fn update_cluster_metrics(local: &LocalShards) {
     let context = &local.context;
     let Some(cluster) = context.cluster.load_full() else { return };
     let gauge = |number: usize| i64::try_from(number).unwrap_or(i64::MAX);
     let metrics = &context.metrics;
     metrics.members.set(gauge(cluster.members.len()));
-    metrics.settings_drift.set(gauge(context.drift(&cluster, context.node, &context.own.lock()).len()));
-    let stopped = local.restarts.shards();
-    let (mut leads, mut leaderless, mut short) = (0, stopped.len(), 0);
+    metrics
+        .settings_drift
+        .set(gauge(context.settings_drift(&cluster, context.node, &context.published_settings.lock()).len()));
+
+    let stopped = local.restarts.stopped_shards();
+    let (mut leads, mut leaderless, mut under_replicated) = (0, stopped.len(), 0);
     for (shard, group) in context.running_shards() {
-        let (applied, committed) = group.progress();
+        let (applied, committed) = group.applied_and_committed();
         let label = ShardLabel { shard: shard.0 };
         metrics.lag.get_or_create(&label).set(i64::try_from(committed - applied).unwrap_or(i64::MAX));
-        leaderless += usize::from(group.leader().is_none() && !stopped.contains(&shard));
-        if let Some(term) = group.leading() {
+
+        leaderless += usize::from(group.known_leader().is_none() && !stopped.contains(&shard));
+        if let Some(term) = group.leader_term() {
             leads += 1;
             metrics.terms.get_or_create(&label).set(i64::try_from(term).unwrap_or(i64::MAX));
             let membership = group.membership();
-            let good = membership
+            let healthy_voters = membership
                 .voter_ids()
-                .filter(|id| *id == group.id.0 || group.is_current(*id) && group.answers(*id))
+                .filter(|id| {
+                    *id == group.id.0 || group.is_follower_caught_up(*id) && group.is_follower_responsive(*id)
+                })
                 .count();
-            short += usize::from(good < cluster.settings.replication_factor());
+            under_replicated += usize::from(healthy_voters < cluster.settings.replication_factor());
         } else {
             metrics.terms.remove(&label);
         }
     }
-    metrics.leads.set(gauge(leads));
-    metrics.leaderless.set(gauge(leaderless));
-    metrics.short.set(gauge(short));
-    placement_report::measure(local, &cluster);
+
+    metrics.led_shards.set(gauge(leads));
+    metrics.leaderless_shards.set(gauge(leaderless));
+    metrics.under_replicated_shards.set(gauge(under_replicated));
+    placement_report::update_placement_metrics(local, &cluster);
 }
 
 impl LocalShards {
-    /// What a node sees of its replicas; `None` when it does not answer.
-    pub(crate) async fn status_of(&self, node: NodeId) -> Option<OwnStatus> {
+    /// Returns the status that a node reports for its replicas, or `None` if it does not respond.
+    pub(crate) async fn request_status(&self, node: NodeId) -> Option<NodeStatus> {
         if node == self.context.node {
-            return Some(own(self));
+            return Some(local_status(self));
         }
-        let status = match self.context.request(node, &Request::Status, self.context.raft.times.answer).await
+
+        let status = match self
+            .context
+            .send_request(node, &Request::Status, self.context.raft.timeouts.rpc_timeout)
+            .await
         {
-            Ok(Response::Status(bytes)) => OwnStatus::decode(&bytes),
+            Ok(Response::Status(bytes)) => NodeStatus::decode(&bytes),
             Ok(Response::Removed(reason)) => {
                 self.connectivity.removal.get_or_init(|| reason);
                 None
             }
             Ok(_) => None,
             Err(failure) => {
-                tracing::debug!(node = self.context.name_of(node), %failure, "failed to get the status of a node");
+                tracing::debug!(node = self.context.node_name(node), error = %failure, "failed to get the status of a node");
                 None
             }
         };
+
         if let Some(status) = &status {
-            self.connectivity.note_status(node, status);
+            self.connectivity.record_status(node, status);
         }
         status
     }
 
-    /// What the nodes that answer see of their replicas.
-    pub(crate) async fn statuses(&self) -> BTreeMap<NodeId, OwnStatus> {
+    /// Requests the status of all members, and returns it for those that respond.
+    pub(crate) async fn request_all_statuses(&self) -> BTreeMap<NodeId, NodeStatus> {
         let cluster = self.context.cluster.load_full();
         let nodes = cluster.iter().flat_map(|cluster| cluster.members.keys().copied());
-        let asked = nodes.map(|node| async move { (node, self.status_of(node).await) });
-        let told = join_all(asked.collect::<Vec<_>>()).await;
-        told.into_iter().filter_map(|(node, status)| Some((node, status?))).collect()
+        let requests = nodes.map(|node| async move { (node, self.request_status(node).await) });
+        let responses = join_all(requests.collect::<Vec<_>>()).await;
+        responses.into_iter().filter_map(|(node, status)| Some((node, status?))).collect()
     }
 }

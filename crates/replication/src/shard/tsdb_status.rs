@@ -1,4 +1,5 @@
-//! The TSDB status of the cluster: every shard counts once, by this node's replica or by one on another node.
+//! The TSDB status of the cluster. Every shard is counted once, from the local replica or from a
+//! remote one.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,56 +11,64 @@ use storage::StatusSum;
 
 use crate::codec::{Reader, Writer};
 use crate::coordination::{Coordinator, Responder};
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::shard::LocalShards;
 
-/// The name under which nodes ask each other. A request is shard and tenant; a response is the shard's status, and a last
-/// byte that is 1 if the replica is known to be up to date.
+/// The topic of TSDB status requests between nodes. A request holds a shard and a tenant. A
+/// response holds the shard's status and a last byte that is 1 if the replica is known to be up to
+/// date.
 const TOPIC: &str = "tsdb-status";
-/// How long a replica may take to find out that it is up to date. Without a quorum it answers all the same.
+/// How long a replica may take to confirm that it is up to date. Without a quorum it responds
+/// anyway.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Shards that are asked at a time.
+/// The number of shards that are queried concurrently.
 const CONCURRENCY: usize = 8;
 
-/// Has this node answer for its replicas.
-pub(crate) fn serve(local: &Arc<LocalShards>, duties: &Coordinator) {
-    duties.answer(TOPIC, Arc::new(StatusResponder(Arc::downgrade(local))));
+/// Registers the handler that responds to TSDB status requests for this node's replicas.
+pub(crate) fn register_status_handler(local: &Arc<LocalShards>, coordinator: &Coordinator) {
+    coordinator.register_handler(TOPIC, Arc::new(StatusResponder(Arc::downgrade(local))));
 }
 
 struct StatusResponder(Weak<LocalShards>);
 
 impl Responder for StatusResponder {
-    fn answer(&self, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let local =
-                self.0.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY))?;
-            let mut reader = Reader(&question);
-            let shard = reader.number().and_then(|number| u32::try_from(number).ok()).map(ShardId);
-            let tenant = reader.text().and_then(|name| TenantId::new(&name).ok());
+                self.0.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))?;
+
+            let mut reader = Reader(&request);
+            let shard = reader.read_u64().and_then(|number| u32::try_from(number).ok()).map(ShardId);
+            let tenant = reader.read_string().and_then(|name| TenantId::new(&name).ok());
             let invalid = || Failure::invalid("failed to decode a TSDB status request");
             let (shard, tenant) = shard.zip(tenant).ok_or_else(invalid)?;
-            let not_ready = || Failure::unavailable("its replica is not ready", RETRY);
+
+            let not_ready = || Failure::unavailable("its replica is not ready", RETRY_AFTER);
             let handle = local.ready_replica(shard).ok_or_else(not_ready)?;
             let catch_up =
                 async { handle.group.wait_applied(local.read_index(shard).await?, CATCH_UP_TIMEOUT).await };
             let is_current = matches!(tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up).await, Ok(Ok(())));
-            let mut status = blocking(move || Ok(handle.shard.status(&tenant)?)).await?;
+
+            let mut status = run_blocking(move || Ok(handle.shard.tsdb_status(&tenant)?)).await?;
             status.push(is_current.into());
             Ok(status)
         })
     }
 }
 
-/// The status of `tenant` over all shards, each list cut to `limit`; a warning names each shard that is missing.
-pub(crate) async fn gather(
+/// Returns the status of `tenant` over all shards, with each list truncated to `limit`. A warning
+/// names each shard that is missing.
+pub(crate) async fn collect_tsdb_status(
     local: &LocalShards,
-    duties: &Coordinator,
+    coordinator: &Coordinator,
     tenant: &TenantId,
     limit: usize,
 ) -> Result<StorageStatus, Failure> {
-    let shards = local.context.map.load().all_shards();
-    let ask = |shard| async move { (shard, of_shard(local, duties, shard, tenant).await) };
-    let mut responses = futures::stream::iter(shards).map(ask).buffered(CONCURRENCY);
+    let shards = local.context.shard_map.load().all_shards();
+    let request_shard =
+        |shard| async move { (shard, request_shard_status(local, coordinator, shard, tenant).await) };
+    let mut responses = futures::stream::iter(shards).map(request_shard).buffered(CONCURRENCY);
+
     let (mut sum, mut warnings) = (StatusSum::default(), Vec::new());
     while let Some((shard, response)) = responses.next().await {
         match response {
@@ -68,36 +77,39 @@ pub(crate) async fn gather(
                     warnings
                         .push(format!("shard {shard} may be behind: its leader has not confirmed its state"));
                 }
-                sum = blocking(move || Ok(sum.add(&status).map(|()| sum)?)).await?;
+                sum = run_blocking(move || Ok(sum.add(&status).map(|()| sum)?)).await?;
             }
             Err(reason) => warnings.push(format!("shard {shard} is missing from these statistics: {reason}")),
         }
     }
-    blocking(move || Ok(StorageStatus { warnings, ..sum.finish(limit) })).await
+
+    run_blocking(move || Ok(StorageStatus { warnings, ..sum.finish(limit) })).await
 }
 
-/// The response of the first replica that gives one, this node's first.
-async fn of_shard(
+/// Requests the status of a shard from one replica after the other, the local one first, and
+/// returns the first successful response.
+async fn request_shard_status(
     local: &LocalShards,
-    duties: &Coordinator,
+    coordinator: &Coordinator,
     shard: ShardId,
     tenant: &TenantId,
 ) -> Result<Vec<u8>, String> {
     let mut request = Writer::default();
-    request.number(shard.0.into());
-    request.text(tenant.as_str());
-    let here = local.ready_replica(shard).map(|_| local.context.node);
+    request.write_u64(shard.0.into());
+    request.write_str(tenant.as_str());
+
+    let local_node = local.ready_replica(shard).map(|_| local.context.node);
     let mut reason = "it has no replica that is ready".to_owned();
-    for node in here.into_iter().chain(local.others(shard)) {
-        match duties.ask_node(node, TOPIC, request.0.clone()).await {
+    for node in local_node.into_iter().chain(local.remote_replica_nodes(shard)) {
+        match coordinator.request_node(node, TOPIC, request.0.clone()).await {
             Ok(response) => return Ok(response),
-            Err(failure) => reason = format!("node {}: {failure}", local.context.name_of(node)),
+            Err(failure) => reason = format!("node {}: {failure}", local.context.node_name(node)),
         }
     }
     Err(reason)
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     tokio::task::spawn_blocking(work).await.map_err(|error| Failure::internal(error.to_string()))?

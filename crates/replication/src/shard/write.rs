@@ -19,23 +19,23 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::config::ReplicationConfig;
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::metrics::Metrics;
 use crate::raft::group::{Group, LeadError};
 use crate::raft::types::Applied;
 
-/// Batches that may wait for one shard, whatever their size.
-const QUEUE: usize = 4096;
-/// A shard that has proposed nothing for so many ticks is idle.
-const IDLE: u32 = 4;
+/// The maximum number of queued batches per shard, regardless of their size.
+const QUEUE_CAPACITY: usize = 4096;
+/// A shard that has proposed nothing for this many ticks is idle.
+const IDLE_TICKS: u32 = 4;
 
-/// How long an entry of housekeeping may take to be committed.
+/// How long a maintenance entry may take to be committed.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The answer to a batch.
-type Answer = Result<ShardReport, ShardWriteError>;
+/// The result of writing a batch.
+type WriteResult = Result<ShardReport, ShardWriteError>;
 
-/// Bytes that wait over all shards, with their bound.
+/// The total size of the batches that wait to be committed in all shards, and its limit.
 #[derive(Debug)]
 pub(crate) struct PendingBytes {
     used: AtomicUsize,
@@ -55,113 +55,116 @@ impl PendingBytes {
         Arc::new(Self { used: AtomicUsize::new(0), limit, idle: Notify::new(), metrics })
     }
 
-    /// Takes `bytes`, or fails when too much waits already.
-    fn take(self: &Arc<Self>, bytes: usize) -> Result<Held, Failure> {
+    /// Reserves `bytes`. Fails if that would exceed the limit, unless nothing else is pending.
+    fn try_reserve(self: &Arc<Self>, bytes: usize) -> Result<Reservation, Failure> {
         let used = self.used.fetch_add(bytes, Ordering::Relaxed);
-        let held = Held { bytes, of: Arc::clone(self) };
+        let reservation = Reservation { bytes, pending: Arc::clone(self) };
         if used > 0 && used + bytes > self.limit {
-            self.metrics.refused_overload.inc();
+            self.metrics.rejected_overload.inc();
             return Err(Failure::unavailable(
                 format!(
                     "overloaded: {used} bytes of samples are waiting to be stored, the limit is {}",
                     self.limit
                 ),
-                RETRY,
+                RETRY_AFTER,
             ));
         }
-        Ok(held)
+        Ok(reservation)
     }
 
-    /// Returns once nothing waits.
-    pub(crate) async fn drained(&self) {
+    /// Waits until no bytes are pending.
+    pub(crate) async fn wait_until_drained(&self) {
         loop {
             let idle = self.idle.notified();
-            if self.used() == 0 {
+            if self.used_bytes() == 0 {
                 return;
             }
             idle.await;
         }
     }
 
-    pub(crate) fn used(&self) -> usize {
+    pub(crate) fn used_bytes(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 }
 
-/// A share of [`PendingBytes`], given back when dropped.
+/// A reserved share of [`PendingBytes`], released when dropped.
 #[derive(Debug)]
-struct Held {
+struct Reservation {
     bytes: usize,
-    of: Arc<PendingBytes>,
+    pending: Arc<PendingBytes>,
 }
 
-impl Drop for Held {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        if self.of.used.fetch_sub(self.bytes, Ordering::Relaxed) == self.bytes {
-            self.of.idle.notify_waiters();
+        if self.pending.used.fetch_sub(self.bytes, Ordering::Relaxed) == self.bytes {
+            self.pending.idle.notify_waiters();
         }
     }
 }
 
-/// When busy shards propose: at the same moments on the whole node, and on all nodes as far as their clocks agree, so
-/// that a node's own entries and those of others reach its log together.
+/// The ticks on which busy shards propose. They are the same for the whole node, and for all nodes
+/// as far as their clocks agree, so that a node's own entries and those of other leaders reach its
+/// WAL together.
 #[derive(Clone, Copy, Debug)]
 struct BatchTimer {
     origin: Instant,
-    every: Duration,
+    interval: Duration,
 }
 
 impl BatchTimer {
-    fn new(every: Duration, clock: &dyn Clock) -> Self {
-        let every = every.max(Duration::from_millis(1));
-        let into = clock.now_ms().rem_euclid(i64::try_from(every.as_millis()).unwrap_or(i64::MAX));
+    fn new(interval: Duration, clock: &dyn Clock) -> Self {
+        let interval = interval.max(Duration::from_millis(1));
+        let phase_ms = clock.now_ms().rem_euclid(i64::try_from(interval.as_millis()).unwrap_or(i64::MAX));
         let origin = Instant::now();
         Self {
-            origin: origin.checked_sub(Duration::from_millis(into.unsigned_abs())).unwrap_or(origin),
-            every,
+            origin: origin.checked_sub(Duration::from_millis(phase_ms.unsigned_abs())).unwrap_or(origin),
+            interval,
         }
     }
 
-    /// When a shard whose last proposal was at `last` may propose what it has at `now`, where somebody waits for it `since` then. A
-    /// tick that has just passed while the entry before was in flight still counts: else a small delay would cost a whole one.
-    fn next(&self, last: Option<Instant>, since: Instant, now: Instant) -> Instant {
-        match last.filter(|last| now.duration_since(*last) < self.every * IDLE) {
-            // A tick that the last proposal was late for is not the next one.
+    /// Returns when a shard may propose batches that have waited since `since`, given that its last
+    /// proposal was at `last`. A tick that has just passed while the previous entry was in flight
+    /// still counts; otherwise a small delay would cost a whole interval.
+    fn next_proposal_time(&self, last: Option<Instant>, since: Instant, now: Instant) -> Instant {
+        match last.filter(|last| now.duration_since(*last) < self.interval * IDLE_TICKS) {
+            // Stay at least half an interval after the last proposal, so that its tick is not used
+            // twice.
             Some(last) => {
-                let half = self.every / 2;
-                self.tick(since.max(last + half).max(now.checked_sub(half).unwrap_or(now)))
+                let half = self.interval / 2;
+                self.tick_at_or_after(since.max(last + half).max(now.checked_sub(half).unwrap_or(now)))
             }
             None => now,
         }
     }
 
-    /// When it may propose scrapes that begin to come at `now`.
-    fn next_scrapes(&self, now: Instant) -> Instant {
-        self.tick(now + self.every / 2)
+    /// Returns when a shard may propose scrapes that begin to arrive at `now`.
+    fn next_scrape_proposal_time(&self, now: Instant) -> Instant {
+        self.tick_at_or_after(now + self.interval / 2)
     }
 
-    /// The first tick that is not before `earliest`.
-    fn tick(&self, earliest: Instant) -> Instant {
-        let (past, every) = (earliest.duration_since(self.origin).as_nanos(), self.every.as_nanos());
-        let left = (every - past % every) % every;
-        earliest + Duration::from_nanos(u64::try_from(left).unwrap_or(0))
+    /// Returns the first tick at or after `earliest`.
+    fn tick_at_or_after(&self, earliest: Instant) -> Instant {
+        let (elapsed, interval) = (earliest.duration_since(self.origin).as_nanos(), self.interval.as_nanos());
+        let remaining = (interval - elapsed % interval) % interval;
+        earliest + Duration::from_nanos(u64::try_from(remaining).unwrap_or(0))
     }
 }
 
-/// A batch that waits.
-struct Queued {
+/// A batch that waits to be proposed.
+struct QueuedBatch {
     batch: Arc<ShardBatch>,
-    since: Instant,
-    held: Held,
-    answer: oneshot::Sender<Answer>,
+    queued_at: Instant,
+    reservation: Reservation,
+    responder: oneshot::Sender<WriteResult>,
 }
 
-/// One shard as writers and readers see it.
+/// The handle through which writers and readers use a shard's local replica.
 pub(crate) struct ShardHandle {
     pub(crate) group: Arc<Group>,
     pub(crate) shard: Arc<Shard>,
-    queue: mpsc::Sender<Queued>,
-    waiting: Arc<PendingBytes>,
+    queue: mpsc::Sender<QueuedBatch>,
+    pending_bytes: Arc<PendingBytes>,
 }
 
 impl ShardHandle {
@@ -171,58 +174,61 @@ impl ShardHandle {
         group: Arc<Group>,
         shard: Arc<Shard>,
         config: &ReplicationConfig,
-        waiting: Arc<PendingBytes>,
+        pending_bytes: Arc<PendingBytes>,
         clock: Arc<dyn Clock>,
-        data: &tokio::runtime::Handle,
+        runtime: &tokio::runtime::Handle,
     ) -> Arc<Self> {
-        let (queue, incoming) = mpsc::channel(QUEUE);
+        let (queue, incoming) = mpsc::channel(QUEUE_CAPACITY);
         let timer = BatchTimer::new(config.linger, &*clock);
         let proposer = Proposer {
             id,
             group: Arc::clone(&group),
             shard: Arc::clone(&shard),
             clock,
-            metrics: Arc::clone(&waiting.metrics),
+            metrics: Arc::clone(&pending_bytes.metrics),
             entry_bytes: config.entry_bytes,
             timer,
             leader_wait: config.leader_wait,
             term: None,
         };
-        data.spawn(proposer.run(incoming));
-        Arc::new(Self { group, shard, queue, waiting })
+
+        runtime.spawn(proposer.run(incoming));
+        Arc::new(Self { group, shard, queue, pending_bytes })
     }
 
-    /// Commits a batch.
-    pub(crate) async fn write(&self, batch: Arc<ShardBatch>) -> Answer {
-        let held = self.waiting.take(cost(&batch)).map_err(ShardWriteError::Failed)?;
-        let (answer, wait) = oneshot::channel();
-        let stopped = || ShardWriteError::Failed(Failure::unavailable("the shard has stopped", RETRY));
+    /// Queues a batch and waits until it is committed and applied.
+    pub(crate) async fn write(&self, batch: Arc<ShardBatch>) -> WriteResult {
+        let reservation =
+            self.pending_bytes.try_reserve(estimate_batch_bytes(&batch)).map_err(ShardWriteError::Failed)?;
+        let (responder, response) = oneshot::channel();
+        let stopped = || ShardWriteError::Failed(Failure::unavailable("the shard has stopped", RETRY_AFTER));
         self.queue
-            .send(Queued { batch, since: Instant::now(), held, answer })
+            .send(QueuedBatch { batch, queued_at: Instant::now(), reservation, responder })
             .await
             .map_err(|_| stopped())?;
-        wait.await.unwrap_or_else(|_| Err(stopped()))
+        response.await.unwrap_or_else(|_| Err(stopped()))
     }
 
-    /// Proposes an entry that one of `Shard`'s other plans made (retention, deletes …); nothing when it is empty. Where the
-    /// group hibernated a majority is asked first. Gives up after a while: then it may still be committed.
+    /// Proposes a maintenance entry planned by `Shard` (retention, deletion and so on), unless it
+    /// is empty. A hibernating group contacts a quorum first. Fails after [`COMMIT_TIMEOUT`], in
+    /// which case the entry may still be committed.
     pub(crate) async fn propose(&self, term: u64, entry: Vec<u8>) -> Result<(), Failure> {
         if entry.is_empty() {
             return Ok(());
         }
         let proposed = self.group.propose(Bytes::from(entry), term);
-        let late = |_| {
+        let timed_out = |_| {
             let reason = format!("{}: an entry was not committed within {COMMIT_TIMEOUT:?}", self.group.name);
-            Err(LeadError::Failed(Failure::unavailable(reason, RETRY)))
+            Err(LeadError::Failed(Failure::unavailable(reason, RETRY_AFTER)))
         };
-        tokio::time::timeout(COMMIT_TIMEOUT, proposed).await.unwrap_or_else(late)?;
+        tokio::time::timeout(COMMIT_TIMEOUT, proposed).await.unwrap_or_else(timed_out)?;
         Ok(())
     }
 }
 
-/// About how many bytes a batch holds in memory and in an entry.
-fn cost(batch: &ShardBatch) -> usize {
-    let labels: usize = batch
+/// Returns the approximate size in bytes of a batch, in memory and in a log entry.
+fn estimate_batch_bytes(batch: &ShardBatch) -> usize {
+    let series_bytes: usize = batch
         .series
         .iter()
         .map(|series| match series {
@@ -230,15 +236,15 @@ fn cost(batch: &ShardBatch) -> usize {
             ShardSeries::New { labels, .. } => 64 + labels.as_bytes().len(),
         })
         .sum();
-    labels
+    series_bytes
         + batch.samples.len() * 16
         + batch.histograms.len() * 512
         + batch.exemplars.len() * 128
         + batch.metadata.len() * 128
 }
 
-/// What came of a proposal.
-struct Done {
+/// The outcome of a proposal.
+struct ProposalOutcome {
     committed: bool,
 }
 
@@ -251,105 +257,117 @@ struct Proposer {
     entry_bytes: usize,
     timer: BatchTimer,
     leader_wait: Duration,
-    /// The term that `shard` plans in.
+    /// The term in which `shard` currently plans entries.
     term: Option<u64>,
 }
 
 impl Proposer {
-    async fn run(mut self, mut incoming: mpsc::Receiver<Queued>) {
-        let mut flying: FuturesUnordered<BoxFuture<'static, Done>> = FuturesUnordered::new();
-        let mut pending: Vec<Queued> = Vec::new();
-        let mut bytes = 0;
-        let mut last: Option<Instant> = None;
-        let mut due: Option<Instant> = None;
+    async fn run(mut self, mut incoming: mpsc::Receiver<QueuedBatch>) {
+        let mut in_flight: FuturesUnordered<BoxFuture<'static, ProposalOutcome>> = FuturesUnordered::new();
+        let mut pending: Vec<QueuedBatch> = Vec::new();
+        let mut pending_bytes = 0;
+        let mut last_proposal: Option<Instant> = None;
+        let mut propose_at: Option<Instant> = None;
+
         loop {
-            // Collect until it is this shard's turn.
+            // Collect batches until the shard may propose.
             loop {
-                while bytes < self.entry_bytes {
+                while pending_bytes < self.entry_bytes {
                     let Ok(queued) = incoming.try_recv() else { break };
-                    bytes += queued.held.bytes;
+                    pending_bytes += queued.reservation.bytes;
                     pending.push(queued);
                 }
-                let full = bytes >= self.entry_bytes;
-                let turn = match flying.len() {
+
+                let is_entry_full = pending_bytes >= self.entry_bytes;
+                let may_propose = match in_flight.len() {
                     0 => true,
-                    1 => full,
+                    1 => is_entry_full,
                     _ => false,
                 };
-                let turn = turn && !pending.is_empty();
-                if turn && !full && due.is_none() {
+                let may_propose = may_propose && !pending.is_empty();
+
+                if may_propose && !is_entry_full && propose_at.is_none() {
                     let are_scrapes = pending.iter().all(|queued| queued.batch.scrape.is_some());
                     let now = Instant::now();
-                    due = Some(if are_scrapes {
-                        self.timer.next_scrapes(now)
+                    propose_at = Some(if are_scrapes {
+                        self.timer.next_scrape_proposal_time(now)
                     } else {
-                        self.timer.next(last, pending[0].since, now)
+                        self.timer.next_proposal_time(last_proposal, pending[0].queued_at, now)
                     });
                 }
-                if turn && (full || due.is_none_or(|at| at <= Instant::now())) {
+                if may_propose && (is_entry_full || propose_at.is_none_or(|at| at <= Instant::now())) {
                     break;
                 }
-                let pause = async {
-                    match due {
-                        Some(at) if turn => tokio::time::sleep_until(at).await,
+
+                let wait_for_tick = async {
+                    match propose_at {
+                        Some(at) if may_propose => tokio::time::sleep_until(at).await,
                         _ => std::future::pending().await,
                     }
                 };
                 tokio::select! {
-                    Some(done) = flying.next(), if !flying.is_empty() => self.landed(&done),
-                    queued = incoming.recv(), if !full => match queued {
+                    Some(outcome) = in_flight.next(), if !in_flight.is_empty() => self.handle_outcome(&outcome),
+                    queued = incoming.recv(), if !is_entry_full => match queued {
                         Some(queued) => {
-                            bytes += queued.held.bytes;
+                            pending_bytes += queued.reservation.bytes;
                             pending.push(queued);
                         }
                         None => {
-                            // Stopped: whoever still waits is told by the drop of its sender.
-                            while flying.next().await.is_some() {}
+                            // The shard has stopped. Dropping the responders notifies the writers
+                            // that still wait.
+                            while in_flight.next().await.is_some() {}
                             return;
                         }
                     },
-                    () = pause => {}
+                    () = wait_for_tick => {}
                 }
             }
-            let term = match self.lead(&mut flying).await {
+
+            let term = match self.prepare_leader_term(&mut in_flight).await {
                 Ok(term) => term,
                 Err(error) => {
-                    (bytes, due) = (0, None);
+                    (pending_bytes, propose_at) = (0, None);
                     for queued in pending.drain(..) {
-                        // A writer that went away does not matter.
-                        let _ = queued.answer.send(Err(error.clone().into()));
+                        // The writer may have been cancelled.
+                        let _ = queued.responder.send(Err(error.clone().into()));
                     }
                     continue;
                 }
             };
-            last = Some(Instant::now());
-            due = None;
-            bytes = 0;
+
+            last_proposal = Some(Instant::now());
+            propose_at = None;
+            pending_bytes = 0;
             let batches = std::mem::take(&mut pending);
-            self.plan(batches, term, &mut flying);
+            self.propose_batches(batches, term, &mut in_flight);
         }
     }
 
-    /// The term this replica leads in; makes the shard ready to plan in it.
-    async fn lead(
+    /// Waits until this replica leads, prepares the shard for planning in that term, and returns
+    /// the term.
+    async fn prepare_leader_term(
         &mut self,
-        flying: &mut FuturesUnordered<BoxFuture<'static, Done>>,
+        in_flight: &mut FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
     ) -> Result<u64, LeadError> {
         loop {
-            let term = match self.group.leading() {
+            let term = match self.group.leader_term() {
                 Some(term) => term,
-                None => self.group.wait_leading(self.leader_wait).await?,
+                None => self.group.wait_for_leadership(self.leader_wait).await?,
             };
-            // In a group that hibernated nothing is appended before a majority was heard again: that is no election.
-            self.group.hear_majority().await.map_err(|_| LeadError::NotLeader(None))?;
+
+            // A group that was hibernating must hear from a quorum before it appends. This needs no
+            // election.
+            self.group.wake_and_confirm_quorum().await.map_err(|_| LeadError::NotLeader(None))?;
             if self.term == Some(term) {
                 return Ok(term);
             }
-            // What is in flight was planned in another term or before a failure: it must land first.
-            while let Some(done) = flying.next().await {
-                self.landed(&done);
+
+            // Entries in flight were planned in another term or before a failure, so they must
+            // complete first.
+            while let Some(outcome) = in_flight.next().await {
+                self.handle_outcome(&outcome);
             }
-            if self.group.leading() == Some(term) {
+            if self.group.leader_term() == Some(term) {
                 self.shard.begin_term(term);
                 self.term = Some(term);
                 return Ok(term);
@@ -357,61 +375,65 @@ impl Proposer {
         }
     }
 
-    fn landed(&mut self, done: &Done) {
-        if !done.committed {
-            // Not known what became of it: plan anew.
+    fn handle_outcome(&mut self, outcome: &ProposalOutcome) {
+        if !outcome.committed {
+            // The entry may or may not be committed, so reset the planning state.
             self.term = None;
         }
     }
 
-    /// Proposes one entry for all that is `queued`.
-    fn plan(
+    /// Plans one entry for all `queued` batches and proposes it.
+    fn propose_batches(
         &mut self,
-        queued: Vec<Queued>,
+        queued: Vec<QueuedBatch>,
         term: u64,
-        flying: &mut FuturesUnordered<BoxFuture<'static, Done>>,
+        in_flight: &mut FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
     ) {
         let batches: Vec<Arc<ShardBatch>> = queued.iter().map(|queued| Arc::clone(&queued.batch)).collect();
         let Plan { entry, verdicts } = self.shard.plan(&batches, self.clock.now_ms());
         if entry.len() > MAX_ENTRY_BYTES {
-            return self.refuse_largest(queued, entry.len());
+            return self.reject_oversized_entry(queued, entry.len());
         }
+
         self.metrics.batches.inc_by(batches.len() as u64);
         let mut waiters = Vec::new();
         for (queued, verdict) in queued.into_iter().zip(verdicts) {
             match verdict {
                 PlannedBatch::InEntry(position) => waiters.push((position, queued)),
-                // A writer that went away does not matter, here and below.
-                PlannedBatch::Nothing(report) => {
-                    let _ = queued.answer.send(Ok(report));
+                // Here and below, the writer may have been cancelled.
+                PlannedBatch::NothingToCommit(report) => {
+                    let _ = queued.responder.send(Ok(report));
                 }
-                PlannedBatch::Refused(error) => {
-                    let _ = queued.answer.send(Err(error));
+                PlannedBatch::Rejected(error) => {
+                    let _ = queued.responder.send(Err(error));
                 }
             }
         }
         if entry.is_empty() {
             return;
         }
+
         self.metrics.proposals.inc();
         self.metrics.proposed_bytes.inc_by(entry.len() as u64);
         let group = Arc::clone(&self.group);
         let metrics = Arc::clone(&self.metrics);
-        flying.push(Box::pin(async move {
+        in_flight.push(Box::pin(async move {
             let started = Instant::now();
-            let result = group.propose_next(Bytes::from(entry), term).await;
+            let result = group.propose_in_order(Bytes::from(entry), term).await;
             metrics.commit_seconds.observe(started.elapsed().as_secs_f64());
+
             let committed = result.is_ok();
             let mut reports = match result {
                 Ok(Applied::Reports(reports)) => Ok(reports.into_iter().map(Some).collect::<Vec<_>>()),
                 Ok(other) => {
-                    let what = format!("applying a shard's entry returned {other:?}");
-                    Err(ShardWriteError::Failed(Failure::internal(what)))
+                    let message = format!("applying a shard's entry returned {other:?}");
+                    Err(ShardWriteError::Failed(Failure::internal(message)))
                 }
                 Err(error) => Err(error.into()),
             };
+
             for (position, queued) in waiters {
-                let answer = match &mut reports {
+                let response = match &mut reports {
                     Ok(reports) => reports.get_mut(position).and_then(Option::take).ok_or_else(|| {
                         ShardWriteError::Failed(Failure::internal(
                             "an entry was applied without a report for its batch",
@@ -419,25 +441,27 @@ impl Proposer {
                     }),
                     Err(error) => Err(error.clone()),
                 };
-                let _ = queued.answer.send(answer);
+                let _ = queued.responder.send(response);
             }
-            Done { committed }
+            ProposalOutcome { committed }
         }));
     }
 
-    /// Answers those whose entry would have `bytes`, too many: the largest batch is refused by name, the others come again.
-    /// Batches are cut before they get here (`route_write`), by an estimate; this one is then cut smaller.
-    fn refuse_largest(&mut self, queued: Vec<Queued>, bytes: usize) {
-        // Numbers that the plan took are free again.
+    /// Fails the batches of an entry whose size, `bytes`, is over the limit. The largest batch gets
+    /// an error that names a metric, and the others are retried. `route_write` splits batches by an
+    /// estimate before they get here, and then splits the rejected one into smaller pieces.
+    fn reject_oversized_entry(&mut self, queued: Vec<QueuedBatch>, bytes: usize) {
+        // Reset the planning state, which releases the ids that the plan allocated.
         self.term = None;
-        let largest = (0..queued.len()).max_by_key(|at| queued[*at].held.bytes);
-        for (at, queued) in queued.into_iter().enumerate() {
-            let answer = if Some(at) == largest {
-                let first = queued.batch.series.iter().find_map(|series| match series {
+
+        let largest = (0..queued.len()).max_by_key(|position| queued[*position].reservation.bytes);
+        for (position, queued) in queued.into_iter().enumerate() {
+            let error = if Some(position) == largest {
+                let first_metric = queued.batch.series.iter().find_map(|series| match series {
                     ShardSeries::New { labels, .. } => labels.get(model::METRIC_NAME),
                     ShardSeries::Known(_) => None,
                 });
-                let name: String = first.unwrap_or("?").chars().take(100).collect();
+                let name: String = first_metric.unwrap_or("?").chars().take(100).collect();
                 let reason = format!(
                     "shard {}: a batch of {} series (the first: {name}) makes a log entry of {bytes} bytes, the limit is \
                      {MAX_ENTRY_BYTES}",
@@ -448,8 +472,8 @@ impl Proposer {
             } else {
                 ShardWriteError::NotLeader { leader: None }
             };
-            // A writer that went away does not matter.
-            let _ = queued.answer.send(Err(answer));
+            // The writer may have been cancelled.
+            let _ = queued.responder.send(Err(error));
         }
     }
 }
@@ -461,25 +485,34 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn busy_shards_propose_together_and_those_at_rest_at_once() {
+    async fn busy_shards_propose_on_ticks_and_idle_shards_immediately() {
         let ms = Duration::from_millis;
         let clock = ManualClock::new(1_000_003);
         let timer = BatchTimer::new(ms(5), &clock);
         let start = Instant::now();
         let at = |n: u64| start + ms(n);
-        assert_eq!(timer.next(None, at(100), at(100)), at(100), "the first one");
-        // The clock stood 3 ms behind a tick at the start.
-        assert_eq!(timer.next(Some(at(97)), at(98), at(98)), at(102));
-        assert_eq!(timer.next(Some(at(99)), at(102), at(102)), at(102));
-        assert_eq!(timer.next(Some(at(97)), at(103), at(103)), at(107));
+
+        assert_eq!(timer.next_proposal_time(None, at(100), at(100)), at(100), "the first proposal");
+        // The test starts 3 ms after a tick.
+        assert_eq!(timer.next_proposal_time(Some(at(97)), at(98), at(98)), at(102));
+        assert_eq!(timer.next_proposal_time(Some(at(99)), at(102), at(102)), at(102));
+        assert_eq!(timer.next_proposal_time(Some(at(97)), at(103), at(103)), at(107));
         assert_eq!(
-            timer.next(Some(at(101)), at(101), at(101)),
+            timer.next_proposal_time(Some(at(101)), at(101), at(101)),
             at(107),
-            "the beat at 102 was this proposal's own"
+            "the tick at 102 is too close to the last proposal"
         );
-        assert_eq!(timer.next(Some(at(80)), at(100), at(100)), at(100), "at rest");
-        let landed = |now| timer.next(Some(at(97)), at(98), at(now));
-        assert_eq!([101, 104, 105].map(landed), [102, 102, 107].map(at), "after the entry before");
-        assert_eq!([98, 100, 101].map(|now| timer.next_scrapes(at(now))), [102, 107, 107].map(at));
+        assert_eq!(timer.next_proposal_time(Some(at(80)), at(100), at(100)), at(100), "an idle shard");
+
+        let after_commit = |now| timer.next_proposal_time(Some(at(97)), at(98), at(now));
+        assert_eq!(
+            [101, 104, 105].map(after_commit),
+            [102, 102, 107].map(at),
+            "after the previous entry completes"
+        );
+        assert_eq!(
+            [98, 100, 101].map(|now| timer.next_scrape_proposal_time(at(now))),
+            [102, 107, 107].map(at)
+        );
     }
 }

@@ -14,123 +14,144 @@ use std::collections::BTreeMap;
 
 use storage::log::{GroupId, Vote};
 
-use super::entropy::fold;
+use super::entropy::fnv1a_update;
 use crate::node::NodeParts;
 use crate::raft::group::Group;
 use crate::raft::target::Target;
 
-/// What was last seen of a replica in a life.
+/// The last observed state of a replica within one incarnation of its node.
 #[derive(Default)]
-struct Seen {
-    life: u64,
+struct ObservedReplica {
+    incarnation: u64,
     vote: Option<Vote>,
     applied: u64,
 }
 
-/// Remembers what was seen.
+/// Checks the Raft invariants against the states observed in earlier ticks.
 #[derive(Default)]
 pub(crate) struct Checker {
-    /// By group and term.
+    /// The id of the leading replica, by group name and term.
     leaders: BTreeMap<(String, u64), u64>,
-    /// By group: term and hash of each applied entry.
+    /// The term and hash of each applied entry, by group name and log index.
     applied: BTreeMap<String, BTreeMap<u64, (u64, u64)>>,
-    /// By group and index, with the node that had it first.
+    /// The state hash and the first node that had it, by group name and log index.
     hashes: BTreeMap<(String, u64), (u64, usize)>,
-    replicas: BTreeMap<u64, Seen>,
+    replicas: BTreeMap<u64, ObservedReplica>,
 }
 
 impl Checker {
-    /// Looks at the node at `at` in its life number `life`.
-    pub(crate) fn look(&mut self, at: usize, life: u64, parts: &NodeParts) -> Result<(), String> {
+    /// Checks the invariants for all groups of a node in the given incarnation.
+    pub(crate) fn check_node(
+        &mut self,
+        node_index: usize,
+        incarnation: u64,
+        parts: &NodeParts,
+    ) -> Result<(), String> {
         let mut groups: Vec<_> = parts.context.groups.read().values().cloned().collect();
         groups.sort_by_key(|group| group.id);
         groups.iter().try_for_each(|group| {
-            let looked = self.look_at(at, life, parts, group);
-            looked.map_err(|what| format!("{what}: {} on node {at}, replica {}", group.name, group.id))
+            let result = self.check_group(node_index, incarnation, parts, group);
+            result.map_err(|violation| {
+                format!("{violation}: {} on node {node_index}, replica {}", group.name, group.id)
+            })
         })
     }
 
-    /// How many terms had a leader.
-    pub(crate) fn terms(&self) -> usize {
+    /// Returns the number of terms that had a leader, over all groups.
+    pub(crate) fn terms_with_leader(&self) -> usize {
         self.leaders.len()
     }
 
-    fn look_at(&mut self, at: usize, life: u64, parts: &NodeParts, group: &Group) -> Result<(), String> {
+    fn check_group(
+        &mut self,
+        node_index: usize,
+        incarnation: u64,
+        parts: &NodeParts,
+        group: &Group,
+    ) -> Result<(), String> {
         use openraft::rt::WatchReceiver as _;
         let log = &parts.context.log;
         let id = GroupId(group.id.0);
-        let Ok(state) = log.state(id) else { return Err("I17 the log is damaged".to_owned()) };
+        let Ok(state) = log.group_state(id) else { return Err("I17 the log is damaged".to_owned()) };
         let (term, leads) = {
             let metrics = group.raft().metrics();
             let metrics = metrics.borrow_watched();
             (metrics.current_term, metrics.state == openraft::ServerState::Leader)
         };
+
         let entries = self.applied.entry(group.name.clone()).or_default();
-        if leads && parts.context.log.failure().is_none() {
-            let known = *self.leaders.entry((group.name.clone(), term)).or_insert(group.id.0);
-            if known != group.id.0 {
+        if leads && parts.context.log.fatal_error().is_none() {
+            let known_leader = *self.leaders.entry((group.name.clone(), term)).or_insert(group.id.0);
+            if known_leader != group.id.0 {
                 return Err(format!(
-                    "I8 election safety: replicas {known} and {} lead in term {term}",
+                    "I8 election safety: replicas {known_leader} and {} lead in term {term}",
                     group.id
                 ));
             }
-            // One that leads an old term still need not know better.
+            // A stale leader of an older term may lack newer entries.
             let newest = self.leaders.range((group.name.clone(), term + 1)..).next();
             let is_newest = newest.is_none_or(|((name, _), _)| *name != group.name);
             if let Some((index, (entry_term, _))) = entries.last_key_value()
                 && is_newest
                 && *entry_term <= term
                 && state.purged.is_none_or(|purged| purged.index < *index)
-                && log.id_at(id, *index).map(|id| id.term) != Some(*entry_term)
+                && log.log_id_at(id, *index).map(|id| id.term) != Some(*entry_term)
             {
                 return Err(format!("I8 leader completeness: the leader of term {term} lacks entry {index}"));
             }
         }
-        let (applied, _) = group.progress();
-        let seen = self.replicas.entry(group.id.0).or_default();
-        if seen.life != life {
-            *seen = Seen { life, ..Seen::default() };
+
+        let (applied, _) = group.applied_and_committed();
+        let observed = self.replicas.entry(group.id.0).or_default();
+        if observed.incarnation != incarnation {
+            *observed = ObservedReplica { incarnation, ..ObservedReplica::default() };
         }
-        // In a term, a vote that was given may give way to one that a majority gave, and to nothing else.
+
+        // Within a term, a vote may only be replaced by one that a quorum has granted.
         let order = |vote: &Vote| (vote.term, vote.committed);
-        if let (Some(before), Some(now)) = (seen.vote, state.vote)
-            && (order(&now) < order(&before)
-                || (order(&now) == order(&before) && now.voted_for != before.voted_for))
+        if let (Some(previous), Some(current)) = (observed.vote, state.vote)
+            && (order(&current) < order(&previous)
+                || (order(&current) == order(&previous) && current.voted_for != previous.voted_for))
         {
-            return Err(format!("I8 monotonic vote: {before:?}, then {now:?}"));
+            return Err(format!("I8 monotonic vote: {previous:?}, then {current:?}"));
         }
-        seen.vote = state.vote;
-        if applied < seen.applied {
-            return Err(format!("I8 monotonic applied: {}, then {applied}", seen.applied));
+        observed.vote = state.vote;
+
+        if applied < observed.applied {
+            return Err(format!("I8 monotonic applied: {}, then {applied}", observed.applied));
         }
+
         let purged = state.purged.map_or(0, |purged| purged.index);
         let last = state.last.map_or(0, |last| last.index);
-        // State that was fetched is taken over in two steps: the log up to it goes first.
-        let installing = || parts.context.folder.incoming_dir(group.id.0).is_dir();
+        // A snapshot is installed in two steps, and the log is purged first.
+        let installing = || parts.context.data_dir.incoming_dir(group.id.0).is_dir();
         if (purged > applied && !installing()) || applied > last {
             return Err(format!("I8 order: purged {purged}, applied {applied}, last {last}"));
         }
-        let from = if seen.applied == 0 { state.first } else { (seen.applied + 1).max(state.first) };
+
+        let from = if observed.applied == 0 { state.first } else { (observed.applied + 1).max(state.first) };
         if applied > 0 && from <= applied {
             let read = log.read(id, from, applied + 1, usize::MAX);
             for entry in read.map_err(|error| format!("I17 applied entries cannot be read: {error}"))? {
-                let now = (entry.id.term, fold(u64::from(entry.tag), &entry.bytes));
-                let known = *entries.entry(entry.id.index).or_insert(now);
-                if known != now {
+                let current = (entry.id.term, fnv1a_update(u64::from(entry.tag), &entry.bytes));
+                let expected = *entries.entry(entry.id.index).or_insert(current);
+                if expected != current {
                     return Err(format!(
-                        "I8 log matching: applied entry {} is {now:x?} here and was {known:x?}",
+                        "I8 log matching: applied entry {} is {current:x?} here and was {expected:x?}",
                         entry.id.index
                     ));
                 }
             }
         }
-        seen.applied = applied;
+        observed.applied = applied;
+
         if let Target::Shard(shard) = group.target() {
             let (index, hash) = shard.state_hash();
-            let (known, first) = *self.hashes.entry((group.name.clone(), index.0)).or_insert((hash, at));
-            if known != hash {
+            let (expected_hash, first_node) =
+                *self.hashes.entry((group.name.clone(), index.0)).or_insert((hash, node_index));
+            if expected_hash != hash {
                 return Err(format!(
-                    "I7 state hash: {hash:016x} at entry {index}, {known:016x} on node {first}"
+                    "I7 state hash: {hash:016x} at entry {index}, {expected_hash:016x} on node {first_node}"
                 ));
             }
         }

@@ -10,12 +10,13 @@ use std::sync::Arc;
 use model::seam::{SeriesData, SeriesSource, ShardBatch};
 use model::{Failure, ShardId};
 
-use crate::node_test::{START, batch, value};
+use crate::node_test::{START_MS, sample_value, test_batch};
 
-/// A sample: its series and its step.
+/// Identifies a sample by its series number and time step.
 pub(crate) type SampleKey = (usize, i64);
 
-/// What is read of a shard: samples in the order of series and time, with the bits of their values.
+/// The result of reading a shard: samples ordered by series and time, with the bits of their
+/// values.
 pub(crate) type VisibleSamples = Vec<(SampleKey, u64)>;
 
 /// A batch that clients have sent and that is not acknowledged yet.
@@ -24,120 +25,127 @@ pub(crate) struct Write {
     pub(crate) shard: ShardId,
     pub(crate) series: std::ops::Range<usize>,
     pub(crate) step: i64,
-    /// Whether it is on its way.
-    pub(crate) flying: bool,
+    /// Whether an attempt to send the batch is in flight.
+    pub(crate) is_in_flight: bool,
 }
 
 impl Write {
-    pub(crate) fn batch(&self) -> Arc<ShardBatch> {
-        batch(self.series.clone(), self.step)
+    pub(crate) fn to_batch(&self) -> Arc<ShardBatch> {
+        test_batch(self.series.clone(), self.step)
     }
 }
 
-/// Since when a sample must be shown; `None` = it may be.
+/// The time from which each sample must be visible. `None` means that it may be visible but need
+/// not be.
 type VisibleSince = BTreeMap<SampleKey, Option<u64>>;
 
-/// All that clients know.
+/// The history of the writes and reads of all clients.
 #[derive(Default)]
 pub(crate) struct History {
     shards: BTreeMap<ShardId, VisibleSince>,
     /// Writes that are not acknowledged.
-    pub(crate) open: BTreeMap<u64, Write>,
-    next: u64,
-    steps: BTreeMap<(ShardId, usize), i64>,
+    pub(crate) unacknowledged: BTreeMap<u64, Write>,
+    last_write_id: u64,
+    next_steps: BTreeMap<(ShardId, usize), i64>,
     pub(crate) acked: u64,
     pub(crate) unknown: u64,
     pub(crate) reads: u64,
 }
 
 impl History {
-    /// A new write of client `client`: its next step.
-    pub(crate) fn begin(&mut self, shard: ShardId, client: usize, width: usize) -> u64 {
-        let step = self.steps.entry((shard, client)).or_default();
-        let write = Write { shard, series: client * 100..client * 100 + width, step: *step, flying: true };
+    /// Registers a write of `width` series for the client's next time step, and returns its id.
+    pub(crate) fn begin_write(&mut self, shard: ShardId, client: usize, width: usize) -> u64 {
+        let step = self.next_steps.entry((shard, client)).or_default();
+        let write =
+            Write { shard, series: client * 100..client * 100 + width, step: *step, is_in_flight: true };
         *step += 1;
-        let known = self.shards.entry(shard).or_default();
-        known.extend(write.series.clone().map(|series| ((series, write.step), None)));
-        self.next += 1;
-        self.open.insert(self.next, write);
-        self.next
+        let visible_since = self.shards.entry(shard).or_default();
+        visible_since.extend(write.series.clone().map(|series| ((series, write.step), None)));
+        self.last_write_id += 1;
+        self.unacknowledged.insert(self.last_write_id, write);
+        self.last_write_id
     }
 
-    /// The write was acknowledged at `now`.
-    pub(crate) fn acknowledged(&mut self, write: u64, now: u64) {
-        let Some(write) = self.open.remove(&write) else { return };
+    /// Records that the write was acknowledged at `now`.
+    pub(crate) fn record_ack(&mut self, write: u64, now: u64) {
+        let Some(write) = self.unacknowledged.remove(&write) else { return };
         self.acked += 1;
-        let known = self.shards.entry(write.shard).or_default();
+        let visible_since = self.shards.entry(write.shard).or_default();
         for series in write.series {
-            let since = known.entry((series, write.step)).or_default();
+            let since = visible_since.entry((series, write.step)).or_default();
             *since = Some(since.map_or(now, |since| since.min(now)));
         }
     }
 
-    /// Not known what became of it.
-    pub(crate) fn unknown(&mut self, write: u64) {
+    /// Records that an attempt of the write ended with an unknown outcome, so that it is sent
+    /// again.
+    pub(crate) fn record_unknown_outcome(&mut self, write: u64) {
         self.unknown += 1;
-        if let Some(write) = self.open.get_mut(&write) {
-            write.flying = false;
+        if let Some(write) = self.unacknowledged.get_mut(&write) {
+            write.is_in_flight = false;
         }
     }
 
-    /// What a read that began at `began` and ended at `now` shows.
-    pub(crate) fn shown(
+    /// Checks the samples returned by a read that ran from `began` to `now`, and records that they
+    /// must stay visible.
+    pub(crate) fn check_read(
         &mut self,
         shard: ShardId,
         began: u64,
         now: u64,
-        shown: &VisibleSamples,
+        samples: &VisibleSamples,
     ) -> Result<(), String> {
         self.reads += 1;
-        let known = self.shards.entry(shard).or_default();
+        let visible_since = self.shards.entry(shard).or_default();
+
         let mut last = None;
-        for (place, bits) in shown {
-            if last == Some(*place) {
-                return Err(format!("I2 doubled: series {} step {}", place.0, place.1));
+        for (key, bits) in samples {
+            if last == Some(*key) {
+                return Err(format!("I2 doubled: series {} step {}", key.0, key.1));
             }
-            last = Some(*place);
-            if !known.contains_key(place) || *bits != value(place.0, place.1).to_bits() {
-                return Err(format!("I3 phantom: series {} step {} bits {bits:x}", place.0, place.1));
+            last = Some(*key);
+            if !visible_since.contains_key(key) || *bits != sample_value(key.0, key.1).to_bits() {
+                return Err(format!("I3 phantom: series {} step {} bits {bits:x}", key.0, key.1));
             }
         }
-        let missing = known.iter().find(|(place, since)| {
+
+        let missing = visible_since.iter().find(|(key, since)| {
             since.is_some_and(|since| since <= began)
-                && shown.binary_search_by_key(*place, |(place, _)| *place).is_err()
+                && samples.binary_search_by_key(*key, |(key, _)| *key).is_err()
         });
-        if let Some((place, since)) = missing {
+        if let Some((key, since)) = missing {
             return Err(format!(
                 "I1 lost or I5 stale: series {} step {}, known since {since:?}, not in a read that began at {began}",
-                place.0, place.1
+                key.0, key.1
             ));
         }
-        for (place, _) in shown {
-            if let Some(since) = known.get_mut(place) {
+
+        for (key, _) in samples {
+            if let Some(since) = visible_since.get_mut(key) {
                 *since = Some(since.map_or(now, |since| since.min(now)));
             }
         }
         Ok(())
     }
 
-    /// Samples that were ever sent to a shard.
-    pub(crate) fn sent(&self, shard: ShardId) -> usize {
+    /// Returns the number of distinct samples that were ever sent to a shard.
+    pub(crate) fn sent_sample_count(&self, shard: ShardId) -> usize {
         self.shards.get(&shard).map_or(0, BTreeMap::len)
     }
 }
 
-/// Everything that `source` holds, sorted.
+/// Reads all samples of `source`, sorted by series and time.
 pub(crate) fn read_all(source: &dyn SeriesSource) -> Result<VisibleSamples, Failure> {
-    let mut shown = VisibleSamples::new();
-    let mut iter = source.select(&crate::node_test::everything())?;
+    let mut samples = VisibleSamples::new();
+    let mut iter = source.select(&crate::node_test::select_all_request())?;
     let mut data = SeriesData::default();
     while iter.next_series(&mut data)? {
         let number = data.labels.get("n").and_then(|n| n.parse().ok());
         let series: usize = number.ok_or_else(|| Failure::internal("a series that nobody wrote"))?;
-        for (stamp, value) in data.stamps.iter().zip(&data.values) {
-            shown.push(((series, (stamp - START) / 1000), value.to_bits()));
+        for (timestamp, value) in data.timestamps.iter().zip(&data.values) {
+            samples.push(((series, (timestamp - START_MS) / 1000), value.to_bits()));
         }
     }
-    shown.sort_unstable();
-    Ok(shown)
+    samples.sort_unstable();
+    Ok(samples)
 }

@@ -5,16 +5,16 @@ use storage::kv::Family;
 use super::node::{ShutdownKind, SimNode};
 use super::world::World;
 
-/// What of a copy.
+/// The part of a replica's data that a scenario loses or corrupts.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum LostPart {
-    /// An entry of the log that was acknowledged and that the database does not have.
+    /// An acknowledged WAL entry that is not flushed to the database yet.
     Entry,
-    /// A page, which nothing that has a checksum tells.
+    /// A whole page, whose loss no checksum reveals.
     Page,
-    /// Bits of all pages.
+    /// A flipped bit in every page.
     Pages,
-    /// Bits of what is stored beside the pages, while the node does not run.
+    /// Flipped bits in the shard state stored beside the pages, while the node is down.
     State,
 }
 
@@ -22,82 +22,98 @@ impl LostPart {
     pub(super) const ALL: [Self; 4] = [Self::Entry, Self::Page, Self::Pages, Self::State];
 }
 
-/// Two days, ms: then today is over.
-const LATER: i64 = 2 * 86_400_000;
+/// A clock jump in milliseconds that is large enough to complete the current day.
+const TWO_DAYS_MS: i64 = 2 * 86_400_000;
 const VICTIM: usize = 1;
 
-fn healed(node: &SimNode) -> u64 {
-    node.parts().map_or(0, |parts| parts.context.metrics.healed.get())
+fn withdrawn_replica_count(node: &SimNode) -> u64 {
+    node.parts().map_or(0, |parts| parts.context.metrics.corruption_repairs.get())
 }
 
 impl World {
-    /// Fails where a copy stepped out though no data was changed.
-    pub(super) fn expect_no_damage(&self) -> Result<(), String> {
-        match self.nodes.iter().find(|node| healed(node) > 0) {
-            Some(node) => Err(format!("I17: node {} took sound data for damaged", node.at)),
+    /// Fails if a replica was withdrawn as corrupt although no data was changed.
+    pub(super) fn expect_no_corruption(&self) -> Result<(), String> {
+        match self.nodes.iter().find(|node| withdrawn_replica_count(node) > 0) {
+            Some(node) => Err(format!("I17: node {} took sound data for damaged", node.index)),
             None => Ok(()),
         }
     }
 
-    /// Loses `part` of what a node has. Fails unless its copies are whole again, and only one was made anew.
-    pub(super) fn lose(&mut self, part: LostPart) -> Result<(), String> {
-        self.form()?;
-        self.settle()?;
+    /// Loses or corrupts `part` of one node's data. Fails unless all replicas are intact afterwards
+    /// and exactly one was rebuilt.
+    pub(super) fn lose_data_and_repair(&mut self, part: LostPart) -> Result<(), String> {
+        self.bootstrap_cluster()?;
+        self.settle_and_verify()?;
+
         let net = self.net.clone();
         match part {
             LostPart::Entry => {
-                self.let_pass(1000)?;
-                self.nodes[VICTIM].end(&net, ShutdownKind::Kill);
-                self.nodes[VICTIM].flip_entry();
-                self.start(VICTIM)?;
+                self.run_with_clients(1000)?;
+                self.nodes[VICTIM].crash(&net, ShutdownKind::Kill);
+                self.nodes[VICTIM].corrupt_wal_entry();
+                self.start_node(VICTIM)?;
             }
             LostPart::Page | LostPart::Pages | LostPart::State => {
-                self.nodes.iter().for_each(|node| node.jump_wall(LATER));
-                // What is written now tells the shards that the day is over.
-                self.settle()?;
-                self.wait("pages are stored", |world| world.nodes[VICTIM].has_pages())?;
-                self.wait("all agree on what the day holds", |world| {
+                self.nodes.iter().for_each(|node| node.jump_wall_clock(TWO_DAYS_MS));
+                // The next writes show the shards that the day is complete.
+                self.settle_and_verify()?;
+                self.wait_until("pages are stored", |world| world.nodes[VICTIM].has_pages())?;
+                self.wait_until("all agree on what the day holds", |world| {
                     world
                         .nodes
                         .iter()
                         .filter_map(SimNode::parts)
-                        .any(|parts| parts.local.digests.any_agreed())
+                        .any(|parts| parts.local.digests.has_agreed_day())
                 })?;
-                if self.nodes.iter().any(|node| healed(node) > 0) {
+                if self.nodes.iter().any(|node| withdrawn_replica_count(node) > 0) {
                     return Err("equal copies were taken for different".to_owned());
                 }
+
                 match part {
                     LostPart::Page => self.nodes[VICTIM].lose_page(),
-                    LostPart::Pages => self.nodes[VICTIM].flip_records(Family::Pages),
+                    LostPart::Pages => self.nodes[VICTIM].corrupt_records(Family::Pages),
                     LostPart::State | LostPart::Entry => {
-                        self.nodes[VICTIM].end(&net, ShutdownKind::Kill);
-                        self.nodes[VICTIM].flip_records(Family::State);
-                        self.start(VICTIM)?;
+                        self.nodes[VICTIM].crash(&net, ShutdownKind::Kill);
+                        self.nodes[VICTIM].corrupt_records(Family::State);
+                        self.start_node(VICTIM)?;
                     }
                 }
             }
         }
-        self.wait("the copy steps out", |world| healed(&world.nodes[VICTIM]) > 0)?;
-        self.settle()?;
-        let told: Vec<u64> = self.nodes.iter().map(healed).collect();
-        if told == [0, 1, 0] { Ok(()) } else { Err(format!("copies were made anew: {told:?}")) }
+
+        self.wait_until("the copy steps out", |world| withdrawn_replica_count(&world.nodes[VICTIM]) > 0)?;
+        self.settle_and_verify()?;
+        let withdrawn_counts: Vec<u64> = self.nodes.iter().map(withdrawn_replica_count).collect();
+        if withdrawn_counts == [0, 1, 0] {
+            Ok(())
+        } else {
+            Err(format!("copies were made anew: {withdrawn_counts:?}"))
+        }
     }
 
-    /// Damages what only one node has. Fails unless that is said, and nothing is done.
-    pub(super) fn damage_the_only_copy(&mut self) -> Result<(), String> {
-        self.form()?;
-        self.settle()?;
-        self.nodes[0].jump_wall(LATER);
-        self.settle()?;
-        self.wait("pages are stored", |world| world.nodes[0].has_pages())?;
-        self.nodes[0].flip_records(Family::Pages);
-        self.wait("it is said", |world| {
-            let told = world.nodes[0].parts().map(|parts| parts.local.damages.told()).unwrap_or_default();
-            told.iter().any(|line| line.contains("no other replica"))
+    /// Corrupts the only replica of a shard. Fails unless the corruption is reported and the
+    /// replica is kept.
+    pub(super) fn corrupt_sole_replica(&mut self) -> Result<(), String> {
+        self.bootstrap_cluster()?;
+        self.settle_and_verify()?;
+        self.nodes[0].jump_wall_clock(TWO_DAYS_MS);
+        self.settle_and_verify()?;
+        self.wait_until("pages are stored", |world| world.nodes[0].has_pages())?;
+
+        self.nodes[0].corrupt_records(Family::Pages);
+        self.wait_until("it is said", |world| {
+            let messages =
+                world.nodes[0].parts().map(|parts| parts.local.corrupt.status_messages()).unwrap_or_default();
+            messages.iter().any(|line| line.contains("no other replica"))
         })?;
+
         for _ in 0..20 {
-            self.let_pass(500)?;
+            self.run_with_clients(500)?;
         }
-        if healed(&self.nodes[0]) == 0 { Ok(()) } else { Err("the only copy was given up".to_owned()) }
+        if withdrawn_replica_count(&self.nodes[0]) == 0 {
+            Ok(())
+        } else {
+            Err("the only copy was given up".to_owned())
+        }
     }
 }

@@ -9,80 +9,90 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::coordination::{Coordinator, LeaseWriteError, State};
+use crate::coordination::{Coordinator, CoordinatorInner, LeaseWriteError};
 
-const NAME: &str = "count";
-const KEY: &[u8] = b"count";
-/// Between two numbers: now and then the groups come to rest.
-const PAUSES: [Duration; 3] =
+const LEASE_NAME: &str = "count";
+const COUNTER_KEY: &[u8] = b"count";
+/// The delays between two increments. The longest lets the groups hibernate.
+const INCREMENT_DELAYS: [Duration; 3] =
     [Duration::from_millis(50), Duration::from_millis(400), Duration::from_millis(1500)];
 
-/// What was acknowledged.
-pub(crate) type AcknowledgedCounts = Arc<Mutex<Count>>;
+/// The acknowledged counter values, shared by all nodes of a run.
+pub(crate) type AcknowledgedCounts = Arc<Mutex<CounterHistory>>;
 
-/// The numbers that were acknowledged, with the turn of the duty in which.
+/// The acknowledged counter values and the first violation among them.
 #[derive(Default)]
-pub(crate) struct Count {
-    turns: BTreeMap<u64, u64>,
-    wrong: Option<String>,
+pub(crate) struct CounterHistory {
+    /// The number of the lease under which each counter value was acknowledged.
+    lease_by_value: BTreeMap<u64, u64>,
+    violation: Option<String>,
 }
 
-impl Count {
-    /// Acknowledgements may come late: what was counted meanwhile is there before them.
-    fn add(&mut self, number: u64, turn: u64) {
-        let before = self.turns.range(..number).next_back().map(|(_, turn)| *turn);
-        let after = self.turns.range(number..).next().map(|(number, turn)| (*number, *turn));
-        let is_right = before.is_none_or(|before| before <= turn)
-            && after.is_none_or(|(next, later)| next != number && turn <= later);
-        if !is_right {
-            let what =
-                format!("I24 a duty: number {number} in turn {turn}, after {before:?} and before {after:?}");
-            self.wrong.get_or_insert(what);
+impl CounterHistory {
+    /// Records an acknowledged value. Acknowledgements may arrive late, so higher values may be
+    /// recorded already.
+    fn record_ack(&mut self, number: u64, lease_number: u64) {
+        let before = self.lease_by_value.range(..number).next_back().map(|(_, lease_number)| *lease_number);
+        let after =
+            self.lease_by_value.range(number..).next().map(|(number, lease_number)| (*number, *lease_number));
+        let is_valid = before.is_none_or(|before| before <= lease_number)
+            && after
+                .is_none_or(|(next, next_lease_number)| next != number && lease_number <= next_lease_number);
+        if !is_valid {
+            let message = format!(
+                "I24 a duty: number {number} in turn {lease_number}, after {before:?} and before {after:?}"
+            );
+            self.violation.get_or_insert(message);
         }
-        self.turns.insert(number, turn);
+        self.lease_by_value.insert(number, lease_number);
     }
 
-    /// How many were acknowledged.
+    /// Returns the number of acknowledged values.
     pub(crate) fn len(&self) -> usize {
-        self.turns.len()
+        self.lease_by_value.len()
     }
 
-    /// How often the duty changed hands.
-    pub(crate) fn turns(&self) -> u64 {
-        self.turns.last_key_value().map_or(0, |(_, turn)| *turn)
+    /// Returns how often the lease changed hands, up to the last acknowledged value.
+    pub(crate) fn lease_changes(&self) -> u64 {
+        self.lease_by_value.last_key_value().map_or(0, |(_, turn)| *turn)
     }
 
-    /// Fails with the first thing that was wrong.
-    pub(crate) fn check(&self) -> Result<(), String> {
-        self.wrong.clone().map_or(Ok(()), Err)
+    /// Fails with the first violation, if there was one.
+    pub(crate) fn check_invariant(&self) -> Result<(), String> {
+        self.violation.clone().map_or(Ok(()), Err)
     }
 }
 
-/// Has a node count whenever it is its turn, as long as it runs.
-pub(crate) async fn count(state: std::sync::Weak<State>, counted: AcknowledgedCounts) {
-    let duties = Coordinator(state);
-    let mut offered = duties.offer(NAME);
+/// Increments the counter whenever this node holds the lease, until the node stops.
+pub(crate) async fn increment_while_holding_lease(
+    state: std::sync::Weak<CoordinatorInner>,
+    acknowledged: AcknowledgedCounts,
+) {
+    let coordinator = Coordinator(state);
+    let mut lease_watch = coordinator.offer_lease(LEASE_NAME);
     loop {
-        let lease = offered.wait_for(Option::is_some).await.map(|lease| lease.clone());
+        let lease = lease_watch.wait_for(Option::is_some).await.map(|lease| lease.clone());
         let Ok(Some(lease)) = lease else { return };
-        let Ok(known) = duties.get(KEY) else { return };
-        let known = known.and_then(|text| std::str::from_utf8(&text).ok()?.parse::<u64>().ok());
-        let mut next = known.unwrap_or(0) + 1;
-        while offered.borrow().as_ref() == Some(&lease) {
-            let write = (KEY.to_vec(), Some(next.to_string().into_bytes()));
-            match duties.write(&lease, vec![write]).await {
+        let Ok(stored) = coordinator.get(COUNTER_KEY) else { return };
+        let stored = stored.and_then(|text| std::str::from_utf8(&text).ok()?.parse::<u64>().ok());
+        let mut next = stored.unwrap_or(0) + 1;
+
+        while lease_watch.borrow().as_ref() == Some(&lease) {
+            let write = (COUNTER_KEY.to_vec(), Some(next.to_string().into_bytes()));
+            match coordinator.write_with_lease(&lease, vec![write]).await {
                 Ok(()) => {
-                    counted.lock().add(next, lease.number());
+                    acknowledged.lock().record_ack(next, lease.handover_count());
                     next += 1;
                 }
                 Err(LeaseWriteError::Lost) => break,
-                // It may have been made; the same once more changes nothing.
+                // The write may have been committed; repeating it is idempotent.
                 Err(LeaseWriteError::Failed(_)) => {}
             }
-            tokio::time::sleep(PAUSES[next as usize % PAUSES.len()]).await;
+            tokio::time::sleep(INCREMENT_DELAYS[next as usize % INCREMENT_DELAYS.len()]).await;
         }
-        // Until the state here knows it, too.
-        if offered.wait_for(|now| now.as_ref() != Some(&lease)).await.is_err() {
+
+        // Wait until the local state also reflects the loss of the lease.
+        if lease_watch.wait_for(|current| current.as_ref() != Some(&lease)).await.is_err() {
             return;
         }
     }
@@ -90,18 +100,18 @@ pub(crate) async fn count(state: std::sync::Weak<State>, counted: AcknowledgedCo
 
 #[cfg(test)]
 mod tests {
-    use super::Count;
+    use super::CounterHistory;
 
     #[test]
-    fn numbers_that_come_twice_or_in_the_wrong_turn_are_found() {
+    fn duplicate_values_and_values_out_of_lease_order_are_detected() {
         let check = |numbers: &[(u64, u64)]| {
-            let mut count = Count::default();
-            numbers.iter().for_each(|(number, turn)| count.add(*number, *turn));
-            count.check()
+            let mut history = CounterHistory::default();
+            numbers.iter().for_each(|(number, lease_number)| history.record_ack(*number, *lease_number));
+            history.check_invariant()
         };
         assert_eq!(check(&[(1, 1), (4, 2), (2, 1), (5, 5)]), Ok(()));
-        for wrong in [[(1, 1), (1, 1)], [(5, 2), (6, 1)], [(5, 1), (5, 2)], [(7, 2), (3, 3)]] {
-            assert!(check(&wrong).is_err(), "{wrong:?}");
+        for invalid in [[(1, 1), (1, 1)], [(5, 2), (6, 1)], [(5, 1), (5, 2)], [(7, 2), (3, 3)]] {
+            assert!(check(&invalid).is_err(), "{invalid:?}");
         }
     }
 }

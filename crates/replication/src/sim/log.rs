@@ -11,20 +11,20 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-struct Log {
+struct FileSubscriber {
     file: Mutex<File>,
     level: Level,
 }
 
-/// Writes what is logged to `log` in `folder`, where `ISOBAR_SIM_LOG` names a level.
-pub(crate) fn start(folder: &Path) {
-    let Some(level) = super::setting("ISOBAR_SIM_LOG") else { return };
+/// Writes log events to the file `log` in `dir`, if `ISOBAR_SIM_LOG` names a level.
+pub(crate) fn init_logging(dir: &Path) {
+    let Some(level) = super::env_setting("ISOBAR_SIM_LOG") else { return };
     let level = level.parse().expect("ISOBAR_SIM_LOG is a level: error, warn, info, debug or trace");
-    let file = Mutex::new(File::create(folder.join("log")).expect("a log file"));
-    tracing::subscriber::set_global_default(Log { file, level }).expect("the first subscriber");
+    let file = Mutex::new(File::create(dir.join("log")).expect("a log file"));
+    tracing::subscriber::set_global_default(FileSubscriber { file, level }).expect("the first subscriber");
 }
 
-/// A line being made.
+/// A log line that is being formatted.
 struct Line(String);
 
 impl Visit for Line {
@@ -34,7 +34,7 @@ impl Visit for Line {
     }
 }
 
-impl Subscriber for Log {
+impl Subscriber for FileSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= self.level
     }
@@ -50,7 +50,7 @@ impl Subscriber for Log {
     fn event(&self, event: &Event<'_>) {
         let mut line = Line(format!("{} {}", event.metadata().level(), event.metadata().target()));
         event.record(&mut line);
-        writeln!(self.file.lock(), "{}", line.0).expect("the log file takes a line");
+        writeln!(self.file.lock(), "{}", line.0).expect("the log file is writable");
     }
 
     fn enter(&self, _: &Id) {}
@@ -58,7 +58,7 @@ impl Subscriber for Log {
     fn exit(&self, _: &Id) {}
 }
 
-/// A line that the simulation says itself.
-pub(crate) fn note(line: &str) {
+/// Logs a line from the simulation itself.
+pub(crate) fn log_sim_event(line: &str) {
     tracing::info!(target: "sim", "{line}");
 }

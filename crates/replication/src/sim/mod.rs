@@ -4,8 +4,9 @@
 //! the simulation ticks. A seed therefore reproduces a run message by message. docs/internals/faults.md lists
 //! the real and the simulated parts.
 //!
-//! Reading order: [`entropy`] (determinism), [`net`], [`node`], [`client`], [`duty`] and [`check`] (invariants), [`faults`],
-//! [`world`] (a run). Each run is a separate process; this file starts the runs, compares them and summarizes.
+//! Reading order: [`entropy`] (determinism), [`net`], [`node`], [`client`], [`lease`] and [`check`]
+//! (invariants), [`faults`], [`world`] (a run). Each run is a separate process; this file starts
+//! the runs, compares them and summarizes.
 
 mod check;
 mod client;
@@ -30,41 +31,44 @@ use parking_lot::Mutex;
 use faults::Kind;
 use world::{Options, World};
 
-/// Tells a process which seed to run, and where to write.
-const SEED_OF_RUN: &str = "ISOBAR_SIM_RUN";
-const FOLDER_OF_RUN: &str = "ISOBAR_SIM_FOLDER";
+/// The environment variables that pass the seed and the output directory to the child process of a
+/// run.
+const RUN_SEED_VAR: &str = "ISOBAR_SIM_RUN";
+const RUN_DIR_VAR: &str = "ISOBAR_SIM_FOLDER";
 
-/// Seeds that once showed a defect; what each run does changes with the program, so they are no more than worth a look.
-const ONCE_FAILED: [u64; 14] = [56, 172, 185, 197, 288, 292, 296, 298, 403, 497, 604, 798, 817, 1472];
+/// Seeds that once exposed a bug. A seed's run changes with the code, so they may no longer
+/// reproduce the same situation.
+const REGRESSION_SEEDS: [u64; 14] = [56, 172, 185, 197, 288, 292, 296, 298, 403, 497, 604, 798, 817, 1472];
 
-/// What a run says at its end, in a file.
+/// The result of a run, which its process writes to a file.
 struct Outcome {
     trace_hash: String,
     failure: Option<String>,
-    seen: BTreeMap<String, u64>,
+    event_counts: BTreeMap<String, u64>,
 }
 
-/// Where files of runs are: in memory, if the system has such a place.
-fn scratch() -> tempfile::TempDir {
-    let memory = Path::new("/dev/shm");
-    let made = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
-    made.expect("a folder for runs")
+/// Creates a temporary directory for the files of runs, in memory if the system has `/dev/shm`.
+fn scratch_dir() -> tempfile::TempDir {
+    let shm = Path::new("/dev/shm");
+    let dir = if shm.is_dir() { tempfile::tempdir_in(shm) } else { tempfile::tempdir() };
+    dir.expect("the scratch directory can be created")
 }
 
-/// One run, in this process.
-fn run_here(seed: u64, folder: &Path) {
-    entropy::close(seed);
-    let options = Options::of(seed);
+/// Runs one seed in this process, and writes its trace and outcome to `dir`.
+fn run_seed_in_process(seed: u64, dir: &Path) {
+    entropy::seed_process_randomness(seed);
+    let options = Options::from_seed(seed);
     let panics = std::sync::Arc::new(Mutex::new(Vec::new()));
-    let noted = std::sync::Arc::clone(&panics);
-    std::panic::set_hook(Box::new(move |info| noted.lock().push(info.to_string())));
-    log::start(folder);
-    let place = folder.join("data");
-    // A thread whose hash keys were not drawn yet.
+    let recorded_panics = std::sync::Arc::clone(&panics);
+    std::panic::set_hook(Box::new(move |info| recorded_panics.lock().push(info.to_string())));
+    log::init_logging(dir);
+
+    let data_dir = dir.join("data");
+    // Use a new thread, whose hash keys have not been drawn yet and so derive from the seed.
     let run = std::thread::spawn(move || {
-        let mut world = World::new(options, &place);
+        let mut world = World::new(options, &data_dir);
         let result = world.run();
-        let (hash, lines) = world.net.trace();
+        let (hash, lines) = world.net.take_trace();
         (result, hash, lines)
     });
     let (result, hash, lines) =
@@ -73,72 +77,79 @@ fn run_here(seed: u64, folder: &Path) {
         Some(panic) => Err(format!("panic: {panic}; {:?}", result.err())),
         None => result,
     };
-    std::fs::write(folder.join("trace"), lines.join("\n")).expect("a trace file");
+
+    std::fs::write(dir.join("trace"), lines.join("\n")).expect("a trace file");
     let mut text = format!("trace {hash:016x}\n");
     match result {
-        Ok(seen) => seen.iter().for_each(|(what, count)| text.push_str(&format!("seen {count} {what}\n"))),
-        Err(what) => text.push_str(&format!("failure {}\n", what.replace('\n', " "))),
+        Ok(event_counts) => {
+            event_counts.iter().for_each(|(event, count)| text.push_str(&format!("seen {count} {event}\n")))
+        }
+        Err(error) => text.push_str(&format!("failure {}\n", error.replace('\n', " "))),
     }
-    std::fs::write(folder.join("outcome"), text).expect("an outcome file");
+    std::fs::write(dir.join("outcome"), text).expect("an outcome file");
 }
 
-/// One run, in a process of its own.
-fn run_apart(seed: u64, folder: &Path) -> Outcome {
-    std::fs::create_dir_all(folder).expect("a folder for the run");
-    let output = Command::new(std::env::current_exe().expect("this program"))
+/// Runs one seed in a child process and reads its outcome.
+fn run_seed_in_child(seed: u64, dir: &Path) -> Outcome {
+    std::fs::create_dir_all(dir).expect("the directory of the run can be created");
+    let output = Command::new(std::env::current_exe().expect("the path of the test binary"))
         .args(["sim::simulated_clusters_keep_their_promises", "--exact", "--nocapture", "--test-threads=1"])
-        .env(SEED_OF_RUN, seed.to_string())
-        .env(FOLDER_OF_RUN, folder)
+        .env(RUN_SEED_VAR, seed.to_string())
+        .env(RUN_DIR_VAR, dir)
         .stdin(Stdio::null())
         .output()
         .expect("a process for the run");
-    let text = std::fs::read_to_string(folder.join("outcome")).unwrap_or_default();
-    let mut outcome = Outcome { trace_hash: String::new(), failure: None, seen: BTreeMap::new() };
+
+    let text = std::fs::read_to_string(dir.join("outcome")).unwrap_or_default();
+    let mut outcome = Outcome { trace_hash: String::new(), failure: None, event_counts: BTreeMap::new() };
     for line in text.lines() {
         match line.split_once(' ') {
             Some(("trace", hash)) => hash.clone_into(&mut outcome.trace_hash),
-            Some(("failure", what)) => outcome.failure = Some(what.to_owned()),
+            Some(("failure", error)) => outcome.failure = Some(error.to_owned()),
             Some(("seen", rest)) => {
-                if let Some((count, what)) = rest.split_once(' ') {
-                    outcome.seen.insert(what.to_owned(), count.parse().expect("a count"));
+                if let Some((count, event)) = rest.split_once(' ') {
+                    outcome.event_counts.insert(event.to_owned(), count.parse().expect("a count"));
                 }
             }
             _ => {}
         }
     }
+
     if outcome.trace_hash.is_empty() {
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        outcome.failure = Some(format!("the process ended early: {} {said}", output.status));
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        outcome.failure = Some(format!("the process ended early: {} {stdout}", output.status));
     }
     outcome
 }
 
-/// What whoever runs the test asks for.
-#[allow(clippy::disallowed_methods, reason = "the seeds to run are told to the test program from outside")]
-fn setting(name: &str) -> Option<String> {
+/// Returns a setting of the simulation from the environment.
+#[allow(clippy::disallowed_methods, reason = "the test binary receives its seeds from the environment")]
+fn env_setting(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
-fn number(name: &str) -> Option<u64> {
-    setting(name).map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
+fn env_number(name: &str) -> Option<u64> {
+    env_setting(name).map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
 }
 
-/// Runs seeds, as many at a time as there are cores; the outcomes by seed. Files of those that fail stay.
-fn run_all(seeds: &[u64]) -> BTreeMap<u64, Outcome> {
+/// Runs the seeds in parallel, one per core, and returns the outcomes by seed. The files of failed
+/// runs are kept.
+fn run_seeds(seeds: &[u64]) -> BTreeMap<u64, Outcome> {
     let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
-    let scratch = scratch();
+    let scratch = scratch_dir();
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
+
     std::thread::scope(|scope| {
         for _ in 0..jobs {
             scope.spawn(|| {
                 loop {
                     let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)).copied() else { return };
-                    let folder = scratch.path().join(seed.to_string());
-                    let outcome = run_apart(seed, &folder);
+                    let dir = scratch.path().join(seed.to_string());
+                    let outcome = run_seed_in_child(seed, &dir);
                     if outcome.failure.is_some() {
-                        keep(&folder, seed);
+                        save_failed_run(&dir, seed);
                     }
-                    std::fs::remove_dir_all(&folder).expect("the folder of a run goes");
+                    std::fs::remove_dir_all(&dir).expect("the directory of the run can be removed");
                     outcomes.lock().insert(seed, outcome);
                 }
             });
@@ -147,34 +158,34 @@ fn run_all(seeds: &[u64]) -> BTreeMap<u64, Outcome> {
     outcomes.into_inner()
 }
 
-/// Where the trace of a run that failed is kept.
-fn kept(seed: u64) -> PathBuf {
+/// Returns the directory in which the trace of a failed run is kept.
+fn failed_run_dir(seed: u64) -> PathBuf {
     std::env::temp_dir().join(format!("isobar-sim-{seed}"))
 }
 
-fn keep(folder: &Path, seed: u64) {
-    let kept = kept(seed);
-    std::fs::create_dir_all(&kept).expect("a folder to keep");
+fn save_failed_run(dir: &Path, seed: u64) {
+    let destination = failed_run_dir(seed);
+    std::fs::create_dir_all(&destination).expect("the directory for a failed run can be created");
     for name in ["trace", "outcome", "log"] {
         // Not every run has a log.
-        let _ = std::fs::copy(folder.join(name), kept.join(name));
+        let _ = std::fs::copy(dir.join(name), destination.join(name));
     }
 }
 
 #[test]
-fn a_replica_that_differs_goes_into_quarantine_and_is_made_right() {
+fn diverged_replica_is_quarantined_and_rebuilt() {
     for leader in [false, true] {
-        let folder = scratch();
-        let told = World::new(Options::calm(), folder.path()).let_one_differ(leader);
-        assert_eq!(told, Ok(()), "the one that leads: {leader}");
+        let dir = scratch_dir();
+        let result = World::new(Options::three_nodes(), dir.path()).diverge_one_replica(leader);
+        assert_eq!(result, Ok(()), "the one that leads: {leader}");
     }
 }
 
 #[test]
-fn an_old_disk_is_known_and_would_lose_what_was_acknowledged() {
-    let run = |trusts| {
-        let folder = scratch();
-        World::new(Options::calm(), folder.path()).forget_with_the_witness_away(trusts)
+fn stale_disk_is_detected_and_trusting_it_loses_acknowledged_writes() {
+    let run = |trusts_disk| {
+        let dir = scratch_dir();
+        World::new(Options::three_nodes(), dir.path()).restore_stale_disk_while_witness_is_down(trusts_disk)
     };
     assert_eq!(run(false), Ok(()));
     let lost = run(true).expect_err("what was acknowledged is lost where the disk is trusted");
@@ -182,14 +193,14 @@ fn an_old_disk_is_known_and_would_lose_what_was_acknowledged() {
 }
 
 #[test]
-fn a_power_cut_at_any_step_of_a_move_neither_loses_nor_doubles() {
+fn power_cut_at_any_step_of_a_move_neither_loses_nor_duplicates_samples() {
     std::thread::scope(|scope| {
         for victim in moving::Victim::ALL {
             scope.spawn(move || {
                 for step in moving::Step::ALL {
-                    let folder = scratch();
+                    let dir = scratch_dir();
                     let moved =
-                        World::new(Options::and_one(), folder.path()).crash_while_moving(step, victim);
+                        World::new(Options::with_joining_node(), dir.path()).crash_while_moving(step, victim);
                     assert_eq!(moved, Ok(()), "{victim:?} at {step:?}");
                 }
             });
@@ -198,95 +209,110 @@ fn a_power_cut_at_any_step_of_a_move_neither_loses_nor_doubles() {
 }
 
 #[test]
-fn copies_of_a_dead_node_come_back_by_themselves_unless_somebody_asked_for_quiet() {
-    for quiet in [false, true] {
-        let folder = scratch();
-        assert_eq!(World::new(Options::and_one(), folder.path()).lose_a_node(quiet), Ok(()), "{quiet}");
+fn replicas_of_a_dead_node_are_rebuilt_except_during_maintenance() {
+    for in_maintenance in [false, true] {
+        let dir = scratch_dir();
+        assert_eq!(
+            World::new(Options::with_joining_node(), dir.path()).lose_node_with_replica(in_maintenance),
+            Ok(()),
+            "{in_maintenance}"
+        );
     }
 }
 
 #[test]
-fn what_one_copy_has_lost_comes_back_from_the_others() {
+fn data_lost_by_one_replica_is_restored_from_the_others() {
     std::thread::scope(|scope| {
         for part in corruption::LostPart::ALL {
             scope.spawn(move || {
-                let folder = scratch();
-                assert_eq!(World::new(Options::calm(), folder.path()).lose(part), Ok(()), "{part:?}");
+                let dir = scratch_dir();
+                assert_eq!(
+                    World::new(Options::three_nodes(), dir.path()).lose_data_and_repair(part),
+                    Ok(()),
+                    "{part:?}"
+                );
             });
         }
     });
 }
 
 #[test]
-fn nodes_of_two_versions_are_one_cluster_and_nothing_new_is_written_before_all_know_it() {
-    let folder = scratch();
-    assert_eq!(World::new(Options::calm(), folder.path()).upgrade(), Ok(()));
+fn mixed_version_cluster_writes_new_formats_only_after_all_nodes_upgrade() {
+    let dir = scratch_dir();
+    assert_eq!(World::new(Options::three_nodes(), dir.path()).run_rolling_upgrade(), Ok(()));
 }
 
 #[test]
-fn an_only_copy_that_is_damaged_stays_as_it_is() {
-    let folder = scratch();
-    assert_eq!(World::new(Options::alone(), folder.path()).damage_the_only_copy(), Ok(()));
+fn corrupt_sole_replica_is_left_untouched() {
+    let dir = scratch_dir();
+    assert_eq!(World::new(Options::single_node(), dir.path()).corrupt_sole_replica(), Ok(()));
 }
 
 #[test]
-fn leaders_come_to_rest_where_nodes_see_some_shards_each() {
-    let folder = scratch();
-    assert_eq!(World::new(Options::spread(), folder.path()).spread_leaders(), Ok(()));
+fn leader_balancing_converges_when_each_node_has_only_some_shards() {
+    let dir = scratch_dir();
+    assert_eq!(World::new(Options::five_nodes_eight_shards(), dir.path()).check_leader_balancing(), Ok(()));
 }
 
 #[test]
 fn simulated_clusters_keep_their_promises() {
-    if let (Some(seed), Some(folder)) = (number(SEED_OF_RUN), setting(FOLDER_OF_RUN)) {
-        return run_here(seed, Path::new(&folder));
+    if let (Some(seed), Some(dir)) = (env_number(RUN_SEED_VAR), env_setting(RUN_DIR_VAR)) {
+        return run_seed_in_process(seed, Path::new(&dir));
     }
-    let one = number("ISOBAR_SIM_SEED");
-    let (first, count) = match one {
+
+    let single_seed = env_number("ISOBAR_SIM_SEED");
+    let (first, count) = match single_seed {
         Some(seed) => (seed, 1),
-        None => (number("ISOBAR_SIM_FIRST").unwrap_or(0), number("ISOBAR_SIM_SEEDS").unwrap_or(100)),
+        None => (env_number("ISOBAR_SIM_FIRST").unwrap_or(0), env_number("ISOBAR_SIM_SEEDS").unwrap_or(100)),
     };
-    // A seed decides everything: the same one again gives the same trace.
-    let again = scratch();
-    let twins = [0, 1].map(|n| run_apart(first, &again.path().join(n.to_string())));
-    if twins[0].trace_hash != twins[1].trace_hash {
-        keep(&again.path().join("0"), first);
-        panic!("two runs of seed {first} differ: {} and {}", twins[0].trace_hash, twins[1].trace_hash);
+
+    // Check determinism: two runs of the same seed must produce the same trace.
+    let repeat_dir = scratch_dir();
+    let repeats = [0, 1].map(|n| run_seed_in_child(first, &repeat_dir.path().join(n.to_string())));
+    if repeats[0].trace_hash != repeats[1].trace_hash {
+        save_failed_run(&repeat_dir.path().join("0"), first);
+        panic!("two runs of seed {first} differ: {} and {}", repeats[0].trace_hash, repeats[1].trace_hash);
     }
+
     let mut seeds: Vec<u64> = (first..first + count).collect();
-    if one.is_none() {
-        seeds.extend(ONCE_FAILED.iter().filter(|seed| !(first..first + count).contains(*seed)));
+    if single_seed.is_none() {
+        seeds.extend(REGRESSION_SEEDS.iter().filter(|seed| !(first..first + count).contains(*seed)));
     }
-    let outcomes = run_all(&seeds);
+    let outcomes = run_seeds(&seeds);
+
     let mut total: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     for outcome in outcomes.values() {
-        for (what, times) in &outcome.seen {
-            let (all, runs) = total.entry(what).or_default();
-            *all += times;
+        for (event, times) in &outcome.event_counts {
+            let (occurrences, runs) = total.entry(event).or_default();
+            *occurrences += times;
             *runs += u64::from(*times > 0);
         }
     }
+
     println!("{} runs from seed {first}; what happened, and in how many of them:", outcomes.len());
-    for (what, (all, runs)) in &total {
-        println!("{all:>10} {runs:>6}  {what}");
+    for (event, (occurrences, runs)) in &total {
+        println!("{occurrences:>10} {runs:>6}  {event}");
     }
+
     let failed: Vec<(&u64, &Outcome)> =
         outcomes.iter().filter(|(_, outcome)| outcome.failure.is_some()).collect();
     for (seed, outcome) in &failed {
         println!(
             "seed {seed}: {}\n    {:?}\n    trace in {}; again: ISOBAR_SIM_SEED={seed} cargo test --workspace --lib -- sim::",
             outcome.failure.as_deref().unwrap_or_default(),
-            Options::of(**seed),
-            kept(**seed).display()
+            Options::from_seed(**seed),
+            failed_run_dir(**seed).display()
         );
     }
     assert!(failed.is_empty(), "{} of {} runs failed", failed.len(), outcomes.len());
-    if one.is_none() && count >= 100 {
+
+    if single_seed.is_none() && count >= 100 {
         let wanted = Kind::ALL.iter().map(|kind| kind.name());
         let wanted = wanted.chain(["batches without space", "starts on a full disk", "turns of a duty"]);
-        let seen = |name: &str| total.get(name).is_some_and(|(all, _)| *all > 0);
-        let never: Vec<&str> = wanted.filter(|name| !seen(name)).collect();
-        assert!(never.is_empty(), "never happened: {never:?}");
-        let acked = total.get("writes acknowledged").map_or(0, |(all, _)| *all);
+        let has_occurred = |name: &str| total.get(name).is_some_and(|(occurrences, _)| *occurrences > 0);
+        let missing_events: Vec<&str> = wanted.filter(|name| !has_occurred(name)).collect();
+        assert!(missing_events.is_empty(), "never happened: {missing_events:?}");
+        let acked = total.get("writes acknowledged").map_or(0, |(occurrences, _)| *occurrences);
         assert!(acked >= 50 * count, "only {acked} writes were acknowledged");
     }
 }

@@ -8,165 +8,196 @@ use crate::meta::{Cluster, set_settings};
 use crate::node::moves;
 use crate::raft::group::Group;
 
-/// How far a move is.
+/// The steps of a replica move, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
-    /// It is in the meta state.
-    Noted,
-    /// The new copy belongs to the group.
-    Follows,
-    /// It votes.
-    Votes,
-    /// The old one belongs to the group no more.
-    Out,
-    /// The meta state has it no more.
-    Ended,
-    /// Its data is deleted.
-    Deleted,
+    /// The move is recorded in the meta state.
+    Recorded,
+    /// The new replica is a member of the Raft group.
+    NewReplicaJoined,
+    /// The new replica is a voter.
+    NewReplicaPromoted,
+    /// The old replica is no longer a member of the Raft group.
+    OldReplicaLeft,
+    /// The old replica is removed from the meta state.
+    OldReplicaUnregistered,
+    /// The data of the old replica is deleted.
+    OldDataDeleted,
 }
 
 impl Step {
-    pub(super) const ALL: [Self; 6] =
-        [Self::Noted, Self::Follows, Self::Votes, Self::Out, Self::Ended, Self::Deleted];
+    pub(super) const ALL: [Self; 6] = [
+        Self::Recorded,
+        Self::NewReplicaJoined,
+        Self::NewReplicaPromoted,
+        Self::OldReplicaLeft,
+        Self::OldReplicaUnregistered,
+        Self::OldDataDeleted,
+    ];
 }
 
-/// Whose power is cut.
+/// The nodes that lose power during a move.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Victim {
-    /// Who has the old copy, which leads at the beginning.
-    From,
-    /// Who gets the new one.
-    To,
-    /// Who leads the meta group.
-    Meta,
-    /// All at once.
+    /// The node with the old replica, which leads the shard at the start.
+    Source,
+    /// The node that receives the new replica.
+    Destination,
+    /// The leader of the meta group.
+    MetaLeader,
+    /// All nodes at once.
     All,
 }
 
 impl Victim {
-    pub(super) const ALL: [Self; 4] = [Self::From, Self::To, Self::Meta, Self::All];
+    pub(super) const ALL: [Self; 4] = [Self::Source, Self::Destination, Self::MetaLeader, Self::All];
 }
 
 const SHARD: ShardId = ShardId(1);
 
 impl World {
-    fn clusters(&self) -> Vec<std::sync::Arc<Cluster>> {
+    fn cluster_states(&self) -> Vec<std::sync::Arc<Cluster>> {
         self.nodes.iter().filter_map(|node| node.parts()?.context.cluster.load_full()).collect()
     }
 
-    /// The replica of the shard on a node, as any node knows it.
-    fn copy_on(&self, node: NodeId) -> Option<ReplicaId> {
-        let here = |cluster: &Cluster| {
-            let all = cluster.replicas_on(node).into_iter();
-            all.filter(|(shard, ..)| *shard == SHARD).map(|(_, replica, _)| replica).next()
+    /// Returns the replica of the test shard on `node`, according to the meta state of any node.
+    fn replica_on_node(&self, node: NodeId) -> Option<ReplicaId> {
+        let find_replica = |cluster: &Cluster| {
+            let replicas = cluster.replicas_on(node).into_iter();
+            replicas.filter(|(shard, ..)| *shard == SHARD).map(|(_, replica, _)| replica).next()
         };
-        self.clusters().iter().find_map(|cluster| here(cluster))
+        self.cluster_states().iter().find_map(|cluster| find_replica(cluster))
     }
 
-    /// Whether the leader of the shard says so.
-    fn leader_says(&self, what: impl Fn(&Group) -> bool) -> bool {
+    /// Whether `predicate` holds for the Raft group on a leader of the test shard.
+    fn leader_satisfies(&self, predicate: impl Fn(&Group) -> bool) -> bool {
         let groups =
             self.nodes.iter().filter_map(SimNode::parts).flat_map(|parts| parts.context.running_shards());
         let mut led =
-            groups.into_iter().filter(|(shard, group)| *shard == SHARD && group.leading().is_some());
-        led.any(|(_, group)| what(&group))
+            groups.into_iter().filter(|(shard, group)| *shard == SHARD && group.leader_term().is_some());
+        led.any(|(_, group)| predicate(&group))
     }
 
-    /// Whether the copy `old` on node `from` has come to `step` of its way to the node `to`.
-    fn has_come(&self, step: Step, old: ReplicaId, from: usize, to: NodeId) -> bool {
-        let Some(new) = self.copy_on(to) else { return false };
-        let ended = self.clusters().iter().any(|cluster| cluster.is_gone(old));
+    /// Whether the move of the replica `old` from the node `from` to the node `to` has reached
+    /// `step`.
+    fn move_has_reached(&self, step: Step, old: ReplicaId, from: usize, to: NodeId) -> bool {
+        let Some(new) = self.replica_on_node(to) else { return false };
+        let is_unregistered = self.cluster_states().iter().any(|cluster| cluster.is_replica_removed(old));
         match step {
-            Step::Noted => true,
-            Step::Follows => self.leader_says(|group| group.membership().get_node(&new.0).is_some()),
-            Step::Votes => self.leader_says(|group| group.membership().voter_ids().any(|id| id == new.0)),
-            Step::Out => ended || self.leader_says(|group| group.is_without(old.0)),
-            Step::Ended => ended,
-            Step::Deleted => self.nodes[from].parts().is_some_and(|parts| {
-                ended && parts.context.store.replica_of(SHARD).is_ok_and(|replica| replica.is_none())
+            Step::Recorded => true,
+            Step::NewReplicaJoined => {
+                self.leader_satisfies(|group| group.membership().get_node(&new.0).is_some())
+            }
+            Step::NewReplicaPromoted => {
+                self.leader_satisfies(|group| group.membership().voter_ids().any(|id| id == new.0))
+            }
+            Step::OldReplicaLeft => {
+                is_unregistered || self.leader_satisfies(|group| group.has_removed_replica(old.0))
+            }
+            Step::OldReplicaUnregistered => is_unregistered,
+            Step::OldDataDeleted => self.nodes[from].parts().is_some_and(|parts| {
+                is_unregistered
+                    && parts.context.store.replica_of(SHARD).is_ok_and(|replica| replica.is_none())
             }),
         }
     }
 
-    /// Moves the copy that leads to the fourth node, and cuts the power of `victim` once the move has come to `step`. Fails unless
-    /// it ends, and all is there once.
+    /// Moves the leading replica to the fourth node, and cuts the power of `victim` once the move
+    /// has reached `step`. Fails unless the move completes and every sample is stored exactly once.
     pub(super) fn crash_while_moving(&mut self, step: Step, victim: Victim) -> Result<(), String> {
-        self.form()?;
-        self.start(3)?;
-        self.settle()?;
-        self.let_pass(3000)?;
-        let leads = |node: &SimNode| {
+        self.bootstrap_cluster()?;
+        self.start_node(3)?;
+        self.settle_and_verify()?;
+        self.run_with_clients(3000)?;
+
+        let leads_shard = |node: &SimNode| {
             let parts = node.parts()?;
             let shards = parts.context.running_shards();
             shards
                 .iter()
-                .any(|(shard, group)| *shard == SHARD && group.leading().is_some())
-                .then_some(node.at)
+                .any(|(shard, group)| *shard == SHARD && group.leader_term().is_some())
+                .then_some(node.index)
         };
-        let from = self.nodes.iter().find_map(leads).ok_or("nobody leads")?;
-        let (Some(source), Some(target)) = (self.nodes[from].node(), self.nodes[3].node()) else {
+        let from = self.nodes.iter().find_map(leads_shard).ok_or("nobody leads")?;
+        let (Some(source), Some(target)) = (self.nodes[from].node_id(), self.nodes[3].node_id()) else {
             return Err("a node has ended".to_owned());
         };
-        let old = self.copy_on(source).ok_or("no copy")?;
+        let old = self.replica_on_node(source).ok_or("no copy")?;
+
         let parts = self.nodes[from].parts().cloned().ok_or("it has ended")?;
         self.nodes[from].spawn(async move {
-            let moved = moves::move_copy(&parts.local, SHARD, &source.to_string(), &target.to_string()).await;
-            assert!(moved.is_ok(), "a move in calm begins: {moved:?}");
+            let moved =
+                moves::move_replica(&parts.local, SHARD, &source.to_string(), &target.to_string()).await;
+            assert!(moved.is_ok(), "a move starts without faults: {moved:?}");
         });
-        self.wait("the move has come so far", |world| world.has_come(step, old, from, target))?;
+        self.wait_until("the move has come so far", |world| world.move_has_reached(step, old, from, target))?;
+
         let leads_meta = |node: &SimNode| {
             let meta = node.parts()?.context.meta.load_full()?;
-            meta.leading().map(|_| node.at)
+            meta.leader_term().map(|_| node.index)
         };
         let victims = match victim {
-            Victim::From => vec![from],
-            Victim::To => vec![3],
-            Victim::Meta => self.nodes.iter().filter_map(leads_meta).collect(),
+            Victim::Source => vec![from],
+            Victim::Destination => vec![3],
+            Victim::MetaLeader => self.nodes.iter().filter_map(leads_meta).collect(),
             Victim::All => (0..4).collect(),
         };
+
         let net = self.net.clone();
-        for at in &victims {
-            self.nodes[*at].end(&net, ShutdownKind::PowerCut);
+        for node_index in &victims {
+            self.nodes[*node_index].crash(&net, ShutdownKind::PowerCut);
         }
-        self.let_pass(500)?;
-        for at in victims {
-            self.start(at)?;
+        self.run_with_clients(500)?;
+        for node_index in victims {
+            self.start_node(node_index)?;
         }
-        self.wait("the move ends", |world| world.has_come(Step::Deleted, old, from, target))?;
-        self.settle()?;
-        let copies = self.clusters().first().map_or(0, |cluster| cluster.replicas[&SHARD].len());
-        if copies == 3 { Ok(()) } else { Err(format!("{copies} copies")) }
+
+        self.wait_until("the move ends", |world| {
+            world.move_has_reached(Step::OldDataDeleted, old, from, target)
+        })?;
+        self.settle_and_verify()?;
+        let replica_count = self.cluster_states().first().map_or(0, |cluster| cluster.replicas[&SHARD].len());
+        if replica_count == 3 { Ok(()) } else { Err(format!("{replica_count} copies")) }
     }
 
-    /// A node with a copy is lost for good: the fourth one gets it, unless somebody asked for `quiet`.
-    pub(super) fn lose_a_node(&mut self, quiet: bool) -> Result<(), String> {
-        self.form()?;
-        self.start(3)?;
-        self.settle()?;
-        if quiet {
+    /// Cuts the power of a node with a replica. Fails unless the fourth node replaces it, or with
+    /// `in_maintenance`, unless no replica moves.
+    pub(super) fn lose_node_with_replica(&mut self, in_maintenance: bool) -> Result<(), String> {
+        self.bootstrap_cluster()?;
+        self.start_node(3)?;
+        self.settle_and_verify()?;
+
+        if in_maintenance {
             let parts = self.nodes[1].parts().cloned().ok_or("it has ended")?;
             self.nodes[1].spawn(async move {
-                let cluster = parts.context.cluster().expect("a cluster");
+                let cluster = parts.context.cluster_state().expect("a cluster");
                 let until = [("maintenance-until".to_owned(), "2100-01-01T00:00:00Z".to_owned())];
-                let new = cluster.changed_settings(&until).expect("a time");
-                let set = parts.context.command(&set_settings(&cluster.settings, &new)).await;
-                assert!(set.is_ok_and(|set| set), "a setting in calm is taken");
+                let settings = cluster.settings_with_changes(&until).expect("a time");
+                let set = parts.context.commit_command(&set_settings(&cluster.settings, &settings)).await;
+                assert!(set.is_ok_and(|set| set), "a setting can be changed without faults");
             });
-            self.let_pass(2000)?;
+            self.run_with_clients(2000)?;
         }
+
         let net = self.net.clone();
-        self.nodes[2].end(&net, ShutdownKind::PowerCut);
-        let target = self.nodes[3].node().ok_or("it has ended")?;
-        if quiet {
-            self.let_pass(20_000)?;
-            return if self.copy_on(target).is_none() { Ok(()) } else { Err("a copy moved".to_owned()) };
+        self.nodes[2].crash(&net, ShutdownKind::PowerCut);
+        let target = self.nodes[3].node_id().ok_or("it has ended")?;
+        if in_maintenance {
+            self.run_with_clients(20_000)?;
+            return if self.replica_on_node(target).is_none() {
+                Ok(())
+            } else {
+                Err("a copy moved".to_owned())
+            };
         }
-        self.wait("the fourth node has a copy that votes", |world| {
-            let Some(new) = world.copy_on(target) else { return false };
-            world.leader_says(|group| group.membership().voter_ids().any(|id| id == new.0))
+
+        self.wait_until("the fourth node has a copy that votes", |world| {
+            let Some(new) = world.replica_on_node(target) else { return false };
+            world.leader_satisfies(|group| group.membership().voter_ids().any(|id| id == new.0))
         })?;
-        // What comes back has nothing any more, and may get something.
-        self.start(2)?;
-        self.settle()
+
+        // The returning node has lost its replica, and may be assigned a new one.
+        self.start_node(2)?;
+        self.settle_and_verify()
     }
 }

@@ -1,9 +1,12 @@
-//! The simulated network: calls between nodes are parcels on connections that can be delayed, partitioned and reset.
+//! The simulated network: calls between nodes are packets on connections that can be delayed,
+//! partitioned and reset.
 //!
-//! Parcels of one connection arrive in order, as over TCP; those of different connections may overtake each other. A
-//! partition drops parcels silently, and after a second the connection is closed, as `rpc` does with a silent one. A killed
-//! node rejects connections immediately, a node without power is silent, and a frozen node receives its parcels when it
-//! resumes. The network itself duplicates nothing, but a retry sent while the original is in flight is a duplicate.
+//! Packets of one connection arrive in order, as over TCP; those of different connections may
+//! overtake each other. A partition drops packets silently, and after a second the connection is
+//! closed, as `rpc` does with an unresponsive one. A killed node rejects connections immediately, a
+//! node without power does not respond, and a frozen node receives its packets when it resumes. The
+//! network itself duplicates nothing, but a retry sent while the original is in flight is a
+//! duplicate.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -21,19 +24,20 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::entropy::{Rng, fold};
+use super::entropy::{Rng, fnv1a_update};
 use crate::node::peer_service::PeerHandler;
 use crate::peer_calls::{PeerCalls, ReadIndexes, SnapshotPieces};
 use crate::raft::wire::{Message, RaftResponse};
 
-/// How long a connection over which nothing arrives is kept, ms.
-const TORN_AFTER: u64 = 1000;
-/// How long a machine may be silent before its connections break: `rpc` pings them.
-const SILENT_FOR: u64 = 5000;
-/// The lane of connections that are made for one question.
-const OWN: u8 = 3;
+/// How long a partitioned connection stays open, in milliseconds.
+const PARTITION_TIMEOUT_MS: u64 = 1000;
+/// How long a machine may be unresponsive before the pings of `rpc` fail and its connections break,
+/// in milliseconds.
+const PING_TIMEOUT_MS: u64 = 5000;
+/// The lane number of connections that are opened for a single request.
+const ONE_SHOT_LANE: u8 = 3;
 
-fn number(lane: Lane) -> u8 {
+fn lane_number(lane: Lane) -> u8 {
     match lane {
         Lane::Control => 0,
         Lane::Data => 1,
@@ -41,18 +45,18 @@ fn number(lane: Lane) -> u8 {
     }
 }
 
-/// What is asked of a node.
+/// A request to a simulated node.
 #[derive(Clone)]
-enum Question {
+enum SimRequest {
     Raft { group: u64, message: Bytes },
-    Write { shard: ShardId, batch: Arc<ShardBatch>, limit: Duration },
+    Write { shard: ShardId, batch: Arc<ShardBatch>, timeout: Duration },
     ReadIndex(Vec<ShardId>),
     Fragment(Bytes),
     Meta(Bytes),
     Snapshot(Bytes),
 }
 
-/// What it answers.
+/// A successful response to a [`SimRequest`].
 enum Reply {
     Bytes(Bytes),
     Write(WriteResponse),
@@ -64,68 +68,70 @@ type CallResult = Result<Reply, PeerError>;
 type Waiter = oneshot::Sender<CallResult>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Wire {
+struct Connection {
     from: usize,
     to: usize,
     lane: u8,
 }
 
 enum Body {
-    Ask { question: Question, limit: Duration },
-    Tell { told: CallResult, is_vote: bool },
+    Request { request: SimRequest, timeout: Duration },
+    Response { result: CallResult, is_vote: bool },
 }
 
-struct Parcel {
-    sent: u64,
-    due: u64,
-    /// The life of the node that asked.
-    life: u64,
+struct Packet {
+    sent_at: u64,
+    deliver_at: u64,
+    /// The incarnation of the node that sent the request.
+    incarnation: u64,
     waiter: Waiter,
     body: Body,
 }
 
-/// A node as the network knows it.
+/// The network's view of a node.
 #[derive(Default)]
-struct Site {
+struct Host {
     address: String,
-    /// Counts its starts.
-    life: u64,
-    /// `None` when it does not run.
+    /// The number of times that the node has started.
+    incarnation: u64,
+    /// `None` while the node is down.
     running: Option<Running>,
-    /// Whether nobody is even refused: there is no power.
-    silent: bool,
+    /// Whether the machine has no power, so that it does not even reject connections.
+    is_powered_off: bool,
     frozen: bool,
 }
 
 struct Running {
     service: Arc<PeerHandler>,
     handle: Handle,
-    me: rpc::LocalIdentity,
+    identity: rpc::LocalIdentity,
 }
 
 #[derive(Default)]
 struct State {
     now: u64,
-    sites: Vec<Site>,
-    wires: BTreeMap<Wire, VecDeque<Parcel>>,
-    /// Directions in which nothing arrives.
-    cut: BTreeSet<(usize, usize)>,
-    /// More delay of each parcel, ms: least and most.
-    slow: Option<(u64, u64)>,
-    /// Who waits for what will never come, and until when.
-    lost: VecDeque<(u64, Waiter)>,
-    /// For whom replicas voted, by replica and term.
+    hosts: Vec<Host>,
+    connections: BTreeMap<Connection, VecDeque<Packet>>,
+    /// The partitioned links, as (from, to) pairs of node indexes.
+    partitioned: BTreeSet<(usize, usize)>,
+    /// The minimum and maximum extra delay of each packet, in milliseconds.
+    extra_delay: Option<(u64, u64)>,
+    /// The callers whose response will never arrive, each with the time at which its connection
+    /// breaks.
+    lost_calls: VecDeque<(u64, Waiter)>,
+    /// The candidate that each replica voted for, by replica and term.
     votes: BTreeMap<(u64, u64), u64>,
-    /// Whether the next vote that arrives is waited for, and that vote: whose it is, and where it arrived.
+    /// Whether the next granted vote that arrives is to be captured.
     awaits_vote: bool,
-    vote: Option<(usize, usize)>,
+    /// The captured vote: the node indexes of the voter and the candidate.
+    captured_vote: Option<(usize, usize)>,
     trace: Vec<String>,
     trace_hash: u64,
-    seen: BTreeMap<&'static str, u64>,
+    event_counts: BTreeMap<&'static str, u64>,
     violations: Vec<String>,
 }
 
-/// The network.
+/// The simulated network between all nodes of a run.
 pub(crate) struct Net {
     state: Mutex<State>,
     rng: Mutex<Rng>,
@@ -134,236 +140,258 @@ pub(crate) struct Net {
 impl Net {
     pub(crate) fn new(nodes: usize, rng: Rng) -> Arc<Self> {
         let mut state = State::default();
-        state.sites.resize_with(nodes, Site::default);
+        state.hosts.resize_with(nodes, Host::default);
         Arc::new(Self { state: Mutex::new(state), rng: Mutex::new(rng) })
     }
 
-    /// The calls of node `from` in its present life.
-    pub(crate) fn calls(self: &Arc<Self>, from: usize, me: rpc::LocalIdentity) -> Arc<SimCalls> {
-        let life = self.state.lock().sites[from].life;
-        let (net, born) = (Arc::clone(self), Instant::now());
-        let (addresses, answered) = (Mutex::default(), Mutex::default());
-        Arc::new(SimCalls { net, from, life, me, addresses, born, answered })
+    /// Creates the peer client of node `from` for its current incarnation.
+    pub(crate) fn new_peer_client(
+        self: &Arc<Self>,
+        from: usize,
+        identity: rpc::LocalIdentity,
+    ) -> Arc<SimCalls> {
+        let incarnation = self.state.lock().hosts[from].incarnation;
+        let (net, created_at) = (Arc::clone(self), Instant::now());
+        let (addresses, last_response) = (Mutex::default(), Mutex::default());
+        Arc::new(SimCalls { net, from, incarnation, identity, addresses, created_at, last_response })
     }
 
-    /// Node `at` begins a life at `address`.
-    pub(crate) fn arrive(&self, at: usize, address: &str) {
-        let site = &mut self.state.lock().sites[at];
-        address.clone_into(&mut site.address);
-        site.life += 1;
+    /// Begins a new incarnation of a node at `address`.
+    pub(crate) fn begin_incarnation(&self, node: usize, address: &str) {
+        let host = &mut self.state.lock().hosts[node];
+        address.clone_into(&mut host.address);
+        host.incarnation += 1;
     }
 
-    /// From now on node `at` answers.
-    pub(crate) fn listen(
+    /// Makes a node accept requests from now on.
+    pub(crate) fn start_listening(
         &self,
-        at: usize,
+        node: usize,
         service: Arc<PeerHandler>,
         handle: Handle,
-        me: rpc::LocalIdentity,
+        identity: rpc::LocalIdentity,
     ) {
-        let site = &mut self.state.lock().sites[at];
-        site.running = Some(Running { service, handle, me });
-        site.silent = false;
-        site.frozen = false;
+        let host = &mut self.state.lock().hosts[node];
+        host.running = Some(Running { service, handle, identity });
+        host.is_powered_off = false;
+        host.frozen = false;
     }
 
-    /// Node `at` is gone; `silent`: its machine too.
-    pub(crate) fn leave(&self, at: usize, silent: bool) {
+    /// Removes a stopped node from the network. If `is_powered_off`, its callers time out instead
+    /// of failing immediately.
+    pub(crate) fn disconnect_node(&self, node: usize, is_powered_off: bool) {
         let mut state = self.state.lock();
-        let site = &mut state.sites[at];
-        site.running = None;
-        site.silent = silent;
-        site.frozen = false;
-        let wires: Vec<Wire> =
-            state.wires.keys().filter(|wire| wire.from == at || wire.to == at).copied().collect();
-        for wire in wires {
-            let parcels = state.wires.remove(&wire).unwrap_or_default();
-            if silent {
-                let until = state.now + SILENT_FOR;
-                state.lost.extend(parcels.into_iter().map(|parcel| (until, parcel.waiter)));
+        let host = &mut state.hosts[node];
+        host.running = None;
+        host.is_powered_off = is_powered_off;
+        host.frozen = false;
+
+        let connections: Vec<Connection> = state
+            .connections
+            .keys()
+            .filter(|connection| connection.from == node || connection.to == node)
+            .copied()
+            .collect();
+        for connection in connections {
+            let packets = state.connections.remove(&connection).unwrap_or_default();
+            if is_powered_off {
+                let until = state.now + PING_TIMEOUT_MS;
+                state.lost_calls.extend(packets.into_iter().map(|packet| (until, packet.waiter)));
             }
         }
     }
 
-    pub(crate) fn freeze(&self, at: usize, frozen: bool) {
-        self.state.lock().sites[at].frozen = frozen;
+    pub(crate) fn set_frozen(&self, node: usize, frozen: bool) {
+        self.state.lock().hosts[node].frozen = frozen;
     }
 
-    /// Cuts or heals the direction from `from` to `to`.
-    pub(crate) fn cut(&self, from: usize, to: usize, cut: bool) {
+    /// Partitions or heals the link in the direction from `from` to `to`.
+    pub(crate) fn set_partitioned(&self, from: usize, to: usize, cut: bool) {
         let mut state = self.state.lock();
         if cut {
-            state.cut.insert((from, to));
+            state.partitioned.insert((from, to));
         } else {
-            state.cut.remove(&(from, to));
+            state.partitioned.remove(&(from, to));
         }
     }
 
-    pub(crate) fn slow(&self, slow: Option<(u64, u64)>) {
-        self.state.lock().slow = slow;
+    pub(crate) fn set_extra_delay(&self, slow: Option<(u64, u64)>) {
+        self.state.lock().extra_delay = slow;
     }
 
     /// Resets all connections between two nodes.
-    pub(crate) fn reset(&self, one: usize, other: usize) {
+    pub(crate) fn reset_connections(&self, node: usize, other: usize) {
         let mut state = self.state.lock();
-        let before: usize = state.wires.values().map(VecDeque::len).sum();
-        state
-            .wires
-            .retain(|wire, _| (wire.from, wire.to) != (one, other) && (wire.from, wire.to) != (other, one));
-        let after: usize = state.wires.values().map(VecDeque::len).sum();
-        *state.seen.entry("parcels reset").or_default() += (before - after) as u64;
+        let before: usize = state.connections.values().map(VecDeque::len).sum();
+        state.connections.retain(|connection, _| {
+            (connection.from, connection.to) != (node, other)
+                && (connection.from, connection.to) != (other, node)
+        });
+        let after: usize = state.connections.values().map(VecDeque::len).sum();
+        *state.event_counts.entry("parcels reset").or_default() += (before - after) as u64;
     }
 
     /// Ends all faults of the network.
-    pub(crate) fn heal(&self) {
+    pub(crate) fn heal_faults(&self) {
         let mut state = self.state.lock();
-        state.cut.clear();
-        state.slow = None;
+        state.partitioned.clear();
+        state.extra_delay = None;
         state.awaits_vote = false;
     }
 
-    /// A line of the trace.
-    pub(crate) fn note(&self, line: &str) {
-        self.state.lock().note(line);
+    /// Appends a line to the trace.
+    pub(crate) fn append_trace(&self, line: &str) {
+        self.state.lock().append_trace(line);
     }
 
-    pub(crate) fn trace(&self) -> (u64, Vec<String>) {
+    pub(crate) fn take_trace(&self) -> (u64, Vec<String>) {
         let mut state = self.state.lock();
         (state.trace_hash, std::mem::take(&mut state.trace))
     }
 
-    /// What happened, and how often.
-    pub(crate) fn seen(&self) -> BTreeMap<&'static str, u64> {
-        self.state.lock().seen.clone()
+    /// Returns how often each kind of network event occurred.
+    pub(crate) fn event_counts(&self) -> BTreeMap<&'static str, u64> {
+        self.state.lock().event_counts.clone()
     }
 
-    /// Violations seen in messages, taken out.
-    pub(crate) fn violations(&self) -> Vec<String> {
+    /// Removes and returns the invariant violations observed in messages.
+    pub(crate) fn take_violations(&self) -> Vec<String> {
         std::mem::take(&mut self.state.lock().violations)
     }
 
-    /// Waits for the next vote that is given.
-    pub(crate) fn watch_for_vote(&self) {
+    /// Makes the network capture the next granted vote that arrives.
+    pub(crate) fn capture_next_vote(&self) {
         self.state.lock().awaits_vote = true;
     }
 
-    /// The vote that was waited for, taken out: the voter, and where it has just arrived.
-    pub(crate) fn vote(&self) -> Option<(usize, usize)> {
-        self.state.lock().vote.take()
+    /// Removes and returns the captured vote: the node indexes of the voter and the candidate.
+    pub(crate) fn take_captured_vote(&self) -> Option<(usize, usize)> {
+        self.state.lock().captured_vote.take()
     }
 
-    /// Hands over what is due at `now`.
-    pub(crate) fn deliver(self: &Arc<Self>, now: u64) {
+    /// Delivers all packets that are due at `now`.
+    pub(crate) fn deliver_due_packets(self: &Arc<Self>, now: u64) {
         let mut state = self.state.lock();
         state.now = now;
-        while state.lost.front().is_some_and(|(until, _)| *until <= now) {
-            state.lost.pop_front();
+        while state.lost_calls.front().is_some_and(|(until, _)| *until <= now) {
+            state.lost_calls.pop_front();
         }
-        let wires: Vec<Wire> = state.wires.keys().copied().collect();
-        for wire in wires {
-            self.deliver_wire(&mut state, wire, now);
+
+        let connections: Vec<Connection> = state.connections.keys().copied().collect();
+        for connection in connections {
+            self.deliver_on_connection(&mut state, connection, now);
         }
-        state.wires.retain(|_, parcels| !parcels.is_empty());
+        state.connections.retain(|_, packets| !packets.is_empty());
     }
 
-    fn deliver_wire(self: &Arc<Self>, state: &mut State, wire: Wire, now: u64) {
+    fn deliver_on_connection(self: &Arc<Self>, state: &mut State, connection: Connection, now: u64) {
         loop {
-            let Some(parcels) = state.wires.get_mut(&wire) else { return };
-            let Some(front) = parcels.front() else { return };
-            if front.due > now || state.sites[wire.to].frozen {
+            let Some(packets) = state.connections.get_mut(&connection) else { return };
+            let Some(front) = packets.front() else { return };
+            if front.deliver_at > now || state.hosts[connection.to].frozen {
                 return;
             }
-            if state.cut.contains(&(wire.from, wire.to)) {
-                if now - front.sent >= TORN_AFTER {
-                    *state.seen.entry("parcels lost").or_default() += parcels.len() as u64;
-                    parcels.clear();
+
+            if state.partitioned.contains(&(connection.from, connection.to)) {
+                if now - front.sent_at >= PARTITION_TIMEOUT_MS {
+                    *state.event_counts.entry("parcels lost").or_default() += packets.len() as u64;
+                    packets.clear();
                 }
                 return;
             }
-            let Some(parcel) = parcels.pop_front() else { return };
-            self.arrived(state, wire, parcel);
+
+            let Some(packet) = packets.pop_front() else { return };
+            self.handle_packet(state, connection, packet);
         }
     }
 
-    fn arrived(self: &Arc<Self>, state: &mut State, wire: Wire, parcel: Parcel) {
-        let Parcel { life, waiter, body, .. } = parcel;
-        let line = format!("{} {}>{} {} {}", state.now, wire.from, wire.to, wire.lane, body);
-        state.note(&line);
+    fn handle_packet(self: &Arc<Self>, state: &mut State, connection: Connection, packet: Packet) {
+        let Packet { incarnation, waiter, body, .. } = packet;
+        let line =
+            format!("{} {}>{} {} {}", state.now, connection.from, connection.to, connection.lane, body);
+        state.append_trace(&line);
+
         match body {
-            Body::Ask { question, limit } => {
-                let site = &state.sites[wire.to];
-                let Some(running) = &site.running else {
-                    if site.silent {
-                        state.lost.push_back((state.now + SILENT_FOR, waiter));
+            Body::Request { request, timeout } => {
+                let host = &state.hosts[connection.to];
+                let Some(running) = &host.running else {
+                    if host.is_powered_off {
+                        state.lost_calls.push_back((state.now + PING_TIMEOUT_MS, waiter));
                     }
                     return;
                 };
-                let asker = state.sites[wire.from].running.as_ref();
-                let Some(from) = asker.map(|asker| asker.me.load_full()) else { return };
-                let here = running.me.load();
-                if from.cluster_id != here.cluster_id && from.cluster_id != 0 && here.cluster_id != 0 {
+
+                let caller = state.hosts[connection.from].running.as_ref();
+                let Some(from) = caller.map(|caller| caller.identity.load_full()) else { return };
+                let callee = running.identity.load();
+                if from.cluster_id != callee.cluster_id && from.cluster_id != 0 && callee.cluster_id != 0 {
                     let reason = "the nodes belong to two clusters".to_owned();
-                    let refused = PeerError::Refused { peer: site.address.clone(), reason };
-                    // Whoever asked may be gone.
-                    let _ = waiter.send(Err(refused));
+                    let error = PeerError::Rejected { peer: host.address.clone(), reason };
+                    // The caller may be gone.
+                    let _ = waiter.send(Err(error));
                     return;
                 }
+
                 let (net, service) = (Arc::clone(self), Arc::clone(&running.service));
-                let back = Wire { from: wire.to, to: wire.from, lane: wire.lane };
+                let reverse = Connection { from: connection.to, to: connection.from, lane: connection.lane };
                 running.handle.spawn(async move {
                     let mut is_vote = false;
-                    let answer = net.answer(&service, &from, question, &mut is_vote);
-                    // Late answers go nowhere, as when the caller has given up.
-                    if let Ok(told) = tokio::time::timeout(limit, answer).await {
-                        net.send(back, life, waiter, Body::Tell { told, is_vote });
+                    let response = net.handle_request(&service, &from, request, &mut is_vote);
+                    // A late response is dropped, because the caller has timed out.
+                    if let Ok(result) = tokio::time::timeout(timeout, response).await {
+                        net.send_packet(reverse, incarnation, waiter, Body::Response { result, is_vote });
                     }
                 });
             }
-            Body::Tell { told, is_vote } => {
+            Body::Response { result, is_vote } => {
                 if is_vote && std::mem::take(&mut state.awaits_vote) {
-                    state.vote = Some((wire.from, wire.to));
+                    state.captured_vote = Some((connection.from, connection.to));
                 }
-                if state.sites[wire.to].life == life {
-                    // Whoever asked may have given up.
-                    let _ = waiter.send(told);
+                if state.hosts[connection.to].incarnation == incarnation {
+                    // The caller may have timed out.
+                    let _ = waiter.send(result);
                 }
             }
         }
     }
 
-    async fn answer(
+    async fn handle_request(
         &self,
         service: &PeerHandler,
         from: &rpc::Identity,
-        question: Question,
+        request: SimRequest,
         is_vote: &mut bool,
     ) -> CallResult {
-        let entry = match question {
-            Question::Meta(_) => None,
-            Question::Raft { .. } => Some(AdmissionKind::Raft),
+        let admission = match request {
+            SimRequest::Meta(_) => None,
+            SimRequest::Raft { .. } => Some(AdmissionKind::Raft),
             _ => Some(AdmissionKind::Data),
         };
-        if let Some(entry) = entry {
-            service.admits(from.node, entry).map_err(PeerError::Failed)?;
+        if let Some(admission) = admission {
+            service.check_admission(from.node, admission).map_err(PeerError::Failed)?;
         }
-        let told = match question {
-            Question::Raft { group, message } => {
-                let answer = service.raft(from.node, group, message.clone()).await;
-                answer.map(|answer| {
-                    *is_vote = self.watch_vote(group, &message, &answer);
-                    Reply::Bytes(answer.into())
+
+        let result = match request {
+            SimRequest::Raft { group, message } => {
+                let response = service.handle_raft_message(from.node, group, message.clone()).await;
+                response.map(|response| {
+                    *is_vote = self.check_vote(group, &message, &response);
+                    Reply::Bytes(response.into())
                 })
             }
-            Question::Write { shard, batch, limit } => {
+            SimRequest::Write { shard, batch, timeout } => {
                 let batch = ShardBatch::clone(&batch);
-                Ok(Reply::Write(service.write(from.node, shard, batch, limit).await))
+                Ok(Reply::Write(service.write_batch(from.node, shard, batch, timeout).await))
             }
-            Question::ReadIndex(shards) => Ok(Reply::Indexes(service.read_index(shards).await)),
-            Question::Fragment(fragment) => {
-                service.fragment(from.node, fragment).await.map(|partial| Reply::Bytes(partial.into()))
+            SimRequest::ReadIndex(shards) => Ok(Reply::Indexes(service.read_indexes(shards).await)),
+            SimRequest::Fragment(fragment) => service
+                .evaluate_fragment(from.node, fragment)
+                .await
+                .map(|partial| Reply::Bytes(partial.into())),
+            SimRequest::Meta(body) => {
+                service.handle_meta_request(from, body).await.map(|response| Reply::Bytes(response.into()))
             }
-            Question::Meta(body) => service.meta(from, body).await.map(|answer| Reply::Bytes(answer.into())),
-            Question::Snapshot(what) => service.snapshot(from.node, what).await.and_then(|parts| {
+            SimRequest::Snapshot(body) => service.open_snapshot(from.node, body).await.and_then(|parts| {
                 let mut pieces = Vec::new();
                 parts(&mut |piece| {
                     pieces.push(Bytes::from(piece));
@@ -372,156 +400,167 @@ impl Net {
                 Ok(Reply::Pieces(pieces))
             }),
         };
-        told.map_err(PeerError::Failed)
+        result.map_err(PeerError::Failed)
     }
 
-    /// A replica votes once a term, whatever happened to it in between (I8). Gives whether this is a vote that is given.
-    fn watch_vote(&self, group: u64, message: &Bytes, answer: &[u8]) -> bool {
+    /// Checks that a replica votes at most once per term, even across crashes (I8). Returns whether
+    /// `response` grants a vote.
+    fn check_vote(&self, group: u64, message: &Bytes, response: &[u8]) -> bool {
         let Ok(Message::Vote(request)) = Message::decode(message.clone()) else { return false };
-        let Ok(RaftResponse::Vote(answer)) = RaftResponse::decode(Bytes::copy_from_slice(answer)) else {
+        let Ok(RaftResponse::Vote(response)) = RaftResponse::decode(Bytes::copy_from_slice(response)) else {
             return false;
         };
+
         let leader = request.vote.leader_id();
         let mut state = self.state.lock();
-        let own = ((leader.voted_for, leader.term), leader.voted_for);
-        let given = ((group, leader.term), leader.voted_for);
-        for (key, candidate) in [own, given].into_iter().take(1 + usize::from(answer.vote_granted)) {
-            let known = *state.votes.entry(key).or_insert(candidate);
-            if known != candidate {
+        let self_vote = ((leader.voted_for, leader.term), leader.voted_for);
+        let granted_vote = ((group, leader.term), leader.voted_for);
+        for (key, candidate) in
+            [self_vote, granted_vote].into_iter().take(1 + usize::from(response.vote_granted))
+        {
+            let previous = *state.votes.entry(key).or_insert(candidate);
+            if previous != candidate {
                 let text = format!(
-                    "I8 vote: replica {} voted for {known} and for {candidate} in term {}",
+                    "I8 vote: replica {} voted for {previous} and for {candidate} in term {}",
                     key.0, key.1
                 );
                 state.violations.push(text);
             }
         }
-        answer.vote_granted
+        response.vote_granted
     }
 
-    fn send(&self, wire: Wire, life: u64, waiter: Waiter, body: Body) {
+    fn send_packet(&self, connection: Connection, incarnation: u64, waiter: Waiter, body: Body) {
         let mut state = self.state.lock();
         let mut delay = {
             let mut rng = self.rng.lock();
-            let slow = state.slow.map_or(0, |(least, most)| rng.between(least, most));
-            slow + if rng.chance(2) { rng.between(1, 80) } else { rng.between(0, 3) }
+            let extra = state.extra_delay.map_or(0, |(min, max)| rng.random_between(min, max));
+            extra + if rng.percent_chance(2) { rng.random_between(1, 80) } else { rng.random_between(0, 3) }
         };
-        if state.slow.is_some() {
-            *state.seen.entry("parcels slowed").or_default() += 1;
+        if state.extra_delay.is_some() {
+            *state.event_counts.entry("parcels slowed").or_default() += 1;
         }
-        let sent = state.now;
-        let parcels = state.wires.entry(wire).or_default();
-        if let Some(last) = parcels.back() {
-            delay = delay.max(last.due.saturating_sub(sent));
+
+        let sent_at = state.now;
+        let packets = state.connections.entry(connection).or_default();
+        if let Some(last) = packets.back() {
+            delay = delay.max(last.deliver_at.saturating_sub(sent_at));
         }
-        parcels.push_back(Parcel { sent, due: sent + delay, life, waiter, body });
+        packets.push_back(Packet { sent_at, deliver_at: sent_at + delay, incarnation, waiter, body });
     }
 
-    /// Whether parcels arrive between two nodes in both directions.
-    fn connected(&self, one: usize, other: usize) -> bool {
+    /// Whether two nodes are running and can reach each other in both directions.
+    fn are_connected(&self, node: usize, other: usize) -> bool {
         let state = self.state.lock();
-        let up = |at: usize| state.sites[at].running.is_some() && !state.sites[at].frozen;
-        up(one) && up(other) && !state.cut.contains(&(one, other)) && !state.cut.contains(&(other, one))
+        let is_up = |index: usize| state.hosts[index].running.is_some() && !state.hosts[index].frozen;
+        is_up(node)
+            && is_up(other)
+            && !state.partitioned.contains(&(node, other))
+            && !state.partitioned.contains(&(other, node))
     }
 }
 
 impl State {
-    fn note(&mut self, line: &str) {
-        self.trace_hash = fold(self.trace_hash, line.as_bytes());
+    fn append_trace(&mut self, line: &str) {
+        self.trace_hash = fnv1a_update(self.trace_hash, line.as_bytes());
         self.trace.push(line.to_owned());
     }
 }
 
 impl fmt::Display for Body {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let told = |f: &mut fmt::Formatter<'_>, what: &str, bytes: &[u8]| {
-            write!(f, "{what} {} {:016x}", bytes.len(), fold(0, bytes))
+        let write_digest = |f: &mut fmt::Formatter<'_>, label: &str, bytes: &[u8]| {
+            write!(f, "{label} {} {:016x}", bytes.len(), fnv1a_update(0, bytes))
         };
         match self {
-            Self::Ask { question, .. } => match question {
-                Question::Raft { group, message } => {
+            Self::Request { request, .. } => match request {
+                SimRequest::Raft { group, message } => {
                     write!(f, "raft {group} kind {} ", message.get(1).copied().unwrap_or_default())?;
-                    told(f, "", message)
+                    write_digest(f, "", message)
                 }
-                Question::Write { shard, batch, .. } => {
+                SimRequest::Write { shard, batch, .. } => {
                     write!(f, "write {shard} {} samples", batch.samples.len())
                 }
-                Question::ReadIndex(shards) => write!(f, "read index {shards:?}"),
-                Question::Fragment(bytes) => told(f, "fragment", bytes),
-                Question::Meta(bytes) => told(f, "meta", bytes),
-                Question::Snapshot(bytes) => told(f, "snapshot", bytes),
+                SimRequest::ReadIndex(shards) => write!(f, "read index {shards:?}"),
+                SimRequest::Fragment(bytes) => write_digest(f, "fragment", bytes),
+                SimRequest::Meta(bytes) => write_digest(f, "meta", bytes),
+                SimRequest::Snapshot(bytes) => write_digest(f, "snapshot", bytes),
             },
-            Self::Tell { told: Ok(reply), .. } => match reply {
-                Reply::Bytes(bytes) => told(f, "answer", bytes),
-                Reply::Write(answer) => write!(f, "written {}", answer.is_ok()),
+            Self::Response { result: Ok(reply), .. } => match reply {
+                Reply::Bytes(bytes) => write_digest(f, "answer", bytes),
+                Reply::Write(response) => write!(f, "written {}", response.is_ok()),
                 Reply::Indexes(indexes) => write!(f, "indexes {indexes:?}"),
                 Reply::Pieces(pieces) => write!(f, "pieces {}", pieces.len()),
             },
-            Self::Tell { told: Err(error), .. } => write!(f, "failed {error}"),
+            Self::Response { result: Err(error), .. } => write!(f, "failed {error}"),
         }
     }
 }
 
-/// The calls of one life of a node.
+/// The peer client of one incarnation of a simulated node.
 pub(crate) struct SimCalls {
     net: Arc<Net>,
     from: usize,
-    life: u64,
-    me: rpc::LocalIdentity,
+    incarnation: u64,
+    identity: rpc::LocalIdentity,
     addresses: Mutex<BTreeMap<NodeId, Arc<str>>>,
-    born: Instant,
-    /// When each site last answered anything.
-    answered: Mutex<BTreeMap<usize, Instant>>,
+    created_at: Instant,
+    /// The time of the last response from each host.
+    last_response: Mutex<BTreeMap<usize, Instant>>,
 }
 
 impl fmt::Debug for SimCalls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "SimCalls({}, life {}, {:?})", self.from, self.life, self.me.load().node)
+        write!(f, "SimCalls({}, life {}, {:?})", self.from, self.incarnation, self.identity.load().node)
     }
 }
 
 impl SimCalls {
-    /// The node that is at the address of `node`, if it is that one: as the handshake finds out.
-    fn site(&self, node: NodeId) -> Result<usize, PeerError> {
+    /// Returns the index of the host at the address of `node`. Like the real handshake, fails if a
+    /// different node runs there.
+    fn resolve_node(&self, node: NodeId) -> Result<usize, PeerError> {
         let address = self.address(node).ok_or(PeerError::UnknownNode(node))?;
-        let at = self.site_at(&address)?;
+        let host = self.resolve_address(&address)?;
         let state = self.net.state.lock();
-        let other = state.sites[at].running.as_ref().is_some_and(|running| running.me.load().node != node);
-        if other {
+        let is_other_node =
+            state.hosts[host].running.as_ref().is_some_and(|running| running.identity.load().node != node);
+        if is_other_node {
             let reason = "another node is there".to_owned();
-            return Err(PeerError::Refused { peer: address.to_string(), reason });
+            return Err(PeerError::Rejected { peer: address.to_string(), reason });
         }
-        Ok(at)
+        Ok(host)
     }
 
-    fn site_at(&self, address: &str) -> Result<usize, PeerError> {
+    fn resolve_address(&self, address: &str) -> Result<usize, PeerError> {
         let state = self.net.state.lock();
-        let found = state.sites.iter().position(|site| site.address == address);
+        let found = state.hosts.iter().position(|host| host.address == address);
         let reason = || "nobody listens there".to_owned();
         found.ok_or_else(|| PeerError::Unreachable { peer: address.to_owned(), reason: reason() })
     }
 
-    async fn call(&self, to: usize, lane: u8, question: Question, limit: Duration) -> CallResult {
-        let (waiter, answer) = oneshot::channel();
-        let wire = Wire { from: self.from, to, lane };
-        self.net.send(wire, self.life, waiter, Body::Ask { question, limit });
+    async fn call_host(&self, to: usize, lane: u8, request: SimRequest, timeout: Duration) -> CallResult {
+        let (waiter, response) = oneshot::channel();
+        let connection = Connection { from: self.from, to, lane };
+        self.net.send_packet(connection, self.incarnation, waiter, Body::Request { request, timeout });
+
         let peer = || format!("node {to}");
-        match tokio::time::timeout(limit, answer).await {
-            Ok(Ok(told)) => {
-                if matches!(told, Ok(_) | Err(PeerError::Failed(_))) {
-                    self.answered.lock().insert(to, Instant::now());
+        match tokio::time::timeout(timeout, response).await {
+            Ok(Ok(result)) => {
+                if matches!(result, Ok(_) | Err(PeerError::Failed(_))) {
+                    self.last_response.lock().insert(to, Instant::now());
                 }
-                told
+                result
             }
             Ok(Err(_)) => {
-                // As long as `rpc` leaves a peer alone whose connection failed.
+                // The backoff of `rpc` after a failed connection.
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 Err(PeerError::Unreachable { peer: peer(), reason: "the connection broke".to_owned() })
             }
-            Err(_) => Err(PeerError::Timeout { peer: peer(), after: limit }),
+            Err(_) => Err(PeerError::Timeout { peer: peer(), after: timeout }),
         }
     }
 
-    fn other(&self) -> PeerError {
+    fn unexpected_response_error(&self) -> PeerError {
         PeerError::Failed(Failure::internal("an answer to something else"))
     }
 }
@@ -531,7 +570,7 @@ impl PeerCalls for SimCalls {
         self.addresses.lock().insert(node, address.into());
     }
 
-    fn forget(&self, node: NodeId) {
+    fn remove_peer(&self, node: NodeId) {
         self.addresses.lock().remove(&node);
     }
 
@@ -543,43 +582,46 @@ impl PeerCalls for SimCalls {
         self.addresses.lock().keys().copied().collect()
     }
 
-    fn silence(&self, node: NodeId) -> Duration {
+    fn time_since_last_response(&self, node: NodeId) -> Duration {
         let Some(address) = self.address(node) else { return Duration::ZERO };
-        let answered = self.site_at(&address).ok().and_then(|at| self.answered.lock().get(&at).copied());
-        answered.unwrap_or(self.born).elapsed()
+        let last_response = self
+            .resolve_address(&address)
+            .ok()
+            .and_then(|host| self.last_response.lock().get(&host).copied());
+        last_response.unwrap_or(self.created_at).elapsed()
     }
 
-    fn raft(
+    fn send_raft_message(
         &self,
         node: NodeId,
         lane: Lane,
         group: u64,
         message: Bytes,
         _patient: bool,
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, PeerError>> {
         Box::pin(async move {
-            let to = self.site(node)?;
-            match self.call(to, number(lane), Question::Raft { group, message }, limit).await? {
+            let to = self.resolve_node(node)?;
+            match self.call_host(to, lane_number(lane), SimRequest::Raft { group, message }, timeout).await? {
                 Reply::Bytes(bytes) => Ok(bytes),
-                _ => Err(self.other()),
+                _ => Err(self.unexpected_response_error()),
             }
         })
     }
 
-    fn write(
+    fn write_batch(
         &self,
         node: NodeId,
         shard: ShardId,
         batch: Arc<ShardBatch>,
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<WriteResponse, PeerError>> {
         Box::pin(async move {
-            let to = self.site(node)?;
-            let question = Question::Write { shard, batch, limit };
-            match self.call(to, number(Lane::Request), question, limit).await? {
-                Reply::Write(answer) => Ok(answer),
-                _ => Err(self.other()),
+            let to = self.resolve_node(node)?;
+            let request = SimRequest::Write { shard, batch, timeout };
+            match self.call_host(to, lane_number(Lane::Request), request, timeout).await? {
+                Reply::Write(response) => Ok(response),
+                _ => Err(self.unexpected_response_error()),
             }
         })
     }
@@ -588,78 +630,88 @@ impl PeerCalls for SimCalls {
         &'a self,
         node: NodeId,
         shards: &'a [ShardId],
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<ReadIndexes, PeerError>> {
         Box::pin(async move {
-            let to = self.site(node)?;
-            let question = Question::ReadIndex(shards.to_vec());
-            match self.call(to, number(Lane::Control), question, limit).await? {
+            let to = self.resolve_node(node)?;
+            let request = SimRequest::ReadIndex(shards.to_vec());
+            match self.call_host(to, lane_number(Lane::Control), request, timeout).await? {
                 Reply::Indexes(indexes) => Ok(indexes),
-                _ => Err(self.other()),
+                _ => Err(self.unexpected_response_error()),
             }
         })
     }
 
-    fn fragment(
+    fn evaluate_fragment(
         &self,
         node: NodeId,
         fragment: Bytes,
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<Vec<u8>, PeerError>> {
         Box::pin(async move {
-            let to = self.site(node)?;
-            match self.call(to, number(Lane::Request), Question::Fragment(fragment), limit).await? {
+            let to = self.resolve_node(node)?;
+            match self
+                .call_host(to, lane_number(Lane::Request), SimRequest::Fragment(fragment), timeout)
+                .await?
+            {
                 Reply::Bytes(bytes) => Ok(bytes.into()),
-                _ => Err(self.other()),
+                _ => Err(self.unexpected_response_error()),
             }
         })
     }
 
-    fn meta(&self, node: NodeId, body: Bytes, limit: Duration) -> BoxFuture<'_, Result<Bytes, PeerError>> {
+    fn send_meta_request(
+        &self,
+        node: NodeId,
+        body: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, PeerError>> {
         Box::pin(async move {
-            let to = self.site(node)?;
-            match self.call(to, number(Lane::Control), Question::Meta(body), limit).await? {
+            let to = self.resolve_node(node)?;
+            match self.call_host(to, lane_number(Lane::Control), SimRequest::Meta(body), timeout).await? {
                 Reply::Bytes(bytes) => Ok(bytes),
-                _ => Err(self.other()),
+                _ => Err(self.unexpected_response_error()),
             }
         })
     }
 
-    fn meta_at<'a>(
+    fn send_meta_request_to_address<'a>(
         &'a self,
         address: &'a str,
         body: Bytes,
-        limit: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, PeerError>> {
         Box::pin(async move {
-            let to = self.site_at(address)?;
-            match self.call(to, OWN, Question::Meta(body), limit).await? {
+            let to = self.resolve_address(address)?;
+            match self.call_host(to, ONE_SHOT_LANE, SimRequest::Meta(body), timeout).await? {
                 Reply::Bytes(bytes) => Ok(bytes),
-                _ => Err(self.other()),
+                _ => Err(self.unexpected_response_error()),
             }
         })
     }
 
-    fn snapshot(
+    fn fetch_snapshot(
         &self,
         node: NodeId,
-        what: Bytes,
-        limit: Duration,
+        body: Bytes,
+        timeout: Duration,
     ) -> BoxFuture<'_, Result<SnapshotPieces, PeerError>> {
         Box::pin(async move {
-            let to = self.site(node)?;
-            let told = self.call(to, number(Lane::Request), Question::Snapshot(what), limit).await?;
-            let Reply::Pieces(pieces) = told else { return Err(self.other()) };
+            let to = self.resolve_node(node)?;
+            let reply =
+                self.call_host(to, lane_number(Lane::Request), SimRequest::Snapshot(body), timeout).await?;
+            let Reply::Pieces(pieces) = reply else { return Err(self.unexpected_response_error()) };
+
             let (net, from) = (Arc::clone(&self.net), self.from);
             let stream = futures::stream::iter(pieces).then(move |piece| {
                 let net = Arc::clone(&net);
                 async move {
-                    // A piece a moment, as long as the connection holds.
+                    // Deliver one piece every 10 ms, as long as the nodes stay connected.
                     tokio::time::sleep(Duration::from_millis(10)).await;
-                    if net.connected(to, from) {
+                    if net.are_connected(to, from) {
                         return Ok(piece);
                     }
-                    *net.state.lock().seen.entry("transfers cut").or_default() += 1;
+                    *net.state.lock().event_counts.entry("transfers cut").or_default() += 1;
                     let reason = "the connection broke".to_owned();
                     Err(PeerError::Unreachable { peer: format!("node {to}"), reason })
                 }
@@ -668,64 +720,67 @@ impl PeerCalls for SimCalls {
         })
     }
 
-    /// Looks at the replicas at once: what a reader elsewhere sees has no way to travel in this simulation.
-    fn replica(
+    /// Accesses a remote replica directly, because the simulated network cannot carry streamed
+    /// reads.
+    fn remote_replica(
         self: Arc<Self>,
         nodes: &[NodeId],
         shard: ShardId,
-        need: ReadRequirement,
-        _silence: Duration,
+        requirement: ReadRequirement,
+        _idle_timeout: Duration,
     ) -> Arc<dyn SeriesSource> {
         for node in nodes {
-            let Ok(to) = self.site(*node) else { continue };
-            if !self.net.connected(self.from, to) {
+            let Ok(to) = self.resolve_node(*node) else { continue };
+            if !self.net.are_connected(self.from, to) {
                 continue;
             }
+
             let running = {
                 let state = self.net.state.lock();
-                let running = state.sites[to].running.as_ref();
+                let running = state.hosts[to].running.as_ref();
                 running.map(|running| (Arc::clone(&running.service), running.handle.clone()))
             };
             let Some((service, handle)) = running else { continue };
-            let _there = handle.enter();
-            if let Some(Ok(source)) = service.replica(shard, need).now_or_never() {
-                *self.net.state.lock().seen.entry("reads elsewhere").or_default() += 1;
+
+            let _runtime_guard = handle.enter();
+            if let Some(Ok(source)) = service.wait_for_replica(shard, requirement).now_or_never() {
+                *self.net.state.lock().event_counts.entry("reads elsewhere").or_default() += 1;
                 return source;
             }
         }
-        Arc::new(Nowhere)
+        Arc::new(UnreachableSource)
     }
 }
 
-/// What a read of a replica gives that cannot be reached.
-struct Nowhere;
+/// A source whose reads all fail, returned when no replica can be reached.
+struct UnreachableSource;
 
-fn nowhere<T>() -> Result<T, Failure> {
+fn unreachable_error<T>() -> Result<T, Failure> {
     Err(Failure::unavailable("no replica that is far enough can be reached", Duration::from_secs(1)))
 }
 
-impl SeriesSource for Nowhere {
+impl SeriesSource for UnreachableSource {
     fn select<'a>(&'a self, _: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        nowhere()
+        unreachable_error()
     }
 
     fn series(&self, _: &SelectRequest, _: usize) -> Result<Vec<Labels>, Failure> {
-        nowhere()
+        unreachable_error()
     }
 
     fn label_names(&self, _: &SelectRequest, _: usize) -> Result<Vec<String>, Failure> {
-        nowhere()
+        unreachable_error()
     }
 
     fn label_values(&self, _: &SelectRequest, _: &str, _: usize) -> Result<Vec<String>, Failure> {
-        nowhere()
+        unreachable_error()
     }
 
     fn exemplars(&self, _: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        nowhere()
+        unreachable_error()
     }
 
     fn metadata(&self, _: &TenantId, _: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        nowhere()
+        unreachable_error()
     }
 }

@@ -21,10 +21,10 @@ use super::lease::{self, AcknowledgedCounts};
 use super::net::Net;
 use crate::context::Setup;
 use crate::data_dir::{DataDir, MembershipState};
-use crate::maintenance::Flushes;
+use crate::maintenance::FlushScheduler;
 use crate::metrics::Metrics;
 use crate::node::NodeParts;
-use crate::node::peer_service::{Fragments, PeerHandler};
+use crate::node::peer_service::{PeerHandler, SharedFragmentRunner};
 use crate::raft::apply::ApplyPool;
 use crate::raft::group::GroupContext;
 use crate::timeouts::Timeouts;
@@ -45,17 +45,17 @@ impl Clock for SimClock {
         self.wall_ms.load(Ordering::Relaxed)
     }
 
-    fn monotonic(&self) -> Duration {
+    fn monotonic_time(&self) -> Duration {
         Duration::from_millis(self.monotonic_ms.load(Ordering::Relaxed))
     }
 }
 
-/// How a node's clocks go wrong.
+/// The rates at which a node's clocks run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockDrift {
-    /// Per cent of real time that its monotonic clock makes.
+    /// The rate of the monotonic clock, in percent of simulated time.
     pub(crate) monotonic: u64,
-    /// The same of its wall clock; 0 = it is frozen.
+    /// The rate of the wall clock, in percent of simulated time; 0 stops it.
     pub(crate) wall: i64,
 }
 
@@ -65,423 +65,467 @@ impl Default for ClockDrift {
     }
 }
 
-/// How a life of a node ends.
+/// The way in which an incarnation of a node ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ShutdownKind {
-    /// SIGKILL: what was written to files stays, synced or not.
+    /// SIGKILL: all data written to files survives, synced or not.
     Kill,
-    /// Power is cut: of what was not synced nothing is sure.
+    /// A power cut: any data that was not synced may be lost.
     PowerCut,
 }
 
-/// What runs of a node.
+/// The running state of a node, from one start to the next shutdown.
 pub(crate) struct Incarnation {
     runtime: Runtime,
     pub(crate) parts: Arc<NodeParts>,
-    flushes: Flushes,
-    /// When the disk is done with what waits.
-    disk_due: Option<u64>,
-    upkeep_due: u64,
+    flushes: FlushScheduler,
+    /// The time at which the pending WAL sync completes.
+    sync_done_at: Option<u64>,
+    next_maintenance_at: u64,
 }
 
-/// What a node's disk held once.
+/// A copy of a node's disk: its data directory, WAL files and key-value store.
 pub(crate) struct Backup {
-    folder: BTreeMap<PathBuf, Vec<u8>>,
-    files: FaultyFiles,
+    data_dir_files: BTreeMap<PathBuf, Vec<u8>>,
+    wal_files: FaultyFiles,
     kv: Arc<MemoryKv>,
 }
 
-/// All files below `dir`.
-fn read_files(dir: &Path, into: &mut BTreeMap<PathBuf, Vec<u8>>) -> std::io::Result<()> {
+/// Reads all files below `dir` recursively into `files`.
+fn read_files(dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) -> std::io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            read_files(&path, into)?;
+            read_files(&path, files)?;
         } else {
-            into.insert(path.clone(), std::fs::read(path)?);
+            files.insert(path.clone(), std::fs::read(path)?);
         }
     }
     Ok(())
 }
 
-/// A node, running or not.
+/// A simulated node, running or not.
 pub(crate) struct SimNode {
-    pub(crate) at: usize,
+    pub(crate) index: usize,
     config: ReplicationConfig,
-    files: FaultyFiles,
+    wal_files: FaultyFiles,
     kv: Arc<MemoryKv>,
     pub(crate) clock: Arc<SimClock>,
-    pub(crate) pace: ClockDrift,
-    /// Hundredths of a millisecond of its monotonic clock that are owed.
-    owed: u64,
-    /// Milliseconds that a sync takes at least and at most.
-    pub(crate) disk: (u64, u64),
+    pub(crate) clock_drift: ClockDrift,
+    /// The remainder, in hundredths of a millisecond, that has not been added to the monotonic
+    /// clock yet.
+    monotonic_remainder: u64,
+    /// The minimum and maximum duration of a WAL sync, in milliseconds.
+    pub(crate) sync_latency_ms: (u64, u64),
     pub(crate) frozen: bool,
-    /// Whether its database has no space.
-    full: bool,
-    /// Monotonic time that passed while it was frozen, ms.
-    missed: u64,
-    pub(crate) life: Option<Incarnation>,
-    pub(crate) lives: u64,
-    /// How often it took its disk for an older one, in lives that have ended.
-    renewals: u64,
-    /// Where it notes what it counted, if the nodes have that duty.
-    pub(crate) counted: Option<AcknowledgedCounts>,
-    /// Whether it takes whatever is on its disk for the latest: a defect that runs must find.
-    pub(crate) trusts: bool,
+    /// Whether the node's database has no space.
+    is_disk_full: bool,
+    /// The monotonic time that passed while the node was frozen, in milliseconds.
+    frozen_ms: u64,
+    pub(crate) incarnation: Option<Incarnation>,
+    pub(crate) start_count: u64,
+    /// How often earlier incarnations of the node detected a stale disk.
+    past_stale_disk_detections: u64,
+    /// The record of acknowledged counter values, if the run uses the lease.
+    pub(crate) acknowledged_counts: Option<AcknowledgedCounts>,
+    /// Whether the node skips the check for a stale disk. This is a deliberate bug that runs must
+    /// detect.
+    pub(crate) trusts_disk: bool,
     port: u16,
     rng: Rng,
 }
 
-/// Where node `at` listens in its life number `port`.
-fn address(at: usize, port: u16) -> String {
-    format!("n{at}:{port}")
+/// Returns the simulated network address of a node.
+fn node_address(index: usize, port: u16) -> String {
+    format!("n{index}:{port}")
 }
 
 impl SimNode {
-    pub(crate) fn new(at: usize, config: ReplicationConfig, rng: Rng) -> Self {
+    pub(crate) fn new(index: usize, config: ReplicationConfig, rng: Rng) -> Self {
         let clock = Arc::new(SimClock::default());
-        clock.wall_ms.store(crate::node_test::START, Ordering::Relaxed);
+        clock.wall_ms.store(crate::node_test::START_MS, Ordering::Relaxed);
         Self {
-            at,
+            index,
             config,
-            files: FaultyFiles::new(),
+            wal_files: FaultyFiles::new(),
             kv: Arc::new(MemoryKv::new()),
             clock,
-            pace: ClockDrift::default(),
-            owed: 0,
-            disk: (0, 5),
+            clock_drift: ClockDrift::default(),
+            monotonic_remainder: 0,
+            sync_latency_ms: (0, 5),
             frozen: false,
-            full: false,
-            missed: 0,
-            life: None,
-            lives: 0,
-            renewals: 0,
-            counted: None,
-            trusts: false,
+            is_disk_full: false,
+            frozen_ms: 0,
+            incarnation: None,
+            start_count: 0,
+            past_stale_disk_detections: 0,
+            acknowledged_counts: None,
+            trusts_disk: false,
             port: 1,
             rng,
         }
     }
 
-    /// Starts it; after a crash what its disk holds is read back. Gives why it cannot.
-    pub(crate) fn start(&mut self, net: &Arc<Net>, now: u64, elsewhere: bool) -> Result<(), String> {
-        assert!(self.life.is_none(), "it runs");
-        if elsewhere {
+    /// Starts the node from the contents of its disk, at a new port if `change_address` is set.
+    pub(crate) fn start(&mut self, net: &Arc<Net>, now: u64, change_address: bool) -> Result<(), String> {
+        assert!(self.incarnation.is_none(), "the node is already running");
+        if change_address {
             self.port += 1;
         }
-        let address = address(self.at, self.port);
-        net.arrive(self.at, &address);
+        let address = node_address(self.index, self.port);
+        net.begin_incarnation(self.index, &address);
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let entered = runtime.enter();
-        let parts = self.assemble(net, &runtime, address).map_err(|error| error.to_string())?;
-        parts.membership.trusts.store(self.trusts, Ordering::Relaxed);
+        let parts = self.build_node_parts(net, &runtime, address).map_err(|error| error.to_string())?;
+        parts.membership.skips_stale_check.store(self.trusts_disk, Ordering::Relaxed);
         membership::start(&parts.membership);
-        if let Some(counted) = &self.counted {
-            runtime.spawn(lease::count(Arc::downgrade(&parts.duties), Arc::clone(counted)));
+        if let Some(counts) = &self.acknowledged_counts {
+            runtime.spawn(lease::increment_while_holding_lease(
+                Arc::downgrade(&parts.coordinator),
+                Arc::clone(counts),
+            ));
         }
         drop(entered);
-        self.lives += 1;
+
+        self.start_count += 1;
         self.frozen = false;
-        let upkeep_due = now + self.rng.between(200, 1200);
-        self.life =
-            Some(Incarnation { runtime, parts, flushes: Flushes::default(), disk_due: None, upkeep_due });
+        let next_maintenance_at = now + self.rng.random_between(200, 1200);
+        self.incarnation = Some(Incarnation {
+            runtime,
+            parts,
+            flushes: FlushScheduler::default(),
+            sync_done_at: None,
+            next_maintenance_at,
+        });
         Ok(())
     }
 
-    fn assemble(
+    fn build_node_parts(
         &mut self,
         net: &Arc<Net>,
         runtime: &Runtime,
         address: String,
     ) -> Result<Arc<NodeParts>, crate::ReplicationError> {
         let config = self.config.clone();
-        let folder = DataDir::open(&config.data_dir, config.cluster_name.as_deref())?;
+        let data_dir = DataDir::open(&config.data_dir, config.cluster_name.as_deref())?;
         let mut registry = Registry::default();
         let kv = Arc::clone(&self.kv);
         let clock: Arc<dyn Clock> = self.clock.clone();
-        let files = Arc::new(self.files.clone());
+        let files = Arc::new(self.wal_files.clone());
         let log = Wal::open_stepped(files, config.log.clone(), Arc::clone(&clock), &mut registry)?;
-        let stored = StoreConfig { log: Some(Arc::clone(&log)), ..StoreConfig::default() };
-        let store = Store::with_kv(kv, stored, &mut registry)?;
-        let known = folder.identity();
-        let cluster_id = match known.standing {
+        let store_config = StoreConfig { log: Some(Arc::clone(&log)), ..StoreConfig::default() };
+        let store = Store::with_kv(kv, store_config, &mut registry)?;
+
+        let stored_identity = data_dir.identity();
+        let cluster_id = match stored_identity.standing {
             MembershipState::Member { cluster_id, .. } => cluster_id,
-            MembershipState::Empty | MembershipState::Forming(_) => 0,
+            MembershipState::Empty | MembershipState::Bootstrapping(_) => 0,
         };
-        let (node, cluster_name) = (known.node, known.cluster_name);
-        let me: rpc::LocalIdentity =
+        let (node, cluster_name) = (stored_identity.node, stored_identity.cluster_name);
+        let local_identity: rpc::LocalIdentity =
             Arc::new(ArcSwap::from_pointee(rpc::Identity { cluster_name, cluster_id, node }));
+
         let handle = runtime.handle().clone();
         let raft = GroupContext {
             log,
-            pool: ApplyPool::inline(),
-            peers: net.calls(self.at, Arc::clone(&me)),
+            pool: ApplyPool::new_inline(),
+            peers: net.new_peer_client(self.index, Arc::clone(&local_identity)),
             full_disks: Arc::default(),
-            control: handle.clone(),
-            data: handle.clone(),
+            control_runtime: handle.clone(),
+            data_runtime: handle.clone(),
             metrics: Arc::new(Metrics::new(&mut registry)),
-            times: Timeouts::of(config.round_trip),
+            timeouts: Timeouts::from_round_trip(config.round_trip),
         };
-        let identity = Arc::clone(&me);
-        let parts = NodeParts::new(Setup { config, folder, store, clock, raft, identity, address })?;
-        let service = Arc::new(PeerHandler::new(&parts, Arc::new(Fragments::default())));
-        net.listen(self.at, service, handle, me);
+
+        let identity = Arc::clone(&local_identity);
+        let parts = NodeParts::new(Setup { config, data_dir, store, clock, raft, identity, address })?;
+        let service = Arc::new(PeerHandler::new(&parts, Arc::new(SharedFragmentRunner::default())));
+        net.start_listening(self.index, service, handle, local_identity);
         Ok(parts)
     }
 
-    /// Ends its life.
-    pub(crate) fn end(&mut self, net: &Net, how: ShutdownKind) {
-        let Some(life) = self.life.take() else { return };
-        net.leave(self.at, how == ShutdownKind::PowerCut);
-        let Incarnation { runtime, parts, .. } = life;
-        self.renewals += parts.membership.renewals.load(Ordering::Relaxed);
+    /// Ends the node's current incarnation, if it is running.
+    pub(crate) fn crash(&mut self, net: &Net, shutdown: ShutdownKind) {
+        let Some(incarnation) = self.incarnation.take() else { return };
+        net.disconnect_node(self.index, shutdown == ShutdownKind::PowerCut);
+        let Incarnation { runtime, parts, .. } = incarnation;
+        self.past_stale_disk_detections += parts.membership.stale_rebuilds.load(Ordering::Relaxed);
+
         parts.context.log.abandon();
-        self.files = match how {
-            ShutdownKind::Kill => self.files.killed(),
+        self.wal_files = match shutdown {
+            ShutdownKind::Kill => self.wal_files.after_kill(),
             ShutdownKind::PowerCut => {
-                let seed = self.rng.next();
-                let share = self.rng.below(4);
-                self.files.power_cut(seed, |random| random % 4 < share)
+                let seed = self.rng.next_u64();
+                let surviving_quarters = self.rng.random_below(4);
+                self.wal_files.power_cut(seed, |random| random % 4 < surviving_quarters)
             }
         };
-        // What the database did not flush is in memory only, whoever ends.
+        // Unflushed database writes exist only in memory, so both kinds of shutdown lose them.
         self.kv.cut_power();
-        let gone = Arc::downgrade(&parts.context);
+
+        let weak_context = Arc::downgrade(&parts.context);
         drop(parts);
         drop(runtime);
-        assert!(gone.upgrade().is_none(), "something holds on to a node that ended");
-        self.missed = 0;
+        assert!(weak_context.upgrade().is_none(), "the context of a stopped node is still referenced");
+        self.frozen_ms = 0;
         self.frozen = false;
     }
 
-    /// How often it took its disk for an older one.
-    pub(crate) fn renewals(&self) -> u64 {
-        self.renewals + self.parts().map_or(0, |parts| parts.membership.renewals.load(Ordering::Relaxed))
+    /// Returns how often the node has detected a stale disk, over all incarnations.
+    pub(crate) fn stale_disk_detections(&self) -> u64 {
+        self.past_stale_disk_detections
+            + self.parts().map_or(0, |parts| parts.membership.stale_rebuilds.load(Ordering::Relaxed))
     }
 
-    /// A copy of its disk; it does not run.
-    pub(crate) fn back_up(&self) -> Backup {
-        assert!(self.life.is_none(), "it runs");
-        let mut folder = BTreeMap::new();
-        read_files(&self.config.data_dir, &mut folder).expect("the folder of a node can be read");
+    /// Returns a copy of the node's disk. The node must be stopped.
+    pub(crate) fn back_up_disk(&self) -> Backup {
+        assert!(self.incarnation.is_none(), "the node must be stopped");
+        let mut data_dir_files = BTreeMap::new();
+        read_files(&self.config.data_dir, &mut data_dir_files).expect("the data directory can be read");
+
         let kv = Arc::new(MemoryKv::new());
         let mut batch = Batch::default();
         for family in Family::ALL {
             for key in self.kv.keys(family) {
                 let value = self.kv.get(family, &key).expect("a store in memory can be read");
-                batch.put(family, key, value.expect("a key that is there"));
+                batch.put(family, key, value.expect("a listed key exists"));
             }
         }
-        kv.write(batch).and_then(|()| kv.flush()).expect("a store in memory takes a copy");
-        Backup { folder, files: self.files.killed_copy(), kv }
+        kv.write(batch).and_then(|()| kv.flush()).expect("an in-memory store is writable");
+        Backup { data_dir_files, wal_files: self.wal_files.independent_copy(), kv }
     }
 
-    /// Puts a copy of its disk back, as one copies files; it does not run.
-    pub(crate) fn put_back(&mut self, backup: Backup) {
-        assert!(self.life.is_none(), "it runs");
-        std::fs::remove_dir_all(&self.config.data_dir).expect("the folder of a node goes");
-        for (path, bytes) in backup.folder {
-            std::fs::create_dir_all(path.parent().expect("a file is in a folder")).expect("a folder");
-            std::fs::write(path, bytes).expect("a file is put back");
+    /// Replaces the node's disk with a backup, like a file-level restore. The node must be stopped.
+    pub(crate) fn restore_disk(&mut self, backup: Backup) {
+        assert!(self.incarnation.is_none(), "the node must be stopped");
+        std::fs::remove_dir_all(&self.config.data_dir).expect("the data directory can be removed");
+        for (path, bytes) in backup.data_dir_files {
+            std::fs::create_dir_all(path.parent().expect("a file has a parent directory")).expect("a folder");
+            std::fs::write(path, bytes).expect("a file can be restored");
         }
-        self.files = backup.files;
+        self.wal_files = backup.wal_files;
         self.kv = backup.kv;
-        self.fill(self.full);
+        self.set_disk_full(self.is_disk_full);
     }
 
-    /// From its next start on it passes for one of the version before, or for one of this.
-    pub(crate) fn set_older(&mut self, is_older: bool) {
-        self.config.is_older = is_older;
+    /// Sets whether the node poses as the previous version, from its next start on.
+    pub(crate) fn set_older_version(&mut self, is_older: bool) {
+        self.config.is_previous_version = is_older;
     }
 
-    /// Sets the disk size that it reports to placement.
+    /// Sets the disk size that the node reports to placement.
     pub(crate) fn set_disk_size(&self, bytes: u64) {
         self.config.simulated_disk.store(bytes, Ordering::Relaxed);
     }
 
-    /// Gives it an empty disk; it does not run.
-    pub(crate) fn wipe(&mut self) {
-        self.put_back(Backup {
-            folder: BTreeMap::new(),
-            files: FaultyFiles::new(),
+    /// Gives the node an empty disk. The node must be stopped.
+    pub(crate) fn wipe_disk(&mut self) {
+        self.restore_disk(Backup {
+            data_dir_files: BTreeMap::new(),
+            wal_files: FaultyFiles::new(),
             kv: Arc::new(MemoryKv::new()),
         });
     }
 
-    /// Whether pages are stored in its database.
+    /// Whether the node's database contains any pages.
     pub(crate) fn has_pages(&self) -> bool {
         !self.kv.keys(Family::Pages).is_empty()
     }
 
-    /// Its database loses a page, as if it had never been written.
+    /// Deletes a page from the node's database, as if it had never been written.
     pub(crate) fn lose_page(&self) {
         let mut batch = Batch::default();
         batch.delete(Family::Pages, self.kv.keys(Family::Pages).swap_remove(0));
-        self.kv.write(batch).and_then(|()| self.kv.flush()).expect("a store in memory loses a page");
+        self.kv.write(batch).and_then(|()| self.kv.flush()).expect("an in-memory store is writable");
     }
 
-    /// A bit flips in each record of `family`, of all of them but the shard's mark.
-    pub(crate) fn flip_records(&self, family: Family) {
+    /// Flips a bit in each record of `family`, except for the shard's mark.
+    pub(crate) fn corrupt_records(&self, family: Family) {
         for key in self.kv.keys(family).into_iter().filter(|key| key.len() > 5) {
-            self.kv.damage(family, &key, |value| {
+            self.kv.corrupt_value(family, &key, |value| {
                 let middle = value.len() / 2;
                 value[middle] ^= 1;
             });
         }
     }
 
-    /// A bit flips in the newest entry of its log that is as long as those of writes; it does not run.
-    pub(crate) fn flip_entry(&self) {
-        assert!(self.life.is_none(), "it runs");
-        let files: &dyn LogFiles = &self.files;
-        let mut names = files.list().expect("a folder in memory can be listed");
+    /// Flips a bit in the newest WAL entry that is long enough to be a write. The node must be
+    /// stopped.
+    pub(crate) fn corrupt_wal_entry(&self) {
+        assert!(self.incarnation.is_none(), "the node must be stopped");
+        let files: &dyn LogFiles = &self.wal_files;
+        let mut names = files.list().expect("an in-memory directory can be listed");
         names.sort_unstable();
+
         for name in names.iter().rev() {
-            let file = files.open(name).expect("a file that is there");
+            let file = files.open(name).expect("a listed file exists");
             let mut bytes = vec![0; usize::try_from(file.len().expect("its length")).expect("a small file")];
             file.read_at(0, &mut bytes).expect("a file in memory can be read");
-            let records = (0..bytes.len().saturating_sub(72)).rev().step_by(1);
-            let is_long = |at: &usize| {
-                bytes[*at..].starts_with(b"iREC")
-                    && u32::from_le_bytes([8, 9, 10, 11].map(|b| bytes[at + b])) > 100
+
+            let offsets = (0..bytes.len().saturating_sub(72)).rev().step_by(1);
+            let is_long_record = |offset: &usize| {
+                bytes[*offset..].starts_with(b"iREC")
+                    && u32::from_le_bytes([8, 9, 10, 11].map(|b| bytes[offset + b])) > 100
             };
-            if let Some(at) = records.into_iter().find(is_long) {
-                file.write_at(at as u64 + 90, &[bytes[at + 90] ^ 0x10])
-                    .expect("a file in memory takes a byte");
+            if let Some(offset) = offsets.into_iter().find(is_long_record) {
+                file.write_at(offset as u64 + 90, &[bytes[offset + 90] ^ 0x10])
+                    .expect("an in-memory file is writable");
                 return file.sync().expect("a file in memory is synced");
             }
         }
         panic!("no entry is long enough: {names:?}");
     }
 
-    /// The next sync of its log fails.
-    pub(crate) fn fail_sync(&self) {
-        self.files.plan(Fault::Sync(0));
+    /// Makes the next sync of the node's WAL fail.
+    pub(crate) fn fail_next_sync(&self) {
+        self.wal_files.inject_fault(Fault::Sync(0));
     }
 
-    /// Its disk is as fast as ever, and fails no more than it has.
+    /// Restores the normal sync latency and cancels planned disk faults.
     pub(crate) fn heal_disk(&mut self) {
-        self.disk = (0, 5);
-        self.files.heal();
+        self.sync_latency_ms = (0, 5);
+        self.wal_files.clear_faults();
     }
 
-    /// Sets whether its database has no space.
-    pub(crate) fn fill(&mut self, full: bool) {
-        self.full = full;
-        self.kv.set_faults(Faults { full, half: self.halves(), ..Faults::default() });
+    /// Sets whether the node's database has no space.
+    pub(crate) fn set_disk_full(&mut self, full: bool) {
+        self.is_disk_full = full;
+        self.kv.set_faults(Faults {
+            disk_full: full,
+            partial_writes: self.writes_half_batches(),
+            ..Faults::default()
+        });
     }
 
-    /// Whether its database has no space.
-    pub(crate) fn is_full(&self) -> bool {
-        self.full
+    /// Whether the node's database has no space.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.is_disk_full
     }
 
-    /// How many batches found no space so far.
-    pub(crate) fn refused(&self) -> u64 {
-        self.kv.refused()
+    /// Returns the number of database batches that were rejected for lack of space.
+    pub(crate) fn rejected_batch_count(&self) -> u64 {
+        self.kv.rejected_batches()
     }
 
     #[cfg(feature = "seeded_bugs")]
-    fn halves(&self) -> bool {
+    fn writes_half_batches(&self) -> bool {
         self.config.log.seeded_bug == Some(storage::log::SeededBug::HalfWrittenBatch)
     }
 
     #[cfg(not(feature = "seeded_bugs"))]
-    #[allow(clippy::unused_self, reason = "the twin with the feature has the same shape")]
-    fn halves(&self) -> bool {
+    #[allow(clippy::unused_self, reason = "the variant with the feature has the same signature")]
+    fn writes_half_batches(&self) -> bool {
         false
     }
 
-    pub(crate) fn jump_wall(&self, ms: i64) {
+    pub(crate) fn jump_wall_clock(&self, ms: i64) {
         self.clock.wall_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
     pub(crate) fn parts(&self) -> Option<&Arc<NodeParts>> {
-        self.life.as_ref().map(|life| &life.parts)
+        self.incarnation.as_ref().map(|incarnation| &incarnation.parts)
     }
 
-    /// Evaluated in the node's runtime: outside it, the age of the last contact with a leader would be measured in real time.
+    /// Returns the startup progress. It is evaluated in the node's runtime, because outside it the
+    /// age of the last contact with a leader would be measured in real time.
     pub(crate) fn progress(&self) -> Option<crate::Progress> {
-        let Incarnation { runtime, parts, .. } = self.life.as_ref()?;
+        let Incarnation { runtime, parts, .. } = self.incarnation.as_ref()?;
         let _entered = runtime.enter();
         Some(parts.local.progress())
     }
 
-    /// Its id, while it runs.
-    pub(crate) fn node(&self) -> Option<NodeId> {
+    /// Returns the node's id while it is running.
+    pub(crate) fn node_id(&self) -> Option<NodeId> {
         self.parts().map(|parts| parts.context.node)
     }
 
-    /// Whether its log has failed for good.
-    pub(crate) fn has_failed(&self) -> bool {
-        self.parts().is_some_and(|parts| parts.context.log.failure().is_some())
+    /// Whether the node's WAL has failed permanently.
+    pub(crate) fn has_wal_failed(&self) -> bool {
+        self.parts().is_some_and(|parts| parts.context.log.fatal_error().is_some())
     }
 
-    /// Runs `work` on it.
+    /// Spawns `work` on the node's runtime, if the node is running.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        if let Some(life) = &self.life {
-            life.runtime.spawn(work);
+        if let Some(incarnation) = &self.incarnation {
+            incarnation.runtime.spawn(work);
         }
     }
 
-    /// Lets it run for `tick` ms of real time, which ends at `now`.
-    pub(crate) fn run(&mut self, now: u64, tick: u64) {
-        self.clock.wall_ms.fetch_add(tick as i64 * self.pace.wall / 100, Ordering::Relaxed);
-        self.owed += tick * self.pace.monotonic;
-        let mut passes = self.owed / 100;
-        self.owed %= 100;
-        self.clock.monotonic_ms.fetch_add(passes, Ordering::Relaxed);
-        let Some(life) = &mut self.life else { return };
+    /// Advances the node by `tick` milliseconds of simulated time, ending at `now`.
+    pub(crate) fn run_tick(&mut self, now: u64, tick: u64) {
+        self.clock.wall_ms.fetch_add(tick as i64 * self.clock_drift.wall / 100, Ordering::Relaxed);
+        self.monotonic_remainder += tick * self.clock_drift.monotonic;
+        let mut elapsed_ms = self.monotonic_remainder / 100;
+        self.monotonic_remainder %= 100;
+        self.clock.monotonic_ms.fetch_add(elapsed_ms, Ordering::Relaxed);
+
+        let Some(incarnation) = &mut self.incarnation else { return };
         if self.frozen {
-            self.missed += passes;
+            self.frozen_ms += elapsed_ms;
             return;
         }
-        if life.parts.context.log.waits() {
-            let (least, most) = self.disk;
-            let due = *life.disk_due.get_or_insert_with(|| now + self.rng.between(least, most));
-            if due <= now {
-                life.disk_due = None;
-                life.parts.context.log.step();
+
+        if incarnation.parts.context.log.has_queued_records() {
+            let (min_latency, max_latency) = self.sync_latency_ms;
+            let done_at = *incarnation
+                .sync_done_at
+                .get_or_insert_with(|| now + self.rng.random_between(min_latency, max_latency));
+            if done_at <= now {
+                incarnation.sync_done_at = None;
+                incarnation.parts.context.log.flush_next_batch();
             }
         }
-        let woken = std::mem::take(&mut self.missed);
-        passes += woken;
-        let Incarnation { runtime, parts, flushes, upkeep_due, .. } = life;
-        if now >= *upkeep_due {
-            *upkeep_due = now + 1000;
+
+        let frozen_ms = std::mem::take(&mut self.frozen_ms);
+        elapsed_ms += frozen_ms;
+        let Incarnation { runtime, parts, flushes, next_maintenance_at, .. } = incarnation;
+        if now >= *next_maintenance_at {
+            *next_maintenance_at = now + 1000;
             let _entered = runtime.enter();
-            flushes.look(&parts.context, runtime.handle(), &|| false);
-            if self.rng.chance(50) {
+            flushes.flush_due_groups(&parts.context, runtime.handle(), &|| false);
+            if self.rng.percent_chance(50) {
                 for (_, handle) in parts.local.ready_shards() {
-                    // What fails is tried again; a full disk makes it.
-                    let _ = handle.shard.merge_step(1 << 20);
+                    // A step fails on a full disk, and is retried later.
+                    let _ = handle.shard.run_maintenance_step(1 << 20);
                 }
             }
-            if self.rng.chance(10) {
+            if self.rng.percent_chance(10) {
                 let parts = Arc::clone(parts);
-                runtime.spawn(async move { crate::maintenance::sweep(&parts.local).await });
+                runtime
+                    .spawn(async move { crate::maintenance::run_retention_and_eviction(&parts.local).await });
             }
         }
+
         runtime.block_on(async {
-            if woken > 0 {
-                // As for a process that was stopped: all of the time is over at once.
-                tokio::time::advance(Duration::from_millis(passes)).await;
+            if frozen_ms > 0 {
+                // Like a process that resumes after SIGSTOP, the node sees all the time pass at
+                // once.
+                tokio::time::advance(Duration::from_millis(elapsed_ms)).await;
             } else {
-                tokio::time::sleep(Duration::from_millis(passes)).await;
+                tokio::time::sleep(Duration::from_millis(elapsed_ms)).await;
             }
         });
     }
 }
 
-/// The configuration of node `at` of `nodes`, of which `expect` form the cluster.
-pub(crate) fn config(dir: &Path, at: usize, expect: usize, shards: u32) -> ReplicationConfig {
+/// Returns the configuration of the node `index` in a cluster that `bootstrap_expect` nodes
+/// bootstrap.
+pub(crate) fn node_config(
+    dir: &Path,
+    index: usize,
+    bootstrap_expect: usize,
+    shards: u32,
+) -> ReplicationConfig {
     ReplicationConfig {
-        node_name: format!("n{at}"),
-        // One that has others to join never forms alone.
-        join: (0..expect).filter(|_| expect > 1).map(|other| address(other, 1)).collect(),
-        bootstrap_expect: expect,
+        node_name: format!("n{index}"),
+        // A node with peers to join never bootstraps alone.
+        join: (0..bootstrap_expect)
+            .filter(|_| bootstrap_expect > 1)
+            .map(|other| node_address(other, 1))
+            .collect(),
+        bootstrap_expect,
         simulated_disk: Arc::new(AtomicU64::new(LARGE_DISK)),
         shards,
         hibernate_after: Duration::from_millis(1000),
@@ -497,6 +541,6 @@ pub(crate) fn config(dir: &Path, at: usize, expect: usize, shards: u32) -> Repli
             cache_bytes: 16 << 10,
             ..storage::log::LogConfig::default()
         },
-        ..crate::node_test::config(dir)
+        ..crate::node_test::test_config(dir)
     }
 }

@@ -9,18 +9,18 @@ use parking_lot::Mutex;
 use super::node::{ShutdownKind, SimNode};
 use super::world::World;
 use crate::node::moves;
-use crate::shard::leader::fence;
+use crate::shard::leader::fence_all_shards;
 
 impl World {
-    /// Whether a shard's log has an entry that the version before does not know.
-    fn has_new_entries(&self) -> bool {
+    /// Whether any shard's log has an entry in a format that the previous version does not support.
+    fn has_new_format_entries(&self) -> bool {
         let parts = self.nodes.iter().filter_map(SimNode::parts);
         let mut groups = parts.flat_map(|parts| {
             let log = Arc::clone(&parts.context.log);
             parts.context.running_shards().into_iter().map(move |(_, group)| (Arc::clone(&log), group.id))
         });
         groups.any(|(log, group)| {
-            let first = log.state(group).map_or(0, |state| state.first);
+            let first = log.group_state(group).map_or(0, |state| state.first);
             let entries = log.read(group, first, u64::MAX, usize::MAX).unwrap_or_default();
             entries
                 .iter()
@@ -28,50 +28,56 @@ impl World {
         })
     }
 
-    /// Has a node put up a fence and move a copy to a node that has one; gives what it is told of the latter.
-    fn try_what_is_new(&mut self) -> Result<String, String> {
+    /// Makes a node commit a fence and request a replica move to a node that already has a replica.
+    /// Returns the response to the move.
+    fn try_new_features(&mut self) -> Result<String, String> {
         let parts = self.nodes[0].parts().cloned().ok_or("it has ended")?;
-        let told: Arc<Mutex<Option<String>>> = Arc::default();
-        let telling = Arc::clone(&told);
+        let response: Arc<Mutex<Option<String>>> = Arc::default();
+        let response_slot = Arc::clone(&response);
         self.nodes[0].spawn(async move {
-            let put_up = fence(&parts.local, &Fence { buckets: vec![7], epoch: 1, from: 0 }).await;
-            assert!(put_up.is_ok(), "a fence in calm: {put_up:?}");
-            let moved = moves::move_copy(&parts.local, model::ShardId(1), "n0", "n1").await;
-            *telling.lock() =
+            let fenced = fence_all_shards(&parts.local, &Fence { buckets: vec![7], epoch: 1, from: 0 }).await;
+            assert!(fenced.is_ok(), "fencing succeeds without faults: {fenced:?}");
+            let moved = moves::move_replica(&parts.local, model::ShardId(1), "n0", "n1").await;
+            *response_slot.lock() =
                 Some(moved.map_or_else(|failure| failure.to_string(), |()| "it moves".to_owned()));
         });
-        self.wait("it is answered", |_| told.lock().is_some())?;
-        let told = told.lock().take();
-        told.ok_or_else(|| "no response".to_owned())
+
+        self.wait_until("it is answered", |_| response.lock().is_some())?;
+        let response = response.lock().take();
+        response.ok_or_else(|| "no response".to_owned())
     }
 
-    /// Upgrades three nodes of which two begin with the version before. Fails unless all serve all the time.
-    pub(super) fn upgrade(&mut self) -> Result<(), String> {
-        for at in [1, 2] {
-            self.nodes[at].set_older(true);
+    /// Upgrades a cluster of three nodes, two of which start with the previous version. Fails
+    /// unless all nodes serve throughout.
+    pub(super) fn run_rolling_upgrade(&mut self) -> Result<(), String> {
+        for node_index in [1, 2] {
+            self.nodes[node_index].set_older_version(true);
         }
-        self.form()?;
-        self.settle()?;
+        self.bootstrap_cluster()?;
+        self.settle_and_verify()?;
+
         let net = self.net.clone();
-        for at in [1, 2] {
-            let told = self.try_what_is_new()?;
-            if !told.contains("once all nodes run this version") || self.has_new_entries() {
-                return Err(format!("something new was written before all know it: {told}"));
+        for node_index in [1, 2] {
+            let response = self.try_new_features()?;
+            if !response.contains("once all nodes run this version") || self.has_new_format_entries() {
+                return Err(format!("something new was written before all know it: {response}"));
             }
-            self.let_pass(2000)?;
-            self.nodes[at].end(&net, ShutdownKind::Kill);
-            self.nodes[at].set_older(false);
-            self.start(at)?;
-            self.settle()?;
+
+            self.run_with_clients(2000)?;
+            self.nodes[node_index].crash(&net, ShutdownKind::Kill);
+            self.nodes[node_index].set_older_version(false);
+            self.start_node(node_index)?;
+            self.settle_and_verify()?;
         }
-        self.wait("all members say that they know it", |world| {
+
+        self.wait_until("all members say that they know it", |world| {
             let clusters = world.nodes.iter().filter_map(|node| node.parts()?.context.cluster.load_full());
-            clusters.into_iter().all(|cluster| cluster.knows_moves())
+            clusters.into_iter().all(|cluster| cluster.supports_moves())
         })?;
-        let told = self.try_what_is_new()?;
-        if !told.contains("has a replica") || !self.has_new_entries() {
-            return Err(format!("what all know is not written: {told}"));
+        let response = self.try_new_features()?;
+        if !response.contains("has a replica") || !self.has_new_format_entries() {
+            return Err(format!("what all know is not written: {response}"));
         }
-        self.settle()
+        self.settle_and_verify()
     }
 }

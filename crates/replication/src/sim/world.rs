@@ -19,82 +19,94 @@ use storage::log::SeededBug;
 use super::check::Checker;
 use super::client::{History, VisibleSamples, read_all};
 use super::entropy::Rng;
-use super::faults::{self, FaultEnd, Kind, Undo, strike};
+use super::faults::{self, FaultAction, FaultEnd, Kind, inject_fault};
 use super::lease::AcknowledgedCounts;
 use super::net::Net;
-use super::node::{Backup, ClockDrift, LARGE_DISK, ShutdownKind, SimNode, config};
+use super::node::{Backup, ClockDrift, LARGE_DISK, ShutdownKind, SimNode, node_config};
 use crate::messages::Request;
 use crate::meta::Cluster;
 use crate::node::moves;
 use crate::shard::ShardState;
-use crate::shard::leader::ask_leader;
+use crate::shard::leader::execute_on_leader;
 
-/// Milliseconds of one tick.
-pub(crate) const TICK: u64 = 5;
-/// How long everything may take that must happen without faults, ms.
-const PATIENCE: u64 = 40_000;
+/// The duration of one tick in milliseconds.
+pub(crate) const TICK_MS: u64 = 5;
+/// How long to wait for a condition that must hold in the absence of faults, in milliseconds.
+const WAIT_TIMEOUT_MS: u64 = 40_000;
 
-/// What the seed decides before a run.
+/// The parameters of a run, derived from its seed.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) seed: u64,
-    /// Nodes; the first `expect` form the cluster.
+    /// The number of nodes. The first `bootstrap_expect` of them bootstrap the cluster.
     nodes: usize,
-    expect: usize,
+    bootstrap_expect: usize,
     shards: u32,
     /// Whether the nodes are spread over three zones.
-    zones: bool,
+    has_zones: bool,
     /// The disk sizes of the first nodes; the others have large disks.
-    disks: Vec<u64>,
+    disk_sizes: Vec<u64>,
     clients: usize,
-    /// Series of a write.
-    width: usize,
-    /// How long things break, ms.
+    /// The number of series in each write.
+    series_per_write: usize,
+    /// The duration of the fault injection phase in milliseconds.
     faults_ms: u64,
-    /// Least and most time between two faults, ms.
-    between: (u64, u64),
-    /// Whether things break while the cluster forms.
-    while_forming: bool,
-    /// Whether the nodes have a duty.
-    duty: bool,
-    kinds: Vec<Kind>,
+    /// The minimum and maximum time between two faults in milliseconds.
+    fault_interval_ms: (u64, u64),
+    /// Whether faults are also injected during cluster bootstrap.
+    faults_during_bootstrap: bool,
+    /// Whether the nodes compete for the counter lease.
+    uses_lease: bool,
+    fault_kinds: Vec<Kind>,
 }
 
 impl Options {
-    /// Three nodes on which nothing breaks.
-    pub(crate) fn calm() -> Self {
-        let some = Self::of(0);
-        Self { nodes: 3, expect: 3, shards: 1, while_forming: false, duty: false, kinds: Vec::new(), ..some }
+    /// Returns the options for three nodes without faults.
+    pub(crate) fn three_nodes() -> Self {
+        let base = Self::from_seed(0);
+        Self {
+            nodes: 3,
+            bootstrap_expect: 3,
+            shards: 1,
+            faults_during_bootstrap: false,
+            uses_lease: false,
+            fault_kinds: Vec::new(),
+            ..base
+        }
     }
 
-    /// The same with a fourth node that joins.
-    pub(crate) fn and_one() -> Self {
-        Self { nodes: 4, ..Self::calm() }
+    /// Returns the options for three nodes without faults and a fourth node that joins later.
+    pub(crate) fn with_joining_node() -> Self {
+        Self { nodes: 4, ..Self::three_nodes() }
     }
 
-    /// One node on which nothing breaks.
-    pub(crate) fn alone() -> Self {
-        Self { nodes: 1, expect: 1, ..Self::calm() }
+    /// Returns the options for a single node without faults.
+    pub(crate) fn single_node() -> Self {
+        Self { nodes: 1, bootstrap_expect: 1, ..Self::three_nodes() }
     }
 
-    /// Five nodes with some of eight shards each, on which nothing breaks.
-    pub(crate) fn spread() -> Self {
-        Self { nodes: 5, expect: 5, shards: 8, ..Self::calm() }
+    /// Returns the options for five nodes without faults, each of which has only some of the eight
+    /// shards.
+    pub(crate) fn five_nodes_eight_shards() -> Self {
+        Self { nodes: 5, bootstrap_expect: 5, shards: 8, ..Self::three_nodes() }
     }
 
-    /// This many nodes in three zones, on which nothing breaks.
-    pub(crate) fn zoned(nodes: usize, shards: u32) -> Self {
-        Self { nodes, expect: nodes, shards, zones: true, ..Self::calm() }
+    /// Returns the options for `nodes` nodes in three zones, without faults.
+    pub(crate) fn in_three_zones(nodes: usize, shards: u32) -> Self {
+        Self { nodes, bootstrap_expect: nodes, shards, has_zones: true, ..Self::three_nodes() }
     }
 
-    pub(crate) fn of(seed: u64) -> Self {
+    pub(crate) fn from_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed ^ 0x00b7_10a5);
-        let (nodes, expect) = rng.pick(&[(3, 3), (3, 3), (3, 3), (4, 3), (5, 5), (1, 1)]).unwrap_or((3, 3));
-        let zones = seed % 10 == 9;
-        let (nodes, expect) = if zones { (9, 9) } else { (nodes, expect) };
-        // A few kinds a run meet each other more often than all of them would.
-        let count = rng.between(2, 7);
-        let mut kinds: Vec<Kind> = (0..count).filter_map(|_| rng.pick(&Kind::ALL)).collect();
+        let (nodes, bootstrap_expect) =
+            rng.choose(&[(3, 3), (3, 3), (3, 3), (4, 3), (5, 5), (1, 1)]).unwrap_or((3, 3));
+        let has_zones = seed % 10 == 9;
+        let (nodes, bootstrap_expect) = if has_zones { (9, 9) } else { (nodes, bootstrap_expect) };
+
+        // With only a few fault kinds per run, those kinds overlap more often than they would among
+        // all kinds.
+        let count = rng.random_between(2, 7);
+        let mut kinds: Vec<Kind> = (0..count).filter_map(|_| rng.choose(&Kind::ALL)).collect();
         kinds.sort_unstable();
         kinds.dedup();
         if nodes == 1 {
@@ -112,73 +124,78 @@ impl Options {
                 )
             });
         }
+
         if nodes > 3 {
-            // There is somewhere to move to.
-            kinds.extend([Kind::Move, Kind::Drain].into_iter().filter(|_| rng.chance(50)));
+            // Moves and drains need a node without a replica.
+            kinds.extend([Kind::Move, Kind::Drain].into_iter().filter(|_| rng.percent_chance(50)));
         } else {
             kinds.retain(|kind| !matches!(kind, Kind::Move | Kind::Drain));
         }
-        let least = rng.between(50, 800);
+
+        let min_interval = rng.random_between(50, 800);
         Self {
             seed,
             nodes,
-            expect,
-            shards: rng.between(1, 2) as u32 + if zones { 3 } else { 0 },
-            clients: rng.between(1, 4) as usize,
-            width: rng.between(1, 8) as usize,
-            faults_ms: rng.between(6_000, 14_000),
-            between: (least, least + rng.between(100, 2000)),
-            while_forming: rng.chance(30),
-            duty: rng.chance(50),
-            kinds,
-            zones,
-            disks: (0..nodes)
-                .filter(|_| zones)
-                .filter_map(|_| rng.pick(&[1 << 10, 8 << 10, LARGE_DISK]))
+            bootstrap_expect,
+            shards: rng.random_between(1, 2) as u32 + if has_zones { 3 } else { 0 },
+            clients: rng.random_between(1, 4) as usize,
+            series_per_write: rng.random_between(1, 8) as usize,
+            faults_ms: rng.random_between(6_000, 14_000),
+            fault_interval_ms: (min_interval, min_interval + rng.random_between(100, 2000)),
+            faults_during_bootstrap: rng.percent_chance(30),
+            uses_lease: rng.percent_chance(50),
+            fault_kinds: kinds,
+            has_zones,
+            disk_sizes: (0..nodes)
+                .filter(|_| has_zones)
+                .filter_map(|_| rng.choose(&[1 << 10, 8 << 10, LARGE_DISK]))
                 .collect(),
         }
     }
 }
 
-/// What came back to a client.
-enum Back {
+/// The result of a client's call.
+enum ClientResponse {
     Write(u64, bool),
-    Read { shard: ShardId, began: u64, shown: Option<VisibleSamples> },
+    Read { shard: ShardId, began: u64, samples: Option<VisibleSamples> },
 }
 
-/// Where a client's call is under way.
+/// A client's call that is in flight on a node.
 #[derive(Clone, Copy, Debug)]
-struct Flight {
-    at: usize,
-    life: u64,
-    /// The write; `None` = a read.
+struct InFlightCall {
+    node_index: usize,
+    incarnation: u64,
+    /// The id of the write, or `None` for a read.
     write: Option<u64>,
 }
 
-/// A run.
+/// The whole state of one simulated run: nodes, network, clients and checkers.
 pub(crate) struct World {
     pub(crate) now: u64,
     pub(crate) net: Arc<Net>,
     pub(crate) nodes: Vec<SimNode>,
     options: Options,
     rng: Rng,
-    ends: Vec<FaultEnd>,
-    /// Nodes that hand over and then end: when, and for how long.
-    pub(crate) stops: Vec<(u64, usize, u64)>,
-    back: Arc<Mutex<Vec<(u64, Back)>>>,
-    flights: BTreeMap<u64, Flight>,
-    next_flight: u64,
+    scheduled_actions: Vec<FaultEnd>,
+    /// The graceful shutdowns in progress: the time of the exit, the node index and the downtime in
+    /// milliseconds.
+    pub(crate) pending_stops: Vec<(u64, usize, u64)>,
+    responses: Arc<Mutex<Vec<(u64, ClientResponse)>>>,
+    calls_in_flight: BTreeMap<u64, InFlightCall>,
+    last_call_id: u64,
     history: History,
     checker: Checker,
     zone_checker: placement::ZoneChecker,
-    /// What the nodes counted, if they have that duty.
-    counted: AcknowledgedCounts,
-    seen: BTreeMap<&'static str, u64>,
-    /// A copy of a node's disk, and whether it was put back.
+    /// The counter values that the lease holders have acknowledged, if the run uses the lease.
+    acknowledged_counts: AcknowledgedCounts,
+    event_counts: BTreeMap<&'static str, u64>,
+    /// The index of the node whose disk was backed up, and the backup, which is `None` once it has
+    /// been restored.
     backup: Option<(usize, Option<Backup>)>,
-    formed: bool,
-    /// Whether a replica differs on purpose: then the checks after each tick are left out.
-    astray: bool,
+    is_bootstrapped: bool,
+    /// Whether the per-tick Raft and zone checks are skipped because a scenario violates them on
+    /// purpose.
+    skip_tick_checks: bool,
 }
 
 pub(super) type CheckResult = Result<(), String>;
@@ -186,310 +203,364 @@ pub(super) type CheckResult = Result<(), String>;
 impl World {
     pub(crate) fn new(options: Options, dir: &Path) -> Self {
         let mut rng = Rng::new(options.seed);
-        let net = Net::new(options.nodes, Rng::new(rng.next()));
-        let node = |at: usize| {
-            let mut config = config(&dir.join(format!("n{at}")), at, options.expect, options.shards);
+        let net = Net::new(options.nodes, Rng::new(rng.next_u64()));
+
+        let node = |index: usize| {
+            let mut config =
+                node_config(&dir.join(format!("n{index}")), index, options.bootstrap_expect, options.shards);
             seed_bug(&mut config);
-            if options.zones {
-                config.zone = format!("zone-{}", at % 3);
+            if options.has_zones {
+                config.zone = format!("zone-{}", index % 3);
             }
-            SimNode::new(at, config, Rng::new(options.seed.wrapping_mul(31).wrapping_add(at as u64)))
+            SimNode::new(index, config, Rng::new(options.seed.wrapping_mul(31).wrapping_add(index as u64)))
         };
         let mut nodes: Vec<SimNode> = (0..options.nodes).map(node).collect();
-        nodes.iter().zip(&options.disks).for_each(|(node, bytes)| node.set_disk_size(*bytes));
-        let counted = AcknowledgedCounts::default();
-        if options.duty {
-            nodes.iter_mut().for_each(|node| node.counted = Some(Arc::clone(&counted)));
+        nodes.iter().zip(&options.disk_sizes).for_each(|(node, bytes)| node.set_disk_size(*bytes));
+
+        let counts = AcknowledgedCounts::default();
+        if options.uses_lease {
+            nodes.iter_mut().for_each(|node| node.acknowledged_counts = Some(Arc::clone(&counts)));
         }
+
         Self {
             now: 0,
             net,
             nodes,
             options,
             rng,
-            ends: Vec::new(),
-            stops: Vec::new(),
-            back: Arc::default(),
-            flights: BTreeMap::new(),
-            next_flight: 0,
+            scheduled_actions: Vec::new(),
+            pending_stops: Vec::new(),
+            responses: Arc::default(),
+            calls_in_flight: BTreeMap::new(),
+            last_call_id: 0,
             history: History::default(),
             checker: Checker::default(),
             zone_checker: placement::ZoneChecker::default(),
-            counted,
-            seen: BTreeMap::new(),
+            acknowledged_counts: counts,
+            event_counts: BTreeMap::new(),
             backup: None,
-            formed: false,
-            astray: false,
+            is_bootstrapped: false,
+            skip_tick_checks: false,
         }
     }
 
-    /// The whole run; gives what happened how often.
+    /// Executes the whole run. Returns how often each kind of event occurred.
     pub(crate) fn run(&mut self) -> Result<BTreeMap<&'static str, u64>, String> {
-        self.form()?;
-        self.break_things()?;
-        self.heal()?;
-        self.settle()?;
-        self.expect_no_damage()?;
-        // All at once, once more: what was acknowledged is on every disk that promised it.
+        self.bootstrap_cluster()?;
+        self.run_fault_phase()?;
+        self.heal_all_faults()?;
+        self.settle_and_verify()?;
+        self.expect_no_corruption()?;
+
+        // Cut the power of all nodes at once: acknowledged writes must be durable on every disk
+        // that confirmed them.
         for node in &mut self.nodes {
-            node.end(&self.net, ShutdownKind::PowerCut);
+            node.crash(&self.net, ShutdownKind::PowerCut);
         }
-        for at in 0..self.nodes.len() {
-            self.start(at)?;
+        for node_index in 0..self.nodes.len() {
+            self.start_node(node_index)?;
         }
-        self.settle()?;
-        let mut seen = std::mem::take(&mut self.seen);
-        seen.extend(self.net.seen());
-        seen.insert("writes acknowledged", self.history.acked);
-        seen.insert("writes unknown", self.history.unknown);
-        seen.insert("reads checked", self.history.reads);
-        seen.insert("batches without space", self.nodes.iter().map(SimNode::refused).sum());
-        seen.insert("leaders", self.checker.terms() as u64);
-        seen.insert("turns of a duty", self.counted.lock().turns());
-        seen.insert("simulated ms", self.now);
-        let compared =
-            self.nodes.iter().filter_map(SimNode::parts).map(|parts| parts.context.metrics.compared.get());
-        seen.insert("replicas compared", compared.sum());
-        let renewals: u64 = self.nodes.iter().map(SimNode::renewals).sum();
-        seen.insert("disks found to be old", renewals);
-        if renewals > 0 && !matches!(self.backup, Some((_, None))) {
+        self.settle_and_verify()?;
+
+        let mut event_counts = std::mem::take(&mut self.event_counts);
+        event_counts.extend(self.net.event_counts());
+        event_counts.insert("writes acknowledged", self.history.acked);
+        event_counts.insert("writes unknown", self.history.unknown);
+        event_counts.insert("reads checked", self.history.reads);
+        event_counts
+            .insert("batches without space", self.nodes.iter().map(SimNode::rejected_batch_count).sum());
+        event_counts.insert("leaders", self.checker.terms_with_leader() as u64);
+        event_counts.insert("turns of a duty", self.acknowledged_counts.lock().lease_changes());
+        event_counts.insert("simulated ms", self.now);
+        let compared = self
+            .nodes
+            .iter()
+            .filter_map(SimNode::parts)
+            .map(|parts| parts.context.metrics.compared_replicas.get());
+        event_counts.insert("replicas compared", compared.sum());
+
+        let stale_disks: u64 = self.nodes.iter().map(SimNode::stale_disk_detections).sum();
+        event_counts.insert("disks found to be old", stale_disks);
+        if stale_disks > 0 && !matches!(self.backup, Some((_, None))) {
             return Err(
                 "I1: a node has forgotten what it had promised, though its disk was not changed".to_owned()
             );
         }
+
         if self
             .nodes
             .iter()
             .filter_map(SimNode::parts)
-            .any(|parts| parts.context.metrics.differing.get() != 0)
+            .any(|parts| parts.context.metrics.differing_replicas.get() != 0)
         {
             return Err("I7: replicas were taken for different that are equal".to_owned());
         }
-        self.expect_no_damage()?;
-        Ok(seen)
+        self.expect_no_corruption()?;
+        Ok(event_counts)
     }
 
-    /// Ends the node `at` for `away` ms, and has its disk copied meanwhile; or the copy put back, if it has one. Whether it was put
-    /// back.
-    pub(crate) fn old_disk(&mut self, at: usize, away: u64) -> bool {
+    /// Cuts the power of a node for `downtime_ms`. The first call backs up the disk of
+    /// `node_index`; the second one restores that backup to the same node. Returns whether the
+    /// backup was restored.
+    pub(crate) fn back_up_or_restore_disk(&mut self, node_index: usize, downtime_ms: u64) -> bool {
         match self.backup.take() {
             None => {
-                faults::end(self, at, ShutdownKind::PowerCut, away);
-                // One that never ran has nothing to forget.
-                self.backup = (self.nodes[at].lives > 0).then(|| (at, Some(self.nodes[at].back_up())));
+                faults::crash_node(self, node_index, ShutdownKind::PowerCut, downtime_ms);
+                // A node that never ran has no data to lose.
+                self.backup = (self.nodes[node_index].start_count > 0)
+                    .then(|| (node_index, Some(self.nodes[node_index].back_up_disk())));
                 false
             }
-            Some((at, Some(backup))) => {
-                faults::end(self, at, ShutdownKind::PowerCut, away);
-                self.nodes[at].put_back(backup);
-                self.backup = Some((at, None));
+            Some((node_index, Some(backup))) => {
+                faults::crash_node(self, node_index, ShutdownKind::PowerCut, downtime_ms);
+                self.nodes[node_index].restore_disk(backup);
+                self.backup = Some((node_index, None));
                 true
             }
-            done => {
-                self.backup = done;
+            restored => {
+                self.backup = restored;
                 false
             }
         }
     }
 
-    pub(super) fn form(&mut self) -> CheckResult {
-        for at in 0..self.options.expect {
-            let pause = self.rng.between(0, 300);
-            self.let_pass(pause)?;
-            self.start(at)?;
+    pub(super) fn bootstrap_cluster(&mut self) -> CheckResult {
+        for node_index in 0..self.options.bootstrap_expect {
+            let delay = self.rng.random_between(0, 300);
+            self.run_with_clients(delay)?;
+            self.start_node(node_index)?;
         }
-        if self.options.while_forming {
+
+        if self.options.faults_during_bootstrap {
             let until = self.now + 4000;
             while self.now < until {
-                self.maybe_break(until)?;
+                self.run_until_next_fault(until)?;
             }
-            self.heal()?;
+            self.heal_all_faults()?;
         }
-        let members = 0..self.options.expect;
-        self.wait("cluster bootstrap completed", |world| members.clone().all(|at| world.is_ready(at)))?;
+
+        let members = 0..self.options.bootstrap_expect;
+        self.wait_until("cluster bootstrap completed", |world| {
+            members.clone().all(|node_index| world.is_node_ready(node_index))
+        })?;
         let ids: Vec<_> = members
-            .filter_map(|at| Some(self.nodes[at].parts()?.context.identity.load().cluster_id))
+            .filter_map(|node_index| Some(self.nodes[node_index].parts()?.context.identity.load().cluster_id))
             .collect();
         if ids.iter().any(|id| *id != ids[0]) {
             return Err(format!("forming: two clusters were formed: {ids:x?}"));
         }
-        self.formed = true;
+
+        self.is_bootstrapped = true;
         Ok(())
     }
 
-    fn break_things(&mut self) -> CheckResult {
+    fn run_fault_phase(&mut self) -> CheckResult {
         let until = self.now + self.options.faults_ms;
-        let mut late = (self.options.expect..self.options.nodes).collect::<Vec<_>>();
-        let joins_at = self.now + self.rng.below(self.options.faults_ms / 2);
+        let mut joining_nodes = (self.options.bootstrap_expect..self.options.nodes).collect::<Vec<_>>();
+        let joins_at = self.now + self.rng.random_below(self.options.faults_ms / 2);
+
         while self.now < until {
             if self.now >= joins_at
-                && let Some(at) = late.pop()
+                && let Some(node_index) = joining_nodes.pop()
             {
-                self.start(at)?;
+                self.start_node(node_index)?;
             }
-            self.maybe_break(until)?;
+            self.run_until_next_fault(until)?;
         }
-        for at in late {
-            self.start(at)?;
+
+        for node_index in joining_nodes {
+            self.start_node(node_index)?;
         }
         Ok(())
     }
 
-    /// Lets some time pass, with one fault at its end.
-    fn maybe_break(&mut self, until: u64) -> CheckResult {
-        let (least, most) = self.options.between;
-        let pause = self.rng.between(least, most).min(until.saturating_sub(self.now).max(TICK));
-        self.let_pass(pause)?;
-        let mut rng = Rng::new(self.rng.next());
-        if let Some(kind) = rng.pick(&self.options.kinds) {
+    /// Runs for a random interval, then injects one fault.
+    fn run_until_next_fault(&mut self, until: u64) -> CheckResult {
+        let (min_interval, max_interval) = self.options.fault_interval_ms;
+        let delay = self
+            .rng
+            .random_between(min_interval, max_interval)
+            .min(until.saturating_sub(self.now).max(TICK_MS));
+        self.run_with_clients(delay)?;
+
+        let mut rng = Rng::new(self.rng.next_u64());
+        if let Some(kind) = rng.choose(&self.options.fault_kinds) {
             let line = format!("{} fault {}", self.now, kind.name());
-            super::log::note(&line);
-            self.net.note(&line);
-            strike(self, kind, &mut rng);
+            super::log::log_sim_event(&line);
+            self.net.append_trace(&line);
+            inject_fault(self, kind, &mut rng);
         }
         Ok(())
     }
 
-    pub(crate) fn counted(&mut self, kind: Kind) {
-        *self.seen.entry(kind.name()).or_default() += 1;
+    pub(crate) fn count_fault(&mut self, kind: Kind) {
+        *self.event_counts.entry(kind.name()).or_default() += 1;
     }
 
-    pub(crate) fn undo(&mut self, after: u64, what: Undo) {
-        self.ends.push(FaultEnd { at: self.now + after, what });
+    pub(crate) fn schedule_action(&mut self, delay_ms: u64, action: FaultAction) {
+        self.scheduled_actions.push(FaultEnd { at: self.now + delay_ms, action });
     }
 
-    fn end_faults(&mut self) -> CheckResult {
+    fn run_due_actions(&mut self) -> CheckResult {
         let now = self.now;
-        let due: Vec<(u64, usize, u64)> = self.stops.iter().filter(|(at, ..)| *at <= now).copied().collect();
-        self.stops.retain(|(at, ..)| *at > now);
-        for (_, at, away) in due {
-            if self.nodes[at].life.is_some() {
-                self.nodes[at].end(&self.net, ShutdownKind::Kill);
-                self.undo(away, Undo::Start(at));
+        let due: Vec<(u64, usize, u64)> =
+            self.pending_stops.iter().filter(|(at, ..)| *at <= now).copied().collect();
+        self.pending_stops.retain(|(at, ..)| *at > now);
+        for (_, node_index, downtime_ms) in due {
+            if self.nodes[node_index].incarnation.is_some() {
+                self.nodes[node_index].crash(&self.net, ShutdownKind::Kill);
+                self.schedule_action(downtime_ms, FaultAction::Start(node_index));
             }
         }
-        let (due, rest) =
-            std::mem::take(&mut self.ends).into_iter().partition(|ends: &FaultEnd| ends.at <= now);
-        self.ends = rest;
+
+        let (due, rest) = std::mem::take(&mut self.scheduled_actions)
+            .into_iter()
+            .partition(|scheduled: &FaultEnd| scheduled.at <= now);
+        self.scheduled_actions = rest;
         let due: Vec<FaultEnd> = due;
-        due.into_iter().try_for_each(|ends| self.end_fault(ends.what))
+        due.into_iter().try_for_each(|scheduled| self.run_action(scheduled.action))
     }
 
-    fn end_fault(&mut self, what: Undo) -> CheckResult {
-        match what {
-            Undo::End(at, away) => faults::end(self, at, ShutdownKind::PowerCut, away),
-            Undo::Start(at) => return self.start(at),
-            Undo::Thaw(at) => {
-                self.nodes[at].frozen = false;
-                self.net.freeze(at, false);
+    fn run_action(&mut self, action: FaultAction) -> CheckResult {
+        match action {
+            FaultAction::CutPower(node_index, downtime_ms) => {
+                faults::crash_node(self, node_index, ShutdownKind::PowerCut, downtime_ms)
             }
-            Undo::Heal(cut) => cut.iter().for_each(|(from, to)| self.net.cut(*from, *to, false)),
-            Undo::Fast => self.net.slow(None),
-            Undo::Space(at) => self.nodes[at].fill(false),
-            Undo::Disk(at) => {
-                self.nodes[at].heal_disk();
-                if self.nodes[at].has_failed() {
-                    *self.seen.entry("logs that failed").or_default() += 1;
-                    self.nodes[at].end(&self.net, ShutdownKind::PowerCut);
-                    self.undo(500, Undo::Start(at));
+            FaultAction::Start(node_index) => return self.start_node(node_index),
+            FaultAction::Unfreeze(node_index) => {
+                self.nodes[node_index].frozen = false;
+                self.net.set_frozen(node_index, false);
+            }
+            FaultAction::HealPartition(links) => {
+                links.iter().for_each(|(from, to)| self.net.set_partitioned(*from, *to, false))
+            }
+            FaultAction::RestoreNetworkSpeed => self.net.set_extra_delay(None),
+            FaultAction::FreeDiskSpace(node_index) => self.nodes[node_index].set_disk_full(false),
+            FaultAction::HealDisk(node_index) => {
+                self.nodes[node_index].heal_disk();
+                if self.nodes[node_index].has_wal_failed() {
+                    *self.event_counts.entry("logs that failed").or_default() += 1;
+                    self.nodes[node_index].crash(&self.net, ShutdownKind::PowerCut);
+                    self.schedule_action(500, FaultAction::Start(node_index));
                 }
             }
-            Undo::Clocks(at) => self.nodes[at].pace = ClockDrift::default(),
+            FaultAction::ResetClockRates(node_index) => {
+                self.nodes[node_index].clock_drift = ClockDrift::default()
+            }
         }
         Ok(())
     }
 
-    pub(super) fn start(&mut self, at: usize) -> CheckResult {
-        if self.nodes[at].life.is_some() {
+    pub(super) fn start_node(&mut self, node_index: usize) -> CheckResult {
+        if self.nodes[node_index].incarnation.is_some() {
             return Ok(());
         }
-        // Only one, and once the others know it: nobody finds anybody where all have moved.
-        let elsewhere = self.formed && at == 0 && self.nodes.len() > 1 && self.rng.chance(30);
-        *self.seen.entry("starts elsewhere").or_default() += u64::from(elsewhere);
-        *self.seen.entry("starts on a full disk").or_default() += u64::from(self.nodes[at].is_full());
+
+        // Only node 0 changes its address, and only after bootstrap: nodes could not find each
+        // other if all of them moved.
+        let change_address =
+            self.is_bootstrapped && node_index == 0 && self.nodes.len() > 1 && self.rng.percent_chance(30);
+        *self.event_counts.entry("starts elsewhere").or_default() += u64::from(change_address);
+        *self.event_counts.entry("starts on a full disk").or_default() +=
+            u64::from(self.nodes[node_index].is_disk_full());
+
         let (net, now) = (Arc::clone(&self.net), self.now);
-        self.nodes[at]
-            .start(&net, now, elsewhere)
-            .map_err(|error| format!("node {at} does not start: {error}"))
+        self.nodes[node_index]
+            .start(&net, now, change_address)
+            .map_err(|error| format!("node {node_index} does not start: {error}"))
     }
 
-    /// Ends all faults and has everything run.
-    fn heal(&mut self) -> CheckResult {
-        self.ends.clear();
-        self.stops.clear();
-        self.net.heal();
-        for at in 0..self.nodes.len() {
-            self.net.freeze(at, false);
-            let node = &mut self.nodes[at];
+    /// Ends all faults and restarts every stopped node that has run before.
+    fn heal_all_faults(&mut self) -> CheckResult {
+        self.scheduled_actions.clear();
+        self.pending_stops.clear();
+        self.net.heal_faults();
+
+        for node_index in 0..self.nodes.len() {
+            self.net.set_frozen(node_index, false);
+            let node = &mut self.nodes[node_index];
             node.frozen = false;
             node.heal_disk();
-            node.pace = ClockDrift::default();
-            node.fill(false);
-            if node.has_failed() {
-                *self.seen.entry("logs that failed").or_default() += 1;
-                node.end(&self.net, ShutdownKind::PowerCut);
+            node.clock_drift = ClockDrift::default();
+            node.set_disk_full(false);
+
+            if node.has_wal_failed() {
+                *self.event_counts.entry("logs that failed").or_default() += 1;
+                node.crash(&self.net, ShutdownKind::PowerCut);
             }
-            if self.nodes[at].lives > 0 {
-                self.start(at)?;
+            if self.nodes[node_index].start_count > 0 {
+                self.start_node(node_index)?;
             }
         }
-        self.net.note(&format!("{} healed", self.now));
+
+        self.net.append_trace(&format!("{} healed", self.now));
         Ok(())
     }
 
-    fn is_ready(&self, at: usize) -> bool {
-        self.nodes[at].progress().is_some_and(|progress| progress.is_ready())
+    fn is_node_ready(&self, node_index: usize) -> bool {
+        self.nodes[node_index].progress().is_some_and(|progress| progress.is_ready())
     }
 
-    fn shards(&self) -> Vec<ShardId> {
+    fn shard_ids(&self) -> Vec<ShardId> {
         (1..=self.options.shards).map(ShardId).collect()
     }
 
-    /// Without faults: everything is ready, every write is acknowledged in the end, fresh ones too, all replicas are
-    /// equal, and every sample is there once, whichever node is asked.
-    pub(super) fn settle(&mut self) -> CheckResult {
+    /// Waits for the cluster to converge without faults, and verifies it: all nodes are ready, all
+    /// pending and new writes are acknowledged, all replicas are equal, and every node returns
+    /// every sample exactly once.
+    pub(super) fn settle_and_verify(&mut self) -> CheckResult {
         let count = self.nodes.len();
-        self.wait("all nodes are ready", |world| (0..count).all(|at| world.is_ready(at)))?;
-        for shard in self.shards() {
+        self.wait_until("all nodes are ready", |world| {
+            (0..count).all(|node_index| world.is_node_ready(node_index))
+        })?;
+
+        for shard in self.shard_ids() {
             for client in 0..self.options.clients {
-                self.write(shard, client, None);
+                self.send_write(shard, client, None);
             }
         }
-        self.wait("every write is acknowledged", |world| world.history.open.is_empty())?;
-        self.wait("the replicas are equal", World::are_equal)?;
-        if self.options.duty {
-            let before = self.counted.lock().len();
-            self.wait("a node does the duty", |world| world.counted.lock().len() > before)?;
+        self.wait_until("every write is acknowledged", |world| world.history.unacknowledged.is_empty())?;
+        self.wait_until("the replicas are equal", World::are_replicas_equal)?;
+
+        if self.options.uses_lease {
+            let before = self.acknowledged_counts.lock().len();
+            self.wait_until("a node does the duty", |world| world.acknowledged_counts.lock().len() > before)?;
         }
-        for at in 0..count {
-            for shard in self.shards() {
+
+        for node_index in 0..count {
+            for shard in self.shard_ids() {
                 let before = self.history.reads;
                 let read = |world: &mut Self| {
-                    if world.flights.is_empty() {
-                        world.read(shard, Some(at));
+                    if world.calls_in_flight.is_empty() {
+                        world.send_read(shard, Some(node_index));
                     }
                 };
-                self.wait_doing("a read is answered", |world| world.history.reads > before, read)?;
+                self.wait_until_with_hook("a read is answered", |world| world.history.reads > before, read)?;
             }
         }
+
         for node in &self.nodes {
             let Some(parts) = node.parts() else { continue };
             for (shard, handle) in parts.local.ready_shards() {
-                if self.leaves(ReplicaId(handle.group.id.0)) {
+                if self.is_leaving_or_removed(ReplicaId(handle.group.id.0)) {
                     continue;
                 }
-                let shown = read_all(handle.shard.reader().as_ref())
+
+                let samples = read_all(handle.shard.reader().as_ref())
                     .map_err(|error| format!("a replica cannot be read: {error}"))?;
-                let sent = self.history.sent(shard);
-                let shown_at = (self.now, shown.len());
-                self.history.shown(shard, self.now, self.now, &shown).map_err(|what| {
-                    format!("{what}: replica of shard {shard} on node {} at {shown_at:?}", node.at)
+                let sent = self.history.sent_sample_count(shard);
+                let time_and_count = (self.now, samples.len());
+                self.history.check_read(shard, self.now, self.now, &samples).map_err(|violation| {
+                    format!(
+                        "{violation}: replica of shard {shard} on node {} at {time_and_count:?}",
+                        node.index
+                    )
                 })?;
-                if shown.len() != sent {
+                if samples.len() != sent {
                     return Err(format!(
                         "I1 lost: {} of {sent} samples of shard {shard} on node {}",
-                        shown.len(),
-                        node.at
+                        samples.len(),
+                        node.index
                     ));
                 }
             }
@@ -497,22 +568,23 @@ impl World {
         Ok(())
     }
 
-    /// Whether a replica is on its way out, or was, as far as any node knows.
-    fn leaves(&self, replica: ReplicaId) -> bool {
+    /// Whether the meta state of any node lists the replica as leaving or removed.
+    fn is_leaving_or_removed(&self, replica: ReplicaId) -> bool {
         let clusters = self.nodes.iter().filter_map(|node| node.parts()?.context.cluster.load_full());
-        let leaves = |cluster: &Cluster| {
-            let placed = cluster.replicas.values().find_map(|of_shard| of_shard.get(&replica));
-            placed.is_some_and(|placed| placed.leaving) || cluster.is_gone(replica)
+        let is_leaving = |cluster: &Cluster| {
+            let placed = cluster.replicas.values().find_map(|replicas| replicas.get(&replica));
+            placed.is_some_and(|placed| placed.leaving) || cluster.is_replica_removed(replica)
         };
-        clusters.into_iter().any(|cluster| leaves(&cluster))
+        clusters.into_iter().any(|cluster| is_leaving(&cluster))
     }
 
-    /// Whether all replicas of each shard have applied the same, which must be all that there is (I7).
-    fn are_equal(&mut self) -> bool {
+    /// Whether every shard has replicas, and all of them are ready with the same applied index and
+    /// state hash (I7).
+    fn are_replicas_equal(&mut self) -> bool {
         let mut by_shard: BTreeMap<ShardId, Vec<(u64, u64)>> = BTreeMap::new();
         for parts in self.nodes.iter().filter_map(SimNode::parts) {
-            for (shard, local) in &*parts.local.shards.read() {
-                let ShardState::Ready(handle) = local else { return false };
+            for (shard, state) in &*parts.local.shards.read() {
+                let ShardState::Ready(handle) = state else { return false };
                 let (index, hash) = handle.shard.state_hash();
                 by_shard.entry(*shard).or_default().push((index.0, hash));
             }
@@ -521,245 +593,280 @@ impl World {
             && by_shard.values().all(|states| states.iter().all(|state| *state == states[0]))
     }
 
-    /// Sends a batch of `client`, or sends one again.
-    fn write(&mut self, shard: ShardId, client: usize, again: Option<u64>) {
-        let width = self.options.width;
-        let write = again.unwrap_or_else(|| self.history.begin(shard, client, width));
-        let Some(open) = self.history.open.get_mut(&write) else { return };
-        open.flying = true;
-        let (batch, shard) = (open.batch(), open.shard);
-        let called = self.call(None, Some(write), move |parts| async move {
+    /// Sends a new batch of `client`, or resends the write `retry_id`.
+    fn send_write(&mut self, shard: ShardId, client: usize, retry_id: Option<u64>) {
+        let width = self.options.series_per_write;
+        let write = retry_id.unwrap_or_else(|| self.history.begin_write(shard, client, width));
+        let Some(pending) = self.history.unacknowledged.get_mut(&write) else { return };
+        pending.is_in_flight = true;
+        let (batch, shard) = (pending.to_batch(), pending.shard);
+
+        let is_sent = self.start_client_call(None, Some(write), move |parts| async move {
             let written = parts.local.route_write(shard, batch).await;
-            let refused = written.as_ref().is_ok_and(|report| !report.rejected.is_empty());
-            assert!(!refused, "I4 a valid batch was refused: {written:?}");
-            Back::Write(write, written.is_ok())
+            let is_rejected = written.as_ref().is_ok_and(|report| !report.rejected.is_empty());
+            assert!(!is_rejected, "I4 a valid batch was rejected: {written:?}");
+            ClientResponse::Write(write, written.is_ok())
         });
-        if !called {
-            self.history.unknown(write);
+        if !is_sent {
+            self.history.record_unknown_outcome(write);
         }
     }
 
-    fn read(&mut self, shard: ShardId, at: Option<usize>) {
+    fn send_read(&mut self, shard: ShardId, node_index: Option<usize>) {
         let began = self.now;
-        self.call(at, None, move |parts| async move {
+        self.start_client_call(node_index, None, move |parts| async move {
             let source = parts.local.route_read(shard, ReadLevel::Linearizable).await;
-            let shown = source.and_then(|source| read_all(source.as_ref())).ok();
-            Back::Read { shard, began, shown }
+            let samples = source.and_then(|source| read_all(source.as_ref())).ok();
+            ClientResponse::Read { shard, began, samples }
         });
     }
 
-    /// Has a node do something for a client; false when it does not run.
-    fn call<F>(
+    /// Starts a client's call on the given node, or on a random one. Returns false if that node is
+    /// down.
+    fn start_client_call<F>(
         &mut self,
-        at: Option<usize>,
+        node_index: Option<usize>,
         write: Option<u64>,
         work: impl FnOnce(Arc<crate::node::NodeParts>) -> F,
     ) -> bool
     where
-        F: Future<Output = Back> + Send + 'static,
+        F: Future<Output = ClientResponse> + Send + 'static,
     {
-        let at = at.unwrap_or_else(|| self.rng.below(self.nodes.len() as u64) as usize);
-        let node = &self.nodes[at];
+        let node_index =
+            node_index.unwrap_or_else(|| self.rng.random_below(self.nodes.len() as u64) as usize);
+        let node = &self.nodes[node_index];
         let Some(parts) = node.parts() else { return false };
-        self.next_flight += 1;
-        let (flight, back) = (self.next_flight, Arc::clone(&self.back));
+
+        self.last_call_id += 1;
+        let (call_id, responses) = (self.last_call_id, Arc::clone(&self.responses));
         let work = work(Arc::clone(parts));
         node.spawn(async move {
-            let done = work.await;
-            back.lock().push((flight, done));
+            let response = work.await;
+            responses.lock().push((call_id, response));
         });
-        self.flights.insert(flight, Flight { at, life: node.lives, write });
+        self.calls_in_flight
+            .insert(call_id, InFlightCall { node_index, incarnation: node.start_count, write });
         true
     }
 
-    /// Takes in what came back, and what never will.
-    fn take_in(&mut self) -> CheckResult {
-        let back = std::mem::take(&mut *self.back.lock());
-        for (flight, back) in back {
-            self.flights.remove(&flight);
-            match back {
-                Back::Write(write, true) => {
-                    self.net.note(&format!("{} acknowledged {write}", self.now));
-                    self.history.acknowledged(write, self.now);
+    /// Processes the responses to clients, and drops the calls whose node has stopped or restarted.
+    fn process_responses(&mut self) -> CheckResult {
+        let responses = std::mem::take(&mut *self.responses.lock());
+        for (call_id, response) in responses {
+            self.calls_in_flight.remove(&call_id);
+            match response {
+                ClientResponse::Write(write, true) => {
+                    self.net.append_trace(&format!("{} acknowledged {write}", self.now));
+                    self.history.record_ack(write, self.now);
                 }
-                Back::Write(write, false) => self.history.unknown(write),
-                Back::Read { shard, began, shown: Some(shown) } => {
-                    self.net.note(&format!("{} read {shard}: {}", self.now, shown.len()));
-                    self.history.shown(shard, began, self.now, &shown)?;
+                ClientResponse::Write(write, false) => self.history.record_unknown_outcome(write),
+                ClientResponse::Read { shard, began, samples: Some(samples) } => {
+                    self.net.append_trace(&format!("{} read {shard}: {}", self.now, samples.len()));
+                    self.history.check_read(shard, began, self.now, &samples)?;
                 }
-                Back::Read { shown: None, .. } => {}
+                ClientResponse::Read { samples: None, .. } => {}
             }
         }
-        let gone: Vec<(u64, Option<u64>)> = self
-            .flights
+
+        let lost_calls: Vec<(u64, Option<u64>)> = self
+            .calls_in_flight
             .iter()
-            .filter(|(_, flight)| {
-                let node = &self.nodes[flight.at];
-                node.life.is_none() || node.lives != flight.life
+            .filter(|(_, call)| {
+                let node = &self.nodes[call.node_index];
+                node.incarnation.is_none() || node.start_count != call.incarnation
             })
-            .map(|(id, flight)| (*id, flight.write))
+            .map(|(id, call)| (*id, call.write))
             .collect();
-        for (flight, write) in gone {
-            self.flights.remove(&flight);
+        for (call_id, write) in lost_calls {
+            self.calls_in_flight.remove(&call_id);
             if let Some(write) = write {
-                self.history.unknown(write);
+                self.history.record_unknown_outcome(write);
             }
         }
         Ok(())
     }
 
-    /// What clients do now: sending again what is unknown, sometimes something new, sometimes reading. Writes that wait
-    /// for an election leave readers alone.
-    fn clients(&mut self) {
+    /// Lets each client randomly resend a write with an unknown outcome, send a new write, or read.
+    /// Reads have their own concurrency limit, so that writes that wait for an election do not
+    /// block them.
+    fn step_clients(&mut self) {
         for client in 0..self.options.clients {
-            if !self.rng.chance(8) {
+            if !self.rng.percent_chance(8) {
                 continue;
             }
-            let writes = self.flights.values().filter(|flight| flight.write.is_some()).count();
-            let most = self.options.clients * 3;
-            let shard = ShardId(1 + self.rng.below(self.options.shards.into()) as u32);
-            let open: Vec<u64> =
-                self.history.open.iter().filter(|(_, write)| !write.flying).map(|(id, _)| *id).collect();
-            match self.rng.below(10) {
-                4..=5 if self.flights.len() - writes <= most => self.read(shard, None),
-                _ if writes > most => {}
-                0..=2 if !open.is_empty() => self.write(shard, client, open.first().copied()),
-                3 => self.write(shard, client, self.rng.clone().pick(&open)),
-                _ if self.history.open.len() < 40 => self.write(shard, client, None),
+
+            let writes = self.calls_in_flight.values().filter(|call| call.write.is_some()).count();
+            let max_in_flight = self.options.clients * 3;
+            let shard = ShardId(1 + self.rng.random_below(self.options.shards.into()) as u32);
+            let retryable: Vec<u64> = self
+                .history
+                .unacknowledged
+                .iter()
+                .filter(|(_, write)| !write.is_in_flight)
+                .map(|(id, _)| *id)
+                .collect();
+
+            match self.rng.random_below(10) {
+                4..=5 if self.calls_in_flight.len() - writes <= max_in_flight => self.send_read(shard, None),
+                _ if writes > max_in_flight => {}
+                0..=2 if !retryable.is_empty() => self.send_write(shard, client, retryable.first().copied()),
+                3 => self.send_write(shard, client, self.rng.clone().choose(&retryable)),
+                _ if self.history.unacknowledged.len() < 40 => self.send_write(shard, client, None),
                 _ => {}
             }
         }
     }
 
-    /// One tick of everything, and the checks after it.
-    fn tick(&mut self) -> CheckResult {
-        self.now += TICK;
-        self.net.deliver(self.now);
-        if let Some(vote) = self.net.vote() {
-            let mut rng = Rng::new(self.rng.next());
-            faults::voted(self, vote, &mut rng);
+    /// Advances the network and all nodes by one tick, then checks the invariants.
+    fn tick_and_check(&mut self) -> CheckResult {
+        self.now += TICK_MS;
+        self.net.deliver_due_packets(self.now);
+        if let Some(vote) = self.net.take_captured_vote() {
+            let mut rng = Rng::new(self.rng.next_u64());
+            faults::cut_power_of_voter(self, vote, &mut rng);
         }
+
         for node in &mut self.nodes {
-            node.run(self.now, TICK);
+            node.run_tick(self.now, TICK_MS);
         }
-        self.take_in()?;
-        self.counted.lock().check()?;
+        self.process_responses()?;
+
+        self.acknowledged_counts.lock().check_invariant()?;
         for node in &self.nodes {
-            if let Some(parts) = node.parts().filter(|_| !self.astray) {
-                self.checker.look(node.at, node.lives, parts)?;
-                if let Some(cluster) = parts.context.cluster.load().as_ref().filter(|_| self.options.zones) {
-                    self.zone_checker.check(cluster)?;
+            if let Some(parts) = node.parts().filter(|_| !self.skip_tick_checks) {
+                self.checker.check_node(node.index, node.start_count, parts)?;
+                if let Some(cluster) =
+                    parts.context.cluster.load().as_ref().filter(|_| self.options.has_zones)
+                {
+                    self.zone_checker.check_zone_spread(cluster)?;
                 }
             }
         }
-        self.net.violations().into_iter().next().map_or(Ok(()), Err)
+        self.net.take_violations().into_iter().next().map_or(Ok(()), Err)
     }
 
-    pub(super) fn let_pass(&mut self, ms: u64) -> CheckResult {
+    pub(super) fn run_with_clients(&mut self, ms: u64) -> CheckResult {
         let until = self.now + ms;
         while self.now < until {
-            self.tick()?;
-            self.end_faults()?;
-            if self.nodes.iter().any(|node| node.lives > 0) {
-                self.clients();
+            self.tick_and_check()?;
+            self.run_due_actions()?;
+            if self.nodes.iter().any(|node| node.start_count > 0) {
+                self.step_clients();
             }
         }
         Ok(())
     }
 
-    pub(super) fn wait(&mut self, what: &str, look: impl Fn(&mut Self) -> bool) -> CheckResult {
-        self.wait_doing(what, look, |_| {})
+    pub(super) fn wait_until(
+        &mut self,
+        description: &str,
+        condition: impl Fn(&mut Self) -> bool,
+    ) -> CheckResult {
+        self.wait_until_with_hook(description, condition, |_| {})
     }
 
-    /// Waits until `look`, sending again what is not acknowledged and doing `each` before each tick.
-    fn wait_doing(
+    /// Runs until `condition` holds, resending unacknowledged writes and calling `on_tick` after
+    /// each tick.
+    fn wait_until_with_hook(
         &mut self,
-        what: &str,
-        look: impl Fn(&mut Self) -> bool,
-        mut each: impl FnMut(&mut Self),
+        description: &str,
+        condition: impl Fn(&mut Self) -> bool,
+        mut on_tick: impl FnMut(&mut Self),
     ) -> CheckResult {
-        let until = self.now + PATIENCE;
-        while !look(self) {
+        let until = self.now + WAIT_TIMEOUT_MS;
+        while !condition(self) {
             if self.now >= until {
                 let progress: Vec<_> = self.nodes.iter().map(SimNode::progress).collect();
-                let open = &self.history.open;
+                let open = &self.history.unacknowledged;
                 return Err(format!(
-                    "not within {PATIENCE} ms without faults: {what}; {progress:?}; {open:?}"
+                    "not within {WAIT_TIMEOUT_MS} ms without faults: {description}; {progress:?}; {open:?}"
                 ));
             }
-            self.tick()?;
-            each(self);
-            let open = self.history.open.iter().find(|(_, write)| !write.flying);
-            if let Some((write, shard)) = open.map(|(id, write)| (*id, write.shard)) {
-                self.write(shard, 0, Some(write));
+
+            self.tick_and_check()?;
+            on_tick(self);
+            let retryable = self.history.unacknowledged.iter().find(|(_, write)| !write.is_in_flight);
+            if let Some((write, shard)) = retryable.map(|(id, write)| (*id, write.shard)) {
+                self.send_write(shard, 0, Some(write));
             }
         }
         Ok(())
     }
 
-    /// A node that leads a group.
-    pub(crate) fn a_leader(&mut self) -> Option<usize> {
+    /// Returns the index of a random node that leads any group.
+    pub(crate) fn random_leader(&mut self) -> Option<usize> {
         let leads = |node: &&SimNode| {
             node.parts().is_some_and(|parts| {
-                parts.context.groups.read().values().any(|group| group.leading().is_some())
+                parts.context.groups.read().values().any(|group| group.leader_term().is_some())
             })
         };
-        let leaders: Vec<usize> = self.nodes.iter().filter(leads).map(|node| node.at).collect();
-        self.rng.pick(&leaders)
+        let leaders: Vec<usize> = self.nodes.iter().filter(leads).map(|node| node.index).collect();
+        self.rng.choose(&leaders)
     }
 
-    /// Has the leader of a shard asked, through node `via`, to hand over to node `to`.
-    pub(crate) fn transfer(&mut self, via: usize, to: usize) {
-        let Some(to) = self.nodes[to].node() else { return };
-        let shard = ShardId(1 + self.rng.below(self.options.shards.into()) as u32);
+    /// Requests, through the node `via`, that the leadership of a random shard be transferred to
+    /// the node `to`.
+    pub(crate) fn request_leadership_transfer(&mut self, via: usize, to: usize) {
+        let Some(to) = self.nodes[to].node_id() else { return };
+        let shard = ShardId(1 + self.rng.random_below(self.options.shards.into()) as u32);
         let Some(parts) = self.nodes[via].parts().cloned() else { return };
         self.nodes[via].spawn(async move {
-            // It may not come to pass, for many good reasons.
-            let _ = ask_leader(&parts.local, shard, &Request::Transfer { shard, to: NodeId(to.0) }).await;
+            // The transfer may fail for many legitimate reasons.
+            let _ =
+                execute_on_leader(&parts.local, shard, &Request::TransferLeader { shard, to: NodeId(to.0) })
+                    .await;
         });
     }
 
-    /// Asks node `via` to move the copy of a shard to a node without one; what cannot be is refused.
-    pub(crate) fn move_copy(&mut self, via: usize, rng: &mut Rng) {
+    /// Requests, through the node `via`, that a random replica move to a node in the same zone
+    /// without one. Impossible moves are rejected.
+    pub(crate) fn request_replica_move(&mut self, via: usize, rng: &mut Rng) {
         let Some(parts) = self.nodes[via].parts().cloned() else { return };
         let Some(cluster) = parts.context.cluster.load_full() else { return };
-        let shard = ShardId(1 + rng.below(self.options.shards.into()) as u32);
-        let here: Vec<NodeId> = cluster.staying(shard).map(|(_, placed)| placed.node).collect();
-        let Some(from) = rng.pick(&here) else { return };
+        let shard = ShardId(1 + rng.random_below(self.options.shards.into()) as u32);
+        let replica_nodes: Vec<NodeId> =
+            cluster.staying_replicas(shard).map(|(_, placed)| placed.node).collect();
+        let Some(from) = rng.choose(&replica_nodes) else { return };
+
         let same_zone =
             cluster.members.iter().filter(|(_, member)| member.zone == cluster.members[&from].zone);
-        let others: Vec<NodeId> =
-            same_zone.map(|(node, _)| *node).filter(|node| !here.contains(node)).collect();
-        let Some(to) = rng.pick(&others) else { return };
+        let candidates: Vec<NodeId> =
+            same_zone.map(|(node, _)| *node).filter(|node| !replica_nodes.contains(node)).collect();
+        let Some(to) = rng.choose(&candidates) else { return };
+
         self.nodes[via].spawn(async move {
-            let _ = moves::move_copy(&parts.local, shard, &from.to_string(), &to.to_string()).await;
+            let _ = moves::move_replica(&parts.local, shard, &from.to_string(), &to.to_string()).await;
         });
     }
 
-    /// Asks node `via` to have a node emptied, or to give it copies again where it was.
-    pub(crate) fn drain(&mut self, via: usize, at: usize) {
-        let (Some(parts), Some(node)) = (self.nodes[via].parts().cloned(), self.nodes[at].node()) else {
+    /// Requests, through the node `via`, that a node be drained, or undrained if it is drained
+    /// already.
+    pub(crate) fn toggle_drain(&mut self, via: usize, node_index: usize) {
+        let (Some(parts), Some(node)) = (self.nodes[via].parts().cloned(), self.nodes[node_index].node_id())
+        else {
             return;
         };
         let drained =
             parts.context.cluster.load().as_ref().is_some_and(|cluster| cluster.drained.contains(&node));
         self.nodes[via].spawn(async move {
-            let _ = moves::drain(&parts.local, &node.to_string(), !drained, true).await;
+            let _ = moves::set_node_drained(&parts.local, &node.to_string(), !drained, true).await;
         });
     }
 
-    /// Flushes a node and purges its log of everything that is durable, whoever still needs it.
-    pub(crate) fn purge(&mut self, at: usize) {
-        let Some(parts) = self.nodes[at].parts().cloned() else { return };
-        self.nodes[at].spawn(async move {
-            // A full disk takes no flush.
+    /// Flushes a node and purges all durable entries from its logs, even if a member still needs
+    /// them.
+    pub(crate) fn flush_and_purge(&mut self, node_index: usize) {
+        let Some(parts) = self.nodes[node_index].parts().cloned() else { return };
+        self.nodes[node_index].spawn(async move {
+            // The flush fails on a full disk.
             if parts.local.flush_all().is_err() {
                 return;
             }
+
             let mut groups: Vec<_> = parts.context.groups.read().values().cloned().collect();
             groups.sort_by_key(|group| group.id);
             for group in groups {
-                // It stops meanwhile, or has nothing.
+                // The group may stop meanwhile, or have nothing to purge.
                 let _ = group.purge_durable(true).await;
             }
         });
@@ -768,8 +875,8 @@ impl World {
 
 #[cfg(feature = "seeded_bugs")]
 fn seed_bug(config: &mut crate::ReplicationConfig) {
-    let named = super::setting("ISOBAR_SEEDED_BUG");
-    config.log.seeded_bug = named.as_deref().and_then(SeededBug::named);
+    let named = super::env_setting("ISOBAR_SEEDED_BUG");
+    config.log.seeded_bug = named.as_deref().and_then(SeededBug::from_name);
 }
 
 #[cfg(not(feature = "seeded_bugs"))]

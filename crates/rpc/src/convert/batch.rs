@@ -1,21 +1,30 @@
-//! A batch of samples for one shard ⇄ bytes.
+//! Wire encoding of a batch of samples for one shard.
 //!
-//! After the version byte: tenant (flag, text), epoch, incarnation, check of known refs (16 bytes), sample time bounds,
-//! scrape mark (flag, target, time), fencing token (flag, bucket, epoch, time due), flags for optional columns. Then the series, each a reference against the one
-//! before ([`super::encoding`]) or labels and key; for each how many floats and whether histograms follow; then the
-//! columns: timestamps against the sample before, floats against the sample before of the same series, starts,
-//! histograms and their starts, exemplars, metadata. A series known by its reference with one float takes about 8 bytes.
-//! Version 2 ends with the HA replicas of the series, as runs: length, flag, cluster labels, name.
+//! The version byte and a byte of flags for the optional parts are followed by:
+//!
+//! 1. The header: tenant (optional), epoch, incarnation, check value of the known refs (16 bytes),
+//!    sample time bounds, scrape mark (optional: target, time) and fencing token (optional: bucket,
+//!    epoch, due time).
+//! 2. The series. Each is either a ref, delta-encoded against the previous ref
+//!    ([`super::encoding`]), or labels and key.
+//! 3. For each series, the number of floats and whether it has histograms.
+//! 4. The columns: timestamps (relative to the previous sample), floats (relative to the previous
+//!    sample of the same series), start timestamps, histograms and their start timestamps,
+//!    exemplars, metadata.
+//! 5. In version 2, the HA replicas of the series, run-length encoded: length, flag, cluster
+//!    labels, name.
+//!
+//! A series that is sent as a ref and has one float takes about 8 bytes.
 
 use std::sync::Arc;
 
 use model::seam::{FencingToken, HaReplica, ScrapeMark, ShardBatch, ShardSeries, WriteOrigin};
 use model::{Epoch, Exemplar, Labels, MetricKind, MetricMetadata, Sample, SeriesRef, TenantId};
 
-use super::encoding::{ABSENT, Malformed, WireDecoder, WireEncoder};
+use super::encoding::{Malformed, REF_ABSENT, WireDecoder, WireEncoder};
 
 const VERSION: u8 = 1;
-/// Used only where it is needed, so that older nodes decode all other batches.
+/// Used only for batches with HA replicas, so that older nodes can decode all other batches.
 const VERSION_WITH_REPLICAS: u8 = 2;
 
 const TENANT: u8 = 1;
@@ -28,10 +37,11 @@ const IGNORES_WINDOW: u8 = 64;
 /// The last free bit: another flag needs a new version.
 const DELTA: u8 = 128;
 
-/// Beside 1, in the flag of a run that has a replica. Older nodes only compare that flag with 0.
+/// Set in addition to bit 0 in the flags of a run that has an HA replica. Older nodes only compare
+/// those flags with 0.
 const RELAYED: u8 = 2;
 
-/// The number of an origin, which is sent beside the bytes of its batch.
+/// Returns the wire number of `origin`, which is sent separately from the encoded batch.
 pub(crate) fn encode_origin(origin: WriteOrigin) -> u32 {
     match origin {
         WriteOrigin::External => 0,
@@ -41,18 +51,19 @@ pub(crate) fn encode_origin(origin: WriteOrigin) -> u32 {
     }
 }
 
-/// An origin that only a newer node knows counts as external.
+/// Decodes the wire number of an origin. An unknown number, sent by a newer node, counts as
+/// external.
 pub(crate) fn decode_origin(number: u32) -> WriteOrigin {
     let known = [WriteOrigin::Rule, WriteOrigin::Scrape, WriteOrigin::Import];
     known.into_iter().find(|origin| encode_origin(*origin) == number).unwrap_or_default()
 }
 
-/// The bytes of `batch`, without its origin.
+/// Encodes `batch`, except for its origin.
 pub fn encode(batch: &ShardBatch) -> Vec<u8> {
     let mut out = WireEncoder(Vec::with_capacity(64 + batch.series.len() * 3 + batch.samples.len() * 8));
-    out.byte(if batch.replicas.is_empty() { VERSION } else { VERSION_WITH_REPLICAS });
+    out.write_byte(if batch.replicas.is_empty() { VERSION } else { VERSION_WITH_REPLICAS });
     let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-    out.byte(
+    out.write_byte(
         flag(batch.tenant.is_some(), TENANT)
             | flag(batch.scrape.is_some(), SCRAPE)
             | flag(!batch.untracked.is_empty(), UNTRACKED)
@@ -62,253 +73,276 @@ pub fn encode(batch: &ShardBatch) -> Vec<u8> {
             | flag(batch.ignores_window, IGNORES_WINDOW)
             | flag(batch.is_delta, DELTA),
     );
+
     if let Some(tenant) = &batch.tenant {
-        out.bytes(tenant.as_str().as_bytes());
+        out.write_bytes(tenant.as_str().as_bytes());
     }
-    out.varint(batch.epoch.0);
-    out.varint(batch.incarnation);
+    out.write_varint(batch.epoch.0);
+    out.write_varint(batch.incarnation);
     out.0.extend_from_slice(&batch.known_check.to_le_bytes());
-    out.zigzag(batch.min_timestamp);
-    out.zigzag(batch.max_timestamp);
+    out.write_zigzag(batch.min_timestamp);
+    out.write_zigzag(batch.max_timestamp);
     if let Some(mark) = batch.scrape {
-        out.fixed(mark.target);
-        out.zigzag(mark.timestamp);
+        out.write_fixed_u64(mark.target);
+        out.write_zigzag(mark.timestamp);
     }
     if let Some(token) = batch.token {
-        out.varint(token.bucket.into());
-        out.varint(token.epoch);
-        out.zigzag(token.due);
+        out.write_varint(token.bucket.into());
+        out.write_varint(token.epoch);
+        out.write_zigzag(token.due);
     }
-    out.varint(batch.series.len() as u64);
-    let mut before = 0;
+
+    out.write_varint(batch.series.len() as u64);
+    let mut previous = 0;
     for series in &batch.series {
         match series {
-            ShardSeries::Known(SeriesRef(reference)) => out.reference(&mut before, *reference),
+            ShardSeries::Known(SeriesRef(reference)) => out.write_series_ref(&mut previous, *reference),
             ShardSeries::New { labels, key } => {
-                out.byte(ABSENT);
-                out.bytes(labels.as_bytes());
-                out.fixed(*key);
+                out.write_byte(REF_ABSENT);
+                out.write_bytes(labels.as_bytes());
+                out.write_fixed_u64(*key);
             }
         }
     }
-    let mut done = (0, 0);
+
+    let mut previous_ends = (0, 0);
     for &(samples, histograms) in &batch.ends {
-        let (floats, own) = (samples.wrapping_sub(done.0), histograms.wrapping_sub(done.1));
-        out.varint(u64::from(floats) << 1 | u64::from(own != 0));
-        if own != 0 {
-            out.varint(own.into());
+        let (floats, histogram_count) =
+            (samples.wrapping_sub(previous_ends.0), histograms.wrapping_sub(previous_ends.1));
+        out.write_varint(u64::from(floats) << 1 | u64::from(histogram_count != 0));
+        if histogram_count != 0 {
+            out.write_varint(histogram_count.into());
         }
-        done = (samples, histograms);
+        previous_ends = (samples, histograms);
     }
     if !batch.untracked.is_empty() {
         out.0.extend(batch.untracked.iter().map(|&untracked| u8::from(untracked)));
     }
-    samples(&mut out, batch);
-    let mut before = 0_i64;
+
+    encode_float_samples(&mut out, batch);
+    let mut previous = 0_i64;
     for start in &batch.starts {
-        out.zigzag(start.wrapping_sub(before));
-        before = *start;
+        out.write_zigzag(start.wrapping_sub(previous));
+        previous = *start;
     }
-    let mut before = 0_i64;
+
+    let mut previous = 0_i64;
     for (timestamp, histogram) in &batch.histograms {
-        out.zigzag(timestamp.wrapping_sub(before));
-        before = *timestamp;
-        out.histogram(histogram);
+        out.write_zigzag(timestamp.wrapping_sub(previous));
+        previous = *timestamp;
+        out.write_histogram(histogram);
     }
-    let mut before = 0_i64;
+    let mut previous = 0_i64;
     for start in &batch.histogram_starts {
-        out.zigzag(start.wrapping_sub(before));
-        before = *start;
+        out.write_zigzag(start.wrapping_sub(previous));
+        previous = *start;
     }
-    out.varint(batch.exemplars.len() as u64);
+
+    out.write_varint(batch.exemplars.len() as u64);
     for (series, exemplar) in &batch.exemplars {
-        out.varint((*series).into());
-        out.bytes(exemplar.labels.as_bytes());
-        out.float(0, exemplar.value.to_bits());
-        out.zigzag(exemplar.timestamp);
+        out.write_varint((*series).into());
+        out.write_bytes(exemplar.labels.as_bytes());
+        out.write_xor_float(0, exemplar.value.to_bits());
+        out.write_zigzag(exemplar.timestamp);
     }
-    out.varint(batch.metadata.len() as u64);
+    out.write_varint(batch.metadata.len() as u64);
     for metadata in &batch.metadata {
-        out.metadata(metadata);
+        out.write_metadata(metadata);
     }
+
     for run in batch.replicas.chunk_by(|a, b| a == b) {
-        out.varint(run.len() as u64);
-        out.byte(flag(run[0].is_some(), 1 | flag(batch.is_relayed, RELAYED)));
+        out.write_varint(run.len() as u64);
+        out.write_byte(flag(run[0].is_some(), 1 | flag(batch.is_relayed, RELAYED)));
         if let Some(replica) = &run[0] {
-            out.bytes(replica.pair.as_bytes());
-            out.bytes(replica.name.as_bytes());
+            out.write_bytes(replica.pair.as_bytes());
+            out.write_bytes(replica.name.as_bytes());
         }
     }
     out.0
 }
 
-fn samples(out: &mut WireEncoder, batch: &ShardBatch) {
-    let (mut time, mut at) = (0_i64, 0);
+fn encode_float_samples(out: &mut WireEncoder, batch: &ShardBatch) {
+    let (mut time, mut start) = (0_i64, 0);
     for &(end, _) in &batch.ends {
-        let mut value = 0;
-        for sample in batch.samples.get(at..end as usize).unwrap_or_default() {
-            out.zigzag(sample.timestamp.wrapping_sub(time));
+        let mut previous_bits = 0;
+        for sample in batch.samples.get(start..end as usize).unwrap_or_default() {
+            out.write_zigzag(sample.timestamp.wrapping_sub(time));
             time = sample.timestamp;
-            out.float(value, sample.value.to_bits());
-            value = sample.value.to_bits();
+            out.write_xor_float(previous_bits, sample.value.to_bits());
+            previous_bits = sample.value.to_bits();
         }
-        at = end as usize;
+        start = end as usize;
     }
 }
 
-/// Reads [`encode`]'s bytes back. What it gives adds up: every series has an end, the ends cover all samples, exemplars
-/// point at series.
+/// Decodes the output of [`encode`]. The result is consistent: every series has an entry in `ends`,
+/// the ends cover all samples, and exemplars refer to existing series.
 pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     let has_replicas = bytes.first() == Some(&VERSION_WITH_REPLICAS);
     let mut bytes = WireDecoder(bytes);
-    bytes.version(if has_replicas { VERSION_WITH_REPLICAS } else { VERSION })?;
-    let flags = bytes.byte()?;
+    bytes.expect_version(if has_replicas { VERSION_WITH_REPLICAS } else { VERSION })?;
+    let flags = bytes.read_byte()?;
     let (ignores_window, is_delta) = (flags & IGNORES_WINDOW != 0, flags & DELTA != 0);
     let mut batch = ShardBatch { ignores_window, is_delta, ..ShardBatch::default() };
+
     if flags & TENANT != 0 {
-        batch.tenant = Some(tenant(bytes.text()?)?);
+        batch.tenant = Some(decode_tenant(bytes.read_str()?)?);
     }
-    batch.epoch = Epoch(bytes.varint()?);
-    batch.incarnation = bytes.varint()?;
-    let (low, high) = (bytes.fixed()?, bytes.fixed()?);
+    batch.epoch = Epoch(bytes.read_varint()?);
+    batch.incarnation = bytes.read_varint()?;
+    let (low, high) = (bytes.read_fixed_u64()?, bytes.read_fixed_u64()?);
     batch.known_check = u128::from(high) << 64 | u128::from(low);
-    batch.min_timestamp = bytes.zigzag()?;
-    batch.max_timestamp = bytes.zigzag()?;
+    batch.min_timestamp = bytes.read_zigzag()?;
+    batch.max_timestamp = bytes.read_zigzag()?;
     if flags & SCRAPE != 0 {
-        batch.scrape = Some(ScrapeMark { target: bytes.fixed()?, timestamp: bytes.zigzag()? });
+        batch.scrape = Some(ScrapeMark { target: bytes.read_fixed_u64()?, timestamp: bytes.read_zigzag()? });
     }
     if flags & TOKEN != 0 {
-        let bucket = u16::try_from(bytes.varint()?).map_err(|_| Malformed("invalid target bucket"))?;
-        batch.token = Some(FencingToken { bucket, epoch: bytes.varint()?, due: bytes.zigzag()? });
+        let bucket = u16::try_from(bytes.read_varint()?).map_err(|_| Malformed("invalid target bucket"))?;
+        batch.token = Some(FencingToken { bucket, epoch: bytes.read_varint()?, due: bytes.read_zigzag()? });
     }
-    series(&mut bytes, &mut batch)?;
-    let (floats, histograms) = ends(&mut bytes, &mut batch)?;
+
+    decode_series(&mut bytes, &mut batch)?;
+    let (floats, histograms) = decode_series_ends(&mut bytes, &mut batch)?;
     if flags & UNTRACKED != 0 {
-        batch.untracked = bytes.take(batch.series.len())?.iter().map(|&byte| byte != 0).collect();
+        batch.untracked = bytes.read_slice(batch.series.len())?.iter().map(|&byte| byte != 0).collect();
     }
     if bytes.0.len() < floats * 2 + histograms * 2 {
         return Err(Malformed("a batch declares more samples than it has"));
     }
+
     batch.samples.reserve_exact(floats);
-    let (mut time, mut at) = (0_i64, 0);
+    let (mut time, mut sample_index) = (0_i64, 0);
     for &(end, _) in &batch.ends {
         let mut value = 0;
-        while at < end {
-            time = time.wrapping_add(bytes.zigzag()?);
-            value = bytes.float(value)?;
+        while sample_index < end {
+            time = time.wrapping_add(bytes.read_zigzag()?);
+            value = bytes.read_xor_float(value)?;
             batch.samples.push(Sample { timestamp: time, value: f64::from_bits(value) });
-            at += 1;
+            sample_index += 1;
         }
     }
+
     if flags & STARTS != 0 {
-        let mut before = 0_i64;
+        let mut previous = 0_i64;
         for _ in 0..floats {
-            before = before.wrapping_add(bytes.zigzag()?);
-            batch.starts.push(before);
+            previous = previous.wrapping_add(bytes.read_zigzag()?);
+            batch.starts.push(previous);
         }
     }
-    let mut before = 0_i64;
+
+    let mut previous = 0_i64;
     for _ in 0..histograms {
-        before = before.wrapping_add(bytes.zigzag()?);
-        batch.histograms.push((before, bytes.histogram()?));
+        previous = previous.wrapping_add(bytes.read_zigzag()?);
+        batch.histograms.push((previous, bytes.read_histogram()?));
     }
     if flags & HISTOGRAM_STARTS != 0 {
-        let mut before = 0_i64;
+        let mut previous = 0_i64;
         for _ in 0..histograms {
-            before = before.wrapping_add(bytes.zigzag()?);
-            batch.histogram_starts.push(before);
+            previous = previous.wrapping_add(bytes.read_zigzag()?);
+            batch.histogram_starts.push(previous);
         }
     }
-    for _ in 0..bytes.count(4)? {
-        let series = bytes.small()?;
+
+    for _ in 0..bytes.read_count(4)? {
+        let series = bytes.read_varint_u32()?;
         if series as usize >= batch.series.len() {
             return Err(Malformed("an exemplar of a series that is not in the batch"));
         }
-        let labels = labels(bytes.bytes()?)?;
-        let value = f64::from_bits(bytes.float(0)?);
-        batch.exemplars.push((series, Exemplar { labels, value, timestamp: bytes.zigzag()? }));
+        let labels = decode_labels(bytes.read_bytes()?)?;
+        let value = f64::from_bits(bytes.read_xor_float(0)?);
+        batch.exemplars.push((series, Exemplar { labels, value, timestamp: bytes.read_zigzag()? }));
     }
-    for _ in 0..bytes.count(4)? {
-        batch.metadata.push(bytes.metadata()?);
+    for _ in 0..bytes.read_count(4)? {
+        batch.metadata.push(bytes.read_metadata()?);
     }
+
     if has_replicas {
-        replicas(&mut bytes, &mut batch)?;
+        decode_ha_replicas(&mut bytes, &mut batch)?;
     }
-    bytes.end()?;
+    bytes.expect_end()?;
     Ok(batch)
 }
 
-fn replicas(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {
+fn decode_ha_replicas(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {
     while batch.replicas.len() < batch.series.len() {
-        let run = bytes.small()? as usize;
-        if run > batch.series.len() - batch.replicas.len() {
+        let run_length = bytes.read_varint_u32()? as usize;
+        if run_length > batch.series.len() - batch.replicas.len() {
             return Err(Malformed("a batch has more HA replicas than series"));
         }
-        let flags = bytes.byte()?;
+        let flags = bytes.read_byte()?;
         batch.is_relayed |= flags & RELAYED != 0;
         let replica = match flags {
             0 => None,
-            _ => Some(Arc::new(HaReplica { pair: labels(bytes.bytes()?)?, name: bytes.text()?.to_owned() })),
+            _ => Some(Arc::new(HaReplica {
+                pair: decode_labels(bytes.read_bytes()?)?,
+                name: bytes.read_str()?.to_owned(),
+            })),
         };
-        batch.replicas.extend(std::iter::repeat_n(replica, run));
+        batch.replicas.extend(std::iter::repeat_n(replica, run_length));
     }
     Ok(())
 }
 
-fn series(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {
-    let count = bytes.count(2)?;
+fn decode_series(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {
+    let count = bytes.read_count(2)?;
     batch.series.reserve_exact(count);
-    let mut before = 0;
+    let mut previous_ref = 0;
     for _ in 0..count {
-        let series = match bytes.reference(&mut before)? {
+        let series = match bytes.read_series_ref(&mut previous_ref)? {
             Some(reference) => ShardSeries::Known(SeriesRef(reference)),
-            None => ShardSeries::New { labels: labels(bytes.bytes()?)?, key: bytes.fixed()? },
+            None => {
+                ShardSeries::New { labels: decode_labels(bytes.read_bytes()?)?, key: bytes.read_fixed_u64()? }
+            }
         };
         batch.series.push(series);
     }
     Ok(())
 }
 
-/// The ends, and how many floats and histograms there are.
-fn ends(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(usize, usize), Malformed> {
+/// Decodes `batch.ends`. Returns the total numbers of floats and histograms.
+fn decode_series_ends(
+    bytes: &mut WireDecoder<'_>,
+    batch: &mut ShardBatch,
+) -> Result<(usize, usize), Malformed> {
     let too_many = || Malformed("a batch has more than 2^32 samples");
-    let mut done = (0_u32, 0_u32);
+    let mut totals = (0_u32, 0_u32);
     batch.ends.reserve_exact(batch.series.len());
     for _ in 0..batch.series.len() {
-        let number = bytes.varint()?;
+        let number = bytes.read_varint()?;
         let floats = u32::try_from(number >> 1).map_err(|_| too_many())?;
-        let own = if number & 1 != 0 { bytes.small()? } else { 0 };
-        done.0 = done.0.checked_add(floats).ok_or_else(too_many)?;
-        done.1 = done.1.checked_add(own).ok_or_else(too_many)?;
-        batch.ends.push(done);
+        let histograms = if number & 1 != 0 { bytes.read_varint_u32()? } else { 0 };
+        totals.0 = totals.0.checked_add(floats).ok_or_else(too_many)?;
+        totals.1 = totals.1.checked_add(histograms).ok_or_else(too_many)?;
+        batch.ends.push(totals);
     }
-    Ok((done.0 as usize, done.1 as usize))
+    Ok((totals.0 as usize, totals.1 as usize))
 }
 
-pub(crate) fn tenant(name: &str) -> Result<TenantId, Malformed> {
+pub(crate) fn decode_tenant(name: &str) -> Result<TenantId, Malformed> {
     TenantId::new(name).map_err(|_| Malformed("invalid tenant name"))
 }
 
-pub(crate) fn labels(bytes: &[u8]) -> Result<Labels, Malformed> {
+pub(crate) fn decode_labels(bytes: &[u8]) -> Result<Labels, Malformed> {
     Labels::from_canonical(bytes).map_err(|_| Malformed("labels are not canonical"))
 }
 
 impl WireEncoder {
-    fn metadata(&mut self, metadata: &MetricMetadata) {
-        self.bytes(metadata.family.as_bytes());
-        self.byte(metadata.kind as u8);
-        self.bytes(metadata.help.as_bytes());
-        self.bytes(metadata.unit.as_bytes());
+    fn write_metadata(&mut self, metadata: &MetricMetadata) {
+        self.write_bytes(metadata.family.as_bytes());
+        self.write_byte(metadata.kind as u8);
+        self.write_bytes(metadata.help.as_bytes());
+        self.write_bytes(metadata.unit.as_bytes());
     }
 }
 
 impl WireDecoder<'_> {
-    fn metadata(&mut self) -> Result<MetricMetadata, Malformed> {
+    fn read_metadata(&mut self) -> Result<MetricMetadata, Malformed> {
         Ok(MetricMetadata {
-            family: self.text()?.to_owned(),
-            kind: MetricKind::from_number(self.byte()?.into()),
-            help: self.text()?.to_owned(),
-            unit: self.text()?.to_owned(),
+            family: self.read_str()?.to_owned(),
+            kind: MetricKind::from_number(self.read_byte()?.into()),
+            help: self.read_str()?.to_owned(),
+            unit: self.read_str()?.to_owned(),
         })
     }
 }

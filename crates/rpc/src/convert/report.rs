@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::seam::{Counts, RejectReason, RunningTotal, ShardReport, ShardWriteError};
 use model::{Epoch, NodeId, Sample, SeriesRef};
 
-use super::encoding::{ABSENT, Malformed, WireDecoder, WireEncoder};
+use super::encoding::{Malformed, REF_ABSENT, WireDecoder, WireEncoder};
 use super::status;
 
 const VERSION: u8 = 1;
@@ -15,11 +15,11 @@ const UNKNOWN_REFS: u8 = 1;
 const WRONG_OWNER: u8 = 2;
 const NOT_LEADER: u8 = 3;
 const FAILED: u8 = 4;
-/// Only for a batch of deltas, which older nodes do not send.
+/// Used only in response to a batch of deltas, which older nodes do not send.
 const REPORT_WITH_TOTALS: u8 = 5;
-/// Only in response to a batch of an HA pair, which older nodes do not send.
+/// Used only in response to a batch of an HA pair, which older nodes do not send.
 const NOT_COVERED: u8 = 6;
-/// Only in a cluster with data format 3.
+/// Used only in a cluster with data format 3.
 const REPORT_WITH_LIMIT: u8 = 7;
 
 const REASONS: [RejectReason; 12] = [
@@ -37,156 +37,174 @@ const REASONS: [RejectReason; 12] = [
     RejectReason::ExemplarLabels,
 ];
 
-/// The answer to a batch.
+/// The response to a batch write.
 pub type WriteResponse = Result<ShardReport, ShardWriteError>;
 
-/// The bytes of `answer`.
-pub fn encode(answer: &WriteResponse) -> Vec<u8> {
+/// Encodes the response to a batch write.
+pub fn encode(response: &WriteResponse) -> Vec<u8> {
     let mut out = WireEncoder(vec![VERSION]);
-    match answer {
+    match response {
         Ok(report @ ShardReport { exceeded_limit: Some(text), .. }) => {
-            out.byte(REPORT_WITH_LIMIT);
-            out.bytes(text.as_bytes());
-            put_totals(&mut out, &report.totals);
-            put_report(&mut out, report);
+            out.write_byte(REPORT_WITH_LIMIT);
+            out.write_bytes(text.as_bytes());
+            encode_totals(&mut out, &report.totals);
+            encode_report(&mut out, report);
         }
         Ok(report) if report.totals.is_empty() => {
-            out.byte(REPORT);
-            put_report(&mut out, report);
+            out.write_byte(REPORT);
+            encode_report(&mut out, report);
         }
         Ok(report) => {
-            out.byte(REPORT_WITH_TOTALS);
-            put_totals(&mut out, &report.totals);
-            put_report(&mut out, report);
+            out.write_byte(REPORT_WITH_TOTALS);
+            encode_totals(&mut out, &report.totals);
+            encode_report(&mut out, report);
         }
         Err(ShardWriteError::NotLeader { leader }) => {
-            out.byte(NOT_LEADER);
-            out.fixed(leader.map_or(0, |node| node.0));
+            out.write_byte(NOT_LEADER);
+            out.write_fixed_u64(leader.map_or(0, |node| node.0));
         }
-        Err(ShardWriteError::UnknownRefs) => out.byte(UNKNOWN_REFS),
-        Err(ShardWriteError::NotCovered) => out.byte(NOT_COVERED),
+        Err(ShardWriteError::UnknownRefs) => out.write_byte(UNKNOWN_REFS),
+        Err(ShardWriteError::NotCovered) => out.write_byte(NOT_COVERED),
         Err(ShardWriteError::WrongOwner { epoch }) => {
-            out.byte(WRONG_OWNER);
-            out.varint(epoch.0);
+            out.write_byte(WRONG_OWNER);
+            out.write_varint(epoch.0);
         }
         Err(ShardWriteError::Failed(failure)) => {
-            out.byte(FAILED);
-            out.bytes(&status::encode(failure));
+            out.write_byte(FAILED);
+            out.write_bytes(&status::encode(failure));
         }
     }
     out.0
 }
 
-/// Reads [`encode`]'s bytes back.
+/// Decodes the output of [`encode`].
 pub fn decode(bytes: &[u8]) -> Result<WriteResponse, Malformed> {
     let mut bytes = WireDecoder(bytes);
-    bytes.version(VERSION)?;
-    let answer = match bytes.byte()? {
-        REPORT => Ok(take_report(&mut bytes)?),
+    bytes.expect_version(VERSION)?;
+
+    let response = match bytes.read_byte()? {
+        REPORT => Ok(decode_report(&mut bytes)?),
         REPORT_WITH_TOTALS => {
-            Ok(ShardReport { totals: take_totals(&mut bytes)?, ..take_report(&mut bytes)? })
+            Ok(ShardReport { totals: decode_totals(&mut bytes)?, ..decode_report(&mut bytes)? })
         }
         REPORT_WITH_LIMIT => Ok(ShardReport {
-            exceeded_limit: Some(String::from_utf8_lossy(bytes.bytes()?).into_owned()),
-            totals: take_totals(&mut bytes)?,
-            ..take_report(&mut bytes)?
+            exceeded_limit: Some(String::from_utf8_lossy(bytes.read_bytes()?).into_owned()),
+            totals: decode_totals(&mut bytes)?,
+            ..decode_report(&mut bytes)?
         }),
         NOT_LEADER => {
-            let leader = bytes.fixed()?;
+            let leader = bytes.read_fixed_u64()?;
             Err(ShardWriteError::NotLeader { leader: (leader != 0).then_some(NodeId(leader)) })
         }
         UNKNOWN_REFS => Err(ShardWriteError::UnknownRefs),
         NOT_COVERED => Err(ShardWriteError::NotCovered),
-        WRONG_OWNER => Err(ShardWriteError::WrongOwner { epoch: Epoch(bytes.varint()?) }),
-        FAILED => Err(ShardWriteError::Failed(status::decode(bytes.bytes()?)?)),
+        WRONG_OWNER => Err(ShardWriteError::WrongOwner { epoch: Epoch(bytes.read_varint()?) }),
+        FAILED => Err(ShardWriteError::Failed(status::decode(bytes.read_bytes()?)?)),
         _ => return Err(Malformed("unknown response to a batch")),
     };
-    bytes.end()?;
-    Ok(answer)
+
+    bytes.expect_end()?;
+    Ok(response)
 }
 
-fn put_report(out: &mut WireEncoder, report: &ShardReport) {
-    out.varint(report.incarnation);
-    out.varint(report.refs.len() as u64);
-    let mut before = 0;
+fn encode_report(out: &mut WireEncoder, report: &ShardReport) {
+    out.write_varint(report.incarnation);
+    out.write_varint(report.refs.len() as u64);
+    let mut previous_ref = 0;
     for reference in &report.refs {
         match reference {
-            Some(SeriesRef(reference)) => out.reference(&mut before, *reference),
-            None => out.byte(ABSENT),
+            Some(SeriesRef(reference)) => out.write_series_ref(&mut previous_ref, *reference),
+            None => out.write_byte(REF_ABSENT),
         }
     }
+
     let Counts { samples, histograms, exemplars } = report.written;
     for number in [samples, histograms, exemplars] {
-        out.varint(number);
+        out.write_varint(number);
     }
-    out.varint(report.rejections.len() as u64);
+
+    out.write_varint(report.rejections.len() as u64);
     for (series, timestamp, reason) in &report.rejections {
-        out.varint((*series).into());
-        out.zigzag(*timestamp);
-        out.byte(number_of(*reason));
+        out.write_varint((*series).into());
+        out.write_zigzag(*timestamp);
+        out.write_byte(encode_reject_reason(*reason));
     }
-    out.varint(report.rejected.len() as u64);
+
+    out.write_varint(report.rejected.len() as u64);
     for (reason, count) in &report.rejected {
-        out.byte(number_of(*reason));
-        out.varint(*count);
+        out.write_byte(encode_reject_reason(*reason));
+        out.write_varint(*count);
     }
 }
 
-fn take_report(bytes: &mut WireDecoder<'_>) -> Result<ShardReport, Malformed> {
-    let incarnation = bytes.varint()?;
-    let count = bytes.count(1)?;
+fn decode_report(bytes: &mut WireDecoder<'_>) -> Result<ShardReport, Malformed> {
+    let incarnation = bytes.read_varint()?;
+    let count = bytes.read_count(1)?;
     let mut refs = Vec::with_capacity(count);
-    let mut before = 0;
+    let mut previous_ref = 0;
     for _ in 0..count {
-        refs.push(bytes.reference(&mut before)?.map(SeriesRef));
+        refs.push(bytes.read_series_ref(&mut previous_ref)?.map(SeriesRef));
     }
-    let written =
-        Counts { samples: bytes.varint()?, histograms: bytes.varint()?, exemplars: bytes.varint()? };
+
+    let written = Counts {
+        samples: bytes.read_varint()?,
+        histograms: bytes.read_varint()?,
+        exemplars: bytes.read_varint()?,
+    };
     let mut rejections = Vec::new();
-    for _ in 0..bytes.count(3)? {
-        rejections.push((bytes.small()?, bytes.zigzag()?, reason_of(bytes.byte()?)?));
+    for _ in 0..bytes.read_count(3)? {
+        rejections.push((
+            bytes.read_varint_u32()?,
+            bytes.read_zigzag()?,
+            decode_reject_reason(bytes.read_byte()?)?,
+        ));
     }
+
     let mut rejected = BTreeMap::new();
-    for _ in 0..bytes.count(2)? {
-        let reason = reason_of(bytes.byte()?)?;
-        rejected.insert(reason, bytes.varint()?);
+    for _ in 0..bytes.read_count(2)? {
+        let reason = decode_reject_reason(bytes.read_byte()?)?;
+        rejected.insert(reason, bytes.read_varint()?);
     }
+
     Ok(ShardReport { incarnation, refs, written, rejections, rejected, ..ShardReport::default() })
 }
 
-fn put_totals(out: &mut WireEncoder, totals: &[RunningTotal]) {
-    out.varint(totals.len() as u64);
+fn encode_totals(out: &mut WireEncoder, totals: &[RunningTotal]) {
+    out.write_varint(totals.len() as u64);
     for total in totals {
-        out.varint(total.series.into());
-        out.zigzag(total.sample.timestamp);
-        out.float(0, total.sample.value.to_bits());
-        out.zigzag(total.start);
-        out.byte(total.histogram.is_some().into());
+        out.write_varint(total.series.into());
+        out.write_zigzag(total.sample.timestamp);
+        out.write_xor_float(0, total.sample.value.to_bits());
+        out.write_zigzag(total.start);
+        out.write_byte(total.histogram.is_some().into());
         if let Some(histogram) = &total.histogram {
-            out.histogram(histogram);
+            out.write_histogram(histogram);
         }
     }
 }
 
-fn take_totals(bytes: &mut WireDecoder<'_>) -> Result<Vec<RunningTotal>, Malformed> {
+fn decode_totals(bytes: &mut WireDecoder<'_>) -> Result<Vec<RunningTotal>, Malformed> {
     let mut totals = Vec::new();
-    for _ in 0..bytes.count(5)? {
+    for _ in 0..bytes.read_count(5)? {
         totals.push(RunningTotal {
-            series: bytes.small()?,
-            sample: Sample { timestamp: bytes.zigzag()?, value: f64::from_bits(bytes.float(0)?) },
-            start: bytes.zigzag()?,
-            histogram: if bytes.byte()? == 0 { None } else { Some(bytes.histogram()?) },
+            series: bytes.read_varint_u32()?,
+            sample: Sample {
+                timestamp: bytes.read_zigzag()?,
+                value: f64::from_bits(bytes.read_xor_float(0)?),
+            },
+            start: bytes.read_zigzag()?,
+            histogram: if bytes.read_byte()? == 0 { None } else { Some(bytes.read_histogram()?) },
         });
     }
     Ok(totals)
 }
 
-fn number_of(reason: RejectReason) -> u8 {
-    // Every reason stands in the table: a test goes through all of them by name.
+fn encode_reject_reason(reason: RejectReason) -> u8 {
+    // Every reason is in the table, which a test checks with an exhaustive match.
     REASONS.iter().position(|known| *known == reason).unwrap_or(REASONS.len()) as u8
 }
 
-fn reason_of(number: u8) -> Result<RejectReason, Malformed> {
+fn decode_reject_reason(number: u8) -> Result<RejectReason, Malformed> {
     REASONS.get(usize::from(number)).copied().ok_or(Malformed("unknown rejection reason"))
 }
 
@@ -195,9 +213,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reason_has_its_number() {
+    fn every_reject_reason_round_trips() {
         for (number, reason) in REASONS.into_iter().enumerate() {
-            // A new reason makes this match fail to compile: give it a place at the end of the table.
+            // A new reason makes this match fail to compile. Append it to the end of `REASONS`.
             match reason {
                 RejectReason::InvalidLabels
                 | RejectReason::LabelLimit
@@ -212,8 +230,8 @@ mod tests {
                 | RejectReason::ExemplarWithoutSeries
                 | RejectReason::ExemplarLabels => {}
             }
-            assert_eq!(usize::from(number_of(reason)), number);
-            assert_eq!(reason_of(number as u8), Ok(reason));
+            assert_eq!(usize::from(encode_reject_reason(reason)), number);
+            assert_eq!(decode_reject_reason(number as u8), Ok(reason));
         }
     }
 }

@@ -1,139 +1,156 @@
-//! Series of a select ⇄ bytes: records, several in a part; a long series continues in further records.
+//! Wire encoding of the series that a select returns. A response part holds several records, and a
+//! long series spans several records.
 //!
-//! A record: flags, labels (only where a series begins), how many samples, timestamps as differences of differences,
-//! floats against the one before, then start timestamps and histograms where there are some.
+//! A record holds: flags, labels (only in the first record of a series), the number of samples,
+//! delta-of-delta timestamps, floats relative to the previous float, then start timestamps and
+//! histograms if there are any.
 
 use model::seam::SeriesData;
 
-use super::batch::labels;
+use super::batch::decode_labels;
 use super::encoding::{Malformed, WireDecoder, WireEncoder};
 
-const BEGINS: u8 = 1;
-const ENDS: u8 = 2;
-const STARTS: u8 = 4;
-const HISTOGRAMS: u8 = 8;
+const FIRST_RECORD: u8 = 1;
+const LAST_RECORD: u8 = 2;
+const HAS_STARTS: u8 = 4;
+const HAS_HISTOGRAMS: u8 = 8;
 
-/// Samples in one record, at most: what bounds a part, whatever the length of a series.
-const RECORD: usize = 8192;
-/// Histograms in one record, at most.
-const RECORD_HISTOGRAMS: usize = 256;
+/// The maximum number of samples in a record. It bounds the size of a part regardless of the length
+/// of a series.
+const MAX_RECORD_SAMPLES: usize = 8192;
+/// The maximum number of histograms in a record.
+const MAX_RECORD_HISTOGRAMS: usize = 256;
 
-/// Appends a record of `data` from sample `from` on to `out`; where the next one begins, `None` at the end of the series.
+/// Appends one record of `data` to `out`, starting at sample `from`. Returns the first sample of
+/// the next record, or `None` at the end of the series.
 pub fn encode(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Option<usize> {
-    let mut to = data.stamps.len().min(from + RECORD);
-    let first = data.histograms.partition_point(|(at, _)| (*at as usize) < from);
+    let mut to = data.timestamps.len().min(from + MAX_RECORD_SAMPLES);
+    let first = data.histograms.partition_point(|(index, _)| (*index as usize) < from);
     let mut histograms = &data.histograms[first..];
-    if let Some((at, _)) = histograms.get(RECORD_HISTOGRAMS) {
-        to = to.min(*at as usize);
+    if let Some((index, _)) = histograms.get(MAX_RECORD_HISTOGRAMS) {
+        to = to.min(*index as usize);
     }
-    histograms = &histograms[..histograms.partition_point(|(at, _)| (*at as usize) < to)];
-    let ends = to == data.stamps.len();
+    histograms = &histograms[..histograms.partition_point(|(index, _)| (*index as usize) < to)];
+
+    let is_last = to == data.timestamps.len();
     let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-    let mut put = WireEncoder(std::mem::take(out));
-    put.byte(
-        flag(from == 0, BEGINS)
-            | flag(ends, ENDS)
-            | flag(!data.starts.is_empty(), STARTS)
-            | flag(!histograms.is_empty(), HISTOGRAMS),
+    let mut encoder = WireEncoder(std::mem::take(out));
+    encoder.write_byte(
+        flag(from == 0, FIRST_RECORD)
+            | flag(is_last, LAST_RECORD)
+            | flag(!data.starts.is_empty(), HAS_STARTS)
+            | flag(!histograms.is_empty(), HAS_HISTOGRAMS),
     );
     if from == 0 {
-        put.bytes(data.labels.as_bytes());
+        encoder.write_bytes(data.labels.as_bytes());
     }
-    put.varint((to - from) as u64);
-    let (mut stamp, mut step) = (0_i64, 0_i64);
-    for &next in &data.stamps[from..to] {
-        let difference = next.wrapping_sub(stamp);
-        put.zigzag(difference.wrapping_sub(step));
-        (stamp, step) = (next, difference);
+
+    encoder.write_varint((to - from) as u64);
+    let (mut timestamp, mut previous_delta) = (0_i64, 0_i64);
+    for &next in &data.timestamps[from..to] {
+        let delta = next.wrapping_sub(timestamp);
+        encoder.write_zigzag(delta.wrapping_sub(previous_delta));
+        (timestamp, previous_delta) = (next, delta);
     }
-    let mut before = 0;
-    for at in from..to {
-        // Where a histogram stands the float has no meaning; sources may leave it out.
-        let bits = data.values.get(at).map_or(0, |value| value.to_bits());
-        put.float(before, bits);
-        before = bits;
+
+    let mut previous = 0;
+    for index in from..to {
+        // The float of a histogram sample is meaningless, and sources may omit it.
+        let bits = data.values.get(index).map_or(0, |value| value.to_bits());
+        encoder.write_xor_float(previous, bits);
+        previous = bits;
     }
+
     if !data.starts.is_empty() {
-        let mut before = 0_i64;
-        for at in from..to {
-            let start = data.starts.get(at).copied().unwrap_or(0);
-            put.zigzag(start.wrapping_sub(before));
-            before = start;
+        let mut previous = 0_i64;
+        for index in from..to {
+            let start = data.starts.get(index).copied().unwrap_or(0);
+            encoder.write_zigzag(start.wrapping_sub(previous));
+            previous = start;
         }
     }
+
     if !histograms.is_empty() {
-        put.varint(histograms.len() as u64);
-        for (at, histogram) in histograms {
-            put.varint(u64::from(*at) - from as u64);
-            put.histogram(histogram);
+        encoder.write_varint(histograms.len() as u64);
+        for (index, histogram) in histograms {
+            encoder.write_varint(u64::from(*index) - from as u64);
+            encoder.write_histogram(histogram);
         }
     }
-    *out = put.0;
-    (!ends).then_some(to)
+
+    *out = encoder.0;
+    (!is_last).then_some(to)
 }
 
-/// Takes records off the front of `part` into `data` until the series ends (true) or the part does (false: the next
-/// part goes on with the same series). `within` tells whether `data` holds the beginning already.
-pub fn decode(part: &mut &[u8], within: bool, data: &mut SeriesData) -> Result<bool, Malformed> {
+/// Decodes records from the front of `part` into `data`. Returns `true` when the series is
+/// complete, or `false` when the part is exhausted and the series continues in the next part.
+/// `is_continuation` indicates that `data` already holds the start of the series.
+pub fn decode(part: &mut &[u8], is_continuation: bool, data: &mut SeriesData) -> Result<bool, Malformed> {
     let mut bytes = WireDecoder(part);
-    let mut within = within;
+    let mut is_continuation = is_continuation;
     while !bytes.is_empty() {
-        let flags = bytes.byte()?;
-        if flags & !(BEGINS | ENDS | STARTS | HISTOGRAMS) != 0 || (flags & BEGINS != 0) == within {
+        let flags = bytes.read_byte()?;
+        if flags & !(FIRST_RECORD | LAST_RECORD | HAS_STARTS | HAS_HISTOGRAMS) != 0
+            || (flags & FIRST_RECORD != 0) == is_continuation
+        {
             return Err(Malformed("a series record is out of order"));
         }
-        if flags & BEGINS != 0 {
+        if flags & FIRST_RECORD != 0 {
             data.clear();
-            data.labels = labels(bytes.bytes()?)?;
-            within = true;
+            data.labels = decode_labels(bytes.read_bytes()?)?;
+            is_continuation = true;
         }
-        record(&mut bytes, flags, data)?;
+
+        decode_record(&mut bytes, flags, data)?;
         *part = bytes.0;
-        if flags & ENDS != 0 {
+        if flags & LAST_RECORD != 0 {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn record(bytes: &mut WireDecoder<'_>, flags: u8, data: &mut SeriesData) -> Result<(), Malformed> {
-    let from = data.stamps.len();
-    let count = bytes.count(2)?;
-    let (mut stamp, mut step) = (0_i64, 0_i64);
-    data.stamps.reserve(count);
+fn decode_record(bytes: &mut WireDecoder<'_>, flags: u8, data: &mut SeriesData) -> Result<(), Malformed> {
+    let from = data.timestamps.len();
+    let count = bytes.read_count(2)?;
+    let (mut timestamp, mut delta) = (0_i64, 0_i64);
+    data.timestamps.reserve(count);
     for _ in 0..count {
-        step = step.wrapping_add(bytes.zigzag()?);
-        stamp = stamp.wrapping_add(step);
-        data.stamps.push(stamp);
+        delta = delta.wrapping_add(bytes.read_zigzag()?);
+        timestamp = timestamp.wrapping_add(delta);
+        data.timestamps.push(timestamp);
     }
-    let mut before = 0;
+
+    let mut previous = 0;
     data.values.reserve(count);
     for _ in 0..count {
-        before = bytes.float(before)?;
-        data.values.push(f64::from_bits(before));
+        previous = bytes.read_xor_float(previous)?;
+        data.values.push(f64::from_bits(previous));
     }
-    if flags & STARTS != 0 {
+
+    if flags & HAS_STARTS != 0 {
         if data.starts.len() != from {
             return Err(Malformed("start timestamps are missing in part of a series"));
         }
-        let mut before = 0_i64;
+        let mut previous = 0_i64;
         for _ in 0..count {
-            before = before.wrapping_add(bytes.zigzag()?);
-            data.starts.push(before);
+            previous = previous.wrapping_add(bytes.read_zigzag()?);
+            data.starts.push(previous);
         }
     } else if !data.starts.is_empty() {
         return Err(Malformed("start timestamps are missing in part of a series"));
     }
-    if flags & HISTOGRAMS != 0 {
-        let mut least = 0;
-        for _ in 0..bytes.count(2)? {
-            let at = bytes.varint()?;
-            if at < least || at >= count as u64 {
+
+    if flags & HAS_HISTOGRAMS != 0 {
+        let mut min_index = 0;
+        for _ in 0..bytes.read_count(2)? {
+            let index = bytes.read_varint()?;
+            if index < min_index || index >= count as u64 {
                 return Err(Malformed("a histogram has no matching sample"));
             }
-            least = at + 1;
-            let at = u32::try_from(from as u64 + at).map_err(|_| Malformed("a series is too long"))?;
-            data.histograms.push((at, bytes.histogram()?));
+            min_index = index + 1;
+            let index = u32::try_from(from as u64 + index).map_err(|_| Malformed("a series is too long"))?;
+            data.histograms.push((index, bytes.read_histogram()?));
         }
     }
     Ok(())

@@ -25,7 +25,7 @@ const CODES: [Code; 11] = [
     Code::Unimplemented,
 ];
 
-/// The message for `failure`.
+/// Converts `failure` to its protobuf message.
 pub(crate) fn to_wire(failure: &Failure) -> wire::Failure {
     let code = CODES.iter().position(|code| *code == failure.code).unwrap_or(0);
     let retry =
@@ -33,24 +33,25 @@ pub(crate) fn to_wire(failure: &Failure) -> wire::Failure {
     wire::Failure { code: code as u32, message: failure.message.clone(), retry_after_ms: retry }
 }
 
-/// The failure in a message; a code of a newer version counts as internal.
+/// Converts a protobuf message to a failure. An unknown code, sent by a newer node, counts as
+/// internal.
 pub(crate) fn from_wire(failure: wire::Failure) -> Failure {
     let code = CODES.get(failure.code as usize).copied().unwrap_or(Code::Internal);
     let retry_after = (failure.retry_after_ms != 0).then(|| Duration::from_millis(failure.retry_after_ms));
     Failure { code, message: failure.message, retry_after, http_status: None }
 }
 
-/// The bytes of `failure`.
+/// Encodes `failure` as protobuf bytes.
 pub fn encode(failure: &Failure) -> Vec<u8> {
     to_wire(failure).encode_to_vec()
 }
 
-/// Reads them back.
+/// Decodes a failure from the output of [`encode`].
 pub fn decode(bytes: &[u8]) -> Result<Failure, Malformed> {
     wire::Failure::decode(bytes).map(from_wire).map_err(|_| Malformed("not a failure"))
 }
 
-/// The status for `failure`.
+/// Converts `failure` to a gRPC status.
 pub(crate) fn to_status(failure: &Failure) -> Status {
     let code = match failure.code {
         Code::Invalid => tonic::Code::InvalidArgument,
@@ -64,17 +65,19 @@ pub(crate) fn to_status(failure: &Failure) -> Status {
         Code::Unimplemented => tonic::Code::Unimplemented,
         Code::Internal => tonic::Code::Internal,
     };
-    // Headers are small; the whole text is in the details too, which share their limit.
-    let mut short = failure.clone();
-    if short.message.len() > 4096 {
-        let cut = short.message.floor_char_boundary(4096);
-        short.message.truncate(cut);
+
+    // Truncate the message: gRPC headers are size-limited, and the details, which repeat the
+    // message, count towards the same limit.
+    let mut truncated = failure.clone();
+    if truncated.message.len() > 4096 {
+        let cut = truncated.message.floor_char_boundary(4096);
+        truncated.message.truncate(cut);
     }
-    Status::with_details(code, short.message.clone(), encode(&short).into())
+    Status::with_details(code, truncated.message.clone(), encode(&truncated).into())
 }
 
-/// The failure that a peer's service sent in a status; `None` when the status came from gRPC itself (a broken
-/// connection, a message over the limit).
+/// Returns the failure that a peer's service sent in `status`, or `None` if the status came from
+/// gRPC itself (a broken connection, an oversized message).
 pub(crate) fn from_status(status: &Status) -> Option<Failure> {
     if status.details().is_empty() {
         return None;
@@ -87,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_come_back_by_bytes_and_by_status() {
+    fn failures_round_trip_through_bytes_and_status() {
         for code in CODES {
             let failure = Failure {
                 code,
@@ -98,6 +101,7 @@ mod tests {
             assert_eq!(decode(&encode(&failure)), Ok(failure.clone()));
             assert_eq!(from_status(&to_status(&failure)), Some(failure));
         }
+
         assert_eq!(from_status(&Status::unavailable("h2")), None);
         let newer = wire::Failure { code: 99, message: "x".into(), retry_after_ms: 0 };
         assert_eq!(from_wire(newer), Failure::internal("x"));

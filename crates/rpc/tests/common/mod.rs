@@ -1,7 +1,7 @@
 //! A mock peer service, and nodes that serve it on loopback.
 
-#![allow(dead_code, reason = "each test file uses its part")]
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(dead_code, reason = "each test file uses only some of the helpers")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -19,47 +19,53 @@ use rpc::{
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
-/// Bytes of a part of the service's snapshots.
-pub(crate) const PART: usize = 1000;
-/// Parts in each.
-/// Bytes of the answer to the fragment `large`: more than a message may have.
-pub(crate) const LARGE: usize = 70 << 20;
-pub(crate) const PARTS: u64 = 20;
+/// The size of each part of the mock service's snapshots.
+pub(crate) const SNAPSHOT_PART_BYTES: usize = 1000;
+/// The size of the response to the fragment `large`, which exceeds the message size limit.
+pub(crate) const LARGE_RESPONSE_BYTES: usize = 70 << 20;
+/// The number of parts in each snapshot of the mock service.
+pub(crate) const SNAPSHOT_PARTS: u64 = 20;
 
-/// Answers so that callers can tell what arrived.
+/// A mock service whose responses show the caller which request arrived.
 #[derive(Default)]
-pub(crate) struct Echo {
-    /// Raft messages so far.
-    pub(crate) messages: AtomicU64,
-    /// Writes under way, and the most at a time.
-    pub(crate) writing: AtomicUsize,
-    /// Cancelled fragments.
-    pub(crate) cancelled: Arc<AtomicU64>,
-    /// What replicas hold.
+pub(crate) struct EchoService {
+    /// The number of Raft messages received.
+    pub(crate) raft_messages: AtomicU64,
+    /// The number of `sleep` fragments that have started.
+    pub(crate) started_fragments: AtomicUsize,
+    /// The number of `sleep` fragments that were cancelled.
+    pub(crate) cancelled_fragments: Arc<AtomicU64>,
+    /// The series that the replica of shard 1 holds.
     pub(crate) series: Option<Arc<MemorySource>>,
-    /// The node that was removed; 0 = none.
-    pub(crate) removed: AtomicU64,
+    /// The id of a node to treat as removed from the cluster, or 0 for none.
+    pub(crate) removed_node: AtomicU64,
 }
 
-struct Cancelled(Arc<AtomicU64>);
+struct CountOnDrop(Arc<AtomicU64>);
 
-impl Drop for Cancelled {
+impl Drop for CountOnDrop {
     fn drop(&mut self) {
         self.0.fetch_add(1, Ordering::SeqCst);
     }
 }
 
-impl PeerService for Echo {
-    fn admits(&self, from: NodeId, _entry: AdmissionKind) -> Result<(), Failure> {
-        if from.0 == self.removed.load(Ordering::SeqCst) {
+impl PeerService for EchoService {
+    fn check_admission(&self, from: NodeId, _kind: AdmissionKind) -> Result<(), Failure> {
+        if from.0 == self.removed_node.load(Ordering::SeqCst) {
             return Err(Failure::unavailable("it was removed", Duration::from_secs(1)));
         }
         Ok(())
     }
 
-    /// Answers caller, group and the message's length; `sleep` never answers.
-    fn raft(&self, from: NodeId, group: u64, message: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        self.messages.fetch_add(1, Ordering::SeqCst);
+    /// Responds with the caller, the group and the message length. The message `sleep` never gets a
+    /// response.
+    fn handle_raft_message(
+        &self,
+        from: NodeId,
+        group: u64,
+        message: Bytes,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        self.raft_messages.fetch_add(1, Ordering::SeqCst);
         Box::pin(async move {
             match &*message {
                 b"sleep" => std::future::pending().await,
@@ -69,13 +75,14 @@ impl PeerService for Echo {
         })
     }
 
-    /// Shard 1 is led here, shard 2 by node 77; others have a wrong owner.
-    fn write(
+    /// This node leads shard 1 and node 77 leads shard 2. Writes to other shards fail with unknown
+    /// refs.
+    fn write_batch(
         &self,
         _from: NodeId,
         shard: ShardId,
         batch: ShardBatch,
-        _limit: Duration,
+        _timeout: Duration,
     ) -> BoxFuture<'_, Result<ShardReport, ShardWriteError>> {
         Box::pin(async move {
             match shard.0 {
@@ -91,7 +98,7 @@ impl PeerService for Echo {
         })
     }
 
-    fn read_index(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
+    fn read_indexes(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
         let index = |shard: ShardId| match shard.0 {
             1 => Ok(LogIndex(1234)),
             2 => Err(ReadRejection::NotLeader(None)),
@@ -100,50 +107,57 @@ impl PeerService for Echo {
         Box::pin(async move { shards.into_iter().map(index).collect() })
     }
 
-    fn replica(
+    fn wait_for_replica(
         &self,
         shard: ShardId,
-        need: ReadRequirement,
+        requirement: ReadRequirement,
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
         Box::pin(async move {
-            match (&self.series, need) {
+            match (&self.series, requirement) {
                 (Some(series), ReadRequirement::Applied(LogIndex(7))) if shard.0 == 1 => {
                     Ok(Arc::clone(series) as _)
                 }
-                _ => Err(Failure::new(Code::NotFound, format!("shard {shard} at {need:?} is not here"))),
+                _ => {
+                    Err(Failure::new(Code::NotFound, format!("shard {shard} at {requirement:?} is not here")))
+                }
             }
         })
     }
 
-    /// Answers its bytes reversed, `large` with more than a message may hold; `sleep` never answers, and counts its end.
-    fn fragment(&self, _from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    /// Responds with the fragment's bytes reversed. `large` gets a response above the message size
+    /// limit. `sleep` never completes, and its cancellation is counted.
+    fn evaluate_fragment(&self, _from: NodeId, fragment: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             if &*fragment == b"sleep" {
-                let _cancelled = Cancelled(Arc::clone(&self.cancelled));
-                self.writing.fetch_add(1, Ordering::SeqCst);
+                let _cancelled = CountOnDrop(Arc::clone(&self.cancelled_fragments));
+                self.started_fragments.fetch_add(1, Ordering::SeqCst);
                 std::future::pending::<()>().await;
             }
             if &*fragment == b"large" {
-                return Ok((0..LARGE).map(|at| at as u8).collect());
+                return Ok((0..LARGE_RESPONSE_BYTES).map(|index| index as u8).collect());
             }
             Ok(fragment.iter().rev().copied().collect())
         })
     }
 
-    fn meta(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        let answer = format!("{} {}", from.node.0, String::from_utf8_lossy(&body));
-        Box::pin(async move { Ok(answer.into_bytes()) })
+    fn handle_meta_request(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        let response = format!("{} {}", from.node.0, String::from_utf8_lossy(&body));
+        Box::pin(async move { Ok(response.into_bytes()) })
     }
 
-    /// Numbered parts; `damaged` has three, then a failure.
-    fn snapshot(&self, _from: NodeId, what: Bytes) -> BoxFuture<'_, Result<SnapshotParts, Failure>> {
+    /// Produces numbered parts. The snapshot `damaged` fails after three parts.
+    fn open_snapshot(
+        &self,
+        _from: NodeId,
+        descriptor: Bytes,
+    ) -> BoxFuture<'_, Result<SnapshotParts, Failure>> {
         Box::pin(async move {
-            Ok(Box::new(move |give: &mut SnapshotPartSink<'_>| {
-                for number in 0..PARTS {
-                    if &*what == b"damaged" && number == 3 {
+            Ok(Box::new(move |send_part: &mut SnapshotPartSink<'_>| {
+                for number in 0..SNAPSHOT_PARTS {
+                    if &*descriptor == b"damaged" && number == 3 {
                         return Err(Failure::new(Code::Corrupt, "part 3 is damaged"));
                     }
-                    if !give(vec![number as u8; PART]) {
+                    if !send_part(vec![number as u8; SNAPSHOT_PART_BYTES]) {
                         break;
                     }
                 }
@@ -153,79 +167,80 @@ impl PeerService for Echo {
     }
 }
 
-/// A node that runs.
+/// A test node with a peer client and a server on loopback.
 pub(crate) struct Node {
-    pub(crate) me: LocalIdentity,
-    pub(crate) service: Arc<Echo>,
+    pub(crate) identity: LocalIdentity,
+    pub(crate) service: Arc<EchoService>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) address: String,
-    pub(crate) serving: Option<ServerHandle>,
+    pub(crate) server: Option<ServerHandle>,
     pub(crate) security: Security,
 }
 
-pub(crate) fn plain() -> Security {
+pub(crate) fn plaintext_security() -> Security {
     Security { secret: Secret::new(b"a secret of 16+ bytes").unwrap(), tls: None }
 }
 
-pub(crate) fn identity(node: u64) -> LocalIdentity {
+pub(crate) fn test_identity(node: u64) -> LocalIdentity {
     Arc::new(ArcSwap::from_pointee(Identity { cluster_name: "eu".into(), cluster_id: 9, node: NodeId(node) }))
 }
 
-pub(crate) fn runtimes() -> Runtimes {
+pub(crate) fn current_runtimes() -> Runtimes {
     Runtimes { raft: Handle::current(), data: Handle::current() }
 }
 
 impl Node {
-    pub(crate) async fn start(node: u64, security: Security, service: Echo) -> Self {
+    pub(crate) async fn start(node: u64, security: Security, service: EchoService) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (me, service) = (identity(node), Arc::new(service));
+        let (identity, service) = (test_identity(node), Arc::new(service));
         let peers = Peers::new(
-            Arc::clone(&me),
+            Arc::clone(&identity),
             security.clone(),
             PeersConfig::default(),
-            runtimes(),
+            current_runtimes(),
             Metrics::default(),
         );
-        let mut node = Self { me, service, peers, address, serving: None, security };
+
+        let mut node = Self { identity, service, peers, address, server: None, security };
         node.serve(listener);
         node
     }
 
     pub(crate) fn serve(&mut self, listener: TcpListener) {
-        let config = ServeConfig { handshake_limit: Duration::from_secs(2), ..ServeConfig::default() };
+        let config = ServeConfig { handshake_timeout: Duration::from_secs(2), ..ServeConfig::default() };
         self.address = listener.local_addr().unwrap().to_string();
-        self.serving = Some(rpc::serve(
+        self.server = Some(rpc::serve(
             listener,
             Arc::clone(&self.service) as _,
-            Arc::clone(&self.me),
+            Arc::clone(&self.identity),
             self.security.clone(),
             config,
-            runtimes(),
+            current_runtimes(),
             Metrics::default(),
         ));
     }
 
     pub(crate) fn id(&self) -> NodeId {
-        self.me.load().node
+        self.identity.load().node
     }
 
-    pub(crate) fn knows(&self, other: &Self) {
+    pub(crate) fn add_peer(&self, other: &Self) {
         self.peers.set_address(other.id(), &other.address);
     }
 }
 
-/// Two nodes, the first knows the second.
-pub(crate) async fn pair(security: Security, service: Echo) -> (Node, Node) {
-    let a = Node::start(1, security.clone(), Echo::default()).await;
+/// Starts two nodes and gives the first the address of the second.
+pub(crate) async fn start_node_pair(security: Security, service: EchoService) -> (Node, Node) {
+    let a = Node::start(1, security.clone(), EchoService::default()).await;
     let b = Node::start(2, security, service).await;
-    a.knows(&b);
+    a.add_peer(&b);
     (a, b)
 }
 
-pub(crate) fn series(of: usize) -> MemorySource {
+pub(crate) fn source_with_series(count: usize) -> MemorySource {
     let mut source = MemorySource::new();
-    for number in 0..of {
+    for number in 0..count {
         let labels =
             Labels::from_pairs([("__name__", "up"), ("instance", &format!("host-{number}"))]).unwrap();
         for minute in 0..60 {

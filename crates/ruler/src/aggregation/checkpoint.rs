@@ -1,4 +1,5 @@
-//! The stored state of an aggregation: how far it is, and a summary of the inputs behind its outputs.
+//! The stored state of an aggregation: its progress, and a summary of the inputs behind its
+//! outputs.
 //!
 //! The summary is a list of buckets that grow with their age. Reading a bucket's inputs again shows whether they have changed.
 
@@ -6,30 +7,32 @@ use model::seam::SeriesData;
 use model::{Failure, TimeRange};
 use serde_json::{Value, json};
 
-use super::sum::{rows_in, value_at};
+use super::sum::{rows_in_range, value_at};
 use super::{Aggregation, DAY};
 
-/// A bucket is at most this fraction of its age long.
+/// The minimum ratio of a bucket's age to its length.
 const AGE_PER_LENGTH: i64 = 4;
-/// Buckets stay within a day, which is the unit of retention, until they are this old. Then they stay within this period.
+/// Buckets do not span days, which are the unit of retention, until they are this old. Older ones
+/// do not span periods of this length.
 const LONG_PERIOD: i64 = 32 * DAY;
 
-/// Identifies a set of samples.
+/// The count and checksum of a set of samples, used to detect changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
-    /// Without staleness markers.
+    /// The number of samples, excluding staleness markers.
     pub(super) samples: u64,
-    /// Changes with the values too: those of an input that is another aggregation's output can be replaced.
+    /// Covers timestamps and values, because the values of an input can be replaced if it is
+    /// another aggregation's output.
     checksum: u32,
 }
 
 impl Tally {
-    pub(super) fn plus(self, other: Self) -> Self {
+    pub(super) fn merged_with(self, other: Self) -> Self {
         Self { samples: self.samples + other.samples, checksum: self.checksum.wrapping_add(other.checksum) }
     }
 }
 
-/// The tallies of ascending ranges.
+/// One tally per time range, in ascending order of time.
 #[derive(Clone, Debug)]
 pub(super) struct Tallies(pub(super) Vec<(TimeRange, Tally)>);
 
@@ -39,10 +42,10 @@ impl Tallies {
     }
 
     /// Adds the samples that `series` has in `within`.
-    pub(super) fn add(&mut self, series: &SeriesData, within: TimeRange) {
+    pub(super) fn add_series(&mut self, series: &SeriesData, within: TimeRange) {
         let mut position = 0;
-        for row in rows_in(series, within) {
-            let time = series.stamps[row];
+        for row in rows_in_range(series, within) {
+            let time = series.timestamps[row];
             while self.0.get(position).is_some_and(|(range, _)| range.until < time) {
                 position += 1;
             }
@@ -51,28 +54,30 @@ impl Tallies {
             };
             let value = value_at(series, row);
             let bits =
-                (value.magnitude().to_bits() ^ time.cast_unsigned()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            *tally =
-                tally.plus(Tally { samples: u64::from(!value.is_marker()), checksum: (bits >> 32) as u32 });
+                (value.value_or_count().to_bits() ^ time.cast_unsigned()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            *tally = tally.merged_with(Tally {
+                samples: u64::from(!value.is_stale_marker()),
+                checksum: (bits >> 32) as u32,
+            });
         }
     }
 
-    pub(super) fn samples(&self) -> u64 {
+    pub(super) fn total_samples(&self) -> u64 {
         self.0.iter().map(|(_, tally)| tally.samples).sum()
     }
 }
 
-/// The inputs of some whole intervals.
+/// A summary of the input samples in a range of whole intervals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Bucket {
     pub(super) range: TimeRange,
-    /// As they were last read.
+    /// The tally of the inputs when they were last read.
     pub(super) tally: Tally,
-    /// Samples that are neither aggregated nor reported as late.
+    /// The number of samples that are neither aggregated nor reported as late.
     unreported: u64,
-    /// The stored outputs may not be those of these inputs.
+    /// Whether the stored outputs may be out of date with these inputs.
     pub(super) is_dirty: bool,
-    /// Some inputs have no output, and computing the outputs again would not change that.
+    /// Whether some inputs have no output, and recomputing the outputs would not change that.
     pub(super) is_incomplete: bool,
 }
 
@@ -81,7 +86,8 @@ impl Bucket {
         Self { range, tally, unreported: 0, is_dirty: false, is_incomplete: false }
     }
 
-    /// Whether its inputs must not expire.
+    /// Returns whether some inputs are not reflected in stored outputs, and therefore must not
+    /// expire.
     pub(super) fn lacks_outputs(&self) -> bool {
         self.is_dirty || self.is_incomplete
     }
@@ -91,33 +97,35 @@ impl Bucket {
     }
 }
 
-/// Times are in ms, and are ends of intervals.
+/// The persistent state of an aggregation. Times are in ms and aligned to interval ends.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Checkpoint {
-    /// The entry's selectors and relabeling, for an entry that succeeds it.
+    /// The aggregation's selectors and relabeling, stored for its successor after an edit.
     pub(super) selectors: Vec<String>,
     pub(super) relabeling: Value,
-    /// The selectors of the entries that it succeeds, each with the time up to which that one has run.
-    pub(super) earlier: Vec<(String, i64)>,
-    /// Their relabeling where it was another, in the same form, newest first.
-    pub(super) earlier_relabeling: Vec<(Value, i64)>,
-    /// The outputs of those entries lack inputs up to this time.
+    /// The selectors of the predecessors, each with the time up to which that predecessor ran.
+    pub(super) predecessor_selectors: Vec<(String, i64)>,
+    /// The relabelings of the predecessors that differ from the current one, each with the time up
+    /// to which it applied, newest first.
+    pub(super) predecessor_relabeling: Vec<(Value, i64)>,
+    /// The outputs of the predecessors lack some inputs up to this time.
     pub(super) inherited_gap_until: i64,
-    /// The history ends here.
+    /// The time at which the history ends and regular aggregation starts.
     pub(super) start: i64,
-    /// How far the history is aggregated; `None` when it is complete.
+    /// The time up to which the history has been aggregated, or `None` once it is complete.
     pub(super) history_until: Option<i64>,
     /// The end of the last interval that has outputs.
-    pub(super) done: i64,
+    pub(super) aggregated_until: i64,
     /// Samples up to this time are too late, unless `settle` has been raised.
-    pub(super) settled: i64,
-    /// The outputs up to this time cannot be computed again: some of their inputs are gone or were another entry's.
-    pub(super) frozen: i64,
+    pub(super) settled_until: i64,
+    /// The outputs up to this time cannot be recomputed, because some of their inputs are deleted
+    /// or belonged to another aggregation.
+    pub(super) frozen_until: i64,
     /// The buckets up to this time were added for inputs that have not been read yet.
     pub(super) unread_until: i64,
-    /// How far back the first samples of a bucket depend on earlier ones.
+    /// How far back the first samples of a bucket can depend on earlier samples.
     pub(super) staleness_interval: i64,
-    /// Ascending.
+    /// The summaries of the inputs, oldest first.
     pub(super) buckets: Vec<Bucket>,
 }
 
@@ -128,17 +136,18 @@ impl Checkpoint {
             let flags = u8::from(bucket.is_dirty) | u8::from(bucket.is_incomplete) << 1;
             json!([until, until - after, samples, checksum, bucket.unreported, flags])
         };
+
         let record = json!({
             "selectors": self.selectors,
             "relabeling": self.relabeling,
-            "earlier_relabeling": self.earlier_relabeling,
-            "earlier": self.earlier,
+            "earlier_relabeling": self.predecessor_relabeling,
+            "earlier": self.predecessor_selectors,
             "inherited_gap_until": self.inherited_gap_until,
             "start": self.start,
             "history_until": self.history_until,
-            "done": self.done,
-            "settled": self.settled,
-            "frozen": self.frozen,
+            "done": self.aggregated_until,
+            "settled": self.settled_until,
+            "frozen": self.frozen_until,
             "unread_until": self.unread_until,
             "staleness_interval": self.staleness_interval,
             "buckets": Vec::from_iter(self.buckets.iter().map(bucket)),
@@ -159,18 +168,19 @@ impl Checkpoint {
                     is_dirty: flags & 1 != 0,
                     is_incomplete: flags & 2 != 0,
                 });
+
             Ok(Self {
                 selectors: serde_json::from_value(field("selectors"))?,
                 relabeling: field("relabeling"),
-                earlier_relabeling: serde_json::from_value::<Option<_>>(field("earlier_relabeling"))?
+                predecessor_relabeling: serde_json::from_value::<Option<_>>(field("earlier_relabeling"))?
                     .unwrap_or_default(),
-                earlier: serde_json::from_value(field("earlier"))?,
+                predecessor_selectors: serde_json::from_value(field("earlier"))?,
                 inherited_gap_until: serde_json::from_value(field("inherited_gap_until"))?,
                 start: serde_json::from_value(field("start"))?,
                 history_until: serde_json::from_value(field("history_until"))?,
-                done: serde_json::from_value(field("done"))?,
-                settled: serde_json::from_value(field("settled"))?,
-                frozen: serde_json::from_value(field("frozen"))?,
+                aggregated_until: serde_json::from_value(field("done"))?,
+                settled_until: serde_json::from_value(field("settled"))?,
+                frozen_until: serde_json::from_value(field("frozen"))?,
                 unread_until: serde_json::from_value(field("unread_until"))?,
                 staleness_interval: serde_json::from_value(field("staleness_interval"))?,
                 buckets: buckets.collect(),
@@ -179,27 +189,28 @@ impl Checkpoint {
         read().map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))
     }
 
-    pub(super) fn insert(&mut self, buckets: impl IntoIterator<Item = Bucket>) {
+    pub(super) fn insert_buckets(&mut self, buckets: impl IntoIterator<Item = Bucket>) {
         self.buckets.extend(buckets);
         self.buckets.sort_by_key(|bucket| bucket.range.after);
     }
 
-    /// The buckets that begin at or after `time`.
+    /// Returns the buckets that begin at or after `time`.
     pub(super) fn buckets_from(&mut self, time: i64) -> &mut [Bucket] {
         let first = self.buckets.partition_point(|bucket| bucket.range.after < time);
         &mut self.buckets[first..]
     }
 
-    /// Takes note of what the inputs of buckets are now.
-    pub(super) fn observe(&mut self, tallies: &[(TimeRange, Tally)]) {
+    /// Updates the buckets with freshly read tallies: marks changed buckets as dirty, and freezes
+    /// those that lost samples.
+    pub(super) fn update_tallies(&mut self, tallies: &[(TimeRange, Tally)]) {
         for (range, tally) in tallies {
             let Some(bucket) = self.buckets.iter_mut().find(|bucket| bucket.range == *range) else {
                 continue;
             };
             if tally.samples < bucket.tally.samples {
-                // Deleting inputs must not take them out of the outputs.
-                let dependent = (range.until + self.staleness_interval).min(self.settled);
-                self.frozen = self.frozen.max(range.until).max(dependent);
+                // Deleting inputs must not remove their contribution from the outputs.
+                let dependent = (range.until + self.staleness_interval).min(self.settled_until);
+                self.frozen_until = self.frozen_until.max(range.until).max(dependent);
                 if tally.samples == 0 {
                     *bucket = Bucket::new(*range, *tally);
                 }
@@ -211,30 +222,33 @@ impl Checkpoint {
         }
     }
 
-    /// Whether the outputs of a bucket still follow its inputs. `settle_bound` is the present less `settle`.
+    /// Returns whether the outputs of a bucket are still revised when its inputs change.
+    /// `settle_bound` is the current time minus `settle`.
     pub(super) fn is_revisable(&self, bucket: &Bucket, settle_bound: i64) -> bool {
         let has_base = self.history_until.is_none() || bucket.range.after >= self.start;
-        has_base && bucket.range.after >= self.frozen && bucket.range.until > self.settled.min(settle_bound)
+        has_base
+            && bucket.range.after >= self.frozen_until
+            && bucket.range.until > self.settled_until.min(settle_bound)
     }
 
-    /// From where the outputs have to be computed again.
-    pub(super) fn first_to_revise(&self, settle_bound: i64) -> Option<i64> {
+    /// Returns the time from which the outputs must be recomputed, if any.
+    pub(super) fn revision_start(&self, settle_bound: i64) -> Option<i64> {
         let first =
             self.buckets.iter().find(|bucket| bucket.is_dirty && self.is_revisable(bucket, settle_bound));
         first.map(|bucket| bucket.range.after)
     }
 
-    /// The samples that have come too late since the last call.
-    pub(super) fn take_late(&mut self, settle_bound: i64) -> u64 {
+    /// Returns the number of samples that have arrived too late since the last call.
+    pub(super) fn take_late_samples(&mut self, settle_bound: i64) -> u64 {
         let is_final: Vec<bool> =
             self.buckets.iter().map(|bucket| !self.is_revisable(bucket, settle_bound)).collect();
         let buckets = self.buckets.iter_mut().zip(is_final).filter(|(_, is_final)| *is_final);
         buckets.map(|(bucket, _)| std::mem::take(&mut bucket.unreported)).sum()
     }
 
-    /// Merges old buckets, and forgets the oldest ones once their inputs are gone.
-    pub(super) fn compact(&mut self) {
-        let (done, borders) = (self.done, [self.start, self.frozen]);
+    /// Merges old buckets, and drops the oldest ones once their inputs are gone.
+    pub(super) fn compact_buckets(&mut self) {
+        let (done, borders) = (self.aggregated_until, [self.start, self.frozen_until]);
         self.buckets.dedup_by(|newer, older| {
             let range = TimeRange { after: older.range.after, until: newer.range.until };
             let age = done - range.until;
@@ -246,14 +260,15 @@ impl Checkpoint {
                 && range.after.div_euclid(period) == (range.until - 1).div_euclid(period);
             if is_merged {
                 older.range = range;
-                older.tally = older.tally.plus(newer.tally);
+                older.tally = older.tally.merged_with(newer.tally);
                 older.unreported += newer.unreported;
             }
             is_merged
         });
 
         if self.history_until.is_none() && self.unread_until == 0 {
-            let is_gone = |bucket: &&Bucket| bucket.tally.samples == 0 && bucket.range.until <= self.settled;
+            let is_gone =
+                |bucket: &&Bucket| bucket.tally.samples == 0 && bucket.range.until <= self.settled_until;
             let gone = self.buckets.iter().take_while(is_gone).count();
             self.buckets.drain(..gone);
         }
@@ -261,13 +276,13 @@ impl Checkpoint {
 }
 
 impl Aggregation {
-    /// The ranges of new buckets for `range`, ascending, where the present is `now`.
+    /// Splits `range` into ascending bucket ranges whose length grows with their age at `now`.
     pub(super) fn bucket_ranges(&self, range: TimeRange, now: i64) -> Vec<TimeRange> {
         let mut ranges = Vec::new();
         let mut until = range.until;
         while until > range.after {
-            let by_age = self.align(until - (now - until) / AGE_PER_LENGTH);
-            let midnight = self.align((until - 1).div_euclid(DAY) * DAY);
+            let by_age = self.align_to_interval(until - (now - until) / AGE_PER_LENGTH);
+            let midnight = self.align_to_interval((until - 1).div_euclid(DAY) * DAY);
             let after = by_age.max(midnight).min(until - self.interval).max(range.after);
             ranges.push(TimeRange { after, until });
             until = after;

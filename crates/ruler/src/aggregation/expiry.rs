@@ -1,4 +1,5 @@
-//! Which inputs `keep_input_for` may delete: never the series of scrapes and rules, and only those whose outputs are stored.
+//! Decides which inputs `keep_input_for` may delete: only those whose outputs are stored, and never
+//! scrape reports or rule outputs.
 
 use std::collections::BTreeSet;
 
@@ -9,17 +10,21 @@ use promql::{Expr, ExprKind};
 
 use super::checkpoint::Checkpoint;
 use super::store::Store;
-use super::{Aggregation, DAY, exact_name, hash_of, may_overlap, output_name_pattern};
+use super::{Aggregation, DAY, exact_metric_name, hex_hash, may_overlap, output_name_pattern};
 use crate::Group;
 
 impl Aggregation {
-    /// The selectors of the series that `keep_input_for` applies to, unless a rule records them.
+    /// Returns the selectors of the series that `keep_input_for` applies to, unless a rule records
+    /// them.
     pub fn expiring_inputs(&self) -> Vec<Vec<Matcher>> {
         let reports = SCRAPE_REPORT_NAMES.join("|");
         let narrowed = |(_, matchers): &(String, Vec<Matcher>)| {
             // By convention only rules, here or in a sender, write names with a colon.
-            let recorded =
-                if exact_name(matchers).is_some() { output_name_pattern() } else { ".*:.*".to_owned() };
+            let recorded = if exact_metric_name(matchers).is_some() {
+                output_name_pattern()
+            } else {
+                ".*:.*".to_owned()
+            };
             let others = format!("{reports}|ALERTS|ALERTS_FOR_STATE|{recorded}");
             let narrowed =
                 [&matchers[..], &[Matcher::new(METRIC_NAME, MatchOp::NotRegex, others).ok()?]].concat();
@@ -28,17 +33,21 @@ impl Aggregation {
         self.selectors.iter().filter_map(narrowed).collect()
     }
 
-    /// Whether it may read or, under a name from relabeling, write a series that `matchers` select.
-    pub fn may_use(&self, matchers: &[Matcher]) -> bool {
-        !self.output_relabeling.is_empty() || self.inputs().iter().any(|own| may_overlap(own, matchers))
+    /// Returns whether the aggregation may read a series that `matchers` select, or write one
+    /// through output relabeling.
+    pub fn may_read_or_write(&self, matchers: &[Matcher]) -> bool {
+        !self.output_relabeling.is_empty()
+            || self.input_selectors().iter().any(|own| may_overlap(own, matchers))
     }
 
-    /// The key of its [`Watermark`] among those of rules in the coordination store.
+    /// Returns the key of the aggregation's [`Watermark`] in the ruler's part of the coordination
+    /// store.
     pub fn watermark_key(&self, tenant: &TenantId) -> String {
-        format!("watermarks/{}", hash_of(&format!("{tenant} {}", self.id())))
+        format!("watermarks/{}", hex_hash(&format!("{tenant} {}", self.id())))
     }
 
-    /// Publishes how far inputs may expire. `recorded` are the metrics that the tenant's rules write, and `relabeled` its own.
+    /// Publishes the time up to which inputs may expire. `recorded` are the metric names that the
+    /// tenant's rules write, and `relabeled` the names of this aggregation's relabeled outputs.
     pub(super) async fn publish_watermark(
         &self,
         store: &dyn Store,
@@ -48,6 +57,7 @@ impl Aggregation {
     ) -> Result<(), Failure> {
         let key = self.watermark_key(tenant);
         let stored = store.get(&key)?;
+
         // The output of a rule stays protected when the rule is removed.
         let mut watermark = stored.as_deref().and_then(Watermark::decode).unwrap_or_default();
         watermark.protected_names.extend(relabeled);
@@ -61,22 +71,24 @@ impl Aggregation {
             };
             watermark.protected_names.extend(recorded.iter().filter(may_expire).cloned());
         }
-        // The next sample of a counter needs its previous one.
-        let until = checkpoint.first_gap().unwrap_or(i64::MAX).min(checkpoint.settled)
-            - self.lookback().max(self.staleness_interval);
+
+        // The increase of a counter sample depends on the previous sample, which must therefore be
+        // kept.
+        let until = checkpoint.first_output_gap().unwrap_or(i64::MAX).min(checkpoint.settled_until)
+            - self.lookback_ms().max(self.staleness_interval);
         watermark.until = until.div_euclid(DAY) * DAY;
 
         let bytes = watermark.encode();
         if stored.as_ref() != Some(&bytes) {
-            store.change(key, stored, bytes).await?;
+            store.compare_and_set(key, stored, bytes).await?;
         }
         Ok(())
     }
 }
 
 impl Checkpoint {
-    /// The time from which some inputs have no stored output.
-    pub(super) fn first_gap(&self) -> Option<i64> {
+    /// Returns the earliest time from which some inputs have no stored output.
+    pub(super) fn first_output_gap(&self) -> Option<i64> {
         if self.history_until.is_some() {
             return Some(0);
         }
@@ -88,25 +100,26 @@ impl Checkpoint {
     }
 }
 
-/// Calls `each` with the selectors of an expression, and how far back each reads in ms.
-fn visit_selectors(expr: &Expr, outer: i64, each: &mut impl FnMut(&[Matcher], i64)) {
+/// Calls `visit` with each selector of an expression and how far back it reads, in ms.
+fn visit_selectors(expr: &Expr, outer_lookback: i64, visit: &mut impl FnMut(&[Matcher], i64)) {
     match &expr.kind {
         ExprKind::Selector(selector) => {
-            each(&selector.matchers, outer.saturating_add(selector.modifiers.offset_ms))
+            visit(&selector.matchers, outer_lookback.saturating_add(selector.modifiers.offset_ms))
         }
         ExprKind::Matrix(matrix) => {
-            let own = matrix.range_ms.saturating_add(matrix.selector.modifiers.offset_ms);
-            each(&matrix.selector.matchers, outer.saturating_add(own));
+            let lookback = matrix.range_ms.saturating_add(matrix.selector.modifiers.offset_ms);
+            visit(&matrix.selector.matchers, outer_lookback.saturating_add(lookback));
         }
         ExprKind::Subquery(subquery) => {
-            let own = subquery.range_ms.saturating_add(subquery.modifiers.offset_ms);
-            visit_selectors(&subquery.expr, outer.saturating_add(own), each);
+            let lookback = subquery.range_ms.saturating_add(subquery.modifiers.offset_ms);
+            visit_selectors(&subquery.expr, outer_lookback.saturating_add(lookback), visit);
         }
-        _ => expr.children().into_iter().for_each(|child| visit_selectors(child, outer, each)),
+        _ => expr.children().into_iter().for_each(|child| visit_selectors(child, outer_lookback, visit)),
     }
 }
 
-/// A warning for each rule that reads the inputs of an aggregation further back than they are kept.
+/// Returns a warning for each rule that reads the inputs of an aggregation further back than they
+/// are kept.
 pub fn retention_warnings(groups: &[Group]) -> Vec<String> {
     let mut warnings = Vec::new();
     for entry in groups {
@@ -120,10 +133,10 @@ pub fn retention_warnings(groups: &[Group]) -> Vec<String> {
 
         for (group, rule) in rules() {
             let mut furthest = 0;
-            visit_selectors(&rule.tree, group.query_offset, &mut |matchers, back| {
-                let is_recorded = exact_name(matchers).is_some_and(|name| recorded.contains(name));
+            visit_selectors(&rule.tree, group.query_offset, &mut |matchers, lookback| {
+                let is_recorded = exact_metric_name(matchers).is_some_and(|name| recorded.contains(name));
                 if !is_recorded && inputs.iter().any(|input| may_overlap(input, matchers)) {
-                    furthest = furthest.max(back);
+                    furthest = furthest.max(lookback);
                 }
             });
             if furthest > spec.keep_input_for {

@@ -1,4 +1,5 @@
-//! The time before an entry existed. Outputs that are stored for it stay as they are.
+//! Aggregates the history: the inputs from before an aggregation existed. Outputs that are already
+//! stored for that time are kept.
 
 use std::time::Duration;
 
@@ -7,47 +8,57 @@ use model::{Failure, TimeRange};
 use super::checkpoint::{Bucket, Tally};
 use super::evaluate::Evaluation;
 use super::fold::{InputFold, Partition};
-use super::outputs::{ForeignSpans, Purpose, has_stored};
+use super::outputs::{ForeignSpans, WritePurpose, has_stored_outputs};
 
 impl Evaluation<'_> {
-    /// Makes all of the past history if something unknown has written the outputs of a new entry, which must not replace them.
-    pub(super) async fn yield_to_stored_outputs(&mut self) -> Result<(), Failure> {
-        let (start, done) = (self.checkpoint.start, self.checkpoint.done);
-        if !self.checkpoint.earlier.is_empty() || start == done {
+    /// Treats the whole past as history if an unknown writer has stored the outputs of a new
+    /// aggregation, so that they are not replaced.
+    pub(super) async fn preserve_foreign_outputs(&mut self) -> Result<(), Failure> {
+        let (start, done) = (self.checkpoint.start, self.checkpoint.aggregated_until);
+        if !self.checkpoint.predecessor_selectors.is_empty() || start == done {
             return Ok(());
         }
+
         let last = TimeRange { after: done - self.spec.interval, until: done };
-        let Some(fold) = self.fold(last, Partition::ALL, Vec::new()).await? else { return Ok(()) };
-        if has_stored(self.store, self.spec, fold, TimeRange { after: start, until: done }).await? {
-            (self.checkpoint.start, self.checkpoint.settled, self.checkpoint.frozen) = (done, done, done);
+        let Some(fold) = self.fold_inputs(last, Partition::ALL, Vec::new()).await? else { return Ok(()) };
+        if has_stored_outputs(self.store, self.spec, fold, TimeRange { after: start, until: done }).await? {
+            (self.checkpoint.start, self.checkpoint.settled_until, self.checkpoint.frozen_until) =
+                (done, done, done);
             self.checkpoint.buckets.clear();
         }
         Ok(())
     }
 
-    /// Aggregates the inputs from before the entry existed, oldest first: one part, and more until the evaluation has
-    /// taken `slice`.
-    pub(super) async fn continue_history(&mut self, slice: Duration) -> Result<(), Failure> {
-        if self.checkpoint.history_until.is_none() || !self.spec.has_input_history(self.store, self.tenant)? {
+    /// Aggregates the inputs from before the aggregation existed, oldest first. Processes at least
+    /// one part, and continues until the evaluation has used up `time_budget`.
+    pub(super) async fn continue_history(&mut self, time_budget: Duration) -> Result<(), Failure> {
+        if self.checkpoint.history_until.is_none()
+            || !self.spec.is_upstream_history_complete(self.store, self.tenant)?
+        {
             return Ok(());
         }
+
         let start = self.checkpoint.start;
         let mut was_empty = self.checkpoint.history_until == Some(0);
         while let Some(done) = self.checkpoint.history_until {
             let mut after = done;
             if was_empty {
-                let day = self.store.first_day(self.inputs.own(), TimeRange { after, until: start }).await?;
-                after = day.map_or(start, |day| self.spec.align(day - 1).max(done));
+                let day = self
+                    .store
+                    .first_day_with_samples(self.inputs.own_selectors(), TimeRange { after, until: start })
+                    .await?;
+                after = day.map_or(start, |day| self.spec.align_to_interval(day - 1).max(done));
                 let skipped = TimeRange { after: if done == 0 { after } else { done }, until: after };
                 let ranges = self.spec.bucket_ranges(skipped, self.time);
-                self.checkpoint.insert(ranges.into_iter().map(|range| Bucket::new(range, Tally::default())));
+                self.checkpoint
+                    .insert_buckets(ranges.into_iter().map(|range| Bucket::new(range, Tally::default())));
                 self.checkpoint.history_until = Some(after);
             }
 
             if after < start {
-                let mut stride = self.memory.history_stride;
-                let fold = self.fold_next(TimeRange { after, until: start }, &mut stride, &[]).await;
-                self.memory.history_stride = stride;
+                let mut stride = self.cache.history_stride;
+                let fold = self.fold_next_part(TimeRange { after, until: start }, &mut stride, &[]).await;
+                self.cache.history_stride = stride;
                 let fold = fold?;
                 // A total may still continue into the next part.
                 was_empty = fold.groups.is_empty();
@@ -58,30 +69,31 @@ impl Evaluation<'_> {
 
             if self.checkpoint.history_until == Some(start) {
                 self.checkpoint.history_until = None;
-                self.memory.foreign_spans = ForeignSpans::new();
-                // The totals since then have started without it.
+                self.cache.foreign_spans = ForeignSpans::new();
+                // The totals after `start` were computed without the history, and must be revised.
                 self.checkpoint
                     .buckets_from(start)
                     .iter_mut()
                     .take(1)
                     .for_each(|bucket| bucket.is_dirty = true);
             }
-            self.checkpoint.compact();
-            self.save().await?;
-            if self.store.elapsed() > slice {
+
+            self.checkpoint.compact_buckets();
+            self.save_checkpoint().await?;
+            if self.store.elapsed() > time_budget {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Returns whether storage has accepted all outputs.
+    /// Writes the outputs of one part of the history. Returns whether storage accepted all of them.
     async fn write_history(&mut self, fold: InputFold) -> Result<bool, Failure> {
         let (range, tallies, is_unusable) = (fold.range, fold.tallies.0.clone(), fold.has_unusable_samples);
-        self.report.count_inputs(&fold);
-        let mut spans = std::mem::take(&mut self.memory.foreign_spans);
-        let written = self.write(fold, Purpose::History(&mut spans)).await;
-        self.memory.foreign_spans = spans;
+        self.report.record_input_stats(&fold);
+        let mut spans = std::mem::take(&mut self.cache.foreign_spans);
+        let written = self.write_outputs(fold, WritePurpose::History(&mut spans)).await;
+        self.cache.foreign_spans = spans;
         let written = written?;
         if written.rejection.is_some() {
             return Ok(false);
@@ -89,11 +101,11 @@ impl Evaluation<'_> {
 
         let checkpoint = &mut self.checkpoint;
         if written.kept_foreign {
-            checkpoint.frozen = checkpoint.frozen.max(checkpoint.start);
+            checkpoint.frozen_until = checkpoint.frozen_until.max(checkpoint.start);
         }
         let inherited_gap_until =
             if written.kept_foreign { checkpoint.inherited_gap_until } else { i64::MIN };
-        checkpoint.insert(tallies.into_iter().map(|(range, tally)| {
+        checkpoint.insert_buckets(tallies.into_iter().map(|(range, tally)| {
             let mut bucket = Bucket::new(range, tally);
             let lacks_inputs = written.left_out_series || range.after < inherited_gap_until;
             bucket.is_incomplete =

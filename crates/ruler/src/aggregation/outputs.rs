@@ -9,90 +9,92 @@ use model::{Failure, Labels, METRIC_NAME, TimeRange, stale_nan};
 
 use super::checkpoint::Checkpoint;
 use super::fold::{Cell, InputFold, OutputGroup};
-use super::store::{Store, WriteMode, off_runtime};
+use super::store::{Store, WriteMode, run_blocking};
 use super::sum::{Point, finite_samples, value_at};
-use super::{Aggregation, AggregationOutput as Output, DAY, SETTLED, matches_all};
+use super::{Aggregation, AggregationOutput as Output, DAY, SETTLED_SUFFIX, matches_all};
 use crate::sample::SampleValue::{self, Float};
 
-/// A total whose inputs return within this time continues where it was, ms.
+/// A total whose inputs return within this time continues from its last value, in ms.
 const RESUMES_WITHIN: i64 = 30 * DAY;
-/// The size of one write.
+/// The maximum number of series and of samples in one write.
 const MAX_SERIES: usize = 5_000;
 const MAX_SAMPLES: usize = 100_000;
 
-/// For each output series that the history has reached, the times at which another writer has stored it.
+/// For each output series that the history has reached, the time range in which another writer has
+/// stored samples.
 pub(super) type ForeignSpans = HashMap<Labels, Option<TimeRange>>;
 
-/// Why a range is computed, which decides what happens to the samples that it has already.
-pub(super) enum Purpose<'a> {
+/// The reason for computing a range, which decides what happens to outputs that are already stored.
+pub(super) enum WritePurpose<'a> {
     /// New intervals. Stored values are replaced only if they may be from an interrupted attempt.
     Append { may_replace: bool },
-    /// Intervals whose inputs have changed.
+    /// Intervals whose inputs have changed. Stored values are replaced.
     Revise,
-    /// Intervals before the entry existed. Stored values stay.
+    /// Intervals from before the aggregation existed. Stored values are kept.
     History(&'a mut ForeignSpans),
 }
 
-/// What came of writing the outputs of a range.
+/// The result of writing the outputs of a range.
 #[derive(Debug, Default)]
-pub(super) struct Written {
-    /// The samples that were sent to storage.
+pub(super) struct WriteOutcome {
+    /// The number of samples that were sent to storage.
     pub(super) samples: usize,
     pub(super) replaced_series: usize,
-    /// Why storage rejected some. Another attempt may succeed.
+    /// The reason why storage rejected some outputs. A retry may succeed.
     pub(super) rejection: Option<String>,
-    /// Why some cannot be stored.
+    /// The reason why some outputs cannot be stored at all.
     pub(super) conflict: Option<String>,
-    /// Whether the stored values of another writer were kept, and whether they lack some inputs.
+    /// Whether stored values of another writer were kept, and whether the kept values lack some
+    /// inputs.
     pub(super) kept_foreign: bool,
     pub(super) left_out_series: bool,
-    /// The names that relabeling has given outputs.
+    /// The metric names of the relabeled outputs.
     pub(super) relabeled_names: BTreeSet<String>,
 }
 
-/// One output series in the range of a fold.
-struct Computed {
+/// One computed output series in the range of a fold.
+struct ComputedSeries {
     labels: Labels,
     output: Output,
     has_added_series: bool,
     zero: Option<SampleValue>,
-    /// By interval: the value, or the increase of a total.
+    /// For each interval, the value, or the increase if the output is a total.
     values: Vec<Option<SampleValue>>,
-    /// By interval, for a total: whether it has recent inputs.
+    /// For each interval of a total, whether it has recent inputs.
     is_live: Vec<bool>,
 }
 
-/// How an output series is to be stored.
-struct Difference {
+/// The difference between a computed output series and the stored one.
+struct SeriesDiff {
     labels: Labels,
-    /// All its samples in the range.
+    /// All samples that the series should have in the range.
     samples: Vec<Point>,
-    /// Those of them at times without a stored sample.
+    /// The subset of `samples` at timestamps that have no stored sample.
     missing: Vec<Point>,
-    /// The first time at which another value or a staleness marker is stored.
+    /// The first timestamp at which a different value or a staleness marker is stored.
     differs_from: Option<i64>,
     replaces_value: bool,
-    /// Whether another writer's samples that it keeps lack some of its inputs.
+    /// Whether the kept samples of another writer lack some inputs of this series.
     lacks_inputs: bool,
 }
 
 fn stored_samples(series: &SeriesData) -> Option<Vec<Point>> {
-    Some((0..series.stamps.len()).map(|row| (series.stamps[row], value_at(series, row))).collect())
+    Some((0..series.timestamps.len()).map(|row| (series.timestamps[row], value_at(series, row))).collect())
 }
 
-fn span(series: &SeriesData) -> Option<TimeRange> {
-    let mut times = finite_samples(series, 0..series.stamps.len()).map(|(time, _)| time);
+fn finite_sample_span(series: &SeriesData) -> Option<TimeRange> {
+    let mut times = finite_samples(series, 0..series.timestamps.len()).map(|(time, _)| time);
     let first = times.next()?;
     Some(TimeRange::closed(first, times.next_back().unwrap_or(first)))
 }
 
-/// The nearest rank, as in VictoriaMetrics.
-fn quantile(sorted: &[f64], phi: f64) -> Option<SampleValue> {
+/// Returns the quantile `phi` by the nearest-rank method, as VictoriaMetrics does.
+fn nearest_rank_quantile(sorted: &[f64], phi: f64) -> Option<SampleValue> {
     let last = sorted.len().checked_sub(1)?;
     Some(Float(sorted[(phi * last as f64).round() as usize]))
 }
 
-fn value_of(output: Output, cell: &Cell, zero: Option<&SampleValue>) -> Option<SampleValue> {
+fn output_value(output: Output, cell: &Cell, zero: Option<&SampleValue>) -> Option<SampleValue> {
     match output {
         Output::RateAvg | Output::Avg => cell.sum.mean(),
         Output::Increase | Output::IncreasePrometheus => {
@@ -103,19 +105,24 @@ fn value_of(output: Output, cell: &Cell, zero: Option<&SampleValue>) -> Option<S
 }
 
 impl Aggregation {
-    fn computed_series(&self, range: TimeRange, labels: &Labels, mut group: OutputGroup) -> Vec<Computed> {
+    fn compute_group_series(
+        &self,
+        range: TimeRange,
+        labels: &Labels,
+        mut group: OutputGroup,
+    ) -> Vec<ComputedSeries> {
         group.floats.iter_mut().for_each(|floats| floats.sort_by(f64::total_cmp));
-        let mut all = Vec::new();
+        let mut computed = Vec::new();
         for (output, cells) in self.outputs.iter().zip(&group.cells) {
             let mut newest = group.newest_before;
             let is_live = (1..).zip(cells).filter(|_| output.is_total()).map(|(number, cell): (i64, _)| {
                 newest = newest.max(cell.newest);
-                newest.is_some_and(|newest| range.after + number * self.interval - newest < self.linger())
+                newest.is_some_and(|newest| range.after + number * self.interval - newest < self.linger_ms())
             });
             let is_live: Vec<bool> = is_live.collect();
 
             let mut add = |labels: &Labels, values: Vec<Option<SampleValue>>| {
-                all.extend(self.output_labels(labels, *output).map(|labels| Computed {
+                computed.extend(self.output_labels(labels, *output).map(|labels| ComputedSeries {
                     labels,
                     output: *output,
                     has_added_series: group.has_added_series,
@@ -126,51 +133,61 @@ impl Aggregation {
             };
             if *output == Output::Quantiles {
                 for phi in &self.quantiles {
-                    let values = group.floats.iter().map(|floats| quantile(floats, *phi));
-                    add(&labels.with("quantile", &phi.to_string()), values.collect());
+                    let values = group.floats.iter().map(|floats| nearest_rank_quantile(floats, *phi));
+                    add(&labels.with_label("quantile", &phi.to_string()), values.collect());
                 }
             } else {
-                add(labels, cells.iter().map(|cell| value_of(*output, cell, group.zero.as_ref())).collect());
+                add(
+                    labels,
+                    cells.iter().map(|cell| output_value(*output, cell, group.zero.as_ref())).collect(),
+                );
             }
         }
-        all
+        computed
     }
 
-    /// The output series of a fold. Before an edit of the relabeling, those that existed then have the values of that time.
-    fn all_computed_series(&self, mut fold: InputFold, written: &mut Written) -> Vec<Computed> {
+    /// Returns the output series of a fold. For the time before a relabeling edit, the series that
+    /// existed then get their values from the earlier relabeling.
+    fn compute_output_series(&self, mut fold: InputFold, written: &mut WriteOutcome) -> Vec<ComputedSeries> {
         let parts = std::mem::take(&mut fold.relabeled_parts);
-        let mut all = self.storable_series(fold, written);
+        let mut computed = self.storable_series(fold, written);
         for part in parts {
             let positions: HashMap<Labels, usize> =
-                all.iter().map(|series| series.labels.clone()).zip(0..).collect();
-            // The conflicts of a relabeling were reported while it was in force.
-            for earlier in Arc::clone(&part.spec).storable_series(part, &mut Written::default()) {
+                computed.iter().map(|series| series.labels.clone()).zip(0..).collect();
+            // The conflicts of an earlier relabeling were already reported while it applied.
+            for earlier in Arc::clone(&part.spec).storable_series(part, &mut WriteOutcome::default()) {
                 match positions.get(&earlier.labels) {
-                    Some(position) => written.left_out_series |= all[*position].begin_with(earlier),
-                    None => all.push(earlier),
+                    Some(position) => written.left_out_series |= computed[*position].replace_prefix(earlier),
+                    None => computed.push(earlier),
                 }
             }
         }
-        all
+        computed
     }
 
-    /// The output series of a fold under this relabeling, without those that cannot be stored.
-    fn storable_series(&self, fold: InputFold, written: &mut Written) -> Vec<Computed> {
+    /// Returns the output series of a fold under this aggregation's relabeling, except those with
+    /// conflicting labels.
+    fn storable_series(&self, fold: InputFold, written: &mut WriteOutcome) -> Vec<ComputedSeries> {
         let input_names: HashSet<String> =
             fold.groups.keys().map(|group| group.metric_name().to_owned()).collect();
         let groups = fold.groups.into_iter().filter(|(_, group)| group.is_own);
-        let mut all: Vec<Computed> =
-            groups.flat_map(|(labels, group)| self.computed_series(fold.range, &labels, group)).collect();
+        let mut computed: Vec<ComputedSeries> = groups
+            .flat_map(|(labels, group)| self.compute_group_series(fold.range, &labels, group))
+            .collect();
         if self.output_relabeling.is_empty() && self.quantiles.is_empty() {
-            return all;
+            return computed;
         }
 
         let mut seen = HashSet::new();
-        let repeated: HashSet<Labels> =
-            all.iter().map(|series| &series.labels).filter(|labels| !seen.insert(*labels)).cloned().collect();
-        let inputs = self.inputs();
-        all.retain(|Computed { labels, .. }| {
-            let problem = if repeated.contains(labels) {
+        let duplicates: HashSet<Labels> = computed
+            .iter()
+            .map(|series| &series.labels)
+            .filter(|labels| !seen.insert(*labels))
+            .cloned()
+            .collect();
+        let inputs = self.input_selectors();
+        computed.retain(|ComputedSeries { labels, .. }| {
+            let problem = if duplicates.contains(labels) {
                 "several outputs have the labels"
             } else if input_names.contains(labels.metric_name())
                 || inputs.iter().any(|matchers| matches_all(matchers, labels))
@@ -183,12 +200,12 @@ impl Aggregation {
             written.conflict.get_or_insert_with(|| format!("{problem} {labels:?}"));
             false
         });
-        all
+        computed
     }
 }
 
-/// Whether any output of `fold` has a stored sample in `range`.
-pub(super) async fn has_stored(
+/// Returns whether any output of `fold` has a stored sample in `range`.
+pub(super) async fn has_stored_outputs(
     store: &dyn Store,
     spec: &Arc<Aggregation>,
     fold: InputFold,
@@ -196,26 +213,27 @@ pub(super) async fn has_stored(
 ) -> Result<bool, Failure> {
     let spec = Arc::clone(spec);
     let labels = move || {
-        spec.all_computed_series(fold, &mut Written::default())
+        spec.compute_output_series(fold, &mut WriteOutcome::default())
             .into_iter()
             .map(|series| series.labels)
             .collect()
     };
-    Ok(!store.read(off_runtime(labels).await?, range, span).await?.is_empty())
+    Ok(!store.read_series(run_blocking(labels).await?, range, finite_sample_span).await?.is_empty())
 }
 
-/// What is stored of an output series.
-struct Stored {
-    /// From the end of the interval before the range.
+/// The stored data of an output series.
+struct StoredSeries {
+    /// The stored samples, starting at the end of the interval before the range.
     samples: Vec<Point>,
     /// The value of a total before the range.
     base: Option<SampleValue>,
-    foreign: Option<TimeRange>,
+    foreign_span: Option<TimeRange>,
 }
 
-impl Computed {
-    /// Takes its first intervals from `earlier`. Returns whether that leaves some of its inputs out.
-    fn begin_with(&mut self, earlier: Self) -> bool {
+impl ComputedSeries {
+    /// Replaces the first intervals with those of `earlier`. Returns whether that leaves out some
+    /// inputs of this series.
+    fn replace_prefix(&mut self, earlier: Self) -> bool {
         let mut differs = false;
         for (own, theirs) in self.values.iter_mut().zip(earlier.values) {
             differs |=
@@ -227,10 +245,16 @@ impl Computed {
         differs && self.has_added_series
     }
 
-    /// A total that changes continues to the end of the range if it `extends`, so that a query of the present finds it even
-    /// when all its senders lag.
-    fn compare(self, stored: Stored, (range, interval): (TimeRange, i64), extends: bool) -> Difference {
-        let mut difference = Difference {
+    /// Compares the series with its stored samples. With `extends`, a changed total is continued to
+    /// the end of the range, so that a query at the current time finds it even if all its senders
+    /// lag.
+    fn diff_with_stored(
+        self,
+        stored: StoredSeries,
+        (range, interval): (TimeRange, i64),
+        extends: bool,
+    ) -> SeriesDiff {
+        let mut difference = SeriesDiff {
             labels: self.labels,
             samples: Vec::new(),
             missing: Vec::new(),
@@ -238,47 +262,54 @@ impl Computed {
             replaces_value: false,
             lacks_inputs: false,
         };
+
         let hint = if self.output.is_total() { ResetHint::Unknown } else { ResetHint::Gauge };
         let mut total = stored.base;
-        let mut had_value =
-            stored.samples.first().is_some_and(|(time, value)| *time == range.after && !value.is_marker());
+        let mut had_value = stored
+            .samples
+            .first()
+            .is_some_and(|(time, value)| *time == range.after && !value.is_stale_marker());
         let mut rest = stored.samples.into_iter().skip_while(|(time, _)| *time <= range.after).peekable();
 
         for (position, value) in self.values.into_iter().enumerate() {
             let end = range.after + (position as i64 + 1) * interval;
             let in_interval = std::iter::from_fn(|| rest.next_if(|(time, _)| *time <= end)).last();
-            if stored.foreign.is_some_and(|span| span.after < end && end - interval < span.until) {
-                let theirs =
+            if stored.foreign_span.is_some_and(|span| span.after < end && end - interval < span.until) {
+                let foreign_value =
                     in_interval.as_ref().map(|(_, value)| value.clone()).filter(SampleValue::is_finite);
                 let base = total.as_ref().filter(|_| self.output.is_total());
-                let own = value.map(|value| base.and_then(|base| base.plus(&value)).unwrap_or(value));
-                let differs =
-                    own.is_some_and(|own| theirs.as_ref().is_none_or(|theirs| !own.is_close_to(theirs)));
+                let own_value =
+                    value.map(|value| base.and_then(|base| base.checked_add(&value)).unwrap_or(value));
+                let differs = own_value.is_some_and(|own_value| {
+                    foreign_value.as_ref().is_none_or(|foreign_value| !own_value.is_close_to(foreign_value))
+                });
                 difference.lacks_inputs |= differs && self.has_added_series;
-                total = theirs.or(total);
+                total = foreign_value.or(total);
                 had_value = false;
                 difference.samples.extend(in_interval);
                 continue;
             }
+
             let old = in_interval.filter(|(time, _)| *time == end).map(|(_, value)| value);
-            let old_value = old.clone().filter(|value| !value.is_marker());
+            let old_value = old.clone().filter(|value| !value.is_stale_marker());
 
             let new = if self.output.is_total() {
                 let is_live = self.is_live[position];
                 if let Some(zero) = self.zero.as_ref().filter(|_| is_live) {
-                    // It starts again if the inputs have changed their type.
+                    // The total restarts from zero if the inputs have changed their type.
                     total = total
-                        .filter(|total| value.is_none() || total.has_type_of(zero))
+                        .filter(|total| value.is_none() || total.has_same_type(zero))
                         .or_else(|| Some(zero.clone()));
                 }
-                total = total.map(|total| value.and_then(|increase| total.plus(&increase)).unwrap_or(total));
+                total = total
+                    .map(|total| value.and_then(|increase| total.checked_add(&increase)).unwrap_or(total));
                 let has_changed = difference.differs_from.is_some() || !difference.missing.is_empty();
                 total
                     .clone()
                     .filter(|_| is_live || old_value.is_some() || extends && has_changed)
                     .or(old_value.clone())
             } else if self.output == Output::SumLast {
-                // A staleness marker that arrives late takes a value away.
+                // A staleness marker that arrives late removes a stored value.
                 value
             } else {
                 value.or(old_value.clone())
@@ -291,7 +322,7 @@ impl Computed {
                     difference.samples.push((end, old));
                 }
                 (Some(new), old) => {
-                    let sample = (end, new.with_hint(hint));
+                    let sample = (end, new.with_reset_hint(hint));
                     match old {
                         Some(_) => difference.differs_from = difference.differs_from.or(Some(end)),
                         None => difference.missing.push(sample.clone()),
@@ -306,7 +337,8 @@ impl Computed {
                 }
                 (None, None) if had_value => {
                     difference.samples.push((end, Float(stale_nan())));
-                    // Storage drops a marker inside a series that has continued, so its absence is no reason to write.
+                    // Storage drops a staleness marker inside a series that has continued, so a
+                    // missing marker alone is no reason to write.
                     if !extends || !difference.missing.is_empty() {
                         difference.missing.push((end, Float(stale_nan())));
                     }
@@ -324,41 +356,47 @@ pub(super) struct OutputWriter<'a> {
     pub(super) store: &'a dyn Store,
     pub(super) spec: &'a Arc<Aggregation>,
     pub(super) checkpoint: &'a Checkpoint,
-    pub(super) purpose: Purpose<'a>,
+    pub(super) purpose: WritePurpose<'a>,
 }
 
 impl OutputWriter<'_> {
-    pub(super) async fn write(mut self, fold: InputFold) -> Result<Written, Failure> {
+    pub(super) async fn write(mut self, fold: InputFold) -> Result<WriteOutcome, Failure> {
         let (spec, range) = (Arc::clone(self.spec), fold.range);
-        let per_write = (MAX_SAMPLES / fold.intervals()).clamp(1, MAX_SERIES);
-        let (mut all, mut written) = off_runtime(move || {
-            let mut written = Written::default();
-            let mut all = spec.all_computed_series(fold, &mut written);
-            all.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
-            (all, written)
+        let series_per_write = (MAX_SAMPLES / fold.interval_count()).clamp(1, MAX_SERIES);
+        let (mut remaining, mut written) = run_blocking(move || {
+            let mut written = WriteOutcome::default();
+            let mut remaining = spec.compute_output_series(fold, &mut written);
+            remaining.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+            (remaining, written)
         })
         .await?;
 
-        while !all.is_empty() {
-            let computed = all.split_off(all.len().saturating_sub(per_write));
-            let stored = self.read_stored(&computed, range).await?;
-            let mut spans = stored.iter().filter_map(|stored| stored.foreign);
+        while !remaining.is_empty() {
+            let computed = remaining.split_off(remaining.len().saturating_sub(series_per_write));
+            let stored = self.read_stored_series(&computed, range).await?;
+            let mut spans = stored.iter().filter_map(|stored| stored.foreign_span);
             written.kept_foreign |= spans.any(|span| span.after < range.until && range.after < span.until);
 
-            let (grid, extends) = ((range, self.spec.interval), matches!(self.purpose, Purpose::Revise));
-            let compare = move |(series, stored): (Computed, Stored)| series.compare(stored, grid, extends);
+            let (grid, extends) = ((range, self.spec.interval), matches!(self.purpose, WritePurpose::Revise));
+            let compare = move |(series, stored): (ComputedSeries, StoredSeries)| {
+                series.diff_with_stored(stored, grid, extends)
+            };
             let differences =
-                off_runtime(move || computed.into_iter().zip(stored).map(compare).collect()).await?;
+                run_blocking(move || computed.into_iter().zip(stored).map(compare).collect()).await?;
             self.write_differences(differences, range, &mut written).await?;
         }
         Ok(written)
     }
 
-    async fn read_stored(&mut self, computed: &[Computed], range: TimeRange) -> Result<Vec<Stored>, Failure> {
+    async fn read_stored_series(
+        &mut self,
+        computed: &[ComputedSeries],
+        range: TimeRange,
+    ) -> Result<Vec<StoredSeries>, Failure> {
         let (store, start) = (self.store, self.checkpoint.start);
         let labels = || computed.iter().map(|series| series.labels.clone());
         let mut samples = store
-            .read(labels().collect(), TimeRange::closed(range.after, range.until), stored_samples)
+            .read_series(labels().collect(), TimeRange::closed(range.after, range.until), stored_samples)
             .await?;
 
         let mut bases: HashMap<Labels, SampleValue> = HashMap::new();
@@ -368,41 +406,53 @@ impl OutputWriter<'_> {
             let base = first.filter(|(time, value)| *time == range.after && value.is_finite());
             bases.extend(base.map(|(_, value)| (series.labels.clone(), value.clone())));
         }
+
         let idle = totals().filter(|series| series.zero.is_some() && !bases.contains_key(&series.labels));
         let idle = idle.map(|series| series.labels.clone()).collect();
-        // A history that is still growing would overtake a total that continued it.
+        // While the history is incomplete, a total must not continue from it: later parts of the
+        // history would exceed that total.
         let is_ahead_of_history = self.checkpoint.history_until.is_some() && range.after >= start;
         let oldest = if is_ahead_of_history { start } else { range.after - RESUMES_WITHIN };
-        let found = store.newest(idle, TimeRange::closed(oldest, range.after)).await?;
-        bases.extend(found.into_iter().map(|(labels, (_, value))| (labels, value)));
+        let latest = store.newest_samples(idle, TimeRange::closed(oldest, range.after)).await?;
+        bases.extend(latest.into_iter().map(|(labels, (_, value))| (labels, value)));
 
-        if range.after == start && !self.checkpoint.earlier.is_empty() {
-            // The totals of earlier versions lack the samples that were late at their time; their final parts do not.
-            let settled =
-                |labels: &Labels| labels.with(METRIC_NAME, &format!("{}{SETTLED}", labels.metric_name()));
-            let names = totals().map(|series| settled(&series.labels)).collect();
-            let mut found = store.newest(names, TimeRange::closed(start, start)).await?;
+        if range.after == start && !self.checkpoint.predecessor_selectors.is_empty() {
+            // Totals written by earlier versions lack late samples, but their settled parts include
+            // them.
+            let settled_labels = |labels: &Labels| {
+                labels.with_label(METRIC_NAME, &format!("{}{SETTLED_SUFFIX}", labels.metric_name()))
+            };
+            let names = totals().map(|series| settled_labels(&series.labels)).collect();
+            let mut latest = store.newest_samples(names, TimeRange::closed(start, start)).await?;
             for series in totals() {
                 bases.extend(
-                    found.remove(&settled(&series.labels)).map(|(_, value)| (series.labels.clone(), value)),
+                    latest
+                        .remove(&settled_labels(&series.labels))
+                        .map(|(_, value)| (series.labels.clone(), value)),
                 );
             }
         }
 
-        if let Purpose::History(spans) = &mut self.purpose {
+        if let WritePurpose::History(spans) = &mut self.purpose {
             let unknown: Vec<Labels> = labels().filter(|labels| !spans.contains_key(labels)).collect();
-            let mut found =
-                store.read(unknown.clone(), TimeRange { after: range.after, until: start }, span).await?;
+            let mut latest = store
+                .read_series(
+                    unknown.clone(),
+                    TimeRange { after: range.after, until: start },
+                    finite_sample_span,
+                )
+                .await?;
             spans.extend(unknown.into_iter().map(|labels| {
-                let span = found.remove(&labels);
+                let span = latest.remove(&labels);
                 (labels, span)
             }));
         }
-        let stored = |series: &Computed| Stored {
+
+        let stored = |series: &ComputedSeries| StoredSeries {
             samples: samples.remove(&series.labels).unwrap_or_default(),
             base: bases.remove(&series.labels),
-            foreign: match &self.purpose {
-                Purpose::History(spans) => spans.get(&series.labels).copied().flatten(),
+            foreign_span: match &self.purpose {
+                WritePurpose::History(spans) => spans.get(&series.labels).copied().flatten(),
                 _ => None,
             },
         };
@@ -411,14 +461,16 @@ impl OutputWriter<'_> {
 
     async fn write_differences(
         &self,
-        differences: Vec<Difference>,
+        differences: Vec<SeriesDiff>,
         range: TimeRange,
-        written: &mut Written,
+        written: &mut WriteOutcome,
     ) -> Result<(), Failure> {
         let (mut changed, mut added) = (Vec::new(), Vec::new());
         for difference in differences {
             written.left_out_series |= difference.lacks_inputs;
-            if difference.replaces_value && matches!(self.purpose, Purpose::Append { may_replace: false }) {
+            if difference.replaces_value
+                && matches!(self.purpose, WritePurpose::Append { may_replace: false })
+            {
                 let labels = difference.labels;
                 written.conflict.get_or_insert_with(|| {
                     format!("another entry, rule or sender writes the output {labels:?}")
@@ -430,18 +482,19 @@ impl OutputWriter<'_> {
             }
         }
 
-        let mode = if matches!(self.purpose, Purpose::Append { .. }) {
+        let mode = if matches!(self.purpose, WritePurpose::Append { .. }) {
             WriteMode::Append
         } else {
             WriteMode::Backfill
         };
         let mut writes = vec![(added, mode)];
+
         let first_changes = changed
             .iter()
             .flat_map(|series| [series.differs_from, series.missing.first().map(|(time, _)| *time)]);
         if let Some(from) = first_changes.flatten().min() {
             written.replaced_series += changed.len();
-            let tail = |mut series: Difference| {
+            let tail = |mut series: SeriesDiff| {
                 series.samples.retain(|(time, _)| *time >= from);
                 (series.labels, series.samples)
             };

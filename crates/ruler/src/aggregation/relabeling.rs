@@ -1,5 +1,5 @@
-//! An entry's relabeling as it is stored in a checkpoint. After an edit, samples that arrive for the time before it are
-//! still relabeled as they would have been then.
+//! Encodes the relabeling of an aggregation for its checkpoint. Samples that arrive after an edit,
+//! but have timestamps before it, are relabeled with the rules that applied at their time.
 
 use model::Failure;
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use super::Aggregation;
 
-/// Action, source labels, separator, regex, target label, replacement and modulus.
+/// A relabeling rule as stored: action, source labels, separator, regex, target label, replacement
+/// and modulus.
 type StoredRule = (String, Vec<String>, [String; 4], u64);
 
 fn encode_rule(rule: &Rule) -> Value {
@@ -18,28 +19,29 @@ fn encode_rule(rule: &Rule) -> Value {
 
 fn decode_rule(stored: StoredRule) -> Result<Rule, Failure> {
     let (action, source_labels, [separator, regex, target_label, replacement], modulus) = stored;
-    let action = Action::parse(&action).map_err(invalid)?;
+    let action = Action::parse(&action).map_err(invalid_relabeling)?;
     let config =
         RelabelConfig { source_labels, separator, regex, modulus, target_label, replacement, action };
-    Rule::new(config, NameScheme::Utf8).map_err(invalid)
+    Rule::new(config, NameScheme::Utf8).map_err(invalid_relabeling)
 }
 
-fn invalid(error: impl std::fmt::Display) -> Failure {
+fn invalid_relabeling(error: impl std::fmt::Display) -> Failure {
     Failure::internal(format!("invalid relabeling in a checkpoint: {error}"))
 }
 
 impl Aggregation {
-    /// All that decides to which output an input series belongs, apart from `by` and `without`.
+    /// Encodes the settings that map an input series to its output, apart from `by` and `without`.
     pub(super) fn encode_relabeling(&self) -> Value {
         let rules = [&self.input_relabeling, &self.output_relabeling]
             .map(|rules| Vec::from_iter(rules.iter().map(encode_rule)));
         json!([self.drop_input_labels, rules])
     }
 
-    /// This entry with the relabeling that [`Aggregation::encode_relabeling`] returned for another.
+    /// Returns a copy of this aggregation with a relabeling that [`Aggregation::encode_relabeling`]
+    /// has encoded.
     pub(super) fn with_relabeling(&self, encoded: &Value) -> Result<Self, Failure> {
         let (drop_input_labels, [input, output]): (Vec<String>, [Vec<StoredRule>; 2]) =
-            serde_json::from_value(encoded.clone()).map_err(invalid)?;
+            serde_json::from_value(encoded.clone()).map_err(invalid_relabeling)?;
         Ok(Self {
             drop_input_labels,
             input_relabeling: input.into_iter().map(decode_rule).collect::<Result<_, _>>()?,

@@ -1,5 +1,6 @@
-//! Finds the series that a new one continues under other labels: with labels added or removed, as by HA deduplication, or with
-//! another value of a label that its whole target shares, as an external label.
+//! Finds the old series that a new series continues under different labels. Labels may have been
+//! added or removed, as by HA deduplication, or a label that the whole target shares, such as an
+//! external label, may have a new value.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -9,15 +10,16 @@ use model::{Labels, METRIC_NAME};
 use super::first_sample::FirstSample;
 use super::sum::Point;
 
-/// The sets of label names per metric that are looked for.
+/// The maximum number of distinct sets of label names that are tracked per metric.
 const MAX_SHAPES: usize = 32;
-/// More new series than this are a counter that a new label has split, not the replicas of an HA pair.
+/// If more new series than this match an old one, a new label has split the counter; they are not
+/// the replicas of an HA pair.
 const MAX_REPLICAS: usize = 3;
 
-/// Sorted label names.
+/// The sorted label names of a series.
 type Shape = Vec<String>;
 
-fn shape_of(labels: &Labels) -> Shape {
+fn label_names(labels: &Labels) -> Shape {
     labels.iter().map(|(name, _)| name.to_owned()).collect()
 }
 
@@ -25,68 +27,78 @@ fn is_target_label(name: &str) -> bool {
     [METRIC_NAME, "job", "instance"].contains(&name)
 }
 
-/// The metric and the target of a series.
-pub(super) fn target_of(labels: &Labels) -> Labels {
-    labels.filtered(is_target_label)
+/// Returns the labels that identify the metric and the target of a series.
+pub(super) fn metric_and_target_labels(labels: &Labels) -> Labels {
+    labels.filter_by_name(is_target_label)
 }
 
-/// The first samples of one metric and shape.
+/// The first samples that share a metric name and a set of label names.
 struct Candidates {
     shape: Shape,
     positions: Vec<usize>,
-    /// The positions by some of their labels, for each set of these that was needed.
+    /// Indexes from label values to positions, built on demand for each subset of the label names.
     indexes: HashMap<Shape, HashMap<Labels, Vec<usize>>>,
 }
 
 impl Candidates {
-    /// Those that equal `labels` in the labels `common`.
-    fn matching(&mut self, firsts: &[FirstSample], labels: &Labels, common: Shape) -> &[usize] {
-        let key =
-            |labels: &Labels, common: &Shape| labels.filtered(|name| common.iter().any(|kept| kept == name));
-        let wanted = key(labels, &common);
+    /// Returns the positions of the candidates that equal `labels` in the `common` label names.
+    fn matching_positions(
+        &mut self,
+        first_samples: &[FirstSample],
+        labels: &Labels,
+        common: Shape,
+    ) -> &[usize] {
+        let key = |labels: &Labels, common: &Shape| {
+            labels.filter_by_name(|name| common.iter().any(|kept| kept == name))
+        };
+        let lookup_key = key(labels, &common);
         let index = self.indexes.entry(common).or_insert_with_key(|common| {
             let mut index: HashMap<Labels, Vec<usize>> = HashMap::new();
             for position in &self.positions {
-                index.entry(key(&firsts[*position].labels, common)).or_default().push(*position);
+                index.entry(key(&first_samples[*position].labels, common)).or_default().push(*position);
             }
             index
         });
-        index.get(&wanted).filter(|same| same.len() <= MAX_REPLICAS).map_or(&[], Vec::as_slice)
+        index.get(&lookup_key).filter(|same| same.len() <= MAX_REPLICAS).map_or(&[], Vec::as_slice)
     }
 }
 
 pub(super) struct RenamedSeries {
-    firsts: Vec<FirstSample>,
+    first_samples: Vec<FirstSample>,
     by_metric: HashMap<String, Vec<Candidates>>,
     /// Up to three values of each label of each target.
     values: HashMap<(Labels, String), BTreeSet<String>>,
-    /// A first sample, the label in which another series differs from it, and the last sample of that series.
+    /// Possible renames by a changed value: the position of a first sample, the label in which an
+    /// old series differs from it, and the last sample of that series.
     with_other_value: Vec<(usize, String, Point)>,
 }
 
 impl RenamedSeries {
-    pub(super) fn new(firsts: Vec<FirstSample>) -> Self {
+    pub(super) fn new(first_samples: Vec<FirstSample>) -> Self {
         let mut by_metric: HashMap<String, Vec<Candidates>> = HashMap::new();
-        for (position, first) in firsts.iter().enumerate().filter(|(_, first)| first.may_be_renamed()) {
-            let all = by_metric.entry(first.labels.metric_name().to_owned()).or_default();
-            let shape = shape_of(&first.labels);
-            if let Some(candidates) = all.iter_mut().find(|candidates| candidates.shape == shape) {
+        for (position, first) in first_samples.iter().enumerate().filter(|(_, first)| first.may_be_renamed())
+        {
+            let shapes = by_metric.entry(first.labels.metric_name().to_owned()).or_default();
+            let shape = label_names(&first.labels);
+            if let Some(candidates) = shapes.iter_mut().find(|candidates| candidates.shape == shape) {
                 candidates.positions.push(position);
-            } else if all.len() < MAX_SHAPES {
-                all.push(Candidates { shape, positions: vec![position], indexes: HashMap::new() });
+            } else if shapes.len() < MAX_SHAPES {
+                shapes.push(Candidates { shape, positions: vec![position], indexes: HashMap::new() });
             }
         }
-        Self { firsts, by_metric, values: HashMap::new(), with_other_value: Vec::new() }
+        Self { first_samples, by_metric, values: HashMap::new(), with_other_value: Vec::new() }
     }
 
-    /// Considers a series of the same metric and target as some first sample.
-    pub(super) fn offer(&mut self, series: &SeriesData) {
-        let (labels, shape) = (&series.labels, shape_of(&series.labels));
-        // Without an instance, one pod that follows another looks the same.
+    /// Checks whether a first sample of the same metric and target continues `series`.
+    pub(super) fn check_predecessor(&mut self, series: &SeriesData) {
+        let (labels, shape) = (&series.labels, label_names(&series.labels));
+        // Without an `instance` label, a changed value cannot be distinguished from one pod
+        // replacing another.
         let mut changeable: Vec<(&str, &str)> =
             labels.iter().filter(|(name, _)| !is_target_label(name)).collect();
         changeable.retain(|(name, value)| {
-            let values = self.values.entry((target_of(labels), (*name).to_owned())).or_default();
+            let values =
+                self.values.entry((metric_and_target_labels(labels), (*name).to_owned())).or_default();
             values.extend((values.len() < 3).then(|| (*value).to_owned()));
             values.len() < 3 && labels.get("instance").is_some()
         });
@@ -97,29 +109,33 @@ impl RenamedSeries {
             if shape == candidates.shape {
                 for (name, _) in &changeable {
                     let others = common.iter().filter(|other| other != name).cloned().collect();
-                    for position in candidates.matching(&self.firsts, labels, others) {
-                        let last = self.firsts[*position].last_sample_of(series);
+                    for position in candidates.matching_positions(&self.first_samples, labels, others) {
+                        let last = self.first_samples[*position].predecessor_in(series);
                         self.with_other_value.extend(last.map(|last| (*position, (*name).to_owned(), last)));
                     }
                 }
             } else if common.len() == shape.len().min(candidates.shape.len()) {
-                for position in candidates.matching(&self.firsts, labels, common) {
-                    if let Some(last) = self.firsts[*position].last_sample_of(series) {
-                        self.firsts[*position].continue_from(last);
+                for position in candidates.matching_positions(&self.first_samples, labels, common) {
+                    if let Some(last) = self.first_samples[*position].predecessor_in(series) {
+                        self.first_samples[*position].continue_from(last);
                     }
                 }
             }
         }
     }
 
-    pub(super) fn finish(mut self) -> Vec<FirstSample> {
+    pub(super) fn into_first_samples(mut self) -> Vec<FirstSample> {
         for (position, name, last) in self.with_other_value {
-            // With a third value the label tells series apart, and one of them has merely ended.
-            let first = &mut self.firsts[position];
-            if self.values.get(&(target_of(&first.labels), name)).is_some_and(|values| values.len() == 2) {
+            // A label with a third value distinguishes series, so the old series has merely ended.
+            let first = &mut self.first_samples[position];
+            if self
+                .values
+                .get(&(metric_and_target_labels(&first.labels), name))
+                .is_some_and(|values| values.len() == 2)
+            {
                 first.continue_from(last);
             }
         }
-        self.firsts
+        self.first_samples
     }
 }

@@ -1,4 +1,5 @@
-//! Runs an aggregation as a rule group: connects it to the cluster, and reports what it did.
+//! Runs an aggregation as a rule group: connects it to the cluster, and reports its metrics and
+//! health.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use model::time::format_rfc3339;
 use model::{Failure, Labels, Matcher, Sample, TimeRange};
 
 use super::checkpoint::Checkpoint;
-use super::evaluate::{Entry, Report, evaluate};
+use super::evaluate::{EvaluationTarget, Report, evaluate_aggregation};
 use super::store::{Store, WriteMode};
 use super::sum::Point;
 use super::{Aggregation, DAY};
@@ -16,50 +17,52 @@ use crate::group::{DueEvaluation, RunningGroup};
 use crate::sample::SampleValue;
 use crate::seam::SeriesVisitor;
 
-/// The cluster during one evaluation.
-struct Cluster<'a> {
+/// The [`Store`] that is backed by the cluster, for one evaluation.
+struct ClusterStore<'a> {
     group: &'a RunningGroup,
     due: tokio::sync::Mutex<DueEvaluation>,
     started: Duration,
 }
 
-impl Cluster<'_> {
-    /// A long evaluation gives way to a reload, a shutdown and another node.
+impl ClusterStore<'_> {
+    /// Fails if a long evaluation must stop because of a reload, a shutdown or a takeover by
+    /// another node.
     async fn check_ownership(&self) -> Result<(), Failure> {
         if self.group.stop.is_cancelled() && self.elapsed() > Duration::from_secs(1) {
             return Err(Failure::internal("the aggregation was stopped"));
         }
-        if !self.group.still_holds(&mut *self.due.lock().await).await {
-            return Err(replaced());
+        if !self.group.confirm_claim(&mut *self.due.lock().await).await {
+            return Err(taken_over_error());
         }
         Ok(())
     }
 }
 
-fn replaced() -> Failure {
+fn taken_over_error() -> Failure {
     Failure::internal("another node has continued the aggregation")
 }
 
-/// Why samples are not stored, unless they have expired or are there already.
-fn rejection(mut report: WriteReport) -> Option<String> {
+/// Returns the reason why samples were rejected, ignoring samples that are past retention or
+/// already stored.
+fn rejection_reason(mut report: WriteReport) -> Option<String> {
     report
         .examples
         .retain(|reason, _| ![RejectReason::TooOld, RejectReason::DuplicateTimestamp].contains(reason));
     report.examples.into_values().next().map(|example| format!("outputs were rejected: {example}"))
 }
 
-impl Store for Cluster<'_> {
-    fn scan(
+impl Store for ClusterStore<'_> {
+    fn scan_series(
         &self,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-        each: SeriesVisitor,
+        visit: SeriesVisitor,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         let (shared, tenant) = (&self.group.shared, &self.group.group.tenant);
         Box::pin(async move {
             self.check_ownership().await?;
-            let _permit = shared.places.request(tenant).granted().await;
-            shared.queries.scan(tenant, selectors, range, each).await
+            let _permit = shared.eval_permits.request_permit(tenant).wait_until_granted().await;
+            shared.queries.scan_series(tenant, selectors, range, visit).await
         })
     }
 
@@ -94,96 +97,99 @@ impl Store for Cluster<'_> {
         Box::pin(async move {
             self.check_ownership().await?;
             let reports = match mode {
-                WriteMode::Replace(range) => sink.replace(batch, range).await?,
+                WriteMode::Replace(range) => sink.replace_range(batch, range).await?,
                 WriteMode::Append | WriteMode::Backfill => vec![sink.write(batch).await?],
             };
-            Ok(reports.into_iter().find_map(rejection))
+            Ok(reports.into_iter().find_map(rejection_reason))
         })
     }
 
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure> {
-        self.group.shared.board.get(key)
+        self.group.shared.coordination.get(key)
     }
 
-    fn list(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        self.group.shared.board.read(prefix)
+    fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+        self.group.shared.coordination.list_prefix(prefix)
     }
 
-    fn change(
+    fn compare_and_set(
         &self,
         key: String,
-        before: Option<Vec<u8>>,
-        after: Vec<u8>,
+        expected: Option<Vec<u8>>,
+        new_value: Vec<u8>,
     ) -> BoxFuture<'_, Result<(), Failure>> {
-        let changed = self.group.shared.board.change(key, before, Some(after));
-        Box::pin(async move { changed.await?.then_some(()).ok_or_else(replaced) })
+        let changed = self.group.shared.coordination.compare_and_set(key, expected, Some(new_value));
+        Box::pin(async move { changed.await?.then_some(()).ok_or_else(taken_over_error) })
     }
 
     fn elapsed(&self) -> Duration {
-        self.group.shared.clock.monotonic().saturating_sub(self.started)
+        self.group.shared.clock.monotonic_time().saturating_sub(self.started)
     }
 }
 
 impl RunningGroup {
-    /// Returns the number of output samples.
-    pub(crate) async fn aggregate(&self, spec: &Arc<Aggregation>, due: DueEvaluation) -> usize {
-        let (shared, tenant, time) = (&self.shared, &self.group.tenant, due.slot - spec.delay);
-        let (started, at) = (shared.clock.monotonic(), shared.clock.now_ms());
+    /// Runs one evaluation of an aggregation. Returns the number of output samples.
+    pub(crate) async fn run_aggregation(&self, spec: &Arc<Aggregation>, due: DueEvaluation) -> usize {
+        let (shared, tenant, time) = (&self.shared, &self.group.tenant, due.eval_time - spec.delay);
+        let (started, started_ms) = (shared.clock.monotonic_time(), shared.clock.now_ms());
         shared.metrics.evaluations.get_or_create(&self.label).inc();
 
-        let cluster = Cluster { group: self, due: tokio::sync::Mutex::new(due), started };
-        let legacy_key = format!("aggregation/{:032x}", self.group.hash());
-        let entry = Entry { spec, tenant, legacy_key: &legacy_key };
+        let cluster = ClusterStore { group: self, due: tokio::sync::Mutex::new(due), started };
+        let legacy_key = format!("aggregation/{:032x}", self.group.id_hash());
+        let target = EvaluationTarget { spec, tenant, legacy_key: &legacy_key };
         let report = tokio::sync::Mutex::new(Report::default());
+
         let attempt = || async {
-            let (mut memory, mut report) = (self.aggregation.lock().await, report.lock().await);
-            let checkpoint = evaluate(&cluster, entry, time, &mut memory, &mut report).await?;
+            let (mut cache, mut report) = (self.aggregation_cache.lock().await, report.lock().await);
+            let checkpoint = evaluate_aggregation(&cluster, target, time, &mut cache, &mut report).await?;
             let recorded = shared.recorded_names.read().get(tenant).cloned().unwrap_or_default();
             let names = (&*recorded, std::mem::take(&mut report.relabeled_names));
             spec.publish_watermark(&cluster, tenant, &checkpoint, names).await?;
             Ok(checkpoint)
         };
-        let outcome = self.persist(due.until, None, || Box::pin(attempt())).await;
+        let outcome = self.retry_until_deadline(due.retry_until, None, || Box::pin(attempt())).await;
 
         let report = report.into_inner();
-        self.count(&report);
+        self.report_aggregation_stats(&report);
         if let Ok(checkpoint) = &outcome {
-            self.show_progress(spec, checkpoint, time);
+            self.report_aggregation_progress(spec, checkpoint, time);
         }
-        let error = outcome.err().map(|failure| failure.to_string()).or(report.problem);
-        self.report(0, at, cluster.elapsed(), due.slot, error.unwrap_or_default());
+        let error = outcome.err().map(|failure| failure.to_string()).or(report.output_error);
+        self.record_rule_health(0, started_ms, cluster.elapsed(), due.eval_time, error.unwrap_or_default());
         report.written_samples
     }
 
-    fn count(&self, report: &Report) {
+    fn report_aggregation_stats(&self, report: &Report) {
         let (metrics, group) = (&self.shared.metrics, &self.group.name);
-        metrics.late_inputs.get_or_create(&self.label).inc_by(report.late);
-        metrics.ignored_inputs.get_or_create(&self.label).inc_by(report.ignored);
+        metrics.late_inputs.get_or_create(&self.label).inc_by(report.late_samples);
+        metrics.ignored_inputs.get_or_create(&self.label).inc_by(report.ignored_samples);
         metrics.skipped_first_values.get_or_create(&self.label).inc_by(report.skipped_first_values);
         metrics.revised_outputs.get_or_create(&self.label).inc_by(report.revised_series as u64);
-        if report.late > 0 {
-            tracing::warn!(%group, samples = report.late, "input samples arrived too late for an aggregation; raise its settle to include them");
+
+        if report.late_samples > 0 {
+            tracing::warn!(%group, samples = report.late_samples, "input samples arrived too late for an aggregation; raise its settle to include them");
         }
-        if report.ignored > 0 {
-            tracing::warn!(%group, samples = report.ignored, "an aggregation ignored input samples that are not finite or have the wrong type");
+        if report.ignored_samples > 0 {
+            tracing::warn!(%group, samples = report.ignored_samples, "an aggregation ignored input samples that are not finite or have the wrong type");
         }
         if report.skipped_first_values > 0 {
             tracing::info!(%group, series = report.skipped_first_values, "an aggregation left out the first values of counters that seem older than their series");
         }
     }
 
-    fn show_progress(&self, spec: &Aggregation, checkpoint: &Checkpoint, time: i64) {
+    fn report_aggregation_progress(&self, spec: &Aggregation, checkpoint: &Checkpoint, time: i64) {
         let group = &self.group.name;
         if let Some(until) = checkpoint.history_until {
             tracing::info!(%group, until = %format_rfc3339(until), "aggregating the existing history");
         }
 
         let oldest = checkpoint.buckets.first().map_or(time, |bucket| bucket.range.after);
-        let gap = checkpoint.first_gap().filter(|_| spec.keep_input_for > 0).map(|gap| gap.max(oldest));
+        let gap =
+            checkpoint.first_output_gap().filter(|_| spec.keep_input_for > 0).map(|gap| gap.max(oldest));
         let days =
             gap.map_or(0, |gap| ((time - spec.keep_input_for).div_euclid(DAY) - gap.div_euclid(DAY)).max(0));
-        let before = self.shared.metrics.retained_days.get_or_create(&self.label).set(days);
-        if let Some(gap) = gap.filter(|_| days > before && checkpoint.history_until.is_none()) {
+        let previous_days = self.shared.metrics.retained_days.get_or_create(&self.label).set(days);
+        if let Some(gap) = gap.filter(|_| days > previous_days && checkpoint.history_until.is_none()) {
             tracing::warn!(%group, from = %format_rfc3339(gap), "inputs are kept beyond keep_input_for, because some of them have no stored output");
         }
     }

@@ -1,26 +1,31 @@
-//! The first checkpoint of an entry. An edit makes a new entry, which continues the outputs of the one before it.
+//! Builds the first checkpoint of an aggregation. An edit creates a new aggregation, which
+//! continues the outputs of its predecessor.
 
 use model::{Failure, Matcher, TenantId, TimeRange};
 use promql::ParseOptions;
 
 use super::checkpoint::{Bucket, Checkpoint, Tally};
 use super::store::Store;
-use super::{Aggregation, DAY, hash_of, may_overlap, without_outputs};
+use super::{Aggregation, DAY, exclude_outputs, hex_hash, may_overlap};
 
-/// The matchers of a selector in a checkpoint.
-pub(super) fn parse(selector: &str) -> Result<Vec<Matcher>, Failure> {
+/// Parses a selector that is stored in a checkpoint.
+pub(super) fn parse_stored_selector(selector: &str) -> Result<Vec<Matcher>, Failure> {
     let matchers = promql::parse_selector(selector, &ParseOptions::default());
     let invalid = |error| Failure::internal(format!("invalid selector in a checkpoint: {error}"));
-    Ok(without_outputs(&matchers.map_err(invalid)?))
+    Ok(exclude_outputs(&matchers.map_err(invalid)?))
 }
 
 fn key_prefix(tenant: &TenantId, suffix: &str) -> String {
-    format!("aggregations/{}/", hash_of(&format!("{tenant} {suffix}")))
+    format!("aggregations/{}/", hex_hash(&format!("{tenant} {suffix}")))
 }
 
 impl Aggregation {
-    /// Whether the entries whose outputs it reads have written their history.
-    pub(super) fn has_input_history(&self, store: &dyn Store, tenant: &TenantId) -> Result<bool, Failure> {
+    /// Returns whether all upstream aggregations have finished writing their history.
+    pub(super) fn is_upstream_history_complete(
+        &self,
+        store: &dyn Store,
+        tenant: &TenantId,
+    ) -> Result<bool, Failure> {
         for (suffix, id) in &self.upstream {
             let stored = store.get(&(key_prefix(tenant, suffix) + id))?;
             if stored
@@ -35,94 +40,112 @@ impl Aggregation {
         Ok(true)
     }
 
-    /// Shared by the checkpoints of all entries whose outputs may have the same names.
+    /// Returns the key prefix that is shared by the checkpoints of all aggregations whose outputs
+    /// may have the same names.
     fn key_prefix(&self, tenant: &TenantId) -> String {
-        key_prefix(tenant, &self.suffix())
+        key_prefix(tenant, &self.name_suffix())
     }
 
     pub(super) fn checkpoint_key(&self, tenant: &TenantId) -> String {
         self.key_prefix(tenant) + &self.id()
     }
 
-    /// The checkpoints of the entries that are no longer configured and may have written its outputs.
-    pub(super) fn predecessors(
+    /// Returns the checkpoints of the aggregations that are no longer configured and may have
+    /// written the same outputs.
+    pub(super) fn find_predecessors(
         &self,
         store: &dyn Store,
         tenant: &TenantId,
     ) -> Result<Vec<Checkpoint>, Failure> {
-        let (id, inputs) = (self.id(), self.inputs());
+        let (id, inputs) = (self.id(), self.input_selectors());
         let kept = |matchers: &[Matcher]| {
-            Vec::from_iter(matchers.iter().filter(|matcher| self.keeps(matcher.name())).cloned())
+            Vec::from_iter(matchers.iter().filter(|matcher| self.keeps_label(matcher.name())).cloned())
         };
-        let mut found = Vec::new();
-        for (key, bytes) in store.list(&self.key_prefix(tenant))? {
+
+        let mut predecessors = Vec::new();
+        for (key, bytes) in store.list_prefix(&self.key_prefix(tenant))? {
             if self.siblings.iter().chain([&id]).any(|configured| key.ends_with(configured)) {
                 continue;
             }
             let checkpoint = Checkpoint::decode(&bytes)?;
-            let selectors =
-                checkpoint.selectors.iter().map(|text| parse(text)).collect::<Result<Vec<_>, _>>()?;
+            let selectors = checkpoint
+                .selectors
+                .iter()
+                .map(|text| parse_stored_selector(text))
+                .collect::<Result<Vec<_>, _>>()?;
             if selectors.iter().any(|theirs| inputs.iter().any(|own| may_overlap(&kept(own), &kept(theirs))))
             {
-                found.push(checkpoint);
+                predecessors.push(checkpoint);
             }
         }
-        Ok(found)
+        Ok(predecessors)
     }
 
-    /// What stands for the checkpoint of an earlier version, which has only the time up to which the totals were final.
+    /// Converts the checkpoint of an earlier version, which holds only the time up to which the
+    /// totals were final.
     pub(super) fn legacy_predecessor(&self, bytes: &[u8], time: i64) -> Result<Checkpoint, Failure> {
         let (settled_until, _): (i64, serde_json::Value) = serde_json::from_slice(bytes)
             .map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))?;
         Ok(Checkpoint {
             selectors: self.selectors.iter().map(|(text, _)| text.clone()).collect(),
             relabeling: self.encode_relabeling(),
-            done: time - self.interval,
-            settled: time,
-            frozen: if self.has_totals() { self.align(settled_until) } else { 0 },
+            aggregated_until: time - self.interval,
+            settled_until: time,
+            frozen_until: if self.has_totals() { self.align_to_interval(settled_until) } else { 0 },
             ..Checkpoint::default()
         })
     }
 
-    /// The checkpoint before the first evaluation, which is at `time`.
+    /// Returns the initial checkpoint for an aggregation whose first evaluation is at `time`.
     pub(super) fn first_checkpoint(&self, predecessors: &[Checkpoint], time: i64) -> Checkpoint {
         let relabeling = self.encode_relabeling();
-        let done = predecessors.iter().map(|other| other.done).fold(time - self.interval, i64::max);
+        let done =
+            predecessors.iter().map(|other| other.aggregated_until).fold(time - self.interval, i64::max);
         let is_succeeded = |old: &Checkpoint| {
             let has_run_after = |new: &Checkpoint| {
-                old.selectors.iter().all(|text| new.earlier.iter().any(|(own, _)| own == text))
+                old.selectors.iter().all(|text| new.predecessor_selectors.iter().any(|(own, _)| own == text))
             };
-            predecessors.iter().any(|new| new.done > old.done && has_run_after(new))
+            predecessors.iter().any(|new| new.aggregated_until > old.aggregated_until && has_run_after(new))
         };
         let latest = || predecessors.iter().filter(|other| !is_succeeded(other));
 
-        // What they have not settled stays open, unless they ended long ago.
-        let bound = self.align(time - self.settle);
-        let open = latest().map(|other| other.settled).fold(bound, i64::min).max(self.align(bound - DAY));
-        // Outputs stay as they are unless one relabeling explains them all, which it may not where entries are merged.
+        // Intervals that the predecessors have not settled stay revisable, unless the predecessors
+        // ended long ago.
+        let bound = self.align_to_interval(time - self.settle);
+        let revisable_from = latest()
+            .map(|other| other.settled_until)
+            .fold(bound, i64::min)
+            .max(self.align_to_interval(bound - DAY));
+        // Outputs are frozen unless a single relabeling explains all of them, which may not be so
+        // when aggregations are merged.
         let is_explained = |other: &Checkpoint| {
             !other.relabeling.is_null() && latest().all(|third| third.relabeling == other.relabeling)
         };
-        let fixed = latest().map(|other| if is_explained(other) { other.frozen } else { other.done });
-        let start = fixed.fold(open, i64::max).min(done);
+        let frozen_times = latest()
+            .map(|other| if is_explained(other) { other.frozen_until } else { other.aggregated_until });
+        let start = frozen_times.fold(revisable_from, i64::max).min(done);
 
-        let mut earlier_relabeling = Vec::new();
-        if let Some(last) = latest().filter(|other| is_explained(other)).max_by_key(|other| other.done) {
-            earlier_relabeling.push((last.relabeling.clone(), last.done));
-            earlier_relabeling
-                .extend(last.earlier_relabeling.iter().filter(|(_, until)| *until > start).cloned());
+        let mut predecessor_relabeling = Vec::new();
+        if let Some(last) =
+            latest().filter(|other| is_explained(other)).max_by_key(|other| other.aggregated_until)
+        {
+            predecessor_relabeling.push((last.relabeling.clone(), last.aggregated_until));
+            predecessor_relabeling
+                .extend(last.predecessor_relabeling.iter().filter(|(_, until)| *until > start).cloned());
             if last.relabeling == relabeling {
-                earlier_relabeling.remove(0);
+                predecessor_relabeling.remove(0);
             }
         }
 
         let selectors = |other: &Checkpoint| {
-            let own = other.selectors.iter().map(|text| (text.clone(), other.done));
-            Vec::from_iter(own.chain(other.earlier.iter().filter(|(_, until)| *until > start).cloned()))
+            let own = other.selectors.iter().map(|text| (text.clone(), other.aggregated_until));
+            Vec::from_iter(
+                own.chain(other.predecessor_selectors.iter().filter(|(_, until)| *until > start).cloned()),
+            )
         };
-        let mut earlier: Vec<(String, i64)> = predecessors.iter().flat_map(selectors).collect();
-        earlier.sort_by(|a, b| b.cmp(a));
-        earlier.dedup_by(|older, newer| older.0 == newer.0);
+        let mut predecessor_selectors: Vec<(String, i64)> = predecessors.iter().flat_map(selectors).collect();
+        predecessor_selectors.sort_by(|a, b| b.cmp(a));
+        predecessor_selectors.dedup_by(|older, newer| older.0 == newer.0);
 
         let gaps = latest().flat_map(|other| {
             let buckets =
@@ -130,23 +153,25 @@ impl Aggregation {
             let unfinished = (other.history_until.is_some() && other.start < start).then_some(other.start);
             buckets.map(|bucket| bucket.range.until).chain(unfinished)
         });
+
         let ranges = self.bucket_ranges(TimeRange { after: start, until: done }, done);
         let dirty = |range| {
             let mut bucket = Bucket::new(range, Tally::default());
             bucket.is_dirty = true;
             bucket
         };
+
         Checkpoint {
             selectors: self.selectors.iter().map(|(text, _)| text.clone()).collect(),
             relabeling,
-            earlier,
-            earlier_relabeling,
+            predecessor_selectors,
+            predecessor_relabeling,
             inherited_gap_until: gaps.max().unwrap_or(0),
             start,
             history_until: Some(0),
-            done,
-            settled: start,
-            frozen: if predecessors.is_empty() { 0 } else { start },
+            aggregated_until: done,
+            settled_until: start,
+            frozen_until: if predecessors.is_empty() { 0 } else { start },
             unread_until: 0,
             staleness_interval: self.staleness_interval,
             buckets: ranges.into_iter().map(dirty).collect(),

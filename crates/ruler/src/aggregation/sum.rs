@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use engine::histograms::{combine, divided, is_reset};
+use engine::histograms::{add_or_subtract, divided, is_reset};
 use model::TimeRange;
 use model::histogram::ResetHint;
 use model::seam::SeriesData;
@@ -13,7 +13,7 @@ use crate::sample::SampleValue::{self, Float, Histogram};
 /// A timestamp in ms and a value.
 pub(super) type Point = (i64, SampleValue);
 
-/// The value in a row of a series, which may be a staleness marker.
+/// Returns the value in a row of a series, which may be a staleness marker.
 pub(super) fn value_at(series: &SeriesData, row: usize) -> SampleValue {
     match series.histograms.binary_search_by_key(&row, |(row, _)| *row as usize) {
         Ok(position) => Histogram(Arc::clone(&series.histograms[position].1)),
@@ -21,27 +21,28 @@ pub(super) fn value_at(series: &SeriesData, row: usize) -> SampleValue {
     }
 }
 
-/// The finite samples in some rows of a series.
+/// Returns the finite samples in the given rows of a series.
 pub(super) fn finite_samples(
     series: &SeriesData,
     rows: Range<usize>,
 ) -> impl DoubleEndedIterator<Item = Point> {
-    rows.map(|row| (series.stamps[row], value_at(series, row))).filter(|(_, value)| value.is_finite())
+    rows.map(|row| (series.timestamps[row], value_at(series, row))).filter(|(_, value)| value.is_finite())
 }
 
-/// The rows of a series in a range.
-pub(super) fn rows_in(series: &SeriesData, range: TimeRange) -> Range<usize> {
-    let up_to = |time: i64| series.stamps.partition_point(|at| *at <= time);
+/// Returns the rows of a series whose timestamps are in `range`.
+pub(super) fn rows_in_range(series: &SeriesData, range: TimeRange) -> Range<usize> {
+    let up_to = |time: i64| series.timestamps.partition_point(|at| *at <= time);
     up_to(range.after)..up_to(range.until.max(range.after))
 }
 
-/// Whether two sums differ by no more than the order of their terms explains.
+/// Returns whether two sums differ by no more than the rounding error from the order of their
+/// terms.
 fn is_close(a: f64, b: f64) -> bool {
     a == b || (a.fract() != 0.0 || b.fract() != 0.0) && (a - b).abs() <= 1e-13 * a.abs()
 }
 
 impl SampleValue {
-    /// Any other value would spoil a total for ever.
+    /// Returns whether the value is finite. NaN or infinity would corrupt a total permanently.
     pub(super) fn is_finite(&self) -> bool {
         match self {
             Float(value) => value.is_finite(),
@@ -49,34 +50,37 @@ impl SampleValue {
         }
     }
 
-    /// `None` for a float and a histogram, or histograms with exponential and with custom buckets.
-    pub(super) fn plus(&self, other: &Self) -> Option<Self> {
+    /// Adds two values. Returns `None` for a float and a histogram, or for histograms with
+    /// exponential and with custom buckets.
+    pub(super) fn checked_add(&self, other: &Self) -> Option<Self> {
         match (self, other) {
             (Float(a), Float(b)) => Some(Float(a + b)),
-            (Histogram(a), Histogram(b)) => Some(Histogram(Arc::new(combine(a, b, false).ok()?))),
+            (Histogram(a), Histogram(b)) => Some(Histogram(Arc::new(add_or_subtract(a, b, false).ok()?))),
             _ => None,
         }
     }
 
-    /// The increase of a counter since `previous`, which after a reset is its whole value.
+    /// Returns the increase of a counter since `previous`. After a reset, that is the whole value.
     pub(super) fn increase_since(&self, previous: &Self) -> Self {
         match (self, previous) {
             (Float(now), Float(before)) if now >= before => Float(now - before),
-            (Histogram(now), Histogram(before)) if !is_reset(now, before) => combine(now, before, true)
-                .map_or_else(|_| self.clone(), |increase| Histogram(Arc::new(increase))),
+            (Histogram(now), Histogram(before)) if !is_reset(now, before) => {
+                add_or_subtract(now, before, true)
+                    .map_or_else(|_| self.clone(), |increase| Histogram(Arc::new(increase)))
+            }
             _ => self.clone(),
         }
     }
 
-    pub(super) fn is_marker(&self) -> bool {
+    pub(super) fn is_stale_marker(&self) -> bool {
         match self {
             Float(value) => model::is_stale(*value),
             Histogram(histogram) => histogram.is_stale(),
         }
     }
 
-    /// Whether they can be added.
-    pub(super) fn has_type_of(&self, other: &Self) -> bool {
+    /// Returns whether the two values have compatible types, so that they can be added.
+    pub(super) fn has_same_type(&self, other: &Self) -> bool {
         match (self, other) {
             (Float(_), Float(_)) => true,
             (Histogram(a), Histogram(b)) => a.has_custom_buckets() == b.has_custom_buckets(),
@@ -84,8 +88,8 @@ impl SampleValue {
         }
     }
 
-    /// The float, or the number of observations.
-    pub(super) fn magnitude(&self) -> f64 {
+    /// Returns the value of a float, or the observation count of a histogram.
+    pub(super) fn value_or_count(&self) -> f64 {
         match self {
             Float(value) => *value,
             Histogram(histogram) => histogram.count,
@@ -100,14 +104,14 @@ impl SampleValue {
         }
     }
 
-    pub(super) fn divided(&self, divisor: f64) -> Self {
+    pub(super) fn divided_by(&self, divisor: f64) -> Self {
         match self {
             Float(value) => Float(value / divisor),
             Histogram(histogram) => Histogram(Arc::new(divided(histogram, divisor))),
         }
     }
 
-    pub(super) fn with_hint(mut self, hint: ResetHint) -> Self {
+    pub(super) fn with_reset_hint(mut self, hint: ResetHint) -> Self {
         if let Histogram(histogram) = &mut self {
             Arc::make_mut(histogram).reset_hint = hint;
         }
@@ -123,14 +127,16 @@ pub(super) struct ValueSum {
 }
 
 impl ValueSum {
-    /// A term of another type is left out; the caller has counted it.
-    pub(super) fn add(&mut self, term: &SampleValue) {
-        if let Some(sum) = self.value.as_ref().map_or_else(|| Some(term.clone()), |sum| sum.plus(term)) {
+    /// Adds a term to the sum. A term of another type is skipped; the caller has already counted it
+    /// as ignored.
+    pub(super) fn add_term(&mut self, term: &SampleValue) {
+        if let Some(sum) = self.value.as_ref().map_or_else(|| Some(term.clone()), |sum| sum.checked_add(term))
+        {
             (self.value, self.terms) = (Some(sum), self.terms + 1);
         }
     }
 
     pub(super) fn mean(&self) -> Option<SampleValue> {
-        self.value.as_ref().map(|sum| sum.divided(self.terms as f64))
+        self.value.as_ref().map(|sum| sum.divided_by(self.terms as f64))
     }
 }

@@ -1,4 +1,5 @@
-//! Reads the inputs of buckets again, a bounded amount per evaluation, so that the checkpoint learns of changes.
+//! Rereads the inputs of buckets, a bounded amount per evaluation, to detect changes and record
+//! them in the checkpoint.
 
 use std::sync::Arc;
 
@@ -6,20 +7,21 @@ use model::seam::SeriesData;
 use model::{Failure, TimeRange};
 
 use super::checkpoint::{Bucket, Checkpoint, Tallies, Tally};
-use super::fold::{Inputs, intersection};
+use super::fold::{Inputs, intersect_ranges};
 use super::store::{Store, Stride};
 
-/// What a read costs apart from its samples, in samples.
+/// The fixed cost of a read, expressed in samples.
 const READ_COST: i64 = 1_000;
 
-/// A cycle over the buckets of a zone, oldest first.
+/// A repeating pass over the buckets of a time range, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
-    /// The buckets up to this time are done in this cycle; `None` between cycles.
+    /// The time up to which buckets have been read in this cycle, or `None` between cycles.
     cursor: Option<i64>,
-    /// The part of a bucket that has been read: the bucket as it was, the end of the part, and its tally.
+    /// A partly read bucket: its state when the read began, the time up to which it is read, and
+    /// the tally so far.
     partial: Option<(Bucket, i64, Tally)>,
-    /// The samples that it may read before it pauses.
+    /// The number of samples that the sweep may read before it pauses.
     credit: i64,
     stride: Stride,
 }
@@ -29,27 +31,29 @@ impl Sweep {
         self.cursor.is_none()
     }
 
-    /// Unused credit does not add up.
-    pub(super) fn grant(&mut self, samples: i64) {
+    /// Allows the sweep to read `samples` more samples. Unused credit does not accumulate.
+    pub(super) fn grant_credit(&mut self, samples: i64) {
         self.credit = self.credit.min(0).saturating_add(samples);
     }
 
-    /// Begins a new cycle that does not pause.
-    pub(super) fn hurry(&mut self) {
+    /// Starts a new cycle with unlimited credit.
+    pub(super) fn restart_unthrottled(&mut self) {
         (self.cursor, self.partial, self.credit) = (None, None, i64::MAX);
     }
 
-    /// Continues with the buckets that end in `zone`, and returns whether the cycle is complete.
-    pub(super) async fn run(
+    /// Continues the cycle over the buckets that end in `sweep_range`. Returns whether the cycle is
+    /// complete.
+    pub(super) async fn continue_cycle(
         &mut self,
         store: &dyn Store,
         inputs: &Arc<Inputs>,
         checkpoint: &mut Checkpoint,
-        (zone, interval): (TimeRange, i64),
+        (sweep_range, interval): (TimeRange, i64),
     ) -> Result<bool, Failure> {
         loop {
-            let cursor = *self.cursor.get_or_insert(zone.after);
-            let is_due = |bucket: &&Bucket| bucket.range.until > cursor && zone.contains(bucket.range.until);
+            let cursor = *self.cursor.get_or_insert(sweep_range.after);
+            let is_due =
+                |bucket: &&Bucket| bucket.range.until > cursor && sweep_range.contains(bucket.range.until);
             let due: Vec<&Bucket> = checkpoint.buckets.iter().filter(is_due).collect();
             let Some(first) = due.first().copied() else {
                 self.cursor = None;
@@ -63,28 +67,28 @@ impl Sweep {
                 Some((bucket, until, tally)) if bucket == *first => (until, tally),
                 _ => (first.range.after, Tally::default()),
             };
-            let limit = after + self.stride.length(interval);
+            let limit = after + self.stride.aligned_length(interval);
             let whole = due.iter().map(|bucket| bucket.range).take_while(|range| range.until <= limit);
             let mut tallies = Tallies::new([first.range].into_iter().chain(whole.skip(1)));
             tallies.0[0].1 = so_far;
             let until = tallies.0.last().map_or(limit, |(range, _)| range.until.min(limit));
 
-            let read = TimeRange { after, until };
+            let read_range = TimeRange { after, until };
             let add = move |tallies: &mut Tallies, series: &SeriesData, period| {
-                tallies.add(series, intersection(read, period))
+                tallies.add_series(series, intersect_ranges(read_range, period))
             };
             let tallies = inputs
-                .fold(store, read, tallies, add)
+                .fold_series(store, read_range, tallies, add)
                 .await
-                .inspect_err(|_| self.stride.shrink(until - after))?;
-            let samples = tallies.samples() - so_far.samples;
-            self.stride.adapt(until - after, samples);
+                .inspect_err(|_| self.stride.shrink_after_failure(until - after))?;
+            let samples = tallies.total_samples() - so_far.samples;
+            self.stride.adapt_to_read(until - after, samples);
             self.credit -= READ_COST + samples.cast_signed();
 
             if until < first.range.until {
                 self.partial = Some((first.clone(), until, tallies.0[0].1));
             } else {
-                checkpoint.observe(&tallies.0);
+                checkpoint.update_tallies(&tallies.0);
                 self.cursor = Some(until);
             }
         }

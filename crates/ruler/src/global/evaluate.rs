@@ -1,4 +1,4 @@
-//! Evaluates one global rule at one evaluation time, without any effect yet.
+//! Evaluates one global rule at one evaluation time, without applying its effects.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +13,7 @@ use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::rule::Rule;
 use crate::sample::Sample;
 use crate::scope::RuleScope;
-use crate::step::{AlertState, Outcome, RuleState, VALID_PERIODS, without_result};
+use crate::step::{AlertState, Outcome, RuleState, VALID_PERIODS, outcome_without_result};
 use crate::templates::TemplateEnvironment;
 
 const RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -23,18 +23,21 @@ impl RunningGroup {
         &self,
         index: usize,
         due: DueEvaluation,
-        around: &TemplateEnvironment,
+        template_env: &TemplateEnvironment,
     ) -> RuleResult {
         let (shared, rule) = (&self.shared, &self.group.rules[index]);
-        let (started, at) = (shared.clock.monotonic(), shared.clock.now_ms());
+        let (started, started_ms) = (shared.clock.monotonic_time(), shared.clock.now_ms());
         shared.metrics.evaluations.get_or_create(&self.label).inc();
-        let mut before = self.rules[index].lock().0.clone();
-        let result = self.query_regions(rule, due, &mut before).await;
-        before.last_slot = due.slot;
+
+        let mut previous_state = self.rules[index].lock().0.clone();
+        let result = self.query_regions(rule, due, &mut previous_state).await;
+        previous_state.last_eval_time = due.eval_time;
 
         let outcome = match result {
             Ok((samples, coverage)) => {
-                let outcome = self.outcome(rule, &before, due, around, (&samples, Some(&coverage))).await;
+                let outcome = self
+                    .compute_outcome(rule, &previous_state, due, template_env, (&samples, Some(&coverage)))
+                    .await;
                 outcome.map(|outcome| (outcome, coverage))
             }
             Err(failure) => Err(failure.message),
@@ -44,29 +47,31 @@ impl RunningGroup {
                 outcome.state.coverage = coverage;
                 outcome
             }
-            Err(error) => self.failed_outcome(rule, before, due, error),
+            Err(error) => self.failed_outcome(rule, previous_state, due, error),
         };
 
         // An alert must not expire on arrival because its query took long.
         let period = self.group.interval.max(shared.settings.resend_delay);
-        for notice in outcome.notices.iter_mut().filter(|notice| notice.ends_at > notice.evaluated_at) {
-            notice.ends_at = notice.ends_at.max(shared.clock.now_ms() + (VALID_PERIODS - 1) * period);
+        for alert in outcome.alerts_to_send.iter_mut().filter(|alert| alert.ends_at > alert.evaluated_at) {
+            alert.ends_at = alert.ends_at.max(shared.clock.now_ms() + (VALID_PERIODS - 1) * period);
         }
-        let took = shared.clock.monotonic().saturating_sub(started);
+
+        let took = shared.clock.monotonic_time().saturating_sub(started);
         shared.metrics.duration.observe(took.as_secs_f64());
-        RuleResult { index, at, took, outcome: Ok(outcome) }
+        RuleResult { index, started_at: started_ms, duration: took, outcome: Ok(outcome) }
     }
 
-    /// The result of the rule's expression. Regions that have returned count as missing until they have caught up.
+    /// Evaluates the rule's expression over all regions. Recovered regions count as missing until
+    /// they have caught up.
     async fn query_regions(
         &self,
         rule: &Rule,
         due: DueEvaluation,
         state: &mut RuleState,
     ) -> Result<(Vec<Sample>, Coverage), Failure> {
-        let time = due.slot - self.group.query_offset;
+        let time = due.eval_time - self.group.query_offset;
         let is_strict = self.group.scope == RuleScope::Global;
-        let sources = self.shared.global_recordings.read().sources_of(&self.group, rule);
+        let sources = self.shared.global_recordings.read().resolve_sources(&self.group, rule);
         self.check_backlogs(&sources, state, time).await;
 
         let last_read = time - self.group.interval;
@@ -77,49 +82,51 @@ impl RunningGroup {
                 attempts.fetch_add(1, Ordering::Relaxed);
                 let (result, mut coverage) = self
                     .queries
-                    .instant_over_regions(&self.group.tenant, &rule.expr, time, &depends_on)
+                    .instant_query_over_regions(&self.group.tenant, &rule.expr, time, &depends_on)
                     .await;
-                sources.narrow(&mut coverage);
-                outages.lock().note(&coverage.unavailable, &(last_read..self.shared.clock.now_ms()));
+                sources.narrow_coverage(&mut coverage);
+                outages.lock().record_outage(&coverage.unavailable, &(last_read..self.shared.clock.now_ms()));
                 if is_strict && !coverage.unavailable.is_empty() {
                     return Err(Failure::unavailable(coverage.warnings, RETRY_AFTER));
                 }
                 Ok((result?, coverage))
             })
         };
-        let (samples, mut coverage) = self.persist(due.until, None, attempt).await?;
-        if attempts.into_inner() > 1 && self.is_in_outage(due.slot).await {
+
+        let (samples, mut coverage) = self.retry_until_deadline(due.retry_until, None, attempt).await?;
+        if attempts.into_inner() > 1 && self.is_in_ingestion_outage(due.eval_time).await {
             return Err(Failure::unavailable("ingestion was unavailable at this time", Duration::ZERO));
         }
 
-        self.note_unseen_outages(state, &coverage);
-        let lagging = state.outages.lagging(&sources, &coverage.regions, time);
-        if is_strict && let Some(region) = self.stalled_region(&sources, &state.outages, time).await {
+        self.record_unobserved_outages(state, &coverage);
+        let lagging = state.outages.lagging_regions(&sources, &coverage.regions, time);
+        if is_strict && let Some(region) = self.find_stalled_region(&sources, &state.outages, time).await {
             let message = format!("region {region} has returned, but has no new samples yet");
             return Err(Failure::unavailable(message, Duration::ZERO));
         }
+
         coverage.degraded.retain(|region| !lagging.contains(region));
         coverage.gaps.retain(|region| !lagging.contains(region));
         coverage.missing.extend(lagging);
         Ok((samples, coverage))
     }
 
-    /// Takes note of the outages since the rule's last evaluation that none of its queries has run into.
-    fn note_unseen_outages(&self, state: &mut RuleState, coverage: &Coverage) {
+    /// Records the outages since the rule's last evaluation that none of its queries encountered.
+    fn record_unobserved_outages(&self, state: &mut RuleState, coverage: &Coverage) {
         let evidence = state.alerts.values().filter_map(|alert| alert.evidence.as_ref());
-        let mut read: BTreeSet<&String> = evidence.flat_map(|evidence| &evidence.regions).collect();
-        read.extend(state.coverage.with_data.iter().chain(&coverage.with_data));
+        let mut read_regions: BTreeSet<&String> = evidence.flat_map(|evidence| &evidence.regions).collect();
+        read_regions.extend(state.coverage.with_data.iter().chain(&coverage.with_data));
 
         let own_outage = self.own_outage.lock().clone();
         for (region, time) in coverage.past_outages.iter().chain(coverage.own_region.iter().zip(&own_outage))
         {
-            if time.end > state.last_slot && state.last_slot > 0 && read.contains(region) {
-                state.outages.note([region], time);
+            if time.end > state.last_eval_time && state.last_eval_time > 0 && read_regions.contains(region) {
+                state.outages.record_outage([region], time);
             }
         }
     }
 
-    /// The alerts keep their state.
+    /// Returns the outcome of a failed evaluation, in which the alerts keep their state.
     fn failed_outcome(
         &self,
         rule: &Rule,
@@ -132,20 +139,23 @@ impl RunningGroup {
         let active = state.alerts.values().filter(|alert| alert.state != AlertState::Inactive);
         let is_explained = !state.outages.is_empty();
         for evidence in active.filter_map(|alert| alert.evidence.as_ref()).filter(|_| !is_explained) {
-            state.outages.note(&evidence.regions, &(evidence.at - self.group.query_offset..now));
+            state.outages.record_outage(&evidence.regions, &(evidence.at - self.group.query_offset..now));
         }
+
         state.coverage = Coverage::default();
-        without_result(&self.group, rule, state, self.evaluation_time(due, None), error)
+        outcome_without_result(&self.group, rule, state, self.evaluation_time(due, None), error)
     }
 }
 
 impl RuleState {
-    /// What the rule's last evaluation lacked, for the operator; empty if it was complete.
+    /// Describes for the operator which regions the rule's last evaluation lacked. Returns an empty
+    /// string if it was complete.
     pub(crate) fn describe_coverage(&self) -> String {
         let Coverage { regions, missing, .. } = &self.coverage;
         if missing.is_empty() {
             return String::new();
         }
+
         let (missing, seen): (Vec<&str>, Vec<&str>) =
             regions.iter().map(String::as_str).partition(|name| missing.contains(*name));
         let mut text = format!(

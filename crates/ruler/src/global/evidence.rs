@@ -1,5 +1,6 @@
-//! What an evaluation of a global rule saw, and what an alert rests on. An alert that is absent from a result has ended only if
-//! that result has every region that returned data while the alert held.
+//! Tracks which regions an evaluation of a global rule read, and which regions an alert depends on.
+//! An alert that is absent from a result resolves only if that result includes every region that
+//! returned data while the alert was active.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -11,26 +12,29 @@ use promql::{Expr, ExprKind};
 
 use crate::step::{Alert, AlertState};
 
-/// The regions behind one result.
+/// The regions that contributed to one query result, and those that are missing from it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Coverage {
-    /// All that are configured, sorted.
+    /// All configured regions, sorted.
     pub regions: Vec<String>,
-    /// The region label of their series. That of a copy is its original's, and a federation has none.
+    /// The region label on the series of each region. A copy of a region has the label of its
+    /// original, and a federation has none.
     pub labels: BTreeMap<String, String>,
-    /// The one that evaluates the rule.
+    /// The region that evaluates the rule.
     pub own_region: Option<String>,
-    /// The last time in which each was seen to be unavailable, ms, whether or not a rule read it then.
+    /// The last observed outage of each region, in ms, whether or not a rule queried the region
+    /// then.
     pub past_outages: BTreeMap<String, Range<i64>>,
-    /// Those that returned data.
+    /// The regions that returned data.
     pub with_data: BTreeSet<String>,
-    /// Those that failed.
+    /// The regions whose query failed.
     pub unavailable: BTreeSet<String>,
-    /// Those that responded, but warned of a partial result.
+    /// The regions that responded, but warned of a partial result.
     pub degraded: BTreeSet<String>,
-    /// Those that many older recorded samples lack, but not the newest.
+    /// The regions that are missing from many older recorded samples, but not from the newest ones.
     pub gaps: BTreeSet<String>,
-    /// All of these, those that the newest recorded samples lack, and those that have not caught up.
+    /// All incomplete regions: `unavailable`, `degraded` and `gaps`, those missing from the newest
+    /// recorded samples, and those that have not caught up.
     pub missing: BTreeSet<String>,
     /// The errors and warnings of the regions.
     pub warnings: String,
@@ -39,36 +43,40 @@ pub struct Coverage {
 /// The evaluation that last established the state of a global alert.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Evidence {
-    /// Its evaluation time, ms.
+    /// The evaluation time, in ms.
     pub at: i64,
-    /// The regions that have returned data while the alert held.
+    /// The regions that have returned data while the alert was active.
     pub regions: BTreeSet<String>,
-    /// Those of them that warned of a partial result every time. A store that always warns must not keep an alert firing.
+    /// The subset of `regions` that warned of a partial result every time. A store that always
+    /// warns must not keep an alert firing.
     pub degraded: BTreeSet<String>,
-    /// Its [`Coverage::gaps`]. An alert that holds in spite of them does not end because of them.
+    /// The [`Coverage::gaps`] of the evaluation. Gaps that already existed while the alert was
+    /// active do not prevent its resolution.
     pub gaps: BTreeSet<String>,
-    /// The regions that it lacked.
+    /// The regions that were missing from the evaluation.
     pub missing: BTreeSet<String>,
     /// False once a later evaluation has failed or lacked one of `regions`.
     pub is_current: bool,
 }
 
 impl Coverage {
-    /// The mark of samples that are recorded from this result.
-    pub(crate) fn mask(&self) -> RegionMask {
-        // Gaps would otherwise be passed on for as long as each rule of a chain looks back.
-        RegionMask::of(self.missing.difference(&self.gaps))
+    /// Returns the mask of missing regions that is stored with the samples recorded from this
+    /// result.
+    pub(crate) fn missing_region_mask(&self) -> RegionMask {
+        // Gaps are excluded, or they would propagate for as long as each rule of a chain looks
+        // back.
+        RegionMask::from_names(self.missing.difference(&self.gaps))
     }
 
-    /// The evidence for an element with `labels` of what `expr` returned at `slot`.
-    pub(crate) fn evidence_for(&self, expr: &Expr, labels: &Labels, slot: i64) -> Evidence {
-        let only = labels
+    /// Returns the evidence for the sample with `labels` that `expr` returned at `eval_time`.
+    pub(crate) fn evidence_for_sample(&self, expr: &Expr, labels: &Labels, eval_time: i64) -> Evidence {
+        let sole_region = labels
             .get(REGION_LABEL)
-            .filter(|region| self.with_data.contains(*region) && keeps_regions_apart(expr));
-        let regions = only.map_or_else(|| self.with_data.clone(), |region| [region.to_owned()].into());
+            .filter(|region| self.with_data.contains(*region) && is_computed_per_region(expr));
+        let regions = sole_region.map_or_else(|| self.with_data.clone(), |region| [region.to_owned()].into());
         let degraded = self.degraded.intersection(&regions).cloned().collect();
         Evidence {
-            at: slot,
+            at: eval_time,
             regions,
             degraded,
             gaps: self.gaps.clone(),
@@ -79,44 +87,53 @@ impl Coverage {
 }
 
 impl Alert {
-    /// Takes note that its expression holds again.
-    pub(crate) fn confirm(&mut self, mut evidence: Evidence) {
+    /// Records that the alert's condition is still true, and merges the new evidence with the old.
+    pub(crate) fn confirm_with_evidence(&mut self, mut evidence: Evidence) {
         match &self.evidence {
-            Some(known) => {
-                evidence
-                    .degraded
-                    .retain(|region| known.degraded.contains(region) || !known.regions.contains(region));
-                evidence.degraded.extend(known.degraded.difference(&evidence.regions).cloned());
-                evidence.regions.extend(known.regions.iter().cloned());
+            Some(previous) => {
+                evidence.degraded.retain(|region| {
+                    previous.degraded.contains(region) || !previous.regions.contains(region)
+                });
+                evidence.degraded.extend(previous.degraded.difference(&evidence.regions).cloned());
+                evidence.regions.extend(previous.regions.iter().cloned());
             }
-            // It fired in an earlier version, perhaps on what is missing now.
+            // An alert without evidence fired in an earlier version, perhaps on regions that are
+            // missing now.
             None if self.state == AlertState::Firing => evidence.regions.extend(evidence.missing.clone()),
             None => {}
         }
-        if self.evidence.as_ref().is_none_or(|known| !known.is_current || known.regions != evidence.regions) {
+
+        if self
+            .evidence
+            .as_ref()
+            .is_none_or(|previous| !previous.is_current || previous.regions != evidence.regions)
+        {
             self.last_sent_at = None;
         }
         self.evidence = Some(evidence);
     }
 
-    /// Takes note that it is absent from a result, and returns whether that result has all the regions that it rests on.
-    pub(crate) fn accept_absence(&mut self, coverage: &Coverage, slot: i64) -> bool {
+    /// Records that the alert is absent from a result. Returns whether that result includes all
+    /// regions that the alert depends on.
+    pub(crate) fn accept_absence(&mut self, coverage: &Coverage, eval_time: i64) -> bool {
         let unknown = || Evidence { regions: coverage.missing.clone(), ..Evidence::default() };
-        let known = self.evidence.clone().unwrap_or_else(unknown);
+        let previous = self.evidence.clone().unwrap_or_else(unknown);
         let is_as_before = |region: &String| {
-            known.degraded.contains(region) && coverage.degraded.contains(region)
-                || known.gaps.contains(region) && coverage.gaps.contains(region)
+            previous.degraded.contains(region) && coverage.degraded.contains(region)
+                || previous.gaps.contains(region) && coverage.gaps.contains(region)
         };
-        if !known.regions.intersection(&coverage.missing).all(is_as_before) {
+        if !previous.regions.intersection(&coverage.missing).all(is_as_before) {
             self.mark_unconfirmed();
             return false;
         }
+
         self.evidence =
-            Some(Evidence { at: slot, missing: coverage.missing.clone(), is_current: true, ..known });
+            Some(Evidence { at: eval_time, missing: coverage.missing.clone(), is_current: true, ..previous });
         true
     }
 
-    /// Takes note that an evaluation says nothing about it. That is sent at once, because it stops repeated notifications.
+    /// Records that an evaluation could not determine the alert's state. The alert is then resent
+    /// at once, because that stops repeated notifications.
     pub(crate) fn mark_unconfirmed(&mut self) {
         if let Some(evidence) = self.evidence.as_mut().filter(|evidence| evidence.is_current) {
             evidence.is_current = false;
@@ -124,17 +141,18 @@ impl Alert {
         }
     }
 
-    /// Whether it is pending or firing only because nothing newer is known.
+    /// Returns whether the alert is pending or firing only because no newer complete result is
+    /// known.
     pub(crate) fn is_unconfirmed(&self) -> bool {
         self.state != AlertState::Inactive
             && self.evidence.as_ref().is_some_and(|evidence| !evidence.is_current)
     }
 }
 
-/// Whether an element of the result depends only on the series of the region in its label.
-fn keeps_regions_apart(expr: &Expr) -> bool {
+/// Returns whether each sample of the result depends only on the series of the region in its label.
+fn is_computed_per_region(expr: &Expr) -> bool {
     let has_region = |names: &[String]| names.iter().any(|name| name == REGION_LABEL);
-    let is_apart = match &expr.kind {
+    let is_per_region = match &expr.kind {
         ExprKind::Aggregate(aggregate) => has_region(&aggregate.grouping) != aggregate.without,
         ExprKind::Binary(binary) => {
             binary.matching.as_ref().is_none_or(|matching| has_region(&matching.labels) == matching.on)
@@ -142,11 +160,11 @@ fn keeps_regions_apart(expr: &Expr) -> bool {
         ExprKind::Call(call) => {
             !matches!(call.function.name, "scalar" | "absent" | "absent_over_time" | "info")
         }
-        // The label that `label_replace` or `count_values` sets.
+        // A string argument may name the label that `label_replace` or `count_values` sets.
         ExprKind::String(text) => text != REGION_LABEL,
         _ => true,
     };
-    is_apart && expr.children().into_iter().all(keeps_regions_apart)
+    is_per_region && expr.children().into_iter().all(is_computed_per_region)
 }
 
 #[cfg(test)]
@@ -154,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_alert_rests_on_its_own_region_alone_unless_the_expression_combines_regions() {
+    fn alert_depends_only_on_its_own_region_unless_the_expression_combines_regions() {
         let coverage = Coverage { with_data: ["eu".into(), "us".into()].into(), ..Coverage::default() };
         for (expr, regions) in [
             ("up == 0", 1),
@@ -167,7 +185,8 @@ mod tests {
             ("label_replace(a, '__region__', 'eu', '', '')", 2),
         ] {
             let tree = promql::parse(expr, &promql::ParseOptions::default()).unwrap();
-            let evidence = coverage.evidence_for(&tree, &Labels::empty().with(REGION_LABEL, "eu"), 0);
+            let evidence =
+                coverage.evidence_for_sample(&tree, &Labels::empty().with_label(REGION_LABEL, "eu"), 0);
             assert_eq!(evidence.regions.len(), regions, "{expr}");
         }
     }
@@ -179,13 +198,14 @@ mod tests {
         let warning = Coverage { degraded: lab(), missing: lab(), ..healthy.clone() };
         let down = Coverage { unavailable: lab(), missing: lab(), ..Coverage::default() };
         let tree = promql::parse("a", &promql::ParseOptions::default()).unwrap();
+
         for (firing, expected) in
             [([&warning, &warning], [true, true, false]), ([&healthy, &warning], [true, false, false])]
         {
-            let mut alert = Alert::pending(Labels::empty(), 0.0, 0);
-            firing
-                .iter()
-                .for_each(|coverage| alert.confirm(coverage.evidence_for(&tree, &Labels::empty(), 0)));
+            let mut alert = Alert::new_pending(Labels::empty(), 0.0, 0);
+            firing.iter().for_each(|coverage| {
+                alert.confirm_with_evidence(coverage.evidence_for_sample(&tree, &Labels::empty(), 0))
+            });
             assert_eq!(
                 [&healthy, &warning, &down].map(|coverage| alert.clone().accept_absence(coverage, 1)),
                 expected

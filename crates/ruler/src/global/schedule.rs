@@ -16,26 +16,26 @@ use crate::order::may_read_output;
 use crate::templates::TemplateEnvironment;
 use crate::{Health, RuleScope};
 
-/// A rule of a global group, between evaluations.
+/// The scheduling state of one rule of a global group.
 pub(crate) struct ScheduledRule<'g> {
     index: usize,
-    /// The earlier rules whose output it may read.
+    /// The indexes of the earlier rules whose output this rule may read.
     inputs: Vec<usize>,
     running: Option<(DueEvaluation, BoxFuture<'g, RuleResult>)>,
 }
 
-/// How a rule's part of an evaluation ended.
-enum Ending {
-    /// With so many samples.
+/// The status of one rule at the end of a group evaluation.
+enum RuleStatus {
+    /// The rule finished, and this number of samples was stored.
     Stored(usize),
     StillRunning,
     /// Another node has taken the group over.
-    Lost,
+    TakenOver,
 }
 
 impl RunningGroup {
-    /// Empty for a local group.
-    pub(crate) fn global_rules(&self) -> Vec<ScheduledRule<'_>> {
+    /// Returns the initial scheduling state of each rule, or an empty list for a local group.
+    pub(crate) fn schedule_global_rules(&self) -> Vec<ScheduledRule<'_>> {
         let rules = if self.group.scope == RuleScope::Local { &[] } else { &self.group.rules[..] };
         let schedule = |index: usize| {
             let inputs =
@@ -45,32 +45,35 @@ impl RunningGroup {
         (0..rules.len()).map(schedule).collect()
     }
 
-    /// Evaluates all `rules` until the next evaluation is due. Returns the number of samples; `None` if the group has moved.
+    /// Evaluates all `rules`, waiting at most until the next evaluation is due. Returns the number
+    /// of samples, or `None` if another node has taken the group over.
     pub(crate) async fn evaluate_global_rules<'g>(
         &'g self,
         rules: &mut [ScheduledRule<'g>],
         due: DueEvaluation,
-        around: &Arc<TemplateEnvironment>,
+        template_env: &Arc<TemplateEnvironment>,
     ) -> Option<usize> {
-        self.check_own_ingestion(due.slot).await;
+        self.check_own_ingestion(due.eval_time).await;
         let now = self.shared.clock.now_ms();
-        let next_slot = Some(due.slot + self.group.interval).filter(|next| *next > now).unwrap_or(due.until);
-        let deadline = Instant::now() + Duration::from_millis((next_slot - now).max(0).unsigned_abs());
+        let next_eval_time =
+            Some(due.eval_time + self.group.interval).filter(|next| *next > now).unwrap_or(due.retry_until);
+        let deadline = Instant::now() + Duration::from_millis((next_eval_time - now).max(0).unsigned_abs());
 
-        let ended: Vec<CancellationToken> = rules.iter().map(|_| CancellationToken::new()).collect();
-        let evaluations = rules.iter_mut().zip(&ended).map(|(rule, own)| async {
-            let _guard = own.clone().drop_guard();
-            self.continue_rule(rule, (due, deadline), &ended, around).await
+        let finished: Vec<CancellationToken> = rules.iter().map(|_| CancellationToken::new()).collect();
+        let evaluations = rules.iter_mut().zip(&finished).map(|(rule, token)| async {
+            let _guard = token.clone().drop_guard();
+            self.run_rule_until_deadline(rule, (due, deadline), &finished, template_env).await
         });
+
         let (mut samples, mut is_late) = (0, false);
-        for ending in join_all(evaluations).await {
-            match ending {
-                Ending::Stored(count) => samples += count,
-                Ending::StillRunning => is_late = true,
-                Ending::Lost => return None,
+        for status in join_all(evaluations).await {
+            match status {
+                RuleStatus::Stored(count) => samples += count,
+                RuleStatus::StillRunning => is_late = true,
+                RuleStatus::TakenOver => return None,
             }
         }
-        self.count_missed(is_late.into());
+        self.count_missed_evaluations(is_late.into());
 
         let (mut unconfirmed, mut is_complete) = (0, !is_late);
         for rule in &self.rules {
@@ -78,36 +81,38 @@ impl RunningGroup {
             unconfirmed += state.alerts.values().filter(|alert| alert.is_unconfirmed()).count();
             is_complete &= report.health == Health::Ok && state.coverage.missing.is_empty();
         }
+
         self.shared.metrics.unconfirmed_alerts.get_or_create(&self.label).set(unconfirmed as i64);
         self.record_firing_alerts(is_complete).await;
         Some(samples)
     }
 
-    async fn continue_rule<'g>(
+    async fn run_rule_until_deadline<'g>(
         &'g self,
         rule: &mut ScheduledRule<'g>,
         (mut due, deadline): (DueEvaluation, Instant),
-        ended: &[CancellationToken],
-        around: &Arc<TemplateEnvironment>,
-    ) -> Ending {
+        finished: &[CancellationToken],
+        template_env: &Arc<TemplateEnvironment>,
+    ) -> RuleStatus {
         loop {
             let (started, mut evaluation) = match rule.running.take() {
                 Some(running) => running,
                 None => {
-                    join_all(rule.inputs.iter().map(|input| ended[*input].cancelled())).await;
-                    (due, self.start_rule(rule.index, due, Arc::clone(around)))
+                    join_all(rule.inputs.iter().map(|input| finished[*input].cancelled())).await;
+                    (due, self.start_rule(rule.index, due, Arc::clone(template_env)))
                 }
             };
             let Ok(result) = timeout_at(deadline, &mut evaluation).await else {
                 rule.running = Some((started, evaluation));
-                return Ending::StillRunning;
+                return RuleStatus::StillRunning;
             };
-            if !self.still_holds(&mut due).await {
-                return Ending::Lost;
+
+            if !self.confirm_claim(&mut due).await {
+                return RuleStatus::TakenOver;
             }
-            let samples = self.store(vec![result], started, around).await;
-            if started.slot == due.slot {
-                return Ending::Stored(samples);
+            let samples = self.apply_results(vec![result], started, template_env).await;
+            if started.eval_time == due.eval_time {
+                return RuleStatus::Stored(samples);
             }
         }
     }
@@ -116,8 +121,8 @@ impl RunningGroup {
         &self,
         index: usize,
         due: DueEvaluation,
-        around: Arc<TemplateEnvironment>,
+        template_env: Arc<TemplateEnvironment>,
     ) -> BoxFuture<'_, RuleResult> {
-        Box::pin(async move { self.evaluate_global_rule(index, due, &around).await })
+        Box::pin(async move { self.evaluate_global_rule(index, due, &template_env).await })
     }
 }

@@ -1,5 +1,6 @@
-//! A deterministic simulation of the protocol between regions: eu and us evaluate the same global rules over eu, us and za,
-//! while links fail in one direction or become slow, and regions stop and return before their senders' backlog.
+//! A deterministic simulation of the protocol between regions. The regions eu and us evaluate the
+//! same global rules over eu, us and za, while links fail in one direction or become slow, and
+//! regions stop and recover before their senders have delivered their backlog.
 //!
 //! Real: the ruler, the PromQL engine, the merge of recorded series, and the alerting state with its records. Simulated: time,
 //! the network, storage, the fan-out of queries, and the loop that polls the other region.
@@ -14,16 +15,16 @@ use std::time::Duration;
 use self::region::Process;
 use self::world::{END, EVALUATORS, SECOND, World};
 
-/// Runs one seed, and returns the world with all notifications.
-fn simulate(seed: u64) -> Arc<World> {
+/// Runs the simulation for one seed, and returns the world with all notifications.
+fn simulate_seed(seed: u64) -> Arc<World> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(async {
         let world = Arc::new(World::new(seed));
         let mut processes: [Option<Process>; 2] = [None, None];
-        while world.now() < END {
+        while world.elapsed_ms() < END {
             for (region, process) in EVALUATORS.into_iter().zip(&mut processes) {
-                match (world.is_up(region, world.now()), process.is_some()) {
+                match (world.is_up(region, world.elapsed_ms()), process.is_some()) {
                     (true, false) => *process = Some(Process::start(&world, region).await),
                     (false, true) => *process = None,
                     _ => {}
@@ -41,17 +42,18 @@ fn no_page_is_lost_and_no_resolution_is_false() {
     let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let first = number("ISOBAR_SIM_SEED").or(number("ISOBAR_SIM_FIRST")).unwrap_or(0);
     let count = number("ISOBAR_SIM_SEED").map(|_| 1).or(number("ISOBAR_SIM_SEEDS")).unwrap_or(16);
-    let mut seen = invariants::Tally::default();
+
+    let mut tally = invariants::Tally::default();
     for seed in first..first + count {
-        let world = simulate(seed);
-        if let Err(error) = invariants::check(&world, &mut seen) {
-            panic!("seed {seed}: {error}\n{}", world.describe());
+        let world = simulate_seed(seed);
+        if let Err(error) = invariants::check_invariants(&world, &mut tally) {
+            panic!("seed {seed}: {error}\n{}", world.describe_run());
         }
     }
-    assert!(count < 16 || seen.has_all_situations(), "{seen:?}");
+    assert!(count < 16 || tally.has_all_situations(), "{tally:?}");
 }
 
 #[test]
 fn the_same_seed_sends_the_same_notifications() {
-    assert_eq!(simulate(3).describe(), simulate(3).describe());
+    assert_eq!(simulate_seed(3).describe_run(), simulate_seed(3).describe_run());
 }

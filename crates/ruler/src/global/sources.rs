@@ -1,5 +1,6 @@
-//! The series that a global rule depends on in the end. A recorded series does not show which regions it is computed from, nor
-//! how far these are, so the rules that record it are followed to their own selectors.
+//! Finds the raw series that a global rule ultimately depends on. A recorded series does not show
+//! which regions it is computed from, nor how current their data is, so its recording rules are
+//! followed to their own selectors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,28 +14,33 @@ use crate::{Group, Rule, RuleScope};
 #[derive(Debug, Default)]
 pub(crate) struct Recordings(BTreeMap<String, Vec<(Rule, u128, i64)>>);
 
-/// What one rule depends on.
+/// The raw series that one rule depends on.
 #[derive(Debug, Default)]
 pub(super) struct Sources {
-    /// None of them selects a series of this region's global rules.
+    /// The selectors of these series. None of them selects the output of this region's global
+    /// rules.
     pub(super) selectors: Vec<Vec<Matcher>>,
-    /// How long a change in them can take to reach the rule through other groups, ms.
+    /// How long a change in these series can take to reach the rule through other groups, in ms.
     pub(super) delay: i64,
 }
 
 impl Recordings {
     pub(crate) fn new(groups: &[Group]) -> Self {
-        let mut all: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        let mut by_metric: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for group in groups.iter().filter(|group| group.scope != RuleScope::Local) {
             for rule in group.rules.iter().filter(|rule| !rule.is_alerting()) {
-                all.entry(rule.name.clone()).or_default().push((rule.clone(), group.hash(), group.interval));
+                by_metric.entry(rule.name.clone()).or_default().push((
+                    rule.clone(),
+                    group.id_hash(),
+                    group.interval,
+                ));
             }
         }
-        Self(all)
+        Self(by_metric)
     }
 
-    /// The rules whose output a selector names.
-    fn writers(&self, matchers: &[Matcher]) -> Vec<&(Rule, u128, i64)> {
+    /// Returns the recording rules whose output a selector names.
+    fn rules_recording(&self, matchers: &[Matcher]) -> Vec<&(Rule, u128, i64)> {
         let is_equal = |matcher: &&Matcher| matcher.op() == MatchOp::Equal;
         let selects_recorded = matchers
             .iter()
@@ -51,21 +57,22 @@ impl Recordings {
         rules.into_iter().flatten().filter(has_labels).collect()
     }
 
-    pub(super) fn sources_of(&self, group: &Group, rule: &Rule) -> Sources {
+    pub(super) fn resolve_sources(&self, group: &Group, rule: &Rule) -> Sources {
         let mut sources = Sources::default();
-        let mut groups = BTreeSet::from([group.hash()]);
+        let mut groups = BTreeSet::from([group.id_hash()]);
         let mut rules = vec![rule];
         let mut position = 0;
+
         while let Some(rule) = rules.get(position).copied() {
             position += 1;
             for (selector, _) in rule.tree.selectors() {
-                let writers = self.writers(&selector.matchers);
+                let writers = self.rules_recording(&selector.matchers);
                 if writers.is_empty() && !sources.selectors.contains(&selector.matchers) {
                     sources.selectors.push(selector.matchers.clone());
                 }
                 for (writer, group, interval) in writers {
                     sources.delay += if groups.insert(*group) { *interval } else { 0 };
-                    if !rules.iter().any(|known| std::ptr::eq(*known, writer)) {
+                    if !rules.iter().any(|visited| std::ptr::eq(*visited, writer)) {
                         rules.push(writer);
                     }
                 }
@@ -76,17 +83,18 @@ impl Recordings {
 }
 
 impl Sources {
-    /// Whether a selector can match series of the region with this label.
+    /// Returns whether a selector can match series of the region with this label.
     pub(super) fn may_depend_on(&self, label: &str) -> bool {
-        // An empty value selects what other regions have recorded.
+        // An empty value selects the series that other regions have recorded.
         let allows = |matcher: &Matcher| {
             matcher.name() != REGION_LABEL || matcher.value().is_empty() || matcher.matches(label)
         };
         self.selectors.iter().any(|matchers| matchers.iter().all(allows))
     }
 
-    /// Removes the regions that it cannot depend on. A selector of a recorded series is sent to all of them.
-    pub(super) fn narrow(&self, coverage: &mut Coverage) {
+    /// Removes from `coverage` the regions that the rule cannot depend on. This is needed because a
+    /// selector of a recorded series is sent to all regions.
+    pub(super) fn narrow_coverage(&self, coverage: &mut Coverage) {
         let Coverage { labels, own_region, with_data, unavailable, degraded, gaps, missing, .. } = coverage;
         let may_depend_on = |region: &String| {
             own_region.as_ref() == Some(region)
@@ -119,8 +127,10 @@ mod tests {
         let groups =
             load_text("f", text, Defaults { interval: 60_000, query_offset: 0 }, &Default::default())
                 .unwrap();
-        let groups: Vec<Group> = groups.into_iter().map(|group| group.in_scope(RuleScope::Global)).collect();
+        let groups: Vec<Group> =
+            groups.into_iter().map(|group| group.with_scope(RuleScope::Global)).collect();
         let names = ["eu", "us", "za"].map(str::to_owned);
+
         for (index, expected) in [(1, &names[..2]), (2, &names[..])] {
             let mut coverage = Coverage {
                 own_region: Some("eu".into()),
@@ -128,8 +138,8 @@ mod tests {
                 unavailable: names.clone().into(),
                 ..Coverage::default()
             };
-            let sources = Recordings::new(&groups).sources_of(&groups[1], &groups[1].rules[index]);
-            sources.narrow(&mut coverage);
+            let sources = Recordings::new(&groups).resolve_sources(&groups[1], &groups[1].rules[index]);
+            sources.narrow_coverage(&mut coverage);
             assert_eq!((Vec::from_iter(coverage.unavailable), sources.delay), (expected.to_vec(), 120_000));
         }
     }

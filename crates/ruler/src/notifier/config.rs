@@ -6,30 +6,30 @@ use discovery::Discovery;
 use http_client::HttpConfig;
 use model::relabel::Rule;
 
-/// Who is told of alerts outside: the section `alerting`.
+/// The `alerting` section, which configures the external Alertmanagers that receive alerts.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AlertingSection {
-    /// Rules for all alerts.
+    /// The `alert_relabel_configs` that apply to all alerts.
     pub relabel: Vec<Rule>,
-    /// Alertmanagers, by what they have in common.
+    /// The Alertmanagers, grouped by their shared settings.
     pub sets: Vec<AlertmanagerSet>,
 }
 
-/// Alertmanagers that are found and reached in the same way.
+/// A set of Alertmanagers that share their discovery and HTTP settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AlertmanagerSet {
     /// How to connect and authenticate.
     pub http: HttpConfig,
-    /// `http` or `https`.
+    /// The URL scheme: `http` or `https`.
     pub scheme: String,
-    /// Before `/api/v2/alerts`.
+    /// The path prefix that precedes `/api/v2/alerts`.
     pub path_prefix: String,
-    /// How long a request may take.
+    /// The timeout of one request.
     pub timeout: Duration,
-    /// Rules for alertmanagers.
+    /// The relabelling rules for the discovered Alertmanagers.
     pub relabel: Vec<Rule>,
-    /// Rules for what they are told.
+    /// The relabelling rules for the alerts that are sent to this set.
     pub alert_relabel: Vec<Rule>,
-    /// Where they are.
+    /// The service discovery configurations that find the Alertmanagers.
     pub discovery: Vec<Discovery>,
 }

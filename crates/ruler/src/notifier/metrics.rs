@@ -1,4 +1,4 @@
-//! Metrics of external Alertmanagers, with upstream's names.
+//! Metrics of external Alertmanagers, named as in Prometheus.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -7,26 +7,26 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-/// The label of figures kept per alertmanager.
+/// The label of per-Alertmanager metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(super) struct Alertmanager {
+pub(super) struct AlertmanagerLabel {
     alertmanager: String,
 }
 
-impl Alertmanager {
-    pub(super) fn of(url: &str) -> Self {
+impl AlertmanagerLabel {
+    pub(super) fn from_url(url: &str) -> Self {
         Self { alertmanager: url.to_owned() }
     }
 }
 
-type Latency = Family<Alertmanager, Histogram, fn() -> Histogram>;
+type Latency = Family<AlertmanagerLabel, Histogram, fn() -> Histogram>;
 
-/// Handles of all of them.
+/// Handles to all notifier metrics.
 pub(super) struct Metrics {
-    pub(super) sent: Family<Alertmanager, Counter>,
-    pub(super) errors: Family<Alertmanager, Counter>,
-    pub(super) dropped: Family<Alertmanager, Counter>,
-    pub(super) waiting: Family<Alertmanager, Gauge>,
+    pub(super) sent: Family<AlertmanagerLabel, Counter>,
+    pub(super) errors: Family<AlertmanagerLabel, Counter>,
+    pub(super) dropped: Family<AlertmanagerLabel, Counter>,
+    pub(super) queue_length: Family<AlertmanagerLabel, Gauge>,
     pub(super) latency: Latency,
     pub(super) discovered: Gauge,
 }
@@ -37,10 +37,11 @@ impl Metrics {
             sent: Family::default(),
             errors: Family::default(),
             dropped: Family::default(),
-            waiting: Family::default(),
+            queue_length: Family::default(),
             latency: Family::new_with_constructor(|| Histogram::new([0.01, 0.1, 1.0, 10.0])),
             discovered: Gauge::default(),
         };
+
         let counters = [
             ("prometheus_notifications_sent", "Total number of alerts sent", &metrics.sent),
             (
@@ -57,9 +58,10 @@ impl Metrics {
         for (name, help, family) in counters {
             registry.register(name, help, family.clone());
         }
+
         let (name, help) =
             ("prometheus_notifications_queue_length", "The number of alert notifications in the queue");
-        registry.register(name, help, metrics.waiting.clone());
+        registry.register(name, help, metrics.queue_length.clone());
         registry.register(
             "prometheus_notifications_latency_histogram_seconds",
             "Latency histogram for sending alert notifications",
@@ -70,32 +72,33 @@ impl Metrics {
             "The number of alertmanagers discovered and active",
             metrics.discovered.clone(),
         );
-        let most: Gauge = Gauge::default();
-        most.set(i64::try_from(capacity).unwrap_or(i64::MAX));
+
+        let queue_capacity: Gauge = Gauge::default();
+        queue_capacity.set(i64::try_from(capacity).unwrap_or(i64::MAX));
         registry.register(
             "prometheus_notifications_queue_capacity",
             "The capacity of the alert notifications queue",
-            most,
+            queue_capacity,
         );
         metrics
     }
 
-    /// Has the figures of an alertmanager be there from the start.
-    pub(super) fn begin(&self, url: &str) {
-        let label = Alertmanager::of(url);
+    /// Creates the metrics of an Alertmanager, so that they are exposed before the first request.
+    pub(super) fn init_alertmanager(&self, url: &str) {
+        let label = AlertmanagerLabel::from_url(url);
         for family in [&self.sent, &self.errors, &self.dropped] {
             drop(family.get_or_create(&label));
         }
-        drop(self.waiting.get_or_create(&label));
+        drop(self.queue_length.get_or_create(&label));
     }
 
-    /// Forgets one that is gone.
-    pub(super) fn end(&self, url: &str) {
-        let label = Alertmanager::of(url);
+    /// Removes the metrics of an Alertmanager that is no longer discovered.
+    pub(super) fn remove_alertmanager(&self, url: &str) {
+        let label = AlertmanagerLabel::from_url(url);
         for family in [&self.sent, &self.errors, &self.dropped] {
             family.remove(&label);
         }
-        self.waiting.remove(&label);
+        self.queue_length.remove(&label);
         self.latency.remove(&label);
     }
 }

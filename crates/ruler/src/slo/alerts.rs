@@ -2,22 +2,22 @@
 
 use super::counting::selector_text;
 use super::filters::label_list;
-use super::rules::{ABSENT, GROUP_ABSENT, INVALID, RATIO, Recorder, texts};
-use super::{AlertSettings, MINUTE, NoDataAlert, SLO_ID_LABEL, Slo, SloPeriod, Texts};
+use super::rules::{ABSENT, GROUP_ABSENT, INVALID, RATIO, Recorder, string_map};
+use super::{AlertSettings, MINUTE, NoDataAlert, SLO_ID_LABEL, Slo, SloPeriod, StringMap};
 use crate::RuleSpec;
 
-/// Pyrra's name for it.
+/// The name of the no-data alert, as in Pyrra.
 pub(super) const NO_DATA_ALERT: &str = "SLOMetricAbsent";
 const INVALID_ALERT: &str = "SLOIndicatorInvalid";
-/// The `for` of [`INVALID_ALERT`], ms.
-const INVALID_HOLD: i64 = 15 * MINUTE;
+/// The `for` of [`INVALID_ALERT`], in ms.
+const INVALID_ALERT_FOR: i64 = 15 * MINUTE;
 
 const SEVERITY_LABEL: &str = "sloth_severity";
 const SEVERITIES: [&str; 2] = ["page", "ticket"];
 /// For each severity, the pairs of windows that must both exceed a burn rate.
 const WINDOWS: [[[&str; 2]; 2]; 2] = [[["5m", "1h"], ["30m", "6h"]], [["2h", "1d"], ["6h", "3d"]]];
 
-/// The values of `sloth_problem`, and how a summary states them.
+/// The values of the `sloth_problem` label, each with its wording in the alert summary.
 const PROBLEMS: [(&str, &str); 4] = [
     ("impossible_ratio", "its error ratio is below 0 or above 1"),
     ("unmatched_errors", "the labels of its errors match no total"),
@@ -29,7 +29,8 @@ const SERVICE: &str = "{{ $labels.sloth_service }}";
 const NAME: &str = "{{ $labels.sloth_slo }}";
 
 impl SloPeriod {
-    /// The limits for [`WINDOWS`]. They are Sloth's: built in for 28 and 30 days, and from its example for 7.
+    /// Returns the burn rate thresholds for [`WINDOWS`]. They are Sloth's: built in for 28 and 30
+    /// days, and from its example for 7.
     fn burn_rate_limits(self) -> [[f64; 2]; 2] {
         match self {
             Self::Week => [[13.44, 3.5], [1.4, 0.98]],
@@ -39,8 +40,8 @@ impl SloPeriod {
     }
 }
 
-/// A template that expands to `text`.
-fn literal(text: &str) -> String {
+/// Returns a template that expands to `text`.
+fn escape_template(text: &str) -> String {
     if text.contains("{{") { format!("{{{{ {} }}}}", golang::quote(text)) } else { text.to_owned() }
 }
 
@@ -51,11 +52,11 @@ impl Slo {
         if let Some(alert) = self.no_data.as_ref().filter(|_| !recorder.inputs().traffic.is_empty()) {
             rules.extend(self.no_data_rules(alert, recorder));
         }
-        rules.extend(self.invalid_rule(&recorder.own));
+        rules.extend(self.invalid_indicator_rule(&recorder.slo_matchers));
         rules
     }
 
-    /// A template for the labels of the alert's group, each after a space.
+    /// Returns a template that prints the labels of the alert's group, each preceded by a space.
     fn group_template(&self) -> String {
         let configured: String = self.labels.keys().map(|name| format!(" {}", golang::quote(name))).collect();
         let is_own = format!(r#"or (match "^(__|sloth_)" $name) (eq $name ""{configured})"#);
@@ -65,45 +66,47 @@ impl Slo {
         )
     }
 
-    /// The labels and runbook of the first of `severities` that is enabled, for an alert that is to reach the same people.
+    /// Returns the labels and runbook of the first enabled alert among `severities`, for an alert
+    /// that should be routed to the same people.
     fn routed_like(&self, severities: &[usize], name: &str) -> Option<AlertSettings> {
         let (severity, alert) =
             severities.iter().find_map(|&severity| Some((severity, self.alerts[severity].as_ref()?)))?;
-        let mut labels = texts(&[(SEVERITY_LABEL, SEVERITIES[severity])]);
+        let mut labels = string_map(&[(SEVERITY_LABEL, SEVERITIES[severity])]);
         labels.extend(alert.labels.clone());
         let mut annotations = alert.annotations.clone();
         annotations.retain(|name, _| name.starts_with("runbook"));
         Some(AlertSettings { name: name.to_owned(), labels, annotations })
     }
 
-    /// The `settings` override the default `severity` and `annotations`.
-    fn alerting_rule(
+    /// Builds an alerting rule. `settings` override the default `severity` and `annotations`.
+    fn build_alerting_rule(
         &self,
         settings: &AlertSettings,
         severity: &str,
-        mut annotations: Texts,
+        mut annotations: StringMap,
         expr: String,
     ) -> RuleSpec {
         let url = format!("{{{{ $externalURL }}}}/slos?slo={SLO_ID_LABEL}%3D{}", self.id());
         annotations.insert("slo_url".to_owned(), url);
         if !self.description.is_empty() {
-            annotations.insert("slo_description".to_owned(), literal(&self.description));
+            annotations.insert("slo_description".to_owned(), escape_template(&self.description));
         }
         annotations.extend(settings.annotations.clone());
 
-        let mut labels = texts(&[(SEVERITY_LABEL, severity)]);
+        let mut labels = string_map(&[(SEVERITY_LABEL, severity)]);
         labels.extend(settings.labels.clone());
         RuleSpec { alert: settings.name.clone(), expr, labels, annotations, ..RuleSpec::default() }
     }
 
     fn burn_rate_rule(&self, severity: usize, recorder: &Recorder<'_>) -> Option<RuleSpec> {
-        let own = &recorder.own;
+        let slo_matchers = &recorder.slo_matchers;
         let settings = self.alerts[severity].as_ref()?;
-        let budget = self.budget();
+        let budget = self.error_budget();
         let limits = self.period.burn_rate_limits()[severity];
+
         let condition = |(limit, windows): (f64, [&str; 2])| {
             let exceeds = |window| {
-                format!("max without (sloth_window) ({RATIO}{window}{{{own}}} > {limit} * {budget})")
+                format!("max without (sloth_window) ({RATIO}{window}{{{slo_matchers}}} > {limit} * {budget})")
             };
             format!("({})", windows.map(exceeds).join(" and "))
         };
@@ -111,22 +114,23 @@ impl Slo {
 
         let annotations = burn_rate_annotations(SEVERITIES[severity], budget);
         let mut rule =
-            self.alerting_rule(settings, SEVERITIES[severity], annotations, conditions.join(" or "));
+            self.build_alerting_rule(settings, SEVERITIES[severity], annotations, conditions.join(" or "));
         if self.no_data.is_some() {
             keep_firing_without_data(&mut rule, recorder);
         }
         Some(rule)
     }
 
-    /// The loss of all data pages. That of one group opens a ticket, because groups such as routes also vanish with a restart.
+    /// Returns the no-data rules. The loss of all data pages. The loss of one group opens a ticket,
+    /// because groups such as routes also vanish on a restart.
     fn no_data_rules(&self, alert: &NoDataAlert, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
-        let own = &recorder.own;
-        let of_service = format!("{ABSENT}{{{own}}} == 1");
-        let mut rules = vec![self.no_data_rule(alert, &[0, 1], recorder, of_service)];
+        let slo_matchers = &recorder.slo_matchers;
+        let service_absent = format!("{ABSENT}{{{slo_matchers}}} == 1");
+        let mut rules = vec![self.no_data_rule(alert, &[0, 1], recorder, service_absent)];
         if recorder.inputs().grouped_query.is_some() {
             let mut rule = self.no_data_rule(alert, &[1], recorder, String::new());
             // The alert may overwrite the labels in which groups differ.
-            rule.expr = format!("max without ({}) ({GROUP_ABSENT}{{{own}}})", added_labels(&rule));
+            rule.expr = format!("max without ({}) ({GROUP_ABSENT}{{{slo_matchers}}})", added_labels(&rule));
             rules.push(rule);
         }
         rules
@@ -147,19 +151,24 @@ impl Slo {
             settings = inherited;
         }
 
-        let selectors = inputs.traffic.iter().cloned().chain(inputs.bounds().flatten());
+        let selectors = inputs.traffic.iter().cloned().chain(inputs.bucket_selectors().flatten());
         let selectors: Vec<String> = selectors.map(|selector| selector_text(&selector)).collect();
         let summary = format!(
             "The SLO {NAME} of {SERVICE}{} has no data: no series matches {}",
             self.group_template(),
-            literal(&selectors.join(" or "))
+            escape_template(&selectors.join(" or "))
         );
-        let rule =
-            self.alerting_rule(&settings, SEVERITIES[severities[0]], texts(&[("summary", &summary)]), expr);
-        RuleSpec { hold: alert.hold, ..rule }
+
+        let rule = self.build_alerting_rule(
+            &settings,
+            SEVERITIES[severities[0]],
+            string_map(&[("summary", &summary)]),
+            expr,
+        );
+        RuleSpec { for_duration: alert.for_duration, ..rule }
     }
 
-    fn invalid_rule(&self, own: &str) -> Option<RuleSpec> {
+    fn invalid_indicator_rule(&self, slo_matchers: &str) -> Option<RuleSpec> {
         let settings = self.routed_like(&[1, 0], INVALID_ALERT)?;
         let problem = PROBLEMS
             .map(|(name, text)| {
@@ -167,21 +176,24 @@ impl Slo {
             })
             .concat();
         let summary = format!("The SLO {NAME} of {SERVICE}{} is invalid: {problem}", self.group_template());
-        let expr = format!("{INVALID}{{{own}}}");
-        let rule = self.alerting_rule(&settings, SEVERITIES[1], texts(&[("summary", &summary)]), expr);
-        Some(RuleSpec { hold: INVALID_HOLD, ..rule })
+        let expr = format!("{INVALID}{{{slo_matchers}}}");
+        let rule =
+            self.build_alerting_rule(&settings, SEVERITIES[1], string_map(&[("summary", &summary)]), expr);
+        Some(RuleSpec { for_duration: INVALID_ALERT_FOR, ..rule })
     }
 }
 
-/// `$value` is the error ratio of the short window, as in Sloth, or 0 while the alert fires without data.
-fn burn_rate_annotations(severity: &str, budget: f64) -> Texts {
-    // Templates have no arithmetic.
+/// Returns the annotations of a burn rate alert. `$value` is the error ratio of the short window,
+/// as in Sloth, or 0 while the alert fires without data.
+fn burn_rate_annotations(severity: &str, budget: f64) -> StringMap {
+    // Templates have no arithmetic, so the division is done in a query.
     let divided =
         format!(r#"{{{{ printf "vector(%g / {budget})" $value | query | first | value | printf "%.1f" }}}}"#);
     let burn_rate =
         |unknown: &str| format!("{{{{ if gt $value 0.0 }}}}{divided}{{{{ else }}}}{unknown}{{{{ end }}}}");
+
     let headline = format!("{SERVICE} is using the error budget of {NAME} too fast");
-    texts(&[
+    string_map(&[
         ("title", &format!("({severity}) {headline}")),
         (
             "summary",
@@ -191,30 +203,33 @@ fn burn_rate_annotations(severity: &str, budget: f64) -> Texts {
     ])
 }
 
-/// The labels that an alert sets, except those that it copies from its series.
+/// Returns the list of label names that an alert sets, except those that it copies from its series.
 fn added_labels(rule: &RuleSpec) -> String {
     let is_copied = |name: &str, text: &str| text.replace(' ', "") == format!("{{{{$labels.{name}}}}}");
     label_list(rule.labels.iter().filter(|(name, text)| !is_copied(name, text)).map(|(name, _)| name))
 }
 
-/// The windows of a failing service or group empty when it dies, which must not resolve its alert.
+/// Extends a burn rate rule to keep firing when a failing service or group stops reporting, which
+/// empties its windows.
 fn keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recorder<'_>) {
-    // This ends before the shortest window has too few samples for a rate, and begins again once it has enough.
+    // The presence test over this range fails before the shortest window has too few samples for a
+    // rate, and passes again once it has enough.
     let (range_ms, offset_ms) = (2 * MINUTE, MINUTE);
-    let Some(reports) = recorder.inputs().presence(range_ms, offset_ms) else { return };
+    let Some(is_reporting) = recorder.inputs().presence_expr(range_ms, offset_ms) else { return };
 
     let severity =
         rule.labels.get(SEVERITY_LABEL).map(|severity| golang::quote(severity)).unwrap_or_default();
     let name = golang::quote(&rule.alert);
-    let own = &recorder.own;
-    let firing =
-        format!(r#"ALERTS{{{own}, alertname={name}, alertstate="firing", {SEVERITY_LABEL}={severity}}}"#);
+    let slo_matchers = &recorder.slo_matchers;
+    let firing = format!(
+        r#"ALERTS{{{slo_matchers}, alertname={name}, alertstate="firing", {SEVERITY_LABEL}={severity}}}"#
+    );
     let firing = format!("0 * max without (alertstate) ({firing})");
     let added = added_labels(rule);
 
-    let mut kept = format!("{firing} unless on () {reports}");
-    if let Some(missing) = recorder.missing_groups(range_ms, offset_ms) {
-        let ignored = recorder.own_labels();
+    let mut kept = format!("{firing} unless on () {is_reporting}");
+    if let Some(missing) = recorder.missing_groups_expr(range_ms, offset_ms) {
+        let ignored = recorder.slo_label_list();
         kept = format!("{kept} or {firing} and ignoring (alertname, {ignored}, {added}) {missing}");
     }
     rule.expr = format!("{} or ignoring (alertname, {added}) ({kept})", rule.expr);

@@ -1,7 +1,8 @@
 //! Keeps the past of an SLO up to date, on the node that evaluates its group.
 //!
-//! The whole period is computed when the SLO is new or its queries or period have changed. The key `slo/GROUP` in the coordination
-//! store says for which of them that is done. After that, the last day is checked regularly for what evaluations have missed.
+//! The whole period is computed when the SLO is new or its queries or period have changed. The key
+//! `slo/GROUP` in the coordination store records the query revision and period for which that is
+//! done. After that, the last day is checked regularly for events that evaluations have missed.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,39 +12,46 @@ use engine::Series;
 use model::seam::{BoxFuture, RejectReason, WriteBatch, WriteOrigin};
 use model::{Failure, Matcher, StepGrid, TimeRange};
 
-use super::history::{Change, Store, Update, Updated};
+use super::history::{Change, Store, Update, UpdateOutcome};
 use super::{DAY, History};
 use crate::group::RunningGroup;
 
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
-/// The first and the longest time between two checks. They are frequent after a start, which may have ended an outage.
+/// The initial and the maximum interval between two checks. Checks are frequent after a start,
+/// which may have ended an outage.
 const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(900));
-/// A check leaves counts alone that are off by less than this share, since each replacement costs a deletion.
+/// A check does not correct counts whose relative error is below this, because each replacement
+/// costs a deletion.
 const CHECK_TOLERANCE: f64 = 1e-4;
-/// The value of the key in versions that recorded no revision.
+/// The backfill state written by versions that recorded no revision.
 const DONE_WITHOUT_REVISION: [u8; 1] = [1];
-/// The value of the key while the history of other queries is being replaced.
+/// The backfill state while the history of an earlier query revision is being replaced.
 const REPLACING: &[u8] = b"replacing";
 
-/// The cluster during one backfill or check.
-struct Cluster<'g> {
+/// The [`Store`] that is backed by the cluster, for one backfill or check.
+struct ClusterStore<'g> {
     running: &'g RunningGroup,
     history: &'g History,
-    /// Whether samples were rejected as too old: the retention of a first SLO takes a moment to apply.
+    /// Whether samples were rejected as too old. The longer retention for the first SLO takes a
+    /// moment to apply.
     has_expired_samples: AtomicBool,
 }
 
-impl Store for Cluster<'_> {
-    fn evaluate<'a>(&'a self, expr: &'a str, grid: StepGrid) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
-        self.running.queries.range(&self.running.group.tenant, expr, grid)
-    }
-
-    fn read_local<'a>(
+impl Store for ClusterStore<'_> {
+    fn query_in_scope<'a>(
         &'a self,
         expr: &'a str,
         grid: StepGrid,
     ) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
-        self.running.shared.queries.range(&self.running.group.tenant, expr, grid)
+        self.running.queries.range_query(&self.running.group.tenant, expr, grid)
+    }
+
+    fn query_local<'a>(
+        &'a self,
+        expr: &'a str,
+        grid: StepGrid,
+    ) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
+        self.running.shared.queries.range_query(&self.running.group.tenant, expr, grid)
     }
 
     fn may_have_samples(
@@ -70,13 +78,13 @@ impl Store for Cluster<'_> {
         let sink = &self.running.shared.sink;
         Box::pin(async move {
             let reports = match change.replaced {
-                Some(range) => sink.replace(batch, range).await?,
+                Some(range) => sink.replace_range(batch, range).await?,
                 None => vec![sink.write(batch).await?],
             };
             for (reason, example) in reports.into_iter().flat_map(|report| report.examples) {
                 match reason {
                     RejectReason::TooOld => self.has_expired_samples.store(true, Ordering::Relaxed),
-                    // An evaluation has written it meanwhile.
+                    // A regular evaluation has written the sample in the meantime.
                     RejectReason::DuplicateTimestamp => {}
                     _ => return Err(Failure::invalid(example)),
                 }
@@ -86,41 +94,43 @@ impl Store for Cluster<'_> {
     }
 }
 
-impl<'g> Cluster<'g> {
+impl<'g> ClusterStore<'g> {
     fn new(running: &'g RunningGroup, history: &'g History) -> Self {
         Self { running, history, has_expired_samples: AtomicBool::new(false) }
     }
 
-    /// The last slot up to now.
-    fn present_slot(&self) -> i64 {
-        self.running.group.slot_before(self.running.shared.clock.now_ms())
+    /// Returns the group's latest evaluation time that is not in the future.
+    fn current_eval_time(&self) -> i64 {
+        self.running.group.eval_time_at_or_before(self.running.shared.clock.now_ms())
     }
 
-    /// Computes the whole period unless that is done. Returns false if it has to be repeated.
-    async fn backfill(&self) -> Result<bool, Failure> {
-        let (history, board) = (self.history, &self.running.shared.board);
+    /// Backfills the whole period unless that is already done. Returns `false` if the backfill must
+    /// be repeated.
+    async fn backfill_if_needed(&self) -> Result<bool, Failure> {
+        let (history, coordination) = (self.history, &self.running.shared.coordination);
         let key = self.running.backfill_key();
-        let done = format!("{} {}", history.revision, history.period.window()).into_bytes();
-        let mut state = board.get(&key)?;
-        if state.as_ref() == Some(&done) {
+        let done_state = format!("{} {}", history.revision, history.period.window_name()).into_bytes();
+        let mut state = coordination.get(&key)?;
+        if state.as_ref() == Some(&done_state) {
             return Ok(true);
         }
 
-        // After an edit of the period alone, what the same queries have recorded is still right.
+        // If only the period was edited, the series recorded by the same queries are still correct.
         let revision = format!("{} ", history.revision);
-        let is_corrected = match &state {
+        let has_changed_queries = match &state {
             Some(state) if *state != DONE_WITHOUT_REVISION => !state.starts_with(revision.as_bytes()),
-            _ => history.has_other_revision(self, self.present_slot()).await?,
+            _ => history.has_other_revision(self, self.current_eval_time()).await?,
         };
-        if is_corrected {
-            // Once the counts are replaced, nothing else tells a successor that the other series still need it.
-            if !board.change(key.clone(), state, Some(REPLACING.to_vec())).await? {
+        if has_changed_queries {
+            // Once the counts are replaced, only this marker shows the next owner that the derived
+            // series must be replaced too.
+            if !coordination.compare_and_set(key.clone(), state, Some(REPLACING.to_vec())).await? {
                 return Ok(false);
             }
             state = Some(REPLACING.to_vec());
         }
 
-        let updated = self.compute_period(is_corrected).await?;
+        let updated = self.backfill_period(has_changed_queries).await?;
         if self.has_expired_samples.load(Ordering::Relaxed) {
             tracing::warn!(
                 slo = history.id,
@@ -128,26 +138,33 @@ impl<'g> Cluster<'g> {
             );
             return Ok(false);
         }
+
         tracing::info!(slo = history.id, samples = updated.samples, "the SLO is backfilled");
-        // The history of an empty cluster may yet be imported, so the next start looks again.
+        // The history of an empty cluster may yet be imported, so the backfill is not recorded as
+        // done and runs again at the next start.
         if !updated.has_inputs {
             return Ok(true);
         }
-        board.change(key, state, Some(done)).await
+        coordination.compare_and_set(key, state, Some(done_state)).await
     }
 
-    async fn compute_period(&self, is_corrected: bool) -> Result<Updated, Failure> {
+    async fn backfill_period(&self, has_changed_queries: bool) -> Result<UpdateOutcome, Failure> {
         let (history, group) = (self.history, &self.running.group);
-        let end = group.last_counted_time(self.present_slot());
-        let period = TimeRange { after: end - history.period.ms(), until: end };
+        let end = group.last_counted_time(self.current_eval_time());
+        let period = TimeRange { after: end - history.period.as_millis(), until: end };
         let mut start = history.first_complete_time(self, period).await?;
 
-        tracing::info!(slo = history.id, is_corrected, "backfilling the budget of an SLO");
+        tracing::info!(
+            slo = history.id,
+            is_corrected = has_changed_queries,
+            "backfilling the budget of an SLO"
+        );
         let last_day = start.max(end - DAY);
         let mut updated = self.update_range(Update::EXACT_COUNTS, last_day, end).await;
         if updated.errors_lost_until.is_none() {
-            updated.add(self.update_range(Update::OldCounts, start, last_day).await);
+            updated.merge(self.update_range(Update::OldCounts, start, last_day).await);
         }
+
         start = updated.errors_lost_until.unwrap_or(start);
         if start > period.after {
             tracing::warn!(
@@ -157,8 +174,9 @@ impl<'g> Cluster<'g> {
             );
         }
 
-        // Evaluations until now have seen a part of the counts only.
-        let end = self.present_slot() - group.query_offset;
+        // The evaluations so far have seen only part of the counts, so the derived series are
+        // recomputed up to the present.
+        let end = self.current_eval_time() - group.query_offset;
         let rules = history.derived_rules(group);
         for (position, rule) in rules.iter().enumerate() {
             tracing::info!(
@@ -168,19 +186,20 @@ impl<'g> Cluster<'g> {
                 position + 1,
                 rules.len()
             );
-            let update = if is_corrected { Update::Replace(rule) } else { Update::Fill(rule) };
+            let update = if has_changed_queries { Update::Replace(rule) } else { Update::Fill(rule) };
             updated.samples += self.update_range(update, start, end).await.samples;
         }
         Ok(updated)
     }
 
-    /// Adds what the evaluations of the last day did not count: samples that arrived after them, long gaps, and their own gaps.
+    /// Corrects the counts of the last day for events that evaluations missed: late samples, long
+    /// scrape gaps, and skipped evaluations.
     async fn check_last_day(&self) -> Result<(), Failure> {
-        let Some(slot) = self.running.last_slot() else { return Ok(()) };
-        let end = self.running.group.last_counted_time(slot);
+        let Some(eval_time) = self.running.last_eval_time() else { return Ok(()) };
+        let end = self.running.group.last_counted_time(eval_time);
         let start =
             self.history.first_complete_time(self, TimeRange { after: end - DAY, until: end }).await?;
-        let Updated { samples, .. } =
+        let UpdateOutcome { samples, .. } =
             self.update_range(Update::Counts { tolerance: CHECK_TOLERANCE }, start, end).await;
         if samples > 0 {
             tracing::info!(slo = self.history.id, samples, "corrected the recent counts of an SLO");
@@ -188,21 +207,22 @@ impl<'g> Cluster<'g> {
         Ok(())
     }
 
-    /// Goes back from `end` a day at a time, and retries until it succeeds.
-    async fn update_range(&self, update: Update<'_>, start: i64, mut end: i64) -> Updated {
-        let (shared, step) = (&self.running.shared, update.step());
+    /// Updates the range from `end` back to `start`, one day at a time. Retries until it succeeds.
+    async fn update_range(&self, update: Update<'_>, start: i64, mut end: i64) -> UpdateOutcome {
+        let (shared, step) = (&self.running.shared, update.step_ms());
         let mut steps = DAY / step;
         let mut backoff = BACKOFF.0;
-        let mut total = Updated::default();
+        let mut total = UpdateOutcome::default();
+
         while end - start >= step && total.errors_lost_until.is_none() {
             let grid = StepGrid::range(end - steps.min((end - start) / step) * step, end, step);
-            let turn = shared.backfill.lock().await;
-            let outcome = self.history.update(self, &self.running.group, update, grid).await;
-            drop(turn);
+            let guard = shared.backfill_lock.lock().await;
+            let outcome = self.history.update_steps(self, &self.running.group, update, grid).await;
+            drop(guard);
 
             match outcome {
                 Ok(updated) => {
-                    total.add(updated);
+                    total.merge(updated);
                     end = grid.start;
                     backoff = BACKOFF.0;
                 }
@@ -221,20 +241,20 @@ impl<'g> Cluster<'g> {
 
 impl RunningGroup {
     fn backfill_key(&self) -> String {
-        format!("slo/{:032x}", self.group.hash())
+        format!("slo/{:032x}", self.group.id_hash())
     }
 
-    /// Backfills and checks the group if it is an SLO. Never ends.
+    /// Backfills the group and then checks it periodically, if it is an SLO. Never returns.
     pub(crate) async fn backfill_slo(&self) -> Infallible {
         let Some(history) = &self.group.slo else { return std::future::pending().await };
         let mut is_backfilled = false;
         let mut interval = CHECK_INTERVAL.0;
         loop {
-            let cluster = Cluster::new(self, history);
+            let cluster = ClusterStore::new(self, history);
             let outcome = if is_backfilled {
                 Box::pin(cluster.check_last_day()).await
             } else {
-                Box::pin(cluster.backfill()).await.map(|is_done| is_backfilled = is_done)
+                Box::pin(cluster.backfill_if_needed()).await.map(|is_done| is_backfilled = is_done)
             };
             if let Err(error) = outcome {
                 self.shared.metrics.backfill_failures.inc();
@@ -246,11 +266,13 @@ impl RunningGroup {
         }
     }
 
-    /// An SLO that is removed and added again is new.
-    pub(crate) async fn forget_backfill(&self) {
+    /// Deletes the backfill state of a removed SLO, so that it is backfilled again if it is added
+    /// back.
+    pub(crate) async fn delete_backfill_state(&self) {
         let Some(history) = &self.group.slo else { return };
-        let (board, key) = (&self.shared.board, self.backfill_key());
-        let deleted = async { board.change(key.clone(), board.get(&key)?, None).await };
+        let (coordination, key) = (&self.shared.coordination, self.backfill_key());
+        let deleted =
+            async { coordination.compare_and_set(key.clone(), coordination.get(&key)?, None).await };
         if let Err(error) = deleted.await {
             tracing::warn!(slo = history.id, %error, "failed to delete the state of a removed SLO");
         }

@@ -1,72 +1,78 @@
-//! The bucket that a latency SLO counts as good. While a series of its histogram lacks that bucket, its events are unknown:
-//! neither good nor bad.
+//! The histogram bucket that a latency SLO counts as good. While a series of the histogram lacks
+//! that bucket, its events are unknown: neither good nor bad.
 
 use model::Matcher;
 use promql::ast::{BinaryOp, Selector};
 use promql::{Expr, ExprKind};
 
-use super::counting::{COUNTED_WINDOW, instant_text, over_time};
-use super::filters::counters;
+use super::counting::{COUNTED_WINDOW, instant_selector_text, over_time_expr};
+use super::filters::counter_selectors;
 use super::operands::has_matcher;
 
 pub(super) const NAME_LABEL: &str = "__name__";
 pub(super) const BOUND_LABEL: &str = "le";
 
-/// A bucket, and the series that should have it.
+/// A histogram bucket, and the series that should have it.
 #[derive(Debug)]
 pub(super) struct Bucket {
-    /// A series needs one of these.
+    /// The selectors of alternative buckets. Each series needs one of them.
     pub(super) bounds: Vec<Selector>,
-    /// The series that count all events of the histogram.
+    /// The selector of the series that count all events of the histogram.
     count: Selector,
     /// Those of `count` whose events can be good. The others, such as failed requests, are bad whatever their latency.
     eligible: Selector,
     /// The `+Inf` buckets, which show that a series has buckets at all.
     highest: Selector,
-    /// Whether the query subtracts from `count`, so that both sides can leave a series out.
+    /// Whether the query subtracts the bucket from `count`, so that a series can be excluded from
+    /// both sides.
     is_subtracted_from_count: bool,
 }
 
 impl Bucket {
-    /// The buckets that `good` reads. `narrowing` are its matchers that also select from `all`.
-    pub(super) fn all_of(good: &Expr, all: &Expr, narrowing: &[&Matcher]) -> Vec<Self> {
+    /// Returns the buckets that `good` reads. `narrowing` are the matchers of `good` that also
+    /// restrict `total`.
+    pub(super) fn find_in_query(good: &Expr, total: &Expr, narrowing: &[&Matcher]) -> Vec<Self> {
         let bounds: Vec<&Selector> =
-            counters(good).into_iter().filter(|counter| is_bucket(counter)).collect();
+            counter_selectors(good).into_iter().filter(|counter| is_bucket(counter)).collect();
         let mut buckets: Vec<Self> = Vec::new();
         for bound in &bounds {
-            // The bucket of failed requests also shows that the histogram has this bound. A matcher that differs between the
-            // bounds says which series need which.
+            // Other matchers are dropped, because a bucket of failed requests also proves that the
+            // histogram has this bound. A matcher that differs between the bounds determines which
+            // series need which bound.
             let selects_series = |matcher: &Matcher| {
                 narrowing.contains(&matcher)
-                    || has_matcher(all, matcher)
+                    || has_matcher(total, matcher)
                     || bounds.iter().any(|other| !other.matchers.contains(matcher))
             };
-            let bucket = Self::new(bound, all, selects_series);
+            let bucket = Self::new(bound, total, selects_series);
 
-            match buckets.iter_mut().find(|known| known.count == bucket.count) {
-                Some(known) if has_alternatives(good) => known.bounds.extend(bucket.bounds),
+            match buckets.iter_mut().find(|existing| existing.count == bucket.count) {
+                Some(existing) if has_alternatives(good) => existing.bounds.extend(bucket.bounds),
                 _ => buckets.push(bucket),
             }
         }
         buckets
     }
 
-    fn new(bound: &Selector, all: &Expr, selects_series: impl Fn(&Matcher) -> bool) -> Self {
+    fn new(bound: &Selector, total: &Expr, selects_series: impl Fn(&Matcher) -> bool) -> Self {
         let shared_matchers =
             |count: &&Selector| count.matchers.iter().filter(|own| bound.matchers.contains(own)).count();
-        let counts = counters(all).into_iter().filter(|count| is_same_histogram(count, bound));
+        let counts = counter_selectors(total).into_iter().filter(|count| is_same_histogram(count, bound));
         let count = counts.max_by_key(shared_matchers);
 
-        let of_count = count.iter().flat_map(|count| &count.matchers);
-        let mut series: Vec<Matcher> = Vec::new();
-        for matcher in bound.matchers.iter().filter(|matcher| selects_series(matcher)).chain(of_count) {
-            if !is_name_or_bound(matcher) && !series.contains(matcher) {
-                series.push(matcher.clone());
+        let count_matchers = count.iter().flat_map(|count| &count.matchers);
+        let mut series_matchers: Vec<Matcher> = Vec::new();
+        for matcher in bound.matchers.iter().filter(|matcher| selects_series(matcher)).chain(count_matchers) {
+            if !is_name_or_bound(matcher) && !series_matchers.contains(matcher) {
+                series_matchers.push(matcher.clone());
             }
         }
-        let of_series = |selector: &Selector| {
-            let own = selector.matchers.iter().filter(|matcher| is_name_or_bound(matcher));
-            Selector { matchers: series.iter().chain(own).cloned().collect(), ..selector.clone() }
+        let with_series_matchers = |selector: &Selector| {
+            let name_and_bound = selector.matchers.iter().filter(|matcher| is_name_or_bound(matcher));
+            Selector {
+                matchers: series_matchers.iter().chain(name_and_bound).cloned().collect(),
+                ..selector.clone()
+            }
         };
 
         let mut highest = bound.clone();
@@ -74,51 +80,59 @@ impl Bucket {
             *matcher = Matcher::equal(BOUND_LABEL, "+Inf");
         }
         let is_subtracted_from_count = count.is_some();
-        let count = of_series(count.unwrap_or(&highest));
+        let count = with_series_matchers(count.unwrap_or(&highest));
         let mut eligible = count.clone();
-        let of_good =
-            bound.matchers.iter().filter(|matcher| !is_name_or_bound(matcher) && !series.contains(matcher));
+        let of_good = bound
+            .matchers
+            .iter()
+            .filter(|matcher| !is_name_or_bound(matcher) && !series_matchers.contains(matcher));
         eligible.matchers.extend(of_good.cloned());
 
         Self {
-            bounds: vec![of_series(bound)],
+            bounds: vec![with_series_matchers(bound)],
             count,
             eligible,
-            highest: of_series(&highest),
+            highest: with_series_matchers(&highest),
             is_subtracted_from_count,
         }
     }
 
-    /// Whether the series of `selector` are left out while they lack it.
+    /// Returns whether the series of `selector` are excluded while they lack this bucket.
     pub(super) fn applies_to(&self, selector: &Selector) -> bool {
         self.is_subtracted_from_count && is_same_histogram(selector, &self.count)
     }
 
-    /// An expression for the series that lack it in a part of the window. A single sample may not have arrived yet.
-    pub(super) fn incomplete_series(&self, window_ms: i64) -> String {
-        let samples = |selector| over_time("count_over_time", selector, window_ms, 0);
-        let of_bounds: String = self.bounds.iter().map(|bound| format!(" or -{}", samples(bound))).collect();
-        format!("sum without ({BOUND_LABEL}) ({}{of_bounds}) > 1", samples(&self.count))
+    /// Returns an expression for the series that lack the bucket in part of the window. One missing
+    /// sample is tolerated, because it may not have arrived yet.
+    pub(super) fn incomplete_series_expr(&self, window_ms: i64) -> String {
+        let samples = |selector| over_time_expr("count_over_time", selector, window_ms, 0);
+        let bucket_terms: String =
+            self.bounds.iter().map(|bound| format!(" or -{}", samples(bound))).collect();
+        format!("sum without ({BOUND_LABEL}) ({}{bucket_terms}) > 1", samples(&self.count))
     }
 
-    /// The same for the counted window, in which a single sample at either end matters.
-    pub(super) fn lacking_series(&self) -> String {
+    /// Returns an expression for the series that lack the bucket in the counted window, where a
+    /// single missing sample at either end matters.
+    pub(super) fn lacking_series_expr(&self) -> String {
         let lacks = |series: &dyn Fn(&Selector) -> String| {
             let selectors: Vec<String> =
                 std::iter::once(&self.count).chain(&self.bounds).map(series).collect();
             selectors.join(&format!(" unless ignoring ({BOUND_LABEL}) "))
         };
         let at_start =
-            lacks(&|selector| over_time("present_over_time", selector, COUNTED_WINDOW, COUNTED_WINDOW));
-        let lacking =
-            format!("{} or {at_start} or {}", lacks(&instant_text), self.incomplete_series(COUNTED_WINDOW));
+            lacks(&|selector| over_time_expr("present_over_time", selector, COUNTED_WINDOW, COUNTED_WINDOW));
+        let lacking = format!(
+            "{} or {at_start} or {}",
+            lacks(&instant_selector_text),
+            self.incomplete_series_expr(COUNTED_WINDOW)
+        );
         format!("(({lacking}) and ignoring ({BOUND_LABEL}) ({}))", self.series_needing_bucket())
     }
 
     /// An expression for the series whose events are unknown without the bucket.
     fn series_needing_bucket(&self) -> String {
-        let recent = |selector| over_time("present_over_time", selector, 2 * COUNTED_WINDOW, 0);
-        let samples = |bound| format!("{} > 1", over_time("count_over_time", bound, COUNTED_WINDOW, 0));
+        let recent = |selector| over_time_expr("present_over_time", selector, 2 * COUNTED_WINDOW, 0);
+        let samples = |bound| format!("{} > 1", over_time_expr("count_over_time", bound, COUNTED_WINDOW, 0));
         let bounds: Vec<String> = self.bounds.iter().map(samples).collect();
 
         // If relabeling has given the buckets other labels than their counts, a count without a match proves nothing.
@@ -132,8 +146,8 @@ pub(super) fn is_bucket(selector: &Selector) -> bool {
     selector.matchers.iter().any(|matcher| matcher.name() == BOUND_LABEL)
 }
 
-pub(super) fn is_same_histogram(one: &Selector, other: &Selector) -> bool {
-    histogram_name(one).is_some_and(|name| histogram_name(other) == Some(name))
+pub(super) fn is_same_histogram(left: &Selector, right: &Selector) -> bool {
+    histogram_name(left).is_some_and(|name| histogram_name(right) == Some(name))
 }
 
 fn histogram_name(selector: &Selector) -> Option<&str> {

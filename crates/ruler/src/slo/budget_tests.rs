@@ -1,4 +1,5 @@
-//! Evaluates SLOs over samples in memory: the budget against the true counts, its history, and the alerts.
+//! Evaluates SLOs over in-memory samples, and tests the budget against the true counts, the
+//! backfill, and the alerts.
 
 mod missing_data;
 
@@ -19,22 +20,22 @@ use super::rules::{ABSENT, ERRORS, EVENTS, REVISION, SELECTOR_SERIES};
 use super::{DAY, HOUR, MINUTE, SloPeriod, parse_slos};
 use crate::{
     AlertState, Defaults, EvaluationTime, Group, RuleScope, RuleState, SampleValue, Step,
-    TemplateEnvironment, TemplateQueryResults, step,
+    TemplateEnvironment, TemplateQueryResults, evaluate_rule,
 };
 
 const START: i64 = 20_000 * DAY;
-const SCRAPE: i64 = 30_000;
+const SCRAPE_INTERVAL: i64 = 30_000;
 const FAILED: &str = r#"sum(rate(requests{code="500"}[W]))"#;
 const TOTAL: &str = "sum(rate(requests[W]))";
 const ALL_MINUS_GOOD: &str = r#"sum(rate(requests[W])) - sum(rate(requests{code="200"}[W]))"#;
 const REMAINING: &str = "slo:period_error_budget_remaining:ratio";
 
-fn labels(text: &str) -> Labels {
+fn parse_labels(text: &str) -> Labels {
     promql::parse_metric(text, &ParseOptions::default()).unwrap()
 }
 
-/// An objective of 99 % over a week.
-fn group_of(sli: &Json) -> Group {
+/// Builds the rule group of an SLO with an objective of 99 % over a week.
+fn slo_group(sli: &Json) -> Group {
     group_with_alerting(sli, &json!({"name": "Burn", "page_alert": {"labels": {"severity": "page"}}}))
 }
 
@@ -44,44 +45,50 @@ fn group_with_alerting(sli: &Json, alerting: &Json) -> Group {
     let options = ParseOptions::default();
     let slos =
         parse_slos(&file.to_string().replace("[W", "[{{.window}}"), SloPeriod::default(), &options).unwrap();
-    slos[0].group("f", RuleScope::Local, Defaults { interval: MINUTE, query_offset: 0 }, &options).unwrap()
+    slos[0]
+        .to_rule_group("f", RuleScope::Local, Defaults { interval: MINUTE, query_offset: 0 }, &options)
+        .unwrap()
 }
 
-fn events(errors: &str, total: &str) -> Group {
-    group_of(&json!({"events": {"error_query": errors, "total_query": total}}))
+fn events_slo(errors: &str, total: &str) -> Group {
+    slo_group(&json!({"events": {"error_query": errors, "total_query": total}}))
 }
 
 #[derive(Default)]
-struct Memory {
+struct MemoryStore {
     series: Mutex<BTreeMap<Labels, BTreeMap<i64, SampleValue>>>,
     has_selective_retention: bool,
 }
 
-impl Memory {
-    fn put(&self, labels: &Labels, time: i64, value: SampleValue) {
+impl MemoryStore {
+    fn insert_sample(&self, labels: &Labels, time: i64, value: SampleValue) {
         self.series.lock().entry(labels.clone()).or_default().entry(time).or_insert(value);
     }
 
-    /// A counter that is scraped in these minutes after [`START`].
-    fn scrape(&self, series: &str, minutes: std::ops::Range<i64>, per_scrape: f64) {
-        let series = labels(series);
+    /// Writes a counter that is scraped in the given minutes after [`START`].
+    fn scrape_counter(&self, series: &str, minutes: std::ops::Range<i64>, per_scrape: f64) {
+        let series = parse_labels(series);
         for scrape in minutes.start * 2..minutes.end * 2 {
-            self.put(&series, START + scrape * SCRAPE, SampleValue::Float(scrape as f64 * per_scrape));
+            self.insert_sample(
+                &series,
+                START + scrape * SCRAPE_INTERVAL,
+                SampleValue::Float(scrape as f64 * per_scrape),
+            );
         }
     }
 
-    /// Of a metric, or of one series.
-    fn expire(&self, metric: &str, before: i64) {
-        let one = labels(metric);
+    /// Deletes the samples before `before` of a whole metric, or of one series.
+    fn expire_samples(&self, metric: &str, before: i64) {
+        let exact_labels = parse_labels(metric);
         let mut series = self.series.lock();
         for (_, samples) in
-            series.iter_mut().filter(|(labels, _)| labels.metric_name() == metric || **labels == one)
+            series.iter_mut().filter(|(labels, _)| labels.metric_name() == metric || **labels == exact_labels)
         {
             samples.retain(|time, _| *time >= before);
         }
     }
 
-    fn query(&self, expr: &str, grid: StepGrid, is_instant: bool) -> Value {
+    fn run_query(&self, expr: &str, grid: StepGrid, is_instant: bool) -> Value {
         let tree = promql::parse(expr, &ParseOptions::default()).unwrap();
         let mut source = MemorySource::new();
         let series = self.series.lock();
@@ -93,20 +100,22 @@ impl Memory {
                 }
             }
         }
+
         let context = EvalContext::range(TenantId::anonymous(), grid.end(), QueryBudget::unlimited());
         engine::evaluate(&tree, grid, &source, &EvalContext { is_instant, ..context }).unwrap().value
     }
 
-    fn instant(&self, expr: &str, time: i64) -> Vec<crate::Sample> {
-        crate::vector(self.query(expr, StepGrid::instant(time), true)).unwrap()
+    fn instant_query(&self, expr: &str, time: i64) -> Vec<crate::Sample> {
+        crate::to_instant_vector(self.run_query(expr, StepGrid::instant(time), true)).unwrap()
     }
 
-    fn value(&self, expr: &str, time: i64) -> Option<f64> {
-        self.instant(expr, time).first().map(|sample| sample.value.float())
+    fn first_value(&self, expr: &str, time: i64) -> Option<f64> {
+        self.instant_query(expr, time).first().map(|sample| sample.value.float_or_zero())
     }
 
-    /// Evaluates the rules whose name is `selected`, and returns the annotations of the firing alerts by name, severity and job.
-    fn run(
+    /// Evaluates the rules whose name passes `selected`. Returns the annotations of the firing
+    /// alerts, keyed by name, severity and job.
+    fn evaluate_rules(
         &self,
         group: &Group,
         states: &mut Vec<RuleState>,
@@ -114,17 +123,18 @@ impl Memory {
         selected: impl Fn(&str) -> bool,
     ) -> BTreeMap<String, Labels> {
         states.resize(group.rules.len(), RuleState { restored: true, ..RuleState::default() });
-        let around = TemplateEnvironment { external_url: "http://isobar".into(), ..Default::default() };
+        let template_env = TemplateEnvironment { external_url: "http://isobar".into(), ..Default::default() };
+
         for (rule, state) in group.rules.iter().zip(&mut *states).filter(|(rule, _)| selected(&rule.name)) {
-            let result = self.instant(&rule.expr, time);
-            let moment = EvaluationTime { slot: time, resend_delay: 0, coverage: None };
-            let mut answers = TemplateQueryResults::new();
+            let result = self.instant_query(&rule.expr, time);
+            let timing = EvaluationTime { eval_time: time, resend_delay: 0, coverage: None };
+            let mut template_results = TemplateQueryResults::new();
             let outcome = loop {
-                match step(group, rule, state, moment, &result, &around, &answers) {
+                match evaluate_rule(group, rule, state, timing, &result, &template_env, &template_results) {
                     Step::Done(outcome) => break outcome,
-                    Step::Asks(queries) => {
-                        answers.extend(
-                            queries.iter().map(|query| (query.clone(), Ok(self.instant(query, time)))),
+                    Step::NeedsQueries(queries) => {
+                        template_results.extend(
+                            queries.iter().map(|query| (query.clone(), Ok(self.instant_query(query, time)))),
                         );
                     }
                 }
@@ -133,8 +143,11 @@ impl Memory {
 
             *state = outcome.state;
             state.series = Arc::new(outcome.samples.iter().map(|(labels, _)| labels.clone()).collect());
-            outcome.samples.into_iter().for_each(|(labels, value)| self.put(&labels, time, value));
-            outcome.ended.iter().for_each(|labels| self.put(labels, time, SampleValue::Float(stale_nan())));
+            outcome.samples.into_iter().for_each(|(labels, value)| self.insert_sample(&labels, time, value));
+            outcome
+                .stale_series
+                .iter()
+                .for_each(|labels| self.insert_sample(labels, time, SampleValue::Float(stale_nan())));
         }
 
         let alerts = states.iter().flat_map(|state| &state.alerts);
@@ -147,73 +160,80 @@ impl Memory {
         firing.map(|(labels, alert)| (key(labels), alert.annotations.clone())).collect()
     }
 
-    /// Evaluates the counts in these minutes after [`START`].
-    fn count(&self, group: &Group, minutes: impl Iterator<Item = i64>) {
+    /// Evaluates the count rules in the given minutes after [`START`].
+    fn record_counts(&self, group: &Group, minutes: impl Iterator<Item = i64>) {
         let mut states = Vec::new();
         for minute in minutes {
-            self.run(group, &mut states, START + minute * MINUTE, |name| {
+            self.evaluate_rules(group, &mut states, START + minute * MINUTE, |name| {
                 [EVENTS, ERRORS, REVISION, SELECTOR_SERIES].contains(&name)
             });
         }
     }
 
-    /// Updates the counts up to `end` in several ranges. Returns how many samples that wrote.
-    fn recount(&self, group: &Group, end: i64) -> usize {
-        self.recount_as(Update::EXACT_COUNTS, group, end)
+    /// Recomputes the counts up to `end` in several ranges. Returns the number of samples written.
+    fn backfill_counts(&self, group: &Group, end: i64) -> usize {
+        self.backfill_counts_with(Update::EXACT_COUNTS, group, end)
     }
 
-    fn recount_as(&self, update: Update<'_>, group: &Group, mut end: i64) -> usize {
+    fn backfill_counts_with(&self, update: Update<'_>, group: &Group, mut end: i64) -> usize {
         let history = group.slo.as_ref().unwrap();
         let start =
             block_on(history.first_complete_time(self, TimeRange { after: START - HOUR, until: end }))
                 .unwrap();
         let length = (end - start) / MINUTE / 3 * MINUTE;
+
         let mut samples = 0;
         while end > start {
             let grid = StepGrid::range(start.max(end - length), end, MINUTE);
-            let updated = block_on(history.update(self, group, update, grid)).unwrap();
+            let updated = block_on(history.update_steps(self, group, update, grid)).unwrap();
             samples += updated.samples;
             end = if updated.errors_lost_until.is_some() { start } else { grid.start };
         }
         samples
     }
 
-    fn ratio(&self, group: &Group, window: &str, minute: i64) -> Option<f64> {
+    fn error_ratio(&self, group: &Group, window: &str, minute: i64) -> Option<f64> {
         let rule =
             group.rules.iter().find(|rule| rule.name.ends_with(&format!("ratio_rate{window}"))).unwrap();
-        self.value(&rule.expr, START + minute * MINUTE).map(|ratio| (ratio * 1e6).round() / 1e6)
+        self.first_value(&rule.expr, START + minute * MINUTE).map(|ratio| (ratio * 1e6).round() / 1e6)
     }
 
-    fn remaining(&self, group: &Group, time: i64) -> Option<f64> {
-        let before = self.series.lock().clone();
-        self.run(group, &mut Vec::new(), time, |name| name.ends_with("rate1w") || name == REMAINING);
-        let remaining = self.value(REMAINING, time);
-        *self.series.lock() = before;
+    fn remaining_budget(&self, group: &Group, time: i64) -> Option<f64> {
+        let snapshot = self.series.lock().clone();
+        self.evaluate_rules(group, &mut Vec::new(), time, |name| {
+            name.ends_with("rate1w") || name == REMAINING
+        });
+        let remaining = self.first_value(REMAINING, time);
+        *self.series.lock() = snapshot;
         remaining
     }
 
     #[track_caller]
     fn assert_error_ratio(&self, group: &Group, time: i64, ratio: f64, case: &str) {
-        let found = self.remaining(group, time).map(|remaining| (1.0 - remaining) * 0.01);
+        let actual = self.remaining_budget(group, time).map(|remaining| (1.0 - remaining) * 0.01);
         assert!(
-            found.is_some_and(|found| (found - ratio).abs() < 1e-9),
-            "{case}: {found:?} instead of {ratio}"
+            actual.is_some_and(|actual| (actual - ratio).abs() < 1e-9),
+            "{case}: {actual:?} instead of {ratio}"
         );
     }
 }
 
-impl Store for Memory {
-    fn evaluate<'a>(&'a self, expr: &'a str, grid: StepGrid) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
-        let Value::Matrix(series) = self.query(expr, grid, false) else { panic!("{expr}") };
-        Box::pin(async { Ok(series) })
-    }
-
-    fn read_local<'a>(
+impl Store for MemoryStore {
+    fn query_in_scope<'a>(
         &'a self,
         expr: &'a str,
         grid: StepGrid,
     ) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
-        self.evaluate(expr, grid)
+        let Value::Matrix(series) = self.run_query(expr, grid, false) else { panic!("{expr}") };
+        Box::pin(async { Ok(series) })
+    }
+
+    fn query_local<'a>(
+        &'a self,
+        expr: &'a str,
+        grid: StepGrid,
+    ) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
+        self.query_in_scope(expr, grid)
     }
 
     fn may_have_samples(
@@ -238,9 +258,9 @@ impl Store for Memory {
             if let (Some(range), Some(stored)) = (change.replaced, self.series.lock().get_mut(&labels)) {
                 stored.retain(|time, _| !range.contains(*time));
             }
-            samples
-                .iter()
-                .for_each(|sample| self.put(&labels, sample.timestamp, SampleValue::Float(sample.value)));
+            samples.iter().for_each(|sample| {
+                self.insert_sample(&labels, sample.timestamp, SampleValue::Float(sample.value))
+            });
         }
         Box::pin(async { Ok(()) })
     }
@@ -249,24 +269,26 @@ impl Store for Memory {
 struct Random(u64);
 
 impl Random {
-    fn below(&mut self, bound: i64) -> i64 {
+    fn next_below(&mut self, bound: i64) -> i64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as i64 % bound
     }
 }
 
-/// The minutes with traffic in [`simulate_service`]. The service is idle afterwards, so that every event has counted fully.
+/// The number of minutes with traffic in [`simulate_service`]. The service is idle afterwards, so
+/// that every event is fully counted.
 const BUSY_MINUTES: i64 = 200;
 const ALL_MINUTES: i64 = BUSY_MINUTES + 10;
 
-/// Stores two instances with idle times, restarts and gaps of up to `max_gap` minutes. Returns their true error ratio.
-fn simulate_service(memory: &Memory, random: &mut Random, max_gap: i64, is_native: bool) -> f64 {
+/// Writes the counters of two instances with idle times, restarts and gaps of up to `max_gap`
+/// minutes. Returns their true error ratio.
+fn simulate_service(store: &MemoryStore, random: &mut Random, max_gap: i64, is_native: bool) -> f64 {
     let mut totals = [0.0; 2];
     for instance in 0..2 {
-        let series =
-            ["200", "500"].map(|code| labels(&format!("requests{{code='{code}', instance='{instance}'}}")));
+        let series = ["200", "500"]
+            .map(|code| parse_labels(&format!("requests{{code='{code}', instance='{instance}'}}")));
         let mut counters = [100.0; 2];
-        let mut time = START + random.below(SCRAPE);
+        let mut time = START + random.next_below(SCRAPE_INTERVAL);
         while time < START + ALL_MINUTES * MINUTE {
             for (labels, count) in series.iter().zip(counters) {
                 let histogram =
@@ -276,39 +298,41 @@ fn simulate_service(memory: &Memory, random: &mut Random, max_gap: i64, is_nativ
                 } else {
                     SampleValue::Float(count)
                 };
-                memory.put(labels, time, value);
+                store.insert_sample(labels, time, value);
             }
 
-            let left = (START + BUSY_MINUTES * MINUTE - time) / SCRAPE;
-            let scrapes = if left > 2 && random.below(40) == 0 {
-                2 + random.below((2 * max_gap).min(left) - 2)
+            let busy_scrapes_left = (START + BUSY_MINUTES * MINUTE - time) / SCRAPE_INTERVAL;
+            let scrapes = if busy_scrapes_left > 2 && random.next_below(40) == 0 {
+                2 + random.next_below((2 * max_gap).min(busy_scrapes_left) - 2)
             } else {
                 1
             };
-            if scrapes > 1 && random.below(2) == 0 {
-                series
-                    .iter()
-                    .for_each(|labels| memory.put(labels, time + SCRAPE, SampleValue::Float(stale_nan())));
+            if scrapes > 1 && random.next_below(2) == 0 {
+                series.iter().for_each(|labels| {
+                    store.insert_sample(labels, time + SCRAPE_INTERVAL, SampleValue::Float(stale_nan()))
+                });
             }
-            // A restart shows only if the counters come back lower.
+
+            // A counter reset is detectable only if the counters restart at a lower value.
             let restarts = counters.iter().all(|count| *count > 20.0)
-                && random.below(if scrapes > 1 { 3 } else { 60 }) == 0;
-            let is_idle = left <= 0 || time / (20 * MINUTE) % 3 == 0;
+                && random.next_below(if scrapes > 1 { 3 } else { 60 }) == 0;
+            let is_idle = busy_scrapes_left <= 0 || time / (20 * MINUTE) % 3 == 0;
             for code in 0..2 {
-                let most = if restarts { 20 } else { [200, 4][code] * scrapes * scrapes };
-                let added = if is_idle { 0.0 } else { random.below(most) as f64 };
+                let max_increase = if restarts { 20 } else { [200, 4][code] * scrapes * scrapes };
+                let added = if is_idle { 0.0 } else { random.next_below(max_increase) as f64 };
                 counters[code] = added + if restarts { 0.0 } else { counters[code] };
                 totals[code] += added;
             }
-            time += scrapes * SCRAPE;
+            time += scrapes * SCRAPE_INTERVAL;
         }
     }
     totals[1] / (totals[0] + totals[1])
 }
 
-/// The same indicator in the spellings of Sloth's users.
+/// Returns the error and total queries of one indicator, written in a random idiom that Sloth users
+/// write.
 fn random_indicator(random: &mut Random, is_native: bool) -> (String, String) {
-    let errors = [FAILED, ALL_MINUS_GOOD][random.below(2) as usize];
+    let errors = [FAILED, ALL_MINUS_GOOD][random.next_below(2) as usize];
     let error_guards = ["Q", "Q or vector(0)", "(Q) OR on() vector(1)", "clamp_min(Q, 0)"];
     let total_guards = [
         "Q",
@@ -318,16 +342,17 @@ fn random_indicator(random: &mut Random, is_native: bool) -> (String, String) {
         "Q + 0.5",
         "sum(Q or absent(requests))",
     ];
+
     let mut guard = |guards: &[&str], query: &str| {
         let query = if is_native {
             query.replace("sum(", "histogram_count(sum(").replace("]))", "])))")
         } else {
             query.into()
         };
-        guards[random.below(guards.len() as i64) as usize].replace('Q', &query)
+        guards[random.next_below(guards.len() as i64) as usize].replace('Q', &query)
     };
     let (errors, total) = (guard(&error_guards, errors), guard(&total_guards, TOTAL));
-    if random.below(3) == 0 {
+    if random.next_below(3) == 0 {
         (errors.replace("rate(", "increase("), total.replace("rate(", "increase("))
     } else {
         (errors, total)
@@ -337,15 +362,15 @@ fn random_indicator(random: &mut Random, is_native: bool) -> (String, String) {
 #[test]
 fn evaluations_count_every_event_across_gaps_resets_and_guards() {
     for seed in 0..8 {
-        let (memory, mut random, is_native) = (Memory::default(), Random(seed), seed % 4 == 3);
-        let truth = simulate_service(&memory, &mut random, 55, is_native);
+        let (store, mut random, is_native) = (MemoryStore::default(), Random(seed), seed % 4 == 3);
+        let true_ratio = simulate_service(&store, &mut random, 55, is_native);
         let (errors, total) = random_indicator(&mut random, is_native);
-        let group = events(&errors, &total);
+        let group = events_slo(&errors, &total);
         let end = START + ALL_MINUTES * MINUTE;
 
-        memory.count(&group, -20..=ALL_MINUTES);
-        memory.assert_error_ratio(&group, end, truth, &format!("seed {seed}: {errors} / {total}"));
-        assert_eq!(memory.recount(&group, end), 0, "seed {seed}");
+        store.record_counts(&group, -20..=ALL_MINUTES);
+        store.assert_error_ratio(&group, end, true_ratio, &format!("seed {seed}: {errors} / {total}"));
+        assert_eq!(store.backfill_counts(&group, end), 0, "seed {seed}");
     }
 }
 
@@ -353,128 +378,135 @@ fn evaluations_count_every_event_across_gaps_resets_and_guards() {
 fn the_newest_events_count_fully() {
     let samples = ("sum(sum_over_time(failed[W]))", "sum(count_over_time(failed[W]))");
     for (errors, total) in [(FAILED, TOTAL), (ALL_MINUS_GOOD, TOTAL), samples] {
-        let (memory, mut random) = (Memory::default(), Random(1));
-        let group = events(errors, total);
+        let (store, mut random) = (MemoryStore::default(), Random(1));
+        let group = events_slo(errors, total);
         let mut states = Vec::new();
         let mut sums = [0.0; 2];
-        let mut truth = None;
+        let mut true_ratio = None;
 
-        // Two evaluations a minute, neither at its start.
+        // Evaluate twice a minute, and never at the start of a minute.
         for scrape in 0..30 {
-            let time = START + scrape * SCRAPE + 7_000;
-            let failed = if scrape == 0 { 0.0 } else { random.below(100) as f64 / 100.0 };
+            let time = START + scrape * SCRAPE_INTERVAL + 7_000;
+            let failed = if scrape == 0 { 0.0 } else { random.next_below(100) as f64 / 100.0 };
             sums = [sums[0] + 1.0 - failed, sums[1] + failed];
             for (series, value) in
                 [("requests{code='200'}", sums[0]), ("requests{code='500'}", sums[1]), ("failed", failed)]
             {
-                memory.put(&labels(series), time, SampleValue::Float(value));
+                store.insert_sample(&parse_labels(series), time, SampleValue::Float(value));
             }
 
-            memory.run(&group, &mut states, time, |name| name.ends_with(":rate5m") || name == REVISION);
-            if let Some(truth) = truth {
-                memory.assert_error_ratio(&group, time, truth, &format!("{errors} at {scrape}"));
+            store.evaluate_rules(&group, &mut states, time, |name| {
+                name.ends_with(":rate5m") || name == REVISION
+            });
+            if let Some(true_ratio) = true_ratio {
+                store.assert_error_ratio(&group, time, true_ratio, &format!("{errors} at {scrape}"));
             }
-            // The first sample of a counter is no event.
+            // The first sample of a counter does not count as an event.
             let events = scrape as f64 + if (errors, total) == samples { 1.0 } else { 0.0 };
-            truth = if scrape % 2 == 1 { Some(sums[1] / events) } else { truth };
+            true_ratio = if scrape % 2 == 1 { Some(sums[1] / events) } else { true_ratio };
         }
     }
 }
 
 #[test]
-fn the_history_counts_every_event_whatever_was_recorded_before() {
+fn backfill_counts_every_event_whatever_was_recorded_before() {
     for seed in 100..116 {
-        let (memory, mut random, is_native) = (Memory::default(), Random(seed), seed % 5 == 0);
-        let truth = simulate_service(&memory, &mut random, 150, is_native);
+        let (store, mut random, is_native) = (MemoryStore::default(), Random(seed), seed % 5 == 0);
+        let true_ratio = simulate_service(&store, &mut random, 150, is_native);
         let (errors, total) = random_indicator(&mut random, is_native);
-        let group = events(&errors, &total);
+        let group = events_slo(&errors, &total);
         let end = START + ALL_MINUTES * MINUTE;
 
-        let outage = 10 + random.below(60);
+        let outage = 10 + random.next_below(60);
         let evaluated = (0..100).filter(|minute| !(outage..outage + 25).contains(minute));
         match seed % 4 {
             0 => {}
-            1 => memory.count(&group, evaluated),
-            2 => memory.count(&events(&total.replace("requests", "requests{code='200'}"), &total), evaluated),
-            _ => memory.count(&events(&errors.replace("sum(", "sum by (code) ("), &total), evaluated),
+            1 => store.record_counts(&group, evaluated),
+            2 => store.record_counts(
+                &events_slo(&total.replace("requests", "requests{code='200'}"), &total),
+                evaluated,
+            ),
+            _ => store
+                .record_counts(&events_slo(&errors.replace("sum(", "sum by (code) ("), &total), evaluated),
         }
-        memory.recount(&group, end);
-        memory.assert_error_ratio(&group, end, truth, &format!("seed {seed}: {errors} / {total}"));
-        assert_eq!(memory.recount(&group, end), 0, "seed {seed}");
+
+        store.backfill_counts(&group, end);
+        store.assert_error_ratio(&group, end, true_ratio, &format!("seed {seed}: {errors} / {total}"));
+        assert_eq!(store.backfill_counts(&group, end), 0, "seed {seed}");
     }
 }
 
 #[test]
-fn counts_of_other_queries_that_cannot_be_recomputed_leave_the_budget_until_the_edit_is_reverted() {
-    let memory = Memory::default();
+fn unrecomputable_counts_of_old_queries_are_excluded_until_the_edit_is_reverted() {
+    let store = MemoryStore::default();
     for (code, per_scrape) in [("200", 89.0), ("404", 10.0), ("500", 1.0)] {
-        memory.scrape(&format!("requests{{code='{code}'}}"), 0..120, per_scrape);
+        store.scrape_counter(&format!("requests{{code='{code}'}}"), 0..120, per_scrape);
     }
-    let (first, corrected) = (events(ALL_MINUS_GOOD, TOTAL), events(FAILED, TOTAL));
+    let (first, corrected) = (events_slo(ALL_MINUS_GOOD, TOTAL), events_slo(FAILED, TOTAL));
     let end = START + 120 * MINUTE;
-    memory.recount(&first, end);
-    // As an earlier version has left them.
-    memory.expire(REVISION, end + 1);
-    memory.expire("requests", START + HOUR);
-    memory.recount(&first, end);
-    let recorded = memory.value(EVENTS, START + 30 * MINUTE);
+    store.backfill_counts(&first, end);
+    // Remove the revision, which earlier versions did not record.
+    store.expire_samples(REVISION, end + 1);
+    store.expire_samples("requests", START + HOUR);
+    store.backfill_counts(&first, end);
+    let recorded = store.first_value(EVENTS, START + 30 * MINUTE);
 
-    assert!(block_on(corrected.slo.as_ref().unwrap().has_other_revision(&memory, end)).unwrap());
-    memory.recount(&corrected, end);
-    memory.assert_error_ratio(&corrected, end, 0.01, "corrected");
+    assert!(block_on(corrected.slo.as_ref().unwrap().has_other_revision(&store, end)).unwrap());
+    store.backfill_counts(&corrected, end);
+    store.assert_error_ratio(&corrected, end, 0.01, "corrected");
     assert!(recorded.is_some());
-    assert_eq!(memory.value(EVENTS, START + 30 * MINUTE), recorded);
+    assert_eq!(store.first_value(EVENTS, START + 30 * MINUTE), recorded);
 
-    memory.recount(&first, end);
-    memory.assert_error_ratio(&first, end, 0.11, "reverted");
-    assert!(!block_on(first.slo.as_ref().unwrap().has_other_revision(&memory, end)).unwrap());
+    store.backfill_counts(&first, end);
+    store.assert_error_ratio(&first, end, 0.11, "reverted");
+    assert!(!block_on(first.slo.as_ref().unwrap().has_other_revision(&store, end)).unwrap());
 }
 
 #[test]
-fn buckets_that_expired_before_their_count_are_no_outage() {
-    let memory = Memory::default();
-    memory.scrape("latency_count", 1_380..1_500, 100.0);
-    memory.scrape("latency_bucket{le='1.0'}", 1_440..1_500, 98.0);
+fn buckets_that_expired_before_their_count_are_not_an_outage() {
+    let store = MemoryStore::default();
+    store.scrape_counter("latency_count", 1_380..1_500, 100.0);
+    store.scrape_counter("latency_bucket{le='1.0'}", 1_440..1_500, 98.0);
     let total = "sum(rate(latency_count[W]))";
-    let group = events(&format!("{total} - sum(rate(latency_bucket{{le='1'}}[W]))"), total);
+    let group = events_slo(&format!("{total} - sum(rate(latency_bucket{{le='1'}}[W]))"), total);
 
-    memory.recount(&group, START + DAY + HOUR);
-    memory.assert_error_ratio(&group, START + DAY + HOUR, 0.02, "latency");
+    store.backfill_counts(&group, START + DAY + HOUR);
+    store.assert_error_ratio(&group, START + DAY + HOUR, 0.02, "latency");
 }
 
 #[test]
 fn absent_operands_and_other_spellings_of_bounds_hide_no_errors() {
-    let memory = Memory::default();
-    memory.scrape("requests{code='500'}", 0..10, 10.0);
-    memory.scrape("latency_count{job='a'}", 0..10, 10.0);
-    memory.scrape("latency_bucket{job='a', le='1.0'}", 0..10, 5.0);
-    memory.scrape("latency_bucket{job='a', le='1e+06'}", 0..10, 8.0);
+    let store = MemoryStore::default();
+    store.scrape_counter("requests{code='500'}", 0..10, 10.0);
+    store.scrape_counter("latency_count{job='a'}", 0..10, 10.0);
+    store.scrape_counter("latency_bucket{job='a', le='1.0'}", 0..10, 5.0);
+    store.scrape_counter("latency_bucket{job='a', le='1e+06'}", 0..10, 8.0);
     let slow = |bound: &str| {
         let errors = format!("rate(latency_count[W]) - ignoring (le) rate(latency_bucket{{le{bound}}}[W])");
-        events(&errors, "rate(latency_count[W])")
+        events_slo(&errors, "rate(latency_count[W])")
     };
     let raw = r#"1 - sum(rate(requests{code="200"}[W])) / sum(rate(requests[W]))"#;
 
     for (group, ratio) in [
-        (events(ALL_MINUS_GOOD, TOTAL), 1.0),
-        (events(&format!("sum(rate(timeouts[W])) + {FAILED}"), TOTAL), 1.0),
-        (group_of(&json!({"raw": {"error_ratio_query": raw}})), 1.0),
+        (events_slo(ALL_MINUS_GOOD, TOTAL), 1.0),
+        (events_slo(&format!("sum(rate(timeouts[W])) + {FAILED}"), TOTAL), 1.0),
+        (slo_group(&json!({"raw": {"error_ratio_query": raw}})), 1.0),
         (slow("='1'"), 0.5),
         (slow("=~'1|2'"), 0.5),
         (slow("='1000000'"), 0.2),
     ] {
         let rule = group.rules.iter().find(|rule| rule.name.ends_with("ratio_rate5m")).unwrap();
-        let found = memory.value(&rule.expr, START + 9 * MINUTE);
-        assert!(found.is_some_and(|found| (found - ratio).abs() < 1e-9), "{found:?}: {}", rule.expr);
+        let actual = store.first_value(&rule.expr, START + 9 * MINUTE);
+        assert!(actual.is_some_and(|actual| (actual - ratio).abs() < 1e-9), "{actual:?}: {}", rule.expr);
     }
 }
 
 #[test]
 fn an_operand_that_the_query_filters_out_is_not_zero() {
-    let memory = Memory::default();
+    let store = MemoryStore::default();
     for (route, all, good) in [("api", 10.0, 8.0), ("health", 10.0, 10.0)] {
-        memory.scrape(&format!("requests{{route='{route}'}}"), 0..10, all);
-        memory.scrape(&format!("good{{route='{route}'}}"), 0..10, good);
+        store.scrape_counter(&format!("requests{{route='{route}'}}"), 0..10, all);
+        store.scrape_counter(&format!("good{{route='{route}'}}"), 0..10, good);
     }
     let never = "and on () vector(0) > 1";
 
@@ -488,66 +520,69 @@ fn an_operand_that_the_query_filters_out_is_not_zero() {
         (&format!("{TOTAL} - (sum(rate(good[W])) > 100)"), 0.0),
         (&format!("{TOTAL} - sum(rate(good[W]) * on (route) group_left () enabled)"), 0.0),
         ("(sum(rate(good[W])) or vector(0)) + (sum(rate(good[W])) > 100 or vector(0))", 0.9),
-        // These have counted nothing.
+        // In these queries, the absent operand has no events and counts as zero.
         (&format!("{TOTAL} - sum(rate(old[W]) or rate(new[W]))"), 1.0),
         (&format!("{TOTAL} - sum(rate(cached[W])) - sum(rate(good[W])) - sum(rate(other[W]))"), 0.1),
         ("sum(rate(requests{route='api'}[W]) - on (route) rate(cached{route='api'}[W]))", 0.5),
     ] {
-        assert_eq!(memory.ratio(&events(errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
+        assert_eq!(store.error_ratio(&events_slo(errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
     }
 
     let raw = format!("1 - (sum(rate(good[W])) {never}) / {TOTAL}");
-    assert_eq!(memory.ratio(&group_of(&json!({"raw": {"error_ratio_query": raw}})), "5m", 9), None);
+    assert_eq!(store.error_ratio(&slo_group(&json!({"raw": {"error_ratio_query": raw}})), "5m", 9), None);
 }
 
 #[test]
 fn the_events_before_a_bucket_was_added_are_unknown() {
     let total = "sum(rate(latency_count[W]))";
     for matchers in ["le='0.3'", "le='0.3', code='200'"] {
-        let memory = Memory::default();
-        memory.scrape("latency_count{code='200'}", 0..120, 1_000.0);
-        memory.scrape("latency_bucket{code='200', le='0.3'}", 60..120, 999.0);
-        let group = events(&format!("{total} - sum(rate(latency_bucket{{{matchers}}}[W]))"), total);
+        let store = MemoryStore::default();
+        store.scrape_counter("latency_count{code='200'}", 0..120, 1_000.0);
+        store.scrape_counter("latency_bucket{code='200', le='0.3'}", 60..120, 999.0);
+        let group = events_slo(&format!("{total} - sum(rate(latency_bucket{{{matchers}}}[W]))"), total);
         let absent = group.rules.iter().find(|rule| rule.name == ABSENT).unwrap();
 
-        assert_eq!(memory.value(&absent.expr, START + 30 * MINUTE), Some(1.0));
-        assert_eq!([30, 62, 66].map(|minute| memory.ratio(&group, "5m", minute)), [None, None, Some(0.001)]);
-        assert_eq!([80, 91].map(|minute| memory.ratio(&group, "30m", minute)), [None, Some(0.001)]);
+        assert_eq!(store.first_value(&absent.expr, START + 30 * MINUTE), Some(1.0));
+        assert_eq!(
+            [30, 62, 66].map(|minute| store.error_ratio(&group, "5m", minute)),
+            [None, None, Some(0.001)]
+        );
+        assert_eq!([80, 91].map(|minute| store.error_ratio(&group, "30m", minute)), [None, Some(0.001)]);
 
         let end = START + 119 * MINUTE;
-        memory.count(&group, 50..70);
-        memory.assert_error_ratio(&group, START + 69 * MINUTE, 0.001, "evaluated");
-        memory.recount(&group, end);
-        memory.assert_error_ratio(&group, end, 0.001, "backfilled");
+        store.record_counts(&group, 50..70);
+        store.assert_error_ratio(&group, START + 69 * MINUTE, 0.001, "evaluated");
+        store.backfill_counts(&group, end);
+        store.assert_error_ratio(&group, end, 0.001, "backfilled");
     }
 }
 
 #[test]
 fn a_histogram_without_successes_is_an_outage() {
-    let memory = Memory::default();
-    memory.scrape("latency_count{code='500'}", 0..10, 10.0);
-    memory.scrape("latency_bucket{code='500', le='0.3'}", 0..10, 10.0);
+    let store = MemoryStore::default();
+    store.scrape_counter("latency_count{code='500'}", 0..10, 10.0);
+    store.scrape_counter("latency_bucket{code='500', le='0.3'}", 0..10, 10.0);
     let total = "sum(rate(latency_count[W]))";
-    let group = events(&format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))"), total);
+    let group = events_slo(&format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))"), total);
 
-    assert_eq!(memory.ratio(&group, "5m", 9), Some(1.0));
+    assert_eq!(store.error_ratio(&group, "5m", 9), Some(1.0));
 }
 
 #[test]
-fn an_upgrade_keeps_the_counts_of_a_guarded_query_except_those_of_the_guard() {
+fn upgrade_keeps_recorded_counts_except_those_invented_by_a_guard() {
     for total in ["clamp_min(Q, 0.001)", "Q or vector(0.001)"] {
-        let memory = Memory::default();
-        let group = events(FAILED, &total.replace('Q', TOTAL));
+        let store = MemoryStore::default();
+        let group = events_slo(FAILED, &total.replace('Q', TOTAL));
         for minute in 0..60 {
             let counts = if minute < 30 { [0.01, 0.002] } else { [0.001, 0.0] };
             for (name, count) in [EVENTS, ERRORS].into_iter().zip(counts) {
-                let series = labels(&format!("{name}{{sloth_id='shop-slo', team='a'}}"));
-                memory.put(&series, START + minute * MINUTE, SampleValue::Float(count));
+                let series = parse_labels(&format!("{name}{{sloth_id='shop-slo', team='a'}}"));
+                store.insert_sample(&series, START + minute * MINUTE, SampleValue::Float(count));
             }
         }
 
-        memory.recount(&group, START + HOUR);
-        memory.assert_error_ratio(&group, START + HOUR, 0.2, total);
+        store.backfill_counts(&group, START + HOUR);
+        store.assert_error_ratio(&group, START + HOUR, 0.2, total);
     }
 }
 
@@ -556,7 +591,7 @@ fn expired_samples_erase_no_recorded_errors() {
     let errors = "sum(rate(failures[W]))";
     let raw = json!({"raw": {"error_ratio_query": format!("{errors} / {TOTAL} or vector(0)")}});
     let end = START + 59 * MINUTE;
-    for group in [events(errors, TOTAL), group_of(&raw)] {
+    for group in [events_slo(errors, TOTAL), slo_group(&raw)] {
         for (update, expired) in [
             (Update::EXACT_COUNTS, &["failures"][..]),
             (Update::EXACT_COUNTS, &["failures", "requests"]),
@@ -564,27 +599,28 @@ fn expired_samples_erase_no_recorded_errors() {
             (Update::OldCounts, &["failures"]),
             (Update::OldCounts, &["failures{kind='a'}"]),
         ] {
-            let memory = Memory::default();
+            let store = MemoryStore::default();
             for (series, per_scrape) in
                 [("requests", 100.0), ("failures{kind='a'}", 9.0), ("failures{kind='b'}", 1.0)]
             {
-                memory.scrape(series, 0..60, per_scrape);
+                store.scrape_counter(series, 0..60, per_scrape);
             }
-            memory.recount_as(update, &group, end);
-            let before = memory.remaining(&group, end).unwrap();
+
+            store.backfill_counts_with(update, &group, end);
+            let before = store.remaining_budget(&group, end).unwrap();
             assert!(before < -8.0, "{before}");
 
-            expired.iter().for_each(|metric| memory.expire(metric, START + 30 * MINUTE));
-            memory.recount_as(update, &group, end);
-            memory.assert_error_ratio(&group, end, (1.0 - before) * 0.01, &format!("{update:?} {expired:?}"));
+            expired.iter().for_each(|metric| store.expire_samples(metric, START + 30 * MINUTE));
+            store.backfill_counts_with(update, &group, end);
+            store.assert_error_ratio(&group, end, (1.0 - before) * 0.01, &format!("{update:?} {expired:?}"));
         }
     }
 }
 
 #[test]
-fn series_that_exist_only_during_failures_are_no_sign_of_life() {
-    let slices = |errors| events(errors, "count_over_time(vector(1)[W:1m])");
-    let raw = |ratio: &str| group_of(&json!({"raw": {"error_ratio_query": ratio}}));
+fn series_that_exist_only_during_failures_do_not_count_as_traffic() {
+    let slices = |errors| events_slo(errors, "count_over_time(vector(1)[W:1m])");
+    let raw = |ratio: &str| slo_group(&json!({"raw": {"error_ratio_query": ratio}}));
     let has_alert = |group: &Group| group.rules.iter().any(|rule| rule.name == "SLOMetricAbsent");
 
     for group in [
@@ -594,32 +630,33 @@ fn series_that_exist_only_during_failures_are_no_sign_of_life() {
         slices("sum_over_time(max(ALERTS{alertname='Down'})[W:1m])"),
         raw("sum(count_over_time(down[W])) / count_over_time(vector(1)[W:1m]) or vector(0)"),
     ] {
-        let memory = Memory::default();
-        memory.scrape("down", 10..11, 1.0);
+        let store = MemoryStore::default();
+        store.scrape_counter("down", 10..11, 1.0);
         assert!(!has_alert(&group), "{}", group.rules[2].expr);
         assert_eq!(
-            memory.recount(&group, START + HOUR),
+            store.backfill_counts(&group, START + HOUR),
             0,
-            "the time after a failure is no sample of the period"
+            "the time after a failure is not representative of the period"
         );
     }
     assert!(has_alert(&slices("count_over_time((max(up) == 0)[W:1m])")));
     assert!(has_alert(&raw("1 - sum_over_time(up[W]) / count_over_time(up[W])")));
 }
 
-/// Leaves out the rules that are slow without optimisation.
-fn is_quick(name: &str) -> bool {
+/// Returns `false` for the rules that are slow in unoptimised builds.
+fn is_fast_rule(name: &str) -> bool {
     !name.ends_with("rate1w") && !name.contains("coverage")
 }
 
 #[test]
-fn a_failing_service_that_dies_stays_paged_until_it_reports_again() {
-    let memory = Memory::default();
-    memory.scrape("requests{code='200'}", 0..10, 60.0);
-    memory.scrape("requests{code='500'}", 0..10, 40.0);
-    let group = events(FAILED, "sum(rate(requests[W])) or vector(1)");
+fn page_keeps_firing_while_a_failing_service_has_no_data() {
+    let store = MemoryStore::default();
+    store.scrape_counter("requests{code='200'}", 0..10, 60.0);
+    store.scrape_counter("requests{code='500'}", 0..10, 40.0);
+    let group = events_slo(FAILED, "sum(rate(requests[W])) or vector(1)");
     let mut states = Vec::new();
-    let mut run = |minute: i64| memory.run(&group, &mut states, START + minute * MINUTE, is_quick);
+    let mut run =
+        |minute: i64| store.evaluate_rules(&group, &mut states, START + minute * MINUTE, is_fast_rule);
 
     let firing = run(9);
     let page = &firing["Burn page"];
@@ -634,27 +671,30 @@ fn a_failing_service_that_dies_stays_paged_until_it_reports_again() {
     }
     assert_eq!(run(60)["Burn page"].get("burn_rate"), Some("unknown"));
 
-    // It returns without traffic.
-    memory.scrape("requests{code='200', instance='new'}", 61..70, 0.0);
+    // The service comes back, but has no traffic.
+    store.scrape_counter("requests{code='200', instance='new'}", 61..70, 0.0);
     run(61);
     assert!(!run(63).keys().any(|alert| alert.ends_with("page")));
 }
 
 #[test]
-fn a_service_has_no_data_however_long_it_is_gone_and_its_selectors_are_named() {
-    let memory = Memory::default();
-    memory.scrape("requests{code='200'}", 0..10, 0.0);
-    let group = events(FAILED, TOTAL);
+fn no_data_alert_never_times_out_and_names_the_selectors() {
+    let store = MemoryStore::default();
+    store.scrape_counter("requests{code='200'}", 0..10, 0.0);
+    let group = events_slo(FAILED, TOTAL);
     let mut states = Vec::new();
 
-    memory.run(&group, &mut states, START + 5 * MINUTE, is_quick);
-    assert!(memory.run(&group, &mut states, START + 9 * MINUTE, is_quick).is_empty(), "it is idle");
-    let absent = memory.instant("slo:selector_absent:info", START + 9 * MINUTE);
+    store.evaluate_rules(&group, &mut states, START + 5 * MINUTE, is_fast_rule);
+    assert!(
+        store.evaluate_rules(&group, &mut states, START + 9 * MINUTE, is_fast_rule).is_empty(),
+        "an idle service fires no alert"
+    );
+    let absent = store.instant_query("slo:selector_absent:info", START + 9 * MINUTE);
     let selectors: Vec<_> = absent.iter().map(|sample| sample.labels.get("sloth_selector")).collect();
     assert_eq!(selectors, [Some(r#"requests{code="500"}"#)]);
 
-    memory.run(&group, &mut states, START + 400 * DAY, is_quick);
-    let firing = memory.run(&group, &mut states, START + 400 * DAY + 2 * MINUTE, is_quick);
+    store.evaluate_rules(&group, &mut states, START + 400 * DAY, is_fast_rule);
+    let firing = store.evaluate_rules(&group, &mut states, START + 400 * DAY + 2 * MINUTE, is_fast_rule);
     let summary = firing["SLOMetricAbsent page"].get("summary");
     assert_eq!(summary, Some("The SLO slo of shop has no data: no series matches requests"));
 }
@@ -671,18 +711,18 @@ fn impossible_ratios_and_unmatched_errors_are_flagged() {
         (FAILED, "count_over_time((sum(rate(requests[2m])) > 100)[W:1m])", None),
         (&format!("{grouped_errors} or vector(0)"), grouped, None),
     ] {
-        let memory = Memory::default();
-        memory.scrape("requests{code='500', route='a'}", 0..30, 10.0);
-        memory.scrape("good", 0..30, 11.0);
-        let group = events(errors, total);
+        let store = MemoryStore::default();
+        store.scrape_counter("requests{code='500', route='a'}", 0..30, 10.0);
+        store.scrape_counter("good", 0..30, 11.0);
+        let group = events_slo(errors, total);
         let mut states = Vec::new();
 
-        memory.run(&group, &mut states, START + 10 * MINUTE, |_| true);
+        store.evaluate_rules(&group, &mut states, START + 10 * MINUTE, |_| true);
         let end = START + 25 * MINUTE;
-        let firing = memory.run(&group, &mut states, end, |_| true);
-        let flags = memory.instant("slo:sli_invalid:info", end);
+        let firing = store.evaluate_rules(&group, &mut states, end, |_| true);
+        let flags = store.instant_query("slo:sli_invalid:info", end);
         assert_eq!(flags.first().and_then(|flag| flag.labels.get("sloth_problem")), problem, "{errors}");
         assert_eq!(firing.contains_key("SLOIndicatorInvalid ticket"), problem.is_some(), "{errors}");
-        assert!(memory.value(REMAINING, end).is_none_or(|remaining| remaining <= 1.0), "{errors}");
+        assert!(store.first_value(REMAINING, end).is_none_or(|remaining| remaining <= 1.0), "{errors}");
     }
 }

@@ -1,71 +1,76 @@
-//! Expressions over the selectors of an SLO: rates that count each increment of a counter equally often, and tests for samples.
+//! Builds expressions over the selectors of an SLO: rates that count each counter increment equally
+//! often, and tests for the presence of samples.
 
 use promql::ast::{BinaryOp, Extended, MatrixSelector, Modifiers, Selector};
 use promql::{Expr, ExprKind, ParseOptions, Span};
 
 use super::MINUTE;
-use super::indicator::parse;
+use super::indicator::parse_expr;
 use super::operands::OPERAND_LABEL;
 
-/// The window of the rates that the budget adds up, ms.
+/// The window of the rates that the budget sums, in ms.
 pub(super) const COUNTED_WINDOW: i64 = 5 * MINUTE;
 
-/// `selector` without a range or modifiers.
+/// Formats `selector` as PromQL, without a range or modifiers.
 pub(super) fn selector_text(selector: &Selector) -> String {
     let plain = Selector { modifiers: Modifiers::default(), extended: Extended::None, ..selector.clone() };
     Expr { kind: ExprKind::Selector(Box::new(plain)), span: Span::default() }.to_string()
 }
 
-/// `selector` without a range.
-pub(super) fn instant_text(selector: &Selector) -> String {
+/// Formats `selector` as a PromQL instant selector, keeping its modifiers.
+pub(super) fn instant_selector_text(selector: &Selector) -> String {
     let plain = Selector { extended: Extended::None, ..selector.clone() };
     Expr { kind: ExprKind::Selector(Box::new(plain)), span: Span::default() }.to_string()
 }
 
-/// `function` of the samples of `selector` in a range.
-pub(super) fn over_time(function: &str, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
-    format!("{function}({})", range_text(selector, range_ms, offset_ms, Extended::None))
+/// Returns an expression that applies `function` to the samples of `selector` in a range.
+pub(super) fn over_time_expr(function: &str, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
+    format!("{function}({})", range_selector_text(selector, range_ms, offset_ms, Extended::None))
 }
 
-/// `selector` over `range_ms`, `offset_ms` before its own time.
-fn range_text(selector: &Selector, range_ms: i64, offset_ms: i64, extended: Extended) -> String {
+/// Formats `selector` as a range selector over `range_ms`, with `offset_ms` added to its own
+/// offset.
+fn range_selector_text(selector: &Selector, range_ms: i64, offset_ms: i64, extended: Extended) -> String {
     let mut selector = Selector { extended, ..selector.clone() };
     selector.modifiers.offset_ms += offset_ms;
     let matrix = MatrixSelector { selector, selector_span: Span::default(), range_ms, range_expr: None };
     Expr { kind: ExprKind::Matrix(Box::new(matrix)), span: Span::default() }.to_string()
 }
 
-/// An expression that is 1, without labels, if one of `selectors` has a sample in the range, and else empty. `None` without
-/// selectors.
-pub(super) fn presence(selectors: &[Selector], range_ms: i64, offset_ms: i64) -> Option<String> {
+/// Returns an expression that is 1, without labels, if one of `selectors` has a sample in the
+/// range, and empty otherwise. Returns `None` if there are no selectors.
+pub(super) fn presence_expr(selectors: &[Selector], range_ms: i64, offset_ms: i64) -> Option<String> {
     let present =
-        |selector| format!("group({})", over_time("present_over_time", selector, range_ms, offset_ms));
+        |selector| format!("group({})", over_time_expr("present_over_time", selector, range_ms, offset_ms));
     let tests: Vec<String> = selectors.iter().map(present).collect();
     (!tests.is_empty()).then(|| format!("({})", tests.join(" or ")))
 }
 
-/// A query for the window `5m` whose values, taken every minute, add up to the increments of its counters. What a counter
-/// gained during a gap of up to `max_gap` ms counts when it returns.
-pub(super) fn exact_rates(query: &Expr, max_gap: i64, options: &ParseOptions) -> Result<String, String> {
+/// Rewrites a query for the window `5m` so that its values, taken every minute, add up to the
+/// increments of its counters. The increase of a counter during a gap of up to `max_gap` ms counts
+/// when the counter reappears.
+pub(super) fn exact_rates_expr(query: &Expr, max_gap: i64, options: &ParseOptions) -> Result<String, String> {
     let mut query = query.clone();
-    rewrite_rates(&mut query, Position { max_gap: Some(max_gap), may_be_histogram: false }, options)?;
+    rewrite_rates(&mut query, CallContext { max_gap: Some(max_gap), may_be_histogram: false }, options)?;
     Ok(format!("({query}) < Inf"))
 }
 
-/// A query for what the next four values of [`exact_rates`] will add up to if there are no further events. An event is in five
-/// of them, so their sum lacks a part of the newest events.
-pub(super) fn pending_rates(query: &Expr, options: &ParseOptions) -> Result<String, String> {
+/// Returns a query for the sum of the next four values of [`exact_rates_expr`] if no further events
+/// occur. Each event contributes to five values, so the sum of the past values lacks part of the
+/// newest events.
+pub(super) fn pending_rates_expr(query: &Expr, options: &ParseOptions) -> Result<String, String> {
     let mut query = query.clone();
     weight_newest_minutes(&mut query, options)?;
     Ok(format!("2 * ({query}) < Inf"))
 }
 
-/// Replaces each count by half of what is pending. That equals the count under steady traffic, so thresholds still apply.
+/// Replaces each count in `expr` with half of its pending amount. That equals the count under
+/// steady traffic, so thresholds still apply.
 fn weight_newest_minutes(expr: &mut Expr, options: &ParseOptions) -> Result<(), String> {
     let parts: Option<Vec<String>> =
-        (1..COUNTED_WINDOW / MINUTE).map(|minutes| pending_part(expr, minutes)).collect();
+        (1..COUNTED_WINDOW / MINUTE).map(|minutes| pending_part_expr(expr, minutes)).collect();
     if let Some(parts) = parts {
-        *expr = parse(&format!("sum without ({OPERAND_LABEL}) ({})", parts.join(" or ")), options)?;
+        *expr = parse_expr(&format!("sum without ({OPERAND_LABEL}) ({})", parts.join(" or ")), options)?;
         return Ok(());
     }
 
@@ -78,8 +83,9 @@ fn weight_newest_minutes(expr: &mut Expr, options: &ParseOptions) -> Result<(), 
     }
 }
 
-/// Half of what the last `minutes` add to `count`. `None` unless it is a call that adds up over the counted window.
-fn pending_part(count: &Expr, minutes: i64) -> Option<String> {
+/// Returns an expression for half of what the last `minutes` add to `count`, or `None` unless
+/// `count` is a call that sums over the counted window.
+fn pending_part_expr(count: &Expr, minutes: i64) -> Option<String> {
     let ExprKind::Call(call) = &count.kind else { return None };
     let function = call.function.name;
     let (weight, extended) = match function {
@@ -103,44 +109,46 @@ fn pending_part(count: &Expr, minutes: i64) -> Option<String> {
     Some(format!(r#"label_replace({weight} * {function}({range}), "{OPERAND_LABEL}", "{minutes}", "", "")"#))
 }
 
-/// What follows from the expressions around a call.
+/// The context that the enclosing expressions impose on a call.
 #[derive(Clone, Copy)]
-struct Position {
-    /// `None` in a subquery, whose windows are not those of the rule.
+struct CallContext {
+    /// The longest gap to bridge, in ms. `None` in a subquery, whose windows are not those of the
+    /// rule.
     max_gap: Option<i64>,
     may_be_histogram: bool,
 }
 
-fn rewrite_rates(expr: &mut Expr, mut position: Position, options: &ParseOptions) -> Result<(), String> {
+fn rewrite_rates(expr: &mut Expr, mut context: CallContext, options: &ParseOptions) -> Result<(), String> {
     match &mut expr.kind {
-        ExprKind::Subquery(_) => position.max_gap = None,
+        ExprKind::Subquery(_) => context.max_gap = None,
         ExprKind::Call(call) => {
             let function = call.function.name;
-            position.may_be_histogram |= function.starts_with("histogram_");
+            context.may_be_histogram |= function.starts_with("histogram_");
             if matches!(function, "rate" | "increase")
                 && let [Expr { kind: ExprKind::Matrix(matrix), .. }] = &mut call.args[..]
             {
                 // Extrapolation would count some increments more often than others.
                 matrix.selector.extended = Extended::Anchored;
-                if let Some(max_gap) = position.max_gap.filter(|_| matrix.range_ms == COUNTED_WINDOW) {
-                    let gap = increase_in_gap(&matrix.selector, max_gap, position.may_be_histogram);
+                if let Some(max_gap) = context.max_gap.filter(|_| matrix.range_ms == COUNTED_WINDOW) {
+                    let gap = gap_increase_expr(&matrix.selector, max_gap, context.may_be_histogram);
                     let seconds = if function == "rate" { COUNTED_WINDOW / 1000 } else { 1 };
-                    *expr = parse(&format!("({expr} + ({gap}) / {seconds} or {expr})"), options)?;
+                    *expr = parse_expr(&format!("({expr} + ({gap}) / {seconds} or {expr})"), options)?;
                 }
                 return Ok(());
             }
         }
         _ => {}
     }
-    expr.children_mut().into_iter().try_for_each(|child| rewrite_rates(child, position, options))
+    expr.children_mut().into_iter().try_for_each(|child| rewrite_rates(child, context, options))
 }
 
-/// The increase up to the first sample of the window, for the series whose previous sample is too old to be its anchor.
-fn increase_in_gap(selector: &Selector, max_gap: i64, may_be_histogram: bool) -> String {
-    let window = range_text(selector, COUNTED_WINDOW, 0, Extended::None);
+/// Returns an expression for the increase up to the first sample of the window, for series whose
+/// previous sample is too old to anchor the range.
+fn gap_increase_expr(selector: &Selector, max_gap: i64, may_be_histogram: bool) -> String {
+    let window = range_selector_text(selector, COUNTED_WINDOW, 0, Extended::None);
     let first = format!("first_over_time({window})");
     let previous =
-        format!("last_over_time({})", range_text(selector, max_gap, COUNTED_WINDOW, Extended::None));
+        format!("last_over_time({})", range_selector_text(selector, max_gap, COUNTED_WINDOW, Extended::None));
 
     let without_reset = if may_be_histogram {
         let reset = format!("{first} < {previous} or histogram_count({first}) < histogram_count({previous})");
@@ -149,8 +157,9 @@ fn increase_in_gap(selector: &Selector, max_gap: i64, may_be_histogram: bool) ->
         format!("{first} - {previous} >= 0")
     };
 
-    // An anchor adds a change, unless it equals the first sample and so there is nothing to add. This holds for any lookback
-    // delta, and unlike an instant selector it sees past the staleness marker of a failed scrape.
-    let anchored = range_text(selector, COUNTED_WINDOW, 0, Extended::Anchored);
+    // Equal change counts mean that the range has no anchor, or one that equals the first sample
+    // and adds no increase. This test works for any lookback delta, and unlike an instant selector
+    // it looks past the staleness marker of a failed scrape.
+    let anchored = range_selector_text(selector, COUNTED_WINDOW, 0, Extended::Anchored);
     format!("(({without_reset}) or ({first} and {previous})) and changes({anchored}) == changes({window})")
 }

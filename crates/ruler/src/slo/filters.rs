@@ -1,6 +1,8 @@
-//! Tells the counters of an operand from its filters and joins, to find out why the operand is absent.
+//! Separates the counters of an operand from its filters and joins, to determine why the operand is
+//! absent.
 //!
-//! It has counted nothing if it would pass its filters with the counters of the other operand, and its own have no events.
+//! An absent operand counts as zero if it would pass its filters with the counters of the other
+//! operand, and its own counters have no events.
 
 use model::Matcher;
 use promql::ast::{Aggregate, AggregateOp, Binary, BinaryOp, Cardinality, Selector, VectorMatching};
@@ -8,7 +10,7 @@ use promql::{Expr, ExprKind};
 
 use super::indicator::without_parentheses;
 
-/// Whether the aggregation returns some of its input series as they are.
+/// Returns whether the aggregation returns a subset of its input series unchanged, as `topk` does.
 pub(super) fn selects_series(aggregate: &Aggregate) -> bool {
     matches!(
         aggregate.op,
@@ -21,7 +23,8 @@ pub(super) fn has_range(expr: &Expr) -> bool {
         || expr.children().into_iter().any(has_range)
 }
 
-/// The side that counts events, where the other one filters, scales or adds labels.
+/// Returns the side of a binary operation that counts events. The other side filters, scales or
+/// adds labels.
 pub(super) fn counting_side(binary: &Binary) -> &Expr {
     let rank = |side: &Expr| (!side.selectors().is_empty(), has_range(side));
     let is_right = match binary.matching.as_ref().map(|matching| matching.cardinality) {
@@ -32,19 +35,19 @@ pub(super) fn counting_side(binary: &Binary) -> &Expr {
     if is_right { &binary.rhs } else { &binary.lhs }
 }
 
-/// The selectors whose events `expr` counts.
-pub(super) fn counters(expr: &Expr) -> Vec<&Selector> {
+/// Returns the selectors whose events `expr` counts.
+pub(super) fn counter_selectors(expr: &Expr) -> Vec<&Selector> {
     match &expr.kind {
         ExprKind::Selector(selector) => vec![selector],
         ExprKind::Matrix(matrix) => vec![&matrix.selector],
         ExprKind::Binary(binary) if !matches!(binary.op, BinaryOp::Add | BinaryOp::Sub | BinaryOp::Or) => {
-            counters(counting_side(binary))
+            counter_selectors(counting_side(binary))
         }
-        _ => expr.children().into_iter().flat_map(counters).collect(),
+        _ => expr.children().into_iter().flat_map(counter_selectors).collect(),
     }
 }
 
-/// `on (…)` or `ignoring (…)`.
+/// Formats a vector matching as `on (…)` or `ignoring (…)`.
 pub(super) fn matching_text(matching: &VectorMatching) -> String {
     format!("{} ({})", if matching.on { "on" } else { "ignoring" }, label_list(&matching.labels))
 }
@@ -53,18 +56,24 @@ pub(super) fn label_list<'n>(names: impl IntoIterator<Item = &'n String>) -> Str
     names.into_iter().map(|name| golang::quote(name)).collect::<Vec<_>>().join(", ")
 }
 
-/// Set operations that narrow the series of `other` to those for which `operand` has counted nothing. `narrowing` are the
-/// matchers of `operand` that also select from `other`.
-pub(super) fn where_nothing_is_counted(
+/// Returns the set operations that restrict the series of `other` to those for which `operand` has
+/// no events. `narrowing` are the matchers of `operand` that also restrict `other`.
+pub(super) fn no_events_condition(
     operand: &Expr,
     other: &Expr,
     matching: &VectorMatching,
     narrowing: &[&Matcher],
 ) -> Option<String> {
     let mut with_events = operand.clone();
-    let replacement = Replacement { replaced: counters(operand), by: counters(other).first()?, narrowing };
-    replacement.apply(&mut with_events);
-    // The counters of an operand without an aggregation have the labels that the other one aggregates by.
+    let replacement = CounterReplacement {
+        replaced: counter_selectors(operand),
+        substitute: counter_selectors(other).first()?,
+        narrowing,
+    };
+    replacement.apply_to_expr(&mut with_events);
+
+    // If only the other operand is aggregated, apply its aggregation too, so that the labels of
+    // both sides match.
     if let ExprKind::Aggregate(aggregate) = &without_parentheses(other).kind
         && !has_aggregation(operand)
     {
@@ -103,22 +112,27 @@ fn remove_filters(expr: &mut Expr) {
     expr.children_mut().into_iter().for_each(remove_filters);
 }
 
-/// Puts the counter of another operand in the place of an operand's own.
-struct Replacement<'e> {
+/// Replaces the counters of an operand with a counter of the other operand.
+struct CounterReplacement<'e> {
     replaced: Vec<&'e Selector>,
-    by: &'e Selector,
+    substitute: &'e Selector,
     narrowing: &'e [&'e Matcher],
 }
 
-impl Replacement<'_> {
-    /// Returns whether `expr` has such a counter.
-    fn apply(&self, expr: &mut Expr) -> bool {
+impl CounterReplacement<'_> {
+    /// Replaces the counters in `expr`. Returns whether it had any.
+    fn apply_to_expr(&self, expr: &mut Expr) -> bool {
         match &mut expr.kind {
             ExprKind::Selector(selector) => self.apply_to_selector(selector),
             ExprKind::Matrix(matrix) => self.apply_to_selector(&mut matrix.selector),
             ExprKind::Binary(binary) => self.apply_to_sides(binary),
             _ => {
-                expr.children_mut().into_iter().map(|child| self.apply(child)).filter(|has| *has).count() > 0
+                expr.children_mut()
+                    .into_iter()
+                    .map(|child| self.apply_to_expr(child))
+                    .filter(|has| *has)
+                    .count()
+                    > 0
             }
         }
     }
@@ -127,8 +141,8 @@ impl Replacement<'_> {
         let is_replaced = self.replaced.iter().any(|counter| counter.matchers == selector.matchers);
         if is_replaced {
             selector.matchers.retain(|matcher| self.narrowing.contains(&matcher));
-            selector.matchers.extend(self.by.matchers.iter().cloned());
-            selector.name.clone_from(&self.by.name);
+            selector.matchers.extend(self.substitute.matchers.iter().cloned());
+            selector.name.clone_from(&self.substitute.name);
         }
         is_replaced
     }
@@ -138,12 +152,13 @@ impl Replacement<'_> {
         for (side, many) in
             [(&mut binary.lhs, Cardinality::ManyToOne), (&mut binary.rhs, Cardinality::OneToMany)]
         {
-            if !self.apply(side) {
+            if !self.apply_to_expr(side) {
                 continue;
             }
             has_counter = true;
 
-            // The other counter can have several series where a join allows one.
+            // The substituted counter can have several series where the join allows only one, so
+            // sum them.
             if let Some(matching) = &binary.matching
                 && ![many, Cardinality::ManyToMany].contains(&matching.cardinality)
             {

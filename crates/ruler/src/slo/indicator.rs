@@ -9,16 +9,16 @@ use promql::{Expr, ExprKind, ParseOptions, ValueType};
 use regex::Regex;
 
 use super::counting::COUNTED_WINDOW;
-use super::filters::counters;
+use super::filters::counter_selectors;
 use super::groups::is_grouped;
 use super::inputs::{Inputs, traffic_selectors};
-use super::operands::{adds_counts, fill_absent_operands, is_filtered};
+use super::operands::{fill_absent_operands, is_filtered, is_sum_of_counts};
 
 #[allow(clippy::expect_used, reason = "the pattern is a constant")]
 static WINDOW: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(r"\{\{ *\.window *\}\}").expect("a valid pattern"));
 
-/// The key of the query of all events.
+/// The key in an SLO file of the query that counts all events.
 pub(super) const TOTAL_QUERY: &str = "total_query";
 
 /// The queries of an SLO, as templates or as expressions.
@@ -28,14 +28,14 @@ pub(super) enum Indicator<Q> {
     Ratio(Q),
 }
 
-/// What the rewrites came across.
+/// Facts about an SLO's queries that are collected while they are rewritten.
 #[derive(Debug, Default)]
-pub(super) struct Findings {
-    /// The removed guards whose value is not zero.
+pub(super) struct QueryAnalysis {
+    /// The removed guards whose value is not zero, and which would therefore invent events.
     pub(super) inventing_guards: Vec<Guard>,
-    /// The selectors of each query, with its key in the file.
+    /// The selectors of each query, each with the query's key in the file.
     pub(super) selectors: Vec<(&'static str, Selector)>,
-    /// The counters of the errors or the ratio.
+    /// The counter selectors of the error query or the ratio query.
     pub(super) error_counters: Vec<Selector>,
     /// The selectors of good events, whose absence counts as errors.
     pub(super) subtrahends: Vec<Vec<Matcher>>,
@@ -48,20 +48,21 @@ pub(super) struct Findings {
     pub(super) is_ratio_filtered: bool,
 }
 
-/// A part of a query that stands in for missing events.
+/// A part of a query that supplies a fallback value when there are no events, such as
+/// `or vector(1)`.
 #[derive(Debug)]
 pub(super) struct Guard {
     pub(super) text: String,
-    /// The result of the query without events.
+    /// The result of the query when there are no events.
     pub(super) value: f64,
 }
 
-/// A query of an indicator for one window, as it is written.
+/// Parses a query template of an indicator for one window, without rewriting it.
 pub(super) fn parse_query(template: &str, window: &str, options: &ParseOptions) -> Result<Expr, String> {
     if !WINDOW.is_match(template) {
         return Err("the query must contain {{.window}}".into());
     }
-    let expr = parse(&WINDOW.replace_all(template, window), options)?;
+    let expr = parse_expr(&WINDOW.replace_all(template, window), options)?;
     if expr.value_type() == ValueType::Vector {
         Ok(expr)
     } else {
@@ -69,13 +70,13 @@ pub(super) fn parse_query(template: &str, window: &str, options: &ParseOptions) 
     }
 }
 
-pub(super) fn parse(text: &str, options: &ParseOptions) -> Result<Expr, String> {
+pub(super) fn parse_expr(text: &str, options: &ParseOptions) -> Result<Expr, String> {
     promql::parse(text, options).map_err(|error| error.to_string())
 }
 
 impl<Q> Indicator<Q> {
-    /// The queries with their keys in the file.
-    pub(super) fn queries(&self) -> Vec<(&'static str, &Q)> {
+    /// Returns the queries with their keys in the file.
+    pub(super) fn queries_by_key(&self) -> Vec<(&'static str, &Q)> {
         match self {
             Self::Events { errors, total } => vec![("error_query", errors), (TOTAL_QUERY, total)],
             Self::Ratio(ratio) => vec![("error_ratio_query", ratio)],
@@ -91,48 +92,50 @@ impl<Q> Indicator<Q> {
 }
 
 impl Indicator<String> {
-    /// The queries for one window, rewritten.
-    pub(super) fn normalized(
+    /// Parses the queries for one window and rewrites them.
+    pub(super) fn normalize_for_window(
         &self,
         window: &str,
         options: &ParseOptions,
-    ) -> Result<(Indicator<Expr>, Findings), String> {
+    ) -> Result<(Indicator<Expr>, QueryAnalysis), String> {
         let parse = |template: &str| parse_query(template, window, options);
-        let written = match self {
+        let original = match self {
             Self::Events { errors, total } => {
                 Indicator::Events { errors: parse(errors)?, total: parse(total)? }
             }
             Self::Ratio(ratio) => Indicator::Ratio(parse(ratio)?),
         };
 
-        let mut findings = Findings::default();
-        let mut indicator = written.clone();
+        let mut analysis = QueryAnalysis::default();
+        let mut indicator = original.clone();
         for (role, query) in indicator.queries_mut() {
             match_all_spellings_of_bounds(query);
-            // The guard of a ratio decides what an idle window counts as, which is its author's choice.
+            // The guard of a ratio is kept: it decides how an idle window counts, which is the
+            // author's choice.
             if role != Role::Ratio {
-                remove_guards(query, role, &mut findings.inventing_guards);
+                remove_guards(query, role, &mut analysis.inventing_guards);
             }
         }
-        findings.note_selectors(&written, &indicator);
+        analysis.record_selectors(&original, &indicator);
 
         for (_, query) in indicator.queries_mut() {
-            fill_absent_operands(query, options, &mut findings)?;
+            fill_absent_operands(query, options, &mut analysis)?;
         }
         if model::time::parse_duration(window).is_ok_and(|window_ms| window_ms == COUNTED_WINDOW) {
             for (_, query) in indicator.queries_mut() {
-                findings.inputs.skip_series_without_buckets(query, options)?;
+                analysis.inputs.skip_series_without_buckets(query, options)?;
             }
         }
-        Ok((indicator, findings))
+        Ok((indicator, analysis))
     }
 }
 
-impl Findings {
-    /// Notes what the queries read, before further rewrites add selectors.
-    fn note_selectors(&mut self, written: &Indicator<Expr>, unguarded: &Indicator<Expr>) {
-        for (key, query) in unguarded.queries() {
-            self.selectors.extend(distinct(query.selectors()).into_iter().map(|selector| (key, selector)));
+impl QueryAnalysis {
+    /// Records the selectors that the queries read, before further rewrites add more.
+    fn record_selectors(&mut self, original: &Indicator<Expr>, unguarded: &Indicator<Expr>) {
+        for (key, query) in unguarded.queries_by_key() {
+            self.selectors
+                .extend(distinct_selectors(query.selectors()).into_iter().map(|selector| (key, selector)));
         }
 
         let (errors, total) = match unguarded {
@@ -143,22 +146,22 @@ impl Findings {
             Indicator::Ratio(ratio) => (ratio, ratio),
         };
         self.is_ratio_filtered = is_filtered(errors) || is_filtered(total);
-        self.error_counters = counters(errors).into_iter().cloned().collect();
-        self.inputs.traffic = traffic_selectors(written, unguarded);
+        self.error_counters = counter_selectors(errors).into_iter().cloned().collect();
+        self.inputs.traffic = traffic_selectors(original, unguarded);
         self.inputs.grouped_query =
             (!self.inputs.traffic.is_empty() && is_grouped(total)).then(|| total.clone());
     }
 }
 
-/// Each selector once, in their order.
-pub(super) fn distinct(selectors: Vec<(&Selector, Option<i64>)>) -> Vec<Selector> {
-    let mut found: Vec<Selector> = Vec::new();
+/// Returns the selectors without duplicates, in their original order.
+pub(super) fn distinct_selectors(selectors: Vec<(&Selector, Option<i64>)>) -> Vec<Selector> {
+    let mut unique: Vec<Selector> = Vec::new();
     for (selector, _) in selectors {
-        if !found.iter().any(|known| known.matchers == selector.matchers) {
-            found.push(selector.clone());
+        if !unique.iter().any(|existing| existing.matchers == selector.matchers) {
+            unique.push(selector.clone());
         }
     }
-    found
+    unique
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -175,15 +178,16 @@ pub(super) fn without_parentheses(expr: &Expr) -> &Expr {
     }
 }
 
-pub(super) fn number(expr: &Expr) -> Option<f64> {
+pub(super) fn constant_value(expr: &Expr) -> Option<f64> {
     match &without_parentheses(expr).kind {
         ExprKind::Number { value, .. } => Some(*value),
-        ExprKind::Call(call) if call.function.name == "vector" => call.args.first().and_then(number),
+        ExprKind::Call(call) if call.function.name == "vector" => call.args.first().and_then(constant_value),
         _ => None,
     }
 }
 
-/// A scrape stores the bound `1` as `1.0`, while remote write and imports keep the sender's spelling.
+/// Widens `le` and `quantile` matchers to all spellings of their bounds. A scrape stores the bound
+/// `1` as `1.0`, while remote write and imports keep the sender's spelling.
 fn match_all_spellings_of_bounds(expr: &mut Expr) {
     let selector = match &mut expr.kind {
         ExprKind::Selector(selector) => &mut **selector,
@@ -198,7 +202,8 @@ fn match_all_spellings_of_bounds(expr: &mut Expr) {
     }
 }
 
-/// `None` unless `matcher` lists numbers that have further spellings.
+/// Returns a matcher for all spellings of the numbers in `matcher`, or `None` if it lists no
+/// numbers with further spellings.
 fn with_all_spellings(matcher: &Matcher) -> Option<Matcher> {
     let mut spellings: Vec<String> = match matcher.op() {
         MatchOp::Equal => vec![matcher.value().to_owned()],
@@ -207,7 +212,7 @@ fn with_all_spellings(matcher: &Matcher) -> Option<Matcher> {
     };
     let bounds: Vec<f64> = spellings.iter().map(|bound| bound.parse().ok()).collect::<Option<_>>()?;
 
-    let written = spellings.len();
+    let original_count = spellings.len();
     for bound in bounds.into_iter().filter(|bound| bound.is_finite()) {
         let with_point = (bound.fract() == 0.0).then(|| format!("{}.0", format_float(bound)));
         for spelling in [format_float(bound), format_float_g(bound)].into_iter().chain(with_point) {
@@ -216,7 +221,7 @@ fn with_all_spellings(matcher: &Matcher) -> Option<Matcher> {
             }
         }
     }
-    if spellings.len() == written {
+    if spellings.len() == original_count {
         return None;
     }
 
@@ -224,14 +229,16 @@ fn with_all_spellings(matcher: &Matcher) -> Option<Matcher> {
     Matcher::new(matcher.name(), MatchOp::Regex, alternatives.join("|")).ok()
 }
 
-/// Removes what only guards against an empty result or a division by zero. The rules handle both themselves.
+/// Removes the guards against an empty result or a division by zero. The generated rules handle
+/// both cases themselves.
 fn remove_guards(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
     while let Some((guarded, guard)) = split_guard(expr, role) {
         inventing.extend(guard);
         *expr = guarded;
     }
 
-    // Anywhere else, a default value can be part of the formula.
+    // Descend only into sums and scalings. Anywhere else, a default value can be part of the
+    // formula.
     let adds_up_operands = match &expr.kind {
         ExprKind::Paren(_) => true,
         ExprKind::Aggregate(aggregate) => aggregate.op == AggregateOp::Sum,
@@ -248,41 +255,48 @@ fn remove_guards(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
     }
 }
 
-/// A sum or difference keeps its guards unless its absent operands are filled in instead.
+/// Removes the guards from the operands of a sum or difference, but only if its absent operands are
+/// filled with zero instead.
 fn remove_guards_of_operands(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
     let mut unguarded = expr.clone();
     let mut removed = Vec::new();
     unguarded.children_mut().into_iter().for_each(|operand| remove_guards(operand, role, &mut removed));
-    if matches!(&unguarded.kind, ExprKind::Binary(binary) if adds_counts(binary)) {
+    if matches!(&unguarded.kind, ExprKind::Binary(binary) if is_sum_of_counts(binary)) {
         *expr = unguarded;
         inventing.extend(removed);
     }
 }
 
-/// If the outermost operation is a guard: what it guards, and the guard if it invents events.
+/// If the outermost operation is a guard, returns the guarded expression, and also the guard if it
+/// invents events.
 fn split_guard(expr: &Expr, role: Role) -> Option<(Expr, Option<Guard>)> {
     let inventing = |text: String, value: Option<f64>| Some(Guard { text, value: value.unwrap_or(1.0) });
     let (guarded, guard) = match &expr.kind {
         ExprKind::Call(call) if call.function.name == "clamp_min" => {
-            let minimum = call.args.get(1).and_then(number).filter(|minimum| *minimum > 0.0)?;
+            let minimum = call.args.get(1).and_then(constant_value).filter(|minimum| *minimum > 0.0)?;
             (call.args.first()?, inventing(format!("clamp_min(…, {minimum})"), Some(minimum)))
         }
         ExprKind::Binary(binary) if !binary.return_bool => {
             let Binary { lhs, rhs, .. } = &**binary;
             match binary.op {
                 BinaryOp::Or if is_zero(rhs) => (lhs, None),
-                BinaryOp::Or if is_default_value(rhs) => (lhs, inventing(format!("or {rhs}"), number(rhs))),
-                BinaryOp::Gt | BinaryOp::Ne if role == Role::Total && number(rhs) == Some(0.0) => (lhs, None),
-                BinaryOp::Add if role == Role::Total && number(rhs).is_some() => {
-                    (lhs, inventing(format!("+ {rhs}"), number(rhs)))
+                BinaryOp::Or if is_default_value(rhs) => {
+                    (lhs, inventing(format!("or {rhs}"), constant_value(rhs)))
+                }
+                BinaryOp::Gt | BinaryOp::Ne if role == Role::Total && constant_value(rhs) == Some(0.0) => {
+                    (lhs, None)
+                }
+                BinaryOp::Add if role == Role::Total && constant_value(rhs).is_some() => {
+                    (lhs, inventing(format!("+ {rhs}"), constant_value(rhs)))
                 }
                 _ => return None,
             }
         }
         _ => return None,
     };
+
     let counts_events = guarded.value_type() == ValueType::Vector && !guarded.selectors().is_empty();
-    // The parentheses keep the precedence of an argument that takes the place of its function.
+    // The parentheses preserve the precedence of an argument that replaces its function call.
     let guarded = match expr.kind {
         ExprKind::Call(_) => Expr { kind: ExprKind::Paren(Box::new(guarded.clone())), span: expr.span },
         _ => guarded.clone(),
@@ -290,13 +304,13 @@ fn split_guard(expr: &Expr, role: Role) -> Option<(Expr, Option<Guard>)> {
     counts_events.then_some((guarded, guard))
 }
 
-/// `vector(0)`, or a product such as `0 * up`.
+/// Returns whether `expr` is always zero, like `vector(0)` or `0 * up`.
 fn is_zero(expr: &Expr) -> bool {
     match &without_parentheses(expr).kind {
         ExprKind::Binary(binary) if binary.op == BinaryOp::Mul => {
             is_zero(&binary.lhs) || is_zero(&binary.rhs)
         }
-        _ => number(expr) == Some(0.0),
+        _ => constant_value(expr) == Some(0.0),
     }
 }
 

@@ -1,87 +1,97 @@
-//! The series without which the result of an SLO's queries says nothing about its service.
+//! The input series that must exist for the result of an SLO's queries to be meaningful.
 
 use promql::ast::{BinaryOp, Selector};
 use promql::{Expr, ExprKind, ParseOptions};
 
 use super::MINUTE;
 use super::buckets::{BOUND_LABEL, Bucket};
-use super::counting::{COUNTED_WINDOW, over_time, presence};
-use super::groups::groups_with;
-use super::indicator::{Indicator, distinct, parse};
+use super::counting::{COUNTED_WINDOW, over_time_expr, presence_expr};
+use super::groups::groups_expr;
+use super::indicator::{Indicator, distinct_selectors, parse_expr};
 
-/// How far back a series must have a sample to exist at the start of a window, ms.
+/// How far before the start of a window a series must have a sample to count as existing then, in
+/// ms.
 const LOOKBACK: i64 = 5 * MINUTE;
 
 #[derive(Debug, Default)]
 pub(super) struct Inputs {
-    /// One of these has samples as long as the service reports, even if it is idle. Empty if no selector shows that.
+    /// Selectors of which at least one has samples as long as the service reports, even while it is
+    /// idle. Empty if there are no such selectors.
     pub(super) traffic: Vec<Selector>,
-    /// The query that reads them, if its result has labels.
+    /// The query that reads the `traffic` selectors, if its result has labels.
     pub(super) grouped_query: Option<Expr>,
-    /// For each operand of good events that reads buckets, these buckets.
+    /// The histogram buckets that are read, for each operand of good events that reads any.
     pub(super) buckets: Vec<Vec<Bucket>>,
 }
 
 impl Inputs {
-    /// An expression that is 1, without labels, if they have samples in the range. `None` if that cannot be determined.
-    pub(super) fn presence(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
-        let reports = |selector| format!("group({})", self.reporting_series(selector, range_ms, offset_ms));
+    /// Returns an expression that is 1, without labels, if the inputs have samples in the range.
+    /// Returns `None` if that cannot be determined.
+    pub(super) fn presence_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
+        let reports =
+            |selector| format!("group({})", self.reporting_series_expr(selector, range_ms, offset_ms));
         let traffic: Vec<String> = self.traffic.iter().map(reports).collect();
         let mut tests = vec![(!traffic.is_empty()).then(|| format!("({})", traffic.join(" or ")))?];
-        tests.extend(self.bounds().filter_map(|bounds| presence(&bounds, range_ms, offset_ms)));
+        tests
+            .extend(self.bucket_selectors().filter_map(|bounds| presence_expr(&bounds, range_ms, offset_ms)));
         Some(format!("({})", tests.join(" and ")))
     }
 
-    /// An expression with the labels of the groups that have samples in the range. `None` without groups.
-    pub(super) fn reporting_groups(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
-        let reporting = |selector: &Selector| Some(self.reporting_series(selector, range_ms, offset_ms));
-        groups_with(self.grouped_query.as_ref()?, &reporting)
+    /// Returns an expression with the labels of the groups that have samples in the range, or
+    /// `None` if the SLO has no groups.
+    pub(super) fn reporting_groups_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
+        let reporting = |selector: &Selector| Some(self.reporting_series_expr(selector, range_ms, offset_ms));
+        groups_expr(self.grouped_query.as_ref()?, &reporting)
     }
 
-    fn reporting_series(&self, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
-        let series = over_time("present_over_time", selector, range_ms, offset_ms);
-        self.having_buckets(&series, selector).unwrap_or(series)
+    fn reporting_series_expr(&self, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
+        let series = over_time_expr("present_over_time", selector, range_ms, offset_ms);
+        self.restrict_to_series_with_buckets(&series, selector).unwrap_or(series)
     }
 
-    /// For each operand that reads buckets, their selectors.
-    pub(super) fn bounds(&self) -> impl Iterator<Item = Vec<Selector>> {
+    /// Returns the bucket selectors of each operand that reads buckets.
+    pub(super) fn bucket_selectors(&self) -> impl Iterator<Item = Vec<Selector>> {
         self.buckets.iter().map(|buckets| buckets.iter().flat_map(|bucket| bucket.bounds.clone()).collect())
     }
 
-    /// An expression for the series that lack a `selected` bucket.
-    fn lacking_series(&self, selected: impl Fn(&Bucket) -> bool) -> Option<String> {
+    /// Returns an expression for the series that lack a `selected` bucket.
+    fn series_lacking_buckets(&self, selected: impl Fn(&Bucket) -> bool) -> Option<String> {
         let buckets = self.buckets.iter().flatten().filter(|bucket| selected(bucket));
-        let series: Vec<String> = buckets.map(Bucket::lacking_series).collect();
+        let series: Vec<String> = buckets.map(Bucket::lacking_series_expr).collect();
         (!series.is_empty()).then(|| format!("({})", series.join(" or ")))
     }
 
-    /// An expression that is 1 for each group in which a series lacks a bucket, without labels if the group is not known.
+    /// Returns an expression that is 1 for each group in which a series lacks a bucket. It has no
+    /// labels if the group is unknown.
     pub(super) fn groups_lacking_buckets(&self) -> Option<String> {
-        let lacking = |selector: &Selector| self.lacking_series(|bucket| bucket.applies_to(selector));
-        match self.grouped_query.as_ref().and_then(|query| groups_with(query, &lacking)) {
+        let lacking = |selector: &Selector| self.series_lacking_buckets(|bucket| bucket.applies_to(selector));
+        match self.grouped_query.as_ref().and_then(|query| groups_expr(query, &lacking)) {
             Some(groups) => Some(format!("group without ({BOUND_LABEL}) ({groups})")),
-            None => Some(format!("group({})", self.lacking_series(|_| true)?)),
+            None => Some(format!("group({})", self.series_lacking_buckets(|_| true)?)),
         }
     }
 
-    /// `series`, an expression over `selector`, without those that lack a bucket. `None` if they need none.
-    fn having_buckets(&self, series: &str, selector: &Selector) -> Option<String> {
-        let lacking = self.lacking_series(|bucket| bucket.applies_to(selector))?;
+    /// Restricts `series`, an expression over `selector`, to the series that have their buckets.
+    /// Returns `None` if they need no bucket.
+    fn restrict_to_series_with_buckets(&self, series: &str, selector: &Selector) -> Option<String> {
+        let lacking = self.series_lacking_buckets(|bucket| bucket.applies_to(selector))?;
         Some(format!("({series} unless ignoring ({BOUND_LABEL}) {lacking})"))
     }
 
-    /// Leaves the series that lack a bucket out of a query for the counted window.
+    /// Rewrites a query for the counted window to exclude the series that lack a bucket.
     pub(super) fn skip_series_without_buckets(
         &self,
         query: &mut Expr,
         options: &ParseOptions,
     ) -> Result<(), String> {
         let replacement = query.children().into_iter().find_map(|argument| match &argument.kind {
-            ExprKind::Matrix(matrix) => self.having_buckets(&query.to_string(), &matrix.selector),
+            ExprKind::Matrix(matrix) => {
+                self.restrict_to_series_with_buckets(&query.to_string(), &matrix.selector)
+            }
             _ => None,
         });
         if let Some(replacement) = replacement {
-            *query = parse(&replacement, options)?;
+            *query = parse_expr(&replacement, options)?;
             return Ok(());
         }
         query
@@ -90,57 +100,63 @@ impl Inputs {
             .try_for_each(|child| self.skip_series_without_buckets(child, options))
     }
 
-    /// `expr` over a window, but without a result if a bucket is missing in it: the events of that time are unknown, not bad.
-    pub(super) fn where_buckets_exist(&self, mut expr: String, window_ms: i64) -> String {
-        for bounds in self.bounds() {
-            if let Some(exists) = presence(&bounds, window_ms, 0) {
+    /// Wraps `expr` so that it has no result if a bucket is missing in the window: the events of
+    /// that time are unknown, not bad.
+    pub(super) fn require_buckets(&self, mut expr: String, window_ms: i64) -> String {
+        for bounds in self.bucket_selectors() {
+            if let Some(exists) = presence_expr(&bounds, window_ms, 0) {
                 expr = format!("({expr}) and on () {exists}");
             }
-            if let Some(reported) = presence(&self.traffic, LOOKBACK, window_ms)
-                && let Some(existed) = presence(&bounds, LOOKBACK, window_ms)
+            if let Some(reported) = presence_expr(&self.traffic, LOOKBACK, window_ms)
+                && let Some(existed) = presence_expr(&bounds, LOOKBACK, window_ms)
             {
                 expr = format!("({expr}) unless on () ({reported} unless {existed})");
             }
         }
 
-        // The counted window skips single series instead.
+        // Queries for the counted window exclude individual series instead.
         if window_ms > COUNTED_WINDOW {
             for bucket in self.buckets.iter().flatten() {
-                expr = format!("({expr}) unless on () {}", bucket.incomplete_series(window_ms));
+                expr = format!("({expr}) unless on () {}", bucket.incomplete_series_expr(window_ms));
             }
         }
         expr
     }
 }
 
-/// The selectors for [`Inputs::traffic`]. `written` still has the guards that `rewritten` lacks.
-pub(super) fn traffic_selectors(written: &Indicator<Expr>, rewritten: &Indicator<Expr>) -> Vec<Selector> {
+/// Returns the selectors for [`Inputs::traffic`]. `original` still has the guards that `rewritten`
+/// lacks.
+pub(super) fn traffic_selectors(original: &Indicator<Expr>, rewritten: &Indicator<Expr>) -> Vec<Selector> {
     let mut selectors = match rewritten {
-        // A total without selectors counts slices of time.
+        // A total without selectors counts time slices.
         Indicator::Events { errors, total } if total.selectors().is_empty() => {
-            let is_guarded = written.queries().first().is_some_and(|(_, errors)| has_default_value(errors));
-            if is_guarded || counts_existence(errors) { Vec::new() } else { errors.selectors() }
+            let is_guarded =
+                original.queries_by_key().first().is_some_and(|(_, errors)| has_default_value(errors));
+            if is_guarded || counts_samples_as_failures(errors) { Vec::new() } else { errors.selectors() }
         }
-        Indicator::Ratio(ratio) if distinct(ratio.selectors()).len() == 1 && counts_existence(ratio) => {
+        Indicator::Ratio(ratio)
+            if distinct_selectors(ratio.selectors()).len() == 1 && counts_samples_as_failures(ratio) =>
+        {
             Vec::new()
         }
         Indicator::Events { total: query, .. } | Indicator::Ratio(query) => query.selectors(),
     };
+
     // Next to a range, an instant selector only filters or adds labels, and may outlive the service.
     if selectors.iter().any(|(_, range)| range.is_some()) {
         selectors.retain(|(_, range)| range.is_some());
     }
-    distinct(selectors)
+    distinct_selectors(selectors)
 }
 
-/// As in `or vector(0)`.
+/// Returns whether `expr` contains a fallback such as `or vector(0)`.
 fn has_default_value(expr: &Expr) -> bool {
     matches!(&expr.kind, ExprKind::Binary(binary) if binary.op == BinaryOp::Or && binary.rhs.selectors().is_empty())
         || expr.children().into_iter().any(has_default_value)
 }
 
-/// Whether each sample counts as a failure, so that a healthy service has none.
-fn counts_existence(errors: &Expr) -> bool {
+/// Returns whether every sample counts as a failure, so that a healthy service has no samples.
+fn counts_samples_as_failures(errors: &Expr) -> bool {
     let is_alerts = |selector: &Selector| {
         selector.matchers.iter().any(|matcher| matcher.name() == "__name__" && matcher.value() == "ALERTS")
     };
@@ -153,9 +169,9 @@ fn counts_existence(errors: &Expr) -> bool {
         {
             true
         }
-        // Good samples are subtracted, and all samples divide.
+        // Subtracted samples are good events, and the divisor counts all events.
         ExprKind::Binary(binary) if binary.op == BinaryOp::Sub => false,
-        ExprKind::Binary(binary) if binary.op == BinaryOp::Div => counts_existence(&binary.lhs),
-        _ => errors.children().into_iter().any(counts_existence),
+        ExprKind::Binary(binary) if binary.op == BinaryOp::Div => counts_samples_as_failures(&binary.lhs),
+        _ => errors.children().into_iter().any(counts_samples_as_failures),
     }
 }

@@ -18,20 +18,23 @@ slos:
     page_alert: {labels: {severity: critical}}
 "#;
 
-fn expand(text: &str) -> Result<String, String> {
+fn expand_to_yaml(text: &str) -> Result<String, String> {
     let options = ParseOptions::default();
     let slos = parse_slos(text, SloPeriod::default(), &options).map_err(|errors| errors.join("\n"))?;
     let rules: String =
-        slos.iter().map(|slo| slo.rules(RuleScope::Local, &options).unwrap().to_yaml(0)).collect();
+        slos.iter().map(|slo| slo.to_group_spec(RuleScope::Local, &options).unwrap().to_yaml(0)).collect();
     crate::parse(&format!("groups:\n{rules}"), false, &options).unwrap();
     Ok(rules)
 }
 
 #[test]
-fn an_object_expands_like_a_file() {
+fn kubernetes_object_expands_like_a_file() {
     let spec = FILE.replace("_query", "Query").replace("_alert", "Alert").replace('\n', "\n  ");
     let object = spec.replace("version: prometheus/v1", "kind: PrometheusServiceLevel\nspec:");
-    assert_eq!(expand(&object).unwrap(), expand(&format!("# first\n---\n{FILE}---\n")).unwrap());
+    assert_eq!(
+        expand_to_yaml(&object).unwrap(),
+        expand_to_yaml(&format!("# first\n---\n{FILE}---\n")).unwrap()
+    );
 }
 
 #[test]
@@ -49,28 +52,28 @@ fn errors_name_their_position() {
         ("shop", "a\"b", "2:10: service is required, and may contain only"),
         ("prometheus/v1", "v2", "1:1: expected `version: prometheus/v1`"),
     ] {
-        let found = expand(&FILE.replace(from, to)).unwrap_err();
-        assert!(found.starts_with(error), "{found}");
+        let actual = expand_to_yaml(&FILE.replace(from, to)).unwrap_err();
+        assert!(actual.starts_with(error), "{actual}");
     }
     assert_eq!(
-        expand(&format!("{FILE}---\n{FILE}")).unwrap_err(),
+        expand_to_yaml(&format!("{FILE}---\n{FILE}")).unwrap_err(),
         "19:3: the SLO shop-errors is defined twice"
     );
 }
 
 #[test]
-fn a_damaged_file_is_rejected_or_expands_to_valid_rules() {
+fn corrupted_file_is_rejected_or_expands_to_valid_rules() {
     let variants = (0..FILE.len()).flat_map(|at| {
         ["", "\"", "{", "\n---\n"].map(|text| format!("{}{text}{}", &FILE[..at], &FILE[at + 1..]))
     });
-    let accepted = variants.filter(|text| expand(text).is_ok()).count();
+    let accepted = variants.filter(|text| expand_to_yaml(text).is_ok()).count();
     assert!((1..FILE.len()).contains(&accepted), "{accepted}");
 }
 
 #[test]
 fn a_period_has_the_names_and_limits_of_sloth() {
     for (period, name, limit) in [("7d", "1w", "3.5"), ("4w", "4w", "5.6"), ("30d", "30d", "6")] {
-        let rules = expand(&FILE.replace("99.9", &format!("99.9\n  period: {period}"))).unwrap();
+        let rules = expand_to_yaml(&FILE.replace("99.9", &format!("99.9\n  period: {period}"))).unwrap();
         assert!(rules.contains(&format!("record: \"slo:sli_error:ratio_rate{name}\"")), "{rules}");
         assert!(rules.contains(&format!("> {limit} * 0.001")), "{rules}");
     }
@@ -83,7 +86,7 @@ fn the_no_data_alert_is_routed_like_the_most_urgent_other_one() {
         let text =
             FILE.replace("page_alert: {labels: {severity: critical}}", &alerting.replace("; ", "\n    "));
         let slo = parse_slos(&text, SloPeriod::default(), &options).unwrap().remove(0);
-        let rules = slo.rules(RuleScope::Local, &options).unwrap().rules;
+        let rules = slo.to_group_spec(RuleScope::Local, &options).unwrap().rules;
         let rule = rules.into_iter().find(|rule| rule.alert == "SLOMetricAbsent")?;
         Some(rule.labels.into_values().collect::<Vec<_>>().join(" "))
     };
@@ -105,7 +108,7 @@ fn a_ratio_as_objective_and_a_guard_that_invents_events_are_warnings() {
     let warnings = |from, to| {
         let options = ParseOptions::default();
         parse_slos(&FILE.replace(from, to), SloPeriod::default(), &options).unwrap()[0]
-            .warnings(&options)
+            .lint_warnings(&options)
             .join("; ")
     };
 
@@ -124,11 +127,12 @@ fn the_revision_depends_only_on_the_meaning_of_the_queries() {
     let revision = |from, to| {
         let options = ParseOptions::default();
         parse_slos(&FILE.replace(from, to), SloPeriod::default(), &options).unwrap()[0]
-            .revision(&options)
+            .query_revision(&options)
             .unwrap()
     };
 
-    // It is stored: another value takes all recorded counts out of their budgets.
+    // The revision is stored, so a change of this value would exclude all recorded counts from
+    // their budgets.
     assert_eq!(revision("99.9", "99"), 423_249_520_154);
     assert_eq!(revision("'500'", " '500' "), revision("99.9", "99"));
     assert_ne!(revision("'500'", "'503'"), revision("99.9", "99"));
@@ -139,7 +143,9 @@ fn the_interval_divides_a_minute() {
     let options = ParseOptions::default();
     let slo = parse_slos(FILE, SloPeriod::default(), &options).unwrap().remove(0);
     let interval = |interval| {
-        slo.group("f", RuleScope::Global, Defaults { interval, query_offset: 0 }, &options).unwrap().interval
+        slo.to_rule_group("f", RuleScope::Global, Defaults { interval, query_offset: 0 }, &options)
+            .unwrap()
+            .interval
     };
     assert_eq!([15_000, 45_000, 300_000].map(interval), [15_000, MINUTE, MINUTE]);
 }

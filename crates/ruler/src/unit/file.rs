@@ -1,4 +1,4 @@
-//! Files with unit tests of rules, in promtool's format.
+//! Parses rule unit test files in promtool's format.
 
 use std::collections::BTreeMap;
 
@@ -6,154 +6,159 @@ use golang::Decoder;
 use golang::yaml::{self, Kind, Node};
 use model::Labels;
 
-use super::repeated;
+use super::first_duplicate;
 
-/// A file with tests. Durations in ms.
+/// A rule unit test file. Durations are in ms.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TestFile {
-    /// Rule files, as written: paths from the test file's folder, with `*`.
+    /// The rule files as written: paths relative to the directory of the test file, which may
+    /// contain `*`.
     pub rule_files: Vec<String>,
-    /// The same for global rules.
+    /// The files of global rules, in the same form as `rule_files`.
     pub global_rule_files: Vec<String>,
     /// How often rules are evaluated.
     pub interval: i64,
-    /// Names of groups in the order in which they are evaluated.
+    /// The names of rule groups, in the order in which they are evaluated.
     pub order: Vec<String>,
-    /// Floats that differ in the last bit are equal.
+    /// Whether floats that differ only in the last bit count as equal.
     pub fuzzy: bool,
-    /// The tests.
+    /// The test groups, in file order.
     pub groups: Vec<TestGroup>,
 }
 
-/// Series, and what is expected of them.
+/// A set of input series, with the alerts and query results that are expected for them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TestGroup {
-    /// Its name, or empty.
+    /// The name of the test group, or empty.
     pub name: String,
-    /// The distance of the series' samples; 0 = the file's interval.
+    /// The interval between the samples of the input series, or 0 for the file's evaluation
+    /// interval.
     pub interval: i64,
-    /// Metrics and their values, in the language of PromQL's tests.
+    /// The input series and their values, in the notation of PromQL tests.
     pub series: Vec<(String, String)>,
     /// Expected alerts.
     pub alerts: Vec<AlertTest>,
-    /// Expected values.
+    /// Expected query results.
     pub exprs: Vec<ExprTest>,
-    /// For templates.
+    /// The external labels that templates see.
     pub external_labels: Labels,
-    /// For templates.
+    /// The external URL that templates see.
     pub external_url: String,
-    /// When the test begins, ms since 1970.
+    /// The start time of the test, in ms since the Unix epoch.
     pub start: i64,
 }
 
-/// The alerts of one name that shall fire at a time.
+/// The alerts of one name that are expected to fire at a given time.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AlertTest {
-    /// Since the start.
-    pub at: i64,
-    /// The alerts' name.
+    /// The evaluation time, in ms since the start of the test.
+    pub eval_time: i64,
+    /// The `alertname` to check.
     pub name: String,
-    /// Labels without the name, and annotations.
+    /// The labels (without `alertname`) and the annotations of each expected alert.
     pub expected: Vec<(BTreeMap<String, String>, BTreeMap<String, String>)>,
 }
 
-/// What an expression shall give at a time.
+/// The expected result of an expression at a given time.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExprTest {
-    /// PromQL.
+    /// The PromQL expression.
     pub expr: String,
-    /// Since the start.
-    pub at: i64,
-    /// The samples, in any order.
+    /// The evaluation time, in ms since the start of the test.
+    pub eval_time: i64,
+    /// The expected samples, in any order.
     pub expected: Vec<ExpectedSample>,
 }
 
 /// An expected sample.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExpectedSample {
-    /// The metric.
+    /// The series in PromQL notation, such as `up{job="a"}`.
     pub labels: String,
-    /// The value, unless there is a histogram.
+    /// The expected float value. Ignored if `histogram` is set.
     pub value: f64,
-    /// The histogram, or empty.
+    /// The expected histogram as a literal, or empty.
     pub histogram: String,
 }
 
-/// Reads a file with tests. Fails with all findings.
+/// Parses a unit test file. Fails with all errors.
 pub fn parse(text: &str) -> Result<TestFile, Vec<String>> {
     const TYPE: &str = "main.unitTestFile";
     let root = yaml::parse(text).map_err(|error| vec![error.to_string()])?;
     let mut decoder = Decoder::default();
     let mut file = TestFile::default();
-    for (key, value) in decoder.pairs(&root, TYPE) {
+
+    for (key, value) in decoder.mapping_pairs(&root, TYPE) {
         match key.text().unwrap_or_default() {
-            "rule_files" => file.rule_files = decoder.strings(value),
-            "global_rule_files" => file.global_rule_files = decoder.strings(value),
+            "rule_files" => file.rule_files = decoder.string_list(value),
+            "global_rule_files" => file.global_rule_files = decoder.string_list(value),
             "evaluation_interval" => file.interval = decoder.duration(value),
-            "group_eval_order" => file.order = decoder.strings(value),
+            "group_eval_order" => file.order = decoder.string_list(value),
             "fuzzy_compare" => file.fuzzy = decoder.bool(value),
             "tests" => {
-                let groups = decoder.items(value, "[]main.testGroup");
-                file.groups = groups.iter().map(|group| test_group(&mut decoder, group)).collect();
+                let groups = decoder.list_items(value, "[]main.testGroup");
+                file.groups = groups.iter().map(|group| read_test_group(&mut decoder, group)).collect();
             }
-            _ => decoder.unknown(key, TYPE),
+            _ => decoder.record_unknown_field(key, TYPE),
         }
     }
+
     if file.interval == 0 {
         file.interval = 60_000;
     }
+
     let mut errors = decoder.finish();
-    if let Some(name) = repeated(&file.order) {
+    if let Some(name) = first_duplicate(&file.order) {
         errors.push(format!("group name repeated in evaluation order: {name}"));
     }
     if errors.is_empty() { Ok(file) } else { Err(errors) }
 }
 
-fn float(decoder: &mut Decoder, node: &Node) -> f64 {
+fn read_float(decoder: &mut Decoder, node: &Node) -> f64 {
     let text = node.text().unwrap_or("a mapping or list");
-    match node.float().or_else(|| model::number::parse_float(text).ok()) {
+    match node.as_float().or_else(|| model::number::parse_float(text).ok()) {
         Some(value) => value,
         None if node.kind == Kind::Null => 0.0,
         None => {
-            decoder.mismatch(node, "float64");
+            decoder.record_mismatch(node, "float64");
             0.0
         }
     }
 }
 
-fn test_group(decoder: &mut Decoder, node: &Node) -> TestGroup {
+fn read_test_group(decoder: &mut Decoder, node: &Node) -> TestGroup {
     const TYPE: &str = "main.testGroup";
     let mut group = TestGroup::default();
-    for (key, value) in decoder.pairs(node, TYPE) {
+    for (key, value) in decoder.mapping_pairs(node, TYPE) {
         match key.text().unwrap_or_default() {
-            "name" => group.name = decoder.text(value),
+            "name" => group.name = decoder.string(value),
             "interval" => group.interval = decoder.duration(value),
             "input_series" => {
-                let series = decoder.items(value, "[]main.series");
-                group.series = series.iter().map(|series| series_pair(decoder, series)).collect();
+                let series = decoder.list_items(value, "[]main.series");
+                group.series = series.iter().map(|series| read_input_series(decoder, series)).collect();
             }
             "alert_rule_test" => {
-                let tests = decoder.items(value, "[]main.alertTestCase");
-                group.alerts = tests.iter().map(|test| alert_test(decoder, test)).collect();
+                let tests = decoder.list_items(value, "[]main.alertTestCase");
+                group.alerts = tests.iter().map(|test| read_alert_test(decoder, test)).collect();
             }
             "promql_expr_test" => {
-                let tests = decoder.items(value, "[]main.promqlTestCase");
-                group.exprs = tests.iter().map(|test| expr_test(decoder, test)).collect();
+                let tests = decoder.list_items(value, "[]main.promqlTestCase");
+                group.exprs = tests.iter().map(|test| read_expr_test(decoder, test)).collect();
             }
             "external_labels" => {
-                let labels = decoder.texts(value);
+                let labels = decoder.string_map(value);
                 group.external_labels = Labels::from_pairs(&labels).unwrap_or_default();
             }
-            "external_url" => group.external_url = decoder.text(value),
-            "start_timestamp" => group.start = time(decoder, value),
-            _ => decoder.unknown(key, TYPE),
+            "external_url" => group.external_url = decoder.string(value),
+            "start_timestamp" => group.start = read_timestamp(decoder, value),
+            _ => decoder.record_unknown_field(key, TYPE),
         }
     }
     group
 }
 
-/// RFC 3339 or seconds since 1970.
-fn time(decoder: &mut Decoder, node: &Node) -> i64 {
+/// Reads a timestamp in RFC 3339 format or in seconds since the Unix epoch, and returns it in ms.
+fn read_timestamp(decoder: &mut Decoder, node: &Node) -> i64 {
     if node.kind == Kind::Null {
         return 0;
     }
@@ -164,84 +169,84 @@ fn time(decoder: &mut Decoder, node: &Node) -> i64 {
     {
         Some(ms) => ms,
         None => {
-            decoder.error(node, format!("cannot parse {} to a valid timestamp", golang::quote(text)));
+            decoder.record_error(node, format!("cannot parse {} to a valid timestamp", golang::quote(text)));
             0
         }
     }
 }
 
-fn series_pair(decoder: &mut Decoder, node: &Node) -> (String, String) {
+fn read_input_series(decoder: &mut Decoder, node: &Node) -> (String, String) {
     const TYPE: &str = "main.series";
     let mut pair = (String::new(), String::new());
-    for (key, value) in decoder.pairs(node, TYPE) {
+    for (key, value) in decoder.mapping_pairs(node, TYPE) {
         match key.text().unwrap_or_default() {
-            "series" => pair.0 = decoder.text(value),
-            "values" => pair.1 = decoder.text(value),
-            _ => decoder.unknown(key, TYPE),
+            "series" => pair.0 = decoder.string(value),
+            "values" => pair.1 = decoder.string(value),
+            _ => decoder.record_unknown_field(key, TYPE),
         }
     }
     pair
 }
 
-fn alert_test(decoder: &mut Decoder, node: &Node) -> AlertTest {
+fn read_alert_test(decoder: &mut Decoder, node: &Node) -> AlertTest {
     const TYPE: &str = "main.alertTestCase";
     let mut test = AlertTest::default();
-    for (key, value) in decoder.pairs(node, TYPE) {
+    for (key, value) in decoder.mapping_pairs(node, TYPE) {
         match key.text().unwrap_or_default() {
-            "eval_time" => test.at = decoder.duration(value),
-            "alertname" => test.name = decoder.text(value),
+            "eval_time" => test.eval_time = decoder.duration(value),
+            "alertname" => test.name = decoder.string(value),
             "exp_alerts" => {
-                let alerts = decoder.items(value, "[]main.alert");
-                test.expected = alerts.iter().map(|alert| expected_alert(decoder, alert)).collect();
+                let alerts = decoder.list_items(value, "[]main.alert");
+                test.expected = alerts.iter().map(|alert| read_expected_alert(decoder, alert)).collect();
             }
-            _ => decoder.unknown(key, TYPE),
+            _ => decoder.record_unknown_field(key, TYPE),
         }
     }
     test
 }
 
-fn expected_alert(
+fn read_expected_alert(
     decoder: &mut Decoder,
     node: &Node,
 ) -> (BTreeMap<String, String>, BTreeMap<String, String>) {
     const TYPE: &str = "main.alert";
     let mut alert = (BTreeMap::new(), BTreeMap::new());
-    for (key, value) in decoder.pairs(node, TYPE) {
+    for (key, value) in decoder.mapping_pairs(node, TYPE) {
         match key.text().unwrap_or_default() {
-            "exp_labels" => alert.0 = decoder.texts(value),
-            "exp_annotations" => alert.1 = decoder.texts(value),
-            _ => decoder.unknown(key, TYPE),
+            "exp_labels" => alert.0 = decoder.string_map(value),
+            "exp_annotations" => alert.1 = decoder.string_map(value),
+            _ => decoder.record_unknown_field(key, TYPE),
         }
     }
     alert
 }
 
-fn expr_test(decoder: &mut Decoder, node: &Node) -> ExprTest {
+fn read_expr_test(decoder: &mut Decoder, node: &Node) -> ExprTest {
     const TYPE: &str = "main.promqlTestCase";
     let mut test = ExprTest::default();
-    for (key, value) in decoder.pairs(node, TYPE) {
+    for (key, value) in decoder.mapping_pairs(node, TYPE) {
         match key.text().unwrap_or_default() {
-            "expr" => test.expr = decoder.text(value),
-            "eval_time" => test.at = decoder.duration(value),
+            "expr" => test.expr = decoder.string(value),
+            "eval_time" => test.eval_time = decoder.duration(value),
             "exp_samples" => {
-                let samples = decoder.items(value, "[]main.sample");
-                test.expected = samples.iter().map(|sample| expected_sample(decoder, sample)).collect();
+                let samples = decoder.list_items(value, "[]main.sample");
+                test.expected = samples.iter().map(|sample| read_expected_sample(decoder, sample)).collect();
             }
-            _ => decoder.unknown(key, TYPE),
+            _ => decoder.record_unknown_field(key, TYPE),
         }
     }
     test
 }
 
-fn expected_sample(decoder: &mut Decoder, node: &Node) -> ExpectedSample {
+fn read_expected_sample(decoder: &mut Decoder, node: &Node) -> ExpectedSample {
     const TYPE: &str = "main.sample";
     let mut sample = ExpectedSample::default();
-    for (key, value) in decoder.pairs(node, TYPE) {
+    for (key, value) in decoder.mapping_pairs(node, TYPE) {
         match key.text().unwrap_or_default() {
-            "labels" => sample.labels = decoder.text(value),
-            "value" => sample.value = float(decoder, value),
-            "histogram" => sample.histogram = decoder.text(value),
-            _ => decoder.unknown(key, TYPE),
+            "labels" => sample.labels = decoder.string(value),
+            "value" => sample.value = read_float(decoder, value),
+            "histogram" => sample.histogram = decoder.string(value),
+            _ => decoder.record_unknown_field(key, TYPE),
         }
     }
     sample

@@ -1,4 +1,5 @@
-//! Unit tests of rules in promtool's format: series in, evaluations step by step, alerts and values compared.
+//! Runs rule unit tests in promtool's format: loads the input series, evaluates the rules step by
+//! step, and compares alerts and values.
 
 mod file;
 mod text;
@@ -21,14 +22,14 @@ use crate::restore::GroupState;
 use crate::rule::{Defaults, Group};
 use crate::sample::{Sample, SampleValue};
 use crate::scope::RuleScope;
-use crate::step::{AlertState, EvaluationTime, Step, step};
+use crate::step::{AlertState, EvaluationTime, Step, evaluate_rule};
 use crate::templates::{TemplateEnvironment, TemplateQueryResults};
 
 /// Evaluates expressions over series in memory.
 pub trait Engine {
-    /// The vector that `expr` gives at `time` (ms); a scalar as one sample without labels. `interval` (ms) is the step of
-    /// subqueries that name none. The error is worded for people.
-    fn instant(
+    /// Evaluates `expr` at `time` (ms). A scalar is returned as one sample without labels.
+    /// `interval` (ms) is the default step of subqueries. The error is a human-readable message.
+    fn evaluate_instant(
         &self,
         data: &MemorySource,
         expr: &str,
@@ -36,108 +37,121 @@ pub trait Engine {
         interval: i64,
     ) -> Result<Vec<Sample>, String>;
 
-    /// `a + b`, or `a - b` with `subtract`.
-    fn combine(&self, a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String>;
+    /// Returns `a + b`, or `a - b` if `subtract` is set.
+    fn combine_histograms(&self, a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String>;
 }
 
-/// What came of a test group: its name (or its number), and everything that failed.
+/// The result of a test group: its name or number, and its failure messages.
 pub type TestGroupResult = (String, Vec<String>);
 
-/// A clock, and what takes lines about what is going on.
+/// A clock for timing tests, and a callback that receives debug lines.
 pub type DebugOutput<'a> = (&'a dyn Clock, &'a dyn Fn(String));
 
-/// Which tests are run, and how is told what came of them.
+/// Options that select the tests to run and control how their results are reported.
 #[derive(Clone, Copy)]
 pub struct TestOptions<'a> {
-    /// Whether the test group of this name is run.
+    /// A predicate that selects the test groups to run by name.
     pub selected: &'a dyn Fn(&str) -> bool,
-    /// Fields of rule files that are not known are passed over.
+    /// Whether unknown fields in rule files are ignored.
     pub lenient: bool,
-    /// Alerts that are not as expected are shown as one text in which the differences have colours.
+    /// Whether mismatched alerts are shown as a coloured diff.
     pub diff: bool,
-    /// Takes what is going on, and the clock for that.
+    /// The destination of debug output, or `None` to disable it.
     pub debug: Option<DebugOutput<'a>>,
 }
 
-/// Runs the tests of a file. `read` gives the text of a rule file.
-pub fn run(
+/// Runs the tests of a test file. `read` returns the text of a rule file.
+pub fn run_tests(
     tests: &TestFile,
     files: &[(PathBuf, RuleScope)],
     read: &dyn Fn(&PathBuf) -> Result<String, String>,
-    choice: TestOptions<'_>,
+    test_options: TestOptions<'_>,
     engine: &dyn Engine,
     options: &ParseOptions,
 ) -> Vec<TestGroupResult> {
-    let mut tested = Vec::new();
-    for (at, group) in tests.groups.iter().enumerate().filter(|(_, group)| (choice.selected)(&group.name)) {
-        let name = if group.name.is_empty() { format!("unnamed#{at}") } else { group.name.clone() };
+    let mut results = Vec::new();
+    for (index, group) in
+        tests.groups.iter().enumerate().filter(|(_, group)| (test_options.selected)(&group.name))
+    {
+        let name = if group.name.is_empty() { format!("unnamed#{index}") } else { group.name.clone() };
         let interval = if group.interval > 0 { group.interval } else { tests.interval };
         let defaults = Defaults { interval, query_offset: 0 };
+
         let mut groups = Vec::new();
         for (path, scope) in files {
             let file = path.to_string_lossy();
-            let named =
+            let with_file_name =
                 |errors: Vec<String>| errors.into_iter().map(|e| format!("{file}: {e}")).collect::<Vec<_>>();
-            let parsed =
-                read(path).map_err(|e| vec![e]).and_then(|text| crate::parse(&text, choice.lenient, options));
-            match parsed
-                .map_err(named)
-                .and_then(|rules| Group::all_of(&file, &rules, defaults, options).map_err(|e| vec![e]))
-            {
-                Ok(found) if *scope == RuleScope::Local => groups.extend(found),
-                Ok(found) => groups.extend(found.into_iter().map(Group::global_for_tests)),
-                Err(found) => {
-                    tested.push((name, found));
-                    return tested;
+            let parsed = read(path)
+                .map_err(|e| vec![e])
+                .and_then(|text| crate::parse(&text, test_options.lenient, options));
+            match parsed.map_err(with_file_name).and_then(|rules| {
+                Group::from_rule_file(&file, &rules, defaults, options).map_err(|e| vec![e])
+            }) {
+                Ok(loaded) if *scope == RuleScope::Local => groups.extend(loaded),
+                Ok(loaded) => groups.extend(loaded.into_iter().map(Group::global_for_tests)),
+                Err(load_errors) => {
+                    results.push((name, load_errors));
+                    return results;
                 }
             }
         }
-        // Groups that are not named come first.
-        groups
-            .sort_by_key(|group| tests.order.iter().position(|name| *name == group.name).map_or(0, |at| at));
-        let said = |text: String| {
-            if let Some((_, say)) = choice.debug {
-                say(text);
+
+        // Groups that `group_eval_order` does not list get the first rank.
+        groups.sort_by_key(|group| {
+            tests.order.iter().position(|name| *name == group.name).map_or(0, |index| index)
+        });
+
+        let log_debug = |text: String| {
+            if let Some((_, print)) = test_options.debug {
+                print(text);
             }
         };
-        let now = || choice.debug.map(|(clock, _)| clock.monotonic()).unwrap_or_default();
-        let began = now();
-        said(format!("Starting test {name}"));
-        let errors = match Bench::new(tests, group, interval, groups, engine, options) {
-            Ok(mut bench) => {
-                bench.diff = choice.diff;
-                let errors = bench.run();
-                if choice.debug.is_some() {
-                    let (time, data) = bench.dump();
-                    said(format!("Dump of all data (input_series and rules) at {time}:\n{data}"));
+        let now = || test_options.debug.map(|(clock, _)| clock.monotonic_time()).unwrap_or_default();
+        let started = now();
+        log_debug(format!("Starting test {name}"));
+
+        let errors = match TestRunner::new(tests, group, interval, groups, engine, options) {
+            Ok(mut runner) => {
+                runner.diff = test_options.diff;
+                let errors = runner.run_test_group();
+                if test_options.debug.is_some() {
+                    let (time, data) = runner.dump_series();
+                    log_debug(format!("Dump of all data (input_series and rules) at {time}:\n{data}"));
                 }
                 errors
             }
             Err(error) => vec![error],
         };
-        let took = i64::try_from(now().saturating_sub(began).as_nanos()).unwrap_or(i64::MAX);
-        said(format!("Test {name} finished, took {}", golang::format_go_duration(took)));
-        tested.push((name, errors));
+
+        let elapsed_ns = i64::try_from(now().saturating_sub(started).as_nanos()).unwrap_or(i64::MAX);
+        log_debug(format!("Test {name} finished, took {}", golang::format_go_duration(elapsed_ns)));
+        results.push((name, errors));
     }
-    tested
+    results
 }
 
 impl TestGroup {
-    /// The time of the last test, from the start, ms.
+    /// Returns the time of the last assertion, in ms since the start of the test.
     fn last_eval_time(&self) -> i64 {
-        self.alerts.iter().map(|test| test.at).chain(self.exprs.iter().map(|test| test.at)).max().unwrap_or(0)
+        self.alerts
+            .iter()
+            .map(|test| test.eval_time)
+            .chain(self.exprs.iter().map(|test| test.eval_time))
+            .max()
+            .unwrap_or(0)
     }
 }
 
-/// A sample that waits for its time.
-struct Waiting {
+/// An input sample that is not loaded yet.
+struct PendingSample {
     labels: Labels,
-    at: i64,
+    timestamp: i64,
     value: SampleValue,
 }
 
-/// One test group under way.
-struct Bench<'a> {
+/// The state of one running test group.
+struct TestRunner<'a> {
     tests: &'a TestFile,
     group: &'a TestGroup,
     groups: Vec<Group>,
@@ -145,16 +159,16 @@ struct Bench<'a> {
     engine: &'a dyn Engine,
     options: &'a ParseOptions,
     data: MemorySource,
-    /// Of each series whose newest sample is a histogram: that one.
-    newest: BTreeMap<Labels, Arc<Histogram>>,
-    /// Latest first.
-    waiting: Vec<Waiting>,
-    around: TemplateEnvironment,
+    /// The newest sample of each series whose newest sample is a histogram.
+    last_histograms: BTreeMap<Labels, Arc<Histogram>>,
+    /// The input samples that are not loaded yet, latest first.
+    pending_samples: Vec<PendingSample>,
+    template_env: TemplateEnvironment,
     errors: Vec<String>,
     diff: bool,
 }
 
-impl<'a> Bench<'a> {
+impl<'a> TestRunner<'a> {
     fn new(
         tests: &'a TestFile,
         group: &'a TestGroup,
@@ -163,15 +177,17 @@ impl<'a> Bench<'a> {
         engine: &'a dyn Engine,
         options: &'a ParseOptions,
     ) -> Result<Self, String> {
-        let mut waiting = Vec::new();
+        let mut pending_samples = Vec::new();
         // Samples after the last test are never loaded.
-        let needed = (group.last_eval_time() / interval.max(1)).unsigned_abs() + 1;
+        let needed_samples = (group.last_eval_time() / interval.max(1)).unsigned_abs() + 1;
+
         for (series, values) in &group.series {
             let text = format!("{series} {values}");
-            let described = parse_series(&text, options).map_err(|error| format!("{text}: {error}"))?;
-            let mut combine = |a: &Histogram, b: &Histogram, subtract: bool| engine.combine(a, b, subtract);
-            for (index, value) in described
-                .expand_first(needed, &mut combine)
+            let parsed = parse_series(&text, options).map_err(|error| format!("{text}: {error}"))?;
+            let mut combine =
+                |a: &Histogram, b: &Histogram, subtract: bool| engine.combine_histograms(a, b, subtract);
+            for (index, value) in parsed
+                .expand_first(needed_samples, &mut combine)
                 .map_err(|error| format!("{series}: {error}"))?
                 .into_iter()
                 .enumerate()
@@ -181,34 +197,35 @@ impl<'a> Bench<'a> {
                     SeriesValue::Float(value) => SampleValue::Float(value),
                     SeriesValue::Histogram { histogram, .. } => SampleValue::Histogram((*histogram).into()),
                 };
-                let at = group.start + index as i64 * interval;
-                waiting.push(Waiting { labels: described.labels.clone(), at, value });
+                let timestamp = group.start + index as i64 * interval;
+                pending_samples.push(PendingSample { labels: parsed.labels.clone(), timestamp, value });
             }
         }
-        waiting.sort_by_key(|sample| std::cmp::Reverse(sample.at));
+        pending_samples.sort_by_key(|sample| std::cmp::Reverse(sample.timestamp));
+
         Ok(Self {
             tests,
             group,
-            // As after a restart that knows everything, so that `ALERTS` is written from the start.
+            // Start as restored, so that `ALERTS` is written from the first evaluation.
             states: groups.iter().map(|group| GroupState::new(group, true)).collect(),
             groups,
             engine,
             options,
             data: MemorySource::new(),
-            newest: BTreeMap::new(),
-            waiting,
-            around: TemplateEnvironment {
+            last_histograms: BTreeMap::new(),
+            pending_samples,
+            template_env: TemplateEnvironment {
                 external_url: group.external_url.clone(),
                 external_labels: group.external_labels.clone(),
-                show_histogram: Some(histogram_literal),
+                format_histogram: Some(histogram_literal),
             },
             errors: Vec::new(),
             diff: false,
         })
     }
 
-    /// The time of the last test, and all series up to it.
-    fn dump(&self) -> (String, String) {
+    /// Formats the time of the last assertion, and all series up to that time.
+    fn dump_series(&self) -> (String, String) {
         let end = self.group.last_eval_time() / 1000 + 1;
         let request = SelectRequest {
             tenant: TenantId::anonymous(),
@@ -216,75 +233,78 @@ impl<'a> Bench<'a> {
             range: TimeRange::closed(self.group.start, self.group.start + end * 1000),
             budget: QueryBudget::unlimited(),
         };
-        let data = text::series(&self.data, &request).unwrap_or_else(|failure| failure.to_string());
+        let data = text::format_series(&self.data, &request).unwrap_or_else(|failure| failure.to_string());
         (golang::format_go_duration(end.saturating_mul(1_000_000_000)), data)
     }
 
-    fn push(&mut self, labels: &Labels, at: i64, value: &SampleValue) {
+    fn append_sample(&mut self, labels: &Labels, timestamp: i64, value: &SampleValue) {
         match value {
             SampleValue::Float(value) => {
-                self.newest.remove(labels);
-                self.data.push(labels, at, *value);
+                self.last_histograms.remove(labels);
+                self.data.push(labels, timestamp, *value);
             }
             SampleValue::Histogram(histogram) => {
-                // As if they had been stored.
-                let reset_hint = histogram.hint_after(self.newest.get(labels).map(|newest| &**newest));
+                // Set the counter reset hint as storage would.
+                let reset_hint =
+                    histogram.reset_hint_after(self.last_histograms.get(labels).map(|newest| &**newest));
                 let histogram = Arc::new(Histogram { reset_hint, ..(**histogram).clone() });
-                self.newest.insert(labels.clone(), Arc::clone(&histogram));
-                self.data.push_histogram(labels, at, histogram);
+                self.last_histograms.insert(labels.clone(), Arc::clone(&histogram));
+                self.data.push_histogram(labels, timestamp, histogram);
             }
         }
     }
 
-    fn load_until(&mut self, time: i64) {
-        while let Some(sample) = self.waiting.pop_if(|sample| sample.at <= time) {
-            self.push(&sample.labels, sample.at, &sample.value);
+    fn load_samples_until(&mut self, time: i64) {
+        while let Some(sample) = self.pending_samples.pop_if(|sample| sample.timestamp <= time) {
+            self.append_sample(&sample.labels, sample.timestamp, &sample.value);
         }
     }
 
-    fn run(&mut self) -> Vec<String> {
-        let (start, every) = (self.group.start, self.tests.interval);
+    fn run_test_group(&mut self) -> Vec<String> {
+        let (start, interval) = (self.group.start, self.tests.interval);
         let mut alerts: Vec<&AlertTest> = self.group.alerts.iter().collect();
         if let Some(test) = alerts.iter().find(|test| test.name.is_empty()) {
-            let place = if self.group.name.is_empty() {
+            let location = if self.group.name.is_empty() {
                 String::new()
             } else {
                 format!(" (in TestGroup {})", self.group.name)
             };
-            let at = format_duration(test.at);
+            let at = format_duration(test.eval_time);
             return vec![format!(
-                "an item under alert_rule_test misses required attribute alertname at eval_time {at}{place}"
+                "an item under alert_rule_test misses required attribute alertname at eval_time {at}{location}"
             )];
         }
-        alerts.sort_by_key(|test| test.at);
-        let last = self.group.last_eval_time();
+
+        alerts.sort_by_key(|test| test.eval_time);
+        let last_eval_time = self.group.last_eval_time();
         let mut alerts = alerts.into_iter().peekable();
-        let mut at = 0;
-        while at <= last {
-            let before = self.errors.len();
-            self.evaluate(start + at);
-            if self.errors.len() > before {
+        let mut offset = 0;
+        while offset <= last_eval_time {
+            let error_count = self.errors.len();
+            self.evaluate_groups(start + offset);
+            if self.errors.len() > error_count {
                 return std::mem::take(&mut self.errors);
             }
-            while let Some(test) = alerts.next_if(|test| test.at < at + every) {
+            while let Some(test) = alerts.next_if(|test| test.eval_time < offset + interval) {
                 self.check_alerts(test);
             }
-            at += every;
+            offset += interval;
         }
+
         let tests = &self.group.exprs;
         for test in tests {
-            self.load_until(start + test.at);
-            self.check_expr(test, start + test.at);
+            self.load_samples_until(start + test.eval_time);
+            self.check_expr(test, start + test.eval_time);
         }
         std::mem::take(&mut self.errors)
     }
 
-    /// Evaluates all groups.
-    fn evaluate(&mut self, time: i64) {
-        self.load_until(time);
+    /// Evaluates all rule groups at `time`, and collects their errors.
+    fn evaluate_groups(&mut self, time: i64) {
+        self.load_samples_until(time);
         for index in 0..self.groups.len() {
             for rule in 0..self.groups[index].rules.len() {
-                if let Err(error) = self.evaluate_rule(index, rule, time) {
+                if let Err(error) = self.evaluate_and_store_rule(index, rule, time) {
                     let name = &self.groups[index].rules[rule].name;
                     let time = golang::format_go_duration(time.saturating_mul(1_000_000));
                     self.errors.push(format!("    rule: {name}, time: {time}, err: {error}"));
@@ -293,36 +313,51 @@ impl<'a> Bench<'a> {
         }
     }
 
-    fn evaluate_rule(&mut self, group: usize, rule: usize, time: i64) -> Result<(), String> {
-        let every = self.tests.interval;
+    fn evaluate_and_store_rule(&mut self, group: usize, rule: usize, time: i64) -> Result<(), String> {
+        let interval = self.tests.interval;
         let spec = &self.groups[group];
-        let result =
-            self.engine.instant(&self.data, &spec.rules[rule].expr, time - spec.query_offset, every)?;
-        let moment = EvaluationTime { slot: time, resend_delay: 0, coverage: None };
-        let mut answers = TemplateQueryResults::new();
+        let result = self.engine.evaluate_instant(
+            &self.data,
+            &spec.rules[rule].expr,
+            time - spec.query_offset,
+            interval,
+        )?;
+
+        let timing = EvaluationTime { eval_time: time, resend_delay: 0, coverage: None };
+        let mut template_results = TemplateQueryResults::new();
         let outcome = loop {
             let state = &self.states[group].rules[rule];
-            match step(spec, &spec.rules[rule], state, moment, &result, &self.around, &answers) {
+            match evaluate_rule(
+                spec,
+                &spec.rules[rule],
+                state,
+                timing,
+                &result,
+                &self.template_env,
+                &template_results,
+            ) {
                 Step::Done(outcome) => break outcome,
-                Step::Asks(queries) => {
+                Step::NeedsQueries(queries) => {
                     for query in queries {
-                        let answer = self.engine.instant(&self.data, &query, time, every);
-                        answers.insert(query, answer);
+                        let query_result = self.engine.evaluate_instant(&self.data, &query, time, interval);
+                        template_results.insert(query, query_result);
                     }
                 }
             }
         };
+
         let state = &mut self.states[group].rules[rule];
         *state = outcome.state;
         if let Some(error) = outcome.error {
             return Err(error);
         }
+
         state.series = Arc::new(outcome.samples.iter().map(|(labels, _)| labels.clone()).collect());
         for (labels, value) in &outcome.samples {
-            self.push(labels, outcome.timestamp, value);
+            self.append_sample(labels, outcome.timestamp, value);
         }
-        for labels in &outcome.ended {
-            self.push(labels, outcome.timestamp, &SampleValue::Float(stale_nan()));
+        for labels in &outcome.stale_series {
+            self.append_sample(labels, outcome.timestamp, &SampleValue::Float(stale_nan()));
         }
         Ok(())
     }
@@ -339,76 +374,89 @@ impl<'a> Bench<'a> {
             .filter(|(_, alert)| alert.state == AlertState::Firing)
             .map(|(labels, alert)| (labels.clone(), alert.annotations.clone()))
             .collect();
-        let expected = |(labels, annotations): &(BTreeMap<String, String>, BTreeMap<String, String>)| {
+
+        let to_label_sets = |(labels, annotations): &(BTreeMap<String, String>, BTreeMap<String, String>)| {
             let mut labels = labels.clone();
             labels.insert("alertname".into(), test.name.clone());
-            // Names of mappings are unique; an empty one was no label.
+            // The keys of a mapping are unique, and an empty name is not a valid label.
             (
                 Labels::from_pairs(&labels).unwrap_or_default(),
                 Labels::from_pairs(annotations).unwrap_or_default(),
             )
         };
-        let mut wanted: Vec<(Labels, Labels)> = test.expected.iter().map(expected).collect();
+        let mut expected: Vec<(Labels, Labels)> = test.expected.iter().map(to_label_sets).collect();
+
         got.sort();
-        wanted.sort();
-        if got != wanted {
+        expected.sort();
+        if got != expected {
             let name = if self.group.name.is_empty() {
                 String::new()
             } else {
                 format!("    name: {},\n", self.group.name)
             };
-            let what = match self.diff {
-                true => format!("diff: {}", text::difference(&wanted, &got)),
-                false => format!("exp:{}, \n        got:{}", text::alerts(&wanted), text::alerts(&got)),
+            let details = match self.diff {
+                true => format!("diff: {}", text::format_alert_diff(&expected, &got)),
+                false => format!(
+                    "exp:{}, \n        got:{}",
+                    text::format_alerts(&expected),
+                    text::format_alerts(&got)
+                ),
             };
-            let at = format_duration(test.at);
-            self.errors.push(format!("{name}    alertname: {}, time: {at}, \n        {what}", test.name));
+            let at = format_duration(test.eval_time);
+            self.errors.push(format!("{name}    alertname: {}, time: {at}, \n        {details}", test.name));
         }
     }
 
     fn check_expr(&mut self, test: &ExprTest, time: i64) {
-        let at = format!("    expr: {}, time: {}", golang::quote(&test.expr), format_duration(test.at));
-        let got = match self.engine.instant(&self.data, &test.expr, time, self.tests.interval) {
+        let prefix =
+            format!("    expr: {}, time: {}", golang::quote(&test.expr), format_duration(test.eval_time));
+        let got = match self.engine.evaluate_instant(&self.data, &test.expr, time, self.tests.interval) {
             Ok(got) => got,
-            Err(error) => return self.errors.push(format!("{at}, err: {error}")),
+            Err(error) => return self.errors.push(format!("{prefix}, err: {error}")),
         };
-        let wanted: Result<Vec<Sample>, String> =
-            test.expected.iter().map(|sample| self.expected(sample)).collect();
-        let mut wanted = match wanted {
-            Ok(wanted) => wanted,
-            Err(error) => return self.errors.push(format!("{at}, err: {error}")),
+
+        let expected: Result<Vec<Sample>, String> =
+            test.expected.iter().map(|sample| self.parse_expected_sample(sample)).collect();
+        let mut expected = match expected {
+            Ok(expected) => expected,
+            Err(error) => return self.errors.push(format!("{prefix}, err: {error}")),
         };
         let mut got = got;
+
         got.sort_by(|a, b| a.labels.cmp(&b.labels));
-        wanted.sort_by(|a, b| a.labels.cmp(&b.labels));
+        expected.sort_by(|a, b| a.labels.cmp(&b.labels));
         let fuzzy = self.tests.fuzzy;
-        let same = got.len() == wanted.len()
-            && got.iter().zip(&wanted).all(|(a, b)| a.labels == b.labels && equal(&a.value, &b.value, fuzzy));
-        if !same {
-            let (wanted, got) = (text::samples(&wanted), text::samples(&got));
-            self.errors.push(format!("{at},\n        exp: {wanted}\n        got: {got}"));
+        let is_equal = got.len() == expected.len()
+            && got
+                .iter()
+                .zip(&expected)
+                .all(|(a, b)| a.labels == b.labels && values_equal(&a.value, &b.value, fuzzy));
+        if !is_equal {
+            let (expected, got) = (text::format_samples(&expected), text::format_samples(&got));
+            self.errors.push(format!("{prefix},\n        exp: {expected}\n        got: {got}"));
         }
     }
 
-    fn expected(&self, sample: &ExpectedSample) -> Result<Sample, String> {
-        let named = |error: String| format!("labels {}: {error}", golang::quote(&sample.labels));
+    fn parse_expected_sample(&self, sample: &ExpectedSample) -> Result<Sample, String> {
+        let with_labels = |error: String| format!("labels {}: {error}", golang::quote(&sample.labels));
         let labels = match sample.labels.trim() {
             "" | "{}" => Labels::empty(),
-            text => parse_metric(text, self.options).map_err(|error| named(error.to_string()))?,
+            text => parse_metric(text, self.options).map_err(|error| with_labels(error.to_string()))?,
         };
         if sample.histogram.is_empty() {
             return Ok(Sample { labels, value: SampleValue::Float(sample.value) });
         }
-        let described = parse_series(&format!("{{}} {}", sample.histogram), self.options)
-            .map_err(|e| named(e.to_string()))?;
-        match described.items.as_slice() {
+
+        let parsed = parse_series(&format!("{{}} {}", sample.histogram), self.options)
+            .map_err(|e| with_labels(e.to_string()))?;
+        match parsed.items.as_slice() {
             [item] if item.count == 1 => match &item.first {
                 SeriesValue::Histogram { histogram, .. } => {
                     Ok(Sample { labels, value: SampleValue::Histogram((**histogram).clone().into()) })
                 }
-                _ => Err(named("expected histogram, got a float".into())),
+                _ => Err(with_labels("expected histogram, got a float".into())),
             },
-            items => Err(named(format!(
+            items => Err(with_labels(format!(
                 "expected 1 value, got {}",
                 items.iter().map(|item| item.count).sum::<u64>()
             ))),
@@ -416,8 +464,8 @@ impl<'a> Bench<'a> {
     }
 }
 
-/// Whether two values are the same; with `fuzzy` up to the last bit of a float.
-fn equal(a: &SampleValue, b: &SampleValue, fuzzy: bool) -> bool {
+/// Returns whether two values are equal. With `fuzzy`, floats may differ in the last bit.
+fn values_equal(a: &SampleValue, b: &SampleValue, fuzzy: bool) -> bool {
     match (a, b) {
         (SampleValue::Float(a), SampleValue::Float(b)) => {
             a == b
@@ -431,8 +479,8 @@ fn equal(a: &SampleValue, b: &SampleValue, fuzzy: bool) -> bool {
     }
 }
 
-/// Names in `names` that come twice.
-pub(crate) fn repeated(names: &[String]) -> Option<&String> {
+/// Returns the first name that occurs twice in `names`.
+pub(crate) fn first_duplicate(names: &[String]) -> Option<&String> {
     let mut seen = BTreeSet::new();
     names.iter().find(|name| !seen.insert(*name))
 }

@@ -1,4 +1,4 @@
-//! Test files of rules, evaluated by the real engine.
+//! Tests of the rule unit test runner, with the real PromQL engine.
 
 use engine::{EvalContext, SampleValue as Found, Value, evaluate, histograms};
 use model::seam::QueryBudget;
@@ -9,7 +9,7 @@ use super::*;
 pub(crate) struct Promql;
 
 impl Engine for Promql {
-    fn instant(
+    fn evaluate_instant(
         &self,
         data: &MemorySource,
         expr: &str,
@@ -21,9 +21,10 @@ impl Engine for Promql {
             subquery_step_ms: interval,
             ..EvalContext::instant(TenantId::anonymous(), time, QueryBudget::unlimited())
         };
-        let answer =
+        let result =
             evaluate(&tree, StepGrid::instant(time), data, &ctx).map_err(|error| error.to_string())?;
-        match answer.value {
+
+        match result.value {
             Value::Scalar(point) => {
                 Ok(vec![Sample { labels: Labels::empty(), value: SampleValue::Float(point.value) }])
             }
@@ -38,12 +39,13 @@ impl Engine for Promql {
         }
     }
 
-    fn combine(&self, a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String> {
-        histograms::combine(a, b, subtract).map_err(|error| error.to_string())
+    fn combine_histograms(&self, a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String> {
+        histograms::add_or_subtract(a, b, subtract).map_err(|error| error.to_string())
     }
 }
 
-const ALL: TestOptions<'_> = TestOptions { selected: &|_| true, lenient: false, diff: false, debug: None };
+const RUN_ALL: TestOptions<'_> =
+    TestOptions { selected: &|_| true, lenient: false, diff: false, debug: None };
 
 const RULES: &str = r#"
 groups:
@@ -62,16 +64,22 @@ groups:
     expr: job:up:sum * 2
 "#;
 
-fn outcome(tests: &str) -> Vec<String> {
+fn test_failures(tests: &str) -> Vec<String> {
     let tests = parse(tests).unwrap();
     let read = |_: &PathBuf| Ok(RULES.to_owned());
-    let tested =
-        run(&tests, &[("r.yml".into(), RuleScope::Local)], &read, ALL, &Promql, &ParseOptions::default());
-    tested.into_iter().flat_map(|(_, errors)| errors).collect()
+    let results = run_tests(
+        &tests,
+        &[("r.yml".into(), RuleScope::Local)],
+        &read,
+        RUN_ALL,
+        &Promql,
+        &ParseOptions::default(),
+    );
+    results.into_iter().flat_map(|(_, errors)| errors).collect()
 }
 
 #[test]
-fn a_file_as_the_documentation_has_it() {
+fn documented_example_passes() {
     let tests = r#"
 rule_files: [r.yml]
 evaluation_interval: 1m
@@ -99,11 +107,11 @@ tests:
     eval_time: 4m
     exp_samples: [{labels: '{}', value: NaN}]
 "#;
-    assert_eq!(outcome(tests), Vec::<String>::new());
+    assert_eq!(test_failures(tests), Vec::<String>::new());
 }
 
 #[test]
-fn what_differs_is_shown_as_promtool_shows_it() {
+fn mismatches_are_formatted_like_promtool() {
     let tests = r#"
 tests:
 - name: t
@@ -117,7 +125,8 @@ tests:
     eval_time: 1m
     exp_samples: [{labels: up, value: 1.5}]
 "#;
-    let errors = outcome(tests);
+
+    let errors = test_failures(tests);
     let expected = r#"    name: t,
     alertname: InstanceDown, time: 6m, 
         exp:[
@@ -138,7 +147,7 @@ tests:
 }
 
 #[test]
-fn differences_have_colours_and_everything_is_shown_on_request() {
+fn diff_is_coloured_and_debug_output_dumps_all_series() {
     let tests = r#"
 tests:
 - name: t
@@ -148,29 +157,45 @@ tests:
     alertname: InstanceDown
     exp_alerts: [{exp_labels: {severity: info, instance: a, team: x}}]
 "#;
+
     let tests = parse(tests).unwrap();
-    let (said, clock) = (std::cell::RefCell::new(Vec::new()), model::seam::fake::ManualClock::new(0));
-    let say = |text| said.borrow_mut().push(text);
-    let choice = TestOptions { diff: true, debug: Some((&clock, &say)), ..ALL };
+    let (debug_lines, clock) = (std::cell::RefCell::new(Vec::new()), model::seam::fake::ManualClock::new(0));
+    let log_debug = |text| debug_lines.borrow_mut().push(text);
+    let test_options = TestOptions { diff: true, debug: Some((&clock, &log_debug)), ..RUN_ALL };
     let read = |_: &PathBuf| Ok(RULES.to_owned());
-    let tested =
-        run(&tests, &[("r.yml".into(), RuleScope::Local)], &read, choice, &Promql, &ParseOptions::default());
-    let shown = &tested[0].1[0];
+
+    let results = run_tests(
+        &tests,
+        &[("r.yml".into(), RuleScope::Local)],
+        &read,
+        test_options,
+        &Promql,
+        &ParseOptions::default(),
+    );
+    let failure = &results[0].1[0];
     for part in [
         "\x1b[0;33m\"info\" => \"page\"\x1b[0m",
         "\x1b[0;31m\"team\": \"x\"\x1b[0m",
         "\x1b[0;32m\"summary\": \"Instance a down\"\x1b[0m",
         "\n                        \"instance\": \"a\"\n",
     ] {
-        assert!(shown.contains(part), "{shown}");
+        assert!(failure.contains(part), "{failure}");
     }
-    let said = said.into_inner();
-    assert_eq!((said[0].as_str(), said[2].as_str()), ("Starting test t", "Test t finished, took 0s"));
-    assert!(said[1].starts_with("Dump of all data (input_series and rules) at 6m1s:\n"), "{}", said[1]);
+
+    let debug_lines = debug_lines.into_inner();
+    assert_eq!(
+        (debug_lines[0].as_str(), debug_lines[2].as_str()),
+        ("Starting test t", "Test t finished, took 0s")
+    );
     assert!(
-        said[1].contains("{__name__=\"up\", instance=\"a\"} =>\n0 @[0]\n0 @[60000]\n0 @[120000]"),
+        debug_lines[1].starts_with("Dump of all data (input_series and rules) at 6m1s:\n"),
         "{}",
-        said[1]
+        debug_lines[1]
+    );
+    assert!(
+        debug_lines[1].contains("{__name__=\"up\", instance=\"a\"} =>\n0 @[0]\n0 @[60000]\n0 @[120000]"),
+        "{}",
+        debug_lines[1]
     );
 }
 
@@ -188,19 +213,21 @@ tests:
     eval_time: 1m
     exp_samples: [{labels: h, histogram: '{{schema:1 count:3 sum:4 offset:1 counter_reset_hint:not_reset buckets:[1 0 2]}}'}]
 "#;
-    assert_eq!(outcome(tests), Vec::<String>::new());
+    assert_eq!(test_failures(tests), Vec::<String>::new());
 }
 
 #[test]
-fn mistakes_in_the_file_name_their_line() {
+fn test_file_errors_include_the_line_number() {
     let errors = parse("tests:\n- input: []\n").unwrap_err();
     assert_eq!(errors, ["yaml: unmarshal errors:\n  line 2: field input not found in type main.testGroup"]);
+
     let errors = parse("tests:\n- interval: 1x\ngroup_eval_order: [a, a]\n").unwrap_err();
     assert!(errors[0].starts_with("2:13: unknown unit"), "{errors:?}");
     assert_eq!(errors[1], "group name repeated in evaluation order: a");
+
     let missing = "tests: [{name: t, alert_rule_test: [{eval_time: 1m}]}]";
     assert_eq!(
-        outcome(missing),
+        test_failures(missing),
         [
             "an item under alert_rule_test misses required attribute alertname at eval_time 1m (in TestGroup t)"
         ]

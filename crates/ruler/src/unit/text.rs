@@ -10,7 +10,7 @@ use model::{Failure, Histogram, Labels};
 use crate::sample::{Sample, SampleValue};
 use crate::templates::labels_text;
 
-/// A histogram as a series description has it: `{{schema:1 count:2 buckets:[2]}}`.
+/// Formats a histogram in the notation of input series: `{{schema:1 count:2 buckets:[2]}}`.
 pub fn histogram_literal(h: &Histogram) -> String {
     let mut parts = Vec::new();
     let mut number = |name: &str, value: f64| {
@@ -23,6 +23,7 @@ pub fn histogram_literal(h: &Histogram) -> String {
     number("sum", h.sum);
     number("z_bucket", h.zero_count);
     number("z_bucket_w", h.zero_threshold);
+
     let list = |values: &[f64]| values.iter().map(|value| general(*value)).collect::<Vec<_>>().join(" ");
     if h.has_custom_buckets() {
         parts.push(format!("custom_values:[{}]", list(h.custom_values.as_deref().unwrap_or_default())));
@@ -33,10 +34,11 @@ pub fn histogram_literal(h: &Histogram) -> String {
         ResetHint::NotReset => parts.push("counter_reset_hint:not_reset".into()),
         ResetHint::Gauge => parts.push("counter_reset_hint:gauge".into()),
     }
+
     for (prefix, spans, buckets) in
         [("", &h.positive_spans, &h.positive_buckets), ("n_", &h.negative_spans, &h.negative_buckets)]
     {
-        let (offset, buckets) = one_span(spans, buckets);
+        let (offset, buckets) = merge_spans(spans, buckets);
         if !buckets.is_empty() {
             if offset != 0 {
                 parts.push(format!("{prefix}offset:{offset}"));
@@ -47,43 +49,46 @@ pub fn histogram_literal(h: &Histogram) -> String {
     format!("{{{{{}}}}}", parts.join(" "))
 }
 
-/// All buckets in one run, empty ones only between others.
-fn one_span(spans: &[Span], buckets: &[f64]) -> (i64, Vec<f64>) {
-    let mut all: Vec<(i64, f64)> = Vec::new();
+/// Merges all spans into one, without leading or trailing empty buckets. Returns its offset and its
+/// buckets.
+fn merge_spans(spans: &[Span], buckets: &[f64]) -> (i64, Vec<f64>) {
+    let mut non_empty: Vec<(i64, f64)> = Vec::new();
     let mut index = 0i64;
     let mut values = buckets.iter();
     for span in spans {
         index += i64::from(span.offset);
         for value in values.by_ref().take(span.length as usize) {
             if *value != 0.0 {
-                all.push((index, *value));
+                non_empty.push((index, *value));
             }
             index += 1;
         }
     }
-    let Some((first, last)) = all.first().map(|f| f.0).zip(all.last().map(|l| l.0)) else {
+
+    let Some((first, last)) = non_empty.first().map(|f| f.0).zip(non_empty.last().map(|l| l.0)) else {
         return (0, Vec::new());
     };
-    // Literals are small; one that is not is printed without its gaps.
+    // Literals are normally small. A very wide histogram is printed without its empty buckets.
     let Some(length) = usize::try_from(last - first + 1).ok().filter(|length| *length < 100_000) else {
-        return (first, all.into_iter().map(|(_, value)| value).collect());
+        return (first, non_empty.into_iter().map(|(_, value)| value).collect());
     };
+
     let mut out = vec![0.0; length];
-    for (at, value) in all {
-        out[(at - first) as usize] = value;
+    for (bucket_index, value) in non_empty {
+        out[(bucket_index - first) as usize] = value;
     }
     (first, out)
 }
 
-/// Alerts, each on lines of its own.
-pub(super) fn alerts(alerts: &[(Labels, Labels)]) -> String {
+/// Formats a list of alerts, with the labels and annotations of each on separate lines.
+pub(super) fn format_alerts(alerts: &[(Labels, Labels)]) -> String {
     let mut out = String::from("[");
-    for (at, (labels, annotations)) in alerts.iter().enumerate() {
-        let comma = if at > 0 { "," } else { "" };
+    for (index, (labels, annotations)) in alerts.iter().enumerate() {
+        let comma = if index > 0 { "," } else { "" };
         // Writing into a String cannot fail.
         let _ = write!(
             out,
-            "{comma}\n            {at}:\n              Labels:{}\n              Annotations:{}",
+            "{comma}\n            {index}:\n              Labels:{}\n              Annotations:{}",
             labels_text(labels),
             labels_text(annotations)
         );
@@ -95,21 +100,25 @@ pub(super) fn alerts(alerts: &[(Labels, Labels)]) -> String {
     out
 }
 
-/// What was expected and what came as one text: what is missing is red, what is too much green, what is another value yellow.
-pub(super) fn difference(wanted: &[(Labels, Labels)], got: &[(Labels, Labels)]) -> String {
+/// Formats expected and actual alerts as a diff: missing labels are red, extra labels green, and
+/// changed values yellow.
+pub(super) fn format_alert_diff(expected: &[(Labels, Labels)], got: &[(Labels, Labels)]) -> String {
     let (red, green, yellow, plain) = ("\x1b[0;31m", "\x1b[0;32m", "\x1b[0;33m", "\x1b[0m");
-    let none = Labels::empty();
+    let no_labels = Labels::empty();
     let mut out = String::from("[");
-    for at in 0..wanted.len().max(got.len()) {
+
+    for index in 0..expected.len().max(got.len()) {
         out.push_str("\n                {");
-        for (name, of) in [
+        for (name, field) in [
             ("Labels", (|alert| &alert.0) as fn(&(Labels, Labels)) -> &Labels),
             ("Annotations", |alert| &alert.1),
         ] {
-            let (a, b) = (wanted.get(at).map_or(&none, of), got.get(at).map_or(&none, of));
+            let (a, b) =
+                (expected.get(index).map_or(&no_labels, field), got.get(index).map_or(&no_labels, field));
             let mut names: Vec<&str> = a.iter().chain(b).map(|(name, _)| name).collect();
             names.sort_unstable();
             names.dedup();
+
             // Writing into a String cannot fail.
             let _ = write!(out, "\n                    {name}: {{");
             for name in names {
@@ -134,32 +143,34 @@ pub(super) fn difference(wanted: &[(Labels, Labels)], got: &[(Labels, Labels)]) 
     out
 }
 
-/// The series that a request finds, with all their samples.
-pub(super) fn series(data: &dyn SeriesSource, request: &SelectRequest) -> Result<String, Failure> {
-    let (mut found, mut one, mut all) = (data.select(request)?, SeriesData::default(), Vec::new());
-    while found.next_series(&mut one)? {
-        let mut histograms = one.histograms.iter().peekable();
-        let samples = one.stamps.iter().zip(&one.values).enumerate().map(|(place, (at, value))| {
-            let histogram = histograms.next_if(|(of, _)| *of as usize == place);
-            let value =
-                histogram.map_or_else(|| general(*value), |(_, histogram)| histogram_literal(histogram));
-            format!("\n{value} @[{at}]")
-        });
+/// Formats the series that `request` selects, with all their samples.
+pub(super) fn format_series(data: &dyn SeriesSource, request: &SelectRequest) -> Result<String, Failure> {
+    let (mut selected, mut current, mut formatted) =
+        (data.select(request)?, SeriesData::default(), Vec::new());
+    while selected.next_series(&mut current)? {
+        let mut histograms = current.histograms.iter().peekable();
+        let samples =
+            current.timestamps.iter().zip(&current.values).enumerate().map(|(row, (timestamp, value))| {
+                let histogram = histograms.next_if(|(histogram_row, _)| *histogram_row as usize == row);
+                let value =
+                    histogram.map_or_else(|| general(*value), |(_, histogram)| histogram_literal(histogram));
+                format!("\n{value} @[{timestamp}]")
+            });
         let samples: String = samples.collect();
-        all.push(format!("{} =>{samples}", labels_text(&one.labels)));
+        formatted.push(format!("{} =>{samples}", labels_text(&current.labels)));
     }
-    all.sort();
-    Ok(all.join("\n"))
+    formatted.sort();
+    Ok(formatted.join("\n"))
 }
 
-/// Samples in one line.
-pub(super) fn samples(samples: &[Sample]) -> String {
+/// Formats samples on one line.
+pub(super) fn format_samples(samples: &[Sample]) -> String {
     if samples.is_empty() {
         return "nil".into();
     }
     let text = |sample: &Sample| {
         let value = match &sample.value {
-            SampleValue::Float(value) => exponent(*value),
+            SampleValue::Float(value) => format_scientific(*value),
             SampleValue::Histogram(histogram) => histogram_literal(histogram),
         };
         format!("{} {value}", labels_text(&sample.labels))
@@ -167,8 +178,8 @@ pub(super) fn samples(samples: &[Sample]) -> String {
     samples.iter().map(text).collect::<Vec<_>>().join(", ")
 }
 
-/// Go's `'E'` layout with the shortest exact digits: `1.5E+00`.
-fn exponent(value: f64) -> String {
+/// Formats a float in Go's `'E'` format with the shortest exact digits: `1.5E+00`.
+fn format_scientific(value: f64) -> String {
     if !value.is_finite() {
         return general(value);
     }

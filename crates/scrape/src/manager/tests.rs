@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use discovery::{Discovery, TargetGroup};
-use http_client::test_server::{Server, answer, text};
+use http_client::test_server::{Server, ok_response, text_response};
 use http_client::{Pem, Secret};
 use model::Failure;
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
@@ -17,59 +17,61 @@ use super::*;
 use crate::ExternalUrl;
 use crate::config::JobConfig;
 
-/// Sends each batch to the test.
-struct Sent(mpsc::UnboundedSender<WriteBatch>);
+/// A sink that sends each batch to the test.
+struct ChannelSink(mpsc::UnboundedSender<WriteBatch>);
 
-impl SampleSink for Sent {
+impl SampleSink for ChannelSink {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
-        // The test may have seen enough.
+        // The test may have dropped the receiver.
         let _ = self.0.send(batch);
         Box::pin(async { Ok(WriteReport::default()) })
     }
 }
 
-struct Check {
+struct Fixture {
     manager: Manager,
     batches: mpsc::UnboundedReceiver<WriteBatch>,
 }
 
-impl Check {
+impl Fixture {
     fn new() -> Self {
         let (sender, batches) = mpsc::unbounded_channel();
         let clock = Arc::new(SystemClock::new());
         let manager =
-            Manager::new(Options::default(), Arc::new(Sent(sender)), clock, &mut Registry::default());
+            Manager::new(Options::default(), Arc::new(ChannelSink(sender)), clock, &mut Registry::default());
         Self { manager, batches }
     }
 
     async fn apply(&self, jobs: Vec<JobConfig>) -> Result<(), String> {
-        self.manager.apply(Config { jobs }).await.map_err(|e| e.to_string())
+        self.manager.apply_config(Config { jobs }).await.map_err(|e| e.to_string())
     }
 
-    /// The next batch that `wanted` says yes to.
-    async fn until(&mut self, wanted: impl Fn(&WriteBatch) -> bool) -> WriteBatch {
+    /// Waits for the next batch that matches `predicate`.
+    async fn wait_for_batch(&mut self, predicate: impl Fn(&WriteBatch) -> bool) -> WriteBatch {
         let search = async {
             loop {
                 let batch = self.batches.recv().await.expect("the scraper runs");
-                if wanted(&batch) {
+                if predicate(&batch) {
                     return batch;
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), search).await.expect("a batch comes")
+        tokio::time::timeout(Duration::from_secs(20), search).await.expect("a matching batch arrives")
     }
 }
 
-fn has(batch: &WriteBatch, name: &str, value: f64) -> bool {
-    RecordingSink::floats(batch).iter().any(|(labels, _, v)| labels.metric_name() == name && *v == value)
+fn has_sample(batch: &WriteBatch, name: &str, value: f64) -> bool {
+    RecordingSink::float_samples(batch)
+        .iter()
+        .any(|(labels, _, v)| labels.metric_name() == name && *v == value)
 }
 
-fn job(name: &str, targets: &[String], change: impl FnOnce(&mut JobConfig)) -> JobConfig {
+fn static_job(name: &str, targets: &[String], configure: impl FnOnce(&mut JobConfig)) -> JobConfig {
     let mut job = JobConfig::new(name);
     (job.interval, job.timeout) = (Duration::from_millis(40), Duration::from_millis(40));
     let group = TargetGroup { targets: targets.to_vec(), ..TargetGroup::default() };
     job.discovery = vec![Discovery::Static(vec![group])];
-    change(&mut job);
+    configure(&mut job);
     job
 }
 
@@ -85,147 +87,155 @@ fn drop_rule(source: &str, regex: &str) -> Rule {
 
 #[tokio::test]
 async fn timed_targets_are_scraped_and_shown() {
-    let server = Server::start(|_| text("a 1\n")).await;
-    let mut check = Check::new();
+    let server = Server::start(|_| text_response("a 1\n")).await;
+    let mut fixture = Fixture::new();
     let targets = [server.host(), "dropped:1".into(), "dropped:2".into()];
-    let jobs = vec![job("j", &targets, |job| {
+    let jobs = vec![static_job("j", &targets, |job| {
         job.relabel = vec![drop_rule("__address__", "dropped.*")];
         job.keep_dropped_targets = 1;
     })];
-    check.apply(jobs.clone()).await.unwrap();
-    let first = check.until(|b| has(b, "up", 1.0)).await;
-    let second = check.until(|b| has(b, "scrape_series_added", 0.0)).await;
+    fixture.apply(jobs.clone()).await.unwrap();
+
+    let first = fixture.wait_for_batch(|b| has_sample(b, "up", 1.0)).await;
+    let second = fixture.wait_for_batch(|b| has_sample(b, "scrape_series_added", 0.0)).await;
     assert_eq!(first.scrape.unwrap().target, second.scrape.unwrap().target);
     assert!(second.scrape.unwrap().timestamp > first.scrape.unwrap().timestamp);
 
-    let active = check.manager.active();
+    let active = fixture.manager.active_targets();
     assert_eq!((active.len(), active[0].health, active[0].scrape_pool.as_str()), (1, "up", "j"));
     assert_eq!(active[0].scrape_url, server.url("/metrics"));
     assert_eq!((active[0].interval_ms, active[0].timeout_ms), (40, 40));
     assert_eq!(active[0].discovered_labels.get("__address__"), Some(server.host().as_str()));
-    let (dropped, counts) = check.manager.dropped();
+    let (dropped, counts) = fixture.manager.dropped_targets();
     assert_eq!((dropped.len(), counts["j"]), (1, 2));
-    assert_eq!(check.manager.pools(), ["j"]);
+    assert_eq!(fixture.manager.scrape_pools(), ["j"]);
 
     // The same configuration again changes nothing: the cache is still warm.
-    check.apply(jobs).await.unwrap();
-    let next = check.until(|b| has(b, "up", 1.0)).await;
-    assert!(has(&next, "scrape_series_added", 0.0));
-    check.manager.shutdown().await;
-    assert!(check.apply(Vec::new()).await.is_err());
-    while check.batches.try_recv().is_ok_and(|batch| !batch.series.is_empty()) {}
-    assert!(check.batches.try_recv().is_err(), "nothing is written at shutdown");
+    fixture.apply(jobs).await.unwrap();
+    let next = fixture.wait_for_batch(|b| has_sample(b, "up", 1.0)).await;
+    assert!(has_sample(&next, "scrape_series_added", 0.0));
+
+    fixture.manager.shutdown().await;
+    assert!(fixture.apply(Vec::new()).await.is_err());
+    while fixture.batches.try_recv().is_ok_and(|batch| !batch.series.is_empty()) {}
+    assert!(fixture.batches.try_recv().is_err(), "nothing is written at shutdown");
 }
 
 #[tokio::test]
 async fn a_reload_is_all_or_nothing() {
-    let server = Server::start(|_| text("a 1\nb 2\n")).await;
-    let mut check = Check::new();
-    check.apply(vec![job("j", &[server.host()], |_| ())]).await.unwrap();
-    let before = check.until(|b| has(b, "a", 1.0)).await.scrape.unwrap().target;
+    let server = Server::start(|_| text_response("a 1\nb 2\n")).await;
+    let mut fixture = Fixture::new();
+    fixture.apply(vec![static_job("j", &[server.host()], |_| ())]).await.unwrap();
+    let target_id = fixture.wait_for_batch(|b| has_sample(b, "a", 1.0)).await.scrape.unwrap().target;
 
-    let changed = job("j", &[server.host()], |job| job.metric_relabel = vec![drop_rule("__name__", "a")]);
-    let twice = check.apply(vec![changed.clone(), changed.clone()]).await.unwrap_err();
-    assert!(twice.contains("found multiple scrape configs"), "{twice}");
-    while check.batches.try_recv().is_ok() {}
-    check.until(|b| has(b, "a", 1.0)).await;
+    let changed =
+        static_job("j", &[server.host()], |job| job.metric_relabel = vec![drop_rule("__name__", "a")]);
+    let duplicate_error = fixture.apply(vec![changed.clone(), changed.clone()]).await.unwrap_err();
+    assert!(duplicate_error.contains("found multiple scrape configs"), "{duplicate_error}");
+    while fixture.batches.try_recv().is_ok() {}
+    fixture.wait_for_batch(|b| has_sample(b, "a", 1.0)).await;
 
-    check.apply(vec![changed]).await.unwrap();
-    let after = check.until(|b| has(b, "b", 2.0) && !has(b, "a", 1.0)).await;
-    assert_eq!(after.scrape.unwrap().target, before, "the target is the same one");
-    check.manager.shutdown().await;
+    fixture.apply(vec![changed]).await.unwrap();
+    let after = fixture.wait_for_batch(|b| has_sample(b, "b", 2.0) && !has_sample(b, "a", 1.0)).await;
+    assert_eq!(after.scrape.unwrap().target, target_id, "the target is the same one");
+    fixture.manager.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_job_that_cannot_connect_stops_no_other() {
-    let server = Server::start(|_| text("a 1\n")).await;
-    let mut check = Check::new();
+async fn job_with_bad_tls_config_does_not_affect_other_jobs() {
+    let server = Server::start(|_| text_response("a 1\n")).await;
+    let mut fixture = Fixture::new();
     let ca = tempfile::tempdir().unwrap().path().join("ca.pem");
-    let broken = job("broken", &[server.host()], |job| job.http.tls.ca = Some(Pem::File(ca.clone())));
-    check.apply(vec![job("good", &[server.host()], |_| ()), broken]).await.unwrap();
-    check.until(|b| has(b, "a", 1.0)).await;
-    check.until(|b| has(b, "up", 0.0)).await;
-    let shown = check.manager.active();
-    assert_eq!((shown[0].scrape_pool.as_str(), shown[0].health), ("broken", "down"));
-    assert!(shown[0].last_error.starts_with("unable to read CA cert file"), "{}", shown[0].last_error);
-    check.manager.shutdown().await;
+    let broken = static_job("broken", &[server.host()], |job| job.http.tls.ca = Some(Pem::File(ca.clone())));
+    fixture.apply(vec![static_job("good", &[server.host()], |_| ()), broken]).await.unwrap();
+    fixture.wait_for_batch(|b| has_sample(b, "a", 1.0)).await;
+    fixture.wait_for_batch(|b| has_sample(b, "up", 0.0)).await;
+    let active = fixture.manager.active_targets();
+    assert_eq!((active[0].scrape_pool.as_str(), active[0].health), ("broken", "down"));
+    assert!(active[0].last_error.starts_with("unable to read CA cert file"), "{}", active[0].last_error);
+    fixture.manager.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_removed_target_ends_and_one_that_comes_back_does_not() {
-    let server = Server::start(|_| text("a 1\n")).await;
-    let mut check = Check::new();
-    let with = |targets: &[String]| vec![job("j", targets, |_| ())];
-    check.apply(with(&[server.host()])).await.unwrap();
-    let id = check.until(|b| has(b, "up", 1.0)).await.scrape.unwrap().target;
-    // Another interval is another loop, but the same target: it must not be marked as ended.
-    let slower = job("j", &[server.host()], |job| job.interval = Duration::from_millis(60));
-    check.apply(vec![slower]).await.unwrap();
+async fn removed_target_gets_end_marker_but_reconfigured_one_does_not() {
+    let server = Server::start(|_| text_response("a 1\n")).await;
+    let mut fixture = Fixture::new();
+    let jobs_with = |targets: &[String]| vec![static_job("j", targets, |_| ())];
+    fixture.apply(jobs_with(&[server.host()])).await.unwrap();
+    let id = fixture.wait_for_batch(|b| has_sample(b, "up", 1.0)).await.scrape.unwrap().target;
+
+    // A new interval starts a new loop for the same target, which must not be marked as ended.
+    let slower = static_job("j", &[server.host()], |job| job.interval = Duration::from_millis(60));
+    fixture.apply(vec![slower]).await.unwrap();
     for _ in 0..6 {
-        let batch = check.until(|_| true).await;
-        assert!(!batch.series.is_empty(), "it has not ended");
+        let batch = fixture.wait_for_batch(|_| true).await;
+        assert!(!batch.series.is_empty(), "no end marker is written");
     }
-    check.apply(with(&[])).await.unwrap();
-    let ended = check.until(|b| b.series.is_empty()).await;
+
+    fixture.apply(jobs_with(&[])).await.unwrap();
+    let ended = fixture.wait_for_batch(|b| b.series.is_empty()).await;
     assert_eq!(ended.scrape.unwrap().target, id);
-    assert!(check.manager.active().is_empty());
-    check.manager.shutdown().await;
+    assert!(fixture.manager.active_targets().is_empty());
+    fixture.manager.shutdown().await;
 }
 
 #[tokio::test]
 async fn too_many_targets_fail_all_scrapes_of_the_job() {
-    let server = Server::start(|_| text("a 1\n")).await;
-    let mut check = Check::new();
+    let server = Server::start(|_| text_response("a 1\n")).await;
+    let mut fixture = Fixture::new();
     let targets = [server.host(), format!("localhost:{}", server.address.port())];
-    check.apply(vec![job("j", &targets, |job| job.target_limit = 1)]).await.unwrap();
-    check.until(|b| has(b, "up", 0.0) && !has(b, "a", 1.0)).await;
-    let shown = check.manager.active();
-    let down = shown.iter().find(|t| t.health == "down").unwrap();
+    fixture.apply(vec![static_job("j", &targets, |job| job.target_limit = 1)]).await.unwrap();
+    fixture.wait_for_batch(|b| has_sample(b, "up", 0.0) && !has_sample(b, "a", 1.0)).await;
+    let active = fixture.manager.active_targets();
+    let down = active.iter().find(|t| t.health == "down").unwrap();
     assert_eq!(down.last_error, "target_limit exceeded (number of targets: 2, limit: 1)");
-    check.manager.shutdown().await;
+    fixture.manager.shutdown().await;
 }
 
 #[tokio::test]
-async fn targets_come_from_an_http_server() {
-    let server = Server::start(|_| text("a 1\n")).await;
+async fn targets_are_discovered_over_http() {
+    let server = Server::start(|_| text_response("a 1\n")).await;
     let host = server.host();
     let count = AtomicUsize::new(0);
     let discovery = Server::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
-        0 => answer("text/html", "no"),
-        1..4 => answer(
+        0 => ok_response("text/html", "no"),
+        1..4 => ok_response(
             "application/json; charset=utf-8",
             format!(r#"[{{"targets": ["{host}"], "labels": {{"from": "sd"}}}}]"#),
         ),
-        4..8 => answer("application/json", "[broken"),
-        _ => answer("application/json", "[]"),
+        4..8 => ok_response("application/json", "[broken"),
+        _ => ok_response("application/json", "[]"),
     })
     .await;
-    let mut check = Check::new();
+
+    let mut fixture = Fixture::new();
     let url = discovery.url("/targets").replacen("http://", "http://u:p@", 1);
-    let jobs = vec![job("j", &[], |job| {
+    let jobs = vec![static_job("j", &[], |job| {
         job.discovery = vec![Discovery::Http {
             url: Secret::new(url),
             refresh: Duration::from_millis(150),
             http: Box::default(),
         }];
     })];
-    check.apply(jobs).await.unwrap();
-    let batch = check.until(|b| has(b, "up", 1.0)).await;
-    assert!(RecordingSink::floats(&batch).iter().all(|(labels, ..)| labels.get("from") == Some("sd")));
-    let shown = check.manager.active().remove(0).discovered_labels;
+
+    fixture.apply(jobs).await.unwrap();
+    let batch = fixture.wait_for_batch(|b| has_sample(b, "up", 1.0)).await;
+    assert!(RecordingSink::float_samples(&batch).iter().all(|(labels, ..)| labels.get("from") == Some("sd")));
+    let discovered_labels = fixture.manager.active_targets().remove(0).discovered_labels;
     assert_eq!(
-        shown.get("__meta_url"),
+        discovered_labels.get("__meta_url"),
         Some(format!("http://u:xxxxx@{}/targets", discovery.host()).as_str())
     );
-    check.until(|b| b.series.is_empty()).await;
-    let asked = discovery.take().remove(0);
-    assert_eq!(asked.header("authorization"), "Basic dTpw");
-    assert_eq!(asked.header("x-prometheus-refresh-interval-seconds"), "0.15");
-    check.manager.shutdown().await;
+
+    fixture.wait_for_batch(|b| b.series.is_empty()).await;
+    let request = discovery.take_requests().remove(0);
+    assert_eq!(request.header("authorization"), "Basic dTpw");
+    assert_eq!(request.header("x-prometheus-refresh-interval-seconds"), "0.15");
+    fixture.manager.shutdown().await;
 }
 
 #[test]
-fn links_for_people_outside() {
+fn global_url_replaces_loopback_with_external_host() {
     let options = Options {
         external_url: Some(ExternalUrl { scheme: "https".into(), host: "mon.org".into(), own_port: 9090 }),
         ..Options::default()
@@ -238,5 +248,5 @@ fn links_for_people_outside() {
         assert_eq!(options.global_url(url), want);
     }
     assert_eq!(Options::default().global_url("http://localhost:1/"), "http://localhost:1/");
-    assert_eq!(Options::seed_of("n1"), Options::seed_of("n1"));
+    assert_eq!(Options::seed_from_node_name("n1"), Options::seed_from_node_name("n1"));
 }

@@ -15,291 +15,344 @@ use tokio::time::Instant;
 use topology::buckets::BUCKETS;
 
 use super::target_updates::{
-    self, RemovedTarget, TargetChanges, TargetsRequest, TargetsResponse, hash_own, sum,
+    self, RemovedTarget, TargetChanges, TargetsRequest, TargetsResponse, node_local_target_hash,
+    targets_checksum,
 };
 use super::{Pool, State};
 use crate::peer_request::{PeerRequest, VERSION};
 use crate::share::CoordinationStore;
-use crate::target::found_again;
+use crate::target::rebuild_node_local_target;
 use crate::wire::decode;
 
-/// For so long others are waited for that do not know the targets yet, or do not answer.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How long an answer waits for a change at most.
-const WAIT: Duration = Duration::from_secs(5);
-/// How long any answer may take beside that.
-const ANSWER: Duration = Duration::from_secs(2);
-/// Between two looks at nodes that do not know the targets yet.
-const SOON: Duration = Duration::from_millis(200);
-/// Between two looks at nodes that cannot find them.
-const LATER: Duration = Duration::from_secs(5);
-/// Changes come in groups.
-const GATHER: Duration = Duration::from_millis(20);
+/// How long to wait for peers that are unreachable or not ready before running discovery locally.
+const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest time a long-poll request waits for a change.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of a request, in addition to its long-poll time.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval between polls of nodes that do not have the targets yet.
+const NOT_READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval between polls of nodes that cannot discover the targets.
+const UNAVAILABLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The delay for batching changes, which arrive in bursts.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 
-/// Who finds the targets of a job, as one node sees it.
-enum Finder {
-    /// That one, and what it says is known here.
-    Other(NodeId),
-    /// Nobody before this node can.
-    This,
-    /// Somebody may before long.
-    NotYet,
+/// The node that runs discovery for a job, from this node's point of view.
+enum DiscoveryNode {
+    /// That peer runs discovery, and this node has received its targets.
+    Peer(NodeId),
+    /// This node must run discovery, since no node before it in the order can.
+    Local,
+    /// The order is not settled, or an earlier node may be ready soon.
+    Pending,
 }
 
 impl Pool {
-    /// Has the targets found, here or by another node, until the job ends.
-    pub(super) async fn follow_finder(self: Arc<Self>, board: Arc<dyn CoordinationStore>) {
-        let (mut table, mut reloads) = (board.changes(), self.reloads.subscribe());
-        let mut holds = self.shared.share.follow();
-        let mut lacking: Option<Instant> = None;
+    /// Keeps the targets up to date, from local discovery or from a peer, until the job is stopped.
+    pub(super) async fn run_shared_discovery(self: Arc<Self>, store: Arc<dyn CoordinationStore>) {
+        let (mut store_changes, mut reloads) = (store.subscribe_changes(), self.reloads.subscribe());
+        let mut owned_buckets = self.shared.share.subscribe();
+        let mut pending_since: Option<Instant> = None;
+
         loop {
-            table.borrow_and_update();
-            holds.borrow_and_update();
+            store_changes.borrow_and_update();
+            owned_buckets.borrow_and_update();
             reloads.borrow_and_update();
-            if !self.is_found_once() {
-                // Each node looks for itself.
+            if !self.uses_shared_discovery() {
+                // Each node runs its own discovery for this job.
                 tokio::select! {
-                    () = self.ended.cancelled() => return,
+                    () = self.stopped.cancelled() => return,
                     changed = reloads.changed() => if changed.is_err() { return },
                 }
                 continue;
             }
-            let finder = self.finder(&*board).await;
-            let pause = async {
-                match finder {
-                    Finder::Other(node) => {
-                        lacking = None;
-                        // Whatever it answers, what has changed is asked next.
-                        let _ = self.ask(&*board, node, &self.wanted(&*board, node, WAIT)).await;
+
+            let discovery_node = self.select_discovery_node(&*store).await;
+            let wait = async {
+                match discovery_node {
+                    DiscoveryNode::Peer(node) => {
+                        pending_since = None;
+                        // The response is ignored: the next iteration requests the changes.
+                        let _ = self
+                            .request_targets(
+                                &*store,
+                                node,
+                                &self.build_targets_request(&*store, node, LONG_POLL_TIMEOUT),
+                            )
+                            .await;
                     }
-                    Finder::NotYet if lacking.get_or_insert_with(Instant::now).elapsed() < PATIENCE => {
-                        tokio::time::sleep(SOON).await;
+                    DiscoveryNode::Pending
+                        if pending_since.get_or_insert_with(Instant::now).elapsed() < FALLBACK_TIMEOUT =>
+                    {
+                        tokio::time::sleep(NOT_READY_POLL_INTERVAL).await;
                     }
-                    Finder::NotYet | Finder::This => {
-                        self.find().await;
-                        self.complete(&*board).await;
-                        tokio::time::sleep(LATER).await;
+                    DiscoveryNode::Pending | DiscoveryNode::Local => {
+                        self.start_local_discovery().await;
+                        self.backfill_targets(&*store).await;
+                        tokio::time::sleep(UNAVAILABLE_POLL_INTERVAL).await;
                     }
                 }
             };
+
             tokio::select! {
-                () = self.ended.cancelled() => return,
-                () = pause => {}
-                changed = table.changed() => if changed.is_err() { return },
-                changed = holds.changed() => if changed.is_err() { return },
+                () = self.stopped.cancelled() => return,
+                () = wait => {}
+                changed = store_changes.changed() => if changed.is_err() { return },
+                changed = owned_buckets.changed() => if changed.is_err() { return },
                 changed = reloads.changed() => if changed.is_err() { return },
             }
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(DEBOUNCE_DELAY).await;
         }
     }
 
-    /// All nodes that have the job, in the order in which they are to find its targets; `None` while that is not settled.
-    fn order(&self, board: &dyn CoordinationStore) -> Option<Vec<NodeId>> {
-        let (first, me) = (board.assigner()?, board.me());
-        let holds = self.shared.share.holds();
-        let holders = holds.holders(self.id);
-        let peers = board.peers();
-        if !peers.contains(&first) {
+    /// Returns the nodes that have the job, in order of preference for running discovery, or `None`
+    /// while the order is not settled.
+    fn discovery_order(&self, store: &dyn CoordinationStore) -> Option<Vec<NodeId>> {
+        let (assigner, local_node) = (store.assigner()?, store.node_id());
+        let owned_buckets = self.shared.share.owned_buckets();
+        let job_nodes = owned_buckets.nodes_with_job(self.id);
+        let peers = store.peers();
+        if !peers.contains(&assigner) {
             return None;
         }
-        let others = peers.into_iter().filter(|node| *node != me);
-        let mut order: Vec<NodeId> =
-            others.filter(|node| holders.is_none_or(|has| has.contains(node))).chain([me]).collect();
-        order.sort_by_key(|node| (*node != first, *node));
+        let others = peers.into_iter().filter(|node| *node != local_node);
+        let mut order: Vec<NodeId> = others
+            .filter(|node| job_nodes.is_none_or(|nodes| nodes.contains(node)))
+            .chain([local_node])
+            .collect();
+        order.sort_by_key(|node| (*node != assigner, *node));
         Some(order)
     }
 
-    /// Asks all nodes before this one, until one says what there is.
-    async fn finder(&self, board: &dyn CoordinationStore) -> Finder {
-        let Some(order) = self.order(board) else { return Finder::NotYet };
+    /// Queries the nodes before this one in the order, until one of them supplies the targets.
+    async fn select_discovery_node(&self, store: &dyn CoordinationStore) -> DiscoveryNode {
+        let Some(order) = self.discovery_order(store) else { return DiscoveryNode::Pending };
         let mut is_settled = true;
-        for node in order.into_iter().take_while(|node| *node != board.me()) {
-            match self.learn(board, node).await {
+        for node in order.into_iter().take_while(|node| *node != store.node_id()) {
+            match self.sync_from_peer(store, node).await {
                 Some(true) => {
-                    self.rest(node);
-                    return Finder::Other(node);
+                    self.delegate_discovery(node);
+                    return DiscoveryNode::Peer(node);
                 }
                 Some(false) => {}
                 None => is_settled = false,
             }
         }
-        if is_settled { Finder::This } else { Finder::NotYet }
+        if is_settled { DiscoveryNode::Local } else { DiscoveryNode::Pending }
     }
 
-    /// Where this node begins to find targets and does not know those of others: whoever knows them tells it, so that nothing
-    /// has to wait for the services.
-    async fn complete(&self, board: &dyn CoordinationStore) {
-        let order = self.order(board).unwrap_or_default();
-        for node in order.into_iter().skip_while(|node| *node != board.me()).skip(1) {
-            if self.state.lock().is_whole || self.learn(board, node).await == Some(true) {
+    /// Fetches the full target list from a later node in the order if this node has started
+    /// discovery without it, so that no target has to wait for the discovery services.
+    async fn backfill_targets(&self, store: &dyn CoordinationStore) {
+        let order = self.discovery_order(store).unwrap_or_default();
+        for node in order.into_iter().skip_while(|node| *node != store.node_id()).skip(1) {
+            if self.state.lock().has_all_targets || self.sync_from_peer(store, node).await == Some(true) {
                 return;
             }
         }
     }
 
-    /// What this node wants to know of `node`.
-    fn wanted(&self, board: &dyn CoordinationStore, node: NodeId, patience: Duration) -> TargetsRequest {
-        let order = self.order(board).unwrap_or_default();
-        let is_next = order.iter().skip_while(|other| **other != node).nth(1) == Some(&board.me());
+    /// Builds the request for the targets that this node needs from `node`.
+    fn build_targets_request(
+        &self,
+        store: &dyn CoordinationStore,
+        node: NodeId,
+        max_wait: Duration,
+    ) -> TargetsRequest {
+        let order = self.discovery_order(store).unwrap_or_default();
+        let is_next = order.iter().skip_while(|other| **other != node).nth(1) == Some(&store.node_id());
         let state = self.state.lock();
-        let holds = self.shared.share.holds();
-        let mine = || {
-            let is_mine = |bucket: &u16| holds.owner(self.id, *bucket) == Some(board.me());
-            (0..BUCKETS as u16).filter(is_mine).collect()
+        let owned_buckets = self.shared.share.owned_buckets();
+        let local_buckets = || {
+            let is_local = |bucket: &u16| owned_buckets.owner(self.id, *bucket) == Some(store.node_id());
+            (0..BUCKETS as u16).filter(is_local).collect()
         };
+
         TargetsRequest {
             job: self.id,
             fingerprint: self.fingerprint(),
-            buckets: (!is_next && state.finds.is_none()).then(mine),
-            sum: sum(state.told.keys().copied(), &self.common.forced_error().unwrap_or_default()),
-            known: None,
-            patience: patience.as_millis() as u64,
+            buckets: (!is_next && state.discovery_fingerprint.is_none()).then(local_buckets),
+            checksum: targets_checksum(
+                state.received.keys().copied(),
+                &self.pool_shared.forced_error().unwrap_or_default(),
+            ),
+            known_hashes: None,
+            max_wait_ms: max_wait.as_millis() as u64,
         }
     }
 
-    /// Has `node` say what this one shall know. False when it cannot; `None` when it may know before long.
-    async fn learn(&self, board: &dyn CoordinationStore, node: NodeId) -> Option<bool> {
+    /// Updates this node's targets from `node`. Returns `Some(false)` if that node cannot supply
+    /// them, and `None` if it may be able to soon.
+    async fn sync_from_peer(&self, store: &dyn CoordinationStore, node: NodeId) -> Option<bool> {
         {
             let mut state = self.state.lock();
-            if state.finds.is_some() {
-                let known = state.known.iter().map(|(key, known)| (known.hash, Some(*key)));
-                state.told = known.chain(state.vanished.iter().map(|ended| (ended.hash, None))).collect();
+            if state.discovery_fingerprint.is_some() {
+                let discovered =
+                    state.discovered.iter().map(|(key, discovered)| (discovered.hash, Some(*key)));
+                state.received =
+                    discovered.chain(state.removed.iter().map(|removed| (removed.hash, None))).collect();
             }
         }
-        let mut wanted = self.wanted(board, node, Duration::ZERO);
+
+        let mut request = self.build_targets_request(store, node, Duration::ZERO);
         loop {
-            let told = match self.ask(board, node, &wanted).await {
-                Ok(told) => told,
-                // An older version.
+            let response = match self.request_targets(store, node, &request).await {
+                Ok(response) => response,
+                // The peer runs an older version that does not support this request.
                 Err(error) if error.code == Code::Invalid => return Some(false),
                 Err(_) => return None,
             };
-            match told {
-                TargetsResponse::Cannot => return Some(false),
-                TargetsResponse::NotYet => return None,
-                TargetsResponse::Same => {
+
+            match response {
+                TargetsResponse::Unavailable => return Some(false),
+                TargetsResponse::NotReady => return None,
+                TargetsResponse::Unchanged => {
                     let mut state = self.state.lock();
-                    state.is_whole = wanted.buckets.is_none();
+                    state.has_all_targets = request.buckets.is_none();
                     return Some(true);
                 }
-                TargetsResponse::Differs => {
-                    wanted.known = Some(self.state.lock().told.keys().copied().collect())
+                TargetsResponse::ChecksumMismatch => {
+                    request.known_hashes = Some(self.state.lock().received.keys().copied().collect())
                 }
                 TargetsResponse::Changes(changes) => {
-                    self.take(changes, wanted.buckets.is_none());
+                    self.apply_target_changes(changes, request.buckets.is_none());
                     return Some(true);
                 }
             }
         }
     }
 
-    async fn ask(
+    async fn request_targets(
         &self,
-        board: &dyn CoordinationStore,
+        store: &dyn CoordinationStore,
         node: NodeId,
-        wanted: &TargetsRequest,
+        request: &TargetsRequest,
     ) -> Result<TargetsResponse, Failure> {
-        let late = || Failure::unavailable("the node that discovers the targets does not respond", SOON);
-        let limit = ANSWER + Duration::from_millis(wanted.patience);
-        let answer = tokio::time::timeout(limit, board.ask(node, PeerRequest::Found.with(wanted))).await;
-        decode(VERSION, &answer.map_err(|_| late())??)
+        let timeout_error = || {
+            Failure::unavailable(
+                "the node that discovers the targets does not respond",
+                NOT_READY_POLL_INTERVAL,
+            )
+        };
+        let timeout = RPC_TIMEOUT + Duration::from_millis(request.max_wait_ms);
+        let response = tokio::time::timeout(
+            timeout,
+            store.send_request(node, PeerRequest::Discovered.encode_with_payload(request)),
+        )
+        .await;
+        decode(VERSION, &response.map_err(|_| timeout_error())??)
             .ok_or_else(|| Failure::invalid("the response has an unsupported version"))
     }
 
-    /// Answers another node, at once or as soon as there is something to say.
-    pub(crate) async fn answer(&self, wanted: &TargetsRequest) -> TargetsResponse {
-        let until = Instant::now() + Duration::from_millis(wanted.patience).min(WAIT);
+    /// Responds to a peer's request: immediately if its targets differ, otherwise after a change or
+    /// the long-poll timeout.
+    pub(crate) async fn handle_targets_request(&self, request: &TargetsRequest) -> TargetsResponse {
+        let deadline = Instant::now() + Duration::from_millis(request.max_wait_ms).min(LONG_POLL_TIMEOUT);
         let mut changes = self.changes.subscribe();
+
         loop {
             changes.borrow_and_update();
-            let told = self.tell(wanted);
-            if !matches!(told, TargetsResponse::Same) {
-                return told;
+            let response = self.build_targets_response(request);
+            if !matches!(response, TargetsResponse::Unchanged) {
+                return response;
             }
+
             tokio::select! {
                 _ = changes.changed() => {}
-                () = self.ended.cancelled() => return TargetsResponse::Cannot,
-                () = self.shared.shutdown.cancelled() => return TargetsResponse::Cannot,
-                () = tokio::time::sleep_until(until) => return told,
+                () = self.stopped.cancelled() => return TargetsResponse::Unavailable,
+                () = self.shared.shutdown.cancelled() => return TargetsResponse::Unavailable,
+                () = tokio::time::sleep_until(deadline) => return response,
             }
         }
     }
 
-    /// Begins to find the targets itself, if it does not already.
-    async fn find(self: &Arc<Self>) {
-        let job = self.job();
-        if self.state.lock().finds == Some(self.fingerprint()) {
+    /// Starts discovery on this node, unless it is already running with the current configuration.
+    async fn start_local_discovery(self: &Arc<Self>) {
+        let job = self.job_config();
+        if self.state.lock().discovery_fingerprint == Some(self.fingerprint()) {
             return;
         }
+
         tracing::info!(job = %job.job_name, "this node discovers the targets of the job");
-        // It reads files.
+        // Building the sources reads files, so it runs on a blocking thread.
         let (context, runtime) = (self.shared.discovery.clone(), tokio::runtime::Handle::current());
         let sources = tokio::task::spawn_blocking(move || {
             let _entered = runtime.enter();
             job.discovery.iter().map(|discovery| Source::new(discovery, &context)).collect()
         });
-        // It fails only when the process ends.
+
+        // The blocking task fails only when the process is exiting.
         if let Ok(sources) = sources.await {
-            self.discover(sources, Vec::new());
+            self.start_discovery(sources, Vec::new());
         }
     }
 
-    /// Leaves finding the targets to `finder`.
-    fn rest(&self, finder: NodeId) {
+    /// Stops local discovery, and records that `discovery_node` runs it instead.
+    fn delegate_discovery(&self, discovery_node: NodeId) {
         let mut state = self.state.lock();
-        if state.finds.take().is_some() {
-            tracing::info!(job = %self.common.name, %finder, "another node discovers the targets of the job");
-            state.discovery.cancel();
+        if state.discovery_fingerprint.take().is_some() {
+            tracing::info!(job = %self.pool_shared.name, finder = %discovery_node, "another node discovers the targets of the job");
+            state.stop_discovery.cancel();
             state.groups.clear();
-            state.conditions.clear();
+            state.source_health.clear();
             (state.dropped, state.dropped_count) = (Vec::new(), 0);
         }
-        state.finder = Some(finder);
-        state.known.values_mut().for_each(|known| known.is_told = true);
+        state.discovery_node = Some(discovery_node);
+        state.discovered.values_mut().for_each(|entry| entry.is_from_peer = true);
     }
 
-    /// Takes over what another node says; `is_whole` when that is everything.
-    fn take(&self, changes: TargetChanges, is_whole: bool) {
-        let TargetChanges { over, gone, own, new, vanished } = changes;
-        let (job, now) = (self.job(), self.shared.clock.monotonic());
+    /// Applies target changes from a peer. `has_all_targets` is true if they cover all buckets.
+    fn apply_target_changes(&self, changes: TargetChanges, has_all_targets: bool) {
+        let TargetChanges { forced_error, obsolete_hashes, node_local, added, removed } = changes;
+        let (job, now) = (self.job_config(), self.shared.clock.monotonic_time());
         let mut guard = self.state.lock();
         let state: &mut State = &mut guard;
-        // What others have by now is handed over, and not ended.
-        self.settle(state);
-        self.common.forced_error.store((!over.is_empty()).then(|| Arc::new(over)));
-        for discovered in own {
-            let (hash, target) = (hash_own(&discovered), found_again(&discovered, &job));
-            state.told.insert(hash, target.as_ref().map(|target| target.key));
+
+        // Hand over the targets that other nodes own by now, so that they are not marked as ended.
+        self.reconcile_ownership(state);
+        self.pool_shared.forced_error.store((!forced_error.is_empty()).then(|| Arc::new(forced_error)));
+
+        for discovered in node_local {
+            let (hash, target) =
+                (node_local_target_hash(&discovered), rebuild_node_local_target(&discovered, &job));
+            state.received.insert(hash, target.as_ref().map(|target| target.key));
             if let Some(target) = target {
-                self.know(state, target, hash, true);
+                self.upsert_target(state, target, hash, true);
             }
         }
-        for target in new {
-            let hash = target_updates::hash(&target);
-            state.told.insert(hash, Some(target.key));
-            self.know(state, target, hash, true);
+        for target in added {
+            let hash = target_updates::target_hash(&target);
+            state.received.insert(hash, Some(target.key));
+            self.upsert_target(state, target, hash, true);
         }
-        // New ones are counted as active before old ones end.
-        self.settle(state);
-        let gone: HashMap<u64, Option<u64>> =
-            gone.into_iter().filter_map(|hash| state.told.remove_entry(&hash)).collect();
-        state.vanished.retain(|ended| !gone.contains_key(&ended.hash));
-        let ends = |key: &u64, hash: u64| gone.get(&hash) == Some(&Some(*key));
-        let ended: Vec<u64> =
-            state.known.iter().filter(|(key, known)| ends(key, known.hash)).map(|(key, _)| *key).collect();
-        self.vanish(state, |key, known| !ends(key, known.hash));
-        for target in vanished {
-            let Some(bucket) = self.bucket_of(&target) else { continue };
-            let one = RemovedTarget::new(&target, bucket, now);
-            state.told.insert(one.hash, None);
-            state.vanished.push(one);
-            if !ended.contains(&target.key) {
-                self.mark_ended(&target, Some(bucket));
+
+        // Activate new targets before ending old ones.
+        self.reconcile_ownership(state);
+        let obsolete: HashMap<u64, Option<u64>> =
+            obsolete_hashes.into_iter().filter_map(|hash| state.received.remove_entry(&hash)).collect();
+        state.removed.retain(|target| !obsolete.contains_key(&target.hash));
+        let is_obsolete = |key: &u64, hash: u64| obsolete.get(&hash) == Some(&Some(*key));
+        let ended_keys: Vec<u64> = state
+            .discovered
+            .iter()
+            .filter(|(key, entry)| is_obsolete(key, entry.hash))
+            .map(|(key, _)| *key)
+            .collect();
+        self.retain_targets(state, |key, entry| !is_obsolete(key, entry.hash));
+
+        for target in removed {
+            let Some(bucket) = self.target_bucket(&target) else { continue };
+            let removed_target = RemovedTarget::new(&target, bucket, now);
+            state.received.insert(removed_target.hash, None);
+            state.removed.push(removed_target);
+            if !ended_keys.contains(&target.key) {
+                self.schedule_end_marker(&target, Some(bucket));
             }
         }
-        state.is_whole = is_whole;
-        self.count(state);
-        self.shared.metrics.syncs.get_or_create(&self.label()).inc();
+
+        state.has_all_targets = has_all_targets;
+        self.update_target_gauge(state);
+        self.shared.metrics.syncs.get_or_create(&self.job_label()).inc();
         drop(guard);
         self.changes.send_modify(|count| *count += 1);
     }

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use formats::protobuf::Histograms;
+use formats::protobuf::HistogramOptions;
 use model::Labels;
 use parking_lot::Mutex;
 use topology::buckets::BUCKETS;
@@ -18,103 +18,107 @@ use super::{Pool, State};
 use crate::target::Target;
 use crate::wire::Wire;
 
-/// For so long after a target has vanished others hear of it, beside three of its intervals: whoever has its bucket by then says
-/// that its series have ended.
-const FAREWELL: Duration = Duration::from_secs(10);
-/// Others look for themselves when a source could not be read for so long.
-const TROUBLE: Duration = Duration::from_secs(15);
+/// How long a removed target is still reported to peers, in addition to three of its scrape
+/// intervals. The node that owns its bucket by then marks its series as ended.
+const REMOVED_TARGET_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Once a discovery source has been failing for this long, peers stop relying on this node.
+const SOURCE_FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What a node wants to know of a job's targets.
+/// A request for the targets of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TargetsRequest {
     /// The job, see [`crate::share::job_id`].
     pub(crate) job: u64,
-    /// What its configuration says.
+    /// The fingerprint of the requester's job configuration.
     pub(crate) fingerprint: u64,
-    /// The buckets that the node has; `None` = it wants all, to go on where the one that it asks is lost.
+    /// The buckets that the requester owns. `None` requests all targets, so that it can take over
+    /// if the discovery node is lost.
     pub(crate) buckets: Option<Vec<u16>>,
-    /// The sum of what it knows.
-    pub(crate) sum: u64,
-    /// The hashes of what it knows, where the answer shall say what differs.
-    pub(crate) known: Option<Vec<u64>>,
-    /// How long the answer may wait for a change, ms.
-    pub(crate) patience: u64,
+    /// The checksum of the requester's targets.
+    pub(crate) checksum: u64,
+    /// The hashes of the requester's targets. If set, the response lists the differences.
+    pub(crate) known_hashes: Option<Vec<u64>>,
+    /// How long the response may wait for a change, in milliseconds.
+    pub(crate) max_wait_ms: u64,
 }
 
 impl Wire for TargetsRequest {
     fn put(&self, out: &mut Vec<u8>) {
-        (self.job, self.fingerprint, self.sum).put(out);
+        (self.job, self.fingerprint, self.checksum).put(out);
         self.buckets.put(out);
-        self.known.put(out);
-        self.patience.put(out);
+        self.known_hashes.put(out);
+        self.max_wait_ms.put(out);
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
-        let (job, fingerprint, sum) = Wire::take(input)?;
-        let (buckets, known, patience) = Wire::take(input)?;
-        Some(Self { job, fingerprint, buckets, sum, known, patience })
+        let (job, fingerprint, checksum) = Wire::take(input)?;
+        let (buckets, known_hashes, max_wait_ms) = Wire::take(input)?;
+        Some(Self { job, fingerprint, buckets, checksum, known_hashes, max_wait_ms })
     }
 }
 
-/// The answer.
+/// The response to a [`TargetsRequest`].
 #[derive(Debug)]
 pub(crate) enum TargetsResponse {
-    /// Not this node: it has no such job, or cannot find its targets.
-    Cannot,
-    /// It does not know all targets yet.
-    NotYet,
-    /// Nothing has changed.
-    Same,
-    /// Something has.
-    Differs,
-    /// That is it.
+    /// The node does not have the same job, or cannot discover its targets.
+    Unavailable,
+    /// The node does not have all targets yet.
+    NotReady,
+    /// The checksums match.
+    Unchanged,
+    /// The checksums differ. The requester must send its hashes to get the changes.
+    ChecksumMismatch,
+    /// The changes relative to the requester's hashes.
     Changes(TargetChanges),
 }
 
-/// What has changed.
+/// The difference between the requester's targets and those of the discovery node.
 #[derive(Debug, Default)]
 pub(crate) struct TargetChanges {
-    /// Why all scrapes of the job fail just now; empty when they need not.
-    pub(crate) over: String,
-    /// Hashes of what is not there any more.
-    pub(crate) gone: Vec<u64>,
-    /// The labels before relabelling of what each node finds on its own loopback.
-    pub(crate) own: Vec<Labels>,
-    /// What is there now.
-    pub(crate) new: Vec<Arc<Target>>,
-    /// What has vanished lately.
-    pub(crate) vanished: Vec<Arc<Target>>,
+    /// The error with which all scrapes of the job currently fail; empty if there is none.
+    pub(crate) forced_error: String,
+    /// The requester's hashes that the discovery node no longer has.
+    pub(crate) obsolete_hashes: Vec<u64>,
+    /// The labels before relabelling of new loopback targets, which each node builds for itself.
+    pub(crate) node_local: Vec<Labels>,
+    /// The new or changed targets.
+    pub(crate) added: Vec<Arc<Target>>,
+    /// The targets that recently disappeared from discovery.
+    pub(crate) removed: Vec<Arc<Target>>,
 }
 
 impl Wire for TargetsResponse {
     fn put(&self, out: &mut Vec<u8>) {
         let kind: u8 = match self {
-            Self::Cannot => 0,
-            Self::NotYet => 1,
-            Self::Same => 2,
-            Self::Differs => 3,
+            Self::Unavailable => 0,
+            Self::NotReady => 1,
+            Self::Unchanged => 2,
+            Self::ChecksumMismatch => 3,
             Self::Changes(_) => 4,
         };
+
         kind.put(out);
-        if let Self::Changes(TargetChanges { over, gone, own, new, vanished }) = self {
-            over.put(out);
-            gone.put(out);
-            own.put(out);
-            new.put(out);
-            vanished.put(out);
+        if let Self::Changes(TargetChanges { forced_error, obsolete_hashes, node_local, added, removed }) =
+            self
+        {
+            forced_error.put(out);
+            obsolete_hashes.put(out);
+            node_local.put(out);
+            added.put(out);
+            removed.put(out);
         }
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
         Some(match u8::take(input)? {
-            0 => Self::Cannot,
-            1 => Self::NotYet,
-            2 => Self::Same,
-            3 => Self::Differs,
+            0 => Self::Unavailable,
+            1 => Self::NotReady,
+            2 => Self::Unchanged,
+            3 => Self::ChecksumMismatch,
             4 => {
-                let (over, gone, own) = Wire::take(input)?;
-                let (new, vanished) = Wire::take(input)?;
-                Self::Changes(TargetChanges { over, gone, own, new, vanished })
+                let (forced_error, obsolete_hashes, node_local) = Wire::take(input)?;
+                let (added, removed) = Wire::take(input)?;
+                Self::Changes(TargetChanges { forced_error, obsolete_hashes, node_local, added, removed })
             }
             _ => return None,
         })
@@ -128,9 +132,9 @@ impl Wire for Target {
         self.discovered.lock().put(out);
         self.url.put(out);
         (self.interval.as_millis() as u64, self.timeout.as_millis() as u64).put(out);
-        let Histograms { native, keep_classic, convert } = self.histograms;
+        let HistogramOptions { native, keep_classic, convert } = self.histograms;
         (u8::from(native) | u8::from(keep_classic) << 1 | u8::from(convert) << 2).put(out);
-        self.unsupported.put(out);
+        self.unsupported_reason.put(out);
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
@@ -139,103 +143,113 @@ impl Wire for Target {
         let (interval, timeout): (u64, u64) = Wire::take(input)?;
         let flags = u8::take(input)?;
         let unsupported = Wire::take(input)?;
-        // Nothing can be scraped all the time.
+
+        // A zero scrape interval is invalid.
         (interval > 0).then_some(Self {
             labels,
             key,
             id,
-            is_own: false,
+            is_node_local: false,
             url,
             interval: Duration::from_millis(interval),
             timeout: Duration::from_millis(timeout),
-            histograms: Histograms {
+            histograms: HistogramOptions {
                 native: flags & 1 > 0,
                 keep_classic: flags & 2 > 0,
                 convert: flags & 4 > 0,
             },
-            unsupported,
+            unsupported_reason: unsupported,
             discovered: Mutex::new(discovered),
         })
     }
 }
 
-/// Tells what is known of `target` from what is known of others, and from what was known of it. Of what nodes find on their own
-/// loopback it is the same on all.
-pub(super) fn hash(target: &Target) -> u64 {
-    if target.is_own {
-        return hash_own(&target.discovered.lock());
+/// Returns a hash that distinguishes `target` from other targets and from its earlier versions. The
+/// hash of a loopback target is the same on all nodes.
+pub(super) fn target_hash(target: &Target) -> u64 {
+    if target.is_node_local {
+        return node_local_target_hash(&target.discovered.lock());
     }
     xxh3_64_with_seed(target.discovered.lock().as_bytes(), target.key)
 }
 
-/// The same of what has these labels before relabelling.
-pub(super) fn hash_own(discovered: &Labels) -> u64 {
+/// Returns the hash of a loopback target from its labels before relabelling.
+pub(super) fn node_local_target_hash(discovered: &Labels) -> u64 {
     xxh3_64(discovered.as_bytes())
 }
 
-/// A target that has vanished.
+/// A target that recently disappeared from discovery.
 pub(super) struct RemovedTarget {
     pub(super) target: Arc<Target>,
     pub(super) bucket: u16,
     pub(super) hash: u64,
-    /// When it is forgotten, by the monotonic clock.
-    pub(super) until: Duration,
+    /// The time at which the entry expires, on the monotonic clock.
+    pub(super) expires_at: Duration,
 }
 
 impl RemovedTarget {
     pub(super) fn new(target: &Arc<Target>, bucket: u16, now: Duration) -> Self {
-        let until = now + 3 * target.interval + FAREWELL;
-        Self { target: Arc::clone(target), bucket, hash: !hash(target), until }
+        let expires_at = now + 3 * target.interval + REMOVED_TARGET_GRACE_PERIOD;
+        Self { target: Arc::clone(target), bucket, hash: !target_hash(target), expires_at }
     }
 }
 
-/// The sum of what a node knows.
-pub(super) fn sum(hashes: impl Iterator<Item = u64>, over: &str) -> u64 {
-    hashes.fold(xxh3_64(over.as_bytes()), u64::wrapping_add)
+/// Returns an order-independent checksum of a node's target hashes and the job's forced error.
+pub(super) fn targets_checksum(hashes: impl Iterator<Item = u64>, forced_error: &str) -> u64 {
+    hashes.fold(xxh3_64(forced_error.as_bytes()), u64::wrapping_add)
 }
 
 impl Pool {
-    /// What another node is told.
-    pub(super) fn tell(&self, wanted: &TargetsRequest) -> TargetsResponse {
+    /// Compares the requester's targets with this node's, and builds the response.
+    pub(super) fn build_targets_response(&self, request: &TargetsRequest) -> TargetsResponse {
         let state = self.state.lock();
-        if wanted.fingerprint != self.fingerprint()
-            || state.conditions.iter().any(|condition| condition.is_bad_for(TROUBLE))
+        if request.fingerprint != self.fingerprint()
+            || state.source_health.iter().any(|health| health.has_been_failing_for(SOURCE_FAILURE_TIMEOUT))
         {
-            return TargetsResponse::Cannot;
+            return TargetsResponse::Unavailable;
         }
-        if !state.is_whole {
-            return TargetsResponse::NotYet;
+        if !state.has_all_targets {
+            return TargetsResponse::NotReady;
         }
-        let mut has = vec![wanted.buckets.is_none(); BUCKETS];
-        for bucket in wanted.buckets.iter().flatten() {
-            if let Some(has) = has.get_mut(usize::from(*bucket)) {
-                *has = true;
+
+        let mut is_requested = vec![request.buckets.is_none(); BUCKETS];
+        for bucket in request.buckets.iter().flatten() {
+            if let Some(is_requested) = is_requested.get_mut(usize::from(*bucket)) {
+                *is_requested = true;
             }
         }
-        let State { known, vanished, .. } = &*state;
-        let known = || known.values().filter(|known| known.bucket.is_none_or(|at| has[usize::from(at)]));
-        let vanished = || vanished.iter().filter(|ended| has[usize::from(ended.bucket)]);
-        let hashes = || known().map(|known| known.hash).chain(vanished().map(|ended| ended.hash));
-        let over = self.common.forced_error().unwrap_or_default();
-        if sum(hashes(), &over) == wanted.sum {
-            return TargetsResponse::Same;
+
+        let State { discovered, removed, .. } = &*state;
+        let discovered = || {
+            discovered
+                .values()
+                .filter(|discovered| discovered.bucket.is_none_or(|bucket| is_requested[usize::from(bucket)]))
+        };
+        let removed = || removed.iter().filter(|target| is_requested[usize::from(target.bucket)]);
+        let hashes =
+            || discovered().map(|discovered| discovered.hash).chain(removed().map(|target| target.hash));
+        let forced_error = self.pool_shared.forced_error().unwrap_or_default();
+        if targets_checksum(hashes(), &forced_error) == request.checksum {
+            return TargetsResponse::Unchanged;
         }
-        let Some(there) = &wanted.known else { return TargetsResponse::Differs };
-        let there: HashSet<u64> = there.iter().copied().collect();
-        let here: HashSet<u64> = hashes().collect();
+
+        let Some(peer_hashes) = &request.known_hashes else { return TargetsResponse::ChecksumMismatch };
+        let peer_hashes: HashSet<u64> = peer_hashes.iter().copied().collect();
+        let local_hashes: HashSet<u64> = hashes().collect();
         let mut changes = TargetChanges {
-            over,
-            gone: there.difference(&here).copied().collect(),
+            forced_error,
+            obsolete_hashes: peer_hashes.difference(&local_hashes).copied().collect(),
             ..TargetChanges::default()
         };
-        for known in known().filter(|known| !there.contains(&known.hash)) {
-            match known.bucket {
-                Some(_) => changes.new.push(Arc::clone(&known.target)),
-                None => changes.own.push(known.target.discovered.lock().clone()),
+
+        for discovered in discovered().filter(|discovered| !peer_hashes.contains(&discovered.hash)) {
+            match discovered.bucket {
+                Some(_) => changes.added.push(Arc::clone(&discovered.target)),
+                None => changes.node_local.push(discovered.target.discovered.lock().clone()),
             }
         }
-        let vanished = vanished().filter(|ended| !there.contains(&ended.hash));
-        changes.vanished = vanished.map(|ended| Arc::clone(&ended.target)).collect();
+        let removed = removed().filter(|target| !peer_hashes.contains(&target.hash));
+        changes.removed = removed.map(|target| Arc::clone(&target.target)).collect();
         TargetsResponse::Changes(changes)
     }
 }

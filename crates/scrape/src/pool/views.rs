@@ -7,101 +7,110 @@ use model::relabel::{NameScheme, RelabelConfig, Rule};
 use model::seam::TargetStatus;
 use model::{Labels, MetricMetadata, NodeId};
 
-use super::{Active, DiscoveredTarget, Pool};
+use super::{ActiveTarget, DiscoveredTarget, Pool};
 use crate::share::Ownership;
-use crate::target::{Target, shown_labels};
+use crate::target::{Target, redacted_labels};
 use crate::target_loop::Health;
 
-/// What a scrape costs beside its samples, in samples.
-const SCRAPE: u64 = 50;
-/// About how many samples a target has that was not scraped yet.
-const USUAL: u64 = 500;
+/// The fixed cost of a scrape, expressed as a number of samples.
+const SCRAPE_OVERHEAD_SAMPLES: u64 = 50;
+/// The estimated number of samples of a target that has not been scraped yet.
+const ESTIMATED_SAMPLES: u64 = 500;
 
 impl Pool {
-    /// The job as other nodes know it.
+    /// Returns the job's ID, which is the same on all nodes.
     pub(crate) fn id(&self) -> u64 {
         self.id
     }
 
-    /// The node that finds the targets for this one.
-    pub(crate) fn found_by(&self) -> Option<NodeId> {
-        self.state.lock().finder
+    /// Returns the node that runs discovery on behalf of this node.
+    pub(crate) fn discovery_node(&self) -> Option<NodeId> {
+        self.state.lock().discovery_node
     }
 
-    /// The active targets, by URL and labels.
-    pub(crate) fn active(&self) -> Vec<TargetStatus> {
+    /// Returns the active targets, sorted by URL and labels.
+    pub(crate) fn active_targets(&self) -> Vec<TargetStatus> {
         let state = self.state.lock();
-        let mut list: Vec<TargetStatus> = state.active.values().map(|active| self.status(active)).collect();
+        let mut list: Vec<TargetStatus> =
+            state.active.values().map(|active| self.active_target_status(active)).collect();
         list.sort_by(|a, b| (&a.scrape_url, &a.labels).cmp(&(&b.scrape_url, &b.labels)));
         list
     }
 
-    /// The same with those that this node is about to scrape, and why each is its own.
-    pub(crate) fn owned(&self) -> Vec<TargetStatus> {
-        let (state, holds) = (self.state.lock(), self.shared.share.holds());
-        let others = holds.holders(self.id).map(|holders| holders.len());
-        let one = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
+    /// Returns the targets that this node scrapes or is about to scrape, each with the reason why
+    /// it owns them.
+    pub(crate) fn owned_targets(&self) -> Vec<TargetStatus> {
+        let (state, owned_buckets) = (self.state.lock(), self.shared.share.owned_buckets());
+        let job_node_count = owned_buckets.nodes_with_job(self.id).map(|nodes| nodes.len());
+
+        let to_status = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
             let status = match state.active.get(key) {
-                Some(active) => self.status(active),
-                None if bucket.is_some_and(|bucket| holds.whose(self.id, bucket) == Ownership::Unsettled) => {
-                    self.status_of(target, &Health::default())
+                Some(active) => self.active_target_status(active),
+                None if bucket
+                    .is_some_and(|bucket| owned_buckets.ownership(self.id, bucket) == Ownership::Pending) =>
+                {
+                    self.target_status(target, &Health::default())
                 }
                 None => return None,
             };
-            let why = match (bucket, others) {
+
+            let reason = match (bucket, job_node_count) {
                 (None, _) => "loopback address: each node scrapes its own".to_owned(),
                 (Some(bucket), None) => format!("owns bucket {bucket}"),
                 (Some(bucket), Some(n)) => {
                     format!("owns bucket {bucket} among the {n} nodes that have the job")
                 }
             };
-            Some(TargetStatus { why, ..status })
+            Some(TargetStatus { node_reason: reason, ..status })
         };
-        state.known.iter().filter_map(one).collect()
+
+        state.discovered.iter().filter_map(to_status).collect()
     }
 
-    /// The targets that discovery finds and other nodes scrape, with those nodes, as far as they are known.
-    pub(crate) fn of_others(&self) -> Vec<(Option<NodeId>, TargetStatus)> {
-        let (state, holds) = (self.state.lock(), self.shared.share.holds());
-        let others = state.known.iter().filter(|(key, _)| !state.active.contains_key(*key));
-        let one = |(_, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
-            let owner = holds.owner(self.id, (*bucket)?);
-            Some((owner, self.status_of(target, &Health::default())))
+    /// Returns the discovered targets that other nodes scrape, each with its owner if known.
+    pub(crate) fn targets_of_other_nodes(&self) -> Vec<(Option<NodeId>, TargetStatus)> {
+        let (state, owned_buckets) = (self.state.lock(), self.shared.share.owned_buckets());
+        let others = state.discovered.iter().filter(|(key, _)| !state.active.contains_key(*key));
+        let with_owner = |(_, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
+            let owner = owned_buckets.owner(self.id, (*bucket)?);
+            Some((owner, self.target_status(target, &Health::default())))
         };
-        others.filter_map(one).collect()
+        others.filter_map(with_owner).collect()
     }
 
-    /// What the targets of each bucket cost that are scraped here, samples a minute; a guess while one was not scraped yet.
-    pub(crate) fn loads(&self) -> Vec<(u16, Result<u64, u64>)> {
-        let (state, holds) = (self.state.lock(), self.shared.share.holds());
-        let one = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
+    /// Returns the bucket and the load in samples per minute of each target scraped here. The load
+    /// is an estimate (`Err`) until the target has been scraped.
+    pub(crate) fn target_loads(&self) -> Vec<(u16, Result<u64, u64>)> {
+        let (state, owned_buckets) = (self.state.lock(), self.shared.share.owned_buckets());
+        let target_load = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
             let samples = match state.active.get(key) {
                 Some(active) => active.health.lock().samples,
-                // On its way here.
-                None if holds.whose(self.id, (*bucket)?) == Ownership::Unsettled => None,
+                // The target is moving to this node.
+                None if owned_buckets.ownership(self.id, (*bucket)?) == Ownership::Pending => None,
                 None => return None,
             };
-            let scrapes_an_hour = 3_600_000 / target.interval.as_millis().clamp(1, 3_600_000) as u64;
-            let cost = |samples: u64| ((samples + SCRAPE) * scrapes_an_hour / 60).max(1);
-            Some(((*bucket)?, samples.map(cost).ok_or_else(|| cost(USUAL))))
+            let scrapes_per_hour = 3_600_000 / target.interval.as_millis().clamp(1, 3_600_000) as u64;
+            let cost = |samples: u64| ((samples + SCRAPE_OVERHEAD_SAMPLES) * scrapes_per_hour / 60).max(1);
+            Some(((*bucket)?, samples.map(cost).ok_or_else(|| cost(ESTIMATED_SAMPLES))))
         };
-        state.known.iter().filter_map(one).collect()
+        state.discovered.iter().filter_map(target_load).collect()
     }
 
-    fn status(&self, active: &Active) -> TargetStatus {
-        self.status_of(&active.target, &active.health.lock())
+    fn active_target_status(&self, active: &ActiveTarget) -> TargetStatus {
+        self.target_status(&active.target, &active.health.lock())
     }
 
-    fn status_of(&self, target: &Target, health: &Health) -> TargetStatus {
+    fn target_status(&self, target: &Target, health: &Health) -> TargetStatus {
         let ms = |d: std::time::Duration| i64::try_from(d.as_millis()).unwrap_or(i64::MAX);
-        let never = health.last_scrape_ms == 0 && health.error.is_empty();
+        let never_scraped = health.last_scrape_ms == 0 && health.error.is_empty();
+
         TargetStatus {
-            discovered_labels: shown_labels(&target.discovered.lock()),
+            discovered_labels: redacted_labels(&target.discovered.lock()),
             labels: target.labels.clone(),
-            scrape_pool: self.common.name.clone(),
-            global_url: self.shared.options.global_url(&target.shown_url()),
-            scrape_url: target.shown_url(),
-            health: match (never, health.error.is_empty()) {
+            scrape_pool: self.pool_shared.name.clone(),
+            global_url: self.shared.options.global_url(&target.redacted_url()),
+            scrape_url: target.redacted_url(),
+            health: match (never_scraped, health.error.is_empty()) {
                 (true, _) => "unknown",
                 (false, true) => "up",
                 (false, false) => "down",
@@ -116,18 +125,19 @@ impl Pool {
         }
     }
 
-    /// Metadata of the active targets, by their labels.
-    pub(crate) fn metadata(&self) -> Vec<(Labels, Vec<Arc<MetricMetadata>>)> {
+    /// Returns the metric metadata of the active targets, sorted by target labels.
+    pub(crate) fn target_metadata(&self) -> Vec<(Labels, Vec<Arc<MetricMetadata>>)> {
         let state = self.state.lock();
-        let one = |active: &Active| (active.target.labels.clone(), active.health.lock().metadata.clone());
-        let mut list: Vec<_> = state.active.values().map(one).collect();
+        let with_metadata =
+            |active: &ActiveTarget| (active.target.labels.clone(), active.health.lock().metadata.clone());
+        let mut list: Vec<_> = state.active.values().map(with_metadata).collect();
         list.sort_by(|a, b| a.0.cmp(&b.0));
         list
     }
 
-    /// The rules for its targets, without secrets.
+    /// Returns the job's target relabelling rules, with secrets redacted.
     pub(crate) fn relabel_rules(&self) -> Vec<Rule> {
-        let shown = |rule: &Rule| {
+        let redact = |rule: &Rule| {
             let config = rule.config();
             let replacement = redact_replacement(&config.target_label, &config.replacement).into_owned();
             if replacement == config.replacement {
@@ -135,15 +145,15 @@ impl Pool {
             }
             Rule::new(RelabelConfig { replacement, ..config.clone() }, NameScheme::Utf8).ok()
         };
-        self.job().relabel.iter().filter_map(shown).collect()
+        self.job_config().relabel.iter().filter_map(redact).collect()
     }
 
-    /// The dropped targets that were kept, and how many there are.
-    pub(crate) fn dropped(&self) -> (Vec<TargetStatus>, usize) {
+    /// Returns the retained dropped targets, and the total number of dropped targets.
+    pub(crate) fn dropped_targets(&self) -> (Vec<TargetStatus>, usize) {
         let state = self.state.lock();
         let status = |labels: &Labels| TargetStatus {
-            discovered_labels: shown_labels(labels),
-            scrape_pool: self.common.name.clone(),
+            discovered_labels: redacted_labels(labels),
+            scrape_pool: self.pool_shared.name.clone(),
             health: "unknown",
             ..TargetStatus::default()
         };

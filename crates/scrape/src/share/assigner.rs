@@ -8,110 +8,121 @@ use futures::future::join_all;
 use model::{Failure, NodeId};
 use topology::buckets::BUCKETS;
 
-use super::table::{AssignmentTable, Jobs};
-use super::{CoordinationStore, GATHER, JOBS, TABLE, VERSION};
+use super::table::{AssignmentTable, JobsByNode};
+use super::{CoordinationStore, DEBOUNCE_DELAY, JOBS_KEY_PREFIX, JOBS_VERSION, TABLE_KEY};
 use crate::peer_request::PeerRequest;
 use crate::shared::Shared;
 use crate::wire::decode;
 
-/// How often nodes are asked what their targets cost.
-const LOOK: Duration = Duration::from_secs(5);
-/// How long they may take to say it.
-const ANSWER: Duration = Duration::from_secs(2);
+/// How often the nodes are polled for their scrape load.
+const LOAD_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The timeout of a request for a node's scrape load.
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a node's targets cost: bucket, samples a minute, and 1 when all targets of the bucket have been scraped there, so that
-/// this is no guess.
-pub(crate) type Loads = Vec<(u16, u64, u8)>;
+/// A node's scrape load. Each entry has a bucket, its samples per minute, and a flag that is 1 if
+/// the node has scraped all targets of the bucket, so that the load is not an estimate.
+pub(crate) type BucketLoads = Vec<(u16, u64, u8)>;
 
-/// Divides the targets whenever this node is the one to do it, until the scraper is shut down.
-pub(crate) async fn divide(shared: Arc<Shared>, board: Arc<dyn CoordinationStore>) {
-    let mut changes = board.changes();
+/// Assigns the targets whenever this node is the assigner, until the scraper is shut down.
+pub(crate) async fn run_assigner(shared: Arc<Shared>, store: Arc<dyn CoordinationStore>) {
+    let mut changes = store.subscribe_changes();
     let mut loads = vec![0; BUCKETS];
-    let mut looked = None;
+    let mut last_poll = None;
     loop {
         changes.borrow_and_update();
-        if !board.assigns() {
-            looked = None;
+        if !store.is_assigner() {
+            last_poll = None;
             if changes.changed().await.is_err() {
                 return;
             }
             continue;
         }
-        match publish(&shared, &*board, &loads).await {
-            // Whoever has other targets now is asked soon what they cost.
-            Ok(true) => looked = None,
+
+        match publish_assignments(&shared, &*store, &loads).await {
+            // The assignment has changed, so poll the loads again soon.
+            Ok(true) => last_poll = None,
             Ok(false) => {}
             Err(error) => {
                 tracing::info!(%error, "failed to reassign scrape targets; will retry");
             }
         }
-        tokio::time::sleep(GATHER).await;
-        let next = looked
-            .map_or(Duration::ZERO, |at: Duration| (at + LOOK).saturating_sub(shared.clock.monotonic()));
-        let look = async {
-            tokio::time::sleep(next).await;
-            told(&*board, &loads).await
+
+        tokio::time::sleep(DEBOUNCE_DELAY).await;
+        let poll_delay = last_poll.map_or(Duration::ZERO, |polled_at: Duration| {
+            (polled_at + LOAD_POLL_INTERVAL).saturating_sub(shared.clock.monotonic_time())
+        });
+        let poll = async {
+            tokio::time::sleep(poll_delay).await;
+            fetch_bucket_loads(&*store, &loads).await
         };
         tokio::select! {
-            fresh = look => {
+            fresh = poll => {
                 loads = fresh.unwrap_or(loads);
-                looked = Some(shared.clock.monotonic());
+                last_poll = Some(shared.clock.monotonic_time());
             }
             changed = changes.changed() => if changed.is_err() { return },
         }
     }
 }
 
-/// Publishes the table that follows from who is there, if it is another one. True when it is.
-pub(super) async fn publish(
+/// Computes the assignment table for the current nodes, and publishes it if it has changed. Returns
+/// whether it was published.
+pub(super) async fn publish_assignments(
     shared: &Shared,
-    board: &dyn CoordinationStore,
+    store: &dyn CoordinationStore,
     loads: &[u64],
 ) -> Result<bool, Failure> {
-    let jobs = jobs(board)?;
-    let known = board.read(TABLE)?.into_iter().next().map(|(_, bytes)| bytes);
-    // One that cannot be read is replaced.
-    let table = known.as_deref().and_then(AssignmentTable::decode).unwrap_or_default();
-    let Some(next) = table.next(&jobs, loads, shared.clock.now_ms()) else { return Ok(false) };
-    // One that follows from an outdated table would give buckets epochs that storage refuses for good.
-    if !board.publish(TABLE.to_owned(), known, next.encode()).await? {
+    let jobs = read_node_jobs(store)?;
+    let current_bytes = store.read(TABLE_KEY)?.into_iter().next().map(|(_, bytes)| bytes);
+    // A table that cannot be decoded is replaced.
+    let table = current_bytes.as_deref().and_then(AssignmentTable::decode).unwrap_or_default();
+    let Some(next) = table.reassign(&jobs, loads, shared.clock.now_ms()) else { return Ok(false) };
+    // Compare and swap: a table derived from an outdated one would give buckets epochs that storage
+    // rejects permanently.
+    if !store.compare_and_swap(TABLE_KEY.to_owned(), current_bytes, next.encode()).await? {
         return Ok(false);
     }
     tracing::info!(nodes = jobs.len(), "reassigned scrape targets");
     Ok(true)
 }
 
-/// The jobs of those who take part: they answer and have some.
-fn jobs(board: &dyn CoordinationStore) -> Result<Jobs, Failure> {
-    let peers = board.peers();
-    let mut all = Jobs::new();
-    for (key, value) in board.read(JOBS)? {
-        let node = key.strip_prefix(JOBS).and_then(|node| u64::from_str_radix(node, 16).ok()).map(NodeId);
-        let jobs: Option<Vec<u64>> = decode(VERSION, &value);
+/// Reads the jobs of the participating nodes: those that are reachable and have at least one job.
+fn read_node_jobs(store: &dyn CoordinationStore) -> Result<JobsByNode, Failure> {
+    let peers = store.peers();
+    let mut jobs_by_node = JobsByNode::new();
+    for (key, value) in store.read(JOBS_KEY_PREFIX)? {
+        let node =
+            key.strip_prefix(JOBS_KEY_PREFIX).and_then(|node| u64::from_str_radix(node, 16).ok()).map(NodeId);
+        let jobs: Option<Vec<u64>> = decode(JOBS_VERSION, &value);
         if let (Some(node), Some(jobs)) = (node, jobs)
             && !jobs.is_empty()
             && peers.contains(&node)
         {
-            all.insert(node, BTreeSet::from_iter(jobs));
+            jobs_by_node.insert(node, BTreeSet::from_iter(jobs));
         }
     }
-    Ok(all)
+    Ok(jobs_by_node)
 }
 
-/// What each bucket costs, as its nodes tell; `None` when one does not.
-async fn told(board: &dyn CoordinationStore, before: &[u64]) -> Option<Vec<u64>> {
-    let asks = board.peers().into_iter().map(|node| async move {
-        let answer =
-            tokio::time::timeout(ANSWER, board.ask(node, PeerRequest::Loads.encode())).await.ok()?.ok()?;
-        decode::<Loads>(crate::peer_request::VERSION, &answer)
+/// Requests the load of each bucket from all nodes. Returns `None` if any node does not respond.
+async fn fetch_bucket_loads(store: &dyn CoordinationStore, previous: &[u64]) -> Option<Vec<u64>> {
+    let requests = store.peers().into_iter().map(|node| async move {
+        let response =
+            tokio::time::timeout(RPC_TIMEOUT, store.send_request(node, PeerRequest::Loads.encode()))
+                .await
+                .ok()?
+                .ok()?;
+        decode::<BucketLoads>(crate::peer_request::VERSION, &response)
     });
-    let all: Vec<Loads> = join_all(asks).await.into_iter().collect::<Option<_>>()?;
+    let responses: Vec<BucketLoads> = join_all(requests).await.into_iter().collect::<Option<_>>()?;
+
     let mut loads = vec![0; BUCKETS];
-    for (bucket, load, is_certain) in all.into_iter().flatten() {
+    for (bucket, load, is_measured) in responses.into_iter().flatten() {
         let bucket = usize::from(bucket);
-        let (Some(sum), Some(before)) = (loads.get_mut(bucket), before.get(bucket)) else { continue };
-        // What has just moved is not known there yet.
-        *sum += if is_certain == 0 && *before > 0 { *before } else { load };
+        let (Some(sum), Some(previous)) = (loads.get_mut(bucket), previous.get(bucket)) else { continue };
+        // The new owner of a bucket that has just moved has only an estimate, so keep the previous
+        // load.
+        *sum += if is_measured == 0 && *previous > 0 { *previous } else { load };
     }
     Some(loads)
 }

@@ -4,50 +4,56 @@ use model::seam::{BoxFuture, Fence};
 use model::{Failure, NodeId};
 use tokio::sync::watch;
 
-/// Where the scrapers of a cluster meet: a small table that is the same on all nodes, who takes part, and questions.
+/// The cluster services that scrapers need: a small replicated key-value store, membership, and
+/// requests between nodes.
 pub trait CoordinationStore: Send + Sync {
-    /// This node.
-    fn me(&self) -> NodeId;
+    /// Returns the ID of this node.
+    fn node_id(&self) -> NodeId;
 
-    /// A number that all nodes of the cluster have in common, and other clusters do not.
-    fn seed(&self) -> u64;
+    /// Returns a seed that is the same on all nodes of the cluster and differs between clusters.
+    fn cluster_seed(&self) -> u64;
 
-    /// The nodes that scrape and answer.
+    /// Returns the reachable nodes that take part in scraping.
     fn peers(&self) -> Vec<NodeId>;
 
-    /// All nodes of the cluster with their names, whether they answer or not.
+    /// Returns all nodes of the cluster with their names, whether reachable or not.
     fn members(&self) -> Vec<(NodeId, String)>;
 
-    /// The node that divides the targets, as far as this one knows. The same one finds those that one finds for all.
+    /// Returns the node that assigns the targets, as last seen by this node. It also runs the
+    /// discovery of jobs that share it.
     fn assigner(&self) -> Option<NodeId>;
 
-    /// Whether this node is the one that divides the targets.
-    fn assigns(&self) -> bool;
+    /// Returns whether this node assigns the targets.
+    fn is_assigner(&self) -> bool;
 
-    /// All pairs whose key begins with `prefix`, as this node knows them.
+    /// Returns the key-value pairs whose key begins with `prefix`, from this node's view of the
+    /// store.
     fn read(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
 
-    /// Writes a key of this node alone.
-    fn tell(&self, key: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>>;
+    /// Writes a key that only this node writes.
+    fn write_node_key(&self, key: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>>;
 
-    /// Writes a key of who divides the targets, if its value is still `before`; false when it is not. What [`CoordinationStore::read`] gives
-    /// may lack even what this node has published.
-    fn publish(
+    /// Writes a key of the assigner if its value is still `expected`, and returns whether it did.
+    /// [`CoordinationStore::read`] may lag behind even this node's own writes.
+    fn compare_and_swap(
         &self,
         key: String,
-        before: Option<Vec<u8>>,
+        expected: Option<Vec<u8>>,
         value: Vec<u8>,
     ) -> BoxFuture<'_, Result<bool, Failure>>;
 
-    /// Counts on whenever [`CoordinationStore::read`], [`CoordinationStore::peers`] or [`CoordinationStore::assigns`] may give something else.
-    fn changes(&self) -> watch::Receiver<u64>;
+    /// Returns a counter that is incremented whenever the result of [`CoordinationStore::read`],
+    /// [`CoordinationStore::peers`] or [`CoordinationStore::is_assigner`] may have changed.
+    fn subscribe_changes(&self) -> watch::Receiver<u64>;
 
-    /// Has storage refuse what older owners write; `Ok` once every shard does.
-    fn fence<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>>;
+    /// Makes storage reject the writes of former owners. Returns `Ok` once every shard has the
+    /// fence.
+    fn install_fence<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>>;
 
-    /// Asks another node, which answers with [`crate::Manager::answer`].
-    fn ask(&self, node: NodeId, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    /// Sends a request to another node, which handles it with
+    /// [`crate::Manager::handle_peer_request`].
+    fn send_request(&self, node: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 
-    /// Tells the others that this node scrapes no longer.
-    fn leave(&self) -> BoxFuture<'_, ()>;
+    /// Notifies the other nodes that this node no longer scrapes.
+    fn announce_leave(&self) -> BoxFuture<'_, ()>;
 }

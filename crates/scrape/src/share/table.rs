@@ -1,120 +1,132 @@
-//! The table of owners: which node scrapes the targets of which bucket, and since when. It is the same on all nodes.
+//! The assignment table: which node scrapes the targets of each bucket, and since when. It is the
+//! same on all nodes.
 //!
-//! Jobs are known by their names. One that not all nodes have is scraped by those that have it: in the buckets of others by
-//! the one of them that the bucket prefers.
+//! Jobs are identified by name. If a bucket's owner does not have a job, its targets in that bucket
+//! go to the bucket's preferred node among those that do.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::NodeId;
-use topology::buckets::{BUCKETS, assign, preferred};
+use topology::buckets::{BUCKETS, assign_buckets, preferred_node};
 
 use crate::wire::{decode, encode};
 
-/// Version of the table's bytes.
+/// The encoding version of the table.
 const VERSION: u8 = 1;
 
-/// Between a decision and the moment from which it holds, ms: so long a former owner has to hear of it, and the new one to
-/// put up its fence.
-pub(crate) const LEAD_MS: i64 = 500;
+/// The delay in milliseconds before a reassignment takes effect. It gives the former owner time to
+/// learn of it, and the new owner time to install its fence.
+pub(crate) const HANDOVER_DELAY_MS: i64 = 500;
 
-/// Since when a bucket has its owner.
+/// The start of a bucket's current ownership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OwnedSince {
-    /// Counts owners.
+    /// Increases with each change of owner.
     pub(crate) epoch: u64,
-    /// Its first moment, ms.
+    /// The time at which the ownership begins, in milliseconds.
     pub(crate) from: i64,
 }
 
-/// Which jobs each node has that takes part.
-pub(crate) type Jobs = BTreeMap<NodeId, BTreeSet<u64>>;
+/// The job IDs of each participating node.
+pub(crate) type JobsByNode = BTreeMap<NodeId, BTreeSet<u64>>;
 
-/// Who has a job; `None` when all nodes do.
-type Holders<'a> = Option<&'a Vec<NodeId>>;
+/// The nodes that have a job; `None` if all nodes do.
+type JobNodes<'a> = Option<&'a Vec<NodeId>>;
 
-/// Who scrapes what.
+/// The assignment of target buckets to nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AssignmentTable {
-    /// Who takes part, ascending.
+    /// The participating nodes, in ascending order.
     nodes: Vec<NodeId>,
-    /// By bucket; empty before the first assignment.
+    /// The owner of each bucket; empty before the first assignment.
     owners: Vec<NodeId>,
-    /// By bucket. Where some nodes lack a job it also moves when only the owner of that job does.
+    /// The start of each bucket's ownership. It also advances if the owner changes only for a job
+    /// that some nodes lack.
     since: Vec<OwnedSince>,
-    /// Who has a job, where not all do.
-    partial: BTreeMap<u64, Vec<NodeId>>,
+    /// The nodes that have each job, for the jobs that some nodes lack.
+    partial_jobs: BTreeMap<u64, Vec<NodeId>>,
 }
 
 impl AssignmentTable {
-    /// Who scrapes the targets of `job` in `bucket`; `None` before the first assignment.
+    /// Returns the node that scrapes the targets of `job` in `bucket`, or `None` before the first
+    /// assignment.
     pub(crate) fn owner(&self, job: u64, bucket: u16) -> Option<NodeId> {
-        self.owner_among(self.partial.get(&job), bucket)
+        self.owner_among(self.partial_jobs.get(&job), bucket)
     }
 
-    fn owner_among(&self, holders: Holders<'_>, bucket: u16) -> Option<NodeId> {
+    fn owner_among(&self, job_nodes: JobNodes<'_>, bucket: u16) -> Option<NodeId> {
         let owner = *self.owners.get(usize::from(bucket))?;
-        match holders {
-            Some(holders) if !holders.contains(&owner) => preferred(bucket, holders),
+        match job_nodes {
+            Some(job_nodes) if !job_nodes.contains(&owner) => preferred_node(bucket, job_nodes),
             _ => Some(owner),
         }
     }
 
-    /// Since when `bucket` is as it is.
-    pub(crate) fn since(&self, bucket: u16) -> Option<OwnedSince> {
+    /// Returns the epoch and start time of the current assignment of `bucket`.
+    pub(crate) fn owned_since(&self, bucket: u16) -> Option<OwnedSince> {
         self.since.get(usize::from(bucket)).copied()
     }
 
-    /// Who has `job`, where not all nodes do that take part.
-    pub(crate) fn holders(&self, job: u64) -> Option<&[NodeId]> {
-        self.partial.get(&job).map(Vec::as_slice)
+    /// Returns the nodes that have `job`, or `None` if all participating nodes do.
+    pub(crate) fn nodes_with_job(&self, job: u64) -> Option<&[NodeId]> {
+        self.partial_jobs.get(&job).map(Vec::as_slice)
     }
 
-    /// The buckets in which `node` may have targets.
-    pub(super) fn buckets_of(&self, node: NodeId) -> Vec<u16> {
-        let sets: BTreeSet<&Vec<NodeId>> = self.partial.values().collect();
-        let has = |bucket: &u16| {
-            let of_some = |holders: &&Vec<NodeId>| self.owner_among(Some(*holders), *bucket) == Some(node);
-            self.owner_among(None, *bucket) == Some(node) || sets.iter().any(of_some)
+    /// Returns the buckets in which `node` may own targets.
+    pub(super) fn buckets_owned_by(&self, node: NodeId) -> Vec<u16> {
+        let node_sets: BTreeSet<&Vec<NodeId>> = self.partial_jobs.values().collect();
+        let is_owned = |bucket: &u16| {
+            let owns_among =
+                |job_nodes: &&Vec<NodeId>| self.owner_among(Some(*job_nodes), *bucket) == Some(node);
+            self.owner_among(None, *bucket) == Some(node) || node_sets.iter().any(owns_among)
         };
-        (0..self.owners.len() as u16).filter(has).collect()
+        (0..self.owners.len() as u16).filter(is_owned).collect()
     }
 
-    /// The table that follows when `jobs` says who takes part, and `loads` what each bucket costs; `None` when that is this
-    /// one, or nobody takes part.
-    pub(super) fn next(&self, jobs: &Jobs, loads: &[u64], now_ms: i64) -> Option<Self> {
+    /// Computes the next table from the participating nodes (`jobs`) and the load of each bucket.
+    /// Returns `None` if nothing changes or no node participates.
+    pub(super) fn reassign(&self, jobs: &JobsByNode, loads: &[u64], now_ms: i64) -> Option<Self> {
         let nodes: Vec<NodeId> = jobs.keys().copied().collect();
         if nodes.is_empty() {
             return None;
         }
-        let all: BTreeSet<u64> = jobs.values().flatten().copied().collect();
-        let holders =
+
+        let all_jobs: BTreeSet<u64> = jobs.values().flatten().copied().collect();
+        let nodes_with_job =
             |job: &u64| nodes.iter().copied().filter(|node| jobs[node].contains(job)).collect::<Vec<_>>();
-        let partial = all.iter().map(|job| (*job, holders(job))).filter(|(_, has)| has.len() < nodes.len());
-        let partial: BTreeMap<u64, Vec<NodeId>> = partial.collect();
-        let owners = assign(&self.owners, &nodes, loads);
-        if (&nodes, &owners, &partial) == (&self.nodes, &self.owners, &self.partial) {
+        let partial_jobs = all_jobs
+            .iter()
+            .map(|job| (*job, nodes_with_job(job)))
+            .filter(|(_, job_nodes)| job_nodes.len() < nodes.len());
+        let partial_jobs: BTreeMap<u64, Vec<NodeId>> = partial_jobs.collect();
+        let owners = assign_buckets(&self.owners, &nodes, loads);
+        if (&nodes, &owners, &partial_jobs) == (&self.nodes, &self.owners, &self.partial_jobs) {
             return None;
         }
-        // The clock is in it so that epochs go on growing where the table was lost.
+
+        // The epoch is at least the current time, so that epochs keep increasing even if the table
+        // was lost.
         let newest = self.since.iter().map(|since| since.epoch).max().unwrap_or(0);
         let epoch = (newest + 1).max(now_ms.unsigned_abs());
-        // The first owners take nothing from anybody.
-        let from = if self.owners.is_empty() { now_ms } else { now_ms + LEAD_MS };
+        // The first assignment takes effect immediately, since there are no former owners.
+        let from = if self.owners.is_empty() { now_ms } else { now_ms + HANDOVER_DELAY_MS };
         let since = vec![OwnedSince { epoch, from }; BUCKETS];
-        let mut next = Self { nodes, owners, since, partial };
-        let jobs: BTreeSet<&u64> = self.partial.keys().chain(next.partial.keys()).collect();
-        let cases = jobs.into_iter().map(|job| (self.partial.get(job), next.partial.get(job)));
-        let cases: BTreeSet<(Holders<'_>, Holders<'_>)> = cases.chain([(None, None)]).collect();
-        let stays = |bucket: u16| {
-            let same = |(old, new): &(Holders<'_>, Holders<'_>)| {
+        let mut next = Self { nodes, owners, since, partial_jobs };
+
+        let jobs: BTreeSet<&u64> = self.partial_jobs.keys().chain(next.partial_jobs.keys()).collect();
+        let cases = jobs.into_iter().map(|job| (self.partial_jobs.get(job), next.partial_jobs.get(job)));
+        let cases: BTreeSet<(JobNodes<'_>, JobNodes<'_>)> = cases.chain([(None, None)]).collect();
+        let keeps_owner = |bucket: u16| {
+            let same = |(old, new): &(JobNodes<'_>, JobNodes<'_>)| {
                 self.owner_among(*old, bucket) == next.owner_among(*new, bucket)
             };
             cases.iter().all(same)
         };
+
         let kept: Vec<(usize, OwnedSince)> = (0..)
             .zip(&self.since)
-            .filter(|(at, _)| stays(*at as u16))
-            .map(|(at, since)| (at, *since))
+            .filter(|(bucket, _)| keeps_owner(*bucket as u16))
+            .map(|(bucket, since)| (bucket, *since))
             .collect();
         for (bucket, since) in kept {
             next.since[bucket] = since;
@@ -131,14 +143,14 @@ impl AssignmentTable {
         });
         let rows: Vec<(u16, u16)> = rows.collect();
         let times: Vec<(u64, i64)> = times.iter().map(|since| (since.epoch, since.from)).collect();
-        encode(VERSION, &((self.nodes.clone(), times), rows, self.partial.clone()))
+        encode(VERSION, &((self.nodes.clone(), times), rows, self.partial_jobs.clone()))
     }
 
-    /// Reads it back; `None` when it is damaged or of another version.
+    /// Decodes a table. Returns `None` if it is corrupt or has another version.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        type Bytes = ((Vec<NodeId>, Vec<(u64, i64)>), Vec<(u16, u16)>, BTreeMap<u64, Vec<NodeId>>);
-        let ((nodes, times), rows, partial): Bytes = decode(VERSION, bytes)?;
-        let mut table = Self { nodes, partial, ..Self::default() };
+        type EncodedTable = ((Vec<NodeId>, Vec<(u64, i64)>), Vec<(u16, u16)>, BTreeMap<u64, Vec<NodeId>>);
+        let ((nodes, times), rows, partial): EncodedTable = decode(VERSION, bytes)?;
+        let mut table = Self { nodes, partial_jobs: partial, ..Self::default() };
         for (node, time) in rows {
             let (epoch, from) = *times.get(usize::from(time))?;
             table.owners.push(*table.nodes.get(usize::from(node))?);
@@ -156,51 +168,60 @@ mod tests {
     const B: NodeId = NodeId(0xbbbb_5678);
     const C: NodeId = NodeId(0xcccc_9abc);
 
-    fn jobs(has: &[(NodeId, &[u64])]) -> Jobs {
-        has.iter().map(|(node, jobs)| (*node, jobs.iter().copied().collect())).collect()
+    fn jobs_by_node(entries: &[(NodeId, &[u64])]) -> JobsByNode {
+        entries.iter().map(|(node, jobs)| (*node, jobs.iter().copied().collect())).collect()
     }
 
-    fn count(table: &AssignmentTable, job: u64, node: NodeId) -> usize {
+    fn owned_bucket_count(table: &AssignmentTable, job: u64, node: NodeId) -> usize {
         (0..BUCKETS as u16).filter(|bucket| table.owner(job, *bucket) == Some(node)).count()
     }
 
     #[test]
-    fn only_what_moves_gets_another_epoch() {
-        let first = AssignmentTable::default().next(&jobs(&[(A, &[1]), (B, &[1])]), &[], 1000).unwrap();
-        assert_eq!(first.since(5), Some(OwnedSince { epoch: 1000, from: 1000 }));
-        assert_eq!(first.next(&jobs(&[(A, &[1]), (B, &[1])]), &[], 2000), None);
-        // A clock that is behind changes nothing about the order of epochs.
-        let second = first.next(&jobs(&[(A, &[1]), (B, &[1]), (C, &[1])]), &[], 500).unwrap();
+    fn only_moved_buckets_get_a_new_epoch() {
+        let first =
+            AssignmentTable::default().reassign(&jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 1000).unwrap();
+        assert_eq!(first.owned_since(5), Some(OwnedSince { epoch: 1000, from: 1000 }));
+        assert_eq!(first.reassign(&jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 2000), None);
+
+        // Epochs still increase if the clock is behind.
+        let second = first.reassign(&jobs_by_node(&[(A, &[1]), (B, &[1]), (C, &[1])]), &[], 500).unwrap();
         for bucket in 0..BUCKETS as u16 {
             let moved = first.owner(1, bucket) != second.owner(1, bucket);
-            assert!(!moved || second.owner(1, bucket) == Some(C), "only the new node takes something");
+            assert!(!moved || second.owner(1, bucket) == Some(C), "buckets move only to the new node");
             let since = if moved {
-                OwnedSince { epoch: 1001, from: 500 + LEAD_MS }
+                OwnedSince { epoch: 1001, from: 500 + HANDOVER_DELAY_MS }
             } else {
-                first.since(bucket).unwrap()
+                first.owned_since(bucket).unwrap()
             };
-            assert_eq!(second.since(bucket), Some(since));
+            assert_eq!(second.owned_since(bucket), Some(since));
         }
-        assert!((1200..1500).contains(&count(&second, 1, C)));
+        assert!((1200..1500).contains(&owned_bucket_count(&second, 1, C)));
+
         assert_eq!(AssignmentTable::decode(&second.encode()), Some(second.clone()));
-        assert_eq!(second.next(&Jobs::new(), &[], 3000), None, "without anybody it stays");
+        assert_eq!(
+            second.reassign(&JobsByNode::new(), &[], 3000),
+            None,
+            "the table is kept if no node participates"
+        );
         let bytes = second.encode();
         assert!((0..bytes.len()).all(|cut| AssignmentTable::decode(&bytes[..cut]).is_none()));
     }
 
     #[test]
-    fn who_has_a_job_scrapes_it() {
+    fn job_is_assigned_only_to_nodes_that_have_it() {
         let table = AssignmentTable::default()
-            .next(&jobs(&[(A, &[1, 2]), (B, &[1]), (C, &[1, 2, 3])]), &[], 0)
+            .reassign(&jobs_by_node(&[(A, &[1, 2]), (B, &[1]), (C, &[1, 2, 3])]), &[], 0)
             .unwrap();
-        assert_eq!((count(&table, 2, B), count(&table, 3, C)), (0, BUCKETS));
-        assert!(count(&table, 2, A) > 1500 && count(&table, 2, C) > 1500);
-        assert_eq!(table.holders(2), Some(&[A, C][..]));
-        assert_eq!((table.holders(1), table.buckets_of(C).len()), (None, BUCKETS));
+        assert_eq!((owned_bucket_count(&table, 2, B), owned_bucket_count(&table, 3, C)), (0, BUCKETS));
+        assert!(owned_bucket_count(&table, 2, A) > 1500 && owned_bucket_count(&table, 2, C) > 1500);
+        assert_eq!(table.nodes_with_job(2), Some(&[A, C][..]));
+        assert_eq!((table.nodes_with_job(1), table.buckets_owned_by(C).len()), (None, BUCKETS));
+
         // B gets job 2, too: its buckets move, the others do not.
-        let next = table.next(&jobs(&[(A, &[1, 2]), (B, &[1, 2]), (C, &[1, 2, 3])]), &[], 9).unwrap();
+        let next =
+            table.reassign(&jobs_by_node(&[(A, &[1, 2]), (B, &[1, 2]), (C, &[1, 2, 3])]), &[], 9).unwrap();
         for bucket in 0..BUCKETS as u16 {
-            let is_new = next.since(bucket) != table.since(bucket);
+            let is_new = next.owned_since(bucket) != table.owned_since(bucket);
             assert_eq!(is_new, next.owner(2, bucket) == Some(B));
             assert_eq!(next.owner(1, bucket), table.owner(1, bucket));
         }

@@ -1,10 +1,10 @@
-//! Several scrapers in one process that share targets over a table in memory.
+//! Tests of several scrapers in one process that shard their targets through an in-memory store.
 
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use discovery::{Discovery, TargetGroup};
-use http_client::test_server::{Server, text};
+use http_client::test_server::{Server, text_response};
 use model::seam::{
     BoxFuture, FencingToken, SampleSink, SystemClock, TargetsView as _, WriteBatch, WriteReport,
 };
@@ -19,35 +19,35 @@ use crate::{Manager, Options};
 pub(crate) const NODES: [NodeId; 3] = [NodeId(0xa1b2_c3d4), NodeId(0xb5a6_9788), NodeId(0xc0ff_ee11)];
 pub(crate) const TARGETS: usize = 30;
 
-/// What the nodes have in common.
-pub(crate) struct Common {
+/// The state of the mock cluster, shared by all its nodes.
+pub(crate) struct MockClusterState {
     table: Mutex<BTreeMap<String, Vec<u8>>>,
-    /// What nodes see of it while their replicas lag.
-    lagging: Mutex<Option<BTreeMap<String, Vec<u8>>>>,
+    /// If set, the stale snapshot that nodes read instead of `table`, as from a lagging replica.
+    stale_snapshot: Mutex<Option<BTreeMap<String, Vec<u8>>>>,
     peers: Mutex<Vec<NodeId>>,
     changes: watch::Sender<u64>,
-    /// Fences in the order in which they were put up.
+    /// The fences, in the order in which they were installed.
     fences: Mutex<Vec<Fence>>,
-    /// Whether shards answer.
-    fails: AtomicBool,
+    /// Whether installing a fence fails, as if a shard did not respond.
+    fence_fails: AtomicBool,
     pub(crate) managers: Mutex<BTreeMap<NodeId, Weak<Manager>>>,
 }
 
-impl Common {
-    pub(crate) fn set_mates(&self, peers: &[NodeId]) {
+impl MockClusterState {
+    pub(crate) fn set_peers(&self, peers: &[NodeId]) {
         *self.peers.lock() = peers.to_vec();
         self.changes.send_modify(|count| *count += 1);
     }
 }
 
-struct Seat(Arc<Common>, NodeId);
+struct MockStore(Arc<MockClusterState>, NodeId);
 
-impl CoordinationStore for Seat {
-    fn me(&self) -> NodeId {
+impl CoordinationStore for MockStore {
+    fn node_id(&self) -> NodeId {
         self.1
     }
 
-    fn seed(&self) -> u64 {
+    fn cluster_seed(&self) -> u64 {
         7
     }
 
@@ -63,136 +63,144 @@ impl CoordinationStore for Seat {
         self.0.peers.lock().first().copied()
     }
 
-    fn assigns(&self) -> bool {
+    fn is_assigner(&self) -> bool {
         self.assigner() == Some(self.1)
     }
 
     fn read(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let table = self.0.lagging.lock().clone().unwrap_or_else(|| self.0.table.lock().clone());
+        let table = self.0.stale_snapshot.lock().clone().unwrap_or_else(|| self.0.table.lock().clone());
         let pairs = table.iter().filter(|(key, _)| key.starts_with(prefix));
         Ok(pairs.map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 
-    fn tell(&self, key: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn write_node_key(&self, key: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>> {
         self.0.table.lock().insert(key, value);
         self.0.changes.send_modify(|count| *count += 1);
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn publish(
+    fn compare_and_swap(
         &self,
         key: String,
-        before: Option<Vec<u8>>,
+        expected: Option<Vec<u8>>,
         value: Vec<u8>,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
         Box::pin(async move {
-            let is_current = self.0.table.lock().get(&key) == before.as_ref();
-            if is_current { self.tell(key, value).await.map(|()| true) } else { Ok(false) }
+            let is_current = self.0.table.lock().get(&key) == expected.as_ref();
+            if is_current { self.write_node_key(key, value).await.map(|()| true) } else { Ok(false) }
         })
     }
 
-    fn changes(&self) -> watch::Receiver<u64> {
+    fn subscribe_changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
 
-    fn fence<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>> {
+    fn install_fence<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            if self.0.fails.load(Ordering::Relaxed) {
-                return Err(Failure::unavailable("no leader", AGAIN));
+            if self.0.fence_fails.load(Ordering::Relaxed) {
+                return Err(Failure::unavailable("no leader", RETRY_DELAY));
             }
             self.0.fences.lock().push(fence.clone());
             Ok(())
         })
     }
 
-    fn ask(&self, node: NodeId, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn send_request(&self, node: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let manager = self.0.managers.lock().get(&node).and_then(Weak::upgrade);
-        let gone = || Failure::unavailable("the node is gone", AGAIN);
-        Box::pin(async move { manager.ok_or_else(gone)?.answer(&question).await })
+        let gone = || Failure::unavailable("the node is gone", RETRY_DELAY);
+        Box::pin(async move { manager.ok_or_else(gone)?.handle_peer_request(&request).await })
     }
 
-    fn leave(&self) -> BoxFuture<'_, ()> {
-        let left: Vec<NodeId> = self.peers().into_iter().filter(|node| *node != self.1).collect();
-        self.0.set_mates(&left);
+    fn announce_leave(&self) -> BoxFuture<'_, ()> {
+        let remaining: Vec<NodeId> = self.peers().into_iter().filter(|node| *node != self.1).collect();
+        self.0.set_peers(&remaining);
         Box::pin(std::future::ready(()))
     }
 }
 
-/// What a node has written: which node, which target by its label `instance`, and the token.
-pub(crate) type Written = (NodeId, String, Option<FencingToken>);
+/// A recorded write: the node, the target's `instance` label, and the fencing token.
+pub(crate) type RecordedWrite = (NodeId, String, Option<FencingToken>);
 
-struct Sink(NodeId, mpsc::UnboundedSender<Written>);
+struct ChannelSink(NodeId, mpsc::UnboundedSender<RecordedWrite>);
 
-impl SampleSink for Sink {
+impl SampleSink for ChannelSink {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
-        let floats = model::seam::fake::RecordingSink::floats(&batch);
+        let floats = model::seam::fake::RecordingSink::float_samples(&batch);
         let instance =
             floats.first().and_then(|(labels, ..)| labels.get("instance")).unwrap_or("").to_owned();
-        // The test may have seen enough.
+        // The test may have dropped the receiver.
         let _ = self.1.send((self.0, instance, batch.token));
         Box::pin(async { Ok(WriteReport::default()) })
     }
 }
 
-pub(crate) struct Check {
-    pub(crate) common: Arc<Common>,
+pub(crate) struct TestCluster {
+    pub(crate) state: Arc<MockClusterState>,
     pub(crate) nodes: Vec<Arc<Manager>>,
-    pub(crate) written: mpsc::UnboundedReceiver<Written>,
+    pub(crate) written: mpsc::UnboundedReceiver<RecordedWrite>,
 }
 
-impl Check {
+impl TestCluster {
     async fn new(server: &Server) -> Self {
         let group = |n: usize| TargetGroup {
             targets: vec![server.host()],
             labels: [("instance", format!("t{n}"))].into_iter().collect(),
             ..TargetGroup::default()
         };
-        let fixed = Discovery::Static((0..TARGETS).map(group).collect());
-        Self::with(|job, _| job.discovery = vec![fixed.clone()]).await
+        let static_source = Discovery::Static((0..TARGETS).map(group).collect());
+        Self::with_job(|job, _| job.discovery = vec![static_source.clone()]).await
     }
 
-    /// Three nodes, `node0` to `node2`, whose job is as `change` makes it for each.
-    pub(crate) async fn with(change: impl Fn(&mut JobConfig, usize)) -> Self {
-        let common = Arc::new(Common {
+    /// Starts three nodes, `node0` to `node2`. `configure` adjusts the job for each node index.
+    pub(crate) async fn with_job(configure: impl Fn(&mut JobConfig, usize)) -> Self {
+        let state = Arc::new(MockClusterState {
             table: Mutex::default(),
-            lagging: Mutex::default(),
+            stale_snapshot: Mutex::default(),
             peers: Mutex::new(NODES.to_vec()),
             changes: watch::channel(0).0,
             fences: Mutex::default(),
-            fails: AtomicBool::new(false),
+            fence_fails: AtomicBool::new(false),
             managers: Mutex::default(),
         });
+
         let (sender, written) = mpsc::unbounded_channel();
         let mut nodes = Vec::new();
-        for (at, node) in NODES.into_iter().enumerate() {
-            let (sink, clock) = (Arc::new(Sink(node, sender.clone())), Arc::new(SystemClock::new()));
-            let options = Options { user_agent: format!("node{at}"), ..Options::default() };
+        for (index, node) in NODES.into_iter().enumerate() {
+            let (sink, clock) = (Arc::new(ChannelSink(node, sender.clone())), Arc::new(SystemClock::new()));
+            let options = Options { user_agent: format!("node{index}"), ..Options::default() };
             let manager = Arc::new(Manager::new(options, sink, clock, &mut Registry::default()));
-            common.managers.lock().insert(node, Arc::downgrade(&manager));
-            manager.share(Arc::new(Seat(Arc::clone(&common), node)));
+            state.managers.lock().insert(node, Arc::downgrade(&manager));
+            manager.enable_sharding(Arc::new(MockStore(Arc::clone(&state), node)));
             nodes.push(manager);
         }
+
         let mut job = JobConfig::new("j");
         (job.interval, job.timeout) = (Duration::from_millis(100), Duration::from_millis(100));
-        for (at, node) in nodes.iter().enumerate() {
+        for (index, node) in nodes.iter().enumerate() {
             let mut job = job.clone();
-            change(&mut job, at);
-            node.apply(Config { jobs: vec![job] }).await.unwrap();
+            configure(&mut job, index);
+            node.apply_config(Config { jobs: vec![job] }).await.unwrap();
         }
-        Self { common, nodes, written }
+
+        Self { state, nodes, written }
     }
 
-    /// Waits until the last to write each target are `nodes`, all of them, and gives how many each has.
-    pub(crate) async fn until_shared(&mut self, nodes: &[NodeId]) -> BTreeMap<NodeId, usize> {
+    /// Waits until the latest writers of the targets are exactly `nodes`. Returns the number of
+    /// targets per node.
+    pub(crate) async fn wait_until_sharded(&mut self, nodes: &[NodeId]) -> BTreeMap<NodeId, usize> {
         let mut owners: BTreeMap<String, NodeId> = BTreeMap::new();
         let search = async {
             loop {
                 let (node, target, token) = self.written.recv().await.expect("the scrapers run");
-                let token = token.expect("who shares has a token");
-                let is_behind =
+                let token = token.expect("a sharded write has a fencing token");
+                let covers_token =
                     |fence: &Fence| fence.epoch == token.epoch && fence.buckets.contains(&token.bucket);
-                assert!(self.common.fences.lock().iter().any(is_behind), "the fence comes first");
-                // The end of a target has no series.
+                assert!(
+                    self.state.fences.lock().iter().any(covers_token),
+                    "the fence is installed before the write"
+                );
+
+                // An end marker has no series, and thus no `instance` label.
                 if !target.is_empty() {
                     owners.insert(target, node);
                 }
@@ -203,89 +211,103 @@ impl Check {
                 }
             }
         };
+
         tokio::time::timeout(Duration::from_secs(30), search).await.expect("the targets are shared")
     }
 }
 
 #[tokio::test]
-async fn targets_are_shared_and_move_when_nodes_go_and_come() {
-    let server = Server::start(|_| text("a 1\n")).await;
-    let mut check = Check::new(&server).await;
-    check.until_shared(&NODES).await;
-    check.common.set_mates(&NODES[..2]);
-    let counts = check.until_shared(&NODES[..2]).await;
-    assert!(counts.values().all(|count| *count <= TARGETS * 23 / 40 + 1), "{counts:?}");
-    // The one that went had no reason to stop but the table.
-    assert!(check.nodes[2].active().is_empty());
+async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
+    let server = Server::start(|_| text_response("a 1\n")).await;
+    let mut cluster = TestCluster::new(&server).await;
+    cluster.wait_until_sharded(&NODES).await;
 
-    // Every node shows all, and names who is missing.
-    for node in &check.nodes[..2] {
-        let all = node.everywhere().await;
-        assert_eq!((all.active.len(), all.pools.len(), all.notes.len()), (TARGETS, 1, 1), "{:?}", all.notes);
-        assert!(all.notes[0].contains("node c is unreachable"));
-        assert!(
-            all.active.iter().all(|target| ["a", "b"].contains(&target.node.as_str())),
+    cluster.state.set_peers(&NODES[..2]);
+    let counts = cluster.wait_until_sharded(&NODES[..2]).await;
+    assert!(counts.values().all(|count| *count <= TARGETS * 23 / 40 + 1), "{counts:?}");
+    // The removed node stops scraping solely because of the assignment table.
+    assert!(cluster.nodes[2].active_targets().is_empty());
+
+    // Every node lists all targets, and names the unreachable node.
+    for node in &cluster.nodes[..2] {
+        let targets = node.targets_on_all_nodes().await;
+        assert_eq!(
+            (targets.active.len(), targets.pools.len(), targets.notes.len()),
+            (TARGETS, 1, 1),
             "{:?}",
-            all.active
+            targets.notes
+        );
+        assert!(targets.notes[0].contains("node c is unreachable"));
+        assert!(
+            targets.active.iter().all(|target| ["a", "b"].contains(&target.node.as_str())),
+            "{:?}",
+            targets.active
         );
     }
 
-    check.common.set_mates(&NODES);
-    check.until_shared(&NODES).await;
-    // Who leaves goes once the others have its targets.
-    check.nodes[1].leave().await;
-    assert!(check.nodes[1].active().is_empty());
-    check.until_shared(&[NODES[0], NODES[2]]).await;
-    for node in &check.nodes {
+    cluster.state.set_peers(&NODES);
+    cluster.wait_until_sharded(&NODES).await;
+
+    // Leaving completes only once the other nodes have taken over the targets.
+    cluster.nodes[1].hand_over_targets().await;
+    assert!(cluster.nodes[1].active_targets().is_empty());
+    cluster.wait_until_sharded(&[NODES[0], NODES[2]]).await;
+
+    for node in &cluster.nodes {
         node.shutdown().await;
     }
 }
 
 #[tokio::test]
-async fn a_shard_that_does_not_answer_is_told_later() {
-    let server = Server::start(|_| text("a 1\n")).await;
-    let mut check = Check::new(&server).await;
-    check.until_shared(&NODES).await;
-    check.common.fails.store(true, Ordering::Relaxed);
-    let before = check.common.fences.lock().len();
-    check.common.set_mates(&NODES[..1]);
-    // What it scrapes goes on meanwhile: the shard that does not answer stores nothing either.
-    let all = async {
-        while check.nodes[0].active().len() < TARGETS {
-            check.written.recv().await.expect("the scrapers run");
+async fn fence_is_retried_for_an_unresponsive_shard() {
+    let server = Server::start(|_| text_response("a 1\n")).await;
+    let mut cluster = TestCluster::new(&server).await;
+    cluster.wait_until_sharded(&NODES).await;
+
+    cluster.state.fence_fails.store(true, Ordering::Relaxed);
+    let fences_before = cluster.state.fences.lock().len();
+    cluster.state.set_peers(&NODES[..1]);
+    // Scraping continues meanwhile, since an unresponsive shard stores no samples either.
+    let owns_all_targets = async {
+        while cluster.nodes[0].active_targets().len() < TARGETS {
+            cluster.written.recv().await.expect("the scrapers run");
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), all).await.expect("one has everything");
-    check.common.fails.store(false, Ordering::Relaxed);
-    let told = async {
-        while check.common.fences.lock().len() == before {
-            check.written.recv().await.expect("the scrapers run");
+    tokio::time::timeout(Duration::from_secs(30), owns_all_targets).await.expect("one node owns all targets");
+
+    cluster.state.fence_fails.store(false, Ordering::Relaxed);
+    let fence_installed = async {
+        while cluster.state.fences.lock().len() == fences_before {
+            cluster.written.recv().await.expect("the scrapers run");
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), told).await.expect("the shard is told");
-    for node in &check.nodes {
+    tokio::time::timeout(Duration::from_secs(30), fence_installed).await.expect("the fence is installed");
+
+    for node in &cluster.nodes {
         node.shutdown().await;
     }
 }
 
 #[tokio::test]
-async fn no_epoch_goes_back_while_the_assigner_does_not_see_its_own_table_yet() {
-    let server = Server::start(|_| text("a 1\n")).await;
-    let mut check = Check::new(&server).await;
-    check.until_shared(&NODES).await;
-    let common = Arc::clone(&check.common);
-    let (shared, seat) = (check.nodes[0].shared_for_tests(), Seat(Arc::clone(&common), NODES[0]));
-    let table = || AssignmentTable::decode(&common.table.lock()[TABLE]).unwrap();
-    *common.lagging.lock() = Some(common.table.lock().clone());
-    let rest = [NODES[0], NODES[2]];
-    for peers in [&NODES[..2], &rest] {
+async fn epochs_never_decrease_when_assigner_reads_a_stale_table() {
+    let server = Server::start(|_| text_response("a 1\n")).await;
+    let mut cluster = TestCluster::new(&server).await;
+    cluster.wait_until_sharded(&NODES).await;
+    let state = Arc::clone(&cluster.state);
+    let (shared, store) = (cluster.nodes[0].shared_for_tests(), MockStore(Arc::clone(&state), NODES[0]));
+    let table = || AssignmentTable::decode(&state.table.lock()[TABLE_KEY]).unwrap();
+
+    *state.stale_snapshot.lock() = Some(state.table.lock().clone());
+    let remaining = [NODES[0], NODES[2]];
+    for peers in [&NODES[..2], &remaining] {
         let before = table();
-        common.set_mates(peers);
-        assigner::publish(&shared, &seat, &[]).await.unwrap();
+        state.set_peers(peers);
+        assigner::publish_assignments(&shared, &store, &[]).await.unwrap();
         let after = table();
-        assert!((0..4096).all(|bucket| after.since(bucket) >= before.since(bucket)));
+        assert!((0..4096).all(|bucket| after.owned_since(bucket) >= before.owned_since(bucket)));
     }
-    *common.lagging.lock() = None;
-    common.set_mates(&rest);
-    check.until_shared(&rest).await;
+
+    *state.stale_snapshot.lock() = None;
+    state.set_peers(&remaining);
+    cluster.wait_until_sharded(&remaining).await;
 }

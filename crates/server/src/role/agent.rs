@@ -11,7 +11,7 @@ use model::seam::{Clock, SystemClock};
 use prometheus_client::registry::Registry;
 use query::Frontend;
 
-use super::node::{Signals, external_url, own_metrics, path_of, query_config, settings};
+use super::node::{Signals, api_settings, query_config, scrape_external_url, self_scrape_metrics, url_path};
 use super::operator::{self, Operator};
 use super::remote_write::RemoteWriteRole;
 use super::standalone::{self, Components, Mode};
@@ -20,7 +20,7 @@ use super::storeless::NoStore;
 
 struct Agent {
     scraper: Arc<scrape::Manager>,
-    sending: RemoteWriteRole,
+    remote_write: RemoteWriteRole,
     operator: Operator,
 }
 
@@ -33,14 +33,14 @@ impl Mode for Agent {
         loaded: &mut LoadedConfig,
         reload_web: impl FnOnce() -> Result<(), String> + Send,
     ) -> Result<(), String> {
-        config::check_agent(loaded)?;
-        self.operator.add_to(loaded);
-        let receivers = self.sending.prepare(&loaded.remote_write)?;
+        config::check_agent_config(loaded)?;
+        self.operator.merge_into(loaded);
+        let endpoints = self.remote_write.prepare(&loaded.remote_write)?;
         reload_web()?;
-        // First who gets it, then what there is.
-        self.sending.apply(receivers).await?;
-        self.scraper.apply(loaded.scrape.clone()).await.map_err(|error| error.to_string())?;
-        self.operator.want(loaded.isobar.operator.as_ref());
+        // Configure the endpoints before the scrapes that produce their samples.
+        self.remote_write.apply(endpoints).await?;
+        self.scraper.apply_config(loaded.scrape.clone()).await.map_err(|error| error.to_string())?;
+        self.operator.set_config(loaded.isobar.operator.as_ref());
         Ok(())
     }
 
@@ -49,65 +49,74 @@ impl Mode for Agent {
     }
 }
 
-/// Runs the agent until it is told to stop.
+/// Runs the agent until it receives a request to stop.
 pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let opened = start::open(&mut flags)?;
+    let opened = start::bind_and_load(&mut flags)?;
     let (enabled, loaded) = (opened.enabled, &opened.loaded);
-    config::check_agent(loaded).map_err(anyhow::Error::msg)?;
-    let mut settings = settings(&flags, &path_of(&flags.external_url), loaded)?;
+    config::check_agent_config(loaded).map_err(anyhow::Error::msg)?;
+
+    let mut settings = api_settings(&flags, &url_path(&flags.external_url), loaded)?;
     settings.type_and_unit_labels = enabled.engine.type_and_unit_labels;
     let delta_mode = enabled.delta_mode(true).map_err(anyhow::Error::msg)?;
     settings.delta_mode = delta_mode;
     if enabled.otlp_accumulate {
         tracing::warn!("feature otlp-deltatocumulative has no effect on an agent: it rejects OTLP deltas");
     }
-    let signals = Signals::heed()?;
-    let _lock = lock(&flags)?;
+
+    let signals = Signals::install()?;
+    let _lock = lock_agent_dir(&flags)?;
 
     let mut registry = Registry::default();
-    let sending = RemoteWriteRole::new(&flags, (flags.agent_dir.join("queue"), None), &clock, &mut registry);
-    let sink = sending.tap(None, settings.default_tenant.clone());
-    let complete: Arc<OnceLock<Arc<Registry>>> = Arc::default();
+    let remote_write =
+        RemoteWriteRole::new(&flags, (flags.agent_dir.join("queue"), None), &clock, &mut registry);
+    let sink = remote_write.forwarding_sink(None, settings.default_tenant.clone());
+
+    let final_registry: Arc<OnceLock<Arc<Registry>>> = Arc::default();
     let options = scrape::Options {
-        own: Some(own_metrics(&complete)),
+        own_metrics: Some(self_scrape_metrics(&final_registry)),
         tenant: settings.default_tenant.clone(),
-        // Agents of a fleet scrape at other times, and each at the same ones after a restart.
-        offset_seed: scrape::Options::seed_of(&super::alerting::external_url(&flags)),
-        external_url: external_url(&flags),
+        // Different agents scrape at different offsets, and each keeps its offsets across restarts.
+        offset_seed: scrape::Options::seed_from_node_name(&super::alerting::external_url(&flags)),
+        external_url: scrape_external_url(&flags),
         type_and_unit_labels: settings.type_and_unit_labels,
         ..scrape::Options::default()
     };
     let scraper =
         Arc::new(scrape::Manager::new(options, Arc::clone(&sink), Arc::clone(&clock), &mut registry));
+
     let mut queries = query_config(&flags, enabled);
     queries.active_file = None;
     let frontend = Frontend::new(Arc::new(NoStore::Agent), queries, Arc::clone(&clock), &mut registry);
-    let operator = Operator::new(&operator::JOBS, &scraper, frontend.config().parser, &mut registry);
-    let agent = Arc::new(Agent { scraper: Arc::clone(&scraper), sending, operator });
+    let operator = Operator::new(&operator::SCRAPE_KINDS, &scraper, frontend.config().parser, &mut registry);
+    let agent = Arc::new(Agent { scraper: Arc::clone(&scraper), remote_write, operator });
+
     tracing::info!(retention = model::time::format_duration(flags.queue_age.0), "retention policy");
     let federation = Arc::new(query::Federation::new(Arc::new(NoStore::Agent)));
-    let components = Components { settings, frontend, federation, sink, scraper, registry, complete, clock };
+    let components =
+        Components { settings, frontend, federation, sink, scraper, registry, final_registry, clock };
     Box::pin(standalone::serve(Arc::clone(&agent), flags, opened, components, signals)).await?;
-    agent.sending.shutdown().await;
+
+    agent.remote_write.shutdown().await;
     tracing::info!("stopped; unsent samples are sent after the next start");
     Ok(())
 }
 
-/// Keeps the agent's folder from other processes for as long as the file is open.
-fn lock(flags: &ServeFlags) -> Result<File> {
+/// Locks the agent's directory against other processes for as long as the returned file is open.
+fn lock_agent_dir(flags: &ServeFlags) -> Result<File> {
     let dir = &flags.agent_dir;
-    let at = || format!("directory {} (--storage.agent.path)", dir.display());
-    std::fs::create_dir_all(dir).with_context(at)?;
-    let file = File::create(dir.join("lock")).with_context(at)?;
+    let context = || format!("directory {} (--storage.agent.path)", dir.display());
+    std::fs::create_dir_all(dir).with_context(context)?;
+    let file = File::create(dir.join("lock")).with_context(context)?;
+
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(std::fs::TryLockError::WouldBlock) => {
             anyhow::bail!(
                 "{}: another process uses it; stop that process, or give each its own directory",
-                at()
+                context()
             )
         }
-        Err(std::fs::TryLockError::Error(error)) => Err(error).with_context(at),
+        Err(std::fs::TryLockError::Error(error)) => Err(error).with_context(context),
     }
 }

@@ -27,30 +27,33 @@ use replication::coordination::{Coordinator, Participant, Responder};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use self::compare::{Member, NodeSettings, Verdict, WORK, compare};
+use self::compare::{Member, NodeSettings, Verdict, WORK_ROLES, compare_settings};
 use super::roles::Roles;
 use super::rules::Rules;
 
-/// Nodes that take part offer this, so that the meta group notes which of them are up.
+/// The lease name that participating nodes offer, so that the meta group records which of them are
+/// up.
 const NAME: &str = "settings";
 const PREFIX: &str = "settings/";
-/// Between two comparisons.
-const INTERVAL: Duration = Duration::from_millis(500);
-/// How long a node that starts waits for the quorum, and then for other nodes, to know its settings.
+/// The interval between two comparisons of the settings.
+const COMPARE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a starting node waits for the quorum to commit its settings, and then for other nodes
+/// to acknowledge them.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// This node's part in the comparison.
+/// Publishes this node's settings and compares them with those of the other nodes.
 pub(super) struct ConfigComparison {
     replication: Weak<Replication>,
-    duties: Coordinator,
+    coordinator: Coordinator,
     node: NodeId,
-    up: watch::Receiver<Vec<Participant>>,
+    participants: watch::Receiver<Vec<Participant>>,
     roles: Roles,
     delta_mode: api::OtlpDeltaMode,
     external_url: String,
-    own: Mutex<NodeSettings>,
-    /// The last verdict, the members that it is about, and whether these are all.
-    last: Mutex<(Verdict, Vec<Member>, bool)>,
+    local_settings: Mutex<NodeSettings>,
+    /// The last verdict, the members that were compared, and whether every member had published its
+    /// settings.
+    last_comparison: Mutex<(Verdict, Vec<Member>, bool)>,
     may_alert: watch::Sender<bool>,
     suspended: watch::Sender<bool>,
     rules_unassigned: watch::Sender<bool>,
@@ -60,33 +63,41 @@ pub(super) struct ConfigComparison {
     unassigned: Family<[(&'static str, &'static str); 1], Gauge>,
 }
 
-fn key(node: NodeId) -> Vec<u8> {
+fn settings_key(node: NodeId) -> Vec<u8> {
     format!("{PREFIX}{:016x}", node.0).into_bytes()
 }
 
-/// A short hash of a configuration, which may hold secrets.
-pub(super) fn digest(text: &str) -> String {
-    format!("hash {:08x}", Labels::empty().with("text", text).hash128() as u32)
+/// Returns a short hash of a configuration. The text itself may contain secrets.
+pub(super) fn config_digest(text: &str) -> String {
+    format!("hash {:08x}", Labels::empty().with_label("text", text).hash128() as u32)
 }
 
-/// A digest of the Alertmanager configuration of `loaded` with the files that match `templates`; `None` without one. The files
-/// were read a moment ago; one that cannot be read any more counts as empty until the next reload.
+/// Returns a digest of the Alertmanager configuration in `loaded` and of the files that match
+/// `templates`, or `None` if there is no such configuration. The files were read a moment ago; one
+/// that has become unreadable counts as empty until the next reload.
 pub(super) fn alertmanager_digest(loaded: &LoadedConfig, templates: &[String]) -> Option<String> {
     let file = loaded.isobar.alertmanager_file.clone();
     if file.is_none() && loaded.alerting_parts.is_empty() {
         return None;
     }
-    let templates = templates.iter().flat_map(|pattern| loaded.sources.glob(pattern).unwrap_or_default());
+
+    let templates =
+        templates.iter().flat_map(|pattern| loaded.sources.cached_glob(pattern).unwrap_or_default());
     let texts: Vec<String> = file
         .into_iter()
         .chain(templates)
-        .map(|path| loaded.sources.text(&path, config::read).unwrap_or_default())
+        .map(|path| loaded.sources.cached_text(&path, config::read_text_file).unwrap_or_default())
         .collect();
-    Some(digest(&encoding::encode_alertmanager(&texts, &loaded.alerting_parts, &loaded.isobar.alerting)))
+    Some(config_digest(&encoding::encode_alertmanager(
+        &texts,
+        &loaded.alerting_parts,
+        &loaded.isobar.alerting,
+    )))
 }
 
 impl ConfigComparison {
-    /// Publishes nothing yet. Rejections go to `readiness` and banners to `notifications`.
+    /// Creates the comparison without publishing anything yet. Tenancy conflicts are reported to
+    /// `readiness`, and banners to `notifications`.
     pub(super) fn new(
         replication: &Arc<Replication>,
         flags: &ServeFlags,
@@ -95,27 +106,29 @@ impl ConfigComparison {
         (readiness, notifications): (Arc<Readiness>, Arc<Notifications>),
         registry: &mut Registry,
     ) -> Arc<Self> {
-        let (duties, clock) = (replication.duties(), replication.agreed_clock());
+        let (coordinator, clock) = (replication.coordinator(), replication.agreed_clock());
         let unassigned = Family::default();
         let help = "Whether there is configured work for this role that no running node does";
         registry.register("isobar_cluster_role_unassigned", help, unassigned.clone());
-        let own = NodeSettings {
+
+        let local_settings = NodeSettings {
             tenancy: settings.tenancy,
             default_tenant: settings.default_tenant.to_string(),
             default_tenant_since: clock.now_ms(),
-            roles: of_work([roles.scrape, roles.rule, roles.alert]),
+            roles: selected_role_names([roles.scrape, roles.rule, roles.alert]),
             ..NodeSettings::default()
         };
+
         Arc::new(Self {
             replication: Arc::downgrade(replication),
-            node: replication.node(),
-            up: duties.participants(NAME),
-            duties,
+            node: replication.node_id(),
+            participants: coordinator.watch_participants(NAME),
+            coordinator,
             roles,
             delta_mode: settings.delta_mode,
             external_url: flags.external_url.trim_end_matches('/').to_owned(),
-            own: Mutex::new(own),
-            last: Mutex::default(),
+            local_settings: Mutex::new(local_settings),
+            last_comparison: Mutex::default(),
             may_alert: watch::Sender::new(false),
             suspended: watch::Sender::new(false),
             rules_unassigned: watch::Sender::new(false),
@@ -126,62 +139,70 @@ impl ConfigComparison {
         })
     }
 
-    /// Whether this node may hold the alerting lease.
+    /// Subscribes to whether this node may hold the alerting lease.
     pub(super) fn may_alert(&self) -> watch::Receiver<bool> {
         self.may_alert.subscribe()
     }
 
-    /// Whether this node must neither scrape nor evaluate rule files: it would write to another default tenant than the cluster's.
+    /// Subscribes to whether this node must suspend scrapes and rule files, because its default
+    /// tenant differs from the cluster's.
     pub(super) fn suspended(&self) -> watch::Receiver<bool> {
         self.suspended.subscribe()
     }
 
-    /// Whether the cluster has rule groups and no running node that evaluates them.
+    /// Subscribes to whether the cluster has rule groups but no running node that evaluates them.
     pub(super) fn rules_unassigned(&self) -> watch::Receiver<bool> {
         self.rules_unassigned.subscribe()
     }
 
-    /// Publishes this node's tenancy. When it returns, this node and the others that respond have acted on each other's.
-    pub(super) async fn begin(self: &Arc<Self>) {
-        let before = self.published(self.node);
-        if let Some(before) = before.clone() {
-            // Until the configuration is loaded the rest is as it was: a restart changes nothing.
-            let mut own = self.own.lock();
-            (own.work, own.values) = (before.work, before.values);
-            if own.default_tenant == before.default_tenant {
-                own.default_tenant_since = before.default_tenant_since;
+    /// Publishes this node's tenancy settings. On return, this node and the nodes that responded
+    /// have applied each other's settings.
+    pub(super) async fn publish_at_startup(self: &Arc<Self>) {
+        let previous = self.published_settings(self.node);
+        if let Some(previous) = previous.clone() {
+            // Keep the previously published values until the configuration is loaded, so that a
+            // restart changes nothing.
+            let mut local = self.local_settings.lock();
+            (local.work, local.values) = (previous.work, previous.values);
+            if local.default_tenant == previous.default_tenant {
+                local.default_tenant_since = previous.default_tenant_since;
             }
         }
-        self.duties.answer(NAME, Arc::new(Refresher(Arc::downgrade(self))));
-        // The lease means nothing.
-        drop(self.duties.offer(NAME));
-        // What was committed before its own record is here once that is.
+
+        self.coordinator.register_handler(NAME, Arc::new(SettingsResponder(Arc::downgrade(self))));
+        // The offer only registers this node as a participant; the lease itself is unused.
+        drop(self.coordinator.offer_lease(NAME));
+
+        // Once this node's record is in the local replica, so is every record that was committed
+        // before it.
         let published = async {
-            while !self.publish().await.unwrap_or(false) {
-                sleep(INTERVAL / 25).await;
+            while !self.publish_if_changed().await.unwrap_or(false) {
+                sleep(COMPARE_INTERVAL / 25).await;
             }
         };
         if timeout(START_TIMEOUT, published).await.is_err() {
             tracing::warn!("this node's settings are not published yet: the meta group accepts no writes");
         }
-        self.refresh();
-        let own = self.own.lock().clone();
+        self.refresh_verdict();
+
+        let local = self.local_settings.lock().clone();
         let differs = |other: &NodeSettings| {
-            (other.tenancy, &other.default_tenant) != (own.tenancy, &own.default_tenant)
+            (other.tenancy, &other.default_tenant) != (local.tenancy, &local.default_tenant)
         };
         let others: Vec<Member> =
-            self.last.lock().1.iter().filter(|m| differs(&m.settings)).cloned().collect();
-        let request = serde_json::to_vec(&(self.node.0, &own)).unwrap_or_default();
-        let asked = others.iter().map(|other| async {
-            let response = timeout(START_TIMEOUT, self.duties.ask_node(other.node, NAME, request.clone())).await;
+            self.last_comparison.lock().1.iter().filter(|m| differs(&m.settings)).cloned().collect();
+
+        let request = serde_json::to_vec(&(self.node.0, &local)).unwrap_or_default();
+        let acknowledgements = others.iter().map(|other| async {
+            let response = timeout(START_TIMEOUT, self.coordinator.request_node(other.node, NAME, request.clone())).await;
             if !matches!(response, Ok(Ok(_))) {
                 tracing::warn!(node = %other.name, "a node with different tenancy settings did not acknowledge this node's settings");
             }
         });
-        join_all(asked).await;
+        join_all(acknowledgements).await;
     }
 
-    /// Takes this node's settings from the configuration in force.
+    /// Updates this node's settings from the active configuration.
     pub(super) fn update(&self, loaded: &LoadedConfig, rules: &Rules) {
         let Roles { store, scrape, rule, alert, .. } = self.roles;
         let window = loaded.storage.out_of_order_window_ms.map(model::time::format_duration);
@@ -189,24 +210,26 @@ impl ConfigComparison {
         let labels = loaded.global.external_labels.iter().map(|(name, value)| format!("{name}={value:?}"));
         let labels = Vec::from_iter(labels.collect::<BTreeSet<_>>());
         let url = Some(&self.external_url).filter(|url| !url.is_empty());
+
         let ha = &loaded.isobar.ha;
         let ha_labels: Vec<&str> = ha.cluster_labels().chain(ha.replica_labels()).collect();
         let retention =
             Some(encoding::comparable_retention(loaded, &rules.tenant)).filter(|rules| !rules.0.is_empty());
         let limits = Some(&loaded.isobar.limits).filter(|limits| ***limits != model::LimitTable::default());
-        // Earlier versions expand SLOs to other rules and set no retention for them. They do not publish the keys for SLOs, and so
-        // do not drift from this one.
+
+        // Earlier versions expand SLOs to different rules and set no retention for them. They do
+        // not publish the SLO keys, so no drift is reported between them and this version.
         let has_slos = loaded.has_slos();
         let groups = summary.rule_files.unwrap_or_else(none);
         let aggregations = &loaded.isobar.aggregations;
         let expires_inputs = aggregations.iter().any(|entry| entry.keep_input_for > 0);
         let values = [
             ("external-labels", scrape || rule || alert, format!("{{{}}}", labels.join(", "))),
-            // Its user information is a secret.
+            // The user information in the URL is a secret.
             (
                 "external-url",
                 rule || alert,
-                url.map_or_else(none, |url| if url.contains('@') { digest(url) } else { url.clone() }),
+                url.map_or_else(none, |url| if url.contains('@') { config_digest(url) } else { url.clone() }),
             ),
             ("out-of-order-time-window", store, window.unwrap_or_else(none)),
             (
@@ -215,7 +238,11 @@ impl ConfigComparison {
                 retention.map_or_else(none, |rules| format!("{:016x}", rules.fingerprint())),
             ),
             ("ha", true, if ha.enabled { ha_labels.join(", ") } else { "off".to_owned() }),
-            ("tenant-limits", true, limits.map_or_else(none, |limits| digest(&limits.comparable_text()))),
+            (
+                "tenant-limits",
+                true,
+                limits.map_or_else(none, |limits| config_digest(&limits.comparable_text())),
+            ),
             ("otlp-deltas", true, encoding::encode_delta_mode(self.delta_mode).to_owned()),
             ("rule-files", rule && !has_slos, groups.clone()),
             ("rule-and-slo-files", rule, if has_slos { groups } else { none() }),
@@ -223,103 +250,119 @@ impl ConfigComparison {
             (
                 "stream-aggregation",
                 rule && !aggregations.is_empty() || store && expires_inputs,
-                digest(&encoding::encode_aggregations(aggregations, &rules.tenant)),
+                config_digest(&encoding::encode_aggregations(aggregations, &rules.tenant)),
             ),
             ("external-alertmanagers", rule, loaded.alerting.sets.len().to_string()),
             ("alertmanager-config", alert, summary.alertmanager.clone().unwrap_or_else(none)),
         ];
+
         let has_jobs = loaded.scrape.jobs.iter().any(|job| !job.own);
-        let mut own = self.own.lock();
-        own.work = of_work([has_jobs, summary.has_groups, summary.alertmanager.is_some()]);
-        own.values = values
+        let mut local = self.local_settings.lock();
+        local.work = selected_role_names([has_jobs, summary.has_groups, summary.alertmanager.is_some()]);
+        local.values = values
             .into_iter()
             .filter(|(_, used, _)| *used)
             .map(|(key, _, value)| (key.to_owned(), value))
             .collect();
-        drop(own);
-        self.refresh();
+        drop(local);
+
+        self.refresh_verdict();
     }
 
-    /// Keeps this node's record and its verdict up to date; `update` brings its settings up to date. Never ends.
-    pub(super) async fn follow(&self, update: impl Fn()) -> std::convert::Infallible {
+    /// Keeps this node's published record and its verdict up to date, calling `update` to refresh
+    /// its settings. Never returns.
+    pub(super) async fn publish_and_compare_periodically(
+        &self,
+        update: impl Fn(),
+    ) -> std::convert::Infallible {
         let publishing = async {
-            let mut failed = false;
+            let mut was_failing = false;
             loop {
-                let outcome = self.publish().await;
+                let outcome = self.publish_if_changed().await;
                 if let Err(error) = outcome.as_ref().map(drop)
-                    && !failed
+                    && !was_failing
                 {
                     tracing::warn!(%error, "this node's settings are not published yet; retrying");
                 }
-                failed = outcome.is_err();
-                sleep(INTERVAL).await;
+                was_failing = outcome.is_err();
+                sleep(COMPARE_INTERVAL).await;
             }
         };
-        // Apart: publishing waits while there is no quorum.
+
+        // This is a separate loop because publishing blocks while there is no quorum.
         let comparing = async {
             loop {
                 update();
-                sleep(INTERVAL).await;
+                sleep(COMPARE_INTERVAL).await;
             }
         };
+
         tokio::select! {
             never = publishing => never,
             never = comparing => never,
         }
     }
 
-    fn published(&self, node: NodeId) -> Option<NodeSettings> {
-        serde_json::from_slice(&self.duties.get(&key(node)).ok()??).ok()
+    fn published_settings(&self, node: NodeId) -> Option<NodeSettings> {
+        serde_json::from_slice(&self.coordinator.get(&settings_key(node)).ok()??).ok()
     }
 
-    /// Whether this node's replica of the meta group has its settings; proposes them if not.
-    async fn publish(&self) -> Result<bool, Failure> {
-        let own =
-            serde_json::to_vec(&*self.own.lock()).map_err(|error| Failure::internal(error.to_string()))?;
-        let (key, before) = (key(self.node), self.duties.get(&key(self.node))?);
-        if before.as_ref() == Some(&own) {
+    /// Returns `true` if the local replica of the meta group has this node's current settings.
+    /// Otherwise proposes them and returns `false`.
+    async fn publish_if_changed(&self) -> Result<bool, Failure> {
+        let encoded = serde_json::to_vec(&*self.local_settings.lock())
+            .map_err(|error| Failure::internal(error.to_string()))?;
+        let (key, before) = (settings_key(self.node), self.coordinator.get(&settings_key(self.node))?);
+        if before.as_ref() == Some(&encoded) {
             return Ok(true);
         }
-        self.duties.change(vec![(key.clone(), before)], vec![(key, Some(own))]).await.map(|_| false)
+        self.coordinator
+            .compare_and_set(vec![(key.clone(), before)], vec![(key, Some(encoded))])
+            .await
+            .map(|_| false)
     }
 
-    /// The members that have published settings: those of older versions have not. `None` while the node stops.
-    fn members(&self, replication: &Replication) -> Option<Vec<Member>> {
+    /// Returns the members that have published settings, which those of older versions have not.
+    /// Returns `None` while the node is stopping.
+    fn members_with_settings(&self, replication: &Replication) -> Option<Vec<Member>> {
         let records: BTreeMap<Vec<u8>, Vec<u8>> =
-            self.duties.read(PREFIX.as_bytes()).ok()?.into_iter().collect();
-        let up = self.up.borrow().clone();
+            self.coordinator.scan_prefix(PREFIX.as_bytes()).ok()?.into_iter().collect();
+        let up = self.participants.borrow().clone();
+
         let member = |(node, name): (NodeId, String)| {
             let is_me = node == self.node;
             let settings = match is_me {
-                true => self.own.lock().clone(),
-                false => serde_json::from_slice(records.get(&key(node))?).ok()?,
+                true => self.local_settings.lock().clone(),
+                false => serde_json::from_slice(records.get(&settings_key(node))?).ok()?,
             };
             let is_up = is_me || up.iter().any(|participant| participant.node == node);
-            Some(Member { node, name, stores: replication.stores(node), is_up, settings })
+            Some(Member { node, name, stores: replication.is_storage_node(node), is_up, settings })
         };
-        Some(replication.members().into_iter().filter_map(member).collect())
+        Some(replication.member_names().into_iter().filter_map(member).collect())
     }
 
-    /// Compares, and acts on what has changed.
-    fn refresh(&self) {
+    /// Compares the settings of all members, and applies any change in the verdict.
+    fn refresh_verdict(&self) {
         let Some(replication) = self.replication.upgrade() else { return };
-        let mut last = self.last.lock();
-        let Some(members) = self.members(&replication) else { return };
-        let is_complete = members.len() == replication.members().len();
+        let mut last = self.last_comparison.lock();
+        let Some(members) = self.members_with_settings(&replication) else { return };
+        let is_complete = members.len() == replication.member_names().len();
         if (&members, is_complete) == (&last.1, last.2) {
             return;
         }
+
         let Some(me) = members.iter().find(|member| member.node == self.node) else { return };
-        let verdict = compare(me, &members, is_complete);
+        let verdict = compare_settings(me, &members, is_complete);
         let now = self.clock.now_ms();
-        for gone in last.0.banners.difference(&verdict.banners) {
-            tracing::info!("resolved: {gone}");
-            self.notifications.set(gone, false, now);
+        for resolved in last.0.banners.difference(&verdict.banners) {
+            tracing::info!("resolved: {resolved}");
+            self.notifications.set_active(resolved, false, now);
         }
         for new in verdict.banners.difference(&last.0.banners) {
             tracing::warn!("{new}");
-            self.notifications.set(new, true, now);
+            self.notifications.set_active(new, true, now);
         }
+
         if verdict.conflict != last.0.conflict {
             if let Some(reason) = &verdict.conflict.named {
                 tracing::error!("this node rejects requests that name a tenant: {reason}");
@@ -330,45 +373,57 @@ impl ConfigComparison {
                 );
             }
         }
-        for (role, _) in WORK {
+
+        for (role, _) in WORK_ROLES {
             self.unassigned.get_or_create(&[("role", role)]).set(verdict.unassigned.contains(&role).into());
         }
         self.readiness.set_tenancy_conflict(verdict.conflict.clone());
-        replication.set_findings(verdict.findings.clone());
-        for (sender, now) in [
+        replication.set_config_mismatches(verdict.findings.clone());
+
+        for (sender, value) in [
             (&self.may_alert, verdict.may_alert),
             (&self.suspended, verdict.conflict.default.is_some()),
             (&self.rules_unassigned, verdict.unassigned.contains(&"rule")),
         ] {
-            sender.send_if_modified(|known| std::mem::replace(known, now) != now);
+            sender.send_if_modified(|current| std::mem::replace(current, value) != value);
         }
         *last = (verdict, members, is_complete);
     }
 }
 
-/// Those of [`WORK`] that are `true` here.
-fn of_work(flags: [bool; 3]) -> BTreeSet<String> {
-    WORK.iter().zip(flags).filter(|(_, is_set)| *is_set).map(|((role, _), _)| (*role).to_owned()).collect()
+/// Returns the names of the roles in [`WORK_ROLES`] whose entry in `flags` is `true`.
+fn selected_role_names(flags: [bool; 3]) -> BTreeSet<String> {
+    WORK_ROLES
+        .iter()
+        .zip(flags)
+        .filter(|(_, is_set)| *is_set)
+        .map(|((role, _), _)| (*role).to_owned())
+        .collect()
 }
 
-/// Responds to a node that starts, once this one has acted on its settings.
-struct Refresher(Weak<ConfigComparison>);
+/// Acknowledges the settings of a starting node, once this node has applied them.
+struct SettingsResponder(Weak<ConfigComparison>);
 
-impl Responder for Refresher {
-    fn answer(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+impl Responder for SettingsResponder {
+    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let (node, settings): (u64, NodeSettings) =
                 serde_json::from_slice(&request).map_err(|error| Failure::invalid(error.to_string()))?;
-            let agreement =
-                self.0.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", INTERVAL))?;
+            let comparison = self
+                .0
+                .upgrade()
+                .ok_or_else(|| Failure::unavailable("the node is stopping", COMPARE_INTERVAL))?;
+
             let replicated = async {
-                while agreement.published(NodeId(node)).as_ref() != Some(&settings) {
-                    sleep(INTERVAL / 25).await;
+                while comparison.published_settings(NodeId(node)).as_ref() != Some(&settings) {
+                    sleep(COMPARE_INTERVAL / 25).await;
                 }
             };
-            let late = |_| Failure::unavailable("this node's replica of the meta group is behind", INTERVAL);
-            timeout(START_TIMEOUT, replicated).await.map_err(late)?;
-            agreement.refresh();
+            let timed_out =
+                |_| Failure::unavailable("this node's replica of the meta group is behind", COMPARE_INTERVAL);
+            timeout(START_TIMEOUT, replicated).await.map_err(timed_out)?;
+
+            comparison.refresh_verdict();
             Ok(Vec::new())
         })
     }

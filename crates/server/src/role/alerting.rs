@@ -29,74 +29,80 @@ pub(super) use self::regions::GlobalGroups;
 use self::senders::{ClientsByConfig, Senders};
 use self::state_store::ReplicatedStateStore;
 
-/// The alerting of this node; cloning shares it.
+/// The alerting component of this node. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct Alerting {
     alerting: alert::Alerting,
     senders: Arc<Senders>,
     tenants: Arc<tenants::TenantConfigs>,
-    duties: Coordinator,
+    coordinator: Coordinator,
     inbox: Arc<Inbox>,
     stop: CancellationToken,
-    /// Whether this node has the role.
+    /// Whether this node has the `alert` role.
     pub(super) has_role: bool,
-    /// The external labels; none before the first configuration.
+    /// The external labels; `None` until the first configuration is applied.
     pub(super) external_labels: Arc<ArcSwapOption<Labels>>,
-    /// Cancelled when the node begins to stop: a cluster that is shut down has not lost its quorum.
+    /// Cancelled when the node begins to stop, so that a cluster shutdown is not reported as a lost
+    /// quorum.
     pub(super) stopping: CancellationToken,
 }
 
-/// Everything read and checked; nothing of it is in force yet.
+/// An alerting configuration that has been read and validated, but not applied yet.
 pub(super) struct PreparedAlerting {
     config: Config,
-    texts: NotificationTemplates,
-    callers: ClientsByConfig,
-    /// What nodes compare it by; `None` without a configuration.
+    templates: NotificationTemplates,
+    clients: ClientsByConfig,
+    /// The digest by which nodes compare their configurations; `None` without a configuration.
     pub(super) digest: Option<String>,
     pub(super) limits: Arc<model::LimitTable>,
     external_labels: Labels,
 }
 
 impl Alerting {
-    /// Begins with the first configuration, while this node `may` do the alerting. `duties` are those of the cluster. Must be called
-    /// inside a runtime.
+    /// Creates the component. Alerting starts with the first configuration, and runs only while
+    /// `may_alert` is true. Must be called inside a runtime.
     pub(super) fn new(
         flags: &ServeFlags,
         has_role: bool,
-        may: tokio::sync::watch::Receiver<bool>,
-        duties: Coordinator,
+        may_alert: tokio::sync::watch::Receiver<bool>,
+        coordinator: Coordinator,
         clock: &Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
         let senders = Arc::new(Senders::new(Arc::clone(clock), http_client::Firewall::default()));
-        let around = AlertingDependencies {
+        let dependencies = AlertingDependencies {
             transport: Arc::clone(&senders) as _,
-            memory: Arc::new(ReplicatedStateStore::new(duties.clone(), may)),
+            store: Arc::new(ReplicatedStateStore::new(coordinator.clone(), may_alert)),
             clock: Arc::clone(clock),
             external_url: external_url(flags),
             #[cfg(feature = "seeded_bugs")]
-            unlogged: super::has_bug("unlogged-outcome"),
+            unlogged: super::has_seeded_bug("unlogged-outcome"),
         };
-        let alerting = alert::Alerting::new(&around, registry);
+        let alerting = alert::Alerting::new(&dependencies, registry);
+
         let (inbox, stop) = (Arc::new(Inbox::default()), CancellationToken::new());
-        let there = RemoteLeaseHolder(duties.clone());
+        let lease_holder = RemoteLeaseHolder(coordinator.clone());
         tokio::spawn(
-            stop.clone().run_until_cancelled_owned(Arc::clone(&inbox).deliver(alerting.clone(), there)),
+            stop.clone()
+                .run_until_cancelled_owned(Arc::clone(&inbox).run_delivery(alerting.clone(), lease_holder)),
         );
+
         if !flags.external_url.is_empty() && external_url(flags) != flags.external_url.trim_end_matches('/') {
             tracing::warn!(links = %external_url(flags), "--web.external-url is not a URL; links use a corrected one");
         }
+
         let (external_labels, stopping) = (Arc::default(), stop.child_token());
-        let tenants = tenants::TenantConfigs::new(duties.clone(), alerting.clone(), clock, flags.tenancy);
-        tokio::spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&tenants).follow()));
-        Self { alerting, senders, tenants, duties, inbox, stop, has_role, external_labels, stopping }
+        let tenants =
+            tenants::TenantConfigs::new(coordinator.clone(), alerting.clone(), clock, flags.tenancy);
+        tokio::spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&tenants).watch_changes()));
+        Self { alerting, senders, tenants, coordinator, inbox, stop, has_role, external_labels, stopping }
     }
 
     /// Shares the notifications of global alerts with the other regions, until the node stops.
-    pub(super) fn follow_regions(
+    pub(super) fn start_region_sync(
         &self,
         federation: Arc<query::Federation>,
-        rules: Arc<GlobalGroups>,
+        global_groups: Arc<GlobalGroups>,
         registry: &mut Registry,
     ) {
         let standby: prometheus_client::metrics::gauge::Gauge = Default::default();
@@ -105,91 +111,96 @@ impl Alerting {
             "Whether this lease holder leaves the notifications of global alerts to another region",
             standby.clone(),
         );
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(regions::follow(
-            self.served(),
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(regions::poll_regions(
+            self.api_handle(),
             federation,
-            rules,
+            global_groups,
             standby,
         )));
     }
 
     /// Sets the names of the global alerts.
     pub(super) fn set_global_alerts(&self, names: BTreeSet<String>) {
-        self.alerting.with_global(|global| {
+        self.alerting.with_global_alerts(|global| {
             if global.names != names {
                 *global = alert::GlobalAlerts { names, standby: alert::Standby::default() };
             }
         });
     }
 
-    /// What the API shows and changes.
-    pub(super) fn served(&self) -> alert::Alerting {
+    /// Returns the handle through which the API reads and changes the alerting state.
+    pub(super) fn api_handle(&self) -> alert::Alerting {
         self.alerting.clone()
     }
 
-    /// The configurations of tenants, for the API.
-    pub(super) fn configs(&self) -> Arc<dyn api::AlertmanagerConfigStore> {
+    /// Returns the store of the tenants' Alertmanager configurations, for the API.
+    pub(super) fn tenant_config_store(&self) -> Arc<dyn api::AlertmanagerConfigStore> {
         Arc::clone(&self.tenants) as _
     }
 
-    /// The node that the API asks when alerting is done there.
-    pub(super) fn holder(&self) -> Arc<dyn api::AlertingLeaseHolder> {
-        Arc::new(RemoteLeaseHolder(self.duties.clone()))
+    /// Returns the client through which the API forwards requests when another node holds the
+    /// alerting lease.
+    pub(super) fn lease_holder(&self) -> Arc<dyn api::AlertingLeaseHolder> {
+        Arc::new(RemoteLeaseHolder(self.coordinator.clone()))
     }
 
-    /// Has `desk` answer the other nodes.
-    pub(super) fn answer(&self, desk: api::ForwardedRequestHandler) {
-        cluster::answer(&self.duties, desk);
+    /// Registers `handler` for the alerting requests that other nodes forward to this one.
+    pub(super) fn register_forward_handler(&self, handler: api::ForwardedRequestHandler) {
+        cluster::register_forward_handler(&self.coordinator, handler);
     }
 
-    /// Reads the files that a configuration names. Fails with everything that is wrong with them. Blocks.
+    /// Reads and validates the alerting files that a configuration names. The error lists all
+    /// problems found. Blocks.
     pub(super) fn prepare(&self, loaded: &LoadedConfig) -> Result<PreparedAlerting, String> {
-        let (config, texts) = config::alertmanager::read_from(
+        let (config, templates) = config::alertmanager::load_config_from_sources(
             &loaded.sources,
             loaded.isobar.alertmanager_file.as_deref(),
             &loaded.alerting_parts,
         )?;
-        let config = config.with(loaded.isobar.alerting.clone())?;
-        for what in &config.not_active {
-            tracing::warn!(setting = %what, "setting in the Alertmanager configuration is not active yet");
+        let config = config.with_extras(loaded.isobar.alerting.clone())?;
+
+        for setting in &config.inactive_settings {
+            tracing::warn!(%setting, "setting in the Alertmanager configuration is not active yet");
         }
         for warning in &config.warnings {
             tracing::warn!(%warning, "mistake in the Alertmanager configuration");
         }
-        let callers = self.senders.read(&config)?;
+
+        let clients = self.senders.prepare_clients(&config)?;
         let digest = super::agreement::alertmanager_digest(loaded, &config.templates);
         let external_labels = Labels::from_pairs(loaded.global.external_labels.iter()).unwrap_or_default();
         Ok(PreparedAlerting {
             config,
-            texts,
-            callers,
+            templates,
+            clients,
             digest,
             limits: Arc::clone(&loaded.isobar.limits),
             external_labels,
         })
     }
 
-    /// Makes a configuration the one in force.
+    /// Activates a prepared configuration.
     pub(super) fn apply(&self, prepared: PreparedAlerting) {
-        self.tenants.refresh(Some(&prepared.limits));
-        self.senders.set(prepared.callers);
-        self.alerting.apply(prepared.config, prepared.texts);
+        self.tenants.refresh_configs(Some(&prepared.limits));
+        self.senders.set_clients(prepared.clients);
+        self.alerting.apply_config(prepared.config, prepared.templates);
         self.external_labels.store(Some(Arc::new(prepared.external_labels)));
     }
 
-    /// Makes a configuration the one for built-in alerts, without offering this node for the lease.
+    /// Activates a prepared configuration for built-in alerts only, without offering this node for
+    /// the lease.
     pub(super) fn apply_to_built_in(&self, prepared: PreparedAlerting) {
-        self.tenants.refresh(Some(&prepared.limits));
-        self.senders.set(prepared.callers);
-        self.alerting.apply_to_built_in(prepared.config, prepared.texts);
+        self.tenants.refresh_configs(Some(&prepared.limits));
+        self.senders.set_clients(prepared.clients);
+        self.alerting.apply_config_to_built_in(prepared.config, prepared.templates);
         self.external_labels.store(Some(Arc::new(prepared.external_labels)));
     }
 
-    /// Shows alerts and silences from this node's replica of the meta group.
-    pub(super) async fn show_replica(&self) -> Result<(), Failure> {
-        let duties = self.duties.clone();
+    /// Serves alerts and silences from this node's replica of the meta group.
+    pub(super) async fn serve_from_local_replica(&self) -> Result<(), Failure> {
+        let coordinator = self.coordinator.clone();
         let read = move || {
-            let records = duties.read(state_store::PREFIX)?.into_iter();
+            let records = coordinator.scan_prefix(state_store::PREFIX)?.into_iter();
             Ok::<_, Failure>(
                 records.map(|(key, value)| (key[state_store::PREFIX.len()..].to_vec(), value)).collect(),
             )
@@ -200,24 +211,30 @@ impl Alerting {
         Ok(())
     }
 
-    /// Whether one of `nodes` has offered to do the alerting.
-    pub(super) fn is_offered_by(&self, nodes: &BTreeSet<NodeId>) -> bool {
-        self.duties.participants(state_store::NAME).borrow().iter().any(|one| nodes.contains(&one.node))
+    /// Returns whether one of `nodes` is a candidate for the alerting lease.
+    pub(super) fn has_lease_candidate_among(&self, nodes: &BTreeSet<NodeId>) -> bool {
+        self.coordinator
+            .watch_participants(state_store::LEASE_NAME)
+            .borrow()
+            .iter()
+            .any(|participant| nodes.contains(&participant.node))
     }
 
-    /// Takes alerts of rules. They get to the node that does the alerting, mostly before this returns.
-    pub(super) async fn take(&self, alerts: Vec<Alert>) {
-        self.inbox.put(alerts, &self.alerting).await;
+    /// Queues alerts from rules for the holder of the alerting lease. They usually arrive there
+    /// before this returns.
+    pub(super) async fn submit_alerts(&self, alerts: Vec<Alert>) {
+        self.inbox.submit(alerts, &self.alerting).await;
     }
 
-    /// Stops; what is being delivered has a few seconds.
+    /// Stops alerting. Notifications in flight get a few seconds to finish.
     pub(super) async fn shutdown(&self) {
         self.stop.cancel();
         self.alerting.shutdown().await;
     }
 }
 
-/// How people reach this server, without a slash at the end: as they are told, else by the host's name.
+/// Returns the external URL of this server without a trailing slash: `--web.external-url` if it is
+/// set, otherwise one built from the host name.
 pub(super) fn external_url(flags: &ServeFlags) -> String {
     if !flags.external_url.is_empty() {
         return link_base(&flags.external_url);
@@ -227,8 +244,8 @@ pub(super) fn external_url(flags: &ServeFlags) -> String {
     format!("http://{}:{port}", host.trim())
 }
 
-/// The start of links for a value of `--web.external-url`. Prometheus accepts one without a scheme, but Alertmanagers reject the
-/// alerts that link to it.
+/// Returns the base URL of links for a value of `--web.external-url`, adding a missing scheme.
+/// Prometheus accepts a value without a scheme, but Alertmanagers reject alerts that link to it.
 fn link_base(flag: &str) -> String {
     let url = flag.trim_matches(['"', '\'', ' ']).trim_end_matches('/');
     if url.is_empty() || url.starts_with('/') || url.contains("://") {

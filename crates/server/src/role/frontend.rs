@@ -9,7 +9,7 @@ use model::seam::{Clock, SystemClock};
 use prometheus_client::registry::Registry;
 use query::{Frontend, LocalCluster, Regions, Tenancy};
 
-use super::node::{Signals, path_of, query_config, settings};
+use super::node::{Signals, api_settings, query_config, url_path};
 use super::standalone::{self, Components, Mode};
 use super::start;
 use super::storeless::NoStore;
@@ -28,37 +28,40 @@ impl Mode for StandaloneFrontend {
         loaded: &mut LoadedConfig,
         reload_web: impl FnOnce() -> Result<(), String> + Send,
     ) -> Result<(), String> {
-        config::check_frontend(loaded)?;
+        config::check_frontend_config(loaded)?;
         reload_web()?;
         let log = loaded.global.query_log.as_deref();
         self.frontend.set_query_log(log).map_err(|error| format!("global.query_log_file: {error}"))?;
         self.frontend.set_subquery_step(loaded.global.evaluation_interval);
         self.frontend.set_limits(&loaded.isobar.limits);
-        self.regions.apply(&loaded.isobar.regions);
+        self.regions.apply_config(&loaded.isobar.regions);
         Ok(())
     }
 }
 
-/// Runs the frontend until it is told to stop.
+/// Runs the frontend until it receives a request to stop.
 pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let opened = start::open(&mut flags)?;
-    config::check_frontend(&opened.loaded).map_err(anyhow::Error::msg)?;
-    let settings = settings(&flags, &path_of(&flags.external_url), &opened.loaded)?;
+    let opened = start::bind_and_load(&mut flags)?;
+    config::check_frontend_config(&opened.loaded).map_err(anyhow::Error::msg)?;
+    let settings = api_settings(&flags, &url_path(&flags.external_url), &opened.loaded)?;
+
     let (signals, mut registry, store) =
-        (Signals::heed()?, Registry::default(), || Arc::new(NoStore::Frontend));
+        (Signals::install()?, Registry::default(), || Arc::new(NoStore::Frontend));
     let queries = query::Config { active_file: None, ..query_config(&flags, opened.enabled) };
     let frontend = Frontend::new(store(), queries, Arc::clone(&clock), &mut registry);
     let local = LocalCluster { name: None, id: Arc::new(|| None) };
     let tenancy = Tenancy { is_enabled: settings.tenancy, default: settings.default_tenant.clone() };
     let regions = Regions::new(store(), local, tenancy, frontend.config(), &clock, &mut registry);
-    // It gets no jobs, and so lists no targets of its own.
+
+    // The scraper gets no jobs, so the frontend lists no targets of its own.
     let scraper = Arc::new(scrape::Manager::new(
         scrape::Options::default(),
         store(),
         Arc::clone(&clock),
         &mut Registry::default(),
     ));
+
     let components = Components {
         settings,
         frontend: frontend.clone(),
@@ -66,9 +69,10 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
         sink: store(),
         scraper,
         registry,
-        complete: Arc::default(),
+        final_registry: Arc::default(),
         clock,
     };
+
     standalone::serve(Arc::new(StandaloneFrontend { frontend, regions }), flags, opened, components, signals)
         .await?;
     tracing::info!("stopped");

@@ -26,7 +26,7 @@ mod web;
 use cli::{PROMETHEUS_VERSION, VERSION};
 use config::flags::ServeFlags;
 
-/// Both, as the API shows them.
+/// Returns the Isobar version and the compatible Prometheus version, as the API reports them.
 fn build_info() -> api::BuildInfo {
     api::BuildInfo {
         prometheus_version: PROMETHEUS_VERSION.into(),
@@ -36,47 +36,51 @@ fn build_info() -> api::BuildInfo {
     }
 }
 
-/// What `ISOBAR_SEEDED_BUG` says.
+/// Returns the value of the environment variable `ISOBAR_SEEDED_BUG`.
 #[cfg(feature = "seeded_bugs")]
-fn named_bug() -> Option<String> {
+fn seeded_bug_name() -> Option<String> {
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     std::env::var("ISOBAR_SEEDED_BUG").ok()
 }
 
-/// Whether it names this bug, of rules or alerting.
+/// Returns whether `ISOBAR_SEEDED_BUG` selects the rule or alerting bug called `name`.
 #[cfg(feature = "seeded_bugs")]
-fn has_bug(name: &str) -> bool {
-    named_bug().is_some_and(|named| named == name)
+fn has_seeded_bug(name: &str) -> bool {
+    seeded_bug_name().is_some_and(|selected| selected == name)
 }
 
-/// The bug of storage or replication that it names.
+/// Returns the storage or replication bug that `ISOBAR_SEEDED_BUG` selects.
 #[cfg(feature = "seeded_bugs")]
 fn seeded_bug() -> Option<replication::SeededBug> {
-    let name = named_bug()?;
-    let bug = replication::SeededBug::named(&name);
+    let name = seeded_bug_name()?;
+    let bug = replication::SeededBug::from_name(&name);
     tracing::warn!(%name, ?bug, "this binary contains seeded bugs and is only for validating tests");
     bug
 }
 
-/// Runs a node until it is told to stop (SIGTERM, SIGINT, `/-/quit`). An error is fatal at start.
+/// Runs a node until it receives a request to stop (SIGTERM, SIGINT, `/-/quit`). An error at
+/// startup is fatal.
 pub fn run(flags: ServeFlags) -> anyhow::Result<()> {
-    let roles = roles::Roles::of(&flags).map_err(anyhow::Error::msg)?;
+    let roles = roles::Roles::from_flags(&flags).map_err(anyhow::Error::msg)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("isobar")
-        .on_thread_start(replication::ask_for_short_slices)
+        .on_thread_start(replication::request_short_time_slices)
         .build()?;
+
     let result = if roles.agent {
         runtime.block_on(agent::run(flags)).map(|()| node::ExitReason::Stopped)
-    } else if roles.only_queries() && flags.cluster.join.is_empty() {
+    } else if roles.is_query_only() && flags.cluster.join.is_empty() {
         runtime.block_on(frontend::run(flags)).map(|()| node::ExitReason::Stopped)
     } else {
         runtime.block_on(node::run(flags, roles))
     };
-    // Evaluations that are still on the blocking pool have been told to stop; nobody waits for them any more.
+
+    // Evaluations that are still on the blocking pool have been cancelled, so there is no need to
+    // wait for them.
     runtime.shutdown_background();
     match result? {
         node::ExitReason::Stopped => Ok(()),
-        node::ExitReason::StartsAgain => Err(process::start_again().into()),
+        node::ExitReason::Restart => Err(process::restart_process().into()),
     }
 }

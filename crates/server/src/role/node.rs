@@ -35,9 +35,9 @@ use super::process::ReloadState;
 use super::remote_write::RemoteWriteRole;
 use super::restored::RestoreGuard;
 use super::roles::Roles;
-use super::rules::{Cluster, Rules};
-use super::scraping::Scraping;
-use super::start::{self, OpenedNode};
+use super::rules::{ClusterServices, Rules};
+use super::scraping::ScrapeCoordination;
+use super::start::{self, Startup};
 use super::statefulset::StatefulSet;
 
 mod backups;
@@ -50,19 +50,19 @@ mod statistics;
 mod stop;
 mod usage;
 
-/// The configuration in force, and how another takes its place.
-struct Configuration {
+/// The active configuration, and the components to which a reload applies a new one.
+struct RunningNode {
     flags: ServeFlags,
     roles: Roles,
     current: ArcSwap<LoadedConfig>,
     /// Held while a configuration is applied.
-    applying: tokio::sync::Mutex<()>,
-    agreement: Arc<ConfigComparison>,
+    apply_lock: tokio::sync::Mutex<()>,
+    config_comparison: Arc<ConfigComparison>,
     readiness: Arc<Readiness>,
     scraper: Arc<scrape::Manager>,
-    scraping: Arc<Scraping>,
+    scraping: Arc<ScrapeCoordination>,
     rules: Arc<Rules>,
-    sending: Arc<RemoteWriteRole>,
+    remote_write: Arc<RemoteWriteRole>,
     ingest: Arc<Ingest>,
     limiter: Arc<Limiter>,
     statistics: Arc<statistics::CardinalityStatistics>,
@@ -72,42 +72,45 @@ struct Configuration {
     statefulset: Option<StatefulSet>,
     backups: backups::BackupMetrics,
     replication: Arc<Replication>,
-    restored: Arc<RestoreGuard>,
-    state: Arc<ReloadState>,
+    restore_guard: Arc<RestoreGuard>,
+    reload_state: Arc<ReloadState>,
     notifications: Arc<Notifications>,
     web: WebSource,
     clock: Arc<dyn Clock>,
-    /// What the file was when it was read first, where changes of it are followed.
-    first_seen: Option<u64>,
+    /// The fingerprint of the configuration file when it was first read, if auto-reload is enabled.
+    initial_fingerprint: Option<u64>,
 }
 
-/// Shown at the top of pages while the last load of the configuration had failed; upstream's text.
+/// The web UI banner that is shown while the last reload has failed. The text is that of
+/// Prometheus.
 pub(super) const RELOAD_FAILED: &str = "Configuration reload has failed.";
 
-/// Shown at the top of pages while the node stops.
+/// The web UI banner that is shown while the node is stopping.
 pub(super) const STOPPING: &str = "Isobar is shutting down and gracefully stopping all operations.";
 
-/// How a node ended in order.
+/// The reason for a clean shutdown of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExitReason {
-    /// It was told to.
+    /// The node received a request to stop.
     Stopped,
-    /// It is to start again at once.
-    StartsAgain,
+    /// The node must restart immediately.
+    Restart,
 }
 
-/// Runs the node until it is told to stop, or has to start again.
+/// Runs the node until it receives a request to stop, or must restart.
 pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReason> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let start_ms = clock.now_ms();
-    // First: the Prometheus that owns the directory may still hold the port, and a stateless node would open a subdirectory.
+    // Check this first: the Prometheus that owns the directory may still hold the port, and a
+    // stateless node would open a subdirectory.
     replication::data_dir::reject_prometheus_dir(&flags.data_dir)?;
-    let OpenedNode { enabled, web, listeners, first_seen, mut loaded } = start::open(&mut flags)?;
-    let external_path = path_of(&flags.external_url);
-    let typed = enabled.engine.type_and_unit_labels;
+    let Startup { enabled, web, listeners, initial_fingerprint, mut loaded } =
+        start::bind_and_load(&mut flags)?;
+    let external_path = url_path(&flags.external_url);
+    let type_and_unit_labels = enabled.engine.type_and_unit_labels;
     let delta_mode = enabled.delta_mode(false).map_err(anyhow::Error::msg)?;
     let settings =
-        Settings { type_and_unit_labels: typed, delta_mode, ..settings(&flags, &external_path, &loaded)? };
+        Settings { type_and_unit_labels, delta_mode, ..api_settings(&flags, &external_path, &loaded)? };
     flags.tenancy = settings.tenancy;
 
     let mut registry = Registry::default();
@@ -116,203 +119,227 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         "--cluster.statefulset needs the role `store`"
     );
     let statefulset = StatefulSet::open(&mut flags.cluster, &mut registry).await?;
-    let peering = super::peering::bind(&flags).await?;
+    let peering = super::peering::bind_peer_port(&flags).await?;
     let config = replication_config(&flags, roles, &loaded, &settings.default_tenant)?;
-    // Who asks for a stop from here on gets a clean one.
-    let signals = Signals::heed()?;
+
+    // From here on, a stop signal leads to a clean shutdown.
+    let signals = Signals::install()?;
     let replication = Replication::open(config, peering, Arc::clone(&clock), &mut registry).await?;
+
     let queries = query_config(&flags, enabled);
-    tokio::spawn(queries.memory.clone().watch());
+    tokio::spawn(queries.memory.clone().watch_memory_pressure());
     let query_memory = queries.memory.clone();
     let limiter = Limiter::start(
         &replication,
         Arc::clone(&loaded.isobar.limits),
-        flags.sizes.resolve().memory_limit,
-        move || query_memory.footprint(),
+        flags.sizes.resolve_sizes().memory_limit,
+        move || query_memory.resident_bytes_estimate(),
         &mut registry,
     );
+
     let writer: Arc<dyn ShardWriter> = Arc::clone(&replication) as _;
     let reader: Arc<dyn ShardReader> = Arc::clone(&replication) as _;
     let limits = ingest::Limits {
-        cache_bytes: flags.sizes.resolve().series_cache as usize,
+        cache_bytes: flags.sizes.resolve_sizes().series_cache as usize,
         ..ingest::Limits::default()
     };
     let ingest = Ingest::new(writer, replication.shard_map(), limits, Arc::clone(&clock), &mut registry);
     let ingest = Arc::new(ingest);
     ingest.set_max_connections(flags.max_connections);
-    // Before the first write, which would otherwise be stored with its replica label.
+    // Apply the HA settings before the first write, which would otherwise be stored with its
+    // replica label.
     ingest.set_ha(&loaded.isobar.ha);
     ingest.set_tenant_limits(&loaded.isobar.limits);
-    let (begins, ages_are_known) = tokio::sync::oneshot::channel();
-    tokio::spawn(retention::follow(
+
+    let (horizon_known_sender, horizon_known) = tokio::sync::oneshot::channel();
+    tokio::spawn(retention::update_ingest_limits(
         Arc::clone(&replication),
         Arc::clone(&ingest),
         Arc::clone(&clock),
-        begins,
+        horizon_known_sender,
     ));
-    let restored = RestoreGuard::new(&replication, &settings, &mut registry);
-    restored.restrict(&mut loaded);
+
+    let restore_guard = RestoreGuard::new(&replication, &settings, &mut registry);
+    restore_guard.restrict_config(&mut loaded);
     let queue = (flags.data_dir.join("remote-write"), Some(&replication));
-    let sending = Arc::new(RemoteWriteRole::new(&flags, queue, &clock, &mut registry));
-    // Not later: what comes before the configuration is in force is to be sent on too.
-    let receivers = sending.prepare(&loaded.remote_write).or_else(|error| {
-        loaded = start::fall_back(&flags, &web, error)?;
-        restored.restrict(&mut loaded);
-        sending.prepare(&loaded.remote_write).map_err(anyhow::Error::msg)
+    let remote_write = Arc::new(RemoteWriteRole::new(&flags, queue, &clock, &mut registry));
+    // Set up remote write now, so that samples that arrive before the configuration is applied are
+    // forwarded too.
+    let endpoints = remote_write.prepare(&loaded.remote_write).or_else(|error| {
+        loaded = start::load_last_good_config(&flags, &web, error)?;
+        restore_guard.restrict_config(&mut loaded);
+        remote_write.prepare(&loaded.remote_write).map_err(anyhow::Error::msg)
     })?;
-    sending.apply(receivers).await.map_err(anyhow::Error::msg)?;
-    let sink = sending.tap(Some(Arc::clone(&ingest) as _), settings.default_tenant.clone());
+    remote_write.apply(endpoints).await.map_err(anyhow::Error::msg)?;
+    let sink = remote_write.forwarding_sink(Some(Arc::clone(&ingest) as _), settings.default_tenant.clone());
+
     let frontend = Frontend::new(reader, queries, Arc::clone(&clock), &mut registry);
     frontend.set_limits(&loaded.isobar.limits);
-    replication.answer_fragments(Arc::new(query::Leaf::new(frontend.clone())));
-    // The registry is complete only when everything is built; no scrape begins before.
-    let complete: Arc<OnceLock<Arc<Registry>>> = Arc::default();
+    replication.set_fragment_runner(Arc::new(query::Leaf::new(frontend.clone())));
+
+    // The registry is complete only when all components are built. No scrape starts before that.
+    let final_registry: Arc<OnceLock<Arc<Registry>>> = Arc::default();
     let options = scrape::Options {
-        own: Some(own_metrics(&complete)),
-        forward: Some(sending.forwarder()),
+        own_metrics: Some(self_scrape_metrics(&final_registry)),
+        forward: Some(remote_write.forward_only_sink()),
         tenant: settings.default_tenant.clone(),
-        offset_seed: scrape::Options::seed_of(&replication.node().to_string()),
-        external_url: external_url(&flags),
-        type_and_unit_labels: typed,
+        offset_seed: scrape::Options::seed_from_node_name(&replication.node_id().to_string()),
+        external_url: scrape_external_url(&flags),
+        type_and_unit_labels,
         ..scrape::Options::default()
     };
-    let scrape_sink = restored.observe(Arc::clone(&ingest) as _);
+    let scrape_sink = restore_guard.wrap_sink(Arc::clone(&ingest) as _);
     let scraper = Arc::new(scrape::Manager::new(options, scrape_sink, Arc::clone(&clock), &mut registry));
-    let scraping = Scraping::new(&replication);
-    scraper.share(Arc::clone(&scraping) as _);
+    let scraping = ScrapeCoordination::new(&replication);
+    scraper.enable_sharding(Arc::clone(&scraping) as _);
+
     let (readiness, notifications): (Arc<Readiness>, Arc<Notifications>) = Default::default();
-    let shown = (Arc::clone(&readiness), Arc::clone(&notifications));
-    let agreement = ConfigComparison::new(&replication, &flags, roles, &settings, shown, &mut registry);
-    let regions = regions(&replication, frontend.config(), &settings, &clock, &mut registry);
-    let cluster = Cluster {
+    let status_outputs = (Arc::clone(&readiness), Arc::clone(&notifications));
+    let config_comparison =
+        ConfigComparison::new(&replication, &flags, roles, &settings, status_outputs, &mut registry);
+    let regions = build_regions(&replication, frontend.config(), &settings, &clock, &mut registry);
+    let cluster = ClusterServices {
         federation: regions.reader(),
-        duties: replication.duties(),
+        coordinator: replication.coordinator(),
         clock: replication.agreed_clock(),
         availability: Availability::start(&replication, Arc::clone(&notifications)),
-        restored: Arc::clone(&restored),
-        may_alert: agreement.may_alert(),
-        suspended: agreement.suspended(),
-        rules_unassigned: agreement.rules_unassigned(),
+        restore_guard: Arc::clone(&restore_guard),
+        may_alert: config_comparison.may_alert(),
+        suspended: config_comparison.suspended(),
+        rules_unassigned: config_comparison.rules_unassigned(),
     };
+
     let tenant = settings.default_tenant.clone();
     let rule_sink = rule_sink::RuleSink { inner: Arc::clone(&sink), replication: Arc::clone(&replication) };
     let rules = Rules::new(&flags, roles, &frontend, Arc::new(rule_sink), cluster, tenant, &mut registry);
     let rules = Arc::new(rules.map_err(anyhow::Error::msg)?);
 
-    let configuration = Arc::new(Configuration {
+    let node = Arc::new(RunningNode {
         flags: flags.clone(),
         roles,
         current: ArcSwap::from_pointee(loaded),
-        applying: tokio::sync::Mutex::default(),
+        apply_lock: tokio::sync::Mutex::default(),
         ingest: Arc::clone(&ingest),
         statistics: statistics::CardinalityStatistics::start(&replication, &frontend, &limiter),
         limiter,
-        agreement,
+        config_comparison,
         readiness,
         scraper: Arc::clone(&scraper),
         scraping,
         rules: Arc::clone(&rules),
-        sending: Arc::clone(&sending),
+        remote_write: Arc::clone(&remote_write),
         frontend: frontend.clone(),
         operator: Operator::new(&::operator::Kind::ALL, &scraper, frontend.config().parser, &mut registry),
         regions,
         statefulset,
         backups: backups::BackupMetrics::new(&mut registry),
         replication: Arc::clone(&replication),
-        restored,
-        state: Arc::default(),
+        restore_guard,
+        reload_state: Arc::default(),
         notifications,
         web: Arc::clone(&web),
         clock: Arc::clone(&clock),
-        first_seen,
+        initial_fingerprint,
     });
 
-    let parts = interface::InterfaceParts::new(&configuration, registry, sink, settings, start_ms);
-    // Set once, here.
-    let _ = complete.set(Arc::clone(&parts.registry));
-    Box::pin(serve(&configuration, parts, listeners, signals, ages_are_known)).await
+    let parts = interface::ApiComponents::new(&node, registry, sink, settings, start_ms);
+    // This cannot fail: the cell is set only here.
+    let _ = final_registry.set(Arc::clone(&parts.registry));
+    Box::pin(serve(&node, parts, listeners, signals, horizon_known)).await
 }
 
-/// Answers HTTP, becomes ready once the node has caught up, and stops everything when it is time.
+/// Serves HTTP, becomes ready once the node has caught up, and shuts everything down when the node
+/// must stop or restart.
 async fn serve(
-    configuration: &Arc<Configuration>,
-    parts: interface::InterfaceParts,
+    node: &Arc<RunningNode>,
+    parts: interface::ApiComponents,
     listeners: Vec<tokio::net::TcpListener>,
     signals: Signals,
-    ages_are_known: tokio::sync::oneshot::Receiver<()>,
+    horizon_known: tokio::sync::oneshot::Receiver<()>,
 ) -> Result<ExitReason> {
-    let Configuration { flags, web, rules, replication, .. } = &**configuration;
+    let RunningNode { flags, web, rules, replication, .. } = &**node;
     let (metrics, readiness, stop) =
         (parts.metrics.clone(), Arc::clone(&parts.readiness), parts.stop.clone());
-    let state = interface::state(configuration, parts);
-    rules.answer(api::ForwardedRequestHandler::new(state.clone()));
+    let state = interface::build_api_state(node, parts);
+    rules.register_forward_handler(api::ForwardedRequestHandler::new(state.clone()));
+
     let drained = CancellationToken::new();
-    let server = start::serve(listeners, state, metrics, flags, web, &drained);
-    let first = flags.listen.first().map_or(String::new(), SocketAddr::to_string);
-    tracing::info!(address = %first, "serving HTTP; not ready yet");
-    // Not later: a node of several waits for the others, and who starts it must not.
-    super::notify::tell("READY=1");
+    let server = start::spawn_http_server(listeners, state, metrics, flags, web, &drained);
+    let first_address = flags.listen.first().map_or(String::new(), SocketAddr::to_string);
+    tracing::info!(address = %first_address, "serving HTTP; not ready yet");
+    // Notify systemd before the node is ready: a cluster node waits for its peers, and the command
+    // that starts it must not.
+    super::notify::send_state("READY=1");
+
     let started = async {
         tokio::select! {
             () = wait_until_caught_up(replication) => {}
-            never = rules.while_starting(&configuration.current, &configuration.scraper) => match never {},
+            never = rules.enable_quorum_alert_on_slow_start(&node.current, &node.scraper) => match never {},
         }
-        configuration.agreement.begin().await;
-        configuration.apply_at_startup().await?;
-        if tokio::time::timeout(retention::PATIENCE, ages_are_known).await.is_err() {
+        node.config_comparison.publish_at_startup().await;
+        node.apply_at_startup().await?;
+        if tokio::time::timeout(retention::HORIZON_TIMEOUT, horizon_known).await.is_err() {
             tracing::warn!(
                 "too few members report their time; samples of any age are accepted until they do"
             );
         }
-        retention::log(&retention::asked(flags, &configuration.current.load()), replication);
+
+        retention::log_policy(&retention::requested_settings(flags, &node.current.load()), replication);
         readiness.set(ReadyState::Ready);
-        let shown = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
-        tracing::info!(address = %first, all = %shown, "ready to serve");
+        let addresses = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
+        tracing::info!(address = %first_address, all = %addresses, "ready to serve");
         anyhow::Ok(())
     };
-    let resized = OptionFuture::from(configuration.statefulset.as_ref().map(|set| set.follow(replication)));
+
+    let resized =
+        OptionFuture::from(node.statefulset.as_ref().map(|set| set.reconcile_periodically(replication)));
     let outcome = tokio::select! {
-        Some(()) = resized => Ok(ExitReason::StartsAgain),
-        stopped = wait_for_stop(signals, configuration, &stop) => stopped.map(|()| ExitReason::Stopped),
-        reason = replication.starts_again() => {
+        Some(()) = resized => Ok(ExitReason::Restart),
+        stopped = wait_for_stop(signals, node, &stop) => stopped.map(|()| ExitReason::Stopped),
+        reason = replication.wait_for_restart_request() => {
             tracing::error!(%reason, "the database is corrupt, and other nodes have all its data; restarting this node without it");
-            Ok(ExitReason::StartsAgain)
+            Ok(ExitReason::Restart)
         }
-        reason = replication.forgotten() => Err(anyhow::Error::msg(reason)),
-        failed = async { match started.await { Ok(()) => match tokio::join!(configuration.follow_changes(), Box::pin(configuration.run_backups())).0 {}, Err(error) => error } } => Err(failed),
+        reason = replication.wait_until_removed() => Err(anyhow::Error::msg(reason)),
+        failed = async { match started.await { Ok(()) => match tokio::join!(node.run_background_tasks(), Box::pin(node.run_backups())).0 {}, Err(error) => error } } => Err(failed),
     };
+
     readiness.set(ReadyState::Stopping);
     rules.stop_quorum_alert();
-    let again = matches!(outcome, Ok(ExitReason::StartsAgain));
-    match configuration.shut_down(server, &drained, again).await {
-        // What is damaged cannot be flushed, and is not needed.
-        Err(error) if again => tracing::warn!(error = %format!("{error:#}"), "shutdown was not clean"),
-        ended => ended?,
+    let will_restart = matches!(outcome, Ok(ExitReason::Restart));
+    match node.shut_down(server, &drained, will_restart).await {
+        // A corrupt database cannot be flushed, and its data is not needed.
+        Err(error) if will_restart => tracing::warn!(error = %format!("{error:#}"), "shutdown was not clean"),
+        result => result?,
     }
     outcome
 }
 
-/// Returns when this node belongs to a cluster and every group of it takes reads and writes, or cannot start at all; says
-/// how far that is. What cannot start is named in the log and in each request that needs it; the other groups serve.
+/// Waits, logging the progress, until this node belongs to a cluster and each of its groups either
+/// accepts reads and writes or has failed to start. A failed group is named in the log and in each
+/// request that needs it; the other groups keep serving.
 async fn wait_until_caught_up(replication: &Replication) {
     while !replication.wait_caught_up(Duration::from_secs(2)).await {
-        let progress = replication.progress();
+        let progress = replication.startup_progress();
         if progress.waits_for.is_empty() && progress.ready + progress.failed.len() >= progress.groups {
             for (group, reason) in &progress.failed {
                 tracing::error!(%group, %reason, "failed to start a Raft group; its data is not served");
             }
             return;
         }
+
         let (ready, groups, left) = (progress.ready, progress.groups, progress.entries_left);
         tracing::info!(ready, groups, entries_left = left, waits_for = %progress.waits_for, "not caught up yet");
         if !progress.failed.is_empty() {
-            // With a failed group the wait above returns at once.
+            // With a failed group, `wait_caught_up` returns immediately, so sleep to avoid a busy
+            // loop.
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
 }
 
-/// The signals that the node heeds; from [`Signals::heed`] on they end nothing by themselves.
+/// The signals that the node handles. After [`Signals::install`] they no longer terminate the
+/// process by themselves.
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -320,7 +347,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    pub(super) fn heed() -> Result<Self> {
+    pub(super) fn install() -> Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -328,9 +355,9 @@ impl Signals {
         })
     }
 
-    /// Waits for the next of them, or for `stop`. True for SIGHUP: the configuration is to be loaded again; else the process is
-    /// to stop.
-    pub(super) async fn wants_reload(&mut self, stop: &CancellationToken) -> bool {
+    /// Waits for the next signal or for `stop`. Returns `true` for SIGHUP, which requests a reload,
+    /// and `false` if the process must stop.
+    pub(super) async fn wait_for_reload_or_stop(&mut self, stop: &CancellationToken) -> bool {
         tokio::select! {
             _ = self.terminate.recv() => false,
             _ = self.interrupt.recv() => false,
@@ -340,54 +367,59 @@ impl Signals {
     }
 }
 
-/// Returns when SIGTERM, SIGINT or `/-/quit` asks to stop; SIGHUP reloads meanwhile.
+/// Returns when SIGTERM, SIGINT or `/-/quit` requests a stop. Reloads on SIGHUP in the meantime.
 async fn wait_for_stop(
     mut signals: Signals,
-    configuration: &Arc<Configuration>,
+    node: &Arc<RunningNode>,
     stop: &CancellationToken,
 ) -> Result<()> {
-    let wanted = tokio::sync::Notify::new();
-    // Apart, since a reload may wait for a quorum: the node must hear SIGTERM meanwhile.
+    let reload_requested = tokio::sync::Notify::new();
+    // Reloads run in a separate future: one may wait for a quorum, and the node must still react to
+    // SIGTERM.
     let reloads = async {
         loop {
-            wanted.notified().await;
-            // The outcome is logged and counted by reload itself.
-            let _ = configuration.reload().await;
+            reload_requested.notified().await;
+            // `reload` logs and counts its own outcome.
+            let _ = node.reload().await;
         }
     };
+
     let stopped = async {
-        while signals.wants_reload(stop).await {
-            wanted.notify_one();
+        while signals.wait_for_reload_or_stop(stop).await {
+            reload_requested.notify_one();
         }
-        if let Some(set) = &configuration.statefulset {
-            set.wait_until_safe_to_stop(&configuration.replication).await;
+        if let Some(set) = &node.statefulset {
+            set.wait_until_safe_to_stop(&node.replication).await;
         }
     };
+
     tokio::select! {
         () = stopped => Ok(()),
         never = reloads => never,
     }
 }
 
-/// The regions that this node queries: only its own cluster, until a configuration names others.
-fn regions(
-    own: &Arc<Replication>,
+/// Builds the set of regions that this node queries. It contains only the local cluster until a
+/// configuration names others.
+fn build_regions(
+    local_cluster: &Arc<Replication>,
     queries: &query::Config,
     settings: &Settings,
     clock: &Arc<dyn Clock>,
     registry: &mut Registry,
 ) -> query::Regions {
-    let replication = Arc::downgrade(own);
+    let replication = Arc::downgrade(local_cluster);
     let id = Arc::new(move || match replication.upgrade()?.identity().standing {
         MembershipState::Member { cluster_id, .. } => Some(cluster_id),
-        MembershipState::Empty | MembershipState::Forming(_) => None,
+        MembershipState::Empty | MembershipState::Bootstrapping(_) => None,
     });
     let local = query::LocalCluster { name: settings.region.clone(), id };
     let tenancy = query::Tenancy { is_enabled: settings.tenancy, default: settings.default_tenant.clone() };
-    query::Regions::new(Arc::clone(own) as _, local, tenancy, queries, clock, registry)
+    query::Regions::new(Arc::clone(local_cluster) as _, local, tenancy, queries, clock, registry)
 }
 
-/// `global.external_labels` as a set of labels. None where the node answers for several regions: their series are not of this cluster.
+/// Returns `global.external_labels` as a label set. The set is empty if the node queries several
+/// regions, whose series do not belong to this cluster.
 pub(super) fn external_labels(loaded: &LoadedConfig) -> Labels {
     if !loaded.isobar.regions.is_empty() {
         return Labels::empty();
@@ -395,7 +427,11 @@ pub(super) fn external_labels(loaded: &LoadedConfig) -> Labels {
     Labels::from_pairs(loaded.global.external_labels.iter()).unwrap_or_default()
 }
 
-pub(super) fn settings(flags: &ServeFlags, external_path: &str, loaded: &LoadedConfig) -> Result<Settings> {
+pub(super) fn api_settings(
+    flags: &ServeFlags,
+    external_path: &str,
+    loaded: &LoadedConfig,
+) -> Result<Settings> {
     let tenancy = flags.tenancy || loaded.isobar.tenancy_enabled == Some(true);
     let default_tenant = loaded.isobar.default_tenant.clone().filter(|_| tenancy);
     let cors_origin = match flags.cors_origin.as_str() {
@@ -403,8 +439,9 @@ pub(super) fn settings(flags: &ServeFlags, external_path: &str, loaded: &LoadedC
         pattern => Some(Regex::anchored(pattern).map_err(|e| anyhow::anyhow!("--web.cors.origin: {e}"))?),
     };
     let prefix = flags.route_prefix.as_deref().unwrap_or(external_path);
+
     Ok(Settings {
-        route_prefix: normal_path(prefix),
+        route_prefix: normalize_path(prefix),
         external_path: external_path.to_owned(),
         region: flags.region.clone().or_else(|| loaded.isobar.region.clone()).filter(|name| !name.is_empty()),
         cors_origin,
@@ -412,7 +449,7 @@ pub(super) fn settings(flags: &ServeFlags, external_path: &str, loaded: &LoadedC
         admin: flags.enable_admin_api,
         tenancy,
         default_tenant: default_tenant.unwrap_or_else(TenantId::anonymous),
-        // Percent-encoding triples a query at most.
+        // Percent-encoding at most triples the length of a query.
         max_form_bytes: Settings::default()
             .max_form_bytes
             .max(usize::try_from(flags.query_length.0)?.saturating_mul(4)),
@@ -424,39 +461,41 @@ pub(super) fn settings(flags: &ServeFlags, external_path: &str, loaded: &LoadedC
     })
 }
 
-/// This node's metrics for its own scrapes.
-pub(super) fn own_metrics(registry: &Arc<OnceLock<Arc<Registry>>>) -> scrape::OwnMetrics {
+/// Returns the source of this node's metrics for self-scrapes.
+pub(super) fn self_scrape_metrics(registry: &Arc<OnceLock<Arc<Registry>>>) -> scrape::OwnMetrics {
     let registry = Arc::clone(registry);
     scrape::OwnMetrics::new(move |accept| {
         let registry = registry.get().ok_or("the node is starting")?;
-        let (media, text) =
-            api::own_metrics(registry, accept).map_err(|e| format!("error writing metrics: {e}"))?;
-        Ok(scrape::SelfScrapeResponse { content_type: media.into(), body: text.into_bytes() })
+        let (content_type, text) =
+            api::encode_own_metrics(registry, accept).map_err(|e| format!("error writing metrics: {e}"))?;
+        Ok(scrape::SelfScrapeResponse { content_type: content_type.into(), body: text.into_bytes() })
     })
 }
 
-/// How the node is reached from outside, for links on the targets page: `--web.external-url`, or nothing.
-pub(super) fn external_url(flags: &ServeFlags) -> Option<scrape::ExternalUrl> {
+/// Returns `--web.external-url` in the form needed for links on the targets page, or `None` if it
+/// is unset or has no scheme.
+pub(super) fn scrape_external_url(flags: &ServeFlags) -> Option<scrape::ExternalUrl> {
     let (scheme, rest) = flags.external_url.split_once("://")?;
     let host = rest.split('/').next().unwrap_or(rest).to_owned();
     let own_port = flags.listen.first().map_or(9090, SocketAddr::port);
     Some(scrape::ExternalUrl { scheme: scheme.to_owned(), host, own_port })
 }
 
-/// The path of a URL in the form of [`normal_path`].
-pub(super) fn path_of(url: &str) -> String {
+/// Returns the path of a URL, normalized by [`normalize_path`].
+pub(super) fn url_path(url: &str) -> String {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    rest.find('/').map_or(String::new(), |at| normal_path(&rest[at..]))
+    rest.find('/').map_or(String::new(), |at| normalize_path(&rest[at..]))
 }
 
-/// A path with a leading and without a trailing slash; empty for the root.
-fn normal_path(path: &str) -> String {
+/// Returns `path` with a leading and without a trailing slash. The root becomes an empty string.
+fn normalize_path(path: &str) -> String {
     let path = path.trim_matches('/');
     if path.is_empty() { String::new() } else { format!("/{path}") }
 }
 
-/// Where a node that stores nothing has what it knows of its cluster: in its data folder, and made anew at every start.
-const STORELESS: &str = "storeless";
+/// The subdirectory of the data directory in which a stateless node keeps its cluster state. It is
+/// recreated at every start.
+const STATELESS_DIR: &str = "storeless";
 
 fn replication_config(
     flags: &ServeFlags,
@@ -473,10 +512,11 @@ fn replication_config(
             dir.display()
         );
     }
-    let sizes = flags.sizes.resolve();
+
+    let sizes = flags.sizes.resolve_sizes();
     let mut config = replication::ReplicationConfig {
-        data_dir: if roles.store { dir.clone() } else { dir.join(STORELESS) },
-        stores: roles.store,
+        data_dir: if roles.store { dir.clone() } else { dir.join(STATELESS_DIR) },
+        is_storage_node: roles.store,
         cluster_name: flags.cluster.name.clone(),
         node_name: flags.cluster.node_name.clone().unwrap_or_default(),
         owns_name: flags.cluster.statefulset.is_some(),
@@ -489,8 +529,8 @@ fn replication_config(
         round_trip: Duration::from_millis(flags.cluster.round_trip.0.unsigned_abs()),
         scrub_every: Duration::from_millis(flags.scrub_interval.0.unsigned_abs()),
         repair_after: Duration::from_millis(flags.cluster.repair_after.0.unsigned_abs()),
-        settings: retention::asked(flags, loaded),
-        retention_rules: retention::rules(loaded, default_tenant),
+        settings: retention::requested_settings(flags, loaded),
+        retention_rules: retention::rules_with_slo_minimum(loaded, default_tenant),
         format: flags.storage_format,
         flush_bytes: sizes.flush,
         log_bytes: sizes.wal,
@@ -498,6 +538,7 @@ fn replication_config(
         apply_threads: sizes.apply_threads,
         ..replication::ReplicationConfig::default()
     };
+
     config.store.max_exemplars = loaded.storage.max_exemplars;
     config.store.out_of_order_window_ms = loaded.storage.out_of_order_window_ms;
     config.store.lookback_ms = flags.lookback.0;
@@ -512,7 +553,7 @@ fn replication_config(
 }
 
 pub(super) fn query_config(flags: &ServeFlags, enabled: features::EnabledFeatures) -> query::Config {
-    let sizes = flags.sizes.resolve();
+    let sizes = flags.sizes.resolve_sizes();
     query::Config {
         memory: query::QueryMemory::new(sizes.query_budget, sizes.memory, super::process::purge_unused_pages),
         timeout: Duration::from_millis(flags.query_timeout.0.unsigned_abs()),
@@ -533,7 +574,7 @@ pub(super) fn query_config(flags: &ServeFlags, enabled: features::EnabledFeature
     }
 }
 
-/// What stays the same for as long as the process runs.
+/// Returns the runtime information that is constant for the lifetime of the process.
 pub(super) fn process_info(start_ms: i64) -> RuntimeInfo {
     RuntimeInfo {
         start_ms,
@@ -544,11 +585,12 @@ pub(super) fn process_info(start_ms: i64) -> RuntimeInfo {
     }
 }
 
-/// The flags as `/api/v1/status/flags` shows them.
+/// Returns the flags as `/api/v1/status/flags` reports them.
 pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
     let duration = |millis: Millis| model::time::format_duration(millis.0);
     let listen = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
     let config = flags.config_file.as_ref().map_or(String::new(), |f| f.display().to_string());
+
     [
         ("config.file", config),
         ("config.auto-reload", flags.auto_reload.to_string()),
@@ -595,8 +637,8 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
         ("log.format", flags.log_format.clone()),
     ]
     .into_iter()
-    .chain(flags.cluster.values())
-    .chain(flags.sizes.resolve().values())
+    .chain(flags.cluster.flag_values())
+    .chain(flags.sizes.resolve_sizes().flag_values())
     .map(|(name, value)| (name.to_owned(), value))
     .collect()
 }
@@ -607,10 +649,10 @@ mod tests {
 
     #[test]
     fn paths_of_urls_have_a_leading_and_no_trailing_slash() {
-        assert_eq!(path_of("http://host:9090/prom/"), "/prom");
-        assert_eq!(path_of("http://host:9090"), "");
-        assert_eq!(path_of(""), "");
-        assert_eq!(normal_path("a/b"), "/a/b");
-        assert_eq!(normal_path("/"), "");
+        assert_eq!(url_path("http://host:9090/prom/"), "/prom");
+        assert_eq!(url_path("http://host:9090"), "");
+        assert_eq!(url_path(""), "");
+        assert_eq!(normalize_path("a/b"), "/a/b");
+        assert_eq!(normalize_path("/"), "");
     }
 }

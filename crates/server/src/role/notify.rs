@@ -5,16 +5,16 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Tells the service manager a `state`, such as `READY=1`, where one listens.
-pub(super) fn tell(state: &str) {
+/// Sends `state`, such as `READY=1`, to the service manager if there is one.
+pub(super) fn send_state(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
-    if let Err(error) = send(socket.as_bytes(), state) {
+    if let Err(error) = send_to_socket(socket.as_bytes(), state) {
         tracing::warn!(%error, %state, "failed to notify the service manager");
     }
 }
 
-fn send(socket: &[u8], state: &str) -> io::Result<()> {
-    // A name that begins with @ is no file.
+fn send_to_socket(socket: &[u8], state: &str) -> io::Result<()> {
+    // A leading @ denotes an abstract socket instead of a file.
     let address = match socket.strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(std::ffi::OsStr::from_bytes(socket))?,
@@ -27,20 +27,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_and_a_name_without_one_are_told() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("notify");
+    fn notifies_path_and_abstract_sockets() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify");
         let name = format!("isobar-test-{}", std::process::id());
-        let file = UnixDatagram::bind(&path).unwrap();
-        let abstracted = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
-        for (socket, listener) in
-            [(path.as_os_str().as_bytes().to_vec(), file), (format!("@{name}").into_bytes(), abstracted)]
-        {
-            send(&socket, "READY=1").unwrap();
-            let mut got = [0; 16];
-            let length = listener.recv(&mut got).unwrap();
-            assert_eq!(&got[..length], b"READY=1");
+        let path_listener = UnixDatagram::bind(&path).unwrap();
+        let abstract_listener =
+            UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+
+        for (socket, listener) in [
+            (path.as_os_str().as_bytes().to_vec(), path_listener),
+            (format!("@{name}").into_bytes(), abstract_listener),
+        ] {
+            send_to_socket(&socket, "READY=1").unwrap();
+            let mut buffer = [0; 16];
+            let length = listener.recv(&mut buffer).unwrap();
+            assert_eq!(&buffer[..length], b"READY=1");
         }
-        assert!(send(b"/nowhere/notify", "READY=1").is_err());
+
+        assert!(send_to_socket(b"/nowhere/notify", "READY=1").is_err());
     }
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use config::{LoadedConfig, OperatorConfig};
-use discovery::kubernetes::{Custom, CustomKind, Watch};
-use operator::{ConvertedObject, Kind, Object, SecretRef, Secrets, Store};
+use discovery::kubernetes::{CustomKind, CustomObject, Watch};
+use operator::{ConvertedObject, Kind, Object, SecretKind, SecretRef, Secrets};
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
@@ -20,75 +20,79 @@ use tokio::sync::watch;
 
 use events::{ObjectRef, Rejections};
 
-/// Kinds that make scrape jobs: all that matters to who has no rules.
-pub(super) const JOBS: [Kind; 4] = [Kind::ServiceMonitor, Kind::PodMonitor, Kind::Probe, Kind::ScrapeConfig];
+/// The object kinds that produce scrape jobs. A process that evaluates no rules needs only these.
+pub(super) const SCRAPE_KINDS: [Kind; 4] =
+    [Kind::ServiceMonitor, Kind::PodMonitor, Kind::Probe, Kind::ScrapeConfig];
 
-/// Secrets change without a word, and kinds may be installed later: so often both are looked at.
-const REFRESH: Duration = Duration::from_secs(60);
-/// Before a cluster that does not answer is asked again.
-const RETRY: Duration = Duration::from_secs(10);
-/// Changes are collected for so long.
-const SETTLE: Duration = Duration::from_millis(500);
+/// How often secrets and the installed kinds are polled: secrets are not watched, and kinds may be
+/// installed later.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// The delay before a failed request to the Kubernetes API server is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// How long changes to objects are collected before they are applied.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(500);
 
-/// What objects are as configuration, or why they are not.
-type All = Vec<(ObjectRef, Result<ConvertedObject, String>)>;
+/// Each object with the configuration that it was converted to, or the conversion error.
+type ConvertedObjects = Vec<(ObjectRef, Result<ConvertedObject, String>)>;
 
-/// The texts of secrets and config maps as they were last read.
-type Texts = BTreeMap<SecretRef, BTreeMap<String, String>>;
+/// The contents of Secrets and ConfigMaps as they were last read.
+type SecretCache = BTreeMap<SecretRef, BTreeMap<String, String>>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct State {
     state: &'static str,
 }
 
-/// The objects of a node.
+/// The Prometheus Operator objects that this node watches.
 pub(super) struct Operator {
     kinds: &'static [Kind],
     scraper: Arc<scrape::Manager>,
     options: ParseOptions,
-    /// What the configuration in force asks for.
-    wanted: watch::Sender<Option<OperatorConfig>>,
-    all: Mutex<All>,
-    /// Objects that were left out, and why, when the configuration was last loaded.
+    /// The operator section of the active configuration.
+    config: watch::Sender<Option<OperatorConfig>>,
+    objects: Mutex<ConvertedObjects>,
+    /// The objects that were skipped when the configuration was last loaded, with the reasons.
     rejected: watch::Sender<Rejections>,
-    texts: Mutex<Texts>,
-    figures: Family<State, Gauge>,
+    secret_cache: Mutex<SecretCache>,
+    object_counts: Family<State, Gauge>,
 }
 
 impl Operator {
-    /// Follows nothing yet.
+    /// Creates an instance that watches no objects yet.
     pub(super) fn new(
         kinds: &'static [Kind],
         scraper: &Arc<scrape::Manager>,
         options: ParseOptions,
         registry: &mut Registry,
     ) -> Self {
-        let figures = Family::default();
+        let object_counts = Family::default();
         registry.register(
             "isobar_operator_objects",
             "Prometheus Operator objects that are part of the configuration, and those skipped as invalid",
-            figures.clone(),
+            object_counts.clone(),
         );
+
         let scraper = Arc::clone(scraper);
-        let (wanted, all, rejected, texts) = Default::default();
-        Self { kinds, scraper, options, wanted, all, rejected, texts, figures }
+        let (config, objects, rejected, secret_cache) = Default::default();
+        Self { kinds, scraper, options, config, objects, rejected, secret_cache, object_counts }
     }
 
-    /// Adds to `loaded` what the objects say that it names. An object with something wrong is left out, and named in the log.
-    pub(super) fn add_to(&self, loaded: &mut LoadedConfig) {
+    /// Merges the selected objects into `loaded`. An invalid object is skipped and logged.
+    pub(super) fn merge_into(&self, loaded: &mut LoadedConfig) {
         let Some(config) = loaded.isobar.operator.clone() else {
-            self.all.lock().clear();
+            self.objects.lock().clear();
             self.rejected.send_replace(Rejections::new());
-            self.figures.clear();
+            self.object_counts.clear();
             return;
         };
+
         #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
         let env = |name: &str| std::env::var(name).ok();
-        let all = self.all.lock().clone();
-        let (count, mut rejected) = (all.len(), BTreeMap::new());
-        for (object, made) in all {
+        let objects = self.objects.lock().clone();
+        let (count, mut rejected) = (objects.len(), BTreeMap::new());
+        for (object, converted) in objects {
             let title = object.to_string();
-            let outcome = made.and_then(|made| match made {
+            let outcome = converted.and_then(|converted| match converted {
                 ConvertedObject::Jobs(text) => loaded.add_jobs(&title, &text, &config.access, &env),
                 ConvertedObject::Rules(text) => {
                     ruler::parse(&text, false, &self.options).map_err(|errors| errors.join("; "))?;
@@ -98,19 +102,25 @@ impl Operator {
                 ConvertedObject::Slos(text) => loaded.add_slos(&title, &text, &self.options),
                 ConvertedObject::Alerting(text) => {
                     let file = loaded.isobar.alertmanager_file.as_deref();
-                    config::alertmanager::read_from(&loaded.sources, file, std::slice::from_ref(&text))?;
+                    config::alertmanager::load_config_from_sources(
+                        &loaded.sources,
+                        file,
+                        std::slice::from_ref(&text),
+                    )?;
                     loaded.alerting_parts.push(text);
                     Ok(())
                 }
             });
             if let Err(reason) = outcome {
-                let reason = self.without_secrets(&object.namespace, reason);
+                let reason = self.redact_secrets(&object.namespace, reason);
                 rejected.insert(object, reason);
             }
         }
+
         for (state, count) in [("used", count - rejected.len()), ("refused", rejected.len())] {
-            self.figures.get_or_create(&State { state }).set(i64::try_from(count).unwrap_or(i64::MAX));
+            self.object_counts.get_or_create(&State { state }).set(i64::try_from(count).unwrap_or(i64::MAX));
         }
+
         self.rejected.send_if_modified(|before| {
             for (object, reason) in
                 rejected.iter().filter(|(object, reason)| before.get(*object) != Some(*reason))
@@ -121,10 +131,13 @@ impl Operator {
         });
     }
 
-    /// An error can quote a value from a Secret, and more users can read events than Secrets.
-    fn without_secrets(&self, namespace: &str, reason: String) -> String {
-        let texts = self.texts.lock();
-        let secrets = texts.iter().filter(|((store, of, _), _)| *store == Store::Secret && of == namespace);
+    /// Redacts Secret values from `reason`. An error can quote them, and more users can read events
+    /// than Secrets.
+    fn redact_secrets(&self, namespace: &str, reason: String) -> String {
+        let cache = self.secret_cache.lock();
+        let secrets = cache.iter().filter(|((store, secret_namespace, _), _)| {
+            *store == SecretKind::Secret && secret_namespace == namespace
+        });
         // Shorter values would match parts of words.
         let values = secrets
             .flat_map(|(_, data)| data.values())
@@ -137,140 +150,154 @@ impl Operator {
         })
     }
 
-    /// Has [`Operator::follow`] follow what the configuration in force names.
-    pub(super) fn want(&self, config: Option<&OperatorConfig>) {
-        self.wanted.send_if_modified(|known| {
-            let changes = known.as_ref() != config;
-            if changes {
-                *known = config.cloned();
+    /// Sets the configuration that selects which objects [`Operator::watch_and_report`] watches.
+    pub(super) fn set_config(&self, config: Option<&OperatorConfig>) {
+        self.config.send_if_modified(|current| {
+            let has_changed = current.as_ref() != config;
+            if has_changed {
+                *current = config.cloned();
             }
-            changes
+            has_changed
         });
     }
 
-    /// Calls `reload` whenever the objects say something else than before. Never ends.
-    pub(super) async fn follow<F: Future<Output = Result<(), String>>>(
+    /// Calls `reload` whenever the converted objects change, and reports rejected ones as
+    /// Kubernetes events. Never returns.
+    pub(super) async fn watch_and_report<F: Future<Output = Result<(), String>>>(
         &self,
         reload: impl Fn() -> F,
     ) -> Infallible {
         tokio::select! {
-            never = Box::pin(self.follow_objects(reload)) => never,
-            never = Box::pin(events::publish(&self.rejected, &self.wanted)) => never,
+            never = Box::pin(self.reload_on_object_changes(reload)) => never,
+            never = Box::pin(events::publish_rejections(&self.rejected, &self.config)) => never,
         }
     }
 
-    async fn follow_objects<F: Future<Output = Result<(), String>>>(
+    async fn reload_on_object_changes<F: Future<Output = Result<(), String>>>(
         &self,
         reload: impl Fn() -> F,
     ) -> Infallible {
-        let mut wanted = self.wanted.subscribe();
-        let mut objects = None;
+        let mut config_updates = self.config.subscribe();
+        let mut active_watch = None;
         loop {
-            let config = wanted.borrow_and_update().clone();
+            let config = config_updates.borrow_and_update().clone();
             let next = async {
                 match &config {
-                    Some(config) => self.next(config, &mut objects).await,
+                    Some(config) => self.wait_for_changed_objects(config, &mut active_watch).await,
                     None => std::future::pending().await,
                 }
             };
+
             tokio::select! {
-                all = next => {
-                    *self.all.lock() = all;
-                    // The outcome is logged and counted by who loads.
+                converted = next => {
+                    *self.objects.lock() = converted;
+                    // `reload` logs and counts its own outcome.
                     let _ = reload().await;
                 }
-                // The sender lives as long as this.
-                _ = wanted.changed() => objects = None,
+                // This cannot fail, because the sender lives as long as `self`.
+                _ = config_updates.changed() => active_watch = None,
             }
         }
     }
 
-    /// Waits until the objects say something else than what is in force.
-    async fn next(&self, config: &OperatorConfig, objects: &mut Option<Watch>) -> All {
+    /// Waits until the converted objects differ from the current ones, and returns them.
+    async fn wait_for_changed_objects(
+        &self,
+        config: &OperatorConfig,
+        active_watch: &mut Option<Watch>,
+    ) -> ConvertedObjects {
         loop {
-            if let Some(watch) = objects {
-                let is_change = tokio::time::timeout(REFRESH, watch.changed()).await.is_ok();
+            if let Some(watch) = active_watch {
+                let is_change = tokio::time::timeout(REFRESH_INTERVAL, watch.changed()).await.is_ok();
                 if is_change {
-                    tokio::time::sleep(SETTLE).await;
+                    tokio::time::sleep(DEBOUNCE_DELAY).await;
                 }
             }
-            let kinds: Vec<CustomKind> = self.kinds.iter().map(|kind| kind.resource()).collect();
-            // What is followed already goes on; kinds that are new are followed too.
-            let begun = Watch::begin(
-                self.scraper.discovery(),
+
+            let kinds: Vec<CustomKind> = self.kinds.iter().map(|kind| kind.api_resource()).collect();
+            // Existing watches continue, and newly installed kinds are watched too.
+            let started = Watch::start(
+                self.scraper.discovery_context(),
                 &config.access,
                 &kinds,
                 &config.namespaces,
                 &config.selector,
             )
             .await;
-            match begun {
+
+            match started {
                 Ok(watch) => {
-                    if objects.is_none() && watch.kinds().is_empty() {
+                    if active_watch.is_none() && watch.kinds().is_empty() {
                         tracing::warn!("the Kubernetes cluster has no Prometheus Operator objects yet");
                     }
-                    let all = self.make(objects.insert(watch), config).await;
-                    if all != *self.all.lock() {
-                        return all;
+                    let converted = self.convert_objects(active_watch.insert(watch), config).await;
+                    if converted != *self.objects.lock() {
+                        return converted;
                     }
                 }
                 Err(error) => {
                     tracing::error!(%error, "failed to read Prometheus Operator objects; keeping their last known state");
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
     }
 
-    /// What the objects say now. Secrets that fail to load keep their last values.
-    async fn make(&self, watch: &Watch, config: &OperatorConfig) -> All {
+    /// Converts the current objects to configuration. Secrets that fail to load keep their last
+    /// values.
+    async fn convert_objects(&self, watch: &Watch, config: &OperatorConfig) -> ConvertedObjects {
         let kind_of =
-            |resource: CustomKind| self.kinds.iter().copied().find(|kind| kind.resource() == resource);
-        let found =
-            watch.objects().into_iter().filter_map(|(resource, Custom { namespace, name, uid, spec })| {
+            |resource: CustomKind| self.kinds.iter().copied().find(|kind| kind.api_resource() == resource);
+        let found = watch.objects().into_iter().filter_map(
+            |(resource, CustomObject { namespace, name, uid, spec })| {
                 let kind = kind_of(resource)?;
                 let reference = ObjectRef { kind, namespace: namespace.clone(), name: name.clone(), uid };
                 Some((reference, Object { kind, namespace, name, spec }))
-            });
+            },
+        );
         let (found, mut secrets) = (found.collect::<Vec<_>>(), Secrets::default());
+
         loop {
-            let made = found.iter().map(|(reference, object)| {
+            let converted = found.iter().map(|(reference, object)| {
                 (
                     reference.clone(),
-                    object.make(&secrets, config.allow_files, config.kubelet_service.as_ref()),
+                    object.convert(&secrets, config.allow_files, config.kubelet_service.as_ref()),
                 )
             });
-            let made = made.collect();
-            let wanted = secrets.take_wanted();
+            let converted = converted.collect();
+
+            let wanted = secrets.take_missing();
             if wanted.is_empty() {
-                return made;
+                return converted;
             }
-            for place in wanted {
-                let read = read(watch, &place, &self.texts).await;
-                secrets.insert(place, read);
+            for secret_ref in wanted {
+                let data = read_secret(watch, &secret_ref, &self.secret_cache).await;
+                secrets.insert(secret_ref, data);
             }
         }
     }
 }
 
-async fn read(
+async fn read_secret(
     watch: &Watch,
-    place: &SecretRef,
-    texts: &Mutex<Texts>,
+    secret_ref: &SecretRef,
+    cache: &Mutex<SecretCache>,
 ) -> Result<BTreeMap<String, String>, String> {
-    let (store, namespace, name) = place;
-    let what = if *store == Store::Secret { "secret" } else { "config map" };
-    match watch.texts(*store == Store::Secret, namespace, name).await {
-        Ok(Some(read)) => {
-            texts.lock().insert(place.clone(), read.clone());
-            Ok(read)
+    let (store, namespace, name) = secret_ref;
+    let kind_name = if *store == SecretKind::Secret { "secret" } else { "config map" };
+    match watch.fetch_secret_or_config_map(*store == SecretKind::Secret, namespace, name).await {
+        Ok(Some(data)) => {
+            cache.lock().insert(secret_ref.clone(), data.clone());
+            Ok(data)
         }
         Ok(None) => {
-            texts.lock().remove(place);
-            Err(format!("there is no {what} {name:?} in namespace {namespace:?}"))
+            cache.lock().remove(secret_ref);
+            Err(format!("there is no {kind_name} {name:?} in namespace {namespace:?}"))
         }
-        Err(error) => {
-            texts.lock().get(place).cloned().ok_or_else(|| format!("{what} {namespace}/{name}: {error}"))
-        }
+        Err(error) => cache
+            .lock()
+            .get(secret_ref)
+            .cloned()
+            .ok_or_else(|| format!("{kind_name} {namespace}/{name}: {error}")),
     }
 }

@@ -5,14 +5,15 @@ use config::flags::{Bytes, ClusterFlags, ServeFlags};
 use replication::{PeerSecret, PeerTls, Peering};
 use tokio::net::TcpListener;
 
-/// Binds the peer port and says where the secret is. Beyond this machine a secret is needed, and TLS unless the flags say that
-/// it is not wanted.
-pub(super) async fn bind(flags: &ServeFlags) -> Result<Peering> {
+/// Binds the peer port and selects the peer secret and TLS files. A non-loopback address requires a
+/// secret, and also TLS unless `--cluster.insecure` is set.
+pub(super) async fn bind_peer_port(flags: &ServeFlags) -> Result<Peering> {
     let cluster = &flags.cluster;
-    check(cluster)?;
+    check_peer_security(cluster)?;
     let listener = TcpListener::bind(cluster.peer_listen).await.with_context(|| {
         format!("listening for other nodes on {} (--cluster.listen-address)", cluster.peer_listen)
     })?;
+
     let bound = listener.local_addr().context("the address of the peer port")?;
     let advertise = match &cluster.advertise {
         Some(address) => address.clone(),
@@ -23,10 +24,12 @@ pub(super) async fn bind(flags: &ServeFlags) -> Result<Peering> {
         ),
         None => bound.to_string(),
     };
+
     let secret = match &cluster.secret_file {
         Some(file) => PeerSecret::File(file.clone()),
-        // Who has to prove to be somebody at one port must not be let in as a node at another.
-        None if asks_clients(flags)? => PeerSecret::Own,
+        // If the HTTP port requires authentication, the peer port must not let the same clients in
+        // as nodes.
+        None if requires_client_auth(flags)? => PeerSecret::Own,
         None => PeerSecret::None,
     };
     let tls = match (&cluster.tls_cert, &cluster.tls_key, &cluster.tls_ca) {
@@ -35,24 +38,26 @@ pub(super) async fn bind(flags: &ServeFlags) -> Result<Peering> {
         }
         _ => None,
     };
+
     tracing::info!(address = %bound, advertised = %advertise, "listening for other nodes");
     let Bytes(snapshot_bytes_per_second) = cluster.snapshot_rate;
     let replace = cluster.replace;
     Ok(Peering { listener, advertise, secret, tls, snapshot_bytes_per_second, replace })
 }
 
-/// Whether clients need a password or certificate.
-fn asks_clients(flags: &ServeFlags) -> Result<bool> {
+/// Returns whether HTTP clients must present a password or a certificate.
+fn requires_client_auth(flags: &ServeFlags) -> Result<bool> {
     let Some(file) = &flags.web_config else { return Ok(false) };
-    let web = config::load_web(file)?;
+    let web = config::load_web_config(file)?;
     let settings = web.settings();
     Ok(settings.requires_credentials() || settings.tls.as_ref().is_some_and(|tls| !tls.client_ca.is_empty()))
 }
 
-fn check(cluster: &ClusterFlags) -> Result<()> {
+fn check_peer_security(cluster: &ClusterFlags) -> Result<()> {
     if cluster.peer_listen.ip().is_loopback() {
         return Ok(());
     }
+
     if cluster.secret_file.is_none() {
         bail!(
             "--cluster.listen-address={} is reachable from other machines: set --cluster.secret-file, a file with a secret that \
@@ -60,6 +65,7 @@ fn check(cluster: &ClusterFlags) -> Result<()> {
             cluster.peer_listen
         );
     }
+
     if cluster.tls_cert.is_none() && !cluster.insecure {
         bail!(
             "--cluster.listen-address={} is reachable from other machines: set --cluster.tls.cert-file, --cluster.tls.key-file \
@@ -75,19 +81,32 @@ mod tests {
     use super::*;
     use clap::Parser as _;
 
-    fn flags(args: &[&str]) -> ClusterFlags {
+    fn parse_cluster_flags(args: &[&str]) -> ClusterFlags {
         ServeFlags::try_parse_from(std::iter::once("isobar").chain(args.iter().copied())).unwrap().cluster
     }
 
     #[test]
-    fn beyond_this_machine_a_secret_and_tls_or_a_word_are_needed() {
-        assert!(check(&flags(&[])).is_ok());
-        let open = "--cluster.listen-address=0.0.0.0:9095";
-        let told = |args: &[&str]| check(&flags(args)).unwrap_err().to_string();
-        assert!(told(&[open]).contains("--cluster.secret-file"));
-        assert!(told(&[open, "--cluster.secret-file=s"]).contains("--cluster.insecure"));
-        assert!(check(&flags(&[open, "--cluster.secret-file=s", "--cluster.insecure"])).is_ok());
+    fn non_loopback_address_requires_a_secret_and_tls_or_the_insecure_flag() {
+        assert!(check_peer_security(&parse_cluster_flags(&[])).is_ok());
+        let public = "--cluster.listen-address=0.0.0.0:9095";
+        let error_for =
+            |args: &[&str]| check_peer_security(&parse_cluster_flags(args)).unwrap_err().to_string();
+        assert!(error_for(&[public]).contains("--cluster.secret-file"));
+        assert!(error_for(&[public, "--cluster.secret-file=s"]).contains("--cluster.insecure"));
+        assert!(
+            check_peer_security(&parse_cluster_flags(&[
+                public,
+                "--cluster.secret-file=s",
+                "--cluster.insecure"
+            ]))
+            .is_ok()
+        );
         let tls = ["--cluster.tls.cert-file=c", "--cluster.tls.key-file=k", "--cluster.tls.ca-file=a"];
-        assert!(check(&flags(&[&[open, "--cluster.secret-file=s"], &tls[..]].concat())).is_ok());
+        assert!(
+            check_peer_security(&parse_cluster_flags(
+                &[&[public, "--cluster.secret-file=s"], &tls[..]].concat()
+            ))
+            .is_ok()
+        );
     }
 }

@@ -10,30 +10,34 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 
-/// More than what the allocator takes for a large buffer, bytes.
-const LARGE: usize = 16 << 20;
+/// A size in bytes above the threshold at which jemalloc treats an allocation as large.
+const LARGE_ALLOCATION_BYTES: usize = 16 << 20;
 
-/// RocksDB's blocks from this size on go back to the system when it frees them, bytes.
-const LARGE_BLOCK: libc::c_int = 256 << 10;
+/// The size in bytes from which blocks that RocksDB frees are returned to the system.
+const MMAP_THRESHOLD_BYTES: libc::c_int = 256 << 10;
 
-/// Has memory that was freed go back to the system: large buffers at once, everything else within a second.
-pub(super) fn give_memory_back() {
-    // RocksDB allocates by the system's allocator, which otherwise keeps ever larger blocks once it has freed one. (With
-    // jemalloc in its place no tool that shifts the clock could be loaded before the program.)
-    #[allow(unsafe_code, reason = "the call has no other form; it takes two numbers and keeps nothing")]
-    // SAFETY: it may be called at any time, by any thread.
-    let is_set = unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, LARGE_BLOCK) } == 1;
+/// Configures the allocators to return freed memory to the system: large buffers immediately, the
+/// rest within a second.
+pub(super) fn configure_allocators() {
+    // RocksDB uses the system allocator, which by default retains ever larger blocks once it has
+    // freed one. (If jemalloc replaced it, tools that shift the clock could not be preloaded into
+    // the binary.)
+    #[allow(unsafe_code, reason = "mallopt has no safe wrapper; it takes only two integers")]
+    // SAFETY: `mallopt` may be called at any time, from any thread.
+    let is_set = unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES) } == 1;
     if !is_set {
         tracing::warn!("memory freed by the database may not be returned to the system");
     }
-    // The allocator frees large buffers at once only where it met one before its background threads run.
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(LARGE)));
+
+    // jemalloc releases large buffers immediately only if it has allocated one before its
+    // background threads start.
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(LARGE_ALLOCATION_BYTES)));
     if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
         tracing::warn!(%error, "freed memory is returned to the system only during further allocations");
     }
 }
 
-/// Returns the pages that the allocator keeps for later use to the system now.
+/// Immediately returns to the system the pages that jemalloc retains for reuse.
 pub(super) fn purge_unused_pages() {
     use std::ptr::null_mut;
 
@@ -47,16 +51,16 @@ pub(super) fn purge_unused_pages() {
     }
 }
 
-/// Starts the program again in this process, with the same arguments: whoever supervises it sees nothing end. Returns only where that
-/// fails.
-pub(super) fn start_again() -> std::io::Error {
+/// Re-executes the binary in this process with the same arguments, so that a supervisor sees no
+/// exit. Returns only on failure.
+pub(super) fn restart_process() -> std::io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_else(|| "isobar".into());
-    // The file that was started, also where another one has its place by now.
+    // `/proc/self/exe` is the binary that was started, even if the file has since been replaced.
     std::process::Command::new("/proc/self/exe").arg0(name).args(arguments).exec()
 }
 
-/// Outcome of the last load of the configuration.
+/// The outcome of the last configuration load.
 #[derive(Debug, Default)]
 pub(super) struct ReloadState {
     successful: AtomicBool,
@@ -65,8 +69,8 @@ pub(super) struct ReloadState {
 }
 
 impl ReloadState {
-    /// Notes an outcome.
-    pub(super) fn set(&self, outcome: &Result<(), String>, now_ms: i64) {
+    /// Records the outcome of a configuration load.
+    pub(super) fn record_outcome(&self, outcome: &Result<(), String>, now_ms: i64) {
         let successful = outcome.is_ok();
         *self.error.lock() = outcome.clone().err().unwrap_or_default();
         self.successful.store(successful, Ordering::Relaxed);
@@ -75,24 +79,24 @@ impl ReloadState {
         }
     }
 
-    /// Why the last load failed; empty if it did not.
+    /// Returns the error of the last load, or an empty string if it succeeded.
     pub(super) fn error(&self) -> String {
         self.error.lock().clone()
     }
 
-    /// Whether the last load went well, and when one last did, ms.
-    pub(super) fn get(&self) -> (bool, i64) {
+    /// Returns whether the last load succeeded, and the time of the last successful load in ms.
+    pub(super) fn status(&self) -> (bool, i64) {
         (self.successful.load(Ordering::Relaxed), self.last_success_ms.load(Ordering::Relaxed))
     }
 }
 
-/// Reads `/proc/self` at each scrape.
+/// Collects the process metrics, reading `/proc/self` at each scrape.
 pub(super) struct ProcessMetrics {
-    /// Start of the process, ms.
+    /// The start time of the process, in ms.
     pub(super) start_ms: i64,
-    /// Outcome of the last load.
+    /// The outcome of the last configuration load.
     pub(super) reload: Arc<ReloadState>,
-    /// How many settings are not active.
+    /// Counts the configuration settings that have no effect.
     pub(super) not_active: Box<dyn Fn() -> usize + Send + Sync>,
 }
 
@@ -102,9 +106,9 @@ impl std::fmt::Debug for ProcessMetrics {
     }
 }
 
-/// Figures of this process; zero where the system does not tell.
+/// The resource usage of this process. Values that the system does not report are zero.
 #[derive(Clone, Copy, Debug, Default)]
-struct Figures {
+struct ProcessStats {
     cpu_seconds: f64,
     resident_bytes: u64,
     allocated_bytes: u64,
@@ -114,19 +118,21 @@ struct Figures {
     max_files: u64,
 }
 
-impl Figures {
+impl ProcessStats {
     fn read() -> Self {
         let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let stat = text("/proc/self/stat");
         let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
-        let field = |at: usize| fields.get(at).and_then(|f| f.parse::<u64>().ok()).unwrap_or(0);
+        let field = |index: usize| fields.get(index).and_then(|f| f.parse::<u64>().ok()).unwrap_or(0);
         let limits = text("/proc/self/limits");
         let max_files = limits.lines().find(|l| l.starts_with("Max open files"));
+
         Self {
-            // The kernel counts user and system time in hundredths of a second on every Linux that runs this.
+            // The kernel counts user and system time in hundredths of a second on every supported
+            // Linux platform.
             cpu_seconds: (field(11) + field(12)) as f64 / 100.0,
             resident_bytes: field(21) * 4096,
-            allocated_bytes: allocated(),
+            allocated_bytes: allocated_bytes(),
             virtual_bytes: field(20),
             threads: field(17),
             open_files: std::fs::read_dir("/proc/self/fd").map_or(0, |d| d.count() as u64),
@@ -135,35 +141,38 @@ impl Figures {
     }
 }
 
-/// Bytes that the program has asked for and not freed; 0 when the allocator does not tell.
-fn allocated() -> u64 {
-    // It tells figures of the last time it was asked to take stock.
-    let taken = tikv_jemalloc_ctl::epoch::advance().and_then(|_| tikv_jemalloc_ctl::stats::allocated::read());
-    taken.map_or(0, |bytes| bytes as u64)
+/// Returns the bytes that the process has allocated and not freed, or 0 if jemalloc does not report
+/// them.
+fn allocated_bytes() -> u64 {
+    // jemalloc caches its statistics until the epoch is advanced.
+    let allocated =
+        tikv_jemalloc_ctl::epoch::advance().and_then(|_| tikv_jemalloc_ctl::stats::allocated::read());
+    allocated.map_or(0, |bytes| bytes as u64)
 }
 
 impl Collector for ProcessMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let figures = Figures::read();
-        let cpu = ConstCounter::new(figures.cpu_seconds);
+        let stats = ProcessStats::read();
+        let cpu = ConstCounter::new(stats.cpu_seconds);
         cpu.encode(encoder.encode_descriptor(
             "process_cpu",
             "User and system CPU time",
             Some(&Unit::Seconds),
             cpu.metric_type(),
         )?)?;
-        let (successful, last_ms) = self.reload.get();
+
+        let (successful, last_ms) = self.reload.status();
         let gauges: [(&str, &str, f64); 10] = [
-            ("process_resident_memory_bytes", "Resident memory", figures.resident_bytes as f64),
+            ("process_resident_memory_bytes", "Resident memory", stats.resident_bytes as f64),
             (
                 "isobar_memory_allocated_bytes",
                 "Memory allocated by the process, excluding the database",
-                figures.allocated_bytes as f64,
+                stats.allocated_bytes as f64,
             ),
-            ("process_virtual_memory_bytes", "Virtual memory", figures.virtual_bytes as f64),
-            ("process_threads", "Threads", figures.threads as f64),
-            ("process_open_fds", "Open file descriptors", figures.open_files as f64),
-            ("process_max_fds", "Maximum number of open file descriptors", figures.max_files as f64),
+            ("process_virtual_memory_bytes", "Virtual memory", stats.virtual_bytes as f64),
+            ("process_threads", "Threads", stats.threads as f64),
+            ("process_open_fds", "Open file descriptors", stats.open_files as f64),
+            ("process_max_fds", "Maximum number of open file descriptors", stats.max_files as f64),
             (
                 "process_start_time_seconds",
                 "Start time of the process, as a Unix timestamp",
@@ -185,6 +194,7 @@ impl Collector for ProcessMetrics {
                 (self.not_active)() as f64,
             ),
         ];
+
         for (name, help, value) in gauges {
             let gauge = ConstGauge::new(value);
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;

@@ -20,22 +20,24 @@ use prometheus_client::registry::Registry;
 use remote::{Destination, EndpointResponse, Forwarder, Limits, RemoteWriter, Request, Tap};
 use replication::Replication;
 
-/// Bytes of an answer's body that are read: as many as upstream shows.
-const ANSWER_LIMIT: usize = 1024;
+/// The maximum number of bytes read from a response body, which is as many as Prometheus shows.
+const MAX_RESPONSE_BYTES: usize = 1024;
 
-/// The receivers of this node.
+/// The remote write endpoints of this node.
 pub(super) struct RemoteWriteRole {
     remote: Arc<RemoteWriter>,
     clock: Arc<dyn Clock>,
-    /// The way to each, with what it was made from: a reload that changes neither keeps connections and queue.
-    ways: Mutex<Vec<(RemoteWrite, Arc<Way>)>>,
+    /// Each endpoint's configuration and transport. A reload that leaves the configuration
+    /// unchanged keeps the connections and the queue.
+    endpoints: Mutex<Vec<(RemoteWrite, Arc<EndpointTransport>)>>,
 }
 
-/// Receivers that are checked; nothing of them is in force yet.
-pub(super) struct PreparedEndpoints(Vec<(RemoteWrite, Arc<Way>)>);
+/// Endpoints that have been validated, but not applied yet.
+pub(super) struct PreparedEndpoints(Vec<(RemoteWrite, Arc<EndpointTransport>)>);
 
 impl RemoteWriteRole {
-    /// Nobody gets anything yet. What waits is kept in `dir`. An agent has no `cluster`.
+    /// Creates the role without any endpoints. The queue is stored in `dir`. For an agent,
+    /// `cluster` is `None`.
     pub(super) fn new(
         flags: &ServeFlags,
         (dir, cluster): (PathBuf, Option<&Arc<Replication>>),
@@ -44,100 +46,118 @@ impl RemoteWriteRole {
     ) -> Self {
         http_client::auth::register_metrics(registry);
         let alone = cluster.is_none();
-        let limits = Limits { dir, max_bytes: flags.queue_size.0, max_age: flags.queue_age.0, alone };
-        let others = cluster.map(|cluster| Arc::new(peers::Cluster::new(cluster)) as _);
-        // Nodes compare the times at which they received samples.
-        let time = cluster.map_or_else(|| Arc::clone(clock), |cluster| cluster.agreed_clock());
-        let remote = RemoteWriter::new(limits, others, time, registry);
+        let limits =
+            Limits { dir, max_bytes: flags.queue_size.0, max_age: flags.queue_age.0, is_sole_scraper: alone };
+        let peer_cluster = cluster.map(|cluster| Arc::new(peers::ClusterPeers::new(cluster)) as _);
+
+        // Use the cluster's clock, because nodes compare the times at which they received samples.
+        let queue_clock = cluster.map_or_else(|| Arc::clone(clock), |cluster| cluster.agreed_clock());
+        let remote = RemoteWriter::new(limits, peer_cluster, queue_clock, registry);
         if let Some(cluster) = cluster {
-            peers::serve(&cluster.duties(), &remote);
+            peers::register_handlers(&cluster.coordinator(), &remote);
         }
-        Self { remote, clock: Arc::clone(clock), ways: Mutex::default() }
+        Self { remote, clock: Arc::clone(clock), endpoints: Mutex::default() }
     }
 
-    /// Has everything that is written to `store` sent on, as far as it is of `tenant`. Without a store it is only sent.
-    pub(super) fn tap(&self, store: Option<Arc<dyn SampleSink>>, tenant: TenantId) -> Arc<dyn SampleSink> {
+    /// Returns a sink that writes to `store` and also forwards the samples of `tenant`. Without a
+    /// store it only forwards.
+    pub(super) fn forwarding_sink(
+        &self,
+        store: Option<Arc<dyn SampleSink>>,
+        tenant: TenantId,
+    ) -> Arc<dyn SampleSink> {
         Arc::new(Tap::new(Arc::clone(&self.remote), store, tenant))
     }
 
-    /// Has what is written to it sent on, and not stored.
-    pub(super) fn forwarder(&self) -> Arc<dyn SampleSink> {
+    /// Returns a sink that forwards samples without storing them.
+    pub(super) fn forward_only_sink(&self) -> Arc<dyn SampleSink> {
         Arc::new(Forwarder(Arc::clone(&self.remote)))
     }
 
-    /// Makes the ways to receivers. Fails on headers that cannot be sent. Blocks.
-    pub(super) fn prepare(&self, all: &[RemoteWrite]) -> Result<PreparedEndpoints, String> {
-        let present = self.ways.lock().clone();
-        let way = |to: &RemoteWrite| -> Result<(RemoteWrite, Arc<Way>), String> {
-            let way = match present.iter().find(|(known, _)| known == to) {
-                Some((_, way)) => Arc::clone(way),
-                None => {
-                    let way = Way::new(to, &self.clock);
-                    Arc::new(way.map_err(|error| format!("remote_write to {}: {error}", to.settings.url))?)
-                }
+    /// Builds the transports for `configs`, reusing unchanged ones. Fails on invalid headers.
+    /// Blocks.
+    pub(super) fn prepare(&self, configs: &[RemoteWrite]) -> Result<PreparedEndpoints, String> {
+        let existing = self.endpoints.lock().clone();
+        let prepare_endpoint =
+            |config: &RemoteWrite| -> Result<(RemoteWrite, Arc<EndpointTransport>), String> {
+                let transport =
+                    match existing.iter().find(|(existing_config, _)| existing_config == config) {
+                        Some((_, transport)) => Arc::clone(transport),
+                        None => {
+                            let transport = EndpointTransport::new(config, &self.clock);
+                            Arc::new(transport.map_err(|error| {
+                                format!("remote_write to {}: {error}", config.settings.url)
+                            })?)
+                        }
+                    };
+                Ok((config.clone(), transport))
             };
-            Ok((to.clone(), way))
-        };
-        all.iter().map(way).collect::<Result<_, String>>().map(PreparedEndpoints)
+        configs.iter().map(prepare_endpoint).collect::<Result<_, String>>().map(PreparedEndpoints)
     }
 
-    /// Makes them the ones that get everything from now on.
-    pub(super) async fn apply(&self, PreparedEndpoints(ways): PreparedEndpoints) -> Result<(), String> {
-        let to = |(to, way): &(RemoteWrite, Arc<Way>)| Destination {
+    /// Activates prepared endpoints, which receive all samples from now on.
+    pub(super) async fn apply(&self, PreparedEndpoints(endpoints): PreparedEndpoints) -> Result<(), String> {
+        let to = |(to, transport): &(RemoteWrite, Arc<EndpointTransport>)| Destination {
             settings: to.settings.clone(),
-            transport: Arc::clone(way) as _,
+            transport: Arc::clone(transport) as _,
         };
-        let destinations = ways.iter().map(to).collect();
-        self.remote.apply(destinations).await.map_err(|error| format!("remote write queue: {error}"))?;
-        *self.ways.lock() = ways;
+        let destinations = endpoints.iter().map(to).collect();
+        self.remote
+            .apply_config(destinations)
+            .await
+            .map_err(|error| format!("remote write queue: {error}"))?;
+        *self.endpoints.lock() = endpoints;
         Ok(())
     }
 
-    /// Stops; what is not sent by then is sent after the next start.
+    /// Stops sending. Samples that are still queued are sent after the next start.
     pub(super) async fn shutdown(&self) {
         self.remote.shutdown().await;
     }
 }
 
-/// The way to one receiver.
-struct Way {
-    caller: RequestClient,
+/// The HTTP transport to one remote write endpoint.
+struct EndpointTransport {
+    client: RequestClient,
     url: Secret,
     redactor: Redactor,
     headers: Vec<(HeaderName, HeaderValue)>,
     timeout: Duration,
 }
 
-impl Way {
-    fn new(to: &RemoteWrite, clock: &Arc<dyn Clock>) -> Result<Self, String> {
-        let caller = RequestClient::new(&to.http, http_client::USER_AGENT, Arc::clone(clock));
-        // A store goes on without its receivers: what is for them waits.
-        if let Err(error) = caller.check() {
-            tracing::error!(url = %to.settings.url, %error, "nothing is sent to this endpoint until this is fixed");
+impl EndpointTransport {
+    fn new(config: &RemoteWrite, clock: &Arc<dyn Clock>) -> Result<Self, String> {
+        let client = RequestClient::new(&config.http, http_client::USER_AGENT, Arc::clone(clock));
+        // An unusable endpoint must not stop a storage node; the samples for that endpoint stay
+        // queued.
+        if let Err(error) = client.check_config() {
+            tracing::error!(url = %config.settings.url, %error, "nothing is sent to this endpoint until this is fixed");
         }
-        let mut redactor = Redactor::new([to.url.expose()], &to.http);
-        to.headers.iter().for_each(|(_, value)| redactor.add(value.expose()));
+
+        let mut redactor = Redactor::new([config.url.expose()], &config.http);
+        config.headers.iter().for_each(|(_, value)| redactor.add_secret(value.expose()));
         let header = |(name, value): &(String, Secret)| secret_header(name, value.expose());
         Ok(Self {
-            caller,
-            url: to.url.clone(),
+            client,
+            url: config.url.clone(),
             redactor,
-            headers: to.headers.iter().map(header).collect::<Result<_, _>>()?,
-            timeout: to.timeout,
+            headers: config.headers.iter().map(header).collect::<Result<_, _>>()?,
+            timeout: config.timeout,
         })
     }
 
-    fn headers(&self, request: &Request) -> Vec<(HeaderName, HeaderValue)> {
+    fn request_headers(&self, request: &Request) -> Vec<(HeaderName, HeaderValue)> {
         let Request { version, attempt, .. } = request;
-        let media = version.content_type();
+        let content_type = version.content_type();
         let mut headers = vec![
             (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
-            (CONTENT_TYPE, HeaderValue::from_static(media)),
+            (CONTENT_TYPE, HeaderValue::from_static(content_type)),
             (
                 HeaderName::from_static("x-prometheus-remote-write-version"),
-                HeaderValue::from_static(version.number()),
+                HeaderValue::from_static(version.version_header()),
             ),
         ];
+
         if *attempt > 0 {
             headers.push((HeaderName::from_static("retry-attempt"), HeaderValue::from(*attempt)));
         }
@@ -147,46 +167,50 @@ impl Way {
 }
 
 fn secret_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), String> {
-    let bad = |_| format!("header {name:?} contains invalid characters");
+    let invalid_value = |_| format!("header {name:?} contains invalid characters");
     let header = HeaderName::from_bytes(name.as_bytes())
         .map_err(|_| format!("{name:?} is not a valid header name"))?;
-    let mut value = HeaderValue::from_str(value).map_err(bad)?;
+    let mut value = HeaderValue::from_str(value).map_err(invalid_value)?;
     value.set_sensitive(true);
     Ok((header, value))
 }
 
-impl remote::Transport for Way {
+impl remote::Transport for EndpointTransport {
     fn send(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>> {
         Box::pin(async move {
-            let call = OutboundRequest {
+            let outbound = OutboundRequest {
                 method: Method::POST,
                 url: &self.url,
-                headers: self.headers(&request),
+                headers: self.request_headers(&request),
                 body: request.body,
-                answer_limit: ANSWER_LIMIT,
+                response_limit: MAX_RESPONSE_BYTES,
                 timeout: self.timeout,
             };
-            let delivered = self.caller.deliver(call).await;
-            let (reply, credentials) = delivered.map_err(|error| self.redactor.redact(&error.to_string()))?;
-            let mut text = String::from_utf8_lossy(&reply.body).into_owned();
+            let delivered = self.client.deliver(outbound).await;
+            let (response, credentials) =
+                delivered.map_err(|error| self.redactor.redact(&error.to_string()))?;
+
+            let mut text = String::from_utf8_lossy(&response.body).into_owned();
             if !text.is_empty() {
                 let mut redactor = self.redactor.clone();
-                credentials.iter().for_each(|secret| redactor.add(secret.expose()));
+                credentials.iter().for_each(|secret| redactor.add_secret(secret.expose()));
                 text = redactor.redact(&text);
             }
-            let retry_after = reply.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+
+            let retry_after = response.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
             Ok(EndpointResponse {
-                status: reply.status,
+                status: response.status,
                 retry_after: retry_after.unwrap_or_default().to_owned(),
-                written: written(&reply.headers),
+                written: written_counts(&response.headers),
                 text,
             })
         })
     }
 }
 
-/// What a receiver says that it wrote; a header that is missing beside others means 0.
-fn written(headers: &HeaderMap) -> Option<[u64; 3]> {
+/// Returns the numbers of samples, histograms and exemplars that the endpoint reports as written. A
+/// missing header counts as 0; returns `None` if all are missing.
+fn written_counts(headers: &HeaderMap) -> Option<[u64; 3]> {
     let names = ["samples", "histograms", "exemplars"];
     let values = names.map(|kind| headers.get(format!("x-prometheus-remote-write-{kind}-written")));
     let number =

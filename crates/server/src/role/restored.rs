@@ -1,8 +1,9 @@
 //! Keeps a restored cluster from acting as production before it is one.
 //!
-//! The copy has the rules, receivers and firing alerts of the original, but no current samples: it would resolve real incidents
-//! and page about absent series. Its rules run, and `hold` decides which notifications wait. The coordination store records
-//! when each tenant's samples arrived again, under `restored/CLUSTER_ID/TENANT`.
+//! A restored cluster has the rules, receivers and firing alerts of the original, but no current
+//! samples: it would resolve real incidents and page about absent series. Its rules run, and `hold`
+//! decides which notifications are held back. The coordination store records when each tenant's
+//! samples arrived again, under `restored/CLUSTER_ID/TENANT`.
 
 mod hold;
 mod sink;
@@ -28,22 +29,23 @@ use ruler::notifier::Alertmanagers;
 use self::hold::{AlertFacts, NotificationHold};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const DRILL: &str =
+const DRILL_BANNER: &str =
     "This cluster is a restore drill: it sends no notifications, forwards no samples and makes no backups.";
-/// Without the tenants' names, because all tenants see it.
-const HOLD: &str = "This cluster was restored: each tenant's notifications are held until its samples arrive again \
+/// The banner for held notifications. It names no tenants, because all tenants see it.
+const HOLD_BANNER: &str = "This cluster was restored: each tenant's notifications are held until its samples arrive again \
                     (isobar_restore_notifications_held). `isobar cluster settings restore-mode=off` releases them all.";
 
-/// The restrictions of a restored cluster, on one node. In other clusters it restricts nothing.
+/// Enforces the restrictions of a restored cluster on one node. In other clusters it restricts
+/// nothing.
 pub(super) struct RestoreGuard {
     replication: Weak<Replication>,
     clock: Arc<dyn Clock>,
     hold: RwLock<NotificationHold>,
-    knows_all_rules: AtomicBool,
-    /// When this node first stored current samples of each tenant.
-    writing: Mutex<BTreeMap<TenantId, i64>>,
-    held: Family<[(&'static str, String); 1], Gauge>,
-    withheld: Counter,
+    has_all_rules: AtomicBool,
+    /// The time at which this node first stored current samples of each tenant.
+    first_write_times: Mutex<BTreeMap<TenantId, i64>>,
+    held_tenants: Family<[(&'static str, String); 1], Gauge>,
+    withheld_alerts: Counter,
     drill: Gauge,
 }
 
@@ -59,21 +61,22 @@ impl RestoreGuard {
             replication: Arc::downgrade(replication),
             clock,
             hold: RwLock::new(hold),
-            knows_all_rules: AtomicBool::new(false),
-            writing: Mutex::default(),
-            held: Family::default(),
-            withheld: Counter::default(),
+            has_all_rules: AtomicBool::new(false),
+            first_write_times: Mutex::default(),
+            held_tenants: Family::default(),
+            withheld_alerts: Counter::default(),
             drill: Gauge::default(),
         };
+
         registry.register(
             "isobar_restore_notifications_held",
             "Tenants with alerting rules whose notifications are held until their samples arrive again",
-            guard.held.clone(),
+            guard.held_tenants.clone(),
         );
         registry.register(
             "isobar_restore_withheld_alerts",
             "Alerts that were not sent to external Alertmanagers because this cluster was restored",
-            guard.withheld.clone(),
+            guard.withheld_alerts.clone(),
         );
         registry.register(
             "isobar_restore_drill",
@@ -83,16 +86,16 @@ impl RestoreGuard {
         Arc::new(guard)
     }
 
-    fn mode(&self) -> Option<RestoreMode> {
+    fn restore_mode(&self) -> Option<RestoreMode> {
         self.replication.upgrade()?.restore_mode()
     }
 
     fn is_drill(&self) -> bool {
-        self.mode() == Some(RestoreMode::Drill)
+        self.restore_mode() == Some(RestoreMode::Drill)
     }
 
-    /// Removes from a configuration what a drill must not do.
-    pub(super) fn restrict(&self, loaded: &mut config::LoadedConfig) {
+    /// Removes remote write and backups from a configuration if this cluster is a restore drill.
+    pub(super) fn restrict_config(&self, loaded: &mut config::LoadedConfig) {
         if self.is_drill() {
             loaded.remote_write.clear();
             loaded.isobar.backup = None;
@@ -100,10 +103,14 @@ impl RestoreGuard {
     }
 
     /// Makes the built-in alerting and the notifier for external Alertmanagers hold notifications.
-    pub(super) fn install(self: &Arc<Self>, alerting: &alert::Alerting, external: &Alertmanagers) {
+    pub(super) fn install_notification_hold(
+        self: &Arc<Self>,
+        alerting: &alert::Alerting,
+        external: &Alertmanagers,
+    ) {
         let guard = Arc::clone(self);
-        alerting.set_hold(Arc::new(move |alert, now| {
-            guard.holds(&AlertFacts {
+        alerting.set_hold_predicate(Arc::new(move |alert, now| {
+            guard.should_hold(&AlertFacts {
                 labels: &alert.labels,
                 owner: alert.owner.as_deref(),
                 starts_at: alert.starts_at,
@@ -114,8 +121,8 @@ impl RestoreGuard {
         }));
 
         let guard = Arc::clone(self);
-        external.set_hold(Arc::new(move |alert| {
-            let is_held = guard.holds(&AlertFacts {
+        external.set_hold_predicate(Arc::new(move |alert| {
+            let is_held = guard.should_hold(&AlertFacts {
                 labels: &alert.labels,
                 owner: alert.owner.as_ref().map(TenantId::as_str),
                 starts_at: alert.starts_at,
@@ -123,16 +130,16 @@ impl RestoreGuard {
                 is_resolved: alert.ends_at <= alert.evaluated_at,
                 is_from_rule: true,
             });
-            guard.withheld.inc_by(is_held.into());
+            guard.withheld_alerts.inc_by(is_held.into());
             is_held
         }));
     }
 
-    fn holds(&self, alert: &AlertFacts<'_>) -> bool {
-        match self.mode() {
+    fn should_hold(&self, alert: &AlertFacts<'_>) -> bool {
+        match self.restore_mode() {
             None => false,
             Some(RestoreMode::Drill) => true,
-            Some(RestoreMode::Hold) => self.hold.read().holds(alert, self.clock.now_ms()),
+            Some(RestoreMode::Hold) => self.hold.read().should_hold(alert, self.clock.now_ms()),
         }
     }
 
@@ -140,10 +147,11 @@ impl RestoreGuard {
     /// does not end the hold.
     pub(super) fn set_rules(&self, groups: &[ruler::Group], scrape_interval: i64, is_complete: bool) {
         self.hold.write().set_rules(groups, scrape_interval);
-        self.knows_all_rules.store(is_complete, Ordering::Relaxed);
+        self.has_all_rules.store(is_complete, Ordering::Relaxed);
     }
 
-    /// Records returning tenants and shows the restrictions. A node that `evaluates_rules` knows all tenants to wait for, and
+    /// Records the tenants whose samples arrive again, and shows the restrictions as banners. Only
+    /// a node that `evaluates_rules` has the full list of tenants to wait for, so only such a node
     /// ends the hold after the last one.
     pub(super) async fn run(
         &self,
@@ -152,16 +160,20 @@ impl RestoreGuard {
         evaluates_rules: bool,
     ) -> Infallible {
         loop {
-            let mode = self.mode();
-            let note = mode.map(|mode| if mode == RestoreMode::Drill { DRILL } else { HOLD });
-            if replication.set_note("restore", note) {
+            let mode = self.restore_mode();
+            let note = mode.map(|mode| if mode == RestoreMode::Drill { DRILL_BANNER } else { HOLD_BANNER });
+            if replication.set_status_note("restore", note) {
                 tracing::warn!("{}", note.unwrap_or("notifications are no longer held after the restore"));
             }
-            banners.replace("restore", note.into_iter().map(str::to_owned).collect(), self.clock.now_ms());
+            banners.replace_topic(
+                "restore",
+                note.into_iter().map(str::to_owned).collect(),
+                self.clock.now_ms(),
+            );
             self.drill.set(self.is_drill().into());
 
             if mode != Some(RestoreMode::Hold) {
-                self.held.clear();
+                self.held_tenants.clear();
             } else if let Err(error) = self.update_hold(replication, evaluates_rules).await {
                 tracing::warn!(%error, "failed to update which tenants' notifications are held; will retry");
             }
@@ -174,7 +186,7 @@ impl RestoreGuard {
             return Ok(());
         };
         let prefix = format!("restored/{cluster_id:016x}/");
-        let coordinator = replication.duties();
+        let coordinator = replication.coordinator();
         let now = self.clock.now_ms();
 
         let parse = |(key, time): (Vec<u8>, Vec<u8>)| {
@@ -182,27 +194,27 @@ impl RestoreGuard {
             Some((tenant, String::from_utf8(time).ok()?.parse().ok()?))
         };
         let returned: BTreeMap<TenantId, i64> =
-            coordinator.read(prefix.as_bytes())?.into_iter().filter_map(parse).collect();
-        let mut new = self.writing.lock().clone();
-        new.retain(|tenant, _| !returned.contains_key(tenant));
-        self.hold.write().returned = returned;
+            coordinator.scan_prefix(prefix.as_bytes())?.into_iter().filter_map(parse).collect();
+        let mut unrecorded = self.first_write_times.lock().clone();
+        unrecorded.retain(|tenant, _| !returned.contains_key(tenant));
+        self.hold.write().resumed_at = returned;
 
-        self.held.clear();
+        self.held_tenants.clear();
         for tenant in self.hold.read().waiting_tenants() {
-            self.held.get_or_create(&[("tenant", tenant.to_string())]).set(1);
+            self.held_tenants.get_or_create(&[("tenant", tenant.to_string())]).set(1);
         }
 
-        for (tenant, since) in new {
+        for (tenant, since) in unrecorded {
             let key = format!("{prefix}{tenant}").into_bytes();
             if coordinator
-                .change(vec![(key.clone(), None)], vec![(key, Some(since.to_string().into_bytes()))])
+                .compare_and_set(vec![(key.clone(), None)], vec![(key, Some(since.to_string().into_bytes()))])
                 .await?
             {
                 tracing::info!(%tenant, "samples arrive again after the restore; the tenant's notifications resume");
             }
         }
 
-        if may_end && self.knows_all_rules.load(Ordering::Relaxed) && self.hold.read().is_over(now) {
+        if may_end && self.has_all_rules.load(Ordering::Relaxed) && self.hold.read().is_over(now) {
             let off = vec![(RestoreMode::SETTING.to_owned(), "off".to_owned())];
             Operator(Arc::clone(replication)).change_settings(off).await?;
         }

@@ -2,30 +2,32 @@
 
 use config::flags::ServeFlags;
 
-/// What a node does.
+/// The roles of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Roles {
-    /// Holds copies of shards.
+    /// Whether the node stores replicas of shards.
     pub(super) store: bool,
-    /// Scrapes targets.
+    /// Whether the node scrapes targets.
     pub(super) scrape: bool,
-    /// Evaluates rules.
+    /// Whether the node evaluates rules.
     pub(super) rule: bool,
-    /// Groups alerts and sends notifications.
+    /// Whether the node groups alerts and sends notifications.
     pub(super) alert: bool,
-    /// Belongs to no cluster: it only scrapes and sends on.
+    /// Whether the node is an agent, which belongs to no cluster and only scrapes and forwards
+    /// samples.
     pub(super) agent: bool,
 }
 
 impl Roles {
-    /// Without a cluster to join, such a node is a standalone frontend.
-    pub(super) fn only_queries(self) -> bool {
+    /// Returns whether the node only serves queries. Without a cluster to join, such a node is a
+    /// standalone frontend.
+    pub(super) fn is_query_only(self) -> bool {
         !(self.store || self.scrape || self.rule || self.alert || self.agent)
     }
 
-    /// What the flags say. The error names the flag.
-    pub(super) fn of(flags: &ServeFlags) -> Result<Self, String> {
-        let joins = !flags.cluster.join.is_empty();
+    /// Derives the roles from the flags. The error names the offending flag.
+    pub(super) fn from_flags(flags: &ServeFlags) -> Result<Self, String> {
+        let joins_cluster = !flags.cluster.join.is_empty();
         let mut roles = Self { store: false, scrape: false, rule: false, alert: false, agent: flags.agent };
         for word in flags.role.split(',').map(str::trim) {
             match word {
@@ -43,13 +45,15 @@ impl Roles {
                 }
             }
         }
-        roles.agent |= flags.role == "scrape" && !joins;
-        if roles.agent && joins {
+
+        roles.agent |= flags.role == "scrape" && !joins_cluster;
+        if roles.agent && joins_cluster {
             return Err("--cluster.join: an agent belongs to no cluster and sends samples with remote_write; to scrape for a cluster, \
                  use --role=scrape instead of --agent"
                 .to_owned());
         }
-        if !roles.agent && !roles.store && !joins && !roles.only_queries() {
+
+        if !roles.agent && !roles.store && !joins_cluster && !roles.is_query_only() {
             return Err(format!(
                 "--role={}: a node that stores no data must join storage nodes: set --cluster.join",
                 flags.role
@@ -64,31 +68,33 @@ mod tests {
     use super::*;
     use clap::Parser as _;
 
-    fn roles(args: &[&str]) -> Result<Roles, String> {
-        let all = std::iter::once("isobar").chain(args.iter().copied());
-        Roles::of(&ServeFlags::try_parse_from(all).unwrap())
+    fn parse_roles(args: &[&str]) -> Result<Roles, String> {
+        let command_line = std::iter::once("isobar").chain(args.iter().copied());
+        Roles::from_flags(&ServeFlags::try_parse_from(command_line).unwrap())
     }
 
     #[test]
-    fn roles_are_a_list_of_words() {
+    fn role_flag_is_parsed_and_invalid_combinations_are_rejected() {
         let all = Roles { store: true, scrape: true, rule: true, alert: true, agent: false };
-        assert_eq!(roles(&[]), Ok(all));
+        assert_eq!(parse_roles(&[]), Ok(all));
         assert_eq!(
-            roles(&["--role=store,query"]),
+            parse_roles(&["--role=store,query"]),
             Ok(Roles { scrape: false, rule: false, alert: false, ..all })
         );
+
         let join = "--cluster.join=h:9095";
         let none = Roles { store: false, scrape: false, rule: false, alert: false, agent: false };
-        assert_eq!(roles(&["--role=scrape", join]), Ok(Roles { scrape: true, ..none }));
-        assert_eq!(roles(&["--role=query", join]), Ok(none));
-        assert!(roles(&["--role=scrape"]).unwrap().agent && roles(&["--agent"]).unwrap().agent);
-        for (args, part) in [
+        assert_eq!(parse_roles(&["--role=scrape", join]), Ok(Roles { scrape: true, ..none }));
+        assert_eq!(parse_roles(&["--role=query", join]), Ok(none));
+        assert!(parse_roles(&["--role=scrape"]).unwrap().agent && parse_roles(&["--agent"]).unwrap().agent);
+
+        for (args, expected) in [
             (&["--agent", join][..], "instead of --agent"),
             (&["--role=query,rule"], "must join storage nodes"),
             (&["--role=store,ruler"], "\"ruler\" is not one of"),
         ] {
-            let error = roles(args).unwrap_err();
-            assert!(error.contains(part), "{error}");
+            let error = parse_roles(args).unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

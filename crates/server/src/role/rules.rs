@@ -32,25 +32,27 @@ use self::coordination::RuleCoordination;
 use self::identity::{RuleFile, RuleFileAliases};
 pub(super) use self::quorum_alert::NAME as QUORUM_ALERT;
 use self::stored::StoredRuleGroups;
-use super::agreement::digest;
+use super::agreement::config_digest;
 use super::alerting::{self, Alerting, GlobalGroups, external_url};
 use super::availability::Availability;
 use super::restored::RestoreGuard;
 use super::roles::Roles;
 
-/// How long a configuration waits for the cluster to record the identities of new rule files.
+/// How long applying a configuration waits for the cluster to record the identities of new rule
+/// files.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often that is tried where other nodes record files at the same moment, and the pause before a retry.
+/// The number of attempts to record rule files while other nodes do so concurrently, and the delay
+/// before a retry.
 const RECORD_TRIES: (usize, Duration) = (10, Duration::from_millis(100));
 
-/// What rules and alerting need of their cluster.
-pub(super) struct Cluster {
-    pub(super) duties: Coordinator,
-    /// The time on which most nodes agree.
+/// The cluster services that rules and alerting depend on.
+pub(super) struct ClusterServices {
+    pub(super) coordinator: Coordinator,
+    /// The clock on which most nodes agree.
     pub(super) clock: Arc<dyn Clock>,
     pub(super) availability: Arc<Availability>,
     pub(super) federation: Arc<query::Federation>,
-    pub(super) restored: Arc<RestoreGuard>,
+    pub(super) restore_guard: Arc<RestoreGuard>,
     /// Whether this node may hold the alerting lease.
     pub(super) may_alert: watch::Receiver<bool>,
     /// Whether this node must not evaluate rule files.
@@ -59,9 +61,9 @@ pub(super) struct Cluster {
     pub(super) rules_unassigned: watch::Receiver<bool>,
 }
 
-/// The configuration in force, as nodes compare it.
+/// A summary of the active rule and alerting configuration, which nodes compare.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Summary {
+pub(super) struct ConfigSummary {
     /// Whether there are rule groups, in files or stored.
     pub(super) has_groups: bool,
     /// A digest of the groups in files, if there are any.
@@ -70,13 +72,14 @@ pub(super) struct Summary {
     pub(super) alertmanager: Option<String>,
 }
 
-/// The rules of this node, and who is told of their alerts.
+/// The rules of this node, and the destinations of their alerts.
 pub(super) struct Rules {
-    running: Arc<Running>,
-    board: Arc<RuleCoordination>,
-    /// Whether this node takes part; the others' rules are shown here all the same.
-    evaluates: bool,
-    outside: Arc<Alertmanagers>,
+    running: Arc<RunningGroups>,
+    coordination: Arc<RuleCoordination>,
+    /// Whether this node evaluates rules. The rules that other nodes evaluate are listed here
+    /// either way.
+    evaluates_rules: bool,
+    external_alertmanagers: Arc<Alertmanagers>,
     alerting: Alerting,
     global_groups: Arc<GlobalGroups>,
     /// The default tenant.
@@ -87,22 +90,22 @@ pub(super) struct Rules {
     config_dir: PathBuf,
 }
 
-/// What runs: the groups of files and those that were stored over HTTP.
-struct Running {
-    rules: Arc<ruler::Manager>,
+/// The running rule groups: those from files and those stored through the HTTP API.
+struct RunningGroups {
+    manager: Arc<ruler::Manager>,
     stored: StoredRuleGroups,
-    duties: Coordinator,
-    /// That of the groups in files.
+    coordinator: Coordinator,
+    /// The tenant that owns the groups from files.
     tenant: TenantId,
     suspended: watch::Receiver<bool>,
-    restored: Arc<RestoreGuard>,
-    summary: Mutex<Summary>,
-    /// The configuration in force; none before the first.
-    files: tokio::sync::Mutex<Option<Files>>,
+    restore_guard: Arc<RestoreGuard>,
+    summary: Mutex<ConfigSummary>,
+    /// The active configuration; `None` until the first one is applied.
+    config: tokio::sync::Mutex<Option<RuleConfig>>,
 }
 
-/// What a configuration says of rules.
-struct Files {
+/// The rule files and rule settings of a configuration.
+struct RuleConfig {
     files: Vec<RuleFile>,
     groups: Vec<Group>,
     /// Whether the cluster has recorded the identities of all files.
@@ -110,107 +113,116 @@ struct Files {
     defaults: Defaults,
     scrape_interval: i64,
     has_selective_retention: bool,
-    around: TemplateEnvironment,
+    template_env: TemplateEnvironment,
 }
 
-impl Running {
-    /// Has the manager run what there is now.
-    async fn apply(&self, files: &mut Files) {
-        let spellings = self.spellings(files).await;
-        let sources = spellings.sources(&files.files);
-        let of_file = |group: &Group| {
+impl RunningGroups {
+    /// Passes the current groups, from files and stored, to the rule manager.
+    async fn apply_groups(&self, config: &mut RuleConfig) {
+        let aliases = self.record_file_aliases(config).await;
+        let sources = aliases.file_identities(&config.files);
+        let with_identity = |group: &Group| {
             let source = sources.get(group.file.as_str()).unwrap_or(&group.file).clone();
-            group.clone().identified_by(source)
+            group.clone().with_source(source)
         };
-        let mut groups: Vec<Group> = files.groups.iter().map(of_file).collect();
-        let stored = self.stored.groups(files.defaults);
+        let mut groups: Vec<Group> = config.groups.iter().map(with_identity).collect();
+
+        let stored = self.stored.load_all_groups(config.defaults);
         let is_complete = stored.is_ok() && !*self.suspended.borrow();
         let stored = stored.unwrap_or_else(|error| {
             tracing::error!(%error, "failed to read the rule groups stored through the API");
             Vec::new()
         });
+
         {
-            let digests: BTreeSet<u128> = groups.iter().map(Group::digest).collect();
+            let digests: BTreeSet<u128> = groups.iter().map(Group::content_digest).collect();
             let mut summary = self.summary.lock();
             summary.has_groups = !groups.is_empty() || !stored.is_empty();
             summary.rule_files = (!groups.is_empty())
-                .then(|| format!("{} groups, {}", groups.len(), digest(&format!("{digests:?}"))));
+                .then(|| format!("{} groups, {}", groups.len(), config_digest(&format!("{digests:?}"))));
         }
+
         if *self.suspended.borrow() {
             groups.clear();
         }
         groups.extend(stored.into_iter().map(|mut group| {
-            group.stored = true;
+            group.is_from_api = true;
             if group.tenant == self.tenant {
-                group.source = spellings.of_namespace(&group.file);
+                group.source = aliases.namespace_identity(&group.file);
             }
             group
         }));
-        self.restored.set_rules(&groups, files.scrape_interval, is_complete);
-        self.rules.set_selective_retention(files.has_selective_retention);
-        self.rules.apply(groups, files.around.clone()).await;
+
+        self.restore_guard.set_rules(&groups, config.scrape_interval, is_complete);
+        self.manager.set_selective_retention(config.has_selective_retention);
+        self.manager.apply_groups(groups, config.template_env.clone()).await;
     }
 
-    /// The identities of the cluster's rule files with this node's among them; without a quorum, as this node spells them.
-    async fn spellings(&self, files: &mut Files) -> RuleFileAliases {
-        let (tries, pause) = RECORD_TRIES;
+    /// Records this node's rule files and returns the identities of all the cluster's files.
+    /// Without a quorum, new files keep this node's spelling.
+    async fn record_file_aliases(&self, config: &mut RuleConfig) -> RuleFileAliases {
+        let (tries, retry_delay) = RECORD_TRIES;
         let deadline = tokio::time::Instant::now() + RECORD_TIMEOUT;
-        let mut spellings = RuleFileAliases::default();
+        let mut aliases = RuleFileAliases::default();
+
         for _ in 0..tries {
-            match RuleFileAliases::record(&self.duties, &files.files).await {
-                Ok(recorded) => (spellings, files.is_recorded) = recorded,
+            match RuleFileAliases::record_files(&self.coordinator, &config.files).await {
+                Ok(recorded) => (aliases, config.is_recorded) = recorded,
                 Err(error) => tracing::error!(%error, "failed to read the identities of rule files"),
             }
-            if files.is_recorded || tokio::time::Instant::now() >= deadline {
+            if config.is_recorded || tokio::time::Instant::now() >= deadline {
                 break;
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(retry_delay).await;
         }
-        spellings
+        aliases
     }
 
-    /// Follows changes over HTTP, here or on other nodes, until the node stops.
-    async fn follow(running: std::sync::Weak<Self>, duties: Coordinator) {
-        let mut changes = duties.changes();
-        let mut known = None;
+    /// Reapplies the groups when stored groups or file identities change, on this node or another,
+    /// until the node stops.
+    async fn watch_changes(running: std::sync::Weak<Self>, coordinator: Coordinator) {
+        let mut changes = coordinator.watch_changes();
+        let mut applied_version = None;
         while changes.changed().await.is_ok()
             && let Some(running) = running.upgrade()
         {
-            let version = Some((running.stored.version(), duties.get(identity::VERSION).ok().flatten()));
-            if let Some(files) = &mut *running.files.lock().await
-                && (version != known || !files.is_recorded)
+            let version =
+                Some((running.stored.version(), coordinator.get(identity::VERSION_KEY).ok().flatten()));
+            if let Some(config) = &mut *running.config.lock().await
+                && (version != applied_version || !config.is_recorded)
             {
-                running.apply(files).await;
-                known = version;
+                running.apply_groups(config).await;
+                applied_version = version;
             }
         }
     }
 }
 
-/// Everything read and checked; nothing of it is in force yet.
+/// A rule and alerting configuration that has been read and validated, but not applied yet.
 pub(super) struct PreparedRules {
-    files: Files,
-    outside: ruler::notifier::PreparedNotifier,
+    config: RuleConfig,
+    notifier: ruler::notifier::PreparedNotifier,
     alerting: alerting::PreparedAlerting,
 }
 
 impl Rules {
-    /// Rules and alerting of `tenant`, without a configuration yet. Must be called inside a runtime.
+    /// Sets up rules and alerting with `tenant` as the default tenant, without a configuration yet.
+    /// Must be called inside a runtime.
     pub(super) fn new(
         flags: &ServeFlags,
         roles: Roles,
         frontend: &Frontend,
         sink: Arc<dyn SampleSink>,
-        cluster: Cluster,
+        cluster: ClusterServices,
         tenant: TenantId,
         registry: &mut Registry,
     ) -> Result<Self, String> {
-        let Cluster {
-            duties,
+        let ClusterServices {
+            coordinator,
             clock,
             availability,
             federation,
-            restored,
+            restore_guard,
             may_alert,
             suspended,
             rules_unassigned,
@@ -222,10 +234,11 @@ impl Rules {
             concurrency: flags.rules_concurrency,
             tenancy: flags.tenancy,
             #[cfg(feature = "seeded_bugs")]
-            forgets: super::has_bug("forgotten-for"),
+            forgets: super::has_seeded_bug("forgotten-for"),
         };
+
         let external_url = external_url(flags);
-        let alerting = Alerting::new(flags, roles.alert, may_alert, duties.clone(), &clock, registry);
+        let alerting = Alerting::new(flags, roles.alert, may_alert, coordinator.clone(), &clock, registry);
         let options = frontend.config().parser;
         let queries = Arc::new(queries::RuleQueries::new(
             frontend,
@@ -233,47 +246,62 @@ impl Rules {
             Arc::clone(&clock),
             registry,
         ));
-        let limits = ruler::notifier::Limits { capacity: flags.alert_queue, batch: flags.alert_batch };
-        let outside = Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
-        restored.install(&alerting.served(), &outside);
+
+        let limits =
+            ruler::notifier::Limits { queue_capacity: flags.alert_queue, max_batch_size: flags.alert_batch };
+        let external_alertmanagers = Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
+        restore_guard.install_notification_hold(&alerting.api_handle(), &external_alertmanagers);
         quorum_alert::start(
             &alerting,
-            &outside,
-            duties.clone(),
+            &external_alertmanagers,
+            coordinator.clone(),
             rules_unassigned,
             &clock,
             external_url.clone(),
         );
-        let told = AlertForwarder {
-            outside: Arc::clone(&outside),
+
+        let forwarder = AlertForwarder {
+            external_alertmanagers: Arc::clone(&external_alertmanagers),
             alerting: alerting.clone(),
             external_url: external_url.clone(),
         };
-        let board =
-            Arc::new(RuleCoordination::new(duties.clone(), availability).map_err(|error| error.message)?);
-        let seat = Arc::clone(&board) as _;
-        let rules = ruler::Manager::new(settings, queries, sink, Arc::new(told), seat, clock, registry);
-        let running = Arc::new(Running {
-            rules: Arc::new(rules),
-            stored: StoredRuleGroups::new(duties.clone(), options),
-            duties: duties.clone(),
+        let coordination = Arc::new(
+            RuleCoordination::new(coordinator.clone(), availability).map_err(|error| error.message)?,
+        );
+        let coordination_store = Arc::clone(&coordination) as _;
+        let manager = ruler::Manager::new(
+            settings,
+            queries,
+            sink,
+            Arc::new(forwarder),
+            coordination_store,
+            clock,
+            registry,
+        );
+
+        let running = Arc::new(RunningGroups {
+            manager: Arc::new(manager),
+            stored: StoredRuleGroups::new(coordinator.clone(), options),
+            coordinator: coordinator.clone(),
             tenant: tenant.clone(),
             suspended,
-            restored,
+            restore_guard,
             summary: Mutex::default(),
-            files: tokio::sync::Mutex::default(),
+            config: tokio::sync::Mutex::default(),
         });
-        let global_groups = Arc::new(GlobalGroups::new(&running.rules));
-        alerting.follow_regions(federation, Arc::clone(&global_groups), registry);
-        tokio::spawn(Running::follow(Arc::downgrade(&running), duties));
+
+        let global_groups = Arc::new(GlobalGroups::new(&running.manager));
+        alerting.start_region_sync(federation, Arc::clone(&global_groups), registry);
+        tokio::spawn(RunningGroups::watch_changes(Arc::downgrade(&running), coordinator));
+
         let config_dir =
             flags.config_path().as_deref().and_then(Path::parent).map(Path::to_owned).unwrap_or_default();
-        let evaluates = roles.rule;
+        let evaluates_rules = roles.rule;
         Ok(Self {
             running,
-            board,
-            evaluates,
-            outside,
+            coordination,
+            evaluates_rules,
+            external_alertmanagers,
             alerting,
             global_groups,
             tenant,
@@ -283,142 +311,162 @@ impl Rules {
         })
     }
 
-    /// The configuration in force, as nodes compare it.
-    pub(super) fn summary(&self) -> Summary {
+    /// Returns the summary of the active configuration, which nodes compare.
+    pub(super) fn summary(&self) -> ConfigSummary {
         self.running.summary.lock().clone()
     }
 
-    /// What the API shows and changes.
-    pub(super) fn served(&self) -> api::Rules {
-        let outside = Arc::clone(&self.outside);
+    /// Returns the handles through which the API reads and changes rules and alerting state.
+    pub(super) fn api_handles(&self) -> api::Rules {
+        let external_alertmanagers = Arc::clone(&self.external_alertmanagers);
         api::Rules {
-            rules: Arc::clone(&self.running.rules),
+            rules: Arc::clone(&self.running.manager),
             store: Arc::new(self.running.stored.clone()),
-            alerting: self.alerting.served(),
-            configs: self.alerting.configs(),
-            alertmanagers: Arc::new(move || outside.known()),
-            holder: self.alerting.holder(),
+            alerting: self.alerting.api_handle(),
+            configs: self.alerting.tenant_config_store(),
+            alertmanagers: Arc::new(move || external_alertmanagers.active_and_dropped_urls()),
+            lease_holder: self.alerting.lease_holder(),
         }
     }
 
-    /// What the alertmanager file in force has that has no effect yet.
-    pub(super) fn not_active(&self) -> Vec<String> {
-        self.alerting.served().not_active().iter().map(|what| format!("{what} (alertmanager file)")).collect()
+    /// Returns the settings in the active Alertmanager file that have no effect yet.
+    pub(super) fn inactive_settings(&self) -> Vec<String> {
+        self.alerting
+            .api_handle()
+            .inactive_settings()
+            .iter()
+            .map(|setting| format!("{setting} (alertmanager file)"))
+            .collect()
     }
 
-    /// Has `desk` answer what other nodes ask about alerting.
-    pub(super) fn answer(&self, desk: api::ForwardedRequestHandler) {
-        self.alerting.answer(desk);
+    /// Registers `handler` for the alerting requests that other nodes forward to this one.
+    pub(super) fn register_forward_handler(&self, handler: api::ForwardedRequestHandler) {
+        self.alerting.register_forward_handler(handler);
     }
 
-    /// Reads the files that a configuration names. Fails with everything that is wrong with them. Blocks.
+    /// Reads and validates the rule and alerting files that a configuration names. The error lists
+    /// all problems found. Blocks.
     pub(super) fn prepare(&self, loaded: &LoadedConfig) -> Result<PreparedRules, String> {
         let (mut files, mut groups) = loaded.load_rules(&self.options)?;
         let (global, defaults) = (&loaded.global, loaded.rule_defaults());
         for (title, text) in &loaded.rule_texts {
-            let more = ruler::load_text(title, text, defaults, &self.options);
-            groups.extend(more.map_err(|errors| errors.join("; "))?);
+            let parsed = ruler::load_text(title, text, defaults, &self.options);
+            groups.extend(parsed.map_err(|errors| errors.join("; "))?);
         }
         files.extend(loaded.load_slos(&mut groups, &self.options)?);
+
         for warning in groups.iter().flat_map(Group::region_warnings) {
             tracing::warn!("{warning}");
         }
-        let aggregations = loaded.isobar.aggregations.iter().map(|entry| entry.group(&self.tenant));
-        let groups = groups.into_iter().map(|group| Ok(group.of(self.tenant.clone())));
+        let aggregations = loaded.isobar.aggregations.iter().map(|entry| entry.to_rule_group(&self.tenant));
+        let groups = groups.into_iter().map(|group| Ok(group.with_tenant(self.tenant.clone())));
         let groups = groups.chain(aggregations).collect::<Result<_, _>>()?;
-        let outside = self.outside.prepare(&loaded.alerting)?;
+
+        let notifier = self.external_alertmanagers.prepare_config(&loaded.alerting)?;
         let alerting = self.alerting.prepare(loaded)?;
         let external_labels = Labels::from_pairs(global.external_labels.iter()).unwrap_or_default();
-        let around = TemplateEnvironment {
+        let template_env = TemplateEnvironment {
             external_url: self.external_url.clone(),
             external_labels,
-            show_histogram: Some(ruler::unit::histogram_literal),
+            format_histogram: Some(ruler::unit::histogram_literal),
         };
-        let titled = loaded.rule_texts.iter().map(|(title, _)| RuleFile::titled(title));
-        let files = files.iter().map(|file| RuleFile::at(file, &self.config_dir)).chain(titled).collect();
+
+        let generated = loaded.rule_texts.iter().map(|(title, _)| RuleFile::from_title(title));
+        let files =
+            files.iter().map(|file| RuleFile::from_path(file, &self.config_dir)).chain(generated).collect();
         let retention_rules = loaded.isobar.retention_rules(&self.tenant);
         Ok(PreparedRules {
-            files: Files {
+            config: RuleConfig {
                 files,
                 groups,
                 is_recorded: false,
                 defaults,
                 scrape_interval: global.scrape_interval,
                 has_selective_retention: retention_rules.iter().any(|rule| !rule.matchers.is_empty()),
-                around,
+                template_env,
             },
-            outside,
+            notifier,
             alerting,
         })
     }
 
-    /// Makes a configuration the one in force.
+    /// Activates a prepared configuration.
     pub(super) async fn apply(&self, prepared: PreparedRules, scraper: &scrape::Manager) {
-        // First who is told, then what there is to tell.
-        self.outside.apply(prepared.outside, scraper.discovery());
+        // Configure the destinations of alerts before the rules that produce them.
+        self.external_alertmanagers.apply_config(prepared.notifier, scraper.discovery_context());
         self.running.summary.lock().alertmanager = prepared.alerting.digest.clone();
         self.running.stored.limits.store(Arc::clone(&prepared.alerting.limits));
-        let global = prepared.files.groups.iter().filter(|group| group.scope != RuleScope::Local);
+
+        let global = prepared.config.groups.iter().filter(|group| group.scope != RuleScope::Local);
         self.global_groups.set(global.clone().cloned().collect());
         let alerts = global.flat_map(|group| group.rules.iter()).filter(|rule| rule.is_alerting());
         self.alerting.set_global_alerts(alerts.map(|rule| rule.name.clone()).collect());
         self.alerting.apply(prepared.alerting);
-        let mut files = self.running.files.lock().await;
-        self.running.apply(files.insert(prepared.files)).await;
-        drop(files);
-        if self.evaluates {
-            self.board.join(&self.running.rules);
+
+        let mut config = self.running.config.lock().await;
+        self.running.apply_groups(config.insert(prepared.config)).await;
+        drop(config);
+        if self.evaluates_rules {
+            self.coordination.join_evaluators(&self.running.manager);
         }
     }
 
-    /// Applies the configuration in force again, for when it is suspended or resumed.
-    pub(super) async fn apply_again(&self) {
-        if let Some(files) = &mut *self.running.files.lock().await {
-            self.running.apply(files).await;
+    /// Applies the active configuration again, after rule files were suspended or resumed.
+    pub(super) async fn reapply_config(&self) {
+        if let Some(config) = &mut *self.running.config.lock().await {
+            self.running.apply_groups(config).await;
         }
     }
 
-    /// Stops: first the rules, then the notifications.
+    /// Stops the rules, and then the notifications.
     pub(super) async fn shutdown(&self) {
-        self.running.rules.shutdown().await;
-        // Only now: others go on with what is done.
-        tokio::join!(self.board.leave(), self.outside.shutdown(), self.alerting.shutdown());
+        self.running.manager.shutdown().await;
+        // Leave only after the rules have stopped, so that other nodes continue from the completed
+        // evaluations.
+        tokio::join!(
+            self.coordination.leave_evaluators(),
+            self.external_alertmanagers.shutdown(),
+            self.alerting.shutdown()
+        );
     }
 }
 
-/// Hands alerts of rules over to the alerting of this cluster, and to alertmanagers outside.
+/// Forwards the alerts of rules to this cluster's alerting and to external Alertmanagers.
 struct AlertForwarder {
-    outside: Arc<Alertmanagers>,
+    external_alertmanagers: Arc<Alertmanagers>,
     alerting: Alerting,
     external_url: String,
 }
 
 impl ruler::AlertSink for AlertForwarder {
-    fn send(&self, notices: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
-        let notices = self.outside.relabel(notices);
-        let link = |notice: &OutgoingAlert| {
-            format!("{}/graph?g0.expr={}&g0.tab=1", self.external_url, golang::query_escape(&notice.expr))
+    fn send_alerts(&self, outgoing: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
+        let outgoing = self.external_alertmanagers.relabel_alerts(outgoing);
+        let link = |rule_alert: &OutgoingAlert| {
+            format!("{}/graph?g0.expr={}&g0.tab=1", self.external_url, golang::query_escape(&rule_alert.expr))
         };
-        self.outside.send(&notices, link);
-        let alerts = notices.into_iter().map(|notice| alert::Alert {
-            generator_url: link(&notice),
-            labels: notice.labels,
-            annotations: notice.annotations,
-            starts_at: notice.starts_at,
-            ends_at: notice.ends_at,
-            updated_at: notice.evaluated_at,
+        self.external_alertmanagers.enqueue_alerts(&outgoing, link);
+
+        let alerts = outgoing.into_iter().map(|rule_alert| alert::Alert {
+            generator_url: link(&rule_alert),
+            labels: rule_alert.labels,
+            annotations: rule_alert.annotations,
+            starts_at: rule_alert.starts_at,
+            ends_at: rule_alert.ends_at,
+            updated_at: rule_alert.evaluated_at,
             timeout: false,
-            owner: notice.owner.map(|tenant| tenant.to_string()),
-            evidence: notice.evidence.map(|ruler::Evidence { at, regions, missing, is_current, .. }| {
-                Box::new(alert::Evidence { at, regions, missing, is_current })
-            }),
-            expiry: if notice.ends_at > notice.evaluated_at {
+            owner: rule_alert.owner.map(|tenant| tenant.to_string()),
+            evidence: rule_alert.evidence.map(
+                |ruler::Evidence { at, regions, missing, is_current, .. }| {
+                    Box::new(alert::Evidence { at, regions, missing, is_current })
+                },
+            ),
+            expiry: if rule_alert.ends_at > rule_alert.evaluated_at {
                 alert::Expiry::Held
             } else {
                 alert::Expiry::Unknown
             },
         });
         let alerts = alerts.collect();
-        Box::pin(async move { self.alerting.take(alerts).await })
+        Box::pin(async move { self.alerting.submit_alerts(alerts).await })
     }
 }

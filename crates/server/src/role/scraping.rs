@@ -10,56 +10,58 @@ use replication::coordination::{Coordinator, Lease, Participant, Responder};
 use replication::data_dir::MembershipState;
 use tokio::sync::watch;
 
-/// The duty of scraping, which all nodes share. Who holds it alone divides the targets.
-const SCRAPE: &str = "scrape";
-/// Before the keys of scraping.
+/// The lease name under which nodes register to share scraping. The lease holder assigns the
+/// targets.
+const LEASE_NAME: &str = "scrape";
+/// The key prefix of the scraper's records in the coordination store.
 const PREFIX: &str = "scrape/";
-/// When to try again what others got ahead of.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The suggested delay before a change that lost a race is retried.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Where the scrapers of this node's cluster meet.
-pub(super) struct Scraping {
+/// The scraper's view of this cluster's coordination store.
+pub(super) struct ScrapeCoordination {
     replication: Arc<Replication>,
-    duties: Coordinator,
+    coordinator: Coordinator,
     peers: watch::Receiver<Vec<Participant>>,
-    /// Set once this node takes part.
+    /// The state of the scrape lease; set once this node has joined.
     lease: OnceLock<watch::Receiver<Option<Lease>>>,
 }
 
-impl Scraping {
-    /// This node does not take part yet.
+impl ScrapeCoordination {
+    /// Creates the view. This node is not a participant until it joins.
     pub(super) fn new(replication: &Arc<Replication>) -> Arc<Self> {
-        let duties = replication.duties();
-        let peers = duties.participants(SCRAPE);
-        Arc::new(Self { replication: Arc::clone(replication), duties, peers, lease: OnceLock::new() })
+        let coordinator = replication.coordinator();
+        let peers = coordinator.watch_participants(LEASE_NAME);
+        Arc::new(Self { replication: Arc::clone(replication), coordinator, peers, lease: OnceLock::new() })
     }
 
-    /// Has this node take part; `scraper` answers the others.
-    pub(super) fn join(&self, scraper: &Arc<scrape::Manager>) {
+    /// Registers this node as a participant in scraping. `scraper` responds to the requests of
+    /// other nodes.
+    pub(super) fn join_scrapers(&self, scraper: &Arc<scrape::Manager>) {
         self.lease.get_or_init(|| {
-            self.duties.answer(SCRAPE, Arc::new(ScrapeResponder(Arc::downgrade(scraper))));
-            self.duties.offer(SCRAPE)
+            self.coordinator.register_handler(LEASE_NAME, Arc::new(ScrapeResponder(Arc::downgrade(scraper))));
+            self.coordinator.offer_lease(LEASE_NAME)
         });
     }
 
-    fn lease(&self) -> Option<Lease> {
+    fn current_lease(&self) -> Option<Lease> {
         self.lease.get()?.borrow().clone()
     }
 }
 
-fn key(name: &str) -> Vec<u8> {
+fn prefixed_key(name: &str) -> Vec<u8> {
     format!("{PREFIX}{name}").into_bytes()
 }
 
-impl scrape::CoordinationStore for Scraping {
-    fn me(&self) -> NodeId {
-        self.replication.node()
+impl scrape::CoordinationStore for ScrapeCoordination {
+    fn node_id(&self) -> NodeId {
+        self.replication.node_id()
     }
 
-    fn seed(&self) -> u64 {
+    fn cluster_seed(&self) -> u64 {
         match self.replication.identity().standing {
             MembershipState::Member { cluster_id, .. } => cluster_id,
-            MembershipState::Empty | MembershipState::Forming(_) => 0,
+            MembershipState::Empty | MembershipState::Bootstrapping(_) => 0,
         }
     }
 
@@ -68,58 +70,66 @@ impl scrape::CoordinationStore for Scraping {
     }
 
     fn members(&self) -> Vec<(NodeId, String)> {
-        self.replication.members()
+        self.replication.member_names()
     }
 
     fn assigner(&self) -> Option<NodeId> {
-        self.duties.holder(SCRAPE)
+        self.coordinator.lease_holder(LEASE_NAME)
     }
 
-    fn assigns(&self) -> bool {
-        self.lease().is_some()
+    fn is_assigner(&self) -> bool {
+        self.current_lease().is_some()
     }
 
     fn read(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let pairs = self.duties.read(&key(prefix))?;
+        let pairs = self.coordinator.scan_prefix(&prefixed_key(prefix))?;
         let name = |key: Vec<u8>| String::from_utf8_lossy(&key[PREFIX.len()..]).into_owned();
         Ok(pairs.into_iter().map(|(key, value)| (name(key), value)).collect())
     }
 
-    fn tell(&self, name: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn write_node_key(&self, name: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
-            let key = key(&name);
-            let before = self.duties.get(&key)?;
-            let done = self.duties.change(vec![(key.clone(), before)], vec![(key, Some(value))]).await?;
-            let ahead = || Failure::unavailable(format!("{name} was changed concurrently"), AGAIN);
-            done.then_some(()).ok_or_else(ahead)
+            let key = prefixed_key(&name);
+            let before = self.coordinator.get(&key)?;
+            let is_applied = self
+                .coordinator
+                .compare_and_set(vec![(key.clone(), before)], vec![(key, Some(value))])
+                .await?;
+            let conflict = || Failure::unavailable(format!("{name} was changed concurrently"), RETRY_AFTER);
+            is_applied.then_some(()).ok_or_else(conflict)
         })
     }
 
-    fn publish(
+    fn compare_and_swap(
         &self,
         name: String,
         before: Option<Vec<u8>>,
         value: Vec<u8>,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
-        Box::pin(self.duties.change(vec![(key(&name), before)], vec![(key(&name), Some(value))]))
+        Box::pin(
+            self.coordinator.compare_and_set(
+                vec![(prefixed_key(&name), before)],
+                vec![(prefixed_key(&name), Some(value))],
+            ),
+        )
     }
 
-    fn changes(&self) -> watch::Receiver<u64> {
-        self.duties.changes()
+    fn subscribe_changes(&self) -> watch::Receiver<u64> {
+        self.coordinator.watch_changes()
     }
 
-    fn fence<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>> {
-        Box::pin(self.replication.fence(fence))
+    fn install_fence<'a>(&'a self, fence: &'a Fence) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(self.replication.fence_buckets(fence))
     }
 
-    fn ask(&self, node: NodeId, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(self.duties.ask_node(node, SCRAPE, question))
+    fn send_request(&self, node: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(self.coordinator.request_node(node, LEASE_NAME, request))
     }
 
-    fn leave(&self) -> BoxFuture<'_, ()> {
+    fn announce_leave(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if self.lease.get().is_some()
-                && let Err(error) = self.duties.withdraw(SCRAPE).await
+                && let Err(error) = self.coordinator.withdraw_offer(LEASE_NAME).await
             {
                 tracing::info!(%error, "failed to hand over scrape targets; other nodes take them over once this node is unreachable");
             }
@@ -127,14 +137,14 @@ impl scrape::CoordinationStore for Scraping {
     }
 }
 
-/// Answers other nodes.
+/// Passes the requests of other nodes to the scrape manager.
 struct ScrapeResponder(Weak<scrape::Manager>);
 
 impl Responder for ScrapeResponder {
-    fn answer(&self, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            let stopping = || Failure::unavailable("the node is stopping", AGAIN);
-            self.0.upgrade().ok_or_else(stopping)?.answer(&question).await
+            let stopping = || Failure::unavailable("the node is stopping", RETRY_AFTER);
+            self.0.upgrade().ok_or_else(stopping)?.handle_peer_request(&request).await
         })
     }
 }

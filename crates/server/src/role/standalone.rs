@@ -18,11 +18,11 @@ use tokio_util::sync::CancellationToken;
 use super::node::{RELOAD_FAILED, STOPPING, Signals, external_labels, flag_values, process_info};
 use super::operator::Operator;
 use super::process::{ProcessMetrics, ReloadState};
-use super::start::{self, OpenedNode, load};
+use super::start::{self, Startup, load_config};
 use super::storeless::NoStore;
 use super::{notify, web};
 
-/// What differs between an agent and a frontend.
+/// The behaviour that differs between an agent and a standalone frontend.
 pub(super) trait Mode: Send + Sync + 'static {
     const STORE: NoStore;
     const NAME: &str;
@@ -47,28 +47,28 @@ pub(super) struct Components {
     pub(super) sink: Arc<dyn SampleSink>,
     pub(super) scraper: Arc<scrape::Manager>,
     pub(super) registry: Registry,
-    /// Gets the registry once it has all metrics.
-    pub(super) complete: Arc<OnceLock<Arc<Registry>>>,
+    /// A cell that is set to the registry once all metrics are registered.
+    pub(super) final_registry: Arc<OnceLock<Arc<Registry>>>,
     pub(super) clock: Arc<dyn Clock>,
 }
 
-/// The configuration in force, and how another takes its place.
+/// The active configuration of a standalone process, and the state needed to reload it.
 struct Standalone<M> {
     mode: Arc<M>,
     flags: ServeFlags,
     current: ArcSwap<LoadedConfig>,
-    state: Arc<ReloadState>,
+    reload_state: Arc<ReloadState>,
     notifications: Arc<Notifications>,
     web: WebSource,
     clock: Arc<dyn Clock>,
 }
 
 impl<M: Mode> Standalone<M> {
-    /// Loads the file again: everything or nothing.
+    /// Reloads the configuration file, all or nothing.
     async fn reload(&self) -> Result<(), String> {
-        let outcome = self.apply().await;
-        self.state.set(&outcome, self.clock.now_ms());
-        self.notifications.set(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
+        let outcome = self.load_and_apply().await;
+        self.reload_state.record_outcome(&outcome, self.clock.now_ms());
+        self.notifications.set_active(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
         match &outcome {
             Ok(()) => tracing::info!("configuration loaded"),
             Err(error) => {
@@ -78,8 +78,8 @@ impl<M: Mode> Standalone<M> {
         outcome
     }
 
-    async fn apply(&self) -> Result<(), String> {
-        let mut loaded = load(&self.flags, &self.web, config::ConfigSources::default())
+    async fn load_and_apply(&self) -> Result<(), String> {
+        let mut loaded = load_config(&self.flags, &self.web, config::ConfigSources::default())
             .map_err(|error| error.to_string())?;
         self.mode
             .apply(&mut loaded, || web::reload(self.flags.web_config.as_deref(), &self.web).map(drop))
@@ -88,25 +88,33 @@ impl<M: Mode> Standalone<M> {
         Ok(())
     }
 
-    /// Returns when the process is to stop; reloads meanwhile.
-    async fn follow(&self, mut signals: Signals, stop: &CancellationToken, first_seen: Option<u64>) {
+    /// Handles reloads until the process receives a request to stop.
+    async fn reload_until_stopped(
+        &self,
+        mut signals: Signals,
+        stop: &CancellationToken,
+        initial_fingerprint: Option<u64>,
+    ) {
         let changes = async {
             if self.flags.auto_reload
                 && let Some(file) = self.flags.config_path()
             {
                 let interval = Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
-                config::reload_on_change(file, first_seen, interval, || self.reload()).await;
+                config::reload_on_change(file, initial_fingerprint, interval, || self.reload()).await;
             }
             std::future::pending::<()>().await;
         };
+
         let stopped = async {
-            while signals.wants_reload(stop).await {
-                // The outcome is logged and counted by reload itself.
+            while signals.wait_for_reload_or_stop(stop).await {
+                // `reload` logs and counts its own outcome.
                 let _ = self.reload().await;
             }
         };
-        let objects =
-            OptionFuture::from(self.mode.operator().map(|operator| operator.follow(|| self.reload())));
+        let objects = OptionFuture::from(
+            self.mode.operator().map(|operator| operator.watch_and_report(|| self.reload())),
+        );
+
         tokio::select! {
             () = changes => {}
             Some(never) = objects => match never {},
@@ -115,46 +123,48 @@ impl<M: Mode> Standalone<M> {
     }
 }
 
-/// Serves until the process is told to stop.
-#[allow(clippy::too_many_lines, reason = "the one place where such a process is put together, in order")]
+/// Serves HTTP until the process receives a request to stop.
+#[allow(clippy::too_many_lines, reason = "this function wires up a standalone process, in order")]
 pub(super) async fn serve<M: Mode>(
     mode: Arc<M>,
     flags: ServeFlags,
-    opened: OpenedNode,
+    opened: Startup,
     components: Components,
     signals: Signals,
 ) -> Result<()> {
-    let OpenedNode { enabled, web, listeners, first_seen, loaded } = opened;
-    let Components { settings, frontend, federation, sink, scraper, mut registry, complete, clock } =
+    let Startup { enabled, web, listeners, initial_fingerprint, loaded } = opened;
+    let Components { settings, frontend, federation, sink, scraper, mut registry, final_registry, clock } =
         components;
     let (start_ms, delta_mode) = (clock.now_ms(), settings.delta_mode);
     let running = Arc::new(Standalone {
         mode,
         flags: flags.clone(),
         current: ArcSwap::from_pointee(loaded),
-        state: Arc::default(),
+        reload_state: Arc::default(),
         notifications: Arc::default(),
         web: Arc::clone(&web),
         clock: Arc::clone(&clock),
     });
+
     let metrics = ApiMetrics::register(&mut registry);
     registry.register_collector(Box::new(ProcessMetrics {
         start_ms,
-        reload: Arc::clone(&running.state),
+        reload: Arc::clone(&running.reload_state),
         not_active: {
             let running = Arc::clone(&running);
-            Box::new(move || running.current.load().not_active.len())
+            Box::new(move || running.current.load().inactive_keys.len())
         },
     }));
     let registry = Arc::new(registry);
-    // Set once, here.
-    let _ = complete.set(Arc::clone(&registry));
+    // This cannot fail: the cell is set only here.
+    let _ = final_registry.set(Arc::clone(&registry));
+
     let (stop, readiness) = (CancellationToken::new(), Arc::new(Readiness::default()));
     let state = ApiState {
         cardinality: None,
         import_space: None,
-        own: frontend.clone(),
-        frontend: frontend.over(Arc::clone(&federation) as _),
+        local_frontend: frontend.clone(),
+        frontend: frontend.with_reader(Arc::clone(&federation) as _),
         federation,
         sink,
         targets: Arc::clone(&scraper) as _,
@@ -167,45 +177,45 @@ pub(super) async fn serve<M: Mode>(
         settings,
         build: super::build_info(),
         flags: flag_values(&flags),
-        not_active: from(&running, |loaded| loaded.not_active.clone()),
-        config_text: from(&running, |loaded| loaded.to_yaml().to_owned()),
+        inactive_settings: config_reader(&running, |loaded| loaded.inactive_keys.clone()),
+        config_text: config_reader(&running, |loaded| loaded.to_yaml().to_owned()),
         pool_config: {
             let running = Arc::clone(&running);
             Arc::new(move |pool| running.current.load().job_yaml(pool).map(str::to_owned))
         },
-        external_labels: from(&running, external_labels),
+        external_labels: config_reader(&running, external_labels),
         web: Arc::clone(&web),
         notifications: Arc::clone(&running.notifications),
-        reads: start::read_permits(&flags),
-        writes: WritePermits::default(),
+        read_permits: start::read_permits(&flags),
+        write_permits: WritePermits::default(),
         rejections: Arc::default(),
         ha: None,
         recent_queries: Arc::default(),
         recover: None,
         usage: None,
-        ui: Some(super::ui::source(from(&running, |loaded| loaded.isobar.ui.clone()))),
-        otlp: {
-            let typed = enabled.engine.type_and_unit_labels;
+        ui: Some(super::ui::new_source(config_reader(&running, |loaded| loaded.isobar.ui.clone()))),
+        otlp_settings: {
+            let type_and_unit_labels = enabled.engine.type_and_unit_labels;
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
-            from(&running, move |loaded| {
+            config_reader(&running, move |loaded| {
                 let otlp = loaded.otlp.clone();
-                Arc::new(api::OtlpSettings { lookback, type_and_unit_labels: typed, delta_mode, ..otlp })
+                Arc::new(api::OtlpSettings { lookback, type_and_unit_labels, delta_mode, ..otlp })
             })
         },
-        runtime: {
+        runtime_info: {
             let (running, process) = (Arc::clone(&running), process_info(start_ms));
             Arc::new(move || {
-                let (reload_success, last_config_ms) = running.state.get();
+                let (reload_success, last_config_ms) = running.reload_state.status();
                 RuntimeInfo {
                     reload_success,
-                    reload_error: running.state.error(),
+                    reload_error: running.reload_state.error(),
                     last_config_ms,
                     ..process.clone()
                 }
             })
         },
         readiness: Arc::clone(&readiness),
-        unready: Arc::new(|| None),
+        not_ready_reason: Arc::new(|| None),
         reload: {
             let running = Arc::clone(&running);
             Arc::new(move || {
@@ -218,18 +228,20 @@ pub(super) async fn serve<M: Mode>(
             Arc::new(move || stop.cancel())
         },
     };
+
     running.reload().await.map_err(anyhow::Error::msg)?;
     let drained = CancellationToken::new();
-    let server = start::serve(listeners, state, metrics, &flags, &web, &drained);
+    let server = start::spawn_http_server(listeners, state, metrics, &flags, &web, &drained);
     readiness.set(ReadyState::Ready);
-    notify::tell("READY=1");
-    let shown = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>();
-    tracing::info!(address = %shown.first().map_or("", String::as_str), all = %shown.join(","), "ready to serve in {} mode", M::NAME);
-    running.follow(signals, &stop, first_seen).await;
+    notify::send_state("READY=1");
+    let addresses = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>();
+    tracing::info!(address = %addresses.first().map_or("", String::as_str), all = %addresses.join(","), "ready to serve in {} mode", M::NAME);
+    running.reload_until_stopped(signals, &stop, initial_fingerprint).await;
+
     tracing::info!("stopping: no new scrapes and requests");
     readiness.set(ReadyState::Stopping);
-    notify::tell("STOPPING=1");
-    running.notifications.set(STOPPING, true, clock.now_ms());
+    notify::send_state("STOPPING=1");
+    running.notifications.set_active(STOPPING, true, clock.now_ms());
     scraper.shutdown().await;
     running.notifications.close();
     drained.cancel();
@@ -238,8 +250,8 @@ pub(super) async fn serve<M: Mode>(
     Ok(())
 }
 
-/// A callback that reads the configuration in force.
-fn from<T>(
+/// Returns a callback that applies `read` to the active configuration.
+fn config_reader<T>(
     running: &Arc<Standalone<impl Mode>>,
     read: impl Fn(&LoadedConfig) -> T + Send + Sync + 'static,
 ) -> Arc<dyn Fn() -> T + Send + Sync> {

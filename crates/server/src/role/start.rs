@@ -18,18 +18,19 @@ use tokio_util::sync::CancellationToken;
 use super::roles::Roles;
 use super::{process, web};
 
-/// What was found at start.
-pub(super) struct OpenedNode {
+/// The listeners, features and configuration that are set up at startup.
+pub(super) struct Startup {
     pub(super) enabled: features::EnabledFeatures,
     pub(super) web: WebSource,
     pub(super) listeners: Vec<TcpListener>,
-    /// What the file was when it was read, where changes of it are followed.
-    pub(super) first_seen: Option<u64>,
+    /// The fingerprint of the configuration file when it was read, if auto-reload is enabled.
+    pub(super) initial_fingerprint: Option<u64>,
     pub(super) loaded: LoadedConfig,
 }
 
-/// The configuration that the flags name: a file, `prometheus.yml` in the folder, or the built-in one.
-pub(super) fn load(
+/// Loads the configuration that the flags select: the named file, `prometheus.yml` in the working
+/// directory, or the built-in one.
+pub(super) fn load_config(
     flags: &ServeFlags,
     web: &WebSource,
     sources: ConfigSources,
@@ -37,7 +38,7 @@ pub(super) fn load(
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
     match flags.config_path() {
-        Some(file) => config::load_from(sources, &file, &env).map(|mut loaded| {
+        Some(file) => config::load_from_sources(sources, &file, &env).map(|mut loaded| {
             let (old, new) = (&flags.file_values, &loaded.isobar.flags);
             let changed: BTreeSet<_> =
                 old.keys().chain(new.keys()).filter(|flag| old.get(*flag) != new.get(*flag)).collect();
@@ -45,24 +46,26 @@ pub(super) fn load(
                 tracing::warn!("changes to isobar.cluster and isobar.query take effect only after a restart");
             }
             let pending = changed.iter().map(|flag| format!("the new value for --{flag} (needs a restart)"));
-            loaded.not_active.extend(pending);
+            loaded.inactive_keys.extend(pending);
             loaded
         }),
         None => {
             let scheme = if web.load().tls().is_some() { "https" } else { "http" };
-            config::builtin(scheme, flags.listen.first().map_or(9090, SocketAddr::port))
+            config::builtin_config(scheme, flags.listen.first().map_or(9090, SocketAddr::port))
         }
     }
 }
 
-/// Takes the ports, first, so that a taken one fails at once, and reads the configuration. `flags` then have the ports in use,
-/// and what features switch on.
-pub(super) fn open(flags: &mut ServeFlags) -> Result<OpenedNode> {
-    process::give_memory_back();
-    let (enabled, warnings) = features::enable(&flags.features);
+/// Binds the HTTP ports and loads the configuration. The ports come first, so that one in use fails
+/// immediately. Updates `flags` with the bound addresses and with the settings that feature flags
+/// enable.
+pub(super) fn bind_and_load(flags: &mut ServeFlags) -> Result<Startup> {
+    process::configure_allocators();
+    let (enabled, warnings) = features::parse_feature_names(&flags.features);
     for warning in warnings {
         tracing::warn!("{warning}");
     }
+
     let web = web::load(flags.web_config.as_deref())?;
     let mut listeners = Vec::new();
     for address in &flags.listen {
@@ -70,38 +73,49 @@ pub(super) fn open(flags: &mut ServeFlags) -> Result<OpenedNode> {
     }
     flags.listen = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
     log_start(flags, &web);
+
     flags.auto_reload |= enabled.auto_reload;
-    let followed = flags.config_path().filter(|_| flags.auto_reload);
-    let first_seen = followed.and_then(|file| config::fingerprint(&file).ok());
-    let loaded = match load(flags, &web, ConfigSources::default()) {
+    let watched_file = flags.config_path().filter(|_| flags.auto_reload);
+    let initial_fingerprint = watched_file.and_then(|file| config::fingerprint(&file).ok());
+    let loaded = match load_config(flags, &web, ConfigSources::default()) {
         Ok(loaded) => loaded,
-        Err(error) => fall_back(flags, &web, error.to_string())?,
+        Err(error) => load_last_good_config(flags, &web, error.to_string())?,
     };
-    for line in &loaded.not_active {
+    for line in &loaded.inactive_keys {
         tracing::warn!(setting = %line, "not active yet");
     }
-    Ok(OpenedNode { enabled, web, listeners, first_seen, loaded })
+
+    Ok(Startup { enabled, web, listeners, initial_fingerprint, loaded })
 }
 
-/// The last good configuration of a storage node whose files have `error`. Fails with that error if there is none.
-pub(super) fn fall_back(flags: &ServeFlags, web: &WebSource, error: String) -> Result<LoadedConfig> {
-    let file =
-        flags.config_path().filter(|_| Roles::of(flags).is_ok_and(|roles| roles.store && !roles.agent));
-    let Some(saved) = file.and_then(|file| ConfigSources::last_good(&flags.data_dir, &file)) else {
+/// Loads the last good configuration of a storage node whose files failed with `error`. Fails with
+/// that error if there is none.
+pub(super) fn load_last_good_config(
+    flags: &ServeFlags,
+    web: &WebSource,
+    error: String,
+) -> Result<LoadedConfig> {
+    let file = flags
+        .config_path()
+        .filter(|_| Roles::from_flags(flags).is_ok_and(|roles| roles.store && !roles.agent));
+    let Some(saved) = file.and_then(|file| ConfigSources::load_last_good(&flags.data_dir, &file)) else {
         anyhow::bail!(error);
     };
     tracing::error!(%error, "the configuration is invalid; starting with the last good one");
-    load(flags, web, saved).with_context(|| format!("{error}; the last good configuration is invalid too"))
+    load_config(flags, web, saved)
+        .with_context(|| format!("{error}; the last good configuration is invalid too"))
 }
 
 fn log_start(flags: &ServeFlags, web: &WebSource) {
     let config_file = flags.config_path().map_or("built-in".to_owned(), |path| path.display().to_string());
-    let is_agent = Roles::of(flags).is_ok_and(|roles| roles.agent);
+    let is_agent = Roles::from_flags(flags).is_ok_and(|roles| roles.agent);
     let data_dir = if is_agent { &flags.agent_dir } else { &flags.data_dir };
-    let data_dir = match Roles::of(flags).is_ok_and(Roles::only_queries) && flags.cluster.join.is_empty() {
-        true => "none".into(),
-        false => std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone()),
-    };
+    let data_dir =
+        match Roles::from_flags(flags).is_ok_and(Roles::is_query_only) && flags.cluster.join.is_empty() {
+            true => "none".into(),
+            false => std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone()),
+        };
+
     let url = match flags.listen.first() {
         Some(address) if flags.external_url.is_empty() => {
             let scheme = if web.load().tls().is_some() { "https" } else { "http" };
@@ -114,11 +128,12 @@ fn log_start(flags: &ServeFlags, web: &WebSource) {
         }
         _ => flags.external_url.clone(),
     };
+
     tracing::info!(version = cli::VERSION, config_file, data_dir = %data_dir.display(), url, "starting Isobar");
 }
 
-/// Answers HTTP until `drained` is cancelled, and follows the files of the web configuration.
-pub(super) fn serve(
+/// Serves HTTP until `drained` is cancelled, and watches the files of the web configuration.
+pub(super) fn spawn_http_server(
     listeners: Vec<TcpListener>,
     state: ApiState,
     metrics: ApiMetrics,
@@ -135,17 +150,18 @@ pub(super) fn serve(
         let web = Arc::clone(web);
         Arc::new(move || web.load().tls().unwrap_or_else(|| Arc::clone(&first)))
     });
+
     if let Some(file) = flags.web_config.clone() {
-        tokio::spawn(web::watch(file, Arc::clone(web), drained.clone()));
+        tokio::spawn(web::watch_files(file, Arc::clone(web), drained.clone()));
     }
-    tokio::spawn(api::serve(listeners, api::router(state), tls, limits, metrics, drained.clone()))
+    tokio::spawn(api::serve(listeners, api::build_router(state), tls, limits, metrics, drained.clone()))
 }
 
-/// The permits of remote reads.
+/// Returns the permits that limit the number of concurrent remote reads.
 pub(super) fn read_permits(flags: &ServeFlags) -> api::ReadPermits {
     api::ReadPermits::new(match flags.read_concurrency {
-        // As upstream: no limit.
+        // As in Prometheus, 0 means no limit.
         0 => tokio::sync::Semaphore::MAX_PERMITS,
-        most => most.min(tokio::sync::Semaphore::MAX_PERMITS),
+        limit => limit.min(tokio::sync::Semaphore::MAX_PERMITS),
     })
 }

@@ -1,9 +1,10 @@
 //! `--cluster.statefulset`: a storage node that follows its Kubernetes StatefulSet.
 //!
-//! The StatefulSet controller knows nothing of quorums: with `podManagementPolicy: Parallel` it deletes a healthy pod while another
-//! is down, and all surplus pods at once. Helm hooks cannot cover `kubectl` or Argo CD, so the nodes protect themselves: a
-//! deleted pod keeps serving during its grace period until it is safe to stop (`shutdown`), and the members follow
-//! `spec.replicas` (`scaling`).
+//! The StatefulSet controller is unaware of quorums: with `podManagementPolicy: Parallel` it
+//! deletes a healthy pod while another is down, and all surplus pods at once. Helm hooks cannot
+//! cover `kubectl` or Argo CD, so the nodes protect themselves: a deleted pod keeps serving during
+//! its grace period until it is safe to stop (`shutdown`), and the members follow `spec.replicas`
+//! (`scaling`).
 
 mod quorum;
 mod scaling;
@@ -16,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use config::flags::ClusterFlags;
 use discovery::kubernetes::ApiClient;
-use http_client::api::{ApiError, escape};
+use http_client::api::{ApiError, percent_encode};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -38,7 +39,7 @@ pub(super) struct StatefulSet {
 
 /// The desired state of a StatefulSet.
 struct StatefulSetSpec {
-    /// 0 if it is being deleted.
+    /// The desired number of pods; 0 if the StatefulSet is being deleted.
     replicas: usize,
     selector: String,
 }
@@ -54,7 +55,8 @@ struct PodDeletion {
 type Pods = BTreeMap<String, Option<PodDeletion>>;
 
 impl StatefulSet {
-    /// The StatefulSet that `flags` name, if any. Its size replaces `--cluster.bootstrap-expect`, which `kubectl scale` does not update.
+    /// Returns the StatefulSet that `flags` name, if any. Its size replaces
+    /// `--cluster.bootstrap-expect`, which `kubectl scale` does not update.
     pub(super) async fn open(flags: &mut ClusterFlags, registry: &mut Registry) -> Result<Option<Self>> {
         let (shutdown_delayed, surplus_nodes, errors): (Gauge, Gauge, Counter) = Default::default();
         registry.register(
@@ -72,6 +74,7 @@ impl StatefulSet {
             "Whether this node's pod was deleted and keeps running, because a quorum depends on it or it is being drained",
             shutdown_delayed.clone(),
         );
+
         let Some((namespace, name)) = flags.statefulset.clone() else { return Ok(None) };
         let mut set = Self {
             client: ApiClient::from_environment(flags.kubeconfig.as_deref())
@@ -85,14 +88,17 @@ impl StatefulSet {
             surplus_nodes,
             errors,
         };
-        let ordinal = set.ordinal(&set.pod);
+
+        let ordinal = set.pod_ordinal(&set.pod);
         ensure!(
             ordinal.is_some(),
             "--cluster.statefulset: --node.name must be the pod's name, such as {}-0",
             set.name
         );
-        // Storage must start without the API server; `follow` reports the error.
-        if let Ok(spec) = set.spec().await {
+
+        // Storage must start even without the API server. `reconcile_periodically` reports the
+        // error.
+        if let Ok(spec) = set.fetch_spec().await {
             set.bootstrap_expect = spec.replicas.max(1);
         }
         flags.bootstrap_expect = set.bootstrap_expect;
@@ -103,34 +109,37 @@ impl StatefulSet {
         Ok(Some(set))
     }
 
-    fn ordinal(&self, node: &str) -> Option<usize> {
+    fn pod_ordinal(&self, node: &str) -> Option<usize> {
         node.strip_prefix(&self.name)?.strip_prefix('-')?.parse().ok()
     }
 
-    /// Whether a scale-down removes `node`. Scaling to zero only stops the cluster.
+    /// Returns whether a scale-down removes `node`. Scaling to zero only stops the cluster.
     fn is_surplus(&self, node: &str, spec: &StatefulSetSpec) -> bool {
-        spec.replicas > 0 && self.ordinal(node).is_some_and(|ordinal| ordinal >= spec.replicas)
+        spec.replicas > 0 && self.pod_ordinal(node).is_some_and(|ordinal| ordinal >= spec.replicas)
     }
 
-    async fn get(&self, group: &str, path: &str) -> Result<Value, ApiError> {
+    async fn get_resource(&self, group: &str, path: &str) -> Result<Value, ApiError> {
         let client = self.client.as_ref().map_err(ApiError::other)?;
         client.get(&format!("/{group}/namespaces/{}/{path}", self.namespace)).await
     }
 
-    async fn spec(&self) -> Result<StatefulSetSpec, ApiError> {
-        let set = self.get("apis/apps/v1", &format!("statefulsets/{}", self.name)).await?;
+    async fn fetch_spec(&self) -> Result<StatefulSetSpec, ApiError> {
+        let set = self.get_resource("apis/apps/v1", &format!("statefulsets/{}", self.name)).await?;
         let replicas = set["spec"]["replicas"].as_u64().and_then(|count| usize::try_from(count).ok());
         let replicas = replicas.ok_or_else(|| ApiError::other("the StatefulSet has no spec.replicas"))?;
         let labels = set["spec"]["selector"]["matchLabels"].as_object().into_iter().flatten();
         let terms: Vec<_> =
             labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
+
         self.was_read.store(true, Ordering::Relaxed);
         let is_deleted = set["metadata"]["deletionTimestamp"].is_string();
         Ok(StatefulSetSpec { replicas: if is_deleted { 0 } else { replicas }, selector: terms.join(",") })
     }
 
-    async fn pods(&self, spec: &StatefulSetSpec) -> Result<Pods, ApiError> {
-        let list = self.get("api/v1", &format!("pods?labelSelector={}", escape(&spec.selector))).await?;
+    async fn fetch_pods(&self, spec: &StatefulSetSpec) -> Result<Pods, ApiError> {
+        let list = self
+            .get_resource("api/v1", &format!("pods?labelSelector={}", percent_encode(&spec.selector)))
+            .await?;
         let deletion = |metadata: &Value| {
             // The timestamp is the end of the grace period.
             let deadline_ms = model::time::parse_rfc3339(metadata["deletionTimestamp"].as_str()?)?;
@@ -138,8 +147,9 @@ impl StatefulSet {
             let requested_ms = deadline_ms.saturating_sub_unsigned(seconds.saturating_mul(1000));
             Some(PodDeletion { requested_ms, grace_period: Duration::from_secs(seconds) })
         };
-        let all = list["items"].as_array().into_iter().flatten().map(|pod| &pod["metadata"]);
-        Ok(all
+
+        let pod_metadata = list["items"].as_array().into_iter().flatten().map(|pod| &pod["metadata"]);
+        Ok(pod_metadata
             .filter_map(|metadata| Some((metadata["name"].as_str()?.to_owned(), deletion(metadata))))
             .collect())
     }

@@ -9,7 +9,7 @@ use model::seam::{
 };
 use model::{Code, Failure, Matcher, NodeId, ShardId, TenantId, TimeRange};
 
-/// There is no store here.
+/// A placeholder for the storage and cluster interfaces in a process that has neither.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NoStore {
     Agent,
@@ -17,7 +17,7 @@ pub(super) enum NoStore {
 }
 
 impl NoStore {
-    fn message(self) -> &'static str {
+    fn rejection_message(self) -> &'static str {
         match self {
             Self::Agent => {
                 "this is an agent: it forwards samples and stores none; query its remote_write endpoints instead"
@@ -28,26 +28,26 @@ impl NoStore {
         }
     }
 
-    fn rejected<T: Send + 'static>(self) -> BoxFuture<'static, Result<T, Failure>> {
-        Box::pin(std::future::ready(Err(Failure::new(Code::Execution, self.message()))))
+    fn reject_request<T: Send + 'static>(self) -> BoxFuture<'static, Result<T, Failure>> {
+        Box::pin(std::future::ready(Err(Failure::new(Code::Execution, self.rejection_message()))))
     }
 }
 
 impl SampleSink for NoStore {
     /// Retryable, so that a misdirected sender keeps its samples.
     fn write(&self, _: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
-        Box::pin(std::future::ready(Err(Failure::new(Code::Unavailable, self.message()))))
+        Box::pin(std::future::ready(Err(Failure::new(Code::Unavailable, self.rejection_message()))))
     }
 }
 
 impl ShardReader for NoStore {
-    /// One, so that each query meets the refusal.
+    /// Returns one shard, so that every query reaches `snapshot` and is rejected there.
     fn shards(&self, _: &TenantId, _: &[Matcher], _: TimeRange) -> Vec<ShardId> {
         vec![ShardId(0)]
     }
 
     fn snapshot(&self, _: ShardId, _: ReadLevel) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
-        self.rejected()
+        self.reject_request()
     }
 }
 
@@ -64,15 +64,15 @@ impl StorageView for NoStore {
         _: &'a [Vec<Matcher>],
         _: TimeRange,
     ) -> BoxFuture<'a, Result<(), Failure>> {
-        self.rejected()
+        self.reject_request()
     }
 
     fn clean_deleted(&self) -> BoxFuture<'_, Result<(), Failure>> {
-        self.rejected()
+        self.reject_request()
     }
 
-    fn snapshot(&self) -> BoxFuture<'_, Result<String, Failure>> {
-        self.rejected()
+    fn create_snapshot(&self) -> BoxFuture<'_, Result<String, Failure>> {
+        self.reject_request()
     }
 }
 
@@ -96,14 +96,14 @@ impl ClusterView for NoStore {
     }
 
     fn change_settings(&self, _: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
-        self.rejected()
+        self.reject_request()
     }
 
     fn transfer_leader(&self, _: ShardId, _: String) -> BoxFuture<'_, Result<(), Failure>> {
-        self.rejected()
+        self.reject_request()
     }
 
     fn remove_node(&self, _: String) -> BoxFuture<'_, Result<(), Failure>> {
-        self.rejected()
+        self.reject_request()
     }
 }

@@ -1,6 +1,6 @@
 //! The web configuration at run time: loaded at startup, and reloaded when its file or a file that it names changes.
 //!
-//! If a reload fails, the previous configuration stays in force and the reason is logged.
+//! If a reload fails, the previous configuration stays active and the reason is logged.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,14 +11,15 @@ use api::web::{Web, WebSettings, WebSource};
 use arc_swap::ArcSwap;
 use tokio_util::sync::CancellationToken;
 
-/// How often the files are looked at.
-const RECHECK: Duration = Duration::from_secs(1);
+/// How often the files are checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Loads the web configuration that `file` names; without one everybody may ask, in plain HTTP.
+/// Loads the web configuration from `file`. Without a file, the server uses plain HTTP and no
+/// authentication.
 pub(super) fn load(file: Option<&Path>) -> Result<WebSource> {
     let web = match file {
         None => Web::new(WebSettings::default()).map_err(anyhow::Error::msg)?,
-        Some(file) => config::load_web(file)?,
+        Some(file) => config::load_web_config(file)?,
     };
     if let Some(file) = file
         && !web.settings().requires_credentials()
@@ -29,42 +30,44 @@ pub(super) fn load(file: Option<&Path>) -> Result<WebSource> {
     Ok(Arc::new(ArcSwap::from_pointee(web)))
 }
 
-/// Loads the file again and puts it into force; true when it says something else than before. What would let in whom it
-/// kept out is refused, see [`api::web::replace`].
+/// Reloads and activates the web configuration. Returns whether it changed. A change that would
+/// admit clients that were locked out is rejected; see [`api::web::replace`].
 pub(super) fn reload(file: Option<&Path>, web: &WebSource) -> Result<bool, String> {
     let Some(file) = file else { return Ok(false) };
-    let loaded = config::load_web(file).map_err(|error| error.to_string());
-    let named = loaded.is_ok();
-    api::web::replace(web, loaded)
-        .map_err(|why| if named { format!("{}: {why}", file.display()) } else { why })
+    let loaded = config::load_web_config(file).map_err(|error| error.to_string());
+    let needs_file_name = loaded.is_ok();
+    api::web::apply_reloaded_config(web, loaded)
+        .map_err(|error| if needs_file_name { format!("{}: {error}", file.display()) } else { error })
 }
 
-/// What tells that a file changed, without reading it.
-type Stamp = Option<(SystemTime, u64, u64)>;
+/// The modification time, size and inode of a file, which reveal a change without reading it.
+type FileFingerprint = Option<(SystemTime, u64, u64)>;
 
-fn stamps(file: &Path) -> Vec<(PathBuf, Stamp)> {
+fn file_fingerprints(file: &Path) -> Vec<(PathBuf, FileFingerprint)> {
     use std::os::unix::fs::MetadataExt as _;
-    let stamp = |path: &PathBuf| {
+    let fingerprint = |path: &PathBuf| {
         let metadata = std::fs::metadata(path).ok()?;
         Some((metadata.modified().ok()?, metadata.len(), metadata.ino()))
     };
-    config::web_files(file).into_iter().map(|path| (path.clone(), stamp(&path))).collect()
+    config::web_config_files(file).into_iter().map(|path| (path.clone(), fingerprint(&path))).collect()
 }
 
-/// Watches the files until `stop`.
-pub(super) async fn watch(file: PathBuf, web: WebSource, stop: CancellationToken) {
-    let mut known: Option<Vec<(PathBuf, Stamp)>> = None;
-    let mut ticks = tokio::time::interval(RECHECK);
+/// Reloads the web configuration whenever one of its files changes, until `stop` is cancelled.
+pub(super) async fn watch_files(file: PathBuf, web: WebSource, stop: CancellationToken) {
+    let mut last_seen: Option<Vec<(PathBuf, FileFingerprint)>> = None;
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
             _ = ticks.tick() => {}
         }
-        let (path, source, before) = (file.clone(), Arc::clone(&web), known.take());
-        let looked = tokio::task::spawn_blocking(move || {
-            let now = stamps(&path);
-            if before.is_some_and(|before| before != now) {
+
+        let (path, source, before) = (file.clone(), Arc::clone(&web), last_seen.take());
+        let check = tokio::task::spawn_blocking(move || {
+            let current = file_fingerprints(&path);
+            if before.is_some_and(|before| before != current) {
                 match reload(Some(&path), &source) {
                     Ok(_) => tracing::info!(file = %path.display(), "web configuration loaded"),
                     Err(error) => {
@@ -72,8 +75,8 @@ pub(super) async fn watch(file: PathBuf, web: WebSource, stop: CancellationToken
                     }
                 }
             }
-            now
+            current
         });
-        known = looked.await.ok();
+        last_seen = check.await.ok();
     }
 }

@@ -1,5 +1,5 @@
-//! The node's caches for sealed days. Each evicts single entries. Blocks have their own, so that a query over much data
-//! does not evict the indexes, which cost more to load.
+//! The node's caches for sealed days. Each cache evicts single entries. Blocks have a separate
+//! cache, so that a large query does not evict the indexes, which cost more to load.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -14,14 +14,15 @@ use crate::StorageError;
 use crate::index::{SealedIndex, SeriesIndex as _};
 use crate::metrics::Metrics;
 
-/// The memory of an entry besides its value, bytes.
-const ENTRY_BYTES: usize = 200;
+/// The memory overhead of a cache entry in bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 200;
 
 /// The label index of a day and tenant.
 #[derive(Debug)]
 pub(crate) struct LoadedIndex {
     pub(crate) index: SealedIndex<Vec<u8>>,
-    /// By ordinal. Empty for a day file, whose series table is read in pages.
+    /// The location of each series, by ordinal. Empty for a day file, whose series table is read in
+    /// pages.
     pub(crate) locations: Vec<SeriesLocation>,
 }
 
@@ -32,23 +33,24 @@ impl LoadedIndex {
     }
 }
 
-/// The hash of a file or a [`DayCache::new_owner`], and a part of it. The value of a key never changes.
+/// A cache key: a file's hash or an id from [`DayCache::new_owner_id`], and the number of a part.
+/// The value of a key never changes.
 type PartKey = (u128, u64);
 type SizedValue = (Arc<dyn Any + Send + Sync>, usize);
 
 #[derive(Clone)]
-struct BySize;
+struct SizeWeighter;
 
-impl Weighter<PartKey, SizedValue> for BySize {
+impl Weighter<PartKey, SizedValue> for SizeWeighter {
     fn weight(&self, _: &PartKey, (_, bytes): &SizedValue) -> u64 {
-        (bytes + ENTRY_BYTES) as u64
+        (bytes + ENTRY_OVERHEAD_BYTES) as u64
     }
 }
 
-/// Decoded parts of days.
+/// A cache of decoded parts of sealed days.
 #[derive(Debug)]
 pub(crate) struct PartCache {
-    parts: Cache<PartKey, SizedValue, BySize, hashbrown::DefaultHashBuilder>,
+    parts: Cache<PartKey, SizedValue, SizeWeighter, hashbrown::DefaultHashBuilder>,
     misses: Counter,
 }
 
@@ -61,18 +63,20 @@ impl PartCache {
             .build()
             .expect("both capacities are set");
         let (hasher, lifecycle) = Default::default();
-        Self { parts: Cache::with_options(options, BySize, hasher, lifecycle), misses: misses.clone() }
+        Self { parts: Cache::with_options(options, SizeWeighter, hasher, lifecycle), misses: misses.clone() }
     }
 
-    /// The cached value, or the one that `load` returns with its size in bytes.
+    /// Returns the cached value. On a miss, calls `load`, which returns the value and its size in
+    /// bytes.
     pub(crate) fn get_or_load<T: Any + Send + Sync>(
         &self,
         key: PartKey,
         load: impl FnOnce() -> Result<(T, usize), StorageError>,
     ) -> Result<Arc<T>, StorageError> {
-        if let Some(found) = self.parts.get(&key).and_then(|(value, _)| value.downcast().ok()) {
-            return Ok(found);
+        if let Some(cached) = self.parts.get(&key).and_then(|(value, _)| value.downcast().ok()) {
+            return Ok(cached);
         }
+
         self.misses.inc();
         let (value, bytes) = load()?;
         let value = Arc::new(value);
@@ -87,7 +91,7 @@ pub(crate) struct DayCache {
     pub(crate) indexes: PartCache,
     /// Blocks of samples, pages of series tables, and the series that selectors match.
     pub(crate) blocks: PartCache,
-    owners: AtomicU64,
+    next_owner_id: AtomicU64,
 }
 
 impl DayCache {
@@ -96,23 +100,24 @@ impl DayCache {
             // An entry must fit into one shard of the cache.
             indexes: PartCache::new(index_bytes, 1, &metrics.index_cache_misses),
             blocks: PartCache::new(block_bytes, 8, &metrics.block_cache_misses),
-            owners: AtomicU64::new(0),
+            next_owner_id: AtomicU64::new(0),
         })
     }
 
-    /// A key for indexes in the database, which have no hash.
-    pub(crate) fn new_owner(&self) -> u128 {
-        self.owners.fetch_add(1, Ordering::Relaxed).into()
+    /// Returns a unique cache key prefix for indexes that are stored in the database and so have no
+    /// file hash.
+    pub(crate) fn new_owner_id(&self) -> u128 {
+        self.next_owner_id.fetch_add(1, Ordering::Relaxed).into()
     }
 
-    /// Frees what is cached of files or indexes that no longer exist.
-    pub(crate) fn forget(&self, owners: &[u128]) {
+    /// Evicts the cached parts of files or indexes that no longer exist.
+    pub(crate) fn evict_owners(&self, owners: &[u128]) {
         for cache in [&self.indexes, &self.blocks].into_iter().filter(|_| !owners.is_empty()) {
             cache.parts.retain(|(owner, _), _| !owners.contains(owner));
         }
     }
 
-    /// The memory in use, bytes.
+    /// Returns the memory in use in bytes.
     pub(crate) fn memory(&self) -> u64 {
         self.indexes.parts.weight() + self.blocks.parts.weight()
     }

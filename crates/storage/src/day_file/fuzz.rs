@@ -1,4 +1,4 @@
-//! The fuzz target for the decoders behind the checksums of a day file.
+//! The fuzz target for the decoders of a day file, bypassing its checksums.
 
 use model::TimeRange;
 use model::seam::{SeriesData, Windows};
@@ -7,22 +7,24 @@ use super::samples::{ChunkScratch, Timeline};
 use super::{VERSION, layout};
 use crate::codec::{Reader, seal_record};
 
-/// Decodes `data` as each kind of block and record, and as a timeline with its length that the chunks of a series follow.
+/// Decodes `data` as each kind of block and record, and as a length-prefixed timeline followed by
+/// the chunks of a series.
 pub fn fuzz(data: &[u8]) {
     let block = seal_record(VERSION, data);
     let _ = layout::FileDirectory::decode(&block, 145);
     let _ = layout::RecordBlock::decode(&block, 0..3);
     let _ = layout::decode_table_page(data);
+
     let mut windows = Windows::new((4000, 22_000), 9000, 7000).expect("the windows are valid");
     for is_increase in [false, true] {
-        let (mut reader, mut read) = (Reader::new(data), SeriesData::default());
-        let Ok(mut timeline) = reader.bytes().and_then(Timeline::decode) else { return };
+        let (mut reader, mut samples) = (Reader::new(data), SeriesData::default());
+        let Ok(mut timeline) = reader.read_bytes().and_then(Timeline::decode) else { return };
         windows.is_increase = is_increase;
         if timeline
-            .read(reader, (TimeRange::ALL, Some(&windows)), &mut ChunkScratch::default(), &mut read)
+            .read(reader, (TimeRange::ALL, Some(&windows)), &mut ChunkScratch::default(), &mut samples)
             .is_ok()
         {
-            assert_eq!(read.stamps.len(), read.values.len());
+            assert_eq!(samples.timestamps.len(), samples.values.len());
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The frame of a day file: numbered records in checksummed blocks, the series table, and the directory that finds them.
+//! The layout of a day file: numbered records in checksummed blocks, the series table, and the
+//! directory that locates them.
 
 use std::ops::Range;
 
@@ -7,18 +8,18 @@ use librocksdb_sys::zstd;
 use super::{SeriesLocation, VERSION};
 use crate::codec::{DecodeError, Reader, open_record, put_signed, put_varint, seal_record};
 
-/// Series in a page of the series table.
+/// The number of series in a page of the series table.
 pub(super) const PAGE_SERIES: usize = 1024;
-/// Bytes at the end of the file that locate the directory.
-pub(super) const TRAILER: usize = 21;
+/// The size in bytes of the trailer at the end of the file, which locates the directory.
+pub(super) const TRAILER_BYTES: usize = 21;
 const MAGIC: &[u8] = b"ISOBDAY\n";
-/// Bounds what a reader allocates for a block.
-const MAX_RATIO: usize = 4096;
+/// The maximum compression ratio, which bounds a reader's allocation for a block.
+const MAX_COMPRESSION_RATIO: usize = 4096;
 
-/// A block with these `contents`, compressed if that saves enough to pay for decompression.
+/// Encodes `contents` as a block, compressed if that saves enough to pay for decompression.
 pub(super) fn encode_block(contents: &[u8]) -> Vec<u8> {
     let frame = zstd::compress(contents, contents.len() - contents.len() / 32);
-    let frame = frame.filter(|frame| contents.len() <= frame.len() * MAX_RATIO);
+    let frame = frame.filter(|frame| contents.len() <= frame.len() * MAX_COMPRESSION_RATIO);
     let mut body = Vec::with_capacity(contents.len() + 8);
     put_varint(&mut body, frame.as_ref().map_or(0, |_| contents.len() as u64));
     body.extend_from_slice(frame.as_deref().unwrap_or(contents));
@@ -27,12 +28,14 @@ pub(super) fn encode_block(contents: &[u8]) -> Vec<u8> {
 
 pub(super) fn decode_block(block: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let mut reader = Reader::new(open_record(VERSION, block)?);
-    let contents = match reader.varint()? as usize {
-        0 => Some(reader.rest().to_vec()),
-        len if len <= reader.left() * MAX_RATIO => zstd::decompress(reader.rest(), len),
+    let contents = match reader.read_varint()? as usize {
+        0 => Some(reader.remaining_bytes().to_vec()),
+        len if len <= reader.remaining() * MAX_COMPRESSION_RATIO => {
+            zstd::decompress(reader.remaining_bytes(), len)
+        }
         _ => None,
     };
-    contents.ok_or_else(|| reader.invalid("compressed block"))
+    contents.ok_or_else(|| reader.invalid_field("compressed block"))
 }
 
 pub(super) fn encode_trailer(directory_offset: u64) -> Vec<u8> {
@@ -41,32 +44,32 @@ pub(super) fn encode_trailer(directory_offset: u64) -> Vec<u8> {
 
 pub(super) fn decode_trailer(trailer: &[u8]) -> Result<u64, DecodeError> {
     let mut reader = Reader::new(open_record(VERSION, trailer)?);
-    let offset = reader.u64()?;
-    if reader.rest() == MAGIC { Ok(offset) } else { Err(reader.invalid("magic number")) }
+    let offset = reader.read_u64()?;
+    if reader.remaining_bytes() == MAGIC { Ok(offset) } else { Err(reader.invalid_field("magic number")) }
 }
 
-/// The records of a block.
+/// A decoded block of records.
 #[derive(Debug, Default)]
 pub(super) struct RecordBlock {
-    first: u32,
+    first_record: u32,
     contents: Vec<u8>,
     records: Vec<Range<usize>>,
 }
 
 impl RecordBlock {
-    pub(super) fn decode(block: &[u8], numbers: Range<u32>) -> Result<Self, DecodeError> {
+    pub(super) fn decode(block: &[u8], record_numbers: Range<u32>) -> Result<Self, DecodeError> {
         let contents = decode_block(block)?;
         let (mut reader, mut records) = (Reader::new(&contents), Vec::new());
-        for _ in numbers.clone() {
-            let len = reader.bytes()?.len();
-            let end = contents.len() - reader.left();
+        for _ in record_numbers.clone() {
+            let len = reader.read_bytes()?.len();
+            let end = contents.len() - reader.remaining();
             records.push(end - len..end);
         }
-        Ok(Self { first: numbers.start, contents, records })
+        Ok(Self { first_record: record_numbers.start, contents, records })
     }
 
     pub(super) fn get(&self, record: u32) -> Option<&[u8]> {
-        self.contents.get(self.records.get(record.checked_sub(self.first)? as usize)?.clone())
+        self.contents.get(self.records.get(record.checked_sub(self.first_record)? as usize)?.clone())
     }
 
     pub(super) fn decompressed_len(&self) -> usize {
@@ -78,20 +81,24 @@ impl RecordBlock {
     }
 }
 
-/// A series in the series table, whose order is by source and slot. Its position there is its ordinal in the label index.
+/// An entry of the series table, which is ordered by source and slot. Its position is the series'
+/// ordinal in the label index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TableEntry {
     pub(super) location: SeriesLocation,
-    /// The record with its samples.
+    /// The number of the record that holds the series' samples.
     pub(super) record: u32,
 }
 
 pub(super) fn encode_table_page(entries: impl Iterator<Item = TableEntry>) -> Vec<u8> {
-    let (mut out, mut last) = (Vec::new(), [0; 4]);
+    let (mut out, mut previous) = (Vec::new(), [0; 4]);
     for TableEntry { location: (source, slot, reference), record } in entries {
         let numbers = [source.into(), slot.into(), reference.cast_signed(), record.into()];
-        numbers.iter().zip(last).for_each(|(number, last)| put_signed(&mut out, number.wrapping_sub(last)));
-        last = numbers;
+        numbers
+            .iter()
+            .zip(previous)
+            .for_each(|(number, previous)| put_signed(&mut out, number.wrapping_sub(previous)));
+        previous = numbers;
     }
     out
 }
@@ -101,7 +108,7 @@ pub(super) fn decode_table_page(record: &[u8]) -> Result<Vec<TableEntry>, Decode
     let mut entries = Vec::with_capacity(PAGE_SERIES.min(record.len() / 4));
     while !reader.is_empty() {
         for number in &mut numbers {
-            *number = number.wrapping_add(reader.signed()?);
+            *number = number.wrapping_add(reader.read_signed()?);
         }
         let [source, slot, reference, record] = numbers;
         let location = (source as u32, slot as u32, reference.cast_unsigned());
@@ -114,9 +121,9 @@ pub(super) fn decode_table_page(record: &[u8]) -> Result<Vec<TableEntry>, Decode
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TenantEntry {
     pub(super) number: u32,
-    /// The record with its label index.
-    pub(super) index: u32,
-    /// Its oldest sample, ms.
+    /// The number of the record that holds the tenant's label index.
+    pub(super) index_record: u32,
+    /// The timestamp of the tenant's oldest sample, in ms.
     pub(super) min_time: i64,
 }
 
@@ -129,24 +136,24 @@ pub(super) struct FileDirectory {
     pub(super) n_series: u32,
     /// For each page of the series table, the source and slot of its first series and its record.
     pub(super) pages: Vec<((u32, u32), u32)>,
-    /// Ascending.
+    /// The tenants, in ascending order of their numbers.
     pub(super) tenants: Vec<TenantEntry>,
 }
 
 impl FileDirectory {
-    /// The position of the block with `record`.
-    pub(super) fn block_of(&self, record: u32) -> usize {
+    /// Returns the index of the block that contains `record`.
+    pub(super) fn block_index_of(&self, record: u32) -> usize {
         self.block_ends.partition_point(|(end, _)| *end <= record)
     }
 
-    /// The records and the bytes of a block.
-    pub(super) fn block(&self, at: usize) -> Option<(Range<u32>, Range<u64>)> {
-        let end = self.block_ends.get(at)?;
-        let start = at.checked_sub(1).map_or((0, 0), |before| self.block_ends[before]);
+    /// Returns the range of record numbers and the byte range of a block.
+    pub(super) fn block_ranges(&self, block_index: usize) -> Option<(Range<u32>, Range<u64>)> {
+        let end = self.block_ends.get(block_index)?;
+        let start = block_index.checked_sub(1).map_or((0, 0), |before| self.block_ends[before]);
         Some((start.0..end.0, start.1..end.1))
     }
 
-    pub(super) fn tenant(&self, number: u32) -> Option<&TenantEntry> {
+    pub(super) fn find_tenant(&self, number: u32) -> Option<&TenantEntry> {
         self.tenants.get(self.tenants.binary_search_by_key(&number, |tenant| tenant.number).ok()?)
     }
 
@@ -154,20 +161,23 @@ impl FileDirectory {
         let mut out = Vec::new();
         put_varint(&mut out, self.shard.into());
         put_signed(&mut out, self.day);
+
         put_varint(&mut out, self.block_ends.len() as u64);
-        for (records, bytes) in (0..).map_while(|at| self.block(at)) {
+        for (records, bytes) in (0..).map_while(|at| self.block_ranges(at)) {
             put_varint(&mut out, records.len() as u64);
             put_varint(&mut out, bytes.end - bytes.start);
         }
+
         put_varint(&mut out, self.n_series.into());
         for ((source, slot), record) in &self.pages {
             [source, slot, record].into_iter().for_each(|number| put_varint(&mut out, (*number).into()));
         }
         for tenant in &self.tenants {
             put_varint(&mut out, tenant.number.into());
-            put_varint(&mut out, tenant.index.into());
+            put_varint(&mut out, tenant.index_record.into());
             put_signed(&mut out, tenant.min_time);
         }
+
         encode_block(&out)
     }
 
@@ -175,25 +185,36 @@ impl FileDirectory {
     pub(super) fn decode(block: &[u8], offset: u64) -> Result<Self, DecodeError> {
         let contents = decode_block(block)?;
         let mut reader = Reader::new(&contents);
-        let mut found = Self { shard: reader.varint32("shard")?, day: reader.signed()?, ..Self::default() };
+        let mut directory =
+            Self { shard: reader.read_varint32("shard")?, day: reader.read_signed()?, ..Self::default() };
+
         let mut end = (0u32, 0u64);
-        for _ in 0..reader.count(2)? {
-            end = (end.0.saturating_add(reader.varint32("records")?), end.1.saturating_add(reader.varint()?));
-            found.block_ends.push(end);
+        for _ in 0..reader.read_count(2)? {
+            end = (
+                end.0.saturating_add(reader.read_varint32("records")?),
+                end.1.saturating_add(reader.read_varint()?),
+            );
+            directory.block_ends.push(end);
         }
         if end.1 != offset {
-            return Err(reader.invalid("block lengths"));
+            return Err(reader.invalid_field("block lengths"));
         }
-        found.n_series = reader.varint32("series")?;
-        for _ in 0..(found.n_series as usize).div_ceil(PAGE_SERIES) {
-            let first = (reader.varint32("source")?, reader.varint32("slot")?);
-            found.pages.push((first, reader.varint32("record")?));
+
+        directory.n_series = reader.read_varint32("series")?;
+        for _ in 0..(directory.n_series as usize).div_ceil(PAGE_SERIES) {
+            let first = (reader.read_varint32("source")?, reader.read_varint32("slot")?);
+            directory.pages.push((first, reader.read_varint32("record")?));
         }
+
         while !reader.is_empty() {
-            let (number, index) = (reader.varint32("tenant")?, reader.varint32("record")?);
-            found.tenants.push(TenantEntry { number, index, min_time: reader.signed()? });
+            let (number, index) = (reader.read_varint32("tenant")?, reader.read_varint32("record")?);
+            directory.tenants.push(TenantEntry {
+                number,
+                index_record: index,
+                min_time: reader.read_signed()?,
+            });
         }
-        Ok(found)
+        Ok(directory)
     }
 
     pub(super) fn memory(&self) -> usize {

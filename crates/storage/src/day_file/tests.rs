@@ -1,4 +1,4 @@
-//! The encoding of day files, and what a reader may skip.
+//! Tests of the day file encoding and of the samples that a reader may skip.
 
 use chunk::Encoder;
 use model::seam::{SeriesData, Windows};
@@ -10,22 +10,22 @@ use super::*;
 use crate::kv::MemoryFiles;
 use crate::metrics::Metrics;
 
-/// A timeline with jitter, and a counter on it with a few resets, gaps and NaNs.
-fn counter() -> impl Strategy<Value = (Vec<i64>, SeriesData)> {
+/// Generates a timeline with jitter, and a counter on it with a few resets, gaps and NaNs.
+fn arbitrary_counter() -> impl Strategy<Value = (Vec<i64>, SeriesData)> {
     (1usize..2500, prop::collection::vec((0usize..2500, 0u8..3), 0..4), 0u32..3).prop_map(
         |(rows, events, slope)| {
             let timeline: Vec<i64> = (0..rows as i64).map(|row| row * 10 + row * row % 3).collect();
             let (mut data, mut value) = (SeriesData::default(), 5.0);
             // Events at the edges of chunks are the interesting ones.
-            let has = |row: usize, kind| {
-                events
-                    .iter()
-                    .any(|(at, of)| *of == kind && row == if at % 2 == 0 { at / 480 * 480 } else { *at })
+            let has_event = |row: usize, kind| {
+                events.iter().any(|(at, event_kind)| {
+                    *event_kind == kind && row == if at % 2 == 0 { at / 480 * 480 } else { *at }
+                })
             };
-            for (row, stamp) in timeline.iter().enumerate().filter(|(row, _)| !has(*row, 0)) {
-                value = if has(row, 1) { 0.0 } else { value + f64::from(slope) * 0.1 };
-                data.stamps.push(*stamp);
-                data.values.push(if has(row, 2) { f64::NAN } else { value });
+            for (row, timestamp) in timeline.iter().enumerate().filter(|(row, _)| !has_event(*row, 0)) {
+                value = if has_event(row, 1) { 0.0 } else { value + f64::from(slope) * 0.1 };
+                data.timestamps.push(*timestamp);
+                data.values.push(if has_event(row, 2) { f64::NAN } else { value });
             }
             (timeline, data)
         },
@@ -51,40 +51,46 @@ fn decode(
     Some(out)
 }
 
-fn within(data: &SeriesData, window: TimeRange) -> Vec<(i64, u64)> {
-    let samples = data.stamps.iter().zip(&data.values).map(|(stamp, value)| (*stamp, value.to_bits()));
-    samples.filter(|(stamp, _)| window.contains(*stamp)).collect()
+fn samples_in_window(data: &SeriesData, window: TimeRange) -> Vec<(i64, u64)> {
+    let samples =
+        data.timestamps.iter().zip(&data.values).map(|(timestamp, value)| (*timestamp, value.to_bits()));
+    samples.filter(|(timestamp, _)| window.contains(*timestamp)).collect()
 }
 
-/// All that `increase` uses: the number of samples, the first and last one, and those around decreases and NaNs.
-fn essence(data: &SeriesData, window: TimeRange) -> (usize, Vec<(i64, u64)>) {
-    let samples = within(data, window);
-    let omitted: usize =
-        data.omitted.iter().filter(|(stamp, _)| window.contains(*stamp)).map(|(_, count)| count).sum();
+/// Returns the inputs of `increase`: the number of samples, the first and last sample, and the
+/// samples around decreases and NaNs.
+fn increase_inputs(data: &SeriesData, window: TimeRange) -> (usize, Vec<(i64, u64)>) {
+    let samples = samples_in_window(data, window);
+    let omitted: usize = data
+        .omitted
+        .iter()
+        .filter(|(timestamp, _)| window.contains(*timestamp))
+        .map(|(_, count)| count)
+        .sum();
     let drops = samples.windows(2).filter(|pair| !pair.is_sorted_by_key(|(_, bits)| f64::from_bits(*bits)));
     (samples.len() + omitted, drops.flatten().chain(samples.first()).chain(samples.last()).copied().collect())
 }
 
 proptest! {
     #[test]
-    fn windows_get_what_they_need(
-        series in counter(), end in -100i64..30_000, step in 1i64..12_000, width in 1i64..30_000, count in 1i64..9, is_increase: bool,
+    fn windowed_reads_return_all_needed_samples(
+        series in arbitrary_counter(), end in -100i64..30_000, step in 1i64..12_000, width in 1i64..30_000, count in 1i64..9, is_increase: bool,
     ) {
         let (encoded, last) = (encode(&series), end + step * (count - 1));
-        prop_assert_eq!(within(&decode(&encoded, TimeRange::ALL, None).unwrap(), TimeRange::ALL), within(&series.1, TimeRange::ALL));
+        prop_assert_eq!(samples_in_window(&decode(&encoded, TimeRange::ALL, None).unwrap(), TimeRange::ALL), samples_in_window(&series.1, TimeRange::ALL));
         for width in [width, width / 50 + 1] {
             let mut windows = Windows::new((end, last), step, width).unwrap();
             windows.is_increase = is_increase;
             let read = decode(&encoded, TimeRange { after: end - width, until: last }, Some(&windows)).unwrap();
             for window in (end..=last).step_by(step as usize).map(|until| TimeRange { after: until - width, until }) {
-                prop_assert_eq!(essence(&read, window), essence(&series.1, window));
-                prop_assert!(is_increase || within(&read, window) == within(&series.1, window));
+                prop_assert_eq!(increase_inputs(&read, window), increase_inputs(&series.1, window));
+                prop_assert!(is_increase || samples_in_window(&read, window) == samples_in_window(&series.1, window));
             }
         }
     }
 
     #[test]
-    fn invalid_records_are_errors_or_consistent_samples(series in counter(), changes: [(bool, usize, u8); 24]) {
+    fn corrupt_records_yield_errors_or_consistent_samples(series in arbitrary_counter(), changes: [(bool, usize, u8); 24]) {
         for (is_series, at, byte) in changes {
             let mut encoded = encode(&series);
             let record = &mut encoded[usize::from(is_series)];
@@ -99,11 +105,15 @@ proptest! {
 
 #[test]
 fn samples_between_windows_and_in_rising_chunks_are_skipped() {
-    let stamps: Vec<i64> = (1..=1440).collect();
-    let data =
-        SeriesData { values: stamps.iter().map(|t| *t as f64).collect(), stamps, ..SeriesData::default() };
-    let encoded = encode(&(data.stamps.clone(), data));
+    let timestamps: Vec<i64> = (1..=1440).collect();
+    let data = SeriesData {
+        values: timestamps.iter().map(|t| *t as f64).collect(),
+        timestamps,
+        ..SeriesData::default()
+    };
+    let encoded = encode(&(data.timestamps.clone(), data));
     let read = |windows| decode(&encoded, TimeRange::ALL, Some(&windows)).unwrap();
+
     assert_eq!(read(Windows::new((100, 1100), 1000, 2).unwrap()).values, [99.0, 100.0, 1099.0, 1100.0]);
     let mut whole = Windows::new((2000, 2000), 0, 2000).unwrap();
     whole.is_increase = true;
@@ -111,9 +121,10 @@ fn samples_between_windows_and_in_rising_chunks_are_skipped() {
     assert_eq!(read(whole).omitted, [(1, 479), (481, 479), (961, 478)]);
 }
 
-/// Other bytes for the same samples would make replicas of two versions, and backups, copy days that they have.
+/// If the same samples were encoded differently, backups and replicas of different versions would
+/// copy days that they already have.
 #[test]
-fn the_example_of_format_md_is_what_is_written_and_read() {
+fn format_md_example_matches_writer_and_reader() {
     let metrics = Metrics::default();
     let shard = ShardFiles::new(
         ShardId(3),
@@ -126,17 +137,22 @@ fn the_example_of_format_md_is_what_is_written_and_read() {
         labels: Labels::from_pairs([("__name__", "up")]).unwrap(),
         location: (2, 5, 9),
     };
-    let data =
-        SeriesData { stamps: vec![1000, 2000, 3000], values: vec![1.0, 2.0, 4.0], ..SeriesData::default() };
+    let data = SeriesData {
+        timestamps: vec![1000, 2000, 3000],
+        values: vec![1.0, 2.0, 4.0],
+        ..SeriesData::default()
+    };
+
     let mut writer = DayWriter::new(&shard, 0).unwrap();
-    writer.add(&series, &data).unwrap();
+    writer.add_series(&series, &data).unwrap();
     let file = DayFile::new(&shard, 0, FileRecord { id: writer.finish().unwrap().unwrap(), sequence: 0 });
     let bytes = file.read_verified(0, u64::MAX).unwrap();
-    assert!(bytes == crate::page::example::example("day file"), "{bytes:02x?}");
+    assert!(bytes == crate::page::example::example_bytes("day file"), "{bytes:02x?}");
+
     let mut read = SeriesData::default();
     let found = SeriesScan::new(&file, &[0]).unwrap().next(&mut read).unwrap().unwrap();
     assert_eq!(
-        (found.labels, found.location, read.stamps, read.values),
-        (series.labels, series.location, data.stamps, data.values)
+        (found.labels, found.location, read.timestamps, read.values),
+        (series.labels, series.location, data.timestamps, data.values)
     );
 }

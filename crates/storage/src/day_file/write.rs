@@ -1,5 +1,6 @@
-//! Writes a day file. Series arrive by source and leave by metric, through sorted runs in a temporary file. Memory is
-//! bounded by one run, the label indexes and 50 bytes per series.
+//! Writes a day file. Series are added in source order and written in metric order, using sorted
+//! runs in a temporary file. Memory is bounded by one run, the label indexes and 50 bytes per
+//! series.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -10,31 +11,35 @@ use model::seam::SeriesData;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::layout::{self, FileDirectory, PAGE_SERIES, TableEntry, TenantEntry};
-use super::{FileId, SeriesIdentity, ShardFiles, date, file_name, name_prefix, samples};
+use super::{FileId, SeriesIdentity, ShardFiles, file_name, format_date, name_prefix, samples};
 use crate::StorageError;
 use crate::codec::{put_bytes, put_varint};
 use crate::index::MemIndex;
 
-/// A block of series ends at this size, bytes.
-const SERIES_BLOCK: usize = 16 << 10;
-/// A block of timelines is smaller, because a query needs those of few sources.
-const TIMELINE_BLOCK: usize = 1 << 10;
+/// The size in bytes at which a block of series ends.
+const SERIES_BLOCK_BYTES: usize = 16 << 10;
+/// Blocks of timelines are smaller than blocks of series, because a query needs the timelines of
+/// few sources.
+const TIMELINE_BLOCK_BYTES: usize = 1 << 10;
 /// Metrics share a block up to this size, which a disk reads anyway.
-const SHARED_BLOCK: usize = 4 << 10;
-/// Bytes of one write.
+const SHARED_BLOCK_BYTES: usize = 4 << 10;
+/// The size of one file write in bytes.
 const WRITE_BYTES: usize = 4 << 20;
-/// Bytes of series that are sorted in memory. It has no effect on the file.
+/// The size in bytes of a run of series that is sorted in memory. It does not affect the resulting
+/// file.
 const RUN_BYTES: usize = if cfg!(test) { 16 << 10 } else { 16 << 20 };
-/// Timestamps of a source that are kept for sharing, besides those of its newest timeline.
-const SHARED_STAMPS: usize = 1 << 20;
-/// Timelines that are kept for sharing: a kubelet has one for each container.
-const SHARED_TIMELINES: usize = 256;
+/// The maximum number of a source's timestamps that are kept for sharing, besides those of its
+/// newest timeline.
+const MAX_SHARED_TIMESTAMPS: usize = 1 << 20;
+/// The maximum number of timelines that are kept for sharing. A kubelet has one for each container.
+const MAX_SHARED_TIMELINES: usize = 256;
 
-/// A series that waits for its place in the file.
+/// An encoded series that is not written to the output file yet.
 struct PendingSeries {
     entry: TableEntry,
     metric: usize,
-    /// In the current run, or in the file of runs once that was written.
+    /// The byte range of the series in the current run, or in the file of runs once its run was
+    /// spilled.
     bytes: Range<u64>,
     checksum: u32,
 }
@@ -42,10 +47,10 @@ struct PendingSeries {
 pub(crate) struct DayWriter {
     shard: Arc<ShardFiles>,
     /// The names of the temporary files: the output and the runs.
-    temporary: [String; 2],
+    temp_files: [String; 2],
     output: BlockWriter,
     encoder: Encoder,
-    /// Of the current source with their records, the most recently used first.
+    /// The timelines of the current source with their record numbers, most recently used first.
     timelines: VecDeque<(u32, Vec<i64>)>,
     /// Positions in `metric_bytes`, by tenant and name.
     metrics: BTreeMap<(u32, String), usize>,
@@ -56,13 +61,13 @@ pub(crate) struct DayWriter {
     run: Vec<u8>,
     /// The number of series and bytes in the file of runs.
     spilled: (usize, u64),
-    /// Once all series were added: the positions of those that are not in the output yet.
-    order: Option<std::vec::IntoIter<usize>>,
+    /// The positions of the series that are not in the output yet. Set once all series were added.
+    pending_order: Option<std::vec::IntoIter<usize>>,
 }
 
 impl std::fmt::Debug for DayWriter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "DayWriter({})", self.temporary[0])
+        write!(f, "DayWriter({})", self.temp_files[0])
     }
 }
 
@@ -77,8 +82,8 @@ struct BlockWriter {
 }
 
 impl BlockWriter {
-    /// Adds a record and returns its number. Ends the block if it then has `block_bytes`.
-    fn add(&mut self, record: &[u8], block_bytes: usize) -> u32 {
+    /// Adds a record and returns its number. Ends the block once it has reached `block_bytes`.
+    fn add_record(&mut self, record: &[u8], block_bytes: usize) -> u32 {
         put_bytes(&mut self.block, record);
         self.records += 1;
         if self.block.len() >= block_bytes {
@@ -103,13 +108,13 @@ impl BlockWriter {
 }
 
 impl DayWriter {
-    /// At most one per shard and day may exist at a time.
+    /// Creates a writer. At most one writer per shard and day may exist at a time.
     pub(crate) fn new(shard: &Arc<ShardFiles>, day: i64) -> Result<Self, StorageError> {
         let directory = FileDirectory { shard: shard.shard.0, day, ..FileDirectory::default() };
         let writer = Self {
             shard: Arc::clone(shard),
-            temporary: ["tmp", "runs"]
-                .map(|kind| format!("{}{}.{kind}", name_prefix(shard.shard), date(day))),
+            temp_files: ["tmp", "runs"]
+                .map(|kind| format!("{}{}.{kind}", name_prefix(shard.shard), format_date(day))),
             output: BlockWriter { directory, ..BlockWriter::default() },
             encoder: Encoder::new(),
             timelines: VecDeque::new(),
@@ -119,61 +124,72 @@ impl DayWriter {
             series: Vec::new(),
             run: Vec::new(),
             spilled: (0, 0),
-            order: None,
+            pending_order: None,
         };
-        writer.remove_temporary()?;
+        writer.remove_temp_files()?;
         Ok(writer)
     }
 
-    /// Adds a series, in ascending order of source and slot, and returns its size. One without samples is left out.
-    pub(crate) fn add(&mut self, series: &SeriesIdentity, data: &SeriesData) -> Result<u64, StorageError> {
-        let Some(oldest) = data.stamps.first() else { return Ok(0) };
+    /// Adds a series and returns its encoded size. Series must be added in ascending order of
+    /// source and slot. A series without samples is skipped.
+    pub(crate) fn add_series(
+        &mut self,
+        series: &SeriesIdentity,
+        data: &SeriesData,
+    ) -> Result<u64, StorageError> {
+        let Some(oldest) = data.timestamps.first() else { return Ok(0) };
         if self.series.last().is_some_and(|last| last.entry.location.0 != series.location.0) {
             self.timelines.clear();
         }
-        self.select_timeline(&data.stamps);
-        let ((timeline, stamps), start) = (&self.timelines[0], self.run.len());
+
+        self.select_timeline(&data.timestamps);
+        let ((timeline, timestamps), start) = (&self.timelines[0], self.run.len());
         put_varint(&mut self.run, (*timeline).into());
-        samples::encode_series(data, stamps, &mut self.encoder, &mut self.run);
+        samples::encode_series(data, timestamps, &mut self.encoder, &mut self.run);
         let record = &self.run[start..];
 
         let name = (series.tenant, series.labels.metric_name().to_owned());
         let metric = *self.metrics.entry(name).or_insert(self.metric_bytes.len());
         self.metric_bytes.resize(self.metrics.len(), 0);
         self.metric_bytes[metric] += record.len();
+
         let (index, min_time) =
             self.tenants.entry(series.tenant).or_insert_with(|| (MemIndex::new(), *oldest));
         index.insert(self.series.len() as u32, &series.labels);
         *min_time = (*min_time).min(*oldest);
+
         let (entry, size) = (TableEntry { location: series.location, record: 0 }, record.len() as u64);
         let bytes = start as u64..start as u64 + size;
         self.series.push(PendingSeries { entry, metric, bytes, checksum: crc32c::crc32c(record) });
+
         if self.run.len() >= RUN_BYTES {
-            self.spill()?;
+            self.spill_run()?;
         }
-        self.write_from(WRITE_BYTES)?;
+        self.flush_if_at_least(WRITE_BYTES)?;
         Ok(size)
     }
 
-    /// Puts a timeline with all of `stamps` first.
-    fn select_timeline(&mut self, stamps: &[i64]) {
-        let equal = self.timelines.iter().position(|(_, known)| known == stamps);
-        let found = equal.or_else(|| self.timelines.iter().position(|(_, known)| is_subset(stamps, known)));
+    /// Moves a timeline that contains all of `timestamps` to the front, and creates one if there is
+    /// none.
+    fn select_timeline(&mut self, timestamps: &[i64]) {
+        let equal = self.timelines.iter().position(|(_, candidate)| candidate == timestamps);
+        let found = equal
+            .or_else(|| self.timelines.iter().position(|(_, candidate)| is_subset(timestamps, candidate)));
         let timeline = found.and_then(|at| self.timelines.remove(at)).unwrap_or_else(|| {
-            let mut kept = 0;
-            self.timelines.truncate(SHARED_TIMELINES);
-            self.timelines.retain(|(_, known)| {
-                kept += known.len();
-                kept <= SHARED_STAMPS
+            let mut kept_timestamps = 0;
+            self.timelines.truncate(MAX_SHARED_TIMELINES);
+            self.timelines.retain(|(_, candidate)| {
+                kept_timestamps += candidate.len();
+                kept_timestamps <= MAX_SHARED_TIMESTAMPS
             });
-            let record = samples::encode_timeline(stamps, &mut self.encoder);
-            (self.output.add(&record, TIMELINE_BLOCK), stamps.to_vec())
+            let record = samples::encode_timeline(timestamps, &mut self.encoder);
+            (self.output.add_record(&record, TIMELINE_BLOCK_BYTES), timestamps.to_vec())
         });
         self.timelines.push_front(timeline);
     }
 
-    /// The positions of the series from `first` on, by tenant and metric name.
-    fn by_metric(&self, first: usize) -> Vec<usize> {
+    /// Returns the positions of the series from `first` on, sorted by tenant and metric name.
+    fn positions_by_metric(&self, first: usize) -> Vec<usize> {
         let mut ranks = vec![0; self.metrics.len()];
         self.metrics.values().enumerate().for_each(|(rank, metric)| ranks[*metric] = rank);
         let mut order: Vec<usize> = (first..self.series.len()).collect();
@@ -181,26 +197,28 @@ impl DayWriter {
         order
     }
 
-    fn spill(&mut self) -> Result<(), StorageError> {
+    fn spill_run(&mut self) -> Result<(), StorageError> {
         let mut sorted = Vec::with_capacity(self.run.len());
-        for at in self.by_metric(self.spilled.0) {
-            let (bytes, start) = (&mut self.series[at].bytes, self.spilled.1 + sorted.len() as u64);
+        for position in self.positions_by_metric(self.spilled.0) {
+            let (bytes, start) = (&mut self.series[position].bytes, self.spilled.1 + sorted.len() as u64);
             sorted.extend_from_slice(&self.run[bytes.start as usize..bytes.end as usize]);
             *bytes = start..self.spilled.1 + sorted.len() as u64;
         }
         self.run.clear();
         self.spilled = (self.series.len(), self.spilled.1 + sorted.len() as u64);
-        self.shard.files.append(&self.temporary[1], &sorted).map_err(|error| self.failed(&error))
+        self.shard.files.append(&self.temp_files[1], &sorted).map_err(|error| self.write_error(&error))
     }
 
-    /// Moves about `max_bytes` of series to the output, and returns whether none is left. No series may be added afterwards.
-    pub(crate) fn sort(&mut self, max_bytes: u64) -> Result<bool, StorageError> {
-        let mut order = self.order.take().unwrap_or_else(|| {
+    /// Moves about `max_bytes` of series to the output, and returns whether all are written. No
+    /// series may be added afterwards.
+    pub(crate) fn write_sorted_series(&mut self, max_bytes: u64) -> Result<bool, StorageError> {
+        let mut order = self.pending_order.take().unwrap_or_else(|| {
             self.output.end_block();
-            self.by_metric(0).into_iter()
+            self.positions_by_metric(0).into_iter()
         });
-        let mut moved = 0;
-        while moved <= max_bytes
+
+        let mut moved_bytes = 0;
+        while moved_bytes <= max_bytes
             && let [first, ..] = *order.as_slice()
         {
             // Series that follow each other in a run are read together.
@@ -213,96 +231,112 @@ impl DayWriter {
             {
                 (end, count) = (self.series[next].bytes.end, count + 1);
             }
+
             let records = if is_spilled(first) {
-                let read = self.shard.files.read(&self.temporary[1], start, (end - start) as usize, 0);
-                read.map_err(|error| self.failed(&error))?
+                let read = self.shard.files.read(&self.temp_files[1], start, (end - start) as usize, 0);
+                read.map_err(|error| self.write_error(&error))?
             } else {
                 self.run[start as usize..end as usize].to_vec()
             };
-            for at in order.by_ref().take(count) {
-                let bytes = &self.series[at].bytes;
-                self.place(at, &records[(bytes.start - start) as usize..(bytes.end - start) as usize])?;
+
+            for position in order.by_ref().take(count) {
+                let bytes = &self.series[position].bytes;
+                self.write_series_record(
+                    position,
+                    &records[(bytes.start - start) as usize..(bytes.end - start) as usize],
+                )?;
             }
-            moved += end - start;
+            moved_bytes += end - start;
         }
-        Ok(self.order.insert(order).len() == 0)
+        Ok(self.pending_order.insert(order).len() == 0)
     }
 
-    fn place(&mut self, at: usize, record: &[u8]) -> Result<(), StorageError> {
-        let series = &mut self.series[at];
+    fn write_series_record(&mut self, position: usize, record: &[u8]) -> Result<(), StorageError> {
+        let series = &mut self.series[position];
         if crc32c::crc32c(record) != series.checksum {
             return Err(StorageError::corrupt(
-                format!("temporary file {}", self.temporary[1]),
+                format!("temporary file {}", self.temp_files[1]),
                 "checksum mismatch",
             ));
         }
+
         // Zero except for the first series of a metric.
         let metric_bytes = std::mem::take(&mut self.metric_bytes[series.metric]);
-        if metric_bytes > 0 && self.output.block.len() + metric_bytes > SHARED_BLOCK {
+        if metric_bytes > 0 && self.output.block.len() + metric_bytes > SHARED_BLOCK_BYTES {
             self.output.end_block();
         }
-        series.entry.record = self.output.add(record, SERIES_BLOCK);
-        self.write_from(WRITE_BYTES)
+        series.entry.record = self.output.add_record(record, SERIES_BLOCK_BYTES);
+        self.flush_if_at_least(WRITE_BYTES)
     }
 
-    /// Completes the file, which is durable under its final name when this returns. Without series there is none.
+    /// Completes the file, which is durable under its final name when this returns. Returns `None`
+    /// and creates no file if there are no series.
     pub(crate) fn finish(mut self) -> Result<Option<FileId>, StorageError> {
         if self.series.is_empty() {
             return Ok(None);
         }
-        self.sort(u64::MAX)?;
+
+        self.write_sorted_series(u64::MAX)?;
         let output = &mut self.output;
         output.end_block();
+
         output.directory.n_series = self.series.len() as u32;
         for page in self.series.chunks(PAGE_SERIES) {
-            let record = output.add(&layout::encode_table_page(page.iter().map(|series| series.entry)), 0);
+            let record =
+                output.add_record(&layout::encode_table_page(page.iter().map(|series| series.entry)), 0);
             let (source, slot, _) = page[0].entry.location;
             output.directory.pages.push(((source, slot), record));
         }
+
         for (number, (index, min_time)) in std::mem::take(&mut self.tenants) {
             let mut sealed = Vec::new();
-            index.seal(&mut sealed).map_err(|error| model::Failure::internal(error.to_string()))?;
-            let index = output.add(&sealed, 0);
-            output.directory.tenants.push(TenantEntry { number, index, min_time });
+            index.seal_into(&mut sealed).map_err(|error| model::Failure::internal(error.to_string()))?;
+            let index = output.add_record(&sealed, 0);
+            output.directory.tenants.push(TenantEntry { number, index_record: index, min_time });
         }
+
         output.push(&[output.directory.encode(), layout::encode_trailer(output.size)].concat());
         let id = FileId { hash: output.hasher.digest128(), size: output.size };
-        self.write_from(0)?;
+        self.flush_if_at_least(0)?;
         let name = file_name(self.shard.shard, self.output.directory.day, id);
-        self.shard.files.commit(&self.temporary[0], &name).map_err(|error| self.failed(&error))?;
+        self.shard
+            .files
+            .rename_durably(&self.temp_files[0], &name)
+            .map_err(|error| self.write_error(&error))?;
         Ok(Some(id))
     }
 
-    fn write_from(&mut self, min_bytes: usize) -> Result<(), StorageError> {
+    fn flush_if_at_least(&mut self, min_bytes: usize) -> Result<(), StorageError> {
         if self.output.unwritten.len() < min_bytes {
             return Ok(());
         }
         let bytes = std::mem::take(&mut self.output.unwritten);
-        self.shard.files.append(&self.temporary[0], &bytes).map_err(|error| self.failed(&error))
+        self.shard.files.append(&self.temp_files[0], &bytes).map_err(|error| self.write_error(&error))
     }
 
-    fn remove_temporary(&self) -> Result<(), StorageError> {
-        self.temporary
+    fn remove_temp_files(&self) -> Result<(), StorageError> {
+        self.temp_files
             .iter()
             .try_for_each(|name| self.shard.files.remove(name))
-            .map_err(|error| self.failed(&error))
+            .map_err(|error| self.write_error(&error))
     }
 
-    fn failed(&self, error: &std::io::Error) -> StorageError {
-        StorageError::io(format!("write day file {}", self.temporary[0]), error)
+    fn write_error(&self, error: &std::io::Error) -> StorageError {
+        StorageError::io(format!("write day file {}", self.temp_files[0]), error)
     }
 }
 
 impl Drop for DayWriter {
     fn drop(&mut self) {
-        if let Err(error) = self.remove_temporary() {
+        if let Err(error) = self.remove_temp_files() {
             tracing::warn!(%error, "failed to remove a temporary file; it is removed at the next start");
         }
     }
 }
 
-/// Both ascend.
-fn is_subset(stamps: &[i64], timeline: &[i64]) -> bool {
-    let mut rest = timeline[timeline.partition_point(|known| Some(known) < stamps.first())..].iter();
-    stamps.iter().all(|stamp| rest.find(|known| *known >= stamp) == Some(stamp))
+/// Returns whether `timeline` contains all of `timestamps`. Both must be ascending.
+fn is_subset(timestamps: &[i64], timeline: &[i64]) -> bool {
+    let mut rest =
+        timeline[timeline.partition_point(|candidate| Some(candidate) < timestamps.first())..].iter();
+    timestamps.iter().all(|timestamp| rest.find(|candidate| *candidate >= timestamp) == Some(timestamp))
 }

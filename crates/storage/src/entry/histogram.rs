@@ -7,62 +7,66 @@ use model::histogram::ResetHint;
 use super::values::{self, ValueScratch};
 use crate::codec::{DecodeError, Reader};
 
-/// Bits of the first byte: the reset hint, and that the layout is that of the base.
+/// The bits of the first byte that hold the reset hint. The next bit is set if the layout equals
+/// that of the base.
 const HINT: u8 = 3;
 const SAME_LAYOUT: u8 = 4;
 
-/// The most buckets of one side.
+/// The maximum number of positive or of negative buckets.
 const MAX_BUCKETS: usize = 1 << 17;
 
-/// Appends `histogram` coded against `base`.
+/// Appends `histogram`, encoded relative to `base`.
 pub(crate) fn put_histogram(base: Option<&Histogram>, histogram: &Histogram, out: &mut Vec<u8>) {
     let base = base.filter(|base| chunk::is_same_layout(base, histogram));
     out.push(histogram.reset_hint as u8 | if base.is_some() { SAME_LAYOUT } else { 0 });
     if base.is_none() {
-        chunk::put_layout(histogram, out);
+        chunk::encode_layout(histogram, out);
     }
-    let numbers: Vec<u64> = numbers(histogram).collect();
-    let bases = base.map_or_else(|| vec![0; numbers.len()], |base| self::numbers(base).collect());
+    let numbers: Vec<u64> = value_bits(histogram).collect();
+    let bases = base.map_or_else(|| vec![0; numbers.len()], |base| value_bits(base).collect());
     values::encode(&bases, &numbers, &mut ValueScratch::default(), out);
 }
 
-/// Reads what [`put_histogram`] wrote; `base` must be the same.
+/// Decodes the output of [`put_histogram`]. `base` must be the one used for encoding.
 pub(crate) fn read_histogram(
     reader: &mut Reader<'_>,
     base: Option<&Histogram>,
 ) -> Result<Histogram, DecodeError> {
-    let flags = reader.byte()?;
+    let flags = reader.read_u8()?;
     let (mut histogram, bases) = if flags & SAME_LAYOUT != 0 {
-        let base = base.ok_or_else(|| reader.invalid("base of a histogram"))?;
-        (base.clone(), numbers(base).collect())
+        let base = base.ok_or_else(|| reader.invalid_field("base of a histogram"))?;
+        (base.clone(), value_bits(base).collect())
     } else {
-        let rest = reader.rest();
-        let (histogram, taken) = chunk::read_layout_of(rest, MAX_BUCKETS.min(rest.len().saturating_mul(8)))
-            .map_err(|_| reader.invalid("layout of a histogram"))?;
-        reader.take(taken)?;
+        let rest = reader.remaining_bytes();
+        let (histogram, layout_len) =
+            chunk::decode_layout(rest, MAX_BUCKETS.min(rest.len().saturating_mul(8)))
+                .map_err(|_| reader.invalid_field("layout of a histogram"))?;
+        reader.take(layout_len)?;
         let bases = vec![0; 3 + histogram.positive_buckets.len() + histogram.negative_buckets.len()];
         (histogram, bases)
     };
+
     histogram.reset_hint = match flags & !SAME_LAYOUT {
         0 => ResetHint::Unknown,
         1 => ResetHint::Reset,
         2 => ResetHint::NotReset,
         HINT => ResetHint::Gauge,
-        _ => return Err(reader.invalid("flags of a histogram")),
+        _ => return Err(reader.invalid_field("flags of a histogram")),
     };
+
     let mut numbers = Vec::with_capacity(bases.len());
     values::decode(reader, &bases, &mut numbers)?;
     let mut numbers = numbers.into_iter().map(f64::from_bits);
     let Histogram { zero_count, count, sum, positive_buckets, negative_buckets, .. } = &mut histogram;
-    let places = [zero_count, count, sum].into_iter().chain(positive_buckets).chain(negative_buckets);
-    for (place, number) in places.zip(&mut numbers) {
-        *place = number;
+    let fields = [zero_count, count, sum].into_iter().chain(positive_buckets).chain(negative_buckets);
+    for (field, number) in fields.zip(&mut numbers) {
+        *field = number;
     }
     Ok(histogram)
 }
 
-/// What changes from sample to sample, as bits.
-pub(crate) fn numbers(histogram: &Histogram) -> impl Iterator<Item = u64> + '_ {
+/// Returns the bits of the values that change between samples: zero count, count, sum and buckets.
+pub(crate) fn value_bits(histogram: &Histogram) -> impl Iterator<Item = u64> + '_ {
     [histogram.zero_count, histogram.count, histogram.sum]
         .into_iter()
         .chain(histogram.positive_buckets.iter().copied())
@@ -79,11 +83,12 @@ pub(crate) mod tests {
 
     use super::*;
 
-    fn span() -> impl Strategy<Value = Span> {
+    fn any_span() -> impl Strategy<Value = Span> {
         (any::<i32>(), 0u32..9).prop_map(|(offset, length)| Span { offset, length })
     }
 
-    /// Any histogram, also such as contradict themselves: storage keeps what it is given.
+    /// Generates any histogram, including inconsistent ones, because storage does not validate
+    /// them.
     pub(crate) fn any_histogram() -> impl Strategy<Value = Histogram> {
         let number = || {
             prop_oneof![
@@ -92,7 +97,7 @@ pub(crate) mod tests {
                 1 => Just(model::stale_nan()),
             ]
         };
-        let side = || (prop::collection::vec(span(), 0..4), prop::collection::vec(number(), 0..12));
+        let side = || (prop::collection::vec(any_span(), 0..4), prop::collection::vec(number(), 0..12));
         let bounds = prop::option::weighted(0.3, prop::collection::vec(number(), 0..5));
         let hint = prop_oneof![
             Just(ResetHint::Unknown),
@@ -101,8 +106,18 @@ pub(crate) mod tests {
             Just(ResetHint::Gauge),
         ];
         let fixed = (any::<bool>(), hint, prop_oneof![-4i8..9, Just(-53i8)]);
+
         (fixed, number(), number(), number(), number(), side(), side(), bounds).prop_map(
-            |((integer, reset_hint, schema), zero_threshold, zero_count, count, sum, plus, minus, bounds)| {
+            |(
+                (integer, reset_hint, schema),
+                zero_threshold,
+                zero_count,
+                count,
+                sum,
+                positive,
+                negative,
+                bounds,
+            )| {
                 Histogram {
                     integer,
                     reset_hint,
@@ -111,42 +126,42 @@ pub(crate) mod tests {
                     zero_count,
                     count,
                     sum,
-                    positive_spans: plus.0,
-                    positive_buckets: plus.1,
-                    negative_spans: minus.0,
-                    negative_buckets: minus.1,
+                    positive_spans: positive.0,
+                    positive_buckets: positive.1,
+                    negative_spans: negative.0,
+                    negative_buckets: negative.1,
                     custom_values: bounds.map(Arc::from),
                 }
             },
         )
     }
 
-    fn check(base: Option<&Histogram>, histogram: &Histogram) -> usize {
+    fn assert_round_trip(base: Option<&Histogram>, histogram: &Histogram) -> usize {
         let mut bytes = Vec::new();
         put_histogram(base, histogram, &mut bytes);
         let mut reader = Reader::new(&bytes);
-        let back = read_histogram(&mut reader, base).unwrap();
-        assert!(back.same_bits(histogram), "{back:?}\n{histogram:?}");
+        let decoded = read_histogram(&mut reader, base).unwrap();
+        assert!(decoded.is_bitwise_equal(histogram), "{decoded:?}\n{histogram:?}");
         assert!(reader.is_empty());
         bytes.len()
     }
 
     proptest! {
         #[test]
-        fn any_histogram_comes_back(base in prop::option::of(any_histogram()), histogram in any_histogram(), sum in any::<u64>()) {
-            check(base.as_ref(), &histogram);
+        fn any_histogram_round_trips(base in prop::option::of(any_histogram()), histogram in any_histogram(), sum in any::<u64>()) {
+            assert_round_trip(base.as_ref(), &histogram);
             let next = Histogram { sum: f64::from_bits(sum), count: histogram.count + 1.0, ..histogram.clone() };
-            check(Some(&histogram), &next);
+            assert_round_trip(Some(&histogram), &next);
         }
 
         #[test]
-        fn garbage_is_an_error_or_a_histogram(bytes in prop::collection::vec(any::<u8>(), 0..60), base in any_histogram()) {
+        fn decoding_garbage_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..60), base in any_histogram()) {
             let _ = read_histogram(&mut Reader::new(&bytes), Some(&base));
         }
     }
 
     #[test]
-    fn a_later_state_of_counters_is_short() {
+    fn small_counter_increase_encodes_compactly() {
         let first = Histogram {
             integer: true,
             schema: 3,
@@ -158,6 +173,6 @@ pub(crate) mod tests {
         };
         let mut second = first.clone();
         (second.count, second.sum, second.positive_buckets[7]) = (1001.0, 124.0, 51.0);
-        assert_eq!(check(Some(&first), &second), 1 + 3 + 2 + 3);
+        assert_eq!(assert_round_trip(Some(&first), &second), 1 + 3 + 2 + 3);
     }
 }

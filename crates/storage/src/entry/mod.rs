@@ -23,39 +23,40 @@ pub(crate) use histogram::{put_histogram, read_histogram};
 use model::seam::{Counts, Fence};
 pub(crate) use records::{HistogramRecord, RecordEncoder, RowStarts};
 use records::{RecordReader, read_starts};
-pub(crate) use rows::{Base, RowEncoder, RowHead, RowSet, fold};
+pub(crate) use rows::{Base, RowEncoder, RowHeader, RowSet, fold_hash};
 pub(crate) use values::decode as decode_values;
 
-/// Appends `values` (bits) coded against `bases`, which are as many.
+/// Appends `values` (float bits), encoded relative to `bases`. Both slices have the same length.
 pub(crate) fn encode_values(bases: &[u64], values: &[u64], out: &mut Vec<u8>) {
     values::encode(bases, values, &mut values::ValueScratch::default(), out);
 }
 
-/// The version that this program writes and reads.
+/// The entry format version that this binary writes and reads.
 pub const ENTRY_VERSION: u8 = 2;
 
-/// The version of fences, so that a program that does not know them says so, and takes them for no damage.
+/// The version of fence entries. An older binary then reports an unsupported version instead of
+/// corruption.
 const FENCE_VERSION: u8 = 3;
-/// The same for the kinds of data format 3.
+/// The version of the entry kinds added in data format 3, for the same reason as [`FENCE_VERSION`].
 const RETIRE_VERSION: u8 = 4;
 
-const HEAD: usize = 6;
+const PREFIX_BYTES: usize = 6;
 
-/// What kind of decision an entry is.
+/// The kind of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// Samples and what belongs to them.
+    /// Writes samples and their related data.
     Write = 1,
-    /// Deletes samples of series in a range of time.
+    /// Deletes the samples of some series in a time range.
     Delete = 2,
     /// Moves the retention floor.
     Retention = 3,
-    /// Takes series out of the head, or settles that.
+    /// Evicts series from the head, or finalizes earlier evictions.
     Evict = 4,
-    /// Sets epoch and range of placement keys.
+    /// Sets the shard's epoch and its range of placement keys.
     Range = 5,
-    /// Gives buckets of scrape targets another owner.
+    /// Assigns buckets of scrape targets to a new owner.
     Fence = 6,
     /// Retires sources, and closes tiles of complete days.
     Retire = 7,
@@ -63,8 +64,8 @@ pub enum EntryKind {
     SeriesFloors = 8,
 }
 
-/// The version of entries of that kind.
-fn version_of(kind: u8) -> u8 {
+/// Returns the format version used for entries of `kind`.
+fn version_for_kind(kind: u8) -> u8 {
     match kind.cmp(&(EntryKind::Fence as u8)) {
         Ordering::Less => ENTRY_VERSION,
         Ordering::Equal => FENCE_VERSION,
@@ -72,21 +73,21 @@ fn version_of(kind: u8) -> u8 {
     }
 }
 
-/// What every entry begins with.
+/// The fields at the start of every entry's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct EntryHead {
-    /// Epoch of the shard when it was planned.
+pub(crate) struct EntryHeader {
+    /// The shard's epoch when the entry was planned.
     pub(crate) epoch: u64,
-    /// Incarnation of the leader's planner, and the plan's number in it.
+    /// The incarnation of the leader's planner.
     pub(crate) incarnation: u64,
-    /// Number of the plan within the incarnation.
+    /// The number of the plan within the incarnation.
     pub(crate) plan: u64,
-    /// The leader's wall clock, ms: the shard's clock from now on.
+    /// The leader's wall clock in ms, which becomes the shard's clock.
     pub(crate) now_ms: i64,
 }
 
-impl EntryHead {
-    fn put(&self, out: &mut Vec<u8>) {
+impl EntryHeader {
+    fn encode_into(&self, out: &mut Vec<u8>) {
         put_varint(out, self.epoch);
         put_varint(out, self.incarnation);
         put_varint(out, self.plan);
@@ -95,10 +96,10 @@ impl EntryHead {
 
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
-            epoch: reader.varint()?,
-            incarnation: reader.varint()?,
-            plan: reader.varint()?,
-            now_ms: reader.signed()?,
+            epoch: reader.read_varint()?,
+            incarnation: reader.read_varint()?,
+            plan: reader.read_varint()?,
+            now_ms: reader.read_signed()?,
         })
     }
 }
@@ -120,35 +121,35 @@ pub(crate) struct SeriesDef {
     pub(crate) labels: Labels,
 }
 
-/// A slot of a source.
+/// Identifies a slot: the source id and the slot's index in that source.
 pub(crate) type SlotId = (u32, u32);
 
-/// That a batch is the whole outcome of a scrape.
+/// Marks a batch as the complete result of a scrape.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct MarkRecord {
+pub(crate) struct ScrapeMarkRecord {
     pub(crate) target: u64,
     pub(crate) timestamp: i64,
-    /// Slots that the scrape had, though no sample of them is in the entry.
+    /// Slots that were in the scrape but have no sample in the entry.
     pub(crate) present: Vec<SlotId>,
     /// Slots whose samples are in the entry, but that are left out of staleness tracking.
     pub(crate) untracked: Vec<SlotId>,
 }
 
-/// A batch of a write, without its rows.
+/// One batch of a write entry, without its rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BatchHead {
-    /// What was already applied and therefore is not in the entry.
-    pub(crate) repeated: Counts,
+pub(crate) struct BatchHeader {
+    /// The counts of data that was already applied and is therefore omitted from the entry.
+    pub(crate) already_applied: Counts,
     /// Samples that the leader rejected: (reason number, count).
     pub(crate) rejected: Vec<(u8, u64)>,
-    pub(crate) mark: Option<MarkRecord>,
+    pub(crate) mark: Option<ScrapeMarkRecord>,
     pub(crate) metadata: Vec<MetricMetadata>,
     pub(crate) tenant: String,
-    /// Start timestamps, by row; filled when it is read.
+    /// The start timestamps, by row. Filled only when decoding.
     pub(crate) starts: Vec<RowStarts>,
 }
 
-/// Collects a write entry.
+/// Builds a write entry.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBuilder {
     sources: Vec<u8>,
@@ -177,20 +178,27 @@ impl WriteBuilder {
         put_bytes(&mut self.series, def.labels.as_bytes());
     }
 
-    /// Ends a batch: what `rows` and `records` collected since the last one belongs to it.
-    pub(crate) fn end_batch(&mut self, head: &BatchHead) {
+    /// Ends a batch, which consists of the data added to `rows` and `records` since the previous
+    /// batch.
+    pub(crate) fn end_batch(&mut self, header: &BatchHeader) {
         self.n_batches += 1;
         let out = &mut self.batches;
-        put_bytes(out, head.tenant.as_bytes());
-        for count in [head.repeated.samples, head.repeated.histograms, head.repeated.exemplars] {
+        put_bytes(out, header.tenant.as_bytes());
+        for count in [
+            header.already_applied.samples,
+            header.already_applied.histograms,
+            header.already_applied.exemplars,
+        ] {
             put_varint(out, count);
         }
-        put_varint(out, head.rejected.len() as u64);
-        for (reason, count) in &head.rejected {
+
+        put_varint(out, header.rejected.len() as u64);
+        for (reason, count) in &header.rejected {
             out.push(*reason);
             put_varint(out, *count);
         }
-        match &head.mark {
+
+        match &header.mark {
             None => out.push(0),
             Some(mark) => {
                 out.push(1);
@@ -205,22 +213,25 @@ impl WriteBuilder {
                 }
             }
         }
-        put_varint(out, head.metadata.len() as u64);
-        for item in &head.metadata {
+
+        put_varint(out, header.metadata.len() as u64);
+        for item in &header.metadata {
             put_bytes(out, item.family.as_bytes());
             out.push(item.kind as u8);
             put_bytes(out, item.help.as_bytes());
             put_bytes(out, item.unit.as_bytes());
         }
-        self.records.take_starts(out);
-        self.rows.take(out);
-        self.records.take_rest(out);
+
+        self.records.drain_starts_into(out);
+        self.rows.drain_into(out);
+        self.records.drain_histograms_and_exemplars(out);
     }
 
-    pub(crate) fn finish(mut self, head: &EntryHead) -> Vec<u8> {
+    pub(crate) fn finish(mut self, header: &EntryHeader) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.sources.len() + self.series.len() + self.batches.len() + 64);
-        out.resize(HEAD, 0);
-        head.put(&mut out);
+        out.resize(PREFIX_BYTES, 0);
+        header.encode_into(&mut out);
+
         for (count, part) in [
             (self.n_sources, &mut self.sources),
             (self.n_series, &mut self.series),
@@ -229,12 +240,13 @@ impl WriteBuilder {
             put_varint(&mut out, count);
             out.append(part);
         }
-        out.extend_from_slice(&fold(self.rows.check(), self.records.check()).to_le_bytes());
-        stamp(out, EntryKind::Write)
+
+        out.extend_from_slice(&fold_hash(self.rows.check_hash(), self.records.check_hash()).to_le_bytes());
+        write_entry_prefix(out, EntryKind::Write)
     }
 }
 
-/// A decision that is not a write.
+/// A log entry other than a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
     Delete {
@@ -245,7 +257,7 @@ pub(crate) enum Decision {
     Retention {
         floor: i64,
     },
-    /// Without refs it settles the evictions before it.
+    /// Evicts series. With no refs, finalizes the earlier evictions.
     Evict {
         refs: Vec<u64>,
     },
@@ -264,9 +276,10 @@ pub(crate) enum Decision {
 }
 
 impl Decision {
-    pub(crate) fn encode(&self, head: &EntryHead) -> Vec<u8> {
-        let mut out = vec![0; HEAD];
-        head.put(&mut out);
+    pub(crate) fn encode(&self, header: &EntryHeader) -> Vec<u8> {
+        let mut out = vec![0; PREFIX_BYTES];
+        header.encode_into(&mut out);
+
         let put_refs = |out: &mut Vec<u8>, refs: &[u64]| {
             put_varint(out, refs.len() as u64);
             let mut last = 0;
@@ -275,6 +288,7 @@ impl Decision {
                 last = *r;
             }
         };
+
         let kind = match self {
             Self::Delete { refs, after, until } => {
                 put_signed(&mut out, *after);
@@ -312,31 +326,31 @@ impl Decision {
                 EntryKind::Retire
             }
             Self::SeriesFloors(floors) => {
-                floors.put(&mut out);
+                floors.encode_into(&mut out);
                 EntryKind::SeriesFloors
             }
         };
-        stamp(out, kind)
+        write_entry_prefix(out, kind)
     }
 }
 
-fn stamp(mut entry: Vec<u8>, kind: EntryKind) -> Vec<u8> {
-    entry[0] = version_of(kind as u8);
+fn write_entry_prefix(mut entry: Vec<u8>, kind: EntryKind) -> Vec<u8> {
+    entry[0] = version_for_kind(kind as u8);
     entry[1] = kind as u8;
-    let sum = crc32c::crc32c_append(crc32c::crc32c(&entry[..2]), &entry[HEAD..]);
-    entry[2..HEAD].copy_from_slice(&sum.to_le_bytes());
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&entry[..2]), &entry[PREFIX_BYTES..]);
+    entry[2..PREFIX_BYTES].copy_from_slice(&checksum.to_le_bytes());
     entry
 }
 
-/// A decoded entry; of a write, the batches are still to be read.
+/// A decoded entry. The batches of a write entry are not decoded yet.
 #[derive(Debug)]
 pub(crate) enum Entry<'a> {
     Write(WriteReader<'a>),
     Decision(Decision),
 }
 
-/// If `bytes` are a deletion of expired samples, the end of its range.
-pub(crate) fn expires_until(bytes: &[u8]) -> Option<i64> {
+/// Returns the end of the deleted range if `bytes` encode a deletion of expired samples.
+pub(crate) fn expiry_range_end(bytes: &[u8]) -> Option<i64> {
     if bytes.get(1) != Some(&(EntryKind::Delete as u8)) {
         return None;
     }
@@ -346,7 +360,7 @@ pub(crate) fn expires_until(bytes: &[u8]) -> Option<i64> {
     }
 }
 
-/// If `bytes` are a deletion, its last ref.
+/// Returns the last ref of the entry if `bytes` encode a deletion.
 pub(crate) fn last_deleted_ref(bytes: &[u8]) -> Option<u64> {
     if bytes.get(1) != Some(&(EntryKind::Delete as u8)) {
         return None;
@@ -357,33 +371,39 @@ pub(crate) fn last_deleted_ref(bytes: &[u8]) -> Option<u64> {
     }
 }
 
-/// Checks version and checksum of `bytes` and reads what precedes the batches.
-pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHead, Entry<'_>), DecodeError> {
-    let (Some(&[version, kind]), Some(sum), Some(body)) =
-        (bytes.first_chunk::<2>(), bytes.get(2..HEAD), bytes.get(HEAD..))
+/// Verifies the version and checksum of `bytes` and decodes everything that precedes the batches.
+pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeError> {
+    let (Some(&[version, kind]), Some(checksum), Some(body)) =
+        (bytes.first_chunk::<2>(), bytes.get(2..PREFIX_BYTES), bytes.get(PREFIX_BYTES..))
     else {
         return Err(DecodeError::Truncated(bytes.len()));
     };
-    if version != version_of(kind) {
+    if version != version_for_kind(kind) {
         return Err(DecodeError::Version(version));
     }
-    if sum != crc32c::crc32c_append(crc32c::crc32c(&[version, kind]), body).to_le_bytes() {
+    if checksum != crc32c::crc32c_append(crc32c::crc32c(&[version, kind]), body).to_le_bytes() {
         return Err(DecodeError::Checksum);
     }
+
     let mut reader = Reader::new(body);
-    let head = EntryHead::read(&mut reader)?;
+    let header = EntryHeader::read(&mut reader)?;
     if kind == EntryKind::Write as u8 {
-        return Ok((head, Entry::Write(WriteReader::read(reader)?)));
+        return Ok((header, Entry::Write(WriteReader::read(reader)?)));
     }
+
     let decision = if kind == EntryKind::Delete as u8 {
-        let (after, until) = (reader.signed()?, reader.signed()?);
+        let (after, until) = (reader.read_signed()?, reader.read_signed()?);
         Decision::Delete { refs: read_refs(&mut reader)?, after, until }
     } else if kind == EntryKind::Retention as u8 {
-        Decision::Retention { floor: reader.signed()? }
+        Decision::Retention { floor: reader.read_signed()? }
     } else if kind == EntryKind::Evict as u8 {
         Decision::Evict { refs: read_refs(&mut reader)? }
     } else if kind == EntryKind::Range as u8 {
-        Decision::Range { epoch: reader.varint()?, first: reader.varint()?, last: reader.varint()? }
+        Decision::Range {
+            epoch: reader.read_varint()?,
+            first: reader.read_varint()?,
+            last: reader.read_varint()?,
+        }
     } else if kind == EntryKind::Fence as u8 {
         Decision::Fence(read_fence(&mut reader)?)
     } else if kind == EntryKind::Retire as u8 {
@@ -391,42 +411,46 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHead, Entry<'_>), DecodeError
     } else if kind == EntryKind::SeriesFloors as u8 {
         Decision::SeriesFloors(SeriesFloors::read(&mut reader)?)
     } else {
-        return Err(reader.invalid("entry kind"));
+        return Err(reader.invalid_field("entry kind"));
     };
+
     if !reader.is_empty() {
-        return Err(reader.invalid("trailing bytes"));
+        return Err(reader.invalid_field("trailing bytes"));
     }
-    Ok((head, Entry::Decision(decision)))
+    Ok((header, Entry::Decision(decision)))
 }
 
 fn read_fence(reader: &mut Reader<'_>) -> Result<Fence, DecodeError> {
-    let (epoch, from) = (reader.varint()?, reader.signed()?);
-    let count = reader.count(1)?;
+    let (epoch, from) = (reader.read_varint()?, reader.read_signed()?);
+    let count = reader.read_count(1)?;
     let buckets = (0..count).map(|_| read_bucket(reader)).collect::<Result<_, _>>()?;
     Ok(Fence { buckets, epoch, from })
 }
 
-/// A bucket of scrape targets.
+/// Reads the number of a bucket of scrape targets.
 pub(crate) fn read_bucket(reader: &mut Reader<'_>) -> Result<u16, DecodeError> {
-    u16::try_from(reader.varint()?).map_err(|_| reader.invalid("bucket"))
+    u16::try_from(reader.read_varint()?).map_err(|_| reader.invalid_field("bucket"))
 }
 
 fn read_sources(reader: &mut Reader<'_>) -> Result<Vec<u32>, DecodeError> {
-    read_refs(reader)?.into_iter().map(|id| id.try_into().map_err(|_| reader.invalid("source"))).collect()
+    read_refs(reader)?
+        .into_iter()
+        .map(|id| id.try_into().map_err(|_| reader.invalid_field("source")))
+        .collect()
 }
 
 fn read_refs(reader: &mut Reader<'_>) -> Result<Vec<u64>, DecodeError> {
-    let count = reader.count(1)?;
+    let count = reader.read_count(1)?;
     let mut last = 0u64;
     (0..count)
         .map(|_| {
-            last = last.wrapping_add(reader.varint()?);
+            last = last.wrapping_add(reader.read_varint()?);
             Ok(last)
         })
         .collect()
 }
 
-/// Reads a write: definitions are decoded, batches follow one by one.
+/// Reads a write entry. The definitions are decoded up front, and the batches one at a time.
 #[derive(Debug)]
 pub(crate) struct WriteReader<'a> {
     pub(crate) sources: Vec<SourceDef>,
@@ -438,102 +462,115 @@ pub(crate) struct WriteReader<'a> {
 
 impl<'a> WriteReader<'a> {
     fn read(mut reader: Reader<'a>) -> Result<Self, DecodeError> {
-        let n_sources = reader.count(18)?;
+        let n_sources = reader.read_count(18)?;
         let mut sources = Vec::with_capacity(n_sources);
         for _ in 0..n_sources {
-            let id = reader.varint32("source")?;
-            let tenant = reader.text()?.to_owned();
-            sources.push(SourceDef { id, tenant, key: reader.u128()? });
+            let id = reader.read_varint32("source")?;
+            let tenant = reader.read_str()?.to_owned();
+            sources.push(SourceDef { id, tenant, key: reader.read_u128()? });
         }
-        let n_series = reader.count(4)?;
+
+        let n_series = reader.read_count(4)?;
         let mut series = Vec::with_capacity(n_series);
         for _ in 0..n_series {
-            let reference = reader.varint()?;
-            let (source, slot) = (reader.varint32("source")?, reader.varint32("slot")?);
-            let labels =
-                Labels::from_canonical(reader.bytes()?).map_err(|_: LabelError| reader.invalid("labels"))?;
+            let reference = reader.read_varint()?;
+            let (source, slot) = (reader.read_varint32("source")?, reader.read_varint32("slot")?);
+            let labels = Labels::from_canonical(reader.read_bytes()?)
+                .map_err(|_: LabelError| reader.invalid_field("labels"))?;
             series.push(SeriesDef { reference, source, slot, labels });
         }
-        let n_batches = reader.count(4)?;
+
+        let n_batches = reader.read_count(4)?;
         Ok(Self { sources, series, n_batches, reader, records: RecordReader::default() })
     }
 
-    /// The head of the next batch and how many rows follow it.
-    pub(crate) fn batch(&mut self) -> Result<(BatchHead, usize), DecodeError> {
+    /// Reads the header of the next batch and the number of rows that follow it.
+    pub(crate) fn read_batch_header(&mut self) -> Result<(BatchHeader, usize), DecodeError> {
         let reader = &mut self.reader;
-        let tenant = reader.text()?.to_owned();
-        let repeated =
-            Counts { samples: reader.varint()?, histograms: reader.varint()?, exemplars: reader.varint()? };
-        let n_rejected = reader.count(2)?;
+        let tenant = reader.read_str()?.to_owned();
+        let already_applied = Counts {
+            samples: reader.read_varint()?,
+            histograms: reader.read_varint()?,
+            exemplars: reader.read_varint()?,
+        };
+
+        let n_rejected = reader.read_count(2)?;
         let mut rejected = Vec::with_capacity(n_rejected);
         for _ in 0..n_rejected {
-            rejected.push((reader.byte()?, reader.varint()?));
+            rejected.push((reader.read_u8()?, reader.read_varint()?));
         }
-        let mark = match reader.byte()? {
+
+        let mark = match reader.read_u8()? {
             0 => None,
             1 => {
-                let (target, timestamp) = (reader.u64()?, reader.signed()?);
+                let (target, timestamp) = (reader.read_u64()?, reader.read_signed()?);
                 let mut slots = || -> Result<Vec<SlotId>, DecodeError> {
-                    let count = reader.count(2)?;
-                    (0..count).map(|_| Ok((reader.varint32("source")?, reader.varint32("slot")?))).collect()
+                    let count = reader.read_count(2)?;
+                    (0..count)
+                        .map(|_| Ok((reader.read_varint32("source")?, reader.read_varint32("slot")?)))
+                        .collect()
                 };
-                Some(MarkRecord { target, timestamp, present: slots()?, untracked: slots()? })
+                Some(ScrapeMarkRecord { target, timestamp, present: slots()?, untracked: slots()? })
             }
-            _ => return Err(reader.invalid("mark")),
+            _ => return Err(reader.invalid_field("mark")),
         };
-        let n_metadata = reader.count(4)?;
+
+        let n_metadata = reader.read_count(4)?;
         let mut metadata = Vec::with_capacity(n_metadata);
         for _ in 0..n_metadata {
-            let family = reader.text()?.to_owned();
-            let kind = MetricKind::from_number(u64::from(reader.byte()?));
+            let family = reader.read_str()?.to_owned();
+            let kind = MetricKind::from_number(u64::from(reader.read_u8()?));
             metadata.push(MetricMetadata {
                 family,
                 kind,
-                help: reader.text()?.to_owned(),
-                unit: reader.text()?.to_owned(),
+                help: reader.read_str()?.to_owned(),
+                unit: reader.read_str()?.to_owned(),
             });
         }
+
         let starts = read_starts(reader)?;
-        let n_rows = reader.count(4)?;
-        Ok((BatchHead { repeated, rejected, mark, metadata, tenant, starts }, n_rows))
+        let n_rows = reader.read_count(4)?;
+        Ok((BatchHeader { already_applied, rejected, mark, metadata, tenant, starts }, n_rows))
     }
 
-    /// The rest of the entry, from which a batch's rows are read.
-    pub(crate) fn rows(&mut self) -> &mut Reader<'a> {
+    /// Returns the reader from which the current batch's rows are read.
+    pub(crate) fn row_reader(&mut self) -> &mut Reader<'a> {
         &mut self.reader
     }
 
-    /// How many histograms the batch has; to be asked after its rows.
-    pub(crate) fn n_histograms(&mut self) -> Result<usize, DecodeError> {
-        self.reader.count(6)
+    /// Reads the number of histograms in the batch. Must be called after its rows are read.
+    pub(crate) fn read_histogram_count(&mut self) -> Result<usize, DecodeError> {
+        self.reader.read_count(6)
     }
 
-    /// The next histogram; `applied` gives the newest one of a slot.
-    pub(crate) fn histogram(
+    /// Reads the next histogram. `applied` returns the newest applied histogram of a slot.
+    pub(crate) fn next_histogram(
         &mut self,
         applied: impl Fn(SlotId) -> Option<Arc<Histogram>>,
     ) -> Result<HistogramRecord, DecodeError> {
-        self.records.histogram(&mut self.reader, applied)
+        self.records.next_histogram(&mut self.reader, applied)
     }
 
-    /// How many exemplars the batch has; to be asked after its histograms. They end the batch.
-    pub(crate) fn n_exemplars(&mut self) -> Result<usize, DecodeError> {
-        self.reader.count(12)
+    /// Reads the number of exemplars, which end the batch. Must be called after its histograms are
+    /// read.
+    pub(crate) fn read_exemplar_count(&mut self) -> Result<usize, DecodeError> {
+        self.reader.read_count(12)
     }
 
-    /// The next exemplar and the slot of its series.
-    pub(crate) fn exemplar(&mut self) -> Result<(SlotId, Exemplar), DecodeError> {
-        self.records.exemplar(&mut self.reader)
+    /// Reads the next exemplar and the slot of its series.
+    pub(crate) fn next_exemplar(&mut self) -> Result<(SlotId, Exemplar), DecodeError> {
+        self.records.next_exemplar(&mut self.reader)
     }
 
-    /// Ends the entry: the hash of the decoded values (`check` of the rows, and that of the histograms) must fit.
-    pub(crate) fn finish(mut self, check: u64) -> Result<(), DecodeError> {
-        let found = self.reader.u64()?;
-        if found != fold(check, self.records.check()) {
-            return Err(self.reader.invalid("check hash: the decoded values differ"));
+    /// Finishes the entry by verifying the hash of the decoded values, which combines `rows_hash`
+    /// with the hash of the histograms.
+    pub(crate) fn finish(mut self, rows_hash: u64) -> Result<(), DecodeError> {
+        let stored_hash = self.reader.read_u64()?;
+        if stored_hash != fold_hash(rows_hash, self.records.check_hash()) {
+            return Err(self.reader.invalid_field("check hash: the decoded values differ"));
         }
         if !self.reader.is_empty() {
-            return Err(self.reader.invalid("trailing bytes"));
+            return Err(self.reader.invalid_field("trailing bytes"));
         }
         Ok(())
     }
@@ -543,36 +580,39 @@ impl<'a> WriteReader<'a> {
 mod tests {
     use super::*;
 
-    const HEAD_: EntryHead = EntryHead { epoch: 3, incarnation: 9, plan: 2, now_ms: 1_000 };
+    const HEADER: EntryHeader = EntryHeader { epoch: 3, incarnation: 9, plan: 2, now_ms: 1_000 };
 
     #[test]
-    fn decisions_come_back() {
+    fn decisions_round_trip() {
         for decision in [
             Decision::Delete { refs: vec![3, 7, 900], after: i64::MIN, until: 5 },
             Decision::Retention { floor: -4 },
             Decision::Evict { refs: vec![] },
             Decision::Range { epoch: 2, first: 0, last: u64::MAX },
         ] {
-            let bytes = decision.encode(&HEAD_);
-            let (head, Entry::Decision(back)) = decode(&bytes).unwrap() else { panic!("not a decision") };
-            assert_eq!((head, back), (HEAD_, decision));
+            let bytes = decision.encode(&HEADER);
+            let (header, Entry::Decision(decoded)) = decode(&bytes).unwrap() else {
+                panic!("not a decision")
+            };
+            assert_eq!((header, decoded), (HEADER, decision));
         }
     }
 
     #[test]
-    fn every_flipped_bit_is_found() {
+    fn every_flipped_bit_is_detected() {
         let mut builder = WriteBuilder::default();
         builder.define_source(&SourceDef { id: 1, tenant: "t".into(), key: 77 });
         let labels = Labels::from_pairs([("__name__", "up")]).unwrap();
         builder.define_series(&SeriesDef { reference: 5, source: 1, slot: 0, labels });
-        builder.end_batch(&BatchHead { tenant: "t".into(), ..BatchHead::default() });
-        let bytes = builder.finish(&HEAD_);
+        builder.end_batch(&BatchHeader { tenant: "t".into(), ..BatchHeader::default() });
+        let bytes = builder.finish(&HEADER);
         assert!(decode(&bytes).is_ok());
+
         for at in 0..bytes.len() {
             for bit in 0..8 {
-                let mut bad = bytes.clone();
-                bad[at] ^= 1 << bit;
-                assert!(decode(&bad).is_err(), "byte {at} bit {bit}");
+                let mut corrupted = bytes.clone();
+                corrupted[at] ^= 1 << bit;
+                assert!(decode(&corrupted).is_err(), "byte {at} bit {bit}");
             }
         }
         assert!(decode(&bytes[..bytes.len() - 1]).is_err());

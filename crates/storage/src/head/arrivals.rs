@@ -1,16 +1,17 @@
-//! When delayed samples arrived, by the shard's clock. The timestamps of imported samples say nothing about whether their
-//! series or their day is still being written.
+//! The arrival times of delayed samples, by the shard's clock. The timestamps of imported samples
+//! do not show whether their series or their day is still being written.
 //!
 //! This is not stored and has no effect on apply: only the leader's choice of series to evict and each replica's background
 //! work read it. After a restart a series may be evicted, or a day sealed, once more than necessary.
 
 use std::collections::BTreeMap;
 
-use super::{Head, day_of, is_ahead};
+use super::{Head, day_of, is_far_future};
 
-/// A sample that is older than this on arrival is delayed, ms. For the others the timestamp is close enough to the arrival.
+/// A sample that is older than this on arrival, in ms, counts as delayed. For other samples, the
+/// timestamp approximates the arrival time.
 const DELAYED_MS: i64 = 60_000;
-/// A day without delayed samples for this long is quiet, ms.
+/// A day is quiet after this time without delayed samples, in ms.
 pub(crate) const QUIET_MS: i64 = 600_000;
 
 /// The last arrival of a delayed sample, by the day of its timestamp.
@@ -19,7 +20,7 @@ pub(crate) struct DayArrivals(BTreeMap<i64, i64>);
 
 impl Head {
     /// Records that samples of `slots` with this `timestamp` arrive at `clock`.
-    pub(crate) fn note_arrival(&mut self, source: u32, slots: &[u32], timestamp: i64, clock: i64) {
+    pub(crate) fn record_arrival(&mut self, source: u32, slots: &[u32], timestamp: i64, clock: i64) {
         if timestamp >= clock.saturating_sub(DELAYED_MS) {
             return;
         }
@@ -31,23 +32,26 @@ impl Head {
         }
     }
 
-    /// Whether, at `clock`, `day` has been over for `window_ms` and has had no delayed sample for [`QUIET_MS`].
-    pub(crate) fn is_complete(&self, day: i64, window_ms: i64, clock: i64) -> bool {
+    /// Returns whether, at `clock`, `day` has been over for `window_ms` and has had no delayed
+    /// sample for [`QUIET_MS`].
+    pub(crate) fn is_day_complete(&self, day: i64, window_ms: i64, clock: i64) -> bool {
         let arrived = self.day_arrivals.0.get(&day);
         day < day_of(clock.saturating_sub(window_ms))
             && arrived.is_none_or(|at| clock.abs_diff(*at) >= QUIET_MS.unsigned_abs())
     }
 
-    /// When the series of a slot was last written: the timestamp of its newest sample, or the arrival of a delayed one.
+    /// Returns when the series of a slot was last written: the timestamp of its newest sample, or
+    /// the arrival time of a delayed one.
     ///
-    /// The arrival no longer counts once an import has left the series behind. Otherwise the head would hold all series
-    /// that ever existed in the months of history that are imported within the idle timeout.
+    /// The arrival time no longer counts once an import has moved past the series. Otherwise the
+    /// head would hold all series that ever existed in the months of history that are imported
+    /// within the idle timeout.
     pub(crate) fn last_written(&self, source: u32, slot: usize) -> i64 {
         let source = &self.sources[source];
-        let last = source.slots[slot].last;
+        let last = source.slots[slot].last_timestamp;
         match source.arrivals.get(slot) {
-            Some(&arrived) if arrived > last && !is_ahead(arrived, self.clock) => {
-                if self.day_arrivals.has_passed(day_of(last), arrived) { last } else { arrived }
+            Some(&arrived) if arrived > last && !is_far_future(arrived, self.clock) => {
+                if self.day_arrivals.has_moved_past(day_of(last), arrived) { last } else { arrived }
             }
             _ => last,
         }
@@ -59,14 +63,14 @@ impl DayArrivals {
         self.0.keys().copied()
     }
 
-    pub(crate) fn forget_before(&mut self, day: i64) {
+    pub(crate) fn remove_days_before(&mut self, day: i64) {
         self.0 = self.0.split_off(&day);
     }
 
-    /// Whether only later days are written any more than those in which a series could continue, whose newest sample is
-    /// in `day` and `arrived` then.
-    fn has_passed(&self, day: i64, arrived: i64) -> bool {
-        let own = self.0.range(day..=day + 1).map(|(_, at)| *at).fold(arrived, i64::max);
-        self.0.range(day + 2..).any(|(_, at)| *at >= own.saturating_add(QUIET_MS))
+    /// Returns whether writes have moved past the days in which a series could continue. Its newest
+    /// sample is in `day` and arrived at `arrived`.
+    fn has_moved_past(&self, day: i64, arrived: i64) -> bool {
+        let last_nearby_arrival = self.0.range(day..=day + 1).map(|(_, at)| *at).fold(arrived, i64::max);
+        self.0.range(day + 2..).any(|(_, at)| *at >= last_nearby_arrival.saturating_add(QUIET_MS))
     }
 }

@@ -10,17 +10,18 @@ use std::sync::Arc;
 use model::Histogram;
 use model::seam::SeriesData;
 
-use super::slots::ones;
+use super::slots::iter_set_bits;
 
-/// Bytes of open histograms at which a source's tile is sealed, however few its rows.
+/// The size in bytes of the open tile's histograms at which the tile is sealed, regardless of its
+/// row count.
 const MAX_OPEN_BYTES: usize = 4 << 20;
 
 /// Histograms and start timestamps of a source.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Extras {
-    /// By slot.
+    /// The extras of each slot, indexed by slot.
     slots: Vec<Option<Box<SlotExtras>>>,
-    /// Of the histograms of the open tile.
+    /// The memory used by the open tile's histograms, in bytes.
     open_bytes: usize,
 }
 
@@ -30,14 +31,15 @@ struct SlotExtras {
     start: i64,
     /// The newest sample, if it is a histogram.
     newest: Option<Arc<Histogram>>,
-    /// Of the open tile: from which sample on which start holds; 0 before the first.
+    /// The changes of the start timestamp in the open tile, as (sample timestamp, new start). The
+    /// start is 0 before the first change.
     starts: Vec<(i64, i64)>,
-    /// Of the open tile, ascending.
+    /// The histograms of the open tile, ascending by timestamp.
     histograms: Vec<(i64, Arc<Histogram>)>,
 }
 
 impl SlotExtras {
-    fn note_start(&mut self, timestamp: i64, start: i64) {
+    fn record_start(&mut self, timestamp: i64, start: i64) {
         self.start = start;
         if self.starts.last().map_or(0, |(_, start)| *start) != start {
             self.starts.push((timestamp, start));
@@ -58,71 +60,82 @@ impl Extras {
         self.slots[at].get_or_insert_default()
     }
 
-    /// Takes note that the slot's newest sample is a float, put into the tile.
-    pub(crate) fn float(&mut self, slot: u32, timestamp: i64, start: i64) {
+    /// Records that the slot's newest sample is a float, which is stored in the tile.
+    pub(crate) fn record_float(&mut self, slot: u32, timestamp: i64, start: i64) {
         if start == 0 && self.slot(slot).is_none() {
             return;
         }
         let state = self.slot_mut(slot);
         state.newest = None;
-        state.note_start(timestamp, start);
+        state.record_start(timestamp, start);
     }
 
     /// Adds the slot's newest sample, which is a histogram.
-    pub(crate) fn histogram(&mut self, slot: u32, timestamp: i64, histogram: Arc<Histogram>, start: i64) {
-        self.open_bytes += histogram.memory();
+    pub(crate) fn append_histogram(
+        &mut self,
+        slot: u32,
+        timestamp: i64,
+        histogram: Arc<Histogram>,
+        start: i64,
+    ) {
+        self.open_bytes += histogram.memory_bytes();
         let state = self.slot_mut(slot);
-        state.note_start(timestamp, start);
+        state.record_start(timestamp, start);
         state.newest = Some(Arc::clone(&histogram));
         state.histograms.push((timestamp, histogram));
     }
 
-    /// The slot's newest sample, if it is a histogram.
-    pub(crate) fn newest(&self, slot: u32) -> Option<&Arc<Histogram>> {
+    /// Returns the slot's newest sample if it is a histogram.
+    pub(crate) fn newest_histogram(&self, slot: u32) -> Option<&Arc<Histogram>> {
         self.slot(slot)?.newest.as_ref()
     }
 
-    /// The start timestamp of the slot's newest sample, 0 = unknown.
+    /// Returns the start timestamp of the slot's newest sample, or 0 if it is unknown.
     pub(crate) fn newest_start(&self, slot: u32) -> i64 {
         self.slot(slot).map_or(0, |state| state.start)
     }
 
-    /// The start timestamp of the open tile's sample at (`slot`, `timestamp`), 0 = unknown.
+    /// Returns the start timestamp of the open tile's sample at (`slot`, `timestamp`), or 0 if it
+    /// is unknown.
     pub(crate) fn start_at(&self, slot: u32, timestamp: i64) -> i64 {
         let change =
             self.slot(slot).and_then(|state| state.starts.iter().rfind(|(from, _)| *from <= timestamp));
         change.map_or(0, |(_, start)| *start)
     }
 
-    /// The histogram of the open tile at (`slot`, `timestamp`).
-    pub(crate) fn at(&self, slot: u32, timestamp: i64) -> Option<&Arc<Histogram>> {
-        let all = &self.slot(slot)?.histograms;
-        let at = all.binary_search_by_key(&timestamp, |(t, _)| *t).ok()?;
-        Some(&all[at].1)
+    /// Returns the histogram of the open tile at (`slot`, `timestamp`).
+    pub(crate) fn histogram_at(&self, slot: u32, timestamp: i64) -> Option<&Arc<Histogram>> {
+        let histograms = &self.slot(slot)?.histograms;
+        let position = histograms.binary_search_by_key(&timestamp, |(t, _)| *t).ok()?;
+        Some(&histograms[position].1)
     }
 
-    /// Completes the samples of `slot` that the open tile gave, from position `from` of `out` on.
-    pub(crate) fn fill(&self, slot: u32, from: usize, out: &mut SeriesData) {
+    /// Adds histograms and start timestamps to the samples of `slot` in `out`, which were read from
+    /// the open tile and begin at position `from`.
+    pub(crate) fn attach_to_samples(&self, slot: u32, from: usize, out: &mut SeriesData) {
         let Some(state) = self.slot(slot) else { return };
-        let (Some(first), Some(last)) = (out.stamps.get(from).copied(), out.stamps.last().copied()) else {
+        let (Some(first), Some(last)) = (out.timestamps.get(from).copied(), out.timestamps.last().copied())
+        else {
             return;
         };
+
         let skipped = state.histograms.partition_point(|(t, _)| *t < first);
         let mut row = from;
         for (timestamp, histogram) in state.histograms[skipped..].iter().take_while(|(t, _)| *t <= last) {
-            while out.stamps.get(row).is_some_and(|stamp| stamp < timestamp) {
+            while out.timestamps.get(row).is_some_and(|row_timestamp| row_timestamp < timestamp) {
                 row += 1;
             }
-            if out.stamps.get(row) == Some(timestamp) {
+            if out.timestamps.get(row) == Some(timestamp) {
                 out.histograms.push((row as u32, Arc::clone(histogram)));
             }
         }
+
         if !state.starts.is_empty() {
             out.starts.resize(from, 0);
             let mut next = 0;
             let mut start = 0;
-            for stamp in &out.stamps[from..] {
-                while let Some((_, changed)) = state.starts.get(next).filter(|(t, _)| t <= stamp) {
+            for row_timestamp in &out.timestamps[from..] {
+                while let Some((_, changed)) = state.starts.get(next).filter(|(t, _)| t <= row_timestamp) {
                     start = *changed;
                     next += 1;
                 }
@@ -133,17 +146,17 @@ impl Extras {
 
     /// Removes the histograms in `range` of the slots whose bits are set.
     pub(crate) fn remove(&mut self, slots: &[u64], range: &RangeInclusive<i64>) {
-        for slot in ones(slots) {
+        for slot in iter_set_bits(slots) {
             let Some(state) = self.slots.get_mut(slot as usize) else { break };
             if let Some(state) = state {
                 state.histograms.retain(|(t, _)| !range.contains(t));
             }
         }
-        self.count_bytes();
+        self.recompute_open_bytes();
     }
 
-    /// The same without what belongs to the open tile, which was closed.
-    pub(crate) fn without_open(&self) -> Self {
+    /// Returns a copy without the data of the open tile, for use after the tile is closed.
+    pub(crate) fn without_open_tile(&self) -> Self {
         let newest_only = |state: &SlotExtras| {
             let newest = state.newest.clone();
             Box::new(SlotExtras { start: state.start, newest, ..SlotExtras::default() })
@@ -152,59 +165,62 @@ impl Extras {
         Self { slots, open_bytes: 0 }
     }
 
-    /// Whether so much is open that the tile is to be sealed.
+    /// Returns whether the open tile's histograms are large enough to seal the tile.
     pub(crate) fn is_full(&self) -> bool {
         self.open_bytes >= MAX_OPEN_BYTES
     }
 
-    /// What is to be stored beside the open tile: slot, start and histogram of its newest sample.
+    /// Returns the state that is persisted with the open tile: each slot with the start timestamp
+    /// and histogram of its newest sample.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, i64, Option<&Histogram>)> {
         (0u32..)
             .zip(&self.slots)
             .filter_map(|(slot, state)| state.as_ref().map(|s| (slot, s.start, s.newest.as_deref())))
     }
 
-    /// For loading: what [`Extras::iter`] gave.
+    /// Restores an item returned by [`Extras::iter`].
     pub(crate) fn load_newest(&mut self, slot: u32, start: i64, newest: Option<Arc<Histogram>>) {
         let state = self.slot_mut(slot);
         (state.start, state.newest) = (start, newest);
     }
 
-    /// For loading: what of the open tile's samples of `slot` is more than floats.
-    pub(crate) fn load_open(&mut self, slot: u32, data: &SeriesData) {
-        let is_plain = data.histograms.is_empty() && data.starts.is_empty();
-        if is_plain && self.slot(slot).is_none_or(|state| state.starts.is_empty()) {
+    /// Restores the histograms and start timestamps of the open tile's samples of `slot`.
+    pub(crate) fn load_open_tile(&mut self, slot: u32, data: &SeriesData) {
+        let has_only_floats = data.histograms.is_empty() && data.starts.is_empty();
+        if has_only_floats && self.slot(slot).is_none_or(|state| state.starts.is_empty()) {
             return;
         }
+
         let state = self.slot_mut(slot);
         let newest_start = state.start;
-        for (row, stamp) in data.stamps.iter().enumerate() {
-            state.note_start(*stamp, data.starts.get(row).copied().unwrap_or(0));
+        for (row, timestamp) in data.timestamps.iter().enumerate() {
+            state.record_start(*timestamp, data.starts.get(row).copied().unwrap_or(0));
         }
         state.start = newest_start;
+
         for (row, histogram) in &data.histograms {
-            if let Some(stamp) = data.stamps.get(*row as usize) {
-                state.histograms.push((*stamp, Arc::clone(histogram)));
+            if let Some(timestamp) = data.timestamps.get(*row as usize) {
+                state.histograms.push((*timestamp, Arc::clone(histogram)));
             }
         }
-        self.count_bytes();
+        self.recompute_open_bytes();
     }
 
-    fn count_bytes(&mut self) {
-        let all = self.slots.iter().flatten().flat_map(|state| &state.histograms);
-        self.open_bytes = all.map(|(_, histogram)| histogram.memory()).sum();
+    fn recompute_open_bytes(&mut self) {
+        let histograms = self.slots.iter().flatten().flat_map(|state| &state.histograms);
+        self.open_bytes = histograms.map(|(_, histogram)| histogram.memory_bytes()).sum();
     }
 
-    /// Bytes of memory in use, roughly.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let of_slot = |state: &SlotExtras| {
+        let slot_bytes = |state: &SlotExtras| {
             size_of::<SlotExtras>()
                 + state.starts.capacity() * 16
                 + state.histograms.capacity() * 16
-                + state.newest.as_ref().map_or(0, |h| h.memory())
+                + state.newest.as_ref().map_or(0, |h| h.memory_bytes())
         };
         self.slots.capacity() * 8
-            + self.slots.iter().flatten().map(|state| of_slot(state)).sum::<usize>()
+            + self.slots.iter().flatten().map(|state| slot_bytes(state)).sum::<usize>()
             + self.open_bytes
     }
 }
@@ -217,57 +233,66 @@ mod tests {
         Arc::new(Histogram { count, ..Histogram::default() })
     }
 
-    fn rows(stamps: &[i64]) -> SeriesData {
-        SeriesData { stamps: stamps.to_vec(), values: vec![0.0; stamps.len()], ..SeriesData::default() }
+    fn zero_samples(timestamps: &[i64]) -> SeriesData {
+        SeriesData {
+            timestamps: timestamps.to_vec(),
+            values: vec![0.0; timestamps.len()],
+            ..SeriesData::default()
+        }
     }
 
     #[test]
-    fn histograms_and_starts_join_the_rows_of_the_tile() {
+    fn histograms_and_starts_are_attached_to_tile_rows() {
         let mut extras = Extras::default();
-        extras.float(0, 5, 0);
-        assert!(extras.slot(0).is_none(), "plain floats leave no trace");
-        extras.histogram(3, 10, histogram(1.0), 7);
-        extras.histogram(3, 20, histogram(2.0), 7);
-        extras.float(3, 30, 7);
-        extras.float(3, 40, 0);
-        assert_eq!((extras.newest(3).is_none(), extras.newest_start(3)), (true, 0));
-        let mut out = rows(&[1, 10, 20, 30, 40]);
-        extras.fill(3, 1, &mut out);
+        extras.record_float(0, 5, 0);
+        assert!(extras.slot(0).is_none(), "plain floats allocate no extras");
+
+        extras.append_histogram(3, 10, histogram(1.0), 7);
+        extras.append_histogram(3, 20, histogram(2.0), 7);
+        extras.record_float(3, 30, 7);
+        extras.record_float(3, 40, 0);
+        assert_eq!((extras.newest_histogram(3).is_none(), extras.newest_start(3)), (true, 0));
+
+        let mut out = zero_samples(&[1, 10, 20, 30, 40]);
+        extras.attach_to_samples(3, 1, &mut out);
         assert_eq!(
             out.histograms.iter().map(|(at, h)| (*at, h.count)).collect::<Vec<_>>(),
             [(1, 1.0), (2, 2.0)]
         );
         assert_eq!(out.starts, [0, 7, 7, 7, 0]);
-        let mut part = rows(&[20, 30]);
-        extras.fill(3, 0, &mut part);
+
+        let mut part = zero_samples(&[20, 30]);
+        extras.attach_to_samples(3, 0, &mut part);
         assert_eq!((part.histograms.len(), part.histograms[0].0), (1, 0));
         assert_eq!(part.starts, [7, 7]);
 
         extras.remove(&[1 << 3], &(15..=25));
-        assert!(extras.at(3, 20).is_none() && extras.at(3, 10).is_some());
-        assert_eq!(extras.open_bytes, histogram(0.0).memory());
-        let mut extras = extras.without_open();
-        assert_eq!((extras.at(3, 10).is_none(), extras.open_bytes), (true, 0));
-        extras.histogram(3, 50, histogram(9.0), 7);
-        let mut after = rows(&[50]);
-        extras.fill(3, 0, &mut after);
+        assert!(extras.histogram_at(3, 20).is_none() && extras.histogram_at(3, 10).is_some());
+        assert_eq!(extras.open_bytes, histogram(0.0).memory_bytes());
+
+        let mut extras = extras.without_open_tile();
+        assert_eq!((extras.histogram_at(3, 10).is_none(), extras.open_bytes), (true, 0));
+        extras.append_histogram(3, 50, histogram(9.0), 7);
+        let mut after = zero_samples(&[50]);
+        extras.attach_to_samples(3, 0, &mut after);
         assert_eq!((after.histograms[0].1.count, after.starts[0]), (9.0, 7));
     }
 
     #[test]
-    fn what_was_stored_comes_back() {
+    fn persisted_extras_round_trip() {
         let mut extras = Extras::default();
-        extras.histogram(1, 10, histogram(1.0), 5);
-        extras.float(1, 20, 6);
-        extras.histogram(2, 20, histogram(2.0), 0);
+        extras.append_histogram(1, 10, histogram(1.0), 5);
+        extras.record_float(1, 20, 6);
+        extras.append_histogram(2, 20, histogram(2.0), 0);
+
         let mut loaded = Extras::default();
         for (slot, start, newest) in extras.iter() {
             loaded.load_newest(slot, start, newest.cloned().map(Arc::new));
         }
-        for (slot, stamps) in [(1, vec![10, 20]), (2, vec![20])] {
-            let mut data = rows(&stamps);
-            extras.fill(slot, 0, &mut data);
-            loaded.load_open(slot, &data);
+        for (slot, timestamps) in [(1, vec![10, 20]), (2, vec![20])] {
+            let mut data = zero_samples(&timestamps);
+            extras.attach_to_samples(slot, 0, &mut data);
+            loaded.load_open_tile(slot, &data);
         }
         assert_eq!(format!("{loaded:?}"), format!("{extras:?}"));
     }

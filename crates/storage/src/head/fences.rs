@@ -7,50 +7,53 @@ use std::collections::BTreeMap;
 
 use model::seam::{Fence, FencingToken};
 
-/// Changes of a bucket's owner that are told apart. With more of them the oldest ones count as one.
-const KEPT: usize = 4;
+/// The number of ownership changes that are kept per bucket. Beyond it, the oldest ones are merged.
+const MAX_FENCES_PER_BUCKET: usize = 4;
 
 /// The fences of a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Fences {
-    /// By bucket: epoch of an owner and its first moment, ms, ascending by epoch.
+    /// For each bucket, the epoch and start time in ms of each owner, ascending by epoch.
     buckets: BTreeMap<u16, Vec<(u64, i64)>>,
 }
 
 impl Fences {
-    /// Whether another owner has what `token` is for.
-    pub(crate) fn refuses(&self, token: &FencingToken) -> bool {
+    /// Returns whether a newer owner has taken over the bucket of `token` by the time its scrape
+    /// was due.
+    pub(crate) fn rejects_token(&self, token: &FencingToken) -> bool {
         let fences = self.buckets.get(&token.bucket);
         fences.into_iter().flatten().any(|(epoch, from)| *epoch > token.epoch && token.due >= *from)
     }
 
-    /// Whether `fence` is there, or a stricter one.
-    pub(crate) fn has(&self, fence: &Fence) -> bool {
-        let is_there = |bucket: &u16| {
+    /// Returns whether `fence` or a stricter one is already recorded.
+    pub(crate) fn contains_fence(&self, fence: &Fence) -> bool {
+        let is_fenced = |bucket: &u16| {
             let fences = self.buckets.get(bucket);
             fences.into_iter().flatten().any(|(epoch, from)| *epoch == fence.epoch && *from <= fence.from)
         };
-        fence.buckets.iter().all(is_there)
+        fence.buckets.iter().all(is_fenced)
     }
 
-    /// Adds `fence`; one of the same epoch never becomes weaker.
-    pub(crate) fn add(&mut self, fence: &Fence) {
+    /// Adds `fence`. An existing fence of the same epoch never becomes weaker.
+    pub(crate) fn add_fence(&mut self, fence: &Fence) {
         for bucket in &fence.buckets {
             let fences = self.buckets.entry(*bucket).or_default();
             match fences.binary_search_by_key(&fence.epoch, |(epoch, _)| *epoch) {
                 Ok(at) => fences[at].1 = fences[at].1.min(fence.from),
                 Err(at) => fences.insert(at, (fence.epoch, fence.from)),
             }
-            while fences.len() > KEPT {
+            while fences.len() > MAX_FENCES_PER_BUCKET {
                 let (_, from) = fences.remove(0);
                 fences[0].1 = fences[0].1.min(from);
             }
         }
     }
 
-    /// Bucket, epoch and first moment of each, ascending.
+    /// Returns the bucket, epoch and start time of each fence, ascending.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u16, u64, i64)> + '_ {
-        self.buckets.iter().flat_map(|(bucket, of)| of.iter().map(|(epoch, from)| (*bucket, *epoch, *from)))
+        self.buckets
+            .iter()
+            .flat_map(|(bucket, fences)| fences.iter().map(|(epoch, from)| (*bucket, *epoch, *from)))
     }
 }
 
@@ -62,35 +65,50 @@ mod tests {
         Fence { buckets: vec![7], epoch, from }
     }
 
-    fn refuses(fences: &Fences, epoch: u64, due: i64) -> bool {
-        fences.refuses(&FencingToken { bucket: 7, epoch, due })
+    fn is_rejected(fences: &Fences, epoch: u64, due: i64) -> bool {
+        fences.rejects_token(&FencingToken { bucket: 7, epoch, due })
     }
 
     #[test]
-    fn older_owners_may_write_what_was_due_before() {
+    fn older_owners_may_write_scrapes_due_before_the_fence() {
         let mut fences = Fences::default();
-        assert!(!refuses(&fences, 0, 1000));
-        fences.add(&fence(5, 100));
-        assert!(refuses(&fences, 4, 100) && !refuses(&fences, 4, 99) && !refuses(&fences, 5, 100));
-        assert!(!fences.refuses(&FencingToken { bucket: 8, epoch: 0, due: 1000 }), "another bucket");
-        // Who was before both may not write in the time of the first.
-        fences.add(&fence(9, 200));
-        assert!(refuses(&fences, 4, 150) && !refuses(&fences, 5, 150) && refuses(&fences, 5, 200));
+        assert!(!is_rejected(&fences, 0, 1000));
+        fences.add_fence(&fence(5, 100));
+        assert!(
+            is_rejected(&fences, 4, 100) && !is_rejected(&fences, 4, 99) && !is_rejected(&fences, 5, 100)
+        );
+        assert!(!fences.rejects_token(&FencingToken { bucket: 8, epoch: 0, due: 1000 }), "another bucket");
+        // An owner older than both fences is rejected from the first fence on.
+        fences.add_fence(&fence(9, 200));
+        assert!(
+            is_rejected(&fences, 4, 150) && !is_rejected(&fences, 5, 150) && is_rejected(&fences, 5, 200)
+        );
     }
 
     #[test]
     fn fences_never_become_weaker() {
         let mut fences = Fences::default();
-        fences.add(&fence(5, 100));
-        assert!(fences.has(&fence(5, 100)) && fences.has(&fence(5, 120)) && !fences.has(&fence(5, 90)));
-        assert!(!fences.has(&fence(6, 120)) && !fences.has(&Fence { buckets: vec![7, 8], ..fence(5, 100) }));
-        fences.add(&fence(5, 120));
-        assert!(refuses(&fences, 4, 100));
+        fences.add_fence(&fence(5, 100));
+        assert!(
+            fences.contains_fence(&fence(5, 100))
+                && fences.contains_fence(&fence(5, 120))
+                && !fences.contains_fence(&fence(5, 90))
+        );
+        assert!(
+            !fences.contains_fence(&fence(6, 120))
+                && !fences.contains_fence(&Fence { buckets: vec![7, 8], ..fence(5, 100) })
+        );
+        fences.add_fence(&fence(5, 120));
+        assert!(is_rejected(&fences, 4, 100));
         for epoch in 6..20 {
-            fences.add(&fence(epoch, epoch as i64 * 100));
+            fences.add_fence(&fence(epoch, epoch as i64 * 100));
         }
-        assert_eq!(fences.iter().count(), KEPT);
-        assert!(refuses(&fences, 4, 100), "however many owners there were since");
-        assert!(!refuses(&fences, 19, i64::MAX) && refuses(&fences, 18, 1900) && !refuses(&fences, 18, 1899));
+        assert_eq!(fences.iter().count(), MAX_FENCES_PER_BUCKET);
+        assert!(is_rejected(&fences, 4, 100), "however many owners there were since");
+        assert!(
+            !is_rejected(&fences, 19, i64::MAX)
+                && is_rejected(&fences, 18, 1900)
+                && !is_rejected(&fences, 18, 1899)
+        );
     }
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use model::MetricMetadata;
 
-/// The most families of a shard; further ones are ignored.
+/// The maximum number of families in a shard. Further families are ignored.
 const MAX_FAMILIES: usize = 1 << 20;
-/// The most entries of a family, as in Mimir; a further one replaces the oldest.
+/// The maximum number of entries in a family, as in Mimir. A further entry replaces the oldest.
 const MAX_ENTRIES: usize = 10;
 
 /// The entries of each tenant's families, newest first.
@@ -18,29 +18,29 @@ pub(crate) struct MetadataTable {
 }
 
 impl MetadataTable {
-    pub(crate) fn of_family(&self, tenant: u32, family: &str) -> &[MetricMetadata] {
+    pub(crate) fn family_entries(&self, tenant: u32, family: &str) -> &[MetricMetadata] {
         self.families.get(&(tenant, family.to_owned())).map_or(&[], Vec::as_slice)
     }
 
-    pub(crate) fn of_tenant(&self, tenant: u32) -> impl Iterator<Item = &MetricMetadata> {
+    pub(crate) fn tenant_entries(&self, tenant: u32) -> impl Iterator<Item = &MetricMetadata> {
         self.families
             .range((tenant, String::new())..(tenant + 1, String::new()))
             .flat_map(|(_, entries)| entries)
     }
 
-    /// The number of entries of a tenant.
-    pub(crate) fn count(&self, tenant: u32) -> usize {
+    /// Returns the number of entries of a tenant.
+    pub(crate) fn entry_count(&self, tenant: u32) -> usize {
         self.counts.get(&tenant).copied().unwrap_or(0)
     }
 
     pub(crate) fn contains(&self, tenant: u32, item: &MetricMetadata) -> bool {
-        self.of_family(tenant, &item.family).contains(item)
+        self.family_entries(tenant, &item.family).contains(item)
     }
 
-    /// Returns whether the table changed.
-    pub(crate) fn add(&mut self, tenant: u32, item: MetricMetadata) -> bool {
-        let known = self.of_family(tenant, &item.family);
-        if known.contains(&item) || (known.is_empty() && self.families.len() >= MAX_FAMILIES) {
+    /// Adds an entry to its family, and returns whether the table changed.
+    pub(crate) fn add_entry(&mut self, tenant: u32, item: MetricMetadata) -> bool {
+        let existing = self.family_entries(tenant, &item.family);
+        if existing.contains(&item) || (existing.is_empty() && self.families.len() >= MAX_FAMILIES) {
             return false;
         }
         let entries = self.families.entry((tenant, item.family.clone())).or_default();
@@ -51,7 +51,7 @@ impl MetadataTable {
         true
     }
 
-    /// Restores what [`Self::of_family`] returned.
+    /// Restores the entries returned by [`Self::family_entries`].
     pub(crate) fn load(&mut self, tenant: u32, family: &str, entries: Vec<MetricMetadata>) {
         let count = self.counts.entry(tenant).or_default();
         *count += entries.len();
@@ -68,10 +68,10 @@ mod tests {
         let item =
             |help: usize| MetricMetadata { family: "a".into(), help: help.to_string(), ..Default::default() };
         let mut table = MetadataTable::default();
-        assert!((0..12).all(|help| table.add(1, item(help))));
-        assert!(!table.add(1, item(5)));
-        assert_eq!(table.of_family(1, "a"), (2..12).rev().map(item).collect::<Vec<_>>());
-        assert_eq!([0, 1, 2].map(|tenant| table.of_tenant(tenant).count()), [0, 10, 0]);
-        assert_eq!([0, 1, 2].map(|tenant| table.count(tenant)), [0, 10, 0]);
+        assert!((0..12).all(|help| table.add_entry(1, item(help))));
+        assert!(!table.add_entry(1, item(5)));
+        assert_eq!(table.family_entries(1, "a"), (2..12).rev().map(item).collect::<Vec<_>>());
+        assert_eq!([0, 1, 2].map(|tenant| table.tenant_entries(tenant).count()), [0, 10, 0]);
+        assert_eq!([0, 1, 2].map(|tenant| table.entry_count(tenant)), [0, 10, 0]);
     }
 }

@@ -6,78 +6,78 @@ use hashbrown::HashMap;
 use model::Histogram;
 use model::seam::SeriesData;
 
-/// A late sample.
+/// An out-of-order sample.
 #[derive(Clone, Debug)]
 pub(crate) struct OutOfOrderSample {
     pub(crate) slot: u32,
     pub(crate) timestamp: i64,
-    /// Without meaning where it is a histogram.
+    /// The bits of the float value. Meaningless for a histogram.
     pub(crate) bits: u64,
-    /// Log index of its entry.
+    /// The log index of the entry that wrote the sample.
     pub(crate) sequence: u64,
-    /// What it has besides a float, if anything.
-    pub(crate) more: Option<Arc<OutOfOrderKind>>,
+    /// The sample's histogram or start timestamp, if it has either.
+    pub(crate) extras: Option<Arc<OutOfOrderExtras>>,
 }
 
-/// What a late sample has besides a float.
+/// The histogram and start timestamp of an out-of-order sample.
 #[derive(Debug)]
-pub(crate) struct OutOfOrderKind {
+pub(crate) struct OutOfOrderExtras {
     pub(crate) histogram: Option<Arc<Histogram>>,
     /// Start timestamp, 0 = unknown.
     pub(crate) start: i64,
 }
 
 impl OutOfOrderSample {
-    /// Appends it to the samples of its series.
+    /// Appends this sample to the samples of its series.
     pub(crate) fn append_to(&self, out: &mut SeriesData) {
-        let row = out.stamps.len();
-        out.stamps.push(self.timestamp);
+        let row = out.timestamps.len();
+        out.timestamps.push(self.timestamp);
         out.values.push(f64::from_bits(self.bits));
-        let start = self.more.as_ref().map_or(0, |more| more.start);
+        let start = self.extras.as_ref().map_or(0, |extras| extras.start);
         if start != 0 || !out.starts.is_empty() {
             out.starts.resize(row, 0);
             out.starts.push(start);
         }
-        if let Some(histogram) = self.more.as_ref().and_then(|more| more.histogram.as_ref()) {
+        if let Some(histogram) = self.extras.as_ref().and_then(|extras| extras.histogram.as_ref()) {
             out.histograms.push((row as u32, Arc::clone(histogram)));
         }
     }
 }
 
-/// The late samples of a source that are not flushed yet.
+/// The out-of-order samples of a source that are not flushed yet.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OutOfOrderSamples {
-    /// In the order in which they came.
-    all: Vec<OutOfOrderSample>,
-    /// Position of the first one at a slot and timestamp, which is the one that stays.
-    first: HashMap<(u32, i64), u32>,
+    /// The samples in arrival order.
+    samples: Vec<OutOfOrderSample>,
+    /// The position of the first sample for each slot and timestamp, which wins over later ones.
+    first_position: HashMap<(u32, i64), u32>,
 }
 
 impl OutOfOrderSamples {
     pub(crate) fn push(&mut self, sample: OutOfOrderSample) {
-        self.first.entry((sample.slot, sample.timestamp)).or_insert(self.all.len() as u32);
-        self.all.push(sample);
+        self.first_position.entry((sample.slot, sample.timestamp)).or_insert(self.samples.len() as u32);
+        self.samples.push(sample);
     }
 
-    /// The one that stays at a slot and timestamp.
+    /// Returns the first sample that arrived for a slot and timestamp, which wins over later ones.
     pub(crate) fn get(&self, slot: u32, timestamp: i64) -> Option<&OutOfOrderSample> {
-        self.all.get(*self.first.get(&(slot, timestamp))? as usize)
+        self.samples.get(*self.first_position.get(&(slot, timestamp))? as usize)
     }
 
-    /// In the order in which they came.
-    pub(crate) fn all(&self) -> &[OutOfOrderSample] {
-        &self.all
+    /// Returns the samples in arrival order.
+    pub(crate) fn samples(&self) -> &[OutOfOrderSample] {
+        &self.samples
     }
 
-    /// Those that `keep` says yes to; `None` when there is none.
-    pub(crate) fn filtered(&self, keep: impl Fn(&OutOfOrderSample) -> bool) -> Option<Arc<Self>> {
+    /// Returns the samples for which `keep` is true, or `None` if there are none.
+    pub(crate) fn clone_matching(&self, keep: impl Fn(&OutOfOrderSample) -> bool) -> Option<Arc<Self>> {
         let mut kept = Self::default();
-        self.all.iter().filter(|sample| keep(sample)).for_each(|sample| kept.push(sample.clone()));
-        (!kept.all.is_empty()).then(|| Arc::new(kept))
+        self.samples.iter().filter(|sample| keep(sample)).for_each(|sample| kept.push(sample.clone()));
+        (!kept.samples.is_empty()).then(|| Arc::new(kept))
     }
 
-    /// Bytes of memory in use, roughly.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn memory(&self) -> usize {
-        self.all.capacity() * size_of::<OutOfOrderSample>() + self.first.capacity() * 25
+        self.samples.capacity() * size_of::<OutOfOrderSample>() + self.first_position.capacity() * 25
     }
 }

@@ -6,83 +6,94 @@ use model::histogram::ResetHint;
 use model::seam::RejectReason;
 use model::{Histogram, STALE_NAN_BITS};
 
-use super::out_of_order::{OutOfOrderKind, OutOfOrderSample};
+use super::out_of_order::{OutOfOrderExtras, OutOfOrderSample};
 use super::source::{NEVER, Source};
 use super::tile::Cell;
 
-/// What became of the samples of a row.
+/// The result of applying the samples of a row.
 #[derive(Debug, Default)]
 pub(crate) struct RowOutcome {
-    /// Stored, or there already with the same value.
+    /// The number of samples that were stored, or already existed with the same value.
     pub(crate) written: u64,
-    pub(crate) late: u64,
+    pub(crate) out_of_order: u64,
     /// Slots whose sample was rejected.
     pub(crate) rejected: Vec<(u32, RejectReason)>,
 }
 
 /// Scratch memory of [`apply_row`].
 #[derive(Debug, Default)]
-pub(crate) struct RowWork {
+pub(crate) struct RowScratch {
     cells: Vec<Cell>,
-    /// `RetryAppendsTwice`.
+    /// Enables the seeded bug `RetryAppendsTwice`.
     #[cfg(feature = "seeded_bugs")]
     pub(crate) appends_twice: bool,
 }
 
-/// Applies a row: `slots` ascend, `values` are bits; `starts` are the start timestamps, if the row has any. A sample newer than its slot's last one is accepted. At the same
-/// timestamp, or where the open tile has one, the same bits are a success and others are rejected: the first value
-/// stays. Anything else is late and kept with the log index as sequence; readers take the lowest.
+/// Applies a row. `slots` are ascending, `values` are float bits, and `starts` are the start
+/// timestamps, if the row has any.
+///
+/// A sample newer than its slot's newest one is accepted. If the newest sample or the open tile has
+/// the same timestamp, equal bits succeed and different bits are rejected, so the first value wins.
+/// Any other sample is out of order and is stored with the log index as its sequence; readers take
+/// the lowest sequence.
 pub(crate) fn apply_row(
     source: &mut Source,
     timestamp: i64,
     (slots, values): (&[u32], &[u64]),
     starts: Option<&[i64]>,
     (index, clock): (u64, i64),
-    work: &mut RowWork,
+    scratch: &mut RowScratch,
 ) -> RowOutcome {
     let mut outcome = RowOutcome::default();
-    work.cells.clear();
+    scratch.cells.clear();
     for (&slot, &bits) in slots.iter().zip(values) {
         let state = &mut source.slots[slot as usize];
-        if timestamp > state.last {
-            state.last = timestamp;
+        if timestamp > state.last_timestamp {
+            state.last_timestamp = timestamp;
             state.bits = bits;
             if !source.gone.is_empty() {
                 source.gone.remove(&slot);
             }
-            work.cells.push((slot, bits));
+            scratch.cells.push((slot, bits));
             continue;
         }
-        debug_assert!(state.last != NEVER, "every timestamp is above it");
+
+        debug_assert!(state.last_timestamp != NEVER, "every timestamp is greater than NEVER");
         #[cfg(feature = "seeded_bugs")]
-        if work.appends_twice && timestamp == state.last && bits == state.bits {
+        if scratch.appends_twice && timestamp == state.last_timestamp && bits == state.bits {
             outcome.written += 1;
-            source.open_tile(clock).append(timestamp, (slot, bits));
+            source.open_tile(clock).append_duplicate(timestamp, (slot, bits));
             continue;
         }
-        match source.stored(slot, timestamp) {
-            Some(old) if old.is_float(bits) => outcome.written += 1,
+        match source.find_recent_sample(slot, timestamp) {
+            Some(old) if old.equals_float(bits) => outcome.written += 1,
             Some(_) => outcome.rejected.push((slot, RejectReason::DuplicateTimestamp)),
             None => {
                 outcome.written += 1;
-                outcome.late += 1;
-                let start = starts.map_or(0, |starts| start_of(slot, slots, starts));
-                let more = (start != 0).then(|| Arc::new(OutOfOrderKind { histogram: None, start }));
-                source.push_late(OutOfOrderSample { slot, timestamp, bits, sequence: index, more });
+                outcome.out_of_order += 1;
+                let start = starts.map_or(0, |starts| start_for_slot(slot, slots, starts));
+                let extras = (start != 0).then(|| Arc::new(OutOfOrderExtras { histogram: None, start }));
+                source.push_out_of_order(OutOfOrderSample { slot, timestamp, bits, sequence: index, extras });
             }
         }
     }
-    outcome.written += work.cells.len() as u64;
-    if !work.cells.is_empty() {
+
+    outcome.written += scratch.cells.len() as u64;
+    if !scratch.cells.is_empty() {
         let n_slots = source.slots.len();
-        source.open_tile(clock).put(timestamp, n_slots, &work.cells);
+        source.open_tile(clock).insert_row(timestamp, n_slots, &scratch.cells);
         if starts.is_some() || source.extras.is_some() {
-            let extras = source.kinds_mut();
-            for (slot, _) in &work.cells {
-                extras.float(*slot, timestamp, starts.map_or(0, |starts| start_of(*slot, slots, starts)));
+            let extras = source.extras_mut();
+            for (slot, _) in &scratch.cells {
+                extras.record_float(
+                    *slot,
+                    timestamp,
+                    starts.map_or(0, |starts| start_for_slot(*slot, slots, starts)),
+                );
             }
         }
     }
+
     source.revision += 1;
     source.last_set.clear();
     source.last_set.resize(slots.last().map_or(0, |last| *last as usize / 64 + 1), 0);
@@ -92,12 +103,13 @@ pub(crate) fn apply_row(
     outcome
 }
 
-fn start_of(slot: u32, slots: &[u32], starts: &[i64]) -> i64 {
+fn start_for_slot(slot: u32, slots: &[u32], starts: &[i64]) -> i64 {
     slots.binary_search(&slot).ok().and_then(|at| starts.get(at)).copied().unwrap_or(0)
 }
 
-/// Applies a histogram, under the rules of [`apply_row`]; gives whether it is late. One that is not late is stored with
-/// what is known of a reset before it ([`Histogram::hint_after`]), since a reader may not see the sample before.
+/// Applies a histogram under the rules of [`apply_row`], and returns whether it is out of order. An
+/// in-order histogram is stored with its counter reset hint ([`Histogram::reset_hint_after`]), because a
+/// reader may not see the previous sample.
 pub(crate) fn apply_histogram(
     source: &mut Source,
     (slot, timestamp): (u32, i64),
@@ -106,31 +118,34 @@ pub(crate) fn apply_histogram(
     (index, clock): (u64, i64),
 ) -> Result<bool, RejectReason> {
     let state = &mut source.slots[slot as usize];
-    if timestamp > state.last {
-        state.last = timestamp;
-        // Whether the newest sample is a staleness marker is asked of the bits.
+    if timestamp > state.last_timestamp {
+        state.last_timestamp = timestamp;
+        // Staleness of the newest sample is determined from the slot's bits.
         state.bits = if histogram.is_stale() { STALE_NAN_BITS } else { 0 };
         let cell = (slot, state.bits);
         source.gone.remove(&slot);
         let n_slots = source.slots.len();
-        source.open_tile(clock).put(timestamp, n_slots, &[cell]);
-        let extras = source.kinds_mut();
-        let hint = histogram.hint_after(extras.newest(slot).map(|newest| &**newest));
-        // What a sender says of a reset is kept where it does not claim more than is known.
+        source.open_tile(clock).insert_row(timestamp, n_slots, &[cell]);
+
+        let extras = source.extras_mut();
+        let hint = histogram.reset_hint_after(extras.newest_histogram(slot).map(|newest| &**newest));
+        // The computed hint replaces the sender's, except that a sender's `Reset` is kept over
+        // `Unknown`.
         if hint != histogram.reset_hint
             && (hint, histogram.reset_hint) != (ResetHint::Unknown, ResetHint::Reset)
         {
             Arc::make_mut(&mut histogram).reset_hint = hint;
         }
-        extras.histogram(slot, timestamp, histogram, start);
+        extras.append_histogram(slot, timestamp, histogram, start);
         return Ok(false);
     }
-    match source.stored(slot, timestamp) {
-        Some(old) if old.is_histogram(&histogram) => Ok(false),
+
+    match source.find_recent_sample(slot, timestamp) {
+        Some(old) if old.equals_histogram(&histogram) => Ok(false),
         Some(_) => Err(RejectReason::DuplicateTimestamp),
         None => {
-            let more = Some(Arc::new(OutOfOrderKind { histogram: Some(histogram), start }));
-            source.push_late(OutOfOrderSample { slot, timestamp, bits: 0, sequence: index, more });
+            let extras = Some(Arc::new(OutOfOrderExtras { histogram: Some(histogram), start }));
+            source.push_out_of_order(OutOfOrderSample { slot, timestamp, bits: 0, sequence: index, extras });
             Ok(true)
         }
     }

@@ -1,5 +1,5 @@
-//! The series of a head: found by hash of labels, by ref, and by position, which is the ordinal in the label index. The
-//! labels themselves stand in the index.
+//! The series of a head, indexed by label hash, by ref, and by position, which is the ordinal in
+//! the label index. The labels themselves are stored in that index.
 
 use hashbrown::{HashMap, HashTable};
 use model::Labels;
@@ -7,12 +7,12 @@ use model::Labels;
 use crate::blocks::Blocks;
 
 const NONE: u32 = u32::MAX;
-const BLOCK: usize = 512;
+const REF_BLOCK_LEN: usize = 512;
 
-/// One series.
+/// An entry of the series table.
 #[derive(Clone, Copy, Debug)]
 struct Series {
-    /// `Labels::hash128`, in halves.
+    /// The low and high halves of `Labels::hash128`.
     hash: [u64; 2],
     reference: u64,
     source: u32,
@@ -24,14 +24,14 @@ struct Series {
 /// All series of a head.
 #[derive(Debug, Default)]
 pub(crate) struct SeriesTable {
-    all: Blocks<Series>,
+    series: Blocks<Series>,
     by_hash: HashTable<u32>,
-    /// By `ref / BLOCK`.
-    by_ref: HashMap<usize, Box<[u32; BLOCK]>>,
-    active: usize,
+    /// The position of each series by ref, in blocks keyed by `ref / REF_BLOCK_LEN`.
+    by_ref: HashMap<usize, Box<[u32; REF_BLOCK_LEN]>>,
+    n_active: usize,
 }
 
-fn halves(hash: u128) -> [u64; 2] {
+fn split_hash(hash: u128) -> [u64; 2] {
     [hash as u64, (hash >> 64) as u64]
 }
 
@@ -40,32 +40,33 @@ fn table_hash(hash: [u64; 2], tenant: u32) -> u64 {
 }
 
 impl SeriesTable {
-    /// An empty table with room for that many active series.
+    /// Creates an empty table with capacity for `series` active series.
     pub(crate) fn with_capacity(series: usize) -> Self {
         Self { by_hash: HashTable::with_capacity(series), ..Self::default() }
     }
 
-    /// Adds a series; the caller knows that ref and labels are new.
+    /// Adds a series. The caller must ensure that its ref and labels are new.
     pub(crate) fn insert(
         &mut self,
         series: (u32, &Labels),
         reference: u64,
-        place: (u32, u32),
+        slot_id: (u32, u32),
         evicted: bool,
     ) -> u32 {
-        let sid = self.insert_inactive(series, reference, place, evicted);
-        self.activate(sid);
+        let sid = self.insert_inactive(series, reference, slot_id, evicted);
+        self.activate_series(sid);
         sid
     }
 
-    /// Lets writers find a series, unless it is evicted. In a loop of its own, the cache misses of this overlap.
+    /// Makes a series visible to writers, unless it is evicted. Calling this in a separate loop
+    /// lets the cache misses overlap.
     #[inline]
-    pub(crate) fn activate(&mut self, sid: u32) {
-        let all = &self.all;
-        let hash = |sid: &u32| table_hash(all[*sid].hash, all[*sid].tenant);
-        if !all[sid].evicted {
+    pub(crate) fn activate_series(&mut self, sid: u32) {
+        let series = &self.series;
+        let hash = |sid: &u32| table_hash(series[*sid].hash, series[*sid].tenant);
+        if !series[sid].evicted {
             self.by_hash.insert_unique(hash(&sid), sid, hash);
-            self.active += 1;
+            self.n_active += 1;
         }
     }
 
@@ -77,64 +78,70 @@ impl SeriesTable {
         (source, slot): (u32, u32),
         evicted: bool,
     ) -> u32 {
-        let hash = halves(labels.hash128());
+        let hash = split_hash(labels.hash128());
         let series = Series { hash, reference, source, slot, tenant, evicted };
-        let sid = self.all.insert(series);
-        let (block, at) = (reference as usize / BLOCK, reference as usize % BLOCK);
-        self.by_ref.entry(block).or_insert_with(|| Box::new([NONE; BLOCK]))[at] = sid;
+        let sid = self.series.insert(series);
+        let (block, offset) = (reference as usize / REF_BLOCK_LEN, reference as usize % REF_BLOCK_LEN);
+        self.by_ref.entry(block).or_insert_with(|| Box::new([NONE; REF_BLOCK_LEN]))[offset] = sid;
         sid
     }
 
-    /// The active series of `tenant` with that hash of labels, if `same` says that its labels are the right ones.
-    pub(crate) fn find(&self, tenant: u32, hash: u128, same: impl Fn(u32) -> bool) -> Option<u32> {
-        let hash = halves(hash);
-        let is_it = |sid: &u32| {
-            let series = &self.all[*sid];
-            series.hash == hash && series.tenant == tenant && same(*sid)
+    /// Finds the active series of `tenant` with label hash `hash` for which `has_same_labels` is
+    /// true.
+    pub(crate) fn find_by_hash(
+        &self,
+        tenant: u32,
+        hash: u128,
+        has_same_labels: impl Fn(u32) -> bool,
+    ) -> Option<u32> {
+        let hash = split_hash(hash);
+        let is_match = |sid: &u32| {
+            let series = &self.series[*sid];
+            series.hash == hash && series.tenant == tenant && has_same_labels(*sid)
         };
-        self.by_hash.find(table_hash(hash, tenant), is_it).copied()
+        self.by_hash.find(table_hash(hash, tenant), is_match).copied()
     }
 
-    /// The active series of that ref.
+    /// Returns the position of the active series with this ref.
     #[inline]
-    pub(crate) fn by_ref(&self, reference: u64) -> Option<u32> {
-        self.by_any_ref(reference).filter(|sid| !self.all[*sid].evicted)
+    pub(crate) fn find_active_by_ref(&self, reference: u64) -> Option<u32> {
+        self.find_any_by_ref(reference).filter(|sid| !self.series[*sid].evicted)
     }
 
-    /// The series of that ref, evicted or not.
+    /// Returns the position of the series with this ref, even if it is evicted.
     #[inline]
-    pub(crate) fn by_any_ref(&self, reference: u64) -> Option<u32> {
-        let block = self.by_ref.get(&(usize::try_from(reference).ok()? / BLOCK))?;
-        Some(block[reference as usize % BLOCK]).filter(|sid| *sid != NONE)
+    pub(crate) fn find_any_by_ref(&self, reference: u64) -> Option<u32> {
+        let block = self.by_ref.get(&(usize::try_from(reference).ok()? / REF_BLOCK_LEN))?;
+        Some(block[reference as usize % REF_BLOCK_LEN]).filter(|sid| *sid != NONE)
     }
 
-    /// Source and slot.
+    /// Returns the source and slot of a series.
     #[inline]
-    pub(crate) fn place(&self, sid: u32) -> (u32, u32) {
-        let series = &self.all[sid];
+    pub(crate) fn source_and_slot(&self, sid: u32) -> (u32, u32) {
+        let series = &self.series[sid];
         (series.source, series.slot)
     }
 
     pub(crate) fn reference(&self, sid: u32) -> u64 {
-        self.all[sid].reference
+        self.series[sid].reference
     }
 
     pub(crate) fn hash128(&self, sid: u32) -> u128 {
-        let hash = self.all[sid].hash;
+        let hash = self.series[sid].hash;
         u128::from(hash[0]) | u128::from(hash[1]) << 64
     }
 
     pub(crate) fn tenant(&self, sid: u32) -> u32 {
-        self.all[sid].tenant
+        self.series[sid].tenant
     }
 
     pub(crate) fn is_evicted(&self, sid: u32) -> bool {
-        self.all[sid].evicted
+        self.series[sid].evicted
     }
 
-    /// Makes a series unknown to writers; readers still find it by position.
+    /// Hides a series from writers. Readers still find it by position.
     pub(crate) fn evict(&mut self, sid: u32) {
-        let series = &mut self.all[sid];
+        let series = &mut self.series[sid];
         if series.evicted {
             return;
         }
@@ -143,48 +150,48 @@ impl SeriesTable {
         if let Ok(entry) = self.by_hash.find_entry(table_hash(hash, tenant), |other| *other == sid) {
             entry.remove();
         }
-        self.active -= 1;
+        self.n_active -= 1;
     }
 
-    /// Takes an evicted series out; its position is given to another.
+    /// Removes an evicted series, so that its position can be reused.
     pub(crate) fn remove(&mut self, sid: u32) {
-        let Some(series) = self.all.remove(sid) else { return };
+        let Some(series) = self.series.remove(sid) else { return };
         debug_assert!(series.evicted, "only evicted series are removed");
         let reference = series.reference as usize;
-        if let Some(block) = self.by_ref.get_mut(&(reference / BLOCK)) {
-            block[reference % BLOCK] = NONE;
+        if let Some(block) = self.by_ref.get_mut(&(reference / REF_BLOCK_LEN)) {
+            block[reference % REF_BLOCK_LEN] = NONE;
             if block.iter().all(|sid| *sid == NONE) {
-                self.by_ref.remove(&(reference / BLOCK));
+                self.by_ref.remove(&(reference / REF_BLOCK_LEN));
             }
         }
     }
 
-    /// Gives back the memory of series that were removed, as far as that is cheap.
+    /// Releases the memory of removed series where that is cheap.
     pub(crate) fn shrink(&mut self) {
-        self.all.tidy();
+        self.series.shrink();
         if self.by_hash.capacity() > 1024 && self.by_hash.capacity() / 4 > self.by_hash.len() {
-            let all = &self.all;
+            let table = &self.series;
             self.by_hash.shrink_to_fit(|sid| {
-                let series = &all[*sid];
+                let series = &table[*sid];
                 table_hash(series.hash, series.tenant)
             });
         }
     }
 
-    /// Series, evicted ones included.
+    /// Returns the number of series, including evicted ones.
     pub(crate) fn len(&self) -> usize {
-        self.all.len()
+        self.series.len()
     }
 
-    /// Series that take samples.
+    /// Returns the number of series that accept samples.
     pub(crate) fn n_active(&self) -> usize {
-        self.active
+        self.n_active
     }
 
-    /// Bytes of memory in use.
+    /// Returns the memory use in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let blocks = self.by_ref.len() * BLOCK * 4 + self.by_ref.capacity() * 17;
-        self.all.memory() + self.by_hash.capacity() * 5 + blocks
+        let blocks = self.by_ref.len() * REF_BLOCK_LEN * 4 + self.by_ref.capacity() * 17;
+        self.series.memory() + self.by_hash.capacity() * 5 + blocks
     }
 }
 
@@ -199,21 +206,26 @@ mod tests {
         for i in 0..2_000u64 {
             table.insert((0, &labels(i)), i + 1, (7, i as u32), false);
         }
+
         for i in 0..2_000u64 {
             let hash = labels(i).hash128();
-            let sid = table.find(0, hash, |_| true).unwrap();
-            assert_eq!(table.by_ref(i + 1), Some(sid));
-            assert_eq!(table.place(sid), (7, i as u32));
+            let sid = table.find_by_hash(0, hash, |_| true).unwrap();
+            assert_eq!(table.find_active_by_ref(i + 1), Some(sid));
+            assert_eq!(table.source_and_slot(sid), (7, i as u32));
             assert_eq!(table.hash128(sid), hash);
-            assert_eq!(table.find(1, hash, |_| true), None);
-            assert_eq!(table.find(0, hash, |_| false), None);
+            assert_eq!(table.find_by_hash(1, hash, |_| true), None);
+            assert_eq!(table.find_by_hash(0, hash, |_| false), None);
         }
+
         table.evict(5);
-        assert_eq!((table.find(0, labels(5).hash128(), |_| true), table.by_ref(6)), (None, None));
+        assert_eq!(
+            (table.find_by_hash(0, labels(5).hash128(), |_| true), table.find_active_by_ref(6)),
+            (None, None)
+        );
         assert_eq!(table.n_active(), 1_999);
-        assert_eq!(table.by_any_ref(6), Some(5));
+        assert_eq!(table.find_any_by_ref(6), Some(5));
         table.remove(5);
-        assert_eq!(table.by_any_ref(6), None);
-        assert_eq!(table.by_ref(u64::MAX), None);
+        assert_eq!(table.find_any_by_ref(6), None);
+        assert_eq!(table.find_active_by_ref(u64::MAX), None);
     }
 }

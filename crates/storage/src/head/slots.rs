@@ -1,6 +1,6 @@
-//! Sets of slots as bits, 64 to a word; a word that is missing has none set.
+//! Sets of slots as bitmaps of 64-bit words. A missing word counts as all zeros.
 
-/// Whether the bit of `slot` is set.
+/// Returns whether the bit of `slot` is set.
 pub(crate) fn has_bit(bits: &[u64], slot: u32) -> bool {
     bits.get(slot as usize / 64).is_some_and(|word| word >> (slot % 64) & 1 == 1)
 }
@@ -14,8 +14,8 @@ pub(crate) fn set_bit(bits: &mut Vec<u64>, slot: u32) {
     bits[word] |= 1 << (slot % 64);
 }
 
-/// The slots whose bits are set, ascending.
-pub(crate) fn ones(bits: &[u64]) -> impl Iterator<Item = u32> + '_ {
+/// Returns the slots whose bits are set, ascending.
+pub(crate) fn iter_set_bits(bits: &[u64]) -> impl Iterator<Item = u32> + '_ {
     (0u32..).zip(bits).flat_map(|(word, bits)| {
         let mut rest = *bits;
         std::iter::from_fn(move || {

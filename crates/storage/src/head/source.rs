@@ -8,51 +8,52 @@ use model::{Histogram, LogIndex, TimeRange};
 
 use super::extras::Extras;
 use super::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
-use super::slots::{has_bit, ones};
+use super::slots::{has_bit, iter_set_bits};
 use super::tile::Tile;
 use super::{DAY_MS, day_of};
 use crate::page::{
     MAX_ROWS, MAX_SERIES, PageBuilder, PageError, PageMeta, PageReader, SeriesInput, SharedPage,
 };
 
-/// `Slot::last` of a slot that never had a sample.
+/// The value of `Slot::last_timestamp` for a slot that never had a sample.
 pub(crate) const NEVER: i64 = i64::MIN;
-/// `Slot::series` of a slot that was never defined.
+/// The value of `Slot::series` for a slot that was never defined.
 pub(crate) const NO_SERIES: u32 = u32::MAX;
-/// The most slots of a source; a key with more gets another source.
+/// The maximum number of slots in a source. A source key with more series gets another source.
 pub(crate) const MAX_SLOTS: usize = 1 << 14;
 
-/// One series' place in a source.
+/// The state of one series in a source.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slot {
-    /// Timestamp of its newest sample, or [`NEVER`].
-    pub(crate) last: i64,
-    /// Bits of its newest sample; 0 before the first, and of a histogram (the staleness marker's of a stale one).
+    /// The timestamp of the slot's newest sample, or [`NEVER`].
+    pub(crate) last_timestamp: i64,
+    /// The float bits of the newest sample. They are 0 before the first sample and for a histogram,
+    /// except that a stale histogram has the staleness marker.
     pub(crate) bits: u64,
     /// Position in the series table, or [`NO_SERIES`].
     pub(crate) series: u32,
-    /// Number of the scrape target that feeds it, 0 = none.
+    /// The number of the scrape target that writes to the slot, or 0 if there is none.
     pub(crate) target: u32,
 }
 
 impl Slot {
-    pub(crate) const EMPTY: Self = Self { last: NEVER, bits: 0, series: NO_SERIES, target: 0 };
+    pub(crate) const EMPTY: Self = Self { last_timestamp: NEVER, bits: 0, series: NO_SERIES, target: 0 };
 
-    /// Whether a series was defined for it; that may have left memory.
-    pub(crate) fn is_known(&self) -> bool {
-        self.series != NO_SERIES || self.last != NEVER
+    /// Returns whether a series was ever defined for the slot, even if it has left memory.
+    pub(crate) fn is_defined(&self) -> bool {
+        self.series != NO_SERIES || self.last_timestamp != NEVER
     }
 }
 
-/// A page in memory.
+/// A sealed page that is still in memory.
 #[derive(Clone, Debug)]
 pub(crate) struct SealedPage {
-    /// Slots `64 * group` to `64 * group + 63`.
+    /// The slot group: the page covers slots `64 * group` to `64 * group + 63`.
     pub(crate) group: u32,
     pub(crate) day: i64,
     pub(crate) min_time: i64,
     pub(crate) max_time: i64,
-    /// Counts the source's pages.
+    /// The page's sequence number within its source.
     pub(crate) number: u64,
     pub(crate) content: Arc<LazyPage>,
 }
@@ -65,45 +66,46 @@ pub(crate) struct LazyPage {
 }
 
 impl LazyPage {
-    /// Opens it, once for all queries.
+    /// Opens the page on first use and shares the result between queries.
     pub(crate) fn open(&self) -> Result<SharedPage, PageError> {
         self.opened.get_or_init(|| PageReader::open(Arc::clone(&self.bytes)).map(Arc::new)).clone()
     }
 }
 
-/// A tile that takes no more samples. It becomes pages soon, outside the shard's lock: until then it is read like them.
+/// A tile that accepts no more samples. It is soon converted to pages outside the shard's lock, and
+/// is read like them until then.
 #[derive(Clone, Debug)]
 pub(crate) struct ClosedTile {
     pub(crate) tile: Arc<Tile>,
     pub(crate) extras: Option<Arc<Extras>>,
-    /// Log index of the entry that closed it.
+    /// The log index of the entry that closed the tile.
     pub(crate) sequence: u64,
 }
 
 impl ClosedTile {
-    /// Its samples.
-    pub(crate) fn open(&self) -> OpenSamples<'_> {
+    /// Returns a view of the tile's samples.
+    pub(crate) fn samples(&self) -> OpenSamples<'_> {
         OpenSamples { tile: &self.tile, extras: self.extras.as_deref() }
     }
 
-    /// The head of its pages.
-    pub(crate) fn meta(&self) -> PageMeta {
+    /// Returns the metadata for the pages built from this tile.
+    pub(crate) fn page_meta(&self) -> PageMeta {
         PageMeta::in_order(LogIndex(self.sequence))
     }
 
-    /// Its pages: day by day, a group of 64 slots after the other.
-    pub(crate) fn pages(&self, work: &mut TileWork) -> Vec<BuiltPage> {
+    /// Builds the tile's pages, ordered by day and then by group of 64 slots.
+    pub(crate) fn to_pages(&self, scratch: &mut TileScratch) -> Vec<BuiltPage> {
         let mut pages = Vec::new();
         for day in self.tile.days() {
             let range = day * DAY_MS..=day * DAY_MS + (DAY_MS - 1);
-            let slots = self.tile.slots();
-            build_pages(self.open(), slots, &range, self.meta(), work, |page| pages.push(page));
+            let slots = self.tile.n_slots();
+            build_pages(self.samples(), slots, &range, self.page_meta(), scratch, |page| pages.push(page));
         }
         pages
     }
 }
 
-/// A sample that is stored.
+/// The value of a stored sample.
 #[derive(Clone, Debug)]
 pub(crate) enum StoredSample {
     /// The bits of a float.
@@ -112,18 +114,18 @@ pub(crate) enum StoredSample {
 }
 
 impl StoredSample {
-    /// Whether it is the float of these bits.
-    pub(crate) fn is_float(&self, bits: u64) -> bool {
+    /// Returns whether the sample is a float with exactly these bits.
+    pub(crate) fn equals_float(&self, bits: u64) -> bool {
         matches!(self, Self::Float(old) if *old == bits)
     }
 
-    /// Whether it is that histogram.
-    pub(crate) fn is_histogram(&self, histogram: &Histogram) -> bool {
-        matches!(self, Self::Histogram(old) if old.same_sample(histogram))
+    /// Returns whether the sample equals `histogram`.
+    pub(crate) fn equals_histogram(&self, histogram: &Histogram) -> bool {
+        matches!(self, Self::Histogram(old) if old.is_same_sample(histogram))
     }
 }
 
-/// A source.
+/// The series of one target and their unflushed samples.
 #[derive(Debug)]
 pub(crate) struct Source {
     pub(crate) tenant: u32,
@@ -131,36 +133,38 @@ pub(crate) struct Source {
     /// Rows applied so far.
     pub(crate) revision: u64,
     pub(crate) slots: Vec<Slot>,
-    /// By slot, the shard's clock when its last delayed sample arrived. Empty until there is one; not stored.
+    /// For each slot, the shard's clock when its last delayed sample arrived. Empty until the first
+    /// one, and not persisted.
     pub(crate) arrivals: Vec<i64>,
-    /// Slots of the last row applied, one bit each.
+    /// A bitmap of the slots in the last applied row.
     pub(crate) last_set: Vec<u64>,
     pub(crate) tile: Option<Arc<Tile>>,
     /// Histograms and start timestamps; most sources have none.
     pub(crate) extras: Option<Arc<Extras>>,
     /// The shard's clock when the tile was opened.
     pub(crate) opened: i64,
-    /// Whether the next tile is to be sparse.
+    /// Whether the next tile starts as a sparse tile.
     pub(crate) sparse: bool,
-    /// Pages sealed so far.
+    /// The number of pages sealed so far.
     pub(crate) pages: u64,
-    /// Slots whose series was evicted.
+    /// The number of slots whose series was evicted.
     pub(crate) evicted: u32,
-    /// Slots whose newest sample was deleted: one at its timestamp is no repetition.
+    /// The slots whose newest sample was deleted. A new sample at that timestamp is not a
+    /// duplicate.
     pub(crate) gone: BTreeSet<u32>,
-    /// Whether it changed since the last flush.
+    /// Whether the source changed since the last flush.
     pub(crate) changed: bool,
-    /// Oldest first.
+    /// The sealed pages that are not flushed yet, oldest first.
     pub(crate) sealed: Vec<SealedPage>,
-    /// Oldest first, and newer than what is sealed.
+    /// The closed tiles, oldest first. All are newer than the sealed pages.
     pub(crate) closed: Vec<ClosedTile>,
-    /// In order of sequence.
+    /// The unflushed out-of-order samples, ordered by log index.
     pub(crate) late: Option<Arc<OutOfOrderSamples>>,
 }
 
 /// Scratch memory for sealing.
 #[derive(Debug, Default)]
-pub(crate) struct TileWork {
+pub(crate) struct TileScratch {
     builder: PageBuilder,
     data: SeriesData,
 }
@@ -188,19 +192,19 @@ impl Source {
         }
     }
 
-    /// Makes room for `slot`.
+    /// Grows the slot list to include `slot`.
     pub(crate) fn reserve_slot(&mut self, slot: u32) {
         let needed = slot as usize + 1;
         if needed > self.slots.len() {
             if needed > self.slots.capacity() {
-                let more = self.slots.len() / 4 + needed - self.slots.len();
-                self.slots.reserve_exact(more);
+                let additional = self.slots.len() / 4 + needed - self.slots.len();
+                self.slots.reserve_exact(additional);
             }
             self.slots.resize(needed, Slot::EMPTY);
         }
     }
 
-    /// The tile to change, opened if there is none.
+    /// Returns the open tile for writing, and opens one if there is none.
     pub(crate) fn open_tile(&mut self, clock: i64) -> &mut Tile {
         if self.tile.is_none() {
             self.opened = clock;
@@ -210,21 +214,21 @@ impl Source {
         Arc::make_mut(tile)
     }
 
-    /// Closes the open tile; whether there was one.
-    pub(crate) fn close(&mut self, sequence: u64) -> bool {
+    /// Closes the open tile. Returns `false` if there was none.
+    pub(crate) fn close_tile(&mut self, sequence: u64) -> bool {
         let Some(tile) = self.tile.take() else { return false };
         self.sparse = tile.next_is_sparse();
-        let rest = self.extras.as_ref().map(|extras| Arc::new(extras.without_open()));
-        let extras = std::mem::replace(&mut self.extras, rest);
+        let carried_over = self.extras.as_ref().map(|extras| Arc::new(extras.without_open_tile()));
+        let extras = std::mem::replace(&mut self.extras, carried_over);
         self.closed.push(ClosedTile { tile, extras, sequence });
         true
     }
 
-    /// Puts the pages of the oldest closed tile into its place, and gives their bytes.
-    pub(crate) fn seal(&mut self, pages: Vec<BuiltPage>) -> u64 {
-        let mut all = 0;
+    /// Replaces the oldest closed tile with its `pages`, and returns their total size in bytes.
+    pub(crate) fn seal_oldest_tile(&mut self, pages: Vec<BuiltPage>) -> u64 {
+        let mut total_bytes = 0;
         for BuiltPage { group, day, min_time, max_time, bytes } in pages {
-            all += bytes.len() as u64;
+            total_bytes += bytes.len() as u64;
             self.sealed.push(SealedPage {
                 group,
                 day,
@@ -235,63 +239,69 @@ impl Source {
             });
             self.pages += 1;
         }
+
         self.closed.remove(0);
         if self.closed.is_empty() {
             self.closed = Vec::new();
         }
-        all
+        total_bytes
     }
 
-    /// Whether it is time to seal the open tile.
-    pub(crate) fn is_full(&self) -> bool {
+    /// Returns whether the open tile should be sealed.
+    pub(crate) fn is_tile_full(&self) -> bool {
         self.tile.as_ref().is_some_and(|tile| tile.is_full())
             || self.extras.as_ref().is_some_and(|extras| extras.is_full())
     }
 
-    /// The histograms and start timestamps to change.
-    pub(crate) fn kinds_mut(&mut self) -> &mut Extras {
+    /// Returns the histograms and start timestamps for writing, and creates them if needed.
+    pub(crate) fn extras_mut(&mut self) -> &mut Extras {
         Arc::make_mut(self.extras.get_or_insert_default())
     }
 
-    /// The sample of a slot at a timestamp that is not newer than its newest one, as far as it is the newest or in the
-    /// open tile.
-    pub(crate) fn stored(&self, slot: u32, timestamp: i64) -> Option<StoredSample> {
+    /// Returns the sample of `slot` at `timestamp`, if it is the slot's newest sample or is in the
+    /// open tile. `timestamp` must not be after the newest sample.
+    pub(crate) fn find_recent_sample(&self, slot: u32, timestamp: i64) -> Option<StoredSample> {
         let state = self.slots.get(slot as usize)?;
         let extras = self.extras.as_deref();
-        if state.last == timestamp && !self.gone.contains(&slot) {
-            let histogram = extras.and_then(|extras| extras.newest(slot));
+        if state.last_timestamp == timestamp && !self.gone.contains(&slot) {
+            let histogram = extras.and_then(|extras| extras.newest_histogram(slot));
             return Some(
                 histogram.map_or(StoredSample::Float(state.bits), |h| StoredSample::Histogram(Arc::clone(h))),
             );
         }
+
         let bits = self.tile.as_ref()?.get(slot, timestamp)?;
-        let histogram = extras.and_then(|extras| extras.at(slot, timestamp));
+        let histogram = extras.and_then(|extras| extras.histogram_at(slot, timestamp));
         Some(histogram.map_or(StoredSample::Float(bits), |h| StoredSample::Histogram(Arc::clone(h))))
     }
 
-    /// Adds a late sample.
-    pub(crate) fn push_late(&mut self, sample: OutOfOrderSample) {
+    /// Adds an out-of-order sample.
+    pub(crate) fn push_out_of_order(&mut self, sample: OutOfOrderSample) {
         Arc::make_mut(self.late.get_or_insert_default()).push(sample);
     }
 
-    /// Removes the samples in `range` of the slots whose bits are set from the open tile and late rows.
-    pub(crate) fn remove(&mut self, slots: &[u64], range: TimeRange) {
-        let closed = range.after.saturating_add(1)..=range.until;
-        let newest = |slot: &u32| self.slots.get(*slot as usize).map(|s| s.last);
-        let is_gone = |slot: &u32| newest(slot).is_some_and(|last| last != NEVER && range.contains(last));
-        self.gone.extend(ones(slots).filter(is_gone));
+    /// Removes the samples in `range` of the slots whose bits are set from the open tile and the
+    /// out-of-order rows.
+    pub(crate) fn remove_samples(&mut self, slots: &[u64], range: TimeRange) {
+        let inclusive_range = range.after.saturating_add(1)..=range.until;
+        let newest = |slot: &u32| self.slots.get(*slot as usize).map(|s| s.last_timestamp);
+        let is_newest_deleted =
+            |slot: &u32| newest(slot).is_some_and(|last| last != NEVER && range.contains(last));
+        self.gone.extend(iter_set_bits(slots).filter(is_newest_deleted));
+
         if let Some(tile) = &mut self.tile {
-            Arc::make_mut(tile).remove(slots, &closed);
+            Arc::make_mut(tile).remove(slots, &inclusive_range);
         }
         if let Some(extras) = &mut self.extras {
-            Arc::make_mut(extras).remove(slots, &closed);
+            Arc::make_mut(extras).remove(slots, &inclusive_range);
         }
-        if let Some(late) = &self.late {
-            self.late = late.filtered(|s| !has_bit(slots, s.slot) || !closed.contains(&s.timestamp));
+        if let Some(out_of_order) = &self.late {
+            self.late = out_of_order
+                .clone_matching(|s| !has_bit(slots, s.slot) || !inclusive_range.contains(&s.timestamp));
         }
     }
 
-    /// Bytes of memory in use, roughly.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn memory(&self) -> usize {
         size_of::<Self>()
             + self.slots.capacity() * size_of::<Slot>()
@@ -308,7 +318,7 @@ impl Source {
     }
 }
 
-/// A page just built.
+/// A newly built page that is not added to its source yet.
 pub(crate) struct BuiltPage {
     pub(crate) group: u32,
     pub(crate) day: i64,
@@ -326,70 +336,80 @@ pub(crate) struct OpenSamples<'a> {
 
 impl OpenSamples<'_> {
     /// Appends the samples of `slot` with timestamps in `range`, ascending.
-    pub(crate) fn series(&self, slot: u32, range: &std::ops::RangeInclusive<i64>, out: &mut SeriesData) {
-        let from = out.stamps.len();
-        self.tile.series(slot, range, &mut out.stamps, &mut out.values);
+    pub(crate) fn read_series(&self, slot: u32, range: &std::ops::RangeInclusive<i64>, out: &mut SeriesData) {
+        let from = out.timestamps.len();
+        self.tile.read_series(slot, range, &mut out.timestamps, &mut out.values);
         if let Some(extras) = self.extras {
-            extras.fill(slot, from, out);
+            extras.attach_to_samples(slot, from, out);
         }
         if !out.starts.is_empty() {
-            out.starts.resize(out.stamps.len(), 0);
+            out.starts.resize(out.timestamps.len(), 0);
         }
     }
 }
 
-/// The pages of the samples of a tile in `range`, a group of 64 slots after the other.
+/// Builds the pages for a tile's samples in `range`, one group of 64 slots at a time.
 pub(crate) fn build_pages(
-    open: OpenSamples<'_>,
+    samples: OpenSamples<'_>,
     slots: usize,
     range: &std::ops::RangeInclusive<i64>,
     meta: PageMeta,
-    work: &mut TileWork,
-    mut give: impl FnMut(BuiltPage),
+    scratch: &mut TileScratch,
+    mut emit: impl FnMut(BuiltPage),
 ) {
-    let TileWork { builder, data } = work;
+    let TileScratch { builder, data } = scratch;
     for first in (0..slots).step_by(MAX_SERIES) {
         let group = (first / MAX_SERIES) as u32;
-        let mut done = *range.start();
-        // A slot with more rows than a page takes makes a further page of the group.
+        let mut page_start = *range.start();
+        // If a slot has more rows than fit into a page, the group gets an additional page.
         loop {
-            builder.begin(meta);
-            let mut cut = None::<i64>;
+            builder.begin_page(meta);
+            let mut next_page_start = None::<i64>;
             for slot in first..(first + MAX_SERIES).min(slots) {
-                if !open.tile.is_sparse() {
-                    // Its rows are fewer.
+                if !samples.tile.is_sparse() {
+                    // A dense tile always has fewer rows than a page can hold.
                     break;
                 }
                 data.clear();
-                open.tile.series(slot as u32, &(done..=*range.end()), &mut data.stamps, &mut data.values);
-                if data.stamps.len() > MAX_ROWS {
-                    cut = Some(cut.map_or(data.stamps[MAX_ROWS], |c| c.min(data.stamps[MAX_ROWS])));
+                samples.tile.read_series(
+                    slot as u32,
+                    &(page_start..=*range.end()),
+                    &mut data.timestamps,
+                    &mut data.values,
+                );
+                if data.timestamps.len() > MAX_ROWS {
+                    next_page_start = Some(
+                        next_page_start
+                            .map_or(data.timestamps[MAX_ROWS], |c| c.min(data.timestamps[MAX_ROWS])),
+                    );
                 }
             }
-            let end = cut.map_or(*range.end(), |c| c - 1);
+
+            let end = next_page_start.map_or(*range.end(), |c| c - 1);
             for slot in first..(first + MAX_SERIES).min(slots) {
                 data.clear();
-                open.series(slot as u32, &(done..=end), data);
-                if !data.stamps.is_empty() {
+                samples.read_series(slot as u32, &(page_start..=end), data);
+                if !data.timestamps.is_empty() {
                     let input = SeriesInput {
                         slot: slot as u32,
-                        stamps: &data.stamps,
+                        timestamps: &data.timestamps,
                         values: &data.values,
                         histograms: &data.histograms,
                         starts: &data.starts,
                     };
-                    let added = builder.add(&input);
+                    let added = builder.add_series(&input);
                     debug_assert!(added.is_ok(), "a tile keeps the rules of a page");
                 }
             }
+
             let mut bytes = Vec::new();
             if let Ok(summary) = builder.finish(&mut bytes) {
                 let (min_time, max_time) = (summary.min_time, summary.max_time);
-                give(BuiltPage { group, day: day_of(min_time), min_time, max_time, bytes: bytes.into() });
+                emit(BuiltPage { group, day: day_of(min_time), min_time, max_time, bytes: bytes.into() });
             }
-            match cut {
+            match next_page_start {
                 None => break,
-                Some(next) => done = next,
+                Some(next) => page_start = next,
             }
         }
     }

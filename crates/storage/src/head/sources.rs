@@ -1,7 +1,8 @@
 //! The sources of a head by id. Ids are never reused, because stored days name series by source and slot.
 //!
-//! A log entry *retires* a source whose series are all evicted: no later entry names it, and a target that returns gets a
-//! new one. Each replica removes a retired source when its series have left memory there.
+//! A log entry *retires* a source whose series are all evicted: no later entry refers to it, and a
+//! target that returns gets a new source. Each replica removes a retired source once its series
+//! have left that replica's memory.
 
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
@@ -14,11 +15,11 @@ use super::source::{NO_SERIES, Source};
 #[derive(Debug, Default)]
 pub(crate) struct Sources {
     by_id: HashMap<u32, Box<Source>>,
-    /// For an order that is the same on all replicas.
+    /// The sorted ids, so that all replicas iterate in the same order.
     ids: BTreeSet<u32>,
-    /// Above all ids that were ever used.
+    /// The next source id, which is greater than every id ever used.
     pub(crate) next_id: u32,
-    /// Those that are retired and not removed yet.
+    /// The ids of the sources that are retired but not removed yet.
     pub(crate) retired: BTreeSet<u32>,
 }
 
@@ -33,8 +34,8 @@ impl Sources {
         self.by_id.get_mut(&id).map(AsMut::as_mut)
     }
 
-    /// Whether it exists and is not retired.
-    pub(crate) fn is_open(&self, id: u32) -> bool {
+    /// Returns whether the source exists and is not retired.
+    pub(crate) fn is_active(&self, id: u32) -> bool {
         self.by_id.contains_key(&id) && !self.retired.contains(&id)
     }
 
@@ -50,19 +51,19 @@ impl Sources {
         self.retired.remove(&id);
     }
 
-    /// Ascending.
+    /// Returns the source ids in ascending order.
     pub(crate) fn ids(&self) -> Vec<u32> {
         self.ids.iter().copied().collect()
     }
 
-    /// By ascending id.
-    pub(crate) fn with_ids(&self) -> impl Iterator<Item = (u32, &Source)> {
+    /// Iterates over the sources with their ids, in ascending order.
+    pub(crate) fn iter_with_ids(&self) -> impl Iterator<Item = (u32, &Source)> {
         self.ids.iter().map(|id| (*id, &self[*id]))
     }
 
-    /// By ascending id.
+    /// Iterates over the sources in ascending order of id.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Source> {
-        self.with_ids().map(|(_, source)| source)
+        self.iter_with_ids().map(|(_, source)| source)
     }
 }
 
@@ -83,22 +84,24 @@ impl IndexMut<u32> for Sources {
 }
 
 impl Source {
-    /// Whether all its series have left memory.
-    pub(crate) fn is_vacant(&self) -> bool {
+    /// Returns whether all series of the source have left memory.
+    pub(crate) fn has_no_series(&self) -> bool {
         self.slots.iter().all(|slot| slot.series == NO_SERIES)
     }
 }
 
 impl Head {
-    /// Retires a source by the entry at `index`, unless it has got a series since the leader chose it.
-    pub(crate) fn retire(&mut self, id: u32, index: u64) {
+    /// Retires a source as of the entry at `index`, unless it has gained a series since the leader
+    /// selected it.
+    pub(crate) fn retire_source(&mut self, id: u32, index: u64) {
         let has_ended = |sid: u32| sid == NO_SERIES || self.series.is_evicted(sid);
-        if !self.sources.is_open(id) || !self.sources[id].slots.iter().all(|slot| has_ended(slot.series)) {
+        if !self.sources.is_active(id) || !self.sources[id].slots.iter().all(|slot| has_ended(slot.series)) {
             return;
         }
-        self.close(id, index);
+
+        self.close_tile(id, index);
         for slot in &mut self.sources[id].slots {
-            self.targets.left(std::mem::take(&mut slot.target));
+            self.targets.release_slot(std::mem::take(&mut slot.target));
         }
         self.set_retired(id);
         self.changes.retired = true;
@@ -106,8 +109,8 @@ impl Head {
 
     pub(crate) fn set_retired(&mut self, id: u32) {
         let Some(key) = self.sources.get(id).map(|source| (source.tenant, source.key)) else { return };
-        if self.by_key.get(&key) == Some(&id) {
-            self.by_key.remove(&key);
+        if self.source_by_key.get(&key) == Some(&id) {
+            self.source_by_key.remove(&key);
         }
         self.sources.retired.insert(id);
     }

@@ -1,11 +1,13 @@
-//! Which slots a scrape target feeds, so that those that are missing from its next scrape get staleness markers.
+//! Tracks which slots a scrape target writes, so that slots missing from its next scrape get
+//! staleness markers.
 //!
-//! The last target that fed a slot owns it. A scrape older than the target's newest one changes nothing.
+//! The last target that wrote a slot owns it. A scrape older than the target's newest one changes
+//! nothing.
 
 use hashbrown::HashMap;
 
-use super::is_ahead;
-use super::slots::{has_bit, ones};
+use super::is_far_future;
+use super::slots::{has_bit, iter_set_bits};
 use super::sources::Sources;
 use crate::entry::SlotId;
 use model::is_stale;
@@ -14,175 +16,189 @@ use model::is_stale;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) id: u64,
-    /// Timestamp of its newest scrape, ms.
-    pub(crate) last: i64,
-    /// Slots it owns.
-    count: u32,
-    /// Sources that may have slots it owns, ascending.
+    /// The timestamp of the target's newest scrape, in ms.
+    pub(crate) last_scrape: i64,
+    /// The number of slots that the target owns.
+    n_slots: u32,
+    /// The sources in which the target may own slots, ascending.
     sources: Vec<u32>,
 }
 
 /// All targets that own slots. Numbers begin at 1.
 #[derive(Debug, Default)]
 pub(crate) struct Targets {
-    all: Vec<Target>,
-    free: Vec<u32>,
+    targets: Vec<Target>,
+    free_numbers: Vec<u32>,
     by_id: HashMap<u64, u32>,
 }
 
 impl Targets {
-    /// Timestamp of the newest scrape of target `id`.
-    pub(crate) fn last(&self, id: u64) -> Option<i64> {
-        self.by_id.get(&id).map(|at| self.all[*at as usize - 1].last)
+    /// Returns the timestamp of the newest scrape of target `id`.
+    pub(crate) fn last_scrape_time(&self, id: u64) -> Option<i64> {
+        self.by_id.get(&id).map(|at| self.targets[*at as usize - 1].last_scrape)
     }
 
-    /// Sources that target `id` may own slots of.
-    pub(crate) fn sources_of(&self, id: u64) -> impl Iterator<Item = u32> + '_ {
-        self.by_id.get(&id).into_iter().flat_map(|at| self.all[*at as usize - 1].sources.iter().copied())
+    /// Returns the sources in which target `id` may own slots.
+    pub(crate) fn sources_of_target(&self, id: u64) -> impl Iterator<Item = u32> + '_ {
+        self.by_id.get(&id).into_iter().flat_map(|at| self.targets[*at as usize - 1].sources.iter().copied())
     }
 
-    /// The targets with their newest scrapes, by number.
+    /// Returns the number, id and newest scrape timestamp of each target, ordered by number.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, u64, i64)> + '_ {
-        (1..).zip(&self.all).filter(|(_, t)| t.count > 0).map(|(at, t)| (at, t.id, t.last))
+        (1..).zip(&self.targets).filter(|(_, t)| t.n_slots > 0).map(|(at, t)| (at, t.id, t.last_scrape))
     }
 
-    /// For loading: a target under the number it had.
-    pub(crate) fn load(&mut self, number: u32, id: u64, last: i64) {
-        while (self.all.len() as u32) < number {
-            self.all.push(Target::default());
+    /// Restores a target under its previous number.
+    pub(crate) fn load(&mut self, number: u32, id: u64, last_scrape: i64) {
+        while (self.targets.len() as u32) < number {
+            self.targets.push(Target::default());
         }
-        self.all[number as usize - 1] = Target { id, last, ..Target::default() };
+        self.targets[number as usize - 1] = Target { id, last_scrape, ..Target::default() };
         self.by_id.insert(id, number);
     }
 
-    /// For loading, after all targets: `source` has a slot that target `number` owns. Sources come in order.
+    /// Restores that target `number` owns a slot in `source`. Must be called after all targets are
+    /// loaded, in source order.
     pub(crate) fn load_slot(&mut self, number: u32, source: u32) -> bool {
-        let Some(target) = (number as usize).checked_sub(1).and_then(|at| self.all.get_mut(at)) else {
+        let Some(target) = (number as usize).checked_sub(1).and_then(|at| self.targets.get_mut(at)) else {
             return false;
         };
-        target.count += 1;
+        target.n_slots += 1;
         if target.sources.last() != Some(&source) {
             target.sources.push(source);
         }
         true
     }
 
-    /// For loading, at the end: numbers that nobody has are free again, lowest last.
-    pub(crate) fn load_done(&mut self) {
-        self.free = (1..).zip(&self.all).filter(|(_, t)| t.count == 0).map(|(at, _)| at).collect();
-        self.free.reverse();
-        for number in &self.free {
-            let id = self.all[*number as usize - 1].id;
+    /// Finishes loading by freeing the target numbers that own no slot. The lowest number is last
+    /// in the free list.
+    pub(crate) fn finish_loading(&mut self) {
+        self.free_numbers =
+            (1..).zip(&self.targets).filter(|(_, t)| t.n_slots == 0).map(|(at, _)| at).collect();
+        self.free_numbers.reverse();
+        for number in &self.free_numbers {
+            let id = self.targets[*number as usize - 1].id;
             if self.by_id.get(&id) == Some(number) {
                 self.by_id.remove(&id);
             }
         }
     }
 
-    /// A slot that target `number` (0 = none) owned is no longer its own.
-    pub(crate) fn left(&mut self, number: u32) {
-        let Some(at) = (number as usize).checked_sub(1) else { return };
-        let target = &mut self.all[at];
-        target.count -= 1;
-        if target.count == 0 {
+    /// Records that target `number` (0 = none) no longer owns one of its slots.
+    pub(crate) fn release_slot(&mut self, number: u32) {
+        let Some(index) = (number as usize).checked_sub(1) else { return };
+        let target = &mut self.targets[index];
+        target.n_slots -= 1;
+        if target.n_slots == 0 {
             self.by_id.remove(&target.id);
             *target = Target::default();
-            // Kept in descending order, so that the lowest is taken first: also after a reload.
-            let place = self.free.partition_point(|f| *f > number);
-            self.free.insert(place, number);
+            // The list is descending, so that the lowest number is reused first, as it is after a
+            // reload.
+            let position = self.free_numbers.partition_point(|f| *f > number);
+            self.free_numbers.insert(position, number);
         }
     }
 
-    fn number(&mut self, id: u64) -> u32 {
+    fn get_or_assign_number(&mut self, id: u64) -> u32 {
         if let Some(number) = self.by_id.get(&id) {
             return *number;
         }
-        let number = self.free.pop().unwrap_or_else(|| {
-            self.all.push(Target::default());
-            self.all.len() as u32
+        let number = self.free_numbers.pop().unwrap_or_else(|| {
+            self.targets.push(Target::default());
+            self.targets.len() as u32
         });
-        self.all[number as usize - 1] = Target { id, last: i64::MIN, ..Target::default() };
+        self.targets[number as usize - 1] = Target { id, last_scrape: i64::MIN, ..Target::default() };
         self.by_id.insert(id, number);
         number
     }
 
-    /// Whether a scrape of target `id` at `timestamp` is its newest. One that a wrong clock put far ahead of `clock` does not
-    /// count.
-    pub(crate) fn is_newest(&self, id: u64, timestamp: i64, clock: i64) -> bool {
-        self.last(id).is_none_or(|last| last < timestamp || is_ahead(last, clock))
+    /// Returns whether a scrape of target `id` at `timestamp` is its newest. A recorded scrape that
+    /// a wrong clock put far ahead of `clock` is ignored.
+    pub(crate) fn is_newest_scrape(&self, id: u64, timestamp: i64, clock: i64) -> bool {
+        self.last_scrape_time(id).is_none_or(|last| last < timestamp || is_far_future(last, clock))
     }
 
-    /// Takes note of a complete scrape of target `id` at `timestamp` (the shard's clock says `clock`) that had the slots `seen` (a bitmap for each
-    /// source, ascending), and gives the slots that want a staleness marker, ascending.
-    pub(crate) fn scraped(
+    /// Records a complete scrape of target `id` at `timestamp`, and returns the slots that need a
+    /// staleness marker, ascending. `clock` is the shard's clock. `seen` has a bitmap of the
+    /// scraped slots for each source, ascending by source.
+    pub(crate) fn record_scrape(
         &mut self,
         id: u64,
         (timestamp, clock): (i64, i64),
         seen: &[(u32, Vec<u64>)],
         sources: &mut Sources,
     ) -> Vec<SlotId> {
-        if !self.is_newest(id, timestamp, clock) {
+        if !self.is_newest_scrape(id, timestamp, clock) {
             return Vec::new();
         }
         let nothing_seen = seen.iter().all(|(_, bits)| bits.iter().all(|w| *w == 0));
         if nothing_seen && !self.by_id.contains_key(&id) {
             return Vec::new();
         }
-        let number = self.number(id);
-        self.all[number as usize - 1].last = timestamp;
+
+        let number = self.get_or_assign_number(id);
+        self.targets[number as usize - 1].last_scrape = timestamp;
+
         let mut n_seen = 0;
         for (source, bits) in seen {
-            let mut any = false;
-            for slot in ones(bits) {
+            let mut has_slots = false;
+            for slot in iter_set_bits(bits) {
                 let Some(state) = sources[*source].slots.get_mut(slot as usize) else { continue };
                 n_seen += 1;
-                any = true;
+                has_slots = true;
                 if state.target != number {
-                    let before = std::mem::replace(&mut state.target, number);
-                    self.all[number as usize - 1].count += 1;
-                    self.left(before);
+                    let previous_owner = std::mem::replace(&mut state.target, number);
+                    self.targets[number as usize - 1].n_slots += 1;
+                    self.release_slot(previous_owner);
                 }
             }
-            let target = &mut self.all[number as usize - 1];
-            if any && let Err(at) = target.sources.binary_search(source) {
+            let target = &mut self.targets[number as usize - 1];
+            if has_slots && let Err(at) = target.sources.binary_search(source) {
                 target.sources.insert(at, *source);
             }
         }
+
         let mut missing = Vec::new();
-        if self.all[number as usize - 1].count != n_seen {
-            let mut kept = Vec::new();
-            for source in std::mem::take(&mut self.all[number as usize - 1].sources) {
+        if self.targets[number as usize - 1].n_slots != n_seen {
+            let mut owned_sources = Vec::new();
+            for source in std::mem::take(&mut self.targets[number as usize - 1].sources) {
                 let bits = seen.iter().find(|(s, _)| *s == source).map_or(&[][..], |(_, bits)| bits);
-                let mut owns = false;
-                let Some(fed) = sources.get_mut(source) else { continue };
-                for (slot, state) in (0u32..).zip(&mut fed.slots) {
+                let mut owns_slots = false;
+                let Some(source_state) = sources.get_mut(source) else { continue };
+                for (slot, state) in (0u32..).zip(&mut source_state.slots) {
                     if state.target != number {
                         continue;
                     }
                     if has_bit(bits, slot) {
-                        owns = true;
+                        owns_slots = true;
                         continue;
                     }
                     state.target = 0;
-                    self.all[number as usize - 1].count -= 1;
+                    self.targets[number as usize - 1].n_slots -= 1;
                     missing.push((
                         source,
                         slot,
-                        state.last < timestamp && !is_stale(f64::from_bits(state.bits)),
+                        state.last_timestamp < timestamp && !is_stale(f64::from_bits(state.bits)),
                     ));
                 }
-                if owns {
-                    kept.push(source);
+                if owns_slots {
+                    owned_sources.push(source);
                 }
             }
-            let target = &mut self.all[number as usize - 1];
-            target.sources = kept;
-            if target.count == 0 {
-                target.count = 1;
-                self.left(number);
+
+            let target = &mut self.targets[number as usize - 1];
+            target.sources = owned_sources;
+            if target.n_slots == 0 {
+                target.n_slots = 1;
+                self.release_slot(number);
             }
         }
-        missing.into_iter().filter(|(.., wanted)| *wanted).map(|(source, slot, _)| (source, slot)).collect()
+
+        missing
+            .into_iter()
+            .filter(|(.., needs_marker)| *needs_marker)
+            .map(|(source, slot, _)| (source, slot))
+            .collect()
     }
 }
 
@@ -191,33 +207,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_wants_a_marker_once() {
+    fn missing_slot_gets_one_staleness_marker() {
         let mut sources = Sources::default();
         for id in 0..2 {
             sources.insert(id, crate::head::source::Source::new(0, id.into()));
             let source = &mut sources[id];
             source.reserve_slot(69);
             for slot in &mut source.slots {
-                slot.last = 100;
+                slot.last_timestamp = 100;
             }
         }
+
         let mut targets = Targets::default();
         let both = [(0, vec![0b111, 1]), (1, vec![1])];
-        assert_eq!(targets.scraped(9, (100, 100), &both, &mut sources), []);
+        assert_eq!(targets.record_scrape(9, (100, 100), &both, &mut sources), []);
         assert_eq!(
-            targets.scraped(9, (115, 115), &[(0, vec![0b101])], &mut sources),
+            targets.record_scrape(9, (115, 115), &[(0, vec![0b101])], &mut sources),
             [(0, 1), (0, 64), (1, 0)]
         );
-        assert_eq!(targets.scraped(9, (115, 115), &[], &mut sources), [], "not newer");
+        assert_eq!(targets.record_scrape(9, (115, 115), &[], &mut sources), [], "not newer");
         assert_eq!(
-            targets.scraped(7, (116, 116), &[(0, vec![0b1])], &mut sources),
+            targets.record_scrape(7, (116, 116), &[(0, vec![0b1])], &mut sources),
             [],
             "another target takes a slot over"
         );
-        assert_eq!(targets.scraped(9, (130, 130), &[], &mut sources), [(0, 2)], "the end of a target");
-        assert_eq!(targets.last(9), None);
+
+        assert_eq!(targets.record_scrape(9, (130, 130), &[], &mut sources), [(0, 2)], "the end of a target");
+        assert_eq!(targets.last_scrape_time(9), None);
         assert_eq!(targets.iter().collect::<Vec<_>>(), [(2, 7, 116)]);
-        assert_eq!(targets.scraped(11, (140, 140), &[(1, vec![2])], &mut sources), []);
-        assert_eq!(targets.iter().map(|t| t.0).collect::<Vec<_>>(), [1, 2], "numbers are used again");
+        assert_eq!(targets.record_scrape(11, (140, 140), &[(1, vec![2])], &mut sources), []);
+        assert_eq!(targets.iter().map(|t| t.0).collect::<Vec<_>>(), [1, 2], "numbers are reused");
     }
 }

@@ -1,9 +1,10 @@
 //! The open tile of a source: the samples that are not sealed yet.
 //!
-//! *Dense*: rows of all slots, ascending in time, with a presence bit a cell; made for sources whose series come
-//! together. *Sparse*: single samples chained by slot, for sources whose series keep timestamps of their own. A tile
-//! turns sparse when its rows stay nearly empty. In both, the samples of a slot ascend in time. When a tile is full is
-//! decided by its content alone, so that all replicas seal at the same entry.
+//! A *dense* tile has rows of all slots, ascending in time, with a presence bit per cell. It suits
+//! sources whose series share timestamps. A *sparse* tile has single samples chained by slot, for
+//! sources whose series have independent timestamps. A tile turns sparse when its rows stay nearly
+//! empty. In both, the samples of a slot ascend in time. Whether a tile is full depends only on its
+//! content, so that all replicas seal at the same entry.
 
 use std::ops::RangeInclusive;
 
@@ -12,12 +13,13 @@ use hashbrown::HashSet;
 use super::day_of;
 use super::slots::has_bit;
 
-/// Rows after which a dense tile is sealed, if its slots have half as many samples on average.
-const ROWS: usize = 32;
-/// Rows after which a dense tile is sealed in any case.
+/// The number of rows at which a dense tile is sealed, if its slots have at least half as many
+/// samples on average.
+const TARGET_ROWS: usize = 32;
+/// The number of rows at which a dense tile is always sealed.
 const MAX_ROWS: usize = 128;
-/// Samples after which a sparse tile is sealed in any case.
-const MAX_SPARSE: usize = 1 << 18;
+/// The number of samples at which a sparse tile is always sealed.
+const MAX_SPARSE_SAMPLES: usize = 1 << 18;
 
 /// One sample of a row: slot and bits.
 pub(crate) type Cell = (u32, u64);
@@ -25,28 +27,28 @@ pub(crate) type Cell = (u32, u64);
 /// The open tile of a source.
 #[derive(Clone, Debug)]
 pub(crate) enum Tile {
-    Dense(Dense),
-    Sparse(Sparse),
+    Dense(DenseTile),
+    Sparse(SparseTile),
 }
 
-/// Rows of cells.
+/// A tile with one row of cells per timestamp.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Dense {
-    stamps: Vec<i64>,
+pub(crate) struct DenseTile {
+    timestamps: Vec<i64>,
     stride: usize,
-    words: usize,
+    words_per_row: usize,
     values: Vec<u64>,
     present: Vec<u64>,
-    samples: usize,
+    n_samples: usize,
 }
 
-/// Chains of samples.
+/// A tile with one linked list of samples per slot.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Sparse {
+pub(crate) struct SparseTile {
     samples: Vec<SparseSample>,
-    /// By slot: 1 + position of its newest sample, 0 = none.
+    /// For each slot, 1 + the position of its newest sample, or 0 if it has none.
     newest: Vec<u32>,
-    active: usize,
+    n_active_slots: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -54,27 +56,31 @@ struct SparseSample {
     timestamp: i64,
     bits: u64,
     slot: u32,
-    /// 1 + position of the slot's sample before this one, 0 = none.
-    before: u32,
+    /// 1 + the position of the slot's previous sample, or 0 if there is none.
+    previous: u32,
 }
 
 impl Tile {
-    /// An empty tile for a source of `slots` slots.
+    /// Creates an empty tile for a source with `slots` slots.
     pub(crate) fn new(sparse: bool, slots: usize) -> Self {
         if sparse {
-            Self::Sparse(Sparse { newest: vec![0; slots], ..Sparse::default() })
+            Self::Sparse(SparseTile { newest: vec![0; slots], ..SparseTile::default() })
         } else {
-            Self::Dense(Dense { stride: slots, words: slots.div_ceil(64), ..Dense::default() })
+            Self::Dense(DenseTile {
+                stride: slots,
+                words_per_row: slots.div_ceil(64),
+                ..DenseTile::default()
+            })
         }
     }
 
-    /// Adds samples of one timestamp; each is newer than what its slot has, `cells` ascend, `slots` is how many slots
-    /// the source has.
-    pub(crate) fn put(&mut self, timestamp: i64, slots: usize, cells: &[Cell]) {
+    /// Adds samples with one timestamp. Each must be newer than the samples of its slot, and
+    /// `cells` must be ascending. `slots` is the source's number of slots.
+    pub(crate) fn insert_row(&mut self, timestamp: i64, slots: usize, cells: &[Cell]) {
         if let Self::Dense(dense) = self {
-            match dense.row(timestamp) {
-                Err(_) if dense.is_thin() => *self = Self::Sparse(dense.to_sparse()),
-                found => return dense.put(found, timestamp, slots, cells),
+            match dense.search_row(timestamp) {
+                Err(_) if dense.is_mostly_empty() => *self = Self::Sparse(dense.to_sparse()),
+                found => return dense.insert_cells(found, timestamp, slots, cells),
             }
         }
         if let Self::Sparse(sparse) = self {
@@ -84,9 +90,10 @@ impl Tile {
         }
     }
 
-    /// `RetryAppendsTwice`: adds a sample that is no newer than what its slot has.
+    /// Adds a sample that is not newer than the samples of its slot, for the seeded bug
+    /// `RetryAppendsTwice`.
     #[cfg(feature = "seeded_bugs")]
-    pub(crate) fn append(&mut self, timestamp: i64, (slot, bits): Cell) {
+    pub(crate) fn append_duplicate(&mut self, timestamp: i64, (slot, bits): Cell) {
         if let Self::Dense(dense) = self {
             *self = Self::Sparse(dense.to_sparse());
         }
@@ -95,15 +102,15 @@ impl Tile {
         }
     }
 
-    /// The bits at (`slot`, `timestamp`).
+    /// Returns the float bits of the sample at (`slot`, `timestamp`).
     pub(crate) fn get(&self, slot: u32, timestamp: i64) -> Option<u64> {
         match self {
             Self::Dense(dense) => {
-                let row = dense.row(timestamp).ok()?;
-                dense.cell(row, slot as usize)
+                let row = dense.search_row(timestamp).ok()?;
+                dense.get_cell(row, slot as usize)
             }
             Self::Sparse(sparse) => sparse
-                .chain(slot)
+                .samples_newest_first(slot)
                 .find(|s| s.timestamp <= timestamp)
                 .filter(|s| s.timestamp == timestamp)
                 .map(|s| s.bits),
@@ -111,11 +118,11 @@ impl Tile {
     }
 
     /// Appends the samples of `slot` with timestamps in `range`, ascending.
-    pub(crate) fn series(
+    pub(crate) fn read_series(
         &self,
         slot: u32,
         range: &RangeInclusive<i64>,
-        stamps: &mut Vec<i64>,
+        timestamps: &mut Vec<i64>,
         values: &mut Vec<f64>,
     ) {
         match self {
@@ -124,29 +131,33 @@ impl Tile {
                 if slot >= dense.stride {
                     return;
                 }
-                let first = dense.stamps.partition_point(|t| t < range.start());
-                let rows = first..dense.stamps.partition_point(|t| t <= range.end()).max(first);
-                if dense.samples == dense.stamps.len() * dense.stride {
-                    stamps.extend_from_slice(&dense.stamps[rows.clone()]);
+
+                let first = dense.timestamps.partition_point(|t| t < range.start());
+                let rows = first..dense.timestamps.partition_point(|t| t <= range.end()).max(first);
+                if dense.n_samples == dense.timestamps.len() * dense.stride {
+                    timestamps.extend_from_slice(&dense.timestamps[rows.clone()]);
                     values.extend(rows.map(|row| f64::from_bits(dense.values[row * dense.stride + slot])));
                     return;
                 }
+
                 for row in rows {
-                    if dense.present[row * dense.words + slot / 64] >> (slot % 64) & 1 == 1 {
-                        stamps.push(dense.stamps[row]);
+                    if dense.present[row * dense.words_per_row + slot / 64] >> (slot % 64) & 1 == 1 {
+                        timestamps.push(dense.timestamps[row]);
                         values.push(f64::from_bits(dense.values[row * dense.stride + slot]));
                     }
                 }
             }
             Self::Sparse(sparse) => {
-                let from = stamps.len();
-                for sample in sparse.chain(slot).take_while(|s| s.timestamp >= *range.start()) {
+                let from = timestamps.len();
+                for sample in sparse.samples_newest_first(slot).take_while(|s| s.timestamp >= *range.start())
+                {
                     if range.contains(&sample.timestamp) {
-                        stamps.push(sample.timestamp);
+                        timestamps.push(sample.timestamp);
                         values.push(f64::from_bits(sample.bits));
                     }
                 }
-                stamps[from..].reverse();
+
+                timestamps[from..].reverse();
                 values[from..].reverse();
             }
         }
@@ -156,22 +167,25 @@ impl Tile {
     pub(crate) fn remove(&mut self, slots: &[u64], range: &RangeInclusive<i64>) {
         match self {
             Self::Dense(dense) => {
-                for row in 0..dense.stamps.len() {
-                    if !range.contains(&dense.stamps[row]) {
+                for row in 0..dense.timestamps.len() {
+                    if !range.contains(&dense.timestamps[row]) {
                         continue;
                     }
-                    for (present, gone) in
-                        dense.present[row * dense.words..(row + 1) * dense.words].iter_mut().zip(slots)
+                    for (present, deleted) in dense.present
+                        [row * dense.words_per_row..(row + 1) * dense.words_per_row]
+                        .iter_mut()
+                        .zip(slots)
                     {
-                        dense.samples -= (*present & gone).count_ones() as usize;
-                        *present &= !gone;
+                        dense.n_samples -= (*present & deleted).count_ones() as usize;
+                        *present &= !deleted;
                     }
                 }
             }
             Self::Sparse(sparse) => {
-                let mut rebuilt = Sparse { newest: vec![0; sparse.newest.len()], ..Sparse::default() };
-                let is_gone = |s: &SparseSample| has_bit(slots, s.slot) && range.contains(&s.timestamp);
-                for s in sparse.samples.iter().filter(|s| !is_gone(s)) {
+                let mut rebuilt =
+                    SparseTile { newest: vec![0; sparse.newest.len()], ..SparseTile::default() };
+                let is_deleted = |s: &SparseSample| has_bit(slots, s.slot) && range.contains(&s.timestamp);
+                for s in sparse.samples.iter().filter(|s| !is_deleted(s)) {
                     rebuilt.push(s.slot, s.timestamp, s.bits);
                 }
                 *sparse = rebuilt;
@@ -179,54 +193,56 @@ impl Tile {
         }
     }
 
-    /// Whether it is time to seal.
+    /// Returns whether the tile should be sealed.
     pub(crate) fn is_full(&self) -> bool {
         match self {
             Self::Dense(dense) => {
-                let rows = dense.stamps.len();
-                rows >= MAX_ROWS || rows >= ROWS && dense.samples >= ROWS / 2 * dense.stride
+                let rows = dense.timestamps.len();
+                rows >= MAX_ROWS || rows >= TARGET_ROWS && dense.n_samples >= TARGET_ROWS / 2 * dense.stride
             }
             Self::Sparse(sparse) => {
-                sparse.samples.len() >= MAX_SPARSE
-                    || sparse.samples.len() >= (ROWS * sparse.active).max(ROWS * 16)
+                sparse.samples.len() >= MAX_SPARSE_SAMPLES
+                    || sparse.samples.len() >= (TARGET_ROWS * sparse.n_active_slots).max(TARGET_ROWS * 16)
             }
         }
     }
 
-    /// Whether the source's next tile should be sparse.
+    /// Returns whether the source's next tile should be sparse.
     pub(crate) fn next_is_sparse(&self) -> bool {
         match self {
             Self::Dense(_) => false,
             Self::Sparse(sparse) => {
-                // More than so many timestamps make it sparse: they need not all be counted.
-                let Some(most) = (sparse.samples.len() * 4).checked_div(sparse.active) else { return false };
-                let mut stamps: HashSet<i64> = HashSet::new();
+                // Counting can stop as soon as the distinct timestamps exceed this threshold.
+                let Some(max_timestamps) = (sparse.samples.len() * 4).checked_div(sparse.n_active_slots)
+                else {
+                    return false;
+                };
+                let mut timestamps: HashSet<i64> = HashSet::new();
                 let mut last = None;
                 sparse.samples.iter().any(|s| {
                     let is_new = last.replace(s.timestamp) != Some(s.timestamp);
-                    is_new && stamps.insert(s.timestamp) && stamps.len() > most
+                    is_new && timestamps.insert(s.timestamp) && timestamps.len() > max_timestamps
                 })
             }
         }
     }
 
-    /// Whether it is sparse.
     pub(crate) fn is_sparse(&self) -> bool {
         matches!(self, Self::Sparse(_))
     }
 
-    /// Oldest and newest timestamp; `None` when it is empty.
+    /// Returns the oldest and newest timestamp, or `None` if the tile is empty.
     pub(crate) fn time_range(&self) -> Option<(i64, i64)> {
         match self {
-            Self::Dense(dense) => Some((*dense.stamps.first()?, *dense.stamps.last()?)),
+            Self::Dense(dense) => Some((*dense.timestamps.first()?, *dense.timestamps.last()?)),
             Self::Sparse(sparse) => {
-                let stamps = sparse.samples.iter().map(|s| s.timestamp);
-                Some((stamps.clone().min()?, stamps.max()?))
+                let timestamps = sparse.samples.iter().map(|s| s.timestamp);
+                Some((timestamps.clone().min()?, timestamps.max()?))
             }
         }
     }
 
-    /// The days (UTC) of its samples, ascending.
+    /// Returns the UTC days of the tile's samples, ascending.
     pub(crate) fn days(&self) -> Vec<i64> {
         let mut days = Vec::new();
         let mut last = None;
@@ -236,139 +252,143 @@ impl Tile {
                 days.push(day);
             }
         };
+
         match self {
-            Self::Dense(dense) => dense.stamps.iter().for_each(|stamp| add(*stamp)),
+            Self::Dense(dense) => dense.timestamps.iter().for_each(|timestamp| add(*timestamp)),
             Self::Sparse(sparse) => sparse.samples.iter().for_each(|s| add(s.timestamp)),
         }
         days.sort_unstable();
         days
     }
 
-    /// How many samples it has.
-    pub(crate) fn samples(&self) -> usize {
+    /// Returns the number of samples in the tile.
+    pub(crate) fn n_samples(&self) -> usize {
         match self {
-            Self::Dense(dense) => dense.samples,
+            Self::Dense(dense) => dense.n_samples,
             Self::Sparse(sparse) => sparse.samples.len(),
         }
     }
 
-    /// How many slots it has room for.
-    pub(crate) fn slots(&self) -> usize {
+    /// Returns the number of slots that the tile has capacity for.
+    pub(crate) fn n_slots(&self) -> usize {
         match self {
             Self::Dense(dense) => dense.stride,
             Self::Sparse(sparse) => sparse.newest.len(),
         }
     }
 
-    /// Timestamps of the rows of a dense tile, also of those that a deletion emptied.
-    pub(crate) fn row_stamps(&self) -> &[i64] {
+    /// Returns the row timestamps of a dense tile, including rows that a deletion emptied.
+    pub(crate) fn row_timestamps(&self) -> &[i64] {
         match self {
-            Self::Dense(dense) => &dense.stamps,
+            Self::Dense(dense) => &dense.timestamps,
             Self::Sparse(_) => &[],
         }
     }
 
-    /// Makes empty rows at `stamps` (ascending) in an empty dense tile: for loading.
-    pub(crate) fn make_rows(&mut self, stamps: &[i64]) {
+    /// Creates empty rows at the ascending `timestamps` in an empty dense tile. Used for loading.
+    pub(crate) fn create_empty_rows(&mut self, timestamps: &[i64]) {
         if let Self::Dense(dense) = self {
-            for stamp in stamps {
-                let found = dense.row(*stamp);
-                dense.put(found, *stamp, dense.stride, &[]);
+            for timestamp in timestamps {
+                let found = dense.search_row(*timestamp);
+                dense.insert_cells(found, *timestamp, dense.stride, &[]);
             }
         }
     }
 
-    /// Sets one cell of a row that [`Tile::make_rows`] made, or chains a sample: for loading.
-    pub(crate) fn load(&mut self, slot: u32, timestamp: i64, bits: u64) {
+    /// Restores one sample: sets a cell of a row from [`Tile::create_empty_rows`], or appends to a
+    /// sparse tile.
+    pub(crate) fn load_sample(&mut self, slot: u32, timestamp: i64, bits: u64) {
         match self {
             Self::Dense(dense) => {
-                let found = dense.row(timestamp);
-                dense.put(found, timestamp, dense.stride.max(slot as usize + 1), &[(slot, bits)]);
+                let found = dense.search_row(timestamp);
+                dense.insert_cells(found, timestamp, dense.stride.max(slot as usize + 1), &[(slot, bits)]);
             }
             Self::Sparse(sparse) => sparse.push(slot, timestamp, bits),
         }
     }
 
-    /// Bytes of memory in use.
+    /// Returns the memory use in bytes.
     pub(crate) fn memory(&self) -> usize {
         match self {
             Self::Dense(dense) => {
-                (dense.stamps.capacity() + dense.values.capacity() + dense.present.capacity()) * 8
+                (dense.timestamps.capacity() + dense.values.capacity() + dense.present.capacity()) * 8
             }
             Self::Sparse(sparse) => sparse.samples.capacity() * 24 + sparse.newest.capacity() * 4,
         }
     }
 }
 
-impl Dense {
-    fn row(&self, timestamp: i64) -> Result<usize, usize> {
-        match self.stamps.last() {
-            Some(last) if *last == timestamp => Ok(self.stamps.len() - 1),
-            Some(last) if *last > timestamp => self.stamps.binary_search(&timestamp),
-            _ => Err(self.stamps.len()),
+impl DenseTile {
+    fn search_row(&self, timestamp: i64) -> Result<usize, usize> {
+        match self.timestamps.last() {
+            Some(last) if *last == timestamp => Ok(self.timestamps.len() - 1),
+            Some(last) if *last > timestamp => self.timestamps.binary_search(&timestamp),
+            _ => Err(self.timestamps.len()),
         }
     }
 
-    fn cell(&self, row: usize, slot: usize) -> Option<u64> {
+    fn get_cell(&self, row: usize, slot: usize) -> Option<u64> {
         let present =
-            slot < self.stride && self.present[row * self.words + slot / 64] >> (slot % 64) & 1 == 1;
+            slot < self.stride && self.present[row * self.words_per_row + slot / 64] >> (slot % 64) & 1 == 1;
         present.then(|| self.values[row * self.stride + slot])
     }
 
-    fn is_thin(&self) -> bool {
-        self.stamps.len() >= 8 && self.samples * 8 < self.stamps.len() * self.stride
+    fn is_mostly_empty(&self) -> bool {
+        self.timestamps.len() >= 8 && self.n_samples * 8 < self.timestamps.len() * self.stride
     }
 
-    fn put(&mut self, found: Result<usize, usize>, timestamp: i64, slots: usize, cells: &[Cell]) {
+    fn insert_cells(&mut self, found: Result<usize, usize>, timestamp: i64, slots: usize, cells: &[Cell]) {
         if slots > self.stride {
-            self.widen(slots);
+            self.grow_slots(slots);
         }
         let row = found.unwrap_or_else(|at| {
             self.reserve_row();
-            self.stamps.insert(at, timestamp);
-            open_gap(&mut self.values, at * self.stride, self.stride);
-            open_gap(&mut self.present, at * self.words, self.words);
+            self.timestamps.insert(at, timestamp);
+            insert_zeros(&mut self.values, at * self.stride, self.stride);
+            insert_zeros(&mut self.present, at * self.words_per_row, self.words_per_row);
             at
         });
+
         let values = &mut self.values[row * self.stride..(row + 1) * self.stride];
-        let present = &mut self.present[row * self.words..(row + 1) * self.words];
+        let present = &mut self.present[row * self.words_per_row..(row + 1) * self.words_per_row];
         for (slot, bits) in cells {
             let slot = *slot as usize;
             values[slot] = *bits;
             present[slot / 64] |= 1 << (slot % 64);
         }
-        self.samples += cells.len();
+        self.n_samples += cells.len();
     }
 
     /// Grows by quarters of a tile rather than by doubling, since most memory of a shard is here.
     fn reserve_row(&mut self) {
         if self.values.capacity() < self.values.len() + self.stride {
-            let rows = ROWS / 4;
-            self.stamps.reserve_exact(rows);
+            let rows = TARGET_ROWS / 4;
+            self.timestamps.reserve_exact(rows);
             self.values.reserve_exact(rows * self.stride);
-            self.present.reserve_exact(rows * self.words);
+            self.present.reserve_exact(rows * self.words_per_row);
         }
     }
 
-    fn widen(&mut self, slots: usize) {
+    fn grow_slots(&mut self, slots: usize) {
         let (stride, words) = (slots, slots.div_ceil(64));
-        let rows = self.stamps.len();
-        let mut values = Vec::with_capacity(rows.next_multiple_of(ROWS / 4) * stride);
-        let mut present = Vec::with_capacity(rows.next_multiple_of(ROWS / 4) * words);
+        let rows = self.timestamps.len();
+        let mut values = Vec::with_capacity(rows.next_multiple_of(TARGET_ROWS / 4) * stride);
+        let mut present = Vec::with_capacity(rows.next_multiple_of(TARGET_ROWS / 4) * words);
         for row in 0..rows {
             values.extend_from_slice(&self.values[row * self.stride..(row + 1) * self.stride]);
             values.resize((row + 1) * stride, 0);
-            present.extend_from_slice(&self.present[row * self.words..(row + 1) * self.words]);
+            present
+                .extend_from_slice(&self.present[row * self.words_per_row..(row + 1) * self.words_per_row]);
             present.resize((row + 1) * words, 0);
         }
-        (self.stride, self.words, self.values, self.present) = (stride, words, values, present);
+        (self.stride, self.words_per_row, self.values, self.present) = (stride, words, values, present);
     }
 
-    fn to_sparse(&self) -> Sparse {
-        let mut sparse = Sparse { newest: vec![0; self.stride], ..Sparse::default() };
-        for (row, timestamp) in self.stamps.iter().enumerate() {
+    fn to_sparse(&self) -> SparseTile {
+        let mut sparse = SparseTile { newest: vec![0; self.stride], ..SparseTile::default() };
+        for (row, timestamp) in self.timestamps.iter().enumerate() {
             for slot in 0..self.stride {
-                if let Some(bits) = self.cell(row, slot) {
+                if let Some(bits) = self.get_cell(row, slot) {
                     sparse.push(slot as u32, *timestamp, bits);
                 }
             }
@@ -377,32 +397,32 @@ impl Dense {
     }
 }
 
-fn open_gap(values: &mut Vec<u64>, at: usize, len: usize) {
-    let old = values.len();
-    values.resize(old + len, 0);
-    if at < old {
-        values.copy_within(at..old, at + len);
+fn insert_zeros(values: &mut Vec<u64>, at: usize, len: usize) {
+    let old_len = values.len();
+    values.resize(old_len + len, 0);
+    if at < old_len {
+        values.copy_within(at..old_len, at + len);
         values[at..at + len].fill(0);
     }
 }
 
-impl Sparse {
+impl SparseTile {
     fn push(&mut self, slot: u32, timestamp: i64, bits: u64) {
-        let at = slot as usize;
-        if at >= self.newest.len() {
-            self.newest.resize(at + 1, 0);
+        let index = slot as usize;
+        if index >= self.newest.len() {
+            self.newest.resize(index + 1, 0);
         }
-        let before = self.newest[at];
-        self.active += usize::from(before == 0);
-        self.samples.push(SparseSample { timestamp, bits, slot, before });
-        self.newest[at] = self.samples.len() as u32;
+        let previous = self.newest[index];
+        self.n_active_slots += usize::from(previous == 0);
+        self.samples.push(SparseSample { timestamp, bits, slot, previous });
+        self.newest[index] = self.samples.len() as u32;
     }
 
-    fn chain(&self, slot: u32) -> impl Iterator<Item = &SparseSample> {
+    fn samples_newest_first(&self, slot: u32) -> impl Iterator<Item = &SparseSample> {
         let mut next = self.newest.get(slot as usize).copied().unwrap_or(0);
         std::iter::from_fn(move || {
             let sample = self.samples.get((next as usize).checked_sub(1)?)?;
-            next = sample.before;
+            next = sample.previous;
             Some(sample)
         })
     }
@@ -416,15 +436,15 @@ mod tests {
 
     use super::*;
 
-    fn all(tile: &Tile, slot: u32) -> Vec<(i64, u64)> {
-        let (mut stamps, mut values) = (Vec::new(), Vec::new());
-        tile.series(slot, &(i64::MIN..=i64::MAX), &mut stamps, &mut values);
-        stamps.into_iter().zip(values.into_iter().map(f64::to_bits)).collect()
+    fn slot_samples(tile: &Tile, slot: u32) -> Vec<(i64, u64)> {
+        let (mut timestamps, mut values) = (Vec::new(), Vec::new());
+        tile.read_series(slot, &(i64::MIN..=i64::MAX), &mut timestamps, &mut values);
+        timestamps.into_iter().zip(values.into_iter().map(f64::to_bits)).collect()
     }
 
     proptest! {
         #[test]
-        fn a_tile_is_a_map(
+        fn tile_matches_a_reference_map(
             sparse in any::<bool>(),
             rows in proptest::collection::vec((0i64..40, proptest::collection::btree_map(0u32..70, any::<u64>(), 0..9)), 0..60),
         ) {
@@ -443,19 +463,21 @@ mod tests {
                     slots = slots.max(*slot as usize + 1);
                     model.entry(*slot).or_default().insert(timestamp, *bits);
                 }
-                tile.put(timestamp, slots, &cells);
+                tile.insert_row(timestamp, slots, &cells);
             }
+
             for slot in 0..70 {
-                let wanted: Vec<_> = model.get(&slot).into_iter().flatten().map(|(t, b)| (*t, *b)).collect();
-                prop_assert_eq!(all(&tile, slot), wanted);
+                let expected: Vec<_> = model.get(&slot).into_iter().flatten().map(|(t, b)| (*t, *b)).collect();
+                prop_assert_eq!(slot_samples(&tile, slot), expected);
                 for t in 0..40 {
                     prop_assert_eq!(tile.get(slot, t), model.get(&slot).and_then(|m| m.get(&t)).copied());
                 }
             }
+
             tile.remove(&[0b10], &(10..=20));
-            let wanted: Vec<_> =
+            let expected: Vec<_> =
                 model.get(&1).into_iter().flatten().filter(|(t, _)| !(10..=20).contains(*t)).map(|(t, b)| (*t, *b)).collect();
-            prop_assert_eq!(all(&tile, 1), wanted);
+            prop_assert_eq!(slot_samples(&tile, 1), expected);
         }
     }
 
@@ -463,11 +485,11 @@ mod tests {
     fn nearly_empty_rows_turn_a_tile_sparse() {
         let mut tile = Tile::new(false, 100);
         for i in 0..20 {
-            tile.put(i, 100, &[(i as u32, 1)]);
+            tile.insert_row(i, 100, &[(i as u32, 1)]);
         }
         assert!(tile.is_sparse());
         assert!(tile.next_is_sparse());
-        assert_eq!(all(&tile, 7), [(7, 1)]);
+        assert_eq!(slot_samples(&tile, 7), [(7, 1)]);
     }
 
     #[test]
@@ -475,7 +497,7 @@ mod tests {
         let mut tile = Tile::new(false, 2);
         for i in 0..32 {
             assert!(!tile.is_full());
-            tile.put(i, 2, &[(0, 1), (1, 2)]);
+            tile.insert_row(i, 2, &[(0, 1), (1, 2)]);
         }
         assert!(tile.is_full() && !tile.is_sparse());
     }

@@ -5,13 +5,14 @@ use roaring::RoaringBitmap;
 use super::MemIndex;
 
 impl MemIndex {
-    /// Name, value and number of series of every label pair, without the series that are `gone`.
+    /// Returns the name, value and series count of every label pair, not counting the `excluded`
+    /// series.
     pub fn pair_counts<'a>(
         &'a self,
-        gone: &'a RoaringBitmap,
+        excluded: &'a RoaringBitmap,
     ) -> impl Iterator<Item = (&'a str, &'a str, u64)> {
         self.pairs_in_use().filter_map(|pair| {
-            let ((name, value), series) = (self.texts(pair), pair.postings.len_without(gone));
+            let ((name, value), series) = (self.name_and_value(pair), pair.postings.len_without(excluded));
             (series > 0).then_some((name, value, series))
         })
     }

@@ -1,28 +1,29 @@
 //! Ordinal → numbers of its label pairs, as varints in blocks of 256 ordinals: about 15 + 4 bytes for ten labels.
 
-/// Ordinals in a block.
-const BLOCK: usize = 256;
-/// The offset of an ordinal that is not there.
+/// The number of ordinals in a block.
+const BLOCK_LEN: usize = 256;
+/// The offset that marks an absent ordinal.
 const ABSENT: u32 = u32::MAX;
 
 #[derive(Clone, Debug)]
 struct Block {
-    offsets: [u32; BLOCK],
+    offsets: [u32; BLOCK_LEN],
     bytes: Vec<u8>,
     live: usize,
-    /// Series that were removed and are still in `bytes`.
+    /// The number of removed series that still occupy space in `bytes`.
     dead: usize,
 }
 
 impl Block {
-    /// Ordinals are reused, so under churn one long-lived series would make the block grow forever.
+    /// Drops the bytes of removed series. Ordinals are reused, so under churn one long-lived series
+    /// would otherwise make the block grow forever.
     fn compact(&mut self) {
         let old = std::mem::take(&mut self.bytes);
         for offset in self.offsets.iter_mut().filter(|offset| **offset != ABSENT) {
             let series = &old[*offset as usize..];
             let mut rest = series;
-            for _ in 0..next(&mut rest).unwrap_or(0) {
-                next(&mut rest);
+            for _ in 0..take_varint(&mut rest).unwrap_or(0) {
+                take_varint(&mut rest);
             }
             *offset = self.bytes.len() as u32;
             self.bytes.extend_from_slice(&series[..series.len() - rest.len()]);
@@ -31,31 +32,32 @@ impl Block {
     }
 }
 
-/// The pairs of each series.
+/// Maps each series to its label pairs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ForwardIndex {
     blocks: Vec<Option<Box<Block>>>,
 }
 
-fn place(ordinal: u32) -> (usize, usize) {
-    (ordinal as usize / BLOCK, ordinal as usize % BLOCK)
+fn block_and_offset(ordinal: u32) -> (usize, usize) {
+    (ordinal as usize / BLOCK_LEN, ordinal as usize % BLOCK_LEN)
 }
 
 impl ForwardIndex {
-    /// Remembers the pairs of a new `ordinal`.
+    /// Stores the pairs of a new `ordinal`.
     #[allow(
         clippy::cast_possible_truncation,
         reason = "256 series' pairs are far below 4 GiB; low bits are wanted"
     )]
     pub(super) fn insert(&mut self, ordinal: u32, pairs: &[u32]) {
-        let (block, at) = place(ordinal);
+        let (block, offset) = block_and_offset(ordinal);
         if self.blocks.len() <= block {
             self.blocks.resize_with(block + 1, || None);
         }
         let block = self.blocks[block].get_or_insert_with(|| {
-            Box::new(Block { offsets: [ABSENT; BLOCK], bytes: Vec::new(), live: 0, dead: 0 })
+            Box::new(Block { offsets: [ABSENT; BLOCK_LEN], bytes: Vec::new(), live: 0, dead: 0 })
         });
-        block.offsets[at] = block.bytes.len() as u32;
+
+        block.offsets[offset] = block.bytes.len() as u32;
         for mut number in std::iter::once(pairs.len() as u32).chain(pairs.iter().copied()) {
             while number >= 0x80 {
                 block.bytes.push(number as u8 | 0x80);
@@ -63,43 +65,44 @@ impl ForwardIndex {
             }
             block.bytes.push(number as u8);
         }
+
         block.live += 1;
-        if block.live == BLOCK {
+        if block.live == BLOCK_LEN {
             block.bytes.shrink_to_fit();
         }
     }
 
-    /// Forgets `ordinal`.
+    /// Removes the pairs of `ordinal`.
     pub(super) fn remove(&mut self, ordinal: u32) {
-        let (at_block, at) = place(ordinal);
-        let Some(slot) = self.blocks.get_mut(at_block) else { return };
+        let (block_index, offset) = block_and_offset(ordinal);
+        let Some(slot) = self.blocks.get_mut(block_index) else { return };
         let Some(block) = slot else { return };
-        if block.offsets[at] != ABSENT {
-            block.offsets[at] = ABSENT;
+        if block.offsets[offset] != ABSENT {
+            block.offsets[offset] = ABSENT;
             block.live -= 1;
             block.dead += 1;
             if block.live == 0 {
                 *slot = None;
-            } else if block.dead >= BLOCK {
+            } else if block.dead >= BLOCK_LEN {
                 block.compact();
             }
         }
     }
 
-    /// The pairs of `ordinal`, in the order of the labels' names; none if it is not there.
+    /// Returns the pairs of `ordinal`, ordered by label name. Empty if the ordinal is absent.
     #[inline]
     pub(super) fn pairs(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
-        let (block, at) = place(ordinal);
+        let (block, offset) = block_and_offset(ordinal);
         let block = self.blocks.get(block).and_then(Option::as_deref);
-        let mut rest = block.map_or(&[][..], |b| b.bytes.get(b.offsets[at] as usize..).unwrap_or(&[]));
-        let mut left = next(&mut rest).unwrap_or(0);
+        let mut rest = block.map_or(&[][..], |b| b.bytes.get(b.offsets[offset] as usize..).unwrap_or(&[]));
+        let mut remaining = take_varint(&mut rest).unwrap_or(0);
         std::iter::from_fn(move || {
-            left = left.checked_sub(1)?;
-            next(&mut rest)
+            remaining = remaining.checked_sub(1)?;
+            take_varint(&mut rest)
         })
     }
 
-    /// Bytes on the heap, about.
+    /// Returns the approximate heap memory use in bytes.
     pub(super) fn memory(&self) -> usize {
         let blocks = self.blocks.iter().flatten().map(|b| size_of::<Block>() + b.bytes.capacity());
         self.blocks.capacity() * size_of::<usize>() + blocks.sum::<usize>()
@@ -107,7 +110,7 @@ impl ForwardIndex {
 }
 
 #[inline]
-fn next(rest: &mut &[u8]) -> Option<u32> {
+fn take_varint(rest: &mut &[u8]) -> Option<u32> {
     let mut number = 0;
     for shift in [0, 7, 14, 21, 28] {
         let (byte, tail) = rest.split_first()?;

@@ -1,4 +1,4 @@
-//! The index that grows and shrinks: label pairs interned once, each with its postings.
+//! The mutable in-memory index: label pairs are interned once, each with its postings.
 
 use std::borrow::Cow;
 use std::hash::BuildHasher;
@@ -6,120 +6,126 @@ use std::hash::BuildHasher;
 use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use model::labels::push_pair;
 use model::seam::Terms;
-use model::strings::spread;
+use model::strings::widen_hash;
 use model::{Labels, Matcher, StringList};
 use roaring::RoaringBitmap;
 
 use super::forward::ForwardIndex;
-use super::postings::{Ids, Postings};
-use super::query::{self, View};
-use super::values::{Value, Values};
+use super::postings::{Postings, PostingsView};
+use super::query::{self, IndexView};
+use super::values::{LabelValues, ValueRef};
 use super::{IndexError, SeriesIndex, Witnesses, seal};
 use crate::blocks::Blocks;
 
-/// Values whose cache misses overlap.
-const TOGETHER: usize = 128;
+/// The number of values that are processed per batch, so that their cache misses overlap.
+const VALUE_BATCH_LEN: usize = 128;
 
 /// The index of a growing set of series.
 ///
-/// About 25 bytes a series with ten ordinary labels, and about 100 bytes and its text for each distinct label pair.
+/// Uses about 25 bytes per series with ten typical labels, and about 100 bytes plus the text for
+/// each distinct label pair.
 #[derive(Clone, Debug, Default)]
 pub struct MemIndex {
-    names: Vec<Name>,
+    names: Vec<LabelName>,
     name_numbers: HashMap<Box<str>, u32>,
-    pairs: Blocks<Pair>,
-    /// Hashes and numbers: a table that grows needs no look at the texts.
+    pairs: Blocks<LabelPair>,
+    /// The hash and number of each pair. Storing the hash lets the table grow without reading the
+    /// texts.
     pair_numbers: HashTable<(u32, u32)>,
     hasher: DefaultHashBuilder,
-    all: RoaringBitmap,
+    all_series: RoaringBitmap,
     forward: ForwardIndex,
-    /// Series inserted since bitmaps were last made small.
+    /// The number of series inserted since the bitmaps were last optimized.
     unoptimized: u64,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Name {
+pub(super) struct LabelName {
     pub(super) text: Box<str>,
-    pub(super) values: Values,
+    pub(super) values: LabelValues,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Pair {
+pub(super) struct LabelPair {
     pub(super) name: u32,
-    value: Value,
+    value: ValueRef,
     pub(super) postings: Postings,
-    /// The first and the last of them, which there take up to three cache misses to get at.
+    /// The first and last ordinal of the postings. Reading them from the postings takes up to three
+    /// cache misses.
     first: u32,
     last: u32,
-    /// From this one to the last, all ordinals are among them.
-    run: u32,
+    /// The postings contain every ordinal from this one to `last`.
+    tail_run_start: u32,
 }
 
-impl Pair {
+impl LabelPair {
     /// Adds the ordinals from `first` to `last`.
     fn insert(&mut self, first: u32, last: u32) {
-        let is_first = matches!(self.postings, Postings::None);
+        let was_empty = matches!(self.postings, Postings::None);
         self.postings.insert_run(first..=last);
-        if is_first || first > self.last.saturating_add(1) {
-            self.run = first;
+        if was_empty || first > self.last.saturating_add(1) {
+            self.tail_run_start = first;
         }
         (self.first, self.last) = (self.first.min(first), self.last.max(last));
     }
 }
 
 impl MemIndex {
-    /// An empty index.
+    /// Creates an empty index.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Number of series.
+    /// Returns the number of series.
     pub fn len(&self) -> u64 {
-        self.all.len()
+        self.all_series.len()
     }
 
-    /// Whether there is no series.
+    /// Returns whether the index has no series.
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.all_series.is_empty()
     }
 
-    /// Number of distinct label pairs.
-    pub fn label_pairs(&self) -> usize {
+    /// Returns the number of distinct label pairs.
+    pub fn n_label_pairs(&self) -> usize {
         self.pair_numbers.len()
     }
 
-    /// Adds the series `ordinal`. One that is already there keeps its labels. Ascending ordinals are the cheapest;
-    /// memory grows with the highest one (8 bytes for each 256).
+    /// Adds the series `ordinal`. An existing series keeps its labels. Ascending ordinals are the
+    /// cheapest; memory grows with the highest ordinal (8 bytes per 256).
     pub fn insert(&mut self, ordinal: u32, labels: &Labels) {
-        if !self.all.insert(ordinal) {
+        if !self.all_series.insert(ordinal) {
             return;
         }
+
         let mut pairs = [0u32; 32];
         let mut len = 0;
-        let mut more = Vec::new();
+        let mut overflow = Vec::new();
         for (name, value) in labels {
-            let number = self.pair(name, value);
+            let number = self.intern_pair(name, value);
             self.pairs[number].insert(ordinal, ordinal);
             match pairs.get_mut(len) {
                 Some(slot) => {
                     *slot = number;
                     len += 1;
                 }
-                None if more.is_empty() => {
-                    more.extend_from_slice(&pairs);
-                    more.push(number);
+                None if overflow.is_empty() => {
+                    overflow.extend_from_slice(&pairs);
+                    overflow.push(number);
                 }
-                None => more.push(number),
+                None => overflow.push(number),
             }
         }
-        self.forward.insert(ordinal, if more.is_empty() { &pairs[..len] } else { &more });
-        self.note_inserted(1);
+
+        self.forward.insert(ordinal, if overflow.is_empty() { &pairs[..len] } else { &overflow });
+        self.record_inserts(1);
     }
 
     /// Adds new series with the ordinals from `first` on. Neighbours share most label pairs, and each run of a pair costs
     /// one lookup and one insertion.
     pub fn insert_consecutive<'a>(&mut self, first: u32, series: impl IntoIterator<Item = &'a Labels>) {
-        // By position among the labels of the previous series: the pair and the beginning of its run, and its number.
+        // For each label position of the previous series: the pair with the start of its run, and
+        // the pair's number.
         let (mut runs, mut numbers) = (Vec::new(), Vec::new());
         let mut ordinal = first;
         for labels in series {
@@ -127,77 +133,84 @@ impl MemIndex {
             for pair in labels {
                 if len == runs.len() {
                     runs.push((pair, ordinal));
-                    numbers.push(self.pair(pair.0, pair.1));
+                    numbers.push(self.intern_pair(pair.0, pair.1));
                 } else if runs[len].0 != pair {
                     self.pairs[numbers[len]].insert(runs[len].1, ordinal - 1);
-                    (runs[len], numbers[len]) = ((pair, ordinal), self.pair(pair.0, pair.1));
+                    (runs[len], numbers[len]) = ((pair, ordinal), self.intern_pair(pair.0, pair.1));
                 }
                 len += 1;
             }
+
             for ((_, start), number) in runs.drain(len..).zip(numbers.drain(len..)) {
                 self.pairs[number].insert(start, ordinal - 1);
             }
             self.forward.insert(ordinal, &numbers);
             ordinal += 1;
         }
+
         for ((_, start), number) in runs.into_iter().zip(numbers) {
             self.pairs[number].insert(start, ordinal - 1);
         }
-        let added = self.all.insert_range(first..ordinal);
-        self.note_inserted(added);
+        let added = self.all_series.insert_range(first..ordinal);
+        self.record_inserts(added);
     }
 
-    fn note_inserted(&mut self, series: u64) {
+    fn record_inserts(&mut self, series: u64) {
         self.unoptimized += series;
-        if self.unoptimized >= 1024 && self.unoptimized * 4 >= self.all.len() {
+        if self.unoptimized >= 1024 && self.unoptimized * 4 >= self.all_series.len() {
             self.optimize();
         }
     }
 
-    /// Brings the bitmaps into their smallest form. Happens by itself each time the index has grown by a third.
+    /// Converts the bitmaps to their smallest representation. Runs automatically each time the
+    /// index has grown by a third.
     pub fn optimize(&mut self) {
         self.unoptimized = 0;
-        self.all.optimize();
+        self.all_series.optimize();
         for pair in self.pairs.iter_mut() {
             pair.postings.optimize();
         }
     }
 
-    /// Removes the series `ordinal` and says whether it was there. For many, [`Self::remove_all`] is cheaper.
+    /// Removes the series `ordinal` and returns whether it existed. For many series,
+    /// [`Self::remove_all`] is cheaper.
     pub fn remove(&mut self, ordinal: u32) -> bool {
-        let known = self.all.contains(ordinal);
-        if known {
+        let exists = self.all_series.contains(ordinal);
+        if exists {
             self.remove_all(&RoaringBitmap::from_iter([ordinal]));
         }
-        known
+        exists
     }
 
-    /// Removes these series, and what of names and values only they had.
+    /// Removes these series, and the label names and values that no other series has.
     pub fn remove_all(&mut self, ordinals: &RoaringBitmap) {
-        let ordinals = ordinals & &self.all;
-        let mut touched: Vec<u32> = Vec::new();
+        let ordinals = ordinals & &self.all_series;
+        let mut affected_pairs: Vec<u32> = Vec::new();
         for ordinal in &ordinals {
-            touched.extend(self.forward.pairs(ordinal));
+            affected_pairs.extend(self.forward.pairs(ordinal));
             self.forward.remove(ordinal);
         }
-        self.all -= &ordinals;
-        touched.sort_unstable();
-        touched.dedup();
+        self.all_series -= &ordinals;
+
+        affected_pairs.sort_unstable();
+        affected_pairs.dedup();
         let mut names = Vec::new();
-        for number in touched {
+        for number in affected_pairs {
             let pair = &mut self.pairs[number];
             pair.postings.remove_all(&ordinals);
-            if let Some(span) = pair.postings.ids().span() {
-                (pair.first, pair.run, pair.last) = (*span.start(), *span.end(), *span.end());
+            if let Some(span) = pair.postings.as_view().ordinal_range() {
+                (pair.first, pair.tail_run_start, pair.last) = (*span.start(), *span.end(), *span.end());
             } else {
-                let hash = hash(&self.hasher, pair.name, &self.names[pair.name as usize].values[pair.value]);
-                if let Ok(entry) = self.pair_numbers.find_entry(spread(hash), |(_, n)| *n == number) {
+                let hash =
+                    hash_pair(&self.hasher, pair.name, &self.names[pair.name as usize].values[pair.value]);
+                if let Ok(entry) = self.pair_numbers.find_entry(widen_hash(hash), |(_, n)| *n == number) {
                     entry.remove();
                 }
                 names.push(pair.name);
                 self.pairs.remove(number);
             }
         }
+
         names.sort_unstable();
         names.dedup();
         for name in names {
@@ -206,36 +219,39 @@ impl MemIndex {
                 values.iter().for_each(|value| self.pairs[value.pair].value = value);
             }
         }
-        self.pairs.tidy();
+
+        self.pairs.shrink();
         if self.pair_numbers.capacity() > 1024 && self.pair_numbers.capacity() / 4 > self.pair_numbers.len() {
-            self.pair_numbers.shrink_to_fit(|(hash, _)| spread(*hash));
+            self.pair_numbers.shrink_to_fit(|(hash, _)| widen_hash(*hash));
         }
     }
 
-    /// Appends the canonical bytes of the labels of `ordinal` (`Labels::as_bytes`); nothing when it is not there.
-    pub fn put_labels(&self, ordinal: u32, out: &mut Vec<u8>) {
+    /// Appends the canonical bytes of the labels of `ordinal` (`Labels::as_bytes`). Appends nothing
+    /// if the series is absent.
+    pub fn append_label_bytes(&self, ordinal: u32, out: &mut Vec<u8>) {
         for number in self.forward.pairs(ordinal) {
-            let (name, value) = self.texts(&self.pairs[number]);
+            let (name, value) = self.name_and_value(&self.pairs[number]);
             push_pair(out, name, value);
         }
     }
 
-    fn labels_of(&self, ordinal: u32) -> Labels {
-        self.labels_from(self.forward.pairs(ordinal))
+    fn series_labels(&self, ordinal: u32) -> Labels {
+        self.labels_from_pairs(self.forward.pairs(ordinal))
     }
 
-    fn labels_from(&self, pairs: impl Iterator<Item = u32>) -> Labels {
-        Labels::from_sorted(pairs.map(|number| self.texts(&self.pairs[number])))
+    fn labels_from_pairs(&self, pairs: impl Iterator<Item = u32>) -> Labels {
+        Labels::from_sorted(pairs.map(|number| self.name_and_value(&self.pairs[number])))
     }
 
-    /// Name and value.
+    /// Returns the name and value of a pair.
     #[inline]
-    pub(super) fn texts(&self, pair: &Pair) -> (&str, &str) {
+    pub(super) fn name_and_value(&self, pair: &LabelPair) -> (&str, &str) {
         let name = &self.names[pair.name as usize];
         (&name.text, &name.values[pair.value])
     }
 
-    /// What gives the labels of series that are there: all, or those of these `names`.
+    /// Returns a function that reads the labels of an existing series: all labels, or only those in
+    /// `names`.
     pub(crate) fn label_reader(&self, names: Option<&[String]>) -> impl FnMut(u32) -> Labels + '_ {
         let numbers = |names: &[String]| {
             let known = names.iter().filter_map(|name| self.name_numbers.get(name.as_str()));
@@ -244,195 +260,207 @@ impl MemIndex {
             numbers
         };
         let wanted = names.map(numbers);
-        // Neighbours mostly have the same few labels, and then share them.
-        let (mut pairs, mut last_pairs, mut last) = (Vec::new(), Vec::new(), Labels::empty());
+
+        // Adjacent series mostly have the same projected labels, and then share one allocation.
+        let (mut pairs, mut last_pairs, mut last_labels) = (Vec::new(), Vec::new(), Labels::empty());
         move |ordinal| {
-            let Some(wanted) = &wanted else { return self.labels_of(ordinal) };
+            let Some(wanted) = &wanted else { return self.series_labels(ordinal) };
             pairs.clear();
             let is_wanted = |pair: &u32| wanted.binary_search(&self.pairs[*pair].name).is_ok();
             pairs.extend(self.forward.pairs(ordinal).filter(is_wanted));
             if pairs != last_pairs {
-                last = self.labels_from(pairs.iter().copied());
+                last_labels = self.labels_from_pairs(pairs.iter().copied());
                 std::mem::swap(&mut pairs, &mut last_pairs);
             }
-            last.clone()
+            last_labels.clone()
         }
     }
 
-    /// Has the processor fetch the pairs of these series, so that their cache misses overlap.
+    /// Prefetches the pairs of these series into the CPU cache, so that their cache misses overlap.
     pub(crate) fn prefetch(&self, ordinals: impl Iterator<Item = u32>) {
         std::hint::black_box(ordinals.filter_map(|ordinal| self.forward.pairs(ordinal).next()).max());
     }
 
-    /// How many values label `name` has.
+    /// Returns the number of values of label `name`.
     pub(crate) fn n_values(&self, name: &str) -> usize {
         self.name_numbers.get(name).map_or(0, |number| self.names[*number as usize].values.len())
     }
 
-    /// Appends the sealed form, see [`super::SealedIndex`].
-    pub fn seal(&self, out: &mut Vec<u8>) -> Result<(), IndexError> {
-        seal::seal(self, out)
+    /// Appends the serialized form of the index, which [`super::SealedIndex`] reads.
+    pub fn seal_into(&self, out: &mut Vec<u8>) -> Result<(), IndexError> {
+        seal::seal_index(self, out)
     }
 
-    pub(super) fn pairs_in_use(&self) -> impl Iterator<Item = &Pair> {
+    pub(super) fn pairs_in_use(&self) -> impl Iterator<Item = &LabelPair> {
         self.pairs.iter()
     }
 
-    pub(super) fn names_in_use(&self) -> impl Iterator<Item = (u32, &Name)> {
+    pub(super) fn names_in_use(&self) -> impl Iterator<Item = (u32, &LabelName)> {
         (0..).zip(&self.names).filter(|(_, name)| name.values.len() > 0)
     }
 
     pub(super) fn series_bitmap(&self) -> &RoaringBitmap {
-        &self.all
+        &self.all_series
     }
 
-    pub(super) fn pair_at(&self, number: u32) -> &Pair {
+    pub(super) fn pair_at(&self, number: u32) -> &LabelPair {
         &self.pairs[number]
     }
 
-    /// The pairs of a series, in the order of the labels' names.
-    pub(super) fn pairs_of(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
+    /// Returns the pair numbers of a series, ordered by label name.
+    pub(super) fn series_pairs(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
         self.forward.pairs(ordinal)
     }
 
-    /// The number of the pair, made if it is new.
+    /// Returns the number of the pair, and interns the pair if it is new.
     #[allow(clippy::cast_possible_truncation, reason = "2^32 pairs would not fit into memory")]
-    fn pair(&mut self, name: &str, value: &str) -> u32 {
+    fn intern_pair(&mut self, name: &str, value: &str) -> u32 {
         let name_number = match self.name_numbers.get(name) {
             Some(number) => *number,
             None => {
                 let number = self.names.len() as u32;
-                self.names.push(Name { text: name.into(), values: Values::default() });
+                self.names.push(LabelName { text: name.into(), values: LabelValues::default() });
                 self.name_numbers.insert(name.into(), number);
                 number
             }
         };
-        let hash_of_pair = hash(&self.hasher, name_number, value);
-        if let Some(number) = self.find_pair(hash_of_pair, name_number, value) {
+
+        let pair_hash = hash_pair(&self.hasher, name_number, value);
+        if let Some(number) = self.find_pair(pair_hash, name_number, value) {
             return number;
         }
+
         let values = &mut self.names[name_number as usize].values;
-        let number = self.pairs.insert_with(|number| Pair {
+        let number = self.pairs.insert_with(|number| LabelPair {
             name: name_number,
             value: values.insert(number, value),
             postings: Postings::None,
             first: u32::MAX,
             last: 0,
-            run: 0,
+            tail_run_start: 0,
         });
-        let entry = (hash_of_pair, number);
-        self.pair_numbers.insert_unique(spread(hash_of_pair), entry, |(hash, _)| spread(*hash));
+        let entry = (pair_hash, number);
+        self.pair_numbers.insert_unique(widen_hash(pair_hash), entry, |(hash, _)| widen_hash(*hash));
         number
     }
 
-    /// The number of the pair with that [`hash`], name and value.
+    /// Returns the number of the pair with this name and value. `hash` must come from
+    /// [`hash_pair`].
     fn find_pair(&self, hash: u32, name: u32, value: &str) -> Option<u32> {
-        let is_it = |pair: &Pair| pair.name == name && self.texts(pair).1 == value;
-        let same = |(known, number): &(u32, u32)| *known == hash && is_it(&self.pairs[*number]);
-        self.pair_numbers.find(spread(hash), same).map(|(_, number)| *number)
+        let is_same_pair = |pair: &LabelPair| pair.name == name && self.name_and_value(pair).1 == value;
+        let is_match =
+            |(stored_hash, number): &(u32, u32)| *stored_hash == hash && is_same_pair(&self.pairs[*number]);
+        self.pair_numbers.find(widen_hash(hash), is_match).map(|(_, number)| *number)
     }
 }
 
-fn hash(hasher: &DefaultHashBuilder, name: u32, value: &str) -> u32 {
+fn hash_pair(hasher: &DefaultHashBuilder, name: u32, value: &str) -> u32 {
     hasher.hash_one((name, value)) as u32
 }
 
-impl View for MemIndex {
+impl IndexView for MemIndex {
     const PAIRS_COST: u64 = 1;
 
-    fn series(&self) -> &RoaringBitmap {
-        &self.all
+    fn all_ordinals(&self) -> &RoaringBitmap {
+        &self.all_series
     }
 
-    fn name(&self, name: &str) -> Result<Option<u32>, IndexError> {
+    fn find_name(&self, name: &str) -> Result<Option<u32>, IndexError> {
         Ok(self.name_numbers.get(name).copied().filter(|n| self.names[*n as usize].values.len() > 0))
     }
 
-    fn visit_names(&self, each: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError> {
-        let mut names: Vec<(u32, &Name)> = self.names_in_use().collect();
+    fn visit_names(&self, visit: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError> {
+        let mut names: Vec<(u32, &LabelName)> = self.names_in_use().collect();
         names.sort_unstable_by(|a, b| a.1.text.cmp(&b.1.text));
         for (number, name) in names {
-            each(number, &name.text);
+            visit(number, &name.text);
         }
         Ok(())
     }
 
-    fn values(&self, name: u32) -> Result<usize, IndexError> {
+    fn value_count(&self, name: u32) -> Result<usize, IndexError> {
         Ok(self.names[name as usize].values.len())
     }
 
-    fn find(&self, name: u32, value: &str) -> Result<Option<Ids<'_>>, IndexError> {
-        let found = self.find_pair(hash(&self.hasher, name, value), name, value);
-        Ok(found.map(|number| self.pairs[number].postings.ids()))
+    fn find_postings(&self, name: u32, value: &str) -> Result<Option<PostingsView<'_>>, IndexError> {
+        let found = self.find_pair(hash_pair(&self.hasher, name, value), name, value);
+        Ok(found.map(|number| self.pairs[number].postings.as_view()))
     }
 
     fn visit_values<'s>(
         &'s self,
         name: u32,
         prefix: &str,
-        each: &mut query::EachValue<'_, 's>,
+        visit: &mut query::ValueVisitor<'_, 's>,
     ) -> Result<(), IndexError> {
         let values = &self.names[name as usize].values;
         for value in values.starting_with(prefix) {
-            if !each(&values[value], &|| Ok(self.pairs[value.pair].postings.ids()))? {
+            if !visit(&values[value], &|| Ok(self.pairs[value.pair].postings.as_view()))? {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Step by step for many values, so that their cache misses overlap. The series of a value mostly lie together: then its
-    /// postings need no look.
-    fn last_of_values(
+    /// Works on batches of values, so that their cache misses overlap. The series of a value are
+    /// mostly contiguous, in which case its postings need not be read.
+    fn value_witnesses(
         &self,
         name: u32,
         within: Option<&RoaringBitmap>,
-        wanted: &dyn Fn(&str) -> bool,
+        is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<Witnesses, IndexError> {
         let values = &self.names[name as usize].values;
-        let room = values.len().min(8 * TOGETHER);
-        let mut found =
-            Witnesses { terms: StringList::with_capacity(room), series: Vec::with_capacity(room) };
-        let (mut asked, mut near) = (Vec::with_capacity(TOGETHER), Vec::with_capacity(TOGETHER));
-        let pair_of = |value: &Value| &self.pairs[value.pair];
-        for part in values.parts(TOGETHER) {
-            // The test that fewer pass comes first.
+        let capacity = values.len().min(8 * VALUE_BATCH_LEN);
+        let mut witnesses =
+            Witnesses { terms: StringList::with_capacity(capacity), series: Vec::with_capacity(capacity) };
+        let (mut wanted_values, mut candidates) =
+            (Vec::with_capacity(VALUE_BATCH_LEN), Vec::with_capacity(VALUE_BATCH_LEN));
+        let pair_of = |value: &ValueRef| &self.pairs[value.pair];
+
+        for batch in values.batches(VALUE_BATCH_LEN) {
+            // The more selective filter runs first.
             if let Some(set) = within {
-                near.extend(part.iter().map(pair_of).map(|pair| (pair, pair.last)));
-                near.retain_mut(|(pair, last)| {
+                candidates.extend(batch.iter().map(pair_of).map(|pair| (pair, pair.last)));
+                candidates.retain_mut(|(pair, last)| {
                     set.range(pair.first..=*last).next_back().map(|series| *last = series).is_some()
                 });
-                near.retain(|(pair, _)| wanted(&values[pair.value]));
+                candidates.retain(|(pair, _)| is_wanted(&values[pair.value]));
             } else {
-                asked.extend(part.iter().filter(|value| wanted(&values[**value])));
-                near.extend(asked.drain(..).map(pair_of).map(|pair| (pair, pair.last)));
+                wanted_values.extend(batch.iter().filter(|value| is_wanted(&values[**value])));
+                candidates.extend(wanted_values.drain(..).map(pair_of).map(|pair| (pair, pair.last)));
             }
-            for (pair, last) in near.drain(..) {
+
+            for (pair, last) in candidates.drain(..) {
                 let series = match within {
-                    Some(set) if last < pair.run => pair.postings.ids().last_among(set),
+                    Some(set) if last < pair.tail_run_start => pair.postings.as_view().last_in_set(set),
                     _ => Some(last),
                 };
-                found.add(&values[pair.value], series);
+                witnesses.add_term(&values[pair.value], series);
             }
         }
-        Ok(found)
+        Ok(witnesses)
     }
 
     fn name_text(&self, name: u32) -> Result<&str, IndexError> {
         Ok(&self.names[name as usize].text)
     }
 
-    fn value(&self, _name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
-        Ok(Cow::Borrowed(self.texts(&self.pairs[value]).1))
+    fn value_text(&self, _name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
+        Ok(Cow::Borrowed(self.name_and_value(&self.pairs[value]).1))
     }
 
-    fn visit_pairs(&self, within: &RoaringBitmap, each: &mut query::EachPairs<'_>) -> Result<(), IndexError> {
+    fn visit_pairs(
+        &self,
+        within: &RoaringBitmap,
+        visit: &mut query::PairsVisitor<'_>,
+    ) -> Result<(), IndexError> {
         self.prefetch(within.iter().take(1 << 12));
         let mut pairs = Vec::new();
         for ordinal in within {
             pairs.clear();
             pairs.extend(self.forward.pairs(ordinal).map(|n| (self.pairs[n].name, n)));
-            if (!pairs.is_empty() || self.all.contains(ordinal)) && !each(ordinal, &pairs)? {
+            if (!pairs.is_empty() || self.all_series.contains(ordinal)) && !visit(ordinal, &pairs)? {
                 break;
             }
         }
@@ -441,38 +469,38 @@ impl View for MemIndex {
 }
 
 impl SeriesIndex for MemIndex {
-    fn all(&self) -> Cow<'_, RoaringBitmap> {
-        Cow::Borrowed(&self.all)
+    fn all_series(&self) -> Cow<'_, RoaringBitmap> {
+        Cow::Borrowed(&self.all_series)
     }
 
     fn select(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError> {
-        query::select(self, matchers)
+        query::select_series(self, matchers)
     }
 
-    fn witnesses(
+    fn find_witnesses(
         &self,
         terms: Terms<'_>,
         within: Option<&RoaringBitmap>,
-        wanted: &dyn Fn(&str) -> bool,
+        is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<Witnesses, IndexError> {
-        query::witnesses(self, terms, within, wanted)
+        query::find_witnesses(self, terms, within, is_wanted)
     }
 
-    fn having(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError> {
-        query::having(self, terms, term)
+    fn series_with_term(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError> {
+        query::series_with_term(self, terms, term)
     }
 
-    fn digest(&self) -> Result<model::digest::Digest, IndexError> {
-        query::digest(self)
+    fn label_digest(&self) -> Result<model::digest::Digest, IndexError> {
+        query::label_digest(self)
     }
 
     fn visit_labels(
         &self,
         within: &RoaringBitmap,
-        each: &mut dyn FnMut(u32, Labels) -> bool,
+        visit: &mut dyn FnMut(u32, Labels) -> bool,
     ) -> Result<(), IndexError> {
         for ordinal in within {
-            if self.all.contains(ordinal) && !each(ordinal, self.labels_of(ordinal)) {
+            if self.all_series.contains(ordinal) && !visit(ordinal, self.series_labels(ordinal)) {
                 break;
             }
         }
@@ -480,7 +508,7 @@ impl SeriesIndex for MemIndex {
     }
 
     fn labels(&self, ordinal: u32) -> Result<Option<Labels>, IndexError> {
-        Ok(self.all.contains(ordinal).then(|| self.labels_of(ordinal)))
+        Ok(self.all_series.contains(ordinal).then(|| self.series_labels(ordinal)))
     }
 
     fn memory(&self) -> usize {
@@ -489,9 +517,9 @@ impl SeriesIndex for MemIndex {
         let names: usize = self
             .names
             .iter()
-            .map(|name| size_of::<Name>() + 64 + name.text.len() + name.values.memory())
+            .map(|name| size_of::<LabelName>() + 64 + name.text.len() + name.values.memory())
             .sum();
         let table = self.pair_numbers.capacity() * 10;
-        self.forward.memory() + self.all.serialized_size() + postings + names + table
+        self.forward.memory() + self.all_series.serialized_size() + postings + names + table
     }
 }

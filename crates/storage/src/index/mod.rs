@@ -1,22 +1,23 @@
 //! The label index of the series of one shard, tenant and (when sealed) partition: label pairs → ordinals, and back.
 //!
-//! Ordinals are `u32`s that the caller gives. Matchers have Prometheus's meaning: an absent label is the empty
-//! string, so a matcher that accepts it also accepts series without the label.
+//! Ordinals are `u32`s that the caller assigns. Matchers have Prometheus's semantics: an absent
+//! label is the empty string, so a matcher that accepts it also accepts series without the label.
 //!
-//! | file | story |
+//! | file | content |
 //! |---|---|
 //! | `postings.rs` | the ordinals of one pair in memory: one, a few, or a bitmap |
 //! | `forward.rs` | ordinal → pairs in memory |
 //! | `values.rs` | the values of one name in memory |
-//! | `mem.rs` | the index that grows and shrinks |
-//! | `shared.rs` | that of the head, between queries and apply |
-//! | `query.rs` | matchers, label names and values, the same over both kinds of index |
-//! | `seal.rs` | the bytes of an ended partition's index (drawn in `FORMAT.md`) |
-//! | `sealed.rs` | look-ups in those bytes |
+//! | `mem.rs` | the mutable in-memory index |
+//! | `shared.rs` | the head's index, shared between queries and apply |
+//! | `query.rs` | matchers, label names and values, for both kinds of index |
+//! | `seal.rs` | serializes the index of an ended partition (see `FORMAT.md`) |
+//! | `sealed.rs` | lookups in a serialized index |
 //! | `cardinality.rs` | statistics for the status page |
 //! | `table.rs` | the labels of many series as numbers, for the cardinality explorer |
 //!
-//! Not here: which ordinal belongs to which source and slot, samples, the database.
+//! This module does not map ordinals to sources and slots, and accesses neither samples nor the
+//! database.
 
 mod cardinality;
 mod forward;
@@ -42,21 +43,21 @@ use model::seam::Terms;
 use model::{Labels, Matcher};
 use roaring::RoaringBitmap;
 
-/// What can go wrong with a sealed index. An index in memory never fails.
+/// An error from building or reading a sealed index. An in-memory index never fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
-    /// Written by a newer version, or not an index.
+    /// The data was written by a newer version, or is not an index.
     #[error("index has format version {0}, this binary supports {known}", known = seal::VERSION)]
     Version(u8),
-    /// The checksum does not fit the bytes.
+    /// The checksum does not match the data.
     #[error("index checksum is {found:08x}, computed {expected:08x}")]
     Checksum {
-        /// What stands in the block.
+        /// The checksum stored in the block.
         found: u32,
-        /// What its bytes give.
+        /// The checksum computed from the block's bytes.
         expected: u32,
     },
-    /// The bytes do not decode, though the checksum fits.
+    /// The data cannot be decoded, although the checksum matches.
     #[error("index has an invalid {0}")]
     Format(&'static str),
     /// The block would be larger than 4 GiB.
@@ -64,37 +65,39 @@ pub enum IndexError {
     TooLarge,
 }
 
-/// What can be asked of an index, in memory or sealed.
+/// The queries that both in-memory and sealed indexes support.
 pub trait SeriesIndex {
-    /// All series.
-    fn all(&self) -> Cow<'_, RoaringBitmap>;
+    /// Returns the ordinals of all series.
+    fn all_series(&self) -> Cow<'_, RoaringBitmap>;
 
-    /// The series that satisfy all `matchers`; all series when there is none.
+    /// Returns the series that satisfy all `matchers`, or all series if there are no matchers.
     fn select(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError>;
 
-    /// The names or values that are `wanted` and that a series has, or one of those `within`; each with a late such series.
-    fn witnesses(
+    /// Returns the label names or values that pass `is_wanted` and occur in a series (one of
+    /// `within`, if set). Each comes with a witness: a series that has it, preferably one with a
+    /// high ordinal.
+    fn find_witnesses(
         &self,
         terms: Terms<'_>,
         within: Option<&RoaringBitmap>,
-        wanted: &dyn Fn(&str) -> bool,
+        is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<Witnesses, IndexError>;
 
-    /// The series with the name or value `term`.
-    fn having(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError>;
+    /// Returns the series that have the label name or value `term`.
+    fn series_with_term(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError>;
 
-    /// Names and values of all series.
-    fn digest(&self) -> Result<model::digest::Digest, IndexError>;
+    /// Returns a digest of the label names and values of all series.
+    fn label_digest(&self) -> Result<model::digest::Digest, IndexError>;
 
-    /// Gives the labels of each series `within` that the index has, in ascending order of ordinals, until `each`
-    /// says false. Cheaper than one by one.
+    /// Calls `visit` with the labels of each series in `within` that the index contains, in
+    /// ascending order of ordinals, until it returns `false`. Cheaper than separate lookups.
     fn visit_labels(
         &self,
         within: &RoaringBitmap,
-        each: &mut dyn FnMut(u32, Labels) -> bool,
+        visit: &mut dyn FnMut(u32, Labels) -> bool,
     ) -> Result<(), IndexError>;
 
-    /// The labels of one series.
+    /// Returns the labels of one series.
     fn labels(&self, ordinal: u32) -> Result<Option<Labels>, IndexError> {
         let mut found = None;
         self.visit_labels(&RoaringBitmap::from_iter([ordinal]), &mut |_, labels| {
@@ -104,22 +107,22 @@ pub trait SeriesIndex {
         Ok(found)
     }
 
-    /// Bytes of memory it takes, about.
+    /// Returns the approximate memory use in bytes.
     fn memory(&self) -> usize;
 }
 
-/// Names or values, and for each a series that has it.
+/// Label names or values, each with a *witness*: one series that has it.
 #[derive(Debug, Default)]
 pub struct Witnesses {
-    /// Each once.
+    /// The distinct label names or values.
     pub terms: model::StringList,
-    /// Ordinals, one a term.
+    /// The ordinal of the witness for each term.
     pub series: Vec<u32>,
 }
 
 impl Witnesses {
-    /// Adds `term` if a `series` has it.
-    fn add(&mut self, term: &str, series: Option<u32>) {
+    /// Adds `term` if it has a witness `series`.
+    fn add_term(&mut self, term: &str, series: Option<u32>) {
         if let Some(series) = series {
             self.terms.push(term);
             self.series.push(series);

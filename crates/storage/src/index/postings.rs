@@ -5,10 +5,10 @@ use std::ops::RangeInclusive;
 
 use roaring::RoaringBitmap;
 
-/// Longer lists become bitmaps.
-const FEW: usize = 64;
-/// Fewer series than these are looked up in postings one by one.
-const NEAR: usize = 8;
+/// The maximum length of a sorted list. Longer lists become bitmaps.
+const MAX_LIST_LEN: usize = 64;
+/// Below this number of candidate series, each one is looked up in the postings separately.
+const POINT_LOOKUP_LIMIT: usize = 8;
 
 /// The ordinals of a pair in memory.
 #[derive(Clone, Debug)]
@@ -23,10 +23,10 @@ impl Postings {
     pub(super) fn insert(&mut self, ordinal: u32) {
         match self {
             Self::None => *self = Self::One(ordinal),
-            Self::One(one) if *one == ordinal => {}
-            Self::One(one) => {
+            Self::One(existing) if *existing == ordinal => {}
+            Self::One(existing) => {
                 let mut few = Vec::with_capacity(4);
-                few.extend([(*one).min(ordinal), (*one).max(ordinal)]);
+                few.extend([(*existing).min(ordinal), (*existing).max(ordinal)]);
                 *self = Self::Few(few);
             }
             Self::Few(few) => {
@@ -35,7 +35,7 @@ impl Postings {
                 } else if let Err(at) = few.binary_search(&ordinal) {
                     few.insert(at, ordinal);
                 }
-                if few.len() > FEW {
+                if few.len() > MAX_LIST_LEN {
                     *self = Self::Many(Box::new(few.iter().copied().collect()));
                 }
             }
@@ -80,35 +80,35 @@ impl Postings {
         }
     }
 
-    /// How many there are that are not `gone`.
-    pub(super) fn len_without(&self, gone: &RoaringBitmap) -> u64 {
-        let ids = self.ids();
-        if gone.is_empty() {
+    /// Returns the number of ordinals that are not in `excluded`.
+    pub(super) fn len_without(&self, excluded: &RoaringBitmap) -> u64 {
+        let ids = self.as_view();
+        if excluded.is_empty() {
             return ids.len();
         }
         match ids {
-            Ids::Few(few) => few.iter().filter(|id| !gone.contains(**id)).count() as u64,
-            Ids::Many(many) => many.len() - many.intersection_len(gone),
+            PostingsView::Few(few) => few.iter().filter(|id| !excluded.contains(**id)).count() as u64,
+            PostingsView::Many(many) => many.len() - many.intersection_len(excluded),
         }
     }
 
-    /// Chooses the smallest form of the bitmap.
+    /// Converts a bitmap to its smallest representation.
     pub(super) fn optimize(&mut self) {
         if let Self::Many(many) = self {
             many.optimize();
         }
     }
 
-    pub(super) fn ids(&self) -> Ids<'_> {
+    pub(super) fn as_view(&self) -> PostingsView<'_> {
         match self {
-            Self::None => Ids::Few(Cow::Borrowed(&[])),
-            Self::One(one) => Ids::Few(Cow::Borrowed(std::slice::from_ref(one))),
-            Self::Few(few) => Ids::Few(Cow::Borrowed(few)),
-            Self::Many(many) => Ids::Many(Cow::Borrowed(many)),
+            Self::None => PostingsView::Few(Cow::Borrowed(&[])),
+            Self::One(one) => PostingsView::Few(Cow::Borrowed(std::slice::from_ref(one))),
+            Self::Few(few) => PostingsView::Few(Cow::Borrowed(few)),
+            Self::Many(many) => PostingsView::Many(Cow::Borrowed(many)),
         }
     }
 
-    /// Bytes on the heap, about.
+    /// Returns the approximate heap memory use in bytes.
     pub(super) fn memory(&self) -> usize {
         match self {
             Self::None | Self::One(_) => 0,
@@ -118,16 +118,16 @@ impl Postings {
     }
 }
 
-/// The ordinals of a pair for a look-up.
+/// A read-only view of the ordinals of a pair.
 #[derive(Clone, Debug)]
-pub(super) enum Ids<'a> {
+pub(super) enum PostingsView<'a> {
     /// A sorted list.
     Few(Cow<'a, [u32]>),
     /// A bitmap.
     Many(Cow<'a, RoaringBitmap>),
 }
 
-impl Ids<'_> {
+impl PostingsView<'_> {
     pub(super) fn len(&self) -> u64 {
         match self {
             Self::Few(few) => few.len() as u64,
@@ -142,8 +142,8 @@ impl Ids<'_> {
         }
     }
 
-    /// From the first to the last.
-    pub(super) fn span(&self) -> Option<RangeInclusive<u32>> {
+    /// Returns the range from the first to the last ordinal.
+    pub(super) fn ordinal_range(&self) -> Option<RangeInclusive<u32>> {
         let first = match self {
             Self::Few(few) => few.first().copied(),
             Self::Many(many) => many.min(),
@@ -160,23 +160,24 @@ impl Ids<'_> {
 
     pub(super) fn into_bitmap(self) -> RoaringBitmap {
         match self {
-            Self::Few(few) => bitmap(few.iter().copied()),
+            Self::Few(few) => collect_bitmap(few.iter().copied()),
             Self::Many(many) => many.into_owned(),
         }
     }
 
-    /// What of `set` is among them.
+    /// Returns the intersection with `set`.
     pub(super) fn intersect(&self, set: &RoaringBitmap) -> RoaringBitmap {
         match self {
-            Self::Few(few) => bitmap(few.iter().copied().filter(|id| set.contains(*id))),
+            Self::Few(few) => collect_bitmap(few.iter().copied().filter(|id| set.contains(*id))),
             Self::Many(many) => &**many & set,
         }
     }
 
-    /// The last one that is in `set`.
-    pub(super) fn last_among(&self, set: &RoaringBitmap) -> Option<u32> {
-        // The series of a value mostly lie together: then this is it, or there is none.
-        let last = set.range(self.span()?).next_back()?;
+    /// Returns the highest ordinal that is also in `set`.
+    pub(super) fn last_in_set(&self, set: &RoaringBitmap) -> Option<u32> {
+        // The series of a value are mostly contiguous. In that case this is the result, or there is
+        // none.
+        let last = set.range(self.ordinal_range()?).next_back()?;
         match self {
             Self::Few(few) => few.iter().rev().copied().find(|id| *id <= last && set.contains(*id)),
             Self::Many(many) if many.len() < set.len() => many.range(..=last).rfind(|id| set.contains(*id)),
@@ -194,41 +195,42 @@ impl Ids<'_> {
     }
 }
 
-/// The set of `ids`; quickly where they ascend.
-pub(super) fn bitmap(ids: impl Iterator<Item = u32> + Clone) -> RoaringBitmap {
+/// Builds a bitmap from `ids`. This is fastest if they are ascending.
+pub(super) fn collect_bitmap(ids: impl Iterator<Item = u32> + Clone) -> RoaringBitmap {
     RoaringBitmap::from_sorted_iter(ids.clone()).unwrap_or_else(|_| ids.collect())
 }
 
-/// Collects the union of many postings: short ones in a list that is sorted once.
+/// Builds the union of many postings. Short lists are collected in one vector that is sorted once.
 #[derive(Debug)]
-pub(super) struct Union<'w> {
+pub(super) struct PostingsUnion<'w> {
     within: Option<&'w RoaringBitmap>,
     few: Vec<u32>,
     many: RoaringBitmap,
 }
 
-impl<'w> Union<'w> {
-    /// An empty one that takes all series, or only those `within`.
-    pub(super) fn within(within: Option<&'w RoaringBitmap>) -> Self {
+impl<'w> PostingsUnion<'w> {
+    /// Creates an empty union, restricted to the series `within` if that is set.
+    pub(super) fn new(within: Option<&'w RoaringBitmap>) -> Self {
         Self { within, few: Vec::new(), many: RoaringBitmap::new() }
     }
 
-    pub(super) fn add(&mut self, ids: &Ids<'_>) {
-        // The series of a value mostly lie together, and few of the others there.
-        if let (Some(set), Some(span)) = (self.within, ids.span())
-            && set.range(span.clone()).take(NEAR).count() < NEAR
+    pub(super) fn add_postings(&mut self, ids: &PostingsView<'_>) {
+        // The series of a value are mostly contiguous, so few series of `within` lie in their
+        // range.
+        if let (Some(set), Some(span)) = (self.within, ids.ordinal_range())
+            && set.range(span.clone()).take(POINT_LOOKUP_LIMIT).count() < POINT_LOOKUP_LIMIT
         {
             return self.few.extend(set.range(span).filter(|id| ids.contains(*id)));
         }
         match ids {
-            Ids::Few(few) => self.few.extend_from_slice(few),
-            Ids::Many(many) => self.many |= &**many,
+            PostingsView::Few(few) => self.few.extend_from_slice(few),
+            PostingsView::Many(many) => self.many |= &**many,
         }
     }
 
     pub(super) fn finish(mut self) -> RoaringBitmap {
         self.few.sort_unstable();
-        self.many |= bitmap(self.few.iter().copied());
+        self.many |= collect_bitmap(self.few.iter().copied());
         if let Some(set) = self.within {
             self.many &= set;
         }
@@ -242,8 +244,9 @@ mod tests {
 
     use super::*;
 
-    /// Stretches of every or every other ordinal around the ends of containers, in each form that these have.
-    fn set() -> impl Strategy<Value = RoaringBitmap> {
+    /// Generates runs of every or every other ordinal around roaring container boundaries, in each
+    /// container representation.
+    fn arbitrary_bitmap() -> impl Strategy<Value = RoaringBitmap> {
         let length = prop_oneof![4 => 1u32..12, 2 => 1u32..300, 1 => 1u32..20_000];
         let stretch = (0u32..3, 65_200u32..65_800, length, 1usize..3);
         (prop::collection::vec(stretch, 0..8), any::<bool>()).prop_map(|(stretches, optimized)| {
@@ -260,12 +263,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn short_cuts_give_what_an_intersection_gives(postings in set(), within in set()) {
+        fn fast_paths_match_plain_intersection(postings in arbitrary_bitmap(), within in arbitrary_bitmap()) {
             let both = &postings & &within;
-            for ids in [Ids::Few(postings.iter().collect()), Ids::Many(Cow::Borrowed(&postings))] {
-                prop_assert_eq!(ids.last_among(&within), both.max());
-                let mut union = Union::within(Some(&within));
-                union.add(&ids);
+            for ids in [PostingsView::Few(postings.iter().collect()), PostingsView::Many(Cow::Borrowed(&postings))] {
+                prop_assert_eq!(ids.last_in_set(&within), both.max());
+                let mut union = PostingsUnion::new(Some(&within));
+                union.add_postings(&ids);
                 prop_assert!(union.finish().iter().eq(&both));
             }
         }

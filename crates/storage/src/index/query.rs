@@ -1,4 +1,4 @@
-//! Matchers, label names and label values, the same over an index in memory and a sealed one.
+//! Evaluates matchers and label name and value queries, on both in-memory and sealed indexes.
 //!
 //! Semantics are those of Prometheus (`tsdb/querier.go`, `PostingsForMatchers`): series that satisfy every matcher,
 //! where an absent label is the empty string.
@@ -11,111 +11,121 @@ use model::seam::Terms;
 use model::{MatchOp, Matcher};
 use roaring::RoaringBitmap;
 
-use super::postings::{Ids, Union, bitmap};
+use super::postings::{PostingsUnion, PostingsView, collect_bitmap};
 use super::{IndexError, Witnesses};
 
-/// Is given a value and how to get its postings; says whether to go on.
-pub(super) type EachValue<'a, 'i> =
-    dyn FnMut(&str, &dyn Fn() -> Result<Ids<'i>, IndexError>) -> Result<bool, IndexError> + 'a;
+/// A callback that receives a label value and a function that loads its postings. Returns whether
+/// to continue.
+pub(super) type ValueVisitor<'a, 'i> =
+    dyn FnMut(&str, &dyn Fn() -> Result<PostingsView<'i>, IndexError>) -> Result<bool, IndexError> + 'a;
 
-/// Is given a series and the numbers of its names and values, in the order of the names; says whether to go on.
-pub(super) type EachPairs<'a> = dyn FnMut(u32, &[(u32, u32)]) -> Result<bool, IndexError> + 'a;
+/// A callback that receives a series and the numbers of its names and values, ordered by name.
+/// Returns whether to continue.
+pub(super) type PairsVisitor<'a> = dyn FnMut(u32, &[(u32, u32)]) -> Result<bool, IndexError> + 'a;
 
-/// What the look-ups here need of an index. Names and values have numbers, whose meaning is the index's own.
-pub(super) trait View {
-    /// What a look at a series' pairs costs, next to testing a value and adding its postings to a union.
+/// The low-level index access that the queries in this module need. Names and values are identified
+/// by index-specific numbers.
+pub(super) trait IndexView {
+    /// The cost of reading a series' pairs, relative to testing a value and adding its postings to
+    /// a union.
     const PAIRS_COST: u64;
-    /// All series.
-    fn series(&self) -> &RoaringBitmap;
-    /// The number of a label name that some series has.
-    fn name(&self, name: &str) -> Result<Option<u32>, IndexError>;
-    /// All names, ascending.
-    fn visit_names(&self, each: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError>;
-    /// How many values a name has.
-    fn values(&self, name: u32) -> Result<usize, IndexError>;
-    /// The series with that pair.
-    fn find(&self, name: u32, value: &str) -> Result<Option<Ids<'_>>, IndexError>;
-    /// The values of a name that start with `prefix`; nearly all of them ascending.
+    /// Returns the ordinals of all series.
+    fn all_ordinals(&self) -> &RoaringBitmap;
+    /// Returns the number of a label name, if any series has it.
+    fn find_name(&self, name: &str) -> Result<Option<u32>, IndexError>;
+    /// Visits all label names in ascending order.
+    fn visit_names(&self, visit: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError>;
+    /// Returns the number of values of a label name.
+    fn value_count(&self, name: u32) -> Result<usize, IndexError>;
+    /// Returns the series that have this label pair.
+    fn find_postings(&self, name: u32, value: &str) -> Result<Option<PostingsView<'_>>, IndexError>;
+    /// Visits the values of a name that start with `prefix`, in mostly ascending order.
     fn visit_values<'s>(
         &'s self,
         name: u32,
         prefix: &str,
-        each: &mut EachValue<'_, 's>,
+        visit: &mut ValueVisitor<'_, 's>,
     ) -> Result<(), IndexError>;
-    /// The `wanted` values of a name, each with its last series, or its last one `within`.
-    fn last_of_values(
+    /// Returns the values of a name that pass `is_wanted`, each with its last series (among those
+    /// `within`, if set).
+    fn value_witnesses(
         &self,
         name: u32,
         within: Option<&RoaringBitmap>,
-        wanted: &dyn Fn(&str) -> bool,
+        is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<Witnesses, IndexError> {
-        let mut found = Witnesses::default();
+        let mut witnesses = Witnesses::default();
         self.visit_values(name, "", &mut |value, ids| {
-            if wanted(value) {
-                found.add(value, witness(&ids()?, within));
+            if is_wanted(value) {
+                witnesses.add_term(value, pick_witness(&ids()?, within));
             }
             Ok(true)
         })?;
-        Ok(found)
+        Ok(witnesses)
     }
-    /// The text of a name that [`Self::visit_pairs`] gave.
+    /// Returns the text of a name number from [`Self::visit_pairs`].
     fn name_text(&self, name: u32) -> Result<&str, IndexError>;
-    /// The text of a value that [`Self::visit_pairs`] gave.
-    fn value(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError>;
-    /// The pairs of each series `within` that exists, ascending.
-    fn visit_pairs(&self, within: &RoaringBitmap, each: &mut EachPairs<'_>) -> Result<(), IndexError>;
+    /// Returns the text of a value number from [`Self::visit_pairs`].
+    fn value_text(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError>;
+    /// Visits the pairs of each existing series in `within`, in ascending order of ordinals.
+    fn visit_pairs(&self, within: &RoaringBitmap, visit: &mut PairsVisitor<'_>) -> Result<(), IndexError>;
 }
 
 /// A bound on the values that the expression of a matcher (not its negation) matches.
-enum Narrow<'m> {
-    /// Exactly the one of an equality.
+enum ValueBound<'m> {
+    /// Exactly the value of an equality matcher.
     One,
-    /// Exactly these.
+    /// Exactly these values.
     Set(&'m [String]),
-    /// Only values that start so.
+    /// Only values with this prefix.
     Prefix(&'m str),
     /// Every value, and the empty string.
     Anything,
 }
 
-fn narrow(matcher: &Matcher) -> Narrow<'_> {
+fn value_bound(matcher: &Matcher) -> ValueBound<'_> {
     match matcher.regex() {
-        None => Narrow::One,
-        Some(regex) if regex.matches_all() => Narrow::Anything,
+        None => ValueBound::One,
+        Some(regex) if regex.matches_all() => ValueBound::Anything,
         Some(regex) => match regex.set_matches() {
-            Some(set) => Narrow::Set(set),
-            None => Narrow::Prefix(regex.literal_prefix()),
+            Some(set) => ValueBound::Set(set),
+            None => ValueBound::Prefix(regex.literal_prefix()),
         },
     }
 }
 
-/// The series that satisfy all matchers.
-pub(super) fn select<V: View>(view: &V, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError> {
-    let mut equal: Vec<Ids<'_>> = Vec::new();
-    let mut wanted: Vec<(&Matcher, u32)> = Vec::new();
-    let mut unwanted: Vec<(&Matcher, u32)> = Vec::new();
+/// Returns the series that satisfy all matchers.
+pub(super) fn select_series<V: IndexView>(
+    view: &V,
+    matchers: &[Matcher],
+) -> Result<RoaringBitmap, IndexError> {
+    let mut equal: Vec<PostingsView<'_>> = Vec::new();
+    let mut requiring_label: Vec<(&Matcher, u32)> = Vec::new();
+    let mut matching_empty: Vec<(&Matcher, u32)> = Vec::new();
     for matcher in matchers {
-        let empty = matcher.matches_empty();
-        let Some(name) = view.name(matcher.name())? else {
-            if empty {
+        let matches_empty = matcher.matches_empty();
+        let Some(name) = view.find_name(matcher.name())? else {
+            if matches_empty {
                 continue;
             }
             return Ok(RoaringBitmap::new());
         };
-        if empty {
-            unwanted.push((matcher, name));
+        if matches_empty {
+            matching_empty.push((matcher, name));
         } else if matcher.op() == MatchOp::Equal {
-            let Some(ids) = view.find(name, matcher.value())? else { return Ok(RoaringBitmap::new()) };
+            let Some(ids) = view.find_postings(name, matcher.value())? else {
+                return Ok(RoaringBitmap::new());
+            };
             equal.push(ids);
         } else {
-            wanted.push((matcher, name));
+            requiring_label.push((matcher, name));
         }
     }
 
-    equal.sort_by_key(Ids::len);
+    equal.sort_by_key(PostingsView::len);
     let mut equal = equal.into_iter();
     let mut result: Option<RoaringBitmap> = match (equal.next(), equal.next()) {
-        (Some(Ids::Many(a)), Some(Ids::Many(b))) => Some(&*a & &*b),
+        (Some(PostingsView::Many(a)), Some(PostingsView::Many(b))) => Some(&*a & &*b),
         (Some(a), Some(b)) => Some(b.intersect(&a.into_bitmap())),
         (Some(a), None) => Some(a.into_bitmap()),
         (None, _) => None,
@@ -123,47 +133,52 @@ pub(super) fn select<V: View>(view: &V, matchers: &[Matcher]) -> Result<RoaringB
     for ids in equal {
         result = result.map(|set| ids.intersect(&set));
     }
-    for (matcher, name) in wanted {
+
+    for (matcher, name) in requiring_label {
         result = Some(match result {
             Some(set) if set.is_empty() => return Ok(set),
-            Some(set) if filter_is_cheaper(view, &set, matcher, name)? => filter(view, &set, matcher, name)?,
-            Some(set) => with_value(view, matcher, name, true, Some(&set))?,
-            None => with_value(view, matcher, name, true, None)?,
+            Some(set) if filter_is_cheaper(view, &set, matcher, name)? => {
+                filter_by_matcher(view, &set, matcher, name)?
+            }
+            Some(set) => select_by_value(view, matcher, name, true, Some(&set))?,
+            None => select_by_value(view, matcher, name, true, None)?,
         });
     }
-    let mut result = result.unwrap_or_else(|| view.series().clone());
-    for (matcher, name) in unwanted {
+
+    let mut result = result.unwrap_or_else(|| view.all_ordinals().clone());
+    for (matcher, name) in matching_empty {
         if result.is_empty() {
             break;
         }
         if matcher.op() == MatchOp::NotEqual {
-            if let Some(ids) = view.find(name, matcher.value())? {
+            if let Some(ids) = view.find_postings(name, matcher.value())? {
                 ids.subtract_from(&mut result);
             }
-        } else if matches!(narrow(matcher), Narrow::Anything) {
-            // `=~".*"`: nothing to take away.
+        } else if matches!(value_bound(matcher), ValueBound::Anything) {
+            // `=~".*"` excludes no series.
         } else if filter_is_cheaper(view, &result, matcher, name)? {
-            result = filter(view, &result, matcher, name)?;
+            result = filter_by_matcher(view, &result, matcher, name)?;
         } else {
-            result -= with_value(view, matcher, name, false, Some(&result))?;
+            result -= select_by_value(view, matcher, name, false, Some(&result))?;
         }
     }
     Ok(result)
 }
 
-fn filter_is_cheaper<V: View>(
+fn filter_is_cheaper<V: IndexView>(
     view: &V,
     set: &RoaringBitmap,
     matcher: &Matcher,
     name: u32,
 ) -> Result<bool, IndexError> {
     let cost = set.len() * V::PAIRS_COST;
-    let all = view.values(name)? as u64;
-    let values = match narrow(matcher) {
-        Narrow::One => 1,
-        Narrow::Set(values) => values.len() as u64,
-        // Counting may compare the prefix with all values that are not sorted in yet: not for a handful of series.
-        Narrow::Prefix(prefix) if !prefix.is_empty() && (cost..cost * 32).contains(&all) => {
+    let n_values = view.value_count(name)? as u64;
+    let values = match value_bound(matcher) {
+        ValueBound::One => 1,
+        ValueBound::Set(values) => values.len() as u64,
+        // Counting may compare the prefix with all unsorted values, which is not worth it for a
+        // handful of series.
+        ValueBound::Prefix(prefix) if !prefix.is_empty() && (cost..cost * 32).contains(&n_values) => {
             let mut count = 0;
             view.visit_values(name, prefix, &mut |_, _| {
                 count += 1;
@@ -171,168 +186,187 @@ fn filter_is_cheaper<V: View>(
             })?;
             count
         }
-        Narrow::Anything | Narrow::Prefix(_) => all,
+        ValueBound::Anything | ValueBound::Prefix(_) => n_values,
     };
     Ok(cost < values)
 }
 
-/// What of `set` satisfies the matcher, series by series.
-fn filter<V: View>(
+/// Returns the series in `set` that satisfy the matcher, testing each series separately.
+fn filter_by_matcher<V: IndexView>(
     view: &V,
     set: &RoaringBitmap,
     matcher: &Matcher,
     name: u32,
 ) -> Result<RoaringBitmap, IndexError> {
-    let mut verdicts: HashMap<u32, bool> = HashMap::with_capacity(set.len().min(1024) as usize);
-    let empty = matcher.matches_empty();
+    let mut match_cache: HashMap<u32, bool> = HashMap::with_capacity(set.len().min(1024) as usize);
+    let matches_empty = matcher.matches_empty();
     let mut result = Vec::new();
+
     view.visit_pairs(set, &mut |ordinal, pairs| {
-        let verdict = match pairs.iter().find(|(n, _)| *n == name) {
-            None => empty,
-            Some((_, value)) => match verdicts.get(value) {
-                Some(verdict) => *verdict,
+        let is_match = match pairs.iter().find(|(n, _)| *n == name) {
+            None => matches_empty,
+            Some((_, value)) => match match_cache.get(value) {
+                Some(is_match) => *is_match,
                 None => {
-                    let verdict = matcher.matches(&view.value(name, *value)?);
-                    verdicts.insert(*value, verdict);
-                    verdict
+                    let is_match = matcher.matches(&view.value_text(name, *value)?);
+                    match_cache.insert(*value, is_match);
+                    is_match
                 }
             },
         };
-        if verdict {
+        if is_match {
             result.push(ordinal);
         }
         Ok(true)
     })?;
-    Ok(bitmap(result.iter().copied()))
+    Ok(collect_bitmap(result.iter().copied()))
 }
 
-/// The series, or those `within`, that have a value that the matcher says `verdict` to.
-fn with_value<V: View>(
+/// Returns the series (among those `within`, if set) that have a value for which the matcher's
+/// result is `should_match`.
+fn select_by_value<V: IndexView>(
     view: &V,
     matcher: &Matcher,
     name: u32,
-    verdict: bool,
+    should_match: bool,
     within: Option<&RoaringBitmap>,
 ) -> Result<RoaringBitmap, IndexError> {
-    let mut union = Union::within(within);
+    let mut union = PostingsUnion::new(within);
     let negated = matches!(matcher.op(), MatchOp::NotEqual | MatchOp::NotRegex);
-    // The values that the expression itself matches are the wanted ones.
-    let direct = negated != verdict;
-    let (prefix, every) = match narrow(matcher) {
-        Narrow::Set(values) if direct => {
+    // True if the wanted values are those that the expression itself matches, ignoring negation.
+    let wants_expression_matches = negated != should_match;
+
+    let (prefix, accepts_all) = match value_bound(matcher) {
+        ValueBound::Set(values) if wants_expression_matches => {
             for value in values {
-                if let Some(ids) = view.find(name, value)? {
-                    union.add(&ids);
+                if let Some(ids) = view.find_postings(name, value)? {
+                    union.add_postings(&ids);
                 }
             }
             return Ok(union.finish());
         }
-        Narrow::Prefix(prefix) if direct => (prefix, false),
-        Narrow::Anything if direct => ("", true),
-        Narrow::One | Narrow::Set(_) | Narrow::Prefix(_) | Narrow::Anything => ("", false),
+        ValueBound::Prefix(prefix) if wants_expression_matches => (prefix, false),
+        ValueBound::Anything if wants_expression_matches => ("", true),
+        ValueBound::One | ValueBound::Set(_) | ValueBound::Prefix(_) | ValueBound::Anything => ("", false),
     };
+
     view.visit_values(name, prefix, &mut |value, ids| {
-        if every || matcher.matches(value) == verdict {
-            union.add(&ids()?);
+        if accepts_all || matcher.matches(value) == should_match {
+            union.add_postings(&ids()?);
         }
         Ok(true)
     })?;
     Ok(union.finish())
 }
 
-/// See [`super::SeriesIndex::witnesses`].
-pub(super) fn witnesses<V: View>(
+/// Implements [`super::SeriesIndex::find_witnesses`].
+pub(super) fn find_witnesses<V: IndexView>(
     view: &V,
     terms: Terms<'_>,
     within: Option<&RoaringBitmap>,
-    wanted: &dyn Fn(&str) -> bool,
+    is_wanted: &dyn Fn(&str) -> bool,
 ) -> Result<Witnesses, IndexError> {
-    let Terms::ValuesOf(name) = terms else { return last_of_names(view, within, wanted) };
-    let Some(name) = view.name(name)? else { return Ok(Witnesses::default()) };
-    let n_values = view.values(name)? as u64;
-    let Some(few) = within.filter(|set| set.len() * V::PAIRS_COST < n_values) else {
-        return view.last_of_values(name, within, wanted);
+    let Terms::ValuesOf(name) = terms else { return name_witnesses(view, within, is_wanted) };
+    let Some(name) = view.find_name(name)? else { return Ok(Witnesses::default()) };
+    let n_values = view.value_count(name)? as u64;
+    let Some(small_set) = within.filter(|set| set.len() * V::PAIRS_COST < n_values) else {
+        return view.value_witnesses(name, within, is_wanted);
     };
+
     let mut found = Witnesses::default();
-    for (value, series) in last_by_pairs(view, few, |(of, value)| (*of == name).then_some(*value))? {
-        let value = view.value(name, value)?;
-        found.add(&value, wanted(&value).then_some(series));
+    for (value, series) in
+        last_series_by_key(view, small_set, |(pair_name, value)| (*pair_name == name).then_some(*value))?
+    {
+        let value = view.value_text(name, value)?;
+        found.add_term(&value, is_wanted(&value).then_some(series));
     }
     Ok(found)
 }
 
-/// The `wanted` names, each with a series that has it, of those `within`.
-fn last_of_names<V: View>(
+/// Returns the label names that pass `is_wanted`, each with a series that has it (among those
+/// `within`, if set).
+fn name_witnesses<V: IndexView>(
     view: &V,
     within: Option<&RoaringBitmap>,
-    wanted: &dyn Fn(&str) -> bool,
+    is_wanted: &dyn Fn(&str) -> bool,
 ) -> Result<Witnesses, IndexError> {
-    let few = within.filter(|set| set.len() <= 1024);
-    let last = few.map(|set| last_by_pairs(view, set, |(name, _)| Some(*name))).transpose()?;
+    let small_set = within.filter(|set| set.len() <= 1024);
+    let last_by_name =
+        small_set.map(|set| last_series_by_key(view, set, |(name, _)| Some(*name))).transpose()?;
+
     let mut found = Witnesses::default();
-    for (number, name) in names(view)?.into_iter().filter(|(_, name)| wanted(name)) {
-        let mut series = last.as_ref().and_then(|last| last.get(&number).copied());
-        if last.is_none() {
+    for (number, name) in sorted_names(view)?.into_iter().filter(|(_, name)| is_wanted(name)) {
+        let mut series = last_by_name.as_ref().and_then(|last_by_name| last_by_name.get(&number).copied());
+        if last_by_name.is_none() {
             view.visit_values(number, "", &mut |_, ids| {
-                series = witness(&ids()?, within);
+                series = pick_witness(&ids()?, within);
                 Ok(series.is_none())
             })?;
         }
-        found.add(&name, series);
+        found.add_term(&name, series);
     }
     Ok(found)
 }
 
-fn witness(ids: &Ids<'_>, within: Option<&RoaringBitmap>) -> Option<u32> {
-    within.map_or_else(|| ids.last(), |set| ids.last_among(set))
+fn pick_witness(ids: &PostingsView<'_>, within: Option<&RoaringBitmap>) -> Option<u32> {
+    within.map_or_else(|| ids.last(), |set| ids.last_in_set(set))
 }
 
-/// Where series are `few`, their pairs tell: the last series for each `number` of a pair.
-fn last_by_pairs<V: View>(
+/// Reads the pairs of each series in `small_set`, and returns the last series for each key that
+/// `key_of` derives from a pair.
+fn last_series_by_key<V: IndexView>(
     view: &V,
-    few: &RoaringBitmap,
-    number: impl Fn(&(u32, u32)) -> Option<u32>,
+    small_set: &RoaringBitmap,
+    key_of: impl Fn(&(u32, u32)) -> Option<u32>,
 ) -> Result<HashMap<u32, u32>, IndexError> {
     let mut last = HashMap::new();
-    view.visit_pairs(few, &mut |ordinal, pairs| {
-        last.extend(pairs.iter().filter_map(&number).map(|number| (number, ordinal)));
+    view.visit_pairs(small_set, &mut |ordinal, pairs| {
+        last.extend(pairs.iter().filter_map(&key_of).map(|number| (number, ordinal)));
         Ok(true)
     })?;
     Ok(last)
 }
 
-/// See [`super::SeriesIndex::having`].
-pub(super) fn having<V: View>(view: &V, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError> {
+/// Implements [`super::SeriesIndex::series_with_term`].
+pub(super) fn series_with_term<V: IndexView>(
+    view: &V,
+    terms: Terms<'_>,
+    term: &str,
+) -> Result<RoaringBitmap, IndexError> {
     let (name, value) = match terms {
         Terms::Names => (term, None),
         Terms::ValuesOf(name) => (name, Some(term)),
     };
-    let Some(name) = view.name(name)? else { return Ok(RoaringBitmap::new()) };
+    let Some(name) = view.find_name(name)? else { return Ok(RoaringBitmap::new()) };
     if let Some(value) = value {
-        return Ok(view.find(name, value)?.map(Ids::into_bitmap).unwrap_or_default());
+        return Ok(view.find_postings(name, value)?.map(PostingsView::into_bitmap).unwrap_or_default());
     }
-    let mut union = Union::within(None);
+
+    let mut union = PostingsUnion::new(None);
     view.visit_values(name, "", &mut |_, ids| {
-        union.add(&ids()?);
+        union.add_postings(&ids()?);
         Ok(true)
     })?;
     Ok(union.finish())
 }
 
-/// All names with their numbers, ascending.
-fn names<V: View>(view: &V) -> Result<Vec<(u32, String)>, IndexError> {
+/// Returns all label names with their numbers, in ascending order.
+fn sorted_names<V: IndexView>(view: &V) -> Result<Vec<(u32, String)>, IndexError> {
     let mut names = Vec::new();
     view.visit_names(&mut |number, name| names.push((number, name.to_owned())))?;
     Ok(names)
 }
 
-/// Names and values of all series; values that are too many for it are not read.
-pub(super) fn digest<V: View>(view: &V) -> Result<Digest, IndexError> {
+/// Returns a digest of all label names and values. The values of a name are not read if they exceed
+/// the digest's limit.
+pub(super) fn label_digest<V: IndexView>(view: &V) -> Result<Digest, IndexError> {
     let mut digest = Digest::default();
-    for (number, name) in names(view)? {
-        let are_few = view.values(number)? <= Digest::most_values(&name);
-        let values = are_few.then(|| witnesses(view, Terms::ValuesOf(&name), None, &|_| true)).transpose()?;
-        digest.add(name, values.map(|values| values.terms.iter().map(str::to_owned).collect()));
+    for (number, name) in sorted_names(view)? {
+        let is_within_limit = view.value_count(number)? <= Digest::max_values(&name);
+        let values = is_within_limit
+            .then(|| find_witnesses(view, Terms::ValuesOf(&name), None, &|_| true))
+            .transpose()?;
+        digest.add_values(name, values.map(|values| values.terms.iter().map(str::to_owned).collect()));
     }
     Ok(digest)
 }

@@ -1,4 +1,5 @@
-//! An index in memory → the block of an ended partition. All numbers are little endian.
+//! Serializes an in-memory index into the block of an ended partition. All numbers are
+//! little-endian.
 //!
 //! ```text
 //! header     version byte, 3 zero bytes | crc32c of all that follows | length of the block | number of names
@@ -18,27 +19,27 @@
 use hashbrown::HashMap;
 use roaring::RoaringBitmap;
 
-use super::postings::Ids;
+use super::postings::PostingsView;
 use super::{IndexError, MemIndex};
 
 /// The version byte.
 pub(super) const VERSION: u8 = 1;
 pub(super) const HEADER_LEN: usize = 40;
-/// Bytes of a name in the directory.
+/// The size in bytes of a name's entry in the directory.
 pub(super) const NAME_LEN: usize = 16;
-/// Values in a group.
-pub(super) const GROUP: usize = 16;
-/// Bytes of a group in the table of a name.
-pub(super) const GROUP_LEN: usize = 8;
-/// Series in a group of the forward table.
-pub(super) const SERIES_GROUP: usize = 32;
+/// The number of values in a group.
+pub(super) const VALUES_PER_GROUP: usize = 16;
+/// The size in bytes of a group's entry in the table of a name.
+pub(super) const GROUP_ENTRY_LEN: usize = 8;
+/// The number of series in a group of the forward table.
+pub(super) const SERIES_PER_GROUP: usize = 32;
 
 pub(super) const BITMAP: u64 = 0;
 pub(super) const SINGLE: u64 = 1;
 pub(super) const LIST: u64 = 2;
 
 /// Appends the sealed form of `index`.
-pub(super) fn seal(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), IndexError> {
+pub(super) fn seal_index(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), IndexError> {
     let start = out.len();
     let mut block = vec![0; HEADER_LEN];
 
@@ -47,60 +48,70 @@ pub(super) fn seal(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), IndexError
     let directory = block.len();
     block.resize(directory + NAME_LEN * names.len(), 0);
     let mut postings: Vec<u8> = Vec::new();
-    // Numbers of names and pairs in memory → in the block.
+    // These map the in-memory numbers of names and pairs to their numbers in the block.
     let mut name_numbers: HashMap<u32, u32> = HashMap::new();
-    let mut value_numbers: HashMap<u32, u32> = HashMap::with_capacity(index.label_pairs());
-    for (at, (number, name)) in names.iter().enumerate() {
-        name_numbers.insert(*number, small(at)?);
-        let text_at = block.len();
+    let mut value_numbers: HashMap<u32, u32> = HashMap::with_capacity(index.n_label_pairs());
+
+    for (name_index, (number, name)) in names.iter().enumerate() {
+        name_numbers.insert(*number, checked_u32(name_index)?);
+        let text_offset = block.len();
         block.extend_from_slice(name.text.as_bytes());
-        let values = name.values.ascending();
+
+        let values = name.values.to_sorted();
         let groups = block.len();
-        block.resize(groups + GROUP_LEN * values.len().div_ceil(GROUP), 0);
-        for (group, of_group) in values.chunks(GROUP).enumerate() {
-            let entry = groups + GROUP_LEN * group;
-            let values_at = small(block.len())?;
-            put(&mut block, entry, values_at);
-            put(&mut block, entry + 4, small(postings.len())?);
-            let mut before: &[u8] = &[];
-            for (within, value) in of_group.iter().enumerate() {
-                value_numbers.insert(value.pair, small(group * GROUP + within)?);
+        block.resize(groups + GROUP_ENTRY_LEN * values.len().div_ceil(VALUES_PER_GROUP), 0);
+        for (group, group_values) in values.chunks(VALUES_PER_GROUP).enumerate() {
+            let entry = groups + GROUP_ENTRY_LEN * group;
+            let values_offset = checked_u32(block.len())?;
+            write_u32_at(&mut block, entry, values_offset);
+            write_u32_at(&mut block, entry + 4, checked_u32(postings.len())?);
+
+            let mut previous: &[u8] = &[];
+            for (index_in_group, value) in group_values.iter().enumerate() {
+                value_numbers.insert(value.pair, checked_u32(group * VALUES_PER_GROUP + index_in_group)?);
                 let (pair, value) = (index.pair_at(value.pair), name.values[*value].as_bytes());
-                let shared = before.iter().zip(value).take_while(|(a, b)| a == b).count();
+                let shared = previous.iter().zip(value).take_while(|(a, b)| a == b).count();
                 push_varint(&mut block, shared as u64);
                 push_varint(&mut block, (value.len() - shared) as u64);
                 block.extend_from_slice(&value[shared..]);
-                write_postings(pair.postings.ids(), &mut block, &mut postings)?;
-                before = value;
+                write_postings(pair.postings.as_view(), &mut block, &mut postings)?;
+                previous = value;
             }
         }
-        let entry = directory + NAME_LEN * at;
-        put(&mut block, entry, small(text_at)?);
-        put(&mut block, entry + 4, small(name.text.len())?);
-        put(&mut block, entry + 8, small(values.len())?);
-        put(&mut block, entry + 12, small(groups)?);
+
+        let entry = directory + NAME_LEN * name_index;
+        write_u32_at(&mut block, entry, checked_u32(text_offset)?);
+        write_u32_at(&mut block, entry + 4, checked_u32(name.text.len())?);
+        write_u32_at(&mut block, entry + 8, checked_u32(values.len())?);
+        write_u32_at(&mut block, entry + 12, checked_u32(groups)?);
     }
 
     let mut shapes: HashMap<Vec<u32>, u32> = HashMap::new();
     let mut shape_bytes = Vec::new();
     let forward = write_forward(index, &name_numbers, &value_numbers, &mut shapes, &mut shape_bytes)?;
-    let all = index.series_bitmap();
-    let mut header = vec![small(names.len())?, small(usize_of(all.len())?)?, small(shapes.len())?];
-    let mut all_bytes = Vec::with_capacity(all.serialized_size());
-    serialize(all.clone(), &mut all_bytes)?;
+    let all_series = index.series_bitmap();
+    let mut header = vec![
+        checked_u32(names.len())?,
+        checked_u32(checked_usize(all_series.len())?)?,
+        checked_u32(shapes.len())?,
+    ];
+    let mut all_bytes = Vec::with_capacity(all_series.serialized_size());
+    serialize_bitmap(all_series.clone(), &mut all_bytes)?;
+
     for section in [&shape_bytes, &postings, &forward, &all_bytes] {
-        header.push(small(block.len())?);
+        header.push(checked_u32(block.len())?);
         block.extend_from_slice(section);
     }
 
     block[0] = VERSION;
-    let len = small(block.len())?;
-    put(&mut block, 8, len);
+    let len = checked_u32(block.len())?;
+    write_u32_at(&mut block, 8, len);
     for (i, number) in header.into_iter().enumerate() {
-        put(&mut block, 12 + 4 * i, number);
+        write_u32_at(&mut block, 12 + 4 * i, number);
     }
     let checksum = crc32c::crc32c(&block[8..]);
-    put(&mut block, 4, checksum);
+    write_u32_at(&mut block, 4, checksum);
+
     if start == 0 {
         *out = block;
     } else {
@@ -109,23 +120,27 @@ pub(super) fn seal(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), IndexError
     Ok(())
 }
 
-fn write_postings(ids: Ids<'_>, block: &mut Vec<u8>, postings: &mut Vec<u8>) -> Result<(), IndexError> {
+fn write_postings(
+    ids: PostingsView<'_>,
+    block: &mut Vec<u8>,
+    postings: &mut Vec<u8>,
+) -> Result<(), IndexError> {
     let start = postings.len();
     let kind = match ids {
-        Ids::Few(few) if few.len() == 1 => {
+        PostingsView::Few(few) if few.len() == 1 => {
             push_varint(block, u64::from(few[0]) << 2 | SINGLE);
             return Ok(());
         }
-        Ids::Few(few) => {
-            let mut before = 0;
+        PostingsView::Few(few) => {
+            let mut previous = 0;
             for id in &*few {
-                push_varint(postings, u64::from(id - before));
-                before = *id;
+                push_varint(postings, u64::from(id - previous));
+                previous = *id;
             }
             LIST
         }
-        Ids::Many(many) => {
-            serialize(many.into_owned(), postings)?;
+        PostingsView::Many(many) => {
+            serialize_bitmap(many.into_owned(), postings)?;
             BITMAP
         }
     };
@@ -141,40 +156,44 @@ fn write_forward(
     shape_bytes: &mut Vec<u8>,
 ) -> Result<Vec<u8>, IndexError> {
     let missing = IndexError::Format("pair of a series");
-    let all = index.series_bitmap();
-    let groups = usize_of(all.len())?.div_ceil(SERIES_GROUP);
+    let all_series = index.series_bitmap();
+    let groups = checked_usize(all_series.len())?.div_ceil(SERIES_PER_GROUP);
     let mut out = vec![0; 4 * groups];
     let (mut shape, mut values) = (Vec::new(), Vec::new());
-    let (mut shape_before, mut values_before) = (u32::MAX, Vec::new());
-    for (row, ordinal) in all.iter().enumerate() {
-        if row % SERIES_GROUP == 0 {
-            let at = small(out.len())?;
-            put(&mut out, 4 * (row / SERIES_GROUP), at);
-            shape_before = u32::MAX;
+    let (mut previous_shape, mut previous_values) = (u32::MAX, Vec::new());
+
+    for (row, ordinal) in all_series.iter().enumerate() {
+        if row % SERIES_PER_GROUP == 0 {
+            let offset = checked_u32(out.len())?;
+            write_u32_at(&mut out, 4 * (row / SERIES_PER_GROUP), offset);
+            previous_shape = u32::MAX;
         }
+
         shape.clear();
         values.clear();
-        for number in index.pairs_of(ordinal) {
+        for number in index.series_pairs(ordinal) {
             let name = index.pair_at(number).name;
             shape.push(*name_numbers.get(&name).ok_or(missing.clone())?);
             values.push(*value_numbers.get(&number).ok_or(missing.clone())?);
         }
+
         let number = match shapes.get(&shape) {
             Some(number) => *number,
             None => {
-                let number = small(shapes.len())?;
+                let number = checked_u32(shapes.len())?;
                 push_varint(shape_bytes, shape.len() as u64);
                 shape.iter().for_each(|name| push_varint(shape_bytes, u64::from(*name)));
                 shapes.insert(shape.clone(), number);
                 number
             }
         };
-        if number == shape_before {
+
+        if number == previous_shape {
             out.push(0);
             let bitmap = out.len();
             out.resize(bitmap + values.len().div_ceil(8), 0);
-            for (i, (value, before)) in values.iter().zip(&values_before).enumerate() {
-                if value != before {
+            for (i, (value, previous)) in values.iter().zip(&previous_values).enumerate() {
+                if value != previous {
                     out[bitmap + i / 8] |= 1 << (i % 8);
                     push_varint(&mut out, u64::from(*value));
                 }
@@ -183,30 +202,30 @@ fn write_forward(
             push_varint(&mut out, u64::from(number) + 1);
             values.iter().for_each(|value| push_varint(&mut out, u64::from(*value)));
         }
-        shape_before = number;
-        values_before.clone_from(&values);
+        previous_shape = number;
+        previous_values.clone_from(&values);
     }
     Ok(out)
 }
 
-fn serialize(mut bitmap: RoaringBitmap, out: &mut Vec<u8>) -> Result<(), IndexError> {
+fn serialize_bitmap(mut bitmap: RoaringBitmap, out: &mut Vec<u8>) -> Result<(), IndexError> {
     bitmap.optimize();
     bitmap.serialize_into(out).map_err(|_| IndexError::TooLarge)
 }
 
-fn small(number: usize) -> Result<u32, IndexError> {
+fn checked_u32(number: usize) -> Result<u32, IndexError> {
     u32::try_from(number).map_err(|_| IndexError::TooLarge)
 }
 
-fn usize_of(number: u64) -> Result<usize, IndexError> {
+fn checked_usize(number: u64) -> Result<usize, IndexError> {
     usize::try_from(number).map_err(|_| IndexError::TooLarge)
 }
 
-fn put(block: &mut [u8], at: usize, number: u32) {
-    block[at..at + 4].copy_from_slice(&number.to_le_bytes());
+fn write_u32_at(block: &mut [u8], offset: usize, number: u32) {
+    block[offset..offset + 4].copy_from_slice(&number.to_le_bytes());
 }
 
-#[allow(clippy::cast_possible_truncation, reason = "the low seven bits are what is wanted")]
+#[allow(clippy::cast_possible_truncation, reason = "only the low seven bits are needed")]
 fn push_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);

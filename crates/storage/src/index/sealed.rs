@@ -1,5 +1,5 @@
-//! Look-ups in the bytes of a sealed index, decoding only the parts that they touch. The byte layout is in
-//! `seal.rs`.
+//! Lookups in the bytes of a sealed index, which decode only the parts that they touch. The byte
+//! layout is in `seal.rs`.
 
 use std::borrow::Cow;
 
@@ -9,112 +9,130 @@ use model::varint::{self, VarintError};
 use model::{Labels, Matcher};
 use roaring::RoaringBitmap;
 
-use super::postings::Ids;
-use super::query::{self, View};
-use super::seal::{BITMAP, GROUP, GROUP_LEN, HEADER_LEN, LIST, NAME_LEN, SERIES_GROUP, SINGLE, VERSION};
+use super::postings::PostingsView;
+use super::query::{self, IndexView};
+use super::seal::{
+    BITMAP, GROUP_ENTRY_LEN, HEADER_LEN, LIST, NAME_LEN, SERIES_PER_GROUP, SINGLE, VALUES_PER_GROUP, VERSION,
+};
 use super::{IndexError, SeriesIndex, Witnesses};
 
-/// The index of an ended partition, over bytes that were verified once.
+/// The index of an ended partition. It reads directly from bytes that were verified when it was
+/// opened.
 #[derive(Clone, Debug)]
 pub struct SealedIndex<B> {
     bytes: B,
-    all: RoaringBitmap,
-    /// Name numbers of each shape.
+    all_series: RoaringBitmap,
+    /// The name numbers of each shape (a set of label names).
     shapes: Vec<Vec<u32>>,
-    names: usize,
-    postings: usize,
-    forward: usize,
+    n_names: usize,
+    postings_offset: usize,
+    forward_offset: usize,
 }
 
-/// A name in the directory.
+/// The directory entry of a label name.
 #[derive(Clone, Copy)]
 struct NameEntry<'a> {
     text: &'a str,
-    values: usize,
-    groups: usize,
+    n_values: usize,
+    groups_offset: usize,
 }
 
 impl<B: AsRef<[u8]>> SealedIndex<B> {
-    /// Verifies version and checksum of `bytes`, which are all of the block and nothing else.
+    /// Opens an index after verifying its version and checksum. `bytes` must be exactly one block.
     pub fn open(bytes: B) -> Result<Self, IndexError> {
         let block = bytes.as_ref();
         let version = *block.first().ok_or(IndexError::Format("length"))?;
         if version != VERSION {
             return Err(IndexError::Version(version));
         }
-        if block.len() < HEADER_LEN || u32_at(block, 8)? as usize != block.len() {
+        if block.len() < HEADER_LEN || read_u32_at(block, 8)? as usize != block.len() {
             return Err(IndexError::Format("length"));
         }
-        let (found, expected) = (u32_at(block, 4)?, crc32c::crc32c(&block[8..]));
+
+        let (found, expected) = (read_u32_at(block, 4)?, crc32c::crc32c(&block[8..]));
         if found != expected {
             return Err(IndexError::Checksum { found, expected });
         }
-        let number = |i: usize| u32_at(block, 12 + 4 * i).map(|n| n as usize);
-        let (names, series, n_shapes) = (number(0)?, number(1)?, number(2)?);
-        let (at_shapes, postings, forward, at_all) = (number(3)?, number(4)?, number(5)?, number(6)?);
-        let all = bitmap(block.get(at_all..).ok_or(IndexError::Format("offset"))?)?;
-        let ordered = at_shapes <= postings && postings <= forward && forward <= at_all;
-        if !ordered || all.len() != series as u64 || names > block.len() / NAME_LEN || n_shapes > block.len()
+
+        let header_field = |i: usize| read_u32_at(block, 12 + 4 * i).map(|n| n as usize);
+        let (n_names, n_series, n_shapes) = (header_field(0)?, header_field(1)?, header_field(2)?);
+        let (shapes_offset, postings_offset, forward_offset, all_offset) =
+            (header_field(3)?, header_field(4)?, header_field(5)?, header_field(6)?);
+        let all_series = deserialize_bitmap(block.get(all_offset..).ok_or(IndexError::Format("offset"))?)?;
+        let ordered = shapes_offset <= postings_offset
+            && postings_offset <= forward_offset
+            && forward_offset <= all_offset;
+        if !ordered
+            || all_series.len() != n_series as u64
+            || n_names > block.len() / NAME_LEN
+            || n_shapes > block.len()
         {
             return Err(IndexError::Format("header"));
         }
-        let mut reader = Reader { bytes: block, at: at_shapes };
+
+        let mut reader = Reader { bytes: block, offset: shapes_offset };
         let mut shapes = Vec::with_capacity(n_shapes);
         for _ in 0..n_shapes {
-            let len = reader.number()?;
-            if len as usize > names {
+            let len = reader.read_u32_varint()?;
+            if len as usize > n_names {
                 return Err(IndexError::Format("shape"));
             }
-            let shape: Vec<u32> = (0..len).map(|_| reader.number()).collect::<Result<_, _>>()?;
-            if shape.iter().any(|name| *name as usize >= names) {
+            let shape: Vec<u32> = (0..len).map(|_| reader.read_u32_varint()).collect::<Result<_, _>>()?;
+            if shape.iter().any(|name| *name as usize >= n_names) {
                 return Err(IndexError::Format("shape"));
             }
             shapes.push(shape);
         }
-        Ok(Self { all, shapes, names, postings, forward, bytes })
+        Ok(Self { all_series, shapes, n_names, postings_offset, forward_offset, bytes })
     }
 
-    /// Number of series.
+    /// Returns the number of series.
     pub fn len(&self) -> u64 {
-        self.all.len()
+        self.all_series.len()
     }
 
-    /// Whether there is no series.
+    /// Returns whether the index has no series.
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.all_series.is_empty()
     }
 
     fn block(&self) -> &[u8] {
         self.bytes.as_ref()
     }
 
-    fn name_at(&self, number: usize) -> Result<NameEntry<'_>, IndexError> {
-        if number >= self.names {
+    fn name_entry(&self, number: usize) -> Result<NameEntry<'_>, IndexError> {
+        if number >= self.n_names {
             return Err(IndexError::Format("name number"));
         }
         let entry = HEADER_LEN + NAME_LEN * number;
-        let field = |i: usize| u32_at(self.block(), entry + 4 * i).map(|n| n as usize);
-        let text = Reader { bytes: self.block(), at: field(0)? }.take(field(1)?)?;
+        let field = |i: usize| read_u32_at(self.block(), entry + 4 * i).map(|n| n as usize);
+        let text = Reader { bytes: self.block(), offset: field(0)? }.take(field(1)?)?;
         let text = std::str::from_utf8(text).map_err(|_| IndexError::Format("label name"))?;
-        Ok(NameEntry { text, values: field(2)?, groups: field(3)? })
+        Ok(NameEntry { text, n_values: field(2)?, groups_offset: field(3)? })
     }
 
-    /// A reader at the first value of a group.
-    fn group(&self, name: NameEntry<'_>, group: usize) -> Result<Values<'_>, IndexError> {
-        let entry = name.groups + GROUP_LEN * group;
-        let at = u32_at(self.block(), entry)? as usize;
-        let postings = self.postings + u32_at(self.block(), entry + 4)? as usize;
-        let left = name.values.saturating_sub(GROUP * group).min(GROUP);
-        Ok(Values { reader: Reader { bytes: self.block(), at }, postings, left, text: Vec::new() })
+    /// Returns a reader positioned at the first value of a group.
+    fn open_group(&self, name: NameEntry<'_>, group: usize) -> Result<GroupReader<'_>, IndexError> {
+        let entry = name.groups_offset + GROUP_ENTRY_LEN * group;
+        let offset = read_u32_at(self.block(), entry)? as usize;
+        let postings_offset = self.postings_offset + read_u32_at(self.block(), entry + 4)? as usize;
+        let remaining = name.n_values.saturating_sub(VALUES_PER_GROUP * group).min(VALUES_PER_GROUP);
+        Ok(GroupReader {
+            reader: Reader { bytes: self.block(), offset },
+            postings_offset,
+            remaining,
+            text: Vec::new(),
+        })
     }
 
-    /// The group in which a value stands if it exists, and from which on values are at least `value`.
-    fn group_of(&self, name: NameEntry<'_>, value: &str) -> Result<usize, IndexError> {
-        let (mut low, mut high) = (0, name.values.div_ceil(GROUP));
+    /// Returns the group that would contain `value`. All values at or after `value` are in this
+    /// group or later ones.
+    fn find_group(&self, name: NameEntry<'_>, value: &str) -> Result<usize, IndexError> {
+        let (mut low, mut high) = (0, name.n_values.div_ceil(VALUES_PER_GROUP));
         while high - low > 1 {
             let middle = low.midpoint(high);
-            let mut values = self.group(name, middle)?;
-            values.next()?;
+            let mut values = self.open_group(name, middle)?;
+            values.next_value()?;
             if values.text.as_slice() <= value.as_bytes() {
                 low = middle;
             } else {
@@ -124,71 +142,76 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         Ok(low)
     }
 
-    fn ids(&self, place: PostingsLocation) -> Result<Ids<'_>, IndexError> {
-        match place {
-            PostingsLocation::Single(ordinal) => Ok(Ids::Few(Cow::Owned(vec![ordinal]))),
+    fn read_postings(&self, location: PostingsLocation) -> Result<PostingsView<'_>, IndexError> {
+        match location {
+            PostingsLocation::Single(ordinal) => Ok(PostingsView::Few(Cow::Owned(vec![ordinal]))),
             PostingsLocation::Stored { kind, at, len } => {
-                let bytes = Reader { bytes: self.block(), at }.take(len)?;
+                let bytes = Reader { bytes: self.block(), offset: at }.take(len)?;
                 if kind == BITMAP {
-                    return Ok(Ids::Many(Cow::Owned(bitmap(bytes)?)));
+                    return Ok(PostingsView::Many(Cow::Owned(deserialize_bitmap(bytes)?)));
                 }
-                let mut reader = Reader { bytes, at: 0 };
+
+                let mut reader = Reader { bytes, offset: 0 };
                 let mut ids = Vec::with_capacity(len);
                 let mut last = 0u32;
-                while reader.at < bytes.len() {
-                    last = last.checked_add(reader.number()?).ok_or(IndexError::Format("ordinal"))?;
+                while reader.offset < bytes.len() {
+                    last =
+                        last.checked_add(reader.read_u32_varint()?).ok_or(IndexError::Format("ordinal"))?;
                     ids.push(last);
                 }
-                Ok(Ids::Few(Cow::Owned(ids)))
+                Ok(PostingsView::Few(Cow::Owned(ids)))
             }
         }
     }
 }
 
-/// Where the postings of a value are.
+/// The location of a value's postings.
 #[derive(Clone, Copy)]
 enum PostingsLocation {
     Single(u32),
     Stored { kind: u64, at: usize, len: usize },
 }
 
-/// The values of a group, one after the other.
-struct Values<'a> {
+/// Reads the values of a group in order.
+struct GroupReader<'a> {
     reader: Reader<'a>,
-    postings: usize,
-    left: usize,
+    postings_offset: usize,
+    remaining: usize,
     text: Vec<u8>,
 }
 
-impl Values<'_> {
-    /// Moves to the next value: fills `text` and gives the place of its postings. `None` at the end.
-    fn next(&mut self) -> Result<Option<PostingsLocation>, IndexError> {
-        if self.left == 0 {
+impl GroupReader<'_> {
+    /// Advances to the next value, stores it in `text` and returns the location of its postings.
+    /// Returns `None` at the end.
+    fn next_value(&mut self) -> Result<Option<PostingsLocation>, IndexError> {
+        if self.remaining == 0 {
             return Ok(None);
         }
-        self.left -= 1;
-        let shared = self.reader.number()? as usize;
-        let further = self.reader.number()? as usize;
-        if shared > self.text.len() {
+        self.remaining -= 1;
+
+        let prefix_len = self.reader.read_u32_varint()? as usize;
+        let suffix_len = self.reader.read_u32_varint()? as usize;
+        if prefix_len > self.text.len() {
             return Err(IndexError::Format("label value"));
         }
-        self.text.truncate(shared);
-        self.text.extend_from_slice(self.reader.take(further)?);
-        let place = self.reader.varint()?;
-        let (kind, rest) = (place & 3, place >> 2);
-        let place = match kind {
+        self.text.truncate(prefix_len);
+        self.text.extend_from_slice(self.reader.take(suffix_len)?);
+
+        let packed = self.reader.read_varint()?;
+        let (kind, rest) = (packed & 3, packed >> 2);
+        let location = match kind {
             SINGLE => {
                 PostingsLocation::Single(u32::try_from(rest).map_err(|_| IndexError::Format("ordinal"))?)
             }
             BITMAP | LIST => {
                 let len = usize::try_from(rest).map_err(|_| IndexError::Format("length"))?;
-                let at = self.postings;
-                self.postings = at.checked_add(len).ok_or(IndexError::Format("length"))?;
+                let at = self.postings_offset;
+                self.postings_offset = at.checked_add(len).ok_or(IndexError::Format("length"))?;
                 PostingsLocation::Stored { kind, at, len }
             }
             _ => return Err(IndexError::Format("kind of postings")),
         };
-        Ok(Some(place))
+        Ok(Some(location))
     }
 
     fn text(&self) -> Result<&str, IndexError> {
@@ -196,18 +219,18 @@ impl Values<'_> {
     }
 }
 
-impl<B: AsRef<[u8]>> View for SealedIndex<B> {
+impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
     const PAIRS_COST: u64 = 4;
 
-    fn series(&self) -> &RoaringBitmap {
-        &self.all
+    fn all_ordinals(&self) -> &RoaringBitmap {
+        &self.all_series
     }
 
-    fn name(&self, name: &str) -> Result<Option<u32>, IndexError> {
-        let (mut low, mut high) = (0, self.names);
+    fn find_name(&self, name: &str) -> Result<Option<u32>, IndexError> {
+        let (mut low, mut high) = (0, self.n_names);
         while low < high {
             let middle = low.midpoint(high);
-            match self.name_at(middle)?.text.cmp(name) {
+            match self.name_entry(middle)?.text.cmp(name) {
                 std::cmp::Ordering::Less => low = middle + 1,
                 std::cmp::Ordering::Greater => high = middle,
                 std::cmp::Ordering::Equal => return Ok(u32::try_from(middle).ok()),
@@ -216,23 +239,23 @@ impl<B: AsRef<[u8]>> View for SealedIndex<B> {
         Ok(None)
     }
 
-    fn visit_names(&self, each: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError> {
-        for number in (0..).take(self.names) {
-            each(number, self.name_at(number as usize)?.text);
+    fn visit_names(&self, visit: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError> {
+        for number in (0..).take(self.n_names) {
+            visit(number, self.name_entry(number as usize)?.text);
         }
         Ok(())
     }
 
-    fn values(&self, name: u32) -> Result<usize, IndexError> {
-        Ok(self.name_at(name as usize)?.values)
+    fn value_count(&self, name: u32) -> Result<usize, IndexError> {
+        Ok(self.name_entry(name as usize)?.n_values)
     }
 
-    fn find(&self, name: u32, value: &str) -> Result<Option<Ids<'_>>, IndexError> {
-        let name = self.name_at(name as usize)?;
-        let mut values = self.group(name, self.group_of(name, value)?)?;
-        while let Some(place) = values.next()? {
+    fn find_postings(&self, name: u32, value: &str) -> Result<Option<PostingsView<'_>>, IndexError> {
+        let name = self.name_entry(name as usize)?;
+        let mut values = self.open_group(name, self.find_group(name, value)?)?;
+        while let Some(location) = values.next_value()? {
             if values.text.as_slice() == value.as_bytes() {
-                return self.ids(place).map(Some);
+                return self.read_postings(location).map(Some);
             }
         }
         Ok(None)
@@ -242,15 +265,15 @@ impl<B: AsRef<[u8]>> View for SealedIndex<B> {
         &'s self,
         name: u32,
         prefix: &str,
-        each: &mut query::EachValue<'_, 's>,
+        visit: &mut query::ValueVisitor<'_, 's>,
     ) -> Result<(), IndexError> {
-        let name = self.name_at(name as usize)?;
-        for group in self.group_of(name, prefix)?..name.values.div_ceil(GROUP) {
-            let mut values = self.group(name, group)?;
-            while let Some(place) = values.next()? {
+        let name = self.name_entry(name as usize)?;
+        for group in self.find_group(name, prefix)?..name.n_values.div_ceil(VALUES_PER_GROUP) {
+            let mut values = self.open_group(name, group)?;
+            while let Some(location) = values.next_value()? {
                 let text = values.text()?;
                 if text.starts_with(prefix) {
-                    if !each(text, &|| self.ids(place))? {
+                    if !visit(text, &|| self.read_postings(location))? {
                         return Ok(());
                     }
                 } else if text > prefix {
@@ -262,60 +285,70 @@ impl<B: AsRef<[u8]>> View for SealedIndex<B> {
     }
 
     fn name_text(&self, name: u32) -> Result<&str, IndexError> {
-        Ok(self.name_at(name as usize)?.text)
+        Ok(self.name_entry(name as usize)?.text)
     }
 
-    fn value(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
+    fn value_text(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
         let value = value as usize;
-        let mut values = self.group(self.name_at(name as usize)?, value / GROUP)?;
-        for _ in 0..=value % GROUP {
-            values.next()?.ok_or(IndexError::Format("value number"))?;
+        let mut values = self.open_group(self.name_entry(name as usize)?, value / VALUES_PER_GROUP)?;
+        for _ in 0..=value % VALUES_PER_GROUP {
+            values.next_value()?.ok_or(IndexError::Format("value number"))?;
         }
         String::from_utf8(values.text).map(Cow::Owned).map_err(|_| IndexError::Format("label value"))
     }
 
-    fn visit_pairs(&self, within: &RoaringBitmap, each: &mut query::EachPairs<'_>) -> Result<(), IndexError> {
+    fn visit_pairs(
+        &self,
+        within: &RoaringBitmap,
+        visit: &mut query::PairsVisitor<'_>,
+    ) -> Result<(), IndexError> {
         let block = self.block();
-        let mut reader = Reader { bytes: block, at: 0 };
+        let mut reader = Reader { bytes: block, offset: 0 };
         let mut pairs: Vec<(u32, u32)> = Vec::new();
         let mut shape = 0usize;
-        // The row that `reader` stands before.
-        let mut at = usize::MAX;
+        // The row that `reader` decodes next.
+        let mut next_row = usize::MAX;
+
         for ordinal in within {
-            if !self.all.contains(ordinal) {
+            if !self.all_series.contains(ordinal) {
                 continue;
             }
-            let row =
-                usize::try_from(self.all.rank(ordinal) - 1).map_err(|_| IndexError::Format("ordinal"))?;
-            if at > row || at / SERIES_GROUP != row / SERIES_GROUP {
-                let group = row / SERIES_GROUP;
-                reader.at = self.forward + u32_at(block, self.forward + 4 * group)? as usize;
-                at = group * SERIES_GROUP;
+
+            let row = usize::try_from(self.all_series.rank(ordinal) - 1)
+                .map_err(|_| IndexError::Format("ordinal"))?;
+            if next_row > row || next_row / SERIES_PER_GROUP != row / SERIES_PER_GROUP {
+                let group = row / SERIES_PER_GROUP;
+                reader.offset =
+                    self.forward_offset + read_u32_at(block, self.forward_offset + 4 * group)? as usize;
+                next_row = group * SERIES_PER_GROUP;
             }
-            while at <= row {
-                let tag = reader.number()? as usize;
+
+            while next_row <= row {
+                let tag = reader.read_u32_varint()? as usize;
                 if tag > 0 {
                     shape = tag - 1;
                     let names = self.shapes.get(shape).ok_or(IndexError::Format("shape number"))?;
                     pairs.clear();
                     for name in names {
-                        pairs.push((*name, reader.number()?));
+                        pairs.push((*name, reader.read_u32_varint()?));
                     }
                 } else {
-                    if at % SERIES_GROUP == 0 || self.shapes.get(shape).is_none_or(|s| s.len() != pairs.len())
+                    if next_row % SERIES_PER_GROUP == 0
+                        || self.shapes.get(shape).is_none_or(|s| s.len() != pairs.len())
                     {
                         return Err(IndexError::Format("shape number"));
                     }
                     let differs = reader.take(pairs.len().div_ceil(8))?;
                     for (i, (_, value)) in pairs.iter_mut().enumerate() {
                         if differs[i / 8] >> (i % 8) & 1 != 0 {
-                            *value = reader.number()?;
+                            *value = reader.read_u32_varint()?;
                         }
                     }
                 }
-                at += 1;
+                next_row += 1;
             }
-            if !each(ordinal, &pairs)? {
+
+            if !visit(ordinal, &pairs)? {
                 break;
             }
         }
@@ -324,99 +357,99 @@ impl<B: AsRef<[u8]>> View for SealedIndex<B> {
 }
 
 impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
-    fn all(&self) -> Cow<'_, RoaringBitmap> {
-        Cow::Borrowed(&self.all)
+    fn all_series(&self) -> Cow<'_, RoaringBitmap> {
+        Cow::Borrowed(&self.all_series)
     }
 
     fn select(&self, matchers: &[Matcher]) -> Result<RoaringBitmap, IndexError> {
-        query::select(self, matchers)
+        query::select_series(self, matchers)
     }
 
-    fn witnesses(
+    fn find_witnesses(
         &self,
         terms: Terms<'_>,
         within: Option<&RoaringBitmap>,
-        wanted: &dyn Fn(&str) -> bool,
+        is_wanted: &dyn Fn(&str) -> bool,
     ) -> Result<Witnesses, IndexError> {
-        query::witnesses(self, terms, within, wanted)
+        query::find_witnesses(self, terms, within, is_wanted)
     }
 
-    fn having(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError> {
-        query::having(self, terms, term)
+    fn series_with_term(&self, terms: Terms<'_>, term: &str) -> Result<RoaringBitmap, IndexError> {
+        query::series_with_term(self, terms, term)
     }
 
-    fn digest(&self) -> Result<model::digest::Digest, IndexError> {
-        query::digest(self)
+    fn label_digest(&self) -> Result<model::digest::Digest, IndexError> {
+        query::label_digest(self)
     }
 
     fn visit_labels(
         &self,
         within: &RoaringBitmap,
-        each: &mut dyn FnMut(u32, Labels) -> bool,
+        visit: &mut dyn FnMut(u32, Labels) -> bool,
     ) -> Result<(), IndexError> {
-        // Neighbours share most of their labels: only those that differ are decoded again.
-        let mut known: Vec<((u32, u32), String)> = Vec::new();
+        // Adjacent series share most of their labels, so only those that differ are decoded again.
+        let mut decoded: Vec<((u32, u32), String)> = Vec::new();
         let mut bytes = Vec::new();
         self.visit_pairs(within, &mut |ordinal, pairs| {
             bytes.clear();
-            known.truncate(pairs.len());
+            decoded.truncate(pairs.len());
             for (i, pair) in pairs.iter().enumerate() {
-                if known.get(i).is_none_or(|(before, _)| before != pair) {
-                    let value = self.value(pair.0, pair.1)?.into_owned();
-                    if i < known.len() {
-                        known[i] = (*pair, value);
+                if decoded.get(i).is_none_or(|(previous, _)| previous != pair) {
+                    let value = self.value_text(pair.0, pair.1)?.into_owned();
+                    if i < decoded.len() {
+                        decoded[i] = (*pair, value);
                     } else {
-                        known.push((*pair, value));
+                        decoded.push((*pair, value));
                     }
                 }
-                push_pair(&mut bytes, self.name_at(pair.0 as usize)?.text, &known[i].1);
+                push_pair(&mut bytes, self.name_entry(pair.0 as usize)?.text, &decoded[i].1);
             }
             let labels = Labels::from_canonical(&bytes).map_err(|_| IndexError::Format("label set"))?;
-            Ok(each(ordinal, labels))
+            Ok(visit(ordinal, labels))
         })
     }
 
     fn memory(&self) -> usize {
         let shapes: usize = self.shapes.iter().map(|shape| 24 + 4 * shape.capacity()).sum();
-        self.block().len() + self.all.serialized_size() + shapes
+        self.block().len() + self.all_series.serialized_size() + shapes
     }
 }
 
-fn bitmap(bytes: &[u8]) -> Result<RoaringBitmap, IndexError> {
+fn deserialize_bitmap(bytes: &[u8]) -> Result<RoaringBitmap, IndexError> {
     RoaringBitmap::deserialize_from(bytes).map_err(|_| IndexError::Format("bitmap"))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Result<u32, IndexError> {
-    let word = bytes.get(at..).and_then(|rest| rest.first_chunk()).ok_or(IndexError::Format("offset"))?;
+fn read_u32_at(bytes: &[u8], offset: usize) -> Result<u32, IndexError> {
+    let word = bytes.get(offset..).and_then(|rest| rest.first_chunk()).ok_or(IndexError::Format("offset"))?;
     Ok(u32::from_le_bytes(*word))
 }
 
-/// A place in the block. Every read checks the bounds.
+/// A cursor into the block. Every read is bounds-checked.
 struct Reader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Reader<'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8], IndexError> {
-        let end = self.at.checked_add(len).filter(|end| *end <= self.bytes.len());
+        let end = self.offset.checked_add(len).filter(|end| *end <= self.bytes.len());
         let end = end.ok_or(IndexError::Format("length"))?;
-        let part = self.bytes.get(self.at..end).ok_or(IndexError::Format("offset"))?;
-        self.at = end;
+        let part = self.bytes.get(self.offset..end).ok_or(IndexError::Format("offset"))?;
+        self.offset = end;
         Ok(part)
     }
 
-    fn varint(&mut self) -> Result<u64, IndexError> {
+    fn read_varint(&mut self) -> Result<u64, IndexError> {
         let (value, len) =
-            varint::read(self.bytes.get(self.at..).unwrap_or_default()).map_err(|error| match error {
-                VarintError::Cut => IndexError::Format("length"),
-                VarintError::Long => IndexError::Format("varint"),
+            varint::read(self.bytes.get(self.offset..).unwrap_or_default()).map_err(|error| match error {
+                VarintError::Truncated => IndexError::Format("length"),
+                VarintError::Overflow => IndexError::Format("varint"),
             })?;
-        self.at += len;
+        self.offset += len;
         Ok(value)
     }
 
-    fn number(&mut self) -> Result<u32, IndexError> {
-        u32::try_from(self.varint()?).map_err(|_| IndexError::Format("number"))
+    fn read_u32_varint(&mut self) -> Result<u32, IndexError> {
+        u32::try_from(self.read_varint()?).map_err(|_| IndexError::Format("number"))
     }
 }

@@ -13,21 +13,23 @@ use roaring::RoaringBitmap;
 
 use super::{MemIndex, SeriesIndex};
 
-/// Series in the backlog from which on an insert waits for readers: it takes a few milliseconds to catch up with so many.
+/// The backlog size at which an insert waits for readers. Inserting a backlog of this size takes a
+/// few milliseconds.
 const MAX_BACKLOG: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(crate) struct SharedIndex {
     index: RwLock<MemIndex>,
-    /// By ordinal. Emptied only while `index` is held for writing, so that a series is always found in one of them.
+    /// Series waiting to be inserted, by ordinal. Emptied only while `index` is write-locked, so
+    /// that a series is always in one of the two.
     backlog: Mutex<BTreeMap<u32, Labels>>,
 }
 
 impl SharedIndex {
-    /// Adds the series `ordinal`, which is not there.
+    /// Adds the series `ordinal`, which must be new.
     pub(crate) fn insert(&self, ordinal: u32, labels: &Labels) {
         if let Some(index) = self.index.try_write() {
-            return self.caught_up(index).insert(ordinal, labels);
+            return self.drain_backlog(index).insert(ordinal, labels);
         }
         let mut backlog = self.backlog.lock();
         backlog.insert(ordinal, labels.clone());
@@ -42,53 +44,58 @@ impl SharedIndex {
         self.write().remove_all(ordinals);
     }
 
-    /// The index with all series that were added before. Waits for other readers where there is a backlog.
+    /// Read-locks the index, which then contains all series added so far. Waits for other readers
+    /// if there is a backlog.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, MemIndex> {
         if self.has_backlog() { RwLockWriteGuard::downgrade(self.write()) } else { self.index.read() }
     }
 
-    /// The same for a query, to whose `budget` a wait is announced.
-    pub(crate) fn read_within(&self, budget: &QueryBudget) -> Result<RwLockReadGuard<'_, MemIndex>, Failure> {
+    /// Like [`Self::read`], but checks with the query's `budget` before it blocks.
+    pub(crate) fn read_with_budget(
+        &self,
+        budget: &QueryBudget,
+    ) -> Result<RwLockReadGuard<'_, MemIndex>, Failure> {
         if !self.has_backlog()
             && let Some(index) = self.index.try_read()
         {
             return Ok(index);
         }
-        budget.may_wait()?;
+        budget.announce_blocking()?;
         Ok(self.read())
     }
 
-    /// The labels of series `ordinal`; none when it is not there. Waits for no reader.
+    /// Returns the labels of series `ordinal`, which are empty if it is absent. Never waits for
+    /// readers.
     pub(crate) fn labels(&self, ordinal: u32) -> Labels {
-        let waiting = self.backlog.lock().get(&ordinal).cloned();
-        waiting.or_else(|| self.index.read_recursive().labels(ordinal).ok()?).unwrap_or_default()
+        let backlogged = self.backlog.lock().get(&ordinal).cloned();
+        backlogged.or_else(|| self.index.read_recursive().labels(ordinal).ok()?).unwrap_or_default()
     }
 
-    /// Appends their canonical bytes.
-    pub(crate) fn put_labels(&self, ordinal: u32, out: &mut Vec<u8>) {
-        let waiting = self.backlog.lock().get(&ordinal).cloned();
-        match waiting {
+    /// Appends the canonical bytes of the labels of series `ordinal`.
+    pub(crate) fn append_label_bytes(&self, ordinal: u32, out: &mut Vec<u8>) {
+        let backlogged = self.backlog.lock().get(&ordinal).cloned();
+        match backlogged {
             Some(labels) => out.extend_from_slice(labels.as_bytes()),
-            None => self.index.read_recursive().put_labels(ordinal, out),
+            None => self.index.read_recursive().append_label_bytes(ordinal, out),
         }
     }
 
-    /// Bytes in use, roughly.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let waiting: usize = self.backlog.lock().values().map(|labels| labels.as_bytes().len()).sum();
-        waiting + self.index.read_recursive().memory()
+        let backlog_bytes: usize = self.backlog.lock().values().map(|labels| labels.as_bytes().len()).sum();
+        backlog_bytes + self.index.read_recursive().memory()
     }
 
     fn has_backlog(&self) -> bool {
         !self.backlog.lock().is_empty()
     }
 
-    /// Waits for readers.
+    /// Write-locks the index and inserts the backlog. Waits for readers.
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, MemIndex> {
-        self.caught_up(self.index.write())
+        self.drain_backlog(self.index.write())
     }
 
-    fn caught_up<'i>(&self, mut index: RwLockWriteGuard<'i, MemIndex>) -> RwLockWriteGuard<'i, MemIndex> {
+    fn drain_backlog<'i>(&self, mut index: RwLockWriteGuard<'i, MemIndex>) -> RwLockWriteGuard<'i, MemIndex> {
         let backlog = std::mem::take(&mut *self.backlog.lock());
         backlog.iter().for_each(|(ordinal, labels)| index.insert(*ordinal, labels));
         index
@@ -105,8 +112,8 @@ mod tests {
         Labels::from_pairs([("__name__", "up"), ("pod", &ordinal.to_string())]).unwrap()
     }
 
-    /// With series 0, and series 1 in the backlog.
-    fn behind() -> SharedIndex {
+    /// Returns an index that contains series 0 and has series 1 in its backlog.
+    fn index_with_backlog() -> SharedIndex {
         let shared = SharedIndex::default();
         shared.insert(0, &labels(0));
         let reader = shared.read();
@@ -117,51 +124,53 @@ mod tests {
     }
 
     #[test]
-    fn a_series_that_comes_during_a_read_is_there_for_all_who_ask_afterwards() {
-        let (shared, mut bytes) = (behind(), Vec::new());
-        shared.put_labels(1, &mut bytes);
+    fn series_inserted_during_a_read_is_visible_to_later_readers() {
+        let (shared, mut bytes) = (index_with_backlog(), Vec::new());
+        shared.append_label_bytes(1, &mut bytes);
         assert_eq!((shared.labels(1), &bytes[..]), (labels(1), labels(1).as_bytes()));
         assert_eq!(shared.read().labels(1), Ok(Some(labels(1))));
         assert!(!shared.has_backlog());
 
-        let shared = behind();
+        let shared = index_with_backlog();
         shared.remove_all(&RoaringBitmap::from_iter([1]));
         assert_eq!((shared.labels(1), shared.read().len()), (Labels::empty(), 1));
     }
 
     #[test]
-    fn a_query_in_place_leaves_the_backlog_to_another_thread() {
-        let (shared, budget) = (behind(), QueryBudget::unlimited());
-        let len = || shared.read_within(&budget).map(|index| index.len()).ok();
-        assert_eq!(budget.in_place(10, len), None);
+    fn inline_query_leaves_the_backlog_to_another_thread() {
+        let (shared, budget) = (index_with_backlog(), QueryBudget::unlimited());
+        let len = || shared.read_with_budget(&budget).map(|index| index.len()).ok();
+        assert_eq!(budget.try_inline(10, len), None);
         assert_eq!(len(), Some(2));
-        assert_eq!(budget.in_place(10, len), Some(Some(2)));
+        assert_eq!(budget.try_inline(10, len), Some(Some(2)));
     }
 
     #[test]
     fn readers_miss_no_series_and_the_backlog_is_bounded() {
-        const ALL: u32 = 3 * MAX_BACKLOG as u32;
+        const N_SERIES: u32 = 3 * MAX_BACKLOG as u32;
         let (shared, added) = (SharedIndex::default(), AtomicU32::new(0));
         let first_reader = shared.read();
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
-                for ordinal in 0..ALL {
+                for ordinal in 0..N_SERIES {
                     shared.insert(ordinal, &labels(ordinal));
                     added.store(ordinal + 1, Ordering::Release);
                     assert_eq!(shared.labels(ordinal / 2), labels(ordinal / 2));
                 }
             });
+
             while !shared.index.is_locked_exclusive() && !writer.is_finished() {
                 std::thread::yield_now();
             }
             assert_eq!(shared.backlog.lock().len(), MAX_BACKLOG);
             assert_eq!(shared.index.try_read_recursive().map(|index| index.len()), Some(0));
+
             drop(first_reader);
             while !writer.is_finished() {
                 let before = added.load(Ordering::Acquire);
                 assert!(shared.read().len() >= before.into());
             }
         });
-        assert_eq!(shared.read().len(), u64::from(ALL));
+        assert_eq!(shared.read().len(), u64::from(N_SERIES));
     }
 }

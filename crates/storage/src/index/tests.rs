@@ -1,4 +1,4 @@
-//! Both kinds of index against a scan over label sets.
+//! Tests both kinds of index against a linear scan over label sets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,46 +11,56 @@ use super::{IndexError, MemIndex, SealedIndex, SeriesIndex};
 
 type Model = BTreeMap<u32, Labels>;
 
-fn scan(model: &Model, matchers: &[Matcher]) -> RoaringBitmap {
+fn select_by_scan(model: &Model, matchers: &[Matcher]) -> RoaringBitmap {
     let satisfies = |labels: &Labels| matchers.iter().all(|m| m.matches(labels.get(m.name()).unwrap_or("")));
     model.iter().filter(|(_, labels)| satisfies(labels)).map(|(ordinal, _)| *ordinal).collect()
 }
 
-fn sorted(index: &dyn SeriesIndex, terms: Terms<'_>, within: Option<&RoaringBitmap>) -> Vec<String> {
-    let mut all = Vec::from(&index.witnesses(terms, within, &|_| true).unwrap().terms);
-    all.sort();
-    all
+fn sorted_terms(index: &dyn SeriesIndex, terms: Terms<'_>, within: Option<&RoaringBitmap>) -> Vec<String> {
+    let mut sorted = Vec::from(&index.find_witnesses(terms, within, &|_| true).unwrap().terms);
+    sorted.sort();
+    sorted
 }
 
 fn check_index(index: &dyn SeriesIndex, model: &Model, matchers: &[Matcher]) {
-    let expected = scan(model, matchers);
+    let expected = select_by_scan(model, matchers);
     assert_eq!(index.select(matchers).unwrap(), expected, "{matchers:?}");
-    assert_eq!(*index.all(), model.keys().copied().collect());
+    assert_eq!(*index.all_series(), model.keys().copied().collect());
+
     for within in [None, Some(&expected)] {
-        let of: Vec<&Labels> =
+        let selected: Vec<&Labels> =
             model.iter().filter(|(o, _)| within.is_none_or(|w| w.contains(**o))).map(|(_, l)| l).collect();
-        let names: BTreeSet<&str> = of.iter().flat_map(|l| l.iter()).map(|(n, _)| n).collect();
-        assert_eq!(sorted(index, Terms::Names, within), Vec::from_iter(names));
+        let names: BTreeSet<&str> = selected.iter().flat_map(|l| l.iter()).map(|(n, _)| n).collect();
+        assert_eq!(sorted_terms(index, Terms::Names, within), Vec::from_iter(names));
         for name in ["__name__", "a", "b", "nothing"] {
-            let values: BTreeSet<&str> = of.iter().filter_map(|l| l.get(name)).collect();
-            assert_eq!(sorted(index, Terms::ValuesOf(name), within), Vec::from_iter(values), "{name}");
+            let values: BTreeSet<&str> = selected.iter().filter_map(|l| l.get(name)).collect();
+            assert_eq!(sorted_terms(index, Terms::ValuesOf(name), within), Vec::from_iter(values), "{name}");
         }
+
         for terms in [Terms::Names, Terms::ValuesOf("a")] {
-            let found = index.witnesses(terms, within, &|term| term != "v1").unwrap();
+            let found = index.find_witnesses(terms, within, &|term| term != "v1").unwrap();
             assert_eq!(found.terms.len(), found.series.len());
             for (term, witness) in found.terms.iter().zip(found.series) {
-                let has = |labels: &Labels| match terms {
+                let has_term = |labels: &Labels| match terms {
                     Terms::Names => labels.get(term).is_some(),
                     Terms::ValuesOf(name) => labels.get(name) == Some(term),
                 };
-                assert!(term != "v1" && has(&model[&witness]) && within.is_none_or(|w| w.contains(witness)));
+                assert!(
+                    term != "v1" && has_term(&model[&witness]) && within.is_none_or(|w| w.contains(witness))
+                );
                 if matchers.is_empty() {
-                    let all = model.iter().filter(|(_, labels)| has(labels)).map(|(ordinal, _)| *ordinal);
-                    assert_eq!(index.having(terms, term).unwrap(), all.collect(), "{term}");
+                    let expected_series =
+                        model.iter().filter(|(_, labels)| has_term(labels)).map(|(ordinal, _)| *ordinal);
+                    assert_eq!(
+                        index.series_with_term(terms, term).unwrap(),
+                        expected_series.collect(),
+                        "{term}"
+                    );
                 }
             }
         }
     }
+
     let mut labels = Model::new();
     let mut wider = expected.clone();
     wider.insert(4_000_000);
@@ -65,31 +75,33 @@ fn check_index(index: &dyn SeriesIndex, model: &Model, matchers: &[Matcher]) {
     assert_eq!(labels, expected);
 }
 
-fn check(index: &MemIndex, model: &Model, queries: &[Vec<Matcher>]) {
+fn check_both_index_kinds(index: &MemIndex, model: &Model, queries: &[Vec<Matcher>]) {
     let mut block = Vec::new();
-    index.seal(&mut block).unwrap();
+    index.seal_into(&mut block).unwrap();
     let sealed = SealedIndex::open(&block).unwrap();
     assert_eq!(index.len(), model.len() as u64);
     assert_eq!(sealed.len(), model.len() as u64);
+
     for matchers in queries {
         check_index(index, model, matchers);
         check_index(&sealed, model, matchers);
     }
     let pairs: BTreeSet<(&str, &str)> = model.values().flat_map(|l| l.iter()).collect();
-    assert_eq!(index.label_pairs(), pairs.len());
-    for at in (0..block.len()).step_by(7.max(block.len() / 100)) {
-        let mut damaged = block.clone();
-        damaged[at] ^= 0x10;
-        let at_version = at == 0;
-        match SealedIndex::open(&damaged) {
-            Err(IndexError::Version(_)) => assert!(at_version),
+    assert_eq!(index.n_label_pairs(), pairs.len());
+
+    for offset in (0..block.len()).step_by(7.max(block.len() / 100)) {
+        let mut corrupted = block.clone();
+        corrupted[offset] ^= 0x10;
+        let is_version_byte = offset == 0;
+        match SealedIndex::open(&corrupted) {
+            Err(IndexError::Version(_)) => assert!(is_version_byte),
             Err(_) => {}
-            Ok(_) => assert!((1..4).contains(&at), "a flipped bit at {at} was not noticed"),
+            Ok(_) => assert!((1..4).contains(&offset), "a flipped bit at {offset} was not detected"),
         }
     }
 }
 
-fn matcher() -> impl Strategy<Value = Matcher> {
+fn any_matcher() -> impl Strategy<Value = Matcher> {
     let name = prop::sample::select(vec!["__name__", "a", "b", "c", "nothing"]);
     let plain = prop::sample::select(vec!["", "v1", "v12", "v3", "w4", "up", "node_7"]);
     let expression = prop::sample::select(vec![
@@ -106,7 +118,7 @@ fn matcher() -> impl Strategy<Value = Matcher> {
     ]
 }
 
-fn series() -> impl Strategy<Value = Labels> {
+fn any_labels() -> impl Strategy<Value = Labels> {
     let value = || prop_oneof![3 => (0u32..20).prop_map(|v| format!("v{v}")), 1 => (0u32..9).prop_map(|v| format!("w{v}"))];
     (0u32..12, prop::option::of(value()), prop::option::of(value()), prop::option::of(0u32..3)).prop_map(
         |(name, a, b, c)| {
@@ -122,11 +134,11 @@ fn series() -> impl Strategy<Value = Labels> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
-    fn indexes_answer_as_a_scan_does(
-        series in prop::collection::vec((series(), 0u32..3), 0..300),
+    fn indexes_match_a_linear_scan(
+        series in prop::collection::vec((any_labels(), 0u32..3), 0..300),
         removed in prop::collection::vec(any::<prop::sample::Index>(), 0..60),
-        late in prop::collection::vec((series(), 0u32..2_000_000), 0..30),
-        queries in prop::collection::vec(prop::collection::vec(matcher(), 0..4), 1..8),
+        added_later in prop::collection::vec((any_labels(), 0u32..2_000_000), 0..30),
+        queries in prop::collection::vec(prop::collection::vec(any_matcher(), 0..4), 1..8),
         one_by_one in any::<bool>(),
     ) {
         let (mut index, mut model) = (MemIndex::new(), Model::new());
@@ -136,7 +148,8 @@ proptest! {
             index.insert(next, &labels);
             model.insert(next, labels);
         }
-        check(&index, &model, &queries);
+        check_both_index_kinds(&index, &model, &queries);
+
         let ordinals: Vec<u32> = model.keys().copied().collect();
         let removed: RoaringBitmap =
             removed.iter().filter(|_| !ordinals.is_empty()).map(|at| ordinals[at.index(ordinals.len())]).collect();
@@ -146,19 +159,20 @@ proptest! {
             index.remove_all(&removed);
         }
         model.retain(|ordinal, _| !removed.contains(*ordinal));
-        for (labels, ordinal) in late {
-            // In any order, and sometimes one that is there already.
+
+        for (labels, ordinal) in added_later {
+            // Ordinals come in any order, and some already exist.
             index.insert(ordinal, &labels);
             model.entry(ordinal).or_insert(labels);
         }
-        check(&index, &model, &queries);
+        check_both_index_kinds(&index, &model, &queries);
         index.optimize();
-        check(&index, &model, &queries[..1]);
+        check_both_index_kinds(&index, &model, &queries[..1]);
     }
 }
 
 #[test]
-fn large_indexes_answer_as_a_scan_does() {
+fn large_indexes_match_a_linear_scan() {
     let (mut index, mut model) = (MemIndex::new(), Model::new());
     for i in 0..9000u32 {
         let labels = Labels::from_pairs([
@@ -171,6 +185,7 @@ fn large_indexes_answer_as_a_scan_does() {
         index.insert(i, &labels);
         model.insert(i, labels);
     }
+
     let m = |name: &str, op, value: &str| Matcher::new(name, op, value).unwrap();
     let queries = [
         vec![m("__name__", MatchOp::Equal, "metric_7"), m("job", MatchOp::Equal, "node")],
@@ -182,20 +197,23 @@ fn large_indexes_answer_as_a_scan_does() {
         vec![m("job", MatchOp::Equal, "node"), m("none", MatchOp::Equal, "")],
         vec![],
     ];
-    check(&index, &model, &queries);
+    check_both_index_kinds(&index, &model, &queries);
+
     let bytes = index.memory();
-    assert!(bytes < 9000 * 300, "{bytes} bytes for 9000 series with a value of their own each");
-    // So many that the texts of the others move, and some come back.
+    assert!(bytes < 9000 * 300, "{bytes} bytes for 9000 series that each have a unique value");
+
+    // Remove enough series to compact the value texts, then insert some of them again.
     index.remove_all(&(0..9000).filter(|i| i % 5 > 0).collect());
     (1..9000).step_by(5).for_each(|i| index.insert(i, &model[&i]));
     model.retain(|i, _| i % 5 <= 1);
-    check(&index, &model, &queries);
+    check_both_index_kinds(&index, &model, &queries);
+
     index.remove_all(&(0..9000).collect());
-    check(&index, &Model::new(), &queries);
+    check_both_index_kinds(&index, &Model::new(), &queries);
 }
 
 #[test]
-fn pairs_are_counted_without_the_series_that_are_gone() {
+fn pair_counts_skip_excluded_series() {
     let mut index = MemIndex::new();
     for (ordinal, pairs) in (0..).zip([
         [("__name__", "up"), ("job", "long")],
@@ -204,15 +222,16 @@ fn pairs_are_counted_without_the_series_that_are_gone() {
     ]) {
         index.insert(ordinal, &Labels::from_pairs(pairs).unwrap());
     }
-    let gone = RoaringBitmap::from([0]);
-    let mut counts: Vec<_> = index.pair_counts(&gone).collect();
+
+    let excluded = RoaringBitmap::from([0]);
+    let mut counts: Vec<_> = index.pair_counts(&excluded).collect();
     counts.sort_unstable();
     assert_eq!(counts, [("__name__", "down", 1), ("__name__", "up", 1), ("job", "b", 2)]);
 }
 
 #[test]
-fn the_example_of_a_sealed_index_decodes() {
-    let bytes = crate::page::example::example("sealed index");
+fn format_md_sealed_index_example_round_trips() {
+    let bytes = crate::page::example::example_bytes("sealed index");
     let sealed = SealedIndex::open(&bytes).unwrap();
     let (mut index, mut model) = (MemIndex::new(), Model::new());
     for (ordinal, (name, job)) in (0..).zip([("up", "a"), ("up", "b"), ("down", "a")]) {
@@ -220,16 +239,18 @@ fn the_example_of_a_sealed_index_decodes() {
         index.insert(ordinal, &labels);
         model.insert(ordinal, labels);
     }
+
     for matchers in [vec![], vec![Matcher::equal("job", "a")], vec![Matcher::equal("__name__", "up")]] {
         check_index(&sealed, &model, &matchers);
     }
+
     let mut block = Vec::new();
-    index.seal(&mut block).unwrap();
-    assert_eq!(block, bytes, "the example is what is written");
+    index.seal_into(&mut block).unwrap();
+    assert_eq!(block, bytes, "the writer produces the example");
 }
 
 #[test]
-fn series_inserted_together_make_the_same_index() {
+fn batch_insert_equals_single_inserts() {
     let series: Vec<Labels> = (0..3000)
         .map(|n| {
             let code = if n % 7 < 3 { (n % 2).to_string() } else { String::new() };
@@ -241,16 +262,18 @@ fn series_inserted_together_make_the_same_index() {
             .unwrap()
         })
         .collect();
-    let (mut single, mut together) = (MemIndex::new(), MemIndex::new());
+
+    let (mut single, mut batched) = (MemIndex::new(), MemIndex::new());
     (9..).zip(&series).for_each(|(ordinal, labels)| single.insert(ordinal, labels));
     (9..)
         .step_by(512)
         .zip(series.chunks(512))
-        .for_each(|(first, part)| together.insert_consecutive(first, part));
-    let [single, together] = [single, together].map(|index| {
+        .for_each(|(first, part)| batched.insert_consecutive(first, part));
+
+    let [single, batched] = [single, batched].map(|index| {
         let mut sealed = Vec::new();
-        index.seal(&mut sealed).unwrap();
+        index.seal_into(&mut sealed).unwrap();
         sealed
     });
-    assert_eq!(single, together);
+    assert_eq!(single, batched);
 }

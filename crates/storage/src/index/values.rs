@@ -1,125 +1,129 @@
-//! The values of one label name in memory: sorted but for a short tail of new ones, so that inserting stays cheap and reading needs
-//! no sorting of everything. Their texts lie in one buffer, since label calls and regular expressions look at all of them.
+//! The values of one label name in memory. They are sorted except for a short tail of new ones, so
+//! that inserts stay cheap and reads need no full sort. Their texts share one buffer, because label
+//! requests and regular expressions read all of them.
 
 use std::ops::Index;
 
-/// Fewer new values than this are not sorted in.
-const MIN_FRESH: usize = 32;
-/// New values that are sorted in at the latest: an insert must not take long for the many before it.
-const MAX_FRESH: usize = 1 << 14;
+/// The unsorted tail is not merged until it exceeds this length.
+const MIN_UNSORTED: usize = 32;
+/// The length at which the unsorted tail is always merged, which bounds the time of one insert.
+const MAX_UNSORTED: usize = 1 << 14;
 
-/// One of [`Values`], which give its text.
+/// A handle to a label value. Index [`LabelValues`] with it to get the text.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Value {
-    /// The number of its pair.
+pub(super) struct ValueRef {
+    /// The number of the value's label pair.
     pub(super) pair: u32,
     len: u32,
     start: usize,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Values {
-    /// With those of removed values, until they are half of it.
+pub(super) struct LabelValues {
+    /// The concatenated texts. Those of removed values stay until they make up half of the buffer.
     texts: String,
-    /// Ascending by text.
-    sorted: Vec<Value>,
-    /// Those that came later, in any order.
-    fresh: Vec<Value>,
+    /// The values that are sorted by text.
+    sorted: Vec<ValueRef>,
+    /// Recently inserted values, in any order.
+    unsorted: Vec<ValueRef>,
 }
 
-impl Index<Value> for Values {
+impl Index<ValueRef> for LabelValues {
     type Output = str;
 
     #[inline]
-    fn index(&self, value: Value) -> &str {
+    fn index(&self, value: ValueRef) -> &str {
         &self.texts[value.start..value.start + value.len as usize]
     }
 }
 
-impl Values {
+impl LabelValues {
     pub(super) fn len(&self) -> usize {
-        self.sorted.len() + self.fresh.len()
+        self.sorted.len() + self.unsorted.len()
     }
 
-    /// All, nearly all of them ascending.
-    pub(super) fn iter(&self) -> impl Iterator<Item = Value> {
-        self.sorted.iter().chain(&self.fresh).copied()
+    /// Iterates over all values, in mostly ascending order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = ValueRef> {
+        self.sorted.iter().chain(&self.unsorted).copied()
     }
 
-    /// The same, at most `count` at a time.
-    pub(super) fn parts(&self, count: usize) -> impl Iterator<Item = &[Value]> {
-        self.sorted.chunks(count).chain(self.fresh.chunks(count))
+    /// Iterates over all values in batches of at most `count`, in mostly ascending order.
+    pub(super) fn batches(&self, count: usize) -> impl Iterator<Item = &[ValueRef]> {
+        self.sorted.chunks(count).chain(self.unsorted.chunks(count))
     }
 
-    /// Adds `text`, which is not among them, as the value of that `pair`.
+    /// Adds `text`, which must be new, as the value of `pair`.
     #[allow(clippy::cast_possible_truncation, reason = "no request is as long as 4 GiB")]
-    pub(super) fn insert(&mut self, pair: u32, text: &str) -> Value {
-        let value = Value { pair, len: text.len() as u32, start: self.texts.len() };
+    pub(super) fn insert(&mut self, pair: u32, text: &str) -> ValueRef {
+        let value = ValueRef { pair, len: text.len() as u32, start: self.texts.len() };
         self.texts.push_str(text);
-        if self.fresh.is_empty() && self.sorted.last().is_none_or(|last| &self[*last] < text) {
+        if self.unsorted.is_empty() && self.sorted.last().is_none_or(|last| &self[*last] < text) {
             self.sorted.push(value);
             return value;
         }
-        self.fresh.push(value);
-        let many = self.fresh.len() * 8 > self.sorted.len() || self.fresh.len() >= MAX_FRESH;
-        if self.fresh.len() > MIN_FRESH && many {
-            self.sorted = self.ascending();
-            self.fresh.clear();
+
+        self.unsorted.push(value);
+        let is_tail_long = self.unsorted.len() * 8 > self.sorted.len() || self.unsorted.len() >= MAX_UNSORTED;
+        if self.unsorted.len() > MIN_UNSORTED && is_tail_long {
+            self.sorted = self.to_sorted();
+            self.unsorted.clear();
         }
         value
     }
 
-    /// Keeps those whose pair `is_kept`. Says whether their texts have moved: then each [`Value`] from before is to be replaced.
+    /// Keeps the values whose pair passes `is_kept`. Returns whether the texts were moved, in which
+    /// case every earlier [`ValueRef`] must be replaced.
     #[must_use]
     pub(super) fn retain(&mut self, is_kept: impl Fn(u32) -> bool) -> bool {
-        for list in [&mut self.sorted, &mut self.fresh] {
+        for list in [&mut self.sorted, &mut self.unsorted] {
             list.retain(|value| is_kept(value.pair));
             if list.capacity() > 1024 && list.capacity() / 2 > list.len() {
                 list.shrink_to_fit();
             }
         }
+
         let used: usize = self.iter().map(|value| value.len as usize).sum();
-        let moves = used * 2 < self.texts.len();
-        if moves {
+        let should_compact = used * 2 < self.texts.len();
+        if should_compact {
             let old = std::mem::replace(&mut self.texts, String::with_capacity(used));
-            for value in self.sorted.iter_mut().chain(&mut self.fresh) {
+            for value in self.sorted.iter_mut().chain(&mut self.unsorted) {
                 let start = std::mem::replace(&mut value.start, self.texts.len());
                 self.texts.push_str(&old[start..][..value.len as usize]);
             }
         }
-        moves
+        should_compact
     }
 
-    /// Those that start with `prefix`; nearly all of them ascending.
-    pub(super) fn starting_with(&self, prefix: &str) -> impl Iterator<Item = Value> {
-        let fits = move |value: &Value| prefix.is_empty() || self[*value].starts_with(prefix);
+    /// Returns the values that start with `prefix`, in mostly ascending order.
+    pub(super) fn starting_with(&self, prefix: &str) -> impl Iterator<Item = ValueRef> {
+        let has_prefix = move |value: &ValueRef| prefix.is_empty() || self[*value].starts_with(prefix);
         let mut sorted = &self.sorted[..];
         if !prefix.is_empty() {
             sorted = &sorted[sorted.partition_point(|value| &self[*value] < prefix)..];
-            sorted = &sorted[..sorted.partition_point(fits)];
+            sorted = &sorted[..sorted.partition_point(has_prefix)];
         }
-        sorted.iter().copied().chain(self.fresh.iter().copied().filter(fits))
+        sorted.iter().copied().chain(self.unsorted.iter().copied().filter(has_prefix))
     }
 
-    /// All, ascending by text.
-    pub(super) fn ascending(&self) -> Vec<Value> {
-        let mut fresh = self.fresh.clone();
-        fresh.sort_unstable_by_key(|value| &self[*value]);
+    /// Returns all values, sorted by text.
+    pub(super) fn to_sorted(&self) -> Vec<ValueRef> {
+        let mut unsorted = self.unsorted.clone();
+        unsorted.sort_unstable_by_key(|value| &self[*value]);
         let mut merged = Vec::with_capacity(self.len());
         let mut rest = &self.sorted[..];
-        for value in fresh {
-            let before = rest.partition_point(|other| self[*other] < self[value]);
-            merged.extend_from_slice(&rest[..before]);
+        for value in unsorted {
+            let n_smaller = rest.partition_point(|other| self[*other] < self[value]);
+            merged.extend_from_slice(&rest[..n_smaller]);
             merged.push(value);
-            rest = &rest[before..];
+            rest = &rest[n_smaller..];
         }
         merged.extend_from_slice(rest);
         merged
     }
 
-    /// Bytes of memory.
+    /// Returns the memory use in bytes.
     pub(super) fn memory(&self) -> usize {
-        self.texts.capacity() + (self.sorted.capacity() + self.fresh.capacity()) * size_of::<Value>()
+        self.texts.capacity() + (self.sorted.capacity() + self.unsorted.capacity()) * size_of::<ValueRef>()
     }
 }
 
@@ -133,11 +137,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn values_keep_their_texts_and_order_and_free_those_of_removed_ones(
+        fn removal_preserves_texts_and_order_and_frees_memory(
             rounds in prop::collection::vec((prop::collection::vec("[abé]{1,6}", 0..120), 1..5u32), 1..5),
             prefix in "[abé]{0,2}",
         ) {
-            let (mut values, mut model, mut pairs) = (Values::default(), BTreeMap::new(), 0..);
+            let (mut values, mut model, mut pairs) = (LabelValues::default(), BTreeMap::new(), 0..);
             for (texts, every) in rounds {
                 for (text, pair) in texts.into_iter().zip(&mut pairs) {
                     model.entry(text).or_insert_with_key(|text| values.insert(pair, text));
@@ -148,8 +152,9 @@ mod tests {
                         *model.values_mut().find(|value| value.pair == moved.pair).unwrap() = moved;
                     }
                 }
+
                 prop_assert!(model.iter().all(|(text, value)| values[*value] == **text));
-                prop_assert!(values.ascending().into_iter().map(|value| &values[value]).eq(model.keys()));
+                prop_assert!(values.to_sorted().into_iter().map(|value| &values[value]).eq(model.keys()));
                 prop_assert!(values.texts.len() <= 2 * model.keys().map(String::len).sum::<usize>());
                 let mut found: Vec<_> = values.starting_with(&prefix).map(|value| &values[value]).collect();
                 found.sort_unstable();

@@ -16,59 +16,63 @@ use crate::StorageError;
 
 pub use memory::MemoryFiles;
 
-/// Immutable files by name.
+/// A set of immutable files, addressed by name.
 pub trait Files: Send + Sync + Debug {
     /// Appends to a file, which is created if it is missing, and fsyncs it.
     fn append(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
-    /// Gives a file its final name; durable when it returns.
-    fn commit(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Reads `len` bytes at `offset`. The disk reads nothing else but the next `ahead` bytes.
-    fn read(&self, name: &str, offset: u64, len: usize, ahead: u64) -> io::Result<Vec<u8>>;
+    /// Renames a file to its final name. The rename is durable when this returns.
+    fn rename_durably(&self, from: &str, to: &str) -> io::Result<()>;
+    /// Reads `len` bytes at `offset`. The disk reads ahead only the next `readahead_bytes`.
+    fn read(&self, name: &str, offset: u64, len: usize, readahead_bytes: u64) -> io::Result<Vec<u8>>;
     /// Evicts a file from the OS page cache.
-    fn uncache(&self, name: &str) -> io::Result<()>;
+    fn evict_from_os_cache(&self, name: &str) -> io::Result<()>;
     /// Removes a file if it exists.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// The names that begin with `prefix`.
+    /// Returns the file names that begin with `prefix`.
     fn list(&self, prefix: &str) -> io::Result<Vec<String>>;
-    /// The size of a file.
-    fn size(&self, name: &str) -> io::Result<u64>;
-    /// Makes a file available at `path` too, which must not exist.
-    fn link_out(&self, name: &str, path: &Path) -> io::Result<()>;
-    /// Makes the fsynced file at `path` available as `name`; durable when it returns.
-    fn link_in(&self, path: &Path, name: &str) -> io::Result<()>;
+    /// Returns the size of a file in bytes.
+    fn file_size(&self, name: &str) -> io::Result<u64>;
+    /// Links a file to `path`, which must not exist.
+    fn export_link(&self, name: &str, path: &Path) -> io::Result<()>;
+    /// Links the fsynced file at `path` into the set as `name`. The link is durable when this
+    /// returns.
+    fn import_link(&self, path: &Path, name: &str) -> io::Result<()>;
 }
 
 /// The files in `days/` of a database's directory.
 #[derive(Debug)]
 pub(super) struct DiskFiles {
     dir: PathBuf,
-    /// Held for writing while a checkpoint is made, so that it gets every file that its records name.
-    removing: RwLock<()>,
+    /// Write-locked during a checkpoint, so that the checkpoint gets every file that its records
+    /// refer to.
+    removal_lock: RwLock<()>,
 }
 
 impl DiskFiles {
     pub(super) fn new(database: &Path) -> Self {
-        Self { dir: database.join("days"), removing: RwLock::default() }
+        Self { dir: database.join("days"), removal_lock: RwLock::default() }
     }
 
-    /// Runs `copy_records`, and then links all complete files into the directory of that other `database`.
-    pub(super) fn checkpoint(
+    /// Runs `copy_records`, and then links all complete files into the directory of the target
+    /// `database`.
+    pub(super) fn create_checkpoint(
         &self,
         database: &Path,
         copy_records: impl FnOnce() -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let _no_removal = self.removing.write();
+        let _no_removal = self.removal_lock.write();
         copy_records()?;
+
         let link = || {
-            let other = Self::new(database);
+            let target = Self::new(database);
             let mut names = self.list("")?;
             names.retain(|name| name.ends_with(crate::day_file::SUFFIX));
             if names.is_empty() {
                 return Ok(());
             }
-            other.create_dir()?;
-            names.iter().try_for_each(|name| self.link_out(name, &other.dir.join(name)))?;
-            other.sync_dir()
+            target.create_dir()?;
+            names.iter().try_for_each(|name| self.export_link(name, &target.dir.join(name)))?;
+            target.sync_dir()
         };
         link()
             .map_err(|error| StorageError::io(format!("link day files into {}", database.display()), &error))
@@ -81,7 +85,7 @@ impl DiskFiles {
         }
     }
 
-    /// With its parent: the directory itself may be new.
+    /// Fsyncs the directory and its parent, because the directory itself may be new.
     fn sync_dir(&self) -> io::Result<()> {
         File::open(&self.dir)?.sync_all()?;
         File::open(self.dir.join(".."))?.sync_all()
@@ -96,29 +100,29 @@ impl Files for DiskFiles {
         file.sync_data()
     }
 
-    fn commit(&self, from: &str, to: &str) -> io::Result<()> {
+    fn rename_durably(&self, from: &str, to: &str) -> io::Result<()> {
         fs::rename(self.dir.join(from), self.dir.join(to))?;
         self.sync_dir()
     }
 
-    fn read(&self, name: &str, offset: u64, len: usize, ahead: u64) -> io::Result<Vec<u8>> {
+    fn read(&self, name: &str, offset: u64, len: usize, readahead_bytes: u64) -> io::Result<Vec<u8>> {
         let file = File::open(self.dir.join(name))?;
         // The kernel's own readahead would read other metrics.
         fadvise(&file, 0, None, Advice::Random)?;
-        if ahead > 0 {
-            fadvise(&file, offset, NonZeroU64::new(len as u64 + ahead), Advice::WillNeed)?;
+        if readahead_bytes > 0 {
+            fadvise(&file, offset, NonZeroU64::new(len as u64 + readahead_bytes), Advice::WillNeed)?;
         }
         let mut bytes = vec![0; len];
         file.read_exact_at(&mut bytes, offset)?;
         Ok(bytes)
     }
 
-    fn uncache(&self, name: &str) -> io::Result<()> {
+    fn evict_from_os_cache(&self, name: &str) -> io::Result<()> {
         Ok(fadvise(File::open(self.dir.join(name))?, 0, None, Advice::DontNeed)?)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let _no_checkpoint = self.removing.read();
+        let _no_checkpoint = self.removal_lock.read();
         match fs::remove_file(self.dir.join(name)) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -137,23 +141,24 @@ impl Files for DiskFiles {
         Ok(names)
     }
 
-    fn size(&self, name: &str) -> io::Result<u64> {
+    fn file_size(&self, name: &str) -> io::Result<u64> {
         Ok(fs::metadata(self.dir.join(name))?.len())
     }
 
-    fn link_out(&self, name: &str, path: &Path) -> io::Result<()> {
+    fn export_link(&self, name: &str, path: &Path) -> io::Result<()> {
         fs::hard_link(self.dir.join(name), path)
     }
 
-    fn link_in(&self, path: &Path, name: &str) -> io::Result<()> {
+    fn import_link(&self, path: &Path, name: &str) -> io::Result<()> {
         self.create_dir()?;
         let inode = fs::metadata(path)?.ino();
-        if fs::metadata(self.dir.join(name)).is_ok_and(|own| own.ino() == inode) {
+        if fs::metadata(self.dir.join(name)).is_ok_and(|existing| existing.ino() == inode) {
             return self.sync_dir();
         }
+
         let temporary = format!("{name}.link");
         self.remove(&temporary)?;
         fs::hard_link(path, self.dir.join(&temporary))?;
-        self.commit(&temporary, name)
+        self.rename_durably(&temporary, name)
     }
 }

@@ -7,26 +7,27 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::{Batch, Change, Cursor, Family, Files, Kv, KvMemory, MemoryFiles, Versions};
+use super::{Batch, Change, Cursor, Family, Files, Kv, KvMemory, MemoryFiles, PageVersions};
 use crate::StorageError;
 
 type Map = Arc<BTreeMap<(Family, Vec<u8>), Vec<u8>>>;
 
-/// What shall go wrong.
+/// The faults to inject into a [`MemoryKv`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
     /// Writes fail as on a full disk.
-    pub full: bool,
-    /// Those that fail so leave their changes of [`Family::State`], on the disk too, as if families were not flushed
-    /// together: no store does, a test shows that this would be found.
-    pub half: bool,
+    pub disk_full: bool,
+    /// Writes that fail on a full disk still persist their changes to [`Family::State`], as if
+    /// families were not flushed atomically. No real store does this; a test shows that it would be
+    /// detected.
+    pub partial_writes: bool,
     /// Flushes fail.
     pub flush_fails: bool,
     /// Reads fail.
     pub read_fails: bool,
     /// Compactions fail.
     pub compact_fails: bool,
-    /// Writes fail for good.
+    /// Writes fail permanently.
     pub stopped: bool,
 }
 
@@ -36,44 +37,45 @@ pub struct MemoryKv {
     visible: RwLock<Map>,
     durable: Mutex<Map>,
     faults: Mutex<Faults>,
-    refused: AtomicU64,
-    visited: AtomicU64,
-    versions: Versions,
-    /// Its day files.
+    rejected_batches: AtomicU64,
+    visited_keys: AtomicU64,
+    versions: PageVersions,
+    /// The store's day files.
     pub day_files: Arc<MemoryFiles>,
 }
 
 impl MemoryKv {
-    /// An empty store.
+    /// Creates an empty store.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Sets what goes wrong from now on.
+    /// Sets the faults to inject from now on.
     pub fn set_faults(&self, faults: Faults) {
-        let _writing = self.versions.writing_anything();
+        let _writing = self.versions.begin_write_all();
         *self.faults.lock() = faults;
     }
 
-    /// How many batches met a full disk so far.
-    pub fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
+    /// Returns the number of batches that were rejected because of a full disk.
+    pub fn rejected_batches(&self) -> u64 {
+        self.rejected_batches.load(Ordering::Relaxed)
     }
 
-    /// At how many keys cursors have stood so far: a database reads the value of each.
-    pub fn visited(&self) -> u64 {
-        self.visited.load(Ordering::Relaxed)
+    /// Returns the number of keys that cursors have visited. A real database reads the value of
+    /// each.
+    pub fn visited_keys(&self) -> u64 {
+        self.visited_keys.load(Ordering::Relaxed)
     }
 
-    /// Goes back to what the last flush made durable.
+    /// Simulates a power cut by reverting to the state of the last flush.
     pub fn cut_power(&self) {
-        let _writing = self.versions.writing_anything();
+        let _writing = self.versions.begin_write_all();
         *self.visible.write() = self.durable.lock().clone();
     }
 
-    /// Changes the stored value of a key in place, in both copies: damage that no checksum of ours foresaw.
-    pub fn damage(&self, family: Family, key: &[u8], change: impl Fn(&mut Vec<u8>)) {
-        let _writing = self.versions.writing_anything();
+    /// Changes the value of a key in both the visible and the durable copy, to simulate corruption.
+    pub fn corrupt_value(&self, family: Family, key: &[u8], change: impl Fn(&mut Vec<u8>)) {
+        let _writing = self.versions.begin_write_all();
         for map in [&mut *self.visible.write(), &mut *self.durable.lock()] {
             if let Some(value) = Arc::make_mut(map).get_mut(&(family, key.to_vec())) {
                 change(value);
@@ -81,13 +83,13 @@ impl MemoryKv {
         }
     }
 
-    /// All keys of `family`.
+    /// Returns all keys of `family`.
     pub fn keys(&self, family: Family) -> Vec<Vec<u8>> {
         self.visible.read().keys().filter(|(f, _)| *f == family).map(|(_, k)| k.clone()).collect()
     }
 
-    fn fail_if(&self, broken: impl Fn(&Faults) -> bool, full: bool) -> Result<(), StorageError> {
-        if broken(&self.faults.lock()) {
+    fn fail_if(&self, is_injected: impl Fn(&Faults) -> bool, full: bool) -> Result<(), StorageError> {
+        if is_injected(&self.faults.lock()) {
             return Err(StorageError::Io {
                 what: "memory store".into(),
                 message: "injected fault".into(),
@@ -109,66 +111,66 @@ impl Kv for MemoryKv {
         Box::new(MemoryCursor {
             map: self.visible.read().clone(),
             family,
-            at: None,
+            position: None,
             fails,
-            visited: &self.visited,
+            visited: &self.visited_keys,
         })
     }
 
-    fn files(&self) -> Arc<dyn Files> {
+    fn day_files(&self) -> Arc<dyn Files> {
         Arc::clone(&self.day_files) as _
     }
 
-    fn versions(&self) -> &Versions {
+    fn page_versions(&self) -> &PageVersions {
         &self.versions
     }
 
     fn write(&self, batch: Batch) -> Result<(), StorageError> {
-        let _writing = self.versions.writing(&batch);
+        let _writing = self.versions.begin_write(&batch);
         self.fail_if(|f| f.stopped, false)?;
         let faults = *self.faults.lock();
-        if faults.full {
-            self.refused.fetch_add(1, Ordering::Relaxed);
-            if faults.half {
-                let mut half = batch.changes;
-                half.retain(|change| change.family() == Family::State);
-                change(&mut self.visible.write(), half.clone());
-                change(&mut self.durable.lock(), half);
+        if faults.disk_full {
+            self.rejected_batches.fetch_add(1, Ordering::Relaxed);
+            if faults.partial_writes {
+                let mut state_changes = batch.changes;
+                state_changes.retain(|change| change.family() == Family::State);
+                apply_changes(&mut self.visible.write(), state_changes.clone());
+                apply_changes(&mut self.durable.lock(), state_changes);
             }
-            return self.fail_if(|f| f.full, true);
+            return self.fail_if(|f| f.disk_full, true);
         }
-        change(&mut self.visible.write(), batch.changes);
+        apply_changes(&mut self.visible.write(), batch.changes);
         Ok(())
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        self.fail_if(|f| f.full, true)?;
+        self.fail_if(|f| f.disk_full, true)?;
         self.fail_if(|f| f.flush_fails || f.stopped, false)?;
         *self.durable.lock() = self.visible.read().clone();
         Ok(())
     }
 
     fn drop_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
-        let _writing = self.versions.writing_anything();
+        let _writing = self.versions.begin_write_all();
         for map in [&mut *self.visible.write(), &mut *self.durable.lock()] {
             remove_range(Arc::make_mut(map), family, from, until);
         }
         Ok(())
     }
 
-    fn compact(&self, _: Family, _: &[u8], _: &[u8]) -> Result<(), StorageError> {
+    fn compact_range(&self, _: Family, _: &[u8], _: &[u8]) -> Result<(), StorageError> {
         self.fail_if(|f| f.compact_fails, false)
     }
 
-    fn failure(&self) -> Option<String> {
+    fn fatal_error(&self) -> Option<String> {
         self.faults.lock().stopped.then(|| "injected fault".to_owned())
     }
 
-    fn damage(&self) -> Option<String> {
+    fn first_corruption(&self) -> Option<String> {
         None
     }
 
-    fn checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
+    fn create_checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
         let message = "a store in memory has no files".to_owned();
         Err(StorageError::Io { what: dir.display().to_string(), message, full: false })
     }
@@ -182,14 +184,14 @@ impl Kv for MemoryKv {
     }
 
     fn range_bytes(&self, family: Family, from: &[u8], until: &[u8]) -> u64 {
-        let all = self.visible.read();
-        all.range((family, from.to_vec())..(family, until.to_vec()))
+        let map = self.visible.read();
+        map.range((family, from.to_vec())..(family, until.to_vec()))
             .map(|((_, k), v)| (k.len() + v.len()) as u64)
             .sum()
     }
 }
 
-fn change(map: &mut Map, changes: Vec<Change>) {
+fn apply_changes(map: &mut Map, changes: Vec<Change>) {
     let map = Arc::make_mut(map);
     for change in changes {
         match change {
@@ -205,9 +207,9 @@ fn change(map: &mut Map, changes: Vec<Change>) {
 }
 
 fn remove_range(map: &mut BTreeMap<(Family, Vec<u8>), Vec<u8>>, family: Family, from: &[u8], until: &[u8]) {
-    let gone: Vec<_> =
+    let keys: Vec<_> =
         map.range((family, from.to_vec())..(family, until.to_vec())).map(|(k, _)| k.clone()).collect();
-    for key in gone {
+    for key in keys {
         map.remove(&key);
     }
 }
@@ -215,36 +217,36 @@ fn remove_range(map: &mut BTreeMap<(Family, Vec<u8>), Vec<u8>>, family: Family, 
 struct MemoryCursor<'a> {
     map: Map,
     family: Family,
-    at: Option<(Family, Vec<u8>)>,
+    position: Option<(Family, Vec<u8>)>,
     fails: bool,
     visited: &'a AtomicU64,
 }
 
 impl MemoryCursor<'_> {
-    fn go(&mut self, bound: std::ops::Bound<(Family, Vec<u8>)>) {
+    fn move_to(&mut self, bound: std::ops::Bound<(Family, Vec<u8>)>) {
         let next = self.map.range((bound, std::ops::Bound::Unbounded)).next();
-        self.at = next.map(|(k, _)| k.clone()).filter(|(f, _)| *f == self.family && !self.fails);
-        self.visited.fetch_add(self.at.is_some().into(), Ordering::Relaxed);
+        self.position = next.map(|(k, _)| k.clone()).filter(|(f, _)| *f == self.family && !self.fails);
+        self.visited.fetch_add(self.position.is_some().into(), Ordering::Relaxed);
     }
 }
 
 impl Cursor for MemoryCursor<'_> {
     fn seek(&mut self, key: &[u8]) {
-        self.go(std::ops::Bound::Included((self.family, key.to_vec())));
+        self.move_to(std::ops::Bound::Included((self.family, key.to_vec())));
     }
 
     fn advance(&mut self) {
-        if let Some(at) = self.at.take() {
-            self.go(std::ops::Bound::Excluded(at));
+        if let Some(position) = self.position.take() {
+            self.move_to(std::ops::Bound::Excluded(position));
         }
     }
 
     fn entry(&self) -> Option<(&[u8], &[u8])> {
-        let at = self.at.as_ref()?;
-        Some((&at.1, self.map.get(at)?))
+        let position = self.position.as_ref()?;
+        Some((&position.1, self.map.get(position)?))
     }
 
-    fn check(&self) -> Result<(), StorageError> {
+    fn check_status(&self) -> Result<(), StorageError> {
         if self.fails {
             return Err(StorageError::Io {
                 what: "memory store".into(),

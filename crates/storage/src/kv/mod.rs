@@ -15,11 +15,11 @@ use std::sync::Arc;
 pub use files::{Files, MemoryFiles};
 pub use memory::{Faults, MemoryKv};
 pub use rocks::{RocksConfig, RocksKv};
-pub use versions::Versions;
+pub use versions::PageVersions;
 
 use crate::StorageError;
 
-/// The families of keys. A batch over several is atomic, and so is a flush.
+/// The column families. A batch and a flush are atomic across families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Family {
     /// State of shards: marks, series, slots, open tiles.
@@ -30,15 +30,15 @@ pub enum Family {
     Index,
     /// The meta group's table.
     Meta,
-    /// Damaged records that a salvage moved away.
+    /// Corrupt records that a salvage moved out of the other families.
     Quarantine,
 }
 
 impl Family {
-    /// All of them.
+    /// All column families.
     pub const ALL: [Self; 5] = [Self::State, Self::Pages, Self::Index, Self::Meta, Self::Quarantine];
 
-    /// Its name on disk.
+    /// Returns the family's name on disk.
     pub fn name(self) -> &'static str {
         match self {
             Self::State => "state",
@@ -62,7 +62,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// Of which family its keys are.
+    /// Returns the column family that the change applies to.
     pub fn family(&self) -> Family {
         match self {
             Self::Put(family, ..) | Self::Delete(family, _) | Self::DeleteRange(family, ..) => *family,
@@ -70,10 +70,10 @@ impl Change {
     }
 }
 
-/// Changes that are made together or not at all.
+/// Changes that are applied atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// In order; a later one wins.
+    /// The changes in order. A later change to a key wins.
     pub changes: Vec<Change>,
 }
 
@@ -94,96 +94,105 @@ impl Batch {
     }
 }
 
-/// A position in the keys of one family, over the state at the time it was made.
+/// A position in the keys of one family. It sees the state at the time it was created.
 pub trait Cursor {
     /// Moves to the first key that is not below `key`.
     fn seek(&mut self, key: &[u8]);
     /// Moves to the next key.
     fn advance(&mut self);
-    /// The pair at the position; `None` at the end or after a failure.
+    /// Returns the current key and value, or `None` at the end or after an error.
     fn entry(&self) -> Option<(&[u8], &[u8])>;
-    /// Whether a failure ended the walk.
-    fn check(&self) -> Result<(), StorageError>;
+    /// Returns the error that ended the iteration, if any.
+    fn check_status(&self) -> Result<(), StorageError>;
 }
 
 /// An ordered key-value store.
 pub trait Kv: Send + Sync + Debug {
-    /// The value of `key`.
+    /// Returns the value of `key`.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError>;
-    /// A cursor over `family`, not yet positioned.
+    /// Returns a cursor over `family` that is not positioned yet.
     fn cursor(&self, family: Family) -> Box<dyn Cursor + '_>;
-    /// The same for reading much once: the cache stays with those who read again.
-    fn scan(&self, family: Family) -> Box<dyn Cursor + '_> {
+    /// Returns a cursor for one-time bulk reads. It does not fill the cache, which is left to
+    /// repeated reads.
+    fn scan_cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
         self.cursor(family)
     }
-    /// Has the keys of `family` from `from` to `until` (excluded) come from the disk when they are read next, not from a cache.
-    fn uncache(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
+    /// Evicts the keys of `family` from `from` to `until` (excluded) from caches, so that they are
+    /// next read from the disk.
+    fn evict_from_caches(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
         let _ = (family, from, until);
         Ok(())
     }
-    /// Its day files.
-    fn files(&self) -> Arc<dyn Files>;
+    /// Returns the store's day files.
+    fn day_files(&self) -> Arc<dyn Files>;
 
-    /// When its pages were written.
-    fn versions(&self) -> &Versions;
+    /// Returns the write versions of the store's pages.
+    fn page_versions(&self) -> &PageVersions;
     /// Makes the changes visible; durable only after [`Kv::flush`].
     fn write(&self, batch: Batch) -> Result<(), StorageError>;
     /// Makes everything that was written before this call durable.
     fn flush(&self) -> Result<(), StorageError>;
-    /// The same, using the disk space that flushes normally leave free. For a flush after which files can be deleted.
+    /// Flushes, also using the disk space that flushes normally leave free. Meant for a flush after
+    /// which files can be deleted.
     fn flush_without_reserve(&self) -> Result<(), StorageError> {
         self.flush()
     }
-    /// Drops all keys of `family` from `from` to `until` (excluded) for good, whole files where possible. Only for keys
-    /// that nobody reads any more.
+    /// Permanently drops all keys of `family` from `from` to `until` (excluded), as whole files
+    /// where possible. Only for keys that are no longer read.
     fn drop_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError>;
-    /// Gives the space of keys of `family` from `from` to `until` (excluded) that were removed or replaced back to the
-    /// file system. Takes as long as reading and writing what is there. An error means that old files are left.
-    fn compact(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError>;
-    /// Makes a copy of everything written so far in `dir`, which must not be there, that shares files with this store.
-    fn checkpoint(&self, dir: &Path) -> Result<(), StorageError>;
-    /// Why nothing can be written any more until the store is opened again. A full disk is no such reason.
-    fn failure(&self) -> Option<String>;
-    /// The first block of a file that was found damaged, if one was: only a new store is rid of it, also where reads of everything
-    /// else go on.
-    fn damage(&self) -> Option<String>;
-    /// Memory that it takes now.
+    /// Reclaims the disk space of removed or replaced keys of `family` from `from` to `until`
+    /// (excluded). Takes as long as reading and writing the range. An error means that old files
+    /// remain.
+    fn compact_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError>;
+    /// Creates a copy of everything written so far in `dir`, which must not exist. The copy shares
+    /// files with this store.
+    fn create_checkpoint(&self, dir: &Path) -> Result<(), StorageError>;
+    /// Returns the error that blocks all writes until the store is reopened. A full disk is not
+    /// such an error.
+    fn fatal_error(&self) -> Option<String>;
+    /// Describes the first corrupt block that was found, if any. Other reads may still succeed, but
+    /// only replacing the store removes the corruption.
+    fn first_corruption(&self) -> Option<String>;
+    /// Returns the store's current memory use.
     fn memory(&self) -> KvMemory;
-    /// Bytes of files.
+    /// Returns the total size of the store's files in bytes.
     fn disk_bytes(&self) -> u64;
-    /// About how many bytes the keys of `family` from `from` to `until` (excluded) take in files.
+    /// Returns the approximate size on disk of the keys of `family` from `from` to `until`
+    /// (excluded), in bytes.
     fn range_bytes(&self, family: Family, from: &[u8], until: &[u8]) -> u64;
 }
 
-/// Memory of a store, bytes; both parts have bounds of their own, however much is stored.
+/// The memory use of a store in bytes. Each part is bounded, regardless of the amount of stored
+/// data.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KvMemory {
-    /// What was written and is not in files yet.
+    /// The size of written data that is not flushed to files yet.
     pub write_buffers: u64,
-    /// What was read and is kept for other reads.
+    /// The size of the read cache.
     pub cache: u64,
 }
 
-/// All pairs of `family` whose key begins with `prefix`, handed to `each` in ascending order and not cached.
+/// Calls `visit` for each key and value of `family` whose key begins with `prefix`, in ascending
+/// order. Does not fill the cache.
 pub fn scan_prefix(
     kv: &dyn Kv,
     family: Family,
     prefix: &[u8],
-    mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
-    let mut cursor = kv.scan(family);
+    let mut cursor = kv.scan_cursor(family);
     cursor.seek(prefix);
     while let Some((key, value)) = cursor.entry() {
         if !key.starts_with(prefix) {
             break;
         }
-        each(key, value)?;
+        visit(key, value)?;
         cursor.advance();
     }
-    cursor.check()
+    cursor.check_status()
 }
 
-/// The smallest key above all keys that begin with `prefix`; `None` when there is none.
+/// Returns the smallest key above all keys that begin with `prefix`, or `None` if there is none.
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -199,7 +208,7 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
 
-    fn exercise(kv: &dyn Kv) {
+    fn check_basic_operations(kv: &dyn Kv) {
         let mut batch = Batch::default();
         for i in 0..10u8 {
             batch.put(Family::Pages, vec![1, i], vec![i]);
@@ -208,6 +217,7 @@ mod tests {
         batch.delete(Family::Pages, vec![1, 3]);
         batch.delete_range(Family::Pages, vec![1, 5], vec![1, 8]);
         kv.write(batch).unwrap();
+
         let mut seen = Vec::new();
         scan_prefix(kv, Family::Pages, &[1], |k, _| {
             seen.push(k[1]);
@@ -216,6 +226,7 @@ mod tests {
         .unwrap();
         assert_eq!(seen, [0, 1, 2, 4, 8, 9]);
         assert_eq!(kv.get(Family::State, &[7]).unwrap(), Some(vec![1]));
+
         kv.flush().unwrap();
         kv.drop_range(Family::Pages, &[1, 0], &[1, 2]).unwrap();
         assert_eq!(kv.get(Family::Pages, &[1, 1]).unwrap(), None);
@@ -223,30 +234,31 @@ mod tests {
     }
 
     #[test]
-    fn memory_and_rocks_do_the_same() {
-        exercise(&MemoryKv::new());
+    fn memory_and_rocksdb_stores_behave_alike() {
+        check_basic_operations(&MemoryKv::new());
         let dir = tempfile::tempdir().unwrap();
         let kv = RocksKv::open(dir.path(), &RocksConfig::default()).unwrap();
-        exercise(&kv);
+        check_basic_operations(&kv);
         drop(kv);
         let kv = RocksKv::open(dir.path(), &RocksConfig::default()).unwrap();
         assert_eq!(kv.get(Family::State, &[7]).unwrap(), Some(vec![1]));
     }
 
     #[test]
-    fn a_power_cut_takes_what_was_not_flushed() {
+    fn power_cut_loses_unflushed_writes() {
         let kv = MemoryKv::new();
         let put = |k: u8| Batch { changes: vec![Change::Put(Family::State, vec![k], vec![k])] };
         kv.write(put(1)).unwrap();
         kv.flush().unwrap();
         kv.write(put(2)).unwrap();
+
         kv.cut_power();
         assert_eq!(kv.get(Family::State, &[1]).unwrap(), Some(vec![1]));
         assert_eq!(kv.get(Family::State, &[2]).unwrap(), None);
     }
 
     #[test]
-    fn prefix_ends() {
+    fn prefix_end_is_the_exclusive_upper_bound() {
         assert_eq!(prefix_end(&[1, 2]), Some(vec![1, 3]));
         assert_eq!(prefix_end(&[1, 0xff]), Some(vec![2]));
         assert_eq!(prefix_end(&[0xff]), None);

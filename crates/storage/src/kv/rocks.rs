@@ -1,4 +1,5 @@
-//! The store on RocksDB: own write-ahead log off, all families flushed together, checksums verified on every read.
+//! The store on RocksDB. RocksDB's write-ahead log is off, all families are flushed atomically, and
+//! checksums are verified on every read.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,13 +14,14 @@ use rocksdb::{
 use rustix::fs::{Advice, fadvise};
 
 use super::files::DiskFiles;
-use super::{Batch, Change, Cursor, Family, Files, Kv, KvMemory, Versions};
+use super::{Batch, Change, Cursor, Family, Files, Kv, KvMemory, PageVersions};
 use crate::StorageError;
 
-/// Bytes of disk beyond what is written that must stay free: for manifests, and for a compaction under way.
-const ROOM: u64 = 16 << 20;
-/// The part of it that a flush itself needs.
-const MANIFEST_ROOM: u64 = 1 << 20;
+/// The disk space in bytes that must stay free beyond the written data, for manifests and a running
+/// compaction.
+const RESERVE_BYTES: u64 = 16 << 20;
+/// The part of the reserve that a flush itself needs.
+const MANIFEST_RESERVE_BYTES: u64 = 1 << 20;
 
 /// Memory bounds of a [`RocksKv`].
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +30,8 @@ pub struct RocksConfig {
     pub cache_bytes: usize,
     /// Bytes a family may hold in memory.
     pub write_buffer_bytes: usize,
-    /// Compactions at a time. The first database of a process decides for all.
+    /// The number of concurrent compactions. The first database opened in a process sets it for
+    /// all.
     pub compaction_threads: usize,
 }
 
@@ -43,12 +46,12 @@ pub struct RocksKv {
     db: DB,
     cache: Cache,
     cache_bytes: usize,
-    versions: Versions,
+    versions: PageVersions,
     day_files: Arc<DiskFiles>,
-    /// The first error after which RocksDB takes no writes until it is opened again.
-    failure: OnceLock<String>,
-    /// The first damaged block that was met.
-    damage: OnceLock<String>,
+    /// The first error after which RocksDB accepts no writes until it is reopened.
+    fatal_error: OnceLock<String>,
+    /// A description of the first corrupt block that was found.
+    first_corruption: OnceLock<String>,
 }
 
 impl std::fmt::Debug for RocksKv {
@@ -58,29 +61,31 @@ impl std::fmt::Debug for RocksKv {
 }
 
 impl RocksKv {
-    /// Opens or makes the database in `dir`.
+    /// Opens or creates the database in `dir`.
     pub fn open(dir: &Path, config: &RocksConfig) -> Result<Self, StorageError> {
-        Self::open_as(dir, config, false)
+        Self::open_with_mode(dir, config, false)
     }
 
-    /// Opens the database in `dir`, which must be there, to read what can be read of it.
-    pub fn open_damaged(dir: &Path, config: &RocksConfig) -> Result<Self, StorageError> {
-        Self::open_as(dir, config, true)
+    /// Opens an existing, possibly corrupt database in `dir` to read its intact parts.
+    pub fn open_for_salvage(dir: &Path, config: &RocksConfig) -> Result<Self, StorageError> {
+        Self::open_with_mode(dir, config, true)
     }
 
-    fn open_as(dir: &Path, config: &RocksConfig, damaged: bool) -> Result<Self, StorageError> {
-        if !damaged {
-            expect_current(dir)?;
+    fn open_with_mode(dir: &Path, config: &RocksConfig, for_salvage: bool) -> Result<Self, StorageError> {
+        if !for_salvage {
+            ensure_current_file_exists(dir)?;
         }
+
         let threads = config.compaction_threads.clamp(1, 256) as i32;
         start_compaction_threads(threads);
+
         let mut options = Options::default();
-        options.create_if_missing(!damaged);
-        options.create_missing_column_families(!damaged);
-        // A compaction that meets a damaged block stops the database.
-        options.set_disable_auto_compactions(damaged);
+        options.create_if_missing(!for_salvage);
+        options.create_missing_column_families(!for_salvage);
+        // A compaction that reads a corrupt block stops the database.
+        options.set_disable_auto_compactions(for_salvage);
         options.set_atomic_flush(true);
-        options.set_paranoid_checks(!damaged);
+        options.set_paranoid_checks(!for_salvage);
         // A quarter of the jobs, and at least one, are flushes.
         options.set_max_background_jobs(threads + (threads / 3).max(1));
         options.set_db_write_buffer_size(config.write_buffer_bytes.saturating_mul(2));
@@ -91,82 +96,95 @@ impl RocksKv {
         options.set_log_level(LogLevel::Warn);
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
+
         let cache = Cache::new_lru_cache(config.cache_bytes);
-        // RocksDB leaves its read-only state after a full disk by itself once the largest write buffer fits: its own
-        // family, which stays empty, must not ask for more than ours.
-        let mut unused = Options::default();
-        unused.set_write_buffer_size(1 << 20);
+        // After a full disk, RocksDB leaves its read-only state once the largest write buffer fits.
+        // The default family, which stays empty, must therefore not have a larger buffer than the
+        // others.
+        let mut default_family_options = Options::default();
+        default_family_options.set_write_buffer_size(1 << 20);
         let families = Family::ALL
             .map(|family| ColumnFamilyDescriptor::new(family.name(), family_options(family, config, &cache)))
             .into_iter()
-            .chain([ColumnFamilyDescriptor::new("default", unused)]);
+            .chain([ColumnFamilyDescriptor::new("default", default_family_options)]);
+
         let db = DB::open_cf_descriptors(&options, dir, families).map_err(|error| {
             let message = error.to_string();
-            // A file that its list names and that is not there is damage as well.
+            // A missing file that the manifest lists is corruption as well.
             if error.kind() == ErrorKind::Corruption || message.contains("No such file") {
                 return StorageError::corrupt(format!("database {}", dir.display()), message);
             }
             StorageError::Open { path: dir.display().to_string(), message }
         })?;
+
         Ok(Self {
             db,
             cache,
             cache_bytes: config.cache_bytes,
-            versions: Versions::default(),
+            versions: PageVersions::default(),
             day_files: Arc::new(DiskFiles::new(dir)),
-            failure: OnceLock::new(),
-            damage: OnceLock::new(),
+            fatal_error: OnceLock::new(),
+            first_corruption: OnceLock::new(),
         })
     }
 
-    /// A database in `dir` of this one's files but those that `left_out` names. Files are shared; what the ones left out had
-    /// replaced or removed is there again.
-    pub fn without_files(
+    /// Creates a database in `dir` from hard links to this one's files, except those that match
+    /// `is_excluded`. Keys that the excluded files had replaced or removed reappear.
+    pub fn clone_without_files(
         &self,
         dir: &Path,
         config: &RocksConfig,
-        left_out: impl Fn(&str) -> bool,
+        is_excluded: impl Fn(&str) -> bool,
     ) -> Result<Self, StorageError> {
-        let failed = |e: std::io::Error| StorageError::Io {
+        let create_error = |e: std::io::Error| StorageError::Io {
             what: format!("create {}", dir.display()),
             message: e.to_string(),
             full: e.kind() == std::io::ErrorKind::StorageFull,
         };
-        if dir.try_exists().map_err(failed)? {
-            std::fs::remove_dir_all(dir).map_err(failed)?;
+
+        if dir.try_exists().map_err(create_error)? {
+            std::fs::remove_dir_all(dir).map_err(create_error)?;
         }
-        std::fs::create_dir(dir).map_err(failed)?;
-        for file in self.db.live_files().map_err(|e| io("list files", &e))? {
+        std::fs::create_dir(dir).map_err(create_error)?;
+
+        for file in self.db.live_files().map_err(|e| convert_error("list files", &e))? {
             let name = file.name.trim_start_matches('/');
-            if !left_out(name) {
-                std::fs::hard_link(self.db.path().join(name), dir.join(name)).map_err(failed)?;
+            if !is_excluded(name) {
+                std::fs::hard_link(self.db.path().join(name), dir.join(name)).map_err(create_error)?;
             }
         }
-        DB::repair(&Options::default(), dir).map_err(|e| io("repair", &e))?;
+
+        DB::repair(&Options::default(), dir).map_err(|e| convert_error("repair", &e))?;
         Self::open(dir, config)
     }
 
-    /// Shares the day files with the database in `dir`.
+    /// Hard-links the day files into the database in `dir`.
     pub(crate) fn link_day_files(&self, dir: &Path) -> Result<(), StorageError> {
-        self.day_files.checkpoint(dir, || Ok(()))
+        self.day_files.create_checkpoint(dir, || Ok(()))
     }
 
-    /// Refuses when the disk lacks room for what is about to be written: RocksDB that ran into a full disk refuses every
-    /// write until it has recovered, so it is kept from running into one.
-    fn expect_room(&self, what: &str, bytes: u64) -> Result<(), StorageError> {
-        self.expect_free(what, bytes, ROOM)
+    /// Fails if the disk lacks space for the data about to be written. After running into a full
+    /// disk, RocksDB rejects every write until it has recovered, so that is prevented here.
+    fn ensure_space(&self, operation: &str, bytes: u64) -> Result<(), StorageError> {
+        self.ensure_space_with_reserve(operation, bytes, RESERVE_BYTES)
     }
 
-    fn expect_free(&self, what: &str, bytes: u64, reserve: u64) -> Result<(), StorageError> {
+    fn ensure_space_with_reserve(
+        &self,
+        operation: &str,
+        bytes: u64,
+        reserve: u64,
+    ) -> Result<(), StorageError> {
         let stat = rustix::fs::statvfs(self.db.path()).map_err(|e| StorageError::Io {
-            what: format!("database: {what}"),
+            what: format!("database: {operation}"),
             message: format!("failed to get free space: {e}"),
             full: false,
         })?;
+
         let free = stat.f_bavail.saturating_mul(stat.f_frsize);
         if free < bytes.saturating_add(reserve) {
             return Err(StorageError::Io {
-                what: format!("database: {what}"),
+                what: format!("database: {operation}"),
                 message: format!(
                     "{free} bytes are free on the disk, {bytes} and a reserve of {reserve} are needed"
                 ),
@@ -176,18 +194,20 @@ impl RocksKv {
         Ok(())
     }
 
-    /// Fails once RocksDB has stopped for good: what it refuses must not pile up before it.
-    fn expect_running(&self, what: &str) -> Result<(), StorageError> {
-        let Some(message) = self.failure() else { return Ok(()) };
-        Err(StorageError::Io { what: format!("database: {what}"), message, full: false })
+    /// Fails once RocksDB has stopped permanently, so that rejected writes do not pile up in front
+    /// of it.
+    fn ensure_running(&self, operation: &str) -> Result<(), StorageError> {
+        let Some(message) = self.fatal_error() else { return Ok(()) };
+        Err(StorageError::Io { what: format!("database: {operation}"), message, full: false })
     }
 
-    /// The error of a write, of which all but a full disk are final.
-    fn failed(&self, what: &str, error: &rocksdb::Error) -> StorageError {
-        let failure = noted(&self.damage, what, error);
+    /// Converts the error of a write. Corruption and I/O errors other than a full disk are recorded
+    /// as fatal.
+    fn handle_write_error(&self, operation: &str, error: &rocksdb::Error) -> StorageError {
+        let failure = convert_and_record_error(&self.first_corruption, operation, error);
         if matches!(error.kind(), ErrorKind::Corruption | ErrorKind::IOError) && !failure.is_disk_full() {
             let message = format!("{failure} (see LOG in {})", self.db.path().display());
-            if self.failure.set(message).is_ok() {
+            if self.fatal_error.set(message).is_ok() {
                 tracing::error!(
                     error = %failure, path = %self.db.path().display(),
                     "the database has stopped and accepts no more writes; repair its directory (isobar tsdb salvage) or fetch \
@@ -198,66 +218,69 @@ impl RocksKv {
         failure
     }
 
-    fn cursor_with(&self, family: Family, mut options: ReadOptions) -> Box<dyn Cursor + '_> {
+    fn cursor_with_options(&self, family: Family, mut options: ReadOptions) -> Box<dyn Cursor + '_> {
         options.set_verify_checksums(true);
-        match self.family(family) {
+        match self.family_handle(family) {
             Ok(handle) => {
                 let iter = self.db.raw_iterator_cf_opt(&handle, options);
-                Box::new(RocksCursor { iter, damage: &self.damage })
+                Box::new(RocksCursor { iter, first_corruption: &self.first_corruption })
             }
-            Err(_) => Box::new(NoFamily(family)),
+            Err(_) => Box::new(MissingFamilyCursor(family)),
         }
     }
 
-    /// Names of the files that hold keys of `family` from `from` to `until` (excluded).
+    /// Returns the names of the files that hold keys of `family` from `from` to `until` (excluded).
     fn table_files(
         &self,
         family: Family,
         from: &[u8],
         until: &[u8],
     ) -> Result<BTreeSet<String>, StorageError> {
-        let all = self.db.live_files().map_err(|e| io("list files", &e))?;
+        let live_files = self.db.live_files().map_err(|e| convert_error("list files", &e))?;
         let overlaps = |file: &LiveFile| {
             file.column_family_name == family.name()
                 && file.start_key.as_deref().is_none_or(|first| first < until)
                 && file.end_key.as_deref().is_none_or(|last| last >= from)
         };
-        Ok(all.into_iter().filter(overlaps).map(|file| file.name).collect())
+        Ok(live_files.into_iter().filter(overlaps).map(|file| file.name).collect())
     }
 
-    fn flush_leaving(&self, reserve: u64) -> Result<(), StorageError> {
-        self.expect_running("flush")?;
-        self.expect_free("flush", self.unflushed(), reserve)?;
-        let handles = Family::ALL.into_iter().map(|f| self.family(f)).collect::<Result<Vec<_>, _>>()?;
+    fn flush_with_reserve(&self, reserve: u64) -> Result<(), StorageError> {
+        self.ensure_running("flush")?;
+        self.ensure_space_with_reserve("flush", self.unflushed_bytes(), reserve)?;
+        let handles =
+            Family::ALL.into_iter().map(|f| self.family_handle(f)).collect::<Result<Vec<_>, _>>()?;
         let handles: Vec<_> = handles.iter().collect();
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.db.flush_cfs_opt(&handles, &options).map_err(|e| self.failed("flush", &e))
+        self.db.flush_cfs_opt(&handles, &options).map_err(|e| self.handle_write_error("flush", &e))
     }
 
-    /// Bytes that a flush would write at most.
-    fn unflushed(&self) -> u64 {
+    /// Returns an upper bound on the bytes that a flush would write.
+    fn unflushed_bytes(&self) -> u64 {
         Family::ALL
             .into_iter()
-            .filter_map(|f| self.family(f).ok())
+            .filter_map(|f| self.family_handle(f).ok())
             .filter_map(|h| {
                 self.db.property_int_value_cf(&h, "rocksdb.cur-size-all-mem-tables").ok().flatten()
             })
             .sum()
     }
 
-    fn family(&self, family: Family) -> Result<Arc<rocksdb::BoundColumnFamily<'_>>, StorageError> {
+    fn family_handle(&self, family: Family) -> Result<Arc<rocksdb::BoundColumnFamily<'_>>, StorageError> {
         self.db.cf_handle(family.name()).ok_or_else(|| {
             StorageError::corrupt("database", format!("column family {} is missing", family.name()))
         })
     }
 }
 
-/// How much nicer than the process compactions are: they get a fifth of what a thread of writes does, and twice what one of queries
-/// does. RocksDB's own lowering (to 19) would let queries starve them until writes stall.
+/// The nice increment of compaction threads. They get a fifth of the CPU share of a write thread
+/// and twice that of a query thread. RocksDB's own lowering (to 19) would let queries starve them
+/// until writes stall.
 const COMPACTION_NICENESS: i32 = 7;
 
-/// Starts the threads that compact for all databases of the process, from a nice thread: they inherit that.
+/// Starts the compaction threads for all databases of the process. They are spawned from a reniced
+/// thread and inherit its priority.
 fn start_compaction_threads(threads: i32) {
     static STARTED: Once = Once::new();
     let start = move || -> std::io::Result<()> {
@@ -275,12 +298,13 @@ fn start_compaction_threads(threads: i32) {
     });
 }
 
-/// RocksDB takes a folder without CURRENT for a new one, and deletes the files that are there.
-fn expect_current(dir: &Path) -> Result<(), StorageError> {
+/// Fails if `dir` has table files but no `CURRENT`. RocksDB would treat it as a new database and
+/// delete those files.
+fn ensure_current_file_exists(dir: &Path) -> Result<(), StorageError> {
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names: Vec<_> = files.map(|entry| entry.file_name()).collect();
-    let has = |suffix: &str| names.iter().any(|name| name.to_string_lossy().ends_with(suffix));
-    if has(".sst") && !has("CURRENT") {
+    let has_file = |suffix: &str| names.iter().any(|name| name.to_string_lossy().ends_with(suffix));
+    if has_file(".sst") && !has_file("CURRENT") {
         return Err(StorageError::corrupt(
             format!("database {}", dir.display()),
             "its file CURRENT is missing",
@@ -289,12 +313,17 @@ fn expect_current(dir: &Path) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// The error of a read or write; of damage the first is remembered.
-fn noted(damage: &OnceLock<String>, what: &str, error: &rocksdb::Error) -> StorageError {
-    let failure = io(what, error);
+/// Converts the error of a read or write, and records it in `first_corruption` if it is the first
+/// corruption.
+fn convert_and_record_error(
+    first_corruption: &OnceLock<String>,
+    operation: &str,
+    error: &rocksdb::Error,
+) -> StorageError {
+    let failure = convert_error(operation, error);
     if error.kind() == ErrorKind::Corruption {
-        // Only the first one counts.
-        let _ = damage.set(failure.to_string());
+        // Only the first corruption is kept.
+        let _ = first_corruption.set(failure.to_string());
     }
     failure
 }
@@ -304,10 +333,12 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Option
     blocks.set_block_cache(cache);
     blocks.set_block_size(if family == Family::Pages { 32 << 10 } else { 16 << 10 });
     if family == Family::Pages {
-        // A seek walks from a restart point to its key, and with values of kilobytes each step misses the processor's cache.
+        // A seek scans from a restart point to its key, and with values of kilobytes each step
+        // misses the CPU cache.
         blocks.set_block_restart_interval(4);
     }
     blocks.set_cache_index_and_filter_blocks(true);
+
     let mut options = Options::default();
     options.set_block_based_table_factory(&blocks);
     options.set_write_buffer_size(config.write_buffer_bytes);
@@ -317,165 +348,180 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Option
     options
 }
 
-fn io(what: &str, error: &rocksdb::Error) -> StorageError {
+fn convert_error(operation: &str, error: &rocksdb::Error) -> StorageError {
     let message = error.to_string();
     match error.kind() {
-        ErrorKind::Corruption => StorageError::corrupt(format!("database ({what})"), message),
+        ErrorKind::Corruption => StorageError::corrupt(format!("database ({operation})"), message),
         _ => {
             let full = message.contains("No space left")
                 || message.contains("NoSpace")
                 || message.contains("Space limit");
-            StorageError::Io { what: format!("database: {what}"), message, full }
+            StorageError::Io { what: format!("database: {operation}"), message, full }
         }
     }
 }
 
 impl Kv for RocksKv {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        self.db.get_cf(&self.family(family)?, key).map_err(|e| noted(&self.damage, "get", &e))
+        self.db
+            .get_cf(&self.family_handle(family)?, key)
+            .map_err(|e| convert_and_record_error(&self.first_corruption, "get", &e))
     }
 
     fn cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
-        self.cursor_with(family, ReadOptions::default())
+        self.cursor_with_options(family, ReadOptions::default())
     }
 
-    fn scan(&self, family: Family) -> Box<dyn Cursor + '_> {
+    fn scan_cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
-        self.cursor_with(family, options)
+        self.cursor_with_options(family, options)
     }
 
-    fn uncache(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
+    fn evict_from_caches(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
         for name in self.table_files(family, from, until)? {
             let file = std::fs::File::open(self.db.path().join(name.trim_start_matches('/')));
-            // A compaction may have replaced it meanwhile.
+            // A compaction may have replaced the file in the meantime.
             if let Err(error) = file.and_then(|file| Ok(fadvise(&file, 0, None, Advice::DontNeed)?)) {
                 tracing::debug!(%error, %name, "failed to evict a file from the OS page cache");
             }
         }
-        // No read can be told to pass RocksDB's cache by, and no range can be taken out of it.
+
+        // RocksDB can neither bypass its cache for a read nor evict a key range, so the whole cache
+        // is cleared.
         let mut cache = self.cache.clone();
         cache.set_capacity(0);
         cache.set_capacity(self.cache_bytes);
         Ok(())
     }
 
-    fn files(&self) -> Arc<dyn Files> {
+    fn day_files(&self) -> Arc<dyn Files> {
         Arc::clone(&self.day_files) as _
     }
 
-    fn versions(&self) -> &Versions {
+    fn page_versions(&self) -> &PageVersions {
         &self.versions
     }
 
     fn write(&self, batch: Batch) -> Result<(), StorageError> {
-        let _writing = self.versions.writing(&batch);
-        self.expect_running("write")?;
-        // A write may make RocksDB flush what is in memory; small ones do not, and go on also on a full disk.
-        let bytes = |change: &Change| match change {
+        let _writing = self.versions.begin_write(&batch);
+        self.ensure_running("write")?;
+
+        // A write may trigger a flush of the memtables. Small writes do not, and are accepted even
+        // on a full disk.
+        let change_bytes = |change: &Change| match change {
             Change::Put(_, key, value) => (key.len() + value.len()) as u64,
             Change::Delete(..) | Change::DeleteRange(..) => 64,
         };
-        let in_memory = self.unflushed() + batch.changes.iter().map(bytes).sum::<u64>();
+        let in_memory = self.unflushed_bytes() + batch.changes.iter().map(change_bytes).sum::<u64>();
         let frees_space = batch.changes.iter().all(|change| matches!(change, Change::DeleteRange(..)));
-        if in_memory >= ROOM && !frees_space {
-            self.expect_room("write", in_memory)?;
+        if in_memory >= RESERVE_BYTES && !frees_space {
+            self.ensure_space("write", in_memory)?;
         }
+
         let mut changes = WriteBatch::default();
-        // Each change is freed as soon as it is copied: a flush has them by the hundred thousand.
+        // Each change is freed as soon as it is copied, because a flush has hundreds of thousands
+        // of them.
         for change in batch.changes {
             match change {
-                Change::Put(family, key, value) => changes.put_cf(&self.family(family)?, key, value),
-                Change::Delete(family, key) => changes.delete_cf(&self.family(family)?, key),
+                Change::Put(family, key, value) => changes.put_cf(&self.family_handle(family)?, key, value),
+                Change::Delete(family, key) => changes.delete_cf(&self.family_handle(family)?, key),
                 Change::DeleteRange(family, from, until) => {
-                    changes.delete_range_cf(&self.family(family)?, from.as_slice(), until.as_slice());
+                    changes.delete_range_cf(&self.family_handle(family)?, from.as_slice(), until.as_slice());
                 }
             }
         }
+
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(changes, &options).map_err(|e| self.failed("write", &e))
+        self.db.write_opt(changes, &options).map_err(|e| self.handle_write_error("write", &e))
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        self.flush_leaving(ROOM)
+        self.flush_with_reserve(RESERVE_BYTES)
     }
 
     fn flush_without_reserve(&self) -> Result<(), StorageError> {
-        self.flush_leaving(MANIFEST_ROOM)
+        self.flush_with_reserve(MANIFEST_RESERVE_BYTES)
     }
 
     fn drop_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
-        let _writing = self.versions.writing_anything();
-        let handle = self.family(family)?;
-        self.db.delete_file_in_range_cf(&handle, from, until).map_err(|e| io("drop files", &e))?;
+        let _writing = self.versions.begin_write_all();
+        let handle = self.family_handle(family)?;
+        self.db.delete_file_in_range_cf(&handle, from, until).map_err(|e| convert_error("drop files", &e))?;
         let mut batch = Batch::default();
         batch.delete_range(family, from.to_vec(), until.to_vec());
         self.write(batch)
     }
 
-    fn compact(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
-        // Only what is in files can be compacted.
+    fn compact_range(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
+        // Only data in files can be compacted.
         self.flush()?;
-        let handle = self.family(family)?;
-        let old = self.table_files(family, from, until)?;
+        let handle = self.family_handle(family)?;
+        let old_files = self.table_files(family, from, until)?;
+
         let mut options = CompactOptions::default();
-        // The last level holds what was removed, so it is rewritten too.
+        // The last level holds the removed data, so it is rewritten too.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.db.compact_range_cf_opt(&handle, Some(from), Some(until), &options);
-        // It does not say whether it failed; what it rewrote has another name.
-        let left: Vec<String> = self.table_files(family, from, until)?.intersection(&old).cloned().collect();
-        if left.is_empty() {
+
+        // RocksDB does not report a failed compaction, but rewritten files get new names.
+        let remaining_files: Vec<String> =
+            self.table_files(family, from, until)?.intersection(&old_files).cloned().collect();
+        if remaining_files.is_empty() {
             return Ok(());
         }
-        // Where a damaged block is the reason, RocksDB has stopped, and says so to the next write.
+
+        // If a corrupt block was the cause, RocksDB has stopped and reports that on the next write.
         self.write(Batch::default())?;
         Err(StorageError::Io {
             what: "database: compact".into(),
             message: format!(
                 "{} could not be rewritten, see LOG in {}",
-                left.join(", "),
+                remaining_files.join(", "),
                 self.db.path().display()
             ),
-            full: self.expect_room("compact", 0).is_err(),
+            full: self.ensure_space("compact", 0).is_err(),
         })
     }
 
-    fn failure(&self) -> Option<String> {
-        self.failure.get().cloned()
+    fn fatal_error(&self) -> Option<String> {
+        self.fatal_error.get().cloned()
     }
 
-    fn damage(&self) -> Option<String> {
-        self.damage.get().cloned()
+    fn first_corruption(&self) -> Option<String> {
+        self.first_corruption.get().cloned()
     }
 
-    fn checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
-        self.expect_room("checkpoint", self.unflushed())?;
-        let checkpoint = Checkpoint::new(&self.db).map_err(|e| io("checkpoint", &e))?;
-        self.day_files.checkpoint(dir, || checkpoint.create_checkpoint(dir).map_err(|e| io("checkpoint", &e)))
+    fn create_checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
+        self.ensure_space("checkpoint", self.unflushed_bytes())?;
+        let checkpoint = Checkpoint::new(&self.db).map_err(|e| convert_error("checkpoint", &e))?;
+        self.day_files.create_checkpoint(dir, || {
+            checkpoint.create_checkpoint(dir).map_err(|e| convert_error("checkpoint", &e))
+        })
     }
 
     fn memory(&self) -> KvMemory {
-        KvMemory { write_buffers: self.unflushed(), cache: self.cache.get_usage() as u64 }
+        KvMemory { write_buffers: self.unflushed_bytes(), cache: self.cache.get_usage() as u64 }
     }
 
     fn disk_bytes(&self) -> u64 {
         Family::ALL
             .into_iter()
-            .filter_map(|f| self.family(f).ok())
+            .filter_map(|f| self.family_handle(f).ok())
             .filter_map(|h| self.db.property_int_value_cf(&h, "rocksdb.total-sst-files-size").ok().flatten())
             .sum()
     }
 
     fn range_bytes(&self, family: Family, from: &[u8], until: &[u8]) -> u64 {
-        let Ok(handle) = self.family(family) else { return 0 };
+        let Ok(handle) = self.family_handle(family) else { return 0 };
         self.db.get_approximate_sizes_cf(&handle, &[Range::new(from, until)]).into_iter().sum()
     }
 }
 
 struct RocksCursor<'a> {
     iter: DBRawIterator<'a>,
-    damage: &'a OnceLock<String>,
+    first_corruption: &'a OnceLock<String>,
 }
 
 impl Cursor for RocksCursor<'_> {
@@ -493,14 +539,14 @@ impl Cursor for RocksCursor<'_> {
         self.iter.item()
     }
 
-    fn check(&self) -> Result<(), StorageError> {
-        self.iter.status().map_err(|e| noted(self.damage, "read", &e))
+    fn check_status(&self) -> Result<(), StorageError> {
+        self.iter.status().map_err(|e| convert_and_record_error(self.first_corruption, "read", &e))
     }
 }
 
-struct NoFamily(Family);
+struct MissingFamilyCursor(Family);
 
-impl Cursor for NoFamily {
+impl Cursor for MissingFamilyCursor {
     fn seek(&mut self, _key: &[u8]) {}
 
     fn advance(&mut self) {}
@@ -509,7 +555,7 @@ impl Cursor for NoFamily {
         None
     }
 
-    fn check(&self) -> Result<(), StorageError> {
+    fn check_status(&self) -> Result<(), StorageError> {
         Err(StorageError::corrupt("database", format!("column family {} is missing", self.0.name())))
     }
 }
@@ -521,21 +567,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compactions_are_nice_and_flushes_are_not() {
-        let folder = tempfile::tempdir().unwrap();
-        let _open = RocksKv::open(folder.path(), &RocksConfig::default()).unwrap();
+    fn compactions_have_lower_priority_and_flushes_do_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let _open = RocksKv::open(dir.path(), &RocksConfig::default()).unwrap();
+
         let niceness = |name: &str| -> Vec<i32> {
             let threads = std::fs::read_dir("/proc/self/task").unwrap().flatten();
-            let named = threads.filter(|it| {
-                std::fs::read_to_string(it.path().join("comm")).is_ok_and(|its| its.trim() == name)
+            let named = threads.filter(|task| {
+                std::fs::read_to_string(task.path().join("comm")).is_ok_and(|comm| comm.trim() == name)
             });
-            let id = |it: std::fs::DirEntry| Pid::from_raw(it.file_name().to_str().unwrap().parse().unwrap());
-            named.map(|it| getpriority_process(id(it)).unwrap()).collect()
+            let id =
+                |task: std::fs::DirEntry| Pid::from_raw(task.file_name().to_str().unwrap().parse().unwrap());
+            named.map(|task| getpriority_process(id(task)).unwrap()).collect()
         };
-        let own = getpriority_process(None).unwrap();
+
+        let process_niceness = getpriority_process(None).unwrap();
         assert_eq!(
             ["rocksdb:low", "rocksdb:high"].map(niceness),
-            [[(own + COMPACTION_NICENESS).min(19)], [own]]
+            [[(process_niceness + COMPACTION_NICENESS).min(19)], [process_niceness]]
         );
     }
 }

@@ -5,14 +5,15 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use super::{Batch, Change, Family};
 
-/// Bytes of a page's key that name its day and shard.
-const PREFIX: usize = 9;
-/// Prefixes that share a stripe count as written together.
+/// The length of the prefix of a page key that identifies its day and shard.
+const PREFIX_LEN: usize = 9;
+/// The number of stripes. A write to one prefix counts as a write to all prefixes of its stripe.
 const STRIPES: usize = 1024;
 
-/// A logical clock of writes to [`Family::Pages`], and its reading at the last write of each shard's day.
+/// A logical clock of writes to [`Family::Pages`], and its value at the last write to each day of
+/// each shard.
 #[derive(Debug)]
-pub struct Versions {
+pub struct PageVersions {
     clock: AtomicU64,
     stripes: Vec<Stripe>,
 }
@@ -20,55 +21,56 @@ pub struct Versions {
 #[derive(Debug, Default)]
 struct Stripe {
     writers: AtomicU64,
-    written: AtomicU64,
+    last_write_version: AtomicU64,
 }
 
-/// A write that is under way until this is dropped.
-pub(super) struct WriteGuard<'v>(&'v Versions, Vec<usize>);
+/// Marks a write as in progress until it is dropped.
+pub(super) struct WriteGuard<'v>(&'v PageVersions, Vec<usize>);
 
-impl Default for Versions {
+impl Default for PageVersions {
     fn default() -> Self {
         Self { clock: AtomicU64::new(0), stripes: (0..STRIPES).map(|_| Stripe::default()).collect() }
     }
 }
 
 fn stripe_of(key: &[u8]) -> usize {
-    xxhash_rust::xxh3::xxh3_64(key.get(..PREFIX).unwrap_or(key)) as usize % STRIPES
+    xxhash_rust::xxh3::xxh3_64(key.get(..PREFIX_LEN).unwrap_or(key)) as usize % STRIPES
 }
 
-impl Versions {
-    /// The version now. A cursor that is made afterwards sees all writes up to it.
-    pub(crate) fn now(&self) -> u64 {
+impl PageVersions {
+    /// Returns the current version. A cursor created afterwards sees all writes up to it.
+    pub(crate) fn current_version(&self) -> u64 {
         self.clock.load(SeqCst)
     }
 
-    /// Whether nothing was written to the day and shard of `key` after `version`, and nothing is being written.
-    pub(crate) fn is_unchanged(&self, key: &[u8], version: u64) -> bool {
+    /// Returns whether the day and shard of `key` were not written after `version`, and are not
+    /// being written.
+    pub(crate) fn is_unchanged_since(&self, key: &[u8], version: u64) -> bool {
         let stripe = &self.stripes[stripe_of(key)];
-        stripe.writers.load(SeqCst) == 0 && stripe.written.load(SeqCst) <= version
+        stripe.writers.load(SeqCst) == 0 && stripe.last_write_version.load(SeqCst) <= version
     }
 
-    /// To be held while `batch` is written.
-    pub(super) fn writing(&self, batch: &Batch) -> WriteGuard<'_> {
+    /// Returns a guard that must be held while `batch` is written.
+    pub(super) fn begin_write(&self, batch: &Batch) -> WriteGuard<'_> {
         let mut stripes = Vec::new();
         for change in batch.changes.iter().filter(|change| change.family() == Family::Pages) {
             match change {
                 Change::Put(_, key, _) | Change::Delete(_, key) => stripes.push(stripe_of(key)),
-                Change::DeleteRange(..) => return self.writing_anything(),
+                Change::DeleteRange(..) => return self.begin_write_all(),
             }
         }
         stripes.dedup();
-        self.begin(stripes)
+        self.begin_stripe_writes(stripes)
     }
 
-    /// To be held while any page may change.
-    pub(super) fn writing_anything(&self) -> WriteGuard<'_> {
-        self.begin((0..STRIPES).collect())
+    /// Returns a guard that must be held while any page may change.
+    pub(super) fn begin_write_all(&self) -> WriteGuard<'_> {
+        self.begin_stripe_writes((0..STRIPES).collect())
     }
 
-    fn begin(&self, stripes: Vec<usize>) -> WriteGuard<'_> {
-        for at in &stripes {
-            self.stripes[*at].writers.fetch_add(1, SeqCst);
+    fn begin_stripe_writes(&self, stripes: Vec<usize>) -> WriteGuard<'_> {
+        for index in &stripes {
+            self.stripes[*index].writers.fetch_add(1, SeqCst);
         }
         WriteGuard(self, stripes)
     }
@@ -78,7 +80,7 @@ impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         let version = self.0.clock.fetch_add(1, SeqCst) + 1;
         for stripe in self.1.iter().map(|at| &self.0.stripes[*at]) {
-            stripe.written.fetch_max(version, SeqCst);
+            stripe.last_write_version.fetch_max(version, SeqCst);
             stripe.writers.fetch_sub(1, SeqCst);
         }
     }
@@ -89,21 +91,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_outdates_what_was_read_of_its_day_before_it_ended() {
-        let versions = Versions::default();
+    fn write_invalidates_earlier_reads_of_its_day() {
+        let versions = PageVersions::default();
         let mut batch = Batch::default();
         batch.put(Family::Pages, b"today....a".to_vec(), Vec::new());
         batch.put(Family::State, b"yesterday".to_vec(), Vec::new());
-        let writing = versions.writing(&batch);
-        let during = versions.now();
+
+        let guard = versions.begin_write(&batch);
+        let during = versions.current_version();
         let unchanged =
-            |version| [b"today....b", b"yesterdayb"].map(|key| versions.is_unchanged(key, version));
+            |version| [b"today....b", b"yesterdayb"].map(|key| versions.is_unchanged_since(key, version));
         assert_eq!(unchanged(during), [false, true]);
-        drop(writing);
-        let after = versions.now();
+
+        drop(guard);
+        let after = versions.current_version();
         assert_eq!([during, after].map(unchanged), [[false, true], [true, true]]);
+
         batch.delete_range(Family::Pages, vec![0], vec![255]);
-        drop(versions.writing(&batch));
+        drop(versions.begin_write(&batch));
         assert_eq!(unchanged(after), [false, false]);
     }
 }

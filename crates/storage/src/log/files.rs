@@ -13,9 +13,9 @@ pub use faulty::{Fault, FaultyFiles};
 
 mod faulty;
 
-/// A folder of log files.
+/// A directory of log files.
 pub trait LogFiles: Send + Sync {
-    /// Names of the files, in no particular order. Sub-folders are left out.
+    /// Returns the file names in no particular order, without subdirectories.
     fn list(&self) -> io::Result<Vec<String>>;
 
     /// Creates a file of `size` zero bytes whose space is reserved, so that writing inside it later cannot fail
@@ -29,44 +29,44 @@ pub trait LogFiles: Send + Sync {
     /// Removes a file. Handles that are open stay readable.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Copies a file to the quarantine next to the log, for people to look at.
-    fn quarantine(&self, name: &str) -> io::Result<()>;
+    /// Copies a file to the quarantine directory next to the log, for manual inspection.
+    fn copy_to_quarantine(&self, name: &str) -> io::Result<()>;
 
     /// Makes creations and removals so far survive a power cut.
     fn sync_dir(&self) -> io::Result<()>;
 
-    /// What to call this folder in messages.
-    fn place(&self) -> String;
+    /// Returns the name of this directory for use in messages.
+    fn display_name(&self) -> String;
 }
 
 /// One file of the log.
 pub trait LogFile: Send + Sync {
-    /// Bytes in the file.
+    /// Returns the file size in bytes.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the file has no bytes.
+    /// Returns whether the file is empty.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 
-    /// Fills `into` from `offset`; fails at the end of the file.
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()>;
+    /// Fills `buffer` from `offset`. Fails at the end of the file.
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Returns once everything written so far, and what is needed to read it back, is on the disk.
+    /// Returns once all written data, and the metadata needed to read it back, is durable.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// Files in a folder of the disk.
+/// Log files in a directory on disk.
 #[derive(Debug)]
 pub struct DiskFiles {
     dir: PathBuf,
 }
 
 impl DiskFiles {
-    /// The folder `dir`, created when missing (and its name fsynced in its parent).
+    /// Opens the directory `dir`. If it is missing, creates it and fsyncs its parent.
     pub fn new(dir: &Path) -> io::Result<Self> {
         if !dir.try_exists()? {
             std::fs::create_dir_all(dir)?;
@@ -94,13 +94,14 @@ impl LogFiles for DiskFiles {
         let path = self.dir.join(name);
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
         let reserved = match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, size) {
-            // File systems that cannot reserve: the file only gets its length.
+            // On file systems that cannot preallocate, only set the length.
             Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => file.set_len(size),
             other => other.map_err(io::Error::from),
         };
         if let Err(error) = reserved {
             drop(file);
-            // The half-made file must not be taken for a segment; the first error is the one to report.
+            // The incomplete file must not be mistaken for a segment. The first error is the one to
+            // report.
             let _ = std::fs::remove_file(&path);
             return Err(error);
         }
@@ -116,20 +117,20 @@ impl LogFiles for DiskFiles {
         std::fs::remove_file(self.dir.join(name))
     }
 
-    fn quarantine(&self, name: &str) -> io::Result<()> {
-        let into = self.dir.join("quarantine");
-        std::fs::create_dir_all(&into)?;
-        let copy = into.join(name);
+    fn copy_to_quarantine(&self, name: &str) -> io::Result<()> {
+        let quarantine_dir = self.dir.join("quarantine");
+        std::fs::create_dir_all(&quarantine_dir)?;
+        let copy = quarantine_dir.join(name);
         std::fs::copy(self.dir.join(name), &copy)?;
         File::open(&copy)?.sync_all()?;
-        File::open(&into)?.sync_all()
+        File::open(&quarantine_dir)?.sync_all()
     }
 
     fn sync_dir(&self) -> io::Result<()> {
         File::open(&self.dir)?.sync_all()
     }
 
-    fn place(&self) -> String {
+    fn display_name(&self) -> String {
         self.dir.display().to_string()
     }
 }
@@ -142,8 +143,8 @@ impl LogFile for DiskFile {
         Ok(self.0.metadata()?.len())
     }
 
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        self.0.read_exact_at(into, offset)
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.0.read_exact_at(buffer, offset)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

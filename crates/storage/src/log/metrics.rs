@@ -5,7 +5,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-/// Handles of the node log's metrics.
+/// The handles of the WAL's metrics.
 pub(crate) struct LogMetrics {
     pub(crate) flushes: Counter,
     pub(crate) records: Counter,
@@ -15,7 +15,7 @@ pub(crate) struct LogMetrics {
     pub(crate) disk_bytes: Gauge,
     pub(crate) cache_hits: Counter,
     pub(crate) cache_misses: Counter,
-    pub(crate) damaged_records: Counter,
+    pub(crate) corrupt_records: Counter,
     pub(crate) failed: Gauge,
 }
 
@@ -30,9 +30,10 @@ impl LogMetrics {
             disk_bytes: Gauge::default(),
             cache_hits: Counter::default(),
             cache_misses: Counter::default(),
-            damaged_records: Counter::default(),
+            corrupt_records: Counter::default(),
             failed: Gauge::default(),
         };
+
         let registry = registry.sub_registry_with_prefix("isobar_log");
         registry.register("flushes", "WAL writes, each with one fdatasync", metrics.flushes.clone());
         registry.register("records", "Records written to the WAL", metrics.records.clone());
@@ -60,7 +61,7 @@ impl LogMetrics {
         registry.register(
             "damaged_records",
             "WAL records with a checksum mismatch",
-            metrics.damaged_records.clone(),
+            metrics.corrupt_records.clone(),
         );
         registry.register(
             "failed",

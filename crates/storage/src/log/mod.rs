@@ -6,8 +6,9 @@
 //! group's vote and its purged, committed and last index, so deleting an old segment never deletes their only copy. A
 //! segment is deleted when no group needs an entry in it.
 //!
-//! `scan.rs` distinguishes a torn tail from corruption; `record.rs` and `FORMAT.md` define the bytes. Nothing here knows
-//! Raft's rules: entries are opaque, and appending index i drops everything at and after i.
+//! `scan.rs` distinguishes a torn tail from corruption; `record.rs` and `FORMAT.md` define the
+//! bytes. This module is independent of Raft's rules: entries are opaque, and appending index i
+//! drops everything at and after i.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -22,8 +23,8 @@ pub use files::{DiskFiles, Fault, FaultyFiles, LogFile, LogFiles};
 pub use salvage::SalvagedGroup;
 
 use record::Kind;
-use shared::{Op, Shared};
-use state::{Slot, Stage};
+use shared::{PendingRecord, Shared};
+use state::{EntrySlot, EntryStatus};
 use writer::Writer;
 
 mod error;
@@ -40,8 +41,8 @@ mod shared;
 mod state;
 mod writer;
 
-/// A group in the log: the id of this node's replica of a shard (or of the meta group). Never used again, so
-/// nothing of a former replica can come back.
+/// Identifies a Raft group in the log by the id of this node's replica of a shard or of the meta
+/// group. Ids are never reused, so the data of a former replica cannot reappear.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GroupId(pub u64);
 
@@ -51,70 +52,72 @@ impl std::fmt::Display for GroupId {
     }
 }
 
-/// The place of an entry in its group's history.
+/// The term and index of an entry in its group's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LogId {
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: u64,
-    /// Its position.
+    /// The entry's index in the log.
     pub index: u64,
 }
 
-/// A vote of a group.
+/// A replica's Raft vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vote {
-    /// In which term.
+    /// The term of the vote.
     pub term: u64,
-    /// For which replica.
+    /// The id of the replica that received the vote.
     pub voted_for: u64,
-    /// Whether a majority gave theirs too.
+    /// Whether a quorum has granted the same vote.
     pub committed: bool,
 }
 
 /// One log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its place.
+    /// The entry's term and index.
     pub id: LogId,
-    /// What the bytes are, for the caller.
+    /// A caller-defined type of the content.
     pub tag: u8,
     /// The content: at most [`Wal::MAX_ENTRY`] bytes.
     pub bytes: Bytes,
 }
 
-/// What the log holds of a group besides the entries.
+/// The state that the log keeps for a group besides its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GroupState {
     /// The last vote saved.
     pub vote: Option<Vote>,
-    /// Entries up to this one are gone.
+    /// The last purged entry. It and all earlier entries are removed.
     pub purged: Option<LogId>,
     /// Entries up to this one are known to be committed; may lag behind.
     pub committed: Option<LogId>,
     /// The last entry, or `purged` when there is none.
     pub last: Option<LogId>,
-    /// The first index that is there, or will be.
+    /// The index of the first retained entry, or of the next entry if there is none.
     pub first: u64,
 }
 
-/// How a group holds on to old segments.
+/// The range of the log that one group keeps from being deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentRetention {
-    /// Which group.
+    /// The group that retains the segments.
     pub group: GroupId,
-    /// Its first entry that is not purged.
+    /// The index of the group's first entry that is not purged.
     pub first: u64,
-    /// Its last entry.
+    /// The index of the group's last entry.
     pub last: u64,
-    /// Bytes of log from the segment of its first entry to the end: what purging the group may free at most.
-    pub behind_bytes: u64,
+    /// The log size in bytes from the segment of the group's first entry to the end. Purging the
+    /// group frees at most this much.
+    pub retained_bytes: u64,
 }
 
-/// Called when the records of one call are on the disk, or will never be. Runs on the flusher's thread: it must
-/// be quick and must not call back into the log.
+/// Called when the records of one call are durable or have failed. Runs on the flusher thread, so
+/// it must be quick and must not call back into the log.
 pub type FlushCallback = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
-/// Bugs that a test switches on to prove that the harness finds them: of the log itself, and of those who use it.
+/// Deliberate bugs in the WAL and its users, which tests enable to prove that the harness detects
+/// them.
 #[cfg(feature = "seeded_bugs")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SeededBug {
@@ -124,25 +127,27 @@ pub enum SeededBug {
     UnsyncedVote,
     /// Entries are acknowledged before they are written at all.
     EarlyFlushed,
-    /// A damaged record ends the log, as if it were the torn tail.
+    /// A corrupt record ends the log, as if it were the torn tail.
     CutAtDamage,
-    /// A log is purged up to what is applied, which a flush may not have stored yet.
+    /// The log is purged up to the applied index, which a flush may not have persisted yet.
     EarlyPurge,
-    /// Who takes itself for the leader answers linearizable reads without asking the others.
+    /// A replica that believes it leads serves linearizable reads without confirming its
+    /// leadership.
     UnprovenReads,
-    /// What of a query's data cannot be read counts as empty.
+    /// Data that a query cannot read is treated as empty.
     PartialAnswers,
-    /// A replica leaves entries out that its own clock takes for ten minutes early.
+    /// A replica skips entries that are more than ten minutes ahead of its own clock.
     ClockInApply,
-    /// A batch that finds the store full is written in part.
+    /// A batch that hits a full store is written partially.
     HalfWrittenBatch,
-    /// A sample that is sent again, being the newest of its series, is not recognised and appended a second time.
+    /// A resent sample that is the newest of its series is not recognised and is appended a second
+    /// time.
     RetryAppendsTwice,
-    /// A scraper may write what it finds after another one has taken its targets over.
+    /// A scraper can still write after another one has taken over its targets.
     UncheckedFence,
-    /// Replicas move to nodes that have no room for them.
+    /// Replicas move to nodes that lack the space for them.
     RepairIgnoresSizeLimit,
-    /// A replica moves to another zone while the nodes of its own are busy with transfers.
+    /// A replica moves to another zone while the nodes of its zone are busy with transfers.
     ThrottleOverridesZones,
     /// The size limit applies at once to a restored node that exceeds it.
     RestoreEnforcesSizeLimit,
@@ -150,7 +155,7 @@ pub enum SeededBug {
 
 #[cfg(feature = "seeded_bugs")]
 impl SeededBug {
-    /// All of them, with the names that choose them.
+    /// All seeded bugs, with the names that select them.
     pub const ALL: [(&'static str, Self); 14] = [
         ("unsynced-append", Self::UnsyncedAppend),
         ("unsynced-vote", Self::UnsyncedVote),
@@ -168,22 +173,24 @@ impl SeededBug {
         ("restore-enforces-size-limit", Self::RestoreEnforcesSizeLimit),
     ];
 
-    /// The bug of that name.
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().find(|(known, _)| *known == name).map(|(_, bug)| *bug)
+    /// Returns the bug called `name`.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().find(|(bug_name, _)| *bug_name == name).map(|(_, bug)| *bug)
     }
 }
 
-/// How the log is kept.
+/// The configuration of the WAL.
 #[derive(Clone, Debug)]
 pub struct LogConfig {
-    /// Bytes of a segment, reserved when it is made. Default 64 MiB; at least 64 KiB. Not changeable while open.
+    /// The size of a segment in bytes, preallocated at creation. Default 64 MiB; at least 64 KiB.
+    /// Cannot change while the log is open.
     pub segment_bytes: u64,
-    /// Bytes of recent entries kept in memory for reading, beside those not flushed yet. Default 4 MiB.
+    /// The size in bytes of recent entries kept in memory for reads, besides the unflushed ones.
+    /// Default 4 MiB.
     pub cache_bytes: usize,
-    /// Most bytes written with one fsync. Default 8 MiB.
+    /// The maximum number of bytes written with one fsync. Default 8 MiB.
     pub batch_bytes: usize,
-    /// A bug to have, for proving that tests find it.
+    /// A bug to enable, to prove that tests detect it.
     #[cfg(feature = "seeded_bugs")]
     pub seeded_bug: Option<SeededBug>,
 }
@@ -200,35 +207,35 @@ impl Default for LogConfig {
     }
 }
 
-/// The log of a node. See the module.
+/// The write-ahead log of a node. See the module documentation.
 pub struct Wal {
     shared: Arc<Shared>,
     flusher: Mutex<Flusher>,
 }
 
-/// Who writes what waits.
+/// How queued records are written.
 enum Flusher {
-    /// A thread of its own.
+    /// A dedicated thread writes them.
     Thread(JoinHandle<()>),
-    /// Whoever calls [`Wal::step`].
-    Steps(Box<Writer>),
-    /// Nobody any more.
-    Ended,
+    /// The caller of [`Wal::flush_next_batch`] writes them.
+    Manual(Box<Writer>),
+    /// The flusher has stopped.
+    Stopped,
 }
 
 impl std::fmt::Debug for Wal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "NodeLog({})", self.shared.files.place())
+        write!(f, "NodeLog({})", self.shared.files.display_name())
     }
 }
 
 impl Wal {
-    /// The longest entry, bytes.
-    pub const MAX_ENTRY: usize = record::MAX_BODY as usize;
+    /// The maximum size of an entry in bytes.
+    pub const MAX_ENTRY: usize = record::MAX_BODY_LEN as usize;
 
-    /// Opens the log in `files`, making one when there is none: reads everything back, cuts a torn tail, fsyncs
-    /// what is left. A damaged group does not keep the log from opening; its calls fail with
-    /// [`LogError::Damaged`]. Fails for missing segments, newer formats and disk errors.
+    /// Opens or creates the log in `files`: replays all records, truncates a torn tail and fsyncs
+    /// the rest. A corrupt group does not prevent opening; its calls fail with
+    /// [`LogError::Corrupt`]. Fails on missing segments, newer formats and disk errors.
     pub fn open(
         files: Arc<dyn LogFiles>,
         config: LogConfig,
@@ -240,14 +247,15 @@ impl Wal {
         let flusher = std::thread::Builder::new()
             .name("log-flusher".to_owned())
             .spawn(move || {
-                crate::scheduling::ask_for_short_slices();
+                crate::scheduling::request_short_time_slices();
                 writer.run(&shared_for_thread);
             })
-            .map_err(LogError::io(shared.files.place(), "start flusher"))?;
+            .map_err(LogError::io(shared.files.display_name(), "start flusher"))?;
         Ok(Arc::new(Self { shared, flusher: Mutex::new(Flusher::Thread(flusher)) }))
     }
 
-    /// The same without a thread: what waits is written when [`Wal::step`] is called, by whoever simulates a disk.
+    /// Like [`Wal::open`], but starts no thread. Queued records are written when a disk simulation
+    /// calls [`Wal::flush_next_batch`].
     pub fn open_stepped(
         files: Arc<dyn LogFiles>,
         config: LogConfig,
@@ -255,96 +263,103 @@ impl Wal {
         registry: &mut Registry,
     ) -> Result<Arc<Self>, LogError> {
         let (shared, writer) = writer::open(files, config, clock, registry)?;
-        Ok(Arc::new(Self { shared, flusher: Mutex::new(Flusher::Steps(Box::new(writer))) }))
+        Ok(Arc::new(Self { shared, flusher: Mutex::new(Flusher::Manual(Box::new(writer))) }))
     }
 
-    /// Whether records wait to be written.
-    pub fn waits(&self) -> bool {
+    /// Returns whether records are waiting to be written.
+    pub fn has_queued_records(&self) -> bool {
         !self.shared.state.lock().queue.is_empty()
     }
 
-    /// Of a log that was opened with [`Wal::open_stepped`]: writes one batch of what waits and calls its waiters back.
-    pub fn step(&self) {
+    /// Writes one batch of queued records and runs their callbacks. Only for a log opened with
+    /// [`Wal::open_stepped`].
+    pub fn flush_next_batch(&self) {
         let mut flusher = self.flusher.lock();
-        if let Flusher::Steps(writer) = &mut *flusher
-            && !writer.step(&self.shared)
+        if let Flusher::Manual(writer) = &mut *flusher
+            && !writer.flush_next_batch(&self.shared)
         {
-            *flusher = Flusher::Ended;
+            *flusher = Flusher::Stopped;
         }
     }
 
-    /// Lets the flusher end, which was told to.
-    fn end(&self) {
-        self.shared.wake();
-        match std::mem::replace(&mut *self.flusher.lock(), Flusher::Ended) {
+    /// Waits for the flusher to stop. The caller must have marked the log as closing or abandoned.
+    fn join_flusher(&self) {
+        self.shared.wake_flusher();
+        match std::mem::replace(&mut *self.flusher.lock(), Flusher::Stopped) {
             // A panic of the flusher has already failed every waiter through their callbacks' drop.
             Flusher::Thread(flusher) => drop(flusher.join()),
-            Flusher::Steps(mut writer) => while writer.step(&self.shared) {},
-            Flusher::Ended => {}
+            Flusher::Manual(mut writer) => while writer.flush_next_batch(&self.shared) {},
+            Flusher::Stopped => {}
         }
     }
 
-    /// Makes a damaged log usable: keeps of each group what is whole from its first entry on, gives up the rest,
-    /// writes all that into new segments and copies the old ones to a `quarantine` folder. `durable` says up to where
-    /// each group's state is stored elsewhere: nothing up to there is needed, and a group goes on from there at least.
-    /// The log must not be open. Returns what was given up; groups that are whole are not listed.
+    /// Makes a corrupt log usable. Keeps the intact prefix of each group's entries, discards the
+    /// rest, writes the result into new segments and copies the old ones to a `quarantine`
+    /// directory. `durable` has the entry up to which each group's state is stored elsewhere: no
+    /// entry up to it is needed, and the group continues at least from there.
+    ///
+    /// The log must not be open. Returns the losses; intact groups are not listed.
     pub fn salvage(
         files: &Arc<dyn LogFiles>,
         config: LogConfig,
         durable: &[(GroupId, LogId)],
     ) -> Result<Vec<SalvagedGroup>, LogError> {
-        salvage::salvage(files, config, durable)
+        salvage::salvage_wal(files, config, durable)
     }
 
-    /// The groups in the log, sorted, with what is damaged of them.
-    pub fn groups(&self) -> Vec<(GroupId, GroupState, Option<LogError>)> {
+    /// Returns the groups in the log, sorted, each with its state and its corruption error, if any.
+    pub fn list_groups(&self) -> Vec<(GroupId, GroupState, Option<LogError>)> {
         let state = self.shared.state.lock();
         let mut groups: Vec<_> = state
             .groups
             .iter()
-            .map(|(id, group)| (*id, group_state(group), group.check(*id).err()))
+            .map(|(id, group)| (*id, to_group_state(group), group.check_intact(*id).err()))
             .collect();
         groups.sort_by_key(|(id, ..)| *id);
         groups
     }
 
-    /// The state of `group`; all `None` when the log does not know it. Fails when it is damaged.
-    pub fn state(&self, group: GroupId) -> Result<GroupState, LogError> {
+    /// Returns the state of `group`, which is all `None` for an unknown group. Fails if the group
+    /// is corrupt.
+    pub fn group_state(&self, group: GroupId) -> Result<GroupState, LogError> {
         let state = self.shared.state.lock();
-        let Some(found) = state.groups.get(&group) else { return Ok(GroupState::default()) };
-        found.check(group)?;
-        Ok(group_state(found))
+        let Some(group_log) = state.groups.get(&group) else { return Ok(GroupState::default()) };
+        group_log.check_intact(group)?;
+        Ok(to_group_state(group_log))
     }
 
-    /// Appends entries of one group: consecutive, the first at most one above the last there; everything at and
-    /// after the first is dropped. They can be read at once; `flushed` is called when they are on the disk.
+    /// Appends consecutive entries of one group. The first index may be at most one above the last
+    /// existing one, and all entries at and after it are dropped. The new entries are readable at
+    /// once; `on_flushed` is called when they are durable.
     pub fn append(
         &self,
         group: GroupId,
         entries: Vec<LogEntry>,
-        flushed: FlushCallback,
+        on_flushed: FlushCallback,
     ) -> Result<(), LogError> {
-        self.enqueue(group, entries, flushed)?;
-        self.submit();
+        self.enqueue_entries(group, entries, on_flushed)?;
+        self.submit_queued();
         Ok(())
     }
 
-    /// Has the flusher write what was enqueued.
-    pub fn submit(&self) {
-        self.shared.wake();
+    /// Wakes the flusher to write the enqueued records.
+    pub fn submit_queued(&self) {
+        self.shared.wake_flusher();
     }
 
-    /// [`Wal::append`] where entries of other groups may follow, to share an fsync: [`Wal::submit`] must be called soon.
-    pub fn enqueue(
+    /// Like [`Wal::append`], but does not wake the flusher, so that entries of other groups can
+    /// share the fsync. [`Wal::submit_queued`] must be called soon.
+    pub fn enqueue_entries(
         &self,
         group: GroupId,
         entries: Vec<LogEntry>,
-        flushed: FlushCallback,
+        on_flushed: FlushCallback,
     ) -> Result<(), LogError> {
         let Some(first) = entries.first().map(|entry| entry.id.index) else {
-            flushed(Ok(()));
+            on_flushed(Ok(()));
             return Ok(());
         };
+
         for (position, entry) in entries.iter().enumerate() {
             let (index, bytes) = (entry.id.index, entry.bytes.len());
             if bytes > Self::MAX_ENTRY {
@@ -354,124 +369,148 @@ impl Wal {
                 return Err(LogError::Hole { group, index, last: Some(first + position as u64 - 1) });
             }
         }
-        let mut state = self.shared.accept()?;
-        let found = state.groups.entry(group).or_default();
-        found.check(group)?;
-        if let Some(next) = found.next_index()
+
+        let mut state = self.shared.lock_for_write()?;
+        let group_log = state.groups.entry(group).or_default();
+        group_log.check_intact(group)?;
+        if let Some(next) = group_log.next_index()
             && first > next
         {
             return Err(LogError::Hole { group, index: first, last: next.checked_sub(1) });
         }
+
         let count = entries.len();
-        let mut flushed = Some(flushed);
+        let mut on_flushed = Some(on_flushed);
         for (position, entry) in entries.into_iter().enumerate() {
             let ticket = state.next_ticket();
-            let slot = Slot {
+            let slot = EntrySlot {
                 ticket,
                 term: entry.id.term,
                 tag: entry.tag,
                 len: entry.bytes.len() as u32,
-                stage: Stage::Queued,
+                status: EntryStatus::Queued,
                 bytes: Some(entry.bytes.clone()),
             };
-            if let Some(found) = state.groups.get_mut(&group) {
-                found.push(entry.id.index, slot);
+            if let Some(group_log) = state.groups.get_mut(&group) {
+                group_log.push(entry.id.index, slot);
             }
-            let flushed = if position + 1 == count { flushed.take() } else { None };
-            state.queue(Op {
+            let on_flushed = if position + 1 == count { on_flushed.take() } else { None };
+            state.enqueue(PendingRecord {
                 kind: Kind::Entry,
                 tag: entry.tag,
                 group,
                 id: entry.id,
                 ticket,
                 body: entry.bytes,
-                flushed,
+                on_flushed,
             });
         }
         Ok(())
     }
 
-    /// Saves a vote; it counts once `flushed` was called with `Ok`.
-    pub fn save_vote(&self, group: GroupId, vote: Vote, flushed: FlushCallback) -> Result<(), LogError> {
-        let mut state = self.shared.accept()?;
-        let found = state.groups.entry(group).or_default();
-        found.check(group)?;
-        found.vote = Some(vote);
+    /// Saves a vote. It takes effect once `on_flushed` was called with `Ok`.
+    pub fn save_vote(&self, group: GroupId, vote: Vote, on_flushed: FlushCallback) -> Result<(), LogError> {
+        let mut state = self.shared.lock_for_write()?;
+        let group_log = state.groups.entry(group).or_default();
+        group_log.check_intact(group)?;
+        group_log.vote = Some(vote);
         let id = LogId { term: vote.term, index: vote.voted_for };
-        state.queue(Op::mark(Kind::Vote, u8::from(vote.committed), group, id, Some(flushed)));
-        self.shared.wake();
+        state.enqueue(PendingRecord::without_body(
+            Kind::Vote,
+            u8::from(vote.committed),
+            group,
+            id,
+            Some(on_flushed),
+        ));
+        self.shared.wake_flusher();
         Ok(())
     }
 
-    /// Notes that entries up to `id` are committed. Written along with whatever is written next, since losing it
-    /// costs only time.
+    /// Records that entries up to `id` are committed. The mark is written with the next batch,
+    /// because losing it costs only time.
     pub fn save_committed(&self, group: GroupId, id: LogId) -> Result<(), LogError> {
-        let mut state = self.shared.accept()?;
-        let found = state.groups.entry(group).or_default();
-        found.check(group)?;
-        found.committed = Some(id);
-        found.committed_dirty = true;
+        let mut state = self.shared.lock_for_write()?;
+        let group_log = state.groups.entry(group).or_default();
+        group_log.check_intact(group)?;
+        group_log.committed = Some(id);
+        group_log.committed_dirty = true;
         Ok(())
     }
 
     /// Drops the entries at and after `from`.
-    pub fn truncate(&self, group: GroupId, from: u64, flushed: FlushCallback) -> Result<(), LogError> {
-        let mut state = self.shared.accept()?;
-        let found = state.groups.entry(group).or_default();
-        found.check(group)?;
-        found.truncate(from);
-        let last = found.last();
+    pub fn truncate(&self, group: GroupId, from: u64, on_flushed: FlushCallback) -> Result<(), LogError> {
+        let mut state = self.shared.lock_for_write()?;
+        let group_log = state.groups.entry(group).or_default();
+        group_log.check_intact(group)?;
+        group_log.truncate(from);
+        let last = group_log.last_log_id();
         let id = LogId { term: last.map_or(0, |last| last.term), index: from };
-        state.queue(Op::mark(Kind::Truncate, u8::from(last.is_none()), group, id, Some(flushed)));
-        self.shared.wake();
+        state.enqueue(PendingRecord::without_body(
+            Kind::Truncate,
+            u8::from(last.is_none()),
+            group,
+            id,
+            Some(on_flushed),
+        ));
+        self.shared.wake_flusher();
         Ok(())
     }
 
-    /// Gives up the entries up to and including `upto`, which the state machine holds durably. This also heals a
-    /// group whose damage lies below, so it is allowed on damaged groups.
-    pub fn purge(&self, group: GroupId, upto: LogId, flushed: FlushCallback) -> Result<(), LogError> {
-        let mut state = self.shared.accept()?;
+    /// Purges the entries up to and including `upto`, which the state machine holds durably. This
+    /// also repairs a group whose corruption lies in that range, so it is allowed on corrupt
+    /// groups.
+    pub fn purge(&self, group: GroupId, upto: LogId, on_flushed: FlushCallback) -> Result<(), LogError> {
+        let mut state = self.shared.lock_for_write()?;
         state.groups.entry(group).or_default().purge(upto);
-        state.queue(Op::mark(Kind::Purge, 0, group, upto, Some(flushed)));
-        self.shared.wake();
+        state.enqueue(PendingRecord::without_body(Kind::Purge, 0, group, upto, Some(on_flushed)));
+        self.shared.wake_flusher();
         Ok(())
     }
 
-    /// Forgets a group that left this node for good.
-    pub fn forget(&self, group: GroupId, flushed: FlushCallback) -> Result<(), LogError> {
-        let mut state = self.shared.accept()?;
+    /// Removes a group that has left this node permanently.
+    pub fn remove_group(&self, group: GroupId, on_flushed: FlushCallback) -> Result<(), LogError> {
+        let mut state = self.shared.lock_for_write()?;
         state.groups.remove(&group);
-        state.queue(Op::mark(Kind::Forget, 0, group, LogId::default(), Some(flushed)));
-        self.shared.wake();
+        state.enqueue(PendingRecord::without_body(
+            Kind::Forget,
+            0,
+            group,
+            LogId::default(),
+            Some(on_flushed),
+        ));
+        self.shared.wake_flusher();
         Ok(())
     }
 
-    /// Calls `flushed` once everything that was handed over before this call is on the disk. What was made of entries may
-    /// be stored elsewhere only then: else a crash leaves a state that is ahead of its log.
-    pub fn barrier(&self, flushed: FlushCallback) -> Result<(), LogError> {
+    /// Calls `on_flushed` once everything enqueued before this call is durable. State derived from
+    /// entries may be persisted elsewhere only after that; otherwise a crash leaves a state that is
+    /// ahead of its log.
+    pub fn flush_barrier(&self, on_flushed: FlushCallback) -> Result<(), LogError> {
         let mut state = self.shared.state.lock();
-        if let Some(failed) = &state.failed {
+        if let Some(failed) = &state.fatal_error {
             return Err(failed.clone());
         }
-        if state.flushed == state.queued {
+
+        if state.n_flushed == state.n_queued {
             drop(state);
-            flushed(Ok(()));
+            on_flushed(Ok(()));
         } else if state.closed {
             return Err(LogError::Closed);
         } else {
-            let upto = state.queued;
-            state.barriers.push((upto, flushed));
+            let upto = state.n_queued;
+            state.barriers.push((upto, on_flushed));
         }
         Ok(())
     }
 
-    /// [`Wal::barrier`], waiting for it.
-    pub fn barrier_wait(&self) -> Result<(), LogError> {
-        self.wait(|flushed| self.barrier(flushed))
+    /// Blocks until everything enqueued so far is durable. See [`Wal::flush_barrier`].
+    pub fn flush_barrier_wait(&self) -> Result<(), LogError> {
+        self.wait_for_flush(|on_flushed| self.flush_barrier(on_flushed))
     }
 
-    /// The entries of `group` in `from..to`, as many as fit into `max_bytes`, at least one when `from` is there.
-    /// Entries past the last are left out. Fails when `from` was purged, or an entry in the range is damaged.
+    /// Reads the entries of `group` in `from..to` that fit into `max_bytes`, but at least one if
+    /// `from` exists. Indexes past the last entry are ignored. Fails if `from` was purged or an
+    /// entry in the range is corrupt.
     pub fn read(
         &self,
         group: GroupId,
@@ -482,125 +521,140 @@ impl Wal {
         self.shared.read(group, from, to, max_bytes)
     }
 
-    /// Checks about `max_bytes` of the entries of `group` from index `from` on, as they are in the files. Gives how many bytes that
-    /// were, and where to go on; `None` at the end. Fails where one is damaged.
-    pub fn verify(&self, group: GroupId, from: u64, max_bytes: u64) -> Result<(u64, Option<u64>), LogError> {
-        self.shared.verify(group, from, max_bytes)
+    /// Verifies about `max_bytes` of the entries of `group` on disk, starting at index `from`.
+    /// Returns the number of bytes verified and the index to continue from, which is `None` at the
+    /// end. Fails if an entry is corrupt.
+    pub fn verify_entries(
+        &self,
+        group: GroupId,
+        from: u64,
+        max_bytes: u64,
+    ) -> Result<(u64, Option<u64>), LogError> {
+        self.shared.verify_entries(group, from, max_bytes)
     }
 
-    /// The place of entry `index`: without reading it. `None` when it is not there.
-    pub fn id_at(&self, group: GroupId, index: u64) -> Option<LogId> {
+    /// Returns the term and index of entry `index` without reading it, or `None` if it is absent.
+    pub fn log_id_at(&self, group: GroupId, index: u64) -> Option<LogId> {
         let state = self.shared.state.lock();
-        let found = state.groups.get(&group)?;
-        match found.slot(index) {
-            Some(slot) if slot.stage != Stage::Lost => Some(LogId { term: slot.term, index }),
-            _ => found.purged.filter(|purged| purged.index == index),
+        let group_log = state.groups.get(&group)?;
+        match group_log.slot(index) {
+            Some(slot) if slot.status != EntryStatus::Lost => Some(LogId { term: slot.term, index }),
+            _ => group_log.purged.filter(|purged| purged.index == index),
         }
     }
 
-    /// Bytes of all segments on disk, reserved space of the current one included.
-    pub fn size(&self) -> u64 {
+    /// Returns the size of all segments on disk in bytes, including preallocated space.
+    pub fn disk_bytes(&self) -> u64 {
         self.shared.state.lock().disk_bytes
     }
 
-    /// Bytes that can still be appended without asking the file system for space. Near zero when the disk is full.
-    pub fn room(&self) -> u64 {
-        self.shared.state.lock().room
+    /// Returns the number of bytes that can be appended without allocating file system space. Near
+    /// zero when the disk is full.
+    pub fn available_bytes(&self) -> u64 {
+        self.shared.state.lock().available_bytes
     }
 
-    /// Who holds on to how much, the largest first: whom to flush and purge when the log grows too long.
-    pub fn holdings(&self) -> Vec<SegmentRetention> {
-        self.shared.holdings()
+    /// Returns how much of the log each group retains, largest first. The first groups are the ones
+    /// to flush and purge when the log grows too long.
+    pub fn retention_by_group(&self) -> Vec<SegmentRetention> {
+        self.shared.retention_by_group()
     }
 
-    /// The bug that this log, and whoever uses it, shall have.
+    /// Returns the seeded bug that is enabled for this log and its users.
     #[cfg(feature = "seeded_bugs")]
     pub fn seeded_bug(&self) -> Option<SeededBug> {
         self.shared.config.seeded_bug
     }
 
-    /// `ClockInApply`: whether that bug is on and the wall clock of this node is far behind `now_ms`.
+    /// Returns whether the `ClockInApply` bug is enabled and this node's wall clock is far behind
+    /// `now_ms`.
     #[cfg(feature = "seeded_bugs")]
-    pub(crate) fn takes_for_early(&self, now_ms: i64) -> bool {
+    pub(crate) fn is_skipped_by_clock_bug(&self, now_ms: i64) -> bool {
         self.seeded_bug() == Some(SeededBug::ClockInApply) && self.shared.clock.now_ms() + 600_000 < now_ms
     }
 
-    /// The failure that stopped the log for good, if there was one.
-    pub fn failure(&self) -> Option<LogError> {
-        self.shared.state.lock().failed.clone()
+    /// Returns the error that stopped the log permanently, if any.
+    pub fn fatal_error(&self) -> Option<LogError> {
+        self.shared.state.lock().fatal_error.clone()
     }
 
-    /// Writes what is left, with a table of groups behind it, and stops. Calls after this fail. Idempotent.
+    /// Writes the queued records followed by a table of groups, and stops. Later calls fail.
+    /// Idempotent.
     pub fn close(&self) -> Result<(), LogError> {
         self.shared.state.lock().closing = true;
-        self.end();
-        self.failure().map_or(Ok(()), Err)
+        self.join_flusher();
+        self.fatal_error().map_or(Ok(()), Err)
     }
 
-    /// Stops without writing anything more, as a kill would: what was not written is lost. For tests.
+    /// Stops without further writes, as a killed process would, so unwritten records are lost. For
+    /// tests.
     pub fn abandon(&self) {
         self.shared.state.lock().abandoned = true;
-        self.end();
+        self.join_flusher();
     }
 
-    /// Runs `call` with a callback and waits for it.
-    fn wait(&self, call: impl FnOnce(FlushCallback) -> Result<(), LogError>) -> Result<(), LogError> {
+    /// Runs `call` with a flush callback and blocks until that callback is invoked.
+    fn wait_for_flush(
+        &self,
+        call: impl FnOnce(FlushCallback) -> Result<(), LogError>,
+    ) -> Result<(), LogError> {
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         call(Box::new(move |result| {
             // The receiver waits below.
             let _ = sender.send(result);
         }))?;
-        while matches!(&*self.flusher.lock(), Flusher::Steps(_)) && self.waits() {
-            self.step();
+        while matches!(&*self.flusher.lock(), Flusher::Manual(_)) && self.has_queued_records() {
+            self.flush_next_batch();
         }
         receiver.recv().unwrap_or(Err(LogError::Closed))
     }
 
-    /// [`Wal::append`], waiting until it is on the disk.
+    /// Like [`Wal::append`], but blocks until the entries are durable.
     pub fn append_wait(&self, group: GroupId, entries: Vec<LogEntry>) -> Result<(), LogError> {
-        self.wait(|flushed| self.append(group, entries, flushed))
+        self.wait_for_flush(|on_flushed| self.append(group, entries, on_flushed))
     }
 
-    /// [`Wal::save_vote`], waiting until it is on the disk.
+    /// Like [`Wal::save_vote`], but blocks until the vote is durable.
     pub fn save_vote_wait(&self, group: GroupId, vote: Vote) -> Result<(), LogError> {
-        self.wait(|flushed| self.save_vote(group, vote, flushed))
+        self.wait_for_flush(|on_flushed| self.save_vote(group, vote, on_flushed))
     }
 
-    /// [`Wal::truncate`], waiting until it is on the disk.
+    /// Like [`Wal::truncate`], but blocks until the truncation is durable.
     pub fn truncate_wait(&self, group: GroupId, from: u64) -> Result<(), LogError> {
-        self.wait(|flushed| self.truncate(group, from, flushed))
+        self.wait_for_flush(|on_flushed| self.truncate(group, from, on_flushed))
     }
 
-    /// [`Wal::purge`], waiting until it is on the disk.
+    /// Like [`Wal::purge`], but blocks until the purge is durable.
     pub fn purge_wait(&self, group: GroupId, upto: LogId) -> Result<(), LogError> {
-        self.wait(|flushed| self.purge(group, upto, flushed))
+        self.wait_for_flush(|on_flushed| self.purge(group, upto, on_flushed))
     }
 }
 
 impl Drop for Wal {
     fn drop(&mut self) {
-        // Dropped without `close`: write what is queued, as close does; its error has reached the waiters.
+        // Writes the queued records if `close` was not called. Any error has already reached the
+        // waiters.
         let _ = self.close();
     }
 }
 
-fn group_state(group: &state::Group) -> GroupState {
+fn to_group_state(group: &state::GroupLog) -> GroupState {
     GroupState {
         vote: group.vote,
         purged: group.purged,
         committed: group.committed,
-        last: group.last(),
-        first: group.first(),
+        last: group.last_log_id(),
+        first: group.first_index(),
     }
 }
 
-/// The file name of segment `seq`.
+/// Returns the file name of segment `seq`.
 fn segment_name(seq: u64) -> String {
     format!("{seq:016x}.log")
 }
 
-/// The number of the segment with file name `name`.
-fn segment_number(name: &str) -> Option<u64> {
+/// Parses the segment number from a file name.
+fn parse_segment_number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".log")?;
     (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok()).flatten()
 }

@@ -1,15 +1,16 @@
-//! I1 at the log: random histories on faulty files, cut or killed at random places, against a plain model.
+//! Tests invariant I1 for the WAL: random histories on faulty files, with power cuts and kills at
+//! random points, are checked against a simple model.
 //!
-//! After each cut: every acknowledged entry is intact, no unwritten entry appears, votes never go back, and
-//! the log takes appends again. The same histories on a log without its fsync must lose something, or the
-//! harness would prove nothing.
+//! After each power cut, every acknowledged entry is intact, no unwritten entry appears, votes
+//! never go back, and the log accepts appends again. The same histories on a log without fsync must
+//! lose data, or the harness would prove nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
 
-use super::log_test::{entry, open_with, small};
+use super::log_test::{open_with_config, small_config, test_entry};
 use super::*;
 
 #[derive(Clone, Debug)]
@@ -20,12 +21,12 @@ enum Step {
     Truncate { group: u64, back: u64 },
     Purge { group: u64, keep: u64 },
     Commit { group: u64 },
-    Cut { seed: u64, keep: u8 },
+    PowerCut { seed: u64, keep: u8 },
     Kill,
     Reopen,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn any_step() -> impl Strategy<Value = Step> {
     let group = 1..4_u64;
     let size = prop_oneof![0..40_usize, 400..700_usize, 3000..5000_usize];
     prop_oneof![
@@ -36,19 +37,19 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (group.clone(), 0..3_u64).prop_map(|(group, back)| Step::Truncate { group, back }),
         2 => (group.clone(), 0..5_u64).prop_map(|(group, keep)| Step::Purge { group, keep }),
         1 => group.prop_map(|group| Step::Commit { group }),
-        2 => (any::<u64>(), 0..=255_u8).prop_map(|(seed, keep)| Step::Cut { seed, keep }),
+        2 => (any::<u64>(), 0..=255_u8).prop_map(|(seed, keep)| Step::PowerCut { seed, keep }),
         1 => Just(Step::Kill),
         1 => Just(Step::Reopen),
     ]
 }
 
-/// What may and must be there of one group.
+/// The data that one group must and may have after a crash.
 #[derive(Clone, Debug, Default)]
 struct Model {
-    /// What was written, in order, with the entries that count after it: states that a cut may leave.
+    /// The current entries, acknowledged or not.
     entries: BTreeMap<u64, LogEntry>,
     purged: Option<LogId>,
-    /// Acknowledged: must be there.
+    /// The acknowledged entries, which must survive.
     acked: BTreeMap<u64, LogEntry>,
     vote: Option<Vote>,
     acked_vote: Option<Vote>,
@@ -58,7 +59,7 @@ struct Model {
 }
 
 impl Model {
-    fn next(&self) -> u64 {
+    fn next_index(&self) -> u64 {
         self.entries.keys().next_back().map(|i| i + 1).or(self.purged.map(|p| p.index + 1)).unwrap_or(0)
     }
 
@@ -68,26 +69,30 @@ impl Model {
     }
 }
 
-/// Runs a history; `Err` tells what was lost.
-fn run(steps: &[Step], config: &LogConfig) -> Result<(), String> {
+/// Runs a history. An `Err` describes the lost data.
+fn run_history(steps: &[Step], config: &LogConfig) -> Result<(), String> {
     let mut files = FaultyFiles::new();
-    let open =
-        |files: &FaultyFiles| open_with(files, config.clone()).map_err(|e| format!("does not open: {e}"));
+    let open = |files: &FaultyFiles| {
+        open_with_config(files, config.clone()).map_err(|e| format!("does not open: {e}"))
+    };
     let mut log = open(&files)?;
     let mut models: BTreeMap<u64, Model> = BTreeMap::new();
-    for step in steps.iter().chain([&Step::Cut { seed: 3, keep: 0 }]) {
+
+    for step in steps.iter().chain([&Step::PowerCut { seed: 3, keep: 0 }]) {
         match *step {
             Step::Append { group, count, size, wait } => {
                 let model = models.entry(group).or_default();
-                let entries: Vec<_> = (0..count).map(|i| entry(model.term, model.next() + i, size)).collect();
-                append(&log, group, model, entries, wait)?;
+                let entries: Vec<_> =
+                    (0..count).map(|i| test_entry(model.term, model.next_index() + i, size)).collect();
+                append_and_update_model(&log, group, model, entries, wait)?;
             }
             Step::Overwrite { group, back, size } => {
                 let model = models.entry(group).or_default();
                 let first = model.purged.map_or(0, |p| p.index + 1);
                 model.term += 1;
-                let entries = vec![entry(model.term, model.next().saturating_sub(back).max(first), size)];
-                append(&log, group, model, entries, true)?;
+                let entries =
+                    vec![test_entry(model.term, model.next_index().saturating_sub(back).max(first), size)];
+                append_and_update_model(&log, group, model, entries, true)?;
             }
             Step::Vote { group, wait } => {
                 let model = models.entry(group).or_default();
@@ -104,15 +109,16 @@ fn run(steps: &[Step], config: &LogConfig) -> Result<(), String> {
             Step::Truncate { group, back } => {
                 let model = models.entry(group).or_default();
                 let first = model.purged.map_or(0, |p| p.index + 1);
-                let from = model.next().saturating_sub(back).max(first);
+                let from = model.next_index().saturating_sub(back).max(first);
                 model.drop_from(from);
-                log.wait(|f| log.truncate(GroupId(group), from, f)).map_err(|e| e.to_string())?;
+                log.wait_for_flush(|f| log.truncate(GroupId(group), from, f)).map_err(|e| e.to_string())?;
             }
             Step::Purge { group, keep } => {
                 let model = models.entry(group).or_default();
-                let Some(upto) = model.next().checked_sub(keep + 1) else { continue };
+                let Some(upto) = model.next_index().checked_sub(keep + 1) else { continue };
                 let Some(id) = model.entries.get(&upto).map(|e| e.id) else { continue };
-                // As in the product: only what is durable elsewhere is purged, and only acknowledged entries are.
+                // As in production, only acknowledged entries that are durable elsewhere are
+                // purged.
                 log.purge_wait(GroupId(group), id).map_err(|e| e.to_string())?;
                 model.purged = Some(id);
                 model.entries = model.entries.split_off(&(upto + 1));
@@ -124,17 +130,17 @@ fn run(steps: &[Step], config: &LogConfig) -> Result<(), String> {
                     log.save_committed(GroupId(group), last.id).map_err(|e| e.to_string())?;
                 }
             }
-            Step::Cut { seed, keep } => {
+            Step::PowerCut { seed, keep } => {
                 log.abandon();
                 files = files.power_cut(seed, |random| (random >> 56) < u64::from(keep));
                 log = open(&files)?;
-                compare(&log, &mut models)?;
+                check_against_models(&log, &mut models)?;
             }
             Step::Kill => {
                 log.abandon();
-                files = files.killed();
+                files = files.after_kill();
                 log = open(&files)?;
-                compare(&log, &mut models)?;
+                check_against_models(&log, &mut models)?;
             }
             Step::Reopen => {
                 log.close().map_err(|e| e.to_string())?;
@@ -142,16 +148,16 @@ fn run(steps: &[Step], config: &LogConfig) -> Result<(), String> {
                     model.acked = model.entries.clone();
                     model.acked_vote = model.vote;
                 }
-                files = files.killed_copy();
+                files = files.independent_copy();
                 log = open(&files)?;
-                compare(&log, &mut models)?;
+                check_against_models(&log, &mut models)?;
             }
         }
     }
     Ok(())
 }
 
-fn append(
+fn append_and_update_model(
     log: &Wal,
     group: u64,
     model: &mut Model,
@@ -164,9 +170,10 @@ fn append(
         model.written.entry(entry.id.index).or_default().push(entry.clone());
         model.entries.insert(entry.id.index, entry.clone());
     }
+
     if wait {
         log.append_wait(GroupId(group), entries).map_err(|e| e.to_string())?;
-        // One flush keeps the order: everything of this group before it is on the disk too.
+        // Flushes keep the order, so all earlier records of this group are durable too.
         model.acked = model.entries.clone();
         model.acked_vote = model.vote;
         return Ok(());
@@ -174,39 +181,42 @@ fn append(
     log.append(GroupId(group), entries, Box::new(|_| {})).map_err(|e| e.to_string())
 }
 
-/// The log against the models, which then take over what is there.
-fn compare(log: &Wal, models: &mut BTreeMap<u64, Model>) -> Result<(), String> {
+/// Checks the log against the models, and then updates the models to the recovered state.
+fn check_against_models(log: &Wal, models: &mut BTreeMap<u64, Model>) -> Result<(), String> {
     for (&group, model) in models {
-        let state = log.state(GroupId(group)).map_err(|e| format!("group {group}: {e}"))?;
+        let state = log.group_state(GroupId(group)).map_err(|e| format!("group {group}: {e}"))?;
         let first = state.purged.map_or(0, |p| p.index + 1);
-        let found = log
+        let recovered = log
             .read(GroupId(group), first, u64::MAX, usize::MAX)
             .map_err(|e| format!("group {group}: {e}"))?;
-        let found: BTreeMap<u64, LogEntry> = found.into_iter().map(|e| (e.id.index, e)).collect();
+        let recovered: BTreeMap<u64, LogEntry> = recovered.into_iter().map(|e| (e.id.index, e)).collect();
+
         for (index, entry) in &model.acked {
-            if found.get(index) != Some(entry) {
+            if recovered.get(index) != Some(entry) {
                 return Err(format!(
                     "group {group}: acknowledged entry {index} is {:?}",
-                    found.get(index).map(|e| e.id)
+                    recovered.get(index).map(|e| e.id)
                 ));
             }
         }
-        for (index, entry) in &found {
+        for (index, entry) in &recovered {
             if !model.written.get(index).is_some_and(|written| written.contains(entry)) {
                 return Err(format!("group {group}: entry {index} was never written"));
             }
         }
+
         if state.vote.map(|v| v.term) < model.acked_vote.map(|v| v.term) {
             return Err(format!("group {group}: vote {:?} after {:?}", state.vote, model.acked_vote));
         }
         if state.purged != model.purged && model.purged.is_some() && state.purged < model.purged {
             return Err(format!("group {group}: purged {:?} after {:?}", state.purged, model.purged));
         }
+
         model.purged = state.purged;
         model.vote = state.vote;
         model.acked_vote = state.vote;
-        model.acked.clone_from(&found);
-        model.entries = found;
+        model.acked.clone_from(&recovered);
+        model.entries = recovered;
     }
     Ok(())
 }
@@ -215,40 +225,41 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
 
     #[test]
-    fn i1_acknowledged_entries_and_votes_survive(steps in prop::collection::vec(step(), 1..60)) {
-        prop_assert_eq!(run(&steps, &small()), Ok(()));
+    fn i1_acknowledged_entries_and_votes_survive(steps in prop::collection::vec(any_step(), 1..60)) {
+        prop_assert_eq!(run_history(&steps, &small_config()), Ok(()));
     }
 }
 
 #[cfg(feature = "seeded_bugs")]
 #[test]
-fn the_harness_finds_a_missing_fsync() {
-    let cut = Step::Cut { seed: 1, keep: 0 };
+fn harness_detects_a_missing_fsync() {
+    let cut = Step::PowerCut { seed: 1, keep: 0 };
     let append = [Step::Append { group: 1, count: 1, size: 30, wait: true }, cut.clone()];
     let vote = [Step::Vote { group: 2, wait: true }, cut];
     for (bug, history) in [(SeededBug::UnsyncedAppend, &append), (SeededBug::UnsyncedVote, &vote)] {
-        let config = LogConfig { seeded_bug: Some(bug), ..small() };
-        let lost = run(history, &config).expect_err("the missing fsync must show");
+        let config = LogConfig { seeded_bug: Some(bug), ..small_config() };
+        let lost = run_history(history, &config).expect_err("the missing fsync must be detected");
         assert!(lost.contains("acknowledged entry") || lost.contains("vote"), "{bug:?}: {lost}");
-        assert_eq!(run(history, &small()), Ok(()));
+        assert_eq!(run_history(history, &small_config()), Ok(()));
     }
 }
 
 #[test]
-fn reading_does_not_stop_writing() {
+fn reads_do_not_block_writes() {
     let files = FaultyFiles::new();
-    let log = open_with(&files, small()).expect("opens");
+    let log = open_with_config(&files, small_config()).expect("opens");
     let writer = Arc::clone(&log);
     let thread = std::thread::spawn(move || {
         for index in 0..300 {
-            writer.append_wait(GroupId(1), vec![entry(1, index, 2000)]).expect("appends");
+            writer.append_wait(GroupId(1), vec![test_entry(1, index, 2000)]).expect("appends");
         }
     });
-    let mut at = 0;
-    while at < 300 {
-        for e in log.read(GroupId(1), at, u64::MAX, 10_000).expect("reads") {
-            assert_eq!(e, entry(1, at, 2000));
-            at += 1;
+
+    let mut next_index = 0;
+    while next_index < 300 {
+        for e in log.read(GroupId(1), next_index, u64::MAX, 10_000).expect("reads") {
+            assert_eq!(e, test_entry(1, next_index, 2000));
+            next_index += 1;
         }
     }
     thread.join().expect("writes");

@@ -17,222 +17,231 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::files::{LogFile, LogFiles};
-use super::record::{self, Header, Kind, RECORD_HEADER, SEGMENT_HEADER, SegmentHeader, record_len};
-use super::state::{Group, RecordPosition, Slot, Stage};
-use super::{GroupId, LogError, LogId, Vote, segment_name, segment_number};
+use super::record::{
+    self, Kind, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader, record_len,
+};
+use super::state::{EntrySlot, EntryStatus, GroupLog, RecordPosition};
+use super::{GroupId, LogError, LogId, Vote, parse_segment_number, segment_name};
 
-/// What a disk writes whole.
+/// The unit that a disk writes atomically, in bytes.
 const SECTOR: usize = 512;
 
-/// Where the log goes on.
+/// The end of the log, where writing continues.
 pub(crate) struct Tail {
     pub(crate) segment: u64,
     pub(crate) offset: u64,
-    /// Start of the last batch: written again before anything else, since nobody knows whether its fsync
-    /// came back.
+    /// The start of the last batch. It is rewritten before anything else, because its fsync may not
+    /// have completed.
     pub(crate) rewrite_from: u64,
-    /// Bytes after `offset` up to here must be zeroed.
+    /// The bytes from `offset` up to this offset must be zeroed.
     pub(crate) dirty_to: u64,
 }
 
-/// What was read back.
+/// The state recovered by scanning the log.
 #[derive(Default)]
 pub(crate) struct ScanResult {
-    pub(crate) groups: HashMap<GroupId, Group>,
+    pub(crate) groups: HashMap<GroupId, GroupLog>,
     pub(crate) segments: BTreeMap<u64, Arc<dyn LogFile>>,
     pub(crate) tail: Option<Tail>,
-    /// An empty segment made ahead of its use.
+    /// An empty segment that was preallocated for later use.
     pub(crate) spare: Option<(u64, Arc<dyn LogFile>)>,
-    /// Files without a valid record after the log's end.
-    pub(crate) leftovers: Vec<u64>,
-    /// Segments in which damage was found.
-    pub(crate) damaged_segments: Vec<u64>,
+    /// The segment files after the end of the log that hold no valid record.
+    pub(crate) unused_segments: Vec<u64>,
+    /// The segments in which corruption was found.
+    pub(crate) corrupt_segments: Vec<u64>,
     pub(crate) next_lsn: u64,
     pub(crate) last_group: Option<GroupId>,
-    /// Bytes of a torn tail that were cut.
+    /// The number of bytes truncated from a torn tail.
     pub(crate) torn_bytes: u64,
-    /// Damaged records.
-    pub(crate) damaged_records: u64,
-    /// Headers in which one bit was turned back.
-    pub(crate) repaired: u64,
-    /// For each segment that ends with a roll record, where that leads.
+    /// The number of corrupt records.
+    pub(crate) corrupt_records: u64,
+    /// The number of headers in which a flipped bit was corrected.
+    pub(crate) repaired_headers: u64,
+    /// The next segment number for each segment that ends with a roll record.
     rolls: HashMap<u64, u64>,
-    /// The record missing before the next one has been charged to its group.
-    accounted: bool,
+    /// Whether the record missing before the next one was already attributed to its group.
+    is_gap_attributed: bool,
 }
 
-/// A stretch of a segment.
+/// A record or an unreadable byte range of a segment.
 #[derive(Debug)]
 enum Piece {
     Good {
-        header: Header,
+        header: RecordHeader,
         at: usize,
     },
-    /// The header is right, the body is not.
+    /// The header is valid, but the body is not.
     BadBody {
-        header: Header,
+        header: RecordHeader,
         at: usize,
     },
-    /// No header can be read here.
+    /// A byte range without a readable header.
     Bad {
         from: usize,
         to: usize,
     },
 }
 
-/// Reads all segments. `salvage` goes on over missing files.
-pub(crate) fn scan(files: &dyn LogFiles, salvage: bool) -> Result<ScanResult, LogError> {
-    let place = files.place();
-    let names = files.list().map_err(LogError::io(&place, "list"))?;
-    let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
+/// Reads all segments. With `ignore_missing`, missing segment files are not an error.
+pub(crate) fn scan_segments(files: &dyn LogFiles, ignore_missing: bool) -> Result<ScanResult, LogError> {
+    let dir_name = files.display_name();
+    let names = files.list().map_err(LogError::io(&dir_name, "list"))?;
+    let mut numbers: Vec<u64> = names.iter().filter_map(|name| parse_segment_number(name)).collect();
     numbers.sort_unstable();
-    let mut found = ScanResult { next_lsn: 1, ..ScanResult::default() };
+    let mut result = ScanResult { next_lsn: 1, ..ScanResult::default() };
 
     // The live segments are those up to the last one that holds a header or a record.
-    let mut live = numbers.len();
-    while let Some(&seq) = live.checked_sub(1).and_then(|at| numbers.get(at)) {
-        if holds_something(files, &place, seq)? {
+    let mut n_live = numbers.len();
+    while let Some(&seq) = n_live.checked_sub(1).and_then(|at| numbers.get(at)) {
+        if is_segment_used(files, &dir_name, seq)? {
             break;
         }
-        live -= 1;
+        n_live -= 1;
     }
-    for (position, &seq) in numbers[live..].iter().enumerate() {
-        let file = open(files, &place, seq)?;
-        let expected = live.checked_sub(1).and_then(|at| numbers.get(at)).map_or(1, |last| last + 1);
-        let all_zero = used(&read_all(&*file, &place, seq)?) == 0;
+
+    for (position, &seq) in numbers[n_live..].iter().enumerate() {
+        let file = open_segment(files, &dir_name, seq)?;
+        let expected = n_live.checked_sub(1).and_then(|at| numbers.get(at)).map_or(1, |last| last + 1);
+        let all_zero = len_without_trailing_zeros(&read_segment_bytes(&*file, &dir_name, seq)?) == 0;
         if position == 0 && seq == expected && all_zero {
-            found.spare = Some((seq, file));
+            result.spare = Some((seq, file));
         } else {
-            found.leftovers.push(seq);
+            result.unused_segments.push(seq);
         }
     }
 
-    for (position, &seq) in numbers[..live].iter().enumerate() {
-        if let Some(before) = position.checked_sub(1).map(|at| numbers[at])
-            && seq != before + 1
-            && !salvage
+    for (position, &seq) in numbers[..n_live].iter().enumerate() {
+        if let Some(previous) = position.checked_sub(1).map(|at| numbers[at])
+            && seq != previous + 1
+            && !ignore_missing
         {
-            return Err(LogError::SegmentMissing { place, name: segment_name(before + 1) });
+            return Err(LogError::SegmentMissing { place: dir_name, name: segment_name(previous + 1) });
         }
-        let file = open(files, &place, seq)?;
-        let bytes = read_all(&*file, &place, seq)?;
+
+        let file = open_segment(files, &dir_name, seq)?;
+        let bytes = read_segment_bytes(&*file, &dir_name, seq)?;
         if let SegmentHeader::Newer(version) = record::decode_segment_header(&bytes) {
             let known = record::VERSION;
-            return Err(LogError::NewerFormat { place, name: segment_name(seq), version, known });
+            return Err(LogError::NewerFormat { place: dir_name, name: segment_name(seq), version, known });
         }
-        let is_last = position + 1 == live;
-        found.read_segment(seq, &bytes, is_last, position == 0);
-        found.segments.insert(seq, file);
+        let is_last = position + 1 == n_live;
+        result.replay_segment(seq, &bytes, is_last, position == 0);
+        result.segments.insert(seq, file);
     }
-    if let Some(tail) = &found.tail
-        && let Some(next) = found.rolled_from(tail.segment)
-        && found.spare.as_ref().is_none_or(|(seq, _)| *seq != next)
-        && !found.leftovers.contains(&next)
-        && !salvage
+
+    if let Some(tail) = &result.tail
+        && let Some(next) = result.roll_target(tail.segment)
+        && result.spare.as_ref().is_none_or(|(seq, _)| *seq != next)
+        && !result.unused_segments.contains(&next)
+        && !ignore_missing
     {
-        return Err(LogError::SegmentMissing { place, name: segment_name(next) });
+        return Err(LogError::SegmentMissing { place: dir_name, name: segment_name(next) });
     }
-    Ok(found)
+    Ok(result)
 }
 
-fn open(files: &dyn LogFiles, place: &str, seq: u64) -> Result<Arc<dyn LogFile>, LogError> {
+fn open_segment(files: &dyn LogFiles, dir_name: &str, seq: u64) -> Result<Arc<dyn LogFile>, LogError> {
     let name = segment_name(seq);
-    files.open(&name).map_err(LogError::io(format!("{place}/{name}"), "open"))
+    files.open(&name).map_err(LogError::io(format!("{dir_name}/{name}"), "open"))
 }
 
-fn read_all(file: &dyn LogFile, place: &str, seq: u64) -> Result<Vec<u8>, LogError> {
-    let name = || format!("{place}/{}", segment_name(seq));
+fn read_segment_bytes(file: &dyn LogFile, dir_name: &str, seq: u64) -> Result<Vec<u8>, LogError> {
+    let name = || format!("{dir_name}/{}", segment_name(seq));
     let len = file.len().map_err(LogError::io(name(), "length"))?;
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
     file.read_at(0, &mut bytes).map_err(LogError::io(name(), "read"))?;
     Ok(bytes)
 }
 
-/// Whether a segment was ever used: its header, or any record in it, is right.
-fn holds_something(files: &dyn LogFiles, place: &str, seq: u64) -> Result<bool, LogError> {
-    let file = open(files, place, seq)?;
-    let mut head = [0; SEGMENT_HEADER];
-    let good = |head: &[u8]| {
-        matches!(record::decode_segment_header(head), SegmentHeader::Good { .. } | SegmentHeader::Newer(_))
+/// Returns whether a segment was ever used, meaning that its header or any of its records is valid.
+fn is_segment_used(files: &dyn LogFiles, dir_name: &str, seq: u64) -> Result<bool, LogError> {
+    let file = open_segment(files, dir_name, seq)?;
+    let mut head = [0; SEGMENT_HEADER_LEN];
+    let is_valid = |head: &[u8]| {
+        matches!(record::decode_segment_header(head), SegmentHeader::Valid { .. } | SegmentHeader::Newer(_))
     };
-    if file.read_at(0, &mut head).is_ok() && good(&head) {
+    if file.read_at(0, &mut head).is_ok() && is_valid(&head) {
         return Ok(true);
     }
-    let bytes = read_all(&*file, place, seq)?;
-    Ok(next_header(&bytes, SEGMENT_HEADER, 0).is_some())
+    let bytes = read_segment_bytes(&*file, dir_name, seq)?;
+    Ok(find_next_header(&bytes, SEGMENT_HEADER_LEN, 0).is_some())
 }
 
-/// Where the last byte that is not zero ends.
-fn used(bytes: &[u8]) -> usize {
+/// Returns the length of `bytes` without trailing zeros.
+fn len_without_trailing_zeros(bytes: &[u8]) -> usize {
     const STEP: usize = 4096;
     let mut end = bytes.len();
-    // Whole steps of zeros first: this loop has no exit inside a step, so that it runs at the speed of memory.
-    while end >= STEP && bytes[end - STEP..end].iter().fold(0, |all, byte| all | byte) == 0 {
+    // Skip whole blocks of zeros first. There is no early exit within a block, so this runs at
+    // memory speed.
+    while end >= STEP && bytes[end - STEP..end].iter().fold(0, |bits, byte| bits | byte) == 0 {
         end -= STEP;
     }
     bytes[..end].iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1)
 }
 
-/// The next right header at or after `from` with a number above `lsn`.
-fn next_header(bytes: &[u8], mut from: usize, lsn: u64) -> Option<(usize, Header)> {
+/// Finds the next valid header at or after `from` whose sequence number is above `lsn`.
+fn find_next_header(bytes: &[u8], mut from: usize, lsn: u64) -> Option<(usize, RecordHeader)> {
     loop {
-        let at = record::find_magic(bytes, from)?;
-        match Header::decode(&bytes[at..]) {
-            Some(header) if header.lsn > lsn => return Some((at, header)),
-            _ => from = at + 8,
+        let offset = record::find_magic(bytes, from)?;
+        match RecordHeader::decode(&bytes[offset..]) {
+            Some(header) if header.lsn > lsn => return Some((offset, header)),
+            _ => from = offset + 8,
         }
     }
 }
 
-/// Whether what stands in `from..to` can be a write that did not finish.
+/// Returns whether the bytes in `from..to` can be the result of an unfinished write.
 fn looks_torn(bytes: &[u8], from: usize, to: usize) -> bool {
     if to > bytes.len() {
         return true;
     }
-    let mut at = from;
-    while at < to {
-        let end = ((at / SECTOR + 1) * SECTOR).min(to);
-        if bytes[at..end].iter().all(|&byte| byte == 0) {
+    let mut offset = from;
+    while offset < to {
+        let end = ((offset / SECTOR + 1) * SECTOR).min(to);
+        if bytes[offset..end].iter().all(|&byte| byte == 0) {
             return true;
         }
-        at = end;
+        offset = end;
     }
     bytes[to - 1..].iter().all(|&byte| byte == 0)
 }
 
 impl ScanResult {
-    /// The segment that the last record of `segment` sends the reader to, if it is a roll.
-    fn rolled_from(&self, segment: u64) -> Option<u64> {
+    /// Returns the next segment number if `segment` ends with a roll record.
+    fn roll_target(&self, segment: u64) -> Option<u64> {
         self.rolls.get(&segment).copied()
     }
 
-    fn read_segment(&mut self, seq: u64, bytes: &[u8], is_last: bool, is_first: bool) {
-        let (pieces, end) = self.split(bytes, seq);
-        // For each piece the highest batch number after it: what proves that it was fsynced.
-        let mut proof = vec![0; pieces.len()];
+    fn replay_segment(&mut self, seq: u64, bytes: &[u8], is_last: bool, is_first: bool) {
+        let (pieces, end) = self.split_into_pieces(bytes, seq);
+        // For each piece, the highest batch number that follows it. A later batch proves that the
+        // piece was fsynced.
+        let mut later_batch = vec![0; pieces.len()];
         let mut highest = if is_last { 0 } else { u64::MAX };
-        for (at, piece) in pieces.iter().enumerate().rev() {
-            proof[at] = highest;
+        for (position, piece) in pieces.iter().enumerate().rev() {
+            later_batch[position] = highest;
             if let Piece::Good { header, .. } | Piece::BadBody { header, .. } = piece {
                 highest = highest.max(header.batch);
             }
         }
+
         let mut tail = Tail {
             segment: seq,
-            offset: SEGMENT_HEADER as u64,
-            rewrite_from: SEGMENT_HEADER as u64,
+            offset: SEGMENT_HEADER_LEN as u64,
+            rewrite_from: SEGMENT_HEADER_LEN as u64,
             dirty_to: 0,
         };
         let mut last_batch = 0;
         let mut tables = 0;
-        for (at, piece) in pieces.iter().enumerate() {
+
+        for (position, piece) in pieces.iter().enumerate() {
             let lsn = self.next_lsn;
             match piece {
                 Piece::Good { header, at: offset } => {
                     if header.kind == Kind::Table {
                         tables += 1;
                     }
-                    self.apply(header, seq, *offset, bytes);
+                    self.apply_record(header, seq, *offset, bytes);
                     if header.batch != last_batch {
                         last_batch = header.batch;
                         tail.rewrite_from = *offset as u64;
@@ -243,60 +252,66 @@ impl ScanResult {
                 }
                 Piece::BadBody { header, at: offset } => {
                     let to = offset + record_len(header.body_len) as usize;
-                    if header.lsn >= proof[at] && looks_torn(bytes, *offset, to) {
+                    if header.lsn >= later_batch[position] && looks_torn(bytes, *offset, to) {
                         self.torn_bytes += (end - offset) as u64;
                         tail.dirty_to = end as u64;
                         break;
                     }
-                    self.bad_body(header, seq, *offset);
+                    self.handle_corrupt_body(header, seq, *offset);
                     self.next_lsn = header.lsn + 1;
                     self.last_group = Some(header.group);
                     tail.offset = to as u64;
                 }
                 Piece::Bad { from, to } => {
-                    if lsn >= proof[at] && looks_torn(bytes, *from, *from + RECORD_HEADER) {
+                    if lsn >= later_batch[position] && looks_torn(bytes, *from, *from + RECORD_HEADER_LEN) {
                         self.torn_bytes += (end - from) as u64;
                         tail.dirty_to = end as u64;
                         break;
                     }
-                    self.bad_span(seq, *from, *to, pieces.get(at + 1));
+                    self.handle_unreadable_range(seq, *from, *to, pieces.get(position + 1));
                     tail.offset = (*to as u64).next_multiple_of(8);
                 }
             }
         }
+
         if is_first && tables == 0 && !pieces.is_empty() {
-            let what: Arc<str> = format!("{}: the group table is corrupt", segment_name(seq)).into();
-            self.suspect_all(&what);
+            let reason: Arc<str> = format!("{}: the group table is corrupt", segment_name(seq)).into();
+            self.mark_all_groups_suspect(&reason);
         }
         if is_last {
             self.tail = Some(tail);
         }
     }
 
-    /// Cuts a segment into records and bad places; also returns where its last non-zero byte ends.
-    fn split(&mut self, bytes: &[u8], seq: u64) -> (Vec<Piece>, usize) {
-        let end = used(bytes);
+    /// Splits a segment into records and unreadable ranges. Also returns its length without
+    /// trailing zeros.
+    fn split_into_pieces(&mut self, bytes: &[u8], seq: u64) -> (Vec<Piece>, usize) {
+        let end = len_without_trailing_zeros(bytes);
         let mut pieces = Vec::new();
         let mut lsn = self.next_lsn.saturating_sub(1);
-        let mut at = SEGMENT_HEADER;
+        let mut at = SEGMENT_HEADER_LEN;
+
         while at < end {
-            let mut header = Header::decode(&bytes[at..]).filter(|header| header.lsn > lsn);
+            let mut header = RecordHeader::decode(&bytes[at..]).filter(|header| header.lsn > lsn);
             if header.is_none() {
-                header = Header::repair(&bytes[at..]).filter(|header| header.lsn == lsn + 1);
+                header =
+                    RecordHeader::decode_with_bit_repair(&bytes[at..]).filter(|header| header.lsn == lsn + 1);
                 if header.is_some() {
-                    self.repaired += 1;
+                    self.repaired_headers += 1;
                     tracing::warn!(segment = %segment_name(seq), offset = at, "corrected a flipped bit in a WAL record");
                 }
             }
+
             let Some(header) = header else {
-                let next = next_header(bytes, at + 8, lsn).map_or(end, |(next, _)| next);
+                let next = find_next_header(bytes, at + 8, lsn).map_or(end, |(next, _)| next);
                 pieces.push(Piece::Bad { from: at, to: next });
                 at = next;
                 continue;
             };
+
             lsn = header.lsn;
             let to = at + record_len(header.body_len) as usize;
-            if bytes.get(at..to).is_some_and(|record| header.body(record).is_some()) {
+            if bytes.get(at..to).is_some_and(|record| header.verified_body(record).is_some()) {
                 pieces.push(Piece::Good { header, at });
             } else {
                 pieces.push(Piece::BadBody { header, at });
@@ -306,112 +321,121 @@ impl ScanResult {
         (pieces, end)
     }
 
-    /// Does to the groups what a record says.
-    fn apply(&mut self, header: &Header, seq: u64, at: usize, bytes: &[u8]) {
+    /// Applies a record to the state of the groups.
+    fn apply_record(&mut self, header: &RecordHeader, seq: u64, offset: usize, bytes: &[u8]) {
         if header.lsn > self.next_lsn {
-            let what: Arc<str> = format!(
-                "{} at {at}: records {} to {} are missing before it",
+            let reason: Arc<str> = format!(
+                "{} at {offset}: records {} to {} are missing before it",
                 segment_name(seq),
                 self.next_lsn,
                 header.lsn - 1
             )
             .into();
-            // The bad place before it, if there was one, has already named its victim.
-            if !self.accounted {
-                self.damaged_records += 1;
-                self.suspect_all(&what);
+            // An unreadable range before this record, if any, has already identified the affected
+            // group.
+            if !self.is_gap_attributed {
+                self.corrupt_records += 1;
+                self.mark_all_groups_suspect(&reason);
             }
         }
-        self.accounted = false;
+
+        self.is_gap_attributed = false;
         let id = LogId { term: header.term, index: header.index };
         match header.kind {
             Kind::Entry => {
-                let slot = Slot {
+                let slot = EntrySlot {
                     ticket: 0,
                     term: header.term,
                     tag: header.tag,
                     len: header.body_len,
-                    stage: Stage::Stored(RecordPosition { segment: seq, offset: at as u64 }),
+                    status: EntryStatus::Stored(RecordPosition { segment: seq, offset: offset as u64 }),
                     bytes: None,
                 };
-                let gap: Arc<str> =
-                    format!("entries before the one in {} at {at} are missing", segment_name(seq)).into();
-                self.group(header.group).push_found(header.index, slot, &gap);
+                let gap_reason: Arc<str> =
+                    format!("entries before the one in {} at {offset} are missing", segment_name(seq)).into();
+                self.group_mut(header.group).push_recovered(header.index, slot, &gap_reason);
             }
             Kind::Vote => {
                 let vote = Vote { term: header.term, voted_for: header.index, committed: header.tag == 1 };
-                self.group(header.group).vote = Some(vote);
+                self.group_mut(header.group).vote = Some(vote);
             }
-            Kind::Truncate => self.group(header.group).truncate(header.index),
-            Kind::Purge => self.group(header.group).purge(id),
-            Kind::Committed => self.group(header.group).committed = Some(id),
+            Kind::Truncate => self.group_mut(header.group).truncate(header.index),
+            Kind::Purge => self.group_mut(header.group).purge(id),
+            Kind::Committed => self.group_mut(header.group).committed = Some(id),
             Kind::Forget => {
                 self.groups.remove(&header.group);
             }
-            Kind::Table => self.apply_table(header, seq, at, bytes),
+            Kind::Table => self.apply_table(header, seq, offset, bytes),
             Kind::Roll => {
                 self.rolls.insert(seq, header.index);
             }
         }
     }
 
-    fn apply_table(&mut self, header: &Header, seq: u64, at: usize, bytes: &[u8]) {
-        let rows = header.body(&bytes[at..]).and_then(record::decode_table);
+    fn apply_table(&mut self, header: &RecordHeader, seq: u64, offset: usize, bytes: &[u8]) {
+        let rows = header.verified_body(&bytes[offset..]).and_then(record::decode_table);
         let Some(rows) = rows else {
-            // Its checksum was right, so a writer made it wrong.
-            let what: Arc<str> =
-                format!("{} at {at}: failed to decode the group table", segment_name(seq)).into();
-            self.suspect_all(&what);
+            // The checksum matched, so the table was written incorrectly.
+            let reason: Arc<str> =
+                format!("{} at {offset}: failed to decode the group table", segment_name(seq)).into();
+            self.mark_all_groups_suspect(&reason);
             return;
         };
-        let gap: Arc<str> =
-            format!("the table in {} at {at} counts entries that are missing before it", segment_name(seq))
-                .into();
+
+        let gap_reason: Arc<str> = format!(
+            "the table in {} at {offset} counts entries that are missing before it",
+            segment_name(seq)
+        )
+        .into();
         self.groups.retain(|group, _| rows.iter().any(|(row, _)| row == group));
         for (group, row) in &rows {
-            self.group(*group).apply_table(row, &gap);
+            self.group_mut(*group).apply_table_row(row, &gap_reason);
         }
     }
 
-    fn group(&mut self, group: GroupId) -> &mut Group {
+    fn group_mut(&mut self, group: GroupId) -> &mut GroupLog {
         self.groups.entry(group).or_default()
     }
 
-    fn note_damage(&mut self, seq: u64) {
-        self.damaged_records += 1;
-        if self.damaged_segments.last() != Some(&seq) {
-            self.damaged_segments.push(seq);
+    fn record_corruption(&mut self, seq: u64) {
+        self.corrupt_records += 1;
+        if self.corrupt_segments.last() != Some(&seq) {
+            self.corrupt_segments.push(seq);
         }
     }
 
-    /// A record whose header is right and whose body is not: an entry is lost, or one copy of a table.
-    fn bad_body(&mut self, header: &Header, seq: u64, at: usize) {
-        self.note_damage(seq);
+    /// Handles a record with a valid header and a corrupt body, which loses an entry or one copy of
+    /// a table.
+    fn handle_corrupt_body(&mut self, header: &RecordHeader, seq: u64, offset: usize) {
+        self.record_corruption(seq);
         let what: Arc<str> =
-            format!("{} at {at}: the checksum of record {} is wrong", segment_name(seq), header.lsn).into();
+            format!("{} at {offset}: the checksum of record {} is wrong", segment_name(seq), header.lsn)
+                .into();
         tracing::error!(group = header.group.0, index = header.index, %what, "corrupt WAL record");
+
         if header.kind == Kind::Entry {
-            let group = self.group(header.group);
-            let slot = Slot {
+            let group = self.group_mut(header.group);
+            let slot = EntrySlot {
                 ticket: 0,
                 term: header.term,
                 tag: header.tag,
                 len: 0,
-                stage: Stage::Lost,
+                status: EntryStatus::Lost,
                 bytes: None,
             };
-            group.push_found(header.index, slot, &what);
-            group.finding.get_or_insert(what);
+            group.push_recovered(header.index, slot, &what);
+            group.loss_reason.get_or_insert(what);
         }
     }
 
-    /// A place without a readable header.
-    fn bad_span(&mut self, seq: u64, from: usize, to: usize, next: Option<&Piece>) {
-        self.note_damage(seq);
+    /// Handles a byte range without a readable header.
+    fn handle_unreadable_range(&mut self, seq: u64, from: usize, to: usize, next: Option<&Piece>) {
+        self.record_corruption(seq);
         let what: Arc<str> =
             format!("{} at {from}: {} bytes are not a valid record", segment_name(seq), to - from).into();
         tracing::error!(%what, "corrupt WAL record");
-        let victim = match next {
+
+        let affected_group = match next {
             Some(Piece::Good { header, .. } | Piece::BadBody { header, .. })
                 if header.lsn == self.next_lsn + 1 =>
             {
@@ -419,18 +443,19 @@ impl ScanResult {
             }
             _ => None,
         };
-        self.accounted = true;
-        match victim {
-            // The table stands twice.
+
+        self.is_gap_attributed = true;
+        match affected_group {
+            // The table is stored twice, so losing one copy is harmless.
             Some(group) if group == record::NO_GROUP => {}
-            Some(group) => self.group(group).suspect = Some(what),
-            None => self.suspect_all(&what),
+            Some(group) => self.group_mut(group).suspect_reason = Some(what),
+            None => self.mark_all_groups_suspect(&what),
         }
     }
 
-    fn suspect_all(&mut self, what: &Arc<str>) {
+    fn mark_all_groups_suspect(&mut self, reason: &Arc<str>) {
         for group in self.groups.values_mut() {
-            group.suspect = Some(Arc::clone(what));
+            group.suspect_reason = Some(Arc::clone(reason));
         }
     }
 }

@@ -11,146 +11,151 @@ use bytes::Bytes;
 use super::record::TableRow;
 use super::{GroupId, LogError, LogId, Vote};
 
-/// More lost entries in a row than this are not listed one by one.
+/// The longest run of lost entries that is tracked with one slot per entry.
 const MAX_LISTED_HOLE: u64 = 1 << 16;
 
-/// Where a record stands.
+/// The segment and offset of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RecordPosition {
     pub(crate) segment: u64,
     pub(crate) offset: u64,
 }
 
-/// How far an entry got.
+/// The durability state of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stage {
-    /// In the flusher's queue.
+pub(crate) enum EntryStatus {
+    /// The entry is in the flusher's queue.
     Queued,
-    /// Fsynced at this place.
+    /// The entry is fsynced at this position.
     Stored(RecordPosition),
-    /// Fsynced once, damaged now.
+    /// The entry was fsynced but is now corrupt.
     Lost,
 }
 
-/// One entry.
+/// The in-memory record of one log entry.
 #[derive(Clone, Debug)]
-pub(crate) struct Slot {
-    /// Which append wrote it: an overwritten entry's flush must not touch its successor.
+pub(crate) struct EntrySlot {
+    /// Identifies the append that wrote the entry, so that the flush of an overwritten entry does
+    /// not update its replacement.
     pub(crate) ticket: u64,
     pub(crate) term: u64,
     pub(crate) tag: u8,
     pub(crate) len: u32,
-    pub(crate) stage: Stage,
-    /// The bytes, always there while `Queued`.
+    pub(crate) status: EntryStatus,
+    /// The entry's content. Always present while the status is `Queued`.
     pub(crate) bytes: Option<Bytes>,
 }
 
-/// One group.
+/// The in-memory log state of one group.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Group {
+pub(crate) struct GroupLog {
     pub(crate) vote: Option<Vote>,
     pub(crate) purged: Option<LogId>,
     pub(crate) committed: Option<LogId>,
-    /// `committed` changed since it was last written.
+    /// Whether `committed` changed since it was last written.
     pub(crate) committed_dirty: bool,
-    /// The entry before `slots`, as far as one is known.
+    /// The entry that precedes `slots`, if it is known.
     base: Option<LogId>,
-    /// Index of `slots[0]`.
-    first: u64,
-    pub(crate) slots: VecDeque<Slot>,
-    /// Why the group's records cannot be trusted as a whole (a record was lost and nobody knows which).
-    pub(crate) suspect: Option<Arc<str>>,
-    /// What was found where an entry is lost.
-    pub(crate) finding: Option<Arc<str>>,
+    /// The log index of `slots[0]`.
+    first_index: u64,
+    pub(crate) slots: VecDeque<EntrySlot>,
+    /// Set if a record of unknown content was lost, which makes all of the group's state
+    /// untrustworthy. Describes that corruption.
+    pub(crate) suspect_reason: Option<Arc<str>>,
+    /// Describes the corruption that caused the loss of an entry.
+    pub(crate) loss_reason: Option<Arc<str>>,
 }
 
-impl Group {
-    /// The last entry, or the one that everything before was purged up to.
-    pub(crate) fn last(&self) -> Option<LogId> {
+impl GroupLog {
+    /// Returns the id of the last entry, or of the last purged one if no entry remains.
+    pub(crate) fn last_log_id(&self) -> Option<LogId> {
         match self.slots.back() {
-            Some(slot) => Some(LogId { term: slot.term, index: self.end() - 1 }),
+            Some(slot) => Some(LogId { term: slot.term, index: self.end_index() - 1 }),
             None => self.base,
         }
     }
 
-    /// One past the last index in `slots`.
-    pub(crate) fn end(&self) -> u64 {
-        self.first + self.slots.len() as u64
+    /// Returns the index after the last entry in `slots`.
+    pub(crate) fn end_index(&self) -> u64 {
+        self.first_index + self.slots.len() as u64
     }
 
-    /// Index of the first slot.
-    pub(crate) fn first(&self) -> u64 {
-        self.first
+    /// Returns the log index of the first slot.
+    pub(crate) fn first_index(&self) -> u64 {
+        self.first_index
     }
 
-    /// The index that an append may have at most: one more than the last; `None` when any will do.
+    /// Returns the highest index at which an append may start: one above the last entry. `None`
+    /// means that any index is allowed.
     pub(crate) fn next_index(&self) -> Option<u64> {
-        self.last().map(|last| last.index + 1)
+        self.last_log_id().map(|last| last.index + 1)
     }
 
-    pub(crate) fn slot(&self, index: u64) -> Option<&Slot> {
-        self.slots.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
+    pub(crate) fn slot(&self, index: u64) -> Option<&EntrySlot> {
+        self.slots.get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
-    pub(crate) fn slot_mut(&mut self, index: u64) -> Option<&mut Slot> {
-        self.slots.get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
+    pub(crate) fn slot_mut(&mut self, index: u64) -> Option<&mut EntrySlot> {
+        self.slots.get_mut(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
     /// Drops entries at and after `from`.
     pub(crate) fn truncate(&mut self, from: u64) {
-        let keep = from.saturating_sub(self.first).min(self.slots.len() as u64);
+        let keep = from.saturating_sub(self.first_index).min(self.slots.len() as u64);
         self.slots.truncate(keep as usize);
         if self.slots.is_empty() && self.base.is_some_and(|base| base.index >= from) {
-            // Entries that the table knows of and nobody has found: those before `from` stay missing.
+            // A table lists entries that were not found. Those before `from` remain missing.
             self.base = match self.purged {
                 Some(purged) if purged.index >= from => None,
                 Some(purged) if purged.index + 1 == from => Some(purged),
                 None if from == 0 => None,
                 _ => Some(LogId { term: 0, index: from - 1 }),
             };
-            self.first = from;
+            self.first_index = from;
         }
         if self.committed.is_some_and(|c| c.index >= from) {
-            self.committed = self.last();
+            self.committed = self.last_log_id();
             self.committed_dirty = true;
         }
     }
 
-    /// Appends an entry, dropping what stands at its index and after. The caller has ruled out a hole.
-    pub(crate) fn push(&mut self, index: u64, slot: Slot) {
-        if index < self.end() {
+    /// Appends an entry after dropping all entries at and after its index. The caller must have
+    /// ruled out a hole.
+    pub(crate) fn push(&mut self, index: u64, slot: EntrySlot) {
+        if index < self.end_index() {
             self.truncate(index);
         }
         if self.slots.is_empty() {
-            self.first = index;
+            self.first_index = index;
         }
         self.slots.push_back(slot);
     }
 
-    /// Appends an entry read back from disk; a gap before it becomes lost entries.
-    pub(crate) fn push_found(&mut self, index: u64, slot: Slot, gap: &Arc<str>) {
+    /// Appends an entry that was read from disk. Entries missing before it are marked as lost.
+    pub(crate) fn push_recovered(&mut self, index: u64, slot: EntrySlot, gap_reason: &Arc<str>) {
         if self.purged.is_some_and(|purged| index <= purged.index) {
             return;
         }
         if let Some(next) = self.next_index()
             && index > next
         {
-            self.mark_lost(next, index, gap);
+            self.mark_lost(next, index, gap_reason);
         }
         self.push(index, slot);
     }
 
-    /// Notes that the entries `from..to` were there and are lost.
-    pub(crate) fn mark_lost(&mut self, from: u64, to: u64, what: &Arc<str>) {
-        self.finding.get_or_insert_with(|| Arc::clone(what));
+    /// Records that the entries `from..to` existed and are lost.
+    pub(crate) fn mark_lost(&mut self, from: u64, to: u64, reason: &Arc<str>) {
+        self.loss_reason.get_or_insert_with(|| Arc::clone(reason));
         if to - from > MAX_LISTED_HOLE {
             self.slots.clear();
-            self.first = to;
+            self.first_index = to;
             self.base = Some(LogId { term: 0, index: to - 1 });
             return;
         }
         for index in from..to {
-            let lost = Slot { ticket: 0, term: 0, tag: 0, len: 0, stage: Stage::Lost, bytes: None };
+            let lost =
+                EntrySlot { ticket: 0, term: 0, tag: 0, len: 0, status: EntryStatus::Lost, bytes: None };
             self.push(index, lost);
         }
     }
@@ -160,104 +165,113 @@ impl Group {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return;
         }
+
         self.purged = Some(upto);
-        while self.first <= upto.index && self.slots.pop_front().is_some() {
-            self.first += 1;
+        while self.first_index <= upto.index && self.slots.pop_front().is_some() {
+            self.first_index += 1;
         }
         if self.slots.is_empty() && self.base.is_none_or(|base| base.index <= upto.index) {
-            self.first = upto.index + 1;
+            self.first_index = upto.index + 1;
             self.base = Some(upto);
-        } else if !self.slots.is_empty() && self.first == upto.index + 1 {
+        } else if !self.slots.is_empty() && self.first_index == upto.index + 1 {
             self.base = Some(upto);
         }
-        if self.finding.is_some() && self.first_lost().is_none() {
-            self.finding = None;
+
+        if self.loss_reason.is_some() && self.first_lost_index().is_none() {
+            self.loss_reason = None;
         }
     }
 
-    /// Takes over what a table in the log says; entries that should be there and are not become lost.
-    pub(crate) fn apply_table(&mut self, row: &TableRow, gap: &Arc<str>) {
+    /// Applies a row of a table record. Entries that the row implies but that were not found are
+    /// marked as lost.
+    pub(crate) fn apply_table_row(&mut self, row: &TableRow, gap_reason: &Arc<str>) {
         self.vote = row.vote;
         self.committed = row.committed;
         if let Some(purged) = row.purged {
             self.purge(purged);
         }
+
         match row.last {
             None => self.truncate(0),
             Some(last) => {
                 self.truncate(last.index + 1);
-                let missing = self.last().is_none_or(|have| have.index < last.index);
-                if missing && self.slots.is_empty() {
-                    self.first = last.index + 1;
+                let is_missing_entries = self.last_log_id().is_none_or(|current| current.index < last.index);
+                if is_missing_entries && self.slots.is_empty() {
+                    self.first_index = last.index + 1;
                     self.base = Some(last);
-                    self.finding.get_or_insert_with(|| Arc::clone(gap));
-                } else if missing {
-                    let from = self.end();
-                    self.mark_lost(from, last.index + 1, gap);
+                    self.loss_reason.get_or_insert_with(|| Arc::clone(gap_reason));
+                } else if is_missing_entries {
+                    let from = self.end_index();
+                    self.mark_lost(from, last.index + 1, gap_reason);
                 }
             }
         }
-        self.suspect = None;
-        if self.first_lost().is_none() {
-            self.finding = None;
+
+        self.suspect_reason = None;
+        if self.first_lost_index().is_none() {
+            self.loss_reason = None;
         }
     }
 
-    /// The row of a table that describes this group.
-    pub(crate) fn row(&self) -> TableRow {
-        TableRow { vote: self.vote, purged: self.purged, committed: self.committed, last: self.last() }
+    /// Returns the table row that describes this group.
+    pub(crate) fn to_table_row(&self) -> TableRow {
+        TableRow { vote: self.vote, purged: self.purged, committed: self.committed, last: self.last_log_id() }
     }
 
-    /// The first entry after the purged ones that is not whole.
-    pub(crate) fn first_lost(&self) -> Option<u64> {
-        // The entry before the slots should be the last one purged; a later one means that those between are missing.
+    /// Returns the index of the first entry that is missing or corrupt and not purged.
+    pub(crate) fn first_lost_index(&self) -> Option<u64> {
+        // The entry before the slots should be the last purged one. If it is later, the entries in
+        // between are missing.
         let purged = self.purged.map(|purged| purged.index);
         if self.base.is_some_and(|base| purged.is_none_or(|purged| purged < base.index)) {
             return Some(purged.map_or(0, |purged| purged + 1));
         }
-        let at = self.slots.iter().position(|slot| slot.stage == Stage::Lost)?;
-        Some(self.first + at as u64)
+        let position = self.slots.iter().position(|slot| slot.status == EntryStatus::Lost)?;
+        Some(self.first_index + position as u64)
     }
 
-    /// Cuts the group down to what is whole, so that it can be used again; returns the first index given up.
-    pub(crate) fn salvage(&mut self) -> Option<u64> {
-        let lost = self.first_lost();
+    /// Truncates the group to its intact entries, so that it can be used again. Returns the first
+    /// discarded index.
+    pub(crate) fn truncate_to_intact(&mut self) -> Option<u64> {
+        let lost = self.first_lost_index();
         if let Some(lost) = lost {
-            if lost < self.first {
+            if lost < self.first_index {
                 self.slots.clear();
                 self.base = self.purged;
-                self.first = lost;
+                self.first_index = lost;
             } else {
                 self.truncate(lost);
             }
             if self.committed.is_some_and(|c| c.index >= lost) {
-                self.committed = self.last();
+                self.committed = self.last_log_id();
             }
         }
+
         // Never vote again in a term that the lost records may have voted in.
-        let seen = self.slots.iter().map(|slot| slot.term).max().max(self.purged.map(|p| p.term));
-        if self.suspect.is_some()
-            && let Some(term) = seen
+        let highest_term = self.slots.iter().map(|slot| slot.term).max().max(self.purged.map(|p| p.term));
+        if self.suspect_reason.is_some()
+            && let Some(term) = highest_term
             && self.vote.is_none_or(|vote| vote.term < term)
         {
             self.vote = None;
         }
-        self.suspect = None;
-        self.finding = None;
+
+        self.suspect_reason = None;
+        self.loss_reason = None;
         lost
     }
 
-    /// Fails when something of the group is damaged.
-    pub(crate) fn check(&self, group: GroupId) -> Result<(), LogError> {
-        if let Some(what) = &self.suspect {
+    /// Fails if any part of the group is corrupt.
+    pub(crate) fn check_intact(&self, group: GroupId) -> Result<(), LogError> {
+        if let Some(what) = &self.suspect_reason {
             let at = "an unknown record".to_owned();
-            return Err(LogError::Damaged { group, at, what: Arc::clone(what) });
+            return Err(LogError::Corrupt { group, at, what: Arc::clone(what) });
         }
-        if self.finding.is_none() {
+        if self.loss_reason.is_none() {
             return Ok(());
         }
-        let Some(index) = self.first_lost() else { return Ok(()) };
-        let what = self.finding.clone().unwrap_or_else(|| "entries are missing".into());
-        Err(LogError::Damaged { group, at: format!("entry {index}"), what })
+        let Some(index) = self.first_lost_index() else { return Ok(()) };
+        let what = self.loss_reason.clone().unwrap_or_else(|| "entries are missing".into());
+        Err(LogError::Corrupt { group, at: format!("entry {index}"), what })
     }
 }

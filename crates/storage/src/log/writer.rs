@@ -1,8 +1,9 @@
-//! The flusher: the one thread that writes. Also opens the log, since that decides where writing continues.
+//! The flusher, which is the only thread that writes the WAL. This module also opens the log,
+//! because that determines where writing continues.
 //!
-//! A batch is everything that waits, up to a bound: one write, one `fdatasync`, then the callbacks. When a batch
-//! does not fit, the log rolls: a roll record ends the old segment, and the next one (made ahead of time, its
-//! name already fsynced) gets its header and table before anything else.
+//! A batch consists of all queued records up to a size limit: one write, one `fdatasync`, then the
+//! callbacks. When a batch does not fit, the log rolls: a roll record ends the old segment, and the
+//! next one (preallocated, with its name already fsynced) first gets its header and table.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,13 +13,15 @@ use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 
 use super::metrics::LogMetrics;
-use super::record::{self, Header, Kind, NO_GROUP, RECORD_HEADER, SEGMENT_HEADER, TableRow, record_len};
+use super::record::{
+    self, Kind, NO_GROUP, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, TableRow, record_len,
+};
 use super::scan::{self, ScanResult};
-use super::shared::{Op, Shared, State};
+use super::shared::{PendingRecord, Shared, State};
 use super::state::RecordPosition;
 use super::{GroupId, LogConfig, LogError, LogFile, LogFiles, LogId, Vote, segment_name};
 
-/// What only the flusher knows.
+/// The state that is private to the flusher.
 pub(crate) struct Writer {
     seq: u64,
     file: Arc<dyn LogFile>,
@@ -26,132 +29,145 @@ pub(crate) struct Writer {
     next_lsn: u64,
     last_group: GroupId,
     spare: Option<(u64, Arc<dyn LogFile>)>,
-    /// What the disk says of each group: memory may be ahead by what is queued.
-    rows: HashMap<GroupId, TableRow>,
+    /// The state of each group on disk. The shared in-memory state may be ahead of it by the queued
+    /// records.
+    table_rows: HashMap<GroupId, TableRow>,
     buffer: Vec<u8>,
 }
 
-/// Opens the log: reads it back, makes its end durable, and gets ready to write.
+/// Opens the log: replays it, makes its tail durable, and prepares for writing.
 pub(crate) fn open(
     files: Arc<dyn LogFiles>,
     config: LogConfig,
     clock: Arc<dyn Clock>,
     registry: &mut Registry,
 ) -> Result<(Arc<Shared>, Writer), LogError> {
-    let found = scan::scan(&*files, false)?;
-    open_found(files, config, clock, registry, found, 1)
+    let scanned = scan::scan_segments(&*files, false)?;
+    open_from_scan(files, config, clock, registry, scanned, 1)
 }
 
-/// Goes on behind what was `found`; where it has no tail, in segment `first_seq`.
-pub(crate) fn open_found(
+/// Prepares for writing after the tail of `scanned`, or in segment `first_seq` if it has no tail.
+pub(crate) fn open_from_scan(
     files: Arc<dyn LogFiles>,
     mut config: LogConfig,
     clock: Arc<dyn Clock>,
     registry: &mut Registry,
-    mut found: ScanResult,
+    mut scanned: ScanResult,
     first_seq: u64,
 ) -> Result<(Arc<Shared>, Writer), LogError> {
     config.segment_bytes = config.segment_bytes.max(64 << 10);
     let metrics = LogMetrics::new(registry);
-    metrics.damaged_records.inc_by(found.damaged_records);
+    metrics.corrupt_records.inc_by(scanned.corrupt_records);
     #[cfg(feature = "seeded_bugs")]
     if config.seeded_bug == Some(super::SeededBug::CutAtDamage) {
-        found.groups.values_mut().for_each(|group| {
-            group.salvage();
+        scanned.groups.values_mut().for_each(|group| {
+            group.truncate_to_intact();
         });
     }
-    let place = files.place();
-    if found.torn_bytes > 0 {
-        tracing::info!(bytes = found.torn_bytes, "truncated the incomplete end of the WAL");
+
+    let dir_name = files.display_name();
+    if scanned.torn_bytes > 0 {
+        tracing::info!(bytes = scanned.torn_bytes, "truncated the incomplete end of the WAL");
     }
-    for &seq in &found.leftovers {
-        files.remove(&segment_name(seq)).map_err(LogError::io(&place, "remove unused segment"))?;
+    for &seq in &scanned.unused_segments {
+        files.remove(&segment_name(seq)).map_err(LogError::io(&dir_name, "remove unused segment"))?;
     }
-    let rows = found.groups.iter().map(|(id, group)| (*id, group.row())).collect();
+
+    let table_rows = scanned.groups.iter().map(|(id, group)| (*id, group.to_table_row())).collect();
     let state = State {
-        groups: std::mem::take(&mut found.groups),
-        segments: std::mem::take(&mut found.segments),
+        groups: std::mem::take(&mut scanned.groups),
+        segments: std::mem::take(&mut scanned.segments),
         ..State::default()
     };
-    let shared =
-        Shared { files, config, clock, metrics, state: Mutex::new(state), work: parking_lot::Condvar::new() };
-    let mut writer = match found.tail {
+    let shared = Shared {
+        files,
+        config,
+        clock,
+        metrics,
+        state: Mutex::new(state),
+        work_available: parking_lot::Condvar::new(),
+    };
+
+    let mut writer = match scanned.tail {
         Some(tail) => {
-            let segments = shared.state.lock();
-            let file = segments.segments.get(&tail.segment).map(Arc::clone);
-            drop(segments);
+            let state = shared.state.lock();
+            let file = state.segments.get(&tail.segment).map(Arc::clone);
+            drop(state);
             let Some(file) = file else {
                 let name = segment_name(tail.segment);
-                return Err(LogError::SegmentMissing { place, name });
+                return Err(LogError::SegmentMissing { place: dir_name, name });
             };
-            let at_tail =
-                || LogError::io(format!("{place}/{}", segment_name(tail.segment)), "finalize last segment");
-            settle(&*file, &tail).map_err(at_tail())?;
+            let tail_error = || {
+                LogError::io(format!("{dir_name}/{}", segment_name(tail.segment)), "finalize last segment")
+            };
+            make_tail_durable(&*file, &tail).map_err(tail_error())?;
             Writer {
                 seq: tail.segment,
                 file,
                 offset: tail.offset,
-                next_lsn: found.next_lsn,
-                last_group: found.last_group.unwrap_or(NO_GROUP),
-                spare: found.spare,
-                rows,
+                next_lsn: scanned.next_lsn,
+                last_group: scanned.last_group.unwrap_or(NO_GROUP),
+                spare: scanned.spare,
+                table_rows,
                 buffer: Vec::new(),
             }
         }
         None => {
-            let file = match found.spare {
+            let file = match scanned.spare {
                 Some((seq, file)) if seq == first_seq => file,
-                _ => create(&shared, first_seq)?,
+                _ => create_segment(&shared, first_seq)?,
             };
             let mut writer = Writer {
                 seq: first_seq,
                 file,
                 offset: 0,
-                next_lsn: found.next_lsn,
+                next_lsn: scanned.next_lsn,
                 last_group: NO_GROUP,
                 spare: None,
-                rows,
+                table_rows,
                 buffer: Vec::new(),
             };
             writer.start_segment(&shared)?;
             writer
         }
     };
-    writer.settle_table(&shared)?;
-    writer.make_spare(&shared);
-    writer.account(&shared);
-    writer.remove_old(&shared);
+
+    writer.write_table_if_possible(&shared)?;
+    writer.preallocate_next_segment(&shared);
+    writer.update_space_stats(&shared);
+    writer.remove_unneeded_segments(&shared);
     Ok((Arc::new(shared), writer))
 }
 
-/// Writes the last batch again (its fsync may have failed, and then the page cache lies), zeroes what follows it,
-/// and fsyncs both.
-fn settle(file: &dyn LogFile, tail: &scan::Tail) -> std::io::Result<()> {
+/// Rewrites the last batch, zeroes the bytes after it, and fsyncs both. The batch's fsync may have
+/// failed, in which case the page cache differs from the disk.
+fn make_tail_durable(file: &dyn LogFile, tail: &scan::Tail) -> std::io::Result<()> {
     let len = file.len()?;
     let end = tail.offset.min(len);
-    let mut last =
+    let mut last_batch =
         vec![0; usize::try_from(end.saturating_sub(tail.rewrite_from)).map_err(std::io::Error::other)?];
-    file.read_at(tail.rewrite_from, &mut last)?;
-    file.write_at(tail.rewrite_from, &last)?;
+    file.read_at(tail.rewrite_from, &mut last_batch)?;
+    file.write_at(tail.rewrite_from, &last_batch)?;
+
     const CHUNK: u64 = 1 << 20;
     let zeros = vec![0; CHUNK.min(tail.dirty_to.saturating_sub(end)) as usize];
-    let mut at = end;
-    while at < tail.dirty_to {
-        let step = CHUNK.min(tail.dirty_to - at);
-        file.write_at(at, &zeros[..step as usize])?;
-        at += step;
+    let mut offset = end;
+    while offset < tail.dirty_to {
+        let step = CHUNK.min(tail.dirty_to - offset);
+        file.write_at(offset, &zeros[..step as usize])?;
+        offset += step;
     }
     file.sync()
 }
 
-/// Makes segment `seq`, with its name on the disk.
-fn create(shared: &Shared, seq: u64) -> Result<Arc<dyn LogFile>, LogError> {
+/// Creates segment `seq` and makes its directory entry durable.
+fn create_segment(shared: &Shared, seq: u64) -> Result<Arc<dyn LogFile>, LogError> {
     let name = segment_name(seq);
-    let place = format!("{}/{name}", shared.files.place());
+    let path = format!("{}/{name}", shared.files.display_name());
     let file =
-        shared.files.create(&name, shared.config.segment_bytes).map_err(LogError::io(&place, "create"))?;
-    file.sync().map_err(LogError::io(&place, "fsync"))?;
-    shared.files.sync_dir().map_err(LogError::io(shared.files.place(), "fsync"))?;
+        shared.files.create(&name, shared.config.segment_bytes).map_err(LogError::io(&path, "create"))?;
+    file.sync().map_err(LogError::io(&path, "fsync"))?;
+    shared.files.sync_dir().map_err(LogError::io(shared.files.display_name(), "fsync"))?;
     Ok(file)
 }
 
@@ -161,124 +177,137 @@ impl Writer {
         loop {
             let mut state = shared.state.lock();
             while state.queue.is_empty() && !state.closing && !state.abandoned {
-                shared.work.wait(&mut state);
+                shared.work_available.wait(&mut state);
             }
             drop(state);
-            if !self.step(shared) {
+            if !self.flush_next_batch(shared) {
                 return;
             }
         }
     }
 
-    /// Writes one batch of what waits; false when it was the last: the log is closed, abandoned, or a write failed.
-    pub(crate) fn step(&mut self, shared: &Shared) -> bool {
+    /// Writes one batch of queued records. Returns `false` if it was the last one: the log is
+    /// closed or abandoned, or a write failed.
+    pub(crate) fn flush_next_batch(&mut self, shared: &Shared) -> bool {
         let mut batch = Vec::new();
         let closing = {
             let mut state = shared.state.lock();
             if state.abandoned {
-                let (rest, barriers) = state.give_up();
+                let (unwritten, barriers) = state.drain_waiters();
                 state.closed = true;
                 drop(state);
-                answer(rest, &Err(LogError::Closed));
+                run_callbacks(unwritten, &Err(LogError::Closed));
                 barriers.into_iter().for_each(|waiter| waiter(Err(LogError::Closed)));
                 return false;
             }
             take_batch(&mut state, &mut batch, shared.config.batch_bytes);
             state.closing && state.queue.is_empty()
         };
+
         #[cfg(feature = "seeded_bugs")]
-        answer_early(shared, &mut batch);
-        if let Err(error) = self.write(shared, &mut batch) {
-            self.fail(shared, batch, &error);
+        acknowledge_early(shared, &mut batch);
+        if let Err(error) = self.write_batch(shared, &mut batch) {
+            self.fail_permanently(shared, batch, &error);
             return false;
         }
-        let removed = batch.iter().filter(|op| is_removal(op)).count();
-        // Commit marks never stood in the queue.
+
+        let n_removals = batch.iter().filter(|op| is_removal(op)).count();
+        // Commit marks were never in the queue.
         let records = batch.iter().filter(|op| op.kind != Kind::Committed).count();
-        answer(batch.drain(..), &Ok(()));
-        let barriers = shared.state.lock().note_flushed(records);
+        run_callbacks(batch.drain(..), &Ok(()));
+        let barriers = shared.state.lock().advance_flushed(records);
         barriers.into_iter().for_each(|waiter| waiter(Ok(())));
-        if removed > 0 {
-            shared.state.lock().removals -= removed;
-            self.remove_old(shared);
+
+        if n_removals > 0 {
+            shared.state.lock().pending_removals -= n_removals;
+            self.remove_unneeded_segments(shared);
         }
-        self.make_spare(shared);
-        self.account(shared);
+        self.preallocate_next_segment(shared);
+        self.update_space_stats(shared);
         if closing {
-            self.finish(shared);
+            self.write_final_table(shared);
         }
         !closing
     }
 
-    /// The last records of a clean stop: the table proves that everything before it was fsynced.
-    fn finish(&mut self, shared: &Shared) {
-        let end = self.settle_table(shared);
+    /// Finishes a clean shutdown with a table, which proves that all earlier records were fsynced.
+    fn write_final_table(&mut self, shared: &Shared) {
+        let result = self.write_table_if_possible(shared);
         let mut state = shared.state.lock();
         state.closed = true;
-        if let Err(error) = end {
-            state.failed = Some(error);
+        if let Err(error) = result {
+            state.fatal_error = Some(error);
         }
     }
 
-    /// Latches the failure and tells everybody who waits.
-    fn fail(&mut self, shared: &Shared, batch: Vec<Op>, error: &LogError) {
+    /// Latches the failure and reports it to all waiters.
+    fn fail_permanently(&mut self, shared: &Shared, batch: Vec<PendingRecord>, error: &LogError) {
         tracing::error!(%error, "the WAL failed: nothing more is written until the process is restarted");
-        let place = shared.files.place();
+        let place = shared.files.display_name();
         let failed = LogError::Failed { place, reason: error.to_string().into() };
-        let (rest, barriers) = {
+        let (unwritten, barriers) = {
             let mut state = shared.state.lock();
-            state.failed = Some(failed.clone());
-            state.room = 0;
-            state.give_up()
+            state.fatal_error = Some(failed.clone());
+            state.available_bytes = 0;
+            state.drain_waiters()
         };
+
         shared.metrics.failed.set(1);
-        answer(batch, &Err(failed.clone()));
-        answer(rest, &Err(failed.clone()));
+        run_callbacks(batch, &Err(failed.clone()));
+        run_callbacks(unwritten, &Err(failed.clone()));
         barriers.into_iter().for_each(|waiter| waiter(Err(failed.clone())));
     }
 
-    /// Writes a batch and fsyncs it; then the entries have their places.
-    pub(crate) fn write(&mut self, shared: &Shared, batch: &mut [Op]) -> Result<(), LogError> {
+    /// Writes and fsyncs a batch, and then records the positions of its entries.
+    pub(crate) fn write_batch(
+        &mut self,
+        shared: &Shared,
+        batch: &mut [PendingRecord],
+    ) -> Result<(), LogError> {
         if batch.is_empty() {
             return Ok(());
         }
         let size: u64 = batch.iter().map(|op| record_len(op.body.len() as u32)).sum();
-        if self.offset + size + RECORD_HEADER as u64 > self.segment_len(shared) {
-            self.roll(shared)?;
+        if self.offset + size + RECORD_HEADER_LEN as u64 > self.segment_len(shared) {
+            self.roll_segment(shared)?;
         }
-        let started = shared.clock.monotonic();
-        let first = self.next_lsn;
-        let mut places = Vec::with_capacity(batch.len());
+
+        let started = shared.clock.monotonic_time();
+        let batch_lsn = self.next_lsn;
+        let mut positions = Vec::with_capacity(batch.len());
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
         buffer.reserve(size as usize);
         for op in batch.iter() {
-            places.push(RecordPosition { segment: self.seq, offset: self.offset + buffer.len() as u64 });
-            self.encode(op.kind, op.tag, op.group, op.id, &op.body, first, &mut buffer);
-            self.note(op);
+            positions.push(RecordPosition { segment: self.seq, offset: self.offset + buffer.len() as u64 });
+            self.encode_record(op.kind, op.tag, op.group, op.id, &op.body, batch_lsn, &mut buffer);
+            self.update_table_row(op);
         }
-        let synced = self.sync_needed(shared, batch);
-        self.put(shared, &buffer, synced)?;
+
+        let should_sync = self.sync_needed(shared, batch);
+        self.append_bytes(shared, &buffer, should_sync)?;
         shared.metrics.records.inc_by(batch.len() as u64);
         shared
             .metrics
             .flush_seconds
-            .observe((shared.clock.monotonic().saturating_sub(started)).as_secs_f64());
+            .observe((shared.clock.monotonic_time().saturating_sub(started)).as_secs_f64());
+
         buffer.clear();
         buffer.shrink_to(shared.config.batch_bytes);
         self.buffer = buffer;
+
         let mut state = shared.state.lock();
-        for (op, place) in batch.iter().zip(places) {
+        for (op, position) in batch.iter().zip(positions) {
             if op.kind == Kind::Entry {
-                state.stored(op, place, shared.config.cache_bytes);
+                state.mark_stored(op, position, shared.config.cache_bytes);
             }
         }
         Ok(())
     }
 
     #[cfg(feature = "seeded_bugs")]
-    #[allow(clippy::unused_self, reason = "the twin without the feature has the same shape")]
-    fn sync_needed(&self, shared: &Shared, batch: &[Op]) -> bool {
+    #[allow(clippy::unused_self, reason = "the variant without the feature has the same signature")]
+    fn sync_needed(&self, shared: &Shared, batch: &[PendingRecord]) -> bool {
         use super::SeededBug;
         match shared.config.seeded_bug {
             None => true,
@@ -302,17 +331,17 @@ impl Writer {
     }
 
     #[cfg(not(feature = "seeded_bugs"))]
-    #[allow(clippy::unused_self, reason = "the twin with the feature has the same shape")]
-    fn sync_needed(&self, _shared: &Shared, _batch: &[Op]) -> bool {
+    #[allow(clippy::unused_self, reason = "the variant with the feature has the same signature")]
+    fn sync_needed(&self, _shared: &Shared, _batch: &[PendingRecord]) -> bool {
         true
     }
 
-    /// Writes `bytes` at the end of the log and fsyncs them.
-    fn put(&mut self, shared: &Shared, bytes: &[u8], sync: bool) -> Result<(), LogError> {
-        let place = || format!("{}/{}", shared.files.place(), segment_name(self.seq));
-        self.file.write_at(self.offset, bytes).map_err(LogError::io(place(), "write"))?;
+    /// Writes `bytes` at the end of the log, and fsyncs them if `sync` is set.
+    fn append_bytes(&mut self, shared: &Shared, bytes: &[u8], sync: bool) -> Result<(), LogError> {
+        let path = || format!("{}/{}", shared.files.display_name(), segment_name(self.seq));
+        self.file.write_at(self.offset, bytes).map_err(LogError::io(path(), "write"))?;
         if sync {
-            self.file.sync().map_err(LogError::io(place(), "fsync"))?;
+            self.file.sync().map_err(LogError::io(path(), "fsync"))?;
         }
         self.offset += bytes.len() as u64;
         shared.metrics.flushes.inc();
@@ -321,7 +350,7 @@ impl Writer {
     }
 
     #[allow(clippy::too_many_arguments, reason = "the fields of one record")]
-    fn encode(
+    fn encode_record(
         &mut self,
         kind: Kind,
         tag: u8,
@@ -331,7 +360,7 @@ impl Writer {
         batch: u64,
         out: &mut Vec<u8>,
     ) {
-        let header = Header {
+        let header = RecordHeader {
             kind,
             tag,
             body_len: 0,
@@ -348,31 +377,35 @@ impl Writer {
         self.last_group = group;
     }
 
-    /// Keeps the rows of the next table true.
-    fn note(&mut self, op: &Op) {
-        if op.kind == Kind::Forget {
-            self.rows.remove(&op.group);
+    /// Updates the rows of the next table with a written record.
+    fn update_table_row(&mut self, record: &PendingRecord) {
+        if record.kind == Kind::Forget {
+            self.table_rows.remove(&record.group);
             return;
         }
-        let row = self.rows.entry(op.group).or_default();
-        match op.kind {
-            Kind::Entry => row.last = Some(op.id),
+        let row = self.table_rows.entry(record.group).or_default();
+        match record.kind {
+            Kind::Entry => row.last = Some(record.id),
             Kind::Vote => {
-                row.vote = Some(Vote { term: op.id.term, voted_for: op.id.index, committed: op.tag == 1 });
+                row.vote = Some(Vote {
+                    term: record.id.term,
+                    voted_for: record.id.index,
+                    committed: record.tag == 1,
+                });
             }
-            Kind::Truncate if row.last.is_some_and(|last| last.index >= op.id.index) => {
-                let before = op.id.index.checked_sub(1).filter(|_| op.tag == 0);
-                row.last = before.map(|index| LogId { term: op.id.term, index });
+            Kind::Truncate if row.last.is_some_and(|last| last.index >= record.id.index) => {
+                let last_kept = record.id.index.checked_sub(1).filter(|_| record.tag == 0);
+                row.last = last_kept.map(|index| LogId { term: record.id.term, index });
             }
             Kind::Purge => {
-                row.purged = row.purged.max(Some(op.id));
-                row.last = if row.last.is_some_and(|last| last.index > op.id.index) {
+                row.purged = row.purged.max(Some(record.id));
+                row.last = if row.last.is_some_and(|last| last.index > record.id.index) {
                     row.last
                 } else {
-                    Some(op.id)
+                    Some(record.id)
                 };
             }
-            Kind::Committed => row.committed = Some(op.id),
+            Kind::Committed => row.committed = Some(record.id),
             Kind::Truncate | Kind::Forget | Kind::Table | Kind::Roll => {}
         }
     }
@@ -381,103 +414,111 @@ impl Writer {
         shared.config.segment_bytes
     }
 
-    /// Goes on in the next segment.
-    fn roll(&mut self, shared: &Shared) -> Result<(), LogError> {
+    /// Ends the current segment and continues in the next one.
+    fn roll_segment(&mut self, shared: &Shared) -> Result<(), LogError> {
         let next = self.seq + 1;
         let file = match self.spare.take() {
             Some((seq, file)) if seq == next => file,
-            _ => create(shared, next)?,
+            _ => create_segment(shared, next)?,
         };
-        let mut record = Vec::with_capacity(RECORD_HEADER);
+
+        let mut record = Vec::with_capacity(RECORD_HEADER_LEN);
         let lsn = self.next_lsn;
-        self.encode(Kind::Roll, 0, NO_GROUP, LogId { term: 0, index: next }, &[], lsn, &mut record);
-        self.put(shared, &record, true)?;
+        self.encode_record(Kind::Roll, 0, NO_GROUP, LogId { term: 0, index: next }, &[], lsn, &mut record);
+        self.append_bytes(shared, &record, true)?;
+
         self.seq = next;
         self.file = file;
         self.offset = 0;
         self.start_segment(shared)
     }
 
-    /// Writes header and table (twice, so that no single fault takes it) of a new segment.
+    /// Writes the header and table of a new segment. The table is written twice, so that no single
+    /// fault loses it.
     fn start_segment(&mut self, shared: &Shared) -> Result<(), LogError> {
         let mut bytes = record::encode_segment_header(self.seq, self.next_lsn).to_vec();
-        debug_assert_eq!(bytes.len(), SEGMENT_HEADER, "layout of the segment header");
-        let first = self.next_lsn;
-        let table = self.table();
+        debug_assert_eq!(bytes.len(), SEGMENT_HEADER_LEN, "layout of the segment header");
+        let batch_lsn = self.next_lsn;
+        let table = self.encode_table_body();
         for _ in 0..2 {
-            self.encode(Kind::Table, 0, NO_GROUP, LogId::default(), &table, first, &mut bytes);
+            self.encode_record(Kind::Table, 0, NO_GROUP, LogId::default(), &table, batch_lsn, &mut bytes);
         }
-        self.put(shared, &bytes, true)?;
+        self.append_bytes(shared, &bytes, true)?;
         shared.state.lock().segments.insert(self.seq, Arc::clone(&self.file));
         Ok(())
     }
 
-    fn table(&self) -> Vec<u8> {
-        let mut rows: Vec<_> = self.rows.iter().map(|(group, row)| (*group, *row)).collect();
+    fn encode_table_body(&self) -> Vec<u8> {
+        let mut rows: Vec<_> = self.table_rows.iter().map(|(group, row)| (*group, *row)).collect();
         rows.sort_by_key(|(group, _)| *group);
         record::encode_table(&rows)
     }
 
-    /// Writes a table in the middle of a segment: it proves that everything before it was fsynced. Left out where
-    /// there is no room, and while a group is damaged, since a table would declare it whole.
-    fn settle_table(&mut self, shared: &Shared) -> Result<(), LogError> {
-        let damaged = {
+    /// Writes a table in the middle of a segment, which proves that all earlier records were
+    /// fsynced. Skipped if it does not fit, or while a group is corrupt, because a table would
+    /// declare that group intact.
+    fn write_table_if_possible(&mut self, shared: &Shared) -> Result<(), LogError> {
+        let has_corrupt_group = {
             let state = shared.state.lock();
-            state.groups.iter().any(|(id, group)| group.check(*id).is_err())
+            state.groups.iter().any(|(id, group)| group.check_intact(*id).is_err())
         };
-        let table = self.table();
-        let size = record_len(table.len() as u32) + RECORD_HEADER as u64;
-        if damaged || self.offset + size > self.segment_len(shared) {
+        let table = self.encode_table_body();
+        let size = record_len(table.len() as u32) + RECORD_HEADER_LEN as u64;
+        if has_corrupt_group || self.offset + size > self.segment_len(shared) {
             return Ok(());
         }
+
         let mut bytes = Vec::new();
-        let first = self.next_lsn;
-        self.encode(Kind::Table, 0, NO_GROUP, LogId::default(), &table, first, &mut bytes);
-        self.put(shared, &bytes, true)
+        let batch_lsn = self.next_lsn;
+        self.encode_record(Kind::Table, 0, NO_GROUP, LogId::default(), &table, batch_lsn, &mut bytes);
+        self.append_bytes(shared, &bytes, true)
     }
 
-    /// Makes the next segment once this one is half full, so that rolling needs no space from the file system.
-    fn make_spare(&mut self, shared: &Shared) {
+    /// Preallocates the next segment once this one is half full, so that rolling needs no space
+    /// from the file system.
+    fn preallocate_next_segment(&mut self, shared: &Shared) {
         if self.spare.is_some() || self.offset * 2 < self.segment_len(shared) {
             return;
         }
-        match create(shared, self.seq + 1) {
+        match create_segment(shared, self.seq + 1) {
             Ok(file) => self.spare = Some((self.seq + 1, file)),
             Err(error) => tracing::warn!(%error, "failed to preallocate the next WAL segment"),
         }
     }
 
-    /// Says how much room there is.
-    fn account(&self, shared: &Shared) {
+    /// Publishes the log's disk usage and remaining preallocated space.
+    fn update_space_stats(&self, shared: &Shared) {
         let spare = u64::from(self.spare.is_some());
-        let rest = self.segment_len(shared).saturating_sub(self.offset);
+        let remaining = self.segment_len(shared).saturating_sub(self.offset);
         let mut state = shared.state.lock();
         state.disk_bytes = (state.segments.len() as u64 + spare) * shared.config.segment_bytes;
-        state.room = rest + spare * shared.config.segment_bytes;
+        state.available_bytes = remaining + spare * shared.config.segment_bytes;
         shared.metrics.segments.set(i64::try_from(state.segments.len()).unwrap_or(i64::MAX));
         shared.metrics.disk_bytes.set(i64::try_from(state.disk_bytes).unwrap_or(i64::MAX));
     }
 
     /// Removes segments that no group needs.
-    fn remove_old(&mut self, shared: &Shared) {
-        let old: Vec<u64> = {
+    fn remove_unneeded_segments(&mut self, shared: &Shared) {
+        let unneeded: Vec<u64> = {
             let state = shared.state.lock();
-            // A damaged group's old segments stay for salvage.
-            let damaged = state.groups.iter().any(|(id, group)| group.check(*id).is_err());
-            if state.removals > 0 || damaged {
+            // The old segments of a corrupt group are kept for salvage.
+            let has_corrupt_group = state.groups.iter().any(|(id, group)| group.check_intact(*id).is_err());
+            if state.pending_removals > 0 || has_corrupt_group {
                 return;
             }
-            let needed = state.oldest_needed().unwrap_or(self.seq).min(self.seq);
+            let needed = state.oldest_needed_segment().unwrap_or(self.seq).min(self.seq);
             state.segments.range(..needed).map(|(seq, _)| *seq).collect()
         };
-        for &seq in &old {
+
+        for &seq in &unneeded {
             if let Err(error) = shared.files.remove(&segment_name(seq)) {
                 tracing::warn!(%error, segment = %segment_name(seq), "failed to remove an old WAL segment; will retry");
                 break;
             }
             shared.state.lock().segments.remove(&seq);
         }
-        if !old.is_empty()
+
+        if !unneeded.is_empty()
             && let Err(error) = shared.files.sync_dir()
         {
             tracing::warn!(%error, "failed to fsync the WAL directory after removing segments");
@@ -485,20 +526,22 @@ impl Writer {
     }
 }
 
-fn is_removal(op: &Op) -> bool {
+fn is_removal(op: &PendingRecord) -> bool {
     matches!(op.kind, Kind::Purge | Kind::Truncate | Kind::Forget)
 }
 
-/// Takes what waits, up to `limit` bytes, and the commit marks that changed.
-fn take_batch(state: &mut State, batch: &mut Vec<Op>, limit: usize) {
+/// Moves queued records, up to `limit` bytes, into `batch`. If that empties the queue, also adds
+/// the commit marks that changed.
+fn take_batch(state: &mut State, batch: &mut Vec<PendingRecord>, limit: usize) {
     let mut bytes = 0;
     while let Some(op) = state.queue.front() {
-        bytes += op.body.len() + RECORD_HEADER;
+        bytes += op.body.len() + RECORD_HEADER_LEN;
         if bytes > limit && !batch.is_empty() {
             break;
         }
         batch.extend(state.queue.pop_front());
     }
+
     if !state.queue.is_empty() {
         return;
     }
@@ -507,27 +550,27 @@ fn take_batch(state: &mut State, batch: &mut Vec<Op>, limit: usize) {
             continue;
         }
         if let Some(committed) = group.committed {
-            batch.push(Op::mark(Kind::Committed, 0, *id, committed, None));
+            batch.push(PendingRecord::without_body(Kind::Committed, 0, *id, committed, None));
         }
     }
 }
 
-/// The bug that acknowledges entries before they are written.
+/// Implements the seeded bug that acknowledges entries before they are written.
 #[cfg(feature = "seeded_bugs")]
-fn answer_early(shared: &Shared, batch: &mut [Op]) {
+fn acknowledge_early(shared: &Shared, batch: &mut [PendingRecord]) {
     if shared.config.seeded_bug == Some(super::SeededBug::EarlyFlushed) {
         for op in batch.iter_mut().filter(|op| op.kind == Kind::Entry) {
-            if let Some(flushed) = op.flushed.take() {
-                flushed(Ok(()));
+            if let Some(on_flushed) = op.on_flushed.take() {
+                on_flushed(Ok(()));
             }
         }
     }
 }
 
-fn answer(ops: impl IntoIterator<Item = Op>, result: &Result<(), LogError>) {
-    for op in ops {
-        if let Some(flushed) = op.flushed {
-            flushed(result.clone());
+fn run_callbacks(records: impl IntoIterator<Item = PendingRecord>, result: &Result<(), LogError>) {
+    for op in records {
+        if let Some(on_flushed) = op.on_flushed {
+            on_flushed(result.clone());
         }
     }
 }

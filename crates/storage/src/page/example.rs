@@ -1,7 +1,8 @@
 //! The example bytes of `FORMAT.md`, for tests that decode them.
 
-/// The bytes of the example `name`: in its block, what stands before two spaces in each line.
-pub(crate) fn example(name: &str) -> Vec<u8> {
+/// Returns the bytes of the example `name`: the hex digits before the first double space in each
+/// line of its code block.
+pub(crate) fn example_bytes(name: &str) -> Vec<u8> {
     let text = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/FORMAT.md"));
     let mark = format!("<!-- example: {name} -->");
     let start = text.find(&mark).unwrap_or_else(|| panic!("FORMAT.md has no example {name}"));

@@ -1,40 +1,43 @@
-//! A page → the same with only some of its series, for keeping in memory.
+//! Copies a subset of a page's series, for caching in memory.
 
 use std::sync::Arc;
 
-use super::format::{PRESENCE, Reader, SAME_AS, Table};
+use super::format::{PRESENCE, PageTable, Reader, SAME_AS};
 use super::{MAX_SERIES, PageError, PageReader, presence};
 
-/// The bit of a slot among those of its group.
+/// Returns the bit of a slot in the bitmap of its group.
 pub(crate) fn slot_bit(slot: u32) -> u64 {
     1 << (slot as usize % MAX_SERIES)
 }
 
-/// Of the bits that are set, ascending.
-fn positions(bits: u64) -> impl Iterator<Item = usize> {
+/// Returns the positions of the set bits, ascending.
+fn set_bit_positions(bits: u64) -> impl Iterator<Item = usize> {
     let rests = std::iter::successors(Some(bits), |rest| Some(rest & rest.wrapping_sub(1)));
     rests.take_while(|rest| *rest != 0).map(|rest| rest.trailing_zeros() as usize)
 }
 
 impl<B: AsRef<[u8]>> PageReader<B> {
-    /// A copy that has the series with one of these [`slot_bit`]s, and those whose values they share. Its times stay those of the
-    /// whole page, and its bytes are no page of the stored format.
-    pub(crate) fn excerpt(&self, slots: u64) -> Result<PageReader<Arc<[u8]>>, PageError> {
-        let all = &self.table.series;
-        // A page's series are of one group.
-        let first_slot = all.first().map_or(0, |entry| entry.slot - entry.slot % MAX_SERIES as u32);
-        let found = positions(slots).filter_map(|bit| self.find(first_slot + bit as u32));
-        let wanted = found.fold(0, |bits, at| bits | 1 << at);
+    /// Returns a copy with only the series whose [`slot_bit`] is in `slots`, and those whose values
+    /// they share. It keeps the time range of the whole page, and its bytes are not in the stored
+    /// page format.
+    pub(crate) fn to_excerpt(&self, slots: u64) -> Result<PageReader<Arc<[u8]>>, PageError> {
+        let entries = &self.table.series;
+        // All series of a page belong to one group of slots.
+        let first_slot = entries.first().map_or(0, |entry| entry.slot - entry.slot % MAX_SERIES as u32);
+        let found = set_bit_positions(slots).filter_map(|bit| self.find_slot(first_slot + bit as u32));
+        let wanted = found.fold(0, |bits, index| bits | 1 << index);
         let mut kept = wanted;
-        for at in positions(wanted) {
-            kept |= self.reference(at)?.map_or(0, |(_, to)| 1 << to);
+        for index in set_bit_positions(wanted) {
+            kept |= self.values_reference(index)?.map_or(0, |(_, target)| 1 << target);
         }
+
         let mut columns = self.table.columns.clone();
         columns.iter_mut().for_each(|column| (column.start, column.len) = (0, 0));
         let mut bytes = Vec::with_capacity(self.bytes().len());
         let mut series = Vec::with_capacity(kept.count_ones() as usize);
-        for at in positions(kept) {
-            let packed = all[at];
+
+        for index in set_bit_positions(kept) {
+            let packed = entries[index];
             let entry = packed.unpack();
             if columns[entry.column].len == 0 {
                 let column = self.table.columns[entry.column];
@@ -42,25 +45,27 @@ impl<B: AsRef<[u8]>> PageReader<B> {
                 bytes.extend_from_slice(&self.bytes()[column.start..][..column.len]);
             }
             let start = bytes.len();
-            bytes.extend_from_slice(self.blob(&entry));
-            if let Some((offset, to)) = self.reference(at)? {
-                bytes[start + offset] = (kept & ((1 << to) - 1)).count_ones() as u8;
+            bytes.extend_from_slice(self.series_bytes(&entry));
+            if let Some((offset, target)) = self.values_reference(index)? {
+                bytes[start + offset] = (kept & ((1 << target) - 1)).count_ones() as u8;
             }
-            series.push(packed.moved_to(start));
+            series.push(packed.with_start(start));
         }
-        let Table { meta, min_time, max_time, .. } = self.table;
-        Ok(PageReader { bytes: bytes.into(), table: Table { meta, min_time, max_time, columns, series } })
+
+        let PageTable { meta, min_time, max_time, .. } = self.table;
+        Ok(PageReader { bytes: bytes.into(), table: PageTable { meta, min_time, max_time, columns, series } })
     }
 
-    /// Where the series at position `at` has the values of another: the offset of that position in its bytes, and the position.
-    fn reference(&self, at: usize) -> Result<Option<(usize, usize)>, PageError> {
-        let entry = &self.table.series[at].unpack();
-        let mut reader = Reader { bytes: self.blob(entry), at: 0 };
+    /// If the series at position `index` refers to the values of another series, returns the byte
+    /// offset of that reference and the other series' position.
+    fn values_reference(&self, index: usize) -> Result<Option<(usize, usize)>, PageError> {
+        let entry = &self.table.series[index].unpack();
+        let mut reader = Reader { bytes: self.series_bytes(entry), offset: 0 };
         if entry.flags & PRESENCE != 0 {
             presence::skip(&mut reader, self.table.columns[entry.column].rows)?;
         }
-        match *reader.values(entry)? {
-            [SAME_AS, to] if usize::from(to) < at => Ok(Some((reader.at - 1, to.into()))),
+        match *reader.read_values(entry)? {
+            [SAME_AS, target] if usize::from(target) < index => Ok(Some((reader.offset - 1, target.into()))),
             [SAME_AS, _] => Err(PageError::Format("reference to another series")),
             _ => Ok(None),
         }

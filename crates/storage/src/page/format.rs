@@ -1,4 +1,5 @@
-//! Header and tables of a page ⇄ bytes. The drawing is in `FORMAT.md`, whose example a test here decodes.
+//! Encodes and decodes the header and tables of a page. `FORMAT.md` has the layout, and a test
+//! decodes its example.
 
 use model::LogIndex;
 pub(super) use model::varint::push as push_varint;
@@ -8,30 +9,31 @@ use super::{MAX_ROWS, MAX_SERIES, PageError, PageMeta};
 
 /// The version byte.
 pub(super) const VERSION: u8 = 1;
-/// Bytes of the checksum at the end.
+/// The size in bytes of the checksum at the end of a page.
 pub(super) const CHECKSUM_LEN: usize = 4;
 
-const LATE: u8 = 1;
+const OUT_OF_ORDER: u8 = 1;
 
-/// The series has a slot that does not follow the one before.
+/// The series' slot does not directly follow the previous one.
 const GAP: u8 = 1;
-/// The series refers to another column than 0.
+/// The series refers to a column other than 0.
 const COLUMN: u8 = 2;
-/// The series misses rows of its column.
+/// The series lacks some rows of its column.
 pub(super) const PRESENCE: u8 = 4;
 /// The series has histograms.
 pub(super) const HISTOGRAMS: u8 = 8;
 /// The series has start timestamps.
 pub(super) const STARTS: u8 = 16;
 const ALL_FLAGS: u8 = 31;
-/// Parts that follow the values; when a series has any, the length of its values is written too.
-pub(super) const MORE: u8 = HISTOGRAMS | STARTS;
+/// The flags of the parts that follow the values. If a series has any, the length of its values is
+/// written too.
+pub(super) const EXTRA_PARTS: u8 = HISTOGRAMS | STARTS;
 
-/// The first byte of values that are those of an earlier series, whose position is the second and last byte. No
-/// coding of the chunk crate has this tag.
+/// The tag of values that equal those of an earlier series, whose position is the second and last
+/// byte. No encoding of the chunk crate uses this tag.
 pub(super) const SAME_AS: u8 = 4;
 
-/// A column of stamps in the table.
+/// The table entry of a timestamp column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ColumnEntry {
     pub(super) rows: usize,
@@ -39,11 +41,11 @@ pub(super) struct ColumnEntry {
     pub(super) len: usize,
 }
 
-/// A series in the table.
+/// The table entry of a series.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SeriesEntry {
     pub(super) slot: u32,
-    /// [`PRESENCE`], [`HISTOGRAMS`], [`STARTS`].
+    /// A combination of [`PRESENCE`], [`HISTOGRAMS`] and [`STARTS`].
     pub(super) flags: u8,
     pub(super) column: usize,
     pub(super) rows: usize,
@@ -51,7 +53,7 @@ pub(super) struct SeriesEntry {
     pub(super) len: usize,
 }
 
-/// A [`SeriesEntry`] in 16 bytes: tables of open pages are kept in memory.
+/// A [`SeriesEntry`] packed into 16 bytes, because the tables of open pages are kept in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PackedEntry {
     pub(super) slot: u32,
@@ -68,8 +70,8 @@ impl PackedEntry {
         Self { slot, flags, column: column as u8, rows: rows as u16, start: 0, len: len as u32 }
     }
 
-    /// The same with its bytes at `start`, which is within a page's length.
-    pub(super) fn moved_to(self, start: usize) -> Self {
+    /// Returns this entry with its bytes at `start`, which must be within a page's length.
+    pub(super) fn with_start(self, start: usize) -> Self {
         Self { start: start as u32, ..self }
     }
 
@@ -86,9 +88,10 @@ impl PackedEntry {
     }
 }
 
-/// Everything before the columns' bytes. `start`s count from the page's first byte.
+/// The header and tables that precede the column data. Each `start` is an offset from the page's
+/// first byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Table<S = SeriesEntry> {
+pub(super) struct PageTable<S = SeriesEntry> {
     pub(super) meta: PageMeta,
     pub(super) min_time: i64,
     pub(super) max_time: i64,
@@ -96,25 +99,27 @@ pub(super) struct Table<S = SeriesEntry> {
     pub(super) series: Vec<S>,
 }
 
-impl Table {
+impl PageTable {
     /// Appends the table; `start`s are not written, since the parts follow each other.
     #[allow(clippy::cast_possible_truncation, reason = "a page has at most 64 series and columns")]
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.push(VERSION);
-        out.push(if self.meta.late { LATE } else { 0 });
+        out.push(if self.meta.is_out_of_order { OUT_OF_ORDER } else { 0 });
         out.push(self.series.len() as u8);
         out.push(self.columns.len() as u8);
         push_varint(out, self.meta.sequence.0);
         push_varint(out, self.meta.last_sequence.0.wrapping_sub(self.meta.sequence.0));
         push_zigzag(out, self.min_time);
         push_varint(out, self.max_time.wrapping_sub(self.min_time).cast_unsigned());
+
         for column in &self.columns {
             push_varint(out, column.rows as u64);
             push_varint(out, column.len as u64);
         }
-        let mut next = 0;
+
+        let mut next_slot = 0;
         for series in &self.series {
-            let gap = series.slot - next;
+            let gap = series.slot - next_slot;
             let flags =
                 series.flags | if gap > 0 { GAP } else { 0 } | if series.column > 0 { COLUMN } else { 0 };
             out.push(flags);
@@ -128,159 +133,173 @@ impl Table {
                 push_varint(out, series.rows as u64);
             }
             push_varint(out, series.len as u64);
-            next = series.slot.wrapping_add(1);
+            next_slot = series.slot.wrapping_add(1);
         }
     }
 }
 
-impl Table<PackedEntry> {
+impl PageTable<PackedEntry> {
     /// Reads version, checksum and tables of a page and checks that its parts fill it exactly.
     pub(super) fn read(page: &[u8]) -> Result<Self, PageError> {
         let version = *page.first().ok_or(PageError::Format("length"))?;
         if version != VERSION {
             return Err(PageError::Version(version));
         }
+
         let (bytes, checksum) = page.split_last_chunk::<CHECKSUM_LEN>().ok_or(PageError::Format("length"))?;
         let (found, expected) = (u32::from_le_bytes(*checksum), crc32c::crc32c(bytes));
         if found != expected {
             return Err(PageError::Checksum { found, expected });
         }
-        let mut reader = Reader { bytes, at: 1 };
-        let flags = reader.u8()?;
-        if flags & !LATE != 0 {
+
+        let mut reader = Reader { bytes, offset: 1 };
+        let flags = reader.read_byte()?;
+        if flags & !OUT_OF_ORDER != 0 {
             return Err(PageError::Format("flag"));
         }
-        let n_series = usize::from(reader.u8()?);
-        let n_columns = usize::from(reader.u8()?);
+        let n_series = usize::from(reader.read_byte()?);
+        let n_columns = usize::from(reader.read_byte()?);
         if n_series == 0 || n_series > MAX_SERIES || n_columns == 0 || n_columns > n_series {
             return Err(PageError::Format("number of series or columns"));
         }
-        let sequence = reader.varint()?;
-        let last = sequence.checked_add(reader.varint()?).ok_or(PageError::Format("sequence"))?;
-        let meta =
-            PageMeta { sequence: LogIndex(sequence), last_sequence: LogIndex(last), late: flags & LATE != 0 };
-        let min_time = unzigzag(reader.varint()?);
-        let max_time = min_time.wrapping_add(reader.varint()?.cast_signed());
+
+        let sequence = reader.read_varint()?;
+        let last = sequence.checked_add(reader.read_varint()?).ok_or(PageError::Format("sequence"))?;
+        let meta = PageMeta {
+            sequence: LogIndex(sequence),
+            last_sequence: LogIndex(last),
+            is_out_of_order: flags & OUT_OF_ORDER != 0,
+        };
+        let min_time = unzigzag(reader.read_varint()?);
+        let max_time = min_time.wrapping_add(reader.read_varint()?.cast_signed());
         if max_time < min_time {
             return Err(PageError::Format("time range"));
         }
 
         let mut columns = Vec::with_capacity(n_columns);
         for _ in 0..n_columns {
-            let rows = reader.varlen(MAX_ROWS)?;
-            let len = reader.varlen(bytes.len())?;
+            let rows = reader.read_bounded_len(MAX_ROWS)?;
+            let len = reader.read_bounded_len(bytes.len())?;
             columns.push(ColumnEntry { rows, start: 0, len });
         }
+
         let mut series = vec![PackedEntry::new(0, 0, 0, columns[0].rows, 0); n_series];
-        let (mut rest, mut next) = (&mut series[..], 0u64);
+        let (mut rest, mut next_slot) = (&mut series[..], 0u64);
         loop {
-            let usual = read_usual(&mut reader, next, rest);
-            next += usual as u64;
-            let Some((entry, after)) = rest[usual..].split_first_mut() else { break };
+            let n_simple = read_simple_entries(&mut reader, next_slot, rest);
+            next_slot += n_simple as u64;
+            let Some((entry, after)) = rest[n_simple..].split_first_mut() else { break };
             rest = after;
-            let flags = reader.u8()?;
+
+            let flags = reader.read_byte()?;
             if flags & !ALL_FLAGS != 0 {
                 return Err(PageError::Format("flag of a series"));
             }
-            let gap = if flags & GAP != 0 { reader.varint()? } else { 0 };
-            let slot = next.checked_add(gap).and_then(|slot| u32::try_from(slot).ok());
+            let gap = if flags & GAP != 0 { reader.read_varint()? } else { 0 };
+            let slot = next_slot.checked_add(gap).and_then(|slot| u32::try_from(slot).ok());
             let slot = slot.ok_or(PageError::Format("slot"))?;
-            next = u64::from(slot) + 1;
-            let column = if flags & COLUMN != 0 { usize::from(reader.u8()?) } else { 0 };
-            let of_column = columns.get(column).ok_or(PageError::Format("column number"))?.rows;
-            let rows = if flags & PRESENCE != 0 { reader.varlen(of_column)? } else { of_column };
-            let len = reader.varlen(bytes.len())?;
+            next_slot = u64::from(slot) + 1;
+
+            let column = if flags & COLUMN != 0 { usize::from(reader.read_byte()?) } else { 0 };
+            let column_rows = columns.get(column).ok_or(PageError::Format("column number"))?.rows;
+            let rows =
+                if flags & PRESENCE != 0 { reader.read_bounded_len(column_rows)? } else { column_rows };
+            let len = reader.read_bounded_len(bytes.len())?;
             let flags = flags & !(GAP | COLUMN);
             *entry = PackedEntry::new(slot, flags, column, rows, len);
         }
-        let mut at = reader.at;
+
+        let mut offset = reader.offset;
         // At most 128 lengths, of which none is greater than the page or 2^14.
-        let mut place = |len: usize| {
-            at += len;
-            at - len
+        let mut assign_offset = |len: usize| {
+            offset += len;
+            offset - len
         };
-        columns.iter_mut().for_each(|column| column.start = place(column.len));
+        columns.iter_mut().for_each(|column| column.start = assign_offset(column.len));
         series
             .iter_mut()
-            .for_each(|series| series.start = u32::try_from(place(series.len as usize)).unwrap_or(0));
-        if at != bytes.len() || u32::try_from(at).is_err() {
+            .for_each(|series| series.start = u32::try_from(assign_offset(series.len as usize)).unwrap_or(0));
+
+        if offset != bytes.len() || u32::try_from(offset).is_err() {
             return Err(PageError::Format("length"));
         }
         Ok(Self { meta, min_time, max_time, columns, series })
     }
 }
 
-/// Sets slot and length of the first `entries` for as long as they are like nearly all: the next slot, every row of the first column,
-/// a length of one or two bytes. Gives how many are. Not inlined, since its variables would then not stay in registers.
+/// The fast path for typical entries: the next slot, every row of the first column, and a length of
+/// one or two bytes. Sets slot and length of the leading `entries` of that form and returns their
+/// number. Not inlined, because its variables would then not stay in registers.
 #[inline(never)]
-fn read_usual(reader: &mut Reader<'_>, first_slot: u64, entries: &mut [PackedEntry]) -> usize {
+fn read_simple_entries(reader: &mut Reader<'_>, first_slot: u64, entries: &mut [PackedEntry]) -> usize {
     let Ok(end) = u32::try_from(first_slot + entries.len() as u64) else { return 0 };
-    let (bytes, mut at, mut count) = (reader.bytes, reader.at, 0);
+    let (bytes, mut offset, mut count) = (reader.bytes, reader.offset, 0);
     for (slot, entry) in (first_slot as u32..end).zip(entries) {
-        let Some(&[0, low, high]) = bytes.get(at..at + 3) else { break };
+        let Some(&[0, low, high]) = bytes.get(offset..offset + 3) else { break };
         if low & high >= 0x80 {
             break;
         }
-        // Which of the two lengths it is cannot be predicted, so there is no branch for it.
-        let more = u32::from(low >> 7);
-        (entry.slot, entry.len) = (slot, u32::from(low & 0x7f) | (u32::from(high) * more) << 7);
-        (at, count) = (at + 2 + more as usize, count + 1);
+        // Whether the length has one or two bytes is unpredictable, so it is decoded without a
+        // branch.
+        let has_second_byte = u32::from(low >> 7);
+        (entry.slot, entry.len) = (slot, u32::from(low & 0x7f) | (u32::from(high) * has_second_byte) << 7);
+        (offset, count) = (offset + 2 + has_second_byte as usize, count + 1);
     }
-    reader.at = at;
+    reader.offset = offset;
     count
 }
 
-/// A place in a page's bytes. Every read checks the bounds.
+/// A cursor into a page's bytes. Every read is bounds-checked.
 pub(super) struct Reader<'a> {
     pub(super) bytes: &'a [u8],
-    pub(super) at: usize,
+    pub(super) offset: usize,
 }
 
 impl<'a> Reader<'a> {
     #[inline(always)]
-    pub(super) fn u8(&mut self) -> Result<u8, PageError> {
-        let byte = *self.bytes.get(self.at).ok_or(PageError::Format("length"))?;
-        self.at += 1;
+    pub(super) fn read_byte(&mut self) -> Result<u8, PageError> {
+        let byte = *self.bytes.get(self.offset).ok_or(PageError::Format("length"))?;
+        self.offset += 1;
         Ok(byte)
     }
 
     #[inline(always)]
-    pub(super) fn varint(&mut self) -> Result<u64, PageError> {
+    pub(super) fn read_varint(&mut self) -> Result<u64, PageError> {
         let (value, len) =
-            varint::read(self.bytes.get(self.at..).unwrap_or_default()).map_err(|error| match error {
-                VarintError::Cut => PageError::Format("length"),
-                VarintError::Long => PageError::Format("varint"),
+            varint::read(self.bytes.get(self.offset..).unwrap_or_default()).map_err(|error| match error {
+                VarintError::Truncated => PageError::Format("length"),
+                VarintError::Overflow => PageError::Format("varint"),
             })?;
-        self.at += len;
+        self.offset += len;
         Ok(value)
     }
 
-    /// A varint that is a length or count: at most `limit`.
+    /// Reads a varint length or count, which must be at most `limit`.
     #[inline(always)]
-    pub(super) fn varlen(&mut self, limit: usize) -> Result<usize, PageError> {
-        usize::try_from(self.varint()?)
+    pub(super) fn read_bounded_len(&mut self, limit: usize) -> Result<usize, PageError> {
+        usize::try_from(self.read_varint()?)
             .ok()
             .filter(|n| *n <= limit)
             .ok_or(PageError::Format("length or count"))
     }
 
     pub(super) fn take(&mut self, len: usize) -> Result<&'a [u8], PageError> {
-        let end = self.at.checked_add(len).filter(|end| *end <= self.bytes.len());
+        let end = self.offset.checked_add(len).filter(|end| *end <= self.bytes.len());
         let end = end.ok_or(PageError::Format("length"))?;
-        let part = &self.bytes[self.at..end];
-        self.at = end;
+        let part = &self.bytes[self.offset..end];
+        self.offset = end;
         Ok(part)
     }
 
-    /// A length and that many bytes.
-    pub(super) fn part(&mut self) -> Result<&'a [u8], PageError> {
-        let len = self.varlen(self.bytes.len())?;
+    /// Reads a length-prefixed byte slice.
+    pub(super) fn read_length_prefixed(&mut self) -> Result<&'a [u8], PageError> {
+        let len = self.read_bounded_len(self.bytes.len())?;
         self.take(len)
     }
 
-    pub(super) fn rest(&mut self) -> &'a [u8] {
-        let rest = &self.bytes[self.at..];
-        self.at = self.bytes.len();
+    pub(super) fn take_remaining(&mut self) -> &'a [u8] {
+        let rest = &self.bytes[self.offset..];
+        self.offset = self.bytes.len();
         rest
     }
 }

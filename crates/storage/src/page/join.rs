@@ -1,91 +1,100 @@
-//! The samples of one series from several places (pages, open rows) → one ascending sequence, and the rule for
-//! duplicates: **the first value stays**.
+//! Merges the samples of one series from several parts (pages, open rows) into one ascending
+//! sequence. Among duplicates, **the first value wins**.
 
 use std::borrow::Borrow;
 
 use model::LogIndex;
 use model::seam::SeriesData;
 
-/// Decides between two samples of a series at one timestamp: the lower one stays.
+/// Decides between two samples of a series at one timestamp: the lower precedence wins.
 ///
-/// A slot's rows in order come before its late rows: a sample is late only because the slot already had a newer one
-/// when it came, so a sample in order at that timestamp was applied before it, whatever page was sealed first. Among
-/// late rows the log index decides.
+/// A slot's in-order rows win over its out-of-order rows. A sample is out of order only because the
+/// slot already had a newer one when it arrived, so an in-order sample at that timestamp was
+/// applied before it, whichever page was sealed first. Among out-of-order rows, the log index
+/// decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Precedence {
-    /// Whether it came as a late row.
-    pub late: bool,
-    /// Log index at which its page was sealed, or of its row.
+    /// Whether the sample arrived out of order.
+    pub is_out_of_order: bool,
+    /// The log index at which the sample's page was sealed, or that of its row.
     pub sequence: LogIndex,
 }
 
 impl Precedence {
-    /// Of rows that came in order.
+    /// Returns the precedence of in-order rows.
     pub fn in_order(sequence: LogIndex) -> Self {
-        Self { late: false, sequence }
+        Self { is_out_of_order: false, sequence }
     }
 
-    /// Of late rows.
-    pub fn late(sequence: LogIndex) -> Self {
-        Self { late: true, sequence }
+    /// Returns the precedence of out-of-order rows.
+    pub fn out_of_order(sequence: LogIndex) -> Self {
+        Self { is_out_of_order: true, sequence }
     }
 }
 
-/// Replaces the samples of `out` (not its labels) by those of `parts`, ascending, each timestamp once. Each part is
-/// ascending in itself. Between parts of equal precedence the earlier in the list wins.
-pub fn join<D: Borrow<SeriesData>>(parts: &[(Precedence, D)], out: &mut SeriesData) {
-    out.stamps.clear();
+/// Replaces the samples of `out` (not its labels) with those of `parts`, ascending and with each
+/// timestamp once. Each part must be ascending. Between parts of equal precedence, the earlier one
+/// in the list wins.
+pub fn join_parts<D: Borrow<SeriesData>>(parts: &[(Precedence, D)], out: &mut SeriesData) {
+    out.timestamps.clear();
     out.values.clear();
     out.histograms.clear();
     out.starts.clear();
+
     let mut parts: Vec<(Precedence, &SeriesData)> = parts
         .iter()
         .map(|(precedence, part)| (*precedence, part.borrow()))
-        .filter(|(_, part)| !part.stamps.is_empty())
+        .filter(|(_, part)| !part.timestamps.is_empty())
         .collect();
-    parts.sort_by_key(|(_, part)| part.stamps[0]);
-    let apart = parts.windows(2).all(|pair| pair[0].1.stamps.last() < pair[1].1.stamps.first());
-    if apart {
+    parts.sort_by_key(|(_, part)| part.timestamps[0]);
+
+    let are_disjoint =
+        parts.windows(2).all(|pair| pair[0].1.timestamps.last() < pair[1].1.timestamps.first());
+    if are_disjoint {
         for (_, part) in parts {
-            append(part, 0, part.stamps.len(), out);
+            append_samples(part, 0, part.timestamps.len(), out);
         }
         return;
     }
 
-    // Positions in order of (stamp, precedence); runs of a part that nothing else interrupts are copied whole.
+    // Order the positions by (timestamp, precedence). Uninterrupted runs of one part are copied in
+    // bulk.
     parts.sort_by_key(|(precedence, _)| *precedence);
-    let mut order: Vec<(i64, u32, u32)> = Vec::with_capacity(parts.iter().map(|(_, p)| p.stamps.len()).sum());
+    let mut order: Vec<(i64, u32, u32)> =
+        Vec::with_capacity(parts.iter().map(|(_, p)| p.timestamps.len()).sum());
     for (rank, (_, part)) in (0..).zip(&parts) {
-        order.extend((0..).zip(&part.stamps).map(|(row, stamp)| (*stamp, rank, row)));
+        order.extend((0..).zip(&part.timestamps).map(|(row, timestamp)| (*timestamp, rank, row)));
     }
     order.sort();
-    order.dedup_by_key(|(stamp, ..)| *stamp);
+    order.dedup_by_key(|(timestamp, ..)| *timestamp);
     for run in order.chunk_by(|a, b| a.1 == b.1 && a.2 + 1 == b.2) {
         let (_, rank, row) = run[0];
-        append(parts[rank as usize].1, row as usize, run.len(), out);
+        append_samples(parts[rank as usize].1, row as usize, run.len(), out);
     }
 }
 
 /// Appends `len` samples of `part` from `start` on.
-fn append(part: &SeriesData, start: usize, len: usize, out: &mut SeriesData) {
-    let before = out.stamps.len();
+fn append_samples(part: &SeriesData, start: usize, len: usize, out: &mut SeriesData) {
+    let old_len = out.timestamps.len();
     let end = start + len;
-    out.stamps.extend_from_slice(&part.stamps[start..end]);
+    out.timestamps.extend_from_slice(&part.timestamps[start..end]);
     out.values.extend_from_slice(&part.values[start..end]);
+
     let first = part.histograms.partition_point(|(row, _)| (*row as usize) < start);
     for (row, histogram) in &part.histograms[first..] {
         let row = *row as usize;
         if row >= end {
             break;
         }
-        if let Ok(row) = u32::try_from(before + row - start) {
+        if let Ok(row) = u32::try_from(old_len + row - start) {
             out.histograms.push((row, histogram.clone()));
         }
     }
+
     if !part.starts.is_empty() {
-        out.starts.resize(before, 0);
+        out.starts.resize(old_len, 0);
         out.starts.extend_from_slice(&part.starts[start..end]);
     } else if !out.starts.is_empty() {
-        out.starts.resize(before + len, 0);
+        out.starts.resize(old_len + len, 0);
     }
 }

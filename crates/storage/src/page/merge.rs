@@ -1,4 +1,5 @@
-//! Consecutive pages of the same slots → larger pages, exact and without duplicates.
+//! Compacts consecutive pages of the same slots into larger pages, losslessly and without
+//! duplicates.
 
 use std::collections::BTreeMap;
 
@@ -7,37 +8,38 @@ use model::seam::SeriesData;
 
 use super::{
     MAX_ROWS, MAX_SERIES, PageBuilder, PageError, PageMeta, PageReader, PageScratch, PageSummary, Precedence,
-    SeriesInput, join,
+    SeriesInput, join_parts,
 };
 
-/// Samples of a slot that are not to be kept: deleted, or beyond retention.
+/// Samples of a slot that compaction drops because they are deleted or past retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mask {
-    /// The slot.
+    /// The slot whose samples are dropped.
     pub slot: u32,
-    /// Which of its samples.
+    /// The time range to drop.
     pub range: TimeRange,
 }
 
-/// A page to merge.
+/// An input page of a compaction.
 #[derive(Debug)]
 pub struct MergeInput<'a, B> {
-    /// The page.
+    /// The page to read.
     pub page: &'a PageReader<B>,
-    /// What of it is masked.
+    /// The samples to drop from this page.
     pub masks: &'a [Mask],
 }
 
-/// Merges `inputs` into pages of about `target_rows` rows (at most [`MAX_ROWS`]) a series and gives each to `out`,
-/// in order of time, then slot. Nothing is given when everything is masked.
+/// Compacts `inputs` into pages of about `target_rows` rows (at most [`MAX_ROWS`]) per series, and
+/// passes each to `emit`, ordered by time and then slot. Emits nothing if all samples are masked.
 ///
-/// The merged pages carry the range of the inputs' sequences and are late only if all inputs are. So that the first
-/// value stays also afterwards, late pages are merged oldest sequence first: never leave out a late page that is
-/// older than one of the inputs and overlaps it in time.
-pub fn merge<B: AsRef<[u8]>>(
+/// The new pages carry the range of the inputs' sequences and are out of order only if all inputs
+/// are. For the first value to keep winning, out-of-order pages must be compacted oldest sequence
+/// first: never omit an out-of-order page that is older than one of the inputs and overlaps it in
+/// time.
+pub fn compact_pages<B: AsRef<[u8]>>(
     inputs: &[MergeInput<'_, B>],
     target_rows: usize,
-    mut out: impl FnMut(Vec<u8>, PageSummary),
+    mut emit: impl FnMut(Vec<u8>, PageSummary),
 ) -> Result<(), PageError> {
     let metas = || inputs.iter().map(|input| input.page.meta());
     let (Some(sequence), Some(last_sequence)) =
@@ -45,26 +47,27 @@ pub fn merge<B: AsRef<[u8]>>(
     else {
         return Ok(());
     };
-    let meta = PageMeta { sequence, last_sequence, late: metas().all(|m| m.late) };
-    let series = collect(inputs)?;
+    let meta = PageMeta { sequence, last_sequence, is_out_of_order: metas().all(|m| m.is_out_of_order) };
+    let series = read_and_join_inputs(inputs)?;
 
-    let longest = series.values().map(|s| s.data.stamps.len()).max().unwrap_or(0);
+    let longest = series.values().map(|s| s.data.timestamps.len()).max().unwrap_or(0);
     let target_rows = target_rows.clamp(1, MAX_ROWS);
-    // Pages of equal size, rather than full ones and a rest.
+    // Produce pages of equal size, rather than full ones and a remainder.
     let rows = longest.div_ceil(longest.div_ceil(target_rows).max(1)).max(1);
+
     let mut after = i64::MIN;
     let mut builder = PageBuilder::new();
     loop {
-        let until = series.values().filter_map(|s| s.cut(after, rows)).min().unwrap_or(i64::MAX);
-        let mut slots = series.iter().filter(|(_, s)| s.end(after) != s.end(until)).peekable();
+        let until = series.values().filter_map(|s| s.page_end_time(after, rows)).min().unwrap_or(i64::MAX);
+        let mut slots = series.iter().filter(|(_, s)| s.rows_until(after) != s.rows_until(until)).peekable();
         while slots.peek().is_some() {
-            builder.begin(meta);
+            builder.begin_page(meta);
             for (slot, series) in slots.by_ref().take(MAX_SERIES) {
-                series.add(*slot, after, until, &mut builder)?;
+                series.add_to_page(*slot, after, until, &mut builder)?;
             }
             let mut page = Vec::new();
             let summary = builder.finish(&mut page)?;
-            out(page, summary);
+            emit(page, summary);
         }
         if until == i64::MAX {
             return Ok(());
@@ -75,37 +78,44 @@ pub fn merge<B: AsRef<[u8]>>(
 
 /// All samples of one slot.
 #[derive(Default)]
-struct Merged {
+struct MergedSeries {
     data: SeriesData,
 }
 
-impl Merged {
-    /// Rows before the end of `until`.
-    fn end(&self, until: i64) -> usize {
-        self.data.stamps.partition_point(|t| *t <= until)
+impl MergedSeries {
+    /// Returns the number of rows at or before `until`.
+    fn rows_until(&self, until: i64) -> usize {
+        self.data.timestamps.partition_point(|t| *t <= until)
     }
 
-    /// The last time of a page that begins after `after` and has at most `rows` rows of this series; `None` when
-    /// all of the rest fits.
-    fn cut(&self, after: i64, rows: usize) -> Option<i64> {
-        let stamps = &self.data.stamps[self.end(after)..];
-        (stamps.len() > rows).then(|| stamps[rows - 1])
+    /// Returns the last timestamp of a page that begins after `after` and has at most `rows` rows
+    /// of this series, or `None` if all remaining rows fit.
+    fn page_end_time(&self, after: i64, rows: usize) -> Option<i64> {
+        let timestamps = &self.data.timestamps[self.rows_until(after)..];
+        (timestamps.len() > rows).then(|| timestamps[rows - 1])
     }
 
-    fn add(&self, slot: u32, after: i64, until: i64, builder: &mut PageBuilder) -> Result<(), PageError> {
-        let (row, row_end) = (self.end(after), self.end(until));
-        let of_row = |at: u32| (row..row_end).contains(&(at as usize));
+    fn add_to_page(
+        &self,
+        slot: u32,
+        after: i64,
+        until: i64,
+        builder: &mut PageBuilder,
+    ) -> Result<(), PageError> {
+        let (row, row_end) = (self.rows_until(after), self.rows_until(until));
+        let is_in_page = |position: u32| (row..row_end).contains(&(position as usize));
         let offset = u32::try_from(row).map_err(|_| PageError::Format("number of rows"))?;
         let histograms: Vec<_> = self
             .data
             .histograms
             .iter()
-            .filter(|(at, _)| of_row(*at))
-            .map(|(at, histogram)| (*at - offset, histogram.clone()))
+            .filter(|(position, _)| is_in_page(*position))
+            .map(|(position, histogram)| (*position - offset, histogram.clone()))
             .collect();
-        builder.add(&SeriesInput {
+
+        builder.add_series(&SeriesInput {
             slot,
-            stamps: &self.data.stamps[row..row_end],
+            timestamps: &self.data.timestamps[row..row_end],
             values: &self.data.values[row..row_end],
             histograms: &histograms,
             starts: if self.data.starts.is_empty() { &[] } else { &self.data.starts[row..row_end] },
@@ -113,40 +123,45 @@ impl Merged {
     }
 }
 
-/// Reads all inputs, slot by slot, and joins what belongs together.
-fn collect<B: AsRef<[u8]>>(inputs: &[MergeInput<'_, B>]) -> Result<BTreeMap<u32, Merged>, PageError> {
-    let mut places: BTreeMap<u32, Vec<(usize, usize)>> = BTreeMap::new();
+/// Reads all inputs and joins the samples of each slot.
+fn read_and_join_inputs<B: AsRef<[u8]>>(
+    inputs: &[MergeInput<'_, B>],
+) -> Result<BTreeMap<u32, MergedSeries>, PageError> {
+    let mut locations: BTreeMap<u32, Vec<(usize, usize)>> = BTreeMap::new();
     for (input, MergeInput { page, .. }) in inputs.iter().enumerate() {
         for (index, series) in page.series().enumerate() {
-            places.entry(series.slot).or_default().push((input, index));
+            locations.entry(series.slot).or_default().push((input, index));
         }
     }
+
     let mut scratches: Vec<PageScratch> = inputs.iter().map(|_| PageScratch::new()).collect();
     let mut merged = BTreeMap::new();
-    for (slot, places) in places {
-        let mut parts: Vec<(Precedence, SeriesData)> = Vec::with_capacity(places.len());
-        for (input, index) in places {
+    for (slot, locations) in locations {
+        let mut parts: Vec<(Precedence, SeriesData)> = Vec::with_capacity(locations.len());
+        for (input, index) in locations {
             let MergeInput { page, masks } = &inputs[input];
             let scratch = &mut scratches[input];
-            for range in gaps(masks, slot) {
+            for range in unmasked_ranges(masks, slot) {
                 let mut part = SeriesData::default();
                 page.read(index, range, scratch, &mut part)?;
                 parts.push((page.meta().precedence(), part));
             }
         }
-        let mut all = Merged::default();
-        join(&parts, &mut all.data);
-        if !all.data.stamps.is_empty() {
-            merged.insert(slot, all);
+
+        let mut series = MergedSeries::default();
+        join_parts(&parts, &mut series.data);
+        if !series.data.timestamps.is_empty() {
+            merged.insert(slot, series);
         }
     }
     Ok(merged)
 }
 
-/// What the masks of a slot leave over.
-fn gaps(masks: &[Mask], slot: u32) -> Vec<TimeRange> {
+/// Returns the time ranges of a slot that its masks do not cover.
+fn unmasked_ranges(masks: &[Mask], slot: u32) -> Vec<TimeRange> {
     let mut ranges: Vec<TimeRange> = masks.iter().filter(|m| m.slot == slot).map(|m| m.range).collect();
     ranges.sort_by_key(|r| r.after);
+
     let mut gaps = Vec::new();
     let mut after = i64::MIN;
     for range in ranges {

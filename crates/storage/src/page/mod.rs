@@ -1,20 +1,22 @@
-//! Pages: the chunks of up to 64 neighbouring slots of one source, over one stretch of time, as one value of the
-//! database.
+//! Pages: the chunks of up to 64 adjacent slots of one source over one time range, stored as one
+//! database value.
 //!
-//! A page keeps each distinct column of stamps once; a series refers to a column, with the rows that it misses if
-//! it misses some. Reading one series decodes its column of stamps (once a page) and its own bytes, nothing else.
+//! A page stores each distinct column of timestamps once. A series refers to a column and lists the
+//! rows that it lacks, if any. Reading one series decodes only its timestamp column (once per page)
+//! and its own bytes.
 //!
-//! | file | story |
+//! | file | content |
 //! |---|---|
-//! | `format.rs` | header and tables ⇄ bytes (drawn in `FORMAT.md`) |
-//! | `presence.rs` | which rows of a column a series has ⇄ bytes |
-//! | `build.rs` | series → a page |
-//! | `read.rs` | a page → the samples of one series |
-//! | `excerpt.rs` | a page → the same with some of its series, for the cache |
-//! | `join.rs` | the samples of one series from several places → one sequence; the rule for duplicates |
-//! | `merge.rs` | consecutive pages → larger pages |
+//! | `format.rs` | encodes the header and tables (see `FORMAT.md`) |
+//! | `presence.rs` | encodes which rows of a column a series has |
+//! | `build.rs` | builds a page from series |
+//! | `read.rs` | reads the samples of one series from a page |
+//! | `excerpt.rs` | copies some series of a page, for the cache |
+//! | `join.rs` | merges the parts of one series and resolves duplicates |
+//! | `merge.rs` | compacts consecutive pages into larger ones |
 //!
-//! Not here: which source, shard or day a page belongs to (that is in its key), the database, labels.
+//! This module deals with neither the database nor labels. A page's source, shard and day are in
+//! its database key.
 
 mod build;
 #[cfg(test)]
@@ -30,51 +32,51 @@ mod tests;
 
 pub use build::{PageBuilder, PageSummary, SeriesInput};
 pub(crate) use excerpt::slot_bit;
-pub use join::{Precedence, join};
-pub use merge::{Mask, MergeInput, merge};
+pub use join::{Precedence, join_parts};
+pub use merge::{Mask, MergeInput, compact_pages};
 pub(crate) use read::SharedPage;
 pub use read::{PageReader, PageScratch, PageSeries};
 
 use chunk::ChunkError;
 use model::LogIndex;
 
-/// The most series in a page.
+/// The maximum number of series in a page.
 pub const MAX_SERIES: usize = 64;
 
-/// The most rows (samples) of one series in a page.
+/// The maximum number of rows (samples) of one series in a page.
 pub const MAX_ROWS: usize = 4096;
 
-/// What can go wrong with a page.
+/// An error from building or reading a page.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PageError {
-    /// Written by a newer version, or not a page.
+    /// The data was written by a newer version, or is not a page.
     #[error("page has format version {0}, this binary supports {known}", known = format::VERSION)]
     Version(u8),
-    /// The checksum does not fit the bytes.
+    /// The checksum does not match the data.
     #[error("page checksum is {found:08x}, computed {expected:08x}")]
     Checksum {
-        /// What stands in the page.
+        /// The checksum stored in the page.
         found: u32,
-        /// What its bytes give.
+        /// The checksum computed from the page's bytes.
         expected: u32,
     },
-    /// Header or tables do not decode, though the checksum fits.
+    /// The header or tables cannot be decoded, although the checksum matches.
     #[error("page has an invalid {0}")]
     Format(&'static str),
-    /// A column of a series does not decode, though the checksum fits.
+    /// A column of a series cannot be decoded, although the checksum matches.
     #[error("page series of slot {slot}: {error}")]
     Series {
         /// The series' slot.
         slot: u32,
-        /// What is wrong with its bytes.
+        /// The decoding error.
         error: ChunkError,
     },
-    /// A column of stamps does not decode, though the checksum fits.
+    /// A timestamp column cannot be decoded, although the checksum matches.
     #[error("page stamp column {column}: {error}")]
-    Stamps {
+    Timestamps {
         /// Number of the column.
         column: usize,
-        /// What is wrong with its bytes.
+        /// The decoding error.
         error: ChunkError,
     },
     /// The caller's series cannot be put into a page.
@@ -82,35 +84,38 @@ pub enum PageError {
     Input {
         /// The series' slot.
         slot: u32,
-        /// Which rule it breaks.
+        /// The requirement that the series violates.
         what: &'static str,
     },
 }
 
-/// What a page says of all its samples.
+/// The properties that apply to all samples of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageMeta {
-    /// Log index at which it was sealed; of a merged page, the lowest of its parts.
+    /// The log index at which the page was sealed. For a compacted page, the lowest one of its
+    /// inputs.
     pub sequence: LogIndex,
-    /// Of a merged page, the highest log index of its parts; else the same as `sequence`.
+    /// For a compacted page, the highest log index of its inputs. Otherwise equal to `sequence`.
     pub last_sequence: LogIndex,
-    /// Whether it holds late rows: samples that came when their slot already had a newer one.
-    pub late: bool,
+    /// Whether the page holds out-of-order rows: samples that arrived when their slot already had a
+    /// newer one.
+    pub is_out_of_order: bool,
 }
 
 impl PageMeta {
-    /// A page of rows in order, sealed at `sequence`.
+    /// Returns the metadata for a page of in-order rows, sealed at `sequence`.
     pub fn in_order(sequence: LogIndex) -> Self {
-        Self { sequence, last_sequence: sequence, late: false }
+        Self { sequence, last_sequence: sequence, is_out_of_order: false }
     }
 
-    /// A page of late rows, sealed at `sequence`.
-    pub fn late(sequence: LogIndex) -> Self {
-        Self { sequence, last_sequence: sequence, late: true }
+    /// Returns the metadata for a page of out-of-order rows, sealed at `sequence`.
+    pub fn out_of_order(sequence: LogIndex) -> Self {
+        Self { sequence, last_sequence: sequence, is_out_of_order: true }
     }
 
-    /// Which of two samples at one timestamp stays.
+    /// Returns the precedence of the page's samples, which decides between two samples at one
+    /// timestamp.
     pub fn precedence(&self) -> Precedence {
-        Precedence { late: self.late, sequence: self.sequence }
+        Precedence { is_out_of_order: self.is_out_of_order, sequence: self.sequence }
     }
 }

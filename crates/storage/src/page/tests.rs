@@ -1,4 +1,5 @@
-//! Pages come back bit for bit, and merging agrees with a naive model in which the first value stays.
+//! Tests that pages round-trip bit for bit, and that compaction agrees with a naive model in which
+//! the first value wins.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A sample as a test compares it: bits of the float, or the histogram's sum; and the start timestamp.
+/// A sample value in comparable form: the bits of the float, or of the histogram's sum.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Value {
     Float(u64),
@@ -20,7 +21,7 @@ type Series = BTreeMap<i64, (Value, i64)>;
 /// A series with the precedence of each sample.
 type Ranked = BTreeMap<i64, (Precedence, (Value, i64))>;
 
-fn histogram(sum: u64) -> Arc<Histogram> {
+fn histogram_with_sum(sum: u64) -> Arc<Histogram> {
     Arc::new(Histogram {
         sum: f64::from_bits(sum),
         positive_spans: vec![model::histogram::Span { offset: 1, length: 2 }],
@@ -29,37 +30,38 @@ fn histogram(sum: u64) -> Arc<Histogram> {
     })
 }
 
-fn data(series: &Series) -> SeriesData {
+fn to_series_data(series: &Series) -> SeriesData {
     let mut data = SeriesData::default();
-    for (row, (stamp, (value, start))) in (0..).zip(series) {
-        data.stamps.push(*stamp);
+    for (row, (timestamp, (value, start))) in (0..).zip(series) {
+        data.timestamps.push(*timestamp);
         data.starts.push(*start);
         match value {
             Value::Float(bits) => data.values.push(f64::from_bits(*bits)),
             Value::Histogram(sum) => {
                 data.values.push(f64::NAN);
-                data.histograms.push((row, histogram(*sum)));
+                data.histograms.push((row, histogram_with_sum(*sum)));
             }
         }
     }
     data
 }
 
-fn series(data: &SeriesData) -> Series {
+fn from_series_data(data: &SeriesData) -> Series {
     let mut histograms = data.histograms.iter().peekable();
-    assert!(data.stamps.is_sorted_by(|a, b| a < b));
-    assert_eq!(data.stamps.len(), data.values.len());
-    assert!(data.starts.is_empty() || data.starts.len() == data.stamps.len());
+    assert!(data.timestamps.is_sorted_by(|a, b| a < b));
+    assert_eq!(data.timestamps.len(), data.values.len());
+    assert!(data.starts.is_empty() || data.starts.len() == data.timestamps.len());
+
     let mut series = Series::new();
-    for (row, stamp) in data.stamps.iter().enumerate() {
+    for (row, timestamp) in data.timestamps.iter().enumerate() {
         let value = match histograms.next_if(|(at, _)| *at as usize == row) {
             Some((_, h)) => {
-                assert!(h.same_bits(&histogram(h.sum.to_bits())));
+                assert!(h.is_bitwise_equal(&histogram_with_sum(h.sum.to_bits())));
                 Value::Histogram(h.sum.to_bits())
             }
             None => Value::Float(data.values[row].to_bits()),
         };
-        series.insert(*stamp, (value, data.starts.get(row).copied().unwrap_or(0)));
+        series.insert(*timestamp, (value, data.starts.get(row).copied().unwrap_or(0)));
     }
     assert!(histograms.next().is_none());
     series
@@ -67,24 +69,25 @@ fn series(data: &SeriesData) -> Series {
 
 type Content = BTreeMap<u32, Series>;
 
-fn build(meta: PageMeta, content: &Content) -> Option<(Vec<u8>, PageSummary)> {
+fn build_page(meta: PageMeta, content: &Content) -> Option<(Vec<u8>, PageSummary)> {
     let mut builder = PageBuilder::new();
-    builder.begin(meta);
+    builder.begin_page(meta);
     for (slot, series) in content {
-        let data = data(series);
-        if data.stamps.is_empty() {
+        let data = to_series_data(series);
+        if data.timestamps.is_empty() {
             continue;
         }
         builder
-            .add(&SeriesInput {
+            .add_series(&SeriesInput {
                 slot: *slot,
-                stamps: &data.stamps,
+                timestamps: &data.timestamps,
                 values: &data.values,
                 histograms: &data.histograms,
                 starts: &data.starts,
             })
             .unwrap();
     }
+
     if builder.is_empty() {
         return None;
     }
@@ -93,25 +96,25 @@ fn build(meta: PageMeta, content: &Content) -> Option<(Vec<u8>, PageSummary)> {
     Some((page, summary))
 }
 
-fn read(page: &[u8], range: TimeRange) -> Content {
-    read_open(&PageReader::open(page).unwrap(), range)
+fn read_page(page: &[u8], range: TimeRange) -> Content {
+    read_opened_page(&PageReader::open(page).unwrap(), range)
 }
 
-fn read_open(page: &PageReader<impl AsRef<[u8]>>, range: TimeRange) -> Content {
+fn read_opened_page(page: &PageReader<impl AsRef<[u8]>>, range: TimeRange) -> Content {
     let mut scratch = PageScratch::new();
     let mut content = Content::new();
     let slots: Vec<PageSeries> = page.series().collect();
     for (index, entry) in slots.iter().enumerate() {
-        assert_eq!(page.find(entry.slot), Some(index));
+        assert_eq!(page.find_slot(entry.slot), Some(index));
         let mut data = SeriesData::default();
         let n = page.read(index, range, &mut scratch, &mut data).unwrap();
-        assert_eq!(n, data.stamps.len());
-        content.insert(entry.slot, series(&data));
+        assert_eq!(n, data.timestamps.len());
+        content.insert(entry.slot, from_series_data(&data));
     }
     content
 }
 
-fn cut(content: &Content, range: TimeRange) -> Content {
+fn restrict_to_range(content: &Content, range: TimeRange) -> Content {
     content
         .iter()
         .filter(|(_, series)| !series.is_empty())
@@ -122,7 +125,7 @@ fn cut(content: &Content, range: TimeRange) -> Content {
         .collect()
 }
 
-fn value() -> impl Strategy<Value = Value> {
+fn any_value() -> impl Strategy<Value = Value> {
     prop_oneof![
         6 => (0u32..9).prop_map(|v| Value::Float(f64::from(v).to_bits())),
         1 => any::<u64>().prop_map(Value::Float),
@@ -131,12 +134,16 @@ fn value() -> impl Strategy<Value = Value> {
     ]
 }
 
-/// Slots that mostly share their stamps, as those of one target do.
-fn content() -> impl Strategy<Value = Content> {
+/// Generates slots that mostly share their timestamps, as those of one target do.
+fn any_content() -> impl Strategy<Value = Content> {
     let floats = prop::bool::weighted(0.7);
-    let one =
-        (any::<u32>(), floats, prop::collection::vec((value(), 0i64..3), 1..40), prop::bool::weighted(0.3));
-    (prop::collection::btree_map(0u32..40, one, 1..12), 0i64..3).prop_map(|(slots, jitter)| {
+    let slot_spec = (
+        any::<u32>(),
+        floats,
+        prop::collection::vec((any_value(), 0i64..3), 1..40),
+        prop::bool::weighted(0.3),
+    );
+    (prop::collection::btree_map(0u32..40, slot_spec, 1..12), 0i64..3).prop_map(|(slots, jitter)| {
         slots
             .into_iter()
             .map(|(slot, (misses, plain, values, starts))| {
@@ -161,7 +168,7 @@ fn content() -> impl Strategy<Value = Content> {
     })
 }
 
-fn range() -> impl Strategy<Value = TimeRange> {
+fn any_range() -> impl Strategy<Value = TimeRange> {
     prop_oneof![
         Just(TimeRange::ALL),
         (-5i64..90, 0i64..90).prop_map(|(a, n)| TimeRange { after: a, until: a + n })
@@ -169,31 +176,31 @@ fn range() -> impl Strategy<Value = TimeRange> {
 }
 
 #[test]
-fn slots_without_gaps_come_back_whole_and_in_excerpts() {
-    // Values that differ, with lengths of one byte and of two.
+fn contiguous_slots_round_trip_in_pages_and_excerpts() {
+    // Distinct values whose encoded lengths need one or two bytes.
     let series = |slot: u32| -> Series {
         let bits = |row: u64| (u64::from(slot) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_mul(row + 1);
         (0..30).map(|row| (row as i64, (Value::Float(bits(row * u64::from(slot % 2)) >> 2), 0))).collect()
     };
     for slots in [0..=63, 64..=66, 1..=63, 5..=5, u32::MAX - 63..=u32::MAX] {
         let mut content: Content = slots.map(|slot| (slot, series(slot))).collect();
-        let (page, _) = build(PageMeta::in_order(LogIndex(7)), &content).unwrap();
-        assert_eq!(read(&page, TimeRange::ALL), cut(&content, TimeRange::ALL));
+        let (page, _) = build_page(PageMeta::in_order(LogIndex(7)), &content).unwrap();
+        assert_eq!(read_page(&page, TimeRange::ALL), restrict_to_range(&content, TimeRange::ALL));
         let wanted = 0x8000_0000_0010_0025;
-        let excerpt = PageReader::open(&page).unwrap().excerpt(wanted).unwrap();
+        let excerpt = PageReader::open(&page).unwrap().to_excerpt(wanted).unwrap();
         content.retain(|slot, _| wanted & slot_bit(*slot) != 0);
-        assert_eq!(read_open(&excerpt, TimeRange::ALL), cut(&content, TimeRange::ALL));
+        assert_eq!(read_opened_page(&excerpt, TimeRange::ALL), restrict_to_range(&content, TimeRange::ALL));
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
-    fn pages_come_back(content in content(), range in range(), late in any::<bool>(), sequence in any::<u64>()) {
-        let meta = PageMeta { late, ..PageMeta::in_order(LogIndex(sequence)) };
-        if let Some((page, summary)) = build(meta, &content) {
-            prop_assert_eq!(read(&page, TimeRange::ALL), cut(&content, TimeRange::ALL));
-            prop_assert_eq!(read(&page, range), cut(&content, range));
+    fn pages_round_trip(content in any_content(), range in any_range(), is_out_of_order in any::<bool>(), sequence in any::<u64>()) {
+        let meta = PageMeta { is_out_of_order, ..PageMeta::in_order(LogIndex(sequence)) };
+        if let Some((page, summary)) = build_page(meta, &content) {
+            prop_assert_eq!(read_page(&page, TimeRange::ALL), restrict_to_range(&content, TimeRange::ALL));
+            prop_assert_eq!(read_page(&page, range), restrict_to_range(&content, range));
             let reader = PageReader::open(&page).unwrap();
             prop_assert_eq!(reader.meta(), meta);
             prop_assert_eq!(summary.samples, content.values().map(|s| s.len() as u64).sum::<u64>());
@@ -205,8 +212,8 @@ proptest! {
     }
 
     #[test]
-    fn an_excerpt_has_its_series_and_at_most_one_other_for_each(
-        mut content in content(),
+    fn excerpt_has_requested_series_and_at_most_one_extra_each(
+        mut content in any_content(),
         copies in prop::collection::vec((0u32..64, 0u32..64), 0..40),
         slots in (any::<u64>(), any::<u64>()).prop_map(|(a, b)| a & b),
     ) {
@@ -217,9 +224,9 @@ proptest! {
                 content.insert(to, content[&from].clone());
             }
         }
-        if let Some((page, _)) = build(PageMeta::in_order(LogIndex(7)), &content) {
-            let excerpt = PageReader::open(&page).unwrap().excerpt(slots).unwrap();
-            let (mut whole, found) = (read(&page, TimeRange::ALL), read_open(&excerpt, TimeRange::ALL));
+        if let Some((page, _)) = build_page(PageMeta::in_order(LogIndex(7)), &content) {
+            let excerpt = PageReader::open(&page).unwrap().to_excerpt(slots).unwrap();
+            let (mut whole, found) = (read_page(&page, TimeRange::ALL), read_opened_page(&excerpt, TimeRange::ALL));
             prop_assert!(found.iter().all(|(slot, series)| whole[slot] == *series));
             whole.retain(|slot, _| slots & slot_bit(*slot) != 0);
             prop_assert!(whole.keys().all(|slot| found.contains_key(slot)) && found.len() <= 2 * whole.len());
@@ -227,8 +234,8 @@ proptest! {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed(content in content(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
-        if let Some((mut page, _)) = build(PageMeta::in_order(LogIndex(7)), &content) {
+    fn every_flipped_bit_is_detected(content in any_content(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
+        if let Some((mut page, _)) = build_page(PageMeta::in_order(LogIndex(7)), &content) {
             let at = at.index(page.len());
             page[at] ^= 1 << bit;
             prop_assert!(PageReader::open(&page).is_err());
@@ -236,11 +243,11 @@ proptest! {
     }
 
     #[test]
-    fn damage_under_a_right_checksum_never_panics(
-        content in content(),
+    fn corruption_with_a_valid_checksum_never_panics(
+        content in any_content(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
-        if let Some((mut page, _)) = build(PageMeta::in_order(LogIndex(7)), &content) {
+        if let Some((mut page, _)) = build_page(PageMeta::in_order(LogIndex(7)), &content) {
             let end = page.len() - format::CHECKSUM_LEN;
             for (at, byte) in changes {
                 page[at.index(end - 1) + 1] = byte;
@@ -249,7 +256,7 @@ proptest! {
             page[end..].copy_from_slice(&checksum.to_le_bytes());
             if let Ok(reader) = PageReader::open(&page) {
                 let whole = PageReader::open(Arc::from(&page[..]));
-                for reader in [whole, reader.excerpt(0x5555_5555_5555_5555)].into_iter().flatten() {
+                for reader in [whole, reader.to_excerpt(0x5555_5555_5555_5555)].into_iter().flatten() {
                     let mut scratch = PageScratch::new();
                     for index in 0..reader.len() {
                         let mut data = SeriesData::default();
@@ -261,26 +268,26 @@ proptest! {
     }
 
     #[test]
-    fn merging_agrees_with_the_model(
-        contents in prop::collection::vec((content(), 0i64..60, any::<bool>()), 1..6),
-        masks in prop::collection::vec((any::<prop::sample::Index>(), 0u32..40, range()), 0..4),
+    fn compaction_agrees_with_the_model(
+        contents in prop::collection::vec((any_content(), 0i64..60, any::<bool>()), 1..6),
+        masks in prop::collection::vec((any::<prop::sample::Index>(), 0u32..40, any_range()), 0..4),
         target in 1usize..60,
     ) {
-        // Later pages are further on in time but may overlap; each has a sequence of its own.
+        // Pages are shifted in time and may overlap. Each has a distinct sequence.
         let mut pages = Vec::new();
         let mut expected: BTreeMap<u32, Ranked> = BTreeMap::new();
         let masks: Vec<(usize, Mask)> =
             masks.into_iter().map(|(at, slot, range)| (at.index(contents.len()), Mask { slot, range })).collect();
-        for (n, (content, offset, late)) in contents.into_iter().enumerate() {
-            let moved: Content = content
+        for (n, (content, offset, is_out_of_order)) in contents.into_iter().enumerate() {
+            let shifted: Content = content
                 .into_iter()
                 .map(|(slot, series)| (slot, series.into_iter().map(|(t, v)| (t + offset, v)).collect()))
                 .collect();
-            let meta = PageMeta { late, ..PageMeta::in_order(LogIndex(100 - n as u64)) };
-            let Some((page, _)) = build(meta, &moved) else { continue };
-            let of_page: Vec<Mask> = masks.iter().filter(|(at, _)| *at == n).map(|(_, m)| *m).collect();
-            for (slot, series) in moved {
-                let masked = |t: i64| of_page.iter().any(|m| m.slot == slot && m.range.contains(t));
+            let meta = PageMeta { is_out_of_order, ..PageMeta::in_order(LogIndex(100 - n as u64)) };
+            let Some((page, _)) = build_page(meta, &shifted) else { continue };
+            let page_masks: Vec<Mask> = masks.iter().filter(|(at, _)| *at == n).map(|(_, m)| *m).collect();
+            for (slot, series) in shifted {
+                let masked = |t: i64| page_masks.iter().any(|m| m.slot == slot && m.range.contains(t));
                 for (t, value) in series.into_iter().filter(|(t, _)| !masked(*t)) {
                     let best = expected.entry(slot).or_default().entry(t).or_insert((meta.precedence(), value));
                     if meta.precedence() < best.0 {
@@ -288,27 +295,29 @@ proptest! {
                     }
                 }
             }
-            pages.push((page, of_page));
+            pages.push((page, page_masks));
         }
+
         let readers: Vec<_> = pages.iter().map(|(page, _)| PageReader::open(page).unwrap()).collect();
         let inputs: Vec<_> =
             readers.iter().zip(&pages).map(|(page, (_, masks))| MergeInput { page, masks }).collect();
         let mut found: BTreeMap<u32, Series> = BTreeMap::new();
         let mut samples = 0;
-        merge(&inputs, target, |page, summary| {
+        compact_pages(&inputs, target, |page, summary| {
             let reader = PageReader::open(&page).unwrap();
-            assert_eq!(reader.meta().late, readers.iter().all(|r| r.meta().late));
+            assert_eq!(reader.meta().is_out_of_order, readers.iter().all(|r| r.meta().is_out_of_order));
             assert_eq!(Some(reader.meta().sequence), readers.iter().map(|r| r.meta().sequence).min());
             assert_eq!(Some(reader.meta().last_sequence), readers.iter().map(|r| r.meta().sequence).max());
             samples += summary.samples;
-            for (slot, series) in read(&page, TimeRange::ALL) {
+            for (slot, series) in read_page(&page, TimeRange::ALL) {
                 assert!(series.len() <= target);
-                let before = found.entry(slot).or_default();
-                assert!(before.keys().last() < series.keys().next() || series.is_empty(), "pages are in order");
-                before.extend(series);
+                let earlier = found.entry(slot).or_default();
+                assert!(earlier.keys().last() < series.keys().next() || series.is_empty(), "pages are in order");
+                earlier.extend(series);
             }
         })
         .unwrap();
+
         let expected: BTreeMap<u32, Series> = expected
             .into_iter()
             .map(|(slot, series)| (slot, series.into_iter().map(|(t, (_, v))| (t, v)).collect::<Series>()))
@@ -321,68 +330,73 @@ proptest! {
 }
 
 #[test]
-fn neighbours_share_their_stamps() {
+fn adjacent_slots_share_their_timestamps() {
     let mut builder = PageBuilder::new();
-    builder.begin(PageMeta::in_order(LogIndex(1)));
-    // Uneven stamps, which are dear if stored for each series.
-    let stamps: Vec<i64> = (0..480i64).map(|i| 1_700_000_000_000 + 15_000 * i + i * i * 7919 % 11).collect();
+    builder.begin_page(PageMeta::in_order(LogIndex(1)));
+    // Uneven timestamps, which are expensive to store for each series.
+    let timestamps: Vec<i64> =
+        (0..480i64).map(|i| 1_700_000_000_000 + 15_000 * i + i * i * 7919 % 11).collect();
     let values: Vec<f64> = (0..480).map(|i| f64::from(i / 100)).collect();
     for slot in 0..64 {
         let from = if slot % 9 == 4 { 200 } else { 0 };
         builder
-            .add(&SeriesInput {
+            .add_series(&SeriesInput {
                 slot,
-                stamps: &stamps[from..],
+                timestamps: &timestamps[from..],
                 values: &values[from..],
                 ..SeriesInput::default()
             })
             .unwrap();
     }
+
     let mut page = Vec::new();
     let summary = builder.finish(&mut page).unwrap();
     assert_eq!((summary.series, summary.first_slot, summary.last_slot), (64, 0, 63));
     assert!(page.len() < 64 * 40, "{} bytes", page.len());
+
     let mut out = SeriesData::default();
     let reader = PageReader::open(&page).unwrap();
-    let index = reader.find(4).unwrap();
+    let index = reader.find_slot(4).unwrap();
     reader.read(index, TimeRange::ALL, &mut PageScratch::new(), &mut out).unwrap();
-    assert_eq!(out.stamps, stamps[200..]);
+    assert_eq!(out.timestamps, timestamps[200..]);
 }
 
 #[test]
 fn equal_values_are_stored_once() {
-    let stamps: Vec<i64> = (0..100).collect();
+    let timestamps: Vec<i64> = (0..100).collect();
     let values: Vec<f64> = (0..100).map(|i| f64::from(i * i % 17)).collect();
     let mut builder = PageBuilder::new();
     let mut sizes = Vec::new();
     for copies in [1, 3] {
-        builder.begin(PageMeta::in_order(LogIndex(1)));
+        builder.begin_page(PageMeta::in_order(LogIndex(1)));
         for slot in 0..copies {
-            // The second misses rows in the middle, so that it has other stamps, and then equal values.
+            // The second pair lacks rows in the middle, so it has different timestamps but again
+            // equal values.
             let gap = if slot == 1 { 30..40 } else { 0..0 };
             let rows = || (0..100).filter(|row| !gap.contains(row));
-            let stamps: Vec<i64> = rows().map(|row| stamps[row]).collect();
+            let timestamps: Vec<i64> = rows().map(|row| timestamps[row]).collect();
             let values: Vec<f64> = rows().map(|row| values[row % 50]).collect();
             builder
-                .add(&SeriesInput {
+                .add_series(&SeriesInput {
                     slot: 2 * slot,
-                    stamps: &stamps,
+                    timestamps: &timestamps,
                     values: &values,
                     ..SeriesInput::default()
                 })
                 .unwrap();
             builder
-                .add(&SeriesInput {
+                .add_series(&SeriesInput {
                     slot: 2 * slot + 1,
-                    stamps: &stamps,
+                    timestamps: &timestamps,
                     values: &values,
                     ..SeriesInput::default()
                 })
                 .unwrap();
         }
+
         let mut page = Vec::new();
         builder.finish(&mut page).unwrap();
-        let content = read(&page, TimeRange::ALL);
+        let content = read_page(&page, TimeRange::ALL);
         for slot in 0..copies {
             assert_eq!(content[&(2 * slot)], content[&(2 * slot + 1)]);
             assert_eq!(content[&(2 * slot)].len(), if slot == 1 { 90 } else { 100 });
@@ -394,51 +408,55 @@ fn equal_values_are_stored_once() {
 }
 
 #[test]
-fn what_does_not_belong_into_a_page_is_refused() {
+fn invalid_series_input_is_rejected() {
     let mut builder = PageBuilder::new();
-    builder.begin(PageMeta::late(LogIndex(1)));
+    builder.begin_page(PageMeta::out_of_order(LogIndex(1)));
     assert_eq!(builder.finish(&mut Vec::new()), Err(PageError::Format("number of series")));
-    let good = SeriesInput { slot: 3, stamps: &[1, 2], values: &[1.0, 2.0], ..SeriesInput::default() };
-    builder.add(&good).unwrap();
-    let mut refuse = |input: &SeriesInput<'_>, what: &'static str| {
-        assert_eq!(builder.add(input), Err(PageError::Input { slot: input.slot, what }));
+
+    let valid = SeriesInput { slot: 3, timestamps: &[1, 2], values: &[1.0, 2.0], ..SeriesInput::default() };
+    builder.add_series(&valid).unwrap();
+    let mut assert_rejected = |input: &SeriesInput<'_>, what: &'static str| {
+        assert_eq!(builder.add_series(input), Err(PageError::Input { slot: input.slot, what }));
     };
-    refuse(&good, "slots are not ascending");
-    let good = SeriesInput { slot: 9, ..good };
-    refuse(&SeriesInput { stamps: &[2, 2], ..good }, "its stamps are not ascending");
-    refuse(&SeriesInput { values: &[1.0], ..good }, "its columns differ in length");
-    refuse(&SeriesInput { starts: &[1], ..good }, "its columns differ in length");
-    refuse(&SeriesInput { stamps: &[], values: &[], ..good }, "it has no samples");
-    refuse(
-        &SeriesInput { histograms: &[(2, histogram(0))], ..good },
+
+    assert_rejected(&valid, "slots are not ascending");
+    let valid = SeriesInput { slot: 9, ..valid };
+    assert_rejected(&SeriesInput { timestamps: &[2, 2], ..valid }, "its stamps are not ascending");
+    assert_rejected(&SeriesInput { values: &[1.0], ..valid }, "its columns differ in length");
+    assert_rejected(&SeriesInput { starts: &[1], ..valid }, "its columns differ in length");
+    assert_rejected(&SeriesInput { timestamps: &[], values: &[], ..valid }, "it has no samples");
+    assert_rejected(
+        &SeriesInput { histograms: &[(2, histogram_with_sum(0))], ..valid },
         "its histograms are not ascending rows",
     );
     assert_eq!(builder.len(), 1);
 }
 
 fn check_column(name: &str, expected: &[f64]) {
-    let bytes = example::example(name);
+    let bytes = example::example_bytes(name);
     let mut values = Vec::new();
     chunk::decode_values(&bytes, expected.len(), &mut values).unwrap_or_else(|e| panic!("{name}: {e}"));
     let bits = |values: &[f64]| values.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
     assert_eq!(bits(&values), bits(expected), "{name}");
     let mut encoded = Vec::new();
-    chunk::Encoder::new().values(expected, &mut encoded);
-    assert_eq!(encoded, bytes, "{name} is what is written");
+    chunk::Encoder::new().encode_values(expected, &mut encoded);
+    assert_eq!(encoded, bytes, "{name} matches the encoder's output");
 }
 
 #[test]
-fn the_examples_of_columns_decode() {
+fn format_md_column_examples_decode() {
     check_column("constant", &[1.0; 4]);
     check_column("decimal", &[10.0, 10.5, 11.25, model::stale_nan()]);
     check_column("near decimal", &[0.01, 0.1 + 0.2, 0.04]);
     let patched: Vec<f64> = (0..34).map(|row| if row == 7 { 1000.0 } else { f64::from(row % 2) }).collect();
     check_column("patches", &patched);
-    let mut stamps = Vec::new();
-    chunk::decode_stamps(&example::example("stamps"), 4, &mut stamps).unwrap();
-    assert_eq!(stamps, [1_700_000_000_000, 1_700_000_015_000, 1_700_000_030_000, 1_700_000_045_001]);
+
+    let mut timestamps = Vec::new();
+    chunk::decode_timestamps(&example::example_bytes("stamps"), 4, &mut timestamps).unwrap();
+    assert_eq!(timestamps, [1_700_000_000_000, 1_700_000_015_000, 1_700_000_030_000, 1_700_000_045_001]);
+
     let mut histograms = Vec::new();
-    chunk::decode_histograms(&example::example("histograms"), 2, &mut histograms).unwrap();
+    chunk::decode_histograms(&example::example_bytes("histograms"), 2, &mut histograms).unwrap();
     let first = Histogram {
         integer: true,
         schema: 3,
@@ -450,17 +468,21 @@ fn the_examples_of_columns_decode() {
         ..Histogram::default()
     };
     let second = Histogram { count: 5.0, sum: 3.0, positive_buckets: vec![1.0, 3.0], ..first.clone() };
-    assert!(histograms[0].same_bits(&first) && histograms[1].same_bits(&second), "{histograms:?}");
+    assert!(
+        histograms[0].is_bitwise_equal(&first) && histograms[1].is_bitwise_equal(&second),
+        "{histograms:?}"
+    );
 }
 
 #[test]
-fn the_example_of_a_page_decodes() {
-    let bytes = example::example("page");
+fn format_md_page_example_decodes() {
+    let bytes = example::example_bytes("page");
     let reader = PageReader::open(&bytes).unwrap();
     assert_eq!(reader.meta(), PageMeta::in_order(LogIndex(42)));
-    let stamp = |row: i64| 1_700_000_000_000 + 15_000 * row;
+
+    let timestamp = |row: i64| 1_700_000_000_000 + 15_000 * row;
     let floats = |rows: &[(i64, f64)]| -> Series {
-        rows.iter().map(|(row, v)| (stamp(*row), (Value::Float(v.to_bits()), 0))).collect()
+        rows.iter().map(|(row, v)| (timestamp(*row), (Value::Float(v.to_bits()), 0))).collect()
     };
     let ramp = floats(&[(0, 10.0), (1, 20.0), (2, 30.0), (3, 60.0)]);
     let expected = Content::from([
@@ -469,5 +491,5 @@ fn the_example_of_a_page_decodes() {
         (9, floats(&[(1, 7.0), (2, 7.0), (3, 8.0)])),
         (10, ramp),
     ]);
-    assert_eq!(read(&bytes, TimeRange::ALL), expected);
+    assert_eq!(read_page(&bytes, TimeRange::ALL), expected);
 }

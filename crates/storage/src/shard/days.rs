@@ -1,8 +1,9 @@
-//! The days (partitions) of which a shard has pages or a file.
+//! The days (partitions) for which a shard has pages or a day file.
 //!
-//! A day is *live* until it is sealed: written to a file, or else given a complete index of its pages. Series without other
-//! data may then leave memory. A later row or page makes the day live again until it is resealed; meanwhile queries use
-//! its file, its pages and the head. A day is sealed only after it has been quiet (`head/arrivals.rs`).
+//! A day is *live* until it is sealed, either by writing its day file or by storing a complete
+//! index of its pages. Series without other data may then leave memory. A later row or page makes
+//! the day live again until it is resealed; meanwhile queries use its file, its pages and the head.
+//! A day is sealed only after it has stopped receiving samples (`head/arrivals.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,30 +14,31 @@ use parking_lot::{Mutex, RwLock};
 use super::{Shard, keys};
 use crate::StorageError;
 use crate::codec::{DecodeError, put_varint, seal_record};
-use crate::day_file::{DayFile, FileRecord, ShardFiles, date};
+use crate::day_file::{DayFile, FileRecord, ShardFiles, format_date};
 use crate::head::day_of;
 use crate::kv::{Family, Kv, prefix_end};
 
-const PLACES_VERSION: u8 = 1;
+const LOCATIONS_VERSION: u8 = 1;
 
-/// Part of a sealed index's key: the index itself.
+/// The key part of the record that holds a sealed index.
 pub(super) const PART_INDEX: u32 = 0;
-/// Part of a sealed index's key: source, slot and ref by ordinal.
-pub(super) const PART_PLACES: u32 = 1;
-/// The tenant number under which a day's seal is noted.
+/// The key part of the record that holds the source, slot and ref of each series of a sealed index,
+/// by ordinal.
+pub(super) const PART_LOCATIONS: u32 = 1;
+/// The reserved tenant number under which a day's seal markers are stored.
 pub(super) const SEAL_TENANT: u32 = u32::MAX;
-/// Part of the seal's key: the day was sealed.
+/// The key part of the marker that a day was sealed.
 pub(super) const PART_SEALED: u32 = 0;
-/// Part of the seal's key: pages came after it was sealed.
+/// The key part of the marker that pages were added to a day after it was sealed.
 pub(super) const PART_REVIVED: u32 = 1;
 
-/// What is stored of a day.
+/// The storage state of one day.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Day {
-    /// Its indexes name all its series.
-    pub(super) sealed: bool,
-    /// Its pages have an index, maybe one that lacks series.
-    pub(super) indexed: bool,
+    /// Whether the day's indexes list all its series.
+    pub(super) is_sealed: bool,
+    /// Whether the day's pages have an index, which may be incomplete.
+    pub(super) has_page_index: bool,
     pub(super) has_pages: bool,
     pub(super) file: Option<Arc<DayFile>>,
 }
@@ -44,92 +46,103 @@ pub(super) struct Day {
 /// The stored days.
 #[derive(Debug, Default)]
 pub(crate) struct Days {
-    pub(super) known: RwLock<BTreeMap<i64, Day>>,
-    /// Files that are no longer current, until their readers are done.
+    pub(super) stored: RwLock<BTreeMap<i64, Day>>,
+    /// Files that are no longer current, kept until their readers are done.
     replaced: Mutex<Vec<Arc<DayFile>>>,
-    changed: Mutex<Changed>,
+    last_changes: Mutex<LastChanges>,
 }
 
-/// Which entry of the log changed last what can be read of a day, as far as this process has seen it.
+/// The index of the last log entry that changed each day's readable data, as far as this process
+/// has seen.
 #[derive(Debug, Default)]
-struct Changed {
-    /// For days that are not named: the place at which this process began, or everything may have changed.
-    all: u64,
+struct LastChanges {
+    /// The index for days not in `days`: the one at which the state was loaded, when any day may
+    /// have changed.
+    baseline: u64,
     days: BTreeMap<i64, u64>,
 }
 
 impl Days {
-    /// Looks which days are in the database.
+    /// Loads the shard's stored days from the database.
     pub(super) fn load(kv: &dyn Kv, files: &Arc<ShardFiles>) -> Result<Self, StorageError> {
         let shard = files.shard;
-        let mut known: BTreeMap<i64, Day> = BTreeMap::new();
+        let mut stored: BTreeMap<i64, Day> = BTreeMap::new();
         for family in [Family::Pages, Family::Index] {
             let mut cursor = kv.cursor(family);
-            cursor.seek(&[keys::CLASS]);
+            cursor.seek(&[keys::RETENTION_CLASS]);
             while let Some(day) = cursor.entry().and_then(|(key, _)| keys::day_of_key(key)) {
-                let prefix = keys::day(day, shard);
+                let prefix = keys::day_prefix(day, shard);
                 cursor.seek(&prefix);
                 if cursor.entry().is_some_and(|(key, _)| key.starts_with(&prefix)) {
-                    let of_day = known.entry(day).or_default();
-                    of_day.has_pages |= family == Family::Pages;
+                    let day_state = stored.entry(day).or_default();
+                    day_state.has_pages |= family == Family::Pages;
+
                     if family == Family::Index {
-                        let noted = |part| -> Result<bool, StorageError> {
-                            Ok(kv.get(Family::Index, &keys::index(day, shard, SEAL_TENANT, part))?.is_some())
+                        let has_marker = |part| -> Result<bool, StorageError> {
+                            Ok(kv
+                                .get(Family::Index, &keys::index_key(day, shard, SEAL_TENANT, part))?
+                                .is_some())
                         };
-                        of_day.indexed = noted(PART_SEALED)?;
-                        of_day.has_pages |= of_day.indexed;
+                        day_state.has_page_index = has_marker(PART_SEALED)?;
+                        day_state.has_pages |= day_state.has_page_index;
                         if let Some(record) = kv.get(Family::Index, &keys::file_key(day, shard))? {
                             let corrupt = |e: DecodeError| {
-                                files.corrupt(
-                                    &format!("record of the day file of {}", date(day)),
+                                files.report_corruption(
+                                    &format!("record of the day file of {}", format_date(day)),
                                     e.to_string(),
                                 )
                             };
-                            of_day.file =
+                            day_state.file =
                                 Some(DayFile::new(files, day, FileRecord::decode(&record).map_err(corrupt)?));
                         }
-                        of_day.sealed = match of_day.has_pages {
-                            true => of_day.indexed && !noted(PART_REVIVED)?,
-                            false => of_day.file.is_some(),
+                        day_state.is_sealed = match day_state.has_pages {
+                            true => day_state.has_page_index && !has_marker(PART_REVIVED)?,
+                            false => day_state.file.is_some(),
                         };
                     }
                 }
-                cursor.seek(&keys::day(day + 1, ShardId(0)));
+                cursor.seek(&keys::day_prefix(day + 1, ShardId(0)));
             }
-            cursor.check()?;
+            cursor.check_status()?;
         }
-        Ok(Self { known: RwLock::new(known), ..Self::default() })
+
+        Ok(Self { stored: RwLock::new(stored), ..Self::default() })
     }
 
     pub(super) fn get(&self, day: i64) -> Day {
-        self.known.read().get(&day).cloned().unwrap_or_default()
+        self.stored.read().get(&day).cloned().unwrap_or_default()
     }
 
-    /// The current files, oldest day first.
+    /// Returns the current day files, oldest first.
     pub(super) fn files(&self) -> Vec<Arc<DayFile>> {
-        self.known.read().values().filter_map(|day| day.file.clone()).collect()
+        self.stored.read().values().filter_map(|day| day.file.clone()).collect()
     }
 
     pub(super) fn set_file(&self, day: i64, file: Option<Arc<DayFile>>) {
-        self.update(day, |known| self.replaced.lock().extend(std::mem::replace(&mut known.file, file)));
+        self.update(day, |day_state| {
+            self.replaced.lock().extend(std::mem::replace(&mut day_state.file, file))
+        });
     }
 
-    /// Takes note that the pages of a day and their index were deleted.
+    /// Records that the pages of a day and their index were deleted.
     pub(super) fn drop_pages(&self, day: i64, sealed: bool) {
-        self.update(day, |known| *known = Day { sealed, file: known.file.take(), ..Day::default() });
+        self.update(day, |day_state| {
+            *day_state = Day { is_sealed: sealed, file: day_state.file.take(), ..Day::default() }
+        });
     }
 
-    /// Changes a day, and forgets it if nothing of it is left.
+    /// Modifies a day's state, and removes the day if it has neither pages nor a file afterwards.
     fn update(&self, day: i64, change: impl FnOnce(&mut Day)) {
-        let mut known = self.known.write();
-        let of_day = known.entry(day).or_default();
-        change(of_day);
-        if !of_day.has_pages && of_day.file.is_none() {
-            known.remove(&day);
+        let mut stored = self.stored.write();
+        let day_state = stored.entry(day).or_default();
+        change(day_state);
+        if !day_state.has_pages && day_state.file.is_none() {
+            stored.remove(&day);
         }
     }
 
-    /// Of the replaced files: the hashes of those that nobody reads any more, and the names of the others.
+    /// Removes the replaced files that no reader holds any more. Returns their hashes, and the
+    /// names of the replaced files that are still held.
     pub(super) fn take_replaced(&self) -> (Vec<u128>, Vec<String>) {
         let mut replaced = self.replaced.lock();
         let released = replaced
@@ -139,102 +152,108 @@ impl Days {
         (released, replaced.iter().map(|file| file.name.clone()).collect())
     }
 
-    /// Takes note that the entry at `index` changed what can be read of `days`.
-    pub(super) fn note_change(&self, days: &BTreeSet<i64>, index: u64) {
-        let mut changed = self.changed.lock();
+    /// Records that the entry at `index` changed the readable data of `days`.
+    pub(super) fn record_change(&self, days: &BTreeSet<i64>, index: u64) {
+        let mut changed = self.last_changes.lock();
         changed.days.extend(days.iter().map(|day| (*day, index)));
     }
 
-    /// Takes note that the state was loaded at `index`, with rows of the days `in_memory`.
-    pub(super) fn note_loaded(&self, index: u64, in_memory: &BTreeSet<i64>) {
-        *self.changed.lock() =
-            Changed { all: index, days: in_memory.iter().map(|day| (*day, index)).collect() };
-        self.revive(in_memory);
+    /// Records that the state was loaded at `index`, with rows of the days `in_memory` in the head.
+    pub(super) fn record_load(&self, index: u64, in_memory: &BTreeSet<i64>) {
+        *self.last_changes.lock() =
+            LastChanges { baseline: index, days: in_memory.iter().map(|day| (*day, index)).collect() };
+        self.mark_live(in_memory);
     }
 
-    /// Takes note that the entry at `index` hid or revealed samples of the days that `is_affected` says yes to.
-    pub(super) fn note_affected(&self, index: u64, is_affected: impl Fn(i64) -> bool) {
-        let mut changed = self.changed.lock();
-        let known: Vec<i64> = self.known.read().keys().copied().collect();
-        // Days that are only in memory so far are among the changed ones.
+    /// Records that the entry at `index` hid or revealed samples of the days for which
+    /// `is_affected` returns true.
+    pub(super) fn record_visibility_change(&self, index: u64, is_affected: impl Fn(i64) -> bool) {
+        let mut changed = self.last_changes.lock();
+        let stored: Vec<i64> = self.stored.read().keys().copied().collect();
+        // Days that exist only in memory so far are already in `changed.days`.
         let days: Vec<i64> =
-            changed.days.keys().copied().chain(known).filter(|day| is_affected(*day)).collect();
+            changed.days.keys().copied().chain(stored).filter(|day| is_affected(*day)).collect();
         changed.days.extend(days.into_iter().map(|day| (day, index)));
     }
 
-    /// The last entry that changed what can be read of `day`, or a later one.
+    /// Returns the index of the last entry that changed the readable data of `day`, or a later
+    /// index.
     pub(super) fn changed_at(&self, day: i64) -> u64 {
-        let changed = self.changed.lock();
-        changed.days.get(&day).copied().unwrap_or(0).max(changed.all)
+        let changed = self.last_changes.lock();
+        changed.days.get(&day).copied().unwrap_or(0).max(changed.baseline)
     }
 
-    /// Takes note that pages are added to these days, and gives those that were sealed once.
-    pub(super) fn add(&self, days: &BTreeSet<i64>) -> Vec<i64> {
-        let mut known = self.known.write();
+    /// Records that pages are being added to `days`. Returns those of them whose pages already have
+    /// an index.
+    pub(super) fn record_new_pages(&self, days: &BTreeSet<i64>) -> Vec<i64> {
+        let mut stored = self.stored.write();
         let mut indexed = Vec::new();
         for day in days {
-            let known = known.entry(*day).or_default();
-            (known.sealed, known.has_pages) = (false, true);
-            if known.indexed {
+            let day_state = stored.entry(*day).or_default();
+            (day_state.is_sealed, day_state.has_pages) = (false, true);
+            if day_state.has_page_index {
                 indexed.push(*day);
             }
         }
         indexed
     }
 
-    /// Takes note that rows of these days are in memory: those that are sealed are live again.
-    pub(super) fn revive(&self, days: &BTreeSet<i64>) {
-        let is_sealed = days.iter().any(|day| self.known.read().get(day).is_some_and(|d| d.sealed));
+    /// Records that rows of `days` are in memory, which makes the sealed ones live again.
+    pub(super) fn mark_live(&self, days: &BTreeSet<i64>) {
+        let is_sealed = days.iter().any(|day| self.stored.read().get(day).is_some_and(|d| d.is_sealed));
         if is_sealed {
-            let mut known = self.known.write();
+            let mut stored = self.stored.write();
             for day in days {
-                known.entry(*day).and_modify(|d| d.sealed = false);
+                stored.entry(*day).and_modify(|d| d.is_sealed = false);
             }
         }
     }
 
-    /// Days that are not sealed, ascending.
-    pub(super) fn live(&self) -> Vec<i64> {
-        self.known.read().iter().filter(|(_, d)| !d.sealed).map(|(day, _)| *day).collect()
+    /// Returns the days that are not sealed, ascending.
+    pub(super) fn live_days(&self) -> Vec<i64> {
+        self.stored.read().iter().filter(|(_, d)| !d.is_sealed).map(|(day, _)| *day).collect()
     }
 
     pub(super) fn set_sealed(&self, day: i64) {
-        self.update(day, |known| (known.sealed, known.indexed, known.has_pages) = (true, true, true));
+        self.update(day, |day_state| {
+            (day_state.is_sealed, day_state.has_page_index, day_state.has_pages) = (true, true, true)
+        });
     }
 
-    /// Everything is as `other` has found it.
+    /// Replaces all stored days with those of `other`.
     pub(super) fn replace(&self, other: Self) {
-        let old = std::mem::replace(&mut *self.known.write(), other.known.into_inner());
+        let old = std::mem::replace(&mut *self.stored.write(), other.stored.into_inner());
         self.replaced.lock().extend(old.into_values().filter_map(|day| day.file));
     }
 
     pub(super) fn remove(&self, day: i64) {
         self.set_file(day, None);
-        self.known.write().remove(&day);
+        self.stored.write().remove(&day);
     }
 }
 
-/// Codes the places of a sealed index.
-pub(super) fn places_record(places: &[(u32, u32, u64)]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(places.len() * 4);
-    put_varint(&mut out, places.len() as u64);
+/// Encodes the series locations of a sealed index as a record.
+pub(super) fn encode_locations(locations: &[(u32, u32, u64)]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(locations.len() * 4);
+    put_varint(&mut out, locations.len() as u64);
     let mut last = (0u32, 0u32, 0u64);
-    for place in places {
-        put_varint(&mut out, u64::from(place.0.wrapping_sub(last.0)));
-        put_varint(&mut out, u64::from(place.1.wrapping_sub(last.1)));
-        put_varint(&mut out, place.2.wrapping_sub(last.2));
-        last = *place;
+    for location in locations {
+        put_varint(&mut out, u64::from(location.0.wrapping_sub(last.0)));
+        put_varint(&mut out, u64::from(location.1.wrapping_sub(last.1)));
+        put_varint(&mut out, location.2.wrapping_sub(last.2));
+        last = *location;
     }
-    seal_record(PLACES_VERSION, &out)
+    seal_record(LOCATIONS_VERSION, &out)
 }
 
 impl Shard {
-    /// The days of which there is data on the disk, ascending: days since the epoch, in UTC.
+    /// Returns the days that have data on disk, ascending, as days since the Unix epoch in UTC.
     pub fn data_days(&self) -> Vec<i64> {
-        self.days.known.read().keys().copied().collect()
+        self.days.stored.read().keys().copied().collect()
     }
 
-    /// The days of samples that are on no page yet. Looks at every sample in memory.
+    /// Returns the days of the samples that are not on a stored page yet. Scans every sample in
+    /// memory.
     pub fn days_in_memory(&self) -> BTreeSet<i64> {
         let state = self.state.read();
         let mut days = BTreeSet::new();
@@ -242,18 +261,20 @@ impl Shard {
             let closed = source.closed.iter().map(|closed| &closed.tile);
             days.extend(source.tile.iter().chain(closed).flat_map(|tile| tile.days()));
             days.extend(source.sealed.iter().map(|page| page.day));
-            days.extend(source.late.iter().flat_map(|late| late.all().iter().map(|s| day_of(s.timestamp))));
+            days.extend(
+                source.late.iter().flat_map(|late| late.samples().iter().map(|s| day_of(s.timestamp))),
+            );
         }
         days
     }
 
-    /// About how many bytes the data of a day takes.
+    /// Returns the approximate size of a day's data on disk, in bytes.
     pub fn day_bytes(&self, day: i64) -> u64 {
-        let (prefix, known) = (keys::day(day, self.id), self.days.get(day));
-        let families = [Family::Pages, Family::Index].into_iter().filter(|_| known.has_pages);
+        let (prefix, stored) = (keys::day_prefix(day, self.id), self.days.get(day));
+        let families = [Family::Pages, Family::Index].into_iter().filter(|_| stored.has_pages);
         families
             .map(|family| self.prefix_bytes(family, &prefix))
-            .chain(known.file.map(|file| file.record.id.size))
+            .chain(stored.file.map(|file| file.record.id.size))
             .sum()
     }
 
@@ -262,27 +283,30 @@ impl Shard {
     }
 
     pub(crate) fn days_in_pages(&self) -> usize {
-        self.days.known.read().values().filter(|day| day.has_pages).count()
+        self.days.stored.read().values().filter(|day| day.has_pages).count()
     }
 
-    /// Whether all that is stored of a day is in its file.
-    pub fn is_in_file(&self, day: i64) -> bool {
-        let known = self.days.get(day);
-        known.file.is_some() && !known.has_pages
+    /// Returns whether all stored data of a day is in its day file.
+    pub fn is_fully_in_day_file(&self, day: i64) -> bool {
+        let stored = self.days.get(day);
+        stored.file.is_some() && !stored.has_pages
     }
 
-    /// About how many bytes is kept beside the days: series, sources, rows that are not sealed yet.
+    /// Returns the approximate size in bytes of the shard's state records: series, sources and rows
+    /// that are not sealed yet.
     pub fn state_bytes(&self) -> u64 {
         self.prefix_bytes(Family::State, &self.id.0.to_be_bytes())
     }
 
-    /// About how many bytes the shard takes on the disk once flushed, and how many series it has in memory: what it costs its node.
-    pub fn load(&self) -> (u64, u64) {
-        let days: Vec<i64> = self.days.known.read().keys().copied().collect();
+    /// Returns the load that the shard puts on its node: its approximate size on disk in bytes once
+    /// flushed, and its number of active series.
+    pub fn resource_usage(&self) -> (u64, u64) {
+        let days: Vec<i64> = self.days.stored.read().keys().copied().collect();
         let bytes: u64 = days.into_iter().map(|day| self.day_bytes(day)).sum();
         let stored = bytes + self.state_bytes();
         let head = &self.state.read().head;
-        let unflushed = head.changes.sealed_bytes + (head.changes.late_samples * size_of::<f64>()) as u64;
+        let unflushed =
+            head.changes.sealed_bytes + (head.changes.out_of_order_samples * size_of::<f64>()) as u64;
         (stored + unflushed, head.n_active() as u64)
     }
 
@@ -291,25 +315,25 @@ impl Shard {
         self.kv.range_bytes(family, prefix, &until)
     }
 
-    /// Of the days that overlap `range`, ascending: those with pages, and the files.
-    pub(super) fn days_in(&self, range: TimeRange) -> (Vec<i64>, Vec<Arc<DayFile>>) {
-        let known = self.days.known.read();
-        let with_pages = overlapping(&known, range).filter(|(_, d)| d.has_pages).map(|(day, _)| day);
-        (with_pages.collect(), overlapping(&known, range).filter_map(|(_, d)| d.file.clone()).collect())
+    /// Returns the days with pages and the day files that overlap `range`, both ascending.
+    pub(super) fn page_days_and_files(&self, range: TimeRange) -> (Vec<i64>, Vec<Arc<DayFile>>) {
+        let stored = self.days.stored.read();
+        let with_pages = overlapping_days(&stored, range).filter(|(_, d)| d.has_pages).map(|(day, _)| day);
+        (with_pages.collect(), overlapping_days(&stored, range).filter_map(|(_, d)| d.file.clone()).collect())
     }
 
-    /// Days with a sealed index that overlap `range`, ascending.
+    /// Returns the days with a sealed index that overlap `range`, ascending.
     pub(super) fn indexed_days(&self, range: TimeRange) -> Vec<i64> {
-        let known = self.days.known.read();
-        overlapping(&known, range)
-            .filter(|(_, d)| d.indexed || d.file.is_some())
+        let stored = self.days.stored.read();
+        overlapping_days(&stored, range)
+            .filter(|(_, d)| d.has_page_index || d.file.is_some())
             .map(|(day, _)| day)
             .collect()
     }
 }
 
-fn overlapping(known: &BTreeMap<i64, Day>, range: TimeRange) -> impl Iterator<Item = (i64, &Day)> {
+fn overlapping_days(stored: &BTreeMap<i64, Day>, range: TimeRange) -> impl Iterator<Item = (i64, &Day)> {
     let first = day_of(range.after.saturating_add(1));
     let last = day_of(range.until).max(first);
-    known.range(first..=last).map(|(day, of_day)| (*day, of_day))
+    stored.range(first..=last).map(|(day, day_state)| (*day, day_state))
 }

@@ -1,8 +1,9 @@
 //! Samples that the retention floors hide and that are still stored: their size, and their final deletion.
 //!
-//! Each replica removes expired samples from its disk on its own schedule, so a lower floor would reveal different samples
-//! on each. The leader therefore deletes them first. It may have removed their series already and cannot name them: its
-//! entry is a deletion without refs, and each replica finds the expired series that it still has.
+//! Each replica removes expired samples from its disk on its own schedule, so lowering a floor
+//! would reveal different samples on each. The leader therefore deletes them first. It may already
+//! have removed their series and so cannot list them: its entry is a deletion without refs, and
+//! each replica finds the expired series that it still has.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,39 +13,42 @@ use roaring::RoaringBitmap;
 
 use super::Shard;
 use crate::StorageError;
-use crate::day_file::{DayFile, DayReader, date};
+use crate::day_file::{DayFile, DayReader, format_date};
 use crate::head::day_of;
 use crate::index::{IndexError, SeriesIndex};
 use crate::retention::SeriesFloors;
 
 impl Shard {
-    /// The distinct floors of the shard and of its series, ms.
+    /// Returns the distinct retention floors of the shard and of its series, in ms.
     pub fn distinct_floors(&self) -> BTreeSet<i64> {
         let head = &self.state.read().head;
-        let of_series = head.series_floors.rows().map(|(_, floor)| *floor);
-        of_series.chain([head.floor]).filter(|floor| *floor != i64::MIN).collect()
+        let series_floors = head.series_floors.all_rules().map(|(_, floor)| *floor);
+        series_floors.chain([head.floor]).filter(|floor| *floor != i64::MIN).collect()
     }
 
-    /// Whether `floors` may give some series a lower floor than it has.
+    /// Returns whether `floors` may lower the retention floor of any series.
     pub fn may_lower_floors(&self, floors: &SeriesFloors) -> bool {
-        floors.may_be_below(&self.state.read().head.series_floors)
+        floors.may_be_lower_than(&self.state.read().head.series_floors)
     }
 
-    /// The refs of this replica's series whose samples up to `until` have all expired, ascending.
+    /// Returns the refs of this replica's series whose samples up to `until` have all expired,
+    /// ascending.
     pub(super) fn expired_refs(&self, until: i64) -> Result<Vec<u64>, StorageError> {
-        let _picking = self.picking.read();
+        let _selection = self.selection_lock.read();
         let floors = Arc::clone(&self.state.read().head.series_floors);
-        let expires_all = until < self.floor();
+        let expires_all = until < self.retention_floor();
         let days = self.indexed_days(TimeRange { after: i64::MIN, until });
 
         let mut refs = BTreeSet::new();
         for tenant in self.tenants() {
-            let Some((number, index)) = self.state.read().head.index_of(&tenant) else { continue };
+            let Some((tenant_number, index)) = self.state.read().head.tenant_index(&tenant) else { continue };
             let expired = |index: &dyn SeriesIndex| {
                 if expires_all {
-                    return Ok(index.all().into_owned());
+                    return Ok(index.all_series().into_owned());
                 }
-                floors.expired(&tenant, index, day_of(until)).map_err(|error| self.corrupt_index(&error))
+                floors
+                    .expired_series(&tenant, index, day_of(until))
+                    .map_err(|error| self.report_corrupt_index(&error))
             };
 
             let in_head = expired(&*index.read())?;
@@ -53,27 +57,29 @@ impl Shard {
             drop(state);
 
             for day in &days {
-                let found = self.day_indexes(*day, number).and_then(|indexes| {
+                let result = self.day_indexes(*day, tenant_number).and_then(|indexes| {
                     for index in indexes {
-                        let locations = index.locations(expired(index.labels())?)?;
+                        let locations = index.locations(expired(index.label_index())?)?;
                         refs.extend(locations.into_iter().map(|(.., reference)| reference));
                     }
                     Ok(())
                 });
-                match found {
-                    // The day serves nothing until it is repaired, which a stopped replica would prevent.
+                match result {
+                    // Continue: the day is unreadable until it is repaired, and stopping the
+                    // replica would prevent the repair.
                     Err(error @ StorageError::Corrupt { .. }) => {
-                        tracing::error!(shard = %self.id, day = date(*day), %error, "failed to find expired series");
+                        tracing::error!(shard = %self.id, day = format_date(*day), %error, "failed to find expired series");
                     }
-                    found => found?,
+                    result => result?,
                 }
             }
         }
         Ok(refs.into_iter().collect())
     }
 
-    /// About how many bytes of `day` belong to series that have expired under `floors`. For a sealed day, the result is 0
-    /// only if there is no such series. Reads the day's indexes.
+    /// Returns approximately how many bytes of `day` belong to series that have expired under
+    /// `floors`. For a sealed day, the result is 0 only if there is no such series. Reads the day's
+    /// indexes.
     pub fn expired_bytes(&self, day: i64, floors: &SeriesFloors) -> Result<u64, StorageError> {
         let tenants = self.tenants();
         let mut in_pages = self.day_bytes(day);
@@ -86,23 +92,26 @@ impl Shard {
 
         // Pages mix the series of a target, so each series in memory is assumed to have the same share.
         let mut expired = 0;
-        let mut all = 0;
+        let mut total = 0;
         for tenant in tenants.iter().filter(|_| in_pages > 0) {
-            let Some((_, index)) = self.state.read().head.index_of(tenant) else { continue };
+            let Some((_, index)) = self.state.read().head.tenant_index(tenant) else { continue };
             let index = index.read();
-            expired +=
-                floors.expired(tenant, &*index, day).map_err(|error| self.corrupt_index(&error))?.len();
-            all += index.len();
+            expired += floors
+                .expired_series(tenant, &*index, day)
+                .map_err(|error| self.report_corrupt_index(&error))?
+                .len();
+            total += index.len();
         }
-        Ok(bytes + (in_pages as f64 * (expired as f64 / all.max(1) as f64)).ceil() as u64)
+        Ok(bytes + (in_pages as f64 * (expired as f64 / total.max(1) as f64)).ceil() as u64)
     }
 
-    fn corrupt_index(&self, error: &IndexError) -> StorageError {
-        self.damaged("label index", error.to_string())
+    fn report_corrupt_index(&self, error: &IndexError) -> StorageError {
+        self.report_corruption("label index", error.to_string())
     }
 }
 
-/// The ordinals of the series of a file that have expired. `tenants` are those of the shard, by number.
+/// Returns the ordinals of the expired series in a day file. `tenants` are the shard's tenants,
+/// indexed by number.
 pub(super) fn expired_in_file(
     file: &DayFile,
     tenants: &[TenantId],
@@ -110,11 +119,12 @@ pub(super) fn expired_in_file(
 ) -> Result<RoaringBitmap, StorageError> {
     let mut expired = RoaringBitmap::new();
     for (number, tenant) in (0..).zip(tenants) {
-        if file.day < day_of(floors.highest(tenant))
-            && let Some(loaded) = file.index(number)?
+        if file.day < day_of(floors.highest_floor(tenant))
+            && let Some(loaded) = file.load_index(number)?
         {
-            expired |=
-                floors.expired(tenant, &loaded.index, file.day).map_err(|error| file.corrupt(&error))?;
+            expired |= floors
+                .expired_series(tenant, &loaded.index, file.day)
+                .map_err(|error| file.report_corruption(&error))?;
         }
     }
     Ok(expired)

@@ -1,146 +1,150 @@
 //! Keys of the database: big-endian, so that related records are adjacent. Documented in `FORMAT.md`.
 //!
-//! Pages: retention class u8, day u32, shard u32, source u32, group u32, late u8, oldest time u64,
-//! newest time u64, number u64.
-//! Sealed indexes: class u8, day u32, shard u32, tenant u32, part u32. State: shard u32, kind u8, then by kind.
+//! - Pages: retention class u8, day u32, shard u32, source u32, group u32, out-of-order flag u8,
+//!   oldest time u64, newest time u64, number u64.
+//! - Sealed indexes: class u8, day u32, shard u32, tenant u32, part u32.
+//! - State: shard u32, kind u8, then a suffix that depends on the kind.
 
 use model::ShardId;
 
 /// The only retention class so far.
-pub(crate) const CLASS: u8 = 0;
+pub(crate) const RETENTION_CLASS: u8 = 0;
 
-/// Extras of state records.
+/// The kinds of state records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum StateKind {
-    /// One: marks and small state.
+    /// The mark and other small state. One record per shard.
     Mark = 0,
-    /// By source.
+    /// One record per source.
     Source = 1,
-    /// By ref.
+    /// One record per series, keyed by ref.
     Series = 2,
-    /// One.
+    /// The scrape targets. One record per shard.
     Targets = 3,
-    /// By tenant and family.
+    /// One record per tenant and metric family.
     Metadata = 4,
-    /// By log index of the deletion.
+    /// One record per deletion, keyed by its log index.
     Tombstone = 5,
-    /// By tenant and number.
+    /// One record per exemplar, keyed by tenant and number.
     Exemplar = 6,
-    /// One.
+    /// The fences of all buckets. One record per shard.
     Fences = 7,
-    /// One: the next source id and the retired sources.
+    /// The next source id and the retired sources. One record per shard.
     Retired = 8,
-    /// One.
+    /// The per-series retention floors. One record per shard.
     SeriesFloors = 9,
 }
 
-fn biased32(day: i64) -> [u8; 4] {
+fn sortable_day_bytes(day: i64) -> [u8; 4] {
     let day = day.clamp(i64::from(i32::MIN), i64::from(i32::MAX)) as i32;
     ((day as u32) ^ 1 << 31).to_be_bytes()
 }
 
-fn biased64(time: i64) -> [u8; 8] {
+fn sortable_time_bytes(time: i64) -> [u8; 8] {
     ((time as u64) ^ 1 << 63).to_be_bytes()
 }
 
-/// Prefix of the state records of a kind.
-pub(crate) fn state(shard: ShardId, kind: StateKind) -> Vec<u8> {
+/// Returns the key prefix of a shard's state records of one kind.
+pub(crate) fn state_prefix(shard: ShardId, kind: StateKind) -> Vec<u8> {
     let mut key = shard.0.to_be_bytes().to_vec();
     key.push(kind as u8);
     key
 }
 
-/// Key of a state record numbered by a u32.
-pub(crate) fn state32(shard: ShardId, kind: StateKind, number: u32) -> Vec<u8> {
-    let mut key = state(shard, kind);
+/// Returns the key of a state record numbered by a `u32`.
+pub(crate) fn state_key_u32(shard: ShardId, kind: StateKind, number: u32) -> Vec<u8> {
+    let mut key = state_prefix(shard, kind);
     key.extend_from_slice(&number.to_be_bytes());
     key
 }
 
-/// Key of a state record numbered by a u64.
-pub(crate) fn state64(shard: ShardId, kind: StateKind, number: u64) -> Vec<u8> {
-    let mut key = state(shard, kind);
+/// Returns the key of a state record numbered by a `u64`.
+pub(crate) fn state_key_u64(shard: ShardId, kind: StateKind, number: u64) -> Vec<u8> {
+    let mut key = state_prefix(shard, kind);
     key.extend_from_slice(&number.to_be_bytes());
     key
 }
 
-/// Prefix of a shard's day, of pages or indexes.
-pub(crate) fn day(day: i64, shard: ShardId) -> Vec<u8> {
-    let mut key = Vec::with_capacity(PAGE_KEY);
-    key.push(CLASS);
-    key.extend_from_slice(&biased32(day));
+/// Returns the key prefix of a shard's pages or indexes of one day.
+pub(crate) fn day_prefix(day: i64, shard: ShardId) -> Vec<u8> {
+    let mut key = Vec::with_capacity(PAGE_KEY_LEN);
+    key.push(RETENTION_CLASS);
+    key.extend_from_slice(&sortable_day_bytes(day));
     key.extend_from_slice(&shard.0.to_be_bytes());
     key
 }
 
-/// Prefix of the pages of a source.
-pub(crate) fn source(day_: i64, shard: ShardId, source: u32) -> Vec<u8> {
-    let mut key = day(day_, shard);
+/// Returns the key prefix of a source's pages of one day.
+pub(crate) fn source_prefix(day: i64, shard: ShardId, source: u32) -> Vec<u8> {
+    let mut key = day_prefix(day, shard);
     key.extend_from_slice(&source.to_be_bytes());
     key
 }
 
-/// Prefix of the pages of a group of a source.
-pub(crate) fn group(day_: i64, shard: ShardId, source_: u32, group: u32) -> Vec<u8> {
-    let mut key = source(day_, shard, source_);
+/// Returns the key prefix of the pages of one group of a source's slots.
+pub(crate) fn group_prefix(day: i64, shard: ShardId, source: u32, group: u32) -> Vec<u8> {
+    let mut key = source_prefix(day, shard, source);
     key.extend_from_slice(&group.to_be_bytes());
     key
 }
 
-/// Below the keys of the pages of a `group` (its prefix), late ones or others, that begin at `min_time` or later.
-pub(crate) fn pages_from(group: &[u8], late: bool, min_time: i64) -> Vec<u8> {
-    [group, &[u8::from(late)], &biased64(min_time)].concat()
+/// Returns the seek key for a group's in-order or out-of-order pages that begin at `min_time` or
+/// later. `group` is the group's key prefix.
+pub(crate) fn page_seek_key(group: &[u8], is_out_of_order: bool, min_time: i64) -> Vec<u8> {
+    [group, &[u8::from(is_out_of_order)], &sortable_time_bytes(min_time)].concat()
 }
 
-/// A page's place.
+/// The decoded database key of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PageKey {
     pub(crate) day: i64,
     pub(crate) shard: u32,
     pub(crate) source: u32,
     pub(crate) group: u32,
-    pub(crate) late: bool,
+    pub(crate) is_out_of_order: bool,
     pub(crate) min_time: i64,
     pub(crate) max_time: i64,
     pub(crate) number: u64,
 }
 
-/// Bytes of a page's key.
-const PAGE_KEY: usize = 1 + 4 + 4 + 4 + 4 + 1 + 8 + 8 + 8;
+/// The length of a page key in bytes.
+const PAGE_KEY_LEN: usize = 1 + 4 + 4 + 4 + 4 + 1 + 8 + 8 + 8;
 
 impl PageKey {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut key = group(self.day, ShardId(self.shard), self.source, self.group);
-        key.push(u8::from(self.late));
-        key.extend_from_slice(&biased64(self.min_time));
-        key.extend_from_slice(&biased64(self.max_time));
+        let mut key = group_prefix(self.day, ShardId(self.shard), self.source, self.group);
+        key.push(u8::from(self.is_out_of_order));
+        key.extend_from_slice(&sortable_time_bytes(self.min_time));
+        key.extend_from_slice(&sortable_time_bytes(self.max_time));
         key.extend_from_slice(&self.number.to_be_bytes());
         key
     }
 
     pub(crate) fn decode(key: &[u8]) -> Option<Self> {
-        if key.len() != PAGE_KEY || key[0] != CLASS {
+        if key.len() != PAGE_KEY_LEN || key[0] != RETENTION_CLASS {
             return None;
         }
-        let word = |at: usize| key[at..at + 4].iter().fold(0u32, |w, b| w << 8 | u32::from(*b));
-        let long = |at: usize| key[at..at + 8].iter().fold(0u64, |w, b| w << 8 | u64::from(*b));
+        let read_u32 =
+            |offset: usize| key[offset..offset + 4].iter().fold(0u32, |w, b| w << 8 | u32::from(*b));
+        let read_u64 =
+            |offset: usize| key[offset..offset + 8].iter().fold(0u64, |w, b| w << 8 | u64::from(*b));
         Some(Self {
-            day: i64::from((word(1) ^ 1 << 31) as i32),
-            shard: word(5),
-            source: word(9),
-            group: word(13),
-            late: key[17] != 0,
-            min_time: (long(18) ^ 1 << 63) as i64,
-            max_time: (long(26) ^ 1 << 63) as i64,
-            number: long(34),
+            day: i64::from((read_u32(1) ^ 1 << 31) as i32),
+            shard: read_u32(5),
+            source: read_u32(9),
+            group: read_u32(13),
+            is_out_of_order: key[17] != 0,
+            min_time: (read_u64(18) ^ 1 << 63) as i64,
+            max_time: (read_u64(26) ^ 1 << 63) as i64,
+            number: read_u64(34),
         })
     }
 }
 
 impl PageKey {
-    /// What people call it.
-    pub(crate) fn name(&self) -> String {
+    /// Returns a human-readable description of the page.
+    pub(crate) fn describe(&self) -> String {
         format!(
             "page of day {}, shard {}, source {}, group {}, times {} to {}",
             self.day, self.shard, self.source, self.group, self.min_time, self.max_time
@@ -148,76 +152,79 @@ impl PageKey {
     }
 }
 
-/// What a state key names, as far as a salvage must know.
+/// The kind of a state record, with the ids that a salvage needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RecordName {
+pub(crate) enum StateRecordKind {
     Mark,
     Source { shard: u32, source: u32 },
     Series { shard: u32 },
     Other,
 }
 
-/// Name and kind of the state record at `key`.
-pub(crate) fn describe_state(key: &[u8]) -> (String, RecordName) {
-    let word = |at: usize| Some(u32::from_be_bytes(key.get(at..at + 4)?.try_into().ok()?));
-    let (Some(shard), Some(kind)) = (word(0), key.get(4)) else {
-        return (format!("state record {key:02x?}"), RecordName::Other);
+/// Returns a description and the kind of the state record at `key`.
+pub(crate) fn describe_state(key: &[u8]) -> (String, StateRecordKind) {
+    let read_u32 = |offset: usize| Some(u32::from_be_bytes(key.get(offset..offset + 4)?.try_into().ok()?));
+    let (Some(shard), Some(kind)) = (read_u32(0), key.get(4)) else {
+        return (format!("state record {key:02x?}"), StateRecordKind::Other);
     };
+
     let rest = &key[5..];
     match *kind {
-        k if k == StateKind::Mark as u8 => (format!("mark of shard {shard}"), RecordName::Mark),
+        k if k == StateKind::Mark as u8 => (format!("mark of shard {shard}"), StateRecordKind::Mark),
         k if k == StateKind::Source as u8 => {
-            let source = word(5).unwrap_or(0);
-            (format!("source {source} of shard {shard}"), RecordName::Source { shard, source })
+            let source = read_u32(5).unwrap_or(0);
+            (format!("source {source} of shard {shard}"), StateRecordKind::Source { shard, source })
         }
         k if k == StateKind::Series as u8 => {
-            (format!("series {rest:02x?} of shard {shard}"), RecordName::Series { shard })
+            (format!("series {rest:02x?} of shard {shard}"), StateRecordKind::Series { shard })
         }
-        k if k == StateKind::Targets as u8 => (format!("scrape targets of shard {shard}"), RecordName::Other),
+        k if k == StateKind::Targets as u8 => {
+            (format!("scrape targets of shard {shard}"), StateRecordKind::Other)
+        }
         k if k == StateKind::Metadata as u8 => {
-            (format!("metadata {rest:02x?} of shard {shard}"), RecordName::Other)
+            (format!("metadata {rest:02x?} of shard {shard}"), StateRecordKind::Other)
         }
         k if k == StateKind::Tombstone as u8 => (
             format!("deletion {rest:02x?} of shard {shard} (the deleted samples reappear)"),
-            RecordName::Other,
+            StateRecordKind::Other,
         ),
         k if k == StateKind::Exemplar as u8 => {
-            (format!("exemplar {rest:02x?} of shard {shard}"), RecordName::Other)
+            (format!("exemplar {rest:02x?} of shard {shard}"), StateRecordKind::Other)
         }
         k if k == StateKind::Fences as u8 => {
-            (format!("owners of scrape targets in shard {shard}"), RecordName::Other)
+            (format!("owners of scrape targets in shard {shard}"), StateRecordKind::Other)
         }
         k if k == StateKind::Retired as u8 => {
-            (format!("retired sources of shard {shard}"), RecordName::Other)
+            (format!("retired sources of shard {shard}"), StateRecordKind::Other)
         }
         k if k == StateKind::SeriesFloors as u8 => {
-            (format!("retention rules of shard {shard}"), RecordName::Other)
+            (format!("retention rules of shard {shard}"), StateRecordKind::Other)
         }
-        _ => (format!("state record {key:02x?}"), RecordName::Other),
+        _ => (format!("state record {key:02x?}"), StateRecordKind::Other),
     }
 }
 
-/// The day at the front of a page or index key.
+/// Returns the day at the start of a page or index key.
 pub(crate) fn day_of_key(key: &[u8]) -> Option<i64> {
     let bytes: [u8; 4] = key.get(1..5)?.try_into().ok()?;
     Some(i64::from((u32::from_be_bytes(bytes) ^ 1 << 31) as i32))
 }
 
-/// Key of a part of a sealed index.
-pub(crate) fn index(day_: i64, shard: ShardId, tenant: u32, part: u32) -> Vec<u8> {
-    let mut key = day(day_, shard);
+/// Returns the key of one part of a sealed index.
+pub(crate) fn index_key(day: i64, shard: ShardId, tenant: u32, part: u32) -> Vec<u8> {
+    let mut key = day_prefix(day, shard);
     key.extend_from_slice(&tenant.to_be_bytes());
     key.extend_from_slice(&part.to_be_bytes());
     key
 }
 
-/// Key of the record of a day's file: the last one of the day among the indexes.
+/// Returns the key of the record of a day file. It sorts after the day's other index keys.
 pub(crate) fn file_key(day: i64, shard: ShardId) -> Vec<u8> {
-    index(day, shard, u32::MAX, 2)
+    index_key(day, shard, u32::MAX, 2)
 }
 
-/// The inverse of [`file_key`].
-pub(crate) fn file_of_key(key: &[u8]) -> Option<(ShardId, i64)> {
+/// Returns the shard and day of a key built by [`file_key`], or `None` for any other key.
+pub(crate) fn parse_file_key(key: &[u8]) -> Option<(ShardId, i64)> {
     let (day, shard) = (day_of_key(key)?, ShardId(u32::from_be_bytes(key.get(5..9)?.try_into().ok()?)));
     (key == file_key(day, shard)).then_some((shard, day))
 }
@@ -227,17 +234,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_keys_sort_as_they_read() {
+    fn encoded_page_keys_keep_their_order_and_round_trip() {
         let mut keys = Vec::new();
         for day in [-3, 0, 20_000] {
-            for late in [false, true] {
+            for is_out_of_order in [false, true] {
                 for min_time in [i64::MIN, -1, 0, 1, i64::MAX] {
                     keys.push(PageKey {
                         day,
                         shard: 7,
                         source: 1,
                         group: 2,
-                        late,
+                        is_out_of_order,
                         min_time,
                         max_time: 5,
                         number: 9,
@@ -245,6 +252,7 @@ mod tests {
                 }
             }
         }
+
         let encoded: Vec<_> = keys.iter().map(PageKey::encode).collect();
         assert!(encoded.is_sorted());
         for (key, bytes) in keys.iter().zip(&encoded) {

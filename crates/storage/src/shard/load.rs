@@ -12,7 +12,7 @@ use super::persist::{Mark, STATE_VERSION};
 use crate::StorageError;
 use crate::codec::{DecodeError, Reader, open_record};
 use crate::entry::{decode_values, read_bucket, read_histogram};
-use crate::head::exemplars::{Budget, NumberedExemplar};
+use crate::head::exemplars::{ExemplarBudget, NumberedExemplar};
 use crate::head::series::SeriesTable;
 use crate::head::source::{NO_SERIES, Slot, Source};
 use crate::head::tile::Tile;
@@ -21,109 +21,123 @@ use crate::kv::{Family, Kv, scan_prefix};
 use crate::page::{PageReader, PageScratch};
 use crate::retention::SeriesFloors;
 
-/// Series that enter the label indexes at once; their labels stay in the processor's cache.
-const INDEXED_TOGETHER: usize = 512;
+/// The number of series inserted into the label indexes at once, small enough that their labels
+/// stay in the CPU cache.
+const INDEX_BATCH_SIZE: usize = 512;
 
 fn read_mark(body: &[u8], head: &mut Head) -> Result<Mark, DecodeError> {
     let mut reader = Reader::new(body);
     let mark = Mark {
-        replica: reader.varint()?,
-        any: reader.byte()? != 0,
-        index: reader.varint()?,
-        bytes: reader.bytes()?.to_vec(),
+        replica: reader.read_varint()?,
+        has_applied: reader.read_u8()? != 0,
+        index: reader.read_varint()?,
+        bytes: reader.read_bytes()?.to_vec(),
     };
-    head.next_ref = reader.varint()?;
-    head.clock = reader.signed()?;
-    head.floor = reader.signed()?;
-    head.epoch = reader.varint()?;
-    head.range = match reader.byte()? {
+
+    head.next_ref = reader.read_varint()?;
+    head.clock = reader.read_signed()?;
+    head.floor = reader.read_signed()?;
+    head.epoch = reader.read_varint()?;
+    head.range = match reader.read_u8()? {
         0 => None,
-        _ => Some((reader.varint()?, reader.varint()?)),
+        _ => Some((reader.read_varint()?, reader.read_varint()?)),
     };
-    head.hash = reader.u64()?;
-    for _ in 0..reader.count(2)? {
-        let name = reader.text()?;
-        head.tenant(name)?;
+    head.hash = reader.read_u64()?;
+
+    for _ in 0..reader.read_count(2)? {
+        let name = reader.read_str()?;
+        head.get_or_add_tenant(name)?;
     }
     Ok(mark)
 }
 
 fn read_source(body: &[u8]) -> Result<Source, DecodeError> {
     let mut reader = Reader::new(body);
-    let tenant = reader.varint32("tenant")?;
-    let mut source = Source::new(tenant, reader.u128()?);
-    source.revision = reader.varint()?;
-    source.pages = reader.varint()?;
-    source.opened = reader.signed()?;
-    source.sparse = reader.byte()? != 0;
-    source.evicted = reader.varint32("evicted")?;
-    for _ in 0..reader.count(1)? {
-        source.gone.insert(reader.varint32("slot")?);
+    let tenant = reader.read_varint32("tenant")?;
+    let mut source = Source::new(tenant, reader.read_u128()?);
+    source.revision = reader.read_varint()?;
+    source.pages = reader.read_varint()?;
+    source.opened = reader.read_signed()?;
+    source.sparse = reader.read_u8()? != 0;
+    source.evicted = reader.read_varint32("evicted")?;
+
+    for _ in 0..reader.read_count(1)? {
+        source.gone.insert(reader.read_varint32("slot")?);
     }
-    for _ in 0..reader.count(8)? {
-        source.last_set.push(reader.u64()?);
+    for _ in 0..reader.read_count(8)? {
+        source.last_set.push(reader.read_u64()?);
     }
-    let n_slots = reader.count(2)?;
+
+    let n_slots = reader.read_count(2)?;
     source.slots.reserve_exact(n_slots);
     let mut last = 0i64;
     for _ in 0..n_slots {
-        last = last.wrapping_add(reader.signed()?);
-        source.slots.push(Slot { last, target: reader.varint32("target")?, ..Slot::EMPTY });
+        last = last.wrapping_add(reader.read_signed()?);
+        source.slots.push(Slot {
+            last_timestamp: last,
+            target: reader.read_varint32("target")?,
+            ..Slot::EMPTY
+        });
     }
     let mut bits = Vec::with_capacity(n_slots);
     decode_values(&mut reader, &vec![0; n_slots], &mut bits)?;
     for (slot, bits) in source.slots.iter_mut().zip(bits) {
         slot.bits = bits;
     }
-    for _ in 0..reader.count(3)? {
-        let slot = reader.varint32("slot")?;
+
+    for _ in 0..reader.read_count(3)? {
+        let slot = reader.read_varint32("slot")?;
         if slot as usize >= n_slots {
-            return Err(reader.invalid("slot"));
+            return Err(reader.invalid_field("slot"));
         }
-        let start = reader.signed()?;
-        let newest = match reader.byte()? {
+        let start = reader.read_signed()?;
+        let newest = match reader.read_u8()? {
             0 => None,
             1 => Some(Arc::new(read_histogram(&mut reader, None)?)),
-            _ => return Err(reader.invalid("newest histogram")),
+            _ => return Err(reader.invalid_field("newest histogram")),
         };
-        source.kinds_mut().load_newest(slot, start, newest);
+        source.extras_mut().load_newest(slot, start, newest);
     }
-    let kind = reader.byte()?;
-    if kind == 0 {
+
+    let tile_kind = reader.read_u8()?;
+    if tile_kind == 0 {
         return Ok(source);
     }
-    let slots = reader.varint32("tile slots")? as usize;
+    let slots = reader.read_varint32("tile slots")? as usize;
     if slots > n_slots {
-        return Err(reader.invalid("tile slots"));
+        return Err(reader.invalid_field("tile slots"));
     }
-    let mut tile = Tile::new(kind == 2, slots);
-    let mut stamps = Vec::new();
+
+    let mut tile = Tile::new(tile_kind == 2, slots);
+    let mut timestamps = Vec::new();
     let mut last = 0i64;
-    for _ in 0..reader.count(1)? {
-        last = last.wrapping_add(reader.signed()?);
-        stamps.push(last);
+    for _ in 0..reader.read_count(1)? {
+        last = last.wrapping_add(reader.read_signed()?);
+        timestamps.push(last);
     }
-    tile.make_rows(&stamps);
+    tile.create_empty_rows(&timestamps);
+
     let mut scratch = PageScratch::new();
     let mut data = SeriesData::default();
-    for _ in 0..reader.count(1)? {
-        let page = PageReader::open(reader.bytes()?).map_err(|_| reader.invalid("tile page"))?;
+    for _ in 0..reader.read_count(1)? {
+        let page = PageReader::open(reader.read_bytes()?).map_err(|_| reader.invalid_field("tile page"))?;
         scratch.reset();
-        for (at, series) in page.series().enumerate() {
+        for (position, series) in page.series().enumerate() {
             data.clear();
-            page.read(at, TimeRange::ALL, &mut scratch, &mut data)
-                .map_err(|_| reader.invalid("tile page"))?;
+            page.read(position, TimeRange::ALL, &mut scratch, &mut data)
+                .map_err(|_| reader.invalid_field("tile page"))?;
             if series.slot as usize >= slots {
-                return Err(reader.invalid("tile slot"));
+                return Err(reader.invalid_field("tile slot"));
             }
-            for (stamp, value) in data.stamps.iter().zip(&data.values) {
-                tile.load(series.slot, *stamp, value.to_bits());
+            for (timestamp, value) in data.timestamps.iter().zip(&data.values) {
+                tile.load_sample(series.slot, *timestamp, value.to_bits());
             }
             if !data.histograms.is_empty() || !data.starts.is_empty() || source.extras.is_some() {
-                source.kinds_mut().load_open(series.slot, &data);
+                source.extras_mut().load_open_tile(series.slot, &data);
             }
         }
     }
+
     source.tile = Some(Arc::new(tile));
     Ok(source)
 }
@@ -131,179 +145,195 @@ fn read_source(body: &[u8]) -> Result<Source, DecodeError> {
 struct SeriesRecord {
     source: u32,
     slot: u32,
-    evicted: bool,
+    is_evicted: bool,
     labels: Labels,
 }
 
 fn read_series(body: &[u8]) -> Result<SeriesRecord, DecodeError> {
     let mut reader = Reader::new(body);
-    let (source, slot) = (reader.varint32("source")?, reader.varint32("slot")?);
-    let evicted = reader.byte()? != 0;
-    let labels = Labels::from_canonical(reader.bytes()?).map_err(|_| reader.invalid("labels"))?;
-    Ok(SeriesRecord { source, slot, evicted, labels })
+    let (source, slot) = (reader.read_varint32("source")?, reader.read_varint32("slot")?);
+    let is_evicted = reader.read_u8()? != 0;
+    let labels = Labels::from_canonical(reader.read_bytes()?).map_err(|_| reader.invalid_field("labels"))?;
+    Ok(SeriesRecord { source, slot, is_evicted, labels })
 }
 
-/// The source of a series record; `None` when it is damaged.
+/// Returns the source id in a series record, or `None` if the record is corrupt.
 pub(crate) fn source_of_series(record: &[u8]) -> Option<u32> {
     read_series(open_record(STATE_VERSION, record).ok()?).ok().map(|s| s.source)
 }
 
-/// Bytes of an exemplar's key as it was before: the position in a ring, four bytes, instead of the number.
-const OLD_EXEMPLAR_KEY: usize = 13;
+/// The length of a legacy exemplar key, which ends in a four-byte ring position instead of the
+/// exemplar's number.
+const LEGACY_EXEMPLAR_KEY_LEN: usize = 13;
 
 fn read_exemplar(body: &[u8]) -> Result<NumberedExemplar, DecodeError> {
     let mut reader = Reader::new(body);
-    let (number, reference) = (reader.varint()?, reader.varint()?);
-    let timestamp = reader.signed()?;
-    let value = f64::from_bits(reader.u64()?);
-    let labels = Labels::from_canonical(reader.bytes()?).map_err(|_| reader.invalid("labels"))?;
+    let (number, reference) = (reader.read_varint()?, reader.read_varint()?);
+    let timestamp = reader.read_signed()?;
+    let value = f64::from_bits(reader.read_u64()?);
+    let labels = Labels::from_canonical(reader.read_bytes()?).map_err(|_| reader.invalid_field("labels"))?;
     Ok(NumberedExemplar { number, reference, exemplar: Exemplar { labels, value, timestamp } })
 }
 
-/// Loads the durable head of a shard; an empty one when there is none.
-pub(crate) fn load(
+/// Loads the durable head of a shard, or returns an empty head if none is stored.
+pub(crate) fn load_head(
     kv: &dyn Kv,
     shard: ShardId,
     replica: ReplicaId,
-    exemplar_budget: &Arc<Budget>,
+    exemplar_budget: &Arc<ExemplarBudget>,
 ) -> Result<(Head, Mark), StorageError> {
     let mut head = Head::new(Arc::clone(exemplar_budget));
-    let place = |what: &str| format!("{what} of shard {shard}");
-    let open = |what: &str, value: &[u8]| -> Result<Vec<u8>, StorageError> {
+    let describe = |record_name: &str| format!("{record_name} of shard {shard}");
+    let open = |record_name: &str, value: &[u8]| -> Result<Vec<u8>, StorageError> {
         open_record(STATE_VERSION, value).map(<[u8]>::to_vec).map_err(|e| match e {
             DecodeError::Version(found) => StorageError::Version {
-                place: place(what),
+                place: describe(record_name),
                 found: u32::from(found),
                 known: u32::from(STATE_VERSION),
             },
-            other => StorageError::corrupt(place(what), other.to_string()),
+            other => StorageError::corrupt(describe(record_name), other.to_string()),
         })
     };
-    let bad = |what: &str| {
-        let place = place(what);
-        move |e: DecodeError| StorageError::corrupt(place, e.to_string())
+    let corrupt_error = |record_name: &str| {
+        let description = describe(record_name);
+        move |e: DecodeError| StorageError::corrupt(description, e.to_string())
     };
-    let Some(record) = kv.get(Family::State, &keys::state(shard, StateKind::Mark))? else {
+
+    let Some(record) = kv.get(Family::State, &keys::state_prefix(shard, StateKind::Mark))? else {
         return Ok((head, Mark { replica: replica.0, ..Mark::default() }));
     };
-    let mark = read_mark(&open("mark", &record)?, &mut head).map_err(bad("mark"))?;
+    let mark = read_mark(&open("mark", &record)?, &mut head).map_err(corrupt_error("mark"))?;
     if mark.replica != replica.0 {
         return Err(StorageError::Open {
-            path: place("data"),
+            path: describe("data"),
             message: format!("it belongs to replica {}, not {replica}", mark.replica),
         });
     }
-    scan_prefix(kv, Family::State, &keys::state(shard, StateKind::Source), |key, value| {
-        let id =
-            number32(key).ok_or_else(|| StorageError::corrupt(place("source"), "its key is too short"))?;
-        let source = read_source(&open("source", value)?).map_err(bad("source"))?;
+
+    scan_prefix(kv, Family::State, &keys::state_prefix(shard, StateKind::Source), |key, value| {
+        let id = u32_from_state_key(key)
+            .ok_or_else(|| StorageError::corrupt(describe("source"), "its key is too short"))?;
+        let source = read_source(&open("source", value)?).map_err(corrupt_error("source"))?;
         if source.tenant as usize >= head.tenants.len() {
-            return Err(StorageError::corrupt(place("source"), "its tenant does not exist"));
+            return Err(StorageError::corrupt(describe("source"), "its tenant does not exist"));
         }
-        head.by_key.insert((source.tenant, source.key), id);
+        head.source_by_key.insert((source.tenant, source.key), id);
         head.sources.insert(id, source);
         Ok(())
     })?;
+
     let active = head.sources.iter().map(|source| source.slots.len().saturating_sub(source.evicted as usize));
     head.series = SeriesTable::with_capacity(active.sum());
     let mut unindexed = Vec::new();
-    scan_prefix(kv, Family::State, &keys::state(shard, StateKind::Series), |key, value| {
-        let what = "series";
-        let reference =
-            number64(key).ok_or_else(|| StorageError::corrupt(place(what), "its key is too short"))?;
-        if head.is_far_ref(reference) {
-            return Err(StorageError::corrupt(place(what), "its ref is far beyond the last"));
+    scan_prefix(kv, Family::State, &keys::state_prefix(shard, StateKind::Series), |key, value| {
+        let record_name = "series";
+        let reference = u64_from_state_key(key)
+            .ok_or_else(|| StorageError::corrupt(describe(record_name), "its key is too short"))?;
+        if head.is_implausible_ref(reference) {
+            return Err(StorageError::corrupt(describe(record_name), "its ref is far beyond the last"));
         }
-        // `open` and `bad` allocate, so they only name an error.
+        // `open` and `corrupt_error` allocate, so they are called only to build an error.
         let record = open_record(STATE_VERSION, value)
             .and_then(read_series)
-            .or_else(|error| open(what, value).and(Err(bad(what)(error))))?;
+            .or_else(|error| open(record_name, value).and(Err(corrupt_error(record_name)(error))))?;
+
         let Some(source) = head.sources.get_mut(record.source) else {
-            return Err(StorageError::corrupt(place(what), "its source does not exist"));
+            return Err(StorageError::corrupt(describe(record_name), "its source does not exist"));
         };
         let Some(slot) = source.slots.get_mut(record.slot as usize).filter(|s| s.series == NO_SERIES) else {
-            return Err(StorageError::corrupt(place(what), "its slot does not exist or is taken"));
+            return Err(StorageError::corrupt(describe(record_name), "its slot does not exist or is taken"));
         };
         let tenant = source.tenant;
-        let at = (record.source, record.slot);
-        slot.series = head.series.insert_inactive((tenant, &record.labels), reference, at, record.evicted);
+        let location = (record.source, record.slot);
+        slot.series =
+            head.series.insert_inactive((tenant, &record.labels), reference, location, record.is_evicted);
         unindexed.push((tenant, slot.series, record.labels));
-        if unindexed.len() == INDEXED_TOGETHER {
+        if unindexed.len() == INDEX_BATCH_SIZE {
             index_series(&head, &mut unindexed);
         }
         Ok(())
     })?;
+
     index_series(&head, &mut unindexed);
-    // The table was empty, so the positions have no gaps.
-    (0..head.series.len() as u32).for_each(|sid| head.series.activate(sid));
-    load_targets(kv, shard, &mut head, &open, &bad)?;
-    for (kind, what, read) in [
+    // The table was empty, so the series ids have no gaps.
+    (0..head.series.len() as u32).for_each(|sid| head.series.activate_series(sid));
+
+    load_targets(kv, shard, &mut head, &open, &corrupt_error)?;
+    for (kind, record_name, read) in [
         (StateKind::Fences, "fences", read_fences as fn(&[u8], &mut Head) -> _),
-        (StateKind::Retired, "retired sources", read_retired),
+        (StateKind::Retired, "retired sources", read_retired_sources),
         (StateKind::SeriesFloors, "retention rules", read_series_floors),
     ] {
-        if let Some(record) = kv.get(Family::State, &keys::state(shard, kind))? {
-            read(&open(what, &record)?, &mut head).map_err(bad(what))?;
+        if let Some(record) = kv.get(Family::State, &keys::state_prefix(shard, kind))? {
+            read(&open(record_name, &record)?, &mut head).map_err(corrupt_error(record_name))?;
         }
     }
-    scan_prefix(kv, Family::State, &keys::state(shard, StateKind::Metadata), |key, value| {
-        let what = "metadata";
-        let tenant = number32(key).filter(|t| (*t as usize) < head.tenants.len());
+
+    scan_prefix(kv, Family::State, &keys::state_prefix(shard, StateKind::Metadata), |key, value| {
+        let record_name = "metadata";
+        let tenant = u32_from_state_key(key).filter(|t| (*t as usize) < head.tenants.len());
         let family = key.get(9..).and_then(|f| std::str::from_utf8(f).ok());
         let (Some(tenant), Some(family)) = (tenant, family) else {
-            return Err(StorageError::corrupt(place(what), "failed to decode its key"));
+            return Err(StorageError::corrupt(describe(record_name), "failed to decode its key"));
         };
-        let body = open(what, value)?;
+
+        let body = open(record_name, value)?;
         let mut reader = Reader::new(&body);
         let read = |reader: &mut Reader<'_>| -> Result<MetricMetadata, DecodeError> {
-            let kind = MetricKind::from_number(u64::from(reader.byte()?));
-            let (help, unit) = (reader.text()?.to_owned(), reader.text()?.to_owned());
+            let kind = MetricKind::from_number(u64::from(reader.read_u8()?));
+            let (help, unit) = (reader.read_str()?.to_owned(), reader.read_str()?.to_owned());
             Ok(MetricMetadata { family: family.to_owned(), kind, help, unit })
         };
-        let mut entries = vec![read(&mut reader).map_err(bad(what))?];
+        let mut entries = vec![read(&mut reader).map_err(corrupt_error(record_name))?];
         while !reader.is_empty() {
-            entries.push(read(&mut reader).map_err(bad(what))?);
+            entries.push(read(&mut reader).map_err(corrupt_error(record_name))?);
         }
         head.metadata.load(tenant, family, entries);
         Ok(())
     })?;
-    scan_prefix(kv, Family::State, &keys::state(shard, StateKind::Tombstone), |key, value| {
-        let what = "tombstone";
-        let index =
-            number64(key).ok_or_else(|| StorageError::corrupt(place(what), "its key is too short"))?;
-        let body = open(what, value)?;
+
+    scan_prefix(kv, Family::State, &keys::state_prefix(shard, StateKind::Tombstone), |key, value| {
+        let record_name = "tombstone";
+        let index = u64_from_state_key(key)
+            .ok_or_else(|| StorageError::corrupt(describe(record_name), "its key is too short"))?;
+        let body = open(record_name, value)?;
         let mut reader = Reader::new(&body);
         let mut read = || -> Result<Tombstone, DecodeError> {
-            let range = TimeRange { after: reader.signed()?, until: reader.signed()? };
-            let refs = (0..reader.count(1)?).map(|_| reader.varint()).collect::<Result<Arc<[u64]>, _>>()?;
+            let range = TimeRange { after: reader.read_signed()?, until: reader.read_signed()? };
+            let refs = (0..reader.read_count(1)?)
+                .map(|_| reader.read_varint())
+                .collect::<Result<Arc<[u64]>, _>>()?;
             Ok(Tombstone { index, range, refs })
         };
-        Arc::make_mut(&mut head.tombstones).push(read().map_err(bad(what))?);
+        Arc::make_mut(&mut head.tombstones).push(read().map_err(corrupt_error(record_name))?);
         Ok(())
     })?;
+
     let mut exemplars: BTreeMap<u32, Vec<(u32, NumberedExemplar)>> = BTreeMap::new();
-    scan_prefix(kv, Family::State, &keys::state(shard, StateKind::Exemplar), |key, value| {
-        let what = "exemplar";
-        let tenant = number32(key).filter(|t| (*t as usize) < head.tenants.len());
-        let tenant = tenant.ok_or_else(|| StorageError::corrupt(place(what), "failed to decode its key"))?;
-        let numbered = read_exemplar(&open(what, value)?).map_err(bad(what))?;
-        if key.len() == OLD_EXEMPLAR_KEY {
-            // The next flush writes it to its new place.
+    scan_prefix(kv, Family::State, &keys::state_prefix(shard, StateKind::Exemplar), |key, value| {
+        let record_name = "exemplar";
+        let tenant = u32_from_state_key(key).filter(|t| (*t as usize) < head.tenants.len());
+        let tenant =
+            tenant.ok_or_else(|| StorageError::corrupt(describe(record_name), "failed to decode its key"))?;
+        let numbered = read_exemplar(&open(record_name, value)?).map_err(corrupt_error(record_name))?;
+        if key.len() == LEGACY_EXEMPLAR_KEY_LEN {
+            // The next flush rewrites the exemplar under its new key.
             head.changes.exemplars.push((tenant, numbered.number));
-            head.changes.old_exemplars.push(key.to_vec());
+            head.changes.legacy_exemplar_keys.push(key.to_vec());
         }
-        let sid = head.series.by_any_ref(numbered.reference);
-        let source = sid.map_or(u32::MAX, |sid| head.series.place(sid).0);
+        let sid = head.series.find_any_by_ref(numbered.reference);
+        let source = sid.map_or(u32::MAX, |sid| head.series.source_and_slot(sid).0);
         exemplars.entry(tenant).or_default().push((source, numbered));
         Ok(())
     })?;
-    for (tenant, all) in exemplars {
-        head.exemplars.load(tenant, all);
+
+    for (tenant, tenant_exemplars) in exemplars {
+        head.exemplars.load(tenant, tenant_exemplars);
     }
     Ok((head, mark))
 }
 
-/// Moves series, each with its tenant and position, into the label indexes.
+/// Drains `series`, each with its tenant and id, into the label indexes.
 fn index_series(head: &Head, series: &mut Vec<(u32, u32, Labels)>) {
     for run in series.chunk_by(|a, b| (a.0, a.1 + 1) == (b.0, b.1)) {
         let (tenant, first, _) = run[0];
@@ -314,11 +344,11 @@ fn index_series(head: &Head, series: &mut Vec<(u32, u32, Labels)>) {
     series.clear();
 }
 
-fn read_retired(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
+fn read_retired_sources(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
     let mut reader = Reader::new(body);
-    head.sources.next_id = head.sources.next_id.max(reader.varint32("source")?);
+    head.sources.next_id = head.sources.next_id.max(reader.read_varint32("source")?);
     while !reader.is_empty() {
-        head.set_retired(reader.varint32("source")?);
+        head.set_retired(reader.read_varint32("source")?);
     }
     Ok(())
 }
@@ -330,14 +360,14 @@ fn read_series_floors(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
 
 fn read_fences(body: &[u8], head: &mut Head) -> Result<(), DecodeError> {
     let mut reader = Reader::new(body);
-    for _ in 0..reader.count(3)? {
+    for _ in 0..reader.read_count(3)? {
         let buckets = vec![read_bucket(&mut reader)?];
-        head.fences.add(&Fence { buckets, epoch: reader.varint()?, from: reader.signed()? });
+        head.fences.add_fence(&Fence { buckets, epoch: reader.read_varint()?, from: reader.read_signed()? });
     }
     Ok(())
 }
 
-/// Gives the body of a record of that name.
+/// A function that verifies a record and returns its body. The name is used in errors.
 type OpenRecord<'a> = dyn Fn(&str, &[u8]) -> Result<Vec<u8>, StorageError> + 'a;
 
 fn load_targets<E: FnOnce(DecodeError) -> StorageError>(
@@ -345,49 +375,51 @@ fn load_targets<E: FnOnce(DecodeError) -> StorageError>(
     shard: ShardId,
     head: &mut Head,
     open: &OpenRecord<'_>,
-    bad: &dyn Fn(&str) -> E,
+    corrupt_error: &dyn Fn(&str) -> E,
 ) -> Result<(), StorageError> {
-    let what = "targets";
-    if let Some(record) = kv.get(Family::State, &keys::state(shard, StateKind::Targets))? {
-        let body = open(what, &record)?;
+    let record_name = "targets";
+    if let Some(record) = kv.get(Family::State, &keys::state_prefix(shard, StateKind::Targets))? {
+        let body = open(record_name, &record)?;
         let mut reader = Reader::new(&body);
         let mut read = || -> Result<(), DecodeError> {
-            for _ in 0..reader.count(10)? {
-                let number = reader.varint32("target")?;
-                let id = reader.u64()?;
+            for _ in 0..reader.read_count(10)? {
+                let number = reader.read_varint32("target")?;
+                let id = reader.read_u64()?;
                 if number == 0 || number > 1 << 24 {
-                    return Err(reader.invalid("target"));
+                    return Err(reader.invalid_field("target"));
                 }
-                head.targets.load(number, id, reader.signed()?);
+                head.targets.load(number, id, reader.read_signed()?);
             }
             Ok(())
         };
-        read().map_err(bad(what))?;
+        read().map_err(corrupt_error(record_name))?;
     }
-    let salvaged = kv.get(Family::State, &keys::state(shard, StateKind::Targets))?.is_none();
+
+    let is_salvaged = kv.get(Family::State, &keys::state_prefix(shard, StateKind::Targets))?.is_none();
     for id in head.sources.ids() {
         for slot in head.sources[id].slots.iter_mut().filter(|s| s.target != 0) {
-            if salvaged {
-                // The record was damaged and moved away: nobody owns the slots any more.
+            if is_salvaged {
+                // The targets record was corrupt and has been quarantined, so the slots no longer
+                // belong to a target.
                 slot.target = 0;
                 continue;
             }
             if !head.targets.load_slot(slot.target, id) {
                 return Err(StorageError::corrupt(
-                    format!("{what} of shard {shard}"),
+                    format!("{record_name} of shard {shard}"),
                     format!("a slot of source {id} refers to target {}, which does not exist", slot.target),
                 ));
             }
         }
     }
-    head.targets.load_done();
+    head.targets.finish_loading();
     Ok(())
 }
 
-fn number32(key: &[u8]) -> Option<u32> {
+fn u32_from_state_key(key: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(key.get(5..9)?.try_into().ok()?))
 }
 
-fn number64(key: &[u8]) -> Option<u64> {
+fn u64_from_state_key(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.get(5..13)?.try_into().ok()?))
 }

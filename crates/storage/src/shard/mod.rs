@@ -34,87 +34,91 @@ use model::{Epoch, Failure, LogIndex, ReplicaId, ShardId};
 use parking_lot::{Mutex, RwLock};
 
 use crate::day_file::ShardFiles;
-use crate::head::exemplars::Budget;
-use crate::head::source::TileWork;
+use crate::head::exemplars::ExemplarBudget;
+use crate::head::source::TileScratch;
 use crate::kv::{Family, Kv};
 use crate::metrics::Metrics;
-use crate::out_of_order::OutOfOrder;
-use crate::store::SharedParts;
+use crate::out_of_order::OutOfOrderPolicy;
+use crate::store::SharedResources;
 use crate::{StorageError, StoreConfig};
-use day_index::IndexKeys;
+use day_index::IndexCacheKeys;
 use days::Days;
 use persist::{FlushImage, Mark};
 use read::spans::Spans;
 use write::lookup::SampleLookup;
-use write::outcome::{ApplyError, ApplyWork};
+use write::outcome::{ApplyError, ApplyScratch};
 use write::planner::Planner;
 
 pub use compact::check::{CheckedUpTo, Digest, DigestBuilder};
 pub(crate) use compact::shared::SharedCompaction;
-pub(crate) use keys::{PageKey, RecordName, describe_state, file_key, file_of_key};
+pub(crate) use keys::{PageKey, StateRecordKind, describe_state, file_key, parse_file_key};
 pub(crate) use load::source_of_series;
 pub(crate) use persist::STATE_VERSION;
 pub(crate) use read::page_cache::PageCache;
 pub use repair::CorruptDayFile;
-pub(crate) use transfer::{ranges, remove, replace, stored_replica};
+pub(crate) use transfer::{day_key_ranges, remove_shard_data, replace_shard_records, stored_replica};
 
-/// What the leader proposes for some batches.
+/// The log entry that the leader proposes for a set of batches, and the result of planning each.
 #[derive(Debug, Default)]
 pub struct Plan {
     /// The log entry; empty when nothing needs to be proposed.
     pub entry: Vec<u8>,
-    /// What becomes of each batch, in order.
+    /// The result of planning each batch, in order.
     pub verdicts: Vec<PlannedBatch>,
 }
 
-/// What becomes of one batch of a [`Plan`].
+/// The result of planning one batch of a [`Plan`].
 #[derive(Debug)]
 pub enum PlannedBatch {
-    /// It is in the entry: its report is the one at this position of what [`Shard::apply`] gives for the entry.
+    /// The batch is in the entry. Its report is at this position in the result of [`Shard::apply`]
+    /// for the entry.
     InEntry(usize),
     /// Nothing needs to be committed: everything is already applied (or rejected).
-    Nothing(ShardReport),
-    /// It cannot be planned.
-    Refused(model::seam::ShardWriteError),
+    NothingToCommit(ShardReport),
+    /// The batch is rejected as a whole.
+    Rejected(model::seam::ShardWriteError),
 }
 
-/// What waits for a flush.
+/// The amount of unflushed data in a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlushStats {
-    /// About how many bytes of memory a flush gives back: sealed pages, late samples, series that wait for it to leave.
+    /// The approximate memory in bytes that a flush frees: sealed pages, out-of-order samples, and
+    /// evicted series that need a flush before they can leave memory.
     pub sealed_bytes: u64,
     /// Entries applied since the durable index.
     pub entries: u64,
     /// Bytes of entries applied since the durable index.
     pub entry_bytes: u64,
-    /// Series that take samples: a flush writes the open rows of all that took any.
+    /// The number of active series. A flush writes the open rows of each one that received samples.
     pub series: u64,
-    /// Whether a day waits for the flush to be sealed, or further out-of-order samples will soon have to wait for it.
+    /// Whether sealing a day is waiting for the flush, or new out-of-order samples will soon be
+    /// blocked until the flush.
     pub is_urgent: bool,
 }
 
-/// What a step of background work did.
+/// The work done by one step of background maintenance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MergeProgress {
+pub struct MaintenanceProgress {
     /// Bytes of pages read.
     pub read_bytes: u64,
     /// Bytes of pages written.
     pub written_bytes: u64,
-    /// Whether more work is waiting: call again soon.
-    pub more: bool,
+    /// Whether work remains, so that the caller should run another step soon.
+    pub has_more: bool,
 }
 
-/// What a cleaning did.
+/// The result of removing deleted samples from disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CleanupStats {
     /// Pages and day files that were rewritten.
     pub pages: u64,
-    /// Bytes of pages saved by that, before compaction.
+    /// Bytes saved by the rewrites, before the database compacts its files.
     pub freed_bytes: u64,
-    /// Deletions that are forgotten, since nothing of what they deleted is left.
+    /// The number of tombstones dropped because none of their samples remain.
     pub deletions: u64,
-    /// Pages that may still hold deleted samples: damaged ones, say.
-    pub left: u64,
+    /// The number of pages that may still hold deleted samples, for example because they are
+    /// corrupt.
+    pub skipped_pages: u64,
 }
 
 /// One shard on this node.
@@ -125,68 +129,72 @@ pub struct Shard {
     config: StoreConfig,
     metrics: Metrics,
     /// Shared by the shards of the node.
-    exemplars: Arc<Budget>,
+    exemplars: Arc<ExemplarBudget>,
     page_cache: Arc<PageCache>,
-    out_of_order: Arc<OutOfOrder>,
+    out_of_order: Arc<OutOfOrderPolicy>,
     compaction: Arc<SharedCompaction>,
-    oldest: read::status::OldestSamples,
+    oldest_samples: read::status::OldestSamples,
     state: RwLock<State>,
     planner: Mutex<Planner>,
     days: Days,
-    indexes: IndexKeys,
+    index_cache_keys: IndexCacheKeys,
     files: Arc<ShardFiles>,
-    /// Days with files that hold deleted samples, since a compaction failed.
-    uncompacted: Mutex<BTreeSet<i64>>,
-    /// Held while a flush is under way: no series leaves memory then.
-    flushing: Mutex<()>,
-    /// Held for reading while series are picked, for writing while some leave memory and their positions are given away.
-    picking: RwLock<()>,
-    /// Held while closed tiles become pages.
-    sealing: Mutex<TileWork>,
-    /// Who is woken for that, so that the write that closes tiles need not wait for it.
+    /// Days whose database files may still hold deleted samples because a compaction failed.
+    uncompacted_days: Mutex<BTreeSet<i64>>,
+    /// Held during a flush, so that no series is removed from memory meanwhile.
+    flush_lock: Mutex<()>,
+    /// Held for reading while series are selected, and for writing while series are removed from
+    /// memory and their ids are freed for reuse.
+    selection_lock: RwLock<()>,
+    /// Held while closed tiles are sealed into pages.
+    sealing: Mutex<TileScratch>,
+    /// The thread that seals closed tiles, so that the write that closes them does not have to
+    /// wait.
     sealer: OnceLock<Thread>,
-    /// Held while background work is under way; where the next step begins.
-    merging: Mutex<compact::merge::Position>,
-    /// Pages that flushes wrote since the last step of background work.
-    fresh_pages: Mutex<Vec<PageKey>>,
+    /// The state of background maintenance between steps. Locked while a step runs.
+    maintenance: Mutex<compact::merge::MaintenanceState>,
+    /// Pages flushed since the last maintenance step.
+    newly_flushed_pages: Mutex<Vec<PageKey>>,
     durable: Mutex<(u64, Vec<u8>)>,
 }
 
-/// What apply changes.
+/// The part of a shard that applying log entries modifies.
 #[derive(Debug)]
 struct State {
     head: crate::head::Head,
     mark: Mark,
-    /// Replaced with the rest: a read keeps those of the pages that it began with.
+    /// The time spans of the stored pages. Replaced together with the state, so a running read
+    /// keeps the spans of the pages that it started with.
     spans: Arc<Spans>,
-    /// Entries and their bytes since the last flush was taken.
+    /// The number and size of the entries applied since the last flush image was taken.
     entries: u64,
     entry_bytes: u64,
-    work: ApplyWork,
-    /// Series (positions) whose eviction the last flush stored before it was settled.
+    work: ApplyScratch,
+    /// Ids of the series whose eviction the last flush stored before the eviction was settled.
     evicted: Vec<u32>,
-    /// Set by the first failure of apply: nothing is applied any more.
+    /// The first error from applying an entry. Once it is set, no further entries are applied.
     broken: Option<String>,
-    /// Why nothing may be read.
+    /// If set, reads fail with this reason.
     withheld: Option<String>,
-    /// Indexes and state hashes of the last entries applied.
+    /// The log indexes and state hashes of the most recently applied entries.
     recent: VecDeque<(u64, u64)>,
     replacements: Arc<replacement::PendingReplacements>,
 }
 
-/// When to ask again for what is withheld: another replica has it.
-const WITHHELD_RETRY: std::time::Duration = std::time::Duration::from_secs(1);
+/// The retry delay returned while reads are blocked. Another replica can serve them.
+const BLOCKED_READ_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// Series that are looked at under one lock.
-const CHUNK: usize = 2048;
-/// Samples of closed tiles that become pages before the next entry is applied, at least.
-const SEAL: usize = 1 << 18;
-/// About what a series takes in memory.
+/// The number of series processed per lock acquisition.
+const SERIES_PER_LOCK: usize = 2048;
+/// The minimum number of samples in closed tiles that are sealed into pages before the next entry
+/// is applied.
+const INLINE_SEAL_SAMPLES: usize = 1 << 18;
+/// The approximate memory of one series, in bytes.
 const SERIES_BYTES: u64 = 1 << 10;
-/// Entries whose state hashes are kept for comparing replicas.
-const RECENT: usize = 1024;
+/// The number of recent entries whose state hashes are kept for comparing replicas.
+const MAX_RECENT_HASHES: usize = 1024;
 
-/// A flush between its phases.
+/// A flush whose batch is not durable yet. [`PendingFlush::finish`] completes it.
 pub(crate) struct PendingFlush<'a> {
     _guard: parking_lot::MutexGuard<'a, ()>,
     shard: &'a Shard,
@@ -199,27 +207,30 @@ impl Shard {
         id: ShardId,
         replica: ReplicaId,
         kv: Arc<dyn Kv>,
-        shared: SharedParts,
+        shared: SharedResources,
     ) -> Result<Self, StorageError> {
-        let SharedParts { config, metrics, exemplars, page_cache, day_cache, out_of_order, compaction } =
+        let SharedResources { config, metrics, exemplars, page_cache, day_cache, out_of_order, compaction } =
             shared;
-        let files = ShardFiles::new(id, kv.files(), day_cache, metrics.corruptions.clone());
-        let (head, mark) = load::load(&*kv, id, replica, &exemplars).inspect_err(|e| {
+        let files = ShardFiles::new(id, kv.day_files(), day_cache, metrics.corruptions.clone());
+        let (head, mark) = load::load_head(&*kv, id, replica, &exemplars).inspect_err(|e| {
             if matches!(e, StorageError::Corrupt { .. }) {
                 metrics.corruptions.inc();
             }
         })?;
+
         let days = Days::load(&*kv, &files)?;
-        days.note_loaded(
+        days.record_load(
             mark.index,
             &head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days())).collect(),
         );
         metrics.series.inc_by(head.n_active() as i64);
-        // Whether the files of deletions that are still there were written anew is not known.
-        let is_touched = |day: &i64| {
-            head.tombstones.iter().any(|t| read::pick::overlaps(t.range, read::pick::times_of(*day)))
+
+        // For the remaining tombstones, it is unknown whether the database files were already
+        // compacted.
+        let has_tombstone = |day: &i64| {
+            head.tombstones.iter().any(|t| read::pick::ranges_overlap(t.range, read::pick::day_range(*day)))
         };
-        let uncompacted: BTreeSet<i64> = days.known.read().keys().copied().filter(is_touched).collect();
+        let uncompacted: BTreeSet<i64> = days.stored.read().keys().copied().filter(has_tombstone).collect();
         let durable = (mark.index, mark.bytes.clone());
 
         let state = State::new(head, mark, &days);
@@ -231,20 +242,20 @@ impl Shard {
             exemplars,
             page_cache,
             out_of_order,
-            oldest: read::status::OldestSamples::default(),
+            oldest_samples: read::status::OldestSamples::default(),
             state: RwLock::new(state),
             planner: Mutex::default(),
             days,
-            indexes: IndexKeys::default(),
+            index_cache_keys: IndexCacheKeys::default(),
             files,
             compaction,
-            uncompacted: Mutex::new(uncompacted),
-            flushing: Mutex::new(()),
-            picking: RwLock::new(()),
+            uncompacted_days: Mutex::new(uncompacted),
+            flush_lock: Mutex::new(()),
+            selection_lock: RwLock::new(()),
             sealing: Mutex::default(),
             sealer: OnceLock::new(),
-            merging: Mutex::default(),
-            fresh_pages: Mutex::default(),
+            maintenance: Mutex::default(),
+            newly_flushed_pages: Mutex::default(),
             durable: Mutex::new(durable),
         })
     }
@@ -254,74 +265,82 @@ impl Shard {
         self.id
     }
 
-    /// Leader: forgets what was planned and not applied, and gives refs under `incarnation` (non-zero, never used before
-    /// for this shard: the term will do) from now on. To be called once a term, after the own term's first entry was
-    /// applied and before the first plan.
+    /// Discards plans that were not applied, and issues refs under `incarnation` from now on. The
+    /// incarnation must be non-zero and new for this shard; the Raft term qualifies. The leader
+    /// calls this once per term, after the term's first entry is applied and before the first plan.
     pub fn begin_term(&self, incarnation: u64) {
         self.planner.lock().begin_term(incarnation);
     }
 
-    /// Leader: one log entry for all `batches`. Plans may follow each other without waiting for apply, in the order in
-    /// which they are proposed; one that is never proposed does no harm. `now_ms` is written into the entry and becomes
-    /// the shard's clock.
+    /// Plans one log entry for all `batches`, on the leader. Successive plans need not wait for
+    /// earlier ones to be applied, but must be proposed in order; a plan that is never proposed is
+    /// harmless. `now_ms` is written into the entry and becomes the shard's clock.
     pub fn plan(&self, batches: &[Arc<ShardBatch>], now_ms: i64) -> Plan {
         let mut planner = self.planner.lock();
         #[cfg(feature = "seeded_bugs")]
         {
-            planner.forgets = self.appends_twice();
+            planner.ignores_stored = self.appends_twice();
             let bug = self.config.log.as_ref().and_then(|log| log.seeded_bug());
-            planner.unfenced = bug == Some(crate::log::SeededBug::UncheckedFence);
+            planner.ignores_fences = bug == Some(crate::log::SeededBug::UncheckedFence);
         }
+
         let state = self.state.read();
         let head = &state.head;
-        let mut look_up = SampleLookup::new(self, head, &state.spans);
+        let mut lookup = SampleLookup::new(self, head, &state.spans);
         let shared = (&*self.out_of_order, &self.metrics);
-        planner.plan(head, batches, now_ms, self.config.max_late_samples, shared, &mut look_up)
+        planner.plan(head, batches, now_ms, self.config.max_out_of_order_samples, shared, &mut lookup)
     }
 
-    /// The HA pairs that wrote while this replica led.
+    /// Returns the status of the HA pairs that wrote while this replica was the leader.
     pub(crate) fn ha_pairs(&self, now_ms: i64) -> Vec<HaPairStatus> {
         self.planner.lock().pairs.status(self.id, now_ms)
     }
 
-    /// Whether `RetryAppendsTwice` is on.
+    /// Returns whether the seeded bug `RetryAppendsTwice` is enabled.
     #[cfg(feature = "seeded_bugs")]
     fn appends_twice(&self) -> bool {
         let bug = self.config.log.as_ref().and_then(|log| log.seeded_bug());
         bug == Some(crate::log::SeededBug::RetryAppendsTwice)
     }
 
-    /// The shard's epoch and range of placement keys, as its own log says; `None` before it was set.
-    pub fn range(&self) -> Option<(Epoch, u64, u64)> {
+    /// Returns the shard's epoch and range of placement keys according to its own log, or `None` if
+    /// they are not set yet.
+    pub fn placement_range(&self) -> Option<(Epoch, u64, u64)> {
         let state = self.state.read();
         state.head.range.map(|(first, last)| (Epoch(state.head.epoch), first, last))
     }
 
-    /// Applies the entry at `index`: a pure function of state and entry. `mark` are opaque bytes of replication (last
-    /// log id, membership), kept with the state. Gives a report for each batch in the entry; refs are in it only where
-    /// this replica planned the entry. An index that is already applied is skipped (no reports). An error is final:
-    /// the replica must not go on.
+    /// Applies the entry at `index`, as a pure function of the state and the entry. `mark` is
+    /// opaque replication state (last log id, membership) that is stored with the shard.
+    ///
+    /// Returns a report for each batch in the entry; reports contain refs only if this replica
+    /// planned the entry. An index that is already applied is skipped and yields no reports. An
+    /// error is fatal: the replica must stop.
     pub fn apply(
         &self,
         index: LogIndex,
         entry: &[u8],
         mark: &[u8],
     ) -> Result<Vec<ShardReport>, StorageError> {
-        // Before the lock, because it reads the indexes of stored days.
-        let expired = crate::entry::expires_until(entry).map(|until| self.expired_refs(until)).transpose()?;
+        // Find the expired series before taking the lock, because this reads the indexes of stored
+        // days.
+        let expired =
+            crate::entry::expiry_range_end(entry).map(|until| self.expired_refs(until)).transpose()?;
+
         let mut guard = self.state.write();
         let state = &mut *guard;
         state.work.expired_refs = expired.unwrap_or_default();
-        if state.mark.any && index.0 <= state.mark.index {
+        if state.mark.has_applied && index.0 <= state.mark.index {
             return Ok(Vec::new());
         }
+
         let diverged = |message: String| StorageError::Diverged { shard: self.id.0, index: index.0, message };
         if let Some(message) = &state.broken {
             return Err(diverged(format!("an entry before it failed: {message}")));
         }
         #[cfg(feature = "seeded_bugs")]
         if let (Some(log), Ok((head, _))) = (&self.config.log, crate::entry::decode(entry))
-            && log.takes_for_early(head.now_ms)
+            && log.is_skipped_by_clock_bug(head.now_ms)
         {
             state.set_mark(index, mark);
             return Ok(Vec::new());
@@ -330,10 +349,12 @@ impl Shard {
         {
             state.work.rows.appends_twice = self.appends_twice();
         }
-        let before = state.head.n_active();
-        let is_behind = !state.head.closed.is_empty();
-        let hidden = (state.head.tombstones.len(), state.head.floor, Arc::clone(&state.head.series_floors));
-        let applied = match write::apply::apply(&mut state.head, index.0, entry, &mut state.work) {
+
+        let active_before = state.head.n_active();
+        let has_seal_backlog = !state.head.closed_queue.is_empty();
+        let visibility_before =
+            (state.head.tombstones.len(), state.head.floor, Arc::clone(&state.head.series_floors));
+        let applied = match write::apply::apply_entry(&mut state.head, index.0, entry, &mut state.work) {
             Ok(applied) => applied,
             Err(error) => {
                 state.broken = Some(error.to_string());
@@ -347,33 +368,35 @@ impl Shard {
                         format!("log entry {index} of shard {}", self.id),
                         e.to_string(),
                     ),
-                    ApplyError::Misfit(message) => diverged(message),
+                    ApplyError::Inconsistent(message) => diverged(message),
                 });
             }
         };
+
         if let Some(last_ref) = crate::entry::last_deleted_ref(entry) {
-            state.replacements.follow(last_ref);
+            state.replacements.track_deletion(last_ref);
         }
         state.set_mark(index, mark);
         state.entries += 1;
         state.entry_bytes += entry.len() as u64;
-        let after = state.head.n_active();
-        let closed = !state.head.closed.is_empty();
-        self.days.revive(&applied.days);
-        self.note_change(&state.head, &applied.days, hidden, index.0);
+        let active_after = state.head.n_active();
+        let has_closed_tiles = !state.head.closed_queue.is_empty();
+
+        self.days.mark_live(&applied.days);
+        self.record_changed_days(&state.head, &applied.days, visibility_before, index.0);
         drop(guard);
         match self.sealer.get() {
-            Some(sealer) if closed && !is_behind => sealer.unpark(),
-            _ if closed => self.seal_closed(SEAL, false),
+            Some(sealer) if has_closed_tiles && !has_seal_backlog => sealer.unpark(),
+            _ if has_closed_tiles => self.seal_closed_tiles(INLINE_SEAL_SAMPLES, false),
             _ => {}
         }
 
         let metrics = &self.metrics;
         metrics.entries.inc();
-        metrics.staleness_markers.inc_by(applied.markers);
-        metrics.late_samples.inc_by(applied.late);
-        metrics.series.inc_by(after as i64 - before as i64);
-        metrics.series_created.inc_by(after.saturating_sub(before) as u64);
+        metrics.staleness_markers.inc_by(applied.staleness_markers);
+        metrics.out_of_order_samples.inc_by(applied.out_of_order_samples);
+        metrics.series.inc_by(active_after as i64 - active_before as i64);
+        metrics.series_created.inc_by(active_after.saturating_sub(active_before) as u64);
         for batch in &applied.batches {
             metrics.samples.inc_by(batch.written.samples);
             metrics.histograms.inc_by(batch.written.histograms);
@@ -382,164 +405,180 @@ impl Shard {
                 batch.rejected.iter().filter(|(.., reason)| *reason == RejectReason::DuplicateTimestamp);
             metrics.duplicates.inc_by(duplicates.count() as u64);
         }
+
         if !applied.is_write {
             return Ok(Vec::new());
         }
         let reports =
-            self.planner.lock().applied(applied.head.incarnation, applied.head.plan, &applied.batches);
+            self.planner.lock().complete_plan(applied.head.incarnation, applied.head.plan, &applied.batches);
         Ok(reports
-            .unwrap_or_else(|| applied.batches.iter().map(write::outcome::BatchOutcome::report).collect()))
+            .unwrap_or_else(|| applied.batches.iter().map(write::outcome::BatchOutcome::to_report).collect()))
     }
 
-    /// Moves the mark past an entry that is no business of the state machine (blank, membership).
+    /// Advances the mark past an entry that does not affect the state machine (blank or
+    /// membership).
     pub fn set_mark(&self, index: LogIndex, mark: &[u8]) {
         let mut state = self.state.write();
-        if !state.mark.any || index.0 > state.mark.index {
+        if !state.mark.has_applied || index.0 > state.mark.index {
             state.set_mark(index, mark);
             state.entries += 1;
         }
     }
 
-    /// Index and mark up to which everything survives a crash without the log: the log may be purged up to it. The mark
-    /// is empty when nothing was ever flushed.
-    pub fn durable(&self) -> (LogIndex, Vec<u8>) {
+    /// Returns the index and mark up to which the state survives a crash without the log. The log
+    /// may be purged up to that index. The mark is empty if nothing was ever flushed.
+    pub fn durable_mark(&self) -> (LogIndex, Vec<u8>) {
         let durable = self.durable.lock();
         (LogIndex(durable.0), durable.1.clone())
     }
 
-    /// Index and mark of the last entry applied. The mark is empty when nothing was ever applied.
-    pub fn applied(&self) -> (LogIndex, Vec<u8>) {
+    /// Returns the index and mark of the last applied entry. The mark is empty if nothing was ever
+    /// applied.
+    pub fn applied_mark(&self) -> (LogIndex, Vec<u8>) {
         let state = self.state.read();
         (LogIndex(state.mark.index), state.mark.bytes.clone())
     }
 
-    /// What waits for a flush.
-    pub fn flush_due(&self) -> FlushStats {
+    /// Returns the amount of unflushed data.
+    pub fn flush_stats(&self) -> FlushStats {
         let state = self.state.read();
         let changes = &state.head.changes;
-        let leaving = if state.head.evicted_at.is_none() { changes.evicted as u64 * SERIES_BYTES } else { 0 };
+        let evicted_bytes =
+            if state.head.evicted_at.is_none() { changes.n_evicted as u64 * SERIES_BYTES } else { 0 };
         FlushStats {
-            sealed_bytes: changes.sealed_bytes + changes.late_samples as u64 * 32 + leaving,
+            sealed_bytes: changes.sealed_bytes + changes.out_of_order_samples as u64 * 32 + evicted_bytes,
             entries: state.entries,
             entry_bytes: state.entry_bytes,
             series: state.head.n_active() as u64,
-            is_urgent: changes.completes_day || changes.late_samples > self.config.max_late_samples / 2,
+            is_urgent: changes.completes_day
+                || changes.out_of_order_samples > self.config.max_out_of_order_samples / 2,
         }
     }
 
-    /// Makes everything applied so far durable in the database, in one atomic batch, and gives the durable index. One
-    /// at a time (others wait); apply and reads go on meanwhile. After a failure nothing is lost; call again.
+    /// Makes everything applied so far durable in one atomic database batch, and returns the
+    /// durable index. Concurrent flushes wait for each other; applies and reads continue meanwhile.
+    /// A failed flush loses nothing and can be retried.
     pub fn flush(&self) -> Result<LogIndex, StorageError> {
         if let Some(pending) = self.begin_flush()? {
             let flushed = self.kv.flush();
-            pending.end(flushed)?;
+            pending.finish(flushed)?;
         }
-        Ok(self.durable().0)
+        Ok(self.durable_mark().0)
     }
 
-    /// Writes what changed, not yet durable; `None` when nothing changed.
+    /// Writes all changes to the database without making them durable. Returns `None` if nothing
+    /// changed.
     pub(crate) fn begin_flush(&self) -> Result<Option<PendingFlush<'_>>, StorageError> {
-        let guard = self.flushing.lock();
+        let guard = self.flush_lock.lock();
         if self.state.read().entries == 0 {
             return Ok(None);
         }
-        let mut state = self.sealed_state();
+
+        let mut state = self.seal_all_and_lock_state();
         let mark = state.mark.clone();
         let entries = (std::mem::take(&mut state.entries), std::mem::take(&mut state.entry_bytes));
         let image = FlushImage::take(&mut state.head, mark);
         drop(state);
+
         let mut pending = PendingFlush { _guard: guard, shard: self, image, entries };
         if let Some(log) = &self.config.log
-            && let Err(error) = log.barrier_wait()
+            && let Err(error) = log.flush_barrier_wait()
         {
             let message = error.to_string();
-            let unlogged =
+            let log_error =
                 || StorageError::Io { what: "flush".into(), message: message.clone(), full: false };
-            pending.end(Err(unlogged())).ok();
-            return Err(unlogged());
+            pending.finish(Err(log_error())).ok();
+            return Err(log_error());
         }
-        let mut batch = pending.image.batch(self.id);
-        for series in pending.image.series.chunks(CHUNK) {
+
+        let mut batch = pending.image.build_batch(self.id);
+        for series in pending.image.series.chunks(SERIES_PER_LOCK) {
             persist::put_series(&self.state.read().head, self.id, series, &mut batch);
         }
-        // Spans and days are known before their pages can be read, so that no reader leaves one out.
-        let spans = self.spans();
-        pending.image.page_keys.iter().for_each(|key| spans.add(key));
-        for day in self.days.add(&pending.image.days) {
-            let key = keys::index(day, self.id, days::SEAL_TENANT, days::PART_REVIVED);
+
+        // Register spans and days before their pages become readable, so that no reader skips a
+        // page.
+        let spans = self.page_spans();
+        pending.image.page_keys.iter().for_each(|key| spans.add_page(key));
+        for day in self.days.record_new_pages(&pending.image.days) {
+            let key = keys::index_key(day, self.id, days::SEAL_TENANT, days::PART_REVIVED);
             batch.put(Family::Index, key, crate::codec::seal_record(1, b"revived"));
         }
+
         match self.kv.write(batch) {
             Ok(()) => Ok(Some(pending)),
             Err(error) => {
                 let message = error.to_string();
                 let full = error.is_disk_full();
-                pending.end(Err(error))?;
+                pending.finish(Err(error))?;
                 Err(StorageError::Io { what: "flush".into(), message, full })
             }
         }
     }
 
-    /// Counts and remembers corruption, and returns it as an error.
-    fn damaged(&self, what: &str, message: String) -> StorageError {
-        self.files.corrupt(what, message)
+    /// Counts and records a corruption, and returns it as an error.
+    fn report_corruption(&self, subject: &str, message: String) -> StorageError {
+        self.files.report_corruption(subject, message)
     }
 
-    /// They stay this shard's while `flushing` or `merging` is held.
-    fn spans(&self) -> Arc<Spans> {
+    /// Returns the time spans of the stored pages. They are not replaced while `flush_lock` or
+    /// `maintenance` is held.
+    fn page_spans(&self) -> Arc<Spans> {
         Arc::clone(&self.state.read().spans)
     }
 
-    /// A view that sees everything applied before this call.
+    /// Returns a view that sees everything applied before this call.
     pub fn reader(self: &Arc<Self>) -> Arc<dyn SeriesSource> {
         Arc::new(read::select::Reader(Arc::clone(self)))
     }
 
-    /// Index and rolling hash over (entry, verdicts) of everything applied: equal on all replicas at the same index.
+    /// Returns the applied index and a rolling hash over all applied entries and their verdicts.
+    /// The hash is equal on all replicas at the same index.
     pub fn state_hash(&self) -> (LogIndex, u64) {
         let state = self.state.read();
         (LogIndex(state.mark.index), state.head.hash)
     }
 
-    /// Has reads fail for that reason, also those under way before they end, or (`None`) succeed again. State that is taken
-    /// over from another node may be read.
-    pub fn withhold(&self, reason: Option<String>) {
+    /// Makes reads fail with `reason`, including reads in progress, or allows them again if it is
+    /// `None`. Installing a snapshot from another node also allows reads again.
+    pub fn block_reads(&self, reason: Option<String>) {
         self.state.write().withheld = reason;
     }
 
-    /// The state, for those who read; fails while it is withheld.
-    fn readable(&self) -> Result<parking_lot::RwLockReadGuard<'_, State>, Failure> {
+    /// Locks the state for a read. Fails while reads are blocked.
+    fn readable_state(&self) -> Result<parking_lot::RwLockReadGuard<'_, State>, Failure> {
         let state = self.state.read();
         match &state.withheld {
             None => Ok(state),
-            Some(reason) => Err(Failure::unavailable(reason.clone(), WITHHELD_RETRY)),
+            Some(reason) => Err(Failure::unavailable(reason.clone(), BLOCKED_READ_RETRY_DELAY)),
         }
     }
 
-    /// The state hash at `index`, if that is where the state stood at the start or among the last thousand entries
-    /// applied here since.
-    pub fn hash_at(&self, index: LogIndex) -> Option<u64> {
+    /// Returns the state hash at `index`, if that is the index at which the state was loaded or one
+    /// of the last thousand entries applied since.
+    pub fn state_hash_at(&self, index: LogIndex) -> Option<u64> {
         let state = self.state.read();
-        let at = state.recent.binary_search_by_key(&index.0, |(index, _)| *index).ok()?;
-        state.recent.get(at).map(|(_, hash)| *hash)
+        let position = state.recent.binary_search_by_key(&index.0, |(index, _)| *index).ok()?;
+        state.recent.get(position).map(|(_, hash)| *hash)
     }
 
-    /// Bytes of memory of this shard's head, roughly.
-    pub fn memory(&self) -> usize {
+    /// Returns the approximate memory of this shard's head, in bytes.
+    pub fn memory_bytes(&self) -> usize {
         self.state.read().head.memory()
     }
 }
 
 impl State {
     fn new(head: crate::head::Head, mark: Mark, days: &Days) -> Self {
-        let recent = if mark.any { VecDeque::from([(mark.index, head.hash)]) } else { VecDeque::new() };
+        let recent =
+            if mark.has_applied { VecDeque::from([(mark.index, head.hash)]) } else { VecDeque::new() };
         Self {
             head,
             mark,
-            spans: Arc::new(Spans::new(days.known.read().keys().copied())),
+            spans: Arc::new(Spans::new(days.stored.read().keys().copied())),
             entries: 0,
             entry_bytes: 0,
-            work: ApplyWork::default(),
+            work: ApplyScratch::default(),
             evicted: Vec::new(),
             broken: None,
             withheld: None,
@@ -549,11 +588,11 @@ impl State {
     }
 
     fn set_mark(&mut self, index: LogIndex, mark: &[u8]) {
-        self.mark.any = true;
+        self.mark.has_applied = true;
         self.mark.index = index.0;
         self.mark.bytes.clear();
         self.mark.bytes.extend_from_slice(mark);
-        if self.recent.len() == RECENT {
+        if self.recent.len() == MAX_RECENT_HASHES {
             self.recent.pop_front();
         }
         self.recent.push_back((index.0, self.head.hash));
@@ -561,8 +600,8 @@ impl State {
 }
 
 impl PendingFlush<'_> {
-    /// Ends the flush: `flushed` says whether the database made the batch durable.
-    pub(crate) fn end(self, flushed: Result<(), StorageError>) -> Result<(), StorageError> {
+    /// Completes the flush. `flushed` is the result of making the batch durable.
+    pub(crate) fn finish(self, flushed: Result<(), StorageError>) -> Result<(), StorageError> {
         let Self { _guard, shard, mut image, entries } = self;
         let mut state = shard.state.write();
         match flushed {
@@ -570,15 +609,15 @@ impl PendingFlush<'_> {
                 shard.metrics.flushes.inc();
                 shard.metrics.flushed_bytes.inc_by(image.page_bytes);
                 *shard.durable.lock() = (image.mark.index, image.mark.bytes.clone());
-                image.settle(&mut state.head);
-                state.evicted = image.evicted();
+                image.remove_flushed_data(&mut state.head);
+                state.evicted = image.unsettled_evictions();
                 drop(state);
-                shard.fresh_pages.lock().append(&mut image.page_keys);
+                shard.newly_flushed_pages.lock().append(&mut image.page_keys);
                 Ok(())
             }
             Err(error) => {
                 shard.metrics.flush_failures.inc();
-                image.restore(&mut state.head);
+                image.restore_changes(&mut state.head);
                 state.entries += entries.0;
                 state.entry_bytes += entries.1;
                 Err(error)

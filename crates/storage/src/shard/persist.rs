@@ -1,7 +1,8 @@
 //! Flushes a shard: the database records that represent a head. `FORMAT.md` specifies them, and `load.rs` reads them.
 //!
-//! A flush takes an image of the changes under a short lock ([`FlushImage::take`]), encodes it outside the lock, and then
-//! removes the data that became durable from the head ([`FlushImage::settle`]).
+//! A flush takes an image of the changes under a short lock ([`FlushImage::take`]), encodes it
+//! outside the lock, and then removes the data that became durable from the head
+//! ([`FlushImage::remove_flushed_data`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::entry::{encode_values, put_histogram};
 use crate::head::exemplars::NumberedExemplar;
 use crate::head::extras::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
-use crate::head::source::{NEVER, OpenSamples, SealedPage, Slot, TileWork, build_pages};
+use crate::head::source::{NEVER, OpenSamples, SealedPage, Slot, TileScratch, build_pages};
 use crate::head::tile::Tile;
 use crate::head::{Changes, Head, Tombstone, day_of};
 use crate::kv::{Batch, Family};
@@ -24,12 +25,12 @@ use crate::page::{MAX_ROWS, MAX_SERIES, PageBuilder, PageMeta, SeriesInput};
 /// Version of all state records.
 pub(crate) const STATE_VERSION: u8 = 2;
 
-/// What the mark record says besides the head's numbers.
+/// The replication state in the mark record, which also holds the head's counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) replica: u64,
-    /// Whether anything was applied: index 0 is an index.
-    pub(crate) any: bool,
+    /// Whether any entry was applied. This is needed because 0 is a valid index.
+    pub(crate) has_applied: bool,
     pub(crate) index: u64,
     pub(crate) bytes: Vec<u8>,
 }
@@ -50,46 +51,48 @@ struct SourceImage {
     tile: Option<Arc<Tile>>,
     extras: Option<Arc<Extras>>,
     sealed: Vec<SealedPage>,
-    late: Option<Arc<OutOfOrderSamples>>,
+    out_of_order: Option<Arc<OutOfOrderSamples>>,
 }
 
-/// A series that was made or evicted. Its labels and its place never change, so that they are read later.
+/// A series that was created or evicted. Its labels and location never change, so they can be read
+/// after the image is taken.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChangedSeries {
     sid: u32,
     reference: u64,
-    evicted: bool,
+    is_evicted: bool,
 }
 
-/// What a flush writes.
+/// A snapshot of the head's changes that a flush writes.
 pub(crate) struct FlushImage {
     pub(crate) mark: Mark,
     mark_record: Vec<u8>,
     changes: Changes,
     sources: Vec<SourceImage>,
-    /// To be written by [`put_series`].
+    /// The changed series, which [`put_series`] writes.
     pub(crate) series: Vec<ChangedSeries>,
-    /// The changed records of the kinds that exist once.
+    /// The changed records of the kinds that exist once per shard.
     single_records: Vec<(StateKind, Vec<u8>)>,
     metadata: Vec<(Vec<u8>, Vec<u8>)>,
     tombstones: Vec<Tombstone>,
     exemplars: Vec<(u32, NumberedExemplar)>,
-    /// Tenants and numbers of exemplars that gave way.
+    /// The tenants and numbers of evicted exemplars.
     removed_exemplars: Vec<(u32, u64)>,
-    /// Days that get pages.
+    /// The days to which the flush adds pages.
     pub(crate) days: BTreeSet<i64>,
-    /// Keys of the pages.
+    /// The keys of the pages written.
     pub(crate) page_keys: Vec<PageKey>,
     /// Bytes of pages written.
     pub(crate) page_bytes: u64,
-    /// Whether evictions were settled.
-    settled: bool,
+    /// Whether all evictions were settled when the image was taken.
+    are_evictions_settled: bool,
 }
 
 impl FlushImage {
-    /// Takes what changed; the head counts as unchanged from here on. It must have no closed tile.
+    /// Takes the head's changes and marks the head as unchanged. The head must have no closed
+    /// tiles.
     pub(crate) fn take(head: &mut Head, mark: Mark) -> Self {
-        debug_assert!(head.closed.is_empty(), "closed tiles became pages");
+        debug_assert!(head.closed_queue.is_empty(), "closed tiles must be sealed before a flush");
         let changes = std::mem::take(&mut head.changes);
         let mut sources = Vec::with_capacity(changes.sources.len());
         for id in &changes.sources {
@@ -110,28 +113,34 @@ impl FlushImage {
                 tile: source.tile.clone(),
                 extras: source.extras.clone(),
                 sealed: source.sealed.clone(),
-                late: source.late.clone(),
+                out_of_order: source.late.clone(),
             });
         }
+
         let series = &head.series;
         let changed = |sid: &u32| {
-            let (reference, evicted) = (series.reference(*sid), series.is_evicted(*sid));
-            ChangedSeries { sid: *sid, reference, evicted }
+            let (reference, is_evicted) = (series.reference(*sid), series.is_evicted(*sid));
+            ChangedSeries { sid: *sid, reference, is_evicted }
         };
         let series = changes.series.iter().map(changed).collect();
+
         let single_records = [
-            changes.targets.then(|| (StateKind::Targets, targets_record(head))),
-            changes.fences.then(|| (StateKind::Fences, fences_record(head))),
-            changes.retired.then(|| (StateKind::Retired, retired_record(head))),
-            changes.series_floors.then(|| (StateKind::SeriesFloors, series_floors_record(head))),
+            changes.targets.then(|| (StateKind::Targets, encode_targets(head))),
+            changes.fences.then(|| (StateKind::Fences, encode_fences(head))),
+            changes.retired.then(|| (StateKind::Retired, encode_retired_sources(head))),
+            changes.series_floors.then(|| (StateKind::SeriesFloors, encode_series_floors(head))),
         ];
         let metadata = changes
             .metadata
             .iter()
             .map(|(tenant, family)| {
-                (metadata_key(*tenant, family), metadata_record(head.metadata.of_family(*tenant, family)))
+                (
+                    metadata_key(*tenant, family),
+                    encode_metadata(head.metadata.family_entries(*tenant, family)),
+                )
             })
             .collect();
+
         let is_new = |t: &&Tombstone| changes.tombstones.contains(&t.index);
         let tombstones = head.tombstones.iter().filter(is_new).cloned().collect();
         let exemplars = changes
@@ -140,7 +149,8 @@ impl FlushImage {
             .filter_map(|(tenant, number)| Some((*tenant, head.exemplars.get(*tenant, *number)?.clone())))
             .collect();
         let removed_exemplars = head.exemplars.take_removed();
-        let mark_record = mark_record(head, &mark);
+
+        let mark_record = encode_mark(head, &mark);
         Self {
             mark,
             mark_record,
@@ -155,15 +165,16 @@ impl FlushImage {
             days: BTreeSet::new(),
             page_keys: Vec::new(),
             page_bytes: 0,
-            settled: head.evicted_at.is_none(),
+            are_evictions_settled: head.evicted_at.is_none(),
         }
     }
 
-    /// Codes everything but the series into one batch.
-    pub(crate) fn batch(&mut self, shard: ShardId) -> Batch {
+    /// Encodes everything except the series into one batch.
+    pub(crate) fn build_batch(&mut self, shard: ShardId) -> Batch {
         let mut batch = Batch::default();
-        let mut work = TileWork::default();
+        let mut work = TileScratch::default();
         let mut builder = PageBuilder::new();
+
         for source in &self.sources {
             for page in &source.sealed {
                 let key = PageKey {
@@ -171,7 +182,7 @@ impl FlushImage {
                     shard: shard.0,
                     source: source.id,
                     group: page.group,
-                    late: false,
+                    is_out_of_order: false,
                     min_time: page.min_time,
                     max_time: page.max_time,
                     number: page.number,
@@ -181,9 +192,10 @@ impl FlushImage {
                 self.page_keys.push(key);
                 batch.put(Family::Pages, key.encode(), page.content.bytes.to_vec());
             }
-            if let Some(late) = &source.late {
-                late_pages(
-                    late.all(),
+
+            if let Some(out_of_order) = &source.out_of_order {
+                build_out_of_order_pages(
+                    out_of_order.samples(),
                     self.mark.index,
                     &mut builder,
                     |day, group, (min_time, max_time), bytes| {
@@ -192,7 +204,7 @@ impl FlushImage {
                             shard: shard.0,
                             source: source.id,
                             group,
-                            late: true,
+                            is_out_of_order: true,
                             min_time,
                             max_time,
                             number: self.mark.index,
@@ -204,100 +216,116 @@ impl FlushImage {
                     },
                 );
             }
-            let key = keys::state32(shard, StateKind::Source, source.id);
-            batch.put(Family::State, key, source_record(source, &mut work));
+
+            let key = keys::state_key_u32(shard, StateKind::Source, source.id);
+            batch.put(Family::State, key, encode_source(source, &mut work));
         }
+
         for (kind, record) in self.single_records.drain(..) {
-            batch.put(Family::State, keys::state(shard, kind), record);
+            batch.put(Family::State, keys::state_prefix(shard, kind), record);
         }
         for (suffix, record) in std::mem::take(&mut self.metadata) {
-            let mut key = keys::state(shard, StateKind::Metadata);
+            let mut key = keys::state_prefix(shard, StateKind::Metadata);
             key.extend_from_slice(&suffix);
             batch.put(Family::State, key, record);
         }
         for tombstone in std::mem::take(&mut self.tombstones) {
-            let key = keys::state64(shard, StateKind::Tombstone, tombstone.index);
-            batch.put(Family::State, key, tombstone_record(&tombstone));
+            let key = keys::state_key_u64(shard, StateKind::Tombstone, tombstone.index);
+            batch.put(Family::State, key, encode_tombstone(&tombstone));
         }
+
         for (tenant, numbered) in std::mem::take(&mut self.exemplars) {
             batch.put(
                 Family::State,
                 exemplar_key(shard, tenant, numbered.number),
-                exemplar_record(&numbered),
+                encode_exemplar(&numbered),
             );
         }
         for (tenant, number) in &self.removed_exemplars {
             batch.delete(Family::State, exemplar_key(shard, *tenant, *number));
         }
-        for key in &self.changes.old_exemplars {
+        for key in &self.changes.legacy_exemplar_keys {
             batch.delete(Family::State, key.clone());
         }
-        batch.put(Family::State, keys::state(shard, StateKind::Mark), std::mem::take(&mut self.mark_record));
+
+        batch.put(
+            Family::State,
+            keys::state_prefix(shard, StateKind::Mark),
+            std::mem::take(&mut self.mark_record),
+        );
         batch
     }
 
-    /// After the batch became durable: takes what it holds out of the head. That is freed with the image, outside the lock.
-    pub(crate) fn settle(&mut self, head: &mut Head) {
+    /// Removes the flushed data from the head once the batch is durable. The memory is freed with
+    /// the image, outside the lock.
+    pub(crate) fn remove_flushed_data(&mut self, head: &mut Head) {
         for image in &mut self.sources {
             let source = &mut head.sources[image.id];
             let written = source.sealed.partition_point(|page| page.number < image.pages);
             let rest = source.sealed.split_off(written);
             // The image holds the same pages: only the list itself is freed here.
             source.sealed = rest;
-            if image.late.is_some() {
-                let rest = |late: &Arc<OutOfOrderSamples>| late.filtered(|s| s.sequence > self.mark.index);
-                source.late = source.late.as_ref().and_then(rest);
+            if image.out_of_order.is_some() {
+                let unflushed = |samples: &Arc<OutOfOrderSamples>| {
+                    samples.clone_matching(|s| s.sequence > self.mark.index)
+                };
+                source.late = source.late.as_ref().and_then(unflushed);
             }
         }
     }
 
-    /// Series (positions) that are stored as evicted and may still be named by entries.
-    pub(crate) fn evicted(&self) -> Vec<u32> {
-        let unsettled = self.series.iter().filter(|series| series.evicted && !self.settled);
+    /// Returns the ids of the series that are stored as evicted but that log entries may still
+    /// refer to.
+    pub(crate) fn unsettled_evictions(&self) -> Vec<u32> {
+        let unsettled = self.series.iter().filter(|series| series.is_evicted && !self.are_evictions_settled);
         unsettled.map(|series| series.sid).collect()
     }
 
-    /// After a failure: everything counts as changed again.
-    pub(crate) fn restore(self, head: &mut Head) {
+    /// Marks everything in the image as changed again, after a failed flush.
+    pub(crate) fn restore_changes(self, head: &mut Head) {
         for id in self.changes.sources {
-            head.touch(id);
+            head.mark_source_changed(id);
         }
-        let now = &mut head.changes;
-        now.series.extend(self.changes.series);
-        now.metadata.extend(self.changes.metadata);
-        now.exemplars.extend(self.changes.exemplars);
-        now.old_exemplars.extend(self.changes.old_exemplars);
-        now.targets |= self.changes.targets;
-        now.fences |= self.changes.fences;
-        now.retired |= self.changes.retired;
-        now.series_floors |= self.changes.series_floors;
-        now.tombstones.extend(self.changes.tombstones);
-        head.exemplars.put_removed(self.removed_exemplars);
-        let now = &mut head.changes;
-        now.evicted += self.changes.evicted;
-        now.sealed_bytes += self.changes.sealed_bytes;
-        now.late_samples += self.changes.late_samples;
+
+        let changes = &mut head.changes;
+        changes.series.extend(self.changes.series);
+        changes.metadata.extend(self.changes.metadata);
+        changes.exemplars.extend(self.changes.exemplars);
+        changes.legacy_exemplar_keys.extend(self.changes.legacy_exemplar_keys);
+        changes.targets |= self.changes.targets;
+        changes.fences |= self.changes.fences;
+        changes.retired |= self.changes.retired;
+        changes.series_floors |= self.changes.series_floors;
+        changes.tombstones.extend(self.changes.tombstones);
+
+        head.exemplars.restore_removed(self.removed_exemplars);
+        let changes = &mut head.changes;
+        changes.n_evicted += self.changes.n_evicted;
+        changes.sealed_bytes += self.changes.sealed_bytes;
+        changes.out_of_order_samples += self.changes.out_of_order_samples;
     }
 }
 
-/// Late samples of a source → pages by day and group, the first value at a timestamp.
-fn late_pages(
-    late: &[OutOfOrderSample],
+/// Builds pages by day and group from a source's out-of-order samples, keeping the first value at
+/// each timestamp.
+fn build_out_of_order_pages(
+    unsorted: &[OutOfOrderSample],
     index: u64,
     builder: &mut PageBuilder,
-    mut give: impl FnMut(i64, u32, (i64, i64), Vec<u8>),
+    mut emit_page: impl FnMut(i64, u32, (i64, i64), Vec<u8>),
 ) {
-    let mut all = late.to_vec();
-    all.sort_by_key(|s| (day_of(s.timestamp), s.slot, s.timestamp, s.sequence));
-    all.dedup_by_key(|s| (s.slot, s.timestamp));
+    let mut sorted = unsorted.to_vec();
+    sorted.sort_by_key(|s| (day_of(s.timestamp), s.slot, s.timestamp, s.sequence));
+    sorted.dedup_by_key(|s| (s.slot, s.timestamp));
+
     let group_of = |s: &OutOfOrderSample| s.slot / MAX_SERIES as u32;
-    for of_group in
-        all.chunk_by(|a, b| (day_of(a.timestamp), group_of(a)) == (day_of(b.timestamp), group_of(b)))
+    for group_samples in
+        sorted.chunk_by(|a, b| (day_of(a.timestamp), group_of(a)) == (day_of(b.timestamp), group_of(b)))
     {
-        let series: Vec<&[OutOfOrderSample]> = of_group.chunk_by(|a, b| a.slot == b.slot).collect();
-        let longest = series.iter().map(|s| s.len()).max().unwrap_or(0);
-        for part in 0..longest.div_ceil(MAX_ROWS) {
-            builder.begin(PageMeta::late(LogIndex(index)));
+        let series: Vec<&[OutOfOrderSample]> = group_samples.chunk_by(|a, b| a.slot == b.slot).collect();
+        let max_rows = series.iter().map(|s| s.len()).max().unwrap_or(0);
+        for part in 0..max_rows.div_ceil(MAX_ROWS) {
+            builder.begin_page(PageMeta::out_of_order(LogIndex(index)));
             for samples in &series {
                 let end = samples.len().min((part + 1) * MAX_ROWS);
                 let Some(samples) = samples.get(part * MAX_ROWS..end).filter(|s| !s.is_empty()) else {
@@ -307,19 +335,20 @@ fn late_pages(
                 samples.iter().for_each(|sample| sample.append_to(&mut data));
                 let input = SeriesInput {
                     slot: samples[0].slot,
-                    stamps: &data.stamps,
+                    timestamps: &data.timestamps,
                     values: &data.values,
                     histograms: &data.histograms,
                     starts: &data.starts,
                 };
-                let added = builder.add(&input);
-                debug_assert!(added.is_ok(), "late samples keep the rules of a page");
+                let added = builder.add_series(&input);
+                debug_assert!(added.is_ok(), "out-of-order samples must satisfy the page invariants");
             }
+
             let mut bytes = Vec::new();
             if let Ok(summary) = builder.finish(&mut bytes) {
-                give(
-                    day_of(of_group[0].timestamp),
-                    group_of(&of_group[0]),
+                emit_page(
+                    day_of(group_samples[0].timestamp),
+                    group_of(&group_samples[0]),
                     (summary.min_time, summary.max_time),
                     bytes,
                 );
@@ -328,12 +357,13 @@ fn late_pages(
     }
 }
 
-fn mark_record(head: &Head, mark: &Mark) -> Vec<u8> {
+fn encode_mark(head: &Head, mark: &Mark) -> Vec<u8> {
     let mut out = Vec::new();
     put_varint(&mut out, mark.replica);
-    out.push(u8::from(mark.any));
+    out.push(u8::from(mark.has_applied));
     put_varint(&mut out, mark.index);
     put_bytes(&mut out, &mark.bytes);
+
     put_varint(&mut out, head.next_ref);
     put_signed(&mut out, head.clock);
     put_signed(&mut out, head.floor);
@@ -346,6 +376,7 @@ fn mark_record(head: &Head, mark: &Mark) -> Vec<u8> {
             put_varint(&mut out, last);
         }
     }
+
     out.extend_from_slice(&head.hash.to_le_bytes());
     put_varint(&mut out, head.tenants.len() as u64);
     for tenant in &head.tenants {
@@ -354,7 +385,7 @@ fn mark_record(head: &Head, mark: &Mark) -> Vec<u8> {
     seal_record(STATE_VERSION, &out)
 }
 
-fn source_record(source: &SourceImage, work: &mut TileWork) -> Vec<u8> {
+fn encode_source(source: &SourceImage, work: &mut TileScratch) -> Vec<u8> {
     let mut out = Vec::with_capacity(source.slots.len() * 4 + 64);
     put_varint(&mut out, u64::from(source.tenant));
     out.extend_from_slice(&source.key.to_le_bytes());
@@ -363,6 +394,7 @@ fn source_record(source: &SourceImage, work: &mut TileWork) -> Vec<u8> {
     put_signed(&mut out, source.opened);
     out.push(u8::from(source.sparse));
     put_varint(&mut out, u64::from(source.evicted));
+
     put_varint(&mut out, source.gone.len() as u64);
     for slot in &source.gone {
         put_varint(&mut out, u64::from(*slot));
@@ -371,15 +403,17 @@ fn source_record(source: &SourceImage, work: &mut TileWork) -> Vec<u8> {
     for word in &source.last_set {
         out.extend_from_slice(&word.to_le_bytes());
     }
+
     put_varint(&mut out, source.slots.len() as u64);
     let mut last = 0i64;
     for slot in &source.slots {
-        put_signed(&mut out, slot.last.wrapping_sub(last));
-        last = slot.last;
+        put_signed(&mut out, slot.last_timestamp.wrapping_sub(last));
+        last = slot.last_timestamp;
         put_varint(&mut out, u64::from(slot.target));
     }
     let bits: Vec<u64> = source.slots.iter().map(|s| s.bits).collect();
     encode_values(&vec![0; bits.len()], &bits, &mut out);
+
     let newest: Vec<_> = source.extras.iter().flat_map(|extras| extras.iter()).collect();
     put_varint(&mut out, newest.len() as u64);
     for (slot, start, histogram) in newest {
@@ -390,23 +424,25 @@ fn source_record(source: &SourceImage, work: &mut TileWork) -> Vec<u8> {
             put_histogram(None, histogram, &mut out);
         }
     }
+
     match &source.tile {
         None => out.push(0),
         Some(tile) => {
             out.push(if tile.is_sparse() { 2 } else { 1 });
-            put_varint(&mut out, tile.slots() as u64);
-            let stamps = tile.row_stamps();
-            put_varint(&mut out, stamps.len() as u64);
+            put_varint(&mut out, tile.n_slots() as u64);
+            let timestamps = tile.row_timestamps();
+            put_varint(&mut out, timestamps.len() as u64);
             let mut last = 0i64;
-            for stamp in stamps {
-                put_signed(&mut out, stamp.wrapping_sub(last));
-                last = *stamp;
+            for timestamp in timestamps {
+                put_signed(&mut out, timestamp.wrapping_sub(last));
+                last = *timestamp;
             }
+
             let everything = i64::MIN..=i64::MAX;
             let meta = PageMeta::in_order(LogIndex(0));
             let mut pages = Vec::new();
             let open = OpenSamples { tile, extras: source.extras.as_deref() };
-            build_pages(open, tile.slots(), &everything, meta, work, |page| pages.push(page.bytes));
+            build_pages(open, tile.n_slots(), &everything, meta, work, |page| pages.push(page.bytes));
             put_varint(&mut out, pages.len() as u64);
             for page in pages {
                 put_bytes(&mut out, &page);
@@ -420,25 +456,25 @@ fn source_record(source: &SourceImage, work: &mut TileWork) -> Vec<u8> {
 pub(crate) fn put_series(head: &Head, shard: ShardId, series: &[ChangedSeries], batch: &mut Batch) {
     let mut out = Vec::new();
     let mut labels = Vec::new();
-    for ChangedSeries { sid, reference, evicted } in series {
+    for ChangedSeries { sid, reference, is_evicted } in series {
         out.clear();
         labels.clear();
-        let (source, slot) = head.series.place(*sid);
+        let (source, slot) = head.series.source_and_slot(*sid);
         put_varint(&mut out, u64::from(source));
         put_varint(&mut out, u64::from(slot));
-        out.push(u8::from(*evicted));
-        head.indexes[head.series.tenant(*sid) as usize].put_labels(*sid, &mut labels);
+        out.push(u8::from(*is_evicted));
+        head.indexes[head.series.tenant(*sid) as usize].append_label_bytes(*sid, &mut labels);
         put_bytes(&mut out, &labels);
-        let key = keys::state64(shard, StateKind::Series, *reference);
+        let key = keys::state_key_u64(shard, StateKind::Series, *reference);
         batch.put(Family::State, key, seal_record(STATE_VERSION, &out));
     }
 }
 
-fn targets_record(head: &Head) -> Vec<u8> {
+fn encode_targets(head: &Head) -> Vec<u8> {
     let mut out = Vec::new();
-    let all: Vec<_> = head.targets.iter().collect();
-    put_varint(&mut out, all.len() as u64);
-    for (number, id, last) in all {
+    let targets: Vec<_> = head.targets.iter().collect();
+    put_varint(&mut out, targets.len() as u64);
+    for (number, id, last) in targets {
         put_varint(&mut out, u64::from(number));
         out.extend_from_slice(&id.to_le_bytes());
         put_signed(&mut out, last);
@@ -446,7 +482,7 @@ fn targets_record(head: &Head) -> Vec<u8> {
     seal_record(STATE_VERSION, &out)
 }
 
-fn fences_record(head: &Head) -> Vec<u8> {
+fn encode_fences(head: &Head) -> Vec<u8> {
     let mut out = Vec::new();
     put_varint(&mut out, head.fences.iter().count() as u64);
     for (bucket, epoch, from) in head.fences.iter() {
@@ -457,7 +493,7 @@ fn fences_record(head: &Head) -> Vec<u8> {
     seal_record(STATE_VERSION, &out)
 }
 
-fn retired_record(head: &Head) -> Vec<u8> {
+fn encode_retired_sources(head: &Head) -> Vec<u8> {
     let mut out = Vec::new();
     for id in [&head.sources.next_id].into_iter().chain(&head.sources.retired) {
         put_varint(&mut out, u64::from(*id));
@@ -465,9 +501,9 @@ fn retired_record(head: &Head) -> Vec<u8> {
     seal_record(STATE_VERSION, &out)
 }
 
-fn series_floors_record(head: &Head) -> Vec<u8> {
+fn encode_series_floors(head: &Head) -> Vec<u8> {
     let mut out = Vec::new();
-    head.series_floors.put(&mut out);
+    head.series_floors.encode_into(&mut out);
     seal_record(STATE_VERSION, &out)
 }
 
@@ -477,8 +513,9 @@ fn metadata_key(tenant: u32, family: &str) -> Vec<u8> {
     key
 }
 
-/// The newest entry comes first: earlier versions read only that one.
-fn metadata_record(entries: &[MetricMetadata]) -> Vec<u8> {
+/// Encodes a family's metadata with the newest entry first, because earlier versions read only the
+/// first entry.
+fn encode_metadata(entries: &[MetricMetadata]) -> Vec<u8> {
     let mut out = Vec::new();
     for item in entries {
         out.push(item.kind as u8);
@@ -489,12 +526,12 @@ fn metadata_record(entries: &[MetricMetadata]) -> Vec<u8> {
 }
 
 fn exemplar_key(shard: ShardId, tenant: u32, number: u64) -> Vec<u8> {
-    let mut key = keys::state32(shard, StateKind::Exemplar, tenant);
+    let mut key = keys::state_key_u32(shard, StateKind::Exemplar, tenant);
     key.extend_from_slice(&number.to_be_bytes());
     key
 }
 
-fn exemplar_record(numbered: &NumberedExemplar) -> Vec<u8> {
+fn encode_exemplar(numbered: &NumberedExemplar) -> Vec<u8> {
     let NumberedExemplar { number, reference, exemplar } = numbered;
     let mut out = Vec::new();
     put_varint(&mut out, *number);
@@ -505,7 +542,7 @@ fn exemplar_record(numbered: &NumberedExemplar) -> Vec<u8> {
     seal_record(STATE_VERSION, &out)
 }
 
-fn tombstone_record(tombstone: &Tombstone) -> Vec<u8> {
+fn encode_tombstone(tombstone: &Tombstone) -> Vec<u8> {
     let mut out = Vec::new();
     put_signed(&mut out, tombstone.range.after);
     put_signed(&mut out, tombstone.range.until);

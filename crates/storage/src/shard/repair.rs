@@ -7,17 +7,17 @@ use model::{Code, Failure};
 
 use super::Shard;
 use crate::StorageError;
-use crate::day_file::{DayFile, FileId, date};
+use crate::day_file::{DayFile, FileId, format_date};
 use crate::transfer::{IncomingState, PieceSink, send_file};
 
 /// A day file that is corrupt, truncated or missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CorruptDayFile {
-    /// Its day.
+    /// The day that the file stores.
     pub day: i64,
-    /// The contents that it should have.
+    /// The id of the contents that the file should have.
     pub id: FileId,
-    /// The first corruption that was found in it.
+    /// The first corruption found in the file.
     pub reason: String,
 }
 
@@ -26,12 +26,12 @@ impl Shard {
         self.days.get(day).file.filter(|file| file.record.id.hash == hash)
     }
 
-    /// The first corruption that was found outside the day files.
+    /// Returns the first corruption found outside the day files.
     pub fn corrupt_record(&self) -> Option<String> {
         self.files.corruption.lock().clone()
     }
 
-    /// The day files in use that are known to be corrupt, oldest first.
+    /// Returns the day files in use that are known to be corrupt, oldest first.
     pub fn corrupt_day_files(&self) -> Vec<CorruptDayFile> {
         let found = self.files.corrupt_files.lock().clone();
         let in_use = found.into_iter().filter_map(|((day, hash), reason)| {
@@ -45,13 +45,13 @@ impl Shard {
         &self,
         day: i64,
         hash: u128,
-        give: &mut PieceSink<'_>,
+        sink: &mut PieceSink<'_>,
     ) -> Result<(), StorageError> {
         let Some(file) = self.file_with_hash(day, hash) else {
-            let reason = format!("shard {} has no file {hash:032x} for {}", self.id, date(day));
+            let reason = format!("shard {} has no file {hash:032x} for {}", self.id, format_date(day));
             return Err(Failure::new(Code::NotFound, reason).into());
         };
-        send_file(&file, &HashSet::new(), give).map(|_| ())
+        send_file(&file, &HashSet::new(), sink).map(|_| ())
     }
 
     /// Atomically replaces a corrupt file with the one that `incoming` has received and verified.
@@ -60,11 +60,11 @@ impl Shard {
         corrupt: &CorruptDayFile,
         incoming: &IncomingState,
     ) -> Result<(), StorageError> {
-        let _no_compaction = self.merging.lock();
+        let _no_compaction = self.maintenance.lock();
         if let Some(file) = self.file_with_hash(corrupt.day, corrupt.id.hash) {
             self.files
                 .files
-                .link_in(&incoming.file_path(corrupt.id), &file.name)
+                .import_link(&incoming.file_path(corrupt.id), &file.name)
                 .map_err(|error| StorageError::io(format!("replace day file {}", file.name), &error))?;
         }
 

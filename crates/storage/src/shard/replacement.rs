@@ -1,8 +1,9 @@
 //! Replaces stored samples without showing a gap to queries.
 //!
-//! A replacement is a deletion, an ordinary write, and an entry that ends it. Reads of the affected samples wait from the first
-//! to the last. Both special entries are deletions whose last ref is a marker that no series has, so a version that does not
-//! know replacements reaches the same samples.
+//! A replacement consists of a deletion, an ordinary write, and an entry that ends it. Reads of the
+//! affected samples wait from the first entry to the last. Both special entries are deletions whose
+//! last ref is a marker that no series has, so a version without support for replacements ends up
+//! with the same samples.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,33 +12,35 @@ use model::seam::{QueryBudget, SelectRequest};
 use model::{Failure, Labels, Matcher, TenantId, TimeRange};
 use parking_lot::{Condvar, Mutex, RwLockReadGuard};
 
-use super::read::pick::overlaps;
+use super::read::pick::ranges_overlap;
 use super::{Shard, State};
 use crate::StorageError;
 use crate::entry::Decision;
 use crate::head::Tombstone;
 use crate::index::{IndexError, SeriesIndex};
 
-/// Set in every marker.
-const MARKER: u64 = 1 << 63;
-/// Set in the marker that ends a replacement.
-const END: u64 = 1;
+/// The bit that is set in every replacement marker.
+const MARKER_BIT: u64 = 1 << 63;
+/// The bit that is set in the marker that ends a replacement.
+const END_BIT: u64 = 1;
 /// How often a waiting read checks its deadline.
-const POLL: Duration = Duration::from_millis(20);
-/// After so many polls the writer is assumed to have died, and reads see the gap until its successor fills it.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The number of polls after which the writer is assumed dead. Reads then see the gap until its
+/// successor fills it.
 const MAX_POLLS: usize = 250;
 
 fn begin_marker(id: u64) -> u64 {
-    MARKER | id << 1
+    MARKER_BIT | id << 1
 }
 
 impl Tombstone {
-    /// Whether other samples take the place of those that it hides.
+    /// Returns whether the tombstone is part of a replacement, so that new samples replace the ones
+    /// it hides.
     pub(crate) fn is_replacement(&self) -> bool {
-        self.refs.last().is_some_and(|last| last & MARKER != 0)
+        self.refs.last().is_some_and(|last| last & MARKER_BIT != 0)
     }
 
-    /// The refs of its series.
+    /// Returns the refs of the tombstone's series, without the replacement marker.
     pub(crate) fn series_refs(&self) -> &[u64] {
         &self.refs[..self.refs.len() - usize::from(self.is_replacement())]
     }
@@ -45,7 +48,7 @@ impl Tombstone {
 
 /// Whether a deletion with these refs only ends a replacement.
 pub(crate) fn ends_replacement(refs: &[u64]) -> bool {
-    matches!(refs, [marker] if marker & (MARKER | END) == MARKER | END)
+    matches!(refs, [marker] if marker & (MARKER_BIT | END_BIT) == MARKER_BIT | END_BIT)
 }
 
 /// The replacements whose new samples may be missing. Not part of the replicated state.
@@ -56,40 +59,41 @@ pub(super) struct PendingReplacements {
 }
 
 impl PendingReplacements {
-    /// Follows an applied deletion with this last ref.
-    pub(super) fn follow(&self, last_ref: u64) {
+    /// Starts or ends a pending replacement if `last_ref`, the last ref of an applied deletion, is
+    /// a marker.
+    pub(super) fn track_deletion(&self, last_ref: u64) {
         if ends_replacement(&[last_ref]) {
-            self.end(last_ref & !END);
-        } else if last_ref & MARKER != 0 {
+            self.end_replacement(last_ref & !END_BIT);
+        } else if last_ref & MARKER_BIT != 0 {
             self.markers.lock().push(last_ref);
         }
     }
 
-    fn end(&self, marker: u64) {
+    fn end_replacement(&self, marker: u64) {
         self.markers.lock().retain(|pending| *pending != marker);
         self.ended.notify_all();
     }
 
-    /// The marker of one that affects a read of `refs` in `range`.
-    fn affecting(&self, tombstones: &[Tombstone], refs: &[u64], range: TimeRange) -> Option<u64> {
+    /// Returns the marker of a pending replacement that affects a read of `refs` in `range`.
+    fn find_affecting_read(&self, tombstones: &[Tombstone], refs: &[u64], range: TimeRange) -> Option<u64> {
         let markers = self.markers.lock().clone();
         markers.into_iter().find(|marker| {
             tombstones.iter().any(|tombstone| {
                 tombstone.refs.last() == Some(marker)
-                    && overlaps(tombstone.range, range)
+                    && ranges_overlap(tombstone.range, range)
                     && refs.iter().any(|reference| tombstone.refs.binary_search(reference).is_ok())
             })
         })
     }
 
-    /// Blocks until the replacement has ended or is given up.
-    fn wait(&self, marker: u64, budget: &QueryBudget) -> Result<(), Failure> {
-        budget.may_wait()?;
+    /// Blocks until the replacement ends or times out.
+    fn wait_for_end(&self, marker: u64, budget: &QueryBudget) -> Result<(), Failure> {
+        budget.announce_blocking()?;
         let mut polls = 0;
         let mut markers = self.markers.lock();
         while markers.contains(&marker) && polls < MAX_POLLS {
             budget.check()?;
-            polls += usize::from(self.ended.wait_for(&mut markers, POLL).timed_out());
+            polls += usize::from(self.ended.wait_for(&mut markers, POLL_INTERVAL).timed_out());
         }
         drop(markers);
 
@@ -97,14 +101,17 @@ impl PendingReplacements {
             tracing::warn!(
                 "a correction of aggregated samples was interrupted; they are missing until it is repeated"
             );
-            self.end(marker);
+            self.end_replacement(marker);
         }
         Ok(())
     }
 }
 
-/// The ordinals of the series that have exactly the labels of one of `series`.
-fn find(index: &dyn SeriesIndex, series: &[Labels]) -> Result<roaring::RoaringBitmap, IndexError> {
+/// Returns the ordinals of the series that have exactly the labels of one of `series`.
+fn find_exact_series(
+    index: &dyn SeriesIndex,
+    series: &[Labels],
+) -> Result<roaring::RoaringBitmap, IndexError> {
     let mut found = roaring::RoaringBitmap::new();
     for labels in series {
         let matchers: Vec<Matcher> = labels.iter().map(|(name, value)| Matcher::equal(name, value)).collect();
@@ -118,26 +125,29 @@ fn find(index: &dyn SeriesIndex, series: &[Labels]) -> Result<roaring::RoaringBi
 }
 
 impl Shard {
-    /// The state, as soon as no samples are being replaced that `request` reads of the series `refs`.
-    pub(super) fn readable_without_replacement(
+    /// Locks the state for a read, after waiting for pending replacements of the samples that
+    /// `request` reads from the series `refs`.
+    pub(super) fn readable_state_after_replacements(
         &self,
         refs: &[u64],
         request: &SelectRequest,
     ) -> Result<RwLockReadGuard<'_, State>, Failure> {
         loop {
-            let state = self.readable()?;
-            let Some(marker) = state.replacements.affecting(&state.head.tombstones, refs, request.range)
+            let state = self.readable_state()?;
+            let Some(marker) =
+                state.replacements.find_affecting_read(&state.head.tombstones, refs, request.range)
             else {
                 return Ok(state);
             };
             let replacements = Arc::clone(&state.replacements);
             drop(state);
-            replacements.wait(marker, &request.budget)?;
+            replacements.wait_for_end(marker, &request.budget)?;
         }
     }
 
-    /// Leader: an entry that deletes the samples of `series` in `range`, and holds back reads of them until the entry of
-    /// [`Shard::plan_end_replacement`] with the same `id`.
+    /// Plans, on the leader, an entry that deletes the samples of `series` in `range`, and blocks
+    /// reads of them until the entry from [`Shard::plan_end_replacement`] with the same `id` is
+    /// applied.
     pub fn plan_begin_replacement(
         &self,
         id: u64,
@@ -146,14 +156,16 @@ impl Shard {
         range: TimeRange,
         now_ms: i64,
     ) -> Result<Vec<u8>, StorageError> {
-        let mut refs = self.refs_where(tenant, range, |index| find(index, series))?;
+        let mut refs = self.refs_selected_by(tenant, range, |index| find_exact_series(index, series))?;
         refs.push(begin_marker(id));
-        Ok(self.decide(now_ms, |_| Some(Decision::Delete { refs, after: range.after, until: range.until })))
+        Ok(self.plan_decision(now_ms, |_| {
+            Some(Decision::Delete { refs, after: range.after, until: range.until })
+        }))
     }
 
-    /// Leader: an entry that ends a replacement.
+    /// Plans, on the leader, the entry that ends the replacement `id`.
     pub fn plan_end_replacement(&self, id: u64, now_ms: i64) -> Vec<u8> {
-        let refs = vec![begin_marker(id) | END];
-        self.decide(now_ms, |_| Some(Decision::Delete { refs, after: 0, until: 0 }))
+        let refs = vec![begin_marker(id) | END_BIT];
+        self.plan_decision(now_ms, |_| Some(Decision::Delete { refs, after: 0, until: 0 }))
     }
 }

@@ -71,13 +71,13 @@ pub(super) struct Node {
     now: i64,
 }
 
-fn open(kv: &Arc<MemoryKv>) -> Result<Arc<Shard>, StorageError> {
+fn open_shard(kv: &Arc<MemoryKv>) -> Result<Arc<Shard>, StorageError> {
     let store =
         Store::with_kv(Arc::clone(kv) as Arc<dyn Kv>, StoreConfig::default(), &mut Registry::default())?;
     store.shard(ShardId(3), ReplicaId(1))
 }
 
-fn store(config: StoreConfig) -> (Arc<MemoryKv>, Arc<Store>) {
+fn memory_store(config: StoreConfig) -> (Arc<MemoryKv>, Arc<Store>) {
     let kv = Arc::new(MemoryKv::new());
     let store = Store::with_kv(Arc::clone(&kv) as Arc<dyn Kv>, config, &mut Registry::default()).unwrap();
     (kv, store)
@@ -86,13 +86,13 @@ fn store(config: StoreConfig) -> (Arc<MemoryKv>, Arc<Store>) {
 impl Node {
     pub(super) fn new() -> Self {
         let kv = Arc::new(MemoryKv::new());
-        let shard = open(&kv).unwrap();
+        let shard = open_shard(&kv).unwrap();
         shard.begin_term(1);
         Self { kv, shard, log: Vec::new(), incarnation: 1, now: START }
     }
 
-    /// A leader of `shard` in a store that the test keeps.
-    fn of(kv: &Arc<MemoryKv>, store: &Store, shard: u32) -> Self {
+    /// Creates a leader of `shard` in a store that the test owns.
+    fn in_store(kv: &Arc<MemoryKv>, store: &Store, shard: u32) -> Self {
         let shard = store.shard(ShardId(shard), ReplicaId(1)).unwrap();
         shard.begin_term(1);
         Self { kv: Arc::clone(kv), shard, log: Vec::new(), incarnation: 1, now: START + DAY_MS }
@@ -111,14 +111,14 @@ impl Node {
     fn try_write(&mut self, batch: ShardBatch) -> Result<ShardReport, ShardWriteError> {
         let mut plan = self.shard.plan(&[Arc::new(batch)], self.now);
         match plan.verdicts.pop().unwrap() {
-            PlannedBatch::InEntry(at) => Ok(self.commit(plan.entry).swap_remove(at)),
-            PlannedBatch::Nothing(report) => Ok(report),
-            PlannedBatch::Refused(error) => Err(error),
+            PlannedBatch::InEntry(position) => Ok(self.commit(plan.entry).swap_remove(position)),
+            PlannedBatch::NothingToCommit(report) => Ok(report),
+            PlannedBatch::Rejected(error) => Err(error),
         }
     }
 
-    /// Moves the shard's clock: by an entry that changes next to nothing.
-    pub(super) fn tick(&mut self) {
+    /// Advances the shard's clock to `now` with an entry that changes almost nothing else.
+    pub(super) fn advance_clock(&mut self) {
         let entry = self.shard.plan_retention(START - 300 * DAY_MS + self.log.len() as i64, self.now);
         self.commit(entry);
     }
@@ -129,7 +129,7 @@ impl Node {
         }
     }
 
-    /// Switches to day files, lets the days that are over become quiet, and flushes them.
+    /// Enables day files, advances the clock until past days count as complete, and flushes.
     fn complete_days(&mut self) {
         self.shard.compaction.writes_day_files.store(true, Ordering::Relaxed);
         self.now += crate::head::arrivals::QUIET_MS;
@@ -137,17 +137,17 @@ impl Node {
         self.shard.flush().unwrap();
     }
 
-    fn compact(&self) {
-        while self.shard.merge_step(1 << 16).unwrap().more {}
+    fn run_maintenance(&self) {
+        while self.shard.run_maintenance_step(1 << 16).unwrap().has_more {}
     }
 
-    fn seal(&mut self) {
+    fn seal_days(&mut self) {
         self.complete_days();
-        self.compact();
+        self.run_maintenance();
     }
 
     fn file_names(&self) -> Vec<String> {
-        self.kv.files().list("").unwrap()
+        self.kv.day_files().list("").unwrap()
     }
 
     fn delete(&mut self, name: &str, range: TimeRange) {
@@ -157,78 +157,88 @@ impl Node {
         );
     }
 
-    /// Another replica that has applied the whole log, without flushing.
-    fn follower(&self) -> Self {
+    /// Returns another replica that has applied the whole log, without flushing.
+    fn new_follower(&self) -> Self {
         let mut other = Self { now: self.now, ..Self::new() };
         self.log.iter().for_each(|entry| drop(other.commit(entry.clone())));
         other
     }
 
-    /// Loses what was not flushed, and replays the log from there.
-    fn crash(&mut self) {
+    /// Simulates a power cut: drops unflushed data, reopens the shard and replays the log.
+    fn crash_and_recover(&mut self) {
         let (_, hash) = self.shard.state_hash();
         self.kv.cut_power();
         let writes_files = self.shard.compaction.writes_day_files.load(Ordering::Relaxed);
-        self.shard = open(&self.kv).unwrap();
+        self.shard = open_shard(&self.kv).unwrap();
         self.shard.compaction.writes_day_files.store(writes_files, Ordering::Relaxed);
-        let (durable, mark) = self.shard.durable();
+
+        let (durable, mark) = self.shard.durable_mark();
         let from = if mark.is_empty() { 0 } else { durable.0 + 1 };
         for index in from..self.log.len() as u64 {
             self.shard.apply(LogIndex(index), &self.log[index as usize], &index.to_be_bytes()).unwrap();
         }
         assert_eq!(self.shard.state_hash().1, hash, "replay leads to the same state");
+
         self.incarnation += 1;
         self.shard.begin_term(self.incarnation);
     }
 
     pub(super) fn read(&self, matchers: Vec<Matcher>, range: TimeRange) -> BTreeMap<Labels, Vec<(i64, u64)>> {
-        read(&*self.shard.reader(), matchers, range).unwrap()
+        read_samples(&*self.shard.reader(), matchers, range).unwrap()
     }
 }
 
-fn request(matchers: Vec<Matcher>, range: TimeRange) -> SelectRequest {
+fn select_request(matchers: Vec<Matcher>, range: TimeRange) -> SelectRequest {
     SelectRequest { tenant: TenantId::anonymous(), matchers, range, budget: QueryBudget::unlimited() }
 }
 
-pub(super) fn read(
+pub(super) fn read_samples(
     source: &dyn SeriesSource,
     matchers: Vec<Matcher>,
     range: TimeRange,
 ) -> Result<BTreeMap<Labels, Vec<(i64, u64)>>, model::Failure> {
-    let request = request(matchers, range);
-    let mut all = BTreeMap::new();
+    let request = select_request(matchers, range);
+    let mut result = BTreeMap::new();
     let mut series = source.select(&request)?;
     let mut data = SeriesData::default();
+
     while series.next_series(&mut data)? {
         let mut samples: Vec<_> =
-            data.stamps.iter().copied().zip(data.values.iter().map(|v| v.to_bits())).collect();
+            data.timestamps.iter().copied().zip(data.values.iter().map(|v| v.to_bits())).collect();
         for (row, found) in &data.histograms {
             let code = HISTOGRAM | found.count as u64;
-            let wanted = histogram(code).unwrap();
+            let expected = histogram_for_code(code).unwrap();
             assert!(
-                Histogram { reset_hint: wanted.reset_hint, ..(**found).clone() }.same_bits(&wanted),
+                Histogram { reset_hint: expected.reset_hint, ..(**found).clone() }
+                    .is_bitwise_equal(&expected),
                 "{found:?}"
             );
             assert_ne!(
                 found.reset_hint,
                 ResetHint::Reset,
-                "what senders say of resets is judged by what is stored"
+                "reset hints are derived from the stored samples, not taken from senders"
             );
             samples[*row as usize].1 = code;
         }
+
         for (row, (_, code)) in samples.iter().enumerate() {
-            assert_eq!(data.starts.get(row).copied().unwrap_or(0), start(*code), "start of {code:x}");
+            assert_eq!(
+                data.starts.get(row).copied().unwrap_or(0),
+                start_for_code(*code),
+                "start of {code:x}"
+            );
         }
         if !samples.is_empty() {
-            assert!(all.insert(data.labels.clone(), samples).is_none(), "a series comes once");
+            assert!(result.insert(data.labels.clone(), samples).is_none(), "each series is returned once");
         }
     }
+
     drop(series);
-    assert_eq!(request.budget.charge(0), Ok(()));
-    Ok(all)
+    assert_eq!(request.budget.charge_memory(0), Ok(()));
+    Ok(result)
 }
 
-fn labels(i: usize) -> Labels {
+fn series_labels(i: usize) -> Labels {
     let name = format!("m{i}");
     match i {
         0..5 => Labels::from_pairs([("__name__", name.as_str()), ("instance", "h:1"), ("job", "a")]),
@@ -240,11 +250,11 @@ fn labels(i: usize) -> Labels {
 
 pub(super) const SERIES: usize = 12;
 
-/// A value of these high bits stands for a histogram, whose number is in the low ones.
+/// A test value with these high bits denotes a histogram, whose number is in the low bits.
 const HISTOGRAM: u64 = 0x7ff4_0000_dead_0000;
 
-/// The histogram that `code` stands for, if it does.
-fn histogram(code: u64) -> Option<Histogram> {
+/// Returns the histogram that `code` denotes, if any.
+fn histogram_for_code(code: u64) -> Option<Histogram> {
     let number = (code & 0xffff) as usize;
     let (length, layout) = (number % 5, number as i8 % 3);
     (code & !0xffff == HISTOGRAM).then(|| Histogram {
@@ -260,8 +270,8 @@ fn histogram(code: u64) -> Option<Histogram> {
     })
 }
 
-/// The start timestamp that goes with a value.
-fn start(code: u64) -> i64 {
+/// Returns the start timestamp that the tests associate with a value.
+fn start_for_code(code: u64) -> i64 {
     if code == STALE_NAN_BITS || code.count_ones().is_multiple_of(3) {
         0
     } else {
@@ -269,7 +279,7 @@ fn start(code: u64) -> i64 {
     }
 }
 
-pub(super) fn batch(series: &[(usize, Vec<(i64, u64)>)], scrape: Option<ScrapeMark>) -> ShardBatch {
+pub(super) fn build_batch(series: &[(usize, Vec<(i64, u64)>)], scrape: Option<ScrapeMark>) -> ShardBatch {
     let mut out = ShardBatch {
         tenant: Some(TenantId::anonymous()),
         min_timestamp: i64::MIN,
@@ -277,17 +287,18 @@ pub(super) fn batch(series: &[(usize, Vec<(i64, u64)>)], scrape: Option<ScrapeMa
         scrape,
         ..ShardBatch::default()
     };
+
     for (i, samples) in series {
-        out.series.push(ShardSeries::New { labels: labels(*i), key: *i as u64 * 7 });
+        out.series.push(ShardSeries::New { labels: series_labels(*i), key: *i as u64 * 7 });
         for (timestamp, code) in samples {
-            match histogram(*code) {
+            match histogram_for_code(*code) {
                 None => {
                     out.samples.push(Sample { timestamp: *timestamp, value: f64::from_bits(*code) });
-                    out.starts.push(start(*code));
+                    out.starts.push(start_for_code(*code));
                 }
                 Some(histogram) => {
                     out.histograms.push((*timestamp, Arc::new(histogram)));
-                    out.histogram_starts.push(start(*code));
+                    out.histogram_starts.push(start_for_code(*code));
                 }
             }
         }
@@ -300,9 +311,9 @@ pub(super) fn any_series() -> Vec<Matcher> {
     vec![Matcher::new("__name__", MatchOp::NotEqual, "").unwrap()]
 }
 
-/// One batch with the floats of each metric and instance.
-fn floats(series: impl IntoIterator<Item = (String, String, Vec<(i64, f64)>)>) -> ShardBatch {
-    let mut out = batch(&[], None);
+/// Returns one batch with the float samples of each metric and instance.
+fn float_batch(series: impl IntoIterator<Item = (String, String, Vec<(i64, f64)>)>) -> ShardBatch {
+    let mut out = build_batch(&[], None);
     for (name, instance, samples) in series {
         let labels = Labels::from_pairs([("__name__", name), ("instance", instance)]).unwrap();
         out.series.push(ShardSeries::New { labels, key: 0 });
@@ -312,12 +323,12 @@ fn floats(series: impl IntoIterator<Item = (String, String, Vec<(i64, f64)>)>) -
     out
 }
 
-/// The number of samples of each series that has any.
-fn counts(node: &Node, request: &SelectRequest) -> Result<BTreeMap<Labels, usize>, model::Failure> {
-    let (reader, mut data, mut all) = (node.shard.reader(), SeriesData::default(), BTreeMap::new());
+/// Returns the number of samples of each series that has any.
+fn sample_counts(node: &Node, request: &SelectRequest) -> Result<BTreeMap<Labels, usize>, model::Failure> {
+    let (reader, mut data, mut counts) = (node.shard.reader(), SeriesData::default(), BTreeMap::new());
     let mut series = reader.select(request)?;
     while series.next_series(&mut data)? {
-        all.extend((!data.stamps.is_empty()).then(|| (data.labels.clone(), data.stamps.len())));
+        counts.extend((!data.timestamps.is_empty()).then(|| (data.labels.clone(), data.timestamps.len())));
     }
-    Ok(all)
+    Ok(counts)
 }

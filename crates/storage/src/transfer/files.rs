@@ -8,31 +8,35 @@ use std::path::PathBuf;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{FILE, IncomingState, PIECE, PieceSink, VERSION, partial_file};
+use super::{FILE, IncomingState, PIECE_BYTES, PieceSink, VERSION, partial_file_hash};
 use crate::StorageError;
 use crate::codec::{put_varint, seal_record};
 use crate::day_file::{DayFile, FileId, SUFFIX};
 use crate::kv::Files;
 
-const PARTIAL: &str = ".part";
+const PARTIAL_SUFFIX: &str = ".part";
 
-/// Sends what the receiver lacks of a file; false if it wants no more.
+/// Sends the part of a day file that the receiver lacks. Returns false if the receiver accepts no
+/// more pieces.
 pub(crate) fn send_file(
     file: &DayFile,
-    known: &HashSet<u128>,
-    give: &mut PieceSink<'_>,
+    known_hashes: &HashSet<u128>,
+    sink: &mut PieceSink<'_>,
 ) -> Result<bool, StorageError> {
     let id = file.record.id;
-    if known.contains(&id.hash) {
+    if known_hashes.contains(&id.hash) {
         return Ok(true);
     }
-    let first = (0..id.size).step_by(PIECE).find(|offset| known.contains(&partial_file(id.hash, *offset)));
-    for offset in (first.unwrap_or(0)..id.size).step_by(PIECE) {
+
+    let resume_offset = (0..id.size)
+        .step_by(PIECE_BYTES)
+        .find(|offset| known_hashes.contains(&partial_file_hash(id.hash, *offset)));
+    for offset in (resume_offset.unwrap_or(0)..id.size).step_by(PIECE_BYTES) {
         let mut body = vec![FILE];
-        id.put(&mut body);
+        id.encode_into(&mut body);
         put_varint(&mut body, offset);
-        body.extend(file.read_verified(offset, PIECE as u64)?);
-        if !give(seal_record(VERSION, &body)) {
+        body.extend(file.read_verified(offset, PIECE_BYTES as u64)?);
+        if !sink(seal_record(VERSION, &body)) {
             return Ok(false);
         }
     }
@@ -49,12 +53,12 @@ impl IncomingState {
         self.files.contains(&id.hash)
     }
 
-    /// Takes note of a file that an earlier attempt has left, if it is a day file.
-    pub(super) fn note_staged(&mut self, name: &str) -> io::Result<()> {
+    /// Registers a file left by an earlier attempt, if it is a complete or partial day file.
+    pub(super) fn register_staged_file(&mut self, name: &str) -> io::Result<()> {
         let hash = |suffix| u128::from_str_radix(name.strip_suffix(suffix)?, 16).ok();
         self.files.extend(hash(SUFFIX));
-        if let Some(hash) = hash(PARTIAL) {
-            self.files.insert(partial_file(hash, std::fs::metadata(self.dir.join(name))?.len()));
+        if let Some(hash) = hash(PARTIAL_SUFFIX) {
+            self.files.insert(partial_file_hash(hash, std::fs::metadata(self.dir.join(name))?.len()));
         }
         Ok(())
     }
@@ -64,39 +68,42 @@ impl IncomingState {
         let id = file.record.id;
         if !self.has_file(id) {
             files
-                .link_out(&file.name, &self.file_path(id))
-                .map_err(|error| self.io("link a day file into", &error))?;
+                .export_link(&file.name, &self.file_path(id))
+                .map_err(|error| self.io_error("link a day file into", &error))?;
             self.files.insert(id.hash);
         }
         Ok(())
     }
 
-    /// Stages the next bytes of a day file. With the last ones, the file is verified, and discarded if it is corrupt.
-    pub fn take_file(&mut self, id: FileId, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
-        let path = self.dir.join(format!("{:032x}{PARTIAL}", id.hash));
-        let failed = |error| self.io("write to", &error);
+    /// Stages the next bytes of a day file. After the last bytes, the file is verified, and
+    /// discarded if it is corrupt.
+    pub fn receive_file_bytes(&mut self, id: FileId, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
+        let path = self.dir.join(format!("{:032x}{PARTIAL_SUFFIX}", id.hash));
+        let io_error = |error| self.io_error("write to", &error);
         let corrupt = |reason| StorageError::corrupt(format!("received day file {:032x}", id.hash), reason);
+
         let file = OpenOptions::new().create(true).truncate(offset == 0).read(true).write(true).open(&path);
-        let file = file.map_err(failed)?;
-        if offset > file.metadata().map_err(failed)?.len() {
+        let file = file.map_err(io_error)?;
+        if offset > file.metadata().map_err(io_error)?.len() {
             return Err(corrupt("a part of it is missing"));
         }
-        file.write_all_at(bytes, offset).and_then(|()| file.sync_data()).map_err(failed)?;
+        file.write_all_at(bytes, offset).and_then(|()| file.sync_data()).map_err(io_error)?;
         if offset + (bytes.len() as u64) < id.size {
             return Ok(());
         }
-        if hash_of(file).map_err(failed)? != id.hash {
-            std::fs::remove_file(&path).map_err(failed)?;
+
+        if hash_file(file).map_err(io_error)? != id.hash {
+            std::fs::remove_file(&path).map_err(io_error)?;
             return Err(corrupt("its content does not match its hash"));
         }
-        std::fs::rename(&path, self.file_path(id)).map_err(failed)?;
+        std::fs::rename(&path, self.file_path(id)).map_err(io_error)?;
         self.files.insert(id.hash);
         Ok(())
     }
 }
 
-fn hash_of(mut file: File) -> io::Result<u128> {
-    let (mut hasher, mut buffer) = (Xxh3::new(), vec![0; PIECE]);
+fn hash_file(mut file: File) -> io::Result<u128> {
+    let (mut hasher, mut buffer) = (Xxh3::new(), vec![0; PIECE_BYTES]);
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok(hasher.digest128()),

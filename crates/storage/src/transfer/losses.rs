@@ -10,20 +10,21 @@ use model::ShardId;
 use super::{IncomingState, RECORDS, Subject, VERSION, family_number};
 use crate::StorageError;
 use crate::codec::{Reader, put_bytes, seal_record};
-use crate::day_file::{FileRecord, date};
+use crate::day_file::{FileRecord, format_date};
 use crate::kv::Family;
-use crate::shard::{RecordName, describe_state, file_key, file_of_key};
+use crate::shard::{StateRecordKind, describe_state, file_key, parse_file_key};
 
-/// Bytes of class, day and shard at the beginning of a key.
-const DAY_PREFIX: usize = 9;
-/// Follows them in the key of a day's seal.
+/// The length in bytes of a key's prefix: retention class, day and shard.
+const DAY_PREFIX_LEN: usize = 9;
+/// The reserved tenant number that follows the prefix in the key of a day's seal marker.
 const SEAL_TENANT: [u8; 4] = [0xff; 4];
 
 type Record<'a> = (&'a [u8], &'a [u8]);
 
 impl IncomingState {
-    /// Takes the place of the last piece. `lost_pieces` are positions among all pieces with records, and `day_files` is the
-    /// number of files that the state should have. Describes what is lost, or returns `None` if the rest is unusable.
+    /// Completes the transfer, instead of receiving the last piece. `lost_pieces` are positions
+    /// among all pieces with records, and `day_files` is the number of files that the snapshot
+    /// should have. Returns descriptions of the lost data, or `None` if the rest is unusable.
     pub fn finish_with_losses(
         &mut self,
         lost_pieces: &BTreeSet<usize>,
@@ -36,35 +37,35 @@ impl IncomingState {
             pieces.insert(*position, None);
         }
 
-        let mut held = Vec::new();
+        let mut buffer = Vec::new();
         for piece in pieces {
             let Some(hash) = piece else {
                 filter.follows_gap = true;
-                held.clear();
+                buffer.clear();
                 continue;
             };
-            let (family, is_continued) = self.read_piece(hash, &mut held)?;
+            let (family, is_continued) = self.read_piece(hash, &mut buffer)?;
             if is_continued {
                 continue;
             }
 
-            match split_records(&held, family, shard) {
+            match split_records(&buffer, family, shard) {
                 Some(records) => {
-                    let Some(kept) = filter.apply(self, family, records) else { return Ok(None) };
+                    let Some(kept) = filter.filter_records(self, family, records) else { return Ok(None) };
                     self.append_piece(family, &kept)?;
                 }
                 // The rest of a record that began in the lost piece.
                 None if filter.follows_gap => {}
                 None => return Ok(None),
             }
-            held.clear();
+            buffer.clear();
         }
         if filter.follows_gap || filter.file_records != day_files {
             return Ok(None);
         }
 
         self.write_order()?;
-        self.complete = true;
+        self.is_complete = true;
         Ok(Some(filter.losses))
     }
 
@@ -74,36 +75,37 @@ impl IncomingState {
             put_bytes(&mut body, key);
             put_bytes(&mut body, value);
         }
-        self.take(&seal_record(VERSION, &body)).map(drop)
+        self.receive_piece(&seal_record(VERSION, &body)).map(drop)
     }
 }
 
-/// The day of a page or index of `shard`. Their keys begin like that of the day's file.
-fn day_of(key: &[u8], shard: ShardId) -> Option<i64> {
-    let mut of_file = file_key(0, shard);
-    of_file[..DAY_PREFIX].copy_from_slice(key.get(..DAY_PREFIX)?);
-    file_of_key(&of_file).filter(|(found, _)| *found == shard).map(|(_, day)| day)
+/// Returns the day of a page or index key of `shard`. These keys have the same prefix as the key of
+/// the day's file.
+fn day_of_shard_key(key: &[u8], shard: ShardId) -> Option<i64> {
+    let mut probe_key = file_key(0, shard);
+    probe_key[..DAY_PREFIX_LEN].copy_from_slice(key.get(..DAY_PREFIX_LEN)?);
+    parse_file_key(&probe_key).filter(|(found, _)| *found == shard).map(|(_, day)| day)
 }
 
-/// `None` unless `bytes` consist of whole records of `shard`.
+/// Splits `bytes` into records. Returns `None` unless they consist of whole records of `shard`.
 fn split_records(bytes: &[u8], family: Family, shard: ShardId) -> Option<Vec<Record<'_>>> {
     let mut reader = Reader::new(bytes);
     let mut records = Vec::new();
     while !reader.is_empty() {
-        let key = reader.bytes().ok()?;
+        let key = reader.read_bytes().ok()?;
         let is_of_shard = match family {
             Family::State => key.starts_with(&shard.0.to_be_bytes()),
-            _ => day_of(key, shard).is_some(),
+            _ => day_of_shard_key(key, shard).is_some(),
         };
         if !is_of_shard {
             return None;
         }
-        records.push((key, reader.bytes().ok()?));
+        records.push((key, reader.read_bytes().ok()?));
     }
     Some(records)
 }
 
-/// Removes the records that refer to something lost.
+/// Removes the records that refer to lost data.
 struct LossFilter {
     shard: ShardId,
     follows_gap: bool,
@@ -126,23 +128,24 @@ impl LossFilter {
         }
     }
 
-    /// The records of a piece that are kept; `None` if state records before it are lost.
-    fn apply<'a>(
+    /// Returns the records of a piece that are kept, or `None` if state records before it are lost.
+    fn filter_records<'a>(
         &mut self,
         incoming: &IncomingState,
         family: Family,
         records: Vec<Record<'a>>,
     ) -> Option<Vec<Record<'a>>> {
         let first_key = records.first()?.0;
-        let day = day_of(first_key, self.shard)
-            .filter(|_| family != Family::State && file_of_key(first_key).is_none());
+        let day = day_of_shard_key(first_key, self.shard)
+            .filter(|_| family != Family::State && parse_file_key(first_key).is_none());
         if std::mem::take(&mut self.follows_gap) {
-            if family == Family::State && describe_state(first_key).1 != RecordName::Mark {
+            if family == Family::State && describe_state(first_key).1 != StateRecordKind::Mark {
                 return None;
             }
-            self.note_gap(day);
+            self.record_gap(day);
             self.unsealed_day = day.filter(|_| family == Family::Index);
         }
+
         self.previous_day = day;
         if family != Family::Index {
             return Some(records);
@@ -150,13 +153,13 @@ impl LossFilter {
 
         let mut kept = Vec::new();
         for (key, value) in records {
-            if let Some((shard, day)) = file_of_key(key) {
+            if let Some((shard, day)) = parse_file_key(key) {
                 self.file_records += 1;
                 if !incoming.has_file(FileRecord::decode(value).ok()?.id) {
-                    self.losses.push(format!("shard {shard}: the day file of {}", date(day)));
+                    self.losses.push(format!("shard {shard}: the day file of {}", format_date(day)));
                     continue;
                 }
-            } else if day == self.unsealed_day && key[DAY_PREFIX..].starts_with(&SEAL_TENANT) {
+            } else if day == self.unsealed_day && key[DAY_PREFIX_LEN..].starts_with(&SEAL_TENANT) {
                 continue;
             }
             kept.push((key, value));
@@ -164,8 +167,8 @@ impl LossFilter {
         Some(kept)
     }
 
-    fn note_gap(&mut self, next_day: Option<i64>) {
-        let days = match (self.previous_day.map(date), next_day.map(date)) {
+    fn record_gap(&mut self, next_day: Option<i64>) {
+        let days = match (self.previous_day.map(format_date), next_day.map(format_date)) {
             (Some(first), Some(last)) if first == last => format!(", of {first}"),
             (Some(first), Some(last)) => format!(", between {first} and {last}"),
             (Some(first), None) => format!(", of {first} or later"),

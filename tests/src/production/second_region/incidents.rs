@@ -1,4 +1,5 @@
-//! Incidents in two regions, and what their receiver may get. Partitioned regions may both notify, so duplicates are allowed.
+//! Incidents in two regions, and the notifications that are allowed for them. Partitioned regions
+//! may both notify, so duplicates are allowed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -25,11 +26,11 @@ struct Incident {
 #[derive(Default)]
 struct Shared {
     by_name: BTreeMap<&'static str, Incident>,
-    /// Why the samples are no longer written.
+    /// The error that stopped the writing of samples.
     failure: Option<String>,
 }
 
-/// Their samples are written until this is dropped.
+/// The incidents of both regions. A thread writes their samples until this value is dropped.
 pub(super) struct Incidents {
     shared: Arc<Mutex<Shared>>,
     receivers: Receivers,
@@ -59,20 +60,25 @@ impl Incidents {
     }
 
     pub(super) fn end_all(&self) -> Result<()> {
-        self.live().into_iter().try_for_each(|name| self.end(name))
+        self.ongoing_names().into_iter().try_for_each(|name| self.end(name))
     }
 
-    /// Sorted.
-    pub(super) fn live(&self) -> Vec<&'static str> {
+    /// Returns the sorted names of the incidents that have not ended.
+    pub(super) fn ongoing_names(&self) -> Vec<&'static str> {
         let shared = self.shared.lock();
-        shared.by_name.iter().filter(|(_, one)| one.ended_ms.is_none()).map(|(name, _)| *name).collect()
+        shared
+            .by_name
+            .iter()
+            .filter(|(_, incident)| incident.ended_ms.is_none())
+            .map(|(name, _)| *name)
+            .collect()
     }
 
     /// Waits for a state, but fails as soon as a notification is wrong.
-    pub(super) fn wait_until(&self, state: &str, holds: impl Fn() -> Result<()>) -> Result<()> {
+    pub(super) fn wait_until(&self, state: &str, check_state: impl Fn() -> Result<()>) -> Result<()> {
         wait_for(state, || match self.check() {
-            Ok(()) => holds().map(Ok),
-            wrong => Ok(wrong),
+            Ok(()) => check_state().map(Ok),
+            violation => Ok(violation),
         })?
     }
 
@@ -88,10 +94,11 @@ impl Incidents {
 
     fn wait_for_status(&self, status: &str, is_due: impl Fn(&Incident) -> bool) -> Result<()> {
         self.wait_until("the receiver is notified", || {
-            let received = self.receivers.got(PATH);
+            let received = self.receivers.received(PATH);
             for (name, _) in self.shared.lock().by_name.iter().filter(|(_, incident)| is_due(incident)) {
-                let is_received =
-                    received.iter().any(|one| name_of(one) == *name && one.body["status"] == status);
+                let is_received = received.iter().any(|notification| {
+                    incident_name(notification) == *name && notification.body["status"] == status
+                });
                 ensure!(is_received, "I24 lost: incident {name} is {status}");
             }
             Ok(())
@@ -99,7 +106,7 @@ impl Incidents {
     }
 
     pub(super) fn check(&self) -> Result<()> {
-        let received = self.receivers.got(PATH);
+        let received = self.receivers.received(PATH);
         let shared = self.shared.lock();
         ensure!(shared.failure.is_none(), "writing the incidents: {:?}", shared.failure);
         check_notifications(&received, &shared.by_name)
@@ -110,12 +117,15 @@ fn write_samples(regions: &[Api; 2], shared: &Weak<Mutex<Shared>>) -> Result<()>
     while let Some(incidents) = shared.upgrade().map(|shared| shared.lock().by_name.clone()) {
         for (region, api) in regions.iter().enumerate() {
             let sample = |(name, incident): (&&str, &Incident)| {
-                let series =
-                    Series::of(&[("__name__", "region_incident"), ("instance", name), ("job", "regions")]);
-                series.float(now_ms(), f64::from(incident.ended_ms.is_none()))
+                let series = Series::from_labels(&[
+                    ("__name__", "region_incident"),
+                    ("instance", name),
+                    ("job", "regions"),
+                ]);
+                series.with_float(now_ms(), f64::from(incident.ended_ms.is_none()))
             };
             let series: Vec<Series> =
-                incidents.iter().filter(|(_, one)| one.region == region).map(sample).collect();
+                incidents.iter().filter(|(_, incident)| incident.region == region).map(sample).collect();
             if !series.is_empty() {
                 api.write(&series)?;
             }
@@ -125,16 +135,17 @@ fn write_samples(regions: &[Api; 2], shared: &Weak<Mutex<Shared>>) -> Result<()>
     Ok(())
 }
 
-fn name_of(notification: &Received) -> &str {
+fn incident_name(notification: &Received) -> &str {
     notification.body["commonLabels"]["instance"].as_str().unwrap_or_default()
 }
 
-/// `received` is in the order of arrival.
+/// Checks for false pages, premature resolutions and pages after a resolution. `received` must be
+/// in arrival order.
 fn check_notifications(received: &[Received], incidents: &BTreeMap<&str, Incident>) -> Result<()> {
     let mut resolved = Vec::new();
     for notification in received {
-        let Received { body, at, .. } = notification;
-        let name = name_of(notification);
+        let Received { body, received_ms: at, .. } = notification;
+        let name = incident_name(notification);
         let incident = incidents.get(name).with_context(|| format!("I23 false page: {body}"))?;
 
         if body["status"] == "resolved" {
@@ -159,13 +170,13 @@ mod tests {
     #[test]
     fn false_resolutions_and_late_pages_are_detected() {
         let incidents = [("a", Incident { region: 0, ended_ms: Some(10) })].into();
-        let passes = |story: &[(&str, i64)]| {
+        let passes = |sequence: &[(&str, i64)]| {
             let notification = |&(status, at): &(&str, i64)| Received {
                 body: json!({"status": status, "commonLabels": {"instance": "a"}}),
-                at,
+                received_ms: at,
                 ..Received::default()
             };
-            check_notifications(&story.iter().map(notification).collect::<Vec<_>>(), &incidents).is_ok()
+            check_notifications(&sequence.iter().map(notification).collect::<Vec<_>>(), &incidents).is_ok()
         };
 
         assert!(passes(&[("firing", 1), ("firing", 2), ("resolved", 11), ("resolved", 12)]));

@@ -18,7 +18,7 @@ use crate::tls::User;
 const TOTAL: &str = "jobs_total:6s_without_instance_total";
 const INCREASE: &str = "jobs_total:6s_without_instance_increase";
 const INTERVAL_MS: i64 = 6_000;
-/// Pods of each sender at a time. Each counts one job per round.
+/// The number of concurrent pods of each sender. Each pod counts one job per round.
 const PODS: usize = 3;
 const ROUNDS_PER_POD: usize = 20;
 /// How far the timestamps of each sender are behind.
@@ -38,20 +38,23 @@ fn encode(rounds: &[Round], lag_ms: i64) -> Result<Request> {
     for round in rounds {
         for pod in 0..PODS {
             let instance = format!("pod-{lag_ms}-{pod}-{}", round.number / ROUNDS_PER_POD);
-            let series =
-                Series::of(&[("__name__", "jobs_total"), ("instance", &instance), ("job", "workers")]);
-            batch.push(series.float(round.time_ms - lag_ms, (round.number % ROUNDS_PER_POD + 1) as f64));
+            let series = Series::from_labels(&[
+                ("__name__", "jobs_total"),
+                ("instance", &instance),
+                ("job", "workers"),
+            ]);
+            batch.push(series.with_float(round.time_ms - lag_ms, (round.number % ROUNDS_PER_POD + 1) as f64));
         }
     }
     Request::remote_write(&batch)
 }
 
 impl Aggregation {
-    /// The jobs that may be stored, by the end of their interval.
+    /// Returns the number of jobs that were sent, by the end of their aggregation interval.
     fn sent_jobs(&self) -> BTreeMap<i64, f64> {
         let mut jobs = BTreeMap::new();
         for (sender, lag_ms) in self.senders.iter().zip(LAGS_MS) {
-            for round in sender.sent() {
+            for round in sender.sent_rounds() {
                 let end = (round.time_ms - lag_ms + INTERVAL_MS - 1) / INTERVAL_MS * INTERVAL_MS;
                 *jobs.entry(end).or_default() += PODS as f64;
             }
@@ -61,7 +64,7 @@ impl Aggregation {
 
     fn wait_for_total(&mut self, api: &Api, expected: usize) -> Result<()> {
         wait_for("the total has caught up", || {
-            let total = api.with_user(User::Shop).value(TOTAL, now_ms())?.unwrap_or_default();
+            let total = api.with_user(User::Shop).query_value(TOTAL, now_ms())?.unwrap_or_default();
             ensure!(total >= expected as f64, "I27 total: {total} of {expected} jobs are counted");
             Ok(())
         })?;
@@ -100,7 +103,7 @@ impl Workload for Aggregation {
     }
 
     fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
-        let totals = api.with_user(User::Shop).samples(&format!("{TOTAL}[1d]"), now_ms())?;
+        let totals = api.with_user(User::Shop).query_samples(&format!("{TOTAL}[1d]"), now_ms())?;
         let sent = self.sent_jobs();
 
         let mut previous = 0.0;
@@ -127,7 +130,7 @@ impl Workload for Aggregation {
 
         let expected = self.sent_jobs();
         wait_for("every interval has its true count", || {
-            let read = |name: &str| api.with_user(User::Shop).samples(&format!("{name}[1d]"), now_ms());
+            let read = |name: &str| api.with_user(User::Shop).query_samples(&format!("{name}[1d]"), now_ms());
             let increases = BTreeMap::from_iter(read(INCREASE)?);
             ensure!(increases == expected, "I27 increase: {increases:?} instead of {expected:?}");
 

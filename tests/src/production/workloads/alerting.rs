@@ -1,9 +1,10 @@
 //! Incidents that begin and end at checkpoints. Each pages once and resolves once, and never resolves while it lasts.
 //!
-//! They alternate between a rule file and a tenant's stored rule group. Both alert on the output of a recording rule.
+//! The incidents alternate between a rule file and a tenant's stored rule group. Both alert on the
+//! output of a recording rule.
 //!
-//! All carry the label `tenant="shop"`, but each reaches only its owner. That tenant has its own Alertmanager configuration, with
-//! one receiver that always fails.
+//! All incidents carry the label `tenant="shop"`, but each must reach only its owner. That tenant
+//! has its own Alertmanager configuration, with one receiver that always fails.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 use super::Workload;
 use super::slo;
 use crate::cluster::Cluster;
-use crate::production::client::{Api, Request, items};
+use crate::production::client::{Api, Request, array_items};
 use crate::production::config::Config;
 use crate::production::wait::{now_ms, wait_for};
 use crate::receivers::{Received, Receivers};
@@ -43,31 +44,31 @@ fn rule_group() -> Value {
     ]})
 }
 
-fn write_state(api: &Api, incident: usize, value: f64) -> Result<()> {
-    let series = Series::of(&[
+fn write_incident_state(api: &Api, incident: usize, value: f64) -> Result<()> {
+    let series = Series::from_labels(&[
         ("__name__", "incident_active"),
         ("instance", &incident.to_string()),
         ("job", "incidents"),
         ("tenant", "shop"),
     ]);
     let user = [User::Operator, User::Shop][incident % 2];
-    api.with_user(user).write(&[series.float(now_ms(), value)])
+    api.with_user(user).write(&[series.with_float(now_ms(), value)])
 }
 
 /// The number of the notification's incident, or else the name of its alert.
-fn subject(notification: &Received) -> &str {
+fn notification_subject(notification: &Received) -> &str {
     let labels = &notification.body["commonLabels"];
     labels["instance"].as_str().or(labels["alertname"].as_str()).unwrap_or_default()
 }
 
 /// The path of the receiver that is responsible for a subject.
-fn path_of(subject: &str) -> &'static str {
+fn receiver_path(subject: &str) -> &'static str {
     subject.parse::<usize>().map_or(PATH, |incident| [PATH, SHOP_PATH][incident % 2])
 }
 
 impl Alerting {
     /// An Alertmanager configuration that sends alerts to `path`, but those named `other` to `other_receiver`.
-    fn routing(&self, path: &str, other: &str, other_receiver: &str) -> Value {
+    fn alertmanager_config(&self, path: &str, other: &str, other_receiver: &str) -> Value {
         let webhook = |path: &str| json!([{"url": format!("http://{}{path}", self.receivers.address)}]);
         json!({
             "route": {
@@ -88,9 +89,9 @@ impl Alerting {
         })
     }
 
-    /// The notifications of both owners.
-    fn received(&self) -> Vec<Received> {
-        [PATH, SHOP_PATH].map(|path| self.receivers.got(path)).concat()
+    /// Returns the notifications of both the operator and the tenant.
+    fn received_notifications(&self) -> Vec<Received> {
+        [PATH, SHOP_PATH].map(|path| self.receivers.received(path)).concat()
     }
 
     pub(super) fn new() -> Result<Self> {
@@ -99,9 +100,10 @@ impl Alerting {
 
     fn wait_for_notification(&self, wanted: &str, status: &str) -> Result<()> {
         wait_for("the receiver is notified", || {
-            let received = self.received();
-            let is_received =
-                received.iter().any(|one| subject(one) == wanted && one.body["status"] == status);
+            let received = self.received_notifications();
+            let is_received = received.iter().any(|notification| {
+                notification_subject(notification) == wanted && notification.body["status"] == status
+            });
             ensure!(is_received, "I24 lost: incident {wanted} is {status}");
             Ok(())
         })
@@ -117,15 +119,15 @@ impl Alerting {
             api.with_user(User::Shop).send(&request)?;
         }
         self.ended_ms[incident] = Some(now_ms());
-        write_state(api, incident, 0.0)
+        write_incident_state(api, incident, 0.0)
     }
 }
 
 impl Workload for Alerting {
     fn configure(&self, config: &mut Config) -> Result<()> {
         let rules = config.write_file("rules.yml", &json!({"groups": [rule_group()]}))?;
-        // A node that a busy machine stalls is right to send that alert.
-        let routing = self.routing(PATH, "IsobarQuorumLost", "none");
+        // Ignore `IsobarQuorumLost`, which a node correctly sends when a busy machine stalls it.
+        let routing = self.alertmanager_config(PATH, "IsobarQuorumLost", "none");
         let routing = config.write_file("alertmanager.yml", &routing)?;
         let tenancy = json!({"overrides": {"shop": {"allowed_receiver_networks": ["127.0.0.0/8"]}}});
         config.add(
@@ -137,26 +139,30 @@ impl Workload for Alerting {
     fn start(&mut self, cluster: &Cluster) -> Result<()> {
         let group = rule_group().to_string().into_bytes();
         let request = Request::post("/prometheus/config/v1/rules/production", "application/yaml", group);
-        let shop = Api::of(cluster, 0).with_user(User::Shop);
-        let routing = self.routing(SHOP_PATH, UNDELIVERABLE, "broken").to_string();
+        let shop = Api::for_node(cluster, 0).with_user(User::Shop);
+        let routing = self.alertmanager_config(SHOP_PATH, UNDELIVERABLE, "broken").to_string();
         let document = json!({"alertmanager_config": routing}).to_string().into_bytes();
         shop.send(&Request::post("/api/v1/alerts", "application/yaml", document))?;
         shop.send(&request)?;
 
-        self.receivers.refuse(BROKEN_PATH, 400);
+        self.receivers.set_status(BROKEN_PATH, 400);
         Ok(())
     }
 
     fn advance(&mut self, api: &Api) -> Result<()> {
         let visible: Value =
             serde_json::from_str(&api.with_user(User::Shop).send(&Request::get("/api/v2/alerts"))?)?;
-        for incident in items(&visible).iter().filter_map(|alert| alert["labels"]["instance"].as_str()) {
-            ensure!(path_of(incident) == SHOP_PATH, "I29 the tenant sees the operator's incident {incident}");
+        for incident in array_items(&visible).iter().filter_map(|alert| alert["labels"]["instance"].as_str())
+        {
+            ensure!(
+                receiver_path(incident) == SHOP_PATH,
+                "I29 the tenant sees the operator's incident {incident}"
+            );
         }
 
         let next = self.ended_ms.len();
         self.ended_ms.push(None);
-        write_state(api, next, 1.0)?;
+        write_incident_state(api, next, 1.0)?;
 
         if let Some(oldest) = next.checked_sub(OPEN_INCIDENTS) {
             self.end_incident(api, oldest)?;
@@ -168,8 +174,11 @@ impl Workload for Alerting {
     }
 
     fn check(&self, _api: &Api, _as_of_ms: i64) -> Result<()> {
-        let received = self.received();
-        if let Some(stray) = received.iter().find(|one| one.path != path_of(subject(one))) {
+        let received = self.received_notifications();
+        if let Some(stray) = received
+            .iter()
+            .find(|notification| notification.path != receiver_path(notification_subject(notification)))
+        {
             anyhow::bail!("I29 sent to {}, which is not its owner's: {}", stray.path, stray.body);
         }
         check_notifications(&received, &self.ended_ms)
@@ -186,12 +195,12 @@ impl Workload for Alerting {
         self.wait_for_notification(slo::ALERT, "firing")?;
         self.wait_for_notification(slo::ABSENT_ALERT, "firing")?;
         wait_for("the tenant's failing receiver is tried", || {
-            ensure!(count <= FIRST_OF_SHOP || !self.receivers.got(BROKEN_PATH).is_empty());
+            ensure!(count <= FIRST_OF_SHOP || !self.receivers.received(BROKEN_PATH).is_empty());
             Ok(())
         })?;
         Ok(format!(
             "alerting: {count} incidents and two SLO pages in {} notifications",
-            self.received().len()
+            self.received_notifications().len()
         ))
     }
 }
@@ -199,8 +208,8 @@ impl Workload for Alerting {
 fn check_notifications(received: &[Received], ended_ms: &[Option<i64>]) -> Result<()> {
     let mut deliveries = BTreeMap::<_, Vec<_>>::new();
     for notification in received {
-        let Received { body, at, headers, .. } = notification;
-        let ended_ms = match subject(notification) {
+        let Received { body, received_ms: at, headers, .. } = notification;
+        let ended_ms = match notification_subject(notification) {
             slo::ALERT => None,
             slo::ABSENT_ALERT if body["commonLabels"]["sloth_service"] == slo::ABSENT_SERVICE => None,
             other => {
@@ -215,7 +224,7 @@ fn check_notifications(received: &[Received], ended_ms: &[Option<i64>]) -> Resul
         );
 
         // A notification that is in flight when its node fails is repeated with the same key.
-        let keys = deliveries.entry((subject(notification), is_resolved)).or_default();
+        let keys = deliveries.entry((notification_subject(notification), is_resolved)).or_default();
         keys.push(headers.get("idempotency-key").context("no idempotency key")?);
         ensure!(
             keys.len() <= 2 && keys.first() == keys.last(),
@@ -234,7 +243,7 @@ mod tests {
         let notification = |incident: &str, status: &str, key: &str, at| Received {
             body: json!({"status": status, "commonLabels": {"instance": incident}}),
             headers: [("idempotency-key".to_owned(), key.to_owned())].into(),
-            at,
+            received_ms: at,
             ..Received::default()
         };
         let passes = |second| {

@@ -39,12 +39,12 @@ impl Workload for Deltas {
     }
 
     fn check(&self, api: &Api, as_of_ms: i64) -> Result<()> {
-        let stored = api.with_user(User::Shop).samples("orders_total[1d]", now_ms())?;
+        let stored = api.with_user(User::Shop).query_samples("orders_total[1d]", now_ms())?;
         let required = self.sender.acknowledged_before(as_of_ms).len();
         let counted = stored.len().saturating_sub(1);
         ensure!(counted >= required, "I27 total of deltas: {counted} of {required} are counted");
 
-        let sent = self.sender.sent();
+        let sent = self.sender.sent_rounds();
         let zero = sent.first().map(|first| (first.time_ms - INTERVAL_MS, 0.0));
         let total = |round: &Round| (round.time_ms, ((round.number + 1) * (round.number + 2) / 2) as f64);
         let expected: Vec<_> = zero.into_iter().chain(sent.iter().map(total)).collect();

@@ -15,12 +15,12 @@ use crate::production::wait::now_ms;
 use crate::remote_write::Series;
 use crate::tls::User;
 
-/// Between the scrapes of the two replicas.
+/// The offset between the scrapes of the two replicas.
 const OFFSET_MS: i64 = 700;
 const MAX_GAP_MS: i64 = 3 * INTERVAL_MS;
 const NAMES: [&str; 2] = ["a", "b"];
 
-/// The way of a pair's samples: a queue, and the replicas that use it.
+/// A remote write queue, and the replicas of an HA pair that send through it.
 struct Queue {
     cluster: &'static str,
     replicas: &'static [usize],
@@ -33,7 +33,7 @@ pub(super) struct HaPair {
 }
 
 /// The timestamps of a replica's samples in these rounds. One replica is down for the last 20 seconds of each minute.
-fn timestamps(replica: usize, rounds: &[Round]) -> impl Iterator<Item = i64> {
+fn replica_timestamps(replica: usize, rounds: &[Round]) -> impl Iterator<Item = i64> {
     let is_up = move |round: &&Round| round.number / 30 % 2 != replica || round.number % 30 < 20;
     rounds.iter().filter(is_up).map(move |round| round.time_ms - replica as i64 * OFFSET_MS)
 }
@@ -41,30 +41,31 @@ fn timestamps(replica: usize, rounds: &[Round]) -> impl Iterator<Item = i64> {
 fn encode(cluster: &str, replicas: &[usize], rounds: &[Round]) -> Result<Request> {
     let series = |replica: &usize| {
         let labels = [("__name__", "pair_ms_total"), ("__replica__", NAMES[*replica]), ("cluster", cluster)];
-        timestamps(*replica, rounds).fold(Series::of(&labels), |series, time| series.float(time, time as f64))
+        replica_timestamps(*replica, rounds)
+            .fold(Series::from_labels(&labels), |series, time| series.with_float(time, time as f64))
     };
-    let mut all: Vec<_> = replicas.iter().map(series).filter(|series| !series.samples.is_empty()).collect();
+    let mut batch: Vec<_> = replicas.iter().map(series).filter(|series| !series.samples.is_empty()).collect();
     if rounds.first().is_some_and(|round| round.number % 2 == 1) {
-        all.reverse();
+        batch.reverse();
     }
-    Request::remote_write(&all)
+    Request::remote_write(&batch)
 }
 
 impl HaPair {
     /// The timestamps of a pair's samples in the selected rounds.
-    fn timestamps(&self, cluster: &str, rounds: impl Fn(&Sender) -> Vec<Round>) -> BTreeSet<i64> {
-        let mut all = BTreeSet::new();
+    fn pair_timestamps(&self, cluster: &str, rounds: impl Fn(&Sender) -> Vec<Round>) -> BTreeSet<i64> {
+        let mut times = BTreeSet::new();
         for queue in self.queues.iter().filter(|queue| queue.cluster == cluster) {
             let rounds = rounds(&queue.sender);
-            all.extend(queue.replicas.iter().flat_map(|replica| timestamps(*replica, &rounds)));
+            times.extend(queue.replicas.iter().flat_map(|replica| replica_timestamps(*replica, &rounds)));
         }
-        all
+        times
     }
 
     fn check_pair(&self, api: &Api, cluster: &str, as_of_ms: i64) -> Result<()> {
         let query = format!("pair_ms_total{{cluster='{cluster}'}}[1d]");
-        let stored = api.with_user(User::Shop).samples(&query, now_ms())?;
-        let sent = self.timestamps(cluster, Sender::sent);
+        let stored = api.with_user(User::Shop).query_samples(&query, now_ms())?;
+        let sent = self.pair_timestamps(cluster, Sender::sent_rounds);
         for (time, value) in &stored {
             ensure!(
                 sent.contains(time) && *value == *time as f64,
@@ -76,7 +77,7 @@ impl HaPair {
         }
 
         let stored: BTreeSet<i64> = stored.into_iter().map(|(time, _)| time).collect();
-        for time in self.timestamps(cluster, |sender| sender.acknowledged_before(as_of_ms)) {
+        for time in self.pair_timestamps(cluster, |sender| sender.acknowledged_before(as_of_ms)) {
             // The very first sample of the standby precedes the one that covers it.
             let is_covered = stored.range(time - MAX_GAP_MS..=time + OFFSET_MS).next().is_some();
             ensure!(is_covered, "I1 lost: the pair has a gap before its acknowledged sample at {time}");
@@ -111,7 +112,8 @@ impl Workload for HaPair {
     }
 
     fn finish(&mut self, _api: &Api) -> Result<String> {
-        // Not at every checkpoint, because requests are held for ten seconds during a failover.
+        // Wait for progress only here, not at every checkpoint, because requests are held for ten
+        // seconds during a failover.
         let end_ms = now_ms() - 2 * INTERVAL_MS;
         for Queue { sender, .. } in &mut self.queues {
             while sender.acknowledged_before(i64::MAX).last().is_none_or(|round| round.time_ms < end_ms) {
@@ -119,7 +121,7 @@ impl Workload for HaPair {
             }
         }
         let [direct, relayed] =
-            ["direct", "relayed"].map(|cluster| self.timestamps(cluster, Sender::sent).len());
+            ["direct", "relayed"].map(|cluster| self.pair_timestamps(cluster, Sender::sent_rounds).len());
         Ok(format!("HA pairs: {direct} samples sent directly, {relayed} through a relay"))
     }
 }

@@ -27,7 +27,8 @@ const DAY_MS: i64 = 86_400_000;
 const DAYS: [(i64, &str); 4] =
     [(300, "archive_bytes"), (10, "history_bytes"), (3, "history_bytes"), (2, "history_bytes")];
 const SAMPLES_PER_DAY: i64 = 5_760;
-/// Larger than a day file with the samples of the other workloads.
+/// The minimum size of a day file with history. Day files with only the samples of other workloads
+/// are smaller.
 const MIN_FILE_BYTES: u64 = 100_000;
 
 struct Day {
@@ -45,7 +46,8 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn new(plan: &Plan) -> Self {
-        // The history must outweigh what a long run adds, or the size limit would have room for a lost zone.
+        // The history must outweigh the data that a long run adds, or the size limit would have
+        // room for a lost zone.
         let series_per_shard = if plan.duration.is_zero() { 6 } else { 24 };
         Self { random: Random::new(plan.seed), series_per_shard, days: Vec::new() }
     }
@@ -53,8 +55,9 @@ impl History {
     fn write_day(&mut self, api: &Api, metric: &'static str, start_ms: i64) -> Result<()> {
         let mut day = Day { metric, end_ms: start_ms + DAY_MS - 1, sums: BTreeMap::new() };
         let map = ShardMap::initial(SHARDS);
-        let series_of =
-            |instance: &str| Series::of(&[("__name__", metric), ("instance", instance), ("job", "history")]);
+        let series_of = |instance: &str| {
+            Series::from_labels(&[("__name__", metric), ("instance", instance), ("job", "history")])
+        };
 
         for shard in map.all_shards() {
             let instances = (0..10_000).map(|number| format!("host-{number}")).filter(|instance| {
@@ -65,9 +68,9 @@ impl History {
             for instance in instances.take(self.series_per_shard) {
                 let mut series = series_of(&instance);
                 for step in 0..SAMPLES_PER_DAY {
-                    // Incompressible, and small enough for exact sums.
+                    // The values are incompressible, and small enough for exact sums.
                     let value = self.random.below(1 << 40) as f64;
-                    series = series.float(start_ms + step * DAY_MS / SAMPLES_PER_DAY, value);
+                    series = series.with_float(start_ms + step * DAY_MS / SAMPLES_PER_DAY, value);
                 }
                 day.sums.insert(instance, series.samples.iter().map(|(_, value, _)| value).sum());
                 batch.push(series);
@@ -92,7 +95,7 @@ impl Workload for History {
     fn start(&mut self, cluster: &Cluster) -> Result<()> {
         let today = now_ms() / DAY_MS;
         for (age, metric) in DAYS {
-            self.write_day(&Api::of(cluster, 0), metric, (today - age) * DAY_MS)?;
+            self.write_day(&Api::for_node(cluster, 0), metric, (today - age) * DAY_MS)?;
         }
         Ok(())
     }
@@ -120,7 +123,8 @@ impl Workload for History {
     }
 
     fn finish(&mut self, api: &Api) -> Result<String> {
-        let sample = Series::of(&[("__name__", "backfilled")]).float(now_ms() - 20 * DAY_MS, 1.0);
+        let sample =
+            Series::from_labels(&[("__name__", "backfilled")]).with_float(now_ms() - 20 * DAY_MS, 1.0);
         let request = Request::remote_write(&[sample])?;
         api.with_user(User::Shop).send(&request)?;
         let (status, body) = api.exchange(&request)?;
@@ -141,7 +145,7 @@ pub(crate) fn day_files(data: &Path) -> Result<Vec<PathBuf>> {
 pub(crate) fn check_sealed(cluster: &Cluster) -> Result<()> {
     let mut files = 0;
     for node in 0..cluster.len() {
-        files += day_files(&cluster.data(node))?.len();
+        files += day_files(&cluster.data_dir(node))?.len();
     }
     let expected = DAYS.len() * SHARDS as usize * ZONES;
     ensure!(files == expected, "there are {files} day files instead of {expected}");

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::Workload;
 use super::scrapes::scrape_config;
 use crate::cluster::Cluster;
-use crate::peer::{Helper, start_prometheus};
+use crate::peer::{ChildGuard, start_prometheus};
 use crate::production::client::{Api, Request};
 use crate::production::wait::{now_ms, wait_for};
 use crate::stubs::{METRIC, Stubs};
@@ -18,7 +18,7 @@ use crate::tls::{PASSWORD, Security, User};
 const TARGETS: usize = 20;
 
 pub(super) struct Prometheus {
-    _process: Helper,
+    _process: ChildGuard,
     api: Api,
     directory: TempDir,
     ca_file: PathBuf,

@@ -6,16 +6,17 @@ use anyhow::{Result, ensure};
 use model::seam::{Clock, SystemClock};
 
 use super::Workload;
-use crate::cluster::{Cluster, PATIENCE};
-use crate::load::{Intensity, Load, Mark};
+use crate::cluster::{CLUSTER_TIMEOUT, Cluster};
+use crate::load::{Intensity, Load, ProgressMark};
 use crate::oracle::{Reader, Writer};
 use crate::production::client::Api;
 use crate::production::wait::{now_ms, wait_for};
-use crate::scenario::broken_promises;
+use crate::scenario::check_histories;
 
 const INTENSITY: Intensity = Intensity { writers: 1, readers: 1, slowdown: 25 };
 
-/// Each checkpoint replaces the writer, which bounds the size of reads and adds series churn.
+/// The sample workload. Each checkpoint replaces the writer, which bounds the size of reads and
+/// adds series churn.
 pub(super) struct Samples {
     seed: u64,
     clock: Arc<dyn Clock>,
@@ -35,27 +36,33 @@ impl Samples {
     fn start_load(&mut self) -> Result<()> {
         let id = self.finished.len() as u64 + 1;
         self.addresses.rotate_left(1);
-        self.load = Some(Load::start_with(&self.addresses, &self.clock, self.seed ^ id, id, INTENSITY)?);
+        self.load =
+            Some(Load::start_with_intensity(&self.addresses, &self.clock, self.seed ^ id, id, INTENSITY)?);
         Ok(())
     }
 
     fn finish_load(&mut self, api: &Api) -> Result<()> {
         let Some(load) = self.load.take() else { return Ok(()) };
-        let progressed = load.wait(&Mark { acked: vec![0; INTENSITY.writers], reads: 0 }, 1, 0, PATIENCE);
+        let progressed = load.wait_for_progress(
+            &ProgressMark { acked: vec![0; INTENSITY.writers], reads: 0 },
+            1,
+            0,
+            CLUSTER_TIMEOUT,
+        );
         let mut done = load.finish()?;
 
         let mut reader = Reader::new(INTENSITY.readers, Arc::clone(&self.clock));
         for writer in &mut done.writers {
             wait_for("all rounds are acknowledged and read", || {
                 writer.retry_unknown(&api.address)?;
-                ensure!(writer.unknown() == 0, "{writer:?}");
-                reader.samples(writer.shape(), 0, &api.address)
+                ensure!(writer.unknown_round_count() == 0, "{writer:?}");
+                reader.read_samples(writer.spec(), 0, &api.address)
             })?;
         }
 
         let reads: Vec<_> =
             done.readers.into_iter().chain([reader]).flat_map(|reader| reader.reads).collect();
-        broken_promises(&done.writers, &reads)?;
+        check_histories(&done.writers, &reads)?;
         self.reads += reads.len();
         self.finished.extend(done.writers.into_iter().map(|writer| (writer, now_ms())));
         progressed
@@ -80,9 +87,9 @@ impl Workload for Samples {
         let stored = api.query(query, now_ms())?;
 
         for (writer, _) in self.finished.iter().filter(|(_, finished_ms)| *finished_ms <= as_of_ms) {
-            let shape = writer.shape();
+            let shape = writer.spec();
             let id = shape.id.to_string();
-            let expected: f64 = (0..writer.acked() as u64).map(|round| shape.sum(round)).sum();
+            let expected: f64 = (0..writer.acked_rounds() as u64).map(|round| shape.round_sum(round)).sum();
             let sum =
                 stored.iter().find(|series| series.labels["writer"] == id).map(|series| series.samples[0].1);
             ensure!(sum == Some(expected), "I9 sums: writer {id} has {sum:?} instead of {expected}");
@@ -93,7 +100,7 @@ impl Workload for Samples {
     fn finish(&mut self, api: &Api) -> Result<String> {
         self.finish_load(api)?;
         let samples: u64 =
-            self.finished.iter().map(|(writer, _)| writer.acked() as u64 * writer.shape().series).sum();
+            self.finished.iter().map(|(writer, _)| writer.acked_rounds() as u64 * writer.spec().series).sum();
         Ok(format!("remote write: {samples} samples acknowledged, {} reads checked", self.reads))
     }
 }

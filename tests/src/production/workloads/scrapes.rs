@@ -47,7 +47,7 @@ impl Workload for Scrapes {
             Ok(())
         })?;
 
-        let count = api.value(&format!("sum(count_over_time({METRIC}[1d]))"), now_ms())?;
+        let count = api.query_value(&format!("sum(count_over_time({METRIC}[1d]))"), now_ms())?;
         self.checkpoints.push((now_ms(), count.unwrap_or_default() as usize));
         Ok(())
     }

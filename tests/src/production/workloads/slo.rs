@@ -35,7 +35,8 @@ fn absent_service() -> Value {
         "alerting": {
             "page_alert": {"disable": true},
             "ticket_alert": {"disable": true},
-            // The cluster evaluates it before the service has written its samples, which must not page.
+            // The cluster evaluates this alert before the service has written its samples, which
+            // must not page.
             "no_data_alert": {"window": "30s", "for": "40s"},
         },
     });
@@ -62,20 +63,21 @@ impl Workload for Slo {
 
     fn start(&mut self, cluster: &Cluster) -> Result<()> {
         let last_requests =
-            Series::of(&[("__name__", "gone_total"), ("code", "200"), ("job", ABSENT_SERVICE)]);
-        Api::of(cluster, 0).write(&[last_requests.float(now_ms() - 1_000, 1.0).float(now_ms(), 2.0)])?;
+            Series::from_labels(&[("__name__", "gone_total"), ("code", "200"), ("job", ABSENT_SERVICE)]);
+        Api::for_node(cluster, 0)
+            .write(&[last_requests.with_float(now_ms() - 1_000, 1.0).with_float(now_ms(), 2.0)])?;
 
         self.sender = Sender::start(cluster, User::Operator, now_ms(), |rounds| {
             Request::remote_write(&REQUESTS_PER_ROUND.map(|(code, count)| {
-                let series = Series::of(&[
+                let series = Series::from_labels(&[
                     ("__name__", "requests_total"),
                     ("code", code),
                     ("instance", "api"),
                     ("job", "api"),
                 ]);
-                rounds
-                    .iter()
-                    .fold(series, |series, round| series.float(round.time_ms, (round.number * count) as f64))
+                rounds.iter().fold(series, |series, round| {
+                    series.with_float(round.time_ms, (round.number * count) as f64)
+                })
             }))
         });
         Ok(())
@@ -90,7 +92,7 @@ impl Workload for Slo {
             let selector = format!("requests_total{{code='{code}'}}");
             self.sender.check_series(api, &selector, as_of_ms, |round| (round * count) as f64)?;
         }
-        for (time, ratio) in api.samples(&format!("{RATIO}[1d]"), as_of_ms)? {
+        for (time, ratio) in api.query_samples(&format!("{RATIO}[1d]"), as_of_ms)? {
             ensure!((ratio - 0.1).abs() < 1e-9, "I27 SLO: the error ratio is {ratio} at {time}");
         }
         Ok(())
@@ -98,9 +100,12 @@ impl Workload for Slo {
 
     fn finish(&mut self, api: &Api) -> Result<String> {
         wait_for("the SLO has a recent error ratio", || {
-            ensure!(api.value(&format!("{RATIO}[1m]"), now_ms())?.is_some());
+            ensure!(api.query_value(&format!("{RATIO}[1m]"), now_ms())?.is_some());
             Ok(())
         })?;
-        Ok(format!("SLO: {} error ratios recorded", api.samples(&format!("{RATIO}[1d]"), now_ms())?.len()))
+        Ok(format!(
+            "SLO: {} error ratios recorded",
+            api.query_samples(&format!("{RATIO}[1d]"), now_ms())?.len()
+        ))
     }
 }

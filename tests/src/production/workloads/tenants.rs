@@ -1,5 +1,6 @@
-//! A tenant at its series limit: it loses no sample, gets no further series, and sees no other tenant's data. Its recording rule
-//! and the alert on that start at the limit, and are stored and delivered all the same.
+//! A tenant at its series limit: it loses no sample, gets no further series, and sees no other
+//! tenant's data. Its recording rule, and an alert on the rule's output, start at the limit and are
+//! still stored and delivered.
 
 use anyhow::{Context as _, Result, ensure};
 use benches::http::Client;
@@ -24,12 +25,16 @@ pub(super) struct Tenants {
     sender: Sender,
     rejected: usize,
     receivers: Option<Receivers>,
-    /// Since when the output of the rules is known to be stored.
+    /// The time since which the output of the rules is known to be stored.
     recorded_ms: Option<i64>,
 }
 
-fn series(instance: usize) -> Series {
-    Series::of(&[("__name__", "trial_rounds"), ("instance", &instance.to_string()), ("job", "trial")])
+fn trial_series(instance: usize) -> Series {
+    Series::from_labels(&[
+        ("__name__", "trial_rounds"),
+        ("instance", &instance.to_string()),
+        ("job", "trial"),
+    ])
 }
 
 impl Tenants {
@@ -62,12 +67,12 @@ impl Tenants {
 }
 
 fn check_rule_output(api: &Api, as_of_ms: i64) -> Result<()> {
-    let recorded = api.value(&format!("max_over_time({RECORDED}[1d])"), as_of_ms)?;
+    let recorded = api.query_value(&format!("max_over_time({RECORDED}[1d])"), as_of_ms)?;
     ensure!(
         recorded == Some(MAX_SERIES as f64),
         "I29 limit: the recording rule has counted {recorded:?} series"
     );
-    let firing = api.value("last_over_time(ALERTS{alertstate='firing'}[1d])", as_of_ms)?;
+    let firing = api.query_value("last_over_time(ALERTS{alertstate='firing'}[1d])", as_of_ms)?;
     ensure!(firing.is_some(), "I29 limit: the state of the alert is not stored");
     Ok(())
 }
@@ -88,9 +93,11 @@ impl Workload for Tenants {
     fn start(&mut self, cluster: &Cluster) -> Result<()> {
         self.sender = Sender::start(cluster, User::Trial, now_ms(), |rounds| {
             let with_samples = |series: Series| {
-                rounds.iter().fold(series, |series, round| series.float(round.time_ms, round.number as f64))
+                rounds
+                    .iter()
+                    .fold(series, |series, round| series.with_float(round.time_ms, round.number as f64))
             };
-            Request::remote_write(&(0..MAX_SERIES).map(series).map(with_samples).collect::<Vec<_>>())
+            Request::remote_write(&(0..MAX_SERIES).map(trial_series).map(with_samples).collect::<Vec<_>>())
         });
         Ok(())
     }
@@ -98,7 +105,7 @@ impl Workload for Tenants {
     fn advance(&mut self, api: &Api) -> Result<()> {
         self.sender.wait_for_progress()?;
 
-        let excess = series(MAX_SERIES + self.rejected).float(now_ms(), 1.0);
+        let excess = trial_series(MAX_SERIES + self.rejected).with_float(now_ms(), 1.0);
         let (status, body) = api.with_user(User::Trial).exchange(&Request::remote_write(&[excess])?)?;
         ensure!(
             status == 400 && body.contains("max_series"),
@@ -140,7 +147,8 @@ impl Workload for Tenants {
     fn finish(&mut self, _api: &Api) -> Result<String> {
         let receivers = self.receivers.as_ref().context("the rules were never stored")?;
         wait_for("the receiver of a tenant at its limit is notified", || {
-            let is_paged = receivers.got(PATH).iter().any(|one| one.body["status"] == "firing");
+            let is_paged =
+                receivers.received(PATH).iter().any(|notification| notification.body["status"] == "firing");
             ensure!(is_paged, "I24 lost: the alert on a recorded series of a tenant at its limit");
             Ok(())
         })?;

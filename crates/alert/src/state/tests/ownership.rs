@@ -28,7 +28,7 @@ impl Transport for NoTransport {
     }
 }
 
-fn config(receiver: &str) -> Config {
+fn config_with_receiver(receiver: &str) -> Config {
     let text = format!(
         "route: {{receiver: none, group_by: ['...'], group_wait: 0s, group_interval: 1m, repeat_interval: 1d,
            routes: [{{matchers: [tenant=shop], receiver: {receiver}}}]}}
@@ -38,35 +38,52 @@ inhibit_rules: [{{source_matchers: [alertname=Outage], target_matchers: [alertna
     Config::parse(&text, Path::new("")).unwrap()
 }
 
-/// With multi-tenancy. The tenant `shop` has its own configuration if `has_config`.
-fn tenants_bench(has_config: bool) -> Bench {
+/// Returns a harness with multi-tenancy. The tenant `shop` has its own configuration if
+/// `has_config`.
+fn multi_tenant_harness(has_config: bool) -> Harness {
     let shop = TenantId::new("shop").unwrap();
-    let parsed = (config("shop"), NotificationTemplates::default());
-    let own = TenantConfig::new(&shop, parsed, Arc::new(NoTransport), http_client::Firewall::default());
-    let configs = has_config.then(|| (shop, Arc::new(own))).into_iter().collect();
+    let parsed = (config_with_receiver("shop"), NotificationTemplates::default());
+    let shop_config =
+        TenantConfig::new(&shop, parsed, Arc::new(NoTransport), http_client::Firewall::default());
+    let configs = has_config.then(|| (shop, Arc::new(shop_config))).into_iter().collect();
     let tenants = Tenants { is_enabled: true, configs, ..Tenants::default() };
-    Bench { config: Config { tenants, ..config("operator") }, ..bench() }
+    Harness { config: Config { tenants, ..config_with_receiver("operator") }, ..new_harness() }
 }
 
-fn owned(text: &str, owner: Option<&str>, minute: i64, ends: i64) -> Alert {
-    Alert { owner: owner.map(str::to_owned), updated_at: START + minute * MINUTE, ..alert(text, 0, ends) }
+fn owned_alert(text: &str, owner: Option<&str>, minute: i64, end_minute: i64) -> Alert {
+    Alert {
+        owner: owner.map(str::to_owned),
+        updated_at: START + minute * MINUTE,
+        ..test_alert(text, 0, end_minute)
+    }
 }
 
-impl Bench {
-    /// Takes an alert and returns the notifications of that minute, which are delivered.
-    fn send(&mut self, text: &str, owner: Option<&str>, minute: i64, ends: i64) -> Vec<String> {
-        self.state.take(&self.config, vec![owned(text, owner, minute, ends)], START + minute * MINUTE);
-        let sent = self.flush(minute);
-        self.outcome(true);
+impl Harness {
+    /// Inserts an alert, flushes at `minute` and marks the notifications as delivered. Returns
+    /// their descriptions.
+    fn insert_and_flush(
+        &mut self,
+        text: &str,
+        owner: Option<&str>,
+        minute: i64,
+        end_minute: i64,
+    ) -> Vec<String> {
+        self.state.insert_alerts(
+            &self.config,
+            vec![owned_alert(text, owner, minute, end_minute)],
+            START + minute * MINUTE,
+        );
+        let sent = self.flush_at(minute);
+        self.finish_all(true);
         sent
     }
 
     /// Continues from the records, as the next lease holder does.
     fn fail_over(&mut self, records: &mut BTreeMap<Vec<u8>, Option<Vec<u8>>>, minute: i64) {
-        records.extend(self.state.changes());
+        records.extend(self.state.take_changes());
         let kept = records.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?)));
-        self.state = State::remembered(kept).0;
-        self.state.take_over(&self.config, START + minute * MINUTE);
+        self.state = State::from_records(kept).0;
+        self.state.resume_after_takeover(&self.config, START + minute * MINUTE);
     }
 }
 
@@ -75,50 +92,74 @@ fn equal_labels_of_two_owners_are_two_alerts_in_either_order() {
     for [(first, to_first), (second, to_second)] in
         [[(OPERATOR, "operator"), (SHOP, "shop")], [(SHOP, "shop"), (OPERATOR, "operator")]]
     {
-        let mut bench = tenants_bench(true);
-        assert_eq!(bench.send(LABELS, first, 1, 999), [format!("{to_first} 1+0 first notification")]);
-        assert_eq!(bench.send(LABELS, second, 2, 999), [format!("{to_second} 1+0 first notification")]);
+        let mut harness = multi_tenant_harness(true);
+        assert_eq!(
+            harness.insert_and_flush(LABELS, first, 1, 999),
+            [format!("{to_first} 1+0 first notification")]
+        );
+        assert_eq!(
+            harness.insert_and_flush(LABELS, second, 2, 999),
+            [format!("{to_second} 1+0 first notification")]
+        );
+
         let forged = format!("{LABELS} isobar_owner={}", second.unwrap());
-        assert!(bench.send(&forged, first, 3, 3).is_empty(), "it resolves nothing of the other");
-        assert_eq!(bench.send(LABELS, first, 4, 4), [format!("{to_first} 0+1 all alerts resolved")]);
-        bench.state.clean(START + 99 * MINUTE);
-        assert!(bench.send(LABELS, second, 100, 999).is_empty(), "it is still the same alert");
-        assert_eq!(bench.send(LABELS, second, 102, 102), [format!("{to_second} 0+1 all alerts resolved")]);
+        assert!(
+            harness.insert_and_flush(&forged, first, 3, 3).is_empty(),
+            "a forged label does not resolve the alert of the other owner"
+        );
+        assert_eq!(
+            harness.insert_and_flush(LABELS, first, 4, 4),
+            [format!("{to_first} 0+1 all alerts resolved")]
+        );
+
+        harness.state.collect_garbage(START + 99 * MINUTE);
+        assert!(
+            harness.insert_and_flush(LABELS, second, 100, 999).is_empty(),
+            "the second alert keeps its identity"
+        );
+        assert_eq!(
+            harness.insert_and_flush(LABELS, second, 102, 102),
+            [format!("{to_second} 0+1 all alerts resolved")]
+        );
     }
 }
 
 #[test]
 fn silences_and_inhibition_follow_the_owner() {
-    let mut bench = tenants_bench(true);
+    let mut harness = multi_tenant_harness(true);
     for tenant in ["shop", TenantId::ANONYMOUS] {
-        let mut silence = Silence { matchers: parse_matchers("alertname=A").unwrap(), ..maintenance() };
+        let mut silence =
+            Silence { matchers: parse_matchers("alertname=A").unwrap(), ..maintenance_silence() };
         (silence.starts_at, silence.ends_at) = (START, START + 99 * MINUTE);
-        silence.confine_to(&TenantId::new(tenant).unwrap()).unwrap();
-        bench.state.set_silence(silence, tenant, START).unwrap();
+        silence.confine_to_tenant(&TenantId::new(tenant).unwrap()).unwrap();
+        harness.state.set_silence(silence, tenant, START).unwrap();
     }
-    bench.send("alertname=Outage tenant=shop", OPERATOR, 1, 999);
+
+    harness.insert_and_flush("alertname=Outage tenant=shop", OPERATOR, 1, 999);
     // Alert relabelling may have changed the label of a tenant's alert.
     for (text, owner) in
         [(LABELS, OPERATOR), (LABELS, SHOP), ("alertname=A", SHOP), ("alertname=A tenant=bank", SHOP)]
     {
-        let by = bench.state.suppressed(&bench.config, &owned(text, owner, 1, 999), START + MINUTE);
-        assert_eq!(by.silenced_by, [owner.unwrap()], "{text}");
-        assert_eq!(by.inhibited_by.len(), usize::from(owner == OPERATOR), "{text}");
+        let suppression =
+            harness.state.suppression_of(&harness.config, &owned_alert(text, owner, 1, 999), START + MINUTE);
+        assert_eq!(suppression.silenced_by, [owner.unwrap()], "{text}");
+        assert_eq!(suppression.inhibited_by.len(), usize::from(owner == OPERATOR), "{text}");
     }
 }
 
 #[test]
 fn an_upgrade_pages_the_operator_once() {
     for has_config in [false, true] {
-        let (mut bench, mut records) = (tenants_bench(has_config), BTreeMap::new());
-        let mut sent = bench.send(LABELS, None, 1, 999);
-        bench.fail_over(&mut records, 2);
-        sent.extend(bench.send(LABELS, OPERATOR, 2, 999));
+        let (mut harness, mut records) = (multi_tenant_harness(has_config), BTreeMap::new());
+        let mut sent = harness.insert_and_flush(LABELS, None, 1, 999);
+        harness.fail_over(&mut records, 2);
+        sent.extend(harness.insert_and_flush(LABELS, OPERATOR, 2, 999));
         // The rule moves to a node of the earlier version.
-        sent.extend(bench.send(LABELS, None, 4, 999));
-        bench.fail_over(&mut records, 6);
-        sent.extend(bench.send(LABELS, OPERATOR, 6, 999));
-        sent.extend(bench.send(LABELS, OPERATOR, 8, 8));
+        sent.extend(harness.insert_and_flush(LABELS, None, 4, 999));
+        harness.fail_over(&mut records, 6);
+        sent.extend(harness.insert_and_flush(LABELS, OPERATOR, 6, 999));
+        sent.extend(harness.insert_and_flush(LABELS, OPERATOR, 8, 8));
+
         let expected = [
             "shop 1+0 first notification",
             "operator 1+0 first notification",

@@ -1,9 +1,10 @@
-//! What all responses below `/api/v2/` have in common, including those for unknown paths and methods.
+//! The headers and error format of all responses under `/api/v2/`, including those for unknown
+//! paths and methods.
 
 use axum::extract::{MatchedPath, Request};
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, Method, StatusCode, header};
-use model::text::shortened;
+use model::text::truncate_for_message;
 
 use super::RequestRejection;
 
@@ -15,19 +16,19 @@ pub(crate) struct ApiV2Request {
 }
 
 impl ApiV2Request {
-    /// `None` for other requests.
-    pub(crate) fn of(request: &Request, route_prefix: &str) -> Option<Self> {
+    /// Returns `None` if the path of `request` is not part of the Alertmanager API.
+    pub(crate) fn from_request(request: &Request, route_prefix: &str) -> Option<Self> {
         let path = request.uri().path();
-        resource(path.strip_prefix(route_prefix)?)?;
+        api_v2_resource(path.strip_prefix(route_prefix)?)?;
         let is_unknown = request.extensions().get::<MatchedPath>().is_none();
         Some(Self {
             method: request.method().clone(),
-            unknown_path: is_unknown.then(|| shortened(path).to_string()),
+            unknown_path: is_unknown.then(|| truncate_for_message(path).to_string()),
         })
     }
 
-    /// Gives `response` Alertmanager's headers and error format.
-    pub(crate) fn finish(self, mut response: Response) -> Response {
+    /// Applies Alertmanager's headers and error format to `response`.
+    pub(crate) fn adapt_response(self, mut response: Response) -> Response {
         let message = match (response.status(), self.unknown_path) {
             (StatusCode::NOT_FOUND, Some(path)) => Some(format!("path {path} was not found")),
             (StatusCode::METHOD_NOT_ALLOWED, _) => {
@@ -37,6 +38,7 @@ impl ApiV2Request {
             }
             _ => None,
         };
+
         if let Some(message) = message {
             let (error, body) =
                 RequestRejection::Schema(response.status().as_u16(), message).into_response().into_parts();
@@ -44,6 +46,7 @@ impl ApiV2Request {
             response.headers_mut().remove(header::CONTENT_LENGTH);
             response.headers_mut().extend(error.headers);
         }
+
         let headers = response.headers_mut();
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         // A dashboard on an allowed origin expires silences from the browser.
@@ -54,8 +57,8 @@ impl ApiV2Request {
     }
 }
 
-/// What follows `/api/v2/` in a path without the route prefix.
-fn resource(path: &str) -> Option<&str> {
+/// Returns the part of `path` after `/api/v2/`. `path` must not include the route prefix.
+fn api_v2_resource(path: &str) -> Option<&str> {
     path.strip_prefix("/alertmanager").unwrap_or(path).strip_prefix("/api/v2/")
 }
 
@@ -65,7 +68,7 @@ fn resource(path: &str) -> Option<&str> {
 /// `DELETE` or JSON only after a CORS preflight, which succeeds only for the allowed origins.
 pub(crate) fn is_proxied_silence(request: &Request) -> bool {
     let headers = request.headers();
-    let needs_preflight = match resource(request.uri().path()) {
+    let needs_preflight = match api_v2_resource(request.uri().path()) {
         Some("silences") => {
             headers.get(header::CONTENT_TYPE).is_some_and(|media| media == "application/json")
         }

@@ -18,116 +18,127 @@ use crate::http::body::read_limited;
 use crate::params::alerting_tenant;
 use crate::state::{AlertingLeaseHolder, ApiState};
 
-/// For so long it is tried to bring a request that may come twice: as long as it takes until another node does the alerting.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Between attempts.
-pub(super) const PAUSE: Duration = Duration::from_millis(500);
+/// How long an idempotent request is retried: long enough for another node to take over the
+/// alerting lease.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay between two attempts to forward a request.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A request, without its body.
+/// A forwarded request without its body.
 #[derive(Serialize, Deserialize)]
 pub(super) struct ForwardedRequestHead {
     pub(super) method: String,
     pub(super) uri: String,
     pub(super) tenant: String,
     pub(super) media: String,
-    /// It is a client's request, and not the node's own.
+    /// Whether the request comes from a client, as opposed to the forwarding node itself.
     #[serde(default)]
     pub(super) of_client: bool,
 }
 
-/// An answer, without its body.
+/// The response to a forwarded request, without its body.
 #[derive(Serialize, Deserialize)]
 pub(super) struct ForwardedResponseHead {
     pub(super) status: u16,
     pub(super) media: String,
 }
 
-/// It was brought here: it goes no further.
+/// Marks a request that was forwarded to this node and must not be forwarded again. On a response,
+/// it signals that this node does not hold the lease.
 #[derive(Clone)]
 pub(super) struct Forwarded;
 
-/// It has the alerts of another node's rules.
+/// Marks a request that carries alerts from the rules of another node.
 #[derive(Clone)]
 pub(super) struct FromRules;
 
-/// A line of JSON, then the body.
-pub(super) fn framed(head: &impl Serialize, body: &[u8]) -> Vec<u8> {
-    // A few texts are always JSON.
+/// Encodes `head` as one line of JSON, followed by `body`.
+pub(super) fn encode_frame(head: &impl Serialize, body: &[u8]) -> Vec<u8> {
+    // Serializing a few plain fields cannot fail.
     let mut out = serde_json::to_vec(head).unwrap_or_default();
     out.push(b'\n');
     out.extend_from_slice(body);
     out
 }
 
-pub(super) fn unframed<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<(T, &'b [u8]), Failure> {
+pub(super) fn decode_frame<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<(T, &'b [u8]), Failure> {
     let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
     let head = serde_json::from_slice(&bytes[..end]);
     let head = head.map_err(|error| Failure::internal(format!("another node wrote {error}")))?;
     Ok((head, bytes.get(end + 1..).unwrap_or_default()))
 }
 
-/// A question: a request with a body of JSON to a path of Alertmanager's API.
-pub fn question(method: &Method, path: &str, body: &[u8]) -> Vec<u8> {
-    let asked = ForwardedRequestHead {
+/// Encodes a request with a JSON body to a path of the Alertmanager API, for forwarding to the
+/// lease holder.
+pub fn encode_forwarded_request(method: &Method, path: &str, body: &[u8]) -> Vec<u8> {
+    let head = ForwardedRequestHead {
         method: method.to_string(),
         uri: path.to_owned(),
         tenant: String::new(),
         media: "application/json".into(),
         of_client: false,
     };
-    framed(&asked, body)
+    encode_frame(&head, body)
 }
 
-/// The status of an answer, and its body.
-pub fn answer_of(answer: &[u8]) -> Result<(u16, &[u8]), Failure> {
-    let (ForwardedResponseHead { status, .. }, body) = unframed(answer)?;
+/// Decodes the response to a forwarded request into its status code and body.
+pub fn decode_forwarded_response(response: &[u8]) -> Result<(u16, &[u8]), Failure> {
+    let (ForwardedResponseHead { status, .. }, body) = decode_frame(response)?;
     Ok((status, body))
 }
 
-/// A handler that works where the alerting is done.
-pub(crate) fn at_holder(
+/// Wraps `handler` so that requests are served by the node that holds the alerting lease.
+pub(crate) fn on_lease_holder(
     methods: MethodFilter,
     handler: MethodRouter<Arc<ApiState>>,
 ) -> MethodRouter<Arc<ApiState>> {
     on(methods, move |State(state): State<Arc<ApiState>>, request: Request| {
         let handler = handler.clone();
         async move {
-            if request.extensions().get::<Forwarded>().is_none() && all_regions::covers(&state, &request) {
-                return all_regions::serve(state, request).await;
+            if request.extensions().get::<Forwarded>().is_none()
+                && all_regions::is_multi_region_request(&state, &request)
+            {
+                return all_regions::serve_all_regions(state, request).await;
             }
-            let reads = request.method() == Method::GET;
-            let answers = |alerting: &Alerting| alerting.is_here() || reads && alerting.shows_replica();
-            if state.rules.as_ref().is_none_or(|rules| answers(&rules.alerting)) {
-                let answered = handler.with_state(state).oneshot(request).await;
-                return answered.unwrap_or_else(|never| match never {});
+
+            let is_read = request.method() == Method::GET;
+            let can_serve =
+                |alerting: &Alerting| alerting.holds_lease() || is_read && alerting.shows_replica();
+            if state.rules.as_ref().is_none_or(|rules| can_serve(&rules.alerting)) {
+                let response = handler.with_state(state).oneshot(request).await;
+                return response.unwrap_or_else(|never| match never {});
             }
+
             if request.extensions().get::<Forwarded>().is_some() {
                 return (axum::Extension(Forwarded), StatusCode::SERVICE_UNAVAILABLE).into_response();
             }
-            bring(&state, request).await.unwrap_or_else(IntoResponse::into_response)
+            forward_request(&state, request).await.unwrap_or_else(IntoResponse::into_response)
         }
     })
 }
 
-async fn bring(state: &ApiState, request: Request) -> Result<Response, ApiError> {
+async fn forward_request(state: &ApiState, request: Request) -> Result<Response, ApiError> {
     let Some(rules) = &state.rules else { return Err(ApiError::not_implemented("alerting")) };
     let (parts, body) = request.into_parts();
     let tenant = alerting_tenant(&parts, state)?;
     let settings = &state.settings;
     let body = read_limited(body, settings.max_write_bytes, settings.body_timeout).await?;
+
     let media = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    let asked = ForwardedRequestHead {
+    let head = ForwardedRequestHead {
         method: parts.method.to_string(),
         uri: parts.uri.to_string(),
         tenant: tenant.map(|tenant| tenant.to_string()).unwrap_or_default(),
         media: media.unwrap_or_default().to_owned(),
         of_client: true,
     };
-    let question = framed(&asked, &body);
-    // Alerts that come twice are the same alerts; silences would be two.
-    let again = parts.method != Method::POST || parts.uri.path().ends_with("/alerts");
-    let answer = ask(&rules.alerting, &*rules.holder, question, again).await?;
-    let (ForwardedResponseHead { status, media }, body) = unframed(&answer)?;
+    let frame = encode_frame(&head, &body);
+
+    // Posting alerts is idempotent, but posting a silence twice would create two.
+    let is_idempotent = parts.method != Method::POST || parts.uri.path().ends_with("/alerts");
+    let response_frame = send_with_retry(&rules.alerting, &*rules.lease_holder, frame, is_idempotent).await?;
+
+    let (ForwardedResponseHead { status, media }, body) = decode_frame(&response_frame)?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
     let mut response = (status, body.to_vec()).into_response();
     match HeaderValue::from_str(&media) {
@@ -137,24 +148,29 @@ async fn bring(state: &ApiState, request: Request) -> Result<Response, ApiError>
     Ok(response)
 }
 
-/// Asks until somebody answers, if that does no harm.
-async fn ask(
+/// Sends `request` to the lease holder. An idempotent request is retried while the holder is
+/// unavailable.
+async fn send_with_retry(
     alerting: &Alerting,
     holder: &dyn AlertingLeaseHolder,
-    question: Vec<u8>,
-    again: bool,
+    request: Vec<u8>,
+    is_idempotent: bool,
 ) -> Result<Vec<u8>, Failure> {
     let started = tokio::time::Instant::now();
     loop {
-        match holder.ask(question.clone()).await {
-            Err(failure) if failure.code == Code::Unavailable && again && started.elapsed() < PATIENCE => {
+        match holder.send_request(request.clone()).await {
+            Err(failure)
+                if failure.code == Code::Unavailable
+                    && is_idempotent
+                    && started.elapsed() < RETRY_TIMEOUT =>
+            {
                 tokio::select! {
-                    () = tokio::time::sleep(PAUSE) => {}
-                    // From now on it is answered here.
-                    () = alerting.wait_here() => {}
+                    () = tokio::time::sleep(RETRY_DELAY) => {}
+                    // This node has acquired the lease, so the next attempt is served locally.
+                    () = alerting.wait_for_lease() => {}
                 }
             }
-            answer => return answer,
+            result => return result,
         }
     }
 }

@@ -8,14 +8,15 @@ use std::marker::PhantomData;
 
 use serde::de::{Deserialize, DeserializeOwned, Deserializer, IgnoredAny, MapAccess, Visitor};
 
-/// The first JSON value of `body`.
+/// Decodes the first JSON value of `body`.
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> serde_json::Result<T> {
-    let text = valid_utf8(body);
-    T::deserialize(&mut serde_json::Deserializer::from_str(&without_lone_surrogates(&text)))
+    let text = replace_invalid_utf8(body);
+    T::deserialize(&mut serde_json::Deserializer::from_str(&replace_lone_surrogates(&text)))
 }
 
-/// Replaces each invalid byte; the standard library would replace several at once.
-fn valid_utf8(bytes: &[u8]) -> Cow<'_, str> {
+/// Replaces each invalid byte with U+FFFD. The standard library would replace several bytes with
+/// one character.
+fn replace_invalid_utf8(bytes: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return text.into();
     }
@@ -27,19 +28,24 @@ fn valid_utf8(bytes: &[u8]) -> Cow<'_, str> {
     text.into()
 }
 
-fn without_lone_surrogates(json: &str) -> Cow<'_, str> {
-    const ESCAPE: usize = r"\ufffd".len();
-    let unit = |at: usize| u16::from_str_radix(json.get(at..at + ESCAPE)?.strip_prefix(r"\u")?, 16).ok();
+fn replace_lone_surrogates(json: &str) -> Cow<'_, str> {
+    const ESCAPE_LEN: usize = r"\ufffd".len();
+    let code_unit_at = |offset: usize| {
+        u16::from_str_radix(json.get(offset..offset + ESCAPE_LEN)?.strip_prefix(r"\u")?, 16).ok()
+    };
     let (mut out, mut next) = (Cow::Borrowed(json), 0);
-    for (at, _) in json.match_indices('\\') {
-        if at < next {
+
+    for (offset, _) in json.match_indices('\\') {
+        if offset < next {
             continue;
         }
         // The escaped character may be another backslash.
-        next = at + 2;
-        match unit(at) {
-            Some(0xd800..0xdc00) if matches!(unit(at + ESCAPE), Some(0xdc00..0xe000)) => next += ESCAPE,
-            Some(0xd800..0xe000) => out.to_mut().replace_range(at..at + ESCAPE, r"\ufffd"),
+        next = offset + 2;
+        match code_unit_at(offset) {
+            Some(0xd800..0xdc00) if matches!(code_unit_at(offset + ESCAPE_LEN), Some(0xdc00..0xe000)) => {
+                next += ESCAPE_LEN
+            }
+            Some(0xd800..0xe000) => out.to_mut().replace_range(offset..offset + ESCAPE_LEN, r"\ufffd"),
             _ => {}
         }
     }
@@ -49,7 +55,7 @@ fn without_lone_surrogates(json: &str) -> Cow<'_, str> {
 /// A type that is decoded like a Go struct, through [`Object`].
 pub(crate) trait Fields: Default {
     /// Reads the value of the key `name`, which is in lower case, from `map`.
-    fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error>;
+    fn read_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error>;
 }
 
 /// A JSON object, or `null` for an empty one.
@@ -77,19 +83,19 @@ impl<'de, T: Fields> Visitor<'de> for ObjectVisitor<T> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<T, A::Error> {
         let mut object = T::default();
         while let Some(name) = map.next_key::<String>()? {
-            object.read(&name.to_lowercase(), &mut map)?;
+            object.read_field(&name.to_lowercase(), &mut map)?;
         }
         Ok(object)
     }
 }
 
 /// Skips the value of an unknown key.
-pub(super) fn skip<'de, A: MapAccess<'de>>(map: &mut A) -> Result<(), A::Error> {
+pub(super) fn skip_value<'de, A: MapAccess<'de>>(map: &mut A) -> Result<(), A::Error> {
     map.next_value::<IgnoredAny>().map(drop)
 }
 
 /// Reads a map of strings, in which `null` is the empty string. A repeated key adds to the map.
-pub(super) fn strings<'de, A: MapAccess<'de>>(
+pub(super) fn read_string_map<'de, A: MapAccess<'de>>(
     into: &mut Option<BTreeMap<String, String>>,
     map: &mut A,
 ) -> Result<(), A::Error> {

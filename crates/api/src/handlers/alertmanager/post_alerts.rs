@@ -7,18 +7,18 @@ use alert::{Alert, Alerting, DropReason, Expiry, IntakeReport};
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
-use model::text::shortened;
+use model::text::truncate_for_message;
 use model::{Failure, Labels};
 use serde::de::MapAccess;
 
 use super::forward::FromRules;
-use super::go_json::{Fields, Object, skip, strings};
-use super::{RequestRejection, changed, json_bytes, moment_of, parsed};
-use crate::http::offload::compute;
+use super::go_json::{Fields, Object, read_string_map, skip_value};
+use super::{RequestRejection, parse_json_body, parse_posted_time, read_json_body, require_alerting};
+use crate::http::offload::run_on_query_thread;
 use crate::state::SharedState;
 
-/// When a sender may try again that found the table of alerts full.
-const RETRY_FULL: Duration = Duration::from_secs(30);
+/// The `Retry-After` delay for a client whose alerts were dropped because the alert table is full.
+const RETRY_AFTER_WHEN_FULL: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct PostedAlert {
@@ -26,20 +26,20 @@ pub(crate) struct PostedAlert {
     annotations: Option<BTreeMap<String, String>>,
     starts_at: Option<String>,
     ends_at: Option<String>,
-    /// Only our own nodes say so.
+    /// An Isobar extension that nodes send with the alerts of their rules.
     updated_at: Option<String>,
-    /// Likewise.
+    /// An Isobar extension, honored only for alerts from another node's rules.
     owner: Option<String>,
-    /// Likewise.
+    /// An Isobar extension, honored only for alerts from another node's rules.
     evidence: Option<Box<alert::Evidence>>,
     generator_url: Option<String>,
 }
 
 impl Fields for PostedAlert {
-    fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn read_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         let field = match name {
-            "labels" => return strings(&mut self.labels, map),
-            "annotations" => return strings(&mut self.annotations, map),
+            "labels" => return read_string_map(&mut self.labels, map),
+            "annotations" => return read_string_map(&mut self.annotations, map),
             "startsat" => &mut self.starts_at,
             "endsat" => &mut self.ends_at,
             "generatorurl" => &mut self.generator_url,
@@ -53,54 +53,64 @@ impl Fields for PostedAlert {
                 self.evidence = serde_json::from_value(map.next_value()?).ok();
                 return Ok(());
             }
-            _ => return skip(map),
+            _ => return skip_value(map),
         };
         *field = map.next_value::<Option<String>>()?.or(field.take());
         Ok(())
     }
 }
 
-/// Whether a text is an address of something: a path, or with a scheme.
+/// Returns whether `text` is empty, an absolute path or a URI with a scheme.
 fn is_uri(text: &str) -> bool {
-    let scheme = |scheme: &str| {
-        scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-            && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+    let is_scheme = |is_scheme: &str| {
+        is_scheme.starts_with(|c: char| c.is_ascii_alphabetic())
+            && is_scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
     };
-    text.is_empty() || text.starts_with('/') || text.split_once(':').is_some_and(|(before, _)| scheme(before))
+    text.is_empty()
+        || text.starts_with('/')
+        || text.split_once(':').is_some_and(|(before, _)| is_scheme(before))
 }
 
 impl PostedAlert {
-    /// The alert at the position `at` of its request.
-    fn alert(&self, at: usize, from_rules: bool) -> Result<Alert, RequestRejection> {
+    /// Validates the posted alert and converts it. `index` is its position in the request, for
+    /// error messages.
+    fn to_alert(&self, index: usize, from_rules: bool) -> Result<Alert, RequestRejection> {
         let generator_url = self.generator_url.clone().unwrap_or_default();
-        // The link of a rule is as good as its node's external URL: no reason to lose a page.
+        // The link of a rule depends on its node's external URL. An invalid one is no reason to
+        // drop an alert.
         if !from_rules && !is_uri(&generator_url) {
-            let shown = shortened(&generator_url);
+            let shown = truncate_for_message(&generator_url);
             return Err(RequestRejection::Schema(
                 601,
-                format!("{at}.generatorURL in body must be of type uri: {shown:?}"),
+                format!("{index}.generatorURL in body must be of type uri: {shown:?}"),
             ));
         }
-        let labels =
-            self.labels.as_ref().ok_or_else(|| RequestRejection::required(&format!("{at}.labels")))?;
-        let moment = |text: &Option<String>| moment_of(text.as_deref(), "alerts");
-        let (starts_at, ends_at) = (moment(&self.starts_at)?, moment(&self.ends_at)?);
-        let updated_at = moment(&self.updated_at).unwrap_or(0);
-        let unnamed = |what: &str| RequestRejection::bad(format!("invalid {what}: invalid name \"\""));
+
+        let labels = self
+            .labels
+            .as_ref()
+            .ok_or_else(|| RequestRejection::missing_field(&format!("{index}.labels")))?;
+        let parse_time = |text: &Option<String>| parse_posted_time(text.as_deref(), "alerts");
+        let (starts_at, ends_at) = (parse_time(&self.starts_at)?, parse_time(&self.ends_at)?);
+        let updated_at = parse_time(&self.updated_at).unwrap_or(0);
+        let empty_name_error =
+            |field: &str| RequestRejection::bad_request(format!("invalid {field}: invalid name \"\""));
+
         Ok(Alert {
             labels: Labels::from_pairs(labels.iter().filter(|(_, value)| !value.is_empty()))
-                .map_err(|_| unnamed("label set"))?,
+                .map_err(|_| empty_name_error("label set"))?,
             annotations: self
                 .annotations
                 .as_ref()
-                .map_or(Ok(Labels::empty()), alert::annotations)
-                .map_err(|_| unnamed("annotations"))?,
+                .map_or(Ok(Labels::empty()), alert::build_annotations)
+                .map_err(|_| empty_name_error("annotations"))?,
             starts_at,
             ends_at,
             updated_at,
             timeout: false,
             generator_url,
-            // The operator's, unless the request has a tenant: `Alerting::take` then sets that.
+            // The alert belongs to the operator, unless the request has a tenant, which
+            // `Alerting::take` then sets as the owner.
             owner: if from_rules { self.owner.clone() } else { Some(model::TenantId::ANONYMOUS.to_owned()) },
             evidence: self.evidence.clone().filter(|_| from_rules),
             // Earlier versions do not mark the requests of clients, but those have no `updatedAt`.
@@ -113,19 +123,20 @@ impl PostedAlert {
     }
 }
 
-/// The good alerts of a body, and what is wrong with the others.
-fn read(
+/// Decodes a request body. Returns the valid alerts and an error for each invalid one.
+fn decode_alerts(
     body: &[u8],
     from_rules: bool,
     alerting: &Alerting,
 ) -> Result<(Vec<Alert>, Vec<RequestRejection>), RequestRejection> {
-    let posted = parsed::<Option<Vec<Object<PostedAlert>>>>(body, "alerts")?.unwrap_or_default();
+    let posted = parse_json_body::<Option<Vec<Object<PostedAlert>>>>(body, "alerts")?.unwrap_or_default();
     let (mut alerts, mut errors) = (Vec::with_capacity(posted.len()), Vec::new());
-    for (at, Object(posted)) in posted.iter().enumerate() {
-        match posted.alert(at, from_rules) {
+
+    for (index, Object(posted)) in posted.iter().enumerate() {
+        match posted.to_alert(index, from_rules) {
             Ok(alert) => alerts.push(alert),
             Err(error) => {
-                if let RequestRejection::Said(_, text) | RequestRejection::Schema(_, text) = &error {
+                if let RequestRejection::Message(_, text) | RequestRejection::Schema(_, text) = &error {
                     let labels = Labels::from_pairs(posted.labels.iter().flatten()).unwrap_or_default();
                     alerting.count_dropped(DropReason::Invalid, &[labels], text);
                 }
@@ -136,34 +147,42 @@ fn read(
     Ok((alerts, errors))
 }
 
-/// Takes alerts.
-pub(super) async fn take(State(state): SharedState, request: Request) -> Result<Response, RequestRejection> {
+/// Handles `POST /api/v2/alerts`.
+pub(super) async fn post_alerts(
+    State(state): SharedState,
+    request: Request,
+) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
-    let (alerting, from_rules) = (changed(&state, &parts)?, parts.extensions.get::<FromRules>().is_some());
-    let (body, counter) = (json_bytes(&state, Request::from_parts(parts, body)).await?, alerting.clone());
-    let (alerts, rejected) = compute(move || read(&body, from_rules, &counter)).await??;
-    let IntakeReport { invalid, left_out, over_limit } = alerting.take(alerts).await?;
+    let (alerting, from_rules) =
+        (require_alerting(&state, &parts)?, parts.extensions.get::<FromRules>().is_some());
+    let (body, counter) = (read_json_body(&state, Request::from_parts(parts, body)).await?, alerting.clone());
+    let (alerts, rejected) =
+        run_on_query_thread(move || decode_alerts(&body, from_rules, &counter)).await??;
+    let IntakeReport { invalid, table_full: left_out, over_limit } = alerting.put_alerts(alerts).await?;
+
     let mut errors = Vec::new();
     if left_out + over_limit > 0 {
         let reason = if over_limit > 0 { "the tenant has reached max_alerts" } else { "too many alerts" };
         let message = format!("{} new alerts were dropped: {reason}", left_out + over_limit);
         // A node would retry at once and hold up its other alerts; its rules resend them anyway.
         if !from_rules {
-            return Err(Failure::unavailable(message, RETRY_FULL).into());
+            return Err(Failure::unavailable(message, RETRY_AFTER_WHEN_FULL).into());
         }
         errors.push(message);
     }
+
     for error in rejected {
         match error {
-            RequestRejection::Said(_, text) => errors.push(text),
-            of_schema => return Err(of_schema),
+            RequestRejection::Message(_, text) => errors.push(text),
+            schema_error => return Err(schema_error),
         }
     }
     errors.extend(invalid);
+
     if errors.is_empty() {
         Ok(StatusCode::OK.into_response())
     } else {
-        Err(RequestRejection::bad(errors.join("\n")))
+        Err(RequestRejection::bad_request(errors.join("\n")))
     }
 }
 
@@ -171,13 +190,13 @@ pub(super) async fn take(State(state): SharedState, request: Request) -> Result<
 mod tests {
     use super::*;
 
-    fn alert(json: &str) -> Result<Alert, RequestRejection> {
-        parsed::<Object<PostedAlert>>(json.as_bytes(), "alerts")?.0.alert(0, false)
+    fn parse_alert(json: &str) -> Result<Alert, RequestRejection> {
+        parse_json_body::<Object<PostedAlert>>(json.as_bytes(), "alerts")?.0.to_alert(0, false)
     }
 
     #[test]
     fn alerts_are_decoded_as_by_go() {
-        let alert = alert(
+        let alert = parse_alert(
             r#"{"Labels": {"a": "0", "a": "1", "b": null, "": ""}, "LABELS": {"C": "2"}, "annotations": {"log": null},
                 "StartsAt": "1970-01-02", "startsAt": null, "endsAt": null, "generatorUrl": "http://x",
                 "updatedAt": 5, "unknown": [1e999, {}]} trailing"#,
@@ -192,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_go_rejects_is_rejected() {
+    fn alerts_rejected_by_alertmanager_are_rejected() {
         for (json, expected) in [
             (" \n", 602),
             ("null", 602),
@@ -202,7 +221,7 @@ mod tests {
             (r#"[{"a": "b"}]"#, 400),
         ] {
             assert!(
-                matches!(alert(json), Err(RequestRejection::Schema(code, _)) if code == expected),
+                matches!(parse_alert(json), Err(RequestRejection::Schema(code, _)) if code == expected),
                 "{json}"
             );
         }

@@ -7,20 +7,20 @@ use alert::{Schedule, Silence, SilenceState};
 use axum::extract::{Path, Request, State};
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
-use model::text::shortened;
+use model::text::truncate_for_message;
 use model::{MatchOp, Matcher};
 use query::LocalRegion;
 use serde::de::MapAccess;
 
-use super::go_json::{Fields, Object, skip, strings};
+use super::go_json::{Fields, Object, read_string_map, skip_value};
 use super::{
-    RequestRejection, alerting, changed, is_on, json_bytes, matchers, moment, moment_of, parsed, push_field,
-    push_map,
+    RequestRejection, flag_or_true, format_date_time, parse_json_body, parse_matchers_param,
+    parse_posted_time, push_field, push_map, read_json_body, require_alerting, tenant_alerting,
 };
 use crate::encode::{push_list, push_string};
 use crate::handlers::region::alerting::is_region_matcher;
-use crate::http::body::json_text;
-use crate::http::offload::compute;
+use crate::http::body::json_response;
+use crate::http::offload::run_on_query_thread;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
@@ -30,12 +30,14 @@ pub(crate) fn push_silence(out: &mut String, silence: &Silence, now: i64) {
     out.push_str(r#","status":{"state":"#);
     push_string(out, silence.state(now).as_str());
     out.push('}');
-    push_field(out, "updatedAt", &moment(silence.updated_at));
+    push_field(out, "updatedAt", &format_date_time(silence.updated_at));
+
     out.push_str(r#","annotations":"#);
     push_map(out, &silence.annotations);
     push_field(out, "comment", &silence.comment);
     push_field(out, "createdBy", &silence.created_by);
-    push_field(out, "endsAt", &moment(silence.ends_at));
+    push_field(out, "endsAt", &format_date_time(silence.ends_at));
+
     out.push_str(r#","matchers":"#);
     push_list(out, &silence.matchers, |out, matcher| {
         let is_equal = matches!(matcher.op(), MatchOp::Equal | MatchOp::Regex);
@@ -45,7 +47,8 @@ pub(crate) fn push_silence(out: &mut String, silence: &Silence, now: i64) {
         push_field(out, "value", matcher.value());
         out.push('}');
     });
-    push_field(out, "startsAt", &moment(silence.starts_at));
+
+    push_field(out, "startsAt", &format_date_time(silence.starts_at));
     if let Some(schedule) = &silence.schedule {
         out.push_str(r#","timeIntervals":"#);
         out.push_str(schedule.json());
@@ -53,8 +56,9 @@ pub(crate) fn push_silence(out: &mut String, silence: &Silence, now: i64) {
     out.push('}');
 }
 
-/// Those that mute first, by their end; then those to come, by their beginning; then those that are over, latest first.
-fn order(silence: &Silence, now: i64) -> (u8, i64, Reverse<i64>) {
+/// Returns the sort key of a silence: active ones by end time, then pending ones by start time,
+/// then expired ones, latest first.
+fn silence_sort_key(silence: &Silence, now: i64) -> (u8, i64, Reverse<i64>) {
     match silence.state(now) {
         SilenceState::Active => (0, silence.ends_at, Reverse(0)),
         SilenceState::Pending => (1, silence.starts_at, Reverse(0)),
@@ -62,65 +66,72 @@ fn order(silence: &Silence, now: i64) -> (u8, i64, Reverse<i64>) {
     }
 }
 
-pub(crate) async fn list(State(state): SharedState, params: Params) -> Result<Response, RequestRejection> {
-    let filter = matchers(&params, "filter").map_err(RequestRejection::bad)?;
+pub(crate) async fn list_silences(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, RequestRejection> {
+    let filter = parse_matchers_param(&params, "filter").map_err(RequestRejection::bad_request)?;
     let states = [
-        (SilenceState::Active, is_on(&params, "active")),
-        (SilenceState::Pending, is_on(&params, "pending")),
-        (SilenceState::Expired, is_on(&params, "expired")),
+        (SilenceState::Active, flag_or_true(&params, "active")),
+        (SilenceState::Pending, flag_or_true(&params, "pending")),
+        (SilenceState::Expired, flag_or_true(&params, "expired")),
     ];
     let now = state.clock.now_ms();
-    let Some(alerting) = alerting(&state, &params) else { return Ok(json_text("[]".into())) };
-    let mut silences = alerting.silences().await;
-    let text = compute(move || {
+    let Some(alerting) = tenant_alerting(&state, &params) else { return Ok(json_response("[]".into())) };
+    let mut silences = alerting.list_silences().await;
+
+    let text = run_on_query_thread(move || {
         silences.retain(|silence| {
-            // A filter asks for the very matcher, not for what it matches.
+            // A filter selects silences that contain an identical matcher; it is not evaluated
+            // against labels.
             states.contains(&(silence.state(now), true))
                 && silence.is_listed(now)
                 && filter.iter().all(|wanted| silence.matchers.contains(wanted))
         });
-        silences.sort_by_key(|silence| order(silence, now));
+        silences.sort_by_key(|silence| silence_sort_key(silence, now));
         let mut out = String::new();
         push_list(&mut out, &silences, |out, silence| push_silence(out, silence, now));
         out
     });
-    Ok(json_text(text.await?))
+    Ok(json_response(text.await?))
 }
 
-/// Fails for what is no UUID.
-pub(crate) fn checked(id: &str) -> Result<(), RequestRejection> {
+/// Fails if `id` is not a UUID.
+pub(crate) fn validate_silence_id(id: &str) -> Result<(), RequestRejection> {
     let groups: Vec<usize> = id.split('-').map(str::len).collect();
     if groups == [8, 4, 4, 4, 12] && id.chars().all(|c| c == '-' || c.is_ascii_hexdigit()) {
         return Ok(());
     }
-    let shown = shortened(id);
+    let shown = truncate_for_message(id);
     Err(RequestRejection::Schema(601, format!("silenceID in path must be of type uuid: {shown:?}")))
 }
 
-pub(crate) async fn show(
+pub(crate) async fn get_silence(
     State(state): SharedState,
     Path(id): Path<String>,
     params: Params,
 ) -> Result<Response, RequestRejection> {
-    checked(&id)?;
-    let Some(alerting) = alerting(&state, &params) else { return Ok(StatusCode::NOT_FOUND.into_response()) };
-    Ok(match alerting.silence(&id).await {
+    validate_silence_id(&id)?;
+    let Some(alerting) = tenant_alerting(&state, &params) else {
+        return Ok(StatusCode::NOT_FOUND.into_response());
+    };
+    Ok(match alerting.get_silence(&id).await {
         Some(silence) => {
             let mut out = String::new();
             push_silence(&mut out, &silence, state.clock.now_ms());
-            json_text(out)
+            json_response(out)
         }
         None => StatusCode::NOT_FOUND.into_response(),
     })
 }
 
-pub(crate) async fn expire(
+pub(crate) async fn expire_silence(
     State(state): SharedState,
     Path(id): Path<String>,
     params: Params,
 ) -> Result<Response, RequestRejection> {
-    checked(&id)?;
-    let found = match alerting(&state, &params) {
+    validate_silence_id(&id)?;
+    let found = match tenant_alerting(&state, &params) {
         Some(alerting) => alerting.expire_silence(&id).await?,
         None => false,
     };
@@ -136,7 +147,8 @@ struct PostedSilence {
     created_by: Option<String>,
     comment: Option<String>,
     annotations: Option<BTreeMap<String, String>>,
-    /// Ours: the hours in which it mutes, in alertmanager.yml's words.
+    /// An Isobar extension: the time intervals in which the silence mutes, in the syntax of
+    /// alertmanager.yml.
     time_intervals: Option<serde_json::Value>,
 }
 
@@ -149,7 +161,7 @@ struct PostedMatcher {
 }
 
 impl Fields for PostedSilence {
-    fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn read_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         match name {
             "id" => self.id = map.next_value()?,
             "matchers" => self.matchers = map.next_value()?,
@@ -157,33 +169,34 @@ impl Fields for PostedSilence {
             "endsat" => self.ends_at = map.next_value()?,
             "createdby" => self.created_by = map.next_value()?,
             "comment" => self.comment = map.next_value()?,
-            "annotations" => strings(&mut self.annotations, map)?,
+            "annotations" => read_string_map(&mut self.annotations, map)?,
             "timeintervals" => self.time_intervals = map.next_value()?,
-            _ => skip(map)?,
+            _ => skip_value(map)?,
         }
         Ok(())
     }
 }
 
 impl Fields for PostedMatcher {
-    fn read<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn read_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         match name {
             "name" => self.name = map.next_value()?,
             "value" => self.value = map.next_value()?,
             "isregex" => self.is_regex = map.next_value()?,
             "isequal" => self.is_equal = map.next_value()?,
-            _ => skip(map)?,
+            _ => skip_value(map)?,
         }
         Ok(())
     }
 }
 
 impl PostedMatcher {
-    fn matcher(self, at: usize) -> Result<Matcher, RequestRejection> {
-        let missing = |field: &str| RequestRejection::required(&format!("matchers.{at}.{field}"));
+    fn into_matcher(self, index: usize) -> Result<Matcher, RequestRejection> {
+        let missing = |field: &str| RequestRejection::missing_field(&format!("matchers.{index}.{field}"));
         let is_regex = self.is_regex.ok_or_else(|| missing("isRegex"))?;
         let (name, value) =
             (self.name.ok_or_else(|| missing("name"))?, self.value.ok_or_else(|| missing("value"))?);
+
         let op = match (self.is_equal.unwrap_or(true), is_regex) {
             (true, false) => MatchOp::Equal,
             (false, false) => MatchOp::NotEqual,
@@ -191,77 +204,87 @@ impl PostedMatcher {
             (false, true) => MatchOp::NotRegex,
         };
         Matcher::new(name, op, value.as_str()).map_err(|error| {
-            let shown = shortened(&value);
-            RequestRejection::bad(format!(
-                "invalid silence: invalid label matcher {at} in set 0: invalid regular expression {shown:?}: {error}"
+            let shown = truncate_for_message(&value);
+            RequestRejection::bad_request(format!(
+                "invalid silence: invalid label matcher {index} in set 0: invalid regular expression {shown:?}: {error}"
             ))
         })
     }
 }
 
-pub(crate) fn decode(body: &[u8]) -> Result<Silence, RequestRejection> {
-    let Object::<PostedSilence>(posted) = parsed(body, "silence")?;
-    let comment = posted.comment.ok_or_else(|| RequestRejection::required("comment"))?;
-    let created_by = posted.created_by.ok_or_else(|| RequestRejection::required("createdBy"))?;
-    let ends_at = posted.ends_at.ok_or_else(|| RequestRejection::required("endsAt"))?;
-    let given = posted.matchers.ok_or_else(|| RequestRejection::required("matchers"))?;
-    if given.is_empty() {
+pub(crate) fn decode_silence(body: &[u8]) -> Result<Silence, RequestRejection> {
+    let Object::<PostedSilence>(posted) = parse_json_body(body, "silence")?;
+    let comment = posted.comment.ok_or_else(|| RequestRejection::missing_field("comment"))?;
+    let created_by = posted.created_by.ok_or_else(|| RequestRejection::missing_field("createdBy"))?;
+    let ends_at = posted.ends_at.ok_or_else(|| RequestRejection::missing_field("endsAt"))?;
+    let posted_matchers = posted.matchers.ok_or_else(|| RequestRejection::missing_field("matchers"))?;
+    if posted_matchers.is_empty() {
         return Err(RequestRejection::Schema(612, "matchers in body should have at least 1 items".into()));
     }
-    let starts_at = posted.starts_at.ok_or_else(|| RequestRejection::required("startsAt"))?;
-    let matchers: Result<Vec<Matcher>, RequestRejection> =
-        given.into_iter().enumerate().map(|(at, Object(posted))| posted.matcher(at)).collect();
+    let starts_at = posted.starts_at.ok_or_else(|| RequestRejection::missing_field("startsAt"))?;
+
+    let matchers: Result<Vec<Matcher>, RequestRejection> = posted_matchers
+        .into_iter()
+        .enumerate()
+        .map(|(index, Object(posted))| posted.into_matcher(index))
+        .collect();
     Ok(Silence {
         id: posted.id.unwrap_or_default(),
         matchers: matchers?,
-        starts_at: moment_of(Some(&starts_at), "silence")?,
-        ends_at: moment_of(Some(&ends_at), "silence")?,
+        starts_at: parse_posted_time(Some(&starts_at), "silence")?,
+        ends_at: parse_posted_time(Some(&ends_at), "silence")?,
         updated_at: 0,
         tenant: None,
         created_by,
         comment,
         annotations: posted.annotations.unwrap_or_default(),
         schedule: match posted.time_intervals {
-            Some(intervals) => Some(
-                Schedule::parse(&intervals.to_string())
-                    .map_err(|why| RequestRejection::bad(format!("invalid silence: timeIntervals: {why}")))?,
-            ),
+            Some(intervals) => Some(Schedule::parse(&intervals.to_string()).map_err(|error| {
+                RequestRejection::bad_request(format!("invalid silence: timeIntervals: {error}"))
+            })?),
             None => None,
         },
     })
 }
 
-pub(crate) async fn read(state: &ApiState, request: Request) -> Result<Silence, RequestRejection> {
-    let silence = decode(&json_bytes(state, request).await?)?;
+pub(crate) async fn read_silence(state: &ApiState, request: Request) -> Result<Silence, RequestRejection> {
+    let silence = decode_silence(&read_json_body(state, request).await?)?;
     if silence.starts_at >= silence.ends_at {
-        return Err(RequestRejection::bad("Failed to create silence: start time must be before end time"));
+        return Err(RequestRejection::bad_request(
+            "Failed to create silence: start time must be before end time",
+        ));
     }
     if silence.ends_at < state.clock.now_ms() {
-        return Err(RequestRejection::bad("Failed to create silence: end time can't be in the past"));
+        return Err(RequestRejection::bad_request("Failed to create silence: end time can't be in the past"));
     }
     Ok(silence)
 }
 
-/// The ID for a new silence: the one that a frontend has chosen for all regions, or a random one.
-pub(crate) fn new_id(params: &Params) -> Result<String, RequestRejection> {
+/// Returns the ID for a new silence: the one that a frontend has chosen for all regions, or a
+/// random one.
+pub(crate) fn new_silence_id(params: &Params) -> Result<String, RequestRejection> {
     match params.get("new_id") {
-        "" => Ok(alert::fresh_id().map_err(model::Failure::internal)?),
-        id => checked(id).map(|()| id.to_owned()),
+        "" => Ok(alert::random_uuid().map_err(model::Failure::internal)?),
+        id => validate_silence_id(id).map(|()| id.to_owned()),
     }
 }
 
-/// Makes a silence, or changes the one whose id it has.
-pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<Response, RequestRejection> {
+/// Creates a silence, or updates the one with the posted ID.
+pub(crate) async fn post_silence(
+    State(state): SharedState,
+    request: Request,
+) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
-    let params = Params::of_url(&parts.uri)?;
-    let (alerting, id) = (changed(&state, &parts)?, new_id(&params)?);
-    let mut silence = read(&state, Request::from_parts(parts, body)).await?;
-    // Only a frontend chooses the ID, and the scope with it.
+    let params = Params::from_url(&parts.uri)?;
+    let (alerting, id) = (require_alerting(&state, &parts)?, new_silence_id(&params)?);
+    let mut silence = read_silence(&state, Request::from_parts(parts, body)).await?;
+
+    // Only a frontend passes `new_id`, and only a frontend may set the scope of a silence.
     if params.get("new_id").is_empty() {
         silence.clear_scope();
-        let on_region = silence.matchers.iter().find(|matcher| is_region_matcher(matcher));
-        if let Some(matcher) = on_region.filter(|_| !state.federation.regions().is_empty()) {
-            return Err(RequestRejection::bad(format!(
+        let region_matcher = silence.matchers.iter().find(|matcher| is_region_matcher(matcher));
+        if let Some(matcher) = region_matcher.filter(|_| !state.federation.regions().is_empty()) {
+            return Err(RequestRejection::bad_request(format!(
                 "alerts have no label {}: create the silence on a frontend or with all_regions=true, or match source_region",
                 matcher.name()
             )));
@@ -269,17 +292,18 @@ pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<R
         if let LocalRegion::Named(region) = state.federation.local_region()
             && !state.federation.regions().is_empty()
         {
-            silence.spare_other_regions(&region);
+            silence.scope_to_local_region(&region);
         }
     }
 
-    let id =
-        alerting.set_silence_as(silence, id).await.map_err(|failure| match failure.message.as_str() {
-            "silence not found" => RequestRejection::Said(StatusCode::NOT_FOUND, failure.message),
+    let id = alerting.set_silence_with_id(silence, id).await.map_err(|failure| {
+        match failure.message.as_str() {
+            "silence not found" => RequestRejection::Message(StatusCode::NOT_FOUND, failure.message),
             _ => failure.into(),
-        })?;
+        }
+    })?;
     let mut out = String::from(r#"{"silenceID":"#);
     push_string(&mut out, &id);
     out.push('}');
-    Ok(json_text(out))
+    Ok(json_response(out))
 }

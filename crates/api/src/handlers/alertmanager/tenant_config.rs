@@ -15,10 +15,10 @@ use crate::http::web::Role;
 use crate::params::{Params, alerting_tenant};
 use crate::state::{AlertmanagerConfigStore, ApiState, SharedState};
 
-/// With its templates.
+/// The maximum size of a tenant's Alertmanager configuration, including its templates.
 const MAX_BYTES: usize = 1 << 20;
 
-fn store(
+fn config_store_and_tenant(
     state: &ApiState,
     request: &Parts,
 ) -> Result<(Arc<dyn AlertmanagerConfigStore>, TenantId), ApiError> {
@@ -30,32 +30,42 @@ fn store(
     ))
 }
 
-/// The configuration for `mimirtool` and clients that request YAML; the alerts for all others.
-pub(crate) async fn get(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
+/// Returns the configuration to `mimirtool` and to clients that request YAML, and the list of
+/// alerts to all others.
+pub(crate) async fn get_config_or_alerts(
+    State(state): SharedState,
+    request: Request,
+) -> Result<Response, ApiError> {
     let headers = request.headers();
-    let has = |name, start: &[u8]| headers.get(name).is_some_and(|value| value.as_bytes().starts_with(start));
-    if !has(header::USER_AGENT, b"mimirtool") && !has(header::ACCEPT, b"application/yaml") {
+    let header_starts_with =
+        |name, prefix: &[u8]| headers.get(name).is_some_and(|value| value.as_bytes().starts_with(prefix));
+    if !header_starts_with(header::USER_AGENT, b"mimirtool")
+        && !header_starts_with(header::ACCEPT, b"application/yaml")
+    {
         let params = Params::from_request(request, &state).await?;
-        return crate::handlers::region::lists::alerts(State(state), params).await;
+        return crate::handlers::region::lists::list_alerts(State(state), params).await;
     }
-    // It has secrets.
-    request.extensions().get::<Caller>().map_or(Ok(()), |caller| caller.require(Role::Admin))?;
-    let (store, tenant) = store(&state, &request.into_parts().0)?;
-    let absent =
+
+    // The configuration contains secrets.
+    request.extensions().get::<Caller>().map_or(Ok(()), |caller| caller.require_role(Role::Admin))?;
+    let (store, tenant) = config_store_and_tenant(&state, &request.into_parts().0)?;
+    let not_found =
         || ApiError::new(ErrorKind::NotFound, format!("tenant {tenant} has no Alertmanager configuration"));
     let headers = [(header::CONTENT_TYPE, "application/yaml"), (header::CACHE_CONTROL, "no-store")];
-    Ok((headers, store.get(&tenant)?.ok_or_else(absent)?).into_response())
+    Ok((headers, store.get_config(&tenant)?.ok_or_else(not_found)?).into_response())
 }
 
-pub(crate) async fn set(State(state): SharedState, request: Request) -> Result<StatusCode, ApiError> {
+pub(crate) async fn set_config(State(state): SharedState, request: Request) -> Result<StatusCode, ApiError> {
     let (parts, body) = request.into_parts();
-    let (store, tenant) = store(&state, &parts)?;
-    store.set(tenant, Some(read_limited(body, MAX_BYTES, state.settings.body_timeout).await?.into())).await?;
+    let (store, tenant) = config_store_and_tenant(&state, &parts)?;
+    store
+        .set_config(tenant, Some(read_limited(body, MAX_BYTES, state.settings.body_timeout).await?.into()))
+        .await?;
     Ok(StatusCode::CREATED)
 }
 
-pub(crate) async fn delete(State(state): SharedState, request: Parts) -> Result<StatusCode, ApiError> {
-    let (store, tenant) = store(&state, &request)?;
-    store.set(tenant, None).await?;
+pub(crate) async fn delete_config(State(state): SharedState, request: Parts) -> Result<StatusCode, ApiError> {
+    let (store, tenant) = config_store_and_tenant(&state, &request)?;
+    store.set_config(tenant, None).await?;
     Ok(StatusCode::OK)
 }

@@ -10,98 +10,124 @@ use model::{Matcher, TimeRange};
 use query::{Options, RawSelection};
 use serde_json::{Value, json};
 
-use super::{count, request, rows, selector, top};
+use super::{count_series, parse_row_limit, parse_selector_param, series_count_request, top_ranked};
 use crate::encode::{push_labels, push_list};
 use crate::error::ApiError;
-use crate::http::body::json_text;
-use crate::http::offload::compute;
+use crate::http::body::json_response;
+use crate::http::offload::run_on_query_thread;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
-/// What `count_method=inmemory` covers, ms: the range of a block in Mimir.
+/// The time window of `count_method=inmemory` in ms: the range of a block in Mimir.
 const IN_MEMORY_MS: i64 = 2 * 3_600_000;
 const MAX_LABEL_NAMES: usize = 100;
 
-fn since(state: &ApiState, ms: i64) -> TimeRange {
+fn recent_range(state: &ApiState, ms: i64) -> TimeRange {
     TimeRange { after: state.clock.now_ms() - ms, until: i64::MAX }
 }
 
-fn recent(state: &ApiState, params: &Params) -> Result<CardinalityRequest, ApiError> {
+fn recent_series_request(state: &ApiState, params: &Params) -> Result<CardinalityRequest, ApiError> {
     match params.get("count_method") {
-        "" | "inmemory" => request(state, params, since(state, IN_MEMORY_MS)),
-        "active" => request(state, params, since(state, ACTIVE_MS)),
-        _ => Err(ApiError::parameter("count_method", "must be inmemory or active")),
+        "" | "inmemory" => series_count_request(state, params, recent_range(state, IN_MEMORY_MS)),
+        "active" => series_count_request(state, params, recent_range(state, ACTIVE_MS)),
+        _ => Err(ApiError::invalid_parameter("count_method", "must be inmemory or active")),
     }
 }
 
 fn required_selector(state: &ApiState, params: &Params) -> Result<Vec<Matcher>, ApiError> {
-    Some(selector(state, params)?)
-        .filter(|all| !all.is_empty())
-        .ok_or_else(|| ApiError::parameter("selector", "it is required"))
+    Some(parse_selector_param(state, params)?)
+        .filter(|matchers| !matchers.is_empty())
+        .ok_or_else(|| ApiError::invalid_parameter("selector", "it is required"))
 }
 
-pub(super) async fn label_names(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let limit = rows(&params)?;
-    let labels =
-        count(&state, CardinalityRequest { with_labels: true, ..recent(&state, &params)? }).await?.labels;
-    let response = compute(move || {
+pub(super) async fn label_names_cardinality(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let limit = parse_row_limit(&params)?;
+    let labels = count_series(
+        &state,
+        CardinalityRequest { with_labels: true, ..recent_series_request(&state, &params)? },
+    )
+    .await?
+    .labels;
+    let response = run_on_query_thread(move || {
         let largest =
-            top(labels.iter().map(|(name, (_, values))| (name.as_str(), values)), limit).into_iter();
+            top_ranked(labels.iter().map(|(name, (_, values))| (name.as_str(), values)), limit).into_iter();
         json!({
             "label_values_count_total": labels.values().map(|(_, values)| values).sum::<u64>(),
             "label_names_count": labels.len(),
             "cardinality": Value::from_iter(largest.map(|(name, values)| json!({"label_name": name, "label_values_count": values}))),
         })
     });
-    Ok(json_text(response.await?.to_string()))
+    Ok(json_response(response.await?.to_string()))
 }
 
-pub(super) async fn label_values(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let names: BTreeSet<String> = params.all("label_names[]").map(str::to_owned).collect();
+pub(super) async fn label_values_cardinality(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let names: BTreeSet<String> = params.get_all("label_names[]").map(str::to_owned).collect();
     if names.len() > MAX_LABEL_NAMES {
-        return Err(ApiError::parameter("label_names[]", format!("at most {MAX_LABEL_NAMES} are allowed")));
+        return Err(ApiError::invalid_parameter(
+            "label_names[]",
+            format!("at most {MAX_LABEL_NAMES} are allowed"),
+        ));
     }
-    let (limit, selected) = (rows(&params)?, recent(&state, &params)?);
+
+    let (limit, selected) = (parse_row_limit(&params)?, recent_series_request(&state, &params)?);
     let report =
-        count(&state, CardinalityRequest { count_by: Vec::from_iter(names), ..selected.clone() }).await?;
+        count_series(&state, CardinalityRequest { count_by: Vec::from_iter(names), ..selected.clone() })
+            .await?;
     // In Mimir the total ignores the selector.
     let total = match selected.matchers.is_empty() {
         true => report.series,
-        false => count(&state, CardinalityRequest { matchers: Vec::new(), ..selected }).await?.series,
+        false => count_series(&state, CardinalityRequest { matchers: Vec::new(), ..selected }).await?.series,
     };
-    let response = compute(move || {
+
+    let response = run_on_query_thread(move || {
         let sums = report
             .by_value
             .iter()
             .map(|(name, values)| (name.as_str(), values.iter().map(|value| value.1).sum::<u64>()));
-        let labels = top(sums.filter(|(_, series)| *series > 0), MAX_LABEL_NAMES).into_iter().map(|(name, series)| {
+        let labels = top_ranked(sums.filter(|(_, series)| *series > 0), MAX_LABEL_NAMES).into_iter().map(|(name, series)| {
             let values = &report.by_value[name];
-            let largest = top(values.iter().map(|(value, series)| (value.as_str(), *series)), limit).into_iter();
+            let largest = top_ranked(values.iter().map(|(value, series)| (value.as_str(), *series)), limit).into_iter();
             let largest = Value::from_iter(largest.map(|(value, series)| json!({"label_value": value, "series_count": series})));
             json!({"label_name": name, "label_values_count": values.len(), "series_count": series, "cardinality": largest})
         });
         json!({"series_count_total": total, "labels": Value::from_iter(labels)})
     });
-    Ok(json_text(response.await?.to_string()))
+    Ok(json_response(response.await?.to_string()))
 }
 
-pub(super) async fn active_series(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn list_active_series(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let selectors = vec![required_selector(&state, &params)?];
-    let series =
-        state.own.series(selectors, since(&state, ACTIVE_MS), 0, &Options::of(params.tenant())).await?;
-    let response = compute(move || {
+    let series = state
+        .local_frontend
+        .series(selectors, recent_range(&state, ACTIVE_MS), 0, &Options::for_tenant(params.tenant()))
+        .await?;
+    let response = run_on_query_thread(move || {
         let mut out = String::from(r#"{"data":"#);
         push_list(&mut out, &series, push_labels);
         out + "}"
     });
-    Ok(json_text(response.await?))
+    Ok(json_response(response.await?))
 }
 
-pub(super) async fn histograms(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let wanted =
-        vec![RawSelection { matchers: required_selector(&state, &params)?, range: since(&state, ACTIVE_MS) }];
-    let options = Options { is_internal: true, ..Options::of(params.tenant()) };
-    let each = |metrics: &mut BTreeMap<String, Vec<usize>>, _, series: &SeriesData| {
+pub(super) async fn active_histogram_metrics(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let selections = vec![RawSelection {
+        matchers: required_selector(&state, &params)?,
+        range: recent_range(&state, ACTIVE_MS),
+    }];
+    let options = Options { is_internal: true, ..Options::for_tenant(params.tenant()) };
+    let visit = |metrics: &mut BTreeMap<String, Vec<usize>>, _, series: &SeriesData| {
         let Some((_, last)) = series.histograms.iter().rfind(|(_, histogram)| !histogram.is_stale()) else {
             return Ok(0);
         };
@@ -109,7 +135,9 @@ pub(super) async fn histograms(State(state): SharedState, params: Params) -> Res
         metrics.entry(series.labels.metric_name().to_owned()).or_default().push(buckets);
         Ok(size_of::<usize>() as u64)
     };
-    let metrics = state.own.select("cardinality", wanted, &options, BTreeMap::new(), each).await?;
+    let metrics =
+        state.local_frontend.select_raw("cardinality", selections, &options, BTreeMap::new(), visit).await?;
+
     let data = metrics.iter().map(|(name, buckets)| {
         let sum: usize = buckets.iter().sum();
         json!({
@@ -121,5 +149,5 @@ pub(super) async fn histograms(State(state): SharedState, params: Params) -> Res
             "max_bucket_count": buckets.iter().max(),
         })
     });
-    Ok(json_text(json!({"data": Value::from_iter(data)}).to_string()))
+    Ok(json_response(json!({"data": Value::from_iter(data)}).to_string()))
 }

@@ -10,10 +10,10 @@ use model::{METRIC_NAME, TenantId, TimeRange};
 use query::{Options, ReadCount};
 use serde_json::{Value, json};
 
-use super::{DAY_MS, top};
+use super::{DAY_MS, top_ranked};
 use crate::error::ApiError;
-use crate::http::body::json_text;
-use crate::http::offload::compute;
+use crate::http::body::json_response;
+use crate::http::offload::run_on_query_thread;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
@@ -21,56 +21,69 @@ const DEFAULT_RECORDS: usize = 1000;
 
 #[derive(Default)]
 pub(super) struct ReadsByName {
-    /// ms.
+    /// The time since which reads have been recorded, in ms.
     pub(super) since: i64,
     names: BTreeMap<String, ReadCount>,
     pub(super) warnings: Vec<String>,
 }
 
 impl ReadsByName {
-    /// A selector without one metric name counts for the metrics that it matches in `range`.
-    pub(super) async fn gather(
+    /// Collects the read counts of all nodes. A selector without a single metric name counts as a
+    /// read of every metric that it matches in `range`.
+    pub(super) async fn collect_reads(
         state: &ApiState,
         tenant: &TenantId,
         range: TimeRange,
     ) -> Result<Self, ApiError> {
         let Some(source) = &state.cardinality else { return Ok(Self::default()) };
-        let ((mut reads, mut warnings), options) = (source.reads(tenant).await?, Options::of(tenant.clone()));
+        let ((mut reads, mut warnings), options) =
+            (source.metric_reads(tenant).await?, Options::for_tenant(tenant.clone()));
         if reads.overflowed_at.is_some() {
             warnings.push(
                 "queries used too many different selectors to record: a metric without reads may be in use"
                     .into(),
             );
         }
-        for (text, (count, at)) in reads.selectors {
-            let selectors = vec![state.own.parse_selector(&text)?];
-            for name in state.own.label_values(METRIC_NAME, selectors, range, 0, &options).await?.iter() {
-                let known = reads.names.entry(name.to_owned()).or_default();
-                *known = (known.0 + count, known.1.max(at));
+
+        for (text, (count, last_read)) in reads.selectors {
+            let selectors = vec![state.local_frontend.parse_selector(&text)?];
+            for name in
+                state.local_frontend.label_values(METRIC_NAME, selectors, range, 0, &options).await?.iter()
+            {
+                let entry = reads.names.entry(name.to_owned()).or_default();
+                *entry = (entry.0 + count, entry.1.max(last_read));
             }
         }
         Ok(Self { since: reads.since, names: reads.names, warnings })
     }
 
-    pub(super) fn of(&self, name: &str) -> ReadCount {
+    pub(super) fn read_count(&self, name: &str) -> ReadCount {
         self.names.get(name).copied().unwrap_or_default()
     }
 }
 
-/// The metrics of today and yesterday, least read first.
-pub(super) async fn statistics(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let limit = Some(params.limit("limit")?).filter(|limit| *limit > 0).unwrap_or(DEFAULT_RECORDS);
-    let most = u64::try_from(params.signed("le")?).unwrap_or(u64::MAX);
-    let pattern = Regex::anywhere(params.get("match_pattern"))
-        .map_err(|error| ApiError::parameter("match_pattern", error))?;
+/// Returns the read statistics of today's and yesterday's metrics, least read first.
+pub(super) async fn metric_names_stats(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let limit = Some(params.parse_limit("limit")?).filter(|limit| *limit > 0).unwrap_or(DEFAULT_RECORDS);
+    let max_reads = u64::try_from(params.parse_signed("le")?).unwrap_or(u64::MAX);
+    let pattern = Regex::compile_unanchored(params.get("match_pattern"))
+        .map_err(|error| ApiError::invalid_parameter("match_pattern", error))?;
+
     let range = TimeRange::closed((state.clock.now_ms().div_euclid(DAY_MS) - 1) * DAY_MS, i64::MAX);
-    let reads = ReadsByName::gather(&state, &params.tenant(), range).await?;
-    let names =
-        state.own.label_values(METRIC_NAME, Vec::new(), range, 0, &Options::of(params.tenant())).await?;
-    let response = compute(move || {
-        let wanted = names.iter().filter(|name| reads.of(name).0 <= most && pattern.is_match(name));
-        let records = top(wanted.map(|name| (name, Reverse(reads.of(name)))), limit).into_iter().map(|(name, Reverse((count, at)))| {
-            json!({"metricName": name, "queryRequestsCount": count, "lastRequestTimestamp": at / 1000})
+    let reads = ReadsByName::collect_reads(&state, &params.tenant(), range).await?;
+    let names = state
+        .local_frontend
+        .label_values(METRIC_NAME, Vec::new(), range, 0, &Options::for_tenant(params.tenant()))
+        .await?;
+
+    let response = run_on_query_thread(move || {
+        let matching =
+            names.iter().filter(|name| reads.read_count(name).0 <= max_reads && pattern.is_match(name));
+        let records = top_ranked(matching.map(|name| (name, Reverse(reads.read_count(name)))), limit).into_iter().map(|(name, Reverse((count, last_read)))| {
+            json!({"metricName": name, "queryRequestsCount": count, "lastRequestTimestamp": last_read / 1000})
         });
         json!({
             "status": "success",
@@ -80,5 +93,5 @@ pub(super) async fn statistics(State(state): SharedState, params: Params) -> Res
             "warnings": reads.warnings,
         })
     });
-    Ok(json_text(response.await?.to_string()))
+    Ok(json_response(response.await?.to_string()))
 }

@@ -1,4 +1,5 @@
-//! Configuration that reduces the series of a metric, ready to paste, with the number that it saves.
+//! Suggests ready-to-paste configuration that reduces the series of a metric, with the number of
+//! series saved.
 
 use model::relabel::NameScheme;
 use model::seam::{CardinalityReport, CardinalityRequest};
@@ -9,22 +10,22 @@ use serde_json::{Value, json};
 use crate::error::ApiError;
 use crate::state::ApiState;
 
-/// Matchers as a PromQL selector.
+/// Formats matchers as a PromQL selector.
 pub(super) fn selector_text(matchers: &[Matcher]) -> String {
-    let mut on_name = matchers.iter().filter(|matcher| matcher.name() == METRIC_NAME);
-    // With an underscore it is neither a keyword nor a number.
+    let mut name_matchers = matchers.iter().filter(|matcher| matcher.name() == METRIC_NAME);
+    // A name that contains an underscore can be neither a keyword nor a number.
     let is_plain = |name: &str| name.contains('_') && NameScheme::Legacy.is_valid_label_name(name);
-    let name = on_name
+    let name = name_matchers
         .next()
-        .filter(|m| on_name.next().is_none() && m.op() == MatchOp::Equal && is_plain(m.value()));
+        .filter(|m| name_matchers.next().is_none() && m.op() == MatchOp::Equal && is_plain(m.value()));
     let rest: Vec<String> =
         matchers.iter().filter(|matcher| Some(*matcher) != name).map(matcher_text).collect();
     let name = name.map_or("", Matcher::value);
     if rest.is_empty() { name.to_owned() } else { format!("{name}{{{}}}", rest.join(", ")) }
 }
 
-/// A YAML scalar.
-fn quoted(text: &str) -> String {
+/// Quotes `text` as a YAML scalar.
+fn quote_yaml(text: &str) -> String {
     if text.chars().all(model::regex::is_printable) {
         format!("'{}'", text.replace('\'', "''"))
     } else {
@@ -32,8 +33,9 @@ fn quoted(text: &str) -> String {
     }
 }
 
-/// A relabeling rule for the series that `matchers` select; `None` if one is negated, which a single rule cannot express.
-fn relabeling(matchers: &[Matcher], action: &str) -> Option<String> {
+/// Returns a relabeling rule for the series that `matchers` select, or `None` if one is negated,
+/// which a single rule cannot express.
+fn relabel_config_yaml(matchers: &[Matcher], action: &str) -> Option<String> {
     let pattern = |matcher: &Matcher| match matcher.op() {
         MatchOp::Equal => {
             let escape = |c: char| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]);
@@ -43,34 +45,36 @@ fn relabeling(matchers: &[Matcher], action: &str) -> Option<String> {
         MatchOp::Regex if !matcher.value().contains(['^', '$']) => Some(format!("(?:{})", matcher.value())),
         _ => None,
     };
-    let regex = quoted(&matchers.iter().map(pattern).collect::<Option<Vec<String>>>()?.join(";"));
-    let names = matchers.iter().map(|matcher| quoted(matcher.name())).collect::<Vec<_>>().join(", ");
+    let regex = quote_yaml(&matchers.iter().map(pattern).collect::<Option<Vec<String>>>()?.join(";"));
+    let names = matchers.iter().map(|matcher| quote_yaml(matcher.name())).collect::<Vec<_>>().join(", ");
     Some(format!("metric_relabel_configs:\n  - source_labels: [{names}]\n    regex: {regex}\n    {action}\n"))
 }
 
-const KNOWN_TYPE: &str = "Saves disk and query time, not memory. Aggregates the history too, and then deletes the original series after a day.";
-const GUESSED_TYPE: &str = "No metadata states the type of this metric, so the output is a guess: use total for a counter or histogram, and \
+const KNOWN_TYPE_NOTE: &str = "Saves disk and query time, not memory. Aggregates the history too, and then deletes the original series after a day.";
+const GUESSED_TYPE_NOTE: &str = "No metadata states the type of this metric, so the output is a guess: use total for a counter or histogram, and \
     sum_last for a gauge. It saves disk only once you add keep_input_for.";
 
-/// The outputs that suit the type of `metric`, if its metadata states one and only one.
-async fn stated_output(
+/// Returns the stream aggregation outputs that suit the type of `metric`, if its metadata has
+/// exactly one type.
+async fn outputs_for_metric_type(
     state: &ApiState,
     request: &CardinalityRequest,
     metric: &str,
 ) -> Result<Option<&'static str>, ApiError> {
-    let options = Options::of(request.tenant.clone());
+    let options = Options::for_tenant(request.tenant.clone());
     for suffix in ["", "_total", "_bucket", "_sum", "_count"] {
         let Some(family) = metric.strip_suffix(suffix) else { continue };
-        let metadata = state.own.metadata(Some(family), &options).await?;
+        let metadata = state.local_frontend.metadata(Some(family), &options).await?;
         let Some(first) = metadata.first() else { continue };
         if metadata.iter().any(|other| other.kind != first.kind) {
             break;
         }
+
         return Ok(match (first.kind, suffix) {
             (MetricKind::Counter, "" | "_total")
             | (MetricKind::Histogram, "" | "_bucket" | "_sum" | "_count")
             | (MetricKind::Summary, "_sum" | "_count") => Some("total"),
-            // Whether the sum or the mean of a gauge matters is not known.
+            // It is unknown whether the sum or the mean of a gauge is needed, so both are kept.
             (MetricKind::Gauge, "") => Some("sum_last, avg"),
             _ => None,
         });
@@ -78,8 +82,9 @@ async fn stated_output(
     Ok(None)
 }
 
-/// For a selection of one metric.
-pub(super) async fn suggest(
+/// Returns suggestions that reduce the selected series. Returns none unless the selection is a
+/// single metric.
+pub(super) async fn suggest_reductions(
     state: &ApiState,
     request: &CardinalityRequest,
     report: &CardinalityReport,
@@ -89,33 +94,37 @@ pub(super) async fn suggest(
     };
     let mut matchers = vec![Matcher::equal(METRIC_NAME, metric)];
     matchers.extend(request.matchers.iter().filter(|matcher| matcher.name() != METRIC_NAME).cloned());
-    let mut all = Vec::new();
+
+    let mut suggestions = Vec::new();
     let mut add = |title: String, note: &str, yaml: Option<String>, remaining: u64| {
         if let Some(yaml) = yaml.filter(|_| remaining < report.series) {
-            all.push(
+            suggestions.push(
                 json!({"title": title, "note": note, "yaml": yaml, "seriesSaved": report.series - remaining}),
             );
         }
     };
+
     // Buckets and quantiles cannot be added up.
     if let Some(label) = request.focus.as_ref().filter(|label| !["le", "quantile"].contains(&label.as_str()))
     {
-        let (selector, name) = (quoted(&selector_text(&matchers)), quoted(label));
-        let stated = stated_output(state, request, metric).await?;
-        let (output, note) = match stated {
-            Some(output) => (output, KNOWN_TYPE),
-            None if metric.ends_with("_total") || metric.ends_with("_bucket") => ("total", GUESSED_TYPE),
-            None => ("sum_last", GUESSED_TYPE),
+        let (selector, name) = (quote_yaml(&selector_text(&matchers)), quote_yaml(label));
+        let known_output = outputs_for_metric_type(state, request, metric).await?;
+        let (output, note) = match known_output {
+            Some(output) => (output, KNOWN_TYPE_NOTE),
+            None if metric.ends_with("_total") || metric.ends_with("_bucket") => ("total", GUESSED_TYPE_NOTE),
+            None => ("sum_last", GUESSED_TYPE_NOTE),
         };
+
         let mut yaml = format!(
             "isobar:\n  stream_aggregation:\n    - match: {selector}\n      interval: 1m\n      without: [{name}]\n      outputs: [{output}]\n"
         );
-        if stated.is_some() {
+        if known_output.is_some() {
             yaml += "      keep_input_for: 1d\n";
         }
         if state.settings.tenancy {
-            yaml += &format!("      tenant: {}\n", quoted(request.tenant.as_str()));
+            yaml += &format!("      tenant: {}\n", quote_yaml(request.tenant.as_str()));
         }
+
         let outputs = output.split(',').count() as u64;
         let has_quantiles = report.labels.contains_key("quantile");
         add(
@@ -124,19 +133,21 @@ pub(super) async fn suggest(
             Some(yaml).filter(|_| !has_quantiles),
             report.focus.series_without * outputs,
         );
+
         let note =
             "Only if no scrape has two series that differ in this label alone: their samples would collide.";
         let action = format!("target_label: {name}\n    replacement: ''");
         add(
             format!("Remove the label {label}"),
             note,
-            relabeling(&matchers, &action),
+            relabel_config_yaml(&matchers, &action),
             report.focus.series_without,
         );
     }
+
     let note = "Add it to the scrape job, or to write_relabel_configs of the sender.";
-    add("Drop these series".to_owned(), note, relabeling(&matchers, "action: drop"), 0);
-    Ok(all)
+    add("Drop these series".to_owned(), note, relabel_config_yaml(&matchers, "action: drop"), 0);
+    Ok(suggestions)
 }
 
 #[cfg(test)]
@@ -144,14 +155,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_values_stay_text() {
+    fn names_and_values_are_escaped() {
         let matchers = [Matcher::equal(METRIC_NAME, "a.b"), Matcher::equal("x y", "it's (\"c\")")];
         assert_eq!(selector_text(&matchers), r#"{__name__="a.b", "x y"="it's (\"c\")"}"#);
-        assert!(relabeling(&matchers, "").unwrap().contains(r#"regex: 'a\.b;it''s \("c"\)'"#));
+        assert!(relabel_config_yaml(&matchers, "").unwrap().contains(r#"regex: 'a\.b;it''s \("c"\)'"#));
         assert_eq!(
             selector_text(&[Matcher::equal("job", "a"), Matcher::equal(METRIC_NAME, "m_total")]),
             r#"m_total{job="a"}"#
         );
-        assert_eq!(relabeling(&[Matcher::new("a", MatchOp::NotEqual, "b").unwrap()], ""), None);
+        assert_eq!(relabel_config_yaml(&[Matcher::new("a", MatchOp::NotEqual, "b").unwrap()], ""), None);
     }
 }

@@ -14,40 +14,42 @@ use formats::otlp::OtlpEncoding;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
-use model::text::{beginning, shortened};
+use model::text::{first_chars, truncate_for_message};
 
-use super::{Message, count_failure, is_gzip, rpc_code, store, text, unsupported};
+use super::{Message, count_failure, header_text, is_gzip, rpc_code, store_message, unsupported_media};
 use crate::error::ApiError;
 use crate::handlers::rejections::{Protocol, Sender};
 use crate::http::body::{Uncompressed, read_write_request};
-use crate::params::tenant;
+use crate::params::request_tenant;
 use crate::state::SharedState;
 
 pub(crate) const PATH: &str = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
 
 const HEADERS: [(&str, &str); 2] = [("content-type", "application/grpc"), ("grpc-accept-encoding", "gzip")];
 const STATUS: &str = "grpc-status";
-/// A compression flag and a length.
+/// The size of a gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
-/// Clients reject more than 8 KiB of headers, and percent-encoding makes up to 12 bytes of a character.
+/// The maximum length of an error message. Clients reject more than 8 KiB of headers, and
+/// percent-encoding expands a character to up to 12 bytes.
 const MAX_MESSAGE_CHARS: usize = 600;
 
-pub(crate) async fn export(State(state): SharedState, request: Request) -> Response {
+pub(crate) async fn export_metrics(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let sender = Sender { state: &state, request: &parts, protocol: Protocol::Otlp };
     let export = async {
-        let content_type = text(&parts.headers, &header::CONTENT_TYPE)?;
+        let content_type = header_text(&parts.headers, &header::CONTENT_TYPE)?;
         if !matches!(content_type, "application/grpc" | "application/grpc+proto") {
-            return Err(unsupported(format!(
+            return Err(unsupported_media(format!(
                 "unsupported content type for gRPC: {:?}",
-                shortened(content_type)
+                truncate_for_message(content_type)
             )));
         }
         let may_be_gzip = is_gzip(&parts.headers, &HeaderName::from_static("grpc-encoding"))?;
-        let tenant = tenant(&parts, &state)?;
+        let tenant = request_tenant(&parts, &state)?;
         let body = read_write_request(body, &state.settings).await?;
-        store(&sender, tenant, unframe(&body, may_be_gzip)?).await
+        store_message(&sender, tenant, decode_grpc_frame(&body, may_be_gzip)?).await
     };
+
     match export.await {
         Ok(message) => {
             let data = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
@@ -61,14 +63,14 @@ pub(crate) async fn export(State(state): SharedState, request: Request) -> Respo
             count_failure(&sender, &error);
             let status = [
                 (STATUS, (rpc_code(&error) as u8).to_string()),
-                ("grpc-message", percent_encoded(&error.message)),
+                ("grpc-message", percent_encode_message(&error.message)),
             ];
             (HEADERS, status, Body::empty()).into_response()
         }
     }
 }
 
-fn unframe(body: &Bytes, may_be_gzip: bool) -> Result<Message, ApiError> {
+fn decode_grpc_frame(body: &Bytes, may_be_gzip: bool) -> Result<Message, ApiError> {
     let ([flag, length @ ..], rest) = body
         .split_first_chunk::<PREFIX_BYTES>()
         .ok_or_else(|| ApiError::bad_data("gRPC: the request has no message"))?;
@@ -86,10 +88,10 @@ fn unframe(body: &Bytes, may_be_gzip: bool) -> Result<Message, ApiError> {
     Ok(Message { body: body.slice(PREFIX_BYTES..), is_gzip: *flag == 1, encoding: OtlpEncoding::Protobuf })
 }
 
-fn percent_encoded(message: &str) -> String {
+fn percent_encode_message(message: &str) -> String {
     let encode = |byte: u8| match byte {
         b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
         _ => format!("%{byte:02X}"),
     };
-    beginning(message, MAX_MESSAGE_CHARS).trim().bytes().map(encode).collect()
+    first_chars(message, MAX_MESSAGE_CHARS).trim().bytes().map(encode).collect()
 }

@@ -13,8 +13,13 @@ use crate::error::{ApiError, ErrorKind};
 use crate::params::Params;
 use crate::state::ApiState;
 
-/// Rejects requests of frontends that would loop or cross tenants, and names this cluster in the responses to the others.
-pub(crate) async fn handshake(State(state): State<Arc<ApiState>>, request: Request, next: Next) -> Response {
+/// Rejects frontend requests that would loop or cross tenants, and identifies this cluster in the
+/// responses to all other frontend requests.
+pub(crate) async fn frontend_handshake(
+    State(state): State<Arc<ApiState>>,
+    request: Request,
+    next: Next,
+) -> Response {
     // Frontends of earlier versions send no header.
     let has_scope = request.uri().query().is_some_and(|query| {
         query.contains("own=true&region=") || query.split('&').any(|pair| pair == "nested=true")
@@ -22,10 +27,12 @@ pub(crate) async fn handshake(State(state): State<Arc<ApiState>>, request: Reque
     if !has_scope && !request.headers().contains_key(FRONTEND) {
         return next.run(request).await;
     }
-    let cluster = state.federation.cluster();
-    if let Err(why) = check(&state, &request, cluster) {
-        return ApiError::new(ErrorKind::Forbidden, why).into_text();
+
+    let cluster = state.federation.cluster_id();
+    if let Err(reason) = check_frontend_request(&state, &request, cluster) {
+        return ApiError::new(ErrorKind::Forbidden, reason).into_text_response();
     }
+
     let mut response = next.run(request).await;
     if let Some(cluster) = cluster {
         response.headers_mut().insert(CLUSTER, cluster.into());
@@ -36,20 +43,21 @@ pub(crate) async fn handshake(State(state): State<Arc<ApiState>>, request: Reque
     response
 }
 
-fn check(state: &ApiState, request: &Request, cluster: Option<u64>) -> Result<(), String> {
+fn check_frontend_request(state: &ApiState, request: &Request, cluster: Option<u64>) -> Result<(), String> {
     let headers = request.headers();
-    let params = Params::of_url(request.uri());
-    let is_set = |name| params.as_ref().is_ok_and(|params| params.flag(name).unwrap_or(false));
+    let params = Params::from_url(request.uri());
+    let is_set = |name| params.as_ref().is_ok_and(|params| params.parse_flag(name).unwrap_or(false));
     if !is_set("own") && !is_set("nested") {
         if cluster.is_some() && headers.get(FRONTEND) == cluster.map(HeaderValue::from).as_ref() {
             return Err("this endpoint is the frontend's own cluster, not another kind of store".into());
         }
-        // Its regions may include the frontend that asks.
+        // This node's regions may include the requesting frontend.
         if !state.federation.regions().is_empty() {
             return Err("this endpoint is an Isobar frontend: list it with kind isobar or federation".into());
         }
     }
-    // Frontends of earlier versions do not say which tenant is their default.
+
+    // Frontends of earlier versions do not indicate their default tenant.
     let is_default = |tenant: &HeaderValue| match headers.contains_key(FRONTEND) {
         true => headers.contains_key(DEFAULT_TENANT),
         false => tenant == TenantId::anonymous().as_str(),

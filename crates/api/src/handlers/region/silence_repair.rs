@@ -13,14 +13,14 @@ use axum::response::Response;
 use futures::future::join_all;
 use http::{Method, StatusCode};
 use model::TenantId;
-use model::text::{beginning, query_escape};
+use model::text::{first_chars, query_escape};
 use serde_json::json;
 
-use super::for_frontend;
+use super::frontend_for_region_request;
 use super::sources::{self, ListSource};
-use crate::handlers::alertmanager::silences::checked;
-use crate::handlers::alertmanager::{RequestRejection, alerting, changed, json_bytes};
-use crate::http::body::json_text;
+use crate::handlers::alertmanager::silences::validate_silence_id;
+use crate::handlers::alertmanager::{RequestRejection, read_json_body, require_alerting, tenant_alerting};
+use crate::http::body::json_response;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
@@ -31,33 +31,39 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Silences per request, which keeps the largest ones within the limit of a body.
 const BATCH: usize = 32;
 
-/// The silences that frontends have created in this region.
-pub(crate) async fn list(State(state): SharedState, params: Params) -> Result<Response, RequestRejection> {
-    for_frontend(&state, &params)?;
-    let response = match alerting(&state, &params) {
+/// Lists the silences that frontends have created in this region.
+pub(crate) async fn list_region_silences(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, RequestRejection> {
+    frontend_for_region_request(&state, &params)?;
+    let response = match tenant_alerting(&state, &params) {
         Some(alerting) => {
             alerting.region_silences(&state.settings.default_tenant, params.get("version")).await?
         }
         None => RegionSilencesResponse::default(),
     };
-    Ok(json_text(json!(response).to_string()))
+    Ok(json_response(json!(response).to_string()))
 }
 
-/// Stores the versions that this region has missed.
-pub(crate) async fn store(State(state): SharedState, request: Request) -> Result<Response, RequestRejection> {
+/// Stores the silence versions that this region has missed.
+pub(crate) async fn store_missed_silences(
+    State(state): SharedState,
+    request: Request,
+) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
-    for_frontend(&state, &Params::of_url(&parts.uri)?)?;
-    let alerting = changed(&state, &parts)?;
+    frontend_for_region_request(&state, &Params::from_url(&parts.uri)?)?;
+    let alerting = require_alerting(&state, &parts)?;
 
-    let body = json_bytes(&state, Request::from_parts(parts, body)).await?;
+    let body = read_json_body(&state, Request::from_parts(parts, body)).await?;
     let silences: Vec<Silence> =
-        serde_json::from_slice(&body).map_err(|error| RequestRejection::bad(error.to_string()))?;
-    silences.iter().try_for_each(|silence| checked(&silence.id))?;
+        serde_json::from_slice(&body).map_err(|error| RequestRejection::bad_request(error.to_string()))?;
+    silences.iter().try_for_each(|silence| validate_silence_id(&silence.id))?;
     alerting.repair_silences(silences).await?;
-    Ok(json_text("{}".into()))
+    Ok(json_response("{}".into()))
 }
 
-/// What is known of one region.
+/// The last polled state of one region.
 #[derive(Default)]
 struct PolledRegion {
     last: RegionSilencesResponse,
@@ -66,10 +72,11 @@ struct PolledRegion {
 }
 
 impl PolledRegion {
-    /// Whether the region has responded with its silences. One that has not is named in every list of silences.
-    async fn poll(&mut self, state: &Arc<ApiState>, source: &ListSource) -> bool {
+    /// Polls the region's silences and returns whether it responded with them. A failure is not
+    /// logged, because every list of silences reports the missing regions.
+    async fn poll_silences(&mut self, state: &Arc<ApiState>, source: &ListSource) -> bool {
         let path = format!("{PATH}?version={}", query_escape(&self.last.version));
-        let request = source.alerting(state, None, Method::GET, &path, Vec::new());
+        let request = source.send_alerting_request(state, None, Method::GET, &path, Vec::new());
         let Ok(Ok(response)) = tokio::time::timeout(POLL_TIMEOUT, request).await else { return false };
         // An earlier version responds with 404.
         let Ok(latest) = serde_json::from_slice::<RegionSilencesResponse>(response.body()) else {
@@ -92,7 +99,7 @@ impl PolledRegion {
     }
 }
 
-/// Sends a region what it lacks of `latest`, and returns how many silences those were.
+/// Sends a region the silences of `latest` that it lacks, and returns their number.
 async fn repair_region(
     state: &Arc<ApiState>,
     source: &ListSource,
@@ -103,9 +110,11 @@ async fn repair_region(
     let mut outcome = Ok(0);
     for (tenant, mut silences) in latest.missed_by(&source.name, stored, default_tenant, state.clock.now_ms())
     {
-        // Every cluster without a name calls itself the same, so the scope may mean another.
+        // All unnamed clusters use the same default name, so the scope of a silence may refer to
+        // another cluster.
         if source.link.is_none() && state.settings.region.is_none() {
-            let is_stored = |id: &str| stored.silences.iter().any(|own| own.id == id && !own.is_copy());
+            let is_stored =
+                |id: &str| stored.silences.iter().any(|silence| silence.id == id && !silence.is_copy());
             silences.retain(|silence| silence.is_copy() || is_stored(&silence.id));
         }
         for batch in silences.chunks(BATCH) {
@@ -116,7 +125,8 @@ async fn repair_region(
     outcome
 }
 
-/// Sends a region what it lacks of `trusted`. Fails if it lacks more of `all`.
+/// Sends a region the silences of `trusted` that it lacks. Fails if the only ones that it lacks are
+/// untrusted silences of `all`.
 async fn repair_from_trusted(
     state: &Arc<ApiState>,
     source: &ListSource,
@@ -142,24 +152,25 @@ async fn send_batch(
 ) -> Result<(), String> {
     let tenant = tenant.map(TenantId::new).transpose()?;
     let body = json!(silences).to_string().into_bytes();
-    let response = source.alerting(state, tenant.as_ref(), Method::POST, PATH, body).await;
+    let response = source.send_alerting_request(state, tenant.as_ref(), Method::POST, PATH, body).await;
     let response = response.map_err(|failure| failure.message)?;
     match response.status() {
         StatusCode::OK => Ok(()),
         status => Err(format!(
             "HTTP status {status}: {}",
-            beginning(&String::from_utf8_lossy(response.body()), 300)
+            first_chars(&String::from_utf8_lossy(response.body()), 300)
         )),
     }
 }
 
-/// The regions of a frontend, by name.
+/// Repairs the silences of a frontend's regions. Holds the last polled state of each region by
+/// name.
 #[derive(Default)]
 pub(super) struct SilenceRepair(BTreeMap<String, PolledRegion>);
 
 impl SilenceRepair {
     /// Brings all reachable `sources` up to date with each other and with `latest`. Returns those that were updated.
-    pub(super) async fn run<'s>(
+    pub(super) async fn repair_regions<'s>(
         &mut self,
         state: &Arc<ApiState>,
         sources: &'s [ListSource],
@@ -167,22 +178,23 @@ impl SilenceRepair {
     ) -> Vec<&'s ListSource> {
         // A federation repairs its own regions.
         let direct = sources.iter().filter(|source| source.is_isobar && !source.is_federation);
-        let mut known = std::mem::take(&mut self.0);
+        let mut previous = std::mem::take(&mut self.0);
         let mut polls = Vec::new();
         for source in direct {
-            let mut region = known.remove(&source.name).unwrap_or_default();
-            polls.push(async move { (source, region.poll(state, source).await, region) });
+            let mut region = previous.remove(&source.name).unwrap_or_default();
+            polls.push(async move { (source, region.poll_silences(state, source).await, region) });
         }
         let polled = join_all(polls).await;
 
-        // What may be sent with credentials: a region's administrators must not gain this node's rights in other regions.
+        // Only `trusted` may be sent with credentials: a region's administrators must not gain this
+        // node's permissions in other regions.
         let (mut trusted, now) = (latest.clone(), state.clock.now_ms());
         for (source, _, region) in polled.iter().filter(|(_, has_responded, _)| *has_responded) {
             let mut silences =
                 region.last.state.as_ref().map(|stored| stored.silences.clone()).unwrap_or_default();
-            latest.add(&source.name, &silences, state.settings.tenancy);
+            latest.add_region(&source.name, &silences, state.settings.tenancy);
             silences.retain(|silence| source.is_trusted || silence.is_harmless_from(&source.name, now));
-            trusted.add(&source.name, &silences, state.settings.tenancy);
+            trusted.add_region(&source.name, &silences, state.settings.tenancy);
         }
 
         let (latest, trusted) = (&latest, &trusted);
@@ -211,13 +223,15 @@ impl SilenceRepair {
 }
 
 /// Repairs the silences of all regions for as long as the API is served.
-pub(crate) async fn keep_repairing(state: Weak<ApiState>) {
+pub(crate) async fn run_repair_loop(state: Weak<ApiState>) {
     let mut repair = SilenceRepair::default();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let Some(state) = state.upgrade() else { return };
-        if state.rules.as_ref().is_none_or(|rules| rules.alerting.is_here()) {
-            repair.run(&state, &sources::including_own(&state), LatestSilences::default()).await;
+        if state.rules.as_ref().is_none_or(|rules| rules.alerting.holds_lease()) {
+            repair
+                .repair_regions(&state, &sources::sources_including_local(&state), LatestSilences::default())
+                .await;
         }
     }
 }

@@ -24,30 +24,33 @@ pub(super) struct ListSource {
     pub(super) is_isobar: bool,
     /// See [`query::Region::has_credentials`].
     pub(super) has_credentials: bool,
-    /// Whether its administrators may use this node's credentials for silences, as those of this cluster can anyway.
+    /// Whether the region's administrators may use this node's credentials for silences, as those
+    /// of this cluster can anyway.
     pub(super) is_trusted: bool,
-    /// `None` for this cluster.
+    /// The connection to the region; `None` for this cluster.
     pub(super) link: Option<Arc<dyn RegionLink>>,
 }
 
-/// The listed regions, and this cluster if it is not among them; none on a node without regions.
-pub(super) fn including_own(state: &ApiState) -> Vec<ListSource> {
+/// Returns the listed regions, and this cluster if it is not among them. Returns none on a node
+/// without regions.
+pub(super) fn sources_including_local(state: &ApiState) -> Vec<ListSource> {
     let listed = state.federation.regions().into_iter();
-    let own = state.federation.listed_self().map(|region| region.name);
-    let mut all: Vec<ListSource> = listed
+    let local_name = state.federation.find_local_region().map(|region| region.name);
+    let mut sources: Vec<ListSource> = listed
         .map(|region| ListSource {
             has_credentials: region.has_credentials,
-            is_trusted: region.trust_silences || own.as_ref() == Some(&region.name),
+            is_trusted: region.trust_silences || local_name.as_ref() == Some(&region.name),
             name: region.name,
             is_federation: region.is_federation,
             is_isobar: region.is_isobar,
             link: Some(region.link),
         })
         .collect();
-    if !all.is_empty() && state.rules.is_some() && state.federation.listed_self().is_none() {
+
+    if !sources.is_empty() && state.rules.is_some() && state.federation.find_local_region().is_none() {
         let name = state.settings.region.as_deref().unwrap_or("local").to_owned();
-        let has_credentials = all.iter().any(|source| source.has_credentials);
-        all.push(ListSource {
+        let has_credentials = sources.iter().any(|source| source.has_credentials);
+        sources.push(ListSource {
             name,
             has_credentials,
             is_trusted: true,
@@ -56,24 +59,25 @@ pub(super) fn including_own(state: &ApiState) -> Vec<ListSource> {
             link: None,
         });
     }
-    all
+    sources
 }
 
-/// The sources of a request.
-pub(super) fn all(state: &ApiState, params: &Params) -> Result<Vec<ListSource>, ApiError> {
-    let mut all = including_own(state);
-    if all.iter().any(|source| source.link.is_none()) && params.flag("nested")? {
-        all.retain(|source| source.link.is_some());
+/// Returns the regions that a request may cover. Fails if `region[]` names an unknown one.
+pub(super) fn request_sources(state: &ApiState, params: &Params) -> Result<Vec<ListSource>, ApiError> {
+    let mut sources = sources_including_local(state);
+    if sources.iter().any(|source| source.link.is_none()) && params.parse_flag("nested")? {
+        sources.retain(|source| source.link.is_some());
     }
-    match params.all("region[]").find(|name| all.iter().all(|source| source.name != *name)) {
-        Some(name) => {
-            Err(ApiError::parameter("region[]", format!("unknown region {:?}", model::text::shortened(name))))
-        }
-        None => Ok(all),
+    match params.get_all("region[]").find(|name| sources.iter().all(|source| source.name != *name)) {
+        Some(name) => Err(ApiError::invalid_parameter(
+            "region[]",
+            format!("unknown region {:?}", model::text::truncate_for_message(name)),
+        )),
+        None => Ok(sources),
     }
 }
 
-pub(super) async fn buffered(response: Response) -> Result<http::Response<Vec<u8>>, Failure> {
+pub(super) async fn buffer_response(response: Response) -> Result<http::Response<Vec<u8>>, Failure> {
     let (head, body) = response.into_parts();
     let body =
         axum::body::to_bytes(body, usize::MAX).await.map_err(|error| Failure::internal(error.to_string()))?;
@@ -81,13 +85,14 @@ pub(super) async fn buffered(response: Response) -> Result<http::Response<Vec<u8
 }
 
 impl ListSource {
-    /// Whether the parameter `region[]` names it, or is absent.
+    /// Returns whether the parameter `region[]` names this region or is absent.
     pub(super) fn is_selected(&self, params: &Params) -> bool {
-        params.all("region[]").next().is_none() || params.all("region[]").any(|name| name == self.name)
+        params.get_all("region[]").next().is_none()
+            || params.get_all("region[]").any(|name| name == self.name)
     }
 
-    /// See [`RegionLink::alerting`].
-    pub(super) async fn alerting(
+    /// Sends an Alertmanager API request to this region. See [`RegionLink::send_alertmanager_request`].
+    pub(super) async fn send_alerting_request(
         &self,
         state: &Arc<ApiState>,
         tenant: Option<&TenantId>,
@@ -95,24 +100,35 @@ impl ListSource {
         path: &str,
         body: Vec<u8>,
     ) -> Result<http::Response<Vec<u8>>, Failure> {
-        // This cluster needs neither its endpoints nor their credentials.
-        let has_own_name =
-            !self.is_federation && state.federation.listed_self().is_some_and(|own| own.name == self.name);
-        if let Some(link) =
-            self.link.as_ref().filter(|link| !has_own_name || link.cluster() != state.federation.cluster())
+        // A request to this cluster is served in-process and needs neither its endpoints nor their
+        // credentials.
+        let has_own_name = !self.is_federation
+            && state.federation.find_local_region().is_some_and(|local| local.name == self.name);
+        if let Some(link) = self
+            .link
+            .as_ref()
+            .filter(|link| !has_own_name || link.cluster_id() != state.federation.cluster_id())
         {
-            let response =
-                tokio::time::timeout(ALERTING_TIMEOUT, link.alerting(tenant, method, path, body)).await;
+            let response = tokio::time::timeout(
+                ALERTING_TIMEOUT,
+                link.send_alertmanager_request(tenant, method, path, body),
+            )
+            .await;
             return response.map_err(|_| {
                 Failure::unavailable(format!("no response within {ALERTING_TIMEOUT:?}"), ALERTING_TIMEOUT)
             })?;
         }
+
         let request = http::Request::builder().method(method).uri(path);
         let request =
             tenant.iter().fold(request, |request, tenant| request.header("x-scope-orgid", tenant.as_str()));
         let request = request.body(Body::from(body)).map_err(|error| Failure::internal(error.to_string()))?;
-        let Ok(response) =
-            crate::router::alerting_paths().parts().1.with_state(Arc::clone(state)).oneshot(request).await;
-        buffered(response).await
+        let Ok(response) = crate::router::lease_holder_routes()
+            .into_parts()
+            .1
+            .with_state(Arc::clone(state))
+            .oneshot(request)
+            .await;
+        buffer_response(response).await
     }
 }

@@ -11,41 +11,43 @@ use serde_json::json;
 use super::{Cause, Entry, Rejections};
 use crate::error::ApiError;
 use crate::http::access::Caller;
-use crate::http::body::success_with;
-use crate::params::{Params, named_tenant, tenant};
+use crate::http::body::success_with_warnings;
+use crate::params::{Params, named_tenant, request_tenant};
 use crate::state::{ApiState, SharedState};
 
-/// Entries of a response.
+/// The maximum number of entries in a response.
 const MAX_SHOWN: usize = 500;
 
 /// A node's name, and the list that it exported.
 pub type NodeResponse = (String, Result<Vec<u8>, Failure>);
 
-/// The nodes of a cluster.
+/// Collects an exported list from each node of a cluster.
 pub trait PeerLists: Send + Sync {
-    /// The list of every node, this one too.
-    fn collect(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
+    /// Returns the list of every node, including this one.
+    fn collect_lists(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
 }
 
-/// The responses by node, and a warning for each node that gave none.
-pub(crate) fn decoded<T: serde::de::DeserializeOwned>(
+/// Decodes the responses of the nodes. Returns them by node, and a warning for each node without a
+/// valid response.
+pub(crate) fn decode_node_responses<T: serde::de::DeserializeOwned>(
     nodes: Vec<NodeResponse>,
-    what: &str,
+    list_name: &str,
 ) -> (Vec<(String, T)>, Vec<String>) {
-    let (mut all, mut warnings) = (Vec::new(), Vec::new());
+    let (mut lists, mut warnings) = (Vec::new(), Vec::new());
     for (node, response) in nodes {
         let decode = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(|error| error.to_string());
         match response.map_err(|error| error.to_string()).and_then(decode) {
-            Ok(list) => all.push((node, list)),
-            Err(reason) => warnings.push(format!("the {what} of node {node} are missing: {reason}")),
+            Ok(list) => lists.push((node, list)),
+            Err(reason) => warnings.push(format!("the {list_name} of node {node} are missing: {reason}")),
         }
     }
-    (all, warnings)
+    (lists, warnings)
 }
 
 impl Rejections {
-    /// This node's entries with the warnings of its `storage`, for another node.
-    pub fn export(&self, storage: &dyn StorageView) -> Result<Vec<u8>, Failure> {
+    /// Encodes this node's entries and the out-of-order warnings of its `storage`, for another
+    /// node.
+    pub fn export_entries(&self, storage: &dyn StorageView) -> Result<Vec<u8>, Failure> {
         let mut entries: Vec<Entry> = self.entries.lock().values().cloned().collect();
         entries.extend(storage.order_warnings().into_iter().map(|warning| Entry {
             cause: Cause {
@@ -64,38 +66,46 @@ impl Rejections {
     }
 }
 
-/// The tenants whose entries are shown; `None` = all entries, also those of requests without a valid tenant.
+/// Returns the tenants whose entries the caller may see. `None` means all entries, including those
+/// of requests without a valid tenant.
 pub(crate) fn visible_tenants(
     request: &http::request::Parts,
     state: &ApiState,
 ) -> Result<Option<Vec<TenantId>>, ApiError> {
     // A proxy that sets the header decides what its users see.
-    let wants_all = Params::of_url(&request.uri)?.flag("all_tenants")?;
+    let wants_all = Params::from_url(&request.uri)?.parse_flag("all_tenants")?;
     if wants_all && state.settings.tenancy && named_tenant(&request.headers)?.is_none() {
-        let own = request.extensions.get::<Caller>().and_then(|caller| caller.tenants.as_deref());
-        return Ok(own.map(<[TenantId]>::to_vec));
+        let allowed = request.extensions.get::<Caller>().and_then(|caller| caller.tenants.as_deref());
+        return Ok(allowed.map(<[TenantId]>::to_vec));
     }
-    let tenant = tenant(request, state)?;
+    let tenant = request_tenant(request, state)?;
     Ok(state.settings.tenancy.then(|| vec![tenant]))
 }
 
-pub(crate) async fn list(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn list_rejections(
+    State(state): SharedState,
+    request: Request,
+) -> Result<Response, ApiError> {
     let tenants = visible_tenants(&request.into_parts().0, &state)?;
     let nodes = match &state.rejections.peers {
-        Some(peers) => peers.collect().await,
-        None => vec![(String::new(), state.rejections.export(&*state.storage))],
+        Some(peers) => peers.collect_lists().await,
+        None => vec![(String::new(), state.rejections.export_entries(&*state.storage))],
     };
-    let (lists, mut warnings) = decoded::<Vec<Entry>>(nodes, "rejections");
-    let mut all: Vec<_> =
+
+    let (lists, mut warnings) = decode_node_responses::<Vec<Entry>>(nodes, "rejections");
+    let mut rows: Vec<_> =
         lists.iter().flat_map(|(node, entries)| entries.iter().map(move |entry| (node, entry))).collect();
     if let Some(tenants) = tenants {
-        all.retain(|(_, entry)| tenants.iter().any(|tenant| tenant.as_str() == entry.cause.tenant));
+        rows.retain(|(_, entry)| tenants.iter().any(|tenant| tenant.as_str() == entry.cause.tenant));
     }
-    all.sort_by(|(_, a), (_, b)| b.last_ms.cmp(&a.last_ms).then_with(|| a.cause.reason.cmp(&b.cause.reason)));
-    if all.len() > MAX_SHOWN {
-        warnings.push(format!("only the latest {MAX_SHOWN} of {} entries are shown", all.len()));
+    rows.sort_by(|(_, a), (_, b)| {
+        b.last_ms.cmp(&a.last_ms).then_with(|| a.cause.reason.cmp(&b.cause.reason))
+    });
+    if rows.len() > MAX_SHOWN {
+        warnings.push(format!("only the latest {MAX_SHOWN} of {} entries are shown", rows.len()));
     }
-    let shown = all.iter().take(MAX_SHOWN).map(|(node, entry)| {
+
+    let shown = rows.iter().take(MAX_SHOWN).map(|(node, entry)| {
         let Cause { tenant, address, user, user_agent, protocol, reason } = &entry.cause;
         json!({
             "node": node, "tenant": tenant, "address": address, "user": user, "userAgent": user_agent,
@@ -104,5 +114,7 @@ pub(crate) async fn list(State(state): SharedState, request: Request) -> Result<
             "example": entry.example,
         })
     });
-    Ok(success_with(&warnings, |out| out.push_str(&shown.collect::<serde_json::Value>().to_string())))
+    Ok(success_with_warnings(&warnings, |out| {
+        out.push_str(&shown.collect::<serde_json::Value>().to_string())
+    }))
 }

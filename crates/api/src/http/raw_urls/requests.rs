@@ -3,15 +3,15 @@
 
 use super::REST_HEADER;
 
-/// Bytes of a line that are looked at: enough for the headers that say how long a body is.
-const LINE: usize = 64;
+/// The number of bytes kept of each line: enough for the headers that specify the body length.
+const MAX_LINE_BYTES: usize = 64;
 /// The HTTP library rejects URLs of 64 KiB. What exceeds this length becomes the value of the header [`REST_HEADER`].
 const MAX_URL: usize = 65_000;
-/// The ends of the paths whose handlers read that header.
+/// The path suffixes of the endpoints whose handlers read [`REST_HEADER`].
 const QUERY_PATHS: [&str; 7] =
     ["/query", "/query_range", "/query_exemplars", "/series", "/labels", "/values", "/federate"];
 
-/// What comes next on the connection.
+/// The part of a request that the scanner expects next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Part {
     /// The method, up to a space.
@@ -23,48 +23,49 @@ enum Part {
     Version,
     /// Lines of headers.
     Headers,
-    /// So many bytes of a body.
+    /// A body with this many bytes remaining.
     Body(u64),
     /// The line with the length of a chunk.
     ChunkLength,
-    /// So many bytes of a chunk.
+    /// A chunk with this many bytes remaining.
     Chunk(u64),
-    /// The end of the line behind a chunk.
+    /// The line break after a chunk.
     ChunkEnd,
-    /// Lines behind the last chunk.
+    /// The trailer lines after the last chunk.
     Trailers,
-    /// HTTP/2.
+    /// The connection uses HTTP/2 and is no longer scanned.
     Http2,
-    /// Nothing that is understood here.
+    /// Unexpected input; the connection is no longer scanned.
     Other,
 }
 
-/// How long a request's body is.
+/// The length of a request body, as declared by its headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Length {
+enum BodyLength {
     #[default]
     None,
     Bytes(u64),
     Chunked,
 }
 
-/// The place in the stream of requests.
+/// Tracks the position in a stream of HTTP/1 requests, in order to escape their URLs.
 #[derive(Debug, Default)]
 pub(super) struct RequestScanner {
     part: Part,
-    length: Length,
-    /// The beginning of the present line (or method).
+    length: BodyLength,
+    /// The start of the current line or method.
     line: Vec<u8>,
-    /// Bytes of the line that were left out.
-    more: bool,
-    /// Bytes of the present URL that were passed on.
+    /// Whether the current line was longer than [`MAX_LINE_BYTES`].
+    is_truncated: bool,
+    /// The number of bytes of the current URL that have been passed on.
     url_bytes: usize,
-    /// Whether its `?` has passed. `line` then has the end of its path.
+    /// Whether the `?` of the URL has been seen. `line` then holds the end of the path.
     in_query: bool,
 }
 
-/// Bytes that the HTTP library refuses in a URL, or takes for the end of it, and Go's server does not.
-fn is_escaped(byte: u8) -> bool {
+/// Returns whether the HTTP library rejects `byte` in a URL or ends the URL there, while Go's
+/// server accepts it.
+fn needs_escaping(byte: u8) -> bool {
     matches!(byte, b'"' | b'<' | b'>' | b'`' | b'#' | 0x80..)
 }
 
@@ -74,18 +75,23 @@ impl RequestScanner {
         self.part == Part::Http2
     }
 
-    /// `bytes`, which came next, with percent signs for what must be escaped in URLs; `None` = as they are.
-    pub(super) fn escape(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
+    /// Scans the next `bytes` of the connection and percent-encodes those in URLs that need it.
+    /// Returns `None` if nothing changes.
+    pub(super) fn escape_urls(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         let mut out: Option<Vec<u8>> = None;
-        let mut at = 0;
-        while at < bytes.len() {
-            let from = at;
+        let mut index = 0;
+        while index < bytes.len() {
+            let from = index;
             match self.part {
-                Part::Http2 | Part::Other => at = bytes.len(),
-                Part::Body(left) => at = self.skip(left, bytes, at, Part::Body, Part::Method),
-                Part::Chunk(left) => at = self.skip(left, bytes, at, Part::Chunk, Part::ChunkEnd),
+                Part::Http2 | Part::Other => index = bytes.len(),
+                Part::Body(remaining) => {
+                    index = self.skip_body_bytes(remaining, bytes, index, Part::Body, Part::Method)
+                }
+                Part::Chunk(remaining) => {
+                    index = self.skip_body_bytes(remaining, bytes, index, Part::Chunk, Part::ChunkEnd)
+                }
                 Part::Url => {
-                    at += 1;
+                    index += 1;
                     match bytes[from] {
                         b' ' => {
                             self.line.clear();
@@ -102,27 +108,28 @@ impl RequestScanner {
                     }
                 }
                 _ => {
-                    at += 1;
-                    self.take(bytes[from]);
+                    index += 1;
+                    self.scan_line_byte(bytes[from]);
                 }
             }
             if let Some(out) = &mut out {
-                out.extend_from_slice(&bytes[from..at]);
+                out.extend_from_slice(&bytes[from..index]);
             }
         }
         out
     }
 
-    /// The replacement for the next byte of a URL, if it needs one.
+    /// Returns the replacement for the next byte of a URL, if it needs one.
     fn rewrite_in_url(&mut self, byte: u8) -> Option<String> {
         self.in_query |= byte == b'?';
         if !self.in_query {
-            if self.line.len() == LINE {
+            if self.line.len() == MAX_LINE_BYTES {
                 self.line.remove(0);
             }
             self.line.push(byte);
         }
-        let (before, is_escaped) = (self.url_bytes, is_escaped(byte));
+
+        let (before, is_escaped) = (self.url_bytes, needs_escaping(byte));
         self.url_bytes += if is_escaped { 3 } else { 1 };
         let overflows = (before..self.url_bytes).contains(&MAX_URL)
             && self.in_query
@@ -135,56 +142,67 @@ impl RequestScanner {
         }
     }
 
-    /// Steps over what is there of `left` bytes from `at` on.
-    fn skip(&mut self, left: u64, bytes: &[u8], at: usize, rest: fn(u64) -> Part, then: Part) -> usize {
-        let here = usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len() - at);
-        let left = left - here as u64;
-        self.part = if left == 0 { then } else { rest(left) };
-        at + here
+    /// Skips up to `remaining` bytes of a body from `start` on, and returns the position after
+    /// them.
+    fn skip_body_bytes(
+        &mut self,
+        remaining: u64,
+        bytes: &[u8],
+        start: usize,
+        unfinished: fn(u64) -> Part,
+        next_part: Part,
+    ) -> usize {
+        let skipped = usize::try_from(remaining).unwrap_or(usize::MAX).min(bytes.len() - start);
+        let remaining = remaining - skipped as u64;
+        self.part = if remaining == 0 { next_part } else { unfinished(remaining) };
+        start + skipped
     }
 
-    /// Takes a byte of what is read by lines.
-    fn take(&mut self, byte: u8) {
-        let ends = byte == if self.part == Part::Method { b' ' } else { b'\n' };
-        if !ends {
-            // Empty lines may stand before a request.
-            let blank = self.part == Part::Method && self.line.is_empty() && matches!(byte, b'\r' | b'\n');
-            if self.line.len() == LINE {
-                self.more = true;
-            } else if !blank {
+    /// Consumes one byte of a line-based part, and advances to the next part at the end of the
+    /// line.
+    fn scan_line_byte(&mut self, byte: u8) {
+        let is_end = byte == if self.part == Part::Method { b' ' } else { b'\n' };
+        if !is_end {
+            // Empty lines may precede a request.
+            let is_leading_newline =
+                self.part == Part::Method && self.line.is_empty() && matches!(byte, b'\r' | b'\n');
+            if self.line.len() == MAX_LINE_BYTES {
+                self.is_truncated = true;
+            } else if !is_leading_newline {
                 self.line.push(byte);
             }
             return;
         }
+
         let line = std::mem::take(&mut self.line);
-        let whole = !std::mem::take(&mut self.more);
+        let is_complete = !std::mem::take(&mut self.is_truncated);
         let text = line.strip_suffix(b"\r").unwrap_or(&line);
         self.part = match self.part {
             Part::Method => match text {
                 b"PRI" => Part::Http2,
                 b"CONNECT" => Part::Other,
-                text if whole && text.iter().all(u8::is_ascii_graphic) => Part::Url,
+                text if is_complete && text.iter().all(u8::is_ascii_graphic) => Part::Url,
                 _ => Part::Other,
             },
             Part::Version => {
-                self.length = Length::None;
+                self.length = BodyLength::None;
                 Part::Headers
             }
             Part::Headers if text.is_empty() => match self.length {
-                Length::None | Length::Bytes(0) => Part::Method,
-                Length::Bytes(count) => Part::Body(count),
-                Length::Chunked => Part::ChunkLength,
+                BodyLength::None | BodyLength::Bytes(0) => Part::Method,
+                BodyLength::Bytes(count) => Part::Body(count),
+                BodyLength::Chunked => Part::ChunkLength,
             },
-            Part::Headers => match length(text, whole) {
+            Part::Headers => match parse_length_header(text, is_complete) {
                 Ok(length) => {
-                    if self.length != Length::Chunked {
+                    if self.length != BodyLength::Chunked {
                         self.length = length.unwrap_or(self.length);
                     }
                     Part::Headers
                 }
                 Err(()) => Part::Other,
             },
-            Part::ChunkLength => match chunk_length(text) {
+            Part::ChunkLength => match parse_chunk_length(text) {
                 Some(0) => Part::Trailers,
                 Some(count) => Part::Chunk(count),
                 None => Part::Other,
@@ -196,17 +214,18 @@ impl RequestScanner {
     }
 }
 
-/// What a header says of the body's length, if it is one that does; fails where that is not understood.
-fn length(line: &[u8], whole: bool) -> Result<Option<Length>, ()> {
+/// Returns the body length that a header line declares, or `None` for other headers. Fails on an
+/// unsupported value.
+fn parse_length_header(line: &[u8], is_complete: bool) -> Result<Option<BodyLength>, ()> {
     let Some(colon) = line.iter().position(|byte| *byte == b':') else { return Ok(None) };
     let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
     if name.eq_ignore_ascii_case(b"content-length") {
         let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-        return number.filter(|_| whole).map(|count| Some(Length::Bytes(count))).ok_or(());
+        return number.filter(|_| is_complete).map(|count| Some(BodyLength::Bytes(count))).ok_or(());
     }
     if name.eq_ignore_ascii_case(b"transfer-encoding") {
-        return if whole && value.eq_ignore_ascii_case(b"chunked") {
-            Ok(Some(Length::Chunked))
+        return if is_complete && value.eq_ignore_ascii_case(b"chunked") {
+            Ok(Some(BodyLength::Chunked))
         } else {
             Err(())
         };
@@ -214,7 +233,7 @@ fn length(line: &[u8], whole: bool) -> Result<Option<Length>, ()> {
     Ok(None)
 }
 
-fn chunk_length(line: &[u8]) -> Option<u64> {
+fn parse_chunk_length(line: &[u8]) -> Option<u64> {
     let digits = line.split(|byte| *byte == b';').next()?.trim_ascii();
     u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
 }
@@ -225,41 +244,41 @@ mod tests {
 
     use super::*;
 
-    fn all(requests: &mut RequestScanner, bytes: &[u8]) -> Vec<u8> {
-        requests.escape(bytes).unwrap_or_else(|| bytes.to_vec())
+    fn escape_or_copy(scanner: &mut RequestScanner, bytes: &[u8]) -> Vec<u8> {
+        scanner.escape_urls(bytes).unwrap_or_else(|| bytes.to_vec())
     }
 
-    fn check(given: &str, expected: &str) {
-        let found = all(&mut RequestScanner::default(), given.as_bytes());
-        assert_eq!(String::from_utf8_lossy(&found), expected);
+    fn assert_escaped(input: &str, expected: &str) {
+        let actual = escape_or_copy(&mut RequestScanner::default(), input.as_bytes());
+        assert_eq!(String::from_utf8_lossy(&actual), expected);
     }
 
     #[test]
     fn the_rest_of_a_long_query_moves_into_a_header() {
         let start = format!("/p/api/v1/query?query={}", "a".repeat(MAX_URL - 22));
-        let given = format!("GET {start}\"b\" HTTP/1.1\r\nhost: h\r\n\r\n");
+        let input = format!("GET {start}\"b\" HTTP/1.1\r\nhost: h\r\n\r\n");
         let expected = format!("GET {start} HTTP/1.1\r\n{REST_HEADER}: %22b%22 HTTP/1.1\r\nhost: h\r\n\r\n");
-        check(&given.repeat(2), &expected.repeat(2));
+        assert_escaped(&input.repeat(2), &expected.repeat(2));
         let other = format!("GET /api/v2/alerts?filter={start} HTTP/1.1\r\n\r\n");
-        check(&other, &other);
+        assert_escaped(&other, &other);
     }
 
     #[test]
     fn only_urls_are_escaped() {
-        check(
+        assert_escaped(
             "\r\nGET /q?query=up{a=\"é\"}<1#`x HTTP/1.1\r\nhost: \"<x>\"\r\n\r\nGET /a\"b HTTP/1.1\r\n\r\n",
             "\r\nGET /q?query=up{a=%22%C3%A9%22}%3C1%23%60x HTTP/1.1\r\nhost: \"<x>\"\r\n\r\nGET /a%22b HTTP/1.1\r\n\r\n",
         );
-        check(
+        assert_escaped(
             "POST /\" HTTP/1.1\r\nContent-Length: 7\r\n\r\nGET / \"GET /\" HTTP/1.1\r\n\r\n",
             "POST /%22 HTTP/1.1\r\nContent-Length: 7\r\n\r\nGET / \"GET /%22 HTTP/1.1\r\n\r\n",
         );
         let plain = "GET /api/v1/query?query=up%7B%7D HTTP/1.1\r\n\r\n";
-        assert_eq!(RequestScanner::default().escape(plain.as_bytes()), None);
+        assert_eq!(RequestScanner::default().escape_urls(plain.as_bytes()), None);
     }
 
     #[test]
-    fn what_is_not_understood_stays_as_it_is() {
+    fn unrecognized_input_passes_through_unchanged() {
         for text in [
             "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nGET /\" HTTP/1.1\r\n",
             "GET /\nGET /\" HTTP/1.1\r\n",
@@ -267,15 +286,15 @@ mod tests {
             "POST / HTTP/1.1\r\ntransfer-encoding: gzip\r\n\r\nGET /\" HTTP/1.1\r\n",
             "\x16\x03\x01 \" \r\n",
         ] {
-            check(text, text);
+            assert_escaped(text, text);
         }
         let mut http2 = RequestScanner::default();
-        all(&mut http2, b"PRI * HTTP/2.0\r\n");
+        escape_or_copy(&mut http2, b"PRI * HTTP/2.0\r\n");
         assert!(http2.is_http2());
     }
 
-    /// A request whose body looks like requests, and what becomes of it.
-    fn request() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
+    /// Generates a request whose body resembles further requests, together with its escaped form.
+    fn request_strategy() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
         let body = prop::collection::vec(prop::sample::select(b"GET /\" \r\n<0a".to_vec()), 0..40);
         (body, 0..3usize, prop::sample::select(vec!["/x", "/\"<", "/a>b"])).prop_map(|(body, kind, url)| {
             let rest = match kind {
@@ -303,16 +322,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn however_the_bytes_come(requests in prop::collection::vec(request(), 1..5), cuts in prop::collection::vec(1usize..50, 1..60)) {
-            let (given, expected): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
-            let (given, expected) = (given.concat(), expected.concat());
-            let (mut parser, mut found, mut rest) = (RequestScanner::default(), Vec::new(), given.as_slice());
+        fn escaping_is_independent_of_read_boundaries(requests in prop::collection::vec(request_strategy(), 1..5), cuts in prop::collection::vec(1usize..50, 1..60)) {
+            let (input, expected): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
+            let (input, expected) = (input.concat(), expected.concat());
+            let (mut parser, mut actual, mut rest) = (RequestScanner::default(), Vec::new(), input.as_slice());
             for cut in cuts.into_iter().chain([usize::MAX]) {
                 let (now, later) = rest.split_at(cut.min(rest.len()));
-                found.extend(all(&mut parser, now));
+                actual.extend(escape_or_copy(&mut parser, now));
                 rest = later;
             }
-            prop_assert_eq!(String::from_utf8_lossy(&found), String::from_utf8_lossy(&expected));
+            prop_assert_eq!(String::from_utf8_lossy(&actual), String::from_utf8_lossy(&expected));
         }
     }
 }

@@ -2,77 +2,83 @@
 
 use std::io::IoSlice;
 
-/// The last byte of the code that tells a client to ask by HTTP/1.1. The other three are zero, as in the code that it
-/// takes the place of.
+/// The last byte of the error code that tells a client to retry over HTTP/1.1. The other three
+/// bytes are zero, as in the code that it replaces.
 pub(super) const HTTP_1_1_REQUIRED: u8 = 0x0d;
 
-/// The last byte of the code for a request that breaks the protocol.
+/// The last byte of the error code for a protocol violation.
 const PROTOCOL_ERROR: u8 = 0x01;
 
-/// The type of frames that end a stream.
+/// The type of the frames that reset a stream.
 const RST_STREAM: u8 = 0x03;
 
-/// Bytes before the payload of a frame: its length (3), type, flags, stream (4).
-const HEADER: usize = 9;
+/// The size of a frame header: length (3 bytes), type, flags and stream ID (4 bytes).
+const FRAME_HEADER_BYTES: usize = 9;
 
-/// The place in the stream of frames.
+/// Tracks the position in a stream of outgoing HTTP/2 frames.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ResetScanner {
-    header: [u8; HEADER],
+    header: [u8; FRAME_HEADER_BYTES],
     /// Bytes of the header that have been seen.
-    seen: usize,
+    header_len: usize,
     /// Bytes of the payload that are still to come.
-    left: usize,
+    payload_remaining: usize,
 }
 
 impl ResetScanner {
-    /// How many of the bytes in `slices` stand before the next code that must be changed, if there is one.
-    pub(super) fn find(&self, slices: &[IoSlice<'_>]) -> Option<usize> {
-        let mut ahead = *self;
-        let mut before = 0;
+    /// Returns the offset in `slices` of the next error code byte that must be replaced, if any.
+    pub(super) fn find_protocol_error(&self, slices: &[IoSlice<'_>]) -> Option<usize> {
+        let mut lookahead = *self;
+        let mut slice_start = 0;
         for slice in slices {
-            match ahead.pass(slice, true) {
-                Some(at) => return Some(before + at),
-                None => before += slice.len(),
+            match lookahead.scan_frames(slice, true) {
+                Some(offset) => return Some(slice_start + offset),
+                None => slice_start += slice.len(),
             }
         }
         None
     }
 
-    /// Notes that the first `count` bytes of `slices` went out.
-    pub(super) fn written(&mut self, slices: &[IoSlice<'_>], mut count: usize) {
+    /// Records that the first `count` bytes of `slices` were written.
+    pub(super) fn record_written(&mut self, slices: &[IoSlice<'_>], mut count: usize) {
         for slice in slices {
-            let here = count.min(slice.len());
-            self.pass(&slice[..here], false);
-            count -= here;
+            let slice_count = count.min(slice.len());
+            self.scan_frames(&slice[..slice_count], false);
+            count -= slice_count;
         }
     }
 
-    /// Passes over `bytes`; with `stop`, only up to a code that must be changed, whose place it gives.
-    fn pass(&mut self, bytes: &[u8], stop: bool) -> Option<usize> {
-        let mut at = 0;
-        while at < bytes.len() {
-            if self.seen < HEADER {
-                self.header[self.seen] = bytes[at];
-                self.seen += 1;
-                at += 1;
-                if self.seen == HEADER {
-                    self.left = usize::from(self.header[0]) << 16
+    /// Advances over `bytes`. With `stop_at_error`, stops at an error code that must be replaced
+    /// and returns its offset.
+    fn scan_frames(&mut self, bytes: &[u8], stop_at_error: bool) -> Option<usize> {
+        let mut index = 0;
+        while index < bytes.len() {
+            if self.header_len < FRAME_HEADER_BYTES {
+                self.header[self.header_len] = bytes[index];
+                self.header_len += 1;
+                index += 1;
+                if self.header_len == FRAME_HEADER_BYTES {
+                    self.payload_remaining = usize::from(self.header[0]) << 16
                         | usize::from(self.header[1]) << 8
                         | usize::from(self.header[2]);
                 }
             } else {
-                // The codes in use are small: the last of the four bytes says all.
-                let code = self.header[3] == RST_STREAM && self.left == 1;
-                if stop && code && bytes[at] == PROTOCOL_ERROR {
-                    return Some(at);
+                // All error codes in use are small, so the last of their four bytes identifies
+                // them.
+                let is_code_byte = self.header[3] == RST_STREAM && self.payload_remaining == 1;
+                if stop_at_error && is_code_byte && bytes[index] == PROTOCOL_ERROR {
+                    return Some(index);
                 }
-                let step = if self.header[3] == RST_STREAM { 1 } else { self.left.min(bytes.len() - at) };
-                self.left -= step;
-                at += step;
+                let step = if self.header[3] == RST_STREAM {
+                    1
+                } else {
+                    self.payload_remaining.min(bytes.len() - index)
+                };
+                self.payload_remaining -= step;
+                index += step;
             }
-            if self.seen == HEADER && self.left == 0 {
-                self.seen = 0;
+            if self.header_len == FRAME_HEADER_BYTES && self.payload_remaining == 0 {
+                self.header_len = 0;
             }
         }
         None
@@ -83,39 +89,40 @@ impl ResetScanner {
 mod tests {
     use super::*;
 
-    fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
+    fn encode_frame(kind: u8, payload: &[u8]) -> Vec<u8> {
         let mut out = vec![0, 0, payload.len() as u8, kind, 0, 0, 0, 0, 1];
         out.extend_from_slice(payload);
         out
     }
 
     #[test]
-    fn only_resets_for_a_broken_protocol_are_found() {
-        let all = [
-            frame(4, &[]),
-            frame(0, &[0, 0, 0, 1, 3, 0, 0, 1]),
-            frame(RST_STREAM, &[0, 0, 0, 8]),
-            frame(RST_STREAM, &[0, 0, 0, PROTOCOL_ERROR]),
-            frame(1, &[1; 30]),
+    fn only_protocol_error_resets_are_found() {
+        let frames = [
+            encode_frame(4, &[]),
+            encode_frame(0, &[0, 0, 0, 1, 3, 0, 0, 1]),
+            encode_frame(RST_STREAM, &[0, 0, 0, 8]),
+            encode_frame(RST_STREAM, &[0, 0, 0, PROTOCOL_ERROR]),
+            encode_frame(1, &[1; 30]),
         ]
         .concat();
         let expected = 9 + 17 + 13 + 12;
-        // However much goes out at once.
-        for step in 1..all.len() {
-            let (mut resets, mut at) = (ResetScanner::default(), 0);
+
+        // The result must not depend on the size of the writes.
+        for step in 1..frames.len() {
+            let (mut resets, mut position) = (ResetScanner::default(), 0);
             let mut found = Vec::new();
-            while at < all.len() {
-                let slices = all[at..].chunks(5).map(IoSlice::new).collect::<Vec<_>>();
-                let count = match resets.find(&slices) {
+            while position < frames.len() {
+                let slices = frames[position..].chunks(5).map(IoSlice::new).collect::<Vec<_>>();
+                let count = match resets.find_protocol_error(&slices) {
                     Some(0) => {
-                        found.push(at);
+                        found.push(position);
                         1
                     }
                     Some(before) => before.min(step),
-                    None => step.min(all.len() - at),
+                    None => step.min(frames.len() - position),
                 };
-                resets.written(&slices, count);
-                at += count;
+                resets.record_written(&slices, count);
+                position += count;
             }
             assert_eq!(found, [expected], "{step} bytes at a time");
         }

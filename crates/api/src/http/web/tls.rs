@@ -12,12 +12,12 @@ use tokio_rustls::rustls::{
     SupportedProtocolVersion, version,
 };
 
-/// A version of TLS as the file names it.
+/// A TLS version, as named in the web configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TlsVersion {
-    /// `TLS10`; not spoken here.
+    /// `TLS10`; not supported.
     Tls10,
-    /// `TLS11`; not spoken here.
+    /// `TLS11`; not supported.
     Tls11,
     /// `TLS12`.
     Tls12,
@@ -25,44 +25,47 @@ pub enum TlsVersion {
     Tls13,
 }
 
-/// What is asked of a client's certificate, as the file names it.
+/// The policy for client certificates, as named in the web configuration file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// None is asked for.
+    /// No client certificate is requested.
     #[default]
     NoClientCert,
-    /// One is asked for and not verified.
+    /// A client certificate is requested, but neither required nor verified.
     RequestClientCert,
-    /// One must be given and is not verified.
+    /// A client certificate is required but not verified.
     RequireAnyClientCert,
-    /// One may be given and is verified then.
+    /// A client certificate is optional, and verified if it is sent.
     VerifyClientCertIfGiven,
-    /// One must be given and is verified.
+    /// A client certificate is required and verified.
     RequireAndVerifyClientCert,
 }
 
-/// TLS as the file states it, with the texts of the files that it names.
+/// The TLS section of the web configuration file, including the files that it references.
 #[derive(Clone, PartialEq)]
 pub struct TlsServerSettings {
     /// The certificate chain, PEM.
     pub cert: String,
     /// The key, PEM. Secret.
     pub key: String,
-    /// Authorities of clients' certificates, PEM; empty = none.
+    /// The CA certificates for verifying clients, PEM. Empty if there are none.
     pub client_ca: String,
-    /// What is asked of clients.
+    /// The policy for client certificates.
     pub client_auth: ClientAuth,
-    /// Names of which a client's certificate must have one; any when absent.
+    /// The subject alternative names of which a client certificate must have one. `None` allows
+    /// any.
     pub client_allowed_sans: Option<Vec<String>>,
-    /// The oldest version spoken; at least 1.2 whatever it says.
+    /// The minimum TLS version. Versions below 1.2 are never used, whatever this is set to.
     pub min_version: TlsVersion,
-    /// The newest version spoken.
+    /// The maximum TLS version.
     pub max_version: TlsVersion,
-    /// Cipher suites of TLS 1.2 by Go's names, in order; all that are safe when empty.
+    /// The TLS 1.2 cipher suites by their Go names, in order of preference. Empty means all secure
+    /// suites.
     pub cipher_suites: Vec<String>,
-    /// The server's order of suites counts, not the client's.
+    /// Whether the server's order of cipher suites takes precedence over the client's.
     pub prefer_server_cipher_suites: bool,
-    /// Groups of the key exchange by Go's names, in order; the library's when empty.
+    /// The key exchange groups by their Go names, in order of preference. Empty means the rustls
+    /// defaults.
     pub curve_preferences: Vec<String>,
 }
 
@@ -89,7 +92,7 @@ impl fmt::Debug for TlsServerSettings {
     }
 }
 
-/// Go's names of the suites of TLS 1.2 that are spoken here, with the library's.
+/// The supported TLS 1.2 cipher suites, as pairs of Go name and rustls name.
 const SUITES: [(&str, &str); 8] = [
     ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"),
     ("TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384", "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"),
@@ -101,7 +104,8 @@ const SUITES: [(&str, &str); 8] = [
     ("TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256"),
 ];
 
-/// Suites that Go knows and that are not spoken here: those of TLS 1.3 are always on, the others are left out.
+/// Go cipher suites that are accepted but ignored: those of TLS 1.3 are always enabled, and the
+/// others are unsupported.
 const OTHER_SUITES: [&str; 8] = [
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
@@ -114,44 +118,47 @@ const OTHER_SUITES: [&str; 8] = [
 ];
 
 /// Whether the file may name the cipher suite `name`.
-pub fn suite_is_known(name: &str) -> bool {
-    SUITES.iter().any(|(known, _)| *known == name) || OTHER_SUITES.contains(&name)
+pub fn is_known_cipher_suite(name: &str) -> bool {
+    SUITES.iter().any(|(go_name, _)| *go_name == name) || OTHER_SUITES.contains(&name)
 }
 
-/// The provider with the suites and groups that the settings leave.
-fn provider(settings: &TlsServerSettings) -> Result<CryptoProvider, String> {
+/// Builds a crypto provider restricted to the configured cipher suites and key exchange groups.
+fn build_crypto_provider(settings: &TlsServerSettings) -> Result<CryptoProvider, String> {
     let mut provider = aws_lc_rs::default_provider();
     if !settings.cipher_suites.is_empty() {
-        let all = std::mem::take(&mut provider.cipher_suites);
-        let names: Vec<String> = all.iter().map(|suite| format!("{:?}", suite.suite())).collect();
+        let available = std::mem::take(&mut provider.cipher_suites);
+        let names: Vec<String> = available.iter().map(|suite| format!("{:?}", suite.suite())).collect();
         let is_tls13 = |name: &str| name.starts_with("TLS13_");
-        let mut kept: Vec<usize> = (0..all.len()).filter(|at| is_tls13(&names[*at])).collect();
-        let before = kept.len();
-        for wanted in &settings.cipher_suites {
-            let Some((_, ours)) = SUITES.iter().find(|(known, _)| known == wanted) else {
-                if suite_is_known(wanted) {
+        let mut kept: Vec<usize> = (0..available.len()).filter(|index| is_tls13(&names[*index])).collect();
+        let tls13_count = kept.len();
+
+        for configured in &settings.cipher_suites {
+            let Some((_, rustls_name)) = SUITES.iter().find(|(go_name, _)| go_name == configured) else {
+                if is_known_cipher_suite(configured) {
                     continue;
                 }
-                return Err(format!("unknown cipher: {wanted}"));
+                return Err(format!("unknown cipher: {configured}"));
             };
-            kept.extend(names.iter().position(|name| name == ours));
+            kept.extend(names.iter().position(|name| name == rustls_name));
         }
-        if kept.len() == before && settings.max_version < TlsVersion::Tls13 {
+
+        if kept.len() == tls13_count && settings.max_version < TlsVersion::Tls13 {
             return Err("cipher_suites: none of them is supported".into());
         }
-        provider.cipher_suites = kept.into_iter().map(|at| all[at]).collect();
+        provider.cipher_suites = kept.into_iter().map(|index| available[index]).collect();
     }
+
     if !settings.curve_preferences.is_empty() {
         let mut kept = Vec::new();
-        for wanted in &settings.curve_preferences {
-            kept.push(match wanted.as_str() {
+        for configured in &settings.curve_preferences {
+            kept.push(match configured.as_str() {
                 "CurveP256" => aws_lc_rs::kx_group::SECP256R1,
                 "CurveP384" => aws_lc_rs::kx_group::SECP384R1,
                 "X25519" => aws_lc_rs::kx_group::X25519,
                 "X25519MLKEM768" => aws_lc_rs::kx_group::X25519MLKEM768,
-                // Known to Go, not to the library: the others of the list are left.
+                // Go supports this curve, but rustls does not. The rest of the list still applies.
                 "CurveP521" => continue,
-                _ => return Err(format!("unknown curve: {wanted}")),
+                _ => return Err(format!("unknown curve: {configured}")),
             });
         }
         if kept.is_empty() {
@@ -162,18 +169,19 @@ fn provider(settings: &TlsServerSettings) -> Result<CryptoProvider, String> {
     Ok(provider)
 }
 
-/// The library's settings for `settings`.
+/// Builds the rustls server configuration for `settings`.
 pub(super) fn server_config(settings: &TlsServerSettings, http2: bool) -> Result<ServerConfig, String> {
-    let provider = Arc::new(provider(settings)?);
+    let provider = Arc::new(build_crypto_provider(settings)?);
     let mut versions: Vec<&'static SupportedProtocolVersion> = Vec::new();
-    for (name, spoken) in [(TlsVersion::Tls12, &version::TLS12), (TlsVersion::Tls13, &version::TLS13)] {
+    for (name, supported) in [(TlsVersion::Tls12, &version::TLS12), (TlsVersion::Tls13, &version::TLS13)] {
         if settings.min_version <= name && name <= settings.max_version {
-            versions.push(spoken);
+            versions.push(supported);
         }
     }
     if versions.is_empty() {
         return Err("min_version and max_version leave no supported TLS version (1.2 and 1.3)".into());
     }
+
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions)
         .map_err(|error| format!("TLS versions and cipher suites: {error}"))?;
@@ -181,8 +189,9 @@ pub(super) fn server_config(settings: &TlsServerSettings, http2: bool) -> Result
         None => builder.with_no_client_auth(),
         Some(verifier) => builder.with_client_cert_verifier(verifier),
     };
-    let own = certs::own_certificate(&settings.cert, &settings.key, &provider)?;
-    let mut config = builder.with_cert_resolver(own);
+
+    let certificate = certs::load_cert_and_key(&settings.cert, &settings.key, &provider)?;
+    let mut config = builder.with_cert_resolver(certificate);
     config.ignore_client_order = settings.prefer_server_cipher_suites;
     let protocols: &[&[u8]] = if http2 { &[b"h2", b"http/1.1"] } else { &[b"http/1.1"] };
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
@@ -198,10 +207,12 @@ fn client_verifier(
         if !has_ca {
             return Err("client_ca_file is needed to verify client certificates".to_owned());
         }
-        let roots = certs::Roots::from_pem(&settings.client_ca).map_err(|why| format!("client_ca: {why}"))?;
-        certs::client_verifier(roots, mandatory, provider).map_err(|why| format!("client_ca: {why}"))
+        let roots =
+            certs::Roots::from_pem(&settings.client_ca).map_err(|error| format!("client_ca: {error}"))?;
+        certs::client_verifier(roots, mandatory, provider).map_err(|error| format!("client_ca: {error}"))
     };
-    let any = |mandatory: bool| certs::any_client(mandatory, provider);
+    let any = |mandatory: bool| certs::accept_any_client_cert(mandatory, provider);
+
     let verifier = match settings.client_auth {
         ClientAuth::NoClientCert if has_ca => {
             return Err("client CA's have been configured without a Client Auth Policy".into());
@@ -214,18 +225,18 @@ fn client_verifier(
     };
     Ok(Some(match &settings.client_allowed_sans {
         None => verifier,
-        Some(allowed) => Arc::new(WithNames { inner: verifier, allowed: allowed.clone() }),
+        Some(allowed) => Arc::new(SanVerifier { inner: verifier, allowed: allowed.clone() }),
     }))
 }
 
-/// Wants one of the allowed names in the certificate besides.
+/// A client certificate verifier that also requires one of the allowed subject alternative names.
 #[derive(Debug)]
-struct WithNames {
+struct SanVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     allowed: Vec<String>,
 }
 
-impl ClientCertVerifier for WithNames {
+impl ClientCertVerifier for SanVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.inner.client_auth_mandatory()
     }

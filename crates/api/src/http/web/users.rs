@@ -1,7 +1,8 @@
 //! Users and their passwords (bcrypt).
 //!
-//! A hash takes tens of milliseconds to check by design: it runs on threads of its own, few at a time, with a short
-//! queue, and outcomes are remembered. A user that does not exist costs as much as one that does.
+//! Checking a hash takes tens of milliseconds by design. Checks therefore run on blocking threads,
+//! few at a time and with a short queue, and their results are cached. An unknown user takes as
+//! long as a known one.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -11,52 +12,54 @@ use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-/// Checks that run or wait at a time; more are refused.
+/// The maximum number of running and queued password checks. Further ones are rejected.
 const MAX_WAITING: usize = 64;
 
-/// Outcomes remembered, of each kind.
-const MAX_REMEMBERED: usize = 1_000;
+/// The maximum number of cached valid credentials, and of cached invalid ones.
+const MAX_CACHED: usize = 1_000;
 
-/// Longer passwords are checked but not remembered. bcrypt itself reads 72 bytes.
-const MAX_REMEMBERED_BYTES: usize = 256;
+/// Longer passwords are checked but not cached. bcrypt itself reads only 72 bytes.
+const MAX_CACHED_BYTES: usize = 256;
 
-/// The dearest hash that is accepted: each step doubles the time of a check (14 takes about a second).
+/// The highest accepted bcrypt cost. Each step doubles the time of a check; 14 takes about a
+/// second.
 const MAX_COST: u32 = 14;
 
-/// Why a request is refused.
+/// The reason why authentication failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AuthRejection {
-    /// No or a wrong user and password.
+    /// The credentials are missing or wrong.
     Unauthorized,
-    /// Too many checks wait.
+    /// Too many password checks are queued.
     Busy,
 }
 
-/// The users.
+/// Verifies the passwords of the basic authentication users.
 pub(crate) struct Users {
     hashes: BTreeMap<String, Arc<str>>,
-    /// What a user that does not exist is checked against.
+    /// The hash against which the password of an unknown user is checked, so that it takes as long.
     decoy: Arc<str>,
     checks: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
-    /// Right and wrong passwords by user; apart, so that wrong ones push no right one out. Whole users and passwords
-    /// are compared, not digests of them joined together.
-    right: Mutex<HashMap<(String, Vec<u8>), ()>>,
-    wrong: Mutex<HashMap<(String, Vec<u8>), ()>>,
+    /// The cache of valid credentials. Invalid ones are cached separately, so that they cannot
+    /// evict valid ones. Keys are the whole user and password, not a digest of their concatenation.
+    valid_cache: Mutex<HashMap<(String, Vec<u8>), ()>>,
+    invalid_cache: Mutex<HashMap<(String, Vec<u8>), ()>>,
 }
 
-/// What is wrong with a bcrypt hash.
+/// Checks that `hash` is a bcrypt hash with an accepted cost.
 pub fn check_hash(hash: &str) -> Result<(), String> {
-    cost_of(hash).map(|_| ())
+    parse_bcrypt_cost(hash).map(|_| ())
 }
 
-fn cost_of(hash: &str) -> Result<u32, String> {
+fn parse_bcrypt_cost(hash: &str) -> Result<u32, String> {
     let bad = || "not a bcrypt hash".to_owned();
     let bytes = hash.as_bytes();
-    let known = ["$2a$", "$2b$", "$2x$", "$2y$"].iter().any(|prefix| hash.starts_with(prefix));
-    if !known || bytes.len() != 60 || !hash.is_ascii() || bytes[6] != b'$' {
+    let has_prefix = ["$2a$", "$2b$", "$2x$", "$2y$"].iter().any(|prefix| hash.starts_with(prefix));
+    if !has_prefix || bytes.len() != 60 || !hash.is_ascii() || bytes[6] != b'$' {
         return Err(bad());
     }
+
     let cost: u32 = hash[4..6].parse().map_err(|_| bad())?;
     if !hash[7..].bytes().all(|b| b.is_ascii_alphanumeric() || b == b'.' || b == b'/') {
         return Err(bad());
@@ -68,68 +71,77 @@ fn cost_of(hash: &str) -> Result<u32, String> {
 }
 
 impl Users {
-    /// The users with their hashes; fails on a hash that is none, naming its user.
+    /// Creates the verifier from the password hash of each user. Fails on an invalid hash, and
+    /// names its user.
     pub(crate) fn new(users: &BTreeMap<String, String>) -> Result<Self, String> {
-        let mut dearest = 4;
+        let mut max_cost = 4;
         for (user, hash) in users {
-            dearest = dearest.max(cost_of(hash).map_err(|why| format!("user {user:?}: {why}"))?);
+            max_cost =
+                max_cost.max(parse_bcrypt_cost(hash).map_err(|error| format!("user {user:?}: {error}"))?);
         }
-        // The hash of a text that nobody knows; what matters is that it costs as much.
-        let decoy = format!("$2y${dearest:02}$QOauhQNbBCuQDKes6eFzPeMqBSjb7Mr5DUmpZ/VcEd00UAV/LDeSi");
+
+        // The hash of an unknown password. Only its cost matters, which equals the highest cost
+        // among the users.
+        let decoy = format!("$2y${max_cost:02}$QOauhQNbBCuQDKes6eFzPeMqBSjb7Mr5DUmpZ/VcEd00UAV/LDeSi");
         let parallel = std::thread::available_parallelism().map_or(1, usize::from).div_ceil(2);
         Ok(Self {
             hashes: users.iter().map(|(user, hash)| (user.clone(), hash.as_str().into())).collect(),
             decoy: decoy.into(),
             checks: Arc::new(Semaphore::new(parallel)),
             waiting: Arc::new(Semaphore::new(MAX_WAITING)),
-            right: Mutex::default(),
-            wrong: Mutex::default(),
+            valid_cache: Mutex::default(),
+            invalid_cache: Mutex::default(),
         })
     }
 
-    /// The user whom the value of an `Authorization` header names with the right password.
-    pub(crate) async fn check(&self, header: Option<&[u8]>) -> Result<String, AuthRejection> {
-        let Some((user, password)) = header.and_then(credentials) else {
+    /// Verifies the basic credentials in an `Authorization` header value, and returns the user
+    /// name.
+    pub(crate) async fn verify_credentials(&self, header: Option<&[u8]>) -> Result<String, AuthRejection> {
+        let Some((user, password)) = header.and_then(parse_basic_credentials) else {
             return Err(AuthRejection::Unauthorized);
         };
+
         let key = (user, password);
-        if self.right.lock().contains_key(&key) {
+        if self.valid_cache.lock().contains_key(&key) {
             return Ok(key.0);
         }
-        if self.wrong.lock().contains_key(&key) {
+        if self.invalid_cache.lock().contains_key(&key) {
             return Err(AuthRejection::Unauthorized);
         }
-        let known = self.hashes.get(&key.0).map(Arc::clone);
-        let is_known = known.is_some();
-        let hash = known.unwrap_or_else(|| Arc::clone(&self.decoy));
+
+        let user_hash = self.hashes.get(&key.0).map(Arc::clone);
+        let is_known = user_hash.is_some();
+        let hash = user_hash.unwrap_or_else(|| Arc::clone(&self.decoy));
         let waiting = Arc::clone(&self.waiting).try_acquire_owned().map_err(|_| AuthRejection::Busy)?;
-        let place = Arc::clone(&self.checks).acquire_owned().await.map_err(|_| AuthRejection::Busy)?;
+        let permit = Arc::clone(&self.checks).acquire_owned().await.map_err(|_| AuthRejection::Busy)?;
         let password = key.1.clone();
-        // The place goes with the work: a client that leaves frees none before the hash is done.
+        // The permits move into the task, so that a disconnecting client releases none before the
+        // check has finished.
         let checked = tokio::task::spawn_blocking(move || {
-            let _held = (waiting, place);
+            let _held = (waiting, permit);
             bcrypt::verify(password, &hash).unwrap_or(false)
         })
         .await;
-        let right = is_known && checked.unwrap_or(false);
+
+        let is_valid = is_known && checked.unwrap_or(false);
         let user = key.0.clone();
-        if key.1.len() <= MAX_REMEMBERED_BYTES && key.0.len() <= MAX_REMEMBERED_BYTES {
-            let mut remembered = if right { self.right.lock() } else { self.wrong.lock() };
-            if remembered.len() >= MAX_REMEMBERED {
-                remembered.clear();
+        if key.1.len() <= MAX_CACHED_BYTES && key.0.len() <= MAX_CACHED_BYTES {
+            let mut cache = if is_valid { self.valid_cache.lock() } else { self.invalid_cache.lock() };
+            if cache.len() >= MAX_CACHED {
+                cache.clear();
             }
-            remembered.insert(key, ());
+            cache.insert(key, ());
         }
-        if right { Ok(user) } else { Err(AuthRejection::Unauthorized) }
+        if is_valid { Ok(user) } else { Err(AuthRejection::Unauthorized) }
     }
 }
 
-/// Whom the value of an `Authorization` header names.
-pub(crate) fn name_in(header: Option<&[u8]>) -> Option<String> {
-    header.and_then(credentials).map(|(user, _)| user)
+/// Returns the user name in a basic `Authorization` header value.
+pub(crate) fn basic_auth_user(header: Option<&[u8]>) -> Option<String> {
+    header.and_then(parse_basic_credentials).map(|(user, _)| user)
 }
 
-/// The SHA-256 hash of the token of a `Bearer` authorization, in hexadecimal.
+/// Returns the SHA-256 hash of the token of a `Bearer` authorization, in hexadecimal.
 pub(super) fn token_hash(header: &[u8]) -> Option<String> {
     let (_, token) =
         header.split_at_checked(7).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "))?;
@@ -138,13 +150,13 @@ pub(super) fn token_hash(header: &[u8]) -> Option<String> {
     Some(hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// User and password of a `Basic` authorization.
-fn credentials(header: &[u8]) -> Option<(String, Vec<u8>)> {
-    let (scheme, coded) = header.split_at_checked(6)?;
+/// Decodes the user and password of a `Basic` authorization.
+fn parse_basic_credentials(header: &[u8]) -> Option<(String, Vec<u8>)> {
+    let (scheme, encoded) = header.split_at_checked(6)?;
     if !scheme.eq_ignore_ascii_case(b"basic ") {
         return None;
     }
-    let decoded = STANDARD.decode(coded).ok()?;
+    let decoded = STANDARD.decode(encoded).ok()?;
     let colon = decoded.iter().position(|byte| *byte == b':')?;
     let user = String::from_utf8(decoded[..colon].to_vec()).ok()?;
     Some((user, decoded[colon + 1..].to_vec()))
@@ -154,60 +166,73 @@ fn credentials(header: &[u8]) -> Option<(String, Vec<u8>)> {
 mod tests {
     use super::*;
 
-    /// The hash of `secret` with the lowest cost.
-    fn users() -> Users {
+    /// Returns one user, `alice`, with the password `secret` hashed at the lowest cost.
+    fn test_users() -> Users {
         let hash = bcrypt::hash("secret", 4).unwrap();
         Users::new(&[("alice".to_owned(), hash)].into()).unwrap()
     }
 
-    fn basic(pair: &str) -> Vec<u8> {
+    fn basic_auth_header(pair: &str) -> Vec<u8> {
         format!("Basic {}", STANDARD.encode(pair)).into_bytes()
     }
 
     #[tokio::test]
-    async fn only_the_right_user_with_the_right_password() {
-        let users = users();
+    async fn only_correct_credentials_are_accepted() {
+        let users = test_users();
         for _ in 0..2 {
-            assert_eq!(users.check(Some(&basic("alice:secret"))).await, Ok("alice".to_owned()));
+            assert_eq!(
+                users.verify_credentials(Some(&basic_auth_header("alice:secret"))).await,
+                Ok("alice".to_owned())
+            );
             for wrong in
                 ["alice:Secret", "alice:", "bob:secret", ":secret", "alice", "alicesecret:", "alices:ecret"]
             {
                 assert_eq!(
-                    users.check(Some(&basic(wrong))).await,
+                    users.verify_credentials(Some(&basic_auth_header(wrong))).await,
                     Err(AuthRejection::Unauthorized),
                     "{wrong}"
                 );
             }
             for header in [&b"Basic"[..], b"Basic !!", b"Bearer YWxpY2U6c2VjcmV0", b"", &[0xff; 9]] {
-                assert_eq!(users.check(Some(header)).await, Err(AuthRejection::Unauthorized));
+                assert_eq!(users.verify_credentials(Some(header)).await, Err(AuthRejection::Unauthorized));
             }
-            assert_eq!(users.check(None).await, Err(AuthRejection::Unauthorized));
+            assert_eq!(users.verify_credentials(None).await, Err(AuthRejection::Unauthorized));
         }
-        assert_eq!(users.right.lock().len(), 1);
+        assert_eq!(users.valid_cache.lock().len(), 1);
     }
 
     #[tokio::test]
-    async fn what_is_remembered_is_bounded_and_wrong_passwords_push_no_right_one_out() {
-        let users = users();
-        users.check(Some(&basic("alice:secret"))).await.unwrap();
-        for n in 0..MAX_REMEMBERED {
-            users.wrong.lock().insert((n.to_string(), Vec::new()), ());
+    async fn cache_is_bounded_and_invalid_credentials_do_not_evict_valid_ones() {
+        let users = test_users();
+        users.verify_credentials(Some(&basic_auth_header("alice:secret"))).await.unwrap();
+        for n in 0..MAX_CACHED {
+            users.invalid_cache.lock().insert((n.to_string(), Vec::new()), ());
         }
+
         let long = format!("alice:{}", "x".repeat(100_000));
-        assert_eq!(users.check(Some(&basic(&long))).await, Err(AuthRejection::Unauthorized));
-        assert_eq!(users.wrong.lock().len(), MAX_REMEMBERED);
-        users.check(Some(&basic("alice:no"))).await.unwrap_err();
-        assert_eq!(users.wrong.lock().len(), 1);
-        assert_eq!(users.right.lock().len(), 1);
+        assert_eq!(
+            users.verify_credentials(Some(&basic_auth_header(&long))).await,
+            Err(AuthRejection::Unauthorized)
+        );
+        assert_eq!(users.invalid_cache.lock().len(), MAX_CACHED);
+        users.verify_credentials(Some(&basic_auth_header("alice:no"))).await.unwrap_err();
+        assert_eq!(users.invalid_cache.lock().len(), 1);
+        assert_eq!(users.valid_cache.lock().len(), 1);
     }
 
     #[tokio::test]
-    async fn more_checks_than_may_wait_are_refused() {
-        let users = users();
+    async fn checks_beyond_the_queue_limit_are_rejected() {
+        let users = test_users();
         let held = Arc::clone(&users.waiting).acquire_many_owned(MAX_WAITING as u32).await.unwrap();
-        assert_eq!(users.check(Some(&basic("alice:secret"))).await, Err(AuthRejection::Busy));
+        assert_eq!(
+            users.verify_credentials(Some(&basic_auth_header("alice:secret"))).await,
+            Err(AuthRejection::Busy)
+        );
         drop(held);
-        assert_eq!(users.check(Some(&basic("alice:secret"))).await, Ok("alice".to_owned()));
+        assert_eq!(
+            users.verify_credentials(Some(&basic_auth_header("alice:secret"))).await,
+            Ok("alice".to_owned())
+        );
     }
 
     #[test]
@@ -219,7 +244,7 @@ mod tests {
             assert_eq!(check_hash(bad).unwrap_err(), "not a bcrypt hash", "{bad}");
         }
         assert!(check_hash(&good.replace("$04$", "$31$")).unwrap_err().contains("cost 31"));
-        let named = Users::new(&[("bob".to_owned(), "x".to_owned())].into()).err().unwrap();
-        assert_eq!(named, "user \"bob\": not a bcrypt hash");
+        let error = Users::new(&[("bob".to_owned(), "x".to_owned())].into()).err().unwrap();
+        assert_eq!(error, "user \"bob\": not a bcrypt hash");
     }
 }

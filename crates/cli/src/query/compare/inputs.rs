@@ -11,26 +11,27 @@ use serde_json::Value;
 use super::Grid;
 use super::variables::Variables;
 
-/// A rule, or a query of a panel.
+/// An expression to compare: a rule, or a query of a dashboard panel.
 pub(super) struct Input {
-    /// The file and the place in it.
+    /// The file, and the rule or panel in it.
     pub(super) origin: String,
-    /// The expression as it is written there.
+    /// The expression as written in the file.
     pub(super) text: String,
-    /// What to evaluate, or why it is skipped.
+    /// The expression to evaluate, or the reason for skipping it.
     pub(super) expr: Result<Expr, String>,
     /// The metric that a recording rule writes.
     record: Option<String>,
 }
 
 impl Input {
-    /// Selectors of the series that it reads or records, without ranges and offsets.
+    /// Returns selectors for the series that the expression reads or records, without ranges and
+    /// offsets.
     pub(super) fn selectors(&self) -> Vec<String> {
         let read = self.expr.iter().flat_map(Expr::selectors).map(|(selector, _)| {
             Selector { modifiers: Modifiers::default(), extended: Extended::None, ..selector.clone() }
                 .to_string()
         });
-        let recorded = self.record.iter().map(|name| match parse(name) {
+        let recorded = self.record.iter().map(|name| match parse_range_expression(name) {
             Ok(expr) if matches!(expr.selectors()[..], [(selector, _)] if selector.name == *name) => {
                 name.clone()
             }
@@ -40,22 +41,28 @@ impl Input {
     }
 }
 
-/// Whether a feature is enabled is for the servers to decide.
-fn options() -> ParseOptions {
+/// Returns parser options that accept optional features, because the servers decide whether those
+/// are enabled.
+fn permissive_parse_options() -> ParseOptions {
     ParseOptions { experimental_functions: true, fill_modifiers: true, ..ParseOptions::default() }
 }
 
 /// Parses an expression that a range query can evaluate.
-pub(super) fn parse(text: &str) -> Result<Expr, String> {
-    let expr = promql::parse(text, &options()).map_err(|error| error.to_string())?;
+pub(super) fn parse_range_expression(text: &str) -> Result<Expr, String> {
+    let expr = promql::parse(text, &permissive_parse_options()).map_err(|error| error.to_string())?;
     match expr.value_type() {
         ValueType::Scalar | ValueType::Vector => Ok(expr),
-        other => Err(format!("a range query cannot evaluate a {}", other.documented())),
+        other => Err(format!("a range query cannot evaluate a {}", other.documented_name())),
     }
 }
 
-/// The expressions of `file`. `overrides` are the values of dashboard variables from the command line.
-pub(super) fn read(file: &Path, overrides: &[(String, String)], grid: Grid) -> Result<Vec<Input>, String> {
+/// Reads the expressions of a rule file or dashboard. `overrides` are the values of dashboard
+/// variables from the command line.
+pub(super) fn read_expressions(
+    file: &Path,
+    overrides: &[(String, String)],
+    grid: Grid,
+) -> Result<Vec<Input>, String> {
     let (text, name) = (ruler::read_text(file)?, file.display().to_string());
     // A rule file may be JSON too.
     let inputs = match serde_json::from_str::<Value>(&text) {
@@ -63,7 +70,12 @@ pub(super) fn read(file: &Path, overrides: &[(String, String)], grid: Grid) -> R
             // Grafana's API wraps a dashboard.
             let dashboard = json.get("dashboard").unwrap_or(&json);
             let mut inputs = Vec::new();
-            read_panels(dashboard, &name, &Variables::of(dashboard, overrides, grid), &mut inputs);
+            read_panels(
+                dashboard,
+                &name,
+                &Variables::from_dashboard(dashboard, overrides, grid),
+                &mut inputs,
+            );
             inputs
         }
         Err(error) if file.extension().is_some_and(|extension| extension == "json") => {
@@ -71,6 +83,7 @@ pub(super) fn read(file: &Path, overrides: &[(String, String)], grid: Grid) -> R
         }
         _ => read_rules(&text, &name)?,
     };
+
     if inputs.is_empty() {
         return Err("found neither rules nor dashboard panels with queries".to_owned());
     }
@@ -78,13 +91,13 @@ pub(super) fn read(file: &Path, overrides: &[(String, String)], grid: Grid) -> R
 }
 
 fn read_rules(text: &str, file: &str) -> Result<Vec<Input>, String> {
-    // Lenient, because the files of Thanos and Mimir have fields of their own.
-    let rules = ruler::parse(text, true, &options()).map_err(|errors| errors.join("; "))?;
+    // Ignore unknown fields, because the files of Thanos and Mimir have extra ones.
+    let rules = ruler::parse(text, true, &permissive_parse_options()).map_err(|errors| errors.join("; "))?;
     let inputs = rules.groups.iter().flat_map(|group| {
         group.rules.iter().map(|rule| Input {
             origin: format!("{file}: group {:?}, rule {:?}", group.name, rule.name()),
             text: rule.expr.clone(),
-            expr: parse(&rule.expr),
+            expr: parse_range_expression(&rule.expr),
             record: Some(rule.record.clone()).filter(|name| !name.is_empty()),
         })
     });
@@ -96,6 +109,7 @@ fn read_panels(parent: &Value, file: &str, variables: &Variables, inputs: &mut V
     for panel in ["rows", "panels"].into_iter().filter_map(|key| parent[key].as_array()).flatten() {
         let title = panel["title"].as_str().or(panel["libraryPanel"]["name"].as_str()).unwrap_or("");
         let origin = format!("{file}: panel {title:?}");
+
         // Grafana saves placeholders as the targets of panels that run no query.
         let has_queries = !matches!(panel["type"].as_str(), Some("row" | "text"));
         let targets = panel["targets"].as_array().filter(|_| has_queries).map_or(&[][..], Vec::as_slice);
@@ -103,6 +117,7 @@ fn read_panels(parent: &Value, file: &str, variables: &Variables, inputs: &mut V
             let expr = Err("the queries of a library panel are not in the file".to_owned());
             inputs.push(Input { origin: origin.clone(), text: String::new(), expr, record: None });
         }
+
         for (position, target) in (1..).zip(targets) {
             let id = target["refId"].as_str().map_or_else(|| format!("{position}"), str::to_owned);
             let text = target["expr"].as_str().unwrap_or("").trim();
@@ -119,6 +134,7 @@ fn read_panels(parent: &Value, file: &str, variables: &Variables, inputs: &mut V
                 record: None,
             });
         }
+
         read_panels(panel, file, variables, inputs);
     }
 }

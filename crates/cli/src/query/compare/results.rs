@@ -1,7 +1,8 @@
 //! The results of a range query on one server, and their differences from those of another.
 //!
-//! Replicas scrape at different times, so a point is also equal if it lies between the values that the other server has
-//! shortly before and after, and may be missing if that server has it then.
+//! Replicas scrape at different times. A point therefore also counts as equal if it lies between
+//! the other server's values shortly before and after it, and it does not count as missing if the
+//! other server has a point at one of those times.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,7 +13,7 @@ use promql::quote::quote;
 use serde_json::Value;
 
 /// The relative tolerance that always applies: the order of floating-point additions differs between servers.
-const ROUNDING: f64 = 1e-9;
+const ROUNDING_TOLERANCE: f64 = 1e-9;
 
 /// The labels of a series in a result.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,7 +27,7 @@ impl fmt::Display for SeriesLabels {
     }
 }
 
-/// A label that is removed from results: with any value, or with one.
+/// A label that is removed from results: always, or only where it has `value`.
 #[derive(Clone, Debug)]
 pub(super) struct IgnoredLabel {
     name: String,
@@ -48,7 +49,7 @@ impl From<String> for IgnoredLabel {
     }
 }
 
-/// How much equal values may differ.
+/// The maximum difference between values that count as equal.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tolerance {
     pub(super) relative: f64,
@@ -60,11 +61,11 @@ impl Tolerance {
         if !a.is_finite() || !b.is_finite() {
             return a == b || a.is_nan() && b.is_nan();
         }
-        (a - b).abs() <= self.absolute.max(self.relative.max(ROUNDING) * a.abs().max(b.abs()))
+        (a - b).abs() <= self.absolute.max(self.relative.max(ROUNDING_TOLERANCE) * a.abs().max(b.abs()))
     }
 
     /// Whether `value` is close to one of `others`, or between two of them.
-    fn is_among(self, value: f64, others: &[f64]) -> bool {
+    fn is_close_or_between(self, value: f64, others: &[f64]) -> bool {
         let finite = || others.iter().filter(|other| other.is_finite());
         others.iter().any(|other| self.is_close(value, *other))
             || finite().any(|other| *other < value) && finite().any(|other| *other > value)
@@ -79,37 +80,39 @@ enum Point {
 }
 
 impl Point {
-    fn histogram(json: &Value) -> Option<Self> {
+    fn parse_histogram(json: &Value) -> Option<Self> {
         let mut parts = BTreeMap::from([
-            ("count".to_owned(), number(&json["count"])?),
-            ("sum".to_owned(), number(&json["sum"])?),
+            ("count".to_owned(), parse_number(&json["count"])?),
+            ("sum".to_owned(), parse_number(&json["sum"])?),
         ]);
         for bucket in json["buckets"].as_array().into_iter().flatten() {
             // Rounded, because servers compute the boundaries.
-            let name = format!("bucket {:.6e} to {:.6e}", number(&bucket[1])?, number(&bucket[2])?);
-            *parts.entry(name).or_default() += number(&bucket[3])?;
+            let name =
+                format!("bucket {:.6e} to {:.6e}", parse_number(&bucket[1])?, parse_number(&bucket[2])?);
+            *parts.entry(name).or_default() += parse_number(&bucket[3])?;
         }
         Some(Self::Histogram(parts))
     }
 
-    /// The names of its numbers; that of a float is empty.
-    fn parts(&self) -> Vec<&str> {
+    /// Returns the names of the point's components. A float has one component, with an empty name.
+    fn component_names(&self) -> Vec<&str> {
         match self {
             Self::Float(_) => vec![""],
             Self::Histogram(parts) => parts.keys().map(String::as_str).collect(),
         }
     }
 
-    /// `None` if `part` belongs to the other kind of point.
-    fn get(&self, part: &str) -> Option<f64> {
+    /// Returns the value of a component: 0 for an absent bucket, or `None` if `name` belongs to the
+    /// other kind of point.
+    fn component(&self, name: &str) -> Option<f64> {
         match self {
-            Self::Float(value) => part.is_empty().then_some(*value),
-            Self::Histogram(parts) => (!part.is_empty()).then(|| parts.get(part).copied().unwrap_or(0.0)),
+            Self::Float(value) => name.is_empty().then_some(*value),
+            Self::Histogram(parts) => (!name.is_empty()).then(|| parts.get(name).copied().unwrap_or(0.0)),
         }
     }
 }
 
-fn number(json: &Value) -> Option<f64> {
+fn parse_number(json: &Value) -> Option<f64> {
     parse_float(json.as_str()?).ok()
 }
 
@@ -117,17 +120,18 @@ fn number(json: &Value) -> Option<f64> {
 #[derive(Debug, Default)]
 struct Series {
     points: BTreeMap<i64, Point>,
-    /// Those evaluated a little earlier and later.
+    /// The points evaluated slightly earlier and later, by the time that they are compared at.
     nearby: BTreeMap<i64, Vec<Point>>,
 }
 
 impl Series {
-    fn around(&self, time: i64) -> impl Iterator<Item = &Point> {
+    fn points_near(&self, time: i64) -> impl Iterator<Item = &Point> {
         self.points.get(&time).into_iter().chain(self.nearby.get(&time).into_iter().flatten())
     }
 }
 
-/// The series of a result by their compared labels, and then by all labels: several may differ only in ignored ones.
+/// The series of a result, keyed by their compared labels and then by all labels, because several
+/// may differ only in ignored labels.
 #[derive(Debug, Default)]
 pub(super) struct Results(BTreeMap<SeriesLabels, BTreeMap<SeriesLabels, Series>>);
 
@@ -137,23 +141,29 @@ impl Results {
         if data["resultType"] != "matrix" {
             return None;
         }
+
         let mut results = Self::default();
         for json in data["result"].as_array().into_iter().flatten() {
-            let all: BTreeMap<String, String> = serde_json::from_value(json["metric"].clone()).ok()?;
-            let mut compared = all.clone();
+            let all_labels: BTreeMap<String, String> = serde_json::from_value(json["metric"].clone()).ok()?;
+            let mut compared = all_labels.clone();
             compared.retain(|name, value| {
                 !ignored
                     .iter()
                     .any(|label| label.name == *name && label.value.as_ref().is_none_or(|only| only == value))
             });
-            let series =
-                results.0.entry(SeriesLabels(compared)).or_default().entry(SeriesLabels(all)).or_default();
+
+            let series = results
+                .0
+                .entry(SeriesLabels(compared))
+                .or_default()
+                .entry(SeriesLabels(all_labels))
+                .or_default();
             for pair in ["values", "histograms"].into_iter().filter_map(|key| json[key].as_array()).flatten()
             {
                 let point = if pair[1].is_object() {
-                    Point::histogram(&pair[1])?
+                    Point::parse_histogram(&pair[1])?
                 } else {
-                    Point::Float(number(&pair[1])?)
+                    Point::Float(parse_number(&pair[1])?)
                 };
                 series
                     .points
@@ -163,7 +173,7 @@ impl Results {
         Some(results)
     }
 
-    /// Whether it has no points at the compared times.
+    /// Whether there are no points at the compared times.
     pub(super) fn is_empty(&self) -> bool {
         self.0.values().flat_map(BTreeMap::values).all(|series| series.points.is_empty())
     }
@@ -171,9 +181,9 @@ impl Results {
     /// Adds the results of the same query at slightly different times.
     pub(super) fn add_nearby(&mut self, other: Self) {
         for (compared, group) in other.0 {
-            let known = self.0.entry(compared).or_default();
-            for (all, series) in group {
-                let nearby = &mut known.entry(all).or_default().nearby;
+            let existing = self.0.entry(compared).or_default();
+            for (all_labels, series) in group {
+                let nearby = &mut existing.entry(all_labels).or_default().nearby;
                 series
                     .points
                     .into_iter()
@@ -182,7 +192,7 @@ impl Results {
         }
     }
 
-    fn group(&self, labels: &SeriesLabels) -> Vec<&Series> {
+    fn series_with_labels(&self, labels: &SeriesLabels) -> Vec<&Series> {
         self.0.get(labels).into_iter().flat_map(BTreeMap::values).collect()
     }
 }
@@ -191,19 +201,20 @@ impl Results {
 #[derive(Debug)]
 pub(super) struct Difference {
     pub(super) series: SeriesLabels,
-    /// The server that alone has the series.
+    /// The name of the server that has the series, if the other one lacks it.
     pub(super) only_on: Option<&'static str>,
     pub(super) text: String,
 }
 
-/// All differences, those of series that one server lacks first.
-pub(super) fn differences(old: &Results, new: &Results, tolerance: Tolerance) -> Vec<Difference> {
+/// Returns all differences between two results, with those of series that one server lacks first.
+pub(super) fn find_differences(old: &Results, new: &Results, tolerance: Tolerance) -> Vec<Difference> {
     let mut found = Vec::new();
     for labels in old.0.keys().chain(new.0.keys()).collect::<BTreeSet<_>>() {
-        let (old, mut new) = (old.group(labels), new.group(labels));
+        let (old, mut new) = (old.series_with_labels(labels), new.series_with_labels(labels));
         if old.iter().chain(&new).all(|series| series.points.is_empty()) {
             continue;
         }
+
         let mut add = |only_on, text| found.push(Difference { series: labels.clone(), only_on, text });
         match (old.len(), new.len()) {
             (_, 0) => add(Some("old"), "missing on the new server".to_owned()),
@@ -221,7 +232,7 @@ pub(super) fn differences(old: &Results, new: &Results, tolerance: Tolerance) ->
                 for series in old {
                     match new.iter().position(|other| point_differences(series, other, tolerance).is_empty())
                     {
-                        Some(at) => drop(new.remove(at)),
+                        Some(index) => drop(new.remove(index)),
                         None => unmatched.push(series),
                     }
                 }
@@ -233,41 +244,49 @@ pub(super) fn differences(old: &Results, new: &Results, tolerance: Tolerance) ->
             }
         }
     }
+
     found.sort_by_key(|difference| difference.only_on.is_none());
     found
 }
 
 fn point_differences(old: &Series, new: &Series, tolerance: Tolerance) -> Vec<String> {
     let mut texts = Vec::new();
-    for (has, lacks, name) in [(old, new, "new"), (new, old, "old")] {
-        let missing: Vec<i64> =
-            has.points.keys().copied().filter(|time| lacks.around(*time).next().is_none()).collect();
+    for (present_in, missing_in, name) in [(old, new, "new"), (new, old, "old")] {
+        let missing: Vec<i64> = present_in
+            .points
+            .keys()
+            .copied()
+            .filter(|time| missing_in.points_near(*time).next().is_none())
+            .collect();
         if let (Some(first), Some(last)) = (missing.first(), missing.last()) {
             let (first, last) = (format_rfc3339(*first), format_rfc3339(*last));
             texts.push(format!(
                 "{} of {} points are missing on the {name} server, from {first} to {last}",
                 missing.len(),
-                has.points.len()
+                present_in.points.len()
             ));
         }
     }
+
     let (mut compared, mut unequal) = (0, Vec::new());
     for (&time, a) in &old.points {
         let Some(b) = new.points.get(&time) else { continue };
         compared += 1;
-        let is_among = |point: &Point, other: &Series, part: &str| {
-            let others: Vec<f64> = other.around(time).filter_map(|point| point.get(part)).collect();
-            point.get(part).is_some_and(|value| tolerance.is_among(value, &others))
+        let agrees_with = |point: &Point, other: &Series, part: &str| {
+            let others: Vec<f64> =
+                other.points_near(time).filter_map(|point| point.component(part)).collect();
+            point.component(part).is_some_and(|value| tolerance.is_close_or_between(value, &others))
         };
-        let mut parts = a.parts().into_iter().chain(b.parts());
+        let mut parts = a.component_names().into_iter().chain(b.component_names());
         unequal.extend(
             parts
-                .find(|part| !is_among(a, new, part) && !is_among(b, old, part))
+                .find(|part| !agrees_with(a, new, part) && !agrees_with(b, old, part))
                 .map(|part| (time, part, a, b)),
         );
     }
+
     if let Some((time, part, a, b)) = unequal.first() {
-        let values = match (a.get(part), b.get(part)) {
+        let values = match (a.component(part), b.component(part)) {
             (Some(a), Some(b)) => format!("{part} old {}, new {}", format_float(a), format_float(b)),
             _ => "a float on one server, a histogram on the other".to_owned(),
         };
@@ -289,8 +308,9 @@ mod tests {
 
     const PERCENT: Tolerance = Tolerance { relative: 0.01, absolute: 0.0 };
 
-    /// Series with a value of the ignored label `replica`, and a point each second unless it is `_`.
-    fn results(series: &[(&str, &str)]) -> Results {
+    /// Builds results from pairs of a value of the ignored label `replica` and a list of points,
+    /// one per second. `_` is a missing point.
+    fn build_results(series: &[(&str, &str)]) -> Results {
         let series = series.iter().map(|(replica, values)| {
             let values: Vec<_> = values.split(' ').enumerate().filter(|(_, value)| *value != "_").collect();
             json!({"metric": {"replica": replica}, "values": values})
@@ -299,8 +319,8 @@ mod tests {
         Results::parse(&data, 0, &["replica".to_owned().into()]).unwrap()
     }
 
-    fn texts(old: &Results, new: &Results) -> Vec<String> {
-        differences(old, new, PERCENT).into_iter().map(|difference| difference.text).collect()
+    fn difference_texts(old: &Results, new: &Results) -> Vec<String> {
+        find_differences(old, new, PERCENT).into_iter().map(|difference| difference.text).collect()
     }
 
     #[test]
@@ -316,7 +336,7 @@ mod tests {
             ("0", "1e-12", false),
         ] {
             assert_eq!(
-                texts(&results(&[("a", old)]), &results(&[("b", new)])).is_empty(),
+                difference_texts(&build_results(&[("a", old)]), &build_results(&[("b", new)])).is_empty(),
                 is_equal,
                 "{old} {new}"
             );
@@ -325,12 +345,13 @@ mod tests {
     }
 
     #[test]
-    fn nearby_points_excuse_a_shift_but_not_a_gap_or_another_value() {
-        let (old, mut new) = (results(&[("a", "10 20 30 40 50")]), results(&[("b", "_ 15 60 _ _")]));
-        new.add_nearby(results(&[("b", "_ 5 50 _ _")]));
-        new.add_nearby(results(&[("b", "15 25 70 _ _")]));
+    fn time_tolerance_accepts_shifts_but_not_gaps_or_different_values() {
+        let (old, mut new) =
+            (build_results(&[("a", "10 20 30 40 50")]), build_results(&[("b", "_ 15 60 _ _")]));
+        new.add_nearby(build_results(&[("b", "_ 5 50 _ _")]));
+        new.add_nearby(build_results(&[("b", "15 25 70 _ _")]));
         assert_eq!(
-            texts(&old, &new),
+            difference_texts(&old, &new),
             [
                 "2 of 5 points are missing on the new server, from 1970-01-01T00:00:03Z to 1970-01-01T00:00:04Z",
                 "1 of 2 points differ, first at 1970-01-01T00:00:02Z: old 30, new 60"
@@ -340,10 +361,13 @@ mod tests {
 
     #[test]
     fn series_that_differ_only_in_ignored_labels_are_not_merged() {
-        let two = results(&[("a", "1"), ("b", "2")]);
-        assert!(texts(&two, &results(&[("c", "2"), ("d", "1")])).is_empty());
-        assert_eq!(texts(&two, &results(&[("c", "1"), ("d", "1")])).len(), 1);
-        assert!(texts(&results(&[("a", "1")]), &two)[0].starts_with("1 series on the old server and 2"));
+        let two = build_results(&[("a", "1"), ("b", "2")]);
+        assert!(difference_texts(&two, &build_results(&[("c", "2"), ("d", "1")])).is_empty());
+        assert_eq!(difference_texts(&two, &build_results(&[("c", "1"), ("d", "1")])).len(), 1);
+        assert!(
+            difference_texts(&build_results(&[("a", "1")]), &two)[0]
+                .starts_with("1 series on the old server and 2")
+        );
     }
 
     #[test]
@@ -355,10 +379,11 @@ mod tests {
                 json!({"resultType": "matrix", "result": [{"metric": {}, "histograms": [[0, value]]}]});
             Results::parse(&data, 0, &[]).unwrap()
         };
-        assert!(texts(&histogram("1", "2"), &histogram("1", "2")).is_empty());
-        assert!(texts(&histogram("1", "2"), &histogram("2", "1"))[0].ends_with("old 1, new 2"));
+        assert!(difference_texts(&histogram("1", "2"), &histogram("1", "2")).is_empty());
+        assert!(difference_texts(&histogram("1", "2"), &histogram("2", "1"))[0].ends_with("old 1, new 2"));
         assert!(
-            texts(&histogram("1", "2"), &results(&[("a", "3")]))[0].ends_with("a histogram on the other")
+            difference_texts(&histogram("1", "2"), &build_results(&[("a", "3")]))[0]
+                .ends_with("a histogram on the other")
         );
     }
 }

@@ -9,21 +9,21 @@ use model::time::format_duration;
 use promql::Expr;
 use serde_json::Value;
 
-use super::inputs::parse;
-use super::{Grid, each_selector};
+use super::inputs::parse_range_expression;
+use super::{Grid, for_each_selector_mut};
 
 /// The value of Grafana's automatic intervals. It spans several scrapes at every usual scrape interval.
 const INTERVAL_MS: i64 = 300_000;
-/// Replaces a variable without a value until the expression is parsed.
-const UNSET: &str = "__unset_variable__";
-/// How deep variables may refer to variables.
+/// The placeholder for a variable without a value, until the expression is parsed.
+const UNSET_PLACEHOLDER: &str = "__unset_variable__";
+/// The maximum nesting depth of variables that refer to other variables.
 const MAX_DEPTH: usize = 4;
 
 #[derive(Debug)]
 enum Variable {
-    /// All, or nothing saved.
+    /// The selection is All, or no value is saved.
     Unset,
-    /// Inserted as it is.
+    /// A value that is inserted without escaping.
     Raw(String),
     /// Selected values; with `is_regex`, Grafana makes a regular expression of them.
     Selected { values: Vec<String>, is_regex: bool },
@@ -36,12 +36,13 @@ pub(super) struct Variables(BTreeMap<String, Variable>);
 #[derive(Default)]
 struct Unresolved {
     unset: BTreeSet<String>,
-    /// Left in the text, as Grafana does: `label_replace` has references of the same form.
+    /// Variables that the dashboard does not define. They stay in the text, as in Grafana, because
+    /// `label_replace` has references of the same form.
     undefined: BTreeSet<String>,
 }
 
 impl Variables {
-    pub(super) fn of(dashboard: &Value, overrides: &[(String, String)], grid: Grid) -> Self {
+    pub(super) fn from_dashboard(dashboard: &Value, overrides: &[(String, String)], grid: Grid) -> Self {
         let range = (grid.end - grid.start).max(1000);
         let built_in = [
             ("__interval", format_duration(INTERVAL_MS)),
@@ -54,35 +55,40 @@ impl Variables {
             ("__from", grid.start.to_string()),
             ("__to", grid.end.to_string()),
         ];
-        let mut all: BTreeMap<String, Variable> =
+
+        let mut variables: BTreeMap<String, Variable> =
             built_in.into_iter().map(|(name, value)| (name.to_owned(), Variable::Raw(value))).collect();
         for definition in dashboard["templating"]["list"].as_array().into_iter().flatten() {
             if let Some(name) = definition["name"].as_str() {
-                all.insert(name.to_owned(), saved(definition));
+                variables.insert(name.to_owned(), saved_value(definition));
             }
         }
+
         for (name, value) in overrides {
             let is_all = matches!(value.as_str(), "All" | "$__all");
-            all.insert(name.clone(), if is_all { Variable::Unset } else { Variable::Raw(value.clone()) });
+            variables
+                .insert(name.clone(), if is_all { Variable::Unset } else { Variable::Raw(value.clone()) });
         }
-        Self(all)
+        Self(variables)
     }
 
-    /// The expression for `text`, or why there is none.
+    /// Substitutes the variables in `text` and parses the result. The error is the reason why that
+    /// is impossible.
     pub(super) fn resolve(&self, text: &str) -> Result<Expr, String> {
         let mut unresolved = Unresolved::default();
-        let expanded = self.expand(text, 0, &mut unresolved)?;
-        let needs = |names: Vec<&String>| {
+        let expanded = self.expand_variables(text, 0, &mut unresolved)?;
+        let missing_value_error = |names: Vec<&String>| {
             let flags: Vec<String> = names.iter().map(|name| format!("--var={name}=VALUE")).collect();
             format!("a variable has no value; set {}", flags.join(" "))
         };
-        let mut expr = parse(&expanded).map_err(|error| {
+        let mut expr = parse_range_expression(&expanded).map_err(|error| {
             let names: Vec<&String> = unresolved.unset.union(&unresolved.undefined).collect();
-            if names.is_empty() { error } else { format!("{} ({error})", needs(names)) }
+            if names.is_empty() { error } else { format!("{} ({error})", missing_value_error(names)) }
         })?;
+
         let mut undefined = BTreeSet::new();
-        each_selector(&mut expr, &mut |selector| {
-            selector.matchers.retain(|matcher| !matcher.value().contains(UNSET));
+        for_each_selector_mut(&mut expr, &mut |selector| {
+            selector.matchers.retain(|matcher| !matcher.value().contains(UNSET_PLACEHOLDER));
             for value in selector.matchers.iter().map(model::Matcher::value) {
                 let is_used = |name: &&String| {
                     ["$", "${", "[["].iter().any(|sign| value.contains(&format!("{sign}{name}")))
@@ -90,39 +96,47 @@ impl Variables {
                 undefined.extend(unresolved.undefined.iter().filter(is_used));
             }
         });
+
         if !undefined.is_empty() {
-            return Err(needs(undefined.into_iter().collect()));
+            return Err(missing_value_error(undefined.into_iter().collect()));
         }
         if unresolved.unset.is_empty() {
             return Ok(expr);
         }
-        // Parsed again, because a selector may have lost its last matcher.
+
+        // Parse again, because a selector may have lost its last matcher.
         let text = expr.to_string();
-        parse(&text)
+        parse_range_expression(&text)
             .ok()
-            .filter(|_| !text.contains(UNSET))
-            .ok_or_else(|| needs(unresolved.unset.iter().collect()))
+            .filter(|_| !text.contains(UNSET_PLACEHOLDER))
+            .ok_or_else(|| missing_value_error(unresolved.unset.iter().collect()))
     }
 
-    fn expand(&self, text: &str, depth: usize, unresolved: &mut Unresolved) -> Result<String, String> {
+    fn expand_variables(
+        &self,
+        text: &str,
+        depth: usize,
+        unresolved: &mut Unresolved,
+    ) -> Result<String, String> {
         let (mut out, mut rest) = (String::new(), text);
-        while let Some(at) = rest.find(['$', '[']) {
-            out.push_str(&rest[..at]);
-            rest = &rest[at..];
-            let (name, format, length) = reference(rest).unwrap_or(("", "", 1));
+        while let Some(start) = rest.find(['$', '[']) {
+            out.push_str(&rest[..start]);
+            rest = &rest[start..];
+            let (name, format, length) = parse_reference(rest).unwrap_or(("", "", 1));
             match self.0.get(name) {
                 Some(_) if depth == MAX_DEPTH => return Err(format!("the variable {name} refers to itself")),
                 Some(Variable::Unset) => {
                     unresolved.unset.insert(name.to_owned());
-                    out.push_str(UNSET);
+                    out.push_str(UNSET_PLACEHOLDER);
                 }
                 Some(Variable::Raw(value)) => {
-                    // The supported formats leave such a value as it is; this rejects the others.
-                    formatted(&[], false, format)?;
-                    out.push_str(&self.expand(value, depth + 1, unresolved)?);
+                    // The supported formats do not change a raw value. This call only rejects
+                    // unsupported formats.
+                    format_values(&[], false, format)?;
+                    out.push_str(&self.expand_variables(value, depth + 1, unresolved)?);
                 }
                 Some(Variable::Selected { values, is_regex }) => {
-                    out.push_str(&formatted(values, *is_regex, format)?)
+                    out.push_str(&format_values(values, *is_regex, format)?)
                 }
                 None => {
                     if name.starts_with(|c: char| !c.is_ascii_digit()) {
@@ -137,8 +151,9 @@ impl Variables {
     }
 }
 
-/// The name, format and length of the reference that `text` starts with: `$name`, `${name:format}` or `[[name:format]]`.
-fn reference(text: &str) -> Option<(&str, &str, usize)> {
+/// Parses the variable reference that `text` starts with: `$name`, `${name:format}` or
+/// `[[name:format]]`. Returns its name, format and length.
+fn parse_reference(text: &str) -> Option<(&str, &str, usize)> {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     for (open, close) in [("${", "}"), ("[[", "]]")] {
         if let Some(rest) = text.strip_prefix(open) {
@@ -151,12 +166,13 @@ fn reference(text: &str) -> Option<(&str, &str, usize)> {
             ));
         }
     }
+
     let name = text.strip_prefix('$')?.split(|c| !is_word(c)).next()?;
     Some((name, "", 1 + name.len()))
 }
 
-/// The value that a dashboard has saved for the variable of this `definition`.
-fn saved(definition: &Value) -> Variable {
+/// Returns the value that a dashboard has saved for the variable with this `definition`.
+fn saved_value(definition: &Value) -> Variable {
     let kind = definition["type"].as_str().unwrap_or("");
     let query = definition["query"].as_str().unwrap_or("");
     let mut values: Vec<&str> = match &definition["current"]["value"] {
@@ -165,6 +181,7 @@ fn saved(definition: &Value) -> Variable {
         _ => Vec::new(),
     };
     values.retain(|value| !value.is_empty());
+
     if values.is_empty() {
         match kind {
             "constant" | "textbox" => values.push(query),
@@ -174,6 +191,7 @@ fn saved(definition: &Value) -> Variable {
             _ => return Variable::Unset,
         }
     }
+
     let is_regex = definition["multi"] == true || definition["includeAll"] == true || values.len() > 1;
     match values[..] {
         _ if values.contains(&"$__all") => match definition["allValue"].as_str() {
@@ -189,18 +207,18 @@ fn saved(definition: &Value) -> Variable {
     }
 }
 
-/// `values` in one of Grafana's formats, for use in a PromQL string.
-fn formatted(values: &[String], is_regex: bool, format: &str) -> Result<String, String> {
-    let in_string = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"");
+/// Renders `values` in one of Grafana's formats, for use in a PromQL string.
+fn format_values(values: &[String], is_regex: bool, format: &str) -> Result<String, String> {
+    let escape_for_string = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"");
     match format {
         "raw" | "csv" | "text" => Ok(values.join(",")),
         "pipe" => Ok(values.join("|")),
-        "" if !is_regex => Ok(in_string(&values.concat())),
+        "" if !is_regex => Ok(escape_for_string(&values.concat())),
         "" | "regex" => {
             let escape = |c: char| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]);
             let patterns: Vec<String> =
                 values.iter().map(|value| value.chars().flat_map(escape).collect()).collect();
-            let pattern = in_string(&patterns.join("|"));
+            let pattern = escape_for_string(&patterns.join("|"));
             Ok(if patterns.len() > 1 { format!("({pattern})") } else { pattern })
         }
         other => Err(format!("the variable format {other:?} is not supported")),
@@ -227,13 +245,13 @@ mod tests {
             {"name": "set", "type": "query", "current": {"value": "saved"}},
         ]}});
         let grid = Grid { start: 0, end: 3_600_000, step: 60_000 };
-        let variables = Variables::of(&dashboard, &[("set".into(), "given".into())], grid);
+        let variables = Variables::from_dashboard(&dashboard, &[("set".into(), "given".into())], grid);
         variables.resolve(text).map(|expr| expr.to_string())
     }
 
     #[test]
-    fn variables_get_their_values() {
-        for (text, wanted) in [
+    fn variables_are_replaced_by_their_values() {
+        for (text, expected) in [
             (
                 r#"up{a="$job",b="${job}",c="[[job]]",d="$set"}"#,
                 r#"up{a="node",b="node",c="node",d="given"}"#,
@@ -250,13 +268,13 @@ mod tests {
                 r#"label_replace(x, "a", "$1$n", "b", "(?P<n>.*)")"#,
             ),
         ] {
-            assert_eq!(resolve(text).as_deref(), Ok(wanted));
+            assert_eq!(resolve(text).as_deref(), Ok(expected));
         }
     }
 
     #[test]
-    fn what_cannot_be_resolved_has_a_reason() {
-        for (text, wanted) in [
+    fn unresolvable_expressions_report_a_reason() {
+        for (text, expected) in [
             ("sum by ($unsaved) (x)", "--var=unsaved=VALUE"),
             ("rate(x[$unsaved])", "--var=unsaved=VALUE"),
             ("x_$unsaved", "--var=unsaved=VALUE"),
@@ -268,7 +286,7 @@ mod tests {
             ("x[5m]", "range vector"),
         ] {
             let reason = resolve(text).unwrap_err();
-            assert!(reason.contains(wanted), "{text}: {reason}");
+            assert!(reason.contains(expected), "{text}: {reason}");
         }
     }
 }

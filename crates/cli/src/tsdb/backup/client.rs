@@ -7,18 +7,19 @@ use std::time::Duration;
 use bytes::BytesMut;
 use http_client::{OutboundRequest, RequestClient, Secret, StreamedResponse};
 use model::seam::{BackupPlan, BackupSource, BoxFuture, PieceStream, SystemClock};
-use model::text::{beginning, without_passwords};
+use model::text::{first_chars, without_passwords};
 use model::{Code, Failure};
 use serde_json::Value;
 
 use crate::tsdb::import::client::{parse_headers, read_body};
 
-/// For the head of a response and for each piece. An export waits for a flush and for a step of compaction.
+/// The timeout for the response headers and for each piece of the body. An export waits for a flush
+/// and for a step of compaction.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Far above a piece and any other response.
+/// The size limit of a frame or a response, far above any valid one.
 const MAX_BYTES: usize = 64 << 20;
-/// The kind and the length of a frame.
-const FRAME_HEAD: usize = 5;
+/// The size of a frame header: one byte for the kind and four for the length.
+const FRAME_HEADER_BYTES: usize = 5;
 
 pub(super) struct BackupClient {
     client: RequestClient,
@@ -29,7 +30,7 @@ pub(super) struct BackupClient {
 impl BackupClient {
     pub(super) fn new(server: &str, config: Option<&Path>, headers: &[String]) -> Result<Self, Failure> {
         let config = config
-            .map(config::load_client_file)
+            .map(config::load_http_client_file)
             .transpose()
             .map_err(|error| Failure::invalid(error.to_string()))?;
         let client = RequestClient::new(
@@ -37,12 +38,13 @@ impl BackupClient {
             http_client::USER_AGENT,
             Arc::new(SystemClock::new()),
         );
+
         let scheme = if server.contains("://") { "" } else { "http://" };
         let headers = parse_headers(headers).map_err(Failure::invalid)?;
         Ok(Self { client, headers, server: format!("{scheme}{}", server.trim_end_matches('/')) })
     }
 
-    fn failed(&self, code: Code, reason: &str) -> Failure {
+    fn server_failure(&self, code: Code, reason: &str) -> Failure {
         Failure::new(code, format!("{}: {reason}", without_passwords(&self.server)))
     }
 
@@ -52,14 +54,19 @@ impl BackupClient {
             url: &Secret::new(format!("{}/api/v1/admin/tsdb/backup/{path}", self.server)),
             headers: self.headers.clone(),
             body: body.into(),
-            answer_limit: usize::MAX,
+            response_limit: usize::MAX,
             timeout: TIMEOUT,
         };
-        let mut response =
-            self.client.stream(request).await.map_err(|error| self.failed(Code::Unavailable, &error))?;
+
+        let mut response = self
+            .client
+            .call_streaming(request)
+            .await
+            .map_err(|error| self.server_failure(Code::Unavailable, &error))?;
         if matches!(response.status, 200 | 204) {
             return Ok(response);
         }
+
         let body = read_body(&mut response, MAX_BYTES).await.unwrap_or_else(String::into_bytes);
         let json = serde_json::from_slice::<Value>(&body).unwrap_or_default();
         let text = json["error"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
@@ -67,26 +74,34 @@ impl BackupClient {
             if text == "admin APIs disabled" { "; start the node with --web.enable-admin-api" } else { "" };
         let code =
             if matches!(response.status, 429 | 500 | 502..=504) { Code::Unavailable } else { Code::Invalid };
-        Err(self.failed(code, &format!("status {}: {}{hint}", response.status, beginning(text.trim(), 500))))
+        Err(self.server_failure(
+            code,
+            &format!("status {}: {}{hint}", response.status, first_chars(text.trim(), 500)),
+        ))
     }
 }
 
 impl BackupSource for BackupClient {
-    fn plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
+    fn backup_plan(&self) -> BoxFuture<'_, Result<BackupPlan, Failure>> {
         Box::pin(async {
             let body = read_body(&mut self.post("plan", Vec::new()).await?, MAX_BYTES).await;
-            let json: Value =
-                serde_json::from_slice(&body.map_err(|error| self.failed(Code::Unavailable, &error))?)
-                    .unwrap_or_default();
+            let json: Value = serde_json::from_slice(
+                &body.map_err(|error| self.server_failure(Code::Unavailable, &error))?,
+            )
+            .unwrap_or_default();
             match (json["data"]["clusterId"].as_str(), serde_json::from_value(json["data"]["groups"].clone()))
             {
                 (Some(id), Ok(groups)) => Ok(BackupPlan { cluster_id: id.to_owned(), groups }),
-                _ => Err(self.failed(Code::Invalid, "the response is not that of an Isobar node")),
+                _ => Err(self.server_failure(Code::Invalid, "the response is not that of an Isobar node")),
             }
         })
     }
 
-    fn export(&self, group: u64, known: Vec<u128>) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
+    fn export_group(
+        &self,
+        group: u64,
+        known: Vec<u128>,
+    ) -> BoxFuture<'_, Result<Box<dyn PieceStream>, Failure>> {
         Box::pin(async move {
             let known = known.into_iter().flat_map(u128::to_le_bytes).collect();
             let response = self.post(&format!("export?group={group}"), known).await?;
@@ -109,13 +124,14 @@ impl PieceStream for ExportResponse {
         let failed = |reason: &str| Failure::new(Code::Unavailable, format!("the export failed: {reason}"));
         Box::pin(async move {
             loop {
-                if let Some(&[kind, ref len @ ..]) = self.buffer.first_chunk::<FRAME_HEAD>() {
+                if let Some(&[kind, ref len @ ..]) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() {
                     let len = u32::from_le_bytes(*len) as usize;
                     if len > MAX_BYTES {
                         return Err(failed("the response is invalid"));
                     }
-                    if self.buffer.len() >= FRAME_HEAD + len {
-                        let content = self.buffer.split_to(FRAME_HEAD + len)[FRAME_HEAD..].to_vec();
+                    if self.buffer.len() >= FRAME_HEADER_BYTES + len {
+                        let content =
+                            self.buffer.split_to(FRAME_HEADER_BYTES + len)[FRAME_HEADER_BYTES..].to_vec();
                         return if kind == 0 {
                             Ok(Some(content))
                         } else {
@@ -123,7 +139,8 @@ impl PieceStream for ExportResponse {
                         };
                     }
                 }
-                let Some(bytes) = self.response.piece().await.map_err(|error| failed(&error))? else {
+
+                let Some(bytes) = self.response.next_chunk().await.map_err(|error| failed(&error))? else {
                     return Ok(None);
                 };
                 self.buffer.extend_from_slice(&bytes);

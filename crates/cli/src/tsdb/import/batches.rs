@@ -8,11 +8,12 @@ use tokio::task::JoinSet;
 
 use super::progress::Progress;
 use super::retention::Retention;
-use super::source::{Source, target_of};
+use super::source::{Source, target_hash};
 
-/// The largest batch, as [`import::memory`] counts: 700,000 floats, or two hours of a target with 1,400 series at 15 s.
+/// The maximum batch size, as measured by [`import::estimate_memory`]: 700,000 floats, or two hours of a
+/// target with 1,400 series at 15 s.
 const MAX_BATCH_BYTES: usize = 16 << 20;
-/// The most series of a batch, whose label values the server joins into a selector.
+/// The maximum number of series in a batch. The server joins their label values into a selector.
 const MAX_BATCH_SERIES: usize = 10_000;
 
 pub(super) struct Pipeline<'a> {
@@ -21,11 +22,11 @@ pub(super) struct Pipeline<'a> {
     batch_bytes: usize,
 }
 
-/// The state of one window.
-struct Requests<'a, T, R, D> {
+/// The batch being built and the requests in flight for one window.
+struct WindowRequests<'a, T, R, D> {
     pipeline: &'a Pipeline<'a>,
     request: R,
-    done: D,
+    on_result: D,
     in_flight: JoinSet<Result<T, String>>,
     batch: Vec<Series>,
     bytes: usize,
@@ -37,39 +38,44 @@ impl<'a> Pipeline<'a> {
         Self { runtime, concurrency, batch_bytes: MAX_BATCH_BYTES.min(max_request_bytes / 2) }
     }
 
-    /// Runs `request` for each batch of `range` and passes its result to `done`. When all are done, returns the number
-    /// of samples that were left out because of the `retention`.
-    pub(super) fn window<T: Send + 'static, F: Future<Output = Result<T, String>> + Send + 'static>(
+    /// Runs `request` for each batch of `range` and passes its result to `on_result`. When all have
+    /// finished, returns the number of samples that were left out because of the `retention`.
+    pub(super) fn process_window<
+        T: Send + 'static,
+        F: Future<Output = Result<T, String>> + Send + 'static,
+    >(
         &self,
         source: &mut dyn Source,
         range: TimeRange,
         retention: &Retention,
         progress: &mut Progress,
         request: impl Fn(Vec<Series>) -> F,
-        done: impl FnMut(T),
+        on_result: impl FnMut(T),
     ) -> Result<u64, String> {
-        let mut requests = Requests {
+        let mut requests = WindowRequests {
             pipeline: self,
             request,
-            done,
+            on_result,
             in_flight: JoinSet::new(),
             batch: Vec::new(),
             bytes: 0,
             target: 0,
         };
+
         let mut expired = 0;
         source.read(range, &mut |mut data, work| {
-            progress.advance(work, data.stamps.len());
+            progress.advance(work, data.timestamps.len());
             expired += retention.remove_expired(&mut data);
-            if data.stamps.is_empty() { Ok(()) } else { requests.push(range, data) }
+            if data.timestamps.is_empty() { Ok(()) } else { requests.push(range, data) }
         })?;
+
         requests.flush()?;
-        requests.wait(0)?;
+        requests.wait_for_requests(0)?;
         Ok(expired)
     }
 }
 
-impl<T, F, R, D> Requests<'_, T, R, D>
+impl<T, F, R, D> WindowRequests<'_, T, R, D>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, String>> + Send + 'static,
@@ -77,21 +83,25 @@ where
     D: FnMut(T),
 {
     fn push(&mut self, range: TimeRange, data: SeriesData) -> Result<(), String> {
-        let (bytes, limit, count) = (import::memory(&data), self.pipeline.batch_bytes, data.stamps.len());
+        let (bytes, limit, count) =
+            (import::estimate_memory(&data), self.pipeline.batch_bytes, data.timestamps.len());
         if bytes > limit && count > 1 {
-            let middle = data.stamps[count / 2 - 1];
-            self.push(TimeRange { until: middle, ..range }, import::pick(&data, 0..count / 2))?;
+            let middle = data.timestamps[count / 2 - 1];
+            self.push(TimeRange { until: middle, ..range }, import::select_samples(&data, 0..count / 2))?;
             // The second half must not overtake the first.
             self.flush()?;
-            self.wait(0)?;
-            return self.push(TimeRange { after: middle, ..range }, import::pick(&data, count / 2..count));
+            self.wait_for_requests(0)?;
+            return self
+                .push(TimeRange { after: middle, ..range }, import::select_samples(&data, count / 2..count));
         }
-        let target = target_of(&data.labels);
+
+        let target = target_hash(&data.labels);
         // Ending a batch early, between two targets, leaves room for a whole target in the next.
         let ends_early = target != self.target && self.bytes >= limit / 5;
         if ends_early || self.bytes + bytes > limit || self.batch.len() >= MAX_BATCH_SERIES {
             self.flush()?;
         }
+
         (self.target, self.bytes) = (target, self.bytes + bytes);
         self.batch.push(Series { range, data });
         Ok(())
@@ -99,7 +109,7 @@ where
 
     fn flush(&mut self) -> Result<(), String> {
         if !self.batch.is_empty() {
-            self.wait(self.pipeline.concurrency - 1)?;
+            self.wait_for_requests(self.pipeline.concurrency - 1)?;
             self.bytes = 0;
             self.in_flight
                 .spawn_on((self.request)(std::mem::take(&mut self.batch)), self.pipeline.runtime.handle());
@@ -107,11 +117,11 @@ where
         Ok(())
     }
 
-    /// Waits until at most `most` requests are in flight.
-    fn wait(&mut self, most: usize) -> Result<(), String> {
-        while self.in_flight.len() > most {
+    /// Waits until at most `max_in_flight` requests are in flight.
+    fn wait_for_requests(&mut self, max_in_flight: usize) -> Result<(), String> {
+        while self.in_flight.len() > max_in_flight {
             if let Some(joined) = self.pipeline.runtime.block_on(self.in_flight.join_next()) {
-                (self.done)(joined.map_err(|error| format!("internal error: {error}"))??);
+                (self.on_result)(joined.map_err(|error| format!("internal error: {error}"))??);
             }
         }
         Ok(())

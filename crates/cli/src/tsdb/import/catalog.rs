@@ -10,7 +10,7 @@ use model::time::{format_duration, format_rfc3339};
 use model::{Labels, TimeRange};
 
 use super::label_policy::{LabelPolicy, REPLICA_LABELS};
-use super::selection::series_text;
+use super::selection::format_series;
 use super::source::intersection;
 
 const META: &str = "meta.json";
@@ -23,62 +23,63 @@ const MAX_PREFIX_DEPTH: usize = 4;
 pub(super) struct Block {
     pub(super) dir: PathBuf,
     pub(super) meta: Meta,
-    /// Its external labels without replica labels and internal ones.
+    /// The block's external labels, without replica labels and internal ones.
     pub(super) external: Labels,
-    /// Its replica labels.
+    /// The external labels that identify the block's replica.
     pub(super) replica: Labels,
-    /// The names of the replica labels inside its series.
+    /// The names of the replica labels inside the block's series.
     pub(super) series_replica_labels: Vec<String>,
-    /// See [`LabelPolicy::is_ambiguous`].
+    /// See [`LabelPolicy::is_replica_label_ambiguous`].
     pub(super) is_replica_ambiguous: bool,
     pub(super) is_from_receive: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
-    /// By external labels, replica and id.
+    /// The blocks to import, sorted by external labels, replica and ID.
     pub(super) blocks: Vec<Block>,
-    /// Decisions that lose nothing.
+    /// Messages about decisions that lose no samples.
     pub(super) notes: Vec<String>,
-    /// Samples that the directory has and the import will lack.
+    /// Messages about samples in the directory that will not be imported.
     pub(super) omissions: Vec<String>,
 }
 
-/// An error that names the file.
-pub(super) fn in_file<E: Display>(path: &Path) -> impl Fn(E) -> String + '_ {
+/// Returns a function that prefixes an error with `path`.
+pub(super) fn error_in_file<E: Display>(path: &Path) -> impl Fn(E) -> String + '_ {
     move |error| format!("{}: {error}", path.display())
 }
 
-fn exists(path: &Path) -> Result<bool, String> {
-    path.try_exists().map_err(in_file(path))
+fn path_exists(path: &Path) -> Result<bool, String> {
+    path.try_exists().map_err(error_in_file(path))
 }
 
-/// Sorted.
-fn entries(dir: &Path) -> Result<Vec<PathBuf>, String> {
-    let listed = std::fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
-    let mut paths: Vec<PathBuf> = listed.map_err(in_file(dir))?;
+/// Returns the paths in `dir`, sorted.
+fn sorted_dir_entries(dir: &Path) -> Result<Vec<PathBuf>, String> {
+    let listed = std::fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let mut paths: Vec<PathBuf> = listed.map_err(error_in_file(dir))?;
     paths.sort();
     Ok(paths)
 }
 
-fn name(path: &Path) -> String {
+fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Unfinished blocks have a suffix such as `.tmp-for-creation` after their id.
+/// Whether `dir` is a block. Unfinished blocks, which have a suffix such as `.tmp-for-creation`
+/// after their ID, do not count.
 fn is_block(dir: &Path) -> Result<bool, String> {
-    let name = name(dir);
+    let name = file_name(dir);
     let is_id =
         name.len() == 26 && name.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase());
-    Ok(dir.is_dir() && (is_id || !name.contains(".tmp") && exists(&dir.join(META))?))
+    Ok(dir.is_dir() && (is_id || !name.contains(".tmp") && path_exists(&dir.join(META))?))
 }
 
 fn block_dirs(source: &Path) -> Result<Vec<PathBuf>, String> {
-    if exists(&source.join(META))? || exists(&source.join("index"))? {
+    if path_exists(&source.join(META))? || path_exists(&source.join("index"))? {
         return Ok(vec![source.to_owned()]);
     }
     let mut dirs = Vec::new();
-    for dir in entries(source)? {
+    for dir in sorted_dir_entries(source)? {
         if is_block(&dir)? {
             dirs.push(dir);
         }
@@ -86,8 +87,8 @@ fn block_dirs(source: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(dirs)
 }
 
-/// The blocks of `source` that overlap `range`.
-pub(super) fn find(source: &Path, policy: &LabelPolicy, range: TimeRange) -> Result<Catalog, String> {
+/// Finds the blocks of `source` that overlap `range`.
+pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange) -> Result<Catalog, String> {
     let mut catalog = Catalog::default();
     let mut downsampled = Vec::new();
     let mut marked = Vec::new();
@@ -97,18 +98,18 @@ pub(super) fn find(source: &Path, policy: &LabelPolicy, range: TimeRange) -> Res
     let dirs = block_dirs(source)?;
     for dir in &dirs {
         let mark = read_deletion_mark(source, dir)?;
-        // The deletion of a block begins with that file.
-        if mark.is_some() && !exists(&dir.join(META))? {
-            catalog.notes.push(format!("skipping block {}: it is marked for deletion", name(dir)));
+        // Deleting a block removes its `meta.json` first.
+        if mark.is_some() && !path_exists(&dir.join(META))? {
+            catalog.notes.push(format!("skipping block {}: it is marked for deletion", file_name(dir)));
             continue;
         }
         let block = read_block(dir, policy)?;
-        if !policy.is_selected(&block.meta) {
+        if !policy.is_tenant_selected(&block.meta) {
             has_other_tenants = true;
             continue;
         }
         if block.meta.is_deletable {
-            catalog.notes.push(format!("skipping block {}: it is marked for deletion", name(dir)));
+            catalog.notes.push(format!("skipping block {}: it is marked for deletion", file_name(dir)));
             continue;
         }
 
@@ -133,12 +134,12 @@ pub(super) fn find(source: &Path, policy: &LabelPolicy, range: TimeRange) -> Res
     }
 
     let metas: Vec<&Meta> = catalog.blocks.iter().map(|block| &block.meta).collect();
-    policy.check_tenants(&metas).map_err(in_file(source))?;
+    policy.check_tenants(&metas).map_err(error_in_file(source))?;
     catalog.warn_of_kept_labels(policy);
     if has_other_tenants && policy.server_has_tenants == Some(false) {
         catalog.keep_tenant_label(policy);
     }
-    catalog.note_labels();
+    catalog.add_label_notes();
 
     let head = match newest {
         Some(newest) if newest > range.until => out_of_order_warning(source)?,
@@ -146,7 +147,7 @@ pub(super) fn find(source: &Path, policy: &LabelPolicy, range: TimeRange) -> Res
     };
     let nested = subdirectories_with_blocks(source, &dirs)?;
     if dirs.is_empty() {
-        return Err(no_blocks(source, head, &nested));
+        return Err(no_blocks_error(source, head, &nested));
     }
     catalog.omissions.extend(head);
     if !nested.is_empty() {
@@ -158,13 +159,13 @@ pub(super) fn find(source: &Path, policy: &LabelPolicy, range: TimeRange) -> Res
     Ok(catalog)
 }
 
-/// The text of the block's deletion mark, if it has one.
+/// Returns the text of the block's deletion mark, if it has one.
 fn read_deletion_mark(source: &Path, dir: &Path) -> Result<Option<String>, String> {
     // Mimir has a copy of each mark in one directory.
-    let global_mark = source.join("markers").join(format!("{}-{DELETION_MARK}", name(dir)));
+    let global_mark = source.join("markers").join(format!("{}-{DELETION_MARK}", file_name(dir)));
     for path in [dir.join(DELETION_MARK), global_mark] {
-        if exists(&path)? {
-            return std::fs::read_to_string(&path).map(Some).map_err(in_file(&path));
+        if path_exists(&path)? {
+            return std::fs::read_to_string(&path).map(Some).map_err(error_in_file(&path));
         }
     }
     Ok(None)
@@ -178,21 +179,22 @@ fn read_block(dir: &Path, policy: &LabelPolicy) -> Result<Block, String> {
             path.display()
         )
     })?;
-    let meta = Meta::parse(&json).map_err(in_file(&path))?;
-    let labels = Labels::from_pairs(&meta.labels).map_err(in_file(&path))?;
+    let meta = Meta::parse(&json).map_err(error_in_file(&path))?;
+    let labels = Labels::from_pairs(&meta.labels).map_err(error_in_file(&path))?;
+
     Ok(Block {
         dir: dir.to_owned(),
-        external: labels.filtered(|name| policy.is_added(name)),
-        replica: labels.filtered(|name| policy.is_block_replica(name)),
+        external: labels.filter_by_name(|name| policy.is_added_to_series(name)),
+        replica: labels.filter_by_name(|name| policy.is_block_replica_label(name)),
         series_replica_labels: policy.series_replica_labels(&meta),
-        is_replica_ambiguous: policy.is_ambiguous(&meta),
+        is_replica_ambiguous: policy.is_replica_label_ambiguous(&meta),
         is_from_receive: policy.is_from_receive(&meta),
         meta,
     })
 }
 
 impl Catalog {
-    /// Whether the imported blocks were compacted from all that `block` was made of.
+    /// Whether the imported blocks include every compaction source of `block`.
     fn has_sources_of(&self, block: &Block) -> bool {
         let mut missing: BTreeSet<&String> = block.meta.sources.iter().collect();
         for source in self.blocks.iter().flat_map(|imported| &imported.meta.sources) {
@@ -217,9 +219,10 @@ impl Catalog {
         raw.iter().fold(block.meta.min_time, extend) >= block.meta.max_time
     }
 
-    /// A copy that was made during a compaction can have the mark, and lack the block that replaces the marked one.
+    /// Records that a block with a deletion mark is skipped, as an omission unless other blocks
+    /// replace it. A copy made during a compaction can have the mark but lack the replacement.
     fn skip_marked(&mut self, block: &Block, mark: &str) {
-        let skipping = format!("skipping block {}: it is marked for deletion", name(&block.dir));
+        let skipping = format!("skipping block {}: it is marked for deletion", file_name(&block.dir));
         let was_compacted = mark.contains("compacted block");
         if block.meta.resolution != 0
             || self.has_sources_of(block)
@@ -236,7 +239,7 @@ impl Catalog {
         let Meta { min_time, max_time, resolution, .. } = block.meta;
         let skipping = format!(
             "skipping block {}: it is downsampled to {}",
-            name(&block.dir),
+            file_name(&block.dir),
             format_duration(resolution)
         );
         if self.has_sources_of(block) || self.spans_range_of(block) {
@@ -247,12 +250,13 @@ impl Catalog {
         }
     }
 
-    /// On a server without tenants, only this label keeps the series of the bucket's tenants apart.
+    /// Adds the tenant label to the blocks. On a server without tenants, only this label keeps the
+    /// series of the bucket's tenants apart.
     fn keep_tenant_label(&mut self, policy: &LabelPolicy) {
         let Some(tenant) = policy.tenant.as_ref().filter(|tenant| !tenant.is_empty()) else { return };
         let label = &policy.tenant_label;
         for block in &mut self.blocks {
-            block.external = block.external.with(label, tenant);
+            block.external = block.external.with_label(label, tenant);
         }
         self.notes.push(format!(
             "warning: the label {label} is kept, because the source has other tenants and the server has no multi-tenancy. If \
@@ -271,15 +275,15 @@ impl Catalog {
         }
     }
 
-    fn note_labels(&mut self) {
+    fn add_label_notes(&mut self) {
         for blocks in self.blocks.chunk_by(|a, b| a.external == b.external) {
             let replicas: BTreeSet<&Labels> = blocks.iter().map(|block| &block.replica).collect();
             let mut note = format!("{} block{}", blocks.len(), if blocks.len() == 1 { "" } else { "s" });
             if !blocks[0].external.is_empty() {
-                note += &format!(" with the external labels {}", series_text(&blocks[0].external));
+                note += &format!(" with the external labels {}", format_series(&blocks[0].external));
             }
             if replicas.iter().any(|replica| !replica.is_empty()) {
-                let names: Vec<String> = replicas.into_iter().map(series_text).collect();
+                let names: Vec<String> = replicas.into_iter().map(format_series).collect();
                 note += &format!(", of the replicas {} in order of preference", names.join(", "));
             }
             self.notes.push(note);
@@ -287,20 +291,23 @@ impl Catalog {
     }
 }
 
-/// The warning for a data directory whose WAL has samples after `newest`, the end of its blocks.
+/// Returns the warning for a data directory whose WAL has samples after `newest`, the end of its
+/// blocks.
 fn head_warning(source: &Path, newest: Option<i64>) -> Result<Option<String>, String> {
     let wal = source.join("wal");
-    if !exists(&wal)? {
+    if !path_exists(&wal)? {
         return Ok(None);
     }
+
     let mut last_write = None;
-    for path in entries(&wal)? {
-        let file = path.metadata().map_err(in_file(&path))?;
+    for path in sorted_dir_entries(&wal)? {
+        let file = path.metadata().map_err(error_in_file(&path))?;
         if file.len() > 0 {
-            last_write = last_write.max(Some(file.modified().map_err(in_file(&path))?));
+            last_write = last_write.max(Some(file.modified().map_err(error_in_file(&path))?));
         }
     }
     let Some(last_write) = last_write else { return Ok(None) };
+
     let until = format_rfc3339(
         last_write.duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64 + 1) * 1000,
     );
@@ -315,14 +322,15 @@ fn head_warning(source: &Path, newest: Option<i64>) -> Result<Option<String>, St
     )))
 }
 
-/// The warning for a data directory whose head has out-of-order samples, which can be older than the end of its blocks.
+/// Returns the warning for a data directory whose head has out-of-order samples, which can be older
+/// than the end of its blocks.
 fn out_of_order_warning(source: &Path) -> Result<Option<String>, String> {
     let log = source.join("wbl");
-    if !exists(&log)? {
+    if !path_exists(&log)? {
         return Ok(None);
     }
-    for path in entries(&log)? {
-        if path.metadata().map_err(in_file(&path))?.len() > 0 {
+    for path in sorted_dir_entries(&log)? {
+        if path.metadata().map_err(error_in_file(&path))?.len() > 0 {
             return Ok(Some(format!(
                 "out-of-order samples may be only in {} and are NOT imported. To get them, import Prometheus's /api/v1/read URL",
                 log.display()
@@ -332,40 +340,41 @@ fn out_of_order_warning(source: &Path) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// The names of the directories in `source` that hold further blocks, as under a tenant's or a Thanos prefix.
+/// Returns the names of the directories in `source` that hold further blocks, such as a tenant's
+/// directory or a Thanos prefix.
 fn subdirectories_with_blocks(source: &Path, blocks: &[PathBuf]) -> Result<Vec<String>, String> {
-    // In a data directory, these hold links to its own blocks.
-    let copies: &[&str] = if exists(&source.join("wal"))? { &["snapshots", "thanos"] } else { &[] };
+    // In a Prometheus data directory, these subdirectories hold only links to the same blocks.
+    let link_dirs: &[&str] = if path_exists(&source.join("wal"))? { &["snapshots", "thanos"] } else { &[] };
 
     let mut nested = Vec::new();
-    for dir in entries(source)? {
-        let is_other = blocks.binary_search(&dir).is_err() && !copies.contains(&name(&dir).as_str());
-        if is_other && holds_blocks(&dir, MAX_PREFIX_DEPTH)? {
-            nested.push(name(&dir));
+    for dir in sorted_dir_entries(source)? {
+        let is_other = blocks.binary_search(&dir).is_err() && !link_dirs.contains(&file_name(&dir).as_str());
+        if is_other && contains_blocks(&dir, MAX_PREFIX_DEPTH)? {
+            nested.push(file_name(&dir));
         }
     }
     Ok(nested)
 }
 
-fn holds_blocks(dir: &Path, depth: usize) -> Result<bool, String> {
+fn contains_blocks(dir: &Path, depth: usize) -> Result<bool, String> {
     // Only root can list lost+found.
-    if depth == 0 || !dir.is_dir() || name(dir).contains(".tmp") || name(dir) == "lost+found" {
+    if depth == 0 || !dir.is_dir() || file_name(dir).contains(".tmp") || file_name(dir) == "lost+found" {
         return Ok(false);
     }
-    for entry in entries(dir)? {
-        if is_block(&entry)? || holds_blocks(&entry, depth - 1)? {
+    for entry in sorted_dir_entries(dir)? {
+        if is_block(&entry)? || contains_blocks(&entry, depth - 1)? {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-/// The error for a directory without blocks.
-fn no_blocks(source: &Path, head: Option<String>, nested: &[String]) -> String {
+/// Returns the error message for a directory without blocks.
+fn no_blocks_error(source: &Path, head: Option<String>, nested: &[String]) -> String {
     let hint = match head {
         Some(head) => format!("; {head}"),
         None if nested.is_empty() => String::new(),
         None => format!("; these subdirectories have some, import each on its own: {}", nested.join(", ")),
     };
-    in_file(source)(format!("no TSDB blocks found{hint}"))
+    error_in_file(source)(format!("no TSDB blocks found{hint}"))
 }

@@ -1,7 +1,8 @@
 //! The progress file: the timestamp up to which one particular import has been acknowledged.
 //!
-//! It only saves time, since repeating an import is harmless and the verification does not rely on it. So it is not synced,
-//! and one of another import, or a truncated one, is not used.
+//! The file only saves time, since repeating an import is harmless and the verification does not
+//! rely on it. It is therefore not synced, and a file that is truncated or belongs to another
+//! import is ignored.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -11,7 +12,8 @@ use aws_lc_rs::digest::{SHA256, digest};
 
 pub(super) struct Checkpoint {
     path: PathBuf,
-    /// A hash of source, selection and server; these may include passwords.
+    /// A hash of the source, the selection and the server. They are hashed because they may include
+    /// passwords.
     id: String,
 }
 
@@ -22,18 +24,18 @@ impl Checkpoint {
         Self { path: path.unwrap_or_else(|| format!("isobar-import-{id}.progress").into()), id }
     }
 
-    fn error(&self, problem: impl fmt::Display) -> String {
+    fn error_message(&self, problem: impl fmt::Display) -> String {
         format!("{self}: {problem}; choose another file with --progress-file")
     }
 
     pub(super) fn load(&self) -> Result<Option<i64>, String> {
         let text = match std::fs::read_to_string(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            other => other.map_err(|error| self.error(error))?,
+            other => other.map_err(|error| self.error_message(error))?,
         };
         match text.strip_suffix('\n').unwrap_or("").split(' ').collect::<Vec<_>>()[..] {
             ["isobar-import", id, timestamp] if id == self.id => {
-                timestamp.parse().map(Some).map_err(|e| self.error(e))
+                timestamp.parse().map(Some).map_err(|e| self.error_message(e))
             }
             _ if text.is_empty() || text.starts_with("isobar-import ") => {
                 eprintln!(
@@ -41,7 +43,7 @@ impl Checkpoint {
                 );
                 Ok(None)
             }
-            _ => Err(self.error("not a progress file")),
+            _ => Err(self.error_message("not a progress file")),
         }
     }
 
@@ -49,7 +51,9 @@ impl Checkpoint {
         let mut temporary = self.path.clone().into_os_string();
         temporary.push(".tmp");
         let written = std::fs::write(&temporary, format!("isobar-import {} {timestamp}\n", self.id));
-        written.and_then(|()| std::fs::rename(&temporary, &self.path)).map_err(|error| self.error(error))
+        written
+            .and_then(|()| std::fs::rename(&temporary, &self.path))
+            .map_err(|error| self.error_message(error))
     }
 
     pub(super) fn remove(&self) -> Result<(), String> {

@@ -10,9 +10,9 @@ use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderName, HeaderValue, Method};
 use http_client::{HttpConfig, OutboundRequest, RequestClient, Secret, StreamedResponse};
 use model::seam::SystemClock;
-use model::text::{beginning, without_passwords};
+use model::text::{first_chars, without_passwords};
 use model::{MatchOp, Matcher};
-use promql::quote::printable;
+use promql::quote::escape_for_terminal;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -35,7 +35,7 @@ impl RequestError {
     }
 }
 
-/// How to reach a server.
+/// An HTTP client with the headers and the retry timeout for one server.
 pub(super) struct Endpoint {
     client: RequestClient,
     headers: Vec<(HeaderName, HeaderValue)>,
@@ -50,19 +50,20 @@ impl Endpoint {
     ) -> Result<Self, String> {
         let config = match config {
             None => HttpConfig::default(),
-            Some(file) => config::load_client_file(file).map_err(|error| error.to_string())?,
+            Some(file) => config::load_http_client_file(file).map_err(|error| error.to_string())?,
         };
         let client = RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new()));
         Ok(Self { client, headers: parse_headers(headers)?, retry_timeout })
     }
 
-    /// A text that differs between the tenants of `--header`.
+    /// Returns a string that identifies the `--header` values, and so the tenant.
     pub(super) fn identity(&self) -> String {
         format!("{:?}", self.headers)
     }
 
-    /// One attempt, with a body of compressed protobuf. Any status but 200 is an error.
-    pub(super) async fn send(
+    /// Sends one request without retries. The body of a POST is compressed protobuf. Any status but
+    /// 200 is an error.
+    pub(super) async fn send_once(
         &self,
         method: Method,
         url: &Secret,
@@ -74,29 +75,33 @@ impl Endpoint {
             headers.push((CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf")));
             headers.push((CONTENT_ENCODING, HeaderValue::from_static("snappy")));
         }
+
         let request = OutboundRequest {
             method,
             url,
             headers,
             body,
-            answer_limit: usize::MAX,
+            response_limit: usize::MAX,
             timeout: REQUEST_TIMEOUT,
         };
-        let mut response = self.client.stream(request).await.map_err(RequestError::retryable)?;
+
+        let mut response = self.client.call_streaming(request).await.map_err(RequestError::retryable)?;
         if response.status == 200 {
             return Ok(response);
         }
+
         let body = read_body(&mut response, MAX_RESPONSE_BYTES).await.unwrap_or_else(String::into_bytes);
         let json = serde_json::from_slice::<Value>(&body).unwrap_or_default();
         let text = json["error"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
         Err(RequestError {
-            message: format!("status {}: {}", response.status, beginning(text.trim(), 500)),
+            message: format!("status {}: {}", response.status, first_chars(text.trim(), 500)),
             // Not 507: the import would exceed retention-size, which only the operator can change.
             is_retryable: matches!(response.status, 429 | 500 | 502..=504),
         })
     }
 
-    /// Repeats `attempt` until it succeeds, fails for good, or the retry timeout has passed since its first failure.
+    /// Repeats `attempt` until it succeeds, fails permanently, or the retry timeout has passed
+    /// since its first failure.
     pub(super) async fn retry<T, F: Future<Output = Result<T, RequestError>>>(
         &self,
         attempt: impl Fn() -> F,
@@ -111,7 +116,8 @@ impl Endpoint {
             if !error.is_retryable || failing_for >= self.retry_timeout {
                 return Err(error.message);
             }
-            eprintln!("retrying in {backoff:?}: {}", printable(&error.message));
+
+            eprintln!("retrying in {backoff:?}: {}", escape_for_terminal(&error.message));
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
@@ -133,7 +139,7 @@ pub(in crate::tsdb) async fn read_body(
     limit: usize,
 ) -> Result<Vec<u8>, String> {
     let mut body = Vec::new();
-    while let Some(piece) = response.piece().await? {
+    while let Some(piece) = response.next_chunk().await? {
         if body.len() + piece.len() > limit {
             return Err(format!("the response is larger than {}", model::size::format(limit as u64)));
         }
@@ -142,47 +148,48 @@ pub(in crate::tsdb) async fn read_body(
     Ok(body)
 }
 
-/// What the server accepts.
+/// The server's limits and settings that affect an import.
 #[derive(Debug)]
 pub(super) struct Limits {
     pub(super) retention: Retention,
-    /// The labels that it removes from the writes of HA pairs.
+    /// The labels that the server removes from the writes of HA pairs.
     pub(super) replica_labels: Vec<String>,
     pub(super) has_tenants: bool,
     pub(super) max_request_bytes: usize,
 }
 
-/// What became of a batch.
+/// The result of storing a batch.
 #[derive(Debug)]
-pub(super) struct Stored {
+pub(super) struct StoreResult {
     pub(super) written: u64,
-    /// Stored before, or covered by another sender.
+    /// The number of samples that were already stored, or are covered by another sender.
     pub(super) skipped: u64,
-    /// Reason, samples and an example.
+    /// For each rejection reason: the reason, the number of samples and an example.
     pub(super) rejected: Vec<(String, u64, String)>,
 }
 
-/// The server to import into.
+/// A client for the import endpoints of the destination server.
 pub(super) struct Client {
     endpoint: Endpoint,
-    base: String,
+    base_url: String,
 }
 
 impl Client {
     pub(super) fn new(endpoint: Endpoint, server: &str) -> Self {
         let scheme = if server.contains("://") { "" } else { "http://" };
-        Self { endpoint, base: format!("{scheme}{}/api/v1/import", server.trim_end_matches('/')) }
+        Self { endpoint, base_url: format!("{scheme}{}/api/v1/import", server.trim_end_matches('/')) }
     }
 
-    fn error(&self, path: &str, problem: &str) -> String {
-        format!("{}/{path}: {problem}", without_passwords(&self.base))
+    fn error_message(&self, path: &str, problem: &str) -> String {
+        format!("{}/{path}: {problem}", without_passwords(&self.base_url))
     }
 
-    /// The `data` of the response to a GET, or to a POST of `body`.
-    async fn attempt(&self, path: &str, body: Option<&Bytes>) -> Result<Value, RequestError> {
+    /// Sends a GET, or a POST of `body`, without retries. Returns the `data` of the response.
+    async fn request_once(&self, path: &str, body: Option<&Bytes>) -> Result<Value, RequestError> {
         let method = if body.is_some() { Method::POST } else { Method::GET };
-        let url = Secret::new(format!("{}/{path}", self.base));
-        let mut response = self.endpoint.send(method, &url, body.cloned().unwrap_or_default(), None).await?;
+        let url = Secret::new(format!("{}/{path}", self.base_url));
+        let mut response =
+            self.endpoint.send_once(method, &url, body.cloned().unwrap_or_default(), None).await?;
         let body = read_body(&mut response, MAX_RESPONSE_BYTES).await.map_err(RequestError::retryable)?;
         let json = serde_json::from_slice::<Value>(&body);
         let data = json.ok().and_then(|mut json| json.get_mut("data").map(Value::take));
@@ -192,7 +199,7 @@ impl Client {
         })
     }
 
-    async fn post<T>(
+    async fn post_series<T>(
         &self,
         path: &str,
         series: &[Series],
@@ -200,73 +207,85 @@ impl Client {
     ) -> Result<T, String> {
         let body = formats::snappy::compress(&import::encode(series)).map_err(|error| error.to_string())?;
         let body = Bytes::from(body);
-        let data = self.endpoint.retry(|| self.attempt(path, Some(&body))).await;
-        self.parsed(path, data, parse)
+        let data = self.endpoint.retry(|| self.request_once(path, Some(&body))).await;
+        self.parse_response(path, data, parse)
     }
 
-    fn parsed<T>(
+    fn parse_response<T>(
         &self,
         path: &str,
         data: Result<Value, String>,
         parse: impl Fn(&Value) -> Option<T>,
     ) -> Result<T, String> {
-        parse(&data.map_err(|error| self.error(path, &error))?)
-            .ok_or_else(|| self.error(path, "unexpected response"))
+        parse(&data.map_err(|error| self.error_message(path, &error))?)
+            .ok_or_else(|| self.error_message(path, "unexpected response"))
     }
 
-    /// As [`Client::limits`], without retries.
-    pub(super) async fn first_limits(&self) -> Result<Limits, String> {
-        self.parsed("limits", self.attempt("limits", None).await.map_err(|error| error.message), parse_limits)
+    /// Like [`Client::fetch_limits`], but without retries.
+    pub(super) async fn fetch_limits_once(&self) -> Result<Limits, String> {
+        self.parse_response(
+            "limits",
+            self.request_once("limits", None).await.map_err(|error| error.message),
+            parse_limits,
+        )
     }
 
-    pub(super) async fn limits(&self) -> Result<Limits, String> {
-        self.parsed("limits", self.endpoint.retry(|| self.attempt("limits", None)).await, parse_limits)
+    pub(super) async fn fetch_limits(&self) -> Result<Limits, String> {
+        self.parse_response(
+            "limits",
+            self.endpoint.retry(|| self.request_once("limits", None)).await,
+            parse_limits,
+        )
     }
 
-    pub(super) async fn store(&self, series: &[Series]) -> Result<Stored, String> {
-        let rejection = |one: &Value| {
+    pub(super) async fn store_series(&self, series: &[Series]) -> Result<StoreResult, String> {
+        let rejection = |item: &Value| {
             Some((
-                one["reason"].as_str()?.to_owned(),
-                one["samples"].as_u64()?,
-                one["example"].as_str()?.to_owned(),
+                item["reason"].as_str()?.to_owned(),
+                item["samples"].as_u64()?,
+                item["example"].as_str()?.to_owned(),
             ))
         };
         let parse = |data: &Value| {
             let rejected = data["rejected"].as_array()?.iter().map(rejection).collect::<Option<_>>()?;
-            Some(Stored { written: data["written"].as_u64()?, skipped: data["skipped"].as_u64()?, rejected })
+            Some(StoreResult {
+                written: data["written"].as_u64()?,
+                skipped: data["skipped"].as_u64()?,
+                rejected,
+            })
         };
-        self.post("samples", series, parse).await
+        self.post_series("samples", series, parse).await
     }
 
-    /// The digest of the stored samples in the range of each series.
-    pub(super) async fn checksums(&self, series: &[Series]) -> Result<Vec<Digest>, String> {
-        let digest = |one: &Value| {
+    /// Returns the digest of the stored samples in the range of each series.
+    pub(super) async fn fetch_checksums(&self, series: &[Series]) -> Result<Vec<Digest>, String> {
+        let digest = |item: &Value| {
             Some(Digest {
-                samples: one[0].as_u64()?,
-                checksum: u64::from_str_radix(one[1].as_str()?, 16).ok()?,
+                samples: item[0].as_u64()?,
+                checksum: u64::from_str_radix(item[1].as_str()?, 16).ok()?,
             })
         };
-        self.post("checksums", series, |data| list(data, series.len(), digest)).await
+        self.post_series("checksums", series, |data| parse_array(data, series.len(), digest)).await
     }
 
-    pub(super) async fn compare(&self, series: &[Series]) -> Result<Vec<Comparison>, String> {
-        let comparison = |one: &Value| {
+    pub(super) async fn compare_series(&self, series: &[Series]) -> Result<Vec<Comparison>, String> {
+        let comparison = |item: &Value| {
             Some(Comparison {
-                identical: one["identical"].as_u64()?,
-                conflicting: one["conflicting"].as_u64()?,
-                covered: one["covered"].as_u64()?,
-                missing: one["missing"].as_u64()?,
-                extra: one["extra"].as_u64()?,
-                first_missing: one["firstMissing"].as_i64(),
-                first_other: one["firstOther"].as_i64(),
+                identical: item["identical"].as_u64()?,
+                conflicting: item["conflicting"].as_u64()?,
+                covered: item["covered"].as_u64()?,
+                missing: item["missing"].as_u64()?,
+                extra: item["extra"].as_u64()?,
+                first_missing: item["firstMissing"].as_i64(),
+                first_other: item["firstOther"].as_i64(),
             })
         };
-        self.post("compare", series, |data| list(data, series.len(), comparison)).await
+        self.post_series("compare", series, |data| parse_array(data, series.len(), comparison)).await
     }
 }
 
-fn list<T>(data: &Value, length: usize, item: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
-    data.as_array().filter(|all| all.len() == length)?.iter().map(item).collect()
+fn parse_array<T>(data: &Value, length: usize, parse_item: impl Fn(&Value) -> Option<T>) -> Option<Vec<T>> {
+    data.as_array().filter(|items| items.len() == length)?.iter().map(parse_item).collect()
 }
 
 fn parse_matcher(matcher: &Value) -> Option<Matcher> {
@@ -275,19 +294,20 @@ fn parse_matcher(matcher: &Value) -> Option<Matcher> {
     Matcher::new(matcher["name"].as_str()?, operator, matcher["value"].as_str()?).ok()
 }
 
-fn parse_rule(rule: &Value) -> Option<(Vec<Matcher>, i64)> {
+fn parse_retention_rule(rule: &Value) -> Option<(Vec<Matcher>, i64)> {
     let matchers = rule["matchers"].as_array()?.iter().map(parse_matcher).collect::<Option<_>>()?;
     Some((matchers, rule["oldestTimestamp"].as_i64().unwrap_or(i64::MIN)))
 }
 
-/// Earlier versions state neither rules, replica labels nor tenancy.
+/// Parses the response of the `limits` endpoint. Older servers report no retention rules, replica
+/// labels or tenancy.
 fn parse_limits(data: &Value) -> Option<Limits> {
     let items = |name: &str| data[name].as_array().into_iter().flatten();
     Some(Limits {
         retention: Retention {
             description: data["retention"].as_str()?.to_owned(),
             oldest: data["oldestTimestamp"].as_i64(),
-            rules: items("retentionRules").map(parse_rule).collect::<Option<_>>()?,
+            rules: items("retentionRules").map(parse_retention_rule).collect::<Option<_>>()?,
         },
         replica_labels: items("replicaLabels").filter_map(Value::as_str).map(str::to_owned).collect(),
         has_tenants: data["tenancy"].as_bool().unwrap_or(true),

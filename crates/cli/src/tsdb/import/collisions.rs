@@ -7,23 +7,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{Labels, TimeRange};
 
-use super::block::{OpenBlock, overlap};
+use super::block::{OpenBlock, chunk_overlap};
 use super::blocks::SYMBOL_CACHE_BYTES;
 use super::catalog::Block;
 use super::entries::{Entry, MAX_ENTRIES, SmallestEntries};
 use super::progress::Progress;
-use super::selection::{Relabeled, Selection, collision_error, series_text};
+use super::selection::{Relabeled, Selection, collision_error, format_series};
 use super::source::{Plan, Window, intersection};
 
-/// Recognises the candidates.
-pub(super) struct Candidates {
-    /// Of the labels that are added to some series.
+/// Recognises the candidates: the series that may collide with another after relabeling.
+pub(super) struct CollisionCandidates {
+    /// The names of the labels that are added to some series.
     added_names: BTreeSet<String>,
-    /// External labels that differ from those of other blocks only until the flags are applied.
+    /// The external label sets that become equal to another block's once the flags are applied.
     merged_externals: BTreeSet<Labels>,
 }
 
-impl Candidates {
+impl CollisionCandidates {
     pub(super) fn new<'a>(
         blocks: impl Iterator<Item = &'a Block>,
         selection: &Selection,
@@ -35,14 +35,18 @@ impl Candidates {
         }
         Ok(Self {
             added_names: by_result.keys().flatten().map(|(name, _)| name.to_owned()).collect(),
-            merged_externals: by_result.into_values().filter(|all| all.len() > 1).flatten().collect(),
+            merged_externals: by_result
+                .into_values()
+                .filter(|externals| externals.len() > 1)
+                .flatten()
+                .collect(),
         })
     }
 
     pub(super) fn contains(&self, block: &Block, series: &Relabeled, selection: &Selection) -> bool {
         self.merged_externals.contains(&block.external)
             || series
-                .own
+                .original
                 .iter()
                 .any(|(name, value)| self.added_names.contains(name) || selection.is_removed(name, value))
     }
@@ -55,9 +59,9 @@ pub(super) struct SurveyedBlock<'a> {
     pub(super) has_candidates: bool,
 }
 
-pub(super) fn check(
+pub(super) fn check_collisions(
     blocks: &[SurveyedBlock<'_>],
-    candidates: &Candidates,
+    candidates: &CollisionCandidates,
     selection: &Selection,
 ) -> Result<(), String> {
     let mut ranges: Vec<TimeRange> =
@@ -75,7 +79,7 @@ pub(super) fn check(
     let plan = Plan { windows: ranges.into_iter().map(|range| Window { range, work: 1 }).collect() };
     let mut progress = Progress::new("checking labels", &plan);
     for window in &plan.windows {
-        progress.begin(window);
+        progress.begin_window(window);
         let overlapping = blocks.iter().filter(|block| intersection(block.range, window.range).is_some());
         let blocks = overlapping.map(|surveyed| surveyed.block).collect();
         RangeCheck { blocks, range: window.range, selection }.run(candidates, &mut progress)?;
@@ -91,7 +95,7 @@ struct RangeCheck<'a> {
 }
 
 impl RangeCheck<'_> {
-    fn run(&self, candidates: &Candidates, progress: &mut Progress) -> Result<(), String> {
+    fn run(&self, candidates: &CollisionCandidates, progress: &mut Progress) -> Result<(), String> {
         let mut open: Vec<OpenBlock> =
             self.blocks.iter().map(|block| OpenBlock::new(block)).collect::<Result<_, _>>()?;
         open.iter_mut().for_each(|block| block.reset_caches(SYMBOL_CACHE_BYTES / self.blocks.len()));
@@ -99,7 +103,7 @@ impl RangeCheck<'_> {
         let mut from = None;
         loop {
             let mut smallest = SmallestEntries::new(from, MAX_ENTRIES);
-            self.scan(&mut open, progress, |entry, block, series| {
+            self.scan_blocks(&mut open, progress, |entry, block, series| {
                 if candidates.contains(block, series, self.selection) {
                     smallest.push(entry);
                 }
@@ -108,8 +112,8 @@ impl RangeCheck<'_> {
             entries.sort_unstable();
 
             let mut others = Vec::new();
-            self.scan(&mut open, progress, |entry, block, series| {
-                if entries.binary_search_by_key(&entry.key, |known| known.key).is_ok()
+            self.scan_blocks(&mut open, progress, |entry, block, series| {
+                if entries.binary_search_by_key(&entry.key, |candidate| candidate.key).is_ok()
                     && !candidates.contains(block, series, self.selection)
                 {
                     others.push(entry);
@@ -119,23 +123,23 @@ impl RangeCheck<'_> {
             entries.sort_unstable();
 
             for same_labels in entries.chunk_by(|a, b| a.key == b.key).filter(|entries| entries.len() > 1) {
-                self.compare(&mut open, same_labels)?;
+                self.check_overlap(&mut open, same_labels)?;
             }
-            from = smallest.next;
+            from = smallest.next_key;
             if from.is_none() {
                 return Ok(());
             }
         }
     }
 
-    fn scan(
+    fn scan_blocks(
         &self,
         open: &mut [OpenBlock],
         progress: &mut Progress,
         mut visit: impl FnMut(Entry, &Block, &Relabeled),
     ) -> Result<(), String> {
         for (position, (block, open)) in self.blocks.iter().zip(open).enumerate() {
-            open.scan(self.range, self.selection, |entry, series| {
+            open.scan_series(self.range, self.selection, |entry, series| {
                 visit(Entry::new(position, entry, &series.labels)?, block, series);
                 Ok(())
             })?;
@@ -145,17 +149,18 @@ impl RangeCheck<'_> {
     }
 
     /// Fails if chunks of different series among `entries` overlap.
-    fn compare(&self, open: &mut [OpenBlock], entries: &[Entry]) -> Result<(), String> {
-        let describe = |(own, external): &(Labels, &Labels)| {
-            format!("{} with the external labels {}", series_text(own), series_text(external))
+    fn check_overlap(&self, open: &mut [OpenBlock], entries: &[Entry]) -> Result<(), String> {
+        let describe = |(original, external): &(Labels, &Labels)| {
+            format!("{} with the external labels {}", format_series(original), format_series(external))
         };
 
         let mut seen: BTreeMap<(Labels, &Labels), Vec<TimeRange>> = BTreeMap::new();
         for entry in entries {
-            let (series, chunks) = open[entry.block as usize].look_up(entry.id.into(), self.selection)?;
-            let origin = (series.own, &self.blocks[entry.block as usize].external);
+            let (series, chunks) =
+                open[entry.block as usize].look_up_series(entry.id.into(), self.selection)?;
+            let origin = (series.original, &self.blocks[entry.block as usize].external);
             let ranges: Vec<TimeRange> =
-                chunks.iter().filter_map(|chunk| overlap(chunk, self.range)).collect();
+                chunks.iter().filter_map(|chunk| chunk_overlap(chunk, self.range)).collect();
 
             for (other, other_ranges) in seen.iter().filter(|(other, _)| **other != origin) {
                 if ranges.iter().any(|a| other_ranges.iter().any(|b| intersection(*a, *b).is_some())) {

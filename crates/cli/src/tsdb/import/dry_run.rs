@@ -1,4 +1,5 @@
-//! The pass of `--dry-run`: reads and checks all selected chunks, and counts.
+//! The pass of `--dry-run`: reads and checks all selected chunks, and counts their series and
+//! samples.
 
 use std::collections::HashSet;
 
@@ -6,10 +7,10 @@ use model::time::format_rfc3339;
 use model::{Labels, TimeRange};
 
 use super::progress::Progress;
-use super::selection::series_text;
+use super::selection::format_series;
 use super::source::{Plan, Source, union};
 
-/// The most hashes of series that are kept.
+/// The maximum number of series hashes kept in memory.
 const MAX_HASHES: usize = 1 << 21;
 
 /// Counts distinct hashes: exactly up to a limit, and beyond it from the fraction 2^−`level` of them.
@@ -36,26 +37,31 @@ pub(super) fn run(source: &mut dyn Source, plan: &Plan) -> Result<(), String> {
     let mut progress = Progress::new("reading", plan);
     let (mut series, mut samples, mut histograms) = (DistinctCount::default(), 0, 0);
     let (mut range, mut common): (Option<TimeRange>, Option<Labels>) = (None, None);
+
     for window in &plan.windows {
-        progress.begin(window);
+        progress.begin_window(window);
         source.read(window.range, &mut |data, work| {
-            progress.advance(work, data.stamps.len());
-            let Some((first, last)) = data.stamps.first().zip(data.stamps.last()) else { return Ok(()) };
-            let own = TimeRange::closed(*first, *last);
-            range = Some(range.map_or(own, |known| union(known, own)));
+            progress.advance(work, data.timestamps.len());
+            let Some((first, last)) = data.timestamps.first().zip(data.timestamps.last()) else {
+                return Ok(());
+            };
+            let series_range = TimeRange::closed(*first, *last);
+            range = Some(range.map_or(series_range, |so_far| union(so_far, series_range)));
+
             series.add(data.labels.hash128() as u64, MAX_HASHES);
-            (samples, histograms) = (samples + data.stamps.len(), histograms + data.histograms.len());
+            (samples, histograms) = (samples + data.timestamps.len(), histograms + data.histograms.len());
             let shared = common.get_or_insert_with(|| data.labels.clone());
-            *shared = shared.filtered(|name| shared.get(name) == data.labels.get(name));
+            *shared = shared.filter_by_name(|name| shared.get(name) == data.labels.get(name));
             Ok(())
         })?;
     }
     progress.finish();
+
     let (range, common) = range.zip(common).ok_or(super::source::NOTHING_SELECTED)?;
     println!("series:        {}{}", if series.level > 0 { "about " } else { "" }, series.count());
     println!("samples:       {samples}, of which {histograms} are native histograms");
     println!("time range:    {} to {}", format_rfc3339(range.after + 1), format_rfc3339(range.until));
-    println!("common labels: {}", series_text(&common));
+    println!("common labels: {}", format_series(&common));
     for omission in source.take_report().omissions() {
         eprintln!("warning: {omission}");
     }

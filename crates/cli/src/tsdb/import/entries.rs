@@ -5,7 +5,7 @@ use model::Labels;
 
 use super::source::SeriesKey;
 
-/// The most entries in memory, of 32 bytes each.
+/// The maximum number of entries in memory, of 32 bytes each.
 pub(super) const MAX_ENTRIES: usize = 2 << 20;
 
 /// A series of a block.
@@ -19,36 +19,40 @@ pub(super) struct Entry {
 impl Entry {
     pub(super) fn new(block: usize, series: &SeriesEntry, labels: &Labels) -> Result<Self, String> {
         let id = u32::try_from(series.id).map_err(|_| "the file is larger than the format allows")?;
-        Ok(Self { key: SeriesKey::of(labels), block: block as u32, id })
+        Ok(Self { key: SeriesKey::from_labels(labels), block: block as u32, id })
     }
 }
 
-/// The entries with the smallest keys from `from` on, in bounded memory. Those of one key stay together.
+/// Collects the entries with the smallest keys from `from` on, in bounded memory. The entries of
+/// one key stay together.
 pub(super) struct SmallestEntries {
     from: Option<SeriesKey>,
     /// The first key that is left for the next scan.
-    pub(super) next: Option<SeriesKey>,
+    pub(super) next_key: Option<SeriesKey>,
     pub(super) entries: Vec<Entry>,
     limit: usize,
 }
 
 impl SmallestEntries {
     pub(super) fn new(from: Option<SeriesKey>, limit: usize) -> Self {
-        Self { from, next: None, entries: Vec::new(), limit }
+        Self { from, next_key: None, entries: Vec::new(), limit }
     }
 
     pub(super) fn push(&mut self, entry: Entry) {
-        if self.from.is_some_and(|from| entry.key < from) || self.next.is_some_and(|next| entry.key >= next) {
+        if self.from.is_some_and(|from| entry.key < from)
+            || self.next_key.is_some_and(|next| entry.key >= next)
+        {
             return;
         }
         self.entries.push(entry);
         if self.entries.len() >= self.limit {
             let (smaller, pivot, _) = self.entries.select_nth_unstable(self.limit / 4 * 3);
             let next = pivot.key;
-            // Otherwise the scan would end with nothing.
+            // Drop the larger keys only if smaller ones remain, or the scan would return no
+            // entries.
             if smaller.iter().any(|entry| entry.key < next) {
                 self.entries.retain(|entry| entry.key < next);
-                self.next = Some(next);
+                self.next_key = Some(next);
             }
         }
     }
@@ -60,23 +64,26 @@ mod tests {
 
     #[test]
     fn scans_return_every_entry_once_and_keep_a_series_together() {
-        let key = |id: u32| SeriesKey::of(&Labels::from_pairs([("instance", id.to_string())]).unwrap());
-        let mut all: Vec<Entry> =
+        let key =
+            |id: u32| SeriesKey::from_labels(&Labels::from_pairs([("instance", id.to_string())]).unwrap());
+        let mut entries: Vec<Entry> =
             (0..3).flat_map(|block| (0..500).map(move |id| Entry { key: key(id), block, id })).collect();
+
         let (mut found, mut from, mut scans) = (Vec::new(), None, 0);
         while scans == 0 || from.is_some() {
             let mut smallest = SmallestEntries::new(from, 64);
-            for entry in &all {
+            for entry in &entries {
                 smallest.push(*entry);
                 assert!(smallest.entries.len() < 64);
             }
             smallest.entries.sort_unstable();
             assert!(smallest.entries.chunk_by(|a, b| a.key == b.key).all(|series| series.len() == 3));
             found.extend(smallest.entries);
-            (from, scans) = (smallest.next, scans + 1);
+            (from, scans) = (smallest.next_key, scans + 1);
         }
-        all.sort_unstable();
-        assert_eq!(found, all);
+
+        entries.sort_unstable();
+        assert_eq!(found, entries);
         assert!(scans > 20, "{scans}");
     }
 }

@@ -1,12 +1,12 @@
-//! Which labels of blocks and series name a replica or a tenant.
+//! Decides which labels of blocks and series identify a replica or a tenant.
 
 use std::collections::BTreeSet;
 
 use formats::tsdb::Meta;
 
-/// Targets use this name too, for example for the replicas of a database.
+/// A replica label that targets use too, for example for the replicas of a database.
 pub(super) const AMBIGUOUS_LABEL: &str = "replica";
-/// The names that the guides of Thanos, Mimir and the Prometheus Operator give replica labels.
+/// The replica label names used in the guides of Thanos, Mimir and the Prometheus Operator.
 pub(super) const REPLICA_LABELS: [&str; 6] = [
     AMBIGUOUS_LABEL,
     "prometheus_replica",
@@ -19,14 +19,14 @@ const MIMIR_TENANT_LABEL: &str = "__org_id__";
 
 #[derive(Debug)]
 pub(super) struct LabelPolicy {
-    /// `--replica-label`, which replaces [`REPLICA_LABELS`].
+    /// The values of `--replica-label`, which replace [`REPLICA_LABELS`].
     pub(super) replica_labels: Vec<String>,
-    /// Those that the server removes from live writes.
+    /// The replica labels that the server removes from live writes.
     pub(super) server_replica_labels: Vec<String>,
     pub(super) tenant_label: String,
     /// Only this tenant's blocks are imported.
     pub(super) tenant: Option<String>,
-    /// `None` in a dry run.
+    /// Whether the server has multi-tenancy enabled. `None` in a dry run.
     pub(super) server_has_tenants: Option<bool>,
 }
 
@@ -40,25 +40,26 @@ impl LabelPolicy {
         )
     }
 
-    /// The replica labels that the user or the server has named.
-    pub(super) fn named_replica_labels(&self) -> Vec<String> {
+    /// Returns the replica labels configured by the user or on the server.
+    pub(super) fn configured_replica_labels(&self) -> Vec<String> {
         [&self.replica_labels[..], &self.server_replica_labels].concat()
     }
 
-    pub(super) fn is_block_replica(&self, name: &str) -> bool {
-        self.named_replica_labels().iter().any(|label| label == name)
+    pub(super) fn is_block_replica_label(&self, name: &str) -> bool {
+        self.configured_replica_labels().iter().any(|label| label == name)
             || self.replica_labels.is_empty() && REPLICA_LABELS.contains(&name)
     }
 
     /// Whether an external label is added to the series.
-    pub(super) fn is_added(&self, name: &str) -> bool {
+    pub(super) fn is_added_to_series(&self, name: &str) -> bool {
         // Mimir's __org_id__, __compactor_shard_id__ and the like describe the block, not its series.
-        !(self.is_block_replica(name)
+        !(self.is_block_replica_label(name)
             || name.starts_with("__")
             || self.tenant.is_some() && name == self.tenant_label)
     }
 
-    /// Receive stores the external labels of its senders inside the series.
+    /// Whether a block comes from Thanos Receive, which stores the external labels of its senders
+    /// inside the series.
     pub(super) fn is_from_receive(&self, meta: &Meta) -> bool {
         meta.labels.contains_key(&self.tenant_label) || meta.labels.contains_key("receive_replica")
     }
@@ -69,32 +70,34 @@ impl LabelPolicy {
         meta.labels.contains_key("receive_replica") || meta.labels.contains_key("receive")
     }
 
-    /// The replica labels inside the series of a block.
+    /// Returns the names of the replica labels inside the series of a block.
     pub(super) fn series_replica_labels(&self, meta: &Meta) -> Vec<String> {
-        let mut names = self.named_replica_labels();
+        let mut names = self.configured_replica_labels();
         if self.replica_labels.is_empty() && meta.labels.keys().any(|name| !name.starts_with("__")) {
             names.extend(
                 REPLICA_LABELS.into_iter().filter(|name| *name != AMBIGUOUS_LABEL).map(str::to_owned),
             );
         }
-        // The user's list is the only way to say that this label is a target's.
+
+        // Omitting `replica` from --replica-label is the only way to declare it a target label.
         if !self.replica_labels.is_empty()
             && !self.replica_labels.iter().any(|name| name == AMBIGUOUS_LABEL)
             && !self.is_from_receive(meta)
         {
             names.retain(|name| name != AMBIGUOUS_LABEL);
         }
+
         // A sidecar names its replica in the block, so a label of that name inside a series is the target's.
         names.retain(|name| self.is_from_receive(meta) || !meta.labels.contains_key(name));
         names
     }
 
-    /// Whether only the user can know what [`AMBIGUOUS_LABEL`] means inside the series of a block.
-    pub(super) fn is_ambiguous(&self, meta: &Meta) -> bool {
+    /// Whether the user has to state what [`AMBIGUOUS_LABEL`] means inside the series of a block.
+    pub(super) fn is_replica_label_ambiguous(&self, meta: &Meta) -> bool {
         self.replica_labels.is_empty() && self.is_from_receive(meta)
     }
 
-    /// Empty for a block without one.
+    /// Returns the tenant of a block, or an empty string if it has none.
     fn tenant_of<'a>(&self, meta: &'a Meta) -> &'a str {
         meta.labels
             .get(&self.tenant_label)
@@ -102,16 +105,17 @@ impl LabelPolicy {
             .map_or("", String::as_str)
     }
 
-    pub(super) fn is_selected(&self, meta: &Meta) -> bool {
+    pub(super) fn is_tenant_selected(&self, meta: &Meta) -> bool {
         self.tenant.as_ref().is_none_or(|tenant| tenant == self.tenant_of(meta))
     }
 
     /// Fails if one tenant would get the series of another. Without tenants on the server, Receive's label keeps them apart.
     pub(super) fn check_tenants(&self, blocks: &[&Meta]) -> Result<(), String> {
-        let of_mimir: BTreeSet<_> =
+        let mimir_tenants: BTreeSet<_> =
             blocks.iter().filter_map(|meta| meta.labels.get(MIMIR_TENANT_LABEL)).collect();
-        let of_receive: BTreeSet<_> = blocks.iter().map(|meta| meta.labels.get(&self.tenant_label)).collect();
-        if of_mimir.len() > 1 || self.server_has_tenants == Some(true) && of_receive.len() > 1 {
+        let receive_tenants: BTreeSet<_> =
+            blocks.iter().map(|meta| meta.labels.get(&self.tenant_label)).collect();
+        if mimir_tenants.len() > 1 || self.server_has_tenants == Some(true) && receive_tenants.len() > 1 {
             let tenants: BTreeSet<&str> = blocks.iter().map(|meta| self.tenant_of(meta)).collect();
             return Err(format!(
                 "blocks of several tenants, {tenants:?}: import each on its own with --source.tenant=NAME"

@@ -8,21 +8,22 @@ use tokio::time::Instant;
 
 use super::source::{Plan, Window};
 
-/// How often a terminal's line is rewritten, and how often a log gets a new one.
+/// How often the progress line is rewritten on a terminal.
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a progress line is printed if standard error is not a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) struct Progress {
     activity: &'static str,
     total: u64,
     done: u64,
-    /// `done` at the end of the current window.
+    /// The value of `done` at the end of the current window.
     window_end: u64,
     /// The start of the current window.
     position: i64,
     samples: u64,
     started: Instant,
-    shown: Instant,
+    last_printed: Instant,
     is_terminal: bool,
 }
 
@@ -38,12 +39,12 @@ impl Progress {
             position: 0,
             samples: 0,
             started: now,
-            shown: now,
+            last_printed: now,
             is_terminal,
         }
     }
 
-    pub(super) fn begin(&mut self, window: &Window) {
+    pub(super) fn begin_window(&mut self, window: &Window) {
         (self.done, self.position) = (self.window_end, window.range.after + 1);
         self.window_end += window.work;
     }
@@ -51,30 +52,32 @@ impl Progress {
     pub(super) fn advance(&mut self, work: u64, samples: usize) {
         self.done = (self.done + work).min(self.window_end);
         self.samples += samples as u64;
-        if self.shown.elapsed() >= if self.is_terminal { TERMINAL_INTERVAL } else { LOG_INTERVAL } {
-            self.shown = Instant::now();
+        if self.last_printed.elapsed() >= if self.is_terminal { TERMINAL_INTERVAL } else { LOG_INTERVAL } {
+            self.last_printed = Instant::now();
             // The cursor returns to the start of the line, so that any other message overwrites it.
             eprint!(
                 "{}{}",
-                self.line(self.started.elapsed()),
+                self.format_line(self.started.elapsed()),
                 if self.is_terminal { "\x1b[K\r" } else { "\n" }
             );
         }
     }
 
-    fn line(&self, elapsed: Duration) -> String {
+    fn format_line(&self, elapsed: Duration) -> String {
         let fraction = self.done as f64 / self.total.max(1) as f64;
-        // Before that, the scan of the first indexes would dominate the estimate.
+        // Below 0.1%, the scan of the first indexes would dominate the estimate.
         let remaining = if fraction < 0.001 {
             "unknown time".to_owned()
         } else {
             format_duration((elapsed.as_secs_f64() * (1.0 - fraction) / fraction).ceil() as i64 * 1000)
         };
+
         // Passes over indexes read no samples.
         let samples = match self.samples {
             0 => String::new(),
             count => format!("{count} samples, {:.0} samples/s, ", count as f64 / elapsed.as_secs_f64()),
         };
+
         format!(
             "{}: {:.0}%, at {}, {samples}{remaining} remaining",
             self.activity,
@@ -99,16 +102,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_remaining_follows_from_the_work_done() {
+    fn remaining_time_is_estimated_from_completed_work() {
         let window = |work| Window { range: TimeRange::closed(0, 9), work };
         let plan = Plan { windows: vec![window(10), window(90)] };
         let mut progress = Progress::new("importing", &plan);
-        progress.begin(&plan.windows[0]);
-        assert!(progress.line(Duration::from_secs(1)).ends_with("unknown time remaining"));
-        progress.begin(&plan.windows[1]);
+
+        progress.begin_window(&plan.windows[0]);
+        assert!(progress.format_line(Duration::from_secs(1)).ends_with("unknown time remaining"));
+
+        progress.begin_window(&plan.windows[1]);
         progress.advance(15, 6_000);
         assert_eq!(
-            progress.line(Duration::from_secs(60)),
+            progress.format_line(Duration::from_secs(60)),
             "importing: 25%, at 1970-01-01T00:00:00Z, 6000 samples, 100 samples/s, 3m remaining"
         );
     }

@@ -1,4 +1,4 @@
-//! Which samples are imported, and under which labels.
+//! Selects the samples to import, and the labels to import them with.
 
 use model::{Labels, LabelsBuilder, Matcher, TimeRange};
 
@@ -9,21 +9,21 @@ pub(super) struct Selection {
     pub(super) removed: Vec<(String, String)>,
     /// Whether the external labels of a block replace a series' own.
     pub(super) prefer_external: bool,
-    /// A series must match one of them, if there are any.
+    /// A series must match at least one of these selectors, if there are any.
     pub(super) selectors: Vec<Vec<Matcher>>,
 }
 
 /// The labels of a series before and after the import.
 pub(super) struct Relabeled {
-    /// Those that it gets.
+    /// The labels that the series is imported with.
     pub(super) labels: Labels,
-    /// Those that it has in the source, without replica labels.
-    pub(super) own: Labels,
+    /// The labels that the series has in the source, without replica labels.
+    pub(super) original: Labels,
     pub(super) replica: Labels,
 }
 
 /// Parses the value of `--label`.
-pub(super) fn pair(text: &str) -> Result<(String, String), String> {
+pub(super) fn parse_label_flag(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() && !value.is_empty() => {
             Ok((name.to_owned(), value.to_owned()))
@@ -37,47 +37,47 @@ impl Selection {
     /// that its history and its live samples are one series.
     pub(super) fn relabel(
         &self,
-        mut own: Labels,
+        mut original: Labels,
         external: &Labels,
         replica_labels: &[String],
     ) -> Result<Relabeled, String> {
         let is_replica = |name: &str| replica_labels.iter().any(|label| label == name);
         let mut replica = Labels::empty();
-        if !replica_labels.is_empty() && own.iter().any(|(name, _)| is_replica(name)) {
-            replica = own.filtered(is_replica);
-            own = own.filtered(|name| !is_replica(name));
+        if !replica_labels.is_empty() && original.iter().any(|(name, _)| is_replica(name)) {
+            replica = original.filter_by_name(is_replica);
+            original = original.filter_by_name(|name| !is_replica(name));
         }
         if self.added.is_empty() && self.removed.is_empty() && external.is_empty() {
-            return Ok(Relabeled { labels: own.clone(), own, replica });
+            return Ok(Relabeled { labels: original.clone(), original, replica });
         }
 
         let mut builder = LabelsBuilder::from_labels(&self.added);
-        let layers = if self.prefer_external { [&own, external] } else { [external, &own] };
+        let layers = if self.prefer_external { [&original, external] } else { [external, &original] };
         for (name, value) in
             layers.into_iter().flatten().filter(|(name, value)| !self.is_removed(name, value))
         {
             builder.set(name, value);
         }
-        let labels = builder.build().map_err(|error| format!("series {own:?}: {error}"))?;
-        Ok(Relabeled { labels, own, replica })
+        let labels = builder.build().map_err(|error| format!("series {original:?}: {error}"))?;
+        Ok(Relabeled { labels, original, replica })
     }
 
     pub(super) fn is_removed(&self, name: &str, value: &str) -> bool {
         self.removed.iter().any(|pair| pair.0 == name && pair.1 == value)
     }
 
-    /// The position of the first selector that `labels` match; 0 if there are no selectors.
-    pub(super) fn selector_of(&self, labels: &Labels) -> Option<usize> {
+    /// Returns the index of the first selector that `labels` match, or 0 if there are no selectors.
+    pub(super) fn first_matching_selector(&self, labels: &Labels) -> Option<usize> {
         if self.selectors.is_empty() {
             Some(0)
         } else {
-            self.selectors.iter().position(|all| matches_all(all, labels))
+            self.selectors.iter().position(|matchers| matches_all(matchers, labels))
         }
     }
 
-    /// A text that differs between selections.
+    /// Returns a string that identifies this selection.
     pub(super) fn identity(&self) -> String {
-        let describe = |all: &Vec<Matcher>| all.iter().map(Matcher::to_string).collect::<Vec<_>>();
+        let describe = |matchers: &Vec<Matcher>| matchers.iter().map(Matcher::to_string).collect::<Vec<_>>();
         let selectors: Vec<_> = self.selectors.iter().map(describe).collect();
         let TimeRange { after, until } = self.range;
         let range = format!("TimeRange {{ after: {after}, until: {until} }}");
@@ -89,17 +89,17 @@ pub(super) fn matches_all(matchers: &[Matcher], labels: &Labels) -> bool {
     matchers.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or("")))
 }
 
-/// The error for two series of the source that would get the same `labels`.
+/// Returns the error message for two series of the source that would get the same `labels`.
 pub(super) fn collision_error(first: &str, second: &str, labels: &Labels, remedy: &str) -> String {
-    format!("{first} and {second} would both become {}. Nothing was written. {remedy}", series_text(labels))
+    format!("{first} and {second} would both become {}. Nothing was written. {remedy}", format_series(labels))
 }
 
-/// `labels` as PromQL writes them.
-pub(super) fn series_text(labels: &Labels) -> String {
+/// Formats `labels` in PromQL notation.
+pub(super) fn format_series(labels: &Labels) -> String {
     let others = labels.iter().filter(|(name, _)| *name != model::METRIC_NAME);
     let pairs: Vec<String> =
         others.map(|(name, value)| format!("{name}={}", promql::quote::quote(value))).collect();
-    promql::quote::printable(&format!("{}{{{}}}", labels.metric_name(), pairs.join(", ")))
+    promql::quote::escape_for_terminal(&format!("{}{{{}}}", labels.metric_name(), pairs.join(", ")))
 }
 
 #[cfg(test)]
@@ -110,7 +110,7 @@ mod tests {
     fn the_identity_of_a_selection_is_stable() {
         let selection = Selection {
             range: TimeRange { after: 1, until: 2 },
-            added: Labels::empty().with("a", "b"),
+            added: Labels::empty().with_label("a", "b"),
             removed: vec![("c".to_owned(), "d".to_owned())],
             prefer_external: true,
             selectors: vec![vec![Matcher::equal("e", "f")]],

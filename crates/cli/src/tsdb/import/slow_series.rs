@@ -9,15 +9,17 @@ use model::{Labels, TimeRange};
 
 use super::merge::ReplicaName;
 
-/// A sample is slow if its neighbours in the block are further away, ms. Hourly series have two samples in every window.
+/// A sample is slow if its neighbours in the block are further away than this. Hourly series have
+/// two samples in every window.
 const MIN_DISTANCE_MS: u64 = 65 * 60_000;
-/// Samples of each replica on each side of a window. Enough for the audit to compare densities.
+/// The number of samples taken from each replica on each side of a window. Enough for the audit to
+/// compare densities.
 const NEIGHBOURS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SlowSample {
     series: u64,
-    /// A position in [`SlowSamples::replicas`].
+    /// An index into [`SlowSamples::replicas`].
     replica: usize,
     timestamp: i64,
     value_bits: u64,
@@ -33,13 +35,14 @@ pub(super) struct SlowSamples {
 #[derive(Default)]
 pub(super) struct SlowSampleFinder {
     previous: Option<i64>,
-    /// Timestamps and values. The last one is removed again if its successor turns out to be close.
+    /// The timestamps and values of the slow samples so far. The last one is removed again if its
+    /// successor turns out to be close.
     found: Vec<(i64, f64)>,
 }
 
 impl SlowSampleFinder {
     pub(super) fn add_chunk(&mut self, chunk: &SeriesData) {
-        for (position, &timestamp) in chunk.stamps.iter().enumerate() {
+        for (position, &timestamp) in chunk.timestamps.iter().enumerate() {
             match self.previous.replace(timestamp) {
                 Some(previous) if previous.abs_diff(timestamp) <= MIN_DISTANCE_MS => {
                     // A repeated chunk does not make a series fast.
@@ -59,7 +62,7 @@ impl SlowSamples {
         }
 
         let series = labels.hash128() as u64;
-        let replica = self.replicas.iter().position(|known| *known == name).unwrap_or_else(|| {
+        let replica = self.replicas.iter().position(|existing| *existing == name).unwrap_or_else(|| {
             self.replicas.push(name);
             self.replicas.len() - 1
         });
@@ -68,14 +71,20 @@ impl SlowSamples {
         }
     }
 
-    /// Must precede [`SlowSamples::around`].
+    /// Sorts and deduplicates the samples. Must be called before
+    /// [`SlowSamples::neighbours_of_range`].
     pub(super) fn sort(&mut self) {
         self.samples.sort_unstable();
         self.samples.dedup_by_key(|sample| (sample.series, sample.replica, sample.timestamp));
     }
 
-    /// The nearest samples of each replica outside `range`, or nothing if they show no interval.
-    pub(super) fn around(&self, labels: &Labels, range: TimeRange) -> Vec<(ReplicaName, SeriesData)> {
+    /// Returns the nearest samples of each replica outside `range`, or nothing if they have no
+    /// regular interval.
+    pub(super) fn neighbours_of_range(
+        &self,
+        labels: &Labels,
+        range: TimeRange,
+    ) -> Vec<(ReplicaName, SeriesData)> {
         let series = labels.hash128() as u64;
         let start = self.samples.partition_point(|sample| sample.series < series);
         let end = self.samples.partition_point(|sample| sample.series <= series);
@@ -84,20 +93,22 @@ impl SlowSamples {
         let mut distances = Vec::new();
         let mut remaining = &self.samples[start..end];
         while let Some(&SlowSample { replica, .. }) = remaining.first() {
-            let own;
-            (own, remaining) =
+            let replica_samples;
+            (replica_samples, remaining) =
                 remaining.split_at(remaining.partition_point(|sample| sample.replica == replica));
 
-            let first = own.partition_point(|sample| sample.timestamp <= range.after);
-            let last = own.partition_point(|sample| sample.timestamp <= range.until);
-            let nearest = &own[first.saturating_sub(NEIGHBOURS)..own.len().min(last + NEIGHBOURS)];
+            let first = replica_samples.partition_point(|sample| sample.timestamp <= range.after);
+            let last = replica_samples.partition_point(|sample| sample.timestamp <= range.until);
+            let nearest = &replica_samples
+                [first.saturating_sub(NEIGHBOURS)..replica_samples.len().min(last + NEIGHBOURS)];
             distances.extend(nearest.windows(2).map(|pair| pair[1].timestamp.abs_diff(pair[0].timestamp)));
 
             let outside = nearest.iter().filter(|sample| !range.contains(sample.timestamp));
             let (stamps, values) =
                 outside.map(|sample| (sample.timestamp, f64::from_bits(sample.value_bits))).unzip();
-            let data = SeriesData { labels: labels.clone(), stamps, values, ..SeriesData::default() };
-            if !data.stamps.is_empty() {
+            let data =
+                SeriesData { labels: labels.clone(), timestamps: stamps, values, ..SeriesData::default() };
+            if !data.timestamps.is_empty() {
                 neighbours.push((self.replicas[replica].clone(), data));
             }
         }

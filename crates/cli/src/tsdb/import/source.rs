@@ -1,4 +1,5 @@
-//! What blocks and remote read have in common: a plan of time windows, and the series of a window.
+//! The interface shared by blocks and remote read: a plan of time windows, and the series of a
+//! window.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -12,15 +13,16 @@ use super::retention::RetentionCheck;
 /// The range of Prometheus's smallest blocks. Windows are aligned, so none crosses midnight UTC.
 pub(super) const WINDOW_MS: i64 = 2 * super::HOUR_MS;
 
-/// The most windows of a chunk or a remote read: about a century.
+/// The maximum number of windows that a chunk or a remote read may span: about a century.
 const MAX_WINDOWS: i64 = 500_000;
 
 pub(super) const NOTHING_SELECTED: &str = "the source has no samples that match --match, --start, --end and --source.tenant, or they are all in skipped blocks";
 
-/// Takes the samples of one series in a window, and the work of the plan that they account for.
+/// A callback for the samples of one series in a window, and the amount of planned work that they
+/// account for.
 pub(super) type Emit<'a> = dyn FnMut(SeriesData, u64) -> Result<(), String> + 'a;
 
-/// What the samples are read for.
+/// The reason for reading the samples.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// A dry run or a verification, which may fail halfway.
@@ -29,41 +31,42 @@ pub(super) enum Purpose {
 }
 
 pub(super) trait Source {
-    /// A text that differs between sources.
+    /// Returns a string that identifies this source.
     fn identity(&self) -> String;
 
-    /// Finds the windows that may have selected samples, and shows their series to `retention`. Fails if different series would
-    /// become one. Comes before any read.
+    /// Finds the windows that may have selected samples, and passes their series to `retention`.
+    /// Fails if different series would become one. Must be called before any read.
     fn survey(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String>;
 
-    /// Follows the survey. For a write, it fails unless every selected sample can be decoded.
+    /// Checks the samples after the survey. For a write, fails unless every selected sample can be
+    /// decoded.
     fn check_samples(&mut self, purpose: Purpose) -> Result<(), String>;
 
-    /// What the reads since the last call have left out.
+    /// Returns the report of the samples that reads have left out since the last call.
     fn take_report(&mut self) -> MergeReport {
         MergeReport::default()
     }
 
-    /// Emits the selected series of `range`, those of a target one after the other.
+    /// Emits the selected series of `range`, grouped by target.
     fn read(&mut self, range: TimeRange, emit: &mut Emit<'_>) -> Result<(), String>;
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Window {
     pub(super) range: TimeRange,
-    /// In a unit of the source's choice.
+    /// The amount of work in this window, in a unit that the source chooses.
     pub(super) work: u64,
 }
 
-/// Windows, oldest first.
+/// The time windows to read, oldest first.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     pub(super) windows: Vec<Window>,
 }
 
 impl Plan {
-    /// The part after `timestamp`.
-    pub(super) fn after(&self, timestamp: i64) -> Self {
+    /// Returns the part of the plan after `timestamp`.
+    pub(super) fn remaining_after(&self, timestamp: i64) -> Self {
         let mut windows = self.windows.clone();
         windows.retain(|window| window.range.until > timestamp);
         if let Some(first) = windows.first_mut() {
@@ -73,10 +76,10 @@ impl Plan {
     }
 }
 
-/// Builds a plan.
+/// Builds a [`Plan`] from the time ranges that have samples.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
-    /// By the number of the window.
+    /// The amount of work, by window number.
     work: BTreeMap<i64, u64>,
     range: Option<TimeRange>,
 }
@@ -91,15 +94,16 @@ impl Survey {
         for window in first..=last {
             *self.work.entry(window).or_default() += 1;
         }
-        self.range = Some(self.range.map_or(range, |known| union(known, range)));
+        self.range = Some(self.range.map_or(range, |so_far| union(so_far, range)));
         Ok(())
     }
 
     pub(super) fn finish(self) -> Result<Plan, String> {
-        let all = self.range.ok_or(NOTHING_SELECTED)?;
+        let total_range = self.range.ok_or(NOTHING_SELECTED)?;
         let window = |(number, work): (i64, u64)| {
             let start = number.saturating_mul(WINDOW_MS);
-            let range = intersection(all, TimeRange::closed(start, start.saturating_add(WINDOW_MS - 1)))?;
+            let range =
+                intersection(total_range, TimeRange::closed(start, start.saturating_add(WINDOW_MS - 1)))?;
             Some(Window { range, work })
         };
         Ok(Plan { windows: self.work.into_iter().filter_map(window).collect() })
@@ -126,22 +130,22 @@ pub(super) struct SeriesKey {
 }
 
 impl SeriesKey {
-    pub(super) fn of(labels: &Labels) -> Self {
+    pub(super) fn from_labels(labels: &Labels) -> Self {
         let series = labels.hash128();
         Self {
-            target: target_of(labels),
-            metric: hash(labels.metric_name()),
+            target: target_hash(labels),
+            metric: hash32(labels.metric_name()),
             series: [(series >> 64) as u64, series as u64],
         }
     }
 }
 
-/// A hash of the target of a series.
-pub(super) fn target_of(labels: &Labels) -> u32 {
-    hash((labels.get("job"), labels.get("instance")))
+/// Returns a hash of the `job` and `instance` labels of a series.
+pub(super) fn target_hash(labels: &Labels) -> u32 {
+    hash32((labels.get("job"), labels.get("instance")))
 }
 
-fn hash(value: impl Hash) -> u32 {
+fn hash32(value: impl Hash) -> u32 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish() as u32

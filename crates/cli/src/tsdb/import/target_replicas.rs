@@ -9,26 +9,28 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use model::seam::SeriesData;
 
 use super::label_policy::AMBIGUOUS_LABEL;
-use super::selection::{Relabeled, series_text};
+use super::selection::{Relabeled, format_series};
 
-/// The state for one block.
+/// Detects series in one block whose `replica` label belongs to the target rather than to an HA
+/// pair.
 #[derive(Default)]
 pub(super) struct TargetReplicaCheck {
-    /// By the hash of a series' other labels and of the timestamps of its first chunk, the hash of that chunk's values.
+    /// Maps the hash of a series' other labels and of its first chunk's timestamps to the hash of
+    /// that chunk's values.
     first_chunks: HashMap<u64, u64>,
 }
 
 impl TargetReplicaCheck {
     pub(super) fn check(&mut self, series: &Relabeled, first_chunk: &SeriesData) -> Result<(), String> {
         // The replicas of a pair evaluate rules at the same times.
-        let name = series.own.metric_name();
+        let name = series.original.metric_name();
         let is_from_rule = name.contains(':') || name.starts_with("ALERTS");
         if series.replica.get(AMBIGUOUS_LABEL).is_none() || is_from_rule {
             return Ok(());
         }
 
         let mut identity = DefaultHasher::new();
-        (series.own.hash128(), &first_chunk.stamps).hash(&mut identity);
+        (series.original.hash128(), &first_chunk.timestamps).hash(&mut identity);
         let mut values = DefaultHasher::new();
         first_chunk.values.iter().for_each(|value| values.write_u64(value.to_bits()));
 
@@ -37,7 +39,7 @@ impl TargetReplicaCheck {
                 "the series {} that differ in the label {AMBIGUOUS_LABEL} have the same timestamps and other values, so they \
                  are not replicas of an HA pair. To keep that label, do not name it with --replica-label; if it is the \
                  server's isobar.ha.replica_label, name any other",
-                series_text(&series.own)
+                format_series(&series.original)
             )),
             _ => Ok(()),
         }

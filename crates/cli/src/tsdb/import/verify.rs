@@ -10,12 +10,12 @@ use formats::import::{Comparison, Digest, Series};
 use model::seam::SeriesData;
 use model::time::format_rfc3339;
 use model::{Labels, TimeRange};
-use promql::quote::printable;
+use promql::quote::escape_for_terminal;
 
 use super::batches::Pipeline;
 use super::client::Client;
 use super::progress::Progress;
-use super::selection::series_text;
+use super::selection::format_series;
 use super::source::{NOTHING_SELECTED, Plan, Source};
 
 const DAY_MS: i64 = 24 * super::HOUR_MS;
@@ -24,23 +24,23 @@ const DAY_MS: i64 = 24 * super::HOUR_MS;
 pub(super) enum Verdict {
     /// The server has every sample, or from `--live-since` on another sender's.
     Equal,
-    /// It has other samples than the source's, before `--live-since`.
+    /// The server has samples that differ from the source's, before `--live-since`.
     OtherSender,
     Missing,
-    /// It has what was imported, but the source has more.
+    /// The server has everything that was imported, but the source has more.
     Incomplete,
 }
 
-/// What the verdict depends on besides the comparison.
-pub(super) struct Scope {
+/// The inputs to the verdict other than the comparison.
+pub(super) struct VerificationScope {
     pub(super) live_since: Option<i64>,
-    /// What the source has within the selection, and the import leaves out.
+    /// Messages about selected samples of the source that the import leaves out.
     pub(super) omissions: Vec<String>,
     /// The flags that select a part of the source.
     pub(super) selecting_flags: Vec<&'static str>,
 }
 
-/// The result of a batch, a day or all days.
+/// The verification result of a batch, a day or all days.
 #[derive(Debug, Default)]
 struct Tally {
     source: Digest,
@@ -79,23 +79,25 @@ pub(super) fn run(
     plan: &Plan,
     pipeline: &Pipeline<'_>,
     client: &Arc<Client>,
-    mut scope: Scope,
+    mut scope: VerificationScope,
 ) -> Result<Verdict, String> {
     let mut progress = Progress::new("verifying", plan);
     let mut days = BTreeMap::<i64, Tally>::new();
     let mut expired = 0;
-    // The pass that wrote has counted the same samples.
+    // Discard the report of the write pass, which counted the same samples.
     source.take_report();
 
     for window in &plan.windows {
-        progress.begin(window);
-        // The retention goes on deleting during a long import.
-        let retention = pipeline.runtime.block_on(client.limits())?.retention;
+        progress.begin_window(window);
+        // Fetch the retention for each window, because it keeps deleting samples during a long
+        // import.
+        let retention = pipeline.runtime.block_on(client.fetch_limits())?.retention;
         let day = window.range.until.div_euclid(DAY_MS);
-        let request = |batch| check(Arc::clone(client), batch);
-        expired += pipeline.window(source, window.range, &retention, &mut progress, request, |tally| {
-            days.entry(day).or_default().add(&tally)
-        })?;
+        let request = |batch| verify_batch(Arc::clone(client), batch);
+        expired +=
+            pipeline.process_window(source, window.range, &retention, &mut progress, request, |tally| {
+                days.entry(day).or_default().add(&tally)
+            })?;
     }
     progress.finish();
     if days.is_empty() && expired == 0 {
@@ -111,23 +113,25 @@ pub(super) fn run(
     if expired > 0 {
         scope.omissions.push(format!("{expired} samples are older than the server's retention"));
     }
-    Ok(conclude(&total, &scope))
+    Ok(print_verdict(&total, &scope))
 }
 
-async fn check(client: Arc<Client>, batch: Vec<Series>) -> Result<Tally, String> {
-    // From its first to its last sample: what live writes have added after the source's end is no difference.
+async fn verify_batch(client: Arc<Client>, batch: Vec<Series>) -> Result<Tally, String> {
+    // Compare each series only from its first to its last sample, so that live writes after the
+    // source's end are no difference.
     let span = |Series { range, data }: &Series| Series {
         range: data
-            .stamps
+            .timestamps
             .first()
-            .zip(data.stamps.last())
+            .zip(data.timestamps.last())
             .map_or(*range, |(first, last)| TimeRange::closed(*first, *last)),
         data: SeriesData { labels: data.labels.clone(), ..SeriesData::default() },
     };
-    let stored = client.checksums(&batch.iter().map(span).collect::<Vec<_>>()).await?;
+    let stored = client.fetch_checksums(&batch.iter().map(span).collect::<Vec<_>>()).await?;
+
     let (mut tally, mut differing) = (Tally::default(), Vec::new());
     for (series, stored) in batch.into_iter().zip(stored) {
-        let expected = Digest::of(&series.data, series.range);
+        let expected = Digest::from_samples(&series.data, series.range);
         tally.source += expected;
         tally.server += stored;
         if stored == expected {
@@ -136,8 +140,9 @@ async fn check(client: Arc<Client>, batch: Vec<Series>) -> Result<Tally, String>
             differing.push(series);
         }
     }
+
     if !differing.is_empty() {
-        for (series, comparison) in differing.iter().zip(client.compare(&differing).await?) {
+        for (series, comparison) in differing.iter().zip(client.compare_series(&differing).await?) {
             let (missing_example, other_example) = (series.data.labels.clone(), series.data.labels.clone());
             tally.add(&Tally { comparison, missing_example, other_example, ..Tally::default() });
         }
@@ -145,7 +150,7 @@ async fn check(client: Arc<Client>, batch: Vec<Series>) -> Result<Tally, String>
     Ok(tally)
 }
 
-/// Returns the total.
+/// Prints one line per day, and returns the total.
 fn print_days(days: &BTreeMap<i64, Tally>, live_since: Option<i64>) -> Tally {
     println!("day (UTC)   source samples  source checksum   server samples  server checksum   result");
     let mut total = Tally::default();
@@ -171,7 +176,7 @@ fn print_days(days: &BTreeMap<i64, Tally>, live_since: Option<i64>) -> Tally {
     total
 }
 
-fn conclude(total: &Tally, scope: &Scope) -> Verdict {
+fn print_verdict(total: &Tally, scope: &VerificationScope) -> Verdict {
     let Comparison { identical, conflicting, covered, missing, extra, first_missing, first_other } =
         total.comparison;
     println!("{identical} of {} samples are identical on the server.", total.source.samples);
@@ -179,11 +184,11 @@ fn conclude(total: &Tally, scope: &Scope) -> Verdict {
         println!(
             "From {first} on, the server has at least {extra} samples of these series that the source lacks, and {conflicting} with \
              another value. It kept them, and left out {covered} of the source's samples next to them. The first is of {}.",
-            series_text(&total.other_example)
+            format_series(&total.other_example)
         );
     }
     for omission in &scope.omissions {
-        println!("not verified: {}", printable(omission));
+        println!("not verified: {}", escape_for_terminal(omission));
     }
 
     let verdict = match total.verdict(scope.live_since) {
@@ -193,7 +198,7 @@ fn conclude(total: &Tally, scope: &Scope) -> Verdict {
     match (verdict, first_missing.or(first_other).map(format_rfc3339)) {
         (Verdict::Missing, Some(first)) => println!(
             "FAILED: {missing} samples are missing, the first at {first} of {}. The same command sends them again.",
-            series_text(&total.missing_example)
+            format_series(&total.missing_example)
         ),
         (Verdict::OtherSender, Some(first)) => println!(
             "DIFFERENT: there are no gaps, and everything before is identical. If live writes began at that time, this is \

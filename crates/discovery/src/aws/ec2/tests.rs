@@ -1,13 +1,13 @@
 //! Tests of EC2 discovery against a mock of the AWS services.
 
 use http_client::Secret;
-use http_client::test_server::{RecordedRequest, Server, TestResponse, answer};
+use http_client::test_server::{RecordedRequest, Server, TestResponse, ok_response};
 
 use super::*;
 use crate::refresh::Kind;
-use crate::refresh::tests::found;
+use crate::refresh::tests::discover_as_text;
 
-const MACHINES: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
+const FIRST_PAGE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
 <DescribeInstancesResponse xmlns="http://ec2.amazonaws.com/doc/2016-11-15/">
   <reservationSet><item><ownerId>111</ownerId><instancesSet>
     <item>
@@ -24,39 +24,40 @@ const MACHINES: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
   </instancesSet></item></reservationSet>
   <nextToken>more</nextToken>
 </DescribeInstancesResponse>"#;
-const SECOND: &str = "<R><reservationSet><item><instancesSet><item><instanceId>i-2</instanceId>\
+const SECOND_PAGE: &str = "<R><reservationSet><item><instancesSet><item><instanceId>i-2</instanceId>\
                       <privateIpAddress>10.0.0.2</privateIpAddress></item></instancesSet></item></reservationSet></R>";
 const ZONES: &str = "<R><availabilityZoneInfo><item><zoneName>eu-1a</zoneName><zoneId>eu-az1</zoneId></item></availabilityZoneInfo></R>";
-const STS: &str = "<R><Result><Credentials><AccessKeyId>STS</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
+const STS_RESPONSE: &str = "<R><Result><Credentials><AccessKeyId>STS</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
                    <SessionToken>t</SessionToken></Credentials></Result></R>";
 
-fn respond(asked: &RecordedRequest) -> TestResponse {
-    let form = String::from_utf8_lossy(&asked.body).into_owned();
+fn respond(request: &RecordedRequest) -> TestResponse {
+    let form = String::from_utf8_lossy(&request.body).into_owned();
     let action = form.split('&').find_map(|pair| pair.strip_prefix("Action=")).unwrap_or_default();
-    let xml = |body: &str| answer("text/xml", body.to_owned());
+    let xml = |body: &str| ok_response("text/xml", body.to_owned());
     let json = |id: &str| {
         let keys = format!(r#"{{"AccessKeyId": "{id}", "SecretAccessKey": "s", "Token": "t"}}"#);
-        answer("application/json", keys)
+        ok_response("application/json", keys)
     };
-    match (asked.uri.as_str(), action) {
-        ("/", "DescribeInstances") if form.contains("NextToken=more") => xml(SECOND),
-        ("/", "DescribeInstances") => xml(MACHINES),
+
+    match (request.uri.as_str(), action) {
+        ("/", "DescribeInstances") if form.contains("NextToken=more") => xml(SECOND_PAGE),
+        ("/", "DescribeInstances") => xml(FIRST_PAGE),
         ("/", "DescribeAvailabilityZones") => xml(ZONES),
-        ("/sts/", "AssumeRole") => xml(STS),
-        ("/latest/api/token", _) => answer("text/plain", "session"),
-        ("/latest/meta-data/placement/region", _) => answer("text/plain", "eu-1"),
-        ("/latest/meta-data/iam/security-credentials/", _) => answer("text/plain", "role-a"),
+        ("/sts/", "AssumeRole") => xml(STS_RESPONSE),
+        ("/latest/api/token", _) => ok_response("text/plain", "session"),
+        ("/latest/meta-data/placement/region", _) => ok_response("text/plain", "eu-1"),
+        ("/latest/meta-data/iam/security-credentials/", _) => ok_response("text/plain", "role-a"),
         ("/latest/meta-data/iam/security-credentials/role-a", _) => json("MACHINE"),
         _ => {
-            let mut unknown = xml("");
-            *unknown.status_mut() = http::StatusCode::NOT_FOUND;
-            unknown
+            let mut not_found = xml("");
+            *not_found.status_mut() = http::StatusCode::NOT_FOUND;
+            not_found
         }
     }
 }
 
-/// An account whose services are all played by `server`.
-fn account(server: &Server) -> Account {
+/// Returns an account whose AWS endpoints all point to the mock `server`.
+fn mock_account(server: &Server) -> Account {
     let look_up = |name: &str| match name {
         "AWS_ENDPOINT_URL_STS" => Some(server.url("/sts")),
         "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Some(server.url("")),
@@ -66,12 +67,13 @@ fn account(server: &Server) -> Account {
 }
 
 #[tokio::test]
-async fn machines_are_found_page_by_page() {
+async fn instances_are_discovered_across_pages() {
     let server = Server::start(respond).await;
     let keys = Some((Secret::new("KEY"), Secret::new("CANARY")));
-    let account = Account { region: "eu-1".into(), keys, ..account(&server) };
+    let account = Account { region: "eu-1".into(), keys, ..mock_account(&server) };
     let filters = vec![Filter { name: "tag:a".into(), values: vec!["b".into(), "c".into()] }];
-    let got = found(Kind::Ec2(Ec2 { account, port: 9100, filters })).await;
+
+    let got = discover_as_text(Kind::Ec2(Ec2 { account, port: 9100, filters })).await;
     assert_eq!(
         got.replace("ec2_", ""),
         "10.0.0.1:9100 ami=ami-1 architecture=x86_64 availability_zone=eu-1a availability_zone_id=eu-az1 \
@@ -81,25 +83,26 @@ async fn machines_are_found_page_by_page() {
          region=eu-1 subnet_id=,subnet-1, tag_Name=web & more tag_aws_team=t vpc_id=vpc-1\n\
          10.0.0.2:9100 instance_id=i-2 private_ip=10.0.0.2 region=eu-1\n"
     );
-    let asked = server.take();
-    let form = String::from_utf8_lossy(&asked[1].body).into_owned();
+
+    let recorded = server.take_requests();
+    let form = String::from_utf8_lossy(&recorded[1].body).into_owned();
     assert!(form.contains("Filter.1.Name=tag%3Aa&Filter.1.Value.1=b&Filter.1.Value.2=c"), "{form}");
-    assert!(asked[1].header("authorization").starts_with("AWS4-HMAC-SHA256 Credential=KEY/"));
-    assert!(asked.iter().all(|asked| !format!("{asked:?}").contains("CANARY")));
+    assert!(recorded[1].header("authorization").starts_with("AWS4-HMAC-SHA256 Credential=KEY/"));
+    assert!(recorded.iter().all(|recorded| !format!("{recorded:?}").contains("CANARY")));
 }
 
 #[tokio::test]
 async fn the_instance_provides_the_region_and_assumes_the_role() {
     let server = Server::start(respond).await;
-    let account = Account { role_arn: "arn:r".into(), ..account(&server) };
-    let found = found(Kind::Ec2(Ec2 { account, port: 80, filters: Vec::new() })).await;
+    let account = Account { role_arn: "arn:r".into(), ..mock_account(&server) };
+    let found = discover_as_text(Kind::Ec2(Ec2 { account, port: 80, filters: Vec::new() })).await;
     assert!(found.contains("region=eu-1"), "{found}");
-    let requests = server.take();
+    let requests = server.take_requests();
     let signer = |uri: &str| requests.iter().find(|sent| sent.uri == uri).unwrap().header("authorization");
     assert!(signer("/sts/").contains("Credential=MACHINE/") && signer("/").contains("Credential=STS/"));
 }
 
-/// Nodes of different versions compare this output.
+/// Nodes of different versions compare the `Debug` output of an account, so it must not change.
 #[test]
 fn debug_output_of_an_account_is_stable() {
     let account = Account::new(&|name| ["HOME", "AWS_ROLE_SESSION_NAME"].contains(&name).then(|| "x".into()));

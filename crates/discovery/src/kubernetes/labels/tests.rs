@@ -1,41 +1,42 @@
-//! Objects as the API writes them, and the targets that come of them.
+//! Tests that Kubernetes objects in API format yield the expected targets.
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::meta_labels::shown;
+use crate::meta_labels::format_groups;
 
-fn view<T: DeserializeOwned>(objects: &Value) -> View<T> {
+fn view_from_json<T: DeserializeOwned>(objects: &Value) -> View<T> {
     let objects: Vec<Value> = serde_json::from_value(objects.clone()).unwrap_or_default();
     let entry = |object: Value| {
         let part = |name: &str| object["metadata"][name].as_str().unwrap_or_default().to_owned();
-        let key = key(&part("namespace"), &part("name"));
+        let key = cache_key(&part("namespace"), &part("name"));
         (key, Arc::new(serde_json::from_value(object).unwrap()))
     };
     View(vec![Arc::new(objects.into_iter().map(entry).collect())])
 }
 
-/// The targets of `role` in a cluster with these objects, a line each, labels without what all of them have.
-fn check(role: Role, attach: Attach, objects: &Value, want: &str) {
+/// Asserts that `objects` yield the targets `want` for `role`: one per line, without the
+/// `__meta_kubernetes_` label prefix.
+fn assert_targets(role: Role, attach: Attach, objects: &Value, want: &str) {
     let views = Views {
-        pods: view(&objects["pods"]),
-        services: view(&objects["services"]),
-        ingresses: view(&objects["ingresses"]),
-        endpoints: view(&objects["endpoints"]),
-        slices: view(&objects["slices"]),
-        nodes: view(&objects["nodes"]),
-        namespaces: view(&objects["namespaces"]),
-        replica_sets: view(&objects["replica_sets"]),
-        jobs: view(&objects["jobs"]),
+        pods: view_from_json(&objects["pods"]),
+        services: view_from_json(&objects["services"]),
+        ingresses: view_from_json(&objects["ingresses"]),
+        endpoints: view_from_json(&objects["endpoints"]),
+        slices: view_from_json(&objects["slices"]),
+        nodes: view_from_json(&objects["nodes"]),
+        namespaces: view_from_json(&objects["namespaces"]),
+        replica_sets: view_from_json(&objects["replica_sets"]),
+        jobs: view_from_json(&objects["jobs"]),
         attach,
-        names: Arc::default(),
+        interner: Arc::default(),
     };
-    let got = shown(&views.targets(role)).replace(" kubernetes_", " ");
+    let got = format_groups(&views.build_targets(role)).replace(" kubernetes_", " ");
     assert_eq!(got, want, "got:\n{got}");
 }
 
-fn pods() -> Value {
+fn sample_pods() -> Value {
     json!([{
         "metadata": {
             "name": "web-1", "namespace": "shop", "uid": "u1", "creationTimestamp": null,
@@ -62,8 +63,9 @@ fn pods() -> Value {
     }, {"metadata": {"name": "starting", "namespace": "shop"}, "status": {"phase": "Pending"}}])
 }
 
-const POD: &str = "pod_annotation_prometheus_io_scrape=true pod_annotationpresent_prometheus_io_scrape=true";
-const POD_END: &str = "pod_controller_kind=ReplicaSet pod_controller_name=web-abc pod_host_ip=192.0.2.1 pod_ip=10.1.0.1 \
+const POD_ANNOTATIONS: &str =
+    "pod_annotation_prometheus_io_scrape=true pod_annotationpresent_prometheus_io_scrape=true";
+const POD_LABELS: &str = "pod_controller_kind=ReplicaSet pod_controller_name=web-abc pod_host_ip=192.0.2.1 pod_ip=10.1.0.1 \
                        pod_label_app_kubernetes_io_name=web pod_labelpresent_app_kubernetes_io_name=true pod_name=web-1 \
                        pod_node_name=n1 pod_phase=Running pod_ready=true pod_uid=u1";
 
@@ -71,26 +73,28 @@ const POD_END: &str = "pod_controller_kind=ReplicaSet pod_controller_name=web-ab
 fn pods_have_a_target_for_each_port_of_a_container() {
     let port = |name: &str, number: u16| {
         format!(
-            "10.1.0.1:{number} namespace=shop {POD} pod_container_id=containerd://c1 pod_container_image=app:1 \
+            "10.1.0.1:{number} namespace=shop {POD_ANNOTATIONS} pod_container_id=containerd://c1 pod_container_image=app:1 \
              pod_container_init=false pod_container_name=app pod_container_port_name={name} \
-             pod_container_port_number={number} pod_container_port_protocol=TCP {POD_END}\n"
+             pod_container_port_number={number} pod_container_port_protocol=TCP {POD_LABELS}\n"
         )
     };
-    let without = |name: &str, init: bool| {
+    let portless = |name: &str, init: bool| {
         format!(
-            "10.1.0.1 namespace=shop {POD} pod_container_image={name}:1 pod_container_init={init} \
-             pod_container_name={name} {POD_END}\n"
+            "10.1.0.1 namespace=shop {POD_ANNOTATIONS} pod_container_image={name}:1 pod_container_init={init} \
+             pod_container_name={name} {POD_LABELS}\n"
         )
     };
-    let want = [port("http", 8080), port("metrics", 9100), without("side", false), without("init", true)];
-    check(Role::Pod, Attach::default(), &json!({"pods": pods()}), &want.concat());
-    // A node that selectors leave out takes its pods along.
+
+    let want = [port("http", 8080), port("metrics", 9100), portless("side", false), portless("init", true)];
+    assert_targets(Role::Pod, Attach::default(), &json!({"pods": sample_pods()}), &want.concat());
+
+    // Pods on a node that the selectors exclude are excluded too.
     let attach = Attach { node: true, ..Attach::default() };
-    check(Role::Pod, attach, &json!({"pods": pods(), "nodes": []}), "");
+    assert_targets(Role::Pod, attach, &json!({"pods": sample_pods(), "nodes": []}), "");
 }
 
 #[test]
-fn metadata_of_others_is_attached() {
+fn metadata_of_related_objects_is_attached() {
     let pod = |owner: &str, kind: &str| {
         json!([{
             "metadata": {"name": "p", "namespace": "s",
@@ -100,24 +104,26 @@ fn metadata_of_others_is_attached() {
     };
     let owned = |name: &str, kind: &str, owner: &str| json!([{"metadata": {"name": name, "namespace": "s", "ownerReferences": [{"kind": kind, "name": owner, "controller": true}]}}]);
     let named = |name: &str| json!([{"metadata": {"name": name, "labels": {"a-b": "1"}}}]);
+
     let objects = json!({
         "pods": pod("rs", "ReplicaSet"), "replica_sets": owned("rs", "Deployment", "web"),
         "nodes": named("n"), "namespaces": named("s")
     });
-    let all = Attach { node: true, namespace: true, deployment: true, job: true, cronjob: true };
-    check(
+    let attach_all = Attach { node: true, namespace: true, deployment: true, job: true, cronjob: true };
+    assert_targets(
         Role::Pod,
-        all,
+        attach_all,
         &objects,
         "fd00::1 namespace=s namespace_label_a_b=1 namespace_labelpresent_a_b=true node_label_a_b=1 \
          node_labelpresent_a_b=true node_name=n pod_container_init=false pod_container_name=c \
          pod_controller_kind=ReplicaSet pod_controller_name=rs pod_deployment_name=web pod_ip=fd00::1 pod_name=p \
          pod_node_name=n pod_ready=unknown\n",
     );
+
     let objects =
         json!({"pods": pod("j", "Job"), "jobs": owned("j", "CronJob", "nightly"), "nodes": named("n")});
     let jobs = Attach { job: true, cronjob: true, ..Attach::default() };
-    check(
+    assert_targets(
         Role::Pod,
         jobs,
         &objects,
@@ -127,7 +133,7 @@ fn metadata_of_others_is_attached() {
 }
 
 #[test]
-fn nodes_are_their_kubelets() {
+fn node_targets_use_the_kubelet_address() {
     let nodes = json!({"nodes": [{
         "metadata": {"name": "n1", "labels": {"zone": "a"}},
         "spec": {"providerID": "aws:///i-1"},
@@ -138,7 +144,8 @@ fn nodes_are_their_kubelets() {
             "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}
         }
     }, {"metadata": {"name": "without"}}]});
-    check(
+
+    assert_targets(
         Role::Node,
         Attach::default(),
         &nodes,
@@ -160,7 +167,8 @@ fn services_have_a_target_for_each_port() {
          "status": {"loadBalancer": {"ingress": [{"ip": "1.1.1.1"}, {"hostname": "h"}, {"ip": "1.1.1.2"}]}}},
         {"metadata": {"name": "d", "namespace": "s"}, "spec": {"clusterIP": "None"}, "status": {"loadBalancer": {}}}
     ]});
-    check(
+
+    assert_targets(
         Role::Service,
         Attach::default(),
         &services,
@@ -187,6 +195,7 @@ fn ingresses_have_a_target_for_each_path() {
             ]
         }
     }]});
+
     let line = |host: &str, path: &str, scheme: &str| {
         format!(
             "{host} ingress_class_name=nginx ingress_host={host} ingress_name=i ingress_path={path} \
@@ -195,13 +204,13 @@ fn ingresses_have_a_target_for_each_path() {
     };
     let want =
         [line("a.x.org", "/p", "https"), line("a.x.org", "/", "https"), line("b.a.x.org", "/", "http")];
-    check(Role::Ingress, Attach::default(), &ingresses, &want.concat());
+    assert_targets(Role::Ingress, Attach::default(), &ingresses, &want.concat());
 }
 
 #[test]
 fn endpoints_have_the_labels_of_their_pods_and_services() {
     let objects = json!({
-        "pods": pods(),
+        "pods": sample_pods(),
         "services": [{"metadata": {"name": "web", "namespace": "shop", "labels": {"team": "t"}}}],
         "endpoints": [{
             "metadata": {"name": "web", "namespace": "shop"},
@@ -213,29 +222,31 @@ fn endpoints_have_the_labels_of_their_pods_and_services() {
             }]
         }, {"metadata": {"name": "empty", "namespace": "shop"}, "subsets": null}]
     });
+
     let service = "service_label_team=t service_labelpresent_team=true service_name=web";
     let want = [
         format!(
             "10.1.0.1:8080 endpoint_address_target_kind=Pod endpoint_address_target_name=web-1 endpoint_node_name=n1 \
-             endpoint_port_name=http endpoint_port_protocol=TCP endpoint_ready=true endpoints_name=web namespace=shop {POD} \
+             endpoint_port_name=http endpoint_port_protocol=TCP endpoint_ready=true endpoints_name=web namespace=shop {POD_ANNOTATIONS} \
              pod_container_image=app:1 pod_container_init=false pod_container_name=app pod_container_port_name=http \
-             pod_container_port_number=8080 pod_container_port_protocol=TCP {POD_END} {service}\n"
+             pod_container_port_number=8080 pod_container_port_protocol=TCP {POD_LABELS} {service}\n"
         ),
         format!(
             "10.1.0.9:8080 endpoint_hostname=h endpoint_port_name=http endpoint_port_protocol=TCP endpoint_ready=false \
              endpoints_name=web namespace=shop {service}\n"
         ),
         format!(
-            "10.1.0.1:9100 endpoints_name=web namespace=shop {POD} pod_container_image=app:1 pod_container_init=false \
+            "10.1.0.1:9100 endpoints_name=web namespace=shop {POD_ANNOTATIONS} pod_container_image=app:1 pod_container_init=false \
              pod_container_name=app pod_container_port_name=metrics pod_container_port_number=9100 \
-             pod_container_port_protocol=TCP {POD_END} {service}\n"
+             pod_container_port_protocol=TCP {POD_LABELS} {service}\n"
         ),
     ];
-    check(Role::Endpoints, Attach::default(), &objects, &want.concat());
+
+    assert_targets(Role::Endpoints, Attach::default(), &objects, &want.concat());
 }
 
 #[test]
-fn slices_are_like_endpoints_and_the_second_family_is_left_out() {
+fn endpoint_slices_yield_targets_except_for_the_secondary_ip_family() {
     let slice = |name: &str, family: &str, address: &str| {
         json!({
             "metadata": {"name": name, "namespace": "s", "labels": {"kubernetes.io/service-name": "web"}},
@@ -248,12 +259,14 @@ fn slices_are_like_endpoints_and_the_second_family_is_left_out() {
             "ports": [{"name": "http", "port": 80, "protocol": "TCP", "appProtocol": "h2c"}, {}]
         })
     };
+
     let objects = json!({
         "services": [{"metadata": {"name": "web", "namespace": "s"},
             "spec": {"ipFamilyPolicy": "PreferDualStack", "ipFamilies": ["IPv4", "IPv6"]}}],
         "slices": [slice("v4", "IPv4", "10.0.0.1"), slice("v6", "IPv6", "fd00::1")],
         "nodes": [{"metadata": {"name": "n", "labels": {"k": "v"}}}]
     });
+
     let line = |address: &str, port: &str, ports: &str| {
         format!(
             "{address} endpointslice_address_target_kind=Node endpointslice_address_target_name=n \
@@ -266,9 +279,10 @@ fn slices_are_like_endpoints_and_the_second_family_is_left_out() {
              node_label_k=v node_labelpresent_k=true node_name=n service_name=web\n"
         )
     };
+
     let ports =
         " endpointslice_port_app_protocol=h2c endpointslice_port_name=http endpointslice_port_protocol=TCP";
     let want = [line("10.0.0.1:80", " endpointslice_port=80", ports), line("10.0.0.1", "", "")];
     let attach = Attach { node: true, ..Attach::default() };
-    check(Role::EndpointSlice, attach, &objects, &want.concat());
+    assert_targets(Role::EndpointSlice, attach, &objects, &want.concat());
 }

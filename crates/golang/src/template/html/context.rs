@@ -20,15 +20,15 @@ pub(super) enum State {
     Srcset,
     /// In the `content` of `<meta>`.
     MetaContent,
-    /// After `url=` there.
+    /// After `url=` in the `content` of `<meta>`.
     MetaContentUrl,
     Js,
-    /// With its quote.
+    /// In a JavaScript string with this quote character.
     JsString(char),
     JsTemplate,
     JsRegexp,
     Css,
-    /// With its quote.
+    /// In a CSS string with this quote character.
     CssString(char),
     /// In `url(…)`, with the quote if there is one.
     CssUrl(Option<char>),
@@ -44,13 +44,13 @@ pub(super) enum Comment {
     JsLine,
     /// `<!--` in a script, which starts a line comment.
     JsHtmlOpen,
-    /// `-->` in a script, likewise.
+    /// `-->` in a script, which also starts a line comment.
     JsHtmlClose,
     CssBlock,
     CssLine,
 }
 
-/// What ends the current attribute value.
+/// The delimiter that ends the current attribute value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Delim {
     #[default]
@@ -66,17 +66,17 @@ pub(super) enum UrlPart {
     None,
     PreQuery,
     QueryOrFrag,
-    /// It depends on the branch taken.
+    /// The part of the URL depends on which branch is taken.
     Unknown,
 }
 
-/// What a `/` would start in a script.
+/// The meaning of a `/` at this point of a script.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum JsCtx {
     #[default]
     Regexp,
     DivOp,
-    /// It depends on the branch taken.
+    /// The meaning of a `/` depends on which branch is taken.
     Unknown,
 }
 
@@ -111,7 +111,7 @@ pub(super) struct Context {
     pub(super) delim: Delim,
     pub(super) url_part: UrlPart,
     pub(super) js: JsCtx,
-    /// For each open `${` of a template literal, the braces that are open inside it.
+    /// For each open `${` of a template literal, the number of braces that are open inside it.
     pub(super) braces: Vec<usize>,
     pub(super) attr: Attr,
     pub(super) element: Element,
@@ -132,19 +132,19 @@ impl State {
             Self::Comment(kind) => format!("{kind:?}Cmt"),
             other => format!("{other:?}"),
         };
-        format!("state{}", acronyms(name))
+        format!("state{}", uppercase_acronyms(name))
     }
 }
 
-fn acronyms(name: String) -> String {
+fn uppercase_acronyms(name: String) -> String {
     ["Js", "Css", "Url", "Html", "Rcdata"]
         .iter()
         .fold(name, |name, word| name.replace(word, &word.to_uppercase()))
 }
 
 impl Attr {
-    /// The state at the start of the value.
-    pub(super) fn state(self) -> State {
+    /// Returns the parser state at the start of the attribute's value.
+    pub(super) fn initial_state(self) -> State {
         match self {
             Self::None | Self::ScriptType => State::Attr,
             Self::Script => State::Js,
@@ -157,21 +157,22 @@ impl Attr {
 }
 
 impl Context {
-    pub(super) fn of(state: State) -> Self {
+    pub(super) fn from_state(state: State) -> Self {
         Self { state, ..Self::default() }
     }
 
     pub(super) fn in_element(state: State, element: Element) -> Self {
-        Self { element, ..Self::of(state) }
+        Self { element, ..Self::from_state(state) }
     }
 
-    /// The context that an action is in, where its output starts a name or a value.
-    pub(super) fn nudged(&self) -> Self {
+    /// Returns the context of an action whose output may start an attribute name or value (Go's
+    /// `nudge`).
+    pub(super) fn nudged_for_action(&self) -> Self {
         match self.state {
             State::Tag => Self { state: State::AttrName, ..self.clone() },
             State::AfterName => Self { state: State::AttrName, attr: Attr::None, ..self.clone() },
             State::BeforeValue => Self {
-                state: self.attr.state(),
+                state: self.attr.initial_state(),
                 delim: Delim::SpaceOrTagEnd,
                 attr: Attr::None,
                 ..self.clone()
@@ -180,7 +181,8 @@ impl Context {
         }
     }
 
-    /// The context after two alternative branches, if they are compatible.
+    /// Returns the context after two alternative branches, or `None` if their contexts are
+    /// incompatible.
     pub(super) fn join(&self, other: &Self) -> Option<Self> {
         if self.state == State::Dead {
             Some(other.clone())
@@ -191,13 +193,13 @@ impl Context {
         } else if *other == (Self { js: other.js, ..self.clone() }) {
             Some(Self { js: JsCtx::Unknown, ..self.clone() })
         } else {
-            let (first, second) = (self.nudged(), other.nudged());
+            let (first, second) = (self.nudged_for_action(), other.nudged_for_action());
             if first == *self && second == *other { None } else { first.join(&second) }
         }
     }
 
-    /// Go's names of the fields, in order.
-    fn parts(&self) -> [String; 7] {
+    /// Returns the values of the fields as Go prints them, in order.
+    fn go_field_values(&self) -> [String; 7] {
         let braces: Vec<String> = self.braces.iter().map(usize::to_string).collect();
         [
             self.state.go_name(),
@@ -205,24 +207,27 @@ impl Context {
             format!("urlPart{:?}", self.url_part),
             format!("jsCtx{:?}", self.js),
             format!("[{}]", braces.join(" ")),
-            acronyms(format!("attr{:?}", self.attr)),
+            uppercase_acronyms(format!("attr{:?}", self.attr)),
             format!("element{:?}", self.element),
         ]
     }
 
-    /// The name of the copy of a template for this context.
-    pub(super) fn mangle(&self, name: &str) -> String {
+    /// Returns the name under which the template `name` is rewritten for this context.
+    pub(super) fn mangle_template_name(&self, name: &str) -> String {
         if self.state == State::Text {
             return name.to_owned();
         }
-        let parts =
-            self.parts().into_iter().zip(Self::default().parts()).filter(|(own, default)| own != default);
+        let parts = self
+            .go_field_values()
+            .into_iter()
+            .zip(Self::default().go_field_values())
+            .filter(|(actual, default)| actual != default);
         parts.fold(format!("{name}$htmltemplate"), |name, (part, _)| format!("{name}_{part}"))
     }
 }
 
 impl fmt::Display for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{{{} <nil>}}", self.parts().join(" "))
+        write!(f, "{{{} <nil>}}", self.go_field_values().join(" "))
     }
 }

@@ -58,8 +58,8 @@ pub(in crate::template) enum Escaper {
 }
 
 impl Escaper {
-    /// The predefined function that can take its place.
-    pub(super) fn builtin(self) -> Option<Self> {
+    /// Returns the built-in function that can replace this escaper.
+    pub(super) fn equivalent_builtin(self) -> Option<Self> {
         match self {
             Self::Text | Self::Rcdata | Self::Attr => Some(Self::BuiltinHtml),
             Self::UrlNormalize | Self::UrlQuery => Some(Self::BuiltinUrlQuery),
@@ -76,39 +76,43 @@ impl Escaper {
             }
             Value::Nil => String::new(),
             _ if matches!(self, Self::JsValue | Self::Comment) => String::new(),
-            _ => crate::show(value),
+            _ => crate::format_value(value),
         };
+
         match self {
             Self::Text if is_html => text,
             Self::BareAttr if text.is_empty() => REJECTED.into(),
             Self::Attr | Self::BareAttr if is_html => {
-                html(&text::strip_tags(&text), true, self == Self::BareAttr)
+                escape_html_text(&text::strip_tags(&text), true, self == Self::BareAttr)
             }
             Self::Text | Self::Rcdata | Self::Attr | Self::BareAttr => {
-                html(&text, is_html, self == Self::BareAttr)
+                escape_html_text(&text, is_html, self == Self::BareAttr)
             }
-            Self::AttrName => attribute_name(&text),
+            Self::AttrName => filter_attribute_name(&text),
             Self::Comment => String::new(),
             Self::UrlFilter if is_url || has_safe_scheme(&text) => text,
             Self::UrlFilter => format!("#{REJECTED}"),
-            Self::UrlNormalize | Self::UrlQuery => url(&text, is_url || self == Self::UrlNormalize),
-            Self::Srcset if is_url => url(&text, true).replace(',', "%2c"),
-            Self::Srcset => text.split(',').map(image_candidate).collect::<Vec<_>>().join(","),
-            Self::JsValue => js_value(value),
-            Self::JsString => js_literal(&text, "`", ""),
-            Self::JsTemplate => js_literal(&text, "`${}", ""),
+            Self::UrlNormalize | Self::UrlQuery => {
+                percent_encode(&text, is_url || self == Self::UrlNormalize)
+            }
+            Self::Srcset if is_url => percent_encode(&text, true).replace(',', "%2c"),
+            Self::Srcset => text.split(',').map(escape_srcset_entry).collect::<Vec<_>>().join(","),
+            Self::JsValue => encode_js_value(value),
+            Self::JsString => escape_js_literal(&text, "`", ""),
+            Self::JsTemplate => escape_js_literal(&text, "`${}", ""),
             Self::JsRegexp if text.is_empty() => "(?:)".into(),
-            Self::JsRegexp => js_literal(&text, "", "$()*-.?[]^{|}"),
-            Self::CssValue => css_value(&text),
-            Self::CssString => css_string(&text),
+            Self::JsRegexp => escape_js_literal(&text, "", "$()*-.?[]^{|}"),
+            Self::CssValue => filter_css_value(&text),
+            Self::CssString => escape_css_string(&text),
             Self::BuiltinHtml => builtins::escape_html(&text),
             Self::BuiltinUrlQuery => crate::query_escape(&text),
         }
     }
 }
 
-/// With `keeps_references`, a `&` is not escaped. `is_bare` also escapes what would end an attribute without quotes.
-fn html(text: &str, keeps_references: bool, is_bare: bool) -> String {
+/// Escapes text for HTML. With `keeps_references`, a `&` is not escaped. With `is_bare`, the
+/// characters that would end an unquoted attribute are escaped too.
+fn escape_html_text(text: &str, keeps_references: bool, is_bare: bool) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         let code = u32::from(c);
@@ -128,7 +132,7 @@ fn html(text: &str, keeps_references: bool, is_bare: bool) -> String {
     out
 }
 
-fn attribute_name(text: &str) -> String {
+fn filter_attribute_name(text: &str) -> String {
     let name = crate::to_lower(text);
     let is_harmless = !name.is_empty()
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric())
@@ -144,19 +148,22 @@ fn has_safe_scheme(url: &str) -> bool {
         .is_none_or(|scheme| ["http", "https", "mailto"].iter().any(|safe| scheme.eq_ignore_ascii_case(safe)))
 }
 
-/// Percent-encodes `text`. If it `is_whole`, reserved characters and existing escapes stay.
-fn url(text: &str, is_whole: bool) -> String {
+/// Percent-encodes `text`. With `is_whole_url`, reserved characters and existing escapes are kept.
+fn percent_encode(text: &str, is_whole_url: bool) -> String {
     let bytes = text.as_bytes();
     let mut out = String::with_capacity(text.len());
-    for (at, byte) in bytes.iter().enumerate() {
-        let stays = match byte {
+    for (index, byte) in bytes.iter().enumerate() {
+        let is_kept = match byte {
             b'-' | b'.' | b'_' | b'~' => true,
             b'%' => {
-                is_whole && bytes.get(at + 1..at + 3).is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit))
+                is_whole_url
+                    && bytes
+                        .get(index + 1..index + 3)
+                        .is_some_and(|hex| hex.iter().all(u8::is_ascii_hexdigit))
             }
-            _ => byte.is_ascii_alphanumeric() || is_whole && b"!#$&*+,/:;=?@[]".contains(byte),
+            _ => byte.is_ascii_alphanumeric() || is_whole_url && b"!#$&*+,/:;=?@[]".contains(byte),
         };
-        if stays {
+        if is_kept {
             out.push(char::from(*byte));
         } else {
             out.push_str(&format!("%{byte:02x}"));
@@ -165,21 +172,21 @@ fn url(text: &str, is_whole: bool) -> String {
     out
 }
 
-/// One entry of a `srcset`: a URL and a descriptor such as `2x`.
-fn image_candidate(entry: &str) -> String {
+/// Escapes one entry of a `srcset`: a URL and a descriptor such as `2x`.
+fn escape_srcset_entry(entry: &str) -> String {
     let rest = entry.trim_ascii_start();
     let (address, descriptor) = rest.split_at(rest.find(is_space).unwrap_or(rest.len()));
     if has_safe_scheme(address) && descriptor.chars().all(|c| is_space(c) || c.is_ascii_alphanumeric()) {
-        format!("{}{}{descriptor}", &entry[..entry.len() - rest.len()], url(address, true))
+        format!("{}{}{descriptor}", &entry[..entry.len() - rest.len()], percent_encode(address, true))
     } else {
         format!("#{REJECTED}")
     }
 }
 
-/// A value as a JavaScript expression.
-fn js_value(value: &Value) -> String {
-    let shown = value.stringer().filter(|_| !matches!(value, Value::Time(_))).map(Value::from);
-    match crate::to_json(shown.as_ref().unwrap_or(value)) {
+/// Encodes a value as a JavaScript expression.
+fn encode_js_value(value: &Value) -> String {
+    let as_string = value.call_string_method().filter(|_| !matches!(value, Value::Time(_))).map(Value::from);
+    match crate::to_json(as_string.as_ref().unwrap_or(value)) {
         // Spaces keep a number or keyword apart from adjacent words.
         Ok(json) if json.ends_with(script::is_identifier_part) => format!(" {json} "),
         Ok(json) => json,
@@ -189,7 +196,7 @@ fn js_value(value: &Value) -> String {
 }
 
 /// Escapes text in a JavaScript literal. The characters of `coded` also become `\u…`, and those of `quoted` get a backslash.
-fn js_literal(text: &str, coded: &str, quoted: &str) -> String {
+fn escape_js_literal(text: &str, coded: &str, quoted: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
@@ -207,9 +214,10 @@ fn js_literal(text: &str, coded: &str, quoted: &str) -> String {
     out
 }
 
-/// A keyword, colour or quantity, unless it could change the structure of the style sheet or run code.
-fn css_value(text: &str) -> String {
-    let value = style::decode(text);
+/// Passes a CSS keyword, colour or quantity through. Rejects a value that could change the
+/// structure of the style sheet or run code.
+fn filter_css_value(text: &str) -> String {
+    let value = style::decode_css_escapes(text);
     let letters =
         value.replace(|c: char| !c.is_ascii() || !style::is_name_part(c) || c == '-', "").to_lowercase();
     let is_unsafe = value.contains(|c| "\0\"'()/;@[\\]`{}<>".contains(c))
@@ -219,7 +227,7 @@ fn css_value(text: &str) -> String {
     if is_unsafe { REJECTED.into() } else { value }
 }
 
-fn css_string(text: &str) -> String {
+fn escape_css_string(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
@@ -227,8 +235,8 @@ fn css_string(text: &str) -> String {
             out.push_str("\\\\");
         } else if "\0\t\n\x0c\r\"&'()+/:;<>{}".contains(c) {
             // A space ends the escape where the next character could continue it.
-            let ends = chars.peek().is_none_or(|next| next.is_ascii_hexdigit() || is_space(*next));
-            out.push_str(&format!("\\{:x}{}", u32::from(c), if ends { " " } else { "" }));
+            let needs_space = chars.peek().is_none_or(|next| next.is_ascii_hexdigit() || is_space(*next));
+            out.push_str(&format!("\\{:x}{}", u32::from(c), if needs_space { " " } else { "" }));
         } else {
             out.push(c);
         }

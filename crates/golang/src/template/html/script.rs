@@ -1,13 +1,13 @@
 //! Context transitions in JavaScript.
 
 use super::context::{Comment, Context, JsCtx, State};
-use super::markup::{Step, excerpt, starts_with_ignoring_case};
+use super::markup::{TransitionResult, quoted_excerpt, starts_with_ignoring_case};
 use crate::quote::quote;
 
 pub(super) const LINE_ENDS: [char; 4] = ['\n', '\r', '\u{2028}', '\u{2029}'];
 
-/// A `/` after one of these starts a regular expression.
-const KEYWORDS: [&str; 14] = [
+/// A `/` after one of these keywords starts a regular expression.
+const KEYWORDS_BEFORE_REGEXP: [&str; 14] = [
     "break",
     "case",
     "continue",
@@ -42,8 +42,9 @@ pub(super) fn is_script_type(mime_type: &str) -> bool {
     }
 }
 
-/// What a `/` would start after `code`, which has no strings, comments or regular expressions.
-fn after(code: &str, before: JsCtx) -> JsCtx {
+/// Returns the meaning of a `/` after `code`, which has no strings, comments or regular
+/// expressions.
+fn js_context_after(code: &str, before: JsCtx) -> JsCtx {
     let code = code.trim_end_matches(|c: char| c.is_whitespace() && c != '\u{85}' || c == '\u{feff}');
     let Some(last) = code.chars().next_back() else { return before };
     let expects_operand = match last {
@@ -51,15 +52,16 @@ fn after(code: &str, before: JsCtx) -> JsCtx {
         '+' | '-' => (code.len() - code.trim_end_matches(last).len()) % 2 == 1,
         '.' => !code[..code.len() - 1].ends_with(|c: char| c.is_ascii_digit()),
         _ if ",<>=*%&|^?!~([:;{}".contains(last) => true,
-        _ => KEYWORDS.contains(&&code[code.trim_end_matches(is_identifier_part).len()..]),
+        _ => KEYWORDS_BEFORE_REGEXP.contains(&&code[code.trim_end_matches(is_identifier_part).len()..]),
     };
     if expects_operand { JsCtx::Regexp } else { JsCtx::DivOp }
 }
 
-pub(super) fn in_code(context: &mut Context, text: &str) -> Step {
-    let at = text.find(['"', '\'', '`', '/', '{', '}', '<', '-', '#']).unwrap_or(text.len());
-    context.js = after(&text[..at], context.js);
-    let rest = &text[at..];
+pub(super) fn advance_in_js_code(context: &mut Context, text: &str) -> TransitionResult {
+    let offset = text.find(['"', '\'', '`', '/', '{', '}', '<', '-', '#']).unwrap_or(text.len());
+    context.js = js_context_after(&text[..offset], context.js);
+    let rest = &text[offset..];
+
     let comments = [
         ("//", Comment::JsLine),
         ("#!", Comment::JsLine),
@@ -69,16 +71,19 @@ pub(super) fn in_code(context: &mut Context, text: &str) -> Step {
     ];
     if let Some((start, kind)) = comments.into_iter().find(|(start, _)| rest.starts_with(start)) {
         context.state = State::Comment(kind);
-        return Ok(at + start.len());
+        return Ok(offset + start.len());
     }
+
     match rest.chars().next() {
-        None => return Ok(at),
+        None => return Ok(offset),
         Some(quote @ ('"' | '\'')) => (context.state, context.js) = (State::JsString(quote), JsCtx::Regexp),
         Some('`') => (context.state, context.js) = (State::JsTemplate, JsCtx::Regexp),
         Some('/') => match context.js {
             JsCtx::Regexp => context.state = State::JsRegexp,
             JsCtx::DivOp => context.js = JsCtx::Regexp,
-            JsCtx::Unknown => return Err(format!("'/' could start a division or regexp: {}", excerpt(rest))),
+            JsCtx::Unknown => {
+                return Err(format!("'/' could start a division or regexp: {}", quoted_excerpt(rest)));
+            }
         },
         Some('}') if context.braces.last() == Some(&0) => {
             context.braces.pop();
@@ -92,36 +97,37 @@ pub(super) fn in_code(context: &mut Context, text: &str) -> Step {
         }
         Some(_) => {}
     }
-    Ok(at + 1)
+    Ok(offset + 1)
 }
 
-/// In a string, a template literal or a regular expression.
-pub(super) fn in_literal(context: &mut Context, text: &str) -> Step {
+/// Advances the context in a JavaScript string, template literal or regular expression.
+pub(super) fn advance_in_js_literal(context: &mut Context, text: &str) -> TransitionResult {
     let mut in_class = false;
     let mut chars = text.char_indices();
-    while let Some((at, c)) = chars.next() {
+    while let Some((offset, c)) = chars.next() {
         match (context.state, c) {
             (_, '\\') if chars.next().is_none() => {
                 return Err(format!("unfinished escape sequence in JS string: {}", quote(text)));
             }
-            (State::JsTemplate, '$') if text[at..].starts_with("${") => {
+            (State::JsTemplate, '$') if text[offset..].starts_with("${") => {
                 context.braces.push(0);
                 context.state = State::Js;
-                return Ok(at + 2);
+                return Ok(offset + 2);
             }
             (State::JsTemplate, '`') => {
                 context.state = State::Js;
-                return Ok(at + 1);
+                return Ok(offset + 1);
             }
             (State::JsRegexp, '[' | ']') => in_class = c == '[',
             // `</script` in a literal is escaped later.
             (State::JsRegexp, '/')
-                if text[..at].ends_with('<') && starts_with_ignoring_case(&text[at..], "/script") => {}
+                if text[..offset].ends_with('<') && starts_with_ignoring_case(&text[offset..], "/script") => {
+            }
             (State::JsRegexp, '/') | (State::JsString('"'), '"') | (State::JsString('\''), '\'')
                 if !in_class =>
             {
                 (context.state, context.js) = (State::Js, JsCtx::DivOp);
-                return Ok(at + 1);
+                return Ok(offset + 1);
             }
             _ => {}
         }

@@ -1,21 +1,21 @@
 //! Context transitions in CSS, and its escape sequences.
 
 use super::context::{Comment, Context, State};
-use super::markup::{Step, in_url, is_space};
+use super::markup::{TransitionResult, is_space, update_url_part};
 
 pub(super) fn is_name_part(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '-' | '_') || !c.is_ascii()
 }
 
-pub(super) fn in_code(context: &mut Context, text: &str) -> usize {
-    for (at, found) in text.match_indices(['(', '"', '\'', '/']) {
-        let rest = &text[at + 1..];
+pub(super) fn advance_in_css_code(context: &mut Context, text: &str) -> usize {
+    for (offset, found) in text.match_indices(['(', '"', '\'', '/']) {
+        let rest = &text[offset + 1..];
         let (state, rest) = match found {
             "\"" => (State::CssString('"'), rest),
             "'" => (State::CssString('\''), rest),
             "/" if rest.starts_with('/') => (State::Comment(Comment::CssLine), &rest[1..]),
             "/" if rest.starts_with('*') => (State::Comment(Comment::CssBlock), &rest[1..]),
-            "(" if ends_with_url(text[..at].trim_ascii_end()) => {
+            "(" if ends_with_url(text[..offset].trim_ascii_end()) => {
                 let rest = rest.trim_ascii_start();
                 let quote = rest.chars().next().filter(|c| matches!(c, '"' | '\''));
                 (State::CssUrl(quote), &rest[usize::from(quote.is_some())..])
@@ -32,34 +32,37 @@ fn ends_with_url(text: &str) -> bool {
     text[text.trim_end_matches(is_name_part).len()..].eq_ignore_ascii_case("url")
 }
 
-/// In a string or `url(…)`. Any string may be a URL, so the part of the URL is tracked.
-pub(super) fn in_string(context: &mut Context, text: &str) -> Step {
+/// Advances the context in a CSS string or `url(…)`. Any string may be a URL, so the part of the
+/// URL is tracked.
+pub(super) fn advance_in_css_string(context: &mut Context, text: &str) -> TransitionResult {
     let state = context.state;
-    let ends = |c: char| match state {
+    let is_terminator = |c: char| match state {
         State::CssString(quote) | State::CssUrl(Some(quote)) => c == quote,
         _ => is_space(c) || c == ')',
     };
+
     let mut after_escape = 0;
     let mut chars = text.char_indices();
-    while let Some((at, c)) = chars.next() {
-        if ends(c) {
+    while let Some((offset, c)) = chars.next() {
+        if is_terminator(c) {
             // As in Go, the text after the last escape of a closed string does not count.
-            in_url(context, &decode(&text[..after_escape]));
+            update_url_part(context, &decode_css_escapes(&text[..after_escape]));
             context.state = State::Css;
-            return Ok(at + 1);
+            return Ok(offset + 1);
         }
         if c == '\\' {
             let unfinished = || format!("unfinished escape sequence in CSS string: {}", crate::quote(text));
-            after_escape = at + 1 + chars.next().ok_or_else(unfinished)?.1.len_utf8();
+            after_escape = offset + 1 + chars.next().ok_or_else(unfinished)?.1.len_utf8();
         }
     }
-    in_url(context, &decode(&text[..after_escape]));
-    in_url(context, &decode(&text[after_escape..]));
+
+    update_url_part(context, &decode_css_escapes(&text[..after_escape]));
+    update_url_part(context, &decode_css_escapes(&text[after_escape..]));
     Ok(text.len())
 }
 
 /// Resolves escapes such as `\"` and `\3c `.
-pub(super) fn decode(mut text: &str) -> String {
+pub(super) fn decode_css_escapes(mut text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     while let Some((before, after)) = text.split_once('\\') {
         out.push_str(before);
@@ -70,6 +73,7 @@ pub(super) fn decode(mut text: &str) -> String {
             text = chars.as_str();
             continue;
         };
+
         let (code, rest) =
             if code > 0x10_ffff { (code / 16, &after[digits - 1..]) } else { (code, &after[digits..]) };
         out.push(char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER));

@@ -1,7 +1,7 @@
 //! Processes literal HTML: rewrites the text of a template, and strips the tags from a value.
 
 use super::context::{Attr, Comment, Context, Delim, Element, State};
-use super::markup::{self, Step, is_space, starts_with_ignoring_case};
+use super::markup::{self, TransitionResult, is_space, starts_with_ignoring_case};
 use super::script;
 use crate::quote::quote;
 
@@ -42,33 +42,41 @@ const REFERENCES: [(&str, char); 32] = [
 ];
 
 /// Advances `context` over a text node, and returns the text without comments and with stray `<` escaped.
-pub(super) fn rewrite(context: &mut Context, text: &str) -> Result<String, String> {
+pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<String, String> {
     let mut out = String::with_capacity(text.len());
     let mut end_tag = None;
-    let mut at = 0;
-    while at < text.len() {
+    let mut position = 0;
+
+    while position < text.len() {
         let (state, in_attribute) = (context.state, context.delim != Delim::None);
         let len = if in_attribute {
-            attribute_value(context, &text[at..])?
+            advance_in_attribute_value(context, &text[position..])?
         } else {
-            // The search is repeated only when its result has been passed, which keeps a long script linear.
+            // Search for the end tag again only after passing the previous result, so that a long
+            // script takes linear time.
             let end = match end_tag {
                 _ if markup::hides_end_tag(context) || context.element == Element::None => text.len(),
-                Some((element, end)) if element == context.element && end >= at => end,
+                Some((element, end)) if element == context.element && end >= position => end,
                 _ => {
-                    let end = markup::end_tag(context, &text[at..]).map_or(text.len(), |len| at + len);
+                    let end = markup::find_end_tag(context, &text[position..])
+                        .map_or(text.len(), |len| position + len);
                     end_tag = Some((context.element, end));
                     end
                 }
             };
-            if end == at {
-                out.push_str(if at > 0 && state == State::Comment(Comment::CssBlock) { " " } else { "" });
+            if end == position {
+                out.push_str(if position > 0 && state == State::Comment(Comment::CssBlock) {
+                    " "
+                } else {
+                    ""
+                });
                 *context = Context::default();
                 continue;
             }
-            markup::step(context, &text[at..end])?
+            markup::advance_context(context, &text[position..end])?
         };
-        let mut piece = &text[at..at + len];
+
+        let mut piece = &text[position..position + len];
         if let State::Comment(kind) = context.state
             && state != context.state
             && !in_attribute
@@ -80,11 +88,12 @@ pub(super) fn rewrite(context: &mut Context, text: &str) -> Result<String, Strin
             };
             piece = &piece[..piece.len() - marker];
         }
+
         match state {
             State::Text | State::Rcdata => {
                 let tag = piece.rfind('<').filter(|_| context.state == State::Tag).unwrap_or(piece.len());
                 replace_brackets(&mut out, piece, "&lt;", |offset| {
-                    offset < tag && !starts_with_ignoring_case(&text[at + offset..], "<!DOCTYPE")
+                    offset < tag && !starts_with_ignoring_case(&text[position + offset..], "<!DOCTYPE")
                 });
             }
             State::Comment(_) if in_attribute => out.push_str(piece),
@@ -99,23 +108,23 @@ pub(super) fn rewrite(context: &mut Context, text: &str) -> Result<String, Strin
             }),
             _ => out.push_str(piece),
         }
-        at += len;
+        position += len;
     }
     Ok(out)
 }
 
-/// Appends `text`, with a `<` replaced where `applies` to its offset.
-fn replace_brackets(out: &mut String, text: &str, with: &str, applies: impl Fn(usize) -> bool) {
+/// Appends `text`, replacing each `<` at an offset for which `applies` is true.
+fn replace_brackets(out: &mut String, text: &str, replacement: &str, applies: impl Fn(usize) -> bool) {
     let mut written = 0;
-    for (at, _) in text.match_indices('<').filter(|(at, _)| applies(*at)) {
-        out.extend([&text[written..at], with]);
-        written = at + 1;
+    for (offset, _) in text.match_indices('<').filter(|(offset, _)| applies(*offset)) {
+        out.extend([&text[written..offset], replacement]);
+        written = offset + 1;
     }
     out.push_str(&text[written..]);
 }
 
-/// The end of the current attribute value, and the offset after its delimiter.
-fn value_end(delim: Delim, text: &str) -> Option<(usize, usize)> {
+/// Returns the end of the current attribute value, and the offset after its delimiter.
+fn find_value_end(delim: Delim, text: &str) -> Option<(usize, usize)> {
     match delim {
         Delim::DoubleQuote => text.find('"').map(|end| (end, end + 1)),
         Delim::SingleQuote => text.find('\'').map(|end| (end, end + 1)),
@@ -123,22 +132,24 @@ fn value_end(delim: Delim, text: &str) -> Option<(usize, usize)> {
     }
 }
 
-fn attribute_value(context: &mut Context, text: &str) -> Step {
-    let end = value_end(context.delim, text);
+fn advance_in_attribute_value(context: &mut Context, text: &str) -> TransitionResult {
+    let end = find_value_end(context.delim, text);
     let value = end.map_or(text, |(end, _)| &text[..end]);
     if context.delim == Delim::SpaceOrTagEnd
         && let Some(bad) = value.matches(['"', '\'', '<', '=', '`']).next()
     {
         return Err(format!("{} in unquoted attr: {}", quote(bad), quote(value)));
     }
+
     let Some((_, len)) = end else {
         let decoded = decode_references(text);
         let mut rest = decoded.as_str();
         while !rest.is_empty() {
-            rest = &rest[markup::step(context, rest)?..];
+            rest = &rest[markup::advance_context(context, rest)?..];
         }
         return Ok(text.len());
     };
+
     let holds_data = context.attr == Attr::ScriptType && !script::is_script_type(value);
     *context = Context::in_element(State::Tag, if holds_data { Element::None } else { context.element });
     Ok(len)
@@ -148,15 +159,15 @@ fn decode_references(text: &str) -> String {
     let mut parts = text.split('&');
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let (c, rest) = reference(part).unwrap_or(('&', part));
+        let (c, rest) = parse_character_reference(part).unwrap_or(('&', part));
         out.push(c);
         out.push_str(rest);
     }
     out
 }
 
-/// The character for the reference after a `&`, and the text after it.
-fn reference(text: &str) -> Option<(char, &str)> {
+/// Parses the character reference after a `&`. Returns the character and the rest of the text.
+fn parse_character_reference(text: &str) -> Option<(char, &str)> {
     let (c, rest) = match text.strip_prefix('#') {
         Some(number) => {
             let (base, digits) = number.strip_prefix(['x', 'X']).map_or((10, number), |digits| (16, digits));
@@ -172,24 +183,28 @@ fn reference(text: &str) -> Option<(char, &str)> {
     Some((c, rest.strip_prefix(';').unwrap_or(rest)))
 }
 
-/// The text of an HTML fragment without its tags, comments, scripts and styles.
+/// Returns the text of an HTML fragment without its tags, comments, scripts and styles.
 pub(super) fn strip_tags(html: &str) -> String {
     let (mut out, mut context, mut rest) = (String::new(), Context::default(), html);
     let mut is_all_text = true;
     while !rest.is_empty() {
         if context.delim != Delim::None {
-            let Some((_, len)) = value_end(context.delim, rest) else { break };
+            let Some((_, len)) = find_value_end(context.delim, rest) else { break };
             (context, rest) = (Context::in_element(State::Tag, context.element), &rest[len..]);
             continue;
         }
+
         let state = context.state;
         let len = if matches!(state, State::Js | State::Css) {
-            markup::end_tag(&context, rest).inspect(|_| context = Context::default()).unwrap_or(rest.len())
-        } else if let Ok(len) = markup::step(&mut context, rest) {
+            markup::find_end_tag(&context, rest)
+                .inspect(|_| context = Context::default())
+                .unwrap_or(rest.len())
+        } else if let Ok(len) = markup::advance_context(&mut context, rest) {
             len
         } else {
             return out;
         };
+
         let piece;
         (piece, rest) = rest.split_at(len);
         if matches!(state, State::Text | State::Rcdata) {

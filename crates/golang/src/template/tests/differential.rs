@@ -4,12 +4,12 @@ use std::io::{Seek as _, Write as _};
 use std::process::Command;
 
 use super::generate::Generator;
-use super::{Mode, execute};
+use super::{Mode, execute_with_test_data};
 
 /// Patch releases of Go change the HTML escaper.
 const OLDEST_GO: [u32; 3] = [1, 26, 8];
 
-fn go(arguments: &[&str]) -> Command {
+fn go_command(arguments: &[&str]) -> Command {
     let mut command = Command::new("go");
     command.args(arguments).env("GOTOOLCHAIN", "local");
     command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/oracle"));
@@ -17,23 +17,24 @@ fn go(arguments: &[&str]) -> Command {
 }
 
 fn has_recent_go() -> bool {
-    let output = go(&["env", "GOVERSION"]).output().map(|output| output.stdout).unwrap_or_default();
+    let output = go_command(&["env", "GOVERSION"]).output().map(|output| output.stdout).unwrap_or_default();
     let version = String::from_utf8_lossy(&output);
     version.split(|c: char| !c.is_ascii_digit()).filter_map(|part| part.parse::<u32>().ok()).ge(OLDEST_GO)
 }
 
-/// The output and the error of each case.
-fn results_of_go(cases: &[(&str, String)]) -> Vec<(String, String)> {
+/// Runs the cases through Go, and returns the output and the error of each.
+fn run_cases_in_go(cases: &[(&str, String)]) -> Vec<(String, String)> {
     let mut input = tempfile::tempfile().unwrap();
     input.write_all(&serde_json::to_vec(cases).unwrap()).unwrap();
     input.rewind().unwrap();
-    let output = go(&["run", "main.go"]).stdin(input).output().unwrap();
+    let output = go_command(&["run", "main.go"]).stdin(input).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// Values have no static types here, so an error names the actual type where Go's names `interface {}`.
-fn comparable(error: &str) -> String {
+/// Normalizes an error for comparison. Values have no static types here, so an error names the
+/// actual type where Go's names `interface {}`.
+fn normalize_error(error: &str) -> String {
     let error = error.replace("invalid value;", "wrong type for value;").replace("; got interface {}", "");
     error.split(" in type ").next().unwrap_or_default().to_owned()
 }
@@ -48,25 +49,35 @@ fn generated_templates_match_go() {
         );
         return;
     }
+
     let mut generator =
         Generator::new(std::env::var("PROPTEST_RNG_SEED").map_or(1, |seed| seed.parse().unwrap()));
     let mut cases = Vec::new();
     for _ in 0..2_000 {
-        cases.extend([generator.program(), generator.printf(), generator.times()].map(|text| ("text", text)));
+        cases.extend(
+            [generator.random_program(), generator.random_printf(), generator.random_time_action()]
+                .map(|text| ("text", text)),
+        );
         cases.push(("text", generator.mutated_program()));
-        cases.extend([generator.page(), generator.markup_soup()].map(|text| ("html", text)));
+        cases.extend(
+            [generator.random_html_page(), generator.random_malformed_markup()].map(|text| ("html", text)),
+        );
     }
-    let expected = results_of_go(&cases);
+
+    let expected = run_cases_in_go(&cases);
     assert_eq!(expected.len(), cases.len());
+
     let mut differences = Vec::new();
     for ((mode, text), (go_output, go_error)) in cases.iter().zip(&expected) {
-        let (output, result) = execute(text, if *mode == "html" { Mode::Html } else { Mode::Text });
+        let (output, result) =
+            execute_with_test_data(text, if *mode == "html" { Mode::Html } else { Mode::Text });
         let error = result.err().map(|error| error.0).unwrap_or_default();
-        if output != *go_output || comparable(&error) != comparable(go_error) {
+        if output != *go_output || normalize_error(&error) != normalize_error(go_error) {
             differences
                 .push(format!("{mode} {text:?}\n  here {output:?} {error}\n  Go   {go_output:?} {go_error}"));
         }
     }
+
     differences.sort_by_key(String::len);
     let shortest = differences[..differences.len().min(40)].join("\n");
     assert!(differences.is_empty(), "{} of {} differ:\n{shortest}", differences.len(), cases.len());

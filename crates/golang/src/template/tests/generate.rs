@@ -27,145 +27,157 @@ impl Generator {
         Self(seed)
     }
 
-    fn below(&mut self, end: usize) -> usize {
+    fn random_below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % end
     }
 
-    fn pick(&mut self, alternatives: &str) -> String {
-        let all: Vec<&str> = alternatives.split('¦').collect();
-        all[self.below(all.len())].to_owned()
+    fn pick_alternative(&mut self, alternatives: &str) -> String {
+        let choices: Vec<&str> = alternatives.split('¦').collect();
+        choices[self.random_below(choices.len())].to_owned()
     }
 
-    /// The concatenation of 1 to `most` parts.
-    fn several(&mut self, most: usize, part: impl Fn(&mut Self) -> String) -> String {
-        (0..=self.below(most)).map(|_| part(self)).collect()
+    /// Concatenates 1 to `max` generated parts.
+    fn repeat_parts(&mut self, max: usize, part: impl Fn(&mut Self) -> String) -> String {
+        (0..=self.random_below(max)).map(|_| part(self)).collect()
     }
 
-    /// `pattern` with a part in place of each `@`.
-    fn fill(&mut self, pattern: &str, part: impl Fn(&mut Self) -> String) -> String {
+    /// Replaces each `@` in `pattern` with a generated part.
+    fn fill_pattern(&mut self, pattern: &str, part: impl Fn(&mut Self) -> String) -> String {
         pattern.chars().map(|c| if c == '@' { part(self) } else { c.to_string() }).collect()
     }
 
-    fn operand(&mut self) -> String {
-        let list = [STRINGS, NUMBERS, OTHERS][self.below(3)];
-        self.pick(list)
+    fn random_operand(&mut self) -> String {
+        let list = [STRINGS, NUMBERS, OTHERS][self.random_below(3)];
+        self.pick_alternative(list)
     }
 
-    fn pipeline(&mut self, depth: usize) -> String {
-        let argument = |this: &mut Self| match this.below(5) {
-            0 if depth > 0 => format!("({})", this.pipeline(depth - 1)),
-            _ => this.operand(),
+    fn random_pipeline(&mut self, depth: usize) -> String {
+        let argument = |this: &mut Self| match this.random_below(5) {
+            0 if depth > 0 => format!("({})", this.random_pipeline(depth - 1)),
+            _ => this.random_operand(),
         };
-        let pattern = self
-            .pick("@¦@¦@¦F @¦F @ @¦@ | F¦@ | F @¦and @ @ @¦print @ @¦slice $.Bad 1 4¦index $.Any \"k\" 1");
-        let pattern = pattern.replace('F', &self.pick(FUNCTIONS));
-        self.fill(&pattern, argument)
+        let pattern = self.pick_alternative(
+            "@¦@¦@¦F @¦F @ @¦@ | F¦@ | F @¦and @ @ @¦print @ @¦slice $.Bad 1 4¦index $.Any \"k\" 1",
+        );
+        let pattern = pattern.replace('F', &self.pick_alternative(FUNCTIONS));
+        self.fill_pattern(&pattern, argument)
     }
 
-    /// Control structures around the parts that `leaf` generates.
-    fn structure(&mut self, depth: usize, leaf: fn(&mut Self) -> String) -> String {
-        if depth == 0 || self.below(2) == 0 {
+    /// Generates control structures around the parts that `leaf` generates.
+    fn random_structure(&mut self, depth: usize, leaf: fn(&mut Self) -> String) -> String {
+        if depth == 0 || self.random_below(2) == 0 {
             return leaf(self);
         }
-        let pattern = self.pick(
+
+        let pattern = self.pick_alternative(
             "{{if C}}@{{end}}¦{{if C}}@{{else if $.N}}@{{else}}@{{end}}¦{{with $x := C}}@{{$x}}{{else with C}}@{{end}}¦\
              {{range $.Items}}@{{else}}@{{end}}¦{{range $i, $x := $.Labels}}{{$i}}@{{end}}¦@@¦\
              {{range $i := 3}}@{{if eq $i 1}}{{break}}{{end}}@{{end}}¦{{range 2}}@{{if .}}{{continue}}{{end}}@{{end}}¦\
              {{range 2}}{{range 0}}{{else}}{{break}}{{end}}@{{end}}¦{{$x := 0}}{{range $x = $.Any.k}}@{{end}}{{$x}}¦\
              {{block \"T\" $}}@{{end}}¦{{block \"T\" $}}@{{end}}@{{template \"T\" $}}¦ \n{{- 1 -}} @",
         );
-        let pattern = pattern.replace('C', &self.pick("0¦1¦$.Name¦$.Any.none"));
-        let pattern = pattern.replace('T', &format!("t{}", self.below(1 << 30)));
-        self.fill(&pattern, |this| this.structure(depth - 1, leaf))
+        let pattern = pattern.replace('C', &self.pick_alternative("0¦1¦$.Name¦$.Any.none"));
+        let pattern = pattern.replace('T', &format!("t{}", self.random_below(1 << 30)));
+        self.fill_pattern(&pattern, |this| this.random_structure(depth - 1, leaf))
     }
 
-    pub(super) fn program(&mut self) -> String {
-        self.structure(2, |this| match this.below(8) {
-            0 => format!("{{{{range {}}}}}{{{{.}}}}{{{{end}}}}", this.pick(OTHERS)),
-            _ => format!("{{{{{}}}}}", this.pipeline(1)),
+    pub(super) fn random_program(&mut self) -> String {
+        self.random_structure(2, |this| match this.random_below(8) {
+            0 => format!("{{{{range {}}}}}{{{{.}}}}{{{{end}}}}", this.pick_alternative(OTHERS)),
+            _ => format!("{{{{{}}}}}", this.random_pipeline(1)),
         })
     }
 
-    /// A program with a few pieces of syntax inserted or characters removed.
+    /// Generates a program with a few pieces of syntax inserted or characters removed.
     pub(super) fn mutated_program(&mut self) -> String {
-        let mut text = self
-            .structure(1, |this| this.pick("{{.Name}}¦{{$x := 1.5}}{{$x}}¦{{print 'a' `b` (len \"c\")}}¦x"));
-        for _ in 0..=self.below(2) {
-            let start = self.below(text.len() + 1);
-            let end = (start + self.below(2)).min(text.len());
-            text.replace_range(start..end, &self.pick(SYNTAX));
+        let mut text = self.random_structure(1, |this| {
+            this.pick_alternative("{{.Name}}¦{{$x := 1.5}}{{$x}}¦{{print 'a' `b` (len \"c\")}}¦x")
+        });
+        for _ in 0..=self.random_below(2) {
+            let start = self.random_below(text.len() + 1);
+            let end = (start + self.random_below(2)).min(text.len());
+            text.replace_range(start..end, &self.pick_alternative(SYNTAX));
         }
         text
     }
 
-    pub(super) fn printf(&mut self) -> String {
-        let format = self.several(2, |this| {
-            let flags = this.several(2, |this| this.pick("¦¦¦+¦-¦#¦ ¦0"));
-            let size = this.pick("¦¦¦¦7¦12¦.0¦.2¦9.3¦.¦*¦.*¦[1]¦[2]¦[3]¦[1]4¦[x]");
-            format!("%{flags}{size}{}|", this.pick("v¦v¦s¦d¦f¦q¦x¦X¦b¦o¦O¦c¦U¦e¦E¦g¦G¦t¦T¦%¦z¦"))
+    pub(super) fn random_printf(&mut self) -> String {
+        let format = self.repeat_parts(2, |this| {
+            let flags = this.repeat_parts(2, |this| this.pick_alternative("¦¦¦+¦-¦#¦ ¦0"));
+            let size = this.pick_alternative("¦¦¦¦7¦12¦.0¦.2¦9.3¦.¦*¦.*¦[1]¦[2]¦[3]¦[1]4¦[x]");
+            format!("%{flags}{size}{}|", this.pick_alternative("v¦v¦s¦d¦f¦q¦x¦X¦b¦o¦O¦c¦U¦e¦E¦g¦G¦t¦T¦%¦z¦"))
         });
         // A width from `*` could exceed the limit on output.
-        let operands = self
-            .several(2, |this| format!(" {}", this.operand().replace("$.F", "5").replace("$.At.Unix", "6")));
+        let operands = self.repeat_parts(2, |this| {
+            format!(" {}", this.random_operand().replace("$.F", "5").replace("$.At.Unix", "6"))
+        });
         format!("{{{{printf {format:?}{operands}}}}}")
     }
 
-    fn time(&mut self, depth: usize) -> String {
+    fn random_time(&mut self, depth: usize) -> String {
         if depth == 0 {
-            return format!("(tz {:?} $.At)", self.pick(ZONES));
+            return format!("(tz {:?} $.At)", self.pick_alternative(ZONES));
         }
-        let receiver = self.time(depth - 1);
-        match self.below(4) {
+        let receiver = self.random_time(depth - 1);
+        match self.random_below(4) {
             0 => format!(
                 "({receiver}.AddDate {} {} {})",
-                self.below(9),
-                self.below(40) as i64 - 20,
-                self.below(200)
+                self.random_below(9),
+                self.random_below(40) as i64 - 20,
+                self.random_below(200)
             ),
-            1 => format!("({receiver}.In {}.Location)", self.time(0)),
-            _ => format!("({receiver}.{} {})", self.pick("Add¦Round¦Truncate"), self.pick(DURATIONS)),
+            1 => format!("({receiver}.In {}.Location)", self.random_time(0)),
+            _ => format!(
+                "({receiver}.{} {})",
+                self.pick_alternative("Add¦Round¦Truncate"),
+                self.pick_alternative(DURATIONS)
+            ),
         }
     }
 
-    pub(super) fn times(&mut self) -> String {
-        let depth = self.below(3);
-        let time = self.time(depth);
-        let layout = self.several(6, |this| this.pick(LAYOUTS) + &this.pick(" ¦ ¦-¦:¦/"));
-        match self.below(4) {
+    pub(super) fn random_time_action(&mut self) -> String {
+        let depth = self.random_below(3);
+        let time = self.random_time(depth);
+        let layout =
+            self.repeat_parts(6, |this| this.pick_alternative(LAYOUTS) + &this.pick_alternative(" ¦ ¦-¦:¦/"));
+        match self.random_below(4) {
             0 => format!("{{{{{time}.Format {layout:?}}}}}"),
             1 => format!("{{{{toDate {layout:?} ({time}.Format {layout:?})}}}}"),
-            2 => format!("{{{{({time}.Sub $.At).{}}}}}", self.pick(DURATION_METHODS)),
-            _ => format!("{{{{{time}}}}} {{{{{time}.{}}}}}", self.pick(TIME_METHODS)),
+            2 => format!("{{{{({time}.Sub $.At).{}}}}}", self.pick_alternative(DURATION_METHODS)),
+            _ => format!("{{{{{time}}}}} {{{{{time}.{}}}}}", self.pick_alternative(TIME_METHODS)),
         }
     }
 
     fn html_action(&mut self) -> String {
-        let pattern =
-            self.pick("@¦@¦@¦@¦@¦@¦@¦@¦@¦@¦$.At¦@ | html¦@ | urlquery¦urlquery @ @¦html @¦@ | js¦$x := @");
-        format!("{{{{{}}}}}", self.fill(&pattern, Self::operand))
+        let pattern = self.pick_alternative(
+            "@¦@¦@¦@¦@¦@¦@¦@¦@¦@¦$.At¦@ | html¦@ | urlquery¦urlquery @ @¦html @¦@ | js¦$x := @",
+        );
+        format!("{{{{{}}}}}", self.fill_pattern(&pattern, Self::random_operand))
     }
 
-    pub(super) fn page(&mut self) -> String {
-        self.structure(1, |this| {
-            let markup = this.pick(CONTEXTS);
-            this.fill(&markup, |this| this.structure(1, Self::html_action))
+    pub(super) fn random_html_page(&mut self) -> String {
+        self.random_structure(1, |this| {
+            let markup = this.pick_alternative(CONTEXTS);
+            this.fill_pattern(&markup, |this| this.random_structure(1, Self::html_action))
         })
     }
 
-    /// Markup that is mostly malformed.
-    pub(super) fn markup_soup(&mut self) -> String {
-        let ends = [
+    /// Generates markup that is mostly malformed.
+    pub(super) fn random_malformed_markup(&mut self) -> String {
+        let wrappers = [
             ("", ""),
             ("<script>", "\n</script>"),
             ("<style>", "\n</style>"),
             ("<a ", ">"),
             ("<a onload=\"", "\">"),
         ];
-        let (start, end) = ends[self.below(ends.len())];
+        let (start, end) = wrappers[self.random_below(wrappers.len())];
         let leaf = |this: &mut Self| {
-            this.several(6, |this| if this.below(4) == 0 { this.html_action() } else { this.pick(MARKUP) })
+            this.repeat_parts(6, |this| {
+                if this.random_below(4) == 0 { this.html_action() } else { this.pick_alternative(MARKUP) }
+            })
         };
-        format!("{start}{}{end}", self.structure(1, leaf))
+        format!("{start}{}{end}", self.random_structure(1, leaf))
     }
 }

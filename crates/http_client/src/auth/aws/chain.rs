@@ -8,30 +8,30 @@ use super::settings::Settings;
 use super::sts::Role;
 use super::{Keys, metadata, process};
 use crate::api::{Api, ApiError};
-use crate::auth::environment::first;
+use crate::auth::environment::first_non_empty;
 
 /// Properties that name a source of credentials. A profile can have one of them.
-const SOURCES: [&str; 4] =
+const SOURCE_PROPERTIES: [&str; 4] =
     ["source_profile", "credential_source", "web_identity_token_file", "credential_process"];
-/// Properties of the sources that need an interactive login.
-const INTERACTIVE: [&str; 5] =
+/// The properties of credential sources that need an interactive login.
+const INTERACTIVE_PROPERTIES: [&str; 5] =
     ["sso_session", "sso_start_url", "sso_account_id", "sso_role_name", "login_session"];
 
-pub(super) struct Chain<'a> {
+pub(super) struct CredentialChain<'a> {
     pub(super) api: &'a Api,
     pub(super) settings: &'a Settings<'a>,
     pub(super) region: &'a str,
     pub(super) fips_sts: Option<bool>,
 }
 
-impl Chain<'_> {
-    /// The keys of the configured role, or else the base keys.
-    pub(super) async fn keys(&self) -> Result<Keys, ApiError> {
+impl CredentialChain<'_> {
+    /// Returns the keys of the configured role, or the base keys if no role is configured.
+    pub(super) async fn resolve_keys(&self) -> Result<Keys, ApiError> {
         let (keys, account) = (self.base_keys().await?, self.settings.account);
         if account.role_arn.is_empty() {
             return Ok(keys);
         }
-        self.assume(
+        self.assume_role(
             &Role { arn: &account.role_arn, external_id: &account.external_id, ..Role::default() },
             keys,
         )
@@ -54,9 +54,12 @@ impl Chain<'_> {
                 if arn.is_empty() {
                     return Err(ApiError::other("AWS_WEB_IDENTITY_TOKEN_FILE is set without AWS_ROLE_ARN"));
                 }
-                return self.assume_with_token(&Role { arn, session_name, ..Role::default() }, file).await;
+                return self
+                    .assume_role_with_web_identity(&Role { arn, session_name, ..Role::default() }, file)
+                    .await;
             }
         }
+
         match settings.profile_name() {
             "" => self.host_keys().await,
             name => self.profile_keys(name).await,
@@ -64,7 +67,7 @@ impl Chain<'_> {
     }
 
     fn environment_keys(&self) -> Option<Keys> {
-        let either = |names: [&str; 2]| first(names.map(|name| self.settings.variable(name)));
+        let either = |names: [&str; 2]| first_non_empty(names.map(|name| self.settings.variable(name)));
         let id = either(["AWS_ACCESS_KEY_ID", "AWS_ACCESS_KEY"]);
         let secret = either(["AWS_SECRET_ACCESS_KEY", "AWS_SECRET_KEY"]);
         if id.is_empty() != secret.is_empty() {
@@ -88,34 +91,39 @@ impl Chain<'_> {
         let mut keys = loop {
             let profile = self.settings.profile(name)?;
             let error = |reason: String| ApiError::other(format!("profile {name:?}: {reason}"));
-            let (is_source, own_keys) = (!seen.is_empty(), check(profile).map_err(error)?);
+            let (is_source, static_keys) = (!seen.is_empty(), validate_profile(profile).map_err(error)?);
             if !seen.insert(name) {
                 // A profile can be the source of its own role.
-                break own_keys.ok_or_else(|| error("source_profile forms a cycle".into()))?;
+                break static_keys.ok_or_else(|| error("source_profile forms a cycle".into()))?;
             }
+
             let role = Role {
                 arn: profile.get("role_arn"),
                 external_id: profile.get("external_id"),
                 session_name: profile.get("role_session_name"),
                 duration_seconds: profile.get("duration_seconds"),
             };
-            if own_keys.is_none() && profile.has("web_identity_token_file") {
-                break self.assume_with_token(&role, profile.get("web_identity_token_file")).await?;
+            if static_keys.is_none() && profile.is_set("web_identity_token_file") {
+                break self
+                    .assume_role_with_web_identity(&role, profile.get("web_identity_token_file"))
+                    .await?;
             }
-            roles.extend(profile.has("role_arn").then_some(role));
-            match own_keys {
-                Some(keys) if is_source || !profile.has("source_profile") => break keys,
-                _ if profile.has("source_profile") => name = profile.get("source_profile"),
+
+            roles.extend(profile.is_set("role_arn").then_some(role));
+            match static_keys {
+                Some(keys) if is_source || !profile.is_set("source_profile") => break keys,
+                _ if profile.is_set("source_profile") => name = profile.get("source_profile"),
                 _ => break self.external_keys(profile, is_source).await.map_err(|e| error(e.to_string()))?,
             }
         };
+
         for role in roles.iter().rev() {
-            keys = self.assume(role, keys).await?;
+            keys = self.assume_role(role, keys).await?;
         }
         Ok(keys)
     }
 
-    /// The keys of a profile that has neither its own nor a source profile.
+    /// Returns the keys of a profile that has neither static keys nor a source profile.
     async fn external_keys(&self, profile: &Profile, is_source: bool) -> Result<Keys, ApiError> {
         let missing = |what: &str| ApiError::other(format!("credential_source needs {what}"));
         match profile.get("credential_source") {
@@ -132,31 +140,33 @@ impl Chain<'_> {
             "Ec2InstanceMetadata" => return metadata::instance_keys(self.api, self.settings).await,
             _ => return Err(missing("the value EcsContainer, Ec2InstanceMetadata or Environment")),
         }
-        if let Some(key) = INTERACTIVE.into_iter().find(|key| profile.has(key)) {
+
+        if let Some(key) = INTERACTIVE_PROPERTIES.into_iter().find(|key| profile.is_set(key)) {
             let hint = "use credential_process with `aws configure export-credentials`";
             return Err(ApiError::other(format!("{key} is not supported; {hint}")));
         }
         match profile.get("credential_process") {
             "" if is_source => Err(ApiError::other("it is a source_profile without credentials")),
             "" => self.host_keys().await,
-            command => process::keys(command).await,
+            command => process::keys_from_command(command).await,
         }
     }
 }
 
 /// Validates a profile, and returns its static keys.
-fn check(profile: &Profile) -> Result<Option<Keys>, String> {
-    let sources: Vec<&str> = SOURCES.into_iter().filter(|key| profile.has(key)).collect();
+fn validate_profile(profile: &Profile) -> Result<Option<Keys>, String> {
+    let sources: Vec<&str> = SOURCE_PROPERTIES.into_iter().filter(|key| profile.is_set(key)).collect();
     match sources[..] {
         [_, _, ..] => return Err(format!("only one of {} can be set", sources.join(" and "))),
-        [key] if key != "credential_process" && !profile.has("role_arn") => {
+        [key] if key != "credential_process" && !profile.is_set("role_arn") => {
             return Err(format!("{key} requires role_arn"));
         }
-        _ if profile.has("role_arn") && profile.has("mfa_serial") => {
+        _ if profile.is_set("role_arn") && profile.is_set("mfa_serial") => {
             return Err("mfa_serial is not supported".into());
         }
         _ => {}
     }
+
     match (profile.get("aws_access_key_id"), profile.get("aws_secret_access_key")) {
         ("", "") => Ok(None),
         ("", _) | (_, "") => Err("aws_access_key_id and aws_secret_access_key must be set together".into()),

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use super::Keys;
 use super::settings::Settings;
-use crate::api::{Api, ApiError, Request, escape, parse};
-use crate::auth::environment::read;
-use crate::auth::token::redacted;
+use crate::api::{Api, ApiError, Request, parse, percent_encode};
+use crate::auth::environment::read_credentials_file;
+use crate::auth::token::redact_error;
 use crate::url::Url;
 
 const IMDS_IPV4: &str = "http://169.254.169.254";
@@ -20,71 +20,83 @@ const CONTAINER_HOSTS: [IpAddr; 3] = [
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x23)),
 ];
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// With a hop limit of 1, the response with a session token never reaches a container.
+/// The timeout for a session token is short because, with a hop limit of 1, the response never
+/// reaches a container.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The container's keys; `None` outside of such a container.
+/// Fetches keys from the container credentials endpoint. Returns `None` if the environment names no
+/// such endpoint.
 pub(super) async fn container_keys(api: &Api, settings: &Settings<'_>) -> Result<Option<Keys>, ApiError> {
     let variable = |name: &str| settings.variable(&format!("AWS_CONTAINER_{name}"));
     let url = match (variable("CREDENTIALS_RELATIVE_URI"), variable("CREDENTIALS_FULL_URI")) {
         ("", "") => return Ok(None),
         ("", url) => {
             let invalid = |reason| ApiError::other(format!("AWS_CONTAINER_CREDENTIALS_FULL_URI: {reason}"));
-            check_host(url).await.map_err(invalid)?;
+            check_credentials_url(url).await.map_err(invalid)?;
             url.to_owned()
         }
         (path, _) => format!("http://{}{path}", CONTAINER_HOSTS[0]),
     };
+
     let token = match variable("AUTHORIZATION_TOKEN_FILE") {
         "" => variable("AUTHORIZATION_TOKEN").to_owned(),
-        file => read(Path::new(file)).await?,
+        file => read_credentials_file(Path::new(file)).await?,
     };
     let mut request = Request::get(&url);
     if !token.is_empty() {
         request = request.header("authorization", token.trim())?;
     }
+
     // On ECS, the path alone grants the credentials.
     let secrets = [token.trim(), variable("CREDENTIALS_RELATIVE_URI")];
-    let response = api.local(TIMEOUT).json(request).await.map_err(|error| redacted(&error, &secrets))?;
-    Keys::read(&response, "Token").map(Some)
+    let response = api
+        .metadata_client(TIMEOUT)
+        .send_for_json(request)
+        .await
+        .map_err(|error| redact_error(&error, &secrets))?;
+    Keys::from_response(&response, "Token").map(Some)
 }
 
-/// Credentials must not cross the network unencrypted.
-async fn check_host(url: &str) -> Result<(), String> {
+/// Fails unless `url` uses HTTPS or a local host, because credentials must not cross the network
+/// unencrypted.
+async fn check_credentials_url(url: &str) -> Result<(), String> {
     let url = Url::parse(url)?;
     if url.is_https() {
         return Ok(());
     }
     let mut addresses = tokio::net::lookup_host((url.host(), url.port())).await.map_err(|e| e.to_string())?;
-    if addresses.all(|address| is_local(address.ip())) {
+    if addresses.all(|address| is_local_credentials_host(address.ip())) {
         return Ok(());
     }
     Err("without https, only loopback, ECS and EKS hosts are allowed".into())
 }
 
-pub(super) fn is_local(address: IpAddr) -> bool {
+pub(super) fn is_local_credentials_host(address: IpAddr) -> bool {
     address.is_loopback() || CONTAINER_HOSTS.contains(&address)
 }
 
-/// The keys of the instance role.
+/// Fetches the keys of the instance role.
 pub(super) async fn instance_keys(api: &Api, settings: &Settings<'_>) -> Result<Keys, ApiError> {
     let mut imds = Imds::open(api, settings).await?;
     let roles = imds.get("iam/security-credentials/").await?;
     let role = roles.lines().next().ok_or_else(|| ApiError::other("the instance has no role"))?;
     let response = imds.get(&format!("iam/security-credentials/{}", escape_role(role.trim()))).await?;
-    let mut keys = Keys::read(&parse(&imds.server, response.as_bytes())?, "Token")?;
+    let mut keys = Keys::from_response(&parse(&imds.server, response.as_bytes())?, "Token")?;
     // While IMDS cannot renew keys, it returns expired ones, which AWS keeps accepting.
     keys.expiry = keys.expiry.filter(|expiry| *expiry > api.now_ms());
     Ok(keys)
 }
 
-/// Role names can contain `+=,@`, which are valid in a path.
+/// Percent-encodes a role name, except for `+=,@`, which role names can contain and which are valid
+/// in a path.
 fn escape_role(role: &str) -> String {
-    role.chars().map(|c| if "+=,@".contains(c) { c.to_string() } else { escape(&c.to_string()) }).collect()
+    role.chars()
+        .map(|c| if "+=,@".contains(c) { c.to_string() } else { percent_encode(&c.to_string()) })
+        .collect()
 }
 
-/// The instance's region.
-pub(super) async fn region(api: &Api, settings: &Settings<'_>) -> Result<String, ApiError> {
+/// Fetches the region of the instance.
+pub(super) async fn instance_region(api: &Api, settings: &Settings<'_>) -> Result<String, ApiError> {
     let region = Imds::open(api, settings).await?.get("placement/region").await?;
     Ok(region.trim().to_owned())
 }
@@ -103,23 +115,25 @@ impl Imds {
                 "the instance metadata service is disabled by AWS_EC2_METADATA_DISABLED",
             ));
         }
+
         let server = match settings.get("ec2_metadata_service_endpoint") {
             "" if settings.get("ec2_metadata_service_endpoint_mode").eq_ignore_ascii_case("ipv6") => {
                 IMDS_IPV6
             }
             "" => IMDS_IPV4,
-            given => given.trim_end_matches('/'),
+            configured => configured.trim_end_matches('/'),
         };
+
         let may_fall_back = !settings.is_enabled("ec2_metadata_v1_disabled");
         let timeout = if may_fall_back { TOKEN_TIMEOUT } else { TIMEOUT };
-        let token = match session_token(&api.local(timeout), server).await {
+        let token = match fetch_session_token(&api.metadata_client(timeout), server).await {
             Err(error) if may_fall_back && error.status() != Some(400) => {
                 tracing::warn!(%error, "got no session token from the instance metadata service; falling back to IMDSv1");
                 None
             }
             outcome => Some(outcome?),
         };
-        Ok(Self { api: api.local(TIMEOUT), server: server.to_owned(), token })
+        Ok(Self { api: api.metadata_client(TIMEOUT), server: server.to_owned(), token })
     }
 
     async fn get(&mut self, path: &str) -> Result<String, ApiError> {
@@ -129,10 +143,11 @@ impl Imds {
                 request = request.header("x-aws-ec2-metadata-token", token)?;
             }
             match self.api.send(request).await {
-                // The instance requires a token, which may only have been slow.
+                // The instance requires a token. The first request for one may only have timed out,
+                // so try again.
                 Err(error) if error.status() == Some(401) && self.token.is_none() => {
                     let hint = "the instance requires IMDSv2; a container needs a hop limit of 2";
-                    let token = session_token(&self.api, &self.server).await;
+                    let token = fetch_session_token(&self.api, &self.server).await;
                     self.token = Some(token.map_err(|error| ApiError::other(format!("{error} ({hint})")))?);
                 }
                 outcome => return Ok(String::from_utf8_lossy(&outcome?.body).into_owned()),
@@ -141,7 +156,7 @@ impl Imds {
     }
 }
 
-async fn session_token(api: &Api, server: &str) -> Result<String, ApiError> {
+async fn fetch_session_token(api: &Api, server: &str) -> Result<String, ApiError> {
     let request = Request::put(format!("{server}/latest/api/token")).accept("*/*");
     let request =
         request.header("x-aws-ec2-metadata-token-ttl-seconds", "300")?.header("content-length", "0")?;

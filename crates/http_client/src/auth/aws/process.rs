@@ -11,12 +11,12 @@ use crate::api::ApiError;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_OUTPUT: u64 = 1 << 20;
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Kills the process on a timeout, or when the request that needed it is cancelled.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         // Both fail only if the process is gone already.
         let _ = self.0.kill();
@@ -24,33 +24,36 @@ impl Drop for Running {
     }
 }
 
-/// The keys that `command` prints. Errors show neither the command nor its output, which may hold secrets.
-pub(super) async fn keys(command: &str) -> Result<Keys, ApiError> {
+/// Runs `command` and returns the keys that it prints. Errors show neither the command nor its
+/// output, which may contain secrets.
+pub(super) async fn keys_from_command(command: &str) -> Result<Keys, ApiError> {
     let error = |reason: String| ApiError::other(format!("credential_process: {reason}"));
-    let output = tokio::time::timeout(TIMEOUT, run(command)).await;
+    let output = tokio::time::timeout(TIMEOUT, run_command(command)).await;
     let output = output.map_err(|_| error(format!("no result within {TIMEOUT:?}")))?;
     let output: Value =
         serde_json::from_slice(&output.map_err(|e| error(e.to_string()))?).unwrap_or_default();
     if output["Version"] != 1 {
         return Err(error("the output is not a JSON object with Version 1".into()));
     }
-    Keys::read(&output, "SessionToken").map_err(|e| error(e.to_string()))
+    Keys::from_response(&output, "SessionToken").map_err(|e| error(e.to_string()))
 }
 
-async fn run(command: &str) -> io::Result<Vec<u8>> {
+async fn run_command(command: &str) -> io::Result<Vec<u8>> {
     let child = Command::new("sh").args(["-c", command]).stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
-    let mut child = Running(child?);
+    let mut child = KillOnDrop(child?);
     let stdout = child.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+
     let read = tokio::task::spawn_blocking(move || {
         let mut output = Vec::new();
         stdout.take(MAX_OUTPUT).read_to_end(&mut output).map(|_| output)
     });
     let output = read.await??;
+
     loop {
         match child.0.try_wait()? {
             Some(status) if status.success() => return Ok(output),
             Some(status) => return Err(io::Error::other(status.to_string())),
-            None => tokio::time::sleep(POLL).await,
+            None => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }

@@ -11,40 +11,41 @@ use crate::auth::environment::Environment;
 pub(super) struct Profile(BTreeMap<String, String>);
 
 impl Profile {
-    /// A property; empty when it is not set.
+    /// Returns the value of a property, or an empty string if it is not set.
     pub(super) fn get(&self, key: &str) -> &str {
         self.0.get(key).map_or("", String::as_str)
     }
 
-    pub(super) fn has(&self, key: &str) -> bool {
+    pub(super) fn is_set(&self, key: &str) -> bool {
         !self.get(key).is_empty()
     }
 }
 
 /// Reads the profiles by name, and the sections `services NAME`. The credentials file takes precedence.
-pub(super) async fn load(environment: &Environment) -> BTreeMap<String, Profile> {
-    let mut all: BTreeMap<String, Profile> = BTreeMap::new();
-    for (header, properties) in parse_ini(&read(environment, "AWS_CONFIG_FILE", "config").await) {
+pub(super) async fn load_profiles(environment: &Environment) -> BTreeMap<String, Profile> {
+    let mut profiles: BTreeMap<String, Profile> = BTreeMap::new();
+    for (header, properties) in parse_ini(&read_shared_file(environment, "AWS_CONFIG_FILE", "config").await) {
         let is_plain = header == "default" || header.starts_with("services ");
         // `[profile default]` sorts after `[default]`, and replaces it.
         if let Some(name) = header.strip_prefix("profile ").or(is_plain.then_some(&*header)) {
-            all.insert(name.to_owned(), Profile(properties));
+            profiles.insert(name.to_owned(), Profile(properties));
         }
     }
+
     for (name, properties) in
-        parse_ini(&read(environment, "AWS_SHARED_CREDENTIALS_FILE", "credentials").await)
+        parse_ini(&read_shared_file(environment, "AWS_SHARED_CREDENTIALS_FILE", "credentials").await)
     {
-        let profile = &mut all.entry(name).or_default().0;
+        let profile = &mut profiles.entry(name).or_default().0;
         if properties.contains_key("aws_access_key_id") {
             profile.remove("aws_session_token");
         }
         profile.extend(properties);
     }
-    all
+    profiles
 }
 
-/// The text of a file; empty if it is missing or unreadable, as for the SDK.
-async fn read(environment: &Environment, variable: &str, name: &str) -> String {
+/// Reads a shared file. Like the SDK, treats a missing or unreadable file as empty.
+async fn read_shared_file(environment: &Environment, variable: &str, name: &str) -> String {
     let path = match (environment.get(variable), environment.get("HOME")) {
         ("", "") => return String::new(),
         ("", home) => Path::new(home).join(".aws").join(name),
@@ -61,12 +62,15 @@ async fn read(environment: &Environment, variable: &str, name: &str) -> String {
     }
 }
 
-/// The sections of a file in the INI dialect of AWS. Lines that are neither headers nor properties are skipped.
+/// Parses a file in the INI dialect of AWS into its sections. Lines that are neither headers nor
+/// properties are skipped.
 pub fn parse_ini(text: &str) -> BTreeMap<String, BTreeMap<String, String>> {
-    /// Longer names are no services; nested keys repeat them.
-    const MAX_PARENT: usize = 64;
+    /// The maximum length of a parent key. No service has a longer name, and every nested key
+    /// repeats it.
+    const MAX_PARENT_LEN: usize = 64;
     let mut sections: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
     let (mut section, mut parent) = (None, String::new());
+
     for line in text.trim_start_matches('\u{feff}').lines() {
         let bare = line.split(['#', ';']).next().unwrap_or_default().trim();
         if let Some(header) = bare.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
@@ -75,6 +79,7 @@ pub fn parse_ini(text: &str) -> BTreeMap<String, BTreeMap<String, String>> {
             parent.clear();
             continue;
         }
+
         let (Some(section), true) = (&mut section, bare.contains(['=', ':'])) else { continue };
         // In a value, a comment starts only after white space.
         let end = [" #", " ;", "\t#", "\t;"].into_iter().filter_map(|mark| line.find(mark)).min();
@@ -83,10 +88,12 @@ pub fn parse_ini(text: &str) -> BTreeMap<String, BTreeMap<String, String>> {
         let unquoted =
             ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
         let value = unquoted.unwrap_or(value).to_owned();
+
         if line.starts_with([' ', '\t']) && !parent.is_empty() {
             section.insert(format!("{parent}.{key}"), value);
         } else {
-            parent = if value.is_empty() && key.len() <= MAX_PARENT { key.clone() } else { String::new() };
+            parent =
+                if value.is_empty() && key.len() <= MAX_PARENT_LEN { key.clone() } else { String::new() };
             section.insert(key, value);
         }
     }

@@ -1,4 +1,5 @@
-//! Signs requests to S3. Unlike with other services, the region is that of the bucket, and may be known only from a response.
+//! Signs requests to S3. Unlike for other services, the region is that of the bucket, and may be
+//! known only from a response.
 
 use std::sync::Arc;
 
@@ -6,12 +7,12 @@ use aws_lc_rs::digest;
 use http::{HeaderMap, Method};
 use model::seam::Clock;
 
-use super::chain::Chain;
+use super::chain::CredentialChain;
 use super::settings::Settings;
-use super::{Account, Credentials, resolve};
+use super::{Account, Credentials, resolve_credentials};
 use crate::api::{Api, ApiError};
 use crate::auth::cloud::TIMEOUT;
-use crate::auth::sigv4::{SigningInput, canonical_url, sign};
+use crate::auth::sigv4::{SigningInput, canonical_url, signature_headers};
 use crate::config::{HttpConfig, Pem, ProxyConfig};
 use crate::{ConnectionContext, Firewall, USER_AGENT, Url, user_agent};
 
@@ -20,18 +21,18 @@ const SERVICE: &str = "s3";
 /// The service that requests are signed for.
 #[derive(Clone, Copy, Debug)]
 pub enum S3Service {
-    /// General purpose buckets, and other servers than AWS.
+    /// General purpose buckets, and S3-compatible servers other than AWS.
     Standard,
     /// Directory buckets. Requests are signed with the account's keys, without a session.
     Express,
 }
 
-/// The digest for the header `x-amz-checksum-sha256`.
+/// Returns the digest of `body` for the header `x-amz-checksum-sha256`.
 pub fn sha256(body: &[u8]) -> Vec<u8> {
     digest::digest(&digest::SHA256, body).as_ref().to_vec()
 }
 
-/// The credentials for one bucket.
+/// Signs the requests to one bucket, and caches their credentials.
 pub struct S3Signer {
     account: Account,
     signing_name: &'static str,
@@ -39,7 +40,8 @@ pub struct S3Signer {
 }
 
 impl S3Signer {
-    /// Token servers are reached through `proxy`, and never with the TLS settings of the bucket.
+    /// Creates a signer. Token servers are reached through `proxy`, and never with the TLS settings
+    /// of the bucket.
     pub fn new(
         account: Account,
         service: S3Service,
@@ -58,13 +60,14 @@ impl S3Signer {
         Self { account, signing_name, api: Api::new(&http, &context, TIMEOUT) }
     }
 
-    /// The region of the environment or the profile.
+    /// Returns the region that the environment or the profile sets, if any.
     pub async fn default_region(&self) -> Result<Option<String>, ApiError> {
         let settings = Settings::load(&self.account).await?;
         Ok(Some(settings.region().to_owned()).filter(|region| !region.is_empty()))
     }
 
-    /// The URL of S3 that the environment or the profile names, or else that of AWS in `region`.
+    /// Returns the S3 URL that the environment or the profile sets, or else the AWS endpoint for
+    /// `region`.
     pub async fn default_endpoint(&self, region: &str) -> Result<String, ApiError> {
         Ok(Settings::load(&self.account).await?.endpoint(SERVICE, region, None))
     }
@@ -81,17 +84,18 @@ impl S3Signer {
         let fetch = Box::pin(async {
             let settings = Settings::load(&self.account).await?;
             let sts_region = if settings.region().is_empty() { region } else { settings.region() };
-            resolve(
-                &Chain { api: &self.api, settings: &settings, region: sts_region, fips_sts: None },
+            resolve_credentials(
+                &CredentialChain { api: &self.api, settings: &settings, region: sts_region, fips_sts: None },
                 SERVICE,
             )
             .await
         });
-        let credentials = Credentials { region: region.to_owned(), ..self.api.cached(fetch).await? };
+        let credentials =
+            Credentials { region: region.to_owned(), ..self.api.cached_credentials(fetch).await? };
 
         let url = Url::parse(url).map_err(ApiError::other)?;
         let url = canonical_url(&url, url.uri().path())?;
-        let added = sign(
+        let added = signature_headers(
             &SigningInput { method, url: &url, headers, body },
             &credentials,
             self.signing_name,
@@ -103,7 +107,7 @@ impl S3Signer {
 
     /// Makes the next request fetch new credentials.
     pub async fn forget_credentials(&self) {
-        self.api.forget().await;
+        self.api.clear_credentials().await;
     }
 }
 

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use super::Account;
 use super::profiles::{self, Profile};
 use crate::api::ApiError;
-use crate::auth::environment::first;
+use crate::auth::environment::first_non_empty;
 
-/// Region prefix, domain and dual-stack domain of the partitions besides the standard one.
+/// The region prefix, domain and dual-stack domain of each AWS partition other than the standard
+/// one.
 const PARTITIONS: [(&str, &str, &str); 6] = [
     ("cn-", "amazonaws.com.cn", "api.amazonwebservices.com.cn"),
     ("eusc-", "amazonaws.eu", "api.amazonwebservices.eu"),
@@ -25,7 +26,7 @@ pub(super) struct Settings<'a> {
 impl<'a> Settings<'a> {
     /// Reads the shared files. Fails if they lack the configured profile.
     pub(super) async fn load(account: &'a Account) -> Result<Self, ApiError> {
-        let settings = Self { account, profiles: profiles::load(&account.environment).await };
+        let settings = Self { account, profiles: profiles::load_profiles(&account.environment).await };
         if !account.profile.is_empty() {
             settings.profile(&account.profile)?;
         }
@@ -42,10 +43,11 @@ impl<'a> Settings<'a> {
         self.profiles.get(name).ok_or_else(missing)
     }
 
-    /// The name of the selected profile; empty if none is selected and there is no default one.
+    /// Returns the name of the selected profile, or an empty string if none is selected and there
+    /// is no default one.
     pub(super) fn profile_name(&self) -> &str {
         let default = if self.profiles.contains_key("default") { "default" } else { "" };
-        first([
+        first_non_empty([
             &self.account.profile,
             self.variable("AWS_PROFILE"),
             self.variable("AWS_DEFAULT_PROFILE"),
@@ -57,26 +59,27 @@ impl<'a> Settings<'a> {
         self.profiles.get(section).map_or("", |profile| profile.get(key))
     }
 
-    /// The variable `AWS_<KEY>`, or else the property `key` of the selected profile.
+    /// Returns the variable `AWS_<KEY>`, or else the property `key` of the selected profile.
     pub(super) fn get(&self, key: &str) -> &str {
         let variable = self.variable(&format!("AWS_{}", key.to_ascii_uppercase()));
-        first([variable, self.property(self.profile_name(), key)])
+        first_non_empty([variable, self.property(self.profile_name(), key)])
     }
 
     pub(super) fn is_enabled(&self, key: &str) -> bool {
         self.get(key).eq_ignore_ascii_case("true")
     }
 
-    /// Empty if none is set.
+    /// Returns the region, or an empty string if none is set.
     pub(super) fn region(&self) -> &str {
-        let variables = first([self.variable("AWS_REGION"), self.variable("AWS_DEFAULT_REGION")]);
-        first([&self.account.region, variables, self.get("region")])
+        let variables = first_non_empty([self.variable("AWS_REGION"), self.variable("AWS_DEFAULT_REGION")]);
+        first_non_empty([&self.account.region, variables, self.get("region")])
     }
 
-    /// The URL of `service`, without a trailing slash. `fips` overrides the setting `use_fips_endpoint`.
+    /// Returns the URL of `service`, without a trailing slash. `fips` overrides the setting
+    /// `use_fips_endpoint`.
     pub(super) fn endpoint(&self, service: &str, region: &str, fips: Option<bool>) -> String {
         let services = format!("services {}", self.get("services"));
-        let configured = first([
+        let configured = first_non_empty([
             self.variable(&format!("AWS_ENDPOINT_URL_{}", service.to_ascii_uppercase())),
             self.variable("AWS_ENDPOINT_URL"),
             self.property(&services, &format!("{service}.endpoint_url")),
@@ -85,6 +88,7 @@ impl<'a> Settings<'a> {
         if !configured.is_empty() && !self.is_enabled("ignore_configured_endpoint_urls") {
             return configured.trim_end_matches('/').to_owned();
         }
+
         let partition = PARTITIONS.into_iter().find(|(prefix, ..)| region.starts_with(prefix));
         let (_, domain, dual_domain) = partition.unwrap_or(("", "amazonaws.com", "api.aws"));
         let is_dual = self.is_enabled("use_dualstack_endpoint");

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::chain::Chain;
+use super::chain::CredentialChain;
 use super::{Credentials, Keys};
-use crate::api::{ApiError, Request, query};
-use crate::auth::environment::{first, read};
-use crate::auth::token::redacted;
+use crate::api::{ApiError, Request, encode_query};
+use crate::auth::environment::{first_non_empty, read_credentials_file};
+use crate::auth::token::redact_error;
 use crate::xml;
 
 /// A role to assume. Empty fields are not sent.
@@ -20,46 +20,57 @@ pub(super) struct Role<'a> {
     pub(super) duration_seconds: &'a str,
 }
 
-impl Chain<'_> {
-    pub(super) async fn assume(&self, role: &Role<'_>, keys: Keys) -> Result<Keys, ApiError> {
-        let request = self.request("AssumeRole", role, ("ExternalId", role.external_id));
+impl CredentialChain<'_> {
+    pub(super) async fn assume_role(&self, role: &Role<'_>, keys: Keys) -> Result<Keys, ApiError> {
+        let request = self.build_sts_request("AssumeRole", role, ("ExternalId", role.external_id));
         let credentials = Credentials { region: self.region.to_owned(), endpoint: String::new(), keys };
-        let request = request.signed(&credentials, "sts", self.api.now_ms())?;
-        self.send(request, role, credentials.keys.token.expose()).await
+        let request = request.with_aws_signature(&credentials, "sts", self.api.now_ms())?;
+        self.send_sts_request(request, role, credentials.keys.token.expose()).await
     }
 
-    /// The file is read each time, because Kubernetes rotates the token.
-    pub(super) async fn assume_with_token(&self, role: &Role<'_>, file: &str) -> Result<Keys, ApiError> {
-        let token = read(Path::new(file)).await?;
-        let request = self.request("AssumeRoleWithWebIdentity", role, ("WebIdentityToken", token.trim()));
-        self.send(request, role, token.trim()).await
+    /// Assumes `role` with the web identity token in `file`. The file is read each time, because
+    /// Kubernetes rotates the token.
+    pub(super) async fn assume_role_with_web_identity(
+        &self,
+        role: &Role<'_>,
+        file: &str,
+    ) -> Result<Keys, ApiError> {
+        let token = read_credentials_file(Path::new(file)).await?;
+        let request =
+            self.build_sts_request("AssumeRoleWithWebIdentity", role, ("WebIdentityToken", token.trim()));
+        self.send_sts_request(request, role, token.trim()).await
     }
 
-    fn request(&self, action: &str, role: &Role<'_>, extra: (&str, &str)) -> Request {
-        // STS rejects less than 15 minutes.
+    fn build_sts_request(&self, action: &str, role: &Role<'_>, extra: (&str, &str)) -> Request {
+        // STS rejects durations of less than 15 minutes.
         let is_valid = role.duration_seconds.parse::<u32>().is_ok_and(|seconds| seconds >= 900);
         let fields = [
             ("Action", action),
             ("Version", "2011-06-15"),
             ("RoleArn", role.arn),
-            ("RoleSessionName", first([role.session_name, "isobar"])),
+            ("RoleSessionName", first_non_empty([role.session_name, "isobar"])),
             ("DurationSeconds", if is_valid { role.duration_seconds } else { "" }),
             extra,
         ];
-        let body = query(fields.into_iter().filter(|(_, value)| !value.is_empty()));
+        let body = encode_query(fields.into_iter().filter(|(_, value)| !value.is_empty()));
         let url = format!("{}/", self.settings.endpoint("sts", self.region, self.fips_sts));
         Request::post(url, "application/x-www-form-urlencoded; charset=utf-8", body).accept("text/xml")
     }
 
-    async fn send(&self, request: Request, role: &Role<'_>, secret: &str) -> Result<Keys, ApiError> {
+    async fn send_sts_request(
+        &self,
+        request: Request,
+        role: &Role<'_>,
+        secret: &str,
+    ) -> Result<Keys, ApiError> {
         let keys = self.api.send(request).await.and_then(|page| {
             let response = xml::parse(&String::from_utf8_lossy(&page.body)).map_err(ApiError::other)?;
             let mut results = response.as_object().into_iter().flatten();
             let credentials = results.find_map(|(_, result)| result.get("Credentials"));
-            Keys::read(credentials.unwrap_or(&Value::Null), "SessionToken")
+            Keys::from_response(credentials.unwrap_or(&Value::Null), "SessionToken")
         });
         keys.map_err(|e| {
-            ApiError::other(format!("failed to assume role {}: {}", role.arn, redacted(&e, &[secret])))
+            ApiError::other(format!("failed to assume role {}: {}", role.arn, redact_error(&e, &[secret])))
         })
     }
 }

@@ -1,8 +1,8 @@
 //! Tests of the credential chain against a loopback mock.
 
 use super::*;
-use crate::auth::mock::{Mock, form, status};
-use crate::test_server::stuck;
+use crate::auth::mock::{Mock, parse_form, status_response};
+use crate::test_server::stalled_response;
 
 const KEYS: &str = "AWS_ACCESS_KEY_ID=ENV AWS_SECRET_ACCESS_KEY=s";
 const CONFIG: &str = r#"
@@ -65,23 +65,23 @@ aws_access_key_id = A
 region = profile-1
 "#;
 
-async fn mock() -> Mock {
+async fn mock_with_profiles() -> Mock {
     let mock = Mock::start().await;
-    mock.write(".aws/config", CONFIG);
+    mock.write_file(".aws/config", CONFIG);
     let keys = |name: &str| {
         format!("[{name}]\naws_access_key_id={}\naws_secret_access_key=s\n", name.to_uppercase())
     };
-    mock.write(".aws/credentials", &(keys("static") + &keys("own")));
-    mock.write("token", "jwt\n");
+    mock.write_file(".aws/credentials", &(keys("static") + &keys("own")));
+    mock.write_file("token", "jwt\n");
     mock
 }
 
-fn account(mock: &Mock, variables: &str) -> Account {
+fn test_account(mock: &Mock, variables: &str) -> Account {
     Account { region: "r-1".into(), ..Account::new(&mock.environment(variables)) }
 }
 
-/// The access key that is found, or the error.
-async fn key(mock: &Mock, account: Account) -> String {
+/// Returns the ID of the access key that the chain finds, or the error message.
+async fn resolved_key_id(mock: &Mock, account: Account) -> String {
     account
         .credentials(&mock.api(), "ec2")
         .await
@@ -90,7 +90,7 @@ async fn key(mock: &Mock, account: Account) -> String {
 
 #[tokio::test]
 async fn sources_are_tried_in_the_order_of_the_sdk() {
-    let mock = mock().await;
+    let mock = mock_with_profiles().await;
     let sources = [
         ("", "INSTANCE"),
         ("AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container", "CONTAINER"),
@@ -100,24 +100,26 @@ async fn sources_are_tried_in_the_order_of_the_sdk() {
         ("AWS_ACCESS_KEY=OLD AWS_SECRET_KEY=s", "OLD"),
         (KEYS, "ENV"),
     ];
+
     let mut variables = String::new();
-    for (more, expected) in sources {
-        variables = format!("{variables} {more}");
-        assert_eq!(key(&mock, account(&mock, &variables)).await, expected);
+    for (added, expected) in sources {
+        variables = format!("{variables} {added}");
+        assert_eq!(resolved_key_id(&mock, test_account(&mock, &variables)).await, expected);
     }
-    let profile = Account { profile: "static".into(), ..account(&mock, &variables) };
-    assert_eq!(key(&mock, profile.clone()).await, "STATIC");
+
+    let profile = Account { profile: "static".into(), ..test_account(&mock, &variables) };
+    assert_eq!(resolved_key_id(&mock, profile.clone()).await, "STATIC");
     let keys = Account { keys: Some((Secret::new("CONFIG"), Secret::new("s"))), ..profile };
     assert_eq!(
-        key(&mock, Account { role_arn: "c".into(), external_id: "e".into(), ..keys }).await,
+        resolved_key_id(&mock, Account { role_arn: "c".into(), external_id: "e".into(), ..keys }).await,
         "CONFIG>c"
     );
-    assert_eq!(form(&mock.server.take().pop().unwrap())["ExternalId"], "e");
+    assert_eq!(parse_form(&mock.server.take_requests().pop().unwrap())["ExternalId"], "e");
 }
 
 #[tokio::test]
 async fn profiles_assume_their_roles() {
-    let mock = mock().await;
+    let mock = mock_with_profiles().await;
     let variables = format!("{KEYS} AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container");
     for (profile, expected) in [
         ("own", "OWN>a"),
@@ -130,14 +132,16 @@ async fn profiles_assume_their_roles() {
         ("process", "PROCESS"),
         ("chained", "STATIC>a>b"),
     ] {
-        mock.server.take();
+        mock.server.take_requests();
         assert_eq!(
-            key(&mock, Account { profile: profile.into(), ..account(&mock, &variables) }).await,
+            resolved_key_id(&mock, Account { profile: profile.into(), ..test_account(&mock, &variables) })
+                .await,
             expected
         );
     }
-    let requests = mock.server.take();
-    let first = form(&requests[0]);
+
+    let requests = mock.server.take_requests();
+    let first = parse_form(&requests[0]);
     assert_eq!(
         ["ExternalId", "RoleSessionName", "DurationSeconds"].map(|name| &*first[name]),
         ["x", "me", "7200"]
@@ -147,7 +151,7 @@ async fn profiles_assume_their_roles() {
 
 #[tokio::test]
 async fn an_unusable_source_never_falls_through_to_the_instance_role() {
-    let mock = mock().await;
+    let mock = mock_with_profiles().await;
     for (variables, expected) in [
         ("AWS_PROFILE=sso", "profile \"sso\": sso_session is not supported"),
         ("AWS_PROFILE=mfa", "mfa_serial is not supported"),
@@ -164,26 +168,32 @@ async fn an_unusable_source_never_falls_through_to_the_instance_role() {
         ("AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/none AWS_ROLE_ARN=w", "none: No such file"),
         ("AWS_EC2_METADATA_DISABLED=TRUE", "disabled by AWS_EC2_METADATA_DISABLED"),
     ] {
-        let error = key(&mock, account(&mock, variables)).await;
+        let error = resolved_key_id(&mock, test_account(&mock, variables)).await;
         assert!(error.contains(expected) && !error.contains("canary"), "{variables}: {error}");
     }
-    assert_eq!(mock.server.take().len(), 0);
+    assert_eq!(mock.server.take_requests().len(), 0);
 }
 
 #[tokio::test]
 async fn an_unreadable_config_file_is_skipped() {
-    let mock = mock().await;
-    assert_eq!(key(&mock, account(&mock, "AWS_CONFIG_FILE=$DIR AWS_PROFILE=static")).await, "STATIC");
+    let mock = mock_with_profiles().await;
+    assert_eq!(
+        resolved_key_id(&mock, test_account(&mock, "AWS_CONFIG_FILE=$DIR AWS_PROFILE=static")).await,
+        "STATIC"
+    );
 }
 
 #[tokio::test]
 async fn the_metadata_service_falls_back_to_v1() {
     for code in [403, 404, 405, 0] {
-        let respond = move || if code == 0 { stuck() } else { status(code, "") };
-        let mock = Mock::with(move |request| (request.uri == "/latest/api/token").then(respond)).await;
-        assert_eq!(key(&mock, account(&mock, "")).await, "INSTANCE", "{code}");
+        let respond = move || if code == 0 { stalled_response() } else { status_response(code, "") };
+        let mock =
+            Mock::start_with_overrides(move |request| (request.uri == "/latest/api/token").then(respond))
+                .await;
+        assert_eq!(resolved_key_id(&mock, test_account(&mock, "")).await, "INSTANCE", "{code}");
         if code != 0 {
-            let error = key(&mock, account(&mock, "AWS_EC2_METADATA_V1_DISABLED=true")).await;
+            let error =
+                resolved_key_id(&mock, test_account(&mock, "AWS_EC2_METADATA_V1_DISABLED=true")).await;
             assert!(error.contains(&format!("HTTP status {code}")), "{error}");
         }
     }
@@ -191,40 +201,43 @@ async fn the_metadata_service_falls_back_to_v1() {
 
 #[tokio::test]
 async fn the_metadata_service_may_require_v2() {
-    let mock = Mock::with(|request| {
+    let mock = Mock::start_with_overrides(|request| {
         let is_denied =
             request.uri.contains("meta-data") && request.header("x-aws-ec2-metadata-token") != "v2";
-        is_denied.then(|| status(401, ""))
+        is_denied.then(|| status_response(401, ""))
     })
     .await;
-    assert_eq!(key(&mock, account(&mock, "")).await, "INSTANCE");
+    assert_eq!(resolved_key_id(&mock, test_account(&mock, "")).await, "INSTANCE");
 }
 
 #[tokio::test]
 async fn expired_keys_are_used_only_from_the_metadata_service() {
-    let mock = mock().await;
+    let mock = mock_with_profiles().await;
     mock.clock.advance(Duration::from_secs(3600));
-    assert_eq!(key(&mock, account(&mock, "")).await, "INSTANCE");
-    assert!(key(&mock, account(&mock, "AWS_PROFILE=role")).await.contains("expired already"));
+    assert_eq!(resolved_key_id(&mock, test_account(&mock, "")).await, "INSTANCE");
+    assert!(
+        resolved_key_id(&mock, test_account(&mock, "AWS_PROFILE=role")).await.contains("expired already")
+    );
 }
 
 #[tokio::test]
 async fn the_container_token_is_sent_and_never_shown() {
-    let mock =
-        Mock::with(|request| Some(status(403, format!("bad token {}", request.header("authorization")))))
-            .await;
-    mock.write("token", "canary-token\n");
+    let mock = Mock::start_with_overrides(|request| {
+        Some(status_response(403, format!("bad token {}", request.header("authorization"))))
+    })
+    .await;
+    mock.write_file("token", "canary-token\n");
     let variables =
         "AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE=$DIR/token";
-    let error = key(&mock, account(&mock, variables)).await;
+    let error = resolved_key_id(&mock, test_account(&mock, variables)).await;
     assert!(error.contains("403") && !error.contains("canary"), "{error}");
-    assert_eq!(mock.server.take()[0].header("authorization"), "canary-token");
-    assert!(!metadata::is_local([192, 0, 2, 1].into()));
+    assert_eq!(mock.server.take_requests()[0].header("authorization"), "canary-token");
+    assert!(!metadata::is_local_credentials_host([192, 0, 2, 1].into()));
 }
 
 #[tokio::test]
 async fn the_region_comes_from_the_environment_the_profile_or_the_instance() {
-    let mock = mock().await;
+    let mock = mock_with_profiles().await;
     for (variables, expected) in [
         ("AWS_REGION=a-1 AWS_DEFAULT_REGION=b-1", "a-1"),
         ("AWS_DEFAULT_REGION=b-1 AWS_PROFILE=static", "b-1"),
@@ -239,11 +252,11 @@ async fn the_region_comes_from_the_environment_the_profile_or_the_instance() {
     assert!(sigv4.credentials(&mock.api()).await.unwrap_err().to_string().contains("region not configured"));
 }
 
-/// Only builds URLs.
+/// This test only builds URLs and sends no requests to them.
 #[tokio::test]
 async fn endpoints_follow_partitions_and_overrides() {
     let mock = Mock::start().await;
-    mock.write(
+    mock.write_file(
         ".aws/config",
         "[profile p]\nservices = s\nendpoint_url = http://p\n[services s]\nsns =\n endpoint_url = http://s/",
     );
@@ -278,7 +291,7 @@ async fn endpoints_follow_partitions_and_overrides() {
             "https://sns.r.amazonaws.com",
         ),
     ] {
-        let account = account(&mock, variables);
+        let account = test_account(&mock, variables);
         assert_eq!(Settings::load(&account).await.unwrap().endpoint(service, region, fips), expected);
     }
 }

@@ -1,4 +1,5 @@
-//! Tokens of a managed identity. Each kind of host has its own protocol, and announces it in environment variables.
+//! Tokens of a managed identity. Each kind of host has its own protocol, which is detected from
+//! environment variables.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,9 +7,9 @@ use std::time::Duration;
 use http::header::WWW_AUTHENTICATE;
 
 use super::AzureAd;
-use crate::api::{Api, ApiError, Request, query};
-use crate::auth::environment::{first, read};
-use crate::auth::token::{FORM, Token, fetch};
+use crate::api::{Api, ApiError, Request, encode_query};
+use crate::auth::environment::{first_non_empty, read_credentials_file};
+use crate::auth::token::{FORM_CONTENT_TYPE, Token, fetch_token};
 
 const IMDS: &str = "http://169.254.169.254";
 const TOKEN_PATH: &str = "/metadata/identity/oauth2/token";
@@ -18,20 +19,22 @@ const ARC_SERVER: &str = "http://127.0.0.1:40342";
 const ARC_KEYS: &str = "/var/opt/azcmagent/tokens";
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A token of the user-assigned identity `client`, or of the system-assigned one if that is empty.
-pub(super) async fn token(azure: &AzureAd, api: &Api, client: &str) -> Result<Token, ApiError> {
-    let api = &api.local(TIMEOUT);
+/// Requests a token for the user-assigned identity `client`, or for the system-assigned one if
+/// `client` is empty.
+pub(super) async fn request_token(azure: &AzureAd, api: &Api, client: &str) -> Result<Token, ApiError> {
+    let api = &api.metadata_client(TIMEOUT);
     let variable = |name: &str| azure.environment.get(name);
     let resource = azure.scope.strip_suffix("/.default").unwrap_or(&azure.scope);
     let get = |url: &str, version: &str, identity: (&str, &str)| {
         let fields = [("api-version", version), ("resource", resource), identity];
-        let fields = query(fields.into_iter().filter(|(_, value)| !value.is_empty()));
+        let fields = encode_query(fields.into_iter().filter(|(_, value)| !value.is_empty()));
         Request::get(format!("{url}{}{fields}", if url.contains('?') { '&' } else { '?' }))
     };
-    let system_only = |host: &str| match client {
+    let require_system_identity = |host: &str| match client {
         "" => Ok(()),
         _ => Err(ApiError::other(format!("{host} cannot select a user-assigned identity by client ID"))),
     };
+
     let [endpoint, header, msi_endpoint, msi_secret, pod_host] = [
         "IDENTITY_ENDPOINT",
         "IDENTITY_HEADER",
@@ -40,38 +43,47 @@ pub(super) async fn token(azure: &AzureAd, api: &Api, client: &str) -> Result<To
         "AZURE_POD_IDENTITY_AUTHORITY_HOST",
     ]
     .map(variable);
+
     let identity = ("client_id", client);
     let request = if !endpoint.is_empty() && !header.is_empty() {
         if variable("IDENTITY_SERVER_THUMBPRINT").is_empty() {
             // App Service and Container Apps.
             get(endpoint, "2019-08-01", identity).header("x-identity-header", header)?
         } else {
-            system_only("Service Fabric")?;
+            require_system_identity("Service Fabric")?;
             get(endpoint, "2019-07-01-preview", identity).header("secret", header)?
         }
     } else if !msi_endpoint.is_empty() && !msi_secret.is_empty() {
         // Azure Machine Learning.
-        let identity = ("clientid", first([client, variable("DEFAULT_IDENTITY_CLIENT_ID")]));
+        let identity = ("clientid", first_non_empty([client, variable("DEFAULT_IDENTITY_CLIENT_ID")]));
         get(msi_endpoint, "2017-09-01", identity).header("secret", msi_secret)?
     } else if !msi_endpoint.is_empty() {
-        system_only("Cloud Shell")?;
-        Request::post(msi_endpoint, FORM, query([("resource", resource)])).header("metadata", "true")?
+        require_system_identity("Cloud Shell")?;
+        Request::post(msi_endpoint, FORM_CONTENT_TYPE, encode_query([("resource", resource)]))
+            .header("metadata", "true")?
     } else if (!endpoint.is_empty() && !variable("IMDS_ENDPOINT").is_empty())
         || (pod_host.is_empty() && tokio::fs::try_exists(ARC_AGENT).await.unwrap_or(false))
     {
-        system_only("Azure Arc")?;
-        let request = get(first([endpoint, &format!("{ARC_SERVER}{TOKEN_PATH}")]), "2020-06-01", identity);
-        return with_challenge(api, request.header("metadata", "true")?, Path::new(ARC_KEYS)).await;
+        require_system_identity("Azure Arc")?;
+        let request =
+            get(first_non_empty([endpoint, &format!("{ARC_SERVER}{TOKEN_PATH}")]), "2020-06-01", identity);
+        return token_from_arc_challenge(api, request.header("metadata", "true")?, Path::new(ARC_KEYS)).await;
     } else {
-        let server = first([pod_host, IMDS]).trim_end_matches('/');
+        let server = first_non_empty([pod_host, IMDS]).trim_end_matches('/');
         get(&format!("{server}{TOKEN_PATH}"), "2018-02-01", identity).header("metadata", "true")?
     };
-    fetch(api, request, &[header, msi_secret]).await
+
+    fetch_token(api, request, &[header, msi_secret]).await
 }
 
-/// The Arc agent first names a file that only privileged users can read. Files outside of `directory` are not sent.
-pub(super) async fn with_challenge(api: &Api, request: Request, directory: &Path) -> Result<Token, ApiError> {
-    let (response, _) = api.exchange(request.clone()).await?;
+/// Requests a token from the Arc agent, which first challenges the client with a key file that only
+/// privileged users can read. Files outside `directory` are never sent.
+pub(super) async fn token_from_arc_challenge(
+    api: &Api,
+    request: Request,
+    directory: &Path,
+) -> Result<Token, ApiError> {
+    let (response, _) = api.send_unchecked(request.clone()).await?;
     let challenge = response.headers().get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
     let file = challenge.and_then(|challenge| challenge.strip_prefix("Basic realm=")).map(Path::new);
     let is_key =
@@ -82,6 +94,7 @@ pub(super) async fn with_challenge(api: &Api, request: Request, directory: &Path
             "the Azure Arc agent returned {status} without a key file in {directory}"
         )));
     };
-    let key = read(file).await?;
-    fetch(api, request.header("authorization", &format!("Basic {}", key.trim()))?, &[key.trim()]).await
+
+    let key = read_credentials_file(file).await?;
+    fetch_token(api, request.header("authorization", &format!("Basic {}", key.trim()))?, &[key.trim()]).await
 }

@@ -4,23 +4,27 @@ use std::sync::OnceLock;
 
 use super::*;
 use crate::api::Request;
-use crate::auth::mock::{Mock, form, pem, private_key, public_key, status, verified};
+use crate::auth::mock::{Mock, encode_pem, parse_form, private_key, public_key, status_response, verify_jwt};
 use crate::test_server::RecordedRequest;
 
 const IDS: &str = "AZURE_TENANT_ID=tenant AZURE_CLIENT_ID=client";
 const RESOURCE: &str = "resource=api%3A%2F%2Fmonitor%2F";
 
-async fn request(mock: &Mock, credential: Credential, variables: &str) -> Result<RecordedRequest, String> {
+async fn recorded_token_request(
+    mock: &Mock,
+    credential: Credential,
+    variables: &str,
+) -> Result<RecordedRequest, String> {
     let azure = AzureAd {
         login: mock.server.url(""),
         scope: "api://monitor//.default".into(),
         tenant_id: String::new(),
         client_id: String::new(),
         credential,
-        environment: environment(&mock.environment(variables)),
+        environment: read_environment(&mock.environment(variables)),
     };
-    let token = azure.token(&mock.api()).await.map_err(|error| error.to_string())?;
-    let request = mock.server.take().pop().unwrap();
+    let token = azure.access_token(&mock.api()).await.map_err(|error| error.to_string())?;
+    let request = mock.server.take_requests().pop().unwrap();
     assert!(request.uri.starts_with(token.expose()));
     Ok(request)
 }
@@ -28,11 +32,12 @@ async fn request(mock: &Mock, credential: Credential, variables: &str) -> Result
 #[tokio::test]
 async fn the_default_chain_follows_the_environment() {
     let mock = Mock::start().await;
-    mock.write("token", "jwt\n");
+    mock.write_file("token", "jwt\n");
     let mut variables = IDS.to_owned();
-    let managed = request(&mock, Credential::Sdk, &variables).await.unwrap();
+    let managed = recorded_token_request(&mock, Credential::Sdk, &variables).await.unwrap();
     assert!(managed.uri.ends_with(&format!("{RESOURCE}&client_id=client")), "{}", managed.uri);
-    for (more, grant, field, value) in [
+
+    for (added, grant, field, value) in [
         ("AZURE_FEDERATED_TOKEN_FILE=$DIR/token", "client_credentials", "client_assertion", "jwt"),
         ("AZURE_USERNAME=u AZURE_PASSWORD=p", "password", "password", "p"),
         ("AZURE_CLIENT_SECRET=s", "client_credentials", "client_secret", "s"),
@@ -43,17 +48,20 @@ async fn the_default_chain_follows_the_environment() {
             "jwt",
         ),
     ] {
-        variables = format!("{variables} {more}");
-        let sent = request(&mock, Credential::Sdk, &variables).await.unwrap();
+        variables = format!("{variables} {added}");
+        let sent = recorded_token_request(&mock, Credential::Sdk, &variables).await.unwrap();
         assert_eq!(sent.uri, "/tenant/oauth2/v2.0/token");
-        let form = form(&sent);
+        let form = parse_form(&sent);
         let fields = ["grant_type", "client_id", "scope", field].map(|name| &*form[name]);
         assert_eq!(fields, [grant, "client", "api://monitor//.default", value]);
     }
+
     for (variables, expected) in
         [("AZURE_TOKEN_CREDENTIALS=dev", "not supported"), ("AZURE_CLIENT_SECRET=s", "no tenant")]
     {
-        assert!(request(&mock, Credential::Sdk, variables).await.unwrap_err().contains(expected));
+        assert!(
+            recorded_token_request(&mock, Credential::Sdk, variables).await.unwrap_err().contains(expected)
+        );
     }
 }
 
@@ -62,6 +70,7 @@ async fn each_host_has_its_managed_identity_protocol() {
     let mock = Mock::start().await;
     let hosted = "IDENTITY_ENDPOINT=$URL/token IDENTITY_HEADER=h";
     let fabric = format!("{hosted} IDENTITY_SERVER_THUMBPRINT=x");
+
     for (variables, uri, header, value) in [
         (IDS, "/metadata/identity/oauth2/token?api-version=2018-02-01&", "metadata", "true"),
         (hosted, "/token?api-version=2019-08-01&", "x-identity-header", "h"),
@@ -69,31 +78,36 @@ async fn each_host_has_its_managed_identity_protocol() {
         ("MSI_ENDPOINT=$URL/token MSI_SECRET=m", "/token?api-version=2017-09-01&", "secret", "m"),
         ("MSI_ENDPOINT=$URL/token", "/token", "metadata", "true"),
     ] {
-        let sent = request(&mock, Credential::ManagedIdentity, variables).await.unwrap();
+        let sent = recorded_token_request(&mock, Credential::ManagedIdentity, variables).await.unwrap();
         assert_eq!(sent.uri.clone() + &String::from_utf8_lossy(&sent.body), format!("{uri}{RESOURCE}"));
         assert_eq!(sent.header(header), value);
     }
-    let error = request(&mock, Credential::Sdk, &format!("{IDS} MSI_ENDPOINT=$URL/token")).await.unwrap_err();
+
+    let error = recorded_token_request(&mock, Credential::Sdk, &format!("{IDS} MSI_ENDPOINT=$URL/token"))
+        .await
+        .unwrap_err();
     assert!(error.contains("Cloud Shell cannot select"), "{error}");
 }
 
 #[tokio::test]
 async fn the_arc_challenge_is_answered_only_from_the_agents_directory() {
     static FILE: OnceLock<String> = OnceLock::new();
-    let mock = Mock::with(|request| {
-        let mut challenge = status(401, "");
+    let mock = Mock::start_with_overrides(|request| {
+        let mut challenge = status_response(401, "");
         challenge
             .headers_mut()
             .insert("www-authenticate", format!("Basic realm={}", FILE.get()?).parse().unwrap());
         (request.header("authorization") != "Basic key").then_some(challenge)
     })
     .await;
+
     FILE.set(mock.expand("$DIR/a.key")).unwrap();
-    mock.write("a.key", "key");
+    mock.write_file("a.key", "key");
     let token = async |directory: &str| {
         let request = Request::get(mock.server.url("/token"));
-        managed::with_challenge(&mock.api(), request, Path::new(&mock.expand(directory))).await
+        managed::token_from_arc_challenge(&mock.api(), request, Path::new(&mock.expand(directory))).await
     };
+
     assert_eq!(token("$DIR").await.unwrap().0.expose(), "/token");
     assert!(token("$DIR/other").await.unwrap_err().to_string().contains("without a key file"));
 }
@@ -102,22 +116,33 @@ async fn the_arc_challenge_is_answered_only_from_the_agents_directory() {
 async fn a_certificate_signs_an_assertion() {
     let mock = Mock::start().await;
     // Certificates are not parsed, only searched for the public key.
-    mock.write("cert", &(pem("CERTIFICATE", b"issuer") + &pem("CERTIFICATE", public_key())));
-    mock.write("key", &private_key());
+    mock.write_file(
+        "cert",
+        &(encode_pem("CERTIFICATE", b"issuer") + &encode_pem("CERTIFICATE", public_key())),
+    );
+    mock.write_file("key", &private_key());
     let files = ["$DIR/cert", "$DIR/key"].map(|file| mock.expand(file).into()).to_vec();
     let certificate = Certificate { files, has_password: false, send_chain: true };
-    let sent = request(&mock, Credential::Certificate(certificate.clone()), IDS).await.unwrap();
-    let (header, claims) = verified(&form(&sent)["client_assertion"]);
+
+    let sent =
+        recorded_token_request(&mock, Credential::Certificate(certificate.clone()), IDS).await.unwrap();
+    let (header, claims) = verify_jwt(&parse_form(&sent)["client_assertion"]);
     assert_eq!(header["x5t#S256"], URL_SAFE_NO_PAD.encode(digest(&SHA256, public_key())));
     assert_eq!(header["x5c"], json!([STANDARD.encode(public_key()), STANDARD.encode("issuer")]));
     assert_eq!((&claims["aud"], &claims["sub"]), (&json!(mock.server.url(&sent.uri)), &json!("client")));
+
     let protected = Credential::Certificate(Certificate { has_password: true, ..certificate });
-    assert!(request(&mock, protected, IDS).await.unwrap_err().ends_with(NO_PKCS12));
+    assert!(recorded_token_request(&mock, protected, IDS).await.unwrap_err().ends_with(NO_PKCS12));
 }
 
 #[tokio::test]
 async fn an_error_that_repeats_the_secret_is_redacted() {
-    let mock = Mock::with(|request| Some(status(401, format!("AADSTS7000215 {:?}", form(request))))).await;
-    let error = request(&mock, Credential::Secret(Secret::new("canary-secret")), IDS).await.unwrap_err();
+    let mock = Mock::start_with_overrides(|request| {
+        Some(status_response(401, format!("AADSTS7000215 {:?}", parse_form(request))))
+    })
+    .await;
+    let error = recorded_token_request(&mock, Credential::Secret(Secret::new("canary-secret")), IDS)
+        .await
+        .unwrap_err();
     assert!(error.contains("AADSTS7000215") && !error.contains("canary"), "{error}");
 }

@@ -5,31 +5,31 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
 use crate::auth::aws::Account;
-use crate::auth::mock::{Mock, signer, status};
+use crate::auth::mock::{Mock, signing_key_id, status_response};
 use crate::auth::{azure, google};
 use crate::request_client::{CallError, OutboundRequest, RequestClient};
-use crate::test_server::{Server, redirect, text};
+use crate::test_server::{Server, redirect_response, text_response};
 
-fn client(mock: &Mock, provider: Provider) -> RequestClient {
+fn client_for(mock: &Mock, provider: Provider) -> RequestClient {
     let http = HttpConfig { auth: provider.into_auth(&|_| None), ..HttpConfig::default() };
     RequestClient::new(&http, "test", mock.clock.clone())
 }
 
-fn role(mock: &Mock) -> Provider {
+fn role_provider(mock: &Mock) -> Provider {
     let environment =
         mock.environment("AWS_REGION=r AWS_ACCESS_KEY=USER AWS_SECRET_KEY=s AWS_ENDPOINT_URL_SNS=$URL");
     let account = Account { role_arn: "role".into(), ..Account::new(&environment) };
     Provider::Aws(Sigv4 { account, service: "sns".into(), fips_sts: None })
 }
 
-/// Returns the secrets that were sent.
-async fn post(client: &RequestClient, url: String) -> Result<Vec<Secret>, CallError> {
+/// Posts to `url`, and returns the secrets that were sent.
+async fn post_samples(client: &RequestClient, url: String) -> Result<Vec<Secret>, CallError> {
     let request = OutboundRequest {
         method: http::Method::POST,
         url: &Secret::new(url),
         headers: Vec::new(),
         body: "samples".into(),
-        answer_limit: 0,
+        response_limit: 0,
         timeout: Duration::from_secs(60),
     };
     client.deliver(request).await.map(|(_, secrets)| secrets)
@@ -39,20 +39,27 @@ async fn post(client: &RequestClient, url: String) -> Result<Vec<Secret>, CallEr
 async fn nothing_is_sent_until_the_role_is_assumed() {
     let is_down = Arc::new(AtomicBool::new(true));
     let down = Arc::clone(&is_down);
-    let mock = Mock::with(move |_| down.load(Ordering::SeqCst).then(|| status(403, "AccessDenied"))).await;
-    let (client, url) = (client(&mock, role(&mock)), mock.server.url("//write/"));
-    let error = post(&client, url.clone()).await.unwrap_err();
+    let mock = Mock::start_with_overrides(move |_| {
+        down.load(Ordering::SeqCst).then(|| status_response(403, "AccessDenied"))
+    })
+    .await;
+    let (client, url) = (client_for(&mock, role_provider(&mock)), mock.server.url("//write/"));
+
+    let error = post_samples(&client, url.clone()).await.unwrap_err();
     assert!(
         !error.sent && error.reason.contains("sigv4: failed to get credentials: failed to assume role role"),
         "{error}"
     );
+
     is_down.store(false, Ordering::SeqCst);
     for seconds in [1, 3000, 300] {
         mock.clock.advance(Duration::from_secs(seconds));
-        assert_eq!(post(&client, url.clone()).await.unwrap(), [Secret::new("session-token")]);
+        assert_eq!(post_samples(&client, url.clone()).await.unwrap(), [Secret::new("session-token")]);
     }
-    let requests = mock.server.take();
-    let shown: Vec<String> = requests.iter().map(|sent| format!("{} {}", sent.uri, signer(sent))).collect();
+
+    let requests = mock.server.take_requests();
+    let shown: Vec<String> =
+        requests.iter().map(|sent| format!("{} {}", sent.uri, signing_key_id(sent))).collect();
     let (sts, write) = ("/sts/ USER", "/write USER>role");
     assert_eq!(shown, [sts, sts, write, write, sts, write]);
     assert!(
@@ -65,11 +72,14 @@ async fn nothing_is_sent_until_the_role_is_assumed() {
 
 #[tokio::test]
 async fn a_redirect_to_another_host_gets_no_credentials() {
-    let other = Server::elsewhere(|_| text("")).await;
+    let other = Server::start_on_other_host(|_| text_response("")).await;
     let location = other.url("/");
-    let mock = Mock::with(move |request| (request.uri == "/write").then(|| redirect(&location))).await;
-    post(&client(&mock, role(&mock)), mock.server.url("/write")).await.unwrap();
-    let request = &other.take()[0];
+    let mock = Mock::start_with_overrides(move |request| {
+        (request.uri == "/write").then(|| redirect_response(&location))
+    })
+    .await;
+    post_samples(&client_for(&mock, role_provider(&mock)), mock.server.url("/write")).await.unwrap();
+    let request = &other.take_requests()[0];
     assert_eq!((request.header("authorization"), request.header("x-amz-security-token")), ("", ""));
 }
 
@@ -77,24 +87,26 @@ async fn a_redirect_to_another_host_gets_no_credentials() {
 async fn tokens_are_sent_as_bearer_tokens_and_cached() {
     let mock = Mock::start().await;
     let look_up = mock.environment("GOOGLE_CLOUD_QUOTA_PROJECT=project");
-    let google = GoogleIam { credentials_file: None, scope: "s", environment: google::environment(&look_up) };
+    let google =
+        GoogleIam { credentials_file: None, scope: "s", environment: google::read_environment(&look_up) };
     let azure = AzureAd {
         login: mock.server.url(""),
         scope: "s".into(),
         tenant_id: String::new(),
         client_id: String::new(),
         credential: azure::Credential::ManagedIdentity,
-        environment: azure::environment(&look_up),
+        environment: azure::read_environment(&look_up),
     };
+
     for (provider, token, project) in [
         (Provider::Google(google), "Bearer /computeMetadata/", "project"),
         (Provider::Azure(azure), "Bearer /metadata/", ""),
     ] {
-        let client = client(&mock, provider);
+        let client = client_for(&mock, provider);
         for _ in 0..2 {
-            post(&client, mock.server.url("/write")).await.unwrap();
+            post_samples(&client, mock.server.url("/write")).await.unwrap();
         }
-        let [_, _, second] = &mock.server.take()[..] else { panic!("expected one token request") };
+        let [_, _, second] = &mock.server.take_requests()[..] else { panic!("expected one token request") };
         assert!(second.header("authorization").starts_with(token));
         assert_eq!(second.header("x-goog-user-project"), project);
     }

@@ -1,40 +1,55 @@
 //! Tests of each kind of Google credentials against a loopback mock.
 
 use super::*;
-use crate::auth::mock::{Mock, form, private_key, verified};
+use crate::auth::mock::{Mock, parse_form, private_key, verify_jwt};
 
-async fn token(mock: &Mock, file: Option<&Value>, variables: &str) -> Result<String, String> {
+async fn fetch_token_and_project(
+    mock: &Mock,
+    file: Option<&Value>,
+    variables: &str,
+) -> Result<String, String> {
     let credentials_file = file.map(|file| {
-        mock.write("key.json", &file.to_string());
+        mock.write_file("key.json", &file.to_string());
         mock.expand("$DIR/key.json").into()
     });
     let google = GoogleIam {
         credentials_file,
         scope: "write",
-        environment: environment(&mock.environment(variables)),
+        environment: read_environment(&mock.environment(variables)),
     };
-    let token = google.token(&mock.api()).await;
+    let token = google.access_token(&mock.api()).await;
     token.map(|(token, project)| format!("{}{project}", token.expose())).map_err(|error| error.to_string())
 }
 
-fn user(path: &str) -> Value {
+fn authorized_user_file(path: &str) -> Value {
     json!({"type": "authorized_user", "client_id": "c", "refresh_token": "r", "token_uri": format!("$URL{path}")})
 }
 
 #[tokio::test]
 async fn default_credentials_are_found_in_order() {
     let mock = Mock::start().await;
-    assert!(token(&mock, None, "").await.unwrap().starts_with("/computeMetadata/"));
-    assert!(mock.server.take()[0].uri.ends_with("?scopes=write"));
-    mock.write(".config/gcloud/application_default_credentials.json", &user("/gcloud/token").to_string());
-    assert_eq!(token(&mock, None, "").await.unwrap(), "/gcloud/token");
+    assert!(fetch_token_and_project(&mock, None, "").await.unwrap().starts_with("/computeMetadata/"));
+    assert!(mock.server.take_requests()[0].uri.ends_with("?scopes=write"));
+
+    mock.write_file(
+        ".config/gcloud/application_default_credentials.json",
+        &authorized_user_file("/gcloud/token").to_string(),
+    );
+    assert_eq!(fetch_token_and_project(&mock, None, "").await.unwrap(), "/gcloud/token");
+
     let named = "GOOGLE_APPLICATION_CREDENTIALS=$DIR/named.json";
-    assert!(token(&mock, None, named).await.unwrap_err().contains("named.json: No such file"));
-    mock.write("named.json", &user("/named/token").to_string());
-    assert_eq!(token(&mock, None, named).await.unwrap(), "/named/token");
-    let mut configured = user("/configured/token");
+    assert!(
+        fetch_token_and_project(&mock, None, named).await.unwrap_err().contains("named.json: No such file")
+    );
+    mock.write_file("named.json", &authorized_user_file("/named/token").to_string());
+    assert_eq!(fetch_token_and_project(&mock, None, named).await.unwrap(), "/named/token");
+
+    let mut configured = authorized_user_file("/configured/token");
     configured["quota_project_id"] = " project".into();
-    assert_eq!(token(&mock, Some(&configured), named).await.unwrap(), "/configured/token project");
+    assert_eq!(
+        fetch_token_and_project(&mock, Some(&configured), named).await.unwrap(),
+        "/configured/token project"
+    );
 }
 
 #[tokio::test]
@@ -44,44 +59,53 @@ async fn a_service_account_signs_an_assertion() {
         "type": "service_account", "client_email": "a@b", "private_key": private_key(), "private_key_id": "k",
         "token_uri": "$URL/token",
     });
-    assert_eq!(token(&mock, Some(&file), "").await.unwrap(), "/token");
-    let (header, claims) = verified(&form(&mock.server.take()[0])["assertion"]);
+
+    assert_eq!(fetch_token_and_project(&mock, Some(&file), "").await.unwrap(), "/token");
+    let (header, claims) = verify_jwt(&parse_form(&mock.server.take_requests()[0])["assertion"]);
     assert_eq!(header["kid"], "k");
     assert_eq!(
         claims,
         json!({"iss": "a@b", "scope": "write", "aud": mock.server.url("/token"), "iat": 0, "exp": 3600})
     );
+
     file["universe_domain"] = "example.com".into();
-    assert_eq!(verified(&token(&mock, Some(&file), "").await.unwrap()).1["sub"], "a@b");
+    assert_eq!(verify_jwt(&fetch_token_and_project(&mock, Some(&file), "").await.unwrap()).1["sub"], "a@b");
 }
 
 #[tokio::test]
 async fn federated_tokens_are_exchanged_and_service_accounts_impersonated() {
     let mock = Mock::start().await;
-    mock.write("subject", "jwt\n");
+    mock.write_file("subject", "jwt\n");
     let mut file = json!({"type": "external_account", "audience": "pool", "token_url": "$URL/token"});
     let format = json!({"type": "json", "subject_token_field_name": "id_token"});
+
     for source in [
         json!({"file": "$DIR/subject"}),
         json!({"url": "$URL/subject", "headers": {"X-Key": "jwt"}, "format": format}),
     ] {
         file["credential_source"] = source;
-        assert_eq!(token(&mock, Some(&file), "").await.unwrap(), "/token");
-        let form = form(&mock.server.take().pop().unwrap());
+        assert_eq!(fetch_token_and_project(&mock, Some(&file), "").await.unwrap(), "/token");
+        let form = parse_form(&mock.server.take_requests().pop().unwrap());
         assert_eq!(["subject_token", "audience", "scope"].map(|name| &*form[name]), ["jwt", "pool", "write"]);
     }
-    let by_user = json!({"type": "impersonated_service_account", "source_credentials": user("/token")});
+
+    let by_user =
+        json!({"type": "impersonated_service_account", "source_credentials": authorized_user_file("/token")});
     for mut file in [file.clone(), by_user] {
         file["service_account_impersonation_url"] = "$URL/impersonate".into();
-        assert_eq!(token(&mock, Some(&file), "").await.unwrap(), "impersonated");
-        let request = mock.server.take().pop().unwrap();
+        assert_eq!(fetch_token_and_project(&mock, Some(&file), "").await.unwrap(), "impersonated");
+        let request = mock.server.take_requests().pop().unwrap();
         assert_eq!(request.header("authorization"), "Bearer /token");
         assert_eq!(serde_json::from_slice::<Value>(&request.body).unwrap()["scope"], json!(["write"]));
     }
+
     file["credential_source"] = json!({"environment_id": "aws1", "url": "$URL/subject"});
     assert!(
-        token(&mock, Some(&file), "").await.unwrap_err().contains("key.json: only a credential_source with")
+        fetch_token_and_project(&mock, Some(&file), "")
+            .await
+            .unwrap_err()
+            .contains("key.json: only a credential_source with")
     );
-    let unknown = token(&mock, Some(&json!({"type": "other"})), "").await.unwrap_err();
+    let unknown = fetch_token_and_project(&mock, Some(&json!({"type": "other"})), "").await.unwrap_err();
     assert!(unknown.contains("type \"other\" are not supported"), "{unknown}");
 }

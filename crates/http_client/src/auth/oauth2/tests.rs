@@ -1,12 +1,12 @@
 //! Tests of the grants. Caching and errors are tested with the client.
 
 use super::*;
-use crate::auth::mock::{Mock, form, private_key, status, verified};
+use crate::auth::mock::{Mock, parse_form, private_key, status_response, verify_jwt};
 use crate::config::TlsConfig;
 use crate::secret::Source;
-use crate::test_server::common;
+use crate::test_server::test_connection_context;
 
-fn settings(mock: &Mock) -> OAuth2 {
+fn test_settings(mock: &Mock) -> OAuth2 {
     OAuth2 {
         client_id: "me".into(),
         client_secret: Source::Inline(Secret::default()),
@@ -19,8 +19,8 @@ fn settings(mock: &Mock) -> OAuth2 {
     }
 }
 
-async fn authorization(settings: &OAuth2) -> String {
-    TokenSource::new(settings, &common()).unwrap().authorization().await.unwrap()
+async fn fetch_authorization(settings: &OAuth2) -> String {
+    TokenSource::new(settings, &test_connection_context()).unwrap().authorization_header().await.unwrap()
 }
 
 #[tokio::test]
@@ -34,14 +34,19 @@ async fn the_jwt_bearer_grant_sends_a_signed_assertion() {
         audience: "api".into(),
         claims: Secret::new(r#"{"sub": "other", "n": [1]}"#),
     };
-    assert_eq!(authorization(&OAuth2 { jwt: Some(jwt), ..settings(&mock) }).await, "Bearer /token");
-    let request = &mock.server.take()[0];
-    let form = form(request);
+
+    assert_eq!(
+        fetch_authorization(&OAuth2 { jwt: Some(jwt), ..test_settings(&mock) }).await,
+        "Bearer /token"
+    );
+    let request = &mock.server.take_requests()[0];
+    let form = parse_form(request);
     assert_eq!(
         (&*form["grant_type"], &*form["scope"], request.header("authorization")),
         (JWT_BEARER, "a b", "")
     );
-    let (header, claims) = verified(&form["assertion"]);
+
+    let (header, claims) = verify_jwt(&form["assertion"]);
     assert_eq!(header, json!({"alg": "RS512", "typ": "JWT", "kid": "k"}));
     let claims = ["iss", "sub", "aud", "scope", "n"].map(|name| &claims[name]);
     assert_eq!(json!(claims), json!(["me", "other", "api", "a b", [1]]));
@@ -49,15 +54,18 @@ async fn the_jwt_bearer_grant_sends_a_signed_assertion() {
 
 #[tokio::test]
 async fn the_grant_type_can_be_replaced_and_the_response_can_be_a_form() {
-    let mock = Mock::with(|_| Some(status(200, "access_token=a%2Fb&token_type=bearer&expires_in=60"))).await;
+    let mock = Mock::start_with_overrides(|_| {
+        Some(status_response(200, "access_token=a%2Fb&token_type=bearer&expires_in=60"))
+    })
+    .await;
     let endpoint_params = [("grant_type".to_owned(), Secret::new("password"))].into();
-    assert_eq!(authorization(&OAuth2 { endpoint_params, ..settings(&mock) }).await, "Bearer a/b");
-    assert_eq!(mock.server.take()[0].body, b"scope=a+b&grant_type=password");
+    assert_eq!(fetch_authorization(&OAuth2 { endpoint_params, ..test_settings(&mock) }).await, "Bearer a/b");
+    assert_eq!(mock.server.take_requests()[0].body, b"scope=a+b&grant_type=password");
 }
 
 #[tokio::test]
 async fn debug_output_is_unchanged_without_the_jwt_grant() {
-    let shown = format!("{:?}", settings(&Mock::start().await));
+    let shown = format!("{:?}", test_settings(&Mock::start().await));
     let start = r#"OAuth2 { client_id: "me", client_secret: Inline(), scopes: ["a", "b"], token_url: <secret>, endpoint_params: {}, tls: "#;
     assert!(shown.starts_with(start) && shown.ends_with(" }, proxy: None }"), "{shown}");
 }

@@ -1,4 +1,5 @@
-//! Joins the responses of regions: merges what several of them have recorded, and notes where the data came from.
+//! Joins the responses of regions, merges series that several of them have recorded, and tracks
+//! where the data came from.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +8,15 @@ use engine::distribute::{Part, Partial, RecordedGaps};
 use model::{ShardId, StepGrid};
 use promql::ast::{Expr, ExprKind};
 
-use super::{FanOut, FanOutResponse, Group, joined};
+use super::{FanOut, FanOutResponse, NodeShards, merge_partials};
 use crate::error::QueryError;
 use crate::federation::missing_regions::Warnings;
 use crate::federation::provenance::Provenance;
 
 const PARTIAL_RECORDING: &str = "some samples of global rules were recorded while a region was unavailable";
 
-/// What the root of one query needs for that. Over nodes instead of regions, it only joins.
+/// The state with which the root of a query joins the responses of regions. For responses of nodes,
+/// it only merges partials.
 #[derive(Clone)]
 pub(super) struct RegionJoin {
     names: BTreeMap<ShardId, String>,
@@ -24,55 +26,59 @@ pub(super) struct RegionJoin {
     reads_ranges: bool,
 }
 
-fn has_range(expr: &Expr) -> bool {
+fn has_range_selector_or_subquery(expr: &Expr) -> bool {
     matches!(expr.kind, ExprKind::Matrix(_) | ExprKind::Subquery(_))
-        || expr.children().into_iter().any(has_range)
+        || expr.children().into_iter().any(has_range_selector_or_subquery)
 }
 
 impl RegionJoin {
-    pub(super) fn new(fan: &FanOut<'_>, groups: &[Group], expr: &Expr, grid: StepGrid) -> Self {
+    pub(super) fn new(fan_out: &FanOut<'_>, groups: &[NodeShards], expr: &Expr, grid: StepGrid) -> Self {
         let shards = groups.iter().filter_map(|(_, shards)| shards.first().copied());
         Self {
-            names: shards.filter_map(|shard| Some((shard, fan.reader.region(shard)?))).collect(),
-            provenance: fan.lacks.map(|lacks| lacks.provenance.clone()).unwrap_or_default(),
-            warnings: fan.warnings.cloned(),
-            reads_ranges: grid.count > 1 || has_range(expr),
+            names: shards.filter_map(|shard| Some((shard, fan_out.reader.region_of_shard(shard)?))).collect(),
+            provenance: fan_out
+                .missing_regions
+                .map(|missing_regions| missing_regions.provenance.clone())
+                .unwrap_or_default(),
+            warnings: fan_out.warnings.cloned(),
+            reads_ranges: grid.count > 1 || has_range_selector_or_subquery(expr),
         }
     }
 
-    /// All `responses` for `parts` as one.
-    pub(super) fn join(
+    /// Merges the `responses` for `parts` into one partial.
+    pub(super) fn merge_responses(
         &self,
         parts: &[Part],
         responses: Vec<FanOutResponse>,
         context: &EvalContext,
     ) -> Result<Partial, QueryError> {
         if self.names.is_empty() {
-            return joined(parts, responses, context, &context.budget);
+            return merge_partials(parts, responses, context, &context.budget);
         }
-        let mut all = Partial::nothing(parts, &context.budget);
+
+        let mut merged = Partial::without_series(parts, &context.budget);
         for response in responses {
             let region = match &response {
-                FanOutResponse::Bytes(_, shard) => self.names.get_key_value(shard),
+                FanOutResponse::Encoded(_, shard) => self.names.get_key_value(shard),
                 _ => None,
             };
-            let mut partial = joined(parts, vec![response], context, &context.budget)?;
+            let mut partial = merge_partials(parts, vec![response], context, &context.budget)?;
             if let Some((shard, name)) = region {
-                partial.rank(if self.provenance.is_own(name) { 0 } else { shard.0 + 1 });
+                partial.set_rank(if self.provenance.is_own_region(name) { 0 } else { shard.0 + 1 });
                 if partial.has_data() {
-                    self.provenance.note_data(name);
+                    self.provenance.record_region_with_data(name);
                 }
             }
-            all.absorb(partial).map_err(model::Failure::from)?;
+            merged.merge(partial).map_err(model::Failure::from)?;
         }
-        Ok(all)
+        Ok(merged)
     }
 
     /// Merges the series of global rules in the partial of all regions.
-    pub(super) fn merge_recorded(&self, all: &mut Partial) {
-        let Some(gaps) = (!self.names.is_empty()).then(|| all.merge_recorded()).flatten() else { return };
+    pub(super) fn merge_recorded(&self, partial: &mut Partial) {
+        let Some(gaps) = (!self.names.is_empty()).then(|| partial.merge_recorded()).flatten() else { return };
         let in_many = if self.reads_ranges { gaps.in_many } else { gaps.in_some_newest };
-        self.provenance.note_recorded(RecordedGaps { in_many, ..gaps });
+        self.provenance.set_recorded_gaps(RecordedGaps { in_many, ..gaps });
         if let Some(warnings) = self.warnings.as_ref().filter(|_| !in_many.is_empty()) {
             warnings.add(PARTIAL_RECORDING);
         }

@@ -1,4 +1,5 @@
-//! What differs when the targets of a fan-out are regions: one that is slow or fails is named, and omitted where that is allowed.
+//! Region-specific handling in a fan-out. A region that is slow or fails is named in the error, or
+//! omitted if a partial response is allowed.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -11,87 +12,104 @@ use super::{FanOut, Outcome};
 use crate::error::QueryError;
 use crate::federation::missing_regions::Warnings;
 
-/// After waiting so long for regions, a query is the first to yield its memory.
-const STALL: Duration = Duration::from_secs(1);
-/// The part of a query's remaining time that is kept for evaluating without a region is a fifth, but at most this.
+/// A query that has waited this long for regions counts as stalled, and is the first to yield its
+/// memory.
+const STALL_THRESHOLD: Duration = Duration::from_secs(1);
+/// A fifth of a query's remaining time is reserved for evaluating without a slow region, up to this
+/// limit.
 const MAX_RESERVE: Duration = Duration::from_secs(10);
 
-/// The wait for a region that can only fill gaps in what others have recorded.
+/// How long to wait for a region that can only fill gaps in series recorded by other regions.
 const DISPENSABLE_WAIT: Duration = Duration::from_secs(1);
 
-/// Whether the shards of `reader` stand for regions.
+/// Whether the shards of `reader` represent regions.
 pub(crate) fn has_regions(reader: &dyn ShardReader) -> bool {
-    reader.region(ShardId(0)).is_some()
+    reader.region_of_shard(ShardId(0)).is_some()
 }
 
 impl FanOut<'_> {
     fn may_omit(&self, shards: &[ShardId]) -> bool {
-        self.lacks.is_some_and(|lacks| self.reader.may_lack(shards, lacks.asked()))
+        self.missing_regions.is_some_and(|missing_regions| {
+            self.reader.may_omit_shards(shards, missing_regions.is_partial_requested())
+        })
     }
 
-    /// Takes the timeout and the warnings off the `response` that a region `took` so long for, and passes the warnings on.
-    /// Returns the bytes that were read from another store.
-    pub(super) fn take_report(&self, shards: &[ShardId], response: &mut Vec<u8>, took: Duration) -> u64 {
-        let Some(region) = super::region_of(self.reader, shards) else { return 0 };
+    /// Strips the trailer with the timeout and the warnings from a region's `response`, forwards
+    /// the warnings, and deducts `elapsed` from the region's remaining time. Returns the bytes that
+    /// were read from another store.
+    pub(super) fn consume_response_trailer(
+        &self,
+        shards: &[ShardId],
+        response: &mut Vec<u8>,
+        elapsed: Duration,
+    ) -> u64 {
+        let Some(region) = super::region_name(self.reader, shards) else { return 0 };
         let Some((rest, seconds)) = response.split_last_chunk() else { return 0 };
         let timeout = Duration::try_from_secs_f64(f64::from_le_bytes(*seconds)).unwrap_or(Duration::MAX);
         response.truncate(rest.len());
+
         let mut time_left = self.time_left.lock();
-        let left = time_left.entry(region.clone()).or_insert(timeout);
-        *left = left.saturating_sub(took);
+        let remaining = time_left.entry(region.clone()).or_insert(timeout);
+        *remaining = remaining.saturating_sub(elapsed);
         drop(time_left);
 
         let Some((lines, store_bytes)) = Warnings::split_off(response) else { return 0 };
         if let Some(warnings) = self.warnings {
             lines.lines().for_each(|line| warnings.add(&format!("region {region}: {line}")));
         }
-        if let Some(lacks) = self.lacks {
-            lacks.note_warnings(&region, &lines);
+        if let Some(missing_regions) = self.missing_regions {
+            missing_regions.record_warnings(&region, &lines);
         }
         store_bytes
     }
 
-    /// Until when the response for `shards` is waited for. A region's timeout covers all round trips of a query.
+    /// Returns the deadline for the response of `shards`. A region's timeout covers all round trips
+    /// of a query.
     pub(super) fn response_deadline(&self, shards: &[ShardId]) -> Instant {
         let now = Instant::now();
-        let mut left = self.deadline.saturating_duration_since(now);
+        let mut remaining = self.deadline.saturating_duration_since(now);
         if self.may_omit(shards) {
-            left -= (left / 5).min(MAX_RESERVE);
+            remaining -= (remaining / 5).min(MAX_RESERVE);
         }
-        let Some(region) = super::region_of(self.reader, shards) else { return now + left };
-        if self.lacks.is_some_and(|lacks| lacks.is_dispensable(&region)) {
-            left = left.min(DISPENSABLE_WAIT);
+        let Some(region) = super::region_name(self.reader, shards) else { return now + remaining };
+        if self.missing_regions.is_some_and(|missing_regions| missing_regions.is_dispensable(&region)) {
+            remaining = remaining.min(DISPENSABLE_WAIT);
         }
-        now + self.time_left.lock().get(&region).map_or(left, |of_region| left.min(*of_region))
+        now + self
+            .time_left
+            .lock()
+            .get(&region)
+            .map_or(remaining, |region_remaining| remaining.min(*region_remaining))
     }
 
-    /// The outcome of a request that has reached its [`FanOut::response_deadline`].
-    pub(super) fn timed_out(&self, shards: Vec<ShardId>) -> Result<Outcome, QueryError> {
-        let was_limited = super::region_of(self.reader, &shards)
+    /// Returns the outcome of a request that has reached its [`FanOut::response_deadline`].
+    pub(super) fn handle_timeout(&self, shards: Vec<ShardId>) -> Result<Outcome, QueryError> {
+        let was_limited = super::region_name(self.reader, &shards)
             .is_some_and(|region| self.time_left.lock().contains_key(&region));
         if was_limited && Instant::now() < self.deadline {
-            return Ok(Outcome::Again {
+            return Ok(Outcome::Retry {
                 shards,
-                why: "the query's round trips took longer than the timeout".into(),
+                reason: "the query's round trips took longer than the timeout".into(),
             });
         }
         if self.may_omit(&shards) {
-            return Ok(Outcome::Again { shards, why: "no response within the query's timeout".into() });
+            return Ok(Outcome::Retry { shards, reason: "no response within the query's timeout".into() });
         }
+
         self.budget.time_out();
-        let place = super::region_of(self.reader, &shards).map(|name| format!(" in region {name}"));
+        let location = super::region_name(self.reader, &shards).map(|name| format!(" in region {name}"));
         Err(QueryError::Timeout(format!(
             "query timed out in expression evaluation{}",
-            place.unwrap_or_default()
+            location.unwrap_or_default()
         )))
     }
 
-    /// The outcome of a request that has failed for good.
-    pub(super) fn failed(&self, shards: &[ShardId], failure: Failure) -> Result<Outcome, QueryError> {
-        let Some(region) = super::region_of(self.reader, shards) else { return Err(failure.into()) };
+    /// Returns the outcome of a request that has failed with a non-retryable error.
+    pub(super) fn handle_failure(&self, shards: &[ShardId], failure: Failure) -> Result<Outcome, QueryError> {
+        let Some(region) = super::region_name(self.reader, shards) else { return Err(failure.into()) };
         let message = format!("region {region} returned an error: {}", failure.message);
-        if let Some(lacks) = self.lacks.filter(|_| self.may_omit(shards)) {
-            lacks.note(region, message);
+        if let Some(missing_regions) = self.missing_regions.filter(|_| self.may_omit(shards)) {
+            missing_regions.record_missing(region, message);
             return Ok(Outcome::Omitted);
         }
 
@@ -103,17 +121,18 @@ impl FanOut<'_> {
         Err(Failure { code, message, ..failure }.into())
     }
 
-    /// Waits for `responses`. Those of fast regions take memory meanwhile, which must not keep other queries waiting.
-    pub(super) async fn wait_for<T>(&self, responses: impl Future<Output = T>) -> T {
+    /// Awaits `responses`, marking the query as stalled if regions are slow. The responses of fast
+    /// regions hold memory in the meantime, which must not block other queries.
+    pub(super) async fn await_with_stall_tracking<T>(&self, responses: impl Future<Output = T>) -> T {
         let mut responses = pin!(responses);
         if has_regions(self.reader) {
-            match timeout(STALL, &mut responses).await {
-                Ok(all) => return all,
+            match timeout(STALL_THRESHOLD, &mut responses).await {
+                Ok(result) => return result,
                 Err(_) => self.account.set_stalled(true),
             }
         }
-        let all = responses.await;
+        let result = responses.await;
         self.account.set_stalled(false);
-        all
+        result
     }
 }

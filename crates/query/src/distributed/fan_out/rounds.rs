@@ -3,127 +3,142 @@
 
 use std::sync::Arc;
 
-use engine::distribute::{Part, Partial, Plan, Pushdown, plan_except, run};
+use engine::distribute::{Part, Partial, Plan, Pushdown, plan_with_shared_selectors, run};
 use engine::{EvalContext, EvalResult};
 use model::{Failure, StepGrid};
 use promql::ast::Expr;
 
 use super::region_join::RegionJoin;
-use super::{FanOut, FanOutRequest, FanOutResponse, Group};
+use super::{FanOut, FanOutRequest, FanOutResponse, NodeShards};
 use crate::error::QueryError;
 use crate::federation::global_series::GlobalMetrics;
 use crate::federation::replicas;
 use crate::scheduler::pool::Permit;
 use crate::stats::NetworkStats;
 
-/// A query on its way.
+/// The state of a distributed query across its round trips.
 pub(super) struct Rounds<'r> {
-    pub(super) fan: &'r FanOut<'r>,
+    pub(super) fan_out: &'r FanOut<'r>,
     pub(super) expr: &'r Expr,
     pub(super) grid: StepGrid,
     pub(super) context: &'r EvalContext,
-    /// Places that evaluate parts.
-    pub(super) groups: Vec<Group>,
-    /// Places that share series with others among these.
-    pub(super) copies: Vec<Group>,
+    /// The nodes or regions that evaluate parts.
+    pub(super) groups: Vec<NodeShards>,
+    /// The regions that replicate each other, and therefore return raw series.
+    pub(super) replicated_groups: Vec<NodeShards>,
     pub(super) regions: RegionJoin,
-    /// For the next work at the root.
-    pub(super) place: Option<Permit>,
-    pub(super) between: NetworkStats,
-    pub(super) global: GlobalMetrics,
+    /// The permit for the next computation at the root.
+    pub(super) permit: Option<Permit>,
+    pub(super) network: NetworkStats,
+    pub(super) global_metrics: GlobalMetrics,
 }
 
 impl Rounds<'_> {
-    /// The answer, or why less must be pushed. Nothing when the shard map changed meanwhile.
-    pub(super) async fn attempt(
+    /// Runs the query once with the given `pushdown`. Returns the result, or an error that calls
+    /// for less pushdown. Returns `None` if the shard map has changed.
+    pub(super) async fn run_attempt(
         &mut self,
-        push: Pushdown,
+        pushdown: Pushdown,
     ) -> Result<Option<Result<EvalResult, String>>, QueryError> {
-        let mut plan = self.plan(push)?;
+        let mut plan = self.build_plan(pushdown)?;
         loop {
             let Some(parts) = plan.inputs().next().map(|side| Arc::<[Part]>::from(side.parts())) else {
                 break;
             };
-            let question = self.question(&parts);
-            let given = self.fan.gather(&question, self.groups.clone(), &mut self.between);
-            let Some(given) = self.fan.wait_for(given).await? else { return Ok(None) };
+            let request = self.parts_request(&parts);
+            let responses = self.fan_out.gather_responses(&request, self.groups.clone(), &mut self.network);
+            let Some(responses) = self.fan_out.await_with_stall_tracking(responses).await? else {
+                return Ok(None);
+            };
+
             let regions = self.regions.clone();
-            let taken = self.compute(move |context| {
-                let all = regions.join(&parts, given, context)?;
-                Ok(plan.give_input(all, context)?.then_some(plan))
+            let next_plan = self.run_at_root(move |context| {
+                let merged = regions.merge_responses(&parts, responses, context)?;
+                Ok(plan.provide_input(merged, context)?.then_some(plan))
             });
-            let Some(next) = taken.await? else {
+            let Some(next) = next_plan.await? else {
                 return Ok(Some(Err("failed to encode one side of a join".into())));
             };
             plan = next;
         }
-        let raw = (!self.copies.is_empty()).then(|| self.plan(Pushdown::Nothing)).transpose()?;
+
+        let raw =
+            (!self.replicated_groups.is_empty()).then(|| self.build_plan(Pushdown::Nothing)).transpose()?;
         let (pushed, unpushed) =
-            (self.question(plan.parts()), self.question(raw.as_ref().map_or(&[], Plan::parts)));
-        let mut of_copies = NetworkStats::default();
+            (self.parts_request(plan.parts()), self.parts_request(raw.as_ref().map_or(&[], Plan::parts)));
+
+        let mut replica_network = NetworkStats::default();
         let both = futures::future::try_join(
-            self.fan.gather(&pushed, self.groups.clone(), &mut self.between),
-            self.fan.gather(&unpushed, self.copies.clone(), &mut of_copies),
+            self.fan_out.gather_responses(&pushed, self.groups.clone(), &mut self.network),
+            self.fan_out.gather_responses(&unpushed, self.replicated_groups.clone(), &mut replica_network),
         );
-        let (Some(given), Some(copied)) = self.fan.wait_for(both).await? else { return Ok(None) };
-        self.between.add(of_copies);
-        let copied = raw.map(|raw| (raw, copied));
+        let (Some(responses), Some(replica_responses)) = self.fan_out.await_with_stall_tracking(both).await?
+        else {
+            return Ok(None);
+        };
+        self.network.add(replica_network);
+
+        let replica_responses = raw.map(|raw| (raw, replica_responses));
         let regions = self.regions.clone();
-        let (answer, moved) =
-            self.compute(move |context| finish(plan, given, copied, &regions, context)).await?;
-        self.between.add(moved);
-        Ok(Some(answer))
+        let (result, moved) = self
+            .run_at_root(move |context| evaluate_root(plan, responses, replica_responses, &regions, context))
+            .await?;
+        self.network.add(moved);
+        Ok(Some(result))
     }
 
-    fn plan(&self, push: Pushdown) -> Result<Plan, Failure> {
-        Ok(plan_except(self.expr, self.grid, self.context, push, &|matchers| {
-            self.global.are_selected_by(matchers)
+    fn build_plan(&self, pushdown: Pushdown) -> Result<Plan, Failure> {
+        Ok(plan_with_shared_selectors(self.expr, self.grid, self.context, pushdown, &|matchers| {
+            self.global_metrics.are_selected_by(matchers)
         })?)
     }
 
-    fn question(&self, parts: &[Part]) -> FanOutRequest {
+    fn parts_request(&self, parts: &[Part]) -> FanOutRequest {
         FanOutRequest::Parts { parts: parts.into(), context: self.context.clone() }
     }
 
-    async fn compute<T: Send + 'static>(
+    async fn run_at_root<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&EvalContext) -> Result<T, QueryError> + Send + 'static,
     ) -> Result<T, QueryError> {
-        let FanOut { roots, deadline, budget, .. } = *self.fan;
-        let place = match self.place.take() {
-            Some(place) => place,
-            None => roots.place(self.fan.tenant, deadline).await?,
+        let FanOut { root_pool, deadline, budget, .. } = *self.fan_out;
+        let permit = match self.permit.take() {
+            Some(permit) => permit,
+            None => root_pool.acquire(self.fan_out.tenant, deadline).await?,
         };
         let context = self.context.clone();
-        roots.run(place, deadline, budget, move || work(&context)).await
+        root_pool.run(permit, deadline, budget, move || work(&context)).await
     }
 }
 
-/// The answer (or an error of evaluation), and which series moved for it.
-fn finish(
+/// Merges the responses and evaluates the root. Returns the result or an evaluation error, and
+/// statistics on the raw series that were transferred.
+fn evaluate_root(
     plan: Plan,
-    given: Vec<FanOutResponse>,
-    copied: Option<(Plan, Vec<FanOutResponse>)>,
+    responses: Vec<FanOutResponse>,
+    replica_responses: Option<(Plan, Vec<FanOutResponse>)>,
     regions: &RegionJoin,
     context: &EvalContext,
 ) -> Result<(Result<EvalResult, String>, NetworkStats), QueryError> {
-    let moved_for = |partial: &Partial| {
-        let (moved_series, moved_bytes) = partial.moved();
+    let transfer_stats = |partial: &Partial| {
+        let (moved_series, moved_bytes) = partial.transferred_series_and_bytes();
         NetworkStats { moved_series, moved_bytes, ..NetworkStats::default() }
     };
-    let mut all = regions.join(plan.parts(), given, context)?;
-    let mut moved = moved_for(&all);
-    if let Some((raw, given)) = copied {
-        // Merged, the copies are one place more.
-        let mut series = regions.join(raw.parts(), given, context)?;
+
+    let mut merged = regions.merge_responses(plan.parts(), responses, context)?;
+    let mut moved = transfer_stats(&merged);
+    if let Some((raw, responses)) = replica_responses {
+        // Once merged, the replicas are evaluated like one additional region.
+        let mut series = regions.merge_responses(raw.parts(), responses, context)?;
         series.merge_replicas(replicas::merge);
-        moved.add(moved_for(&series));
-        let source = raw.source(series).map_err(Failure::from)?;
-        all.absorb(run(plan.parts(), &source, context, 0)?).map_err(Failure::from)?;
+        moved.add(transfer_stats(&series));
+        let source = raw.raw_series_source(series).map_err(Failure::from)?;
+        merged.merge(run(plan.parts(), &source, context, 0)?).map_err(Failure::from)?;
     }
-    if let Some(error) = all.error() {
+
+    if let Some(error) = merged.error() {
         return Ok((Err(error.to_owned()), moved));
     }
-    regions.merge_recorded(&mut all);
-    Ok((Ok(plan.finish(all, context).map_err(Failure::from)?), moved))
+    regions.merge_recorded(&mut merged);
+    Ok((Ok(plan.finish(merged, context).map_err(Failure::from)?), moved))
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer};
 #[derive(Deserialize)]
 pub(super) struct Envelope<T> {
     pub(super) data: T,
-    /// VictoriaMetrics: some of its parts did not respond.
+    /// Set by VictoriaMetrics if some of its components did not respond.
     #[serde(default, rename = "isPartial")]
     pub(super) is_partial: bool,
     pub(super) warnings: Option<Vec<String>>,
@@ -29,7 +29,7 @@ pub(super) struct ResultSeries {
     values: Vec<(f64, QuotedFloat)>,
     #[serde(default)]
     histograms: Vec<IgnoredAny>,
-    /// These two instead, in the result of an instant query.
+    /// An instant query returns `value` or `histogram` instead of the lists above.
     value: Option<(f64, QuotedFloat)>,
     histogram: Option<IgnoredAny>,
 }
@@ -39,13 +39,14 @@ impl ResultSeries {
         !self.histograms.is_empty() || self.histogram.is_some()
     }
 
-    /// Timestamps in ms, and values.
+    /// Returns the float samples as (timestamp in ms, value).
     pub(super) fn floats(&self) -> impl Iterator<Item = (i64, f64)> {
-        self.values.iter().chain(&self.value).map(|(time, value)| (ms(*time), value.0))
+        self.values.iter().chain(&self.value).map(|(time, value)| (seconds_to_ms(*time), value.0))
     }
 }
 
-/// A sample's value. It is parsed at once, since a string for each sample would take several times the memory.
+/// A sample's value. It is parsed immediately, since a string for each sample would take several
+/// times the memory.
 pub(super) struct QuotedFloat(pub(super) f64);
 
 impl<'de> Deserialize<'de> for QuotedFloat {
@@ -76,20 +77,20 @@ pub(super) fn is_legacy_name(name: &str) -> bool {
     model::relabel::NameScheme::Legacy.is_valid_label_name(name)
 }
 
-/// A selector as the API reads it.
-pub(super) fn selector(matchers: &[Matcher]) -> String {
-    let one = |matcher: &Matcher| {
+/// Formats `matchers` as a PromQL selector.
+pub(super) fn format_selector(matchers: &[Matcher]) -> String {
+    let format_matcher = |matcher: &Matcher| {
         let name = matcher.name();
         let name = if is_legacy_name(name) { name.to_owned() } else { golang::quote(name) };
         format!("{name}{}{}", matcher.op().as_str(), golang::quote(matcher.value()))
     };
-    format!("{{{}}}", matchers.iter().map(one).collect::<Vec<_>>().join(","))
+    format!("{{{}}}", matchers.iter().map(format_matcher).collect::<Vec<_>>().join(","))
 }
 
-pub(super) fn ms(seconds: f64) -> i64 {
+pub(super) fn seconds_to_ms(seconds: f64) -> i64 {
     (seconds * 1_000.0).round() as i64
 }
 
-pub(super) fn seconds(ms: i64) -> String {
+pub(super) fn format_seconds(ms: i64) -> String {
     format!("{}.{:03}", ms.div_euclid(1_000), ms.rem_euclid(1_000))
 }

@@ -7,10 +7,12 @@ use model::seam::{SelectRequest, SeriesExemplars};
 use model::{Exemplar, Failure, Labels, MatchOp, Matcher, MetricKind, MetricMetadata, TimeRange};
 use serde::Deserialize;
 
-use super::json::{QuotedFloat, invalid_response, is_legacy_name, ms, seconds, selector};
+use super::json::{
+    QuotedFloat, format_seconds, format_selector, invalid_response, is_legacy_name, seconds_to_ms,
+};
 use super::session::{Fields, Session};
 use crate::StoreKind;
-use crate::federation::external::matches;
+use crate::federation::external::matches_all;
 
 #[derive(Deserialize)]
 struct ExemplarsJson {
@@ -35,7 +37,7 @@ struct MetadataJson {
     unit: String,
 }
 
-/// A label name as Prometheus reads it in a path.
+/// Escapes a label name for use in a URL path, as Prometheus expects it.
 fn escape_name(name: &str) -> String {
     if is_legacy_name(name) {
         return name.to_owned();
@@ -49,34 +51,35 @@ fn escape_name(name: &str) -> String {
 }
 
 impl Session<'_> {
-    /// The fields that select the series of `selectors` in `range`.
+    /// Returns the request parameters that select the series of `selectors` in `range`.
     fn selection_fields(&self, selectors: &[Vec<Matcher>], range: TimeRange) -> Fields {
-        let mut fields: Fields = selectors.iter().map(|matchers| ("match[]", selector(matchers))).collect();
+        let mut fields: Fields =
+            selectors.iter().map(|matchers| ("match[]", format_selector(matchers))).collect();
         let start = range.after.saturating_add(1);
         if self.store.kind() == StoreKind::VictoriaMetrics {
-            // Without a start after 1970 it looks at the last five minutes only.
-            fields.push(("start", seconds(start.max(1_000))));
+            // Without a start after 1970, VictoriaMetrics searches only the last five minutes.
+            fields.push(("start", format_seconds(start.max(1_000))));
         } else if range.after > TimeRange::ALL.after {
-            fields.push(("start", seconds(start)));
+            fields.push(("start", format_seconds(start)));
         }
         if range.until < TimeRange::ALL.until {
-            fields.push(("end", seconds(range.until)));
+            fields.push(("end", format_seconds(range.until)));
         }
         fields
     }
 
-    fn shown_labels(&self, stored: &BTreeMap<String, String>) -> Result<Labels, Failure> {
+    fn to_visible_labels(&self, stored: &BTreeMap<String, String>) -> Result<Labels, Failure> {
         let labels = Labels::from_pairs(stored).map_err(invalid_response)?;
-        Ok(self.profile.without_replica(&self.profile.external.added_to(labels)))
+        Ok(self.profile.without_replica(&self.profile.external.add_to_labels(labels)))
     }
 
-    /// The label names that the series of `selectors` are stored with.
-    pub(super) async fn stored_names(
+    /// Fetches the stored label names of the series of `selectors`.
+    pub(super) async fn fetch_stored_label_names(
         &self,
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<Vec<String>, Failure> {
-        Ok(self.call(Method::POST, "/api/v1/labels", self.selection_fields(selectors, range)).await?.data)
+        Ok(self.call_api(Method::POST, "/api/v1/labels", self.selection_fields(selectors, range)).await?.data)
     }
 
     pub(super) async fn series(
@@ -84,15 +87,17 @@ impl Session<'_> {
         matchers: &[Matcher],
         range: TimeRange,
     ) -> Result<Vec<Labels>, Failure> {
-        let fields = self.selection_fields(&self.profile.external.exact(matchers), range);
+        let fields = self.selection_fields(&self.profile.external.exact_selectors(matchers), range);
         let parsed =
-            self.call::<Vec<BTreeMap<String, String>>>(Method::POST, "/api/v1/series", fields).await?;
-        parsed.data.iter().map(|stored| self.shown_labels(stored)).collect()
+            self.call_api::<Vec<BTreeMap<String, String>>>(Method::POST, "/api/v1/series", fields).await?;
+        parsed.data.iter().map(|stored| self.to_visible_labels(stored)).collect()
     }
 
     pub(super) async fn label_names(&self, request: &SelectRequest) -> Result<Vec<String>, Failure> {
         let external = &self.profile.external;
-        let mut names = self.stored_names(&external.exact(&request.matchers), request.range).await?;
+        let mut names = self
+            .fetch_stored_label_names(&external.exact_selectors(&request.matchers), request.range)
+            .await?;
         if !names.is_empty() {
             names.extend(external.iter().map(|(name, _)| name.to_owned()));
         }
@@ -114,14 +119,14 @@ impl Session<'_> {
         }
 
         let external = &self.profile.external;
-        let mut selectors = external.exact(&request.matchers);
+        let mut selectors = external.exact_selectors(&request.matchers);
         let path = format!("/api/v1/label/{}/values", escape_name(name));
         let fields = self.selection_fields(&selectors, request.range);
-        let mut values: Vec<String> = self.call(Method::GET, &path, fields).await?.data;
+        let mut values: Vec<String> = self.call_api(Method::GET, &path, fields).await?.data;
 
         if let Some((_, value)) = external.iter().find(|(external, _)| *external == name) {
             selectors.iter_mut().for_each(|selector| selector.push(Matcher::equal(name, "")));
-            if !self.stored_names(&selectors, request.range).await?.is_empty() {
+            if !self.fetch_stored_label_names(&selectors, request.range).await?.is_empty() {
                 values.push(value.to_owned());
             }
         }
@@ -130,38 +135,39 @@ impl Session<'_> {
 
     pub(super) async fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
         let mut fields = self.selection_fields(&[], request.range);
-        fields.push(("query", selector(&self.profile.external.widened(&request.matchers))));
-        // VictoriaMetrics has none, and returns null.
-        let parsed =
-            self.call::<Option<Vec<ExemplarsJson>>>(Method::POST, "/api/v1/query_exemplars", fields).await?;
+        fields.push(("query", format_selector(&self.profile.external.superset_selector(&request.matchers))));
+        // VictoriaMetrics has no exemplars, and returns null.
+        let parsed = self
+            .call_api::<Option<Vec<ExemplarsJson>>>(Method::POST, "/api/v1/query_exemplars", fields)
+            .await?;
 
         let convert = |exemplar: ExemplarJson| -> Result<Exemplar, Failure> {
             let labels = Labels::from_pairs(&exemplar.labels).map_err(invalid_response)?;
-            Ok(Exemplar { labels, value: exemplar.value.0, timestamp: ms(exemplar.timestamp) })
+            Ok(Exemplar { labels, value: exemplar.value.0, timestamp: seconds_to_ms(exemplar.timestamp) })
         };
-        let mut all = Vec::new();
+        let mut matching = Vec::new();
         for ExemplarsJson { series, exemplars } in parsed.data.into_iter().flatten() {
-            let labels = self.shown_labels(&series)?;
-            if matches(&request.matchers, &labels) {
+            let labels = self.to_visible_labels(&series)?;
+            if matches_all(&request.matchers, &labels) {
                 let exemplars = exemplars.into_iter().map(convert).collect::<Result<_, _>>()?;
-                all.push(SeriesExemplars { labels, exemplars });
+                matching.push(SeriesExemplars { labels, exemplars });
             }
         }
-        Ok(all)
+        Ok(matching)
     }
 
     pub(super) async fn metadata(&self, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
         let fields = Vec::from_iter(family.map(|family| ("metric", family.to_owned())));
         let families: BTreeMap<String, Vec<MetadataJson>> =
-            self.call(Method::GET, "/api/v1/metadata", fields).await?.data;
+            self.call_api(Method::GET, "/api/v1/metadata", fields).await?.data;
 
-        let all = families.into_iter().flat_map(|(family, entries)| {
+        let metadata = families.into_iter().flat_map(|(family, entries)| {
             entries.into_iter().map(move |MetadataJson { kind, help, unit }| {
-                let kind = (1..=7).map(MetricKind::from_number).find(|known| known.as_str() == kind);
+                let kind = (1..=7).map(MetricKind::from_number).find(|candidate| candidate.as_str() == kind);
                 MetricMetadata { family: family.clone(), kind: kind.unwrap_or_default(), help, unit }
             })
         });
-        Ok(all.collect())
+        Ok(metadata.collect())
     }
 }
 

@@ -12,24 +12,24 @@ use tokio_util::sync::CancellationToken;
 use super::server::Server;
 use crate::RegionLink as _;
 
-/// The outcome of `read` for each of `servers`, in their order.
-pub(super) async fn read_all<T>(
+/// Runs `read` on all `servers` concurrently, and returns the outcomes in the order of `servers`.
+pub(super) async fn read_all_replicas<T>(
     servers: &[Server],
     tenant: &TenantId,
     read: impl AsyncFn(&Server) -> Result<T, Failure>,
 ) -> Vec<Result<T, Failure>> {
-    let began = Instant::now();
+    let started = Instant::now();
     let first_result = CancellationToken::new();
 
     let read_one = async |server: &Server| {
-        let given_up = async {
+        let give_up = async {
             first_result.cancelled().await;
-            wait_for_slower_replica(server, tenant, began).await;
+            wait_for_slower_replica(server, tenant, started).await;
         };
         let outcome = tokio::select! {
             biased;
             outcome = read(server) => Some(outcome),
-            () = given_up => None,
+            () = give_up => None,
         };
 
         server.is_lagging.store(outcome.is_none(), Ordering::Relaxed);
@@ -43,21 +43,21 @@ pub(super) async fn read_all<T>(
 }
 
 /// Returns when `server` is no longer worth waiting for, now that another replica has responded.
-async fn wait_for_slower_replica(server: &Server, tenant: &TenantId, began: Instant) {
+async fn wait_for_slower_replica(server: &Server, tenant: &TenantId, started: Instant) {
     let config = &server.link.config;
     let wait = async {
-        sleep(config.hedge_after.max(began.elapsed())).await;
+        sleep(config.hedge_after.max(started.elapsed())).await;
 
-        // One that was too slow last time must not delay every query.
+        // A replica that was too slow last time must not delay every query.
         while !server.is_lagging.load(Ordering::Relaxed) && responds_to_probe(server, tenant).await {
             sleep(config.hedge_after).await;
         }
     };
     // Both outcomes end the wait.
-    timeout_at(began + config.timeout / 2, wait).await.unwrap_or_default();
+    timeout_at(started + config.timeout / 2, wait).await.unwrap_or_default();
 }
 
 async fn responds_to_probe(server: &Server, tenant: &TenantId) -> bool {
-    let status = timeout(server.link.config.hedge_after, server.link.status(tenant)).await;
+    let status = timeout(server.link.config.hedge_after, server.link.probe_status(tenant)).await;
     status.is_ok_and(|status| status.endpoints.iter().any(|(_, outcome)| outcome.is_ok()))
 }

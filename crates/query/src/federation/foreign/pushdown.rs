@@ -1,6 +1,7 @@
 //! Sends simple aggregations to the query API of another store, which returns groups instead of raw series.
 //!
-//! Replicas get none: each may have missed other scrapes, and a sum does not show what it lacks.
+//! Aggregations are never pushed down to replicas: each may have missed different scrapes, and a
+//! sum does not reveal missing samples.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use super::session::Session;
 use crate::{StoreKind, StorePushdown};
 
 /// Range functions whose results for floats have not changed since Prometheus 3.0.
-const FUNCTIONS: [&str; 14] = [
+const PUSHDOWN_FUNCTIONS: [&str; 14] = [
     "rate",
     "irate",
     "increase",
@@ -33,32 +34,33 @@ const FUNCTIONS: [&str; 14] = [
     "present_over_time",
     "sum_over_time",
 ];
-/// Gives 2 with the left-open ranges of Prometheus 3, and 3 before. Thanos and Mimir do not report the version of their engine.
-const PROBE: &str = "count_over_time(vector(1)[2s:1s])";
+/// A query that returns 2 with the left-open ranges of Prometheus 3, and 3 on older engines. Thanos
+/// and Mimir do not report the version of their engine.
+const ENGINE_PROBE_QUERY: &str = "count_over_time(vector(1)[2s:1s])";
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// Marks the counts that `avg` needs beside the sums. One query returns both, so that they cover the same samples.
 const COUNT_LABEL: &str = "isobar_pushdown_count";
-/// The memory of one group at one step.
+/// The memory of one group at one step, in bytes.
 const STEP_BYTES: u64 = 20;
 
-/// The only selector of an expression that a store may evaluate, and its range in ms. Without one, it depends on the
-/// lookback delta.
-fn only_selector(expr: &mut Expr) -> Option<(&mut Selector, Option<i64>)> {
+/// Returns the only selector of an expression that a store may evaluate, and its range in ms. A
+/// selector without a range depends on the lookback delta.
+fn find_single_selector(expr: &mut Expr) -> Option<(&mut Selector, Option<i64>)> {
     match &mut expr.kind {
         ExprKind::Selector(selector) => Some((selector, None)),
         ExprKind::Matrix(matrix) if matrix.range_expr.is_none() => {
             Some((&mut matrix.selector, Some(matrix.range_ms)))
         }
-        ExprKind::Paren(inner) => only_selector(inner),
-        ExprKind::Call(call) if FUNCTIONS.contains(&call.function.name) => {
-            only_selector(call.args.first_mut()?)
+        ExprKind::Paren(inner) => find_single_selector(inner),
+        ExprKind::Call(call) if PUSHDOWN_FUNCTIONS.contains(&call.function.name) => {
+            find_single_selector(call.args.first_mut()?)
         }
-        ExprKind::Binary(pair)
-            if pair.op.is_comparison() || ["+", "-", "*", "/"].contains(&pair.op.as_str()) =>
+        ExprKind::Binary(binary)
+            if binary.op.is_comparison() || ["+", "-", "*", "/"].contains(&binary.op.as_str()) =>
         {
-            match (&pair.lhs.kind, &pair.rhs.kind) {
-                (_, ExprKind::Number { .. }) => only_selector(&mut pair.lhs),
-                (ExprKind::Number { .. }, _) => only_selector(&mut pair.rhs),
+            match (&binary.lhs.kind, &binary.rhs.kind) {
+                (_, ExprKind::Number { .. }) => find_single_selector(&mut binary.lhs),
+                (ExprKind::Number { .. }, _) => find_single_selector(&mut binary.rhs),
                 _ => None,
             }
         }
@@ -70,20 +72,24 @@ fn only_selector(expr: &mut Expr) -> Option<(&mut Selector, Option<i64>)> {
 struct SimpleAggregation {
     aggregate: Aggregate,
     selector: Selector,
-    /// That of the selector, if it has one.
+    /// The range of the selector, if it is a range selector.
     range_ms: Option<i64>,
 }
 
-fn simple_aggregation(text: &str) -> Option<SimpleAggregation> {
+fn parse_simple_aggregation(text: &str) -> Option<SimpleAggregation> {
     use AggregateOp::{Avg, Count, Group, Max, Min, Sum};
     let expr = promql::parse(text, &promql::ParseOptions::ALL).ok()?;
     let ExprKind::Aggregate(aggregate) = &expr.kind else { return None };
     let mut inner = aggregate.expr.clone();
-    let (selector, range_ms) = only_selector(&mut inner)?;
+    let (selector, range_ms) = find_single_selector(&mut inner)?;
+
     // With one metric and no grouping by its name, it does not matter when an engine drops that name.
     let is_simple = [Sum, Avg, Min, Max, Count, Group].contains(&aggregate.op)
         && aggregate.grouping.iter().all(|name| name == REGION_LABEL || !name.starts_with("__"))
-        && selector.matchers.iter().any(|one| one.name() == METRIC_NAME && one.op() == MatchOp::Equal)
+        && selector
+            .matchers
+            .iter()
+            .any(|matcher| matcher.name() == METRIC_NAME && matcher.op() == MatchOp::Equal)
         && selector.modifiers.at.is_none()
         && selector.modifiers.offset_expr.is_none()
         && selector.extended == Extended::None;
@@ -95,40 +101,41 @@ fn simple_aggregation(text: &str) -> Option<SimpleAggregation> {
 }
 
 impl SimpleAggregation {
-    /// The query for its groups over the series of `matchers`.
-    fn query(&self, matchers: &[Matcher]) -> String {
+    /// Builds the PromQL query for this aggregation over the series of `matchers`.
+    fn to_query(&self, matchers: &[Matcher]) -> String {
         let mut aggregate = self.aggregate.clone();
-        if let Some((selector, _)) = only_selector(&mut aggregate.expr) {
+        if let Some((selector, _)) = find_single_selector(&mut aggregate.expr) {
             selector.name.clear();
             selector.matchers = matchers.to_vec();
         }
-        let with = |op| Expr {
+
+        let with_op = |op| Expr {
             span: aggregate.expr.span,
             kind: ExprKind::Aggregate(Box::new(Aggregate { op, ..aggregate.clone() })),
         };
         match aggregate.op {
             AggregateOp::Avg => {
-                let sums = with(AggregateOp::Sum);
-                let counts = with(AggregateOp::Count);
+                let sums = with_op(AggregateOp::Sum);
+                let counts = with_op(AggregateOp::Count);
                 format!(r#"{sums} or label_replace({counts}, "{COUNT_LABEL}", "1", "", "")"#)
             }
-            op => with(op).to_string(),
+            op => with_op(op).to_string(),
         }
     }
 
-    /// Those of `labels` that its groups have.
+    /// Returns the subset of `labels` that the aggregation keeps in its groups.
     fn group_labels(&self, labels: &Labels) -> Labels {
         let Aggregate { grouping, without, .. } = &self.aggregate;
-        labels.filtered(|name| grouping.iter().any(|listed| listed == name) != *without)
+        labels.filter_by_name(|name| grouping.iter().any(|listed| listed == name) != *without)
     }
 }
 
-fn inexact(reason: &str) -> Failure {
+fn inexact_error(reason: &str) -> Failure {
     Failure::new(Code::Execution, reason)
 }
 
-/// One series of the result of [`SimpleAggregation::query`].
-fn group_values(
+/// Converts one result series of [`SimpleAggregation::to_query`] into the values of a group.
+fn to_group_values(
     labels: &Labels,
     floats: impl Iterator<Item = (i64, f64)>,
     op: AggregateOp,
@@ -137,40 +144,44 @@ fn group_values(
     let is_count = labels.get(COUNT_LABEL).is_some() || op == AggregateOp::Count;
     let mut values = vec![None; grid.count];
     let mut members = vec![0; grid.count];
+
     for (time, value) in floats {
         let step = usize::try_from(time.saturating_sub(grid.start) / grid.step).ok();
-        let step = step.filter(|step| *step < grid.count && grid.at(*step) == time);
-        let step = step.ok_or_else(|| inexact("the store has aligned the query to other steps"))?;
+        let step = step.filter(|step| *step < grid.count && grid.time_at(*step) == time);
+        let step = step.ok_or_else(|| inexact_error("the store has aligned the query to other steps"))?;
         if op == AggregateOp::Avg && value.is_infinite() {
-            return Err(inexact("the sum for an average may have overflowed"));
+            return Err(inexact_error("the sum for an average may have overflowed"));
         }
         (values[step], members[step]) =
             if is_count { (None, value as u32) } else { (Some(value), u32::from(op != AggregateOp::Avg)) };
     }
-    Ok(GroupValues { labels: labels.without(COUNT_LABEL), values, members })
+    Ok(GroupValues { labels: labels.without_label(COUNT_LABEL), values, members })
 }
 
 impl Store {
-    /// The groups of `part` over series that have the region `label`; `None` if it needs the raw series.
-    pub(in crate::federation) fn aggregate(
+    /// Evaluates `part` in the store, and adds the region `label` to the groups. Returns `None` if
+    /// the part needs raw series.
+    pub(in crate::federation) fn push_down_aggregation(
         &self,
         part: &Part,
         label: Option<&(String, String)>,
         context: &EvalContext,
     ) -> Result<Option<Vec<GroupValues>>, Failure> {
-        let (Some(mut simple), Some((name, region))) = (simple_aggregation(part.text()), label) else {
+        let (Some(mut simple), Some((name, region))) = (parse_simple_aggregation(part.text()), label) else {
             return Ok(None);
         };
-        let is_wanted = match (self.link.config.pushdown, self.kind()) {
+
+        let is_enabled = match (self.link.config.pushdown, self.kind()) {
             (StorePushdown::Always, _)
             | (StorePushdown::Exact, StoreKind::Prometheus | StoreKind::Thanos) => true,
             // Most versions ignore the parameter lookback_delta.
             (StorePushdown::Exact, StoreKind::Mimir) => simple.range_ms.is_some(),
             _ => false,
         };
+
         let is_selected =
-            simple.selector.matchers.iter().all(|one| one.name() != name || one.matches(region));
-        if !is_wanted
+            simple.selector.matchers.iter().all(|matcher| matcher.name() != name || matcher.matches(region));
+        if !is_enabled
             || !is_selected
             || self.link.config.is_pair()
             || context.features.type_and_unit_labels
@@ -179,27 +190,29 @@ impl Store {
             return Ok(None);
         }
 
-        simple.selector.matchers.retain(|one| one.name() != name);
-        let outcome = self.read_each(&context.tenant, &context.budget, async |session| {
-            session.aggregate(&simple, part.grid(), context.lookback_ms).await
+        simple.selector.matchers.retain(|matcher| matcher.name() != name);
+        let outcome = self.read_from_servers(&context.tenant, &context.budget, async |session| {
+            session.evaluate_aggregation(&simple, part.grid(), context.lookback_ms).await
         });
         let mut groups = match outcome {
             Err(failure) if is_rejection(&failure) => {
-                self.note_fallback(&failure.message);
+                self.record_fallback(&failure.message);
                 return Ok(None);
             }
             outcome => outcome?.pop().flatten(),
         };
+
         for group in groups.iter_mut().flatten() {
-            group.labels = simple.group_labels(&group.labels.with(REGION_LABEL, region));
+            group.labels = simple.group_labels(&group.labels.with_label(REGION_LABEL, region));
         }
         Ok(groups)
     }
 }
 
 impl Session<'_> {
-    /// The groups of this server; `None` if it has replicas that must be merged first.
-    async fn aggregate(
+    /// Evaluates the aggregation on this server. Returns `None` if the server has replicas that
+    /// must be merged first.
+    async fn evaluate_aggregation(
         &self,
         simple: &SimpleAggregation,
         grid: StepGrid,
@@ -211,22 +224,23 @@ impl Session<'_> {
             if !profile.replica_names.is_empty() {
                 return Ok(None);
             }
-            if !self.is_compatible().await? {
-                return Err(inexact(
+            if !self.check_engine_compatibility().await? {
+                return Err(inexact_error(
                     "its PromQL differs from that of Prometheus 3; `pushdown: always` accepts that",
                 ));
             }
         }
+
         if profile.external.0.is_none() {
-            return Err(inexact("its external labels cannot be read from /api/v1/status/config"));
+            return Err(inexact_error("its external labels cannot be read from /api/v1/status/config"));
         }
 
         let mut groups = Vec::new();
-        for matchers in profile.external.exact(&simple.selector.matchers) {
+        for matchers in profile.external.exact_selectors(&simple.selector.matchers) {
             for group in
-                self.query_groups(simple.query(&matchers), simple.aggregate.op, grid, lookback_ms).await?
+                self.query_groups(simple.to_query(&matchers), simple.aggregate.op, grid, lookback_ms).await?
             {
-                let labels = profile.without_replica(&profile.external.added_to(group.labels));
+                let labels = profile.without_replica(&profile.external.add_to_labels(group.labels));
                 groups.push(GroupValues { labels, ..group });
             }
         }
@@ -240,39 +254,44 @@ impl Session<'_> {
         grid: StepGrid,
         lookback_ms: i64,
     ) -> Result<Vec<GroupValues>, Failure> {
-        let parsed = self.evaluate(query, grid, vec![("lookback_delta", format!("{lookback_ms}ms"))]).await?;
+        let parsed =
+            self.evaluate_query(query, grid, vec![("lookback_delta", format!("{lookback_ms}ms"))]).await?;
         if let Some(warning) = &parsed.promql_warning {
             // It may have dropped a group, for mixing floats and histograms, that other regions have too.
-            return Err(inexact(warning));
+            return Err(inexact_error(warning));
         }
 
         let mut groups = Vec::new();
         for series in &parsed.data.result {
             if series.has_histograms() {
-                return Err(inexact("the query API does not return native histograms exactly"));
+                return Err(inexact_error("the query API does not return native histograms exactly"));
             }
-            self.budget.charge(STEP_BYTES * grid.count as u64)?;
+            self.budget.charge_memory(STEP_BYTES * grid.count as u64)?;
             let labels = Labels::from_pairs(&series.metric).map_err(invalid_response)?;
-            groups.push(group_values(&labels, series.floats(), op, grid)?);
+            groups.push(to_group_values(&labels, series.floats(), op, grid)?);
         }
         Ok(groups)
     }
 
-    async fn is_compatible(&self) -> Result<bool, Failure> {
-        let known = *self.server.is_compatible.lock();
-        if let Some((_, is_compatible)) = known.filter(|(at, _)| at.elapsed() < PROBE_INTERVAL) {
+    async fn check_engine_compatibility(&self) -> Result<bool, Failure> {
+        let cached = *self.server.is_compatible.lock();
+        if let Some((_, is_compatible)) =
+            cached.filter(|(checked_at, _)| checked_at.elapsed() < PROBE_INTERVAL)
+        {
             return Ok(is_compatible);
         }
 
-        let second = StepGrid::instant(self.server.link.common.clock.now_ms() / 1_000 * 1_000);
-        let groups = self.query_groups(PROBE.to_owned(), AggregateOp::Sum, second, 1_000).await?;
+        let second = StepGrid::instant(self.server.link.context.clock.now_ms() / 1_000 * 1_000);
+        let groups =
+            self.query_groups(ENGINE_PROBE_QUERY.to_owned(), AggregateOp::Sum, second, 1_000).await?;
         let is_compatible = groups.first().is_some_and(|group| group.values == [Some(2.0)]);
         *self.server.is_compatible.lock() = Some((Instant::now(), is_compatible));
         Ok(is_compatible)
     }
 }
 
-/// Whether raw series may still be available. A proxy may admit nothing but remote read.
+/// Whether the store rejected only the query, so that raw series may still be available. A proxy
+/// may allow only remote read.
 fn is_rejection(failure: &Failure) -> bool {
     matches!(failure.code, Code::Invalid | Code::Execution) || failure.is_http_rejection()
 }
@@ -284,7 +303,7 @@ mod tests {
     #[test]
     fn only_simple_aggregations_are_sent() {
         for text in ["sum by (job, __region__) (rate(a[5m] offset 1h) * 8)", "count without (b) (up == 0)"] {
-            assert!(simple_aggregation(text).is_some(), "{text}");
+            assert!(parse_simple_aggregation(text).is_some(), "{text}");
         }
         for text in [
             "stddev(a)",
@@ -295,14 +314,14 @@ mod tests {
             "sum(rate(a[5m:1m]))",
             "sum(deriv(a[5m]))",
         ] {
-            assert!(simple_aggregation(text).is_none(), "{text}");
+            assert!(parse_simple_aggregation(text).is_none(), "{text}");
         }
     }
 
     #[test]
-    fn other_steps_and_overflowing_averages_are_not_used() {
+    fn misaligned_steps_and_overflowing_averages_are_rejected() {
         let grid = StepGrid::range(1_500, 3_500, 2_000);
-        let read = |op, point| group_values(&Labels::empty(), std::iter::once(point), op, grid);
+        let read = |op, point| to_group_values(&Labels::empty(), std::iter::once(point), op, grid);
 
         assert_eq!(read(AggregateOp::Sum, (3_500, 7.0)).unwrap().values, [None, Some(7.0)]);
         for point in [(2_000, 7.0), (5_500, 7.0), (3_500, f64::INFINITY)] {

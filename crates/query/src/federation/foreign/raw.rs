@@ -12,12 +12,12 @@ use http_client::OutboundResponse;
 use model::seam::{SelectRequest, SeriesData, SeriesIter};
 use model::{Code, Failure, Labels, LabelsBuilder, Matcher, StepGrid, TimeRange};
 
-use super::json::{invalid_response, selector};
+use super::json::{format_selector, invalid_response};
 use super::replica_label::split_by_replica_label;
 use super::session::{Fields, Session};
 use crate::StoreKind;
 use crate::federation::download::{Charge, TRUNCATED};
-use crate::federation::external::matches;
+use crate::federation::external::matches_all;
 use crate::federation::link::RegionRequest;
 use crate::federation::replicas;
 
@@ -54,16 +54,16 @@ impl RawSeries {
     }
 }
 
-/// What one server returned for a selector.
+/// The series that one server returned for a selector, and the memory charged for them.
 pub(super) struct Selection {
     pub(super) series: Vec<RawSeries>,
     pub(super) charge: Charge,
 }
 
-/// The series of all replicas, each once.
+/// Iterates over the series of all replicas, merging those with equal labels.
 pub(super) struct MergedSeries {
-    /// Sorted by labels, and then by preference.
-    rest: Peekable<std::vec::IntoIter<RawSeries>>,
+    /// The series not yet returned, sorted by labels and then by replica preference.
+    remaining: Peekable<std::vec::IntoIter<RawSeries>>,
     range: TimeRange,
     _charges: Vec<Charge>,
 }
@@ -71,25 +71,25 @@ pub(super) struct MergedSeries {
 impl MergedSeries {
     /// `replicas` are in order of preference.
     pub(super) fn new(replicas: Vec<Selection>, range: TimeRange) -> Self {
-        let mut all = Vec::new();
+        let mut all_series = Vec::new();
         let mut charges = Vec::new();
         for Selection { series, charge } in replicas {
-            all.extend(series);
+            all_series.extend(series);
             charges.push(charge);
         }
-        all.sort_by(|a, b| a.labels().cmp(b.labels()));
-        Self { rest: all.into_iter().peekable(), range, _charges: charges }
+        all_series.sort_by(|a, b| a.labels().cmp(b.labels()));
+        Self { remaining: all_series.into_iter().peekable(), range, _charges: charges }
     }
 }
 
 impl SeriesIter for MergedSeries {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
-        let Some(preferred) = self.rest.next() else {
+        let Some(preferred) = self.remaining.next() else {
             out.clear();
             return Ok(false);
         };
         *out = preferred.decode(self.range)?;
-        while let Some(other) = self.rest.next_if(|other| *other.labels() == out.labels) {
+        while let Some(other) = self.remaining.next_if(|other| *other.labels() == out.labels) {
             replicas::merge(out, other.decode(self.range)?);
         }
         Ok(true)
@@ -97,47 +97,47 @@ impl SeriesIter for MergedSeries {
 }
 
 impl Session<'_> {
-    /// With staleness markers and native histograms.
+    /// Selects series by remote read, which preserves staleness markers and native histograms.
     pub(super) async fn select_by_remote_read(&self, request: &SelectRequest) -> Result<Selection, Failure> {
         if self.profile.has_remote_read {
             return self.select_with_remote_store(request).await;
         }
 
-        let matchers = self.profile.external.widened(&request.matchers);
-        let mut all = Vec::new();
+        let matchers = self.profile.external.superset_selector(&request.matchers);
+        let mut selected = Vec::new();
         let mut charge = Charge::new(self.budget);
         for read in split_by_replica_label(&matchers, &self.profile.replica) {
             for mut series in self.read_series(&read.matchers, request.range, &mut charge).await? {
-                series.set_labels(self.profile.without_replica(&read.without_added(series.labels())));
-                if matches(&request.matchers, series.labels()) {
-                    all.push(series);
+                series.set_labels(self.profile.without_replica(&read.strip_added_labels(series.labels())));
+                if matches_all(&request.matchers, series.labels()) {
+                    selected.push(series);
                 }
             }
         }
-        Ok(Selection { series: all, charge })
+        Ok(Selection { series: selected, charge })
     }
 
-    /// The same from a Prometheus that has a `remote_read` itself.
+    /// Selects series by remote read from a Prometheus that has `remote_read` configured itself.
     async fn select_with_remote_store(&self, request: &SelectRequest) -> Result<Selection, Failure> {
         // Prometheus would pass a matcher on the replica label to its remote store, and get the series of all replicas.
         let mut matchers = request.matchers.clone();
         matchers.retain(|matcher| self.profile.replica.get(matcher.name()).is_none());
-        let matchers = self.profile.external.widened(&matchers);
+        let matchers = self.profile.external.superset_selector(&matchers);
 
         let mut charge = Charge::new(self.budget);
         let returned = self.read_series(&matchers, request.range, &mut charge).await?;
-        // After the read, so that it knows every series that was returned.
-        let stored = self.stored_labels(&matchers, request.range).await?;
+        // Listed after the read, so that the list includes every series that was returned.
+        let stored = self.fetch_stored_labels(&matchers, request.range).await?;
 
-        let mut all = Vec::new();
+        let mut selected = Vec::new();
         for mut series in returned {
-            if let Some(labels) = stored.resolve(series.labels(), &request.matchers)? {
+            if let Some(labels) = stored.resolve_returned_labels(series.labels(), &request.matchers)? {
                 series.set_labels(labels);
-                all.push(series);
+                selected.push(series);
             }
         }
         self.collect_warnings(matchers, request.range).await?;
-        Ok(Selection { series: all, charge })
+        Ok(Selection { series: selected, charge })
     }
 
     async fn read_series(
@@ -146,12 +146,12 @@ impl Session<'_> {
         range: TimeRange,
         charge: &mut Charge,
     ) -> Result<Vec<RawSeries>, Failure> {
-        let streamed = remote_read::streamed_request(range, matchers).map_err(invalid_response)?;
-        let (response, _body_charge) = match self.remote_read(streamed).await {
+        let streamed = remote_read::encode_streamed_request(range, matchers).map_err(invalid_response)?;
+        let (response, _body_charge) = match self.send_remote_read(streamed).await {
             // Prometheus can abort a stream whose range ends within deleted samples.
             Err(failure) if is_aborted(&failure) => {
-                let unstreamed = remote_read::request(range, matchers).map_err(invalid_response)?;
-                self.remote_read(unstreamed).await?
+                let unstreamed = remote_read::encode_request(range, matchers).map_err(invalid_response)?;
+                self.send_remote_read(unstreamed).await?
             }
             outcome => outcome?,
         };
@@ -164,14 +164,14 @@ impl Session<'_> {
         }
     }
 
-    async fn remote_read(&self, body: Vec<u8>) -> Result<(OutboundResponse, Charge), Failure> {
+    async fn send_remote_read(&self, body: Vec<u8>) -> Result<(OutboundResponse, Charge), Failure> {
         let headers = vec![
             (CONTENT_TYPE, HeaderValue::from_static(remote_read::SAMPLES_CONTENT_TYPE)),
             (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
             (HeaderName::from_static("x-prometheus-remote-read-version"), HeaderValue::from_static("0.1.0")),
         ];
         let path = "/api/v1/read";
-        self.send(RegionRequest {
+        self.send_request(RegionRequest {
             method: Method::POST,
             path,
             headers,
@@ -181,7 +181,7 @@ impl Session<'_> {
         .await
     }
 
-    /// The response of a server that does not stream.
+    /// Parses the remote read response of a server that does not stream.
     fn parse_samples(
         &self,
         body: &[u8],
@@ -191,51 +191,53 @@ impl Session<'_> {
         // The decompressed response and its samples are in memory together for a moment.
         let mut transient = Charge::new(self.budget);
         let declared_bytes = model::varint::read(body).map_or(0, |(length, _)| length as u32 as usize);
-        let limit = self.server.link.common.max_answer;
+        let limit = self.server.link.context.max_response_bytes;
         transient.add(2 * declared_bytes.min(limit))?;
 
-        let batch = remote_read::series(body, limit).map_err(invalid_response)?.batch;
+        let batch = remote_read::decode_response(body, limit).map_err(invalid_response)?.batch;
         let mut builder = LabelsBuilder::new();
-        let mut all = Vec::with_capacity(batch.series.len());
+        let mut parsed = Vec::with_capacity(batch.series.len());
         for series in &batch.series {
-            let labels = batch.labels(series, &mut builder).map_err(invalid_response)?;
-            let data = SeriesData { labels, ..formats::import::samples_of(&batch, series, range) };
-            charge.add(formats::import::memory(&data))?;
-            all.push(RawSeries::Samples(data));
+            let labels = batch.series_labels(series, &mut builder).map_err(invalid_response)?;
+            let data = SeriesData { labels, ..formats::import::samples_from_batch(&batch, series, range) };
+            charge.add(formats::import::estimate_memory(&data))?;
+            parsed.push(RawSeries::Samples(data));
         }
-        Ok(all)
+        Ok(parsed)
     }
 
-    /// Remote read has no warnings, so a Prometheus whose own remote store is down returns less without a word. A query
-    /// over the same range that selects nothing gets the warning.
+    /// Collects the server's warnings with a query over the same range that selects nothing. Remote
+    /// read has no warnings, so a Prometheus whose own remote store is down silently returns less
+    /// data.
     async fn collect_warnings(&self, mut matchers: Vec<Matcher>, range: TimeRange) -> Result<(), Failure> {
         matchers.push(Matcher::equal(ABSENT_LABEL, "1"));
-        self.evaluate(range_selector(&matchers, range), StepGrid::instant(range.until), Vec::new()).await?;
+        self.evaluate_query(range_selector(&matchers, range), StepGrid::instant(range.until), Vec::new())
+            .await?;
         Ok(())
     }
 
-    /// By the samples of a range selector.
+    /// Selects series by querying the samples of a range selector.
     pub(super) async fn select_by_query(&self, request: &SelectRequest) -> Result<Selection, Failure> {
-        let (all, charge) = self.query_samples(request).await?;
-        Ok(self.selection(all, charge))
+        let (series, charge) = self.query_samples(request).await?;
+        Ok(self.to_selection(series, charge))
     }
 
-    /// The parameters with which Thanos returns each replica by itself.
+    /// Returns the parameters that make Thanos return each replica separately.
     pub(super) fn replica_fields(&self) -> Fields {
         let has_replicas = !self.profile.replica_names.is_empty();
         Vec::from_iter(has_replicas.then(|| ("dedup", "false".to_owned())))
     }
 
-    /// The series of a range selector, with their replica labels.
+    /// Queries the samples of a range selector. The series keep their replica labels.
     pub(super) async fn query_samples(
         &self,
         request: &SelectRequest,
     ) -> Result<(Vec<SeriesData>, Charge), Failure> {
         let query = range_selector(&request.matchers, request.range);
         let parsed =
-            self.evaluate(query, StepGrid::instant(request.range.until), self.replica_fields()).await?;
+            self.evaluate_query(query, StepGrid::instant(request.range.until), self.replica_fields()).await?;
 
-        let mut all = Vec::with_capacity(parsed.data.result.len());
+        let mut results = Vec::with_capacity(parsed.data.result.len());
         for series in parsed.data.result {
             if series.has_histograms() {
                 let reason = "the store has native histograms, which its API cannot return exactly";
@@ -250,18 +252,19 @@ impl Session<'_> {
             {
                 // VictoriaMetrics stores no other NaN.
                 let is_marker = self.store.kind() == StoreKind::VictoriaMetrics && value.is_nan();
-                data.stamps.push(timestamp);
+                data.timestamps.push(timestamp);
                 data.values.push(if is_marker { model::stale_nan() } else { value });
             }
-            all.push(data);
+            results.push(data);
         }
-        Ok((all, parsed.charge))
+        Ok((results, parsed.charge))
     }
 
-    /// Removes the replica labels of `all`, so that replicas are merged. The first by name is preferred.
-    pub(super) fn selection(&self, mut all: Vec<SeriesData>, charge: Charge) -> Selection {
-        all.sort_by(|a, b| a.labels.cmp(&b.labels));
-        let series = all.into_iter().map(|data| {
+    /// Removes the replica labels of `replica_series`, so that replicas are merged. The first
+    /// replica by name is preferred.
+    pub(super) fn to_selection(&self, mut replica_series: Vec<SeriesData>, charge: Charge) -> Selection {
+        replica_series.sort_by(|a, b| a.labels.cmp(&b.labels));
+        let series = replica_series.into_iter().map(|data| {
             RawSeries::Samples(SeriesData { labels: self.profile.without_replica(&data.labels), ..data })
         });
         Selection { series: series.collect(), charge }
@@ -274,20 +277,20 @@ fn is_aborted(failure: &Failure) -> bool {
 }
 
 fn range_selector(matchers: &[Matcher], range: TimeRange) -> String {
-    format!("{}[{}ms]", selector(matchers), range.until.saturating_sub(range.after))
+    format!("{}[{}ms]", format_selector(matchers), range.until.saturating_sub(range.after))
 }
 
 fn parse_frames(mut body: &[u8], charge: &mut Charge) -> Result<Vec<RawSeries>, Failure> {
-    let mut all = Vec::new();
+    let mut parsed = Vec::new();
     while let Some((frame, length)) = remote_read::read_frame(body).map_err(invalid_response)? {
         charge.add(length + frame.len() * size_of::<RawSeries>())?;
         body = &body[length..];
         for mut series in frame {
-            match all.last_mut() {
+            match parsed.last_mut() {
                 Some(RawSeries::Chunks(last)) if last.labels == series.labels => {
                     last.chunks.append(&mut series.chunks);
                 }
-                _ => all.push(RawSeries::Chunks(series)),
+                _ => parsed.push(RawSeries::Chunks(series)),
             }
         }
     }
@@ -297,7 +300,7 @@ fn parse_frames(mut body: &[u8], charge: &mut Charge) -> Result<Vec<RawSeries>, 
         let rest = String::from_utf8_lossy(&body[..body.len().min(200)]);
         return Err(invalid_response(format!("it ends within a frame: {rest:?}")));
     }
-    Ok(all)
+    Ok(parsed)
 }
 
 #[cfg(test)]
@@ -310,12 +313,12 @@ mod tests {
     fn a_series_may_span_frames_and_a_truncated_frame_is_an_error() {
         let data = SeriesData {
             labels: Labels::from_pairs([("__name__", "up")]).unwrap(),
-            stamps: (1..=1_000).collect(),
+            timestamps: (1..=1_000).collect(),
             values: vec![1.0; 1_000],
             ..SeriesData::default()
         };
         let mut body = Vec::new();
-        remote_read::put_frames(&mut body, &[("__name__", "up")], &remote_read::chunks(&data), 0, 1);
+        remote_read::put_frames(&mut body, &[("__name__", "up")], &remote_read::encode_chunks(&data), 0, 1);
 
         let budget = QueryBudget::unlimited();
         let mut charge = Charge::new(&budget);
@@ -326,7 +329,7 @@ mod tests {
         let mut merged = MergedSeries::new(vec![Selection { series, charge }], TimeRange::ALL);
         let mut out = SeriesData::default();
         assert!(merged.next_series(&mut out).unwrap());
-        assert_eq!(out.stamps, data.stamps);
+        assert_eq!(out.timestamps, data.timestamps);
 
         drop(merged);
         assert_eq!(budget.used_bytes(), 0);

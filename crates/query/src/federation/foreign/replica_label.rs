@@ -1,4 +1,5 @@
-//! Tells the replica label that Prometheus adds in remote read from a series' own label of that name.
+//! Distinguishes the replica label that Prometheus adds in remote read from a series' own label of
+//! that name.
 //!
 //! A response does not show which of the two a label is. So series with and without their own are read separately. That
 //! does not work on a server with a remote store, whose list of series is consulted instead ([`StoredLabels`]).
@@ -11,41 +12,44 @@ use model::{Code, Failure, Labels, MatchOp, Matcher, TimeRange};
 use super::Store;
 use super::session::Session;
 use crate::Warnings;
-use crate::federation::external::{ExternalLabels, matches};
+use crate::federation::external::{ExternalLabels, matches_all};
 
-/// One remote read.
+/// The matchers of one remote read, and the replica labels that it adds.
 pub(super) struct ReplicaRead {
     pub(super) matchers: Vec<Matcher>,
-    /// The replica labels that Prometheus adds to its series.
+    /// The replica labels that Prometheus adds to the returned series.
     pub(super) added: Labels,
 }
 
 impl ReplicaRead {
-    pub(super) fn without_added(&self, labels: &Labels) -> Labels {
-        without(labels, &self.added)
+    pub(super) fn strip_added_labels(&self, labels: &Labels) -> Labels {
+        remove_equal_labels(labels, &self.added)
     }
 }
 
-/// `labels` without those that `added` has with the same value.
-fn without(labels: &Labels, added: &Labels) -> Labels {
-    labels.filtered(|name| added.get(name).is_none_or(|value| labels.get(name) != Some(value)))
+/// Removes the labels that `added` has with the same value.
+fn remove_equal_labels(labels: &Labels, added: &Labels) -> Labels {
+    labels.filter_by_name(|name| added.get(name).is_none_or(|value| labels.get(name) != Some(value)))
 }
 
-/// Reads that together find each series of `matchers` once, and perhaps more, on a server with the external labels `replica`.
+/// Splits `matchers` into reads that together return each selected series once, and possibly
+/// others, on a server with the external labels `replica`.
 pub(super) fn split_by_replica_label(matchers: &[Matcher], replica: &Labels) -> Vec<ReplicaRead> {
     let mut reads = vec![ReplicaRead { matchers: matchers.to_vec(), added: Labels::empty() }];
     for (name, value) in replica.iter() {
-        let selects_absent = matchers.iter().all(|one| one.name() != name || one.matches_empty());
+        let selects_absent = matchers.iter().all(|matcher| matcher.name() != name || matcher.matches_empty());
 
         for mut read in std::mem::take(&mut reads) {
             if selects_absent {
                 let mut matchers = read.matchers.clone();
                 matchers.push(Matcher::equal(name, ""));
-                reads.push(ReplicaRead { matchers, added: read.added.with(name, value) });
+                reads.push(ReplicaRead { matchers, added: read.added.with_label(name, value) });
             }
 
             // Prometheus takes an equality with its external label to mean the series without that label.
-            read.matchers.retain(|one| (one.name(), one.op(), one.value()) != (name, MatchOp::Equal, value));
+            read.matchers.retain(|matcher| {
+                (matcher.name(), matcher.op(), matcher.value()) != (name, MatchOp::Equal, value)
+            });
             read.matchers.extend(Matcher::new(name, MatchOp::NotEqual, ""));
             reads.push(read);
         }
@@ -56,7 +60,8 @@ pub(super) fn split_by_replica_label(matchers: &[Matcher], replica: &Labels) -> 
 /// The labels that series have on a server, without the replica labels that remote read adds.
 pub(super) struct StoredLabels {
     replica: Labels,
-    /// By the labels in a response. Empty if no series has a replica label with the server's value.
+    /// The stored label sets for each label set in a response. Empty if no series has a replica
+    /// label with the server's value.
     by_returned: BTreeMap<Labels, BTreeSet<Labels>>,
 }
 
@@ -65,16 +70,21 @@ impl StoredLabels {
         let added = ExternalLabels(Some(replica.clone()));
         let mut by_returned = BTreeMap::<_, BTreeSet<_>>::new();
         for labels in series {
-            by_returned.entry(added.added_to(labels.clone())).or_default().insert(labels);
+            by_returned.entry(added.add_to_labels(labels.clone())).or_default().insert(labels);
         }
         Self { replica: replica.clone(), by_returned }
     }
 
-    /// The labels of a `returned` series, if `matchers` select it. Fails if it may be either of two series.
-    pub(super) fn resolve(&self, returned: &Labels, matchers: &[Matcher]) -> Result<Option<Labels>, Failure> {
-        let is_selected = |labels: &Labels| matches(matchers, labels);
+    /// Returns the stored labels of a `returned` series, if `matchers` select it. Fails if it could
+    /// be either of two series.
+    pub(super) fn resolve_returned_labels(
+        &self,
+        returned: &Labels,
+        matchers: &[Matcher],
+    ) -> Result<Option<Labels>, Failure> {
+        let is_selected = |labels: &Labels| matches_all(matchers, labels);
         let Some(stored) = self.by_returned.get(returned) else {
-            return Ok(Some(without(returned, &self.replica)).filter(is_selected));
+            return Ok(Some(remove_equal_labels(returned, &self.replica)).filter(is_selected));
         };
 
         let selected = stored.iter().find(|labels| is_selected(labels));
@@ -91,8 +101,9 @@ impl StoredLabels {
 }
 
 impl Session<'_> {
-    /// Those of the series of `matchers`, none of which may be on a replica label.
-    pub(super) async fn stored_labels(
+    /// Fetches the stored labels of the series of `matchers`, which must not include a matcher on a
+    /// replica label.
+    pub(super) async fn fetch_stored_labels(
         &self,
         matchers: &[Matcher],
         range: TimeRange,
@@ -107,8 +118,8 @@ impl Session<'_> {
         let local = Session { store: &store, profile: Arc::clone(&self.profile), ..*self };
         // That lookup misses the labels in a remote store, which each server of a pair would remove from other series.
         let needs_list = self.profile.has_unfiltered_remote_read && self.store.servers.len() > 1;
-        let may_have_own =
-            !with_own.is_empty() && (needs_list || !local.stored_names(&with_own, range).await?.is_empty());
+        let may_have_own = !with_own.is_empty()
+            && (needs_list || !local.fetch_stored_label_names(&with_own, range).await?.is_empty());
 
         let series = if may_have_own { self.series(matchers, range).await? } else { Vec::new() };
         Ok(StoredLabels::new(replica, series))

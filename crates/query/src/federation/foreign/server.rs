@@ -1,4 +1,4 @@
-//! One server of a store, and what its status API shows of its configuration.
+//! One server of a store, and its configuration as reported by its status API.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use crate::federation::identity::Identity;
 use crate::federation::link::{Link, RegionRequest};
 use crate::{StoreKind, StorePushdown};
 
-/// For how long a [`Profile`] is used before it is read again.
-const PROFILE_AGE: Duration = Duration::from_secs(10);
+/// How long a [`Profile`] is cached.
+const PROFILE_MAX_AGE: Duration = Duration::from_secs(10);
 /// How long the status of a region waits for the configuration of a server.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The replica label in Thanos's documentation. Targets use the name too, so it counts only as an external label of a pair.
@@ -28,36 +28,36 @@ const THANOS_REPLICA_LABEL: &str = "replica";
 /// One replica of a pair, or all endpoints of any other store.
 pub(super) struct Server {
     pub(super) link: Arc<Link>,
-    /// Among the servers of its store.
+    /// The index of the server in its store.
     position: usize,
-    /// That of the region.
+    /// The identity of the server's region.
     identity: Arc<Identity>,
-    /// With when it was read.
+    /// The cached profile, and when it was read.
     profile: Mutex<Option<(Instant, Arc<Profile>)>>,
-    /// Whether it evaluates as Prometheus 3 does, and when that was checked.
+    /// Whether the server evaluates as Prometheus 3 does, and when that was checked.
     pub(super) is_compatible: Mutex<Option<(Instant, bool)>>,
-    /// Whether the last read went on without it, because it took much longer than another replica.
+    /// Whether the last read skipped this server, because it took much longer than another replica.
     pub(super) is_lagging: AtomicBool,
 }
 
-/// What a server's configuration means for reading it.
+/// The parts of a server's configuration that affect how it is read.
 pub(super) struct Profile {
-    /// The external labels that its series are shown with.
+    /// The external labels that are added to the server's series.
     pub(super) external: ExternalLabels,
     /// The external labels that name the replica. Only remote read adds them, and they are removed again.
     pub(super) replica: Labels,
     /// Labels that name a replica, and are removed whatever their value.
     pub(super) replica_names: Vec<String>,
-    /// Whether it reads other stores itself.
+    /// Whether the server itself reads from remote stores.
     pub(super) has_remote_read: bool,
-    /// Whether series from one of those keep their replica label.
+    /// Whether series from one of its remote stores keep their replica label.
     pub(super) has_unfiltered_remote_read: bool,
 }
 
 impl Profile {
-    fn plain() -> Self {
+    fn without_special_labels() -> Self {
         Self {
-            external: ExternalLabels::none(),
+            external: ExternalLabels::empty(),
             replica: Labels::empty(),
             replica_names: Vec::new(),
             has_remote_read: false,
@@ -65,9 +65,9 @@ impl Profile {
         }
     }
 
-    /// `labels` without the [`Self::replica_names`].
+    /// Returns `labels` without the [`Self::replica_names`].
     pub(super) fn without_replica(&self, labels: &Labels) -> Labels {
-        labels.filtered(|name| self.replica_names.iter().all(|replica| replica != name))
+        labels.filter_by_name(|name| self.replica_names.iter().all(|replica| replica != name))
     }
 }
 
@@ -76,7 +76,8 @@ struct Configuration {
     yaml: String,
 }
 
-/// Together they identify a Prometheus process: the time has nanoseconds.
+/// The start time (in nanoseconds) and working directory, which together identify a Prometheus
+/// process.
 #[derive(Deserialize)]
 struct RuntimeInfo {
     #[serde(rename = "startTime")]
@@ -98,69 +99,75 @@ impl Server {
     }
 
     pub(super) fn url(&self) -> String {
-        self.identity.url(self.position)
+        self.identity.redacted_url(self.position)
     }
 
-    /// Fails if the server does not respond.
-    pub(super) async fn profile(&self, tenant: &TenantId) -> Result<Arc<Profile>, Failure> {
-        let known = self.profile.lock().clone();
-        let previous = match known {
-            Some((read_at, profile)) if read_at.elapsed() < PROFILE_AGE => return Ok(profile),
-            known => known.map(|(_, profile)| profile),
+    /// Returns the server's profile, reading it again if the cached one has expired. Fails if the
+    /// server does not respond.
+    pub(super) async fn load_profile(&self, tenant: &TenantId) -> Result<Arc<Profile>, Failure> {
+        let cached = self.profile.lock().clone();
+        let previous = match cached {
+            Some((read_at, profile)) if read_at.elapsed() < PROFILE_MAX_AGE => return Ok(profile),
+            cached => cached.map(|(_, profile)| profile),
         };
 
         let profile = match self.link.config.kind {
-            StoreKind::Prometheus => self.prometheus_profile(tenant).await?,
-            StoreKind::Thanos => self.thanos_profile(tenant).await?,
-            _ => Some(Profile::plain()),
+            StoreKind::Prometheus => self.fetch_prometheus_profile(tenant).await?,
+            StoreKind::Thanos => self.fetch_thanos_profile(tenant).await?,
+            _ => Some(Profile::without_special_labels()),
         };
 
         // A server that is starting returns errors. Its series must keep their labels meanwhile.
         let Some(profile) = profile.map(Arc::new).or(previous) else {
-            return Ok(Arc::new(self.hidden_profile()));
+            return Ok(Arc::new(self.fallback_profile()));
         };
         *self.profile.lock() = Some((Instant::now(), Arc::clone(&profile)));
         Ok(profile)
     }
 
-    /// That of a server which does not show its configuration.
-    fn hidden_profile(&self) -> Profile {
+    /// Returns the profile for a server that does not expose its configuration.
+    fn fallback_profile(&self) -> Profile {
         if self.link.config.kind != StoreKind::Prometheus {
-            return Profile::plain();
+            return Profile::without_special_labels();
         }
         let config = self.identity.config();
         let replica_names = config.ha.replica_labels().filter(|_| config.is_pair()).map(str::to_owned);
-        Profile { external: ExternalLabels(None), replica_names: replica_names.collect(), ..Profile::plain() }
+        Profile {
+            external: ExternalLabels(None),
+            replica_names: replica_names.collect(),
+            ..Profile::without_special_labels()
+        }
     }
 
-    /// `None` if the server returns an error that may pass.
-    async fn prometheus_profile(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
-        let yaml = match self.status::<Configuration>(tenant, "/api/v1/status/config").await? {
-            Status::Shown(configuration) => configuration.yaml,
-            Status::Hidden => return Ok(Some(self.hidden_profile())),
+    /// Reads the profile of a Prometheus. Returns `None` on a transient error.
+    async fn fetch_prometheus_profile(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
+        let yaml = match self.fetch_status::<Configuration>(tenant, "/api/v1/status/config").await? {
+            Status::Available(configuration) => configuration.yaml,
+            Status::Hidden => return Ok(Some(self.fallback_profile())),
             Status::Failing => return Ok(None),
         };
-        let ExternalLabels(Some(all)) = ExternalLabels::of_config(&yaml) else {
-            return Ok(Some(self.hidden_profile()));
+        let ExternalLabels(Some(external)) = ExternalLabels::from_config(&yaml) else {
+            return Ok(Some(self.fallback_profile()));
         };
 
-        let shown = all.filtered(|name| !self.is_replica_label(name));
-        let process = match self.status::<RuntimeInfo>(tenant, "/api/v1/status/runtimeinfo").await? {
-            Status::Shown(info) => Some(format!("{} {}", info.start_time, info.directory)),
+        let visible = external.filter_by_name(|name| !self.is_replica_label(name));
+        let process = match self.fetch_status::<RuntimeInfo>(tenant, "/api/v1/status/runtimeinfo").await? {
+            Status::Available(info) => Some(format!("{} {}", info.start_time, info.directory)),
             Status::Hidden | Status::Failing => None,
         };
-        self.identity.note_prometheus(self.position, shown.clone(), process);
+        self.identity.record_prometheus(self.position, visible.clone(), process);
 
         Ok(Some(Profile {
-            external: ExternalLabels(Some(shown)),
-            replica: all.filtered(|name| self.is_replica_label(name)),
+            external: ExternalLabels(Some(visible)),
+            replica: external.filter_by_name(|name| self.is_replica_label(name)),
             replica_names: Vec::new(),
             has_remote_read: remote_read_lines(&yaml).next().is_some(),
             has_unfiltered_remote_read: has_unfiltered_remote_read(&yaml),
         }))
     }
 
-    /// This depends on the configuration alone, so that series keep their labels while a replica is down.
+    /// Whether `name` is a replica label. This depends only on the frontend's configuration, so
+    /// that series keep their labels while a replica is down.
     fn is_replica_label(&self, name: &str) -> bool {
         let config = self.identity.config();
         let is_listed = config.ha.replica_labels().any(|replica| replica == name);
@@ -171,31 +178,38 @@ impl Server {
         }
     }
 
-    /// `None` if the server returns an error that may pass.
-    async fn thanos_profile(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
-        let list = match self.flag(tenant, "query.replica-label").await? {
-            Status::Shown(list) => list,
+    /// Reads the profile of a Thanos querier. Returns `None` on a transient error.
+    async fn fetch_thanos_profile(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
+        let list = match self.fetch_flag(tenant, "query.replica-label").await? {
+            Status::Available(list) => list,
             Status::Hidden => String::new(),
             Status::Failing => return Ok(None),
         };
         let names = list.split(',').map(str::trim).filter(|name| !name.is_empty());
-        Ok(Some(Profile { replica_names: names.map(str::to_owned).collect(), ..Profile::plain() }))
+        Ok(Some(Profile {
+            replica_names: names.map(str::to_owned).collect(),
+            ..Profile::without_special_labels()
+        }))
     }
 
-    async fn flag(&self, tenant: &TenantId, name: &str) -> Result<Status<String>, Failure> {
-        Ok(match self.status::<BTreeMap<String, String>>(tenant, "/api/v1/status/flags").await? {
-            Status::Shown(mut flags) => flags.remove(name).map_or(Status::Hidden, Status::Shown),
+    async fn fetch_flag(&self, tenant: &TenantId, name: &str) -> Result<Status<String>, Failure> {
+        Ok(match self.fetch_status::<BTreeMap<String, String>>(tenant, "/api/v1/status/flags").await? {
+            Status::Available(mut flags) => flags.remove(name).map_or(Status::Hidden, Status::Available),
             Status::Hidden => Status::Hidden,
             Status::Failing => Status::Failing,
         })
     }
 
-    /// Fails if the server does not respond at all.
-    async fn status<T: DeserializeOwned>(&self, tenant: &TenantId, path: &str) -> Result<Status<T>, Failure> {
-        let request = RegionRequest { path, optional: true, ..RegionRequest::default() };
-        match self.link.ask(tenant, &request).await {
+    /// Fetches a `path` of the status API. Fails only if the server does not respond at all.
+    async fn fetch_status<T: DeserializeOwned>(
+        &self,
+        tenant: &TenantId,
+        path: &str,
+    ) -> Result<Status<T>, Failure> {
+        let request = RegionRequest { path, is_path_optional: true, ..RegionRequest::default() };
+        match self.link.fetch_body(tenant, &request).await {
             Ok(body) => Ok(serde_json::from_slice::<Envelope<T>>(&body)
-                .map_or(Status::Hidden, |envelope| Status::Shown(envelope.data))),
+                .map_or(Status::Hidden, |envelope| Status::Available(envelope.data))),
             Err(failure) if failure.code != Code::Unavailable || failure.is_http_rejection() => {
                 Ok(Status::Hidden)
             }
@@ -204,10 +218,11 @@ impl Server {
         }
     }
 
-    /// The settings of the server that make results differ from its own. `lookback_ms` is that of the frontend.
-    pub(super) async fn inspect(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
+    /// Describes the server's settings that make results through this frontend differ from its own.
+    /// `lookback_ms` is the frontend's lookback delta.
+    pub(super) async fn inspect_config(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
         let inspection = async {
-            let profile = self.profile(tenant).await.ok()?;
+            let profile = self.load_profile(tenant).await.ok()?;
             let mut findings = Vec::new();
             if profile.external.0.is_none() {
                 findings.push(format!(
@@ -224,32 +239,33 @@ impl Server {
 
             let has_flags = matches!(self.link.config.kind, StoreKind::Prometheus | StoreKind::Thanos);
             if has_flags
-                && let Ok(Status::Shown(text)) = self.flag(tenant, "query.lookback-delta").await
-                && let Ok(own_ms) = parse_duration(&text)
-                && own_ms > lookback_ms
+                && let Ok(Status::Available(text)) = self.fetch_flag(tenant, "query.lookback-delta").await
+                && let Ok(store_lookback_ms) = parse_duration(&text)
+                && store_lookback_ms > lookback_ms
             {
                 findings.push(format!(
                     "the store's lookback delta is {}, but queries here use {}, so series with rare samples can be \
                      missing: raise --query.lookback-delta",
-                    format_duration(own_ms),
+                    format_duration(store_lookback_ms),
                     format_duration(lookback_ms)
                 ));
             }
             Some(findings)
         };
 
-        // The probes of the status report a server that does not respond.
+        // An unresponsive server is reported by the status probes instead.
         tokio::time::timeout(INSPECTION_TIMEOUT, inspection).await.ok().flatten().unwrap_or_default()
     }
 }
 
-/// The section `remote_read` of a configuration, in the form in which Prometheus shows it.
+/// Returns the lines of the `remote_read` section of a configuration, as Prometheus formats it.
 fn remote_read_lines(yaml: &str) -> impl Iterator<Item = &str> {
     let following = yaml.lines().skip_while(|line| !line.starts_with("remote_read:")).skip(1);
     following.take_while(|line| line.is_empty() || line.starts_with([' ', '-']))
 }
 
-/// Prometheus omits `filter_external_labels` where it is false.
+/// Whether any `remote_read` entry has `filter_external_labels` disabled, in which case Prometheus
+/// omits the key.
 fn has_unfiltered_remote_read(yaml: &str) -> bool {
     let count = |text: &str| remote_read_lines(yaml).filter(|line| line.contains(text)).count();
     count("filter_external_labels: true") < count("- url:")
@@ -257,9 +273,9 @@ fn has_unfiltered_remote_read(yaml: &str) -> bool {
 
 /// The response of a path of the status API.
 enum Status<T> {
-    Shown(T),
+    Available(T),
     /// The server or a proxy lacks the path, or denies access.
     Hidden,
-    /// An error that may pass.
+    /// A transient error.
     Failing,
 }

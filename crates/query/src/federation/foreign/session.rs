@@ -12,17 +12,18 @@ use model::{Code, Failure, StepGrid, TenantId};
 use serde::de::DeserializeOwned;
 
 use super::Store;
-use super::json::{Envelope, Matrix, invalid_response, seconds};
+use super::json::{Envelope, Matrix, format_seconds, invalid_response};
 use super::server::{Profile, Server};
 use crate::federation::download::{Charge, ChargingReader, is_gzipped};
 use crate::federation::link::RegionRequest;
 use crate::federation::missing_regions::{PROMQL_INFO, PROMQL_WARNING};
 
-/// The form that all stores take.
-const FORM: &str = "application/x-www-form-urlencoded";
+/// The content type of requests, which all stores accept.
+const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
 /// JSON is decompressed and charged in pieces of this size.
 const PIECE_BYTES: usize = 64 << 10;
-/// Parts of the errors of Thanos Query when one of its stores is down, and when all are.
+/// Substrings of the errors that Thanos Query returns when one of its stores is down, and when all
+/// are.
 const THANOS_OUTAGES: [&str; 2] = ["rpc error: code = Unavailable", "No StoreAPIs available"];
 
 /// The parameters of a request.
@@ -41,13 +42,13 @@ pub(super) struct Parsed<T> {
     pub(super) data: T,
     /// The first warning of the store's PromQL engine.
     pub(super) promql_warning: Option<String>,
-    /// The length of the JSON, which is about the size of `data`.
+    /// The memory charged for `data`, estimated as the length of the JSON.
     pub(super) charge: Charge,
 }
 
 impl Session<'_> {
-    /// The response, and the charge for its body.
-    pub(super) async fn send(
+    /// Sends `request`, and returns the response with the memory charge for its body.
+    pub(super) async fn send_request(
         &self,
         request: RegionRequest<'_>,
     ) -> Result<(OutboundResponse, Charge), Failure> {
@@ -58,14 +59,15 @@ impl Session<'_> {
         Ok((response, charge))
     }
 
-    /// Calls a path of Prometheus's API with a form or, for GET, with the query of the URL.
-    pub(super) async fn call<T: DeserializeOwned>(
+    /// Calls a path of Prometheus's API, passing `fields` as a form or, for GET, as the query
+    /// string.
+    pub(super) async fn call_api<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
         mut fields: Fields,
     ) -> Result<Parsed<T>, Failure> {
-        // A store that lacks some of its series then returns an error.
+        // Makes a store return an error rather than incomplete results.
         fields.push(("partial_response", "false".to_owned()));
         let form = fields.iter().map(|(name, value)| format!("{name}={}", golang::query_escape(value)));
         let form = form.collect::<Vec<_>>().join("&");
@@ -74,16 +76,17 @@ impl Session<'_> {
         } else {
             (path.to_owned(), form)
         };
+
         let headers = vec![
-            (CONTENT_TYPE, HeaderValue::from_static(FORM)),
+            (CONTENT_TYPE, HeaderValue::from_static(FORM_CONTENT_TYPE)),
             (ACCEPT_ENCODING, HeaderValue::from_static("gzip")),
         ];
         let request =
             RegionRequest { method, path: &path, headers, body: body.into(), ..RegionRequest::default() };
-        let (response, _body_charge) = self.send(request).await?;
+        let (response, _body_charge) = self.send_request(request).await?;
 
         let mut charge = Charge::new(self.budget);
-        let envelope: Envelope<T> = parse(&response, &mut charge)?;
+        let envelope: Envelope<T> = parse_json_body(&response, &mut charge)?;
         if envelope.is_partial {
             return Err(Failure::new(Code::Unavailable, "some parts of the store are unavailable"));
         }
@@ -94,14 +97,14 @@ impl Session<'_> {
                 promql_warning.get_or_insert(warning);
             } else if !warning.starts_with(PROMQL_INFO) {
                 // Thanos lists infos among its warnings.
-                self.store.warn(&warning);
+                self.store.report_warning(&warning);
             }
         }
         Ok(Parsed { data: envelope.data, promql_warning, charge })
     }
 
-    /// Has the store evaluate `query`, with further `fields`.
-    pub(super) async fn evaluate(
+    /// Evaluates `query` in the store, with the additional parameters `fields`.
+    pub(super) async fn evaluate_query(
         &self,
         query: String,
         grid: StepGrid,
@@ -110,15 +113,15 @@ impl Session<'_> {
         // Without the resolution, Thanos may read downsampled blocks.
         fields.extend([("query", query), ("max_source_resolution", "0s".to_owned())]);
         if grid.count == 1 {
-            fields.push(("time", seconds(grid.start)));
-            return self.call(Method::POST, "/api/v1/query", fields).await;
+            fields.push(("time", format_seconds(grid.start)));
+            return self.call_api(Method::POST, "/api/v1/query", fields).await;
         }
         fields.extend([
-            ("start", seconds(grid.start)),
-            ("end", seconds(grid.end())),
+            ("start", format_seconds(grid.start)),
+            ("end", format_seconds(grid.end())),
             ("step", format!("{}ms", grid.step)),
         ]);
-        self.call(Method::POST, "/api/v1/query_range", fields).await
+        self.call_api(Method::POST, "/api/v1/query_range", fields).await
     }
 }
 
@@ -129,7 +132,10 @@ fn classify_outage(failure: Failure) -> Failure {
 }
 
 /// Parses the JSON while it is decompressed, so that its text is never in memory as a whole.
-fn parse<T: DeserializeOwned>(response: &OutboundResponse, charge: &mut Charge) -> Result<T, Failure> {
+fn parse_json_body<T: DeserializeOwned>(
+    response: &OutboundResponse,
+    charge: &mut Charge,
+) -> Result<T, Failure> {
     let body = response.body.as_slice();
     let reader: Box<dyn Read> =
         if is_gzipped(response) { Box::new(MultiGzDecoder::new(body)) } else { Box::new(body) };
@@ -148,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outage_behind_thanos_is_no_error_of_the_query() {
+    fn outage_behind_thanos_is_classified_as_unavailable() {
         let code = |error| classify_outage(Failure::new(Code::Execution, error)).code;
         assert_eq!(code("expanding series: proxy Series(): No StoreAPIs available"), Code::Unavailable);
         assert_eq!(
@@ -166,10 +172,10 @@ mod tests {
         let response = OutboundResponse { status: 200, headers, body: encoder.finish().unwrap() };
 
         let enough = QueryBudget::new(2_000_000);
-        assert_eq!(parse::<Vec<u8>>(&response, &mut Charge::new(&enough)).unwrap().len(), 500_001);
+        assert_eq!(parse_json_body::<Vec<u8>>(&response, &mut Charge::new(&enough)).unwrap().len(), 500_001);
 
         let small = QueryBudget::new(100_000);
-        let failure = parse::<Vec<u8>>(&response, &mut Charge::new(&small)).unwrap_err();
+        let failure = parse_json_body::<Vec<u8>>(&response, &mut Charge::new(&small)).unwrap_err();
         assert_eq!(failure.code, Code::TooMany);
         assert!(small.peak_bytes() <= 100_000 + PIECE_BYTES as u64);
         assert_eq!(small.used_bytes(), 0);

@@ -37,12 +37,12 @@ fn frontend_over(reader: Arc<dyn ShardReader>) -> Frontend {
 struct MockRegion {
     delay: Mutex<Duration>,
     error: Mutex<Option<Code>>,
-    /// In place of [`TIMEOUT`].
+    /// Overrides [`TIMEOUT`].
     timeout: Option<Duration>,
 }
 
 impl RegionTransport for MockRegion {
-    fn ask<'a>(
+    fn send_request<'a>(
         &'a self,
         _: &'a TenantId,
         request: Vec<u8>,
@@ -56,11 +56,11 @@ impl RegionTransport for MockRegion {
                 return Err(Failure::new(code, "over its limit"));
             }
 
-            // On this thread, because virtual time would not wait for another.
+            // Evaluated on this thread, because virtual time would not wait for another thread.
             let mut source = MemorySource::new();
             source.push(&Labels::from_pairs([("__name__", "up")]).unwrap(), 0, 1.0);
             let fragment = engine::distribute::Fragment::decode(&request)?;
-            let context = fragment.context(model::seam::QueryBudget::unlimited());
+            let context = fragment.eval_context(model::seam::QueryBudget::unlimited());
             Ok(engine::distribute::run(&fragment.parts, &source, &context, 0)?.encode())
         })
     }
@@ -71,7 +71,7 @@ impl RegionLink for MockRegion {
         unreachable!("queries use the transport")
     }
 
-    fn alerting<'a>(
+    fn send_alertmanager_request<'a>(
         &'a self,
         _: Option<&'a TenantId>,
         _: http::Method,
@@ -81,11 +81,11 @@ impl RegionLink for MockRegion {
         unreachable!("queries use the transport")
     }
 
-    fn cluster(&self) -> Option<u64> {
+    fn cluster_id(&self) -> Option<u64> {
         None
     }
 
-    fn status<'a>(&'a self, _: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
+    fn probe_status<'a>(&'a self, _: &'a TenantId) -> BoxFuture<'a, LinkStatus> {
         unreachable!("queries use the transport")
     }
 }
@@ -100,16 +100,16 @@ fn gate_to(name: &str, mock: &Arc<MockRegion>) -> Arc<Gate> {
     Gate::new(name.to_owned(), Arc::clone(mock) as _, limits, Counter::default())
 }
 
-/// A frontend over the healthy region eu and the returned region lab.
-fn two_regions(is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
-    with_lab(Arc::default(), is_lab_required)
+/// Returns a frontend over the regions `eu` (healthy) and `lab`, and the mock of `lab`.
+fn two_region_frontend(is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
+    frontend_with_lab(Arc::default(), is_lab_required)
 }
 
-fn with_lab(lab: Arc<MockRegion>, is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
+fn frontend_with_lab(lab: Arc<MockRegion>, is_lab_required: bool) -> (Frontend, Arc<MockRegion>) {
     let region = |name: &str, mock: Arc<MockRegion>, required| Region {
         name: name.to_owned(),
         label: Some(name.to_owned()),
-        has_copies: false,
+        has_replicas: false,
         is_federation: false,
         is_isobar: true,
         digests: None,
@@ -121,27 +121,34 @@ fn with_lab(lab: Arc<MockRegion>, is_lab_required: bool) -> (Frontend, Arc<MockR
         raw: Arc::new(MemorySource::new()),
         store: None,
     };
+
     let federation = Arc::new(Federation::new(Arc::new(OneShard(Arc::new(MemorySource::new())))));
-    federation
-        .set(vec![region("eu", Arc::default(), true), region("lab", Arc::clone(&lab), is_lab_required)]);
+    federation.set_regions(vec![
+        region("eu", Arc::default(), true),
+        region("lab", Arc::clone(&lab), is_lab_required),
+    ]);
     (frontend_over(federation), lab)
 }
 
-/// The warnings of a query.
+/// Runs an instant query and returns its warnings.
 async fn run_query(
     frontend: &Frontend,
     text: &str,
     timeout: Option<Duration>,
 ) -> Result<Vec<String>, QueryError> {
     let missing = MissingRegions::new(false);
-    let options = Options { timeout, lacks: Some(missing.clone()), ..Options::of(TenantId::anonymous()) };
-    frontend.instant(text, 0, &options).await?;
-    Ok(missing.list())
+    let options = Options {
+        timeout,
+        missing_regions: Some(missing.clone()),
+        ..Options::for_tenant(TenantId::anonymous())
+    };
+    frontend.instant_query(text, 0, &options).await?;
+    Ok(missing.warning_messages())
 }
 
 #[tokio::test]
-async fn queries_that_wait_for_a_region_leave_their_permits_to_others() {
-    let (frontend, lab) = two_regions(true);
+async fn queries_waiting_for_a_region_release_their_permits() {
+    let (frontend, lab) = two_region_frontend(true);
     *lab.delay.lock() = HOUR;
 
     tokio::select! {
@@ -153,7 +160,7 @@ async fn queries_that_wait_for_a_region_leave_their_permits_to_others() {
 
 #[tokio::test]
 async fn a_short_query_timeout_omits_an_optional_region() {
-    let (frontend, lab) = two_regions(false);
+    let (frontend, lab) = two_region_frontend(false);
     *lab.delay.lock() = HOUR;
 
     // Virtual time passes only while nothing computes.
@@ -168,22 +175,26 @@ async fn a_short_query_timeout_omits_an_optional_region() {
 
 #[tokio::test]
 async fn a_dispensable_region_is_omitted_before_its_timeout() {
-    let (frontend, lab) = two_regions(true);
+    let (frontend, lab) = two_region_frontend(true);
     *lab.delay.lock() = HOUR;
     let missing = MissingRegions::new(true).with_dispensable(["lab".to_owned()].into());
-    let options = Options { lacks: Some(missing.clone()), ..Options::of(TenantId::anonymous()) };
+    let options =
+        Options { missing_regions: Some(missing.clone()), ..Options::for_tenant(TenantId::anonymous()) };
 
-    frontend.instant("sum(up)", 0, &options).await.unwrap();
+    frontend.instant_query("sum(up)", 0, &options).await.unwrap();
 
     // The region's own timeout has another message.
-    assert_eq!(missing.list(), ["region lab is not available: no response within the query's timeout"]);
+    assert_eq!(
+        missing.warning_messages(),
+        ["region lab is not available: no response within the query's timeout"]
+    );
 }
 
 #[tokio::test]
 async fn the_timeout_of_a_region_covers_both_round_trips_of_a_join() {
     let lab =
         MockRegion { delay: Mutex::new(SECOND * 3 / 5), timeout: Some(SECOND), ..MockRegion::default() };
-    let (frontend, _) = with_lab(Arc::new(lab), false);
+    let (frontend, _) = frontend_with_lab(Arc::new(lab), false);
     let warnings = run_query(&frontend, "sum(up * on () group_left count(up))", None).await.unwrap();
     assert!(warnings.concat().starts_with("region lab is not available"), "{warnings:?}");
 }
@@ -194,7 +205,7 @@ async fn any_error_of_a_region_names_it_and_fails_only_queries_that_require_it()
         [Code::Invalid, Code::Execution, Code::TooMany, Code::Timeout, Code::Internal, Code::Unavailable]
     {
         for is_required in [false, true] {
-            let (frontend, lab) = two_regions(is_required);
+            let (frontend, lab) = two_region_frontend(is_required);
             *lab.error.lock() = Some(code);
 
             let outcome = run_query(&frontend, "sum(up)", None).await;
@@ -206,11 +217,11 @@ async fn any_error_of_a_region_names_it_and_fails_only_queries_that_require_it()
     }
 }
 
-/// How long a request takes, in seconds.
-async fn seconds_waited(gate: &Arc<Gate>, tenant: &str, class: RequestClass) -> u64 {
-    let began = Instant::now();
+/// Sends a request and returns how long it took, in seconds.
+async fn measure_request_seconds(gate: &Arc<Gate>, tenant: &str, class: RequestClass) -> u64 {
+    let started = Instant::now();
     gate.request(TenantId::new(tenant).unwrap(), class, empty_fragment(), Warnings::default()).await.ok();
-    began.elapsed().as_secs()
+    started.elapsed().as_secs()
 }
 
 fn empty_fragment() -> Vec<u8> {
@@ -224,42 +235,42 @@ fn empty_fragment() -> Vec<u8> {
         is_rule: false,
         lookback_ms: 1,
         features: engine::Features::default(),
-        steps: None,
+        step_count_grid: None,
         parts: Vec::new(),
-        label: None,
+        extra_label: None,
     };
     fragment.encode()
 }
 
-/// A gate whose breaker for the queries of tenant a is open.
-async fn open_gate() -> (Arc<Gate>, Arc<MockRegion>) {
+/// Returns a gate whose breaker is open for the queries of tenant `a`.
+async fn gate_with_open_breaker() -> (Arc<Gate>, Arc<MockRegion>) {
     let lab = Arc::new(MockRegion { delay: HOUR.into(), ..MockRegion::default() });
     let gate = gate_to("lab", &lab);
 
-    let waits = join_all((0..9).map(|_| seconds_waited(&gate, "a", RequestClass::Query))).await;
+    let waits = join_all((0..9).map(|_| measure_request_seconds(&gate, "a", RequestClass::Query))).await;
     assert_eq!(waits, [30; 9], "the wait for a permit counts against the timeout");
     (gate, lab)
 }
 
 #[tokio::test(start_paused = true)]
 async fn repeated_timeouts_shorten_the_wait_of_one_tenant_and_class() {
-    let (gate, _) = open_gate().await;
+    let (gate, _) = gate_with_open_breaker().await;
     for _ in 0..200 {
-        assert_eq!(seconds_waited(&gate, "a", RequestClass::Query).await, 1);
+        assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Query).await, 1);
     }
-    assert_eq!(seconds_waited(&gate, "a", RequestClass::Rule).await, 30);
-    assert_eq!(seconds_waited(&gate, "b", RequestClass::Query).await, 30);
+    assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Rule).await, 30);
+    assert_eq!(measure_request_seconds(&gate, "b", RequestClass::Query).await, 30);
 
     tokio::time::sleep(HOUR).await;
-    assert_eq!(seconds_waited(&gate, "a", RequestClass::Query).await, 30);
+    assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Query).await, 30);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_success_closes_the_breaker_even_after_its_caller_has_left() {
-    let (gate, lab) = open_gate().await;
+    let (gate, lab) = gate_with_open_breaker().await;
     *lab.delay.lock() = 5 * SECOND;
 
-    assert_eq!(seconds_waited(&gate, "a", RequestClass::Query).await, 1);
+    assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Query).await, 1);
     tokio::time::sleep(5 * SECOND).await;
-    assert_eq!(seconds_waited(&gate, "a", RequestClass::Query).await, 5);
+    assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Query).await, 5);
 }

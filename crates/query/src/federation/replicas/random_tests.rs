@@ -13,7 +13,7 @@ const MAX_SKEW: i64 = 25_000;
 struct Random(u64);
 
 impl Random {
-    fn below(&mut self, limit: i64) -> i64 {
+    fn next_below(&mut self, limit: i64) -> i64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as i64 % limit
     }
@@ -28,44 +28,44 @@ struct Target {
 
 impl Target {
     fn random(random: &mut Random) -> Self {
-        let duration = INTERVAL * [8, 20, 80, 200][random.below(4) as usize];
+        let duration = INTERVAL * [8, 20, 80, 200][random.next_below(4) as usize];
         let mut starts = vec![-1_000_000_000];
-        let mut start = random.below(duration);
-        for _ in 0..random.below(4) {
+        let mut start = random.next_below(duration);
+        for _ in 0..random.next_below(4) {
             starts.push(start);
-            start += 10 * INTERVAL + random.below(duration / 2);
+            start += 10 * INTERVAL + random.next_below(duration / 2);
         }
         Self { starts, duration }
     }
 
-    fn value(&self, time: i64) -> f64 {
+    fn value_at(&self, time: i64) -> f64 {
         (time - self.starts.iter().rfind(|start| **start <= time).unwrap()) as f64
     }
 
-    /// The true times of a replica's scrapes.
+    /// Generates the true times of a replica's scrapes, with random gaps.
     fn scrape_times(&self, random: &mut Random) -> Vec<i64> {
         let mut times: Vec<i64> =
-            (random.below(INTERVAL)..self.duration).step_by(INTERVAL as usize).collect();
-        for _ in 0..random.below(4) {
-            let longest = [2 * INTERVAL, self.duration / 4, self.duration][random.below(3) as usize];
-            let length = random.below(longest);
-            let from = random.below(self.duration + length) - length;
+            (random.next_below(INTERVAL)..self.duration).step_by(INTERVAL as usize).collect();
+        for _ in 0..random.next_below(4) {
+            let longest = [2 * INTERVAL, self.duration / 4, self.duration][random.next_below(3) as usize];
+            let length = random.next_below(longest);
+            let from = random.next_below(self.duration + length) - length;
             times.retain(|time| !(from..from + length).contains(time));
         }
         times
     }
 
-    fn series(&self, times: &[i64], skew: i64) -> SeriesData {
+    fn scraped_series(&self, times: &[i64], skew: i64) -> SeriesData {
         SeriesData {
             labels: Labels::from_pairs([("__name__", "orders_total")]).unwrap(),
-            stamps: times.iter().map(|time| time + skew).collect(),
-            values: times.iter().map(|time| self.value(*time)).collect(),
+            timestamps: times.iter().map(|time| time + skew).collect(),
+            values: times.iter().map(|time| self.value_at(*time)).collect(),
             ..SeriesData::default()
         }
     }
 }
 
-/// As `increase` computes it, without extrapolation.
+/// Computes the increase as PromQL's `increase` does, without extrapolation.
 fn increase(data: &SeriesData) -> f64 {
     data.values.windows(2).map(|pair| if pair[1] < pair[0] { pair[1] } else { pair[1] - pair[0] }).sum()
 }
@@ -77,14 +77,14 @@ fn the_merged_counter_has_no_false_reset_and_the_increase_of_all_scrapes() {
         let target = Target::random(&mut random);
         let first = target.scrape_times(&mut random);
         let second = target.scrape_times(&mut random);
-        let skew = if seed % 2 == 0 { 0 } else { random.below(2 * MAX_SKEW) - MAX_SKEW };
+        let skew = if seed % 2 == 0 { 0 } else { random.next_below(2 * MAX_SKEW) - MAX_SKEW };
 
-        let mut merged = target.series(&first, 0);
-        merge(&mut merged, target.series(&second, skew));
+        let mut merged = target.scraped_series(&first, 0);
+        merge(&mut merged, target.scraped_series(&second, skew));
 
         let mut times = [first.as_slice(), &second].concat();
         times.sort_unstable();
-        let all_scrapes = target.series(&times, 0);
+        let all_scrapes = target.scraped_series(&times, 0);
         let resets = counter_resets(&all_scrapes).len();
         assert!(counter_resets(&merged).len() <= resets, "seed {seed}");
 

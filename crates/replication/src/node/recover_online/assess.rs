@@ -4,23 +4,25 @@ use storage::Subject;
 
 use crate::messages::recovery::ReplicaLog;
 
-/// What is left of a group.
+/// The state of a group, judged by its surviving replicas.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Assessment<'a> {
     /// The survivors can elect a leader.
     HasQuorum,
-    /// They cannot. This log contains every committed entry that any of them has.
+    /// The survivors cannot elect a leader. This log contains every committed entry that any of
+    /// them has.
     RecoverFrom(&'a ReplicaLog),
     /// No survivor has any data.
     NoSurvivor,
 }
 
-/// Raft's order of logs.
-pub(super) fn position(log: &ReplicaLog) -> (u64, u64) {
+/// Returns the term and index of the last entry, by which Raft decides which log is more up to
+/// date.
+pub(super) fn log_position(log: &ReplicaLog) -> (u64, u64) {
     (log.last.term, log.last.index)
 }
 
-pub(super) fn assess(logs: &[ReplicaLog], group: Subject) -> Assessment<'_> {
+pub(super) fn assess_group(logs: &[ReplicaLog], group: Subject) -> Assessment<'_> {
     let survivors: Vec<&ReplicaLog> = logs.iter().filter(|log| log.group == group).collect();
     if survivors.iter().any(|candidate| is_electable(candidate, &survivors)) {
         return Assessment::HasQuorum;
@@ -29,13 +31,14 @@ pub(super) fn assess(logs: &[ReplicaLog], group: Subject) -> Assessment<'_> {
     // The id breaks ties, so that concurrent recoveries choose the same replica.
     let with_data = survivors.into_iter().filter(|log| log.last.index > 0);
     with_data
-        .max_by_key(|log| (position(log), log.replica))
+        .max_by_key(|log| (log_position(log), log.replica))
         .map_or(Assessment::NoSurvivor, Assessment::RecoverFrom)
 }
 
 fn is_electable(candidate: &ReplicaLog, survivors: &[&ReplicaLog]) -> bool {
-    let grants_vote =
-        |id: u64| survivors.iter().any(|log| log.replica == id && position(log) <= position(candidate));
+    let grants_vote = |id: u64| {
+        survivors.iter().any(|log| log.replica == id && log_position(log) <= log_position(candidate))
+    };
     let mut voter_sets = candidate.membership.get_joint_config().iter();
 
     candidate.membership.voter_ids().any(|id| id == candidate.replica)
@@ -52,7 +55,7 @@ mod tests {
     use super::*;
     use crate::raft::types::{Membership, Peer};
 
-    fn log(replica: u64, term: u64, index: u64, voters: &[&[u64]]) -> ReplicaLog {
+    fn replica_log(replica: u64, term: u64, index: u64, voters: &[&[u64]]) -> ReplicaLog {
         let nodes: BTreeMap<_, _> = (1..=5).map(|id| (id, Peer { node: id })).collect();
         let voters = voters.iter().map(|set| set.iter().copied().collect()).collect();
         let membership = Membership::new(voters, nodes).unwrap();
@@ -71,14 +74,17 @@ mod tests {
         let five: &[&[u64]] = &[&[1, 2, 3, 4, 5]];
         let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 2, 4]];
 
-        assert_eq!(assess(&[log(1, 1, 9, three), log(2, 1, 5, three)], Subject::Meta), Assessment::HasQuorum);
-        assert_eq!(assess(&[log(4, 0, 0, three)], Subject::Meta), Assessment::NoSurvivor);
+        assert_eq!(
+            assess_group(&[replica_log(1, 1, 9, three), replica_log(2, 1, 5, three)], Subject::Meta),
+            Assessment::HasQuorum
+        );
+        assert_eq!(assess_group(&[replica_log(4, 0, 0, three)], Subject::Meta), Assessment::NoSurvivor);
         for (case, logs) in [
-            ("a learner is ahead", [log(4, 1, 9, three), log(1, 1, 5, three)]),
-            ("the term counts first", [log(1, 2, 6, five), log(2, 1, 9, five)]),
-            ("one of two quorums", [log(1, 1, 9, joint), log(4, 1, 8, joint)]),
+            ("a learner is ahead", [replica_log(4, 1, 9, three), replica_log(1, 1, 5, three)]),
+            ("the term counts first", [replica_log(1, 2, 6, five), replica_log(2, 1, 9, five)]),
+            ("one of two quorums", [replica_log(1, 1, 9, joint), replica_log(4, 1, 8, joint)]),
         ] {
-            assert_eq!(assess(&logs, Subject::Meta), Assessment::RecoverFrom(&logs[0]), "{case}");
+            assert_eq!(assess_group(&logs, Subject::Meta), Assessment::RecoverFrom(&logs[0]), "{case}");
         }
     }
 }

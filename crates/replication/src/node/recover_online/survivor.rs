@@ -11,29 +11,35 @@ use storage::log::{GroupId, LogId, Vote};
 
 use crate::ReplicationError;
 use crate::context::Context;
-use crate::error::RETRY;
+use crate::error::RETRY_AFTER;
 use crate::membership::Membership;
 use crate::messages::Response;
 use crate::messages::recovery::{RecoveryRequest, ReplicaLog};
 use crate::node::restart;
-use crate::raft::log_store::{flushed, raft_id, to_stored};
+use crate::raft::log_store::{flush_callback, to_raft_log_id, to_wal_entry};
 use crate::raft::types::{self, Peer, RaftEntry};
 use crate::shard::{LocalShards, ShardState};
 
-/// The lost replicas may have had terms that no survivor saw. Routers cache refs by term, so none may be used again.
+/// The number of terms that a recovery skips. The lost replicas may have had terms that no survivor
+/// saw, and routers cache refs by term, so no term may be reused.
 const TERM_GAP: u64 = 1000;
 
 const NO_ENTRY: LogId = LogId { term: 0, index: 0 };
 
-pub(crate) async fn handle(
+pub(crate) async fn handle_recovery_request(
     membership: &Arc<Membership>,
     request: RecoveryRequest,
 ) -> Result<Response, Failure> {
     match request {
         RecoveryRequest::Logs { removed } => report_logs(&membership.local, &removed).map(Response::Logs),
         RecoveryRequest::Promote(log) => {
-            // In its own task, so that a cancelled request cannot leave the replica stopped.
-            let promotion = membership.context.raft.data.spawn(promote(Arc::clone(membership), log));
+            // Promote in a separate task, so that a cancelled request cannot leave the replica
+            // stopped.
+            let promotion = membership
+                .context
+                .raft
+                .data_runtime
+                .spawn(promote_to_sole_voter(Arc::clone(membership), log));
             promotion.await.map_err(|error| Failure::internal(error.to_string()))??;
             Ok(Response::Done)
         }
@@ -42,26 +48,29 @@ pub(crate) async fn handle(
 
 fn report_logs(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<ReplicaLog>, Failure> {
     let context = &local.context;
-    let cluster = context.cluster()?;
+    let cluster = context.cluster_state()?;
     if removed.iter().any(|node| cluster.members.contains_key(node)) {
-        return Err(Failure::unavailable("it has not applied the removal of the lost nodes yet", RETRY));
+        return Err(Failure::unavailable(
+            "it has not applied the removal of the lost nodes yet",
+            RETRY_AFTER,
+        ));
     }
 
     let shards =
         cluster.replicas_on(context.node).into_iter().map(|(shard, id, _)| (Subject::Shard(shard), id.0));
     let mut logs = Vec::new();
     for (group, replica) in shards.chain([(Subject::Meta, context.meta_group()?.id.0)]) {
-        let running = context.group(replica);
-        if running.is_err() && local.damages.all().iter().any(|(corrupt, _)| *corrupt == replica) {
-            // It will never start, so it is no survivor.
+        let running = context.group_by_replica(replica);
+        if running.is_err() && local.corrupt.list_replicas().iter().any(|(corrupt, _)| *corrupt == replica) {
+            // A corrupt replica will never start, so it is not a survivor.
             continue;
         }
 
-        let last = context.log.state(GroupId(replica)).map_err(ReplicationError::from)?.last;
+        let last = context.log.group_state(GroupId(replica)).map_err(ReplicationError::from)?.last;
         let membership = match running {
             Ok(running) => running.membership(),
             Err(_) if last.is_none() => types::Membership::default(),
-            Err(_) => return Err(not_running(local, group, replica)),
+            Err(_) => return Err(not_running_error(local, group, replica)),
         };
         logs.push(ReplicaLog {
             node: context.node,
@@ -74,33 +83,34 @@ fn report_logs(local: &LocalShards, removed: &[NodeId]) -> Result<Vec<ReplicaLog
     Ok(logs)
 }
 
-fn not_running(local: &LocalShards, group: Subject, replica: u64) -> Failure {
+fn not_running_error(local: &LocalShards, group: Subject, replica: u64) -> Failure {
     if let Subject::Shard(shard) = group
         && let Some(ShardState::Failed(reason)) = local.shards.read().get(&shard)
     {
-        return Failure::unavailable(format!("its replica {replica} has failed: {reason}"), RETRY);
+        return Failure::unavailable(format!("its replica {replica} has failed: {reason}"), RETRY_AFTER);
     }
-    Failure::unavailable(format!("its replica {replica} has not started"), RETRY)
+    Failure::unavailable(format!("its replica {replica} has not started"), RETRY_AFTER)
 }
 
-async fn promote(membership: Arc<Membership>, expected: ReplicaLog) -> Result<(), Failure> {
+async fn promote_to_sole_voter(membership: Arc<Membership>, expected: ReplicaLog) -> Result<(), Failure> {
     let Membership { context, local, .. } = &*membership;
-    let group = context.group(expected.replica)?;
+    let group = context.group_by_replica(expected.replica)?;
     if let Some(reason) = local.quarantine.reason(expected.replica) {
-        return Err(Failure::unavailable(reason, RETRY));
+        return Err(Failure::unavailable(reason, RETRY_AFTER));
     }
 
     let mut appended = Err(ReplicationError::group(&group.name, "it was restarted meanwhile"));
     let append = async {
         if let Subject::Shard(shard) = expected.group {
-            local.set(shard, ShardState::Starting);
+            local.set_state(shard, ShardState::Starting);
         }
         appended = append_sole_voter(context, &expected).await;
     };
-    if let Err(error) = restart::start_again(&membership, &group, false, append).await {
+
+    if let Err(error) = restart::restart_replica(&membership, &group, false, append).await {
         let reason = format!("failed to restart {} for its recovery: {error}; restart this node", group.name);
         if let Subject::Shard(shard) = expected.group {
-            local.set(shard, ShardState::Failed(reason.clone()));
+            local.set_state(shard, ShardState::Failed(reason.clone()));
         }
         return Err(Failure::internal(reason));
     }
@@ -116,22 +126,22 @@ async fn append_sole_voter(context: &Context, expected: &ReplicaLog) -> Result<(
     let replica = expected.replica;
     let failed =
         |reason: &dyn std::fmt::Display| ReplicationError::group(format!("replica {replica}"), reason);
-    let state = context.log.state(GroupId(replica))?;
+    let state = context.log.group_state(GroupId(replica))?;
     if state.last != Some(expected.last) {
         return Err(failed(&"its log has changed"));
     }
 
     let term = state.vote.map_or(0, |vote| vote.term).max(expected.last.term) + TERM_GAP;
-    let (callback, durable) = flushed();
+    let (callback, durable) = flush_callback();
     context.log.save_vote(GroupId(replica), Vote { term, voted_for: replica, committed: false }, callback)?;
     durable.await.map_err(|error| failed(&error))?;
 
     let nodes = BTreeMap::from([(replica, Peer { node: context.node.0 })]);
     let membership = types::Membership::new(vec![[replica].into()], nodes).map_err(|error| failed(&error))?;
-    let id = raft_id(LogId { term, index: expected.last.index + 1 });
-    let entry = to_stored(RaftEntry::new(id, EntryPayload::Membership(membership)));
+    let id = to_raft_log_id(LogId { term, index: expected.last.index + 1 });
+    let entry = to_wal_entry(RaftEntry::new(id, EntryPayload::Membership(membership)));
 
-    let (callback, durable) = flushed();
+    let (callback, durable) = flush_callback();
     context.log.append(GroupId(replica), vec![entry], callback)?;
     durable.await.map_err(|error| failed(&error))
 }

@@ -9,25 +9,30 @@ use crate::meta::{Cluster, set_settings};
 use crate::node::NodeParts;
 
 impl World {
-    /// The cluster state on a node that is running.
-    pub(super) fn cluster_on(&self, node: usize) -> Arc<Cluster> {
-        self.nodes[node].parts().expect("the node runs").context.cluster().expect("the node is a member")
+    /// Returns the cluster state as seen by a running node.
+    pub(super) fn cluster_state_on(&self, node: usize) -> Arc<Cluster> {
+        self.nodes[node]
+            .parts()
+            .expect("the node runs")
+            .context
+            .cluster_state()
+            .expect("the node is a member")
     }
 
     /// Whether the status of a node has a note with this text.
-    pub(super) fn has_note(&self, node: usize, text: &str) -> bool {
+    pub(super) fn has_status_note(&self, node: usize, text: &str) -> bool {
         let parts = self.nodes[node].parts().expect("the node runs");
-        crate::membership::notes(&parts.membership).iter().any(|note| note.contains(text))
+        crate::membership::operator_notes(&parts.membership).iter().any(|note| note.contains(text))
     }
 
     /// Lets time pass without new writes.
-    pub(super) fn idle(&mut self, ms: u64) -> CheckResult {
+    pub(super) fn run_idle(&mut self, ms: u64) -> CheckResult {
         let until = self.now + ms;
-        self.wait("time passes", |world| world.now >= until)
+        self.wait_until("time passes", |world| world.now >= until)
     }
 
     /// Runs `command` on a node, and waits for its result.
-    pub(super) fn execute<F>(
+    pub(super) fn run_command<F>(
         &mut self,
         node: usize,
         command: impl FnOnce(Arc<NodeParts>) -> F,
@@ -43,30 +48,31 @@ impl World {
             *sender.lock() = Some(output);
         });
 
-        self.wait("the command returns", |_| result.lock().is_some())?;
+        self.wait_until("the command returns", |_| result.lock().is_some())?;
         Ok(result.lock().take().expect("a result"))
     }
 
     pub(super) fn change_setting(&mut self, key: &str, value: &str) -> CheckResult {
-        let cluster = self.cluster_on(0);
+        let cluster = self.cluster_state_on(0);
         let settings =
-            cluster.changed_settings(&[(key.to_owned(), value.to_owned())]).expect("a valid setting");
+            cluster.settings_with_changes(&[(key.to_owned(), value.to_owned())]).expect("a valid setting");
         let command = set_settings(&cluster.settings, &settings);
 
         assert!(
-            self.execute(0, |parts| async move { parts.context.command(&command).await })?.expect("a quorum")
+            self.run_command(0, |parts| async move { parts.context.commit_command(&command).await })?
+                .expect("a quorum")
         );
         Ok(())
     }
 
     /// Bootstraps the cluster and writes samples, which all replicas then have on disk.
-    pub(super) fn form_with_data(&mut self) -> CheckResult {
-        self.form()?;
-        (0..self.nodes.len()).try_for_each(|node| self.start(node))?;
-        self.let_pass(2000)?;
-        self.settle()?;
+    pub(super) fn bootstrap_with_data(&mut self) -> CheckResult {
+        self.bootstrap_cluster()?;
+        (0..self.nodes.len()).try_for_each(|node| self.start_node(node))?;
+        self.run_with_clients(2000)?;
+        self.settle_and_verify()?;
 
-        (0..self.nodes.len()).for_each(|node| self.purge(node));
-        self.idle(5000)
+        (0..self.nodes.len()).for_each(|node| self.flush_and_purge(node));
+        self.run_idle(5000)
     }
 }

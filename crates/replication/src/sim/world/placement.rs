@@ -7,25 +7,29 @@ use model::{NodeId, ShardId};
 use super::{CheckResult, Options, World};
 use crate::meta::Cluster;
 use crate::sim::node::{LARGE_DISK, ShutdownKind, SimNode};
-use crate::sim::scratch;
+use crate::sim::scratch_dir;
 
 /// Checks that each shard spans at least as many zones as have a node that was never lost or drained.
 #[derive(Default)]
 pub(super) struct ZoneChecker {
-    /// By name: repair may have moved the replicas of a lost node to other zones just before its replacement joins.
+    /// The names of all nodes that were ever lost or drained. They are tracked by name because
+    /// repair may have moved the replicas of a lost node to other zones just before its replacement
+    /// joins.
     evicted: BTreeSet<String>,
 }
 
 impl ZoneChecker {
-    pub(super) fn check(&mut self, cluster: &Cluster) -> CheckResult {
+    pub(super) fn check_zone_spread(&mut self, cluster: &Cluster) -> CheckResult {
         let evicted = cluster.lost.union(&cluster.drained).filter_map(|node| cluster.members.get(node));
         self.evicted.extend(evicted.map(|member| member.name.clone()));
-        let usable = cluster.storing().filter(|(_, member)| !self.evicted.contains(&member.name));
+        let usable = cluster.storage_members().filter(|(_, member)| !self.evicted.contains(&member.name));
         let available: BTreeSet<_> = usable.map(|(_, member)| &member.zone).collect();
 
         for shard in cluster.replicas.keys() {
-            let zones: BTreeSet<_> =
-                cluster.staying(*shard).map(|(_, placed)| &cluster.members[&placed.node].zone).collect();
+            let zones: BTreeSet<_> = cluster
+                .staying_replicas(*shard)
+                .map(|(_, placed)| &cluster.members[&placed.node].zone)
+                .collect();
             if zones.len() < available.len() {
                 return Err(format!(
                     "zones: shard {shard} is in {zones:?}, although {available:?} are available; evicted are {:?}",
@@ -38,17 +42,17 @@ impl ZoneChecker {
 }
 
 impl World {
-    /// The bytes that the fullest node has, or will have when its moves end.
-    fn fullest_node(&self) -> u64 {
+    /// Returns the bytes that the fullest node stores, or will store when its moves end.
+    fn fullest_node_bytes(&self) -> u64 {
         let mut sizes: BTreeMap<ShardId, u64> = BTreeMap::new();
         for (shard, handle) in
             self.nodes.iter().filter_map(SimNode::parts).flat_map(|parts| parts.local.ready_shards())
         {
             let size = sizes.entry(shard).or_default();
-            *size = handle.shard.load().0.max(*size);
+            *size = handle.shard.resource_usage().0.max(*size);
         }
 
-        let cluster = self.cluster_on(0);
+        let cluster = self.cluster_state_on(0);
         let used = |node: &NodeId| cluster.replicas_on(*node).iter().map(|(shard, ..)| sizes[shard]).sum();
         cluster.members.keys().map(used).max().unwrap_or(0)
     }
@@ -65,96 +69,103 @@ impl World {
 #[test]
 fn the_repair_of_a_zone_waits_for_space() -> CheckResult {
     for by_disk in [false, true] {
-        let dir = scratch();
-        let mut world = World::new(Options::zoned(9, 6), dir.path());
-        world.form_with_data()?;
-        let limit = world.fullest_node() * 5 / 4;
+        let dir = scratch_dir();
+        let mut world = World::new(Options::in_three_zones(9, 6), dir.path());
+        world.bootstrap_with_data()?;
+        let limit = world.fullest_node_bytes() * 5 / 4;
         world.limit_space(by_disk, limit)?;
 
         let zone = [2, 5, 8];
-        zone.into_iter().for_each(|node| world.nodes[node].end(&world.net, ShutdownKind::PowerCut));
-        world.wait("the zone is lost, and its shards wait", |world| {
-            world.cluster_on(0).lost.len() == 3 && world.has_note(0, "waiting for space")
+        zone.into_iter().for_each(|node| world.nodes[node].crash(&world.net, ShutdownKind::PowerCut));
+        world.wait_until("the zone is lost, and its shards wait", |world| {
+            world.cluster_state_on(0).lost.len() == 3 && world.has_status_note(0, "waiting for space")
         })?;
         for _ in 0..50 {
-            world.idle(100)?;
-            assert!(world.fullest_node() <= limit, "a node gets {} of {limit} bytes", world.fullest_node());
+            world.run_idle(100)?;
+            assert!(
+                world.fullest_node_bytes() <= limit,
+                "a node gets {} of {limit} bytes",
+                world.fullest_node_bytes()
+            );
         }
-        assert!(world.has_note(0, "waiting for space"));
+        assert!(world.has_status_note(0, "waiting for space"));
 
         world.limit_space(by_disk, LARGE_DISK)?;
-        world.wait("repair ends", |world| {
-            world.has_note(0, "shards 1, 2, 3, 4, 5, 6 have their quorum in one zone")
-                && !world.has_note(0, "waiting for space")
+        world.wait_until("repair ends", |world| {
+            world.has_status_note(0, "shards 1, 2, 3, 4, 5, 6 have their quorum in one zone")
+                && !world.has_status_note(0, "waiting for space")
         })?;
 
-        zone.into_iter().try_for_each(|node| world.start(node))?;
-        world.wait("all shards span three zones", |world| !world.has_note(0, "quorum in one zone"))?;
-        world.settle()?;
+        zone.into_iter().try_for_each(|node| world.start_node(node))?;
+        world.wait_until("all shards span three zones", |world| {
+            !world.has_status_note(0, "quorum in one zone")
+        })?;
+        world.settle_and_verify()?;
     }
     Ok(())
 }
 
 #[test]
 fn a_drain_keeps_every_shard_in_three_zones() -> CheckResult {
-    let dir = scratch();
-    let mut world = World::new(Options::zoned(6, 8), dir.path());
-    world.form_with_data()?;
-    let node = world.nodes[1].node().expect("the node runs");
-    assert!(world.cluster_on(0).replicas_on(node).len() > 2, "more replicas than move at a time");
+    let dir = scratch_dir();
+    let mut world = World::new(Options::in_three_zones(6, 8), dir.path());
+    world.bootstrap_with_data()?;
+    let node = world.nodes[1].node_id().expect("the node runs");
+    assert!(world.cluster_state_on(0).replicas_on(node).len() > 2, "more replicas than move at a time");
 
-    world.drain(0, 1);
-    world.wait("the node is empty", |world| world.cluster_on(0).replicas_on(node).is_empty())?;
-    world.settle()
+    world.toggle_drain(0, 1);
+    world.wait_until("the node is empty", |world| world.cluster_state_on(0).replicas_on(node).is_empty())?;
+    world.settle_and_verify()
 }
 
 #[test]
 fn a_cluster_at_its_limit_replaces_a_node_but_not_with_a_smaller_disk() -> CheckResult {
-    let dir = scratch();
-    let mut world = World::new(Options::zoned(3, 2), dir.path());
-    world.form_with_data()?;
-    let used = world.fullest_node();
+    let dir = scratch_dir();
+    let mut world = World::new(Options::in_three_zones(3, 2), dir.path());
+    world.bootstrap_with_data()?;
+    let used = world.fullest_node_bytes();
     world.limit_space(true, used * 10)?;
     world.change_setting("retention-size", "10%")?;
 
-    world.nodes[2].end(&world.net, ShutdownKind::PowerCut);
-    world.nodes[2].wipe();
+    world.nodes[2].crash(&world.net, ShutdownKind::PowerCut);
+    world.nodes[2].wipe_disk();
     world.nodes[2].set_disk_size(used * 5);
-    world.start(2)?;
-    world.wait("the replacement is rejected", |world| {
+    world.start_node(2)?;
+    world.wait_until("the replacement is rejected", |world| {
         world.nodes[2].progress().is_some_and(|progress| progress.waits_for.contains("waiting for space"))
     })?;
-    assert!((0..2).any(|node| world.has_note(node, "waiting for space")));
+    assert!((0..2).any(|node| world.has_status_note(node, "waiting for space")));
 
     world.nodes[2].set_disk_size(used * 10);
-    world.settle()
+    world.settle_and_verify()
 }
 
 #[test]
 fn a_replacement_waits_if_its_shards_have_outgrown_the_limit() -> CheckResult {
-    let dir = scratch();
-    let mut world = World::new(Options::zoned(6, 2), dir.path());
-    world.form_with_data()?;
+    let dir = scratch_dir();
+    let mut world = World::new(Options::in_three_zones(6, 2), dir.path());
+    world.bootstrap_with_data()?;
 
     // Node 2 then has both shards, and the nodes of the other zones have one each.
-    let drained = world.nodes[5].node().expect("the node runs");
-    world.drain(0, 5);
-    world.wait("the node is empty", |world| world.cluster_on(0).replicas_on(drained).is_empty())?;
-    world.settle()?;
-    let needed = world.fullest_node();
+    let drained = world.nodes[5].node_id().expect("the node runs");
+    world.toggle_drain(0, 5);
+    world
+        .wait_until("the node is empty", |world| world.cluster_state_on(0).replicas_on(drained).is_empty())?;
+    world.settle_and_verify()?;
+    let needed = world.fullest_node_bytes();
 
-    world.nodes[2].end(&world.net, ShutdownKind::PowerCut);
-    world.nodes[2].wipe();
+    world.nodes[2].crash(&world.net, ShutdownKind::PowerCut);
+    world.nodes[2].wipe_disk();
     world.change_setting("retention-size", &format!("{}B", needed * 9 / 10))?;
-    world.start(2)?;
-    world.wait("the replacement is rejected", |world| {
+    world.start_node(2)?;
+    world.wait_until("the replacement is rejected", |world| {
         world.nodes[2].progress().is_some_and(|progress| progress.waits_for.contains("waiting for space"))
     })?;
 
     world.change_setting("retention-size", &format!("{LARGE_DISK}B"))?;
-    world.settle()?;
-    let replacement = world.nodes[2].node().expect("the node runs");
-    world.wait("the replacement has both shards", |world| {
-        world.cluster_on(0).replicas_on(replacement).len() == 2
+    world.settle_and_verify()?;
+    let replacement = world.nodes[2].node_id().expect("the node runs");
+    world.wait_until("the replacement has both shards", |world| {
+        world.cluster_state_on(0).replicas_on(replacement).len() == 2
     })
 }

@@ -1,4 +1,4 @@
-//! Aggregations over a store in memory, in simulated time.
+//! Tests of aggregations over an in-memory store, in simulated time.
 
 mod examples;
 mod random;
@@ -13,7 +13,7 @@ use model::seam::{BoxFuture, SeriesData};
 use model::watermark::Watermark;
 use parking_lot::Mutex;
 
-use super::evaluate::{Entry, Report, evaluate};
+use super::evaluate::{EvaluationTarget, Report, evaluate_aggregation};
 use super::store::{Store, WriteMode};
 use super::sum::Point;
 use super::*;
@@ -27,16 +27,16 @@ const START: i64 = 20_000 * DAY + 12 * HOUR;
 struct Contents {
     series: BTreeMap<Labels, BTreeMap<i64, SampleValue>>,
     keys: BTreeMap<String, Vec<u8>>,
-    /// The effects that succeed before the node crashes.
-    effects_left: Option<u64>,
+    /// The number of write steps that succeed before the node crashes.
+    steps_before_crash: Option<u64>,
     /// Whether a limit rejects all outputs.
-    rejects: bool,
+    rejects_writes: bool,
     reads: u64,
 }
 
 impl Contents {
-    fn may_crash(&mut self) -> Result<(), Failure> {
-        match &mut self.effects_left {
+    fn crash_if_due(&mut self) -> Result<(), Failure> {
+        match &mut self.steps_before_crash {
             Some(0) => return Err(Failure::internal("crashed")),
             Some(left) => *left -= 1,
             None => {}
@@ -48,16 +48,16 @@ impl Contents {
 #[derive(Default)]
 struct MemoryStore(Mutex<Contents>);
 
-fn ready<T: Send + 'static>(value: T) -> BoxFuture<'static, T> {
+fn ready_future<T: Send + 'static>(value: T) -> BoxFuture<'static, T> {
     Box::pin(std::future::ready(value))
 }
 
 impl Store for MemoryStore {
-    fn scan(
+    fn scan_series(
         &self,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-        mut each: SeriesVisitor,
+        mut visit: SeriesVisitor,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         let mut contents = self.0.lock();
         contents.reads += 1;
@@ -68,17 +68,17 @@ impl Store for MemoryStore {
                 let mut data = SeriesData { labels: labels.clone(), ..SeriesData::default() };
                 for (time, value) in samples.range(range.after + 1..=range.until) {
                     if let Histogram(histogram) = value {
-                        data.histograms.push((data.stamps.len() as u32, Arc::clone(histogram)));
+                        data.histograms.push((data.timestamps.len() as u32, Arc::clone(histogram)));
                     }
-                    data.stamps.push(*time);
-                    data.values.push(value.float());
+                    data.timestamps.push(*time);
+                    data.values.push(value.float_or_zero());
                 }
-                if !data.stamps.is_empty() {
-                    each(position, &data);
+                if !data.timestamps.is_empty() {
+                    visit(position, &data);
                 }
             }
         }
-        ready(Ok(()))
+        ready_future(Ok(()))
     }
 
     fn may_have_samples(
@@ -89,7 +89,9 @@ impl Store for MemoryStore {
         let contents = self.0.lock();
         let mut series =
             contents.series.iter().filter(|(labels, _)| selectors.iter().any(|m| matches_all(m, labels)));
-        ready(Ok(series.any(|(_, samples)| samples.range(range.after + 1..=range.until).next().is_some())))
+        ready_future(Ok(
+            series.any(|(_, samples)| samples.range(range.after + 1..=range.until).next().is_some())
+        ))
     }
 
     fn write(
@@ -99,10 +101,11 @@ impl Store for MemoryStore {
     ) -> BoxFuture<'_, Result<Option<String>, Failure>> {
         let write = || {
             let mut contents = self.0.lock();
-            contents.may_crash()?;
-            if contents.rejects {
+            contents.crash_if_due()?;
+            if contents.rejects_writes {
                 return Ok(Some("over the limit".to_owned()));
             }
+
             for (labels, points) in series {
                 if let WriteMode::Replace(range) = mode {
                     contents
@@ -111,7 +114,7 @@ impl Store for MemoryStore {
                         .or_default()
                         .retain(|time, _| !range.contains(*time));
                 }
-                contents.may_crash()?;
+                contents.crash_if_due()?;
                 let samples = contents.series.entry(labels).or_default();
                 for (time, value) in points {
                     samples.entry(time).or_insert(value);
@@ -119,114 +122,122 @@ impl Store for MemoryStore {
             }
             Ok(None)
         };
-        ready(write())
+        ready_future(write())
     }
 
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure> {
         Ok(self.0.lock().keys.get(key).cloned())
     }
 
-    fn list(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+    fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
         Ok(self.0.lock().keys.clone().into_iter().filter(|(key, _)| key.starts_with(prefix)).collect())
     }
 
-    fn change(
+    fn compare_and_set(
         &self,
         key: String,
-        before: Option<Vec<u8>>,
-        after: Vec<u8>,
+        expected: Option<Vec<u8>>,
+        new_value: Vec<u8>,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         let mut contents = self.0.lock();
-        ready(contents.may_crash().map(|()| assert_eq!(contents.keys.insert(key, after), before)))
+        ready_future(
+            contents.crash_if_due().map(|()| assert_eq!(contents.keys.insert(key, new_value), expected)),
+        )
     }
 
-    /// Each read takes 50 ms.
+    /// Simulates 50 ms for each read.
     fn elapsed(&self) -> Duration {
         Duration::from_millis(50 * self.0.lock().reads)
     }
 }
 
-/// A store, and the node that evaluates an entry.
+/// A store, and the state of the node that evaluates an aggregation.
 #[derive(Default)]
 struct World {
     store: MemoryStore,
-    memory: Memory,
-    late: u64,
-    ignored: u64,
-    skipped: u64,
+    cache: AggregationCache,
+    late_samples: u64,
+    ignored_samples: u64,
+    skipped_first_values: u64,
     error: Option<String>,
 }
 
-fn pod(name: &str) -> Labels {
-    Labels::empty().with(METRIC_NAME, "m").with("pod", name)
+fn pod_labels(name: &str) -> Labels {
+    Labels::empty().with_label(METRIC_NAME, "m").with_label("pod", name)
 }
 
 impl World {
-    fn put(&mut self, labels: &Labels, time: i64, value: SampleValue) {
+    fn insert_sample(&mut self, labels: &Labels, time: i64, value: SampleValue) {
         self.store.0.get_mut().series.entry(labels.clone()).or_default().entry(time).or_insert(value);
     }
 
-    /// A counter that rises by 1 per minute, with a sample in each of `minutes` and 1 as its first value.
-    fn count(&mut self, labels: &Labels, minutes: std::ops::Range<i64>) {
-        let before = self.values(labels).last().map_or(0.0, |(_, value)| *value);
+    /// Writes a counter sample in each of `minutes`. The counter rises by 1 per minute, and starts
+    /// at 1 if it is new.
+    fn write_counter(&mut self, labels: &Labels, minutes: std::ops::Range<i64>) {
+        let before = self.series_values(labels).last().map_or(0.0, |(_, value)| *value);
         for (count, minute) in (1..).zip(minutes) {
-            self.put(labels, START + minute * MINUTE - 10_000, Float(before + f64::from(count)));
+            self.insert_sample(labels, START + minute * MINUTE - 10_000, Float(before + f64::from(count)));
         }
     }
 
-    async fn run(&mut self, spec: &Arc<Aggregation>, minute: i64) {
+    async fn evaluate_at(&mut self, spec: &Arc<Aggregation>, minute: i64) {
         let (tenant, mut report) = (TenantId::anonymous(), Report::default());
-        let entry = Entry { spec, tenant: &tenant, legacy_key: "legacy" };
+        let target = EvaluationTarget { spec, tenant: &tenant, legacy_key: "legacy" };
         self.store.0.get_mut().reads = 0;
+
         let mut outcome =
-            evaluate(&self.store, entry, START + minute * MINUTE, &mut self.memory, &mut report).await;
+            evaluate_aggregation(&self.store, target, START + minute * MINUTE, &mut self.cache, &mut report)
+                .await;
         if let Ok(checkpoint) = &outcome {
             let published = spec
                 .publish_watermark(&self.store, &tenant, checkpoint, (&BTreeSet::new(), BTreeSet::new()))
                 .await;
             outcome = published.and(outcome);
         }
-        self.late += report.late;
-        self.ignored += report.ignored;
-        self.skipped += report.skipped_first_values;
-        self.error = outcome.err().map(|failure| failure.message).or(report.problem);
+
+        self.late_samples += report.late_samples;
+        self.ignored_samples += report.ignored_samples;
+        self.skipped_first_values += report.skipped_first_values;
+        self.error = outcome.err().map(|failure| failure.message).or(report.output_error);
     }
 
-    async fn run_all(&mut self, spec: &Arc<Aggregation>, minutes: std::ops::Range<i64>) {
+    async fn evaluate_minutes(&mut self, spec: &Arc<Aggregation>, minutes: std::ops::Range<i64>) {
         for minute in minutes {
-            self.run(spec, minute).await;
+            self.evaluate_at(spec, minute).await;
             assert_eq!(self.error, None, "minute {minute}");
         }
     }
 
-    /// The samples of a series without markers; of histograms, the counts.
-    fn values(&self, labels: &Labels) -> Vec<(i64, f64)> {
+    /// Returns the samples of a series without staleness markers. Histograms are represented by
+    /// their counts.
+    fn series_values(&self, labels: &Labels) -> Vec<(i64, f64)> {
         let contents = self.store.0.lock();
         let samples =
-            contents.series.get(labels).into_iter().flatten().filter(|(_, value)| !value.is_marker());
-        samples.map(|(time, value)| (*time, value.magnitude())).collect()
+            contents.series.get(labels).into_iter().flatten().filter(|(_, value)| !value.is_stale_marker());
+        samples.map(|(time, value)| (*time, value.value_or_count())).collect()
     }
 
-    fn output(&self, name: &str) -> Vec<f64> {
-        let labels = Labels::empty().with(METRIC_NAME, &format!("m:1m_without_pod_{name}"));
-        self.values(&labels).into_iter().map(|(_, value)| value).collect()
+    fn output_values(&self, name: &str) -> Vec<f64> {
+        let labels = Labels::empty().with_label(METRIC_NAME, &format!("m:1m_without_pod_{name}"));
+        self.series_values(&labels).into_iter().map(|(_, value)| value).collect()
     }
 
-    /// The last value of the total, which must never have fallen.
-    fn total(&self) -> f64 {
-        let values = self.output("total");
+    /// Returns the last value of the total, and asserts that it never decreased.
+    fn last_total(&self) -> f64 {
+        let values = self.output_values("total");
         assert!(values.is_sorted(), "{values:?}");
         values.last().copied().unwrap_or(-1.0)
     }
 
-    /// The days before yesterday whose inputs must stay. Those of yesterday are within the staleness interval.
+    /// Returns for how many days before yesterday the inputs must be kept. Those of yesterday are
+    /// within the staleness interval.
     fn kept_days(&self, spec: &Aggregation) -> i64 {
         let bytes = self.store.get(&spec.watermark_key(&TenantId::anonymous())).unwrap().unwrap();
         (START - Watermark::decode(&bytes).unwrap().until) / DAY - 1
     }
 }
 
-fn spec(selectors: &[&str], outputs: &[AggregationOutput]) -> Arc<Aggregation> {
+fn test_aggregation(selectors: &[&str], outputs: &[AggregationOutput]) -> Arc<Aggregation> {
     let selector =
         |text: &&str| ((*text).to_owned(), promql::parse_selector(text, &ParseOptions::default()).unwrap());
     Arc::new(Aggregation {
@@ -243,7 +254,7 @@ fn spec(selectors: &[&str], outputs: &[AggregationOutput]) -> Arc<Aggregation> {
     })
 }
 
-fn histogram(count: f64) -> SampleValue {
+fn histogram_with_count(count: f64) -> SampleValue {
     let (positive_spans, positive_buckets) = (vec![Span { offset: 0, length: 1 }], vec![count]);
     Histogram(Arc::new(model::Histogram {
         count,

@@ -4,13 +4,13 @@ use super::*;
 use AggregationOutput as Output;
 
 const GROUPS: [&str; 3] = ["a", "b", "c"];
-/// The minutes in which samples are taken; the first ones are history.
+/// The minutes in which samples are taken. The negative ones are history.
 const MINUTES: std::ops::Range<i64> = -300..120;
 
 struct Random(u64);
 
 impl Random {
-    fn below(&mut self, bound: i64) -> i64 {
+    fn next_below(&mut self, bound: i64) -> i64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as i64 % bound
     }
@@ -18,46 +18,53 @@ impl Random {
 
 struct Input {
     labels: Labels,
-    /// Time, value and arrival time. NaN is a staleness marker.
+    /// The timestamp, value and arrival time of each sample. NaN stands for a staleness marker.
     samples: Vec<(i64, f64, i64)>,
 }
 
-fn input(random: &mut Random, number: usize) -> Input {
-    let labels = pod(&number.to_string()).with("job", GROUPS[random.below(3) as usize]);
-    let mut time = START + MINUTES.start * MINUTE + random.below((MINUTES.end - MINUTES.start) * MINUTE);
-    let (step, lag) = ([15_000, 40_000, 130_000][random.below(3) as usize], random.below(4));
+fn random_input(random: &mut Random, number: usize) -> Input {
+    let labels = pod_labels(&number.to_string()).with_label("job", GROUPS[random.next_below(3) as usize]);
+    let mut time = START + MINUTES.start * MINUTE + random.next_below((MINUTES.end - MINUTES.start) * MINUTE);
+    let (step, lag) = ([15_000, 40_000, 130_000][random.next_below(3) as usize], random.next_below(4));
     let (mut value, mut samples) = (0, Vec::new());
-    for _ in 0..=random.below(100) {
-        value = if random.below(15) == 0 { random.below(5) } else { value + random.below(10) };
+
+    for _ in 0..=random.next_below(100) {
+        value = if random.next_below(15) == 0 { random.next_below(5) } else { value + random.next_below(10) };
         let arrival = match lag {
             0 => time,
-            1 => time + random.below(2 * HOUR),
+            1 => time + random.next_below(2 * HOUR),
             2 => time + number as i64 * 4 * MINUTE,
             // A sender that delivers every two hours.
             _ => time + 2 * HOUR - time % (2 * HOUR),
         };
-        samples.push((time, if random.below(25) == 0 { f64::NAN } else { value as f64 }, arrival));
-        time += if random.below(30) == 0 { 35 * MINUTE } else { step };
+        samples.push((time, if random.next_below(25) == 0 { f64::NAN } else { value as f64 }, arrival));
+        time += if random.next_below(30) == 0 { 35 * MINUTE } else { step };
     }
+
     samples.retain(|(time, ..)| *time <= START + MINUTES.end * MINUTE);
     Input { labels, samples }
 }
 
-/// The value of an output at the end of an interval, straight from its definition.
-fn naive(output: Output, series: &[&Input], end: i64) -> Option<f64> {
+/// Computes the value of an output at the end of an interval directly from its definition.
+fn naive_output_value(output: Output, series: &[&Input], end: i64) -> Option<f64> {
     let is_inside = |time: i64| end - MINUTE < time && time <= end;
     let (mut samples, mut rates, mut gauges) = (Vec::new(), Vec::new(), Vec::new());
     let (mut increase, mut series_count) = (0.0, 0);
     for input in series {
-        let all: Vec<(i64, f64)> =
+        let samples_so_far: Vec<(i64, f64)> =
             input.samples.iter().map(|sample| (sample.0, sample.1)).filter(|s| s.0 <= end).collect();
         gauges.extend(
-            all.last().filter(|(time, value)| end - time < 5 * MINUTE && !value.is_nan()).map(|s| s.1),
+            samples_so_far
+                .last()
+                .filter(|(time, value)| end - time < 5 * MINUTE && !value.is_nan())
+                .map(|s| s.1),
         );
-        let real: Vec<(i64, f64)> = all.into_iter().filter(|(_, value)| !value.is_nan()).collect();
+
+        let non_stale: Vec<(i64, f64)> =
+            samples_so_far.into_iter().filter(|(_, value)| !value.is_nan()).collect();
         let (mut own_increase, mut elapsed) = (0.0, 0);
-        for (position, (time, value)) in real.iter().copied().enumerate() {
-            let previous = position.checked_sub(1).map(|position| real[position]);
+        for (position, (time, value)) in non_stale.iter().copied().enumerate() {
+            let previous = position.checked_sub(1).map(|position| non_stale[position]);
             let step = match previous {
                 Some((_, before)) if value >= before => value - before,
                 None if matches!(output, Output::TotalPrometheus | Output::IncreasePrometheus) => 0.0,
@@ -72,7 +79,7 @@ fn naive(output: Output, series: &[&Input], end: i64) -> Option<f64> {
             }
             samples.extend(is_inside(time).then_some((time, value)));
         }
-        series_count += i32::from(real.last().is_some_and(|(time, _)| is_inside(*time)));
+        series_count += i32::from(non_stale.last().is_some_and(|(time, _)| is_inside(*time)));
         rates.extend((elapsed > 0).then(|| own_increase / (elapsed as f64 / 1000.0)));
     }
 
@@ -97,7 +104,7 @@ fn naive(output: Output, series: &[&Input], end: i64) -> Option<f64> {
     }
 }
 
-fn check(
+fn check_output(
     world: &World,
     inputs: &[Input],
     output: Output,
@@ -105,25 +112,26 @@ fn check(
     last_minute: i64,
 ) -> Result<usize, String> {
     let series: Vec<&Input> = inputs.iter().filter(|input| input.labels.get("job") == Some(job)).collect();
-    let labels =
-        Labels::empty().with(METRIC_NAME, &format!("m:1m_without_pod_{}", output.name())).with("job", job);
-    let labels = if output == Output::Quantiles { labels.with("quantile", "0.5") } else { labels };
-    let stored: BTreeMap<i64, f64> = world.values(&labels).into_iter().collect();
+    let labels = Labels::empty()
+        .with_label(METRIC_NAME, &format!("m:1m_without_pod_{}", output.name()))
+        .with_label("job", job);
+    let labels = if output == Output::Quantiles { labels.with_label("quantile", "0.5") } else { labels };
+    let stored: BTreeMap<i64, f64> = world.series_values(&labels).into_iter().collect();
 
     for end in (MINUTES.start..=last_minute).map(|minute| START + minute * MINUTE) {
         let is_recent =
             |(time, value, _): &(i64, f64, i64)| !value.is_nan() && (0..LINGER).contains(&(end - time));
         let is_required =
             !output.is_total() || series.iter().any(|input| input.samples.iter().any(is_recent));
-        let (found, expected) = (stored.get(&end).copied(), naive(output, &series, end));
-        let is_right = match (found, expected) {
-            (Some(found), Some(expected)) => (found - expected).abs() < 1e-9,
+        let (actual, expected) = (stored.get(&end).copied(), naive_output_value(output, &series, end));
+        let is_correct = match (actual, expected) {
+            (Some(actual), Some(expected)) => (actual - expected).abs() < 1e-9,
             (None, Some(_)) => !is_required,
-            (found, None) => found.is_none(),
+            (actual, None) => actual.is_none(),
         };
-        if !is_right {
+        if !is_correct {
             return Err(format!(
-                "{labels:?} is {found:?} instead of {expected:?} in minute {}",
+                "{labels:?} is {actual:?} instead of {expected:?} in minute {}",
                 (end - START) / MINUTE
             ));
         }
@@ -136,44 +144,51 @@ async fn outputs_equal_a_naive_computation() {
     let (mut compared, mut crashes, mut rejections) = (0, 0, 0);
     for seed in 1..=6_u64 {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let inputs: Vec<Input> = (0..30).map(|number| input(&mut random, number)).collect();
+        let inputs: Vec<Input> = (0..30).map(|number| random_input(&mut random, number)).collect();
         let has_histograms = seed % 5 == 0;
         let mut outputs = Vec::from(Output::ALL.map(|(output, _)| output));
         outputs.retain(|output| !(has_histograms && output.needs_floats()));
-        // The second overlaps the first and would match the outputs. An edit switches between them.
-        let specs = [spec(&["m"], &outputs), spec(&["m{pod='1'}", "{__name__=~'m.*'}"], &outputs)];
+        // The second aggregation overlaps the first, and its regex would match the outputs. A
+        // simulated edit switches between them.
+        let specs = [
+            test_aggregation(&["m"], &outputs),
+            test_aggregation(&["m{pod='1'}", "{__name__=~'m.*'}"], &outputs),
+        ];
 
         let mut pending: Vec<_> =
             inputs.iter().flat_map(|input| input.samples.iter().map(move |s| (&input.labels, *s))).collect();
         let (mut world, mut version) = (World::default(), 0);
-        let (outage, limited) = (random.below(100), random.below(150));
+        let (outage_start, limit_start) = (random.next_below(100), random.next_below(150));
         let last_minute = MINUTES.end + 140;
         for minute in 0..=last_minute {
-            if seed % 2 == 0 && (outage..outage + 110).contains(&minute) {
-                world.memory = Memory::default();
+            if seed % 2 == 0 && (outage_start..outage_start + 110).contains(&minute) {
+                world.cache = AggregationCache::default();
                 continue;
             }
+
             for (labels, (time, value, _)) in
                 pending.extract_if(.., |(_, sample)| sample.2 <= START + minute * MINUTE)
             {
                 let value = match value {
                     _ if value.is_nan() => Float(model::stale_nan()),
-                    _ if has_histograms => histogram(value),
+                    _ if has_histograms => histogram_with_count(value),
                     _ => Float(value),
                 };
-                world.put(labels, time, value);
+                world.insert_sample(labels, time, value);
             }
 
             let has_faults = minute < last_minute - 30;
-            if has_faults && random.below(60) == 0 {
-                (version, world.memory) = (1 - version, Memory::default());
+            if has_faults && random.next_below(60) == 0 {
+                (version, world.cache) = (1 - version, AggregationCache::default());
             }
             let contents = world.store.0.get_mut();
-            contents.effects_left = (has_faults && random.below(6) == 0).then(|| random.below(30) as u64);
-            contents.rejects = seed % 3 == 0 && (limited..limited + 40).contains(&minute);
-            world.run(&specs[version], minute).await;
+            contents.steps_before_crash =
+                (has_faults && random.next_below(6) == 0).then(|| random.next_below(30) as u64);
+            contents.rejects_writes = seed % 3 == 0 && (limit_start..limit_start + 40).contains(&minute);
+
+            world.evaluate_at(&specs[version], minute).await;
             match world.error.as_deref() {
-                Some("crashed") => (crashes, world.memory) = (crashes + 1, Memory::default()),
+                Some("crashed") => (crashes, world.cache) = (crashes + 1, AggregationCache::default()),
                 Some("over the limit") => rejections += 1,
                 Some(other) => {
                     assert!(other.starts_with("catching up"), "seed {seed}, minute {minute}: {other}")
@@ -182,9 +197,9 @@ async fn outputs_equal_a_naive_computation() {
             }
         }
 
-        assert_eq!((&world.error, world.late, pending.len()), (&None, 0, 0), "seed {seed}");
+        assert_eq!((&world.error, world.late_samples, pending.len()), (&None, 0, 0), "seed {seed}");
         for (output, job) in outputs.iter().flat_map(|output| GROUPS.map(|job| (*output, job))) {
-            compared += check(&world, &inputs, output, job, last_minute)
+            compared += check_output(&world, &inputs, output, job, last_minute)
                 .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         }
     }

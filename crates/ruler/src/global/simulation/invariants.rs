@@ -1,22 +1,24 @@
-//! What the receiver must and must not have got.
+//! Invariants on the notifications that the receiver must and must not get.
 
 use std::collections::BTreeMap;
 
 use alert::NotifyReason;
 
-use super::world::{END, EVALUATORS, Fault, Incident, MINUTE, Received, SECOND, World};
+use super::world::{END, EVALUATORS, Fault, Incident, MINUTE, ReceivedNotification, SECOND, World};
 
 const ALERT_NAMES: [&str; 3] = ["Summed", "ByRegion", "Recorded"];
-/// From the beginning of an incident to its page: a scrape, `for`, slow evaluations, the group's timers and the standby's wait.
+/// The maximum time from the start of an incident to its page: a scrape, `for`, slow evaluations,
+/// the group's timers and the standby's wait.
 const TIME_TO_PAGE: i64 = 4 * MINUTE;
 
-/// How often the situations that the invariants are about have occurred.
+/// Counts how often each situation that the invariants cover has occurred.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     pages_due: u32,
     pages_by_standby: u32,
     resolutions: u32,
-    /// Live incidents in a region that was cut off, slow, stopped, and lagging after its return.
+    /// The number of ongoing incidents in a region that was partitioned, slow, stopped, or lagging
+    /// after its recovery, in this order.
     hidden_incidents: [u32; 4],
 }
 
@@ -44,7 +46,7 @@ impl Tally {
     }
 }
 
-pub(super) fn check(world: &World, tally: &mut Tally) -> Result<(), String> {
+pub(super) fn check_invariants(world: &World, tally: &mut Tally) -> Result<(), String> {
     let received = world.received.lock();
     tally.count_hidden_incidents(world);
     for (position, notification) in received.iter().enumerate() {
@@ -59,7 +61,7 @@ pub(super) fn check(world: &World, tally: &mut Tally) -> Result<(), String> {
         let Some(deadline) = page_deadline(world, incident) else { continue };
         tally.pages_due += 1;
         for name in ALERT_NAMES {
-            if !received.iter().any(|one| one.at <= deadline && one.fires(name, service)) {
+            if !received.iter().any(|sent| sent.at <= deadline && sent.has_firing_alert(name, service)) {
                 return Err(format!("lost page: {name} for service {service} by {deadline}"));
             }
         }
@@ -67,21 +69,23 @@ pub(super) fn check(world: &World, tally: &mut Tally) -> Result<(), String> {
     check_final_state(&received)
 }
 
-impl Received {
-    fn fires(&self, name: &str, service: usize) -> bool {
+impl ReceivedNotification {
+    fn has_firing_alert(&self, name: &str, service: usize) -> bool {
         self.alerts.contains(&(name.to_owned(), service, true))
     }
 }
 
-/// By when an incident must be paged, if a region could see it for long enough.
+/// Returns the time by which an incident must be paged, or `None` if no region could observe it for
+/// long enough.
 fn page_deadline(world: &World, incident: &Incident) -> Option<i64> {
     let is_visible = |evaluator: usize, at: i64| {
-        let is_readable = |region| world.failure(evaluator, region, at).is_none();
+        let is_readable = |region| world.failure_delay(evaluator, region, at).is_none();
         incident.time.contains(&at)
             && world.is_up(evaluator, at)
             && world.delivered_until(incident.region, at) == at
             && if world.is_partial { is_readable(incident.region) } else { (0..3).all(is_readable) }
     };
+
     let step = 5 * SECOND as usize;
     let mut starts = incident.time.clone().step_by(step);
     let start = starts.find(|start| {
@@ -92,34 +96,46 @@ fn page_deadline(world: &World, incident: &Incident) -> Option<i64> {
     start.map(|start| start + TIME_TO_PAGE)
 }
 
-/// No false resolution: neither of an alert, nor of a group that has a live alert which the sender could know of.
-fn check_resolutions(world: &World, notification: &Received, earlier: &[Received]) -> Result<(), String> {
+/// Checks that no active alert is resolved, and that no group is resolved while it has an active
+/// alert that the sender could have observed.
+fn check_resolutions(
+    world: &World,
+    notification: &ReceivedNotification,
+    earlier: &[ReceivedNotification],
+) -> Result<(), String> {
     let is_live = |service: usize| world.incidents[service].time.contains(&notification.at);
     let mut resolved: Vec<_> = notification.alerts.iter().filter(|(.., is_firing)| !is_firing).collect();
     if notification.reason == NotifyReason::AllResolved {
-        let could_know =
-            |one: &&Received| one.sender == notification.sender || one.at < notification.polled_at;
+        let could_know = |previous: &&ReceivedNotification| {
+            previous.sender == notification.sender || previous.at < notification.polled_at
+        };
         resolved.extend(
             earlier
                 .iter()
-                .filter(|one| one.group == notification.group)
+                .filter(|previous| previous.group == notification.group)
                 .filter(could_know)
-                .flat_map(|one| &one.alerts),
+                .flat_map(|previous| &previous.alerts),
         );
     }
+
     match resolved.into_iter().find(|(_, service, _)| is_live(*service)) {
         Some(alert) => Err(format!("false resolution of {alert:?} at {}", notification.at)),
         None => Ok(()),
     }
 }
 
-/// Old state never pages: a notification with firing alerts has a recent incident, or one that was never paged.
-fn check_pages(world: &World, notification: &Received, earlier: &[Received]) -> Result<(), String> {
+/// Checks that stale state never pages: a notification with firing alerts must include a recent
+/// incident, or one that was never paged.
+fn check_pages(
+    world: &World,
+    notification: &ReceivedNotification,
+    earlier: &[ReceivedNotification],
+) -> Result<(), String> {
     let is_justified = |(name, service, is_firing): &(String, usize, bool)| {
         // A recorded sample is current for as long as queries look back.
         let lookback = if name == "Recorded" { 5 * MINUTE } else { 0 };
         let is_recent = notification.at < world.incidents[*service].time.end + TIME_TO_PAGE + lookback;
-        *is_firing && (is_recent || !earlier.iter().any(|one| one.fires(name, *service)))
+        *is_firing && (is_recent || !earlier.iter().any(|previous| previous.has_firing_alert(name, *service)))
     };
     let is_page = !matches!(notification.reason, NotifyReason::SomeResolved | NotifyReason::AllResolved);
     if is_page && !notification.alerts.iter().any(is_justified) {
@@ -128,16 +144,18 @@ fn check_pages(world: &World, notification: &Received, earlier: &[Received]) -> 
     Ok(())
 }
 
-/// Long after the last fault, exactly the groups of the incident that never ends are open.
-fn check_final_state(received: &[Received]) -> Result<(), String> {
-    let last: BTreeMap<&str, &Received> = received.iter().map(|one| (one.group.as_str(), one)).collect();
-    let open: Vec<&Received> =
-        last.into_values().filter(|one| one.reason != NotifyReason::AllResolved).collect();
-    let is_right = |one: &&Received| {
-        one.at > END - 6 * MINUTE
-            && one.alerts.iter().all(|(_, service, is_firing)| *is_firing == (*service == 0))
+/// Checks that, long after the last fault, only the groups of the never-ending incident are still
+/// firing.
+fn check_final_state(received: &[ReceivedNotification]) -> Result<(), String> {
+    let last: BTreeMap<&str, &ReceivedNotification> =
+        received.iter().map(|notification| (notification.group.as_str(), notification)).collect();
+    let open: Vec<&ReceivedNotification> =
+        last.into_values().filter(|notification| notification.reason != NotifyReason::AllResolved).collect();
+    let is_expected = |notification: &&ReceivedNotification| {
+        notification.at > END - 6 * MINUTE
+            && notification.alerts.iter().all(|(_, service, is_firing)| *is_firing == (*service == 0))
     };
-    if open.len() == ALERT_NAMES.len() && open.iter().all(is_right) {
+    if open.len() == ALERT_NAMES.len() && open.iter().all(is_expected) {
         Ok(())
     } else {
         Err(format!("open in the end: {open:?}"))

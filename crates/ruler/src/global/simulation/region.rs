@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::world::{EPOCH, MINUTE, REGIONS, Received, SECOND, World};
+use super::world::{EPOCH, MINUTE, REGIONS, ReceivedNotification, SECOND, World};
 use crate::unit::Engine as _;
 use crate::unit::tests::Promql;
 use crate::{
@@ -33,14 +33,14 @@ groups:
   - {alert: Recorded, expr: 'global:errors > 5'}
 ";
 
-async fn sleep(ms: i64) {
+async fn sleep_ms(ms: i64) {
     tokio::time::sleep(Duration::from_millis(ms.unsigned_abs())).await;
 }
 
-/// Value and start timestamp by time.
+/// The value and start timestamp of each sample, by timestamp.
 type Samples = BTreeMap<i64, (f64, i64)>;
 
-/// What outlives a region's process, and the way to that process.
+/// The state that survives a restart of a region's process, and a handle to the running process.
 #[derive(Default)]
 pub(super) struct Disk {
     series: Mutex<BTreeMap<Labels, Samples>>,
@@ -50,18 +50,22 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    pub(super) fn read(&self, is_wanted: impl Fn(&Labels) -> bool, range: Range<i64>) -> Vec<SeriesData> {
-        let all = self.series.lock();
-        let series = all.iter().filter(|(labels, _)| is_wanted(labels)).map(|(labels, samples)| {
+    pub(super) fn read_series(
+        &self,
+        is_wanted: impl Fn(&Labels) -> bool,
+        range: Range<i64>,
+    ) -> Vec<SeriesData> {
+        let stored = self.series.lock();
+        let series = stored.iter().filter(|(labels, _)| is_wanted(labels)).map(|(labels, samples)| {
             let mut series = SeriesData { labels: labels.clone(), ..SeriesData::default() };
             for (at, (value, start)) in samples.range(range.clone()) {
-                series.stamps.push(*at);
+                series.timestamps.push(*at);
                 series.values.push(*value);
                 series.starts.push(*start);
             }
             series
         });
-        series.filter(|series| !series.stamps.is_empty()).collect()
+        series.filter(|series| !series.timestamps.is_empty()).collect()
     }
 }
 
@@ -76,7 +80,7 @@ struct Region {
     polled_at: Mutex<i64>,
 }
 
-/// Dropping it is a kill.
+/// The running process of a region. Dropping it simulates a kill.
 pub(super) struct Process {
     manager: Arc<Manager>,
     _tasks: JoinSet<()>,
@@ -90,10 +94,11 @@ impl Process {
 receivers: [{{name: r, webhook_configs: [{{url: 'http://pager/'}}]}}]"
         );
         let config = Config::parse(&config, Path::new("")).unwrap();
-        let (mut state, errors) = State::remembered(world.disks[index].alert_records.lock().clone());
+
+        let (mut state, errors) = State::from_records(world.disks[index].alert_records.lock().clone());
         assert_eq!(errors, Vec::<String>::new());
         let now = world.now_ms();
-        state.take_over(&config, now);
+        state.resume_after_takeover(&config, now);
 
         let region = Arc::new(Region {
             world: Arc::clone(world),
@@ -121,11 +126,12 @@ receivers: [{{name: r, webhook_configs: [{{url: 'http://pager/'}}]}}]"
         let scope = if world.is_partial { RuleScope::Partial } else { RuleScope::Global };
         let defaults = Defaults { interval: 30 * SECOND, query_offset: 0 };
         let group =
-            load_text("rules", RULES, defaults, &Default::default()).unwrap().remove(0).in_scope(scope);
-        manager.apply(vec![group.clone()], TemplateEnvironment::default()).await;
+            load_text("rules", RULES, defaults, &Default::default()).unwrap().remove(0).with_scope(scope);
+
+        manager.apply_groups(vec![group.clone()], TemplateEnvironment::default()).await;
         let mut tasks = JoinSet::new();
-        tasks.spawn(this().dispatch());
-        tasks.spawn(this().poll(Arc::clone(&manager), group));
+        tasks.spawn(this().run_dispatcher());
+        tasks.spawn(this().poll_other_region(Arc::clone(&manager), group));
         Self { manager, _tasks: tasks }
     }
 }
@@ -142,27 +148,28 @@ impl Region {
         &self.world.disks[self.index]
     }
 
-    async fn dispatch(self: Arc<Self>) {
+    async fn run_dispatcher(self: Arc<Self>) {
         let mut quorum = QuorumSpan::default();
         // The regions do not act in the same millisecond.
-        sleep(100 + 300 * self.index as i64).await;
+        sleep_ms(100 + 300 * self.index as i64).await;
         loop {
-            self.flush(&mut quorum);
-            sleep(SECOND).await;
+            self.flush_notifications(&mut quorum);
+            sleep_ms(SECOND).await;
         }
     }
 
-    fn flush(&self, quorum: &mut QuorumSpan) {
+    fn flush_notifications(&self, quorum: &mut QuorumSpan) {
         let (mut state, now) = (self.state.lock(), self.world.now_ms());
-        quorum.extend(now);
-        state.expire(&self.config, *quorum, now);
+        quorum.record_quorum_at(now);
+        state.expire_alerts(&self.config, *quorum, now);
         state.set_standby(&self.standby.lock());
-        for notification in state.flush(&self.config, now) {
+
+        for notification in state.flush_due_groups(&self.config, now) {
             let describe = |alert: &alert::Alert| {
                 let label = |name| alert.labels.get(name).unwrap();
                 (label("alertname").to_owned(), label("service").parse().unwrap(), !alert.is_resolved(now))
             };
-            self.world.received.lock().push(Received {
+            self.world.received.lock().push(ReceivedNotification {
                 at: now - EPOCH,
                 sender: self.index,
                 polled_at: *self.polled_at.lock(),
@@ -170,14 +177,14 @@ impl Region {
                 reason: notification.reason,
                 alerts: notification.alerts.iter().map(describe).collect(),
             });
-            state.finish(&notification, true);
+            state.finish_notification(&notification, true);
         }
         if (now - EPOCH) % MINUTE < SECOND {
-            state.clean(now);
+            state.collect_garbage(now);
         }
 
         let mut records = self.disk().alert_records.lock();
-        for (key, value) in state.changes() {
+        for (key, value) in state.take_changes() {
             match value {
                 Some(value) => records.insert(key, value),
                 None => records.remove(&key),
@@ -185,21 +192,22 @@ impl Region {
         }
     }
 
-    async fn poll(self: Arc<Self>, manager: Arc<Manager>, group: Group) {
+    async fn poll_other_region(self: Arc<Self>, manager: Arc<Manager>, group: Group) {
         let (world, other) = (&self.world, 1 - self.index);
         let names: BTreeSet<String> = group.rules.iter().map(|rule| rule.name.clone()).collect();
-        sleep(200 + 300 * self.index as i64).await;
+        sleep_ms(200 + 300 * self.index as i64).await;
         loop {
-            sleep(2 * SECOND).await;
-            let failure = world.failure(self.index, other, world.now());
+            sleep_ms(2 * SECOND).await;
+
+            let failure = world.failure_delay(self.index, other, world.elapsed_ms());
             let peer = world.disks[other].running.lock().upgrade().filter(|_| failure.is_none());
             if let Some(peer) = &peer {
-                let shared = peer.state.lock().shared(&names, |_| true, world.now_ms());
-                self.state.lock().merge(REGIONS[other], &shared, world.now_ms());
-                *self.polled_at.lock() = world.now();
+                let shared = peer.state.lock().shared_state(&names, |_| true, world.now_ms());
+                self.state.lock().merge_peer_state(REGIONS[other], &shared, world.now_ms());
+                *self.polled_at.lock() = world.elapsed_ms();
             }
             let peer = peer.map(|peer| (REGIONS[other], peer.standby.lock().is_catching_up));
-            sleep(failure.unwrap_or(0).min(5 * SECOND)).await;
+            sleep_ms(failure.unwrap_or(0).min(5 * SECOND)).await;
 
             let is_catching_up = !manager.has_evaluated_since(&group, self.peer.since).unwrap();
             let mut standby = self.standby.lock();
@@ -209,21 +217,22 @@ impl Region {
         }
     }
 
-    async fn query(&self, expr: &str, time: i64) -> RegionalResult {
+    async fn query_regions(&self, expr: &str, time: i64) -> RegionalResult {
         let world = &self.world;
         let mut coverage = Coverage { regions: REGIONS.map(str::to_owned).into(), ..Coverage::default() };
         coverage.own_region = Some(REGIONS[self.index].to_owned());
         coverage.past_outages = world.probed_outages(self.index, self.peer.since - EPOCH);
+
         let is_named = |region: &usize| expr.contains(&format!("\"{}\"", REGIONS[*region]));
         let names_region = (0..3).any(|region| is_named(&region));
-        let (mut readable, mut longest) = (Vec::new(), 5);
+        let (mut readable, mut latency_ms) = (Vec::new(), 5);
         for region in
             (0..3).map(|offset| (self.index + offset) % 3).filter(|region| !names_region || is_named(region))
         {
-            match world.failure(self.index, region, world.now()) {
+            match world.failure_delay(self.index, region, world.elapsed_ms()) {
                 Some(timeout) => {
                     coverage.unavailable.insert(REGIONS[region].to_owned());
-                    longest = longest.max(timeout);
+                    latency_ms = latency_ms.max(timeout);
                 }
                 None => readable.push(region),
             }
@@ -235,23 +244,23 @@ impl Region {
             (false, true) => world.read_errors(&readable, EPOCH, time, &mut coverage),
             (false, false) => world.read_errors(&readable, time - MINUTE, time, &mut coverage),
         };
-        sleep(longest).await;
-        (Ok(Promql.instant(&source, expr, time, MINUTE).unwrap()), coverage)
+        sleep_ms(latency_ms).await;
+        (Ok(Promql.evaluate_instant(&source, expr, time, MINUTE).unwrap()), coverage)
     }
 }
 
 impl Queries for Region {
-    fn instant_over_regions<'a>(
+    fn instant_query_over_regions<'a>(
         &'a self,
         _: &'a TenantId,
         expr: &'a str,
         time: i64,
         _: &'a crate::RegionFilter<'a>,
     ) -> BoxFuture<'a, RegionalResult> {
-        Box::pin(self.query(expr, time))
+        Box::pin(self.query_regions(expr, time))
     }
 
-    fn instant<'a>(
+    fn instant_query<'a>(
         &'a self,
         _: &'a TenantId,
         _: &'a str,
@@ -261,7 +270,7 @@ impl Queries for Region {
         unreachable!("no template has a query")
     }
 
-    fn scan<'a>(
+    fn scan_series<'a>(
         &'a self,
         _: &'a TenantId,
         _: Vec<Vec<Matcher>>,
@@ -280,9 +289,9 @@ impl Queries for Region {
         let is_wanted = |labels: &Labels| {
             matchers.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default()))
         };
-        let found = self.disk().read(is_wanted, range.after + 1..range.until + 1);
+        let found = self.disk().read_series(is_wanted, range.after + 1..range.until + 1);
         let last = |series: SeriesData| {
-            (series.labels, *series.stamps.last().unwrap(), *series.values.last().unwrap())
+            (series.labels, *series.timestamps.last().unwrap(), *series.values.last().unwrap())
         };
         Box::pin(async move { Ok(found.into_iter().map(last).collect()) })
     }
@@ -291,7 +300,7 @@ impl Queries for Region {
 impl SampleSink for Region {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         let mut series = self.disk().series.lock();
-        for (position, (labels, at, value)) in RecordingSink::floats(&batch).into_iter().enumerate() {
+        for (position, (labels, at, value)) in RecordingSink::float_samples(&batch).into_iter().enumerate() {
             let start = batch.starts.get(position).copied().unwrap_or(0);
             series.entry(labels).or_default().entry(at).or_insert((value, start));
         }
@@ -300,36 +309,36 @@ impl SampleSink for Region {
 }
 
 impl AlertSink for Region {
-    fn send(&self, notices: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
-        let alerts = notices.into_iter().map(|notice| alert::Alert {
-            labels: notice.labels,
-            annotations: notice.annotations,
-            starts_at: notice.starts_at,
-            ends_at: notice.ends_at,
-            updated_at: notice.evaluated_at,
+    fn send_alerts(&self, outgoing: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
+        let alerts = outgoing.into_iter().map(|alert| alert::Alert {
+            labels: alert.labels,
+            annotations: alert.annotations,
+            starts_at: alert.starts_at,
+            ends_at: alert.ends_at,
+            updated_at: alert.evaluated_at,
             timeout: false,
             generator_url: String::new(),
-            expiry: if notice.ends_at > notice.evaluated_at { Expiry::Held } else { Expiry::Unknown },
+            expiry: if alert.ends_at > alert.evaluated_at { Expiry::Held } else { Expiry::Unknown },
             owner: None,
-            evidence: notice.evidence.map(|crate::Evidence { at, regions, missing, is_current, .. }| {
+            evidence: alert.evidence.map(|crate::Evidence { at, regions, missing, is_current, .. }| {
                 Box::new(alert::Evidence { at, regions, missing, is_current })
             }),
         });
-        self.state.lock().take(&self.config, alerts.collect(), self.world.now_ms());
+        self.state.lock().insert_alerts(&self.config, alerts.collect(), self.world.now_ms());
         Box::pin(async {})
     }
 }
 
 impl CoordinationStore for Region {
-    fn me(&self) -> Peer {
+    fn local_peer(&self) -> Peer {
         self.peer
     }
 
-    fn peers(&self) -> Vec<Peer> {
+    fn live_peers(&self) -> Vec<Peer> {
         vec![self.peer]
     }
 
-    fn read(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+    fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
         let records = self.disk().rule_records.lock();
         Ok(records
             .iter()
@@ -342,16 +351,16 @@ impl CoordinationStore for Region {
         Ok(self.disk().rule_records.lock().get(key).cloned())
     }
 
-    fn change(
+    fn compare_and_set(
         &self,
         key: String,
-        before: Option<Vec<u8>>,
-        after: Option<Vec<u8>>,
+        expected: Option<Vec<u8>>,
+        new_value: Option<Vec<u8>>,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
         let mut records = self.disk().rule_records.lock();
-        let is_expected = [before.as_ref(), after.as_ref()].contains(&records.get(&key));
+        let is_expected = [expected.as_ref(), new_value.as_ref()].contains(&records.get(&key));
         if is_expected {
-            match after {
+            match new_value {
                 Some(value) => records.insert(key, value),
                 None => records.remove(&key),
             };
@@ -360,7 +369,7 @@ impl CoordinationStore for Region {
         Box::pin(async move { Ok(is_expected) })
     }
 
-    fn changes(&self) -> watch::Receiver<u64> {
+    fn watch_changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
@@ -368,7 +377,7 @@ impl CoordinationStore for Region {
         Box::pin(async move { at >= self.peer.since })
     }
 
-    fn ask(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn fetch_group_views(&self, _: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         unreachable!("a region has one node")
     }
 }

@@ -1,35 +1,37 @@
-//! Data that is missing in part: of one group, one bucket or one operand, or because it has expired.
+//! Tests of SLOs with partly missing data: a missing group, bucket or operand, or expired samples.
 
 use super::*;
 
 const FAILED_BY_JOB: &str = r#"sum by (job) (rate(requests{code="500"}[W]))"#;
 const TOTAL_BY_JOB: &str = "sum by (job) (rate(requests[W]))";
 
-fn raw(ratio: &str) -> Group {
-    group_of(&json!({"raw": {"error_ratio_query": ratio}}))
+fn raw_ratio_slo(ratio: &str) -> Group {
+    slo_group(&json!({"raw": {"error_ratio_query": ratio}}))
 }
 
-/// The names of the firing pages and no-data alerts, with their jobs.
-fn pages(memory: &Memory, group: &Group, states: &mut Vec<RuleState>, minute: i64) -> Vec<String> {
-    let firing = memory.run(group, states, START + minute * MINUTE, is_quick);
+/// Evaluates the group, and returns the names of the firing pages and no-data alerts with their
+/// jobs.
+fn firing_pages(store: &MemoryStore, group: &Group, states: &mut Vec<RuleState>, minute: i64) -> Vec<String> {
+    let firing = store.evaluate_rules(group, states, START + minute * MINUTE, is_fast_rule);
     firing
         .into_keys()
         .filter(|alert| alert.contains(" page") || alert.starts_with("SLOMetricAbsent"))
         .collect()
 }
 
-/// The job `dead` fails for ten minutes and disappears. `idle` has traffic at first, and `busy` always.
-fn three_jobs() -> Memory {
-    let memory = Memory::default();
-    memory.scrape("requests{job='dead', pod='a', code='200'}", 0..10, 60.0);
-    memory.scrape("requests{job='dead', pod='a', code='500'}", 0..10, 40.0);
-    memory.scrape("requests{job='busy', pod='b', code='200'}", 0..45, 100.0);
-    memory.scrape("requests{job='idle', pod='c', code='200'}", 0..10, 100.0);
-    memory.scrape("requests{job='idle', pod='d', code='200'}", 10..45, 0.0);
+/// Returns a store in which the job `dead` fails for ten minutes and disappears, `idle` has traffic
+/// only at first, and `busy` always has traffic.
+fn store_with_three_jobs() -> MemoryStore {
+    let store = MemoryStore::default();
+    store.scrape_counter("requests{job='dead', pod='a', code='200'}", 0..10, 60.0);
+    store.scrape_counter("requests{job='dead', pod='a', code='500'}", 0..10, 40.0);
+    store.scrape_counter("requests{job='busy', pod='b', code='200'}", 0..45, 100.0);
+    store.scrape_counter("requests{job='idle', pod='c', code='200'}", 0..10, 100.0);
+    store.scrape_counter("requests{job='idle', pod='d', code='200'}", 10..45, 0.0);
     for (pod, job) in [("a", "dead"), ("b", "busy"), ("c", "idle"), ("d", "idle")] {
-        memory.scrape(&format!("owner{{pod='{pod}', job='{job}'}}"), 0..45, 0.0);
+        store.scrape_counter(&format!("owner{{pod='{pod}', job='{job}'}}"), 0..45, 0.0);
     }
-    memory
+    store
 }
 
 #[test]
@@ -37,12 +39,13 @@ fn a_group_that_dies_alerts_and_keeps_its_burn_rate_alert_until_the_timeout() {
     let joined = |query: &str| {
         format!("sum by (job) (sum by (pod) (rate({query}[W])) * on (pod) group_left (job) (owner + 1))")
     };
-    let of_events =
+    let events_sli =
         |errors: &str, total: &str| json!({"events": {"error_query": errors, "total_query": total}});
+
     for sli in [
-        of_events(FAILED_BY_JOB, TOTAL_BY_JOB),
-        of_events(FAILED_BY_JOB, &format!("{TOTAL_BY_JOB} > 0.1")),
-        of_events(&joined("requests{code='500'}"), &joined("requests")),
+        events_sli(FAILED_BY_JOB, TOTAL_BY_JOB),
+        events_sli(FAILED_BY_JOB, &format!("{TOTAL_BY_JOB} > 0.1")),
+        events_sli(&joined("requests{code='500'}"), &joined("requests")),
         json!({"raw": {"error_ratio_query": format!("{FAILED_BY_JOB} / {TOTAL_BY_JOB} or vector(0)")}}),
     ] {
         let alerting = json!({
@@ -51,41 +54,42 @@ fn a_group_that_dies_alerts_and_keeps_its_burn_rate_alert_until_the_timeout() {
             "ticket_alert": {"disable": true},
             "no_data_alert": {"group_timeout": "10m"},
         });
-        let (memory, group) = (three_jobs(), group_with_alerting(&sli, &alerting));
+        let (store, group) = (store_with_three_jobs(), group_with_alerting(&sli, &alerting));
         let mut states = Vec::new();
 
         for minute in 9..24 {
             let wanted =
                 &["Burn page dead", "SLOMetricAbsent ticket dead"][..if minute < 17 { 1 } else { 2 }];
-            assert_eq!(pages(&memory, &group, &mut states, minute), wanted, "minute {minute}: {sli}");
+            assert_eq!(firing_pages(&store, &group, &mut states, minute), wanted, "minute {minute}: {sli}");
         }
-        let firing = memory.run(&group, &mut states, START + 24 * MINUTE, is_quick);
+
+        let firing = store.evaluate_rules(&group, &mut states, START + 24 * MINUTE, is_fast_rule);
         let summary = firing["SLOMetricAbsent ticket dead"].get("summary").unwrap();
         assert!(summary.starts_with("The SLO slo of shop job=dead has no data"), "{summary}");
-        assert_eq!(pages(&memory, &group, &mut states, 44), [""; 0], "{sli}");
+        assert_eq!(firing_pages(&store, &group, &mut states, 44), [""; 0], "{sli}");
     }
 }
 
 #[test]
-fn a_group_is_not_missed_after_it_returns_is_excluded_or_may_disappear() {
+fn group_is_not_reported_missing_if_it_returns_is_excluded_or_may_disappear() {
     let sli = json!({"events": {"error_query": FAILED_BY_JOB, "total_query": TOTAL_BY_JOB}});
-    let after_its_death = |later: &Group, returns: bool| {
-        let (memory, mut states) = (three_jobs(), Vec::new());
-        pages(&memory, &group_of(&sli), &mut states, 9);
+    let pages_after_loss = |later: &Group, returns: bool| {
+        let (store, mut states) = (store_with_three_jobs(), Vec::new());
+        firing_pages(&store, &slo_group(&sli), &mut states, 9);
         if returns {
-            memory.scrape("requests{job='dead', pod='new', code='200'}", 41..45, 0.0);
+            store.scrape_counter("requests{job='dead', pod='new', code='200'}", 41..45, 0.0);
         }
         states.clear();
-        pages(&memory, later, &mut states, 40);
-        pages(&memory, later, &mut states, 44)
+        firing_pages(&store, later, &mut states, 40);
+        firing_pages(&store, later, &mut states, 44)
     };
 
-    assert_eq!(after_its_death(&group_of(&sli), false), ["SLOMetricAbsent ticket dead"]);
-    assert_eq!(after_its_death(&group_of(&sli), true), [""; 0]);
-    let excluded = events(FAILED_BY_JOB, "sum by (job) (rate(requests{job!='dead'}[W]))");
-    assert_eq!(after_its_death(&excluded, false), [""; 0]);
+    assert_eq!(pages_after_loss(&slo_group(&sli), false), ["SLOMetricAbsent ticket dead"]);
+    assert_eq!(pages_after_loss(&slo_group(&sli), true), [""; 0]);
+    let excluded = events_slo(FAILED_BY_JOB, "sum by (job) (rate(requests{job!='dead'}[W]))");
+    assert_eq!(pages_after_loss(&excluded, false), [""; 0]);
     let alerting = json!({"name": "Burn", "no_data_alert": {"group_timeout": "0s"}});
-    assert_eq!(after_its_death(&group_with_alerting(&sli, &alerting), false), [""; 0]);
+    assert_eq!(pages_after_loss(&group_with_alerting(&sli, &alerting), false), [""; 0]);
 }
 
 #[test]
@@ -96,132 +100,143 @@ fn a_series_without_the_bucket_is_flagged_and_neither_good_nor_bad() {
             format!("{sum} ({count}) - {sum} ({bucket})"),
             format!("{sum} ({count} - ignoring (le) {bucket})"),
         ] {
-            let memory = Memory::default();
-            memory.scrape("latency_count{job='a'}", 0..30, 1_000.0);
-            memory.scrape("latency_bucket{job='a', le='0.3'}", 0..30, 999.0);
-            memory.scrape("latency_count{job='b'}", 0..30, 1_000.0);
-            let group = events(&errors, &format!("{sum} ({count})"));
+            let store = MemoryStore::default();
+            store.scrape_counter("latency_count{job='a'}", 0..30, 1_000.0);
+            store.scrape_counter("latency_bucket{job='a', le='0.3'}", 0..30, 999.0);
+            store.scrape_counter("latency_count{job='b'}", 0..30, 1_000.0);
+            let group = events_slo(&errors, &format!("{sum} ({count})"));
             let mut states = Vec::new();
 
-            memory.run(&group, &mut states, START + 10 * MINUTE, |_| true);
+            store.evaluate_rules(&group, &mut states, START + 10 * MINUTE, |_| true);
             let end = START + 25 * MINUTE;
-            let firing = memory.run(&group, &mut states, end, |_| true);
+            let firing = store.evaluate_rules(&group, &mut states, end, |_| true);
             assert_eq!(Vec::from_iter(firing.into_keys()), [format!("SLOIndicatorInvalid ticket{job}")]);
 
             let ratios = "{__name__=~'slo:sli_error:ratio_rate5m|slo:sli_error:ratio_rate3d|slo:sli_error:ratio_rate1w'}";
-            let ratios = memory.instant(ratios, end);
+            let ratios = store.instant_query(ratios, end);
             assert_eq!(ratios.len(), 3, "{errors}");
-            assert!(ratios.iter().all(|ratio| (ratio.value.float() - 0.001).abs() < 1e-9), "{errors}");
+            assert!(
+                ratios.iter().all(|ratio| (ratio.value.float_or_zero() - 0.001).abs() < 1e-9),
+                "{errors}"
+            );
         }
     }
 }
 
 #[test]
 fn a_failing_group_that_loses_its_bucket_stays_paged() {
-    let memory = Memory::default();
+    let store = MemoryStore::default();
     for (job, until, good) in [("a", 30, 100.0), ("b", 10, 50.0)] {
-        memory.scrape(&format!("latency_count{{job='{job}'}}"), 0..30, 100.0);
-        memory.scrape(&format!("latency_bucket{{job='{job}', le='0.3'}}"), 0..until, good);
+        store.scrape_counter(&format!("latency_count{{job='{job}'}}"), 0..30, 100.0);
+        store.scrape_counter(&format!("latency_bucket{{job='{job}', le='0.3'}}"), 0..until, good);
     }
     let total = "sum by (job) (rate(latency_count[W]))";
-    let group = events(&format!("{total} - sum by (job) (rate(latency_bucket{{le='0.3'}}[W]))"), total);
+    let group = events_slo(&format!("{total} - sum by (job) (rate(latency_bucket{{le='0.3'}}[W]))"), total);
     let mut states = Vec::new();
 
     for minute in 9..20 {
-        assert!(pages(&memory, &group, &mut states, minute).contains(&"Burn page b".to_owned()), "{minute}");
+        assert!(
+            firing_pages(&store, &group, &mut states, minute).contains(&"Burn page b".to_owned()),
+            "{minute}"
+        );
     }
-    assert_eq!(pages(&memory, &group, &mut states, 20), ["Burn page b", "SLOMetricAbsent ticket b"]);
+    assert_eq!(firing_pages(&store, &group, &mut states, 20), ["Burn page b", "SLOMetricAbsent ticket b"]);
 }
 
 #[test]
 fn failed_requests_count_as_errors_without_buckets() {
-    let memory = Memory::default();
+    let memory = MemoryStore::default();
     for series in
         ["latency_count{code='200'}", "latency_bucket{code='200', le='0.3'}", "latency_count{code='500'}"]
     {
-        memory.scrape(series, 0..10, 50.0);
+        memory.scrape_counter(series, 0..10, 50.0);
     }
     let total = "sum(rate(latency_count[W]))";
     let errors = format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))");
 
-    assert_eq!(memory.ratio(&events(&errors, total), "5m", 9), Some(0.5));
+    assert_eq!(memory.error_ratio(&events_slo(&errors, total), "5m", 9), Some(0.5));
 }
 
 #[test]
 fn buckets_may_have_fewer_labels_than_their_count() {
-    let memory = Memory::default();
-    memory.scrape("latency_count{pod='a', version='1'}", 0..30, 1_000.0);
-    memory.scrape("latency_bucket{pod='a', le='0.3'}", 0..30, 999.0);
+    let memory = MemoryStore::default();
+    memory.scrape_counter("latency_count{pod='a', version='1'}", 0..30, 1_000.0);
+    memory.scrape_counter("latency_bucket{pod='a', le='0.3'}", 0..30, 999.0);
     let total = "sum(rate(latency_count[W]))";
     let (group, mut states) =
-        (events(&format!("{total} - sum(rate(latency_bucket{{le='0.3'}}[W]))"), total), Vec::new());
+        (events_slo(&format!("{total} - sum(rate(latency_bucket{{le='0.3'}}[W]))"), total), Vec::new());
 
     for minute in [10, 26] {
-        assert!(memory.run(&group, &mut states, START + minute * MINUTE, |_| true).is_empty());
+        assert!(memory.evaluate_rules(&group, &mut states, START + minute * MINUTE, |_| true).is_empty());
     }
     for window in ["5m", "1h"] {
-        assert_eq!(memory.ratio(&group, window, 26), Some(0.001), "{window}");
+        assert_eq!(memory.error_ratio(&group, window, 26), Some(0.001), "{window}");
     }
 }
 
 #[test]
 fn a_filter_removes_every_window_of_a_latency_slo() {
-    let memory = Memory::default();
-    memory.scrape("latency_count", 0..30, 100.0);
-    memory.scrape("latency_bucket{le='0.3'}", 0..30, 10.0);
-    memory.scrape("maintenance", 20..30, 0.0);
+    let memory = MemoryStore::default();
+    memory.scrape_counter("latency_count", 0..30, 100.0);
+    memory.scrape_counter("latency_bucket{le='0.3'}", 0..30, 10.0);
+    memory.scrape_counter("maintenance", 20..30, 0.0);
     let (count, filter) = ("sum(rate(latency_count[W]))", "unless on () maintenance");
     let errors = format!("({count} - sum(rate(latency_bucket{{le='0.3'}}[W]))) {filter}");
-    let group = events(&errors, &format!("{count} {filter}"));
-    memory.recount(&group, START + 28 * MINUTE);
+    let group = events_slo(&errors, &format!("{count} {filter}"));
+    memory.backfill_counts(&group, START + 28 * MINUTE);
 
-    assert!(memory.run(&group, &mut Vec::new(), START + 29 * MINUTE, |_| true).is_empty());
+    assert!(memory.evaluate_rules(&group, &mut Vec::new(), START + 29 * MINUTE, |_| true).is_empty());
 }
 
 #[test]
-fn a_new_bucket_raises_no_window() {
+fn a_new_bucket_does_not_inflate_the_error_ratio_of_any_window() {
     let bucket = "sum(rate(latency_bucket{le='0.3'}[W]))";
     let count = "sum(rate(latency_count[W]))";
     for group in [
-        events(&format!("{count} - {bucket}"), count),
-        events(&format!("{TOTAL} - {bucket}"), TOTAL),
-        raw(&format!("1 - {bucket} / {count}")),
+        events_slo(&format!("{count} - {bucket}"), count),
+        events_slo(&format!("{TOTAL} - {bucket}"), TOTAL),
+        raw_ratio_slo(&format!("1 - {bucket} / {count}")),
     ] {
-        let memory = Memory::default();
-        for all in ["latency_count", "latency_bucket{le='+Inf'}", "requests"] {
-            memory.scrape(all, 0..100, 1_000.0);
+        let store = MemoryStore::default();
+        for series in ["latency_count", "latency_bucket{le='+Inf'}", "requests"] {
+            store.scrape_counter(series, 0..100, 1_000.0);
         }
-        memory.scrape("latency_bucket{le='0.3'}", 60..100, 999.0);
-        memory.recount(&group, START + 79 * MINUTE);
+        store.scrape_counter("latency_bucket{le='0.3'}", 60..100, 999.0);
+        store.backfill_counts(&group, START + 79 * MINUTE);
 
-        assert!(memory.run(&group, &mut Vec::new(), START + 80 * MINUTE, |_| true).is_empty());
+        assert!(store.evaluate_rules(&group, &mut Vec::new(), START + 80 * MINUTE, |_| true).is_empty());
         for window in ["30m", "1h", "6h", "3d"] {
-            assert_eq!(memory.ratio(&group, window, 80), Some(0.001), "{window}: {}", group.rules[0].expr);
+            assert_eq!(
+                store.error_ratio(&group, window, 80),
+                Some(0.001),
+                "{window}: {}",
+                group.rules[0].expr
+            );
         }
     }
 }
 
 #[test]
 fn either_of_two_alternative_buckets_is_enough() {
-    let memory = Memory::default();
+    let store = MemoryStore::default();
     for (pod, bound) in [("old", "0.5"), ("new", "0.512")] {
-        memory.scrape(&format!("latency_count{{pod='{pod}'}}"), 0..10, 10.0);
-        memory.scrape(&format!("latency_bucket{{pod='{pod}', le='{bound}'}}"), 0..10, 9.0);
+        store.scrape_counter(&format!("latency_count{{pod='{pod}'}}"), 0..10, 10.0);
+        store.scrape_counter(&format!("latency_bucket{{pod='{pod}', le='{bound}'}}"), 0..10, 9.0);
     }
     let total = "sum(rate(latency_count[W]))";
     let good = "sum(rate(latency_bucket{le='0.5'}[W]) or rate(latency_bucket{le='0.512'}[W]))";
 
-    assert_eq!(memory.ratio(&events(&format!("{total} - {good}"), total), "5m", 9), Some(0.1));
+    assert_eq!(store.error_ratio(&events_slo(&format!("{total} - {good}"), total), "5m", 9), Some(0.1));
 }
 
 #[test]
 fn a_filtered_operand_without_series_hides_no_outage() {
-    let memory = Memory::default();
+    let store = MemoryStore::default();
     for series in ["route='api', code='500'", "route='api', code='503'", "route='health', code='500'"] {
-        memory.scrape(&format!("requests{{{series}}}"), 0..10, 300.0);
+        store.scrape_counter(&format!("requests{{{series}}}"), 0..10, 300.0);
     }
-    memory.scrape("enabled{route='api'}", 0..10, 0.0);
-    memory.scrape("up", 0..10, 0.0);
+    store.scrape_counter("enabled{route='api'}", 0..10, 0.0);
+    store.scrape_counter("up", 0..10, 0.0);
     let good = "rate(requests{code='200'}[W])";
     let [all_by_route, good_by_route] =
         ["rate(requests[W])", good].map(|rate| format!("sum by (route) ({rate})"));
@@ -233,7 +248,7 @@ fn a_filtered_operand_without_series_hides_no_outage() {
         (format!("{TOTAL} - sum({good} {join})"), 1.0),
         (format!("{TOTAL} - sum(topk(5, {good}))"), 1.0),
         (format!("{TOTAL} - sum({good} * on (route) (enabled + 1))"), 1.0),
-        // Only for the route that the operand is about.
+        // Zero is filled in only for the route that the operand selects.
         (format!("sum({all_by_route} - {good_by_route} {join})"), 0.666_667),
         (format!("sum({all_by_route} - ({good_by_route} unless on (route) enabled))"), 0.333_333),
         (format!("sum({all_by_route} - rate(good{{route='api'}}[W]))"), 0.666_667),
@@ -242,70 +257,70 @@ fn a_filtered_operand_without_series_hides_no_outage() {
         (format!("{TOTAL} - (sum({good}) and on () vector(0) > 1)"), 0.0),
         (format!("{TOTAL} - (sum({good}) > 100)"), 0.0),
     ] {
-        assert_eq!(memory.ratio(&events(&errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
+        assert_eq!(store.error_ratio(&events_slo(&errors, TOTAL), "5m", 9), Some(ratio), "{errors}");
     }
 
     let slices = "count_over_time(vector(1)[W:1m])";
     for group in [
-        raw(&format!("1 - sum({good} {join}) / {TOTAL}")),
-        raw(&format!("max(1 - {good_by_route} / on (route) {all_by_route})")),
-        events(&format!("{slices} - count_over_time((max(up) == 1)[W:1m])"), slices),
+        raw_ratio_slo(&format!("1 - sum({good} {join}) / {TOTAL}")),
+        raw_ratio_slo(&format!("max(1 - {good_by_route} / on (route) {all_by_route})")),
+        events_slo(&format!("{slices} - count_over_time((max(up) == 1)[W:1m])"), slices),
     ] {
-        assert_eq!(memory.ratio(&group, "5m", 9), Some(1.0), "{}", group.rules[0].expr);
+        assert_eq!(store.error_ratio(&group, "5m", 9), Some(1.0), "{}", group.rules[0].expr);
     }
 }
 
 #[test]
 fn good_events_without_series_that_cannot_be_counted_as_zero_are_flagged() {
     let errors = format!("{TOTAL} - sum(rate(good[W]) * on (cache) group_left () enabled)");
-    for (has_good_events, wanted) in [(false, &["SLOIndicatorInvalid ticket"][..]), (true, &[])] {
-        let memory = Memory::default();
-        memory.scrape("requests", 0..30, 10.0);
-        memory.scrape("good", 0..if has_good_events { 30 } else { 0 }, 10.0);
-        let (group, mut states) = (events(&errors, TOTAL), Vec::new());
+    for (has_good_events, expected) in [(false, &["SLOIndicatorInvalid ticket"][..]), (true, &[])] {
+        let store = MemoryStore::default();
+        store.scrape_counter("requests", 0..30, 10.0);
+        store.scrape_counter("good", 0..if has_good_events { 30 } else { 0 }, 10.0);
+        let (group, mut states) = (events_slo(&errors, TOTAL), Vec::new());
 
-        memory.run(&group, &mut states, START + 10 * MINUTE, is_quick);
-        let firing = memory.run(&group, &mut states, START + 25 * MINUTE, is_quick);
-        assert_eq!(Vec::from_iter(firing.into_keys()), wanted);
+        store.evaluate_rules(&group, &mut states, START + 10 * MINUTE, is_fast_rule);
+        let firing = store.evaluate_rules(&group, &mut states, START + 25 * MINUTE, is_fast_rule);
+        assert_eq!(Vec::from_iter(firing.into_keys()), expected);
     }
 }
 
 #[test]
-fn after_an_edit_the_time_of_expired_errors_leaves_the_budget() {
-    let first = events("sum(rate(failures[W]))", TOTAL);
-    let mistyped = events("sum(rate(failure[W]))", TOTAL);
-    let edited = events("sum(rate(failures{kind!='c'}[W]))", TOTAL);
+fn after_an_edit_the_period_with_expired_errors_is_excluded_from_the_budget() {
+    let first = events_slo("sum(rate(failures[W]))", TOTAL);
+    let mistyped = events_slo("sum(rate(failure[W]))", TOTAL);
+    let edited = events_slo("sum(rate(failures{kind!='c'}[W]))", TOTAL);
     let end = START + 119 * MINUTE;
     for expired in ["failures", "failures{kind='a'}"] {
         for edits in [&[&edited][..], &[&mistyped, &edited]] {
-            let memory = Memory::default();
-            memory.scrape("requests", 0..120, 100.0);
-            memory.scrape("failures{kind='a'}", 20..120, 9.0);
-            memory.scrape("failures{kind='b'}", 20..120, 1.0);
-            memory.recount(&first, end);
+            let store = MemoryStore::default();
+            store.scrape_counter("requests", 0..120, 100.0);
+            store.scrape_counter("failures{kind='a'}", 20..120, 9.0);
+            store.scrape_counter("failures{kind='b'}", 20..120, 1.0);
+            store.backfill_counts(&first, end);
 
-            memory.expire(expired, START + HOUR);
-            // The second time is the regular check.
+            store.expire_samples(expired, START + HOUR);
+            // The repeated backfill stands for the periodic check.
             for group in edits.iter().chain([&&edited]) {
-                memory.recount(group, end);
+                store.backfill_counts(group, end);
             }
-            memory.assert_error_ratio(&edited, end, 0.1, expired);
+            store.assert_error_ratio(&edited, end, 0.1, expired);
         }
     }
 }
 
 #[test]
 fn a_corrected_query_may_find_no_errors() {
-    let memory = Memory::default();
-    memory.scrape("requests{code='200'}", 0..120, 90.0);
-    memory.scrape("requests{code='404'}", 0..120, 10.0);
+    let store = MemoryStore::default();
+    store.scrape_counter("requests{code='200'}", 0..120, 90.0);
+    store.scrape_counter("requests{code='404'}", 0..120, 10.0);
     let end = START + 119 * MINUTE;
-    memory.recount(&events("sum(rate(requests{code!='200'}[W]))", TOTAL), end);
+    store.backfill_counts(&events_slo("sum(rate(requests{code!='200'}[W]))", TOTAL), end);
 
-    let corrected = events(FAILED, TOTAL);
-    memory.recount(&corrected, end);
-    memory.assert_error_ratio(&corrected, end, 0.0, "corrected");
-    assert!(!block_on(corrected.slo.as_ref().unwrap().has_other_revision(&memory, end)).unwrap());
+    let corrected = events_slo(FAILED, TOTAL);
+    store.backfill_counts(&corrected, end);
+    store.assert_error_ratio(&corrected, end, 0.0, "corrected");
+    assert!(!block_on(corrected.slo.as_ref().unwrap().has_other_revision(&store, end)).unwrap());
 }
 
 #[test]
@@ -313,10 +328,10 @@ fn errors_have_expired_if_they_begin_at_midnight_and_retention_is_selective() {
     for (has_selective_retention, first_minute, first_counted) in
         [(true, 1_440, START + DAY + 10 * MINUTE), (true, 1_460, START), (false, 1_440, START)]
     {
-        let memory = Memory { has_selective_retention, ..Memory::default() };
-        memory.scrape("requests", 1_380..1_500, 100.0);
-        memory.scrape("failures", first_minute..1_500, 2.0);
-        let history = events("sum(rate(failures[W]))", TOTAL).slo.unwrap();
+        let memory = MemoryStore { has_selective_retention, ..MemoryStore::default() };
+        memory.scrape_counter("requests", 1_380..1_500, 100.0);
+        memory.scrape_counter("failures", first_minute..1_500, 2.0);
+        let history = events_slo("sum(rate(failures[W]))", TOTAL).slo.unwrap();
 
         let range = TimeRange { after: START, until: START + DAY + HOUR };
         assert_eq!(block_on(history.first_complete_time(&memory, range)).unwrap(), first_counted);

@@ -4,134 +4,141 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use discovery::Discovery;
-use http_client::test_server::{Server, answer, text};
+use http_client::test_server::{Server, ok_response, text_response};
 use http_client::{HttpConfig, Secret};
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
 use model::seam::TargetsView as _;
 
 use super::*;
-use crate::share::tests::{Check, NODES, TARGETS};
+use crate::share::tests::{NODES, TARGETS, TestCluster};
 use crate::{JobConfig, Manager};
 
-/// Targets of the service that a rule drops, after the others.
-const DROPPED: usize = 4;
+/// The number of additional targets, served last, that a relabelling rule drops.
+const DROPPED_TARGETS: usize = 4;
 
-/// A service of targets, of which it tells only so many.
-async fn service(targets: &Server) -> (Server, Arc<AtomicUsize>) {
-    let (host, count) = (targets.host(), Arc::new(AtomicUsize::new(TARGETS + DROPPED)));
-    let known = Arc::clone(&count);
-    let server = Server::elsewhere(move |_| {
+/// Starts an HTTP discovery service. The returned counter sets how many targets it serves.
+async fn start_discovery_service(targets: &Server) -> (Server, Arc<AtomicUsize>) {
+    let (host, count) = (targets.host(), Arc::new(AtomicUsize::new(TARGETS + DROPPED_TARGETS)));
+    let served_count = Arc::clone(&count);
+    let server = Server::start_on_other_host(move |_| {
         let group = |n| format!(r#"{{"targets": ["{host}"], "labels": {{"instance": "t{n}"}}}}"#);
-        let groups: Vec<String> = (0..known.load(Ordering::SeqCst)).map(group).collect();
+        let groups: Vec<String> = (0..served_count.load(Ordering::SeqCst)).map(group).collect();
         match groups.len() {
-            0 => answer("text/plain", "no"),
-            _ => answer("application/json", format!("[{}]", groups.join(","))),
+            0 => ok_response("text/plain", "no"),
+            _ => ok_response("application/json", format!("[{}]", groups.join(","))),
         }
     })
     .await;
     (server, count)
 }
 
-fn configure(job: &mut JobConfig, service: &Server) {
+fn configure_http_discovery(job: &mut JobConfig, service: &Server) {
     let (url, refresh) = (Secret::new(service.url("/")), Duration::from_millis(400));
     job.discovery = vec![Discovery::Http { url, refresh, http: Box::new(HttpConfig::default()) }];
-    let last: Vec<String> = (TARGETS..TARGETS + DROPPED).map(|n| format!("t{n}")).collect();
+    let dropped_instances: Vec<String> =
+        (TARGETS..TARGETS + DROPPED_TARGETS).map(|n| format!("t{n}")).collect();
     let rule = RelabelConfig {
         source_labels: vec!["instance".into()],
-        regex: last.join("|"),
+        regex: dropped_instances.join("|"),
         action: Action::Drop,
         ..RelabelConfig::default()
     };
     job.relabel = vec![Rule::new(rule, NameScheme::Utf8).unwrap()];
 }
 
-/// Who has asked it since the last time.
-fn asked(service: &Server) -> BTreeSet<String> {
-    service.take().iter().map(|asked| asked.header("user-agent").to_owned()).collect()
+/// Returns the nodes that have queried `service` since the last call.
+fn take_requesters(service: &Server) -> BTreeSet<String> {
+    service.take_requests().iter().map(|request| request.header("user-agent").to_owned()).collect()
 }
 
-fn names(names: &[&str]) -> BTreeSet<String> {
+fn name_set(names: &[&str]) -> BTreeSet<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-fn known(node: &Manager) -> usize {
-    node.all_pools()["j"].state.lock().known.len()
+fn discovered_count(node: &Manager) -> usize {
+    node.all_pools()["j"].state.lock().discovered.len()
 }
 
-async fn eventually(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
+async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     for _ in 0..1500 {
-        if is_so().await {
+        if condition().await {
             return;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    panic!("{what}: not so after 30 s");
+    panic!("{description}: condition not met after 30 s");
 }
 
 #[tokio::test]
-async fn one_node_asks_for_all_and_the_next_goes_on_when_it_is_lost() {
-    let targets = Server::start(|_| text("a 1\n")).await;
-    let (service, count) = service(&targets).await;
-    let mut check = Check::with(|job, _| configure(job, &service)).await;
-    check.until_shared(&NODES).await;
-    assert_eq!(asked(&service), names(&["node0"]));
-    let nodes = check.nodes.clone();
-    eventually("each is told its own, the second everything", async || {
-        let own = nodes[2].active().len();
-        known(&nodes[1]) == TARGETS && known(&nodes[2]) == own && own < TARGETS
+async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
+    let targets = Server::start(|_| text_response("a 1\n")).await;
+    let (service, count) = start_discovery_service(&targets).await;
+    let mut cluster = TestCluster::with_job(|job, _| configure_http_discovery(job, &service)).await;
+    cluster.wait_until_sharded(&NODES).await;
+    assert_eq!(take_requesters(&service), name_set(&["node0"]));
+
+    let nodes = cluster.nodes.clone();
+    eventually("the second node receives all targets, the third only its own", async || {
+        let active_count = nodes[2].active_targets().len();
+        discovered_count(&nodes[1]) == TARGETS
+            && discovered_count(&nodes[2]) == active_count
+            && active_count < TARGETS
     })
     .await;
-    // Every node shows everything.
+
+    // Every node lists all targets.
     for node in &nodes {
-        let all = node.everywhere().await;
-        assert_eq!((all.active.len(), all.notes), (TARGETS, vec![]));
-        let (dropped, counts) = node.dropped_everywhere().await;
-        assert_eq!((dropped.len(), counts["j"]), (DROPPED, DROPPED));
+        let cluster_targets = node.targets_on_all_nodes().await;
+        assert_eq!((cluster_targets.active.len(), cluster_targets.notes), (TARGETS, vec![]));
+        let (dropped, counts) = node.dropped_targets_on_all_nodes().await;
+        assert_eq!((dropped.len(), counts["j"]), (DROPPED_TARGETS, DROPPED_TARGETS));
     }
 
-    // What vanishes does so everywhere, and comes back.
+    // Removed targets disappear on all nodes, and reappear when they are added again.
     count.store(TARGETS / 2, Ordering::SeqCst);
     eventually("half of them are gone", async || {
-        nodes.iter().map(|node| node.active().len()).sum::<usize>() == TARGETS / 2
+        nodes.iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS / 2
     })
     .await;
-    count.store(TARGETS + DROPPED, Ordering::SeqCst);
+    count.store(TARGETS + DROPPED_TARGETS, Ordering::SeqCst);
     eventually("all are back", async || {
-        nodes.iter().map(|node| node.active().len()).sum::<usize>() == TARGETS
+        nodes.iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS
     })
     .await;
-    assert_eq!(asked(&service), names(&["node0"]));
+    assert_eq!(take_requesters(&service), name_set(&["node0"]));
 
-    // The one that asks is gone, and the service with it: nothing is lost.
+    // The discovery node and the service fail together, but no target is lost.
     count.store(0, Ordering::SeqCst);
-    check.common.managers.lock().remove(&NODES[0]);
+    cluster.state.managers.lock().remove(&NODES[0]);
     nodes[0].shutdown().await;
-    asked(&service);
-    check.common.set_mates(&NODES[1..]);
-    check.until_shared(&NODES[1..]).await;
-    eventually("the next one asks", async || !asked(&service).is_empty()).await;
+    take_requesters(&service);
+    cluster.state.set_peers(&NODES[1..]);
+    cluster.wait_until_sharded(&NODES[1..]).await;
+    eventually("the next node queries the service", async || !take_requesters(&service).is_empty()).await;
+
     count.store(TARGETS / 2, Ordering::SeqCst);
-    eventually("what it finds counts", async || {
-        nodes[1..].iter().map(|node| node.active().len()).sum::<usize>() == TARGETS / 2
+    eventually("its discovery results are applied", async || {
+        nodes[1..].iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS / 2
     })
     .await;
-    asked(&service);
-    eventually("somebody asks", async || !service.take().is_empty()).await;
-    assert_eq!(asked(&service).difference(&names(&["node1"])).count(), 0);
+    take_requesters(&service);
+    eventually("a node queries the service", async || !service.take_requests().is_empty()).await;
+    assert_eq!(take_requesters(&service).difference(&name_set(&["node1"])).count(), 0);
+
     for node in &nodes {
         node.shutdown().await;
     }
 }
 
 #[tokio::test]
-async fn who_has_another_configuration_asks_for_itself() {
-    let targets = Server::start(|_| text("a 1\n")).await;
-    let (service, _) = service(&targets).await;
-    let broken = Server::elsewhere(|_| answer("text/plain", "no")).await;
-    let mut check = Check::with(|job, at| {
-        configure(job, &service);
-        // What the first has leads nowhere.
-        if at == 0 {
+async fn node_with_different_configuration_runs_its_own_discovery() {
+    let targets = Server::start(|_| text_response("a 1\n")).await;
+    let (service, _) = start_discovery_service(&targets).await;
+    let broken = Server::start_on_other_host(|_| ok_response("text/plain", "no")).await;
+    let mut cluster = TestCluster::with_job(|job, index| {
+        configure_http_discovery(job, &service);
+        // The first node uses a broken discovery service.
+        if index == 0 {
             job.discovery = vec![Discovery::Http {
                 url: Secret::new(broken.url("/")),
                 refresh: Duration::from_millis(400),
@@ -140,22 +147,27 @@ async fn who_has_another_configuration_asks_for_itself() {
         }
     })
     .await;
-    let nodes = check.nodes.clone();
-    eventually("the second finds them for the third, which is the next in line", async || {
-        known(&nodes[1]) == TARGETS && known(&nodes[2]) == TARGETS && known(&nodes[0]) == 0
+
+    let nodes = cluster.nodes.clone();
+    eventually("the second node discovers the targets for the third, which is next in order", async || {
+        discovered_count(&nodes[1]) == TARGETS
+            && discovered_count(&nodes[2]) == TARGETS
+            && discovered_count(&nodes[0]) == 0
     })
     .await;
-    assert_eq!(asked(&service), names(&["node1"]));
-    // With the file of the others it scrapes as they do.
-    let job = nodes[1].all_pools()["j"].job();
-    nodes[0].apply(crate::Config { jobs: vec![(*job).clone()] }).await.unwrap();
-    check.until_shared(&NODES).await;
-    eventually("only the first asks", async || {
-        asked(&service);
-        eventually("somebody asks", async || !service.take().is_empty()).await;
-        nodes[1..].iter().all(|node| node.all_pools()["j"].state.lock().finds.is_none())
+    assert_eq!(take_requesters(&service), name_set(&["node1"]));
+
+    // With the same configuration as the others, the first node scrapes its share.
+    let job = nodes[1].all_pools()["j"].job_config();
+    nodes[0].apply_config(crate::Config { jobs: vec![(*job).clone()] }).await.unwrap();
+    cluster.wait_until_sharded(&NODES).await;
+    eventually("only the first node runs discovery", async || {
+        take_requesters(&service);
+        eventually("a node queries the service", async || !service.take_requests().is_empty()).await;
+        nodes[1..].iter().all(|node| node.all_pools()["j"].state.lock().discovery_fingerprint.is_none())
     })
     .await;
+
     for node in &nodes {
         node.shutdown().await;
     }

@@ -7,39 +7,39 @@ use alert::Alert;
 use api::{AlertingLeaseHolder, ForwardedRequestHandler};
 use http::Method;
 use model::seam::BoxFuture;
-use model::text::beginning;
+use model::text::first_chars;
 use model::{Failure, time};
 use replication::coordination::{Coordinator, Responder};
 use serde::Serialize;
 
-use super::state_store::NAME;
+use super::state_store::LEASE_NAME;
 
-/// The node that does the alerting.
+/// A client for the node that holds the alerting lease.
 pub(super) struct RemoteLeaseHolder(pub(super) Coordinator);
 
 impl AlertingLeaseHolder for RemoteLeaseHolder {
-    fn ask(&self, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(self.0.ask(NAME, question))
+    fn send_request(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(self.0.request_holder(LEASE_NAME, request))
     }
 }
 
-/// Answers other nodes while this one does it.
-struct Here(ForwardedRequestHandler);
+/// Handles requests from other nodes while this node holds the alerting lease.
+struct ForwardedRequestResponder(ForwardedRequestHandler);
 
-impl Responder for Here {
-    fn answer(&self, question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(async move { self.0.answer(&question).await })
+impl Responder for ForwardedRequestResponder {
+    fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(async move { self.0.handle_request(&request).await })
     }
 }
 
-/// Has `desk` answer what other nodes ask.
-pub(super) fn answer(duties: &Coordinator, desk: ForwardedRequestHandler) {
-    duties.answer(NAME, Arc::new(Here(desk)));
+/// Registers `handler` for the alerting requests that other nodes forward to this one.
+pub(super) fn register_forward_handler(coordinator: &Coordinator, handler: ForwardedRequestHandler) {
+    coordinator.register_handler(LEASE_NAME, Arc::new(ForwardedRequestResponder(handler)));
 }
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Posted<'a> {
+struct PostedAlert<'a> {
     labels: BTreeMap<&'a str, &'a str>,
     annotations: BTreeMap<&'a str, &'a str>,
     starts_at: String,
@@ -47,18 +47,22 @@ struct Posted<'a> {
     updated_at: String,
     #[serde(rename = "generatorURL")]
     generator_url: &'a str,
-    /// Earlier versions ignore it.
+    /// The tenant that owns the alert. Earlier versions ignore this field.
     owner: Option<&'a str>,
-    /// Likewise.
+    /// Earlier versions ignore this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     evidence: Option<&'a alert::Evidence>,
 }
 
-/// Sends alerts to the node that does the alerting. Fails with [`model::Code::Invalid`] when it rejects the request as a whole.
-pub(super) async fn send(there: &RemoteLeaseHolder, alerts: &[Alert]) -> Result<(), Failure> {
-    let posted: Vec<Posted<'_>> = alerts
+/// Sends alerts to the holder of the alerting lease. Fails with [`to_metric_kind::Code::Invalid`] if the
+/// holder rejects the whole request.
+pub(super) async fn forward_alerts(
+    lease_holder: &RemoteLeaseHolder,
+    alerts: &[Alert],
+) -> Result<(), Failure> {
+    let posted: Vec<PostedAlert<'_>> = alerts
         .iter()
-        .map(|alert| Posted {
+        .map(|alert| PostedAlert {
             labels: alert.labels.iter().collect(),
             annotations: alert.annotations.iter().collect(),
             starts_at: time::format_rfc3339(alert.starts_at),
@@ -70,16 +74,20 @@ pub(super) async fn send(there: &RemoteLeaseHolder, alerts: &[Alert]) -> Result<
         })
         .collect();
     let body = serde_json::to_vec(&posted).map_err(|error| Failure::internal(error.to_string()))?;
-    let answer = there.ask(api::question(&Method::POST, "/api/v2/alerts", &body)).await?;
-    let (status, body) = api::answer_of(&answer)?;
-    outcome(status, body)
+
+    let response = lease_holder
+        .send_request(api::encode_forwarded_request(&Method::POST, "/api/v2/alerts", &body))
+        .await?;
+    let (status, body) = api::decode_forwarded_response(&response)?;
+    check_response(status, body)
 }
 
-fn outcome(status: u16, body: &[u8]) -> Result<(), Failure> {
-    let error = || format!("status {status}: {}", beginning(&String::from_utf8_lossy(body), 300));
+fn check_response(status: u16, body: &[u8]) -> Result<(), Failure> {
+    let error = || format!("status {status}: {}", first_chars(&String::from_utf8_lossy(body), 300));
     match status {
         200 => Ok(()),
-        // A JSON string lists the alerts that it has dropped and counted; it has taken the others.
+        // A JSON string describes alerts that the holder dropped and counted; it accepted the
+        // others.
         400 if body.starts_with(b"\"") => Ok(()),
         400 | 413 | 422 => Err(Failure::invalid(error())),
         _ => Err(Failure::internal(error())),
@@ -90,11 +98,12 @@ fn outcome(status: u16, body: &[u8]) -> Result<(), Failure> {
 mod tests {
     use model::Code;
 
-    use super::outcome;
+    use super::check_response;
 
     #[test]
     fn only_a_rejection_is_final() {
-        let code = |status, body: &str| outcome(status, body.as_bytes()).map_err(|failure| failure.code);
+        let code =
+            |status, body: &str| check_response(status, body.as_bytes()).map_err(|failure| failure.code);
         assert_eq!(code(400, r#""1 new alerts were left out""#), Ok(()));
         assert_eq!(code(422, r#"{"code":601}"#), Err(Code::Invalid));
         assert_eq!(code(503, r#"{"status":"error"}"#), Err(Code::Internal));

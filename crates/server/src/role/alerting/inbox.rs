@@ -13,67 +13,71 @@ use model::{Code, Failure, Labels};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::cluster::{RemoteLeaseHolder, send};
+use super::cluster::{RemoteLeaseHolder, forward_alerts};
 
-/// Alerts that may wait. Rules send each again after a minute.
-const MOST: usize = 100_000;
-/// Beyond that, up to twice as many, a rule may still have so many waiting.
-const FEW: usize = 100;
-/// Alerts that are sent at once.
-const BATCH: usize = 1000;
-/// Bytes of their texts, unless a single alert has more. As JSON they may be six times as many.
-const BATCH_BYTES: usize = 1 << 20;
-/// Between attempts.
-const PAUSE: Duration = Duration::from_millis(500);
-/// How long rules wait at most until their alerts are handed over.
-const HANDED: Duration = Duration::from_secs(2);
+/// The maximum number of queued alerts. Rules resend each alert after a minute.
+const MAX_QUEUED: usize = 100_000;
+/// The number of alerts that each rule may have queued even if the queue is full, up to twice
+/// [`MAX_QUEUED`] in total.
+const RESERVED_PER_RULE: usize = 100;
+/// The maximum number of alerts in a batch.
+const MAX_BATCH_ALERTS: usize = 1000;
+/// The size of alert text in bytes at which a batch is full. Encoded as JSON, the batch may be six
+/// times as large.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+/// The delay between two delivery attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The longest time that a rule waits for the delivery of its alerts.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An alert with the number of the call that brought it.
-type Numbered = (u64, Alert);
+/// An alert with the sequence number of the call that queued it.
+type SequencedAlert = (u64, Alert);
 
 #[derive(Default)]
-struct Waiting {
-    /// By [`key_of`].
-    alerts: HashMap<u64, Numbered>,
-    /// Their keys by rule, oldest first.
+struct AlertQueue {
+    /// The queued alerts by [`alert_key`].
+    alerts: HashMap<u64, SequencedAlert>,
+    /// The keys of the queued alerts by [`rule_key`], oldest first.
     queues: BTreeMap<u64, VecDeque<u64>>,
-    /// The rule whose turn it is.
-    turn: u64,
-    next: u64,
+    /// The round-robin cursor: the next alert comes from the first rule at or after this key.
+    next_rule: u64,
+    next_sequence: u64,
 }
 
-/// Tells the alerts of one rule from those of others.
-fn rule_of(alert: &Alert) -> u64 {
+/// Returns a hash that identifies the rule that produced an alert.
+fn rule_key(alert: &Alert) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new()
         .hash_one((&alert.owner, ["tenant", "alertname"].map(|name| alert.labels.get(name))))
 }
 
-/// Identifies an alert. Those of two tenants may have equal labels.
-fn key_of(alert: &Alert) -> u64 {
+/// Returns a hash that identifies an alert. It includes the owner, because alerts of two tenants
+/// may have equal labels.
+fn alert_key(alert: &Alert) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one((&alert.owner, alert.labels.as_bytes()))
 }
 
-fn size(alert: &Alert) -> usize {
+fn alert_text_bytes(alert: &Alert) -> usize {
     alert.labels.as_bytes().len() + alert.annotations.as_bytes().len() + alert.generator_url.len()
 }
 
-impl Waiting {
+impl AlertQueue {
     fn has_room_for(&self, alert: &Alert) -> bool {
-        self.alerts.len() < MOST
-            || self.alerts.contains_key(&key_of(alert))
-            || self.alerts.len() < 2 * MOST && self.queues.get(&rule_of(alert)).map_or(0, VecDeque::len) < FEW
+        self.alerts.len() < MAX_QUEUED
+            || self.alerts.contains_key(&alert_key(alert))
+            || self.alerts.len() < 2 * MAX_QUEUED
+                && self.queues.get(&rule_key(alert)).map_or(0, VecDeque::len) < RESERVED_PER_RULE
     }
 
-    fn push(&mut self, (number, alert): Numbered) {
-        let (key, rule) = (key_of(&alert), rule_of(&alert));
-        if self.alerts.insert(key, (number, alert)).is_none() {
+    fn push(&mut self, (sequence, alert): SequencedAlert) {
+        let (key, rule) = (alert_key(&alert), rule_key(&alert));
+        if self.alerts.insert(key, (sequence, alert)).is_none() {
             self.queues.entry(rule).or_default().push_back(key);
         }
     }
 
-    fn pop(&mut self) -> Option<Numbered> {
-        let rule = *self.queues.range(self.turn..).chain(&self.queues).next()?.0;
-        self.turn = rule.wrapping_add(1);
+    fn pop(&mut self) -> Option<SequencedAlert> {
+        let rule = *self.queues.range(self.next_rule..).chain(&self.queues).next()?.0;
+        self.next_rule = rule.wrapping_add(1);
         let queue = self.queues.get_mut(&rule)?;
         let key = queue.pop_front();
         if queue.is_empty() {
@@ -85,125 +89,147 @@ impl Waiting {
 
 #[derive(Default)]
 pub(super) struct Inbox {
-    waiting: Mutex<Waiting>,
-    filled: Notify,
-    /// All that came with a lower number is handed over.
-    done: watch::Sender<u64>,
+    queue: Mutex<AlertQueue>,
+    alerts_added: Notify,
+    /// All alerts with a lower sequence number have been delivered.
+    delivered_below: watch::Sender<u64>,
 }
 
 impl Inbox {
-    /// Takes alerts; they are delivered by [`Inbox::deliver`]. Returns when they are, or after a moment.
-    pub(super) async fn put(&self, mut alerts: Vec<Alert>, alerting: &alert::Alerting) {
-        // What the holder would reject for its size is not sent in the first place.
+    /// Queues alerts for [`Inbox::run_delivery`]. Returns when they are delivered, or after
+    /// [`DELIVERY_TIMEOUT`].
+    pub(super) async fn submit(&self, mut alerts: Vec<Alert>, alerting: &alert::Alerting) {
+        // Drop oversized alerts here, since the lease holder would reject them.
         alerts.retain(|alert| {
-            let count = |error: &&str| {
+            let count_invalid = |error: &&str| {
                 alerting.count_dropped(DropReason::Invalid, std::slice::from_ref(&alert.labels), error);
             };
-            alert.check().inspect_err(count).is_ok()
+            alert.validate().inspect_err(count_invalid).is_ok()
         });
-        let mut done = self.done.subscribe();
-        let (number, left_out) = self.add(alerts.into_iter().map(Alert::bounded).collect());
+
+        let mut delivered_below = self.delivered_below.subscribe();
+        let (sequence, dropped) =
+            self.enqueue(alerts.into_iter().map(Alert::with_truncated_annotations).collect());
         alerting.count_dropped(
             DropReason::QueueFull,
-            &left_out,
+            &dropped,
             "too many alerts are waiting for the lease holder",
         );
-        // Late ones stay here; the sender lives as long as `self`.
-        let _ = tokio::time::timeout(HANDED, done.wait_for(|done| *done > number)).await;
+
+        // On a timeout the alerts stay queued. The channel cannot close, because its sender lives
+        // as long as `self`.
+        let _ = tokio::time::timeout(
+            DELIVERY_TIMEOUT,
+            delivered_below.wait_for(|delivered_below| *delivered_below > sequence),
+        )
+        .await;
     }
 
-    /// Returns the number of the call, and the alerts for which there is no room.
-    fn add(&self, alerts: Vec<Alert>) -> (u64, Vec<Labels>) {
-        let (mut waiting, mut left_out) = (self.waiting.lock(), Vec::new());
-        let number = waiting.next;
-        waiting.next += 1;
+    /// Queues alerts. Returns the sequence number of this call and the labels of the alerts that
+    /// did not fit.
+    fn enqueue(&self, alerts: Vec<Alert>) -> (u64, Vec<Labels>) {
+        let (mut queue, mut dropped) = (self.queue.lock(), Vec::new());
+        let sequence = queue.next_sequence;
+        queue.next_sequence += 1;
+
         for alert in alerts {
-            match waiting.has_room_for(&alert) {
-                true => waiting.push((number, alert)),
-                false => left_out.push(alert.labels),
+            match queue.has_room_for(&alert) {
+                true => queue.push((sequence, alert)),
+                false => dropped.push(alert.labels),
             }
         }
-        self.filled.notify_one();
-        (number, left_out)
+
+        self.alerts_added.notify_one();
+        (sequence, dropped)
     }
 
-    /// A batch of at most `count` alerts.
-    fn take(&self, count: usize) -> Vec<Numbered> {
-        let (mut waiting, mut batch, mut bytes) = (self.waiting.lock(), Vec::new(), 0);
+    /// Removes and returns a batch of at most `count` alerts.
+    fn take_batch(&self, count: usize) -> Vec<SequencedAlert> {
+        let (mut queue, mut batch, mut bytes) = (self.queue.lock(), Vec::new(), 0);
         while batch.len() < count
-            && bytes < BATCH_BYTES
-            && let Some(next) = waiting.pop()
+            && bytes < MAX_BATCH_BYTES
+            && let Some(next) = queue.pop()
         {
-            bytes += size(&next.1);
+            bytes += alert_text_bytes(&next.1);
             batch.push(next);
         }
         batch
     }
 
-    /// Puts back what was not delivered, behind the other alerts of its rule, unless there is news of it.
-    fn put_back(&self, alerts: Vec<Numbered>) {
-        let mut waiting = self.waiting.lock();
-        for numbered in alerts {
-            if !waiting.alerts.contains_key(&key_of(&numbered.1)) {
-                waiting.push(numbered);
+    /// Requeues undelivered alerts behind the other alerts of their rule, unless a newer update of
+    /// the alert is queued.
+    fn requeue(&self, alerts: Vec<SequencedAlert>) {
+        let mut queue = self.queue.lock();
+        for entry in alerts {
+            if !queue.alerts.contains_key(&alert_key(&entry.1)) {
+                queue.push(entry);
             }
         }
     }
 
-    /// Tells those who wait what is handed over, once nothing is under way.
-    fn settle(&self) {
-        let waiting = self.waiting.lock();
-        let done = waiting.alerts.values().map(|(number, _)| *number).min().unwrap_or(waiting.next);
-        self.done.send_if_modified(|known| std::mem::replace(known, done) != done);
+    /// Notifies waiting callers of the delivery progress. Must only be called while no batch is in
+    /// flight.
+    fn publish_progress(&self) {
+        let queue = self.queue.lock();
+        let lowest_queued =
+            queue.alerts.values().map(|(sequence, _)| *sequence).min().unwrap_or(queue.next_sequence);
+        self.delivered_below
+            .send_if_modified(|current| std::mem::replace(current, lowest_queued) != lowest_queued);
     }
 
-    /// Delivers for ever.
-    pub(super) async fn deliver(self: Arc<Self>, alerting: alert::Alerting, there: RemoteLeaseHolder) {
-        let (alerting, there) = (&alerting, &there);
-        let hand_over = |alerts: Vec<Alert>| async move {
-            if alerting.is_here() {
-                alerting.take(alerts).await.map(drop)
+    /// Delivers queued alerts to the lease holder, which may be this node. Never returns.
+    pub(super) async fn run_delivery(
+        self: Arc<Self>,
+        alerting: alert::Alerting,
+        lease_holder: RemoteLeaseHolder,
+    ) {
+        let (alerting, lease_holder) = (&alerting, &lease_holder);
+        let send_batch = |alerts: Vec<Alert>| async move {
+            if alerting.holds_lease() {
+                alerting.put_alerts(alerts).await.map(drop)
             } else {
-                send(there, &alerts).await
+                forward_alerts(lease_holder, &alerts).await
             }
         };
-        let rejected = |labels, error: &str| alerting.count_dropped(DropReason::Invalid, &[labels], error);
-        self.run(hand_over, rejected).await;
+        let on_rejected = |labels, error: &str| alerting.count_dropped(DropReason::Invalid, &[labels], error);
+        self.deliver_batches(send_batch, on_rejected).await;
     }
 
-    async fn run<F: Future<Output = Result<(), Failure>>>(
+    async fn deliver_batches<F: Future<Output = Result<(), Failure>>>(
         &self,
-        hand_over: impl Fn(Vec<Alert>) -> F,
-        rejected: impl Fn(Labels, &str),
+        send_batch: impl Fn(Vec<Alert>) -> F,
+        on_rejected: impl Fn(Labels, &str),
     ) {
-        let (mut count, mut complained) = (BATCH, false);
+        let (mut batch_size, mut has_warned) = (MAX_BATCH_ALERTS, false);
         loop {
-            let mut parts = vec![self.take(count)];
+            let mut parts = vec![self.take_batch(batch_size)];
             if parts[0].is_empty() {
-                self.settle();
-                self.filled.notified().await;
+                self.publish_progress();
+                self.alerts_added.notified().await;
                 continue;
             }
+
             while let Some(mut part) = parts.pop() {
-                match hand_over(part.iter().map(|(_, alert)| alert.clone()).collect()).await {
-                    Ok(()) => (count, complained) = ((count * 2).min(BATCH), false),
-                    // Halves are sent until the alerts that are to blame stand alone.
+                match send_batch(part.iter().map(|(_, alert)| alert.clone()).collect()).await {
+                    Ok(()) => (batch_size, has_warned) = ((batch_size * 2).min(MAX_BATCH_ALERTS), false),
+                    // Bisect the batch until the invalid alerts are isolated.
                     Err(failure) if failure.code == Code::Invalid => match part.as_slice() {
-                        [(_, alert)] => rejected(alert.labels.clone(), &failure.message),
+                        [(_, alert)] => on_rejected(alert.labels.clone(), &failure.message),
                         _ => parts.extend([part.split_off(part.len() / 2), part]),
                     },
                     Err(failure) => {
-                        if !std::mem::replace(&mut complained, true) {
-                            tracing::warn!(%failure, "alerts from rules are waiting for the alerting lease holder");
+                        if !std::mem::replace(&mut has_warned, true) {
+                            tracing::warn!(error = %failure, "alerts from rules are waiting for the alerting lease holder");
                         }
-                        // The batch itself may be the cause: too large for a slow link, for example.
-                        count = part.len().div_ceil(2);
-                        parts.drain(..).chain([part]).for_each(|part| self.put_back(part));
-                        tokio::time::sleep(PAUSE).await;
+                        // Halve the batch size: the batch itself may be the cause, for example if
+                        // it is too large for a slow link.
+                        batch_size = part.len().div_ceil(2);
+                        parts.drain(..).chain([part]).for_each(|part| self.requeue(part));
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
             }
-            self.settle();
+            self.publish_progress();
         }
     }
 }
@@ -212,7 +238,7 @@ impl Inbox {
 mod tests {
     use super::*;
 
-    fn alert(name: &str, instance: usize, ends_at: i64) -> Alert {
+    fn test_alert(name: &str, instance: usize, ends_at: i64) -> Alert {
         Alert {
             labels: Labels::from_pairs([("alertname", name), ("instance", &instance.to_string())]).unwrap(),
             annotations: Labels::empty(),
@@ -227,54 +253,61 @@ mod tests {
         }
     }
 
-    fn name(alert: &Alert) -> &str {
+    fn alert_name(alert: &Alert) -> &str {
         alert.labels.get("alertname").unwrap()
     }
 
     #[test]
-    fn only_the_latest_news_waits() {
+    fn only_the_latest_update_of_an_alert_stays_queued() {
         let inbox = Inbox::default();
-        let done = inbox.done.subscribe();
-        inbox.add(vec![alert("a", 0, 10), alert("b", 0, 10)]);
-        let taken = inbox.take(BATCH);
-        let (number, _) = inbox.add(vec![alert("a", 0, 20)]);
-        inbox.put_back(taken);
-        inbox.settle();
-        assert!(*done.borrow() < number, "one of the first call waits still");
-        let mut left: Vec<_> = inbox.take(BATCH).iter().map(|(_, alert)| alert.ends_at).collect();
-        left.sort_unstable();
-        assert_eq!(left, [10, 20]);
-        inbox.settle();
-        assert!(*done.borrow() > number);
+        let delivered_below = inbox.delivered_below.subscribe();
+        inbox.enqueue(vec![test_alert("a", 0, 10), test_alert("b", 0, 10)]);
+        let taken = inbox.take_batch(MAX_BATCH_ALERTS);
+
+        let (sequence, _) = inbox.enqueue(vec![test_alert("a", 0, 20)]);
+        inbox.requeue(taken);
+        inbox.publish_progress();
+        assert!(*delivered_below.borrow() < sequence, "an alert of the first call is still queued");
+
+        let mut remaining: Vec<_> =
+            inbox.take_batch(MAX_BATCH_ALERTS).iter().map(|(_, alert)| alert.ends_at).collect();
+        remaining.sort_unstable();
+        assert_eq!(remaining, [10, 20]);
+        inbox.publish_progress();
+        assert!(*delivered_below.borrow() > sequence);
     }
 
     #[test]
     fn a_flood_of_large_alerts_leaves_room_in_the_queue_and_in_the_next_batch() {
         let (inbox, annotations) =
             (Inbox::default(), Labels::from_pairs([("a", "x".repeat(60_000))]).unwrap());
-        let flood =
-            (0..MOST + 5).map(|i| Alert { annotations: annotations.clone(), ..alert("Wordy", i, 10) });
-        assert_eq!(inbox.add(flood.collect()).1.len(), 5);
-        assert_eq!(inbox.add(vec![alert("Page", 0, 10)]).1, []);
-        let batch = inbox.take(BATCH);
-        assert!(batch.iter().map(|(_, alert)| size(alert)).sum::<usize>() < BATCH_BYTES + 61_000);
-        assert!(batch.iter().any(|(_, alert)| name(alert) == "Page"));
+        let flood = (0..MAX_QUEUED + 5)
+            .map(|i| Alert { annotations: annotations.clone(), ..test_alert("Wordy", i, 10) });
+        assert_eq!(inbox.enqueue(flood.collect()).1.len(), 5);
+        assert_eq!(inbox.enqueue(vec![test_alert("Page", 0, 10)]).1, []);
+
+        let batch = inbox.take_batch(MAX_BATCH_ALERTS);
+        assert!(
+            batch.iter().map(|(_, alert)| alert_text_bytes(alert)).sum::<usize>() < MAX_BATCH_BYTES + 61_000
+        );
+        assert!(batch.iter().any(|(_, alert)| alert_name(alert) == "Page"));
     }
 
     #[tokio::test]
     async fn only_the_rejected_alert_of_a_batch_is_dropped() {
-        let (inbox, taken, dropped) = (Inbox::default(), Mutex::new(0), Mutex::new(Vec::new()));
-        inbox.add((0..50).map(|i| alert("Good", i, 10)).chain([alert("Bad", 0, 10)]).collect());
-        let hand_over = |alerts: Vec<Alert>| {
-            let is_good = alerts.iter().all(|alert| name(alert) == "Good");
-            *taken.lock() += if is_good { alerts.len() } else { 0 };
+        let (inbox, accepted, dropped) = (Inbox::default(), Mutex::new(0), Mutex::new(Vec::new()));
+        inbox.enqueue((0..50).map(|i| test_alert("Good", i, 10)).chain([test_alert("Bad", 0, 10)]).collect());
+        let send_batch = |alerts: Vec<Alert>| {
+            let is_good = alerts.iter().all(|alert| alert_name(alert) == "Good");
+            *accepted.lock() += if is_good { alerts.len() } else { 0 };
             std::future::ready(if is_good { Ok(()) } else { Err(Failure::invalid("no")) })
         };
-        let mut done = inbox.done.subscribe();
+
+        let mut delivered_below = inbox.delivered_below.subscribe();
         tokio::select! {
-            () = inbox.run(hand_over, |labels, _| dropped.lock().push(labels)) => {}
-            _ = done.wait_for(|done| *done > 0) => {}
+            () = inbox.deliver_batches(send_batch, |labels, _| dropped.lock().push(labels)) => {}
+            _ = delivered_below.wait_for(|delivered_below| *delivered_below > 0) => {}
         }
-        assert_eq!((*taken.lock(), dropped.lock().clone()), (50, vec![alert("Bad", 0, 10).labels]));
+        assert_eq!((*accepted.lock(), dropped.lock().clone()), (50, vec![test_alert("Bad", 0, 10).labels]));
     }
 }

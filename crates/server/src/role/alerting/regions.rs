@@ -30,20 +30,23 @@ impl GlobalGroups {
         *self.groups.lock() = groups;
     }
 
-    /// The names of the alerts whose rules are all up to date, and have read all their regions.
+    /// Returns the names of the alerts whose rules are all up to date and have read all their
+    /// regions.
     fn complete_alerts(&self) -> BTreeSet<String> {
-        let (mut all, mut incomplete) = (BTreeSet::new(), BTreeSet::new());
+        let (mut complete, mut incomplete) = (BTreeSet::new(), BTreeSet::new());
         for group in &*self.groups.lock() {
             let names = group.rules.iter().filter(|rule| rule.is_alerting()).map(|rule| rule.name.clone());
-            // `are_evaluated_since` reports a failure to read the store.
-            let is_complete =
-                self.manager.upgrade().is_some_and(|manager| manager.is_complete(group) == Ok(true));
-            if is_complete { &mut all } else { &mut incomplete }.extend(names);
+            // A failure to read the store is ignored here, because `are_evaluated_since` logs it.
+            let is_complete = self
+                .manager
+                .upgrade()
+                .is_some_and(|manager| manager.is_global_group_complete(group) == Ok(true));
+            if is_complete { &mut complete } else { &mut incomplete }.extend(names);
         }
-        &all - &incomplete
+        &complete - &incomplete
     }
 
-    /// Whether each has been evaluated for a time from `since` on, ms.
+    /// Returns whether every group has been evaluated for a time at or after `since`, in ms.
     fn are_evaluated_since(&self, since: i64) -> bool {
         let Some(manager) = self.manager.upgrade() else { return false };
         self.groups.lock().iter().all(|group| {
@@ -57,38 +60,43 @@ impl GlobalGroups {
 
 #[derive(Default)]
 struct PeerRegion {
-    last: PeerResponse,
+    last_response: PeerResponse,
     is_failing: bool,
-    /// False until it has responded.
+    /// Whether the region reported that it has no global rules. False until it has responded.
     has_no_global_rules: bool,
 }
 
 impl PeerRegion {
-    async fn sync(&mut self, alerting: &Alerting, region: &Region) -> Result<()> {
-        let path = format!("/api/v1/region/alerting?version={}", golang::query_escape(&self.last.version));
-        let request = region.link.alerting(None, Method::GET, &path, Vec::new());
+    async fn fetch_and_merge_state(&mut self, alerting: &Alerting, region: &Region) -> Result<()> {
+        let path =
+            format!("/api/v1/region/alerting?version={}", golang::query_escape(&self.last_response.version));
+        let request = region.link.send_alertmanager_request(None, Method::GET, &path, Vec::new());
         let response = tokio::time::timeout(POLL_TIMEOUT, request).await.context("no response")??;
-        // An earlier version has no global rules.
+
+        // A 404 comes from an earlier version, which has no global rules.
         let mut latest = PeerResponse::default();
         if response.status() != StatusCode::NOT_FOUND {
             ensure!(response.status().is_success(), "HTTP status {}", response.status());
             latest = serde_json::from_slice(response.body())?;
         }
-        self.last.is_catching_up = latest.is_catching_up;
-        self.last.complete_alerts.clone_from(&latest.complete_alerts);
-        if latest.version != self.last.version {
-            self.last = latest;
+
+        self.last_response.is_catching_up = latest.is_catching_up;
+        self.last_response.complete_alerts.clone_from(&latest.complete_alerts);
+        if latest.version != self.last_response.version {
+            self.last_response = latest;
         }
-        self.has_no_global_rules = self.last.state.is_none();
-        // Even if it is unchanged: an entry is skipped while this region's evaluation is behind.
-        if let Some(state) = &self.last.state {
-            alerting.merge(region.name.clone(), Arc::clone(state)).await?;
+        self.has_no_global_rules = self.last_response.state.is_none();
+
+        // Merge even an unchanged state, because entries are skipped while this region's evaluation
+        // is behind.
+        if let Some(state) = &self.last_response.state {
+            alerting.merge_peer_state(region.name.clone(), Arc::clone(state)).await?;
         }
         Ok(())
     }
 
-    async fn polled(mut self, alerting: &Alerting, region: Region) -> (String, Self) {
-        let outcome = self.sync(alerting, &region).await;
+    async fn poll_and_log(mut self, alerting: &Alerting, region: Region) -> (String, Self) {
+        let outcome = self.fetch_and_merge_state(alerting, &region).await;
         match (std::mem::replace(&mut self.is_failing, outcome.is_err()), outcome) {
             (false, Err(error)) => {
                 tracing::warn!(region = region.name, %error, "failed to read the alerting state of a region; global alerts may be notified twice")
@@ -102,34 +110,37 @@ impl PeerRegion {
     }
 }
 
-/// Never ends.
-pub(super) async fn follow(
+/// Polls the other regions, and decides whether this region is on standby for global alerts. Never
+/// returns.
+pub(super) async fn poll_regions(
     alerting: Alerting,
     federation: Arc<Federation>,
     groups: Arc<GlobalGroups>,
-    gauge: Gauge,
+    standby_gauge: Gauge,
 ) {
-    let (mut peers, mut logged) = (BTreeMap::<String, PeerRegion>::new(), None);
+    let (mut peers, mut last_logged) = (BTreeMap::<String, PeerRegion>::new(), None);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let has_rules = alerting.with_global(|global| !global.names.is_empty());
-        if !has_rules || !alerting.is_here() {
+        let has_rules = alerting.with_global_alerts(|global| !global.names.is_empty());
+        if !has_rules || !alerting.holds_lease() {
             let standby =
                 if has_rules { Standby::default() } else { Standby { delay: 0, ..Standby::default() } };
-            alerting.with_global(|global| global.standby = standby);
-            gauge.set(0);
+            alerting.with_global_alerts(|global| global.standby = standby);
+            standby_gauge.set(0);
             continue;
         }
 
-        let own = federation.listed_self().map(|region| region.name);
+        let local_region = federation.find_local_region().map(|region| region.name);
         let mut polls = Vec::new();
         for region in federation.regions() {
-            if region.is_isobar && !region.is_federation && Some(&region.name) != own.as_ref() {
-                polls.push(peers.remove(&region.name).unwrap_or_default().polled(&alerting, region));
+            if region.is_isobar && !region.is_federation && Some(&region.name) != local_region.as_ref() {
+                polls.push(peers.remove(&region.name).unwrap_or_default().poll_and_log(&alerting, region));
             }
         }
         peers = futures::future::join_all(polls).await.into_iter().collect();
-        let evaluating = peers.iter().filter(|(_, peer)| peer.is_failing || peer.last.state.is_some());
+
+        let evaluating =
+            peers.iter().filter(|(_, peer)| peer.is_failing || peer.last_response.state.is_some());
         if let Err(error) =
             alerting.retain_findings(evaluating.clone().map(|(name, _)| name.clone()).collect()).await
         {
@@ -138,21 +149,25 @@ pub(super) async fn follow(
 
         let is_catching_up = !groups.are_evaluated_since(alerting.running_since());
         let active = evaluating.filter(|(_, peer)| !peer.is_failing);
-        let complete_elsewhere =
-            active.clone().map(|(name, peer)| (name.clone(), peer.last.complete_alerts.clone())).collect();
-        let active = active.map(|(name, peer)| (name.as_str(), peer.last.is_catching_up));
+        let complete_elsewhere = active
+            .clone()
+            .map(|(name, peer)| (name.clone(), peer.last_response.complete_alerts.clone()))
+            .collect();
+        let active = active.map(|(name, peer)| (name.as_str(), peer.last_response.is_catching_up));
         let complete_here = groups.complete_alerts();
         let unreachable = peers.iter().filter(|(_, peer)| peer.is_failing && !peer.has_no_global_rules);
         let unreachable = unreachable.map(|(name, _)| name.clone()).collect();
-        let ahead = alerting.with_global(|global| {
-            global.standby = global.standby.after_poll(own.as_deref(), is_catching_up, active);
+
+        let ahead = alerting.with_global_alerts(|global| {
+            global.standby = global.standby.after_poll(local_region.as_deref(), is_catching_up, active);
             global.standby.complete_here = complete_here;
             global.standby.complete_elsewhere = Arc::new(complete_elsewhere);
             global.standby.unreachable = Arc::new(unreachable);
             global.standby.ahead.clone()
         });
-        gauge.set(i64::from(!ahead.is_empty()));
-        if logged.as_ref() != Some(&ahead) {
+
+        standby_gauge.set(i64::from(!ahead.is_empty()));
+        if last_logged.as_ref() != Some(&ahead) {
             match ahead.first() {
                 Some(region) => tracing::info!(
                     region,
@@ -161,7 +176,7 @@ pub(super) async fn follow(
                 ),
                 None => tracing::info!("this region sends the notifications of global alerts"),
             }
-            logged = Some(ahead);
+            last_logged = Some(ahead);
         }
     }
 }

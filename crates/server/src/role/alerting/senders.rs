@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use alert::{Request, ServiceResponse, TransportFailure};
 use arc_swap::ArcSwap;
-use config::alertmanager::{clients, settings};
+use config::alertmanager::{http_configs, parse_http_config};
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use http_client::{CallError, Firewall, OutboundRequest, RequestClient};
@@ -16,47 +16,48 @@ pub(super) type ClientsByConfig = BTreeMap<alert::HttpConfigYaml, Arc<RequestCli
 
 /// HTTP clients, one for each `http_config`.
 pub(super) struct Senders {
-    callers: ArcSwap<ClientsByConfig>,
+    clients: ArcSwap<ClientsByConfig>,
     clock: Arc<dyn Clock>,
     firewall: Firewall,
 }
 
 impl Senders {
-    /// None yet.
+    /// Creates a transport that has no clients yet.
     pub(super) fn new(clock: Arc<dyn Clock>, firewall: Firewall) -> Self {
-        Self { callers: ArcSwap::default(), clock, firewall }
+        Self { clients: ArcSwap::default(), clock, firewall }
     }
 
-    /// Makes these the clients in use.
-    pub(super) fn set(&self, callers: ClientsByConfig) {
-        self.callers.store(Arc::new(callers));
+    /// Replaces the clients in use.
+    pub(super) fn set_clients(&self, clients: ClientsByConfig) {
+        self.clients.store(Arc::new(clients));
     }
 
-    /// The clients that a configuration needs; those that are there stay, with their connections.
-    pub(super) fn read(&self, config: &alert::Config) -> Result<ClientsByConfig, String> {
-        let present = self.callers.load();
-        let mut callers = ClientsByConfig::new();
-        for (name, http) in clients(config) {
-            if !callers.contains_key(http) {
-                let caller = match present.get(http) {
-                    Some(caller) => Arc::clone(caller),
-                    None => Arc::new(self.caller(http).map_err(|error| format!("{name}: {error}"))?),
+    /// Returns the clients that a configuration needs. Existing clients are reused, so they keep
+    /// their connections.
+    pub(super) fn prepare_clients(&self, config: &alert::Config) -> Result<ClientsByConfig, String> {
+        let existing = self.clients.load();
+        let mut by_config = ClientsByConfig::new();
+        for (name, http) in http_configs(config) {
+            if !by_config.contains_key(http) {
+                let client = match existing.get(http) {
+                    Some(client) => Arc::clone(client),
+                    None => Arc::new(self.build_client(http).map_err(|error| format!("{name}: {error}"))?),
                 };
-                callers.insert(http.clone(), caller);
+                by_config.insert(http.clone(), client);
             }
         }
-        Ok(callers)
+        Ok(by_config)
     }
 
-    fn caller(&self, http: &alert::HttpConfigYaml) -> Result<RequestClient, String> {
-        let caller = RequestClient::behind(
+    fn build_client(&self, http: &alert::HttpConfigYaml) -> Result<RequestClient, String> {
+        let client = RequestClient::with_firewall(
             self.firewall.clone(),
-            &settings(http)?,
+            &parse_http_config(http)?,
             http_client::USER_AGENT,
             Arc::clone(&self.clock),
         );
-        caller.check().map_err(|error| error.to_string())?;
-        Ok(caller)
+        client.check_config().map_err(|error| error.to_string())?;
+        Ok(client)
     }
 }
 
@@ -68,52 +69,59 @@ impl alert::Transport for Senders {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<ServiceResponse, TransportFailure>> {
         Box::pin(async move {
-            let unsent = |reason: String| TransportFailure { reason, sent: false };
-            let present = self.callers.load().get(http).cloned();
-            let caller = match present {
-                Some(caller) => caller,
-                // Of a configuration that is no longer in force.
-                None => Arc::new(self.caller(http).map_err(unsent)?),
+            let not_sent = |reason: String| TransportFailure { reason, may_have_arrived: false };
+            let existing = self.clients.load().get(http).cloned();
+            let client = match existing {
+                Some(client) => client,
+                // The request belongs to a configuration that has since been replaced.
+                None => Arc::new(self.build_client(http).map_err(not_sent)?),
             };
-            // The endpoint of SNS depends on the region that is found with the credentials.
+
+            // The SNS endpoint depends on the AWS region, which is resolved together with the
+            // credentials.
             let url = match http.sigv4() {
                 Some(_) if request.url.is_empty() => {
-                    caller.aws_endpoint().await.map_err(|e| unsent(e.to_string()))?
+                    client.aws_endpoint().await.map_err(|e| not_sent(e.to_string()))?
                 }
                 _ => request.url.clone(),
             };
-            let call = OutboundRequest {
+            let outbound = OutboundRequest {
                 method: match request.method {
                     "PUT" => Method::PUT,
                     "GET" => Method::GET,
                     _ => Method::POST,
                 },
                 url: &url,
-                headers: headers(request).map_err(unsent)?,
+                headers: request_headers(request).map_err(not_sent)?,
                 body: request.body.clone().into(),
-                answer_limit: alert::MAX_REPLY,
+                response_limit: alert::MAX_RESPONSE_BYTES,
                 timeout,
             };
-            let failed = |error: CallError| TransportFailure { reason: error.to_string(), sent: error.sent };
-            let (reply, credentials) = caller.deliver(call).await.map_err(failed)?;
-            let text = |name| header_text(&reply.headers, name);
+
+            let failed = |error: CallError| TransportFailure {
+                reason: error.to_string(),
+                may_have_arrived: error.sent,
+            };
+            let (response, credentials) = client.deliver(outbound).await.map_err(failed)?;
+            let text = |name| header_text(&response.headers, name);
             Ok(ServiceResponse {
-                status: reply.status,
+                status: response.status,
                 content_type: text(&CONTENT_TYPE),
                 retry_after: text(&RETRY_AFTER),
-                body: reply.body,
+                body: response.body,
                 credentials,
             })
         })
     }
 }
 
-fn headers(request: &Request) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
+fn request_headers(request: &Request) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
     let key = HeaderValue::from_str(&request.idempotency_key).map_err(|error| error.to_string())?;
     let mut headers = vec![
         (CONTENT_TYPE, HeaderValue::from_static(request.content_type)),
         (HeaderName::from_static("idempotency-key"), key),
     ];
+
     for (name, value) in &request.headers {
         let mut value = HeaderValue::from_str(value.expose())
             .map_err(|_| "the credentials contain characters that are invalid in a header".to_owned())?;

@@ -8,55 +8,56 @@ use parking_lot::Mutex;
 use replication::coordination::{Coordinator, Lease, LeaseWriteError};
 use tokio::sync::watch;
 
-/// The duty's name.
-pub(super) const NAME: &str = "alerting";
-/// Keys of records begin with this.
+/// The name of the alerting lease.
+pub(super) const LEASE_NAME: &str = "alerting";
+/// The key prefix of all alerting records.
 pub(super) const PREFIX: &[u8] = b"alerting/";
-/// Before what was remembered is read again, when that failed.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The delay before a failed read of the stored alerting state is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The replicated state of this cluster.
+/// The replicated alerting state of this cluster.
 pub(super) struct ReplicatedStateStore {
-    duties: Coordinator,
-    /// Whether this node offers to do it.
-    may: watch::Receiver<bool>,
-    /// The right to write, and where it is told who has it.
-    held: Mutex<Option<(Lease, watch::Receiver<Option<Lease>>)>>,
+    coordinator: Coordinator,
+    /// Whether this node may hold the alerting lease.
+    may_alert: watch::Receiver<bool>,
+    /// The lease that permits writes, and a channel that reports when this node gains or loses it.
+    held_lease: Mutex<Option<(Lease, watch::Receiver<Option<Lease>>)>>,
 }
 
 impl ReplicatedStateStore {
-    pub(super) fn new(duties: Coordinator, may: watch::Receiver<bool>) -> Self {
-        Self { duties, may, held: Mutex::default() }
+    pub(super) fn new(coordinator: Coordinator, may_alert: watch::Receiver<bool>) -> Self {
+        Self { coordinator, may_alert, held_lease: Mutex::default() }
     }
 
-    /// Returns once whether this node may hold the lease is as `wanted`; never if the node stops before.
-    async fn until_may(&self, wanted: bool) {
-        if self.may.clone().wait_for(|may| *may == wanted).await.is_err() {
+    /// Waits until `may_alert` equals `wanted`. Never returns if the node stops first.
+    async fn wait_for_may_alert(&self, wanted: bool) {
+        if self.may_alert.clone().wait_for(|may_alert| *may_alert == wanted).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 }
 
 impl alert::AlertStateStore for ReplicatedStateStore {
-    fn begin(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
+    fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>> {
         Box::pin(async move {
             loop {
-                self.until_may(true).await;
-                let mut offered = self.duties.offer(NAME);
+                self.wait_for_may_alert(true).await;
+                let mut lease_updates = self.coordinator.offer_lease(LEASE_NAME);
                 let lease = tokio::select! {
-                    lease = async { offered.wait_for(Option::is_some).await.ok().and_then(|lease| lease.clone()) } => lease,
-                    () = self.until_may(false) => {
-                        self.give_back().await;
+                    lease = async { lease_updates.wait_for(Option::is_some).await.ok().and_then(|lease| lease.clone()) } => lease,
+                    () = self.wait_for_may_alert(false) => {
+                        self.release_lease().await;
                         continue;
                     }
                 };
                 if lease.is_none() {
-                    // The node stops.
+                    // The node is stopping.
                     std::future::pending::<()>().await;
                 }
-                match self.duties.read(PREFIX) {
+
+                match self.coordinator.scan_prefix(PREFIX) {
                     Ok(records) => {
-                        *self.held.lock() = lease.map(|lease| (lease, offered));
+                        *self.held_lease.lock() = lease.map(|lease| (lease, lease_updates));
                         return records
                             .into_iter()
                             .map(|(key, value)| (key[PREFIX.len()..].to_vec(), value))
@@ -64,7 +65,7 @@ impl alert::AlertStateStore for ReplicatedStateStore {
                     }
                     Err(error) => {
                         tracing::error!(%error, "failed to read alerting state; will retry");
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
             }
@@ -73,32 +74,33 @@ impl alert::AlertStateStore for ReplicatedStateStore {
 
     fn write(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(async move {
-            let held = self.held.lock().as_ref().map(|(lease, _)| lease.clone());
-            let lease = held.ok_or(WriteError::Lost)?;
+            let held = self.held_lease.lock().as_ref().map(|(lease, _)| lease.clone());
+            let lease = held.ok_or(WriteError::LeaseLost)?;
             let writes = changes.into_iter().map(|(key, value)| ([PREFIX, &key].concat(), value)).collect();
-            self.duties.write(&lease, writes).await.map_err(|refused| match refused {
-                LeaseWriteError::Lost => WriteError::Lost,
+            self.coordinator.write_with_lease(&lease, writes).await.map_err(|error| match error {
+                LeaseWriteError::Lost => WriteError::LeaseLost,
                 LeaseWriteError::Failed(failure) => WriteError::Failed(failure.message),
             })
         })
     }
 
-    fn ended(&self) -> BoxFuture<'_, ()> {
+    fn wait_for_lease_loss(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let held = self.held.lock().clone();
-            let Some((lease, mut offered)) = held else { return };
-            // An error means that the node stops: then it is over as well.
-            let lost = async { drop(offered.wait_for(|now| now.as_ref() != Some(&lease)).await) };
+            let held = self.held_lease.lock().clone();
+            let Some((lease, mut lease_updates)) = held else { return };
+            // An error means that the node is stopping, which also ends the lease.
+            let lost =
+                async { drop(lease_updates.wait_for(|current| current.as_ref() != Some(&lease)).await) };
             tokio::select! {
                 () = lost => {}
-                () = self.until_may(false) => self.give_back().await,
+                () = self.wait_for_may_alert(false) => self.release_lease().await,
             }
         })
     }
 
-    fn give_back(&self) -> BoxFuture<'_, ()> {
+    fn release_lease(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Err(error) = self.duties.withdraw(NAME).await {
+            if let Err(error) = self.coordinator.withdraw_offer(LEASE_NAME).await {
                 tracing::warn!(%error, "failed to hand over the alerting lease; another node acquires it once this node is gone");
             }
         })

@@ -3,7 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `alertmanager/config/TENANT` | the document as it was posted |
-//! | `alertmanager/version` | different after each change |
+//! | `alertmanager/version` | a random value that is replaced on every change |
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -20,9 +20,9 @@ use replication::coordination::Coordinator;
 use super::senders::Senders;
 
 const PREFIX: &str = "alertmanager/config/";
-const VERSION: &[u8] = b"alertmanager/version";
-/// How long a change waits to be visible on the node that made it.
-const VISIBLE: Duration = Duration::from_secs(1);
+const VERSION_KEY: &[u8] = b"alertmanager/version";
+/// How long a change waits to become visible on the node that made it.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct TenantConfigs {
     store: Coordinator,
@@ -35,11 +35,11 @@ pub(super) struct TenantConfigs {
 struct AppliedConfigs {
     tenants: Tenants,
     version: Option<Vec<u8>>,
-    /// What each configuration was built from.
+    /// The document and firewall from which each tenant's configuration was built.
     sources: BTreeMap<TenantId, (Vec<u8>, Firewall)>,
 }
 
-fn key(tenant: &TenantId) -> Vec<u8> {
+fn config_key(tenant: &TenantId) -> Vec<u8> {
     format!("{PREFIX}{tenant}").into_bytes()
 }
 
@@ -58,42 +58,52 @@ impl TenantConfigs {
         Arc::new(Self { store, alerting, clock: Arc::clone(clock), applied: Mutex::new(applied) })
     }
 
-    fn build(&self, tenant: &TenantId, document: &[u8], firewall: &Firewall) -> Result<TenantConfig, String> {
-        let parsed = config::alertmanager::read_of_tenant(
+    fn build_config(
+        &self,
+        tenant: &TenantId,
+        document: &[u8],
+        firewall: &Firewall,
+    ) -> Result<TenantConfig, String> {
+        let parsed = config::alertmanager::load_tenant_config(
             str::from_utf8(document).map_err(|error| error.to_string())?,
         )?;
         let senders = Senders::new(Arc::clone(&self.clock), firewall.clone());
-        senders.set(senders.read(&parsed.0)?);
-        for warning in parsed.0.warnings.iter().chain(&parsed.0.not_active) {
+        senders.set_clients(senders.prepare_clients(&parsed.0)?);
+
+        for warning in parsed.0.warnings.iter().chain(&parsed.0.inactive_settings) {
             tracing::warn!(%tenant, %warning, "mistake or inactive setting in a tenant's Alertmanager configuration");
         }
         Ok(TenantConfig::new(tenant, parsed, Arc::new(senders), firewall.clone()))
     }
 
-    /// Applies the stored configurations that have changed, and `limits` if given. Blocks.
-    pub(super) fn refresh(&self, limits: Option<&Arc<LimitTable>>) {
-        if let Err(error) = self.try_refresh(limits) {
+    /// Applies the stored configurations that have changed, and `limits` if it is `Some`. Blocks.
+    pub(super) fn refresh_configs(&self, limits: Option<&Arc<LimitTable>>) {
+        if let Err(error) = self.try_refresh_configs(limits) {
             tracing::warn!(%error, "failed to read the Alertmanager configurations of tenants");
         }
     }
 
-    fn try_refresh(&self, limits: Option<&Arc<LimitTable>>) -> Result<(), Failure> {
+    fn try_refresh_configs(&self, limits: Option<&Arc<LimitTable>>) -> Result<(), Failure> {
         let AppliedConfigs { tenants, version, sources } = &mut *self.applied.lock();
-        let stored = self.store.get(VERSION)?;
-        if stored == *version && limits.is_none_or(|limits| *limits == tenants.limits) {
+        let stored_version = self.store.get(VERSION_KEY)?;
+        if stored_version == *version && limits.is_none_or(|limits| *limits == tenants.limits) {
             return Ok(());
         }
+
         tenants.limits = Arc::clone(limits.unwrap_or(&tenants.limits));
-        let records = if tenants.is_enabled { self.store.read(PREFIX.as_bytes())? } else { Vec::new() };
-        let before = std::mem::take(sources);
+        let records =
+            if tenants.is_enabled { self.store.scan_prefix(PREFIX.as_bytes())? } else { Vec::new() };
+        let previous_sources = std::mem::take(sources);
         for (key, document) in records {
             let Ok(tenant) = TenantId::new(&String::from_utf8_lossy(&key[PREFIX.len()..])) else { continue };
             let source = (
                 document,
-                Firewall::public_and(&tenants.limits.of(tenant.as_str()).allowed_receiver_networks),
+                Firewall::allow_public_and(
+                    &tenants.limits.for_tenant(tenant.as_str()).allowed_receiver_networks,
+                ),
             );
-            if before.get(&tenant) != Some(&source) {
-                let built = self.build(&tenant, &source.0, &source.1).inspect_err(|error| {
+            if previous_sources.get(&tenant) != Some(&source) {
+                let built = self.build_config(&tenant, &source.0, &source.1).inspect_err(|error| {
                     tracing::error!(%tenant, %error, "failed to load a tenant's Alertmanager configuration; its alerts follow isobar.alertmanager_file");
                 });
                 tenants.configs.remove(&tenant);
@@ -101,13 +111,14 @@ impl TenantConfigs {
             }
             sources.insert(tenant, source);
         }
+
         tenants.configs.retain(|tenant, _| sources.contains_key(tenant));
         self.alerting.set_tenants(tenants.clone());
-        *version = stored;
+        *version = stored_version;
         Ok(())
     }
 
-    async fn blocking<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, Failure> {
@@ -117,14 +128,14 @@ impl TenantConfigs {
             .map_err(|error| Failure::internal(error.to_string()))
     }
 
-    /// Follows the changes made on any node.
-    pub(super) async fn follow(self: Arc<Self>) -> Result<(), Failure> {
-        let (mut changes, mut known) = (self.store.changes(), Ok(None));
+    /// Applies configuration changes made on any node, until this node stops.
+    pub(super) async fn watch_changes(self: Arc<Self>) -> Result<(), Failure> {
+        let (mut changes, mut applied_version) = (self.store.watch_changes(), Ok(None));
         while changes.changed().await.is_ok() {
-            let version = self.store.get(VERSION);
-            if version != known {
-                self.blocking(|this| this.refresh(None)).await?;
-                known = version;
+            let version = self.store.get(VERSION_KEY);
+            if version != applied_version {
+                self.run_blocking(|this| this.refresh_configs(None)).await?;
+                applied_version = version;
             }
         }
         Ok(())
@@ -132,35 +143,42 @@ impl TenantConfigs {
 }
 
 impl api::AlertmanagerConfigStore for TenantConfigs {
-    fn get(&self, tenant: &TenantId) -> Result<Option<Vec<u8>>, Failure> {
-        self.store.get(&key(tenant))
+    fn get_config(&self, tenant: &TenantId) -> Result<Option<Vec<u8>>, Failure> {
+        self.store.get(&config_key(tenant))
     }
 
-    fn set(
+    fn set_config(
         self: Arc<Self>,
         tenant: TenantId,
         document: Option<Vec<u8>>,
     ) -> BoxFuture<'static, Result<(), Failure>> {
         Box::pin(async move {
-            let key = key(&tenant);
+            let key = config_key(&tenant);
             if let Some(document) = document.clone() {
-                let built =
-                    self.blocking(move |this| this.build(&tenant, &document, &Firewall::public_and(&[])));
+                let built = self.run_blocking(move |this| {
+                    this.build_config(&tenant, &document, &Firewall::allow_public_and(&[]))
+                });
                 built.await?.map_err(|error| {
                     Failure::invalid(format!("invalid Alertmanager configuration: {error}"))
                 })?;
             }
+
             let (version, mut changes) =
-                (RandomState::new().hash_one(0).to_string().into_bytes(), self.store.changes());
+                (RandomState::new().hash_one(0).to_string().into_bytes(), self.store.watch_changes());
             self.store
-                .change(Vec::new(), vec![(key.clone(), document.clone()), (VERSION.to_vec(), Some(version))])
+                .compare_and_set(
+                    Vec::new(),
+                    vec![(key.clone(), document.clone()), (VERSION_KEY.to_vec(), Some(version))],
+                )
                 .await?;
+
             let visible = async {
                 while self.store.get(&key).as_ref() != Ok(&document) && changes.changed().await.is_ok() {}
             };
-            // It is committed in any case, and a later change may have replaced it.
-            let _ = tokio::time::timeout(VISIBLE, visible).await;
-            self.blocking(|this| this.refresh(None)).await
+            // A timeout is harmless: the change is committed, and a later change may already have
+            // replaced it.
+            let _ = tokio::time::timeout(VISIBILITY_TIMEOUT, visible).await;
+            self.run_blocking(|this| this.refresh_configs(None)).await
         })
     }
 }

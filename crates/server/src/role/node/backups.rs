@@ -1,4 +1,5 @@
-//! Scheduled backups. The storage node with the lease makes them, and every node reports the last success.
+//! Scheduled backups. The storage node that holds the backup lease makes them, and every node
+//! reports the last success.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -12,12 +13,12 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use replication::BackupTrigger;
 
-use super::Configuration;
+use super::RunningNode;
 
 const LEASE: &str = "backup";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Between a failure and the next attempt, unless the interval is shorter or the schedule changes.
-const RETRY: Duration = Duration::from_secs(300);
+/// The delay after a failed backup, unless the backup interval is shorter or the schedule changes.
+const RETRY_DELAY: Duration = Duration::from_secs(300);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -63,6 +64,7 @@ impl BackupMetrics {
             "Corrupt objects that scheduled backups replaced, and corrupt older backups that they found",
             metrics.corruptions.clone(),
         );
+
         for trigger in [BackupTrigger::Manual, BackupTrigger::Schedule] {
             metrics.set_last_success(trigger, 0);
         }
@@ -74,12 +76,13 @@ impl BackupMetrics {
     }
 }
 
-impl Configuration {
-    /// Updates the metrics, and returns the schedule in force, a second later.
-    async fn next_schedule(&self) -> Option<BackupSchedule> {
+impl RunningNode {
+    /// Waits for [`CHECK_INTERVAL`], updates the metrics, and returns the active schedule if this
+    /// is a storage node.
+    async fn poll_backup_schedule(&self) -> Option<BackupSchedule> {
         tokio::time::sleep(CHECK_INTERVAL).await;
         for trigger in [BackupTrigger::Manual, BackupTrigger::Schedule] {
-            if let Ok(Some(ms)) = self.replication.last_backup(trigger) {
+            if let Ok(Some(ms)) = self.replication.last_backup_time(trigger) {
                 self.backups.set_last_success(trigger, ms);
             }
         }
@@ -89,51 +92,57 @@ impl Configuration {
     }
 
     pub(super) async fn run_backups(&self) -> Infallible {
-        let (coordinator, mut offer) = (self.replication.duties(), None);
+        let (coordinator, mut offer) = (self.replication.coordinator(), None);
         loop {
-            let Some(schedule) = self.next_schedule().await else {
+            let Some(schedule) = self.poll_backup_schedule().await else {
                 if offer.take().is_some()
-                    && let Err(failure) = coordinator.withdraw(LEASE).await
+                    && let Err(failure) = coordinator.withdraw_offer(LEASE).await
                 {
-                    tracing::warn!(%failure, "failed to release the backup lease");
+                    tracing::warn!(error = %failure, "failed to release the backup lease");
                 }
                 continue;
             };
-            let lease = offer.get_or_insert_with(|| coordinator.offer(LEASE));
+
+            let lease = offer.get_or_insert_with(|| coordinator.offer_lease(LEASE));
             if lease.borrow().is_none() {
                 continue;
             }
-            // A backup that is stopped here is continued by the next one.
+
+            // If a backup is cancelled here, the next one resumes it.
             let changed = async {
-                while self.next_schedule().await.as_ref() == Some(&schedule) && lease.borrow().is_some() {}
+                while self.poll_backup_schedule().await.as_ref() == Some(&schedule)
+                    && lease.borrow().is_some()
+                {}
             };
             tokio::select! {
                 () = changed => {}
-                never = self.follow_schedule(&schedule) => return never,
+                never = self.run_backup_schedule(&schedule) => return never,
             }
         }
     }
 
-    async fn follow_schedule(&self, schedule: &BackupSchedule) -> Infallible {
+    async fn run_backup_schedule(&self, schedule: &BackupSchedule) -> Infallible {
         loop {
-            let mut pause = CHECK_INTERVAL;
+            let mut delay = CHECK_INTERVAL;
             if let Err(failure) = Box::pin(self.back_up_if_due(schedule)).await {
-                pause = RETRY.min(Duration::from_millis(schedule.interval_ms.unsigned_abs()));
-                tracing::error!(%failure, "the scheduled backup failed; retrying in {pause:?}");
+                delay = RETRY_DELAY.min(Duration::from_millis(schedule.interval_ms.unsigned_abs()));
+                tracing::error!(error = %failure, "the scheduled backup failed; retrying in {delay:?}");
                 self.backups.failures.inc();
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(delay).await;
         }
     }
 
-    /// When the last scheduled backup to `destination` was complete, ms; 0 if there is none.
-    async fn last_backup_to(&self, destination: &Destination) -> Result<i64, Failure> {
+    /// Returns the completion time of the last scheduled backup to `destination` in ms, or 0 if
+    /// there is none.
+    async fn last_backup_time(&self, destination: &Destination) -> Result<i64, Failure> {
         let identity = destination.identity();
-        let last = self.replication.last_backup(BackupTrigger::Schedule)?.unwrap_or(0);
+        let last = self.replication.last_backup_time(BackupTrigger::Schedule)?.unwrap_or(0);
         let last = match self.replication.backup_destination()? {
             Some(recorded) if recorded == identity => return Ok(last),
-            // After an upgrade.
-            None if last != 0 && !Repository::create(destination)?.backups().await?.is_empty() => last,
+            // No destination is recorded yet after an upgrade, so check whether this one has
+            // backups.
+            None if last != 0 && !Repository::create(destination)?.list_backups().await?.is_empty() => last,
             _ => 0,
         };
         self.replication.record_backup_destination(&identity, last).await?;
@@ -145,8 +154,8 @@ impl Configuration {
             Destination::new(schedule.destination.as_deref(), schedule.objstore_config_file.as_deref())
                 .map_err(Failure::invalid)?;
         let now = self.replication.agreed_clock().now_ms();
-        // A time far in the future came from a wrong clock.
-        if self.last_backup_to(&destination).await?.abs_diff(now) < schedule.interval_ms.unsigned_abs() {
+        // Use the absolute difference, because a time far in the future came from a wrong clock.
+        if self.last_backup_time(&destination).await?.abs_diff(now) < schedule.interval_ms.unsigned_abs() {
             return Ok(());
         }
 
@@ -164,7 +173,7 @@ impl Configuration {
             tracing::info!(backup = name, "deleted an old backup");
         }
 
-        for problem in done.verify_others(&repository, &mut on_progress).await? {
+        for problem in done.verify_other_backups(&repository, &mut on_progress).await? {
             tracing::error!(problem, "an older backup is corrupt and cannot be repaired");
             self.backups.corruptions.inc();
         }
@@ -172,7 +181,7 @@ impl Configuration {
     }
 
     fn backup_progress_reporter(&self) -> impl FnMut(&BackupProgress) + Send {
-        let mut logged = self.clock.monotonic();
+        let mut last_logged = self.clock.monotonic_time();
         let mut counted = BackupProgress::default();
         move |progress| {
             self.backups.uploaded_bytes.inc_by(progress.bytes - counted.bytes);
@@ -180,8 +189,8 @@ impl Configuration {
             self.backups.corruptions.inc_by(progress.corrupt_objects - counted.corrupt_objects);
             counted.clone_from(progress);
 
-            if self.clock.monotonic() >= logged + PROGRESS_INTERVAL {
-                logged = self.clock.monotonic();
+            if self.clock.monotonic_time() >= last_logged + PROGRESS_INTERVAL {
+                last_logged = self.clock.monotonic_time();
                 tracing::info!(backup = progress.name, "backup in progress: {progress}");
             }
         }

@@ -9,28 +9,28 @@ use model::seam::SampleSink;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
-use super::{Configuration, external_labels, flag_values, process_info};
+use super::{RunningNode, external_labels, flag_values, process_info};
 use crate::role::build_info;
 use crate::role::process::ProcessMetrics;
 
-/// What the interface needs beside the configuration in force and what follows it.
-pub(super) struct InterfaceParts {
+/// The components that the HTTP API needs in addition to those in [`RunningNode`].
+pub(super) struct ApiComponents {
     pub(super) sink: Arc<dyn SampleSink>,
     pub(super) registry: Arc<Registry>,
     pub(super) metrics: ApiMetrics,
     pub(super) settings: Settings,
     pub(super) not_active: Arc<dyn Fn() -> Vec<String> + Send + Sync>,
-    /// Start of the process, ms.
+    /// The start time of the process, in ms.
     pub(super) start_ms: i64,
     pub(super) readiness: Arc<Readiness>,
-    /// Ends the process in good order.
+    /// Cancelling this token shuts the process down cleanly.
     pub(super) stop: CancellationToken,
 }
 
-impl InterfaceParts {
-    /// Completes `registry` with the metrics of the interface and of the process.
+impl ApiComponents {
+    /// Creates the components, and completes `registry` with the API and process metrics.
     pub(super) fn new(
-        configuration: &Arc<Configuration>,
+        node: &Arc<RunningNode>,
         mut registry: Registry,
         sink: Arc<dyn SampleSink>,
         settings: Settings,
@@ -38,39 +38,42 @@ impl InterfaceParts {
     ) -> Self {
         let metrics = ApiMetrics::register(&mut registry);
         let not_active: Arc<dyn Fn() -> Vec<String> + Send + Sync> = {
-            let configuration = Arc::clone(configuration);
+            let node = Arc::clone(node);
             Arc::new(move || {
-                [configuration.current.load().not_active.clone(), configuration.rules.not_active()].concat()
+                [node.current.load().inactive_keys.clone(), node.rules.inactive_settings()].concat()
             })
         };
-        let counted = Arc::clone(&not_active);
+
+        let list_not_active = Arc::clone(&not_active);
         registry.register_collector(Box::new(ProcessMetrics {
             start_ms,
-            reload: Arc::clone(&configuration.state),
-            not_active: Box::new(move || counted().len()),
+            reload: Arc::clone(&node.reload_state),
+            not_active: Box::new(move || list_not_active().len()),
         }));
+
         let registry = Arc::new(registry);
-        let (readiness, stop) = (Arc::clone(&configuration.readiness), CancellationToken::new());
+        let (readiness, stop) = (Arc::clone(&node.readiness), CancellationToken::new());
         Self { sink, registry, metrics, settings, not_active, start_ms, readiness, stop }
     }
 }
 
-/// The state of the interface.
-pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -> ApiState {
-    let InterfaceParts { sink, registry, metrics, settings, not_active, start_ms, readiness, stop } = parts;
-    let (flags, replication) = (&configuration.flags, Arc::clone(&configuration.replication));
-    let (typed, delta_mode) = (settings.type_and_unit_labels, settings.delta_mode);
-    let data_dir = configuration.roles.store.then(|| flags.data_dir.clone());
-    let usage = super::usage::Usage::start(data_dir, Arc::downgrade(&configuration.ingest));
+/// Builds the state that the HTTP handlers share.
+pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> ApiState {
+    let ApiComponents { sink, registry, metrics, settings, not_active, start_ms, readiness, stop } = parts;
+    let (flags, replication) = (&node.flags, Arc::clone(&node.replication));
+    let (type_and_unit_labels, delta_mode) = (settings.type_and_unit_labels, settings.delta_mode);
+    let data_dir = node.roles.store.then(|| flags.data_dir.clone());
+    let usage = super::usage::Usage::start(data_dir, Arc::downgrade(&node.ingest));
+
     ApiState {
-        frontend: configuration.frontend.over(configuration.regions.reader()),
-        own: configuration.frontend.clone(),
-        federation: configuration.regions.reader(),
-        sink: configuration.limiter.rate_limited(configuration.restored.observe(sink)),
-        targets: Arc::clone(&configuration.scraper) as _,
+        frontend: node.frontend.with_reader(node.regions.reader()),
+        local_frontend: node.frontend.clone(),
+        federation: node.regions.reader(),
+        sink: node.limiter.with_rate_limit(node.restore_guard.wrap_sink(sink)),
+        targets: Arc::clone(&node.scraper) as _,
         storage: Arc::clone(&replication) as _,
         import_space: Some(super::retention::import_space_check(Arc::clone(&replication))),
-        cardinality: Some(Arc::clone(&configuration.statistics) as _),
+        cardinality: Some(Arc::clone(&node.statistics) as _),
         cluster: Arc::new(replication::Operator(Arc::clone(&replication))),
         recover: {
             let replication = Arc::clone(&replication);
@@ -82,82 +85,80 @@ pub(super) fn state(configuration: &Arc<Configuration>, parts: InterfaceParts) -
                 })
             }))
         },
-        rules: Some(configuration.rules.served()),
+        rules: Some(node.rules.api_handles()),
         registry,
         metrics,
-        clock: Arc::clone(&configuration.clock),
+        clock: Arc::clone(&node.clock),
         settings,
         build: build_info(),
         flags: flag_values(flags),
-        not_active,
-        config_text: from_config(configuration, |loaded| loaded.to_yaml().to_owned()),
+        inactive_settings: not_active,
+        config_text: config_reader(node, |loaded| loaded.to_yaml().to_owned()),
         pool_config: {
-            let configuration = Arc::clone(configuration);
-            Arc::new(move |pool| configuration.current.load().job_yaml(pool).map(str::to_owned))
+            let node = Arc::clone(node);
+            Arc::new(move |pool| node.current.load().job_yaml(pool).map(str::to_owned))
         },
-        external_labels: from_config(configuration, external_labels),
-        web: Arc::clone(&configuration.web),
-        notifications: Arc::clone(&configuration.notifications),
-        reads: crate::role::start::read_permits(flags),
-        writes: WritePermits::default(),
-        rejections: super::peer_lists::rejections(&replication),
-        ha: Some(super::peer_lists::ha_pairs(&replication, &configuration.ingest)),
-        recent_queries: super::peer_lists::recent_queries(&replication, Arc::clone(&configuration.clock)),
-        usage: Some(super::peer_lists::usage(&replication, usage)),
-        ui: Some(crate::role::ui::source(from_config(configuration, |loaded| loaded.isobar.ui.clone()))),
-        otlp: {
+        external_labels: config_reader(node, external_labels),
+        web: Arc::clone(&node.web),
+        notifications: Arc::clone(&node.notifications),
+        read_permits: crate::role::start::read_permits(flags),
+        write_permits: WritePermits::default(),
+        rejections: super::peer_lists::share_rejections(&replication),
+        ha: Some(super::peer_lists::share_ha_pairs(&replication, &node.ingest)),
+        recent_queries: super::peer_lists::share_recent_queries(&replication, Arc::clone(&node.clock)),
+        usage: Some(super::peer_lists::share_usage(&replication, usage)),
+        ui: Some(crate::role::ui::new_source(config_reader(node, |loaded| loaded.isobar.ui.clone()))),
+        otlp_settings: {
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
-            from_config(configuration, move |loaded| {
+            config_reader(node, move |loaded| {
                 let otlp = loaded.otlp.clone();
-                Arc::new(api::OtlpSettings { lookback, type_and_unit_labels: typed, delta_mode, ..otlp })
+                Arc::new(api::OtlpSettings { lookback, type_and_unit_labels, delta_mode, ..otlp })
             })
         },
-        runtime: runtime_info(configuration, start_ms),
+        runtime_info: runtime_info(node, start_ms),
         readiness: Arc::clone(&readiness),
-        unready: {
+        not_ready_reason: {
             let replication = Arc::clone(&replication);
             Arc::new(move || match readiness.get() {
-                ReadyState::NotReady => Some(replication.progress().to_string()),
-                ReadyState::Ready | ReadyState::Stopping => replication.unready(),
+                ReadyState::NotReady => Some(replication.startup_progress().to_string()),
+                ReadyState::Ready | ReadyState::Stopping => replication.unready_reason(),
             })
         },
         reload: {
-            let configuration = Arc::clone(configuration);
+            let node = Arc::clone(node);
             Arc::new(move || {
-                let configuration = Arc::clone(&configuration);
-                Box::pin(async move { configuration.reload().await })
+                let node = Arc::clone(&node);
+                Box::pin(async move { node.reload().await })
             })
         },
         quit: Arc::new(move || stop.cancel()),
     }
 }
 
-/// A callback that reads the configuration in force.
-fn from_config<T>(
-    configuration: &Arc<Configuration>,
+/// Returns a callback that applies `read` to the active configuration.
+fn config_reader<T>(
+    node: &Arc<RunningNode>,
     read: impl Fn(&LoadedConfig) -> T + Send + Sync + 'static,
 ) -> Arc<dyn Fn() -> T + Send + Sync> {
-    let configuration = Arc::clone(configuration);
-    Arc::new(move || read(&configuration.current.load()))
+    let node = Arc::clone(node);
+    Arc::new(move || read(&node.current.load()))
 }
 
-fn runtime_info(
-    configuration: &Arc<Configuration>,
-    start_ms: i64,
-) -> Arc<dyn Fn() -> RuntimeInfo + Send + Sync> {
-    let (configuration, process) = (Arc::clone(configuration), process_info(start_ms));
+fn runtime_info(node: &Arc<RunningNode>, start_ms: i64) -> Arc<dyn Fn() -> RuntimeInfo + Send + Sync> {
+    let (node, process) = (Arc::clone(node), process_info(start_ms));
     Arc::new(move || {
-        let (reload_success, last_config_ms) = configuration.state.get();
-        let retention = configuration.replication.retention_words();
+        let (reload_success, last_config_ms) = node.reload_state.status();
+        let retention = node.replication.describe_retention();
         let retention_floor =
-            Some(configuration.replication.horizon().floor).filter(|floor| *floor > i64::MIN);
-        let reload_error = configuration.state.error();
-        let floors = configuration.replication.requested_floors().0.into_iter();
-        let loaded = configuration.current.load();
-        let of_tenants = loaded.isobar.retention.iter().filter(|rule| rule.matchers.is_empty());
+            Some(node.replication.retention_horizon().floor).filter(|floor| *floor > i64::MIN);
+        let reload_error = node.reload_state.error();
+        let floors = node.replication.requested_retention_floors().0.into_iter();
+        let loaded = node.current.load();
+        let tenant_rules = loaded.isobar.retention.iter().filter(|rule| rule.matchers.is_empty());
+
         RuntimeInfo {
             series_floors: floors.map(|(series, floor)| (series.tenant, series.matchers, floor)).collect(),
-            tenant_retentions: of_tenants
+            tenant_retentions: tenant_rules
                 .filter_map(|rule| Some((rule.tenant.clone()?, rule.time_ms)))
                 .collect(),
             reload_success,

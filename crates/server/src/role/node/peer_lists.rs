@@ -1,4 +1,5 @@
-//! Exchanges rejected writes, HA pairs, recent queries and usage figures between the nodes of a cluster.
+//! Exchanges rejected writes, HA pairs, recent queries and usage statistics between the nodes of a
+//! cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,79 +12,90 @@ use model::{Code, Failure};
 use replication::Replication;
 use replication::coordination::Responder;
 
-/// The names under which nodes request these lists.
+/// The handler names under which nodes request each other's lists.
 const REJECTIONS: &str = "rejections";
 const HA_PAIRS: &str = "ha-pairs";
 const QUERIES: &str = "recent-queries";
 const USAGE: &str = "usage";
-/// How long a page waits for a node.
+/// How long a web UI request waits for a node.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// This node's rejections, which the other nodes can request and which show theirs.
-pub(super) fn rejections(replication: &Arc<Replication>) -> Arc<Rejections> {
-    let rejections = Arc::new(Rejections::with_peers(Arc::new(Members(Arc::clone(replication), REJECTIONS))));
-    let (own, storage) = (Arc::downgrade(&rejections), Arc::downgrade(replication));
-    let export = move || Some(own.upgrade()?.export(&*storage.upgrade()?));
-    replication.duties().answer(REJECTIONS, Arc::new(Export(export)));
+/// Creates the list of rejected writes, which is served to the other nodes and also collects
+/// theirs.
+pub(super) fn share_rejections(replication: &Arc<Replication>) -> Arc<Rejections> {
+    let rejections =
+        Arc::new(Rejections::with_peers(Arc::new(ListCollector(Arc::clone(replication), REJECTIONS))));
+    let (local, storage) = (Arc::downgrade(&rejections), Arc::downgrade(replication));
+    let export = move || Some(local.upgrade()?.export_entries(&*storage.upgrade()?));
+    replication.coordinator().register_handler(REJECTIONS, Arc::new(ExportResponder(export)));
     rejections
 }
 
-/// The same for HA pairs.
-pub(super) fn ha_pairs(replication: &Arc<Replication>, ingest: &Arc<Ingest>) -> Arc<dyn HaPeers> {
+/// Serves this node's HA pairs to the other nodes, and returns the collector of all nodes' pairs.
+pub(super) fn share_ha_pairs(replication: &Arc<Replication>, ingest: &Arc<Ingest>) -> Arc<dyn HaPeers> {
     let (router, storage) = (Arc::downgrade(ingest), Arc::downgrade(replication));
     let export = move || {
         let mut pairs = storage.upgrade()?.ha_pairs();
         pairs.extend(router.upgrade()?.unmerged_replicas());
         Some(api::export_ha_pairs(pairs))
     };
-    replication.duties().answer(HA_PAIRS, Arc::new(Export(export)));
-    Arc::new(PairSources(Members(Arc::clone(replication), HA_PAIRS), Arc::clone(ingest)))
+    replication.coordinator().register_handler(HA_PAIRS, Arc::new(ExportResponder(export)));
+    Arc::new(HaPairCollector(ListCollector(Arc::clone(replication), HA_PAIRS), Arc::clone(ingest)))
 }
 
-pub(super) fn recent_queries(replication: &Arc<Replication>, clock: Arc<dyn Clock>) -> Arc<RecentQueries> {
-    let queries = Arc::new(RecentQueries::with_peers(Arc::new(Members(Arc::clone(replication), QUERIES))));
-    let own = Arc::downgrade(&queries);
-    replication
-        .duties()
-        .answer(QUERIES, Arc::new(Export(move || Some(own.upgrade()?.export(clock.monotonic())))));
+pub(super) fn share_recent_queries(
+    replication: &Arc<Replication>,
+    clock: Arc<dyn Clock>,
+) -> Arc<RecentQueries> {
+    let queries =
+        Arc::new(RecentQueries::with_peers(Arc::new(ListCollector(Arc::clone(replication), QUERIES))));
+    let local = Arc::downgrade(&queries);
+    replication.coordinator().register_handler(
+        QUERIES,
+        Arc::new(ExportResponder(move || Some(local.upgrade()?.export_entries(clock.monotonic_time())))),
+    );
     queries
 }
 
-pub(super) fn usage(replication: &Arc<Replication>, own: Arc<dyn Responder>) -> Arc<dyn PeerLists> {
-    replication.duties().answer(USAGE, own);
-    Arc::new(Members(Arc::clone(replication), USAGE))
+pub(super) fn share_usage(
+    replication: &Arc<Replication>,
+    local_usage: Arc<dyn Responder>,
+) -> Arc<dyn PeerLists> {
+    replication.coordinator().register_handler(USAGE, local_usage);
+    Arc::new(ListCollector(Arc::clone(replication), USAGE))
 }
 
-/// The cluster, and the name of a list.
-struct Members(Arc<Replication>, &'static str);
+/// Requests the list with the given handler name from every member of the cluster.
+struct ListCollector(Arc<Replication>, &'static str);
 
-impl PeerLists for Members {
-    fn collect(&self) -> BoxFuture<'_, Vec<NodeResponse>> {
-        Box::pin(join_all(self.0.members().into_iter().map(|(node, name)| async move {
+impl PeerLists for ListCollector {
+    fn collect_lists(&self) -> BoxFuture<'_, Vec<NodeResponse>> {
+        Box::pin(join_all(self.0.member_names().into_iter().map(|(node, name)| async move {
             let response =
-                tokio::time::timeout(TIMEOUT, self.0.duties().ask_node(node, self.1, Vec::new())).await;
+                tokio::time::timeout(TIMEOUT, self.0.coordinator().request_node(node, self.1, Vec::new()))
+                    .await;
             (name, response.unwrap_or_else(|_| Err(Failure::new(Code::Timeout, "it does not respond"))))
         })))
     }
 }
 
-struct PairSources(Members, Arc<Ingest>);
+struct HaPairCollector(ListCollector, Arc<Ingest>);
 
-impl HaPeers for PairSources {
-    fn config(&self, tenant: &model::TenantId) -> HaConfig {
-        self.1.ha(tenant)
+impl HaPeers for HaPairCollector {
+    fn ha_config(&self, tenant: &model::TenantId) -> HaConfig {
+        self.1.ha_config(tenant)
     }
 
-    fn collect(&self) -> BoxFuture<'_, Vec<NodeResponse>> {
-        self.0.collect()
+    fn collect_pairs(&self) -> BoxFuture<'_, Vec<NodeResponse>> {
+        self.0.collect_lists()
     }
 }
 
-/// Responds with the result of a function, which has none once the node is stopping.
-struct Export<F>(F);
+/// Responds with the result of a function, which returns `None` once the node is stopping.
+struct ExportResponder<F>(F);
 
-impl<F: Fn() -> Option<Result<Vec<u8>, Failure>> + Send + Sync + 'static> Responder for Export<F> {
-    fn answer(&self, _: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+impl<F: Fn() -> Option<Result<Vec<u8>, Failure>> + Send + Sync + 'static> Responder for ExportResponder<F> {
+    fn respond(&self, _: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let stopping = || Err(Failure::new(Code::Unavailable, "the node is stopping"));
         Box::pin(std::future::ready((self.0)().unwrap_or_else(stopping)))
     }

@@ -1,4 +1,5 @@
-//! Connects retention between flags, file, cluster and ingest: the value that this node requests and the value in force.
+//! Connects the retention settings of the flags and the configuration file to the cluster and to
+//! ingest: the value that this node requests, and the value in effect.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -15,95 +16,104 @@ use replication::{Replication, SelectorTable, SeriesSelector};
 
 use crate::role::rules::coordination::PREFIX;
 
-/// How often ingest is told what is too old.
-const LOOK: Duration = Duration::from_secs(1);
-/// The same until the cluster knows it.
-const FIRST_LOOK: Duration = Duration::from_millis(20);
-/// How long a node waits for that before it serves.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
-/// By how much the time that ingest knows may lag, ms.
-const LAG_MS: i64 = 60_000;
+/// How often the oldest accepted sample time is passed to ingest, and the banners are updated.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The poll interval until the cluster's time is known.
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a starting node waits for the cluster's time before it serves anyway.
+pub(super) const HORIZON_TIMEOUT: Duration = Duration::from_secs(10);
+/// How far the cluster time that ingest uses may lag, in ms.
+const MAX_LAG_MS: i64 = 60_000;
 
-/// The cluster settings that file and flags ask for. What is in the file goes before flags, all together; where neither says
-/// anything nothing is asked for. As upstream has it, a size alone means that time deletes nothing.
-pub(super) fn asked(flags: &ServeFlags, loaded: &LoadedConfig) -> BTreeMap<String, String> {
+/// Returns the cluster settings for retention that the configuration file and the flags request.
+/// The file overrides the flags as a whole; if neither sets retention, the result is empty. As in
+/// Prometheus, a size limit alone disables time-based retention.
+pub(super) fn requested_settings(flags: &ServeFlags, loaded: &LoadedConfig) -> BTreeMap<String, String> {
     let (time_ms, limit) = match loaded.storage.retention {
         Some(file) if file.percentage > 0.0 => (Some(file.time_ms), Some(format!("{}%", file.percentage))),
-        Some(file) => (Some(file.time_ms), Some(size_text(file.size_bytes))),
+        Some(file) => (Some(file.time_ms), Some(format_size_setting(file.size_bytes))),
         None => {
             let limit = flags.retention_size.map(|bytes| bytes.0);
-            let alone = limit.filter(|bytes| *bytes > 0).map(|_| 0);
-            (flags.retention.map(|time| time.0).or(alone), limit.map(size_text))
+            let unlimited_time = limit.filter(|bytes| *bytes > 0).map(|_| 0);
+            (flags.retention.map(|time| time.0).or(unlimited_time), limit.map(format_size_setting))
         }
     };
     let time = time_ms.map(|ms| ("retention".to_owned(), time::format_duration(ms)));
     time.into_iter().chain(limit.map(|limit| ("retention-size".to_owned(), limit))).collect()
 }
 
-/// The retention rules of the file.
+/// Returns the retention rules of the configuration file.
 fn configured_rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
     let row = |mut rule: config::RetentionRule| {
         let watermarks =
-            rule.waits_for.iter().filter_map(|key| Watermark::matcher(&format!("{PREFIX}{key}")));
+            rule.waits_for.iter().filter_map(|key| Watermark::matcher_for_key(&format!("{PREFIX}{key}")));
         rule.matchers.extend(watermarks);
         (SeriesSelector { tenant: rule.tenant, matchers: rule.matchers }, rule.time_ms)
     };
     SelectorTable(loaded.isobar.retention_rules(default_tenant).into_iter().map(row).collect())
 }
 
-/// The same, and the minimum that its SLOs need.
-pub(super) fn rules(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
+/// Returns the configured retention rules, plus the minimum retention that the configured SLOs
+/// need.
+pub(super) fn rules_with_slo_minimum(loaded: &LoadedConfig, default_tenant: &TenantId) -> SelectorTable {
     let SelectorTable(mut rows) = configured_rules(loaded, default_tenant);
     if loaded.has_slos()
-        && let Ok(of_slo) = Matcher::new(ruler::SLO_ID_LABEL, MatchOp::NotEqual, "")
+        && let Ok(slo_matcher) = Matcher::new(ruler::SLO_ID_LABEL, MatchOp::NotEqual, "")
     {
-        let series = SeriesSelector { tenant: Some(default_tenant.clone()), matchers: vec![of_slo] };
+        let series = SeriesSelector { tenant: Some(default_tenant.clone()), matchers: vec![slo_matcher] };
         rows.push(replication::minimum_retention(series, ruler::SLO_RETENTION));
     }
     SelectorTable(rows)
 }
 
 /// Logs the retention at startup: the `requested` one, which the cluster may not have applied yet, or else the cluster's.
-pub(super) fn log(requested: &BTreeMap<String, String>, replication: &Replication) {
-    let retention = requested.get("retention").cloned().unwrap_or_else(|| replication.retention_words());
+pub(super) fn log_policy(requested: &BTreeMap<String, String>, replication: &Replication) {
+    let retention = requested.get("retention").cloned().unwrap_or_else(|| replication.describe_retention());
     tracing::info!(retention, size = requested.get("retention-size"), "retention policy");
 }
 
-/// The cluster's word for a size.
-fn size_text(bytes: u64) -> String {
+/// Formats a size as the value of a cluster setting.
+fn format_size_setting(bytes: u64) -> String {
     if bytes == 0 { "0".to_owned() } else { size::format(bytes) }
 }
 
-/// Has ingest refuse what is too old or too far ahead by what the cluster knows, not by this node's clock alone, and says when that
-/// begins.
-pub(super) async fn follow(
+/// Keeps the time limits of ingest up to date, so that it rejects samples that are too old or too
+/// far in the future by the cluster's time, not by this node's clock alone. Signals `horizon_known`
+/// once the limits apply.
+pub(super) async fn update_ingest_limits(
     replication: Arc<Replication>,
     ingest: Arc<Ingest>,
     clock: Arc<dyn Clock>,
-    begins: tokio::sync::oneshot::Sender<()>,
+    horizon_known: tokio::sync::oneshot::Sender<()>,
 ) {
-    let mut begins = Some(begins);
-    let (mut known, mut seen, mut told) = (i64::MIN, clock.monotonic(), ingest::Limits::default());
+    let mut horizon_known = Some(horizon_known);
+    let (mut cluster_time, mut observed_at, mut applied) =
+        (i64::MIN, clock.monotonic_time(), ingest::Limits::default());
     loop {
-        let horizon = replication.horizon();
-        if horizon.now != known {
-            (known, seen) = (horizon.now, clock.monotonic());
+        let horizon = replication.retention_horizon();
+        if horizon.now != cluster_time {
+            (cluster_time, observed_at) = (horizon.now, clock.monotonic_time());
         }
-        let since = i64::try_from(clock.monotonic().saturating_sub(seen).as_millis()).unwrap_or(i64::MAX);
-        // Nothing is known before the cluster is.
-        let now = if known == i64::MIN { known } else { known.saturating_add(since) };
-        let lags = now.abs_diff(told.known_now) >= LAG_MS.unsigned_abs();
-        if horizon.floor != told.floor || lags {
-            told = ingest::Limits { floor: horizon.floor, known_now: now, ..ingest::Limits::default() };
-            ingest.set_limits(told);
+
+        let elapsed_ms =
+            i64::try_from(clock.monotonic_time().saturating_sub(observed_at).as_millis()).unwrap_or(i64::MAX);
+        // `i64::MIN` means that the cluster's time is not known yet.
+        let now =
+            if cluster_time == i64::MIN { cluster_time } else { cluster_time.saturating_add(elapsed_ms) };
+        let is_lagging = now.abs_diff(applied.min_now) >= MAX_LAG_MS.unsigned_abs();
+        if horizon.floor != applied.retention_floor || is_lagging {
+            applied =
+                ingest::Limits { retention_floor: horizon.floor, min_now: now, ..ingest::Limits::default() };
+            ingest.set_limits(applied);
         }
-        if known != i64::MIN
-            && let Some(begins) = begins.take()
+
+        if cluster_time != i64::MIN
+            && let Some(horizon_known) = horizon_known.take()
         {
-            // A node that stops does not wait for it.
-            let _ = begins.send(());
+            // The receiver is gone if the node is stopping.
+            let _ = horizon_known.send(());
         }
-        tokio::time::sleep(if begins.is_some() { FIRST_LOOK } else { LOOK }).await;
+        tokio::time::sleep(if horizon_known.is_some() { STARTUP_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }
 }
 
@@ -114,8 +124,8 @@ pub(super) async fn show_warnings(
     clock: &dyn Clock,
 ) -> Infallible {
     loop {
-        banners.replace("retention", replication.retention_warnings(), clock.now_ms());
-        tokio::time::sleep(LOOK).await;
+        banners.replace_topic("retention", replication.retention_warnings(), clock.now_ms());
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -148,26 +158,30 @@ mod tests {
 
     use super::*;
 
-    fn check(flags: &[&str], file: &str, want: &[(&str, &str)]) {
+    fn assert_requested(flags: &[&str], file: &str, want: &[(&str, &str)]) {
         let flags = ServeFlags::try_parse_from(["isobar"].iter().chain(flags)).unwrap();
         let loaded = config::load_str(file, "p.yml", Path::new("/"), &|_| None).unwrap();
         let want = want.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        assert_eq!(asked(&flags, &loaded), want, "{flags:?} {file}");
+        assert_eq!(requested_settings(&flags, &loaded), want, "{flags:?} {file}");
     }
 
     #[test]
-    fn nothing_is_asked_for_where_nothing_is_said_and_what_is_missing_is_for_ever() {
+    fn unset_retention_requests_nothing_and_omitted_limits_are_unlimited() {
         let file = |retention: &str| format!("storage: {{tsdb: {{retention: {retention}}}}}");
         let (time, size) = ("--storage.tsdb.retention.time=30d", "--storage.tsdb.retention.size=10GB");
-        check(&[], "", &[]);
-        check(&[], "storage: {tsdb: {out_of_order_time_window: 30m}}", &[]);
-        check(&[time], "", &[("retention", "30d")]);
-        check(&[size], "", &[("retention", "0s"), ("retention-size", "10GiB")]);
-        check(&[time, size], "", &[("retention", "30d"), ("retention-size", "10GiB")]);
-        check(&[time, size], &file("{time: 1y}"), &[("retention", "1y"), ("retention-size", "0")]);
-        check(&[time], &file("{size: 1GB}"), &[("retention", "0s"), ("retention-size", "1GiB")]);
-        check(&[time], &file("{time: 0}"), &[("retention", "0s"), ("retention-size", "0")]);
-        check(&[], &file("{}"), &[("retention", "0s"), ("retention-size", "0")]);
-        check(&[], &file("{percentage: 80, size: 1GB}"), &[("retention", "0s"), ("retention-size", "80%")]);
+        assert_requested(&[], "", &[]);
+        assert_requested(&[], "storage: {tsdb: {out_of_order_time_window: 30m}}", &[]);
+        assert_requested(&[time], "", &[("retention", "30d")]);
+        assert_requested(&[size], "", &[("retention", "0s"), ("retention-size", "10GiB")]);
+        assert_requested(&[time, size], "", &[("retention", "30d"), ("retention-size", "10GiB")]);
+        assert_requested(&[time, size], &file("{time: 1y}"), &[("retention", "1y"), ("retention-size", "0")]);
+        assert_requested(&[time], &file("{size: 1GB}"), &[("retention", "0s"), ("retention-size", "1GiB")]);
+        assert_requested(&[time], &file("{time: 0}"), &[("retention", "0s"), ("retention-size", "0")]);
+        assert_requested(&[], &file("{}"), &[("retention", "0s"), ("retention-size", "0")]);
+        assert_requested(
+            &[],
+            &file("{percentage: 80, size: 1GB}"),
+            &[("retention", "0s"), ("retention-size", "80%")],
+        );
     }
 }

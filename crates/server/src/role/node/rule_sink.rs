@@ -13,18 +13,18 @@ pub(super) struct RuleSink {
 }
 
 impl RuleSink {
-    /// The series and samples of `batch` for each shard.
-    fn split(
+    /// Splits `batch` into the series and samples of each shard.
+    fn split_by_shard(
         &self,
         batch: &WriteBatch,
         time: i64,
     ) -> Result<BTreeMap<ShardId, (Vec<Labels>, WriteBatch)>, Failure> {
         let mut parts = BTreeMap::new();
         for series in batch.series.iter() {
-            let labels = Labels::from_canonical(batch.region(series))
+            let labels = Labels::from_canonical(batch.label_region(series))
                 .map_err(|error| Failure::internal(error.to_string()))?;
-            let shard = self.replication.shard_of(&batch.tenant, &labels, time);
-            let (names, part) = parts.entry(shard).or_insert_with(|| {
+            let shard = self.replication.shard_for_series(&batch.tenant, &labels, time);
+            let (series_labels, part) = parts.entry(shard).or_insert_with(|| {
                 let empty = WriteBatch::new(batch.tenant.clone());
                 (Vec::new(), WriteBatch { backfill: true, origin: batch.origin, ..empty })
             });
@@ -33,7 +33,7 @@ impl RuleSink {
             let histograms =
                 &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
             part.push(&labels, samples.iter().copied(), histograms.iter().cloned());
-            names.push(labels);
+            series_labels.push(labels);
         }
         Ok(parts)
     }
@@ -44,18 +44,21 @@ impl SampleSink for RuleSink {
         self.inner.write(batch)
     }
 
-    fn replace(
+    fn replace_range(
         &self,
         batch: WriteBatch,
         range: TimeRange,
     ) -> BoxFuture<'_, Result<Vec<WriteReport>, Failure>> {
         Box::pin(async move {
-            // Shard by shard, so that the reads of one do not wait for another that is unavailable.
-            let parts = self.split(&batch, range.until)?.into_iter().map(|(shard, (series, part))| {
-                // A sink may start its work when it is called.
-                let write = async move { self.inner.write(part).await };
-                self.replication.replace_samples(shard, &batch.tenant, series, range, write)
-            });
+            // Replace each shard separately, so that reads of one shard do not wait for another
+            // that is unavailable.
+            let parts =
+                self.split_by_shard(&batch, range.until)?.into_iter().map(|(shard, (series, part))| {
+                    // The async block defers the call, because a sink may start writing before its
+                    // future is polled.
+                    let write = async move { self.inner.write(part).await };
+                    self.replication.replace_samples(shard, &batch.tenant, series, range, write)
+                });
             futures::future::join_all(parts.collect::<Vec<_>>()).await.into_iter().collect()
         })
     }

@@ -1,6 +1,7 @@
 //! The cardinality statistics behind the API: series counts, the usage of limits, and the metric reads of all nodes.
 //!
-//! Each node adds its reads to the coordination store (`reads/TENANT`) from time to time, so they outlive stateless nodes.
+//! Each node periodically adds its read counts to the coordination store (`reads/TENANT`), so they
+//! outlive stateless nodes.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
@@ -16,9 +17,9 @@ use replication::Replication;
 use replication::coordination::{Coordinator, Responder};
 
 const TOPIC: &str = "reads";
-/// A crash loses at most the reads of so long.
+/// How often read counts are saved. A crash loses at most one interval of them.
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
-/// How long a request waits for a node, and a shutdown for the quorum.
+/// How long a request waits for another node, and how long a shutdown waits for the quorum.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct CardinalityStatistics {
@@ -31,11 +32,11 @@ pub(super) struct CardinalityStatistics {
     started_ms: i64,
 }
 
-fn key(tenant: &TenantId) -> Vec<u8> {
+fn reads_key(tenant: &TenantId) -> Vec<u8> {
     format!("{TOPIC}/{tenant}").into_bytes()
 }
 
-fn json<T>(result: serde_json::Result<T>) -> Result<T, Failure> {
+fn map_json_error<T>(result: serde_json::Result<T>) -> Result<T, Failure> {
     result.map_err(|error| Failure::internal(format!("invalid record of metric reads: {error}")))
 }
 
@@ -51,29 +52,33 @@ impl CardinalityStatistics {
             limiter: Arc::clone(limiter),
             frontend: frontend.clone(),
             replication: Arc::downgrade(replication),
-            store: replication.duties(),
+            store: replication.coordinator(),
             started_ms: clock.now_ms(),
             clock,
         });
-        statistics.store.answer(TOPIC, Arc::clone(&statistics) as _);
+        statistics.store.register_handler(TOPIC, Arc::clone(&statistics) as _);
         statistics
     }
 
-    /// The stored reads, and their record.
-    fn stored(&self, tenant: &TenantId) -> Result<(MetricReads, Option<Vec<u8>>), Failure> {
-        let (mut reads, record) = (MetricReads::new(self.started_ms), self.store.get(&key(tenant))?);
+    /// Returns the stored read counts of a tenant, and the raw record that they were decoded from.
+    fn load_stored_reads(&self, tenant: &TenantId) -> Result<(MetricReads, Option<Vec<u8>>), Failure> {
+        let (mut reads, record) = (MetricReads::new(self.started_ms), self.store.get(&reads_key(tenant))?);
         if let Some(record) = &record {
-            reads.merge(&json(serde_json::from_slice(record))?, self.clock.now_ms());
+            reads.merge(&map_json_error(serde_json::from_slice(record))?, self.clock.now_ms());
         }
         Ok((reads, record))
     }
 
     async fn add_to_store(&self, tenant: &TenantId, new: &MetricReads) -> Result<(), Failure> {
         for _ in 0..10 {
-            let (mut reads, before) = self.stored(tenant)?;
+            let (mut reads, before) = self.load_stored_reads(tenant)?;
             reads.merge(new, self.clock.now_ms());
-            let after = Some(json(serde_json::to_vec(&reads))?);
-            if self.store.change(vec![(key(tenant), before)], vec![(key(tenant), after)]).await? {
+            let after = Some(map_json_error(serde_json::to_vec(&reads))?);
+            if self
+                .store
+                .compare_and_set(vec![(reads_key(tenant), before)], vec![(reads_key(tenant), after)])
+                .await?
+            {
                 return Ok(());
             }
             tokio::time::sleep(TIMEOUT / 10).await;
@@ -81,14 +86,14 @@ impl CardinalityStatistics {
         Err(Failure::unavailable("other nodes are saving theirs", TIMEOUT))
     }
 
-    async fn save(&self) {
-        for tenant in self.frontend.with_reads(|all| all.keys().cloned().collect::<Vec<_>>()) {
-            let Some(new) = self.frontend.with_reads(|all| all.remove(&tenant)) else { continue };
+    async fn save_reads(&self) {
+        for tenant in self.frontend.with_reads(|by_tenant| by_tenant.keys().cloned().collect::<Vec<_>>()) {
+            let Some(new) = self.frontend.with_reads(|by_tenant| by_tenant.remove(&tenant)) else { continue };
             if let Err(error) = self.add_to_store(&tenant, &new).await {
                 tracing::info!(%tenant, %error, "failed to save the counts of metric reads");
                 let now = self.clock.now_ms();
-                return self.frontend.with_reads(|all| {
-                    all.entry(tenant).or_insert_with(|| MetricReads::new(now)).merge(&new, now)
+                return self.frontend.with_reads(|by_tenant| {
+                    by_tenant.entry(tenant).or_insert_with(|| MetricReads::new(now)).merge(&new, now)
                 });
             }
         }
@@ -97,46 +102,49 @@ impl CardinalityStatistics {
     pub(super) async fn save_periodically(&self) -> Infallible {
         loop {
             tokio::time::sleep(SAVE_INTERVAL).await;
-            self.save().await;
+            self.save_reads().await;
         }
     }
 
     pub(super) async fn shutdown(&self) {
-        if tokio::time::timeout(TIMEOUT, self.save()).await.is_err() {
+        if tokio::time::timeout(TIMEOUT, self.save_reads()).await.is_err() {
             tracing::info!("the latest counts of metric reads were not saved in time");
         }
     }
 }
 
 impl api::CardinalitySource for CardinalityStatistics {
-    fn count(&self, request: CardinalityRequest) -> BoxFuture<'_, Result<CardinalityReport, Failure>> {
-        Box::pin(self.explorer.count(request))
+    fn count_series(&self, request: CardinalityRequest) -> BoxFuture<'_, Result<CardinalityReport, Failure>> {
+        Box::pin(self.explorer.count_series(request))
     }
 
-    fn limits(&self, tenant: &TenantId) -> TenantLimits {
-        self.limiter.limits_of(tenant)
+    fn tenant_limits(&self, tenant: &TenantId) -> TenantLimits {
+        self.limiter.tenant_limits(tenant)
     }
 
     fn limit_usage<'a>(&'a self, tenant: &'a TenantId) -> BoxFuture<'a, Result<Vec<LimitUsage>, Failure>> {
-        Box::pin(self.limiter.usage_of(tenant))
+        Box::pin(self.limiter.fetch_tenant_usage(tenant))
     }
 
-    fn reads<'a>(
+    fn metric_reads<'a>(
         &'a self,
         tenant: &'a TenantId,
     ) -> BoxFuture<'a, Result<(MetricReads, Vec<String>), Failure>> {
         Box::pin(async move {
             let members =
-                self.replication.upgrade().map(|replication| replication.members()).unwrap_or_default();
+                self.replication.upgrade().map(|replication| replication.member_names()).unwrap_or_default();
             let responses = join_all(members.iter().map(|(node, _)| async {
-                let response =
-                    tokio::time::timeout(TIMEOUT, self.store.ask_node(*node, TOPIC, tenant.as_str().into()));
+                let response = tokio::time::timeout(
+                    TIMEOUT,
+                    self.store.request_node(*node, TOPIC, tenant.as_str().into()),
+                );
                 let response =
                     response.await.map_err(|_| Failure::unavailable("it does not respond", TIMEOUT))??;
-                json(serde_json::from_slice::<Option<MetricReads>>(&response))
+                map_json_error(serde_json::from_slice::<Option<MetricReads>>(&response))
             }))
             .await;
-            let (mut reads, mut warnings) = (self.stored(tenant)?.0, Vec::new());
+
+            let (mut reads, mut warnings) = (self.load_stored_reads(tenant)?.0, Vec::new());
             for ((_, name), response) in members.iter().zip(responses) {
                 match response {
                     Ok(unsaved) => {
@@ -153,8 +161,9 @@ impl api::CardinalitySource for CardinalityStatistics {
 }
 
 impl Responder for CardinalityStatistics {
-    fn answer(&self, tenant: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        let unsaved = self.frontend.with_reads(|all| all.get(&*String::from_utf8_lossy(&tenant)).cloned());
-        Box::pin(std::future::ready(json(serde_json::to_vec(&unsaved))))
+    fn respond(&self, tenant: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        let unsaved =
+            self.frontend.with_reads(|by_tenant| by_tenant.get(&*String::from_utf8_lossy(&tenant)).cloned());
+        Box::pin(std::future::ready(map_json_error(serde_json::to_vec(&unsaved))))
     }
 }

@@ -7,74 +7,83 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::{Configuration, STOPPING};
+use super::{RunningNode, STOPPING};
 use crate::role::notify;
 
-/// By when, from the start of the shutdown, scrapes, rules and notifications have ended,
-const WORK: Duration = Duration::from_secs(11);
-/// then requests under way,
-const REQUESTS: Duration = Duration::from_secs(13);
-/// then the remote-write queue,
-const REMOTE_WRITE: Duration = Duration::from_secs(18);
-/// then the Raft groups,
-const STORAGE: Duration = Duration::from_secs(28);
-/// and the process.
-const PROCESS: Duration = Duration::from_secs(29);
+/// The deadline for stopping scrapes, rules and notifications. All deadlines count from the start
+/// of the shutdown.
+const WORK_DEADLINE: Duration = Duration::from_secs(11);
+/// The deadline for finishing the HTTP requests in flight.
+const REQUESTS_DEADLINE: Duration = Duration::from_secs(13);
+/// The deadline for stopping the remote-write queue.
+const REMOTE_WRITE_DEADLINE: Duration = Duration::from_secs(18);
+/// The deadline for flushing and closing the Raft groups.
+const STORAGE_DEADLINE: Duration = Duration::from_secs(28);
+/// The deadline at which the watchdog ends the process.
+const EXIT_DEADLINE: Duration = Duration::from_secs(29);
 
-/// What `work` gives, unless it takes beyond `deadline`.
-async fn step<T>(name: &str, deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
-    let ended = timeout_at(deadline, work).await.ok();
-    if ended.is_none() {
+/// Runs one shutdown step. Logs a warning and returns `None` if it does not finish by `deadline`.
+async fn run_step<T>(name: &str, deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
+    let output = timeout_at(deadline, work).await.ok();
+    if output.is_none() {
         tracing::warn!(step = name, "a shutdown step timed out and was abandoned");
     }
-    ended
+    output
 }
 
-/// Ends the process after [`PROCESS`], also if the runtime is blocked. What was acknowledged is in the WAL.
+/// Ends the process after [`EXIT_DEADLINE`], even if the runtime is blocked. All acknowledged
+/// writes are in the WAL.
 fn start_watchdog() {
     std::thread::spawn(|| {
-        #[allow(clippy::disallowed_methods, reason = "it waits for time, outside the runtime")]
-        std::thread::sleep(PROCESS);
+        #[allow(clippy::disallowed_methods, reason = "this thread sleeps outside the runtime")]
+        std::thread::sleep(EXIT_DEADLINE);
         tracing::error!(
-            "the shutdown did not finish within {PROCESS:?}; exiting, and the next start replays the WAL"
+            "the shutdown did not finish within {EXIT_DEADLINE:?}; exiting, and the next start replays the WAL"
         );
         std::process::exit(1);
     });
 }
 
-impl Configuration {
-    /// Stops everything. With `again` the process starts again afterwards.
+impl RunningNode {
+    /// Stops all components. `will_restart` is true if the process restarts afterwards.
     pub(super) async fn shut_down(
         &self,
         server: JoinHandle<std::io::Result<()>>,
         drained: &CancellationToken,
-        again: bool,
+        will_restart: bool,
     ) -> Result<()> {
         tracing::info!("stopping: no new scrapes and requests, then everything is flushed");
         let started = Instant::now();
-        if !again {
-            notify::tell("STOPPING=1");
+        if !will_restart {
+            notify::send_state("STOPPING=1");
             start_watchdog();
         }
-        self.notifications.set(STOPPING, true, self.clock.now_ms());
+        self.notifications.set_active(STOPPING, true, self.clock.now_ms());
+
         let scrapes = async {
-            // Others go on with its targets before it stops.
-            self.scraper.leave().await;
+            // Hand the targets over to other nodes before stopping the scraper.
+            self.scraper.hand_over_targets().await;
             self.scraper.shutdown().await;
         };
-        // Together: meanwhile this node must not take over the rule groups of others that stop.
+        // Stop these concurrently, so that this node does not meanwhile take over the rule groups
+        // of other stopping nodes.
         tokio::join!(
-            step("scrapes", started + WORK, scrapes),
+            run_step("scrapes", started + WORK_DEADLINE, scrapes),
             self.statistics.shutdown(),
-            step("rules and notifications", started + WORK, self.rules.shutdown())
+            run_step("rules and notifications", started + WORK_DEADLINE, self.rules.shutdown())
         );
+
         self.notifications.close();
         drained.cancel();
-        let served = step("requests", started + REQUESTS, server).await;
-        step("remote write", started + REMOTE_WRITE, self.sending.shutdown()).await;
-        let left = STORAGE.saturating_sub(started.elapsed());
-        self.replication.shutdown_within(left).await.context("flushing and closing the node's groups")?;
-        served.transpose().context("the HTTP server")?.transpose().context("the HTTP server")?;
+        let server_result = run_step("requests", started + REQUESTS_DEADLINE, server).await;
+        run_step("remote write", started + REMOTE_WRITE_DEADLINE, self.remote_write.shutdown()).await;
+
+        let remaining = STORAGE_DEADLINE.saturating_sub(started.elapsed());
+        self.replication
+            .shutdown_within(remaining)
+            .await
+            .context("flushing and closing the node's groups")?;
+        server_result.transpose().context("the HTTP server")?.transpose().context("the HTTP server")?;
         tracing::info!("stopped");
         Ok(())
     }

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use config::OperatorConfig;
 use discovery::kubernetes::{Access, ApiClient};
-use http_client::api::{ApiError, escape};
+use http_client::api::{ApiError, percent_encode};
 use model::seam::{Clock as _, SystemClock};
 use operator::Kind;
 use serde_json::json;
 use tokio::sync::watch;
 
-/// Events expire, by default after an hour, so they are created again.
-const REPEAT: Duration = Duration::from_secs(300);
-/// The most characters of a message.
-const MAX_MESSAGE: usize = 1000;
+/// How often events are created again, because they expire, by default after an hour.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
+/// The maximum number of characters of the reason in an event's message.
+const MAX_REASON_CHARS: usize = 1000;
 
 /// The identity of an object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -37,8 +37,8 @@ impl fmt::Display for ObjectRef {
 /// The reason for each rejected object.
 pub(super) type Rejections = BTreeMap<ObjectRef, String>;
 
-/// Keeps an event on each rejected object.
-pub(super) async fn publish(
+/// Maintains a Kubernetes event for each rejected object. Never returns.
+pub(super) async fn publish_rejections(
     rejected: &watch::Sender<Rejections>,
     config: &watch::Sender<Option<OperatorConfig>>,
 ) -> Infallible {
@@ -47,13 +47,13 @@ pub(super) async fn publish(
         let (current, config) = (rejected.borrow_and_update().clone(), config.borrow().clone());
         if let Some(config) = config {
             for (object, reason) in &current {
-                if let Err(error) = create(&config.access, object, reason).await {
+                if let Err(error) = create_event(&config.access, object, reason).await {
                     tracing::warn!(%object, %error, "failed to create a Kubernetes event for a rejected object");
                 }
             }
         }
         // A change and the timeout both start the next round.
-        let _ = tokio::time::timeout(REPEAT, rejected.changed()).await;
+        let _ = tokio::time::timeout(REPEAT_INTERVAL, rejected.changed()).await;
     }
 }
 
@@ -62,20 +62,23 @@ fn hash_event(object: &ObjectRef, reason: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((object, reason))
 }
 
-async fn create(access: &Access, object: &ObjectRef, reason: &str) -> Result<bool, ApiError> {
+async fn create_event(access: &Access, object: &ObjectRef, reason: &str) -> Result<bool, ApiError> {
     let ObjectRef { kind, namespace, name, uid } = object;
-    // The same name on every node, so that there is one event.
+    // Every node computes the same name, so that only one event is created.
     let hash = hash_event(object, reason);
     let now = model::time::format_rfc3339(SystemClock::new().now_ms());
+
     let event = json!({
         "apiVersion": "v1", "kind": "Event",
         "metadata": {"namespace": namespace, "name": format!("isobar.{hash:016x}")},
-        "involvedObject": {"apiVersion": kind.resource().0, "kind": kind.as_str(), "namespace": namespace, "name": name, "uid": uid},
+        "involvedObject": {"apiVersion": kind.api_resource().0, "kind": kind.as_str(), "namespace": namespace, "name": name, "uid": uid},
         "type": "Warning", "reason": "InvalidConfiguration",
-        "message": format!("Isobar rejected this object: {reason:.MAX_MESSAGE$}"),
+        "message": format!("Isobar rejected this object: {reason:.MAX_REASON_CHARS$}"),
         "source": {"component": "isobar"}, "count": 1, "firstTimestamp": now, "lastTimestamp": now,
     });
-    ApiClient::new(access)?.create(&format!("/api/v1/namespaces/{}/events", escape(namespace)), &event).await
+    ApiClient::new(access)?
+        .create(&format!("/api/v1/namespaces/{}/events", percent_encode(namespace)), &event)
+        .await
 }
 
 #[cfg(test)]

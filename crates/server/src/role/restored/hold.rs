@@ -1,4 +1,4 @@
-//! Decides which notifications of a restored cluster wait. Times are in ms.
+//! Decides which notifications of a restored cluster are held back. Times are in ms.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +7,22 @@ use ruler::{Group, RecordedWindows, RuleKind};
 
 use crate::role::rules::QUORUM_ALERT;
 
-/// Scrape intervals after a tenant's first sample until all its series have the two samples that a rate needs.
+/// The number of scrape intervals after a tenant's first sample until all its series have the two
+/// samples that a rate needs.
 const WARM_UP_SCRAPES: i64 = 3;
-/// The shipped alerts are about this cluster and need no tenant's samples. They report the hold itself, and pending deletions.
+/// The name prefix of the bundled alerts. They monitor this cluster, need no tenant's samples, and
+/// report the hold itself and pending deletions.
 const SELF_MONITORING_PREFIX: &str = "Isobar";
 
-/// What the decision needs to know about an alert.
+/// The properties of an alert that decide whether its notification is held.
 pub(super) struct AlertFacts<'a> {
     pub(super) labels: &'a Labels,
-    /// Unknown for an alert of an earlier version.
+    /// The owning tenant; `None` for an alert from an earlier version.
     pub(super) owner: Option<&'a str>,
     pub(super) starts_at: i64,
     pub(super) updated_at: i64,
     pub(super) is_resolved: bool,
-    /// Whether it is known to come from a rule of this cluster.
+    /// Whether the alert is known to come from a rule of this cluster.
     pub(super) is_from_rule: bool,
 }
 
@@ -38,10 +40,10 @@ pub(super) struct NotificationHold {
     has_tenancy: bool,
     started_at: i64,
     scrape_interval: i64,
-    /// By tenant and alert name.
+    /// The delays of the alerting rules, by tenant and alert name.
     rules: BTreeMap<TenantId, BTreeMap<String, RuleDelays>>,
-    /// When each tenant's samples arrived again.
-    pub(super) returned: BTreeMap<TenantId, i64>,
+    /// The time at which each tenant's samples arrived again.
+    pub(super) resumed_at: BTreeMap<TenantId, i64>,
 }
 
 impl NotificationHold {
@@ -52,19 +54,23 @@ impl NotificationHold {
             started_at,
             scrape_interval: 0,
             rules: BTreeMap::new(),
-            returned: BTreeMap::new(),
+            resumed_at: BTreeMap::new(),
         }
     }
 
     pub(super) fn set_rules(&mut self, groups: &[Group], scrape_interval: i64) {
         self.scrape_interval = scrape_interval;
         self.rules.clear();
+
         let windows = RecordedWindows::new(groups);
         for group in groups {
             for rule in group.rules.iter().filter(|rule| !rule.name.starts_with(SELF_MONITORING_PREFIX)) {
-                let RuleKind::Alerting { hold, keep_firing, .. } = rule.kind else { continue };
-                let of_tenant = self.rules.entry(group.tenant.clone()).or_default();
-                let longest = of_tenant.entry(rule.name.clone()).or_default();
+                let RuleKind::Alerting { for_duration: hold, keep_firing_for: keep_firing, .. } = rule.kind
+                else {
+                    continue;
+                };
+                let tenant_rules = self.rules.entry(group.tenant.clone()).or_default();
+                let longest = tenant_rules.entry(rule.name.clone()).or_default();
 
                 let evaluations = group.query_offset + 2 * group.interval;
                 let warm_up = windows.warm_up(&group.tenant, rule);
@@ -77,19 +83,23 @@ impl NotificationHold {
         }
     }
 
-    pub(super) fn holds(&self, alert: &AlertFacts<'_>, now: i64) -> bool {
+    pub(super) fn should_hold(&self, alert: &AlertFacts<'_>, now: i64) -> bool {
         let name = alert.labels.get("alertname").unwrap_or_default();
         let default = self.default_tenant.as_str();
-        let named = alert.owner.or_else(|| alert.labels.get(TenantId::LABEL)).filter(|_| self.has_tenancy);
-        // What the operator posts belongs to the anonymous tenant, which may have no samples at all.
+        let alert_tenant =
+            alert.owner.or_else(|| alert.labels.get(TenantId::LABEL)).filter(|_| self.has_tenancy);
+        // Alerts that an administrator posts belong to the anonymous tenant, which may have no
+        // samples at all.
         let has_samples = |name: &&str| *name != TenantId::ANONYMOUS || self.rules.contains_key(*name);
-        let named = named.filter(has_samples).unwrap_or(default);
-        // The label of an alert without an owner may come from a series of the operator's.
-        let rule_of = |tenant| Some((tenant, *self.rules.get(tenant)?.get(name)?));
-        let (owner, delays) = rule_of(named).or_else(|| rule_of(default)).unzip();
-        let tenant = owner.unwrap_or(named);
+        let alert_tenant = alert_tenant.filter(has_samples).unwrap_or(default);
 
-        // What other senders post to this cluster does not depend on its samples.
+        // On an alert without an owner, the tenant label may come from a series of the default
+        // tenant.
+        let find_rule = |tenant| Some((tenant, *self.rules.get(tenant)?.get(name)?));
+        let (owner, delays) = find_rule(alert_tenant).or_else(|| find_rule(default)).unzip();
+        let tenant = owner.unwrap_or(alert_tenant);
+
+        // Alerts that external senders post to this cluster do not depend on its samples.
         let is_external = !(alert.is_from_rule || alert.is_resolved && delays.is_some());
         let is_current =
             self.started_at <= if alert.is_resolved { alert.starts_at } else { alert.updated_at };
@@ -97,13 +107,15 @@ impl NotificationHold {
             return false;
         }
 
-        let Some(returned) = self.returned.get(tenant) else { return true };
+        let Some(resumed_at) = self.resumed_at.get(tenant) else { return true };
         let delays = delays.unwrap_or_default();
-        if alert.starts_at >= *returned && (alert.is_resolved || !delays.fires_on_undercount) {
+        if alert.starts_at >= *resumed_at && (alert.is_resolved || !delays.fires_on_undercount) {
             return false;
         }
-        // The alert began or ended for lack of samples, perhaps. Its rule gets the time to correct that.
-        now - returned < self.settling_time(delays, alert.is_resolved)
+
+        // The alert may have started or ended only for lack of samples. Give its rule time to
+        // correct that.
+        now - resumed_at < self.settling_time(delays, alert.is_resolved)
     }
 
     fn settling_time(&self, delays: RuleDelays, is_resolved: bool) -> i64 {
@@ -114,21 +126,21 @@ impl NotificationHold {
         }
     }
 
-    /// The tenants with alerting rules whose samples have not arrived again.
+    /// Returns the tenants with alerting rules whose samples have not arrived again.
     pub(super) fn waiting_tenants(&self) -> impl Iterator<Item = &TenantId> {
-        self.rules.keys().filter(|tenant| !self.returned.contains_key(*tenant))
+        self.rules.keys().filter(|tenant| !self.resumed_at.contains_key(*tenant))
     }
 
-    /// Whether the cluster is in use and no rule's notification is held any more.
+    /// Returns whether the cluster is in use and no rule's notification is held any more.
     pub(super) fn is_over(&self, now: i64) -> bool {
-        let has_settled = |returned: &i64, delays: &RuleDelays| {
-            now - returned >= self.settling_time(*delays, true).max(self.settling_time(*delays, false))
+        let has_settled = |resumed_at: &i64, delays: &RuleDelays| {
+            now - resumed_at >= self.settling_time(*delays, true).max(self.settling_time(*delays, false))
         };
-        self.returned.values().any(|returned| has_settled(returned, &RuleDelays::default()))
+        self.resumed_at.values().any(|resumed_at| has_settled(resumed_at, &RuleDelays::default()))
             && self.rules.iter().all(|(tenant, rules)| {
-                self.returned
+                self.resumed_at
                     .get(tenant)
-                    .is_some_and(|returned| rules.values().all(|rule| has_settled(returned, rule)))
+                    .is_some_and(|resumed_at| rules.values().all(|rule| has_settled(resumed_at, rule)))
             })
     }
 }
@@ -138,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_wait_for_their_own_tenant_and_posted_alerts_do_not() {
+    fn rule_alerts_are_held_until_their_tenant_resumes_but_posted_alerts_are_not() {
         let [shop, bank] = ["shop", "bank"].map(|name| TenantId::new(name).unwrap());
         let mut hold = NotificationHold::new(TenantId::anonymous(), true, 1000);
         hold.scrape_interval = 10;
@@ -158,14 +170,17 @@ mod tests {
         };
         let resolved = AlertFacts { is_resolved: true, is_from_rule: false, ..firing };
 
-        hold.returned.insert(bank, 1000);
-        assert!(hold.holds(&firing, 9000) && hold.holds(&resolved, 9000) && !hold.is_over(9000));
-        assert!(!hold.holds(&AlertFacts { is_from_rule: false, ..firing }, 1500));
+        hold.resumed_at.insert(bank, 1000);
+        assert!(hold.should_hold(&firing, 9000) && hold.should_hold(&resolved, 9000) && !hold.is_over(9000));
+        assert!(!hold.should_hold(&AlertFacts { is_from_rule: false, ..firing }, 1500));
 
-        hold.returned.insert(shop, 2000);
-        assert!(!hold.holds(&AlertFacts { starts_at: 2001, ..firing }, 2001), "a new incident pages at once");
-        assert!(hold.holds(&firing, 2014) && !hold.holds(&firing, 2015));
-        assert!(hold.holds(&resolved, 2129) && !hold.holds(&resolved, 2130));
+        hold.resumed_at.insert(shop, 2000);
+        assert!(
+            !hold.should_hold(&AlertFacts { starts_at: 2001, ..firing }, 2001),
+            "a new incident pages at once"
+        );
+        assert!(hold.should_hold(&firing, 2014) && !hold.should_hold(&firing, 2015));
+        assert!(hold.should_hold(&resolved, 2129) && !hold.should_hold(&resolved, 2130));
         assert!(!hold.is_over(2129) && hold.is_over(2130));
     }
 
@@ -175,7 +190,7 @@ mod tests {
         let mut hold = NotificationHold::new(tenant.clone(), false, 1000);
         let delays = RuleDelays { to_resolve: 600, to_fire: 600, fires_on_undercount: true };
         hold.rules.insert(tenant.clone(), [("LowTraffic".to_owned(), delays)].into());
-        hold.returned.insert(tenant, 2000);
+        hold.resumed_at.insert(tenant, 2000);
 
         let labels = &Labels::from_pairs([("alertname", "LowTraffic")]).unwrap();
         let firing = AlertFacts {
@@ -186,7 +201,7 @@ mod tests {
             is_resolved: false,
             is_from_rule: true,
         };
-        assert!(hold.holds(&firing, 2599) && !hold.holds(&firing, 2600));
+        assert!(hold.should_hold(&firing, 2599) && !hold.should_hold(&firing, 2600));
     }
 
     #[test]
@@ -202,8 +217,11 @@ mod tests {
             is_from_rule: true,
         };
 
-        assert!(!hold.holds(&firing, 1500));
+        assert!(!hold.should_hold(&firing, 1500));
         let resolved = AlertFacts { is_resolved: true, ..firing };
-        assert!(hold.holds(&resolved, 1500), "it began in the original cluster, where it may still fire");
+        assert!(
+            hold.should_hold(&resolved, 1500),
+            "it began in the original cluster, where it may still fire"
+        );
     }
 }

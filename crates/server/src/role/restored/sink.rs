@@ -1,4 +1,4 @@
-//! Notices when a tenant's samples arrive again after a restore.
+//! Detects when a tenant's samples arrive again after a restore.
 
 use std::sync::Arc;
 
@@ -8,8 +8,9 @@ use replication::RestoreMode;
 
 use super::RestoreGuard;
 
-/// Older samples are a sender's backlog, which rules do not see: PromQL's default lookback, in ms.
-const MAX_AGE: i64 = 300_000;
+/// The maximum age of a current sample, in ms: PromQL's default lookback. Older samples are a
+/// sender's backlog, which rules do not see.
+const MAX_SAMPLE_AGE_MS: i64 = 300_000;
 
 struct ObservingSink {
     guard: Arc<RestoreGuard>,
@@ -17,8 +18,9 @@ struct ObservingSink {
 }
 
 impl RestoreGuard {
-    /// Wraps the sink of senders or of scrapes. The output of rules must bypass it.
-    pub(in crate::role) fn observe(self: &Arc<Self>, inner: Arc<dyn SampleSink>) -> Arc<dyn SampleSink> {
+    /// Wraps the sink of pushed or scraped samples to detect their arrival. The output of rules
+    /// must bypass the wrapper.
+    pub(in crate::role) fn wrap_sink(self: &Arc<Self>, inner: Arc<dyn SampleSink>) -> Arc<dyn SampleSink> {
         Arc::new(ObservingSink { guard: Arc::clone(self), inner })
     }
 }
@@ -26,8 +28,8 @@ impl RestoreGuard {
 impl SampleSink for ObservingSink {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         let guard = &self.guard;
-        if guard.mode() != Some(RestoreMode::Hold)
-            || guard.writing.lock().contains_key(&batch.tenant)
+        if guard.restore_mode() != Some(RestoreMode::Hold)
+            || guard.first_write_times.lock().contains_key(&batch.tenant)
             || !has_current_samples(&batch, guard.clock.now_ms())
         {
             return self.inner.write(batch);
@@ -38,7 +40,7 @@ impl SampleSink for ObservingSink {
             let arrived = guard.clock.now_ms();
             let report = self.inner.write(batch).await?;
             if report.written.samples + report.written.histograms > 0 {
-                guard.writing.lock().entry(tenant).or_insert(arrived);
+                guard.first_write_times.lock().entry(tenant).or_insert(arrived);
             }
             Ok(report)
         })
@@ -49,13 +51,14 @@ fn has_current_samples(batch: &WriteBatch, now: i64) -> bool {
     let floats = batch.samples.iter().map(|sample| sample.timestamp);
     let mut timestamps = floats.chain(batch.histograms.iter().map(|(timestamp, _)| *timestamp));
     !batch.backfill
-        && timestamps.any(|timestamp| timestamp > now - MAX_AGE)
+        && timestamps.any(|timestamp| timestamp > now - MAX_SAMPLE_AGE_MS)
         && (batch.scrape.is_none() || is_workload_scrape(batch))
 }
 
-/// Failed scrapes and those of Isobar itself happen wherever a copy runs, so they do not show that it is in use.
+/// Returns whether a scrape has series of a real workload. Failed scrapes and those of Isobar
+/// itself happen in any restored cluster, so they do not show that it is in use.
 fn is_workload_scrape(batch: &WriteBatch) -> bool {
-    let mut has_own_series = false;
+    let mut has_target_series = false;
     for series in batch.series.iter() {
         let bytes = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
         let Ok(labels) = Labels::from_canonical(bytes) else { continue };
@@ -63,7 +66,7 @@ fn is_workload_scrape(batch: &WriteBatch) -> bool {
         if name.starts_with("isobar_") {
             return false;
         }
-        has_own_series |= name != "up" && !name.starts_with("scrape_");
+        has_target_series |= name != "up" && !name.starts_with("scrape_");
     }
-    has_own_series
+    has_target_series
 }

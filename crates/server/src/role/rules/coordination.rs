@@ -15,165 +15,172 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::role::availability::Availability;
 
-/// The duty of evaluating rules, which all nodes share.
-const RULES: &str = "rules";
-/// Before the keys of rules.
+/// The lease name under which nodes register to share the evaluation of rules.
+const LEASE_NAME: &str = "rules";
+/// The key prefix of the ruler's records in the coordination store.
 pub(in crate::role) const PREFIX: &str = "rules/";
-/// How long changes are gathered.
-const GATHER: Duration = Duration::from_millis(5);
-/// The most changes in one entry, and the bytes after which no more are added.
-const MOST: (usize, usize) = (2000, 1 << 20);
+/// How long changes are collected into one batch.
+const BATCH_DELAY: Duration = Duration::from_millis(5);
+/// The maximum number of changes in one log entry, and the size in bytes after which no more are
+/// added.
+const BATCH_LIMITS: (usize, usize) = (2000, 1 << 20);
 
-/// A change of one key that waits for its turn.
-struct Change {
+/// A queued compare-and-swap of one key.
+struct PendingChange {
     key: Vec<u8>,
     before: Option<Vec<u8>>,
     after: Option<Vec<u8>>,
     done: oneshot::Sender<Result<bool, Failure>>,
 }
 
-/// The table of rules of this node's cluster.
+/// The ruler's view of this cluster's coordination store.
 pub(super) struct RuleCoordination {
-    duties: Coordinator,
+    coordinator: Coordinator,
     availability: Arc<Availability>,
     me: Peer,
     peers: watch::Receiver<Vec<Participant>>,
-    changes: mpsc::UnboundedSender<Change>,
+    changes: mpsc::UnboundedSender<PendingChange>,
 }
 
-fn peer(participant: &Participant) -> Peer {
-    Peer { node: participant.node.0, life: participant.life, since: participant.since }
+fn to_peer(participant: &Participant) -> Peer {
+    Peer { node: participant.node.0, life: participant.incarnation, since: participant.since }
 }
 
 impl RuleCoordination {
-    /// The table, on which this node does not take part yet. Must be called inside a runtime.
-    pub(super) fn new(duties: Coordinator, availability: Arc<Availability>) -> Result<Self, Failure> {
-        let (changes, waiting) = mpsc::unbounded_channel();
-        tokio::spawn(make(duties.clone(), waiting));
-        let me = peer(&duties.me()?);
-        Ok(Self { peers: duties.participants(RULES), me, duties, availability, changes })
+    /// Creates the view. This node evaluates no rules until it joins. Must be called inside a
+    /// runtime.
+    pub(super) fn new(coordinator: Coordinator, availability: Arc<Availability>) -> Result<Self, Failure> {
+        let (changes, pending) = mpsc::unbounded_channel();
+        tokio::spawn(batch_changes(coordinator.clone(), pending));
+        let me = to_peer(&coordinator.local_participant()?);
+        Ok(Self { peers: coordinator.watch_participants(LEASE_NAME), me, coordinator, availability, changes })
     }
 
-    /// Has this node evaluate rules; `rules` answers the others.
-    pub(super) fn join(&self, rules: &Arc<ruler::Manager>) {
-        self.duties.answer(RULES, Arc::new(RulesResponder(Arc::downgrade(rules))));
-        // Nobody alone has this duty.
-        drop(self.duties.offer(RULES));
+    /// Registers this node as an evaluator of rules. `rules` responds to the requests of other
+    /// nodes.
+    pub(super) fn join_evaluators(&self, rules: &Arc<ruler::Manager>) {
+        self.coordinator.register_handler(LEASE_NAME, Arc::new(RulesResponder(Arc::downgrade(rules))));
+        // The offer only registers this node as a participant; all participants evaluate rules, so
+        // the lease is unused.
+        drop(self.coordinator.offer_lease(LEASE_NAME));
     }
 
-    /// Tells the others that this node evaluates none any more.
-    pub(super) async fn leave(&self) {
-        if let Err(error) = self.duties.withdraw(RULES).await {
+    /// Notifies the other nodes that this node no longer evaluates rules.
+    pub(super) async fn leave_evaluators(&self) {
+        if let Err(error) = self.coordinator.withdraw_offer(LEASE_NAME).await {
             tracing::info!(%error, "failed to hand over rule groups; other nodes take them over once this node is unreachable");
         }
     }
 }
 
 impl ruler::CoordinationStore for RuleCoordination {
-    fn me(&self) -> Peer {
+    fn local_peer(&self) -> Peer {
         self.me
     }
 
-    fn peers(&self) -> Vec<Peer> {
-        self.peers.borrow().iter().map(peer).collect()
+    fn live_peers(&self) -> Vec<Peer> {
+        self.peers.borrow().iter().map(to_peer).collect()
     }
 
-    fn read(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let pairs = self.duties.read(format!("{PREFIX}{prefix}").as_bytes())?;
+    fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+        let pairs = self.coordinator.scan_prefix(format!("{PREFIX}{prefix}").as_bytes())?;
         let name = |key: Vec<u8>| String::from_utf8_lossy(&key[PREFIX.len()..]).into_owned();
         Ok(pairs.into_iter().map(|(key, value)| (name(key), value)).collect())
     }
 
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure> {
-        self.duties.get(format!("{PREFIX}{key}").as_bytes())
+        self.coordinator.get(format!("{PREFIX}{key}").as_bytes())
     }
 
-    fn change(
+    fn compare_and_set(
         &self,
         key: String,
         before: Option<Vec<u8>>,
         after: Option<Vec<u8>>,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
-        let (done, made) = oneshot::channel();
-        let change = Change { key: format!("{PREFIX}{key}").into_bytes(), before, after, done };
+        let (done, outcome) = oneshot::channel();
+        let change = PendingChange { key: format!("{PREFIX}{key}").into_bytes(), before, after, done };
         Box::pin(async move {
             let stopping = || Failure::unavailable("the node is stopping", Duration::from_secs(1));
             self.changes.send(change).map_err(|_| stopping())?;
-            made.await.unwrap_or_else(|_| Err(stopping()))
+            outcome.await.unwrap_or_else(|_| Err(stopping()))
         })
     }
 
-    fn changes(&self) -> watch::Receiver<u64> {
-        self.duties.changes()
+    fn watch_changes(&self) -> watch::Receiver<u64> {
+        self.coordinator.watch_changes()
     }
 
     fn was_ingesting(&self, at: i64) -> BoxFuture<'_, bool> {
         Box::pin(self.availability.was_ingesting(at))
     }
 
-    fn ask(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(self.duties.ask_node(NodeId(peer.node), RULES, Vec::new()))
+    fn fetch_group_views(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(self.coordinator.request_node(NodeId(peer.node), LEASE_NAME, Vec::new()))
     }
 }
 
-/// Makes changes as they come, those of a moment at once.
-async fn make(duties: Coordinator, mut waiting: mpsc::UnboundedReceiver<Change>) {
-    while let Some(first) = waiting.recv().await {
-        tokio::time::sleep(GATHER).await;
-        let size = |change: &Change| {
+/// Commits changes as they arrive, batching those that arrive close together.
+async fn batch_changes(coordinator: Coordinator, mut pending: mpsc::UnboundedReceiver<PendingChange>) {
+    while let Some(first) = pending.recv().await {
+        tokio::time::sleep(BATCH_DELAY).await;
+        let size = |change: &PendingChange| {
             [&change.before, &change.after].into_iter().flatten().map(Vec::len).sum::<usize>()
         };
+
         let (mut bytes, mut changes) = (size(&first), vec![first]);
-        while changes.len() < MOST.0
-            && bytes < MOST.1
-            && let Ok(next) = waiting.try_recv()
+        while changes.len() < BATCH_LIMITS.0
+            && bytes < BATCH_LIMITS.1
+            && let Ok(next) = pending.try_recv()
         {
             bytes += size(&next);
             changes.push(next);
         }
-        // The next ones are gathered while these are on their way.
-        tokio::spawn(make_all(duties.clone(), changes));
+
+        // Collect the next batch while this one is being committed.
+        tokio::spawn(commit_batch(coordinator.clone(), changes));
     }
 }
 
-async fn make_all(duties: Coordinator, changes: Vec<Change>) {
+async fn commit_batch(coordinator: Coordinator, changes: Vec<PendingChange>) {
     let keys: BTreeSet<&[u8]> = changes.iter().map(|change| change.key.as_slice()).collect();
     if keys.len() == changes.len() {
         let expect = changes.iter().map(|change| (change.key.clone(), change.before.clone())).collect();
         let writes = changes.iter().map(|change| (change.key.clone(), change.after.clone())).collect();
-        let made = duties.change(expect, writes).await;
-        if made != Ok(false) {
+        let outcome = coordinator.compare_and_set(expect, writes).await;
+        if outcome != Ok(false) {
             for change in changes {
-                // Who does not wait any more finds out by the table.
-                let _ = change.done.send(made.clone());
+                // A caller that has stopped waiting reads the outcome from the store.
+                let _ = change.done.send(outcome.clone());
             }
             return;
         }
     }
-    // One of them holds the others up.
-    let alone = changes.into_iter().map(|change| async {
-        let made = make_one(&duties, &change).await;
-        let _ = change.done.send(made);
+
+    // The batch has a conflict or a duplicate key, so commit each change separately.
+    let separate = changes.into_iter().map(|change| async {
+        let outcome = commit_change(&coordinator, &change).await;
+        let _ = change.done.send(outcome);
     });
-    join_all(alone).await;
+    join_all(separate).await;
 }
 
-async fn make_one(duties: &Coordinator, change: &Change) -> Result<bool, Failure> {
-    let Change { key, before, after, .. } = change;
+async fn commit_change(coordinator: &Coordinator, change: &PendingChange) -> Result<bool, Failure> {
+    let PendingChange { key, before, after, .. } = change;
     let pair = |value: &Option<Vec<u8>>| vec![(key.clone(), value.clone())];
-    Ok(duties.change(pair(before), pair(after)).await?
-        // Made before, and only the answer to it was lost.
-        || duties.change(pair(after), Vec::new()).await?)
+    Ok(coordinator.compare_and_set(pair(before), pair(after)).await?
+        // The change may have been committed earlier, with only the response lost.
+        || coordinator.compare_and_set(pair(after), Vec::new()).await?)
 }
 
-/// Answers other nodes.
+/// Responds to other nodes with the state of this node's rules.
 struct RulesResponder(std::sync::Weak<ruler::Manager>);
 
 impl Responder for RulesResponder {
-    fn answer(&self, _question: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn respond(&self, _request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let stopping = || Failure::unavailable("the node is stopping", Duration::from_secs(1));
-            Ok(self.0.upgrade().ok_or_else(stopping)?.told())
+            Ok(self.0.upgrade().ok_or_else(stopping)?.encode_owned_group_views())
         })
     }
 }

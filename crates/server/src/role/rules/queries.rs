@@ -10,22 +10,22 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use query::{Federation, Frontend, MissingRegions, Options, Provenance, RawSelection, Value};
-use ruler::{Coverage, LastSample, RegionFilter, RegionalResult, RuleScope, Sample, vector};
+use ruler::{Coverage, LastSample, RegionFilter, RegionalResult, RuleScope, Sample, to_instant_vector};
 
 use super::region_outages::RegionOutages;
 
 #[derive(Clone)]
 pub(super) struct RuleQueries {
     frontend: Frontend,
-    /// The same data at the priority of ad-hoc queries.
+    /// A frontend for the same data, at the priority of ad-hoc queries.
     background: Frontend,
     federation: Arc<Federation>,
     outages: Arc<RegionOutages>,
     scope: RuleScope,
-    missing: Family<[(&'static str, String); 1], Counter>,
+    missing_region_counts: Family<[(&'static str, String); 1], Counter>,
 }
 
-fn unavailable(warnings: String) -> Failure {
+fn regions_unavailable_error(warnings: String) -> Failure {
     Failure::unavailable(warnings, Duration::from_secs(5))
 }
 
@@ -48,67 +48,75 @@ impl RuleQueries {
             outages: RegionOutages::start(Arc::clone(&federation), clock),
             federation,
             scope: RuleScope::Local,
-            missing,
+            missing_region_counts: missing,
         }
     }
 
-    async fn evaluate(
+    async fn evaluate_over_regions(
         &self,
         tenant: &TenantId,
         expr: &str,
         time: i64,
         depends_on: &RegionFilter<'_>,
     ) -> RegionalResult {
-        let own_region = self.federation.listed_self().map(|region| region.name);
+        let own_region = self.federation.find_local_region().map(|region| region.name);
         let provenance = Provenance::new(own_region.clone());
         let dispensable = self.federation.regions().into_iter().filter(|region| {
             own_region.as_ref() != Some(&region.name)
                 && region.label.as_deref().is_some_and(|label| !depends_on(label))
         });
-        // Always collected, to count every missing region by name.
-        let lacks = MissingRegions::new(true)
+
+        // Missing regions are always collected, so that each one can be counted by name.
+        let missing_regions = MissingRegions::new(true)
             .with_provenance(provenance.clone())
             .with_dispensable(dispensable.map(|region| region.name).collect());
-        let options = Options { lacks: Some(lacks.clone()), ..Options::of(tenant.clone()) };
-        let outcome = self.frontend.instant(expr, time, &options).await;
-        let (missing, warnings) = (lacks.regions(), lacks.list().join("; "));
-        for region in missing.iter().filter(|region| !lacks.is_dispensable(region)) {
-            self.missing.get_or_create(&[("region", region.clone())]).inc();
+        let options =
+            Options { missing_regions: Some(missing_regions.clone()), ..Options::for_tenant(tenant.clone()) };
+        let outcome = self.frontend.instant_query(expr, time, &options).await;
+
+        let (missing, warnings) =
+            (missing_regions.region_names(), missing_regions.warning_messages().join("; "));
+        for region in missing.iter().filter(|region| !missing_regions.is_dispensable(region)) {
+            self.missing_region_counts.get_or_create(&[("region", region.clone())]).inc();
         }
 
-        let mut coverage = Coverage { own_region, ..self.coverage(&lacks, &provenance) };
+        let mut coverage = Coverage { own_region, ..self.region_coverage(&missing_regions, &provenance) };
         if self.scope != RuleScope::Local {
-            coverage.past_outages = self.outages.latest(tenant);
+            coverage.past_outages = self.outages.latest_outages(tenant);
         }
+
         if !missing.is_empty() && missing.len() >= coverage.regions.len() {
-            return (Err(unavailable(warnings)), coverage);
+            return (Err(regions_unavailable_error(warnings)), coverage);
         }
         if !warnings.is_empty() {
             tracing::warn!(expr, warnings, "a global rule was evaluated with warnings");
         }
-        (outcome.map_err(Failure::from).and_then(|result| vector(result.value)), coverage)
+        (outcome.map_err(Failure::from).and_then(|result| to_instant_vector(result.value)), coverage)
     }
 
-    fn coverage(&self, lacks: &MissingRegions, provenance: &Provenance) -> Coverage {
-        let all = self.federation.regions();
-        let mut regions: Vec<String> = all.iter().map(|region| region.name.clone()).collect();
+    fn region_coverage(&self, missing_regions: &MissingRegions, provenance: &Provenance) -> Coverage {
+        let all_regions = self.federation.regions();
+        let mut regions: Vec<String> = all_regions.iter().map(|region| region.name.clone()).collect();
         regions.sort();
-        // A copy's series have the label of their original, by which alerts know them.
+
+        // The series of a region that is a copy of another carry the original's label, and alerts
+        // identify them by that label.
         let with_originals = |names: Vec<String>| -> BTreeSet<String> {
-            let originals = all
+            let originals = all_regions
                 .iter()
                 .filter(|region| names.contains(&region.name))
                 .filter_map(|region| region.label.clone());
             originals.chain(names.iter().cloned()).collect()
         };
 
-        let unavailable = with_originals(lacks.regions());
+        let unavailable = with_originals(missing_regions.region_names());
         let [in_newest, in_many] = provenance.regions_missing_from_recordings(&regions);
         let mut missing = &unavailable | &in_newest;
-        let degraded = &with_originals(lacks.incomplete_regions()) - &missing;
+        let degraded = &with_originals(missing_regions.incomplete_regions()) - &missing;
         missing.extend(degraded.iter().cloned());
         let gaps = &in_many - &missing;
         missing.extend(gaps.iter().cloned());
+
         Coverage {
             with_data: provenance.regions_with_data(&regions),
             regions,
@@ -116,25 +124,25 @@ impl RuleQueries {
             degraded,
             gaps,
             missing,
-            labels: all
+            labels: all_regions
                 .iter()
                 .filter_map(|region| Some((region.name.clone(), region.label.clone()?)))
                 .collect(),
-            warnings: lacks.list().join("; "),
+            warnings: missing_regions.warning_messages().join("; "),
             ..Coverage::default()
         }
     }
 }
 
 impl ruler::Queries for RuleQueries {
-    fn in_scope(&self, scope: RuleScope) -> Option<Arc<dyn ruler::Queries>> {
+    fn for_scope(&self, scope: RuleScope) -> Option<Arc<dyn ruler::Queries>> {
         let frontend = self.frontend.for_global_rules(Arc::clone(&self.federation));
-        let background = self.background.over(Arc::clone(&self.federation) as _);
+        let background = self.background.with_reader(Arc::clone(&self.federation) as _);
         (scope != RuleScope::Local)
             .then(|| Arc::new(Self { frontend, background, scope, ..self.clone() }) as _)
     }
 
-    fn instant<'a>(
+    fn instant_query<'a>(
         &'a self,
         tenant: &'a TenantId,
         expr: &'a str,
@@ -142,36 +150,37 @@ impl ruler::Queries for RuleQueries {
         _rule: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>> {
         Box::pin(async move {
-            let (result, coverage) = self.evaluate(tenant, expr, time, &|_| true).await;
+            let (result, coverage) = self.evaluate_over_regions(tenant, expr, time, &|_| true).await;
             let is_allowed = self.scope == RuleScope::Partial || coverage.unavailable.is_empty();
-            if is_allowed { result } else { Err(unavailable(coverage.warnings)) }
+            if is_allowed { result } else { Err(regions_unavailable_error(coverage.warnings)) }
         })
     }
 
-    fn instant_over_regions<'a>(
+    fn instant_query_over_regions<'a>(
         &'a self,
         tenant: &'a TenantId,
         expr: &'a str,
         time: i64,
         depends_on: &'a RegionFilter<'a>,
     ) -> BoxFuture<'a, RegionalResult> {
-        Box::pin(self.evaluate(tenant, expr, time, depends_on))
+        Box::pin(self.evaluate_over_regions(tenant, expr, time, depends_on))
     }
 
-    fn instants<'a>(
+    fn instant_queries<'a>(
         &'a self,
         tenant: &'a TenantId,
         exprs: Vec<&'a str>,
         time: i64,
     ) -> BoxFuture<'a, Vec<ruler::TimedQueryResult>> {
         Box::pin(async move {
-            let answers = self.frontend.instants(&exprs, time, &Options::of(tenant.clone())).await;
-            let of = |value: Result<Value, query::QueryError>| vector(value?);
-            answers.into_iter().map(|(value, took)| (of(value), took)).collect()
+            let results =
+                self.frontend.instant_query_batch(&exprs, time, &Options::for_tenant(tenant.clone())).await;
+            let to_vector = |value: Result<Value, query::QueryError>| to_instant_vector(value?);
+            results.into_iter().map(|(value, duration)| (to_vector(value), duration)).collect()
         })
     }
 
-    fn range<'a>(
+    fn range_query<'a>(
         &'a self,
         tenant: &'a TenantId,
         expr: &'a str,
@@ -180,7 +189,7 @@ impl ruler::Queries for RuleQueries {
         Box::pin(async move {
             match self
                 .background
-                .range(expr, grid.start, grid.end(), grid.step, &Options::of(tenant.clone()))
+                .range_query(expr, grid.start, grid.end(), grid.step, &Options::for_tenant(tenant.clone()))
                 .await?
                 .value
             {
@@ -190,20 +199,23 @@ impl ruler::Queries for RuleQueries {
         })
     }
 
-    fn scan<'a>(
+    fn scan_series<'a>(
         &'a self,
         tenant: &'a TenantId,
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
-        mut each: ruler::SeriesVisitor,
+        mut visitor: ruler::SeriesVisitor,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let wanted = selectors.into_iter().map(|matchers| RawSelection { matchers, range }).collect();
-            let visit = move |(): &mut (), at, series: &model::seam::SeriesData| {
-                each(at, series);
+            let selections = selectors.into_iter().map(|matchers| RawSelection { matchers, range }).collect();
+            let visit = move |(): &mut (), index, series: &model::seam::SeriesData| {
+                visitor(index, series);
                 Ok(0)
             };
-            Ok(self.frontend.select("aggregation", wanted, &Options::of(tenant.clone()), (), visit).await?)
+            Ok(self
+                .frontend
+                .select_raw("aggregation", selections, &Options::for_tenant(tenant.clone()), (), visit)
+                .await?)
         })
     }
 
@@ -214,7 +226,11 @@ impl ruler::Queries for RuleQueries {
         range: TimeRange,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         Box::pin(async move {
-            Ok(!self.frontend.series(selectors, range, 1, &Options::of(tenant.clone())).await?.is_empty())
+            Ok(!self
+                .frontend
+                .series(selectors, range, 1, &Options::for_tenant(tenant.clone()))
+                .await?
+                .is_empty())
         })
     }
 
@@ -225,16 +241,17 @@ impl ruler::Queries for RuleQueries {
         range: TimeRange,
     ) -> BoxFuture<'a, Result<Vec<LastSample>, Failure>> {
         Box::pin(async move {
-            let options = Options::of(tenant.clone());
-            let wanted = vec![RawSelection { matchers, range }];
-            let found = self.frontend.select(
+            let options = Options::for_tenant(tenant.clone());
+            let selections = vec![RawSelection { matchers, range }];
+
+            let found = self.frontend.select_raw(
                 "rules",
-                wanted,
+                selections,
                 &options,
                 Vec::new(),
-                |into: &mut Vec<LastSample>, _, series| {
-                    if let (Some(at), Some(value)) = (series.stamps.last(), series.values.last()) {
-                        into.push((series.labels.clone(), *at, *value));
+                |samples: &mut Vec<LastSample>, _, series| {
+                    if let (Some(timestamp), Some(value)) = (series.timestamps.last(), series.values.last()) {
+                        samples.push((series.labels.clone(), *timestamp, *value));
                     }
                     Ok(series
                         .labels

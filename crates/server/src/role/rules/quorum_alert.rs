@@ -19,84 +19,102 @@ use super::Rules;
 use crate::role::alerting::Alerting;
 
 pub(in crate::role) const NAME: &str = "IsobarQuorumLost";
-/// Between two checks. Periods are counted in checks, not timed: a process that was frozen first has to hear its peers.
-const CHECK: Duration = Duration::from_millis(500);
-/// Checks without a quorum until the node turns to its own replica.
-const FALL_BACK: u32 = 4;
-/// Checks without a quorum until the alert fires: longer than an election.
-const FIRE: u32 = 20;
-/// The same for a process that has never seen a quorum: the nodes of a cluster do not start at once.
-const FIRE_AT_START: u32 = 120;
-/// Checks in a row with a quorum that end an outage.
-const RECOVERED: u32 = 6;
-/// Checks between two resends.
-const RESEND: u32 = 120;
-/// For how long a sent alert is valid, ms.
-const VALIDITY: i64 = 240_000;
-/// How long a start may take before the configuration is applied for this alert alone.
+/// The interval between two checks. Periods are counted in checks instead of elapsed time, because
+/// a process that was frozen first has to hear from its peers.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of checks without a quorum after which the node falls back to its own replica.
+const FALLBACK_AFTER_CHECKS: u32 = 4;
+/// The number of checks without a quorum after which the alert fires. This is longer than an
+/// election.
+const FIRE_AFTER_CHECKS: u32 = 20;
+/// Replaces [`FIRE_AFTER_CHECKS`] in a process that has never seen a quorum, because the nodes of a
+/// cluster do not all start at once.
+const STARTUP_FIRE_AFTER_CHECKS: u32 = 120;
+/// The number of consecutive checks with a quorum that end an outage.
+const RECOVER_AFTER_CHECKS: u32 = 6;
+/// The number of checks between two resends of alerts.
+const RESEND_AFTER_CHECKS: u32 = 120;
+/// How long a sent alert stays valid, in ms.
+const ALERT_VALIDITY_MS: i64 = 240_000;
+/// How long startup may take before the configuration is applied just for the quorum alert.
 const SLOW_START: Duration = Duration::from_secs(10);
 
-/// Tells outages from elections and starts.
+/// Distinguishes outages from elections and startups.
 #[derive(Default)]
-struct Debounce {
+struct OutageDetector {
     had_quorum: bool,
-    /// Checks without a quorum in this outage; 0 outside of one.
-    lost: u32,
-    healthy: u32,
+    /// The number of checks without a quorum in the current outage; 0 outside an outage.
+    lost_checks: u32,
+    healthy_checks: u32,
 }
 
-impl Debounce {
-    fn observe(&mut self, has_quorum: bool) {
-        self.healthy = if has_quorum { self.healthy.saturating_add(1) } else { 0 };
-        self.lost =
-            if self.healthy >= RECOVERED { 0 } else { self.lost.saturating_add(u32::from(!has_quorum)) };
+impl OutageDetector {
+    fn record_check(&mut self, has_quorum: bool) {
+        self.healthy_checks = if has_quorum { self.healthy_checks.saturating_add(1) } else { 0 };
+        self.lost_checks = if self.healthy_checks >= RECOVER_AFTER_CHECKS {
+            0
+        } else {
+            self.lost_checks.saturating_add(u32::from(!has_quorum))
+        };
         if has_quorum && !std::mem::replace(&mut self.had_quorum, true) {
-            self.lost = 0;
+            self.lost_checks = 0;
         }
     }
 
-    fn fires(&self) -> bool {
-        self.healthy == 0 && self.lost >= if self.had_quorum { FIRE } else { FIRE_AT_START }
+    fn should_fire(&self) -> bool {
+        self.healthy_checks == 0
+            && self.lost_checks >= if self.had_quorum { FIRE_AFTER_CHECKS } else { STARTUP_FIRE_AFTER_CHECKS }
     }
 }
 
-struct Watcher {
+struct QuorumWatcher {
     alerting: Alerting,
-    outside: Arc<Alertmanagers>,
-    duties: Coordinator,
-    /// With a quorum, too, no rule is evaluated while this holds.
+    external_alertmanagers: Arc<Alertmanagers>,
+    coordinator: Coordinator,
+    /// Whether no running node evaluates rules, which can also be the case with a quorum.
     rules_unassigned: watch::Receiver<bool>,
     clock: Arc<dyn Clock>,
     external_url: String,
 }
 
-/// Watches the quorum until the node stops.
+/// Starts a task that watches the quorum until the node stops.
 pub(super) fn start(
     alerting: &Alerting,
-    outside: &Arc<Alertmanagers>,
-    duties: Coordinator,
+    external_alertmanagers: &Arc<Alertmanagers>,
+    coordinator: Coordinator,
     rules_unassigned: watch::Receiver<bool>,
     clock: &Arc<dyn Clock>,
     external_url: String,
 ) {
-    let (outside, clock) = (Arc::clone(outside), Arc::clone(clock));
-    let watcher =
-        Watcher { alerting: alerting.clone(), outside, duties, rules_unassigned, clock, external_url };
+    let (external_alertmanagers, clock) = (Arc::clone(external_alertmanagers), Arc::clone(clock));
+    let watcher = QuorumWatcher {
+        alerting: alerting.clone(),
+        external_alertmanagers,
+        coordinator,
+        rules_unassigned,
+        clock,
+        external_url,
+    };
     tokio::spawn(alerting.stopping.clone().run_until_cancelled_owned(watcher.run()));
 }
 
 impl Rules {
-    /// To be run while the node waits to become ready, which it does not without a quorum.
-    pub(in crate::role) async fn while_starting(
+    /// Enables the quorum alert if startup is slow. Run this while the node waits to become ready,
+    /// which needs a quorum. Never returns.
+    pub(in crate::role) async fn enable_quorum_alert_on_slow_start(
         &self,
         loaded: &ArcSwap<LoadedConfig>,
         scraper: &scrape::Manager,
     ) -> Infallible {
         tokio::time::sleep(SLOW_START).await;
         let loaded = loaded.load_full();
-        match self.outside.prepare(&loaded.alerting).and_then(|a| Ok((a, self.alerting.prepare(&loaded)?))) {
-            Ok((outside, alerting)) => {
-                self.outside.apply(outside, scraper.discovery());
+        match self
+            .external_alertmanagers
+            .prepare_config(&loaded.alerting)
+            .and_then(|a| Ok((a, self.alerting.prepare(&loaded)?)))
+        {
+            Ok((notifier, alerting)) => {
+                self.external_alertmanagers.apply_config(notifier, scraper.discovery_context());
                 self.alerting.apply_to_built_in(alerting);
             }
             Err(error) => tracing::error!(%error, "{NAME} cannot be sent before this node is ready"),
@@ -104,81 +122,94 @@ impl Rules {
         std::future::pending().await
     }
 
-    /// The node begins to stop.
+    /// Stops watching the quorum. Call this when the node begins to stop.
     pub(in crate::role) fn stop_quorum_alert(&self) {
         self.alerting.stopping.cancel();
     }
 }
 
-impl Watcher {
+impl QuorumWatcher {
     async fn run(self) {
-        let (built_in, mut debounce) = (self.alerting.served(), Debounce::default());
-        let (mut firing, mut next_hold, mut next_resend) = (None::<OutgoingAlert>, FALL_BACK, 0);
-        // Checks in a row in which no node had the role to evaluate rules.
-        let mut unassigned = 0u64;
+        let (built_in, mut detector) = (self.alerting.api_handle(), OutageDetector::default());
+        let (mut firing, mut next_hold, mut next_resend) = (None::<OutgoingAlert>, FALLBACK_AFTER_CHECKS, 0);
+        // The number of consecutive checks in which no node had the role to evaluate rules.
+        let mut unassigned_checks = 0u64;
         loop {
-            tokio::time::sleep(CHECK).await;
-            let Some(quorum) = self.duties.quorum() else { continue };
-            let has_quorum = quorum.of_meta_group && quorum.lost_shards.is_empty();
-            debounce.observe(has_quorum);
-            unassigned = if *self.rules_unassigned.borrow() { unassigned + 1 } else { 0 };
-            if has_quorum && unassigned == 0 {
-                built_in.note_quorum();
-            } else if has_quorum && unassigned % u64::from(RESEND) == 1 && built_in.is_here() {
-                self.hold_outside(self.clock.now_ms()).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let Some(quorum) = self.coordinator.quorum_status() else { continue };
+            let has_quorum = quorum.has_meta_quorum && quorum.lost_shards.is_empty();
+            detector.record_check(has_quorum);
+
+            unassigned_checks = if *self.rules_unassigned.borrow() { unassigned_checks + 1 } else { 0 };
+            if has_quorum && unassigned_checks == 0 {
+                built_in.record_quorum();
+            } else if has_quorum
+                && unassigned_checks % u64::from(RESEND_AFTER_CHECKS) == 1
+                && built_in.holds_lease()
+            {
+                self.resend_firing_alerts(self.clock.now_ms()).await;
             }
-            if quorum.of_meta_group && built_in.shows_replica() {
+            if quorum.has_meta_quorum && built_in.shows_replica() {
                 built_in.show_replica(None).await;
             }
+
             let now = self.clock.now_ms();
-            if debounce.lost == 0 {
-                (next_hold, next_resend) = (FALL_BACK, 0);
-                if let Some(notice) = firing.take() {
+            if detector.lost_checks == 0 {
+                (next_hold, next_resend) = (FALLBACK_AFTER_CHECKS, 0);
+                if let Some(alert) = firing.take() {
                     tracing::info!("quorum restored: {NAME} is resolved");
-                    self.send(OutgoingAlert { ends_at: now, evaluated_at: now, ..notice }).await;
+                    self.send_alert(OutgoingAlert { ends_at: now, evaluated_at: now, ..alert }).await;
                 }
                 continue;
             }
+
             let Some(labels) = self.alerting.external_labels.load_full() else { continue };
-            let needs_replica = !quorum.of_meta_group && !built_in.is_here() && !built_in.shows_replica();
+            let needs_replica =
+                !quorum.has_meta_quorum && !built_in.holds_lease() && !built_in.shows_replica();
             if needs_replica
-                && debounce.lost >= FALL_BACK
-                && let Err(error) = self.alerting.show_replica().await
-                && debounce.lost >= next_hold
+                && detector.lost_checks >= FALLBACK_AFTER_CHECKS
+                && let Err(error) = self.alerting.serve_from_local_replica().await
+                && detector.lost_checks >= next_hold
             {
                 tracing::error!(%error, "failed to read the alerts in this node's replica");
             }
-            if debounce.lost >= next_hold {
-                next_hold = debounce.lost + RESEND;
-                self.hold_outside(now).await;
+
+            if detector.lost_checks >= next_hold {
+                next_hold = detector.lost_checks + RESEND_AFTER_CHECKS;
+                self.resend_firing_alerts(now).await;
             }
-            if debounce.fires() && debounce.lost >= next_resend && (firing.is_some() || self.reports(&quorum))
+
+            if detector.should_fire()
+                && detector.lost_checks >= next_resend
+                && (firing.is_some() || self.should_send_alert(&quorum))
             {
-                next_resend = debounce.lost + RESEND;
-                let fresh = notice(&quorum, &labels, now);
+                next_resend = detector.lost_checks + RESEND_AFTER_CHECKS;
+                let fresh = quorum_lost_alert(&quorum, &labels, now);
                 if firing.is_none() {
                     tracing::error!(summary = fresh.annotations.get("summary"), "{NAME} fires");
                 }
-                // A reload may change the external labels; the alert stays the same.
+                // Keep the labels of the firing alert, even if a reload has changed the external
+                // labels.
                 let OutgoingAlert { labels, starts_at, .. } = firing.take().unwrap_or_else(|| fresh.clone());
-                self.send(firing.insert(OutgoingAlert { labels, starts_at, ..fresh }).clone()).await;
+                self.send_alert(firing.insert(OutgoingAlert { labels, starts_at, ..fresh }).clone()).await;
             }
         }
     }
 
-    /// Whether this node sends the alert. The lease holder does; where no lease can be granted, every candidate does;
-    /// and so does any node that reaches no candidate.
-    fn reports(&self, quorum: &Quorum) -> bool {
-        self.alerting.served().is_here()
-            || !quorum.of_meta_group && self.alerting.has_role
-            || !self.alerting.is_offered_by(&quorum.reached)
+    /// Returns whether this node sends the quorum alert. The lease holder does; if no lease can be
+    /// granted, every candidate does; and so does any node that can reach no candidate.
+    fn should_send_alert(&self, quorum: &Quorum) -> bool {
+        self.alerting.api_handle().holds_lease()
+            || !quorum.has_meta_quorum && self.alerting.has_role
+            || !self.alerting.has_lease_candidate_among(&quorum.reachable)
     }
 
-    async fn send(&self, notice: OutgoingAlert) {
+    async fn send_alert(&self, outgoing: OutgoingAlert) {
         let link = format!("{}/cluster", self.external_url);
-        let notices = self.outside.relabel(vec![notice]);
-        self.outside.send(&notices, |_| link.clone());
-        for OutgoingAlert { labels, annotations, starts_at, ends_at, evaluated_at, owner, .. } in notices {
+        let relabeled = self.external_alertmanagers.relabel_alerts(vec![outgoing]);
+        self.external_alertmanagers.enqueue_alerts(&relabeled, |_| link.clone());
+
+        for OutgoingAlert { labels, annotations, starts_at, ends_at, evaluated_at, owner, .. } in relabeled {
             let alert = Alert {
                 labels,
                 annotations,
@@ -191,34 +222,37 @@ impl Watcher {
                 owner: owner.map(|tenant| tenant.to_string()),
                 evidence: None,
             };
-            self.alerting.served().take_built_in(alert).await;
+            self.alerting.api_handle().put_built_in_alert(alert).await;
         }
     }
 
-    /// Resends the firing alerts of all rules to the external Alertmanagers: the nodes that did may be gone.
-    async fn hold_outside(&self, now: i64) {
-        if !self.alerting.has_role || self.outside.known().0.is_empty() {
+    /// Resends the firing alerts of all rules to the external Alertmanagers, because the nodes that
+    /// sent them may be gone.
+    async fn resend_firing_alerts(&self, now: i64) {
+        if !self.alerting.has_role || self.external_alertmanagers.active_and_dropped_urls().0.is_empty() {
             return;
         }
-        let notice = |alert: Alert| OutgoingAlert {
+
+        let to_outgoing = |alert: Alert| OutgoingAlert {
             labels: alert.labels,
             annotations: alert.annotations,
             starts_at: alert.starts_at,
-            ends_at: now + VALIDITY,
-            // Only the finished link is known.
+            ends_at: now + ALERT_VALIDITY_MS,
+            // The expression is unknown, so this field carries the finished link instead.
             expr: alert.generator_url,
             evaluated_at: now,
             owner: alert.owner.and_then(|name| TenantId::new(&name).ok()),
             evidence: None,
         };
-        let notices: Vec<OutgoingAlert> =
-            self.alerting.served().rule_alerts().await.into_iter().map(notice).collect();
-        self.outside.send(&notices, |notice| notice.expr.clone());
+
+        let alerts: Vec<OutgoingAlert> =
+            self.alerting.api_handle().rule_alerts().await.into_iter().map(to_outgoing).collect();
+        self.external_alertmanagers.enqueue_alerts(&alerts, |alert| alert.expr.clone());
     }
 }
 
-fn notice(quorum: &Quorum, external_labels: &Labels, now: i64) -> OutgoingAlert {
-    let what = match (quorum.of_meta_group, quorum.lost_shards.len()) {
+fn quorum_lost_alert(quorum: &Quorum, external_labels: &Labels, now: i64) -> OutgoingAlert {
+    let problem = match (quorum.has_meta_quorum, quorum.lost_shards.len()) {
         (false, _) => "The Isobar cluster has lost its quorum".to_owned(),
         (true, 1) => "A shard of the Isobar cluster has lost its quorum".to_owned(),
         (true, count) => format!("{count} shards of the Isobar cluster have lost their quorum"),
@@ -227,14 +261,15 @@ fn notice(quorum: &Quorum, external_labels: &Labels, now: i64) -> OutgoingAlert 
         [] => "sees no leader".to_owned(),
         names => format!("cannot reach {}", names.join(", ")),
     };
-    let summary = format!("{what}: node {} {cause}.", quorum.node);
+    let summary = format!("{problem}: node {} {cause}.", quorum.node);
     let description = "Rules are not evaluated, so no new alert can fire; firing alerts stay firing. Writes and queries fail. \
                        Restore the nodes or the network between them.";
+
     OutgoingAlert {
-        labels: external_labels.with("alertname", NAME).with("severity", "critical"),
-        annotations: Labels::empty().with("summary", &summary).with("description", description),
+        labels: external_labels.with_label("alertname", NAME).with_label("severity", "critical"),
+        annotations: Labels::empty().with_label("summary", &summary).with_label("description", description),
         starts_at: now,
-        ends_at: now + VALIDITY,
+        ends_at: now + ALERT_VALIDITY_MS,
         expr: String::new(),
         evaluated_at: now,
         owner: Some(TenantId::anonymous()),
@@ -248,20 +283,23 @@ mod tests {
 
     #[test]
     fn elections_and_starts_do_not_fire_and_flapping_does_not_resolve() {
-        let mut debounce = Debounce::default();
+        let mut detector = OutageDetector::default();
         let mut after = |checks: u32, has_quorum: bool| {
-            (0..checks).for_each(|_| debounce.observe(has_quorum));
-            (debounce.fires(), debounce.lost > 0)
+            (0..checks).for_each(|_| detector.record_check(has_quorum));
+            (detector.should_fire(), detector.lost_checks > 0)
         };
-        assert_eq!(after(FIRE_AT_START - 1, false), (false, true));
+
+        assert_eq!(after(STARTUP_FIRE_AFTER_CHECKS - 1, false), (false, true));
         assert_eq!(after(1, true), (false, false));
+
         for _ in 0..3 {
-            assert_eq!(after(FIRE - 1, false), (false, true));
-            assert_eq!(after(RECOVERED, true), (false, false));
+            assert_eq!(after(FIRE_AFTER_CHECKS - 1, false), (false, true));
+            assert_eq!(after(RECOVER_AFTER_CHECKS, true), (false, false));
         }
-        assert_eq!(after(FIRE, false), (true, true));
-        assert_eq!(after(RECOVERED - 1, true), (false, true));
+
+        assert_eq!(after(FIRE_AFTER_CHECKS, false), (true, true));
+        assert_eq!(after(RECOVER_AFTER_CHECKS - 1, true), (false, true));
         assert_eq!(after(1, false), (true, true));
-        assert_eq!(after(RECOVERED, true), (false, false));
+        assert_eq!(after(RECOVER_AFTER_CHECKS, true), (false, false));
     }
 }

@@ -1,4 +1,5 @@
-//! Probes the regions while this node evaluates global rules. An outage between two evaluations leaves a backlog as well.
+//! Probes the regions while this node evaluates global rules, because even an outage between two
+//! evaluations leaves a backlog.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,12 +13,13 @@ use parking_lot::Mutex;
 use query::{Federation, Region};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
-/// Probes end this long after the last evaluation, ms.
-const IDLE_AFTER: i64 = 3_600_000;
-/// Evaluations see a longer outage themselves. If they do not, only the probe is blocked, which must not hold alerts, ms.
-const TRUSTED_FOR: i64 = 120_000;
+/// Probing stops this long after the last evaluation, in ms.
+const IDLE_AFTER_MS: i64 = 3_600_000;
+/// How long an ongoing outage is trusted, in ms. Evaluations notice a longer outage themselves; if
+/// they do not, only the probe is blocked, which must not hold back alerts.
+const TRUSTED_FOR_MS: i64 = 120_000;
 
-/// From the last successful probe before it to the last failed one, ms.
+/// An outage of a region, from the last successful probe before it to the last failed probe, in ms.
 struct Outage {
     time: Range<i64>,
     is_over: bool,
@@ -32,44 +34,55 @@ pub(super) struct RegionOutages {
 }
 
 impl RegionOutages {
-    /// Must be called inside a runtime.
+    /// Starts the probing task. Must be called inside a runtime.
     pub(super) fn start(federation: Arc<Federation>, clock: Arc<dyn Clock>) -> Arc<Self> {
         let outages = Arc::new(Self { clock, outages: Mutex::default(), last_use: Mutex::default() });
         tokio::spawn(Self::probe_regions(Arc::downgrade(&outages), federation));
         outages
     }
 
-    /// For an evaluation of `tenant`.
-    pub(super) fn latest(&self, tenant: &TenantId) -> BTreeMap<String, Range<i64>> {
+    /// Returns the last outage of each region for an evaluation of `tenant`, and keeps the probes
+    /// running.
+    pub(super) fn latest_outages(&self, tenant: &TenantId) -> BTreeMap<String, Range<i64>> {
         *self.last_use.lock() = Some((tenant.clone(), self.clock.now_ms()));
         let outages = self.outages.lock();
         let trusted = outages
             .iter()
-            .filter(|(_, outage)| outage.is_over || outage.time.end - outage.time.start < TRUSTED_FOR);
+            .filter(|(_, outage)| outage.is_over || outage.time.end - outage.time.start < TRUSTED_FOR_MS);
         trusted.map(|(region, outage)| (region.clone(), outage.time.clone())).collect()
     }
 
     async fn probe_regions(this: Weak<Self>, federation: Arc<Federation>) {
         while let Some(this) = this.upgrade() {
-            let before = this.clock.now_ms();
-            let last_use = this.last_use.lock().clone().filter(|(_, at)| before - at < IDLE_AFTER);
+            let previous_probe_ms = this.clock.now_ms();
+            let last_use =
+                this.last_use.lock().clone().filter(|(_, at)| previous_probe_ms - at < IDLE_AFTER_MS);
             tokio::time::sleep(PROBE_INTERVAL).await;
             if let Some((tenant, _)) = last_use {
-                join_all(federation.regions().iter().map(|region| this.probe(region, &tenant, before))).await;
+                join_all(
+                    federation
+                        .regions()
+                        .iter()
+                        .map(|region| this.probe_region(region, &tenant, previous_probe_ms)),
+                )
+                .await;
             }
         }
     }
 
-    /// `before` is when the previous probe ended, ms.
-    async fn probe(&self, region: &Region, tenant: &TenantId, before: i64) {
-        let status = region.link.status(tenant).await;
+    /// Probes one region and updates its outage. `previous_probe_ms` is the time at which the
+    /// previous probe ended.
+    async fn probe_region(&self, region: &Region, tenant: &TenantId, previous_probe_ms: i64) {
+        let status = region.link.probe_status(tenant).await;
         let is_available = status.endpoints.iter().any(|(_, outcome)| outcome.is_ok());
         let (mut outages, now) = (self.outages.lock(), self.clock.now_ms());
         match outages.get_mut(&region.name).filter(|outage| !outage.is_over) {
             Some(outage) if is_available => outage.is_over = true,
             Some(outage) => outage.time.end = now,
             None if is_available => {}
-            None => drop(outages.insert(region.name.clone(), Outage { time: before..now, is_over: false })),
+            None => drop(
+                outages.insert(region.name.clone(), Outage { time: previous_probe_ms..now, is_over: false }),
+            ),
         }
     }
 }

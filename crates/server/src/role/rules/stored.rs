@@ -3,7 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `rules/stored/TENANT/NAMESPACE/GROUP` | the group as YAML |
-//! | `rules/version` | a change counter: each change is based on the state that the previous one left |
+//! | `rules/version` | a change counter, which serializes the changes |
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,89 +19,94 @@ use promql::ParseOptions;
 use replication::coordination::{CoordinationWrite, Coordinator};
 use ruler::{Defaults, Group, GroupSpec, RuleFile};
 
-const STORED: &str = "rules/stored/";
-const VERSION: &[u8] = b"rules/version";
-/// How often a change is tried again that others got ahead of, and the pause before that.
-const TRIES: (usize, Duration) = (20, Duration::from_millis(50));
+const KEY_PREFIX: &str = "rules/stored/";
+const VERSION_KEY: &[u8] = b"rules/version";
+/// The number of attempts for a change that conflicts with concurrent ones, and the delay before a
+/// retry.
+const CHANGE_TRIES: (usize, Duration) = (20, Duration::from_millis(50));
 
-/// The groups that were stored over HTTP.
+/// The rule groups that were stored through the HTTP API.
 #[derive(Clone)]
 pub(super) struct StoredRuleGroups {
-    duties: Coordinator,
+    coordinator: Coordinator,
     options: ParseOptions,
     pub(super) limits: Arc<ArcSwap<LimitTable>>,
-    /// By key, so that the change of one group does not parse the others again.
+    /// The parsed groups by key, so that changing one group does not parse the others again.
     loaded: Arc<Mutex<HashMap<Vec<u8>, LoadedGroup>>>,
 }
 
 struct LoadedGroup {
-    /// What it was made from: its text, the defaults and the shortest interval.
+    /// The inputs from which the group was built: its text, the defaults and the minimum interval.
     source: (Vec<u8>, Defaults, i64),
-    /// `None` if it is invalid here.
+    /// `None` if the group is invalid on this node.
     group: Option<Group>,
 }
 
-fn key(tenant: &TenantId, namespace: &str, group: &str) -> Vec<u8> {
+fn group_key(tenant: &TenantId, namespace: &str, group: &str) -> Vec<u8> {
     let (namespace, group) = (golang::query_escape(namespace), golang::query_escape(group));
-    format!("{STORED}{}/{namespace}/{group}", tenant.as_str()).into_bytes()
+    format!("{KEY_PREFIX}{}/{namespace}/{group}", tenant.as_str()).into_bytes()
 }
 
-/// Tenant, namespace and group of a key.
-fn names(key: &[u8]) -> Option<(TenantId, String, String)> {
-    let mut parts = std::str::from_utf8(key).ok()?.strip_prefix(STORED)?.split('/');
+/// Splits a key into its tenant, namespace and group name.
+fn parse_group_key(key: &[u8]) -> Option<(TenantId, String, String)> {
+    let mut parts = std::str::from_utf8(key).ok()?.strip_prefix(KEY_PREFIX)?.split('/');
     let tenant = TenantId::new(parts.next()?).ok()?;
     let mut name = || golang::query_unescape(parts.next()?).ok();
     Some((tenant, name()?, name()?))
 }
 
 impl StoredRuleGroups {
-    pub(super) fn new(duties: Coordinator, options: ParseOptions) -> Self {
-        Self { duties, options, limits: Arc::default(), loaded: Arc::default() }
+    pub(super) fn new(coordinator: Coordinator, options: ParseOptions) -> Self {
+        Self { coordinator, options, limits: Arc::default(), loaded: Arc::default() }
     }
 
-    /// Changes whenever the groups do.
+    /// Returns a value that changes whenever the stored groups do.
     pub(super) fn version(&self) -> Option<Vec<u8>> {
-        self.duties.get(VERSION).ok().flatten()
+        self.coordinator.get(VERSION_KEY).ok().flatten()
     }
 
-    /// A group that a node with other features has stored may be invalid here.
-    fn parse(&self, key: &[u8], text: &[u8]) -> Option<(String, GroupSpec)> {
-        let (tenant, namespace, group) = names(key)?;
+    /// Parses a stored group, and returns it with its namespace. Returns `None` if it is invalid,
+    /// as one stored by a node with other features may be.
+    fn parse_group(&self, key: &[u8], text: &[u8]) -> Option<(String, GroupSpec)> {
+        let (tenant, namespace, group) = parse_group_key(key)?;
         let spec = ruler::parse_group(&String::from_utf8_lossy(text), &self.options).inspect_err(|errors| {
 tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed to load a stored rule group");
 });
         Some((namespace, spec.ok()?))
     }
 
-    fn load(
+    fn load_group(
         &self,
         key: &[u8],
         tenant: TenantId,
-        (text, defaults, shortest): &(Vec<u8>, Defaults, i64),
+        (text, defaults, min_interval): &(Vec<u8>, Defaults, i64),
     ) -> Option<Group> {
-        let (namespace, spec) = self.parse(key, text)?;
-        let groups = Group::all_of(&namespace, &RuleFile { groups: vec![spec] }, *defaults, &self.options);
+        let (namespace, spec) = self.parse_group(key, text)?;
+        let groups =
+            Group::from_rule_file(&namespace, &RuleFile { groups: vec![spec] }, *defaults, &self.options);
         let mut group = groups
             .inspect_err(|error| tracing::error!(%error, "failed to load a stored rule group"))
             .ok()?
             .pop()?;
-        if group.interval < *shortest {
+
+        if group.interval < *min_interval {
             tracing::warn!(%tenant, %namespace, group = %group.name, "a stored rule group is evaluated at min_rule_interval instead of its shorter interval");
-            group.interval = *shortest;
+            group.interval = *min_interval;
         }
-        Some(group.of(tenant))
+        Some(group.with_tenant(tenant))
     }
 
-    /// The groups of all tenants, ready to run.
-    pub(super) fn groups(&self, defaults: Defaults) -> Result<Vec<Group>, Failure> {
+    /// Returns the stored groups of all tenants, ready to run.
+    pub(super) fn load_all_groups(&self, defaults: Defaults) -> Result<Vec<Group>, Failure> {
         let (records, limits, mut loaded) =
-            (self.duties.read(STORED.as_bytes())?, self.limits.load(), self.loaded.lock());
-        let mut before = std::mem::take(&mut *loaded);
+            (self.coordinator.scan_prefix(KEY_PREFIX.as_bytes())?, self.limits.load(), self.loaded.lock());
+        let mut previous = std::mem::take(&mut *loaded);
         for (key, text) in records {
-            let Some((tenant, ..)) = names(&key) else { continue };
-            let source = (text, defaults, limits.of(tenant.as_str()).min_rule_interval);
-            let unchanged = before.remove(&key).filter(|known| known.source == source);
-            let group = unchanged.map_or_else(|| self.load(&key, tenant, &source), |known| known.group);
+            let Some((tenant, ..)) = parse_group_key(&key) else { continue };
+            let source = (text, defaults, limits.for_tenant(tenant.as_str()).min_rule_interval);
+            let unchanged = previous.remove(&key).filter(|cached| cached.source == source);
+            let group =
+                unchanged.map_or_else(|| self.load_group(&key, tenant, &source), |cached| cached.group);
             loaded.insert(key, LoadedGroup { source, group });
         }
         Ok(loaded.values().filter_map(|loaded| loaded.group.clone()).collect())
@@ -110,12 +115,13 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
     /// Fails if storing `group` under `key` would exceed a limit of `tenant`.
     fn check_limits(&self, tenant: &TenantId, key: &[u8], group: &GroupSpec) -> Result<(), Failure> {
         let table = self.limits.load();
-        let (limits, rules) = (table.of(tenant.as_str()), group.rules.len() as u64);
-        let stored = self.duties.read(format!("{STORED}{tenant}/").as_bytes())?;
-        let is_new = stored.iter().all(|(known, _)| known != key);
+        let (limits, rules) = (table.for_tenant(tenant.as_str()), group.rules.len() as u64);
+        let stored = self.coordinator.scan_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
+        let is_new = stored.iter().all(|(stored_key, _)| stored_key != key);
+
         let exceeded = if (1..limits.min_rule_interval).contains(&group.interval) {
-            let [interval, shortest] = [group.interval, limits.min_rule_interval].map(format_duration);
-            format!("its interval of {interval} is below min_rule_interval of {shortest}")
+            let [interval, min_interval] = [group.interval, limits.min_rule_interval].map(format_duration);
+            format!("its interval of {interval} is below min_rule_interval of {min_interval}")
         } else if (1..rules).contains(&limits.max_rules_per_group) {
             format!("its {rules} rules exceed max_rules_per_group of {}", limits.max_rules_per_group)
         } else if is_new && (1..=stored.len() as u64).contains(&limits.max_rule_groups) {
@@ -126,30 +132,33 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
         Err(Failure::invalid(format!("rule group {:?} of tenant {tenant}: {exceeded}", group.name)))
     }
 
-    /// Makes the changes that `plan` finds; false when it finds none.
-    async fn change(
+    /// Commits the writes that `plan` returns, retrying on conflicts. Returns `false` if `plan`
+    /// returns `None`.
+    async fn commit_change(
         &self,
         plan: impl Fn() -> Result<Option<Vec<CoordinationWrite>>, Failure>,
     ) -> Result<bool, Failure> {
-        let (tries, pause) = TRIES;
+        let (tries, retry_delay) = CHANGE_TRIES;
         for _ in 0..tries {
-            let before = self.duties.get(VERSION)?;
+            let before = self.coordinator.get(VERSION_KEY)?;
             let Some(mut writes) = plan()? else { return Ok(false) };
             let count = before.as_ref().and_then(|text| std::str::from_utf8(text).ok()?.parse::<u64>().ok());
             let after = (count.unwrap_or(0) + 1).to_string().into_bytes();
-            writes.push((VERSION.to_vec(), Some(after)));
-            if self.duties.change(vec![(VERSION.to_vec(), before.clone())], writes).await? {
-                // Who reads here next finds it.
+            writes.push((VERSION_KEY.to_vec(), Some(after)));
+
+            if self.coordinator.compare_and_set(vec![(VERSION_KEY.to_vec(), before.clone())], writes).await? {
+                // Wait for the local replica, so that the next read on this node sees the change.
                 for _ in 0..tries {
-                    if self.duties.get(VERSION)? != before {
+                    if self.coordinator.get(VERSION_KEY)? != before {
                         break;
                     }
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(retry_delay).await;
                 }
                 return Ok(true);
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(retry_delay).await;
         }
+
         Err(Failure::unavailable(
             "rule groups are being changed concurrently; try again",
             Duration::from_secs(1),
@@ -158,47 +167,49 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
 }
 
 impl RuleStore for StoredRuleGroups {
-    fn list(&self, tenant: &TenantId) -> Result<Namespaces, Failure> {
-        let mut found = Namespaces::new();
-        let records = self.duties.read(format!("{STORED}{tenant}/").as_bytes())?;
-        for (namespace, group) in records.iter().filter_map(|(key, text)| self.parse(key, text)) {
-            found.entry(namespace).or_default().push(group);
+    fn list_groups(&self, tenant: &TenantId) -> Result<Namespaces, Failure> {
+        let mut namespaces = Namespaces::new();
+        let records = self.coordinator.scan_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
+        for (namespace, group) in records.iter().filter_map(|(key, text)| self.parse_group(key, text)) {
+            namespaces.entry(namespace).or_default().push(group);
         }
-        Ok(found)
+        Ok(namespaces)
     }
 
-    fn set<'a>(
+    fn set_group<'a>(
         &'a self,
         tenant: &'a TenantId,
         namespace: &'a str,
         group: GroupSpec,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let write = (key(tenant, namespace, &group.name), Some(group.to_document().into_bytes()));
-            self.change(|| self.check_limits(tenant, &write.0, &group).map(|()| Some(vec![write.clone()])))
-                .await
-                .map(|_| ())
+            let write = (group_key(tenant, namespace, &group.name), Some(group.to_document().into_bytes()));
+            self.commit_change(|| {
+                self.check_limits(tenant, &write.0, &group).map(|()| Some(vec![write.clone()]))
+            })
+            .await
+            .map(|_| ())
         })
     }
 
-    fn remove<'a>(
+    fn remove_groups<'a>(
         &'a self,
         tenant: &'a TenantId,
         namespace: &'a str,
         group: Option<&'a str>,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
         Box::pin(async move {
-            let prefix = key(tenant, namespace, "");
-            let wanted = group.map(|group| key(tenant, namespace, group));
+            let prefix = group_key(tenant, namespace, "");
+            let wanted = group.map(|group| group_key(tenant, namespace, group));
             let plan = || {
-                let pairs = self.duties.read(&prefix)?.into_iter();
-                let gone: Vec<CoordinationWrite> = pairs
+                let pairs = self.coordinator.scan_prefix(&prefix)?.into_iter();
+                let deletions: Vec<CoordinationWrite> = pairs
                     .filter(|(key, _)| wanted.as_ref().is_none_or(|wanted| wanted == key))
                     .map(|(key, _)| (key, None))
                     .collect();
-                Ok(Some(gone).filter(|gone| !gone.is_empty()))
+                Ok(Some(deletions).filter(|deletions| !deletions.is_empty()))
             };
-            self.change(plan).await
+            self.commit_change(plan).await
         })
     }
 }
@@ -208,12 +219,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_come_back_whatever_the_names_are() {
+    fn group_keys_round_trip_for_any_name() {
         let tenant = TenantId::new("team-a").unwrap();
         for (namespace, group) in [("a", "b"), ("a/b c", "ü%2F"), ("..", ".")] {
-            let key = key(&tenant, namespace, group);
-            assert_eq!(names(&key), Some((tenant.clone(), namespace.to_owned(), group.to_owned())));
+            let key = group_key(&tenant, namespace, group);
+            assert_eq!(parse_group_key(&key), Some((tenant.clone(), namespace.to_owned(), group.to_owned())));
         }
-        assert_eq!(names(b"rules/stored/a/b"), None);
+        assert_eq!(parse_group_key(b"rules/stored/a/b"), None);
     }
 }

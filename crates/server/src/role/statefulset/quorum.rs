@@ -13,19 +13,21 @@ pub(super) enum QuorumImpact {
     Loses(String),
 }
 
-/// `is_stopping` names the nodes that still respond but must not be counted on.
-pub(super) fn impact(status: &ClusterStatus, is_stopping: impl Fn(&str) -> bool) -> QuorumImpact {
+/// Returns the worst effect of stopping this node on any group. `is_stopping` selects the nodes
+/// that still respond but must not be counted on.
+pub(super) fn quorum_impact(status: &ClusterStatus, is_stopping: impl Fn(&str) -> bool) -> QuorumImpact {
     let name = |node: NodeId| {
         status.members.iter().find(|member| member.node == node).map_or("", |member| &member.name)
     };
     let meta = status.members.iter().filter(|member| member.meta_voter).map(|member| {
-        let view = ReplicaView { votes: true, ready: true, ..ReplicaView::default() };
-        (member.name.as_str(), member.answers.then_some(view))
+        let view = ReplicaView { is_voter: true, ready: true, ..ReplicaView::default() };
+        (member.name.as_str(), member.is_reachable.then_some(view))
     });
     let shards = status.shards.iter().map(|shard| {
         let replicas = shard.replicas.iter().map(|replica| (name(replica.node), replica.view));
         (format!("shard {}", shard.shard), replicas.collect::<Vec<_>>())
     });
+
     let groups = shards.chain([("the meta group".to_owned(), meta.collect())]);
     groups
         .map(|(group, replicas)| group_impact(&group, &replicas, name(status.node), &is_stopping))
@@ -33,35 +35,39 @@ pub(super) fn impact(status: &ClusterStatus, is_stopping: impl Fn(&str) -> bool)
         .unwrap_or(QuorumImpact::None)
 }
 
-/// A replica without a view is on an unreachable node, and is assumed to be a voter.
+/// Returns the effect of stopping `local_node` on one group. A replica without a view is on an
+/// unreachable node, and is assumed to be a voter.
 fn group_impact(
     group: &str,
     replicas: &[(&str, Option<ReplicaView>)],
-    own: &str,
+    local_node: &str,
     is_stopping: impl Fn(&str) -> bool,
 ) -> QuorumImpact {
-    let quorum = replicas.iter().filter(|(_, view)| view.is_none_or(|view| view.votes)).count() / 2 + 1;
+    let quorum = replicas.iter().filter(|(_, view)| view.is_none_or(|view| view.is_voter)).count() / 2 + 1;
     let working = replicas
         .iter()
-        .filter_map(|(node, view)| Some((*node, view.filter(|view| view.votes && !view.failed)?)));
+        .filter_map(|(node, view)| Some((*node, view.filter(|view| view.is_voter && !view.failed)?)));
+
     // An unreplicated group is unavailable during every restart, so waiting would gain nothing.
-    if replicas.len() == 1 || working.clone().all(|(node, _)| node != own) {
+    if replicas.len() == 1 || working.clone().all(|(node, _)| node != local_node) {
         return QuorumImpact::None;
     }
     if working.clone().count() < quorum {
         return QuorumImpact::AlreadyLost;
     }
+
     let remaining: Vec<&str> = working
-        .filter(|(node, view)| *node != own && view.ready && !is_stopping(node))
+        .filter(|(node, view)| *node != local_node && view.ready && !is_stopping(node))
         .map(|(node, _)| node)
         .collect();
     if remaining.len() >= quorum {
         return QuorumImpact::None;
     }
+
     let missing: Vec<&str> = replicas
         .iter()
         .map(|(node, _)| *node)
-        .filter(|node| *node != own && !remaining.contains(node))
+        .filter(|node| *node != local_node && !remaining.contains(node))
         .collect();
     let awaited = if missing.is_empty() { "a change of its voters".to_owned() } else { missing.join(", ") };
     QuorumImpact::Loses(format!("{group} would lose its quorum; waiting for {awaited}"))
@@ -71,10 +77,11 @@ fn group_impact(
 mod tests {
     use super::*;
 
-    /// Each replica is named after its state; the first is this node's.
-    fn impact_of(states: &str) -> QuorumImpact {
+    /// Returns the impact for replicas with the given states, which also serve as node names. The
+    /// first replica is this node's.
+    fn impact_for_states(states: &str) -> QuorumImpact {
         let view = |state| ReplicaView {
-            votes: state != "learner",
+            is_voter: state != "learner",
             ready: state != "behind",
             failed: state == "failed",
             ..ReplicaView::default()
@@ -94,8 +101,9 @@ mod tests {
             "learner up up down",
             "own up up learner",
         ] {
-            assert_eq!(impact_of(states), QuorumImpact::None, "{states}");
+            assert_eq!(impact_for_states(states), QuorumImpact::None, "{states}");
         }
+
         for (states, awaited) in [
             ("own up down", "down"),
             ("own up behind", "behind"),
@@ -107,10 +115,10 @@ mod tests {
             ("own up", "a change of its voters"),
         ] {
             assert_eq!(
-                impact_of(states),
+                impact_for_states(states),
                 QuorumImpact::Loses(format!("g would lose its quorum; waiting for {awaited}"))
             );
         }
-        assert_eq!(impact_of("own down down"), QuorumImpact::AlreadyLost);
+        assert_eq!(impact_for_states("own down down"), QuorumImpact::AlreadyLost);
     }
 }

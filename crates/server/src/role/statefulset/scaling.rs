@@ -12,16 +12,17 @@ use replication::data_dir::MembershipState;
 use super::{StatefulSet, StatefulSetSpec};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// In the coordination store, followed by the name of a node that a scale-down drains. The leader that undrains it may
-/// never have seen the smaller size.
+/// The key prefix, in the coordination store, of the nodes that a scale-down drains. They are
+/// recorded because the leader that undrains a node may never have seen the smaller size.
 const DRAINED_PREFIX: &str = "statefulset/drained/";
 
 impl StatefulSet {
-    /// Returns only if the node must restart, because the size changed before the cluster was bootstrapped.
-    pub(in crate::role) async fn follow(&self, replication: &Replication) {
+    /// Keeps the members in line with the StatefulSet. Returns only if the node must restart,
+    /// because the size changed before the cluster was bootstrapped.
+    pub(in crate::role) async fn reconcile_periodically(&self, replication: &Replication) {
         loop {
             let is_empty = || replication.identity().standing == MembershipState::Empty;
-            let outcome = match self.spec().await {
+            let outcome = match self.fetch_spec().await {
                 Ok(spec) if spec.replicas == 0 => Ok(()),
                 Ok(spec)
                     if is_empty()
@@ -33,7 +34,9 @@ impl StatefulSet {
                         "the StatefulSet was scaled before this node joined a cluster; restarting"
                     );
                 }
-                Ok(spec) => self.reconcile(replication, &spec).await.context("the scale-down is blocked"),
+                Ok(spec) => {
+                    self.reconcile_members(replication, &spec).await.context("the scale-down is blocked")
+                }
                 Err(error) => Err(error).context(
                     "failed to read the StatefulSet, so updates and scale-downs can cost the quorum",
                 ),
@@ -41,7 +44,7 @@ impl StatefulSet {
 
             self.errors.inc_by(outcome.is_err().into());
             let problem = outcome.err().map(|error| format!("{error:#}"));
-            if replication.set_note("statefulset", problem.as_deref())
+            if replication.set_status_note("statefulset", problem.as_deref())
                 && let Some(problem) = problem
             {
                 tracing::error!("{problem}");
@@ -52,12 +55,13 @@ impl StatefulSet {
 
     /// Drains and removes surplus members. A reverted scale-down undrains these and no others.
     /// Every node tracks them; the meta group's leader acts.
-    async fn reconcile(&self, replication: &Replication, spec: &StatefulSetSpec) -> Result<()> {
-        let members = replication.storage_nodes();
+    async fn reconcile_members(&self, replication: &Replication, spec: &StatefulSetSpec) -> Result<()> {
+        let members = replication.storage_node_names();
         if members.is_empty() {
             return Ok(());
         }
-        let records = replication.duties().read(DRAINED_PREFIX.as_bytes())?;
+
+        let records = replication.coordinator().scan_prefix(DRAINED_PREFIX.as_bytes())?;
         let recorded =
             records.iter().map(|(key, _)| String::from_utf8_lossy(&key[DRAINED_PREFIX.len()..]).into_owned());
         let leaving: BTreeSet<_> =
@@ -66,30 +70,31 @@ impl StatefulSet {
         if leaving.is_empty() {
             return Ok(());
         }
+
         let status = replication.status().await;
-        let leads = status.members.iter().any(|member| member.node == status.node && member.meta_leader);
+        let is_leader = status.members.iter().any(|member| member.node == status.node && member.meta_leader);
         for node in &leaving {
             let Some(member) = status.members.iter().find(|member| member.name == *node) else {
-                if leads {
+                if is_leader {
                     record_drain(replication, node, false).await?;
                 }
                 continue;
             };
             if !self.is_surplus(node, spec) {
-                if leads {
+                if is_leader {
                     tracing::info!(node, "the scale-down was reverted; undraining a node");
-                    replication.drain(node.clone(), false, false).await?;
+                    replication.set_drained(node.clone(), false, false).await?;
                     record_drain(replication, node, false).await?;
                 }
             } else if !member.drained {
-                self.check_remaining(&status, spec)?;
-                if leads {
-                    drain(replication, node).await?;
+                self.check_enough_nodes_remain(&status, spec)?;
+                if is_leader {
+                    drain_surplus_node(replication, node).await?;
                 }
-            } else if leads
+            } else if is_leader
                 && member.replicas == 0
                 && !member.meta_voter
-                && !self.pods(spec).await?.contains_key(node)
+                && !self.fetch_pods(spec).await?.contains_key(node)
             {
                 replication.remove_node(node.clone()).await?;
                 tracing::info!(
@@ -102,13 +107,17 @@ impl StatefulSet {
     }
 
     /// Fails if fewer nodes would remain than each shard has replicas.
-    pub(super) fn check_remaining(&self, status: &ClusterStatus, spec: &StatefulSetSpec) -> Result<()> {
+    pub(super) fn check_enough_nodes_remain(
+        &self,
+        status: &ClusterStatus,
+        spec: &StatefulSetSpec,
+    ) -> Result<()> {
         let factor =
             status.settings.get("replication-factor").and_then(|text| text.parse().ok()).unwrap_or(1);
         let remaining = status
             .members
             .iter()
-            .filter(|member| member.stores && !self.is_surplus(&member.name, spec))
+            .filter(|member| member.is_storage_node && !self.is_surplus(&member.name, spec))
             .count();
         ensure!(
             remaining >= factor,
@@ -121,16 +130,16 @@ impl StatefulSet {
 
 async fn record_drain(replication: &Replication, node: &str, is_drained: bool) -> Result<()> {
     let write = (format!("{DRAINED_PREFIX}{node}").into_bytes(), is_drained.then(|| vec![1]));
-    replication.duties().change(Vec::new(), vec![write]).await?;
+    replication.coordinator().compare_and_set(Vec::new(), vec![write]).await?;
     Ok(())
 }
 
-async fn drain(replication: &Replication, node: &str) -> Result<()> {
+async fn drain_surplus_node(replication: &Replication, node: &str) -> Result<()> {
     record_drain(replication, node, true).await?;
-    match replication.drain(node.to_owned(), true, false).await {
+    match replication.set_drained(node.to_owned(), true, false).await {
         // The pod is already deleted: fewer zones are better than replicas that vanish with it.
         Err(failure) if failure.code == Code::Invalid => {
-            replication.drain(node.to_owned(), true, true).await?;
+            replication.set_drained(node.to_owned(), true, true).await?;
             tracing::warn!(node, "after this scale-down, the replicas of a shard span fewer zones");
         }
         outcome => outcome?,

@@ -9,26 +9,26 @@ use parking_lot::Mutex;
 
 use super::{LogFile, LogFiles};
 
-/// What a disk writes whole.
+/// The unit that a disk writes atomically, in bytes.
 const SECTOR: usize = 512;
 
-/// A fault to come.
+/// A fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The n-th sync from now (0 = the next) fails, and what it should have saved is forgotten for good though
-    /// reads still see it: as Linux does.
+    /// The n-th sync from now (0 = the next) fails. As on Linux, its data is never persisted,
+    /// although reads still see it.
     Sync(u32),
     /// The n-th write from now fails and writes nothing.
     Write(u32),
-    /// Creating files fails for lack of space until [`FaultyFiles::heal`].
+    /// Creating files fails for lack of space until [`FaultyFiles::clear_faults`].
     Full,
 }
 
 #[derive(Debug, Default)]
 struct Content {
-    /// What reads see.
-    seen: Vec<u8>,
-    /// What is on the platter.
+    /// The content that reads see.
+    visible: Vec<u8>,
+    /// The content that survives a power cut.
     durable: Vec<u8>,
     /// Sectors that were written and not yet synced.
     dirty: Vec<usize>,
@@ -36,105 +36,113 @@ struct Content {
 
 #[derive(Debug, Default)]
 struct Disk {
-    /// Files as programs see them.
+    /// The files that are currently visible.
     files: BTreeMap<String, Arc<Mutex<Content>>>,
-    /// Names that a power cut leaves.
+    /// The directory entries that survive a power cut.
     durable_names: BTreeMap<String, Arc<Mutex<Content>>>,
     faults: Vec<Fault>,
-    /// How often each kind of fault really happened: syncs, writes, creations.
-    happened: [u32; 3],
+    /// The number of faults triggered so far, by kind: syncs, writes, creations.
+    triggered: [u32; 3],
     syncs: u64,
-    /// Set by a power cut: handles from before it fail.
-    dead: bool,
+    /// Set by a power cut, after which older handles fail.
+    is_powered_off: bool,
 }
 
-/// A folder in memory. Clones are the same folder.
+/// An in-memory directory with injectable faults. Clones share the same directory.
 #[derive(Clone, Debug, Default)]
 pub struct FaultyFiles {
     disk: Arc<Mutex<Disk>>,
 }
 
 impl FaultyFiles {
-    /// An empty folder without faults.
+    /// Creates an empty directory without faults.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Plans a fault.
-    pub fn plan(&self, fault: Fault) {
+    /// Schedules a fault.
+    pub fn inject_fault(&self, fault: Fault) {
         self.disk.lock().faults.push(fault);
     }
 
-    /// Forgets the faults planned.
-    pub fn heal(&self) {
+    /// Removes all scheduled faults.
+    pub fn clear_faults(&self) {
         self.disk.lock().faults.clear();
     }
 
-    /// How often a planned fault happened: (syncs, writes, creations).
-    pub fn happened(&self) -> (u32, u32, u32) {
-        let [syncs, writes, creations] = self.disk.lock().happened;
+    /// Returns how many scheduled faults were triggered: (syncs, writes, creations).
+    pub fn triggered_faults(&self) -> (u32, u32, u32) {
+        let [syncs, writes, creations] = self.disk.lock().triggered;
         (syncs, writes, creations)
     }
 
-    /// Syncs of files so far.
-    pub fn syncs(&self) -> u64 {
+    /// Returns the number of file syncs so far.
+    pub fn sync_count(&self) -> u64 {
         self.disk.lock().syncs
     }
 
-    /// The folder as it stands after the power was cut now: of each sector written since its file's last sync,
-    /// `keep(random)` decides whether it reached the platter; names not synced are gone unless it says so.
-    /// Handles of the old folder fail from now on. `random` runs through a sequence made from `seed`.
+    /// Returns the directory as it would be after a power cut now. `keep(random)` decides whether
+    /// each unsynced sector and each unsynced file name reached the disk, where `random` comes from
+    /// a sequence seeded with `seed`. Handles of the old directory fail from now on.
     pub fn power_cut(&self, seed: u64, keep: impl Fn(u64) -> bool) -> Self {
         let mut disk = self.disk.lock();
-        disk.dead = true;
+        disk.is_powered_off = true;
+
         let mut state = seed | 1;
-        let mut next = || {
-            // xorshift64*: small, and the same everywhere.
+        let mut next_random = || {
+            // xorshift64*, which is small and the same on every platform.
             state ^= state >> 12;
             state ^= state << 25;
             state ^= state >> 27;
             state.wrapping_mul(0x2545_f491_4f6c_dd1d)
         };
+
         let mut names = disk.durable_names.clone();
         for (name, file) in &disk.files {
-            if !names.contains_key(name) && keep(next()) {
+            if !names.contains_key(name) && keep(next_random()) {
                 names.insert(name.clone(), Arc::clone(file));
             }
         }
+
         let mut files = BTreeMap::new();
         for (name, file) in names {
             let file = file.lock();
-            let mut left = file.durable.clone();
+            let mut surviving = file.durable.clone();
             let mut dirty = file.dirty.clone();
             dirty.sort_unstable();
             dirty.dedup();
             for sector in dirty {
-                if !keep(next()) {
+                if !keep(next_random()) {
                     continue;
                 }
-                let range = sector * SECTOR..((sector + 1) * SECTOR).min(file.seen.len());
-                if left.len() < range.end {
-                    left.resize(range.end, 0);
+                let range = sector * SECTOR..((sector + 1) * SECTOR).min(file.visible.len());
+                if surviving.len() < range.end {
+                    surviving.resize(range.end, 0);
                 }
-                left[range.clone()].copy_from_slice(&file.seen[range]);
+                surviving[range.clone()].copy_from_slice(&file.visible[range]);
             }
-            let content = Content { seen: left.clone(), durable: left, dirty: Vec::new() };
+            let content = Content { visible: surviving.clone(), durable: surviving, dirty: Vec::new() };
             files.insert(name, Arc::new(Mutex::new(content)));
         }
+
         Self { disk: Arc::new(Mutex::new(Disk { durable_names: files.clone(), files, ..Disk::default() })) }
     }
 
-    /// The folder as it stands after kill -9: everything written is there, synced or not. Handles of the old
-    /// folder fail from now on.
-    pub fn killed(&self) -> Self {
+    /// Returns the directory as it would be after kill -9: all written data is visible, synced or
+    /// not. Handles of the old directory fail from now on.
+    pub fn after_kill(&self) -> Self {
         let mut disk = self.disk.lock();
-        disk.dead = true;
+        disk.is_powered_off = true;
         let copy = |file: &Arc<Mutex<Content>>| {
             let file = file.lock();
-            let copy =
-                Content { seen: file.seen.clone(), durable: file.durable.clone(), dirty: file.dirty.clone() };
+            let copy = Content {
+                visible: file.visible.clone(),
+                durable: file.durable.clone(),
+                dirty: file.dirty.clone(),
+            };
             Arc::new(Mutex::new(copy))
         };
+
         let files: BTreeMap<_, _> =
             disk.files.iter().map(|(name, file)| (name.clone(), copy(file))).collect();
         let durable_names =
@@ -142,57 +150,58 @@ impl FaultyFiles {
         Self { disk: Arc::new(Mutex::new(Disk { files, durable_names, ..Disk::default() })) }
     }
 
-    /// An independent copy of the folder; this one stays usable.
-    pub fn killed_copy(&self) -> Self {
-        let copy = self.killed();
-        self.disk.lock().dead = false;
+    /// Returns an independent copy of the directory and leaves this one usable.
+    pub fn independent_copy(&self) -> Self {
+        let copy = self.after_kill();
+        self.disk.lock().is_powered_off = false;
         copy
     }
 
-    /// Changes the bytes of a file behind everybody's back (a flipped bit, a zeroed tail).
-    pub fn damage(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
+    /// Changes the bytes of a file directly, to simulate corruption such as a flipped bit or a
+    /// zeroed tail.
+    pub fn corrupt_file(&self, name: &str, change: impl FnOnce(&mut Vec<u8>)) {
         let disk = self.disk.lock();
         if let Some(file) = disk.files.get(name) {
             let mut file = file.lock();
-            let mut bytes = std::mem::take(&mut file.seen);
+            let mut bytes = std::mem::take(&mut file.visible);
             change(&mut bytes);
             file.durable.clone_from(&bytes);
-            file.seen = bytes;
+            file.visible = bytes;
             file.dirty.clear();
         }
     }
 
-    fn take(&self, pick: impl Fn(&mut Fault) -> bool, kind: usize) -> bool {
+    fn trigger_fault(&self, is_due: impl Fn(&mut Fault) -> bool, kind: usize) -> bool {
         let mut disk = self.disk.lock();
-        let Some(at) = disk.faults.iter_mut().position(pick) else { return false };
-        if disk.faults[at] != Fault::Full {
-            disk.faults.remove(at);
+        let Some(position) = disk.faults.iter_mut().position(is_due) else { return false };
+        if disk.faults[position] != Fault::Full {
+            disk.faults.remove(position);
         }
-        disk.happened[kind] += 1;
+        disk.triggered[kind] += 1;
         true
     }
 
-    fn alive(&self) -> io::Result<()> {
-        if self.disk.lock().dead { Err(io::Error::other("the power was cut")) } else { Ok(()) }
+    fn check_powered_on(&self) -> io::Result<()> {
+        if self.disk.lock().is_powered_off { Err(io::Error::other("the power was cut")) } else { Ok(()) }
     }
 }
 
-/// Counts down `n`; true when it was 0 already.
-fn due(n: &mut u32) -> bool {
-    let now = *n == 0;
+/// Decrements `n` and returns whether it was already 0.
+fn count_down(n: &mut u32) -> bool {
+    let was_zero = *n == 0;
     *n = n.saturating_sub(1);
-    now
+    was_zero
 }
 
 impl LogFiles for FaultyFiles {
     fn list(&self) -> io::Result<Vec<String>> {
-        self.alive()?;
+        self.check_powered_on()?;
         Ok(self.disk.lock().files.keys().cloned().collect())
     }
 
     fn create(&self, name: &str, size: u64) -> io::Result<Arc<dyn LogFile>> {
-        self.alive()?;
-        if self.take(|f| matches!(f, Fault::Full), 2) {
+        self.check_powered_on()?;
+        if self.trigger_fault(|f| matches!(f, Fault::Full), 2) {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
         let mut disk = self.disk.lock();
@@ -200,35 +209,35 @@ impl LogFiles for FaultyFiles {
             return Err(io::Error::from(io::ErrorKind::AlreadyExists));
         }
         let size = usize::try_from(size).map_err(io::Error::other)?;
-        let content = Arc::new(Mutex::new(Content { seen: vec![0; size], ..Content::default() }));
+        let content = Arc::new(Mutex::new(Content { visible: vec![0; size], ..Content::default() }));
         disk.files.insert(name.to_owned(), Arc::clone(&content));
         Ok(Arc::new(FaultyFile { files: self.clone(), content }))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn LogFile>> {
-        self.alive()?;
+        self.check_powered_on()?;
         let disk = self.disk.lock();
         let content = disk.files.get(name).ok_or(io::ErrorKind::NotFound)?;
         Ok(Arc::new(FaultyFile { files: self.clone(), content: Arc::clone(content) }))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.alive()?;
+        self.check_powered_on()?;
         self.disk.lock().files.remove(name).map(|_| ()).ok_or(io::ErrorKind::NotFound.into())
     }
 
-    fn quarantine(&self, _name: &str) -> io::Result<()> {
-        self.alive()
+    fn copy_to_quarantine(&self, _name: &str) -> io::Result<()> {
+        self.check_powered_on()
     }
 
     fn sync_dir(&self) -> io::Result<()> {
-        self.alive()?;
+        self.check_powered_on()?;
         let mut disk = self.disk.lock();
         disk.durable_names = disk.files.clone();
         Ok(())
     }
 
-    fn place(&self) -> String {
+    fn display_name(&self) -> String {
         "memory".to_owned()
     }
 }
@@ -240,48 +249,51 @@ struct FaultyFile {
 
 impl LogFile for FaultyFile {
     fn len(&self) -> io::Result<u64> {
-        self.files.alive()?;
-        Ok(self.content.lock().seen.len() as u64)
+        self.files.check_powered_on()?;
+        Ok(self.content.lock().visible.len() as u64)
     }
 
-    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        self.files.alive()?;
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        self.files.check_powered_on()?;
         let content = self.content.lock();
         let start = usize::try_from(offset).map_err(io::Error::other)?;
-        let bytes = content.seen.get(start..start + into.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
-        into.copy_from_slice(bytes);
+        let bytes = content.visible.get(start..start + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        buffer.copy_from_slice(bytes);
         Ok(())
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.files.alive()?;
-        if self.files.take(|f| if let Fault::Write(n) = f { due(n) } else { false }, 1) {
+        self.files.check_powered_on()?;
+        if self.files.trigger_fault(|f| if let Fault::Write(n) = f { count_down(n) } else { false }, 1) {
             return Err(io::Error::other("injected write error"));
         }
+
         let mut content = self.content.lock();
         let start = usize::try_from(offset).map_err(io::Error::other)?;
         let end = start + bytes.len();
-        if content.seen.len() < end {
-            content.seen.resize(end, 0);
+        if content.visible.len() < end {
+            content.visible.resize(end, 0);
         }
-        content.seen[start..end].copy_from_slice(bytes);
+        content.visible[start..end].copy_from_slice(bytes);
         content.dirty.extend(start / SECTOR..end.div_ceil(SECTOR));
         Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.files.alive()?;
+        self.files.check_powered_on()?;
         self.files.disk.lock().syncs += 1;
-        let failed = self.files.take(|f| if let Fault::Sync(n) = f { due(n) } else { false }, 0);
+        let failed =
+            self.files.trigger_fault(|f| if let Fault::Sync(n) = f { count_down(n) } else { false }, 0);
         let mut content = self.content.lock();
         if failed {
             content.dirty.clear();
             return Err(io::Error::other("injected fsync error"));
         }
+
         let mut dirty = std::mem::take(&mut content.dirty);
         dirty.sort_unstable();
         dirty.dedup();
-        let Content { seen, durable, .. } = &mut *content;
+        let Content { visible: seen, durable, .. } = &mut *content;
         durable.resize(seen.len(), 0);
         for sector in dirty {
             let range = sector * SECTOR..((sector + 1) * SECTOR).min(seen.len());

@@ -1,167 +1,191 @@
-//! Removes deleted samples from disk: rewrites the pages and day files that still hold some, and drops deletions that no longer match any
-//! page. Like all background work, this is not part of the replicated state.
+//! Removes deleted samples from disk: rewrites the pages and day files that still hold some, and
+//! drops tombstones that no longer match any page. Like all background work, this is not part of
+//! the replicated state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hashbrown::HashMap;
 
-use super::merge::{MERGED, TARGET_ROWS};
+use super::merge::{COMPACTED_BIT, TARGET_ROWS};
 use crate::StorageError;
 use crate::day_file::DayFile;
 use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
 use crate::kv::{Batch, Family, scan_prefix};
-use crate::page::{Mask, MergeInput, PageReader, merge};
+use crate::page::{Mask, MergeInput, PageReader, compact_pages};
 use crate::shard::keys::{self, PageKey, StateKind};
-use crate::shard::read::pick::{overlaps, times_of};
+use crate::shard::read::pick::{day_range, ranges_overlap};
 use crate::shard::{CleanupStats, Shard};
 
 /// Refs of series that are no longer in the head, by source and slot.
 pub(in crate::shard) type EvictedRefs = HashMap<(u32, u32), u64>;
 
 impl Shard {
-    /// Writes the pages that hold samples of deletions that are durable anew without them, and forgets those deletions.
-    /// What is deleted and lies in memory waits for a flush and another call. A damaged page is left as it is, and with
-    /// it the deletions. One at a time, and not beside merges.
+    /// Rewrites the pages and day files that hold samples covered by durable tombstones, then drops
+    /// those tombstones. Deleted samples that are still in memory need a flush and another call. A
+    /// corrupt page is left unchanged, and the tombstones are then kept. Runs exclusively with
+    /// other cleanups and with compaction.
     pub fn clean_deleted(&self) -> Result<CleanupStats, StorageError> {
-        let mut position = self.merging.lock();
-        let mut done = CleanupStats::default();
+        let mut maintenance = self.maintenance.lock();
+        let mut stats = CleanupStats::default();
         let durable = self.durable.lock().0;
-        let known = Arc::clone(&self.state.read().head.tombstones);
-        let known: Vec<Tombstone> = known.iter().filter(|t| t.index <= durable).cloned().collect();
-        if known.is_empty() {
-            return Ok(done);
+        let tombstones = Arc::clone(&self.state.read().head.tombstones);
+        let tombstones: Vec<Tombstone> = tombstones.iter().filter(|t| t.index <= durable).cloned().collect();
+        if tombstones.is_empty() {
+            return Ok(stats);
         }
-        // It may have begun before these deletions.
-        position.files.abandon();
+
+        // A day file that is being written may have been started before these deletions.
+        maintenance.files.abandon();
         let mut days = self.data_days();
-        days.retain(|day| known.iter().any(|tombstone| overlaps(tombstone.range, times_of(*day))));
-        // Replacements can come every minute. They must not cost a pass over the whole day, and nobody needs their old values erased.
-        let is_erasing = !known.iter().all(Tombstone::is_replacement);
-        let sources = if is_erasing { None } else { self.sources_of(&known) };
+        days.retain(|day| {
+            tombstones.iter().any(|tombstone| ranges_overlap(tombstone.range, day_range(*day)))
+        });
+
+        // Sample replacements can happen every minute. They must not cost a pass over the whole
+        // day, and their old values need not be physically erased.
+        let must_erase = !tombstones.iter().all(Tombstone::is_replacement);
+        let sources = if must_erase { None } else { self.tombstoned_sources(&tombstones) };
         let mut rewritten: BTreeSet<i64> = BTreeSet::new();
         for day in days {
             let stored = self.days.get(day);
             if let Some(file) = stored.file {
-                self.clean_file(&file, &mut done)?;
+                self.clean_day_file(&file, &mut stats)?;
             }
-            if stored.has_pages && self.clean_day(day, sources.as_ref(), &known, &mut done)? && is_erasing {
+            if stored.has_pages
+                && self.clean_day_pages(day, sources.as_ref(), &tombstones, &mut stats)?
+                && must_erase
+            {
                 rewritten.insert(day);
                 self.prune_index(day)?;
             }
         }
-        self.remove_unused_files(&mut position.files)?;
-        self.compaction.reclaim(&*self.kv, 0)?;
-        // The old pages are in the database's files until these are written anew. Where that fails, the deletions stay: they
-        // have it tried again, and whoever asked is told.
-        rewritten.extend(self.uncompacted.lock().iter());
+
+        self.remove_unused_files(&mut maintenance.files)?;
+        self.compaction.reclaim_space(&*self.kv, 0)?;
+
+        // The old pages remain in the database's files until those are compacted. If that fails,
+        // the tombstones are kept, which causes a retry, and the error is returned to the caller.
+        rewritten.extend(self.uncompacted_days.lock().iter());
         for day in rewritten {
-            self.uncompacted.lock().insert(day);
-            let from = keys::day(day, self.id);
+            self.uncompacted_days.lock().insert(day);
+            let from = keys::day_prefix(day, self.id);
             if let Some(until) = crate::kv::prefix_end(&from) {
-                self.kv.compact(Family::Pages, &from, &until)?;
+                self.kv.compact_range(Family::Pages, &from, &until)?;
             }
-            self.uncompacted.lock().remove(&day);
+            self.uncompacted_days.lock().remove(&day);
         }
-        if done.left == 0 {
-            self.forget_deletions(&known)?;
-            done.deletions = known.len() as u64;
+
+        if stats.skipped_pages == 0 {
+            self.drop_tombstones(&tombstones)?;
+            stats.deletions = tombstones.len() as u64;
         }
-        Ok(done)
+        Ok(stats)
     }
 
-    fn clean_file(&self, file: &Arc<DayFile>, done: &mut CleanupStats) -> Result<(), StorageError> {
+    fn clean_day_file(&self, file: &Arc<DayFile>, stats: &mut CleanupStats) -> Result<(), StorageError> {
         let Some(rewrite) = self.begin_cleaning(file)? else { return Ok(()) };
-        rewrite.step(self, u64::MAX)?;
+        rewrite.run_step(self, u64::MAX)?;
         let size = self.days.get(file.day).file.map_or(0, |new| new.record.id.size);
-        done.pages += 1;
-        done.freed_bytes += file.record.id.size.saturating_sub(size);
+        stats.pages += 1;
+        stats.freed_bytes += file.record.id.size.saturating_sub(size);
         Ok(())
     }
 
-    /// The sources of the series of `tombstones`, if all of them are in the head.
-    fn sources_of(&self, tombstones: &[Tombstone]) -> Option<BTreeSet<u32>> {
+    /// Returns the sources of the series of `tombstones`, or `None` unless all these series are in
+    /// the head.
+    fn tombstoned_sources(&self, tombstones: &[Tombstone]) -> Option<BTreeSet<u32>> {
         let series = &self.state.read().head.series;
         let refs = tombstones.iter().flat_map(Tombstone::series_refs);
-        refs.map(|reference| Some(series.place(series.by_any_ref(*reference)?).0)).collect()
+        refs.map(|reference| Some(series.source_and_slot(series.find_any_by_ref(*reference)?).0)).collect()
     }
 
-    /// Cleans the pages that a day has of `sources`, or of all. Returns whether any was rewritten.
-    fn clean_day(
+    /// Removes deleted samples from a day's pages of `sources`, or of all sources if it is `None`.
+    /// Returns whether any page was rewritten.
+    fn clean_day_pages(
         &self,
         day: i64,
         sources: Option<&BTreeSet<u32>>,
-        known: &[Tombstone],
-        done: &mut CleanupStats,
+        tombstones: &[Tombstone],
+        stats: &mut CleanupStats,
     ) -> Result<bool, StorageError> {
-        let mut found: Vec<PageKey> = Vec::new();
+        let mut page_keys: Vec<PageKey> = Vec::new();
         let overlaps = |key: &PageKey| {
-            known.iter().any(|t| key.max_time > t.range.after && key.min_time <= t.range.until)
+            tombstones.iter().any(|t| key.max_time > t.range.after && key.min_time <= t.range.until)
         };
         let prefixes = match sources {
-            Some(sources) => sources.iter().map(|source| keys::source(day, self.id, *source)).collect(),
-            None => vec![keys::day(day, self.id)],
+            Some(sources) => {
+                sources.iter().map(|source| keys::source_prefix(day, self.id, *source)).collect()
+            }
+            None => vec![keys::day_prefix(day, self.id)],
         };
         for prefix in prefixes {
             scan_prefix(&*self.kv, Family::Pages, &prefix, |key, _| {
-                found.extend(PageKey::decode(key).filter(overlaps));
+                page_keys.extend(PageKey::decode(key).filter(overlaps));
                 Ok(())
             })?;
         }
-        let mut forgotten: Option<EvictedRefs> = None;
-        let mut any = false;
-        for key in found {
+
+        let mut evicted_refs: Option<EvictedRefs> = None;
+        let mut any_rewritten = false;
+        for key in page_keys {
             let Some(bytes) = self.kv.get(Family::Pages, &key.encode())? else { continue };
             let page = match PageReader::open(bytes) {
                 Ok(page) => page,
                 Err(error) => {
-                    let error = self.damaged(&key.name(), error.to_string());
+                    let error = self.report_corruption(&key.describe(), error.to_string());
                     tracing::error!(shard = %self.id, %error, "corrupt page; its deleted samples stay on disk");
-                    done.left += 1;
+                    stats.skipped_pages += 1;
                     continue;
                 }
             };
-            let Some(masks) = self.masks_of_page((day, key.source), &page, known, &mut forgotten)? else {
-                done.left += 1;
+
+            let Some(masks) =
+                self.page_deletion_masks((day, key.source), &page, tombstones, &mut evicted_refs)?
+            else {
+                stats.skipped_pages += 1;
                 continue;
             };
             if !masks.is_empty() {
-                self.rewrite(&key, &page, &masks, done)?;
-                any = true;
+                self.rewrite_page(&key, &page, &masks, stats)?;
+                any_rewritten = true;
             }
         }
-        Ok(any)
+        Ok(any_rewritten)
     }
 
-    /// What the deletions take out of a page; `None` when a series of it is nowhere known.
-    pub(in crate::shard) fn masks_of_page(
+    /// Returns the ranges that `tombstones` delete from a page, or `None` if one of its series is
+    /// neither in the head nor in the day's index.
+    pub(in crate::shard) fn page_deletion_masks(
         &self,
         (day, source): (i64, u32),
         page: &PageReader<Vec<u8>>,
-        known: &[Tombstone],
-        forgotten: &mut Option<EvictedRefs>,
+        tombstones: &[Tombstone],
+        evicted_refs: &mut Option<EvictedRefs>,
     ) -> Result<Option<Vec<Mask>>, StorageError> {
         let in_head: Vec<Option<u64>> = {
             let head = &self.state.read().head;
             let slots = head.sources.get(source).map_or(&[][..], |source| &source.slots);
-            let known =
+            let series_in_slot =
                 |slot: u32| slots.get(slot as usize).map(|s| s.series).filter(|sid| *sid != NO_SERIES);
-            page.series().map(|series| Some(head.series.reference(known(series.slot)?))).collect()
+            page.series().map(|series| Some(head.series.reference(series_in_slot(series.slot)?))).collect()
         };
+
         let mut masks = Vec::new();
         for (series, in_head) in page.series().zip(in_head) {
             let reference = match in_head {
                 Some(reference) => Some(reference),
                 None => {
-                    if forgotten.is_none() {
-                        *forgotten = Some(self.forgotten_of(day)?);
+                    if evicted_refs.is_none() {
+                        *evicted_refs = Some(self.load_evicted_refs(day)?);
                     }
-                    forgotten.as_ref().and_then(|all| all.get(&(source, series.slot)).copied())
+                    evicted_refs.as_ref().and_then(|refs| refs.get(&(source, series.slot)).copied())
                 }
             };
             let Some(reference) = reference else { return Ok(None) };
-            for tombstone in known {
+
+            for tombstone in tombstones {
                 if page.meta().last_sequence.0 <= tombstone.index
                     && page.overlaps(tombstone.range)
                     && tombstone.refs.binary_search(&reference).is_ok()
@@ -173,59 +197,62 @@ impl Shard {
         Ok(Some(masks))
     }
 
-    /// The series of the sealed indexes of a day.
-    fn forgotten_of(&self, day: i64) -> Result<EvictedRefs, StorageError> {
+    /// Returns the refs of all series in the page indexes of a day.
+    fn load_evicted_refs(&self, day: i64) -> Result<EvictedRefs, StorageError> {
         let n_tenants = self.state.read().head.tenants.len() as u32;
-        let mut all = EvictedRefs::new();
+        let mut refs = EvictedRefs::new();
         for tenant in 0..n_tenants {
             let Some(sealed) = self.page_index(day, tenant)? else { continue };
-            all.extend(
+            refs.extend(
                 sealed.locations.iter().map(|(source, slot, reference)| ((*source, *slot), *reference)),
             );
         }
-        Ok(all)
+        Ok(refs)
     }
 
-    fn rewrite(
+    fn rewrite_page(
         &self,
         key: &PageKey,
         page: &PageReader<Vec<u8>>,
         masks: &[Mask],
-        done: &mut CleanupStats,
+        stats: &mut CleanupStats,
     ) -> Result<(), StorageError> {
         let mut pages: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-        let rewritten = merge(&[MergeInput { page, masks }], TARGET_ROWS, |bytes, summary| {
+        let rewritten = compact_pages(&[MergeInput { page, masks }], TARGET_ROWS, |bytes, summary| {
             let (min_time, max_time) = (summary.min_time, summary.max_time);
-            let new = PageKey { min_time, max_time, number: key.number | MERGED, ..*key };
-            pages.push((new.encode(), bytes));
+            let new_key = PageKey { min_time, max_time, number: key.number | COMPACTED_BIT, ..*key };
+            pages.push((new_key.encode(), bytes));
         });
-        rewritten.map_err(|e| self.damaged(&key.name(), e.to_string()))?;
-        let own = key.encode();
+        rewritten.map_err(|e| self.report_corruption(&key.describe(), e.to_string()))?;
+
+        let old_key = key.encode();
         let mut batch = Batch::default();
-        batch.delete(Family::Pages, own.clone());
+        batch.delete(Family::Pages, old_key.clone());
         let mut written = 0;
-        for (new, bytes) in pages {
-            if new != own && self.kv.get(Family::Pages, &new)?.is_some() {
-                // Pages of one flush share their number: this one becomes another's namesake and stays as it is.
-                done.left += 1;
+        for (new_key, bytes) in pages {
+            if new_key != old_key && self.kv.get(Family::Pages, &new_key)?.is_some() {
+                // Pages of one flush share their number, so the new key can collide with another
+                // page. Leave this page unchanged then.
+                stats.skipped_pages += 1;
                 return Ok(());
             }
             written += bytes.len() as u64;
-            batch.put(Family::Pages, new, bytes);
+            batch.put(Family::Pages, new_key, bytes);
         }
-        done.pages += 1;
-        done.freed_bytes += (page.bytes().len() as u64).saturating_sub(written);
-        self.metrics.merged_bytes.inc_by(written);
+
+        stats.pages += 1;
+        stats.freed_bytes += (page.bytes().len() as u64).saturating_sub(written);
+        self.metrics.compacted_bytes.inc_by(written);
         self.kv.write(batch)
     }
 
-    fn forget_deletions(&self, gone: &[Tombstone]) -> Result<(), StorageError> {
-        // A flush under way would put their records back.
-        let _no_flush = self.flushing.lock();
-        let indexes: BTreeSet<u64> = gone.iter().map(|t| t.index).collect();
+    fn drop_tombstones(&self, tombstones: &[Tombstone]) -> Result<(), StorageError> {
+        // A concurrent flush would write the tombstone records again.
+        let _no_flush = self.flush_lock.lock();
+        let indexes: BTreeSet<u64> = tombstones.iter().map(|t| t.index).collect();
         let mut batch = Batch::default();
         for index in &indexes {
-            batch.delete(Family::State, keys::state64(self.id, StateKind::Tombstone, *index));
+            batch.delete(Family::State, keys::state_key_u64(self.id, StateKind::Tombstone, *index));
         }
         self.kv.write(batch)?;
         Arc::make_mut(&mut self.state.write().head.tombstones).retain(|t| !indexes.contains(&t.index));

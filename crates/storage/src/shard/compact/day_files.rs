@@ -6,15 +6,16 @@ use std::sync::atomic::Ordering;
 
 use super::rewrite::DayRewrite;
 use crate::StorageError;
-use crate::day_file::{DayFile, DayReader, date, name_prefix};
+use crate::day_file::{DayFile, DayReader, format_date, name_prefix};
 use crate::head::day_of;
 use crate::shard::Shard;
 use crate::shard::expired::expired_in_file;
-use crate::shard::read::pick::{overlaps, times_of};
+use crate::shard::read::pick::{day_range, ranges_overlap};
 
-/// Steps of background work before a day is tried again after a failure: about an hour.
+/// The number of maintenance steps before a failed day is retried: about an hour.
 const RETRY_STEPS: u64 = 720;
-/// The same if space was lacking, which an operator may be freeing: about half a minute.
+/// The number of maintenance steps before a retry after the disk was full, which an operator may be
+/// fixing: about half a minute.
 const NO_SPACE_RETRY_STEPS: u64 = 6;
 
 /// The progress of work on day files.
@@ -26,12 +27,12 @@ pub(super) struct FileWork {
     /// By day, the log indexes up to which its file is known to have no expired and no deleted samples.
     checked: BTreeMap<i64, (u64, u64)>,
     /// Whether the directory was compared with the records since the last attempt to write a file.
-    is_listed: bool,
+    is_dir_reconciled: bool,
 }
 
 impl FileWork {
     /// The day whose file is being written.
-    pub(super) fn day(&self) -> Option<i64> {
+    pub(super) fn day_in_progress(&self) -> Option<i64> {
         self.rewrite.as_ref().map(|rewrite| rewrite.day)
     }
 
@@ -44,7 +45,7 @@ impl FileWork {
         self.rewrite = None;
     }
 
-    pub(super) fn forget(&mut self, day: i64) {
+    pub(super) fn forget_day(&mut self, day: i64) {
         self.rewrite.take_if(|rewrite| rewrite.day == day);
         self.postponed.remove(&day);
         self.checked.remove(&day);
@@ -52,10 +53,10 @@ impl FileWork {
 }
 
 impl Shard {
-    /// Does about `max_bytes` of work on a day file; false if there is none to do.
-    pub(super) fn file_step(&self, work: &mut FileWork, max_bytes: u64) -> bool {
+    /// Does about `max_bytes` of work on a day file. Returns false if there was nothing to do.
+    pub(super) fn run_day_file_step(&self, work: &mut FileWork, max_bytes: u64) -> bool {
         let Some((day, rewrite)) =
-            work.rewrite.take().map(|r| (r.day, Ok(Some(r)))).or_else(|| self.next_day(work))
+            work.rewrite.take().map(|r| (r.day, Ok(Some(r)))).or_else(|| self.begin_next_rewrite(work))
         else {
             work.postponed.retain(|_, steps| {
                 *steps -= 1;
@@ -63,14 +64,15 @@ impl Shard {
             });
             return false;
         };
-        let stepped = rewrite.and_then(|rewrite| {
-            work.is_listed &= rewrite.is_none();
-            rewrite.map_or(Ok(None), |rewrite| rewrite.step(self, max_bytes))
+
+        let result = rewrite.and_then(|rewrite| {
+            work.is_dir_reconciled &= rewrite.is_none();
+            rewrite.map_or(Ok(None), |rewrite| rewrite.run_step(self, max_bytes))
         });
-        match stepped {
+        match result {
             Ok(unfinished) => work.rewrite = unfinished,
             Err(error) => {
-                tracing::error!(shard = %self.id, day = date(day), %error, "failed to write a day file; the day stays as it is, and is tried again later");
+                tracing::error!(shard = %self.id, day = format_date(day), %error, "failed to write a day file; the day stays as it is, and is tried again later");
                 self.metrics.day_file_failures.inc();
                 work.postponed
                     .insert(day, if error.is_disk_full() { NO_SPACE_RETRY_STEPS } else { RETRY_STEPS });
@@ -80,25 +82,30 @@ impl Shard {
         true
     }
 
-    /// The next day that needs work, with its rewrite unless a check found none necessary. Newer days are queried more, so
-    /// they come first.
-    fn next_day(&self, work: &mut FileWork) -> Option<(i64, Result<Option<DayRewrite>, StorageError>)> {
+    /// Returns the next day that needs work, with its rewrite unless a check found none necessary.
+    /// Newer days are queried more, so they come first.
+    fn begin_next_rewrite(
+        &self,
+        work: &mut FileWork,
+    ) -> Option<(i64, Result<Option<DayRewrite>, StorageError>)> {
         let durable = self.durable.lock().0;
         let may_have_garbage = {
             let head = &self.state.read().head;
             !head.tombstones.is_empty() || !head.series_floors.0.is_empty()
         };
+
         for day in self.data_days().into_iter().rev().filter(|day| !work.postponed.contains_key(day)) {
-            let known = self.days.get(day);
-            if (known.has_pages || !known.sealed) && self.is_complete(day) {
+            let stored = self.days.get(day);
+            if (stored.has_pages || !stored.is_sealed) && self.is_day_complete(day) {
                 match self.begin_rewrite(day, true) {
                     Ok(None) => {}
                     begun => return Some((day, begun)),
                 }
             }
+
             let changed_at = self.days.changed_at(day);
             let version = (changed_at, changed_at.min(durable));
-            if let Some(file) = known.file.filter(|_| may_have_garbage)
+            if let Some(file) = stored.file.filter(|_| may_have_garbage)
                 && work.checked.insert(day, version) != Some(version)
             {
                 return Some((day, self.begin_cleaning(&file)));
@@ -107,7 +114,7 @@ impl Shard {
         None
     }
 
-    /// Begins to rewrite a file if it has deleted or expired samples.
+    /// Starts rewriting a day file if it has deleted or expired samples.
     pub(super) fn begin_cleaning(&self, file: &Arc<DayFile>) -> Result<Option<DayRewrite>, StorageError> {
         if self.has_deleted_series(file)? || self.has_expired_series(file)? {
             self.begin_rewrite(file.day, false)
@@ -119,13 +126,13 @@ impl Shard {
     fn has_deleted_series(&self, file: &Arc<DayFile>) -> Result<bool, StorageError> {
         let pending = file.record.sequence + 1..=self.durable.lock().0;
         let mut tombstones = Vec::clone(&self.state.read().head.tombstones);
-        tombstones.retain(|t| pending.contains(&t.index) && overlaps(t.range, times_of(file.day)));
+        tombstones.retain(|t| pending.contains(&t.index) && ranges_overlap(t.range, day_range(file.day)));
         if tombstones.is_empty() {
             return Ok(false);
         }
         let mut reader = DayReader::new(file)?;
         for ordinal in 0..reader.n_series() {
-            let (.., reference) = reader.location(ordinal)?;
+            let (.., reference) = reader.locate_ordinal(ordinal)?;
             if tombstones.iter().any(|tombstone| tombstone.refs.binary_search(&reference).is_ok()) {
                 return Ok(true);
             }
@@ -138,41 +145,46 @@ impl Shard {
         Ok(!expired_in_file(file, &self.tenants(), &floors)?.is_empty())
     }
 
-    /// Deletes the files that no record names and no reader holds, and reports recorded ones that are missing. No file may
-    /// be under way.
+    /// Deletes the day files that no record references and no reader holds, and reports recorded
+    /// files that are missing. Must not be called while a day file is being written.
     pub(super) fn remove_unused_files(&self, work: &mut FileWork) -> Result<(), StorageError> {
         let (released, held) = self.days.take_replaced();
-        work.is_listed &= released.is_empty();
-        if work.is_listed {
+        work.is_dir_reconciled &= released.is_empty();
+        if work.is_dir_reconciled {
             return Ok(());
         }
-        self.files.cache.forget(&released);
-        let failed =
+
+        self.files.cache.evict_owners(&released);
+        let io_error =
             |error| StorageError::io(format!("remove unused day files of shard {}", self.id), &error);
-        let names = self.files.files.list(&name_prefix(self.id)).map_err(failed)?;
+        let names = self.files.files.list(&name_prefix(self.id)).map_err(io_error)?;
         let mut unused: hashbrown::HashSet<String> = names.into_iter().collect();
         for file in self.days.files().iter().filter(|file| !unused.remove(&file.name)) {
-            let error = file.corrupt(&"it is missing");
+            let error = file.report_corruption(&"it is missing");
             tracing::error!(%error,  "queries of this day will fail on this replica");
         }
+
         unused.retain(|name| !held.contains(name));
         if !unused.is_empty() {
-            // A crash must not bring back a record that names one of them.
+            // Flush first, so that a crash cannot bring back a record that references a deleted
+            // file.
             match self.kv.flush() {
                 Err(error) if error.is_disk_full() => {
-                    // Days before the floor need not wait: after a crash the WAL restores the floor, and nothing reads them.
-                    let first_kept = name_prefix(self.id) + &date(day_of(self.floor().max(0)));
+                    // Files of days before the retention floor can be deleted without the flush:
+                    // after a crash the WAL restores the floor, and nothing reads them.
+                    let first_kept =
+                        name_prefix(self.id) + &format_date(day_of(self.retention_floor().max(0)));
                     let mut expired = unused.extract_if(|name| *name < first_kept);
-                    expired.try_for_each(|name| self.files.files.remove(&name)).map_err(failed)?;
+                    expired.try_for_each(|name| self.files.files.remove(&name)).map_err(io_error)?;
                     self.kv
                         .flush_without_reserve()
                         .inspect_err(|_| self.compaction.space.is_exhausted.store(true, Ordering::Relaxed))?;
                 }
                 flushed => flushed?,
             }
-            unused.iter().try_for_each(|name| self.files.files.remove(name)).map_err(failed)?;
+            unused.iter().try_for_each(|name| self.files.files.remove(name)).map_err(io_error)?;
         }
-        work.is_listed = true;
+        work.is_dir_reconciled = true;
         Ok(())
     }
 }

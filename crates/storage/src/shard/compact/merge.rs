@@ -17,245 +17,286 @@ use crate::head::source::NO_SERIES;
 use crate::head::{DAY_MS, Head, day_of};
 use crate::index::MemIndex;
 use crate::kv::{Batch, Family, scan_prefix};
-use crate::page::{Mask, MergeInput, PageReader, merge};
-use crate::shard::days::{PART_INDEX, PART_PLACES, PART_REVIVED, PART_SEALED, SEAL_TENANT, places_record};
+use crate::page::{Mask, MergeInput, PageReader, compact_pages};
+use crate::shard::days::{
+    PART_INDEX, PART_LOCATIONS, PART_REVIVED, PART_SEALED, SEAL_TENANT, encode_locations,
+};
 use crate::shard::keys::{self, PageKey};
-use crate::shard::{CHUNK, MergeProgress, Shard};
+use crate::shard::{MaintenanceProgress, SERIES_PER_LOCK, Shard};
 
-/// Rows of a merged page.
+/// The target number of rows in a compacted page.
 pub(in crate::shard) const TARGET_ROWS: usize = 480;
-/// A page with fewer rows in its longest series is small.
+/// A page is small if its longest series has fewer rows than this.
 const SMALL_ROWS: usize = TARGET_ROWS / 2;
-/// Small pages of a group that are worth a merge while the day goes on.
-const ENOUGH: u32 = 12;
-/// Set in the numbers of merged pages.
-pub(in crate::shard) const MERGED: u64 = 1 << 63;
+/// The number of small or of out-of-order pages in a group that triggers a compaction before the
+/// day is complete.
+const MIN_PAGES_TO_COMPACT: u32 = 12;
+/// The bit that is set in the page numbers of compacted pages.
+pub(in crate::shard) const COMPACTED_BIT: u64 = 1 << 63;
 
-/// A series, and its source, slot and ref.
-pub(in crate::shard) type PlacedSeries = (Labels, (u32, u32, u64));
+/// The labels of a series with its source, slot and ref.
+pub(in crate::shard) type LocatedSeries = (Labels, (u32, u32, u64));
 
-/// Pages of a group that wait for a merge.
+/// The numbers of pages in a group that are waiting for compaction.
 #[derive(Clone, Copy, Debug, Default)]
-struct Waiting {
+struct PendingPages {
     small: u32,
-    late: u32,
+    out_of_order: u32,
 }
 
-/// What background work knows between steps.
+/// The state of background maintenance that is kept between steps.
 #[derive(Debug, Default)]
-pub(in crate::shard) struct Position {
-    /// Whether the pages of live days were looked through since the start.
-    looked: bool,
-    waiting: BTreeMap<(i64, u32, u32), Waiting>,
+pub(in crate::shard) struct MaintenanceState {
+    /// Whether the pages of live days have been scanned since the shard was opened.
+    has_scanned: bool,
+    pending_pages: BTreeMap<(i64, u32, u32), PendingPages>,
     pub(super) files: FileWork,
 }
 
-impl Position {
-    /// Takes note of a page that a flush wrote.
-    pub(in crate::shard) fn add(&mut self, key: &PageKey) {
-        let waiting = self.waiting.entry((key.day, key.source, key.group)).or_default();
-        if key.late {
-            waiting.late += 1;
+impl MaintenanceState {
+    /// Counts a flushed page as waiting for compaction.
+    pub(in crate::shard) fn add_pending_page(&mut self, key: &PageKey) {
+        let pending = self.pending_pages.entry((key.day, key.source, key.group)).or_default();
+        if key.is_out_of_order {
+            pending.out_of_order += 1;
         } else {
-            waiting.small += 1;
+            pending.small += 1;
         }
     }
 }
 
 impl Shard {
-    /// Does a piece of background work of about `max_bytes`: merges small pages, seals the index of ended days, drops
-    /// what lies before the retention floor. One at a time.
-    pub fn merge_step(&self, max_bytes: u64) -> Result<MergeProgress, StorageError> {
-        let mut position = self.merging.lock();
+    /// Does about `max_bytes` of background work: compacts small pages, seals completed days, and
+    /// drops data before the retention floor. Concurrent calls run one at a time.
+    pub fn run_maintenance_step(&self, max_bytes: u64) -> Result<MaintenanceProgress, StorageError> {
+        let mut maintenance = self.maintenance.lock();
         if self.state.read().broken.is_some() || self.files.is_removed.load(Ordering::SeqCst) {
             // The records and files are no longer those that this state describes.
-            return Ok(MergeProgress::default());
+            return Ok(MaintenanceProgress::default());
         }
-        self.seal_closed(usize::MAX, true);
-        self.state.write().head.exemplars.trim();
-        std::mem::take(&mut *self.fresh_pages.lock()).iter().for_each(|key| position.add(key));
-        self.drop_expired(self.floor(), &mut position)?;
 
-        let progress = self.compact_step(&mut position, max_bytes);
-        // Also after a failure, which may be for lack of the space that this frees.
-        if position.files.day().is_none() {
-            self.remove_unused_files(&mut position.files)?;
+        self.seal_closed_tiles(usize::MAX, true);
+        self.state.write().head.exemplars.trim_to_budget();
+        std::mem::take(&mut *self.newly_flushed_pages.lock())
+            .iter()
+            .for_each(|key| maintenance.add_pending_page(key));
+        self.drop_expired_days(self.retention_floor(), &mut maintenance)?;
+
+        let progress = self.run_compaction_step(&mut maintenance, max_bytes);
+        // Also run after a failed step, which may have lacked the space that this frees.
+        if maintenance.files.day_in_progress().is_none() {
+            self.remove_unused_files(&mut maintenance.files)?;
         }
         progress
     }
 
-    fn compact_step(&self, position: &mut Position, max_bytes: u64) -> Result<MergeProgress, StorageError> {
-        let mut progress = MergeProgress::default();
-        if !position.looked {
-            self.look_through(position)?;
-            position.looked = true;
+    fn run_compaction_step(
+        &self,
+        maintenance: &mut MaintenanceState,
+        max_bytes: u64,
+    ) -> Result<MaintenanceProgress, StorageError> {
+        let mut progress = MaintenanceProgress::default();
+        if !maintenance.has_scanned {
+            self.scan_live_days(maintenance)?;
+            maintenance.has_scanned = true;
         }
+
         // A day that is still being imported would be compacted and sealed again after each flush.
-        let mut days: BTreeSet<i64> = position.waiting.keys().map(|(day, ..)| *day).collect();
-        days.extend(self.days.live());
-        days.retain(|day| self.is_complete(*day));
+        let mut days: BTreeSet<i64> = maintenance.pending_pages.keys().map(|(day, ..)| *day).collect();
+        days.extend(self.days.live_days());
+        days.retain(|day| self.is_day_complete(*day));
         let writes_files = self.compaction.writes_day_files.load(Ordering::Relaxed);
-        let mut for_files: BTreeSet<i64> = position.files.day().into_iter().collect();
-        for_files.extend(days.iter().filter(|day| writes_files && !position.files.is_postponed(**day)));
-        days.retain(|day| !for_files.contains(day));
+        let mut day_file_days: BTreeSet<i64> = maintenance.files.day_in_progress().into_iter().collect();
+        day_file_days
+            .extend(days.iter().filter(|day| writes_files && !maintenance.files.is_postponed(**day)));
+        days.retain(|day| !day_file_days.contains(day));
         let is_over = |day: i64| days.contains(&day);
-        let ready: Vec<(i64, u32, u32)> = position
-            .waiting
+
+        let ready: Vec<(i64, u32, u32)> = maintenance
+            .pending_pages
             .iter()
-            .filter(|((day, ..), _)| !for_files.contains(day))
-            .filter(|((day, ..), w)| {
-                w.small >= ENOUGH || w.late >= ENOUGH || is_over(*day) && (w.small >= 2 || w.late >= 1)
+            .filter(|((day, ..), _)| !day_file_days.contains(day))
+            .filter(|((day, ..), pending)| {
+                pending.small >= MIN_PAGES_TO_COMPACT
+                    || pending.out_of_order >= MIN_PAGES_TO_COMPACT
+                    || is_over(*day) && (pending.small >= 2 || pending.out_of_order >= 1)
             })
             .map(|(group, _)| *group)
             .collect();
         for group in ready {
             if progress.read_bytes > max_bytes {
-                progress.more = true;
+                progress.has_more = true;
                 return Ok(progress);
             }
-            position.waiting.remove(&group);
-            self.merge_group(group, is_over(group.0), &mut progress)?;
+            maintenance.pending_pages.remove(&group);
+            self.compact_group(group, is_over(group.0), &mut progress)?;
         }
-        let live = self.days.live();
+
+        let live = self.days.live_days();
         for day in live {
-            if is_over(day) && !is_in_memory(&self.state.read().head, day) {
+            if is_over(day) && !has_samples_in_memory(&self.state.read().head, day) {
                 self.seal_day(day)?;
-                position.waiting.retain(|(d, ..), _| *d != day);
-                progress.more = true;
+                maintenance.pending_pages.retain(|(d, ..), _| *d != day);
+                progress.has_more = true;
                 return Ok(progress);
             }
         }
-        progress.more = writes_files && self.file_step(&mut position.files, max_bytes);
-        if position.files.day().is_none() {
-            for_files.retain(|day| !self.days.get(*day).has_pages);
-            position.waiting.retain(|(day, ..), _| !for_files.contains(day));
-            progress.more |= self.forget_series()?;
+
+        progress.has_more = writes_files && self.run_day_file_step(&mut maintenance.files, max_bytes);
+        if maintenance.files.day_in_progress().is_none() {
+            day_file_days.retain(|day| !self.days.get(*day).has_pages);
+            maintenance.pending_pages.retain(|(day, ..), _| !day_file_days.contains(day));
+            progress.has_more |= self.unload_evicted_series()?;
             self.remove_retired_sources()?;
         }
         Ok(progress)
     }
 
-    /// Whether a day is over and quiet by the shard's clock.
-    pub(super) fn is_complete(&self, day: i64) -> bool {
+    /// Returns whether a day has ended and has stopped receiving samples, by the shard's clock.
+    pub(super) fn is_day_complete(&self, day: i64) -> bool {
         let head = &self.state.read().head;
-        head.is_complete(day, self.config.late_window_ms, head.clock)
+        head.is_day_complete(day, self.config.late_window_ms, head.clock)
     }
 
-    /// Drops the days that lie wholly before the floor.
-    fn drop_expired(&self, floor: i64, position: &mut Position) -> Result<(), StorageError> {
-        let expired: Vec<i64> = self.days.known.read().range(..day_of(floor)).map(|(day, _)| *day).collect();
+    /// Drops the days that lie entirely before the retention floor.
+    fn drop_expired_days(&self, floor: i64, maintenance: &mut MaintenanceState) -> Result<(), StorageError> {
+        let expired: Vec<i64> = self.days.stored.read().range(..day_of(floor)).map(|(day, _)| *day).collect();
         for day in expired {
-            let from = keys::day(day, self.id);
+            let from = keys::day_prefix(day, self.id);
             let until = crate::kv::prefix_end(&from).unwrap_or_else(|| vec![0xff; 10]);
             self.kv.drop_range(Family::Pages, &from, &until)?;
             self.kv.drop_range(Family::Index, &from, &until)?;
             self.days.remove(day);
-            position.files.forget(day);
-            self.spans().forget(day);
-            self.forget_page_indexes(|of| of == day);
-            position.waiting.retain(|(d, ..), _| *d != day);
+            maintenance.files.forget_day(day);
+            self.page_spans().forget_day(day);
+            self.invalidate_page_indexes(|indexed_day| indexed_day == day);
+            maintenance.pending_pages.retain(|(d, ..), _| *d != day);
         }
         Ok(())
     }
 
-    /// Counts the small pages of live days and notes the spans of all: after a start nobody else knows them.
-    fn look_through(&self, position: &mut Position) -> Result<(), StorageError> {
-        let (live, spans) = (self.days.live(), self.spans());
-        position.waiting.clear();
+    /// Counts the small pages of live days and records the time spans of all their pages. Neither
+    /// is known after a restart.
+    fn scan_live_days(&self, maintenance: &mut MaintenanceState) -> Result<(), StorageError> {
+        let (live, spans) = (self.days.live_days(), self.page_spans());
+        maintenance.pending_pages.clear();
         for day in live {
-            scan_prefix(&*self.kv, Family::Pages, &keys::day(day, self.id), |key, value| {
+            scan_prefix(&*self.kv, Family::Pages, &keys::day_prefix(day, self.id), |key, value| {
                 if let Some(key) = PageKey::decode(key) {
-                    spans.add(&key);
-                    // Damage is left to the readers that need the page.
-                    let rows = PageReader::open(value).map_or(usize::MAX, |page| longest(&page));
-                    if key.late || rows < SMALL_ROWS {
-                        position.add(&key);
+                    spans.add_page(&key);
+                    // Corruption is reported by the queries that need the page.
+                    let rows = PageReader::open(value).map_or(usize::MAX, |page| max_series_rows(&page));
+                    if key.is_out_of_order || rows < SMALL_ROWS {
+                        maintenance.add_pending_page(&key);
                     }
                 }
                 Ok(())
             })?;
-            spans.set_known(day);
+            spans.mark_day_complete(day);
         }
         Ok(())
     }
 
-    /// Merges the small and the late pages of a group of a day, and the large ones that late pages overlap.
-    fn merge_group(
+    /// Compacts the small and the out-of-order pages of one group and day, together with the large
+    /// pages that the out-of-order pages overlap.
+    fn compact_group(
         &self,
         (day, source, group): (i64, u32, u32),
-        all_late: bool,
-        progress: &mut MergeProgress,
+        is_day_complete: bool,
+        progress: &mut MaintenanceProgress,
     ) -> Result<(), StorageError> {
         let mut pages: Vec<(PageKey, PageReader<Vec<u8>>)> = Vec::new();
-        let mut damaged = None;
-        scan_prefix(&*self.kv, Family::Pages, &keys::group(day, self.id, source, group), |key, value| {
-            let Some(key) = PageKey::decode(key) else { return Ok(()) };
-            match PageReader::open(value.to_vec()) {
-                Ok(page) => pages.push((key, page)),
-                Err(e) => damaged = Some(self.damaged(&key.name(), e.to_string())),
-            }
-            Ok(())
-        })?;
-        if let Some(error) = damaged {
-            // A group with a damaged page is left as it is: what stands where must stay told.
+        let mut corruption = None;
+        scan_prefix(
+            &*self.kv,
+            Family::Pages,
+            &keys::group_prefix(day, self.id, source, group),
+            |key, value| {
+                let Some(key) = PageKey::decode(key) else { return Ok(()) };
+                match PageReader::open(value.to_vec()) {
+                    Ok(page) => pages.push((key, page)),
+                    Err(e) => corruption = Some(self.report_corruption(&key.describe(), e.to_string())),
+                }
+                Ok(())
+            },
+        )?;
+        if let Some(error) = corruption {
+            // Leave a group with a corrupt page unchanged, so that reads keep reporting the
+            // corruption.
             tracing::error!(shard = %self.id, %error, "corrupt page; skipping compaction of its neighbors");
             return Ok(());
         }
-        let late: Vec<TimeRange> = pages
+
+        let out_of_order_ranges: Vec<TimeRange> = pages
             .iter()
-            .filter(|(key, _)| key.late)
+            .filter(|(key, _)| key.is_out_of_order)
             .map(|(key, _)| TimeRange::closed(key.min_time, key.max_time))
             .collect();
-        let with_late = !late.is_empty() && (all_late || late.len() >= ENOUGH as usize);
+        let includes_out_of_order = !out_of_order_ranges.is_empty()
+            && (is_day_complete || out_of_order_ranges.len() >= MIN_PAGES_TO_COMPACT as usize);
         pages.retain(|(key, page)| {
-            if key.late {
-                return with_late;
+            if key.is_out_of_order {
+                return includes_out_of_order;
             }
-            longest(page) < SMALL_ROWS || with_late && late.iter().any(|range| page.overlaps(*range))
+            max_series_rows(page) < SMALL_ROWS
+                || includes_out_of_order && out_of_order_ranges.iter().any(|range| page.overlaps(*range))
         });
-        if pages.len() < 2 && !with_late {
+        if pages.len() < 2 && !includes_out_of_order {
             return Ok(());
         }
-        pages.sort_by_key(|(key, page)| (key.late, page.meta().sequence, key.min_time));
-        let Some(masks) = self.masks((day, source), &pages)? else { return Ok(()) };
+
+        pages.sort_by_key(|(key, page)| (key.is_out_of_order, page.meta().sequence, key.min_time));
+        let Some(masks) = self.deletion_masks((day, source), &pages)? else { return Ok(()) };
         let inputs: Vec<MergeInput<'_, Vec<u8>>> =
             pages.iter().zip(&masks).map(|((_, page), masks)| MergeInput { page, masks }).collect();
+
         let mut batch = Batch::default();
         for (key, page) in &pages {
             progress.read_bytes += page.bytes().len() as u64;
             batch.delete(Family::Pages, key.encode());
         }
-        let is_late = pages.iter().all(|(key, _)| key.late);
-        // Of their own, so that a flush that is tried again, with pages that were merged meanwhile, replaces nothing.
-        let number =
-            pages.iter().filter(|(k, _)| k.late == is_late).map(|(k, _)| k.number).min().unwrap_or(0)
-                | MERGED;
-        let (mut written, spans) = (0, self.spans());
-        let merged = merge(&inputs, TARGET_ROWS, |bytes, summary| {
+
+        let is_out_of_order = pages.iter().all(|(key, _)| key.is_out_of_order);
+        // Compacted pages get distinct numbers, so that a retried flush whose pages were compacted
+        // meanwhile overwrites nothing.
+        let number = pages
+            .iter()
+            .filter(|(k, _)| k.is_out_of_order == is_out_of_order)
+            .map(|(k, _)| k.number)
+            .min()
+            .unwrap_or(0)
+            | COMPACTED_BIT;
+        let (mut written, spans) = (0, self.page_spans());
+        let merged = compact_pages(&inputs, TARGET_ROWS, |bytes, summary| {
             let key = PageKey {
                 day,
                 shard: self.id.0,
                 source,
                 group,
-                late: is_late,
+                is_out_of_order,
                 min_time: summary.min_time,
                 max_time: summary.max_time,
                 number,
             };
-            spans.add(&key);
+            spans.add_page(&key);
             written += bytes.len() as u64;
             batch.put(Family::Pages, key.encode(), bytes);
         });
         merged.map_err(|e| {
-            self.damaged(&format!("pages of source {source}, group {group}, day {day}"), e.to_string())
+            self.report_corruption(
+                &format!("pages of source {source}, group {group}, day {day}"),
+                e.to_string(),
+            )
         })?;
+
         progress.written_bytes += written;
-        self.metrics.merged_bytes.inc_by(written);
+        self.metrics.compacted_bytes.inc_by(written);
         self.kv.write(batch)
     }
 
-    /// What deletions take out of each page; `None` when a series of it is nowhere known.
-    fn masks(
+    /// Returns the ranges that tombstones delete from each page, or `None` if a series is neither
+    /// in the head nor in the day's index.
+    fn deletion_masks(
         &self,
         (day, source): (i64, u32),
         pages: &[(PageKey, PageReader<Vec<u8>>)],
@@ -264,94 +305,106 @@ impl Shard {
         if tombstones.is_empty() {
             return Ok(Some(vec![Vec::new(); pages.len()]));
         }
-        let mut forgotten = None;
-        let mut all = Vec::with_capacity(pages.len());
+
+        let mut evicted_refs = None;
+        let mut masks_by_page = Vec::with_capacity(pages.len());
         for (_, page) in pages {
-            match self.masks_of_page((day, source), page, &tombstones, &mut forgotten)? {
-                Some(masks) => all.push(masks),
+            match self.page_deletion_masks((day, source), page, &tombstones, &mut evicted_refs)? {
+                Some(masks) => masks_by_page.push(masks),
                 None => return Ok(None),
             }
         }
-        Ok(Some(all))
+        Ok(Some(masks_by_page))
     }
 
-    /// Seals a day without a file, by an index of each series that has a sample on one of its pages.
+    /// Seals a day without writing a day file, by indexing every series that has a sample on one of
+    /// its pages.
     fn seal_day(&self, day: i64) -> Result<(), StorageError> {
-        let mut places: Vec<(u32, u32)> = Vec::new();
-        scan_prefix(&*self.kv, Family::Pages, &keys::day(day, self.id), |key, value| {
+        let mut slots: Vec<(u32, u32)> = Vec::new();
+        scan_prefix(&*self.kv, Family::Pages, &keys::day_prefix(day, self.id), |key, value| {
             let Some(key) = PageKey::decode(key) else { return Ok(()) };
             match PageReader::open(value) {
-                Ok(page) => places.extend(page.series().map(|s| (key.source, s.slot))),
-                // Its series stay findable where they have other pages; readers of this one are told.
+                Ok(page) => slots.extend(page.series().map(|s| (key.source, s.slot))),
+                // The page's series stay indexed if they have other pages; queries that read this
+                // page report the corruption.
                 Err(e) => {
-                    let error = self.damaged(&key.name(), e.to_string());
+                    let error = self.report_corruption(&key.describe(), e.to_string());
                     tracing::error!(shard = %self.id, %error, "corrupt page while sealing an index");
                 }
             }
             Ok(())
         })?;
-        places.sort_unstable();
-        places.dedup();
-        let mut by_tenant: BTreeMap<u32, Vec<PlacedSeries>> = BTreeMap::new();
-        let mut unknown: HashSet<(u32, u32)> = HashSet::new();
-        for part in places.chunks(CHUNK) {
+        slots.sort_unstable();
+        slots.dedup();
+
+        let mut by_tenant: BTreeMap<u32, Vec<LocatedSeries>> = BTreeMap::new();
+        let mut not_in_head: HashSet<(u32, u32)> = HashSet::new();
+        for part in slots.chunks(SERIES_PER_LOCK) {
             let state = self.state.read();
             for (source, slot) in part {
-                match series_of(&state.head, *source, *slot) {
+                match series_in_slot(&state.head, *source, *slot) {
                     Some((tenant, labels, reference)) => {
                         by_tenant.entry(tenant).or_default().push((labels, (*source, *slot, reference)));
                     }
                     None => {
-                        unknown.insert((*source, *slot));
+                        not_in_head.insert((*source, *slot));
                     }
                 }
             }
         }
-        if !unknown.is_empty() {
-            // They are no longer in the head: the index that the day had before names them.
+
+        if !not_in_head.is_empty() {
+            // These series have left the head, but the day's previous index lists them.
             for tenant in 0..self.state.read().head.tenants.len() as u32 {
-                self.each_of_day(day, tenant, |labels, place| {
-                    if unknown.contains(&(place.0, place.1)) {
-                        by_tenant.entry(tenant).or_default().push((labels, place));
+                self.visit_indexed_series(day, tenant, |labels, location| {
+                    if not_in_head.contains(&(location.0, location.1)) {
+                        by_tenant.entry(tenant).or_default().push((labels, location));
                     }
                 })?;
             }
         }
+
         let mut batch = Batch::default();
         for (tenant, series) in by_tenant {
             put_index(self.id, day, tenant, series, &mut batch)?;
         }
-        // It names all that the index before it named, so it may stand before the day is marked.
+        // The new index lists every series of the previous one, so it can be written before the day
+        // is marked as sealed.
         self.kv.write(batch)?;
-        self.forget_page_indexes(|of| of == day);
-        // A flush that adds pages to the day meanwhile makes it live again: it is held off until the day is marked.
-        let _no_flush = self.flushing.lock();
-        if self.day_has_other_pages(day, &places)? {
+        self.invalidate_page_indexes(|indexed_day| indexed_day == day);
+
+        // A flush that adds pages to the day makes it live again, so block flushes until the day is
+        // marked as sealed.
+        let _no_flush = self.flush_lock.lock();
+        if self.has_newly_flushed_series(day, &slots)? {
             return Ok(());
         }
         {
-            // Nor may apply bring rows of the day between the look and the mark.
+            // The lock also keeps entries from adding rows to the day between the check and sealing
+            // it.
             let state = self.state.read();
-            if is_in_memory(&state.head, day) {
+            if has_samples_in_memory(&state.head, day) {
                 return Ok(());
             }
             self.days.set_sealed(day);
-            state.spans.forget(day);
+            state.spans.forget_day(day);
         }
+
         let mut batch = Batch::default();
-        let mark = |part| keys::index(day, self.id, SEAL_TENANT, part);
-        batch.put(Family::Index, mark(PART_SEALED), seal_record(1, b"sealed"));
-        batch.delete(Family::Index, mark(PART_REVIVED));
+        let seal_key = |part| keys::index_key(day, self.id, SEAL_TENANT, part);
+        batch.put(Family::Index, seal_key(PART_SEALED), seal_record(1, b"sealed"));
+        batch.delete(Family::Index, seal_key(PART_REVIVED));
         self.kv.write(batch)
     }
 
-    /// Whether a flush has added a series to the day since `places` (ascending) was gathered in this step.
-    fn day_has_other_pages(&self, day: i64, places: &[(u32, u32)]) -> Result<bool, StorageError> {
-        let fresh: Vec<PageKey> =
-            self.fresh_pages.lock().iter().filter(|key| key.day == day).copied().collect();
-        for key in fresh {
+    /// Returns whether a flush has added a series to the day since `slots` (ascending) was
+    /// collected in this step.
+    fn has_newly_flushed_series(&self, day: i64, slots: &[(u32, u32)]) -> Result<bool, StorageError> {
+        let new_pages: Vec<PageKey> =
+            self.newly_flushed_pages.lock().iter().filter(|key| key.day == day).copied().collect();
+        for key in new_pages {
             let Some(bytes) = self.kv.get(Family::Pages, &key.encode())? else { return Ok(true) };
-            let is_new = |slot| places.binary_search(&(key.source, slot)).is_err();
+            let is_new = |slot| slots.binary_search(&(key.source, slot)).is_err();
             if PageReader::open(bytes).is_ok_and(|page| page.series().any(|series| is_new(series.slot))) {
                 return Ok(true);
             }
@@ -360,32 +413,38 @@ impl Shard {
     }
 }
 
-/// Puts the index of a day and tenant into `batch`: of `series`, which it sorts.
+/// Sorts `series` and adds their index for a day and tenant to `batch`.
 pub(in crate::shard) fn put_index(
     shard: ShardId,
     day: i64,
     tenant: u32,
-    mut series: Vec<PlacedSeries>,
+    mut series: Vec<LocatedSeries>,
     batch: &mut Batch,
 ) -> Result<(), StorageError> {
     series.sort_by(|(a, pa), (b, pb)| {
         (pa.0, a.metric_name(), a).cmp(&(pb.0, b.metric_name(), b)).then(pa.1.cmp(&pb.1))
     });
+
     let mut index = MemIndex::new();
     for (ordinal, (labels, _)) in (0..).zip(&series) {
         index.insert(ordinal, labels);
     }
     let mut bytes = Vec::new();
     let name = || format!("index of day {day}, tenant {tenant}");
-    index.seal(&mut bytes).map_err(|e| StorageError::corrupt(name(), e.to_string()))?;
-    let places: Vec<(u32, u32, u64)> = series.into_iter().map(|(_, place)| place).collect();
-    batch.put(Family::Index, keys::index(day, shard, tenant, PART_INDEX), bytes);
-    batch.put(Family::Index, keys::index(day, shard, tenant, PART_PLACES), places_record(&places));
+    index.seal_into(&mut bytes).map_err(|e| StorageError::corrupt(name(), e.to_string()))?;
+
+    let locations: Vec<(u32, u32, u64)> = series.into_iter().map(|(_, location)| location).collect();
+    batch.put(Family::Index, keys::index_key(day, shard, tenant, PART_INDEX), bytes);
+    batch.put(
+        Family::Index,
+        keys::index_key(day, shard, tenant, PART_LOCATIONS),
+        encode_locations(&locations),
+    );
     Ok(())
 }
 
-/// Whether samples of the day are not in pages of the database yet.
-pub(in crate::shard) fn is_in_memory(head: &Head, day: i64) -> bool {
+/// Returns whether the head has samples of `day` that are not in stored pages yet.
+pub(in crate::shard) fn has_samples_in_memory(head: &Head, day: i64) -> bool {
     let range = day.saturating_mul(DAY_MS)..=day.saturating_mul(DAY_MS).saturating_add(DAY_MS - 1);
     let overlaps = |first: i64, last: i64| first <= *range.end() && last >= *range.start();
     head.sources.iter().any(|source| {
@@ -393,15 +452,15 @@ pub(in crate::shard) fn is_in_memory(head: &Head, day: i64) -> bool {
             t.time_range().is_some_and(|(first, last)| overlaps(first, last)) && t.days().contains(&day)
         }) || source.sealed.iter().any(|p| p.day == day)
             || source.closed.iter().any(|c| c.tile.days().contains(&day))
-            || source.late.iter().flat_map(|l| l.all()).any(|s| range.contains(&s.timestamp))
+            || source.late.iter().flat_map(|l| l.samples()).any(|s| range.contains(&s.timestamp))
     })
 }
 
-pub(super) fn series_of(head: &Head, source: u32, slot: u32) -> Option<(u32, Labels, u64)> {
+pub(super) fn series_in_slot(head: &Head, source: u32, slot: u32) -> Option<(u32, Labels, u64)> {
     let sid = head.sources.get(source)?.slots.get(slot as usize)?.series;
     (sid != NO_SERIES).then(|| (head.series.tenant(sid), head.labels(sid), head.series.reference(sid)))
 }
 
-fn longest<B: AsRef<[u8]>>(page: &PageReader<B>) -> usize {
+fn max_series_rows<B: AsRef<[u8]>>(page: &PageReader<B>) -> usize {
     page.series().map(|s| s.rows).max().unwrap_or(0)
 }

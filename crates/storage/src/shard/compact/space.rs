@@ -8,47 +8,58 @@ use crate::StorageError;
 /// Free space and the part of it that running rewrites have reserved, in bytes.
 #[derive(Debug)]
 pub(crate) struct DiskSpace {
-    /// Above `--storage.min-free`.
-    pub(crate) room: AtomicU64,
-    /// Including `--storage.min-free`.
+    /// The free bytes above `--storage.min-free`.
+    pub(crate) available: AtomicU64,
+    /// The free bytes including `--storage.min-free`.
     pub(crate) free: AtomicU64,
     reserved: AtomicU64,
-    /// Set when work that would free space has failed for lack of it.
+    /// Set when work that would free space has failed because the disk is full.
     pub(crate) is_exhausted: AtomicBool,
 }
 
 impl Default for DiskSpace {
     fn default() -> Self {
-        Self { room: u64::MAX.into(), free: u64::MAX.into(), reserved: 0.into(), is_exhausted: false.into() }
+        Self {
+            available: u64::MAX.into(),
+            free: u64::MAX.into(),
+            reserved: 0.into(),
+            is_exhausted: false.into(),
+        }
     }
 }
 
-/// The space of one rewrite, released when it is dropped.
+/// The disk space reserved for one rewrite, released on drop.
 #[derive(Debug)]
 pub(super) struct Reservation {
     space: Arc<DiskSpace>,
     bytes: u64,
-    grows: bool,
+    is_on_demand: bool,
 }
 
 impl DiskSpace {
-    /// Reserves `bytes` above the minimum. Returns `None` while other rewrites hold the space.
+    /// Reserves `bytes` of the space above `--storage.min-free`. Returns `None` while other
+    /// rewrites hold the space.
     pub(super) fn reserve(self: &Arc<Self>, bytes: u64) -> Result<Option<Reservation>, StorageError> {
-        let room = self.room.load(Ordering::Relaxed);
-        if bytes > room {
-            return Err(no_space(format!(
-                "about {bytes} bytes are needed, and {room} are available above --storage.min-free"
+        let available = self.available.load(Ordering::Relaxed);
+        if bytes > available {
+            return Err(no_space_error(format!(
+                "about {bytes} bytes are needed, and {available} are available above --storage.min-free"
             )));
         }
-        Ok(self.take(bytes, room).then(|| Reservation { space: Arc::clone(self), bytes, grows: false }))
+        Ok(self.try_add_reserved(bytes, available).then(|| Reservation {
+            space: Arc::clone(self),
+            bytes,
+            is_on_demand: false,
+        }))
     }
 
-    /// For a rewrite that removes samples: it needs space only for those that remain, and may use the minimum.
+    /// Returns a reservation that grows as it is used, for a rewrite that removes samples. Such a
+    /// rewrite needs space only for the remaining samples, and may go below `--storage.min-free`.
     pub(super) fn reserve_on_demand(self: &Arc<Self>) -> Reservation {
-        Reservation { space: Arc::clone(self), bytes: 0, grows: true }
+        Reservation { space: Arc::clone(self), bytes: 0, is_on_demand: true }
     }
 
-    fn take(&self, bytes: u64, limit: u64) -> bool {
+    fn try_add_reserved(&self, bytes: u64, limit: u64) -> bool {
         let add = |reserved: u64| reserved.checked_add(bytes).filter(|sum| *sum <= limit);
         self.reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
@@ -57,13 +68,15 @@ impl DiskSpace {
 impl Reservation {
     /// Accounts for `bytes` that are about to be written.
     pub(super) fn consume(&mut self, bytes: u64) -> Result<(), StorageError> {
-        if !self.grows {
+        if !self.is_on_demand {
             return Ok(());
         }
         let free = self.space.free.load(Ordering::Relaxed);
-        if !self.space.take(bytes, free) {
+        if !self.space.try_add_reserved(bytes, free) {
             self.space.is_exhausted.store(true, Ordering::Relaxed);
-            return Err(no_space(format!("the remaining samples need more than the {free} free bytes")));
+            return Err(no_space_error(format!(
+                "the remaining samples need more than the {free} free bytes"
+            )));
         }
         self.bytes += bytes;
         Ok(())
@@ -76,7 +89,7 @@ impl Drop for Reservation {
     }
 }
 
-fn no_space(message: String) -> StorageError {
+fn no_space_error(message: String) -> StorageError {
     StorageError::Io { what: "no space left".to_owned(), message, full: true }
 }
 
@@ -85,8 +98,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_rewrite_may_take_all_the_room_while_others_wait() {
-        let space = Arc::new(DiskSpace { room: 100.into(), ..DiskSpace::default() });
+    fn one_rewrite_may_reserve_all_space_while_others_wait() {
+        let space = Arc::new(DiskSpace { available: 100.into(), ..DiskSpace::default() });
         assert!(space.reserve(101).is_err());
 
         let first = space.reserve(100).unwrap();

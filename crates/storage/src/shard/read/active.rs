@@ -1,4 +1,4 @@
-//! The series and the metadata in memory, as limits count them.
+//! The active series and the metadata in memory, as counted for limits.
 
 use std::sync::Arc;
 
@@ -7,19 +7,20 @@ use model::{Labels, MetricMetadata, STALE_NAN_BITS, TenantId};
 
 use crate::head::Head;
 use crate::head::source::NO_SERIES;
-use crate::shard::{CHUNK, Shard};
+use crate::shard::{SERIES_PER_LOCK, Shard};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Activity {
     Active,
-    /// By a recent staleness marker.
+    /// The series ended with a recent staleness marker.
     Ended,
     Idle,
 }
 
 impl Head {
-    /// Samples up to `since` (ms) are not recent.
-    fn activity(&self, (id, slot): (u32, u32), since: i64) -> Activity {
+    /// Classifies the series in a slot. It is idle if it was last written at or before `since`
+    /// (ms).
+    fn series_activity(&self, (id, slot): (u32, u32), since: i64) -> Activity {
         let source = &self.sources[id];
         if self.last_written(id, slot as usize) <= since || source.gone.contains(&slot) {
             Activity::Idle
@@ -31,57 +32,58 @@ impl Head {
     }
 }
 
-/// Series by ref and position in the index.
+/// The ref and the index id of each series.
 type SeriesList = Vec<(u64, u32)>;
 
 /// The series of one source.
 #[derive(Default)]
 struct SourceSeries {
     key: u128,
-    /// With whether the value is 0.
+    /// The ref and index id of each active series, and whether its newest value is 0.
     active: Vec<(u64, u32, bool)>,
-    /// Those that its latest staleness markers ended.
+    /// The series that were ended by the source's latest staleness markers.
     ended_last: SeriesList,
     ended_at: i64,
     inactive: Vec<u64>,
 }
 
 impl SourceSeries {
-    fn of(head: &Head, id: u32, since: i64, next_ref: u64) -> Self {
+    fn classify(head: &Head, id: u32, since: i64, next_ref: u64) -> Self {
         let Some(source) = head.sources.get(id) else { return Self::default() };
-        let (mut found, mut ended_at) = (Self { key: source.key, ..Self::default() }, i64::MIN);
-        for (at, slot) in (0u32..).zip(&source.slots) {
+        let (mut series, mut ended_at) = (Self { key: source.key, ..Self::default() }, i64::MIN);
+
+        for (slot_index, slot) in (0u32..).zip(&source.slots) {
             if slot.series == NO_SERIES || head.series.is_evicted(slot.series) {
                 continue;
             }
             let reference = head.series.reference(slot.series);
-            match head.activity((id, at), since) {
+            match head.series_activity((id, slot_index), since) {
                 _ if reference >= next_ref => {}
-                Activity::Active => found.active.push((reference, slot.series, slot.bits == 0)),
-                Activity::Ended if slot.last >= ended_at => {
-                    if slot.last > ended_at {
-                        found.inactive.extend(found.ended_last.drain(..).map(|(reference, _)| reference));
-                        ended_at = slot.last;
+                Activity::Active => series.active.push((reference, slot.series, slot.bits == 0)),
+                Activity::Ended if slot.last_timestamp >= ended_at => {
+                    if slot.last_timestamp > ended_at {
+                        series.inactive.extend(series.ended_last.drain(..).map(|(reference, _)| reference));
+                        ended_at = slot.last_timestamp;
                     }
-                    found.ended_last.push((reference, slot.series));
+                    series.ended_last.push((reference, slot.series));
                 }
-                Activity::Ended | Activity::Idle => found.inactive.push(reference),
+                Activity::Ended | Activity::Idle => series.inactive.push(reference),
             }
         }
-        Self { ended_at, ..found }
+        Self { ended_at, ..series }
     }
 }
 
 impl Shard {
-    /// The tenants that ever had a series.
+    /// Returns the tenants that ever had a series.
     pub fn tenants(&self) -> Vec<TenantId> {
         self.state.read().head.tenants.clone()
     }
 
-    /// The ref of each of `series`; `None` for those that a write would create.
-    pub fn refs_of(&self, tenant: &TenantId, series: &[&Labels]) -> Vec<Option<u64>> {
+    /// Returns the ref of each of `series`, or `None` for those that a write would create.
+    pub fn lookup_refs(&self, tenant: &TenantId, series: &[&Labels]) -> Vec<Option<u64>> {
         let mut refs = Vec::with_capacity(series.len());
-        for part in series.chunks(CHUNK) {
+        for part in series.chunks(SERIES_PER_LOCK) {
             let head = &self.state.read().head;
             let tenant = head.find_tenant(tenant.as_str());
             let find = |labels: &&Labels| head.find_series(tenant?, labels.hash128(), labels);
@@ -90,61 +92,70 @@ impl Shard {
         refs
     }
 
-    /// The labels and the newest timestamp of each series that has ended or was last written up to `since` (ms); `None` for
-    /// active and unknown ones.
+    /// Returns the labels and the newest timestamp of each series that has ended or was last
+    /// written at or before `since` (ms), and `None` for active and unknown series.
     pub fn inactive_series(&self, tenant: &TenantId, refs: &[u64], since: i64) -> Vec<Option<(Labels, i64)>> {
         let mut found = Vec::with_capacity(refs.len());
-        for part in refs.chunks(CHUNK) {
+        for part in refs.chunks(SERIES_PER_LOCK) {
             let head = &self.state.read().head;
             let tenant = head.find_tenant(tenant.as_str());
             found.extend(part.iter().map(|reference| {
-                let sid =
-                    head.series.by_ref(*reference).filter(|sid| Some(head.series.tenant(*sid)) == tenant)?;
-                let (source, slot) = head.series.place(sid);
-                let is_inactive = head.activity((source, slot), since) != Activity::Active;
-                is_inactive.then(|| (head.labels(sid), head.sources[source].slots[slot as usize].last))
+                let sid = head
+                    .series
+                    .find_active_by_ref(*reference)
+                    .filter(|sid| Some(head.series.tenant(*sid)) == tenant)?;
+                let (source, slot) = head.series.source_and_slot(sid);
+                let is_inactive = head.series_activity((source, slot), since) != Activity::Active;
+                is_inactive
+                    .then(|| (head.labels(sid), head.sources[source].slots[slot as usize].last_timestamp))
             }));
         }
         found
     }
 
-    /// Returns for a series of `tenant` the oldest timestamp that the retention accepts now.
+    /// Returns a function that maps a series of `tenant` to the oldest timestamp that retention
+    /// currently accepts.
     pub fn retention_floors<'a>(&self, tenant: &'a TenantId) -> impl Fn(&Labels) -> i64 + use<'a> {
         let head = &self.state.read().head;
         let (floor, floors) = (head.floor, Arc::clone(&head.series_floors));
-        move |labels| floor.max(floors.of(tenant, labels))
+        move |labels| floor.max(floors.floor_for_series(tenant, labels))
     }
 
-    /// Series that are created from now on get this ref or a higher one.
+    /// Returns the lowest ref that a series created from now on can get.
     pub fn next_ref(&self) -> u64 {
         self.state.read().head.next_ref
     }
 
-    /// Gives `each` the ref of every series below `next_ref`, and its labels with these `names` if it is active: written after
-    /// `since` (ms), and not ended. If `names` include the metric name, the series that a failed scrape ended are active too
-    /// while their target is down, since they are about to return. Series with other target labels than their `up`, as with
-    /// `honor_labels`, are active if `was_failed_scrape` holds for the time of their markers. Blocks.
+    /// Calls `visit` with the ref of every series below `next_ref`, and with its labels named in
+    /// `names` if it is active: written after `since` (ms) and not ended. Blocks.
+    ///
+    /// If `names` includes the metric name, series ended by a failed scrape also count as active
+    /// while their target is down, since they are about to return. Series whose target labels
+    /// differ from those of their `up`, as with `honor_labels`, are active if `was_failed_scrape`
+    /// holds for the time of their staleness markers.
     pub fn visit_activity(
         &self,
         tenant: &TenantId,
         (since, next_ref): (i64, u64),
         names: &[String],
         was_failed_scrape: &dyn Fn(i64) -> bool,
-        each: &mut dyn FnMut(u64, Option<Labels>),
+        visit: &mut dyn FnMut(u64, Option<Labels>),
     ) {
-        let _picking = self.picking.read();
+        let _selection = self.selection_lock.read();
         let (index, sources) = {
             let head = &self.state.read().head;
-            let Some((number, index)) = head.index_of(tenant) else { return };
-            let sources = head.sources.with_ids().filter(|(_, source)| source.tenant == number);
+            let Some((tenant_number, index)) = head.tenant_index(tenant) else { return };
+            let sources = head.sources.iter_with_ids().filter(|(_, source)| source.tenant == tenant_number);
             (index, sources.map(|(id, _)| id).collect::<Vec<_>>())
         };
-        // A large target has several sources with the same key, and `up` in one of them.
+
+        // A large target has several sources with the same key, and `up` is in only one of them.
         let (mut is_down, mut ended) = (HashMap::new(), Vec::new());
         for id in sources {
             let SourceSeries { key, active, ended_last, ended_at, inactive } =
-                SourceSeries::of(&self.state.read().head, id, since, next_ref);
-            inactive.into_iter().for_each(|reference| each(reference, None));
+                SourceSeries::classify(&self.state.read().head, id, since, next_ref);
+            inactive.into_iter().for_each(|reference| visit(reference, None));
+
             let index = index.read();
             let mut labels_of = index.label_reader(Some(names));
             for (reference, sid, is_zero) in active {
@@ -152,8 +163,9 @@ impl Shard {
                 if labels.metric_name() == "up" {
                     *is_down.entry(key).or_default() |= is_zero;
                 }
-                each(reference, Some(labels));
+                visit(reference, Some(labels));
             }
+
             if was_failed_scrape(ended_at)
                 && ended_last.iter().any(|(_, sid)| labels_of(*sid).metric_name() == "up")
             {
@@ -162,21 +174,22 @@ impl Shard {
             }
             ended.extend((!ended_last.is_empty()).then_some((key, ended_at, ended_last)));
         }
+
         for (key, ended_at, series) in ended {
             let is_down = is_down.get(&key).copied().unwrap_or_else(|| was_failed_scrape(ended_at));
             let index = index.read();
             let mut labels_of = index.label_reader(Some(names));
-            series.into_iter().for_each(|(reference, sid)| each(reference, is_down.then(|| labels_of(sid))));
+            series.into_iter().for_each(|(reference, sid)| visit(reference, is_down.then(|| labels_of(sid))));
         }
     }
 
-    /// The number of metadata entries of `tenant`.
+    /// Returns the number of metadata entries of `tenant`.
     pub fn metadata_count(&self, tenant: &TenantId) -> u64 {
         let head = &self.state.read().head;
-        head.find_tenant(tenant.as_str()).map_or(0, |tenant| head.metadata.count(tenant) as u64)
+        head.find_tenant(tenant.as_str()).map_or(0, |tenant| head.metadata.entry_count(tenant) as u64)
     }
 
-    /// The positions of those of `entries` that are not stored.
+    /// Returns the positions of the `entries` that are not stored.
     pub fn unknown_metadata(&self, tenant: &TenantId, entries: &[MetricMetadata]) -> Vec<usize> {
         let head = &self.state.read().head;
         let tenant = head.find_tenant(tenant.as_str());

@@ -6,99 +6,122 @@ use model::{Failure, TimeRange};
 use roaring::RoaringBitmap;
 
 use super::pick::{
-    Presence, SampleLocation, chunks, clip, index_failure, is_deleted, is_whole, locate, times_of,
+    Presence, SampleLocation, clip_to_retention, day_range, id_chunks, index_failure, is_day_within,
+    locate_series, may_have_deleted_samples,
 };
-use super::samples::Charge;
+use super::samples::MemoryCharge;
 use crate::head::{Head, day_of};
 use crate::index::{LabelTable, SeriesIndex as _};
 use crate::shard::Shard;
-use crate::shard::compact::merge::is_in_memory;
+use crate::shard::compact::merge::has_samples_in_memory;
 
-/// Gets the row of a series, and a function that returns about how many bytes its samples take. That may read from disk.
+/// A callback that receives a series' row in the label table, and a function that returns the
+/// approximate size of its samples in bytes. That function may read from disk.
 type SeriesVisitor<'v> =
     dyn FnMut(&LabelTable, &[u32], &mut dyn FnMut() -> Result<u64, Failure>) -> Result<(), Failure> + 'v;
 
-/// Where the series of a row is, and whether it is known to have had a sample in the range.
+/// The location of the series in a table row, and whether it is known to have had a sample in the
+/// range.
 type Candidate = (SampleLocation, bool);
 
 impl Shard {
-    /// Visits each series that matches and has a sample in the range, once, and returns the table of their labels. Blocks.
+    /// Visits each matching series with a sample in the range once, and returns the table of their
+    /// labels. Blocks.
     pub fn visit_series(
         &self,
         request: &SelectRequest,
-        each: &mut SeriesVisitor<'_>,
+        visit: &mut SeriesVisitor<'_>,
     ) -> Result<LabelTable, Failure> {
-        let picking = self.picking.read();
+        let selection = self.selection_lock.read();
         let (range, tombstones, floors) = {
-            let head = &self.readable()?.head;
-            (clip(head, request.range), head.tombstones.clone(), head.series_floors.clone())
+            let head = &self.readable_state()?.head;
+            (clip_to_retention(head, request.range), head.tombstones.clone(), head.series_floors.clone())
         };
-        let (table, candidates) = self.candidates(request, range)?;
-        let places = candidates.iter().map(|(place, _)| *place);
-        let mut samples = self.samples(places, request, Charge::new(&request.budget, 0)?)?;
-        drop(picking);
+
+        let (table, candidates) = self.find_candidates(request, range)?;
+        let locations = candidates.iter().map(|(location, _)| *location);
+        let mut samples = self.sample_reader(locations, request, MemoryCharge::new(&request.budget, 0)?)?;
+        drop(selection);
+
         let start = range.after.saturating_add(1);
-        let has_floors = floors.highest(&request.tenant) > start;
+        let has_floors = floors.highest_floor(&request.tenant) > start;
         // A series can be in several indexes, and twice in one if it left memory and came back.
         let (mut seen, mut uncertain) = (HashSet::with_capacity(candidates.len()), Vec::new());
-        for (at, (place, had_sample)) in candidates.into_iter().enumerate() {
-            let row = table.row(at);
-            let floor = if has_floors { floors.of(&request.tenant, &table.labels_of(row)) } else { i64::MIN };
-            if !had_sample || floor > start || is_deleted(&tombstones, place.reference, range) {
-                uncertain.push((place, at, floor));
-            } else if seen.insert(table.hash_of(row)) {
-                each(&table, row, &mut || samples.stored_bytes(place))?;
+        for (row_index, (location, had_sample)) in candidates.into_iter().enumerate() {
+            let row = table.row(row_index);
+            let floor = if has_floors {
+                floors.floor_for_series(&request.tenant, &table.row_labels(row))
+            } else {
+                i64::MIN
+            };
+            if !had_sample
+                || floor > start
+                || may_have_deleted_samples(&tombstones, location.reference, range)
+            {
+                uncertain.push((location, row_index, floor));
+            } else if seen.insert(table.row_hash(row)) {
+                visit(&table, row, &mut || samples.stored_bytes(location))?;
             }
         }
-        uncertain
-            .retain(|(_, at, floor)| *floor <= range.until && !seen.contains(&table.hash_of(table.row(*at))));
-        uncertain.sort_unstable_by_key(|(place, ..)| u64::from(place.source) << 32 | u64::from(place.slot));
-        for (place, at, floor) in uncertain {
-            if samples.has_any(place, floor)? && seen.insert(table.hash_of(table.row(at))) {
-                each(&table, table.row(at), &mut || samples.stored_bytes(place))?;
+
+        uncertain.retain(|(_, row_index, floor)| {
+            *floor <= range.until && !seen.contains(&table.row_hash(table.row(*row_index)))
+        });
+        uncertain.sort_unstable_by_key(|(location, ..)| {
+            u64::from(location.source) << 32 | u64::from(location.slot)
+        });
+        for (location, row_index, floor) in uncertain {
+            if samples.has_samples(location, floor)? && seen.insert(table.row_hash(table.row(row_index))) {
+                visit(&table, table.row(row_index), &mut || samples.stored_bytes(location))?;
             }
         }
         Ok(table)
     }
 
-    /// The series that match in the head and in the indexes of the days in `range`. `picking` must be held.
-    fn candidates(
+    /// Returns the matching series in the head and in the indexes of the days in `range`. The
+    /// caller must hold `selection_lock`.
+    fn find_candidates(
         &self,
         request: &SelectRequest,
         range: TimeRange,
     ) -> Result<(LabelTable, Vec<Candidate>), Failure> {
         let (mut table, mut candidates, corrupt) = (LabelTable::default(), Vec::new(), |e| index_failure(&e));
         let (index, needs_head) = {
-            let head = &self.readable()?.head;
-            (head.index_of(&request.tenant), !self.is_sealed_day(head, range))
+            let head = &self.readable_state()?.head;
+            (head.tenant_index(&request.tenant), !self.is_sealed_day(head, range))
         };
         let Some((tenant, index)) = index else { return Ok((table, candidates)) };
+
         if needs_head {
             let ids = index.read().select(&request.matchers).map_err(corrupt)?;
-            for part in chunks(&ids) {
-                let located = locate(&self.readable()?.head, part.iter().copied(), range);
-                let found = part.into_iter().zip(located).filter(|(_, (_, known))| *known != Presence::None);
-                candidates.extend(found.clone().map(|(_, (place, known))| (place, known == Presence::Some)));
+            for part in id_chunks(&ids) {
+                let located = locate_series(&self.readable_state()?.head, part.iter().copied(), range);
+                let found =
+                    part.into_iter().zip(located).filter(|(_, (_, presence))| *presence != Presence::None);
+                candidates.extend(
+                    found.clone().map(|(_, (location, presence))| (location, presence == Presence::Some)),
+                );
                 let found: RoaringBitmap = found.map(|(id, _)| id).collect();
-                table.add_head(&index.read(), &found).map_err(corrupt)?;
+                table.add_head_series(&index.read(), &found).map_err(corrupt)?;
             }
         }
+
         for day in self.indexed_days(range) {
             for index in self.day_indexes(day, tenant)? {
-                let ids = index.labels().select(&request.matchers).map_err(corrupt)?;
+                let ids = index.label_index().select(&request.matchers).map_err(corrupt)?;
                 let candidate = |(source, slot, reference)| {
-                    (SampleLocation { source, slot, reference }, is_whole(day, range))
+                    (SampleLocation { source, slot, reference }, is_day_within(day, range))
                 };
                 candidates.extend(index.locations(&ids)?.into_iter().map(candidate));
-                table.add_sealed(index.labels(), &ids).map_err(corrupt)?;
+                table.add_sealed_series(index.label_index(), &ids).map_err(corrupt)?;
             }
         }
         Ok((table, candidates))
     }
 
-    /// Whether `range` is a day that has no samples outside its file.
+    /// Returns whether `range` is exactly one day that has no samples outside its day file.
     fn is_sealed_day(&self, head: &Head, range: TimeRange) -> bool {
         let day = day_of(range.until);
-        range == times_of(day) && !self.days.get(day).has_pages && !is_in_memory(head, day)
+        range == day_range(day) && !self.days.get(day).has_pages && !has_samples_in_memory(head, day)
     }
 }

@@ -12,169 +12,189 @@ use model::{Failure, TimeRange};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
-use super::spans::{Spans, Start};
+use super::spans::{ScanStart, Spans};
 use crate::StorageError;
 use crate::kv::{Cursor, Family};
 use crate::page::{PageReader, SharedPage};
 use crate::shard::Shard;
 use crate::shard::keys::{self, PageKey};
 
-/// About the memory of a group's pages of an hour, bytes.
-const USUAL_BYTES: usize = 16 << 10;
-/// The most series of a group that are kept without the others.
-const FEW: u32 = 16;
-/// The slots of a whole group.
-const ALL: u64 = u64::MAX;
-/// Memory of an entry without pages, bytes.
-const ENTRY_BYTES: usize = 200;
+/// The approximate memory of one hour of a group's pages, in bytes.
+const TYPICAL_ENTRY_BYTES: usize = 16 << 10;
+/// The maximum number of series of a group that are cached without the rest of the group.
+const MAX_EXCERPT_SERIES: u32 = 16;
+/// The slot mask of a whole group.
+const ALL_SLOTS: u64 = u64::MAX;
+/// The memory of a cache entry without pages, in bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 200;
 
-/// What it costs to read a series of a page, in samples.
-const PAGE_WORK: u64 = 64;
+/// The query cost of reading one series from a page, in samples.
+const PAGE_READ_COST: u64 = 64;
 
-/// Day, shard, and source with group.
+/// The cache key: day, shard, and source with group.
 type Key = (i64, u32, (u32, u32));
 
-/// Open pages.
+/// A cache of opened pages, shared by the shards of a node.
 #[derive(Debug)]
-pub(crate) struct PageCache(Cache<Key, Arc<Pages>, ByMemory, hashbrown::DefaultHashBuilder>);
+pub(crate) struct PageCache(Cache<Key, Arc<CachedPages>, MemoryWeighter, hashbrown::DefaultHashBuilder>);
 
-/// Pages of a group and a day.
+/// The cached pages of one group and day.
 #[derive(Debug)]
-struct Pages {
-    /// Of the store before they were read.
+struct CachedPages {
+    /// The version of the store before the pages were read.
     version: u64,
-    /// No other page has samples in it.
-    complete: TimeRange,
-    /// The bits of the slots whose series they have.
+    /// The time range that these pages cover completely: no other page of the group has samples in
+    /// it.
+    covered_range: TimeRange,
+    /// The mask of the slots whose series are included.
     slots: u64,
     pages: Vec<SharedPage>,
     memory: usize,
 }
 
 #[derive(Clone)]
-struct ByMemory;
+struct MemoryWeighter;
 
-impl<K> Weighter<K, Arc<Pages>> for ByMemory {
-    fn weight(&self, _: &K, pages: &Arc<Pages>) -> u64 {
+impl<K> Weighter<K, Arc<CachedPages>> for MemoryWeighter {
+    fn weight(&self, _: &K, pages: &Arc<CachedPages>) -> u64 {
         pages.memory as u64
     }
 }
 
 impl PageCache {
-    /// One that takes at most `bytes` of memory.
+    /// Creates a cache that uses at most `bytes` of memory.
     pub(crate) fn new(bytes: usize) -> Arc<Self> {
         let (hasher, lifecycle) = Default::default();
-        Arc::new(Self(Cache::with(bytes / USUAL_BYTES, bytes as u64, ByMemory, hasher, lifecycle)))
+        Arc::new(Self(Cache::with(
+            bytes / TYPICAL_ENTRY_BYTES,
+            bytes as u64,
+            MemoryWeighter,
+            hasher,
+            lifecycle,
+        )))
     }
 
-    /// The memory in use, bytes.
-    pub(crate) fn memory(&self) -> u64 {
+    /// Returns the memory in use, in bytes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
         self.0.weight()
     }
 }
 
-/// The stored pages of a shard as they were when this was made.
+/// A snapshot of a shard's stored pages.
 pub(in crate::shard) struct StoredPages<'a> {
     shard: &'a Shard,
     spans: Arc<Spans>,
     version: u64,
     cursor: Box<dyn Cursor + 'a>,
-    /// The prefix of the group that the cursor stands right behind.
-    behind: Option<Vec<u8>>,
+    /// The key prefix of the group that the cursor has just moved past.
+    last_group_prefix: Option<Vec<u8>>,
 }
 
 impl<'a> StoredPages<'a> {
     pub(in crate::shard) fn new(shard: &'a Shard, spans: Arc<Spans>) -> Self {
-        let version = shard.kv.versions().now();
-        // What is read is kept here: in the database's cache it would take as much memory again.
-        Self { shard, spans, version, cursor: shard.kv.scan(Family::Pages), behind: None }
+        let version = shard.kv.page_versions().current_version();
+        // Bypass the database's block cache: the pages are cached here, and would otherwise take
+        // twice the memory.
+        Self { shard, spans, version, cursor: shard.kv.scan_cursor(Family::Pages), last_group_prefix: None }
     }
 
-    /// Gives `each` the pages of a source's group on `day` that overlap `range`, with at least the series of `slots` (their bits).
-    /// Fails where one is damaged or cannot be read.
-    pub(in crate::shard) fn visit(
+    /// Calls `visit` for the pages of a source's group on `day` that overlap `range`. They include
+    /// at least the series in the mask `slots`. Fails if a page is corrupt or unreadable.
+    pub(in crate::shard) fn visit_pages(
         &mut self,
         (day, group): (i64, (u32, u32)),
         slots: u64,
         range: TimeRange,
         budget: &QueryBudget,
-        each: impl FnMut(&SharedPage),
+        visit: impl FnMut(&SharedPage),
     ) -> Result<(), Failure> {
         let (shard, version) = (self.shard, self.version);
-        let (key, prefix) = ((day, shard.id.0, group), keys::group(day, shard.id, group.0, group.1));
-        let is_enough = |kept: &Pages| {
-            kept.complete.after <= range.after
-                && range.until <= kept.complete.until
-                && slots & !kept.slots == 0
-                && shard.kv.versions().is_unchanged(&prefix, kept.version.min(version))
+        let (key, prefix) = ((day, shard.id.0, group), keys::group_prefix(day, shard.id, group.0, group.1));
+        let is_usable = |cached: &CachedPages| {
+            cached.covered_range.after <= range.after
+                && range.until <= cached.covered_range.until
+                && slots & !cached.slots == 0
+                && shard.kv.page_versions().is_unchanged_since(&prefix, cached.version.min(version))
         };
-        let found = match shard.page_cache.0.get(&key) {
-            Some(kept) if is_enough(&kept) => kept,
-            kept => {
-                let Start { min_time: Some(first), passed } = self.spans.start(day, group.0, range.after)
+
+        let entry = match shard.page_cache.0.get(&key) {
+            Some(cached) if is_usable(&cached) => cached,
+            cached => {
+                let ScanStart { min_time: Some(min_time), skipped_until } =
+                    self.spans.scan_start(day, group.0, range.after)
                 else {
                     return Ok(());
                 };
-                budget.may_wait()?;
-                let slots = to_keep(slots, kept.map(|kept| kept.slots));
-                let read = Arc::new(self.read(prefix, (first, passed), slots, range)?);
+                budget.announce_blocking()?;
+                let slots = slots_to_cache(slots, cached.map(|cached| cached.slots));
+                let read = Arc::new(self.read_group(prefix, (min_time, skipped_until), slots, range)?);
                 shard.page_cache.0.insert(key, Arc::clone(&read));
                 read
             }
         };
-        // Counted first, so that their cache misses overlap.
-        let wanted = found.pages.iter().filter(|page| page.overlaps(range));
-        budget.spend(PAGE_WORK * wanted.clone().count() as u64)?;
-        wanted.for_each(each);
+
+        // Count the pages first, so that their CPU cache misses overlap.
+        let wanted = entry.pages.iter().filter(|page| page.overlaps(range));
+        budget.announce_work(PAGE_READ_COST * wanted.clone().count() as u64)?;
+        wanted.for_each(visit);
         Ok(())
     }
 
-    /// Reads the pages of the group with that `prefix` which begin at `first` or later; the others end by `passed`.
-    fn read(
+    /// Reads the pages of the group with this `prefix` that begin at `min_time` or later. The
+    /// group's earlier pages end by `skipped_until`.
+    fn read_group(
         &mut self,
         prefix: Vec<u8>,
-        (first, passed): (i64, i64),
+        (min_time, skipped_until): (i64, i64),
         slots: u64,
         range: TimeRange,
-    ) -> Result<Pages, StorageError> {
-        let (mut pages, mut complete) = (Vec::new(), TimeRange { after: passed, until: i64::MAX });
-        // A seek takes longer than a small group does, and the cursor often stands at the next one that is wanted.
-        let from = keys::pages_from(&prefix, false, first);
-        let is_ahead = self.behind.take().is_some_and(|behind| behind < prefix);
+    ) -> Result<CachedPages, StorageError> {
+        let (mut pages, mut covered_range) =
+            (Vec::new(), TimeRange { after: skipped_until, until: i64::MAX });
+
+        // A seek takes longer than reading a small group, and the cursor is often already at the
+        // next wanted group.
+        let from = keys::page_seek_key(&prefix, false, min_time);
+        let is_ahead = self.last_group_prefix.take().is_some_and(|last_prefix| last_prefix < prefix);
         if !is_ahead || self.cursor.entry().is_some_and(|(key, _)| key < &from[..]) {
             self.cursor.seek(&from);
         }
+
         while let Some((key, value)) = self.cursor.entry().filter(|(key, _)| key.starts_with(&prefix)) {
-            let Some(place) = PageKey::decode(key) else {
-                return Err(self.shard.damaged("page key", format!("{key:02x?}")));
+            let Some(page_key) = PageKey::decode(key) else {
+                return Err(self.shard.report_corruption("page key", format!("{key:02x?}")));
             };
-            if place.max_time <= range.after {
-                complete.after = complete.after.max(place.max_time);
-            } else if place.min_time > range.until {
-                complete.until = complete.until.min(place.min_time - 1);
-                if !place.late {
-                    self.cursor.seek(&keys::pages_from(&prefix, true, first));
+            if page_key.max_time <= range.after {
+                covered_range.after = covered_range.after.max(page_key.max_time);
+            } else if page_key.min_time > range.until {
+                covered_range.until = covered_range.until.min(page_key.min_time - 1);
+                if !page_key.is_out_of_order {
+                    self.cursor.seek(&keys::page_seek_key(&prefix, true, min_time));
                     continue;
                 }
             } else {
                 let page = match slots {
-                    ALL => PageReader::open(Arc::from(value)),
-                    _ => PageReader::open(value).and_then(|page| page.excerpt(slots)),
+                    ALL_SLOTS => PageReader::open(Arc::from(value)),
+                    _ => PageReader::open(value).and_then(|page| page.to_excerpt(slots)),
                 };
-                pages.push(Arc::new(page.map_err(|e| self.shard.damaged(&place.name(), e.to_string()))?));
+                pages.push(Arc::new(
+                    page.map_err(|e| self.shard.report_corruption(&page_key.describe(), e.to_string()))?,
+                ));
             }
             self.cursor.advance();
         }
-        self.cursor.check()?;
-        self.behind = Some(prefix);
-        let memory = ENTRY_BYTES + pages.iter().map(|page| page.memory()).sum::<usize>();
-        Ok(Pages { version: self.version, complete, slots, pages, memory })
+
+        self.cursor.check_status()?;
+        self.last_group_prefix = Some(prefix);
+        let memory = ENTRY_OVERHEAD_BYTES + pages.iter().map(|page| page.memory()).sum::<usize>();
+        Ok(CachedPages { version: self.version, covered_range, slots, pages, memory })
     }
 }
 
-/// The slots to keep of a group of which these are `wanted`, and those were `kept` so far. All once a query wants others than the
-/// one before: the panels of a dashboard would else each read the group anew.
-fn to_keep(wanted: u64, kept: Option<u64>) -> u64 {
-    let slots = kept.unwrap_or(wanted);
-    if wanted & !slots == 0 && slots.count_ones() <= FEW { slots } else { ALL }
+/// Returns the slots of a group to cache, given the `wanted` ones and those `cached` so far. Once a
+/// query wants other slots than the previous one, the whole group is cached; otherwise each panel
+/// of a dashboard would read the group again.
+fn slots_to_cache(wanted: u64, cached: Option<u64>) -> u64 {
+    let slots = cached.unwrap_or(wanted);
+    if wanted & !slots == 0 && slots.count_ones() <= MAX_EXCERPT_SERIES { slots } else { ALL_SLOTS }
 }

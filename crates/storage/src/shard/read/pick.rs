@@ -1,8 +1,8 @@
 //! Selects a request's series from the head's label index and the indexes of the sealed days in its range.
 //!
-//! The shard's lock is held only to look up a few thousand series at a time, because writes wait for it even while the
-//! query's thread is descheduled. No series is evicted meanwhile (`Shard::picking`), so positions keep referring to the same
-//! series.
+//! The shard's lock is held only to look up a few thousand series at a time, because writes wait
+//! for it even while the query's thread is descheduled. No series is removed from memory meanwhile
+//! (`Shard::selection_lock`), so ids keep referring to the same series.
 
 use hashbrown::HashSet;
 use model::seam::{Projection, SelectRequest};
@@ -15,12 +15,13 @@ use crate::day_file::SeriesLocation;
 use crate::head::{DAY_MS, Head, Tombstone};
 use crate::index::{IndexError, SeriesIndex};
 use crate::page::MAX_SERIES;
-use crate::shard::{CHUNK, Shard};
+use crate::shard::{SERIES_PER_LOCK, Shard};
 
-/// What it costs to find a series and its labels, in samples; generous, so that a try in place that will not do ends early.
-const SERIES_WORK: u64 = 192;
+/// The query cost of finding a series and its labels, in samples. It is overestimated, so that an
+/// inline attempt at a query that is too large gives up early.
+const SERIES_LOOKUP_COST: u64 = 192;
 
-/// Where samples of a series are.
+/// The source, slot and ref under which the samples of a series are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::shard) struct SampleLocation {
     pub(in crate::shard) source: u32,
@@ -30,55 +31,64 @@ pub(in crate::shard) struct SampleLocation {
 
 impl SampleLocation {
     #[inline]
-    fn of(head: &Head, sid: u32) -> Self {
-        let (source, slot) = head.series.place(sid);
+    fn from_head(head: &Head, sid: u32) -> Self {
+        let (source, slot) = head.series.source_and_slot(sid);
         Self { source, slot, reference: head.series.reference(sid) }
     }
 
-    pub(super) fn in_file(self) -> SeriesLocation {
+    pub(super) fn to_file_location(self) -> SeriesLocation {
         (self.source, self.slot, self.reference)
     }
 
-    pub(in crate::shard) fn group(&self) -> (u32, u32) {
+    pub(in crate::shard) fn page_group(&self) -> (u32, u32) {
         (self.source, self.slot / MAX_SERIES as u32)
     }
 }
 
-/// A series that a request picked.
+/// A series selected by a request.
 #[derive(Debug)]
 pub(in crate::shard) struct SelectedSeries {
     pub(in crate::shard) labels: Labels,
-    pub(in crate::shard) place: SampleLocation,
-    /// Further places of the same labels: the series left the head and came back.
-    pub(in crate::shard) more: Vec<SampleLocation>,
-    /// Whether it is known to have a sample in the range; else only its samples tell.
-    pub(in crate::shard) sure: bool,
-    /// Its newest sample in the range, where only that was asked for and the head has it at hand.
+    pub(in crate::shard) location: SampleLocation,
+    /// Further locations with the same labels, if the series left the head and came back.
+    pub(in crate::shard) extra_locations: Vec<SampleLocation>,
+    /// Whether the series is known to have a sample in the range. Otherwise its samples must be
+    /// read to find out.
+    pub(in crate::shard) has_samples_for_certain: bool,
+    /// The newest sample in the range, if only that was requested and the head has it readily
+    /// available.
     pub(in crate::shard) newest: Option<(i64, f64)>,
-    /// Its samples before this have expired.
+    /// The retention floor of the series: samples before this timestamp have expired.
     pub(in crate::shard) floor: i64,
 }
 
 impl SelectedSeries {
-    /// One whose labels are not known yet.
-    pub(super) fn at(place: SampleLocation) -> Self {
-        Self { labels: Labels::empty(), place, more: Vec::new(), sure: false, newest: None, floor: i64::MIN }
+    /// Creates a selected series whose labels are not known yet.
+    pub(super) fn without_labels(location: SampleLocation) -> Self {
+        Self {
+            labels: Labels::empty(),
+            location,
+            extra_locations: Vec::new(),
+            has_samples_for_certain: false,
+            newest: None,
+            floor: i64::MIN,
+        }
     }
 
-    /// Returns whether anything of `range` is left.
+    /// Applies the series' retention floor. Returns whether any part of `range` is still retained.
     fn set_floor(&mut self, floor: i64, range: TimeRange) -> bool {
         if floor > range.after.saturating_add(1) {
-            (self.floor, self.sure, self.newest) = (floor, false, None);
+            (self.floor, self.has_samples_for_certain, self.newest) = (floor, false, None);
         }
         floor <= range.until
     }
 
-    pub(in crate::shard) fn places(&self) -> impl Iterator<Item = &SampleLocation> {
-        std::iter::once(&self.place).chain(&self.more)
+    pub(in crate::shard) fn locations(&self) -> impl Iterator<Item = &SampleLocation> {
+        std::iter::once(&self.location).chain(&self.extra_locations)
     }
 }
 
-/// What is known of a series' samples in a range without reading them.
+/// Whether a series has samples in a range, as far as is known without reading them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::shard) enum Presence {
     Some,
@@ -86,64 +96,71 @@ pub(in crate::shard) enum Presence {
     Unknown,
 }
 
-/// Where these series of the head are, and what is known of their samples in `range`. Step by step for all, so that their cache
-/// misses overlap.
-pub(in crate::shard) fn locate(
+/// Returns the location of each head series and whether it has samples in `range`. Works in two
+/// passes over all series, so that their CPU cache misses overlap.
+pub(in crate::shard) fn locate_series(
     head: &Head,
     sids: impl Iterator<Item = u32>,
     range: TimeRange,
 ) -> Vec<(SampleLocation, Presence)> {
-    let mut all: Vec<_> = sids.map(|sid| (SampleLocation::of(head, sid), Presence::Unknown)).collect();
-    all.iter_mut().for_each(|(place, known)| *known = presence(head, *place, range));
-    all
+    let mut located: Vec<_> =
+        sids.map(|sid| (SampleLocation::from_head(head, sid), Presence::Unknown)).collect();
+    located.iter_mut().for_each(|(location, presence)| *presence = presence_in_range(head, *location, range));
+    located
 }
 
-/// Whether a series of the head has samples in `range`, staleness markers aside.
+/// Returns whether a head series has samples in `range`, not counting staleness markers.
 #[inline]
-pub(super) fn presence(
+pub(super) fn presence_in_range(
     head: &Head,
     SampleLocation { source, slot, .. }: SampleLocation,
     range: TimeRange,
 ) -> Presence {
     let source = &head.sources[source];
     let state = &source.slots[slot as usize];
-    if state.last <= range.after {
+    if state.last_timestamp <= range.after {
         return Presence::None;
     }
-    let is_there = state.last <= range.until && state.bits != STALE_NAN_BITS && !source.gone.contains(&slot);
-    if is_there { Presence::Some } else { Presence::Unknown }
+    let has_sample =
+        state.last_timestamp <= range.until && state.bits != STALE_NAN_BITS && !source.gone.contains(&slot);
+    if has_sample { Presence::Some } else { Presence::Unknown }
 }
 
-/// The newest sample at a place of the head, unless it may be a histogram or have a start timestamp.
-fn newest_float(head: &Head, place: SampleLocation) -> Option<(i64, f64)> {
-    let source = &head.sources[place.source];
-    let slot = &source.slots[place.slot as usize];
-    source.extras.is_none().then(|| (slot.last, f64::from_bits(slot.bits)))
+/// Returns the newest sample of a head series, unless it may be a histogram or have a start
+/// timestamp.
+fn newest_float(head: &Head, location: SampleLocation) -> Option<(i64, f64)> {
+    let source = &head.sources[location.source];
+    let slot = &source.slots[location.slot as usize];
+    source.extras.is_none().then(|| (slot.last_timestamp, f64::from_bits(slot.bits)))
 }
 
-/// Whether one of the deletions may hide samples of series `reference` in `range`.
-pub(in crate::shard) fn is_deleted(tombstones: &[Tombstone], reference: u64, range: TimeRange) -> bool {
-    tombstones.iter().any(|t| overlaps(t.range, range) && t.refs.binary_search(&reference).is_ok())
+/// Returns whether a tombstone may hide samples of series `reference` in `range`.
+pub(in crate::shard) fn may_have_deleted_samples(
+    tombstones: &[Tombstone],
+    reference: u64,
+    range: TimeRange,
+) -> bool {
+    tombstones.iter().any(|t| ranges_overlap(t.range, range) && t.refs.binary_search(&reference).is_ok())
 }
 
-pub(in crate::shard) fn overlaps(a: TimeRange, b: TimeRange) -> bool {
+pub(in crate::shard) fn ranges_overlap(a: TimeRange, b: TimeRange) -> bool {
     a.after < b.until && b.after < a.until
 }
 
-/// The times of a day.
-pub(in crate::shard) fn times_of(day: i64) -> TimeRange {
+/// Returns the time range of a day.
+pub(in crate::shard) fn day_range(day: i64) -> TimeRange {
     let first = day.saturating_mul(DAY_MS);
     TimeRange::closed(first, first.saturating_add(DAY_MS - 1))
 }
 
-/// Whether the whole of `day` lies in `range`.
-pub(in crate::shard) fn is_whole(day: i64, range: TimeRange) -> bool {
-    let day = times_of(day);
+/// Returns whether all of `day` lies within `range`.
+pub(in crate::shard) fn is_day_within(day: i64, range: TimeRange) -> bool {
+    let day = day_range(day);
     range.after <= day.after && day.until <= range.until
 }
 
-/// The range without what retention took.
-pub(in crate::shard) fn clip(head: &Head, range: TimeRange) -> TimeRange {
+/// Returns `range` without the part before the shard's retention floor.
+pub(in crate::shard) fn clip_to_retention(head: &Head, range: TimeRange) -> TimeRange {
     TimeRange { after: range.after.max(head.floor.saturating_sub(1)), until: range.until }
 }
 
@@ -151,167 +168,197 @@ pub(in crate::shard) fn index_failure(error: &IndexError) -> Failure {
     Failure::new(Code::Corrupt, format!("label index: {error}"))
 }
 
-/// Cuts a set into parts of [`CHUNK`].
-pub(in crate::shard) fn chunks(all: &RoaringBitmap) -> impl Iterator<Item = Vec<u32>> + '_ {
-    let mut rest = all.iter();
+/// Splits a set of series ids into chunks of [`SERIES_PER_LOCK`].
+pub(in crate::shard) fn id_chunks(ids: &RoaringBitmap) -> impl Iterator<Item = Vec<u32>> + '_ {
+    let mut rest = ids.iter();
     std::iter::from_fn(move || {
-        let part: Vec<u32> = rest.by_ref().take(CHUNK).collect();
+        let part: Vec<u32> = rest.by_ref().take(SERIES_PER_LOCK).collect();
         (!part.is_empty()).then_some(part)
     })
 }
 
 impl Shard {
-    /// Refs of the series of `tenant` that match one of `selectors` (each a list of matchers) and may have samples in `range`,
-    /// ascending.
+    /// Returns the refs, ascending, of the series of `tenant` that match one of `selectors` (each a
+    /// list of matchers) and may have samples in `range`.
     pub(in crate::shard) fn refs_matching(
         &self,
         tenant: &TenantId,
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<Vec<u64>, StorageError> {
-        self.refs_where(tenant, range, |index| {
+        self.refs_selected_by(tenant, range, |index| {
             selectors
                 .iter()
                 .try_fold(RoaringBitmap::new(), |found, matchers| Ok(found | index.select(matchers)?))
         })
     }
 
-    /// The same for the series that `find` returns for each index.
-    pub(in crate::shard) fn refs_where(
+    /// Returns the refs, ascending, of the series that `find` selects in the head's index and in
+    /// each day index overlapping `range`.
+    pub(in crate::shard) fn refs_selected_by(
         &self,
         tenant: &TenantId,
         range: TimeRange,
         find: impl Fn(&dyn SeriesIndex) -> Result<RoaringBitmap, IndexError>,
     ) -> Result<Vec<u64>, StorageError> {
-        let _picking = self.picking.read();
-        let damaged = |e: IndexError| self.damaged("label index", e.to_string());
-        let Some((tenant, index)) = self.state.read().head.index_of(tenant) else { return Ok(Vec::new()) };
-        let found = find(&*index.read()).map_err(damaged)?;
+        let _selection = self.selection_lock.read();
+        let corrupt = |e: IndexError| self.report_corruption("label index", e.to_string());
+        let Some((tenant, index)) = self.state.read().head.tenant_index(tenant) else {
+            return Ok(Vec::new());
+        };
+
+        let found = find(&*index.read()).map_err(corrupt)?;
         let mut refs: Vec<u64> = {
             let series = &self.state.read().head.series;
             found.iter().map(|sid| series.reference(sid)).collect()
         };
+
         for day in self.indexed_days(range) {
             for sealed in self.day_indexes(day, tenant)? {
-                let found = find(sealed.labels()).map_err(damaged)?;
+                let found = find(sealed.label_index()).map_err(corrupt)?;
                 refs.extend(sealed.locations(found)?.into_iter().map(|(.., reference)| reference));
             }
         }
+
         refs.sort_unstable();
         refs.dedup();
         Ok(refs)
     }
 
-    /// Takes `picking` for reading, and announces what may take long whatever the number of series.
-    pub(in crate::shard) fn begin_picking(
+    /// Takes `selection_lock` for reading. Warns the query's budget first if the selection may be
+    /// slow regardless of the number of series.
+    pub(in crate::shard) fn begin_selection(
         &self,
         request: &SelectRequest,
     ) -> Result<RwLockReadGuard<'_, ()>, Failure> {
-        // Any other matcher may have to look at all values of its label.
+        // Only an equality matcher on a non-empty value is cheap; any other may have to scan all
+        // values of its label.
         let is_one_posting = |matcher: &Matcher| matcher.op() == MatchOp::Equal && !matcher.matches_empty();
         let is_quick = || {
             request.matchers.iter().all(is_one_posting)
-                && !self.picking.is_locked_exclusive()
+                && !self.selection_lock.is_locked_exclusive()
                 && !self.state.is_locked_exclusive()
                 && self.indexed_days(request.range).is_empty()
         };
-        if request.budget.is_in_place() && !is_quick() {
-            request.budget.may_wait()?;
+        if request.budget.is_inline() && !is_quick() {
+            request.budget.announce_blocking()?;
         }
-        Ok(self.picking.read())
+        Ok(self.selection_lock.read())
     }
 
-    /// The series that match `request`, each set of labels once, with their labels: those of the head that may have samples
-    /// in its range, and those of its sealed days; or of all these only `refs`, whatever their samples. To be called while
-    /// `picking` is held for reading.
-    pub(in crate::shard) fn pick(
+    /// Returns the series that match `request`, each label set once: those in the head that may
+    /// have samples in the range, and those of the range's sealed days. If `refs` is set, returns
+    /// only those series, regardless of their samples. The caller must hold `selection_lock` for
+    /// reading.
+    pub(in crate::shard) fn select_series(
         &self,
         request: &SelectRequest,
         refs: Option<&HashSet<u64>>,
         projection: &Projection,
     ) -> Result<Vec<SelectedSeries>, Failure> {
-        let ((tenant, index), range, among, tombstones, floors) = {
-            let head = &self.readable()?.head;
-            let Some(found) = head.index_of(&request.tenant) else { return Ok(Vec::new()) };
-            let among: Option<RoaringBitmap> = refs
-                .map(|refs| refs.iter().filter_map(|reference| head.series.by_any_ref(*reference)).collect());
-            (found, clip(head, request.range), among, head.tombstones.clone(), head.series_floors.clone())
+        let ((tenant, index), range, allowed_ids, tombstones, floors) = {
+            let head = &self.readable_state()?.head;
+            let Some(found) = head.tenant_index(&request.tenant) else { return Ok(Vec::new()) };
+            let allowed_ids: Option<RoaringBitmap> = refs.map(|refs| {
+                refs.iter().filter_map(|reference| head.series.find_any_by_ref(*reference)).collect()
+            });
+            (
+                found,
+                clip_to_retention(head, request.range),
+                allowed_ids,
+                head.tombstones.clone(),
+                head.series_floors.clone(),
+            )
         };
-        let mut ids =
-            index.read_within(&request.budget)?.select(&request.matchers).map_err(|e| index_failure(&e))?;
-        if let Some(among) = among {
-            ids &= among;
+
+        let mut ids = index
+            .read_with_budget(&request.budget)?
+            .select(&request.matchers)
+            .map_err(|e| index_failure(&e))?;
+        if let Some(allowed_ids) = allowed_ids {
+            ids &= allowed_ids;
         }
-        request.budget.spend(SERIES_WORK * ids.len())?;
+        request.budget.announce_work(SERIES_LOOKUP_COST * ids.len())?;
+
         let days = self.indexed_days(range);
-        let has_floors = floors.highest(&request.tenant) > range.after.saturating_add(1);
+        let has_floors = floors.highest_floor(&request.tenant) > range.after.saturating_add(1);
         let names = projection.labels.as_deref().filter(|_| days.is_empty() && !has_floors);
-        let mut picks = Vec::with_capacity(usize::try_from(ids.len()).unwrap_or(0));
-        let mut found = Vec::with_capacity(picks.capacity().min(CHUNK));
-        let mut may_repeat = false;
-        for part in chunks(&ids) {
-            request.budget.check_after(part.len())?;
+
+        let mut selected = Vec::with_capacity(usize::try_from(ids.len()).unwrap_or(0));
+        let mut found = Vec::with_capacity(selected.capacity().min(SERIES_PER_LOCK));
+        let mut may_have_duplicates = false;
+        for part in id_chunks(&ids) {
+            request.budget.check_after_series(part.len())?;
             found.clear();
             {
-                let head = &self.readable()?.head;
-                for (&sid, (place, known)) in part.iter().zip(locate(head, part.iter().copied(), range)) {
-                    let known = if refs.is_some() { Presence::Unknown } else { known };
-                    if known != Presence::None {
-                        may_repeat |= head.series.is_evicted(sid);
-                        let is_there = known == Presence::Some;
+                let head = &self.readable_state()?.head;
+                for (&sid, (location, presence)) in
+                    part.iter().zip(locate_series(head, part.iter().copied(), range))
+                {
+                    let presence = if refs.is_some() { Presence::Unknown } else { presence };
+                    if presence != Presence::None {
+                        may_have_duplicates |= head.series.is_evicted(sid);
+                        let has_sample = presence == Presence::Some;
                         let newest =
-                            if is_there && projection.newest { newest_float(head, place) } else { None };
-                        found.push((sid, place, is_there, newest));
+                            if has_sample && projection.newest { newest_float(head, location) } else { None };
+                        found.push((sid, location, has_sample, newest));
                     }
                 }
             }
-            if may_repeat && names.is_some() {
-                // Only all their labels tell which places are of one series.
-                return self.pick(request, refs, &Projection { labels: None, ..*projection });
+
+            if may_have_duplicates && names.is_some() {
+                // The full labels are needed to recognize locations that belong to the same series.
+                return self.select_series(request, refs, &Projection { labels: None, ..*projection });
             }
-            let index = index.read_within(&request.budget)?;
+
+            let index = index.read_with_budget(&request.budget)?;
             index.prefetch(found.iter().map(|(sid, ..)| *sid));
             let mut labels_of = index.label_reader(names);
-            picks.extend(found.iter().map(|&(sid, place, is_there, newest)| {
-                let sure = is_there && !is_deleted(&tombstones, place.reference, range);
+            selected.extend(found.iter().map(|&(sid, location, has_sample, newest)| {
+                let is_certain =
+                    has_sample && !may_have_deleted_samples(&tombstones, location.reference, range);
                 SelectedSeries {
                     labels: labels_of(sid),
-                    place,
-                    more: Vec::new(),
-                    sure,
-                    newest: newest.filter(|_| sure),
+                    location,
+                    extra_locations: Vec::new(),
+                    has_samples_for_certain: is_certain,
+                    newest: newest.filter(|_| is_certain),
                     floor: i64::MIN,
                 }
             }));
         }
+
         if !days.is_empty() {
-            let in_head = picks.len();
-            picks = self.add_sealed_series(picks, request, tenant, (range, days), &tombstones)?;
-            may_repeat |= picks.len() > in_head;
-            picks.retain(|pick| refs.is_none_or(|refs| refs.contains(&pick.place.reference)));
+            let in_head = selected.len();
+            selected = self.add_sealed_series(selected, request, tenant, (range, days), &tombstones)?;
+            may_have_duplicates |= selected.len() > in_head;
+            selected.retain(|series| refs.is_none_or(|refs| refs.contains(&series.location.reference)));
         }
         if has_floors {
-            picks.retain_mut(|pick| pick.set_floor(floors.of(&request.tenant, &pick.labels), range));
+            selected.retain_mut(|series| {
+                series.set_floor(floors.floor_for_series(&request.tenant, &series.labels), range)
+            });
         }
-        Ok(if may_repeat { unite(picks) } else { picks })
+        Ok(if may_have_duplicates { merge_duplicate_series(selected) } else { selected })
     }
 }
 
-/// Makes one of picks with the same labels, oldest ref first.
-fn unite(mut picks: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
-    picks.sort_by(|a, b| {
-        (a.labels.as_bytes(), a.place.reference).cmp(&(b.labels.as_bytes(), b.place.reference))
+/// Merges selected series that have the same labels, oldest ref first.
+fn merge_duplicate_series(mut selected: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
+    selected.sort_by(|a, b| {
+        (a.labels.as_bytes(), a.location.reference).cmp(&(b.labels.as_bytes(), b.location.reference))
     });
-    let mut united: Vec<SelectedSeries> = Vec::with_capacity(picks.len());
-    for pick in picks {
-        match united.last_mut() {
-            Some(last) if last.labels == pick.labels => {
-                last.more.push(pick.place);
-                last.sure |= pick.sure;
+
+    let mut merged: Vec<SelectedSeries> = Vec::with_capacity(selected.len());
+    for series in selected {
+        match merged.last_mut() {
+            Some(last) if last.labels == series.labels => {
+                last.extra_locations.push(series.location);
+                last.has_samples_for_certain |= series.has_samples_for_certain;
                 last.newest = None;
             }
-            _ => united.push(pick),
+            _ => merged.push(series),
         }
     }
-    united
+    merged
 }

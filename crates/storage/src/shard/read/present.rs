@@ -11,81 +11,88 @@ use model::{Failure, Labels, TenantId, TimeRange};
 use roaring::RoaringBitmap;
 
 use super::pick::{SampleLocation, SelectedSeries, index_failure};
-use super::samples::Charge;
+use super::samples::MemoryCharge;
 use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
 use crate::index::SeriesIndex;
 use crate::shard::Shard;
 
 impl Shard {
-    /// Labels of the series that match and have samples in the range, at most `limit` (0 = all).
+    /// Returns the labels of at most `limit` (0 = unlimited) matching series that have samples in
+    /// the range.
     pub(in crate::shard) fn series_with_data(
         &self,
         request: &SelectRequest,
         limit: usize,
     ) -> Result<Vec<Labels>, Failure> {
-        let _picking = self.picking.read();
-        let mut picks = self.pick(request, None, &Projection::default())?;
-        let charged: u64 = picks.iter().map(|p| p.labels.as_bytes().len() as u64 + 16).sum();
-        let charge = Charge::new(&request.budget, charged)?;
-        if picks.iter().any(|pick| !pick.sure) {
-            picks.sort_by_key(|pick| pick.place);
-            let unsure = picks.iter().filter(|pick| !pick.sure).flat_map(SelectedSeries::places);
-            let mut samples = self.samples(unsure.copied(), request, charge)?;
-            let mut kept = Vec::with_capacity(picks.len());
-            for pick in picks {
+        let _selection = self.selection_lock.read();
+        let mut selected = self.select_series(request, None, &Projection::default())?;
+        let label_bytes: u64 = selected.iter().map(|p| p.labels.as_bytes().len() as u64 + 16).sum();
+        let charge = MemoryCharge::new(&request.budget, label_bytes)?;
+
+        if selected.iter().any(|series| !series.has_samples_for_certain) {
+            selected.sort_by_key(|series| series.location);
+            let unsure = selected
+                .iter()
+                .filter(|series| !series.has_samples_for_certain)
+                .flat_map(SelectedSeries::locations);
+            let mut samples = self.sample_reader(unsure.copied(), request, charge)?;
+            let mut kept = Vec::with_capacity(selected.len());
+            for series in selected {
                 if limit != 0 && kept.len() == limit {
                     break;
                 }
-                let mut counts = pick.sure;
-                if !counts {
+                let mut has_samples = series.has_samples_for_certain;
+                if !has_samples {
                     request.budget.check()?;
-                    for place in pick.places() {
-                        counts = counts || samples.has_any(*place, pick.floor)?;
+                    for location in series.locations() {
+                        has_samples = has_samples || samples.has_samples(*location, series.floor)?;
                     }
                 }
-                if counts {
-                    kept.push(pick);
+                if has_samples {
+                    kept.push(series);
                 }
             }
-            picks = kept;
+            selected = kept;
         }
-        let mut all: Vec<Labels> = picks.into_iter().map(|pick| pick.labels).collect();
+
+        let mut labels: Vec<Labels> = selected.into_iter().map(|series| series.labels).collect();
         if limit != 0 {
-            all.truncate(limit);
+            labels.truncate(limit);
         }
-        Ok(all)
+        Ok(labels)
     }
 
-    /// What the indexes of the head and of the range's days have, whatever the samples.
+    /// Returns a digest of the labels in the head's index and in the indexes of the range's days,
+    /// regardless of samples.
     pub(in crate::shard) fn label_digest(&self, request: &SelectRequest) -> Result<Digest, Failure> {
-        let _picking = self.picking.read();
-        let Some((tenant, index)) = self.readable()?.head.index_of(&request.tenant) else {
+        let _selection = self.selection_lock.read();
+        let Some((tenant, index)) = self.readable_state()?.head.tenant_index(&request.tenant) else {
             return Ok(Digest::default());
         };
-        let mut digest = index.read().digest().map_err(|e| index_failure(&e))?;
+        let mut digest = index.read().label_digest().map_err(|e| index_failure(&e))?;
         for day in self.indexed_days(request.range) {
             request.budget.check()?;
             for sealed in self.day_indexes(day, tenant)? {
-                digest.join(sealed.labels().digest().map_err(|e| index_failure(&e))?);
+                digest.merge(sealed.label_index().label_digest().map_err(|e| index_failure(&e))?);
             }
         }
         Ok(digest)
     }
 
-    /// The series of the head (positions) whose samples were all deleted, by tenant. To be called while `picking` is held
-    /// for reading.
+    /// Returns the ids of the head series whose samples were all deleted, by tenant. The caller
+    /// must hold `selection_lock` for reading.
     pub(in crate::shard) fn deleted_series(&self) -> Vec<RoaringBitmap> {
         let (mut deleted, candidates, tombstones) = {
             let head = &self.state.read().head;
             let mut candidates: Vec<(u32, u32, SampleLocation)> = Vec::new();
-            for (id, source) in head.sources.with_ids() {
+            for (id, source) in head.sources.iter_with_ids() {
                 for slot in &source.gone {
                     let sid = source.slots.get(*slot as usize).map(|slot| slot.series);
                     if let Some(sid) = sid.filter(|sid| *sid != NO_SERIES) {
-                        let place =
+                        let location =
                             SampleLocation { source: id, slot: *slot, reference: head.series.reference(sid) };
-                        candidates.push((source.tenant, sid, place));
+                        candidates.push((source.tenant, sid, location));
                     }
                 }
             }
@@ -94,19 +101,24 @@ impl Shard {
         if candidates.is_empty() {
             return deleted;
         }
+
         let range = TimeRange::ALL;
         let budget = QueryBudget::unlimited();
         let request = SelectRequest { tenant: TenantId::anonymous(), matchers: Vec::new(), range, budget };
-        let charge = Charge::new(&request.budget, 0);
-        let places = candidates.iter().map(|(.., place)| *place);
-        let Ok(mut samples) = charge.and_then(|charge| self.samples(places, &request, charge)) else {
+        let charge = MemoryCharge::new(&request.budget, 0);
+        let locations = candidates.iter().map(|(.., location)| *location);
+        let Ok(mut samples) = charge.and_then(|charge| self.sample_reader(locations, &request, charge))
+        else {
             return deleted;
         };
-        let whole: Vec<&Tombstone> = tombstones.iter().filter(|t| t.range == TimeRange::ALL).collect();
-        for (tenant, sid, place) in &candidates {
-            let is_gone = whole.iter().any(|t| t.refs.binary_search(&place.reference).is_ok());
-            // What cannot be read is there.
-            if is_gone || matches!(samples.has_any(*place, i64::MIN), Ok(false)) {
+
+        let full_deletions: Vec<&Tombstone> =
+            tombstones.iter().filter(|t| t.range == TimeRange::ALL).collect();
+        for (tenant, sid, location) in &candidates {
+            let is_fully_deleted =
+                full_deletions.iter().any(|t| t.refs.binary_search(&location.reference).is_ok());
+            // A series whose samples cannot be read counts as not deleted.
+            if is_fully_deleted || matches!(samples.has_samples(*location, i64::MIN), Ok(false)) {
                 deleted[*tenant as usize].insert(*sid);
             }
         }

@@ -10,7 +10,7 @@ use model::seam::SelectRequest;
 use model::{Failure, TimeRange};
 use roaring::RoaringBitmap;
 
-use super::pick::{SampleLocation, SelectedSeries, index_failure, is_deleted, is_whole};
+use super::pick::{SampleLocation, SelectedSeries, index_failure, is_day_within, may_have_deleted_samples};
 use crate::codec::put_bytes;
 use crate::day_file::DayFile;
 use crate::head::Tombstone;
@@ -18,7 +18,7 @@ use crate::index::SeriesIndex as _;
 use crate::shard::Shard;
 use crate::shard::day_index::DayIndex;
 
-/// Series, each once by source and slot.
+/// A set of selected series, deduplicated by source and slot.
 #[derive(Default)]
 struct SeriesUnion {
     series: Vec<SelectedSeries>,
@@ -26,15 +26,16 @@ struct SeriesUnion {
 }
 
 impl SeriesUnion {
-    /// The series at `place`, and whether it is new and has no labels yet.
-    fn entry(&mut self, place: SampleLocation) -> (&mut SelectedSeries, bool) {
-        let at = *self.positions.entry((place.source, place.slot)).or_insert(self.series.len());
-        let is_new = at == self.series.len();
-        self.series.extend(is_new.then(|| SelectedSeries::at(place)));
-        (&mut self.series[at], is_new)
+    /// Returns the series at `location`, and whether it was just added and has no labels yet.
+    fn entry(&mut self, location: SampleLocation) -> (&mut SelectedSeries, bool) {
+        let position = *self.positions.entry((location.source, location.slot)).or_insert(self.series.len());
+        let is_new = position == self.series.len();
+        self.series.extend(is_new.then(|| SelectedSeries::without_labels(location)));
+        (&mut self.series[position], is_new)
     }
 
-    /// `has_samples` says of a ref whether it is certain to have any in the range.
+    /// Adds the series of `index` that match `request`. `has_samples` returns whether a ref is
+    /// certain to have samples in the range.
     fn add_matches(
         &mut self,
         index: &DayIndex,
@@ -42,17 +43,19 @@ impl SeriesUnion {
         has_samples: impl Fn(u64) -> bool,
     ) -> Result<(), Failure> {
         request.budget.check()?;
-        let ids = index.labels().select(&request.matchers).map_err(|e| index_failure(&e))?;
+        let ids = index.label_index().select(&request.matchers).map_err(|e| index_failure(&e))?;
         if ids.is_empty() {
             return Ok(());
         }
-        let (mut new, mut next) = (RoaringBitmap::new(), self.series.len());
+
+        let (mut new_ids, mut next) = (RoaringBitmap::new(), self.series.len());
         for (id, (source, slot, reference)) in ids.iter().zip(index.locations(&ids)?) {
             let (series, is_new) = self.entry(SampleLocation { source, slot, reference });
-            series.sure = series.sure || has_samples(reference);
-            new.extend(is_new.then_some(id));
+            series.has_samples_for_certain = series.has_samples_for_certain || has_samples(reference);
+            new_ids.extend(is_new.then_some(id));
         }
-        let visited = index.labels().visit_labels(&new, &mut |_, labels| {
+
+        let visited = index.label_index().visit_labels(&new_ids, &mut |_, labels| {
             self.series[next].labels = labels;
             next += 1;
             true
@@ -62,7 +65,8 @@ impl SeriesUnion {
 }
 
 impl Shard {
-    /// Adds to the `series` of the head those that match `request` in `days`, which overlap `range`.
+    /// Adds the series that match `request` in `days`, which overlap `range`, to the `series` from
+    /// the head.
     pub(super) fn add_sealed_series(
         &self,
         series: Vec<SelectedSeries>,
@@ -71,25 +75,30 @@ impl Shard {
         (range, mut days): (TimeRange, Vec<i64>),
         tombstones: &[Tombstone],
     ) -> Result<Vec<SelectedSeries>, Failure> {
-        let positions = (0..).zip(&series).map(|(at, s)| ((s.place.source, s.place.slot), at)).collect();
+        let positions =
+            (0..).zip(&series).map(|(at, s)| ((s.location.source, s.location.slot), at)).collect();
         let mut union = SeriesUnion { series, positions };
-        let is_intact = |reference| !is_deleted(tombstones, reference, range);
-        let (with_pages, mut files) = self.days_in(range);
-        files.retain(|file| is_whole(file.day, range) && with_pages.binary_search(&file.day).is_err());
+        let has_no_deletions = |reference| !may_have_deleted_samples(tombstones, reference, range);
+
+        let (with_pages, mut files) = self.page_days_and_files(range);
+        files.retain(|file| is_day_within(file.day, range) && with_pages.binary_search(&file.day).is_err());
         if !files.is_empty() {
             days.retain(|day| files.binary_search_by_key(day, |file| file.day).is_err());
             for cached in self.matches_in_files(&files, request, tenant)?.iter() {
-                let (series, is_new) = union.entry(cached.place);
-                series.sure = series.sure || is_intact(cached.place.reference);
+                let (series, is_new) = union.entry(cached.location);
+                series.has_samples_for_certain =
+                    series.has_samples_for_certain || has_no_deletions(cached.location.reference);
                 if is_new {
                     series.labels = cached.labels.clone();
                 }
             }
         }
+
         for day in days {
             for index in self.day_indexes(day, tenant)? {
-                union
-                    .add_matches(&index, request, |reference| is_whole(day, range) && is_intact(reference))?;
+                union.add_matches(&index, request, |reference| {
+                    is_day_within(day, range) && has_no_deletions(reference)
+                })?;
             }
         }
         Ok(union.series)
@@ -102,7 +111,7 @@ impl Shard {
         tenant: u32,
     ) -> Result<Arc<Vec<SelectedSeries>>, Failure> {
         let mut key = files.len().to_le_bytes().to_vec();
-        files.iter().for_each(|file| file.record.id.put(&mut key));
+        files.iter().for_each(|file| file.record.id.encode_into(&mut key));
         for matcher in request.matchers.iter() {
             key.push(matcher.op() as u8);
             put_bytes(&mut key, matcher.name().as_bytes());
@@ -110,10 +119,11 @@ impl Shard {
         }
         // The tenant is not hashed, so that no selector can collide with that of another tenant.
         let key = (xxhash_rust::xxh3::xxh3_128(&key), tenant.into());
+
         Ok(self.files.cache.blocks.get_or_load(key, || {
             let mut union = SeriesUnion::default();
             for file in files {
-                if let Some(index) = DayIndex::of_file(Arc::clone(file), tenant)? {
+                if let Some(index) = DayIndex::from_file(Arc::clone(file), tenant)? {
                     union.add_matches(&index, request, |_| false)?;
                 }
             }

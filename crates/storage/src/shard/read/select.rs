@@ -10,9 +10,9 @@ use model::seam::{
 };
 use model::{Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, StringSet, TenantId};
 
-use super::pick::{SelectedSeries, clip};
-use super::samples::{Charge, Samples};
-use crate::page::{Precedence, join};
+use super::pick::{SelectedSeries, clip_to_retention};
+use super::samples::{MemoryCharge, SampleReader};
+use crate::page::{Precedence, join_parts};
 use crate::shard::Shard;
 
 /// A view of a shard for queries.
@@ -29,30 +29,38 @@ impl SeriesSource for Reader {
         request: &SelectRequest,
         projection: &Projection,
     ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
-        let _picking = self.0.begin_picking(request)?;
-        let mut picks = self.0.pick(request, None, projection)?;
-        let charged: u64 =
-            picks.iter().map(|p| (p.labels.as_bytes().len() + size_of::<SelectedSeries>()) as u64).sum();
-        let charge = Charge::new(&request.budget, charged)?;
-        // A cursor over the database costs more than most small selects: many shards have nothing, or all of it at hand.
+        let _selection = self.0.begin_selection(request)?;
+        let mut selected = self.0.select_series(request, None, projection)?;
+        let selected_bytes: u64 =
+            selected.iter().map(|p| (p.labels.as_bytes().len() + size_of::<SelectedSeries>()) as u64).sum();
+        let charge = MemoryCharge::new(&request.budget, selected_bytes)?;
+
+        // A database cursor costs more than most small selects, and many shards have no match or
+        // only need the newest samples from the head.
         let mut samples = None;
-        if picks.iter().any(|pick| pick.newest.is_none()) {
-            request.budget.check_after(picks.len())?;
-            picks.sort_unstable_by_key(|pick| pick.place);
-            request.budget.check_after(picks.len())?;
-            let places = picks.iter().filter(|pick| pick.newest.is_none()).flat_map(SelectedSeries::places);
-            samples = Some(self.0.samples(places.copied(), request, Charge::new(&request.budget, 0)?)?);
+        if selected.iter().any(|series| series.newest.is_none()) {
+            request.budget.check_after_series(selected.len())?;
+            selected.sort_unstable_by_key(|series| series.location);
+            request.budget.check_after_series(selected.len())?;
+            let locations =
+                selected.iter().filter(|series| series.newest.is_none()).flat_map(SelectedSeries::locations);
+            samples = Some(self.0.sample_reader(
+                locations.copied(),
+                request,
+                MemoryCharge::new(&request.budget, 0)?,
+            )?);
         }
-        Ok(Box::new(Walk {
+
+        Ok(Box::new(SelectedSeriesIter {
             shard: &self.0,
             samples,
-            picks: picks.into_iter(),
+            selected: selected.into_iter(),
             windows: projection.windows,
             charge,
         }))
     }
 
-    fn announces_waits(&self) -> bool {
+    fn supports_inline_reads(&self) -> bool {
         true
     }
 
@@ -61,7 +69,7 @@ impl SeriesSource for Reader {
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        Terms::Names.sorted(self, request, limit).map(|all| Vec::from(&all))
+        Terms::Names.collect_sorted(self, request, limit).map(|names| Vec::from(&names))
     }
 
     fn label_values(
@@ -70,7 +78,7 @@ impl SeriesSource for Reader {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        Terms::ValuesOf(name).sorted(self, request, limit).map(|all| Vec::from(&all))
+        Terms::ValuesOf(name).collect_sorted(self, request, limit).map(|values| Vec::from(&values))
     }
 
     fn announce_terms(&self, request: &SelectRequest, terms: Terms<'_>) -> Result<(), Failure> {
@@ -87,115 +95,126 @@ impl SeriesSource for Reader {
         self.0.add_terms(request, terms, found)
     }
 
-    fn digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
+    fn compute_label_digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
         self.0.label_digest(request)
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let _picking = self.0.picking.read();
-        let (of_series, bytes) = {
-            let state = self.0.readable()?;
+        let _selection = self.0.selection_lock.read();
+        let (exemplars_by_ref, bytes) = {
+            let state = self.0.readable_state()?;
             let head = &state.head;
             let Some(tenant) = head.find_tenant(request.tenant.as_str()) else { return Ok(Vec::new()) };
-            let mut of_series: HashMap<u64, Vec<Exemplar>> = HashMap::new();
+            let mut exemplars_by_ref: HashMap<u64, Vec<Exemplar>> = HashMap::new();
             let mut bytes = 0;
-            for numbered in head.exemplars.in_range(tenant, clip(head, request.range)) {
+            for numbered in head.exemplars.in_range(tenant, clip_to_retention(head, request.range)) {
                 bytes += (size_of::<Exemplar>() + numbered.exemplar.labels.as_bytes().len()) as u64;
-                of_series.entry(numbered.reference).or_default().push(numbered.exemplar.clone());
+                exemplars_by_ref.entry(numbered.reference).or_default().push(numbered.exemplar.clone());
             }
-            (of_series, bytes)
+            (exemplars_by_ref, bytes)
         };
-        let _charge = Charge::new(&request.budget, bytes)?;
+
+        let _charge = MemoryCharge::new(&request.budget, bytes)?;
         request.budget.check()?;
         // An exemplar may be newer than the newest sample of its series.
-        let picks =
-            self.0.pick(request, Some(&of_series.keys().copied().collect()), &Projection::default())?;
-        let mut all: Vec<SeriesExemplars> = picks
+        let selected = self.0.select_series(
+            request,
+            Some(&exemplars_by_ref.keys().copied().collect()),
+            &Projection::default(),
+        )?;
+
+        let mut result: Vec<SeriesExemplars> = selected
             .into_iter()
-            .map(|pick| {
-                let found = pick.places().filter_map(|place| of_series.get(&place.reference));
+            .map(|series| {
+                let found =
+                    series.locations().filter_map(|location| exemplars_by_ref.get(&location.reference));
                 let mut exemplars: Vec<Exemplar> = found.flatten().cloned().collect();
                 exemplars.sort_by_key(|e| e.timestamp);
-                SeriesExemplars { labels: pick.labels, exemplars }
+                SeriesExemplars { labels: series.labels, exemplars }
             })
             .collect();
-        all.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
-        Ok(all)
+        result.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+        Ok(result)
     }
 
     fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        let state = self.0.readable()?;
+        let state = self.0.readable_state()?;
         let head = &state.head;
         let Some(tenant) = head.find_tenant(tenant.as_str()) else { return Ok(Vec::new()) };
         Ok(match family {
-            Some(family) => head.metadata.of_family(tenant, family).to_vec(),
-            None => head.metadata.of_tenant(tenant).cloned().collect(),
+            Some(family) => head.metadata.family_entries(tenant, family).to_vec(),
+            None => head.metadata.tenant_entries(tenant).cloned().collect(),
         })
     }
 }
 
-/// Walks the picked series.
-struct Walk<'a> {
+/// Iterates over the selected series and reads their samples.
+struct SelectedSeriesIter<'a> {
     shard: &'a Shard,
-    /// `None` where no pick needs it.
-    samples: Option<Samples<'a>>,
-    picks: std::vec::IntoIter<SelectedSeries>,
+    /// `None` if no selected series needs more than its newest sample.
+    samples: Option<SampleReader<'a>>,
+    selected: std::vec::IntoIter<SelectedSeries>,
     windows: Option<Windows>,
-    /// For the picks.
-    charge: Charge,
+    /// The memory charge for `selected`.
+    charge: MemoryCharge,
 }
 
-impl SeriesIter for Walk<'_> {
+impl SeriesIter for SelectedSeriesIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         out.clear();
-        let Some(pick) = self.picks.next() else {
-            // What was read while it was found to be wrong is no answer.
-            drop(self.shard.readable()?);
+        let Some(series) = self.selected.next() else {
+            // Fail if reads were blocked meanwhile, because the data already returned may be wrong.
+            drop(self.shard.readable_state()?);
             return Ok(false);
         };
+
         self.charge.budget.check()?;
-        let (Some(samples), None) = (&mut self.samples, pick.newest) else {
-            out.stamps.extend(pick.newest.map(|(stamp, _)| stamp));
-            out.values.extend(pick.newest.map(|(_, value)| value));
-            out.labels = pick.labels;
+        let (Some(samples), None) = (&mut self.samples, series.newest) else {
+            out.timestamps.extend(series.newest.map(|(stamp, _)| stamp));
+            out.values.extend(series.newest.map(|(_, value)| value));
+            out.labels = series.labels;
             return Ok(true);
         };
-        let windows = self.windows.filter(|_| pick.more.is_empty() && samples.has_files());
-        samples.read_place(pick.place, pick.floor, windows.as_ref(), out)?;
+
+        let windows = self.windows.filter(|_| series.extra_locations.is_empty() && samples.has_files());
+        samples.read_samples(series.location, series.floor, windows.as_ref(), out)?;
         if windows.is_some() && !out.histograms.is_empty() {
             // The reset hint of a histogram depends on the sample before it, which may have been skipped.
             self.windows = None;
             out.clear();
-            samples.read_place(pick.place, pick.floor, None, out)?;
+            samples.read_samples(series.location, series.floor, None, out)?;
         }
-        if !pick.more.is_empty() {
-            let mut all = vec![(Precedence::in_order(LogIndex(0)), std::mem::take(out))];
-            for (rank, place) in (1..).zip(&pick.more) {
+
+        if !series.extra_locations.is_empty() {
+            let mut parts = vec![(Precedence::in_order(LogIndex(0)), std::mem::take(out))];
+            for (rank, location) in (1..).zip(&series.extra_locations) {
                 let mut part = SeriesData::default();
-                samples.read_place(*place, pick.floor, None, &mut part)?;
-                all.push((Precedence::in_order(LogIndex(rank)), part));
+                samples.read_samples(*location, series.floor, None, &mut part)?;
+                parts.push((Precedence::in_order(LogIndex(rank)), part));
             }
-            join(&all, out);
+            join_parts(&parts, out);
         }
-        self.charge.budget.spend(out.stamps.len() as u64)?;
+
+        self.charge.budget.announce_work(out.timestamps.len() as u64)?;
         if !out.histograms.is_empty() {
-            self.charge.budget.may_wait()?;
-            tell_resets(out);
+            self.charge.budget.announce_blocking()?;
+            set_reset_hints(out);
         }
-        out.labels = pick.labels;
+        out.labels = series.labels;
         Ok(true)
     }
 }
 
-/// Says of each histogram what is known about a counter reset before it ([`Histogram::hint_after`]). Of the first one that is what
-/// was known when it was stored, since the sample before it is not at hand.
-fn tell_resets(out: &mut SeriesData) {
+/// Sets the counter reset hint of each histogram from the sample before it
+/// ([`Histogram::reset_hint_after`]). The first sample has no predecessor here, so its hint relies on
+/// what was known when it was stored.
+fn set_reset_hints(out: &mut SeriesData) {
     let mut previous: Option<(u32, Arc<Histogram>)> = None;
     for (row, histogram) in &mut out.histograms {
         let before = previous.take().filter(|(at, _)| at + 1 == *row);
         let hint = match histogram.reset_hint {
             ResetHint::NotReset if *row == 0 => ResetHint::NotReset,
-            _ => histogram.hint_after(before.as_ref().map(|(_, before)| &**before)),
+            _ => histogram.reset_hint_after(before.as_ref().map(|(_, before)| &**before)),
         };
         if histogram.reset_hint != hint {
             Arc::make_mut(histogram).reset_hint = hint;

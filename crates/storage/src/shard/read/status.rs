@@ -15,11 +15,11 @@ use crate::shard::Shard;
 use crate::shard::keys::{self, PageKey};
 use crate::status::{Totals, encode};
 
-/// Sources that are looked at under one lock.
-const SOURCES: usize = 64;
+/// The number of sources processed per lock acquisition.
+const SOURCES_PER_LOCK: usize = 64;
 
-/// By tenant: its first day on the disk, and its oldest sample there. Finding that
-/// takes two seeks for every 64 series, and a day that has ended seldom changes.
+/// Caches each tenant's first day on disk and its oldest sample on that day. Finding the sample
+/// takes two seeks per 64 series, and a past day seldom changes.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct OldestSamples(Mutex<HashMap<TenantId, (DayVersion, i64)>>);
 
@@ -27,105 +27,131 @@ pub(in crate::shard) struct OldestSamples(Mutex<HashMap<TenantId, (DayVersion, i
 type DayVersion = (i64, u64);
 
 impl Shard {
-    /// The status of one tenant, for [`crate::StatusSum`]. Series whose samples were all deleted do not count; as in
-    /// Prometheus, deleted samples may still count as the oldest or newest one. Blocks.
-    pub fn status(&self, tenant: &TenantId) -> Result<Vec<u8>, StorageError> {
+    /// Returns the encoded status of one tenant, for [`crate::StatusSum`]. Series whose samples
+    /// were all deleted do not count; as in Prometheus, deleted samples may still count as the
+    /// oldest or newest one. Blocks.
+    pub fn tsdb_status(&self, tenant: &TenantId) -> Result<Vec<u8>, StorageError> {
         let mut totals = Totals::default();
         let (found, floor) = {
             let head = &self.state.read().head;
-            let sources = |number| head.sources.with_ids().filter(move |(_, source)| source.tenant == number);
-            let found = head.index_of(tenant).map(|(number, index)| {
-                (number, index, sources(number).map(|(id, _)| id).collect::<Vec<_>>())
+            let sources = |tenant_number| {
+                head.sources.iter_with_ids().filter(move |(_, source)| source.tenant == tenant_number)
+            };
+            let found = head.tenant_index(tenant).map(|(tenant_number, index)| {
+                (tenant_number, index, sources(tenant_number).map(|(id, _)| id).collect::<Vec<_>>())
             });
             (found, head.floor)
         };
-        let Some((number, index, sources)) = found else { return Ok(encode(totals, std::iter::empty())) };
-        // Memory before the disk: a flush between the two then hides nothing.
-        for ids in sources.chunks(SOURCES) {
+        let Some((tenant_number, index, sources)) = found else {
+            return Ok(encode(totals, std::iter::empty()));
+        };
+
+        // Read memory before the disk, so that a flush in between hides nothing.
+        for ids in sources.chunks(SOURCES_PER_LOCK) {
             let mut pages = Vec::new();
             let state = self.state.read();
             for source in ids.iter().filter_map(|id| state.head.sources.get(*id)) {
-                add_times(source, floor, &mut totals);
+                extend_time_range(source, floor, &mut totals);
                 pages.extend(source.sealed.iter().map(|page| Arc::clone(&page.content.bytes)));
             }
             drop(state);
             for bytes in pages {
-                let damaged = |error| StorageError::corrupt("a page in memory", format!("{error}"));
-                totals.chunks += PageReader::open(bytes).map_err(damaged)?.len() as u64;
+                let corrupt = |error| StorageError::corrupt("a page in memory", format!("{error}"));
+                totals.chunks += PageReader::open(bytes).map_err(corrupt)?.len() as u64;
             }
         }
-        totals.min_time = totals.min_time.min(self.oldest_on_disk((tenant, number), &sources, floor)?);
 
-        let _picking = self.picking.read();
-        let deleted = self.deleted_series().into_iter().nth(number as usize).unwrap_or_default();
+        totals.min_time =
+            totals.min_time.min(self.oldest_on_disk((tenant, tenant_number), &sources, floor)?);
+
+        let _selection = self.selection_lock.read();
+        let deleted = self.deleted_series().into_iter().nth(tenant_number as usize).unwrap_or_default();
         let index = index.read();
         totals.series = index.len().saturating_sub(deleted.len());
         totals.chunks += totals.series;
         Ok(encode(totals, index.pair_counts(&deleted)))
     }
 
-    /// The oldest timestamp from `floor` on in the stored pages of `sources`; `i64::MAX` when there is none.
+    /// Returns the oldest timestamp from `floor` on in the stored data of `sources`, or `i64::MAX`
+    /// if there is none.
     fn oldest_on_disk(
         &self,
-        (tenant, number): (&TenantId, u32),
+        (tenant, tenant_number): (&TenantId, u32),
         sources: &[u32],
         floor: i64,
     ) -> Result<i64, StorageError> {
         for day in self.data_days().into_iter().filter(|day| *day >= day_of(floor)) {
             let version = (day, self.days.changed_at(day));
-            if let Some((known, oldest)) = self.oldest.0.lock().get(tenant)
-                && *known == version
+            if let Some((cached_version, oldest)) = self.oldest_samples.0.lock().get(tenant)
+                && *cached_version == version
             {
                 return Ok(*oldest);
             }
-            let is_flushed = version.1 <= self.durable().0.0;
-            let in_pages = self.oldest_of_day(day, sources, floor)?;
-            let in_file = self.days.get(day).file.map(|file| file.min_time(number)).transpose()?.flatten();
+
+            let is_flushed = version.1 <= self.durable_mark().0.0;
+            let in_pages = self.oldest_in_day_pages(day, sources, floor)?;
+            let in_file =
+                self.days.get(day).file.map(|file| file.min_time(tenant_number)).transpose()?.flatten();
             let Some(oldest) = in_pages.into_iter().chain(in_file.map(|time| time.max(floor))).min() else {
                 continue;
             };
+
             if is_flushed {
-                self.oldest.0.lock().insert(tenant.clone(), (version, oldest));
+                self.oldest_samples.0.lock().insert(tenant.clone(), (version, oldest));
             }
             return Ok(oldest);
         }
         Ok(i64::MAX)
     }
 
-    /// The same for one day, by the keys of the first pages of each group; `sources` ascend.
-    fn oldest_of_day(&self, day: i64, sources: &[u32], floor: i64) -> Result<Option<i64>, StorageError> {
+    /// Returns the oldest timestamp from `floor` on in one day's pages of `sources` (ascending),
+    /// using the keys of the first pages of each group.
+    fn oldest_in_day_pages(
+        &self,
+        day: i64,
+        sources: &[u32],
+        floor: i64,
+    ) -> Result<Option<i64>, StorageError> {
         let mut oldest: Option<i64> = None;
         let mut cursor = self.kv.cursor(Family::Pages);
-        cursor.seek(&keys::day(day, self.id));
+        cursor.seek(&keys::day_prefix(day, self.id));
         while oldest != Some(floor)
             && let Some(page) = cursor.entry().and_then(|(key, _)| PageKey::decode(key))
             && (page.day, page.shard) == (day, self.id.0)
             && let Some(source) = sources.get(sources.partition_point(|id| *id < page.source))
         {
             if *source != page.source {
-                cursor.seek(&keys::group(day, self.id, *source, 0));
+                cursor.seek(&keys::group_prefix(day, self.id, *source, 0));
             } else if page.max_time < floor {
                 cursor.advance();
             } else {
                 oldest = Some(oldest.unwrap_or(i64::MAX).min(page.min_time.max(floor)));
-                // On to the group's late pages, or after them to the next group.
-                let group = keys::group(day, self.id, page.source, page.group + u32::from(page.late));
-                cursor.seek(&keys::pages_from(&group, !page.late, i64::MIN));
+                // Skip to the group's out-of-order pages, or from those to the next group.
+                let group = keys::group_prefix(
+                    day,
+                    self.id,
+                    page.source,
+                    page.group + u32::from(page.is_out_of_order),
+                );
+                cursor.seek(&keys::page_seek_key(&group, !page.is_out_of_order, i64::MIN));
             }
         }
-        cursor.check()?;
+        cursor.check_status()?;
         Ok(oldest)
     }
 }
 
-/// Widens the time range of `totals` by what a source has in memory from `floor` on.
-fn add_times(source: &Source, floor: i64, totals: &mut Totals) {
+/// Extends the time range of `totals` to the in-memory samples of a source from `floor` on.
+fn extend_time_range(source: &Source, floor: i64, totals: &mut Totals) {
     let tiles = source.tile.iter().chain(source.closed.iter().map(|closed| &closed.tile));
     let pages = source.sealed.iter().map(|page| (page.min_time, page.max_time));
-    let late = source.late.iter().flat_map(|late| late.all()).map(|sample| sample.timestamp);
-    let newest = source.slots.iter().map(|slot| slot.last).filter(|last| *last != NEVER).max();
-    let ranges =
-        tiles.filter_map(|tile| tile.time_range()).chain(pages).chain(late.chain(newest).map(|t| (t, t)));
+    let out_of_order =
+        source.late.iter().flat_map(|out_of_order| out_of_order.samples()).map(|sample| sample.timestamp);
+    let newest = source.slots.iter().map(|slot| slot.last_timestamp).filter(|last| *last != NEVER).max();
+    let ranges = tiles
+        .filter_map(|tile| tile.time_range())
+        .chain(pages)
+        .chain(out_of_order.chain(newest).map(|t| (t, t)));
     for (first, last) in ranges.filter(|(_, last)| *last >= floor) {
         totals.min_time = totals.min_time.min(first.max(floor));
         totals.max_time = totals.max_time.max(last);

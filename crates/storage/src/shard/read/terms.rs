@@ -1,7 +1,8 @@
 //! Label names and values of the series that have samples in a range.
 //!
-//! One such series suffices for a name or value, and the newest series of an index usually is one, so the work is
-//! proportional to the result. The other series are checked only if this *witness* has no samples.
+//! One series with samples is enough to include a name or value. The newest series of an index
+//! usually has samples, so the work is proportional to the result. The other series are checked
+//! only if this *witness* has none.
 
 use std::sync::Arc;
 
@@ -9,20 +10,21 @@ use model::seam::{SelectRequest, Terms};
 use model::{Failure, StringSet, TimeRange};
 
 use super::pick::{
-    Presence, SampleLocation, clip, index_failure, is_deleted, is_whole, locate, presence, times_of,
+    Presence, SampleLocation, clip_to_retention, day_range, index_failure, is_day_within, locate_series,
+    may_have_deleted_samples, presence_in_range,
 };
-use super::samples::Charge;
+use super::samples::MemoryCharge;
 use crate::head::{Tombstone, day_of};
 use crate::index::{IndexError, SeriesIndex, SharedIndex, Witnesses};
 use crate::retention::SeriesFloors;
 use crate::shard::day_index::DayIndex;
-use crate::shard::{CHUNK, Shard};
+use crate::shard::{SERIES_PER_LOCK, Shard};
 
-/// What a value costs, in samples.
-const VALUE_WORK: u64 = 6;
+/// The query cost of one label value, in samples.
+const LABEL_VALUE_COST: u64 = 6;
 
-/// A label call on one shard.
-struct Search<'a> {
+/// A query for label names or values on one shard.
+struct LabelSearch<'a> {
     shard: &'a Shard,
     request: &'a SelectRequest,
     terms: Terms<'a>,
@@ -30,10 +32,11 @@ struct Search<'a> {
     head_index: Arc<SharedIndex>,
     range: TimeRange,
     tombstones: Arc<Vec<Tombstone>>,
-    /// If samples in the range may have expired.
+    /// The per-series retention floors, if samples in the range may have expired.
     floors: Option<Arc<SeriesFloors>>,
-    /// Every series of the head has samples in a range without end, unless some were deleted.
-    is_head_whole: bool,
+    /// Whether every head series has samples in the range. This holds for an unbounded range unless
+    /// samples were deleted.
+    all_head_series_have_samples: bool,
 }
 
 /// The index of the head, or of a day.
@@ -43,41 +46,43 @@ enum Index {
 }
 
 impl Shard {
-    /// See [`model::seam::SeriesSource::announce_terms`].
+    /// See [`to_metric_kind::seam::SeriesSource::announce_terms`].
     pub(in crate::shard) fn announce_terms(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
     ) -> Result<(), Failure> {
         let (Terms::ValuesOf(name), []) = (terms, &request.matchers[..]) else {
-            return request.budget.may_wait();
+            return request.budget.announce_blocking();
         };
-        let _picking = self.begin_picking(request)?;
-        let Some((_, index)) = self.readable()?.head.index_of(&request.tenant) else { return Ok(()) };
-        let values = index.read_within(&request.budget)?.n_values(name);
-        request.budget.spend(VALUE_WORK * values as u64)
+        let _picking = self.begin_selection(request)?;
+        let Some((_, index)) = self.readable_state()?.head.tenant_index(&request.tenant) else {
+            return Ok(());
+        };
+        let values = index.read_with_budget(&request.budget)?.n_values(name);
+        request.budget.announce_work(LABEL_VALUE_COST * values as u64)
     }
 
-    /// See [`model::seam::SeriesSource::add_terms`].
+    /// See [`to_metric_kind::seam::SeriesSource::add_terms`].
     pub(in crate::shard) fn add_terms(
         &self,
         request: &SelectRequest,
         terms: Terms<'_>,
         found: &mut StringSet,
     ) -> Result<(), Failure> {
-        let _picking = self.begin_picking(request)?;
+        let _selection = self.begin_selection(request)?;
         let search = {
-            let head = &self.readable()?.head;
-            let Some((tenant, head_index)) = head.index_of(&request.tenant) else { return Ok(()) };
-            let (range, tombstones) = (clip(head, request.range), Arc::clone(&head.tombstones));
-            let floors = (head.series_floors.highest(&request.tenant) > range.after.saturating_add(1))
+            let head = &self.readable_state()?.head;
+            let Some((tenant, head_index)) = head.tenant_index(&request.tenant) else { return Ok(()) };
+            let (range, tombstones) = (clip_to_retention(head, request.range), Arc::clone(&head.tombstones));
+            let floors = (head.series_floors.highest_floor(&request.tenant) > range.after.saturating_add(1))
                 .then(|| Arc::clone(&head.series_floors));
-            let is_head_whole = floors.is_none()
+            let all_head_series_have_samples = floors.is_none()
                 && range.after < head.floor.max(i64::MIN + 1)
                 && range.until == i64::MAX
                 && tombstones.iter().all(Tombstone::is_replacement)
                 && head.sources.iter().all(|source| source.gone.is_empty());
-            Search {
+            LabelSearch {
                 shard: self,
                 request,
                 terms,
@@ -86,140 +91,182 @@ impl Shard {
                 range,
                 tombstones,
                 floors,
-                is_head_whole,
+                all_head_series_have_samples,
             }
         };
+
         let add_day = |day: i64, found: &mut StringSet| {
             request.budget.check()?;
             self.day_indexes(day, search.tenant)?
                 .into_iter()
-                .try_for_each(|sealed| search.add(&Index::Day(day, sealed), found))
+                .try_for_each(|sealed| search.add_terms_from_index(&Index::Day(day, sealed), found))
         };
-        // Before the days are listed: one may be sealed meanwhile.
-        let needs_head = !self.is_indexed(search.range);
-        // The head and a part of a day may need samples to decide, so they come when little is missing.
+
+        // Check before listing the days, because a day may be sealed in between.
+        let needs_head = !self.is_covered_by_sealed_days(search.range);
+        // The head and partly covered days may require reading samples, so search them last, when
+        // few terms are still missing.
         let (whole, partial): (Vec<_>, Vec<_>) =
-            self.indexed_days(search.range).into_iter().partition(|day| is_whole(*day, search.range));
+            self.indexed_days(search.range).into_iter().partition(|day| is_day_within(*day, search.range));
         whole.into_iter().try_for_each(|day| add_day(day, found))?;
         if needs_head {
-            search.add(&Index::Head, found)?;
+            search.add_terms_from_index(&Index::Head, found)?;
         }
         partial.into_iter().try_for_each(|day| add_day(day, found))
     }
 
-    /// Whether the indexes of ended days name every series with samples in `range`, so that the head need not be asked.
-    fn is_indexed(&self, range: TimeRange) -> bool {
+    /// Returns whether the indexes of sealed days list every series with samples in `range`, so
+    /// that the head can be skipped.
+    fn is_covered_by_sealed_days(&self, range: TimeRange) -> bool {
         let (first, last) = (day_of(range.after.saturating_add(1)), day_of(range.until));
-        let known = self.days.known.read();
+        let stored = self.days.stored.read();
         // A day without pages may have samples in memory.
-        last.saturating_sub(first) < known.len() as i64
-            && (first..=last).all(|day| known.get(&day).is_some_and(|day| day.sealed))
+        last.saturating_sub(first) < stored.len() as i64
+            && (first..=last).all(|day| stored.get(&day).is_some_and(|day| day.is_sealed))
     }
 }
 
-impl Search<'_> {
-    /// Adds what `index` has beyond `found`.
-    fn add(&self, index: &Index, found: &mut StringSet) -> Result<(), Failure> {
+impl LabelSearch<'_> {
+    /// Adds the names or values of `index` that are not in `found` yet.
+    fn add_terms_from_index(&self, index: &Index, found: &mut StringSet) -> Result<(), Failure> {
         let matchers = &self.request.matchers;
-        let (matching, Witnesses { terms, series }) = self.ask(index, |labels| {
+        let (matching, Witnesses { terms, series }) = self.query_index(index, |labels| {
             let mut matching = (!matchers.is_empty()).then(|| labels.select(matchers)).transpose()?;
             if let (Some(floors), Index::Day(day, _)) = (&self.floors, index) {
-                *matching.get_or_insert_with(|| labels.all().into_owned()) -=
-                    floors.expired(&self.request.tenant, labels, *day)?;
+                *matching.get_or_insert_with(|| labels.all_series().into_owned()) -=
+                    floors.expired_series(&self.request.tenant, labels, *day)?;
             }
-            let witnesses = labels.witnesses(self.terms, matching.as_ref(), &|term| !found.contains(term))?;
+            let witnesses =
+                labels.find_witnesses(self.terms, matching.as_ref(), &|term| !found.contains(term))?;
             Ok((matching, witnesses))
         })?;
         if series.is_empty() {
             return Ok(());
         }
+
         let mut has_samples = vec![false; terms.len()];
-        let mut asked: Vec<(usize, u32)> = series.iter().copied().enumerate().collect();
-        asked.chunks(CHUNK).try_for_each(|part| self.decide(index, part, &mut has_samples))?;
-        asked.clear();
-        for (at, (term, witness)) in terms.iter().zip(&series).enumerate() {
-            if has_samples[at] {
+        let mut candidates: Vec<(usize, u32)> = series.iter().copied().enumerate().collect();
+        candidates
+            .chunks(SERIES_PER_LOCK)
+            .try_for_each(|part| self.check_candidates(index, part, &mut has_samples))?;
+
+        candidates.clear();
+        for (term_index, (term, witness)) in terms.iter().zip(&series).enumerate() {
+            if has_samples[term_index] {
                 continue;
             }
             self.request.budget.check()?;
-            let mut others = self.ask(index, |index| index.having(self.terms, term))?;
-            self.request.budget.spend(VALUE_WORK * others.len())?;
+            let mut others = self.query_index(index, |index| index.series_with_term(self.terms, term))?;
+            self.request.budget.announce_work(LABEL_VALUE_COST * others.len())?;
             others.remove(*witness);
             if let Some(matching) = &matching {
                 others &= matching;
             }
             for series in others.iter().rev() {
-                asked.push((at, series));
-                if asked.len() == CHUNK {
-                    self.decide(index, &std::mem::take(&mut asked), &mut has_samples)?;
-                    if has_samples[at] {
+                candidates.push((term_index, series));
+                if candidates.len() == SERIES_PER_LOCK {
+                    self.check_candidates(index, &std::mem::take(&mut candidates), &mut has_samples)?;
+                    if has_samples[term_index] {
                         break;
                     }
                 }
             }
         }
-        self.decide(index, &asked, &mut has_samples)?;
+
+        self.check_candidates(index, &candidates, &mut has_samples)?;
         found.extend(terms.iter().zip(has_samples).filter_map(|(term, has)| has.then_some(term)));
         Ok(())
     }
 
-    fn ask<T>(
+    fn query_index<T>(
         &self,
         index: &Index,
-        question: impl FnOnce(&dyn SeriesIndex) -> Result<T, IndexError>,
+        query: impl FnOnce(&dyn SeriesIndex) -> Result<T, IndexError>,
     ) -> Result<T, Failure> {
-        let answer = match index {
-            Index::Head => question(&*self.head_index.read_within(&self.request.budget)?),
-            Index::Day(_, sealed) => question(sealed.labels()),
+        let result = match index {
+            Index::Head => query(&*self.head_index.read_with_budget(&self.request.budget)?),
+            Index::Day(_, sealed) => query(sealed.label_index()),
         };
-        answer.map_err(|error| index_failure(&error))
+        result.map_err(|error| index_failure(&error))
     }
 
-    /// Sets `has_samples` for the terms of which one of the series `asked` (position of the term, ordinal) has any.
-    fn decide(&self, index: &Index, asked: &[(usize, u32)], has_samples: &mut [bool]) -> Result<(), Failure> {
-        self.request.budget.check_after(asked.len())?;
-        let mut doubtful: Vec<(SampleLocation, usize, i64)> = Vec::new();
-        let mut note = |at: usize, place: SampleLocation, known: Presence, times: TimeRange| match known {
+    /// Sets `has_samples` for each term of which one of the `candidates` has samples. A candidate
+    /// is the position of a term and a series ordinal.
+    fn check_candidates(
+        &self,
+        index: &Index,
+        candidates: &[(usize, u32)],
+        has_samples: &mut [bool],
+    ) -> Result<(), Failure> {
+        self.request.budget.check_after_series(candidates.len())?;
+        let mut uncertain: Vec<(SampleLocation, usize, i64)> = Vec::new();
+        let mut record = |term_index: usize,
+                          location: SampleLocation,
+                          presence: Presence,
+                          times: TimeRange| match presence {
             Presence::None => {}
-            Presence::Some if !is_deleted(&self.tombstones, place.reference, times) => has_samples[at] = true,
-            Presence::Some | Presence::Unknown => doubtful.push((place, at, times.after.saturating_add(1))),
+            Presence::Some if !may_have_deleted_samples(&self.tombstones, location.reference, times) => {
+                has_samples[term_index] = true
+            }
+            Presence::Some | Presence::Unknown => {
+                uncertain.push((location, term_index, times.after.saturating_add(1)))
+            }
         };
+
         match index {
             Index::Head => {
-                let head = &self.shard.readable()?.head;
-                for ((at, id), (place, known)) in
-                    asked.iter().zip(locate(head, asked.iter().map(|(_, id)| *id), self.range))
-                {
+                let head = &self.shard.readable_state()?.head;
+                for ((term_index, id), (location, presence)) in candidates.iter().zip(locate_series(
+                    head,
+                    candidates.iter().map(|(_, id)| *id),
+                    self.range,
+                )) {
                     if let Some(floors) = &self.floors {
-                        let floor = floors.of(&self.request.tenant, &head.labels(*id));
-                        let kept =
+                        let floor = floors.floor_for_series(&self.request.tenant, &head.labels(*id));
+                        let retained =
                             TimeRange { after: self.range.after.max(floor.saturating_sub(1)), ..self.range };
-                        note(*at, place, presence(head, place, kept), kept);
+                        record(*term_index, location, presence_in_range(head, location, retained), retained);
                     } else {
-                        note(*at, place, if self.is_head_whole { Presence::Some } else { known }, self.range);
+                        record(
+                            *term_index,
+                            location,
+                            if self.all_head_series_have_samples { Presence::Some } else { presence },
+                            self.range,
+                        );
                     }
                 }
             }
             Index::Day(day, sealed) => {
-                let known = if is_whole(*day, self.range) { Presence::Some } else { Presence::Unknown };
-                let locations = sealed.locations(asked.iter().map(|(_, id)| *id))?;
-                for ((at, _), (source, slot, reference)) in asked.iter().zip(locations) {
-                    note(*at, SampleLocation { source, slot, reference }, known, times_of(*day));
+                let presence =
+                    if is_day_within(*day, self.range) { Presence::Some } else { Presence::Unknown };
+                let locations = sealed.locations(candidates.iter().map(|(_, id)| *id))?;
+                for ((term_index, _), (source, slot, reference)) in candidates.iter().zip(locations) {
+                    record(
+                        *term_index,
+                        SampleLocation { source, slot, reference },
+                        presence,
+                        day_range(*day),
+                    );
                 }
             }
         }
-        doubtful.retain(|(_, at, _)| !has_samples[*at]);
-        if doubtful.is_empty() {
+
+        uncertain.retain(|(_, term_index, _)| !has_samples[*term_index]);
+        if uncertain.is_empty() {
             return Ok(());
         }
-        self.request.budget.may_wait()?;
-        doubtful.sort_unstable();
-        let charge = Charge::new(&self.request.budget, 0)?;
-        let mut samples =
-            self.shard.samples(doubtful.iter().map(|(place, ..)| *place), self.request, charge)?;
-        for (place, at, floor) in doubtful {
+
+        self.request.budget.announce_blocking()?;
+        uncertain.sort_unstable();
+        let charge = MemoryCharge::new(&self.request.budget, 0)?;
+        let mut samples = self.shard.sample_reader(
+            uncertain.iter().map(|(location, ..)| *location),
+            self.request,
+            charge,
+        )?;
+        for (location, term_index, floor) in uncertain {
             self.request.budget.check()?;
-            has_samples[at] = has_samples[at] || samples.has_any(place, floor)?;
+            has_samples[term_index] = has_samples[term_index] || samples.has_samples(location, floor)?;
         }
         Ok(())
     }

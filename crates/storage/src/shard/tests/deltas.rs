@@ -6,15 +6,17 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Series 0 gets floats. Series 1 gets histograms with that many observations. Each point lists its series again, as in OTLP.
-fn deltas(points: &[(i64, u32)]) -> ShardBatch {
-    let mut out = ShardBatch { is_delta: true, ..batch(&[], None) };
+/// Returns a batch of deltas: floats for series 0, and histograms with that many observations for
+/// series 1. Each point lists its series again, as in OTLP.
+fn delta_batch(points: &[(i64, u32)]) -> ShardBatch {
+    let mut out = ShardBatch { is_delta: true, ..build_batch(&[], None) };
     for (second, amount) in points {
         let (timestamp, value) = (START + second * 1000, f64::from(*amount));
         out.samples.push(Sample { timestamp, value });
         out.starts.push(timestamp - 1000);
-        out.series.push(ShardSeries::New { labels: labels(0), key: 0 });
+        out.series.push(ShardSeries::New { labels: series_labels(0), key: 0 });
         out.ends.push((out.samples.len() as u32, out.histograms.len() as u32));
+
         let histogram = Histogram {
             integer: true,
             schema: 8 - (amount % 3) as i8,
@@ -26,73 +28,75 @@ fn deltas(points: &[(i64, u32)]) -> ShardBatch {
         };
         out.histograms.push((timestamp, Arc::new(histogram)));
         out.histogram_starts.push(timestamp - 1000);
-        out.series.push(ShardSeries::New { labels: labels(1), key: 7 });
+        out.series.push(ShardSeries::New { labels: series_labels(1), key: 7 });
         out.ends.push((out.samples.len() as u32, out.histograms.len() as u32));
     }
     out
 }
 
-/// Deltas of `worker` as a current node routes them: start and end in ms after `START`, and amount.
-fn deltas_of(worker: u64, points: &[(i64, i64, u32)]) -> ShardBatch {
-    let mut out = deltas(&points.iter().map(|(_, _, amount)| (0, *amount)).collect::<Vec<_>>());
-    for (at, (start, end, _)) in points.iter().enumerate() {
+/// Returns the deltas of `worker` as a current node routes them. Each point is a start and an end
+/// in ms after `START`, and an amount.
+fn worker_delta_batch(worker: u64, points: &[(i64, i64, u32)]) -> ShardBatch {
+    let mut out = delta_batch(&points.iter().map(|(_, _, amount)| (0, *amount)).collect::<Vec<_>>());
+    for (position, (start, end, _)) in points.iter().enumerate() {
         let point = (worker + 1) << 20 | *end as u64;
         let origin = DeltaOrigin::new(START + start, START + end, point).pack();
-        (out.samples[at].timestamp, out.starts[at]) = (START + end, origin);
-        (out.histograms[at].0, out.histogram_starts[at]) = (START + end, origin);
+        (out.samples[position].timestamp, out.starts[position]) = (START + end, origin);
+        (out.histograms[position].0, out.histogram_starts[position]) = (START + end, origin);
     }
     out
 }
 
-fn stored(node: &Node, i: usize) -> SeriesData {
-    let request = request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
+fn stored_series(node: &Node, i: usize) -> SeriesData {
+    let request = select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
     let (reader, mut data) = (node.shard.reader(), SeriesData::default());
     assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
     data
 }
 
-/// Milliseconds after `START` and total. Asserts that the floats and the histograms agree.
-fn totals(node: &Node) -> Vec<(i64, f64)> {
-    let (floats, histograms) = (stored(node, 0), stored(node, 1));
-    assert_eq!(floats.stamps, histograms.stamps);
+/// Returns each stored total with its time in ms after `START`. Asserts that the floats and the
+/// histograms agree.
+fn stored_totals(node: &Node) -> Vec<(i64, f64)> {
+    let (floats, histograms) = (stored_series(node, 0), stored_series(node, 1));
+    assert_eq!(floats.timestamps, histograms.timestamps);
     for (row, histogram) in &histograms.histograms {
         let in_buckets: f64 = histogram.positive_buckets.iter().sum();
         assert_eq!([histogram.count, histogram.sum, in_buckets], [floats.values[*row as usize]; 3]);
     }
-    floats.stamps.iter().map(|timestamp| timestamp - START).zip(floats.values).collect()
+    floats.timestamps.iter().map(|timestamp| timestamp - START).zip(floats.values).collect()
 }
 
-fn reported(report: &ShardReport) -> Vec<f64> {
+fn reported_totals(report: &ShardReport) -> Vec<f64> {
     report.totals.iter().filter(|total| total.series == 0).map(|total| total.sample.value).collect()
 }
 
 #[test]
 fn deltas_are_added_once_across_retries_and_a_failover() {
     let mut node = Node::new();
-    assert_eq!(reported(&node.write(deltas(&[(20, 2), (10, 1)]))), [0.0, 1.0, 3.0]);
-    node.crash();
-    let retry = node.write(deltas(&[(20, 2), (10, 1), (30, 4), (30, 4)]));
-    assert_eq!((reported(&retry), retry.rejected.len()), (vec![1.0, 3.0, 7.0], 0));
-    assert_eq!(totals(&node), [(9000, 0.0), (10_000, 1.0), (20_000, 3.0), (30_000, 7.0)]);
+    assert_eq!(reported_totals(&node.write(delta_batch(&[(20, 2), (10, 1)]))), [0.0, 1.0, 3.0]);
+    node.crash_and_recover();
+    let retry = node.write(delta_batch(&[(20, 2), (10, 1), (30, 4), (30, 4)]));
+    assert_eq!((reported_totals(&retry), retry.rejected.len()), (vec![1.0, 3.0, 7.0], 0));
+    assert_eq!(stored_totals(&node), [(9000, 0.0), (10_000, 1.0), (20_000, 3.0), (30_000, 7.0)]);
 }
 
 #[test]
 fn an_out_of_order_delta_is_added_after_the_newest_sample() {
-    let (kv, store) = store(StoreConfig::default());
-    let mut node = Node::of(&kv, &store, 0);
-    node.write(deltas(&[(20, 2), (40, 8)]));
+    let (kv, store) = memory_store(StoreConfig::default());
+    let mut node = Node::in_store(&kv, &store, 0);
+    node.write(delta_batch(&[(20, 2), (40, 8)]));
     for _retry in 0..2 {
-        assert!(node.write(deltas(&[(10, 1), (30, 4)])).rejected.is_empty());
+        assert!(node.write(delta_batch(&[(10, 1), (30, 4)])).rejected.is_empty());
         assert_eq!(
-            totals(&node),
+            stored_totals(&node),
             [(10_000, 0.0), (19_000, 0.0), (20_000, 2.0), (30_000, 2.0), (40_000, 10.0), (40_001, 15.0)]
         );
     }
     assert!(store.order_warnings().is_empty());
 
     store.set_out_of_order_window(Some(0));
-    assert_eq!(node.write(deltas(&[(35, 1)])).rejected, [(RejectReason::OutOfOrder, 2)].into());
-    assert_eq!(totals(&node).last(), Some(&(40_001, 15.0)));
+    assert_eq!(node.write(delta_batch(&[(35, 1)])).rejected, [(RejectReason::OutOfOrder, 2)].into());
+    assert_eq!(stored_totals(&node).last(), Some(&(40_001, 15.0)));
 }
 
 #[test]
@@ -100,27 +104,28 @@ fn deltas_with_the_same_timestamp_are_all_counted() {
     let mut node = Node::new();
     for _retry in 0..2 {
         for (worker, amount) in [(0, 1), (1, 1), (0, 5)] {
-            assert!(node.write(deltas_of(worker, &[(0, 1000, amount)])).rejected.is_empty());
+            assert!(node.write(worker_delta_batch(worker, &[(0, 1000, amount)])).rejected.is_empty());
         }
-        assert_eq!(totals(&node), [(0, 0.0), (1000, 1.0), (1001, 2.0), (1002, 7.0)]);
-        node.crash();
+        assert_eq!(stored_totals(&node), [(0, 0.0), (1000, 1.0), (1001, 2.0), (1002, 7.0)]);
+        node.crash_and_recover();
     }
 }
 
 #[test]
 fn a_second_worker_with_the_same_resource_and_milliseconds_is_no_retry_after_a_failover() {
     let mut node = Node::new();
-    node.write(deltas_of(0, &[(0, 1000, 1)]));
-    let first = deltas_of(0, &[(1000, 2000, 1)]);
+    node.write(worker_delta_batch(0, &[(0, 1000, 1)]));
+    let first = worker_delta_batch(0, &[(1000, 2000, 1)]);
     let mut second = first.clone();
     let origin = DeltaOrigin::new(START + 1000, START + 2000, 77).pack();
     (second.starts[0], second.histogram_starts[0]) = (origin, origin);
+
     for _retry in 0..2 {
         for batch in [&first, &second, &first, &second] {
             assert!(node.write(batch.clone()).rejected.is_empty());
-            node.crash();
+            node.crash_and_recover();
         }
-        assert_eq!(totals(&node), [(0, 0.0), (1000, 1.0), (2000, 2.0), (2001, 3.0)]);
+        assert_eq!(stored_totals(&node), [(0, 0.0), (1000, 1.0), (2000, 2.0), (2001, 3.0)]);
         node.shard.flush().unwrap();
     }
 }
@@ -128,18 +133,18 @@ fn a_second_worker_with_the_same_resource_and_milliseconds_is_no_retry_after_a_f
 #[test]
 fn a_delta_without_a_free_millisecond_is_rejected() {
     let mut node = Node::new();
-    node.write(deltas_of(0, &(1..=1000).map(|end| (0, end, 1)).collect::<Vec<_>>()));
-    let report = node.write(deltas_of(1, &[(0, 1, 1), (0, 2, 1)]));
+    node.write(worker_delta_batch(0, &(1..=1000).map(|end| (0, end, 1)).collect::<Vec<_>>()));
+    let report = node.write(worker_delta_batch(1, &[(0, 1, 1), (0, 2, 1)]));
     assert_eq!(report.rejected, [(RejectReason::DuplicateTimestamp, 2)].into());
-    assert_eq!(totals(&node).last(), Some(&(1001, 1001.0)));
+    assert_eq!(stored_totals(&node).last(), Some(&(1001, 1001.0)));
 }
 
 #[test]
 fn the_zero_is_at_most_a_minute_before_the_first_delta() {
     for (start, zero_at) in [(-5000, -5000), (-600_000, -60_000), (-START, -60_000), (0, -60_000)] {
         let mut node = Node::new();
-        node.write(deltas_of(0, &[(start, 0, 50)]));
-        assert_eq!(totals(&node), [(zero_at, 0.0), (0, 50.0)]);
+        node.write(worker_delta_batch(0, &[(start, 0, 50)]));
+        assert_eq!(stored_totals(&node), [(zero_at, 0.0), (0, 50.0)]);
     }
 }
 
@@ -147,43 +152,45 @@ fn the_zero_is_at_most_a_minute_before_the_first_delta() {
 fn a_retry_is_recognised_across_versions() {
     // An older leader has stored this total, without a receipt.
     let mut node = Node::new();
-    node.write(ShardBatch { is_delta: false, ..deltas(&[(10, 3)]) });
-    node.write(deltas_of(0, &[(9000, 10_000, 3)]));
-    // These arrive through an older node and through a current one, in both orders.
-    node.write(deltas(&[(20, 1)]));
-    node.write(deltas_of(0, &[(19_000, 20_000, 1), (29_000, 30_000, 1)]));
-    node.write(deltas(&[(30, 1)]));
-    assert_eq!(totals(&node), [(10_000, 3.0), (20_000, 4.0), (30_000, 5.0)]);
+    node.write(ShardBatch { is_delta: false, ..delta_batch(&[(10, 3)]) });
+    node.write(worker_delta_batch(0, &[(9000, 10_000, 3)]));
+    // These deltas arrive through an older node and through a current one, in both orders.
+    node.write(delta_batch(&[(20, 1)]));
+    node.write(worker_delta_batch(0, &[(19_000, 20_000, 1), (29_000, 30_000, 1)]));
+    node.write(delta_batch(&[(30, 1)]));
+    assert_eq!(stored_totals(&node), [(10_000, 3.0), (20_000, 4.0), (30_000, 5.0)]);
 }
 
 #[test]
-fn a_total_waits_for_the_entry_that_it_builds_on() {
+fn delta_waits_for_the_in_flight_total_that_it_builds_on() {
     let mut node = Node::new();
     for second in [10, 30] {
-        let (first, next) = (Arc::new(deltas(&[(second, 1)])), Arc::new(deltas(&[(second + 10, 1)])));
+        let (first, next) =
+            (Arc::new(delta_batch(&[(second, 1)])), Arc::new(delta_batch(&[(second + 10, 1)])));
         let plan = node.shard.plan(&[first, Arc::clone(&next)], node.now);
         let pipelined = node.shard.plan(std::slice::from_ref(&next), node.now);
         for verdict in [&plan.verdicts[1], &pipelined.verdicts[0]] {
             assert!(
-                matches!(verdict, PlannedBatch::Refused(ShardWriteError::Failed(f)) if f.code == Code::Unavailable)
+                matches!(verdict, PlannedBatch::Rejected(ShardWriteError::Failed(f)) if f.code == Code::Unavailable)
             );
         }
         node.commit(plan.entry);
         node.write((*next).clone());
     }
+
     // An entry that is lost with its leader is not part of the total.
-    assert!(!node.shard.plan(&[Arc::new(deltas(&[(50, 100)]))], node.now).entry.is_empty());
-    node.crash();
-    node.write(deltas(&[(60, 1)]));
-    assert_eq!(totals(&node).last(), Some(&(60_000, 5.0)));
+    assert!(!node.shard.plan(&[Arc::new(delta_batch(&[(50, 100)]))], node.now).entry.is_empty());
+    node.crash_and_recover();
+    node.write(delta_batch(&[(60, 1)]));
+    assert_eq!(stored_totals(&node).last(), Some(&(60_000, 5.0)));
 }
 
 #[test]
 fn a_total_restarts_after_a_staleness_marker() {
     let mut node = Node::new();
-    node.write(deltas(&[(10, 5)]));
-    node.write(batch(&[(0, vec![(START + 11_000, STALE_NAN_BITS)])], None));
-    assert_eq!(reported(&node.write(deltas(&[(20, 1)]))), [0.0, 1.0]);
+    node.write(delta_batch(&[(10, 5)]));
+    node.write(build_batch(&[(0, vec![(START + 11_000, STALE_NAN_BITS)])], None));
+    assert_eq!(reported_totals(&node.write(delta_batch(&[(20, 1)]))), [0.0, 1.0]);
 }
 
 proptest! {
@@ -191,7 +198,7 @@ proptest! {
 
     /// The seconds cross midnight and fill several tiles.
     #[test]
-    fn any_order_of_requests_and_retries_gives_the_sum(
+    fn total_is_correct_for_any_order_of_requests_and_retries(
         requests in prop::collection::vec((prop::collection::vec(0..90_i64, 1..6), 0..8_u8), 1..60),
     ) {
         let amount = |second: i64| (second * 7 % 11) as u32;
@@ -199,15 +206,16 @@ proptest! {
         for (number, (seconds, event)) in (0..).zip(requests) {
             // Time advances, so that both new and old deltas occur.
             let points: Vec<_> = seconds.iter().map(|s| s / 8 + number * 2 - s % 3 * 20).map(|s| (s, amount(s.abs()))).collect();
-            prop_assert!(node.write(deltas(&points)).rejected.is_empty());
+            prop_assert!(node.write(delta_batch(&points)).rejected.is_empty());
             sent.extend(points);
             match event {
-                0 => node.crash(),
+                0 => node.crash_and_recover(),
                 1 => drop(node.shard.flush().unwrap()),
                 _ => {}
             }
         }
-        let totals: Vec<f64> = totals(&node).into_iter().map(|(_, total)| total).collect();
+
+        let totals: Vec<f64> = stored_totals(&node).into_iter().map(|(_, total)| total).collect();
         prop_assert!(totals.is_sorted(), "{totals:?}");
         prop_assert_eq!(totals.last().copied(), Some(f64::from(sent.values().sum::<u32>())));
     }
@@ -226,18 +234,19 @@ proptest! {
             };
             intervals.iter().map(point).collect::<Vec<_>>()
         };
+
         let workers: Vec<_> = workers.iter().map(points).collect();
         let (mut node, mut sent) = (Node::new(), BTreeMap::new());
         for (number, (worker, delay, length, event)) in requests.into_iter().enumerate() {
             let (worker, first) = (worker % workers.len(), (number / 3).saturating_sub(delay * delay / 12));
             let points = &workers[worker][first..first + length];
-            prop_assert!(node.write(deltas_of(worker as u64, points)).rejected.is_empty());
+            prop_assert!(node.write(worker_delta_batch(worker as u64, points)).rejected.is_empty());
             sent.extend(points.iter().map(|(_, end, amount)| ((worker, *end), *amount)));
-            let totals: Vec<f64> = totals(&node).into_iter().map(|(_, total)| total).collect();
+            let totals: Vec<f64> = stored_totals(&node).into_iter().map(|(_, total)| total).collect();
             prop_assert!(totals[0] == 0.0 && totals.is_sorted(), "{totals:?}");
             prop_assert_eq!(totals.last().copied(), Some(f64::from(sent.values().sum::<u32>())));
             match event {
-                0 => node.crash(),
+                0 => node.crash_and_recover(),
                 1 => drop(node.shard.flush().unwrap()),
                 _ => {}
             }

@@ -5,42 +5,49 @@ use model::seam::{Fence, FencingToken, RejectReason, ScrapeMark};
 
 use super::*;
 
-/// A scrape of target 9 that finds series 0 alone, as the owner of `epoch`.
-fn scrape(timestamp: i64, epoch: u64) -> ShardBatch {
+/// Returns a scrape of target 9 that contains only series 0, sent by the owner in `epoch`.
+fn scrape_batch(timestamp: i64, epoch: u64) -> ShardBatch {
     let mark = ScrapeMark { target: 9, timestamp };
     let token = Some(FencingToken { bucket: 70, epoch, due: timestamp });
-    ShardBatch { token, ..batch(&[(0, vec![(timestamp, 5)])], Some(mark)) }
+    ShardBatch { token, ..build_batch(&[(0, vec![(timestamp, 5)])], Some(mark)) }
 }
 
-fn is_refused(report: &ShardReport) -> bool {
+fn is_fenced(report: &ShardReport) -> bool {
     (report.written.samples, report.rejected.get(&RejectReason::Fenced)) == (0, Some(&1))
 }
 
 #[test]
-fn a_former_owner_stores_nothing_of_the_time_of_the_next() {
+fn former_owner_is_fenced_from_the_handover_time_on() {
     let mut node = Node::new();
-    assert_eq!(node.write(scrape(START, 1)).written.samples, 1);
+    assert_eq!(node.write(scrape_batch(START, 1)).written.samples, 1);
     let fence = Fence { buckets: vec![69, 70], epoch: 2, from: START + 10 };
     let entry = node.shard.plan_fence(&fence, START);
-    assert!(is_refused(&node.write(scrape(START + 10, 1))), "before the fence is applied, too");
+    assert!(is_fenced(&node.write(scrape_batch(START + 10, 1))), "the fence holds even before it is applied");
     node.commit(entry);
-    assert!(node.shard.plan_fence(&fence, START).is_empty(), "it is there");
+    assert!(node.shard.plan_fence(&fence, START).is_empty(), "the fence already exists");
 
     for round in 0..3 {
-        let at = START + 20 + round * 10;
-        assert!(is_refused(&node.write(scrape(at, 1))));
-        assert!(!is_refused(&node.write(scrape(at, 2))));
-        // First from the log, then from the database, then from both.
+        let timestamp = START + 20 + round * 10;
+        assert!(is_fenced(&node.write(scrape_batch(timestamp, 1))));
+        assert!(!is_fenced(&node.write(scrape_batch(timestamp, 2))));
+        // The fence is restored first from the log, then from the database, then from both.
         if round == 1 {
             node.shard.flush().unwrap();
         }
-        node.crash();
+        node.crash_and_recover();
     }
-    assert_eq!(node.write(scrape(START + 5, 1)).written.samples, 1, "what was due before is its own");
-    let mut free = scrape(START + 60, 0);
-    free.token = None;
-    assert_eq!(node.write(free).written.samples, 1, "what has no other owner");
+
+    assert_eq!(
+        node.write(scrape_batch(START + 5, 1)).written.samples,
+        1,
+        "a scrape due before the handover is accepted"
+    );
+    let mut without_token = scrape_batch(START + 60, 0);
+    without_token.token = None;
+    assert_eq!(node.write(without_token).written.samples, 1, "a scrape without a fencing token is accepted");
+
     let stored = node.read(any_series(), TimeRange::ALL);
-    let stamps: Vec<i64> = stored[&labels(0)].iter().map(|(stamp, _)| stamp - START).collect();
-    assert_eq!(stamps, [0, 5, 20, 30, 40, 60]);
+    let timestamps: Vec<i64> =
+        stored[&series_labels(0)].iter().map(|(timestamp, _)| timestamp - START).collect();
+    assert_eq!(timestamps, [0, 5, 20, 30, 40, 60]);
 }

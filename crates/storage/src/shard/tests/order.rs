@@ -7,173 +7,202 @@ use super::*;
 
 const MINUTE: i64 = 60_000;
 
-fn leader(window_ms: Option<i64>) -> (Arc<Store>, Node) {
-    let (kv, store) = store(StoreConfig { out_of_order_window_ms: window_ms, ..StoreConfig::default() });
-    let node = Node::of(&kv, &store, 0);
+fn leader_with_window(window_ms: Option<i64>) -> (Arc<Store>, Node) {
+    let (kv, store) =
+        memory_store(StoreConfig { out_of_order_window_ms: window_ms, ..StoreConfig::default() });
+    let node = Node::in_store(&kv, &store, 0);
     (store, node)
 }
 
-/// A batch of series `i` with `value` at these seconds after `START`.
-fn at(i: usize, value: u64, seconds: impl IntoIterator<Item = i64>) -> ShardBatch {
-    batch(&[(i, seconds.into_iter().map(|second| (START + second * 1000, value)).collect())], None)
+/// Returns a batch of series `i` with `value` at these seconds after `START`.
+fn batch_at(i: usize, value: u64, seconds: impl IntoIterator<Item = i64>) -> ShardBatch {
+    build_batch(&[(i, seconds.into_iter().map(|second| (START + second * 1000, value)).collect())], None)
 }
 
-fn out_of_order(report: &ShardReport) -> u64 {
+fn rejected_out_of_order(report: &ShardReport) -> u64 {
     assert!(report.rejected.keys().all(|reason| *reason == RejectReason::OutOfOrder), "{report:?}");
     report.rejected.values().sum()
 }
 
-/// The seconds after `START` at which series `i` has samples or staleness markers.
-fn seconds(node: &Node, i: usize) -> Vec<i64> {
-    let request = request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
+/// Returns the seconds after `START` at which series `i` has samples or staleness markers.
+fn stored_seconds(node: &Node, i: usize) -> Vec<i64> {
+    let request = select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
     let (reader, mut data) = (node.shard.reader(), SeriesData::default());
     assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
-    data.stamps.iter().map(|timestamp| (timestamp - START) / 1000).collect()
+    data.timestamps.iter().map(|timestamp| (timestamp - START) / 1000).collect()
 }
 
-fn warnings(store: &Store) -> Vec<(&'static str, u64)> {
+fn warning_counts(store: &Store) -> Vec<(&'static str, u64)> {
     store.order_warnings().iter().map(|warning| (warning.reason, warning.samples)).collect()
 }
 
 fn must_wait(verdict: &PlannedBatch) -> bool {
-    matches!(verdict, PlannedBatch::Refused(ShardWriteError::Failed(failure)) if failure.code == Code::Unavailable)
+    matches!(verdict, PlannedBatch::Rejected(ShardWriteError::Failed(failure)) if failure.code == Code::Unavailable)
 }
 
 #[test]
-fn a_window_of_zero_rejects_what_is_out_of_order_and_takes_repetitions() {
+fn zero_window_rejects_out_of_order_samples_and_accepts_retries() {
     for value in [1, HISTOGRAM | 4] {
-        let (store, mut node) = leader(Some(0));
-        let all = || at(0, value, (0..100).map(|k| k * 15));
-        assert_eq!(out_of_order(&node.write(all())), 0);
+        let (store, mut node) = leader_with_window(Some(0));
+        let all_samples = || batch_at(0, value, (0..100).map(|k| k * 15));
+        assert_eq!(rejected_out_of_order(&node.write(all_samples())), 0);
         node.shard.flush().unwrap();
-        let again = node.write(all());
-        assert_eq!((again.written.samples + again.written.histograms, out_of_order(&again)), (100, 0));
-        assert_eq!(out_of_order(&node.write(at(0, value, [7, 1484, 1500, 1499]))), 3);
-        assert_eq!(seconds(&node, 0).len(), 101);
-        assert_eq!(out_of_order(&node.write(at(1, value, [-9000]))), 0, "old, but in order");
-        let twice = batch(&[(2, vec![(START + 9, value)]), (2, vec![(START, value)])], None);
-        assert_eq!(out_of_order(&node.write(twice)), 1, "a new series that is twice in a batch");
+        let retry = node.write(all_samples());
+        assert_eq!(
+            (retry.written.samples + retry.written.histograms, rejected_out_of_order(&retry)),
+            (100, 0)
+        );
+        assert_eq!(rejected_out_of_order(&node.write(batch_at(0, value, [7, 1484, 1500, 1499]))), 3);
+        assert_eq!(stored_seconds(&node, 0).len(), 101);
+        assert_eq!(rejected_out_of_order(&node.write(batch_at(1, value, [-9000]))), 0, "old, but in order");
+        let twice = build_batch(&[(2, vec![(START + 9, value)]), (2, vec![(START, value)])], None);
+        assert_eq!(rejected_out_of_order(&node.write(twice)), 1, "a new series listed twice in a batch");
 
-        assert_eq!(out_of_order(&node.write(ShardBatch { ignores_window: true, ..at(0, value, [7]) })), 0);
+        assert_eq!(
+            rejected_out_of_order(
+                &node.write(ShardBatch { ignores_window: true, ..batch_at(0, value, [7]) })
+            ),
+            0
+        );
         store.set_out_of_order_window(None);
-        assert_eq!(out_of_order(&node.write(at(0, value, [8]))), 0);
-        assert_eq!(seconds(&node, 0)[..4], [0, 7, 8, 15]);
+        assert_eq!(rejected_out_of_order(&node.write(batch_at(0, value, [8]))), 0);
+        assert_eq!(stored_seconds(&node, 0)[..4], [0, 7, 8, 15]);
     }
 }
 
 #[test]
 fn the_window_ends_at_the_newest_sample_of_the_tenant() {
-    let (store, mut node) = leader(Some(10 * MINUTE));
-    node.write(at(0, 1, [1000]));
-    assert_eq!(node.write(at(0, 1, [400, 399])).rejections, [(0, START + 399_000, RejectReason::OutOfOrder)]);
-    let mut other_shard = Node::of(&node.kv, &store, 1);
-    other_shard.write(ShardBatch { tenant: Some(TenantId::new("other").unwrap()), ..at(1, 1, [9000]) });
-    other_shard.write(at(1, 1, [1500]));
-    assert_eq!(out_of_order(&node.write(at(0, 1, [899, 900]))), 1);
-    assert_eq!(seconds(&node, 0), [400, 900, 1000]);
+    let (store, mut node) = leader_with_window(Some(10 * MINUTE));
+    node.write(batch_at(0, 1, [1000]));
+    assert_eq!(
+        node.write(batch_at(0, 1, [400, 399])).rejections,
+        [(0, START + 399_000, RejectReason::OutOfOrder)]
+    );
+    let mut other_shard = Node::in_store(&node.kv, &store, 1);
+    other_shard.write(ShardBatch { tenant: Some(TenantId::new("other").unwrap()), ..batch_at(1, 1, [9000]) });
+    other_shard.write(batch_at(1, 1, [1500]));
+    assert_eq!(rejected_out_of_order(&node.write(batch_at(0, 1, [899, 900]))), 1);
+    assert_eq!(stored_seconds(&node, 0), [400, 900, 1000]);
 }
 
 #[test]
-fn what_depends_on_an_entry_in_flight_waits_for_it() {
-    let (_store, mut node) = leader(Some(0));
-    node.write(at(0, 1, [0]));
-    let (first, other_sender) = (Arc::new(at(0, 1, [10, 20])), Arc::new(at(0, 2, [15])));
+fn batch_that_depends_on_an_entry_in_flight_waits_for_it() {
+    let (_store, mut node) = leader_with_window(Some(0));
+    node.write(batch_at(0, 1, [0]));
+    let (first, other_sender) = (Arc::new(batch_at(0, 1, [10, 20])), Arc::new(batch_at(0, 2, [15])));
     let in_flight = node.shard.plan(&[Arc::clone(&first), Arc::clone(&other_sender)], node.now);
     assert!(must_wait(&in_flight.verdicts[1]));
     let retry = node.shard.plan(&[Arc::clone(&first)], node.now);
     assert!(must_wait(&retry.verdicts[0]) && retry.entry.is_empty());
     node.commit(in_flight.entry);
-    assert_eq!(out_of_order(&node.write((*first).clone())), 0);
-    assert_eq!(out_of_order(&node.write((*other_sender).clone())), 1);
-    assert_eq!(seconds(&node, 0), [0, 10, 20]);
+    assert_eq!(rejected_out_of_order(&node.write((*first).clone())), 0);
+    assert_eq!(rejected_out_of_order(&node.write((*other_sender).clone())), 1);
+    assert_eq!(stored_seconds(&node, 0), [0, 10, 20]);
 }
 
 #[test]
-fn a_staleness_marker_does_not_cut_a_series_that_has_continued() {
-    let (store, mut node) = leader(None);
+fn staleness_marker_does_not_end_a_series_that_has_continued() {
+    let (store, mut node) = leader_with_window(None);
     let stale_histogram = |second: i64| ShardBatch {
-        histograms: vec![(START + second * 1000, Arc::new(Histogram::stale()))],
-        ..at(1, HISTOGRAM, [second])
+        histograms: vec![(START + second * 1000, Arc::new(Histogram::stale_marker()))],
+        ..batch_at(1, HISTOGRAM, [second])
     };
     let scrapes = || (0..100).map(|k| k * 15);
-    node.write(at(0, 1, scrapes()));
-    node.write(at(1, HISTOGRAM | 4, scrapes()));
-    // Just before midnight, in a sealed page, in the open tile; then the same on the disk.
+    node.write(batch_at(0, 1, scrapes()));
+    node.write(batch_at(1, HISTOGRAM | 4, scrapes()));
+
+    // The markers fall just before midnight, in a sealed page and in the open tile. The second
+    // round repeats this after a flush.
     for _ in 0..2 {
         for second in [29, 100, 1480] {
-            let marker = node.write(at(0, STALE_NAN_BITS, [second]));
-            assert_eq!((marker.written.samples, out_of_order(&marker)), (1, 0));
+            let marker = node.write(batch_at(0, STALE_NAN_BITS, [second]));
+            assert_eq!((marker.written.samples, rejected_out_of_order(&marker)), (1, 0));
             assert_eq!(node.write(stale_histogram(second)).written.histograms, 1);
         }
         node.shard.flush().unwrap();
     }
-    assert_eq!([seconds(&node, 0), seconds(&node, 1)], [(); 2].map(|()| scrapes().collect::<Vec<_>>()));
-    assert_eq!(warnings(&store), [("late_staleness_marker", 12)]);
+    assert_eq!(
+        [stored_seconds(&node, 0), stored_seconds(&node, 1)],
+        [(); 2].map(|()| scrapes().collect::<Vec<_>>())
+    );
+    assert_eq!(warning_counts(&store), [("late_staleness_marker", 12)]);
 
-    // The sample that continues it is still in flight, or in the same batch.
-    let in_flight = node.shard.plan(&[Arc::new(at(0, 1, [1600]))], node.now);
-    assert!(node.shard.plan(&[Arc::new(at(0, STALE_NAN_BITS, [1550]))], node.now).entry.is_empty());
+    // The sample that continues the series is still in flight, or in the same batch.
+    let in_flight = node.shard.plan(&[Arc::new(batch_at(0, 1, [1600]))], node.now);
+    assert!(node.shard.plan(&[Arc::new(batch_at(0, STALE_NAN_BITS, [1550]))], node.now).entry.is_empty());
     node.commit(in_flight.entry);
-    node.write(batch(&[(2, vec![(START + 50_000, 1)]), (2, vec![(START, STALE_NAN_BITS)])], None));
-    assert_eq!(seconds(&node, 2), [50]);
+    node.write(build_batch(&[(2, vec![(START + 50_000, 1)]), (2, vec![(START, STALE_NAN_BITS)])], None));
+    assert_eq!(stored_seconds(&node, 2), [50]);
 
-    // The leader's own marker, for a target that ended before the series went on elsewhere.
-    let scrape = |series: &[_], timestamp| batch(series, Some(ScrapeMark { target: 1, timestamp }));
+    // A marker generated by the shard, for a target that ended before the series continued from
+    // another sender.
+    let scrape = |series: &[_], timestamp| build_batch(series, Some(ScrapeMark { target: 1, timestamp }));
     node.write(scrape(&[(3, vec![(START, 1)])], START));
-    node.write(at(3, 1, [110]));
+    node.write(batch_at(3, 1, [110]));
     node.write(scrape(&[], START + MINUTE));
-    assert_eq!(seconds(&node, 3), [0, 110]);
+    assert_eq!(stored_seconds(&node, 3), [0, 110]);
 }
 
 #[test]
 fn a_backfill_keeps_its_staleness_markers_and_does_not_interleave() {
-    let (store, mut node) = leader(None);
-    node.write(at(0, 1, [3600]));
-    for past in [at(0, 1, [0, 15]), at(0, STALE_NAN_BITS, [30]), at(0, 1, [60, 3570]), at(0, 1, [3585])] {
+    let (store, mut node) = leader_with_window(None);
+    node.write(batch_at(0, 1, [3600]));
+    for past in [
+        batch_at(0, 1, [0, 15]),
+        batch_at(0, STALE_NAN_BITS, [30]),
+        batch_at(0, 1, [60, 3570]),
+        batch_at(0, 1, [3585]),
+    ] {
         node.write(past);
         node.shard.flush().unwrap();
     }
-    assert_eq!(seconds(&node, 0), [0, 15, 30, 60, 3570, 3585, 3600]);
-    assert_eq!(warnings(&store), []);
+    assert_eq!(stored_seconds(&node, 0), [0, 15, 30, 60, 3570, 3585, 3600]);
+    assert_eq!(warning_counts(&store), []);
 }
 
 #[test]
 fn samples_of_a_second_sender_are_reported_as_interleaved() {
-    let (store, mut node) = leader(None);
-    node.write(at(0, 1, (0..100).map(|k| k * 15)));
-    node.write(at(0, 1, [15, 30]));
-    assert_eq!(warnings(&store), [], "a repetition");
+    let (store, mut node) = leader_with_window(None);
+    node.write(batch_at(0, 1, (0..100).map(|k| k * 15)));
+    node.write(batch_at(0, 1, [15, 30]));
+    assert_eq!(warning_counts(&store), [], "a retry is not interleaved");
     node.shard.flush().unwrap();
-    assert_eq!(out_of_order(&node.write(at(0, 2, [16, 31, 1471]))), 0);
-    assert_eq!(warnings(&store), [("interleaved", 3)]);
+    assert_eq!(rejected_out_of_order(&node.write(batch_at(0, 2, [16, 31, 1471]))), 0);
+    assert_eq!(warning_counts(&store), [("interleaved", 3)]);
     let example = format!(r#"sample at {} of m0{{instance="h:1", job="a"}}"#, START + 16_000);
     assert_eq!(store.order_warnings()[0].example, example);
 }
 
 #[test]
-fn too_many_late_samples_wait_for_a_flush_and_none_is_rejected() {
-    let (kv, store) = store(StoreConfig { max_late_samples: 10, ..StoreConfig::default() });
-    let mut node = Node::of(&kv, &store, 0);
-    node.write(at(0, 1, [1000]));
-    assert!(!node.shard.flush_due().is_urgent);
-    assert_eq!(out_of_order(&node.write(at(0, 1, 0..15))), 0);
-    assert!(node.shard.flush_due().is_urgent);
+fn excess_out_of_order_samples_wait_for_a_flush_and_none_is_rejected() {
+    let (kv, store) = memory_store(StoreConfig { max_out_of_order_samples: 10, ..StoreConfig::default() });
+    let mut node = Node::in_store(&kv, &store, 0);
+    node.write(batch_at(0, 1, [1000]));
+    assert!(!node.shard.flush_stats().is_urgent);
+    assert_eq!(rejected_out_of_order(&node.write(batch_at(0, 1, 0..15))), 0);
+    assert!(node.shard.flush_stats().is_urgent);
+
     for value in [1, HISTOGRAM | 4] {
-        let plan = node.shard.plan(&[Arc::new(at(0, value, [1001, 15]))], node.now);
+        let plan = node.shard.plan(&[Arc::new(batch_at(0, value, [1001, 15]))], node.now);
         assert!(must_wait(&plan.verdicts[0]) && plan.entry.is_empty());
     }
-    assert_eq!(out_of_order(&node.write(at(0, 1, [14, 1001]))), 0, "neither needs room");
+    assert_eq!(
+        rejected_out_of_order(&node.write(batch_at(0, 1, [14, 1001]))),
+        0,
+        "neither sample needs out-of-order capacity"
+    );
+
     node.shard.flush().unwrap();
-    assert_eq!(out_of_order(&node.write(at(0, 1, [15]))), 0);
-    assert_eq!(seconds(&node, 0).len(), 18);
+    assert_eq!(rejected_out_of_order(&node.write(batch_at(0, 1, [15]))), 0);
+    assert_eq!(stored_seconds(&node, 0).len(), 18);
 }
 
 #[test]
 fn two_endpoints_of_one_target_may_interleave_their_scrape_reports() {
     for (name, is_scrape, expected) in [("up", true, 0), ("up", false, 0), ("scrape_errors_total", true, 1)] {
-        let (store, mut node) = leader(None);
+        let (store, mut node) = leader_with_window(None);
         for (target, second) in [(1, 0), (1, 5), (2, 3)] {
-            let mut batch = at(0, 1, [second]);
+            let mut batch = batch_at(0, 1, [second]);
             let ShardSeries::New { labels, .. } = &mut batch.series[0] else { unreachable!() };
             *labels = Labels::from_pairs([("__name__", name), ("instance", "h:1"), ("job", "a")]).unwrap();
             batch.scrape = is_scrape.then_some(ScrapeMark { target, timestamp: START + second * 1000 });

@@ -1,29 +1,29 @@
 use super::*;
 
-/// Pages of the source.
+/// The number of stored pages of the test source.
 const PAGES: i64 = 40;
-/// Rows of each.
+/// The number of rows per page.
 const ROWS: i64 = 32;
-/// Series of the source.
-const OF_SOURCE: usize = 5;
+/// The number of series of the test source.
+const SOURCE_SERIES: usize = 5;
 
-fn time(row: i64) -> i64 {
+fn row_time(row: i64) -> i64 {
     START + 60_000 + row * 1000
 }
 
-fn value(series: usize, row: i64) -> u64 {
+fn row_value(series: usize, row: i64) -> u64 {
     ((series as i64 + row * row % 1009) as f64).to_bits()
 }
 
 fn write_row(node: &mut Node, row: i64) -> ShardReport {
-    let series: Vec<_> = (0..OF_SOURCE).map(|i| (i, vec![(time(row), value(i, row))])).collect();
-    node.write(batch(&series, None))
+    let series: Vec<_> = (0..SOURCE_SERIES).map(|i| (i, vec![(row_time(row), row_value(i, row))])).collect();
+    node.write(build_batch(&series, None))
 }
 
-/// With stored pages that are not merged, and one row in memory.
-fn node() -> Node {
+/// Returns a node with stored pages that are not compacted, and one row in memory.
+fn node_with_small_pages() -> Node {
     let mut node = Node::new();
-    node.now = time(PAGES * ROWS);
+    node.now = row_time(PAGES * ROWS);
     for row in 0..=PAGES * ROWS {
         write_row(&mut node, row);
     }
@@ -32,21 +32,25 @@ fn node() -> Node {
     node
 }
 
-/// Checks the samples of a series in `rows`, and gives the number of keys that were read for them.
-fn keys_read(node: &Node, series: usize, rows: std::ops::RangeInclusive<i64>) -> u64 {
-    let before = node.kv.visited();
+/// Checks the samples of a series in `rows`, and returns the number of keys that were read for
+/// them.
+fn count_keys_read(node: &Node, series: usize, rows: std::ops::RangeInclusive<i64>) -> u64 {
+    let before = node.kv.visited_keys();
     let name = Matcher::new("__name__", MatchOp::Equal, format!("m{series}")).unwrap();
-    let found = node.read(vec![name], TimeRange::closed(time(*rows.start()), time(*rows.end())));
-    assert_eq!(found[&labels(series)], rows.map(|row| (time(row), value(series, row))).collect::<Vec<_>>());
-    node.kv.visited() - before
+    let found = node.read(vec![name], TimeRange::closed(row_time(*rows.start()), row_time(*rows.end())));
+    assert_eq!(
+        found[&series_labels(series)],
+        rows.map(|row| (row_time(row), row_value(series, row))).collect::<Vec<_>>()
+    );
+    node.kv.visited_keys() - before
 }
 
 #[test]
-fn the_thread_that_seals_gets_the_tiles_of_one_entry_and_apply_those_it_leaves() {
+fn apply_hands_closed_tiles_to_the_sealer_thread_unless_it_lags() {
     let mut node = Node::new();
-    node.now = time(ROWS);
-    node.shard.seal_for_apply();
-    let closed = |node: &Node| node.shard.state.read().head.closed.len();
+    node.now = row_time(ROWS);
+    node.shard.seal_on_this_thread();
+    let closed = |node: &Node| node.shard.state.read().head.closed_queue.len();
     let mut rows = 0..=PAGES * ROWS;
     let mut until_closed = |node: &mut Node| {
         rows.find(|row| {
@@ -54,60 +58,73 @@ fn the_thread_that_seals_gets_the_tiles_of_one_entry_and_apply_those_it_leaves()
             closed(node) == 1
         })
     };
+
     let row = until_closed(&mut node).unwrap();
-    // Returns, since this thread was woken.
+    // `park` returns at once, because apply has unparked this thread.
     std::thread::park();
-    assert_eq!(keys_read(&node, 0, 0..=row), 0);
-    node.shard.seal_for_apply();
+    assert_eq!(count_keys_read(&node, 0, 0..=row), 0);
+    node.shard.seal_on_this_thread();
     assert_eq!(closed(&node), 0);
+
     let row = until_closed(&mut node).unwrap();
     write_row(&mut node, row + 1);
-    assert_eq!((closed(&node), keys_read(&node, 0, 0..=row + 1)), (0, 0));
+    assert_eq!((closed(&node), count_keys_read(&node, 0, 0..=row + 1)), (0, 0));
 }
 
 #[test]
 fn a_short_range_reads_its_own_pages_and_not_the_whole_day() {
-    let (node, end) = (node(), PAGES * ROWS);
-    assert_eq!(keys_read(&node, 0, end..=end), 0);
-    assert_eq!(keys_read(&node, 0, end - 5..=end), 1);
-    assert_eq!(keys_read(&node, 0, end - ROWS - 1..=end), 2);
-    assert_eq!(keys_read(&node, 0, 10 * ROWS..=10 * ROWS + 5), 2, "and the one behind it");
+    let (node, end) = (node_with_small_pages(), PAGES * ROWS);
+    assert_eq!(count_keys_read(&node, 0, end..=end), 0);
+    assert_eq!(count_keys_read(&node, 0, end - 5..=end), 1);
+    assert_eq!(count_keys_read(&node, 0, end - ROWS - 1..=end), 2);
+    assert_eq!(
+        count_keys_read(&node, 0, 10 * ROWS..=10 * ROWS + 5),
+        2,
+        "the following page's key is read too"
+    );
 }
 
 #[test]
-fn samples_that_are_sent_again_are_looked_up_from_their_page_on() {
-    let mut node = node();
-    let (before, entries) = (node.kv.visited(), node.log.len());
+fn lookup_of_resent_samples_starts_at_their_page() {
+    let mut node = node_with_small_pages();
+    let (before, entries) = (node.kv.visited_keys(), node.log.len());
     write_row(&mut node, PAGES * ROWS - 5);
-    assert_eq!(node.kv.visited() - before, 1);
-    let newer_first: Vec<_> = (0..OF_SOURCE)
+    assert_eq!(node.kv.visited_keys() - before, 1);
+    let newer_first: Vec<_> = (0..SOURCE_SERIES)
         .zip((0..PAGES * ROWS).step_by(100).collect::<Vec<_>>().into_iter().rev())
-        .map(|(i, row)| (i, vec![(time(row), value(i, row))]))
+        .map(|(i, row)| (i, vec![(row_time(row), row_value(i, row))]))
         .collect();
-    node.write(batch(&newer_first, None));
-    assert_eq!(node.log.len(), entries, "all were found");
+    node.write(build_batch(&newer_first, None));
+    assert_eq!(node.log.len(), entries, "all resent samples were found");
 }
 
 #[test]
-fn pages_are_found_after_a_start_a_merge_and_late_samples() {
-    let (mut node, end) = (node(), PAGES * ROWS);
-    node.crash();
-    assert_eq!(keys_read(&node, 0, end - 5..=end), PAGES as u64, "nothing is known of them yet");
-    node.shard.merge_step(u64::MAX).unwrap();
+fn pages_are_found_after_restart_compaction_and_out_of_order_samples() {
+    let (mut node, end) = (node_with_small_pages(), PAGES * ROWS);
+    node.crash_and_recover();
+    assert_eq!(
+        count_keys_read(&node, 0, end - 5..=end),
+        PAGES as u64,
+        "page spans are unknown after a restart"
+    );
+    node.shard.run_maintenance_step(u64::MAX).unwrap();
     assert_eq!(node.kv.keys(Family::Pages).len(), 3);
-    assert_eq!(keys_read(&node, 0, end - 200..=end), 1);
-    node.write(batch(&[(0, vec![(time(7) + 1, value(0, 0))])], None));
+    assert_eq!(count_keys_read(&node, 0, end - 200..=end), 1);
+    node.write(build_batch(&[(0, vec![(row_time(7) + 1, row_value(0, 0))])], None));
     node.shard.flush().unwrap();
-    let found = node.read(any_series(), TimeRange::closed(time(7), time(7) + 1));
-    assert_eq!(found[&labels(0)], [(time(7), value(0, 7)), (time(7) + 1, value(0, 0))]);
+    let found = node.read(any_series(), TimeRange::closed(row_time(7), row_time(7) + 1));
+    assert_eq!(
+        found[&series_labels(0)],
+        [(row_time(7), row_value(0, 7)), (row_time(7) + 1, row_value(0, 0))]
+    );
 }
 
 #[test]
-fn one_series_is_kept_alone_and_its_neighbours_once_another_is_wanted() {
-    let (node, all) = (node(), 0..=PAGES * ROWS);
-    let read = |series| keys_read(&node, series, all.clone());
+fn page_cache_holds_one_series_until_another_of_its_group_is_read() {
+    let (node, all_rows) = (node_with_small_pages(), 0..=PAGES * ROWS);
+    let read = |series| count_keys_read(&node, series, all_rows.clone());
     assert_eq!([read(1), read(1)], [PAGES as u64, 0]);
-    let alone = node.shard.page_cache.memory();
+    let single_series_bytes = node.shard.page_cache.memory_bytes();
     assert_eq!([2, 0, 1, 3, 4].map(read), [PAGES as u64, 0, 0, 0, 0]);
-    assert!(node.shard.page_cache.memory() > alone * 3 / 2);
+    assert!(node.shard.page_cache.memory_bytes() > single_series_bytes * 3 / 2);
 }

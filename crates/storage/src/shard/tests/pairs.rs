@@ -11,16 +11,17 @@ mod relay;
 
 const SECOND: i64 = 1000;
 
-fn counter(name: &str) -> Labels {
+fn counter_labels(name: &str) -> Labels {
     Labels::from_pairs([("__name__", name), ("instance", "h:1"), ("job", "a")]).unwrap()
 }
 
-/// A batch of `replica` with one entry for each sample, as Prometheus sends them. Times are ms after `START`.
-fn sent(replica: &str, samples: &[(&str, i64, u64)]) -> ShardBatch {
+/// Returns a batch from `replica` with one entry for each sample, as Prometheus sends them. Times
+/// are ms after `START`.
+fn replica_batch(replica: &str, samples: &[(&str, i64, u64)]) -> ShardBatch {
     let series: Vec<_> = samples.iter().map(|(_, at, bits)| (0, vec![(START + at, *bits)])).collect();
-    let mut batch = batch(&series, None);
+    let mut batch = build_batch(&series, None);
     batch.series =
-        samples.iter().map(|(name, ..)| ShardSeries::New { labels: counter(name), key: 0 }).collect();
+        samples.iter().map(|(name, ..)| ShardSeries::New { labels: counter_labels(name), key: 0 }).collect();
     let pair = Labels::from_pairs([("cluster", "eu")]).unwrap();
     batch.replicas = vec![Some(Arc::new(HaReplica { pair, name: replica.into() })); samples.len()];
     (batch.starts, batch.histogram_starts) = (Vec::new(), Vec::new());
@@ -28,10 +29,10 @@ fn sent(replica: &str, samples: &[(&str, i64, u64)]) -> ShardBatch {
 }
 
 impl Node {
-    /// Whether the samples are acknowledged when they arrive at `now`.
-    fn offer(&mut self, replica: &str, now: i64, samples: &[(&str, i64, u64)]) -> bool {
+    /// Sends samples that arrive at `now`. Returns whether they are acknowledged.
+    fn send_samples(&mut self, replica: &str, now: i64, samples: &[(&str, i64, u64)]) -> bool {
         self.now = START + now;
-        match self.try_write(sent(replica, samples)) {
+        match self.try_write(replica_batch(replica, samples)) {
             Ok(report) => {
                 assert!(report.rejected.is_empty(), "{report:?}");
                 assert_eq!(report.written.samples + report.written.histograms, samples.len() as u64);
@@ -43,72 +44,75 @@ impl Node {
     }
 
     /// Sends a sample of `x_total`, whose value is its time; times are in seconds.
-    fn scrape(&mut self, replica: &str, now: i64, at: i64) -> bool {
-        self.offer(replica, now * SECOND, &[("x_total", at * SECOND, (at as f64).to_bits())])
+    fn send_scrape(&mut self, replica: &str, now: i64, at: i64) -> bool {
+        self.send_samples(replica, now * SECOND, &[("x_total", at * SECOND, (at as f64).to_bits())])
     }
 
-    fn stored(&self, name: &str) -> Vec<(i64, f64)> {
-        let request = request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
+    fn stored_samples(&self, name: &str) -> Vec<(i64, f64)> {
+        let request = select_request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
         let (reader, mut data) = (self.shard.reader(), SeriesData::default());
         assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
-        data.stamps.iter().map(|at| at - START).zip(data.values).collect()
+        data.timestamps.iter().map(|at| at - START).zip(data.values).collect()
     }
 
     fn stored_seconds(&self, name: &str) -> Vec<i64> {
-        self.stored(name).iter().map(|(at, _)| at / SECOND).collect()
+        self.stored_samples(name).iter().map(|(at, _)| at / SECOND).collect()
     }
 
-    fn elect(&mut self) {
+    fn begin_new_term(&mut self) {
         self.incarnation += 1;
         self.shard.begin_term(self.incarnation);
     }
 
-    fn active(&self) -> Option<String> {
+    fn active_replica(&self) -> Option<String> {
         self.shard.ha_pairs(self.now).remove(0).active
     }
 }
 
-/// `a` has written at 0, 15, 30 and 45 s, and `b` 7 s after each.
-fn steady() -> Node {
+/// Returns a node to which replica `a` has written at 0, 15, 30 and 45 s, and `b` 7 s after each.
+fn steady_pair() -> Node {
     let mut node = Node::new();
     for at in [0, 15, 30, 45] {
-        assert!(node.scrape("a", at, at) && node.scrape("b", at + 7, at + 7));
+        assert!(node.send_scrape("a", at, at) && node.send_scrape("b", at + 7, at + 7));
     }
     node
 }
 
 #[test]
 fn a_standby_waits_until_it_is_covered_and_is_not_logged() {
-    let mut node = steady();
+    let mut node = steady_pair();
     let entries = node.log.len();
     assert_eq!(entries, 4);
-    assert!(!node.scrape("b", 67, 67));
-    assert!(node.scrape("a", 69, 60) && node.scrape("b", 69, 67));
+    assert!(!node.send_scrape("b", 67, 67));
+    assert!(node.send_scrape("a", 69, 60) && node.send_scrape("b", 69, 67));
     assert_eq!((node.stored_seconds("x_total"), node.log.len()), (vec![0, 15, 30, 45, 60], entries + 1));
 }
 
 #[test]
 fn an_uncommitted_sample_covers_nothing() {
-    let node = steady();
-    let sample = |replica, at| Arc::new(sent(replica, &[("x_total", at * SECOND, (at as f64).to_bits())]));
+    let node = steady_pair();
+    let sample =
+        |replica, at| Arc::new(replica_batch(replica, &[("x_total", at * SECOND, (at as f64).to_bits())]));
     let plan = node.shard.plan(&[sample("a", 60), sample("b", 67), sample("b", 52)], START + 67 * SECOND);
     assert!(matches!(
         plan.verdicts[..],
         [
             PlannedBatch::InEntry(0),
-            PlannedBatch::Refused(ShardWriteError::NotCovered),
-            PlannedBatch::Nothing(_)
+            PlannedBatch::Rejected(ShardWriteError::NotCovered),
+            PlannedBatch::NothingToCommit(_)
         ]
     ));
 }
 
 #[test]
 fn a_failover_continues_where_the_active_replica_stopped() {
-    let mut node = steady();
-    assert!(!node.scrape("b", 67, 67) && !node.scrape("b", 77, 67) && node.scrape("b", 78, 67));
-    assert!(node.scrape("b", 82, 82));
-    // The backlog of the former one.
-    assert!(node.scrape("a", 90, 60) && node.scrape("a", 90, 75) && node.scrape("a", 90, 90));
+    let mut node = steady_pair();
+    assert!(
+        !node.send_scrape("b", 67, 67) && !node.send_scrape("b", 77, 67) && node.send_scrape("b", 78, 67)
+    );
+    assert!(node.send_scrape("b", 82, 82));
+    // The formerly active replica sends its backlog.
+    assert!(node.send_scrape("a", 90, 60) && node.send_scrape("a", 90, 75) && node.send_scrape("a", 90, 90));
     assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 82]);
     let failover = node.shard.ha_pairs(node.now).remove(0).last_failover.unwrap();
     assert_eq!((failover.at_ms - START, failover.from.as_deref(), &*failover.to), (78_000, Some("a"), "b"));
@@ -116,11 +120,11 @@ fn a_failover_continues_where_the_active_replica_stopped() {
 
 #[test]
 fn a_delayed_standby_fills_the_gap_once() {
-    let mut node = steady();
-    assert!(node.scrape("a", 150, 150));
+    let mut node = steady_pair();
+    assert!(node.send_scrape("a", 150, 150));
     for (replica, offset) in [("b", 7), ("c", 11), ("b", 7)] {
         for at in (60..150).step_by(15) {
-            assert!(node.scrape(replica, 151, at + offset));
+            assert!(node.send_scrape(replica, 151, at + offset));
         }
     }
     assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 82, 97, 112, 127, 150]);
@@ -129,101 +133,118 @@ fn a_delayed_standby_fills_the_gap_once() {
 #[test]
 fn a_new_leader_does_not_fill_a_gap_again() {
     for flushes in [false, true] {
-        let mut node = steady();
-        assert!(node.scrape("a", 90, 90) && node.scrape("b", 91, 67));
+        let mut node = steady_pair();
+        assert!(node.send_scrape("a", 90, 90) && node.send_scrape("b", 91, 67));
         if flushes {
             node.shard.flush().unwrap();
         }
-        node.elect();
-        assert!(node.scrape("c", 92, 71));
+        node.begin_new_term();
+        assert!(node.send_scrape("c", 92, 71));
         assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 90]);
     }
 }
 
 #[test]
 fn a_new_leader_recognises_the_active_replica_by_its_schedule() {
-    let mut node = steady();
-    node.elect();
-    assert!(node.scrape("b", 53, 52) && !node.scrape("b", 67, 67));
-    assert!(node.scrape("a", 68, 60) && node.scrape("b", 68, 67));
-    assert_eq!((node.stored_seconds("x_total"), node.active()), (vec![0, 15, 30, 45, 60], Some("a".into())));
+    let mut node = steady_pair();
+    node.begin_new_term();
+    assert!(node.send_scrape("b", 53, 52) && !node.send_scrape("b", 67, 67));
+    assert!(node.send_scrape("a", 68, 60) && node.send_scrape("b", 68, 67));
+    assert_eq!(
+        (node.stored_seconds("x_total"), node.active_replica()),
+        (vec![0, 15, 30, 45, 60], Some("a".into()))
+    );
 }
 
 #[test]
-fn a_new_leader_does_not_double_the_only_sample_of_a_series() {
+fn new_leader_does_not_duplicate_the_only_sample_of_a_series() {
     let mut node = Node::new();
-    assert!(node.scrape("a", 0, 0));
-    node.elect();
-    assert!([3, 18, 33].into_iter().all(|at| node.scrape("b", at, at)));
+    assert!(node.send_scrape("a", 0, 0));
+    node.begin_new_term();
+    assert!([3, 18, 33].into_iter().all(|at| node.send_scrape("b", at, at)));
     assert_eq!(node.stored_seconds("x_total"), [0, 18, 33]);
 }
 
 #[test]
 fn the_standby_writes_a_series_while_only_it_can_scrape_it() {
-    let mut node = steady();
-    assert!(node.offer("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
-    assert!(node.scrape("b", 67, 67) && node.scrape("b", 82, 82));
+    let mut node = steady_pair();
+    assert!(node.send_samples("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
+    assert!(node.send_scrape("b", 67, 67) && node.send_scrape("b", 82, 82));
     for at in [90, 105, 120] {
-        assert!(node.scrape("a", at, at) && node.scrape("b", at + 7, at + 7));
+        assert!(node.send_scrape("a", at, at) && node.send_scrape("b", at + 7, at + 7));
     }
     assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 67, 82, 105, 120]);
-    assert_eq!(node.active().as_deref(), Some("a"));
+    assert_eq!(node.active_replica().as_deref(), Some("a"));
 }
 
 #[test]
 fn a_series_that_the_active_replica_has_abandoned_needs_no_failover() {
-    let mut node = steady();
+    let mut node = steady_pair();
     for at in [60, 75] {
         assert!(
-            node.offer("a", at * SECOND, &[("y_total", at * SECOND, 0)]) && !node.scrape("b", at + 1, 67)
+            node.send_samples("a", at * SECOND, &[("y_total", at * SECOND, 0)])
+                && !node.send_scrape("b", at + 1, 67)
         );
     }
-    assert!(node.offer("a", 78_000, &[("z_total", 78_000, 0)]) && node.scrape("b", 78, 67));
-    assert_eq!((node.stored_seconds("x_total"), node.active()), (vec![0, 15, 30, 45, 67], Some("a".into())));
+    assert!(node.send_samples("a", 78_000, &[("z_total", 78_000, 0)]) && node.send_scrape("b", 78, 67));
+    assert_eq!(
+        (node.stored_seconds("x_total"), node.active_replica()),
+        (vec![0, 15, 30, 45, 67], Some("a".into()))
+    );
 }
 
 #[test]
 fn a_standby_replaces_an_active_replica_that_lags() {
-    let mut node = steady();
-    assert!(node.scrape("a", 600, 60) && node.scrape("b", 601, 67) && node.scrape("b", 601, 82));
-    assert_eq!(node.active().as_deref(), Some("b"));
+    let mut node = steady_pair();
+    assert!(
+        node.send_scrape("a", 600, 60) && node.send_scrape("b", 601, 67) && node.send_scrape("b", 601, 82)
+    );
+    assert_eq!(node.active_replica().as_deref(), Some("b"));
 }
 
 #[test]
 fn histograms_are_deduplicated() {
     let mut node = Node::new();
     for at in [0, 15_000, 30_000] {
-        assert!(node.offer("a", at, &[("h", at, HISTOGRAM | 4)]));
-        assert!(node.offer("b", at + 7000, &[("h", at + 7000, HISTOGRAM | 4)]));
+        assert!(node.send_samples("a", at, &[("h", at, HISTOGRAM | 4)]));
+        assert!(node.send_samples("b", at + 7000, &[("h", at + 7000, HISTOGRAM | 4)]));
     }
     assert_eq!(node.stored_seconds("h"), [0, 15, 30]);
 }
 
 #[test]
-fn of_replicas_that_wait_for_each_other_in_two_shards_the_first_name_wins() {
-    let (mut of_a, mut of_b) = (steady(), Node::new());
-    assert!([7, 22, 37].into_iter().all(|at| of_b.scrape("b", at, at)));
-    assert!(!of_a.scrape("b", 67, 67) && !of_b.scrape("a", 67, 60));
-    assert!(!of_a.scrape("b", 77, 67) && of_b.scrape("a", 77, 60));
-    assert!(of_a.scrape("a", 77, 60) && of_a.scrape("b", 78, 67));
-    assert_eq!([of_a.active(), of_b.active()], [Some("a".into()), Some("a".into())]);
+fn first_name_wins_when_replicas_wait_for_each_other_in_two_shards() {
+    let (mut shard_of_a, mut shard_of_b) = (steady_pair(), Node::new());
+    assert!([7, 22, 37].into_iter().all(|at| shard_of_b.send_scrape("b", at, at)));
+    assert!(!shard_of_a.send_scrape("b", 67, 67) && !shard_of_b.send_scrape("a", 67, 60));
+    assert!(!shard_of_a.send_scrape("b", 77, 67) && shard_of_b.send_scrape("a", 77, 60));
+    assert!(shard_of_a.send_scrape("a", 77, 60) && shard_of_a.send_scrape("b", 78, 67));
+    assert_eq!(
+        [shard_of_a.active_replica(), shard_of_b.active_replica()],
+        [Some("a".into()), Some("a".into())]
+    );
 }
 
 #[test]
 fn a_series_that_only_the_standby_has_begins_with_its_second_sample() {
-    let mut node = steady();
+    let mut node = steady_pair();
     for at in [60, 75, 90] {
-        let of_b = (at + 7) * SECOND;
-        assert!(node.scrape("a", at, at));
+        let standby_time = (at + 7) * SECOND;
+        assert!(node.send_scrape("a", at, at));
         for _retry in 0..2 {
-            assert!(node.offer("b", of_b, &[("own", of_b, 0), ("x_total", of_b, 0)]));
+            assert!(node.send_samples(
+                "b",
+                standby_time,
+                &[("own", standby_time, 0), ("x_total", standby_time, 0)]
+            ));
         }
     }
     assert_eq!(node.stored_seconds("own"), [82, 97]);
 }
 
-/// The target exposes `old`, from `change` on `new`, and a minute later `old` again. The active replica dies at `death`.
-fn replace_series(change: i64, death: i64) -> Node {
+/// Simulates a target that exposes `old`, then `new` from `change` on, and `old` again a minute
+/// later. The active replica dies at `death`.
+fn simulate_series_change(change: i64, death: i64) -> Node {
     let exposed = |at| if (change..change + 60).contains(&at) { "new" } else { "old" };
     let (mut node, mut next) = (Node::new(), [("a", 0), ("b", 7)]);
     for now in 0..240 {
@@ -234,7 +255,7 @@ fn replace_series(change: i64, death: i64) -> Node {
             if exposed(*at - 15) != exposed(*at) {
                 scrape.push((exposed(*at - 15), *at * SECOND, STALE_NAN_BITS));
             }
-            if node.offer(replica, now * SECOND, &scrape) {
+            if node.send_samples(replica, now * SECOND, &scrape) {
                 *at += 15;
             }
         }
@@ -244,13 +265,14 @@ fn replace_series(change: i64, death: i64) -> Node {
 
 #[test]
 fn a_series_and_its_successor_are_never_live_together() {
-    // The standby is the first to scrape a change at 50 s, the active replica one at 55 s.
+    // The standby is the first to scrape a change at 50 s, and the active replica the first to
+    // scrape a change at 55 s.
     for (change, death) in
         [50, 55].into_iter().flat_map(|at| [20, 35, 46, 61, 106, 999].map(|death| (at, death)))
     {
-        let node = replace_series(change, death);
-        assert_eq!(node.active().as_deref(), Some(if death < 240 { "b" } else { "a" }));
-        let stored = [node.stored("old"), node.stored("new")];
+        let node = simulate_series_change(change, death);
+        assert_eq!(node.active_replica().as_deref(), Some(if death < 240 { "b" } else { "a" }));
+        let stored = [node.stored_samples("old"), node.stored_samples("new")];
         for at in (0..240).map(|at| at * SECOND) {
             let newest = stored.iter().filter_map(|samples| samples.iter().rfind(|sample| sample.0 <= at));
             let live = newest.filter(|sample| !sample.1.is_nan()).count();
@@ -261,35 +283,39 @@ fn a_series_and_its_successor_are_never_live_together() {
 
 #[test]
 fn the_marker_of_a_failed_scrape_of_the_standby_is_never_stored() {
-    let mut node = steady();
-    assert!(node.scrape("a", 60, 60) && node.offer("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
-    assert!([75, 90, 105].into_iter().all(|at| node.scrape("a", at, at)));
+    let mut node = steady_pair();
+    assert!(
+        node.send_scrape("a", 60, 60)
+            && node.send_samples("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)])
+    );
+    assert!([75, 90, 105].into_iter().all(|at| node.send_scrape("a", at, at)));
     assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 60, 75, 90, 105]);
 }
 
 #[test]
 fn retries_of_the_active_replica_do_not_delay_a_failover() {
-    let mut node = steady();
+    let mut node = steady_pair();
     for now in 67..78 {
-        assert!(node.scrape("a", now, 45) && !node.scrape("b", now, 67));
+        assert!(node.send_scrape("a", now, 45) && !node.send_scrape("b", now, 67));
     }
-    assert!(node.scrape("a", 78, 45) && node.scrape("b", 78, 67));
+    assert!(node.send_scrape("a", 78, 45) && node.send_scrape("b", 78, 67));
 }
 
 #[test]
 fn the_standby_continues_a_young_series_after_a_leader_change() {
     let mut node = Node::new();
-    assert!(node.scrape("a", 0, 0) && node.scrape("b", 3, 3));
-    node.elect();
-    assert!(node.scrape("a", 10, 10) && node.scrape("b", 13, 13));
-    assert!(!node.scrape("b", 23, 23) && node.scrape("b", 34, 23) && node.scrape("b", 34, 33));
+    assert!(node.send_scrape("a", 0, 0) && node.send_scrape("b", 3, 3));
+    node.begin_new_term();
+    assert!(node.send_scrape("a", 10, 10) && node.send_scrape("b", 13, 13));
+    assert!(!node.send_scrape("b", 23, 23) && node.send_scrape("b", 34, 23) && node.send_scrape("b", 34, 33));
     assert_eq!(node.stored_seconds("x_total"), [0, 23, 33]);
 }
 
-/// [`steady`], and a staleness marker of the active replica at 60 s.
-fn with_marker(others: &[(&str, i64, u64)]) -> Node {
-    let mut node = steady();
-    assert!(node.offer("a", 60_000, &[&[("x_total", 60_000, STALE_NAN_BITS)], others].concat()));
+/// Returns [`steady_pair`] after a staleness marker from the active replica at 60 s, sent together
+/// with `others`.
+fn steady_pair_with_marker(others: &[(&str, i64, u64)]) -> Node {
+    let mut node = steady_pair();
+    assert!(node.send_samples("a", 60_000, &[&[("x_total", 60_000, STALE_NAN_BITS)], others].concat()));
     node
 }
 
@@ -299,37 +325,37 @@ fn only_the_marker_of_a_successful_scrape_is_stored_at_once() {
     for (name, bits, is_stored) in
         [("up", 0, false), ("scrape_duration_seconds", one, false), ("up", one, true), ("successor", 0, true)]
     {
-        let mut earlier = steady();
-        assert!(earlier.offer("a", 60_000, &[(name, 60_000, bits)]));
-        assert!(earlier.offer("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
-        for node in [with_marker(&[(name, 60_000, bits)]), earlier] {
+        let mut earlier = steady_pair();
+        assert!(earlier.send_samples("a", 60_000, &[(name, 60_000, bits)]));
+        assert!(earlier.send_samples("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
+        for node in [steady_pair_with_marker(&[(name, 60_000, bits)]), earlier] {
             assert_eq!(node.stored_seconds("x_total").contains(&60), is_stored, "{name}");
         }
     }
 }
 
 #[test]
-fn a_deferred_marker_is_stored_once_the_standby_confirms_it_or_stays_away() {
-    let mut confirmed = with_marker(&[]);
+fn deferred_marker_is_stored_once_the_standby_confirms_it_or_stops_writing() {
+    let mut confirmed = steady_pair_with_marker(&[]);
     for _retry in 0..2 {
-        assert!(confirmed.offer("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
+        assert!(confirmed.send_samples("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
     }
-    let mut alone = with_marker(&[]);
-    assert!([75_000, 90_000].into_iter().all(|at| alone.offer("a", at, &[("up", at, 0)])));
+    let mut alone = steady_pair_with_marker(&[]);
+    assert!([75_000, 90_000].into_iter().all(|at| alone.send_samples("a", at, &[("up", at, 0)])));
     for node in [confirmed, alone] {
         assert_eq!(node.stored_seconds("x_total"), [0, 15, 30, 45, 60]);
-        assert!(node.stored("x_total")[4].1.is_nan());
+        assert!(node.stored_samples("x_total")[4].1.is_nan());
     }
 }
 
-/// What happens to a simulated Prometheus for a while.
+/// A temporary fault of a simulated Prometheus.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
-    /// It neither scrapes nor sends, and loses its queue.
+    /// The replica neither scrapes nor sends, and loses its queue.
     Killed,
-    /// The same, but it keeps its queue.
+    /// The replica neither scrapes nor sends, but keeps its queue.
     Paused,
-    /// It scrapes and does not send.
+    /// The replica scrapes but does not send.
     Delayed,
 }
 
@@ -338,7 +364,7 @@ proptest! {
 
     /// One fault in every period, so that some replica scrapes at all times.
     #[test]
-    fn two_senders_under_faults_make_one_counter(
+    fn two_faulty_replicas_yield_one_monotonic_counter(
         interval in prop::sample::select(vec![5 * SECOND, 15 * SECOND, 60 * SECOND]),
         (phase, skew) in (0..60_i64, prop::sample::select(vec![-5 * SECOND, 0, 5 * SECOND])),
         faults in prop::collection::vec((0..2_usize, prop::sample::select(vec![Fault::Killed, Fault::Paused, Fault::Delayed]), 1..200_i64), 6),
@@ -347,19 +373,21 @@ proptest! {
         let mut node = Node::new();
         let mut queues = [VecDeque::new(), VecDeque::new()];
         let (period, end) = (400, 400 * 7);
+
         for second in 0..end {
             let now = second * SECOND;
             if elections.contains(&second) {
-                node.elect();
+                node.begin_new_term();
             }
             for (number, replica) in ["a", "b"].into_iter().enumerate() {
-                let fault = faults.get((second / period) as usize).and_then(|(of, fault, length)| {
-                    (*of == number && (190..190 + length).contains(&(second % period))).then_some(*fault)
+                let fault = faults.get((second / period) as usize).and_then(|(faulty, fault, length)| {
+                    (*faulty == number && (190..190 + length).contains(&(second % period))).then_some(*fault)
                 });
                 let (offset, skew) = if number == 0 { (0, 0) } else { (phase * SECOND, skew) };
                 if (now + offset) % interval == 0 && fault.is_none_or(|fault| fault == Fault::Delayed) {
                     queues[number].push_back(("x_total", now + skew, (now as f64).to_bits()));
                 }
+
                 let queue = &mut queues[number];
                 if fault == Some(Fault::Killed) {
                     queue.clear();
@@ -367,14 +395,15 @@ proptest! {
                 // As with `batch_send_deadline: 5s`, and at most three samples in a request.
                 while fault.is_none() && (second + 2 * number as i64) % 5 == 0 && !queue.is_empty() {
                     let request: Vec<_> = queue.iter().take(3).copied().collect();
-                    if !node.offer(replica, now, &request) {
+                    if !node.send_samples(replica, now, &request) {
                         break;
                     }
                     queue.drain(..request.len());
                 }
             }
         }
-        let stored = node.stored("x_total");
+
+        let stored = node.stored_samples("x_total");
         prop_assert!(stored[0].0 < interval + 5 * SECOND && stored[stored.len() - 1].0 > end * SECOND - 3 * interval - 10 * SECOND);
         for pair in stored.windows(2) {
             let distance = pair[1].0 - pair[0].0;

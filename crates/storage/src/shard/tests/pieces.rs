@@ -1,4 +1,4 @@
-//! A batch that is committed in several entries has the effect of one.
+//! Tests that a batch committed in several entries has the same effect as in one entry.
 
 use std::sync::Arc;
 
@@ -9,16 +9,17 @@ use proptest::prelude::*;
 use super::*;
 use crate::BatchPieces;
 
-/// Writes a batch in entries of about `max` bytes; gives the largest one too.
-fn write(node: &mut Node, batch: ShardBatch, max: usize) -> (ShardReport, usize) {
+/// Writes a batch in entries of about `max` bytes. Returns the report and the size of the largest
+/// entry.
+fn write_in_pieces(node: &mut Node, batch: ShardBatch, max: usize) -> (ShardReport, usize) {
     let batch = Arc::new(batch);
     let before = node.log.len();
-    let report = match BatchPieces::of(&batch, max) {
+    let report = match BatchPieces::split_if_too_large(&batch, max) {
         None => node.write((*batch).clone()),
         Some(mut pieces) => {
             while let Some(piece) = pieces.next() {
                 let report = node.write((*piece).clone());
-                pieces.done(report);
+                pieces.merge_report(report);
             }
             pieces.finish()
         }
@@ -30,110 +31,118 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
     #[test]
-    fn pieces_make_the_whole(
+    fn split_batch_has_the_same_effect_as_the_whole(
         scrapes in prop::collection::vec(
             (prop::collection::btree_map(0usize..40, prop::collection::vec(0u64..60, 1..5), 0..40), any::<bool>(), any::<bool>()),
             1..8,
         ),
         max in 600usize..3000,
     ) {
-        let (mut whole, mut cut) = (Node::new(), Node::new());
+        let (mut whole, mut split) = (Node::new(), Node::new());
         for (k, (series, is_scrape, by_ref)) in (0i64..).zip(scrapes) {
             let timestamp = START + k * 10_000;
             let mark = is_scrape.then_some(ScrapeMark { target: 7, timestamp });
             let code = |n: u64| if n.is_multiple_of(5) { HISTOGRAM | n } else { (n as f64).to_bits() };
             let samples = |values: &[u64]| (0..).zip(values).map(|(at, n)| (timestamp - at, code(*n))).collect::<Vec<_>>();
             let listed: Vec<_> = series.iter().map(|(i, values)| (*i, samples(values))).collect();
-            let mut request = batch(&listed, mark);
+            let mut request = build_batch(&listed, mark);
             request.untracked = series.keys().map(|i| i % 11 == 3).collect();
+
             for (at, i) in (0u32..).zip(series.keys()).filter(|(_, i)| **i % 3 == 0) {
                 let labels = Labels::from_pairs([("id", format!("{k}-{i}"))]).unwrap();
                 request.exemplars.push((at, Exemplar { labels, value: k as f64, timestamp }));
                 let (family, help, unit) = (format!("f{i}"), format!("at {k}"), String::new());
                 request.metadata.push(MetricMetadata { family, kind: MetricKind::Counter, help, unit });
             }
-            let known = |node: &mut Node, mut request: ShardBatch| {
-                // Half of the series by the refs that the router knows.
+
+            let with_known_refs = |node: &mut Node, mut request: ShardBatch| {
+                // Address half of the series by ref, as a router with cached refs does.
                 let labels_only: Vec<_> = series.keys().map(|i| (*i, Vec::new())).collect();
-                let refs = node.write(batch(&labels_only, None));
+                let refs = node.write(build_batch(&labels_only, None));
                 for (at, i) in series.keys().enumerate().filter(|(at, _)| by_ref && at % 2 == 0) {
                     if let Some(reference) = refs.refs.get(at).copied().flatten() {
                         request.series[at] = ShardSeries::Known(reference);
-                        request.known_check ^= labels(*i).hash128();
+                        request.known_check ^= series_labels(*i).hash128();
                         request.incarnation = node.incarnation;
                     }
                 }
                 request
             };
-            let (a, b) = (known(&mut whole, request.clone()), known(&mut cut, request));
-            let wanted = whole.write(a);
-            let (report, largest) = write(&mut cut, b, max);
+
+            let (a, b) = (with_known_refs(&mut whole, request.clone()), with_known_refs(&mut split, request));
+            let expected = whole.write(a);
+            let (report, largest) = write_in_pieces(&mut split, b, max);
             prop_assert!(largest <= max, "{largest} bytes of at most {max}");
-            prop_assert_eq!((report.written, &report.rejected), (wanted.written, &wanted.rejected));
+            prop_assert_eq!((report.written, &report.rejected), (expected.written, &expected.rejected));
             let are_known = |report: &ShardReport| report.refs.iter().map(Option::is_some).collect::<Vec<_>>();
-            prop_assert_eq!(are_known(&report), are_known(&wanted));
-            let all = |node: &Node| node.read(any_series(), TimeRange::ALL);
-            prop_assert_eq!(all(&cut), all(&whole));
+            prop_assert_eq!(are_known(&report), are_known(&expected));
+
+            let read_all = |node: &Node| node.read(any_series(), TimeRange::ALL);
+            prop_assert_eq!(read_all(&split), read_all(&whole));
             let exemplars = |node: &Node| {
-                let found = node.shard.reader().exemplars(&request_of_all()).unwrap();
+                let found = node.shard.reader().exemplars(&select_all_request()).unwrap();
                 found.into_iter().map(|s| (s.labels, s.exemplars)).collect::<Vec<_>>()
             };
-            prop_assert_eq!(exemplars(&cut), exemplars(&whole));
+            prop_assert_eq!(exemplars(&split), exemplars(&whole));
             let metadata = |node: &Node| node.shard.reader().metadata(&TenantId::anonymous(), None).unwrap();
-            prop_assert_eq!(metadata(&cut), metadata(&whole));
+            prop_assert_eq!(metadata(&split), metadata(&whole));
         }
     }
 }
 
-fn request_of_all() -> SelectRequest {
-    request(any_series(), TimeRange::ALL)
+fn select_all_request() -> SelectRequest {
+    select_request(any_series(), TimeRange::ALL)
 }
 
 #[test]
-fn a_scrape_of_known_series_goes_whole_and_what_fits_nowhere_is_named() {
-    let mut request = batch(&[(0, vec![(START, 1)])], Some(ScrapeMark { target: 1, timestamp: START }));
+fn scrape_of_known_series_is_not_split_and_oversized_series_is_rejected() {
+    let mut request = build_batch(&[(0, vec![(START, 1)])], Some(ScrapeMark { target: 1, timestamp: START }));
     request.series = vec![ShardSeries::Known(model::SeriesRef(1)); 150_000];
     request.samples = vec![Sample { timestamp: START, value: 1.0 }; 150_000];
     request.starts.clear();
     request.ends = (1..=150_000).map(|at| (at, 0)).collect();
-    assert!(BatchPieces::of(&Arc::new(request), 4 << 20).is_none());
+    assert!(BatchPieces::split_if_too_large(&Arc::new(request), 4 << 20).is_none());
 
     let mut node = Node::new();
-    let mut request = batch(&[(0, vec![(START, 1)]), (1, vec![(START, 2)]), (2, vec![(START, 3)])], None);
+    let mut request =
+        build_batch(&[(0, vec![(START, 1)]), (1, vec![(START, 2)]), (2, vec![(START, 3)])], None);
     let large = Labels::from_pairs([("__name__", "x".repeat(5000))]).unwrap();
     request.series[1] = ShardSeries::New { labels: large, key: 1 };
-    let (report, _) = write(&mut node, request, 2000);
+    let (report, _) = write_in_pieces(&mut node, request, 2000);
     assert_eq!((report.written.samples, report.rejected.get(&RejectReason::LabelLimit)), (2, Some(&1)));
     assert_eq!(report.rejections, [(1, START, RejectReason::LabelLimit)]);
     assert_eq!(node.read(any_series(), TimeRange::ALL).len(), 2);
 }
 
 #[test]
-fn a_leader_that_changes_between_pieces_is_no_fault_of_the_refs() {
-    let request = Arc::new(batch(&[(0, vec![(START, 1)])], None));
-    let pieces = BatchPieces::of(&request, 1).unwrap();
+fn leader_change_between_pieces_is_retryable_instead_of_unknown_refs() {
+    let request = Arc::new(build_batch(&[(0, vec![(START, 1)])], None));
+    let pieces = BatchPieces::split_if_too_large(&request, 1).unwrap();
     assert!(
-        matches!(pieces.error(ShardWriteError::UnknownRefs), ShardWriteError::Failed(f) if f.retry_after.is_some())
+        matches!(pieces.to_batch_error(ShardWriteError::UnknownRefs), ShardWriteError::Failed(f) if f.retry_after.is_some())
     );
 }
 
-/// An apply that failed leaves the head in no defined state; the stored one and the log make it good.
+/// A failed apply leaves the head in an undefined state. Reloading the stored state and replaying
+/// the log restores it.
 #[test]
 fn a_shard_is_loaded_again_after_a_failure() {
     let mut node = Node::new();
-    node.write(batch(&[(0, vec![(START, 1)])], None));
+    node.write(build_batch(&[(0, vec![(START, 1)])], None));
     node.shard.flush().unwrap();
-    node.write(batch(&[(0, vec![(START + 1, 2)])], None));
-    let (at, hash) = node.shard.state_hash();
-    let next = LogIndex(at.0 + 1);
+    node.write(build_batch(&[(0, vec![(START + 1, 2)])], None));
+    let (last_index, hash) = node.shard.state_hash();
+
+    let next = LogIndex(last_index.0 + 1);
     node.shard.apply(next, b"no entry", b"m").unwrap_err();
     assert!(node.shard.apply(next, &node.log[0], b"m").is_err(), "nothing is applied any more");
+
     node.shard.reload(ReplicaId(1)).unwrap();
-    let durable = node.shard.durable().0;
-    assert_eq!(node.shard.applied().0, durable);
-    for index in durable.0 + 1..=at.0 {
+    let durable = node.shard.durable_mark().0;
+    assert_eq!(node.shard.applied_mark().0, durable);
+    for index in durable.0 + 1..=last_index.0 {
         node.shard.apply(LogIndex(index), &node.log[index as usize], b"m").unwrap();
     }
-    assert_eq!(node.shard.state_hash(), (at, hash));
-    assert_eq!(node.read(any_series(), TimeRange::ALL)[&labels(0)], [(START, 1), (START + 1, 2)]);
+    assert_eq!(node.shard.state_hash(), (last_index, hash));
+    assert_eq!(node.read(any_series(), TimeRange::ALL)[&series_labels(0)], [(START, 1), (START + 1, 2)]);
 }

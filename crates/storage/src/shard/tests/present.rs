@@ -8,22 +8,25 @@ use proptest::prelude::*;
 use super::*;
 use crate::kv::Faults;
 
-/// What the three label calls must give for what `read` finds.
-fn check(node: &Node, range: TimeRange, matchers: &[Matcher]) {
+/// Checks that the three label calls (series, names, values) agree with the samples that a read
+/// finds.
+fn check_label_calls(node: &Node, range: TimeRange, matchers: &[Matcher]) {
     let samples = node.read(matchers.to_vec(), range);
     let is_data = |bits: &u64| *bits != STALE_NAN_BITS;
     let with_data = samples.iter().filter(|(_, samples)| samples.iter().any(|(_, bits)| is_data(bits)));
-    let wanted: BTreeSet<&Labels> = with_data.map(|(labels, _)| labels).collect();
-    let request = request(matchers.to_vec(), range);
+    let expected: BTreeSet<&Labels> = with_data.map(|(labels, _)| labels).collect();
+
+    let request = select_request(matchers.to_vec(), range);
     let reader = node.shard.reader();
     let found = reader.series(&request, 0).unwrap();
-    assert_eq!(found.iter().collect::<BTreeSet<_>>(), wanted, "series in {range:?}");
-    assert_eq!(found.len(), wanted.len());
+    assert_eq!(found.iter().collect::<BTreeSet<_>>(), expected, "series in {range:?}");
+    assert_eq!(found.len(), expected.len());
+
     let names: BTreeSet<&str> =
-        wanted.iter().flat_map(|labels| labels.iter().map(|(name, _)| name)).collect();
+        expected.iter().flat_map(|labels| labels.iter().map(|(name, _)| name)).collect();
     assert_eq!(reader.label_names(&request, 0).unwrap(), Vec::from_iter(names), "names in {range:?}");
     for name in ["__name__", "instance", "job", "none"] {
-        let values: BTreeSet<&str> = wanted.iter().filter_map(|labels| labels.get(name)).collect();
+        let values: BTreeSet<&str> = expected.iter().filter_map(|labels| labels.get(name)).collect();
         assert_eq!(
             reader.label_values(&request, name, 0).unwrap(),
             Vec::from_iter(values),
@@ -32,7 +35,7 @@ fn check(node: &Node, range: TimeRange, matchers: &[Matcher]) {
     }
 }
 
-fn delete(node: &mut Node, i: usize, range: TimeRange) {
+fn delete_series(node: &mut Node, i: usize, range: TimeRange) {
     let matchers = vec![Matcher::equal("__name__", format!("m{i}"))];
     let entry = node.shard.plan_delete(&TenantId::anonymous(), &[matchers], range, node.now).unwrap();
     if !entry.is_empty() {
@@ -41,52 +44,59 @@ fn delete(node: &mut Node, i: usize, range: TimeRange) {
 }
 
 #[test]
-fn reads_in_place_end_where_they_would_wait_or_take_long() {
+fn inline_reads_give_up_if_they_would_block_or_take_long() {
     let mut node = Node::new();
-    // Values to which `batch` gives no start timestamps.
+    // Use values for which `build_batch` adds no start timestamps.
     let samples: Vec<_> = (1..=40).map(|k| (START + k, 7)).collect();
     for sample in &samples {
-        node.write(batch(&[(0, vec![*sample]), (1, vec![*sample])], None));
+        node.write(build_batch(&[(0, vec![*sample]), (1, vec![*sample])], None));
     }
+
     let reader = node.shard.reader();
     let count = |op, allowance| {
-        let request = request(vec![Matcher::new("job", op, "a").unwrap()], TimeRange::ALL);
+        let request = select_request(vec![Matcher::new("job", op, "a").unwrap()], TimeRange::ALL);
         let read = || {
             let (mut series, mut data, mut count) = (reader.select(&request)?, SeriesData::default(), 0);
             while series.next_series(&mut data)? {
-                count += data.stamps.len();
+                count += data.timestamps.len();
             }
             Ok::<_, model::Failure>(count)
         };
-        request.budget.in_place(allowance, read).map(Result::unwrap)
+        request.budget.try_inline(allowance, read).map(Result::unwrap)
     };
     let values = |until| {
-        let request = request(Vec::new(), TimeRange::closed(START, START + until));
-        request.budget.in_place(100, || reader.label_values(&request, "__name__", 0)).map(Result::unwrap)
+        let request = select_request(Vec::new(), TimeRange::closed(START, START + until));
+        request.budget.try_inline(100, || reader.label_values(&request, "__name__", 0)).map(Result::unwrap)
     };
+
     node.shard.flush().unwrap();
     assert_eq!(count(MatchOp::Equal, 10_000), None, "pages are on the disk");
     node.read(any_series(), TimeRange::ALL);
     assert_eq!(count(MatchOp::Equal, 10_000), Some(80));
-    assert_eq!(count(MatchOp::Equal, 400), None, "too much");
+    assert_eq!(count(MatchOp::Equal, 400), None, "the read exceeds the allowance");
     assert_eq!(count(MatchOp::Regex, 10_000), None);
     assert_eq!(values(40), Some(vec!["m0".into(), "m1".into()]));
-    assert_eq!(values(39), None, "only samples tell");
+    assert_eq!(values(39), None, "the result requires reading samples");
+
     let _applying = node.shard.state.write();
     assert_eq!((count(MatchOp::Equal, 10_000), values(40)), (None, None));
 }
 
-/// More series without samples than are looked at together stand between the newest one and the one that has any.
+/// Between the newest series and the only one with samples lie more series without samples than are
+/// checked in one chunk.
 #[test]
 fn one_series_among_thousands_is_enough_for_a_value() {
     let mut node = Node::new();
-    node.write(batch(&[(10, vec![(START + 1, 7), (START + 5, 7), (START + 9, 7)])], None));
+    node.write(build_batch(&[(10, vec![(START + 1, 7), (START + 5, 7), (START + 9, 7)])], None));
     let ended_or_later = |i: usize| (i, vec![(START + if i.is_multiple_of(2) { 1 } else { 9 }, 7)]);
-    node.write(batch(&(11..5000).map(ended_or_later).collect::<Vec<_>>(), None));
+    node.write(build_batch(&(11..5000).map(ended_or_later).collect::<Vec<_>>(), None));
     for (time, jobs) in [(5, vec!["b"]), (6, Vec::new())] {
         let range = TimeRange::closed(START + time, START + time);
-        assert_eq!(node.shard.reader().label_values(&request(Vec::new(), range), "job", 0).unwrap(), jobs);
-        check(&node, range, &[Matcher::equal("job", "b")]);
+        assert_eq!(
+            node.shard.reader().label_values(&select_request(Vec::new(), range), "job", 0).unwrap(),
+            jobs
+        );
+        check_label_calls(&node, range, &[Matcher::equal("job", "b")]);
     }
 }
 
@@ -94,22 +104,22 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
 
     #[test]
-    fn label_calls_tell_of_data_only(
+    fn label_calls_return_only_series_with_samples(
         steps in prop::collection::vec((0..SERIES, 0i64..200, 0u8..12), 1..60),
         from in -2i64..200,
         len in 0i64..100,
     ) {
         let mut node = Node::new();
         let hour = 3_600_000;
-        for (i, k, what) in steps {
+        for (i, k, action) in steps {
             // Never the last minute of a day: a staleness marker alone on a day that ended counts as a sample.
-            let at = START + 60_000 + k * hour;
-            node.now = node.now.max(at);
-            match what {
-                0 => delete(&mut node, i, TimeRange::closed(at - 5 * hour, at + 60_000)),
-                1 => delete(&mut node, i, TimeRange::ALL),
+            let timestamp = START + 60_000 + k * hour;
+            node.now = node.now.max(timestamp);
+            match action {
+                0 => delete_series(&mut node, i, TimeRange::closed(timestamp - 5 * hour, timestamp + 60_000)),
+                1 => delete_series(&mut node, i, TimeRange::ALL),
                 2 => drop(node.shard.flush().unwrap()),
-                3 => while node.shard.merge_step(1 << 20).unwrap().more {},
+                3 => while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {},
                 4 => drop(node.shard.clean_deleted().unwrap()),
                 5 => {
                     let entry = node.shard.plan_evict(node.now - 50 * hour, 100, node.now);
@@ -117,42 +127,45 @@ proptest! {
                         node.commit(entry);
                     }
                 }
-                6 => drop(node.write(batch(&[(i, vec![(at, 5), (at + 60_000, STALE_NAN_BITS)])], None))),
-                _ => drop(node.write(batch(&[(i, vec![(at, k as u64), (at + 60_000, 1)])], None))),
+                6 => drop(node.write(build_batch(&[(i, vec![(timestamp, 5), (timestamp + 60_000, STALE_NAN_BITS)])], None))),
+                _ => drop(node.write(build_batch(&[(i, vec![(timestamp, k as u64), (timestamp + 60_000, 1)])], None))),
             }
         }
+
         let range = TimeRange { after: START + from * hour, until: START + (from + len) * hour };
         for range in [range, TimeRange::ALL] {
-            check(&node, range, &[]);
-            check(&node, range, &[Matcher::equal("job", "a")]);
+            check_label_calls(&node, range, &[]);
+            check_label_calls(&node, range, &[Matcher::equal("job", "a")]);
         }
     }
 }
 
-/// Thousands of series that ended leave memory while the day goes on, and stay findable and readable.
+/// Thousands of ended series leave memory before the day is over, and can still be found and read.
 #[test]
 fn series_that_ended_leave_memory_within_the_day() {
     let mut node = Node::new();
     let series = 2000..4000usize;
-    let all = |value: u64, at: i64| series.clone().map(|i| (i, vec![(at, value)])).collect::<Vec<_>>();
+    let all_series = |value: u64, at: i64| series.clone().map(|i| (i, vec![(at, value)])).collect::<Vec<_>>();
     for k in 0..4i64 {
         node.now = START + 3_600_000 + k * 15_000;
-        let mut listed = all(k as u64 + 1, node.now);
+        let mut listed = all_series(k as u64 + 1, node.now);
         listed.extend((0..5).map(|i| (i, vec![(node.now, 7)])));
-        node.write(batch(&listed, None));
+        node.write(build_batch(&listed, None));
     }
-    let whole = node.read(any_series(), TimeRange::ALL);
-    assert_eq!(whole.len(), 2005);
-    // The others go on, in sources of the same job.
-    let go_on = |node: &mut Node, minutes: i64| {
+    let original = node.read(any_series(), TimeRange::ALL);
+    assert_eq!(original.len(), 2005);
+
+    // The other series continue, in sources of the same job.
+    let advance_minutes = |node: &mut Node, minutes: i64| {
         node.now += minutes * 60_000;
         let now = node.now;
-        node.write(batch(&(0..5).map(|i| (i, vec![(now, 8)])).collect::<Vec<_>>(), None));
+        node.write(build_batch(&(0..5).map(|i| (i, vec![(now, 8)])).collect::<Vec<_>>(), None));
         node.shard.flush().unwrap();
-        while node.shard.merge_step(1 << 20).unwrap().more {}
+        while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
     };
-    go_on(&mut node, 20);
-    let before = node.shard.memory();
+
+    advance_minutes(&mut node, 20);
+    let before = node.shard.memory_bytes();
     let idle = node.now - 600_000;
     while let Some(entry) =
         Some(node.shard.plan_evict(idle, 1000, node.now)).filter(|entry| !entry.is_empty())
@@ -161,53 +174,61 @@ fn series_that_ended_leave_memory_within_the_day() {
     }
     let in_head = |node: &Node| node.shard.state.read().head.series.len();
     assert_eq!(in_head(&node), 2005);
-    // What replay may name stays: two flushes later nothing does.
-    go_on(&mut node, 61);
-    go_on(&mut node, 1);
-    go_on(&mut node, 1);
-    assert_eq!(in_head(&node), 5, "they left");
-    assert!(node.shard.memory() < before * 2 / 3, "{} of {before} bytes", node.shard.memory());
-    let of_old = |node: &Node| {
+
+    // Series stay in memory while log replay may refer to them. Two flushes later it no longer
+    // does.
+    advance_minutes(&mut node, 61);
+    advance_minutes(&mut node, 1);
+    advance_minutes(&mut node, 1);
+    assert_eq!(in_head(&node), 5, "the ended series left memory");
+    assert!(node.shard.memory_bytes() < before * 2 / 3, "{} of {before} bytes", node.shard.memory_bytes());
+
+    let read_old_samples = |node: &Node| {
         let mut found =
             node.read(any_series(), TimeRange { after: i64::MIN, until: START + 3_600_000 + 60_000 });
         found.retain(|_, samples| !samples.is_empty());
         found
     };
-    assert_eq!(of_old(&node), whole);
-    check(&node, TimeRange::ALL, &[]);
-    // One comes back, another is deleted; neither a crash nor the end of the day changes anything.
+    assert_eq!(read_old_samples(&node), original);
+    check_label_calls(&node, TimeRange::ALL, &[]);
+
+    // One series comes back and another is deleted. Neither a crash nor the end of the day changes
+    // the result.
     let now = node.now;
-    node.write(batch(&[(2500, vec![(now, 9)])], None));
-    delete(&mut node, 2600, TimeRange::ALL);
-    let wanted = node.read(any_series(), TimeRange::ALL);
-    assert_eq!((wanted.len(), wanted[&labels(2500)].len()), (2004, 5));
-    node.crash();
-    assert_eq!(node.read(any_series(), TimeRange::ALL), wanted);
+    node.write(build_batch(&[(2500, vec![(now, 9)])], None));
+    delete_series(&mut node, 2600, TimeRange::ALL);
+    let expected = node.read(any_series(), TimeRange::ALL);
+    assert_eq!((expected.len(), expected[&series_labels(2500)].len()), (2004, 5));
+    node.crash_and_recover();
+    assert_eq!(node.read(any_series(), TimeRange::ALL), expected);
+
     node.shard.flush().unwrap();
-    assert_eq!(node.shard.clean_deleted().unwrap().left, 0);
+    assert_eq!(node.shard.clean_deleted().unwrap().skipped_pages, 0);
     node.now += 2 * DAY_MS;
-    node.tick();
+    node.advance_clock();
     node.shard.flush().unwrap();
-    while node.shard.merge_step(1 << 20).unwrap().more {}
-    assert_eq!(node.read(any_series(), TimeRange::ALL), wanted);
+    while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
+    assert_eq!(node.read(any_series(), TimeRange::ALL), expected);
+
     node.shard.flush().unwrap();
-    node.crash();
-    assert_eq!(node.read(any_series(), TimeRange::ALL), wanted);
-    check(&node, TimeRange::ALL, &[Matcher::equal("job", "b")]);
+    node.crash_and_recover();
+    assert_eq!(node.read(any_series(), TimeRange::ALL), expected);
+    check_label_calls(&node, TimeRange::ALL, &[Matcher::equal("job", "b")]);
 }
 
-/// Series that ended leave memory within minutes, also where nothing is written any more.
+/// Ended series leave memory within minutes, even if the shard receives no more writes.
 #[test]
-fn series_of_a_shard_at_rest_leave_memory() {
+fn ended_series_of_an_idle_shard_leave_memory() {
     for flushed_between in [false, true] {
         let mut node = Node::new();
         for k in 0..5i64 {
             node.now = START + 3_600_000 + k * 15_000;
             let (now, value) = (node.now, if k == 4 { STALE_NAN_BITS } else { 7 });
-            node.write(batch(&(2000..4000).map(|i| (i, vec![(now, value)])).collect::<Vec<_>>(), None));
+            node.write(build_batch(&(2000..4000).map(|i| (i, vec![(now, value)])).collect::<Vec<_>>(), None));
         }
-        let whole = node.read(any_series(), TimeRange::ALL);
+        let original = node.read(any_series(), TimeRange::ALL);
         node.shard.flush().unwrap();
+
         let evict = |node: &mut Node| {
             let mut entries = 0;
             loop {
@@ -220,50 +241,56 @@ fn series_of_a_shard_at_rest_leave_memory() {
                 entries += 1;
             }
         };
-        let left = |node: &Node| {
-            while node.shard.merge_step(1 << 20).unwrap().more {}
+        let series_in_memory = |node: &Node| {
+            while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
             node.shard.state.read().head.series.len()
         };
-        assert_eq!((evict(&mut node), node.shard.n_ended(node.now)), (0, 0));
+
+        assert_eq!((evict(&mut node), node.shard.count_ended_series(node.now)), (0, 0));
         node.now += 150_000;
-        assert_eq!(node.shard.n_ended(node.now - 120_000), 2000);
-        assert_eq!((evict(&mut node), node.shard.n_ended(node.now)), (2, 0));
+        assert_eq!(node.shard.count_ended_series(node.now - 120_000), 2000);
+        assert_eq!((evict(&mut node), node.shard.count_ended_series(node.now)), (2, 0));
         if flushed_between {
             node.shard.flush().unwrap();
         }
-        assert_eq!(left(&node), 2000, "entries may name them still");
+        assert_eq!(series_in_memory(&node), 2000, "log entries may still refer to the series");
+
         node.now += 60_000;
-        assert_eq!((evict(&mut node), evict(&mut node)), (1, 0), "one entry settles it");
-        assert!(flushed_between || node.shard.flush_due().sealed_bytes > 2000 << 10, "worth a flush");
+        assert_eq!((evict(&mut node), evict(&mut node)), (1, 0), "one entry settles the evictions");
+        assert!(flushed_between || node.shard.flush_stats().sealed_bytes > 2000 << 10, "worth a flush");
         node.shard.flush().unwrap();
-        assert_eq!(left(&node), 0);
-        assert_eq!(node.read(any_series(), TimeRange::ALL), whole);
-        node.crash();
-        assert_eq!(node.read(any_series(), TimeRange::ALL), whole);
+        assert_eq!(series_in_memory(&node), 0);
+        assert_eq!(node.read(any_series(), TimeRange::ALL), original);
+        node.crash_and_recover();
+        assert_eq!(node.read(any_series(), TimeRange::ALL), original);
     }
 }
 
-/// While old files are left, what was deleted is still on the disk: the deletions stay, and whoever asked is told.
+/// While the old database files remain, the deleted samples are still on disk, so the tombstones
+/// are kept and the caller gets an error.
 #[test]
-fn deletions_stay_while_their_files_cannot_be_rewritten() {
+fn tombstones_are_kept_while_compaction_fails() {
     let mut node = Node::new();
     for k in 0..100i64 {
         node.now = START + k * 15_000;
         let now = node.now;
-        node.write(batch(&[(0, vec![(now, 1)]), (1, vec![(now, 2)])], None));
+        node.write(build_batch(&[(0, vec![(now, 1)]), (1, vec![(now, 2)])], None));
     }
     node.shard.flush().unwrap();
-    delete(&mut node, 0, TimeRange::ALL);
+    delete_series(&mut node, 0, TimeRange::ALL);
     node.shard.flush().unwrap();
+
     let deletions = |node: &Node| node.kv.keys(Family::State).iter().filter(|key| key[4] == 5).count();
     node.kv.set_faults(Faults { compact_fails: true, ..Faults::default() });
     for _ in 0..2 {
         node.shard.clean_deleted().unwrap_err();
         assert_eq!(deletions(&node), 1);
     }
-    node.crash();
+
+    node.crash_and_recover();
     node.kv.set_faults(Faults { compact_fails: true, ..Faults::default() });
     node.shard.clean_deleted().unwrap_err();
+
     node.kv.set_faults(Faults::default());
     assert_eq!(node.shard.clean_deleted().unwrap().deletions, 1);
     assert_eq!(deletions(&node), 0);
@@ -271,26 +298,28 @@ fn deletions_stay_while_their_files_cannot_be_rewritten() {
 }
 
 #[test]
-fn writes_and_flushes_go_on_while_a_query_reads_the_index() {
+fn writes_and_flushes_continue_while_a_query_reads_the_index() {
     let mut node = Node::new();
-    node.write(batch(&[(0, vec![(START, 1)])], None));
-    let (_, index) = node.shard.state.read().head.index_of(&TenantId::anonymous()).unwrap();
-    let (tell, told) = std::sync::mpsc::channel();
+    node.write(build_batch(&[(0, vec![(START, 1)])], None));
+    let (_, index) = node.shard.state.read().head.tenant_index(&TenantId::anonymous()).unwrap();
+
+    let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         let _query = index.read();
         scope.spawn(|| {
-            for at in [START + 1, START + 2] {
-                node.write(batch(&[(0, vec![(at, 2)]), (1, vec![(at, 2)])], None));
+            for timestamp in [START + 1, START + 2] {
+                node.write(build_batch(&[(0, vec![(timestamp, 2)]), (1, vec![(timestamp, 2)])], None));
             }
-            tell.send(node.shard.flush().is_ok()).unwrap();
+            sender.send(node.shard.flush().is_ok()).unwrap();
         });
-        assert_eq!(told.recv_timeout(std::time::Duration::from_secs(60)), Ok(true));
+        assert_eq!(receiver.recv_timeout(std::time::Duration::from_secs(60)), Ok(true));
     });
+
     for _ in ["before", "after a crash"] {
         let found = node.read(any_series(), TimeRange::ALL);
         let lengths = found.into_iter().map(|(labels, samples)| (labels, samples.len()));
-        assert_eq!(Vec::from_iter(lengths), [(labels(0), 3), (labels(1), 2)]);
-        check(&node, TimeRange::ALL, &[]);
-        node.crash();
+        assert_eq!(Vec::from_iter(lengths), [(series_labels(0), 3), (series_labels(1), 2)]);
+        check_label_calls(&node, TimeRange::ALL, &[]);
+        node.crash_and_recover();
     }
 }

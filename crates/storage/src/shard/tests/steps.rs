@@ -11,18 +11,18 @@ use super::*;
 use crate::CleanupStats;
 use crate::kv::Faults;
 
-/// What the shard should hold.
+/// A naive model of the data that the shard should hold.
 #[derive(Default)]
-struct Wanted {
+struct Model {
     samples: BTreeMap<usize, BTreeMap<i64, u64>>,
-    /// Newest timestamp and value ever accepted.
+    /// The newest timestamp and value ever accepted for each series.
     newest: BTreeMap<usize, (i64, u64)>,
     owner: BTreeMap<usize, u64>,
     scraped: BTreeMap<u64, i64>,
 }
 
-impl Wanted {
-    fn put(&mut self, i: usize, timestamp: i64, bits: u64) -> bool {
+impl Model {
+    fn add_sample(&mut self, i: usize, timestamp: i64, bits: u64) -> bool {
         let kept = *self.samples.entry(i).or_default().entry(timestamp).or_insert(bits);
         if self.newest.get(&i).is_none_or(|(t, _)| *t < timestamp) {
             self.newest.insert(i, (timestamp, bits));
@@ -30,22 +30,24 @@ impl Wanted {
         kept == bits
     }
 
-    /// `bits`, unless they are a staleness marker that is older than the series' newest sample or than `later`: `order.rs`
-    /// has those.
-    fn no_late_marker(&self, i: usize, (timestamp, bits): (i64, u64), later: i64) -> u64 {
+    /// Returns `bits`, or 0 if they are a staleness marker older than the series' newest sample or
+    /// than `later`. `order.rs` tests such markers.
+    fn replace_out_of_order_marker(&self, i: usize, (timestamp, bits): (i64, u64), later: i64) -> u64 {
         let newest = self.newest.get(&i).map_or(later, |(newest, _)| later.max(*newest));
         if bits == STALE_NAN_BITS && timestamp < newest { 0 } else { bits }
     }
 
-    fn scrape(&mut self, mark: ScrapeMark, seen: &BTreeSet<usize>) {
+    fn apply_scrape(&mut self, mark: ScrapeMark, seen: &BTreeSet<usize>) {
         if self.scraped.get(&mark.target).is_some_and(|last| *last >= mark.timestamp) {
             return;
         }
+
         let owned: Vec<usize> =
             self.owner.iter().filter(|(_, t)| **t == mark.target).map(|(i, _)| *i).collect();
         if !owned.is_empty() || !seen.is_empty() {
             self.scraped.insert(mark.target, mark.timestamp);
         }
+
         for i in seen {
             self.owner.insert(*i, mark.target);
         }
@@ -54,18 +56,19 @@ impl Wanted {
                 self.owner.remove(&i);
                 let (last, bits) = self.newest[&i];
                 if last < mark.timestamp && bits != STALE_NAN_BITS {
-                    self.put(i, mark.timestamp, STALE_NAN_BITS);
+                    self.add_sample(i, mark.timestamp, STALE_NAN_BITS);
                 }
             }
         }
-        // A target that owns nothing is forgotten.
+
+        // A target that owns no series is removed.
         self.scraped.retain(|target, _| self.owner.values().any(|t| t == target));
     }
 
-    fn all(&self, range: TimeRange) -> BTreeMap<Labels, Vec<(i64, u64)>> {
+    fn samples_in(&self, range: TimeRange) -> BTreeMap<Labels, Vec<(i64, u64)>> {
         let series = self.samples.iter().map(|(i, samples)| {
             (
-                labels(*i),
+                series_labels(*i),
                 samples
                     .iter()
                     .filter(|(t, _)| range.contains(**t))
@@ -86,15 +89,15 @@ enum Step {
     Evict(i64),
     Flush,
     FailedFlush,
-    Merge,
+    Compact,
     Clean,
-    /// That many of the smallest steps of background work with day files.
+    /// Runs this many minimal maintenance steps with day files enabled.
     Seal(usize),
     Crash,
-    Pass(i64),
+    AdvanceClock(i64),
 }
 
-fn value() -> impl Strategy<Value = u64> {
+fn arb_value() -> impl Strategy<Value = u64> {
     prop_oneof![
         6 => (0u32..50).prop_map(|v| f64::from(v).to_bits()),
         2 => (0u32..5000).prop_map(|v| (f64::from(v) / 1000.0).to_bits()),
@@ -105,7 +108,7 @@ fn value() -> impl Strategy<Value = u64> {
     ]
 }
 
-fn stamp() -> impl Strategy<Value = i64> {
+fn arb_timestamp() -> impl Strategy<Value = i64> {
     prop_oneof![
         6 => (0i64..60).prop_map(|k| START + k * 1000),
         1 => (0i64..90_000).prop_map(|k| START + k * 1000),
@@ -113,123 +116,134 @@ fn stamp() -> impl Strategy<Value = i64> {
     ]
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn arb_step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        8 => proptest::collection::vec((0..SERIES, proptest::collection::vec((stamp(), value()), 1..4)), 1..8)
+        8 => proptest::collection::vec((0..SERIES, proptest::collection::vec((arb_timestamp(), arb_value()), 1..4)), 1..8)
             .prop_map(Step::Write),
-        6 => (0u64..3, 0i64..90, proptest::collection::btree_map(0..SERIES, value(), 0..SERIES))
+        6 => (0u64..3, 0i64..90, proptest::collection::btree_map(0..SERIES, arb_value(), 0..SERIES))
             .prop_map(|(target, k, series)| Step::Scrape(target, START + k * 1000, series)),
         1 => Just(Step::Repeat),
         2 => (0..SERIES, 0i64..60, 0i64..60).prop_map(|(i, a, b)| Step::Delete(i, START + a.min(b) * 1000, START + a.max(b) * 1000)),
         1 => (0i64..60).prop_map(|k| Step::Evict(START + k * 1000)),
         3 => Just(Step::Flush),
         1 => Just(Step::FailedFlush),
-        2 => Just(Step::Merge),
+        2 => Just(Step::Compact),
         4 => prop_oneof![0usize..20, Just(1000)].prop_map(Step::Seal),
         1 => Just(Step::Clean),
         2 => Just(Step::Crash),
-        2 => prop_oneof![Just(60_000), Just(3_600_000), Just(30 * 3_600_000)].prop_map(Step::Pass),
+        2 => prop_oneof![Just(60_000), Just(3_600_000), Just(30 * 3_600_000)].prop_map(Step::AdvanceClock),
     ]
 }
 
-fn check_reads(node: &Node, wanted: &Wanted) {
-    assert_eq!(node.read(any_series(), TimeRange::ALL), wanted.all(TimeRange::ALL));
+fn check_reads(node: &Node, expected: &Model) {
+    assert_eq!(node.read(any_series(), TimeRange::ALL), expected.samples_in(TimeRange::ALL));
     let part = TimeRange { after: START + 5_000, until: START + 31_000 };
-    assert_eq!(node.read(any_series(), part), wanted.all(part));
-    let one = vec![Matcher::equal("instance", "h:2")];
-    let mut some = wanted.all(TimeRange::ALL);
-    some.retain(|l, _| l.get("instance") == Some("h:2"));
-    assert_eq!(node.read(one, TimeRange::ALL), some);
+    assert_eq!(node.read(any_series(), part), expected.samples_in(part));
+    let one_instance = vec![Matcher::equal("instance", "h:2")];
+    let mut instance_samples = expected.samples_in(TimeRange::ALL);
+    instance_samples.retain(|l, _| l.get("instance") == Some("h:2"));
+    assert_eq!(node.read(one_instance, TimeRange::ALL), instance_samples);
     for range in [TimeRange::ALL, part] {
-        check_short_cuts(node, range, &wanted.all(range));
+        check_projection_and_digest(node, range, &expected.samples_in(range));
     }
 }
 
-/// A projection has the newest sample of each of `all` series, and the digest their labels.
-fn check_short_cuts(node: &Node, range: TimeRange, all: &BTreeMap<Labels, Vec<(i64, u64)>>) {
-    let (reader, request) = (node.shard.reader(), request(any_series(), range));
+/// Checks that a projection returns the newest sample of each `expected` series, and that the
+/// digest matches their labels.
+fn check_projection_and_digest(node: &Node, range: TimeRange, expected: &BTreeMap<Labels, Vec<(i64, u64)>>) {
+    let (reader, request) = (node.shard.reader(), select_request(any_series(), range));
     let projection =
         model::seam::Projection { labels: Some(["instance".to_owned()].into()), newest: true, windows: None };
     let instance = |labels: &Labels| labels.get("instance").map(str::to_owned);
+
     let mut series = reader.select_projected(&request, &projection).unwrap();
     let (mut found, mut data) = (Vec::new(), SeriesData::default());
     while series.next_series(&mut data).unwrap() {
-        let Some(last) = data.stamps.len().checked_sub(1) else { continue };
+        let Some(last) = data.timestamps.len().checked_sub(1) else { continue };
         let histogram = data.histograms.last().filter(|(row, _)| *row as usize == last);
         let code = histogram.map_or(data.values[last].to_bits(), |(_, h)| HISTOGRAM | h.count as u64);
-        found.push((instance(&data.labels), (data.stamps[last], code)));
+        found.push((instance(&data.labels), (data.timestamps[last], code)));
     }
+
     let mut newest: Vec<_> =
-        all.iter().map(|(labels, samples)| (instance(labels), samples[samples.len() - 1])).collect();
+        expected.iter().map(|(labels, samples)| (instance(labels), samples[samples.len() - 1])).collect();
     found.sort();
     newest.sort();
     assert_eq!(found, newest);
-    let digest = reader.digest(&request).unwrap();
-    assert!(all.keys().flatten().all(|(name, value)| digest.may_match(&Matcher::equal(name, value))));
+
+    let digest = reader.compute_label_digest(&request).unwrap();
+    assert!(expected.keys().flatten().all(|(name, value)| digest.may_match(&Matcher::equal(name, value))));
 }
 
-fn run(steps: Vec<Step>) {
+fn run_steps(steps: Vec<Step>) {
     let mut node = Node::new();
-    // No sample comes of a clock that is ahead: that is another test.
+    // Start late enough that no sample is ahead of the clock. A separate test covers that case.
     node.now = START + 90_000_000;
-    let mut wanted = Wanted::default();
-    let mut last: Option<ShardBatch> = None;
-    let mut evicted = false;
+    let mut expected = Model::default();
+    let mut last_batch: Option<ShardBatch> = None;
+    let mut has_evicted = false;
+
     for step in steps {
         match step {
             Step::Write(mut series) => {
-                let given = series.clone();
+                let original = series.clone();
                 for (i, samples) in &mut series {
-                    let same = given.iter().filter(|(other, _)| other == i).flat_map(|(_, samples)| samples);
+                    let same =
+                        original.iter().filter(|(other, _)| other == i).flat_map(|(_, samples)| samples);
                     let later = same.map(|(timestamp, _)| *timestamp).max().unwrap();
-                    samples
-                        .iter_mut()
-                        .for_each(|sample| sample.1 = wanted.no_late_marker(*i, *sample, later));
+                    samples.iter_mut().for_each(|sample| {
+                        sample.1 = expected.replace_out_of_order_marker(*i, *sample, later)
+                    });
                 }
+
                 let mut seen = BTreeSet::new();
-                let unique = series.iter().all(|(i, s)| s.iter().all(|(t, _)| seen.insert((*i, *t))));
-                let mut good = 0;
-                let mut bad = 0;
-                let all = || series.iter().flat_map(|(i, s)| s.iter().map(|(t, code)| (*i, *t, *code)));
+                let is_unique = series.iter().all(|(i, s)| s.iter().all(|(t, _)| seen.insert((*i, *t))));
+                let mut accepted = 0;
+                let mut duplicates = 0;
+                let all_samples =
+                    || series.iter().flat_map(|(i, s)| s.iter().map(|(t, code)| (*i, *t, *code)));
                 // The floats of a batch come before its histograms.
-                let is_float = |sample: &(usize, i64, u64)| histogram(sample.2).is_none();
-                for (i, timestamp, code) in all().filter(is_float).chain(all().filter(|s| !is_float(s))) {
-                    if wanted.put(i, timestamp, code) {
-                        good += 1;
+                let is_float = |sample: &(usize, i64, u64)| histogram_for_code(sample.2).is_none();
+                for (i, timestamp, code) in
+                    all_samples().filter(is_float).chain(all_samples().filter(|s| !is_float(s)))
+                {
+                    if expected.add_sample(i, timestamp, code) {
+                        accepted += 1;
                     } else {
-                        bad += 1;
+                        duplicates += 1;
                     }
                 }
-                let request = batch(&series, None);
+
+                let request = build_batch(&series, None);
                 let report = node.write(request.clone());
-                if unique && !evicted {
-                    assert_eq!(report.written.samples + report.written.histograms, good);
+                if is_unique && !has_evicted {
+                    assert_eq!(report.written.samples + report.written.histograms, accepted);
                     assert_eq!(
                         report.rejected.get(&RejectReason::DuplicateTimestamp).copied().unwrap_or(0),
-                        bad
+                        duplicates
                     );
                 }
-                last = Some(request);
+                last_batch = Some(request);
             }
             Step::Scrape(target, timestamp, mut series) => {
                 let mark = ScrapeMark { target, timestamp };
                 for (i, bits) in &mut series {
-                    *bits = wanted.no_late_marker(*i, (timestamp, *bits), timestamp);
-                    wanted.put(*i, timestamp, *bits);
+                    *bits = expected.replace_out_of_order_marker(*i, (timestamp, *bits), timestamp);
+                    expected.add_sample(*i, timestamp, *bits);
                 }
-                // A sample that another value refused counts as seen all the same.
-                wanted.scrape(mark, &series.keys().copied().collect());
+                // A sample that is rejected as a duplicate still counts as scraped.
+                expected.apply_scrape(mark, &series.keys().copied().collect());
                 let series: Vec<_> =
                     series.into_iter().map(|(i, bits)| (i, vec![(timestamp, bits)])).collect();
-                node.write(batch(&series, Some(mark)));
-                last = None;
+                node.write(build_batch(&series, Some(mark)));
+                last_batch = None;
             }
             Step::Repeat => {
-                if let Some(request) = last.clone() {
+                if let Some(request) = last_batch.clone() {
                     let entries = node.log.len();
                     let report = node.write(request);
-                    if !evicted && report.rejected.is_empty() {
-                        assert_eq!(node.log.len(), entries, "what is applied is not proposed again");
+                    if !has_evicted && report.rejected.is_empty() {
+                        assert_eq!(node.log.len(), entries, "applied samples are not proposed again");
                     }
                 }
             }
@@ -241,21 +255,21 @@ fn run(steps: Vec<Step>) {
                 if !entry.is_empty() {
                     node.commit(entry);
                 }
-                wanted.samples.entry(i).or_default().retain(|t, _| !range.contains(*t));
-                last = None;
+                expected.samples.entry(i).or_default().retain(|t, _| !range.contains(*t));
+                last_batch = None;
             }
             Step::Evict(before) => {
                 let entry = node.shard.plan_evict(before, 100, node.now);
                 if !entry.is_empty() {
                     node.commit(entry);
-                    evicted = true;
-                    for (i, (t, _)) in wanted.newest.clone() {
+                    has_evicted = true;
+                    for (i, (t, _)) in expected.newest.clone() {
                         if t < before {
-                            wanted.owner.remove(&i);
-                            wanted.newest.remove(&i);
+                            expected.owner.remove(&i);
+                            expected.newest.remove(&i);
                         }
                     }
-                    wanted.scraped.retain(|target, _| wanted.owner.values().any(|t| t == target));
+                    expected.scraped.retain(|target, _| expected.owner.values().any(|t| t == target));
                 }
             }
             Step::Flush => {
@@ -264,35 +278,37 @@ fn run(steps: Vec<Step>) {
             Step::FailedFlush => {
                 node.kv.set_faults(Faults { flush_fails: true, ..Faults::default() });
                 let _ = node.shard.flush();
-                node.kv.set_faults(Faults { full: true, ..Faults::default() });
+                node.kv.set_faults(Faults { disk_full: true, ..Faults::default() });
                 let _ = node.shard.flush();
                 node.kv.set_faults(Faults::default());
             }
-            Step::Merge => while node.shard.merge_step(1 << 20).unwrap().more {},
+            Step::Compact => while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {},
             Step::Clean => {
                 node.shard.clean_deleted().unwrap();
             }
             Step::Seal(steps) => {
                 node.complete_days();
-                (0..steps).all(|_| node.shard.merge_step(0).unwrap().more);
+                (0..steps).all(|_| node.shard.run_maintenance_step(0).unwrap().has_more);
             }
-            Step::Crash => node.crash(),
-            Step::Pass(ms) => {
+            Step::Crash => node.crash_and_recover(),
+            Step::AdvanceClock(ms) => {
                 node.now += ms;
-                node.tick();
+                node.advance_clock();
             }
         }
-        check_reads(&node, &wanted);
+        check_reads(&node, &expected);
     }
+
     node.now += 3 * DAY_MS;
     node.shard.flush().unwrap();
-    node.seal();
-    let mut other = node.follower();
+    node.seal_days();
+
+    let mut other = node.new_follower();
     assert_eq!(other.shard.state_hash(), node.shard.state_hash(), "equal logs, equal states");
-    check_reads(&other, &wanted);
-    other.seal();
+    check_reads(&other, &expected);
+    other.seal_days();
     for replica in [&node, &other] {
-        check_reads(replica, &wanted);
+        check_reads(replica, &expected);
         assert_eq!(replica.kv.keys(Family::Pages), [[0; 0]; 0], "all days are in files");
     }
     assert_eq!(node.file_names(), other.file_names(), "equal samples, equal files");
@@ -302,16 +318,16 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_shard_is_a_map(steps in proptest::collection::vec(step(), 1..40)) {
-        run(steps);
+    fn shard_matches_model_over_random_steps(steps in proptest::collection::vec(arb_step(), 1..40)) {
+        run_steps(steps);
     }
 }
 
 /// A target may lose a slot without any row: the slot has a newer sample than the scrape that lacks it.
 #[test]
-fn a_slot_that_a_target_lost_is_stored() {
+fn slot_ownership_lost_without_a_row_is_persisted() {
     let at = START + 60_000;
-    run(vec![
+    run_steps(vec![
         Step::Scrape(1, START, BTreeMap::from([(6, 0)])),
         Step::Write(vec![(0, vec![(START, 0)]), (6, vec![(at, 0)])]),
         Step::Flush,
@@ -321,11 +337,12 @@ fn a_slot_that_a_target_lost_is_stored() {
     ]);
 }
 
-/// Regular scrapes of two targets over hours, with flushes and merges between.
+/// Regular scrapes of two targets over hours, with flushes and compactions in between.
 #[test]
-fn hours_of_scrapes_come_back() {
+fn hours_of_scrapes_survive_compaction_and_crashes() {
     let mut node = Node::new();
-    let mut wanted = Wanted::default();
+    let mut expected = Model::default();
+
     for k in 0..900i64 {
         let timestamp = START + k * 15_000;
         node.now = timestamp;
@@ -334,42 +351,45 @@ fn hours_of_scrapes_come_back() {
                 .map(|i| (i, vec![(timestamp, (k as f64 * i as f64).to_bits())]))
                 .collect();
             for (i, samples) in &series {
-                wanted.put(*i, samples[0].0, samples[0].1);
+                expected.add_sample(*i, samples[0].0, samples[0].1);
             }
             let mark = ScrapeMark { target: target as u64, timestamp };
-            assert!(node.write(batch(&series, Some(mark))).rejected.is_empty());
+            assert!(node.write(build_batch(&series, Some(mark))).rejected.is_empty());
         }
+
         if k % 20 == 19 {
             node.shard.flush().unwrap();
         }
         if k % 50 == 49 {
-            while node.shard.merge_step(1 << 20).unwrap().more {}
+            while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
         }
         if k % 300 == 299 {
-            node.crash();
-            check_reads(&node, &wanted);
+            node.crash_and_recover();
+            check_reads(&node, &expected);
         }
     }
-    check_reads(&node, &wanted);
+
+    check_reads(&node, &expected);
     let pages = node.kv.keys(Family::Pages).len();
-    assert!(pages < 40, "small pages were merged, {pages} are left");
+    assert!(pages < 40, "small pages were compacted, {pages} are left");
     let bytes: usize = node.log.iter().map(Vec::len).sum();
-    // With start timestamps that jump, as no real counter's do.
+    // The bound allows for the test's start timestamps, which jump unlike those of a real counter.
     assert!(bytes < 900 * 2 * 100, "entries are small: {bytes}");
 }
 
-/// Plans that follow each other without waiting for apply, some of which get lost.
+/// Plans are pipelined without waiting for apply, and some are never proposed.
 #[test]
-fn plans_may_overlap_and_get_lost() {
+fn pipelined_and_lost_plans_keep_the_shard_consistent() {
     let mut node = Node::new();
-    let mut wanted = Wanted::default();
-    type Waiting = (Vec<u8>, Vec<(usize, i64, u64)>, Option<(ScrapeMark, BTreeSet<usize>)>);
-    let mut waiting: Vec<Waiting> = Vec::new();
+    let mut expected = Model::default();
+    type PendingEntry = (Vec<u8>, Vec<(usize, i64, u64)>, Option<(ScrapeMark, BTreeSet<usize>)>);
+    let mut pending: Vec<PendingEntry> = Vec::new();
     let mut state = 7u64;
     let mut random = |n: u64| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) % n
     };
+
     for k in 0..600i64 {
         let timestamp = START + k * 1000;
         let series: BTreeMap<usize, u64> =
@@ -378,43 +398,48 @@ fn plans_may_overlap_and_get_lost() {
         let code = |v: u64| if v.is_multiple_of(4) { HISTOGRAM | v } else { (v as f64).to_bits() };
         let samples: Vec<_> = series.iter().map(|(i, v)| (*i, timestamp, code(*v))).collect();
         let request: Vec<_> = samples.iter().map(|(i, t, v)| (*i, vec![(*t, *v)])).collect();
-        let plan = node.shard.plan(&[Arc::new(batch(&request, mark))], timestamp);
-        let lost = random(20) == 0;
-        if !plan.entry.is_empty() && !lost {
-            waiting.push((plan.entry, samples, mark.map(|m| (m, series.keys().copied().collect()))));
+
+        let plan = node.shard.plan(&[Arc::new(build_batch(&request, mark))], timestamp);
+        let is_lost = random(20) == 0;
+        if !plan.entry.is_empty() && !is_lost {
+            pending.push((plan.entry, samples, mark.map(|m| (m, series.keys().copied().collect()))));
         }
-        while waiting.len() > random(4) as usize {
-            let (entry, samples, mark) = waiting.remove(0);
+
+        while pending.len() > random(4) as usize {
+            let (entry, samples, mark) = pending.remove(0);
             node.commit(entry);
             for (i, t, v) in samples {
-                wanted.put(i, t, v);
+                expected.add_sample(i, t, v);
             }
             if let Some((mark, seen)) = mark {
-                wanted.scrape(mark, &seen);
+                expected.apply_scrape(mark, &seen);
             }
         }
         if random(40) == 0 {
             node.shard.flush().unwrap();
         }
     }
-    for (entry, samples, mark) in waiting {
+
+    for (entry, samples, mark) in pending {
         node.commit(entry);
         samples.into_iter().for_each(|(i, t, v)| {
-            wanted.put(i, t, v);
+            expected.add_sample(i, t, v);
         });
         if let Some((mark, seen)) = mark {
-            wanted.scrape(mark, &seen);
+            expected.apply_scrape(mark, &seen);
         }
     }
-    check_reads(&node, &wanted);
-    node.crash();
-    check_reads(&node, &wanted);
+
+    check_reads(&node, &expected);
+    node.crash_and_recover();
+    check_reads(&node, &expected);
 }
 
 #[test]
 fn ended_days_are_sealed_and_stay_readable() {
     let mut node = Node::new();
-    let mut wanted = Wanted::default();
+    let mut expected = Model::default();
+
     for day in 0..4i64 {
         for k in 0..40i64 {
             let timestamp = START - 3_600_000 + day * DAY_MS + k * 15_000;
@@ -422,173 +447,196 @@ fn ended_days_are_sealed_and_stay_readable() {
             let series: Vec<_> =
                 (0..4).map(|i| (i + day as usize * 2, vec![(timestamp, k as u64)])).collect();
             for (i, samples) in &series {
-                wanted.put(*i, samples[0].0, samples[0].1);
+                expected.add_sample(*i, samples[0].0, samples[0].1);
             }
-            node.write(batch(&series, None));
+            node.write(build_batch(&series, None));
         }
+
         let entry = node.shard.plan_evict(START - 2 * 3_600_000 + day * DAY_MS, 1000, node.now);
         if !entry.is_empty() {
             node.commit(entry);
         }
+
         node.now += 2 * 3_600_000;
-        node.tick();
+        node.advance_clock();
         node.shard.flush().unwrap();
         node.now += 2 * 3_600_000;
-        node.tick();
+        node.advance_clock();
         node.shard.flush().unwrap();
-        while node.shard.merge_step(1 << 20).unwrap().more {}
-        check_reads(&node, &wanted);
+        while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
+        check_reads(&node, &expected);
     }
+
     assert!(!node.kv.keys(Family::Index).is_empty());
     {
         let state = node.shard.state.read();
         assert!(state.head.series.len() < 10, "evicted series left memory: {}", state.head.series.len());
     }
+
     let first_day = TimeRange::closed(START - 3_600_000, START);
-    let names = node.shard.reader().label_values(&request(Vec::new(), first_day), "__name__", 0).unwrap();
+    let names =
+        node.shard.reader().label_values(&select_request(Vec::new(), first_day), "__name__", 0).unwrap();
     assert_eq!(names, ["m0", "m1", "m2", "m3"]);
+
     node.shard.flush().unwrap();
-    node.crash();
-    check_reads(&node, &wanted);
+    node.crash_and_recover();
+    check_reads(&node, &expected);
     assert_eq!(
-        node.shard.reader().label_values(&request(Vec::new(), first_day), "__name__", 2).unwrap(),
+        node.shard.reader().label_values(&select_request(Vec::new(), first_day), "__name__", 2).unwrap(),
         ["m0", "m1"]
     );
-    // A late sample makes a sealed day live again.
-    let late = START - 1_000_000;
-    wanted.put(11, late, 5);
-    node.write(batch(&[(11, vec![(late, 5)])], None));
-    check_reads(&node, &wanted);
+
+    // An out-of-order sample makes a sealed day live again.
+    let old_timestamp = START - 1_000_000;
+    expected.add_sample(11, old_timestamp, 5);
+    node.write(build_batch(&[(11, vec![(old_timestamp, 5)])], None));
+    check_reads(&node, &expected);
     node.now += crate::head::arrivals::QUIET_MS;
-    node.tick();
+    node.advance_clock();
     node.shard.flush().unwrap();
-    check_reads(&node, &wanted);
-    while node.shard.merge_step(1 << 20).unwrap().more {}
-    check_reads(&node, &wanted);
-    // The floor takes whole days.
+    check_reads(&node, &expected);
+    while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
+    check_reads(&node, &expected);
+
+    // The retention floor drops whole days.
     let floor = START + DAY_MS;
     let entry = node.shard.plan_retention(floor, node.now);
     node.commit(entry);
-    node.shard.merge_step(1 << 20).unwrap();
+    node.shard.run_maintenance_step(1 << 20).unwrap();
     let kept = node.read(any_series(), TimeRange::ALL);
-    assert_eq!(kept, wanted.all(TimeRange { after: floor - 1, until: i64::MAX }));
+    assert_eq!(kept, expected.samples_in(TimeRange { after: floor - 1, until: i64::MAX }));
     assert_eq!(
-        node.write(batch(&[(1, vec![(floor - 1, 5)])], None)).rejected.get(&RejectReason::TooOld),
+        node.write(build_batch(&[(1, vec![(floor - 1, 5)])], None)).rejected.get(&RejectReason::TooOld),
         Some(&1)
     );
 }
 
 #[test]
-fn what_is_deleted_leaves_the_disk() {
+fn deleted_samples_are_removed_from_disk() {
     let mut node = Node::new();
-    let mut wanted = Wanted::default();
+    let mut expected = Model::default();
     for k in 0..200i64 {
         let timestamp = START + k * 15_000;
         let series: Vec<_> = [0, 1, 6].map(|i| (i, vec![(timestamp, (k as u64) << 40 | i as u64)])).into();
         for (i, samples) in &series {
-            wanted.put(*i, samples[0].0, samples[0].1);
+            expected.add_sample(*i, samples[0].0, samples[0].1);
         }
         node.now = timestamp;
-        node.write(batch(&series, None));
+        node.write(build_batch(&series, None));
         if k % 50 == 49 {
             node.shard.flush().unwrap();
         }
     }
+
     let size = |node: &Node| -> usize {
         let value = |key: &Vec<u8>| node.kv.get(Family::Pages, key).unwrap().unwrap().len();
         node.kv.keys(Family::Pages).iter().map(value).sum()
     };
     let deletions = |node: &Node| node.kv.keys(Family::State).iter().filter(|key| key[4] == 5).count();
-    let whole = size(&node);
+    let original_size = size(&node);
     let mut delete = |node: &mut Node, i: usize, range: TimeRange| {
         let matchers = vec![Matcher::equal("__name__", format!("m{i}"))];
         let entry = node.shard.plan_delete(&TenantId::anonymous(), &[matchers], range, node.now).unwrap();
         node.commit(entry);
-        wanted.samples.entry(i).or_default().retain(|t, _| !range.contains(*t));
+        expected.samples.entry(i).or_default().retain(|t, _| !range.contains(*t));
     };
+
     delete(&mut node, 0, TimeRange::ALL);
     delete(&mut node, 6, TimeRange { after: START + 100_000, until: START + 1_000_000 });
     assert_eq!(node.shard.clean_deleted().unwrap(), CleanupStats::default(), "not durable yet");
     node.shard.flush().unwrap();
-    assert_eq!((size(&node) >= whole, deletions(&node)), (true, 2));
-    let done = node.shard.clean_deleted().unwrap();
-    assert_eq!((done.deletions, done.left), (2, 0));
-    assert!(done.pages > 0 && done.freed_bytes > 0, "{done:?}");
-    assert!(size(&node) < whole * 4 / 5, "{} of {whole} bytes are left", size(&node));
+    assert_eq!((size(&node) >= original_size, deletions(&node)), (true, 2));
+
+    let stats = node.shard.clean_deleted().unwrap();
+    assert_eq!((stats.deletions, stats.skipped_pages), (2, 0));
+    assert!(stats.pages > 0 && stats.freed_bytes > 0, "{stats:?}");
+    assert!(size(&node) < original_size * 4 / 5, "{} of {original_size} bytes are left", size(&node));
     assert_eq!(deletions(&node), 0);
-    check_reads(&node, &wanted);
-    // A series that was deleted may come back, also at a time that was deleted.
-    wanted.put(0, START, 77);
-    assert!(node.write(batch(&[(0, vec![(START, 77)])], None)).rejected.is_empty());
-    check_reads(&node, &wanted);
+    check_reads(&node, &expected);
+
+    // A deleted series can be written again, even at a deleted timestamp.
+    expected.add_sample(0, START, 77);
+    assert!(node.write(build_batch(&[(0, vec![(START, 77)])], None)).rejected.is_empty());
+    check_reads(&node, &expected);
+
     node.shard.flush().unwrap();
-    node.crash();
-    check_reads(&node, &wanted);
+    node.crash_and_recover();
+    check_reads(&node, &expected);
     assert_eq!(node.shard.clean_deleted().unwrap(), CleanupStats::default());
 }
 
-/// A clock that was 40 days ahead for a moment: its samples hold nothing back once it is right again.
+/// After the clock was briefly 40 days ahead, the samples from that moment do not make later
+/// samples out of order.
 #[test]
-fn a_clock_that_was_ahead_is_forgotten() {
+fn shard_recovers_from_a_clock_that_was_ahead() {
     let mut node = Node::new();
-    let mut wanted = Wanted::default();
-    let scrape = |node: &mut Node, wanted: &mut Wanted, at: i64, series: &[usize]| {
-        node.now = at;
+    let mut expected = Model::default();
+    let scrape = |node: &mut Node, expected: &mut Model, timestamp: i64, series: &[usize]| {
+        node.now = timestamp;
         let listed: Vec<_> =
-            series.iter().map(|i| (*i, vec![(at, (HISTOGRAM * u64::from(*i == 3)) | 4)])).collect();
+            series.iter().map(|i| (*i, vec![(timestamp, (HISTOGRAM * u64::from(*i == 3)) | 4)])).collect();
         for (i, samples) in &listed {
-            wanted.put(*i, at, samples[0].1);
+            expected.add_sample(*i, timestamp, samples[0].1);
         }
-        let report = node.write(batch(&listed, Some(ScrapeMark { target: 1, timestamp: at })));
+        let report = node.write(build_batch(&listed, Some(ScrapeMark { target: 1, timestamp })));
         assert_eq!(report.rejected.len(), 0);
     };
-    let late = |node: &Node| node.shard.state.read().head.changes.late_samples;
-    scrape(&mut node, &mut wanted, START, &[0, 1, 2, 3]);
-    scrape(&mut node, &mut wanted, START + 40 * DAY_MS, &[0, 1, 2, 3]);
+    let out_of_order_count = |node: &Node| node.shard.state.read().head.changes.out_of_order_samples;
+
+    scrape(&mut node, &mut expected, START, &[0, 1, 2, 3]);
+    scrape(&mut node, &mut expected, START + 40 * DAY_MS, &[0, 1, 2, 3]);
     for k in 1..100 {
-        scrape(&mut node, &mut wanted, START + k * 15_000, &[0, 1, 3]);
+        scrape(&mut node, &mut expected, START + k * 15_000, &[0, 1, 3]);
     }
-    assert_eq!(late(&node), 0, "they are not late");
-    scrape(&mut node, &mut wanted, START + 100 * 15_000, &[0, 3]);
-    wanted.put(1, START + 100 * 15_000, STALE_NAN_BITS);
+    assert_eq!(out_of_order_count(&node), 0, "the samples are not out of order");
+
+    scrape(&mut node, &mut expected, START + 100 * 15_000, &[0, 3]);
+    expected.add_sample(1, START + 100 * 15_000, STALE_NAN_BITS);
     assert_eq!(
         node.read(any_series(), TimeRange::ALL),
-        wanted.all(TimeRange::ALL),
-        "and the end of a series is told"
+        expected.samples_in(TimeRange::ALL),
+        "an ended series gets a staleness marker"
     );
+
     node.now = START + 2 * 3_600_000;
-    node.tick();
+    node.advance_clock();
     assert_eq!(node.shard.state.read().head.clock, node.now);
     assert!(
         node.shard.state.read().head.sources.iter().all(|source| source.tile.is_none()),
-        "tiles become old again"
+        "tiles are closed by age again"
     );
+
     node.shard.flush().unwrap();
-    node.crash();
-    assert_eq!(node.read(any_series(), TimeRange::ALL), wanted.all(TimeRange::ALL));
+    node.crash_and_recover();
+    assert_eq!(node.read(any_series(), TimeRange::ALL), expected.samples_in(TimeRange::ALL));
 }
 
 #[test]
-fn pages_that_are_kept_open_answer_any_range_and_follow_flushes_and_merges() {
-    let (mut node, mut wanted) = (Node::new(), Wanted::default());
+fn page_cache_serves_any_range_across_flushes_and_compactions() {
+    let (mut node, mut expected) = (Node::new(), Model::default());
     let time = |step: i64| START + step * 1000;
     for round in 0..14 {
-        // With a late sample in what was read before.
+        // Each round also adds an out-of-order sample to a range that was read before.
         let samples: Vec<_> = (0..33).map(|row| (time(round * 33 + row), 1f64.to_bits())).collect();
         for sample in samples.into_iter().chain([(time(round) + 1, 2f64.to_bits())]) {
-            wanted.put(0, sample.0, sample.1);
-            node.write(batch(&[(0, vec![sample])], None));
+            expected.add_sample(0, sample.0, sample.1);
+            node.write(build_batch(&[(0, vec![sample])], None));
         }
         node.shard.flush().unwrap();
+
         for _ in 0..2 {
             for (after, until) in
                 [(40, 50), (31, 63), (31, 64), (30, 63), (0, 5), (100, 999), (-1, 999), (40, 50)]
             {
                 let range = TimeRange { after: time(after), until: time(until) };
-                assert_eq!(node.read(any_series(), range), wanted.all(range), "{round} {after} {until}");
+                assert_eq!(
+                    node.read(any_series(), range),
+                    expected.samples_in(range),
+                    "{round} {after} {until}"
+                );
             }
-            node.shard.merge_step(u64::MAX).unwrap();
+            node.shard.run_maintenance_step(u64::MAX).unwrap();
         }
     }
-    assert!(node.shard.page_cache.memory() > 1000);
+    assert!(node.shard.page_cache.memory_bytes() > 1000);
 }

@@ -1,5 +1,6 @@
-//! The receipt that each sample of a running total has in the place of its start timestamp. It says which delta the sample
-//! was stored for, so every leader recognises a retry from the stored samples alone.
+//! The receipt that each sample of a running total stores instead of a start timestamp. It
+//! identifies the delta for which the sample was stored, so any leader can recognise a retry from
+//! the stored samples alone.
 //!
 //! A series with a single sender pays for these hashes too: the first delta of a second worker can come at any time, and
 //! may differ from a retry only in nanoseconds that are not stored.
@@ -9,22 +10,24 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::head::source::StoredSample;
 
-/// Distances below [`DELTA_RECEIPTS`] at which the receipts of deltas begin and end.
-const IDENTIFIED: i64 = 1 << 20;
-const END: i64 = IDENTIFIED + (1 << (u16::BITS + DeltaOrigin::POINT_BITS));
+/// The encoded receipts of deltas lie between these two distances below [`DELTA_RECEIPTS`].
+const IDENTIFIED_START: i64 = 1 << 20;
+const IDENTIFIED_END: i64 = IDENTIFIED_START + (1 << (u16::BITS + DeltaOrigin::POINT_BITS));
 
-/// Which delta a sample stands for.
+/// Identifies the delta for which a sample was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receipt {
-    /// None: the sample is the initial zero, or it adds out-of-order deltas that have receipts of their own.
+    /// No delta: the sample is the initial zero, or it adds out-of-order deltas that have their own
+    /// receipts.
     Empty,
     /// The delta with this hash of its times and value, and this [`DeltaOrigin::point`].
     Identified { content: u16, point: u32 },
 }
 
 impl Receipt {
-    /// The receipt that identifies a delta wherever it is stored.
-    pub(super) fn identifying(timestamp: i64, origin: DeltaOrigin, value: &StoredSample) -> Self {
+    /// Returns the receipt that identifies a delta, regardless of the timestamp at which its sample
+    /// is stored.
+    pub(super) fn for_delta(timestamp: i64, origin: DeltaOrigin, value: &StoredSample) -> Self {
         let amount = match value {
             StoredSample::Float(bits) => *bits,
             StoredSample::Histogram(histogram) => {
@@ -35,7 +38,8 @@ impl Receipt {
         Self::Identified { content: xxh3_64(words.as_flattened()) as u16, point: origin.point }
     }
 
-    /// Whether the two name the same delta. What passed through an older node has no origin, and matches any.
+    /// Returns whether both receipts identify the same delta. A delta routed through an older node
+    /// has no origin, and matches any origin.
     pub(super) fn matches(self, other: Self) -> bool {
         match (self, other) {
             (Self::Identified { content, point: a }, Self::Identified { content: other, point: b }) => {
@@ -50,17 +54,18 @@ impl Receipt {
             - match self {
                 Self::Empty => 0,
                 Self::Identified { content, point } => {
-                    IDENTIFIED + (i64::from(point) << u16::BITS | i64::from(content))
+                    IDENTIFIED_START + (i64::from(point) << u16::BITS | i64::from(content))
                 }
             }
     }
 
-    /// `None` for a sample that an older leader stored, or that is no running total.
+    /// Decodes the receipt in a start timestamp. Returns `None` for a sample that an older leader
+    /// stored, or that is not a running total.
     pub(super) fn from_start(start: i64) -> Option<Self> {
         match DELTA_RECEIPTS.saturating_sub(start) {
             0 => Some(Self::Empty),
-            code @ IDENTIFIED..END => {
-                let bits = code - IDENTIFIED;
+            code @ IDENTIFIED_START..IDENTIFIED_END => {
+                let bits = code - IDENTIFIED_START;
                 Some(Self::Identified { content: bits as u16, point: (bits >> u16::BITS) as u32 })
             }
             _ => None,

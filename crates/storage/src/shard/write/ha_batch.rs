@@ -1,5 +1,6 @@
-//! A batch with series of HA pairs while it is deduplicated: its samples by pair and replica, the verdicts so far, and the
-//! batch that remains. Nothing of this is remembered unless the whole batch is planned.
+//! A batch with series of HA pairs during deduplication: its samples by pair and replica, the
+//! verdicts so far, and the batch that remains. None of this state is kept unless the whole batch
+//! is planned.
 
 use std::ops::Range;
 
@@ -11,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::ha_churn::DeferredMarker;
 use super::ha_scrapes::ReplicaHash;
 use super::ha_series::{PairSeries, SeriesState};
-use super::plan_order::{BatchOrder, Candidate};
+use super::plan_order::{BatchOrder, SampleValue};
 use super::planner::Resolved;
 use crate::entry::SlotId;
 
@@ -23,7 +24,8 @@ pub(super) struct ReplicaPart<'b> {
     pub(super) entries: Vec<usize>,
 }
 
-/// The parts of a batch by pair, and in each pair by replica. A relay interleaves them.
+/// Groups the entries of a batch by pair, and within each pair by replica. A relay interleaves
+/// them.
 pub(super) fn parts_by_pair(batch: &ShardBatch) -> Vec<Vec<ReplicaPart<'_>>> {
     let mut pairs: Vec<Vec<ReplicaPart<'_>>> = Vec::new();
     let (mut positions, mut end) = (HashMap::new(), 0);
@@ -35,6 +37,7 @@ pub(super) fn parts_by_pair(batch: &ShardBatch) -> Vec<Vec<ReplicaPart<'_>>> {
         if position == pairs.len() {
             pairs.push(Vec::new());
         }
+
         let parts = &mut pairs[position];
         match parts.iter_mut().find(|part| part.replica.name == replica.name) {
             Some(part) => part.entries.extend(entries),
@@ -47,58 +50,62 @@ pub(super) fn parts_by_pair(batch: &ShardBatch) -> Vec<Vec<ReplicaPart<'_>>> {
     pairs
 }
 
-/// Identifies a series, whether the shard has it or not.
+/// Identifies a series, whether or not it exists in the shard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum SeriesKey<'b> {
     Slot(SlotId),
     New(&'b Labels),
 }
 
-/// A series of a pair. The batch may list it several times.
+/// A series of an HA pair. The batch may list it several times.
 pub(super) struct ListedSeries<'b> {
     pub(super) key: SeriesKey<'b>,
-    /// Its first position in the batch.
+    /// The first position of the series in the batch.
     pub(super) entry: usize,
     pub(super) series: PairSeries<'b>,
 }
 
-/// A sample of a pair.
+/// A sample sent by one replica of an HA pair.
 #[derive(Clone, Copy)]
-pub(super) struct Offer<'b> {
-    /// Its position among the batch's floats, followed by the histograms.
+pub(super) struct ReplicaSample<'b> {
+    /// The sample's position among the batch's floats, followed by the histograms.
     pub(super) number: usize,
-    /// Its position in [`PairBatch::series`].
+    /// The position of the sample's series in [`PairBatch::series`].
     pub(super) series: usize,
     pub(super) replica: &'b HaReplica,
     pub(super) hash: ReplicaHash,
     pub(super) timestamp: i64,
-    pub(super) value: Candidate<'b>,
+    pub(super) value: SampleValue<'b>,
 }
 
-/// A batch and the verdicts on it.
+/// A batch and the verdicts on its samples.
 pub(super) struct PairBatch<'b> {
     pub(super) batch: &'b ShardBatch,
     pub(super) resolved: Vec<Resolved>,
     pub(super) order: BatchOrder,
-    /// Whether it has come through a relay.
+    /// Whether the batch came through a relay.
     pub(super) is_relayed: bool,
     pub(super) series: Vec<ListedSeries<'b>>,
-    /// For each entry of a pair, its position in `series`.
-    series_of: Vec<Option<usize>>,
-    /// By [`Offer::number`].
+    /// For each batch entry that belongs to an HA pair, its position in `series`.
+    series_positions: Vec<Option<usize>>,
+    /// Whether each sample is dropped, by [`ReplicaSample::number`].
     is_dropped: Vec<bool>,
-    /// Staleness markers that are stored at another timestamp, by [`Offer::number`].
-    moved: HashMap<usize, i64>,
-    /// For each entry: another replica writes its series, so its exemplars are dropped too.
-    pub(super) is_foreign: Vec<bool>,
-    /// With the pair and the entry of each. Their refs are known once the batch is planned.
-    pub(super) deferred: Vec<(&'b Labels, usize, DeferredMarker)>,
+    /// The new timestamps of staleness markers that are stored at another time, by
+    /// [`ReplicaSample::number`].
+    moved_markers: HashMap<usize, i64>,
+    /// For each entry, whether another replica writes its series. If so, its exemplars are dropped
+    /// too.
+    pub(super) is_written_by_other: Vec<bool>,
+    /// The deferred staleness markers, each with its pair and batch entry. Their refs are known
+    /// once the batch is planned.
+    pub(super) deferred_markers: Vec<(&'b Labels, usize, DeferredMarker)>,
     pub(super) filled: u64,
     pub(super) too_late: u64,
 }
 
 impl<'b> PairBatch<'b> {
-    /// `load` gives the series at a position of the batch.
+    /// Starts deduplicating `batch`. `load` returns the state of the series at a position of the
+    /// batch.
     pub(super) fn new(
         batch: &'b ShardBatch,
         resolved: Vec<Resolved>,
@@ -108,9 +115,10 @@ impl<'b> PairBatch<'b> {
         let mut series = Vec::with_capacity(resolved.len());
         let mut series_of = vec![None; resolved.len()];
         let mut positions = HashMap::with_capacity(resolved.len());
+
         for (entry, (resolved, replica)) in resolved.iter().zip(&batch.replicas).enumerate() {
-            let key = match (replica, resolved.place(), &batch.series[entry]) {
-                (Some(_), Some(place), _) => SeriesKey::Slot(place),
+            let key = match (replica, resolved.slot_id(), &batch.series[entry]) {
+                (Some(_), Some(slot_id), _) => SeriesKey::Slot(slot_id),
                 (Some(_), None, ShardSeries::New { labels, .. }) => SeriesKey::New(labels),
                 _ => continue,
             };
@@ -119,85 +127,94 @@ impl<'b> PairBatch<'b> {
                 series.len() - 1
             }));
         }
+
         Self {
             batch,
             resolved,
             order,
-            is_relayed: batch.is_relayed || HaReplica::are_several(&batch.replicas),
+            is_relayed: batch.is_relayed || HaReplica::are_from_multiple_servers(&batch.replicas),
             series,
-            series_of,
+            series_positions: series_of,
             is_dropped: vec![false; batch.samples.len() + batch.histograms.len()],
-            moved: HashMap::new(),
-            is_foreign: vec![false; batch.series.len()],
-            deferred: Vec::new(),
+            moved_markers: HashMap::new(),
+            is_written_by_other: vec![false; batch.series.len()],
+            deferred_markers: Vec::new(),
             filled: 0,
             too_late: 0,
         }
     }
 
-    /// The series of an entry that belongs to a pair.
+    /// Returns the series of a batch entry, if it belongs to an HA pair.
     pub(super) fn series_at(&self, entry: usize) -> Option<&PairSeries<'b>> {
-        Some(&self.series[(*self.series_of.get(entry)?)?].series)
+        Some(&self.series[(*self.series_positions.get(entry)?)?].series)
     }
 
-    /// The samples of a part. Those outside the accepted times are left for the plan to reject.
-    pub(super) fn offers(&self, part: &ReplicaPart<'b>) -> Vec<Offer<'b>> {
+    /// Returns the samples of one replica's part. Those outside the accepted time range are
+    /// skipped, so that the planner rejects them.
+    pub(super) fn replica_samples(&self, part: &ReplicaPart<'b>) -> Vec<ReplicaSample<'b>> {
         let (replica, hash) = (part.replica, part.hash);
-        let mut offers = Vec::with_capacity(part.entries.len());
+        let mut samples = Vec::with_capacity(part.entries.len());
         for entry in &part.entries {
-            let Some(&Some(series)) = self.series_of.get(*entry) else { continue };
-            for (number, timestamp, value) in samples_of(self.batch, *entry) {
-                if self.order.times.contains(&timestamp) {
-                    offers.push(Offer { number, series, replica, hash, timestamp, value });
+            let Some(&Some(series)) = self.series_positions.get(*entry) else { continue };
+            for (number, timestamp, value) in entry_samples(self.batch, *entry) {
+                if self.order.accepted_times.contains(&timestamp) {
+                    samples.push(ReplicaSample { number, series, replica, hash, timestamp, value });
                 }
             }
         }
-        offers
+        samples
     }
 
-    pub(super) fn drop_sample(&mut self, offer: &Offer<'_>) {
-        self.is_dropped[offer.number] = true;
+    pub(super) fn drop_sample(&mut self, sample: &ReplicaSample<'_>) {
+        self.is_dropped[sample.number] = true;
     }
 
-    pub(super) fn drop_too_late(&mut self, offer: &Offer<'_>) {
-        self.drop_sample(offer);
+    pub(super) fn drop_too_late(&mut self, sample: &ReplicaSample<'_>) {
+        self.drop_sample(sample);
         self.too_late += 1;
     }
 
-    pub(super) fn move_sample(&mut self, offer: &Offer<'_>, timestamp: i64) {
-        self.moved.insert(offer.number, timestamp);
+    pub(super) fn move_sample(&mut self, sample: &ReplicaSample<'_>, timestamp: i64) {
+        self.moved_markers.insert(sample.number, timestamp);
     }
 
-    /// The first entry of each series, and its state.
-    pub(super) fn states(&self) -> impl Iterator<Item = (usize, SeriesState)> {
+    /// Returns the first batch entry and the state of each series.
+    pub(super) fn series_states(&self) -> impl Iterator<Item = (usize, SeriesState)> {
         self.series.iter().map(|listed| (listed.entry, listed.series.state))
     }
 
-    /// The batch without what is dropped, unless it can stay as it is; and how much is dropped. The samples of a series are
-    /// in time order at its first entry, whichever replicas they are from.
-    pub(super) fn remainder(&self) -> (Option<ShardBatch>, Counts) {
+    /// Returns the batch without the dropped data, or `None` if it is unchanged, and the dropped
+    /// counts. All samples of a series are placed at its first entry in time order, whichever
+    /// replicas sent them.
+    pub(super) fn deduplicated_batch(&self) -> (Option<ShardBatch>, Counts) {
         let batch = self.batch;
-        let is_foreign = |entry: &u32| self.is_foreign.get(*entry as usize).is_some_and(|is| *is);
+        let is_written_by_other =
+            |entry: &u32| self.is_written_by_other.get(*entry as usize).is_some_and(|is| *is);
         let is_unchanged = !self.is_relayed
-            && self.moved.is_empty()
+            && self.moved_markers.is_empty()
             && !self.is_dropped.contains(&true)
-            && !batch.exemplars.iter().any(|(entry, _)| is_foreign(entry));
+            && !batch.exemplars.iter().any(|(entry, _)| is_written_by_other(entry));
         if is_unchanged {
             return (None, Counts::default());
         }
+
         let mut samples = Vec::new();
-        for (entry, series) in self.series_of.iter().enumerate() {
+        for (entry, series) in self.series_positions.iter().enumerate() {
             let first = series.map_or(entry, |series| self.series[series].entry);
-            for (number, timestamp, _) in samples_of(batch, entry) {
+            for (number, timestamp, _) in entry_samples(batch, entry) {
                 if !self.is_dropped[number] {
-                    samples.push((first, self.moved.get(&number).copied().unwrap_or(timestamp), number));
+                    samples.push((
+                        first,
+                        self.moved_markers.get(&number).copied().unwrap_or(timestamp),
+                        number,
+                    ));
                 }
             }
         }
         samples.sort_unstable();
 
         let mut kept = batch.clone();
-        kept.exemplars.retain(|(entry, _)| !is_foreign(entry));
+        kept.exemplars.retain(|(entry, _)| !is_written_by_other(entry));
         (kept.samples, kept.starts, kept.histograms, kept.histogram_starts) = Default::default();
         let mut samples = samples.into_iter().peekable();
         for (entry, end) in kept.ends.iter_mut().enumerate() {
@@ -212,6 +229,7 @@ impl<'b> PairBatch<'b> {
             }
             *end = (kept.samples.len() as u32, kept.histograms.len() as u32);
         }
+
         let dropped = Counts {
             samples: (batch.samples.len() - kept.samples.len()) as u64,
             histograms: (batch.histograms.len() - kept.histograms.len()) as u64,
@@ -221,22 +239,22 @@ impl<'b> PairBatch<'b> {
     }
 }
 
-/// Where the floats and the histograms of an entry are.
-fn ranges_of(batch: &ShardBatch, entry: usize) -> (Range<usize>, Range<usize>) {
+/// Returns the index ranges of the floats and of the histograms of a batch entry.
+fn entry_sample_ranges(batch: &ShardBatch, entry: usize) -> (Range<usize>, Range<usize>) {
     let from = entry.checked_sub(1).and_then(|before| batch.ends.get(before)).copied().unwrap_or((0, 0));
     let until = batch.ends.get(entry).copied().unwrap_or(from);
     (from.0 as usize..until.0 as usize, from.1 as usize..until.1 as usize)
 }
 
-/// The samples of an entry, each with its [`Offer::number`].
-fn samples_of(batch: &ShardBatch, entry: usize) -> impl Iterator<Item = (usize, i64, Candidate<'_>)> {
-    let (floats, histograms) = ranges_of(batch, entry);
+/// Returns the samples of a batch entry, each with its [`ReplicaSample::number`].
+fn entry_samples(batch: &ShardBatch, entry: usize) -> impl Iterator<Item = (usize, i64, SampleValue<'_>)> {
+    let (floats, histograms) = entry_sample_ranges(batch, entry);
     let floats = floats.filter_map(|number| {
         let sample = batch.samples.get(number)?;
-        Some((number, sample.timestamp, Candidate::Float(sample.value.to_bits())))
+        Some((number, sample.timestamp, SampleValue::Float(sample.value.to_bits())))
     });
     floats.chain(histograms.filter_map(|number| {
         let (timestamp, histogram) = batch.histograms.get(number)?;
-        Some((batch.samples.len() + number, *timestamp, Candidate::Histogram(histogram)))
+        Some((batch.samples.len() + number, *timestamp, SampleValue::Histogram(histogram)))
     }))
 }

@@ -11,10 +11,10 @@ use hashbrown::{DefaultHashBuilder, HashMap};
 
 use super::ha_scrapes::{MAX_INTERVAL_MS, ReplicaHash};
 
-/// Series in one generation of [`FirstSamples`], which then takes about 1 MiB.
-const GENERATION: usize = 50_000;
+/// The number of series in one generation of [`FirstSamples`], which then takes about 1 MiB.
+const GENERATION_SIZE: usize = 50_000;
 
-/// The timestamps at which standbys first offered series that were not live.
+/// The timestamps at which standbys first sent series that were not live.
 #[derive(Debug, Default)]
 pub(super) struct FirstSamples {
     hasher: DefaultHashBuilder,
@@ -24,13 +24,16 @@ pub(super) struct FirstSamples {
 }
 
 impl FirstSamples {
-    /// Whether this is the first sample of `series`, or a retry of it. False if there is no room to recognise the second one.
-    pub(super) fn is_first(&mut self, series: impl Hash, timestamp: i64, now_ms: i64) -> bool {
+    /// Returns whether this is the first sample of `series`, or a retry of it. Returns false if
+    /// there is no capacity left to remember it, since the second sample could then not be
+    /// recognised.
+    pub(super) fn is_first_sample(&mut self, series: impl Hash, timestamp: i64, now_ms: i64) -> bool {
         let key = self.hasher.hash_one(series);
         if let Some(first) = self.current.get(&key).or_else(|| self.previous.get(&key)) {
             return *first == timestamp;
         }
-        if self.current.len() >= GENERATION {
+
+        if self.current.len() >= GENERATION_SIZE {
             if now_ms.abs_diff(self.rotated_ms) < 2 * MAX_INTERVAL_MS.unsigned_abs() {
                 return false;
             }
@@ -44,8 +47,8 @@ impl FirstSamples {
 /// A staleness marker that is stored unless another sample of its series arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DeferredMarker {
-    /// It is stored once the active replica is well past this time.
-    pub(super) due: i64,
+    /// The marker is stored once the active replica is well past this time.
+    pub(super) due_ms: i64,
     pub(super) timestamp: i64,
     pub(super) reference: u64,
     /// Timestamp of the series' newest sample when the marker arrived.
@@ -53,7 +56,7 @@ pub(super) struct DeferredMarker {
     pub(super) replica: ReplicaHash,
 }
 
-/// Those of one pair, oldest first.
+/// The deferred staleness markers of one HA pair, earliest due first.
 #[derive(Debug, Default)]
 pub(super) struct DeferredMarkers(BTreeSet<DeferredMarker>);
 
@@ -62,9 +65,9 @@ impl DeferredMarkers {
         self.0.insert(marker);
     }
 
-    /// Removes the oldest one, if it is due by `until`.
-    pub(super) fn pop(&mut self, until: i64) -> Option<DeferredMarker> {
-        if self.0.first()?.due <= until { self.0.pop_first() } else { None }
+    /// Removes and returns the earliest marker, if it is due by `until`.
+    pub(super) fn pop_due(&mut self, until: i64) -> Option<DeferredMarker> {
+        if self.0.first()?.due_ms <= until { self.0.pop_first() } else { None }
     }
 }
 
@@ -73,11 +76,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_of_series_makes_no_second_sample_look_like_a_first() {
-        let (mut firsts, now) = (FirstSamples::default(), 1 << 40);
-        let mut count =
-            |at, now| (0..3 * GENERATION).filter(|series| firsts.is_first(series, at, now)).count();
-        assert_eq!((count(1, now), count(2, now + MAX_INTERVAL_MS)), (2 * GENERATION, 0));
-        assert!(firsts.is_first("later", 3, now + 2 * MAX_INTERVAL_MS));
+    fn second_samples_are_not_taken_for_first_ones_at_capacity() {
+        let (mut first_samples, now) = (FirstSamples::default(), 1 << 40);
+        let mut count = |timestamp, now| {
+            (0..3 * GENERATION_SIZE)
+                .filter(|series| first_samples.is_first_sample(series, timestamp, now))
+                .count()
+        };
+        assert_eq!((count(1, now), count(2, now + MAX_INTERVAL_MS)), (2 * GENERATION_SIZE, 0));
+        assert!(first_samples.is_first_sample("later", 3, now + 2 * MAX_INTERVAL_MS));
     }
 }

@@ -7,70 +7,86 @@ use hashbrown::{HashMap, HashSet};
 use model::seam::ShardSeries;
 use model::{Labels, SCRAPE_REPORT_NAMES, STALE_NAN_BITS};
 
-use super::ha_batch::{Offer, PairBatch};
+use super::ha_batch::{PairBatch, ReplicaSample};
 use super::ha_scrapes::ReplicaHash;
-use super::plan_order::Candidate;
+use super::plan_order::SampleValue;
 use super::planner::{Resolved, source_key};
 use crate::head::Head;
 
-/// The scrapes at one timestamp. Nothing is looked up until a marker needs it.
-pub(super) struct ScrapesAt<'a, 'b> {
-    offers: &'a [Offer<'b>],
-    /// Replica and source key of the successful ones among `offers`.
+/// Determines which scrapes at one timestamp succeeded. Nothing is looked up until a staleness
+/// marker needs it.
+pub(super) struct ScrapeOutcomes<'a, 'b> {
+    samples: &'a [ReplicaSample<'b>],
+    /// The replica and source key of each successful scrape in `samples`.
     in_batch: Option<HashSet<(ReplicaHash, u128)>>,
-    /// By source: whether it has a stored sample of a successful one.
+    /// For each source, whether it has a stored sample from a successful scrape.
     stored: HashMap<u32, bool>,
 }
 
-impl<'a, 'b> ScrapesAt<'a, 'b> {
-    /// `offers` are all samples of a pair that have one timestamp.
-    pub(super) fn new(offers: &'a [Offer<'b>]) -> Self {
-        Self { offers, in_batch: None, stored: HashMap::new() }
+impl<'a, 'b> ScrapeOutcomes<'a, 'b> {
+    /// Creates the outcomes from all samples of an HA pair that share one timestamp.
+    pub(super) fn new(samples: &'a [ReplicaSample<'b>]) -> Self {
+        Self { samples, in_batch: None, stored: HashMap::new() }
     }
 
     /// Whether the scrape that produced `marker` is known to have succeeded.
-    pub(super) fn has_succeeded(&mut self, marker: &Offer<'_>, batch: &PairBatch<'_>, head: &Head) -> bool {
-        let offers = self.offers;
+    pub(super) fn has_succeeded(
+        &mut self,
+        marker: &ReplicaSample<'_>,
+        batch: &PairBatch<'_>,
+        head: &Head,
+    ) -> bool {
+        let samples = self.samples;
         let in_batch = self.in_batch.get_or_insert_with(|| {
-            let successful = offers.iter().filter(|offer| !offer.value.is_marker()).filter_map(|offer| {
-                let (labels, source) = identify(offer, batch, head)?;
-                let is_one = matches!(offer.value, Candidate::Float(bits) if bits == 1.0_f64.to_bits());
-                shows_success(&labels, is_one).then_some((offer.hash, source))
-            });
+            let successful =
+                samples.iter().filter(|sample| !sample.value.is_staleness_marker()).filter_map(|sample| {
+                    let (labels, source) = labels_and_source_key(sample, batch, head)?;
+                    let is_one =
+                        matches!(sample.value, SampleValue::Float(bits) if bits == 1.0_f64.to_bits());
+                    proves_scrape_success(&labels, is_one).then_some((sample.hash, source))
+                });
             successful.collect()
         });
-        if identify(marker, batch, head).is_some_and(|(_, source)| in_batch.contains(&(marker.hash, source)))
+
+        if labels_and_source_key(marker, batch, head)
+            .is_some_and(|(_, source)| in_batch.contains(&(marker.hash, source)))
         {
             return true;
         }
-        let Resolved::Known { place: (source, _), .. } = batch.resolved[batch.series[marker.series].entry]
+
+        let Resolved::Known { slot_id: (source, _), .. } = batch.resolved[batch.series[marker.series].entry]
         else {
             return false;
         };
         *self.stored.entry(source).or_insert_with(|| {
             head.sources[source].slots.iter().any(|slot| {
-                slot.last == marker.timestamp
+                slot.last_timestamp == marker.timestamp
                     && slot.bits != STALE_NAN_BITS
-                    && slot.is_known()
-                    && shows_success(&head.labels(slot.series), slot.bits == 1.0_f64.to_bits())
+                    && slot.is_defined()
+                    && proves_scrape_success(&head.labels(slot.series), slot.bits == 1.0_f64.to_bits())
             })
         })
     }
 }
 
-/// The labels and the source key of a sample's series.
-fn identify(offer: &Offer<'_>, batch: &PairBatch<'_>, head: &Head) -> Option<(Labels, u128)> {
-    let entry = batch.series[offer.series].entry;
+/// Returns the labels and the source key of a sample's series.
+fn labels_and_source_key(
+    sample: &ReplicaSample<'_>,
+    batch: &PairBatch<'_>,
+    head: &Head,
+) -> Option<(Labels, u128)> {
+    let entry = batch.series[sample.series].entry;
     if let ShardSeries::New { labels, key } = &batch.batch.series[entry] {
         return Some((labels.clone(), source_key(labels, *key)));
     }
-    let (source, slot) = batch.resolved[entry].place()?;
+    let (source, slot) = batch.resolved[entry].slot_id()?;
     let source = &head.sources[source];
     Some((head.labels(source.slots[slot as usize].series), source.key))
 }
 
-/// A failed scrape writes its reports too, with `up` at 0.
-fn shows_success(labels: &Labels, is_one: bool) -> bool {
+/// Returns whether a sample proves that its scrape succeeded. A failed scrape also writes its
+/// report series, with `up` at 0.
+fn proves_scrape_success(labels: &Labels, is_one: bool) -> bool {
     match labels.metric_name() {
         "up" => is_one,
         name => !SCRAPE_REPORT_NAMES.contains(&name),

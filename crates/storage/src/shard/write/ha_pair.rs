@@ -1,4 +1,5 @@
-//! Chooses the active replica of an HA pair for one shard, and notices whether the pair writes through a relay.
+//! Chooses the active replica of an HA pair for one shard, and detects whether the pair writes
+//! through a relay.
 //!
 //! Only the leader has this state. A wrong choice costs at most a failover, because [`super::ha_series`] keeps the samples
 //! of two replicas apart whichever is active.
@@ -9,41 +10,45 @@ use super::ha_churn::DeferredMarkers;
 
 /// How long a standby waits for the active replica, ms: twice Prometheus's default `batch_send_deadline`.
 pub(super) const FAILOVER_MS: i64 = 10_000;
-/// How much longer it waits if its name sorts after the active one's, ms. Replicas that are active in different shards can
-/// wait for each other. The first name then wins, where otherwise they might swap shards.
+/// The extra wait of a standby whose name sorts after the active replica's, in ms. Replicas that
+/// are active in different shards can wait for each other. The first name then wins; otherwise they
+/// might swap shards.
 const TIE_BREAK_MS: i64 = 1000;
 /// An active replica whose samples arrive later than this counts as absent, ms.
 const MAX_LAG_MS: i64 = 60_000;
-/// How long after a change that does not apply, ms: after an outage both replicas lag.
+/// How long after a change of the active replica [`MAX_LAG_MS`] does not apply, in ms. After an
+/// outage both replicas lag.
 const LAG_GRACE_MS: i64 = 300_000;
-/// How long a pair counts as relayed after the last sign of it, ms.
+/// How long a pair counts as relayed after a relay was last detected, in ms.
 const RELAY_MEMORY_MS: i64 = 3_600_000;
-/// An active replica that writes this soon after a standby's wait has ended was queued behind that standby, ms.
-/// A relay may first wait for its `batch_send_deadline`.
-const QUEUED_MS: i64 = 6000;
-/// Replicas that are listed. Pods of a Deployment get a new name at every start.
+/// If the formerly active replica writes within this time after a standby's wait has ended, it was
+/// queued behind that standby, in ms. A relay may first wait for its `batch_send_deadline`.
+const SHARED_QUEUE_WINDOW_MS: i64 = 6000;
+/// The maximum number of replicas listed for a pair. Pods of a Deployment get a new name at every
+/// start.
 const MAX_REPLICAS: usize = 16;
 
 /// The state of one pair.
 #[derive(Debug)]
 pub(super) struct PairState {
     pub(super) active: Option<String>,
-    /// Name of each replica, and when it last wrote.
+    /// The name of each replica, and when it last wrote.
     pub(super) replicas: Vec<(String, i64)>,
     pub(super) last_failover: Option<HaFailover>,
-    /// When the active replica became so.
-    changed_ms: i64,
-    /// When the active replica last wrote something new.
-    heard_ms: i64,
+    /// When the current active replica became active.
+    activated_ms: i64,
+    /// When the active replica last wrote new samples.
+    last_progress_ms: i64,
     /// Timestamp of the active replica's newest sample.
     pub(super) watermark: i64,
-    /// The same as the replica's own clock has it, in its last request that advanced the watermark.
+    /// The newest timestamp in the active replica's last request that advanced the watermark, not
+    /// capped to the leader's clock.
     last_newest: i64,
-    /// When a standby's sample was first not covered since `heard_ms`.
+    /// When a standby's sample was first not covered since `last_progress_ms`.
     stalled_ms: Option<i64>,
     /// When a failover ended a standby's wait.
     released_ms: Option<i64>,
-    /// When a relay was last noticed.
+    /// When a relay was last detected.
     relayed_ms: Option<i64>,
     pub(super) markers: DeferredMarkers,
 }
@@ -54,8 +59,8 @@ impl PairState {
             active: None,
             replicas: Vec::new(),
             last_failover: None,
-            changed_ms: now_ms,
-            heard_ms: now_ms,
+            activated_ms: now_ms,
+            last_progress_ms: now_ms,
             watermark: i64::MIN,
             last_newest: i64::MIN,
             stalled_ms: None,
@@ -65,8 +70,8 @@ impl PairState {
         }
     }
 
-    /// Forgets the active replica, which another leader may have changed. Keeps the markers, the relay and what the status
-    /// shows.
+    /// Resets the active replica, which another leader may have changed. Keeps the deferred
+    /// markers, the relay detection and the status information.
     pub(super) fn begin_term(&mut self, now_ms: i64) {
         *self = Self {
             replicas: std::mem::take(&mut self.replicas),
@@ -77,7 +82,7 @@ impl PairState {
         };
     }
 
-    pub(super) fn note_relay(&mut self, now_ms: i64) {
+    pub(super) fn record_relay(&mut self, now_ms: i64) {
         self.relayed_ms = Some(now_ms);
     }
 
@@ -98,8 +103,8 @@ impl PairState {
         self.replicas.iter().map(|(_, seen)| *seen).max().unwrap_or(i64::MIN)
     }
 
-    /// Records a write of `replica` whose newest sample has this timestamp.
-    pub(super) fn observe(&mut self, replica: &str, newest: i64, now_ms: i64) {
+    /// Records a write by `replica` whose newest sample has the timestamp `newest`.
+    pub(super) fn record_write(&mut self, replica: &str, newest: i64, now_ms: i64) {
         match self.replicas.iter_mut().find(|(name, _)| name == replica) {
             Some((_, seen)) => *seen = now_ms,
             None => {
@@ -108,23 +113,26 @@ impl PairState {
                 self.replicas.push((replica.to_owned(), now_ms));
             }
         }
+
         if !self.is_active(replica) {
             let replaced = self.last_failover.as_ref().and_then(|failover| failover.from.as_deref());
-            if self.released_ms.is_some_and(|at| now_ms - at <= QUEUED_MS)
+            if self.released_ms.is_some_and(|at| now_ms - at <= SHARED_QUEUE_WINDOW_MS)
                 && replaced.is_none_or(|replaced| replaced == replica)
             {
-                self.note_relay(now_ms);
+                self.record_relay(now_ms);
             }
             return;
         }
+
         // A retry covers nothing new, so it must not delay a failover.
         if newest <= self.watermark || newest == self.last_newest {
             return;
         }
-        // A clock that is ahead covers nothing of the future.
+        // Cap the watermark at the current time, so that a replica whose clock is ahead does not
+        // cover the future.
         (self.watermark, self.last_newest) = (self.watermark.max(newest.min(now_ms)), newest);
-        if now_ms.saturating_sub(self.watermark) < MAX_LAG_MS || now_ms - self.changed_ms < LAG_GRACE_MS {
-            (self.heard_ms, self.stalled_ms) = (now_ms, None);
+        if now_ms.saturating_sub(self.watermark) < MAX_LAG_MS || now_ms - self.activated_ms < LAG_GRACE_MS {
+            (self.last_progress_ms, self.stalled_ms) = (now_ms, None);
         }
     }
 
@@ -133,21 +141,25 @@ impl PairState {
         self.active = Some(replica.to_owned());
     }
 
-    /// Records that a standby's sample at `timestamp` is not covered; returns whether the standby takes over.
-    pub(super) fn stall(&mut self, replica: &str, timestamp: i64, now_ms: i64) -> bool {
+    /// Records that a standby's sample at `timestamp` is not covered. Returns whether the standby
+    /// becomes the active replica.
+    pub(super) fn record_uncovered_sample(&mut self, replica: &str, timestamp: i64, now_ms: i64) -> bool {
         // The active replica's samples are in the same request.
-        if self.is_relayed(now_ms) && self.heard_ms == now_ms {
+        if self.is_relayed(now_ms) && self.last_progress_ms == now_ms {
             return false;
         }
+
         let stalled_ms = *self.stalled_ms.get_or_insert(now_ms);
-        let is_second = self.active.as_deref().is_some_and(|active| active < replica);
-        let timeout = if is_second { FAILOVER_MS + TIE_BREAK_MS } else { FAILOVER_MS };
-        // An old sample has waited in its sender's queue. Otherwise every shard and pair would add its own wait.
+        let sorts_after_active = self.active.as_deref().is_some_and(|active| active < replica);
+        let timeout = if sorts_after_active { FAILOVER_MS + TIE_BREAK_MS } else { FAILOVER_MS };
+        // An old sample has already waited in its sender's queue. Without this check, every shard
+        // and pair would add its own wait.
         let is_overdue =
             now_ms - stalled_ms >= timeout || now_ms.saturating_sub(timestamp) >= 2 * FAILOVER_MS;
-        if !is_overdue || now_ms - self.heard_ms < timeout {
+        if !is_overdue || now_ms - self.last_progress_ms < timeout {
             return false;
         }
+
         self.last_failover =
             Some(HaFailover { at_ms: now_ms, from: self.active.take(), to: replica.to_owned() });
         self.activate(replica, now_ms);

@@ -1,5 +1,5 @@
-//! What the replicas of an HA pair have sent for one series, whether it was stored or not. This gives the scrape interval, and
-//! shows whether some replica still scrapes the series.
+//! Tracks the samples that the replicas of an HA pair sent for one series, stored or not. They
+//! yield the scrape interval, and show whether some replica still scrapes the series.
 
 /// A hash of a replica's name; never 0, which stands for none.
 pub(super) type ReplicaHash = u32;
@@ -18,7 +18,7 @@ struct LastSample {
 /// The recent scrapes of a series.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Scrapes {
-    /// Of the replicas that sent the series last.
+    /// The newest samples of the replicas that most recently sent the series.
     last: [LastSample; 3],
     /// The latest distances between two samples of the same replica, ms, newest first; 0 = unknown.
     spacings: [u32; 3],
@@ -27,16 +27,17 @@ pub(super) struct Scrapes {
 impl Scrapes {
     /// Estimates the interval from the spacings of stored samples. Some of these may span a failover, so the estimate
     /// counts as a single spacing, which the first shorter one overrides.
-    pub(super) fn estimated(spacings: [u32; 3]) -> Self {
+    pub(super) fn from_stored_spacings(spacings: [u32; 3]) -> Self {
         Self { spacings: [median(spacings), 0, 0], ..Self::default() }
     }
 
-    /// The median of the spacings, which neither a missed scrape nor a hurried one after a pause changes.
+    /// Returns the scrape interval: the median of the spacings, which is robust against a missed
+    /// scrape and an early one after a pause.
     pub(super) fn interval(&self) -> Option<i64> {
         Some(i64::from(median(self.spacings))).filter(|interval| *interval > 0)
     }
 
-    pub(super) fn observe(&mut self, replica: ReplicaHash, timestamp: i64, is_marker: bool) {
+    pub(super) fn record_sample(&mut self, replica: ReplicaHash, timestamp: i64, is_marker: bool) {
         let sample = LastSample { replica, is_marker, timestamp };
         if let Some(last) = self.last.iter_mut().find(|last| last.replica == replica) {
             if timestamp <= last.timestamp {
@@ -54,18 +55,19 @@ impl Scrapes {
         }
     }
 
-    /// The timestamp of the newest sample of `replica`, if that is a staleness marker.
-    pub(super) fn ended_by(&self, replica: ReplicaHash) -> Option<i64> {
+    /// Returns the timestamp of the newest sample of `replica`, if that is a staleness marker.
+    pub(super) fn marker_timestamp(&self, replica: ReplicaHash) -> Option<i64> {
         self.last.iter().find(|last| last.replica == replica && last.is_marker).map(|last| last.timestamp)
     }
 
     /// Whether some replica has a sample after `timestamp`, and has not ended the series since.
-    pub(super) fn continue_after(&self, timestamp: i64) -> bool {
+    pub(super) fn has_sample_after(&self, timestamp: i64) -> bool {
         self.last.iter().any(|last| last.replica != 0 && !last.is_marker && last.timestamp > timestamp)
     }
 }
 
-/// Of two spacings, the shorter one.
+/// Returns the median of the known (non-zero) spacings. If only two are known, returns the shorter
+/// one.
 fn median([a, b, c]: [u32; 3]) -> u32 {
     if b == 0 { a } else { a.min(b).max(a.max(b).min(c)) }
 }

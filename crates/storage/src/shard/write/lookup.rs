@@ -17,21 +17,21 @@ use crate::shard::Shard;
 use crate::shard::keys::{self, PageKey};
 use crate::shard::read::spans::Spans;
 
-/// The look-ups of one plan, in a state that stays as it is meanwhile.
+/// Looks up stored samples for one plan. The shard's state does not change during its lifetime.
 pub(in crate::shard) struct SampleLookup<'a> {
     shard: &'a Shard,
     head: &'a Head,
     spans: &'a Spans,
-    /// Which `pages` these are.
-    of: Option<GroupDay>,
-    /// They are all that have samples after it, ms.
-    after: i64,
+    /// The group and day of the open `pages`.
+    open_group: Option<GroupDay>,
+    /// `pages` includes every page with samples after this time, in ms.
+    complete_after: i64,
     pages: Vec<OpenPage>,
-    /// The same three of the group or day that was open before.
-    before: (Option<GroupDay>, i64, Vec<OpenPage>),
-    /// By day.
+    /// The `open_group`, `complete_after` and `pages` of the group or day that was open before.
+    previous: (Option<GroupDay>, i64, Vec<OpenPage>),
+    /// The open day files, by day.
     files: HashMap<i64, FileSeries>,
-    /// By source: slot and timestamp of its out-of-order samples that are not flushed, sorted.
+    /// For each source, the slots and timestamps of its unflushed out-of-order samples, sorted.
     unflushed: HashMap<u32, Vec<(u32, i64)>>,
 }
 
@@ -41,7 +41,7 @@ const NEARBY_MS: i64 = 1_800_000;
 /// A day file, and the samples that were read from it last.
 struct FileSeries {
     reader: DayReader,
-    of: Option<(SeriesLocation, TimeRange)>,
+    loaded: Option<(SeriesLocation, TimeRange)>,
     data: SeriesData,
 }
 
@@ -51,7 +51,7 @@ type GroupDay = (u32, u32, i64);
 struct OpenPage {
     page: PageReader<Arc<[u8]>>,
     scratch: PageScratch,
-    /// The series that was read last.
+    /// The slot of the series that was read last.
     slot: Option<u32>,
     data: SeriesData,
 }
@@ -62,37 +62,40 @@ impl<'a> SampleLookup<'a> {
             shard,
             head,
             spans,
-            of: None,
-            after: i64::MAX,
+            open_group: None,
+            complete_after: i64::MAX,
             pages: Vec::new(),
-            before: Default::default(),
+            previous: Default::default(),
             files: HashMap::new(),
             unflushed: HashMap::new(),
         }
     }
 
-    /// The sample stored at (`source`, `slot`, `timestamp`). A damaged page is no answer: apply decides without it, and
-    /// readers say it.
-    pub(in crate::shard) fn get(&mut self, place: (u32, u32), timestamp: i64) -> Option<StoredSample> {
-        self.get_with_start(place, timestamp).map(|(stored, _)| stored)
+    /// Returns the sample stored in a slot at `timestamp`. A corrupt page yields `None`: apply then
+    /// decides without it, and queries report the corruption.
+    pub(in crate::shard) fn get(&mut self, slot_id: (u32, u32), timestamp: i64) -> Option<StoredSample> {
+        self.get_with_start(slot_id, timestamp).map(|(stored, _)| stored)
     }
 
-    /// The same with its start timestamp.
+    /// Returns the sample stored in a slot at `timestamp`, with its start timestamp.
     pub(super) fn get_with_start(
         &mut self,
         (source, slot): (u32, u32),
         timestamp: i64,
     ) -> Option<(StoredSample, i64)> {
         let state = self.head.sources.get(source)?;
-        if let Some(stored) = state.stored(slot, timestamp) {
+        if let Some(stored) = state.find_recent_sample(slot, timestamp) {
             let start = match state.extras.as_deref() {
                 // The newest sample may have left the open tile.
-                Some(extras) if state.slots[slot as usize].last == timestamp => extras.newest_start(slot),
+                Some(extras) if state.slots[slot as usize].last_timestamp == timestamp => {
+                    extras.newest_start(slot)
+                }
                 Some(extras) => extras.start_at(slot, timestamp),
                 None => 0,
             };
             return Some((stored, start));
         }
+
         let reference = self.head.series.reference(state.slots.get(slot as usize)?.series);
         let mut found: Option<(Precedence, (StoredSample, i64))> = None;
         let mut consider = |precedence: Precedence, stored: (StoredSample, i64)| {
@@ -100,82 +103,95 @@ impl<'a> SampleLookup<'a> {
                 found = Some((precedence, stored));
             }
         };
+
         for closed in &state.closed {
             if let Some(bits) = closed.tile.get(slot, timestamp)
-                && !self.head.hides(reference, closed.sequence, timestamp)
+                && !self.head.is_sample_deleted(reference, closed.sequence, timestamp)
             {
-                let histogram = closed.extras.as_deref().and_then(|extras| extras.at(slot, timestamp));
+                let histogram =
+                    closed.extras.as_deref().and_then(|extras| extras.histogram_at(slot, timestamp));
                 let stored =
                     histogram.map_or(StoredSample::Float(bits), |h| StoredSample::Histogram(Arc::clone(h)));
                 let start = closed.extras.as_deref().map_or(0, |extras| extras.start_at(slot, timestamp));
-                consider(closed.meta().precedence(), (stored, start));
+                consider(closed.page_meta().precedence(), (stored, start));
             }
         }
-        self.open((source, slot / MAX_SERIES as u32), timestamp)?;
+
+        self.open_group_pages((source, slot / MAX_SERIES as u32), timestamp)?;
         let head = self.head;
         if let Some((data, sequence)) =
-            self.in_file(day_of(timestamp), (source, slot, reference), (timestamp, timestamp))
-            && !head.hides(reference, sequence + 1, timestamp)
+            self.read_day_file(day_of(timestamp), (source, slot, reference), (timestamp, timestamp))
+            && !head.is_sample_deleted(reference, sequence + 1, timestamp)
             && let Some(stored) = sample_at(data, timestamp)
         {
             return Some(stored);
         }
+
         for open in &mut self.pages {
             if !(open.page.min_time()..=open.page.max_time()).contains(&timestamp) {
                 continue;
             }
-            let Some(stored) = sample_at(open.series(slot)?, timestamp) else { continue };
-            if !self.head.hides(reference, open.page.meta().last_sequence.0, timestamp) {
+            let Some(stored) = sample_at(open.read_series(slot)?, timestamp) else { continue };
+            if !self.head.is_sample_deleted(reference, open.page.meta().last_sequence.0, timestamp) {
                 consider(open.page.meta().precedence(), stored);
             }
         }
-        if let Some(late) = state.late.as_ref().and_then(|late| late.get(slot, timestamp)) {
-            let histogram = late.more.as_ref().and_then(|more| more.histogram.clone());
-            let stored = histogram.map_or(StoredSample::Float(late.bits), StoredSample::Histogram);
-            let start = late.more.as_ref().map_or(0, |more| more.start);
-            consider(Precedence::late(LogIndex(late.sequence)), (stored, start));
+
+        if let Some(out_of_order) =
+            state.late.as_ref().and_then(|out_of_order| out_of_order.get(slot, timestamp))
+        {
+            let histogram = out_of_order.extras.as_ref().and_then(|more| more.histogram.clone());
+            let stored = histogram.map_or(StoredSample::Float(out_of_order.bits), StoredSample::Histogram);
+            let start = out_of_order.extras.as_ref().map_or(0, |more| more.start);
+            consider(Precedence::out_of_order(LogIndex(out_of_order.sequence)), (stored, start));
         }
         found.map(|(_, stored)| stored)
     }
 
     /// Whether a slot has an in-order sample in `range`.
-    pub(in crate::shard) fn has_in_order(&mut self, place: (u32, u32), range: RangeInclusive<i64>) -> bool {
-        self.newest_in_order(place, range).is_some()
+    pub(in crate::shard) fn has_in_order_sample(
+        &mut self,
+        slot_id: (u32, u32),
+        range: RangeInclusive<i64>,
+    ) -> bool {
+        self.newest_in_order(slot_id, range).is_some()
     }
 
     /// Whether a slot has an out-of-order sample in `range`.
-    pub(super) fn has_out_of_order(
+    pub(super) fn has_out_of_order_sample(
         &mut self,
         (source, slot): (u32, u32),
         range: RangeInclusive<i64>,
     ) -> bool {
         let (first, last) = (*range.start(), *range.end());
-        let late = self.head.sources[source].late.as_deref();
+        let out_of_order = self.head.sources[source].late.as_deref();
         let unflushed = self.unflushed.entry(source).or_insert_with(|| {
-            let samples = late.into_iter().flat_map(|late| late.all());
+            let samples = out_of_order.into_iter().flat_map(|out_of_order| out_of_order.samples());
             let mut samples: Vec<_> = samples.map(|sample| (sample.slot, sample.timestamp)).collect();
             samples.sort_unstable();
             samples
         });
+
         let next = unflushed.get(unflushed.partition_point(|sample| *sample < (slot, first)));
         if next.is_some_and(|next| *next <= (slot, last)) {
             return true;
         }
+
         (day_of(first)..=day_of(last)).any(|day| {
-            self.open((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS)).is_some()
+            self.open_group_pages((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS)).is_some()
                 && self.pages.iter_mut().any(|open| {
-                    open.page.meta().late
+                    open.page.meta().is_out_of_order
                         && open.page.min_time() <= last
                         && open.page.max_time() >= first
                         && open
-                            .series(slot)
-                            .is_some_and(|data| data.stamps.iter().any(|at| range.contains(at)))
+                            .read_series(slot)
+                            .is_some_and(|data| data.timestamps.iter().any(|at| range.contains(at)))
                 })
         })
     }
 
-    /// The timestamp of a slot's newest in-order sample in `range`. Out-of-order samples do not count, so that a backfill is
-    /// judged the same before and after a flush.
+    /// Returns the timestamp of a slot's newest in-order sample in `range`. Out-of-order samples do
+    /// not count, so that a backfill is treated the same before and after a flush.
     pub(in crate::shard) fn newest_in_order(
         &mut self,
         (source, slot): (u32, u32),
@@ -184,41 +200,46 @@ impl<'a> SampleLookup<'a> {
         let head = self.head;
         let state = &head.sources[source];
         let reference = head.series.reference(state.slots[slot as usize].series);
-        let newest_visible =
-            |stamps: &[i64], sequence| stamps.iter().copied().rfind(|t| !head.hides(reference, sequence, *t));
+        let newest_visible = |timestamps: &[i64], sequence| {
+            timestamps.iter().copied().rfind(|t| !head.is_sample_deleted(reference, sequence, *t))
+        };
+
         // A deletion removes samples from the open tile instead of hiding them.
         let open = state.tile.iter().map(|tile| (tile, u64::MAX));
         let closed = state.closed.iter().rev().map(|closed| (&closed.tile, closed.sequence));
         for (tile, sequence) in open.chain(closed) {
-            let mut stamps = Vec::new();
-            tile.series(slot, &range, &mut stamps, &mut Vec::new());
-            if let Some(newest) = newest_visible(&stamps, sequence) {
+            let mut timestamps = Vec::new();
+            tile.read_series(slot, &range, &mut timestamps, &mut Vec::new());
+            if let Some(newest) = newest_visible(&timestamps, sequence) {
                 return Some(newest);
             }
         }
+
         let (first, last) = range.into_inner();
-        let newest_within = |stamps: &[i64], sequence| {
-            let within = stamps.partition_point(|t| *t < first)..stamps.partition_point(|t| *t <= last);
-            newest_visible(stamps.get(within)?, sequence)
+        let newest_within = |timestamps: &[i64], sequence| {
+            let within =
+                timestamps.partition_point(|t| *t < first)..timestamps.partition_point(|t| *t <= last);
+            newest_visible(timestamps.get(within)?, sequence)
         };
         (day_of(first)..=day_of(last)).rev().find_map(|day| {
-            self.open((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS))?;
+            self.open_group_pages((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS))?;
             let newest_of_page = |open: &mut OpenPage| {
                 let meta = open.page.meta();
-                if meta.late || open.page.max_time() < first || open.page.min_time() > last {
+                if meta.is_out_of_order || open.page.max_time() < first || open.page.min_time() > last {
                     return None;
                 }
-                newest_within(&open.series(slot)?.stamps, meta.last_sequence.0)
+                newest_within(&open.read_series(slot)?.timestamps, meta.last_sequence.0)
             };
             let in_pages = self.pages.iter_mut().filter_map(newest_of_page).max();
-            let in_file = self.in_file(day, (source, slot, reference), (first, last));
-            in_pages.max(in_file.and_then(|(data, sequence)| newest_within(&data.stamps, sequence + 1)))
+            let in_file = self.read_day_file(day, (source, slot, reference), (first, last));
+            in_pages.max(in_file.and_then(|(data, sequence)| newest_within(&data.timestamps, sequence + 1)))
         })
     }
 
-    /// At least the samples from `first` to `last` that the file of `day` has of a series, and the file's sequence. To be called
-    /// after the day's pages were opened, which a new file replaces.
-    fn in_file(
+    /// Returns at least the samples from `first` to `last` that the file of `day` has of a series,
+    /// and the file's sequence. Must be called after the day's pages are opened, because a new file
+    /// replaces them.
+    fn read_day_file(
         &mut self,
         day: i64,
         location: SeriesLocation,
@@ -228,35 +249,40 @@ impl<'a> SampleLookup<'a> {
         if self.files.get(&day).is_none_or(|open| !Arc::ptr_eq(&open.reader.file, &file)) {
             self.files.insert(
                 day,
-                FileSeries { reader: DayReader::new(&file).ok()?, of: None, data: SeriesData::default() },
+                FileSeries { reader: DayReader::new(&file).ok()?, loaded: None, data: SeriesData::default() },
             );
         }
+
         let open = self.files.get_mut(&day)?;
-        if !open.of.is_some_and(|(of, range)| of == location && range.contains(first) && range.contains(last))
-        {
+        if !open.loaded.is_some_and(|(loaded_location, range)| {
+            loaded_location == location && range.contains(first) && range.contains(last)
+        }) {
             let range = TimeRange::closed(first.saturating_sub(NEARBY_MS), last.saturating_add(NEARBY_MS));
-            open.of = None;
+            open.loaded = None;
             open.data.clear();
             open.reader.read(location, range, None, &mut open.data).ok()?;
-            open.of = Some((location, range));
+            open.loaded = Some((location, range));
         }
         Some((&open.data, file.record.sequence))
     }
 
-    /// Opens the pages of a group, in memory and stored, from those with `timestamp` to the end of its day.
-    fn open(&mut self, (source, group): (u32, u32), timestamp: i64) -> Option<()> {
+    /// Opens a group's in-memory and stored pages, from those containing `timestamp` to the end of
+    /// its day.
+    fn open_group_pages(&mut self, (source, group): (u32, u32), timestamp: i64) -> Option<()> {
         let day = day_of(timestamp);
         let wanted = (source, group, day);
-        if self.of != Some(wanted) {
-            // A range across midnight goes back and forth between two days.
-            std::mem::swap(&mut self.of, &mut self.before.0);
-            std::mem::swap(&mut self.after, &mut self.before.1);
-            std::mem::swap(&mut self.pages, &mut self.before.2);
+        if self.open_group != Some(wanted) {
+            // Keep the previous day's pages, because a range across midnight alternates between two
+            // days.
+            std::mem::swap(&mut self.open_group, &mut self.previous.0);
+            std::mem::swap(&mut self.complete_after, &mut self.previous.1);
+            std::mem::swap(&mut self.pages, &mut self.previous.2);
         }
-        if self.of == Some(wanted) && timestamp > self.after {
+        if self.open_group == Some(wanted) && timestamp > self.complete_after {
             return Some(());
         }
-        self.of = None;
+
+        self.open_group = None;
         self.pages.clear();
         let mut add = |bytes: Arc<[u8]>| {
             let page = PageReader::open(bytes).ok()?;
@@ -272,12 +298,13 @@ impl<'a> SampleLookup<'a> {
         for page in sealed.iter().filter(|page| (page.group, page.day) == (group, day)) {
             add(Arc::clone(&page.content.bytes))?;
         }
-        let prefix = keys::group(day, self.shard.id, source, group);
-        // Made first: the spans then cover all that it sees.
+
+        let prefix = keys::group_prefix(day, self.shard.id, source, group);
+        // Create the cursor first, so that the spans cover every page that it sees.
         let mut cursor = self.shard.kv.cursor(Family::Pages);
-        let start = self.spans.start(day, source, timestamp.saturating_sub(1));
+        let start = self.spans.scan_start(day, source, timestamp.saturating_sub(1));
         if let Some(min_time) = start.min_time {
-            cursor.seek(&keys::pages_from(&prefix, false, min_time));
+            cursor.seek(&keys::page_seek_key(&prefix, false, min_time));
             while let Some((key, value)) = cursor.entry() {
                 if !key.starts_with(&prefix) || PageKey::decode(key).is_none() {
                     break;
@@ -286,19 +313,20 @@ impl<'a> SampleLookup<'a> {
                 cursor.advance();
             }
         }
-        (self.of, self.after) = (Some((source, group, day)), start.passed);
+
+        (self.open_group, self.complete_after) = (Some((source, group, day)), start.skipped_until);
         Some(())
     }
 }
 
 impl OpenPage {
-    /// The samples of `slot`; `None` when the page is damaged.
-    fn series(&mut self, slot: u32) -> Option<&SeriesData> {
+    /// Returns the samples of `slot`, or `None` if the page is corrupt.
+    fn read_series(&mut self, slot: u32) -> Option<&SeriesData> {
         if self.slot != Some(slot) {
             self.slot = None;
             self.data.clear();
-            if let Some(at) = self.page.find(slot) {
-                self.page.read(at, TimeRange::ALL, &mut self.scratch, &mut self.data).ok()?;
+            if let Some(position) = self.page.find_slot(slot) {
+                self.page.read(position, TimeRange::ALL, &mut self.scratch, &mut self.data).ok()?;
             }
             self.slot = Some(slot);
         }
@@ -306,9 +334,9 @@ impl OpenPage {
     }
 }
 
-/// The sample at `timestamp`, and its start timestamp.
+/// Returns the sample at `timestamp`, and its start timestamp.
 fn sample_at(data: &SeriesData, timestamp: i64) -> Option<(StoredSample, i64)> {
-    let row = data.stamps.binary_search(&timestamp).ok()?;
+    let row = data.timestamps.binary_search(&timestamp).ok()?;
     let stored = match data.histograms.binary_search_by_key(&row, |(at, _)| *at as usize) {
         Ok(at) => StoredSample::Histogram(Arc::clone(&data.histograms[at].1)),
         Err(_) => StoredSample::Float(data.values[row].to_bits()),

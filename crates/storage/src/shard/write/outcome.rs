@@ -5,34 +5,34 @@ use std::collections::BTreeSet;
 use model::seam::{Counts, RejectReason, ShardReport};
 
 use crate::codec::DecodeError;
-use crate::entry::{EntryHead, SlotId};
-use crate::head::rows::RowWork;
+use crate::entry::{EntryHeader, SlotId};
+use crate::head::rows::RowScratch;
 
-/// Why an entry cannot be applied.
+/// The reason that an entry cannot be applied.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApplyError {
     #[error(transparent)]
     Decode(#[from] DecodeError),
     #[error("{0}")]
-    Misfit(String),
+    Inconsistent(String),
 }
 
-/// What became of a batch.
+/// The result of applying one batch.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct BatchOutcome {
-    /// Stored, or there already with the same value.
+    /// The data that was stored, or was already stored with the same value.
     pub(crate) written: Counts,
-    /// What apply itself rejected: slot, timestamp, reason.
+    /// The slot, timestamp and reason of each sample or exemplar rejected during apply.
     pub(crate) rejected: Vec<(SlotId, i64, RejectReason)>,
-    /// Whether the whole batch was refused because of its epoch.
-    pub(crate) fenced: bool,
+    /// Whether the whole batch was rejected because of its epoch.
+    pub(crate) is_fenced: bool,
 }
 
 impl BatchOutcome {
-    /// The report where this replica did not plan the entry: without refs and positions.
-    pub(crate) fn report(&self) -> ShardReport {
+    /// Returns the report for an entry that this replica did not plan. It has no refs or positions.
+    pub(crate) fn to_report(&self) -> ShardReport {
         let mut report = ShardReport { written: self.written, ..ShardReport::default() };
-        if self.fenced {
+        if self.is_fenced {
             report.rejected.insert(RejectReason::Fenced, 1);
         }
         for (_, _, reason) in &self.rejected {
@@ -42,26 +42,26 @@ impl BatchOutcome {
     }
 }
 
-/// What became of an entry.
+/// The result of applying one entry.
 #[derive(Debug)]
 pub(crate) struct ApplyOutcome {
-    pub(crate) head: EntryHead,
+    pub(crate) head: EntryHeader,
     pub(crate) batches: Vec<BatchOutcome>,
-    /// Whether it was a write, which the planner waits for.
+    /// Whether the entry was a write, whose outcome the planner is waiting for.
     pub(crate) is_write: bool,
-    /// Staleness markers written.
-    pub(crate) markers: u64,
-    pub(crate) late: u64,
-    /// Days of its rows.
+    /// The number of staleness markers written.
+    pub(crate) staleness_markers: u64,
+    pub(crate) out_of_order_samples: u64,
+    /// The days that the entry's rows belong to.
     pub(crate) days: BTreeSet<i64>,
 }
 
-/// Scratch memory.
+/// Scratch buffers that are reused across entries.
 #[derive(Debug, Default)]
-pub(crate) struct ApplyWork {
-    /// For a deletion without refs: the series that it stands for on this replica.
+pub(crate) struct ApplyScratch {
+    /// For a deletion without refs, the expired series that it applies to on this replica.
     pub(crate) expired_refs: Vec<u64>,
-    pub(in crate::shard) rows: RowWork,
+    pub(in crate::shard) rows: RowScratch,
     pub(in crate::shard) slots: Vec<u32>,
     pub(in crate::shard) bases: Vec<u64>,
     pub(in crate::shard) values: Vec<u64>,

@@ -1,8 +1,9 @@
-//! Turns a batch of deltas into running totals, which are planned like any other samples. The stored samples are the only
-//! state, so a new leader continues the totals, and the log holds nothing that other versions would apply differently.
+//! Turns a batch of deltas into running totals, which are planned like any other samples. The
+//! stored samples are the only state, so a new leader continues the totals, and the log holds
+//! nothing that other versions would apply differently.
 //!
-//! Each delta gets one sample, with its [`Receipt`], at the first free millisecond from its timestamp on. A retry finds the
-//! receipt on the way there.
+//! Each delta gets one sample, with its [`Receipt`], at the first free millisecond at or after its
+//! timestamp. A retry finds the receipt while searching for that millisecond.
 //!
 //! | the free millisecond | result |
 //! |---|---|
@@ -19,8 +20,8 @@ use model::{Failure, Histogram, Sample};
 
 use super::delta_receipt::Receipt;
 use super::lookup::SampleLookup;
-use super::plan_order::{BatchOrder, RETRY};
-use super::planner::{PendingBatch, PlanWork, Planner, Resolved};
+use super::plan_order::{BatchOrder, RETRY_DELAY};
+use super::planner::{PendingBatch, PlanContext, Planner, Resolved};
 use crate::entry::SlotId;
 use crate::head::DAY_MS;
 use crate::head::source::{NEVER, StoredSample};
@@ -30,8 +31,8 @@ use crate::histogram_sum;
 const MAX_GAP_MS: i64 = 2 * DAY_MS;
 /// How far after its timestamp the sample of a delta may be.
 const MAX_SHIFT_MS: i64 = 1000;
-/// How long before the first delta its zero may be. An earlier one would be outside the usual ranges of `increase`, and
-/// might fall among the samples of a previous total.
+/// How long before the first delta the initial zero may be placed. An earlier zero would be outside
+/// the usual ranges of `increase`, and might fall among the samples of a previous total.
 const MAX_ZERO_AGE_MS: i64 = 60_000;
 
 #[derive(Clone)]
@@ -46,23 +47,23 @@ impl Delta {
         Self { timestamp, origin: DeltaOrigin::unpack(start.copied().unwrap_or(0), timestamp), value }
     }
 
-    fn start(&self) -> Option<i64> {
+    fn start_timestamp(&self) -> Option<i64> {
         (self.origin.age_ms > 0).then(|| self.timestamp - i64::from(self.origin.age_ms))
     }
 
-    fn identity(&self) -> Receipt {
-        Receipt::identifying(self.timestamp, self.origin, &self.value)
+    fn receipt(&self) -> Receipt {
+        Receipt::for_delta(self.timestamp, self.origin, &self.value)
     }
 }
 
-/// A series while its deltas are added.
-struct Series {
-    /// Its position in the batch.
-    at: usize,
-    /// Its slot, if it has stored samples.
-    place: Option<SlotId>,
+/// A series while its deltas are being added.
+struct DeltaSeries {
+    /// The position of the series in the batch.
+    position: usize,
+    /// The series' slot, if it has stored samples.
+    slot_id: Option<SlotId>,
     stored_until: i64,
-    /// Including the samples of this batch.
+    /// The timestamp of the newest sample, including those of this batch.
     newest: i64,
     /// The value at `newest`, if a total can continue from it.
     total: Option<StoredSample>,
@@ -72,70 +73,78 @@ struct Series {
     out_of_order: Vec<StoredSample>,
 }
 
-/// A batch on its way from deltas to totals.
+/// Converts a batch of deltas into a batch of running totals.
 struct Accumulator<'a, 'b> {
     order: BatchOrder,
-    look_up: &'a mut SampleLookup<'b>,
+    lookup: &'a mut SampleLookup<'b>,
     cumulative: ShardBatch,
     totals: Vec<RunningTotal>,
     rejected: Vec<(usize, i64, RejectReason)>,
 }
 
 impl Planner {
-    /// As [`Planner::plan_batch`], for a batch of deltas.
+    /// Like [`Planner::plan_batch`], for a batch of deltas.
     pub(in crate::shard) fn plan_deltas(
         &mut self,
-        work: &mut PlanWork<'_>,
+        work: &mut PlanContext<'_>,
         batch: &ShardBatch,
-        look_up: &mut SampleLookup<'_>,
+        lookup: &mut SampleLookup<'_>,
     ) -> Result<(PendingBatch, bool), ShardWriteError> {
         let Some(tenant) = &batch.tenant else { return Ok((PendingBatch::default(), false)) };
-        let resolved = self.resolve(work.head, batch, tenant, work.head.find_tenant(tenant.as_str()))?;
+        let resolved =
+            self.resolve_series(work.head, batch, tenant, work.head.find_tenant(tenant.as_str()))?;
+
         let mut cumulative = batch.clone();
         cumulative.ends.clear();
         (cumulative.samples, cumulative.starts) = Default::default();
         (cumulative.histograms, cumulative.histogram_starts) = Default::default();
         let order = BatchOrder::new(work, batch, tenant);
-        let mut places = Vec::with_capacity(resolved.len());
-        for (at, resolved) in resolved.iter().enumerate() {
+
+        let mut series_states = Vec::with_capacity(resolved.len());
+        for (position, resolved) in resolved.iter().enumerate() {
             // A total must not build on an entry that may never be committed.
-            let in_flight = || Failure::unavailable("earlier deltas of a series are being committed", RETRY);
-            let place_and_newest = match *resolved {
+            let in_flight =
+                || Failure::unavailable("earlier deltas of a series are being committed", RETRY_DELAY);
+            let slot_and_newest = match *resolved {
                 Resolved::Unknown => (None, NEVER),
                 Resolved::Pending { .. } => return Err(ShardWriteError::Failed(in_flight())),
-                Resolved::Known { place, .. } => {
-                    let series = self.series_order(work, at, Some(place), true);
+                Resolved::Known { slot_id, .. } => {
+                    let series = self.series_order(work, position, Some(slot_id), true);
                     if series.is_in_flight() {
                         return Err(ShardWriteError::Failed(in_flight()));
                     }
-                    (Some(place).filter(|_| series.newest != NEVER), series.newest)
+                    (Some(slot_id).filter(|_| series.newest != NEVER), series.newest)
                 }
             };
-            places.push(place_and_newest);
+            series_states.push(slot_and_newest);
         }
 
         let mut accumulator =
-            Accumulator { order, look_up, cumulative, totals: Vec::new(), rejected: Vec::new() };
-        for (at, (deltas, (place, newest))) in
-            deltas_by_series(batch, &resolved).iter().zip(places).enumerate()
+            Accumulator { order, lookup, cumulative, totals: Vec::new(), rejected: Vec::new() };
+        for (position, (deltas, (slot_id, newest))) in
+            deltas_by_series(batch, &resolved).iter().zip(series_states).enumerate()
         {
-            accumulator.add_series(at, place, newest, deltas);
+            accumulator.add_series(position, slot_id, newest, deltas);
         }
         let Accumulator { cumulative, totals, rejected, .. } = accumulator;
-        let (mut pending, is_in_entry) = self.plan_batch(work, &cumulative, look_up)?;
+
+        let (mut pending, is_in_entry) = self.plan_batch(work, &cumulative, lookup)?;
         pending.report.totals = totals;
-        for (at, timestamp, reason) in rejected {
-            pending.reject(at, timestamp, reason);
+        for (position, timestamp, reason) in rejected {
+            pending.add_rejection(position, timestamp, reason);
         }
         Ok((pending, is_in_entry))
     }
 }
 
-/// The deltas of each series in time order. A series that the batch lists several times has all at its first position.
+/// Returns the deltas of each series in time order. If the batch lists a series several times, all
+/// its deltas are at its first position.
 fn deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec<Vec<Delta>> {
-    let mut all = vec![Vec::new(); resolved.len()];
-    let (mut first_of, mut from) = (BTreeMap::new(), (0, 0));
-    for (at, ((series, resolved), end)) in batch.series.iter().zip(resolved).zip(&batch.ends).enumerate() {
+    let mut by_series = vec![Vec::new(); resolved.len()];
+    let (mut first_positions, mut from) = (BTreeMap::new(), (0, 0));
+    for (position, ((series, resolved), end)) in
+        batch.series.iter().zip(resolved).zip(&batch.ends).enumerate()
+    {
         let identity = match (resolved, series) {
             (Resolved::Known { reference, .. } | Resolved::Pending { reference, .. }, _) => {
                 (*reference, None)
@@ -143,7 +152,8 @@ fn deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec<Vec<Delta>
             (Resolved::Unknown, ShardSeries::New { labels, .. }) => (0, Some(labels)),
             (Resolved::Unknown, ShardSeries::Known(reference)) => (reference.0, None),
         };
-        let deltas: &mut Vec<Delta> = &mut all[*first_of.entry(identity).or_insert(at)];
+        let deltas: &mut Vec<Delta> = &mut by_series[*first_positions.entry(identity).or_insert(position)];
+
         let until = (end.0 as usize, end.1 as usize);
         for (number, sample) in (from.0..).zip(batch.samples.get(from.0..until.0).unwrap_or_default()) {
             let value = StoredSample::Float(sample.value.to_bits());
@@ -157,120 +167,137 @@ fn deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec<Vec<Delta>
         }
         from = until;
     }
-    all.iter_mut().for_each(|deltas| deltas.sort_by_key(|delta| delta.timestamp));
-    all
+
+    by_series.iter_mut().for_each(|deltas| deltas.sort_by_key(|delta| delta.timestamp));
+    by_series
 }
 
 impl Accumulator<'_, '_> {
-    /// Adds the deltas of series `at`, whose newest stored sample has this timestamp.
-    fn add_series(&mut self, at: usize, place: Option<SlotId>, stored_until: i64, deltas: &[Delta]) {
-        let mut series = Series {
-            at,
-            place,
+    /// Adds the deltas of the series at `position`, whose newest stored sample is at
+    /// `stored_until`.
+    fn add_series(&mut self, position: usize, slot_id: Option<SlotId>, stored_until: i64, deltas: &[Delta]) {
+        let mut series = DeltaSeries {
+            position,
+            slot_id,
             stored_until,
             newest: stored_until,
-            total: place.and_then(|place| self.stored_total(place, stored_until)),
+            total: slot_id.and_then(|slot_id| self.stored_total(slot_id, stored_until)),
             added: BTreeMap::new(),
             out_of_order: Vec::new(),
         };
+
         for delta in deltas {
-            if let Err(reason) = self.add(&mut series, delta) {
-                self.rejected.push((at, delta.timestamp, reason));
+            if let Err(reason) = self.add_delta(&mut series, delta) {
+                self.rejected.push((position, delta.timestamp, reason));
             }
         }
+
         if let Some((first, others)) = series.out_of_order.split_first() {
-            let total = sum(series.total.as_ref(), first);
-            let total = others.iter().fold(total, |total, delta| sum(Some(&total), delta));
-            self.push_total(at, series.newest + 1, &total, Receipt::Empty);
+            let total = add_to_total(series.total.as_ref(), first);
+            let total = others.iter().fold(total, |total, delta| add_to_total(Some(&total), delta));
+            self.push_total(position, series.newest + 1, &total, Receipt::Empty);
         }
+
         let batch = &mut self.cumulative;
         batch.ends.push((batch.samples.len() as u32, batch.histograms.len() as u32));
     }
 
-    /// Adds a delta, unless it has been added before.
-    fn add(&mut self, series: &mut Series, delta: &Delta) -> Result<(), RejectReason> {
+    /// Adds a delta, unless it is a retry of one that was already added.
+    fn add_delta(&mut self, series: &mut DeltaSeries, delta: &Delta) -> Result<(), RejectReason> {
         self.order.check_bounds(delta.timestamp)?;
-        let Some(timestamp) = self.free_timestamp(series, delta)? else { return Ok(()) };
+        let Some(timestamp) = self.find_free_timestamp(series, delta)? else { return Ok(()) };
         if timestamp > series.newest {
-            self.append(series, timestamp, delta);
-        } else if self.order.window.accepts(timestamp, series.newest) {
-            let before = series.place.and_then(|place| self.total_before(place, timestamp));
+            self.append_to_total(series, timestamp, delta);
+        } else if self.order.window.accepts_sample(timestamp, series.newest) {
+            let before = series.slot_id.and_then(|slot_id| self.total_before(slot_id, timestamp));
             let unchanged = before.unwrap_or_else(|| zero_like(&delta.value));
-            self.push(timestamp, &unchanged, delta.identity());
+            self.push_sample(timestamp, &unchanged, delta.receipt());
             series.out_of_order.push(delta.value.clone());
         } else {
             return Err(RejectReason::OutOfOrder);
         }
-        series.added.insert(timestamp, delta.identity());
+        series.added.insert(timestamp, delta.receipt());
         Ok(())
     }
 
-    /// The timestamp for the sample of `delta`; `None` if it has a sample already.
-    fn free_timestamp(&mut self, series: &Series, delta: &Delta) -> Result<Option<i64>, RejectReason> {
-        let identity = delta.identity();
+    /// Returns the first free timestamp for the sample of `delta`, or `None` if the delta already
+    /// has a sample.
+    fn find_free_timestamp(
+        &mut self,
+        series: &DeltaSeries,
+        delta: &Delta,
+    ) -> Result<Option<i64>, RejectReason> {
+        let delta_receipt = delta.receipt();
         for timestamp in delta.timestamp..delta.timestamp + MAX_SHIFT_MS {
             if let Some(added) = series.added.get(&timestamp) {
-                if added.matches(identity) {
+                if added.matches(delta_receipt) {
                     return Ok(None);
                 }
                 continue;
             }
-            let place = series.place.filter(|_| timestamp <= series.stored_until);
+
+            let slot_id = series.slot_id.filter(|_| timestamp <= series.stored_until);
             let stored =
-                place.and_then(|place| Some((place, self.look_up.get_with_start(place, timestamp)?)));
-            let Some((place, (value, start))) = stored else { return Ok(Some(timestamp)) };
+                slot_id.and_then(|slot_id| Some((slot_id, self.lookup.get_with_start(slot_id, timestamp)?)));
+            let Some((slot_id, (value, start))) = stored else { return Ok(Some(timestamp)) };
             let is_retry = match Receipt::from_start(start) {
-                Some(receipt) => receipt.matches(identity),
-                None => timestamp == delta.timestamp && self.was_stored_without_receipt(place, &value, delta),
+                Some(receipt) => receipt.matches(delta_receipt),
+                None => {
+                    timestamp == delta.timestamp && self.was_stored_without_receipt(slot_id, &value, delta)
+                }
             };
             if !is_retry {
                 continue;
             }
+
             // The shard skips the sample, but counts it as written. A total is reported again, because the first attempt may
             // have failed before it was forwarded.
-            if self.look_up.has_in_order(place, timestamp..=timestamp) {
-                self.push_total(series.at, timestamp, &value, identity);
+            if self.lookup.has_in_order_sample(slot_id, timestamp..=timestamp) {
+                self.push_total(series.position, timestamp, &value, delta_receipt);
             } else {
-                self.push(timestamp, &value, identity);
+                self.push_sample(timestamp, &value, delta_receipt);
             }
             return Ok(None);
         }
         Err(RejectReason::DuplicateTimestamp)
     }
 
-    /// Whether an older leader stored `value`, at the timestamp of `delta`, for that delta.
-    fn was_stored_without_receipt(&mut self, place: SlotId, value: &StoredSample, delta: &Delta) -> bool {
-        let before = self.total_before(place, delta.timestamp);
-        let includes_delta = is_same(value, &sum(before.as_ref(), &delta.value));
-        // Such a leader marked an out-of-order delta with an out-of-order sample alone.
-        includes_delta || !self.look_up.has_in_order(place, delta.timestamp..=delta.timestamp)
+    /// Returns whether `value` is the sample that an older leader, which wrote no receipts, stored
+    /// for `delta` at its timestamp.
+    fn was_stored_without_receipt(&mut self, slot_id: SlotId, value: &StoredSample, delta: &Delta) -> bool {
+        let before = self.total_before(slot_id, delta.timestamp);
+        let includes_delta = is_same_value(value, &add_to_total(before.as_ref(), &delta.value));
+        // Such a leader marked an out-of-order delta only by an out-of-order sample.
+        includes_delta || !self.lookup.has_in_order_sample(slot_id, delta.timestamp..=delta.timestamp)
     }
 
     /// Adds `delta` to the total, in a sample after the newest one.
-    fn append(&mut self, series: &mut Series, timestamp: i64, delta: &Delta) {
+    fn append_to_total(&mut self, series: &mut DeltaSeries, timestamp: i64, delta: &Delta) {
         if series.total.is_none() {
-            // Without it, `increase` and aggregations would take the first delta for the counter's earlier life.
+            // Without an initial zero, `increase` and aggregations would treat the first delta as
+            // the counter's starting value.
             let earliest =
-                (timestamp - MAX_ZERO_AGE_MS).max(*self.order.times.start()).max(series.newest + 1);
-            let zero_at = delta.start().map_or(earliest, |start| start.max(earliest));
+                (timestamp - MAX_ZERO_AGE_MS).max(*self.order.accepted_times.start()).max(series.newest + 1);
+            let zero_at = delta.start_timestamp().map_or(earliest, |start| start.max(earliest));
             if zero_at < timestamp {
-                self.push_total(series.at, zero_at, &zero_like(&delta.value), Receipt::Empty);
+                self.push_total(series.position, zero_at, &zero_like(&delta.value), Receipt::Empty);
             }
         }
-        let total = sum(series.total.as_ref(), &delta.value);
-        self.push_total(series.at, timestamp, &total, delta.identity());
+        let total = add_to_total(series.total.as_ref(), &delta.value);
+        self.push_total(series.position, timestamp, &total, delta.receipt());
         (series.total, series.newest) = (Some(total), timestamp);
     }
 
-    /// The last in-order total before `timestamp`.
-    fn total_before(&mut self, place: SlotId, timestamp: i64) -> Option<StoredSample> {
-        let before = self.look_up.newest_in_order(place, timestamp - MAX_GAP_MS..=timestamp - 1)?;
-        self.stored_total(place, before)
+    /// Returns the last in-order total before `timestamp`.
+    fn total_before(&mut self, slot_id: SlotId, timestamp: i64) -> Option<StoredSample> {
+        let before = self.lookup.newest_in_order(slot_id, timestamp - MAX_GAP_MS..=timestamp - 1)?;
+        self.stored_total(slot_id, before)
     }
 
-    /// The sample at `timestamp`, unless a total cannot continue from it, as from a staleness marker.
-    fn stored_total(&mut self, place: SlotId, timestamp: i64) -> Option<StoredSample> {
-        match self.look_up.get(place, timestamp)? {
+    /// Returns the sample at `timestamp`, unless a total cannot continue from it, as with a
+    /// staleness marker.
+    fn stored_total(&mut self, slot_id: SlotId, timestamp: i64) -> Option<StoredSample> {
+        match self.lookup.get(slot_id, timestamp)? {
             StoredSample::Float(bits) if f64::from_bits(bits).is_finite() => Some(StoredSample::Float(bits)),
             StoredSample::Histogram(histogram) if histogram.sum.is_finite() => {
                 let histogram = Histogram { reset_hint: ResetHint::Unknown, ..(*histogram).clone() };
@@ -280,7 +307,7 @@ impl Accumulator<'_, '_> {
         }
     }
 
-    fn push(&mut self, timestamp: i64, value: &StoredSample, receipt: Receipt) {
+    fn push_sample(&mut self, timestamp: i64, value: &StoredSample, receipt: Receipt) {
         let batch = &mut self.cumulative;
         // A sample can be later than its delta, whose timestamp has been checked.
         batch.max_timestamp = batch.max_timestamp.max(timestamp);
@@ -297,25 +324,26 @@ impl Accumulator<'_, '_> {
     }
 
     /// Stores a total and lists it in the report, without its receipt.
-    fn push_total(&mut self, at: usize, timestamp: i64, total: &StoredSample, receipt: Receipt) {
-        self.push(timestamp, total, receipt);
+    fn push_total(&mut self, position: usize, timestamp: i64, total: &StoredSample, receipt: Receipt) {
+        self.push_sample(timestamp, total, receipt);
         let (value, histogram) = match total {
             StoredSample::Float(bits) => (f64::from_bits(*bits), None),
             StoredSample::Histogram(histogram) => (0.0, Some(Arc::clone(histogram))),
         };
         let sample = Sample { timestamp, value };
-        self.totals.push(RunningTotal { series: at as u32, sample, histogram, start: 0 });
+        self.totals.push(RunningTotal { series: position as u32, sample, histogram, start: 0 });
     }
 }
 
-/// The total after `delta`. It restarts with a delta of another type or with other bounds.
-fn sum(total: Option<&StoredSample>, delta: &StoredSample) -> StoredSample {
+/// Returns the total after adding `delta`. The total restarts if the delta has another type or
+/// other bucket bounds.
+fn add_to_total(total: Option<&StoredSample>, delta: &StoredSample) -> StoredSample {
     let continued = match (total, delta) {
         (Some(StoredSample::Float(a)), StoredSample::Float(b)) => {
             Some(StoredSample::Float((f64::from_bits(*a) + f64::from_bits(*b)).to_bits()))
         }
         (Some(StoredSample::Histogram(a)), StoredSample::Histogram(b)) => {
-            histogram_sum::sum(a, b).map(|sum| StoredSample::Histogram(Arc::new(sum)))
+            histogram_sum::add_delta(a, b).map(|sum| StoredSample::Histogram(Arc::new(sum)))
         }
         _ => None,
     };
@@ -331,9 +359,9 @@ fn zero_like(value: &StoredSample) -> StoredSample {
     }
 }
 
-fn is_same(a: &StoredSample, b: &StoredSample) -> bool {
+fn is_same_value(a: &StoredSample, b: &StoredSample) -> bool {
     match b {
-        StoredSample::Float(bits) => a.is_float(*bits),
-        StoredSample::Histogram(histogram) => a.is_histogram(histogram),
+        StoredSample::Float(bits) => a.equals_float(*bits),
+        StoredSample::Histogram(histogram) => a.equals_histogram(histogram),
     }
 }

@@ -7,26 +7,32 @@ use hashbrown::HashMap;
 use model::Histogram;
 use model::seam::{RejectReason, ShardBatch};
 
-use super::planner::{PendingBatch, PlanWork, Planner};
+use super::planner::{PendingBatch, PlanContext, Planner};
 use crate::entry::{HistogramRecord, RowStarts, SlotId, WriteBuilder};
 use crate::head::exemplars::ExemplarDecision;
 use crate::head::source::Source;
 
-/// What waits until the batch's rows are made.
+/// The start timestamps and histograms of a batch, buffered until its rows are built.
 #[derive(Debug, Default)]
-pub(in crate::shard) struct ExtrasWork {
-    /// Start timestamps of the batch's floats; the first at a slot and timestamp stays.
+pub(in crate::shard) struct ExtrasBuffer {
+    /// The start timestamps of the batch's floats. The first one for a slot and timestamp wins.
     starts: HashMap<(u32, u32, i64), i64>,
-    /// Histograms, and whether the applied state of their slot is what apply will meet.
+    /// The histograms, each with whether its slot's applied state will be unchanged when the entry
+    /// is applied.
     histograms: Vec<(HistogramRecord, bool)>,
-    /// Slots that have floats in the batch too; only known when it has histograms.
-    floats: BTreeSet<SlotId>,
+    /// The slots that also have floats in the batch. Filled only if the batch has histograms.
+    float_slots: BTreeSet<SlotId>,
     row_starts: Vec<i64>,
     inherited: Vec<i64>,
 }
 
-impl ExtrasWork {
-    pub(in crate::shard) fn start(&mut self, (source, slot): SlotId, timestamp: i64, start: i64) {
+impl ExtrasBuffer {
+    pub(in crate::shard) fn add_start_timestamp(
+        &mut self,
+        (source, slot): SlotId,
+        timestamp: i64,
+        start: i64,
+    ) {
         self.starts.entry((source, slot, timestamp)).or_insert(start);
     }
 
@@ -34,7 +40,7 @@ impl ExtrasWork {
         !self.starts.is_empty()
     }
 
-    pub(in crate::shard) fn histogram(
+    pub(in crate::shard) fn add_histogram(
         &mut self,
         slot: SlotId,
         timestamp: i64,
@@ -46,15 +52,16 @@ impl ExtrasWork {
         self.histograms.push((HistogramRecord { slot, timestamp, start, histogram }, is_fresh));
     }
 
-    /// Takes note of the slots of the batch's floats, which are applied before its histograms.
-    pub(in crate::shard) fn note_floats(&mut self, slots: impl Iterator<Item = SlotId>) {
-        self.floats.clear();
+    /// Records the slots of the batch's floats, which are applied before its histograms.
+    pub(in crate::shard) fn set_float_slots(&mut self, slots: impl Iterator<Item = SlotId>) {
+        self.float_slots.clear();
         if !self.histograms.is_empty() {
-            self.floats.extend(slots);
+            self.float_slots.extend(slots);
         }
     }
 
-    /// Tells the start timestamps of the row just pushed; `applied` is its source where the row is coded against it.
+    /// Encodes the start timestamps of the row that was just pushed. `applied` is the row's source
+    /// if the row is encoded against it.
     pub(in crate::shard) fn push_starts(
         &mut self,
         builder: &mut WriteBuilder,
@@ -71,75 +78,81 @@ impl ExtrasWork {
             inherited.extend(slots.iter().map(|slot| extras.newest_start(*slot)));
             &inherited[..]
         });
-        let row = builder.rows.count() - 1;
-        if let Some(told) = RowStarts::of(row, row_starts, inherited) {
-            builder.rows.fold_starts(row_starts);
-            builder.records.push_starts(told);
+        let row = builder.rows.row_count() - 1;
+        if let Some(encoded) = RowStarts::from_starts(row, row_starts, inherited) {
+            builder.rows.hash_starts(row_starts);
+            builder.records.push_starts(encoded);
         }
     }
 }
 
-impl PlanWork<'_> {
-    /// Puts the batch's histograms into the entry, after its rows; ends what belongs to the batch.
+impl PlanContext<'_> {
+    /// Adds the batch's histograms to the entry, after its rows, and clears the batch's buffers.
     pub(in crate::shard) fn push_histograms(&mut self) {
-        let mut all = std::mem::take(&mut self.extras.histograms);
-        all.sort_by_key(|(record, _)| (record.timestamp, record.slot));
-        for (record, is_fresh) in &all {
+        let mut histograms = std::mem::take(&mut self.extras.histograms);
+        histograms.sort_by_key(|(record, _)| (record.timestamp, record.slot));
+        for (record, is_fresh) in &histograms {
             let (source, slot) = record.slot;
             let applied = self
                 .head
                 .sources
                 .get(source)
-                .filter(|_| *is_fresh && !self.extras.floats.contains(&record.slot))
-                .and_then(|state| state.extras.as_deref()?.newest(slot));
+                .filter(|_| *is_fresh && !self.extras.float_slots.contains(&record.slot))
+                .and_then(|state| state.extras.as_deref()?.newest_histogram(slot));
             self.builder.records.push_histogram(record, applied.map(|h| &**h));
             self.sources.insert(source);
         }
-        all.clear();
-        self.extras.histograms = all;
+        histograms.clear();
+        self.extras.histograms = histograms;
         self.extras.starts.clear();
     }
 }
 
 impl Planner {
-    /// Puts those exemplars of the batch into the entry that are new as far as the applied state tells; counts in
-    /// `repeated` those that are there already.
+    /// Adds to the entry those exemplars of the batch that are new according to the applied state.
+    /// Counts the already stored ones in `repeated`.
     pub(in crate::shard) fn plan_exemplars(
         &self,
-        work: &mut PlanWork<'_>,
+        work: &mut PlanContext<'_>,
         batch: &ShardBatch,
         (oldest, newest): (i64, i64),
         tenant: Option<u32>,
-        out: &mut PendingBatch,
+        pending: &mut PendingBatch,
         repeated: &mut u64,
     ) {
         let head = work.head;
         for (series, exemplar) in &batch.exemplars {
-            let at = *series as usize;
+            let position = *series as usize;
             let timestamp = exemplar.timestamp;
-            let place = out.slots.get(at).copied().flatten();
-            let Some(place) = place.or_else(|| self.created(work, batch, at)) else {
-                out.reject(at, timestamp, RejectReason::ExemplarWithoutSeries);
+            let slot_id = pending.slots.get(position).copied().flatten();
+            let Some(slot_id) = slot_id.or_else(|| self.slot_created_in_plan(work, batch, position)) else {
+                pending.add_rejection(position, timestamp, RejectReason::ExemplarWithoutSeries);
                 continue;
             };
+
             let reason = match timestamp {
                 t if t < oldest => Some(RejectReason::TooOld),
                 t if t > newest => Some(RejectReason::TooFarAhead),
                 _ => None,
             };
-            let reference = out.report.refs.get(at).copied().flatten();
-            let judgement = match (reason, tenant.zip(reference)) {
+            let reference = pending.report.refs.get(position).copied().flatten();
+            let decision = match (reason, tenant.zip(reference)) {
                 (Some(reason), _) => {
-                    out.reject(at, timestamp, reason);
+                    pending.add_rejection(position, timestamp, reason);
                     continue;
                 }
-                (None, Some((tenant, reference))) => head.exemplars.judge(tenant, reference.0, exemplar),
+                (None, Some((tenant, reference))) => {
+                    head.exemplars.classify_exemplar(tenant, reference.0, exemplar)
+                }
                 (None, None) => ExemplarDecision::New,
             };
-            match judgement {
-                ExemplarDecision::New => work.builder.records.push_exemplar(place, exemplar),
-                ExemplarDecision::Repeated => *repeated += 1,
-                ExemplarDecision::OutOfOrder => out.reject(at, timestamp, RejectReason::OutOfOrderExemplar),
+
+            match decision {
+                ExemplarDecision::New => work.builder.records.push_exemplar(slot_id, exemplar),
+                ExemplarDecision::Duplicate => *repeated += 1,
+                ExemplarDecision::OutOfOrder => {
+                    pending.add_rejection(position, timestamp, RejectReason::OutOfOrderExemplar)
+                }
             }
         }
     }

@@ -1,9 +1,9 @@
 //! The leader's side of a shard: batches → one log entry.
 //!
-//! A plan reads the applied state and knows the entries that are proposed but not yet applied, so plans can
-//! be pipelined. The outcome of earlier plans is unknown and is left to apply: a plan rejects or omits data
-//! only where the applied state already decides. Series that are not applied yet carry their definition every
-//! time.
+//! A plan reads the applied state and accounts for the entries that are proposed but not yet
+//! applied, so plans can be pipelined. The outcome of earlier plans is unknown and is left to
+//! apply: a plan rejects or omits data only if the applied state alone justifies it. Series that
+//! are not applied yet are defined again in every entry that uses them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,27 +13,29 @@ use model::seam::{Counts, RejectReason, ShardBatch, ShardReport, ShardSeries, Sh
 use model::{Epoch, Labels, TenantId};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::apply_write::previous_bases;
+use super::apply_write::push_previous_row_bases;
 use super::lookup::SampleLookup;
 use super::outcome::BatchOutcome;
-use super::plan_extras::ExtrasWork;
+use super::plan_extras::ExtrasBuffer;
 use super::plan_order::PlannedTimes;
 use super::plan_pairs::Pairs;
-use crate::entry::{Base, EntryHead, SeriesDef, SlotId, SourceDef, WriteBuilder};
+use crate::entry::{Base, EntryHeader, SeriesDef, SlotId, SourceDef, WriteBuilder};
 use crate::head::Head;
 use crate::head::fences::Fences;
-use crate::head::slots::ones;
+use crate::head::slots::iter_set_bits;
 use crate::head::source::MAX_SLOTS;
 use crate::metrics::Metrics;
-use crate::out_of_order::OutOfOrder;
+use crate::out_of_order::OutOfOrderPolicy;
 use crate::shard::{Plan, PlannedBatch};
 
-/// Rejections listed one by one in a report; the first of each reason is listed besides.
-const MAX_LISTED: usize = 100;
-/// Timestamps beyond these are rejected whatever the limits say, so that arithmetic on them is safe.
-pub(in crate::shard) const TIMES: std::ops::RangeInclusive<i64> = i64::MIN / 4..=i64::MAX / 4;
+/// The maximum number of rejections listed individually in a report. The first of each reason is
+/// always listed.
+const MAX_LISTED_REJECTIONS: usize = 100;
+/// Timestamps outside this range are rejected regardless of the limits, so that arithmetic on them
+/// cannot overflow.
+pub(in crate::shard) const VALID_TIMESTAMPS: std::ops::RangeInclusive<i64> = i64::MIN / 4..=i64::MAX / 4;
 
-/// What the leader remembers between plans.
+/// The leader's state between plans.
 #[derive(Debug, Default)]
 pub(crate) struct Planner {
     pub(in crate::shard) incarnation: u64,
@@ -42,26 +44,26 @@ pub(crate) struct Planner {
     next_source: u32,
     /// Plans that are not applied yet.
     pending: VecDeque<PendingPlan>,
-    /// By source: the newest plan that has samples of it.
-    pub(in crate::shard) touched: HashMap<u32, u64>,
+    /// For each source, the newest pending plan that has samples of it.
+    pub(in crate::shard) touched_sources: HashMap<u32, u64>,
     new_series: HashMap<(TenantId, u128), PendingSeries>,
     new_sources: HashMap<(TenantId, u128), u32>,
     next_slot: HashMap<u32, u32>,
     /// Sources whose retirement may not be applied yet.
     retiring: BTreeSet<u32>,
-    /// Sources that plans not applied yet feed, by scrape target.
+    /// For each scrape target, the sources that its pending plans write to.
     target_sources: HashMap<u64, BTreeSet<u32>>,
     pub(in crate::shard) samples: Vec<PlanSample>,
-    pub(in crate::shard) planned: PlannedTimes,
+    pub(in crate::shard) planned_times: PlannedTimes,
     pub(in crate::shard) pairs: Pairs,
     /// Fences that may not be applied yet.
     pub(in crate::shard) fences: Fences,
-    /// `RetryAppendsTwice`: what is there already is not recognised.
+    /// The seeded bug `RetryAppendsTwice`: stored samples are not recognised.
     #[cfg(feature = "seeded_bugs")]
-    pub(in crate::shard) forgets: bool,
-    /// `UncheckedFence`: older owners of scrape targets are let in.
+    pub(in crate::shard) ignores_stored: bool,
+    /// The seeded bug `UncheckedFence`: writes by former owners of scrape targets are accepted.
     #[cfg(feature = "seeded_bugs")]
-    pub(in crate::shard) unfenced: bool,
+    pub(in crate::shard) ignores_fences: bool,
 }
 
 #[derive(Debug)]
@@ -73,9 +75,10 @@ struct PendingPlan {
 #[derive(Debug, Default)]
 pub(in crate::shard) struct PendingBatch {
     pub(in crate::shard) report: ShardReport,
-    /// Slot of each series, for naming what apply rejects.
+    /// The slot of each series, to attribute the rejections from apply to series.
     pub(in crate::shard) slots: Vec<Option<SlotId>>,
-    /// Covered by another replica of an HA pair: reported as written, but not in the entry.
+    /// The data covered by another replica of an HA pair: reported as written, but not in the
+    /// entry.
     pub(in crate::shard) deduplicated: Counts,
 }
 
@@ -84,11 +87,11 @@ struct PendingSeries {
     def: SeriesDef,
     /// The source's key, if the source is not applied yet either.
     source_key: Option<u128>,
-    /// The newest plan that defines it.
+    /// The newest plan that defines the series.
     plan: u64,
 }
 
-/// One sample of a batch on its way into rows.
+/// A float sample of a batch, before it is grouped into rows.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::shard) struct PlanSample {
     pub(in crate::shard) source: u32,
@@ -98,66 +101,69 @@ pub(in crate::shard) struct PlanSample {
 }
 
 impl PlanSample {
-    fn order(&self) -> (u32, i64, u32) {
+    fn sort_key(&self) -> (u32, i64, u32) {
         (self.source, self.timestamp, self.slot)
     }
 }
 
-/// A series of a batch, as far as it is known.
+/// The result of looking up a series of a batch.
 #[derive(Clone, Copy)]
 pub(in crate::shard) enum Resolved {
-    /// In the applied state.
-    Known { reference: u64, place: SlotId },
-    /// In a plan that is not applied.
-    Pending { reference: u64, place: SlotId },
-    /// Not known.
+    /// The series exists in the applied state.
+    Known { reference: u64, slot_id: SlotId },
+    /// The series is defined by a plan that is not applied yet.
+    Pending { reference: u64, slot_id: SlotId },
+    /// The series is new.
     Unknown,
 }
 
 impl Resolved {
-    pub(super) fn place(self) -> Option<SlotId> {
+    pub(super) fn slot_id(self) -> Option<SlotId> {
         match self {
-            Self::Known { place, .. } | Self::Pending { place, .. } => Some(place),
+            Self::Known { slot_id, .. } | Self::Pending { slot_id, .. } => Some(slot_id),
             Self::Unknown => None,
         }
     }
 }
 
 impl Planner {
-    /// Starts anew under `incarnation`.
+    /// Resets the planner for a new `incarnation`.
     pub(in crate::shard) fn begin_term(&mut self, incarnation: u64) {
         let (next_ref, next_source) = (self.next_ref, self.next_source);
-        // One may still be on its way through the log.
+        // Keep fences and retirements, whose entries may still be in flight.
         let (fences, retiring) = (std::mem::take(&mut self.fences), std::mem::take(&mut self.retiring));
         let mut pairs = std::mem::take(&mut self.pairs);
-        pairs.forget_series();
+        pairs.clear_series_states();
         *self = Self { incarnation, next_ref, next_source, fences, retiring, pairs, ..Self::default() };
     }
 
-    /// Chooses up to `limit` sources to retire. No pending plan names them, and no later one will.
-    pub(super) fn retire(&mut self, head: &Head, limit: usize) -> Vec<u32> {
-        self.retiring.retain(|id| head.sources.is_open(*id));
-        let vacant = head.sources.with_ids().filter(|(_, source)| source.is_vacant()).map(|(id, _)| id);
+    /// Chooses up to `limit` sources to retire. No pending plan refers to them, and no later one
+    /// will.
+    pub(super) fn choose_sources_to_retire(&mut self, head: &Head, limit: usize) -> Vec<u32> {
+        self.retiring.retain(|id| head.sources.is_active(*id));
+        let vacant =
+            head.sources.iter_with_ids().filter(|(_, source)| source.has_no_series()).map(|(id, _)| id);
         let ids: Vec<u32> = vacant
-            .filter(|id| head.sources.is_open(*id) && !self.touched.contains_key(id))
+            .filter(|id| head.sources.is_active(*id) && !self.touched_sources.contains_key(id))
             .take(limit)
             .collect();
         for id in &ids {
             self.retiring.insert(*id);
             self.next_slot.remove(id);
-            self.planned.forget(*id);
+            self.planned_times.remove_source(*id);
         }
         self.new_sources.retain(|_, id| !self.retiring.contains(id));
         ids
     }
 
-    pub(in crate::shard) fn head_of(&mut self, epoch: u64, now_ms: i64) -> EntryHead {
+    pub(in crate::shard) fn next_entry_head(&mut self, epoch: u64, now_ms: i64) -> EntryHeader {
         self.next_plan += 1;
-        EntryHead { epoch, incarnation: self.incarnation, plan: self.next_plan, now_ms }
+        EntryHeader { epoch, incarnation: self.incarnation, plan: self.next_plan, now_ms }
     }
 
-    /// The reports of plan `number`, completed by what apply found; `None` when another replica planned it.
-    pub(in crate::shard) fn applied(
+    /// Returns the reports of plan `number`, completed with the `outcomes` of applying it. Returns
+    /// `None` if another replica planned it.
+    pub(in crate::shard) fn complete_plan(
         &mut self,
         incarnation: u64,
         number: u64,
@@ -166,43 +172,47 @@ impl Planner {
         if incarnation != self.incarnation {
             return None;
         }
+
         let mut reports = None;
         while self.pending.front().is_some_and(|p| p.number <= number) {
             let plan = self.pending.pop_front()?;
-            if plan.number != number || outcomes.iter().any(|outcome| outcome.fenced) {
-                // Its samples will never be applied: nothing may wait for them, or be out of order because of them.
-                self.planned = PlannedTimes::default();
-                self.pairs.forget_series();
+            if plan.number != number || outcomes.iter().any(|outcome| outcome.is_fenced) {
+                // This plan's samples will never be applied, so no later sample may wait for them
+                // or be out of order because of them.
+                self.planned_times = PlannedTimes::default();
+                self.pairs.clear_series_states();
             }
             if plan.number == number {
-                reports = Some(plan.batches.into_iter().zip(outcomes).map(|(b, o)| b.complete(o)).collect());
+                reports =
+                    Some(plan.batches.into_iter().zip(outcomes).map(|(b, o)| b.into_report(o)).collect());
             }
         }
+
         if self.pending.is_empty() {
-            self.touched.clear();
+            self.touched_sources.clear();
             self.new_series.clear();
             self.new_sources.clear();
             self.next_slot.clear();
             self.target_sources.clear();
         } else {
-            self.touched.retain(|_, plan| *plan > number);
+            self.touched_sources.retain(|_, plan| *plan > number);
             self.new_series.retain(|_, series| series.plan > number);
         }
         reports
     }
 
-    /// One entry for all `batches`.
+    /// Plans one entry for all `batches`.
     pub(in crate::shard) fn plan(
         &mut self,
         head: &Head,
         batches: &[Arc<ShardBatch>],
         now_ms: i64,
-        max_late: usize,
-        (out_of_order, metrics): (&OutOfOrder, &Metrics),
-        look_up: &mut SampleLookup<'_>,
+        max_out_of_order: usize,
+        (out_of_order, metrics): (&OutOfOrderPolicy, &Metrics),
+        lookup: &mut SampleLookup<'_>,
     ) -> Plan {
-        let entry_head = self.head_of(head.epoch, now_ms);
-        let mut work = PlanWork {
+        let entry_head = self.next_entry_head(head.epoch, now_ms);
+        let mut work = PlanContext {
             head,
             out_of_order,
             metrics,
@@ -212,14 +222,15 @@ impl Planner {
             builder: WriteBuilder::default(),
             sources: BTreeSet::new(),
             defined: BTreeSet::new(),
-            late_left: max_late.saturating_sub(head.changes.late_samples),
+            out_of_order_capacity: max_out_of_order.saturating_sub(head.changes.out_of_order_samples),
             previous_source: None,
             previous: (Vec::new(), Vec::new()),
             slots: Vec::new(),
             values: Vec::new(),
             bases: Vec::new(),
-            extras: ExtrasWork::default(),
+            extras: ExtrasBuffer::default(),
         };
+
         let mut verdicts = Vec::with_capacity(batches.len());
         let mut pending = Vec::new();
         for batch in batches {
@@ -228,39 +239,41 @@ impl Planner {
                 (false, false) => Self::plan_pairs,
                 (false, true) => Self::plan_batch,
             };
-            verdicts.push(match plan(self, &mut work, batch, look_up) {
-                Err(error) => PlannedBatch::Refused(error),
-                Ok((batch, false)) => PlannedBatch::Nothing(batch.report),
+            verdicts.push(match plan(self, &mut work, batch, lookup) {
+                Err(error) => PlannedBatch::Rejected(error),
+                Ok((batch, false)) => PlannedBatch::NothingToCommit(batch.report),
                 Ok((planned, true)) => {
                     let position = pending.len();
                     pending.push(planned);
-                    pending.extend(self.plan_deferred_markers(&mut work, batch, look_up));
+                    pending.extend(self.plan_deferred_markers(&mut work, batch, lookup));
                     PlannedBatch::InEntry(position)
                 }
             });
         }
+
         if pending.is_empty() {
             return Plan { entry: Vec::new(), verdicts };
         }
         for source in &work.sources {
-            self.touched.insert(*source, entry_head.plan);
+            self.touched_sources.insert(*source, entry_head.plan);
         }
         self.pending.push_back(PendingPlan { number: entry_head.plan, batches: pending });
         Plan { entry: work.builder.finish(&entry_head), verdicts }
     }
 
-    /// Whether the batch comes of a scraper that no longer owns its target.
+    /// Returns whether the batch comes from a scraper that no longer owns its target.
     pub(in crate::shard) fn is_fenced(&self, head: &Head, batch: &ShardBatch) -> bool {
         #[cfg(feature = "seeded_bugs")]
-        if self.unfenced {
+        if self.ignores_fences {
             return false;
         }
-        let refuses = |token: &_| head.fences.refuses(token) || self.fences.refuses(token);
-        batch.token.as_ref().is_some_and(refuses)
+        let is_rejected = |token: &_| head.fences.rejects_token(token) || self.fences.rejects_token(token);
+        batch.token.as_ref().is_some_and(is_rejected)
     }
 
-    /// Finds every series of the batch, and checks the known refs and the range of the new ones.
-    pub(in crate::shard) fn resolve(
+    /// Looks up every series of the batch. Validates the refs of known series and the placement
+    /// keys of new ones.
+    pub(in crate::shard) fn resolve_series(
         &self,
         head: &Head,
         batch: &ShardBatch,
@@ -268,50 +281,52 @@ impl Planner {
         tenant_number: Option<u32>,
     ) -> Result<Vec<Resolved>, ShardWriteError> {
         let mut resolved = Vec::with_capacity(batch.series.len());
-        let (mut check, mut any_known) = (0, false);
+        let (mut checksum, mut any_known) = (0, false);
         for series in &batch.series {
             resolved.push(match series {
                 ShardSeries::Known(reference) => {
                     any_known = true;
-                    let sid = head.series.by_ref(reference.0).ok_or(ShardWriteError::UnknownRefs)?;
+                    let sid =
+                        head.series.find_active_by_ref(reference.0).ok_or(ShardWriteError::UnknownRefs)?;
                     if Some(head.series.tenant(sid)) != tenant_number {
                         return Err(ShardWriteError::UnknownRefs);
                     }
-                    check ^= head.series.hash128(sid);
-                    Resolved::Known { reference: reference.0, place: head.series.place(sid) }
+                    checksum ^= head.series.hash128(sid);
+                    Resolved::Known { reference: reference.0, slot_id: head.series.source_and_slot(sid) }
                 }
                 ShardSeries::New { labels, key } => {
                     if head.range.is_some_and(|(first, last)| *key < first || *key > last) {
                         return Err(ShardWriteError::WrongOwner { epoch: Epoch(head.epoch) });
                     }
                     let hash = labels.hash128();
-                    let known = tenant_number.and_then(|t| head.find_series(t, hash, labels));
+                    let existing = tenant_number.and_then(|t| head.find_series(t, hash, labels));
                     let pending =
                         || self.new_series.get(&(tenant.clone(), hash)).filter(|p| p.def.labels == *labels);
-                    match known {
+                    match existing {
                         Some(sid) => Resolved::Known {
                             reference: head.series.reference(sid),
-                            place: head.series.place(sid),
+                            slot_id: head.series.source_and_slot(sid),
                         },
                         None if self.new_series.is_empty() => Resolved::Unknown,
                         None => pending().map_or(Resolved::Unknown, |p| Resolved::Pending {
                             reference: p.def.reference,
-                            place: (p.def.source, p.def.slot),
+                            slot_id: (p.def.source, p.def.slot),
                         }),
                     }
                 }
             });
         }
-        if any_known && (batch.incarnation != self.incarnation || check != batch.known_check) {
+
+        if any_known && (batch.incarnation != self.incarnation || checksum != batch.known_check) {
             return Err(ShardWriteError::UnknownRefs);
         }
         Ok(resolved)
     }
 
-    /// Gives a new series its ref, source and slot, and defines it in the entry.
-    pub(in crate::shard) fn create(
+    /// Assigns a ref, source and slot to a new series, and defines it in the entry.
+    pub(in crate::shard) fn create_series(
         &mut self,
-        work: &mut PlanWork<'_>,
+        work: &mut PlanContext<'_>,
         tenant: &TenantId,
         tenant_number: Option<u32>,
         labels: &Labels,
@@ -320,19 +335,20 @@ impl Planner {
         let head = work.head;
         let hash = labels.hash128();
         if let Some(p) = self.new_series.get(&(tenant.clone(), hash)).filter(|p| p.def.labels == *labels) {
-            // The same series again in this plan.
-            let known = (p.def.reference, (p.def.source, p.def.slot));
-            self.define_again(work, tenant, labels);
-            return known;
+            // The series was already created by this plan.
+            let ref_and_slot = (p.def.reference, (p.def.source, p.def.slot));
+            self.define_pending_series(work, tenant, labels);
+            return ref_and_slot;
         }
+
         let source_key = source_key(labels, key);
-        let known = self
+        let existing_source = self
             .new_sources
             .get(&(tenant.clone(), source_key))
             .copied()
             .map(|id| (id, true))
-            .or_else(|| head.by_key.get(&(tenant_number?, source_key)).map(|id| (*id, false)));
-        let usable = known.filter(|(id, _)| {
+            .or_else(|| head.source_by_key.get(&(tenant_number?, source_key)).map(|id| (*id, false)));
+        let usable = existing_source.filter(|(id, _)| {
             let state = head.sources.get(*id);
             let len =
                 state.map_or(0, |s| s.slots.len()).max(self.next_slot.get(id).map_or(0, |n| *n as usize));
@@ -347,6 +363,7 @@ impl Planner {
             self.new_sources.insert((tenant.clone(), source_key), id);
             (id, true)
         });
+
         let applied_slots = head.sources.get(source).map_or(0, |s| s.slots.len() as u32);
         let next = self.next_slot.entry(source).or_insert(0);
         let slot = (*next).max(applied_slots);
@@ -354,31 +371,32 @@ impl Planner {
         self.next_ref = self.next_ref.max(head.next_ref);
         let reference = self.next_ref;
         self.next_ref += 1;
+
         let def = SeriesDef { reference, source, slot, labels: labels.clone() };
         let source_key = is_new.then_some(source_key);
         self.new_series.insert((tenant.clone(), hash), PendingSeries { def, source_key, plan: 0 });
-        self.define_again(work, tenant, labels);
+        self.define_pending_series(work, tenant, labels);
         (reference, (source, slot))
     }
 
-    /// The slot of series `at` of the batch where the plan has created it for samples that stand elsewhere in the batch:
-    /// Prometheus sends exemplars apart from the samples of their series.
-    pub(in crate::shard) fn created(
+    /// Returns the slot of the series at `position` if this plan created it for samples elsewhere
+    /// in the batch. Prometheus sends exemplars separately from the samples of their series.
+    pub(in crate::shard) fn slot_created_in_plan(
         &self,
-        work: &PlanWork<'_>,
+        work: &PlanContext<'_>,
         batch: &ShardBatch,
-        at: usize,
+        position: usize,
     ) -> Option<SlotId> {
-        let Some(ShardSeries::New { labels, .. }) = batch.series.get(at) else { return None };
+        let Some(ShardSeries::New { labels, .. }) = batch.series.get(position) else { return None };
         let series = self.new_series.get(&(batch.tenant.clone()?, labels.hash128()))?;
         let def = &series.def;
         (series.plan == work.plan && def.labels == *labels).then_some((def.source, def.slot))
     }
 
-    /// Puts the definition of a series that is not applied yet into the entry, once.
-    pub(in crate::shard) fn define_again(
+    /// Adds the definition of a series that is not applied yet to the entry, at most once.
+    pub(in crate::shard) fn define_pending_series(
         &mut self,
-        work: &mut PlanWork<'_>,
+        work: &mut PlanContext<'_>,
         tenant: &TenantId,
         labels: &Labels,
     ) {
@@ -397,46 +415,58 @@ impl Planner {
     }
 
     /// Turns a batch's samples into rows.
-    pub(in crate::shard) fn push_rows(&self, work: &mut PlanWork<'_>, samples: &mut [PlanSample]) {
-        if !samples.is_sorted_by_key(PlanSample::order) {
-            samples.sort_by_key(PlanSample::order);
+    pub(in crate::shard) fn push_rows(&self, work: &mut PlanContext<'_>, samples: &mut [PlanSample]) {
+        if !samples.is_sorted_by_key(PlanSample::sort_key) {
+            samples.sort_by_key(PlanSample::sort_key);
         }
         for row in samples.chunk_by(|a, b| (a.source, a.timestamp) == (b.source, b.timestamp)) {
             if row.windows(2).all(|pair| pair[0].slot < pair[1].slot) {
                 self.push_row(work, row);
                 continue;
             }
-            // A slot more than once at a timestamp: further rows, so that apply judges in the order of arrival.
-            let of_slots = row.chunk_by(|a, b| a.slot == b.slot);
-            let mut ranked: Vec<_> = of_slots.flat_map(|of_slot| of_slot.iter().enumerate()).collect();
+            // A slot has several samples at this timestamp. Use additional rows, so that apply
+            // handles them in order of arrival.
+            let by_slot = row.chunk_by(|a, b| a.slot == b.slot);
+            let mut ranked: Vec<_> =
+                by_slot.flat_map(|slot_samples| slot_samples.iter().enumerate()).collect();
             ranked.sort_by_key(|(rank, _)| *rank);
-            for of_rank in ranked.chunk_by(|a, b| a.0 == b.0) {
-                self.push_row(work, &of_rank.iter().map(|(_, sample)| **sample).collect::<Vec<_>>());
+            for same_rank in ranked.chunk_by(|a, b| a.0 == b.0) {
+                self.push_row(work, &same_rank.iter().map(|(_, sample)| **sample).collect::<Vec<_>>());
             }
         }
     }
 
-    fn push_row(&self, work: &mut PlanWork<'_>, row: &[PlanSample]) {
+    fn push_row(&self, work: &mut PlanContext<'_>, row: &[PlanSample]) {
         let Some(&PlanSample { source, timestamp, .. }) = row.first() else { return };
-        let PlanWork {
-            head, builder, sources, previous_source, previous, slots, values, bases, extras, ..
+        let PlanContext {
+            head,
+            builder,
+            sources,
+            previous_source,
+            previous,
+            slots,
+            values,
+            bases,
+            extras,
+            ..
         } = work;
         slots.clear();
         values.clear();
         bases.clear();
         slots.extend(row.iter().map(|s| s.slot));
         values.extend(row.iter().map(|s| s.bits));
-        let state = head.sources.get(source).filter(|_| !self.touched.contains_key(&source));
+
+        let state = head.sources.get(source).filter(|_| !self.touched_sources.contains_key(&source));
         let first_in_entry = sources.insert(source);
-        let mut same = false;
+        let mut has_same_slots = false;
         let base = match state {
             _ if *previous_source == Some(source) => {
-                previous_bases(slots, &previous.0, &previous.1, bases);
+                push_previous_row_bases(slots, &previous.0, &previous.1, bases);
                 Base::Previous
             }
             Some(state) if first_in_entry => {
                 bases.extend(slots.iter().map(|s| state.slots.get(*s as usize).map_or(0, |slot| slot.bits)));
-                same = ones(&state.last_set).eq(slots.iter().copied());
+                has_same_slots = iter_set_bits(&state.last_set).eq(slots.iter().copied());
                 Base::Applied { revision: state.revision }
             }
             _ => {
@@ -444,37 +474,40 @@ impl Planner {
                 Base::Absolute
             }
         };
+
         let applied = state.filter(|_| matches!(base, Base::Applied { .. }));
-        builder.rows.push((source, timestamp), base, slots, same, (bases, values));
+        builder.rows.push((source, timestamp), base, slots, has_same_slots, (bases, values));
         if extras.has_starts() {
             extras.push_starts(builder, (source, timestamp), slots, applied);
         }
+
         *previous_source = Some(source);
         std::mem::swap(&mut previous.0, slots);
         std::mem::swap(&mut previous.1, values);
     }
 
-    /// Takes note that apply may write staleness markers of `target`: no later plan may count on the state of the
-    /// sources that the target feeds, in the applied state or through plans that are not applied yet.
+    /// Records that apply may write staleness markers for `target`. Later plans must then not rely
+    /// on the state of the sources that the target writes to, either in the applied state or
+    /// through pending plans.
     pub(in crate::shard) fn expect_markers(
         &mut self,
-        work: &mut PlanWork<'_>,
+        work: &mut PlanContext<'_>,
         target: u64,
         slots: &[Option<SlotId>],
     ) {
-        let fed = self.target_sources.entry(target).or_default();
-        fed.extend(work.head.targets.sources_of(target));
-        fed.extend(slots.iter().flatten().map(|(source, _)| *source));
-        work.sources.extend(fed.iter().copied());
+        let sources = self.target_sources.entry(target).or_default();
+        sources.extend(work.head.targets.sources_of_target(target));
+        sources.extend(slots.iter().flatten().map(|(source, _)| *source));
+        work.sources.extend(sources.iter().copied());
     }
 }
 
-/// What lives as long as one plan is made.
-pub(in crate::shard) struct PlanWork<'a> {
+/// The working state for building one plan.
+pub(in crate::shard) struct PlanContext<'a> {
     pub(in crate::shard) head: &'a Head,
-    pub(in crate::shard) out_of_order: &'a OutOfOrder,
+    pub(in crate::shard) out_of_order: &'a OutOfOrderPolicy,
     pub(super) metrics: &'a Metrics,
-    /// The batch that is being planned fills gaps in the series of an HA pair.
+    /// Whether the batch being planned fills gaps in the series of an HA pair.
     pub(super) is_filling: bool,
     plan: u64,
     pub(in crate::shard) now_ms: i64,
@@ -483,9 +516,10 @@ pub(in crate::shard) struct PlanWork<'a> {
     pub(in crate::shard) sources: BTreeSet<u32>,
     /// Sources that the entry defines.
     defined: BTreeSet<u32>,
-    /// Late samples that the shard has room for; the batch that uses it up is still taken whole.
-    pub(in crate::shard) late_left: usize,
-    pub(in crate::shard) extras: ExtrasWork,
+    /// The number of further out-of-order samples that the shard can hold. The batch that exhausts
+    /// it is still accepted whole.
+    pub(in crate::shard) out_of_order_capacity: usize,
+    pub(in crate::shard) extras: ExtrasBuffer,
     previous_source: Option<u32>,
     previous: (Vec<u32>, Vec<u64>),
     slots: Vec<u32>,
@@ -493,8 +527,8 @@ pub(in crate::shard) struct PlanWork<'a> {
     bases: Vec<u64>,
 }
 
-/// Identity of a source within its tenant: job and instance; for series without instance, job and the top 8 bits of the
-/// placement key.
+/// Returns the identity of a source within its tenant: a hash of job and instance or, for series
+/// without an instance, of the job and the top 8 bits of the placement key.
 pub(crate) fn source_key(labels: &Labels, key: u64) -> u128 {
     let job = labels.get("job").unwrap_or("");
     let mut bytes = Vec::with_capacity(job.len() + 40);
@@ -511,39 +545,42 @@ pub(crate) fn source_key(labels: &Labels, key: u64) -> u128 {
 }
 
 impl PendingBatch {
-    /// What is said of a batch of which nothing is stored since another scraper owns the target.
-    pub(in crate::shard) fn fenced(incarnation: u64, batch: &ShardBatch) -> Self {
+    /// Returns the result for a batch that is rejected entirely because another scraper owns its
+    /// target.
+    pub(in crate::shard) fn rejected_as_fenced(incarnation: u64, batch: &ShardBatch) -> Self {
         let refs = vec![None; batch.series.len()];
         let mut report = ShardReport { incarnation, refs, ..ShardReport::default() };
-        // A mark without samples counts too.
+        // A scrape mark without samples counts as one rejection.
         let count = (batch.samples.len() + batch.histograms.len()).max(1);
         report.rejected.insert(RejectReason::Fenced, count as u64);
         Self { report, ..Self::default() }
     }
 
-    pub(in crate::shard) fn reject(&mut self, series: usize, timestamp: i64, reason: RejectReason) {
+    pub(in crate::shard) fn add_rejection(&mut self, series: usize, timestamp: i64, reason: RejectReason) {
         let report = &mut self.report;
         let count = report.rejected.entry(reason).or_default();
         *count += 1;
-        if *count == 1 || report.rejections.len() < MAX_LISTED {
+        if *count == 1 || report.rejections.len() < MAX_LISTED_REJECTIONS {
             report.rejections.push((series as u32, timestamp, reason));
         }
     }
 
-    fn complete(mut self, outcome: &BatchOutcome) -> ShardReport {
-        if outcome.fenced {
+    fn into_report(mut self, outcome: &BatchOutcome) -> ShardReport {
+        if outcome.is_fenced {
             self.report.written = Counts::default();
             self.report.refs.fill(None);
             *self.report.rejected.entry(RejectReason::Fenced).or_default() += self.slots.len() as u64;
             return self.report;
         }
+
         self.report.written = outcome.written;
         self.report.written += self.deduplicated;
-        for (place, timestamp, reason) in &outcome.rejected {
-            let listed =
-                self.report.rejections.len() < MAX_LISTED || !self.report.rejected.contains_key(reason);
-            let series = if listed { self.slots.iter().position(|slot| slot == &Some(*place)) } else { None };
-            self.reject(series.unwrap_or(0), *timestamp, *reason);
+        for (slot_id, timestamp, reason) in &outcome.rejected {
+            let is_listed = self.report.rejections.len() < MAX_LISTED_REJECTIONS
+                || !self.report.rejected.contains_key(reason);
+            let series =
+                if is_listed { self.slots.iter().position(|slot| slot == &Some(*slot_id)) } else { None };
+            self.add_rejection(series.unwrap_or(0), *timestamp, *reason);
         }
         self.report
     }

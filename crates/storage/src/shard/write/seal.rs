@@ -3,37 +3,40 @@
 
 use parking_lot::RwLockWriteGuard;
 
-use crate::head::source::{BuiltPage, ClosedTile, TileWork};
+use crate::head::source::{BuiltPage, ClosedTile, TileScratch};
 use crate::shard::{Shard, State};
 
-/// Samples and slots of tiles that are looked at together.
-const STEP: usize = 1 << 15;
-/// Times that a flush tries to find no closed tile before it has the lock.
-const TRIES: usize = 16;
+/// The number of samples and slots of closed tiles that are sealed per lock acquisition.
+const SEAL_BATCH_SIZE: usize = 1 << 15;
+/// How many times a flush tries to seal all closed tiles outside the lock, before it seals the rest
+/// under the lock.
+const MAX_UNLOCKED_SEAL_ATTEMPTS: usize = 16;
 
 impl Shard {
-    /// Turns closed tiles into pages. From the first call on, apply leaves that to this thread and unparks it for them.
-    pub fn seal_for_apply(&self) {
+    /// Seals closed tiles into pages. From the first call on, apply leaves sealing to the calling
+    /// thread and unparks it when tiles are closed.
+    pub fn seal_on_this_thread(&self) {
         self.sealer.get_or_init(std::thread::current);
-        self.seal_closed(usize::MAX, true);
+        self.seal_closed_tiles(usize::MAX, true);
     }
 
-    /// Turns closed tiles into pages, at least `enough` samples and slots of them if there are so many. Returns at once
-    /// while somebody else does, unless told to `wait`.
-    pub(in crate::shard) fn seal_closed(&self, enough: usize, wait: bool) {
+    /// Seals closed tiles into pages, until at least `min_size` samples and slots are done or none
+    /// are left. If another thread is sealing, returns at once unless `wait` is set.
+    pub(in crate::shard) fn seal_closed_tiles(&self, min_size: usize, wait: bool) {
         let work = if wait { Some(self.sealing.lock()) } else { self.sealing.try_lock() };
         let Some(mut work) = work else { return };
+
         let mut done = 0;
-        while done < enough {
+        while done < min_size {
             let tiles = {
                 let state = self.state.read();
                 let mut tiles: Vec<(u32, ClosedTile)> = Vec::new();
                 let mut size = 0;
-                for (id, nth) in nth_of_each(state.head.closed.iter().copied()) {
+                for (id, nth) in with_occurrence_index(state.head.closed_queue.iter().copied()) {
                     let Some(tile) = state.head.sources[id].closed.get(nth) else { break };
-                    size += tile.tile.samples() + tile.tile.slots();
+                    size += tile.tile.n_samples() + tile.tile.n_slots();
                     tiles.push((id, tile.clone()));
-                    if size >= STEP {
+                    if size >= SEAL_BATCH_SIZE {
                         break;
                     }
                 }
@@ -43,36 +46,40 @@ impl Shard {
             if tiles.is_empty() {
                 return;
             }
-            let pages: Vec<Vec<BuiltPage>> = tiles.iter().map(|(_, tile)| tile.pages(&mut work)).collect();
+
+            let pages: Vec<Vec<BuiltPage>> = tiles.iter().map(|(_, tile)| tile.to_pages(&mut work)).collect();
             let mut state = self.state.write();
             for ((id, tile), pages) in tiles.iter().zip(pages) {
-                // State that was taken over meanwhile has other tiles.
-                if !state.head.seal(*id, &tile.tile, pages) {
+                // If a snapshot was installed meanwhile, the state has different tiles.
+                if !state.head.seal_tile(*id, &tile.tile, pages) {
                     break;
                 }
             }
+
             drop(state);
             // The tiles are freed here, outside the lock.
             drop(tiles);
         }
     }
 
-    /// The state, with no closed tile in it.
-    pub(in crate::shard) fn sealed_state(&self) -> RwLockWriteGuard<'_, State> {
-        for _ in 0..TRIES {
-            self.seal_closed(usize::MAX, true);
+    /// Seals all closed tiles and returns the write-locked state.
+    pub(in crate::shard) fn seal_all_and_lock_state(&self) -> RwLockWriteGuard<'_, State> {
+        for _ in 0..MAX_UNLOCKED_SEAL_ATTEMPTS {
+            self.seal_closed_tiles(usize::MAX, true);
             let state = self.state.write();
-            if state.head.closed.is_empty() {
+            if state.head.closed_queue.is_empty() {
                 return state;
             }
         }
-        // Each entry closes some: what came since the last look is little.
+
+        // Entries keep closing tiles, but few were closed since the last attempt, so seal those
+        // under the lock.
         let mut state = self.state.write();
-        let mut work = TileWork::default();
-        while let Some(id) = state.head.closed.front().copied() {
+        let mut work = TileScratch::default();
+        while let Some(id) = state.head.closed_queue.front().copied() {
             let Some(tile) = state.head.sources[id].closed.first().cloned() else { break };
-            let pages = tile.pages(&mut work);
-            if !state.head.seal(id, &tile.tile, pages) {
+            let pages = tile.to_pages(&mut work);
+            if !state.head.seal_tile(id, &tile.tile, pages) {
                 break;
             }
         }
@@ -80,8 +87,8 @@ impl Shard {
     }
 }
 
-/// Each id with how often it came before.
-fn nth_of_each(ids: impl Iterator<Item = u32>) -> impl Iterator<Item = (u32, usize)> {
+/// Pairs each id with the number of its earlier occurrences.
+fn with_occurrence_index(ids: impl Iterator<Item = u32>) -> impl Iterator<Item = (u32, usize)> {
     let mut seen: hashbrown::HashMap<u32, usize> = hashbrown::HashMap::new();
     ids.map(move |id| {
         let count = seen.entry(id).or_default();

@@ -10,11 +10,12 @@ use model::{Labels, Matcher};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{AllRegions, ListSource, RequestRejection, Responses, allows, is_region_matcher};
-use crate::handlers::alertmanager::{is_on, moment};
+use super::{AllRegions, ListSource, RequestRejection, Responses, allows_region, is_region_matcher};
+use crate::handlers::alertmanager::{flag_or_true, format_date_time};
 
-/// For how long an alert is said to fire, ms; Prometheus uses the same by default.
-const VALIDITY: i64 = 4 * 60_000;
+/// How far in the future the `endsAt` of a firing alert lies, in ms. Prometheus uses the same by
+/// default.
+const VALIDITY_MS: i64 = 4 * 60_000;
 
 #[derive(Deserialize)]
 struct AlertsResponse {
@@ -35,36 +36,37 @@ struct RuleAlert {
     active_at: Option<String>,
 }
 
-/// The firing alerts that match `filter` in a response of `/api/v1/alerts`.
+/// Returns the firing alerts that match `filter` in a response of `/api/v1/alerts`.
 fn firing_alerts(body: &[u8], filter: &[Matcher], now: i64) -> Result<Vec<Value>, String> {
     let response: AlertsResponse =
         serde_json::from_slice(body).map_err(|error| format!("invalid JSON: {error}"))?;
 
-    let mut all = Vec::new();
-    for rule_alert in response.data.alerts.into_iter().flatten().filter(|one| one.state == "firing") {
+    let mut alerts = Vec::new();
+    for rule_alert in response.data.alerts.into_iter().flatten().filter(|alert| alert.state == "firing") {
         let labels = Labels::from_pairs(&rule_alert.labels).map_err(|error| error.to_string())?;
-        let matches = |one: &Matcher| alert::matches_value(one, labels.get(one.name()).unwrap_or_default());
-        if !filter.iter().all(|one| is_region_matcher(one) || matches(one)) {
+        let matches =
+            |matcher: &Matcher| alert::matches_value(matcher, labels.get(matcher.name()).unwrap_or_default());
+        if !filter.iter().all(|matcher| is_region_matcher(matcher) || matches(matcher)) {
             continue;
         }
 
         let starts_at = rule_alert.active_at.as_deref().and_then(model::time::parse_rfc3339);
-        all.push(json!({
+        alerts.push(json!({
             "labels": rule_alert.labels,
             "annotations": rule_alert.annotations.unwrap_or_default(),
             "fingerprint": format!("{:016x}", alert::fingerprint(&labels)),
-            "startsAt": moment(starts_at.unwrap_or(now)),
-            "updatedAt": moment(now),
-            "endsAt": moment(now + VALIDITY),
+            "startsAt": format_date_time(starts_at.unwrap_or(now)),
+            "updatedAt": format_date_time(now),
+            "endsAt": format_date_time(now + VALIDITY_MS),
             "receivers": [],
             "status": {"state": "active", "silencedBy": [], "inhibitedBy": [], "mutedBy": []},
             "external": true,
         }));
     }
-    Ok(all)
+    Ok(alerts)
 }
 
-fn grouped_by_name(alerts: Vec<Value>) -> Vec<Value> {
+fn group_by_alert_name(alerts: Vec<Value>) -> Vec<Value> {
     let mut by_name = BTreeMap::<String, Vec<Value>>::new();
     for alert in alerts {
         let name = alert["labels"]["alertname"].as_str().unwrap_or_default().to_owned();
@@ -75,20 +77,21 @@ fn grouped_by_name(alerts: Vec<Value>) -> Vec<Value> {
 }
 
 impl AllRegions {
-    /// The `resource`, alerts or their groups, of each selected store that responds. The others are noted as missing.
+    /// Returns the `resource`, alerts or alert groups, of each selected store that responds. The
+    /// others are recorded as missing.
     pub(super) async fn alerts_of_other_stores(
         &self,
         resource: &str,
     ) -> Result<Responses<'_>, RequestRejection> {
-        let filter = self.filter()?;
+        let filter = self.filter_matchers()?;
         let has_receiver =
             ["receiver", "receiver_matchers"].iter().any(|name| !self.params.get(name).is_empty());
-        if has_receiver || !is_on(&self.params, "active") {
+        if has_receiver || !flag_or_true(&self.params, "active") {
             return Ok(Vec::new());
         }
 
         let is_wanted = |source: &&ListSource| {
-            !source.is_isobar && source.is_selected(&self.params) && allows(&filter, source)
+            !source.is_isobar && source.is_selected(&self.params) && allows_region(&filter, source)
         };
         let tenant = &self.params.tenant();
         let mut calls = Vec::new();
@@ -97,16 +100,16 @@ impl AllRegions {
             calls.push(async move { (source, link.get(tenant, "/api/v1/alerts").await) });
         }
 
-        let mut all = Vec::new();
+        let mut responses = Vec::new();
         for (source, body) in join_all(calls).await {
-            // A store without rules lacks the path.
+            // A store without rules does not have this endpoint.
             let Some(body) = body.map_err(|failure| failure.message).transpose() else { continue };
             match body.and_then(|body| firing_alerts(&body, &filter, self.state.clock.now_ms())) {
-                Ok(alerts) if resource == "alerts" => all.push((source, alerts.into())),
-                Ok(alerts) => all.push((source, grouped_by_name(alerts).into())),
-                Err(error) => self.note(&source.name, &error),
+                Ok(alerts) if resource == "alerts" => responses.push((source, alerts.into())),
+                Ok(alerts) => responses.push((source, group_by_alert_name(alerts).into())),
+                Err(error) => self.record_missing(&source.name, &error),
             }
         }
-        Ok(all)
+        Ok(responses)
     }
 }

@@ -12,20 +12,24 @@ use query::REGION_LABEL;
 use serde_json::{Value, json};
 
 use super::reach::{GlobalReach, allows_global, is_region_matcher, region_matchers};
-use super::{AllRegions, ListSource, RequestRejection, Responses, allows};
-use crate::handlers::alertmanager::is_on;
-use crate::handlers::alertmanager::silences::{checked, decode, new_id, push_silence, read};
+use super::{AllRegions, ListSource, RequestRejection, Responses, allows_region};
+use crate::handlers::alertmanager::flag_or_true;
+use crate::handlers::alertmanager::silences::{
+    decode_silence, new_silence_id, push_silence, read_silence, validate_silence_id,
+};
 use crate::handlers::region::silence_repair::{self, SilenceRepair};
 
-/// The names of the global alerts that each region evaluates, for the regions that have stated them.
+/// The names of the global alerts that each region evaluates, for the regions that have reported
+/// them.
 type GlobalAlertNames<'s> = BTreeMap<&'s str, BTreeSet<String>>;
 
 fn not_found() -> RequestRejection {
-    RequestRejection::Said(StatusCode::NOT_FOUND, "silence not found".into())
+    RequestRejection::Message(StatusCode::NOT_FOUND, "silence not found".into())
 }
 
-/// The regions that gave `responses`; a federation names its own.
-fn regions_of<'r>(responses: &'r Responses<'_>) -> Vec<&'r str> {
+/// Returns the names of the regions that sent `responses`. A federation contributes the names of
+/// its own regions.
+fn responding_regions<'r>(responses: &'r Responses<'_>) -> Vec<&'r str> {
     let names = |(source, data): &'r (&ListSource, Value)| match data["regions"].as_array() {
         Some(nested) => nested.iter().filter_map(Value::as_str).collect(),
         None => vec![source.name.as_str()],
@@ -33,48 +37,52 @@ fn regions_of<'r>(responses: &'r Responses<'_>) -> Vec<&'r str> {
     responses.iter().flat_map(names).collect()
 }
 
-fn decoded(silence: &Value) -> Result<Silence, RequestRejection> {
-    decode(silence.to_string().as_bytes())
+fn silence_from_json(silence: &Value) -> Result<Silence, RequestRejection> {
+    decode_silence(silence.to_string().as_bytes())
 }
 
-fn encoded(silence: &Silence) -> String {
+fn silence_to_json(silence: &Silence) -> String {
     let mut text = String::new();
     push_silence(&mut text, silence, 0);
     text
 }
 
 fn has_region_matcher(silence: &Value) -> bool {
-    decoded(silence).is_ok_and(|silence| silence.matchers.iter().any(is_region_matcher))
+    silence_from_json(silence).is_ok_and(|silence| silence.matchers.iter().any(is_region_matcher))
 }
 
-/// Keeps those of the `versions` of a silence that are fully in effect, or else the closest to that, and returns the latest.
-fn keep_current(versions: &mut Responses<'_>) -> Option<Value> {
-    let is_live = |one: &Value| one["status"]["state"] != "expired";
-    let rank = |one: &Value| (is_live(one), one["annotations"][alert::COPIED_FROM].is_null());
-    let latest = versions.iter().max_by_key(|(_, one)| (rank(one), one["updatedAt"].as_str()))?.1.clone();
-    versions.retain(|(_, one)| {
-        rank(one) == rank(&latest) && (!is_live(one) || one["endsAt"] == latest["endsAt"])
+/// Retains the current `versions` of a silence and returns the latest. Unexpired versions outrank
+/// expired ones, and originals outrank copies.
+fn retain_current_versions(versions: &mut Responses<'_>) -> Option<Value> {
+    let is_live = |version: &Value| version["status"]["state"] != "expired";
+    let rank = |version: &Value| (is_live(version), version["annotations"][alert::COPIED_FROM].is_null());
+    let latest =
+        versions.iter().max_by_key(|(_, version)| (rank(version), version["updatedAt"].as_str()))?.1.clone();
+    versions.retain(|(_, version)| {
+        rank(version) == rank(&latest) && (!is_live(version) || version["endsAt"] == latest["endsAt"])
     });
     Some(latest)
 }
 
 impl AllRegions {
-    /// The regions for which a silence is listed: those of its scope, but none that has responded without its current version.
+    /// Returns the regions for which a silence is listed: those of its scope, except any that
+    /// responded without its current version.
     fn listed_regions(&self, versions: &Responses<'_>, scope: &SilenceScope) -> Vec<String> {
         let is_current = |name: &String| versions.iter().any(|(source, _)| source.name == *name);
-        let missing = self.missing.regions();
-        let lacks_it = |name: &String| {
+        let missing = self.missing.region_names();
+        let lacks_silence = |name: &String| {
             let source = self.sources.iter().find(|source| source.name == *name);
             source.is_some_and(|source| {
                 source.is_federation || source.is_isobar && !is_current(name) && !missing.contains(name)
             })
         };
         let mut names: BTreeSet<String> =
-            scope.regions.iter().filter(|name| !lacks_it(name)).cloned().collect();
+            scope.regions.iter().filter(|name| !lacks_silence(name)).cloned().collect();
 
-        let is_original = |(_, one): &&(&ListSource, Value)| one["annotations"][alert::COPIED_FROM].is_null();
+        let is_original =
+            |(_, version): &&(&ListSource, Value)| version["annotations"][alert::COPIED_FROM].is_null();
         let originals: Responses<'_> = versions.iter().filter(is_original).cloned().collect();
-        names.extend(regions_of(&originals).into_iter().map(str::to_owned));
+        names.extend(responding_regions(&originals).into_iter().map(str::to_owned));
         names.into_iter().collect()
     }
 
@@ -84,8 +92,9 @@ impl AllRegions {
         for source in self.sources.iter().filter(|source| source.is_isobar && !source.is_federation) {
             calls.push(async move {
                 let path = silence_repair::PATH;
-                let response =
-                    source.alerting(&self.state, self.tenant.as_ref(), Method::GET, path, Vec::new()).await;
+                let response = source
+                    .send_alerting_request(&self.state, self.tenant.as_ref(), Method::GET, path, Vec::new())
+                    .await;
                 // `request` reports a region that is unavailable. An earlier version responds with 404.
                 let response = response.ok().filter(|response| response.status().is_success())?;
                 let stored: RegionSilencesResponse = serde_json::from_slice(response.body()).ok()?;
@@ -96,7 +105,8 @@ impl AllRegions {
         (outcome, names.into_iter().flatten().collect())
     }
 
-    /// The global alerts that `silence` mutes. A region that has not stated its global alerts may evaluate any.
+    /// Returns which global alerts `silence` mutes. A region that has not reported its global
+    /// alerts may evaluate any.
     fn global_reach(
         &self,
         silence: &Silence,
@@ -118,10 +128,10 @@ impl AllRegions {
         }
         scope
             .source_regions
-            .map_or(GlobalReach::All, |regions| GlobalReach::About(regions.into_iter().collect()))
+            .map_or(GlobalReach::All, |regions| GlobalReach::SourceRegions(regions.into_iter().collect()))
     }
 
-    /// The matchers that state what `silence`, the latest of `versions`, mutes.
+    /// Returns the matchers that describe the alerts muted by `silence`, the latest of `versions`.
     fn listed_matchers(
         &self,
         silence: &Silence,
@@ -129,9 +139,9 @@ impl AllRegions {
         names: &GlobalAlertNames<'_>,
     ) -> Option<Vec<Matcher>> {
         let scope = silence.scope();
-        // A federation has done this for its regions, and the copy of a region's own silence has complete matchers.
-        let is_nested =
-            matches!(&versions[..], [(source, one)] if source.is_federation && has_region_matcher(one));
+        // A federation has already added the matchers for its regions, and the copy of a region's
+        // own silence has complete matchers.
+        let is_nested = matches!(&versions[..], [(source, version)] if source.is_federation && has_region_matcher(version));
         if is_nested || silence.is_copy() && scope.regions.is_empty() {
             return Some(silence.matchers.clone());
         }
@@ -139,7 +149,7 @@ impl AllRegions {
         let listed = self.listed_regions(versions, &scope);
         let covers = |source: &ListSource| match versions.iter().find(|(other, _)| other.name == source.name)
         {
-            Some((_, one)) if source.is_federation => !has_region_matcher(one),
+            Some((_, version)) if source.is_federation => !has_region_matcher(version),
             _ => listed.contains(&source.name),
         };
         let is_restricted = !scope.regions.is_empty() && scope.source_regions.is_some();
@@ -156,99 +166,108 @@ impl AllRegions {
         Some(matchers)
     }
 
-    /// One silence from its versions, of which `versions` keeps the current ones.
-    fn merged(&self, versions: &mut Responses<'_>, names: &GlobalAlertNames<'_>) -> Option<Value> {
-        let mut merged = keep_current(versions)?;
-        let mut silence = decoded(&merged).ok()?;
+    /// Merges the regions' versions of a silence into one, and retains only the current ones in
+    /// `versions`.
+    fn merge_versions(&self, versions: &mut Responses<'_>, names: &GlobalAlertNames<'_>) -> Option<Value> {
+        let mut merged = retain_current_versions(versions)?;
+        let mut silence = silence_from_json(&merged).ok()?;
         silence.matchers = self.listed_matchers(&silence, versions, names)?;
-        merged["matchers"] = serde_json::from_str::<Value>(&encoded(&silence)).ok()?["matchers"].take();
-        merged["regions"] = regions_of(versions).into();
+        merged["matchers"] =
+            serde_json::from_str::<Value>(&silence_to_json(&silence)).ok()?["matchers"].take();
+        merged["regions"] = responding_regions(versions).into();
         Some(merged)
     }
 
-    pub(super) async fn silences(&self) -> Result<Value, RequestRejection> {
-        let (filter, mut by_id) = (self.filter()?, BTreeMap::<String, Responses<'_>>::new());
-        let lists =
-            self.send(Method::GET, |source| Some(self.path_for(source, "/api/v2/silences", &["filter"])));
+    pub(super) async fn list_silences(&self) -> Result<Value, RequestRejection> {
+        let (filter, mut by_id) = (self.filter_matchers()?, BTreeMap::<String, Responses<'_>>::new());
+        let lists = self.send_to_regions(Method::GET, |source| {
+            Some(self.request_for(source, "/api/v2/silences", &["filter"]))
+        });
         let (lists, names) = self.with_global_alerts(lists).await;
         for (source, mut list) in lists? {
             for silence in list.as_array_mut().into_iter().flatten() {
                 by_id.entry(silence["id"].to_string()).or_default().push((source, silence.take()));
             }
         }
+
         let selected = by_id.into_values().filter_map(|mut versions| {
-            let silence = self.merged(&mut versions, &names)?;
+            let silence = self.merge_versions(&mut versions, &names)?;
             let is_selected = versions
                 .iter()
-                .any(|(source, _)| source.is_selected(&self.params) && allows(&filter, source));
-            (is_selected && is_on(&self.params, silence["status"]["state"].as_str()?)).then_some(silence)
+                .any(|(source, _)| source.is_selected(&self.params) && allows_region(&filter, source));
+            (is_selected && flag_or_true(&self.params, silence["status"]["state"].as_str()?))
+                .then_some(silence)
         });
-        let mut all: Vec<Value> = selected.collect();
-        all.sort_by_cached_key(|one| {
+
+        let mut silences: Vec<Value> = selected.collect();
+        silences.sort_by_cached_key(|silence| {
             (
-                ["pending", "expired"].iter().position(|state| one["status"]["state"] == *state),
-                one["endsAt"].to_string(),
+                ["pending", "expired"].iter().position(|state| silence["status"]["state"] == *state),
+                silence["endsAt"].to_string(),
             )
         });
-        Ok(all.into())
+        Ok(silences.into())
     }
 
-    async fn by_id(&self, method: Method, id: &str) -> Result<Responses<'_>, RequestRejection> {
-        checked(id)?;
-        let found = self.send(method, |_| Some((format!("/api/v2/silence/{id}"), Vec::new()))).await?;
-        if found.is_empty() { Err(not_found()) } else { Ok(found) }
+    async fn send_for_silence_id(&self, method: Method, id: &str) -> Result<Responses<'_>, RequestRejection> {
+        validate_silence_id(id)?;
+        let responses =
+            self.send_to_regions(method, |_| Some((format!("/api/v2/silence/{id}"), Vec::new()))).await?;
+        if responses.is_empty() { Err(not_found()) } else { Ok(responses) }
     }
 
-    pub(super) async fn silence(&self, id: &str) -> Result<Value, RequestRejection> {
+    pub(super) async fn get_silence(&self, id: &str) -> Result<Value, RequestRejection> {
         Ok(self.find_silence(id).await?.0)
     }
 
-    /// A silence as it is listed, and its current versions.
+    /// Returns a silence in its listed form, and its current versions.
     async fn find_silence(&self, id: &str) -> Result<(Value, Responses<'_>), RequestRejection> {
-        let (versions, names) = self.with_global_alerts(self.by_id(Method::GET, id)).await;
+        let (versions, names) = self.with_global_alerts(self.send_for_silence_id(Method::GET, id)).await;
         let mut versions = versions?;
-        Ok((self.merged(&mut versions, &names).ok_or_else(not_found)?, versions))
+        Ok((self.merge_versions(&mut versions, &names).ok_or_else(not_found)?, versions))
     }
 
     pub(super) async fn expire_silence(&self, id: &str) -> Result<Value, RequestRejection> {
-        Ok(self.report(id, &self.by_id(Method::DELETE, id).await?))
+        Ok(self.build_change_response(id, &self.send_for_silence_id(Method::DELETE, id).await?))
     }
 
     pub(super) async fn set_silence(&self, request: Request) -> Result<Value, RequestRejection> {
-        let mut silence = read(&self.state, request).await?;
+        let mut silence = read_silence(&self.state, request).await?;
         silence.clear_scope();
-        silence.check().map_err(RequestRejection::bad)?;
-        let new_id = new_id(&self.params)?;
+        silence.validate().map_err(RequestRejection::bad_request)?;
+        let new_id = new_silence_id(&self.params)?;
         let old_id = std::mem::take(&mut silence.id);
         if old_id.is_empty() {
-            return self.report_set(&new_id, &self.create_silence(silence, &new_id).await?);
+            return self.build_set_response(&new_id, &self.create_silence(silence, &new_id).await?);
         }
 
-        let (known, versions) = self.find_silence(&old_id).await?;
-        let known = decoded(&known)?;
-        silence.schedule = silence.schedule.or(known.schedule);
-        if known.matchers == silence.matchers {
-            let keeps_start = known.starts_at / 1_000 == silence.starts_at / 1_000;
+        let (existing, versions) = self.find_silence(&old_id).await?;
+        let existing = silence_from_json(&existing)?;
+        silence.schedule = silence.schedule.or(existing.schedule);
+        if existing.matchers == silence.matchers {
+            let keeps_start = existing.starts_at / 1_000 == silence.starts_at / 1_000;
             let updated = self.update_silence(&silence, &versions, keeps_start, &new_id).await?;
-            return self.report_set(&new_id, &updated);
+            return self.build_set_response(&new_id, &updated);
         }
 
         let created = self.create_silence(silence, &new_id).await?;
         if !created.is_empty() {
-            self.by_id(Method::DELETE, &old_id).await?;
+            self.send_for_silence_id(Method::DELETE, &old_id).await?;
         }
-        self.report_set(&new_id, &created)
+        self.build_set_response(&new_id, &created)
     }
 
-    /// Posts to each region the silence that `silence_for` gives for it, if any.
+    /// Posts to each region the silence that `silence_for` returns for it, if any.
     async fn post_silences(
         &self,
         new_id: &str,
         silence_for: impl Fn(&ListSource) -> Option<Silence>,
     ) -> Result<Responses<'_>, RequestRejection> {
         let path = format!("/api/v2/silences?new_id={new_id}");
-        self.send(Method::POST, |source| Some((path.clone(), encoded(&silence_for(source)?).into_bytes())))
-            .await
+        self.send_to_regions(Method::POST, |source| {
+            Some((path.clone(), silence_to_json(&silence_for(source)?).into_bytes()))
+        })
+        .await
     }
 
     /// Changes the current `versions` of a silence. The other regions get the change by repair.
@@ -261,17 +280,19 @@ impl AllRegions {
     ) -> Result<Responses<'_>, RequestRejection> {
         let silence_for = |source: &ListSource| {
             let (_, stored) = versions.iter().find(|(other, _)| other.name == source.name)?;
-            let stored = decoded(stored).ok().filter(|_| source.is_selected(&self.params))?;
+            let stored = silence_from_json(stored).ok().filter(|_| source.is_selected(&self.params))?;
             let mut silence = changed.clone();
             silence.keep_scope_of(&stored);
-            // Each region started it by its own clock, and would take another start for a new silence.
+            // Each region set the start time by its own clock, and would treat a different one as a
+            // new silence.
             let starts_at = if keeps_start { stored.starts_at } else { changed.starts_at };
             Some(Silence { id: stored.id, matchers: stored.matchers, starts_at, ..silence })
         };
         self.post_silences(new_id, silence_for).await
     }
 
-    /// The values of `source_region` to which `matchers` and the selected regions restrict a new silence, if they do.
+    /// Returns the values of `source_region` to which `matchers` and the selected regions restrict
+    /// a new silence, or `None` if it is unrestricted.
     fn source_regions(&self, matchers: &[Matcher]) -> Option<Vec<String>> {
         let selects_all = self.sources.iter().all(|source| source.is_selected(&self.params));
         if selects_all && matchers.iter().all(|matcher| matcher.name() != REGION_LABEL) {
@@ -284,8 +305,9 @@ impl AllRegions {
     }
 
     async fn create_silence(&self, silence: Silence, id: &str) -> Result<Responses<'_>, RequestRejection> {
-        let is_target =
-            |source: &ListSource| source.is_selected(&self.params) && allows(&silence.matchers, source);
+        let is_target = |source: &ListSource| {
+            source.is_selected(&self.params) && allows_region(&silence.matchers, source)
+        };
         // A federation assigns the silence to its own regions.
         let direct = self.sources.iter().filter(|source| !source.is_federation && is_target(source));
         let regions: Vec<String> = direct.map(|source| source.name.clone()).collect();
@@ -312,27 +334,31 @@ impl AllRegions {
                 created = Ok(copies);
             }
         }
+
         for source in self.sources.iter().filter(|source| !source.is_isobar && is_target(source)) {
-            self.note(&source.name, "it is not Isobar; create the silence in its Alertmanager");
+            self.record_missing(&source.name, "it is not Isobar; create the silence in its Alertmanager");
         }
         created
     }
 
-    /// For a silence that none of its regions could store: it still mutes the global alerts about them.
+    /// Copies a silence that none of its regions could store to the regions that evaluate global
+    /// rules, so that it still mutes the global alerts about its regions.
     async fn copy_to_evaluating_regions(&self, silence: Silence, id: &str) -> Responses<'_> {
         let Some(region) = silence.scope().regions.into_iter().next() else { return Vec::new() };
         let now = self.state.clock.now_ms();
         let silence =
             Silence { id: id.to_owned(), starts_at: silence.starts_at.max(now), updated_at: now, ..silence };
         let mut latest = LatestSilences::default();
-        latest.add(&region, &[silence], self.state.settings.tenancy);
+        latest.add_region(&region, &[silence], self.state.settings.tenancy);
 
         let mut copies = Vec::new();
-        for source in SilenceRepair::default().run(&self.state, &self.sources, latest).await {
-            // It may have been updated with other silences only.
+        for source in SilenceRepair::default().repair_regions(&self.state, &self.sources, latest).await {
+            // The repair may have sent the region only other silences, so check that it has this
+            // one.
             let path = format!("/api/v2/silence/{id}");
-            let response =
-                source.alerting(&self.state, self.tenant.as_ref(), Method::GET, &path, Vec::new()).await;
+            let response = source
+                .send_alerting_request(&self.state, self.tenant.as_ref(), Method::GET, &path, Vec::new())
+                .await;
             if response.is_ok_and(|response| response.status().is_success()) {
                 copies.push((source, json!({"silenceID": id})));
             }
@@ -340,31 +366,33 @@ impl AllRegions {
         copies
     }
 
-    /// The response to a creation or an update, from those of the regions.
-    fn report_set(&self, new_id: &str, done: &Responses<'_>) -> Result<Value, RequestRejection> {
+    /// Builds the response to the creation or update of a silence from the responses of the
+    /// regions.
+    fn build_set_response(&self, new_id: &str, responses: &Responses<'_>) -> Result<Value, RequestRejection> {
         let ids =
-            done.iter().filter_map(|(source, response)| Some((source, response["silenceID"].as_str()?)));
+            responses.iter().filter_map(|(source, response)| Some((source, response["silenceID"].as_str()?)));
         let ids: Vec<_> = ids.collect();
         let Some((_, id)) = ids.iter().max_by_key(|(_, id)| *id == new_id) else {
-            return Err(RequestRejection::Said(
+            return Err(RequestRejection::Message(
                 StatusCode::NOT_FOUND,
                 "the silence selects no Isobar region".into(),
             ));
         };
 
-        let mut report = self.report(id, done);
-        // A region of an earlier version chooses its own.
-        report["otherIDs"] = ids
+        let mut response_body = self.build_change_response(id, responses);
+        // A region that runs an earlier version chooses its own ID.
+        response_body["otherIDs"] = ids
             .iter()
-            .filter(|(_, own)| own != id)
-            .map(|(source, own)| (source.name.clone(), *own))
+            .filter(|(_, region_id)| region_id != id)
+            .map(|(source, region_id)| (source.name.clone(), *region_id))
             .collect();
-        Ok(report)
+        Ok(response_body)
     }
 
-    /// Where a change took effect, and where not.
-    fn report(&self, id: &str, done: &Responses<'_>) -> Value {
-        let warnings = self.missing.list();
+    /// Builds a response that lists the regions in which a change took effect and those in which it
+    /// did not.
+    fn build_change_response(&self, id: &str, responses: &Responses<'_>) -> Value {
+        let warnings = self.missing.warning_messages();
         if !warnings.is_empty() {
             tracing::warn!(
                 id,
@@ -372,6 +400,6 @@ impl AllRegions {
                 "a change of a silence did not take effect in all regions"
             );
         }
-        json!({"silenceID": id, "regions": regions_of(done), "missingRegions": self.missing.regions(), "warnings": warnings})
+        json!({"silenceID": id, "regions": responding_regions(responses), "missingRegions": self.missing.region_names(), "warnings": warnings})
     }
 }

@@ -3,18 +3,22 @@
 use super::*;
 
 /// Replica, timestamp in ms after `START`, and value of a sample of `x_total`.
-type Relayed = (&'static str, i64, u64);
+type RelayedSample = (&'static str, i64, u64);
 
-fn counted(replica: &'static str, at: i64) -> Relayed {
+fn counter_sample(replica: &'static str, at: i64) -> RelayedSample {
     (replica, at * SECOND, (at as f64).to_bits())
 }
 
 impl Node {
-    /// Whether a request with these samples is acknowledged when it arrives at `now`.
-    fn relay(&mut self, now: i64, samples: &[Relayed]) -> bool {
-        let mut request =
-            sent("", &samples.iter().map(|(_, at, bits)| ("x_total", *at, *bits)).collect::<Vec<_>>());
-        let replica_of = |(replica, ..): &Relayed| sent(replica, &[("x_total", 0, 0)]).replicas.remove(0);
+    /// Sends a request with these samples that arrives at `now`. Returns whether it is
+    /// acknowledged.
+    fn send_relayed(&mut self, now: i64, samples: &[RelayedSample]) -> bool {
+        let mut request = replica_batch(
+            "",
+            &samples.iter().map(|(_, at, bits)| ("x_total", *at, *bits)).collect::<Vec<_>>(),
+        );
+        let replica_of =
+            |(replica, ..): &RelayedSample| replica_batch(replica, &[("x_total", 0, 0)]).replicas.remove(0);
         request.replicas = samples.iter().map(replica_of).collect();
         self.now = START + now;
         match self.try_write(request) {
@@ -29,37 +33,41 @@ impl Node {
 }
 
 #[test]
-fn requests_with_both_replicas_store_one_in_any_order() {
+fn requests_with_both_replicas_are_deduplicated_in_any_order() {
     for order in [[("a", 0), ("b", 7)], [("b", 7), ("a", 0)]] {
         let mut node = Node::new();
         for at in [0, 0, 15, 30, 30, 45] {
-            assert!(
-                node.relay((at + 8) * SECOND, &order.map(|(replica, offset)| counted(replica, at + offset)))
-            );
+            assert!(node.send_relayed(
+                (at + 8) * SECOND,
+                &order.map(|(replica, offset)| counter_sample(replica, at + offset))
+            ));
         }
-        assert_eq!((node.stored_seconds("x_total"), node.active()), (vec![0, 15, 30, 45], Some("a".into())));
+        assert_eq!(
+            (node.stored_seconds("x_total"), node.active_replica()),
+            (vec![0, 15, 30, 45], Some("a".into()))
+        );
     }
 }
 
 #[test]
 fn a_backlog_with_a_gap_and_a_failed_scrape_is_stored_in_order() {
-    let (kv, store) = store(StoreConfig::default());
+    let (kv, store) = memory_store(StoreConfig::default());
     store.set_out_of_order_window(Some(0));
-    let mut node = Node::of(&kv, &store, 0);
-    let mut backlog = [0, 15, 90, 105, 135, 150].map(|at| counted("a", at)).to_vec();
+    let mut node = Node::in_store(&kv, &store, 0);
+    let mut backlog = [0, 15, 90, 105, 135, 150].map(|at| counter_sample("a", at)).to_vec();
     backlog.push(("a", 120 * SECOND, STALE_NAN_BITS));
-    backlog.extend((7..150).step_by(15).map(|at| counted("b", at)));
-    assert!(node.relay(150 * SECOND, &backlog));
+    backlog.extend((7..150).step_by(15).map(|at| counter_sample("b", at)));
+    assert!(node.send_relayed(150 * SECOND, &backlog));
     assert_eq!(node.stored_seconds("x_total"), [0, 15, 52, 67, 82, 105, 127, 150]);
 }
 
 #[test]
 fn replicas_that_alternate_in_one_queue_wait_only_once() {
-    let mut node = steady();
-    assert!(!node.scrape("b", 67, 67) && node.scrape("b", 78, 67) && node.scrape("a", 78, 60));
-    assert!(node.scrape("a", 78, 75));
+    let mut node = steady_pair();
+    assert!(!node.send_scrape("b", 67, 67) && node.send_scrape("b", 78, 67) && node.send_scrape("a", 78, 60));
+    assert!(node.send_scrape("a", 78, 75));
     for at in (90..300).step_by(15) {
-        assert!(node.scrape("a", at, at) && node.scrape("b", at, at - 8), "at {at}");
+        assert!(node.send_scrape("a", at, at) && node.send_scrape("b", at, at - 8), "at {at}");
     }
     let stored = node.stored_seconds("x_total");
     assert!(stored[4..].windows(2).all(|pair| pair[1] - pair[0] == 15), "{stored:?}");
@@ -69,20 +77,22 @@ fn replicas_that_alternate_in_one_queue_wait_only_once() {
 fn a_relayed_pair_fails_over_without_a_wait() {
     let mut node = Node::new();
     for at in (0..10).step_by(2) {
-        assert!(node.relay((at + 1) * SECOND, &[counted("a", at), counted("b", at + 1)]));
+        assert!(
+            node.send_relayed((at + 1) * SECOND, &[counter_sample("a", at), counter_sample("b", at + 1)])
+        );
     }
-    assert!((11..30).step_by(2).all(|at| node.scrape("b", at, at)));
+    assert!((11..30).step_by(2).all(|at| node.send_scrape("b", at, at)));
     assert_eq!(node.stored_seconds("x_total")[3..7], [6, 8, 13, 15]);
-    assert_eq!(node.active().as_deref(), Some("b"));
+    assert_eq!(node.active_replica().as_deref(), Some("b"));
 }
 
-/// What happens to one replica for a while.
+/// A temporary fault of one replica.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Trouble {
+enum ReplicaFault {
     Down,
-    /// It scrapes, and sends later.
+    /// The replica scrapes, and sends its samples later.
     Delayed,
-    /// Its scrapes fail, the first with a staleness marker.
+    /// The replica's scrapes fail, and the first failure writes a staleness marker.
     Failing,
 }
 
@@ -97,9 +107,9 @@ enum Composition {
 }
 
 impl Composition {
-    /// The request with the first samples of `queue`.
-    fn request(self, queue: &VecDeque<Relayed>, size: usize) -> Vec<Relayed> {
-        let fits = |sample: &Relayed| self != Self::Alternating || sample.0 == queue[0].0;
+    /// Builds a request from the first samples of `queue`.
+    fn build_request(self, queue: &VecDeque<RelayedSample>, size: usize) -> Vec<RelayedSample> {
+        let fits = |sample: &RelayedSample| self != Self::Alternating || sample.0 == queue[0].0;
         let mut request: Vec<_> = queue.iter().copied().take(size).take_while(fits).collect();
         match self {
             Self::FirstReplicaFirst => request.sort_by_key(|sample| sample.0 != "a"),
@@ -113,9 +123,10 @@ impl Composition {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
-    /// One trouble in every period, so that some replica scrapes at all times. The relay has one ordered queue.
+    /// One fault in every period, so that some replica scrapes at all times. The relay has one
+    /// ordered queue.
     #[test]
-    fn a_relayed_pair_makes_one_counter_and_does_not_block_its_relay(
+    fn relayed_pair_yields_one_counter_and_does_not_block_its_relay(
         interval in prop::sample::select(vec![2, 5, 15, 60_i64]),
         (phase, skew_ms) in (0..60_i64, prop::sample::select(vec![-700, 0, 700_i64])),
         deadlines in prop::array::uniform3(1..6_i64),
@@ -123,7 +134,7 @@ proptest! {
             Composition::InArrivalOrder, Composition::FirstReplicaFirst, Composition::SecondReplicaFirst, Composition::Alternating,
         ]),
         (size, retry_every) in (1..40_usize, 2..9_usize),
-        troubles in prop::collection::vec((0..2_usize, prop::sample::select(vec![Trouble::Down, Trouble::Delayed, Trouble::Failing]), 1..100_i64), 4),
+        faults in prop::collection::vec((0..2_usize, prop::sample::select(vec![ReplicaFault::Down, ReplicaFault::Delayed, ReplicaFault::Failing]), 1..100_i64), 4),
         elections in prop::collection::vec(0..1200_i64, 0..3),
     ) {
         let mut node = Node::new();
@@ -131,36 +142,38 @@ proptest! {
         let (mut queue, mut request) = (VecDeque::new(), Vec::new());
         let (period, end) = (300, 300 * 5);
         let (mut held_seconds, mut requests, mut is_relay_known) = (0, 0, false);
+
         for second in 0..end {
             let now = second * SECOND;
             if elections.contains(&second) {
-                node.elect();
+                node.begin_new_term();
             }
             for (number, replica) in ["a", "b"].into_iter().enumerate() {
-                let trouble = troubles.get((second / period) as usize).and_then(|(of, trouble, length)| {
-                    (*of == number && (190..190 + length).contains(&(second % period))).then_some(*trouble)
+                let fault = faults.get((second / period) as usize).and_then(|(faulty, fault, length)| {
+                    (*faulty == number && (190..190 + length).contains(&(second % period))).then_some(*fault)
                 });
                 let (offset, skew_ms) = if number == 0 { (0, 0) } else { (phase, skew_ms) };
                 if (second + offset) % interval == 0 {
-                    let bits = match trouble {
-                        None | Some(Trouble::Delayed) => Some((now as f64).to_bits()),
-                        Some(Trouble::Failing) if is_live[number] => Some(STALE_NAN_BITS),
-                        Some(Trouble::Failing | Trouble::Down) => None,
+                    let bits = match fault {
+                        None | Some(ReplicaFault::Delayed) => Some((now as f64).to_bits()),
+                        Some(ReplicaFault::Failing) if is_live[number] => Some(STALE_NAN_BITS),
+                        Some(ReplicaFault::Failing | ReplicaFault::Down) => None,
                     };
                     is_live[number] = bits.is_some_and(|bits| bits != STALE_NAN_BITS);
                     outboxes[number].extend(bits.map(|bits| (replica, now + skew_ms, bits)));
                 }
-                if trouble != Some(Trouble::Delayed) && second % deadlines[number] == 0 {
+                if fault != Some(ReplicaFault::Delayed) && second % deadlines[number] == 0 {
                     queue.extend(outboxes[number].drain(..));
                 }
             }
+
             while !request.is_empty() || second % deadlines[2] == 0 && !queue.is_empty() {
                 if request.is_empty() {
-                    request = composition.request(&queue, size);
+                    request = composition.build_request(&queue, size);
                     queue.drain(..request.len());
                 }
                 is_relay_known |= request.iter().any(|sample| sample.0 != request[0].0);
-                if !node.relay(now, &request) {
+                if !node.send_relayed(now, &request) {
                     prop_assert!(!is_relay_known, "held at {second} s: {request:?}");
                     held_seconds += 1;
                     break;
@@ -172,15 +185,17 @@ proptest! {
                 }
             }
         }
-        // A replica that is really away is waited for too, until the relay is known.
-        prop_assert!(held_seconds <= 11 * (1 + troubles.len() + elections.len()), "held for {held_seconds} s");
 
-        let (interval, stored) = (interval * SECOND, node.stored("x_total"));
+        // Until the relay is detected, requests also wait for a replica that is really down.
+        prop_assert!(held_seconds <= 11 * (1 + faults.len() + elections.len()), "held for {held_seconds} s");
+
+        let (interval, stored) = (interval * SECOND, node.stored_samples("x_total"));
         for (at, _) in stored.iter().filter(|(_, value)| value.is_nan()) {
-            // A new leader does not know yet that another replica has the series.
+            // A new leader has no record yet that another replica still scrapes the series.
             let is_after_election = elections.iter().any(|second| (second * SECOND - at).abs() <= interval + 25 * SECOND);
             prop_assert!(is_after_election, "absent after {at}: {stored:?}");
         }
+
         let stored: Vec<_> = stored.into_iter().filter(|(_, value)| !value.is_nan()).collect();
         prop_assert!(stored[0].0 <= interval + SECOND && stored[stored.len() - 1].0 > end * SECOND - 3 * interval - 25 * SECOND);
         for pair in stored.windows(2) {
